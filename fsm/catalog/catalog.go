@@ -39,6 +39,8 @@ const (
 	OpSetNode    = 12
 	OpSetCluster = 13
 
+	OpEditSetting = 14
+
 	OpGetPolicy    = 64
 	OpListPolicies = 65
 	OpListClients  = 66
@@ -68,6 +70,7 @@ func Type() fsm.Type {
 			// would block new commands for ever. Builds that do not know set_node cannot talk to this one anyway.
 			fsm.Command(OpSetNode, "set_node", setNode),
 			fsm.Command(OpSetCluster, "set_cluster", setCluster).Since(1),
+			fsm.Command(OpEditSetting, "edit_setting", editSetting).Since(2),
 			fsm.QueryOp(OpGetPolicy, "get_policy", getPolicy),
 			fsm.QueryOp(OpListPolicies, "list_policies", listPolicies),
 			fsm.QueryOp(OpListClients, "list_clients", listClients),
@@ -132,6 +135,9 @@ const (
 	prefixSessionPolicy = "t" // session type
 
 	prefixEvent = "v" // position in the ring of events
+
+	prefixSetting     = "g" // kind, 0, name
+	prefixSettingKind = "k" // kind
 )
 
 func numbered(prefix string, n uint32) []byte {

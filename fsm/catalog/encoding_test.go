@@ -96,6 +96,9 @@ func formats() map[string]format {
 		"session_policy":       formatOf(sessions),
 		"session_policy_plain": formatOf(SessionPolicy{Type: "api", Absolute: 1, Refresh: 2, OnLimit: "reject"}),
 		"session_policy_grace": formatOf(SessionPolicy{Type: "api", Absolute: 1, Refresh: 2, Grace: 60_000, OnLimit: "reject"}),
+		"setting":              formatOf(Setting{Kind: "k", Name: "a", Value: []byte{1}, Actor: "me", Updated: at, Revision: 3}),
+		"setting_edit":         formatOf(SettingEdit{Kind: "k", Name: "a", Value: []byte{1}, Delete: true, Expected: ptr(uint64(0)), Actor: "me"}),
+		"setting_kind":         formatOf(settingKind{Revision: 3, Count: 2}),
 		"topology":             formatOf(Topology{cluster, []Node{node}, []Shard{shard}}),
 		"policies":             formatOf(Policies{[]Policy{policy}, true}),
 		"clients":              formatOf(Clients{[]Assignment{assignment}, true}),
@@ -173,14 +176,14 @@ func TestOperationNumbersAndNamesDoNotChange(t *testing.T) {
 	want := map[uint8]string{
 		1: "bootstrap", 2: "put_node", 3: "add_replica", 4: "set_replica", 5: "create_policy", 6: "update_policy",
 		7: "delete_policy", 8: "assign", 9: "unassign", 10: "put_domain", 11: "put_session_policy",
-		12: "set_node", 13: "set_cluster",
+		12: "set_node", 13: "set_cluster", 14: "edit_setting",
 		64: "get_policy", 65: "list_policies", 66: "list_clients", 67: "history", 68: "topology", 69: "events",
 	}
 	for _, op := range typ.Ops {
 		if want[op.Number] != op.Name || op.Query != (op.Number >= 64) {
 			t.Errorf("operation %d: %+v", op.Number, op)
 		}
-		if since := map[uint8]int{13: 1}; op.Level != since[op.Number] {
+		if since := map[uint8]int{13: 1, 14: 2}; op.Level != since[op.Number] {
 			t.Errorf("operation %d has level %d", op.Number, op.Level)
 		}
 		delete(want, op.Number)

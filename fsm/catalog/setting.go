@@ -1,0 +1,91 @@
+package catalog
+
+import (
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/storage/kv"
+)
+
+// Setting is a record of a data type that every node needs. The catalog does not interpret its value.
+type Setting struct {
+	Kind     string
+	Name     string
+	Value    []byte `json:",omitempty"`
+	Actor    string `json:",omitempty"`
+	Updated  fsm.Time
+	Revision uint64 // never repeated within a kind, not even after a deletion
+}
+
+// SettingEdit stores or deletes a setting.
+type SettingEdit struct {
+	Kind   string
+	Name   string
+	Value  []byte `json:",omitempty"`
+	Delete bool   `json:",omitempty"`
+	// Expected is the revision that the setting must have; 0 means that it must not exist. nil accepts any.
+	Expected *uint64 `json:",omitempty"`
+	Actor    string  `json:",omitempty"`
+}
+
+// MaxSettings is the maximum number of settings of one kind. Every node keeps all of them in memory.
+const MaxSettings = 10_000
+
+// settingKind summarizes the settings of one kind.
+type settingKind struct {
+	Revision uint64
+	Count    int
+}
+
+func settingKey(kind, name string) []byte { return []byte(prefixSetting + kind + "\x00" + name) }
+
+func editSetting(tx *fsm.Tx, body *Body[SettingEdit]) (none Body[Setting], err error) {
+	q := &body.V
+	key, kindKey := settingKey(q.Kind, q.Name), []byte(prefixSettingKind+q.Kind)
+	old, found, err := get[Setting](tx, key)
+	if err != nil {
+		return none, err
+	}
+	kind, _, err := get[settingKind](tx, kindKey)
+	switch {
+	case err != nil:
+		return none, err
+	case q.Delete && !found:
+		return none, fsm.Errorf(fsm.NotFound, "no %s %+q", q.Kind, q.Name)
+	case q.Expected != nil && *q.Expected == 0 && found:
+		return none, fsm.Errorf(fsm.Conflict, "the %s %+q already exists", q.Kind, q.Name)
+	case q.Expected != nil && *q.Expected != old.Revision:
+		return none, fsm.Errorf(fsm.Conflict, "the %s %+q has revision %d, not %d: read it again", q.Kind, q.Name, old.Revision, *q.Expected)
+	case !found && kind.Count >= MaxSettings:
+		return none, fsm.Errorf(fsm.Exhausted, "cannot add a %s: the maximum is %d; delete one first", q.Kind, MaxSettings)
+	}
+	kind.Revision++
+	s := Setting{Kind: q.Kind, Name: q.Name, Value: q.Value, Actor: q.Actor, Updated: tx.Now(), Revision: kind.Revision}
+	if !found {
+		kind.Count++
+	}
+	if q.Delete {
+		kind.Count--
+		tx.Delete(key)
+	} else {
+		set(tx, key, s)
+	}
+	set(tx, kindKey, kind)
+	return Body[Setting]{s}, nil
+}
+
+// SettingsRevision returns a number that grows with each change of a setting of a kind. r is a view of the catalog's
+// keys.
+func SettingsRevision(r kv.Reader, kind string) (uint64, error) {
+	k, _, err := get[settingKind](r, []byte(prefixSettingKind+kind))
+	return k.Revision, err
+}
+
+// Settings returns the settings of a kind, ordered by name. r is a view of the catalog's keys.
+func Settings(r kv.Reader, kind string) ([]Setting, error) {
+	var list []Setting
+	first := settingKey(kind, "")
+	err := each(r, first, after(first), func(_ []byte, s Setting) bool {
+		list = append(list, s)
+		return true
+	})
+	return list, err
+}

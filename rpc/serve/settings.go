@@ -1,0 +1,137 @@
+package serve
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+)
+
+// Settings are named messages of one kind that every node needs. They are stored in the catalog, and read from a copy
+// in the node's memory. A change returns when all live nodes have it.
+type Settings[T any, P messageOf[T]] struct {
+	node Node
+	kind string
+	stop func()
+	list atomic.Pointer[[]Setting[P]]
+
+	mu       sync.Mutex // held while the copy is refreshed
+	revision uint64
+}
+
+// Setting is one of the Settings. Its value is shared and must not be changed.
+type Setting[P any] struct {
+	Name     string
+	Value    P
+	Revision uint64
+	Updated  fsm.Time
+}
+
+// AnyRevision makes Settings.Put replace whatever is stored.
+const AnyRevision = ^uint64(0)
+
+// maxSetting is the maximum size of a setting in bytes.
+const maxSetting = 64 << 10
+
+// OpenSettings follows the settings of a kind until Close is called. The kind is a noun for error messages, such as
+// "link domain". It is stored and must never change.
+func OpenSettings[T any, P messageOf[T]](env Env, kind string) (*Settings[T, P], error) {
+	s := &Settings[T, P]{node: env.Node, kind: kind}
+	s.list.Store(new([]Setting[P]))
+	s.stop = env.Node.WatchCatalog(func() {
+		if err := s.refresh(); err != nil {
+			env.Log.Error("cannot read settings; the previous ones stay in use", "kind", kind, "error", err)
+		}
+	})
+	if err := s.refresh(); err != nil {
+		s.stop()
+		return nil, err
+	}
+	return s, nil
+}
+
+// Close stops following the catalog.
+func (s *Settings[T, P]) Close() { s.stop() }
+
+func (s *Settings[T, P]) refresh() error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	view := s.node.CatalogView()
+	defer view.Close()
+	revision, err := catalog.SettingsRevision(catalog.View(view), s.kind)
+	if err != nil || revision == s.revision {
+		return err
+	}
+	stored, err := catalog.Settings(catalog.View(view), s.kind)
+	if err != nil {
+		return err
+	}
+	list := make([]Setting[P], len(stored))
+	for i, one := range stored {
+		list[i] = Setting[P]{one.Name, new(T), one.Revision, one.Updated}
+		if err := proto.Unmarshal(one.Value, list[i].Value); err != nil {
+			return fmt.Errorf("decode a %s: %w", s.kind, err)
+		}
+	}
+	s.revision = revision
+	s.list.Store(&list)
+	return nil
+}
+
+// All returns the settings, ordered by name. The caller must not change the slice.
+func (s *Settings[T, P]) All() []Setting[P] { return *s.list.Load() }
+
+// Get returns the setting with a name. If there is none, it returns the zero value and false.
+func (s *Settings[T, P]) Get(name string) (Setting[P], bool) {
+	list := s.All()
+	i, found := slices.BinarySearchFunc(list, name, func(s Setting[P], name string) int { return strings.Compare(s.Name, name) })
+	if !found {
+		return Setting[P]{}, false
+	}
+	return list[i], true
+}
+
+// Put stores a setting if it has the expected revision, and returns a conflict otherwise. A setting that does not exist
+// has revision 0.
+func (s *Settings[T, P]) Put(ctx context.Context, name string, value P, expected uint64) (Setting[P], error) {
+	b, err := proto.Marshal(value)
+	if err != nil {
+		return Setting[P]{}, Invalidf("the %s: %v", s.kind, err)
+	}
+	if len(b) > maxSetting {
+		return Setting[P]{}, Invalidf("the %s has %d bytes, the maximum is %d", s.kind, len(b), maxSetting)
+	}
+	edit := catalog.SettingEdit{Name: name, Value: b}
+	if expected != AnyRevision {
+		edit.Expected = &expected
+	}
+	stored, err := s.edit(ctx, edit)
+	if err != nil {
+		return Setting[P]{}, err
+	}
+	return Setting[P]{name, value, stored.Revision, stored.Updated}, nil
+}
+
+// Delete deletes a setting. It returns a NotFound error if there is none.
+func (s *Settings[T, P]) Delete(ctx context.Context, name string) error {
+	_, err := s.edit(ctx, catalog.SettingEdit{Name: name, Delete: true})
+	return err
+}
+
+func (s *Settings[T, P]) edit(ctx context.Context, edit catalog.SettingEdit) (catalog.Setting, error) {
+	if err := CheckText("the name of the "+s.kind, edit.Name); err != nil {
+		return catalog.Setting{}, err
+	}
+	if !AllHaveLevel(s.node, 2) {
+		return catalog.Setting{}, fsm.ErrTooNew
+	}
+	edit.Kind, edit.Actor = s.kind, Actor(ctx)
+	return ChangeCatalog[catalog.Setting](ctx, s.node, catalog.Call(catalog.OpEditSetting, edit))
+}
