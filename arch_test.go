@@ -63,6 +63,7 @@ var layers = []layer{
 	{"rpc/process", []string{"rpc", "rpc/all", "rpc/seal", "rpc/serve", "node/", "fsm/catalog"}, "the only place that connects services with the node"},
 	{"rpc/limits/policy", []string{"fsm/", "storage/kv"}, "finding limits needs the catalog but not the network"},
 	{"rpc/limits/envoyrls", []string{"fsm/", "rpc/limits/policy", "rpc/subject"}, "a foreign protocol is only translated"},
+	{"rpc/limits/top", nil, "a leaf: it only counts"},
 	{"rpc/proto/", nil, "a build tool"},
 	{"rpc/holdfastpb", nil, "generated code is a leaf"},
 	{"rpc/codec", nil, "a leaf, shared by SDK and server"},

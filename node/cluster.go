@@ -244,28 +244,13 @@ func (n *Node) askSums(ctx context.Context, group uint32, replicaIDs []string) m
 
 // ClusterStatus asks all members for their status. Members that do not answer are missing from the result.
 func (n *Node) ClusterStatus(ctx context.Context) map[string]Status {
-	t := n.topology.Load()
-	if t == nil {
-		return nil
-	}
-	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
-	defer cancel()
-	var mu sync.Mutex
-	var asked sync.WaitGroup
 	all := make(map[string]Status)
-	for _, node := range t.Nodes {
-		if node.State == catalog.Removed {
-			continue
+	for id, answer := range n.callAll(ctx, callStatus, nil) {
+		var s Status
+		if json.Unmarshal(answer, &s) == nil {
+			all[id] = s
 		}
-		asked.Go(func() {
-			if s, err := n.nodeStatus(ctx, node.ID); err == nil {
-				mu.Lock()
-				all[node.ID] = s
-				mu.Unlock()
-			}
-		})
 	}
-	asked.Wait()
 	return all
 }
 

@@ -565,6 +565,271 @@ func (x *LimitStatusResponse) GetPolicies() []*LimitState {
 	return nil
 }
 
+type LimitTopRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Number of whole minutes before the current one to include: 1 to 60, 5 by default.
+	Minutes uint32 `protobuf:"varint,1,opt,name=minutes,proto3" json:"minutes,omitempty"`
+	// Only this policy: a name, an id, or envoy:DOMAIN/NAME for a limit of Envoy.
+	Policy string `protobuf:"bytes,2,opt,name=policy,proto3" json:"policy,omitempty"`
+	// Only the limits of this Envoy domain.
+	Domain string `protobuf:"bytes,3,opt,name=domain,proto3" json:"domain,omitempty"`
+	// Only clients that start with this text.
+	ClientPrefix string `protobuf:"bytes,4,opt,name=client_prefix,json=clientPrefix,proto3" json:"client_prefix,omitempty"`
+	// Maximum number of clients in the response: 100 by default, at most 1000.
+	PageSize uint32 `protobuf:"varint,5,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
+	// next_page_token of the previous page.
+	PageToken     string `protobuf:"bytes,6,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LimitTopRequest) Reset() {
+	*x = LimitTopRequest{}
+	mi := &file_holdfast_v1_limit_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LimitTopRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LimitTopRequest) ProtoMessage() {}
+
+func (x *LimitTopRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_limit_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LimitTopRequest.ProtoReflect.Descriptor instead.
+func (*LimitTopRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_limit_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *LimitTopRequest) GetMinutes() uint32 {
+	if x != nil {
+		return x.Minutes
+	}
+	return 0
+}
+
+func (x *LimitTopRequest) GetPolicy() string {
+	if x != nil {
+		return x.Policy
+	}
+	return ""
+}
+
+func (x *LimitTopRequest) GetDomain() string {
+	if x != nil {
+		return x.Domain
+	}
+	return ""
+}
+
+func (x *LimitTopRequest) GetClientPrefix() string {
+	if x != nil {
+		return x.ClientPrefix
+	}
+	return ""
+}
+
+func (x *LimitTopRequest) GetPageSize() uint32 {
+	if x != nil {
+		return x.PageSize
+	}
+	return 0
+}
+
+func (x *LimitTopRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+type LimitTopResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Sorted by the sum of denied and shadow_denied, highest first.
+	Clients []*LimitedClient `protobuf:"bytes,1,rep,name=clients,proto3" json:"clients,omitempty"`
+	// Empty on the last page.
+	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	// All denials by the selected policies, including those of clients that are not listed. client_prefix has no effect on
+	// the totals. Counts are doubles so that they are numbers in JSON.
+	TotalDenied float64 `protobuf:"fixed64,3,opt,name=total_denied,json=totalDenied,proto3" json:"total_denied,omitempty"`
+	// The same for shadow policies.
+	TotalShadowDenied float64 `protobuf:"fixed64,4,opt,name=total_shadow_denied,json=totalShadowDenied,proto3" json:"total_shadow_denied,omitempty"`
+	// The counts of a client are never too high, and together at most this much too low. A client that is on no page has
+	// at most this many denials. 0 means that the list is exact.
+	MaxError float64 `protobuf:"fixed64,5,opt,name=max_error,json=maxError,proto3" json:"max_error,omitempty"`
+	// Start of the first minute that is included.
+	Since *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=since,proto3" json:"since,omitempty"`
+	// Names of the nodes that did not answer. Their denials are in none of the numbers.
+	MissingNodes  []string `protobuf:"bytes,7,rep,name=missing_nodes,json=missingNodes,proto3" json:"missing_nodes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LimitTopResponse) Reset() {
+	*x = LimitTopResponse{}
+	mi := &file_holdfast_v1_limit_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LimitTopResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LimitTopResponse) ProtoMessage() {}
+
+func (x *LimitTopResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_limit_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LimitTopResponse.ProtoReflect.Descriptor instead.
+func (*LimitTopResponse) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_limit_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *LimitTopResponse) GetClients() []*LimitedClient {
+	if x != nil {
+		return x.Clients
+	}
+	return nil
+}
+
+func (x *LimitTopResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
+func (x *LimitTopResponse) GetTotalDenied() float64 {
+	if x != nil {
+		return x.TotalDenied
+	}
+	return 0
+}
+
+func (x *LimitTopResponse) GetTotalShadowDenied() float64 {
+	if x != nil {
+		return x.TotalShadowDenied
+	}
+	return 0
+}
+
+func (x *LimitTopResponse) GetMaxError() float64 {
+	if x != nil {
+		return x.MaxError
+	}
+	return 0
+}
+
+func (x *LimitTopResponse) GetSince() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Since
+	}
+	return nil
+}
+
+func (x *LimitTopResponse) GetMissingNodes() []string {
+	if x != nil {
+		return x.MissingNodes
+	}
+	return nil
+}
+
+// LimitedClient has the denials of one client by one policy.
+type LimitedClient struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The values of the policy's scope, separated by spaces, with a fingerprint in place of an API key. For Envoy, the
+	// entries of the descriptor as key=value.
+	Client string `protobuf:"bytes,1,opt,name=client,proto3" json:"client,omitempty"`
+	// Name of the policy. For Envoy, envoy:DOMAIN/NAME, or envoy:DOMAIN if the limit has no name.
+	Policy string `protobuf:"bytes,2,opt,name=policy,proto3" json:"policy,omitempty"`
+	// Requests that were denied.
+	Denied float64 `protobuf:"fixed64,3,opt,name=denied,proto3" json:"denied,omitempty"`
+	// Requests that would have been denied without shadow mode.
+	ShadowDenied  float64 `protobuf:"fixed64,4,opt,name=shadow_denied,json=shadowDenied,proto3" json:"shadow_denied,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LimitedClient) Reset() {
+	*x = LimitedClient{}
+	mi := &file_holdfast_v1_limit_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LimitedClient) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LimitedClient) ProtoMessage() {}
+
+func (x *LimitedClient) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_limit_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LimitedClient.ProtoReflect.Descriptor instead.
+func (*LimitedClient) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_limit_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *LimitedClient) GetClient() string {
+	if x != nil {
+		return x.Client
+	}
+	return ""
+}
+
+func (x *LimitedClient) GetPolicy() string {
+	if x != nil {
+		return x.Policy
+	}
+	return ""
+}
+
+func (x *LimitedClient) GetDenied() float64 {
+	if x != nil {
+		return x.Denied
+	}
+	return 0
+}
+
+func (x *LimitedClient) GetShadowDenied() float64 {
+	if x != nil {
+		return x.ShadowDenied
+	}
+	return 0
+}
+
 type LimitResetRequest struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	ClientId string                 `protobuf:"bytes,1,opt,name=client_id,json=clientId,proto3" json:"client_id,omitempty"`
@@ -580,7 +845,7 @@ type LimitResetRequest struct {
 
 func (x *LimitResetRequest) Reset() {
 	*x = LimitResetRequest{}
-	mi := &file_holdfast_v1_limit_proto_msgTypes[5]
+	mi := &file_holdfast_v1_limit_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -592,7 +857,7 @@ func (x *LimitResetRequest) String() string {
 func (*LimitResetRequest) ProtoMessage() {}
 
 func (x *LimitResetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_limit_proto_msgTypes[5]
+	mi := &file_holdfast_v1_limit_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -605,7 +870,7 @@ func (x *LimitResetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LimitResetRequest.ProtoReflect.Descriptor instead.
 func (*LimitResetRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_limit_proto_rawDescGZIP(), []int{5}
+	return file_holdfast_v1_limit_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *LimitResetRequest) GetClientId() string {
@@ -660,7 +925,7 @@ type LimitResetResponse struct {
 
 func (x *LimitResetResponse) Reset() {
 	*x = LimitResetResponse{}
-	mi := &file_holdfast_v1_limit_proto_msgTypes[6]
+	mi := &file_holdfast_v1_limit_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -672,7 +937,7 @@ func (x *LimitResetResponse) String() string {
 func (*LimitResetResponse) ProtoMessage() {}
 
 func (x *LimitResetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_limit_proto_msgTypes[6]
+	mi := &file_holdfast_v1_limit_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -685,7 +950,7 @@ func (x *LimitResetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LimitResetResponse.ProtoReflect.Descriptor instead.
 func (*LimitResetResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_limit_proto_rawDescGZIP(), []int{6}
+	return file_holdfast_v1_limit_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *LimitResetResponse) GetReset_() uint32 {
@@ -707,7 +972,7 @@ type ReserveRequest struct {
 
 func (x *ReserveRequest) Reset() {
 	*x = ReserveRequest{}
-	mi := &file_holdfast_v1_limit_proto_msgTypes[7]
+	mi := &file_holdfast_v1_limit_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -719,7 +984,7 @@ func (x *ReserveRequest) String() string {
 func (*ReserveRequest) ProtoMessage() {}
 
 func (x *ReserveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_limit_proto_msgTypes[7]
+	mi := &file_holdfast_v1_limit_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -732,7 +997,7 @@ func (x *ReserveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReserveRequest.ProtoReflect.Descriptor instead.
 func (*ReserveRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_limit_proto_rawDescGZIP(), []int{7}
+	return file_holdfast_v1_limit_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ReserveRequest) GetCheck() *CheckRequest {
@@ -761,7 +1026,7 @@ type ReserveResponse struct {
 
 func (x *ReserveResponse) Reset() {
 	*x = ReserveResponse{}
-	mi := &file_holdfast_v1_limit_proto_msgTypes[8]
+	mi := &file_holdfast_v1_limit_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -773,7 +1038,7 @@ func (x *ReserveResponse) String() string {
 func (*ReserveResponse) ProtoMessage() {}
 
 func (x *ReserveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_limit_proto_msgTypes[8]
+	mi := &file_holdfast_v1_limit_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -786,7 +1051,7 @@ func (x *ReserveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReserveResponse.ProtoReflect.Descriptor instead.
 func (*ReserveResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_limit_proto_rawDescGZIP(), []int{8}
+	return file_holdfast_v1_limit_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ReserveResponse) GetCheck() *CheckResponse {
@@ -821,7 +1086,7 @@ type CommitRequest struct {
 
 func (x *CommitRequest) Reset() {
 	*x = CommitRequest{}
-	mi := &file_holdfast_v1_limit_proto_msgTypes[9]
+	mi := &file_holdfast_v1_limit_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -833,7 +1098,7 @@ func (x *CommitRequest) String() string {
 func (*CommitRequest) ProtoMessage() {}
 
 func (x *CommitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_limit_proto_msgTypes[9]
+	mi := &file_holdfast_v1_limit_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -846,7 +1111,7 @@ func (x *CommitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitRequest.ProtoReflect.Descriptor instead.
 func (*CommitRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_limit_proto_rawDescGZIP(), []int{9}
+	return file_holdfast_v1_limit_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *CommitRequest) GetReservationId() string {
@@ -875,7 +1140,7 @@ type CommitResponse struct {
 
 func (x *CommitResponse) Reset() {
 	*x = CommitResponse{}
-	mi := &file_holdfast_v1_limit_proto_msgTypes[10]
+	mi := &file_holdfast_v1_limit_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -887,7 +1152,7 @@ func (x *CommitResponse) String() string {
 func (*CommitResponse) ProtoMessage() {}
 
 func (x *CommitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_limit_proto_msgTypes[10]
+	mi := &file_holdfast_v1_limit_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -900,7 +1165,7 @@ func (x *CommitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitResponse.ProtoReflect.Descriptor instead.
 func (*CommitResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_limit_proto_rawDescGZIP(), []int{10}
+	return file_holdfast_v1_limit_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *CommitResponse) GetRefunded() uint32 {
@@ -926,7 +1191,7 @@ type RefundRequest struct {
 
 func (x *RefundRequest) Reset() {
 	*x = RefundRequest{}
-	mi := &file_holdfast_v1_limit_proto_msgTypes[11]
+	mi := &file_holdfast_v1_limit_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -938,7 +1203,7 @@ func (x *RefundRequest) String() string {
 func (*RefundRequest) ProtoMessage() {}
 
 func (x *RefundRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_limit_proto_msgTypes[11]
+	mi := &file_holdfast_v1_limit_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -951,7 +1216,7 @@ func (x *RefundRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefundRequest.ProtoReflect.Descriptor instead.
 func (*RefundRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_limit_proto_rawDescGZIP(), []int{11}
+	return file_holdfast_v1_limit_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *RefundRequest) GetReservationId() string {
@@ -971,7 +1236,7 @@ type RefundResponse struct {
 
 func (x *RefundResponse) Reset() {
 	*x = RefundResponse{}
-	mi := &file_holdfast_v1_limit_proto_msgTypes[12]
+	mi := &file_holdfast_v1_limit_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -983,7 +1248,7 @@ func (x *RefundResponse) String() string {
 func (*RefundResponse) ProtoMessage() {}
 
 func (x *RefundResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_limit_proto_msgTypes[12]
+	mi := &file_holdfast_v1_limit_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -996,7 +1261,7 @@ func (x *RefundResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefundResponse.ProtoReflect.Descriptor instead.
 func (*RefundResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_limit_proto_rawDescGZIP(), []int{12}
+	return file_holdfast_v1_limit_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *RefundResponse) GetRefunded() uint32 {
@@ -1024,7 +1289,7 @@ type RecordRequest struct {
 
 func (x *RecordRequest) Reset() {
 	*x = RecordRequest{}
-	mi := &file_holdfast_v1_limit_proto_msgTypes[13]
+	mi := &file_holdfast_v1_limit_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1036,7 +1301,7 @@ func (x *RecordRequest) String() string {
 func (*RecordRequest) ProtoMessage() {}
 
 func (x *RecordRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_limit_proto_msgTypes[13]
+	mi := &file_holdfast_v1_limit_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1049,7 +1314,7 @@ func (x *RecordRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordRequest.ProtoReflect.Descriptor instead.
 func (*RecordRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_limit_proto_rawDescGZIP(), []int{13}
+	return file_holdfast_v1_limit_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *RecordRequest) GetClientId() string {
@@ -1111,7 +1376,7 @@ type RecordResponse struct {
 
 func (x *RecordResponse) Reset() {
 	*x = RecordResponse{}
-	mi := &file_holdfast_v1_limit_proto_msgTypes[14]
+	mi := &file_holdfast_v1_limit_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1123,7 +1388,7 @@ func (x *RecordResponse) String() string {
 func (*RecordResponse) ProtoMessage() {}
 
 func (x *RecordResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_limit_proto_msgTypes[14]
+	mi := &file_holdfast_v1_limit_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1136,7 +1401,7 @@ func (x *RecordResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordResponse.ProtoReflect.Descriptor instead.
 func (*RecordResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_limit_proto_rawDescGZIP(), []int{14}
+	return file_holdfast_v1_limit_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *RecordResponse) GetLimits() []*LimitState {
@@ -1156,7 +1421,7 @@ type ReleaseRequest struct {
 
 func (x *ReleaseRequest) Reset() {
 	*x = ReleaseRequest{}
-	mi := &file_holdfast_v1_limit_proto_msgTypes[15]
+	mi := &file_holdfast_v1_limit_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1168,7 +1433,7 @@ func (x *ReleaseRequest) String() string {
 func (*ReleaseRequest) ProtoMessage() {}
 
 func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_limit_proto_msgTypes[15]
+	mi := &file_holdfast_v1_limit_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1181,7 +1446,7 @@ func (x *ReleaseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseRequest.ProtoReflect.Descriptor instead.
 func (*ReleaseRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_limit_proto_rawDescGZIP(), []int{15}
+	return file_holdfast_v1_limit_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ReleaseRequest) GetReleaseToken() string {
@@ -1200,7 +1465,7 @@ type ReleaseResponse struct {
 
 func (x *ReleaseResponse) Reset() {
 	*x = ReleaseResponse{}
-	mi := &file_holdfast_v1_limit_proto_msgTypes[16]
+	mi := &file_holdfast_v1_limit_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1212,7 +1477,7 @@ func (x *ReleaseResponse) String() string {
 func (*ReleaseResponse) ProtoMessage() {}
 
 func (x *ReleaseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_limit_proto_msgTypes[16]
+	mi := &file_holdfast_v1_limit_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1225,7 +1490,7 @@ func (x *ReleaseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseResponse.ProtoReflect.Descriptor instead.
 func (*ReleaseResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_limit_proto_rawDescGZIP(), []int{16}
+	return file_holdfast_v1_limit_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ReleaseResponse) GetReleased() bool {
@@ -1252,7 +1517,7 @@ type LeaseRequest struct {
 
 func (x *LeaseRequest) Reset() {
 	*x = LeaseRequest{}
-	mi := &file_holdfast_v1_limit_proto_msgTypes[17]
+	mi := &file_holdfast_v1_limit_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1264,7 +1529,7 @@ func (x *LeaseRequest) String() string {
 func (*LeaseRequest) ProtoMessage() {}
 
 func (x *LeaseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_limit_proto_msgTypes[17]
+	mi := &file_holdfast_v1_limit_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1277,7 +1542,7 @@ func (x *LeaseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseRequest.ProtoReflect.Descriptor instead.
 func (*LeaseRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_limit_proto_rawDescGZIP(), []int{17}
+	return file_holdfast_v1_limit_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *LeaseRequest) GetCheck() *CheckRequest {
@@ -1319,7 +1584,7 @@ type LeaseReturn struct {
 
 func (x *LeaseReturn) Reset() {
 	*x = LeaseReturn{}
-	mi := &file_holdfast_v1_limit_proto_msgTypes[18]
+	mi := &file_holdfast_v1_limit_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1331,7 +1596,7 @@ func (x *LeaseReturn) String() string {
 func (*LeaseReturn) ProtoMessage() {}
 
 func (x *LeaseReturn) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_limit_proto_msgTypes[18]
+	mi := &file_holdfast_v1_limit_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1344,7 +1609,7 @@ func (x *LeaseReturn) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseReturn.ProtoReflect.Descriptor instead.
 func (*LeaseReturn) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_limit_proto_rawDescGZIP(), []int{18}
+	return file_holdfast_v1_limit_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *LeaseReturn) GetLeaseId() uint64 {
@@ -1381,7 +1646,7 @@ type LeaseResponse struct {
 
 func (x *LeaseResponse) Reset() {
 	*x = LeaseResponse{}
-	mi := &file_holdfast_v1_limit_proto_msgTypes[19]
+	mi := &file_holdfast_v1_limit_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1393,7 +1658,7 @@ func (x *LeaseResponse) String() string {
 func (*LeaseResponse) ProtoMessage() {}
 
 func (x *LeaseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_limit_proto_msgTypes[19]
+	mi := &file_holdfast_v1_limit_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1406,7 +1671,7 @@ func (x *LeaseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseResponse.ProtoReflect.Descriptor instead.
 func (*LeaseResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_limit_proto_rawDescGZIP(), []int{19}
+	return file_holdfast_v1_limit_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *LeaseResponse) GetGranted() uint32 {
@@ -1503,7 +1768,28 @@ const file_holdfast_v1_limit_proto_rawDesc = "" +
 	"\x02ip\x18\x05 \x01(\tR\x02ip\x12\x16\n" +
 	"\x06region\x18\x06 \x01(\tR\x06region\"J\n" +
 	"\x13LimitStatusResponse\x123\n" +
-	"\bpolicies\x18\x01 \x03(\v2\x17.holdfast.v1.LimitStateR\bpolicies\"\xaa\x01\n" +
+	"\bpolicies\x18\x01 \x03(\v2\x17.holdfast.v1.LimitStateR\bpolicies\"\xbc\x01\n" +
+	"\x0fLimitTopRequest\x12\x18\n" +
+	"\aminutes\x18\x01 \x01(\rR\aminutes\x12\x16\n" +
+	"\x06policy\x18\x02 \x01(\tR\x06policy\x12\x16\n" +
+	"\x06domain\x18\x03 \x01(\tR\x06domain\x12#\n" +
+	"\rclient_prefix\x18\x04 \x01(\tR\fclientPrefix\x12\x1b\n" +
+	"\tpage_size\x18\x05 \x01(\rR\bpageSize\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x06 \x01(\tR\tpageToken\"\xb7\x02\n" +
+	"\x10LimitTopResponse\x124\n" +
+	"\aclients\x18\x01 \x03(\v2\x1a.holdfast.v1.LimitedClientR\aclients\x12&\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12!\n" +
+	"\ftotal_denied\x18\x03 \x01(\x01R\vtotalDenied\x12.\n" +
+	"\x13total_shadow_denied\x18\x04 \x01(\x01R\x11totalShadowDenied\x12\x1b\n" +
+	"\tmax_error\x18\x05 \x01(\x01R\bmaxError\x120\n" +
+	"\x05since\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\x12#\n" +
+	"\rmissing_nodes\x18\a \x03(\tR\fmissingNodes\"|\n" +
+	"\rLimitedClient\x12\x16\n" +
+	"\x06client\x18\x01 \x01(\tR\x06client\x12\x16\n" +
+	"\x06policy\x18\x02 \x01(\tR\x06policy\x12\x16\n" +
+	"\x06denied\x18\x03 \x01(\x01R\x06denied\x12#\n" +
+	"\rshadow_denied\x18\x04 \x01(\x01R\fshadowDenied\"\xaa\x01\n" +
 	"\x11LimitResetRequest\x12\x1b\n" +
 	"\tclient_id\x18\x01 \x01(\tR\bclientId\x12\x1b\n" +
 	"\tpolicy_id\x18\x02 \x01(\tR\bpolicyId\x12\x17\n" +
@@ -1566,11 +1852,12 @@ const file_holdfast_v1_limit_proto_rawDesc = "" +
 	"\x1aON_UNAVAILABLE_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14ON_UNAVAILABLE_ALLOW\x10\x01\x12\x17\n" +
 	"\x13ON_UNAVAILABLE_DENY\x10\x02\x12\x18\n" +
-	"\x14ON_UNAVAILABLE_LOCAL\x10\x032\xbb\a\n" +
+	"\x14ON_UNAVAILABLE_LOCAL\x10\x032\x9e\b\n" +
 	"\x06Limits\x12b\n" +
 	"\x05Check\x12\x19.holdfast.v1.CheckRequest\x1a\x1a.holdfast.v1.CheckResponse\"\"\x82\xd3\xe4\x93\x02\x1c:\x01*\"\x17/api/v1/ratelimit/check\x12`\n" +
 	"\x04Peek\x12\x19.holdfast.v1.CheckRequest\x1a\x1a.holdfast.v1.CheckResponse\"!\x82\xd3\xe4\x93\x02\x1b:\x01*\"\x16/api/v1/ratelimit/peek\x12m\n" +
-	"\x06Status\x12\x1f.holdfast.v1.LimitStatusRequest\x1a .holdfast.v1.LimitStatusResponse\" \x82\xd3\xe4\x93\x02\x1a\x12\x18/api/v1/ratelimit/status\x12l\n" +
+	"\x06Status\x12\x1f.holdfast.v1.LimitStatusRequest\x1a .holdfast.v1.LimitStatusResponse\" \x82\xd3\xe4\x93\x02\x1a\x12\x18/api/v1/ratelimit/status\x12a\n" +
+	"\x03Top\x12\x1c.holdfast.v1.LimitTopRequest\x1a\x1d.holdfast.v1.LimitTopResponse\"\x1d\x82\xd3\xe4\x93\x02\x17\x12\x15/api/v1/ratelimit/top\x12l\n" +
 	"\x05Reset\x12\x1e.holdfast.v1.LimitResetRequest\x1a\x1f.holdfast.v1.LimitResetResponse\"\"\x82\xd3\xe4\x93\x02\x1c:\x01*\"\x17/api/v1/ratelimit/reset\x12j\n" +
 	"\aReserve\x12\x1b.holdfast.v1.ReserveRequest\x1a\x1c.holdfast.v1.ReserveResponse\"$\x82\xd3\xe4\x93\x02\x1e:\x01*\"\x19/api/v1/ratelimit/reserve\x12f\n" +
 	"\x06Commit\x12\x1a.holdfast.v1.CommitRequest\x1a\x1b.holdfast.v1.CommitResponse\"#\x82\xd3\xe4\x93\x02\x1d:\x01*\"\x18/api/v1/ratelimit/commit\x12f\n" +
@@ -1591,7 +1878,7 @@ func file_holdfast_v1_limit_proto_rawDescGZIP() []byte {
 }
 
 var file_holdfast_v1_limit_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_holdfast_v1_limit_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
+var file_holdfast_v1_limit_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
 var file_holdfast_v1_limit_proto_goTypes = []any{
 	(OnUnavailable)(0),            // 0: holdfast.v1.OnUnavailable
 	(*CheckRequest)(nil),          // 1: holdfast.v1.CheckRequest
@@ -1599,59 +1886,66 @@ var file_holdfast_v1_limit_proto_goTypes = []any{
 	(*LimitState)(nil),            // 3: holdfast.v1.LimitState
 	(*LimitStatusRequest)(nil),    // 4: holdfast.v1.LimitStatusRequest
 	(*LimitStatusResponse)(nil),   // 5: holdfast.v1.LimitStatusResponse
-	(*LimitResetRequest)(nil),     // 6: holdfast.v1.LimitResetRequest
-	(*LimitResetResponse)(nil),    // 7: holdfast.v1.LimitResetResponse
-	(*ReserveRequest)(nil),        // 8: holdfast.v1.ReserveRequest
-	(*ReserveResponse)(nil),       // 9: holdfast.v1.ReserveResponse
-	(*CommitRequest)(nil),         // 10: holdfast.v1.CommitRequest
-	(*CommitResponse)(nil),        // 11: holdfast.v1.CommitResponse
-	(*RefundRequest)(nil),         // 12: holdfast.v1.RefundRequest
-	(*RefundResponse)(nil),        // 13: holdfast.v1.RefundResponse
-	(*RecordRequest)(nil),         // 14: holdfast.v1.RecordRequest
-	(*RecordResponse)(nil),        // 15: holdfast.v1.RecordResponse
-	(*ReleaseRequest)(nil),        // 16: holdfast.v1.ReleaseRequest
-	(*ReleaseResponse)(nil),       // 17: holdfast.v1.ReleaseResponse
-	(*LeaseRequest)(nil),          // 18: holdfast.v1.LeaseRequest
-	(*LeaseReturn)(nil),           // 19: holdfast.v1.LeaseReturn
-	(*LeaseResponse)(nil),         // 20: holdfast.v1.LeaseResponse
-	(*timestamppb.Timestamp)(nil), // 21: google.protobuf.Timestamp
+	(*LimitTopRequest)(nil),       // 6: holdfast.v1.LimitTopRequest
+	(*LimitTopResponse)(nil),      // 7: holdfast.v1.LimitTopResponse
+	(*LimitedClient)(nil),         // 8: holdfast.v1.LimitedClient
+	(*LimitResetRequest)(nil),     // 9: holdfast.v1.LimitResetRequest
+	(*LimitResetResponse)(nil),    // 10: holdfast.v1.LimitResetResponse
+	(*ReserveRequest)(nil),        // 11: holdfast.v1.ReserveRequest
+	(*ReserveResponse)(nil),       // 12: holdfast.v1.ReserveResponse
+	(*CommitRequest)(nil),         // 13: holdfast.v1.CommitRequest
+	(*CommitResponse)(nil),        // 14: holdfast.v1.CommitResponse
+	(*RefundRequest)(nil),         // 15: holdfast.v1.RefundRequest
+	(*RefundResponse)(nil),        // 16: holdfast.v1.RefundResponse
+	(*RecordRequest)(nil),         // 17: holdfast.v1.RecordRequest
+	(*RecordResponse)(nil),        // 18: holdfast.v1.RecordResponse
+	(*ReleaseRequest)(nil),        // 19: holdfast.v1.ReleaseRequest
+	(*ReleaseResponse)(nil),       // 20: holdfast.v1.ReleaseResponse
+	(*LeaseRequest)(nil),          // 21: holdfast.v1.LeaseRequest
+	(*LeaseReturn)(nil),           // 22: holdfast.v1.LeaseReturn
+	(*LeaseResponse)(nil),         // 23: holdfast.v1.LeaseResponse
+	(*timestamppb.Timestamp)(nil), // 24: google.protobuf.Timestamp
 }
 var file_holdfast_v1_limit_proto_depIdxs = []int32{
-	21, // 0: holdfast.v1.CheckResponse.reset_time:type_name -> google.protobuf.Timestamp
+	24, // 0: holdfast.v1.CheckResponse.reset_time:type_name -> google.protobuf.Timestamp
 	3,  // 1: holdfast.v1.CheckResponse.limits:type_name -> holdfast.v1.LimitState
-	21, // 2: holdfast.v1.LimitState.reset_time:type_name -> google.protobuf.Timestamp
+	24, // 2: holdfast.v1.LimitState.reset_time:type_name -> google.protobuf.Timestamp
 	3,  // 3: holdfast.v1.LimitStatusResponse.policies:type_name -> holdfast.v1.LimitState
-	1,  // 4: holdfast.v1.ReserveRequest.check:type_name -> holdfast.v1.CheckRequest
-	2,  // 5: holdfast.v1.ReserveResponse.check:type_name -> holdfast.v1.CheckResponse
-	21, // 6: holdfast.v1.ReserveResponse.expires_at:type_name -> google.protobuf.Timestamp
-	3,  // 7: holdfast.v1.RecordResponse.limits:type_name -> holdfast.v1.LimitState
-	1,  // 8: holdfast.v1.LeaseRequest.check:type_name -> holdfast.v1.CheckRequest
-	19, // 9: holdfast.v1.LeaseRequest.returns:type_name -> holdfast.v1.LeaseReturn
-	2,  // 10: holdfast.v1.LeaseResponse.state:type_name -> holdfast.v1.CheckResponse
-	0,  // 11: holdfast.v1.LeaseResponse.on_unavailable:type_name -> holdfast.v1.OnUnavailable
-	1,  // 12: holdfast.v1.Limits.Check:input_type -> holdfast.v1.CheckRequest
-	1,  // 13: holdfast.v1.Limits.Peek:input_type -> holdfast.v1.CheckRequest
-	4,  // 14: holdfast.v1.Limits.Status:input_type -> holdfast.v1.LimitStatusRequest
-	6,  // 15: holdfast.v1.Limits.Reset:input_type -> holdfast.v1.LimitResetRequest
-	8,  // 16: holdfast.v1.Limits.Reserve:input_type -> holdfast.v1.ReserveRequest
-	10, // 17: holdfast.v1.Limits.Commit:input_type -> holdfast.v1.CommitRequest
-	12, // 18: holdfast.v1.Limits.Refund:input_type -> holdfast.v1.RefundRequest
-	14, // 19: holdfast.v1.Limits.Record:input_type -> holdfast.v1.RecordRequest
-	16, // 20: holdfast.v1.Limits.Release:input_type -> holdfast.v1.ReleaseRequest
-	2,  // 21: holdfast.v1.Limits.Check:output_type -> holdfast.v1.CheckResponse
-	2,  // 22: holdfast.v1.Limits.Peek:output_type -> holdfast.v1.CheckResponse
-	5,  // 23: holdfast.v1.Limits.Status:output_type -> holdfast.v1.LimitStatusResponse
-	7,  // 24: holdfast.v1.Limits.Reset:output_type -> holdfast.v1.LimitResetResponse
-	9,  // 25: holdfast.v1.Limits.Reserve:output_type -> holdfast.v1.ReserveResponse
-	11, // 26: holdfast.v1.Limits.Commit:output_type -> holdfast.v1.CommitResponse
-	13, // 27: holdfast.v1.Limits.Refund:output_type -> holdfast.v1.RefundResponse
-	15, // 28: holdfast.v1.Limits.Record:output_type -> holdfast.v1.RecordResponse
-	17, // 29: holdfast.v1.Limits.Release:output_type -> holdfast.v1.ReleaseResponse
-	21, // [21:30] is the sub-list for method output_type
-	12, // [12:21] is the sub-list for method input_type
-	12, // [12:12] is the sub-list for extension type_name
-	12, // [12:12] is the sub-list for extension extendee
-	0,  // [0:12] is the sub-list for field type_name
+	8,  // 4: holdfast.v1.LimitTopResponse.clients:type_name -> holdfast.v1.LimitedClient
+	24, // 5: holdfast.v1.LimitTopResponse.since:type_name -> google.protobuf.Timestamp
+	1,  // 6: holdfast.v1.ReserveRequest.check:type_name -> holdfast.v1.CheckRequest
+	2,  // 7: holdfast.v1.ReserveResponse.check:type_name -> holdfast.v1.CheckResponse
+	24, // 8: holdfast.v1.ReserveResponse.expires_at:type_name -> google.protobuf.Timestamp
+	3,  // 9: holdfast.v1.RecordResponse.limits:type_name -> holdfast.v1.LimitState
+	1,  // 10: holdfast.v1.LeaseRequest.check:type_name -> holdfast.v1.CheckRequest
+	22, // 11: holdfast.v1.LeaseRequest.returns:type_name -> holdfast.v1.LeaseReturn
+	2,  // 12: holdfast.v1.LeaseResponse.state:type_name -> holdfast.v1.CheckResponse
+	0,  // 13: holdfast.v1.LeaseResponse.on_unavailable:type_name -> holdfast.v1.OnUnavailable
+	1,  // 14: holdfast.v1.Limits.Check:input_type -> holdfast.v1.CheckRequest
+	1,  // 15: holdfast.v1.Limits.Peek:input_type -> holdfast.v1.CheckRequest
+	4,  // 16: holdfast.v1.Limits.Status:input_type -> holdfast.v1.LimitStatusRequest
+	6,  // 17: holdfast.v1.Limits.Top:input_type -> holdfast.v1.LimitTopRequest
+	9,  // 18: holdfast.v1.Limits.Reset:input_type -> holdfast.v1.LimitResetRequest
+	11, // 19: holdfast.v1.Limits.Reserve:input_type -> holdfast.v1.ReserveRequest
+	13, // 20: holdfast.v1.Limits.Commit:input_type -> holdfast.v1.CommitRequest
+	15, // 21: holdfast.v1.Limits.Refund:input_type -> holdfast.v1.RefundRequest
+	17, // 22: holdfast.v1.Limits.Record:input_type -> holdfast.v1.RecordRequest
+	19, // 23: holdfast.v1.Limits.Release:input_type -> holdfast.v1.ReleaseRequest
+	2,  // 24: holdfast.v1.Limits.Check:output_type -> holdfast.v1.CheckResponse
+	2,  // 25: holdfast.v1.Limits.Peek:output_type -> holdfast.v1.CheckResponse
+	5,  // 26: holdfast.v1.Limits.Status:output_type -> holdfast.v1.LimitStatusResponse
+	7,  // 27: holdfast.v1.Limits.Top:output_type -> holdfast.v1.LimitTopResponse
+	10, // 28: holdfast.v1.Limits.Reset:output_type -> holdfast.v1.LimitResetResponse
+	12, // 29: holdfast.v1.Limits.Reserve:output_type -> holdfast.v1.ReserveResponse
+	14, // 30: holdfast.v1.Limits.Commit:output_type -> holdfast.v1.CommitResponse
+	16, // 31: holdfast.v1.Limits.Refund:output_type -> holdfast.v1.RefundResponse
+	18, // 32: holdfast.v1.Limits.Record:output_type -> holdfast.v1.RecordResponse
+	20, // 33: holdfast.v1.Limits.Release:output_type -> holdfast.v1.ReleaseResponse
+	24, // [24:34] is the sub-list for method output_type
+	14, // [14:24] is the sub-list for method input_type
+	14, // [14:14] is the sub-list for extension type_name
+	14, // [14:14] is the sub-list for extension extendee
+	0,  // [0:14] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_v1_limit_proto_init() }
@@ -1660,14 +1954,14 @@ func file_holdfast_v1_limit_proto_init() {
 		return
 	}
 	file_holdfast_v1_limit_proto_msgTypes[0].OneofWrappers = []any{}
-	file_holdfast_v1_limit_proto_msgTypes[9].OneofWrappers = []any{}
+	file_holdfast_v1_limit_proto_msgTypes[12].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_v1_limit_proto_rawDesc), len(file_holdfast_v1_limit_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   20,
+			NumMessages:   23,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

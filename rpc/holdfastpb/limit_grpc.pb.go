@@ -22,6 +22,7 @@ const (
 	Limits_Check_FullMethodName   = "/holdfast.v1.Limits/Check"
 	Limits_Peek_FullMethodName    = "/holdfast.v1.Limits/Peek"
 	Limits_Status_FullMethodName  = "/holdfast.v1.Limits/Status"
+	Limits_Top_FullMethodName     = "/holdfast.v1.Limits/Top"
 	Limits_Reset_FullMethodName   = "/holdfast.v1.Limits/Reset"
 	Limits_Reserve_FullMethodName = "/holdfast.v1.Limits/Reserve"
 	Limits_Commit_FullMethodName  = "/holdfast.v1.Limits/Commit"
@@ -43,6 +44,10 @@ type LimitsClient interface {
 	Peek(ctx context.Context, in *CheckRequest, opts ...grpc.CallOption) (*CheckResponse, error)
 	// Status returns the used and remaining quota of each limit that applies.
 	Status(ctx context.Context, in *LimitStatusRequest, opts ...grpc.CallOption) (*LimitStatusResponse, error)
+	// Top lists the clients that were denied most often in the last minutes, in the whole cluster.
+	//
+	// The counts are in the memory of the nodes. A node loses its share when it restarts.
+	Top(ctx context.Context, in *LimitTopRequest, opts ...grpc.CallOption) (*LimitTopResponse, error)
 	// Reset restores the full quota of all limits that apply and ends their reservations. Leased tokens stay in use.
 	Reset(ctx context.Context, in *LimitResetRequest, opts ...grpc.CallOption) (*LimitResetResponse, error)
 	// Reserve takes an estimated number of tokens, for work whose cost is known only afterwards.
@@ -94,6 +99,16 @@ func (c *limitsClient) Status(ctx context.Context, in *LimitStatusRequest, opts 
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(LimitStatusResponse)
 	err := c.cc.Invoke(ctx, Limits_Status_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *limitsClient) Top(ctx context.Context, in *LimitTopRequest, opts ...grpc.CallOption) (*LimitTopResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(LimitTopResponse)
+	err := c.cc.Invoke(ctx, Limits_Top_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -173,6 +188,10 @@ type LimitsServer interface {
 	Peek(context.Context, *CheckRequest) (*CheckResponse, error)
 	// Status returns the used and remaining quota of each limit that applies.
 	Status(context.Context, *LimitStatusRequest) (*LimitStatusResponse, error)
+	// Top lists the clients that were denied most often in the last minutes, in the whole cluster.
+	//
+	// The counts are in the memory of the nodes. A node loses its share when it restarts.
+	Top(context.Context, *LimitTopRequest) (*LimitTopResponse, error)
 	// Reset restores the full quota of all limits that apply and ends their reservations. Leased tokens stay in use.
 	Reset(context.Context, *LimitResetRequest) (*LimitResetResponse, error)
 	// Reserve takes an estimated number of tokens, for work whose cost is known only afterwards.
@@ -208,6 +227,9 @@ func (UnimplementedLimitsServer) Peek(context.Context, *CheckRequest) (*CheckRes
 }
 func (UnimplementedLimitsServer) Status(context.Context, *LimitStatusRequest) (*LimitStatusResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Status not implemented")
+}
+func (UnimplementedLimitsServer) Top(context.Context, *LimitTopRequest) (*LimitTopResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Top not implemented")
 }
 func (UnimplementedLimitsServer) Reset(context.Context, *LimitResetRequest) (*LimitResetResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Reset not implemented")
@@ -298,6 +320,24 @@ func _Limits_Status_Handler(srv interface{}, ctx context.Context, dec func(inter
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(LimitsServer).Status(ctx, req.(*LimitStatusRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Limits_Top_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(LimitTopRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(LimitsServer).Top(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Limits_Top_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(LimitsServer).Top(ctx, req.(*LimitTopRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -428,6 +468,10 @@ var Limits_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Status",
 			Handler:    _Limits_Status_Handler,
+		},
+		{
+			MethodName: "Top",
+			Handler:    _Limits_Top_Handler,
 		},
 		{
 			MethodName: "Reset",

@@ -148,7 +148,7 @@ func (b *checks) Complete(ctx context.Context, i int, d serve.Done) (proto.Messa
 // checked returns the response to a check, and counts its decisions.
 func (l *service) checked(room *answerRoom, p *plan, d decision) *pb.CheckResponse {
 	m := l.answerIn(room, p, d.allowed, d.results, d.now)
-	l.decisions.countAnswer(m)
+	l.countAnswer(p, m)
 	m.ReleaseToken = encodeToken(slots, d.holds)
 	return m
 }

@@ -19,6 +19,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/limits/envoyrls"
 	"github.com/holdfastdb/holdfast/rpc/limits/policy"
+	"github.com/holdfastdb/holdfast/rpc/limits/top"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -47,6 +48,8 @@ type service struct {
 	leases    *leaser
 	batches   sync.Pool // of *checks
 	decisions *decisions
+	rules     *ruleDecisions
+	denials   top.Recorder
 }
 
 func open(env serve.Env) (*serve.Service, error) {
@@ -54,13 +57,14 @@ func open(env serve.Env) (*serve.Service, error) {
 	if err != nil {
 		return nil, err
 	}
-	l := &service{node: env.Node, resolver: resolver, decisions: newDecisions()}
+	l := &service{node: env.Node, resolver: resolver, decisions: newDecisions(), rules: newRuleDecisions()}
 	l.leases = newLeaser(l)
 	envoy, err := envoyrls.New(env.Node, envoyCounters{l})
 	if err != nil {
 		resolver.Close()
 		return nil, err
 	}
+	env.Node.HandleGather(topicTop, l.localTop)
 	p := &policies{node: env.Node}
 	envoyCheck := serve.Handled("ShouldRateLimit", 0, serve.Write, envoy.ShouldRateLimit)
 	envoyCheck.Repair = envoyrls.Repair
@@ -76,6 +80,7 @@ func open(env serve.Env) (*serve.Service, error) {
 			serve.Handled("Record", methodRecord, serve.Write, l.Record),
 			serve.Planned("Peek", methodPeek, serve.Read, l.peek),
 			serve.Planned("Status", methodStatus, serve.Read, l.status),
+			serve.Handled("Top", 0, serve.Read, l.Top),
 			envoyCheck,
 
 			serve.Handled("CreatePolicy", 0, serve.Admin, p.CreatePolicy),
@@ -93,7 +98,7 @@ func open(env serve.Env) (*serve.Service, error) {
 			serve.Handled("DeleteEnvoy", 0, serve.Admin, p.DeleteEnvoy),
 		},
 		Batch:   l.batch,
-		Metrics: []prometheus.Collector{l.decisions.total},
+		Metrics: []prometheus.Collector{l.decisions.total, l.rules.total},
 		HTTP:    map[string]func(http.ResponseWriter, *http.Request) error{"POST /json": envoyJSON(envoy)},
 		Leave:   l.leases.close,
 		Close: func() {
@@ -114,7 +119,8 @@ func (l *service) Check(ctx context.Context, q *pb.CheckRequest) (*pb.CheckRespo
 	}
 	if q.Async && serve.IdempotencyKey(ctx) == "" { // leases do not remember answers
 		if r := l.leases.check(p); r != nil {
-			l.decisions.count(p.matches[0].Policy.Name, !r.Allowed, false)
+			first := p.matches[0].Policy
+			l.count(p, first.Name, first.Scope, !r.Allowed, false)
 			return r, nil
 		}
 	}
@@ -200,15 +206,6 @@ func (l envoyCounters) Credit(ctx context.Context, weights []uint32, matches []p
 	}
 	d, err := record(ctx, p, -1, serve.Anonymous(l.node))
 	return d.results, err
-}
-
-// Decided implements envoyrls.Counters.
-func (l envoyCounters) Decided(domain, rule string, denied, shadow bool) {
-	name := "envoy:" + domain
-	if rule != "" {
-		name += "/" + rule
-	}
-	l.decisions.count(name, denied, shadow)
 }
 
 // peek plans a query for what a check would answer.
@@ -363,7 +360,7 @@ func (l *service) Reserve(ctx context.Context, q *pb.ReserveRequest) (*pb.Reserv
 		return nil, err
 	}
 	r := &pb.ReserveResponse{Check: l.answer(p, d.allowed, d.results, d.now), ReservationId: encodeToken(reservation, d.holds)}
-	l.decisions.countAnswer(r.Check)
+	l.countAnswer(p, r.Check)
 	if len(d.holds) > 0 {
 		r.ExpiresAt = serve.Timestamp(d.now + fsm.Time(p.holdsFor(ttl)))
 	}

@@ -38,6 +38,11 @@ type Node interface {
 	Leader(group uint32) (nodeID string, term uint64, ok bool)
 	// Replica returns this node's replica of a group. Frames that reach the leader directly use it.
 	Replica(group uint32) (Replica, bool)
+	// Gather sends a request to all members, including this node, and returns their answers by node id. It is for state
+	// that is not replicated. Members that fail, are slow or do not know the topic are missing from the result.
+	Gather(ctx context.Context, topic string, request []byte) map[string][]byte
+	// HandleGather sets the function that answers requests for a topic. Topics start with the name of the data type.
+	HandleGather(topic string, answer func(request []byte) ([]byte, error))
 }
 
 // Replica is the replica of a group on this node.

@@ -42,8 +42,9 @@ type Cluster struct {
 
 	Asked atomic.Int64 // number of queries to all shards
 
-	t     testing.TB
-	types []serve.Type
+	t      testing.TB
+	types  []serve.Type
+	topics sync.Map // functions of HandleGather
 
 	mu      sync.Mutex
 	catalog *catalogtest.Shard
@@ -141,6 +142,19 @@ func (c *Cluster) Outlook() rpc.Outlook { return rpc.Outlook{} }
 func (c *Cluster) DiskFree() (uint64, bool) { return 0, false }
 
 func (c *Cluster) ClockOffset() (time.Duration, bool) { return 0, false }
+
+func (c *Cluster) HandleGather(topic string, answer func([]byte) ([]byte, error)) {
+	c.topics.Store(topic, answer)
+}
+
+func (c *Cluster) Gather(_ context.Context, topic string, request []byte) map[string][]byte {
+	if f, ok := c.topics.Load(topic); ok {
+		if answer, err := f.(func([]byte) ([]byte, error))(request); err == nil {
+			return map[string][]byte{"n1": answer}
+		}
+	}
+	return nil
+}
 
 func (c *Cluster) ShardOf(key string) (uint32, bool) {
 	group, err := serve.ShardAt(c, serve.SlotOf(key))

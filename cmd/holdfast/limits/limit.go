@@ -19,13 +19,14 @@ import (
 func New(c *cli.CLI) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "limit",
-		Short: "Rate limits: check, status, record, reset, replay",
+		Short: "Rate limits: check, status, top, record, reset, replay",
 		Example: `  holdfast limit check alice
   holdfast limit check alice --resource /api/orders --weight 3
   holdfast limit status alice
+  holdfast limit top
   holdfast limit replay access.log --algorithm token_bucket --rate 60 --window 60 --key ip`,
 	}
-	cmd.AddCommand(newCheck(c), newStatus(c), newRecord(c), newReset(c), newReplay(c))
+	cmd.AddCommand(newCheck(c), newStatus(c), newTop(c), newRecord(c), newReset(c), newReplay(c))
 	return cmd
 }
 

@@ -10,6 +10,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 
 	"go.yaml.in/yaml/v3"
@@ -49,6 +50,7 @@ type rule struct {
 	shadow    bool
 	quota     bool
 	replaces  []string
+	label     label
 }
 
 // The YAML format.
@@ -111,12 +113,13 @@ func Parse(text string) (*Domain, error) {
 	}
 	domain := &Domain{Name: file.Domain}
 	var err error
-	domain.root, err = domain.compile(file.Descriptors, file.Domain, 0)
+	domain.root, err = domain.compile(file.Descriptors, file.Domain, nil)
 	return domain, err
 }
 
-func (d *Domain) compile(list []yamlDescriptor, path string, depth int) (*level, error) {
-	if depth >= maxDepth {
+// compile compiles the descriptors that are nested in the last of parents.
+func (d *Domain) compile(list []yamlDescriptor, path string, parents []*yamlDescriptor) (*level, error) {
+	if len(parents) >= maxDepth {
 		return nil, fmt.Errorf("%s: nested more than %d levels deep", path, maxDepth)
 	}
 	l := &level{exact: make(map[string]*descriptor)}
@@ -145,11 +148,13 @@ func (d *Domain) compile(list []yamlDescriptor, path string, depth int) (*level,
 		if x.rule, err = compileRule(y, where); err != nil {
 			return nil, err
 		}
+		chain := append(slices.Clip(parents), y)
 		if x.rule != nil {
+			x.rule.label = labelOf(chain)
 			d.Rules++
 		}
 		if len(y.Descriptors) > 0 {
-			if x.below, err = d.compile(y.Descriptors, where, depth+1); err != nil {
+			if x.below, err = d.compile(y.Descriptors, where, chain); err != nil {
 				return nil, err
 			}
 		}

@@ -207,7 +207,7 @@ func (takes) Credit(context.Context, []uint32, []policy.Match) ([]limits.LimitRe
 	return nil, errors.New("unexpected call of Credit")
 }
 
-func (takes) Decided(string, string, bool, bool) {}
+func (takes) Decided(Decision) {}
 
 // counting returns a service that decides like a shard. All weights must be the same.
 func counting(t *testing.T) *Service {

@@ -31,8 +31,8 @@ type Counters interface {
 	Take(ctx context.Context, weights []uint32, all []policy.Match) ([]limits.LimitResult, error)
 	// Credit returns weights[i] tokens to each limit.
 	Credit(ctx context.Context, weights []uint32, all []policy.Match) ([]limits.LimitResult, error)
-	// Decided counts the decision of a rule for the node's metrics. The rule's name may be empty.
-	Decided(domain, rule string, denied, shadow bool)
+	// Decided counts the decision of a rule for the node's statistics.
+	Decided(Decision)
 }
 
 // Service implements envoy.service.ratelimit.v3.RateLimitService.
@@ -95,6 +95,7 @@ func (s *Service) refresh() error {
 // found is the rule for a descriptor. Its fields are empty if none matches.
 type found struct {
 	rule   *rule
+	name   []string // of the counter: key and value of each entry
 	match  policy.Match
 	weight uint32
 	credit bool // return the weight instead of taking it
@@ -123,7 +124,7 @@ func (s *Service) ShouldRateLimit(ctx context.Context, q *rls.RateLimitRequest) 
 	for i := range rules {
 		if f := &rules[i]; f.rule != nil && !f.credit {
 			shadow := f.rule.shadow || f.rule.quota && r.OverallCode == rls.RateLimitResponse_OK
-			s.counters.Decided(q.Domain, f.rule.name, f.over(&results[i]), shadow)
+			s.counters.Decided(f.decision(q.Domain, f.over(&results[i]), shadow))
 		}
 	}
 	return r, nil
@@ -159,7 +160,7 @@ func (s *Service) match(q *rls.RateLimitRequest) []found {
 			continue
 		}
 		replaced = append(replaced, f.rule.replaces...)
-		f.match = limitOf(q.Domain, f.rule, name)
+		f.name, f.match = name, limitOf(q.Domain, f.rule, name)
 	}
 	for i := range rules {
 		if r := rules[i].rule; r != nil && r.name != "" && slices.Contains(replaced, r.name) {
@@ -173,6 +174,7 @@ func (s *Service) match(q *rls.RateLimitRequest) []found {
 // maximum, and the default unit is a day.
 func override(l *ratelimit.RateLimitDescriptor_RateLimitOverride, entries []entry) (*rule, []string) {
 	r := &rule{perUnit: min(l.RequestsPerUnit, limits.MaxRate), unit: strings.ToLower(l.Unit.String()), units: l.UnitMultiplier.GetValue()}
+	r.label.path = overridePath
 	if _, known := windows[r.unit]; !known {
 		r.unit = "day"
 	}

@@ -1,6 +1,8 @@
 package policy
 
 import (
+	"crypto/sha256"
+	"encoding/hex"
 	"fmt"
 	"slices"
 	"strings"
@@ -95,4 +97,22 @@ func (q *Request) SubjectKey() string {
 		q.subjectKey = dimNames[i] + ":" + q.values()[i]
 	}
 	return q.subjectKey
+}
+
+// Describe returns the values of a scope for people to read, separated by spaces. An API key is a secret, so it is
+// replaced by the start of its SHA-256 hash.
+func (q *Request) Describe(scope string) string {
+	bits, _ := scopeBits(scope) // the scope of a policy is valid
+	values := make([]string, 0, len(dimNames))
+	for i, v := range q.values() {
+		if bits&(1<<i) == 0 {
+			continue
+		}
+		if 1<<i == dimAPIKey {
+			sum := sha256.Sum256([]byte(v))
+			v = "sha256:" + hex.EncodeToString(sum[:8])
+		}
+		values = append(values, v)
+	}
+	return strings.Join(values, " ")
 }

@@ -1,0 +1,71 @@
+package limits
+
+import (
+	"context"
+	"time"
+
+	"github.com/holdfastdb/holdfast/client/conn"
+	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
+)
+
+// TopQuery selects the denials that Top lists. All fields are optional.
+type TopQuery struct {
+	// Minutes is the number of whole minutes to include in addition to the current one: 5 by default, at most 60.
+	Minutes uint32
+	// Policy is the name or id of a policy. Domain is a domain of Envoy.
+	Policy, Domain string
+	ClientPrefix   string
+	// PageSize is 100 by default, and at most 1000.
+	PageSize uint32
+	// PageToken is the NextPageToken of the previous page.
+	PageToken string
+}
+
+// TopPage is a page of the most limited clients.
+type TopPage struct {
+	// Clients is sorted by the sum of Denied and ShadowDenied, highest first.
+	Clients []LimitedClient
+	// NextPageToken is empty on the last page.
+	NextPageToken string
+	// TotalDenied and TotalShadowDenied count all denials by the selected policies, regardless of ClientPrefix.
+	TotalDenied, TotalShadowDenied uint64
+	// MaxError is the maximum number of denials that are missing for any client, listed or not. 0 means exact.
+	MaxError uint64
+	// Since is the start of the first minute that is included.
+	Since time.Time
+	// MissingNodes has the names of the nodes that did not answer. Their denials are not included.
+	MissingNodes []string
+}
+
+// LimitedClient has the denials of one client by one policy.
+type LimitedClient struct {
+	// Client has the values of the policy's scope, separated by spaces, with a fingerprint in place of an API key.
+	Client string
+	// Policy is the name of the policy.
+	Policy string
+	// ShadowDenied counts the requests that a shadow policy would have denied.
+	Denied, ShadowDenied uint64
+}
+
+// Top lists the clients that were denied most often in the last minutes, in the whole cluster. It does not include
+// decisions that Async made locally.
+func (l *Limits) Top(ctx context.Context, q TopQuery) (TopPage, error) {
+	var r *pb.LimitTopResponse
+	err := l.c.Unary(ctx, conn.ReadOnly, func(ctx context.Context) (err error) {
+		r, err = pb.NewLimitsClient(l.c).Top(ctx, &pb.LimitTopRequest{
+			Minutes: q.Minutes, Policy: q.Policy, Domain: q.Domain, ClientPrefix: q.ClientPrefix, PageSize: q.PageSize, PageToken: q.PageToken,
+		})
+		return err
+	})
+	if err != nil {
+		return TopPage{}, err
+	}
+	page := TopPage{
+		NextPageToken: r.NextPageToken, TotalDenied: uint64(r.TotalDenied), TotalShadowDenied: uint64(r.TotalShadowDenied),
+		MaxError: uint64(r.MaxError), Since: moment(r.Since), MissingNodes: r.MissingNodes,
+	}
+	for _, c := range r.Clients {
+		page.Clients = append(page.Clients, LimitedClient{c.Client, c.Policy, uint64(c.Denied), uint64(c.ShadowDenied)})
+	}
+	return page, nil
+}

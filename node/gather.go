@@ -1,0 +1,53 @@
+package node
+
+import (
+	"context"
+	"sync"
+	"time"
+
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+)
+
+const (
+	// callGather is the prefix of the calls for topics. It separates them from the node's own calls.
+	callGather = "gather/"
+	// gatherTimeout is how long a call to all members waits for the slowest one.
+	gatherTimeout = 2 * time.Second
+)
+
+// HandleGather sets the function that answers Gather for a topic.
+func (n *Node) HandleGather(topic string, answer func(request []byte) ([]byte, error)) {
+	n.net.Handle(callGather+topic, func(_ context.Context, _ string, request []byte) ([]byte, error) { return answer(request) })
+}
+
+// Gather sends a request to all members, including this node, and returns their answers by node id. Members that do not
+// answer are missing from the result.
+func (n *Node) Gather(ctx context.Context, topic string, request []byte) map[string][]byte {
+	return n.callAll(ctx, callGather+topic, request)
+}
+
+func (n *Node) callAll(ctx context.Context, method string, request []byte) map[string][]byte {
+	t := n.topology.Load()
+	if t == nil {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, gatherTimeout)
+	defer cancel()
+	var mu sync.Mutex
+	var asked sync.WaitGroup
+	all := make(map[string][]byte)
+	for _, node := range t.Nodes {
+		if node.State == catalog.Removed {
+			continue
+		}
+		asked.Go(func() {
+			if answer, err := n.net.Call(ctx, node.ID, method, request); err == nil {
+				mu.Lock()
+				all[node.ID] = answer
+				mu.Unlock()
+			}
+		})
+	}
+	asked.Wait()
+	return all
+}

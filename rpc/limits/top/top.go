@@ -1,0 +1,198 @@
+// Package top finds the clients that are denied most often, in bounded memory.
+//
+// It keeps a Misra-Gries summary for each minute ("Finding repeated elements", 1982). Summaries of several minutes and
+// nodes can be added, and so can their errors. Nodes exchange Query and Report as JSON, so field names must not change.
+package top
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+	"sync"
+)
+
+const (
+	// Minutes is the number of minutes that are kept in addition to the current one.
+	Minutes = 60
+	// capacity is the maximum number of rows in a summary and in the report of a node, and of limits in a summary.
+	capacity = 1000
+	// others is the policy of the limits beyond the capacity.
+	others = "(others)"
+)
+
+// Limit identifies a policy. Only limits of Envoy have a domain.
+type Limit struct{ Policy, Domain string }
+
+// Key identifies a row.
+type Key struct {
+	Limit
+	Client string
+}
+
+// Counts has the numbers of requests that were denied, and that a shadow policy would have denied.
+type Counts struct{ Denied, Shadow uint64 }
+
+func (c Counts) sum() uint64 { return c.Denied + c.Shadow }
+
+func (c *Counts) add(d Counts) {
+	c.Denied += d.Denied
+	c.Shadow += d.Shadow
+}
+
+// Row has the denials of one client by one limit.
+type Row struct {
+	Key
+	Counts
+}
+
+// Compare orders rows by their denials, highest first, and then by key.
+func Compare(a, b Row) int {
+	if c := cmp.Compare(b.sum(), a.sum()); c != 0 {
+		return c
+	}
+	return cmp.Or(strings.Compare(a.Client, b.Client), strings.Compare(a.Policy, b.Policy), strings.Compare(a.Domain, b.Domain))
+}
+
+// Query selects denials. Empty strings match everything.
+type Query struct {
+	First, Last int64 // minutes since 1970, inclusive
+	Limit
+	Prefix string // of the client
+}
+
+func (q *Query) selects(l Limit) bool {
+	return (q.Policy == "" || q.Policy == l.Policy) && (q.Domain == "" || q.Domain == l.Domain)
+}
+
+// Report is the answer to a query.
+type Report struct {
+	Rows []Row // in the order of Compare
+	// Total has the exact counts of the selected limits, for all clients.
+	Total Counts
+	// Error is the maximum number of denials that are missing for any key, with or without a row.
+	Error uint64
+}
+
+// Recorder counts denials. The zero value is ready to use, and its methods are safe for concurrent use.
+type Recorder struct {
+	ring [Minutes + 1]summary
+}
+
+// summary has the denials of one minute.
+type summary struct {
+	mu     sync.Mutex
+	minute int64
+	rows   map[Key]*candidate
+	totals map[Limit]*Counts
+	rounds uint64 // calls of evict; each loses at most one denial of any key
+}
+
+type candidate struct {
+	Counts        // since the row was added
+	weight uint64 // the sum of Counts, minus the rounds since then
+}
+
+// Add counts a denial in a minute since 1970. It copies the strings that it keeps. The caller must limit their length.
+func (r *Recorder) Add(minute int64, l Limit, client string, shadow bool) {
+	one := Counts{Denied: 1}
+	if shadow {
+		one = Counts{Shadow: 1}
+	}
+	s := &r.ring[uint64(minute)%uint64(len(r.ring))]
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.rows == nil || s.minute != minute {
+		s.minute, s.rounds, s.rows, s.totals = minute, 0, make(map[Key]*candidate), make(map[Limit]*Counts)
+	}
+	if len(s.totals) >= capacity && s.totals[l] == nil {
+		l = Limit{Policy: others}
+	}
+	total := s.totals[l]
+	if total == nil {
+		total = new(Counts)
+		s.totals[l.clone()] = total
+	}
+	total.add(one)
+	switch c := s.rows[Key{l, client}]; {
+	case c != nil:
+		c.add(one)
+		c.weight++
+	case len(s.rows) < capacity:
+		s.rows[Key{l.clone(), strings.Clone(client)}] = &candidate{one, 1}
+	default:
+		s.evict()
+	}
+}
+
+func (l Limit) clone() Limit { return Limit{strings.Clone(l.Policy), strings.Clone(l.Domain)} }
+
+// evict lowers all weights by one and deletes the rows that reach 0. Each step undoes one Add, so the amortized cost of
+// Add is constant.
+func (s *summary) evict() {
+	s.rounds++
+	for k, c := range s.rows {
+		if c.weight--; c.weight == 0 {
+			delete(s.rows, k)
+		}
+	}
+}
+
+// Report returns the highest rows that match a query.
+func (r *Recorder) Report(q Query) Report {
+	parts := make([]Report, len(r.ring))
+	for i := range r.ring {
+		parts[i] = r.ring[i].report(&q)
+	}
+	all := Merge(parts)
+	if len(all.Rows) > capacity {
+		all.Error += all.Rows[capacity].sum()
+		all.Rows = all.Rows[:capacity]
+	}
+	return all
+}
+
+// report returns the rows that match a query, in any order.
+func (s *summary) report(q *Query) (r Report) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.minute < q.First || s.minute > q.Last {
+		return r
+	}
+	for l, c := range s.totals {
+		if q.selects(l) {
+			r.Total.add(*c)
+		}
+	}
+	lost := r.Total.sum()
+	for k, c := range s.rows {
+		if !q.selects(k.Limit) {
+			continue
+		}
+		lost -= c.sum()
+		if strings.HasPrefix(k.Client, q.Prefix) {
+			r.Rows = append(r.Rows, Row{k, c.Counts})
+		}
+	}
+	r.Error = min(s.rounds, lost)
+	return r
+}
+
+// Merge returns the sum of reports.
+func Merge(parts []Report) Report {
+	var all Report
+	index := make(map[Key]int)
+	for _, p := range parts {
+		all.Total.add(p.Total)
+		all.Error += p.Error
+		for _, row := range p.Rows {
+			if i, ok := index[row.Key]; ok {
+				all.Rows[i].add(row.Counts)
+				continue
+			}
+			index[row.Key] = len(all.Rows)
+			all.Rows = append(all.Rows, row)
+		}
+	}
+	slices.SortFunc(all.Rows, Compare)
+	return all
+}
