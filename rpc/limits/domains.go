@@ -2,6 +2,7 @@ package limits
 
 import (
 	"context"
+	"fmt"
 	"slices"
 
 	"github.com/holdfastdb/holdfast/fsm"
@@ -19,6 +20,9 @@ func (s *policies) ImportEnvoy(ctx context.Context, q *pb.ImportEnvoyRequest) (*
 	}
 	if err := serve.CheckText("domain", d.Name); err != nil {
 		return nil, err
+	}
+	if d.InnerWildcards && !serve.AllHaveLevel(s.node, 2) {
+		return nil, fmt.Errorf("a * before the end of a value: %w", fsm.ErrTooNew)
 	}
 	if !q.DryRun {
 		known, err := s.domains()

@@ -1,6 +1,7 @@
 package limits
 
 import (
+	"errors"
 	"fmt"
 	"net/http"
 	"net/http/httptest"
@@ -10,6 +11,7 @@ import (
 	ratelimit "github.com/envoyproxy/go-control-plane/envoy/extensions/common/ratelimit/v3"
 	rls "github.com/envoyproxy/go-control-plane/envoy/service/ratelimit/v3"
 
+	"github.com/holdfastdb/holdfast/fsm"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/servetest"
 )
@@ -84,5 +86,16 @@ func TestLabelsOfRulesAreBounded(t *testing.T) {
 	}
 	if want := maxCounted + 1 + maxDetails; len(distinct) != want {
 		t.Errorf("got %d labels, want %d", len(distinct), want)
+	}
+}
+
+func TestInnerWildcardsAreRefusedWhileTheClusterHasAnOlderMember(t *testing.T) {
+	s, n := newPolicies(t)
+	s.node = olderMember{n}
+	for value, want := range map[string]error{"a*": nil, "*a": fsm.ErrTooNew} {
+		q := &pb.ImportEnvoyRequest{DryRun: true, Yaml: fmt.Sprintf("{domain: a, descriptors: [{key: k, value: %q}]}", value)}
+		if _, err := s.ImportEnvoy(t.Context(), q); !errors.Is(err, want) {
+			t.Errorf("%s: got %v, want %v", value, err, want)
+		}
 	}
 }

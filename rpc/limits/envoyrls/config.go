@@ -25,6 +25,8 @@ type Domain struct {
 	root *level
 	// Rules is the number of rate limits.
 	Rules int
+	// InnerWildcards is set if a value has a * before its end. Nodes below feature level 2 ignore such a domain.
+	InnerWildcards bool
 }
 
 // level has the descriptors that are nested in a descriptor, or those of the domain.
@@ -137,12 +139,12 @@ func (d *Domain) compile(list []yamlDescriptor, path string, parents []*yamlDesc
 			return nil, fmt.Errorf("%s: duplicate descriptor", where)
 		}
 		x := &descriptor{key: y.Key, value: y.Value, shared: y.ShareThreshold}
-		wildcard := strings.HasSuffix(y.Value, "*")
+		wildcard := strings.Contains(y.Value, "*")
 		if y.ShareThreshold && !wildcard {
-			return nil, fmt.Errorf("%s: share_threshold needs a value that ends in *", where)
+			return nil, fmt.Errorf("%s: share_threshold needs a value with a *", where)
 		}
 		if strings.Contains(strings.TrimSuffix(y.Value, "*"), "*") {
-			return nil, fmt.Errorf("%s: * is only supported at the end of a value", where)
+			d.InnerWildcards = true
 		}
 		var err error
 		if x.rule, err = compileRule(y, where); err != nil {
@@ -237,13 +239,13 @@ func (d *Domain) find(entries []entry) (*rule, []string) {
 }
 
 func (l *level) match(e entry) *descriptor {
-	if e.value != "" && !strings.HasSuffix(e.value, "*") {
+	if e.value != "" && !strings.Contains(e.value, "*") {
 		if x := l.exact[e.key+"_"+e.value]; x != nil && x.key == e.key {
 			return x
 		}
 	}
 	for _, x := range l.wildcards {
-		if x.key == e.key && strings.HasPrefix(e.value, strings.TrimSuffix(x.value, "*")) {
+		if x.key == e.key && matchWildcard(x.value, e.value) {
 			return x
 		}
 	}
@@ -251,4 +253,20 @@ func (l *level) match(e entry) *descriptor {
 		return x
 	}
 	return nil
+}
+
+// matchWildcard reports whether a value matches a pattern with at least one *. Each * stands for any text, including
+// slashes and the empty text.
+func matchWildcard(pattern, value string) bool {
+	prefix, pattern, _ := strings.Cut(pattern, "*")
+	value, ok := strings.CutPrefix(value, prefix)
+	for ok {
+		part, rest, more := strings.Cut(pattern, "*")
+		if !more {
+			return strings.HasSuffix(value, part)
+		}
+		_, value, ok = strings.Cut(value, part)
+		pattern = rest
+	}
+	return false
 }

@@ -281,7 +281,6 @@ func TestParseErrorsNameTheMistake(t *testing.T) {
 		"too many":            {"domain: a\ndescriptors: [{key: k, rate_limit: {unit: second, requests_per_unit: 4000000000}}]", "1 to 1000000000"},
 		"burst":               {"domain: a\ndescriptors: [{key: k, rate_limit: {unit: second, requests_per_unit: 1, burst_capacity: 2}}]", "burst_capacity"},
 		"negative":            {"domain: a\ndescriptors: [{key: k, rate_limit: {unit: second, requests_per_unit: -1}}]", "invalid configuration"},
-		"star inside":         {"domain: a\ndescriptors: [{key: k, value: 'a*b', " + limit + "}]", "at the end"},
 		"share without star":  {"domain: a\ndescriptors: [{key: k, value: a, share_threshold: true, " + limit + "}]", "share_threshold"},
 		"replaces itself":     {"domain: a\ndescriptors: [{key: k, rate_limit: {name: n, unit: second, requests_per_unit: 1, replaces: [{name: n}]}}]", "replaces"},
 		"too deep":            {deep, "deep"},
@@ -326,4 +325,20 @@ func FuzzParse(f *testing.F) {
 			t.Error("descriptors of different depth share a counter")
 		}
 	})
+}
+
+func TestAWildcardCanBeAnywhereInAValue(t *testing.T) {
+	for pattern, values := range map[string]map[string]bool{
+		"*.example.com": {"a.example.com": true, "*.example.com": true, "example.com": false, "a.example.com.org": false},
+		"/a/*/b/*":      {"/a/1/b/": true, "/a/1/2/b/3": true, "/a/b/": false, "/x/a/1/b/": false},
+		"ab*ba":         {"abba": true, "abbaba": true, "aba": false},
+		"**":            {"": true, "x": true},
+	} {
+		d := parse(t, fmt.Sprintf("{domain: a, descriptors: [{key: k, value: %q, rate_limit: {unlimited: true}}]}", pattern))
+		for value, want := range values {
+			if rule, _ := d.find([]entry{{"k", value}}); (rule != nil) != want {
+				t.Errorf("%q matches %q: got %t, want %t", pattern, value, !want, want)
+			}
+		}
+	}
 }
