@@ -31,8 +31,9 @@ const (
 type Event struct {
 	Kind      EventKind
 	SessionID string
-	// User identifies the session's user. Compare it with UserKeyOf. Events do not contain the user's id, because shards
-	// do not know it. If you need it, call Get.
+	// UserID is the session's user. It is empty if the shard's leader does not have the key to decrypt it.
+	UserID string
+	// User identifies the user even then. Compare it with UserKeyOf.
 	User UserKey
 	// Reason is an EndReason for EventEnded. For EventSuspicious it is network_changed, two_networks, device_changed or
 	// validation_burst.
@@ -160,7 +161,7 @@ func (w *watcher) follow(ctx context.Context, leader grpc.ClientConnInterface) (
 // ping sends pings until the stream ends.
 func (w *watcher) ping(ctx context.Context, st events) {
 	for n := uint64(1); ; n++ {
-		if st.Send(&pb.FollowRequest{Shard: w.shard, Ping: n}) != nil {
+		if st.Send(&pb.FollowRequest{Shard: w.shard, Ping: n, WithUserIds: true}) != nil {
 			return // follow reports the reason
 		}
 		select {
@@ -174,6 +175,7 @@ func (w *watcher) ping(ctx context.Context, st events) {
 func eventOf(m *pb.SessionEvent) Event {
 	id, _ := sessiontoken.ParseID(m.SessionId) // an event of this cluster has a valid id
 	return Event{
-		Kind: EventKind(m.Event), SessionID: m.SessionId, User: userOf(id), Reason: m.Reason, At: moment(m.At), Index: m.Index,
+		Kind: EventKind(m.Event), SessionID: m.SessionId, UserID: m.UserId, User: userOf(id),
+		Reason: m.Reason, At: moment(m.At), Index: m.Index,
 	}
 }

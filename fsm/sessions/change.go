@@ -118,7 +118,7 @@ func rotate(tx *fsm.Tx, q *RotateRequest) (*RefreshResult, error) {
 	r.access = ring{current: []token{next}}
 	r.stepUp, r.seen, r.issued = r.stepUp && !q.Proved, now, now
 	r.put(tx, q.Session)
-	tx.Emit(Event{Kind: EventChanged, Session: q.Session}.append(nil))
+	r.emit(tx, Event{Kind: EventChanged, Session: q.Session})
 	return &RefreshResult{Verdict: Valid, Until: cmp.Or(next.end, r.until), RefreshUntil: r.refreshUntil}, nil
 }
 
@@ -215,7 +215,7 @@ func setAttributes(tx *fsm.Tx, q *SetAttributesRequest) (*Version, error) {
 		r.attributes = true
 		r.put(tx, q.Session)
 	}
-	tx.Emit(Event{Kind: EventChanged, Session: q.Session}.append(nil))
+	r.emit(tx, Event{Kind: EventChanged, Session: q.Session})
 	return &Version{old.version + 1}, nil
 }
 
@@ -262,7 +262,7 @@ func mark(tx *fsm.Tx, q *MarkRequest) (*Done, error) {
 	if err != nil || r == nil {
 		return &Done{}, err
 	}
-	tx.Emit(Event{Kind: EventMarked, Session: q.Session, Mark: q.Sign}.append(nil))
+	r.emit(tx, Event{Kind: EventMarked, Session: q.Session, Mark: q.Sign})
 	if q.Act == EndSession {
 		return &Done{true}, end(tx, q.Session, r, Suspicious)
 	}
@@ -272,7 +272,7 @@ func mark(tx *fsm.Tx, q *MarkRequest) (*Done, error) {
 		r.profile = append([]byte(nil), q.Profile...)
 	}
 	r.put(tx, q.Session)
-	tx.Emit(Event{Kind: EventChanged, Session: q.Session}.append(nil))
+	r.emit(tx, Event{Kind: EventChanged, Session: q.Session})
 	return &Done{true}, nil
 }
 
@@ -308,6 +308,6 @@ func amend(tx *fsm.Tx, q *AmendRequest) (*Done, error) {
 		r.profile = append([]byte(nil), q.Profile...)
 	}
 	r.put(tx, q.Session)
-	tx.Emit(Event{Kind: EventChanged, Session: q.Session}.append(nil))
+	r.emit(tx, Event{Kind: EventChanged, Session: q.Session})
 	return &Done{true}, nil
 }

@@ -148,7 +148,7 @@ func create(tx *fsm.Tx, q *CreateRequest) (*CreateResult, error) {
 	}); err != nil {
 		return nil, err
 	}
-	tx.Emit(Event{Kind: EventCreated, Session: k}.append(nil))
+	r.emit(tx, Event{Kind: EventCreated, Session: k})
 	evicted := 0
 	for _, l := range leaving {
 		if l.reason == Evicted {

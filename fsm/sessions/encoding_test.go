@@ -13,8 +13,8 @@ import (
 
 type codec = fsmtest.Codec[encoder]
 
-// message returns the codec of a request or result, which decodes itself.
-func message[Q any, P interface {
+// formatOf returns the codec of a request or result, which decodes itself.
+func formatOf[Q any, P interface {
 	*Q
 	encoder
 	decoder
@@ -47,7 +47,7 @@ func (e *endedCodec) Append(dst []byte) []byte { return e.append(dst) }
 
 type eventCodec struct{ Event }
 
-func (e *eventCodec) Append(dst []byte) []byte { return e.append(dst) }
+func (e *eventCodec) Append(dst []byte) []byte { return e.appendWith(dst, []byte(e.Profile)) }
 
 var (
 	sampleKey  = Key{UserKey{1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16}, 1<<40 + 3}
@@ -113,7 +113,7 @@ func codecs() map[string]codec {
 
 func requests() map[string]codec {
 	return map[string]codec{
-		"create_request": message[CreateRequest](map[string]encoder{
+		"create_request": formatOf[CreateRequest](map[string]encoder{
 			"plain": &CreateRequest{User: sampleKey.User, Kind: Web, Life: 1, Access: sampleHash, Profile: []byte{}, Attributes: []byte{}},
 			"whole": &CreateRequest{
 				User: sampleKey.User, Kind: API, Idle: MaxLife, Life: MaxLife, Access: sampleHash, Device: 1 << 63, Login: 7,
@@ -121,66 +121,66 @@ func requests() map[string]codec {
 				Sessions: 300, Devices: 1<<32 - 1, Evict: true,
 			},
 		}),
-		"reissue_request": message[ReissueRequest](map[string]encoder{"both": &ReissueRequest{sampleKey, epoch, sampleHash, otherHash}}),
-		"touch_request": message[TouchRequest](map[string]encoder{
+		"reissue_request": formatOf[ReissueRequest](map[string]encoder{"both": &ReissueRequest{sampleKey, epoch, sampleHash, otherHash}}),
+		"touch_request": formatOf[TouchRequest](map[string]encoder{
 			"two": &TouchRequest{[]Use{{sampleKey, epoch}, {Key{Number: 1}, -1}}},
 		}),
-		"refresh_request": message[RefreshRequest](map[string]encoder{
+		"refresh_request": formatOf[RefreshRequest](map[string]encoder{
 			"one":   &RefreshRequest{Session: sampleKey, Family: sampleHash, Token: otherHash, Access: Hash{1}, Next: Hash{2}},
 			"grace": &RefreshRequest{sampleKey, sampleHash, otherHash, Hash{1}, Hash{2}, [kinds]fsm.Millis{0, MaxGrace, 300}, 0},
 			"again": &RefreshRequest{sampleKey, sampleHash, otherHash, Hash{1}, Hash{2}, [kinds]fsm.Millis{}, epoch},
 		}),
-		"amend_request": message[AmendRequest](map[string]encoder{
+		"amend_request": formatOf[AmendRequest](map[string]encoder{
 			"flag": &AmendRequest{sampleKey, true, []byte{}}, "profile": &AmendRequest{sampleKey, false, []byte("sealed")},
 		}),
-		"rotate_request": message[RotateRequest](map[string]encoder{
+		"rotate_request": formatOf[RotateRequest](map[string]encoder{
 			"plain": &RotateRequest{sampleKey, sampleHash, otherHash, false}, "proved": &RotateRequest{sampleKey, sampleHash, otherHash, true},
 		}),
-		"logout_request": message[LogoutRequest](map[string]encoder{
+		"logout_request": formatOf[LogoutRequest](map[string]encoder{
 			"session": &LogoutRequest{sampleKey, sampleHash, ThisSession}, "all": &LogoutRequest{sampleKey, sampleHash, Everywhere},
 		}),
-		"revoke_request": message[RevokeRequest](map[string]encoder{"two": &RevokeRequest{Revoked, []Key{sampleKey, {}}}}),
-		"revoke_user_request": message[RevokeUserRequest](map[string]encoder{
+		"revoke_request": formatOf[RevokeRequest](map[string]encoder{"two": &RevokeRequest{Revoked, []Key{sampleKey, {}}}}),
+		"revoke_user_request": formatOf[RevokeUserRequest](map[string]encoder{
 			"all": &RevokeUserRequest{User: sampleKey.User, Reason: LoggedOut}, "some": &RevokeUserRequest{sampleKey.User, Erased, 1 << 40, 1 << 63},
 		}),
-		"purge_user_request": message[PurgeUserRequest](map[string]encoder{"one": &PurgeUserRequest{sampleKey.User}}),
-		"set_attributes_request": message[SetAttributesRequest](map[string]encoder{
+		"purge_user_request": formatOf[PurgeUserRequest](map[string]encoder{"one": &PurgeUserRequest{sampleKey.User}}),
+		"set_attributes_request": formatOf[SetAttributesRequest](map[string]encoder{
 			"some": &SetAttributesRequest{sampleKey, 300, []byte("sealed")},
 		}),
-		"mark_request": message[MarkRequest](map[string]encoder{
+		"mark_request": formatOf[MarkRequest](map[string]encoder{
 			"end":     &MarkRequest{sampleKey, Burst, EndSession, []byte{}},
 			"profile": &MarkRequest{sampleKey, NetworkChanged, Flag, []byte("sealed")},
 		}),
-		"save_request":       message[SaveRequest](map[string]encoder{"one": &SaveRequest{sampleHash, epoch, []byte("sealed")}}),
-		"drop_request":       message[DropRequest](map[string]encoder{"one": &DropRequest{sampleHash}}),
-		"validate_request":   message[ValidateRequest](map[string]encoder{"one": &ValidateRequest{sampleKey, sampleHash, true}}),
-		"get_request":        message[GetRequest](map[string]encoder{"one": &GetRequest{sampleKey}}),
-		"list_request":       message[ListRequest](map[string]encoder{"one": &ListRequest{sampleKey.User}}),
-		"scan_request":       message[ScanRequest](map[string]encoder{"one": &ScanRequest{sampleKey, MaxScan}}),
-		"counts_request":     message[CountsRequest](map[string]encoder{"one": &CountsRequest{}}),
-		"scan_saved_request": message[ScanSavedRequest](map[string]encoder{"one": &ScanSavedRequest{sampleHash, 1}}),
+		"save_request":       formatOf[SaveRequest](map[string]encoder{"one": &SaveRequest{sampleHash, epoch, []byte("sealed")}}),
+		"drop_request":       formatOf[DropRequest](map[string]encoder{"one": &DropRequest{sampleHash}}),
+		"validate_request":   formatOf[ValidateRequest](map[string]encoder{"one": &ValidateRequest{sampleKey, sampleHash, true}}),
+		"get_request":        formatOf[GetRequest](map[string]encoder{"one": &GetRequest{sampleKey}}),
+		"list_request":       formatOf[ListRequest](map[string]encoder{"one": &ListRequest{sampleKey.User}}),
+		"scan_request":       formatOf[ScanRequest](map[string]encoder{"one": &ScanRequest{sampleKey, MaxScan}}),
+		"counts_request":     formatOf[CountsRequest](map[string]encoder{"one": &CountsRequest{}}),
+		"scan_saved_request": formatOf[ScanSavedRequest](map[string]encoder{"one": &ScanSavedRequest{sampleHash, 1}}),
 	}
 }
 
 func answers() map[string]codec {
 	return map[string]codec{
-		"create_result": message[CreateResult](map[string]encoder{"one": &CreateResult{sampleKey, epoch, epoch + 5, 300}}),
-		"done":          message[Done](map[string]encoder{"found": &Done{true}, "missing": &Done{}}),
-		"count":         message[Count](map[string]encoder{"many": &Count{1<<32 - 1}}),
-		"version":       message[Version](map[string]encoder{"one": &Version{1<<64 - 1}}),
-		"logout_result": message[LogoutResult](map[string]encoder{
+		"create_result": formatOf[CreateResult](map[string]encoder{"one": &CreateResult{sampleKey, epoch, epoch + 5, 300}}),
+		"done":          formatOf[Done](map[string]encoder{"found": &Done{true}, "missing": &Done{}}),
+		"count":         formatOf[Count](map[string]encoder{"many": &Count{1<<32 - 1}}),
+		"version":       formatOf[Version](map[string]encoder{"one": &Version{1<<64 - 1}}),
+		"logout_result": formatOf[LogoutResult](map[string]encoder{
 			"ended": &LogoutResult{Valid, Count{300}}, "unknown": &LogoutResult{Verdict: UnknownToken},
 		}),
-		"refresh_result": message[RefreshResult](map[string]encoder{
+		"refresh_result": formatOf[RefreshResult](map[string]encoder{
 			"valid":  &RefreshResult{Verdict: Valid, Until: epoch, RefreshUntil: epoch + 5},
 			"reused": &RefreshResult{Verdict: ReusedToken},
 		}),
-		"info": message[Info](map[string]encoder{"whole": &sampleInfo, "unknown": &emptyInfo}),
-		"infos": message[Infos](map[string]encoder{
+		"info": formatOf[Info](map[string]encoder{"whole": &sampleInfo, "unknown": &emptyInfo}),
+		"infos": formatOf[Infos](map[string]encoder{
 			"none": &Infos{List: []Info{}}, "more": &Infos{List: []Info{sampleInfo, emptyInfo}, More: true, Next: sampleKey},
 		}),
-		"saved": message[Saved](map[string]encoder{"one": &Saved{true, sampleHash, epoch, []byte("sealed")}}),
-		"saved_list": message[SavedList](map[string]encoder{
+		"saved": formatOf[Saved](map[string]encoder{"one": &Saved{true, sampleHash, epoch, []byte("sealed")}}),
+		"saved_list": formatOf[SavedList](map[string]encoder{
 			"none": &SavedList{List: []Saved{}},
 			"more": &SavedList{[]Saved{{true, sampleHash, epoch, []byte("sealed")}, {true, otherHash, epoch, []byte{}}}, true, otherHash},
 		}),

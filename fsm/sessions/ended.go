@@ -78,7 +78,10 @@ func finish(tx *fsm.Tx, u *user, k Key, r *row, reason Reason) error {
 	}); err != nil {
 		return err
 	}
-	tx.Emit(Event{Kind: EventEnded, Session: k, Reason: reason}.append(nil))
+	r.emit(tx, Event{Kind: EventEnded, Session: k, Reason: reason})
+	if err := notify(tx, k, r, reason); err != nil {
+		return err
+	}
 	if reason == Erased {
 		return nil
 	}
@@ -120,6 +123,8 @@ func sweep(tx *fsm.Tx, key []byte) error {
 		return sweepEnded(tx, key)
 	case len(key) == 1+len(Hash{}) && key[0] == prefixSaved:
 		return sweepSaved(tx, key)
+	case len(key) == 1+8 && key[0] == prefixClosed:
+		return sweepClosed(tx, key)
 	}
 	return fmt.Errorf("%w: session key %x in the expiry index", fsm.ErrCorrupt, key)
 }

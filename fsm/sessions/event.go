@@ -24,18 +24,43 @@ type Event struct {
 	Session Key
 	Reason  Reason
 	Mark    Sign
+	Profile string // sealed; only set by DecodeEvent
 }
 
-func (e Event) append(dst []byte) []byte {
-	dst = e.Session.Append(append(dst, byte(e.Kind)))
-	return append(dst, byte(e.Reason), byte(e.Mark))
+const (
+	eventBytes = 3 + KeyBytes
+	// eventProfile is set in the last byte of an event, next to its mark, if the profile follows.
+	eventProfile = 0x80
+)
+
+// emit emits an event about the session, with its profile.
+func (r *row) emit(tx *fsm.Tx, e Event) {
+	b := make([]byte, 0, eventBytes+binary.MaxVarintLen16+len(r.profile))
+	tx.Emit(e.appendWith(b, r.profile))
 }
+
+func (e Event) appendWith(dst, profile []byte) []byte {
+	dst = e.Session.Append(append(dst, byte(e.Kind)))
+	if len(profile) == 0 {
+		return append(dst, byte(e.Reason), byte(e.Mark))
+	}
+	return appendSealed(append(dst, byte(e.Reason), byte(e.Mark)|eventProfile), profile)
+}
+
+// IsEnd reports whether an event of any data type is the end of a session.
+func IsEnd(e fsm.Event) bool { return e.Type == TypeID && e.Body[0] == byte(EventEnded) }
 
 // DecodeEvent decodes the body of an event of this data type.
 func DecodeEvent(b []byte) (e Event, err error) {
 	d := wire.NewDecoder(b)
 	e.Kind, e.Session = EventKind(d.Byte()), decodeKey(&d)
 	e.Reason, e.Mark = Reason(d.Byte()), Sign(d.Byte())
+	if e.Mark&eventProfile != 0 {
+		e.Mark &^= eventProfile
+		if e.Profile = string(decodeSealed(&d, MaxProfile)); e.Profile == "" {
+			d.Fail()
+		}
+	}
 	return e, d.End("session event")
 }
 

@@ -54,6 +54,9 @@ const (
 	prefixAttributes = 'a' // Key: version and sealed attributes
 	prefixEnded      = 'e' // Key: an ended session
 	prefixSaved      = 'x' // Hash: a session of a framework
+	prefixOutboxes   = 'o' // nothing: the outboxes of all receivers
+	prefixClosed     = 'd' // receiver: the outbox of a deleted receiver, until it is empty
+	prefixNotice     = 'n' // receiver, queue, position: a logout notice
 	keyCounts        = "c"
 )
 

@@ -105,6 +105,7 @@ func (s *shard) entry(e fsm.Entry) fsm.Outcome {
 			s.t.Fatalf("event %+v of a session that has ended", e)
 		}
 		s.over[e.Session] = e.Kind == EventEnded
+		e.Profile = "" // tests of the service check it
 		s.events = append(s.events, e)
 	}
 	return out

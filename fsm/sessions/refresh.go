@@ -193,7 +193,7 @@ func (r *row) exchanged(tx *fsm.Tx, k Key) *RefreshResult {
 	// Never make until earlier, because the entry in the expiry index would be too late.
 	r.until = max(r.until, min(tx.Now()+fsm.Time(r.life), r.refreshUntil))
 	r.put(tx, k)
-	tx.Emit(Event{Kind: EventChanged, Session: k}.append(nil))
+	r.emit(tx, Event{Kind: EventChanged, Session: k})
 	return &RefreshResult{Verdict: Valid, Until: r.until, RefreshUntil: r.refreshUntil}
 }
 

@@ -11,6 +11,7 @@
 // behavior at feature level 0, row.go a stored session, user.go the record of a user, ended.go the history of ended
 // sessions, and counts.go the statistics. The commands are in create.go, refresh.go, revoke.go, logout.go and
 // change.go, and the queries in query.go. saved.go stores the sessions of frameworks that generate their own tokens.
+// outbox.go queues logout notices for other services.
 //
 // # Invariants
 //
@@ -20,7 +21,10 @@
 //   - If a refresh token is used after the grace period that follows its exchange, its session ends.
 package sessions
 
-import "github.com/holdfastdb/holdfast/fsm"
+import (
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+)
 
 // TypeID is the data type's number.
 const TypeID = 3
@@ -41,6 +45,8 @@ const (
 	OpDrop          = 12
 	OpLogout        = 13
 	OpAmend         = 14
+	OpSubscribe     = 15
+	OpAttempts      = 16
 
 	OpValidate  = 64
 	OpGet       = 65
@@ -50,6 +56,8 @@ const (
 	OpCounts    = 69
 	OpFindSaved = 70
 	OpScanSaved = 71
+	OpOutboxes  = 72
+	OpNotices   = 73
 )
 
 // Type returns the data type.
@@ -72,6 +80,8 @@ func Type() fsm.Type {
 			fsm.Command(OpDrop, "drop", drop),
 			fsm.Command(OpLogout, "logout", logout),
 			fsm.Command(OpAmend, "amend", amend).Since(1),
+			message.Command(OpSubscribe, "subscribe", subscribe).Since(2),
+			message.Command(OpAttempts, "attempts", recordAttempts).Since(2),
 			fsm.PointOp(OpValidate, "validate", validate),
 			fsm.PointOp(OpGet, "get", get),
 			fsm.QueryOp(OpList, "list", list),
@@ -80,6 +90,8 @@ func Type() fsm.Type {
 			fsm.PointOp(OpCounts, "counts", counted),
 			fsm.PointOp(OpFindSaved, "find_saved", findSaved),
 			fsm.QueryOp(OpScanSaved, "scan_saved", scanSaved),
+			message.Query(OpOutboxes, "outboxes", readOutboxes),
+			message.Query(OpNotices, "notices", nextNotices),
 		},
 		Sweep: sweep,
 		Check: check,

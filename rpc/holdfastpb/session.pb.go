@@ -2049,7 +2049,9 @@ type FollowRequest struct {
 	// The shard to follow. Only used in the first request.
 	Shard uint32 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
 	// Number that is repeated in the response to this ping.
-	Ping          uint64 `protobuf:"varint,2,opt,name=ping,proto3" json:"ping,omitempty"`
+	Ping uint64 `protobuf:"varint,2,opt,name=ping,proto3" json:"ping,omitempty"`
+	// Set user_id in events. Only used in the first request.
+	WithUserIds   bool `protobuf:"varint,3,opt,name=with_user_ids,json=withUserIds,proto3" json:"with_user_ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2096,6 +2098,13 @@ func (x *FollowRequest) GetPing() uint64 {
 		return x.Ping
 	}
 	return 0
+}
+
+func (x *FollowRequest) GetWithUserIds() bool {
+	if x != nil {
+		return x.WithUserIds
+	}
+	return false
 }
 
 type FollowResponse struct {
@@ -2160,8 +2169,10 @@ type SessionEvent struct {
 	// or validation_burst.
 	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
 	// Index of the log entry that caused the event.
-	Index         uint64                 `protobuf:"varint,4,opt,name=index,proto3" json:"index,omitempty"`
-	At            *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=at,proto3" json:"at,omitempty"`
+	Index uint64                 `protobuf:"varint,4,opt,name=index,proto3" json:"index,omitempty"`
+	At    *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=at,proto3" json:"at,omitempty"`
+	// Only with with_user_ids. Empty if the node does not have the key to decrypt it.
+	UserId        string `protobuf:"bytes,6,opt,name=user_id,json=userId,proto3" json:"user_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2229,6 +2240,13 @@ func (x *SessionEvent) GetAt() *timestamppb.Timestamp {
 		return x.At
 	}
 	return nil
+}
+
+func (x *SessionEvent) GetUserId() string {
+	if x != nil {
+		return x.UserId
+	}
+	return ""
 }
 
 var File_holdfast_v1_session_proto protoreflect.FileDescriptor
@@ -2443,20 +2461,22 @@ const file_holdfast_v1_session_proto_rawDesc = "" +
 	"\r_max_sessionsB\x0e\n" +
 	"\f_max_devicesB\b\n" +
 	"\x06_burstB\x10\n" +
-	"\x0e_refresh_grace\"9\n" +
+	"\x0e_refresh_grace\"]\n" +
 	"\rFollowRequest\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x12\n" +
-	"\x04ping\x18\x02 \x01(\x04R\x04ping\"W\n" +
+	"\x04ping\x18\x02 \x01(\x04R\x04ping\x12\"\n" +
+	"\rwith_user_ids\x18\x03 \x01(\bR\vwithUserIds\"W\n" +
 	"\x0eFollowResponse\x121\n" +
 	"\x06events\x18\x01 \x03(\v2\x19.holdfast.v1.SessionEventR\x06events\x12\x12\n" +
-	"\x04pong\x18\x02 \x01(\x04R\x04pong\"\x9d\x01\n" +
+	"\x04pong\x18\x02 \x01(\x04R\x04pong\"\xb6\x01\n" +
 	"\fSessionEvent\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\tR\tsessionId\x12\x14\n" +
 	"\x05event\x18\x02 \x01(\tR\x05event\x12\x16\n" +
 	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x14\n" +
 	"\x05index\x18\x04 \x01(\x04R\x05index\x12*\n" +
-	"\x02at\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x02at2\xa4\x10\n" +
+	"\x02at\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\x12\x17\n" +
+	"\auser_id\x18\x06 \x01(\tR\x06userId2\xa4\x10\n" +
 	"\bSessions\x12d\n" +
 	"\x06Create\x12!.holdfast.v1.CreateSessionRequest\x1a\x1a.holdfast.v1.SessionTokens\"\x1b\x82\xd3\xe4\x93\x02\x15:\x01*\"\x10/api/v1/sessions\x12{\n" +
 	"\bValidate\x12#.holdfast.v1.ValidateSessionRequest\x1a$.holdfast.v1.ValidateSessionResponse\"$\x82\xd3\xe4\x93\x02\x1e:\x01*\"\x19/api/v1/sessions/validate\x12n\n" +

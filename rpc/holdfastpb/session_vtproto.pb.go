@@ -1888,6 +1888,16 @@ func (m *FollowRequest) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.WithUserIds {
+		i--
+		if m.WithUserIds {
+			dAtA[i] = 1
+		} else {
+			dAtA[i] = 0
+		}
+		i--
+		dAtA[i] = 0x18
+	}
 	if m.Ping != 0 {
 		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Ping))
 		i--
@@ -1980,6 +1990,13 @@ func (m *SessionEvent) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 	if m.unknownFields != nil {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
+	}
+	if len(m.UserId) > 0 {
+		i -= len(m.UserId)
+		copy(dAtA[i:], m.UserId)
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(len(m.UserId)))
+		i--
+		dAtA[i] = 0x32
 	}
 	if m.At != nil {
 		size, err := (*timestamppb.Timestamp)(m.At).MarshalToSizedBufferVT(dAtA[:i])
@@ -2762,6 +2779,9 @@ func (m *FollowRequest) SizeVT() (n int) {
 	if m.Ping != 0 {
 		n += 1 + protohelpers.SizeOfVarint(uint64(m.Ping))
 	}
+	if m.WithUserIds {
+		n += 2
+	}
 	n += len(m.unknownFields)
 	return n
 }
@@ -2808,6 +2828,10 @@ func (m *SessionEvent) SizeVT() (n int) {
 	}
 	if m.At != nil {
 		l = (*timestamppb.Timestamp)(m.At).SizeVT()
+		n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
+	}
+	l = len(m.UserId)
+	if l > 0 {
 		n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
 	}
 	n += len(m.unknownFields)

@@ -33,6 +33,9 @@ func (s *service) Follow(st grpc.BidiStreamingServer[pb.FollowRequest, pb.Follow
 	ctx, cancel := context.WithCancel(st.Context())
 	defer cancel()
 	f := &follower{wake: make(chan struct{}, 1), pings: make(chan uint64, 1)}
+	if first.WithUserIds {
+		f.userID = s.userID
+	}
 	stop := replica.Watch(f.applied)
 	defer stop()
 	f.pings <- first.Ping
@@ -84,6 +87,16 @@ type follower struct {
 	behind bool
 	wake   chan struct{}
 	pings  chan uint64
+	userID func(sessions.Event) string // nil if the follower wants no user ids
+}
+
+// userID returns the user of an event, or "" if this node cannot decrypt the profile.
+func (s *service) userID(e sessions.Event) string {
+	var profile pb.SessionProfile
+	if s.openAs([]byte(e.Profile), e.Session.User, profilePart, &profile) != nil {
+		return ""
+	}
+	return profile.UserId
 }
 
 // shardEvent is an event from the shard.
@@ -126,12 +139,15 @@ var signNames = [...]string{
 	sessions.TwoNetworks: "two_networks",
 }
 
-func eventMessage(body []byte, index uint64, at fsm.Time) (*pb.SessionEvent, error) {
+func (f *follower) message(body []byte, index uint64, at fsm.Time) (*pb.SessionEvent, error) {
 	e, err := sessions.DecodeEvent(body)
 	if err != nil {
 		return nil, err
 	}
 	m := &pb.SessionEvent{SessionId: idOf(e.Session).String(), Event: eventNames[e.Kind], Index: index, At: serve.Timestamp(at)}
+	if f.userID != nil {
+		m.UserId = f.userID(e)
+	}
 	switch e.Kind {
 	case sessions.EventEnded:
 		m.Reason = e.Reason.String()
@@ -156,7 +172,7 @@ func (f *follower) send(st grpc.BidiStreamingServer[pb.FollowRequest, pb.FollowR
 	m := &pb.FollowResponse{Events: make([]*pb.SessionEvent, len(events)), Pong: pong}
 	for i, e := range events {
 		var err error
-		if m.Events[i], err = eventMessage(e.body, e.index, e.at); err != nil {
+		if m.Events[i], err = f.message(e.body, e.index, e.at); err != nil {
 			return err
 		}
 	}

@@ -17,20 +17,21 @@ import (
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/seal"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/sessions/notices"
 	"github.com/holdfastdb/holdfast/rpc/sessions/sessiontoken"
 )
 
 // Type is the data type of sessions.
 var Type = serve.Type{
 	State:    sessions.Type(),
-	Services: []protoreflect.FullName{"holdfast.v1.Sessions"},
-	REST:     []serve.Gateway{serve.REST(pb.RegisterSessionsHandlerClient, pb.NewSessionsClient)},
+	Services: []protoreflect.FullName{"holdfast.v1.Sessions", notices.ServiceName},
+	REST:     []serve.Gateway{serve.REST(pb.RegisterSessionsHandlerClient, pb.NewSessionsClient), notices.REST},
 	Open: func(env serve.Env) (*serve.Service, error) {
 		s, err := open(env)
 		if err != nil {
 			return nil, err
 		}
-		return s.service(), nil
+		return s.withNotices(env, nil)
 	},
 }
 

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"strconv"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/encoding/protojson"
@@ -43,7 +44,7 @@ func watch(ctx context.Context, c *cli.CLI) (err error) {
 		return err
 	}
 	if c.Format == "table" {
-		if err := eventLine(c.Stdout, "AT", "EVENT", "REASON", "SESSION", "SHARD"); err != nil {
+		if err := eventLine(c.Stdout, "AT", "EVENT", "REASON", "SESSION", "SHARD", "USER"); err != nil {
 			return fmt.Errorf("write the header: %w", err)
 		}
 	}
@@ -70,10 +71,10 @@ func watch(ctx context.Context, c *cli.CLI) (err error) {
 func printEvent(c *cli.CLI, e *client.SessionEvent) error {
 	if c.Format == "table" {
 		at := e.At.UTC().Format("2006-01-02T15:04:05.000Z")
-		return eventLine(c.Stdout, at, string(e.Kind), e.Reason, e.SessionID, count(e.Shard))
+		return eventLine(c.Stdout, at, string(e.Kind), e.Reason, e.SessionID, count(e.Shard), strconv.Quote(e.UserID))
 	}
 	text, err := protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true}.Marshal(&pb.SessionEvent{
-		SessionId: e.SessionID, Event: string(e.Kind), Reason: e.Reason, Index: e.Index, At: timestamppb.New(e.At),
+		SessionId: e.SessionID, UserId: e.UserID, Event: string(e.Kind), Reason: e.Reason, Index: e.Index, At: timestamppb.New(e.At),
 	})
 	if err != nil {
 		return err
@@ -100,7 +101,7 @@ func printEvent(c *cli.CLI, e *client.SessionEvent) error {
 }
 
 // eventLine prints columns of fixed width, because the width of later events is not known yet.
-func eventLine(out io.Writer, at, event, reason, session, shard string) error {
-	_, err := fmt.Fprintf(out, "%-24s  %-10s  %-16s  %-36s  %s\n", at, event, reason, session, shard)
+func eventLine(out io.Writer, at, event, reason, session, shard, user string) error {
+	_, err := fmt.Fprintf(out, "%-24s  %-10s  %-16s  %-36s  %-5s  %s\n", at, event, reason, session, shard, user)
 	return err
 }

@@ -18,6 +18,7 @@ func TestWatchPrintsEvents(t *testing.T) {
 	for _, want := range [][2]string{{"created", ""}, {"ended", "logged_out"}} {
 		var e struct {
 			ID     string `json:"session_id"`
+			User   string `json:"user_id"`
 			Event  string `json:"event"`
 			Reason string `json:"reason"`
 			At     string `json:"at"`
@@ -32,7 +33,7 @@ func TestWatchPrintsEvents(t *testing.T) {
 				break
 			}
 		}
-		if e.Event != want[0] || e.Reason != want[1] || e.Shard == 0 || e.Index == 0 || e.At == "" {
+		if e.Event != want[0] || e.Reason != want[1] || e.User != "seen" || e.Shard == 0 || e.Index == 0 || e.At == "" {
 			t.Errorf("%+v, want %v", e, want)
 		}
 	}

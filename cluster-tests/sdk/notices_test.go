@@ -1,0 +1,102 @@
+package sdk_test
+
+import (
+	"crypto"
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
+	"crypto/x509"
+	"encoding/pem"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"sync"
+	"sync/atomic"
+	"testing"
+
+	"github.com/coreos/go-oidc/v3/oidc"
+
+	"github.com/holdfastdb/holdfast/client/holdfasttest"
+	"github.com/holdfastdb/holdfast/client/sessions"
+)
+
+// The receiver verifies tokens with go-oidc, as a relying party does.
+func TestLogoutTokensAreValidAndSurviveTheirLeader(t *testing.T) {
+	const issuer = "https://id.example.com"
+	var (
+		verifier atomic.Pointer[oidc.IDTokenVerifier] // nil while the receiver is down
+		accepted sync.Map                             // users by session
+	)
+	receiver := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		v := verifier.Load()
+		if v == nil {
+			w.WriteHeader(http.StatusServiceUnavailable)
+			return
+		}
+		token, err := v.VerifyLogout(r.Context(), r.PostFormValue("logout_token"))
+		if err != nil {
+			t.Log(err)
+			w.WriteHeader(http.StatusBadRequest)
+			return
+		}
+		accepted.Store(token.SessionID, token.Subject)
+	}))
+	defer receiver.Close()
+	must := func(_ any, err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	own := holdfasttest.Start(t, 3)
+	s := own.Client().Sessions()
+	ended := make(map[string]string)
+	end := func(user string) {
+		login, err := s.Create(t.Context(), sessions.Login{UserID: user})
+		must(login, err)
+		must(s.Logout(t.Context(), login.Token))
+		ended[login.SessionID] = user
+	}
+	allAccepted := func() bool {
+		for id, user := range ended {
+			if got, _ := accepted.Load(id); got != user {
+				return false
+			}
+		}
+		return true
+	}
+
+	must(s.PutReceiver(t.Context(), &sessions.PutReceiverRequest{Name: "wiki", Url: receiver.URL, Protocol: "oidc", Issuer: issuer, Audience: "wiki"}))
+	for i := range 20 {
+		end(fmt.Sprint("user-", i))
+	}
+	eventually(t, "a backlog and an error", func() bool {
+		list, _ := s.Receivers(t.Context())
+		return len(list) == 1 && list[0].Backlog == 20 && list[0].LastError != ""
+	})
+	leader := 0
+	eventually(t, "a leader", func() bool {
+		leader = (leader + 1) % 3
+		n := own.Node(leader).Node
+		shard, _ := n.ShardOf("user-0")
+		id, _, _ := n.Leader(shard)
+		return id == n.ID()
+	})
+	own.StopNode(leader)
+	config := &oidc.Config{ClientID: "wiki", SupportedSigningAlgs: []string{oidc.RS256, oidc.ES256}}
+	verifier.Store(oidc.NewVerifier(issuer, oidc.NewRemoteKeySet(t.Context(), own.URL((leader+1)%3)+"/.well-known/jwks.json"), config))
+	eventually(t, "tokens signed with the generated key", allAccepted)
+
+	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	must(key, err)
+	der, err := x509.MarshalPKCS8PrivateKey(key)
+	must(der, err)
+	eventually(t, "the key is set", func() bool { // the first call may go to the stopped node
+		_, err := s.SetLogoutKey(t.Context(), &sessions.SetLogoutKeyRequest{PrivateKey: string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der}))})
+		return err == nil
+	})
+	verifier.Store(oidc.NewVerifier(issuer, &oidc.StaticKeySet{PublicKeys: []crypto.PublicKey{key.Public()}}, config))
+	end("ann")
+	eventually(t, "a token signed with the issuer's key", allAccepted)
+	must(nil, s.DeleteReceiver(t.Context(), "wiki"))
+}

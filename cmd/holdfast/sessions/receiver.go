@@ -1,0 +1,80 @@
+package sessions
+
+import (
+	"os"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+func newReceiver(c *cli.CLI) *cobra.Command {
+	const service = "holdfast.sessions.v1.LogoutNotices/"
+	cmd := c.Parent("receiver", "Services that are notified when sessions end: put, list, delete, set-key",
+		cli.Verb{
+			Use: "put NAME URL", Short: "Create or replace a receiver; a generated secret is shown only once",
+			Example: `  holdfast session receiver put chat https://chat.example.com/hooks/logout
+  holdfast session receiver put audit https://audit.example.com/in --reasons revoked --reasons suspicious --secret-file secret.txt
+  holdfast session receiver put wiki https://wiki.example.com/logout --protocol oidc --issuer https://id.example.com --audience wiki`,
+			Method: service + "PutReceiver", Args: []string{"name", "url"}, Columns: []string{"name", "secret"},
+			Flags: map[string]string{
+				"protocol":    "webhook (default), or oidc for OpenID Connect Back-Channel Logout",
+				"reasons":     "only this reason, repeatable: logged_out, revoked, idle, expired, evicted, refresh_reuse, suspicious, erased",
+				"service":     "only sessions of this service",
+				"issuer":      "for oidc: the claim iss",
+				"audience":    "for oidc: the receiver's client id",
+				"max_backlog": "notices that may wait in each shard (default 100000)",
+				"secret":      "for webhook: `file` with the secret (default: keep it, or generate one)",
+			},
+		},
+		cli.Verb{
+			Use: "list", Short: "List the receivers with their backlog and last error",
+			Example: "  holdfast session receiver list\n  holdfast session receiver list -o json", Method: service + "ListReceivers",
+			Columns: []string{"name", "protocol", "url", "backlog", "delivered", "dropped", "missing_shards", "last_error"},
+		},
+		cli.Verb{
+			Use: "delete NAME", Short: "Delete a receiver and its backlog", Example: "  holdfast session receiver delete chat",
+			Method: service + "DeleteReceiver", Args: []string{"name"},
+		},
+		cli.Verb{
+			Use: "set-key", Short: "Replace the key that signs the logout tokens of OpenID Connect",
+			Example: "  holdfast session receiver set-key --private-key-file issuer.pem --key-id 2026-01\n  holdfast session receiver set-key --generate",
+			Method:  service + "SetLogoutKey", Columns: []string{"key_id", "algorithm"},
+			Flags: map[string]string{
+				"private_key": "PEM `file` with an RSA or P-256 key", "generate": "generate an RSA key",
+				"key_id": "the key's id in the issuer's key set (default: its thumbprint)",
+			},
+		},
+	)
+	for _, verb := range cmd.Commands() {
+		for _, name := range []string{"secret", "private-key"} {
+			if f := verb.Flags().Lookup(name); f != nil {
+				fromFile(verb, f)
+			}
+		}
+	}
+	return cmd
+}
+
+// fromFile hides a flag and offers --NAME-file instead, because other users of a machine can read command lines.
+func fromFile(cmd *cobra.Command, f *pflag.Flag) {
+	f.Hidden = true
+	name := f.Name + "-file"
+	path := cmd.Flags().String(name, "", f.Usage)
+	cmd.PreRunE = func(*cobra.Command, []string) error {
+		if !cmd.Flags().Changed(name) {
+			return nil
+		}
+		b, err := os.ReadFile(*path)
+		if err != nil {
+			return cli.UsageErrorf("--%s: %w", name, err)
+		}
+		text := strings.TrimSpace(string(b))
+		if text == "" {
+			return cli.UsageErrorf("--%s: %s is empty", name, *path)
+		}
+		return f.Value.Set(text)
+	}
+}

@@ -1,0 +1,38 @@
+package sessions
+
+import (
+	"github.com/holdfastdb/holdfast/fsm/sessions"
+	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
+	noticepb "github.com/holdfastdb/holdfast/rpc/pb/sessions"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/sessions/notices"
+	"github.com/holdfastdb/holdfast/rpc/webhook"
+)
+
+// withNotices returns the operations of sessions together with those of logout notices. dial is nil except in tests.
+func (s *service) withNotices(env serve.Env, dial webhook.Dialer) (*serve.Service, error) {
+	own := s.service()
+	n, err := notices.Open(env, s.describeNotice, dial)
+	if err != nil {
+		own.Close()
+		return nil, err
+	}
+	both := *own
+	both.Ops, both.Metrics, both.HTTP = append(both.Ops, n.Ops...), append(both.Metrics, n.Metrics...), n.HTTP
+	both.Close = func() {
+		n.Close()
+		own.Close()
+	}
+	return &both, nil
+}
+
+// describeNotice decrypts a notice.
+func (s *service) describeNotice(n *noticepb.Notice) (notices.Ended, error) {
+	k := sessions.DecodeKey(n.Session)
+	var p pb.SessionProfile
+	err := s.openAs(n.SealedProfile, k.User, profilePart, &p)
+	return notices.Ended{
+		SessionID: idOf(k).String(), UserID: p.UserId, Type: kinds[n.Kind].name, Reason: sessions.Reason(n.Reason).String(),
+		Login: p.Login, Service: p.Service,
+	}, err
+}

@@ -1,0 +1,121 @@
+// Package webhook sends HTTP requests to other services, signed as https://www.standardwebhooks.com specifies. Retries
+// are up to the caller.
+package webhook
+
+import (
+	"bytes"
+	"context"
+	"crypto/hmac"
+	"crypto/rand"
+	"crypto/sha256"
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/url"
+	"strconv"
+	"strings"
+	"time"
+)
+
+const (
+	secretPrefix = "whsec_"
+	timeout      = 15 * time.Second
+	maxURL       = 1024
+	maxResponse  = 64 << 10 // bytes that are read of the header, and of the body
+)
+
+// NewSecret returns a random secret.
+func NewSecret() string {
+	var key [32]byte
+	_, _ = rand.Read(key[:]) // never fails
+	return secretPrefix + base64.StdEncoding.EncodeToString(key[:])
+}
+
+// ParseSecret returns the key in a secret.
+func ParseSecret(secret string) ([]byte, error) {
+	text, ok := strings.CutPrefix(secret, secretPrefix)
+	key, err := base64.StdEncoding.DecodeString(text)
+	if !ok || err != nil || len(key) < 24 || len(key) > 64 {
+		return nil, errors.New("secret must be whsec_ followed by 24 to 64 bytes in base64")
+	}
+	return key, nil
+}
+
+// CheckURL returns an error if target is not a valid URL for a receiver.
+func CheckURL(target string) error {
+	u, err := url.Parse(target)
+	switch {
+	case len(target) > maxURL:
+		return fmt.Errorf("url has %d bytes, the maximum is %d", len(target), maxURL)
+	case err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Hostname() == "":
+		return errors.New("url must be an http or https URL")
+	case u.User != nil || u.Fragment != "":
+		return errors.New("url must not have a user, a password or a fragment")
+	}
+	return nil
+}
+
+// Client sends requests. It follows no redirects, and is safe for concurrent use.
+type Client struct{ transport *http.Transport }
+
+// Dialer opens connections, like net.Dialer.DialContext.
+type Dialer func(ctx context.Context, network, address string) (net.Conn, error)
+
+// NewClient returns a client. If dial is nil, it uses the network, and the proxy that the environment names.
+func NewClient(dial Dialer) *Client {
+	t := &http.Transport{
+		DialContext: dial, ForceAttemptHTTP2: true, TLSHandshakeTimeout: timeout, MaxResponseHeaderBytes: maxResponse,
+		MaxIdleConnsPerHost: 32, IdleConnTimeout: time.Minute,
+		HTTP2: &http.HTTP2Config{SendPingTimeout: timeout}, // otherwise retries would reuse a dead connection
+	}
+	if dial == nil {
+		t.DialContext, t.Proxy = (&net.Dialer{Timeout: timeout}).DialContext, http.ProxyFromEnvironment
+	}
+	return &Client{t}
+}
+
+// Close closes idle connections.
+func (c *Client) Close() { c.transport.CloseIdleConnections() }
+
+// Send signs a JSON body with a key from ParseSecret and posts it. All attempts of a message must have the same id.
+func (c *Client) Send(ctx context.Context, target string, key []byte, id string, body []byte) error {
+	now := strconv.FormatInt(time.Now().Unix(), 10)
+	return c.Post(ctx, target, http.Header{
+		"Content-Type":      {"application/json"},
+		"Webhook-Id":        {id},
+		"Webhook-Timestamp": {now},
+		"Webhook-Signature": {sign(key, id, now, body)},
+	}, body)
+}
+
+func sign(key []byte, id, timestamp string, body []byte) string {
+	mac := hmac.New(sha256.New, key)
+	mac.Write([]byte(id + "." + timestamp + "."))
+	mac.Write(body)
+	return "v1," + base64.StdEncoding.EncodeToString(mac.Sum(nil))
+}
+
+// Post posts a body without signing it. It returns an error unless a status of 2xx arrives within 15 seconds. Errors
+// contain neither the path of the URL nor the body of the response.
+func (c *Client) Post(ctx context.Context, target string, header http.Header, body []byte) error {
+	ctx, cancel := context.WithTimeoutCause(ctx, timeout, fmt.Errorf("the receiver did not answer within %v", timeout))
+	defer cancel()
+	q, err := http.NewRequestWithContext(ctx, http.MethodPost, target, bytes.NewReader(body))
+	if err != nil {
+		return errors.New("the URL is not valid")
+	}
+	q.Header = header
+	r, err := c.transport.RoundTrip(q)
+	if err != nil {
+		return err
+	}
+	defer r.Body.Close()
+	_, _ = io.CopyN(io.Discard, r.Body, maxResponse) // so that the connection can be reused
+	if r.StatusCode/100 != 2 {
+		return fmt.Errorf("the receiver answered with status %d", r.StatusCode)
+	}
+	return nil
+}
