@@ -1361,6 +1361,199 @@ func (x *EraseUserRequest) GetUserId() string {
 	return ""
 }
 
+// SearchSessionsRequest selects the sessions that match all given conditions. The first four are those of
+// RevokeMatchingRequest.
+type SearchSessionsRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Type          string                 `protobuf:"bytes,1,opt,name=type,proto3" json:"type,omitempty"`
+	Device        string                 `protobuf:"bytes,2,opt,name=device,proto3" json:"device,omitempty"`
+	CreatedBefore *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=created_before,json=createdBefore,proto3" json:"created_before,omitempty"`
+	IpRange       string                 `protobuf:"bytes,4,opt,name=ip_range,json=ipRange,proto3" json:"ip_range,omitempty"`
+	UserId        string                 `protobuf:"bytes,5,opt,name=user_id,json=userId,proto3" json:"user_id,omitempty"`
+	// Only sessions that were created at this time or later.
+	CreatedAfter *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=created_after,json=createdAfter,proto3" json:"created_after,omitempty"`
+	// Only sessions that are flagged or require a step-up.
+	Suspicious bool `protobuf:"varint,7,opt,name=suspicious,proto3" json:"suspicious,omitempty"`
+	// Only sessions with an impersonator.
+	Impersonated bool   `protobuf:"varint,8,opt,name=impersonated,proto3" json:"impersonated,omitempty"`
+	Service      string `protobuf:"bytes,9,opt,name=service,proto3" json:"service,omitempty"`
+	// Maximum number of sessions: 1 to 500, 100 by default.
+	PageSize uint32 `protobuf:"varint,10,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
+	// next_page_token of the previous page.
+	PageToken     string `protobuf:"bytes,11,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SearchSessionsRequest) Reset() {
+	*x = SearchSessionsRequest{}
+	mi := &file_holdfast_v1_session_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SearchSessionsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SearchSessionsRequest) ProtoMessage() {}
+
+func (x *SearchSessionsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_session_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SearchSessionsRequest.ProtoReflect.Descriptor instead.
+func (*SearchSessionsRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_session_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *SearchSessionsRequest) GetType() string {
+	if x != nil {
+		return x.Type
+	}
+	return ""
+}
+
+func (x *SearchSessionsRequest) GetDevice() string {
+	if x != nil {
+		return x.Device
+	}
+	return ""
+}
+
+func (x *SearchSessionsRequest) GetCreatedBefore() *timestamppb.Timestamp {
+	if x != nil {
+		return x.CreatedBefore
+	}
+	return nil
+}
+
+func (x *SearchSessionsRequest) GetIpRange() string {
+	if x != nil {
+		return x.IpRange
+	}
+	return ""
+}
+
+func (x *SearchSessionsRequest) GetUserId() string {
+	if x != nil {
+		return x.UserId
+	}
+	return ""
+}
+
+func (x *SearchSessionsRequest) GetCreatedAfter() *timestamppb.Timestamp {
+	if x != nil {
+		return x.CreatedAfter
+	}
+	return nil
+}
+
+func (x *SearchSessionsRequest) GetSuspicious() bool {
+	if x != nil {
+		return x.Suspicious
+	}
+	return false
+}
+
+func (x *SearchSessionsRequest) GetImpersonated() bool {
+	if x != nil {
+		return x.Impersonated
+	}
+	return false
+}
+
+func (x *SearchSessionsRequest) GetService() string {
+	if x != nil {
+		return x.Service
+	}
+	return ""
+}
+
+func (x *SearchSessionsRequest) GetPageSize() uint32 {
+	if x != nil {
+		return x.PageSize
+	}
+	return 0
+}
+
+func (x *SearchSessionsRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+type SearchSessionsResponse struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Sessions []*Session             `protobuf:"bytes,1,rep,name=sessions,proto3" json:"sessions,omitempty"`
+	// Empty on the last page. The work of a call is bounded, so earlier pages can be short or empty.
+	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	// Number of sessions that could not be checked, because the node does not have the key that encrypts their data.
+	Unreadable    uint32 `protobuf:"varint,3,opt,name=unreadable,proto3" json:"unreadable,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SearchSessionsResponse) Reset() {
+	*x = SearchSessionsResponse{}
+	mi := &file_holdfast_v1_session_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SearchSessionsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SearchSessionsResponse) ProtoMessage() {}
+
+func (x *SearchSessionsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_session_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SearchSessionsResponse.ProtoReflect.Descriptor instead.
+func (*SearchSessionsResponse) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_session_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *SearchSessionsResponse) GetSessions() []*Session {
+	if x != nil {
+		return x.Sessions
+	}
+	return nil
+}
+
+func (x *SearchSessionsResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
+func (x *SearchSessionsResponse) GetUnreadable() uint32 {
+	if x != nil {
+		return x.Unreadable
+	}
+	return 0
+}
+
 // RevokeMatchingRequest selects the sessions that match all given conditions. At least one condition is required.
 type RevokeMatchingRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1380,7 +1573,7 @@ type RevokeMatchingRequest struct {
 
 func (x *RevokeMatchingRequest) Reset() {
 	*x = RevokeMatchingRequest{}
-	mi := &file_holdfast_v1_session_proto_msgTypes[19]
+	mi := &file_holdfast_v1_session_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1392,7 +1585,7 @@ func (x *RevokeMatchingRequest) String() string {
 func (*RevokeMatchingRequest) ProtoMessage() {}
 
 func (x *RevokeMatchingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_session_proto_msgTypes[19]
+	mi := &file_holdfast_v1_session_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1405,7 +1598,7 @@ func (x *RevokeMatchingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeMatchingRequest.ProtoReflect.Descriptor instead.
 func (*RevokeMatchingRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_session_proto_rawDescGZIP(), []int{19}
+	return file_holdfast_v1_session_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *RevokeMatchingRequest) GetType() string {
@@ -1469,7 +1662,7 @@ type RevokeMatchingResponse struct {
 
 func (x *RevokeMatchingResponse) Reset() {
 	*x = RevokeMatchingResponse{}
-	mi := &file_holdfast_v1_session_proto_msgTypes[20]
+	mi := &file_holdfast_v1_session_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1481,7 +1674,7 @@ func (x *RevokeMatchingResponse) String() string {
 func (*RevokeMatchingResponse) ProtoMessage() {}
 
 func (x *RevokeMatchingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_session_proto_msgTypes[20]
+	mi := &file_holdfast_v1_session_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1494,7 +1687,7 @@ func (x *RevokeMatchingResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeMatchingResponse.ProtoReflect.Descriptor instead.
 func (*RevokeMatchingResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_session_proto_rawDescGZIP(), []int{20}
+	return file_holdfast_v1_session_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *RevokeMatchingResponse) GetScanned() uint32 {
@@ -1540,7 +1733,7 @@ type SessionStatsRequest struct {
 
 func (x *SessionStatsRequest) Reset() {
 	*x = SessionStatsRequest{}
-	mi := &file_holdfast_v1_session_proto_msgTypes[21]
+	mi := &file_holdfast_v1_session_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1552,7 +1745,7 @@ func (x *SessionStatsRequest) String() string {
 func (*SessionStatsRequest) ProtoMessage() {}
 
 func (x *SessionStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_session_proto_msgTypes[21]
+	mi := &file_holdfast_v1_session_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1565,7 +1758,7 @@ func (x *SessionStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionStatsRequest.ProtoReflect.Descriptor instead.
 func (*SessionStatsRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_session_proto_rawDescGZIP(), []int{21}
+	return file_holdfast_v1_session_proto_rawDescGZIP(), []int{23}
 }
 
 type SessionStats struct {
@@ -1582,7 +1775,7 @@ type SessionStats struct {
 
 func (x *SessionStats) Reset() {
 	*x = SessionStats{}
-	mi := &file_holdfast_v1_session_proto_msgTypes[22]
+	mi := &file_holdfast_v1_session_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1594,7 +1787,7 @@ func (x *SessionStats) String() string {
 func (*SessionStats) ProtoMessage() {}
 
 func (x *SessionStats) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_session_proto_msgTypes[22]
+	mi := &file_holdfast_v1_session_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1607,7 +1800,7 @@ func (x *SessionStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionStats.ProtoReflect.Descriptor instead.
 func (*SessionStats) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_session_proto_rawDescGZIP(), []int{22}
+	return file_holdfast_v1_session_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *SessionStats) GetActive() map[string]float64 {
@@ -1639,7 +1832,7 @@ type ListSessionPoliciesRequest struct {
 
 func (x *ListSessionPoliciesRequest) Reset() {
 	*x = ListSessionPoliciesRequest{}
-	mi := &file_holdfast_v1_session_proto_msgTypes[23]
+	mi := &file_holdfast_v1_session_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1651,7 +1844,7 @@ func (x *ListSessionPoliciesRequest) String() string {
 func (*ListSessionPoliciesRequest) ProtoMessage() {}
 
 func (x *ListSessionPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_session_proto_msgTypes[23]
+	mi := &file_holdfast_v1_session_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1664,7 +1857,7 @@ func (x *ListSessionPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSessionPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*ListSessionPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_session_proto_rawDescGZIP(), []int{23}
+	return file_holdfast_v1_session_proto_rawDescGZIP(), []int{25}
 }
 
 type ListSessionPoliciesResponse struct {
@@ -1676,7 +1869,7 @@ type ListSessionPoliciesResponse struct {
 
 func (x *ListSessionPoliciesResponse) Reset() {
 	*x = ListSessionPoliciesResponse{}
-	mi := &file_holdfast_v1_session_proto_msgTypes[24]
+	mi := &file_holdfast_v1_session_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1688,7 +1881,7 @@ func (x *ListSessionPoliciesResponse) String() string {
 func (*ListSessionPoliciesResponse) ProtoMessage() {}
 
 func (x *ListSessionPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_session_proto_msgTypes[24]
+	mi := &file_holdfast_v1_session_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1701,7 +1894,7 @@ func (x *ListSessionPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSessionPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*ListSessionPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_session_proto_rawDescGZIP(), []int{24}
+	return file_holdfast_v1_session_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ListSessionPoliciesResponse) GetPolicies() []*SessionPolicy {
@@ -1746,7 +1939,7 @@ type SessionPolicy struct {
 
 func (x *SessionPolicy) Reset() {
 	*x = SessionPolicy{}
-	mi := &file_holdfast_v1_session_proto_msgTypes[25]
+	mi := &file_holdfast_v1_session_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1758,7 +1951,7 @@ func (x *SessionPolicy) String() string {
 func (*SessionPolicy) ProtoMessage() {}
 
 func (x *SessionPolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_session_proto_msgTypes[25]
+	mi := &file_holdfast_v1_session_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1771,7 +1964,7 @@ func (x *SessionPolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionPolicy.ProtoReflect.Descriptor instead.
 func (*SessionPolicy) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_session_proto_rawDescGZIP(), []int{25}
+	return file_holdfast_v1_session_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *SessionPolicy) GetType() string {
@@ -1911,7 +2104,7 @@ type PutSessionPolicyRequest struct {
 
 func (x *PutSessionPolicyRequest) Reset() {
 	*x = PutSessionPolicyRequest{}
-	mi := &file_holdfast_v1_session_proto_msgTypes[26]
+	mi := &file_holdfast_v1_session_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1923,7 +2116,7 @@ func (x *PutSessionPolicyRequest) String() string {
 func (*PutSessionPolicyRequest) ProtoMessage() {}
 
 func (x *PutSessionPolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_session_proto_msgTypes[26]
+	mi := &file_holdfast_v1_session_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1936,7 +2129,7 @@ func (x *PutSessionPolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutSessionPolicyRequest.ProtoReflect.Descriptor instead.
 func (*PutSessionPolicyRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_session_proto_rawDescGZIP(), []int{26}
+	return file_holdfast_v1_session_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *PutSessionPolicyRequest) GetType() string {
@@ -2058,7 +2251,7 @@ type FollowRequest struct {
 
 func (x *FollowRequest) Reset() {
 	*x = FollowRequest{}
-	mi := &file_holdfast_v1_session_proto_msgTypes[27]
+	mi := &file_holdfast_v1_session_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2070,7 +2263,7 @@ func (x *FollowRequest) String() string {
 func (*FollowRequest) ProtoMessage() {}
 
 func (x *FollowRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_session_proto_msgTypes[27]
+	mi := &file_holdfast_v1_session_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2083,7 +2276,7 @@ func (x *FollowRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FollowRequest.ProtoReflect.Descriptor instead.
 func (*FollowRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_session_proto_rawDescGZIP(), []int{27}
+	return file_holdfast_v1_session_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *FollowRequest) GetShard() uint32 {
@@ -2118,7 +2311,7 @@ type FollowResponse struct {
 
 func (x *FollowResponse) Reset() {
 	*x = FollowResponse{}
-	mi := &file_holdfast_v1_session_proto_msgTypes[28]
+	mi := &file_holdfast_v1_session_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2130,7 +2323,7 @@ func (x *FollowResponse) String() string {
 func (*FollowResponse) ProtoMessage() {}
 
 func (x *FollowResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_session_proto_msgTypes[28]
+	mi := &file_holdfast_v1_session_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2143,7 +2336,7 @@ func (x *FollowResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FollowResponse.ProtoReflect.Descriptor instead.
 func (*FollowResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_session_proto_rawDescGZIP(), []int{28}
+	return file_holdfast_v1_session_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *FollowResponse) GetEvents() []*SessionEvent {
@@ -2179,7 +2372,7 @@ type SessionEvent struct {
 
 func (x *SessionEvent) Reset() {
 	*x = SessionEvent{}
-	mi := &file_holdfast_v1_session_proto_msgTypes[29]
+	mi := &file_holdfast_v1_session_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2191,7 +2384,7 @@ func (x *SessionEvent) String() string {
 func (*SessionEvent) ProtoMessage() {}
 
 func (x *SessionEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_session_proto_msgTypes[29]
+	mi := &file_holdfast_v1_session_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2204,7 +2397,7 @@ func (x *SessionEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionEvent.ProtoReflect.Descriptor instead.
 func (*SessionEvent) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_session_proto_rawDescGZIP(), []int{29}
+	return file_holdfast_v1_session_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *SessionEvent) GetSessionId() string {
@@ -2381,7 +2574,29 @@ const file_holdfast_v1_session_proto_rawDesc = "" +
 	"\x06except\x18\x02 \x01(\tR\x06except\x12\x14\n" +
 	"\x05login\x18\x03 \x01(\tR\x05login\"+\n" +
 	"\x10EraseUserRequest\x12\x17\n" +
-	"\auser_id\x18\x01 \x01(\tR\x06userId\"\xce\x01\n" +
+	"\auser_id\x18\x01 \x01(\tR\x06userId\"\x95\x03\n" +
+	"\x15SearchSessionsRequest\x12\x12\n" +
+	"\x04type\x18\x01 \x01(\tR\x04type\x12\x16\n" +
+	"\x06device\x18\x02 \x01(\tR\x06device\x12A\n" +
+	"\x0ecreated_before\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\rcreatedBefore\x12\x19\n" +
+	"\bip_range\x18\x04 \x01(\tR\aipRange\x12\x17\n" +
+	"\auser_id\x18\x05 \x01(\tR\x06userId\x12?\n" +
+	"\rcreated_after\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\fcreatedAfter\x12\x1e\n" +
+	"\n" +
+	"suspicious\x18\a \x01(\bR\n" +
+	"suspicious\x12\"\n" +
+	"\fimpersonated\x18\b \x01(\bR\fimpersonated\x12\x18\n" +
+	"\aservice\x18\t \x01(\tR\aservice\x12\x1b\n" +
+	"\tpage_size\x18\n" +
+	" \x01(\rR\bpageSize\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\v \x01(\tR\tpageToken\"\x92\x01\n" +
+	"\x16SearchSessionsResponse\x120\n" +
+	"\bsessions\x18\x01 \x03(\v2\x14.holdfast.v1.SessionR\bsessions\x12&\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x1e\n" +
+	"\n" +
+	"unreadable\x18\x03 \x01(\rR\n" +
+	"unreadable\"\xce\x01\n" +
 	"\x15RevokeMatchingRequest\x12\x12\n" +
 	"\x04type\x18\x01 \x01(\tR\x04type\x12\x16\n" +
 	"\x06device\x18\x02 \x01(\tR\x06device\x12A\n" +
@@ -2476,7 +2691,7 @@ const file_holdfast_v1_session_proto_rawDesc = "" +
 	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x14\n" +
 	"\x05index\x18\x04 \x01(\x04R\x05index\x12*\n" +
 	"\x02at\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\x12\x17\n" +
-	"\auser_id\x18\x06 \x01(\tR\x06userId2\xa4\x10\n" +
+	"\auser_id\x18\x06 \x01(\tR\x06userId2\x91\x11\n" +
 	"\bSessions\x12d\n" +
 	"\x06Create\x12!.holdfast.v1.CreateSessionRequest\x1a\x1a.holdfast.v1.SessionTokens\"\x1b\x82\xd3\xe4\x93\x02\x15:\x01*\"\x10/api/v1/sessions\x12{\n" +
 	"\bValidate\x12#.holdfast.v1.ValidateSessionRequest\x1a$.holdfast.v1.ValidateSessionResponse\"$\x82\xd3\xe4\x93\x02\x1e:\x01*\"\x19/api/v1/sessions/validate\x12n\n" +
@@ -2491,7 +2706,8 @@ const file_holdfast_v1_session_proto_rawDesc = "" +
 	"\aHistory\x12 .holdfast.v1.ListSessionsRequest\x1a!.holdfast.v1.ListSessionsResponse\"0\x82\xd3\xe4\x93\x02*\x12(/api/v1/users/{user_id}/sessions/history\x12t\n" +
 	"\n" +
 	"RevokeUser\x12\x1e.holdfast.v1.RevokeUserRequest\x1a\x1c.holdfast.v1.RevokedSessions\"(\x82\xd3\xe4\x93\x02\"* /api/v1/users/{user_id}/sessions\x12i\n" +
-	"\tEraseUser\x12\x1d.holdfast.v1.EraseUserRequest\x1a\x1c.holdfast.v1.RevokedSessions\"\x1f\x82\xd3\xe4\x93\x02\x19*\x17/api/v1/users/{user_id}\x12}\n" +
+	"\tEraseUser\x12\x1d.holdfast.v1.EraseUserRequest\x1a\x1c.holdfast.v1.RevokedSessions\"\x1f\x82\xd3\xe4\x93\x02\x19*\x17/api/v1/users/{user_id}\x12k\n" +
+	"\x06Search\x12\".holdfast.v1.SearchSessionsRequest\x1a#.holdfast.v1.SearchSessionsResponse\"\x18\x82\xd3\xe4\x93\x02\x12\x12\x10/api/v1/sessions\x12}\n" +
 	"\x0eRevokeMatching\x12\".holdfast.v1.RevokeMatchingRequest\x1a#.holdfast.v1.RevokeMatchingResponse\"\"\x82\xd3\xe4\x93\x02\x1c:\x01*\"\x17/api/v1/sessions:revoke\x12c\n" +
 	"\x05Stats\x12 .holdfast.v1.SessionStatsRequest\x1a\x19.holdfast.v1.SessionStats\"\x1d\x82\xd3\xe4\x93\x02\x17\x12\x15/api/v1/session-stats\x12\x83\x01\n" +
 	"\fListPolicies\x12'.holdfast.v1.ListSessionPoliciesRequest\x1a(.holdfast.v1.ListSessionPoliciesResponse\" \x82\xd3\xe4\x93\x02\x1a\x12\x18/api/v1/session-policies\x12y\n" +
@@ -2510,7 +2726,7 @@ func file_holdfast_v1_session_proto_rawDescGZIP() []byte {
 	return file_holdfast_v1_session_proto_rawDescData
 }
 
-var file_holdfast_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
+var file_holdfast_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 35)
 var file_holdfast_v1_session_proto_goTypes = []any{
 	(*CreateSessionRequest)(nil),        // 0: holdfast.v1.CreateSessionRequest
 	(*SessionTokens)(nil),               // 1: holdfast.v1.SessionTokens
@@ -2531,89 +2747,96 @@ var file_holdfast_v1_session_proto_goTypes = []any{
 	(*ListSessionsResponse)(nil),        // 16: holdfast.v1.ListSessionsResponse
 	(*RevokeUserRequest)(nil),           // 17: holdfast.v1.RevokeUserRequest
 	(*EraseUserRequest)(nil),            // 18: holdfast.v1.EraseUserRequest
-	(*RevokeMatchingRequest)(nil),       // 19: holdfast.v1.RevokeMatchingRequest
-	(*RevokeMatchingResponse)(nil),      // 20: holdfast.v1.RevokeMatchingResponse
-	(*SessionStatsRequest)(nil),         // 21: holdfast.v1.SessionStatsRequest
-	(*SessionStats)(nil),                // 22: holdfast.v1.SessionStats
-	(*ListSessionPoliciesRequest)(nil),  // 23: holdfast.v1.ListSessionPoliciesRequest
-	(*ListSessionPoliciesResponse)(nil), // 24: holdfast.v1.ListSessionPoliciesResponse
-	(*SessionPolicy)(nil),               // 25: holdfast.v1.SessionPolicy
-	(*PutSessionPolicyRequest)(nil),     // 26: holdfast.v1.PutSessionPolicyRequest
-	(*FollowRequest)(nil),               // 27: holdfast.v1.FollowRequest
-	(*FollowResponse)(nil),              // 28: holdfast.v1.FollowResponse
-	(*SessionEvent)(nil),                // 29: holdfast.v1.SessionEvent
-	nil,                                 // 30: holdfast.v1.SessionStats.ActiveEntry
-	nil,                                 // 31: holdfast.v1.SessionStats.CreatedEntry
-	nil,                                 // 32: holdfast.v1.SessionStats.EndedEntry
-	(*structpb.Struct)(nil),             // 33: google.protobuf.Struct
-	(*timestamppb.Timestamp)(nil),       // 34: google.protobuf.Timestamp
+	(*SearchSessionsRequest)(nil),       // 19: holdfast.v1.SearchSessionsRequest
+	(*SearchSessionsResponse)(nil),      // 20: holdfast.v1.SearchSessionsResponse
+	(*RevokeMatchingRequest)(nil),       // 21: holdfast.v1.RevokeMatchingRequest
+	(*RevokeMatchingResponse)(nil),      // 22: holdfast.v1.RevokeMatchingResponse
+	(*SessionStatsRequest)(nil),         // 23: holdfast.v1.SessionStatsRequest
+	(*SessionStats)(nil),                // 24: holdfast.v1.SessionStats
+	(*ListSessionPoliciesRequest)(nil),  // 25: holdfast.v1.ListSessionPoliciesRequest
+	(*ListSessionPoliciesResponse)(nil), // 26: holdfast.v1.ListSessionPoliciesResponse
+	(*SessionPolicy)(nil),               // 27: holdfast.v1.SessionPolicy
+	(*PutSessionPolicyRequest)(nil),     // 28: holdfast.v1.PutSessionPolicyRequest
+	(*FollowRequest)(nil),               // 29: holdfast.v1.FollowRequest
+	(*FollowResponse)(nil),              // 30: holdfast.v1.FollowResponse
+	(*SessionEvent)(nil),                // 31: holdfast.v1.SessionEvent
+	nil,                                 // 32: holdfast.v1.SessionStats.ActiveEntry
+	nil,                                 // 33: holdfast.v1.SessionStats.CreatedEntry
+	nil,                                 // 34: holdfast.v1.SessionStats.EndedEntry
+	(*structpb.Struct)(nil),             // 35: google.protobuf.Struct
+	(*timestamppb.Timestamp)(nil),       // 36: google.protobuf.Timestamp
 }
 var file_holdfast_v1_session_proto_depIdxs = []int32{
-	33, // 0: holdfast.v1.CreateSessionRequest.device:type_name -> google.protobuf.Struct
-	33, // 1: holdfast.v1.CreateSessionRequest.attributes:type_name -> google.protobuf.Struct
-	34, // 2: holdfast.v1.SessionTokens.expires_at:type_name -> google.protobuf.Timestamp
-	34, // 3: holdfast.v1.SessionTokens.refresh_expires_at:type_name -> google.protobuf.Timestamp
-	33, // 4: holdfast.v1.ValidateSessionRequest.device:type_name -> google.protobuf.Struct
+	35, // 0: holdfast.v1.CreateSessionRequest.device:type_name -> google.protobuf.Struct
+	35, // 1: holdfast.v1.CreateSessionRequest.attributes:type_name -> google.protobuf.Struct
+	36, // 2: holdfast.v1.SessionTokens.expires_at:type_name -> google.protobuf.Timestamp
+	36, // 3: holdfast.v1.SessionTokens.refresh_expires_at:type_name -> google.protobuf.Timestamp
+	35, // 4: holdfast.v1.ValidateSessionRequest.device:type_name -> google.protobuf.Struct
 	12, // 5: holdfast.v1.ValidateSessionResponse.session:type_name -> holdfast.v1.Session
-	34, // 6: holdfast.v1.Session.created_at:type_name -> google.protobuf.Timestamp
-	34, // 7: holdfast.v1.Session.last_seen_at:type_name -> google.protobuf.Timestamp
-	34, // 8: holdfast.v1.Session.expires_at:type_name -> google.protobuf.Timestamp
-	34, // 9: holdfast.v1.Session.refresh_expires_at:type_name -> google.protobuf.Timestamp
-	33, // 10: holdfast.v1.Session.device:type_name -> google.protobuf.Struct
-	33, // 11: holdfast.v1.Session.attributes:type_name -> google.protobuf.Struct
-	34, // 12: holdfast.v1.Session.ended_at:type_name -> google.protobuf.Timestamp
-	33, // 13: holdfast.v1.SetAttributesRequest.set:type_name -> google.protobuf.Struct
-	33, // 14: holdfast.v1.SetAttributesResponse.attributes:type_name -> google.protobuf.Struct
+	36, // 6: holdfast.v1.Session.created_at:type_name -> google.protobuf.Timestamp
+	36, // 7: holdfast.v1.Session.last_seen_at:type_name -> google.protobuf.Timestamp
+	36, // 8: holdfast.v1.Session.expires_at:type_name -> google.protobuf.Timestamp
+	36, // 9: holdfast.v1.Session.refresh_expires_at:type_name -> google.protobuf.Timestamp
+	35, // 10: holdfast.v1.Session.device:type_name -> google.protobuf.Struct
+	35, // 11: holdfast.v1.Session.attributes:type_name -> google.protobuf.Struct
+	36, // 12: holdfast.v1.Session.ended_at:type_name -> google.protobuf.Timestamp
+	35, // 13: holdfast.v1.SetAttributesRequest.set:type_name -> google.protobuf.Struct
+	35, // 14: holdfast.v1.SetAttributesResponse.attributes:type_name -> google.protobuf.Struct
 	12, // 15: holdfast.v1.ListSessionsResponse.sessions:type_name -> holdfast.v1.Session
-	34, // 16: holdfast.v1.RevokeMatchingRequest.created_before:type_name -> google.protobuf.Timestamp
-	30, // 17: holdfast.v1.SessionStats.active:type_name -> holdfast.v1.SessionStats.ActiveEntry
-	31, // 18: holdfast.v1.SessionStats.created:type_name -> holdfast.v1.SessionStats.CreatedEntry
-	32, // 19: holdfast.v1.SessionStats.ended:type_name -> holdfast.v1.SessionStats.EndedEntry
-	25, // 20: holdfast.v1.ListSessionPoliciesResponse.policies:type_name -> holdfast.v1.SessionPolicy
-	34, // 21: holdfast.v1.SessionPolicy.updated_at:type_name -> google.protobuf.Timestamp
-	29, // 22: holdfast.v1.FollowResponse.events:type_name -> holdfast.v1.SessionEvent
-	34, // 23: holdfast.v1.SessionEvent.at:type_name -> google.protobuf.Timestamp
-	0,  // 24: holdfast.v1.Sessions.Create:input_type -> holdfast.v1.CreateSessionRequest
-	2,  // 25: holdfast.v1.Sessions.Validate:input_type -> holdfast.v1.ValidateSessionRequest
-	4,  // 26: holdfast.v1.Sessions.Refresh:input_type -> holdfast.v1.RefreshSessionRequest
-	5,  // 27: holdfast.v1.Sessions.Rotate:input_type -> holdfast.v1.RotateSessionRequest
-	6,  // 28: holdfast.v1.Sessions.Logout:input_type -> holdfast.v1.LogoutRequest
-	7,  // 29: holdfast.v1.Sessions.Get:input_type -> holdfast.v1.GetSessionRequest
-	8,  // 30: holdfast.v1.Sessions.Revoke:input_type -> holdfast.v1.RevokeSessionRequest
-	9,  // 31: holdfast.v1.Sessions.ClearFlag:input_type -> holdfast.v1.ClearSessionFlagRequest
-	13, // 32: holdfast.v1.Sessions.SetAttributes:input_type -> holdfast.v1.SetAttributesRequest
-	15, // 33: holdfast.v1.Sessions.List:input_type -> holdfast.v1.ListSessionsRequest
-	15, // 34: holdfast.v1.Sessions.History:input_type -> holdfast.v1.ListSessionsRequest
-	17, // 35: holdfast.v1.Sessions.RevokeUser:input_type -> holdfast.v1.RevokeUserRequest
-	18, // 36: holdfast.v1.Sessions.EraseUser:input_type -> holdfast.v1.EraseUserRequest
-	19, // 37: holdfast.v1.Sessions.RevokeMatching:input_type -> holdfast.v1.RevokeMatchingRequest
-	21, // 38: holdfast.v1.Sessions.Stats:input_type -> holdfast.v1.SessionStatsRequest
-	23, // 39: holdfast.v1.Sessions.ListPolicies:input_type -> holdfast.v1.ListSessionPoliciesRequest
-	26, // 40: holdfast.v1.Sessions.PutPolicy:input_type -> holdfast.v1.PutSessionPolicyRequest
-	27, // 41: holdfast.v1.Sessions.Follow:input_type -> holdfast.v1.FollowRequest
-	1,  // 42: holdfast.v1.Sessions.Create:output_type -> holdfast.v1.SessionTokens
-	3,  // 43: holdfast.v1.Sessions.Validate:output_type -> holdfast.v1.ValidateSessionResponse
-	1,  // 44: holdfast.v1.Sessions.Refresh:output_type -> holdfast.v1.SessionTokens
-	1,  // 45: holdfast.v1.Sessions.Rotate:output_type -> holdfast.v1.SessionTokens
-	11, // 46: holdfast.v1.Sessions.Logout:output_type -> holdfast.v1.RevokedSessions
-	12, // 47: holdfast.v1.Sessions.Get:output_type -> holdfast.v1.Session
-	11, // 48: holdfast.v1.Sessions.Revoke:output_type -> holdfast.v1.RevokedSessions
-	10, // 49: holdfast.v1.Sessions.ClearFlag:output_type -> holdfast.v1.ClearSessionFlagResponse
-	14, // 50: holdfast.v1.Sessions.SetAttributes:output_type -> holdfast.v1.SetAttributesResponse
-	16, // 51: holdfast.v1.Sessions.List:output_type -> holdfast.v1.ListSessionsResponse
-	16, // 52: holdfast.v1.Sessions.History:output_type -> holdfast.v1.ListSessionsResponse
-	11, // 53: holdfast.v1.Sessions.RevokeUser:output_type -> holdfast.v1.RevokedSessions
-	11, // 54: holdfast.v1.Sessions.EraseUser:output_type -> holdfast.v1.RevokedSessions
-	20, // 55: holdfast.v1.Sessions.RevokeMatching:output_type -> holdfast.v1.RevokeMatchingResponse
-	22, // 56: holdfast.v1.Sessions.Stats:output_type -> holdfast.v1.SessionStats
-	24, // 57: holdfast.v1.Sessions.ListPolicies:output_type -> holdfast.v1.ListSessionPoliciesResponse
-	25, // 58: holdfast.v1.Sessions.PutPolicy:output_type -> holdfast.v1.SessionPolicy
-	28, // 59: holdfast.v1.Sessions.Follow:output_type -> holdfast.v1.FollowResponse
-	42, // [42:60] is the sub-list for method output_type
-	24, // [24:42] is the sub-list for method input_type
-	24, // [24:24] is the sub-list for extension type_name
-	24, // [24:24] is the sub-list for extension extendee
-	0,  // [0:24] is the sub-list for field type_name
+	36, // 16: holdfast.v1.SearchSessionsRequest.created_before:type_name -> google.protobuf.Timestamp
+	36, // 17: holdfast.v1.SearchSessionsRequest.created_after:type_name -> google.protobuf.Timestamp
+	12, // 18: holdfast.v1.SearchSessionsResponse.sessions:type_name -> holdfast.v1.Session
+	36, // 19: holdfast.v1.RevokeMatchingRequest.created_before:type_name -> google.protobuf.Timestamp
+	32, // 20: holdfast.v1.SessionStats.active:type_name -> holdfast.v1.SessionStats.ActiveEntry
+	33, // 21: holdfast.v1.SessionStats.created:type_name -> holdfast.v1.SessionStats.CreatedEntry
+	34, // 22: holdfast.v1.SessionStats.ended:type_name -> holdfast.v1.SessionStats.EndedEntry
+	27, // 23: holdfast.v1.ListSessionPoliciesResponse.policies:type_name -> holdfast.v1.SessionPolicy
+	36, // 24: holdfast.v1.SessionPolicy.updated_at:type_name -> google.protobuf.Timestamp
+	31, // 25: holdfast.v1.FollowResponse.events:type_name -> holdfast.v1.SessionEvent
+	36, // 26: holdfast.v1.SessionEvent.at:type_name -> google.protobuf.Timestamp
+	0,  // 27: holdfast.v1.Sessions.Create:input_type -> holdfast.v1.CreateSessionRequest
+	2,  // 28: holdfast.v1.Sessions.Validate:input_type -> holdfast.v1.ValidateSessionRequest
+	4,  // 29: holdfast.v1.Sessions.Refresh:input_type -> holdfast.v1.RefreshSessionRequest
+	5,  // 30: holdfast.v1.Sessions.Rotate:input_type -> holdfast.v1.RotateSessionRequest
+	6,  // 31: holdfast.v1.Sessions.Logout:input_type -> holdfast.v1.LogoutRequest
+	7,  // 32: holdfast.v1.Sessions.Get:input_type -> holdfast.v1.GetSessionRequest
+	8,  // 33: holdfast.v1.Sessions.Revoke:input_type -> holdfast.v1.RevokeSessionRequest
+	9,  // 34: holdfast.v1.Sessions.ClearFlag:input_type -> holdfast.v1.ClearSessionFlagRequest
+	13, // 35: holdfast.v1.Sessions.SetAttributes:input_type -> holdfast.v1.SetAttributesRequest
+	15, // 36: holdfast.v1.Sessions.List:input_type -> holdfast.v1.ListSessionsRequest
+	15, // 37: holdfast.v1.Sessions.History:input_type -> holdfast.v1.ListSessionsRequest
+	17, // 38: holdfast.v1.Sessions.RevokeUser:input_type -> holdfast.v1.RevokeUserRequest
+	18, // 39: holdfast.v1.Sessions.EraseUser:input_type -> holdfast.v1.EraseUserRequest
+	19, // 40: holdfast.v1.Sessions.Search:input_type -> holdfast.v1.SearchSessionsRequest
+	21, // 41: holdfast.v1.Sessions.RevokeMatching:input_type -> holdfast.v1.RevokeMatchingRequest
+	23, // 42: holdfast.v1.Sessions.Stats:input_type -> holdfast.v1.SessionStatsRequest
+	25, // 43: holdfast.v1.Sessions.ListPolicies:input_type -> holdfast.v1.ListSessionPoliciesRequest
+	28, // 44: holdfast.v1.Sessions.PutPolicy:input_type -> holdfast.v1.PutSessionPolicyRequest
+	29, // 45: holdfast.v1.Sessions.Follow:input_type -> holdfast.v1.FollowRequest
+	1,  // 46: holdfast.v1.Sessions.Create:output_type -> holdfast.v1.SessionTokens
+	3,  // 47: holdfast.v1.Sessions.Validate:output_type -> holdfast.v1.ValidateSessionResponse
+	1,  // 48: holdfast.v1.Sessions.Refresh:output_type -> holdfast.v1.SessionTokens
+	1,  // 49: holdfast.v1.Sessions.Rotate:output_type -> holdfast.v1.SessionTokens
+	11, // 50: holdfast.v1.Sessions.Logout:output_type -> holdfast.v1.RevokedSessions
+	12, // 51: holdfast.v1.Sessions.Get:output_type -> holdfast.v1.Session
+	11, // 52: holdfast.v1.Sessions.Revoke:output_type -> holdfast.v1.RevokedSessions
+	10, // 53: holdfast.v1.Sessions.ClearFlag:output_type -> holdfast.v1.ClearSessionFlagResponse
+	14, // 54: holdfast.v1.Sessions.SetAttributes:output_type -> holdfast.v1.SetAttributesResponse
+	16, // 55: holdfast.v1.Sessions.List:output_type -> holdfast.v1.ListSessionsResponse
+	16, // 56: holdfast.v1.Sessions.History:output_type -> holdfast.v1.ListSessionsResponse
+	11, // 57: holdfast.v1.Sessions.RevokeUser:output_type -> holdfast.v1.RevokedSessions
+	11, // 58: holdfast.v1.Sessions.EraseUser:output_type -> holdfast.v1.RevokedSessions
+	20, // 59: holdfast.v1.Sessions.Search:output_type -> holdfast.v1.SearchSessionsResponse
+	22, // 60: holdfast.v1.Sessions.RevokeMatching:output_type -> holdfast.v1.RevokeMatchingResponse
+	24, // 61: holdfast.v1.Sessions.Stats:output_type -> holdfast.v1.SessionStats
+	26, // 62: holdfast.v1.Sessions.ListPolicies:output_type -> holdfast.v1.ListSessionPoliciesResponse
+	27, // 63: holdfast.v1.Sessions.PutPolicy:output_type -> holdfast.v1.SessionPolicy
+	30, // 64: holdfast.v1.Sessions.Follow:output_type -> holdfast.v1.FollowResponse
+	46, // [46:65] is the sub-list for method output_type
+	27, // [27:46] is the sub-list for method input_type
+	27, // [27:27] is the sub-list for extension type_name
+	27, // [27:27] is the sub-list for extension extendee
+	0,  // [0:27] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_v1_session_proto_init() }
@@ -2624,14 +2847,14 @@ func file_holdfast_v1_session_proto_init() {
 	file_holdfast_v1_session_proto_msgTypes[0].OneofWrappers = []any{}
 	file_holdfast_v1_session_proto_msgTypes[1].OneofWrappers = []any{}
 	file_holdfast_v1_session_proto_msgTypes[13].OneofWrappers = []any{}
-	file_holdfast_v1_session_proto_msgTypes[26].OneofWrappers = []any{}
+	file_holdfast_v1_session_proto_msgTypes[28].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_v1_session_proto_rawDesc), len(file_holdfast_v1_session_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   33,
+			NumMessages:   35,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

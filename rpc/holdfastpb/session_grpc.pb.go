@@ -32,6 +32,7 @@ const (
 	Sessions_History_FullMethodName        = "/holdfast.v1.Sessions/History"
 	Sessions_RevokeUser_FullMethodName     = "/holdfast.v1.Sessions/RevokeUser"
 	Sessions_EraseUser_FullMethodName      = "/holdfast.v1.Sessions/EraseUser"
+	Sessions_Search_FullMethodName         = "/holdfast.v1.Sessions/Search"
 	Sessions_RevokeMatching_FullMethodName = "/holdfast.v1.Sessions/RevokeMatching"
 	Sessions_Stats_FullMethodName          = "/holdfast.v1.Sessions/Stats"
 	Sessions_ListPolicies_FullMethodName   = "/holdfast.v1.Sessions/ListPolicies"
@@ -79,6 +80,8 @@ type SessionsClient interface {
 	RevokeUser(ctx context.Context, in *RevokeUserRequest, opts ...grpc.CallOption) (*RevokedSessions, error)
 	// EraseUser ends all sessions of a user and deletes all data about them, including the history.
 	EraseUser(ctx context.Context, in *EraseUserRequest, opts ...grpc.CallOption) (*RevokedSessions, error)
+	// Search returns a page of the cluster's active sessions that match a filter, without their attributes.
+	Search(ctx context.Context, in *SearchSessionsRequest, opts ...grpc.CallOption) (*SearchSessionsResponse, error)
 	// RevokeMatching ends all sessions of the cluster that match a filter.
 	//
 	// Each call processes a part of them. Repeat it with next from the response until next is empty.
@@ -237,6 +240,16 @@ func (c *sessionsClient) EraseUser(ctx context.Context, in *EraseUserRequest, op
 	return out, nil
 }
 
+func (c *sessionsClient) Search(ctx context.Context, in *SearchSessionsRequest, opts ...grpc.CallOption) (*SearchSessionsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SearchSessionsResponse)
+	err := c.cc.Invoke(ctx, Sessions_Search_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *sessionsClient) RevokeMatching(ctx context.Context, in *RevokeMatchingRequest, opts ...grpc.CallOption) (*RevokeMatchingResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(RevokeMatchingResponse)
@@ -330,6 +343,8 @@ type SessionsServer interface {
 	RevokeUser(context.Context, *RevokeUserRequest) (*RevokedSessions, error)
 	// EraseUser ends all sessions of a user and deletes all data about them, including the history.
 	EraseUser(context.Context, *EraseUserRequest) (*RevokedSessions, error)
+	// Search returns a page of the cluster's active sessions that match a filter, without their attributes.
+	Search(context.Context, *SearchSessionsRequest) (*SearchSessionsResponse, error)
 	// RevokeMatching ends all sessions of the cluster that match a filter.
 	//
 	// Each call processes a part of them. Repeat it with next from the response until next is empty.
@@ -396,6 +411,9 @@ func (UnimplementedSessionsServer) RevokeUser(context.Context, *RevokeUserReques
 }
 func (UnimplementedSessionsServer) EraseUser(context.Context, *EraseUserRequest) (*RevokedSessions, error) {
 	return nil, status.Error(codes.Unimplemented, "method EraseUser not implemented")
+}
+func (UnimplementedSessionsServer) Search(context.Context, *SearchSessionsRequest) (*SearchSessionsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Search not implemented")
 }
 func (UnimplementedSessionsServer) RevokeMatching(context.Context, *RevokeMatchingRequest) (*RevokeMatchingResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RevokeMatching not implemented")
@@ -667,6 +685,24 @@ func _Sessions_EraseUser_Handler(srv interface{}, ctx context.Context, dec func(
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Sessions_Search_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SearchSessionsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(SessionsServer).Search(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Sessions_Search_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(SessionsServer).Search(ctx, req.(*SearchSessionsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Sessions_RevokeMatching_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(RevokeMatchingRequest)
 	if err := dec(in); err != nil {
@@ -804,6 +840,10 @@ var Sessions_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "EraseUser",
 			Handler:    _Sessions_EraseUser_Handler,
+		},
+		{
+			MethodName: "Search",
+			Handler:    _Sessions_Search_Handler,
 		},
 		{
 			MethodName: "RevokeMatching",

@@ -77,6 +77,7 @@ func (s *service) service() *serve.Service {
 			serve.Planned("ScanSaved", 69, serve.Read, s.planScanSaved),
 
 			serve.Planned("ClearFlag", 0, serve.Write, planClearFlag),
+			serve.Handled("Search", 0, serve.Admin, s.Search),
 			serve.Handled("RevokeMatching", 0, serve.Admin, s.RevokeMatching),
 			serve.Handled("Stats", 0, serve.Read, s.Stats),
 			serve.Handled("ListPolicies", 0, serve.Read, s.ListPolicies),

@@ -45,19 +45,21 @@ func parseCursor(text string) (c cursor, err error) {
 
 const slotCount = 1 << 16
 
-// filter selects the sessions to end.
+// filter selects sessions for a sweep or a search.
 type filter struct {
 	kind   sessions.Kind // 0 means any
 	device string
 	before fsm.Time // 0 means any
 	from   netip.Prefix
+
+	// Only searches have these conditions.
+	since                    fsm.Time
+	service                  string
+	suspicious, impersonated bool
 }
 
 func parseFilter(q *pb.RevokeMatchingRequest) (*filter, error) {
 	f := &filter{device: strings.ToLower(q.Device)}
-	if q.Type == "" && q.Device == "" && q.CreatedBefore == nil && q.IpRange == "" {
-		return nil, serve.Invalidf("at least one condition is required: type, device, created_before or ip_range")
-	}
 	if q.Type != "" {
 		if f.kind = kindNamed(q.Type); f.kind == 0 {
 			return nil, errKindName(q.Type)
@@ -88,6 +90,12 @@ func parseFilter(q *pb.RevokeMatchingRequest) (*filter, error) {
 
 func (f *filter) matches(i *sessions.Info, profile *pb.SessionProfile, device *structpb.Struct) bool {
 	if f.kind != 0 && i.Kind != f.kind || f.before != 0 && i.Created >= f.before {
+		return false
+	}
+	if i.Created < f.since || f.suspicious && !i.Flagged && !i.StepUp {
+		return false
+	}
+	if f.service != "" && profile.Service != f.service || f.impersonated && profile.Impersonator == "" {
 		return false
 	}
 	if f.from.IsValid() {
@@ -129,6 +137,9 @@ const (
 
 // RevokeMatching implements the service.
 func (s *service) RevokeMatching(ctx context.Context, q *pb.RevokeMatchingRequest) (*pb.RevokeMatchingResponse, error) {
+	if q.Type == "" && q.Device == "" && q.CreatedBefore == nil && q.IpRange == "" {
+		return nil, serve.Invalidf("at least one condition is required: type, device, created_before or ip_range")
+	}
 	f, err := parseFilter(q)
 	if err != nil {
 		return nil, err
@@ -138,10 +149,7 @@ func (s *service) RevokeMatching(ctx context.Context, q *pb.RevokeMatchingReques
 		return nil, err
 	}
 	m := &pb.RevokeMatchingResponse{}
-	most := matchTime
-	if end, ok := ctx.Deadline(); ok {
-		most = min(most, time.Until(end)/2) // so that the caller gets the response before its deadline
-	}
+	most := callTime(ctx)
 	for begin, first := time.Now(), true; first || time.Since(begin) < most; first = false {
 		more, err := s.sweepPage(ctx, f, &at, q.DryRun, m)
 		if err != nil {
@@ -161,41 +169,16 @@ func (s *service) RevokeMatching(ctx context.Context, q *pb.RevokeMatchingReques
 
 // sweepPage processes a page of sessions and advances the cursor. It returns false when all sessions are processed.
 func (s *service) sweepPage(ctx context.Context, f *filter, at *cursor, dry bool, m *pb.RevokeMatchingResponse) (bool, error) {
-	t := s.node.Topology()
-	if t == nil {
-		return false, serve.ErrNoTopology
-	}
-	group, err := serve.ShardAt(s.node, uint16(at.slot))
+	group, page, err := s.scanPage(ctx, at)
 	if err != nil {
-		return false, err
-	}
-	c := sessions.ScanRequest{After: at.after, Limit: matchPage}
-	results, _, err := s.node.Query(ctx, group, []fsm.Call{call(sessions.OpScan, &c)})
-	if err == nil {
-		err = results[0].Err()
-	}
-	if err != nil {
-		return false, err
-	}
-	var page sessions.Infos
-	if err := page.Decode(results[0].Body); err != nil {
 		return false, err
 	}
 	q := sessions.RevokeRequest{Reason: sessions.Revoked}
 	for i := range page.List {
 		m.Scanned++
-		profile, device := &pb.SessionProfile{}, &structpb.Struct{}
-		if f.device != "" || f.from.IsValid() {
-			err := s.openAs(page.List[i].Profile, page.List[i].Session.User, profilePart, profile)
-			if err == nil {
-				err = proto.Unmarshal(profile.Device, device)
-			}
-			if err != nil {
-				m.Unreadable++
-				continue
-			}
-		}
-		if f.matches(&page.List[i], profile, device) {
+		if ok, err := s.selects(f, &page.List[i]); err != nil {
+			m.Unreadable++
+		} else if ok {
 			q.Sessions = append(q.Sessions, page.List[i].Session)
 		}
 	}
@@ -216,14 +199,62 @@ func (s *service) sweepPage(ctx context.Context, f *filter, at *cursor, dry bool
 		}
 		m.Revoked += n.N
 	}
+	return at.slot < slotCount, nil
+}
+
+// callTime returns how long a call may scan.
+func callTime(ctx context.Context) time.Duration {
+	most := matchTime
+	if end, ok := ctx.Deadline(); ok {
+		most = min(most, time.Until(end)/2) // so that the caller gets the response before its deadline
+	}
+	return most
+}
+
+// selects reports whether a session matches f. It fails if f needs data that cannot be decrypted.
+func (s *service) selects(f *filter, i *sessions.Info) (bool, error) {
+	profile, device := &pb.SessionProfile{}, &structpb.Struct{}
+	if f.device != "" || f.from.IsValid() || f.service != "" || f.impersonated {
+		if err := s.openAs(i.Profile, i.Session.User, profilePart, profile); err != nil {
+			return false, err
+		}
+		if err := proto.Unmarshal(profile.Device, device); err != nil {
+			return false, err
+		}
+	}
+	return f.matches(i, profile, device), nil
+}
+
+// scanPage returns the next page of sessions and their shard, and moves the cursor past them.
+func (s *service) scanPage(ctx context.Context, at *cursor) (uint32, *sessions.Infos, error) {
+	t := s.node.Topology()
+	if t == nil {
+		return 0, nil, serve.ErrNoTopology
+	}
+	group, err := serve.ShardAt(s.node, uint16(at.slot))
+	if err != nil {
+		return 0, nil, err
+	}
+	c := sessions.ScanRequest{After: at.after, Limit: matchPage}
+	results, _, err := s.node.Query(ctx, group, []fsm.Call{call(sessions.OpScan, &c)})
+	if err == nil {
+		err = results[0].Err()
+	}
+	if err != nil {
+		return 0, nil, err
+	}
+	var page sessions.Infos
+	if err := page.Decode(results[0].Body); err != nil {
+		return 0, nil, err
+	}
 	if page.More {
 		at.after = page.Next
-		return true, nil
+		return group, &page, nil
 	}
 	for i := range t.Shards {
 		if x := &t.Shards[i]; x.ID == group {
 			*at = cursor{slot: uint32(x.Last) + 1}
 		}
 	}
-	return at.slot < slotCount, nil
+	return group, &page, nil
 }

@@ -1,0 +1,80 @@
+package sessions
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/holdfastdb/holdfast/client/conn"
+	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
+)
+
+// Query selects the sessions that meet all its conditions. Type, Device, CreatedBefore and IPRange select the same
+// sessions as in a Filter.
+type Query struct {
+	Type                             Type
+	Device, IPRange, UserID, Service string
+	CreatedBefore, CreatedAfter      time.Time
+	// Suspicious selects sessions that are flagged or require a step-up, Impersonated those with an impersonator.
+	Suspicious, Impersonated bool
+	// PageSize is 100 by default and at most 500.
+	PageSize uint32
+	// From is Page.Next of the previous page.
+	From string
+}
+
+// Page is a part of the results of Search.
+type Page struct {
+	Sessions []Session
+	// Next is empty on the last page. Earlier pages can be short or empty.
+	Next string
+	// Unreadable is the number of sessions that could not be checked because their encryption key is missing.
+	Unreadable int
+}
+
+// Search returns a page of the active sessions of all users, without their attributes.
+func (s *Sessions) Search(ctx context.Context, query Query) (Page, error) {
+	q := &pb.SearchSessionsRequest{
+		Type: string(query.Type), Device: query.Device, IpRange: query.IPRange, UserId: query.UserID, Service: query.Service,
+		Suspicious: query.Suspicious, Impersonated: query.Impersonated, PageSize: query.PageSize, PageToken: query.From,
+	}
+	if !query.CreatedBefore.IsZero() {
+		q.CreatedBefore = timestamppb.New(query.CreatedBefore)
+	}
+	if !query.CreatedAfter.IsZero() {
+		q.CreatedAfter = timestamppb.New(query.CreatedAfter)
+	}
+	err := checkTexts(
+		named{"type", q.Type}, named{"ip_range", q.IpRange}, named{"user_id", q.UserId}, named{"service", q.Service}, named{"page_token", q.PageToken},
+	)
+	if len(q.Device) > maxDevice {
+		err = tooLarge("device", len(q.Device), maxDevice)
+	}
+	if err != nil {
+		return Page{}, err
+	}
+	var r *pb.SearchSessionsResponse
+	err = s.c.Unary(ctx, conn.ReadOnly, func(ctx context.Context) (err error) {
+		r, err = s.admin().Search(ctx, q)
+		return err
+	})
+	if err != nil {
+		return Page{}, fmt.Errorf("search sessions: %w", err)
+	}
+	page := Page{Next: r.NextPageToken, Unreadable: int(r.Unreadable)}
+	for _, m := range r.Sessions {
+		found := Session{
+			ID: m.SessionId, UserID: m.UserId, Type: Type(m.Type), CreatedAt: moment(m.CreatedAt), LastSeenAt: moment(m.LastSeenAt),
+			ExpiresAt: moment(m.ExpiresAt), RefreshExpiresAt: moment(m.RefreshExpiresAt), IdleTimeout: duration(m.IdleTimeout),
+			IP: m.Ip, OtherIP: m.OtherIp, IPBinding: IPBinding(m.IpBinding), DeviceBinding: m.DeviceBinding, Login: m.Login,
+			Service: m.Service, Impersonator: m.Impersonator, Flagged: m.Flagged, StepUpRequired: m.StepUpRequired,
+		}
+		if m.Device != nil {
+			found.Device = m.Device.AsMap()
+		}
+		page.Sessions = append(page.Sessions, found)
+	}
+	return page, nil
+}
