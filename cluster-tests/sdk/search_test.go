@@ -1,0 +1,52 @@
+package sdk_test
+
+import (
+	"io"
+	"net/http"
+	"net/url"
+	"strings"
+	"testing"
+
+	"github.com/holdfastdb/holdfast/client/sessions"
+)
+
+func TestSessionsAreSearchedWithTheSDKAndREST(t *testing.T) {
+	s := cluster.ClientFor(t).Sessions()
+	if _, err := s.RevokeUser(t.Context(), t.Name()); err != nil {
+		t.Fatal(err)
+	}
+	var ids []string
+	for range 2 {
+		login, err := s.Create(t.Context(), sessions.Login{UserID: t.Name(), Device: map[string]any{"os": "tv"}})
+		if err != nil {
+			t.Fatal(err)
+		}
+		ids = append(ids, login.SessionID)
+	}
+	page, err := s.Search(t.Context(), sessions.Query{UserID: t.Name(), PageSize: 1})
+	if err != nil || len(page.Sessions) != 1 || page.Sessions[0].ID != ids[0] || page.Sessions[0].Device["os"] != "tv" {
+		t.Fatalf("got %+v, %v; want the first session", page, err)
+	}
+	query := url.Values{"user_id": {t.Name()}, "page_token": {page.Next}, "created_after": {"2020-01-01T00:00:00Z"}}
+	if status, body := fetch(t, http.DefaultClient, cluster.URL(0)+"/api/v1/sessions?"+query.Encode()); strings.Contains(body, ids[0]) || !strings.Contains(body, ids[1]) {
+		t.Errorf("got %d %s, want only the second session", status, body)
+	}
+}
+
+// fetch returns the status and the body of a page, or 0 and an error message.
+func fetch(t *testing.T, browser *http.Client, address string) (int, string) {
+	q, err := http.NewRequestWithContext(t.Context(), http.MethodGet, address, nil)
+	if err != nil {
+		return 0, err.Error()
+	}
+	r, err := browser.Do(q)
+	if err != nil {
+		return 0, err.Error()
+	}
+	defer r.Body.Close()
+	body, err := io.ReadAll(r.Body)
+	if err != nil {
+		return 0, err.Error()
+	}
+	return r.StatusCode, string(body)
+}
