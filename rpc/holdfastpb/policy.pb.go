@@ -447,8 +447,15 @@ func (x *GetPolicyRequest) GetPolicyId() string {
 	return ""
 }
 
+// ListPoliciesRequest asks for a page of policies. Filters apply to that page, so it can be empty although more follow.
 type ListPoliciesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
+	// Only policies whose name contains this text.
+	Contains string `protobuf:"bytes,3,opt,name=contains,proto3" json:"contains,omitempty"`
+	// Only policies with this scope.
+	Scope string `protobuf:"bytes,4,opt,name=scope,proto3" json:"scope,omitempty"`
+	// Only policies with this algorithm.
+	Algorithm string `protobuf:"bytes,5,opt,name=algorithm,proto3" json:"algorithm,omitempty"`
 	// Maximum number of policies: 1 to 1000, 100 by default.
 	PageSize uint32 `protobuf:"varint,1,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
 	// next_page_token of the previous page.
@@ -485,6 +492,27 @@ func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
 // Deprecated: Use ListPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*ListPoliciesRequest) Descriptor() ([]byte, []int) {
 	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *ListPoliciesRequest) GetContains() string {
+	if x != nil {
+		return x.Contains
+	}
+	return ""
+}
+
+func (x *ListPoliciesRequest) GetScope() string {
+	if x != nil {
+		return x.Scope
+	}
+	return ""
+}
+
+func (x *ListPoliciesRequest) GetAlgorithm() string {
+	if x != nil {
+		return x.Algorithm
+	}
+	return ""
 }
 
 func (x *ListPoliciesRequest) GetPageSize() uint32 {
@@ -1063,9 +1091,16 @@ func (x *UnassignClientsResponse) GetUnassigned() uint32 {
 	return 0
 }
 
+// ListClientsRequest asks for a page of assignments. Filters apply to that page, so it can be empty although more follow.
 type ListClientsRequest struct {
-	state    protoimpl.MessageState `protogen:"open.v1"`
-	PolicyId string                 `protobuf:"bytes,1,opt,name=policy_id,json=policyId,proto3" json:"policy_id,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Only clients whose id contains this text.
+	Contains string `protobuf:"bytes,4,opt,name=contains,proto3" json:"contains,omitempty"`
+	// Only blocked clients.
+	Blocked bool `protobuf:"varint,5,opt,name=blocked,proto3" json:"blocked,omitempty"`
+	// Only unlimited clients.
+	Unlimited bool   `protobuf:"varint,6,opt,name=unlimited,proto3" json:"unlimited,omitempty"`
+	PolicyId  string `protobuf:"bytes,1,opt,name=policy_id,json=policyId,proto3" json:"policy_id,omitempty"`
 	// Maximum number of assignments: 1 to 1000, 100 by default.
 	PageSize uint32 `protobuf:"varint,2,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
 	// next_page_token of the previous page.
@@ -1102,6 +1137,27 @@ func (x *ListClientsRequest) ProtoReflect() protoreflect.Message {
 // Deprecated: Use ListClientsRequest.ProtoReflect.Descriptor instead.
 func (*ListClientsRequest) Descriptor() ([]byte, []int) {
 	return file_holdfast_v1_policy_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *ListClientsRequest) GetContains() string {
+	if x != nil {
+		return x.Contains
+	}
+	return ""
+}
+
+func (x *ListClientsRequest) GetBlocked() bool {
+	if x != nil {
+		return x.Blocked
+	}
+	return false
+}
+
+func (x *ListClientsRequest) GetUnlimited() bool {
+	if x != nil {
+		return x.Unlimited
+	}
+	return false
 }
 
 func (x *ListClientsRequest) GetPolicyId() string {
@@ -2208,8 +2264,11 @@ const file_holdfast_v1_policy_proto_rawDesc = "" +
 	"\a_activeB\x12\n" +
 	"\x10_rollout_percent\"/\n" +
 	"\x10GetPolicyRequest\x12\x1b\n" +
-	"\tpolicy_id\x18\x01 \x01(\tR\bpolicyId\"Q\n" +
-	"\x13ListPoliciesRequest\x12\x1b\n" +
+	"\tpolicy_id\x18\x01 \x01(\tR\bpolicyId\"\xa1\x01\n" +
+	"\x13ListPoliciesRequest\x12\x1a\n" +
+	"\bcontains\x18\x03 \x01(\tR\bcontains\x12\x14\n" +
+	"\x05scope\x18\x04 \x01(\tR\x05scope\x12\x1c\n" +
+	"\talgorithm\x18\x05 \x01(\tR\talgorithm\x12\x1b\n" +
 	"\tpage_size\x18\x01 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\x02 \x01(\tR\tpageToken\"o\n" +
@@ -2281,8 +2340,11 @@ const file_holdfast_v1_policy_proto_rawDesc = "" +
 	"\x17UnassignClientsResponse\x12\x1e\n" +
 	"\n" +
 	"unassigned\x18\x01 \x01(\rR\n" +
-	"unassigned\"m\n" +
-	"\x12ListClientsRequest\x12\x1b\n" +
+	"unassigned\"\xc1\x01\n" +
+	"\x12ListClientsRequest\x12\x1a\n" +
+	"\bcontains\x18\x04 \x01(\tR\bcontains\x12\x18\n" +
+	"\ablocked\x18\x05 \x01(\bR\ablocked\x12\x1c\n" +
+	"\tunlimited\x18\x06 \x01(\bR\tunlimited\x12\x1b\n" +
 	"\tpolicy_id\x18\x01 \x01(\tR\bpolicyId\x12\x1b\n" +
 	"\tpage_size\x18\x02 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +

@@ -199,7 +199,10 @@ func (s *policies) ListPolicies(ctx context.Context, q *pb.ListPoliciesRequest) 
 	}
 	r := &pb.ListPoliciesResponse{}
 	for i := range page.List {
-		r.Policies = append(r.Policies, policyMessage(&page.List[i]))
+		p := policyMessage(&page.List[i])
+		if strings.Contains(p.Name, q.Contains) && (q.Scope == "" || p.Scope == q.Scope) && (q.Algorithm == "" || p.Algorithm == q.Algorithm) {
+			r.Policies = append(r.Policies, p)
+		}
 	}
 	if page.More {
 		r.NextPageToken = page.List[len(page.List)-1].ID()
@@ -420,6 +423,9 @@ func (s *policies) ListClients(ctx context.Context, q *pb.ListClientsRequest) (*
 	}
 	r := &pb.ListClientsResponse{}
 	for _, a := range page.List {
+		if !strings.Contains(a.Client, q.Contains) || q.Blocked && !a.Blocked || q.Unlimited && !a.Unlimited {
+			continue
+		}
 		m := &pb.Assignment{ClientId: a.Client, Priority: a.Priority, EffectiveFrom: serve.Timestamp(a.From), EffectiveTo: serve.Timestamp(a.To), Blocked: a.Blocked, Unlimited: a.Unlimited}
 		if a.Rate != 0 {
 			m.OverrideRateLimit = &a.Rate

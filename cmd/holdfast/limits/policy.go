@@ -135,11 +135,12 @@ func newPolicyGet(c *cli.CLI) *cobra.Command {
 }
 
 func newPolicyList(c *cli.CLI) *cobra.Command {
-	return &cobra.Command{
+	q := &pb.ListPoliciesRequest{}
+	cmd := &cobra.Command{
 		Use: "list", Short: "List all policies", Example: "  holdfast policy list", Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
-				list, err := allPolicies(ctx, s)
+				list, err := allPolicies(ctx, s, q)
 				if err != nil {
 					return err
 				}
@@ -147,11 +148,16 @@ func newPolicyList(c *cli.CLI) *cobra.Command {
 			})
 		},
 	}
+	cmd.Flags().StringVar(&q.Contains, "contains", "", "only policies whose name contains this text")
+	cmd.Flags().StringVar(&q.Scope, "scope", "", "only policies with this scope")
+	cmd.Flags().StringVar(&q.Algorithm, "algorithm", "", "only policies with this algorithm")
+	return cmd
 }
 
-func allPolicies(ctx context.Context, s pb.PoliciesClient) (list []*pb.Policy, err error) {
+func allPolicies(ctx context.Context, s pb.PoliciesClient, q *pb.ListPoliciesRequest) (list []*pb.Policy, err error) {
 	for token := ""; ; {
-		r, err := s.ListPolicies(ctx, &pb.ListPoliciesRequest{PageSize: maxPage, PageToken: token})
+		q.PageSize, q.PageToken = maxPage, token
+		r, err := s.ListPolicies(ctx, q)
 		if err != nil {
 			return nil, err
 		}
@@ -303,7 +309,8 @@ const maxPage = 1000
 
 func newPolicyClients(c *cli.CLI) *cobra.Command {
 	var size uint32
-	var after string
+	var after, contains string
+	var blocked, unlimited bool
 	cmd := &cobra.Command{
 		Use: "clients POLICY", Short: "List the clients assigned to a policy", Example: "  holdfast policy clients api --size 1000", Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -311,7 +318,9 @@ func newPolicyClients(c *cli.CLI) *cobra.Command {
 				return cli.UsageErrorf("--size must be 1 to %d", maxPage)
 			}
 			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
-				r, err := s.ListClients(ctx, &pb.ListClientsRequest{PolicyId: args[0], PageSize: size, PageToken: after})
+				r, err := s.ListClients(ctx, &pb.ListClientsRequest{
+					PolicyId: args[0], PageSize: size, PageToken: after, Contains: contains, Blocked: blocked, Unlimited: unlimited,
+				})
 				if err != nil {
 					return err
 				}
@@ -333,7 +342,10 @@ func newPolicyClients(c *cli.CLI) *cobra.Command {
 			})
 		},
 	}
-	cmd.Flags().Uint32Var(&size, "size", 100, "number of clients to list, up to 1000")
+	cmd.Flags().Uint32Var(&size, "size", 100, "number of clients to read before filters apply, up to 1000")
+	cmd.Flags().StringVar(&contains, "contains", "", "only clients whose id contains this text")
+	cmd.Flags().BoolVar(&blocked, "blocked", false, "only blocked clients")
+	cmd.Flags().BoolVar(&unlimited, "unlimited", false, "only unlimited clients")
 	cmd.Flags().StringVar(&after, "after", "", "continue after this client, the last one of the previous list")
 	return cmd
 }

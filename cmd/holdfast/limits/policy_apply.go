@@ -108,7 +108,7 @@ func newPolicyExport(c *cli.CLI) *cobra.Command {
 		Use: "export", Short: "Print all policies and their clients as a file for apply", Example: "  holdfast policy export > policies.yaml", Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
-				policies, err := allPolicies(ctx, s)
+				policies, err := allPolicies(ctx, s, &pb.ListPoliciesRequest{})
 				if err != nil {
 					return err
 				}
