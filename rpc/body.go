@@ -6,7 +6,9 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"net/http"
+	"slices"
 	"strings"
 	"sync/atomic"
 
@@ -34,11 +36,7 @@ var errBodies = fmt.Errorf("%w: too many large requests at the same time", fsm.E
 
 func (b *bodies) bounded(h http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if r.Body == nil || r.Body == http.NoBody {
-			h.ServeHTTP(w, r)
-			return
-		}
-		counted := &body{ReadCloser: r.Body, all: b}
+		counted := &body{ReadCloser: cmp.Or[io.ReadCloser](r.Body, http.NoBody), all: b}
 		defer func() { b.used.Add(-counted.large) }()
 		r.Body = counted
 		h.ServeHTTP(w, r)
@@ -53,11 +51,19 @@ type body struct {
 	large   int64 // its part of all.used
 	refused bool
 	path    map[string]string // fields from the path of the URL
+	query   map[string]string // fields from the query of the URL
 	patch   bool              // fields that are missing stay as they are
 }
 
-// agrees returns an error if a field has one value in the body and another in the path.
+// agrees sets the fields from the query. It returns an error if a field has one value in the body and another in the URL.
 func (b *body) agrees(m protoreflect.Message) error {
+	for name, value := range b.query {
+		f := m.Descriptor().Fields().ByName(protoreflect.Name(name))
+		if m.Has(f) && m.Get(f).String() != value {
+			return fmt.Errorf("%s is %q in the query but %q in the body: remove one of them", name, value, m.Get(f).String())
+		}
+		m.Set(f, protoreflect.ValueOfString(value))
+	}
 	for name, value := range b.path {
 		f := m.Descriptor().Fields().ByName(protoreflect.Name(name))
 		if f != nil && m.Has(f) && m.Get(f).String() != value {
@@ -80,19 +86,26 @@ func (b *body) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// checkNulls returns an error if a field of a PATCH is null. Decoding drops null fields, so a field that the caller wants
-// to clear would silently stay as it is.
-func (b *body) checkNulls(value []byte) error {
+// clearNulls adds the fields of a PATCH that are null or an empty list to the request's field "clear". If the request has
+// no such field, null is an error. Decoding drops these values, so the fields would silently stay as they are.
+func (b *body) clearNulls(value []byte, m protoreflect.Message) error {
 	if !b.patch {
 		return nil
 	}
-	var fields map[string]json.RawMessage
-	if err := json.Unmarshal(value, &fields); err != nil {
+	var values map[string]any
+	if err := json.Unmarshal(value, &values); err != nil {
 		return err
 	}
-	for name, field := range fields {
-		if string(field) == "null" {
+	fields := m.Descriptor().Fields()
+	cleared := fields.ByName("clear")
+	for _, name := range slices.Sorted(maps.Keys(values)) {
+		f := cmp.Or(fields.ByTextName(name), fields.ByJSONName(name))
+		null := values[name] == nil
+		switch {
+		case null && cleared == nil:
 			return fmt.Errorf("%s is null, which changes nothing: leave it out", name)
+		case cleared != nil && f != nil && f != cleared && (null || f.IsList() && !m.Has(f)):
+			m.Mutable(cleared).List().Append(protoreflect.ValueOfString(f.TextName()))
 		}
 	}
 	return nil
@@ -122,7 +135,9 @@ func (j jsonBody) NewDecoder(r io.Reader) runtime.Decoder {
 			return fmt.Errorf("cannot decode a body into a %T", to)
 		}
 		var value json.RawMessage
-		if err := text.Decode(&value); err != nil {
+		if err := text.Decode(&value); errors.Is(err, io.EOF) {
+			value = json.RawMessage("{}")
+		} else if err != nil {
 			return explained(err)
 		}
 		switch m.(type) {
@@ -138,7 +153,7 @@ func (j jsonBody) NewDecoder(r io.Reader) runtime.Decoder {
 		switch _, err := text.Token(); {
 		case errors.Is(err, io.EOF):
 			if whole, counted := r.(*body); counted {
-				return cmp.Or(whole.checkNulls(value), whole.agrees(m.ProtoReflect()))
+				return cmp.Or(whole.clearNulls(value, m.ProtoReflect()), whole.agrees(m.ProtoReflect()))
 			}
 			return nil
 		case err != nil && !errors.As(err, new(*json.SyntaxError)):

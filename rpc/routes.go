@@ -32,6 +32,10 @@ type routeTable map[string]route
 
 const queryStatus = "http_status"
 
+// scopes are fields that complete the name in a path. They are accepted in the query even if the request has a body, so
+// that all methods use the same URL.
+var scopes = []string{"domain", "env"}
+
 // routes builds the table from the descriptors of the services.
 func routes(services []protoreflect.FullName) routeTable {
 	all := make(routeTable)
@@ -68,7 +72,8 @@ func (t routeTable) add(m protoreflect.MethodDescriptor) {
 	r := route{status: m.Output() == (&pb.CheckResponse{}).ProtoReflect().Descriptor()}
 	for i := range m.Input().Fields().Len() {
 		f := m.Input().Fields().Get(i)
-		if rule.Body == "" && !strings.Contains(path, "{"+string(f.Name())+"}") {
+		scope := slices.Contains(scopes, f.TextName()) && f.Kind() == protoreflect.StringKind && !f.IsList()
+		if (rule.Body == "" || scope) && !strings.Contains(path, "{"+string(f.Name())+"}") {
 			r.query = append(r.query, string(f.Name()), f.JSONName())
 		}
 	}
@@ -147,10 +152,23 @@ func (t routeTable) exact(next runtime.HandlerFunc) runtime.HandlerFunc {
 				writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
 				return
 			}
+			if b, ok := r.Body.(*body); ok {
+				b.query = scopesOf(r.URL.Query())
+			}
 			r = r.WithContext(serve.WithDenialStatus(r.Context(), denied))
 		}
 		next(w, r, path)
 	}
+}
+
+func scopesOf(query url.Values) map[string]string {
+	found := make(map[string]string)
+	for _, name := range scopes {
+		if query.Has(name) {
+			found[name] = query.Get(name)
+		}
+	}
+	return found
 }
 
 // check validates a query string. denied reports whether the caller wants status 429 for denied requests.
@@ -165,6 +183,8 @@ func (r route) check(text string) (denied bool, err error) {
 			if denied, err = strconv.ParseBool(values[0]); err != nil {
 				return false, serve.Invalidf("%s %q: use true or false", queryStatus, values[0])
 			}
+		case len(values) > 1 && slices.Contains(scopes, name):
+			return false, serve.Invalidf("the query has the parameter %s more than once", name)
 		case !slices.Contains(r.query, name):
 			return false, serve.Invalidf("unknown query parameter %q", name)
 		}

@@ -3,9 +3,7 @@ package links
 
 import (
 	"context"
-	"errors"
-
-	"google.golang.org/protobuf/proto"
+	"math/rand/v2"
 
 	"github.com/holdfastdb/holdfast/client/conn"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/links"
@@ -13,20 +11,25 @@ import (
 
 // The requests and responses. links.proto describes their fields.
 type (
-	Link           = pb.Link
-	CreateRequest  = pb.CreateRequest
-	ResolveRequest = pb.ResolveRequest
-	UpdateRequest  = pb.UpdateRequest
-	DeleteRequest  = pb.DeleteRequest
-	DeleteResponse = pb.DeleteResponse
+	Link            = pb.Link
+	CreateRequest   = pb.CreateRequest
+	ResolveRequest  = pb.ResolveRequest
+	UpdateRequest   = pb.UpdateRequest
+	DeleteRequest   = pb.DeleteRequest
+	DeleteResponse  = pb.DeleteResponse
+	TakeDownRequest = pb.TakeDownRequest
+	Rule            = pb.Rule
+	UTM             = pb.UTM
+	Imported        = pb.Imported
 )
 
-// The numbers of the operations in frames, as in package fsm/links.
+// The numbers of the operations in frames, as in package rpc/links.
 var (
-	opCreate  = conn.Op{Type: 6, Number: 1}
-	opUpdate  = conn.Op{Type: 6, Number: 2}
-	opDelete  = conn.Op{Type: 6, Number: 3}
-	opResolve = conn.Op{Type: 6, Number: 64}
+	opCreate   = conn.Op{Type: 6, Number: 1}
+	opUpdate   = conn.Op{Type: 6, Number: 2}
+	opDelete   = conn.Op{Type: 6, Number: 3}
+	opTakeDown = conn.Op{Type: 6, Number: 4}
+	opResolve  = conn.Op{Type: 6, Number: 64}
 )
 
 // Links manages the short links of a cluster. It is safe for concurrent use.
@@ -41,14 +44,12 @@ func (l *Links) Create(ctx context.Context, q *CreateRequest) (*Link, error) {
 	if q.Alias != "" {
 		return conn.Do[Link](ctx, l.c, opCreate, q)
 	}
-	for {
-		drawn := proto.Clone(q).(*CreateRequest)
-		drawn.Alias = pb.RandomCode()
-		made, err := conn.Do[Link](ctx, l.c, opCreate, drawn)
-		if !errors.Is(err, conn.ErrConflict) { // on a conflict, the random code was taken
-			return made, err
-		}
+	made := new(Link)
+	// The node draws the code from those of the shard. A random slot spreads links evenly.
+	if err := l.c.ExecuteInto(ctx, l.c.ShardAt(uint16(rand.Uint32())), opCreate, q, made); err != nil {
+		return nil, err
 	}
+	return made, nil
 }
 
 // Resolve returns the link with a short code, also for 30 days after it has expired. If there is none, the error is an
@@ -65,4 +66,10 @@ func (l *Links) Update(ctx context.Context, q *UpdateRequest) (*Link, error) {
 // Delete deletes a link.
 func (l *Links) Delete(ctx context.Context, q *DeleteRequest) (*DeleteResponse, error) {
 	return conn.Do[DeleteResponse](ctx, l.c, opDelete, q)
+}
+
+// TakeDown stops a link in a way that Update cannot undo, or ends such a takedown. It returns when no live node redirects
+// to the link any more.
+func (l *Links) TakeDown(ctx context.Context, q *TakeDownRequest) (*Link, error) {
+	return conn.Do[Link](ctx, l.c, opTakeDown, q)
 }

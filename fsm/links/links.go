@@ -1,8 +1,12 @@
 // Package links is the data type of short links. A link has a short code and the long URL to which it redirects.
+//
+// A link stays for its whole life in the shard of the code with which it was created, together with its index entries
+// and its clicks. So one command changes all of them. Renaming is described in rename.go.
 package links
 
 import (
-	"google.golang.org/protobuf/types/known/timestamppb"
+	"math"
+	"slices"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/message"
@@ -12,100 +16,211 @@ import (
 // TypeID is the data type's number.
 const TypeID = 6
 
-// Operation numbers, used in the log and in the frames of SDKs.
+// Operation numbers, used in the log. See level1.go for the others.
 const (
-	OpCreate  = 1
-	OpUpdate  = 2
-	OpDelete  = 3
-	OpResolve = 64
+	OpInsert   = 4
+	OpEdit     = 5
+	OpRemove   = 6
+	OpAdmit    = 7
+	OpErase    = 8
+	OpLocate   = 9
+	OpClaim    = 10
+	OpFence    = 11
+	OpRelease  = 12
+	OpBackfill = 13
+
+	OpLookup   = 65
+	OpChanges  = 66
+	OpScan     = 67
+	OpReusable = 68
 )
-
-// kept is how long the row of an expired link is kept, in milliseconds, counted from its expiry or from its last change if
-// that was later. Until then its code cannot be reused.
-const kept = 30 * 24 * 60 * 60 * 1000
-
-var links = message.Table[pb.Link, *pb.Link]{Prefix: 'l', Until: func(l *pb.Link) fsm.Time {
-	if l.ExpiresAt == nil {
-		return 0
-	}
-	return max(timeOf(l.ExpiresAt), timeOf(l.UpdatedAt)) + kept
-}}
 
 // Type returns the data type.
 func Type() fsm.Type {
-	return fsm.Type{ID: TypeID, Name: "links", Sweep: links.Sweep, Ops: []fsm.Op{
-		message.Command(OpCreate, "create", create).Since(1),
-		message.Command(OpUpdate, "update", update).Since(1),
-		message.Command(OpDelete, "delete", remove).Since(1),
-		message.Query(OpResolve, "resolve", resolve),
+	return fsm.Type{ID: TypeID, Name: "links", Sweep: sweep, Check: check, Ops: []fsm.Op{
+		message.Command(OpCreate, "create", createLevel1).Since(1),
+		message.Command(OpUpdate, "update", updateLevel1).Since(1),
+		message.Command(OpDelete, "delete", deleteLevel1).Since(1),
+		message.Command(OpInsert, "insert", insert).Since(2),
+		message.Command(OpEdit, "edit", edit).Since(2),
+		message.Command(OpRemove, "remove", remove).Since(2),
+		message.Command(OpAdmit, "admit", admit).Since(2),
+		message.Command(OpErase, "erase", erase).Since(2),
+		message.Command(OpLocate, "locate", locate).Since(2),
+		message.Command(OpClaim, "claim", claim).Since(2),
+		message.Command(OpFence, "fence", fence).Since(2),
+		message.Command(OpRelease, "release", release).Since(2),
+		message.Command(OpBackfill, "backfill", backfill).Since(2),
+		message.Query(OpResolve, "resolve", resolveLevel1),
+		message.Query(OpLookup, "lookup", lookup),
+		message.Query(OpChanges, "changes", changesSince),
+		message.Scan(OpScan, "scan", scan),
+		message.Scan(OpReusable, "reusable", findReusable),
 	}}
 }
 
-func timeOf(t *timestamppb.Timestamp) fsm.Time {
-	return fsm.Time(t.Seconds*1000 + int64(t.Nanos)/1e6)
+// Off reports whether a stored link is switched off or taken down.
+func Off(l *pb.Link) bool { return l.Active != nil && !*l.Active || l.TakedownReason != "" }
+
+// Expired reports whether a link has reached its expiry time or its limit of clicks.
+func Expired(l *pb.Link, now fsm.Time) bool {
+	return l.ExpiresAt != nil && timeOf(l.ExpiresAt) <= now || l.MaxClicks != nil && l.Clicks >= *l.MaxClicks
 }
 
-func timestamp(t fsm.Time) *timestamppb.Timestamp {
-	return &timestamppb.Timestamp{Seconds: int64(t) / 1000, Nanos: int32(int64(t)%1000) * 1e6}
+// outcome returns a link as the result of an operation. The link must not be stored afterwards.
+func outcome(l *pb.Link, now fsm.Time) *pb.Outcome {
+	l.Expired = Expired(l, now)
+	return &pb.Outcome{Link: l}
 }
 
-func create(tx *fsm.Tx, q *pb.CreateRequest) (*pb.Link, error) {
-	old, err := links.Get(tx, q.Alias)
-	if err != nil {
-		return nil, err
+// ErrTaken returns the error for a code that another link has.
+func ErrTaken(code string) error { return fsm.Errorf(fsm.Conflict, "the code %+q is taken", code) }
+
+func insert(tx *fsm.Tx, q *pb.Insert) (*pb.Outcome, error) {
+	l := q.Link
+	if l.ShortCode != "" {
+		switch old, err := links.Get(tx, codeKey(l.Domain, l.ShortCode)); {
+		case err != nil:
+			return nil, err
+		case old == nil:
+			return add(tx, l)
+		case pointerOf(old) != nil:
+			return &pb.Outcome{Pointer: pointerOf(old)}, nil
+		case q.Reuse && Interchangeable(old, l):
+			return outcome(old, tx.Now()), nil
+		}
+		return nil, ErrTaken(l.ShortCode)
 	}
-	if old != nil {
-		return nil, fsm.Errorf(fsm.Conflict, "the code %q is taken", q.Alias)
+	if q.Reuse {
+		if out, err := reusable(tx, l); err != nil || out.Link != nil {
+			return out, err
+		}
 	}
-	now := timestamp(tx.Now())
-	l := &pb.Link{ShortCode: q.Alias, LongUrl: q.LongUrl, CreatedAt: now, UpdatedAt: now, ExpiresAt: q.ExpiresAt}
-	links.Put(tx, q.Alias, l)
-	return shown(l, tx.Now()), nil
+	for _, code := range q.Drawn {
+		old, err := links.Get(tx, codeKey(l.Domain, code))
+		if err != nil {
+			return nil, err
+		}
+		if old == nil {
+			l.ShortCode = code
+			return add(tx, l)
+		}
+	}
+	return &pb.Outcome{}, nil
 }
 
-// find returns the link with the given code, or a NotFound error.
-func find(r message.Reader, code string) (*pb.Link, error) {
-	l, err := links.Get(r, code)
-	if err == nil && l == nil {
-		err = fsm.Errorf(fsm.NotFound, "no link %q", code)
-	}
-	return l, err
+func lookup(v *fsm.View, a *pb.Address) (*pb.Outcome, error) {
+	return withLink(v, a, func(l *pb.Link) (*pb.Outcome, error) {
+		head, err := heads.Get(v, "")
+		out := outcome(l, v.Now())
+		out.Revision = head.GetRevision()
+		return out, err
+	})
 }
 
-// shown sets the field Expired, which depends on the time at which the link is read.
-func shown(l *pb.Link, now fsm.Time) *pb.Link {
-	l.Expired = l.ExpiresAt != nil && timeOf(l.ExpiresAt) <= now
-	return l
+func edit(tx *fsm.Tx, q *pb.Edit) (*pb.Outcome, error) {
+	return withLink(tx, q.Address, func(old *pb.Link) (*pb.Outcome, error) {
+		l := editable(old)
+		if q.Update != nil {
+			if err := rename(l, q); err != nil {
+				return nil, err
+			}
+			update(l, q.Update)
+		}
+		set(&l.Private.PasswordHash, q.PasswordHash)
+		set(&l.TakedownReason, q.TakedownReason)
+		return replace(tx, old, l)
+	})
 }
 
-func resolve(v *fsm.View, q *pb.ResolveRequest) (*pb.Link, error) {
-	l, err := find(v, q.ShortCode)
-	if err != nil {
-		return nil, err
-	}
-	return shown(l, v.Now()), nil
-}
-
-func update(tx *fsm.Tx, q *pb.UpdateRequest) (*pb.Link, error) {
-	l, err := find(tx, q.ShortCode)
-	if err != nil {
-		return nil, err
-	}
+// update changes the fields of l that q sets or clears, except for the code and a new password.
+func update(l *pb.Link, q *pb.UpdateRequest) {
+	cleared := func(field string) bool { return slices.Contains(q.Clear, field) }
 	if q.LongUrl != nil {
-		l.LongUrl = *q.LongUrl
+		l.LongUrl, l.Private.RawUrl = *q.LongUrl, false
 	}
-	if q.ExpiresAt != nil || q.Permanent {
+	if q.ExpiresAt != nil || q.Permanent || cleared("expires_at") {
 		l.ExpiresAt = q.ExpiresAt
 	}
-	l.UpdatedAt = timestamp(tx.Now())
-	links.Put(tx, q.ShortCode, l)
-	return shown(l, tx.Now()), nil
+	if q.MaxClicks != nil || cleared("max_clicks") {
+		l.MaxClicks = q.MaxClicks
+	}
+	if q.UserId != nil || cleared("user_id") {
+		l.UserId = q.GetUserId()
+	}
+	if q.Title != nil || cleared("title") {
+		l.Title = q.GetTitle()
+	}
+	if len(q.Tags) > 0 || cleared("tags") {
+		l.Tags = q.Tags
+	}
+	if len(q.Rules) > 0 || cleared("rules") {
+		l.Rules = q.Rules
+	}
+	if q.Utm != nil || cleared("utm") {
+		l.Utm = q.Utm
+	}
+	if cleared("password") {
+		l.Private.PasswordHash = ""
+	}
+	if q.Active != nil {
+		l.Active = q.Active
+	}
+	set(&l.RedirectStatus, q.RedirectStatus)
+	set(&l.ForwardQuery, q.ForwardQuery)
 }
 
-func remove(tx *fsm.Tx, q *pb.DeleteRequest) (*pb.DeleteResponse, error) {
-	if _, err := find(tx, q.ShortCode); err != nil {
+// set changes a field if value is not nil.
+func set[T any](field, value *T) {
+	if value != nil {
+		*field = *value
+	}
+}
+
+func remove(tx *fsm.Tx, a *pb.Address) (*pb.Outcome, error) {
+	return withLink(tx, a, func(l *pb.Link) (*pb.Outcome, error) {
+		return &pb.Outcome{Link: l}, drop(tx, l)
+	})
+}
+
+func admit(tx *fsm.Tx, q *pb.Admit) (*pb.Outcome, error) {
+	return withLink(tx, q.Address, func(l *pb.Link) (*pb.Outcome, error) {
+		open := !Off(l) && !Expired(l, tx.Now()) && l.Private.GetPasswordHash() == q.PasswordHash
+		if open {
+			addClicks(tx, l, 1)
+		}
+		out := outcome(l, tx.Now())
+		out.Counted = open
+		return out, nil
+	})
+}
+
+// addClicks adds to the clicks of a stored link.
+func addClicks(tx *fsm.Tx, l *pb.Link, n uint32) {
+	l.Clicks += min(n, math.MaxUint32-l.Clicks)
+	links.Put(tx, rowKey(l), l)
+}
+
+// maxErase is the number of links that one command erases. Other commands wait for it.
+const maxErase = 200
+
+func erase(tx *fsm.Tx, q *pb.EraseUserRequest) (*pb.Erased, error) {
+	var found []*pb.Link
+	err := eachLink(tx, userTerm(q.UserId), nil, func(l *pb.Link) bool {
+		found = append(found, l)
+		return len(found) < maxErase
+	})
+	if err != nil {
 		return nil, err
 	}
-	links.Delete(tx, q.ShortCode)
-	return &pb.DeleteResponse{}, nil
+	r := &pb.Erased{Deleted: uint32(len(found)), More: len(found) == maxErase}
+	for _, l := range found {
+		if Renamed(l) {
+			r.Renamed = append(r.Renamed, &pb.Address{Domain: l.Domain, Code: l.ShortCode, Ref: RefOf(l)})
+		}
+		if err := drop(tx, l); err != nil {
+			return nil, err
+		}
+	}
+	return r, nil
 }

@@ -1,180 +1,156 @@
 package links
 
 import (
-	"errors"
+	"fmt"
 	"testing"
 
-	"google.golang.org/protobuf/proto"
-	"google.golang.org/protobuf/types/known/timestamppb"
-
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
 	"github.com/holdfastdb/holdfast/fsm/message/messagetest"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/links"
 )
 
-const target = "https://example.com/a"
-
-func mustCreate(t *testing.T, s *messagetest.Shard, q *pb.CreateRequest) *pb.Link {
+// must executes an operation that must succeed.
+func must[R any, PR message.Of[R], Q any, PQ message.Of[Q]](t *testing.T, s *messagetest.Shard, op uint8, q PQ) PR {
 	t.Helper()
-	l, err := messagetest.Do[pb.Link](s, OpCreate, q)
+	r, err := messagetest.Do[R, PR](s, op, q)
 	if err != nil {
-		t.Fatal(err)
+		t.Fatalf("operation %d with %v: %v", op, q, err)
 	}
-	return l
+	return r
 }
 
-func codeOf(err error) fsm.Code {
-	var refusal *fsm.Error
-	if errors.As(err, &refusal) {
-		return refusal.Code
-	}
-	return fsm.OK
+func mustInsert(t *testing.T, s *messagetest.Shard, l *pb.Link) *pb.Link {
+	t.Helper()
+	l.LongUrl = target
+	return must[pb.Outcome](t, s, OpInsert, &pb.Insert{Link: l}).Link
 }
 
-func TestLinkIsResolvedUntilDeleted(t *testing.T) {
+func TestAdmitCountsOnlyClicksThatPass(t *testing.T) {
 	s := messagetest.New(t, Type())
-	made := mustCreate(t, s, &pb.CreateRequest{Alias: "docs", LongUrl: target})
-	found, err := messagetest.Do[pb.Link](s, OpResolve, &pb.ResolveRequest{ShortCode: "docs"})
-	if err != nil || !proto.Equal(found, made) || found.LongUrl != target || found.Expired {
-		t.Errorf("got %v, %v; want %v", found, err, made)
-	}
-	if _, err := messagetest.Do[pb.DeleteResponse](s, OpDelete, &pb.DeleteRequest{ShortCode: "docs"}); err != nil {
-		t.Error(err)
-	}
-	if _, err := messagetest.Do[pb.Link](s, OpResolve, &pb.ResolveRequest{ShortCode: "docs"}); codeOf(err) != fsm.NotFound {
-		t.Errorf("resolve after delete: got error %v, want NotFound", err)
-	}
-	if _, err := messagetest.Do[pb.DeleteResponse](s, OpDelete, &pb.DeleteRequest{ShortCode: "docs"}); codeOf(err) != fsm.NotFound {
-		t.Errorf("second delete: got error %v, want NotFound", err)
-	}
-	if n := s.Rows(); n != 0 {
-		t.Errorf("%d rows are left, want 0", n)
-	}
-}
-
-func TestCodeCannotBeTakenTwice(t *testing.T) {
-	s := messagetest.New(t, Type())
-	mustCreate(t, s, &pb.CreateRequest{Alias: "docs", LongUrl: target})
-	if _, err := messagetest.Do[pb.Link](s, OpCreate, &pb.CreateRequest{Alias: "docs", LongUrl: "https://example.org"}); codeOf(err) != fsm.Conflict {
-		t.Errorf("second link with the same code: got error %v, want Conflict", err)
-	}
-	if l, err := messagetest.Do[pb.Link](s, OpResolve, &pb.ResolveRequest{ShortCode: "docs"}); err != nil || l.LongUrl != target {
-		t.Errorf("the first link changed: %v, %v", l, err)
-	}
-}
-
-func TestExpiredLinkIsMarkedAndLaterDeleted(t *testing.T) {
-	s := messagetest.New(t, Type())
-	end := s.Now + 60_000
-	mustCreate(t, s, &pb.CreateRequest{Alias: "sale", LongUrl: target, ExpiresAt: timestamp(end)})
-	for _, tt := range []struct {
-		at      fsm.Time
-		expired bool
-		code    fsm.Code
-		rows    int
+	for code, tt := range map[string]struct {
+		link *pb.Link
+		want uint32
 	}{
-		{end - 1, false, fsm.OK, 1},
-		{end, true, fsm.OK, 1},
-		{end + kept - 1, true, fsm.OK, 1}, // its code cannot be reused yet
-		{end + kept, false, fsm.NotFound, 0},
+		"limited":        {&pb.Link{MaxClicks: new(uint32(2))}, 2},
+		"off":            {&pb.Link{Active: new(false)}, 0},
+		"taken down":     {&pb.Link{TakedownReason: "spam"}, 0},
+		"expired":        {&pb.Link{ExpiresAt: timestamp(s.Now)}, 0},
+		"other password": {&pb.Link{Private: &pb.Private{PasswordHash: "new"}}, 0},
 	} {
-		s.Now = tt.at
-		s.Sweep()
-		l, err := messagetest.Do[pb.Link](s, OpResolve, &pb.ResolveRequest{ShortCode: "sale"})
-		if codeOf(err) != tt.code || l.GetExpired() != tt.expired || s.Rows() != tt.rows {
-			t.Errorf("%d ms after its expiry: %v, %v, %d rows; want expired %v, code %v, %d rows", tt.at-end, l, err, s.Rows(), tt.expired, tt.code, tt.rows)
-		}
-	}
-}
-
-// An expiry in the distant past ends a link now. It does not remove the link.
-func TestALinkWithAnOldExpiryIsKeptFor30Days(t *testing.T) {
-	s := messagetest.New(t, Type())
-	mustCreate(t, s, &pb.CreateRequest{Alias: "made", LongUrl: target, ExpiresAt: &timestamppb.Timestamp{Seconds: -1}})
-	mustCreate(t, s, &pb.CreateRequest{Alias: "changed", LongUrl: target})
-	if _, err := messagetest.Do[pb.Link](s, OpUpdate, &pb.UpdateRequest{ShortCode: "changed", ExpiresAt: &timestamppb.Timestamp{Seconds: -kept / 1000}}); err != nil {
-		t.Fatal(err)
-	}
-	begin := s.Now
-	for _, tt := range []struct {
-		at   fsm.Time
-		code fsm.Code
-		rows int
-	}{{begin, fsm.OK, 2}, {begin + kept - 1, fsm.OK, 2}, {begin + kept, fsm.NotFound, 0}} {
-		s.Now = tt.at
-		s.Sweep()
-		for _, code := range []string{"made", "changed"} {
-			l, err := messagetest.Do[pb.Link](s, OpResolve, &pb.ResolveRequest{ShortCode: code})
-			if codeOf(err) != tt.code || l.GetExpired() != (tt.code == fsm.OK) || s.Rows() != tt.rows {
-				t.Errorf("%s after %d ms: %v, %v, %d rows; want code %v, %d rows", code, tt.at-begin, l, err, s.Rows(), tt.code, tt.rows)
+		tt.link.ShortCode = code
+		mustInsert(t, s, tt.link)
+		for i := range uint32(4) {
+			out := must[pb.Outcome](t, s, OpAdmit, &pb.Admit{Address: &pb.Address{Code: code}})
+			if out.Counted != (i < tt.want) || out.Link.Clicks != min(i+1, tt.want) {
+				t.Errorf("%s, click %d: got %v, want the first %d counted", code, i+1, out, tt.want)
 			}
 		}
 	}
 }
 
-func TestMovingExpiryLeavesNoIndexEntries(t *testing.T) {
+func TestAFencedRenameCannotCommit(t *testing.T) {
 	s := messagetest.New(t, Type())
-	begin := s.Now
-	mustCreate(t, s, &pb.CreateRequest{Alias: "sale", LongUrl: target, ExpiresAt: timestamp(begin + 1000)})
-	for _, tt := range []struct {
-		end      fsm.Time
-		expiries int
-	}{{begin + 2000, 1}, {begin + 3000, 1}, {begin + 3000, 1}, {begin + 500, 2}, {begin + 9000, 2}} {
-		if _, err := messagetest.Do[pb.Link](s, OpUpdate, &pb.UpdateRequest{ShortCode: "sale", ExpiresAt: timestamp(tt.end)}); err != nil {
-			t.Fatal(err)
-		}
-		if n := s.Expiries(); n != tt.expiries {
-			t.Errorf("moved to %d ms: %d entries in the expiry index, want %d", tt.end-begin, n, tt.expiries)
-		}
+	ref := RefOf(mustInsert(t, s, &pb.Link{ShortCode: "old"}))
+	c := &pb.Claim{Code: "new", Pointer: &pb.Pointer{Ref: ref}}
+	must[pb.Outcome](t, s, OpClaim, c)
+	if out := must[pb.Outcome](t, s, OpFence, c); out.Link != nil {
+		t.Errorf("fence before the commit: got holder %v, want none", out.Link)
 	}
-	for i, at := range []fsm.Time{begin + 8999 + kept, begin + 9000 + kept} {
-		s.Now = at
-		s.Sweep()
-		if s.Rows() != 1-i {
-			t.Errorf("after %d ms: %d rows, want %d", at-begin, s.Rows(), 1-i)
-		}
-	}
-	if n := s.Expiries(); n != 0 {
-		t.Errorf("%d entries are left in the expiry index", n)
+	commit := &pb.Edit{Address: &pb.Address{Code: "old", Ref: ref}, Update: &pb.UpdateRequest{Alias: new("new")}}
+	if _, err := messagetest.Do[pb.Outcome](s, OpEdit, commit); codeOf(err) != fsm.Conflict {
+		t.Errorf("commit after the fence: got error %v, want Conflict", err)
 	}
 }
 
-func TestUpdateChangesOnlyTheGivenFields(t *testing.T) {
+func TestALateReleaseKeepsANewerPointer(t *testing.T) {
 	s := messagetest.New(t, Type())
-	end := timestamp(s.Now + 60_000)
-	made := mustCreate(t, s, &pb.CreateRequest{Alias: "docs", LongUrl: target})
-	for _, tt := range []struct {
-		name string
-		q    *pb.UpdateRequest
-		url  string
-		end  *timestamppb.Timestamp
-	}{
-		{"the expiry", &pb.UpdateRequest{ExpiresAt: end}, target, end},
-		{"the URL", &pb.UpdateRequest{LongUrl: proto.String("https://example.org")}, "https://example.org", end},
-		{"no expiry", &pb.UpdateRequest{Permanent: true}, "https://example.org", nil},
-	} {
-		s.Now++
-		tt.q.ShortCode = "docs"
-		l, err := messagetest.Do[pb.Link](s, OpUpdate, tt.q)
-		if err != nil || l.LongUrl != tt.url || !proto.Equal(l.ExpiresAt, tt.end) || !proto.Equal(l.CreatedAt, made.CreatedAt) || !proto.Equal(l.UpdatedAt, timestamp(s.Now)) {
-			t.Errorf("%s: %v, %v", tt.name, l, err)
-		}
+	ref := RefOf(mustInsert(t, s, &pb.Link{ShortCode: "old"}))
+	must[pb.Outcome](t, s, OpClaim, &pb.Claim{Code: "new", Pointer: &pb.Pointer{Ref: ref, Epoch: 1}})
+	must[pb.Outcome](t, s, OpRelease, &pb.Claim{Code: "new", Pointer: &pb.Pointer{Ref: ref}})
+	if out := must[pb.Outcome](t, s, OpLookup, &pb.Address{Code: "new"}); out.Pointer.GetEpoch() != 1 {
+		t.Errorf("got %v, want the pointer of epoch 1", out)
 	}
-	s.Now += 2 * kept
+}
+
+func TestLinksThatAreGoneLeaveTheIndex(t *testing.T) {
+	s := messagetest.New(t, Type())
+	for _, code := range []string{"swept", "replaced"} {
+		mustInsert(t, s, &pb.Link{ShortCode: code, UserId: "ann", ExpiresAt: timestamp(s.Now)})
+	}
+	s.Now += kept
+	mustInsert(t, s, &pb.Link{ShortCode: "replaced"})
 	s.Sweep()
-	if s.Rows() != 1 {
-		t.Error("a link without an expiry was deleted")
-	}
-	if _, err := messagetest.Do[pb.Link](s, OpUpdate, &pb.UpdateRequest{ShortCode: "none"}); codeOf(err) != fsm.NotFound {
-		t.Errorf("unknown link: got error %v, want NotFound", err)
+	for user, want := range map[string]int{"ann": 0, "": 1} {
+		if page := must[pb.Scanned](t, s, OpScan, &pb.Scan{UserId: user, Limit: 9}); len(page.Links) != want || int(page.Total) != want {
+			t.Errorf("user %q: got %v, want %d links", user, page, want)
+		}
 	}
 }
 
-func TestEncodingsDoNotChange(t *testing.T) {
-	at := &timestamppb.Timestamp{Seconds: 1_700_000_000, Nanos: 5e6}
-	messagetest.Golden(t, "create", &pb.CreateRequest{Alias: "docs", LongUrl: target, ExpiresAt: at})
-	messagetest.Golden(t, "update", &pb.UpdateRequest{ShortCode: "docs", LongUrl: proto.String(target), ExpiresAt: at, Permanent: true})
-	messagetest.Golden(t, "delete", &pb.DeleteRequest{ShortCode: "docs"})
-	messagetest.Golden(t, "resolve", &pb.ResolveRequest{ShortCode: "docs"})
-	messagetest.Golden(t, "link", &pb.Link{ShortCode: "docs", LongUrl: target, CreatedAt: at, UpdatedAt: at, ExpiresAt: at, Expired: true, ShortUrl: "http://h/docs"})
+func TestLinksOfLevel1AreIndexedOnceAfterAnUpgrade(t *testing.T) {
+	s := shardAtLevel1(t)
+	for _, code := range []string{"kept", "edited", "removed"} {
+		mustCreate(t, s, &pb.CreateRequest{Alias: code, LongUrl: target})
+	}
+	s.Level = 2
+	must[pb.Outcome](t, s, OpEdit, &pb.Edit{Address: &pb.Address{Code: "edited"}, Update: &pb.UpdateRequest{Tags: []string{"a"}}})
+	must[pb.Outcome](t, s, OpRemove, &pb.Address{Code: "removed"})
+	if page := must[pb.Scanned](t, s, OpScan, &pb.Scan{Limit: 9}); !page.Backfill {
+		t.Errorf("before the backfill: got %v, want a request for it", page)
+	}
+	must[pb.Head](t, s, OpBackfill, &pb.Backfill{})
+	s.Level = 1 // a new leader has not learned the level yet
+	mustCreate(t, s, &pb.CreateRequest{Alias: "late", LongUrl: target})
+	if page := must[pb.Scanned](t, s, OpScan, &pb.Scan{Limit: 9}); len(page.Links) != 3 || page.Total != 3 {
+		t.Errorf("got %v, want kept, edited and late", page)
+	}
+}
+
+func TestChangesAreListedUntilTheyAreOverwritten(t *testing.T) {
+	s := messagetest.New(t, Type())
+	for i := range 3 {
+		mustInsert(t, s, &pb.Link{ShortCode: fmt.Sprint(i)})
+	}
+	for i := range ChangesKept + 1 {
+		must[pb.Outcome](t, s, OpEdit, &pb.Edit{Address: &pb.Address{Code: fmt.Sprint(i % 3)}})
+	}
+	if r := must[pb.Changes](t, s, OpChanges, &pb.ChangesQuery{}); !r.Lost {
+		t.Errorf("since 0: got %d changes, want them reported as lost", len(r.Changed))
+	}
+	r := must[pb.Changes](t, s, OpChanges, &pb.ChangesQuery{Since: 1})
+	if r.Lost || len(r.Changed) != ChangesKept {
+		t.Fatalf("since 1: got %d changes, want %d", len(r.Changed), ChangesKept)
+	}
+	for i, a := range r.Changed {
+		if want := fmt.Sprint((i + 1) % 3); a.Code != want {
+			t.Fatalf("change %d: got %q, want %q", i+2, a.Code, want)
+		}
+	}
+}
+
+func TestEncodingsOfLevel2DoNotChange(t *testing.T) {
+	at, ref := timestamp(1_700_000_000_005), &pb.Ref{Domain: "go.example", FirstCode: "old", Id: 7}
+	a, pointer := &pb.Address{Domain: "go.example", Code: "new", Ref: ref}, &pb.Pointer{Ref: ref, Epoch: 2}
+	rules := []*pb.Rule{{Device: "ios", Country: "CH", Language: "de", LongUrl: target}}
+	utm := &pb.UTM{Source: "s", Medium: "m", Campaign: "c", Term: "t", Content: "o"}
+	l := &pb.Link{
+		ShortCode: "new", LongUrl: target, CreatedAt: at, Domain: "go.example", UserId: "ann", Title: "T", Tags: []string{"a"},
+		RedirectStatus: 307, MaxClicks: new(uint32(5)), Clicks: 3, Active: new(false), Rules: rules, ForwardQuery: true, Utm: utm,
+		TakedownReason: "spam", Private: &pb.Private{Id: 7, FirstCode: "old", Epoch: 2, PasswordHash: "h", RawUrl: true, Pointer: pointer},
+	}
+	update := &pb.UpdateRequest{
+		Alias: new("n"), UserId: new("bob"), Title: new("T"), Tags: []string{"a"}, RedirectStatus: new(uint32(301)),
+		MaxClicks: new(uint32(5)), Active: new(true), Rules: rules, ForwardQuery: new(true), Utm: utm, Clear: []string{"password"},
+	}
+	messagetest.Golden(t, "insert", &pb.Insert{Link: l, Drawn: []string{"x"}, Reuse: true})
+	messagetest.Golden(t, "edit", &pb.Edit{Address: a, Update: update, PasswordHash: new("h"), TakedownReason: new("r"), Epoch: 2})
+	messagetest.Golden(t, "claim", &pb.Claim{Code: "new", Pointer: pointer})
+	messagetest.Golden(t, "admit", &pb.Admit{Address: a, PasswordHash: "h"})
+	messagetest.Golden(t, "erase", &pb.EraseUserRequest{UserId: "ann"})
+	messagetest.Golden(t, "erased", &pb.Erased{Deleted: 2, More: true, Renamed: []*pb.Address{a}})
+	messagetest.Golden(t, "outcome", &pb.Outcome{Link: &pb.Link{}, Pointer: pointer, Revision: 4, Counted: true})
+	messagetest.Golden(t, "head", &pb.Head{LastId: 7, Revision: 4, Backfill: true, IndexedTo: []byte("x")})
+	messagetest.Golden(t, "count", &pb.Count{Links: 3})
+	messagetest.Golden(t, "index_key", &pb.Scan{After: indexKey(ReuseTerm(&pb.Link{LongUrl: target, Rules: rules, Utm: utm}), Position(l))})
 }

@@ -2,22 +2,21 @@
 package links
 
 import (
+	"cmp"
 	"context"
 	"net/http"
 	"net/url"
-	"regexp"
-	"slices"
 	"strings"
 
-	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
-	"github.com/zeebo/xxh3"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
-	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/links"
+	"github.com/holdfastdb/holdfast/rpc/links/domains"
+	"github.com/holdfastdb/holdfast/rpc/links/password"
+	"github.com/holdfastdb/holdfast/rpc/links/shards"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/links"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -25,117 +24,151 @@ import (
 // Type is the data type of short links.
 var Type = serve.Type{
 	State:    links.Type(),
-	Services: []protoreflect.FullName{"holdfast.links.v1.Links"},
-	REST:     []serve.Gateway{serve.REST(pb.RegisterLinksHandlerClient, pb.NewLinksClient)},
-	Respond:  addShortURL,
-	Open: func(env serve.Env) (*serve.Service, error) {
-		return &serve.Service{
-			Ops: []serve.Op{
-				serve.Planned("Create", links.OpCreate, serve.Write, planCreate),
-				serve.Direct("Update", links.OpUpdate, serve.Write, checkUpdate),
-				serve.Direct[pb.DeleteRequest]("Delete", links.OpDelete, serve.Write, nil),
-				serve.Direct[pb.ResolveRequest]("Resolve", links.OpResolve, serve.Read, nil),
-			},
-			HTTP: map[string]func(http.ResponseWriter, *http.Request) error{
-				"GET /{short_code}":     redirect(env.Node),
-				"GET /{short_code}/{$}": redirect(env.Node), // some programs add a slash
-			},
-		}, nil
+	Services: []protoreflect.FullName{"holdfast.links.v1.Links", "holdfast.links.v1.Domains"},
+	REST: []serve.Gateway{
+		serve.REST(pb.RegisterLinksHandlerClient, pb.NewLinksClient),
+		serve.REST(pb.RegisterDomainsHandlerClient, pb.NewDomainsClient),
 	},
+	Open: open,
 }
 
-// reserved lists aliases that are refused because the node uses their paths.
-var reserved = []string{"api", "debug", "healthz", "json", "metrics", "ofrep", "readyz"}
+// Numbers of the operations in the frames of SDKs.
+const (
+	frameCreate   = 1
+	frameUpdate   = 2
+	frameDelete   = 3
+	frameTakeDown = 4
+	frameResolve  = 64
+)
 
-var alias = regexp.MustCompile(`^[A-Za-z0-9_-]{3,20}$`)
+type service struct {
+	node      serve.Node
+	domains   *domains.Domains
+	passwords *password.Hasher
+}
 
-// planCreate generates a short code if the request has no alias. With an idempotency key, the code is derived from the
-// key, so that a repeated request gets the same one.
-func planCreate(q *pb.CreateRequest, w serve.Who) (serve.Step, error) {
+func open(env serve.Env) (*serve.Service, error) {
+	ds, err := domains.Open(env)
+	if err != nil {
+		return nil, err
+	}
+	s := &service{node: env.Node, domains: ds, passwords: password.New()}
+	return &serve.Service{
+		Ops: append(ds.Ops(),
+			serve.InFrames(serve.Handled("Create", 0, serve.Write, s.create), frameCreate, s.planCreate),
+			serve.InFrames(serve.Handled("Resolve", 0, serve.Read, s.resolve), frameResolve, s.planResolve),
+			serve.Planned("Update", frameUpdate, serve.Write, s.planUpdate),
+			serve.Planned("Delete", frameDelete, serve.Write, s.planDelete),
+			serve.Handled("TakeDown", frameTakeDown, serve.Admin, s.takeDown).Since(shards.Level),
+			serve.Handled("CreateBatch", 0, serve.Write, s.createBatch).Since(shards.Level),
+			serve.Handled("Search", 0, serve.Read, s.search).Since(shards.Level),
+			serve.Handled("ListUser", 0, serve.Read, s.listUser).Since(shards.Level),
+			serve.Handled("Export", 0, serve.Admin, s.export).Since(shards.Level),
+			serve.Handled("EraseUser", 0, serve.Write, s.eraseUser).Since(shards.Level),
+		),
+		HTTP: map[string]func(http.ResponseWriter, *http.Request) error{
+			"GET /{short_code}":     s.redirect,
+			"GET /{short_code}/{$}": s.redirect, // some programs add a slash
+		},
+		Close: ds.Close,
+	}, nil
+}
+
+// begin starts the commands of a request.
+func (s *service) begin(ctx context.Context, q proto.Message) (*shards.Request, error) {
+	c, err := serve.CallerOf(ctx, s.node, q)
+	return shards.Begin(s.node, c), err
+}
+
+// handled returns a step in which f does all the work.
+func handled[Q any, R proto.Message](w serve.Who, q Q, f func(context.Context, Q) (R, error)) serve.Step {
+	return serve.Step{Complete: func(ctx context.Context, _ serve.Done) (proto.Message, error) {
+		if w.Frame != nil {
+			ctx = serve.WithWho(ctx, w)
+		}
+		return f(ctx, q)
+	}}
+}
+
+// shortcut returns a step that first tries a single call within the frame. slow takes over if the call finds no link.
+func (s *service) shortcut(code string, call fsm.Call, slow serve.Step) serve.Step {
+	out := new(pb.Outcome)
+	var failed error
+	slow.Slot, slow.Call = serve.SlotOf(code), call
+	slow.Unfinished = func(d serve.Done) bool {
+		if failed = d.Err(); failed == nil {
+			failed = out.UnmarshalVT(d.Body)
+		}
+		return failed == nil && out.Link == nil
+	}
+	slow.Finish = func(serve.Done) (proto.Message, error) {
+		if failed != nil {
+			return nil, failed
+		}
+		return s.show(out.Link, origin{}), nil
+	}
+	return slow
+}
+
+func (s *service) planResolve(q *pb.ResolveRequest, w serve.Who) (serve.Step, error) {
+	a, err := s.domains.Address(q.Domain, q.ShortCode)
 	switch {
-	case q.Alias == "" && w.Frame != nil:
-		return serve.Step{}, serve.Invalidf("alias is missing: an SDK draws it, because it says which shard the frame is for")
-	case q.Alias == "" && w.Key != "":
-		q.Alias = pb.Code(xxh3.HashStringSeed(q.LongUrl, xxh3.HashString(w.Key)))
-	case q.Alias == "":
-		q.Alias = pb.RandomCode()
-	case !alias.MatchString(q.Alias):
-		return serve.Step{}, serve.Invalidf("alias %.64q: use 3 to 20 letters, digits, _ and -", q.Alias)
-	case slices.Contains(reserved, q.Alias):
-		return serve.Step{}, serve.Invalidf("alias %q is a path of the server: choose another one", q.Alias)
-	}
-	if err := checkURL(q.LongUrl); err != nil {
+	case err != nil:
 		return serve.Step{}, err
+	case s.upgrading():
+		return s.resolveLevel1(q, origin{})
 	}
-	if err := checkExpiry(q.ExpiresAt); err != nil {
-		return serve.Step{}, err
-	}
-	return serve.DirectStep(links.OpCreate, q)
+	return s.shortcut(a.Code, shards.Call(links.OpLookup, a), handled(w, q, s.resolve)), nil
 }
 
-func checkUpdate(q *pb.UpdateRequest) error {
+func (s *service) resolve(ctx context.Context, q *pb.ResolveRequest) (*pb.Link, error) {
+	a, err := s.domains.Address(q.Domain, q.ShortCode)
 	switch {
-	case q.LongUrl == nil && q.ExpiresAt == nil && !q.Permanent:
-		return serve.Invalidf("nothing to change: set long_url, expires_at or permanent")
-	case q.ExpiresAt != nil && q.Permanent:
-		return serve.Invalidf("permanent removes the expiry, and expires_at sets one: use one of them")
-	case q.LongUrl != nil:
-		if err := checkURL(*q.LongUrl); err != nil {
-			return err
-		}
+	case err != nil:
+		return nil, err
+	case s.upgrading():
+		return runLevel1(ctx, s.node, q, s.resolveLevel1)
 	}
-	return checkExpiry(q.ExpiresAt)
+	out, err := shards.Lookup(ctx, s.node, a)
+	if err != nil {
+		return nil, err
+	}
+	return s.show(out.Link, originOf(ctx)), nil
 }
 
-func checkExpiry(at *timestamppb.Timestamp) error {
-	if at == nil {
-		return nil
+// show turns a stored link into a response.
+func (s *service) show(l *pb.Link, o origin) *pb.Link {
+	l.HasPassword, l.Private = l.Private.GetPasswordHash() != "", nil
+	l.RedirectStatus = cmp.Or(l.RedirectStatus, http.StatusFound)
+	l.Active = cmp.Or(l.Active, new(true))
+	d, _ := s.domains.Named(l.Domain) // stored names are valid
+	l.Domain = d.GetName()
+	base := d.GetBaseUrl()
+	if base == "" && o.host != "" {
+		base = (&url.URL{Scheme: o.scheme, Host: o.host}).String()
 	}
-	if err := at.CheckValid(); err != nil {
-		return serve.Invalidf("expires_at: %v", err)
+	if base != "" {
+		l.ShortUrl = base + (&url.URL{Path: "/" + l.ShortCode}).EscapedPath()
 	}
-	return nil
+	return l
 }
 
-// redirect returns the handler that redirects a short code to its long URL.
-func redirect(n serve.Node) func(http.ResponseWriter, *http.Request) error {
-	return func(w http.ResponseWriter, r *http.Request) error {
-		code := r.PathValue("short_code")
-		if !alias.MatchString(code) { // such as favicon.ico, which need not be looked up in a shard
-			return fsm.Errorf(fsm.NotFound, "no link %.64q", code)
-		}
-		l, err := serve.Ask[pb.Link](r.Context(), n, links.TypeID, links.OpResolve, &pb.ResolveRequest{ShortCode: code})
-		if err != nil {
-			return err
-		}
-		if l.Expired {
-			return &runtime.HTTPStatusError{HTTPStatus: http.StatusGone, Err: serve.StatusOf(fsm.Errorf(fsm.NotFound, "the link %q has expired", code))}
-		}
-		to, err := location(l.LongUrl)
-		if err != nil {
-			return err
-		}
-		http.Redirect(w, r, to, http.StatusFound)
-		return nil
+// origin is the address to which a REST request was sent. Other requests have no host.
+type origin struct{ scheme, host string }
+
+func originOf(ctx context.Context) origin {
+	o := origin{"http", forwarded(ctx, "x-forwarded-host")}
+	if strings.EqualFold(forwarded(ctx, "x-forwarded-proto"), "https") {
+		o.scheme = "https"
 	}
+	if serve.CheckText("host", o.host) != nil {
+		o.host = ""
+	}
+	return o
 }
 
-// addShortURL adds the short URL to REST responses. Its host is the one to which the request was sent.
-func addShortURL(ctx context.Context, _ http.ResponseWriter, m proto.Message) error {
-	l, ok := m.(*pb.Link)
-	md, _ := metadata.FromOutgoingContext(ctx)
-	if host := first(md.Get("x-forwarded-host")); ok && host != "" {
-		scheme := "http"
-		if strings.EqualFold(first(md.Get("x-forwarded-proto")), "https") {
-			scheme = "https"
-		}
-		l.ShortUrl = (&url.URL{Scheme: scheme, Host: host, Path: "/" + l.ShortCode}).String()
-	}
-	return nil
-}
-
-// first returns what the proxy nearest to the caller said: each proxy on the way may append its own value.
-func first(values []string) string {
-	value, _, _ := strings.Cut(strings.Join(values, ","), ",")
+// forwarded returns the value that the proxy nearest to the caller gave a header. Each proxy may append its own.
+func forwarded(ctx context.Context, header string) string {
+	value, _, _ := strings.Cut(strings.Join(metadata.ValueFromIncomingContext(ctx, header), ","), ",")
 	return strings.TrimSpace(value)
 }

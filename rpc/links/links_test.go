@@ -4,7 +4,6 @@ import (
 	"context"
 	"net/http"
 	"net/http/httptest"
-	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -17,13 +16,12 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/holdfastdb/holdfast/fsm/links"
-	frames "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/links"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/servetest"
 )
 
-const target = "https://example.com/a?b=c"
+const longURL = "https://example.net/a?b=c"
 
 func start(t *testing.T) (*servetest.Cluster, pb.LinksClient) {
 	t.Helper()
@@ -42,13 +40,13 @@ func TestCodeRedirectsUntilLinkExpires(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, client := start(t)
 		defer c.Close()
-		if _, err := client.Create(t.Context(), &pb.CreateRequest{Alias: "docs", LongUrl: target, ExpiresAt: timestamppb.New(time.Now().Add(time.Minute))}); err != nil {
+		if _, err := client.Create(t.Context(), &pb.CreateRequest{Alias: "docs", LongUrl: longURL, ExpiresAt: timestamppb.New(time.Now().Add(time.Minute))}); err != nil {
 			t.Fatal(err)
 		}
-		if code, to := follow(c, "/docs"); code != http.StatusFound || to != target {
-			t.Errorf("before the link expires: got %d to %q, want 302 to %q", code, to, target)
+		if code, to := follow(c, "/docs"); code != http.StatusFound || to != longURL {
+			t.Errorf("before the link expires: got %d to %q, want 302 to %q", code, to, longURL)
 		}
-		if code, to := follow(c, "/docs/"); code != http.StatusFound || to != target {
+		if code, to := follow(c, "/docs/"); code != http.StatusFound || to != longURL {
 			t.Errorf("with a slash at the end: %d to %q", code, to)
 		}
 		time.Sleep(time.Minute)
@@ -73,12 +71,12 @@ func TestRESTHasTheSameOperations(t *testing.T) {
 		field              string
 		want               any
 	}{
-		{"POST", "/api/v1/links", `{"long_url": "https://example.com", "alias": "docs"}`, 200, "short_url", "http://example.com/docs"}, // httptest uses this host
-		{"POST", "/api/v1/links", `{"long_url": "https://example.org", "alias": "docs"}`, 409, "reason", "CONFLICT"},
-		{"PATCH", "/api/v1/links/docs", `{"long_url": "https://example.org"}`, 200, "long_url", "https://example.org"},
-		{"GET", "/api/v1/links/docs", "", 200, "long_url", "https://example.org"},
-		{"HEAD", "/api/v1/links/docs", "", 200, "long_url", "https://example.org"}, // the connection leaves out the body
-		{"HEAD", "/api/v1/links", "", 405, "reason", "NOT_FOUND"},
+		{"POST", "/api/v1/links", `{"long_url": "https://example.net/", "alias": "docs"}`, 200, "short_url", "http://example.com/docs"}, // httptest uses this host
+		{"POST", "/api/v1/links", `{"long_url": "https://example.org/", "alias": "docs"}`, 409, "reason", "CONFLICT"},
+		{"PATCH", "/api/v1/links/docs", `{"long_url": "https://example.org/"}`, 200, "long_url", "https://example.org/"},
+		{"GET", "/api/v1/links/docs", "", 200, "long_url", "https://example.org/"},
+		{"HEAD", "/api/v1/links/docs", "", 200, "long_url", "https://example.org/"}, // the connection leaves out the body
+		{"PUT", "/api/v1/links", "", 405, "reason", "NOT_FOUND"},
 		{"DELETE", "/api/v1/links/docs", "", 200, "", nil},
 		{"GET", "/api/v1/links/docs", "", 404, "reason", "NOT_FOUND"},
 	} {
@@ -92,7 +90,7 @@ func TestRESTHasTheSameOperations(t *testing.T) {
 func TestShortURLHasForwardedScheme(t *testing.T) {
 	c, _ := start(t)
 	defer c.Close()
-	c.REST("POST", "/api/v1/links", `{"long_url": "https://example.com", "alias": "docs"}`)
+	c.REST("POST", "/api/v1/links", `{"long_url": "https://example.net/", "alias": "docs"}`)
 	for _, tt := range []struct{ proto, host, want string }{
 		{"", "", "http://example.com/docs"},
 		{"http", "", "http://example.com/docs"},
@@ -114,7 +112,7 @@ func TestLinksWithoutAliasGetRandomCode(t *testing.T) {
 	defer c.Close()
 	seen := make(map[string]bool)
 	for range 100 {
-		l, err := client.Create(t.Context(), &pb.CreateRequest{LongUrl: target})
+		l, err := client.Create(t.Context(), &pb.CreateRequest{LongUrl: longURL})
 		if err != nil || len(l.ShortCode) != 7 || seen[l.ShortCode] {
 			t.Fatalf("got %v, %v", l, err)
 		}
@@ -123,32 +121,13 @@ func TestLinksWithoutAliasGetRandomCode(t *testing.T) {
 	key := func(name string) context.Context {
 		return metadata.NewIncomingContext(t.Context(), metadata.Pairs(serve.HeaderIdempotency, name))
 	}
-	first, err := client.Create(key("one"), &pb.CreateRequest{LongUrl: target})
+	first, err := client.Create(key("one"), &pb.CreateRequest{LongUrl: longURL})
 	if err != nil {
 		t.Fatal(err)
 	}
 	for name, same := range map[string]bool{"one": true, "two": false} {
-		if l, err := client.Create(key(name), &pb.CreateRequest{LongUrl: target}); err != nil || (l.ShortCode == first.ShortCode) != same {
+		if l, err := client.Create(key(name), &pb.CreateRequest{LongUrl: longURL}); err != nil || (l.ShortCode == first.ShortCode) != same {
 			t.Errorf("with key %s: got %v, error %v; want the first code %s: %v", name, l, err, first.ShortCode, same)
-		}
-	}
-}
-
-// If the node generated the code, a retried frame would get another code, perhaps of another shard.
-func TestLinksInFramesNeedAnAlias(t *testing.T) {
-	c, _ := start(t)
-	defer c.Close()
-	body, err := proto.Marshal(&pb.CreateRequest{LongUrl: target})
-	if err != nil {
-		t.Fatal(err)
-	}
-	for seq := range uint64(20) { // every third drawn code would be of this shard
-		r := c.Frames(&frames.PackedFrame{
-			Client: []byte("0123456789abcdef"), Shard: 1, Seq: seq + 1, AckUpTo: seq,
-			Ops: servetest.Packed(&frames.Op{Type: links.TypeID, Method: links.OpCreate, Request: body}),
-		})[0]
-		if r.Error != nil || codes.Code(r.Results[0].Code) != codes.InvalidArgument || !strings.Contains(r.Results[0].Message, "alias") {
-			t.Fatalf("got %v, want an invalid alias", r)
 		}
 	}
 }
@@ -159,8 +138,8 @@ func TestAnIdempotencyKeyIsFreeAgainAfterADay(t *testing.T) {
 		c, client := start(t)
 		defer c.Close()
 		ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs(serve.HeaderIdempotency, "one"))
-		other := &pb.CreateRequest{LongUrl: "https://example.org"}
-		if _, err := client.Create(ctx, &pb.CreateRequest{LongUrl: target}); err != nil {
+		other := &pb.CreateRequest{LongUrl: "https://example.org/"}
+		if _, err := client.Create(ctx, &pb.CreateRequest{LongUrl: longURL}); err != nil {
 			t.Fatal(err)
 		}
 		if _, err := client.Create(ctx, other); serve.KindOf(err) != serve.Conflict {
@@ -180,12 +159,12 @@ func TestInvalidRequestsAreRefused(t *testing.T) {
 	for name, q := range map[string]*pb.CreateRequest{
 		"no URL":              {},
 		"a script":            {LongUrl: "javascript:alert(1)"},
-		"no host":             {LongUrl: "https:///path"},
-		"a control character": {LongUrl: "https://example.com/\x01"},
-		"a short alias":       {LongUrl: target, Alias: "ab"},
-		"a path as alias":     {LongUrl: target, Alias: "a/b/c"},
-		"a path of the node":  {LongUrl: target, Alias: "metrics"},
-		"no time":             {LongUrl: target, ExpiresAt: late},
+		"no host":             {LongUrl: "https://?path"},
+		"a control character": {LongUrl: "https://example.net/\x01"},
+		"a short alias":       {LongUrl: longURL, Alias: "ab"},
+		"a path as alias":     {LongUrl: longURL, Alias: "a/b/c"},
+		"a path of the node":  {LongUrl: longURL, Alias: "metrics"},
+		"no time":             {LongUrl: longURL, ExpiresAt: late},
 	} {
 		if l, err := client.Create(t.Context(), q); status.Code(err) != codes.InvalidArgument {
 			t.Errorf("%s: got %v, error %v; want INVALID", name, l, err)
@@ -202,7 +181,7 @@ func TestInvalidRequestsAreRefused(t *testing.T) {
 			t.Errorf("%s: got %v, error %v; want INVALID", name, l, err)
 		}
 	}
-	if n := c.Of("").Done(links.OpCreate); n != 0 {
+	if n := c.Of("").Done(links.OpInsert); n != 0 {
 		t.Errorf("%d commands reached a shard", n)
 	}
 	for name, code := range map[string]string{"a long code": strings.Repeat("x", 513), "a code with a NUL": "a\x00b", "not UTF-8": "\xff"} {
@@ -237,22 +216,11 @@ func TestInvalidCodesReachNoShard(t *testing.T) {
 	}
 }
 
-// A link with such an alias would never be reachable.
-func TestPathsOfTheNodeAreReserved(t *testing.T) {
-	c, _ := start(t)
-	defer c.Close()
-	for _, path := range []string{"/healthz", "/readyz", "/metrics"} {
-		if code, _ := follow(c, path); code != http.StatusOK || !slices.Contains(reserved, path[1:]) {
-			t.Errorf("%s: got status %d, want 200 and the path in %v", path, code, reserved)
-		}
-	}
-}
-
 // A cache may keep a 404 or 410 that says nothing about it, and would give it out after the link was made or prolonged.
 func TestCachesKeepNoAnswer(t *testing.T) {
 	c, client := start(t)
 	defer c.Close()
-	for _, q := range []*pb.CreateRequest{{Alias: "docs", LongUrl: target}, {Alias: "old", LongUrl: target, ExpiresAt: timestamppb.Now()}} {
+	for _, q := range []*pb.CreateRequest{{Alias: "docs", LongUrl: longURL}, {Alias: "old", LongUrl: longURL, ExpiresAt: timestamppb.Now()}} {
 		if _, err := client.Create(t.Context(), q); err != nil {
 			t.Fatal(err)
 		}
@@ -268,34 +236,20 @@ func TestCachesKeepNoAnswer(t *testing.T) {
 	}
 }
 
-func TestPathsThatAreNoCodeReachNoShard(t *testing.T) {
-	c, _ := start(t)
-	defer c.Close()
-	asked := c.Asked.Load()
-	for _, path := range []string{"/favicon.ico", "/robots.txt", "/a", "/docs%2F", "/%E2%82%AC%E2%82%AC%E2%82%AC", "/" + strings.Repeat("a", 1000)} {
-		if code, to := follow(c, path); code != http.StatusNotFound || to != "" {
-			t.Errorf("%.20s: %d to %q", path, code, to)
-		}
-	}
-	if n := c.Asked.Load() - asked; n != 0 {
-		t.Errorf("%d questions reached a shard", n)
-	}
-}
-
 func TestABodyThatIsNotUnderstoodIsExplained(t *testing.T) {
 	c, _ := start(t)
 	defer c.Close()
-	c.REST("POST", "/api/v1/links", `{"long_url": "https://example.com", "alias": "docs", "expires_at": "2100-01-01T00:00:00+02:00"}`)
+	c.REST("POST", "/api/v1/links", `{"long_url": "https://example.net/", "alias": "docs", "expires_at": "2100-01-01T00:00:00+02:00"}`)
 	for _, tt := range []struct{ method, path, body, says string }{
-		{"PATCH", "/api/v1/links/docs", `{"long_url": "https://example.org", "expires_at": null}`, "expires_at is null"},
-		{"POST", "/api/v1/links", `{"long_url": "https://example.org", "expires_at": "2100-01-01T00:00:00"}`, "time with its zone"},
+		{"PATCH", "/api/v1/links/docs", `{"long_url": "https://example.org/", "active": null}`, "cannot be cleared or null"},
+		{"POST", "/api/v1/links", `{"long_url": "https://example.org/", "expires_at": "2100-01-01T00:00:00"}`, "time with its zone"},
 		{"POST", "/api/v1/links", `long_url=https://example.org`, "not JSON"},
 	} {
 		if code, answer := c.REST(tt.method, tt.path, tt.body); code != http.StatusBadRequest || !strings.Contains(answer["detail"].(string), tt.says) {
 			t.Errorf("%s %s: %d %v, want %q", tt.method, tt.body, code, answer, tt.says)
 		}
 	}
-	if _, l := c.REST("GET", "/api/v1/links/docs", ""); l["long_url"] != "https://example.com" || l["expires_at"] != "2099-12-31T22:00:00Z" {
+	if _, l := c.REST("GET", "/api/v1/links/docs", ""); l["long_url"] != "https://example.net/" || l["expires_at"] != "2099-12-31T22:00:00Z" {
 		t.Errorf("a request that was refused has changed the link: %v", l)
 	}
 }
@@ -304,7 +258,7 @@ func TestAWrongMethodIsToldTheRightOnes(t *testing.T) {
 	c, _ := start(t)
 	defer c.Close()
 	for _, tt := range []struct{ method, path, allow string }{
-		{"GET", "/api/v1/links", "POST"},
+		{"PUT", "/api/v1/links", "GET, HEAD, POST"},
 		{"PUT", "/api/v1/links/docs", "DELETE, GET, HEAD, PATCH"},
 		{"OPTIONS", "/api/v1/links/a%2Fb", "DELETE, GET, HEAD, PATCH"},
 	} {

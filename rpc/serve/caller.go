@@ -37,6 +37,18 @@ type Caller struct {
 	Named bool
 	// Propose executes one call in a group.
 	Propose func(ctx context.Context, group uint32, p CallID, call fsm.Call) (fsm.FrameOutcome, error)
+
+	key string // idempotency key
+}
+
+// Part returns the Caller for item i of a batch. Items are executed independently. If the batch is repeated with its
+// idempotency key, each takes effect once.
+func (c Caller) Part(n Node, i int) Caller {
+	if c.key == "" {
+		return Anonymous(n)
+	}
+	hash := xxh3.HashString128(fmt.Sprint(c.key, "\x00", i)) // keys contain no NUL
+	return Caller{ID: hash.Lo, Named: true, Propose: named(n, hash, 0)}
 }
 
 // CallID identifies a call among those that a request sends to one group. Number starts at 1. Choice distinguishes
@@ -119,7 +131,7 @@ func CallerOf(ctx context.Context, n Node, q proto.Message) (Caller, error) {
 		return Caller{}, fmt.Errorf("record the idempotency key: %w", err)
 	}
 	hash := xxh3.HashString128(key)
-	return Caller{ID: hash.Lo, Named: true, Propose: named(n, hash, fingerprint)}, nil
+	return Caller{ID: hash.Lo, Named: true, Propose: named(n, hash, fingerprint), key: key}, nil
 }
 
 // named returns a function that proposes calls under a name. Results are kept for a day.

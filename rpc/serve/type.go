@@ -91,6 +91,8 @@ type Step struct {
 	// needs other shards; or the command was executed earlier and the lost answer contained secrets, so a new answer is
 	// needed.
 	Complete func(context.Context, Done) (proto.Message, error)
+	// Unfinished is optional. If it is set, it is called first, and decides alone whether Complete replaces Finish.
+	Unfinished func(Done) bool
 }
 
 // Done is the result of a step.
@@ -112,7 +114,12 @@ func (d Done) Err() error {
 
 // later reports whether Complete must be called. This depends on the result, not on the request: when a
 // request is repeated, the policies may have changed, but the first outcome remains valid.
-func (s *Step) later(d Done) bool { return s.Complete != nil && (d.Replayed || d.Code == fsm.Skipped) }
+func (s *Step) later(d Done) bool {
+	if s.Unfinished != nil {
+		return s.Unfinished(d)
+	}
+	return s.Complete != nil && (d.Replayed || d.Code == fsm.Skipped)
+}
 
 // Batch executes the operations of one data type in a frame. Its methods must not be called concurrently, except for
 // Complete.

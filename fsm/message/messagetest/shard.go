@@ -21,6 +21,8 @@ const firstQuery = 64
 // their states differ.
 type Shard struct {
 	Now fsm.Time
+	// Level is the feature level of the next entries. It starts as that of this build.
+	Level int
 
 	t            testing.TB
 	typ          fsm.Type
@@ -36,7 +38,7 @@ func New(t testing.TB, typ fsm.Type) *Shard {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s := &Shard{Now: 1_700_000_000_000, t: t, typ: typ, registry: registry, kept: fsmtest.NewMemory(), stored: fsmtest.NewMemory()}
+	s := &Shard{Now: 1_700_000_000_000, Level: fsm.Level, t: t, typ: typ, registry: registry, kept: fsmtest.NewMemory(), stored: fsmtest.NewMemory()}
 	s.machine = s.open(s.kept)
 	return s
 }
@@ -54,7 +56,7 @@ func (s *Shard) open(store *fsmtest.Memory) *fsm.Machine {
 func (s *Shard) apply(e fsm.Entry) fsm.Outcome {
 	s.t.Helper()
 	if e.Time = s.Now; e.Kind != fsm.Nudge {
-		e.Level = fsm.Level
+		e.Level = s.Level
 	}
 	entry := []fsm.LogEntry{{Index: s.machine.Applied().Index + 1, Term: 1, Data: e.Append(nil)}}
 	out, err := s.machine.Apply(entry)
@@ -72,6 +74,11 @@ func (s *Shard) apply(e fsm.Entry) fsm.Outcome {
 	}
 	if !s.kept.Equal(s.stored) {
 		s.t.Fatalf("the state of %s depends on something that it does not store", s.typ.Name)
+	}
+	if s.typ.Check != nil {
+		if err := s.typ.Check(s.kept.View(), s.Now); err != nil {
+			s.t.Fatal(err)
+		}
 	}
 	return out[0]
 }

@@ -11,3 +11,14 @@ func (q *UpdateRequest) RoutingKey() string { return q.GetShortCode() }
 
 // RoutingKey returns the key that determines the shard of the request.
 func (q *DeleteRequest) RoutingKey() string { return q.GetShortCode() }
+
+// RoutingKey returns the key that determines the shard of the request.
+func (q *TakeDownRequest) RoutingKey() string { return q.GetShortCode() }
+
+// RoutingKey returns the key that determines the shard of the request.
+func (a *Address) RoutingKey() string {
+	if a.GetRef() != nil {
+		return a.Ref.FirstCode
+	}
+	return a.GetCode()
+}

@@ -23,281 +23,48 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-type CreateRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// An http or https URL of at most 8,192 bytes.
-	LongUrl string `protobuf:"bytes,1,opt,name=long_url,json=longUrl,proto3" json:"long_url,omitempty"`
-	// The short code: 3 to 20 letters, digits, _ and -. If it is empty, a random code of 7 characters is generated.
-	Alias string `protobuf:"bytes,2,opt,name=alias,proto3" json:"alias,omitempty"`
-	// When the link expires. From then on it returns status 410. By default, it never expires.
-	ExpiresAt     *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *CreateRequest) Reset() {
-	*x = CreateRequest{}
-	mi := &file_holdfast_links_v1_links_proto_msgTypes[0]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *CreateRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*CreateRequest) ProtoMessage() {}
-
-func (x *CreateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_links_proto_msgTypes[0]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use CreateRequest.ProtoReflect.Descriptor instead.
-func (*CreateRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{0}
-}
-
-func (x *CreateRequest) GetLongUrl() string {
-	if x != nil {
-		return x.LongUrl
-	}
-	return ""
-}
-
-func (x *CreateRequest) GetAlias() string {
-	if x != nil {
-		return x.Alias
-	}
-	return ""
-}
-
-func (x *CreateRequest) GetExpiresAt() *timestamppb.Timestamp {
-	if x != nil {
-		return x.ExpiresAt
-	}
-	return nil
-}
-
-type ResolveRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	ShortCode     string                 `protobuf:"bytes,1,opt,name=short_code,json=shortCode,proto3" json:"short_code,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ResolveRequest) Reset() {
-	*x = ResolveRequest{}
-	mi := &file_holdfast_links_v1_links_proto_msgTypes[1]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ResolveRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ResolveRequest) ProtoMessage() {}
-
-func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_links_proto_msgTypes[1]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ResolveRequest.ProtoReflect.Descriptor instead.
-func (*ResolveRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{1}
-}
-
-func (x *ResolveRequest) GetShortCode() string {
-	if x != nil {
-		return x.ShortCode
-	}
-	return ""
-}
-
-type UpdateRequest struct {
-	state     protoimpl.MessageState `protogen:"open.v1"`
-	ShortCode string                 `protobuf:"bytes,1,opt,name=short_code,json=shortCode,proto3" json:"short_code,omitempty"`
-	LongUrl   *string                `protobuf:"bytes,2,opt,name=long_url,json=longUrl,proto3,oneof" json:"long_url,omitempty"`
-	ExpiresAt *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
-	// Removes expires_at, so that the link never expires.
-	Permanent     bool `protobuf:"varint,4,opt,name=permanent,proto3" json:"permanent,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *UpdateRequest) Reset() {
-	*x = UpdateRequest{}
-	mi := &file_holdfast_links_v1_links_proto_msgTypes[2]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *UpdateRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*UpdateRequest) ProtoMessage() {}
-
-func (x *UpdateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_links_proto_msgTypes[2]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use UpdateRequest.ProtoReflect.Descriptor instead.
-func (*UpdateRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{2}
-}
-
-func (x *UpdateRequest) GetShortCode() string {
-	if x != nil {
-		return x.ShortCode
-	}
-	return ""
-}
-
-func (x *UpdateRequest) GetLongUrl() string {
-	if x != nil && x.LongUrl != nil {
-		return *x.LongUrl
-	}
-	return ""
-}
-
-func (x *UpdateRequest) GetExpiresAt() *timestamppb.Timestamp {
-	if x != nil {
-		return x.ExpiresAt
-	}
-	return nil
-}
-
-func (x *UpdateRequest) GetPermanent() bool {
-	if x != nil {
-		return x.Permanent
-	}
-	return false
-}
-
-type DeleteRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	ShortCode     string                 `protobuf:"bytes,1,opt,name=short_code,json=shortCode,proto3" json:"short_code,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *DeleteRequest) Reset() {
-	*x = DeleteRequest{}
-	mi := &file_holdfast_links_v1_links_proto_msgTypes[3]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *DeleteRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*DeleteRequest) ProtoMessage() {}
-
-func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_links_proto_msgTypes[3]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use DeleteRequest.ProtoReflect.Descriptor instead.
-func (*DeleteRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{3}
-}
-
-func (x *DeleteRequest) GetShortCode() string {
-	if x != nil {
-		return x.ShortCode
-	}
-	return ""
-}
-
-type DeleteResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *DeleteResponse) Reset() {
-	*x = DeleteResponse{}
-	mi := &file_holdfast_links_v1_links_proto_msgTypes[4]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *DeleteResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*DeleteResponse) ProtoMessage() {}
-
-func (x *DeleteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_links_proto_msgTypes[4]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use DeleteResponse.ProtoReflect.Descriptor instead.
-func (*DeleteResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{4}
-}
-
 type Link struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	ShortCode string                 `protobuf:"bytes,1,opt,name=short_code,json=shortCode,proto3" json:"short_code,omitempty"`
+	// The target, in the form that the WHATWG URL Standard gives it.
 	LongUrl   string                 `protobuf:"bytes,2,opt,name=long_url,json=longUrl,proto3" json:"long_url,omitempty"`
 	CreatedAt *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
 	UpdatedAt *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=updated_at,json=updatedAt,proto3" json:"updated_at,omitempty"`
 	// Absent if the link never expires.
 	ExpiresAt *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
-	// Whether the link has expired.
+	// Whether expires_at or max_clicks is reached.
 	Expired bool `protobuf:"varint,6,opt,name=expired,proto3" json:"expired,omitempty"`
-	// The address to share, with the host to which the request was sent. Only in REST responses.
-	ShortUrl      string `protobuf:"bytes,7,opt,name=short_url,json=shortUrl,proto3" json:"short_url,omitempty"`
+	// The address to share. While the default domain has no name, its links have this field only over REST, with the host
+	// to which the request was sent.
+	ShortUrl string `protobuf:"bytes,7,opt,name=short_url,json=shortUrl,proto3" json:"short_url,omitempty"`
+	// Empty for the default domain while it has no name.
+	Domain string   `protobuf:"bytes,8,opt,name=domain,proto3" json:"domain,omitempty"`
+	UserId string   `protobuf:"bytes,9,opt,name=user_id,json=userId,proto3" json:"user_id,omitempty"`
+	Title  string   `protobuf:"bytes,10,opt,name=title,proto3" json:"title,omitempty"`
+	Tags   []string `protobuf:"bytes,11,rep,name=tags,proto3" json:"tags,omitempty"`
+	// 301, 302, 307 or 308.
+	RedirectStatus uint32 `protobuf:"varint,12,opt,name=redirect_status,json=redirectStatus,proto3" json:"redirect_status,omitempty"`
+	// Absent if clicks are not limited.
+	MaxClicks *uint32 `protobuf:"varint,13,opt,name=max_clicks,json=maxClicks,proto3,oneof" json:"max_clicks,omitempty"`
+	// All clicks so far. Without max_clicks, those of the last second may be missing.
+	Clicks uint32 `protobuf:"varint,14,opt,name=clicks,proto3" json:"clicks,omitempty"`
+	// Always present in responses.
+	Active       *bool   `protobuf:"varint,15,opt,name=active,proto3,oneof" json:"active,omitempty"`
+	HasPassword  bool    `protobuf:"varint,16,opt,name=has_password,json=hasPassword,proto3" json:"has_password,omitempty"`
+	Rules        []*Rule `protobuf:"bytes,17,rep,name=rules,proto3" json:"rules,omitempty"`
+	ForwardQuery bool    `protobuf:"varint,18,opt,name=forward_query,json=forwardQuery,proto3" json:"forward_query,omitempty"`
+	Utm          *UTM    `protobuf:"bytes,19,opt,name=utm,proto3" json:"utm,omitempty"`
+	// Why the link was taken down. Empty if it was not.
+	TakedownReason string `protobuf:"bytes,20,opt,name=takedown_reason,json=takedownReason,proto3" json:"takedown_reason,omitempty"`
+	// Never present in responses.
+	Private       *Private `protobuf:"bytes,21,opt,name=private,proto3,oneof" json:"private,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Link) Reset() {
 	*x = Link{}
-	mi := &file_holdfast_links_v1_links_proto_msgTypes[5]
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[0]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -309,7 +76,7 @@ func (x *Link) String() string {
 func (*Link) ProtoMessage() {}
 
 func (x *Link) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_links_proto_msgTypes[5]
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[0]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -322,7 +89,7 @@ func (x *Link) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Link.ProtoReflect.Descriptor instead.
 func (*Link) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{5}
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{0}
 }
 
 func (x *Link) GetShortCode() string {
@@ -374,31 +141,1667 @@ func (x *Link) GetShortUrl() string {
 	return ""
 }
 
+func (x *Link) GetDomain() string {
+	if x != nil {
+		return x.Domain
+	}
+	return ""
+}
+
+func (x *Link) GetUserId() string {
+	if x != nil {
+		return x.UserId
+	}
+	return ""
+}
+
+func (x *Link) GetTitle() string {
+	if x != nil {
+		return x.Title
+	}
+	return ""
+}
+
+func (x *Link) GetTags() []string {
+	if x != nil {
+		return x.Tags
+	}
+	return nil
+}
+
+func (x *Link) GetRedirectStatus() uint32 {
+	if x != nil {
+		return x.RedirectStatus
+	}
+	return 0
+}
+
+func (x *Link) GetMaxClicks() uint32 {
+	if x != nil && x.MaxClicks != nil {
+		return *x.MaxClicks
+	}
+	return 0
+}
+
+func (x *Link) GetClicks() uint32 {
+	if x != nil {
+		return x.Clicks
+	}
+	return 0
+}
+
+func (x *Link) GetActive() bool {
+	if x != nil && x.Active != nil {
+		return *x.Active
+	}
+	return false
+}
+
+func (x *Link) GetHasPassword() bool {
+	if x != nil {
+		return x.HasPassword
+	}
+	return false
+}
+
+func (x *Link) GetRules() []*Rule {
+	if x != nil {
+		return x.Rules
+	}
+	return nil
+}
+
+func (x *Link) GetForwardQuery() bool {
+	if x != nil {
+		return x.ForwardQuery
+	}
+	return false
+}
+
+func (x *Link) GetUtm() *UTM {
+	if x != nil {
+		return x.Utm
+	}
+	return nil
+}
+
+func (x *Link) GetTakedownReason() string {
+	if x != nil {
+		return x.TakedownReason
+	}
+	return ""
+}
+
+func (x *Link) GetPrivate() *Private {
+	if x != nil {
+		return x.Private
+	}
+	return nil
+}
+
+// Rule sends visitors to another target if they meet all of its conditions. It needs at least one. The first rule that
+// matches applies.
+type Rule struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// ios, android, mobile (all phones and tablets) or desktop.
+	Device string `protobuf:"bytes,1,opt,name=device,proto3" json:"device,omitempty"`
+	// An ISO 3166-1 code, such as CH.
+	Country string `protobuf:"bytes,2,opt,name=country,proto3" json:"country,omitempty"`
+	// A tag from Accept-Language. es covers es-AR, but es-AR does not cover es.
+	Language      string `protobuf:"bytes,3,opt,name=language,proto3" json:"language,omitempty"`
+	LongUrl       string `protobuf:"bytes,4,opt,name=long_url,json=longUrl,proto3" json:"long_url,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Rule) Reset() {
+	*x = Rule{}
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Rule) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Rule) ProtoMessage() {}
+
+func (x *Rule) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Rule.ProtoReflect.Descriptor instead.
+func (*Rule) Descriptor() ([]byte, []int) {
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *Rule) GetDevice() string {
+	if x != nil {
+		return x.Device
+	}
+	return ""
+}
+
+func (x *Rule) GetCountry() string {
+	if x != nil {
+		return x.Country
+	}
+	return ""
+}
+
+func (x *Rule) GetLanguage() string {
+	if x != nil {
+		return x.Language
+	}
+	return ""
+}
+
+func (x *Rule) GetLongUrl() string {
+	if x != nil {
+		return x.LongUrl
+	}
+	return ""
+}
+
+// UTM has parameters that are added to the target as utm_source and so on. They replace those of the same name.
+type UTM struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Source        string                 `protobuf:"bytes,1,opt,name=source,proto3" json:"source,omitempty"`
+	Medium        string                 `protobuf:"bytes,2,opt,name=medium,proto3" json:"medium,omitempty"`
+	Campaign      string                 `protobuf:"bytes,3,opt,name=campaign,proto3" json:"campaign,omitempty"`
+	Term          string                 `protobuf:"bytes,4,opt,name=term,proto3" json:"term,omitempty"`
+	Content       string                 `protobuf:"bytes,5,opt,name=content,proto3" json:"content,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UTM) Reset() {
+	*x = UTM{}
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UTM) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UTM) ProtoMessage() {}
+
+func (x *UTM) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UTM.ProtoReflect.Descriptor instead.
+func (*UTM) Descriptor() ([]byte, []int) {
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *UTM) GetSource() string {
+	if x != nil {
+		return x.Source
+	}
+	return ""
+}
+
+func (x *UTM) GetMedium() string {
+	if x != nil {
+		return x.Medium
+	}
+	return ""
+}
+
+func (x *UTM) GetCampaign() string {
+	if x != nil {
+		return x.Campaign
+	}
+	return ""
+}
+
+func (x *UTM) GetTerm() string {
+	if x != nil {
+		return x.Term
+	}
+	return ""
+}
+
+func (x *UTM) GetContent() string {
+	if x != nil {
+		return x.Content
+	}
+	return ""
+}
+
+// Private is the part of a stored link that only nodes see.
+type Private struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Distinguishes links that were created with the same code. It is 0 for links of feature level 1.
+	Id uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	// The code with which the link was created, if it was renamed.
+	FirstCode string `protobuf:"bytes,2,opt,name=first_code,json=firstCode,proto3" json:"first_code,omitempty"`
+	// Grows with each rename that is committed or aborted.
+	Epoch        uint32 `protobuf:"varint,3,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	PasswordHash string `protobuf:"bytes,4,opt,name=password_hash,json=passwordHash,proto3" json:"password_hash,omitempty"`
+	// long_url was stored by a command of feature level 1 and may not be canonical.
+	RawUrl bool `protobuf:"varint,5,opt,name=raw_url,json=rawUrl,proto3" json:"raw_url,omitempty"`
+	// If this is set, the row is not a link and has no other field.
+	Pointer       *Pointer `protobuf:"bytes,6,opt,name=pointer,proto3" json:"pointer,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Private) Reset() {
+	*x = Private{}
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Private) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Private) ProtoMessage() {}
+
+func (x *Private) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Private.ProtoReflect.Descriptor instead.
+func (*Private) Descriptor() ([]byte, []int) {
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *Private) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *Private) GetFirstCode() string {
+	if x != nil {
+		return x.FirstCode
+	}
+	return ""
+}
+
+func (x *Private) GetEpoch() uint32 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *Private) GetPasswordHash() string {
+	if x != nil {
+		return x.PasswordHash
+	}
+	return ""
+}
+
+func (x *Private) GetRawUrl() bool {
+	if x != nil {
+		return x.RawUrl
+	}
+	return false
+}
+
+func (x *Private) GetPointer() *Pointer {
+	if x != nil {
+		return x.Pointer
+	}
+	return nil
+}
+
+// Ref identifies a link for its whole life. Only nodes see it.
+type Ref struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Domain string                 `protobuf:"bytes,1,opt,name=domain,proto3" json:"domain,omitempty"`
+	// The code with which the link was created. It determines the shard.
+	FirstCode     string `protobuf:"bytes,2,opt,name=first_code,json=firstCode,proto3" json:"first_code,omitempty"`
+	Id            uint64 `protobuf:"varint,3,opt,name=id,proto3" json:"id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Ref) Reset() {
+	*x = Ref{}
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Ref) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Ref) ProtoMessage() {}
+
+func (x *Ref) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Ref.ProtoReflect.Descriptor instead.
+func (*Ref) Descriptor() ([]byte, []int) {
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *Ref) GetDomain() string {
+	if x != nil {
+		return x.Domain
+	}
+	return ""
+}
+
+func (x *Ref) GetFirstCode() string {
+	if x != nil {
+		return x.FirstCode
+	}
+	return ""
+}
+
+func (x *Ref) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+// Pointer is stored under the new code of a renamed link. Only nodes see it.
+type Pointer struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Ref   *Ref                   `protobuf:"bytes,1,opt,name=ref,proto3" json:"ref,omitempty"`
+	// The link's epoch when the rename began.
+	Epoch         uint32 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Pointer) Reset() {
+	*x = Pointer{}
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Pointer) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Pointer) ProtoMessage() {}
+
+func (x *Pointer) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Pointer.ProtoReflect.Descriptor instead.
+func (*Pointer) Descriptor() ([]byte, []int) {
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *Pointer) GetRef() *Ref {
+	if x != nil {
+		return x.Ref
+	}
+	return nil
+}
+
+func (x *Pointer) GetEpoch() uint32 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+type CreateRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// An http or https URL of at most 8,192 bytes, without user name or password.
+	LongUrl string `protobuf:"bytes,1,opt,name=long_url,json=longUrl,proto3" json:"long_url,omitempty"`
+	// The short code: 3 to 20 letters, digits, _ and -, unless the domain allows other lengths. If it is empty, the code is
+	// random.
+	Alias string `protobuf:"bytes,2,opt,name=alias,proto3" json:"alias,omitempty"`
+	// When the link expires. From then on it returns status 410. By default, it never expires.
+	ExpiresAt *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
+	Domain    string                 `protobuf:"bytes,4,opt,name=domain,proto3" json:"domain,omitempty"`
+	// The owner.
+	UserId string `protobuf:"bytes,5,opt,name=user_id,json=userId,proto3" json:"user_id,omitempty"`
+	// At most 512 bytes.
+	Title string `protobuf:"bytes,6,opt,name=title,proto3" json:"title,omitempty"`
+	// At most 20 tags of 64 bytes each.
+	Tags []string `protobuf:"bytes,7,rep,name=tags,proto3" json:"tags,omitempty"`
+	// 301, 302, 307 or 308. The default is 302.
+	RedirectStatus uint32 `protobuf:"varint,8,opt,name=redirect_status,json=redirectStatus,proto3" json:"redirect_status,omitempty"`
+	// The link expires after exactly this many clicks. At least 1.
+	MaxClicks *uint32 `protobuf:"varint,9,opt,name=max_clicks,json=maxClicks,proto3,oneof" json:"max_clicks,omitempty"`
+	// Visitors must enter it. At most 72 bytes.
+	Password string `protobuf:"bytes,10,opt,name=password,proto3" json:"password,omitempty"`
+	// A link that is not active returns status 410. The default is true.
+	Active *bool `protobuf:"varint,11,opt,name=active,proto3,oneof" json:"active,omitempty"`
+	// At most 250.
+	Rules []*Rule `protobuf:"bytes,12,rep,name=rules,proto3" json:"rules,omitempty"`
+	// Adds the query of the short URL to the target.
+	ForwardQuery bool `protobuf:"varint,13,opt,name=forward_query,json=forwardQuery,proto3" json:"forward_query,omitempty"`
+	Utm          *UTM `protobuf:"bytes,14,opt,name=utm,proto3" json:"utm,omitempty"`
+	// Returns the owner's existing link if it differs at most in title and tags. Links with a password or max_clicks are
+	// never reused.
+	Reuse bool `protobuf:"varint,15,opt,name=reuse,proto3" json:"reuse,omitempty"`
+	// The length of a random code, 2 to 20. The default is a setting of the domain, usually 7.
+	CodeLength uint32 `protobuf:"varint,16,opt,name=code_length,json=codeLength,proto3" json:"code_length,omitempty"`
+	// Marks a link that comes from another service or cluster. Its alias may be any path of up to 255 bytes.
+	Imported      *Imported `protobuf:"bytes,17,opt,name=imported,proto3" json:"imported,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CreateRequest) Reset() {
+	*x = CreateRequest{}
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CreateRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CreateRequest) ProtoMessage() {}
+
+func (x *CreateRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CreateRequest.ProtoReflect.Descriptor instead.
+func (*CreateRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *CreateRequest) GetLongUrl() string {
+	if x != nil {
+		return x.LongUrl
+	}
+	return ""
+}
+
+func (x *CreateRequest) GetAlias() string {
+	if x != nil {
+		return x.Alias
+	}
+	return ""
+}
+
+func (x *CreateRequest) GetExpiresAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.ExpiresAt
+	}
+	return nil
+}
+
+func (x *CreateRequest) GetDomain() string {
+	if x != nil {
+		return x.Domain
+	}
+	return ""
+}
+
+func (x *CreateRequest) GetUserId() string {
+	if x != nil {
+		return x.UserId
+	}
+	return ""
+}
+
+func (x *CreateRequest) GetTitle() string {
+	if x != nil {
+		return x.Title
+	}
+	return ""
+}
+
+func (x *CreateRequest) GetTags() []string {
+	if x != nil {
+		return x.Tags
+	}
+	return nil
+}
+
+func (x *CreateRequest) GetRedirectStatus() uint32 {
+	if x != nil {
+		return x.RedirectStatus
+	}
+	return 0
+}
+
+func (x *CreateRequest) GetMaxClicks() uint32 {
+	if x != nil && x.MaxClicks != nil {
+		return *x.MaxClicks
+	}
+	return 0
+}
+
+func (x *CreateRequest) GetPassword() string {
+	if x != nil {
+		return x.Password
+	}
+	return ""
+}
+
+func (x *CreateRequest) GetActive() bool {
+	if x != nil && x.Active != nil {
+		return *x.Active
+	}
+	return false
+}
+
+func (x *CreateRequest) GetRules() []*Rule {
+	if x != nil {
+		return x.Rules
+	}
+	return nil
+}
+
+func (x *CreateRequest) GetForwardQuery() bool {
+	if x != nil {
+		return x.ForwardQuery
+	}
+	return false
+}
+
+func (x *CreateRequest) GetUtm() *UTM {
+	if x != nil {
+		return x.Utm
+	}
+	return nil
+}
+
+func (x *CreateRequest) GetReuse() bool {
+	if x != nil {
+		return x.Reuse
+	}
+	return false
+}
+
+func (x *CreateRequest) GetCodeLength() uint32 {
+	if x != nil {
+		return x.CodeLength
+	}
+	return 0
+}
+
+func (x *CreateRequest) GetImported() *Imported {
+	if x != nil {
+		return x.Imported
+	}
+	return nil
+}
+
+// Imported is the past of an imported link. All fields are optional.
+type Imported struct {
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	CreatedAt *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
+	Clicks    uint32                 `protobuf:"varint,2,opt,name=clicks,proto3" json:"clicks,omitempty"`
+	// A bcrypt hash with a cost of at most 12.
+	PasswordHash   string `protobuf:"bytes,3,opt,name=password_hash,json=passwordHash,proto3" json:"password_hash,omitempty"`
+	TakedownReason string `protobuf:"bytes,4,opt,name=takedown_reason,json=takedownReason,proto3" json:"takedown_reason,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *Imported) Reset() {
+	*x = Imported{}
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Imported) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Imported) ProtoMessage() {}
+
+func (x *Imported) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Imported.ProtoReflect.Descriptor instead.
+func (*Imported) Descriptor() ([]byte, []int) {
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *Imported) GetCreatedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.CreatedAt
+	}
+	return nil
+}
+
+func (x *Imported) GetClicks() uint32 {
+	if x != nil {
+		return x.Clicks
+	}
+	return 0
+}
+
+func (x *Imported) GetPasswordHash() string {
+	if x != nil {
+		return x.PasswordHash
+	}
+	return ""
+}
+
+func (x *Imported) GetTakedownReason() string {
+	if x != nil {
+		return x.TakedownReason
+	}
+	return ""
+}
+
+type CreateBatchRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Links         []*CreateRequest       `protobuf:"bytes,1,rep,name=links,proto3" json:"links,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CreateBatchRequest) Reset() {
+	*x = CreateBatchRequest{}
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CreateBatchRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CreateBatchRequest) ProtoMessage() {}
+
+func (x *CreateBatchRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CreateBatchRequest.ProtoReflect.Descriptor instead.
+func (*CreateBatchRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *CreateBatchRequest) GetLinks() []*CreateRequest {
+	if x != nil {
+		return x.Links
+	}
+	return nil
+}
+
+type CreateBatchResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// In the order of the request.
+	Results       []*CreateResult `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
+	Succeeded     uint32          `protobuf:"varint,2,opt,name=succeeded,proto3" json:"succeeded,omitempty"`
+	Failed        uint32          `protobuf:"varint,3,opt,name=failed,proto3" json:"failed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CreateBatchResponse) Reset() {
+	*x = CreateBatchResponse{}
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CreateBatchResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CreateBatchResponse) ProtoMessage() {}
+
+func (x *CreateBatchResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CreateBatchResponse.ProtoReflect.Descriptor instead.
+func (*CreateBatchResponse) Descriptor() ([]byte, []int) {
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *CreateBatchResponse) GetResults() []*CreateResult {
+	if x != nil {
+		return x.Results
+	}
+	return nil
+}
+
+func (x *CreateBatchResponse) GetSucceeded() uint32 {
+	if x != nil {
+		return x.Succeeded
+	}
+	return 0
+}
+
+func (x *CreateBatchResponse) GetFailed() uint32 {
+	if x != nil {
+		return x.Failed
+	}
+	return 0
+}
+
+type CreateResult struct {
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	ShortCode string                 `protobuf:"bytes,1,opt,name=short_code,json=shortCode,proto3" json:"short_code,omitempty"`
+	ShortUrl  string                 `protobuf:"bytes,2,opt,name=short_url,json=shortUrl,proto3" json:"short_url,omitempty"`
+	// Absent if the link was created or reused.
+	Error         *Problem `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CreateResult) Reset() {
+	*x = CreateResult{}
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CreateResult) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CreateResult) ProtoMessage() {}
+
+func (x *CreateResult) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CreateResult.ProtoReflect.Descriptor instead.
+func (*CreateResult) Descriptor() ([]byte, []int) {
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *CreateResult) GetShortCode() string {
+	if x != nil {
+		return x.ShortCode
+	}
+	return ""
+}
+
+func (x *CreateResult) GetShortUrl() string {
+	if x != nil {
+		return x.ShortUrl
+	}
+	return ""
+}
+
+func (x *CreateResult) GetError() *Problem {
+	if x != nil {
+		return x.Error
+	}
+	return nil
+}
+
+// Problem is the error for one item of a batch.
+type Problem struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// A name from the table of errors, such as CONFLICT.
+	Reason        string `protobuf:"bytes,1,opt,name=reason,proto3" json:"reason,omitempty"`
+	Detail        string `protobuf:"bytes,2,opt,name=detail,proto3" json:"detail,omitempty"`
+	Retryable     bool   `protobuf:"varint,3,opt,name=retryable,proto3" json:"retryable,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Problem) Reset() {
+	*x = Problem{}
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Problem) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Problem) ProtoMessage() {}
+
+func (x *Problem) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Problem.ProtoReflect.Descriptor instead.
+func (*Problem) Descriptor() ([]byte, []int) {
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *Problem) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *Problem) GetDetail() string {
+	if x != nil {
+		return x.Detail
+	}
+	return ""
+}
+
+func (x *Problem) GetRetryable() bool {
+	if x != nil {
+		return x.Retryable
+	}
+	return false
+}
+
+type ResolveRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	ShortCode     string                 `protobuf:"bytes,1,opt,name=short_code,json=shortCode,proto3" json:"short_code,omitempty"`
+	Domain        string                 `protobuf:"bytes,2,opt,name=domain,proto3" json:"domain,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ResolveRequest) Reset() {
+	*x = ResolveRequest{}
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ResolveRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ResolveRequest) ProtoMessage() {}
+
+func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ResolveRequest.ProtoReflect.Descriptor instead.
+func (*ResolveRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *ResolveRequest) GetShortCode() string {
+	if x != nil {
+		return x.ShortCode
+	}
+	return ""
+}
+
+func (x *ResolveRequest) GetDomain() string {
+	if x != nil {
+		return x.Domain
+	}
+	return ""
+}
+
+// The fields are described in CreateRequest.
+type UpdateRequest struct {
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	ShortCode string                 `protobuf:"bytes,1,opt,name=short_code,json=shortCode,proto3" json:"short_code,omitempty"`
+	LongUrl   *string                `protobuf:"bytes,2,opt,name=long_url,json=longUrl,proto3,oneof" json:"long_url,omitempty"`
+	ExpiresAt *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
+	// Removes expires_at, so that the link never expires.
+	Permanent bool `protobuf:"varint,4,opt,name=permanent,proto3" json:"permanent,omitempty"`
+	// The domain of the link. It cannot be changed.
+	Domain string `protobuf:"bytes,5,opt,name=domain,proto3" json:"domain,omitempty"`
+	// The new short code. The link keeps its statistics, and the old code is free at once.
+	Alias          *string  `protobuf:"bytes,6,opt,name=alias,proto3,oneof" json:"alias,omitempty"`
+	UserId         *string  `protobuf:"bytes,7,opt,name=user_id,json=userId,proto3,oneof" json:"user_id,omitempty"`
+	Title          *string  `protobuf:"bytes,8,opt,name=title,proto3,oneof" json:"title,omitempty"`
+	Tags           []string `protobuf:"bytes,9,rep,name=tags,proto3" json:"tags,omitempty"`
+	RedirectStatus *uint32  `protobuf:"varint,10,opt,name=redirect_status,json=redirectStatus,proto3,oneof" json:"redirect_status,omitempty"`
+	// Clicks from before the change count towards the limit.
+	MaxClicks    *uint32 `protobuf:"varint,11,opt,name=max_clicks,json=maxClicks,proto3,oneof" json:"max_clicks,omitempty"`
+	Password     *string `protobuf:"bytes,12,opt,name=password,proto3,oneof" json:"password,omitempty"`
+	Active       *bool   `protobuf:"varint,13,opt,name=active,proto3,oneof" json:"active,omitempty"`
+	Rules        []*Rule `protobuf:"bytes,14,rep,name=rules,proto3" json:"rules,omitempty"`
+	ForwardQuery *bool   `protobuf:"varint,15,opt,name=forward_query,json=forwardQuery,proto3,oneof" json:"forward_query,omitempty"`
+	Utm          *UTM    `protobuf:"bytes,16,opt,name=utm,proto3" json:"utm,omitempty"`
+	// The fields to remove: expires_at, max_clicks, password, rules, tags, title, user_id, utm. Over REST, setting a field
+	// to null does the same.
+	Clear         []string `protobuf:"bytes,17,rep,name=clear,proto3" json:"clear,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UpdateRequest) Reset() {
+	*x = UpdateRequest{}
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UpdateRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UpdateRequest) ProtoMessage() {}
+
+func (x *UpdateRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UpdateRequest.ProtoReflect.Descriptor instead.
+func (*UpdateRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *UpdateRequest) GetShortCode() string {
+	if x != nil {
+		return x.ShortCode
+	}
+	return ""
+}
+
+func (x *UpdateRequest) GetLongUrl() string {
+	if x != nil && x.LongUrl != nil {
+		return *x.LongUrl
+	}
+	return ""
+}
+
+func (x *UpdateRequest) GetExpiresAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.ExpiresAt
+	}
+	return nil
+}
+
+func (x *UpdateRequest) GetPermanent() bool {
+	if x != nil {
+		return x.Permanent
+	}
+	return false
+}
+
+func (x *UpdateRequest) GetDomain() string {
+	if x != nil {
+		return x.Domain
+	}
+	return ""
+}
+
+func (x *UpdateRequest) GetAlias() string {
+	if x != nil && x.Alias != nil {
+		return *x.Alias
+	}
+	return ""
+}
+
+func (x *UpdateRequest) GetUserId() string {
+	if x != nil && x.UserId != nil {
+		return *x.UserId
+	}
+	return ""
+}
+
+func (x *UpdateRequest) GetTitle() string {
+	if x != nil && x.Title != nil {
+		return *x.Title
+	}
+	return ""
+}
+
+func (x *UpdateRequest) GetTags() []string {
+	if x != nil {
+		return x.Tags
+	}
+	return nil
+}
+
+func (x *UpdateRequest) GetRedirectStatus() uint32 {
+	if x != nil && x.RedirectStatus != nil {
+		return *x.RedirectStatus
+	}
+	return 0
+}
+
+func (x *UpdateRequest) GetMaxClicks() uint32 {
+	if x != nil && x.MaxClicks != nil {
+		return *x.MaxClicks
+	}
+	return 0
+}
+
+func (x *UpdateRequest) GetPassword() string {
+	if x != nil && x.Password != nil {
+		return *x.Password
+	}
+	return ""
+}
+
+func (x *UpdateRequest) GetActive() bool {
+	if x != nil && x.Active != nil {
+		return *x.Active
+	}
+	return false
+}
+
+func (x *UpdateRequest) GetRules() []*Rule {
+	if x != nil {
+		return x.Rules
+	}
+	return nil
+}
+
+func (x *UpdateRequest) GetForwardQuery() bool {
+	if x != nil && x.ForwardQuery != nil {
+		return *x.ForwardQuery
+	}
+	return false
+}
+
+func (x *UpdateRequest) GetUtm() *UTM {
+	if x != nil {
+		return x.Utm
+	}
+	return nil
+}
+
+func (x *UpdateRequest) GetClear() []string {
+	if x != nil {
+		return x.Clear
+	}
+	return nil
+}
+
+type TakeDownRequest struct {
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	ShortCode string                 `protobuf:"bytes,1,opt,name=short_code,json=shortCode,proto3" json:"short_code,omitempty"`
+	Domain    string                 `protobuf:"bytes,2,opt,name=domain,proto3" json:"domain,omitempty"`
+	// Visitors do not see it.
+	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
+	// Ends the takedown.
+	Lift          bool `protobuf:"varint,4,opt,name=lift,proto3" json:"lift,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TakeDownRequest) Reset() {
+	*x = TakeDownRequest{}
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TakeDownRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TakeDownRequest) ProtoMessage() {}
+
+func (x *TakeDownRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TakeDownRequest.ProtoReflect.Descriptor instead.
+func (*TakeDownRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *TakeDownRequest) GetShortCode() string {
+	if x != nil {
+		return x.ShortCode
+	}
+	return ""
+}
+
+func (x *TakeDownRequest) GetDomain() string {
+	if x != nil {
+		return x.Domain
+	}
+	return ""
+}
+
+func (x *TakeDownRequest) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *TakeDownRequest) GetLift() bool {
+	if x != nil {
+		return x.Lift
+	}
+	return false
+}
+
+type DeleteRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	ShortCode     string                 `protobuf:"bytes,1,opt,name=short_code,json=shortCode,proto3" json:"short_code,omitempty"`
+	Domain        string                 `protobuf:"bytes,2,opt,name=domain,proto3" json:"domain,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteRequest) Reset() {
+	*x = DeleteRequest{}
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteRequest) ProtoMessage() {}
+
+func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteRequest.ProtoReflect.Descriptor instead.
+func (*DeleteRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *DeleteRequest) GetShortCode() string {
+	if x != nil {
+		return x.ShortCode
+	}
+	return ""
+}
+
+func (x *DeleteRequest) GetDomain() string {
+	if x != nil {
+		return x.Domain
+	}
+	return ""
+}
+
+type DeleteResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteResponse) Reset() {
+	*x = DeleteResponse{}
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteResponse) ProtoMessage() {}
+
+func (x *DeleteResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteResponse.ProtoReflect.Descriptor instead.
+func (*DeleteResponse) Descriptor() ([]byte, []int) {
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{16}
+}
+
+type SearchRequest struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	UserId string                 `protobuf:"bytes,1,opt,name=user_id,json=userId,proto3" json:"user_id,omitempty"`
+	// A link must have all of these tags.
+	Tag []string `protobuf:"bytes,2,rep,name=tag,proto3" json:"tag,omitempty"`
+	// By default, links of all domains are listed.
+	Domain string `protobuf:"bytes,3,opt,name=domain,proto3" json:"domain,omitempty"`
+	// Part of the short code, the long URL, the title or a tag. Case is ignored. At most 128 bytes.
+	Text string `protobuf:"bytes,4,opt,name=text,proto3" json:"text,omitempty"`
+	// Inclusive.
+	CreatedAfter *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=created_after,json=createdAfter,proto3" json:"created_after,omitempty"`
+	// Exclusive.
+	CreatedBefore *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=created_before,json=createdBefore,proto3" json:"created_before,omitempty"`
+	// 1 to 1,000. The default is 100.
+	PageSize uint32 `protobuf:"varint,7,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
+	// next_page_token of the previous response.
+	PageToken     string `protobuf:"bytes,8,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SearchRequest) Reset() {
+	*x = SearchRequest{}
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SearchRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SearchRequest) ProtoMessage() {}
+
+func (x *SearchRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SearchRequest.ProtoReflect.Descriptor instead.
+func (*SearchRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *SearchRequest) GetUserId() string {
+	if x != nil {
+		return x.UserId
+	}
+	return ""
+}
+
+func (x *SearchRequest) GetTag() []string {
+	if x != nil {
+		return x.Tag
+	}
+	return nil
+}
+
+func (x *SearchRequest) GetDomain() string {
+	if x != nil {
+		return x.Domain
+	}
+	return ""
+}
+
+func (x *SearchRequest) GetText() string {
+	if x != nil {
+		return x.Text
+	}
+	return ""
+}
+
+func (x *SearchRequest) GetCreatedAfter() *timestamppb.Timestamp {
+	if x != nil {
+		return x.CreatedAfter
+	}
+	return nil
+}
+
+func (x *SearchRequest) GetCreatedBefore() *timestamppb.Timestamp {
+	if x != nil {
+		return x.CreatedBefore
+	}
+	return nil
+}
+
+func (x *SearchRequest) GetPageSize() uint32 {
+	if x != nil {
+		return x.PageSize
+	}
+	return 0
+}
+
+func (x *SearchRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+type SearchResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Links []*Link                `protobuf:"bytes,1,rep,name=links,proto3" json:"links,omitempty"`
+	// Empty on the last page. Other pages can be short or even empty if few links match.
+	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	// The number of links on all pages. Present if there is no condition, or only one user, one tag or one domain.
+	Total         *uint32 `protobuf:"varint,3,opt,name=total,proto3,oneof" json:"total,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SearchResponse) Reset() {
+	*x = SearchResponse{}
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SearchResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SearchResponse) ProtoMessage() {}
+
+func (x *SearchResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SearchResponse.ProtoReflect.Descriptor instead.
+func (*SearchResponse) Descriptor() ([]byte, []int) {
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *SearchResponse) GetLinks() []*Link {
+	if x != nil {
+		return x.Links
+	}
+	return nil
+}
+
+func (x *SearchResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
+func (x *SearchResponse) GetTotal() uint32 {
+	if x != nil && x.Total != nil {
+		return *x.Total
+	}
+	return 0
+}
+
+type ExportResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Links         []*CreateRequest       `protobuf:"bytes,1,rep,name=links,proto3" json:"links,omitempty"`
+	NextPageToken string                 `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	Total         *uint32                `protobuf:"varint,3,opt,name=total,proto3,oneof" json:"total,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExportResponse) Reset() {
+	*x = ExportResponse{}
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExportResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExportResponse) ProtoMessage() {}
+
+func (x *ExportResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExportResponse.ProtoReflect.Descriptor instead.
+func (*ExportResponse) Descriptor() ([]byte, []int) {
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *ExportResponse) GetLinks() []*CreateRequest {
+	if x != nil {
+		return x.Links
+	}
+	return nil
+}
+
+func (x *ExportResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
+func (x *ExportResponse) GetTotal() uint32 {
+	if x != nil && x.Total != nil {
+		return *x.Total
+	}
+	return 0
+}
+
+type EraseUserRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	UserId        string                 `protobuf:"bytes,1,opt,name=user_id,json=userId,proto3" json:"user_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EraseUserRequest) Reset() {
+	*x = EraseUserRequest{}
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EraseUserRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EraseUserRequest) ProtoMessage() {}
+
+func (x *EraseUserRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EraseUserRequest.ProtoReflect.Descriptor instead.
+func (*EraseUserRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *EraseUserRequest) GetUserId() string {
+	if x != nil {
+		return x.UserId
+	}
+	return ""
+}
+
+type EraseUserResponse struct {
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Deleted uint32                 `protobuf:"varint,1,opt,name=deleted,proto3" json:"deleted,omitempty"`
+	// The user has more links than one call can delete: call again.
+	More          bool `protobuf:"varint,2,opt,name=more,proto3" json:"more,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EraseUserResponse) Reset() {
+	*x = EraseUserResponse{}
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EraseUserResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EraseUserResponse) ProtoMessage() {}
+
+func (x *EraseUserResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EraseUserResponse.ProtoReflect.Descriptor instead.
+func (*EraseUserResponse) Descriptor() ([]byte, []int) {
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *EraseUserResponse) GetDeleted() uint32 {
+	if x != nil {
+		return x.Deleted
+	}
+	return 0
+}
+
+func (x *EraseUserResponse) GetMore() bool {
+	if x != nil {
+		return x.More
+	}
+	return false
+}
+
 var File_holdfast_links_v1_links_proto protoreflect.FileDescriptor
 
 const file_holdfast_links_v1_links_proto_rawDesc = "" +
 	"\n" +
-	"\x1dholdfast/links/v1/links.proto\x12\x11holdfast.links.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"{\n" +
-	"\rCreateRequest\x12\x19\n" +
-	"\blong_url\x18\x01 \x01(\tR\alongUrl\x12\x14\n" +
-	"\x05alias\x18\x02 \x01(\tR\x05alias\x129\n" +
-	"\n" +
-	"expires_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\"/\n" +
-	"\x0eResolveRequest\x12\x1d\n" +
-	"\n" +
-	"short_code\x18\x01 \x01(\tR\tshortCode\"\xb4\x01\n" +
-	"\rUpdateRequest\x12\x1d\n" +
-	"\n" +
-	"short_code\x18\x01 \x01(\tR\tshortCode\x12\x1e\n" +
-	"\blong_url\x18\x02 \x01(\tH\x00R\alongUrl\x88\x01\x01\x129\n" +
-	"\n" +
-	"expires_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12\x1c\n" +
-	"\tpermanent\x18\x04 \x01(\bR\tpermanentB\v\n" +
-	"\t_long_url\".\n" +
-	"\rDeleteRequest\x12\x1d\n" +
-	"\n" +
-	"short_code\x18\x01 \x01(\tR\tshortCode\"\x10\n" +
-	"\x0eDeleteResponse\"\xa8\x02\n" +
+	"\x1dholdfast/links/v1/links.proto\x12\x11holdfast.links.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xb0\x06\n" +
 	"\x04Link\x12\x1d\n" +
 	"\n" +
 	"short_code\x18\x01 \x01(\tR\tshortCode\x12\x19\n" +
@@ -410,12 +1813,182 @@ const file_holdfast_links_v1_links_proto_rawDesc = "" +
 	"\n" +
 	"expires_at\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12\x18\n" +
 	"\aexpired\x18\x06 \x01(\bR\aexpired\x12\x1b\n" +
-	"\tshort_url\x18\a \x01(\tR\bshortUrl2\xb0\x03\n" +
+	"\tshort_url\x18\a \x01(\tR\bshortUrl\x12\x16\n" +
+	"\x06domain\x18\b \x01(\tR\x06domain\x12\x17\n" +
+	"\auser_id\x18\t \x01(\tR\x06userId\x12\x14\n" +
+	"\x05title\x18\n" +
+	" \x01(\tR\x05title\x12\x12\n" +
+	"\x04tags\x18\v \x03(\tR\x04tags\x12'\n" +
+	"\x0fredirect_status\x18\f \x01(\rR\x0eredirectStatus\x12\"\n" +
+	"\n" +
+	"max_clicks\x18\r \x01(\rH\x00R\tmaxClicks\x88\x01\x01\x12\x16\n" +
+	"\x06clicks\x18\x0e \x01(\rR\x06clicks\x12\x1b\n" +
+	"\x06active\x18\x0f \x01(\bH\x01R\x06active\x88\x01\x01\x12!\n" +
+	"\fhas_password\x18\x10 \x01(\bR\vhasPassword\x12-\n" +
+	"\x05rules\x18\x11 \x03(\v2\x17.holdfast.links.v1.RuleR\x05rules\x12#\n" +
+	"\rforward_query\x18\x12 \x01(\bR\fforwardQuery\x12(\n" +
+	"\x03utm\x18\x13 \x01(\v2\x16.holdfast.links.v1.UTMR\x03utm\x12'\n" +
+	"\x0ftakedown_reason\x18\x14 \x01(\tR\x0etakedownReason\x129\n" +
+	"\aprivate\x18\x15 \x01(\v2\x1a.holdfast.links.v1.PrivateH\x02R\aprivate\x88\x01\x01B\r\n" +
+	"\v_max_clicksB\t\n" +
+	"\a_activeB\n" +
+	"\n" +
+	"\b_private\"o\n" +
+	"\x04Rule\x12\x16\n" +
+	"\x06device\x18\x01 \x01(\tR\x06device\x12\x18\n" +
+	"\acountry\x18\x02 \x01(\tR\acountry\x12\x1a\n" +
+	"\blanguage\x18\x03 \x01(\tR\blanguage\x12\x19\n" +
+	"\blong_url\x18\x04 \x01(\tR\alongUrl\"\x7f\n" +
+	"\x03UTM\x12\x16\n" +
+	"\x06source\x18\x01 \x01(\tR\x06source\x12\x16\n" +
+	"\x06medium\x18\x02 \x01(\tR\x06medium\x12\x1a\n" +
+	"\bcampaign\x18\x03 \x01(\tR\bcampaign\x12\x12\n" +
+	"\x04term\x18\x04 \x01(\tR\x04term\x12\x18\n" +
+	"\acontent\x18\x05 \x01(\tR\acontent\"\xc2\x01\n" +
+	"\aPrivate\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1d\n" +
+	"\n" +
+	"first_code\x18\x02 \x01(\tR\tfirstCode\x12\x14\n" +
+	"\x05epoch\x18\x03 \x01(\rR\x05epoch\x12#\n" +
+	"\rpassword_hash\x18\x04 \x01(\tR\fpasswordHash\x12\x17\n" +
+	"\araw_url\x18\x05 \x01(\bR\x06rawUrl\x124\n" +
+	"\apointer\x18\x06 \x01(\v2\x1a.holdfast.links.v1.PointerR\apointer\"L\n" +
+	"\x03Ref\x12\x16\n" +
+	"\x06domain\x18\x01 \x01(\tR\x06domain\x12\x1d\n" +
+	"\n" +
+	"first_code\x18\x02 \x01(\tR\tfirstCode\x12\x0e\n" +
+	"\x02id\x18\x03 \x01(\x04R\x02id\"I\n" +
+	"\aPointer\x12(\n" +
+	"\x03ref\x18\x01 \x01(\v2\x16.holdfast.links.v1.RefR\x03ref\x12\x14\n" +
+	"\x05epoch\x18\x02 \x01(\rR\x05epoch\"\xe4\x04\n" +
+	"\rCreateRequest\x12\x19\n" +
+	"\blong_url\x18\x01 \x01(\tR\alongUrl\x12\x14\n" +
+	"\x05alias\x18\x02 \x01(\tR\x05alias\x129\n" +
+	"\n" +
+	"expires_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12\x16\n" +
+	"\x06domain\x18\x04 \x01(\tR\x06domain\x12\x17\n" +
+	"\auser_id\x18\x05 \x01(\tR\x06userId\x12\x14\n" +
+	"\x05title\x18\x06 \x01(\tR\x05title\x12\x12\n" +
+	"\x04tags\x18\a \x03(\tR\x04tags\x12'\n" +
+	"\x0fredirect_status\x18\b \x01(\rR\x0eredirectStatus\x12\"\n" +
+	"\n" +
+	"max_clicks\x18\t \x01(\rH\x00R\tmaxClicks\x88\x01\x01\x12\x1a\n" +
+	"\bpassword\x18\n" +
+	" \x01(\tR\bpassword\x12\x1b\n" +
+	"\x06active\x18\v \x01(\bH\x01R\x06active\x88\x01\x01\x12-\n" +
+	"\x05rules\x18\f \x03(\v2\x17.holdfast.links.v1.RuleR\x05rules\x12#\n" +
+	"\rforward_query\x18\r \x01(\bR\fforwardQuery\x12(\n" +
+	"\x03utm\x18\x0e \x01(\v2\x16.holdfast.links.v1.UTMR\x03utm\x12\x14\n" +
+	"\x05reuse\x18\x0f \x01(\bR\x05reuse\x12\x1f\n" +
+	"\vcode_length\x18\x10 \x01(\rR\n" +
+	"codeLength\x127\n" +
+	"\bimported\x18\x11 \x01(\v2\x1b.holdfast.links.v1.ImportedR\bimportedB\r\n" +
+	"\v_max_clicksB\t\n" +
+	"\a_active\"\xab\x01\n" +
+	"\bImported\x129\n" +
+	"\n" +
+	"created_at\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\tcreatedAt\x12\x16\n" +
+	"\x06clicks\x18\x02 \x01(\rR\x06clicks\x12#\n" +
+	"\rpassword_hash\x18\x03 \x01(\tR\fpasswordHash\x12'\n" +
+	"\x0ftakedown_reason\x18\x04 \x01(\tR\x0etakedownReason\"L\n" +
+	"\x12CreateBatchRequest\x126\n" +
+	"\x05links\x18\x01 \x03(\v2 .holdfast.links.v1.CreateRequestR\x05links\"\x86\x01\n" +
+	"\x13CreateBatchResponse\x129\n" +
+	"\aresults\x18\x01 \x03(\v2\x1f.holdfast.links.v1.CreateResultR\aresults\x12\x1c\n" +
+	"\tsucceeded\x18\x02 \x01(\rR\tsucceeded\x12\x16\n" +
+	"\x06failed\x18\x03 \x01(\rR\x06failed\"|\n" +
+	"\fCreateResult\x12\x1d\n" +
+	"\n" +
+	"short_code\x18\x01 \x01(\tR\tshortCode\x12\x1b\n" +
+	"\tshort_url\x18\x02 \x01(\tR\bshortUrl\x120\n" +
+	"\x05error\x18\x03 \x01(\v2\x1a.holdfast.links.v1.ProblemR\x05error\"W\n" +
+	"\aProblem\x12\x16\n" +
+	"\x06reason\x18\x01 \x01(\tR\x06reason\x12\x16\n" +
+	"\x06detail\x18\x02 \x01(\tR\x06detail\x12\x1c\n" +
+	"\tretryable\x18\x03 \x01(\bR\tretryable\"G\n" +
+	"\x0eResolveRequest\x12\x1d\n" +
+	"\n" +
+	"short_code\x18\x01 \x01(\tR\tshortCode\x12\x16\n" +
+	"\x06domain\x18\x02 \x01(\tR\x06domain\"\xca\x05\n" +
+	"\rUpdateRequest\x12\x1d\n" +
+	"\n" +
+	"short_code\x18\x01 \x01(\tR\tshortCode\x12\x1e\n" +
+	"\blong_url\x18\x02 \x01(\tH\x00R\alongUrl\x88\x01\x01\x129\n" +
+	"\n" +
+	"expires_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12\x1c\n" +
+	"\tpermanent\x18\x04 \x01(\bR\tpermanent\x12\x16\n" +
+	"\x06domain\x18\x05 \x01(\tR\x06domain\x12\x19\n" +
+	"\x05alias\x18\x06 \x01(\tH\x01R\x05alias\x88\x01\x01\x12\x1c\n" +
+	"\auser_id\x18\a \x01(\tH\x02R\x06userId\x88\x01\x01\x12\x19\n" +
+	"\x05title\x18\b \x01(\tH\x03R\x05title\x88\x01\x01\x12\x12\n" +
+	"\x04tags\x18\t \x03(\tR\x04tags\x12,\n" +
+	"\x0fredirect_status\x18\n" +
+	" \x01(\rH\x04R\x0eredirectStatus\x88\x01\x01\x12\"\n" +
+	"\n" +
+	"max_clicks\x18\v \x01(\rH\x05R\tmaxClicks\x88\x01\x01\x12\x1f\n" +
+	"\bpassword\x18\f \x01(\tH\x06R\bpassword\x88\x01\x01\x12\x1b\n" +
+	"\x06active\x18\r \x01(\bH\aR\x06active\x88\x01\x01\x12-\n" +
+	"\x05rules\x18\x0e \x03(\v2\x17.holdfast.links.v1.RuleR\x05rules\x12(\n" +
+	"\rforward_query\x18\x0f \x01(\bH\bR\fforwardQuery\x88\x01\x01\x12(\n" +
+	"\x03utm\x18\x10 \x01(\v2\x16.holdfast.links.v1.UTMR\x03utm\x12\x14\n" +
+	"\x05clear\x18\x11 \x03(\tR\x05clearB\v\n" +
+	"\t_long_urlB\b\n" +
+	"\x06_aliasB\n" +
+	"\n" +
+	"\b_user_idB\b\n" +
+	"\x06_titleB\x12\n" +
+	"\x10_redirect_statusB\r\n" +
+	"\v_max_clicksB\v\n" +
+	"\t_passwordB\t\n" +
+	"\a_activeB\x10\n" +
+	"\x0e_forward_query\"t\n" +
+	"\x0fTakeDownRequest\x12\x1d\n" +
+	"\n" +
+	"short_code\x18\x01 \x01(\tR\tshortCode\x12\x16\n" +
+	"\x06domain\x18\x02 \x01(\tR\x06domain\x12\x16\n" +
+	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x12\n" +
+	"\x04lift\x18\x04 \x01(\bR\x04lift\"F\n" +
+	"\rDeleteRequest\x12\x1d\n" +
+	"\n" +
+	"short_code\x18\x01 \x01(\tR\tshortCode\x12\x16\n" +
+	"\x06domain\x18\x02 \x01(\tR\x06domain\"\x10\n" +
+	"\x0eDeleteResponse\"\xa6\x02\n" +
+	"\rSearchRequest\x12\x17\n" +
+	"\auser_id\x18\x01 \x01(\tR\x06userId\x12\x10\n" +
+	"\x03tag\x18\x02 \x03(\tR\x03tag\x12\x16\n" +
+	"\x06domain\x18\x03 \x01(\tR\x06domain\x12\x12\n" +
+	"\x04text\x18\x04 \x01(\tR\x04text\x12?\n" +
+	"\rcreated_after\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\fcreatedAfter\x12A\n" +
+	"\x0ecreated_before\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\rcreatedBefore\x12\x1b\n" +
+	"\tpage_size\x18\a \x01(\rR\bpageSize\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\b \x01(\tR\tpageToken\"\x8c\x01\n" +
+	"\x0eSearchResponse\x12-\n" +
+	"\x05links\x18\x01 \x03(\v2\x17.holdfast.links.v1.LinkR\x05links\x12&\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x19\n" +
+	"\x05total\x18\x03 \x01(\rH\x00R\x05total\x88\x01\x01B\b\n" +
+	"\x06_total\"\x95\x01\n" +
+	"\x0eExportResponse\x126\n" +
+	"\x05links\x18\x01 \x03(\v2 .holdfast.links.v1.CreateRequestR\x05links\x12&\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x19\n" +
+	"\x05total\x18\x03 \x01(\rH\x00R\x05total\x88\x01\x01B\b\n" +
+	"\x06_total\"+\n" +
+	"\x10EraseUserRequest\x12\x17\n" +
+	"\auser_id\x18\x01 \x01(\tR\x06userId\"A\n" +
+	"\x11EraseUserResponse\x12\x18\n" +
+	"\adeleted\x18\x01 \x01(\rR\adeleted\x12\x12\n" +
+	"\x04more\x18\x02 \x01(\bR\x04more2\xf1\b\n" +
 	"\x05Links\x12]\n" +
-	"\x06Create\x12 .holdfast.links.v1.CreateRequest\x1a\x17.holdfast.links.v1.Link\"\x18\x82\xd3\xe4\x93\x02\x12:\x01*\"\r/api/v1/links\x12i\n" +
+	"\x06Create\x12 .holdfast.links.v1.CreateRequest\x1a\x17.holdfast.links.v1.Link\"\x18\x82\xd3\xe4\x93\x02\x12:\x01*\"\r/api/v1/links\x12|\n" +
+	"\vCreateBatch\x12%.holdfast.links.v1.CreateBatchRequest\x1a&.holdfast.links.v1.CreateBatchResponse\"\x1e\x82\xd3\xe4\x93\x02\x18:\x01*\"\x13/api/v1/links:batch\x12i\n" +
 	"\aResolve\x12!.holdfast.links.v1.ResolveRequest\x1a\x17.holdfast.links.v1.Link\"\"\x82\xd3\xe4\x93\x02\x1c\x12\x1a/api/v1/links/{short_code}\x12j\n" +
-	"\x06Update\x12 .holdfast.links.v1.UpdateRequest\x1a\x17.holdfast.links.v1.Link\"%\x82\xd3\xe4\x93\x02\x1f:\x01*2\x1a/api/v1/links/{short_code}\x12q\n" +
-	"\x06Delete\x12 .holdfast.links.v1.DeleteRequest\x1a!.holdfast.links.v1.DeleteResponse\"\"\x82\xd3\xe4\x93\x02\x1c*\x1a/api/v1/links/{short_code}B3Z1github.com/holdfastdb/holdfast/rpc/pb/links;linksb\x06proto3"
+	"\x06Update\x12 .holdfast.links.v1.UpdateRequest\x1a\x17.holdfast.links.v1.Link\"%\x82\xd3\xe4\x93\x02\x1f:\x01*2\x1a/api/v1/links/{short_code}\x12w\n" +
+	"\bTakeDown\x12\".holdfast.links.v1.TakeDownRequest\x1a\x17.holdfast.links.v1.Link\".\x82\xd3\xe4\x93\x02(:\x01*\"#/api/v1/links/{short_code}/takedown\x12q\n" +
+	"\x06Delete\x12 .holdfast.links.v1.DeleteRequest\x1a!.holdfast.links.v1.DeleteResponse\"\"\x82\xd3\xe4\x93\x02\x1c*\x1a/api/v1/links/{short_code}\x12d\n" +
+	"\x06Search\x12 .holdfast.links.v1.SearchRequest\x1a!.holdfast.links.v1.SearchResponse\"\x15\x82\xd3\xe4\x93\x02\x0f\x12\r/api/v1/links\x12v\n" +
+	"\bListUser\x12 .holdfast.links.v1.SearchRequest\x1a!.holdfast.links.v1.SearchResponse\"%\x82\xd3\xe4\x93\x02\x1f\x12\x1d/api/v1/users/{user_id}/links\x12k\n" +
+	"\x06Export\x12 .holdfast.links.v1.SearchRequest\x1a!.holdfast.links.v1.ExportResponse\"\x1c\x82\xd3\xe4\x93\x02\x16\x12\x14/api/v1/links:export\x12}\n" +
+	"\tEraseUser\x12#.holdfast.links.v1.EraseUserRequest\x1a$.holdfast.links.v1.EraseUserResponse\"%\x82\xd3\xe4\x93\x02\x1f*\x1d/api/v1/users/{user_id}/linksB3Z1github.com/holdfastdb/holdfast/rpc/pb/links;linksb\x06proto3"
 
 var (
 	file_holdfast_links_v1_links_proto_rawDescOnce sync.Once
@@ -429,35 +2002,81 @@ func file_holdfast_links_v1_links_proto_rawDescGZIP() []byte {
 	return file_holdfast_links_v1_links_proto_rawDescData
 }
 
-var file_holdfast_links_v1_links_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
+var file_holdfast_links_v1_links_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
 var file_holdfast_links_v1_links_proto_goTypes = []any{
-	(*CreateRequest)(nil),         // 0: holdfast.links.v1.CreateRequest
-	(*ResolveRequest)(nil),        // 1: holdfast.links.v1.ResolveRequest
-	(*UpdateRequest)(nil),         // 2: holdfast.links.v1.UpdateRequest
-	(*DeleteRequest)(nil),         // 3: holdfast.links.v1.DeleteRequest
-	(*DeleteResponse)(nil),        // 4: holdfast.links.v1.DeleteResponse
-	(*Link)(nil),                  // 5: holdfast.links.v1.Link
-	(*timestamppb.Timestamp)(nil), // 6: google.protobuf.Timestamp
+	(*Link)(nil),                  // 0: holdfast.links.v1.Link
+	(*Rule)(nil),                  // 1: holdfast.links.v1.Rule
+	(*UTM)(nil),                   // 2: holdfast.links.v1.UTM
+	(*Private)(nil),               // 3: holdfast.links.v1.Private
+	(*Ref)(nil),                   // 4: holdfast.links.v1.Ref
+	(*Pointer)(nil),               // 5: holdfast.links.v1.Pointer
+	(*CreateRequest)(nil),         // 6: holdfast.links.v1.CreateRequest
+	(*Imported)(nil),              // 7: holdfast.links.v1.Imported
+	(*CreateBatchRequest)(nil),    // 8: holdfast.links.v1.CreateBatchRequest
+	(*CreateBatchResponse)(nil),   // 9: holdfast.links.v1.CreateBatchResponse
+	(*CreateResult)(nil),          // 10: holdfast.links.v1.CreateResult
+	(*Problem)(nil),               // 11: holdfast.links.v1.Problem
+	(*ResolveRequest)(nil),        // 12: holdfast.links.v1.ResolveRequest
+	(*UpdateRequest)(nil),         // 13: holdfast.links.v1.UpdateRequest
+	(*TakeDownRequest)(nil),       // 14: holdfast.links.v1.TakeDownRequest
+	(*DeleteRequest)(nil),         // 15: holdfast.links.v1.DeleteRequest
+	(*DeleteResponse)(nil),        // 16: holdfast.links.v1.DeleteResponse
+	(*SearchRequest)(nil),         // 17: holdfast.links.v1.SearchRequest
+	(*SearchResponse)(nil),        // 18: holdfast.links.v1.SearchResponse
+	(*ExportResponse)(nil),        // 19: holdfast.links.v1.ExportResponse
+	(*EraseUserRequest)(nil),      // 20: holdfast.links.v1.EraseUserRequest
+	(*EraseUserResponse)(nil),     // 21: holdfast.links.v1.EraseUserResponse
+	(*timestamppb.Timestamp)(nil), // 22: google.protobuf.Timestamp
 }
 var file_holdfast_links_v1_links_proto_depIdxs = []int32{
-	6, // 0: holdfast.links.v1.CreateRequest.expires_at:type_name -> google.protobuf.Timestamp
-	6, // 1: holdfast.links.v1.UpdateRequest.expires_at:type_name -> google.protobuf.Timestamp
-	6, // 2: holdfast.links.v1.Link.created_at:type_name -> google.protobuf.Timestamp
-	6, // 3: holdfast.links.v1.Link.updated_at:type_name -> google.protobuf.Timestamp
-	6, // 4: holdfast.links.v1.Link.expires_at:type_name -> google.protobuf.Timestamp
-	0, // 5: holdfast.links.v1.Links.Create:input_type -> holdfast.links.v1.CreateRequest
-	1, // 6: holdfast.links.v1.Links.Resolve:input_type -> holdfast.links.v1.ResolveRequest
-	2, // 7: holdfast.links.v1.Links.Update:input_type -> holdfast.links.v1.UpdateRequest
-	3, // 8: holdfast.links.v1.Links.Delete:input_type -> holdfast.links.v1.DeleteRequest
-	5, // 9: holdfast.links.v1.Links.Create:output_type -> holdfast.links.v1.Link
-	5, // 10: holdfast.links.v1.Links.Resolve:output_type -> holdfast.links.v1.Link
-	5, // 11: holdfast.links.v1.Links.Update:output_type -> holdfast.links.v1.Link
-	4, // 12: holdfast.links.v1.Links.Delete:output_type -> holdfast.links.v1.DeleteResponse
-	9, // [9:13] is the sub-list for method output_type
-	5, // [5:9] is the sub-list for method input_type
-	5, // [5:5] is the sub-list for extension type_name
-	5, // [5:5] is the sub-list for extension extendee
-	0, // [0:5] is the sub-list for field type_name
+	22, // 0: holdfast.links.v1.Link.created_at:type_name -> google.protobuf.Timestamp
+	22, // 1: holdfast.links.v1.Link.updated_at:type_name -> google.protobuf.Timestamp
+	22, // 2: holdfast.links.v1.Link.expires_at:type_name -> google.protobuf.Timestamp
+	1,  // 3: holdfast.links.v1.Link.rules:type_name -> holdfast.links.v1.Rule
+	2,  // 4: holdfast.links.v1.Link.utm:type_name -> holdfast.links.v1.UTM
+	3,  // 5: holdfast.links.v1.Link.private:type_name -> holdfast.links.v1.Private
+	5,  // 6: holdfast.links.v1.Private.pointer:type_name -> holdfast.links.v1.Pointer
+	4,  // 7: holdfast.links.v1.Pointer.ref:type_name -> holdfast.links.v1.Ref
+	22, // 8: holdfast.links.v1.CreateRequest.expires_at:type_name -> google.protobuf.Timestamp
+	1,  // 9: holdfast.links.v1.CreateRequest.rules:type_name -> holdfast.links.v1.Rule
+	2,  // 10: holdfast.links.v1.CreateRequest.utm:type_name -> holdfast.links.v1.UTM
+	7,  // 11: holdfast.links.v1.CreateRequest.imported:type_name -> holdfast.links.v1.Imported
+	22, // 12: holdfast.links.v1.Imported.created_at:type_name -> google.protobuf.Timestamp
+	6,  // 13: holdfast.links.v1.CreateBatchRequest.links:type_name -> holdfast.links.v1.CreateRequest
+	10, // 14: holdfast.links.v1.CreateBatchResponse.results:type_name -> holdfast.links.v1.CreateResult
+	11, // 15: holdfast.links.v1.CreateResult.error:type_name -> holdfast.links.v1.Problem
+	22, // 16: holdfast.links.v1.UpdateRequest.expires_at:type_name -> google.protobuf.Timestamp
+	1,  // 17: holdfast.links.v1.UpdateRequest.rules:type_name -> holdfast.links.v1.Rule
+	2,  // 18: holdfast.links.v1.UpdateRequest.utm:type_name -> holdfast.links.v1.UTM
+	22, // 19: holdfast.links.v1.SearchRequest.created_after:type_name -> google.protobuf.Timestamp
+	22, // 20: holdfast.links.v1.SearchRequest.created_before:type_name -> google.protobuf.Timestamp
+	0,  // 21: holdfast.links.v1.SearchResponse.links:type_name -> holdfast.links.v1.Link
+	6,  // 22: holdfast.links.v1.ExportResponse.links:type_name -> holdfast.links.v1.CreateRequest
+	6,  // 23: holdfast.links.v1.Links.Create:input_type -> holdfast.links.v1.CreateRequest
+	8,  // 24: holdfast.links.v1.Links.CreateBatch:input_type -> holdfast.links.v1.CreateBatchRequest
+	12, // 25: holdfast.links.v1.Links.Resolve:input_type -> holdfast.links.v1.ResolveRequest
+	13, // 26: holdfast.links.v1.Links.Update:input_type -> holdfast.links.v1.UpdateRequest
+	14, // 27: holdfast.links.v1.Links.TakeDown:input_type -> holdfast.links.v1.TakeDownRequest
+	15, // 28: holdfast.links.v1.Links.Delete:input_type -> holdfast.links.v1.DeleteRequest
+	17, // 29: holdfast.links.v1.Links.Search:input_type -> holdfast.links.v1.SearchRequest
+	17, // 30: holdfast.links.v1.Links.ListUser:input_type -> holdfast.links.v1.SearchRequest
+	17, // 31: holdfast.links.v1.Links.Export:input_type -> holdfast.links.v1.SearchRequest
+	20, // 32: holdfast.links.v1.Links.EraseUser:input_type -> holdfast.links.v1.EraseUserRequest
+	0,  // 33: holdfast.links.v1.Links.Create:output_type -> holdfast.links.v1.Link
+	9,  // 34: holdfast.links.v1.Links.CreateBatch:output_type -> holdfast.links.v1.CreateBatchResponse
+	0,  // 35: holdfast.links.v1.Links.Resolve:output_type -> holdfast.links.v1.Link
+	0,  // 36: holdfast.links.v1.Links.Update:output_type -> holdfast.links.v1.Link
+	0,  // 37: holdfast.links.v1.Links.TakeDown:output_type -> holdfast.links.v1.Link
+	16, // 38: holdfast.links.v1.Links.Delete:output_type -> holdfast.links.v1.DeleteResponse
+	18, // 39: holdfast.links.v1.Links.Search:output_type -> holdfast.links.v1.SearchResponse
+	18, // 40: holdfast.links.v1.Links.ListUser:output_type -> holdfast.links.v1.SearchResponse
+	19, // 41: holdfast.links.v1.Links.Export:output_type -> holdfast.links.v1.ExportResponse
+	21, // 42: holdfast.links.v1.Links.EraseUser:output_type -> holdfast.links.v1.EraseUserResponse
+	33, // [33:43] is the sub-list for method output_type
+	23, // [23:33] is the sub-list for method input_type
+	23, // [23:23] is the sub-list for extension type_name
+	23, // [23:23] is the sub-list for extension extendee
+	0,  // [0:23] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_links_v1_links_proto_init() }
@@ -465,14 +2084,18 @@ func file_holdfast_links_v1_links_proto_init() {
 	if File_holdfast_links_v1_links_proto != nil {
 		return
 	}
-	file_holdfast_links_v1_links_proto_msgTypes[2].OneofWrappers = []any{}
+	file_holdfast_links_v1_links_proto_msgTypes[0].OneofWrappers = []any{}
+	file_holdfast_links_v1_links_proto_msgTypes[6].OneofWrappers = []any{}
+	file_holdfast_links_v1_links_proto_msgTypes[13].OneofWrappers = []any{}
+	file_holdfast_links_v1_links_proto_msgTypes[18].OneofWrappers = []any{}
+	file_holdfast_links_v1_links_proto_msgTypes[19].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_links_v1_links_proto_rawDesc), len(file_holdfast_links_v1_links_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   6,
+			NumMessages:   22,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -19,26 +19,46 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Links_Create_FullMethodName  = "/holdfast.links.v1.Links/Create"
-	Links_Resolve_FullMethodName = "/holdfast.links.v1.Links/Resolve"
-	Links_Update_FullMethodName  = "/holdfast.links.v1.Links/Update"
-	Links_Delete_FullMethodName  = "/holdfast.links.v1.Links/Delete"
+	Links_Create_FullMethodName      = "/holdfast.links.v1.Links/Create"
+	Links_CreateBatch_FullMethodName = "/holdfast.links.v1.Links/CreateBatch"
+	Links_Resolve_FullMethodName     = "/holdfast.links.v1.Links/Resolve"
+	Links_Update_FullMethodName      = "/holdfast.links.v1.Links/Update"
+	Links_TakeDown_FullMethodName    = "/holdfast.links.v1.Links/TakeDown"
+	Links_Delete_FullMethodName      = "/holdfast.links.v1.Links/Delete"
+	Links_Search_FullMethodName      = "/holdfast.links.v1.Links/Search"
+	Links_ListUser_FullMethodName    = "/holdfast.links.v1.Links/ListUser"
+	Links_Export_FullMethodName      = "/holdfast.links.v1.Links/Export"
+	Links_EraseUser_FullMethodName   = "/holdfast.links.v1.Links/EraseUser"
 )
 
 // LinksClient is the client API for Links service.
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Links manages short links. GET /{short_code} on any node redirects to the long URL.
+// Links manages short links. GET /{short_code} on any node redirects to the long URL. In requests for one link, an
+// empty domain means the default domain. A change returns when it applies on all live nodes.
 type LinksClient interface {
 	// Create creates a short link.
 	Create(ctx context.Context, in *CreateRequest, opts ...grpc.CallOption) (*Link, error)
+	// CreateBatch creates up to 10,000 links. Each succeeds or fails by itself.
+	CreateBatch(ctx context.Context, in *CreateBatchRequest, opts ...grpc.CallOption) (*CreateBatchResponse, error)
 	// Resolve returns a link. Expired links are found for 30 more days.
 	Resolve(ctx context.Context, in *ResolveRequest, opts ...grpc.CallOption) (*Link, error)
-	// Update changes the fields that are set.
+	// Update changes the fields that are set, all or none.
 	Update(ctx context.Context, in *UpdateRequest, opts ...grpc.CallOption) (*Link, error)
-	// Delete deletes a link. Its short code can be used again.
+	// TakeDown stops a link in a way that Update cannot undo. Its short code stays taken.
+	TakeDown(ctx context.Context, in *TakeDownRequest, opts ...grpc.CallOption) (*Link, error)
+	// Delete deletes a link and its statistics. Its short code can be used again.
 	Delete(ctx context.Context, in *DeleteRequest, opts ...grpc.CallOption) (*DeleteResponse, error)
+	// Search lists the links that meet all conditions, newest first.
+	Search(ctx context.Context, in *SearchRequest, opts ...grpc.CallOption) (*SearchResponse, error)
+	// ListUser is Search for the links of one user.
+	ListUser(ctx context.Context, in *SearchRequest, opts ...grpc.CallOption) (*SearchResponse, error)
+	// Export is like Search, but returns requests with which CreateBatch makes the same links again. They contain the
+	// hashes of passwords.
+	Export(ctx context.Context, in *SearchRequest, opts ...grpc.CallOption) (*ExportResponse, error)
+	// EraseUser deletes the links of a user and their statistics.
+	EraseUser(ctx context.Context, in *EraseUserRequest, opts ...grpc.CallOption) (*EraseUserResponse, error)
 }
 
 type linksClient struct {
@@ -53,6 +73,16 @@ func (c *linksClient) Create(ctx context.Context, in *CreateRequest, opts ...grp
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(Link)
 	err := c.cc.Invoke(ctx, Links_Create_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *linksClient) CreateBatch(ctx context.Context, in *CreateBatchRequest, opts ...grpc.CallOption) (*CreateBatchResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CreateBatchResponse)
+	err := c.cc.Invoke(ctx, Links_CreateBatch_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -79,6 +109,16 @@ func (c *linksClient) Update(ctx context.Context, in *UpdateRequest, opts ...grp
 	return out, nil
 }
 
+func (c *linksClient) TakeDown(ctx context.Context, in *TakeDownRequest, opts ...grpc.CallOption) (*Link, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Link)
+	err := c.cc.Invoke(ctx, Links_TakeDown_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *linksClient) Delete(ctx context.Context, in *DeleteRequest, opts ...grpc.CallOption) (*DeleteResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(DeleteResponse)
@@ -89,20 +129,74 @@ func (c *linksClient) Delete(ctx context.Context, in *DeleteRequest, opts ...grp
 	return out, nil
 }
 
+func (c *linksClient) Search(ctx context.Context, in *SearchRequest, opts ...grpc.CallOption) (*SearchResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SearchResponse)
+	err := c.cc.Invoke(ctx, Links_Search_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *linksClient) ListUser(ctx context.Context, in *SearchRequest, opts ...grpc.CallOption) (*SearchResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SearchResponse)
+	err := c.cc.Invoke(ctx, Links_ListUser_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *linksClient) Export(ctx context.Context, in *SearchRequest, opts ...grpc.CallOption) (*ExportResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ExportResponse)
+	err := c.cc.Invoke(ctx, Links_Export_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *linksClient) EraseUser(ctx context.Context, in *EraseUserRequest, opts ...grpc.CallOption) (*EraseUserResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(EraseUserResponse)
+	err := c.cc.Invoke(ctx, Links_EraseUser_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // LinksServer is the server API for Links service.
 // All implementations must embed UnimplementedLinksServer
 // for forward compatibility.
 //
-// Links manages short links. GET /{short_code} on any node redirects to the long URL.
+// Links manages short links. GET /{short_code} on any node redirects to the long URL. In requests for one link, an
+// empty domain means the default domain. A change returns when it applies on all live nodes.
 type LinksServer interface {
 	// Create creates a short link.
 	Create(context.Context, *CreateRequest) (*Link, error)
+	// CreateBatch creates up to 10,000 links. Each succeeds or fails by itself.
+	CreateBatch(context.Context, *CreateBatchRequest) (*CreateBatchResponse, error)
 	// Resolve returns a link. Expired links are found for 30 more days.
 	Resolve(context.Context, *ResolveRequest) (*Link, error)
-	// Update changes the fields that are set.
+	// Update changes the fields that are set, all or none.
 	Update(context.Context, *UpdateRequest) (*Link, error)
-	// Delete deletes a link. Its short code can be used again.
+	// TakeDown stops a link in a way that Update cannot undo. Its short code stays taken.
+	TakeDown(context.Context, *TakeDownRequest) (*Link, error)
+	// Delete deletes a link and its statistics. Its short code can be used again.
 	Delete(context.Context, *DeleteRequest) (*DeleteResponse, error)
+	// Search lists the links that meet all conditions, newest first.
+	Search(context.Context, *SearchRequest) (*SearchResponse, error)
+	// ListUser is Search for the links of one user.
+	ListUser(context.Context, *SearchRequest) (*SearchResponse, error)
+	// Export is like Search, but returns requests with which CreateBatch makes the same links again. They contain the
+	// hashes of passwords.
+	Export(context.Context, *SearchRequest) (*ExportResponse, error)
+	// EraseUser deletes the links of a user and their statistics.
+	EraseUser(context.Context, *EraseUserRequest) (*EraseUserResponse, error)
 	mustEmbedUnimplementedLinksServer()
 }
 
@@ -116,14 +210,32 @@ type UnimplementedLinksServer struct{}
 func (UnimplementedLinksServer) Create(context.Context, *CreateRequest) (*Link, error) {
 	return nil, status.Error(codes.Unimplemented, "method Create not implemented")
 }
+func (UnimplementedLinksServer) CreateBatch(context.Context, *CreateBatchRequest) (*CreateBatchResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method CreateBatch not implemented")
+}
 func (UnimplementedLinksServer) Resolve(context.Context, *ResolveRequest) (*Link, error) {
 	return nil, status.Error(codes.Unimplemented, "method Resolve not implemented")
 }
 func (UnimplementedLinksServer) Update(context.Context, *UpdateRequest) (*Link, error) {
 	return nil, status.Error(codes.Unimplemented, "method Update not implemented")
 }
+func (UnimplementedLinksServer) TakeDown(context.Context, *TakeDownRequest) (*Link, error) {
+	return nil, status.Error(codes.Unimplemented, "method TakeDown not implemented")
+}
 func (UnimplementedLinksServer) Delete(context.Context, *DeleteRequest) (*DeleteResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Delete not implemented")
+}
+func (UnimplementedLinksServer) Search(context.Context, *SearchRequest) (*SearchResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Search not implemented")
+}
+func (UnimplementedLinksServer) ListUser(context.Context, *SearchRequest) (*SearchResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListUser not implemented")
+}
+func (UnimplementedLinksServer) Export(context.Context, *SearchRequest) (*ExportResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Export not implemented")
+}
+func (UnimplementedLinksServer) EraseUser(context.Context, *EraseUserRequest) (*EraseUserResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method EraseUser not implemented")
 }
 func (UnimplementedLinksServer) mustEmbedUnimplementedLinksServer() {}
 func (UnimplementedLinksServer) testEmbeddedByValue()               {}
@@ -164,6 +276,24 @@ func _Links_Create_Handler(srv interface{}, ctx context.Context, dec func(interf
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Links_CreateBatch_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CreateBatchRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(LinksServer).CreateBatch(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Links_CreateBatch_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(LinksServer).CreateBatch(ctx, req.(*CreateBatchRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Links_Resolve_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ResolveRequest)
 	if err := dec(in); err != nil {
@@ -200,6 +330,24 @@ func _Links_Update_Handler(srv interface{}, ctx context.Context, dec func(interf
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Links_TakeDown_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(TakeDownRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(LinksServer).TakeDown(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Links_TakeDown_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(LinksServer).TakeDown(ctx, req.(*TakeDownRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Links_Delete_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(DeleteRequest)
 	if err := dec(in); err != nil {
@@ -218,6 +366,78 @@ func _Links_Delete_Handler(srv interface{}, ctx context.Context, dec func(interf
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Links_Search_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SearchRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(LinksServer).Search(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Links_Search_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(LinksServer).Search(ctx, req.(*SearchRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Links_ListUser_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SearchRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(LinksServer).ListUser(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Links_ListUser_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(LinksServer).ListUser(ctx, req.(*SearchRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Links_Export_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SearchRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(LinksServer).Export(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Links_Export_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(LinksServer).Export(ctx, req.(*SearchRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Links_EraseUser_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(EraseUserRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(LinksServer).EraseUser(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Links_EraseUser_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(LinksServer).EraseUser(ctx, req.(*EraseUserRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Links_ServiceDesc is the grpc.ServiceDesc for Links service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -230,6 +450,10 @@ var Links_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Links_Create_Handler,
 		},
 		{
+			MethodName: "CreateBatch",
+			Handler:    _Links_CreateBatch_Handler,
+		},
+		{
 			MethodName: "Resolve",
 			Handler:    _Links_Resolve_Handler,
 		},
@@ -238,8 +462,28 @@ var Links_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Links_Update_Handler,
 		},
 		{
+			MethodName: "TakeDown",
+			Handler:    _Links_TakeDown_Handler,
+		},
+		{
 			MethodName: "Delete",
 			Handler:    _Links_Delete_Handler,
+		},
+		{
+			MethodName: "Search",
+			Handler:    _Links_Search_Handler,
+		},
+		{
+			MethodName: "ListUser",
+			Handler:    _Links_ListUser_Handler,
+		},
+		{
+			MethodName: "Export",
+			Handler:    _Links_Export_Handler,
+		},
+		{
+			MethodName: "EraseUser",
+			Handler:    _Links_EraseUser_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

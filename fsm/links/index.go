@@ -1,0 +1,200 @@
+package links
+
+import (
+	"cmp"
+	"crypto/sha256"
+	"encoding/binary"
+	"fmt"
+	"slices"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	pb "github.com/holdfastdb/holdfast/rpc/pb/links"
+	"github.com/holdfastdb/holdfast/storage/kv"
+)
+
+// The index lists the links of the shard by term, newest first. A term is something that links have in common. Its first
+// byte is its kind.
+const (
+	allTerm   = "a"
+	reuseKind = "r"
+)
+
+func userTerm(id string) string     { return "u" + id }
+func tagTerm(tag string) string     { return "t" + tag }
+func domainTerm(name string) string { return "d" + name }
+
+// ReuseTerm returns a text that is equal for links of one owner that visitors cannot tell apart. It returns "" for
+// links that are never reused.
+func ReuseTerm(l *pb.Link) string {
+	if Off(l) || l.MaxClicks != nil || l.Private.GetPasswordHash() != "" {
+		return ""
+	}
+	behavior := pb.Link{
+		Domain: l.Domain, UserId: l.UserId, LongUrl: l.LongUrl, ExpiresAt: l.ExpiresAt, Rules: l.Rules,
+		RedirectStatus: cmp.Or(l.RedirectStatus, 302), ForwardQuery: l.ForwardQuery,
+	}
+	if l.Utm.SizeVT() > 0 {
+		behavior.Utm = l.Utm
+	}
+	b, _ := behavior.MarshalVT() // never fails
+	sum := sha256.Sum256(b)
+	return reuseKind + string(sum[:16])
+}
+
+// Interchangeable reports whether a request for link b may reuse link a.
+func Interchangeable(a, b *pb.Link) bool {
+	term := ReuseTerm(a)
+	return term != "" && term == ReuseTerm(b)
+}
+
+var counts = message.Table[pb.Count, *pb.Count]{Prefix: prefixCount}
+
+// terms returns the terms of a row, which may be nil. Pointers and links without a private part have none.
+func terms(l *pb.Link) []string {
+	if l.GetPrivate() == nil || pointerOf(l) != nil {
+		return nil
+	}
+	list := []string{allTerm, domainTerm(l.Domain)}
+	if l.UserId != "" {
+		list = append(list, userTerm(l.UserId))
+	}
+	for _, tag := range l.Tags {
+		list = append(list, tagTerm(tag))
+	}
+	if term := ReuseTerm(l); term != "" {
+		list = append(list, term)
+	}
+	return list
+}
+
+// timeBytes is the size of the time in a position. It is enough until the year 10,000.
+const timeBytes = 6
+
+// Position returns the key by which links are listed: newest first, in the same order in all shards. It never changes
+// for a link.
+func Position(l *pb.Link) []byte {
+	return append(timePosition(timeOf(l.CreatedAt)), refKey(RefOf(l))...)
+}
+
+// IsPosition reports whether b has the form of a Position.
+func IsPosition(b []byte) bool {
+	_, err := parseRefKey(string(b[min(len(b), timeBytes):]))
+	return err == nil
+}
+
+func timePosition(t fsm.Time) []byte {
+	return binary.BigEndian.AppendUint64(nil, ^uint64(t))[8-timeBytes:]
+}
+
+func indexKey(term string, position []byte) []byte {
+	return slices.Concat([]byte{prefixIndex}, []byte(term), []byte{0}, position)
+}
+
+// reindex updates the index when old becomes l. One of them may be nil.
+func reindex(tx *fsm.Tx, old, l *pb.Link) error {
+	before, after, position := terms(old), terms(l), Position(cmp.Or(old, l))
+	for _, term := range before {
+		if !slices.Contains(after, term) {
+			tx.Delete(indexKey(term, position))
+			if err := count(tx, term, -1); err != nil {
+				return err
+			}
+		}
+	}
+	for _, term := range after {
+		if !slices.Contains(before, term) {
+			tx.Set(indexKey(term, position), nil)
+			if err := count(tx, term, 1); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+func count(tx *fsm.Tx, term string, delta int64) error {
+	if term[:1] == reuseKind {
+		return nil
+	}
+	c, err := counts.Get(tx, term)
+	if err != nil {
+		return err
+	}
+	if n := int64(c.GetLinks()) + delta; n == 0 {
+		counts.Delete(tx, term)
+	} else {
+		counts.Put(tx, term, &pb.Count{Links: uint32(n)})
+	}
+	return nil
+}
+
+// eachLink calls f for the links of a term after a position, until f returns false. It includes links that are gone.
+func eachLink(r message.Reader, term string, after []byte, f func(*pb.Link) bool) error {
+	end := indexKey(term, nil)
+	end[len(end)-1]++
+	it, err := r.Iter(append(indexKey(term, after), 0), end)
+	if err != nil {
+		return err
+	}
+	defer it.Close()
+	for it.Next() {
+		ref, err := parseRefKey(string(it.Key()[len(end)+timeBytes:]))
+		if err != nil {
+			return fmt.Errorf("%w: index of links: %w", fsm.ErrCorrupt, err)
+		}
+		l, err := byRef(r, ref)
+		if err != nil {
+			return err
+		}
+		if l == nil {
+			return fmt.Errorf("%w: the index has link %d, which does not exist", fsm.ErrCorrupt, ref.Id)
+		}
+		if !f(l) {
+			break
+		}
+	}
+	return it.Err()
+}
+
+// check implements fsm.Type.Check: the index and its counts must describe exactly the stored links.
+func check(r kv.Reader, now fsm.Time) error {
+	v := fsm.ViewOf(r, TypeID, now)
+	var want, got []string
+	sizes := make(map[string]uint32)
+	err := rows.Each(v, "", func(_ string, l *pb.Link) bool {
+		for _, term := range terms(l) {
+			want = append(want, string(indexKey(term, Position(l))))
+			if term[:1] != reuseKind {
+				sizes[term]++
+			}
+		}
+		return true
+	})
+	if err != nil {
+		return err
+	}
+	it, err := v.Iter([]byte{prefixIndex}, []byte{prefixIndex + 1})
+	if err != nil {
+		return err
+	}
+	defer it.Close()
+	for it.Next() {
+		got = append(got, string(it.Key()))
+	}
+	if slices.Sort(want); !slices.Equal(got, want) {
+		return cmp.Or(it.Err(), fmt.Errorf("links: the %d entries of the index are not the %d that the links need", len(got), len(want)))
+	}
+	wrong := 0
+	err = counts.Each(v, "", func(term string, c *pb.Count) bool {
+		if c.Links != sizes[term] {
+			wrong++
+		}
+		delete(sizes, term)
+		return true
+	})
+	if err == nil && wrong+len(sizes) > 0 {
+		err = fmt.Errorf("links: %d counts are wrong and %d are missing", wrong, len(sizes))
+	}
+	return err
+}

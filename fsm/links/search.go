@@ -1,0 +1,120 @@
+package links
+
+import (
+	"bytes"
+	"slices"
+	"strings"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	pb "github.com/holdfastdb/holdfast/rpc/pb/links"
+)
+
+// maxScanned is the total size of the links that one scan examines, in bytes. It bounds the work and the answer.
+const maxScanned = 512 << 10
+
+func scan(v *fsm.View, q *pb.Scan) (*pb.Scanned, error) {
+	head, err := readHead(v)
+	if err != nil || head.Backfill {
+		return &pb.Scanned{Backfill: true}, err
+	}
+	term, total, err := rarestTerm(v, q)
+	r := &pb.Scanned{Total: total}
+	if err != nil || q.ToMs != nil && *q.ToMs <= 0 {
+		return r, err
+	}
+	after := q.After
+	if q.ToMs != nil {
+		if first := timePosition(fsm.Time(*q.ToMs - 1)); bytes.Compare(first, after) > 0 {
+			after = first
+		}
+	}
+	size := 0
+	var last *pb.Link
+	err = eachLink(v, term, after, func(l *pb.Link) bool {
+		if timeOf(l.CreatedAt) < fsm.Time(q.FromMs) {
+			return false
+		}
+		if last != nil && (size >= maxScanned || len(r.Links) >= int(q.Limit)) {
+			r.StoppedAt = Position(last)
+			return false
+		}
+		size, last = size+l.SizeVT(), l
+		if !gone(l, v.Now()) && matches(l, q) {
+			r.Links = append(r.Links, outcome(l, v.Now()).Link)
+		}
+		return true
+	})
+	return r, err
+}
+
+// rarestTerm returns the condition of a scan that the fewest links meet, and their number.
+func rarestTerm(v *fsm.View, q *pb.Scan) (rarest string, total uint32, err error) {
+	list := []string{allTerm}
+	if q.UserId != "" {
+		list = append(list, userTerm(q.UserId))
+	}
+	if q.Domain != nil {
+		list = append(list, domainTerm(*q.Domain))
+	}
+	for _, tag := range q.Tags {
+		list = append(list, tagTerm(tag))
+	}
+	for i, term := range list {
+		c, err := counts.Get(v, term)
+		if err != nil {
+			return "", 0, err
+		}
+		if i == 0 || c.GetLinks() < total {
+			rarest, total = term, c.GetLinks()
+		}
+	}
+	return rarest, total, nil
+}
+
+func matches(l *pb.Link, q *pb.Scan) bool {
+	if q.UserId != "" && l.UserId != q.UserId || q.Domain != nil && l.Domain != *q.Domain {
+		return false
+	}
+	for _, tag := range q.Tags {
+		if !slices.Contains(l.Tags, tag) {
+			return false
+		}
+	}
+	has := func(text string) bool { return contains(text, q.Text) }
+	return len(q.Text) == 0 || has(l.ShortCode) || has(l.Title) || has(l.LongUrl) || slices.ContainsFunc(l.Tags, has)
+}
+
+// contains reports whether text has a sequence with one character from each element of pattern.
+func contains(text string, pattern []string) bool {
+	for start := range text {
+		matched := 0
+		for _, r := range text[start:] {
+			if !strings.ContainsRune(pattern[matched], r) {
+				break
+			}
+			if matched++; matched == len(pattern) {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+func findReusable(v *fsm.View, l *pb.Link) (*pb.Outcome, error) { return reusable(v, l) }
+
+// reusable returns the shard's newest link that can be used in place of l, or an empty outcome.
+func reusable(r message.Reader, l *pb.Link) (*pb.Outcome, error) {
+	out := new(pb.Outcome)
+	term := ReuseTerm(l)
+	if term == "" {
+		return out, nil
+	}
+	err := eachLink(r, term, nil, func(found *pb.Link) bool {
+		if !gone(found, r.Now()) {
+			out = outcome(found, r.Now())
+		}
+		return false
+	})
+	return out, err
+}

@@ -1,0 +1,76 @@
+package links
+
+import (
+	"crypto/rand"
+	mathrand "math/rand/v2"
+	"strings"
+	"unicode"
+
+	"github.com/holdfastdb/holdfast/rpc/links/domains"
+	"github.com/holdfastdb/holdfast/rpc/links/shards"
+	pb "github.com/holdfastdb/holdfast/rpc/pb/links"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// letters are the characters of random codes. Characters that look alike are left out.
+const letters = "23456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
+
+// maxDraws bounds the search for codes of a shard. If codes are very short, a small shard may have none.
+const maxDraws = 1 << 16
+
+// draw returns up to n random codes that belong to a shard. They cannot be predicted.
+func (s *service) draw(shard uint32, length uint32, n int) []string {
+	var seed [32]byte
+	_, _ = rand.Read(seed[:]) // never fails: crypto/rand stops the process instead
+	random := mathrand.New(mathrand.NewChaCha8(seed))
+	var codes []string
+	b := make([]byte, length)
+	for range maxDraws {
+		for i := range b {
+			b[i] = letters[random.IntN(len(letters))]
+		}
+		if of, _ := shards.Of(s.node, string(b)); of == shard && !s.reserved(string(b)) {
+			if codes = append(codes, string(b)); len(codes) == n {
+				break
+			}
+		}
+	}
+	return codes
+}
+
+// checkAlias returns an error if a domain does not allow an alias.
+func (s *service) checkAlias(alias string, d *pb.Domain) error {
+	for _, r := range alias {
+		if r > unicode.MaxASCII || !unicode.IsLetter(r) && !unicode.IsDigit(r) && r != '_' && r != '-' {
+			return serve.Invalidf("alias %.64q has the character %q: use letters, digits, _ and -", alias, r)
+		}
+	}
+	if n := uint32(len(alias)); n < d.MinAliasLength || n > d.MaxAliasLength {
+		return serve.Invalidf("alias %.64q: use %d to %d characters", alias, d.MinAliasLength, d.MaxAliasLength)
+	}
+	return s.checkReachable(alias)
+}
+
+// checkReachable returns an error if visitors could not reach a link with an alias.
+func (s *service) checkReachable(alias string) error {
+	if err := serve.CheckLongText("alias", alias, domains.MaxAlias); err != nil {
+		return err
+	}
+	for _, r := range alias {
+		if unicode.IsControl(r) || strings.ContainsRune(`?#%\`, r) {
+			return serve.Invalidf("alias %.64q has the character %q, which a path cannot have", alias, r)
+		}
+	}
+	if strings.HasSuffix(alias, "+") {
+		return serve.Invalidf("alias %.64q ends with +, which asks for a preview", alias)
+	}
+	for i, segment := range strings.Split(alias, "/") {
+		if segment == "" || segment == "." || segment == ".." {
+			return serve.Invalidf("alias %.64q has the path segment %q, which browsers or proxies remove", alias, segment)
+		}
+		if i == 0 && s.reserved(segment) {
+			return serve.Invalidf("alias %.64q is reserved, because /%s is a path of the server: choose another one", alias, segment)
+		}
+	}
+	return nil
+}

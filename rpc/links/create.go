@@ -1,0 +1,220 @@
+package links
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"math/rand/v2"
+	"slices"
+	"time"
+
+	"github.com/zeebo/xxh3"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/fsm/links"
+	"github.com/holdfastdb/holdfast/rpc/links/domains"
+	"github.com/holdfastdb/holdfast/rpc/links/shards"
+	pb "github.com/holdfastdb/holdfast/rpc/pb/links"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// linkOf returns the link that a checked request asks for, without the hash of a new password.
+func linkOf(q *pb.CreateRequest, d *pb.Domain) *pb.Link {
+	past := q.Imported
+	return &pb.Link{
+		ShortCode: q.Alias, Domain: domains.Stored(d), LongUrl: q.LongUrl, ExpiresAt: q.ExpiresAt, UserId: q.UserId,
+		Title: q.Title, Tags: q.Tags, RedirectStatus: q.RedirectStatus, MaxClicks: q.MaxClicks, Active: q.Active,
+		Rules: q.Rules, ForwardQuery: q.ForwardQuery, Utm: q.Utm,
+		CreatedAt: past.GetCreatedAt(), Clicks: past.GetClicks(), TakedownReason: past.GetTakedownReason(),
+		Private: &pb.Private{PasswordHash: past.GetPasswordHash()},
+	}
+}
+
+// planCreate creates the usual link within the SDK's frame. A random code is drawn from those of the frame's shard.
+func (s *service) planCreate(q *pb.CreateRequest, w serve.Who) (serve.Step, error) {
+	slow := handled(w, q, s.create)
+	if q.Password != "" || q.Reuse {
+		return slow, nil
+	}
+	d, err := s.checkCreate(q, origin{})
+	if err != nil {
+		return serve.Step{}, err
+	}
+	c, code := &pb.Insert{Link: linkOf(q, d)}, q.Alias
+	if code == "" {
+		if c.Drawn = s.draw(w.Frame.Shard, cmp.Or(q.CodeLength, d.CodeLength), 1); len(c.Drawn) == 0 {
+			return slow, nil
+		}
+		code = c.Drawn[0]
+	}
+	if s.upgrading() {
+		return s.createLevel1(q, code, origin{})
+	}
+	return s.shortcut(code, shards.Call(links.OpInsert, c), slow), nil
+}
+
+func (s *service) create(ctx context.Context, q *pb.CreateRequest) (*pb.Link, error) {
+	d, err := s.checkCreate(q, originOf(ctx))
+	if err != nil {
+		return nil, err
+	}
+	if s.upgrading() {
+		return runLevel1(ctx, s.node, q, func(q *pb.CreateRequest, o origin) (serve.Step, error) {
+			slot := uint16(rand.Uint32())
+			if key := serve.IdempotencyKey(ctx); key != "" {
+				slot = serve.SlotOf(key)
+			}
+			shard, err := serve.ShardAt(s.node, slot)
+			if err != nil {
+				return serve.Step{}, err
+			}
+			return s.createLevel1(q, cmp.Or(q.Alias, cmp.Or(s.draw(shard, d.CodeLength, 1)...)), o)
+		})
+	}
+	r, err := s.begin(ctx, q)
+	if err != nil {
+		return nil, err
+	}
+	l, err := s.insert(ctx, r, q, d)
+	if err != nil {
+		return nil, err
+	}
+	return s.show(l, originOf(ctx)), nil
+}
+
+// insert executes a checked request, and returns the stored link.
+func (s *service) insert(ctx context.Context, r *shards.Request, q *pb.CreateRequest, d *pb.Domain) (*pb.Link, error) {
+	l := linkOf(q, d)
+	hash, err := s.passwords.Hash(ctx, q.Password)
+	if err != nil {
+		return nil, err
+	}
+	l.Private.PasswordHash = cmp.Or(hash, l.Private.PasswordHash)
+	c := &pb.Insert{Link: l, Reuse: q.Reuse && links.ReuseTerm(l) != ""}
+	if q.Alias != "" {
+		out, holder, err := r.Take(ctx, q.Alias, links.OpInsert, c)
+		if holder != nil && c.Reuse && links.Interchangeable(holder, l) {
+			return holder, nil
+		}
+		return out.GetLink(), err
+	}
+	slot := uint16(r.ID)
+	if c.Reuse {
+		if found, err := s.findReusable(ctx, l); err != nil || found != nil {
+			return found, err
+		}
+		// Concurrent requests for the same link meet in this shard, which looks again before it creates one.
+		slot = uint16(xxh3.HashString(links.ReuseTerm(l)))
+	}
+	return s.insertDrawn(ctx, r, c, slot, cmp.Or(q.CodeLength, d.CodeLength))
+}
+
+// findReusable returns the newest link of any shard that can be used in place of l, or nil.
+func (s *service) findReusable(ctx context.Context, l *pb.Link) (found *pb.Link, err error) {
+	err = serve.EachShard(ctx, s.node, shards.Call(links.OpReusable, l), func(_ uint32, answer []byte) error {
+		var out pb.Outcome
+		err := out.UnmarshalVT(answer)
+		if out.Link != nil && (found == nil || bytes.Compare(links.Position(out.Link), links.Position(found)) < 0) {
+			found = out.Link
+		}
+		return err
+	})
+	return found, err
+}
+
+const (
+	// maxAttempts is the number of commands with which a request looks for a free code.
+	maxAttempts = fsm.MaxWindow - 1
+	// manyCodes is the number of codes in each attempt after the first.
+	manyCodes = 512
+)
+
+// insertDrawn creates a link with a random code. It tries the shard of a slot twice, and then the following shards. A
+// repeated request draws other codes, but asks the same shards, which return their first results.
+func (s *service) insertDrawn(ctx context.Context, r *shards.Request, c *pb.Insert, slot uint16, length uint32) (*pb.Link, error) {
+	t := s.node.Topology()
+	if t == nil {
+		return nil, serve.ErrNoTopology
+	}
+	first := slices.IndexFunc(t.Shards, func(x catalog.Shard) bool { return x.First <= slot && slot <= x.Last })
+	for attempt, n := 0, 1; attempt < maxAttempts; attempt, n = attempt+1, manyCodes {
+		shard := t.Shards[(first+max(attempt-1, 0))%len(t.Shards)].ID
+		c.Drawn = s.draw(shard, length, n)
+		var out pb.Outcome
+		if err := r.Do(ctx, shard, links.OpInsert, c, &out); err != nil || out.Link != nil {
+			return out.Link, err
+		}
+	}
+	return nil, fsm.Errorf(fsm.Conflict, "almost all codes of %d characters are taken: use a greater code_length", length)
+}
+
+const (
+	maxBatch = 10_000
+	// parallelLinks is the number of links of a batch that are created at a time.
+	parallelLinks = 256
+)
+
+func (s *service) createBatch(ctx context.Context, q *pb.CreateBatchRequest) (*pb.CreateBatchResponse, error) {
+	if len(q.Links) == 0 || len(q.Links) > maxBatch {
+		return nil, serve.Invalidf("the batch has %d links: send 1 to %d", len(q.Links), maxBatch)
+	}
+	caller, err := serve.CallerOf(ctx, s.node, q)
+	if err != nil {
+		return nil, err
+	}
+	// The results must reach the caller in time. So links are only begun in the first three quarters of the time.
+	left := serve.RequestTimeout
+	if end, ok := ctx.Deadline(); ok {
+		left = time.Until(end) * 9 / 10
+	}
+	ctx, cancel := context.WithTimeout(ctx, left)
+	defer cancel()
+	lastStart, o := time.Now().Add(left*3/4), originOf(ctx)
+
+	r := &pb.CreateBatchResponse{Results: make([]*pb.CreateResult, len(q.Links))}
+	var work errgroup.Group
+	work.SetLimit(parallelLinks)
+	aliases := make(map[[2]string]bool) // by domain and alias
+	for i, one := range q.Links {
+		var d *pb.Domain
+		err := errNoTime
+		if time.Now().Before(lastStart) {
+			d, err = s.checkCreate(one, o)
+		}
+		key := [2]string{d.GetName(), one.Alias}
+		if err == nil && one.Alias != "" && aliases[key] { // the first link with an alias gets it
+			err = links.ErrTaken(one.Alias)
+		}
+		if err != nil {
+			r.Results[i] = s.result(nil, err, o)
+			continue
+		}
+		aliases[key] = true
+		work.Go(func() error {
+			l, err := s.insert(ctx, shards.Begin(s.node, caller.Part(s.node, i)), one, d)
+			r.Results[i] = s.result(l, err, o)
+			return nil
+		})
+	}
+	_ = work.Wait() // errors are in the results
+	for _, one := range r.Results {
+		if one.Error == nil {
+			r.Succeeded++
+		} else {
+			r.Failed++
+		}
+	}
+	return r, nil
+}
+
+var errNoTime = serve.Errorf(serve.Unavailable, "the batch ran out of time before this link: send it again")
+
+func (s *service) result(l *pb.Link, err error, o origin) *pb.CreateResult {
+	if err != nil {
+		kind := serve.KindOf(err)
+		return &pb.CreateResult{Error: &pb.Problem{Reason: kind.Reason, Detail: err.Error(), Retryable: kind.Retryable}}
+	}
+	return &pb.CreateResult{ShortCode: l.ShortCode, ShortUrl: s.show(l, o).ShortUrl}
+}

@@ -1,0 +1,151 @@
+// Package shards sends the commands and queries of package fsm/links to their shards, and follows the pointers of
+// renamed links. It returns links as they are stored.
+package shards
+
+import (
+	"context"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/links"
+	"github.com/holdfastdb/holdfast/rpc/codec"
+	pb "github.com/holdfastdb/holdfast/rpc/pb/links"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// Level is the feature level that all members must have before this package is used.
+const Level = 2
+
+// Message is a command or a query.
+type Message interface{ MarshalVT() ([]byte, error) }
+
+// Call encodes an operation.
+func Call(op uint8, q Message) fsm.Call {
+	body, _ := q.MarshalVT() // never fails
+	return fsm.Call{Type: links.TypeID, Op: op, Body: body}
+}
+
+// Of returns the shard of a code.
+func Of(n serve.Node, code string) (uint32, error) { return serve.ShardAt(n, serve.SlotOf(code)) }
+
+// Home returns the shard that stores a link.
+func Home(n serve.Node, l *pb.Link) (uint32, error) { return Of(n, links.RefOf(l).FirstCode) }
+
+// Request sends the operations of one request. It numbers the commands for each shard, so a repeated request gets the
+// first results if it chooses its commands by those results alone. It is not safe for concurrent use.
+type Request struct {
+	serve.Caller
+	node serve.Node
+	sent map[uint32]uint64 // commands by shard
+}
+
+// Begin returns a Request of a caller. If the caller is named, it can send fewer than fsm.MaxWindow commands to a shard.
+func Begin(n serve.Node, c serve.Caller) *Request {
+	return &Request{Caller: c, node: n, sent: make(map[uint32]uint64)}
+}
+
+// Once returns a Request that is never repeated.
+func Once(n serve.Node) *Request { return Begin(n, serve.Anonymous(n)) }
+
+// Do executes a command or a query in a shard, and decodes the result into answer.
+func (r *Request) Do(ctx context.Context, shard uint32, op uint8, q Message, answer proto.Message) error {
+	var out fsm.FrameOutcome
+	var err error
+	if op >= serve.FirstQuery {
+		out.Results, _, err = r.node.Query(ctx, shard, []fsm.Call{Call(op, q)})
+	} else {
+		r.sent[shard]++
+		out, err = r.Propose(ctx, shard, serve.CallID{Number: r.sent[shard]}, Call(op, q))
+	}
+	if err != nil {
+		return err
+	}
+	body, err := serve.Only(out)
+	if err != nil {
+		return err
+	}
+	return codec.Unmarshal(body, answer)
+}
+
+// By executes an operation in the shard of a code.
+func (r *Request) By(ctx context.Context, code string, op uint8, q Message) (*pb.Outcome, error) {
+	shard, err := Of(r.node, code)
+	if err != nil {
+		return nil, err
+	}
+	out := new(pb.Outcome)
+	if err := r.Do(ctx, shard, op, q, out); err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+// At executes an operation on the link at an address. q must be a or contain it: if the link was renamed, At sets a.Ref
+// and sends q again. Unless there is an error, the outcome has a link.
+func (r *Request) At(ctx context.Context, a *pb.Address, op uint8, q Message) (*pb.Outcome, error) {
+	out, err := r.By(ctx, a.RoutingKey(), op, q)
+	if err != nil || out.Pointer == nil {
+		return out, err
+	}
+	a.Ref = out.Pointer.Ref
+	return r.By(ctx, a.RoutingKey(), op, q)
+}
+
+// Lookup returns the link at an address, or a NotFound error.
+func Lookup(ctx context.Context, n serve.Node, a *pb.Address) (*pb.Outcome, error) {
+	return Once(n).At(ctx, a, links.OpLookup, a)
+}
+
+// Take executes a command that needs a free code. If a pointer that has no effect is in the way, Take deletes it first. If
+// the code belongs to a renamed link, Take returns that link as holder, together with a conflict.
+func (r *Request) Take(ctx context.Context, code string, op uint8, q Message) (out *pb.Outcome, holder *pb.Link, err error) {
+	if out, err = r.By(ctx, code, op, q); err != nil || out.Pointer == nil {
+		return out, nil, err
+	}
+	if holder, err = Reclaim(ctx, r.node, &pb.Claim{Code: code, Pointer: out.Pointer}); err != nil {
+		return nil, nil, err
+	}
+	// The command is sent even if there is a holder, because an earlier attempt of this request may have succeeded here.
+	if out, err = r.By(ctx, code, op, q); err == nil && out.Pointer != nil {
+		return nil, holder, links.ErrTaken(code)
+	}
+	return out, nil, err
+}
+
+// Reclaim deletes a pointer, unless its link has the code. In that case it returns the link.
+func Reclaim(ctx context.Context, n serve.Node, c *pb.Claim) (holder *pb.Link, err error) {
+	out, err := Once(n).By(ctx, c.Pointer.Ref.FirstCode, links.OpFence, c)
+	if err != nil || out.Link != nil {
+		return out.GetLink(), err
+	}
+	_, err = Once(n).By(ctx, c.Code, links.OpRelease, c)
+	return nil, err
+}
+
+// Scan searches one shard. It first completes the shard's index if that is necessary.
+func Scan(ctx context.Context, n serve.Node, shard uint32, q *pb.Scan) (*pb.Scanned, error) {
+	for {
+		page := new(pb.Scanned)
+		if err := Once(n).Do(ctx, shard, links.OpScan, q, page); err != nil || !page.Backfill {
+			return page, err
+		}
+		if err := Once(n).Do(ctx, shard, links.OpBackfill, &pb.Backfill{}, new(pb.Head)); err != nil {
+			return nil, serve.Errorf(serve.Unavailable, "links from before the upgrade are still being indexed: try again (%v)", err)
+		}
+	}
+}
+
+// ScanAll searches all shards, and returns their answers with the sum of their totals.
+func ScanAll(ctx context.Context, n serve.Node, q *pb.Scan) (pages []*pb.Scanned, total uint32, err error) {
+	err = serve.EachShard(ctx, n, Call(links.OpScan, q), func(shard uint32, answer []byte) error {
+		page := new(pb.Scanned)
+		err := page.UnmarshalVT(answer)
+		if err == nil && page.Backfill {
+			page, err = Scan(ctx, n, shard, q)
+		}
+		pages, total = append(pages, page), total+page.GetTotal()
+		return err
+	})
+	return pages, total, err
+}

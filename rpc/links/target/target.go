@@ -1,0 +1,80 @@
+// Package target reads the URLs to which short links lead. It reads them as browsers do, by the WHATWG URL Standard, so
+// that the host that was checked is the host that visitors reach.
+package target
+
+import (
+	"errors"
+	"fmt"
+	"net/netip"
+	"strings"
+	"unicode"
+	"unicode/utf8"
+
+	"github.com/nlnwa/whatwg-url/url"
+)
+
+// MaxBytes is the maximum length of a URL. Many proxies refuse longer headers.
+const MaxBytes = 8192
+
+var errURL = errors.New("use an http or https URL with a valid host and port, such as https://example.com/page")
+
+// Canonical returns the canonical form of an http or https URL, which is printable ASCII. Errors do not contain the URL.
+func Canonical(text string) (string, error) {
+	text = strings.Trim(text, " ")
+	switch {
+	case len(text) > MaxBytes:
+		return "", fmt.Errorf("it has %d bytes, the maximum is %d", len(text), MaxBytes)
+	case !utf8.ValidString(text):
+		return "", errors.New("it is not UTF-8")
+	case strings.ContainsFunc(text, unicode.IsControl):
+		return "", errors.New("remove the control characters, such as line breaks")
+	}
+	u, err := url.Parse(text)
+	if err != nil || u.Scheme() != "http" && u.Scheme() != "https" || strings.Trim(u.Hostname(), ".") == "" {
+		return "", errURL
+	}
+	if u.Username() != "" || u.Password() != "" {
+		return "", errors.New("remove the user name and password before the @: they can disguise the host")
+	}
+	text = u.Href(false)
+	if len(text) > MaxBytes {
+		return "", fmt.Errorf("it has %d bytes after escaping, the maximum is %d", len(text), MaxBytes)
+	}
+	return text, nil
+}
+
+// Host returns the host of a canonical URL in the form of SplitHost. The port is empty if it is the scheme's default.
+func Host(canonical string) (host, port string) {
+	_, rest, _ := strings.Cut(canonical, "://")
+	authority, _, _ := strings.Cut(rest, "/")
+	return SplitHost(authority)
+}
+
+// SplitHost splits a Host header. The host has one spelling: lower case, without brackets and final dots, and IPv4 for an
+// IPv4-mapped address.
+func SplitHost(authority string) (host, port string) {
+	host = authority
+	if i := strings.LastIndexByte(host, ':'); i > strings.LastIndexByte(host, ']') {
+		host, port = host[:i], host[i+1:]
+	}
+	if strings.HasPrefix(host, "[") {
+		if ip, err := netip.ParseAddr(strings.Trim(host, "[]")); err == nil {
+			return ip.Unmap().String(), port
+		}
+	}
+	return strings.ToLower(strings.TrimRight(host, ".")), port
+}
+
+// maxName is the maximum length of a name in the DNS.
+const maxName = 253
+
+// HostName returns a host name that a person wrote in the form of SplitHost.
+func HostName(text string) (string, error) {
+	canonical, err := Canonical("http://" + text)
+	host, _ := Host(canonical)
+	if err != nil || strings.ContainsAny(text, `/\?#@:`) || len(host) > maxName || strings.Contains("."+host, "..") ||
+		strings.Trim(host, "abcdefghijklmnopqrstuvwxyz0123456789-_.") != "" {
+		return "", errors.New("use a host name without scheme, port and path, such as go.example.com")
+	}
+	return host, nil
+}

@@ -1,0 +1,15 @@
+package serve
+
+import "cmp"
+
+// MaxPageBytes is the size from which a page of a list gets no more items. gRPC clients accept 4 MiB by default.
+const MaxPageBytes = 2 << 20
+
+// PageSize returns the number of items for the page_size of a request.
+func PageSize(asked uint32) (int, error) {
+	const usual, most = 100, 1000
+	if asked > most {
+		return 0, Invalidf("page_size %d: the maximum is %d", asked, most)
+	}
+	return int(cmp.Or(asked, usual)), nil
+}
