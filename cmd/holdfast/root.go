@@ -8,6 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cluster"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/limits"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/links"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/sessions"
 )
 
@@ -24,5 +25,5 @@ Start here:
   holdfast policy create --name api --rate 100 --window 60
   holdfast policy assign api alice
   holdfast limit check alice`,
-	}, stdout, stderr, newDev, newStart, cluster.New, limits.NewPolicy, limits.New, sessions.New, newLinks, newBench, newDebug, newVersion)
+	}, stdout, stderr, newDev, newStart, cluster.New, limits.NewPolicy, limits.New, sessions.New, links.New, newBench, newDebug, newVersion)
 }

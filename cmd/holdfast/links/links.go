@@ -1,4 +1,5 @@
-package main
+// Package links contains the commands for short links.
+package links
 
 import (
 	"github.com/spf13/cobra"
@@ -6,7 +7,8 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
-func newLinks(c *cli.CLI) *cobra.Command {
+// New returns the command "link".
+func New(c *cli.CLI) *cobra.Command {
 	columns := []string{"short_code", "long_url", "created_at", "expires_at"}
 	const expiry = "when the link expires: a duration such as 24h, or a time such as 2026-01-31T00:00:00Z"
 	return c.Parent("link", "Short links: create, get, update, delete",
