@@ -5,7 +5,6 @@
 package links
 
 import (
-	"math"
 	"slices"
 
 	"github.com/holdfastdb/holdfast/fsm"
@@ -18,21 +17,24 @@ const TypeID = 6
 
 // Operation numbers, used in the log. See level1.go for the others.
 const (
-	OpInsert   = 4
-	OpEdit     = 5
-	OpRemove   = 6
-	OpAdmit    = 7
-	OpErase    = 8
-	OpLocate   = 9
-	OpClaim    = 10
-	OpFence    = 11
-	OpRelease  = 12
-	OpBackfill = 13
+	OpInsert      = 4
+	OpEdit        = 5
+	OpRemove      = 6
+	OpAdmit       = 7
+	OpErase       = 8
+	OpLocate      = 9
+	OpClaim       = 10
+	OpFence       = 11
+	OpRelease     = 12
+	OpBackfill    = 13
+	OpRecord      = 14
+	OpDeleteStats = 15
 
 	OpLookup   = 65
 	OpChanges  = 66
 	OpScan     = 67
 	OpReusable = 68
+	OpPeriods  = 69
 )
 
 // Type returns the data type.
@@ -51,11 +53,14 @@ func Type() fsm.Type {
 		message.Command(OpFence, "fence", fence).Since(2),
 		message.Command(OpRelease, "release", release).Since(2),
 		message.Command(OpBackfill, "backfill", backfill).Since(2),
+		message.Command(OpRecord, "record", record).Since(2),
+		message.Command(OpDeleteStats, "delete_stats", deleteStats).Since(2),
 		message.Query(OpResolve, "resolve", resolveLevel1),
 		message.Query(OpLookup, "lookup", lookup),
 		message.Query(OpChanges, "changes", changesSince),
 		message.Scan(OpScan, "scan", scan),
 		message.Scan(OpReusable, "reusable", findReusable),
+		message.Scan(OpPeriods, "periods", listPeriods),
 	}}
 }
 
@@ -70,6 +75,9 @@ func Expired(l *pb.Link, now fsm.Time) bool {
 // outcome returns a link as the result of an operation. The link must not be stored afterwards.
 func outcome(l *pb.Link, now fsm.Time) *pb.Outcome {
 	l.Expired = Expired(l, now)
+	if l.Private != nil {
+		l.Private.RecentVisits = nil
+	}
 	return &pb.Outcome{Link: l}
 }
 
@@ -179,7 +187,7 @@ func set[T any](field, value *T) {
 
 func remove(tx *fsm.Tx, a *pb.Address) (*pb.Outcome, error) {
 	return withLink(tx, a, func(l *pb.Link) (*pb.Outcome, error) {
-		return &pb.Outcome{Link: l}, drop(tx, l)
+		return outcome(l, tx.Now()), drop(tx, l)
 	})
 }
 
@@ -187,18 +195,13 @@ func admit(tx *fsm.Tx, q *pb.Admit) (*pb.Outcome, error) {
 	return withLink(tx, q.Address, func(l *pb.Link) (*pb.Outcome, error) {
 		open := !Off(l) && !Expired(l, tx.Now()) && l.Private.GetPasswordHash() == q.PasswordHash
 		if open {
-			addClicks(tx, l, 1)
+			l.Clicks = Sum(l.Clicks, 1)
+			links.Put(tx, rowKey(l), l)
 		}
 		out := outcome(l, tx.Now())
 		out.Counted = open
 		return out, nil
 	})
-}
-
-// addClicks adds to the clicks of a stored link.
-func addClicks(tx *fsm.Tx, l *pb.Link, n uint32) {
-	l.Clicks += min(n, math.MaxUint32-l.Clicks)
-	links.Put(tx, rowKey(l), l)
 }
 
 // maxErase is the number of links that one command erases. Other commands wait for it.

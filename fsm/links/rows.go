@@ -20,6 +20,9 @@ const (
 	prefixChange = 'c' // position in the ring of changes
 	prefixIndex  = 'i' // term, 0, Position of a link; no value
 	prefixCount  = 'n' // term
+	prefixPeriod = 's' // see periodKey
+	prefixFold   = 'f' // refKey; only in the expiry index
+	prefixPurge  = 'p' // periodKey; only in the expiry index
 )
 
 var (
@@ -197,11 +200,20 @@ func drop(tx *fsm.Tx, l *pb.Link) error {
 		return err
 	}
 	links.Delete(tx, rowKey(l))
+	dropPeriods(tx, l)
 	return reindex(tx, l, nil)
 }
 
 // sweep implements fsm.Type.Sweep.
 func sweep(tx *fsm.Tx, key []byte) error {
+	switch key[0] {
+	case prefixPeriod:
+		return sweepPeriod(tx, string(key[1:]))
+	case prefixFold:
+		return sweepRecent(tx, string(key[1:]))
+	case prefixPurge:
+		return purge(tx, string(key[1:]))
+	}
 	old, err := atLevel1(tx)
 	if err != nil {
 		return err

@@ -61,6 +61,20 @@ func (t Table[T, P]) Put(tx *fsm.Tx, k string, m P) {
 	}
 }
 
+// Borrow is like Get, but returns the stored row itself, even if it has expired. An operation that changes the row must
+// also pass it to Keep.
+func (t Table[T, P]) Borrow(tx *fsm.Tx, k string) (P, error) {
+	row, err := tx.Row(t.key(k), decode[T, P])
+	if err != nil || row == nil {
+		return nil, err
+	}
+	return row.(*body[T, P]).m, nil
+}
+
+// Keep is like Put, but stores m itself and schedules no expiry. The operation may go on changing m until it ends or
+// iterates over rows.
+func (t Table[T, P]) Keep(tx *fsm.Tx, k string, m P) { tx.PutRow(t.key(k), &body[T, P]{m}) }
+
 // Delete deletes a row.
 func (t Table[T, P]) Delete(tx *fsm.Tx, k string) { tx.DeleteRow(t.key(k)) }
 

@@ -402,7 +402,13 @@ type Private struct {
 	// long_url was stored by a command of feature level 1 and may not be canonical.
 	RawUrl bool `protobuf:"varint,5,opt,name=raw_url,json=rawUrl,proto3" json:"raw_url,omitempty"`
 	// If this is set, the row is not a link and has no other field.
-	Pointer       *Pointer `protobuf:"bytes,6,opt,name=pointer,proto3" json:"pointer,omitempty"`
+	Pointer *Pointer `protobuf:"bytes,6,opt,name=pointer,proto3" json:"pointer,omitempty"`
+	// An encoded Visits with the clicks that are not in the link's periods yet.
+	RecentVisits []byte `protobuf:"bytes,7,opt,name=recent_visits,json=recentVisits,proto3" json:"recent_visits,omitempty"`
+	// A sweep is scheduled that moves recent_visits to the periods.
+	FoldScheduled bool `protobuf:"varint,8,opt,name=fold_scheduled,json=foldScheduled,proto3" json:"fold_scheduled,omitempty"`
+	// The number under which the periods are stored, or 0 if there are none. It is never used again.
+	StatsId       uint64 `protobuf:"varint,9,opt,name=stats_id,json=statsId,proto3" json:"stats_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -477,6 +483,27 @@ func (x *Private) GetPointer() *Pointer {
 		return x.Pointer
 	}
 	return nil
+}
+
+func (x *Private) GetRecentVisits() []byte {
+	if x != nil {
+		return x.RecentVisits
+	}
+	return nil
+}
+
+func (x *Private) GetFoldScheduled() bool {
+	if x != nil {
+		return x.FoldScheduled
+	}
+	return false
+}
+
+func (x *Private) GetStatsId() uint64 {
+	if x != nil {
+		return x.StatsId
+	}
+	return 0
 }
 
 // Ref identifies a link for its whole life. Only nodes see it.
@@ -1844,7 +1871,7 @@ const file_holdfast_links_v1_links_proto_rawDesc = "" +
 	"\x06medium\x18\x02 \x01(\tR\x06medium\x12\x1a\n" +
 	"\bcampaign\x18\x03 \x01(\tR\bcampaign\x12\x12\n" +
 	"\x04term\x18\x04 \x01(\tR\x04term\x12\x18\n" +
-	"\acontent\x18\x05 \x01(\tR\acontent\"\xc2\x01\n" +
+	"\acontent\x18\x05 \x01(\tR\acontent\"\xa9\x02\n" +
 	"\aPrivate\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1d\n" +
 	"\n" +
@@ -1852,7 +1879,10 @@ const file_holdfast_links_v1_links_proto_rawDesc = "" +
 	"\x05epoch\x18\x03 \x01(\rR\x05epoch\x12#\n" +
 	"\rpassword_hash\x18\x04 \x01(\tR\fpasswordHash\x12\x17\n" +
 	"\araw_url\x18\x05 \x01(\bR\x06rawUrl\x124\n" +
-	"\apointer\x18\x06 \x01(\v2\x1a.holdfast.links.v1.PointerR\apointer\"L\n" +
+	"\apointer\x18\x06 \x01(\v2\x1a.holdfast.links.v1.PointerR\apointer\x12#\n" +
+	"\rrecent_visits\x18\a \x01(\fR\frecentVisits\x12%\n" +
+	"\x0efold_scheduled\x18\b \x01(\bR\rfoldScheduled\x12\x19\n" +
+	"\bstats_id\x18\t \x01(\x04R\astatsId\"L\n" +
 	"\x03Ref\x12\x16\n" +
 	"\x06domain\x18\x01 \x01(\tR\x06domain\x12\x1d\n" +
 	"\n" +

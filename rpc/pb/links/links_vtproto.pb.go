@@ -399,6 +399,28 @@ func (m *Private) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.StatsId != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.StatsId))
+		i--
+		dAtA[i] = 0x48
+	}
+	if m.FoldScheduled {
+		i--
+		if m.FoldScheduled {
+			dAtA[i] = 1
+		} else {
+			dAtA[i] = 0
+		}
+		i--
+		dAtA[i] = 0x40
+	}
+	if len(m.RecentVisits) > 0 {
+		i -= len(m.RecentVisits)
+		copy(dAtA[i:], m.RecentVisits)
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(len(m.RecentVisits)))
+		i--
+		dAtA[i] = 0x3a
+	}
 	if m.Pointer != nil {
 		size, err := m.Pointer.MarshalToSizedBufferVT(dAtA[:i])
 		if err != nil {
@@ -1834,6 +1856,16 @@ func (m *Private) SizeVT() (n int) {
 	if m.Pointer != nil {
 		l = m.Pointer.SizeVT()
 		n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
+	}
+	l = len(m.RecentVisits)
+	if l > 0 {
+		n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
+	}
+	if m.FoldScheduled {
+		n += 2
+	}
+	if m.StatsId != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.StatsId))
 	}
 	n += len(m.unknownFields)
 	return n
@@ -3565,6 +3597,79 @@ func (m *Private) UnmarshalVT(dAtA []byte) error {
 				return err
 			}
 			iNdEx = postIndex
+		case 7:
+			if wireType != 2 {
+				return fmt.Errorf("proto: wrong wireType = %d for field RecentVisits", wireType)
+			}
+			var byteLen int
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				byteLen |= int(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+			if byteLen < 0 {
+				return protohelpers.ErrInvalidLength
+			}
+			postIndex := iNdEx + byteLen
+			if postIndex < 0 {
+				return protohelpers.ErrInvalidLength
+			}
+			if postIndex > l {
+				return io.ErrUnexpectedEOF
+			}
+			m.RecentVisits = append(m.RecentVisits[:0], dAtA[iNdEx:postIndex]...)
+			if m.RecentVisits == nil {
+				m.RecentVisits = []byte{}
+			}
+			iNdEx = postIndex
+		case 8:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field FoldScheduled", wireType)
+			}
+			var v int
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				v |= int(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+			m.FoldScheduled = bool(v != 0)
+		case 9:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field StatsId", wireType)
+			}
+			m.StatsId = 0
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				m.StatsId |= uint64(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])

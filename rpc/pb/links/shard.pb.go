@@ -474,8 +474,10 @@ type Head struct {
 	// The number of changes and deletions of links.
 	Revision uint64 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
 	// Links of feature level 1 with keys after indexed_to may be missing in the index.
-	Backfill      bool   `protobuf:"varint,3,opt,name=backfill,proto3" json:"backfill,omitempty"`
-	IndexedTo     []byte `protobuf:"bytes,4,opt,name=indexed_to,json=indexedTo,proto3" json:"indexed_to,omitempty"`
+	Backfill  bool   `protobuf:"varint,3,opt,name=backfill,proto3" json:"backfill,omitempty"`
+	IndexedTo []byte `protobuf:"bytes,4,opt,name=indexed_to,json=indexedTo,proto3" json:"indexed_to,omitempty"`
+	// How long daily totals of clicks are kept. It is 0 until the first click.
+	RetentionDays uint32 `protobuf:"varint,5,opt,name=retention_days,json=retentionDays,proto3" json:"retention_days,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -536,6 +538,13 @@ func (x *Head) GetIndexedTo() []byte {
 		return x.IndexedTo
 	}
 	return nil
+}
+
+func (x *Head) GetRetentionDays() uint32 {
+	if x != nil {
+		return x.RetentionDays
+	}
+	return 0
 }
 
 type Backfill struct {
@@ -936,13 +945,14 @@ const file_holdfast_links_v1_shard_proto_rawDesc = "" +
 	"\x06Erased\x12\x18\n" +
 	"\adeleted\x18\x01 \x01(\rR\adeleted\x12\x12\n" +
 	"\x04more\x18\x02 \x01(\bR\x04more\x124\n" +
-	"\arenamed\x18\x03 \x03(\v2\x1a.holdfast.links.v1.AddressR\arenamed\"v\n" +
+	"\arenamed\x18\x03 \x03(\v2\x1a.holdfast.links.v1.AddressR\arenamed\"\x9d\x01\n" +
 	"\x04Head\x12\x17\n" +
 	"\alast_id\x18\x01 \x01(\x04R\x06lastId\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12\x1a\n" +
 	"\bbackfill\x18\x03 \x01(\bR\bbackfill\x12\x1d\n" +
 	"\n" +
-	"indexed_to\x18\x04 \x01(\fR\tindexedTo\"\n" +
+	"indexed_to\x18\x04 \x01(\fR\tindexedTo\x12%\n" +
+	"\x0eretention_days\x18\x05 \x01(\rR\rretentionDays\"\n" +
 	"\n" +
 	"\bBackfill\"\x1d\n" +
 	"\x05Count\x12\x14\n" +

@@ -467,6 +467,11 @@ func (m *Head) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.RetentionDays != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.RetentionDays))
+		i--
+		dAtA[i] = 0x28
+	}
 	if len(m.IndexedTo) > 0 {
 		i -= len(m.IndexedTo)
 		copy(dAtA[i:], m.IndexedTo)
@@ -994,6 +999,9 @@ func (m *Head) SizeVT() (n int) {
 	l = len(m.IndexedTo)
 	if l > 0 {
 		n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
+	}
+	if m.RetentionDays != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.RetentionDays))
 	}
 	n += len(m.unknownFields)
 	return n
@@ -2269,6 +2277,25 @@ func (m *Head) UnmarshalVT(dAtA []byte) error {
 				m.IndexedTo = []byte{}
 			}
 			iNdEx = postIndex
+		case 5:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field RetentionDays", wireType)
+			}
+			m.RetentionDays = 0
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				m.RetentionDays |= uint32(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])
