@@ -57,7 +57,7 @@ var layers = []layer{
 	{"rpc/sessions", append([]string{"fsm/sessions", "rpc/pb/sessions", "rpc/sessions/", "rpc/webhook"}, typeService...), "data types must not depend on each other"},
 	{"rpc/sessions/notices", append([]string{"fsm/sessions", "rpc/pb/sessions", "rpc/webhook"}, typeService...), "data types must not depend on each other"},
 	{"rpc/webhook", nil, "a leaf: signed requests to other services, for any data type"},
-	{"rpc/links/", append([]string{"fsm/links", "fsm/message", "rpc/links/", "rpc/pb/links"}, typeService...), "data types must not depend on each other"},
+	{"rpc/links/", append([]string{"client/clientip", "fsm/links", "fsm/message", "rpc/links/", "rpc/pb/links"}, typeService...), "data types must not depend on each other"},
 	{"rpc/servetest", []string{"rpc", "rpc/serve", "rpc/holdfastpb", "rpc/seal", "fsm/", "storage/kv"}, "a cluster in memory for the tests of any data type"},
 	{"rpc/*", append([]string{"fsm/*", "rpc/pb/*"}, typeService...), "data types must not depend on each other"},
 	{"rpc/pb/", nil, "a leaf: generated code, and routing keys for the SDK and the server"},

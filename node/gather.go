@@ -26,7 +26,24 @@ func (n *Node) Gather(ctx context.Context, topic string, request []byte) map[str
 	return n.callAll(ctx, callGather+topic, request)
 }
 
+// Broadcast is like Gather, but leaves out members that are known to be dead. It reports whether all others answered.
+func (n *Node) Broadcast(ctx context.Context, topic string, request []byte) bool {
+	live := 0
+	answers := n.callSome(ctx, callGather+topic, request, func(id string) bool {
+		alive := n.alive(id)
+		if alive {
+			live++
+		}
+		return alive
+	})
+	return live > 0 && len(answers) == live
+}
+
 func (n *Node) callAll(ctx context.Context, method string, request []byte) map[string][]byte {
+	return n.callSome(ctx, method, request, func(string) bool { return true })
+}
+
+func (n *Node) callSome(ctx context.Context, method string, request []byte, include func(id string) bool) map[string][]byte {
 	t := n.topology.Load()
 	if t == nil {
 		return nil
@@ -37,7 +54,7 @@ func (n *Node) callAll(ctx context.Context, method string, request []byte) map[s
 	var asked sync.WaitGroup
 	all := make(map[string][]byte)
 	for _, node := range t.Nodes {
-		if node.State == catalog.Removed {
+		if node.State == catalog.Removed || !include(node.ID) {
 			continue
 		}
 		asked.Go(func() {

@@ -10,15 +10,15 @@ import (
 // open.
 func (s *Server) front() http.Handler {
 	mux := http.NewServeMux()
-	mux.HandleFunc("GET /healthz", func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte("ok\n")) })
-	mux.HandleFunc("GET /readyz", func(w http.ResponseWriter, _ *http.Request) {
+	s.segments.handle(mux, "GET /healthz", func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte("ok\n")) })
+	s.segments.handle(mux, "GET /readyz", func(w http.ResponseWriter, _ *http.Request) {
 		if err := s.ready(); err != nil {
 			http.Error(w, err.Error(), http.StatusServiceUnavailable)
 			return
 		}
 		_, _ = w.Write([]byte("ok\n"))
 	})
-	mux.Handle("GET /metrics", s.options.Metrics.Handler())
+	s.segments.handle(mux, "GET /metrics", s.options.Metrics.Handler().ServeHTTP)
 	mux.Handle("/", busyHTTP(func(w http.ResponseWriter, r *http.Request) {
 		open := s.open.Load()
 		if open == nil {
@@ -27,8 +27,9 @@ func (s *Server) front() http.Handler {
 		}
 		open.rest.ServeHTTP(w, r)
 	}))
-	guarded := newHosts(s.options.Hosts).only(sameOrigin(mux))
-	return s.options.Metrics.counted(notStored(http.MaxBytesHandler(guarded, maxRequest)))
+	names := newHosts(s.options.Hosts)
+	guarded := names.only(sameOrigin(mux))
+	return s.withSite(names, s.options.Metrics.counted(notStored(http.MaxBytesHandler(guarded, maxRequest))))
 }
 
 // notStored keeps answers out of caches. Some have tokens, and without a header a cache may keep even a 404 or 410, which the next change

@@ -28,6 +28,9 @@ var openAPI []byte
 // services, and its OpenAPI description.
 func (s *Server) newREST(table *serve.Table) (http.Handler, error) {
 	known := routes(s.serviceNames())
+	for pattern := range known {
+		s.segments.add(pattern)
+	}
 	options := []runtime.ServeMuxOption{
 		runtime.WithUnescapingMode(runtime.UnescapingModeAllCharacters),
 		runtime.WithMarshalerOption(runtime.MIMEWildcard, jsonBody{&runtime.JSONPb{
@@ -64,17 +67,22 @@ func (s *Server) newREST(table *serve.Table) (http.Handler, error) {
 	mux.Handle("/", boundedHTTP(large.bounded(forGateway(gateway))))
 	for _, service := range table.Services() {
 		for pattern, handle := range service.HTTP {
-			mux.Handle(pattern, boundedHTTP(large.bounded(problems(handle))))
+			s.segments.handle(mux, pattern, boundedHTTP(large.bounded(problems(handle))).ServeHTTP)
 		}
 	}
-	mux.HandleFunc("GET /openapi.json", func(w http.ResponseWriter, _ *http.Request) {
+	s.segments.handle(mux, "GET /openapi.json", func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("Content-Type", "application/json")
 		_, _ = w.Write(openAPI)
 	})
-	if s.options.Profiles {
-		mux.HandleFunc("GET /debug/pprof/", ownPagesOnly(pprof.Index))
-		mux.HandleFunc("GET /debug/pprof/profile", ownPagesOnly(withoutReadDeadline(pprof.Profile)))
-		mux.HandleFunc("GET /debug/pprof/trace", ownPagesOnly(withoutReadDeadline(pprof.Trace)))
+	for pattern, handle := range map[string]http.HandlerFunc{
+		"GET /debug/pprof/":        pprof.Index,
+		"GET /debug/pprof/profile": withoutReadDeadline(pprof.Profile),
+		"GET /debug/pprof/trace":   withoutReadDeadline(pprof.Trace),
+	} {
+		s.segments.add(pattern) // other nodes may serve profiles even if this one does not
+		if s.options.Profiles {
+			mux.Handle(pattern, ownPagesOnly(handle))
+		}
 	}
 	return mux, nil
 }

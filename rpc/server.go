@@ -34,6 +34,7 @@ type Options struct {
 	Profiles bool
 	// Hosts lists the host names to accept in HTTP requests, in addition to localhost and IP addresses.
 	Hosts []string
+	Links serve.LinkOptions
 }
 
 // Server serves gRPC and REST for a node. It can be used before Open is called. Until then, health checks and metrics
@@ -41,8 +42,11 @@ type Options struct {
 type Server struct {
 	// GRPC is ready to Serve.
 	GRPC *grpc.Server
-	// HTTP handles REST, health and metrics.
-	HTTP     http.Handler
+	// HTTP handles REST, health, metrics and short links.
+	HTTP http.Handler
+	// Public handles only the visitors of short links.
+	Public   http.Handler
+	segments segments
 	options  Options
 	starting atomic.Pointer[string] // why the node is not open yet
 	open     atomic.Pointer[services]
@@ -53,6 +57,7 @@ type Server struct {
 type services struct {
 	node   Node
 	rest   http.Handler
+	site   serve.Site
 	table  *serve.Table
 	frames *frames.Server
 }
@@ -65,7 +70,7 @@ const idleTime = 5 * time.Minute
 
 // New returns a server for a node that is not open yet. Close must be called to stop it.
 func New(o Options) *Server {
-	s := &Server{options: o, closing: make(chan struct{})}
+	s := &Server{options: o, segments: make(segments), closing: make(chan struct{})}
 	s.Starting("it is opening its data directory")
 	options := []grpc.ServerOption{
 		grpc.MaxRecvMsgSize(maxRequest), grpc.ForceServerCodecV2(codec.GRPC{}),
@@ -88,7 +93,7 @@ func New(o Options) *Server {
 	}
 	s.registerHealth()
 	reflection.Register(s.GRPC)
-	s.HTTP = s.front()
+	s.HTTP, s.Public = s.front(), s.visit(true)
 	return s
 }
 
@@ -104,7 +109,7 @@ func (s *Server) serviceNames() []protoreflect.FullName {
 // Open starts to serve requests for a node. It must be called only once.
 func (s *Server) Open(n Node) error {
 	o := s.options
-	env := serve.Env{Node: n, Log: o.Log, Seal: seal.New(o.Keys), Closing: s.closing}
+	env := serve.Env{Node: n, Log: o.Log, Seal: seal.New(o.Keys), Closing: s.closing, Reserved: s.segments.reserved, Links: o.Links}
 	table, err := serve.Open(env, o.Types...)
 	if err != nil {
 		return err
@@ -119,6 +124,9 @@ func (s *Server) Open(n Node) error {
 	o.Metrics.registry.MustRegister(newShardCollector(n), newClusterCollector(n))
 	for _, service := range table.Services() {
 		o.Metrics.registry.MustRegister(service.Metrics...)
+		if service.Site != nil {
+			open.site = service.Site
+		}
 	}
 	s.open.Store(open)
 	return nil

@@ -14,13 +14,17 @@ import (
 
 type address struct{ flag, addr string }
 
-func (c *serverConfig) addresses() [4]address {
-	return [...]address{{"grpc", c.grpc}, {"http", c.http}, {"peer", c.peer}, {"gossip", c.gossip}}
+// addresses returns the addresses that the node publishes.
+func (c *serverConfig) addresses() []address {
+	return []address{{"grpc", c.grpc}, {"http", c.http}, {"peer", c.peer}, {"gossip", c.gossip}}
 }
 
 // checkAddresses returns an error for invalid or conflicting addresses.
 func (c *serverConfig) checkAddresses() error {
 	list := c.addresses()
+	if c.redirect != "" {
+		list = append(list, address{"redirect", c.redirect})
+	}
 	for i, a := range list {
 		if err := checkPort(a); err != nil {
 			return err

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -42,7 +43,8 @@ const minChecksum = time.Second
 type serverConfig struct {
 	name, data               string
 	grpc, http, peer, gossip string
-	advertise                string
+	advertise, redirect      string
+	links                    linkFlags
 	bootstrap                bool
 	join, hosts              []string
 	shards, replicas         int
@@ -65,6 +67,8 @@ func (c *serverConfig) devFlags(f *pflag.FlagSet) {
 	f.StringVar(&c.data, "data", "./holdfast-data", "data directory")
 	f.StringVar(&c.grpc, "grpc", "127.0.0.1:7400", "address for SDKs and gRPC clients")
 	f.StringVar(&c.http, "http", "127.0.0.1:7480", "address for REST, metrics and health")
+	f.StringVar(&c.redirect, "redirect", "", "public address that serves short links and nothing else, such as :8080")
+	c.links.add(f)
 	f.StringSliceVar(&c.hosts, "host", nil, "host names to accept in HTTP requests, besides localhost, IP addresses and --advertise")
 	f.IntVar(&c.shards, "shards", 8, "number of shards of a new cluster; cannot be changed later")
 	f.StringVar(&c.raftLog, "raft-log", "pebble", "storage of the Raft logs: pebble (one database for all shards) or boltdb (one file per shard)")
@@ -224,7 +228,7 @@ func (c *serverConfig) check() error {
 	case c.heartbeat < minHeartbeat || c.heartbeat > maxHeartbeat:
 		return cli.UsageErrorf("--heartbeat must be %v to %v", minHeartbeat, maxHeartbeat)
 	}
-	if err := c.checkAddresses(); err != nil {
+	if err := cmp.Or(c.checkAddresses(), c.links.check()); err != nil {
 		return err
 	}
 	for _, a := range c.addresses() {

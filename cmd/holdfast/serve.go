@@ -80,13 +80,14 @@ func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, nodes int, logge
 		pc.Node.Name, pc.Node.Unnamed, pc.Nodes = fmt.Sprintf("n%d", i+1), false, nodes
 		pc.Node.Timing, pc.Keys = devTiming, keys
 		pc.Node.Memory /= nodes
+		pc.Links = cfg.links.options(pc.Node.Memory)
 		if nodes > 1 {
 			pc.Node.Dir = filepath.Join(cfg.data, pc.Node.Name)
 		}
 		if i == 0 {
 			pc.Node.Bootstrap = true
 		} else {
-			pc.GRPC, pc.HTTP = "127.0.0.1:0", "127.0.0.1:0"
+			pc.GRPC, pc.HTTP, pc.Redirect = "127.0.0.1:0", "127.0.0.1:0", ""
 			pc.Node.Join = []string{seed}
 		}
 		p, err := process.Start(start, pc)
@@ -108,7 +109,7 @@ func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, nodes int, logge
 		return err
 	}
 	cfg.warnFixed(first.Node.Topology(), logger)
-	fmt.Fprintf(c.Stdout, "holdfast: ready http=%s grpc=%s\n", first.HTTPAddr(), first.GRPCAddr())
+	fmt.Fprintln(c.Stdout, readyLine(first))
 	addr := ""
 	if first.GRPCAddr() != "127.0.0.1:7400" {
 		addr = " --addr " + first.GRPCAddr()
@@ -127,6 +128,14 @@ Data: %[3]s. Stop with Ctrl-C.
 	<-ctx.Done()
 	fmt.Fprintln(c.Stdout, "holdfast: stopping")
 	return nil
+}
+
+func readyLine(p *process.Process) string {
+	line := fmt.Sprintf("holdfast: ready http=%s grpc=%s", p.HTTPAddr(), p.GRPCAddr())
+	if p.RedirectAddr() != "" {
+		line += " redirect=" + p.RedirectAddr()
+	}
+	return line
 }
 
 // replicate puts a replica of each shard on every node. The data directory may be from a run with another number of
@@ -213,7 +222,7 @@ func runStart(ctx context.Context, c *cli.CLI, cfg *serverConfig, logger *slog.L
 		return err
 	}
 	cfg.warnFixed(p.Node.Topology(), logger)
-	fmt.Fprintf(c.Stdout, "holdfast: ready http=%s grpc=%s\n", p.HTTPAddr(), p.GRPCAddr())
+	fmt.Fprintln(c.Stdout, readyLine(p))
 	if secret := p.Node.JoinSecret(); cfg.bootstrap && secret != "" {
 		fmt.Fprintf(c.Stdout, "holdfast: join secret for nodes on other machines, to be saved in a file for --join-secret-file: %s\n", secret)
 	}
@@ -257,6 +266,7 @@ func (c *serverConfig) nodeMemory() int {
 func (c *serverConfig) process(logger *slog.Logger) process.Config {
 	return process.Config{
 		GRPC: c.grpc, HTTP: c.http, Peer: c.peer, Advertise: c.advertise, Hosts: c.hosts, Profiles: c.pprof,
+		Redirect: c.redirect, Links: c.links.options(c.nodeMemory()),
 		Node: node.Config{
 			Name: c.name, Unnamed: !c.given("name"), Zone: c.zone, Dir: c.data, Gossip: c.gossip, Bootstrap: c.bootstrap, Join: c.join,
 			Shards: uint32(c.shards), Replicas: c.replicas, BoltLog: c.raftLog == "boltdb",

@@ -35,7 +35,7 @@ func (s *service) change(ctx context.Context, r *shards.Request, a *pb.Address, 
 	if err != nil {
 		return nil, err
 	}
-	s.spread(ctx, shard)
+	s.site.Spread(ctx, shard)
 	return s.show(out.Link, originOf(ctx)), nil
 }
 
@@ -165,7 +165,7 @@ func (s *service) eraseUser(ctx context.Context, q *pb.EraseUserRequest) (*pb.Er
 }
 
 func (s *service) eraseIn(ctx context.Context, shard uint32, user string, begun time.Time) (deleted uint32, more bool, err error) {
-	defer s.spread(ctx, shard)
+	defer s.site.Spread(ctx, shard)
 	for more = true; more && time.Since(begun) < eraseTime; {
 		var step pb.Erased
 		if err := shards.Once(s.node).Do(ctx, shard, links.OpErase, &pb.EraseUserRequest{UserId: user}, &step); err != nil {

@@ -138,9 +138,8 @@ func (s *service) checkTarget(name string, text *string, o origin) error {
 	if err != nil {
 		return serve.Invalidf("%s: %v", name, err)
 	}
-	host, port := target.Host(canonical)
-	if ownHost, ownPort := target.SplitHost(o.host); s.domains.Own(host) != nil || host == ownHost && port == ownPort {
-		return serve.Invalidf("%s leads back to %s, a domain of this service: use the final target", name, host)
+	if err := s.site.CheckTarget(canonical, o.host); err != nil {
+		return serve.Invalidf("%s %v", name, err)
 	}
 	*text = canonical
 	return nil

@@ -14,9 +14,12 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/links"
+	"github.com/holdfastdb/holdfast/rpc/links/clicks"
 	"github.com/holdfastdb/holdfast/rpc/links/domains"
 	"github.com/holdfastdb/holdfast/rpc/links/password"
+	"github.com/holdfastdb/holdfast/rpc/links/redirect"
 	"github.com/holdfastdb/holdfast/rpc/links/shards"
+	"github.com/holdfastdb/holdfast/rpc/links/visitor"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/links"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -45,16 +48,50 @@ type service struct {
 	node      serve.Node
 	domains   *domains.Domains
 	passwords *password.Hasher
+	visitors  *visitor.Reader
+	clicks    *clicks.Recorder
+	site      *redirect.Site
+	reserved  func(segment string) bool
+}
+
+func (s *service) openParts(env serve.Env) (err error) {
+	if s.domains, err = domains.Open(env); err != nil {
+		return err
+	}
+	if s.visitors, err = visitor.Open(env.Links.GeoIP); err != nil {
+		return err
+	}
+	if s.clicks, err = clicks.Open(env, s.visitors, env.Links.ClickRetention); err != nil {
+		return err
+	}
+	s.site, err = redirect.Open(env, redirect.Parts{Domains: s.domains, Passwords: s.passwords, Visitors: s.visitors, Clicks: s.clicks})
+	return err
+}
+
+// close closes the parts that are open.
+func (s *service) close() {
+	if s.site != nil {
+		s.site.Close()
+	}
+	if s.clicks != nil {
+		s.clicks.Close()
+	}
+	if s.visitors != nil {
+		s.visitors.Close()
+	}
+	if s.domains != nil {
+		s.domains.Close()
+	}
 }
 
 func open(env serve.Env) (*serve.Service, error) {
-	ds, err := domains.Open(env)
-	if err != nil {
+	s := &service{node: env.Node, passwords: password.New(), reserved: env.Reserved}
+	if err := s.openParts(env); err != nil {
+		s.close()
 		return nil, err
 	}
-	s := &service{node: env.Node, domains: ds, passwords: password.New()}
 	return &serve.Service{
-		Ops: append(ds.Ops(),
+		Ops: append(s.domains.Ops(),
 			serve.InFrames(serve.Handled("Create", 0, serve.Write, s.create), frameCreate, s.planCreate),
 			serve.InFrames(serve.Handled("Resolve", 0, serve.Read, s.resolve), frameResolve, s.planResolve),
 			serve.Planned("Update", frameUpdate, serve.Write, s.planUpdate),
@@ -66,11 +103,9 @@ func open(env serve.Env) (*serve.Service, error) {
 			serve.Handled("Export", 0, serve.Admin, s.export).Since(shards.Level),
 			serve.Handled("EraseUser", 0, serve.Write, s.eraseUser).Since(shards.Level),
 		),
-		HTTP: map[string]func(http.ResponseWriter, *http.Request) error{
-			"GET /{short_code}":     s.redirect,
-			"GET /{short_code}/{$}": s.redirect, // some programs add a slash
-		},
-		Close: ds.Close,
+		Site:    s.site,
+		Metrics: append(s.site.Metrics(), s.clicks.Metrics()...),
+		Close:   s.close,
 	}, nil
 }
 

@@ -9,6 +9,7 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
+	"slices"
 	"sync"
 	"time"
 
@@ -18,6 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc"
 	"github.com/holdfastdb/holdfast/rpc/all"
 	"github.com/holdfastdb/holdfast/rpc/seal"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 // Config configures a Process.
@@ -26,6 +28,10 @@ type Config struct {
 	Node node.Config
 	// GRPC, HTTP and Peer are the addresses on which to listen. Port 0 means any free port.
 	GRPC, HTTP, Peer string
+	// Redirect is the address of a listener that serves only the visitors of short links. It is optional.
+	Redirect string
+	// Links configures short links. Start sets its Listeners.
+	Links serve.LinkOptions
 	// Advertise is the host at which others reach this node. Default: that of each address.
 	Advertise string
 	// Listen opens a listener. Default: TCP.
@@ -49,15 +55,16 @@ const reasonInterval = 10 * time.Second
 
 // Process is a running node with its services.
 type Process struct {
-	Node   *node.Node
-	log    *slog.Logger
-	server *rpc.Server
-	http   *http.Server
-	grpcAt net.Addr
-	httpAt net.Addr
-	work   sync.WaitGroup
-	once   sync.Once
-	err    error
+	Node       *node.Node
+	log        *slog.Logger
+	server     *rpc.Server
+	http       []*http.Server
+	grpcAt     net.Addr
+	httpAt     net.Addr
+	redirectAt string
+	work       sync.WaitGroup
+	once       sync.Once
+	err        error
 }
 
 // Start starts a node and its servers. It returns when the node has joined its cluster. Until then, only health checks
@@ -97,6 +104,14 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 	if cfg.Node.Peer, err = listen("peer", cfg.Peer, files.peer); err != nil {
 		return nil, err
 	}
+	cfg.Links.Listeners = addresses(httpLis, cfg)
+	var redirectLis net.Listener
+	if cfg.Redirect != "" {
+		if redirectLis, err = listen("redirect", cfg.Redirect, files.http); err != nil {
+			return nil, err
+		}
+		cfg.Links.Listeners = append(cfg.Links.Listeners, addresses(redirectLis, cfg)...)
+	}
 	if cfg.Node.Logger == nil {
 		cfg.Node.Logger = slog.New(slog.DiscardHandler)
 	}
@@ -109,12 +124,17 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 	cfg.Node.OpenFiles = files.tables
 	p := &Process{log: cfg.Node.Logger, grpcAt: grpcLis.Addr(), httpAt: httpLis.Addr()}
 	p.server = rpc.New(rpc.Options{Types: all.Types,
-		Metrics: metrics, Profiles: cfg.Profiles, Log: cfg.Node.Logger, Keys: cfg.Keys, Hosts: hosts(cfg),
+		Metrics: metrics, Profiles: cfg.Profiles, Log: cfg.Node.Logger, Keys: cfg.Keys, Hosts: hosts(cfg), Links: cfg.Links,
 	})
 	cfg.Node.OnWaiting = func(reason error) {
 		p.server.Starting(fmt.Sprintf("it is waiting to join the cluster: %v", reason))
 	}
-	p.serve(grpcLis, httpLis)
+	p.serveGRPC(grpcLis)
+	p.serveHTTP(httpLis, p.server.HTTP)
+	if redirectLis != nil {
+		p.redirectAt = redirectLis.Addr().String()
+		p.serveHTTP(redirectLis, p.server.Public)
+	}
 	if p.Node, err = node.Open(ctx, cfg.Node); err == nil {
 		err = p.server.Open(adapter{p.Node})
 	}
@@ -128,7 +148,7 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 
 // ListenError means that the process cannot listen on an address.
 type ListenError struct {
-	Name string // grpc, http or peer
+	Name string // grpc, http, peer or redirect
 	Addr string
 	Err  error
 }
@@ -147,20 +167,35 @@ func hosts(cfg Config) []string {
 	return names
 }
 
-// serve starts the gRPC and HTTP servers. Close stops them.
-func (p *Process) serve(grpcLis, httpLis net.Listener) {
-	p.http = &http.Server{
-		Handler: p.server.HTTP, ReadHeaderTimeout: rpc.HandshakeTimeout, ReadTimeout: readTimeout, WriteTimeout: time.Minute,
-		IdleTimeout: 2 * time.Minute, MaxHeaderBytes: 64 << 10, ConnContext: rpc.WithConnection,
-		ErrorLog: slog.NewLogLogger(p.log.Handler(), slog.LevelInfo),
+// addresses returns the address of a listener, and its port with each name of the node.
+func addresses(l net.Listener, cfg Config) []string {
+	list := []string{l.Addr().String()}
+	for _, name := range hosts(cfg) {
+		list = append(list, advertised(l, name))
 	}
+	slices.Sort(list)
+	return slices.Compact(list)
+}
+
+// serveGRPC starts the gRPC server. Close stops it.
+func (p *Process) serveGRPC(l net.Listener) {
 	p.work.Go(func() {
-		if err := p.server.GRPC.Serve(grpcLis); err != nil && !errors.Is(err, grpc.ErrServerStopped) {
+		if err := p.server.GRPC.Serve(l); err != nil && !errors.Is(err, grpc.ErrServerStopped) {
 			p.log.Error("gRPC server failed", "error", err)
 		}
 	})
+}
+
+// serveHTTP starts an HTTP server. Close stops it.
+func (p *Process) serveHTTP(l net.Listener, h http.Handler) {
+	server := &http.Server{
+		Handler: h, ReadHeaderTimeout: rpc.HandshakeTimeout, ReadTimeout: readTimeout, WriteTimeout: time.Minute,
+		IdleTimeout: 2 * time.Minute, MaxHeaderBytes: 64 << 10, ConnContext: rpc.WithConnection,
+		ErrorLog: slog.NewLogLogger(p.log.Handler(), slog.LevelInfo),
+	}
+	p.http = append(p.http, server)
 	p.work.Go(func() {
-		if err := p.http.Serve(httpLis); err != nil && !errors.Is(err, http.ErrServerClosed) {
+		if err := server.Serve(l); err != nil && !errors.Is(err, http.ErrServerClosed) {
 			p.log.Error("HTTP server failed", "error", err)
 		}
 	})
@@ -183,6 +218,9 @@ func (p *Process) GRPCAddr() string { return p.grpcAt.String() }
 
 // HTTPAddr returns the address of the HTTP server.
 func (p *Process) HTTPAddr() string { return p.httpAt.String() }
+
+// RedirectAddr returns the address of the public listener for short links, or "" if there is none.
+func (p *Process) RedirectAddr() string { return p.redirectAt }
 
 // WaitReady waits until the node can serve requests.
 func (p *Process) WaitReady(ctx context.Context) error {
@@ -211,8 +249,10 @@ func (p *Process) Close(ctx context.Context) error {
 	p.once.Do(func() {
 		grace, cancel := context.WithTimeout(ctx, 2*time.Second)
 		defer cancel()
-		if err := p.http.Shutdown(grace); err != nil {
-			p.err = p.http.Close()
+		for _, server := range p.http {
+			if err := server.Shutdown(grace); err != nil {
+				p.err = errors.Join(p.err, server.Close())
+			}
 		}
 		// Hand leadership over before closing the streams of SDKs, so that they move to the new leaders.
 		if p.Node != nil {

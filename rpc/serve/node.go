@@ -41,6 +41,8 @@ type Node interface {
 	// Gather sends a request to all members, including this node, and returns their answers by node id. It is for state
 	// that is not replicated. Members that fail, are slow or do not know the topic are missing from the result.
 	Gather(ctx context.Context, topic string, request []byte) map[string][]byte
+	// Broadcast is like Gather, but leaves out members that are known to be dead. It reports whether all others answered.
+	Broadcast(ctx context.Context, topic string, request []byte) bool
 	// HandleGather sets the function that answers requests for a topic. Topics start with the name of the data type.
 	HandleGather(topic string, answer func(request []byte) ([]byte, error))
 }

@@ -37,6 +37,10 @@ type Env struct {
 	Seal *seal.Sealer
 	// Closing is closed when streams must end.
 	Closing <-chan struct{}
+	// Reserved reports whether routes of the node begin with a path segment, or may do so with other flags or in a later
+	// version. It must not be called before the first request.
+	Reserved func(segment string) bool
+	Links    LinkOptions
 }
 
 // Service is the part of a data type that runs on each node. Simple types only need Ops.
@@ -50,7 +54,9 @@ type Service struct {
 	Batch func(n int, usual Batch) Batch
 	// HTTP has handlers for requests other than REST, by net/http pattern. Errors that they return are sent as problem
 	// documents.
-	HTTP    map[string]func(http.ResponseWriter, *http.Request) error
+	HTTP map[string]func(http.ResponseWriter, *http.Request) error
+	// Site is optional. At most one data type has it.
+	Site    Site
 	Metrics []prometheus.Collector
 	// Leave is called when the node starts to shut down and still answers requests. Close is called when the service is
 	// no longer in use.

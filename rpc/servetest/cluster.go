@@ -156,6 +156,10 @@ func (c *Cluster) Gather(_ context.Context, topic string, request []byte) map[st
 	return nil
 }
 
+func (c *Cluster) Broadcast(ctx context.Context, topic string, request []byte) bool {
+	return len(c.Gather(ctx, topic, request)) == 1
+}
+
 func (c *Cluster) ShardOf(key string) (uint32, bool) {
 	group, err := serve.ShardAt(c, serve.SlotOf(key))
 	return group, err == nil

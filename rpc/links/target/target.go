@@ -78,3 +78,12 @@ func HostName(text string) (string, error) {
 	}
 	return host, nil
 }
+
+// IP returns the address if a host in the form of SplitHost is one.
+func IP(host string) (netip.Addr, bool) {
+	if strings.TrimRight(host, "0123456789") == host && !strings.Contains(host, ":") {
+		return netip.Addr{}, false // ParseAddr would allocate an error
+	}
+	ip, err := netip.ParseAddr(host)
+	return ip, err == nil
+}

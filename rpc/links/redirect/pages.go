@@ -1,0 +1,137 @@
+package redirect
+
+import (
+	"fmt"
+	"html"
+	"io"
+	"net/http"
+	"net/url"
+	"path"
+	"strconv"
+	"strings"
+	"time"
+)
+
+// Values of Cache-Control and Referrer-Policy. All responses share them.
+var (
+	noStore    = []string{"no-store"}
+	briefly    = []string{"private, max-age=30"}
+	originOnly = []string{"strict-origin-when-cross-origin"}
+	noReferrer = []string{"no-referrer"}
+	noBody     = []string{"0"}
+)
+
+// Values of Content-Security-Policy. No scripts run, because pages can have the same origin as the API. form-action is
+// missing because browsers also apply it to the redirect after the form.
+const (
+	ownPolicy    = "default-src 'none'; style-src 'unsafe-inline'; base-uri 'none'; frame-ancestors 'none'"
+	customPolicy = "sandbox allow-popups allow-popups-to-escape-sandbox; script-src 'none'"
+)
+
+const layout = `<!doctype html>
+<html lang="en">
+<meta charset="utf-8">
+<meta name="viewport" content="width=device-width, initial-scale=1">
+<meta name="color-scheme" content="light dark">
+<title>%[1]s</title>
+<style>
+body { font: 1rem/1.5 system-ui, sans-serif; max-width: 34rem; margin: 15vh auto; padding: 0 1rem; overflow-wrap: anywhere }
+input, button { font: inherit; padding: .4rem .7rem }
+</style>
+<main>
+<h1>%[1]s</h1>
+<p>%[2]s
+</main>
+</html>
+`
+
+// form has no action, so the browser keeps the path and the query.
+const form = `
+<form method="post">
+<label>Password <input type="password" name="password" required autofocus></label>
+<button>Continue</button>
+</form>`
+
+type page struct {
+	status      int
+	result      string // label in the metrics
+	title, body string // HTML
+}
+
+var (
+	pageNotFound      = page{http.StatusNotFound, "not_found", "Link not found", "Check the address. Upper and lower case matter."}
+	pageGone          = page{http.StatusGone, "gone", "Link no longer available", "This link has expired or was switched off."}
+	pageBlocked       = page{http.StatusGone, "blocked", "Link blocked", "This link leads to an address that is not allowed."}
+	pagePassword      = page{http.StatusOK, "password", "Password required", "Enter the password to open this link." + form}
+	pageWrongPassword = page{http.StatusForbidden, "wrong_password", "Wrong password", "Check the password and try again." + form}
+	pageGuesses       = page{http.StatusTooManyRequests, "too_many_guesses", "Too many wrong passwords", "Try again in a minute." + form}
+	pageMisses        = page{http.StatusTooManyRequests, "too_many_misses", "Too many requests", "Your network has asked for too many unknown links. Try again later."}
+	pageUnavailable   = page{http.StatusServiceUnavailable, "unavailable", "Temporarily unavailable", "Try again in a moment."}
+	pageMethod        = page{http.StatusMethodNotAllowed, "invalid", "Method not allowed", "Use GET to open a link."}
+	pageLongQuery     = page{http.StatusRequestURITooLong, "invalid", "Address too long", "Shorten the part after the question mark."}
+)
+
+func (v *visit) show(p page) { v.write(p, ownPolicy, fmt.Sprintf(layout, p.title, p.body)) }
+
+func (v *visit) write(p page, policy, document string) {
+	v.visits.WithLabelValues(p.result).Inc()
+	h := v.w.Header()
+	h["Cache-Control"], h["Referrer-Policy"] = noStore, noReferrer
+	h.Set("Content-Type", "text/html; charset=utf-8")
+	h.Set("Content-Length", strconv.Itoa(len(document)))
+	h.Set("Content-Security-Policy", policy)
+	h.Set("X-Content-Type-Options", "nosniff")
+	h.Set("X-Robots-Tag", "noindex, nofollow")
+	v.w.WriteHeader(p.status)
+	if v.r.Method != http.MethodHead {
+		_, _ = io.WriteString(v.w, document) // fails if the visitor has left
+	}
+}
+
+func (v *visit) redirect(status int, to, caching, referrer []string) {
+	h := v.w.Header()
+	h["Location"], h["Cache-Control"], h["Referrer-Policy"] = to, caching, referrer
+	if v.r.Method == http.MethodHead {
+		h["Content-Length"] = noBody // net/http adds it for other methods
+	}
+	v.w.WriteHeader(status)
+}
+
+func (v *visit) retryAfter(wait time.Duration, p page) {
+	v.w.Header().Set("Retry-After", strconv.Itoa(int((wait+time.Second-1)/time.Second)))
+	v.show(p)
+}
+
+// leave redirects to a URL from the settings of the domain. It returns false if the URL is empty or not allowed.
+func (v *visit) leave(to, result string) bool {
+	if to == "" || v.checkTarget(to, v.host) != nil {
+		return false
+	}
+	v.visits.WithLabelValues(result).Inc()
+	v.redirect(http.StatusFound, []string{to}, noStore, originOnly)
+	return true
+}
+
+func (v *visit) notFound() {
+	switch {
+	case v.leave(v.domain.NotFoundUrl, pageNotFound.result):
+	case v.domain.NotFoundPage != "":
+		v.write(pageNotFound, customPolicy, v.domain.NotFoundPage)
+	default:
+		v.show(pageNotFound)
+	}
+}
+
+// showPreview shows where a link leads. to is empty if that is a secret.
+func (v *visit) showPreview(to string) {
+	body := "This link has a password or a limited number of clicks, so its target is not shown."
+	if to != "" {
+		body = "This link leads to:\n<p><code>" + html.EscapeString(to) + "</code>"
+	}
+	// The address is relative, because a proxy may serve links below a path.
+	next := url.URL{Path: "./" + path.Base(v.key.Code), RawQuery: v.r.URL.RawQuery}
+	if strings.HasSuffix(v.r.URL.Path, "/") {
+		next.Path = "." + next.Path
+	}
+	v.show(page{http.StatusOK, "preview", "Link preview", body + "\n<p><a href=\"" + html.EscapeString(next.String()) + `">Continue</a>`})
+}

@@ -1,0 +1,139 @@
+// Package redirect serves the visitors of short links: redirects, previews, the password form and error pages.
+package redirect
+
+import (
+	"cmp"
+	"context"
+	"encoding/binary"
+	"errors"
+	"net/http"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/holdfastdb/holdfast/client/clientip"
+	"github.com/holdfastdb/holdfast/rpc/links/blocklist"
+	"github.com/holdfastdb/holdfast/rpc/links/cache"
+	"github.com/holdfastdb/holdfast/rpc/links/clicks"
+	"github.com/holdfastdb/holdfast/rpc/links/domains"
+	"github.com/holdfastdb/holdfast/rpc/links/password"
+	"github.com/holdfastdb/holdfast/rpc/links/target"
+	"github.com/holdfastdb/holdfast/rpc/links/visitor"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// Parts are what a Site shares with the rest of the service. The caller closes them after the Site.
+type Parts struct {
+	Domains   *domains.Domains
+	Passwords *password.Hasher
+	Visitors  *visitor.Reader
+	Clicks    *clicks.Recorder
+}
+
+// Site implements serve.Site.
+type Site struct {
+	parts     Parts
+	node      serve.Node
+	staleness time.Duration
+	cache     *cache.Cache
+	blocked   *blocklist.List
+	listeners []endpoint
+	forwarded func(*http.Request) string // nil without trusted proxies
+	misses    *limiter                   // nil without a limit
+	guesses   *limiter
+	visits    *prometheus.CounterVec
+	redirects prometheus.Counter // the most frequent label of visits
+}
+
+// Open returns the site of a node. Close must be called to stop it.
+func Open(env serve.Env, parts Parts) (*Site, error) {
+	o := env.Links
+	blocked, err := blocklist.Open(o.BlockList, env.Log)
+	if err != nil {
+		return nil, err
+	}
+	s := &Site{
+		parts: parts, node: env.Node, staleness: cmp.Or(o.Staleness, serve.DefaultLinkStaleness), blocked: blocked,
+		guesses: newLimiter(maxGuesses, guessInterval),
+		visits: prometheus.NewCounterVec(prometheus.CounterOpts{
+			Name: "holdfast_link_visits_total", Help: "Requests from visitors of short links, by result.",
+		}, []string{"result"}),
+	}
+	s.redirects = s.visits.WithLabelValues("redirect")
+	s.cache = cache.New(env.Node, s.staleness, cmp.Or(o.CacheBytes, serve.DefaultLinkCache))
+	if n := cmp.Or(o.Misses, serve.DefaultLinkMisses); n > 0 {
+		s.misses = newLimiter(n, time.Minute/time.Duration(n))
+	}
+	if len(o.TrustedProxies) > 0 {
+		s.forwarded = clientip.XForwardedFor(o.TrustedProxies...)
+	}
+	for _, addr := range o.Listeners {
+		s.listeners = append(s.listeners, endpointOf(addr))
+	}
+	env.Node.HandleGather(topicChanged, s.changed)
+	return s, nil
+}
+
+// Close stops the work in the background.
+func (s *Site) Close() {
+	s.cache.Close()
+	s.blocked.Close()
+}
+
+// HasHost implements serve.Site.
+func (s *Site) HasHost(host string) bool {
+	name, _ := target.SplitHost(host)
+	return s.parts.Domains.Own(name) != nil
+}
+
+// Metrics returns the metrics of the site.
+func (s *Site) Metrics() []prometheus.Collector {
+	return []prometheus.Collector{
+		s.visits,
+		prometheus.NewCounterFunc(prometheus.CounterOpts{
+			Name: "holdfast_link_lookups_total", Help: "Links that were read from their shard for visitors.",
+		}, func() float64 { return float64(s.cache.Lookups()) }),
+		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+			Name: "holdfast_link_cache_bytes", Help: "Estimated size of the links in memory.",
+		}, func() float64 { return float64(s.cache.Bytes()) }),
+		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+			Name: "holdfast_link_block_list_failed", Help: "1 while the block list cannot be reloaded.",
+		}, func() float64 {
+			if s.blocked.Failed() {
+				return 1
+			}
+			return 0
+		}),
+	}
+}
+
+const (
+	// topicChanged announces a change. The request is the number of the shard.
+	topicChanged = "links/changed"
+	// confirmTimeout is how long a node may take to confirm a change.
+	confirmTimeout = time.Second
+)
+
+// Spread must be called after a change in a shard. It returns when no live node uses an older copy of a link. If a node
+// does not confirm that, Spread waits until the node's copies have expired. It does so even if ctx ends, because the
+// caller is about to report success.
+func (s *Site) Spread(ctx context.Context, shard uint32) {
+	expired := time.Now().Add(s.staleness)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), confirmTimeout)
+	defer cancel()
+	if !s.node.Broadcast(ctx, topicChanged, binary.BigEndian.AppendUint32(nil, shard)) {
+		time.Sleep(time.Until(expired))
+	}
+}
+
+// changed answers Spread. It commits pending clicks, because they count towards a limit that the change may have set.
+func (s *Site) changed(request []byte) ([]byte, error) {
+	if len(request) != 4 {
+		return nil, errors.New("the request is not the number of a shard")
+	}
+	shard := binary.BigEndian.Uint32(request)
+	s.cache.Invalidate(shard)
+	ctx, cancel := context.WithTimeout(context.Background(), confirmTimeout)
+	defer cancel()
+	return nil, s.parts.Clicks.Flush(ctx, shard)
+}

@@ -1,0 +1,68 @@
+package rpc
+
+import (
+	"net/http"
+	"slices"
+	"strings"
+
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// futureSegments are kept free for routes of later versions.
+var futureSegments = []string{"console", "ofrep"}
+
+// segments is the set of the first path segments of the node's routes. It does not change once the node is open.
+type segments map[string]bool
+
+// add records a route with a pattern such as "GET /a/b".
+func (s segments) add(pattern string) {
+	_, path, _ := strings.Cut(pattern, "/")
+	s[firstSegment(path)] = true
+}
+
+// handle adds a route to mux and records it.
+func (s segments) handle(mux *http.ServeMux, pattern string, h http.HandlerFunc) {
+	s.add(pattern)
+	mux.Handle(pattern, h)
+}
+
+func (s segments) reserved(segment string) bool {
+	return s[segment] || slices.Contains(futureSegments, segment)
+}
+
+func firstSegment(path string) string {
+	first, _, _ := strings.Cut(strings.TrimLeft(path, "/"), "/")
+	return first
+}
+
+// site returns nil if the node is not open or has no site.
+func (s *Server) site() serve.Site {
+	if open := s.open.Load(); open != nil {
+		return open.site
+	}
+	return nil
+}
+
+// withSite sends requests for paths without a route to the site, and all others to api.
+func (s *Server) withSite(names hosts, api http.Handler) http.Handler {
+	visit := s.visit(false)
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if site := s.site(); site != nil && !s.segments[firstSegment(r.URL.Path)] && (site.HasHost(r.Host) || names.known(r.Host)) {
+			visit.ServeHTTP(w, r)
+			return
+		}
+		api.ServeHTTP(w, r)
+	})
+}
+
+// visit returns a handler that serves only the site.
+func (s *Server) visit(public bool) http.Handler {
+	return busyHTTP(func(w http.ResponseWriter, r *http.Request) {
+		if site := s.site(); site != nil {
+			site.Serve(w, r, public)
+			return
+		}
+		w.Header().Set("Retry-After", "1")
+		http.Error(w, "The service is starting. Try again in a moment.", http.StatusServiceUnavailable)
+	})
+}
