@@ -318,21 +318,27 @@ func (r *replay) judgeLocal(ops []history.Op) {
 }
 
 // carriedOut returns the commands of an operation. That is its own command in the frame. If that is only a placeholder,
-// it is the commands that a node executed for it in other frames.
+// it is the commands that a node executed for it in other frames. A models.Stepper chooses from both.
 func (r *replay) carriedOut(op *history.Op, own models.Execution) []models.Execution {
+	stepper, stepped := r.alone.Of(op).(models.Stepper)
+	var done []models.Execution
 	if own.Result.Code != fsm.Skipped {
-		return []models.Execution{own}
+		if done = append(done, own); !stepped {
+			return done
+		}
 	}
 	client := serve.OperationClient(op.Trace.Client, op.Trace.Shard, op.Trace.Seq, op.Trace.Op)
-	var done []models.Execution
 	for _, id := range sortedKeys(r.shards) {
-		for step := uint64(1); step <= 2; step++ {
+		for step := uint64(1); step < fsm.MaxWindow; step++ {
 			for _, x := range r.shards[id].Done(models.FrameID{Client: client, Seq: step}) {
 				if x.Result.Code != fsm.Skipped { // a skipped one only records that a reservation is kept
 					done = append(done, x)
 				}
 			}
 		}
+	}
+	if stepped {
+		return stepper.Decisive(op, done)
 	}
 	return done
 }

@@ -57,6 +57,7 @@ const (
 	BrokenPromise = "promise" // callers were allowed more than the limit promises
 	BrokenPolicy  = "policy"  // an acknowledged change of a policy is missing
 	BrokenSession = "session" // an ended session is valid, or a valid one is refused
+	BrokenLink    = "link"    // a link is lost or stale, has two codes, or shares its code
 	BrokenLease   = "lease"   // a holder spent tokens that it did not have, or no longer had
 	BrokenWatch   = "watch"   // a watcher missed an event, or got a wrong one
 )

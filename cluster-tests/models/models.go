@@ -49,7 +49,7 @@ func Pick(types []Type, seed uint64) []Type {
 }
 
 // Model is the reference model of one data type in one shard. It only gets commands and operations of its type. Types
-// that need more also implement Sweeper, Observer, AnswerChecker, LocalJudge or InvariantChecker.
+// that need more also implement Sweeper, Observer, Stepper, AnswerChecker, LocalJudge or InvariantChecker.
 type Model interface {
 	// Apply executes a command.
 	Apply(m *Moment, call fsm.Call) (fsm.Result, error)
@@ -72,6 +72,12 @@ type Sweeper interface {
 type Observer interface {
 	// Observe gets the commands that an operation caused, in the order of the log.
 	Observe(op *history.Op, done []Execution)
+}
+
+// Stepper is for types whose operations take several commands, of which some only prepare or find the way.
+type Stepper interface {
+	// Decisive returns the commands that decide the outcome of an operation. Model.Compare gets only these.
+	Decisive(op *history.Op, steps []Execution) []Execution
 }
 
 // AnswerChecker is for types with answers that are wrong in any state.

@@ -14,6 +14,7 @@ func TestOptionalInterfacesAreImplementedCompletely(t *testing.T) {
 		reflect.TypeFor[models.LocalJudge](), reflect.TypeFor[models.InvariantChecker](), reflect.TypeFor[models.Preparer](),
 		reflect.TypeFor[models.Refuser](), reflect.TypeFor[models.Presser](), reflect.TypeFor[models.Finisher](),
 		reflect.TypeFor[models.Judge](), reflect.TypeFor[models.Excuser](), reflect.TypeFor[models.Sequencer](),
+		reflect.TypeFor[models.Stepper](),
 	}
 	check := func(of string, v any) {
 		implementation := reflect.TypeOf(v)
