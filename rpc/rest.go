@@ -33,9 +33,9 @@ func (s *Server) newREST(table *serve.Table) (http.Handler, error) {
 	}
 	options := []runtime.ServeMuxOption{
 		runtime.WithUnescapingMode(runtime.UnescapingModeAllCharacters),
-		runtime.WithMarshalerOption(runtime.MIMEWildcard, jsonBody{&runtime.JSONPb{
+		runtime.WithMarshalerOption(runtime.MIMEWildcard, withFiles{jsonBody{&runtime.JSONPb{
 			MarshalOptions: protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true},
-		}}),
+		}}}),
 		runtime.WithErrorHandler(writeProblem),
 		runtime.WithRoutingErrorHandler(known.notFound),
 		runtime.WithMiddlewares(known.exact),
@@ -85,6 +85,29 @@ func (s *Server) newREST(table *serve.Table) (http.Handler, error) {
 		}
 	}
 	return mux, nil
+}
+
+// file is a response that REST sends as it is instead of as JSON.
+type file interface {
+	GetContentType() string
+	GetData() []byte
+}
+
+// withFiles adds files to a marshaler.
+type withFiles struct{ jsonBody }
+
+func (m withFiles) ContentType(v any) string {
+	if f, ok := v.(file); ok {
+		return f.GetContentType()
+	}
+	return m.jsonBody.ContentType(v)
+}
+
+func (m withFiles) Marshal(v any) ([]byte, error) {
+	if f, ok := v.(file); ok {
+		return f.GetData(), nil
+	}
+	return m.jsonBody.Marshal(v)
 }
 
 // problems returns a handler that answers errors of handle with a problem document.

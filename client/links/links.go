@@ -5,6 +5,8 @@ import (
 	"context"
 	"math/rand/v2"
 
+	"google.golang.org/grpc"
+
 	"github.com/holdfastdb/holdfast/client/conn"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/links"
 )
@@ -18,6 +20,8 @@ type (
 	DeleteRequest   = pb.DeleteRequest
 	DeleteResponse  = pb.DeleteResponse
 	TakeDownRequest = pb.TakeDownRequest
+	QRCodeRequest   = pb.QRCodeRequest
+	Image           = pb.Image
 	Rule            = pb.Rule
 	UTM             = pb.UTM
 	Imported        = pb.Imported
@@ -72,4 +76,20 @@ func (l *Links) Delete(ctx context.Context, q *DeleteRequest) (*DeleteResponse, 
 // to the link any more.
 func (l *Links) TakeDown(ctx context.Context, q *TakeDownRequest) (*Link, error) {
 	return conn.Do[Link](ctx, l.c, opTakeDown, q)
+}
+
+// QRCode returns the short URL of a link as a QR code.
+func (l *Links) QRCode(ctx context.Context, q *QRCodeRequest) (*Image, error) {
+	return call(ctx, l.c, conn.ReadOnly, l.api().QRCode, q)
+}
+
+func (l *Links) api() pb.LinksClient { return pb.NewLinksClient(l.c) }
+
+// call calls a gRPC method, with the retries and errors of the SDK.
+func call[Q, R any](ctx context.Context, c *conn.Conn, effect conn.Effect, method func(context.Context, Q, ...grpc.CallOption) (R, error), q Q) (r R, err error) {
+	err = c.Unary(ctx, effect, func(ctx context.Context) (err error) {
+		r, err = method(ctx, q)
+		return err
+	})
+	return r, err
 }

@@ -2,6 +2,8 @@ package sdk_test
 
 import (
 	"errors"
+	"fmt"
+	"slices"
 	"testing"
 
 	"github.com/holdfastdb/holdfast/client"
@@ -38,5 +40,62 @@ func TestLinksAreCreatedResolvedChangedAndDeleted(t *testing.T) {
 				t.Errorf("resolve after the deletion: %v, want an ErrNotFound", err)
 			}
 		})
+	}
+}
+
+func TestLinksOfABatchAreFoundOnAllPagesAndErased(t *testing.T) {
+	c, _ := dialCluster(t, 0)
+	l, ctx := c.Links(), t.Context()
+	batch := &links.CreateBatchRequest{Links: []*links.CreateRequest{{LongUrl: "nonsense"}}}
+	var got, want []string
+	for i := range 7 {
+		want = append(want, fmt.Sprint("https://example.com/", i))
+		batch.Links = append(batch.Links, &links.CreateRequest{LongUrl: want[i], UserId: t.Name()})
+	}
+	if r, err := l.CreateBatch(ctx, batch); err != nil || r.Succeeded != 7 || r.Results[0].Error.GetReason() != "INVALID" {
+		t.Fatalf("got %v, %v, want an invalid link and 7 good ones", r, err)
+	}
+	for link, err := range l.Search(ctx, &links.SearchRequest{UserId: t.Name(), PageSize: 2}) {
+		if err != nil {
+			t.Fatal(err)
+		}
+		got = append(got, link.LongUrl)
+	}
+	if slices.Sort(got); !slices.Equal(got, want) {
+		t.Errorf("found %v, want %v", got, want)
+	}
+	if n, err := l.EraseUser(ctx, t.Name()); n != 7 || err != nil {
+		t.Errorf("erased %d links, %v, want 7", n, err)
+	}
+}
+
+func TestLinkDomainsAreClaimedAddedChangedAndDeleted(t *testing.T) {
+	c, _ := dialCluster(t, 0)
+	domains, ctx := c.Links().Domains(), t.Context()
+	const name = "sdk.example"
+	if d, err := domains.Claim(ctx, name); err != nil || d.Verified || d.TxtValue == "" {
+		t.Fatalf("claim: %v, %v, want a TXT record to publish", d, err)
+	}
+	if d, err := domains.Add(ctx, &links.DomainRequest{Name: name}); err != nil || !d.Verified {
+		t.Fatalf("add: %v, %v, want a verified domain", d, err)
+	}
+	if _, err := domains.Update(ctx, &links.DomainRequest{Name: name, CodeLength: new(uint32(5))}); err != nil {
+		t.Fatal(err)
+	}
+	lengths := make(map[string]uint32)
+	for d, err := range domains.List(ctx) {
+		if err != nil {
+			t.Fatal(err)
+		}
+		lengths[d.Name] = d.CodeLength
+	}
+	if lengths[name] != 5 {
+		t.Errorf("got the code lengths %v, want 5 for %s", lengths, name)
+	}
+	if err := domains.Delete(ctx, name); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := domains.Get(ctx, name); !errors.Is(err, client.ErrNotFound) {
+		t.Errorf("get after the deletion: %v, want an ErrNotFound", err)
 	}
 }

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/links"
 	"github.com/holdfastdb/holdfast/rpc/links/clicks"
 	"github.com/holdfastdb/holdfast/rpc/links/domains"
@@ -98,6 +99,7 @@ func open(env serve.Env) (*serve.Service, error) {
 			serve.Planned("Delete", frameDelete, serve.Write, s.planDelete),
 			serve.Handled("TakeDown", frameTakeDown, serve.Admin, s.takeDown).Since(shards.Level),
 			serve.Handled("CreateBatch", 0, serve.Write, s.createBatch).Since(shards.Level),
+			serve.Handled("QRCode", 0, serve.Read, s.qrCode),
 			serve.Handled("Search", 0, serve.Read, s.search).Since(shards.Level),
 			serve.Handled("ListUser", 0, serve.Read, s.listUser).Since(shards.Level),
 			serve.Handled("Export", 0, serve.Admin, s.export).Since(shards.Level),
@@ -179,6 +181,9 @@ func (s *service) show(l *pb.Link, o origin) *pb.Link {
 	d, _ := s.domains.Named(l.Domain) // stored names are valid
 	l.Domain = d.GetName()
 	base := d.GetBaseUrl()
+	if base == "" && o.host == "" {
+		o = s.memberOrigin()
+	}
 	if base == "" && o.host != "" {
 		base = (&url.URL{Scheme: o.scheme, Host: o.host}).String()
 	}
@@ -190,6 +195,18 @@ func (s *service) show(l *pb.Link, o origin) *pb.Link {
 
 // origin is the address to which a REST request was sent. Other requests have no host.
 type origin struct{ scheme, host string }
+
+// memberOrigin returns the HTTP address of the first active member, so that all nodes show the same short URL.
+func (s *service) memberOrigin() origin {
+	if t := s.node.Topology(); t != nil {
+		for _, n := range t.Nodes {
+			if n.State == catalog.Active {
+				return origin{"http", n.HTTP}
+			}
+		}
+	}
+	return origin{}
+}
 
 func originOf(ctx context.Context) origin {
 	o := origin{"http", forwarded(ctx, "x-forwarded-host")}

@@ -4,9 +4,11 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
+	"unicode"
 
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
@@ -17,14 +19,21 @@ import (
 type field struct {
 	protoreflect.FieldDescriptor
 	message protoreflect.Message
+	outer   *field // the field that contains message, or nil if message is the request
 }
 
 func newField(m protoreflect.Message, name string) *field {
+	if first, rest, nested := strings.Cut(name, "."); nested {
+		outer := newField(m, first)
+		f := newField(m.NewField(outer.FieldDescriptor).Message(), rest)
+		f.outer = outer
+		return f
+	}
 	d := m.Descriptor().Fields().ByName(protoreflect.Name(name))
 	if d == nil {
 		panic(fmt.Sprintf("message %s has no field %s", m.Descriptor().FullName(), name))
 	}
-	return &field{d, m}
+	return &field{FieldDescriptor: d, message: m}
 }
 
 // flagName returns the name of the flag for the field, see Verb.
@@ -32,6 +41,9 @@ func (f *field) flagName() string {
 	name := strings.TrimSuffix(string(f.Name()), "_ms")
 	if event, ok := strings.CutSuffix(name, "_at"); ok {
 		name = event + "_in"
+	}
+	if f.outer != nil {
+		name = f.outer.flagName() + "_" + name
 	}
 	return strings.ReplaceAll(name, "_", "-")
 }
@@ -44,6 +56,8 @@ func (f *field) Type() string {
 	switch name := string(f.Name()); {
 	case f.IsMap():
 		return "NAME=VALUE"
+	case f.IsList() && f.Message() != nil:
+		return "NAME=VALUE,..."
 	case f.IsList():
 		return f.Kind().String() + "s"
 	case f.Kind() == protoreflect.EnumKind:
@@ -70,6 +84,9 @@ func (f *field) Set(text string) error {
 	if err := protojson.Unmarshal(b, m); err != nil {
 		return fmt.Errorf("not of type %s", f.Type()) // protojson's error is about JSON, which the user did not write
 	}
+	if f.outer != nil { // the nested message is absent until a flag sets one of its fields
+		f.message = f.outer.message.Mutable(f.outer.FieldDescriptor).Message()
+	}
 	if !f.IsList() && !f.IsMap() {
 		f.message.Clear(f.FieldDescriptor)
 	}
@@ -86,6 +103,9 @@ func (f *field) value(text string) (any, error) {
 			return nil, errors.New("use NAME=VALUE")
 		}
 		return map[string]string{name: value}, nil
+	case "NAME=VALUE,...":
+		m, err := pairs(text, f.Message().Fields())
+		return []any{m}, err
 	case "bool":
 		return strconv.ParseBool(text)
 	case "duration":
@@ -95,7 +115,8 @@ func (f *field) value(text string) (any, error) {
 		}
 		return d.Milliseconds(), nil
 	case "time":
-		at, err := futureTime(text)
+		name := string(f.Name())
+		at, err := parseTime(text, strings.HasSuffix(name, "_after") || strings.HasSuffix(name, "_before"))
 		if f.Message() != nil {
 			return at, err
 		}
@@ -107,9 +128,33 @@ func (f *field) value(text string) (any, error) {
 	return text, nil // protojson also accepts numbers and enums as strings
 }
 
-// futureTime parses a time in RFC 3339, or a duration from now.
-func futureTime(text string) (time.Time, error) {
+// pairs parses NAME=VALUE,NAME=VALUE. The last field of the message takes the rest of the text, so it may contain commas.
+func pairs(text string, fields protoreflect.FieldDescriptors) (map[string]string, error) {
+	var names []string
+	for i := range fields.Len() {
+		names = append(names, string(fields.Get(i).Name()))
+	}
+	m := make(map[string]string)
+	for text != "" {
+		name, rest, ok := strings.Cut(text, "=")
+		switch {
+		case !ok || !slices.Contains(names, name):
+			return nil, fmt.Errorf("use NAME=VALUE,NAME=VALUE with the names %s", strings.Join(names, ", "))
+		case name == names[len(names)-1]:
+			m[name], text = rest, ""
+		default:
+			m[name], text, _ = strings.Cut(rest, ",")
+		}
+	}
+	return m, nil
+}
+
+// parseTime parses a time in RFC 3339, or a duration from now into the future or the past.
+func parseTime(text string, past bool) (time.Time, error) {
 	if d, err := time.ParseDuration(text); err == nil && d > 0 {
+		if past {
+			d = -d
+		}
 		return time.Now().Add(d), nil
 	}
 	at, err := time.Parse(time.RFC3339, text)
@@ -136,6 +181,9 @@ func fieldText(name string, value any) string {
 		return string(b)
 	}
 	text := fmt.Sprint(value)
+	if strings.ContainsFunc(text, unicode.IsControl) { // would break the table or control the terminal
+		return strconv.Quote(text)
+	}
 	if at, err := time.Parse(time.RFC3339, text); err == nil {
 		return at.Format(time.RFC3339) // without fractions of a second
 	}

@@ -36,12 +36,20 @@ const (
 // Progress starts a progress bar. With a total of 0 it shows a number instead of a bar.
 func (c *CLI) Progress(what string, total int64) *Progress {
 	p := &Progress{what: what, total: total, begin: time.Now()}
-	if f, ok := c.Stderr.(*os.File); ok {
-		if info, err := f.Stat(); err == nil && info.Mode()&os.ModeCharDevice != 0 {
-			p.w = f
-		}
+	if IsTerminal(c.Stderr) {
+		p.w = c.Stderr
 	}
 	return p
+}
+
+// IsTerminal reports whether w is a terminal.
+func IsTerminal(w io.Writer) bool {
+	f, ok := w.(*os.File)
+	if !ok {
+		return false
+	}
+	info, err := f.Stat()
+	return err == nil && info.Mode()&os.ModeCharDevice != 0
 }
 
 // Add adds to the progress.

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"strings"
@@ -24,10 +25,14 @@ type Verb struct {
 	Args []string
 	// Flags maps request fields to help texts. The field long_url becomes --long-url. A field in milliseconds takes a
 	// duration: idle_timeout_ms becomes --idle-timeout 5m. A time takes a duration from now or RFC 3339: expires_at_ms
-	// becomes --expires-in 24h.
+	// becomes --expires-in 24h. For times that end in _after or _before, the duration counts backwards. The nested field
+	// utm.source becomes --utm-source, and the key "tags as tag" chooses the name --tag. A list of messages takes
+	// NAME=VALUE,NAME=VALUE for each message.
 	Flags map[string]string
 	// Columns are the fields to print in the table. They belong to the response, or to the messages in its list.
 	Columns []string
+	// Vertical prints a line for each column that is not empty. It is for a single message with many fields.
+	Vertical bool
 }
 
 // Parent returns a command with a subcommand for each verb.
@@ -75,13 +80,23 @@ func (c *CLI) command(v Verb) *cobra.Command {
 				if err != nil {
 					return err
 				}
+				if v.Vertical {
+					t = vertical(t)
+				}
 				return c.Print(response, t)
 			})
 		},
 	}
-	for name, help := range v.Flags {
-		f := newField(request, name)
-		flag := cmd.Flags().VarPF(f, f.flagName(), "", help)
+	AddFlags(cmd, request.Interface(), v.Flags)
+	return cmd
+}
+
+// AddFlags adds flags that set the fields of a request. Verb.Flags describes the map.
+func AddFlags(cmd *cobra.Command, request proto.Message, flags map[string]string) {
+	for key, help := range flags {
+		path, name, _ := strings.Cut(key, " as ")
+		f := newField(request.ProtoReflect(), path)
+		flag := cmd.Flags().VarPF(f, cmp.Or(name, f.flagName()), "", help)
 		switch f.Kind() {
 		case protoreflect.BoolKind:
 			flag.NoOptDefVal = "true" // --name alone
@@ -89,7 +104,6 @@ func (c *CLI) command(v Verb) *cobra.Command {
 			_ = cmd.RegisterFlagCompletionFunc(flag.Name, cobra.FixedCompletions(enumNames(f.Enum()), cobra.ShellCompDirectiveNoFileComp))
 		}
 	}
-	return cmd
 }
 
 func newMessage(d protoreflect.MessageDescriptor) protoreflect.Message {
@@ -165,4 +179,15 @@ func messageTable(response proto.Message, list string, columns []string) (*Table
 		t.Add("more: --page-token " + next)
 	}
 	return t, nil
+}
+
+// vertical turns the first row of a table into lines of a name and a value.
+func vertical(t *Table) *Table {
+	lines := &Table{}
+	for i, name := range t.Header {
+		if cell := t.Rows[0][i]; cell != "" && cell != "[]" {
+			lines.Add(name, cell)
+		}
+	}
+	return lines
 }

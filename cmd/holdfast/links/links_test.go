@@ -2,6 +2,9 @@ package links
 
 import (
 	"encoding/json"
+	"fmt"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 
@@ -9,10 +12,10 @@ import (
 )
 
 func TestLinks(t *testing.T) {
-	if out := shell.Must(t, "link", "create", "https://example.com/a", "--alias", "home", "--expires-in", "24h"); !strings.Contains(out, "home ") || !strings.Contains(out, "https://example.com/a ") {
+	if out := shell.Must(t, "link", "create", "https://example.com/a", "--alias", "home", "--expires-in", "24h"); !strings.Contains(out, shell.URL(0)+"/home ") || !strings.Contains(out, "https://example.com/a ") {
 		t.Errorf("create:\n%s", out)
 	}
-	if out := shell.Must(t, "link", "update", "home", "--long-url", "https://example.com/b", "--permanent"); !strings.Contains(out, "https://example.com/b ") {
+	if out := shell.Must(t, "link", "update", "home", "--long-url", "https://example.com/b", "--permanent"); !strings.Contains(out, "https://example.com/b\n") {
 		t.Errorf("update:\n%s", out)
 	}
 	var link struct {
@@ -23,7 +26,7 @@ func TestLinks(t *testing.T) {
 	if err := json.Unmarshal([]byte(out), &link); err != nil || link.URL != "https://example.com/b" || link.Expires != nil {
 		t.Errorf("get: %v\n%s", err, out)
 	}
-	shell.CheckFormats(t, "link create https://example.com", "link get home")
+	shell.CheckFormats(t, "link create https://example.com", "link get home", "link list", "link qr home", "link erase nobody", "link domain list")
 	shell.CheckExit(t, cli.ExitRefused, map[string]string{
 		"link create https://example.com --alias home": "taken",
 		"link get nowhere": "nowhere",
@@ -32,8 +35,98 @@ func TestLinks(t *testing.T) {
 		"link create": "Usage: holdfast link create URL",
 		"link create https://example.com --expires-in soon": "24h",
 		"link create nonsense":                              "http or https URL",
+		"link update home --rule os=ios":                    "device, country, language, long_url",
+		"link qr home --size 1":                             "pixels",
+		"link export links.xlsx":                            "--format csv",
 		"link update home":                                  "nothing to change",
 	})
 	shell.Must(t, "link", "delete", "home")
 	shell.CheckExit(t, cli.ExitRefused, map[string]string{"link get home": "home"})
+}
+
+// prints runs a command line that must succeed and print all the given texts.
+func prints(t *testing.T, line string, texts ...string) string {
+	t.Helper()
+	out := shell.Must(t, strings.Fields(line)...)
+	for _, text := range texts {
+		if !strings.Contains(out, text) {
+			t.Errorf("%s: want %s in\n%s", line, text, out)
+		}
+	}
+	return out
+}
+
+func fileWith(t *testing.T, text string) string {
+	t.Helper()
+	name := filepath.Join(t.TempDir(), "links")
+	if err := os.WriteFile(name, []byte(text), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	return name
+}
+
+func TestAllSettingsSurviveExportAndImport(t *testing.T) {
+	prints(t, "link domain add trip.example")
+	prints(t, `link create https://example.com --alias full --domain trip.example --user trip --title =1+1 --tag a,b --tag c
+		--password secret --max-clicks 5 --expires-in 24h --active=false --redirect-status 308 --forward-query
+		--utm-source s --utm-term t --rule device=ios,country=CH,long_url=https://example.com/?a=1,b=2`)
+	prints(t, "link takedown full --domain trip.example --reason spam")
+	prints(t, "link list --tag a,b --created-after 24h", "https://trip.example/full")
+	const export = "link export --user trip -o json"
+	want := prints(t, export, `"password_hash":"$2a$`, `"utm":{"source":"s","term":"t"}`, `"active":false`, "spam",
+		`[{"device":"ios","country":"CH","long_url":"https://example.com/?a=1,b=2"}]`)
+	for _, name := range []string{"links.csv", "links.json"} {
+		file := filepath.Join(t.TempDir(), name)
+		prints(t, "link export --user trip "+file, "exported 1 ")
+		prints(t, "link erase trip", "deleted 1\n")
+		prints(t, "link import "+file, "1 imported, 0 already there")
+		prints(t, "link import "+file, "0 imported, 1 already there")
+		prints(t, export, want)
+	}
+	prints(t, "link erase trip")
+	prints(t, "link domain delete trip.example")
+}
+
+func TestAnImportReportsBadLinesAndCanBeRepeated(t *testing.T) {
+	prints(t, "link domain add own.example")
+	file := fileWith(t, `short_code,long_url,max_clicks
+1,https://EXAMPLE.com,
+2,https://own.example/ring,
+1,https://example.com/other,
+,https://example.com/limited,5
+,https://example.com/drawn,
+`)
+	for _, want := range []string{"2 imported, 0 already there, 3 failed\n", "1 imported, 1 already there, 3 failed\n"} {
+		out, errs, code := shell.Run(t, "link", "import", file, "--user", "twice")
+		for _, says := range []string{`line 3, code "2": long_url leads back`, `line 4, code "1": the code is taken`, "line 5: a link"} {
+			if out != want || code != cli.ExitRefused || !strings.Contains(errs, says) {
+				t.Errorf("got exit code %d and\n%s%swant 1 and\n%s%s", code, out, errs, want, says)
+			}
+		}
+	}
+	prints(t, "link erase twice", "deleted 2\n")
+	prints(t, "link domain delete own.example")
+}
+
+func TestAnImportCanBeLargerThanARequest(t *testing.T) {
+	var text strings.Builder
+	for i := range 10 { // nodes refuse each of these, but must get to see them
+		fmt.Fprintf(&text, "https://example.com/,large%d,%s\n", i, strings.Repeat("x", 500<<10))
+	}
+	out, errs, _ := shell.Run(t, "link", "import", fileWith(t, text.String()+"https://example.com/last"))
+	if want := "1 imported, 0 already there, 10 failed\n"; out != want {
+		t.Errorf("got %s%.500s, want %s", out, errs, want)
+	}
+}
+
+func TestTheFileNameChoosesTheFormatOfAQRCode(t *testing.T) {
+	prints(t, "link create https://example.com --alias poster --reuse")
+	prints(t, "link qr poster", "█ ▄▄▄▄▄ █")
+	for name, want := range map[string]string{"a.PNG": "\x89PNG", "a.svg": "<svg"} {
+		file := filepath.Join(t.TempDir(), name)
+		prints(t, "link qr poster "+file)
+		if got, err := os.ReadFile(file); !strings.HasPrefix(string(got), want) {
+			t.Errorf("%s begins with %.8q, %v, want %q", name, got, err, want)
+		}
+	}
 }

@@ -34,8 +34,8 @@ type Link struct {
 	ExpiresAt *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
 	// Whether expires_at or max_clicks is reached.
 	Expired bool `protobuf:"varint,6,opt,name=expired,proto3" json:"expired,omitempty"`
-	// The address to share. While the default domain has no name, its links have this field only over REST, with the host
-	// to which the request was sent.
+	// The address to share. While the default domain has no name, its links have the host to which the REST request was
+	// sent, or else the HTTP address of a node.
 	ShortUrl string `protobuf:"bytes,7,opt,name=short_url,json=shortUrl,proto3" json:"short_url,omitempty"`
 	// Empty for the default domain while it has no name.
 	Domain string   `protobuf:"bytes,8,opt,name=domain,proto3" json:"domain,omitempty"`
@@ -1161,6 +1161,137 @@ func (x *ResolveRequest) GetDomain() string {
 	return ""
 }
 
+type QRCodeRequest struct {
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	ShortCode string                 `protobuf:"bytes,1,opt,name=short_code,json=shortCode,proto3" json:"short_code,omitempty"`
+	Domain    string                 `protobuf:"bytes,2,opt,name=domain,proto3" json:"domain,omitempty"`
+	// png, svg, or text for terminals with a dark background. The default is png.
+	Format string `protobuf:"bytes,3,opt,name=format,proto3" json:"format,omitempty"`
+	// Width and height in pixels, 50 to 2,048. The default is 300.
+	Size uint32 `protobuf:"varint,4,opt,name=size,proto3" json:"size,omitempty"`
+	// L, M, Q or H: the code can be read if about 7, 15, 25 or 30 % of it are damaged. The default is M.
+	ErrorCorrection string `protobuf:"bytes,5,opt,name=error_correction,json=errorCorrection,proto3" json:"error_correction,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *QRCodeRequest) Reset() {
+	*x = QRCodeRequest{}
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *QRCodeRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*QRCodeRequest) ProtoMessage() {}
+
+func (x *QRCodeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use QRCodeRequest.ProtoReflect.Descriptor instead.
+func (*QRCodeRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *QRCodeRequest) GetShortCode() string {
+	if x != nil {
+		return x.ShortCode
+	}
+	return ""
+}
+
+func (x *QRCodeRequest) GetDomain() string {
+	if x != nil {
+		return x.Domain
+	}
+	return ""
+}
+
+func (x *QRCodeRequest) GetFormat() string {
+	if x != nil {
+		return x.Format
+	}
+	return ""
+}
+
+func (x *QRCodeRequest) GetSize() uint32 {
+	if x != nil {
+		return x.Size
+	}
+	return 0
+}
+
+func (x *QRCodeRequest) GetErrorCorrection() string {
+	if x != nil {
+		return x.ErrorCorrection
+	}
+	return ""
+}
+
+type Image struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	ContentType   string                 `protobuf:"bytes,1,opt,name=content_type,json=contentType,proto3" json:"content_type,omitempty"`
+	Data          []byte                 `protobuf:"bytes,2,opt,name=data,proto3" json:"data,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Image) Reset() {
+	*x = Image{}
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Image) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Image) ProtoMessage() {}
+
+func (x *Image) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Image.ProtoReflect.Descriptor instead.
+func (*Image) Descriptor() ([]byte, []int) {
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *Image) GetContentType() string {
+	if x != nil {
+		return x.ContentType
+	}
+	return ""
+}
+
+func (x *Image) GetData() []byte {
+	if x != nil {
+		return x.Data
+	}
+	return nil
+}
+
 // The fields are described in CreateRequest.
 type UpdateRequest struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
@@ -1193,7 +1324,7 @@ type UpdateRequest struct {
 
 func (x *UpdateRequest) Reset() {
 	*x = UpdateRequest{}
-	mi := &file_holdfast_links_v1_links_proto_msgTypes[13]
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1205,7 +1336,7 @@ func (x *UpdateRequest) String() string {
 func (*UpdateRequest) ProtoMessage() {}
 
 func (x *UpdateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_links_proto_msgTypes[13]
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1218,7 +1349,7 @@ func (x *UpdateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateRequest.ProtoReflect.Descriptor instead.
 func (*UpdateRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{13}
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *UpdateRequest) GetShortCode() string {
@@ -1354,7 +1485,7 @@ type TakeDownRequest struct {
 
 func (x *TakeDownRequest) Reset() {
 	*x = TakeDownRequest{}
-	mi := &file_holdfast_links_v1_links_proto_msgTypes[14]
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1366,7 +1497,7 @@ func (x *TakeDownRequest) String() string {
 func (*TakeDownRequest) ProtoMessage() {}
 
 func (x *TakeDownRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_links_proto_msgTypes[14]
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1379,7 +1510,7 @@ func (x *TakeDownRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeDownRequest.ProtoReflect.Descriptor instead.
 func (*TakeDownRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{14}
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *TakeDownRequest) GetShortCode() string {
@@ -1420,7 +1551,7 @@ type DeleteRequest struct {
 
 func (x *DeleteRequest) Reset() {
 	*x = DeleteRequest{}
-	mi := &file_holdfast_links_v1_links_proto_msgTypes[15]
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1432,7 +1563,7 @@ func (x *DeleteRequest) String() string {
 func (*DeleteRequest) ProtoMessage() {}
 
 func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_links_proto_msgTypes[15]
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1445,7 +1576,7 @@ func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{15}
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *DeleteRequest) GetShortCode() string {
@@ -1470,7 +1601,7 @@ type DeleteResponse struct {
 
 func (x *DeleteResponse) Reset() {
 	*x = DeleteResponse{}
-	mi := &file_holdfast_links_v1_links_proto_msgTypes[16]
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1482,7 +1613,7 @@ func (x *DeleteResponse) String() string {
 func (*DeleteResponse) ProtoMessage() {}
 
 func (x *DeleteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_links_proto_msgTypes[16]
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1495,7 +1626,7 @@ func (x *DeleteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteResponse.ProtoReflect.Descriptor instead.
 func (*DeleteResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{16}
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{18}
 }
 
 type SearchRequest struct {
@@ -1521,7 +1652,7 @@ type SearchRequest struct {
 
 func (x *SearchRequest) Reset() {
 	*x = SearchRequest{}
-	mi := &file_holdfast_links_v1_links_proto_msgTypes[17]
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1533,7 +1664,7 @@ func (x *SearchRequest) String() string {
 func (*SearchRequest) ProtoMessage() {}
 
 func (x *SearchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_links_proto_msgTypes[17]
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1546,7 +1677,7 @@ func (x *SearchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SearchRequest.ProtoReflect.Descriptor instead.
 func (*SearchRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{17}
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *SearchRequest) GetUserId() string {
@@ -1618,7 +1749,7 @@ type SearchResponse struct {
 
 func (x *SearchResponse) Reset() {
 	*x = SearchResponse{}
-	mi := &file_holdfast_links_v1_links_proto_msgTypes[18]
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1630,7 +1761,7 @@ func (x *SearchResponse) String() string {
 func (*SearchResponse) ProtoMessage() {}
 
 func (x *SearchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_links_proto_msgTypes[18]
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1643,7 +1774,7 @@ func (x *SearchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SearchResponse.ProtoReflect.Descriptor instead.
 func (*SearchResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{18}
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *SearchResponse) GetLinks() []*Link {
@@ -1678,7 +1809,7 @@ type ExportResponse struct {
 
 func (x *ExportResponse) Reset() {
 	*x = ExportResponse{}
-	mi := &file_holdfast_links_v1_links_proto_msgTypes[19]
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1690,7 +1821,7 @@ func (x *ExportResponse) String() string {
 func (*ExportResponse) ProtoMessage() {}
 
 func (x *ExportResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_links_proto_msgTypes[19]
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1703,7 +1834,7 @@ func (x *ExportResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportResponse.ProtoReflect.Descriptor instead.
 func (*ExportResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{19}
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ExportResponse) GetLinks() []*CreateRequest {
@@ -1736,7 +1867,7 @@ type EraseUserRequest struct {
 
 func (x *EraseUserRequest) Reset() {
 	*x = EraseUserRequest{}
-	mi := &file_holdfast_links_v1_links_proto_msgTypes[20]
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1748,7 +1879,7 @@ func (x *EraseUserRequest) String() string {
 func (*EraseUserRequest) ProtoMessage() {}
 
 func (x *EraseUserRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_links_proto_msgTypes[20]
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1761,7 +1892,7 @@ func (x *EraseUserRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EraseUserRequest.ProtoReflect.Descriptor instead.
 func (*EraseUserRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{20}
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *EraseUserRequest) GetUserId() string {
@@ -1782,7 +1913,7 @@ type EraseUserResponse struct {
 
 func (x *EraseUserResponse) Reset() {
 	*x = EraseUserResponse{}
-	mi := &file_holdfast_links_v1_links_proto_msgTypes[21]
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1794,7 +1925,7 @@ func (x *EraseUserResponse) String() string {
 func (*EraseUserResponse) ProtoMessage() {}
 
 func (x *EraseUserResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_links_proto_msgTypes[21]
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1807,7 +1938,7 @@ func (x *EraseUserResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EraseUserResponse.ProtoReflect.Descriptor instead.
 func (*EraseUserResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{21}
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *EraseUserResponse) GetDeleted() uint32 {
@@ -1939,7 +2070,17 @@ const file_holdfast_links_v1_links_proto_rawDesc = "" +
 	"\x0eResolveRequest\x12\x1d\n" +
 	"\n" +
 	"short_code\x18\x01 \x01(\tR\tshortCode\x12\x16\n" +
-	"\x06domain\x18\x02 \x01(\tR\x06domain\"\xca\x05\n" +
+	"\x06domain\x18\x02 \x01(\tR\x06domain\"\x9d\x01\n" +
+	"\rQRCodeRequest\x12\x1d\n" +
+	"\n" +
+	"short_code\x18\x01 \x01(\tR\tshortCode\x12\x16\n" +
+	"\x06domain\x18\x02 \x01(\tR\x06domain\x12\x16\n" +
+	"\x06format\x18\x03 \x01(\tR\x06format\x12\x12\n" +
+	"\x04size\x18\x04 \x01(\rR\x04size\x12)\n" +
+	"\x10error_correction\x18\x05 \x01(\tR\x0ferrorCorrection\">\n" +
+	"\x05Image\x12!\n" +
+	"\fcontent_type\x18\x01 \x01(\tR\vcontentType\x12\x12\n" +
+	"\x04data\x18\x02 \x01(\fR\x04data\"\xca\x05\n" +
 	"\rUpdateRequest\x12\x1d\n" +
 	"\n" +
 	"short_code\x18\x01 \x01(\tR\tshortCode\x12\x1e\n" +
@@ -2007,11 +2148,12 @@ const file_holdfast_links_v1_links_proto_rawDesc = "" +
 	"\auser_id\x18\x01 \x01(\tR\x06userId\"A\n" +
 	"\x11EraseUserResponse\x12\x18\n" +
 	"\adeleted\x18\x01 \x01(\rR\adeleted\x12\x12\n" +
-	"\x04more\x18\x02 \x01(\bR\x04more2\xf1\b\n" +
+	"\x04more\x18\x02 \x01(\bR\x04more2\xde\t\n" +
 	"\x05Links\x12]\n" +
 	"\x06Create\x12 .holdfast.links.v1.CreateRequest\x1a\x17.holdfast.links.v1.Link\"\x18\x82\xd3\xe4\x93\x02\x12:\x01*\"\r/api/v1/links\x12|\n" +
 	"\vCreateBatch\x12%.holdfast.links.v1.CreateBatchRequest\x1a&.holdfast.links.v1.CreateBatchResponse\"\x1e\x82\xd3\xe4\x93\x02\x18:\x01*\"\x13/api/v1/links:batch\x12i\n" +
-	"\aResolve\x12!.holdfast.links.v1.ResolveRequest\x1a\x17.holdfast.links.v1.Link\"\"\x82\xd3\xe4\x93\x02\x1c\x12\x1a/api/v1/links/{short_code}\x12j\n" +
+	"\aResolve\x12!.holdfast.links.v1.ResolveRequest\x1a\x17.holdfast.links.v1.Link\"\"\x82\xd3\xe4\x93\x02\x1c\x12\x1a/api/v1/links/{short_code}\x12k\n" +
+	"\x06QRCode\x12 .holdfast.links.v1.QRCodeRequest\x1a\x18.holdfast.links.v1.Image\"%\x82\xd3\xe4\x93\x02\x1f\x12\x1d/api/v1/links/{short_code}/qr\x12j\n" +
 	"\x06Update\x12 .holdfast.links.v1.UpdateRequest\x1a\x17.holdfast.links.v1.Link\"%\x82\xd3\xe4\x93\x02\x1f:\x01*2\x1a/api/v1/links/{short_code}\x12w\n" +
 	"\bTakeDown\x12\".holdfast.links.v1.TakeDownRequest\x1a\x17.holdfast.links.v1.Link\".\x82\xd3\xe4\x93\x02(:\x01*\"#/api/v1/links/{short_code}/takedown\x12q\n" +
 	"\x06Delete\x12 .holdfast.links.v1.DeleteRequest\x1a!.holdfast.links.v1.DeleteResponse\"\"\x82\xd3\xe4\x93\x02\x1c*\x1a/api/v1/links/{short_code}\x12d\n" +
@@ -2032,7 +2174,7 @@ func file_holdfast_links_v1_links_proto_rawDescGZIP() []byte {
 	return file_holdfast_links_v1_links_proto_rawDescData
 }
 
-var file_holdfast_links_v1_links_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
+var file_holdfast_links_v1_links_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
 var file_holdfast_links_v1_links_proto_goTypes = []any{
 	(*Link)(nil),                  // 0: holdfast.links.v1.Link
 	(*Rule)(nil),                  // 1: holdfast.links.v1.Rule
@@ -2047,63 +2189,67 @@ var file_holdfast_links_v1_links_proto_goTypes = []any{
 	(*CreateResult)(nil),          // 10: holdfast.links.v1.CreateResult
 	(*Problem)(nil),               // 11: holdfast.links.v1.Problem
 	(*ResolveRequest)(nil),        // 12: holdfast.links.v1.ResolveRequest
-	(*UpdateRequest)(nil),         // 13: holdfast.links.v1.UpdateRequest
-	(*TakeDownRequest)(nil),       // 14: holdfast.links.v1.TakeDownRequest
-	(*DeleteRequest)(nil),         // 15: holdfast.links.v1.DeleteRequest
-	(*DeleteResponse)(nil),        // 16: holdfast.links.v1.DeleteResponse
-	(*SearchRequest)(nil),         // 17: holdfast.links.v1.SearchRequest
-	(*SearchResponse)(nil),        // 18: holdfast.links.v1.SearchResponse
-	(*ExportResponse)(nil),        // 19: holdfast.links.v1.ExportResponse
-	(*EraseUserRequest)(nil),      // 20: holdfast.links.v1.EraseUserRequest
-	(*EraseUserResponse)(nil),     // 21: holdfast.links.v1.EraseUserResponse
-	(*timestamppb.Timestamp)(nil), // 22: google.protobuf.Timestamp
+	(*QRCodeRequest)(nil),         // 13: holdfast.links.v1.QRCodeRequest
+	(*Image)(nil),                 // 14: holdfast.links.v1.Image
+	(*UpdateRequest)(nil),         // 15: holdfast.links.v1.UpdateRequest
+	(*TakeDownRequest)(nil),       // 16: holdfast.links.v1.TakeDownRequest
+	(*DeleteRequest)(nil),         // 17: holdfast.links.v1.DeleteRequest
+	(*DeleteResponse)(nil),        // 18: holdfast.links.v1.DeleteResponse
+	(*SearchRequest)(nil),         // 19: holdfast.links.v1.SearchRequest
+	(*SearchResponse)(nil),        // 20: holdfast.links.v1.SearchResponse
+	(*ExportResponse)(nil),        // 21: holdfast.links.v1.ExportResponse
+	(*EraseUserRequest)(nil),      // 22: holdfast.links.v1.EraseUserRequest
+	(*EraseUserResponse)(nil),     // 23: holdfast.links.v1.EraseUserResponse
+	(*timestamppb.Timestamp)(nil), // 24: google.protobuf.Timestamp
 }
 var file_holdfast_links_v1_links_proto_depIdxs = []int32{
-	22, // 0: holdfast.links.v1.Link.created_at:type_name -> google.protobuf.Timestamp
-	22, // 1: holdfast.links.v1.Link.updated_at:type_name -> google.protobuf.Timestamp
-	22, // 2: holdfast.links.v1.Link.expires_at:type_name -> google.protobuf.Timestamp
+	24, // 0: holdfast.links.v1.Link.created_at:type_name -> google.protobuf.Timestamp
+	24, // 1: holdfast.links.v1.Link.updated_at:type_name -> google.protobuf.Timestamp
+	24, // 2: holdfast.links.v1.Link.expires_at:type_name -> google.protobuf.Timestamp
 	1,  // 3: holdfast.links.v1.Link.rules:type_name -> holdfast.links.v1.Rule
 	2,  // 4: holdfast.links.v1.Link.utm:type_name -> holdfast.links.v1.UTM
 	3,  // 5: holdfast.links.v1.Link.private:type_name -> holdfast.links.v1.Private
 	5,  // 6: holdfast.links.v1.Private.pointer:type_name -> holdfast.links.v1.Pointer
 	4,  // 7: holdfast.links.v1.Pointer.ref:type_name -> holdfast.links.v1.Ref
-	22, // 8: holdfast.links.v1.CreateRequest.expires_at:type_name -> google.protobuf.Timestamp
+	24, // 8: holdfast.links.v1.CreateRequest.expires_at:type_name -> google.protobuf.Timestamp
 	1,  // 9: holdfast.links.v1.CreateRequest.rules:type_name -> holdfast.links.v1.Rule
 	2,  // 10: holdfast.links.v1.CreateRequest.utm:type_name -> holdfast.links.v1.UTM
 	7,  // 11: holdfast.links.v1.CreateRequest.imported:type_name -> holdfast.links.v1.Imported
-	22, // 12: holdfast.links.v1.Imported.created_at:type_name -> google.protobuf.Timestamp
+	24, // 12: holdfast.links.v1.Imported.created_at:type_name -> google.protobuf.Timestamp
 	6,  // 13: holdfast.links.v1.CreateBatchRequest.links:type_name -> holdfast.links.v1.CreateRequest
 	10, // 14: holdfast.links.v1.CreateBatchResponse.results:type_name -> holdfast.links.v1.CreateResult
 	11, // 15: holdfast.links.v1.CreateResult.error:type_name -> holdfast.links.v1.Problem
-	22, // 16: holdfast.links.v1.UpdateRequest.expires_at:type_name -> google.protobuf.Timestamp
+	24, // 16: holdfast.links.v1.UpdateRequest.expires_at:type_name -> google.protobuf.Timestamp
 	1,  // 17: holdfast.links.v1.UpdateRequest.rules:type_name -> holdfast.links.v1.Rule
 	2,  // 18: holdfast.links.v1.UpdateRequest.utm:type_name -> holdfast.links.v1.UTM
-	22, // 19: holdfast.links.v1.SearchRequest.created_after:type_name -> google.protobuf.Timestamp
-	22, // 20: holdfast.links.v1.SearchRequest.created_before:type_name -> google.protobuf.Timestamp
+	24, // 19: holdfast.links.v1.SearchRequest.created_after:type_name -> google.protobuf.Timestamp
+	24, // 20: holdfast.links.v1.SearchRequest.created_before:type_name -> google.protobuf.Timestamp
 	0,  // 21: holdfast.links.v1.SearchResponse.links:type_name -> holdfast.links.v1.Link
 	6,  // 22: holdfast.links.v1.ExportResponse.links:type_name -> holdfast.links.v1.CreateRequest
 	6,  // 23: holdfast.links.v1.Links.Create:input_type -> holdfast.links.v1.CreateRequest
 	8,  // 24: holdfast.links.v1.Links.CreateBatch:input_type -> holdfast.links.v1.CreateBatchRequest
 	12, // 25: holdfast.links.v1.Links.Resolve:input_type -> holdfast.links.v1.ResolveRequest
-	13, // 26: holdfast.links.v1.Links.Update:input_type -> holdfast.links.v1.UpdateRequest
-	14, // 27: holdfast.links.v1.Links.TakeDown:input_type -> holdfast.links.v1.TakeDownRequest
-	15, // 28: holdfast.links.v1.Links.Delete:input_type -> holdfast.links.v1.DeleteRequest
-	17, // 29: holdfast.links.v1.Links.Search:input_type -> holdfast.links.v1.SearchRequest
-	17, // 30: holdfast.links.v1.Links.ListUser:input_type -> holdfast.links.v1.SearchRequest
-	17, // 31: holdfast.links.v1.Links.Export:input_type -> holdfast.links.v1.SearchRequest
-	20, // 32: holdfast.links.v1.Links.EraseUser:input_type -> holdfast.links.v1.EraseUserRequest
-	0,  // 33: holdfast.links.v1.Links.Create:output_type -> holdfast.links.v1.Link
-	9,  // 34: holdfast.links.v1.Links.CreateBatch:output_type -> holdfast.links.v1.CreateBatchResponse
-	0,  // 35: holdfast.links.v1.Links.Resolve:output_type -> holdfast.links.v1.Link
-	0,  // 36: holdfast.links.v1.Links.Update:output_type -> holdfast.links.v1.Link
-	0,  // 37: holdfast.links.v1.Links.TakeDown:output_type -> holdfast.links.v1.Link
-	16, // 38: holdfast.links.v1.Links.Delete:output_type -> holdfast.links.v1.DeleteResponse
-	18, // 39: holdfast.links.v1.Links.Search:output_type -> holdfast.links.v1.SearchResponse
-	18, // 40: holdfast.links.v1.Links.ListUser:output_type -> holdfast.links.v1.SearchResponse
-	19, // 41: holdfast.links.v1.Links.Export:output_type -> holdfast.links.v1.ExportResponse
-	21, // 42: holdfast.links.v1.Links.EraseUser:output_type -> holdfast.links.v1.EraseUserResponse
-	33, // [33:43] is the sub-list for method output_type
-	23, // [23:33] is the sub-list for method input_type
+	13, // 26: holdfast.links.v1.Links.QRCode:input_type -> holdfast.links.v1.QRCodeRequest
+	15, // 27: holdfast.links.v1.Links.Update:input_type -> holdfast.links.v1.UpdateRequest
+	16, // 28: holdfast.links.v1.Links.TakeDown:input_type -> holdfast.links.v1.TakeDownRequest
+	17, // 29: holdfast.links.v1.Links.Delete:input_type -> holdfast.links.v1.DeleteRequest
+	19, // 30: holdfast.links.v1.Links.Search:input_type -> holdfast.links.v1.SearchRequest
+	19, // 31: holdfast.links.v1.Links.ListUser:input_type -> holdfast.links.v1.SearchRequest
+	19, // 32: holdfast.links.v1.Links.Export:input_type -> holdfast.links.v1.SearchRequest
+	22, // 33: holdfast.links.v1.Links.EraseUser:input_type -> holdfast.links.v1.EraseUserRequest
+	0,  // 34: holdfast.links.v1.Links.Create:output_type -> holdfast.links.v1.Link
+	9,  // 35: holdfast.links.v1.Links.CreateBatch:output_type -> holdfast.links.v1.CreateBatchResponse
+	0,  // 36: holdfast.links.v1.Links.Resolve:output_type -> holdfast.links.v1.Link
+	14, // 37: holdfast.links.v1.Links.QRCode:output_type -> holdfast.links.v1.Image
+	0,  // 38: holdfast.links.v1.Links.Update:output_type -> holdfast.links.v1.Link
+	0,  // 39: holdfast.links.v1.Links.TakeDown:output_type -> holdfast.links.v1.Link
+	18, // 40: holdfast.links.v1.Links.Delete:output_type -> holdfast.links.v1.DeleteResponse
+	20, // 41: holdfast.links.v1.Links.Search:output_type -> holdfast.links.v1.SearchResponse
+	20, // 42: holdfast.links.v1.Links.ListUser:output_type -> holdfast.links.v1.SearchResponse
+	21, // 43: holdfast.links.v1.Links.Export:output_type -> holdfast.links.v1.ExportResponse
+	23, // 44: holdfast.links.v1.Links.EraseUser:output_type -> holdfast.links.v1.EraseUserResponse
+	34, // [34:45] is the sub-list for method output_type
+	23, // [23:34] is the sub-list for method input_type
 	23, // [23:23] is the sub-list for extension type_name
 	23, // [23:23] is the sub-list for extension extendee
 	0,  // [0:23] is the sub-list for field type_name
@@ -2116,16 +2262,16 @@ func file_holdfast_links_v1_links_proto_init() {
 	}
 	file_holdfast_links_v1_links_proto_msgTypes[0].OneofWrappers = []any{}
 	file_holdfast_links_v1_links_proto_msgTypes[6].OneofWrappers = []any{}
-	file_holdfast_links_v1_links_proto_msgTypes[13].OneofWrappers = []any{}
-	file_holdfast_links_v1_links_proto_msgTypes[18].OneofWrappers = []any{}
-	file_holdfast_links_v1_links_proto_msgTypes[19].OneofWrappers = []any{}
+	file_holdfast_links_v1_links_proto_msgTypes[15].OneofWrappers = []any{}
+	file_holdfast_links_v1_links_proto_msgTypes[20].OneofWrappers = []any{}
+	file_holdfast_links_v1_links_proto_msgTypes[21].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_links_v1_links_proto_rawDesc), len(file_holdfast_links_v1_links_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   22,
+			NumMessages:   24,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -22,6 +22,7 @@ const (
 	Links_Create_FullMethodName      = "/holdfast.links.v1.Links/Create"
 	Links_CreateBatch_FullMethodName = "/holdfast.links.v1.Links/CreateBatch"
 	Links_Resolve_FullMethodName     = "/holdfast.links.v1.Links/Resolve"
+	Links_QRCode_FullMethodName      = "/holdfast.links.v1.Links/QRCode"
 	Links_Update_FullMethodName      = "/holdfast.links.v1.Links/Update"
 	Links_TakeDown_FullMethodName    = "/holdfast.links.v1.Links/TakeDown"
 	Links_Delete_FullMethodName      = "/holdfast.links.v1.Links/Delete"
@@ -44,6 +45,8 @@ type LinksClient interface {
 	CreateBatch(ctx context.Context, in *CreateBatchRequest, opts ...grpc.CallOption) (*CreateBatchResponse, error)
 	// Resolve returns a link. Expired links are found for 30 more days.
 	Resolve(ctx context.Context, in *ResolveRequest, opts ...grpc.CallOption) (*Link, error)
+	// QRCode draws the short URL of a link as a QR code. Over REST, the response is the image itself, not JSON.
+	QRCode(ctx context.Context, in *QRCodeRequest, opts ...grpc.CallOption) (*Image, error)
 	// Update changes the fields that are set, all or none.
 	Update(ctx context.Context, in *UpdateRequest, opts ...grpc.CallOption) (*Link, error)
 	// TakeDown stops a link in a way that Update cannot undo. Its short code stays taken.
@@ -93,6 +96,16 @@ func (c *linksClient) Resolve(ctx context.Context, in *ResolveRequest, opts ...g
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(Link)
 	err := c.cc.Invoke(ctx, Links_Resolve_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *linksClient) QRCode(ctx context.Context, in *QRCodeRequest, opts ...grpc.CallOption) (*Image, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Image)
+	err := c.cc.Invoke(ctx, Links_QRCode_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -182,6 +195,8 @@ type LinksServer interface {
 	CreateBatch(context.Context, *CreateBatchRequest) (*CreateBatchResponse, error)
 	// Resolve returns a link. Expired links are found for 30 more days.
 	Resolve(context.Context, *ResolveRequest) (*Link, error)
+	// QRCode draws the short URL of a link as a QR code. Over REST, the response is the image itself, not JSON.
+	QRCode(context.Context, *QRCodeRequest) (*Image, error)
 	// Update changes the fields that are set, all or none.
 	Update(context.Context, *UpdateRequest) (*Link, error)
 	// TakeDown stops a link in a way that Update cannot undo. Its short code stays taken.
@@ -215,6 +230,9 @@ func (UnimplementedLinksServer) CreateBatch(context.Context, *CreateBatchRequest
 }
 func (UnimplementedLinksServer) Resolve(context.Context, *ResolveRequest) (*Link, error) {
 	return nil, status.Error(codes.Unimplemented, "method Resolve not implemented")
+}
+func (UnimplementedLinksServer) QRCode(context.Context, *QRCodeRequest) (*Image, error) {
+	return nil, status.Error(codes.Unimplemented, "method QRCode not implemented")
 }
 func (UnimplementedLinksServer) Update(context.Context, *UpdateRequest) (*Link, error) {
 	return nil, status.Error(codes.Unimplemented, "method Update not implemented")
@@ -308,6 +326,24 @@ func _Links_Resolve_Handler(srv interface{}, ctx context.Context, dec func(inter
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(LinksServer).Resolve(ctx, req.(*ResolveRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Links_QRCode_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(QRCodeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(LinksServer).QRCode(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Links_QRCode_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(LinksServer).QRCode(ctx, req.(*QRCodeRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -456,6 +492,10 @@ var Links_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Resolve",
 			Handler:    _Links_Resolve_Handler,
+		},
+		{
+			MethodName: "QRCode",
+			Handler:    _Links_QRCode_Handler,
 		},
 		{
 			MethodName: "Update",

@@ -1,0 +1,88 @@
+package links
+
+import (
+	"cmp"
+	"context"
+	"iter"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/holdfastdb/holdfast/client/conn"
+	pb "github.com/holdfastdb/holdfast/rpc/pb/links"
+)
+
+// The requests and responses for many links. links.proto describes their fields.
+type (
+	CreateBatchRequest  = pb.CreateBatchRequest
+	CreateBatchResponse = pb.CreateBatchResponse
+	CreateResult        = pb.CreateResult
+	Problem             = pb.Problem
+	SearchRequest       = pb.SearchRequest
+	SearchResponse      = pb.SearchResponse
+)
+
+// CreateBatch creates up to 10,000 links of at most 4 MiB together. Each succeeds or fails by itself, so check the
+// results. After an ErrOutcomeUnknown, some links may exist; those with an alias or Reuse are safe to send again.
+func (l *Links) CreateBatch(ctx context.Context, q *CreateBatchRequest) (*CreateBatchResponse, error) {
+	return call(ctx, l.c, conn.NotIdempotent, l.api().CreateBatch, q)
+}
+
+// SearchPage returns one page of the links that Search yields.
+func (l *Links) SearchPage(ctx context.Context, q *SearchRequest) (*SearchResponse, error) {
+	return call(ctx, l.c, conn.ReadOnly, l.api().Search, q)
+}
+
+// Search yields all links that meet the conditions of q, newest first. q may be nil. It ends after the first error.
+func (l *Links) Search(ctx context.Context, q *SearchRequest) iter.Seq2[*Link, error] {
+	return pages(q.GetPageToken(), func(token string) ([]*Link, string, error) {
+		r, err := l.SearchPage(ctx, atPage(q, token))
+		return r.GetLinks(), r.GetNextPageToken(), err
+	})
+}
+
+// Export is like Search, but yields requests that create the same links again. They contain the hashes of passwords.
+func (l *Links) Export(ctx context.Context, q *SearchRequest) iter.Seq2[*CreateRequest, error] {
+	return pages(q.GetPageToken(), func(token string) ([]*CreateRequest, string, error) {
+		r, err := call(ctx, l.c, conn.ReadOnly, l.api().Export, atPage(q, token))
+		return r.GetLinks(), r.GetNextPageToken(), err
+	})
+}
+
+// EraseUser deletes all links of a user and their statistics. The count can be too low if a response was lost. After an
+// error, call it again.
+func (l *Links) EraseUser(ctx context.Context, userID string) (deleted int, err error) {
+	for {
+		r, err := call(ctx, l.c, conn.Idempotent, l.api().EraseUser, &pb.EraseUserRequest{UserId: userID})
+		deleted += int(r.GetDeleted())
+		if err != nil || !r.More {
+			return deleted, err
+		}
+	}
+}
+
+func atPage(q *SearchRequest, token string) *SearchRequest {
+	q = proto.CloneOf(cmp.Or(q, new(SearchRequest)))
+	q.PageToken = token
+	return q
+}
+
+// pages yields the items of all pages, beginning with the token first.
+func pages[T any](first string, get func(token string) (items []*T, next string, err error)) iter.Seq2[*T, error] {
+	return func(yield func(*T, error) bool) {
+		for token := first; ; {
+			items, next, err := get(token)
+			if err != nil {
+				yield(nil, err)
+				return
+			}
+			for _, item := range items {
+				if !yield(item, nil) {
+					return
+				}
+			}
+			if token = next; token == "" {
+				return
+			}
+		}
+	}
+}

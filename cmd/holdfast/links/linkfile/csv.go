@@ -1,0 +1,185 @@
+package linkfile
+
+import (
+	"bufio"
+	"bytes"
+	"cmp"
+	"encoding/csv"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"iter"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/holdfastdb/holdfast/client/links"
+)
+
+var (
+	ownColumns = []string{
+		"short_code", "domain", "long_url", "title", "tags", "user_id", "created_at", "clicks", "expires_at", "max_clicks",
+		"active", "redirect_status", "forward_query", "utm_source", "utm_medium", "utm_campaign", "utm_term", "utm_content",
+		"rules", "password_hash", "takedown_reason",
+	}
+	// yourlsColumns are the columns of the table yourls_url.
+	yourlsColumns = []string{"keyword", "url", "title", "timestamp", "ip", "clicks"}
+	// listColumns are read by the YOURLS plugin Bulk Import and Shorten. Only the first is required.
+	listColumns = []string{"url", "keyword", "title"}
+
+	// formula matches cells that a spreadsheet may execute. They are written with an apostrophe in front. It also matches
+	// cells that look as if they had one already, so that reading can remove it.
+	formula = regexp.MustCompile(`^'* *[=+\-@\t\r\n]`)
+	webURL  = regexp.MustCompile(`^(?i)https?://`)
+)
+
+// WriteCSV writes links as CSV. It stops at the first error.
+func WriteCSV(w io.Writer, all iter.Seq2[*links.CreateRequest, error]) error {
+	out := csv.NewWriter(w)
+	if err := out.Write(ownColumns); err != nil {
+		return err
+	}
+	for l, err := range all {
+		if err != nil {
+			return err
+		}
+		cells := cellsOf(l)
+		for i, cell := range cells {
+			if formula.MatchString(cell) {
+				cell = "'" + cell
+			}
+			cells[i] = strings.ReplaceAll(cell, "\r\n", "\r\r\n") // csv.Reader drops one \r at the end of a line
+		}
+		if err := out.Write(cells); err != nil {
+			return err
+		}
+	}
+	out.Flush()
+	return out.Error()
+}
+
+func cellsOf(l *links.CreateRequest) []string {
+	tags, status := strings.Join(l.Tags, "|"), ""
+	if slices.ContainsFunc(l.Tags, func(tag string) bool {
+		return tag == "" || tag != strings.TrimSpace(tag) || strings.ContainsAny(tag, "|,[")
+	}) {
+		tags = listCell(l.Tags)
+	}
+	if l.RedirectStatus != 0 {
+		status = fmt.Sprint(l.RedirectStatus)
+	}
+	past, u := l.Imported, l.Utm
+	return []string{
+		l.Alias, l.Domain, l.LongUrl, l.Title, tags, l.UserId, timeCell(past.GetCreatedAt()), fmt.Sprint(past.GetClicks()),
+		timeCell(l.ExpiresAt), optionalCell(l.MaxClicks), optionalCell(l.Active), status, fmt.Sprint(l.ForwardQuery),
+		u.GetSource(), u.GetMedium(), u.GetCampaign(), u.GetTerm(), u.GetContent(),
+		listCell(l.Rules), past.GetPasswordHash(), past.GetTakedownReason(),
+	}
+}
+
+func listCell[T any](list []T) string {
+	if len(list) == 0 {
+		return ""
+	}
+	b, _ := json.Marshal(list) // tags and rules contain only strings
+	return string(b)
+}
+
+func optionalCell[T any](p *T) string {
+	if p == nil {
+		return ""
+	}
+	return fmt.Sprint(*p)
+}
+
+func timeCell(t *timestamppb.Timestamp) string {
+	if t == nil {
+		return ""
+	}
+	return t.AsTime().Format(time.RFC3339Nano)
+}
+
+// layout describes a CSV file.
+type layout struct {
+	comma  rune
+	names  []string
+	start  int  // offset of the first link
+	ragged bool // records may leave out fields at their end
+}
+
+// layoutOf chooses the separator that gives the first record the most fields. names is nil if none fits.
+func layoutOf(data []byte) (best layout) {
+	most := 0
+	for _, comma := range ",;\t" {
+		r := csv.NewReader(bytes.NewReader(data))
+		r.Comma = comma
+		first, err := r.Read()
+		switch {
+		case err != nil || len(first) <= most:
+			continue
+		case webURL.MatchString(first[0]):
+			best = layout{comma: comma, names: listColumns, ragged: true}
+		case len(first) == len(yourlsColumns) && webURL.MatchString(first[1]):
+			best = layout{comma: comma, names: yourlsColumns}
+		case slices.ContainsFunc(first, func(name string) bool { return columnOf(name) == "longurl" }):
+			best = layout{comma: comma, names: first, start: int(r.InputOffset())}
+		default:
+			continue
+		}
+		most = len(first)
+	}
+	return best
+}
+
+func readCSV(data []byte, found emit) {
+	l := layoutOf(data)
+	if l.names == nil {
+		found(0, Record{Err: errors.New("unknown format: use CSV with a column long_url, JSON, or an SQL dump of YOURLS")})
+		return
+	}
+	buffer := bufio.NewReader(nil)
+	for next := l.start; ; {
+		// Each record has its own reader, so that a quote that is not closed costs only its own line.
+		at := skip(data, next, "\r\n")
+		buffer.Reset(bytes.NewReader(data[at:]))
+		r := csv.NewReader(buffer)
+		r.Comma = l.comma
+		cells, err := r.Read()
+		next = at + int(r.InputOffset())
+		var record Record
+		switch {
+		case errors.Is(err, io.EOF):
+			return
+		case err != nil:
+			line, _, _ := bytes.Cut(data[at:], []byte("\n"))
+			next, record.Err = at+len(line), cmp.Or(errors.Unwrap(err), err)
+		case strings.TrimSpace(strings.Join(cells, "")) == "":
+			continue
+		default:
+			record = l.record(cells)
+		}
+		if !found(at, record) {
+			return
+		}
+	}
+}
+
+func (l layout) record(cells []string) Record {
+	for i, cell := range cells {
+		if strings.HasPrefix(cell, "'") && formula.MatchString(cell) {
+			cells[i] = cell[1:]
+		}
+	}
+	if slices.Equal(l.names, []string{"source", "target", "hits"}) { // source is a keyword, a path or a short URL
+		cells[0] = cells[0][strings.LastIndex(cells[0], "/")+1:]
+		return recordOf([]string{"keyword", "url", "clicks"}, cells)
+	}
+	if l.ragged && len(cells) < len(l.names) {
+		return recordOf(l.names[:len(cells)], cells)
+	}
+	return recordOf(l.names, cells)
+}

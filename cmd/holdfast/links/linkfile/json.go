@@ -1,0 +1,157 @@
+package linkfile
+
+import (
+	"bufio"
+	"bytes"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"iter"
+	"maps"
+	"slices"
+
+	"google.golang.org/protobuf/encoding/protojson"
+
+	"github.com/holdfastdb/holdfast/client/links"
+)
+
+// WriteJSON writes links in the form of a CreateBatchRequest, one in each line. It stops at the first error.
+func WriteJSON(w io.Writer, all iter.Seq2[*links.CreateRequest, error]) error {
+	out := bufio.NewWriter(w)
+	fmt.Fprint(out, `{"links":[`)
+	separator := "\n"
+	for l, err := range all {
+		if err != nil {
+			return err
+		}
+		b, err := protojson.MarshalOptions{UseProtoNames: true}.Marshal(l)
+		if err != nil {
+			return err
+		}
+		line := bytes.NewBufferString(separator)
+		if err := json.Compact(line, b); err != nil { // protojson varies its spaces
+			return err
+		}
+		if _, err := line.WriteTo(out); err != nil {
+			return err
+		}
+		separator = ",\n"
+	}
+	fmt.Fprint(out, "\n]}\n")
+	return out.Flush()
+}
+
+var errStopped = errors.New("the caller has stopped reading")
+
+type jsonReader struct {
+	*json.Decoder
+	data  []byte
+	found emit
+}
+
+// readJSON reads one document or several, such as the pages of an API.
+func readJSON(data []byte, found emit) {
+	r := jsonReader{json.NewDecoder(bytes.NewReader(data)), data, found}
+	for r.next() < len(data) {
+		if err := r.document(true); errors.Is(err, errStopped) {
+			return
+		} else if err != nil {
+			found(r.next(), Record{Err: fmt.Errorf("the rest of the file cannot be read as JSON: %w", err)})
+			return
+		}
+	}
+}
+
+// next returns the offset of the next value.
+func (r jsonReader) next() int { return skip(r.data, int(r.InputOffset()), " \t\r\n,:") }
+
+// document reads an array of links, an object that contains them, or a single link.
+func (r jsonReader) document(outermost bool) error {
+	start, wraps := r.next(), false
+	if bytes.HasPrefix(r.data[start:], []byte("[")) {
+		return r.each(r.link)
+	}
+	err := r.each(func(key json.Token) error {
+		switch {
+		case key == "shortUrls" && outermost: // Shlink
+			wraps = true
+			return r.document(false)
+		case key == "links" || key == "data":
+			wraps = true
+			return r.each(r.link)
+		}
+		return r.Decode(new(json.RawMessage))
+	})
+	if err == nil && !wraps && !r.found(start, jsonRecord(r.data[start:r.InputOffset()])) {
+		return errStopped
+	}
+	return err
+}
+
+// each calls read for each value of an array or an object.
+func (r jsonReader) each(read func(key json.Token) error) error {
+	open, err := r.Token()
+	if err != nil {
+		return err
+	}
+	if open != json.Delim('[') && open != json.Delim('{') {
+		return errors.New("expected an array or an object")
+	}
+	for r.More() {
+		var key json.Token
+		if open == json.Delim('{') {
+			if key, err = r.Token(); err != nil {
+				return err
+			}
+		}
+		if err := read(key); err != nil {
+			return err
+		}
+	}
+	_, err = r.Token()
+	return err
+}
+
+func (r jsonReader) link(json.Token) error {
+	start := r.next()
+	var raw json.RawMessage
+	err := r.Decode(&raw)
+	if err == nil && !r.found(start, jsonRecord(raw)) {
+		return errStopped
+	}
+	return err
+}
+
+func jsonRecord(raw []byte) Record {
+	var fields map[string]json.RawMessage
+	if json.Unmarshal(raw, &fields) != nil {
+		return Record{Err: errors.New("a link must be a JSON object")}
+	}
+	if fields["long_url"] != nil { // our own format, in which an unknown field is a mistake
+		l := new(links.CreateRequest)
+		return Record{Link: l, Err: protojson.Unmarshal(raw, l)}
+	}
+	switch string(fields["password"]) {
+	case "true":
+		return Record{Err: errors.New("the link has a password, but the file does not contain it")}
+	case "false":
+		delete(fields, "password")
+	}
+	for _, outer := range []string{"meta", "visitsSummary", "deviceLongUrls"} { // Shlink
+		var inner map[string]json.RawMessage
+		if json.Unmarshal(fields[outer], &inner) == nil {
+			for name, value := range inner {
+				fields[outer+"."+name] = value
+			}
+		}
+	}
+	names := slices.Sorted(maps.Keys(fields))
+	cells := make([]string, len(names))
+	for i, name := range names {
+		if json.Unmarshal(fields[name], &cells[i]) != nil {
+			cells[i] = string(fields[name])
+		}
+	}
+	return recordOf(names, cells)
+}

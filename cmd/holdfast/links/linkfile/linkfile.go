@@ -1,0 +1,55 @@
+// Package linkfile reads and writes files of short links. It writes CSV and JSON, and also reads the exports of Shlink
+// and YOURLS.
+package linkfile
+
+import (
+	"bytes"
+	"errors"
+	"iter"
+	"regexp"
+
+	"github.com/holdfastdb/holdfast/client/links"
+)
+
+// Record is a link in a file, or the reason why a part of the file cannot be read.
+type Record struct {
+	Line, Offset int                  // where the record begins
+	Link         *links.CreateRequest // incomplete or nil if Err is set
+	Warning      string               // a setting that the link has lost
+	Err          error
+}
+
+// emit takes the record at an offset, and reports whether to continue. Offsets must not decrease.
+type emit func(offset int, r Record) bool
+
+var sqlStart = regexp.MustCompile(`^(?i)(--|/\*|#\s|(INSERT|REPLACE)\s+(IGNORE|INTO)|(CREATE|DROP|LOCK)\s+(TABLE|DATABASE)|(SET|USE)\s)`)
+
+// Read detects the format of a file and yields its records. It continues after bad records where the syntax allows it.
+func Read(data []byte) iter.Seq[Record] {
+	data = bytes.TrimPrefix(data, []byte("\ufeff"))
+	return func(yield func(Record) bool) {
+		line, counted := 1, 0
+		found := func(offset int, r Record) bool {
+			line, counted = line+bytes.Count(data[counted:offset], []byte("\n")), offset
+			r.Line, r.Offset = line, offset
+			return yield(r)
+		}
+		switch text := bytes.TrimSpace(data); {
+		case len(text) == 0:
+			found(0, Record{Err: errors.New("the file is empty")})
+		case text[0] >= 0xfe:
+			found(0, Record{Err: errors.New("the file seems to be in UTF-16: save it as UTF-8")})
+		case text[0] == '{' || text[0] == '[':
+			readJSON(data, found)
+		case sqlStart.Match(text):
+			readSQL(data, found)
+		default:
+			readCSV(data, found)
+		}
+	}
+}
+
+// skip returns the offset of the next byte that is not one of chars.
+func skip(data []byte, offset int, chars string) int {
+	return len(data) - len(bytes.TrimLeft(data[offset:], chars))
+}
