@@ -1,6 +1,7 @@
 package links
 
 import (
+	"bytes"
 	"cmp"
 	"crypto/sha256"
 	"encoding/binary"
@@ -155,6 +156,55 @@ func eachLink(r message.Reader, term string, after []byte, f func(*pb.Link) bool
 		}
 	}
 	return it.Err()
+}
+
+// findReusables is findReusable for many terms. It leaves out those without a link.
+func findReusables(v *fsm.View, q *pb.Terms) (*pb.Terms, error) {
+	terms, err := indexed(v, q.Terms)
+	if err != nil {
+		return nil, err
+	}
+	found := new(pb.Terms)
+	for _, term := range terms {
+		err := eachLink(v, string(term), nil, func(l *pb.Link) bool {
+			if !gone(l, v.Now()) {
+				found.Terms = append(found.Terms, term)
+				found.Links = append(found.Links, &pb.Link{ShortCode: l.ShortCode, Domain: l.Domain, CreatedAt: l.CreatedAt, Private: l.Private})
+			}
+			return false
+		})
+		if err != nil {
+			return nil, err
+		}
+	}
+	return found, nil
+}
+
+// maxSkipped is the number of index keys after which a new iterator is cheaper than further steps.
+const maxSkipped = 32
+
+// indexed returns those of the terms for reuse that the index has.
+func indexed(v *fsm.View, sorted [][]byte) (found [][]byte, err error) {
+	for rest := sorted; len(rest) > 0; {
+		it, err := v.Iter(indexKey(string(rest[0]), nil), []byte{prefixIndex, reuseKind[0] + 1})
+		if err != nil {
+			return nil, err
+		}
+		for skipped := 0; len(rest) > 0 && skipped < maxSkipped; skipped++ {
+			if !it.Next() {
+				rest = nil
+			}
+			for ; len(rest) > 0 && bytes.Compare(rest[0], it.Key()[1:]) <= 0; rest, skipped = rest[1:], 0 {
+				if bytes.HasPrefix(it.Key()[1:], rest[0]) {
+					found = append(found, rest[0])
+				}
+			}
+		}
+		if err := cmp.Or(it.Err(), it.Close()); err != nil {
+			return nil, err
+		}
+	}
+	return found, nil
 }
 
 // check implements fsm.Type.Check: the index and its counts must describe exactly the stored links.

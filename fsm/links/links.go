@@ -30,11 +30,12 @@ const (
 	OpRecord      = 14
 	OpDeleteStats = 15
 
-	OpLookup   = 65
-	OpChanges  = 66
-	OpScan     = 67
-	OpReusable = 68
-	OpPeriods  = 69
+	OpLookup    = 65
+	OpChanges   = 66
+	OpScan      = 67
+	OpReusable  = 68
+	OpPeriods   = 69
+	OpReusables = 70
 )
 
 // Type returns the data type.
@@ -58,6 +59,7 @@ func Type() fsm.Type {
 		message.Query(OpResolve, "resolve", resolveLevel1),
 		message.Query(OpLookup, "lookup", lookup),
 		message.Query(OpChanges, "changes", changesSince),
+		message.Scan(OpReusables, "reusables", findReusables),
 		message.Scan(OpScan, "scan", scan),
 		message.Scan(OpReusable, "reusable", findReusable),
 		message.Scan(OpPeriods, "periods", listPeriods),

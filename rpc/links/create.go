@@ -10,6 +10,7 @@ import (
 
 	"github.com/zeebo/xxh3"
 	"golang.org/x/sync/errgroup"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
@@ -77,7 +78,7 @@ func (s *service) create(ctx context.Context, q *pb.CreateRequest) (*pb.Link, er
 	if err != nil {
 		return nil, err
 	}
-	l, err := s.insert(ctx, r, q, d)
+	l, err := s.insert(ctx, r, q, d, s.findReusable)
 	if err != nil {
 		return nil, err
 	}
@@ -85,7 +86,7 @@ func (s *service) create(ctx context.Context, q *pb.CreateRequest) (*pb.Link, er
 }
 
 // insert executes a checked request, and returns the stored link.
-func (s *service) insert(ctx context.Context, r *shards.Request, q *pb.CreateRequest, d *pb.Domain) (*pb.Link, error) {
+func (s *service) insert(ctx context.Context, r *shards.Request, q *pb.CreateRequest, d *pb.Domain, find finder) (*pb.Link, error) {
 	l := linkOf(q, d)
 	hash, err := s.passwords.Hash(ctx, q.Password)
 	if err != nil {
@@ -102,7 +103,7 @@ func (s *service) insert(ctx context.Context, r *shards.Request, q *pb.CreateReq
 	}
 	slot := uint16(r.ID)
 	if c.Reuse {
-		if found, err := s.findReusable(ctx, l); err != nil || found != nil {
+		if found, err := find(ctx, l); err != nil || found != nil {
 			return found, err
 		}
 		// Concurrent requests for the same link meet in this shard, which looks again before it creates one.
@@ -111,7 +112,39 @@ func (s *service) insert(ctx context.Context, r *shards.Request, q *pb.CreateReq
 	return s.insertDrawn(ctx, r, c, slot, cmp.Or(q.CodeLength, d.CodeLength))
 }
 
-// findReusable returns the newest link of any shard that can be used in place of l, or nil.
+// finder returns the newest link of any shard that can be used in place of l, or nil.
+type finder func(ctx context.Context, l *pb.Link) (*pb.Link, error)
+
+// termsPerQuery bounds the work of one query in a shard.
+const termsPerQuery = 2048
+
+// batchFinder returns a finder for links with the given terms. It looks them up in advance, because asking all shards
+// for each link would take too long. The links that it finds have an address, but no settings.
+func (s *service) batchFinder(ctx context.Context, terms [][]byte) (finder, error) {
+	slices.SortFunc(terms, bytes.Compare)
+	newest := make(map[string]*pb.Link)
+	for some := range slices.Chunk(slices.CompactFunc(terms, bytes.Equal), termsPerQuery) {
+		err := serve.EachShard(ctx, s.node, shards.Call(links.OpReusables, &pb.Terms{Terms: some}), func(_ uint32, answer []byte) error {
+			var found pb.Terms
+			err := found.UnmarshalVT(answer)
+			for i, l := range found.Links {
+				term := string(found.Terms[i])
+				if other := newest[term]; other == nil || bytes.Compare(links.Position(l), links.Position(other)) < 0 {
+					newest[term] = l
+				}
+			}
+			return err
+		})
+		if err != nil {
+			return nil, err
+		}
+	}
+	return func(_ context.Context, l *pb.Link) (*pb.Link, error) {
+		return proto.CloneOf(newest[links.ReuseTerm(l)]), nil
+	}, nil
+}
+
+// findReusable is a finder that asks all shards.
 func (s *service) findReusable(ctx context.Context, l *pb.Link) (found *pb.Link, err error) {
 	err = serve.EachShard(ctx, s.node, shards.Call(links.OpReusable, l), func(_ uint32, answer []byte) error {
 		var out pb.Outcome
@@ -174,8 +207,8 @@ func (s *service) createBatch(ctx context.Context, q *pb.CreateBatchRequest) (*p
 	lastStart, o := time.Now().Add(left*3/4), originOf(ctx)
 
 	r := &pb.CreateBatchResponse{Results: make([]*pb.CreateResult, len(q.Links))}
-	var work errgroup.Group
-	work.SetLimit(parallelLinks)
+	valid := make([]*pb.Domain, len(q.Links)) // nil for links that are refused
+	var terms [][]byte
 	aliases := make(map[[2]string]bool) // by domain and alias
 	for i, one := range q.Links {
 		var d *pb.Domain
@@ -191,9 +224,26 @@ func (s *service) createBatch(ctx context.Context, q *pb.CreateBatchRequest) (*p
 			r.Results[i] = s.result(nil, err, o)
 			continue
 		}
-		aliases[key] = true
+		aliases[key], valid[i] = true, d
+		if one.Reuse && one.Alias == "" {
+			if term := links.ReuseTerm(linkOf(one, d)); term != "" {
+				terms = append(terms, []byte(term))
+			}
+		}
+	}
+	find, err := s.batchFinder(ctx, terms)
+	if err != nil {
+		return nil, err
+	}
+	var work errgroup.Group
+	work.SetLimit(parallelLinks)
+	for i, d := range valid {
+		if d == nil || time.Now().After(lastStart) {
+			r.Results[i] = cmp.Or(r.Results[i], s.result(nil, errNoTime, o))
+			continue
+		}
 		work.Go(func() error {
-			l, err := s.insert(ctx, shards.Begin(s.node, caller.Part(s.node, i)), one, d)
+			l, err := s.insert(ctx, shards.Begin(s.node, caller.Part(s.node, i)), q.Links[i], d, find)
 			r.Results[i] = s.result(l, err, o)
 			return nil
 		})

@@ -145,6 +145,30 @@ func TestABatchReportsEachResultAndCanBeRepeated(t *testing.T) {
 	})
 }
 
+func TestABatchReusesTheLinksOfAllShards(t *testing.T) {
+	inCluster(t, func(t *testing.T, _ *servetest.Cluster, client pb.LinksClient) {
+		var old []*pb.Link
+		for i := range 600 {
+			old = append(old, mustCreate(t, client, &pb.CreateRequest{UserId: fmt.Sprint(i)}))
+		}
+		for _, step := range []int{1, 150} { // terms are close together in the index, or far apart
+			q := new(pb.CreateBatchRequest)
+			for i := 0; i <= len(old); i += step { // the last link is new
+				q.Links = append(q.Links, &pb.CreateRequest{LongUrl: old[0].LongUrl, UserId: fmt.Sprint(i), Reuse: true})
+			}
+			r, err := client.CreateBatch(t.Context(), q)
+			if n := totalLinks(t, client); err != nil || r.Failed > 0 || n != 601 {
+				t.Fatalf("got error %v, %d failures and %d links, want 601 links", err, r.GetFailed(), n)
+			}
+			for i := 0; i < len(old); i += step {
+				if got := r.Results[i/step].ShortCode; got != old[i].ShortCode {
+					t.Errorf("link %d: got %s, want %s", i, got, old[i].ShortCode)
+				}
+			}
+		}
+	})
+}
+
 func TestOnlyAnExportHasTheHashOfAPassword(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *servetest.Cluster, client pb.LinksClient) {
 		l := mustCreate(t, client, &pb.CreateRequest{Alias: "docs", Password: "secret", UserId: "ann"})

@@ -735,6 +735,60 @@ func (x *Changes) GetLost() bool {
 	return false
 }
 
+// Terms has terms of the index for reuse, in ascending order.
+type Terms struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Terms [][]byte               `protobuf:"bytes,1,rep,name=terms,proto3" json:"terms,omitempty"`
+	// In an answer, the link to reuse for each term. It has only its address and what determines its position.
+	Links         []*Link `protobuf:"bytes,2,rep,name=links,proto3" json:"links,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Terms) Reset() {
+	*x = Terms{}
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Terms) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Terms) ProtoMessage() {}
+
+func (x *Terms) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Terms.ProtoReflect.Descriptor instead.
+func (*Terms) Descriptor() ([]byte, []int) {
+	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *Terms) GetTerms() [][]byte {
+	if x != nil {
+		return x.Terms
+	}
+	return nil
+}
+
+func (x *Terms) GetLinks() []*Link {
+	if x != nil {
+		return x.Links
+	}
+	return nil
+}
+
 // Scan searches the links of a shard.
 type Scan struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
@@ -755,7 +809,7 @@ type Scan struct {
 
 func (x *Scan) Reset() {
 	*x = Scan{}
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[12]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -767,7 +821,7 @@ func (x *Scan) String() string {
 func (*Scan) ProtoMessage() {}
 
 func (x *Scan) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[12]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -780,7 +834,7 @@ func (x *Scan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Scan.ProtoReflect.Descriptor instead.
 func (*Scan) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{12}
+	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Scan) GetUserId() string {
@@ -854,7 +908,7 @@ type Scanned struct {
 
 func (x *Scanned) Reset() {
 	*x = Scanned{}
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[13]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -866,7 +920,7 @@ func (x *Scanned) String() string {
 func (*Scanned) ProtoMessage() {}
 
 func (x *Scanned) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[13]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -879,7 +933,7 @@ func (x *Scanned) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Scanned.ProtoReflect.Descriptor instead.
 func (*Scanned) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{13}
+	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Scanned) GetLinks() []*Link {
@@ -962,7 +1016,10 @@ const file_holdfast_links_v1_shard_proto_rawDesc = "" +
 	"\aChanges\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x04R\brevision\x124\n" +
 	"\achanged\x18\x02 \x03(\v2\x1a.holdfast.links.v1.AddressR\achanged\x12\x12\n" +
-	"\x04lost\x18\x03 \x01(\bR\x04lost\"\xd8\x01\n" +
+	"\x04lost\x18\x03 \x01(\bR\x04lost\"L\n" +
+	"\x05Terms\x12\x14\n" +
+	"\x05terms\x18\x01 \x03(\fR\x05terms\x12-\n" +
+	"\x05links\x18\x02 \x03(\v2\x17.holdfast.links.v1.LinkR\x05links\"\xd8\x01\n" +
 	"\x04Scan\x12\x17\n" +
 	"\auser_id\x18\x01 \x01(\tR\x06userId\x12\x12\n" +
 	"\x04tags\x18\x02 \x03(\tR\x04tags\x12\x1b\n" +
@@ -993,7 +1050,7 @@ func file_holdfast_links_v1_shard_proto_rawDescGZIP() []byte {
 	return file_holdfast_links_v1_shard_proto_rawDescData
 }
 
-var file_holdfast_links_v1_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
+var file_holdfast_links_v1_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
 var file_holdfast_links_v1_shard_proto_goTypes = []any{
 	(*Address)(nil),       // 0: holdfast.links.v1.Address
 	(*Outcome)(nil),       // 1: holdfast.links.v1.Outcome
@@ -1007,30 +1064,32 @@ var file_holdfast_links_v1_shard_proto_goTypes = []any{
 	(*Count)(nil),         // 9: holdfast.links.v1.Count
 	(*ChangesQuery)(nil),  // 10: holdfast.links.v1.ChangesQuery
 	(*Changes)(nil),       // 11: holdfast.links.v1.Changes
-	(*Scan)(nil),          // 12: holdfast.links.v1.Scan
-	(*Scanned)(nil),       // 13: holdfast.links.v1.Scanned
-	(*Ref)(nil),           // 14: holdfast.links.v1.Ref
-	(*Link)(nil),          // 15: holdfast.links.v1.Link
-	(*Pointer)(nil),       // 16: holdfast.links.v1.Pointer
-	(*UpdateRequest)(nil), // 17: holdfast.links.v1.UpdateRequest
+	(*Terms)(nil),         // 12: holdfast.links.v1.Terms
+	(*Scan)(nil),          // 13: holdfast.links.v1.Scan
+	(*Scanned)(nil),       // 14: holdfast.links.v1.Scanned
+	(*Ref)(nil),           // 15: holdfast.links.v1.Ref
+	(*Link)(nil),          // 16: holdfast.links.v1.Link
+	(*Pointer)(nil),       // 17: holdfast.links.v1.Pointer
+	(*UpdateRequest)(nil), // 18: holdfast.links.v1.UpdateRequest
 }
 var file_holdfast_links_v1_shard_proto_depIdxs = []int32{
-	14, // 0: holdfast.links.v1.Address.ref:type_name -> holdfast.links.v1.Ref
-	15, // 1: holdfast.links.v1.Outcome.link:type_name -> holdfast.links.v1.Link
-	16, // 2: holdfast.links.v1.Outcome.pointer:type_name -> holdfast.links.v1.Pointer
-	15, // 3: holdfast.links.v1.Insert.link:type_name -> holdfast.links.v1.Link
+	15, // 0: holdfast.links.v1.Address.ref:type_name -> holdfast.links.v1.Ref
+	16, // 1: holdfast.links.v1.Outcome.link:type_name -> holdfast.links.v1.Link
+	17, // 2: holdfast.links.v1.Outcome.pointer:type_name -> holdfast.links.v1.Pointer
+	16, // 3: holdfast.links.v1.Insert.link:type_name -> holdfast.links.v1.Link
 	0,  // 4: holdfast.links.v1.Edit.address:type_name -> holdfast.links.v1.Address
-	17, // 5: holdfast.links.v1.Edit.update:type_name -> holdfast.links.v1.UpdateRequest
-	16, // 6: holdfast.links.v1.Claim.pointer:type_name -> holdfast.links.v1.Pointer
+	18, // 5: holdfast.links.v1.Edit.update:type_name -> holdfast.links.v1.UpdateRequest
+	17, // 6: holdfast.links.v1.Claim.pointer:type_name -> holdfast.links.v1.Pointer
 	0,  // 7: holdfast.links.v1.Admit.address:type_name -> holdfast.links.v1.Address
 	0,  // 8: holdfast.links.v1.Erased.renamed:type_name -> holdfast.links.v1.Address
 	0,  // 9: holdfast.links.v1.Changes.changed:type_name -> holdfast.links.v1.Address
-	15, // 10: holdfast.links.v1.Scanned.links:type_name -> holdfast.links.v1.Link
-	11, // [11:11] is the sub-list for method output_type
-	11, // [11:11] is the sub-list for method input_type
-	11, // [11:11] is the sub-list for extension type_name
-	11, // [11:11] is the sub-list for extension extendee
-	0,  // [0:11] is the sub-list for field type_name
+	16, // 10: holdfast.links.v1.Terms.links:type_name -> holdfast.links.v1.Link
+	16, // 11: holdfast.links.v1.Scanned.links:type_name -> holdfast.links.v1.Link
+	12, // [12:12] is the sub-list for method output_type
+	12, // [12:12] is the sub-list for method input_type
+	12, // [12:12] is the sub-list for extension type_name
+	12, // [12:12] is the sub-list for extension extendee
+	0,  // [0:12] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_links_v1_shard_proto_init() }
@@ -1040,14 +1099,14 @@ func file_holdfast_links_v1_shard_proto_init() {
 	}
 	file_holdfast_links_v1_links_proto_init()
 	file_holdfast_links_v1_shard_proto_msgTypes[3].OneofWrappers = []any{}
-	file_holdfast_links_v1_shard_proto_msgTypes[12].OneofWrappers = []any{}
+	file_holdfast_links_v1_shard_proto_msgTypes[13].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_links_v1_shard_proto_rawDesc), len(file_holdfast_links_v1_shard_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   14,
+			NumMessages:   15,
 			NumExtensions: 0,
 			NumServices:   0,
 		},
