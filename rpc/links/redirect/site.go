@@ -119,10 +119,11 @@ const (
 // caller is about to report success.
 func (s *Site) Spread(ctx context.Context, shard uint32) {
 	expired := time.Now().Add(s.staleness)
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), confirmTimeout)
+	ctx = context.WithoutCancel(ctx)
+	confirm, cancel := context.WithTimeout(ctx, confirmTimeout)
 	defer cancel()
-	if !s.node.Broadcast(ctx, topicChanged, binary.BigEndian.AppendUint32(nil, shard)) {
-		time.Sleep(time.Until(expired))
+	if !s.node.Broadcast(confirm, topicChanged, binary.BigEndian.AppendUint32(nil, shard)) {
+		_ = serve.Sleep(ctx, time.Until(expired)) // ctx never ends
 	}
 }
 

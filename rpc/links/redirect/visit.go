@@ -28,26 +28,32 @@ const (
 // visit is one request.
 type visit struct {
 	*Site
-	w       http.ResponseWriter
-	r       *http.Request
-	now     time.Time
-	addr    netip.Addr
-	host    endpoint
-	domain  *pb.Domain
-	key     cache.Key
-	preview bool
-	metered bool // the limit on misses applies
-	level1  bool // the cluster cannot count clicks yet
+	w        http.ResponseWriter
+	r        *http.Request
+	now      time.Time
+	addr     netip.Addr
+	host     endpoint
+	domain   *pb.Domain
+	key      cache.Key
+	password string // from a submitted form
+	preview  bool
+	metered  bool // the limit on misses applies
+	level1   bool // the cluster cannot count clicks yet
 }
 
 // Serve implements serve.Site.
 func (s *Site) Serve(w http.ResponseWriter, r *http.Request, public bool) {
-	v := visit{Site: s, w: w, r: r, now: time.Now(), addr: s.clientAddr(r), host: endpointOf(r.Host)}
+	v := visit{Site: s, w: w, r: r, addr: s.clientAddr(r), host: endpointOf(r.Host)}
 	if r.Method != http.MethodGet && r.Method != http.MethodHead && r.Method != http.MethodPost {
 		w.Header().Set("Allow", "GET, HEAD, POST")
 		v.show(pageMethod)
 		return
 	}
+	if r.Method == http.MethodPost { // before the link is read, so that a slow body cannot outlast a takedown
+		r.Body = http.MaxBytesReader(w, r.Body, maxFormBytes)
+		v.password = r.PostFormValue("password")
+	}
+	v.now = time.Now()
 	// Local callers of the API can list all links anyway. Other clients over the limit are refused existing links too,
 	// or they could still tell which codes exist.
 	if v.metered = s.misses != nil && (public || !v.addr.IsLoopback()); v.metered {
@@ -162,15 +168,6 @@ func (v *visit) follow(l *cache.Link) {
 	}
 }
 
-// password returns the password of a submitted form.
-func (v *visit) password() string {
-	if v.r.Method != http.MethodPost {
-		return ""
-	}
-	v.r.Body = http.MaxBytesReader(v.w, v.r.Body, maxFormBytes)
-	return v.r.PostFormValue("password")
-}
-
 // unlock reports whether the visitor has sent the right password. If not, it answers the request.
 func (v *visit) unlock(hash string) bool {
 	if v.r.Method != http.MethodPost {
@@ -185,7 +182,7 @@ func (v *visit) unlock(hash string) bool {
 	}
 	ctx, cancel := context.WithTimeout(v.r.Context(), serve.RequestTimeout)
 	defer cancel()
-	right, err := v.parts.Passwords.Verify(ctx, hash, v.password())
+	right, err := v.parts.Passwords.Verify(ctx, hash, v.password)
 	if err == nil && !right {
 		v.show(pageWrongPassword)
 		return false
@@ -227,7 +224,7 @@ func (v *visit) admit(hash string) {
 func (v *visit) pass(l *cache.Link, to []string, admitted bool) {
 	status, caching, referrer := int(l.Status), noStore, originOnly
 	switch {
-	case l.PasswordHash() != "" || v.password() != "":
+	case l.PasswordHash() != "" || v.password != "":
 		// After 307 or 308, the browser would send the password to the target, even one that the link no longer has.
 		status, referrer = http.StatusSeeOther, noReferrer
 	case l.Conditions == nil && (status == http.StatusMovedPermanently || status == http.StatusPermanentRedirect):
