@@ -11,7 +11,7 @@ import (
 func TestRoutesHaveTheirQueryParameters(t *testing.T) {
 	table := routes(New(Options{Types: all.Types, Metrics: NewMetrics()}).serviceNames())
 	for route, query := range map[string][]string{
-		"GET /api/v1/policies/{policy_id=*}/clients": {"page_size", "pageSize", "page_token", "pageToken"},
+		"GET /api/v1/policies/{policy_id=*}/clients": {"contains", "contains", "blocked", "blocked", "unlimited", "unlimited", "page_size", "pageSize", "page_token", "pageToken"},
 		"GET /api/v1/cluster":                        nil,
 		"DELETE /api/v1/envoy/domains/{domain=*}":    nil,
 		"POST /api/v1/policies:importEnvoy":          nil,
