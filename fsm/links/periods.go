@@ -14,14 +14,14 @@ func listPeriods(v *fsm.View, q *pb.PeriodsQuery) (*pb.Periods, error) {
 	head, headErr := heads.Get(v, "")
 	l, err := byRef(v, q.Ref)
 	if err := cmp.Or(headErr, err); err != nil || head.GetRetentionDays() == 0 {
-		return &pb.Periods{}, err // without an error, the shard has not had a click yet
+		return &pb.Periods{LinkClicks: l.GetClicks()}, err // without an error, the shard has not had a click yet
 	}
 	visits, err := recentVisits(l.GetPrivate())
 	if err != nil {
 		return nil, err
 	}
 	id := l.GetPrivate().GetStatsId()
-	r := &pb.Periods{KeptFrom: keptFrom(head, oneDay, v.Now())}
+	r := &pb.Periods{LinkClicks: l.GetClicks(), KeptFrom: keptFrom(head, oneDay, v.Now())}
 	if q.AllTime {
 		if r.AllTime, err = periods.Get(v, periodKey(id, allTime, 0)); err != nil {
 			return nil, err

@@ -20,6 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/links/password"
 	"github.com/holdfastdb/holdfast/rpc/links/redirect"
 	"github.com/holdfastdb/holdfast/rpc/links/shards"
+	"github.com/holdfastdb/holdfast/rpc/links/stats"
 	"github.com/holdfastdb/holdfast/rpc/links/visitor"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/links"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -28,10 +29,11 @@ import (
 // Type is the data type of short links.
 var Type = serve.Type{
 	State:    links.Type(),
-	Services: []protoreflect.FullName{"holdfast.links.v1.Links", "holdfast.links.v1.Domains"},
+	Services: []protoreflect.FullName{"holdfast.links.v1.Links", "holdfast.links.v1.Domains", "holdfast.links.v1.Statistics"},
 	REST: []serve.Gateway{
 		serve.REST(pb.RegisterLinksHandlerClient, pb.NewLinksClient),
 		serve.REST(pb.RegisterDomainsHandlerClient, pb.NewDomainsClient),
+		serve.REST(pb.RegisterStatisticsHandlerClient, pb.NewStatisticsClient),
 	},
 	Open: open,
 }
@@ -92,7 +94,7 @@ func open(env serve.Env) (*serve.Service, error) {
 		return nil, err
 	}
 	return &serve.Service{
-		Ops: append(s.domains.Ops(),
+		Ops: append(append(s.domains.Ops(), stats.Ops(s.node, s.domains, s.clicks)...),
 			serve.InFrames(serve.Handled("Create", 0, serve.Write, s.create), frameCreate, s.planCreate),
 			serve.InFrames(serve.Handled("Resolve", 0, serve.Read, s.resolve), frameResolve, s.planResolve),
 			serve.Planned("Update", frameUpdate, serve.Write, s.planUpdate),

@@ -104,8 +104,9 @@ func New(c *cli.CLI) *cobra.Command {
 			Use: "delete CODE", Short: "Delete a short link; its code can be used again", Example: "  holdfast link delete home",
 			Method: service + "Delete", Args: code, Flags: flags{"domain": domainHelp},
 		},
+		deleteStatsVerb(),
 	)
-	cmd.AddCommand(newQR(c), newImport(c), newExport(c), newErase(c), newDomain(c))
+	cmd.AddCommand(newQR(c), newStats(c), newImport(c), newExport(c), newErase(c), newDomain(c))
 	return cmd
 }
 

@@ -597,6 +597,7 @@ type Periods struct {
 	NextHour uint32 `protobuf:"varint,3,opt,name=next_hour,json=nextHour,proto3" json:"next_hour,omitempty"`
 	// Periods before this hour are no longer kept.
 	KeptFrom      uint32 `protobuf:"varint,4,opt,name=kept_from,json=keptFrom,proto3" json:"kept_from,omitempty"`
+	LinkClicks    uint32 `protobuf:"varint,5,opt,name=link_clicks,json=linkClicks,proto3" json:"link_clicks,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -655,6 +656,13 @@ func (x *Periods) GetNextHour() uint32 {
 func (x *Periods) GetKeptFrom() uint32 {
 	if x != nil {
 		return x.KeptFrom
+	}
+	return 0
+}
+
+func (x *Periods) GetLinkClicks() uint32 {
+	if x != nil {
+		return x.LinkClicks
 	}
 	return 0
 }
@@ -749,12 +757,14 @@ const file_holdfast_links_v1_clicks_proto_rawDesc = "" +
 	"\tfrom_hour\x18\x02 \x01(\rR\bfromHour\x12\x17\n" +
 	"\ato_hour\x18\x03 \x01(\rR\x06toHour\x12\x16\n" +
 	"\x06hourly\x18\x04 \x01(\bR\x06hourly\x12\x19\n" +
-	"\ball_time\x18\x05 \x01(\bR\aallTime\"\xae\x01\n" +
+	"\ball_time\x18\x05 \x01(\bR\aallTime\"\xcf\x01\n" +
 	"\aPeriods\x123\n" +
 	"\aperiods\x18\x01 \x03(\v2\x19.holdfast.links.v1.PeriodR\aperiods\x124\n" +
 	"\ball_time\x18\x02 \x01(\v2\x19.holdfast.links.v1.PeriodR\aallTime\x12\x1b\n" +
 	"\tnext_hour\x18\x03 \x01(\rR\bnextHour\x12\x1b\n" +
-	"\tkept_from\x18\x04 \x01(\rR\bkeptFrom\"\x1e\n" +
+	"\tkept_from\x18\x04 \x01(\rR\bkeptFrom\x12\x1f\n" +
+	"\vlink_clicks\x18\x05 \x01(\rR\n" +
+	"linkClicks\"\x1e\n" +
 	"\n" +
 	"VisitorKey\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03keyB3Z1github.com/holdfastdb/holdfast/rpc/pb/links;linksb\x06proto3"

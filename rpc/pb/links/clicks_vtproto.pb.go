@@ -603,6 +603,11 @@ func (m *Periods) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.LinkClicks != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.LinkClicks))
+		i--
+		dAtA[i] = 0x28
+	}
 	if m.KeptFrom != 0 {
 		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.KeptFrom))
 		i--
@@ -907,6 +912,9 @@ func (m *Periods) SizeVT() (n int) {
 	}
 	if m.KeptFrom != 0 {
 		n += 1 + protohelpers.SizeOfVarint(uint64(m.KeptFrom))
+	}
+	if m.LinkClicks != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.LinkClicks))
 	}
 	n += len(m.unknownFields)
 	return n
@@ -2410,6 +2418,25 @@ func (m *Periods) UnmarshalVT(dAtA []byte) error {
 				b := dAtA[iNdEx]
 				iNdEx++
 				m.KeptFrom |= uint32(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+		case 5:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field LinkClicks", wireType)
+			}
+			m.LinkClicks = 0
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				m.LinkClicks |= uint32(b&0x7F) << shift
 				if b < 0x80 {
 					break
 				}

@@ -395,6 +395,58 @@ func (x *StatsValue) GetClicks() uint32 {
 	return 0
 }
 
+type StatsFile struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	ContentType   string                 `protobuf:"bytes,1,opt,name=content_type,json=contentType,proto3" json:"content_type,omitempty"`
+	Data          []byte                 `protobuf:"bytes,2,opt,name=data,proto3" json:"data,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StatsFile) Reset() {
+	*x = StatsFile{}
+	mi := &file_holdfast_links_v1_stats_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StatsFile) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StatsFile) ProtoMessage() {}
+
+func (x *StatsFile) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_links_v1_stats_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StatsFile.ProtoReflect.Descriptor instead.
+func (*StatsFile) Descriptor() ([]byte, []int) {
+	return file_holdfast_links_v1_stats_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *StatsFile) GetContentType() string {
+	if x != nil {
+		return x.ContentType
+	}
+	return ""
+}
+
+func (x *StatsFile) GetData() []byte {
+	if x != nil {
+		return x.Data
+	}
+	return nil
+}
+
 type DeleteStatsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	ShortCode     string                 `protobuf:"bytes,1,opt,name=short_code,json=shortCode,proto3" json:"short_code,omitempty"`
@@ -405,7 +457,7 @@ type DeleteStatsRequest struct {
 
 func (x *DeleteStatsRequest) Reset() {
 	*x = DeleteStatsRequest{}
-	mi := &file_holdfast_links_v1_stats_proto_msgTypes[4]
+	mi := &file_holdfast_links_v1_stats_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -417,7 +469,7 @@ func (x *DeleteStatsRequest) String() string {
 func (*DeleteStatsRequest) ProtoMessage() {}
 
 func (x *DeleteStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_stats_proto_msgTypes[4]
+	mi := &file_holdfast_links_v1_stats_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -430,7 +482,7 @@ func (x *DeleteStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteStatsRequest.ProtoReflect.Descriptor instead.
 func (*DeleteStatsRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_stats_proto_rawDescGZIP(), []int{4}
+	return file_holdfast_links_v1_stats_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *DeleteStatsRequest) GetShortCode() string {
@@ -455,7 +507,7 @@ type DeleteStatsResponse struct {
 
 func (x *DeleteStatsResponse) Reset() {
 	*x = DeleteStatsResponse{}
-	mi := &file_holdfast_links_v1_stats_proto_msgTypes[5]
+	mi := &file_holdfast_links_v1_stats_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -467,7 +519,7 @@ func (x *DeleteStatsResponse) String() string {
 func (*DeleteStatsResponse) ProtoMessage() {}
 
 func (x *DeleteStatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_stats_proto_msgTypes[5]
+	mi := &file_holdfast_links_v1_stats_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -480,7 +532,7 @@ func (x *DeleteStatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteStatsResponse.ProtoReflect.Descriptor instead.
 func (*DeleteStatsResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_stats_proto_rawDescGZIP(), []int{5}
+	return file_holdfast_links_v1_stats_proto_rawDescGZIP(), []int{6}
 }
 
 var File_holdfast_links_v1_stats_proto protoreflect.FileDescriptor
@@ -524,15 +576,19 @@ const file_holdfast_links_v1_stats_proto_rawDesc = "" +
 	"\n" +
 	"StatsValue\x12\x14\n" +
 	"\x05value\x18\x01 \x01(\tR\x05value\x12\x16\n" +
-	"\x06clicks\x18\x02 \x01(\rR\x06clicks\"K\n" +
+	"\x06clicks\x18\x02 \x01(\rR\x06clicks\"B\n" +
+	"\tStatsFile\x12!\n" +
+	"\fcontent_type\x18\x01 \x01(\tR\vcontentType\x12\x12\n" +
+	"\x04data\x18\x02 \x01(\fR\x04data\"K\n" +
 	"\x12DeleteStatsRequest\x12\x1d\n" +
 	"\n" +
 	"short_code\x18\x01 \x01(\tR\tshortCode\x12\x16\n" +
 	"\x06domain\x18\x02 \x01(\tR\x06domain\"\x15\n" +
-	"\x13DeleteStatsResponse2\x8b\x02\n" +
+	"\x13DeleteStatsResponse2\x84\x03\n" +
 	"\n" +
 	"Statistics\x12t\n" +
-	"\x05Stats\x12\x1f.holdfast.links.v1.StatsRequest\x1a .holdfast.links.v1.StatsResponse\"(\x82\xd3\xe4\x93\x02\"\x12 /api/v1/links/{short_code}/stats\x12\x86\x01\n" +
+	"\x05Stats\x12\x1f.holdfast.links.v1.StatsRequest\x1a .holdfast.links.v1.StatsResponse\"(\x82\xd3\xe4\x93\x02\"\x12 /api/v1/links/{short_code}/stats\x12w\n" +
+	"\bStatsCSV\x12\x1f.holdfast.links.v1.StatsRequest\x1a\x1c.holdfast.links.v1.StatsFile\",\x82\xd3\xe4\x93\x02&\x12$/api/v1/links/{short_code}/stats.csv\x12\x86\x01\n" +
 	"\vDeleteStats\x12%.holdfast.links.v1.DeleteStatsRequest\x1a&.holdfast.links.v1.DeleteStatsResponse\"(\x82\xd3\xe4\x93\x02\"* /api/v1/links/{short_code}/statsB3Z1github.com/holdfastdb/holdfast/rpc/pb/links;linksb\x06proto3"
 
 var (
@@ -547,32 +603,35 @@ func file_holdfast_links_v1_stats_proto_rawDescGZIP() []byte {
 	return file_holdfast_links_v1_stats_proto_rawDescData
 }
 
-var file_holdfast_links_v1_stats_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
+var file_holdfast_links_v1_stats_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
 var file_holdfast_links_v1_stats_proto_goTypes = []any{
 	(*StatsRequest)(nil),        // 0: holdfast.links.v1.StatsRequest
 	(*StatsResponse)(nil),       // 1: holdfast.links.v1.StatsResponse
 	(*StatsPoint)(nil),          // 2: holdfast.links.v1.StatsPoint
 	(*StatsValue)(nil),          // 3: holdfast.links.v1.StatsValue
-	(*DeleteStatsRequest)(nil),  // 4: holdfast.links.v1.DeleteStatsRequest
-	(*DeleteStatsResponse)(nil), // 5: holdfast.links.v1.DeleteStatsResponse
+	(*StatsFile)(nil),           // 4: holdfast.links.v1.StatsFile
+	(*DeleteStatsRequest)(nil),  // 5: holdfast.links.v1.DeleteStatsRequest
+	(*DeleteStatsResponse)(nil), // 6: holdfast.links.v1.DeleteStatsResponse
 }
 var file_holdfast_links_v1_stats_proto_depIdxs = []int32{
-	2, // 0: holdfast.links.v1.StatsResponse.series:type_name -> holdfast.links.v1.StatsPoint
-	3, // 1: holdfast.links.v1.StatsResponse.countries:type_name -> holdfast.links.v1.StatsValue
-	3, // 2: holdfast.links.v1.StatsResponse.devices:type_name -> holdfast.links.v1.StatsValue
-	3, // 3: holdfast.links.v1.StatsResponse.browsers:type_name -> holdfast.links.v1.StatsValue
-	3, // 4: holdfast.links.v1.StatsResponse.systems:type_name -> holdfast.links.v1.StatsValue
-	3, // 5: holdfast.links.v1.StatsResponse.referrers:type_name -> holdfast.links.v1.StatsValue
-	3, // 6: holdfast.links.v1.StatsResponse.languages:type_name -> holdfast.links.v1.StatsValue
-	0, // 7: holdfast.links.v1.Statistics.Stats:input_type -> holdfast.links.v1.StatsRequest
-	4, // 8: holdfast.links.v1.Statistics.DeleteStats:input_type -> holdfast.links.v1.DeleteStatsRequest
-	1, // 9: holdfast.links.v1.Statistics.Stats:output_type -> holdfast.links.v1.StatsResponse
-	5, // 10: holdfast.links.v1.Statistics.DeleteStats:output_type -> holdfast.links.v1.DeleteStatsResponse
-	9, // [9:11] is the sub-list for method output_type
-	7, // [7:9] is the sub-list for method input_type
-	7, // [7:7] is the sub-list for extension type_name
-	7, // [7:7] is the sub-list for extension extendee
-	0, // [0:7] is the sub-list for field type_name
+	2,  // 0: holdfast.links.v1.StatsResponse.series:type_name -> holdfast.links.v1.StatsPoint
+	3,  // 1: holdfast.links.v1.StatsResponse.countries:type_name -> holdfast.links.v1.StatsValue
+	3,  // 2: holdfast.links.v1.StatsResponse.devices:type_name -> holdfast.links.v1.StatsValue
+	3,  // 3: holdfast.links.v1.StatsResponse.browsers:type_name -> holdfast.links.v1.StatsValue
+	3,  // 4: holdfast.links.v1.StatsResponse.systems:type_name -> holdfast.links.v1.StatsValue
+	3,  // 5: holdfast.links.v1.StatsResponse.referrers:type_name -> holdfast.links.v1.StatsValue
+	3,  // 6: holdfast.links.v1.StatsResponse.languages:type_name -> holdfast.links.v1.StatsValue
+	0,  // 7: holdfast.links.v1.Statistics.Stats:input_type -> holdfast.links.v1.StatsRequest
+	0,  // 8: holdfast.links.v1.Statistics.StatsCSV:input_type -> holdfast.links.v1.StatsRequest
+	5,  // 9: holdfast.links.v1.Statistics.DeleteStats:input_type -> holdfast.links.v1.DeleteStatsRequest
+	1,  // 10: holdfast.links.v1.Statistics.Stats:output_type -> holdfast.links.v1.StatsResponse
+	4,  // 11: holdfast.links.v1.Statistics.StatsCSV:output_type -> holdfast.links.v1.StatsFile
+	6,  // 12: holdfast.links.v1.Statistics.DeleteStats:output_type -> holdfast.links.v1.DeleteStatsResponse
+	10, // [10:13] is the sub-list for method output_type
+	7,  // [7:10] is the sub-list for method input_type
+	7,  // [7:7] is the sub-list for extension type_name
+	7,  // [7:7] is the sub-list for extension extendee
+	0,  // [0:7] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_links_v1_stats_proto_init() }
@@ -586,7 +645,7 @@ func file_holdfast_links_v1_stats_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_links_v1_stats_proto_rawDesc), len(file_holdfast_links_v1_stats_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   6,
+			NumMessages:   7,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

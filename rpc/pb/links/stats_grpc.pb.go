@@ -20,6 +20,7 @@ const _ = grpc.SupportPackageIsVersion9
 
 const (
 	Statistics_Stats_FullMethodName       = "/holdfast.links.v1.Statistics/Stats"
+	Statistics_StatsCSV_FullMethodName    = "/holdfast.links.v1.Statistics/StatsCSV"
 	Statistics_DeleteStats_FullMethodName = "/holdfast.links.v1.Statistics/DeleteStats"
 )
 
@@ -29,8 +30,10 @@ const (
 //
 // Statistics reports the clicks of short links.
 type StatisticsClient interface {
-	// Stats returns the statistics of a link. Over REST, the path stats.csv returns them as CSV.
+	// Stats returns the statistics of a link.
 	Stats(ctx context.Context, in *StatsRequest, opts ...grpc.CallOption) (*StatsResponse, error)
+	// StatsCSV is like Stats, but returns a CSV file. Over REST, the response is the file itself, not JSON.
+	StatsCSV(ctx context.Context, in *StatsRequest, opts ...grpc.CallOption) (*StatsFile, error)
 	// DeleteStats deletes the statistics of a link. It also resets the link's clicks, unless the link has max_clicks.
 	DeleteStats(ctx context.Context, in *DeleteStatsRequest, opts ...grpc.CallOption) (*DeleteStatsResponse, error)
 }
@@ -53,6 +56,16 @@ func (c *statisticsClient) Stats(ctx context.Context, in *StatsRequest, opts ...
 	return out, nil
 }
 
+func (c *statisticsClient) StatsCSV(ctx context.Context, in *StatsRequest, opts ...grpc.CallOption) (*StatsFile, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(StatsFile)
+	err := c.cc.Invoke(ctx, Statistics_StatsCSV_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *statisticsClient) DeleteStats(ctx context.Context, in *DeleteStatsRequest, opts ...grpc.CallOption) (*DeleteStatsResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(DeleteStatsResponse)
@@ -69,8 +82,10 @@ func (c *statisticsClient) DeleteStats(ctx context.Context, in *DeleteStatsReque
 //
 // Statistics reports the clicks of short links.
 type StatisticsServer interface {
-	// Stats returns the statistics of a link. Over REST, the path stats.csv returns them as CSV.
+	// Stats returns the statistics of a link.
 	Stats(context.Context, *StatsRequest) (*StatsResponse, error)
+	// StatsCSV is like Stats, but returns a CSV file. Over REST, the response is the file itself, not JSON.
+	StatsCSV(context.Context, *StatsRequest) (*StatsFile, error)
 	// DeleteStats deletes the statistics of a link. It also resets the link's clicks, unless the link has max_clicks.
 	DeleteStats(context.Context, *DeleteStatsRequest) (*DeleteStatsResponse, error)
 	mustEmbedUnimplementedStatisticsServer()
@@ -85,6 +100,9 @@ type UnimplementedStatisticsServer struct{}
 
 func (UnimplementedStatisticsServer) Stats(context.Context, *StatsRequest) (*StatsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Stats not implemented")
+}
+func (UnimplementedStatisticsServer) StatsCSV(context.Context, *StatsRequest) (*StatsFile, error) {
+	return nil, status.Error(codes.Unimplemented, "method StatsCSV not implemented")
 }
 func (UnimplementedStatisticsServer) DeleteStats(context.Context, *DeleteStatsRequest) (*DeleteStatsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method DeleteStats not implemented")
@@ -128,6 +146,24 @@ func _Statistics_Stats_Handler(srv interface{}, ctx context.Context, dec func(in
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Statistics_StatsCSV_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(StatsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(StatisticsServer).StatsCSV(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Statistics_StatsCSV_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(StatisticsServer).StatsCSV(ctx, req.(*StatsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Statistics_DeleteStats_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(DeleteStatsRequest)
 	if err := dec(in); err != nil {
@@ -156,6 +192,10 @@ var Statistics_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Stats",
 			Handler:    _Statistics_Stats_Handler,
+		},
+		{
+			MethodName: "StatsCSV",
+			Handler:    _Statistics_StatsCSV_Handler,
 		},
 		{
 			MethodName: "DeleteStats",
