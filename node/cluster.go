@@ -77,6 +77,27 @@ func (n *Node) WatchCatalog(f func()) (stop func()) {
 	}
 }
 
+func (n *Node) catalogApplied(fsm.Applied) {
+	n.wake()
+	select {
+	case n.catalogNews <- struct{}{}:
+	default:
+	}
+}
+
+// notifyLoop calls the watchers of the catalog. It is separate from reconcileLoop, which can wait for other nodes for
+// seconds.
+func (n *Node) notifyLoop() {
+	for {
+		select {
+		case <-n.ctx.Done():
+			return
+		case <-n.catalogNews:
+			n.notify()
+		}
+	}
+}
+
 func (n *Node) notify() {
 	n.watchers.Lock()
 	defer n.watchers.Unlock()
@@ -159,6 +180,10 @@ func (n *Node) spread(ctx context.Context, index uint64) {
 	defer cancel()
 	request := binary.AppendUvarint(nil, index)
 	var asked sync.WaitGroup
+	if len(t.Nodes) > 1 {
+		// Followers learn of a commit with the next entry. If this one fails, they learn of it after Raft's commit timeout.
+		asked.Go(func() { _, _ = n.Do(ctx, catalogGroup, []fsm.Call{fsm.Noop()}) })
+	}
 	for _, node := range t.Nodes {
 		if !n.alive(node.ID) {
 			continue

@@ -164,8 +164,10 @@ type Node struct {
 	work sync.WaitGroup
 	loop sync.WaitGroup // the reconcile loop, which opens replicas
 	poke chan struct{}
-	once sync.Once
-	err  error
+	// catalogNews wakes notifyLoop.
+	catalogNews chan struct{}
+	once        sync.Once
+	err         error
 }
 
 // member is a replica on this node.
@@ -199,7 +201,7 @@ func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 	if cfg.PeerAddr == "" {
 		cfg.PeerAddr = cfg.Peer.Addr().String()
 	}
-	n := &Node{cfg: cfg, memory: divide(cfg.Memory), log: cfg.Logger, groups: make(map[uint32]*member), withoutData: make(map[uint32]bool), slow: make(map[string]bool), poke: make(chan struct{}, 1), joins: make(chan struct{}, 1), clockNews: make(chan struct{}, 1), started: time.Now()}
+	n := &Node{cfg: cfg, memory: divide(cfg.Memory), log: cfg.Logger, groups: make(map[uint32]*member), withoutData: make(map[uint32]bool), slow: make(map[string]bool), poke: make(chan struct{}, 1), catalogNews: make(chan struct{}, 1), joins: make(chan struct{}, 1), clockNews: make(chan struct{}, 1), started: time.Now()}
 	n.clockBase.Store(n.clockDrift())
 	n.watchers.list = make(map[int]func())
 	n.ctx, n.stop = context.WithCancel(context.Background())
@@ -222,6 +224,7 @@ func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 		return nil, n.explained(err)
 	}
 	n.loop.Go(n.reconcileLoop)
+	n.loop.Go(n.notifyLoop)
 	n.work.Go(n.clockLoop)
 	n.work.Go(func() { n.clockKeeper(kept) })
 	n.work.Go(n.watchDisk)

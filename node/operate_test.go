@@ -2,6 +2,7 @@ package node
 
 import (
 	"errors"
+	"sync/atomic"
 	"testing"
 
 	"github.com/holdfastdb/holdfast/fsm"
@@ -128,5 +129,26 @@ func TestADrainedNodeIsEmptyAndCanBeRemoved(t *testing.T) {
 	eventually(t, "the removal", func() bool { return first.SetNode(t.Context(), leaver.ID(), catalog.Removed, false, "test") == nil })
 	if err := <-stopped; !errors.Is(err, ErrRemoved) {
 		t.Errorf("the removed node stopped with %v, want ErrRemoved", err)
+	}
+}
+
+// A node that was away is not asked to confirm the changes that it has missed.
+func TestWatchersLearnOfSettingsFromTheLogAlone(t *testing.T) {
+	n := startTestNode(t, "n1", t.TempDir(), "")
+	defer n.Close()
+	eventually(t, "the level of this build", func() bool { return n.level.Load() == fsm.Level })
+	var seen atomic.Uint64
+	defer n.WatchCatalog(func() {
+		view := n.CatalogView()
+		defer view.Close()
+		revision, _ := catalog.SettingsRevision(catalog.View(view), "k")
+		seen.Store(revision)
+	})()
+	for want := uint64(1); want <= 3; want++ {
+		call := catalog.Call(catalog.OpEditSetting, catalog.SettingEdit{Kind: "k", Name: "a"})
+		if _, err := n.Do(t.Context(), catalogGroup, []fsm.Call{call}); err != nil {
+			t.Fatal(err)
+		}
+		eventually(t, "the watcher sees the change", func() bool { return seen.Load() == want })
 	}
 }

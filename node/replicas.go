@@ -47,7 +47,7 @@ func (n *Node) openGroup(group uint32, gen uint32, bootstrap bool) error {
 	provider, registry := n.logs, n.shardReg.Within(n.memory.machines/n.shards())
 	var onApplied func(fsm.Applied)
 	if group == catalogGroup {
-		provider, registry, onApplied = n.catLogs, n.catReg, func(fsm.Applied) { n.wake() }
+		provider, registry, onApplied = n.catLogs, n.catReg, n.catalogApplied
 	}
 	log, err := provider.Open(group)
 	if err != nil {
