@@ -48,3 +48,15 @@ func TestUnknownSizeIsADash(t *testing.T) {
 		}
 	}
 }
+
+func TestTablesQuoteControlCharacters(t *testing.T) {
+	var out strings.Builder
+	var c CLI
+	c.Stdout = &out
+	if err := c.PrintTable(&Table{Rows: [][]string{{"Zoë B", "os=\x1b[2J\nfake\trow"}}}); err != nil {
+		t.Fatal(err)
+	}
+	if want := `Zoë B  "os=\x1b[2J\nfake\trow"` + "\n"; out.String() != want {
+		t.Errorf("got %q, want %q", out.String(), want)
+	}
+}

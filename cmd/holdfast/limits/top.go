@@ -3,7 +3,6 @@ package limits
 import (
 	"context"
 	"fmt"
-	"strconv"
 	"strings"
 	"time"
 
@@ -46,7 +45,7 @@ func newTop(c *cli.CLI) *cobra.Command {
 func printTop(c *cli.CLI, r *pb.LimitTopResponse) error {
 	t := &cli.Table{Header: []string{"client", "policy", "denied", "would deny"}}
 	for _, row := range r.Clients {
-		t.Add(printable(row.Client), printable(row.Policy), fmt.Sprintf("%.0f", row.Denied), fmt.Sprintf("%.0f", row.ShadowDenied))
+		t.Add(row.Client, row.Policy, fmt.Sprintf("%.0f", row.Denied), fmt.Sprintf("%.0f", row.ShadowDenied))
 	}
 	if err := c.Print(r, t); err != nil || c.Format != "table" {
 		return err
@@ -64,12 +63,4 @@ func printTop(c *cli.CLI, r *pb.LimitTopResponse) error {
 	}
 	_, err := fmt.Fprint(c.Stderr, notes)
 	return err
-}
-
-// printable quotes a text that has control characters. Clients choose their names, and must not control the terminal.
-func printable(s string) string {
-	if strings.ContainsFunc(s, func(r rune) bool { return !strconv.IsPrint(r) }) {
-		return strconv.Quote(s)
-	}
-	return s
 }
