@@ -23,6 +23,7 @@ import (
 const (
 	secretPrefix = "whsec_"
 	timeout      = 15 * time.Second
+	bodyTimeout  = 250 * time.Millisecond // short, because only the status matters
 	maxURL       = 1024
 	maxResponse  = 64 << 10 // bytes that are read of the header, and of the body
 )
@@ -54,6 +55,12 @@ func CheckURL(target string) error {
 		return errors.New("url must be an http or https URL")
 	case u.User != nil || u.Fragment != "":
 		return errors.New("url must not have a user, a password or a fragment")
+	case strings.Contains(u.RawQuery, " "): // net/http would send it unescaped
+		return errors.New("url has a space in its query: write it as %20")
+	case u.Port() != "":
+		if port, err := strconv.ParseUint(u.Port(), 10, 16); err != nil || port == 0 {
+			return errors.New("the port of url must be 1 to 65535")
+		}
 	}
 	return nil
 }
@@ -113,7 +120,11 @@ func (c *Client) Post(ctx context.Context, target string, header http.Header, bo
 		return err
 	}
 	defer r.Body.Close()
-	_, _ = io.CopyN(io.Discard, r.Body, maxResponse) // so that the connection can be reused
+	// Reading the body lets the connection be reused. After status 101, the body is the connection, which ignores ctx.
+	if r.StatusCode != http.StatusSwitchingProtocols {
+		defer time.AfterFunc(bodyTimeout, cancel).Stop()
+		_, _ = io.CopyN(io.Discard, r.Body, maxResponse)
+	}
 	if r.StatusCode/100 != 2 {
 		return fmt.Errorf("the receiver answered with status %d", r.StatusCode)
 	}

@@ -1,10 +1,16 @@
 package webhook
 
 import (
+	"bufio"
+	"context"
+	"io"
+	"net"
 	"net/http"
 	"net/http/httptest"
 	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 )
 
 // The test vector is that of the Standard Webhooks libraries.
@@ -28,5 +34,39 @@ func TestARedirectIsAFailure(t *testing.T) {
 	defer c.Close()
 	if err := c.Send(t.Context(), server.URL, []byte("key"), "id", nil); err == nil || !strings.Contains(err.Error(), "status 307") {
 		t.Errorf("got %v, want an error with status 307", err)
+	}
+}
+
+func TestAStalledResponseDoesNotBlockTheSender(t *testing.T) {
+	for response, accepted := range map[string]bool{
+		"101 X\r\nConnection: Upgrade\r\nUpgrade: websocket": false,
+		"200 X\r\nContent-Length: 9":                         true,
+		"500 X\r\nTransfer-Encoding: chunked":                false,
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			near, far := net.Pipe()
+			defer far.Close()
+			go func() {
+				_, _ = http.ReadRequest(bufio.NewReader(far))
+				_, _ = io.WriteString(far, "HTTP/1.1 "+response+"\r\n\r\n")
+			}()
+			c := NewClient(func(context.Context, string, string) (net.Conn, error) { return near, nil })
+			defer c.Close()
+			start := time.Now()
+			err := c.Post(t.Context(), "http://a", http.Header{}, nil)
+			if took := time.Since(start); (err == nil) != accepted || took > time.Second {
+				t.Errorf("%q: got %v after %v, want accepted = %t within a second", response, err, took, accepted)
+			}
+		})
+	}
+}
+
+func TestURLsThatCannotWorkAreRefused(t *testing.T) {
+	for target, valid := range map[string]bool{
+		"http://a:0": false, "http://a:65536": false, "http://a/?x y": false, "http://[::1]:65535/?x%20y": true,
+	} {
+		if err := CheckURL(target); (err == nil) != valid {
+			t.Errorf("%s: got %v, want valid = %t", target, err, valid)
+		}
 	}
 }
