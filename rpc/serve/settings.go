@@ -37,8 +37,8 @@ type Setting[P any] struct {
 // AnyRevision makes Settings.Put replace whatever is stored.
 const AnyRevision = ^uint64(0)
 
-// maxSetting is the maximum size of a setting in bytes.
-const maxSetting = 64 << 10
+// maxSetting is the maximum size of a setting in bytes. In base64, it must fit into fsm.MaxFrameBytes.
+const maxSetting = 128 << 10
 
 // OpenSettings follows the settings of a kind until Close is called. The kind is a noun for error messages, such as
 // "link domain". It is stored and must never change.

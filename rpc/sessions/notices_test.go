@@ -254,3 +254,14 @@ func TestInvalidReceiversAreRefused(t *testing.T) {
 		}
 	})
 }
+
+func TestTheLargestReceiversLeaveRoomToChangeTheKey(t *testing.T) {
+	withHooks(t, acceptAll, func(_ *testing.T, h *hooks) {
+		long := strings.Repeat("<", serve.MaxField) // JSON needs 6 bytes for each
+		body := fmt.Sprintf(`{"url":"http://a/%01015d","protocol":"oidc","issuer":%[2]q,"audience":%[2]q,"service":%[2]q}`, 0, long)
+		for i := range 32 {
+			h.ok("PUT", fmt.Sprintf("logout-receivers/%064d", i), body)
+		}
+		h.ok("POST", "logout-key", fmt.Sprintf(`{"generate":true,"key_id":%q}`, long))
+	})
+}
