@@ -25,16 +25,19 @@ import (
 
 // binary builds the program once for all tests of this process. plantedBinary builds it with support for planted bugs.
 var (
-	binary        = sync.OnceValues(func() (string, error) { return build() })
-	plantedBinary = sync.OnceValues(func() (string, error) { return build("-tags", "planted") })
+	binary        = sync.OnceValues(func() (string, error) { return build("holdfast") })
+	plantedBinary = sync.OnceValues(func() (string, error) { return build("holdfast-planted", "-tags", "planted") })
 )
 
-func build(flags ...string) (string, error) {
-	dir, err := os.MkdirTemp("", "holdfast-chaos-*")
+// buildDir returns the directory of the programs. TestMain deletes it.
+var buildDir = sync.OnceValues(func() (string, error) { return os.MkdirTemp("", "holdfast-chaos-*") })
+
+func build(name string, flags ...string) (string, error) {
+	dir, err := buildDir()
 	if err != nil {
 		return "", err
 	}
-	path := filepath.Join(dir, "holdfast")
+	path := filepath.Join(dir, name)
 	args := slices.Concat([]string{"build", "-pgo=off", "-o", path}, flags, []string{"github.com/holdfastdb/holdfast/cmd/holdfast"})
 	if out, err := exec.Command("go", args...).CombinedOutput(); err != nil {
 		return "", fmt.Errorf("build holdfast: %w\n%s", err, out)

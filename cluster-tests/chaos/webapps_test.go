@@ -1,7 +1,8 @@
-package sdk_test
+package chaos_test
 
 import (
 	"fmt"
+	"io"
 	"net/http"
 	"net/http/cookiejar"
 	"net/http/httptest"
@@ -95,8 +96,8 @@ func TestWebApplicationsSurviveAKilledNode(t *testing.T) {
 	c, err := nodes.Dial(time.Minute)
 	must(err)
 	defer c.Close()
-	policies, quota := pb.NewPoliciesClient(c.Conn()), yearly(rounds*requestsPerRound)
-	quota.Name = "web"
+	policies := pb.NewPoliciesClient(c.Conn())
+	quota := &pb.CreatePolicyRequest{Name: "web", Algorithm: "token_bucket", RateLimit: 1, TimeWindow: 86400, BurstCapacity: rounds * requestsPerRound}
 	_, err = policies.CreatePolicy(t.Context(), quota)
 	must(err)
 	_, err = policies.AssignClients(t.Context(), &pb.AssignClientsRequest{PolicyId: "web", ClientIds: []string{"*"}})
@@ -152,4 +153,22 @@ func TestWebApplicationsSurviveAKilledNode(t *testing.T) {
 		})
 	}
 	browsers.Wait()
+}
+
+// fetch returns the status and the body of a page, or 0 and an error message.
+func fetch(t *testing.T, browser *http.Client, address string) (int, string) {
+	q, err := http.NewRequestWithContext(t.Context(), http.MethodGet, address, nil)
+	if err != nil {
+		return 0, err.Error()
+	}
+	r, err := browser.Do(q)
+	if err != nil {
+		return 0, err.Error()
+	}
+	defer r.Body.Close()
+	body, err := io.ReadAll(r.Body)
+	if err != nil {
+		return 0, err.Error()
+	}
+	return r.StatusCode, string(body)
 }

@@ -1,0 +1,14 @@
+package chaos
+
+import (
+	"os"
+	"testing"
+)
+
+// TestMain deletes the programs that the tests have built.
+func TestMain(m *testing.M) {
+	m.Run()
+	if dir, err := buildDir(); err == nil {
+		_ = os.RemoveAll(dir)
+	}
+}
