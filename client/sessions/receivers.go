@@ -2,6 +2,7 @@ package sessions
 
 import (
 	"context"
+	"fmt"
 
 	"github.com/holdfastdb/holdfast/client/conn"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/sessions"
@@ -16,17 +17,22 @@ type (
 )
 
 // PutReceiver creates or replaces a receiver: a service that gets an HTTP request for each session that ends from now
-// on. If the cluster generates a secret for a webhook, PutReceiver returns it. It cannot be read again.
+// on. If the cluster generates a secret for a webhook, PutReceiver returns it. It cannot be read again, so keep it even if
+// there is also an error, and repeat the call.
 func (s *Sessions) PutReceiver(ctx context.Context, q *PutReceiverRequest) (secret string, err error) {
 	effect := conn.Idempotent
 	if q.Protocol != "oidc" && q.Secret == "" {
 		effect = conn.NotIdempotent // a retry would succeed without returning the secret
 	}
+	var missing uint32
 	err = s.c.Unary(ctx, effect, func(ctx context.Context) error {
 		r, err := pb.NewLogoutNoticesClient(s.c).PutReceiver(ctx, q)
-		secret = r.GetSecret()
+		secret, missing = r.GetSecret(), r.GetMissingShards()
 		return err
 	})
+	if missing > 0 {
+		err = fmt.Errorf("%w: the receiver is stored, but %d shards have not confirmed it", conn.ErrOutcomeUnknown, missing)
+	}
 	return secret, err
 }
 

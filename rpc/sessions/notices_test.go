@@ -222,6 +222,23 @@ func TestANoticeIsRepeatedIfItsDeliveryWasNotRecorded(t *testing.T) {
 	})
 }
 
+func TestAGeneratedSecretIsReturnedIfAShardFails(t *testing.T) {
+	withHooks(t, acceptAll, func(t *testing.T, h *hooks) {
+		const path, body = "logout-receivers/chat", `{"url":"http://chat/"}`
+		h.Of("ann").Fault = servetest.Lost
+		if r := h.ok("PUT", path, body); !strings.HasPrefix(fmt.Sprint(r["secret"]), "whsec_") || fmt.Sprint(r["missing_shards"]) != "1" {
+			t.Errorf("got %v, want a secret and 1 missing shard", r)
+		}
+		h.Of("ann").Fault = servetest.Lost
+		if status, r := h.REST("PUT", "/api/v1/"+path, body); status == http.StatusOK {
+			t.Errorf("without a new secret: got %v, want an error", r)
+		}
+		if r := h.ok("PUT", path, body); r["secret"] != "" || fmt.Sprint(r["missing_shards"]) != "0" {
+			t.Errorf("got %v, want no new secret and no missing shard", r)
+		}
+	})
+}
+
 func TestSecretsOfReceiversAreSealed(t *testing.T) {
 	withHooks(t, acceptAll, func(t *testing.T, h *hooks) {
 		h.put("chat", "")

@@ -144,7 +144,10 @@ type PutReceiverResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// The secret, if this call generated it. It cannot be read again.
-	Secret        string `protobuf:"bytes,2,opt,name=secret,proto3" json:"secret,omitempty"`
+	Secret string `protobuf:"bytes,2,opt,name=secret,proto3" json:"secret,omitempty"`
+	// Number of shards that have not confirmed the receiver and may send no notices yet. If it is not 0, keep the secret
+	// and repeat the request. A call that generates no secret fails instead.
+	MissingShards uint32 `protobuf:"varint,3,opt,name=missing_shards,json=missingShards,proto3" json:"missing_shards,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -191,6 +194,13 @@ func (x *PutReceiverResponse) GetSecret() string {
 		return x.Secret
 	}
 	return ""
+}
+
+func (x *PutReceiverResponse) GetMissingShards() uint32 {
+	if x != nil {
+		return x.MissingShards
+	}
+	return 0
 }
 
 type ListReceiversRequest struct {
@@ -637,10 +647,11 @@ const file_holdfast_sessions_v1_notices_proto_rawDesc = "" +
 	"\baudience\x18\a \x01(\tR\baudience\x12\x1f\n" +
 	"\vmax_backlog\x18\b \x01(\rR\n" +
 	"maxBacklog\x12\x16\n" +
-	"\x06secret\x18\t \x01(\tR\x06secret\"A\n" +
+	"\x06secret\x18\t \x01(\tR\x06secret\"h\n" +
 	"\x13PutReceiverResponse\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
-	"\x06secret\x18\x02 \x01(\tR\x06secret\"\x16\n" +
+	"\x06secret\x18\x02 \x01(\tR\x06secret\x12%\n" +
+	"\x0emissing_shards\x18\x03 \x01(\rR\rmissingShards\"\x16\n" +
 	"\x14ListReceiversRequest\"U\n" +
 	"\x15ListReceiversResponse\x12<\n" +
 	"\treceivers\x18\x01 \x03(\v2\x1e.holdfast.sessions.v1.ReceiverR\treceivers\"\xad\x03\n" +

@@ -146,6 +146,11 @@ func (m *PutReceiverResponse) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.MissingShards != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.MissingShards))
+		i--
+		dAtA[i] = 0x18
+	}
 	if len(m.Secret) > 0 {
 		i -= len(m.Secret)
 		copy(dAtA[i:], m.Secret)
@@ -604,6 +609,9 @@ func (m *PutReceiverResponse) SizeVT() (n int) {
 	l = len(m.Secret)
 	if l > 0 {
 		n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
+	}
+	if m.MissingShards != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.MissingShards))
 	}
 	n += len(m.unknownFields)
 	return n
@@ -1180,6 +1188,25 @@ func (m *PutReceiverResponse) UnmarshalVT(dAtA []byte) error {
 			}
 			m.Secret = string(dAtA[iNdEx:postIndex])
 			iNdEx = postIndex
+		case 3:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field MissingShards", wireType)
+			}
+			m.MissingShards = 0
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				m.MissingShards |= uint32(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])

@@ -6,7 +6,6 @@ package notices
 
 import (
 	"context"
-	"errors"
 	"net/http"
 	"sync"
 	"time"
@@ -140,19 +139,13 @@ func (s *service) shards() (ids []uint32) {
 	return ids
 }
 
-// inAllShards calls f for all shards concurrently. Unlike serve.EachShard, it goes on if some of them fail.
-func (s *service) inAllShards(f func(shard uint32) error) error {
-	ids := s.shards()
-	if len(ids) == 0 {
-		return serve.ErrNoTopology
-	}
-	errs := make([]error, len(ids))
+// inAllShards calls f for all shards concurrently, and waits for the calls.
+func (s *service) inAllShards(f func(shard uint32)) {
 	var calls sync.WaitGroup
-	for i, id := range ids {
-		calls.Go(func() { errs[i] = f(id) })
+	for _, id := range s.shards() {
+		calls.Go(func() { f(id) })
 	}
 	calls.Wait()
-	return errors.Join(errs...)
 }
 
 // leads reports whether this node leads a shard.

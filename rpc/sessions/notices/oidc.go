@@ -34,17 +34,18 @@ const (
 	maxPEM   = 8 << 10
 )
 
-// tokenSender returns a sender of logout tokens. Each attempt has a new token, because tokens expire.
+// tokenSender returns a sender of logout tokens. Each attempt has a new token, because tokens expire and receivers
+// may refuse a jti that they have seen.
 func (s *service) tokenSender(r *pb.Receiver, sealedKey []byte) sender {
 	load := sync.OnceValues(func() (jose.Signer, error) { return s.signer(sealedKey) })
-	return func(ctx context.Context, id string, _ time.Time, e Ended) error {
+	return func(ctx context.Context, _ string, _ time.Time, e Ended) error {
 		signer, err := load()
 		if err != nil {
 			return fmt.Errorf("read the logout key: %w", err)
 		}
 		now := time.Now()
 		token, err := jwt.Signed(signer).Claims(map[string]any{
-			"iss": r.Issuer, "aud": r.Audience, "sub": e.UserID, "sid": e.SessionID, "jti": id,
+			"iss": r.Issuer, "aud": r.Audience, "sub": e.UserID, "sid": e.SessionID, "jti": rand.Text(),
 			"iat": now.Unix(), "exp": now.Add(tokenLife).Unix(), "events": map[string]struct{}{logoutEvent: {}},
 		}).Serialize()
 		if err != nil {

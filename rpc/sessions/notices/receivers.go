@@ -7,6 +7,8 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync/atomic"
+	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/sessions"
@@ -38,6 +40,9 @@ func (s *service) PutReceiver(ctx context.Context, q *pb.PutReceiverRequest) (*p
 	if err := checkReceiver(r, q.Secret); err != nil {
 		return nil, err
 	}
+	if len(s.shards()) == 0 {
+		return nil, serve.ErrNoTopology
+	}
 	answer := &pb.PutReceiverResponse{Name: q.Name}
 	stored, err := s.change(ctx, func(all *pb.NoticeSettings) (err error) {
 		i, found := find(all, q.Name)
@@ -58,10 +63,28 @@ func (s *service) PutReceiver(ctx context.Context, q *pb.PutReceiverRequest) (*p
 	if err != nil {
 		return nil, err
 	}
-	if s.inAllShards(func(shard uint32) error { return s.subscribe(ctx, shard, stored) }) != nil {
-		return nil, fmt.Errorf("%w: the receiver is stored, but not all shards have confirmed it: repeat the request, for a webhook with a secret of your own", fsm.ErrOutcomeUnknown)
+	answer.MissingShards = s.subscribeAll(ctx, stored)
+	if answer.MissingShards > 0 && answer.Secret == "" { // an error would lose a generated secret
+		return nil, fmt.Errorf("%w: the receiver is stored, but not all shards have confirmed it: repeat the request", fsm.ErrOutcomeUnknown)
 	}
 	return answer, nil
+}
+
+// subscribeAll gives all shards the list of receivers, and returns how many did not confirm it.
+func (s *service) subscribeAll(ctx context.Context, all *pb.NoticeSettings) uint32 {
+	most := serve.RequestTimeout
+	if end, ok := ctx.Deadline(); ok {
+		most = time.Until(end) / 2 // so that the caller gets the response before its deadline
+	}
+	ctx, cancel := context.WithTimeout(ctx, most)
+	defer cancel()
+	var missing atomic.Uint32
+	s.inAllShards(func(shard uint32) {
+		if s.subscribe(ctx, shard, all) != nil {
+			missing.Add(1)
+		}
+	})
+	return missing.Load()
 }
 
 // setSecret stores the given secret. If there is neither a given nor a stored one, it generates one.

@@ -26,13 +26,10 @@ func (s *service) eachOutbox(ctx context.Context, receivers []*pb.StoredReceiver
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
 	var mu sync.Mutex
-	_ = s.inAllShards(func(shard uint32) error { // a partial status is better than none
-		if !wanted(shard) {
-			return nil
-		}
+	s.inAllShards(func(shard uint32) {
 		all := &pb.Outboxes{}
-		if err := s.call(ctx, shard, sessions.OpOutboxes, &pb.None{}, all); err != nil {
-			return err
+		if !wanted(shard) || s.call(ctx, shard, sessions.OpOutboxes, &pb.None{}, all) != nil {
+			return // a partial status is better than none
 		}
 		mu.Lock()
 		defer mu.Unlock()
@@ -41,7 +38,6 @@ func (s *service) eachOutbox(ctx context.Context, receivers []*pb.StoredReceiver
 				f(shard, i, o)
 			}
 		}
-		return nil
 	})
 }
 
