@@ -32,6 +32,9 @@ type Page struct {
 	Next string
 	// Unreadable is the number of sessions that could not be checked because their encryption key is missing.
 	Unreadable int
+	// Total is the number of sessions on all pages. It is only known on the first page of a query that has no condition
+	// other than Type, and -1 otherwise.
+	Total int
 }
 
 // Search returns a page of the active sessions of all users, without their attributes.
@@ -63,7 +66,10 @@ func (s *Sessions) Search(ctx context.Context, query Query) (Page, error) {
 	if err != nil {
 		return Page{}, fmt.Errorf("search sessions: %w", err)
 	}
-	page := Page{Next: r.NextPageToken, Unreadable: int(r.Unreadable)}
+	page := Page{Next: r.NextPageToken, Unreadable: int(r.Unreadable), Total: -1}
+	if r.Total != nil {
+		page.Total = int(*r.Total)
+	}
 	for _, m := range r.Sessions {
 		found := Session{
 			ID: m.SessionId, UserID: m.UserId, Type: Type(m.Type), CreatedAt: moment(m.CreatedAt), LastSeenAt: moment(m.LastSeenAt),

@@ -55,6 +55,13 @@ func assign(tx *fsm.Tx, q *Body[Assign]) (Body[uint32], error) {
 		return Body[uint32]{}, err
 	}
 	clients := distinct(q.V.Clients)
+	known, err := assignedAmong(tx, p.Number, clients)
+	if err != nil {
+		return Body[uint32]{}, err
+	}
+	if err := addToTotal(tx, List{ClientsOf: p.Number}, len(clients)-len(known)); err != nil {
+		return Body[uint32]{}, err
+	}
 	for _, client := range clients {
 		set(tx, assignmentKey(client, p.Number), q.V.Of(p.Number, client))
 		set(tx, clientKey(p.Number, client), Nothing{})
@@ -80,15 +87,12 @@ func unassign(tx *fsm.Tx, q *Body[Assign]) (Body[uint32], error) {
 	if err != nil {
 		return Body[uint32]{}, err
 	}
-	var gone []string
-	for _, client := range distinct(q.V.Clients) {
-		_, found, err := get[Nothing](tx, clientKey(p.Number, client))
-		if err != nil {
-			return Body[uint32]{}, err
-		}
-		if found {
-			gone = append(gone, client)
-		}
+	gone, err := assignedAmong(tx, p.Number, distinct(q.V.Clients))
+	if err != nil {
+		return Body[uint32]{}, err
+	}
+	if err := addToTotal(tx, List{ClientsOf: p.Number}, -len(gone)); err != nil {
+		return Body[uint32]{}, err
 	}
 	for _, client := range gone {
 		e.removeAssignment(p.Number, client)
@@ -96,6 +100,20 @@ func unassign(tx *fsm.Tx, q *Body[Assign]) (Body[uint32], error) {
 	return Body[uint32]{uint32(len(gone))}, e.end(p.Number, Audit{
 		Actor: q.V.Actor, Action: "unassign", Revision: p.Revision, Detail: summary(gone),
 	})
+}
+
+// assignedAmong returns those of the clients that are assigned to a policy.
+func assignedAmong(r kv.Reader, policy uint32, clients []string) (assigned []string, err error) {
+	for _, client := range clients {
+		_, found, err := get[Nothing](r, clientKey(policy, client))
+		if err != nil {
+			return nil, err
+		}
+		if found {
+			assigned = append(assigned, client)
+		}
+	}
+	return assigned, nil
 }
 
 // distinct returns clients without duplicates.

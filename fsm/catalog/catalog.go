@@ -40,6 +40,7 @@ const (
 	OpSetCluster = 13
 
 	OpEditSetting = 14
+	OpStoreTotal  = 15
 
 	OpGetPolicy    = 64
 	OpListPolicies = 65
@@ -71,6 +72,7 @@ func Type() fsm.Type {
 			fsm.Command(OpSetNode, "set_node", setNode),
 			fsm.Command(OpSetCluster, "set_cluster", setCluster).Since(1),
 			fsm.Command(OpEditSetting, "edit_setting", editSetting).Since(2),
+			fsm.Command(OpStoreTotal, "store_total", storeTotal).Since(2),
 			fsm.QueryOp(OpGetPolicy, "get_policy", getPolicy),
 			fsm.QueryOp(OpListPolicies, "list_policies", listPolicies),
 			fsm.QueryOp(OpListClients, "list_clients", listClients),
@@ -138,6 +140,8 @@ const (
 
 	prefixSetting     = "g" // kind, 0, name
 	prefixSettingKind = "k" // kind
+
+	prefixTotal = "l" // common prefix of the keys of a List
 )
 
 func numbered(prefix string, n uint32) []byte {

@@ -68,6 +68,7 @@ func formats() map[string]format {
 		"cluster_settings":     formatOf(Cluster{ID: "c1", RepairAfter: 60_000, Events: 4}),
 		"policy_edit":          formatOf(PolicyEdit{Policy: policy, Expected: 4, Actor: "me"}),
 		"policy_edit_plain":    formatOf(PolicyEdit{Policy: plain}),
+		"list":                 formatOf(List{ClientsOf: 12, Domains: true}),
 		"policy_ref":           formatOf(PolicyRef{Policy: "p12", Actor: "me"}),
 		"assign":               formatOf(Assign{Policy: "p12", Clients: []string{"a", Everyone}, Rate: 5, Priority: ptr(int32(-1)), From: at, To: at + 1, Actor: "me"}),
 		"assign_burst":         formatOf(Assign{Policy: "p12", Clients: []string{"a"}, Burst: 7, Blocked: true, Unlimited: true}),
@@ -176,14 +177,14 @@ func TestOperationNumbersAndNamesDoNotChange(t *testing.T) {
 	want := map[uint8]string{
 		1: "bootstrap", 2: "put_node", 3: "add_replica", 4: "set_replica", 5: "create_policy", 6: "update_policy",
 		7: "delete_policy", 8: "assign", 9: "unassign", 10: "put_domain", 11: "put_session_policy",
-		12: "set_node", 13: "set_cluster", 14: "edit_setting",
+		12: "set_node", 13: "set_cluster", 14: "edit_setting", 15: "store_total",
 		64: "get_policy", 65: "list_policies", 66: "list_clients", 67: "history", 68: "topology", 69: "events",
 	}
 	for _, op := range typ.Ops {
 		if want[op.Number] != op.Name || op.Query != (op.Number >= 64) {
 			t.Errorf("operation %d: %+v", op.Number, op)
 		}
-		if since := map[uint8]int{13: 1, 14: 2}; op.Level != since[op.Number] {
+		if since := map[uint8]int{13: 1, 14: 2, 15: 2}; op.Level != since[op.Number] {
 			t.Errorf("operation %d has level %d", op.Number, op.Level)
 		}
 		delete(want, op.Number)

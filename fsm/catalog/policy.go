@@ -202,6 +202,9 @@ func createPolicy(tx *fsm.Tx, q *Body[PolicyEdit]) (Body[Policy], error) {
 	if err := e.checkName(p.Name, 0); err != nil {
 		return Body[Policy]{}, err
 	}
+	if err := addToTotal(tx, List{}, 1); err != nil {
+		return Body[Policy]{}, err
+	}
 	e.c.Policies++
 	p.Number, p.Revision, p.Created, p.Updated = e.c.Policies, 1, tx.Now(), tx.Now()
 	set(tx, []byte(prefixName+p.Name), p.Number)
@@ -262,6 +265,12 @@ func deletePolicy(tx *fsm.Tx, q *Body[PolicyRef]) (Body[Nothing], error) {
 	if more {
 		return Body[Nothing]{}, fsm.Errorf(fsm.Conflict, "policy %s has more than %d clients: unassign them first, or set active to false", p.ID(), deleteAtOnce)
 	}
+	if err := addToTotal(tx, List{}, -1); err != nil {
+		return Body[Nothing]{}, err
+	}
+	if err := addToTotal(tx, List{ClientsOf: p.Number}, -len(clients)); err != nil {
+		return Body[Nothing]{}, err
+	}
 	for _, client := range clients {
 		e.removeAssignment(p.Number, client)
 	}
@@ -282,6 +291,17 @@ type Domain struct {
 
 func putDomain(tx *fsm.Tx, q *Body[Domain]) (Body[Nothing], error) {
 	e, err := begin(tx)
+	if err != nil {
+		return Body[Nothing]{}, err
+	}
+	_, found, err := get[Domain](tx, []byte(prefixDomain+q.V.Name))
+	switch {
+	case err != nil:
+	case found && q.V.YAML == "":
+		err = addToTotal(tx, List{Domains: true}, -1)
+	case !found && q.V.YAML != "":
+		err = addToTotal(tx, List{Domains: true}, 1)
+	}
 	if err != nil {
 		return Body[Nothing]{}, err
 	}

@@ -534,6 +534,8 @@ type ListPoliciesResponse struct {
 	Policies []*Policy              `protobuf:"bytes,1,rep,name=policies,proto3" json:"policies,omitempty"`
 	// Empty on the last page.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	// Number of all policies, regardless of filters. Only on the first page.
+	Total         *uint32 `protobuf:"varint,3,opt,name=total,proto3,oneof" json:"total,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -580,6 +582,13 @@ func (x *ListPoliciesResponse) GetNextPageToken() string {
 		return x.NextPageToken
 	}
 	return ""
+}
+
+func (x *ListPoliciesResponse) GetTotal() uint32 {
+	if x != nil && x.Total != nil {
+		return *x.Total
+	}
+	return 0
 }
 
 // UpdatePolicyRequest has the fields of Policy. Those that are not set stay unchanged.
@@ -1287,6 +1296,8 @@ type ListClientsResponse struct {
 	Clients []*Assignment          `protobuf:"bytes,1,rep,name=clients,proto3" json:"clients,omitempty"`
 	// Empty on the last page.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	// Number of all clients of the policy, regardless of filters. Only on the first page.
+	Total         *uint32 `protobuf:"varint,3,opt,name=total,proto3,oneof" json:"total,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1333,6 +1344,13 @@ func (x *ListClientsResponse) GetNextPageToken() string {
 		return x.NextPageToken
 	}
 	return ""
+}
+
+func (x *ListClientsResponse) GetTotal() uint32 {
+	if x != nil && x.Total != nil {
+		return *x.Total
+	}
+	return 0
 }
 
 type PolicyHistoryRequest struct {
@@ -2014,6 +2032,8 @@ type ListEnvoyResponse struct {
 	Domains []*EnvoyDomain         `protobuf:"bytes,1,rep,name=domains,proto3" json:"domains,omitempty"`
 	// Empty on the last page.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	// Number of all domains. Only on the first page.
+	Total         *uint32 `protobuf:"varint,3,opt,name=total,proto3,oneof" json:"total,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2060,6 +2080,13 @@ func (x *ListEnvoyResponse) GetNextPageToken() string {
 		return x.NextPageToken
 	}
 	return ""
+}
+
+func (x *ListEnvoyResponse) GetTotal() uint32 {
+	if x != nil && x.Total != nil {
+		return *x.Total
+	}
+	return 0
 }
 
 type EnvoyDomain struct {
@@ -2271,10 +2298,12 @@ const file_holdfast_v1_policy_proto_rawDesc = "" +
 	"\talgorithm\x18\x05 \x01(\tR\talgorithm\x12\x1b\n" +
 	"\tpage_size\x18\x01 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x02 \x01(\tR\tpageToken\"o\n" +
+	"page_token\x18\x02 \x01(\tR\tpageToken\"\x94\x01\n" +
 	"\x14ListPoliciesResponse\x12/\n" +
 	"\bpolicies\x18\x01 \x03(\v2\x13.holdfast.v1.PolicyR\bpolicies\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xc1\x06\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x19\n" +
+	"\x05total\x18\x03 \x01(\rH\x00R\x05total\x88\x01\x01B\b\n" +
+	"\x06_total\"\xc1\x06\n" +
 	"\x13UpdatePolicyRequest\x12\x1b\n" +
 	"\tpolicy_id\x18\x01 \x01(\tR\bpolicyId\x12\x17\n" +
 	"\x04name\x18\x02 \x01(\tH\x00R\x04name\x88\x01\x01\x12!\n" +
@@ -2361,10 +2390,12 @@ const file_holdfast_v1_policy_proto_rawDesc = "" +
 	"\tunlimited\x18\b \x01(\bR\tunlimitedB\x16\n" +
 	"\x14_override_rate_limitB\v\n" +
 	"\t_priorityB\x1a\n" +
-	"\x18_override_burst_capacity\"p\n" +
+	"\x18_override_burst_capacity\"\x95\x01\n" +
 	"\x13ListClientsResponse\x121\n" +
 	"\aclients\x18\x01 \x03(\v2\x17.holdfast.v1.AssignmentR\aclients\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"3\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x19\n" +
+	"\x05total\x18\x03 \x01(\rH\x00R\x05total\x88\x01\x01B\b\n" +
+	"\x06_total\"3\n" +
 	"\x14PolicyHistoryRequest\x12\x1b\n" +
 	"\tpolicy_id\x18\x01 \x01(\tR\bpolicyId\"\xc9\x01\n" +
 	"\fPolicyChange\x12*\n" +
@@ -2420,10 +2451,12 @@ const file_holdfast_v1_policy_proto_rawDesc = "" +
 	"\x05rules\x18\x02 \x01(\rR\x05rules\"1\n" +
 	"\x10ListEnvoyRequest\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x01 \x01(\tR\tpageToken\"o\n" +
+	"page_token\x18\x01 \x01(\tR\tpageToken\"\x94\x01\n" +
 	"\x11ListEnvoyResponse\x122\n" +
 	"\adomains\x18\x01 \x03(\v2\x18.holdfast.v1.EnvoyDomainR\adomains\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x8a\x01\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x19\n" +
+	"\x05total\x18\x03 \x01(\rH\x00R\x05total\x88\x01\x01B\b\n" +
+	"\x06_total\"\x8a\x01\n" +
 	"\vEnvoyDomain\x12\x16\n" +
 	"\x06domain\x18\x01 \x01(\tR\x06domain\x12\x12\n" +
 	"\x04yaml\x18\x02 \x01(\tR\x04yaml\x12\x14\n" +
@@ -2549,10 +2582,13 @@ func file_holdfast_v1_policy_proto_init() {
 		return
 	}
 	file_holdfast_v1_policy_proto_msgTypes[1].OneofWrappers = []any{}
+	file_holdfast_v1_policy_proto_msgTypes[4].OneofWrappers = []any{}
 	file_holdfast_v1_policy_proto_msgTypes[5].OneofWrappers = []any{}
 	file_holdfast_v1_policy_proto_msgTypes[8].OneofWrappers = []any{}
 	file_holdfast_v1_policy_proto_msgTypes[13].OneofWrappers = []any{}
+	file_holdfast_v1_policy_proto_msgTypes[14].OneofWrappers = []any{}
 	file_holdfast_v1_policy_proto_msgTypes[19].OneofWrappers = []any{}
+	file_holdfast_v1_policy_proto_msgTypes[25].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -1498,7 +1498,10 @@ type SearchSessionsResponse struct {
 	// Empty on the last page. The work of a call is bounded, so earlier pages can be short or empty.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	// Number of sessions that could not be checked, because the node does not have the key that encrypts their data.
-	Unreadable    uint32 `protobuf:"varint,3,opt,name=unreadable,proto3" json:"unreadable,omitempty"`
+	Unreadable uint32 `protobuf:"varint,3,opt,name=unreadable,proto3" json:"unreadable,omitempty"`
+	// Number of sessions on all pages, as in SessionStats.active. Only on the first page of a search that has no
+	// condition other than type.
+	Total         *float64 `protobuf:"fixed64,4,opt,name=total,proto3,oneof" json:"total,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1550,6 +1553,13 @@ func (x *SearchSessionsResponse) GetNextPageToken() string {
 func (x *SearchSessionsResponse) GetUnreadable() uint32 {
 	if x != nil {
 		return x.Unreadable
+	}
+	return 0
+}
+
+func (x *SearchSessionsResponse) GetTotal() float64 {
+	if x != nil && x.Total != nil {
+		return *x.Total
 	}
 	return 0
 }
@@ -2590,13 +2600,15 @@ const file_holdfast_v1_session_proto_rawDesc = "" +
 	"\tpage_size\x18\n" +
 	" \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\v \x01(\tR\tpageToken\"\x92\x01\n" +
+	"page_token\x18\v \x01(\tR\tpageToken\"\xb7\x01\n" +
 	"\x16SearchSessionsResponse\x120\n" +
 	"\bsessions\x18\x01 \x03(\v2\x14.holdfast.v1.SessionR\bsessions\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x1e\n" +
 	"\n" +
 	"unreadable\x18\x03 \x01(\rR\n" +
-	"unreadable\"\xce\x01\n" +
+	"unreadable\x12\x19\n" +
+	"\x05total\x18\x04 \x01(\x01H\x00R\x05total\x88\x01\x01B\b\n" +
+	"\x06_total\"\xce\x01\n" +
 	"\x15RevokeMatchingRequest\x12\x12\n" +
 	"\x04type\x18\x01 \x01(\tR\x04type\x12\x16\n" +
 	"\x06device\x18\x02 \x01(\tR\x06device\x12A\n" +
@@ -2847,6 +2859,7 @@ func file_holdfast_v1_session_proto_init() {
 	file_holdfast_v1_session_proto_msgTypes[0].OneofWrappers = []any{}
 	file_holdfast_v1_session_proto_msgTypes[1].OneofWrappers = []any{}
 	file_holdfast_v1_session_proto_msgTypes[13].OneofWrappers = []any{}
+	file_holdfast_v1_session_proto_msgTypes[20].OneofWrappers = []any{}
 	file_holdfast_v1_session_proto_msgTypes[28].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{

@@ -1404,6 +1404,12 @@ func (m *SearchSessionsResponse) MarshalToSizedBufferVT(dAtA []byte) (int, error
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.Total != nil {
+		i -= 8
+		binary.LittleEndian.PutUint64(dAtA[i:], uint64(math.Float64bits(float64(*m.Total))))
+		i--
+		dAtA[i] = 0x21
+	}
 	if m.Unreadable != 0 {
 		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Unreadable))
 		i--
@@ -2756,6 +2762,9 @@ func (m *SearchSessionsResponse) SizeVT() (n int) {
 	}
 	if m.Unreadable != 0 {
 		n += 1 + protohelpers.SizeOfVarint(uint64(m.Unreadable))
+	}
+	if m.Total != nil {
+		n += 9
 	}
 	n += len(m.unknownFields)
 	return n

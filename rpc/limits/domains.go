@@ -61,7 +61,7 @@ func (s *policies) putDomain(ctx context.Context, d catalog.Domain) error {
 const envoyPage = 2 << 20
 
 // ListEnvoy implements the service.
-func (s *policies) ListEnvoy(_ context.Context, q *pb.ListEnvoyRequest) (*pb.ListEnvoyResponse, error) {
+func (s *policies) ListEnvoy(ctx context.Context, q *pb.ListEnvoyRequest) (*pb.ListEnvoyResponse, error) {
 	view := s.node.CatalogView()
 	defer view.Close()
 	r, size := &pb.ListEnvoyResponse{}, 0
@@ -74,6 +74,9 @@ func (s *policies) ListEnvoy(_ context.Context, q *pb.ListEnvoyRequest) (*pb.Lis
 		size += len(d.YAML)
 		return true
 	})
+	if err == nil && q.PageToken == "" {
+		r.Total, err = s.total(ctx, catalog.List{Domains: true})
+	}
 	return r, err
 }
 

@@ -1,6 +1,7 @@
 package limits
 
 import (
+	"fmt"
 	"testing"
 
 	"github.com/holdfastdb/holdfast/fsm/catalog"
@@ -26,5 +27,46 @@ func TestListsAreFiltered(t *testing.T) {
 		if r, err := s.ListClients(t.Context(), q); err != nil || len(r.Clients) != want {
 			t.Errorf("%v: got %v, %v; want %d clients", q, r, err, want)
 		}
+	}
+}
+
+func TestPolicyFiltersAreReadLikePolicies(t *testing.T) {
+	s, _ := newPolicies(t)
+	if _, err := s.CreatePolicy(t.Context(), &pb.CreatePolicyRequest{Name: "api", Scope: "ip+client", RateLimit: 5, TimeWindow: 60}); err != nil {
+		t.Fatal(err)
+	}
+	if r, err := s.ListPolicies(t.Context(), &pb.ListPoliciesRequest{Scope: "ip+client"}); err != nil || len(r.Policies) != 1 {
+		t.Errorf("got %v, %v; want the policy", r, err)
+	}
+	for _, q := range []*pb.ListPoliciesRequest{{Scope: "user"}, {Algorithm: "bucket"}} {
+		if r, err := s.ListPolicies(t.Context(), q); err == nil {
+			t.Errorf("%v: got %v, want an error", q, r)
+		}
+	}
+}
+
+func TestListsFromLevel1HaveTotalsAndAreCountedOnce(t *testing.T) {
+	s, n := newPolicies(t)
+	n.shard.Level = 1
+	create(t, s, "web")
+	create(t, s, "api")
+	var clients []string
+	for i := range defaultPage + 1 {
+		clients = append(clients, fmt.Sprint(i))
+	}
+	n.shard.Do(catalog.Call(catalog.OpAssign, catalog.Assign{Policy: "api", Clients: clients}))
+	n.shard.Do(catalog.Call(catalog.OpPutDomain, catalog.Domain{Name: "d", YAML: "domain: d"}))
+	commands := 0
+	n.shard.Level, n.before = 2, func() { commands++ }
+	for range 2 {
+		if r, err := s.ListClients(t.Context(), &pb.ListClientsRequest{PolicyId: "api", PageSize: 1}); int(r.GetTotal()) != len(clients) || commands != 1 {
+			t.Errorf("got %v, %v after %d commands; want a total of %d after 1", r, err, commands, len(clients))
+		}
+	}
+	if r, err := s.ListPolicies(t.Context(), &pb.ListPoliciesRequest{PageSize: 1}); r.GetTotal() != 2 {
+		t.Errorf("got %v, %v; want a total of 2", r, err)
+	}
+	if r, err := s.ListEnvoy(t.Context(), &pb.ListEnvoyRequest{}); r.GetTotal() != 1 {
+		t.Errorf("got %v, %v; want a total of 1", r, err)
 	}
 }

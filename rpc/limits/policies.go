@@ -193,14 +193,26 @@ func (s *policies) ListPolicies(ctx context.Context, q *pb.ListPoliciesRequest) 
 	if _, ok := catalog.ParsePolicyID(q.PageToken); q.PageToken != "" && !ok {
 		return nil, serve.Invalidf("page_token is not a next_page_token of an earlier response")
 	}
+	scope, err := policy.ParseScope(q.Scope)
+	if q.Scope != "" && err != nil {
+		return nil, serve.Invalidf("%v", err)
+	}
+	if _, ok := limits.ParseAlgorithm(q.Algorithm); q.Algorithm != "" && !ok {
+		return nil, serve.Invalidf("algorithm %.64q: use one of %s", q.Algorithm, strings.Join(limits.Algorithms(), ", "))
+	}
 	page, err := serve.AskCatalog[catalog.Policies](ctx, s.node, catalog.Call(catalog.OpListPolicies, catalog.Page{After: q.PageToken, Size: pageSize(q.PageSize)}))
 	if err != nil {
 		return nil, err
 	}
 	r := &pb.ListPoliciesResponse{}
+	if q.PageToken == "" {
+		if r.Total, err = s.total(ctx, catalog.List{}); err != nil {
+			return nil, err
+		}
+	}
 	for i := range page.List {
 		p := policyMessage(&page.List[i])
-		if strings.Contains(p.Name, q.Contains) && (q.Scope == "" || p.Scope == q.Scope) && (q.Algorithm == "" || p.Algorithm == q.Algorithm) {
+		if strings.Contains(p.Name, q.Contains) && (q.Scope == "" || p.Scope == scope) && (q.Algorithm == "" || p.Algorithm == q.Algorithm) {
 			r.Policies = append(r.Policies, p)
 		}
 	}
@@ -422,6 +434,15 @@ func (s *policies) ListClients(ctx context.Context, q *pb.ListClientsRequest) (*
 		return nil, err
 	}
 	r := &pb.ListClientsResponse{}
+	if q.PageToken == "" {
+		p, err := s.get(ctx, q.PolicyId)
+		if err != nil {
+			return nil, err
+		}
+		if r.Total, err = s.total(ctx, catalog.List{ClientsOf: p.Number}); err != nil {
+			return nil, err
+		}
+	}
 	for _, a := range page.List {
 		if !strings.Contains(a.Client, q.Contains) || q.Blocked && !a.Blocked || q.Unlimited && !a.Unlimited {
 			continue

@@ -52,6 +52,11 @@ func (s *service) Search(ctx context.Context, q *pb.SearchSessionsRequest) (*pb.
 		return nil, serve.Invalidf("page_token is not a next_page_token of the same search")
 	}
 	m, size := &pb.SearchSessionsResponse{}, int(min(cmp.Or(q.PageSize, defaultFound), maxFound))
+	if q.PageToken == "" && !oneUser && *f == (filter{kind: f.kind}) {
+		if m.Total, err = s.total(ctx, q.Type); err != nil {
+			return nil, err
+		}
+	}
 	end := time.Now().Add(callTime(ctx))
 	for range maxScans {
 		checked := at
@@ -88,6 +93,21 @@ func (s *service) Search(ctx context.Context, q *pb.SearchSessionsRequest) (*pb.
 	}
 	m.NextPageToken = at.String()
 	return m, nil
+}
+
+// total returns the number of active sessions of a type, or of all types if it is empty.
+func (s *service) total(ctx context.Context, typ string) (*float64, error) {
+	stats, err := s.Stats(ctx, &pb.SessionStatsRequest{})
+	if err != nil {
+		return nil, err
+	}
+	var sum float64
+	for name, n := range stats.Active {
+		if typ == "" || typ == name {
+			sum += n
+		}
+	}
+	return &sum, nil
 }
 
 // foundSession converts a session for the API. It leaves out data that cannot be decrypted, because a sweep would still

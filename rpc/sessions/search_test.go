@@ -11,6 +11,25 @@ import (
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 )
 
+func TestSearchHasATotalOnlyIfItNeedsNoScan(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newSmall(t, nil)
+		defer c.Close()
+		for i, user := range users(9) {
+			c.login(user, func(q *pb.CreateSessionRequest) { q.Type = []string{"web", "api"}[i%2] })
+		}
+		const none = -1
+		for q, want := range map[*pb.SearchSessionsRequest]float64{
+			{PageSize: 1}: 9, {Type: "api"}: 4, {Type: "mobile"}: 0, {UserId: "ann"}: none, {Type: "web", Suspicious: true}: none,
+		} {
+			m, err := c.Search(t.Context(), q)
+			if err != nil || (m.Total == nil) != (want == none) || m.GetTotal() != max(want, 0) {
+				t.Errorf("%v: got %v, %v; want the total %v", q, m, err, want)
+			}
+		}
+	})
+}
+
 func TestSearchFindsEachMatchingSessionOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newSmall(t, nil)

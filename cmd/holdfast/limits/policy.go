@@ -2,6 +2,7 @@ package limits
 
 import (
 	"context"
+	"fmt"
 	"strconv"
 	"strings"
 	"time"
@@ -337,6 +338,9 @@ func newPolicyClients(c *cli.CLI) *cobra.Command {
 				}
 				if r.NextPageToken != "" {
 					t.Add("more: --after " + r.NextPageToken)
+					if r.Total != nil {
+						t.Add(fmt.Sprintf("%d clients in total", *r.Total))
+					}
 				}
 				return c.Print(r, t)
 			})

@@ -69,6 +69,8 @@ func newPolicyDomains(c *cli.CLI) *cobra.Command {
 					}
 					r.Domains, r.NextPageToken = append(r.Domains, page.Domains...), page.NextPageToken
 				}
+				total := uint32(len(r.Domains))
+				r.Total = &total
 				t := &cli.Table{Header: []string{"domain", "size", "imported", "by"}}
 				for _, d := range r.Domains {
 					t.Add(d.Domain, cli.BytesText(float64(len(d.Yaml))), cli.TimeText(d.UpdatedAt), d.Actor)

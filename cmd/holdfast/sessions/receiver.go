@@ -18,7 +18,7 @@ func newReceiver(c *cli.CLI) *cobra.Command {
 			Example: `  holdfast session receiver put chat https://chat.example.com/hooks/logout
   holdfast session receiver put audit https://audit.example.com/in --reasons revoked --reasons suspicious --secret-file secret.txt
   holdfast session receiver put wiki https://wiki.example.com/logout --protocol oidc --issuer https://id.example.com --audience wiki`,
-			Method: service + "PutReceiver", Args: []string{"name", "url"}, Columns: []string{"name", "secret", "missing_shards"},
+			Method: service + "PutReceiver", Args: []string{"name", "url"}, Columns: []string{"name", "missing_shards", "secret"},
 			Flags: map[string]string{
 				"protocol":    "webhook (default), or oidc for OpenID Connect Back-Channel Logout",
 				"reasons":     "only this reason, repeatable: logged_out, revoked, idle, expired, evicted, refresh_reuse, suspicious, erased",

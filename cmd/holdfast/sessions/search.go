@@ -34,6 +34,9 @@ func newSearch(c *cli.CLI) *cobra.Command {
 				}
 				if r.NextPageToken != "" {
 					t.Add("more: --next " + r.NextPageToken)
+					if r.Total != nil {
+						t.Add(fmt.Sprintf("%.0f sessions in total", *r.Total))
+					}
 				}
 				if r.Unreadable > 0 {
 					fmt.Fprintf(c.Stderr, "%d sessions were skipped because their encryption key is missing\n", r.Unreadable)

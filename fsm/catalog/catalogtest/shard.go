@@ -19,6 +19,8 @@ type Failer interface {
 type Shard struct {
 	T   Failer
 	Now fsm.Time
+	// Level is the feature level of the entries, by default fsm.Level.
+	Level int
 	// OpenOnce disables the second machine, for tests with many steps and a different subject.
 	OpenOnce bool
 
@@ -38,7 +40,7 @@ func New(t Failer, typ fsm.Type) *Shard {
 	if err != nil {
 		t.Fatalf("registry: %v", err)
 	}
-	s := &Shard{T: t, Now: Start, reg: reg, kept: new(Memory), stored: new(Memory)}
+	s := &Shard{T: t, Now: Start, Level: fsm.Level, reg: reg, kept: new(Memory), stored: new(Memory)}
 	s.machine = s.open(s.kept)
 	return s
 }
@@ -70,7 +72,7 @@ func (s *Shard) View() kv.View { return s.kept.View() }
 func (s *Shard) Do(call fsm.Call) fsm.Result {
 	s.T.Helper()
 	s.index++
-	e := fsm.Entry{Time: s.Now, Level: fsm.Level, Frames: []fsm.Frame{{Calls: []fsm.Call{call}}}}
+	e := fsm.Entry{Time: s.Now, Level: s.Level, Frames: []fsm.Frame{{Calls: []fsm.Call{call}}}}
 	log := []fsm.LogEntry{{Index: s.index, Term: 1, Data: e.Append(nil)}}
 	before := s.kept.Writes
 	outs := s.apply(s.machine, log)
