@@ -254,12 +254,15 @@ func (s *service) createBatch(ctx context.Context, q *pb.CreateBatchRequest) (*p
 			r.Succeeded++
 		} else {
 			r.Failed++
+			if caller.Named && one.Error.Retryable { // an earlier attempt may have created the link
+				one.Error.Detail += "; repeat the whole batch with the same idempotency key"
+			}
 		}
 	}
 	return r, nil
 }
 
-var errNoTime = serve.Errorf(serve.Unavailable, "the batch ran out of time before this link: send it again")
+var errNoTime = serve.Errorf(serve.Unavailable, "the batch ran out of time before this link")
 
 func (s *service) result(l *pb.Link, err error, o origin) *pb.CreateResult {
 	if err != nil {
