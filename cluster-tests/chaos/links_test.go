@@ -1,0 +1,160 @@
+package chaos
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/links"
+	pb "github.com/holdfastdb/holdfast/rpc/pb/links"
+)
+
+// The visitors use the nodes that survive. A node that dies between counting a click and answering uses up that click.
+func TestAClickLimitIsExactWhenTheLeaderIsKilled(t *testing.T) {
+	const limit, visitors, early = 100, 200, 90
+	c, err := Start(t, Options{Nodes: 3, Shards: 1, Heartbeat: lanTiming})
+	if err != nil {
+		t.Fatal(err)
+	}
+	cl, err := c.Dial(0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
+	defer cancel()
+	if _, err := cl.Links().Create(ctx, &links.CreateRequest{Alias: "offer", LongUrl: "https://shop.example/", MaxClicks: new(uint32(limit))}); err != nil {
+		t.Fatal(err)
+	}
+	var leader *Node
+	for leader == nil {
+		leads, err := c.Leaders(ctx)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for n := range leads {
+			leader = n
+		}
+	}
+	survivors := slices.DeleteFunc(slices.Clone(c.Nodes), func(n *Node) bool { return n == leader })
+	transport := &http.Transport{MaxIdleConnsPerHost: visitors}
+	defer transport.CloseIdleConnections()
+	var passed atomic.Int64
+	visit := func(i int) (again bool) {
+		q, _ := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+survivors[i%2].env.http+"/offer", nil)
+		r, err := transport.RoundTrip(q)
+		if err != nil {
+			t.Errorf("visitor %d: %v", i, err)
+			return false
+		}
+		defer r.Body.Close()
+		switch r.StatusCode {
+		case http.StatusFound:
+			return passed.Add(1) <= limit
+		case http.StatusServiceUnavailable:
+			time.Sleep(50 * time.Millisecond)
+			return true
+		case http.StatusGone:
+		default:
+			t.Errorf("visitor %d: got %s, want 302, 410 or 503", i, r.Status)
+		}
+		return false
+	}
+	// The first answer kills the leader, while other clicks are under way. The early visitors cannot reach the limit, so
+	// the next leader decides on the last clicks.
+	killed := make(chan struct{})
+	kill := sync.OnceFunc(func() { leader.Kill(); close(killed) })
+	var visiting sync.WaitGroup
+	for i := range visitors {
+		visiting.Go(func() {
+			if i < early {
+				visit(i)
+				kill()
+			}
+			<-killed
+			for again := true; again; {
+				again = visit(i)
+			}
+		})
+	}
+	visiting.Wait()
+	l, err := cl.Links().Resolve(ctx, &links.ResolveRequest{ShortCode: "offer"})
+	if err != nil || passed.Load() != limit || l.Clicks != limit {
+		t.Errorf("%d visitors passed and the link has %d clicks (%v), want %d", passed.Load(), l.GetClicks(), err, limit)
+	}
+}
+
+func TestCodesStayUniqueWhileASmallSpaceFillsUpAndNodesAreKilled(t *testing.T) {
+	const wanted, callers, killEvery = 3100, 32, 1000 // there are 3,249 codes of two characters
+	c, err := Start(t, Options{Nodes: 3, Shards: 2, Heartbeat: lanTiming})
+	if err != nil {
+		t.Fatal(err)
+	}
+	cl, err := c.Dial(30 * time.Second)
+	if err != nil {
+		t.Fatal(err)
+	}
+	var (
+		targets          sync.Map // by code
+		created, unknown atomic.Int64
+		faults           sync.Mutex // one node is down at a time
+		working          sync.WaitGroup
+	)
+	for caller := range callers {
+		working.Go(func() {
+			for i := 0; !t.Failed() && created.Load()+unknown.Load() < wanted; i++ {
+				q := &links.CreateRequest{LongUrl: fmt.Sprint("https://shop.example/", caller, "/", i), CodeLength: 2}
+				l, err := cl.Links().Create(t.Context(), q)
+				if errors.Is(err, client.ErrOutcomeUnknown) || errors.Is(err, client.ErrUnavailable) {
+					unknown.Add(1)
+					continue
+				}
+				if err != nil {
+					t.Error(err)
+					return
+				}
+				if other, taken := targets.LoadOrStore(l.ShortCode, q.LongUrl); taken || len(l.ShortCode) != 2 {
+					t.Errorf("code %q was given to %s and %s", l.ShortCode, other, q.LongUrl)
+				}
+				n := created.Add(1)
+				faults.Lock()
+				if n%killEvery == 0 {
+					victim := c.Nodes[n/killEvery%3]
+					victim.Kill()
+					if err := cmp.Or(victim.Start(), victim.WaitReady(recovery)); err != nil {
+						t.Error(err)
+					}
+				}
+				faults.Unlock()
+			}
+		})
+	}
+	working.Wait()
+	var found, others int64
+	for q := (&pb.SearchRequest{PageSize: 1000}); ; {
+		page, err := pb.NewLinksClient(cl.Conn()).Search(t.Context(), q)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, l := range page.Links {
+			if want, _ := targets.Load(l.ShortCode); want == l.LongUrl {
+				found++
+			} else {
+				others++
+			}
+		}
+		if q.PageToken = page.NextPageToken; q.PageToken == "" {
+			break
+		}
+	}
+	if found != created.Load() || found < wanted*9/10 || others > unknown.Load() {
+		t.Errorf("%d of %d acknowledged links have their codes, and there are %d other links after %d errors", found, created.Load(), others, unknown.Load())
+	}
+}
