@@ -85,6 +85,7 @@ bench: ## compare Holdfast with etcd and Redis and update docs/benchmarks.md (20
 	cd bench && go build -o ../bin/holdfast-bench .
 	cd bench && ../bin/holdfast-bench -out ../docs/benchmarks.md $(BENCH_FLAGS)
 	cd bench && ../bin/holdfast-bench -out ../docs/benchmarks.md -work sessions $(BENCH_FLAGS)
+	cd bench && ../bin/holdfast-bench -out ../docs/benchmarks.md -work links $(BENCH_FLAGS)
 
 .PHONY: pgo
 pgo: build ## profile three nodes under load; the compiler uses the result, cmd/holdfast/default.pgo

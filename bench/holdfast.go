@@ -21,6 +21,7 @@ type holdfastPeer struct {
 	nodes       []*process
 	client      *client.Client
 	limits      *client.Limits
+	redirect    string // the public address of the first node
 	names       []string
 	tokens, ids []string // of the sessions that fill has created
 }
@@ -39,7 +40,7 @@ func startHoldfast(ctx context.Context, dir string, shards int) (_ *holdfastPeer
 			p.close()
 		}
 	}()
-	addrs, err := freeAddrs(12)
+	addrs, err := freeAddrs(13)
 	if err != nil {
 		return nil, err
 	}
@@ -50,7 +51,8 @@ func startHoldfast(ctx context.Context, dir string, shards int) (_ *holdfastPeer
 			"--grpc", a[0], "--http", a[1], "--peer", a[2], "--gossip", a[3], "--shards", strconv.Itoa(shards), "--log-level", "warn",
 		}
 		if i == 0 {
-			args = append(args, "--bootstrap")
+			p.redirect = addrs[12]
+			args = append(args, "--bootstrap", "--redirect", p.redirect)
 		} else {
 			args = append(args, "--join", addrs[3])
 		}

@@ -33,7 +33,7 @@ type settings struct {
 	duration, warmup time.Duration
 	rounds           int
 	systems          []string
-	shards           int
+	shards, links    int
 }
 
 func run(ctx context.Context, args []string) error {
@@ -46,13 +46,18 @@ func run(ctx context.Context, args []string) error {
 	flags.DurationVar(&s.warmup, "warmup", 2*time.Second, "how long to run before each measurement")
 	flags.IntVar(&s.rounds, "rounds", 3, "number of measurements of each system; the result is the median")
 	flags.IntVar(&s.shards, "shards", 8, "number of shards of the Holdfast cluster")
-	work := flags.String("work", "limits", "what to measure: limits or sessions")
-	systems := flags.String("systems", "holdfast,etcd,redis", "systems to measure, in this order")
+	flags.IntVar(&s.links, "links", manyKeys, "with -work links: number of links to visit")
+	bare := flags.String("serve-302", "", "internal: answer all HTTP requests to `ADDR` with a redirect")
+	work := flags.String("work", "limits", "what to measure: limits, sessions or links")
+	systems := flags.String("systems", "holdfast,etcd,redis", "systems to measure, in this order; not for links")
 	if err := flags.Parse(args); err != nil {
 		return err
 	}
 	if *serve >= 0 {
 		return serveEtcd(ctx, *serve, 3, s.dir)
+	}
+	if *bare != "" {
+		return serve302(ctx, *bare)
 	}
 	s.systems = strings.Split(*systems, ",")
 	if s.dir == "" {
@@ -63,10 +68,15 @@ func run(ctx context.Context, args []string) error {
 		defer func() { _ = os.RemoveAll(temporary) }()
 		s.dir = temporary
 	}
-	if *work == "sessions" {
+	switch *work {
+	case "limits":
+		return s.measure(ctx)
+	case "sessions":
 		return s.measureSessions(ctx)
+	case "links":
+		return s.measureLinks(ctx)
 	}
-	return s.measure(ctx)
+	return fmt.Errorf("unknown work %q: use limits, sessions or links", *work)
 }
 
 // manyKeys is the number of clients or sessions in the measurements.

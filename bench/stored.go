@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"crypto/sha256"
+	"encoding/base64"
 	"encoding/binary"
 	"path/filepath"
 	"strconv"
@@ -10,13 +11,15 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/limits"
+	"github.com/holdfastdb/holdfast/fsm/links"
 	"github.com/holdfastdb/holdfast/fsm/sessions"
+	pb "github.com/holdfastdb/holdfast/rpc/pb/links"
 	"github.com/holdfastdb/holdfast/storage"
 )
 
 // bytesPerCounter returns the size of a rate-limit counter on disk.
 func bytesPerCounter(ctx context.Context, dir string) (float64, error) {
-	return bytesStored(ctx, filepath.Join(dir, "counters"), limits.Type(), limits.OpTake, func(i int) []byte {
+	return bytesStored(ctx, filepath.Join(dir, "counters"), limits.Type(), limits.OpTake, manyKeys, func(i int) []byte {
 		q := limits.TakeRequest{Weight: 1, Limits: []limits.Limit{{
 			Policy: 1, Params: limits.Params{Algorithm: limits.TokenBucket, Rate: 100, Burst: 100, Window: 3_600_000},
 		}}}
@@ -29,7 +32,7 @@ func bytesPerCounter(ctx context.Context, dir string) (float64, error) {
 // bytesPerSession returns the size of a session on disk.
 func bytesPerSession(ctx context.Context, dir string) (float64, error) {
 	const hour = 3600 * 1000
-	return bytesStored(ctx, filepath.Join(dir, "sessions"), sessions.Type(), sessions.OpCreate, func(i int) []byte {
+	return bytesStored(ctx, filepath.Join(dir, "sessions"), sessions.Type(), sessions.OpCreate, manyKeys, func(i int) []byte {
 		sum := sha256.Sum256(binary.BigEndian.AppendUint64(nil, uint64(i)))
 		q := sessions.CreateRequest{
 			User: sessions.NewUserKey(binary.BigEndian.Uint16(sum[:]), strconv.Itoa(i)), Kind: sessions.Web, Idle: hour / 2, Life: 12 * hour,
@@ -40,9 +43,24 @@ func bytesPerSession(ctx context.Context, dir string) (float64, error) {
 	})
 }
 
-// bytesStored applies a million commands to a state machine on disk, and returns the size per command after compaction.
-func bytesStored(ctx context.Context, dir string, typ fsm.Type, op uint8, request func(i int) []byte) (float64, error) {
-	const commands, batch = 1_000_000, 500
+// bytesPerLink returns the size of a link on disk, with its URL and without clicks. Each user has 100 links.
+func bytesPerLink(ctx context.Context, dir string, n int) (float64, error) {
+	return bytesStored(ctx, filepath.Join(dir, "links"), links.Type(), links.OpInsert, n, func(i int) []byte {
+		q := pb.Insert{Link: &pb.Link{ShortCode: codeOf(i), LongUrl: longURL(i), UserId: "user-" + strconv.Itoa(i/100)}}
+		body, _ := q.MarshalVT() // never fails
+		return body
+	})
+}
+
+// codeOf returns a short code that looks random.
+func codeOf(i int) string {
+	sum := sha256.Sum256(binary.BigEndian.AppendUint64(nil, uint64(i)))
+	return base64.RawURLEncoding.EncodeToString(sum[:])[:7]
+}
+
+// bytesStored applies commands to a state machine on disk, and returns the size per command after compaction.
+func bytesStored(ctx context.Context, dir string, typ fsm.Type, op uint8, commands int, request func(i int) []byte) (float64, error) {
+	const batch = 500
 	engine, err := storage.Open(storage.Options{Dir: dir})
 	if err != nil {
 		return 0, err
@@ -59,7 +77,7 @@ func bytesStored(ctx context.Context, dir string, typ fsm.Type, op uint8, reques
 	}
 	const start = 1_700_000_000_000
 	for i := 0; i < commands; i += batch {
-		f := fsm.Frame{Calls: make([]fsm.Call, batch)}
+		f := fsm.Frame{Calls: make([]fsm.Call, min(batch, commands-i))}
 		for j := range f.Calls {
 			f.Calls[j] = fsm.Call{Type: typ.ID, Op: op, Body: request(i + j)}
 		}
@@ -75,5 +93,5 @@ func bytesStored(ctx context.Context, dir string, typ fsm.Type, op uint8, reques
 		return 0, err
 	}
 	size, err := shard.Size()
-	return float64(size) / commands, err
+	return float64(size) / float64(commands), err
 }

@@ -55,6 +55,8 @@ var workloads = map[string]struct {
 	"limit-lease":      {benchLease, 16}, // leases are for hot keys
 	"session-validate": {benchValidate, 10_000},
 	"session-create":   {benchCreate, 100_000},
+	"link-create":      {benchLinkCreate, 10_000},
+	"link-redirect":    {benchRedirect, 10_000},
 }
 
 func workloadNames() []string { return slices.Sorted(maps.Keys(workloads)) }
@@ -70,12 +72,15 @@ Workloads:
   limit-check        rate-limit checks, each replicated before it is answered
   limit-lease        rate-limit checks answered locally, from tokens leased in bulk
   session-validate   validations of --keys sessions; with --cached, answered from a local cache
-  session-create     logins of --keys users`,
+  session-create     logins of --keys users
+  link-create        new short links with random codes
+  link-redirect      visits of --keys short links, on the HTTP ports of all nodes`,
 		Example: `  holdfast bench limit-check --clients 256 --duration 10s
   holdfast bench limit-check --clients 1 -o json
   holdfast bench limit-check --rate 20000        measure latency at a fixed load
   holdfast bench session-validate --clients 256
-  holdfast bench session-validate --cached 500ms`,
+  holdfast bench session-validate --cached 500ms
+  holdfast bench link-redirect --keys 1          measure one viral link`,
 		Args:      cobra.ExactArgs(1),
 		ValidArgs: workloadNames(),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -87,7 +92,7 @@ Workloads:
 	}
 	f := cmd.Flags()
 	f.IntVar(&r.clients, "clients", 64, "number of concurrent callers")
-	f.IntVar(&r.keys, "keys", 0, "number of different clients, sessions or users (default 10000; 16 for limit-lease, 100000 for session-create)")
+	f.IntVar(&r.keys, "keys", 0, "number of different clients, sessions, users or links (default 10000; 16 for limit-lease, 100000 for session-create)")
 	f.DurationVar(&r.duration, "duration", 10*time.Second, "how long to measure")
 	f.DurationVar(&r.warmup, "warmup", 2*time.Second, "how long to run before measuring")
 	f.Float64Var(&r.zipf, "zipf", 0, "Zipf exponent for the choice of keys, greater than 1; 0 chooses all keys equally often")

@@ -27,3 +27,16 @@ func TestBenchDeletesItsSessions(t *testing.T) {
 		t.Errorf("got %v sessions after the benchmark, want %v as before", after, before)
 	}
 }
+
+func TestBenchDeletesItsLinks(t *testing.T) {
+	for _, name := range []string{"link-create", "link-redirect"} {
+		out := shell.Must(t, strings.Fields("bench "+name+" --keys 20 --clients 4 --warmup 0s --duration 500ms -o json")...)
+		var r benchResult
+		if err := json.Unmarshal([]byte(out), &r); err != nil || r.Ops == 0 || r.Errors+r.Unknown > 0 {
+			t.Errorf("bench %s: %s", name, out)
+		}
+	}
+	if out := shell.Must(t, "link", "list", "-o", "json"); strings.Contains(out, "bench-") {
+		t.Errorf("links are left after the benchmark: %s", out)
+	}
+}

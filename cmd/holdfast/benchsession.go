@@ -12,7 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/load"
 )
 
-// userNames returns names that no other run uses, so that the cleanup deletes only sessions of this run.
+// userNames returns names that no other run uses, so that the cleanup deletes only the data of this run.
 func userNames(n int) []string {
 	run := "bench-" + strconv.FormatInt(time.Now().UnixNano(), 36) + "-"
 	names := make([]string, n)
@@ -22,7 +22,7 @@ func userNames(n int) []string {
 	return names
 }
 
-// preparers is the number of concurrent calls that create sessions before the measurement and delete them after it.
+// preparers is the number of concurrent calls that create sessions or links before the measurement and delete them after it.
 const preparers = 256
 
 // each calls do concurrently for every i from 0 to n-1. It stops at the first error and returns it.

@@ -1,0 +1,69 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strconv"
+
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/load"
+	"github.com/holdfastdb/holdfast/rpc/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/rpc/pb/links"
+)
+
+func benchLink(user string, key int) *pb.CreateRequest {
+	return &pb.CreateRequest{UserId: user, LongUrl: "https://example.com/articles/" + strconv.Itoa(key)}
+}
+
+func eraseLinks(ctx context.Context, cl *client.Client, user string) error {
+	for {
+		r, err := pb.NewLinksClient(cl.Conn()).EraseUser(ctx, &pb.EraseUserRequest{UserId: user})
+		if err != nil {
+			return fmt.Errorf("delete the benchmark's links, which belong to user %s: %w", user, err)
+		}
+		if !r.More {
+			return nil
+		}
+	}
+}
+
+// benchLinkCreate creates links with random codes. The keys of the workload are targets.
+func benchLinkCreate(_ context.Context, cl *client.Client, _ *benchRun) (load.Work, func(context.Context) error, error) {
+	user, links := userNames(1)[0], cl.Links()
+	return func(ctx context.Context, _, key int) error {
+		_, err := links.Create(ctx, benchLink(user, key))
+		return err
+	}, func(ctx context.Context) error { return eraseLinks(ctx, cl, user) }, nil
+}
+
+// benchRedirect visits links that it creates first. The callers are spread over the HTTP ports of all nodes.
+func benchRedirect(ctx context.Context, cl *client.Client, r *benchRun) (load.Work, func(context.Context) error, error) {
+	status, err := holdfastpb.NewClusterClient(cl.Conn()).Status(ctx, &holdfastpb.ClusterStatusRequest{})
+	if err != nil {
+		return nil, nil, err
+	}
+	var addrs []string
+	for _, n := range status.Nodes {
+		if n.State == "up" && n.HttpAddr != "" {
+			addrs = append(addrs, n.HttpAddr)
+		}
+	}
+	if len(addrs) == 0 {
+		return nil, nil, errors.New("no node with an HTTP port is up: see holdfast cluster status")
+	}
+	user, codes := userNames(1)[0], make([]string, r.keys)
+	err = each(ctx, r.keys, func(ctx context.Context, i int) error {
+		l, err := cl.Links().Create(ctx, benchLink(user, i))
+		codes[i] = l.GetShortCode()
+		return err
+	})
+	if err != nil {
+		return nil, nil, errors.Join(fmt.Errorf("create the benchmark's links: %w", err), eraseLinks(context.WithoutCancel(ctx), cl, user))
+	}
+	visit, stop := load.Redirects(addrs, codes, r.clients)
+	return visit, func(ctx context.Context) error {
+		stop()
+		return eraseLinks(ctx, cl, user)
+	}, nil
+}
