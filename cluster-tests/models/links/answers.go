@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"strings"
 
 	"google.golang.org/protobuf/proto"
 
@@ -60,6 +61,9 @@ func (*model) Compare(op *history.Op, done []models.Execution) error {
 		return nil
 	}
 	want := out.Link
+	if strings.HasSuffix(got.ShortUrl, "/"+want.ShortCode) { // the host is that of some node
+		want.ShortUrl = got.ShortUrl
+	}
 	want.HasPassword, want.Private = want.Private.PasswordHash != "", nil
 	want.Active, want.RedirectStatus = cmp.Or(want.Active, new(true)), cmp.Or(want.RedirectStatus, 302)
 	if !proto.Equal(got, want) {
