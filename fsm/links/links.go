@@ -87,6 +87,9 @@ func outcome(l *pb.Link, now fsm.Time) *pb.Outcome {
 func ErrTaken(code string) error { return fsm.Errorf(fsm.Conflict, "the code %+q is taken", code) }
 
 func insert(tx *fsm.Tx, q *pb.Insert) (*pb.Outcome, error) {
+	if q.Found != nil {
+		return &pb.Outcome{Link: q.Found}, nil
+	}
 	l := q.Link
 	if l.ShortCode != "" {
 		switch old, err := links.Get(tx, codeKey(l.Domain, l.ShortCode)); {

@@ -53,6 +53,9 @@ func rename(l *pb.Link, q *pb.Edit) error {
 	if q.Update.Alias == nil {
 		return nil
 	}
+	if l.TakedownReason != "" { // its code would be free for a new link to the same target
+		return fsm.Errorf(fsm.Conflict, "cannot rename %+q: it is taken down", l.ShortCode)
+	}
 	if l.Private.Epoch != q.Epoch {
 		return fsm.Errorf(fsm.Conflict, "cannot rename %+q: another request renamed it or asked for the same code; try again", l.ShortCode)
 	}

@@ -97,7 +97,12 @@ func TestAnUpdateDoesNotUndoATakedown(t *testing.T) {
 		for _, tt := range []struct {
 			method, path, body string
 			want               int
-		}{{"POST", "/takedown", "", 410}, {"PATCH", "", `{"active": true}`, 410}, {"POST", "/takedown", `{"lift": true}`, 302}} {
+		}{
+			{"POST", "/takedown", "", 410},
+			{"PATCH", "", `{"active": true}`, 410},
+			{"PATCH", "", `{"alias": "aside"}`, 410},
+			{"POST", "/takedown", `{"lift": true}`, 302},
+		} {
 			c.REST(tt.method, "/api/v1/links/docs"+tt.path, tt.body)
 			if code, _ := follow(c, "/docs"); code != tt.want {
 				t.Errorf("after %s %s %s: got status %d, want %d", tt.method, tt.path, tt.body, code, tt.want)

@@ -103,8 +103,9 @@ func (s *service) insert(ctx context.Context, r *shards.Request, q *pb.CreateReq
 	}
 	slot := uint16(r.ID)
 	if c.Reuse {
-		if found, err := find(ctx, l); err != nil || found != nil {
-			return found, err
+		// With an idempotency key, the answer must come from a command: a repeated request may find another link.
+		if c.Found, err = find(ctx, l); err != nil || c.Found != nil && serve.IdempotencyKey(ctx) == "" {
+			return c.Found, err
 		}
 		// Concurrent requests for the same link meet in this shard, which looks again before it creates one.
 		slot = uint16(xxh3.HashString(links.ReuseTerm(l)))
@@ -193,7 +194,7 @@ func (s *service) createBatch(ctx context.Context, q *pb.CreateBatchRequest) (*p
 	if len(q.Links) == 0 || len(q.Links) > maxBatch {
 		return nil, serve.Invalidf("the batch has %d links: send 1 to %d", len(q.Links), maxBatch)
 	}
-	caller, err := serve.CallerOf(ctx, s.node, q)
+	caller, err := s.callerOf(ctx, q)
 	if err != nil {
 		return nil, err
 	}

@@ -8,6 +8,7 @@ import (
 	"sync"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
@@ -210,6 +211,26 @@ func TestPlainLinksWorkDuringAnUpgrade(t *testing.T) {
 					t.Errorf("the command %s entered the log, and would stop an older node", op.Name)
 				}
 			}
+		}
+	})
+}
+
+func TestARepeatedRequestReusesTheSameLink(t *testing.T) {
+	inCluster(t, func(t *testing.T, _ *servetest.Cluster, client pb.LinksClient) {
+		for _, key := range []string{"creates", "finds"} {
+			first, err := client.Create(withKey(t.Context(), key), &pb.CreateRequest{LongUrl: longURL, Reuse: true})
+			if err != nil {
+				t.Fatal(err)
+			}
+			time.Sleep(time.Second)
+			mustCreate(t, client, &pb.CreateRequest{}) // a newer link to the same target
+			again, err := client.Create(withKey(t.Context(), key), &pb.CreateRequest{LongUrl: longURL, Reuse: true})
+			if again.GetShortCode() != first.ShortCode {
+				t.Errorf("key %s: got %q and error %v, want %q", key, again.GetShortCode(), err, first.ShortCode)
+			}
+		}
+		if got := totalLinks(t, client); got != 3 {
+			t.Errorf("got %d links, want 3", got)
 		}
 	})
 }

@@ -115,7 +115,7 @@ func open(env serve.Env) (*serve.Service, error) {
 
 // begin starts the commands of a request.
 func (s *service) begin(ctx context.Context, q proto.Message) (*shards.Request, error) {
-	c, err := serve.CallerOf(ctx, s.node, q)
+	c, err := s.callerOf(ctx, q)
 	return shards.Begin(s.node, c), err
 }
 

@@ -145,6 +145,9 @@ func (m *model) leaveFirstCode(l *pb.Link) {
 }
 
 func (m *model) insert(at *models.Moment, q *pb.Insert) (*pb.Outcome, error) {
+	if q.Found != nil {
+		return &pb.Outcome{Link: q.Found}, nil
+	}
 	l := q.Link
 	if l.ShortCode != "" {
 		switch old, pointer, _ := m.find(at, &pb.Address{Domain: l.Domain, Code: l.ShortCode}); {
@@ -211,7 +214,7 @@ func (m *model) edit(at *models.Moment, q *pb.Edit) (*pb.Outcome, error) {
 		return out, err
 	}
 	if alias := q.Update.GetAlias(); alias != "" {
-		if q.Epoch != l.Private.Epoch {
+		if q.Epoch != l.Private.Epoch || l.TakedownReason != "" {
 			return nil, errConflict
 		}
 		m.leaveFirstCode(l)

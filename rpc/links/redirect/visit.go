@@ -36,6 +36,7 @@ type visit struct {
 	domain   *pb.Domain
 	key      cache.Key
 	password string // from a submitted form
+	unlocked string // the hash that the password has matched
 	preview  bool
 	metered  bool // the limit on misses applies
 	level1   bool // the cluster cannot count clicks yet
@@ -71,6 +72,11 @@ func (s *Site) Serve(w http.ResponseWriter, r *http.Request, public bool) {
 	if path == "" && v.leave(v.domain.RootUrl, "root") {
 		return
 	}
+	v.answer()
+}
+
+// answer reads the link and follows it.
+func (v *visit) answer() {
 	if l, err := v.find(); err != nil {
 		v.fail(err)
 	} else {
@@ -102,7 +108,7 @@ var errNoLink = fsm.Errorf(fsm.NotFound, "no link can have this address")
 
 func (v *visit) find() (*cache.Link, error) {
 	// A copy does not know whether clicks are left. That does not matter if admit is the next step.
-	if l := v.cache.Get(v.key, v.now); l != nil && (!l.Limited() || !v.looksOnly() && l.PasswordHash() == "") {
+	if l := v.cache.Get(v.key, v.now); l != nil && (!l.Limited() || !v.looksOnly() && l.PasswordHash() == v.unlocked) {
 		return l, nil
 	}
 	if v.key.Code == "" || serve.CheckLongText("code", v.key.Code, domains.MaxAlias) != nil {
@@ -152,7 +158,11 @@ func (v *visit) follow(l *cache.Link) {
 	case v.preview && (l.Limited() || l.PasswordHash() != ""):
 		v.showPreview("")
 		return
-	case l.PasswordHash() != "" && !v.unlock(l.PasswordHash()):
+	case l.PasswordHash() != "" && l.PasswordHash() != v.unlocked:
+		if v.unlock(l.PasswordHash()) { // this can take seconds, in which the link may expire or be taken down
+			v.unlocked, v.now = l.PasswordHash(), time.Now()
+			v.answer()
+		}
 		return
 	}
 	switch to := v.location(l); {

@@ -26,11 +26,15 @@ const shop = "https://shop.example/"
 type network struct {
 	serve.Node
 	noQueries, noBroadcasts atomic.Bool
+	afterQuery              atomic.Pointer[func()] // called once
 }
 
 func (n *network) Query(ctx context.Context, shard uint32, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 	if n.noQueries.Load() {
 		return nil, fsm.Applied{}, fsm.ErrNotLeader
+	}
+	if f := n.afterQuery.Swap(nil); f != nil {
+		defer (*f)()
 	}
 	return n.Node.Query(ctx, shard, calls)
 }
@@ -123,6 +127,14 @@ func TestTakedownHoldsWhenItReturns(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestTakedownHoldsForVisitorsWhosePasswordIsBeingChecked(t *testing.T) {
+	run(t, serve.LinkOptions{}, func(_ *testing.T, s *site) {
+		s.create("docs", `"password": "x"`)
+		s.net.afterQuery.Store(new(func() { s.api("POST", "links/docs/takedown", "{}", 200) }))
+		s.expect("POST /docs password=x", 410, "")
+	})
 }
 
 func TestRenamedLinksFollowTheirHomeShard(t *testing.T) {

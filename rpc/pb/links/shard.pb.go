@@ -163,9 +163,11 @@ func (x *Outcome) GetCounted() bool {
 type Insert struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Its short_code is the alias. If that is empty, the link gets the first free one of drawn.
-	Link          *Link    `protobuf:"bytes,1,opt,name=link,proto3" json:"link,omitempty"`
-	Drawn         []string `protobuf:"bytes,2,rep,name=drawn,proto3" json:"drawn,omitempty"`
-	Reuse         bool     `protobuf:"varint,3,opt,name=reuse,proto3" json:"reuse,omitempty"`
+	Link  *Link    `protobuf:"bytes,1,opt,name=link,proto3" json:"link,omitempty"`
+	Drawn []string `protobuf:"bytes,2,rep,name=drawn,proto3" json:"drawn,omitempty"`
+	Reuse bool     `protobuf:"varint,3,opt,name=reuse,proto3" json:"reuse,omitempty"`
+	// A link of any shard that the request reuses. The command only returns it, so that a repeated request gets it too.
+	Found         *Link `protobuf:"bytes,4,opt,name=found,proto3" json:"found,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -219,6 +221,13 @@ func (x *Insert) GetReuse() bool {
 		return x.Reuse
 	}
 	return false
+}
+
+func (x *Insert) GetFound() *Link {
+	if x != nil {
+		return x.Found
+	}
+	return nil
 }
 
 // Edit changes a link.
@@ -977,11 +986,12 @@ const file_holdfast_links_v1_shard_proto_rawDesc = "" +
 	"\x04link\x18\x01 \x01(\v2\x17.holdfast.links.v1.LinkR\x04link\x124\n" +
 	"\apointer\x18\x02 \x01(\v2\x1a.holdfast.links.v1.PointerR\apointer\x12\x1a\n" +
 	"\brevision\x18\x03 \x01(\x04R\brevision\x12\x18\n" +
-	"\acounted\x18\x04 \x01(\bR\acounted\"a\n" +
+	"\acounted\x18\x04 \x01(\bR\acounted\"\x90\x01\n" +
 	"\x06Insert\x12+\n" +
 	"\x04link\x18\x01 \x01(\v2\x17.holdfast.links.v1.LinkR\x04link\x12\x14\n" +
 	"\x05drawn\x18\x02 \x03(\tR\x05drawn\x12\x14\n" +
-	"\x05reuse\x18\x03 \x01(\bR\x05reuse\"\x8a\x02\n" +
+	"\x05reuse\x18\x03 \x01(\bR\x05reuse\x12-\n" +
+	"\x05found\x18\x04 \x01(\v2\x17.holdfast.links.v1.LinkR\x05found\"\x8a\x02\n" +
 	"\x04Edit\x124\n" +
 	"\aaddress\x18\x01 \x01(\v2\x1a.holdfast.links.v1.AddressR\aaddress\x128\n" +
 	"\x06update\x18\x02 \x01(\v2 .holdfast.links.v1.UpdateRequestR\x06update\x12(\n" +
@@ -1077,19 +1087,20 @@ var file_holdfast_links_v1_shard_proto_depIdxs = []int32{
 	16, // 1: holdfast.links.v1.Outcome.link:type_name -> holdfast.links.v1.Link
 	17, // 2: holdfast.links.v1.Outcome.pointer:type_name -> holdfast.links.v1.Pointer
 	16, // 3: holdfast.links.v1.Insert.link:type_name -> holdfast.links.v1.Link
-	0,  // 4: holdfast.links.v1.Edit.address:type_name -> holdfast.links.v1.Address
-	18, // 5: holdfast.links.v1.Edit.update:type_name -> holdfast.links.v1.UpdateRequest
-	17, // 6: holdfast.links.v1.Claim.pointer:type_name -> holdfast.links.v1.Pointer
-	0,  // 7: holdfast.links.v1.Admit.address:type_name -> holdfast.links.v1.Address
-	0,  // 8: holdfast.links.v1.Erased.renamed:type_name -> holdfast.links.v1.Address
-	0,  // 9: holdfast.links.v1.Changes.changed:type_name -> holdfast.links.v1.Address
-	16, // 10: holdfast.links.v1.Terms.links:type_name -> holdfast.links.v1.Link
-	16, // 11: holdfast.links.v1.Scanned.links:type_name -> holdfast.links.v1.Link
-	12, // [12:12] is the sub-list for method output_type
-	12, // [12:12] is the sub-list for method input_type
-	12, // [12:12] is the sub-list for extension type_name
-	12, // [12:12] is the sub-list for extension extendee
-	0,  // [0:12] is the sub-list for field type_name
+	16, // 4: holdfast.links.v1.Insert.found:type_name -> holdfast.links.v1.Link
+	0,  // 5: holdfast.links.v1.Edit.address:type_name -> holdfast.links.v1.Address
+	18, // 6: holdfast.links.v1.Edit.update:type_name -> holdfast.links.v1.UpdateRequest
+	17, // 7: holdfast.links.v1.Claim.pointer:type_name -> holdfast.links.v1.Pointer
+	0,  // 8: holdfast.links.v1.Admit.address:type_name -> holdfast.links.v1.Address
+	0,  // 9: holdfast.links.v1.Erased.renamed:type_name -> holdfast.links.v1.Address
+	0,  // 10: holdfast.links.v1.Changes.changed:type_name -> holdfast.links.v1.Address
+	16, // 11: holdfast.links.v1.Terms.links:type_name -> holdfast.links.v1.Link
+	16, // 12: holdfast.links.v1.Scanned.links:type_name -> holdfast.links.v1.Link
+	13, // [13:13] is the sub-list for method output_type
+	13, // [13:13] is the sub-list for method input_type
+	13, // [13:13] is the sub-list for extension type_name
+	13, // [13:13] is the sub-list for extension extendee
+	0,  // [0:13] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_links_v1_shard_proto_init() }
