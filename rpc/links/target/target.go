@@ -6,17 +6,42 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
+	neturl "net/url"
+	"regexp"
 	"strings"
 	"unicode"
 	"unicode/utf8"
 
 	"github.com/nlnwa/whatwg-url/url"
+	"golang.org/x/net/idna"
 )
 
 // MaxBytes is the maximum length of a URL. Many proxies refuse longer headers.
 const MaxBytes = 8192
 
 var errURL = errors.New("use an http or https URL with a valid host and port, such as https://example.com/page")
+
+var parser = url.NewParser(url.WithPreParseHostFunc(refuseMisread))
+
+// misread matches hosts that the library, unlike browsers, turns into other hosts: those with repeated brackets, and
+// those that look like IPv4 addresses but have signs. It would read -1 as 255.255.255.255.
+var misread = regexp.MustCompile(`\[\[|\]\]|(^|\.)(0?[+-]\d+|0x[+-][\da-f]+)(\.(\d+|0x[\da-f]*))*\.?$`)
+
+// refuseMisread replaces a host that the library would misread by one that it refuses.
+func refuseMisread(_ *url.Url, host string) string {
+	name, _ := neturl.PathUnescape(host) // the library reports the errors of both steps
+	name, _ = idna.Lookup.ToUnicode(name)
+	if strings.ContainsAny(name, "[+-") && misread.MatchString(name) {
+		return "<"
+	}
+	return host
+}
+
+// inDNS reports whether a host has a length that the DNS allows, and no empty label.
+func inDNS(host string) bool {
+	host = strings.TrimRight(host, ".")
+	return len(host) <= maxName && !strings.Contains("."+host+".", "..")
+}
 
 // Canonical returns the canonical form of an http or https URL, which is printable ASCII. Errors do not contain the URL.
 func Canonical(text string) (string, error) {
@@ -29,8 +54,8 @@ func Canonical(text string) (string, error) {
 	case strings.ContainsFunc(text, unicode.IsControl):
 		return "", errors.New("remove the control characters, such as line breaks")
 	}
-	u, err := url.Parse(text)
-	if err != nil || u.Scheme() != "http" && u.Scheme() != "https" || strings.Trim(u.Hostname(), ".") == "" {
+	u, err := parser.Parse(text)
+	if err != nil || u.Scheme() != "http" && u.Scheme() != "https" || !inDNS(u.Hostname()) {
 		return "", errURL
 	}
 	if u.Username() != "" || u.Password() != "" {
@@ -72,8 +97,7 @@ const maxName = 253
 func HostName(text string) (string, error) {
 	canonical, err := Canonical("http://" + text)
 	host, _ := Host(canonical)
-	if err != nil || strings.ContainsAny(text, `/\?#@:`) || len(host) > maxName || strings.Contains("."+host, "..") ||
-		strings.Trim(host, "abcdefghijklmnopqrstuvwxyz0123456789-_.") != "" {
+	if err != nil || strings.ContainsAny(text, `/\?#@:`) || strings.Trim(host, "abcdefghijklmnopqrstuvwxyz0123456789-_.") != "" {
 		return "", errors.New("use a host name without scheme, port and path, such as go.example.com")
 	}
 	return host, nil

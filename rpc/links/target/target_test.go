@@ -64,6 +64,18 @@ func TestAHostHasOneSpelling(t *testing.T) {
 	}
 }
 
+func TestAnImpossibleHostDoesNotBecomeAnotherHost(t *testing.T) {
+	for host, valid := range map[string]bool{
+		"-1": false, "+1.2": false, "1.%2D2.3.": false, "0X-A": false, "－１": false, "[[::1]]": false, "[::1]]": false,
+		"xn--.a": false, strings.Repeat("ü", 4000): false,
+		"0-1.example": true, "a-1": true, "10-0-0-1.de": true, "a_b.example.": true, "[::1]": true,
+	} {
+		if got, err := Canonical("http://" + host); (err == nil) != valid {
+			t.Errorf("%.20s: got %.40q and error %v, want valid: %t", host, got, err, valid)
+		}
+	}
+}
+
 func TestAHostNameIsNothingButAName(t *testing.T) {
 	for text, want := range map[string]string{
 		"Go.Example.": "go.example", "bücher.example": "xn--bcher-kva.example",
