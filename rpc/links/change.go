@@ -28,7 +28,7 @@ func (s *service) beginAt(ctx context.Context, q proto.Message, domain, code str
 // change executes a command on the link at an address, and returns when the change applies on all live nodes.
 func (s *service) change(ctx context.Context, r *shards.Request, a *pb.Address, op uint8, c shards.Message) (*pb.Link, error) {
 	out, err := r.At(ctx, a, op, c)
-	if err != nil {
+	if err != nil || out.Link == nil { // the link was deleted at feature level 1, when nodes had no copies
 		return nil, err
 	}
 	shard, err := shards.Home(s.node, out.Link)

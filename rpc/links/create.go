@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"math/rand/v2"
 	"slices"
 	"time"
 
@@ -61,22 +60,18 @@ func (s *service) create(ctx context.Context, q *pb.CreateRequest) (*pb.Link, er
 	if err != nil {
 		return nil, err
 	}
+	r, err := s.begin(ctx, q)
+	if err != nil {
+		return nil, err
+	}
 	if s.upgrading() {
 		return runLevel1(ctx, s.node, q, func(q *pb.CreateRequest, o origin) (serve.Step, error) {
-			slot := uint16(rand.Uint32())
-			if key := serve.IdempotencyKey(ctx); key != "" {
-				slot = serve.SlotOf(key)
-			}
-			shard, err := serve.ShardAt(s.node, slot)
+			shard, err := serve.ShardAt(s.node, uint16(r.ID)) // as in insert, which may get the repetition
 			if err != nil {
 				return serve.Step{}, err
 			}
 			return s.createLevel1(q, cmp.Or(q.Alias, cmp.Or(s.draw(shard, d.CodeLength, 1)...)), o)
 		})
-	}
-	r, err := s.begin(ctx, q)
-	if err != nil {
-		return nil, err
 	}
 	l, err := s.insert(ctx, r, q, d, s.findReusable)
 	if err != nil {

@@ -23,9 +23,14 @@ func stepLevel1[Q any, P serve.Request[Q]](s *service, op uint8, q P, o origin) 
 		if err := d.Err(); err != nil {
 			return nil, err
 		}
-		l := new(pb.Link)
-		err := l.UnmarshalVT(d.Body)
-		return s.show(l, o), err
+		var out pb.Outcome
+		if err := shards.DecodeOutcome(d.Body, &out); err != nil {
+			return nil, err
+		}
+		if out.Link == nil { // a node that already knows the new level began this request, and it needs further steps
+			return nil, fsm.ErrTooNew
+		}
+		return s.show(out.Link, o), nil
 	}
 	return step, err
 }
@@ -71,5 +76,8 @@ func deleteLevel1(q *pb.DeleteRequest) (serve.Step, error) {
 	if q.Domain != "" {
 		return serve.Step{}, fsm.ErrTooNew
 	}
-	return serve.DirectStep(links.OpDelete, q)
+	step, err := serve.DirectStep(links.OpDelete, q)
+	// The result of a repeated request can be a stored link, which must not reach the caller.
+	step.Finish = func(d serve.Done) (proto.Message, error) { return &pb.DeleteResponse{}, d.Err() }
+	return step, err
 }

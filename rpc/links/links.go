@@ -136,7 +136,7 @@ func (s *service) shortcut(code string, call fsm.Call, slow serve.Step) serve.St
 	slow.Slot, slow.Call = serve.SlotOf(code), call
 	slow.Unfinished = func(d serve.Done) bool {
 		if failed = d.Err(); failed == nil {
-			failed = out.UnmarshalVT(d.Body)
+			failed = shards.DecodeOutcome(d.Body, out)
 		}
 		return failed == nil && out.Link == nil
 	}

@@ -65,7 +65,20 @@ func (r *Request) Do(ctx context.Context, shard uint32, op uint8, q Message, ans
 	if err != nil {
 		return err
 	}
+	if outcome, ok := answer.(*pb.Outcome); ok {
+		return DecodeOutcome(body, outcome)
+	}
 	return codec.Unmarshal(body, answer)
+}
+
+// DecodeOutcome decodes the result of an operation of any feature level. A repeated command gets the result of its first
+// attempt, which at level 1 is a bare link. That never decodes as an outcome, because field 3 has another wire type.
+func DecodeOutcome(body []byte, out *pb.Outcome) error {
+	if out.UnmarshalVT(body) == nil {
+		return nil
+	}
+	*out = pb.Outcome{Link: new(pb.Link)}
+	return out.Link.UnmarshalVT(body)
 }
 
 // By executes an operation in the shard of a code.
@@ -82,7 +95,7 @@ func (r *Request) By(ctx context.Context, code string, op uint8, q Message) (*pb
 }
 
 // At executes an operation on the link at an address. q must be a or contain it: if the link was renamed, At sets a.Ref
-// and sends q again. Unless there is an error, the outcome has a link.
+// and sends q again. Unless there is an error, the outcome has a link, or is that of a deletion at feature level 1.
 func (r *Request) At(ctx context.Context, a *pb.Address, op uint8, q Message) (*pb.Outcome, error) {
 	out, err := r.By(ctx, a.RoutingKey(), op, q)
 	if err != nil || out.Pointer == nil {
