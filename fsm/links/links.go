@@ -110,11 +110,11 @@ func insert(tx *fsm.Tx, q *pb.Insert) (*pb.Outcome, error) {
 		}
 	}
 	for _, code := range q.Drawn {
-		old, err := links.Get(tx, codeKey(l.Domain, code))
+		old, err := links.Borrow(tx, codeKey(l.Domain, code))
 		if err != nil {
 			return nil, err
 		}
-		if old == nil {
+		if old == nil || gone(old, tx.Now()) {
 			l.ShortCode = code
 			return add(tx, l)
 		}

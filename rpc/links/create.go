@@ -157,7 +157,7 @@ const (
 	// maxAttempts is the number of commands with which a request looks for a free code.
 	maxAttempts = fsm.MaxWindow - 1
 	// manyCodes is the number of codes in each attempt after the first.
-	manyCodes = 512
+	manyCodes = 128
 )
 
 // insertDrawn creates a link with a random code. It tries the shard of a slot twice, and then the following shards. A

@@ -190,7 +190,7 @@ func (p *Process) serveGRPC(l net.Listener) {
 func (p *Process) serveHTTP(l net.Listener, h http.Handler) {
 	server := &http.Server{
 		Handler: h, ReadHeaderTimeout: rpc.HandshakeTimeout, ReadTimeout: readTimeout, WriteTimeout: time.Minute,
-		IdleTimeout: 2 * time.Minute, MaxHeaderBytes: 64 << 10, ConnContext: rpc.WithConnection,
+		IdleTimeout: 2 * time.Minute, MaxHeaderBytes: 64 << 10, ConnContext: rpc.WithConnection, DisableGeneralOptionsHandler: true,
 		ErrorLog: slog.NewLogLogger(p.log.Handler(), slog.LevelInfo),
 	}
 	p.http = append(p.http, server)
