@@ -75,6 +75,7 @@ var layers = []layer{
 	{"rpc/limits/lease", []string{"storage/plant"}, "a leaf, shared by SDK and server"},
 	{"rpc/limitheader", nil, "a leaf, shared by SDK and server"},
 	{"rpc/subject", nil, "a leaf, shared by SDK and server"},
+	{"rpc/flags/eval/", []string{"rpc/flags/eval/"}, "a leaf, shared by SDK and server"},
 	{"rpc/sessions/sessiontoken", nil, "a leaf, shared by SDK and server"},
 	{"rpc/raftnet", []string{"storage/wire", "storage/plant"}, "the transport moves bytes and must not depend on the state"},
 	{"node", []string{"node/", "rpc/raftnet", "storage/", "fsm", "fsm/catalog"}, "the node runs any data type and must not depend on one"},

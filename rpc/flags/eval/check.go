@@ -1,0 +1,122 @@
+package eval
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+)
+
+// maxChain is the largest number of items in a chain of prerequisites and segments.
+const maxChain = 64
+
+// Check reports whether the set is consistent after a write that put or removed the changed items. Its errors are of
+// type *Error, and have a pointer but no line; see Error.Locate.
+func (s *Set) Check(changed []Name) error {
+	c := checker{set: s, heights: map[Name]int{}, affected: map[Name]bool{}}
+	for _, name := range changed {
+		if err := c.checkChanged(name); err != nil {
+			return err
+		}
+	}
+	for _, name := range changed {
+		if err := c.checkUsers(name); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+type checker struct {
+	set      *Set
+	path     []Name        // the items that are being visited
+	heights  map[Name]int  // the longest chain from each visited item
+	affected map[Name]bool // items whose users have been visited
+}
+
+func errorf(name Name, pointer, format string, args ...any) error {
+	return &Error{Name: name, Pointer: pointer, Message: fmt.Sprintf(format, args...)}
+}
+
+func (c *checker) checkChanged(name Name) error {
+	if item := c.set.Get(name); item != nil {
+		return c.visit(item)
+	}
+	for _, user := range c.set.Users(name) {
+		for _, u := range c.set.Get(user).uses {
+			if u.Name == name {
+				return errorf(user, u.pointer, "still uses %s; remove this reference first", name)
+			}
+		}
+	}
+	return nil
+}
+
+// checkUsers visits the items that depend on an item: they may have lost a variant or got too long a chain.
+func (c *checker) checkUsers(name Name) error {
+	if c.affected[name] {
+		return nil
+	}
+	c.affected[name] = true
+	for _, user := range c.set.Users(name) {
+		if err := c.visit(c.set.Get(user)); err != nil {
+			return err
+		}
+		if err := c.checkUsers(user); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// visit checks an item and all that it depends on.
+func (c *checker) visit(item *Item) error {
+	if c.heights[item.Name] > 0 {
+		return nil
+	}
+	c.path = append(c.path, item.Name)
+	below := 0
+	for _, u := range item.uses {
+		used := c.set.Get(u.Name)
+		switch start := slices.Index(c.path, u.Name); {
+		case used == nil:
+			return errorf(item.Name, u.pointer, "%s does not exist", u.Name)
+		case start >= 0:
+			return c.cycle(append(c.path[start:], u.Name))
+		case len(c.path)+max(c.heights[u.Name], 1) > maxChain:
+			return errorf(item.Name, u.pointer, "the chain of references from %s has more than %d items", c.path[0], maxChain)
+		}
+		if err := c.visit(used); err != nil {
+			return err
+		}
+		below = max(below, c.heights[u.Name])
+	}
+	c.path = c.path[:len(c.path)-1]
+	c.heights[item.Name] = below + 1
+	return c.checkVariants(item)
+}
+
+// cycle returns the error for a path that ends where it starts.
+func (c *checker) cycle(path []Name) error {
+	keys := make([]string, len(path))
+	for i, name := range path {
+		keys[i] = name.Key
+	}
+	first := c.set.Get(path[0])
+	pointer := first.uses[slices.Index(first.Uses(), path[1])].pointer
+	return errorf(first.Name, pointer, "the references form a cycle: %s", strings.Join(keys, " -> "))
+}
+
+func (c *checker) checkVariants(item *Item) error {
+	if item.flag == nil {
+		return nil
+	}
+	if item.Killed != "" && item.flag.variant(item.Killed) == nil {
+		return errorf(item.Name, "/variants", "has no variant %.64q for the kill switch to serve", item.Killed)
+	}
+	for i, p := range item.flag.prerequisites {
+		if c.set.Get(Name{Flag, p.flag}).flag.variant(p.variant) == nil {
+			return errorf(item.Name, fmt.Sprintf("/prerequisites/%d/variant", i), "needs flag %q to have the variant %.64q", p.flag, p.variant)
+		}
+	}
+	return nil
+}

@@ -1,0 +1,241 @@
+// Package jsonvalue reads JSON that people write. Unlike encoding/json, it keeps 64-bit integers exact, refuses
+// duplicate keys, and finds the line of a value.
+//
+// A value is nil, a bool, a string, a number, a []any or a map[string]any. A number is the first of int64, uint64 and
+// float64 that can hold it.
+package jsonvalue
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"math"
+	"strconv"
+	"strings"
+	"unicode/utf8"
+)
+
+// Error is a mistake at a place in a JSON text.
+type Error struct {
+	Pointer      string // RFC 6901
+	Line, Column int    // from 1; 0 if only the pointer is known
+	Message      string
+}
+
+func (e *Error) Error() string { return e.Message }
+
+// Errorf returns an *Error for the value at pointer.
+func Errorf(pointer, format string, args ...any) error {
+	return &Error{Pointer: pointer, Message: fmt.Sprintf(format, args...)}
+}
+
+// Member returns the pointer to a member of the object at pointer.
+func Member(pointer, key string) string {
+	return pointer + "/" + strings.ReplaceAll(strings.ReplaceAll(key, "~", "~0"), "/", "~1")
+}
+
+// Element returns the pointer to an element of the list at pointer.
+func Element(pointer string, i int) string { return pointer + "/" + strconv.Itoa(i) }
+
+// Parse reads a value with at most maxDepth levels of lists and objects. Its errors are of type *Error.
+func Parse(text []byte, maxDepth int) (any, error) {
+	r := reader{text: text}
+	if !json.Valid(text) {
+		err := json.Unmarshal(text, new(json.RawMessage))
+		if syntax, ok := errors.AsType[*json.SyntaxError](err); ok {
+			r.at = max(int(syntax.Offset)-1, 0)
+		}
+		return nil, r.errorAt(r.at, fmt.Sprintf("invalid JSON: %v", err))
+	}
+	v, err := r.value(maxDepth)
+	if err != nil {
+		return nil, err
+	}
+	return v, nil
+}
+
+// Format returns a value as compact JSON with sorted keys. It returns null for what JSON cannot hold.
+func Format(v any) string {
+	var b strings.Builder
+	encoder := json.NewEncoder(&b)
+	encoder.SetEscapeHTML(false)
+	if encoder.Encode(v) != nil {
+		return "null"
+	}
+	return strings.TrimSuffix(b.String(), "\n")
+}
+
+// Number returns f as an integer if it is whole and fits in 64 bits.
+func Number(f float64) any {
+	switch {
+	case f != math.Trunc(f) || f < -0x1p63 || f >= 0x1p64:
+		return f
+	case f < 0x1p63:
+		return int64(f)
+	}
+	return uint64(f)
+}
+
+// Locate returns the position of the member or element at pointer, or else of its closest ancestor. It returns zeros
+// if text is not JSON.
+func Locate(text []byte, pointer string) (line, column int) {
+	if !json.Valid(text) {
+		return 0, 0
+	}
+	r := reader{text: text}
+	r.peek()
+	found := r.at
+	for _, part := range strings.Split(pointer, "/")[1:] {
+		at, ok := r.enter("/" + part)
+		if !ok {
+			break
+		}
+		found = at
+	}
+	return r.position(found)
+}
+
+// reader walks over a text that is known to be valid JSON.
+type reader struct {
+	text []byte
+	at   int
+}
+
+func (r *reader) position(at int) (line, column int) {
+	before := r.text[:at]
+	return bytes.Count(before, []byte{'\n'}) + 1, utf8.RuneCount(before[bytes.LastIndexByte(before, '\n')+1:]) + 1
+}
+
+func (r *reader) errorAt(at int, message string) *Error {
+	line, column := r.position(at)
+	return &Error{Line: line, Column: column, Message: message}
+}
+
+func isSeparator(c byte) bool { return c <= ' ' || c == ',' || c == ':' }
+func opens(c byte) bool       { return c == '{' || c == '[' }
+func closes(c byte) bool      { return c == '}' || c == ']' }
+
+// peek moves to the next token and returns its first byte.
+func (r *reader) peek() byte {
+	for isSeparator(r.text[r.at]) {
+		r.at++
+	}
+	return r.text[r.at]
+}
+
+func (r *reader) token() []byte {
+	c := r.peek()
+	start := r.at
+	r.at++
+	switch {
+	case c == '"':
+		for ; r.text[r.at] != '"'; r.at++ {
+			if r.text[r.at] == '\\' {
+				r.at++
+			}
+		}
+		r.at++
+	case !opens(c) && !closes(c):
+		for r.at < len(r.text) && !isSeparator(r.text[r.at]) && !closes(r.text[r.at]) {
+			r.at++
+		}
+	}
+	return r.text[start:r.at]
+}
+
+func unquote(token []byte) string {
+	if bytes.IndexByte(token, '\\') >= 0 || !utf8.Valid(token) {
+		var s string
+		if json.Unmarshal(token, &s) == nil {
+			return s
+		}
+	}
+	return string(token[1 : len(token)-1])
+}
+
+// enter moves to the child of the next value that a pointer of one part names, and returns where the child starts.
+func (r *reader) enter(pointer string) (start int, ok bool) {
+	c := r.token()[0]
+	for i := 0; opens(c) && !closes(r.peek()); i++ {
+		start = r.at
+		if c == '{' && Member("", unquote(r.token())) == pointer || c == '[' && Element("", i) == pointer {
+			return start, true
+		}
+		r.skip()
+	}
+	return 0, false
+}
+
+func (r *reader) skip() {
+	if opens(r.token()[0]) {
+		for !closes(r.peek()) {
+			r.skip()
+		}
+		r.at++
+	}
+}
+
+func (r *reader) value(depth int) (any, *Error) {
+	token := r.token()
+	if opens(token[0]) && depth == 0 {
+		return nil, r.errorAt(r.at-1, "lists and objects are nested too deeply")
+	}
+	switch token[0] {
+	case '{':
+		return r.object(depth - 1)
+	case '[':
+		return r.list(depth - 1)
+	case '"':
+		return unquote(token), nil
+	case 't', 'f':
+		return token[0] == 't', nil
+	case 'n':
+		return nil, nil
+	}
+	if i, err := strconv.ParseInt(string(token), 10, 64); err == nil {
+		return i, nil
+	}
+	if u, err := strconv.ParseUint(string(token), 10, 64); err == nil {
+		return u, nil
+	}
+	f, err := strconv.ParseFloat(string(token), 64)
+	if err != nil {
+		return nil, r.errorAt(r.at-len(token), "the number is too large")
+	}
+	return Number(f), nil
+}
+
+func (r *reader) object(depth int) (any, *Error) {
+	object := map[string]any{}
+	for r.peek() != '}' {
+		start := r.at
+		key := unquote(r.token())
+		var err *Error
+		if _, ok := object[key]; ok {
+			err = r.errorAt(start, fmt.Sprintf("duplicate key %.64q", key))
+		} else {
+			object[key], err = r.value(depth)
+		}
+		if err != nil {
+			err.Pointer = Member("", key) + err.Pointer
+			return nil, err
+		}
+	}
+	r.at++
+	return object, nil
+}
+
+func (r *reader) list(depth int) (any, *Error) {
+	list := []any{}
+	for r.peek() != ']' {
+		v, err := r.value(depth)
+		if err != nil {
+			err.Pointer = Element("", len(list)) + err.Pointer
+			return nil, err
+		}
+		list = append(list, v)
+	}
+	r.at++
+	return list, nil
+}

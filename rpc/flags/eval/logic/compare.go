@@ -1,0 +1,108 @@
+package logic
+
+import (
+	"math"
+	"strings"
+)
+
+// TypeOf names the JSON type of a value for a message, such as "a number".
+func TypeOf(v any) string {
+	switch v.(type) {
+	case nil:
+		return "null"
+	case bool:
+		return "a boolean"
+	case string:
+		return "a string"
+	case int, int64, uint64, float64:
+		return "a number"
+	case []any:
+		return "a list"
+	}
+	return "an object"
+}
+
+func scalar(v any) bool {
+	switch v.(type) {
+	case []any, map[string]any:
+		return false
+	}
+	return true
+}
+
+func truthy(v any) bool {
+	switch v := v.(type) {
+	case bool:
+		return v
+	case string:
+		return v != ""
+	case []any:
+		return len(v) > 0
+	case map[string]any:
+		return len(v) > 0
+	}
+	n, _ := asNumber(v)
+	return n.f != 0
+}
+
+// coerce converts v for a comparison, much as JavaScript does.
+func coerce(v any) number {
+	n, ok := asNumber(v)
+	switch v := v.(type) {
+	case nil:
+		return number{}
+	case bool:
+		if v {
+			return number{f: 1}
+		}
+		return number{}
+	case string:
+		if strings.TrimSpace(v) == "" {
+			return number{}
+		}
+		n, ok = parseNumber(v)
+	}
+	if !ok {
+		return number{f: math.NaN()}
+	}
+	return n
+}
+
+func bothStrings(a, b any) (x, y string, ok bool) {
+	if x, ok = a.(string); ok {
+		y, ok = b.(string)
+	}
+	return x, y, ok
+}
+
+// equal is ==. Lists and objects are not equal to anything.
+func equal(a, b any) bool {
+	if x, y, ok := bothStrings(a, b); ok {
+		return x == y
+	}
+	return (a == nil) == (b == nil) && coerce(a) == coerce(b)
+}
+
+func identical(a, b any) bool { return TypeOf(a) == TypeOf(b) && equal(a, b) }
+
+func less(a, b any) bool {
+	if x, y, ok := bothStrings(a, b); ok {
+		return x < y
+	}
+	return coerce(a).less(coerce(b))
+}
+
+func is(want bool) func(*Machine, *node, []any) any {
+	return func(_ *Machine, _ *node, args []any) any { return (len(args) > 0 && truthy(args[0])) == want }
+}
+
+func equality(same func(a, b any) bool, want bool) func(*Machine, *node, []any) any {
+	return func(_ *Machine, _ *node, args []any) any { return (len(args) >= 2 && same(args[0], args[1])) == want }
+}
+
+// ordering with three arguments tests whether the second is between the others.
+func ordering(before func(a, b any) bool) func(*Machine, *node, []any) any {
+	return func(_ *Machine, _ *node, args []any) any {
+		return len(args) >= 2 && before(args[0], args[1]) && (len(args) != 3 || before(args[1], args[2]))
+	}
+}

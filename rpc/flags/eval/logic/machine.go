@@ -1,0 +1,192 @@
+package logic
+
+import (
+	"errors"
+	"fmt"
+)
+
+const (
+	// maxSteps bounds time and memory. A step is an operation, an element of a list, or bytesPerStep of a string.
+	maxSteps     = 250_000
+	bytesPerStep = 16
+	maxDepth     = 1000
+)
+
+// ErrLimit means that an evaluation was stopped because it was too expensive.
+var ErrLimit = errors.New("the evaluation takes too many steps or is nested too deeply")
+
+// Library finds shared rules.
+type Library interface {
+	// Rule returns nil if there is no rule of that name.
+	Rule(name string) *Rule
+}
+
+// Machine runs the rules of one evaluation, which share a budget of steps. After an error, results have no meaning.
+type Machine struct {
+	Context  any
+	Now      int64 // Unix seconds
+	OldSplit bool  // hash as flagd 0.15 to 0.18 did
+	Library  Library
+	Trace    *Trace // nil unless an explanation is wanted
+
+	flagKey      any
+	data         any            // what var reads: top, or the element of a loop
+	outer        []any          // the data around filter, all, some and none, outermost first
+	shared       map[string]any // results of shared rules for this flag
+	stack        []any          // arguments of the operations in progress
+	steps, depth int
+	err          error
+
+	// Room for the usual sizes, so that a Machine that is used again does not allocate.
+	stackRoom          [16]any
+	textRoom, hashRoom [256]byte
+}
+
+// Err returns the first error.
+func (m *Machine) Err() error { return m.err }
+
+// Run returns the result of a rule. The flag's key is a string, which the caller converts once to save an allocation.
+func (m *Machine) Run(rule *Rule, flagKey any) any {
+	m.start(flagKey)
+	return m.eval(&rule.root)
+}
+
+func (m *Machine) start(flagKey any) {
+	m.flagKey, m.data, m.shared, m.stack = flagKey, top{}, nil, m.stackRoom[:0]
+}
+
+// Fail ends the evaluation with err, unless it has failed already.
+func (m *Machine) Fail(err error) {
+	if m.err == nil {
+		m.err = err
+	}
+}
+
+// Spend counts steps and reports whether the evaluation may go on.
+func (m *Machine) Spend(steps int) bool {
+	if m.steps += steps; m.steps > maxSteps || m.depth > maxDepth {
+		m.Fail(ErrLimit)
+	}
+	return m.err == nil
+}
+
+func (m *Machine) mismatch(want string, got any) {
+	if m.err == nil {
+		m.err = fmt.Errorf("a rule needs %s but got %s", want, TypeOf(got))
+	}
+}
+
+// cost returns the steps that it takes to read v.
+func cost(v any) int {
+	s, _ := v.(string)
+	return 1 + len(s)/bytesPerStep
+}
+
+func (m *Machine) eval(n *node) (result any) {
+	if !m.Spend(cost(n.value)) {
+		return nil
+	}
+	if n.op == nil {
+		return n.value
+	}
+	m.depth++
+	base := len(m.stack)
+	if n.op.lazy != nil {
+		result = n.op.lazy(m, n)
+	} else if args := m.arguments(n); len(args) < n.op.min {
+		m.Fail(fmt.Errorf("%q has too few arguments", n.op.name))
+	} else if m.err == nil {
+		result = n.op.eager(m, n, args)
+		if n.op.test && m.tracing() {
+			m.Trace.operation(n, args, result)
+		}
+	}
+	m.stack = m.stack[:base]
+	m.depth--
+	return result
+}
+
+// arguments evaluates the arguments of n. The slice is valid until the operation returns.
+func (m *Machine) arguments(n *node) []any {
+	args := m.push(n.args)
+	if !n.bare {
+		return args
+	}
+	list, ok := args[0].([]any)
+	if !ok && !n.op.list {
+		return args
+	}
+	if !m.Spend(len(list)) {
+		return nil
+	}
+	base := len(m.stack)
+	for _, v := range list {
+		m.stack = append(m.stack, m.read(v))
+	}
+	return m.stack[base:]
+}
+
+func (m *Machine) push(nodes []node) []any {
+	base := len(m.stack)
+	for i := range nodes {
+		v := m.eval(&nodes[i])
+		m.stack = append(m.stack, v)
+	}
+	return m.stack[base:]
+}
+
+func (m *Machine) ref(n *node) any {
+	name, _ := n.value.(string)
+	if v, ok := m.shared[name]; ok && m.atTop() {
+		m.Spend(cost(v))
+		return v
+	}
+	rule := m.Library.Rule(name)
+	if rule == nil {
+		m.Fail(fmt.Errorf("segment %q does not exist", name))
+		return nil
+	}
+	v := m.eval(&rule.root)
+	if len(rule.Refs) > 0 && m.atTop() { // only rules that use others can multiply the work
+		if m.shared == nil {
+			m.shared = map[string]any{}
+		}
+		m.shared[name] = v
+	}
+	if m.tracing() {
+		m.Trace.Addf("segment %q is %s", name, Describe(v))
+	}
+	return v
+}
+
+func (m *Machine) choose(n *node) any {
+	args := n.args
+	for ; len(args) >= 2; args = args[2:] {
+		if m.holds(&args[0], m.eval(&args[0])) {
+			return m.eval(&args[1])
+		}
+	}
+	if len(args) == 1 {
+		return m.eval(&args[0])
+	}
+	return nil
+}
+
+func firstThatIs(want bool) func(*Machine, *node) any {
+	return func(m *Machine, n *node) (v any) {
+		for i := range n.args {
+			if v = m.eval(&n.args[i]); m.holds(&n.args[i], v) == want {
+				break
+			}
+		}
+		return v
+	}
+}
+
+// holds reports whether v, the value of a condition, counts as true.
+func (m *Machine) holds(condition *node, v any) bool {
+	if m.tracing() && condition.attribute() != "" {
+		m.Trace.Addf("%s counts as %t", condition.describe(v), truthy(v))
+	}
+	return truthy(v)
+}

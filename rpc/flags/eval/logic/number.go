@@ -1,0 +1,203 @@
+package logic
+
+import (
+	"math"
+	"math/big"
+	"strconv"
+)
+
+// number is f + rest. For an integer beyond 2^53, f is the nearest float and rest is what rounding lost.
+type number struct {
+	f    float64
+	rest int64
+}
+
+func fromUint(u uint64) number {
+	f := float64(u)
+	if f == 0x1p64 {
+		return number{f, int64(u)}
+	}
+	return number{f, int64(u - uint64(f))}
+}
+
+func fromInt(i int64) number {
+	if i < 0 {
+		return fromUint(-uint64(i)).negated()
+	}
+	return fromUint(uint64(i))
+}
+
+func asNumber(v any) (number, bool) {
+	switch v := v.(type) {
+	case float64:
+		return number{f: v}, true
+	case int:
+		return fromInt(int64(v)), true
+	case int64:
+		return fromInt(v), true
+	case uint64:
+		return fromUint(v), true
+	}
+	return number{}, false
+}
+
+func parseNumber(s string) (number, bool) {
+	f, err := strconv.ParseFloat(s, 64)
+	if large(f) {
+		if i, err := strconv.ParseInt(s, 10, 64); err == nil {
+			return fromInt(i), true
+		}
+		if u, err := strconv.ParseUint(s, 10, 64); err == nil {
+			return fromUint(u), true
+		}
+	}
+	return number{f: f}, err == nil
+}
+
+// large reports whether f may be a rounded integer.
+func large(f float64) bool { return math.Abs(f) >= 0x1p53 }
+
+func (n number) negated() number    { return number{-n.f, -n.rest} }
+func (n number) less(o number) bool { return n.f < o.f || n.f == o.f && n.rest < o.rest }
+
+// magnitude returns the absolute value of n, if n fits in an int64 or a uint64.
+func (n number) magnitude() (uint64, bool) {
+	if n.f != math.Trunc(n.f) || n.less(number{f: -0x1p63}) || !n.less(number{f: 0x1p64}) {
+		return 0, false
+	}
+	if n.f < 0 {
+		n = n.negated()
+	}
+	if n.f == 0x1p64 {
+		return uint64(n.rest), true
+	}
+	return uint64(n.f) + uint64(n.rest), true
+}
+
+func (n number) value() any {
+	switch u, ok := n.magnitude(); {
+	case !ok || !large(n.f):
+		return n.f
+	case n.f < 0:
+		return int64(-u)
+	default:
+		return u
+	}
+}
+
+func (n number) append(b []byte) []byte {
+	u, ok := n.magnitude()
+	if !ok {
+		return strconv.AppendFloat(b, n.f, 'f', -1, 64)
+	}
+	if math.Signbit(n.f) {
+		b = append(b, '-')
+	}
+	return strconv.AppendUint(b, u, 10)
+}
+
+// integer returns nil unless n fits in an int64 or a uint64.
+func (n number) integer() *big.Int {
+	u, ok := n.magnitude()
+	if !ok {
+		return nil
+	}
+	i := new(big.Int).SetUint64(u)
+	if n.f < 0 {
+		i.Neg(i)
+	}
+	return i
+}
+
+// calculate is exact if the operands and the result are 64-bit integers, except for division.
+func calculate(op string, a, b number) number {
+	var f float64
+	var exact func(z, x, y *big.Int) *big.Int
+	switch op {
+	case "+":
+		f, exact = a.f+b.f, (*big.Int).Add
+	case "-":
+		f, exact = a.f-b.f, (*big.Int).Sub
+	case "*":
+		f, exact = a.f*b.f, (*big.Int).Mul
+	case "%":
+		f, exact = math.Mod(a.f, b.f), (*big.Int).Rem
+	default:
+		return number{f: a.f / b.f}
+	}
+	if !math.IsNaN(f) && (large(a.f) || large(b.f) || large(f)) {
+		if x, y := a.integer(), b.integer(); x != nil && y != nil {
+			switch z := exact(x, x, y); {
+			case z.IsInt64():
+				return fromInt(z.Int64())
+			case z.IsUint64():
+				return fromUint(z.Uint64())
+			}
+		}
+	}
+	return number{f: f}
+}
+
+// operand converts v for arithmetic, where a string that is not a number counts as 0.
+func (m *Machine) operand(v any) number {
+	n, ok := asNumber(v)
+	if s, isString := v.(string); isString {
+		n, _ = parseNumber(s)
+	} else if !ok {
+		m.mismatch("a number", v)
+	}
+	return n
+}
+
+// index converts v to an int, in the same way on every processor.
+func (m *Machine) index(v any) int {
+	const bound = 1 << 29
+	if f := m.operand(v).f; f > -bound {
+		return int(min(f, bound))
+	}
+	return -bound
+}
+
+func (m *Machine) arithmetic(n *node, args []any) any {
+	var result number
+	switch op := n.op.name; {
+	case op == "*":
+		result.f = 1
+	case op == "-" && len(args) == 1:
+		return m.operand(args[0]).negated().value()
+	case op == "%":
+		result, args = m.operand(args[0]), args[1:2]
+	case op != "+" && len(args) > 0:
+		result, args = m.operand(args[0]), args[1:]
+	}
+	for _, arg := range args {
+		result = calculate(n.op.name, result, m.operand(arg))
+	}
+	return result.value()
+}
+
+func (m *Machine) abs(_ *node, args []any) any {
+	var n number
+	if len(args) > 0 {
+		n = m.operand(args[0])
+	}
+	if math.Signbit(n.f) {
+		n = n.negated()
+	}
+	return n.value()
+}
+
+func extreme(better func(a, b number) bool) func(*Machine, *node, []any) any {
+	return func(m *Machine, _ *node, args []any) any {
+		if len(args) == 0 {
+			return nil
+		}
+		best := m.operand(args[0])
+		for _, arg := range args[1:] {
+			if n := m.operand(arg); better(n, best) {
+				best = n
+			}
+		}
+		return best.value()
+	}
+}

@@ -1,0 +1,98 @@
+package logic
+
+import (
+	"fmt"
+	"strings"
+)
+
+const maxTraceLines = 200
+
+// Trace is the explanation of an evaluation.
+type Trace struct {
+	Lines  []string
+	Indent int
+}
+
+// Addf adds a line, unless there are too many.
+func (t *Trace) Addf(format string, args ...any) {
+	switch {
+	case len(t.Lines) < maxTraceLines:
+		t.Lines = append(t.Lines, strings.Repeat("  ", t.Indent)+fmt.Sprintf(format, args...))
+	case len(t.Lines) == maxTraceLines:
+		t.Lines = append(t.Lines, "(further steps are not shown)")
+	}
+}
+
+// tracing reports whether to explain the current operation. Loops are explained as a whole.
+func (m *Machine) tracing() bool {
+	return m.Trace != nil && m.err == nil && m.atTop() && len(m.Trace.Lines) <= maxTraceLines
+}
+
+func (t *Trace) operation(n *node, args []any, result any) {
+	words := abridge(len(args), func(i int) string {
+		if len(args) != len(n.args) {
+			return Describe(args[i])
+		}
+		return n.args[i].describe(args[i])
+	})
+	text := strings.Join(words, " "+n.op.name+" ")
+	switch {
+	case n.op.name == "sem_ver":
+		text = fmt.Sprintf("version %s %s %s", words[0], strings.Trim(words[1], `"`), words[2])
+	case len(words) < 2 || strings.HasPrefix(n.op.name, "missing"):
+		text = n.op.name + "(" + strings.Join(words, ", ") + ")"
+	}
+	t.Addf("%s is %s", text, Describe(result))
+}
+
+// attribute returns the path that n reads, if n is a var with a constant path.
+func (n *node) attribute() (path string) {
+	if n.op != nil && n.op.name == "var" && len(n.args) > 0 && n.args[0].op == nil {
+		path, _ = n.args[0].value.(string)
+	}
+	return path
+}
+
+// describe returns v, the value of n, with the name of the attribute that it comes from.
+func (n *node) describe(v any) string {
+	switch path := n.attribute(); {
+	case path == "":
+		return Describe(v)
+	case v == nil:
+		return fmt.Sprintf("%.64s (missing)", path)
+	default:
+		return fmt.Sprintf("%.64s (%s)", path, Describe(v))
+	}
+}
+
+// Describe returns a short text for a value of any size.
+func Describe(v any) string {
+	if list, ok := v.([]any); ok {
+		return "[" + strings.Join(abridge(len(list), func(i int) string { return describeFlat(list[i]) }), ", ") + "]"
+	}
+	return describeFlat(v)
+}
+
+func describeFlat(v any) string {
+	if s, ok := v.(string); ok {
+		if short := fmt.Sprintf("%.64s", s); short != s {
+			s = short + "…"
+		}
+		return fmt.Sprintf("%q", s)
+	}
+	if name, ok := Name(v); ok {
+		return name
+	}
+	return TypeOf(v)
+}
+
+func abridge(count int, word func(int) string) (words []string) {
+	const shown = 5
+	for i := range min(count, shown) {
+		words = append(words, word(i))
+	}
+	if count > shown {
+		words = append(words, fmt.Sprintf("%d more", count-shown))
+	}
+	return words
+}

@@ -1,0 +1,136 @@
+package eval
+
+import (
+	"iter"
+	"strings"
+	"sync"
+
+	"github.com/tidwall/btree"
+)
+
+// Set holds the items of one environment at one revision. It is immutable and safe for concurrent use. A nil *Set is
+// empty.
+type Set struct {
+	revision uint32
+	timed    int // items that depend on the time
+
+	copying                   sync.Mutex // copying a tree writes to a field that readers do not use
+	flags, segments, settings btree.Map[string, *Item]
+	users                     btree.Map[string, Name] // by the indexKey of an item, then that of its user
+}
+
+func (n Name) indexKey() string { return string(n.Kind) + "/" + n.Key + "\x00" }
+
+// tree returns nil for a nil set or an unknown kind.
+func (s *Set) tree(kind Kind) *btree.Map[string, *Item] {
+	switch {
+	case s == nil:
+	case kind == Flag:
+		return &s.flags
+	case kind == Segment:
+		return &s.segments
+	case kind == Settings:
+		return &s.settings
+	}
+	return nil
+}
+
+// With returns the set that results from removing some items and then putting others. The two sets share what did not
+// change.
+func (s *Set) With(revision uint32, put []*Item, remove []Name) *Set {
+	next := &Set{revision: revision}
+	if s != nil {
+		s.copying.Lock()
+		next.flags, next.segments, next.settings = *s.flags.Copy(), *s.segments.Copy(), *s.settings.Copy()
+		next.users, next.timed = *s.users.Copy(), s.timed
+		s.copying.Unlock()
+	}
+	for _, name := range remove {
+		if old := next.Get(name); old != nil {
+			next.tree(name.Kind).Delete(name.Key)
+			next.unindex(old)
+		}
+	}
+	for _, item := range put {
+		if old, replaced := next.tree(item.Kind).Set(item.Key, item); replaced {
+			next.unindex(old)
+		}
+		next.index(item)
+	}
+	return next
+}
+
+func (s *Set) index(item *Item) {
+	for _, u := range item.uses {
+		s.users.Set(u.indexKey()+item.indexKey(), item.Name)
+	}
+	if item.timed {
+		s.timed++
+	}
+}
+
+func (s *Set) unindex(item *Item) {
+	for _, u := range item.uses {
+		s.users.Delete(u.indexKey() + item.indexKey())
+	}
+	if item.timed {
+		s.timed--
+	}
+}
+
+// Revision returns the revision that was passed to With.
+func (s *Set) Revision() uint32 {
+	if s == nil {
+		return 0
+	}
+	return s.revision
+}
+
+// Get returns an item, or nil if it does not exist.
+func (s *Set) Get(name Name) (item *Item) {
+	if tree := s.tree(name.Kind); tree != nil {
+		item, _ = tree.Get(name.Key)
+	}
+	return item
+}
+
+// Len returns the number of items of a kind.
+func (s *Set) Len(kind Kind) int {
+	if tree := s.tree(kind); tree != nil {
+		return tree.Len()
+	}
+	return 0
+}
+
+// All returns the items of a kind in the order of their keys. It starts after the given key, unless that is empty.
+func (s *Set) All(kind Kind, after string) iter.Seq[*Item] {
+	return func(yield func(*Item) bool) {
+		if tree := s.tree(kind); tree != nil {
+			tree.Ascend(after, func(key string, item *Item) bool { return after != "" && key == after || yield(item) })
+		}
+	}
+}
+
+// Users returns the items that refer to an item directly, sorted by kind and key.
+func (s *Set) Users(name Name) (users []Name) {
+	if s == nil {
+		return nil
+	}
+	prefix := name.indexKey()
+	s.users.Ascend(prefix, func(key string, user Name) bool {
+		if !strings.HasPrefix(key, prefix) {
+			return false
+		}
+		users = append(users, user)
+		return true
+	})
+	return users
+}
+
+// DependsOnTime reports whether a result can change while the set and the context stay the same.
+func (s *Set) DependsOnTime() bool { return s != nil && s.timed > 0 }
+
+func (s *Set) oldSplit() bool {
+	settings := s.Get(Name{Kind: Settings})
+	return settings != nil && settings.oldSplit
+}
