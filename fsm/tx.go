@@ -105,6 +105,10 @@ func (tx *Tx) Emit(body []byte) {
 	tx.m.events = append(tx.m.events, Event{Type: tx.typeID, Body: body})
 }
 
+// NewView returns a view of the rows of one data type in a shard's store, for reads outside of queries. Its time is 0, so
+// it includes expired rows that were not swept yet.
+func NewView(r kv.Reader, typeID uint8) *View { return &View{reader: r, typeID: typeID} }
+
 // Get returns the value of key, or kv.ErrNotFound; see kv.Reader.
 func (v *View) Get(key []byte) ([]byte, error) {
 	v.key = append(append(v.key[:0], v.typeID), key...)

@@ -117,6 +117,22 @@ func (n *Node) CatalogView() kv.View {
 	return n.state.Shard(catalogGroup).View()
 }
 
+// SyncCatalog makes what CatalogView has returned so far survive a power cut.
+func (n *Node) SyncCatalog() error { return n.state.Sync() }
+
+// CatalogStatus reports whether this node's catalog has reached the entry with which the node joined, and whether it
+// has a leader now.
+func (n *Node) CatalogStatus() (complete, led bool) {
+	if t := n.topology.Load(); t != nil {
+		_, complete = t.Node(n.identity.NodeID)
+	}
+	if g, ok := n.Group(catalogGroup); ok {
+		leader, _ := g.Leader()
+		led = leader != ""
+	}
+	return complete, led
+}
+
 // Topology returns the cluster according to this node's copy of the catalog, or nil if the node has none yet.
 func (n *Node) Topology() *catalog.Topology { return n.topology.Load() }
 

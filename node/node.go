@@ -73,8 +73,10 @@ type Config struct {
 	// database.
 	BoltLog bool
 	// Types are the data types of the shards.
-	Types  []fsm.Type
-	Timing shard.Timing
+	Types []fsm.Type
+	// CatalogTypes are the data types that the catalog's group has in addition to the catalog.
+	CatalogTypes []fsm.Type
+	Timing       shard.Timing
 	// LogBytes is raftlog.Options.LogBytes.
 	LogBytes int
 	// TrailingEntries is how many applied entries each Raft log keeps; 0 means shard's default.
@@ -285,7 +287,7 @@ func (n *Node) openStorage() (err error) {
 	if err := n.openSecret(filesystem); err != nil {
 		return err
 	}
-	if n.catReg, err = fsm.New(catalog.Type()); err != nil {
+	if n.catReg, err = fsm.New(append([]fsm.Type{catalog.Type()}, n.cfg.CatalogTypes...)...); err != nil {
 		return err
 	}
 	if n.shardReg, err = fsm.New(n.cfg.Types...); err != nil {

@@ -162,3 +162,50 @@ func (j jsonBody) NewDecoder(r io.Reader) runtime.Decoder {
 		return errors.New("the body must be a single JSON value, but more data follows it")
 	})
 }
+
+// withForms adds the forms that data types define with serve.JSON to a marshaler.
+type withForms struct {
+	types []serve.Type
+	jsonBody
+}
+
+// NewDecoder implements runtime.Marshaler.
+func (w withForms) NewDecoder(r io.Reader) runtime.Decoder {
+	return runtime.DecoderFunc(func(to any) error {
+		m, _ := to.(proto.Message)
+		for i := range w.types {
+			if form := w.types[i].JSON; form != nil {
+				if decode := form.Decoder(m); decode != nil {
+					return decodeForm(r, m, decode)
+				}
+			}
+		}
+		return w.jsonBody.NewDecoder(r).Decode(to)
+	})
+}
+
+func decodeForm(r io.Reader, m proto.Message, decode func([]byte) error) error {
+	text, err := io.ReadAll(r)
+	if err != nil {
+		return err
+	}
+	if err := decode(text); err != nil {
+		return err
+	}
+	if whole, counted := r.(*body); counted {
+		return whole.agrees(m.ProtoReflect())
+	}
+	return nil
+}
+
+// Marshal implements runtime.Marshaler.
+func (w withForms) Marshal(v any) ([]byte, error) {
+	text, err := w.jsonBody.Marshal(v)
+	m, is := v.(proto.Message)
+	for i := range w.types {
+		if form := w.types[i].JSON; form != nil && is && err == nil {
+			text, err = form.Rewrite(m, text)
+		}
+	}
+	return text, err
+}

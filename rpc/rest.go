@@ -33,9 +33,9 @@ func (s *Server) newREST(table *serve.Table) (http.Handler, error) {
 	}
 	options := []runtime.ServeMuxOption{
 		runtime.WithUnescapingMode(runtime.UnescapingModeAllCharacters),
-		runtime.WithMarshalerOption(runtime.MIMEWildcard, withFiles{jsonBody{&runtime.JSONPb{
+		runtime.WithMarshalerOption(runtime.MIMEWildcard, withFiles{withForms{s.options.Types, jsonBody{&runtime.JSONPb{
 			MarshalOptions: protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true},
-		}}}),
+		}}}}),
 		runtime.WithErrorHandler(writeProblem),
 		runtime.WithRoutingErrorHandler(known.notFound),
 		runtime.WithMiddlewares(known.exact),
@@ -94,20 +94,20 @@ type file interface {
 }
 
 // withFiles adds files to a marshaler.
-type withFiles struct{ jsonBody }
+type withFiles struct{ runtime.Marshaler }
 
 func (m withFiles) ContentType(v any) string {
 	if f, ok := v.(file); ok {
 		return f.GetContentType()
 	}
-	return m.jsonBody.ContentType(v)
+	return m.Marshaler.ContentType(v)
 }
 
 func (m withFiles) Marshal(v any) ([]byte, error) {
 	if f, ok := v.(file); ok {
 		return f.GetData(), nil
 	}
-	return m.jsonBody.Marshal(v)
+	return m.Marshaler.Marshal(v)
 }
 
 // problems returns a handler that answers errors of handle with a problem document.

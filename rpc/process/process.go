@@ -119,7 +119,7 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 	cfg.Node.GRPC, cfg.Node.HTTP = advertised(grpcLis, cfg.Advertise), advertised(httpLis, cfg.Advertise)
 	cfg.Node.PeerAddr, cfg.Node.Advertise = advertised(cfg.Node.Peer, cfg.Advertise), cfg.Advertise
 	cfg.Node.PeerOptions = []grpc.ServerOption{grpc.ChainStreamInterceptor(rpc.BusyStream), grpc.ConnectionTimeout(rpc.HandshakeTimeout)}
-	cfg.Node.Types = all.States()
+	cfg.Node.Types, cfg.Node.CatalogTypes = serve.States(all.Types)
 	cfg.Node.OnSync = metrics.ObserveSync
 	cfg.Node.OpenFiles = files.tables
 	p := &Process{log: cfg.Node.Logger, grpcAt: grpcLis.Addr(), httpAt: httpLis.Addr()}

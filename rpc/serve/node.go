@@ -32,6 +32,11 @@ type Node interface {
 	Catalog(ctx context.Context, call fsm.Call) ([]byte, error)
 	CatalogView() kv.View
 	WatchCatalog(f func()) (stop func())
+	// SyncCatalog makes what CatalogView has returned so far survive a power cut.
+	SyncCatalog() error
+	// CatalogStatus reports whether this node's catalog has reached the entry with which the node joined, and whether it
+	// has a leader now.
+	CatalogStatus() (complete, led bool)
 	// Topology returns the cluster's topology as known to this node, or nil if it is not known yet.
 	Topology() *catalog.Topology
 	// Leader returns the node that leads a group.

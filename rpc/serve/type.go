@@ -17,16 +17,40 @@ import (
 
 // Type declares a data type. Package rpc/all lists all of them.
 type Type struct {
-	// State is the type's state machine.
-	State fsm.Type
+	// State is the type's state machine in shards. Catalog is its state machine in the catalog's Raft group, for data that
+	// every node needs. A type may lack either.
+	State, Catalog fsm.Type
 	// Services are the full names of its gRPC services.
 	Services []protoreflect.FullName
 	// REST registers the handlers that grpc-gateway generated for these services.
 	REST []Gateway
 	// Respond modifies responses over REST and their headers. It may be nil.
 	Respond func(context.Context, http.ResponseWriter, proto.Message) error
+	// JSON may be nil.
+	JSON JSON
 	// Open creates the type's service on a node.
 	Open func(Env) (*Service, error)
+}
+
+// States returns the state machines that the types have in shards and in the catalog's group.
+func States(types []Type) (shards, catalog []fsm.Type) {
+	for i := range types {
+		if t := types[i].State; t.ID != 0 {
+			shards = append(shards, t)
+		}
+		if t := types[i].Catalog; t.ID != 0 {
+			catalog = append(catalog, t)
+		}
+	}
+	return shards, catalog
+}
+
+// JSON gives messages another form in REST than protobuf's JSON. Its methods are called with the messages of all types.
+type JSON interface {
+	// Decoder returns a function that decodes a body into the request, or nil if the request has the usual form.
+	Decoder(request proto.Message) func(body []byte) error
+	// Rewrite returns the body for a response, given its usual form.
+	Rewrite(response proto.Message, usual []byte) ([]byte, error)
 }
 
 // Env is what a node provides to its data types.

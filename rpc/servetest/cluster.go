@@ -87,8 +87,9 @@ const Shards = 3
 // New starts a cluster with the given data types. The test must call Close.
 func New(t testing.TB, keys seal.AEAD, types ...serve.Type) *Cluster {
 	t.Helper()
-	c := &Cluster{t: t, types: types, catalog: catalogtest.New(t, catalog.Type()), changed: make(map[*func()]bool), Shards: make(map[uint32]*Shard)}
-	c.catalog.OpenOnce = true
+	states, inCatalog := serve.States(types)
+	c := &Cluster{t: t, types: types, catalog: catalogtest.New(t, append(inCatalog, catalog.Type())...), changed: make(map[*func()]bool), Shards: make(map[uint32]*Shard)}
+	c.catalog.OpenOnce, c.catalog.Now = true, Now()
 	if r := c.catalog.Do(catalog.Call(catalog.OpBootstrap, catalog.Bootstrap{ClusterID: "small", Shards: Shards, Replicas: 1, Node: catalog.Node{ID: "n1", Level: fsm.Level}})); r.Err() != nil {
 		t.Fatal(r.Err())
 	}
@@ -98,10 +99,6 @@ func New(t testing.TB, keys seal.AEAD, types ...serve.Type) *Cluster {
 		t.Fatal(found, err)
 	}
 	c.Map = &topology
-	var states []fsm.Type
-	for i := range types {
-		states = append(states, types[i].State)
-	}
 	for i := range topology.Shards {
 		s := &Shard{Cluster: c, ID: topology.Shards[i].ID, Store: new(catalogtest.Memory), did: make(map[uint8]int), watchers: make(map[*func(uint64, fsm.Time, []fsm.Event)]bool)}
 		if s.registry, err = fsm.New(states...); err != nil {
@@ -172,6 +169,10 @@ func Now() fsm.Time { return fsm.Time(time.Now().UnixMilli()) }
 
 func (c *Cluster) CatalogView() kv.View { return c.catalog.View() }
 
+func (c *Cluster) SyncCatalog() error { return nil }
+
+func (c *Cluster) CatalogStatus() (complete, led bool) { return true, true }
+
 func (c *Cluster) WatchCatalog(f func()) (stop func()) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -184,7 +185,14 @@ func (c *Cluster) WatchCatalog(f func()) (stop func()) {
 }
 
 func (c *Cluster) Catalog(_ context.Context, call fsm.Call) ([]byte, error) {
+	r := c.changeCatalog(call)
+	return r.Body, r.Err()
+}
+
+func (c *Cluster) changeCatalog(call fsm.Call) fsm.Result {
 	c.mu.Lock()
+	c.catalog.Now = Now()
+	c.catalog.Sweep()
 	r := c.catalog.Do(call)
 	var told []func()
 	for f := range c.changed {
@@ -194,10 +202,13 @@ func (c *Cluster) Catalog(_ context.Context, call fsm.Call) ([]byte, error) {
 	for _, f := range told {
 		f()
 	}
-	return r.Body, r.Err()
+	return r
 }
 
 func (c *Cluster) Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.FrameOutcome, error) {
+	if group == serve.CatalogGroup {
+		return fsm.FrameOutcome{Results: []fsm.Result{c.changeCatalog(calls[0])}}, nil
+	}
 	return c.Propose(ctx, group, &fsm.Frame{Calls: calls})
 }
 

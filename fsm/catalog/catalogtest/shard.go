@@ -33,10 +33,10 @@ type Shard struct {
 // Start is the initial shard time.
 const Start fsm.Time = 1_700_000_000_123
 
-// New returns an empty shard with one data type.
-func New(t Failer, typ fsm.Type) *Shard {
+// New returns an empty shard with the given data types.
+func New(t Failer, types ...fsm.Type) *Shard {
 	t.Helper()
-	reg, err := fsm.New(typ)
+	reg, err := fsm.New(types...)
 	if err != nil {
 		t.Fatalf("registry: %v", err)
 	}
@@ -91,6 +91,20 @@ func (s *Shard) Do(call fsm.Call) fsm.Result {
 		s.T.Fatalf("entry %d: the stores differ", s.index)
 	}
 	return frame.Results[0]
+}
+
+// Sweep applies Sweep entries until no expired row is left.
+func (s *Shard) Sweep() {
+	s.T.Helper()
+	for next := s.machine.NextExpiry(); next != 0 && next <= s.Now; next = s.machine.NextExpiry() {
+		s.index++
+		e := fsm.Entry{Kind: fsm.Sweep, Time: s.Now, Level: s.Level}
+		log := []fsm.LogEntry{{Index: s.index, Term: 1, Data: e.Append(nil)}}
+		s.apply(s.machine, log)
+		if !s.OpenOnce {
+			s.apply(s.open(s.stored), log)
+		}
+	}
 }
 
 // Query runs a query on the current state.

@@ -1,0 +1,231 @@
+package store
+
+import (
+	"context"
+	"encoding/binary"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/zeebo/xxh3"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/flags"
+	"github.com/holdfastdb/holdfast/rpc/codec"
+	"github.com/holdfastdb/holdfast/rpc/flags/eval"
+	pb "github.com/holdfastdb/holdfast/rpc/pb/flags"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// Limits for all sets together. Every node keeps the definitions in memory, and their history on disk.
+const (
+	maxSets         = 10_000
+	maxItems        = 250_000
+	maxBytes        = 128 << 20
+	maxHistoryBytes = 4 << 30
+)
+
+const (
+	// chunkBytes leaves room in a frame for the other fields of a command.
+	chunkBytes = 192 << 10
+	// retryPause is the longest pause of a writer that waits for its turn.
+	retryPause = 10 * time.Millisecond
+)
+
+// write is a request that changes one set.
+type write struct {
+	id      ID
+	name    eval.Name // of the item, if the request is for one
+	request interface {
+		proto.Message
+		GetReason() string
+	}
+	// plan fills a draft. It is called again if another write came in between.
+	plan func(*draft) error
+}
+
+// Current returns a set with all writes that were acknowledged before the call.
+func (s *Store) Current(ctx context.Context, id ID) (*eval.Set, error) {
+	if _, err := s.catchUp(ctx, &pb.HeadQuery{}); err != nil {
+		return nil, err
+	}
+	return s.replica(id).set, nil
+}
+
+// catchUp waits until the copy is current. It returns the receipt of the query's request, or nil.
+func (s *Store) catchUp(ctx context.Context, q *pb.HeadQuery) (*pb.Receipt, error) {
+	if !serve.AllHaveLevel(s.node, flags.Level) {
+		return nil, fsm.ErrTooNew
+	}
+	body, err := q.MarshalVT()
+	if err != nil {
+		return nil, err
+	}
+	results, _, err := s.node.Query(ctx, serve.CatalogGroup, []fsm.Call{{Type: flags.TypeID, Op: flags.OpHead, Body: body}})
+	if err != nil {
+		return nil, err
+	}
+	if err := results[0].Err(); err != nil {
+		return nil, err
+	}
+	var head pb.Head
+	if err := head.UnmarshalVT(results[0].Body); err != nil {
+		return nil, err
+	}
+	return head.Receipt, s.await(ctx, head.Sequence)
+}
+
+// execute commits a write and waits until all live nodes serve it. The answer is made from the stored rows, so that it
+// is the same for a repeated request.
+func execute[R any](ctx context.Context, s *Store, w write, answer func(*fsm.View, write, *pb.Receipt) (*R, error)) (*R, error) {
+	if err := serve.CheckText("reason", w.request.GetReason()); err != nil {
+		return nil, err
+	}
+	caller, err := serve.CallerOf(ctx, s.node, w.request)
+	if err != nil {
+		return nil, err
+	}
+	a := &attempts{Store: s, write: w}
+	if caller.Named {
+		a.requestID = fmt.Sprintf("%x/%s", caller.ID, w.name.Kind)
+	}
+	receipt, err := a.run(ctx)
+	if err != nil {
+		return nil, err
+	}
+	var spreading sync.WaitGroup
+	defer spreading.Wait()
+	if receipt.Edits > 0 {
+		ctx, cancel := context.WithTimeout(ctx, catchUpTime)
+		if len(s.node.Topology().Nodes) > 1 {
+			// Followers learn of a commit with the next entry, or else after Raft's commit timeout.
+			spreading.Go(func() { _, _ = s.node.Do(ctx, serve.CatalogGroup, []fsm.Call{fsm.Noop()}) })
+		}
+		spreading.Go(func() {
+			defer cancel()
+			if !s.node.Broadcast(ctx, topicAwait, binary.AppendUvarint(nil, receipt.Sequence)) {
+				s.log.Warn("a node has not confirmed a change of feature flags")
+			}
+		})
+	}
+	if err := s.await(ctx, receipt.Sequence); err != nil {
+		return nil, fmt.Errorf("%w: %w", fsm.ErrOutcomeUnknown, err)
+	}
+	rows, done := s.view()
+	defer done()
+	return answer(rows, w, receipt)
+}
+
+// attempts repeats a write until it is not stale.
+type attempts struct {
+	*Store
+	write
+	requestID string // empty if the request is never repeated
+	writer    uint64 // not 0 once the write asks for a turn
+	kill      bool
+	hasTurn   bool // the set may be reserved for this write
+}
+
+func (a *attempts) run(ctx context.Context) (*pb.Receipt, error) {
+	receipt, err := a.try(ctx)
+	if err != nil || !receipt.Stale {
+		return receipt, err
+	}
+	if !a.kill {
+		lock := a.retrying[xxh3.HashString(a.id.String())%uint64(len(a.retrying))]
+		select {
+		case lock <- struct{}{}:
+			defer func() { <-lock }()
+		case <-ctx.Done():
+			return nil, fmt.Errorf("wait for other writes to %s: %w", a.id, ctx.Err())
+		}
+	}
+	a.writer = rand.Uint64() | 1
+	defer func() {
+		if a.hasTurn { // if this fails, the turn expires
+			_, _ = a.command(ctx, flags.OpCommit, &pb.Commit{Set: a.id.String(), Writer: a.writer})
+		}
+	}()
+	for {
+		a.metrics.retries.Inc()
+		if receipt, err = a.try(ctx); err != nil || !receipt.Stale {
+			return receipt, err
+		}
+		if err := serve.Sleep(ctx, rand.N(retryPause)); err != nil {
+			return nil, fmt.Errorf("wait for other writes to %s: %w", a.id, err)
+		}
+	}
+}
+
+func (a *attempts) try(ctx context.Context) (*pb.Receipt, error) {
+	head := &pb.HeadQuery{Set: a.id.String(), Request: a.requestID}
+	if first, err := a.catchUp(ctx, head); err != nil || first != nil {
+		return first, err
+	}
+	d, err := a.prepare(a.write)
+	if err != nil {
+		if a.requestID != "" { // a concurrent repetition of the request may be the cause
+			if first, err := a.catchUp(ctx, head); err != nil || first != nil {
+				return first, err
+			}
+		}
+		return nil, err
+	}
+	c := d.commit
+	if len(c.Edits) == 0 && a.requestID == "" {
+		return &pb.Receipt{Revision: c.Base}, nil
+	}
+	a.kill = c.Isolation == pb.Isolation_ISOLATION_KILL
+	c.Actor, c.Reason = strings.ToValidUTF8(serve.Actor(ctx), "?"), a.request.GetReason()
+	c.Request, c.Writer = a.requestID, a.writer
+	c.Capacity = &pb.Capacity{Sets: maxSets, Items: maxItems, Bytes: maxBytes, HistoryBytes: maxHistoryBytes}
+	if c.SizeVT() > chunkBytes {
+		if err := a.stage(ctx, c); err != nil {
+			return nil, err
+		}
+	}
+	receipt, err := a.command(ctx, flags.OpCommit, c)
+	if err == nil {
+		a.hasTurn = receipt.Stale && a.writer != 0
+	}
+	return receipt, err
+}
+
+// stage moves the edits of a commit into chunks.
+func (s *Store) stage(ctx context.Context, c *pb.Commit) error {
+	data, err := (&pb.Commit{Edits: c.Edits}).MarshalVT()
+	if err != nil {
+		return err
+	}
+	c.Edits, c.Upload = nil, rand.Uint64()
+	for part := range slices.Chunk(data, chunkBytes) {
+		if _, err := s.command(ctx, flags.OpStage, &pb.Chunk{Upload: c.Upload, Index: c.Chunks, Data: part}); err != nil {
+			if serve.KindOf(err) == serve.OutcomeUnknown {
+				return serve.Errorf(serve.Unavailable, "the change could not be sent to the catalog and had no effect: try again")
+			}
+			return err
+		}
+		c.Chunks++
+	}
+	return nil
+}
+
+func (s *Store) command(ctx context.Context, op uint8, q proto.Message) (*pb.Receipt, error) {
+	body, err := codec.Marshal(q)
+	if err != nil {
+		return nil, err
+	}
+	out, err := s.node.Do(ctx, serve.CatalogGroup, []fsm.Call{{Type: flags.TypeID, Op: op, Body: body}})
+	if err != nil {
+		return nil, err
+	}
+	if body, err = serve.Only(out); err != nil {
+		return nil, err
+	}
+	receipt := new(pb.Receipt)
+	return receipt, receipt.UnmarshalVT(body)
+}

@@ -1,0 +1,133 @@
+package store
+
+import (
+	"encoding/json"
+	"fmt"
+	"maps"
+	"reflect"
+	"slices"
+	"strconv"
+	"strings"
+
+	pb "github.com/holdfastdb/holdfast/rpc/pb/flags"
+)
+
+const (
+	// maxDifferences is the number of differences within a value above which it is shown as replaced.
+	maxDifferences = 100
+	// maxShown is the size of a value in bytes above which only its size is shown. It also limits paths.
+	maxShown = 4 << 10
+)
+
+// absent stands for a value that does not exist, unlike null.
+type absent struct{}
+
+func orAbsent(s string) any {
+	if s == "" {
+		return absent{}
+	}
+	return s
+}
+
+// decode decodes a stored definition, which is valid JSON or empty.
+func decode(definition string) (value any) {
+	d := json.NewDecoder(strings.NewReader(definition))
+	d.UseNumber()
+	if d.Decode(&value) != nil {
+		return absent{}
+	}
+	return value
+}
+
+func encode(value any) string {
+	if _, is := value.(absent); is {
+		return ""
+	}
+	var b strings.Builder
+	e := json.NewEncoder(&b)
+	e.SetEscapeHTML(false)
+	_ = e.Encode(value) // it was decoded from JSON
+	return strings.TrimSuffix(b.String(), "\n")
+}
+
+func show(value any) string {
+	text := encode(value)
+	if len(text) > maxShown {
+		return fmt.Sprintf(`"(%d bytes)"`, len(text))
+	}
+	return text
+}
+
+// differences lists how two JSON values differ, for people to read.
+type differences []*pb.Difference
+
+func (d *differences) compare(path string, before, after any) {
+	if len(*d) > maxDifferences || reflect.DeepEqual(before, after) {
+		return
+	}
+	var inner differences
+	switch a := before.(type) {
+	case map[string]any:
+		if b, ok := after.(map[string]any); ok {
+			inner.objects(path, a, b)
+		}
+	case []any:
+		if b, ok := after.([]any); ok {
+			inner.arrays(path, a, b)
+		}
+	}
+	if len(inner) == 0 || len(inner) > maxDifferences || slices.ContainsFunc(inner, func(d *pb.Difference) bool { return len(d.Path) > maxShown }) {
+		inner = differences{{Path: path, Before: show(before), After: show(after)}}
+	}
+	*d = append(*d, inner...)
+}
+
+var pointerEscapes = strings.NewReplacer("~", "~0", "/", "~1")
+
+func (d *differences) objects(path string, a, b map[string]any) {
+	field := func(object map[string]any, name string) any {
+		if value, ok := object[name]; ok {
+			return value
+		}
+		return absent{}
+	}
+	names := slices.AppendSeq(slices.Collect(maps.Keys(a)), maps.Keys(b))
+	slices.Sort(names)
+	for _, name := range slices.Compact(names) {
+		d.compare(path+"/"+pointerEscapes.Replace(name), field(a, name), field(b, name))
+	}
+}
+
+// arrays shows an element that only one side has as added or removed, so that one new key of a segment is one difference.
+func (d *differences) arrays(path string, a, b []any) {
+	sharedA, sharedB := shared(a, b), shared(b, a)
+	for i, j := 0, 0; (i < len(a) || j < len(b)) && len(*d) <= maxDifferences; {
+		switch {
+		case j == len(b) || i < len(a) && !sharedA[i] && sharedB[j]:
+			d.compare(path+"/"+strconv.Itoa(i), a[i], absent{})
+			i++
+		case i == len(a) || sharedA[i] && !sharedB[j]:
+			d.compare(path+"/"+strconv.Itoa(j), absent{}, b[j])
+			j++
+		default:
+			d.compare(path+"/"+strconv.Itoa(j), a[i], b[j])
+			i, j = i+1, j+1
+		}
+	}
+}
+
+// shared reports for each element of a whether it is a string that b has too.
+func shared(a, b []any) []bool {
+	others := make(map[string]bool, len(b))
+	for _, value := range b {
+		if s, ok := value.(string); ok {
+			others[s] = true
+		}
+	}
+	found := make([]bool, len(a))
+	for i, value := range a {
+		s, ok := value.(string)
+		found[i] = ok && others[s]
+	}
+	return found
+}
