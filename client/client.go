@@ -4,7 +4,7 @@
 //	d, err := c.Limits().Check(ctx, limits.Request{Client: "alice"})
 //	if d.Allowed { … }
 //
-// The API of each data type is in a package of its own: limits, sessions and links.
+// The API of each data type is in a package of its own: limits, sessions, links and flags.
 //
 // # Retries
 //
@@ -27,6 +27,7 @@ import (
 	"google.golang.org/grpc/credentials"
 
 	"github.com/holdfastdb/holdfast/client/conn"
+	"github.com/holdfastdb/holdfast/client/flags"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/client/links"
 	"github.com/holdfastdb/holdfast/client/sessions"
@@ -44,6 +45,9 @@ type Config struct {
 	// deadline, or 10 seconds if it has none. A negative value means no limit, for programs that may start before their
 	// cluster.
 	DialTimeout time.Duration
+	// AllowOffline lets Dial succeed although no node has answered within DialTimeout, whose default is then one second.
+	// The client keeps trying. Until a node answers, flags come from flags.File, and operations fail with ErrUnavailable.
+	AllowOffline bool
 	// Creds secures the connections. If it is nil, they are plain text.
 	Creds credentials.TransportCredentials
 	// SessionCache is the maximum size in bytes of the cache for sessions.MaxStale. The default is 64 MiB.
@@ -79,16 +83,19 @@ type Client struct {
 	conn     *conn.Conn
 	limits   *limits.Limits
 	sessions *sessions.Sessions
+	flags    *flags.Sets
 }
 
 // Dial connects to a cluster and waits until a node answers. If no node answers within Config.DialTimeout, the error is
 // an ErrUnavailable that lists the error of every address.
 func Dial(ctx context.Context, cfg Config) (*Client, error) {
-	c, err := conn.Dial(ctx, conn.Config{Addrs: cfg.Addrs, Timeout: cfg.Timeout, DialTimeout: cfg.DialTimeout, Creds: cfg.Creds, Dial: cfg.Dial})
+	c, err := conn.Dial(ctx, conn.Config{
+		Addrs: cfg.Addrs, Timeout: cfg.Timeout, DialTimeout: cfg.DialTimeout, AllowOffline: cfg.AllowOffline, Creds: cfg.Creds, Dial: cfg.Dial,
+	})
 	if err != nil {
 		return nil, err
 	}
-	return &Client{conn: c, limits: limits.New(c), sessions: sessions.New(c, cfg.SessionCache)}, nil
+	return &Client{conn: c, limits: limits.New(c), sessions: sessions.New(c, cfg.SessionCache), flags: flags.NewSets(c)}, nil
 }
 
 // Limits returns the API of rate limits.
@@ -99,6 +106,11 @@ func (c *Client) Sessions() *sessions.Sessions { return c.sessions }
 
 // Links returns the API of short links.
 func (c *Client) Links() *links.Links { return links.New(c.conn) }
+
+// Flags returns the feature flags of a project. All calls for the same project and environment return the same value.
+func (c *Client) Flags(project string, options ...flags.Option) *flags.Flags {
+	return c.flags.Get(project, options...)
+}
 
 // Conn returns a connection for gRPC calls that have no method in the SDK. Use it with the generated clients in package
 // holdfastpb. Calls go to any node that can be reached, and are not retried once they have been sent.

@@ -25,11 +25,12 @@ import (
 
 // Config configures a Conn. client.Config describes the fields.
 type Config struct {
-	Addrs       []string
-	Timeout     time.Duration
-	DialTimeout time.Duration
-	Creds       credentials.TransportCredentials
-	Dial        func(ctx context.Context, addr string) (net.Conn, error)
+	Addrs        []string
+	Timeout      time.Duration
+	DialTimeout  time.Duration
+	AllowOffline bool
+	Creds        credentials.TransportCredentials
+	Dial         func(ctx context.Context, addr string) (net.Conn, error)
 }
 
 // Conn is a connection to a cluster. It is safe for concurrent use.
@@ -38,6 +39,8 @@ type Conn struct {
 	id     [16]byte
 	routes atomic.Pointer[routes]
 	silent atomic.Pointer[string] // the last address that did not answer; known puts it at the end
+
+	online chan struct{} // closed when a node has answered for the first time
 
 	ctx  context.Context
 	stop context.CancelFunc
@@ -74,14 +77,18 @@ func Dial(ctx context.Context, cfg Config) (*Conn, error) {
 		cfg.Timeout = defaultTimeout
 	}
 	cfg.Timeout = min(cfg.Timeout, maxTimeout)
+	if cfg.AllowOffline && cfg.DialTimeout == 0 {
+		cfg.DialTimeout = time.Second
+	}
 	c := &Conn{
 		cfg: cfg, conns: make(map[string]*grpc.ClientConn), streams: make(map[string]*stream), lanes: make(map[laneKey]*lane),
-		refreshing: make(chan struct{}, 1),
+		refreshing: make(chan struct{}, 1), online: make(chan struct{}),
 	}
 	c.operations.New = func() any { return &operation{done: make(chan struct{}, 1)} }
 	_, _ = rand.Read(c.id[:]) // never fails: crypto/rand stops the process instead
 	c.ctx, c.stop = context.WithCancel(context.Background())
-	if err := c.reach(ctx); err != nil {
+	c.routes.Store(offlineRoutes())
+	if err := c.reach(ctx, cfg.DialTimeout); err != nil && !cfg.AllowOffline {
 		_ = c.Close()
 		return nil, err
 	}
@@ -89,9 +96,8 @@ func Dial(ctx context.Context, cfg Config) (*Conn, error) {
 	return c, nil
 }
 
-// reach tries to fetch the cluster map until a node answers.
-func (c *Conn) reach(ctx context.Context) error {
-	limit := c.cfg.DialTimeout
+// reach tries to fetch the cluster map until a node answers. The limit is as Config.DialTimeout.
+func (c *Conn) reach(ctx context.Context, limit time.Duration) error {
 	if _, bounded := ctx.Deadline(); limit == 0 && !bounded {
 		limit = defaultDialTimeout
 	}
@@ -141,6 +147,9 @@ func (c *Conn) Close() error {
 	c.work.Wait()
 	return errors.Join(errs...)
 }
+
+// Done returns a channel that Close closes.
+func (c *Conn) Done() <-chan struct{} { return c.ctx.Done() }
 
 // Go runs f on a new goroutine. Close cancels the context of f and waits for f to return. After Close, Go does nothing.
 func (c *Conn) Go(f func(ctx context.Context)) {

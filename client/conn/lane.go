@@ -116,6 +116,9 @@ func (c *Conn) lane(shard uint32, query bool) (*lane, error) {
 // Execute executes an operation on a given shard, exactly once, and returns the encoded response. If the error is an
 // ErrOutcomeUnknown, the operation may or may not have been executed.
 func (c *Conn) Execute(ctx context.Context, shard uint32, op Op, q proto.Message) (Answer, error) {
+	if shard == noShard {
+		return Answer{}, errOffline
+	}
 	l, err := c.lane(shard, op.query())
 	if err != nil {
 		return Answer{}, err

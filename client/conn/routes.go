@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"math/rand/v2"
 	"slices"
 	"sync"
@@ -24,6 +25,7 @@ type routes struct {
 	cluster string            // cluster id
 	shards  []*pb.ShardInfo   // sorted by first slot
 	addrs   []string          // addresses of all nodes, live ones first
+	live    int               // number of live nodes
 	byNode  map[string]string // addresses by node id
 	leaders map[uint32]string // addresses by shard
 }
@@ -104,6 +106,9 @@ const mapAge = 15 * time.Second
 
 // keepMap refreshes the cluster map when it is older than mapAge, until the Conn is closed.
 func (c *Conn) keepMap(ctx context.Context) {
+	if c.Offline() != nil && c.reach(ctx, -1) != nil {
+		return
+	}
 	for {
 		c.mu.Lock()
 		age := time.Since(c.refreshed)
@@ -177,10 +182,7 @@ func (c *Conn) mapOf(ctx context.Context, addr string) (*pb.ClusterMapResponse, 
 // known returns the addresses of all nodes in the order in which to try them: those in the cluster map, then the
 // configured ones. The last address that did not answer is at the end.
 func (c *Conn) known() []string {
-	var addrs []string
-	if r := c.routes.Load(); r != nil {
-		addrs = append(addrs, r.addrs...)
-	}
+	addrs := slices.Clone(c.routes.Load().addrs)
 	for _, a := range c.cfg.Addrs {
 		if !slices.Contains(addrs, a) {
 			addrs = append(addrs, a)
@@ -192,6 +194,19 @@ func (c *Conn) known() []string {
 		}
 	}
 	return addrs
+}
+
+// Nodes yields a connection to each node. Live nodes come first, in random order, which spreads streams over them.
+func (c *Conn) Nodes() iter.Seq[grpc.ClientConnInterface] {
+	return func(yield func(grpc.ClientConnInterface) bool) {
+		addrs := c.known()
+		rand.Shuffle(min(c.routes.Load().live, len(addrs)), func(i, j int) { addrs[i], addrs[j] = addrs[j], addrs[i] })
+		for _, addr := range addrs {
+			if node, err := c.node(addr); err == nil && !yield(node) {
+				return
+			}
+		}
+	}
 }
 
 // learn replaces the routes. It takes nodes and shards from the map with the highest epoch or, if there are several,
@@ -212,6 +227,7 @@ func (c *Conn) learn(maps []*pb.ClusterMapResponse) {
 			down = append(down, n.GrpcAddr)
 		}
 	}
+	r.live = len(r.addrs)
 	r.addrs = append(r.addrs, down...)
 	terms := make(map[uint32]uint64)
 	for _, one := range maps {
@@ -223,6 +239,9 @@ func (c *Conn) learn(maps []*pb.ClusterMapResponse) {
 	}
 	c.routes.Store(r)
 	c.mu.Lock()
+	if c.refreshed.IsZero() {
+		close(c.online)
+	}
 	c.refreshed = time.Now()
 	c.mu.Unlock()
 }

@@ -50,7 +50,7 @@ func (d *Domains) Get(ctx context.Context, name string) (*Domain, error) {
 
 // List yields all domains by name. It ends after the first error.
 func (d *Domains) List(ctx context.Context) iter.Seq2[*Domain, error] {
-	return pages("", func(token string) ([]*Domain, string, error) {
+	return conn.Pages("", func(token string) ([]*Domain, string, error) {
 		r, err := call(ctx, d.c, conn.ReadOnly, d.api.ListDomains, &pb.ListDomainsRequest{PageToken: token})
 		return r.GetDomains(), r.GetNextPageToken(), err
 	})

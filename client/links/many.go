@@ -34,7 +34,7 @@ func (l *Links) SearchPage(ctx context.Context, q *SearchRequest) (*SearchRespon
 
 // Search yields all links that meet the conditions of q, newest first. q may be nil. It ends after the first error.
 func (l *Links) Search(ctx context.Context, q *SearchRequest) iter.Seq2[*Link, error] {
-	return pages(q.GetPageToken(), func(token string) ([]*Link, string, error) {
+	return conn.Pages(q.GetPageToken(), func(token string) ([]*Link, string, error) {
 		r, err := l.SearchPage(ctx, atPage(q, token))
 		return r.GetLinks(), r.GetNextPageToken(), err
 	})
@@ -42,7 +42,7 @@ func (l *Links) Search(ctx context.Context, q *SearchRequest) iter.Seq2[*Link, e
 
 // Export is like Search, but yields requests that create the same links again. They contain the hashes of passwords.
 func (l *Links) Export(ctx context.Context, q *SearchRequest) iter.Seq2[*CreateRequest, error] {
-	return pages(q.GetPageToken(), func(token string) ([]*CreateRequest, string, error) {
+	return conn.Pages(q.GetPageToken(), func(token string) ([]*CreateRequest, string, error) {
 		r, err := call(ctx, l.c, conn.ReadOnly, l.api().Export, atPage(q, token))
 		return r.GetLinks(), r.GetNextPageToken(), err
 	})
@@ -64,25 +64,4 @@ func atPage(q *SearchRequest, token string) *SearchRequest {
 	q = proto.CloneOf(cmp.Or(q, new(SearchRequest)))
 	q.PageToken = token
 	return q
-}
-
-// pages yields the items of all pages, beginning with the token first.
-func pages[T any](first string, get func(token string) (items []*T, next string, err error)) iter.Seq2[*T, error] {
-	return func(yield func(*T, error) bool) {
-		for token := first; ; {
-			items, next, err := get(token)
-			if err != nil {
-				yield(nil, err)
-				return
-			}
-			for _, item := range items {
-				if !yield(item, nil) {
-					return
-				}
-			}
-			if token = next; token == "" {
-				return
-			}
-		}
-	}
 }

@@ -121,6 +121,9 @@ func reasonOf(err error) Reason {
 
 // token parses a token. If it is not a token of this cluster, the error is an ErrToken.
 func (s *Sessions) token(token string, kind sessiontoken.Kind) (sessiontoken.Token, error) {
+	if err := s.c.Offline(); err != nil {
+		return sessiontoken.Token{}, err
+	}
 	t, reason := s.parse(token, kind)
 	if reason != "" {
 		return t, fmt.Errorf("%w: %s", conn.ErrToken, reason)

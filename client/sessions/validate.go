@@ -66,6 +66,9 @@ func (o *ValidateOption) add(p *ValidateOption) {
 // Validation.Valid. A validation counts as a use of the session and restarts its idle timeout. Without MaxStale, the
 // result is linearizable.
 func (s *Sessions) Validate(ctx context.Context, token string, options ...ValidateOption) (Validation, error) {
+	if err := s.c.Offline(); err != nil { // without the id of the cluster, all tokens would seem foreign
+		return Validation{}, err
+	}
 	var o ValidateOption
 	for i := range options {
 		o.add(&options[i])

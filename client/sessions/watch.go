@@ -63,6 +63,9 @@ const (
 // read the state with Get, List or History after an EventFollowed.
 func (s *Sessions) Watch(ctx context.Context) iter.Seq[Event] {
 	return func(yield func(Event) bool) {
+		if !s.c.WaitOnline(ctx) {
+			return
+		}
 		ctx, stop := context.WithCancel(ctx)
 		told := make(chan Event)
 		var watchers sync.WaitGroup

@@ -24,6 +24,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/client"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
+	flagspb "github.com/holdfastdb/holdfast/rpc/pb/flags"
 )
 
 // Cluster is a fake cluster. Its only state is a window with the results of executed frames. The address of a node is
@@ -65,6 +66,7 @@ type Node struct {
 	Create func(*pb.CreatePolicyRequest) (*pb.Policy, error)
 	Sweep  func(*pb.RevokeMatchingRequest) (*pb.RevokeMatchingResponse, error)
 	Put    func(*pb.PutSessionPolicyRequest) (*pb.SessionPolicy, error)
+	Flags  flagspb.FlagsServer // only Watch and Put are called
 	Follow func(grpc.BidiStreamingServer[pb.FollowRequest, pb.FollowResponse]) error
 }
 
@@ -111,6 +113,7 @@ func (f *Cluster) Add(name string) *Node {
 	pb.RegisterDataServer(n.server, n)
 	pb.RegisterPoliciesServer(n.server, n)
 	pb.RegisterSessionsServer(n.server, sessionsServer{n: n})
+	flagspb.RegisterFlagsServer(n.server, flagsServer{n: n})
 	go func() { _ = n.server.Serve(n.lis) }()
 	f.Mu.Lock()
 	defer f.Mu.Unlock()
@@ -398,4 +401,24 @@ func (f *Cluster) Describe() string {
 		fmt.Fprintf(&b, "%s: shard %d seq %d of %d operations, query %v\n", q.Node, q.Shard, q.Seq, len(q.Ops), q.Query)
 	}
 	return b.String()
+}
+
+// flagsServer passes calls on to Node.Flags, which tests set after the node has started.
+type flagsServer struct {
+	flagspb.UnimplementedFlagsServer
+	n *Node
+}
+
+func (s flagsServer) current() flagspb.FlagsServer {
+	s.n.f.Mu.Lock()
+	defer s.n.f.Mu.Unlock()
+	return s.n.Flags
+}
+
+func (s flagsServer) Watch(q *flagspb.WatchRequest, st flagspb.Flags_WatchServer) error {
+	return s.current().Watch(q, st)
+}
+
+func (s flagsServer) Put(ctx context.Context, q *flagspb.PutRequest) (*flagspb.Item, error) {
+	return s.current().Put(ctx, q)
 }

@@ -1,0 +1,67 @@
+package flags_test
+
+import (
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/holdfastdb/holdfast/client/flags"
+	"github.com/holdfastdb/holdfast/client/flags/flagstest"
+)
+
+func equal[T comparable](t *testing.T, got, want T) {
+	t.Helper()
+	if got != want {
+		t.Errorf("got %v, want %v", got, want)
+	}
+}
+
+func loaded(t *testing.T) *flagstest.Double {
+	d := flagstest.New(t)
+	d.Load("testdata/flags.json")
+	return d
+}
+
+func TestValuesHaveTheirTypeOrTheDefaultIsReturned(t *testing.T) {
+	d, ctx := loaded(t), t.Context()
+	type size struct{ Width int }
+	d.Set("big", int64(1<<53+1))
+	d.Set("two", 2)
+	d.Set("half", 0.5)
+	d.Set("size", size{3})
+	equal(t, d.Int(ctx, "big", 0, nil), 1<<53+1)
+	equal(t, d.Float(ctx, "two", 0, nil), 2)
+	equal(t, d.Float(ctx, "half", 0, nil), 0.5)
+	equal(t, flags.Object(ctx, d.Flags, "size", size{}, nil), size{3})
+	equal(t, flags.Object(ctx, d.Flags, "two", size{7}, nil), size{7})
+	equal(t, d.Int(ctx, "half", 7, nil), 7)
+	equal(t, d.Bool(ctx, "disabled", true, nil), true)
+	equal(t, d.BoolDetails(ctx, "disabled", true, nil).Reason, "DISABLED")
+	equal(t, d.StringDetails(ctx, "base", "", nil).ErrorCode, flags.CodeTypeMismatch)
+	equal(t, d.BoolDetails(ctx, "missing", true, nil).ErrorCode, flags.CodeNotFound)
+}
+
+func TestStaticAndFractionalFlagsDoNotAllocate(t *testing.T) {
+	d, ctx, who := loaded(t), t.Context(), flags.Context{"targetingKey": "u2"}
+	equal(t, testing.AllocsPerRun(100, func() { d.Bool(ctx, "base", true, who) }), 0)
+	equal(t, testing.AllocsPerRun(100, func() { d.String(ctx, "banner", "", who) }), 0)
+}
+
+func TestAnExplanationNamesThePrerequisite(t *testing.T) {
+	got, steps := loaded(t).Explain(t.Context(), "child", nil)
+	if string(got.Value) != "false" || !strings.Contains(strings.Join(steps, "\n"), "base") {
+		t.Errorf("got %s, %q, want false because of base", got.Value, steps)
+	}
+}
+
+func TestObserversLearnOfDependentFlagsUntilTheyStop(t *testing.T) {
+	d := loaded(t)
+	var got []string
+	stop := d.OnUpdate(func(u flags.Update) { got = append(got, u.Flags...) })
+	d.Set("base", true)
+	stop()
+	d.Set("other", true)
+	if want := []string{"base", "child"}; !slices.Equal(got, want) {
+		t.Errorf("got %v, want %v", got, want)
+	}
+}

@@ -1,0 +1,104 @@
+package flags
+
+import (
+	"context"
+	"errors"
+	"io/fs"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"time"
+
+	"github.com/holdfastdb/holdfast/rpc/flags/eval"
+)
+
+// fallBack ends the wait for the first rules. If none have arrived, it uses those of a file, if there is one.
+func (f *Flags) fallBack(o Option, why error) {
+	f.publishing.Lock()
+	defer f.publishing.Unlock()
+	if f.rules.Load() != nil {
+		return
+	}
+	var set *eval.Set
+	var err error
+	if o.cache != "" {
+		if set, err = readDocument(o.cache); err != nil && !errors.Is(err, fs.ErrNotExist) {
+			slog.Warn("holdfast: cannot read the cache file of flags", "path", o.cache, "err", err)
+		}
+	}
+	if set == nil && o.file != "" {
+		if set, err = readDocument(o.file); err != nil {
+			slog.Warn("holdfast: cannot read the file of flags", "path", o.file, "err", err)
+		}
+	}
+	f.publish(&rules{Status: Status{Ready: set != nil, Err: errors.Join(why, err)}, set: set, timed: set.DependsOnTime()}, namesOf(itemsOf(set)))
+}
+
+func namesOf(items []*eval.Item) []eval.Name {
+	names := make([]eval.Name, len(items))
+	for i, item := range items {
+		names[i] = item.Name
+	}
+	return names
+}
+
+func readDocument(path string) (*eval.Set, error) {
+	text, err := os.ReadFile(path)
+	if err != nil {
+		return nil, err
+	}
+	items, err := eval.ParseDocument(text)
+	if err != nil {
+		return nil, err
+	}
+	set := (*eval.Set)(nil).With(0, items, nil)
+	if err := set.Check(namesOf(items)); err != nil {
+		return nil, err
+	}
+	return set, nil
+}
+
+// savePause is the minimum time between two writes of the cache file.
+const savePause = time.Second
+
+// keepFile writes the cache file after changes, and for a last time when ctx ends.
+func (f *Flags) keepFile(ctx context.Context, path string) {
+	var saved *eval.Set
+	var failing bool
+	for {
+		last, next := ctx.Err() != nil, f.next()
+		if r := f.latest(); r.Revision > 0 && r.set != saved {
+			err := writeCache(path, r.set)
+			if err == nil {
+				saved = r.set
+			} else if !failing {
+				slog.Warn("holdfast: cannot write the cache file of flags", "path", path, "err", err)
+			}
+			failing = err != nil
+			sleep(ctx, savePause)
+		}
+		if last {
+			return
+		}
+		select {
+		case <-next:
+		case <-ctx.Done():
+		}
+	}
+}
+
+// writeCache replaces the file atomically, so several processes may share it.
+func writeCache(path string, set *eval.Set) error {
+	file, err := os.CreateTemp(filepath.Dir(path), filepath.Base(path)+".*")
+	if err != nil {
+		return err
+	}
+	_, err = file.Write(set.Document())
+	if err = errors.Join(err, file.Sync(), file.Close()); err == nil {
+		err = os.Rename(file.Name(), path)
+	}
+	if err != nil {
+		return errors.Join(err, os.Remove(file.Name()))
+	}
+	return nil
+}

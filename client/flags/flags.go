@@ -1,0 +1,231 @@
+// Package flags evaluates and changes feature flags. To use it, call client.Client.Flags.
+//
+//	f := c.Flags("shop", flags.Env("production"))
+//	if f.Bool(ctx, "new-checkout", false, flags.Context{"targetingKey": userID}) { … }
+//
+// Flags are evaluated in the caller's process. The first evaluation starts a watch, which fetches the rules and keeps
+// them current until the client is closed. While the cluster cannot be reached, the last rules stay in use.
+package flags
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/holdfastdb/holdfast/client/conn"
+	pb "github.com/holdfastdb/holdfast/rpc/pb/flags"
+)
+
+// Option is an option of client.Client.Flags. Except for Env, options have no effect once the watch has started.
+type Option struct {
+	env, file, cache string
+	wait             time.Duration
+}
+
+// Env chooses the environment. The default is "default".
+func Env(name string) Option { return Option{env: name} }
+
+// File names a JSON file in flagd's format. Its rules are used if the cluster cannot be reached at the start, see
+// client.Config.AllowOffline. The file is never written.
+func File(path string) Option { return Option{file: path} }
+
+// CacheFile names a file in which the client keeps the current rules, including kills. If it exists at the next start,
+// it takes the place of File. Each flag set needs a file of its own.
+func CacheFile(path string) Option { return Option{cache: path} }
+
+// StartWait sets how long after the start of the watch evaluations wait for the cluster's rules. The default is two
+// seconds.
+func StartWait(d time.Duration) Option { return Option{wait: max(d, time.Nanosecond)} }
+
+const defaultStartWait = 2 * time.Second
+
+func (o *Option) add(p Option) {
+	*o = Option{cmp.Or(p.env, o.env), cmp.Or(p.file, o.file), cmp.Or(p.cache, o.cache), cmp.Or(p.wait, o.wait)}
+}
+
+// Sets contains the flag sets that a client uses.
+type Sets struct {
+	c    *conn.Conn
+	sets sync.Map // of *Flags, by project and environment
+}
+
+// NewSets is for package client. Programs call client.Client.Flags.
+func NewSets(c *conn.Conn) *Sets { return &Sets{c: c} }
+
+// Get implements client.Client.Flags.
+func (s *Sets) Get(project string, options ...Option) *Flags {
+	var o Option
+	for _, p := range options {
+		o.add(p)
+	}
+	env := cmp.Or(o.env, "default")
+	found, ok := s.sets.Load([2]string{project, env})
+	if !ok {
+		found, _ = s.sets.LoadOrStore([2]string{project, env}, &Flags{c: s.c, closed: s.c.Done(), project: project, env: env, changed: make(chan struct{})})
+	}
+	f := found.(*Flags)
+	if f.rules.Load() == nil {
+		f.mu.Lock()
+		defer f.mu.Unlock()
+		f.options.add(o)
+	}
+	return f
+}
+
+// Flags is a flag set: the flags and segments of one environment of a project. It is safe for concurrent use.
+type Flags struct {
+	c            *conn.Conn // nil if the set is detached
+	closed       <-chan struct{}
+	project, env string
+
+	rules   atomic.Pointer[rules] // nil while evaluations wait for the first rules
+	started sync.Once
+	overdue atomic.Int32 // calls of WaitFor that have waited for longer than patience
+
+	publishing sync.Mutex // held while the rules are replaced and observers are called
+
+	mu        sync.Mutex
+	options   Option
+	changed   chan struct{}   // closed and replaced when the rules are
+	observers []*func(Update) // copied on write
+}
+
+// Detached is for package flagstest. It returns a set without a cluster, and the function that changes it.
+func Detached() (*Flags, func(*pb.Update) error) {
+	f := &Flags{changed: make(chan struct{})}
+	f.rules.Store(&rules{})
+	f.started.Do(func() {})
+	return f, f.apply
+}
+
+// start starts the watch, unless it has been started.
+func (f *Flags) start() {
+	f.started.Do(func() {
+		f.mu.Lock()
+		o := f.options
+		f.mu.Unlock()
+		wait := cmp.Or(o.wait, defaultStartWait)
+		if f.c.Offline() != nil {
+			wait = 0 // Dial has waited already
+		}
+		f.c.Go(func(ctx context.Context) { f.watch(ctx, o) })
+		f.c.Go(func(ctx context.Context) {
+			if sleep(ctx, wait) {
+				f.fallBack(o, errNoRules)
+			}
+		})
+		if o.cache != "" {
+			f.c.Go(func(ctx context.Context) { f.keepFile(ctx, o.cache) })
+		}
+	})
+}
+
+// next returns a channel that is closed when the rules are replaced.
+func (f *Flags) next() <-chan struct{} {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.changed
+}
+
+// current returns the rules for an evaluation. At the start, it waits for them.
+func (f *Flags) current(ctx context.Context) *rules {
+	if r := f.rules.Load(); r != nil {
+		return r
+	}
+	f.start()
+	if next := f.next(); f.rules.Load() == nil {
+		select {
+		case <-next:
+		case <-ctx.Done():
+		case <-f.closed:
+		}
+	}
+	return f.latest()
+}
+
+// latest is like current, but does not wait.
+func (f *Flags) latest() *rules {
+	if r := f.rules.Load(); r != nil {
+		return r
+	}
+	return &rules{Status: Status{Err: errNoRules}}
+}
+
+// Status describes the rules in use.
+type Status struct {
+	// Ready reports whether there are rules, from the cluster or a file. If not, evaluations return their defaults.
+	Ready bool
+	// Revision is 0 for rules from a file, and for a set that does not exist.
+	Revision uint32
+	// Err is why the rules may be out of date. It is nil while the watch works.
+	Err error
+}
+
+// Status returns the status of the rules. At the start, it waits for them as an evaluation does.
+func (f *Flags) Status(ctx context.Context) Status { return f.current(ctx).Status }
+
+// Revision returns the revision of the rules in use, or 0 if none have arrived. It never decreases, unless the cluster
+// is replaced by another one.
+func (f *Flags) Revision() uint32 {
+	f.start()
+	return f.latest().Revision
+}
+
+// patience is how long WaitFor waits before the watch tries other nodes.
+const patience = time.Second
+
+// WaitFor waits until evaluations use the given revision or a later one. With the revision of a write, this gives
+// read-your-writes in any process. With 0, it waits for the first rules from the cluster. If ctx ends first, the error
+// is an ErrUnavailable.
+func (f *Flags) WaitFor(ctx context.Context, revision uint32) error {
+	f.start()
+	late := time.After(patience)
+	for {
+		next := f.next()
+		r := f.latest()
+		if r.watched && r.Revision >= revision {
+			return nil
+		}
+		if errors.Is(r.Err, conn.ErrInvalid) {
+			return r.Err
+		}
+		select {
+		case <-next:
+		case <-late:
+			f.overdue.Add(1)
+			defer f.overdue.Add(-1)
+		case <-f.closed:
+			return conn.ErrClosed
+		case <-ctx.Done():
+			return fmt.Errorf("%w: waiting for revision %d of the flags, at revision %d: %w", conn.ErrUnavailable, revision, r.Revision, ctx.Err())
+		}
+	}
+}
+
+// Update describes a change of the rules or of their status.
+type Update struct {
+	Status
+	// Previous is the status before the update. An update may contain several revisions.
+	Previous Status
+	// Flags are the sorted keys of the flags that were written or deleted, and of those that depend on what was written.
+	Flags []string
+}
+
+// OnUpdate calls observe after each update, in order, until stop is called. Evaluations within observe see exactly that
+// update. The watch waits for observe, which must therefore return quickly and must not call WaitFor.
+func (f *Flags) OnUpdate(observe func(Update)) (stop func()) {
+	f.mu.Lock()
+	f.observers = append(slices.Clip(f.observers), &observe)
+	f.mu.Unlock()
+	f.start()
+	return func() {
+		f.mu.Lock()
+		defer f.mu.Unlock()
+		f.observers = slices.DeleteFunc(slices.Clone(f.observers), func(o *func(Update)) bool { return o == &observe })
+	}
+}

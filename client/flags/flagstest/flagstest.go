@@ -1,0 +1,148 @@
+// Package flagstest provides feature flags without a cluster, for tests of code that evaluates them.
+//
+//	double := flagstest.New(t)
+//	double.Set("new-checkout", false)
+//	double.SetFor("new-checkout", "ann", true)
+//	shop := NewShop(double.Flags)
+package flagstest
+
+import (
+	"bytes"
+	"encoding/json"
+	"fmt"
+	"maps"
+	"os"
+	"slices"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/holdfastdb/holdfast/client/flags"
+	"github.com/holdfastdb/holdfast/rpc/flags/eval"
+	pb "github.com/holdfastdb/holdfast/rpc/pb/flags"
+)
+
+// Double is a flag set that a test controls. Changes take effect at once. It is safe for concurrent use.
+type Double struct {
+	// Flags is for the code under test. It uses the real evaluator. Its methods that need a cluster fail.
+	*flags.Flags
+
+	t     testing.TB
+	apply func(*pb.Update) error
+
+	mu        sync.Mutex
+	offset    time.Duration // of the shard time from the local time
+	loaded    map[eval.Name]*eval.Item
+	overrides map[string]map[string]any // values by flag and targeting key; "" stands for all other callers
+}
+
+// New returns an empty set, in which evaluations return their defaults.
+func New(t testing.TB) *Double {
+	d := &Double{t: t, loaded: make(map[eval.Name]*eval.Item), overrides: make(map[string]map[string]any)}
+	d.Flags, d.apply = flags.Detached()
+	d.change(func() {})
+	return d
+}
+
+// Load adds the flags and segments of a JSON file in flagd's format. Overrides stay in effect.
+func (d *Double) Load(path string) {
+	d.t.Helper()
+	text, err := os.ReadFile(path)
+	d.check(err)
+	items, err := eval.ParseDocument(text)
+	d.check(err)
+	d.change(func() {
+		for _, item := range items {
+			d.loaded[item.Name] = item
+		}
+	})
+}
+
+// Set overrides a flag with a value: a bool, a string, a number, or anything that encodes as a JSON object.
+func (d *Double) Set(key string, value any) {
+	d.t.Helper()
+	d.SetFor(key, "", value)
+}
+
+// SetFor overrides a flag for one targeting key. Other callers get the value of Set, or else their default: an override
+// replaces a loaded flag as a whole.
+func (d *Double) SetFor(key, targetingKey string, value any) {
+	d.t.Helper()
+	d.change(func() {
+		if d.overrides[key] == nil {
+			d.overrides[key] = make(map[string]any)
+		}
+		d.overrides[key][targetingKey] = value
+	})
+}
+
+// Reset removes the overrides of a flag.
+func (d *Double) Reset(key string) { d.change(func() { delete(d.overrides, key) }) }
+
+// Advance moves the time of rollouts forward.
+func (d *Double) Advance(by time.Duration) { d.change(func() { d.offset += by }) }
+
+// change calls edit and publishes the result as the next revision.
+func (d *Double) change(edit func()) {
+	d.t.Helper()
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	edit()
+	all := maps.Clone(d.loaded)
+	for key, values := range d.overrides {
+		name := eval.Name{Kind: eval.Flag, Key: key}
+		all[name] = d.definition(name, values)
+	}
+	u := &pb.Update{Snapshot: true, Revision: d.Revision() + 1, TimeMs: time.Now().Add(d.offset).UnixMilli()}
+	for name, item := range all {
+		u.Items = append(u.Items, &pb.Item{Kind: string(name.Kind), Key: name.Key, Definition: item.JSON, KilledVariant: item.Killed})
+	}
+	d.check(d.apply(u))
+}
+
+type object = map[string]any
+
+// definition returns a flag that serves the overrides. It reuses the variants of the loaded flag, because the
+// prerequisites of other flags refer to their names.
+func (d *Double) definition(name eval.Name, values map[string]any) *eval.Item {
+	d.t.Helper()
+	var loaded struct{ Variants object }
+	if item, ok := d.loaded[name]; ok {
+		d.check(json.Unmarshal([]byte(item.JSON), &loaded))
+	}
+	variants := object{}
+	flag := object{"state": "ENABLED", "variants": variants, "defaultVariant": nil}
+	var branches []any
+	for i, who := range slices.Sorted(maps.Keys(values)) {
+		variant := fmt.Sprint("override-", i)
+		for _, known := range slices.Sorted(maps.Keys(loaded.Variants)) {
+			if bytes.Equal(d.encode(loaded.Variants[known]), d.encode(values[who])) {
+				variant = known
+			}
+		}
+		variants[variant] = values[who]
+		if who == "" {
+			flag["defaultVariant"] = variant
+		} else {
+			branches = append(branches, object{"===": []any{object{"var": "targetingKey"}, who}}, variant)
+			flag["targeting"] = object{"if": branches}
+		}
+	}
+	item, err := eval.Parse(name, d.encode(flag))
+	d.check(err)
+	return item
+}
+
+func (d *Double) encode(v any) []byte {
+	d.t.Helper()
+	text, err := json.Marshal(v)
+	d.check(err)
+	return text
+}
+
+func (d *Double) check(err error) {
+	d.t.Helper()
+	if err != nil {
+		d.t.Fatalf("flagstest: %v", err)
+	}
+}

@@ -1,0 +1,69 @@
+package provider
+
+import (
+	"context"
+	"slices"
+	"sync"
+
+	"github.com/open-feature/go-sdk/openfeature"
+
+	"github.com/holdfastdb/holdfast/client/flags"
+)
+
+// emit sends events for the changes since the given status, until stop is called. Changes are merged while the reader
+// is busy, so the watch never waits for it.
+func emit(f *flags.Flags, told flags.Status, events chan<- openfeature.Event) (stop func()) {
+	pending := make(chan []string, 1)
+	pending <- nil // the status may have changed already
+	unobserve := f.OnUpdate(func(u flags.Update) {
+		var keys []string
+		select {
+		case keys = <-pending:
+		default:
+		}
+		keys = append(keys, u.Flags...)
+		slices.Sort(keys)
+		pending <- slices.Compact(keys)
+	})
+	ctx, cancel := context.WithCancel(context.Background())
+	var sender sync.WaitGroup
+	sender.Go(func() {
+		for {
+			select {
+			case keys := <-pending:
+				status := f.Status(ctx)
+				for _, e := range eventsOf(told, status, keys) {
+					select {
+					case events <- e:
+					case <-ctx.Done():
+					}
+				}
+				told = status
+			case <-ctx.Done():
+				return
+			}
+		}
+	})
+	return func() {
+		unobserve()
+		cancel()
+		sender.Wait()
+	}
+}
+
+func eventsOf(before, now flags.Status, changed []string) (events []openfeature.Event) {
+	add := func(t openfeature.EventType, details openfeature.ProviderEventDetails) {
+		details.EventMetadata = map[string]any{"revision": int64(now.Revision)}
+		events = append(events, openfeature.Event{ProviderName: name, EventType: t, ProviderEventDetails: details})
+	}
+	if now.Ready && !before.Ready || now.Err == nil && before.Err != nil {
+		add(openfeature.ProviderReady, openfeature.ProviderEventDetails{})
+	}
+	if len(changed) > 0 {
+		add(openfeature.ProviderConfigChange, openfeature.ProviderEventDetails{FlagChanges: changed})
+	}
+	if now.Err != nil && (before.Err == nil || len(events) > 0) { // the events above set the state to ready
+		add(openfeature.ProviderStale, openfeature.ProviderEventDetails{Message: now.Err.Error()})
+	}
+	return events
+}

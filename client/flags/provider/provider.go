@@ -1,0 +1,107 @@
+// Package provider is the OpenFeature provider for Holdfast. It evaluates flags in the caller's process.
+//
+//	err := openfeature.SetProviderAndWait(provider.New(c.Flags("shop")))
+//	on := openfeature.NewDefaultClient().Boolean(ctx, "new-checkout", false, openfeature.NewEvaluationContext("ann", nil))
+package provider
+
+import (
+	"context"
+	"sync"
+
+	"github.com/open-feature/go-sdk/openfeature"
+
+	"github.com/holdfastdb/holdfast/client/flags"
+)
+
+const name = "Holdfast"
+
+// Provider implements openfeature.FeatureProvider. It emits PROVIDER_CONFIGURATION_CHANGED with the affected flags,
+// PROVIDER_STALE when no node has current rules, and PROVIDER_READY when one has them again.
+type Provider struct {
+	flags  *flags.Flags
+	events chan openfeature.Event
+
+	mu   sync.Mutex
+	stop func() // ends the events; nil unless the provider is initialized
+}
+
+// New returns a provider for a flag set.
+func New(f *flags.Flags) *Provider { return &Provider{flags: f, events: make(chan openfeature.Event)} }
+
+// Metadata implements openfeature.FeatureProvider.
+func (p *Provider) Metadata() openfeature.Metadata { return openfeature.Metadata{Name: name} }
+
+// Hooks implements openfeature.FeatureProvider.
+func (p *Provider) Hooks() []openfeature.Hook { return nil }
+
+// EventChannel implements openfeature.EventHandler.
+func (p *Provider) EventChannel() <-chan openfeature.Event { return p.events }
+
+// Init waits for rules, see flags.StartWait. If it fails, the provider becomes ready when they arrive.
+func (p *Provider) Init(openfeature.EvaluationContext) error {
+	status := p.flags.Status(context.Background())
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.stop == nil {
+		p.stop = emit(p.flags, status, p.events)
+	}
+	if !status.Ready {
+		return status.Err
+	}
+	return nil
+}
+
+// Shutdown ends the events. It does not close the client.
+func (p *Provider) Shutdown() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.stop != nil {
+		p.stop()
+		p.stop = nil
+	}
+}
+
+// BooleanEvaluation implements openfeature.FeatureProvider.
+func (p *Provider) BooleanEvaluation(ctx context.Context, key string, fallback bool, who openfeature.FlattenedContext) openfeature.BoolResolutionDetail {
+	return resolution(p.flags.BoolDetails(ctx, key, fallback, who))
+}
+
+// StringEvaluation implements openfeature.FeatureProvider.
+func (p *Provider) StringEvaluation(ctx context.Context, key string, fallback string, who openfeature.FlattenedContext) openfeature.StringResolutionDetail {
+	return resolution(p.flags.StringDetails(ctx, key, fallback, who))
+}
+
+// IntEvaluation implements openfeature.FeatureProvider.
+func (p *Provider) IntEvaluation(ctx context.Context, key string, fallback int64, who openfeature.FlattenedContext) openfeature.IntResolutionDetail {
+	return resolution(p.flags.IntDetails(ctx, key, fallback, who))
+}
+
+// FloatEvaluation implements openfeature.FeatureProvider.
+func (p *Provider) FloatEvaluation(ctx context.Context, key string, fallback float64, who openfeature.FlattenedContext) openfeature.FloatResolutionDetail {
+	return resolution(p.flags.FloatDetails(ctx, key, fallback, who))
+}
+
+// ObjectEvaluation implements openfeature.FeatureProvider.
+func (p *Provider) ObjectEvaluation(ctx context.Context, key string, fallback any, who openfeature.FlattenedContext) openfeature.InterfaceResolutionDetail {
+	return resolution(flags.ObjectDetails(ctx, p.flags, key, fallback, who))
+}
+
+func resolution[T any](d flags.Details[T]) (r openfeature.GenericResolutionDetail[T]) {
+	r.Value, r.Variant, r.Reason, r.FlagMetadata = d.Value, d.Variant, openfeature.Reason(d.Reason), d.Metadata
+	switch d.ErrorCode {
+	case "":
+	case flags.CodeNotReady:
+		r.ResolutionError = openfeature.NewProviderNotReadyResolutionError(d.ErrorDetails)
+	case flags.CodeNotFound:
+		r.ResolutionError = openfeature.NewFlagNotFoundResolutionError(d.ErrorDetails)
+	case flags.CodeTypeMismatch:
+		r.ResolutionError = openfeature.NewTypeMismatchResolutionError(d.ErrorDetails)
+	case flags.CodeInvalidContext:
+		r.ResolutionError = openfeature.NewInvalidContextResolutionError(d.ErrorDetails)
+	case flags.CodeParseError:
+		r.ResolutionError = openfeature.NewParseErrorResolutionError(d.ErrorDetails)
+	default:
+		r.ResolutionError = openfeature.NewGeneralResolutionError(d.ErrorDetails)
+	}
+	return r
+}

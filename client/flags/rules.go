@@ -1,0 +1,158 @@
+package flags
+
+import (
+	"fmt"
+	"log/slog"
+	"slices"
+	"time"
+
+	"github.com/holdfastdb/holdfast/client/conn"
+	"github.com/holdfastdb/holdfast/rpc/flags/eval"
+	pb "github.com/holdfastdb/holdfast/rpc/pb/flags"
+)
+
+var errNoRules = fmt.Errorf("%w: no node has sent the flags yet", conn.ErrUnavailable)
+
+// rules is everything that an evaluation reads. It is immutable once it is published.
+type rules struct {
+	Status
+	set     *eval.Set
+	timed   bool // whether the set depends on the time
+	watched bool // whether the set came from a cluster
+	cluster string
+
+	shardTime time.Time // of the last message
+	received  time.Time // local time of the last message
+	floor     time.Time // shard time that evaluations may have seen before that message
+}
+
+// now returns the shard time. It does not go back after a delayed message, which would undo a step of a rollout.
+func (r *rules) now() time.Time {
+	if !r.watched {
+		return time.Now()
+	}
+	if now := r.shardTime.Add(time.Since(r.received)); now.After(r.floor) {
+		return now
+	}
+	return r.floor
+}
+
+// apply applies a complete update. It refuses one that skips changes or goes back.
+func (f *Flags) apply(u *pb.Update) error {
+	received := time.Now()
+	f.publishing.Lock()
+	defer f.publishing.Unlock()
+	old := f.latest()
+	continues := old.watched && old.cluster == u.ClusterId
+	var have uint32
+	if continues {
+		have = old.Revision
+	}
+	if u.Revision < have || !u.Snapshot && u.FromRevision != have {
+		return fmt.Errorf("the node sent revisions %d to %d, but the client has %d", u.FromRevision, u.Revision, have)
+	}
+	r := &rules{
+		Status: Status{Ready: true, Revision: u.Revision}, set: old.set, timed: old.timed, watched: true, cluster: u.ClusterId,
+		shardTime: time.UnixMilli(u.TimeMs), received: received,
+	}
+	if u.Isolated {
+		r.Err = old.Err // such a node is no proof that the rules are current
+	}
+	var changed []eval.Name
+	if !continues || u.Revision > have {
+		r.set, changed = patch(old.set, u, u.Snapshot || !continues)
+		r.timed = r.set.DependsOnTime()
+	}
+	if continues {
+		r.floor = old.now()
+	}
+	f.publish(r, changed)
+	return nil
+}
+
+// patch returns the set after an update, and the names of the items that differ.
+func patch(set *eval.Set, u *pb.Update, replace bool) (*eval.Set, []eval.Name) {
+	sent := make(map[eval.Name]*pb.Item, len(u.Items))
+	for _, m := range u.Items {
+		sent[eval.Name{Kind: eval.Kind(m.Kind), Key: m.Key}] = m
+	}
+	var put []*eval.Item
+	var removed, changed []eval.Name
+	for name, m := range sent {
+		old := set.Get(name)
+		if m.Definition == "" {
+			removed = append(removed, name)
+			continue
+		}
+		if old != nil && old.Revision == m.Revision && old.JSON == m.Definition && old.Killed == m.KilledVariant {
+			continue
+		}
+		item, err := eval.Parse(name, []byte(m.Definition))
+		if err != nil {
+			// A definition from a newer version must not hold back other changes, nor a kill of its own flag.
+			slog.Warn("holdfast: cannot read a flag definition, keeping the previous one; upgrade the SDK", "revision", m.Revision)
+			if old == nil {
+				continue
+			}
+			item = new(*old)
+		}
+		item.Revision, item.Killed = m.Revision, m.KilledVariant
+		put, changed = append(put, item), append(changed, name)
+	}
+	if replace {
+		for _, item := range itemsOf(set) {
+			if sent[item.Name] == nil {
+				removed = append(removed, item.Name)
+			}
+		}
+	}
+	return set.With(u.Revision, put, removed), append(changed, removed...)
+}
+
+func itemsOf(set *eval.Set) (items []*eval.Item) {
+	for _, kind := range []eval.Kind{eval.Settings, eval.Segment, eval.Flag} {
+		items = slices.AppendSeq(items, set.All(kind, ""))
+	}
+	return items
+}
+
+// publish replaces the rules and calls the observers. The caller holds f.publishing.
+func (f *Flags) publish(r *rules, changed []eval.Name) {
+	old := f.latest()
+	f.mu.Lock()
+	f.rules.Store(r)
+	close(f.changed)
+	f.changed = make(chan struct{})
+	observers := f.observers
+	f.mu.Unlock()
+	if len(observers) == 0 || r.set == old.set && (r.Err == nil) == (old.Err == nil) {
+		return
+	}
+	u := Update{Status: r.Status, Previous: old.Status, Flags: affected(r.set, changed)}
+	for _, observe := range observers {
+		(*observe)(u)
+	}
+}
+
+// affected returns the keys of the flags that have changed, or that depend on an item that has.
+func affected(set *eval.Set, changed []eval.Name) (keys []string) {
+	seen := make(map[eval.Name]bool)
+	for i := 0; i < len(changed); i++ {
+		name := changed[i]
+		if seen[name] {
+			continue
+		}
+		seen[name] = true
+		changed = append(changed, set.Users(name)...)
+		switch name.Kind {
+		case eval.Flag:
+			keys = append(keys, name.Key)
+		case eval.Settings:
+			for item := range set.All(eval.Flag, "") {
+				changed = append(changed, item.Name)
+			}
+		}
+	}
+	slices.Sort(keys)
+	return keys
+}
