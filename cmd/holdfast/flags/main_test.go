@@ -1,0 +1,12 @@
+package flags
+
+import (
+	"os"
+	"testing"
+
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/clitest"
+)
+
+var shell = clitest.NewFor(New)
+
+func TestMain(m *testing.M) { os.Exit(shell.Main(m)) }

@@ -1,0 +1,193 @@
+// Package yamljson converts between YAML and JSON, and keeps the order of keys and the digits of numbers.
+package yamljson
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"strings"
+	"unicode"
+
+	"go.yaml.in/yaml/v3"
+)
+
+// ToJSON converts a YAML document. Each value stays on its line, so that an error in the JSON has the right line.
+func ToJSON(text []byte) ([]byte, error) {
+	d := yaml.NewDecoder(bytes.NewReader(text))
+	var root, second yaml.Node
+	if err := d.Decode(&root); errors.Is(err, io.EOF) {
+		return nil, errors.New("the file is empty")
+	} else if err != nil {
+		return nil, err
+	}
+	if err := d.Decode(&second); !errors.Is(err, io.EOF) {
+		return nil, errors.New("the file has more than one YAML document")
+	}
+	w := writer{line: 1, budget: 1<<22 + 100*len(text)}
+	err := w.value(root.Content[0], 0)
+	return w.out, err
+}
+
+const maxDepth = 500
+
+type writer struct {
+	out    []byte
+	line   int
+	budget int // nodes and bytes that may still be visited: aliases can multiply them without end
+}
+
+// visit resolves an alias, and accounts for the node.
+func (w *writer) visit(n *yaml.Node, depth int) (*yaml.Node, error) {
+	if n.Alias != nil {
+		n = n.Alias
+	}
+	if w.budget -= 1 + len(n.Value); w.budget < 0 || depth > maxDepth {
+		return nil, fmt.Errorf("line %d: too deeply nested, or too large with its aliases expanded", n.Line)
+	}
+	return n, nil
+}
+
+func (w *writer) moveTo(n *yaml.Node) {
+	for ; w.line < n.Line; w.line++ {
+		w.out = append(w.out, '\n')
+	}
+}
+
+func (w *writer) value(n *yaml.Node, depth int) error {
+	w.moveTo(n)
+	n, err := w.visit(n, depth)
+	if err != nil {
+		return err
+	}
+	if n.Kind == yaml.ScalarNode {
+		return w.scalar(n)
+	}
+	children, brackets, separators := n.Content, "[]", ",,"
+	if n.Kind == yaml.MappingNode {
+		brackets, separators = "{}", ",:"
+		if children, err = w.pairs(n, depth); err != nil {
+			return err
+		}
+	}
+	w.out = append(w.out, brackets[0])
+	for i, child := range children {
+		if i > 0 {
+			w.out = append(w.out, separators[i%2])
+		}
+		if err := w.value(child, depth+1); err != nil {
+			return err
+		}
+	}
+	w.out = append(w.out, brackets[1])
+	return nil
+}
+
+// pairs returns the keys and values of a mapping in turn, including those merged with <<. All keys are strings.
+func (w *writer) pairs(n *yaml.Node, depth int) (pairs []*yaml.Node, err error) {
+	if n, err = w.visit(n, depth); err != nil {
+		return nil, err
+	}
+	if n.Kind != yaml.MappingNode {
+		return nil, fmt.Errorf("line %d: only mappings can be merged", n.Line)
+	}
+	var merged []*yaml.Node
+	seen := make(map[string]bool)
+	for i := 0; i < len(n.Content); i += 2 {
+		key, err := w.visit(n.Content[i], depth)
+		switch value := n.Content[i+1]; {
+		case err != nil:
+			return nil, err
+		case key.Kind != yaml.ScalarNode:
+			return nil, fmt.Errorf("line %d: a key must be a string", key.Line)
+		case key.Tag != "!!merge":
+			seen[key.Value] = true
+			pairs = append(pairs, &yaml.Node{Kind: yaml.ScalarNode, Tag: "!!str", Value: key.Value, Line: key.Line}, value)
+		case value.Kind == yaml.SequenceNode:
+			merged = append(merged, value.Content...)
+		default:
+			merged = append(merged, value)
+		}
+	}
+	for _, m := range merged {
+		more, err := w.pairs(m, depth+1)
+		if err != nil {
+			return nil, err
+		}
+		for i := 0; i < len(more); i += 2 {
+			if key := more[i].Value; !seen[key] {
+				seen[key] = true
+				pairs = append(pairs, more[i], more[i+1])
+			}
+		}
+	}
+	return pairs, nil
+}
+
+func (w *writer) scalar(n *yaml.Node) (err error) {
+	var v any = n.Value
+	switch n.Tag {
+	case "!!str", "!!timestamp":
+	case "!!int", "!!float", "!!bool", "!!null":
+		if json.Valid([]byte(n.Value)) {
+			v = json.RawMessage(n.Value)
+		} else {
+			err = n.Decode(&v)
+		}
+	default:
+		return fmt.Errorf("line %d: unknown tag %s; put operators such as \"!=\" in quotes", n.Line, n.Tag)
+	}
+	text, encodeErr := json.Marshal(v)
+	if err != nil || encodeErr != nil {
+		return fmt.Errorf("line %d: JSON has no value %s", n.Line, n.Value)
+	}
+	w.out = append(w.out, text...)
+	return nil
+}
+
+// ToYAML converts a JSON document.
+func ToYAML(text []byte) ([]byte, error) {
+	d := json.NewDecoder(bytes.NewReader(text))
+	d.UseNumber()
+	root, err := nextNode(d)
+	if err != nil {
+		return nil, err
+	}
+	var out bytes.Buffer
+	e := yaml.NewEncoder(&out)
+	e.SetIndent(2)
+	err = errors.Join(e.Encode(root), e.Close())
+	return out.Bytes(), err
+}
+
+func nextNode(d *json.Decoder) (*yaml.Node, error) {
+	token, err := d.Token()
+	if err != nil {
+		return nil, err
+	}
+	n := &yaml.Node{Kind: yaml.ScalarNode, Value: fmt.Sprint(token)}
+	switch token := token.(type) {
+	case nil:
+		n.Value = "null"
+	case string:
+		n.Tag = "!!str"
+		if token == "<<" || strings.ContainsFunc(token, unicode.IsControl) { // the encoder's own choice can change these
+			n.Style = yaml.DoubleQuotedStyle
+		}
+	case json.Delim:
+		n = &yaml.Node{Kind: yaml.SequenceNode}
+		if token == '{' {
+			n.Kind = yaml.MappingNode
+		}
+		for d.More() {
+			child, err := nextNode(d)
+			if err != nil {
+				return nil, err
+			}
+			n.Content = append(n.Content, child)
+		}
+		_, err = d.Token()
+	}
+	return n, err
+}
