@@ -175,13 +175,13 @@ func (s *Set) Document() []byte {
 }
 
 // members builds a JSON object of values that are JSON already.
-type members []byte
+type members []string
 
 func (m *members) add(key, value string) {
 	if len(*m) > 0 {
-		*m = append(*m, ',')
+		*m = append(*m, ",")
 	}
-	*m = append(append(append(*m, jsonvalue.Format(key)...), ':'), value...)
+	*m = append(*m, jsonvalue.Format(key)+":", value)
 }
 
 func (m *members) addIfAny(key string, inner members) {
@@ -190,4 +190,4 @@ func (m *members) addIfAny(key string, inner members) {
 	}
 }
 
-func (m *members) object() string { return "{" + string(*m) + "}" }
+func (m *members) object() string { return "{" + strings.Join(*m, "") + "}" }

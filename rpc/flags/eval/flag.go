@@ -30,6 +30,9 @@ type variant struct {
 	value      any
 }
 
+// onOff is shared by the many flags that have these variants.
+var onOff = []variant{{"off", "false", false}, {"on", "true", true}}
+
 type prerequisite struct{ flag, variant string }
 
 // variant returns nil if the flag has no variant of that name.
@@ -88,6 +91,9 @@ func (p *parser) variants(f field) []variant {
 	if len(values) == 0 || len(values) > maxVariants {
 		p.failf(f.pointer, "a flag needs 1 to %d variants", maxVariants)
 		return nil
+	}
+	if len(values) == len(onOff) && values["off"] == onOff[0].value && values["on"] == onOff[1].value {
+		return onOff
 	}
 	variants := make([]variant, len(values))
 	for i, name := range sortedKeys(values) {

@@ -2,6 +2,7 @@ package eval
 
 import (
 	"cmp"
+	"encoding/json"
 	"slices"
 	"strings"
 
@@ -16,9 +17,9 @@ const maxInlinedPerFlag, maxInlined = 2 << 20, 64 << 20
 // prerequisites, rollouts and kills become plain targeting. Flags for which that is not possible are left out.
 func (s *Set) Flagd() (document []byte, leftOut []string) {
 	var top, flags members
-	budget := maxInlined
+	budget, segments := maxInlined, map[*Item]any{}
 	for item := range s.All(Flag, "") {
-		t := translator{set: s, root: item, limit: min(budget, maxInlinedPerFlag)}
+		t := translator{set: s, segments: segments, root: item, limit: min(budget, maxInlinedPerFlag)}
 		if text := t.cached(); t.failed {
 			leftOut = append(leftOut, item.Key)
 		} else {
@@ -37,6 +38,7 @@ func (s *Set) Flagd() (document []byte, leftOut []string) {
 // translator converts one flag to flagd's format.
 type translator struct {
 	set            *Set
+	segments       map[*Item]any // as rules; shared by the flags of a document
 	root           *Item
 	inlined, limit int // bytes
 	depth          int
@@ -202,7 +204,12 @@ func (t *translator) rule(owner *Item, rule any) any {
 		return rule
 	case op == "$ref":
 		name, _ := argument.(string)
-		return t.inline(Name{Segment, name}, func(segment *Item) any { return t.rule(owner, segmentRule(segment.definition())) })
+		return t.inline(Name{Segment, name}, func(segment *Item) any {
+			if t.segments[segment] == nil {
+				t.segments[segment] = segmentRule(segment.definition())
+			}
+			return t.rule(owner, t.segments[segment])
+		})
 	case op == "var" && foreign && argument == logic.FlagKey:
 		return owner.Key
 	}
@@ -210,6 +217,13 @@ func (t *translator) rule(owner *Item, rule any) any {
 	switch op {
 	case "var":
 		t.failIf(foreign && argument != logic.Timestamp && logic.ReadsBuiltins(argument))
+	case "all", "some", "none", "filter", "map", "reduce":
+		// flagd does not evaluate the elements of a list that is written in a loop, but it does in a merge.
+		if args, _ := argument.([]any); len(args) > 0 {
+			if list, ok := args[0].([]any); ok {
+				args[0] = call("merge", list)
+			}
+		}
 	case "fractional":
 		t.failIf(t.set.oldSplit() || foreign && !hasBucketingValue(argument))
 	}
@@ -235,7 +249,7 @@ func segmentRule(fields map[string]any) any {
 	v := variable(cmp.Or(attribute, logic.TargetingKey))
 	// cat turns a number into a key, but fails on booleans, and on lists and objects, which differ from themselves.
 	listed := call("and", call("!==", v, nil), call("!==", v, true), call("!==", v, false), call("===", v, v),
-		call("in", call("cat", v), fields["keys"]))
+		call("in", call("cat", v), json.RawMessage(jsonvalue.Format(fields["keys"]))))
 	if fields["rule"] == nil {
 		return listed
 	}

@@ -3,6 +3,7 @@
 package eval
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"slices"
@@ -71,15 +72,19 @@ type Item struct {
 	Revision uint32
 	Killed   string // the variant that the kill switch serves, if it is on
 
-	description string
-	owners      []string
-	metadata    map[string]any
-	uses        []use
-	timed       bool
+	notes    *notes // nil if empty
+	metadata map[string]any
+	uses     []use
 
 	flag     *flag       // of a flag
 	rule     *logic.Rule // of a segment
 	oldSplit bool        // of the settings
+	timed    bool        // whether it reads the time
+}
+
+type notes struct {
+	description string
+	owners      []string
 }
 
 // use is a reference to another item.
@@ -115,10 +120,10 @@ func (it *Item) Variants() (names []string) {
 }
 
 // Owners returns the people or teams that are responsible for the item.
-func (it *Item) Owners() []string { return slices.Clone(it.owners) }
+func (it *Item) Owners() []string { return slices.Clone(cmp.Or(it.notes, &notes{}).owners) }
 
 // Description returns the item's description.
-func (it *Item) Description() string { return it.description }
+func (it *Item) Description() string { return cmp.Or(it.notes, &notes{}).description }
 
 // Enabled reports whether the item is a flag in the state ENABLED, killed or not.
 func (it *Item) Enabled() bool { return it.flag != nil && it.flag.enabled }

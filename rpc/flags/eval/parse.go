@@ -213,9 +213,12 @@ func (p *parser) rule(f field) *logic.Rule {
 
 // annotations reads the fields that do not affect which variant is served.
 func (p *parser) annotations(o object) {
-	p.item.description = optional[string](p, o.get("description"))
+	n := notes{description: optional[string](p, o.get("description"))}
 	for _, owner := range p.list(o.get("owners"), maxOwners) {
-		p.item.owners = append(p.item.owners, p.required(owner))
+		n.owners = append(n.owners, p.required(owner))
+	}
+	if n.description != "" || n.owners != nil {
+		p.item.notes = &n
 	}
 	metadata := optional[map[string]any](p, o.get("metadata"))
 	if len(metadata) == 0 {

@@ -57,6 +57,9 @@ func Parse(text []byte, maxDepth int) (any, error) {
 
 // Format returns a value as compact JSON with sorted keys. It returns null for what JSON cannot hold.
 func Format(v any) string {
+	if s, ok := v.(string); ok && !strings.ContainsFunc(s, mayNeedEscape) {
+		return `"` + s + `"`
+	}
 	var b strings.Builder
 	encoder := json.NewEncoder(&b)
 	encoder.SetEscapeHTML(false)
@@ -65,6 +68,8 @@ func Format(v any) string {
 	}
 	return strings.TrimSuffix(b.String(), "\n")
 }
+
+func mayNeedEscape(r rune) bool { return r < ' ' || r > '~' || r == '"' || r == '\\' }
 
 // Number returns f as an integer if it is whole and fits in 64 bits.
 func Number(f float64) any {
