@@ -53,6 +53,32 @@ func VersionAt(r message.Reader, set, item string, revision uint32) (*pb.Version
 // Log calls f for the stored versions of a set after a revision, by revision and item, until f returns false. It names
 // every item that was written since, unless after is less than SetRow.Forgotten.
 func Log(r message.Reader, set string, after uint32, f func(revision uint32, item string) bool) error {
+	return scan(r, set, after, func(revision uint32, item string, _ []byte) bool { return f(revision, item) })
+}
+
+// Newest calls f with the newest version of each item that Log names. For many items, it is much faster than VersionAt.
+func Newest(r message.Reader, set string, after uint32, f func(item string, v *pb.Version)) error {
+	newest := make(map[string]uint32)
+	if err := Log(r, set, after, func(revision uint32, item string) bool {
+		newest[item] = revision
+		return true
+	}); err != nil {
+		return err
+	}
+	var malformed error
+	err := scan(r, set, after, func(revision uint32, item string, value []byte) bool {
+		if revision == newest[item] {
+			v := new(pb.Version)
+			if malformed = v.UnmarshalVT(value); malformed == nil {
+				f(item, v)
+			}
+		}
+		return malformed == nil
+	})
+	return cmp.Or(err, malformed)
+}
+
+func scan(r message.Reader, set string, after uint32, f func(revision uint32, item string, value []byte) bool) error {
 	first := fullKey(versions.Prefix, versionKey(set, min(after, Latest-1)+1, ""))
 	it, err := r.Iter(first, fullKey(versions.Prefix, set+"\x01"))
 	if err != nil {
@@ -60,7 +86,7 @@ func Log(r message.Reader, set string, after uint32, f func(revision uint32, ite
 	}
 	defer it.Close()
 	for it.Next() {
-		if key := it.Key(); !f(binary.BigEndian.Uint32(key[len(first)-4:]), string(key[len(first):])) {
+		if key := it.Key(); !f(binary.BigEndian.Uint32(key[len(first)-4:]), string(key[len(first):]), it.Value()) {
 			break
 		}
 	}

@@ -1,8 +1,10 @@
 package store
 
 import (
+	"cmp"
 	"context"
 	"encoding/binary"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"slices"
@@ -11,6 +13,7 @@ import (
 	"time"
 
 	"github.com/zeebo/xxh3"
+	"golang.org/x/sync/errgroup"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/holdfastdb/holdfast/fsm"
@@ -32,6 +35,8 @@ const (
 const (
 	// chunkBytes leaves room in a frame for the other fields of a command.
 	chunkBytes = 192 << 10
+	// parallelChunks is small, so that other commands do not wait behind a whole upload.
+	parallelChunks = 3
 	// retryPause is the longest pause of a writer that waits for its turn.
 	retryPause = 10 * time.Millisecond
 )
@@ -131,11 +136,16 @@ type attempts struct {
 }
 
 func (a *attempts) run(ctx context.Context) (*pb.Receipt, error) {
+	defer func() {
+		if a.hasTurn { // if this fails, the turn expires
+			_, _ = a.command(ctx, flags.OpCommit, &pb.Commit{Set: a.id.String(), Writer: a.writer})
+		}
+	}()
 	receipt, err := a.try(ctx)
 	if err != nil || !receipt.Stale {
 		return receipt, err
 	}
-	if !a.kill {
+	if !a.kill && !a.hasTurn {
 		lock := a.retrying[xxh3.HashString(a.id.String())%uint64(len(a.retrying))]
 		select {
 		case lock <- struct{}{}:
@@ -144,12 +154,7 @@ func (a *attempts) run(ctx context.Context) (*pb.Receipt, error) {
 			return nil, fmt.Errorf("wait for other writes to %s: %w", a.id, ctx.Err())
 		}
 	}
-	a.writer = rand.Uint64() | 1
-	defer func() {
-		if a.hasTurn { // if this fails, the turn expires
-			_, _ = a.command(ctx, flags.OpCommit, &pb.Commit{Set: a.id.String(), Writer: a.writer})
-		}
-	}()
+	a.askForTurn()
 	for {
 		a.metrics.retries.Inc()
 		if receipt, err = a.try(ctx); err != nil || !receipt.Stale {
@@ -160,6 +165,8 @@ func (a *attempts) run(ctx context.Context) (*pb.Receipt, error) {
 		}
 	}
 }
+
+func (a *attempts) askForTurn() { a.writer = cmp.Or(a.writer, rand.Uint64()|1) }
 
 func (a *attempts) try(ctx context.Context) (*pb.Receipt, error) {
 	head := &pb.HeadQuery{Set: a.id.String(), Request: a.requestID}
@@ -181,13 +188,14 @@ func (a *attempts) try(ctx context.Context) (*pb.Receipt, error) {
 	}
 	a.kill = c.Isolation == pb.Isolation_ISOLATION_KILL
 	c.Actor, c.Reason = strings.ToValidUTF8(serve.Actor(ctx), "?"), a.request.GetReason()
-	c.Request, c.Writer = a.requestID, a.writer
 	c.Capacity = &pb.Capacity{Sets: maxSets, Items: maxItems, Bytes: maxBytes, HistoryBytes: maxHistoryBytes}
 	if c.SizeVT() > chunkBytes {
+		a.askForTurn() // at once, because each attempt is expensive
 		if err := a.stage(ctx, c); err != nil {
 			return nil, err
 		}
 	}
+	c.Request, c.Writer = a.requestID, a.writer
 	receipt, err := a.command(ctx, flags.OpCommit, c)
 	if err == nil {
 		a.hasTurn = receipt.Stale && a.writer != 0
@@ -202,16 +210,22 @@ func (s *Store) stage(ctx context.Context, c *pb.Commit) error {
 		return err
 	}
 	c.Edits, c.Upload = nil, rand.Uint64()
+	sending, ctx := errgroup.WithContext(ctx)
+	sending.SetLimit(parallelChunks)
 	for part := range slices.Chunk(data, chunkBytes) {
-		if _, err := s.command(ctx, flags.OpStage, &pb.Chunk{Upload: c.Upload, Index: c.Chunks, Data: part}); err != nil {
-			if serve.KindOf(err) == serve.OutcomeUnknown {
-				return serve.Errorf(serve.Unavailable, "the change could not be sent to the catalog and had no effect: try again")
+		chunk := &pb.Chunk{Upload: c.Upload, Index: c.Chunks, Data: part}
+		c.Chunks++
+		sending.Go(func() (err error) {
+			if err = ctx.Err(); err == nil {
+				_, err = s.command(ctx, flags.OpStage, chunk)
 			}
 			return err
-		}
-		c.Chunks++
+		})
 	}
-	return nil
+	if err = sending.Wait(); errors.Is(err, fsm.ErrOutcomeUnknown) {
+		return serve.Errorf(serve.Unavailable, "the change could not be sent to the catalog and had no effect: try again")
+	}
+	return err
 }
 
 func (s *Store) command(ctx context.Context, op uint8, q proto.Message) (*pb.Receipt, error) {

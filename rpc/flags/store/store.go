@@ -235,47 +235,31 @@ func (s *Store) load(rows *fsm.View, id ID) (*replica, error) {
 	if old.Revision() < row.Forgotten {
 		old = nil
 	}
-	names, err := written(rows, id, old.Revision(), 0)
-	if err != nil {
-		return nil, err
-	}
 	var put []*eval.Item
-	var remove []eval.Name
-	for _, name := range names {
-		v, err := flags.VersionAt(rows, id.String(), storedName(name), flags.Latest)
-		if err != nil {
-			return nil, err
-		}
-		if v.GetDefinition() == "" {
+	var names, remove []eval.Name
+	err = flags.Newest(rows, id.String(), old.Revision(), func(stored string, v *pb.Version) {
+		name := nameOf(stored)
+		names = append(names, name)
+		if v.Definition == "" {
 			remove = append(remove, name)
-			continue
+			return
 		}
 		item, err := eval.Parse(name, []byte(v.Definition))
 		if err != nil { // one item must not stop the changes of all others
 			s.log.Error("cannot compile a stored flag or segment; upgrade this node", "revision", v.Revision)
-			continue
+			return
 		}
 		item.Revision, item.Killed = v.Revision, v.KilledVariant
 		put = append(put, item)
+	})
+	if err != nil {
+		return nil, err
 	}
 	r := &replica{set: old.With(row.Revision, put, remove), changed: make(chan struct{}), from: old.Revision()}
 	if r.from > 0 {
 		r.delta = delta(r.set, r.from, names)
 	}
 	return r, nil
-}
-
-// written returns the items that were written after a revision. It stops at limit items, unless that is 0.
-func written(rows *fsm.View, id ID, after uint32, limit int) (names []eval.Name, err error) {
-	seen := make(map[string]bool)
-	err = flags.Log(rows, id.String(), after, func(_ uint32, item string) bool {
-		if !seen[item] {
-			seen[item] = true
-			names = append(names, nameOf(item))
-		}
-		return len(names) != limit
-	})
-	return names, err
 }
 
 func (s *Store) publish(loaded map[ID]*replica, totals *pb.CatalogRow) {

@@ -125,7 +125,14 @@ func (w *watcher) missed(r *replica) (items []*pb.Item, ok bool, err error) {
 		return nil, false, err
 	}
 	// This includes writes after r, because they may have pushed earlier versions of their items out of the log.
-	names, err := written(rows, w.id, w.revision, maxResumed)
+	var names []eval.Name
+	seen := make(map[string]bool)
+	err = flags.Log(rows, w.id.String(), w.revision, func(_ uint32, item string) bool {
+		if !seen[item] {
+			seen[item], names = true, append(names, nameOf(item))
+		}
+		return len(names) < maxResumed
+	})
 	if err != nil || len(names) == maxResumed {
 		return nil, false, err
 	}

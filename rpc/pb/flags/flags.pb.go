@@ -29,7 +29,7 @@ type Item struct {
 	// flag, segment or settings.
 	Kind string `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
 	Key  string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	// JSON. Empty if the item was deleted.
+	// JSON. Empty if the item was deleted. REST has the fields of the definition, in snake case, in place of this one.
 	Definition string `protobuf:"bytes,3,opt,name=definition,proto3" json:"definition,omitempty"`
 	// The revision of the set in which the item was last written.
 	Revision uint32 `protobuf:"varint,4,opt,name=revision,proto3" json:"revision,omitempty"`
@@ -125,7 +125,7 @@ type PutRequest struct {
 	Project string                 `protobuf:"bytes,1,opt,name=project,proto3" json:"project,omitempty"`
 	Env     string                 `protobuf:"bytes,2,opt,name=env,proto3" json:"env,omitempty"`
 	Key     string                 `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
-	// JSON.
+	// JSON. In REST, the fields of the definition may also stand in place of this one.
 	Definition string `protobuf:"bytes,4,opt,name=definition,proto3" json:"definition,omitempty"`
 	// If this is set, the write fails with CONFLICT unless the item has this revision. 0 means that it must not exist.
 	Revision *uint32 `protobuf:"varint,5,opt,name=revision,proto3,oneof" json:"revision,omitempty"`
@@ -620,7 +620,7 @@ type ApplyRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Project string                 `protobuf:"bytes,1,opt,name=project,proto3" json:"project,omitempty"`
 	Env     string                 `protobuf:"bytes,2,opt,name=env,proto3" json:"env,omitempty"`
-	// JSON.
+	// JSON. In REST, the fields of the document may also stand in place of this one. Its $killed only applies to new flags.
 	Document string `protobuf:"bytes,3,opt,name=document,proto3" json:"document,omitempty"`
 	// Deletes the flags and segments that the document does not have.
 	Prune  bool `protobuf:"varint,4,opt,name=prune,proto3" json:"prune,omitempty"`
@@ -878,9 +878,9 @@ func (x *Change) GetDifferences() []*Difference {
 
 type Difference struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A JSON pointer into the definition.
+	// A JSON pointer into the definition, or /killed_variant.
 	Path string `protobuf:"bytes,1,opt,name=path,proto3" json:"path,omitempty"`
-	// JSON. Empty if there was no value, or is none.
+	// JSON. Empty if there was no value, or is none. A value of more than 4 KiB is replaced by a text with its size.
 	Before        string `protobuf:"bytes,2,opt,name=before,proto3" json:"before,omitempty"`
 	After         string `protobuf:"bytes,3,opt,name=after,proto3" json:"after,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1859,8 +1859,9 @@ type Update struct {
 	FromRevision uint32 `protobuf:"varint,1,opt,name=from_revision,json=fromRevision,proto3" json:"from_revision,omitempty"`
 	Revision     uint32 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
 	// The items replace the whole set.
-	Snapshot bool    `protobuf:"varint,3,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
-	Items    []*Item `protobuf:"bytes,4,rep,name=items,proto3" json:"items,omitempty"`
+	Snapshot bool `protobuf:"varint,3,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
+	// The items have no times. A deleted item may be one that the caller does not have.
+	Items []*Item `protobuf:"bytes,4,rep,name=items,proto3" json:"items,omitempty"`
 	// The update continues in the next message, and must not be used before it is complete.
 	More bool `protobuf:"varint,5,opt,name=more,proto3" json:"more,omitempty"`
 	// The catalog's shard time, in milliseconds since 1970.

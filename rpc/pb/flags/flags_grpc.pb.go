@@ -47,6 +47,8 @@ const (
 //
 // Flags manages feature flags. The flags and segments of one environment of a project are a flag set. Each write to a set
 // gets the set's next revision, and returns when all live nodes serve it. An empty env means "default".
+//
+// In REST, fields that are marked JSON are JSON values instead of strings, and are left out if they are empty.
 type FlagsClient interface {
 	// Put creates or replaces a flag. It does not lift a kill.
 	Put(ctx context.Context, in *PutRequest, opts ...grpc.CallOption) (*Item, error)
@@ -314,6 +316,8 @@ type Flags_WatchClient = grpc.ServerStreamingClient[Update]
 //
 // Flags manages feature flags. The flags and segments of one environment of a project are a flag set. Each write to a set
 // gets the set's next revision, and returns when all live nodes serve it. An empty env means "default".
+//
+// In REST, fields that are marked JSON are JSON values instead of strings, and are left out if they are empty.
 type FlagsServer interface {
 	// Put creates or replaces a flag. It does not lift a kill.
 	Put(context.Context, *PutRequest) (*Item, error)
