@@ -45,8 +45,8 @@ test: ## run every test, most of them with the race detector
 	fi; \
 	go test $$race -timeout 40m $$(go list ./... | grep -v -e /cluster-tests/sim$$ -e /cluster-tests/chaos -e /cluster-tests/planted)
 	go test -timeout 40m ./cluster-tests/sim
-	cd cluster-tests/peers && go test -timeout 40m ./...
-	@# This test builds the program itself, so go cannot know when a cached result is out of date.
+	@# These tests build the program themselves, so go cannot know when a cached result is out of date.
+	cd cluster-tests/peers && go test -timeout 40m -count 1 ./...
 	go test -timeout 40m -count 1 ./cluster-tests/chaos
 
 .PHONY: fuzz

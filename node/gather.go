@@ -39,6 +39,23 @@ func (n *Node) Broadcast(ctx context.Context, topic string, request []byte) bool
 	return live > 0 && len(answers) == live
 }
 
+// AskAny sends a request for a topic to one other live member after another, and returns the first answer. It works
+// without a copy of the catalog.
+func (n *Node) AskAny(ctx context.Context, topic string, request []byte) (answer []byte, ok bool) {
+	for _, m := range n.gossip.Members() {
+		if !m.Alive || m.NodeID == n.identity.NodeID || m.Meta.ClusterID != n.ClusterID() {
+			continue
+		}
+		attempt, cancel := context.WithTimeout(ctx, gatherTimeout)
+		answer, err := n.net.Call(attempt, m.NodeID, callGather+topic, request)
+		cancel()
+		if err == nil {
+			return answer, true
+		}
+	}
+	return nil, false
+}
+
 func (n *Node) callAll(ctx context.Context, method string, request []byte) map[string][]byte {
 	return n.callSome(ctx, method, request, func(string) bool { return true })
 }

@@ -28,7 +28,7 @@ func (s *Server) front() http.Handler {
 		open.rest.ServeHTTP(w, r)
 	}))
 	names := newHosts(s.options.Hosts)
-	guarded := names.only(sameOrigin(mux))
+	guarded := names.only(s.withProtocol(sameOrigin(mux)))
 	return s.withSite(names, s.options.Metrics.counted(notStored(http.MaxBytesHandler(guarded, maxRequest))))
 }
 

@@ -34,7 +34,9 @@ type Options struct {
 	Profiles bool
 	// Hosts lists the host names to accept in HTTP requests, in addition to localhost and IP addresses.
 	Hosts []string
-	Links serve.LinkOptions
+	// Origins lists the origins of web pages that may use the serve.Protocol. "*" allows all.
+	Origins []string
+	Links   serve.LinkOptions
 }
 
 // Server serves gRPC and REST for a node. It can be used before Open is called. Until then, health checks and metrics
@@ -50,16 +52,21 @@ type Server struct {
 	options  Options
 	starting atomic.Pointer[string] // why the node is not open yet
 	open     atomic.Pointer[services]
-	closing  chan struct{} // closed when streams must end
+	opened   chan struct{} // closed when open is set
+	// EndHTTPStreams ends event streams. An HTTP server that shuts down would wait for them.
+	EndHTTPStreams func()
+	httpStreams    context.Context
+	closing        chan struct{} // closed when streams must end
 }
 
 // services has the services of an open node.
 type services struct {
-	node   Node
-	rest   http.Handler
-	site   serve.Site
-	table  *serve.Table
-	frames *frames.Server
+	node     Node
+	rest     http.Handler
+	site     serve.Site
+	protocol http.Handler
+	table    *serve.Table
+	frames   *frames.Server
 }
 
 // maxRequest is the maximum size of a request in bytes, over HTTP and gRPC.
@@ -70,7 +77,8 @@ const idleTime = 5 * time.Minute
 
 // New returns a server for a node that is not open yet. Close must be called to stop it.
 func New(o Options) *Server {
-	s := &Server{options: o, segments: make(segments), closing: make(chan struct{})}
+	s := &Server{options: o, segments: make(segments), opened: make(chan struct{}), closing: make(chan struct{})}
+	s.httpStreams, s.EndHTTPStreams = context.WithCancel(context.Background())
 	s.Starting("it is opening its data directory")
 	options := []grpc.ServerOption{
 		grpc.MaxRecvMsgSize(maxRequest), grpc.ForceServerCodecV2(codec.GRPC{}),
@@ -127,8 +135,12 @@ func (s *Server) Open(n Node) error {
 		if service.Site != nil {
 			open.site = service.Site
 		}
+		if service.Protocol != nil {
+			open.protocol = service.Protocol
+		}
 	}
 	s.open.Store(open)
+	close(s.opened)
 	return nil
 }
 
@@ -170,6 +182,7 @@ func (s *Server) Close(ctx context.Context) {
 			}
 		}
 	}
+	s.EndHTTPStreams()
 	close(s.closing)
 	stopped := make(chan struct{})
 	go func() {

@@ -52,6 +52,17 @@ func (c *serverConfig) checkAddresses() error {
 			return cli.UsageErrorf("--host %q: use a host name without scheme and port, for example db.example.com", name)
 		}
 	}
+	return checkOrigins(c.origins)
+}
+
+// checkOrigins refuses origins that no browser sends.
+func checkOrigins(origins []string) error {
+	for _, origin := range origins {
+		scheme, host, _ := strings.Cut(origin, "://")
+		if origin != "*" && (scheme == "" || host == "" || strings.ContainsAny(host, "/?#@* ") || origin != strings.ToLower(origin)) {
+			return cli.UsageErrorf("--ofrep-origins %q: use * or a scheme and host in lower case, without a path, for example https://app.example.com", origin)
+		}
+	}
 	return nil
 }
 

@@ -46,7 +46,7 @@ type serverConfig struct {
 	advertise, redirect      string
 	links                    linkFlags
 	bootstrap                bool
-	join, hosts              []string
+	join, hosts, origins     []string
 	shards, replicas         int
 	zone                     string
 	raftLog                  string
@@ -70,6 +70,7 @@ func (c *serverConfig) devFlags(f *pflag.FlagSet) {
 	f.StringVar(&c.redirect, "redirect", "", "public address that serves short links and nothing else, such as :8080")
 	c.links.add(f)
 	f.StringSliceVar(&c.hosts, "host", nil, "host names to accept in HTTP requests, besides localhost, IP addresses and --advertise")
+	f.StringSliceVar(&c.origins, "ofrep-origins", nil, "origins of web pages that may evaluate feature flags (CORS), such as https://app.example.com; * for all")
 	f.IntVar(&c.shards, "shards", 8, "number of shards of a new cluster; cannot be changed later")
 	f.StringVar(&c.raftLog, "raft-log", "pebble", "storage of the Raft logs: pebble (one database for all shards) or boltdb (one file per shard)")
 	f.Uint64Var(&c.trailingEntries, "trailing-entries", 4096, "applied entries to keep in each Raft log, so that a restarted node can catch up without a snapshot")

@@ -181,3 +181,17 @@ func TestSessionKeysComeFromOneSource(t *testing.T) {
 		}
 	}
 }
+
+func TestOriginsMustBeAsBrowsersSendThem(t *testing.T) {
+	for origin, valid := range map[string]bool{
+		"*": true, "http://localhost:3000": true, "app.example": false, "https://app.example/": false, "https://*.example": false,
+	} {
+		c, err := loadConfig(t, []string{"--ofrep-origins", origin}, nil, "")
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := c.check(); (err == nil) != valid {
+			t.Errorf("%s: got error %v, want valid %v", origin, err, valid)
+		}
+	}
+}

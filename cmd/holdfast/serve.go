@@ -265,7 +265,7 @@ func (c *serverConfig) nodeMemory() int {
 // process converts the flags to the configuration of a process.
 func (c *serverConfig) process(logger *slog.Logger) process.Config {
 	return process.Config{
-		GRPC: c.grpc, HTTP: c.http, Peer: c.peer, Advertise: c.advertise, Hosts: c.hosts, Profiles: c.pprof,
+		GRPC: c.grpc, HTTP: c.http, Peer: c.peer, Advertise: c.advertise, Hosts: c.hosts, Origins: c.origins, Profiles: c.pprof,
 		Redirect: c.redirect, Links: c.links.options(c.nodeMemory()),
 		Node: node.Config{
 			Name: c.name, Unnamed: !c.given("name"), Zone: c.zone, Dir: c.data, Gossip: c.gossip, Bootstrap: c.bootstrap, Join: c.join,

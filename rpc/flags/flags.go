@@ -9,6 +9,8 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm/flags"
 	"github.com/holdfastdb/holdfast/rpc/flags/eval"
+	"github.com/holdfastdb/holdfast/rpc/flags/flagd"
+	"github.com/holdfastdb/holdfast/rpc/flags/ofrep"
 	"github.com/holdfastdb/holdfast/rpc/flags/store"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/flags"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -17,9 +19,10 @@ import (
 // Type declares the data type.
 var Type = serve.Type{
 	Catalog:  flags.Definitions(),
-	Services: []protoreflect.FullName{"holdfast.flags.v1.Flags"},
+	Services: []protoreflect.FullName{"holdfast.flags.v1.Flags", flagd.EvaluationService, flagd.SyncService},
 	REST:     []serve.Gateway{serve.REST(pb.RegisterFlagsHandlerClient, pb.NewFlagsClient)},
 	JSON:     restJSON{},
+	Protocol: ofrep.Protocol,
 	Open:     open,
 }
 
@@ -28,7 +31,8 @@ func open(env serve.Env) (*serve.Service, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &serve.Service{Ops: definitionOps(s), Metrics: s.Metrics(), Close: s.Close}, nil
+	ops := append(definitionOps(s), flagd.Ops(env, s)...)
+	return &serve.Service{Ops: ops, Protocol: ofrep.New(env.Node, s), Metrics: s.Metrics(), Close: s.Close}, nil
 }
 
 // definitionOps returns the operations of the gRPC service Flags. The store checks the feature level.

@@ -42,6 +42,8 @@ type Config struct {
 	Keys seal.AEAD
 	// Hosts lists the host names to accept in HTTP requests, in addition to localhost, IP addresses and Advertise.
 	Hosts []string
+	// Origins lists the origins of web pages that may evaluate feature flags. "*" allows all.
+	Origins []string
 	// Nodes is the number of nodes in this process, which share its file descriptors. 0 means 1.
 	Nodes int
 }
@@ -123,7 +125,7 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 	cfg.Node.OnSync = metrics.ObserveSync
 	cfg.Node.OpenFiles = files.tables
 	p := &Process{log: cfg.Node.Logger, grpcAt: grpcLis.Addr(), httpAt: httpLis.Addr()}
-	p.server = rpc.New(rpc.Options{Types: all.Types,
+	p.server = rpc.New(rpc.Options{Types: all.Types, Origins: cfg.Origins,
 		Metrics: metrics, Profiles: cfg.Profiles, Log: cfg.Node.Logger, Keys: cfg.Keys, Hosts: hosts(cfg), Links: cfg.Links,
 	})
 	cfg.Node.OnWaiting = func(reason error) {
@@ -193,6 +195,7 @@ func (p *Process) serveHTTP(l net.Listener, h http.Handler) {
 		IdleTimeout: 2 * time.Minute, MaxHeaderBytes: 64 << 10, ConnContext: rpc.WithConnection, DisableGeneralOptionsHandler: true,
 		ErrorLog: slog.NewLogLogger(p.log.Handler(), slog.LevelInfo),
 	}
+	server.RegisterOnShutdown(p.server.EndHTTPStreams)
 	p.http = append(p.http, server)
 	p.work.Go(func() {
 		if err := server.Serve(l); err != nil && !errors.Is(err, http.ErrServerClosed) {

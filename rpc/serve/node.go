@@ -48,6 +48,8 @@ type Node interface {
 	Gather(ctx context.Context, topic string, request []byte) map[string][]byte
 	// Broadcast is like Gather, but leaves out members that are known to be dead. It reports whether all others answered.
 	Broadcast(ctx context.Context, topic string, request []byte) bool
+	// AskAny is like Gather, but returns the answer of one other member. It works before the topology is known.
+	AskAny(ctx context.Context, topic string, request []byte) (answer []byte, ok bool)
 	// HandleGather sets the function that answers requests for a topic. Topics start with the name of the data type.
 	HandleGather(topic string, answer func(request []byte) ([]byte, error))
 }

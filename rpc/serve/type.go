@@ -28,6 +28,8 @@ type Type struct {
 	Respond func(context.Context, http.ResponseWriter, proto.Message) error
 	// JSON may be nil.
 	JSON JSON
+	// Protocol is optional. At most one data type has it.
+	Protocol *Protocol
 	// Open creates the type's service on a node.
 	Open func(Env) (*Service, error)
 }
@@ -51,6 +53,16 @@ type JSON interface {
 	Decoder(request proto.Message) func(body []byte) error
 	// Rewrite returns the body for a response, given its usual form.
 	Rewrite(response proto.Message, usual []byte) ([]byte, error)
+}
+
+// Protocol declares a read-only HTTP protocol that is answered from memory and has errors of its own. The node never
+// refuses its requests for overload, so the handler must limit the size of bodies. GET requests are event streams: their
+// context ends when the node shuts down.
+type Protocol struct {
+	// Prefix is the beginning of its paths, such as "/ofrep/".
+	Prefix string
+	// NotReady answers a request that has waited in vain for the node to start.
+	NotReady func(http.ResponseWriter, *http.Request, error)
 }
 
 // Env is what a node provides to its data types.
@@ -79,6 +91,8 @@ type Service struct {
 	// HTTP has handlers for requests other than REST, by net/http pattern. Errors that they return are sent as problem
 	// documents.
 	HTTP map[string]func(http.ResponseWriter, *http.Request) error
+	// Protocol serves the Protocol of the type.
+	Protocol http.Handler
 	// Site is optional. At most one data type has it.
 	Site    Site
 	Metrics []prometheus.Collector

@@ -157,6 +157,8 @@ func (c *Cluster) Broadcast(ctx context.Context, topic string, request []byte) b
 	return len(c.Gather(ctx, topic, request)) == 1
 }
 
+func (c *Cluster) AskAny(context.Context, string, []byte) ([]byte, bool) { return nil, false }
+
 func (c *Cluster) ShardOf(key string) (uint32, bool) {
 	group, err := serve.ShardAt(c, serve.SlotOf(key))
 	return group, err == nil

@@ -144,6 +144,12 @@ func (s *Store) IDs() []ID {
 	return ids
 }
 
+// Changed returns a channel that is closed at the next change of any set.
+func (s *Store) Changed() <-chan struct{} {
+	_, advanced := s.position()
+	return advanced
+}
+
 // position returns the totals of the copy, and a channel that is closed when they change.
 func (s *Store) position() (*pb.CatalogRow, <-chan struct{}) {
 	s.mu.RLock()

@@ -1,0 +1,156 @@
+package clients
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"sync"
+	"testing"
+	"time"
+)
+
+const anyPort = "127.0.0.1:0"
+
+// node is a process of the cluster, with the addresses from its log.
+type node struct {
+	GRPC, HTTP, Gossip string
+	cmd                *exec.Cmd
+}
+
+func (n *node) kill() {
+	_ = n.cmd.Process.Kill() // it may have ended
+	_ = n.cmd.Wait()
+}
+
+func eventually(t *testing.T, what string, try func() error) {
+	t.Helper()
+	deadline := time.Now().Add(2 * time.Minute)
+	for err := try(); err != nil; err = try() {
+		if time.Now().After(deadline) {
+			t.Fatalf("%s: %v", what, err)
+		}
+		time.Sleep(50 * time.Millisecond)
+	}
+}
+
+func run(t *testing.T, dir, program string, args ...string) {
+	t.Helper()
+	cmd := exec.CommandContext(t.Context(), program, args...)
+	cmd.Dir = dir
+	if out, err := cmd.CombinedOutput(); err != nil {
+		t.Fatalf("%s %v: %v\n%s", program, args, err, out)
+	}
+}
+
+// startCluster starts three processes and waits until the cluster can lose one.
+func startCluster(t *testing.T) []*node {
+	program := filepath.Join(t.TempDir(), "holdfast")
+	run(t, "../../..", "go", "build", "-pgo=off", "-ldflags=-s", "-o", program, "./cmd/holdfast")
+	first := startNode(t, program, "n1", "--bootstrap", "--shards", "1")
+	nodes := []*node{first, startNode(t, program, "n2", "--join", first.Gossip), startNode(t, program, "n3", "--join", first.Gossip)}
+	eventually(t, "wait for a healthy cluster", func() error {
+		var status struct {
+			Healthy bool
+			Nodes   []any
+		}
+		if err := first.call(http.MethodGet, "/api/v1/cluster", nil, &status); err != nil {
+			return err
+		}
+		if !status.Healthy || len(status.Nodes) != len(nodes) {
+			return fmt.Errorf("got %+v", status)
+		}
+		return nil
+	})
+	return nodes
+}
+
+func startNode(t *testing.T, program, name string, join ...string) *node {
+	dir := t.TempDir()
+	log, err := os.Create(filepath.Join(dir, "log"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer log.Close()
+	n := &node{cmd: exec.CommandContext(t.Context(), program, append([]string{
+		"start", "--name", name, "--data", filepath.Join(dir, "data"), "--log-format", "json",
+		"--grpc", anyPort, "--http", anyPort, "--peer", anyPort, "--gossip", anyPort,
+	}, join...)...)}
+	n.cmd.Stderr = log
+	if err := n.cmd.Start(); err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(n.kill)
+	eventually(t, "start "+name, func() error {
+		text, err := os.ReadFile(log.Name())
+		for line := range bytes.Lines(text) {
+			if json.Unmarshal(line, n) == nil && n.HTTP != "" && n.Gossip != "" {
+				return nil
+			}
+		}
+		return errors.Join(err, fmt.Errorf("no addresses in the log:\n%s", text))
+	})
+	return n
+}
+
+// call sends a REST request.
+func (n *node) call(method, path string, body, answer any) error {
+	text, err := json.Marshal(body)
+	if err != nil {
+		return err
+	}
+	q, err := http.NewRequest(method, "http://"+n.HTTP+path, bytes.NewReader(text))
+	if err != nil {
+		return err
+	}
+	r, err := http.DefaultClient.Do(q)
+	if err != nil {
+		return err
+	}
+	defer r.Body.Close()
+	if text, err = io.ReadAll(r.Body); err != nil || r.StatusCode != http.StatusOK {
+		return errors.Join(err, fmt.Errorf("%s: %s", r.Status, text))
+	}
+	return json.Unmarshal(text, answer)
+}
+
+// balance starts a TCP balancer that connects each client to the first backend that accepts it, and returns its address.
+func balance(t *testing.T, backends ...string) string {
+	l, err := net.Listen("tcp", anyPort)
+	if err != nil {
+		t.Fatal(err)
+	}
+	var work sync.WaitGroup
+	pipe := func(to, from net.Conn) {
+		defer context.AfterFunc(t.Context(), func() { _ = from.Close() })()
+		_, _ = io.Copy(to, from)
+		_ = to.Close()
+	}
+	connect := func(client net.Conn) {
+		for _, addr := range backends {
+			if server, err := net.Dial("tcp", addr); err == nil {
+				work.Go(func() { pipe(server, client) })
+				work.Go(func() { pipe(client, server) })
+				return
+			}
+		}
+		_ = client.Close()
+	}
+	work.Go(func() {
+		for client, err := l.Accept(); err == nil; client, err = l.Accept() {
+			connect(client)
+		}
+	})
+	t.Cleanup(func() {
+		_ = l.Close()
+		work.Wait()
+	})
+	return l.Addr().String()
+}

@@ -1,0 +1,124 @@
+package clients
+
+import (
+	"encoding/json"
+	"fmt"
+	"net/netip"
+	"os"
+	"os/exec"
+	"strconv"
+	"testing"
+
+	flagd "github.com/open-feature/go-sdk-contrib/providers/flagd/pkg"
+	"github.com/open-feature/go-sdk-contrib/providers/ofrep"
+	"github.com/open-feature/go-sdk/openfeature"
+
+	_ "github.com/holdfastdb/holdfast/rpc/flags/flagd" // a program must be able to link both the server and the provider
+)
+
+const selector = "flagSetId=shop/prod"
+
+// answer has a value in JSON, and OpenFeature's error code.
+type answer struct{ Value, Code string }
+
+// client is an OpenFeature SDK with a provider. The type of fallback, the caller's default, is the type that it asks for.
+type client struct {
+	name string
+	ask  func(flag, user string, fallback any) answer
+}
+
+func portOf(addr string) uint16 { return netip.MustParseAddrPort(addr).Port() }
+
+func goClients(t *testing.T, at *node) []client {
+	clients := []client{goClient(t, "ofrep", at, ofrep.NewProvider("http://"+at.HTTP, ofrep.WithHeader("Flagd-Selector", selector)))}
+	for mode, resolver := range map[string]flagd.ProviderOption{"rpc": flagd.WithRPCResolver(), "in-process": flagd.WithInProcessResolver()} {
+		provider, err := flagd.NewProvider(resolver, flagd.WithHost("127.0.0.1"), flagd.WithPort(portOf(at.GRPC)), flagd.WithSelector(selector),
+			flagd.WithDeadline(30_000)) // the machine may be busy
+		if err != nil {
+			t.Fatal(err)
+		}
+		clients = append(clients, goClient(t, mode, at, provider))
+	}
+	return clients
+}
+
+func goClient(t *testing.T, mode string, at *node, provider openfeature.FeatureProvider) client {
+	domain := mode + " " + at.GRPC
+	if err := openfeature.SetNamedProviderAndWait(domain, provider); err != nil {
+		t.Fatalf("Go %s: %v", mode, err)
+	}
+	t.Cleanup(openfeature.Shutdown)
+	c := openfeature.NewClient(domain)
+	return client{"Go " + mode, func(flag, user string, fallback any) answer {
+		ctx, who := t.Context(), openfeature.NewEvaluationContext(user, nil)
+		switch fallback := fallback.(type) {
+		case bool:
+			return answerOf(c.BooleanValueDetails(ctx, flag, fallback, who))
+		case string:
+			return answerOf(c.StringValueDetails(ctx, flag, fallback, who))
+		case int:
+			return answerOf(c.IntValueDetails(ctx, flag, int64(fallback), who))
+		case float64:
+			return answerOf(c.FloatValueDetails(ctx, flag, fallback, who))
+		}
+		return answerOf(c.ObjectValueDetails(ctx, flag, fallback, who))
+	}}
+}
+
+func answerOf[T any](details openfeature.GenericEvaluationDetails[T], err error) answer {
+	if err != nil && details.ErrorCode == "" {
+		return answer{Code: err.Error()}
+	}
+	text, _ := json.Marshal(details.Value)
+	return answer{string(text), string(details.ErrorCode)}
+}
+
+// installNode installs the packages of the lock file, and returns their directory. Without Node.js, it returns "".
+func installNode(t *testing.T) (dir string) {
+	into := t.TempDir()
+	t.Run("install the providers for Node.js", func(t *testing.T) {
+		if _, err := exec.LookPath("npm"); err != nil {
+			t.Skip("Node.js and npm are not installed: testing only the providers for Go")
+		}
+		if err := os.CopyFS(into, os.DirFS("testdata")); err != nil {
+			t.Fatal(err)
+		}
+		run(t, into, "npm", "ci", "--prefer-offline", "--no-audit", "--no-fund")
+		dir = into
+	})
+	return dir
+}
+
+func nodeClients(t *testing.T, dir string, at *node) (clients []client) {
+	if dir == "" {
+		return nil
+	}
+	cmd := exec.CommandContext(t.Context(), "node", "clients.mjs", "http://"+at.HTTP, strconv.Itoa(int(portOf(at.GRPC))), selector)
+	cmd.Dir, cmd.Stderr = dir, t.Output()
+	in, err := cmd.StdinPipe()
+	if err != nil {
+		t.Fatal(err)
+	}
+	out, err := cmd.StdoutPipe()
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := cmd.Start(); err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = cmd.Wait() }) // the context has killed it
+	questions, answers := json.NewEncoder(in), json.NewDecoder(out)
+	for _, mode := range []string{"ofrep", "rpc", "in-process"} {
+		clients = append(clients, client{"Node " + mode, func(flag, user string, fallback any) (a answer) {
+			err := questions.Encode(map[string]any{"mode": mode, "flag": flag, "user": user, "fallback": fallback})
+			if err == nil {
+				err = answers.Decode(&a)
+			}
+			if err != nil {
+				a.Code = fmt.Sprintf("no answer from Node.js: %v", err)
+			}
+			return a
+		}})
+	}
+	return clients
+}

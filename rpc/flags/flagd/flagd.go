@@ -1,0 +1,68 @@
+// Package flagd serves the gRPC protocols of flagd from the node's copy of the flags: flagd.evaluation.v2 for providers
+// that ask for each value, and flagd.sync.v1 for providers that evaluate in their own process.
+//
+// The messages come from the module that flagd's provider for Go uses. With a copy of our own, a program that links both
+// would panic at its start, because protobuf names are global.
+package flagd
+
+import (
+	"context"
+
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	"github.com/holdfastdb/holdfast/rpc/flags/store"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// Names of the gRPC services.
+const (
+	EvaluationService protoreflect.FullName = "flagd.evaluation.v2.Service"
+	SyncService       protoreflect.FullName = "flagd.sync.v1.FlagSyncService"
+)
+
+// Providers retry after UNAVAILABLE. The one for Node.js does not reconnect if a stream ends without an error.
+var (
+	errNoCopy   = serve.Errorf(serve.Unavailable, "the node has no copy of the flags yet")
+	errStopping = serve.Errorf(serve.Unavailable, "the node is stopping")
+)
+
+type service struct {
+	sets      *store.Store
+	closing   <-chan struct{}
+	journal   journal
+	documents documents
+}
+
+// Ops returns the operations of both services.
+func Ops(env serve.Env, sets *store.Store) []serve.Op {
+	s := &service{sets: sets, closing: env.Closing, journal: journal{sets: sets}, documents: documents{log: env.Log}}
+	return []serve.Op{
+		serve.Handled("ResolveBoolean", 0, serve.Read, s.resolveBoolean),
+		serve.Handled("ResolveString", 0, serve.Read, s.resolveString),
+		serve.Handled("ResolveInt", 0, serve.Read, s.resolveInt),
+		serve.Handled("ResolveFloat", 0, serve.Read, s.resolveFloat),
+		serve.Handled("ResolveObject", 0, serve.Read, s.resolveObject),
+		serve.Stream("EventStream", serve.Read, s.eventStream),
+		serve.Stream("SyncFlags", serve.Read, s.syncFlags),
+		serve.Handled("FetchAllFlags", 0, serve.Read, s.fetchAllFlags),
+		serve.Handled("GetMetadata", 0, serve.Read, getMetadata),
+	}
+}
+
+// selectorOf returns the selector in the headers of a call, or "".
+func selectorOf(ctx context.Context) string {
+	if values := metadata.ValueFromIncomingContext(ctx, store.SelectorHeader); len(values) > 0 {
+		return values[0]
+	}
+	return ""
+}
+
+// selected returns the set that a selector names, or an error if the node cannot serve it.
+func (s *service) selected(selector string) (store.ID, error) {
+	id, err := store.ParseSelector(selector)
+	if err == nil && !s.sets.Ready() {
+		err = errNoCopy
+	}
+	return id, err
+}
