@@ -118,14 +118,14 @@ func count(tx *fsm.Tx, term string, delta int64) error {
 	if term[:1] == reuseKind {
 		return nil
 	}
-	c, err := counts.Get(tx, term)
+	c, err := counts.Borrow(tx, term)
 	if err != nil {
 		return err
 	}
 	if n := int64(c.GetLinks()) + delta; n == 0 {
 		counts.Delete(tx, term)
 	} else {
-		counts.Put(tx, term, &pb.Count{Links: uint32(n)})
+		counts.Keep(tx, term, &pb.Count{Links: uint32(n)})
 	}
 	return nil
 }

@@ -138,7 +138,7 @@ func changeHead(tx *fsm.Tx, change func(*pb.Head)) (*pb.Head, error) {
 		return nil, err
 	}
 	change(head)
-	heads.Put(tx, "", head)
+	heads.Keep(tx, "", head)
 	return head, nil
 }
 
