@@ -2,6 +2,7 @@ package links
 
 import (
 	"bytes"
+	"encoding/hex"
 	"slices"
 	"strings"
 
@@ -81,8 +82,33 @@ func matches(l *pb.Link, q *pb.Scan) bool {
 			return false
 		}
 	}
-	has := func(text string) bool { return contains(text, q.Text) }
-	return len(q.Text) == 0 || has(l.ShortCode) || has(l.Title) || has(l.LongUrl) || slices.ContainsFunc(l.Tags, has)
+	return len(q.Text) == 0 && q.Target == "" && q.ShortUrl == nil || matchesText(l, q)
+}
+
+func matchesText(l *pb.Link, q *pb.Scan) bool {
+	if a := q.ShortUrl; a != nil && a.Domain == l.Domain && (a.Code == "" || a.Code == l.ShortCode) {
+		return true
+	}
+	has := func(text string) bool { return len(q.Text) > 0 && contains(text, q.Text) }
+	inTarget := func(url string) bool {
+		return q.Target != "" && strings.Contains(url, q.Target) || has(url) || strings.Contains(url, "%") && has(unescape(url))
+	}
+	return has(l.ShortCode) || has(l.Title) || slices.ContainsFunc(l.Tags, has) || inTarget(l.LongUrl) ||
+		slices.ContainsFunc(l.Rules, func(r *pb.Rule) bool { return inTarget(r.LongUrl) })
+}
+
+// unescape decodes percent-encoding. Unlike net/url, it keeps stray percent signs, which targets may have.
+func unescape(url string) string {
+	text := make([]byte, 0, len(url))
+	for i := 0; i < len(url); i++ {
+		c := [1]byte{url[i]}
+		if url[i] == '%' && i+2 < len(url) {
+			n, _ := hex.Decode(c[:], []byte(url[i+1:i+3])) // writes nothing if these are not digits
+			i += 2 * n
+		}
+		text = append(text, c[0])
+	}
+	return string(text)
 }
 
 // contains reports whether text has a sequence with one character from each element of pattern.

@@ -5,18 +5,22 @@ import (
 	"cmp"
 	"context"
 	"encoding/base64"
+	"net/url"
 	"slices"
+	"strings"
 	"time"
 	"unicode"
 
 	"github.com/holdfastdb/holdfast/fsm/links"
 	"github.com/holdfastdb/holdfast/rpc/links/domains"
 	"github.com/holdfastdb/holdfast/rpc/links/shards"
+	"github.com/holdfastdb/holdfast/rpc/links/target"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/links"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 const (
+	// maxTextBytes bounds the comparison that ignores case, whose cost grows with the length of the text.
 	maxTextBytes  = 128
 	maxTokenBytes = 1024
 	// searchTime is how long a call looks for more matches before it returns a short page.
@@ -125,7 +129,7 @@ func counted(q *pb.SearchRequest) bool {
 func (s *service) scanOf(q *pb.SearchRequest) (*pb.Scan, error) {
 	d, err := s.domains.Named(q.Domain)
 	err = cmp.Or(err,
-		serve.CheckText("user_id", q.UserId), serve.CheckLongText("text", q.Text, maxTextBytes), checkTags(&q.Tag),
+		serve.CheckText("user_id", q.UserId), serve.CheckLongText("text", q.Text, target.MaxBytes), checkTags(&q.Tag),
 		checkTime("created_after", q.CreatedAfter), checkTime("created_before", q.CreatedBefore),
 	)
 	if err != nil {
@@ -142,6 +146,13 @@ func (s *service) scanOf(q *pb.SearchRequest) (*pb.Scan, error) {
 	if q.CreatedBefore != nil {
 		scan.ToMs = new(q.CreatedBefore.AsTime().UnixMilli())
 	}
+	scan.Target, scan.ShortUrl = s.readAsURL(q.Text)
+	if len(q.Text) > maxTextBytes {
+		if scan.Target == "" {
+			return nil, serve.Invalidf("text has %d bytes: use at most %d, or an http or https URL", len(q.Text), maxTextBytes)
+		}
+		return scan, nil
+	}
 	for _, r := range q.Text { // state machines have no Unicode tables
 		spellings := []rune{r}
 		for other := unicode.SimpleFold(r); other != r; other = unicode.SimpleFold(other) {
@@ -150,4 +161,32 @@ func (s *service) scanOf(q *pb.SearchRequest) (*pb.Scan, error) {
 		scan.Text = append(scan.Text, string(spellings))
 	}
 	return scan, nil
+}
+
+// readAsURL reads the text of a search as a URL, which may lack its scheme. It returns the text as stored targets spell
+// it, and the link or domain of this service that it names. Either may be missing.
+func (s *service) readAsURL(text string) (stored string, own *pb.Address) {
+	scheme := ""
+	if !strings.Contains(text, "://") {
+		scheme = "https://"
+	}
+	canonical, err := target.Canonical(scheme + text)
+	if err != nil {
+		return "", nil
+	}
+	host, _ := target.Host(canonical)
+	if scheme == "" || strings.Contains(host, "xn--") { // other words could be misread, such as 2026 as an address
+		if stored = canonical[len(scheme):]; !strings.HasSuffix(text, "/") {
+			stored = strings.TrimSuffix(stored, "/")
+		}
+	}
+	if d := s.domains.Own(host); d != nil {
+		if rest, ok := strings.CutPrefix(canonical, d.BaseUrl+"/"); ok { // the base URL can have a path
+			canonical = "/" + rest
+		}
+		if u, err := url.Parse(canonical); err == nil {
+			own = &pb.Address{Domain: domains.Stored(d), Code: strings.Trim(u.Path, "/")}
+		}
+	}
+	return stored, own
 }

@@ -72,3 +72,38 @@ func TestSearchListsEachMatchOnceNewestFirst(t *testing.T) {
 		}
 	})
 }
+
+func TestSearchFindsURLsAsPeopleWriteThem(t *testing.T) {
+	inCluster(t, func(t *testing.T, c *servetest.Cluster, client pb.LinksClient) {
+		c.REST("POST", "/api/v1/link-domains", `{"name": "go.example"}`)
+		c.REST("POST", "/api/v1/link-domains", `{"name": "s.example", "default": true}`)
+		long := "https://a.test/" + strings.Repeat("é", maxTextBytes)
+		for _, q := range []*pb.CreateRequest{
+			{Alias: "city", LongUrl: "https://münchen.test/my file"},
+			{Alias: "wiki", LongUrl: "https://a.test/5%/Москва%4"},
+			{Alias: "long", LongUrl: long, Domain: "go.example"},
+			{Alias: "rule", Domain: "go.example", Rules: []*pb.Rule{{Device: "ios", LongUrl: "https://evil.test/"}}},
+		} {
+			mustCreate(t, client, q)
+		}
+		for text, want := range map[string]string{
+			"5%/москва%4": "wiki", "%d0%9c": "wiki", "my file": "city", "München": "city", "evil.test": "rule",
+			"https://münchen.test:443/my file": "city", long: "long", long + "x": "", "/evil.test/x": "",
+			"s.example": "city wiki", "GO.example": "long rule",
+			"https://s.example/wiki?from=mail": "wiki", "http://go.example/rule/": "rule", "go.example/wiki": "",
+		} {
+			page, err := client.Search(t.Context(), &pb.SearchRequest{Text: text})
+			var got []string
+			for _, l := range page.GetLinks() {
+				got = append(got, l.ShortCode)
+			}
+			if slices.Sort(got); err != nil || strings.Join(got, " ") != want {
+				t.Errorf("%q: got %v and error %v, want %q", text, got, err, want)
+			}
+		}
+		_, err := client.Search(t.Context(), &pb.SearchRequest{Text: strings.Repeat("x", maxTextBytes+1)})
+		if err == nil || !strings.Contains(err.Error(), "at most 128") {
+			t.Errorf("long text: got error %v, want one that names the limit", err)
+		}
+	})
+}

@@ -1636,7 +1636,8 @@ type SearchRequest struct {
 	Tag []string `protobuf:"bytes,2,rep,name=tag,proto3" json:"tag,omitempty"`
 	// By default, links of all domains are listed.
 	Domain string `protobuf:"bytes,3,opt,name=domain,proto3" json:"domain,omitempty"`
-	// Part of the short code, the long URL, the title or a tag. Case is ignored. At most 128 bytes.
+	// Part of the short code, a target, the title or a tag; or a short URL, or its domain. Case is ignored in parts.
+	// At most 128 bytes, unless it is a URL.
 	Text string `protobuf:"bytes,4,opt,name=text,proto3" json:"text,omitempty"`
 	// Inclusive.
 	CreatedAfter *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=created_after,json=createdAfter,proto3" json:"created_after,omitempty"`

@@ -810,8 +810,12 @@ type Scan struct {
 	FromMs int64  `protobuf:"varint,5,opt,name=from_ms,json=fromMs,proto3" json:"from_ms,omitempty"`
 	ToMs   *int64 `protobuf:"varint,6,opt,name=to_ms,json=toMs,proto3,oneof" json:"to_ms,omitempty"`
 	// The position after which the scan begins.
-	After         []byte `protobuf:"bytes,7,opt,name=after,proto3" json:"after,omitempty"`
-	Limit         uint32 `protobuf:"varint,8,opt,name=limit,proto3" json:"limit,omitempty"`
+	After []byte `protobuf:"bytes,7,opt,name=after,proto3" json:"after,omitempty"`
+	Limit uint32 `protobuf:"varint,8,opt,name=limit,proto3" json:"limit,omitempty"`
+	// Other readings of the text. A link must match one of text, target and short_url, if any is set.
+	// target is a part of a canonical URL. short_url stands for its whole domain if it has no code.
+	Target        string   `protobuf:"bytes,9,opt,name=target,proto3" json:"target,omitempty"`
+	ShortUrl      *Address `protobuf:"bytes,10,opt,name=short_url,json=shortUrl,proto3" json:"short_url,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -900,6 +904,20 @@ func (x *Scan) GetLimit() uint32 {
 		return x.Limit
 	}
 	return 0
+}
+
+func (x *Scan) GetTarget() string {
+	if x != nil {
+		return x.Target
+	}
+	return ""
+}
+
+func (x *Scan) GetShortUrl() *Address {
+	if x != nil {
+		return x.ShortUrl
+	}
+	return nil
 }
 
 type Scanned struct {
@@ -1029,7 +1047,7 @@ const file_holdfast_links_v1_shard_proto_rawDesc = "" +
 	"\x04lost\x18\x03 \x01(\bR\x04lost\"L\n" +
 	"\x05Terms\x12\x14\n" +
 	"\x05terms\x18\x01 \x03(\fR\x05terms\x12-\n" +
-	"\x05links\x18\x02 \x03(\v2\x17.holdfast.links.v1.LinkR\x05links\"\xd8\x01\n" +
+	"\x05links\x18\x02 \x03(\v2\x17.holdfast.links.v1.LinkR\x05links\"\xa9\x02\n" +
 	"\x04Scan\x12\x17\n" +
 	"\auser_id\x18\x01 \x01(\tR\x06userId\x12\x12\n" +
 	"\x04tags\x18\x02 \x03(\tR\x04tags\x12\x1b\n" +
@@ -1038,7 +1056,10 @@ const file_holdfast_links_v1_shard_proto_rawDesc = "" +
 	"\afrom_ms\x18\x05 \x01(\x03R\x06fromMs\x12\x18\n" +
 	"\x05to_ms\x18\x06 \x01(\x03H\x01R\x04toMs\x88\x01\x01\x12\x14\n" +
 	"\x05after\x18\a \x01(\fR\x05after\x12\x14\n" +
-	"\x05limit\x18\b \x01(\rR\x05limitB\t\n" +
+	"\x05limit\x18\b \x01(\rR\x05limit\x12\x16\n" +
+	"\x06target\x18\t \x01(\tR\x06target\x127\n" +
+	"\tshort_url\x18\n" +
+	" \x01(\v2\x1a.holdfast.links.v1.AddressR\bshortUrlB\t\n" +
 	"\a_domainB\b\n" +
 	"\x06_to_ms\"\x89\x01\n" +
 	"\aScanned\x12-\n" +
@@ -1095,12 +1116,13 @@ var file_holdfast_links_v1_shard_proto_depIdxs = []int32{
 	0,  // 9: holdfast.links.v1.Erased.renamed:type_name -> holdfast.links.v1.Address
 	0,  // 10: holdfast.links.v1.Changes.changed:type_name -> holdfast.links.v1.Address
 	16, // 11: holdfast.links.v1.Terms.links:type_name -> holdfast.links.v1.Link
-	16, // 12: holdfast.links.v1.Scanned.links:type_name -> holdfast.links.v1.Link
-	13, // [13:13] is the sub-list for method output_type
-	13, // [13:13] is the sub-list for method input_type
-	13, // [13:13] is the sub-list for extension type_name
-	13, // [13:13] is the sub-list for extension extendee
-	0,  // [0:13] is the sub-list for field type_name
+	0,  // 12: holdfast.links.v1.Scan.short_url:type_name -> holdfast.links.v1.Address
+	16, // 13: holdfast.links.v1.Scanned.links:type_name -> holdfast.links.v1.Link
+	14, // [14:14] is the sub-list for method output_type
+	14, // [14:14] is the sub-list for method input_type
+	14, // [14:14] is the sub-list for extension type_name
+	14, // [14:14] is the sub-list for extension extendee
+	0,  // [0:14] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_links_v1_shard_proto_init() }
