@@ -109,7 +109,7 @@ func (f *field) value(text string) (any, error) {
 	case "bool":
 		return strconv.ParseBool(text)
 	case "duration":
-		d, err := time.ParseDuration(text)
+		d, err := parseDuration(text)
 		if err != nil || d < 0 {
 			return nil, errors.New("use a duration such as 500ms or 24h")
 		}
@@ -149,17 +149,29 @@ func pairs(text string, fields protoreflect.FieldDescriptors) (map[string]string
 	return m, nil
 }
 
-// parseTime parses a time in RFC 3339, or a duration from now into the future or the past.
+// parseDuration is like time.ParseDuration, but also accepts a number of days, such as 7d.
+func parseDuration(text string) (time.Duration, error) {
+	if number, ok := strings.CutSuffix(text, "d"); ok {
+		days, err := strconv.ParseUint(number, 10, 16) // 16 bits cannot overflow a Duration
+		return time.Duration(days) * 24 * time.Hour, err
+	}
+	return time.ParseDuration(text)
+}
+
+// parseTime parses a time in RFC 3339, a date in UTC, or a duration from now into the future or the past.
 func parseTime(text string, past bool) (time.Time, error) {
-	if d, err := time.ParseDuration(text); err == nil && d > 0 {
+	if d, err := parseDuration(text); err == nil && d > 0 {
 		if past {
 			d = -d
 		}
 		return time.Now().Add(d), nil
 	}
+	if at, err := time.Parse(time.DateOnly, text); err == nil {
+		return at, nil
+	}
 	at, err := time.Parse(time.RFC3339, text)
 	if err != nil {
-		return at, errors.New("use a duration such as 24h, or a time such as 2026-01-31T00:00:00Z")
+		return at, errors.New("use a duration such as 24h or 7d, a date, or a time such as 2026-01-31T00:00:00Z")
 	}
 	return at, nil
 }

@@ -3,6 +3,7 @@ package cli
 import (
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/protobuf/encoding/protojson"
@@ -143,4 +144,17 @@ func TestFieldTextInTables(t *testing.T) {
 			t.Errorf("%s %v is shown as %q, want %q", tt.name, tt.value, got, tt.want)
 		}
 	}
+}
+
+func TestTimesCanBeDaysAndDates(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		for text, want := range map[string]time.Time{
+			"7d": time.Now().Add(-168 * time.Hour), "2026-03-01": time.Date(2026, 3, 1, 0, 0, 0, 0, time.UTC),
+			"d": {}, "0d": {}, "-1d": {}, "999999d": {}, "2026-02-30": {},
+		} {
+			if got, err := parseTime(text, true); !got.Equal(want) || (err != nil) != want.IsZero() {
+				t.Errorf("%s: got %v and error %v, want %v", text, got, err, want)
+			}
+		}
+	})
 }
