@@ -111,7 +111,7 @@ func (im *importer) run(ctx context.Context, data []byte, progress *cli.Progress
 	var batch []*item
 	size := 0
 	for r := range linkfile.Read(data) {
-		if r.Err == nil {
+		if r.Err == nil && r.Link != nil {
 			r.Err = im.prepare(r.Link)
 		}
 		batch, size = append(batch, &item{Record: r}), size+r.Link.SizeVT()
@@ -166,7 +166,7 @@ func (im *importer) flush(ctx context.Context, batch []*item) error {
 			im.Errors = append(im.Errors, lineNote{it.Line, it.Link.GetAlias(), it.Err.Error()})
 		case it.created:
 			im.Imported++
-		default:
+		case it.taken:
 			im.Existing++
 		}
 		if it.Warning != "" {
@@ -182,7 +182,7 @@ func (im *importer) create(ctx context.Context, batch []*item) error {
 		var open []*item
 		q := new(links.CreateBatchRequest)
 		for _, it := range batch {
-			if it.Err == nil && !it.created {
+			if it.Err == nil && it.Link != nil && !it.created {
 				open, q.Links = append(open, it), append(q.Links, it.Link)
 			}
 		}

@@ -19,7 +19,7 @@ type flags = map[string]string
 var (
 	settingFlags = flags{
 		"domain":          domainHelp,
-		"expires_at":      "when the link expires: a duration such as 24h, or a time such as 2026-01-31T00:00:00Z",
+		"expires_at":      "when the link expires: a duration such as 24h or 7d, or a time such as 2026-01-31T00:00:00Z",
 		"user_id as user": "owner",
 		"title":           "title, for searches and the preview",
 		"tags as tag":     "tag; repeat the flag for more",
@@ -39,9 +39,9 @@ var (
 		"user_id as user": "only links of this owner",
 		"tag":             "only links with this tag; repeat the flag to require more",
 		"domain":          "only links of this domain",
-		"text":            "only links with this text in their code, target, title or tags",
-		"created_after":   "only newer links: an age such as 24h, or a time such as 2026-01-31T00:00:00Z",
-		"created_before":  "only older links: an age or a time",
+		"text":            "only links with this text in their code, targets, title or tags, or with this short URL",
+		"created_after":   "only newer links: an age such as 24h or 7d, a date in UTC, or a time such as 2026-01-31T00:00:00Z",
+		"created_before":  "only older links: an age, a date or a time",
 	}
 	pageFlags = flags{"page_size": "rows to show, 1 to 1000 (default 100)", "page_token": "continue an earlier list"}
 )

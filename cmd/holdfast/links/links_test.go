@@ -130,3 +130,15 @@ func TestTheFileNameChoosesTheFormatOfAQRCode(t *testing.T) {
 		}
 	}
 }
+
+func TestImportWarnsOfMissingPages(t *testing.T) {
+	const (
+		shlink = `{"shortUrls":{"data":[{"shortCode":"page%d","longUrl":"https://example.com/"}],"pagination":{"totalItems":2}}}`
+		yourls = `{"links":{"link_1":{"shorturl":"https://s.example/page3","url":"https://example.com/"}},"stats":{"total_links":"7"}}`
+		run    = "link import --user pages --domain= -o json "
+	)
+	defer shell.Must(t, "link", "erase", "pages")
+	prints(t, run+fileWith(t, fmt.Sprintf(shlink, 1)), "only 1 of 2 links", `"imported": 1`, `"existing": 0`)
+	prints(t, run+fileWith(t, fmt.Sprintf(shlink+shlink, 1, 2)), `"warnings": []`)
+	prints(t, run+fileWith(t, yourls), "only 1 of 7 links")
+}

@@ -61,6 +61,9 @@ func statsTable(r *pb.StatsResponse) *cli.Table {
 	}
 	t.Add("total", note, fmt.Sprint(r.Clicks), fmt.Sprint(r.UniqueVisitors))
 	t.Add("bots", "", fmt.Sprint(r.BotClicks), "")
+	if r.LinkClicks != r.Clicks {
+		t.Add("counter", "(all time, with imports)", fmt.Sprint(r.LinkClicks), "")
+	}
 	for _, p := range r.Series {
 		t.Add(r.Interval, p.Start, fmt.Sprint(p.Clicks), fmt.Sprint(p.UniqueVisitors))
 	}

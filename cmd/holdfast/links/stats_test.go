@@ -43,3 +43,9 @@ func TestStatsShowAClickUntilTheyAreDeleted(t *testing.T) {
 	shell.Must(t, "link", "delete-stats", "counted")
 	await(`total,exact,0,0`, "--csv")
 }
+
+func TestStatsShowImportedClicks(t *testing.T) {
+	shell.Must(t, "link", "import", fileWith(t, "long_url,alias,clicks\nhttps://example.com/,veteran,328\n"))
+	defer shell.Must(t, "link", "delete", "veteran")
+	prints(t, "link stats veteran", "counter", "328")
+}

@@ -3,6 +3,7 @@ package linkfile
 import (
 	"bufio"
 	"bytes"
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -48,11 +49,13 @@ type jsonReader struct {
 	*json.Decoder
 	data  []byte
 	found emit
+	// listed counts the links in the file, and total is the number that the exporting service says it has.
+	listed, total int64
 }
 
 // readJSON reads one document or several, such as the pages of an API.
 func readJSON(data []byte, found emit) {
-	r := jsonReader{json.NewDecoder(bytes.NewReader(data)), data, found}
+	r := &jsonReader{Decoder: json.NewDecoder(bytes.NewReader(data)), data: data, found: found}
 	for r.next() < len(data) {
 		if err := r.document(true); errors.Is(err, errStopped) {
 			return
@@ -61,13 +64,17 @@ func readJSON(data []byte, found emit) {
 			return
 		}
 	}
+	if r.listed < r.total {
+		warning := fmt.Sprintf("the file has only %d of %d links: import the other pages too", r.listed, r.total)
+		found(len(bytes.TrimRight(data, " \t\r\n")), Record{Warning: warning})
+	}
 }
 
 // next returns the offset of the next value.
-func (r jsonReader) next() int { return skip(r.data, int(r.InputOffset()), " \t\r\n,:") }
+func (r *jsonReader) next() int { return skip(r.data, int(r.InputOffset()), " \t\r\n,:") }
 
 // document reads an array of links, an object that contains them, or a single link.
-func (r jsonReader) document(outermost bool) error {
+func (r *jsonReader) document(outermost bool) error {
 	start, wraps := r.next(), false
 	if bytes.HasPrefix(r.data[start:], []byte("[")) {
 		return r.each(r.link)
@@ -80,6 +87,8 @@ func (r jsonReader) document(outermost bool) error {
 		case key == "links" || key == "data":
 			wraps = true
 			return r.each(r.link)
+		case key == "pagination" || key == "stats":
+			return r.readTotal()
 		}
 		return r.Decode(new(json.RawMessage))
 	})
@@ -89,8 +98,25 @@ func (r jsonReader) document(outermost bool) error {
 	return err
 }
 
+// readTotal reads the object in which a page states the number of links on all pages.
+func (r *jsonReader) readTotal() error {
+	var raw json.RawMessage
+	if err := r.Decode(&raw); err != nil {
+		return err
+	}
+	var totals struct {
+		Shlink json.Number `json:"totalItems"`
+		YOURLS json.Number `json:"total_links"`
+	}
+	if json.Unmarshal(raw, &totals) == nil {
+		n, _ := cmp.Or(totals.Shlink, totals.YOURLS).Int64() // 0 if there is none
+		r.total = max(r.total, n)
+	}
+	return nil
+}
+
 // each calls read for each value of an array or an object.
-func (r jsonReader) each(read func(key json.Token) error) error {
+func (r *jsonReader) each(read func(key json.Token) error) error {
 	open, err := r.Token()
 	if err != nil {
 		return err
@@ -113,7 +139,8 @@ func (r jsonReader) each(read func(key json.Token) error) error {
 	return err
 }
 
-func (r jsonReader) link(json.Token) error {
+func (r *jsonReader) link(json.Token) error {
+	r.listed++
 	start := r.next()
 	var raw json.RawMessage
 	err := r.Decode(&raw)

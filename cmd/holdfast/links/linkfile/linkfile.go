@@ -15,7 +15,7 @@ import (
 type Record struct {
 	Line, Offset int                  // where the record begins
 	Link         *links.CreateRequest // incomplete or nil if Err is set
-	Warning      string               // a setting that the link has lost
+	Warning      string               // a setting that the link has lost; without Link and Err, a warning about the file
 	Err          error
 }
 
