@@ -73,6 +73,16 @@ func TestRealClients(t *testing.T) {
 		converge(t, "base", "ann", true, "false")
 		converge(t, "child", "ann", true, "false")
 	})
+	t.Run("the last node answers without a leader", func(t *testing.T) {
+		defer keepAsking(t, direct)()
+		nodes[2].kill()
+		eventually(t, "wait for the loss of the leader", func() error {
+			if err := survivor.call(http.MethodGet, "/readyz", nil, new(any)); !strings.Contains(fmt.Sprint(err), "503 ") {
+				return errors.New("the node is still ready")
+			}
+			return nil
+		})
+	})
 }
 
 // keepAsking evaluates a flag that providers do not cache, until stop is called and once more.
