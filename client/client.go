@@ -116,10 +116,11 @@ func (c *Client) Flags(project string, options ...flags.Option) *flags.Flags {
 // holdfastpb. Calls go to any node that can be reached, and are not retried once they have been sent.
 func (c *Client) Conn() grpc.ClientConnInterface { return c.conn }
 
-// Close returns unused leased tokens to the cluster and closes all connections. Pending operations fail.
+// Close returns unused leased tokens, reports the usage of flags and closes all connections. Pending operations fail.
 func (c *Client) Close() error {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	c.limits.Close(ctx)
+	c.flags.Close(ctx)
 	cancel()
 	return c.conn.Close()
 }

@@ -107,6 +107,9 @@ func evaluate[T any](ctx context.Context, f *Flags, key string, fallback T, who 
 		now = r.now()
 	}
 	result := r.set.Evaluate(key, who, now)
+	if result.ErrorCode != CodeNotFound {
+		f.served.Add(f.project, f.env, key, result.Variant, 1)
+	}
 	return detailsOf(r, &result, fallback, convert)
 }
 

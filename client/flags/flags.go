@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/client/conn"
+	"github.com/holdfastdb/holdfast/rpc/flags/tally"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/flags"
 )
 
@@ -66,7 +67,7 @@ func (s *Sets) Get(project string, options ...Option) *Flags {
 	env := cmp.Or(o.env, "default")
 	found, ok := s.sets.Load([2]string{project, env})
 	if !ok {
-		found, _ = s.sets.LoadOrStore([2]string{project, env}, &Flags{c: s.c, closed: s.c.Done(), project: project, env: env, changed: make(chan struct{})})
+		found, _ = s.sets.LoadOrStore([2]string{project, env}, &Flags{c: s.c, closed: s.c.Done(), project: project, env: env, served: tally.New(), changed: make(chan struct{})})
 	}
 	f := found.(*Flags)
 	if f.rules.Load() == nil {
@@ -82,6 +83,7 @@ type Flags struct {
 	c            *conn.Conn // nil if the set is detached
 	closed       <-chan struct{}
 	project, env string
+	served       *tally.Counter
 
 	rules   atomic.Pointer[rules] // nil while evaluations wait for the first rules
 	started sync.Once
@@ -97,7 +99,7 @@ type Flags struct {
 
 // Detached is for package flagstest. It returns a set without a cluster, and the function that changes it.
 func Detached() (*Flags, func(*pb.Update) error) {
-	f := &Flags{changed: make(chan struct{})}
+	f := &Flags{served: tally.New(), changed: make(chan struct{})}
 	f.rules.Store(&rules{})
 	f.started.Do(func() {})
 	return f, f.apply
@@ -117,6 +119,11 @@ func (f *Flags) start() {
 		f.c.Go(func(ctx context.Context) {
 			if sleep(ctx, wait) {
 				f.fallBack(o, errNoRules)
+			}
+		})
+		f.c.Go(func(ctx context.Context) {
+			for sleep(ctx, tally.Interval) {
+				f.report(ctx)
 			}
 		})
 		if o.cache != "" {

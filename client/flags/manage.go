@@ -153,17 +153,24 @@ func (f *Flags) history(ctx context.Context, m method[*pb.HistoryRequest, *pb.Hi
 
 type method[Q, R any] func(pb.FlagsClient, context.Context, Q, ...grpc.CallOption) (R, error)
 
-// call calls a method with the retries and errors of the SDK. All attempts of a write have the same idempotency key.
-func call[Q proto.Message, R any](ctx context.Context, f *Flags, effect conn.Effect, m method[Q, R], q Q) (r R, err error) {
-	if f.c == nil {
-		return r, fmt.Errorf("%w: a test double has no cluster; use package holdfasttest", conn.ErrUnavailable)
-	}
+// call invokes a method of the service Flags. All attempts of a write have the same idempotency key.
+func call[Q proto.Message, R any](ctx context.Context, f *Flags, effect conn.Effect, m method[Q, R], q Q) (R, error) {
 	if effect != conn.ReadOnly {
 		ctx = withHeader(ctx, "idempotency-key", rand.Text())
 	}
+	return invoke(ctx, f, effect, func(ctx context.Context, q Q, _ ...grpc.CallOption) (R, error) {
+		return m(pb.NewFlagsClient(f.c), ctx, q)
+	}, q)
+}
+
+// invoke calls a method with the retries and errors of the SDK.
+func invoke[Q proto.Message, R any](ctx context.Context, f *Flags, effect conn.Effect, m func(context.Context, Q, ...grpc.CallOption) (R, error), q Q) (r R, err error) {
+	if f.c == nil {
+		return r, fmt.Errorf("%w: a test double has no cluster; use package holdfasttest", conn.ErrUnavailable)
+	}
 	q = addressed(f, q)
 	err = f.c.Unary(ctx, effect, func(ctx context.Context) (err error) {
-		r, err = m(pb.NewFlagsClient(f.c), ctx, q)
+		r, err = m(ctx, q)
 		return err
 	})
 	return r, err

@@ -13,6 +13,7 @@ require (
 	github.com/open-feature/go-sdk-contrib/providers/flagd v0.8.1
 	github.com/open-feature/go-sdk-contrib/providers/ofrep v0.1.7
 	github.com/twmb/murmur3 v1.1.8
+	gonum.org/v1/gonum v0.17.0
 )
 
 require (

@@ -3,24 +3,40 @@ package flags
 
 import (
 	"context"
+	"net/http"
+	"slices"
 
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/holdfastdb/holdfast/fsm/flags"
+	state "github.com/holdfastdb/holdfast/fsm/flags/usage"
 	"github.com/holdfastdb/holdfast/rpc/flags/eval"
+	"github.com/holdfastdb/holdfast/rpc/flags/experiments"
 	"github.com/holdfastdb/holdfast/rpc/flags/flagd"
+	"github.com/holdfastdb/holdfast/rpc/flags/guard"
+	"github.com/holdfastdb/holdfast/rpc/flags/hooks"
 	"github.com/holdfastdb/holdfast/rpc/flags/ofrep"
 	"github.com/holdfastdb/holdfast/rpc/flags/store"
+	"github.com/holdfastdb/holdfast/rpc/flags/usage"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/flags"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 // Type declares the data type.
 var Type = serve.Type{
-	Catalog:  flags.Definitions(),
-	Services: []protoreflect.FullName{"holdfast.flags.v1.Flags", flagd.EvaluationService, flagd.SyncService},
-	REST:     []serve.Gateway{serve.REST(pb.RegisterFlagsHandlerClient, pb.NewFlagsClient)},
+	State:   state.Type(),
+	Catalog: flags.Definitions(),
+	Services: []protoreflect.FullName{
+		"holdfast.flags.v1.Flags", "holdfast.flags.v1.FlagUsage", "holdfast.flags.v1.Experiments", "holdfast.flags.v1.FlagWebhooks",
+		flagd.EvaluationService, flagd.SyncService,
+	},
+	REST: []serve.Gateway{
+		serve.REST(pb.RegisterFlagsHandlerClient, pb.NewFlagsClient),
+		serve.REST(pb.RegisterFlagUsageHandlerClient, pb.NewFlagUsageClient),
+		serve.REST(pb.RegisterExperimentsHandlerClient, pb.NewExperimentsClient),
+		serve.REST(pb.RegisterFlagWebhooksHandlerClient, pb.NewFlagWebhooksClient),
+	},
 	JSON:     restJSON{},
 	Protocol: ofrep.Protocol,
 	Open:     open,
@@ -31,8 +47,31 @@ func open(env serve.Env) (*serve.Service, error) {
 	if err != nil {
 		return nil, err
 	}
-	ops := append(definitionOps(s), flagd.Ops(env, s)...)
-	return &serve.Service{Ops: ops, Protocol: ofrep.New(env.Node, s), Metrics: s.Metrics(), Close: s.Close}, nil
+	trials, err := experiments.Open(env, s)
+	if err != nil {
+		s.Close()
+		return nil, err
+	}
+	webhooks, err := hooks.Open(env, s, nil)
+	if err != nil {
+		trials.Close()
+		s.Close()
+		return nil, err
+	}
+	served := usage.Open(env.Node, s)
+	return &serve.Service{
+		Ops:      slices.Concat(definitionOps(s), served.Ops(), trials.Ops(), webhooks.Ops(), flagd.Ops(env, s, served.Count)),
+		Protocol: ofrep.New(env.Node, s, served.Count),
+		HTTP:     map[string]func(http.ResponseWriter, *http.Request) error{guard.Pattern: guard.New(s).Serve},
+		Metrics:  s.Metrics(),
+		Leave:    served.Leave,
+		Close: func() {
+			served.Close()
+			webhooks.Close()
+			trials.Close()
+			s.Close()
+		},
+	}, nil
 }
 
 // definitionOps returns the operations of the gRPC service Flags. The store checks the feature level.

@@ -29,6 +29,8 @@ type Verb struct {
 	// utm.source becomes --utm-source, and the key "tags as tag" chooses the name --tag. A list of messages takes
 	// NAME=VALUE,NAME=VALUE for each message.
 	Flags map[string]string
+	// Inherited maps request fields to the values of flags that a parent command has.
+	Inherited map[string]*string
 	// Columns are the fields to print in the table. They belong to the response, or to the messages in its list.
 	Columns []string
 	// Vertical prints a line for each column that is not empty. It is for a single message with many fields.
@@ -63,6 +65,11 @@ func (c *CLI) command(v Verb) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: v.Use, Short: v.Short, Example: v.Example, Args: countArgs(args), ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, given []string) error {
+			for name, value := range v.Inherited {
+				if err := newField(request, name).Set(*value); err != nil {
+					return UsageErrorf("--%s: %w", name, err)
+				}
+			}
 			for i, text := range given {
 				f := args[min(i, len(args)-1)]
 				if err := f.Set(text); err != nil {

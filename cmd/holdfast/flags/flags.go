@@ -43,6 +43,7 @@ func New(c *cli.CLI) *cobra.Command {
 	cmd.AddCommand(s.switchCommands()...)
 	cmd.AddCommand(segment, s.create(), s.kill(), s.promote(), s.explain(), s.sets(), s.split())
 	cmd.AddCommand(s.importFile(), s.apply(), s.diff(), s.export())
+	cmd.AddCommand(s.usage(), s.stale(), s.experiment(), s.webhook())
 	return cmd
 }
 

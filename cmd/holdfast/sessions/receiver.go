@@ -1,11 +1,7 @@
 package sessions
 
 import (
-	"os"
-	"strings"
-
 	"github.com/spf13/cobra"
-	"github.com/spf13/pflag"
 
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
@@ -48,33 +44,6 @@ func newReceiver(c *cli.CLI) *cobra.Command {
 			},
 		},
 	)
-	for _, verb := range cmd.Commands() {
-		for _, name := range []string{"secret", "private-key"} {
-			if f := verb.Flags().Lookup(name); f != nil {
-				fromFile(verb, f)
-			}
-		}
-	}
+	cli.SecretsFromFiles(cmd, "secret", "private-key")
 	return cmd
-}
-
-// fromFile hides a flag and offers --NAME-file instead, because other users of a machine can read command lines.
-func fromFile(cmd *cobra.Command, f *pflag.Flag) {
-	f.Hidden = true
-	name := f.Name + "-file"
-	path := cmd.Flags().String(name, "", f.Usage)
-	cmd.PreRunE = func(*cobra.Command, []string) error {
-		if !cmd.Flags().Changed(name) {
-			return nil
-		}
-		b, err := os.ReadFile(*path)
-		if err != nil {
-			return cli.UsageErrorf("--%s: %w", name, err)
-		}
-		text := strings.TrimSpace(string(b))
-		if text == "" {
-			return cli.UsageErrorf("--%s: %s is empty", name, *path)
-		}
-		return f.Value.Set(text)
-	}
 }

@@ -108,3 +108,12 @@ func (p *parser) rollout(f field) *rollout {
 	}
 	return r
 }
+
+// RolloutEnd returns the time of the last step of a flag's rollout, or the zero time if it has none.
+func (it *Item) RolloutEnd() time.Time {
+	if it.flag == nil || it.flag.rollout == nil {
+		return time.Time{}
+	}
+	steps := it.flag.rollout.steps
+	return time.Unix(steps[len(steps)-1].at, 0)
+}

@@ -28,15 +28,16 @@ var (
 )
 
 type service struct {
+	count     func(id store.ID, key, variant string)
 	sets      *store.Store
 	closing   <-chan struct{}
 	journal   journal
 	documents documents
 }
 
-// Ops returns the operations of both services.
-func Ops(env serve.Env, sets *store.Store) []serve.Op {
-	s := &service{sets: sets, closing: env.Closing, journal: journal{sets: sets}, documents: documents{log: env.Log}}
+// Ops returns the operations of both services. They call count for each variant that they serve.
+func Ops(env serve.Env, sets *store.Store, count func(id store.ID, key, variant string)) []serve.Op {
+	s := &service{count: count, sets: sets, closing: env.Closing, journal: journal{sets: sets}, documents: documents{log: env.Log}}
 	return []serve.Op{
 		serve.Handled("ResolveBoolean", 0, serve.Read, s.resolveBoolean),
 		serve.Handled("ResolveString", 0, serve.Read, s.resolveString),

@@ -45,6 +45,9 @@ func resolve[T any](ctx context.Context, s *service, q resolveRequest, typeName 
 	}
 	set, _ := s.sets.Set(id)
 	result := set.Evaluate(q.GetFlagKey(), q.GetContext().AsMap(), s.sets.Now())
+	if result.ErrorCode != eval.CodeFlagNotFound {
+		s.count(id, q.GetFlagKey(), result.Variant)
+	}
 	switch result.ErrorCode {
 	case "":
 	case eval.CodeFlagNotFound:

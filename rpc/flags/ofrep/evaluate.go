@@ -73,7 +73,11 @@ func (h *Handler) answer(ctx context.Context, w http.ResponseWriter, q *request)
 		h.answerBulk(ctx, w, id, set, attributes, q.IfNoneMatch)
 		return
 	}
-	switch e := evaluationOf(q.Key, set.Evaluate(q.Key, attributes, h.sets.Now())); e.ErrorCode {
+	result := set.Evaluate(q.Key, attributes, h.sets.Now())
+	if result.ErrorCode != eval.CodeFlagNotFound {
+		h.count(id, q.Key, result.Variant)
+	}
+	switch e := evaluationOf(q.Key, result); e.ErrorCode {
 	case "":
 		write(w, http.StatusOK, e)
 	case eval.CodeFlagNotFound:
@@ -108,6 +112,7 @@ func (h *Handler) answerBulk(ctx context.Context, w http.ResponseWriter, id stor
 		if encoder.Encode(evaluationOf(key, r)) != nil {
 			return
 		}
+		h.count(id, key, r.Variant)
 		separator = ","
 	}
 	if ctx.Err() != nil {

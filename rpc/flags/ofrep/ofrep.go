@@ -59,13 +59,15 @@ type Node interface {
 
 // Handler serves the paths of Protocol.
 type Handler struct {
-	node Node
-	sets Sets
+	node  Node
+	sets  Sets
+	count func(id store.ID, key, variant string)
 }
 
 // New returns a handler. It also answers the requests that other nodes pass on.
-func New(node Node, sets Sets) *Handler {
-	h := &Handler{node: node, sets: sets}
+// The handler calls count for each variant that it serves.
+func New(node Node, sets Sets, count func(id store.ID, key, variant string)) *Handler {
+	h := &Handler{node: node, sets: sets, count: count}
 	node.HandleGather(forwardTopic, h.serveForwarded)
 	return h
 }

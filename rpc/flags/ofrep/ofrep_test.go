@@ -40,7 +40,7 @@ type fakeNode struct {
 
 func newNode(t *testing.T, documents ...string) *fakeNode {
 	n := &fakeNode{changed: make(chan struct{})}
-	n.handler = New(n, n)
+	n.handler = New(n, n, func(store.ID, string, string) {})
 	for _, text := range documents {
 		n.write(t, text)
 	}

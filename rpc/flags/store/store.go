@@ -108,6 +108,15 @@ func (s *Store) Set(id ID) (set *eval.Set, changed <-chan struct{}) {
 	return r.set, r.changed
 }
 
+// Lookup checks the names of a set and returns the node's copy. It fails while the store is not Ready.
+func (s *Store) Lookup(project, env string) (ID, *eval.Set, error) {
+	id, err := ParseID(project, env)
+	if err == nil && !s.Ready() {
+		err = serve.Errorf(serve.Unavailable, "this node has no copy of the flags yet: try again")
+	}
+	return id, s.replica(id).set, err
+}
+
 func (s *Store) replica(id ID) *replica {
 	s.mu.RLock()
 	defer s.mu.RUnlock()

@@ -1,0 +1,67 @@
+package flags
+
+import (
+	"context"
+	"iter"
+
+	"github.com/holdfastdb/holdfast/client/conn"
+	pb "github.com/holdfastdb/holdfast/rpc/pb/flags"
+)
+
+// The requests and responses of experiments. usage.proto describes their fields.
+type (
+	Experiment             = pb.Experiment
+	StartExperimentRequest = pb.StartExperimentRequest
+	ResultsRequest         = pb.ResultsRequest
+	ExperimentResults      = pb.ExperimentResults
+)
+
+// Expose records that a unit, such as a user, saw a variant of a flag. It reports whether that counted, which only the
+// first exposure of a unit does, so it is safe to repeat. Unlike an evaluation, it calls the cluster. If the flag has
+// no experiment, the error is an ErrNotFound. In a test double, it does nothing.
+func (f *Flags) Expose(ctx context.Context, key, unit, variant string) (counted bool, err error) {
+	return f.record(ctx, opExpose, &pb.ExposeRequest{Project: f.project, Env: f.env, Key: key, Unit: unit, Variant: variant})
+}
+
+// Convert is like Expose, but records that a unit reached a goal. That counts once for each metric, for the first
+// variant that the unit saw, and not at all before an exposure.
+func (f *Flags) Convert(ctx context.Context, key, unit, metric string) (counted bool, err error) {
+	return f.record(ctx, opConvert, &pb.ConvertRequest{Project: f.project, Env: f.env, Key: key, Unit: unit, Metric: metric})
+}
+
+func (f *Flags) record(ctx context.Context, op conn.Op, q conn.Routed) (bool, error) {
+	if f.c == nil {
+		return false, nil
+	}
+	r, err := conn.Do[pb.Recorded](ctx, f.c, op, q)
+	return r.GetCounted(), err
+}
+
+// StartExperiment starts an experiment on a flag, or resumes a stopped one.
+func (f *Flags) StartExperiment(ctx context.Context, q *StartExperimentRequest) (*Experiment, error) {
+	return invoke(ctx, f, conn.NotIdempotent, pb.NewExperimentsClient(f.c).StartExperiment, q)
+}
+
+// StopExperiment stops counting and keeps the results.
+func (f *Flags) StopExperiment(ctx context.Context, key string) (*Experiment, error) {
+	return invoke(ctx, f, conn.Idempotent, pb.NewExperimentsClient(f.c).StopExperiment, &pb.ExperimentRequest{Key: key})
+}
+
+// DeleteExperiment deletes an experiment with its results.
+func (f *Flags) DeleteExperiment(ctx context.Context, key string) error {
+	_, err := invoke(ctx, f, conn.NotIdempotent, pb.NewExperimentsClient(f.c).DeleteExperiment, &pb.ExperimentRequest{Key: key})
+	return err
+}
+
+// Results compares each variant of an experiment with the control.
+func (f *Flags) Results(ctx context.Context, q *ResultsRequest) (*ExperimentResults, error) {
+	return invoke(ctx, f, conn.ReadOnly, pb.NewExperimentsClient(f.c).GetResults, q)
+}
+
+// Experiments yields the experiments, by key. It ends after the first error.
+func (f *Flags) Experiments(ctx context.Context) iter.Seq2[*Experiment, error] {
+	return conn.Pages("", func(token string) ([]*Experiment, string, error) {
+		r, err := invoke(ctx, f, conn.ReadOnly, pb.NewExperimentsClient(f.c).ListExperiments, &pb.ListExperimentsRequest{PageToken: token})
+		return r.GetExperiments(), r.GetNextPageToken(), err
+	})
+}

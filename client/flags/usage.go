@@ -1,0 +1,56 @@
+package flags
+
+import (
+	"context"
+	"errors"
+	"iter"
+	"sync"
+
+	"github.com/holdfastdb/holdfast/client/conn"
+	pb "github.com/holdfastdb/holdfast/rpc/pb/flags"
+)
+
+// The responses about usage. usage.proto describes their fields.
+type (
+	Usage     = pb.Usage
+	StaleFlag = pb.StaleFlag
+)
+
+// The numbers of the operations in frames, as in package fsm/flags/usage.
+var (
+	opReport  = conn.Op{Type: 7, Number: 1}
+	opExpose  = conn.Op{Type: 7, Number: 2}
+	opConvert = conn.Op{Type: 7, Number: 3}
+)
+
+// Usage returns how often the variants of a flag were served in the last days. 0 means 30 days. Clients report their
+// evaluations once a minute, and when they are closed.
+func (f *Flags) Usage(ctx context.Context, key string, days uint32) (*Usage, error) {
+	return invoke(ctx, f, conn.ReadOnly, pb.NewFlagUsageClient(f.c).GetUsage, &pb.UsageRequest{Key: key, Days: days})
+}
+
+// Stale yields the flags that were unused or served only one variant in the last days. 0 means 30 days. It ends after
+// the first error.
+func (f *Flags) Stale(ctx context.Context, days uint32) iter.Seq2[*StaleFlag, error] {
+	return conn.Pages("", func(token string) ([]*StaleFlag, string, error) {
+		r, err := invoke(ctx, f, conn.ReadOnly, pb.NewFlagUsageClient(f.c).ListStale, &pb.ListStaleRequest{Days: days, PageToken: token})
+		return r.GetFlags(), r.GetNextPageToken(), err
+	})
+}
+
+// Close is for package client. It reports the remaining evaluations.
+func (s *Sets) Close(ctx context.Context) {
+	var reports sync.WaitGroup
+	for _, f := range s.sets.Range {
+		reports.Go(func() { f.(*Flags).report(ctx) })
+	}
+	reports.Wait()
+}
+
+// report sends the counts of evaluations. It drops those with an unknown outcome, so that none is counted twice.
+func (f *Flags) report(ctx context.Context) {
+	f.served.Flush(func(q *pb.UsageReport) (keep bool) {
+		_, err := conn.Do[pb.Acknowledged](ctx, f.c, opReport, q)
+		return err != nil && !errors.Is(err, conn.ErrOutcomeUnknown) && !errors.Is(err, conn.ErrInvalid)
+	})
+}

@@ -1,0 +1,38 @@
+package flags_test
+
+import (
+	"testing"
+	"time"
+
+	"github.com/holdfastdb/holdfast/client/internal/fake"
+	"github.com/holdfastdb/holdfast/rpc/holdfastpb"
+)
+
+func TestUsageIsReportedAgainOnlyIfItWasNotCounted(t *testing.T) {
+	for outcome, want := range map[string]int{"counted": 0, "unknown": 0, "refused": 1} {
+		t.Run(outcome, func(t *testing.T) {
+			inCluster(t, func(t *testing.T, c *cluster) {
+				f, _ := c.watching()
+				for name := range c.Nodes {
+					switch outcome {
+					case "unknown":
+						c.On(name, fake.Always(fake.Silence))
+					case "refused":
+						c.On(name, fake.Refuse(holdfastpb.FrameError_REASON_NOT_LEADER, ""))
+					}
+				}
+				f.Bool(t.Context(), "f", false, nil)
+				time.Sleep(59 * time.Second)
+				equal(t, len(c.Log()), 0)
+				time.Sleep(time.Minute)
+				equal(t, len(c.Log()) > 0, true)
+				before := c.Effects()
+				for name := range c.Nodes {
+					c.On(name, c.Execute)
+				}
+				time.Sleep(5 * time.Minute)
+				equal(t, c.Effects()-before, want)
+			})
+		})
+	}
+}

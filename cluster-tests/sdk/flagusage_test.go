@@ -1,0 +1,101 @@
+package sdk_test
+
+import (
+	"cmp"
+	"encoding/json"
+	"fmt"
+	"math/rand/v2"
+	"net/http"
+	"net/http/httptest"
+	"sync/atomic"
+	"testing"
+
+	"github.com/holdfastdb/holdfast/client/flags"
+	"github.com/holdfastdb/holdfast/client/holdfasttest"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+func putPlainFlag(t *testing.T, f *flags.Flags, key string) {
+	t.Helper()
+	item, err := f.Put(t.Context(), &flags.PutRequest{Key: key, Definition: `{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"on"}`})
+	if err := cmp.Or(err, f.WaitFor(t.Context(), item.GetRevision())); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func TestAClientReportsUsageWhenItIsClosed(t *testing.T) {
+	c, project := cluster.ClientFor(t), fmt.Sprint(rand.Uint64())
+	putPlainFlag(t, c.Flags(project), "f")
+	for range 7 {
+		c.Flags(project).Bool(t.Context(), "f", false, nil)
+	}
+	if err := c.Close(); err != nil {
+		t.Fatal(err)
+	}
+	f := cluster.ClientFor(t).Flags(project)
+	eventually(t, "7 evaluations", func() bool {
+		u, err := f.Usage(t.Context(), "f", 0)
+		return err == nil && len(u.Variants) == 1 && u.Variants[0].Variant == "on" && u.Variants[0].Count == 7
+	})
+}
+
+func TestAnExperimentCountsUnitsOnceUntilItIsStopped(t *testing.T) {
+	ctx, f := t.Context(), cluster.ClientFor(t).Flags(fmt.Sprint(rand.Uint64()), flags.Env("test"))
+	must := func(_ any, err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	putPlainFlag(t, f, "f")
+	must(f.StartExperiment(ctx, &flags.StartExperimentRequest{Key: "f", Control: "off", Metrics: []string{"paid"}}))
+	for i := range 20 {
+		must(f.Expose(ctx, "f", fmt.Sprint(i%10), "on"))
+		must(f.Convert(ctx, "f", fmt.Sprint(i%4), "paid"))
+	}
+	must(f.StopExperiment(ctx, "f"))
+	must(f.Expose(ctx, "f", "late", "on"))
+	r, err := f.Results(ctx, &flags.ResultsRequest{Key: "f"})
+	if len(r.GetResults()) != 1 || r.Results[0].Exposures != 10 || r.Results[0].Conversions != 4 {
+		t.Errorf("got %v, %v, want 4 of 10", r, err)
+	}
+	must(nil, f.DeleteExperiment(ctx, "f"))
+	for e, err := range f.Experiments(ctx) {
+		t.Errorf("got %v, %v, want no experiments", e, err)
+	}
+}
+
+func TestFlagWebhooksSurviveTheLeaderOfTheCatalog(t *testing.T) {
+	var up atomic.Bool
+	var received atomic.Uint32 // the last revision that arrived in order
+	receiver := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		var event struct{ Data struct{ Revision uint32 } }
+		if json.NewDecoder(r.Body).Decode(&event) != nil || !up.Load() {
+			w.WriteHeader(http.StatusServiceUnavailable)
+			return
+		}
+		received.CompareAndSwap(event.Data.Revision-1, event.Data.Revision)
+	}))
+	defer receiver.Close()
+	own := holdfasttest.Start(t, 3)
+	f := own.Client().Flags("shop")
+	if _, err := f.PutWebhook(t.Context(), &flags.PutWebhookRequest{Name: "audit", Url: receiver.URL}); err != nil {
+		t.Fatal(err)
+	}
+	putPlainFlag(t, f, "a")
+	putPlainFlag(t, f, "b")
+	eventually(t, "a backlog and an error", func() bool {
+		list, _ := f.Webhooks(t.Context())
+		return len(list) == 1 && list[0].Backlog == 2 && list[0].Error != ""
+	})
+	leader := 0
+	eventually(t, "a leader", func() bool {
+		leader = (leader + 1) % 3
+		n := own.Node(leader).Node
+		id, _, _ := n.Leader(serve.CatalogGroup)
+		return id == n.ID()
+	})
+	own.StopNode(leader)
+	up.Store(true)
+	eventually(t, "both revisions", func() bool { return received.Load() == 2 })
+}

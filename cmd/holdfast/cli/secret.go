@@ -1,0 +1,41 @@
+package cli
+
+import (
+	"os"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+)
+
+// SecretsFromFiles makes the subcommands of parent read the named flags from files. Each may have one of them.
+func SecretsFromFiles(parent *cobra.Command, names ...string) {
+	for _, verb := range parent.Commands() {
+		for _, name := range names {
+			if f := verb.Flags().Lookup(name); f != nil {
+				fromFile(verb, f)
+			}
+		}
+	}
+}
+
+// fromFile hides a flag and offers --NAME-file instead, because other users of a machine can read command lines.
+func fromFile(cmd *cobra.Command, f *pflag.Flag) {
+	f.Hidden = true
+	name := f.Name + "-file"
+	path := cmd.Flags().String(name, "", f.Usage)
+	cmd.PreRunE = func(*cobra.Command, []string) error {
+		if !cmd.Flags().Changed(name) {
+			return nil
+		}
+		b, err := os.ReadFile(*path)
+		if err != nil {
+			return UsageErrorf("--%s: %w", name, err)
+		}
+		text := strings.TrimSpace(string(b))
+		if text == "" {
+			return UsageErrorf("--%s: %s is empty", name, *path)
+		}
+		return f.Value.Set(text)
+	}
+}

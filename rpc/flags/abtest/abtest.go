@@ -1,0 +1,38 @@
+// Package abtest compares conversion rates.
+package abtest
+
+import "math"
+
+// Sample is a number of units, which must be positive, and how many of them converted.
+type Sample struct{ Units, Converted float64 }
+
+// Estimate is a value with its confidence interval.
+type Estimate struct{ Value, Low, High float64 }
+
+// Rate returns the conversion rate with Wilson's score interval, which also holds for rates near 0 and 1.
+func Rate(s Sample, confidence float64) Estimate {
+	z := math.Sqrt2 * math.Erfinv(confidence)
+	p := s.Converted / s.Units
+	center := (s.Converted + z*z/2) / (s.Units + z*z)
+	half := z * math.Sqrt(s.Converted*(1-p)+z*z/4) / (s.Units + z*z)
+	return Estimate{p, max(0, min(p, center-half)), min(1, max(p, center+half))}
+}
+
+// Difference returns the rate of a minus that of b. The interval is method 10 of Newcombe, "Interval estimation for the
+// difference between independent proportions" (1998).
+func Difference(a, b Sample, confidence float64) Estimate {
+	x, y := Rate(a, confidence), Rate(b, confidence)
+	d := x.Value - y.Value
+	return Estimate{d, d - math.Hypot(x.Value-x.Low, y.High-y.Value), d + math.Hypot(x.High-x.Value, y.Value-y.Low)}
+}
+
+// ZTest is the two-sided, pooled two-proportion z-test. valid reports whether its normal approximation applies: with
+// equal rates, each sample would have at least five units that convert and five that do not.
+func ZTest(a, b Sample) (z, p float64, valid bool) {
+	pooled := (a.Converted + b.Converted) / (a.Units + b.Units)
+	if pooled == 0 || pooled == 1 {
+		return 0, 1, false
+	}
+	z = (a.Converted/a.Units - b.Converted/b.Units) / math.Sqrt(pooled*(1-pooled)*(1/a.Units+1/b.Units))
+	return z, math.Erfc(math.Abs(z) / math.Sqrt2), min(a.Units, b.Units)*min(pooled, 1-pooled) >= 5
+}
