@@ -10,7 +10,10 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"github.com/open-feature/go-sdk/openfeature"
+
 	"github.com/holdfastdb/holdfast/client/flags"
+	"github.com/holdfastdb/holdfast/client/flags/provider"
 	"github.com/holdfastdb/holdfast/client/holdfasttest"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -53,11 +56,15 @@ func TestAnExperimentCountsUnitsOnceUntilItIsStopped(t *testing.T) {
 		must(f.Expose(ctx, "f", fmt.Sprint(i%10), "on"))
 		must(f.Convert(ctx, "f", fmt.Sprint(i%4), "paid"))
 	}
+	var tracker openfeature.Tracker = provider.New(f)
+	for _, event := range []string{"exposure", "paid"} {
+		tracker.Track(ctx, event, openfeature.NewEvaluationContext("ann", nil), openfeature.NewTrackingEventDetails(0).Add("flag", "f").Add("variant", "on"))
+	}
 	must(f.StopExperiment(ctx, "f"))
 	must(f.Expose(ctx, "f", "late", "on"))
 	r, err := f.Results(ctx, &flags.ResultsRequest{Key: "f"})
-	if len(r.GetResults()) != 1 || r.Results[0].Exposures != 10 || r.Results[0].Conversions != 4 {
-		t.Errorf("got %v, %v, want 4 of 10", r, err)
+	if len(r.GetResults()) != 1 || r.Results[0].Exposures != 11 || r.Results[0].Conversions != 5 {
+		t.Errorf("got %v, %v, want 5 of 11", r, err)
 	}
 	must(nil, f.DeleteExperiment(ctx, "f"))
 	for e, err := range f.Experiments(ctx) {

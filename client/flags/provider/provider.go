@@ -6,10 +6,13 @@ package provider
 
 import (
 	"context"
+	"errors"
+	"log/slog"
 	"sync"
 
 	"github.com/open-feature/go-sdk/openfeature"
 
+	"github.com/holdfastdb/holdfast/client/conn"
 	"github.com/holdfastdb/holdfast/client/flags"
 )
 
@@ -84,6 +87,29 @@ func (p *Provider) FloatEvaluation(ctx context.Context, key string, fallback flo
 // ObjectEvaluation implements openfeature.FeatureProvider.
 func (p *Provider) ObjectEvaluation(ctx context.Context, key string, fallback any, who openfeature.FlattenedContext) openfeature.InterfaceResolutionDetail {
 	return resolution(flags.ObjectDetails(ctx, p.flags, key, fallback, who))
+}
+
+// Track implements openfeature.Tracker. It records an event for the targeting key in the experiment that the detail
+// "flag" names. The event "exposure" needs the detail "variant"; any other event is a conversion for the metric of its
+// name. Events without an experiment are ignored.
+//
+// Track waits for the cluster, so that a conversion cannot overtake its exposure. It logs errors. To handle them, use
+// Expose and Convert of flags.Flags.
+func (p *Provider) Track(ctx context.Context, event string, who openfeature.EvaluationContext, details openfeature.TrackingEventDetails) {
+	key, _ := details.Attribute("flag").(string)
+	if key == "" {
+		return
+	}
+	var err error
+	if event == "exposure" {
+		variant, _ := details.Attribute("variant").(string)
+		_, err = p.flags.Expose(ctx, key, who.TargetingKey(), variant)
+	} else {
+		_, err = p.flags.Convert(ctx, key, who.TargetingKey(), event)
+	}
+	if err != nil && !errors.Is(err, conn.ErrNotFound) {
+		slog.WarnContext(ctx, "holdfast: cannot record an event of an experiment", "err", err)
+	}
 }
 
 func resolution[T any](d flags.Details[T]) (r openfeature.GenericResolutionDetail[T]) {
