@@ -89,6 +89,10 @@ type Flags struct {
 	started sync.Once
 	overdue atomic.Int32 // calls of WaitFor that have waited for longer than patience
 
+	// standby is the newest snapshot from a node without a leader. It may lack a kill, so the first evaluations use it only
+	// if no other node answers.
+	standby atomic.Pointer[pb.Update]
+
 	publishing sync.Mutex // held while the rules are replaced and observers are called
 
 	mu        sync.Mutex
@@ -118,6 +122,7 @@ func (f *Flags) start() {
 		f.c.Go(func(ctx context.Context) { f.watch(ctx, o) })
 		f.c.Go(func(ctx context.Context) {
 			if sleep(ctx, wait) {
+				f.useStandby()
 				f.fallBack(o, errNoRules)
 			}
 		})

@@ -26,6 +26,9 @@ type rules struct {
 	floor     time.Time // shard time that evaluations may have seen before that message
 }
 
+// maxDelay is how old the time in a message can be. An older one means that a node's clock was ahead before.
+const maxDelay = time.Minute
+
 // now returns the shard time. It does not go back after a delayed message, which would undo a step of a rollout.
 func (r *rules) now() time.Time {
 	if !r.watched {
@@ -63,10 +66,14 @@ func (f *Flags) apply(u *pb.Update) error {
 		r.set, changed = patch(old.set, u, u.Snapshot || !continues)
 		r.timed = r.set.DependsOnTime()
 	}
-	if continues {
-		r.floor = old.now()
+	switch before := old.now(); {
+	case continues && u.Isolated: // such a node may have no others to check its clock against
+		r.shardTime, r.received, r.floor = old.shardTime, old.received, old.floor
+	case continues && before.Sub(r.now()) <= maxDelay:
+		r.floor = before
 	}
 	f.publish(r, changed)
+	f.standby.Store(nil)
 	return nil
 }
 

@@ -52,6 +52,7 @@ func (f *Flags) watch(ctx context.Context, o Option) {
 			}
 		}
 		if !anyWorked {
+			f.useStandby()
 			f.fail(o, fmt.Errorf("%w: cannot watch the flags: %w", conn.ErrUnavailable, err))
 		}
 		if !sleep(ctx, jitter(pause)) {
@@ -89,6 +90,12 @@ func (f *Flags) follow(ctx context.Context, node grpc.ClientConnInterface) (work
 			continue
 		}
 		partial = nil
+		if u.Isolated && f.rules.Load() == nil {
+			if u.Revision >= f.standby.Load().GetRevision() {
+				f.standby.Store(u)
+			}
+			return false, errIsolated
+		}
 		if err := f.apply(u); err != nil {
 			return worked, err
 		}
@@ -99,6 +106,12 @@ func (f *Flags) follow(ctx context.Context, node grpc.ClientConnInterface) (work
 		if !u.Snapshot && u.FromRevision == u.Revision && f.overdue.Load() > 0 {
 			return worked, errBehind
 		}
+	}
+}
+
+func (f *Flags) useStandby() {
+	if u := f.standby.Load(); u != nil {
+		_ = f.apply(u) // an error means that newer rules have arrived
 	}
 }
 

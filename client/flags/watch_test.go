@@ -268,3 +268,40 @@ func TestRetriesOfAWriteShareAnIdempotencyKey(t *testing.T) {
 		}
 	})
 }
+
+func TestAClockThatWasAheadDoesNotKeepARolloutStarted(t *testing.T) {
+	inCluster(t, func(t *testing.T, c *cluster) {
+		f, w := c.watching()
+		start := time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC).UnixMilli()
+		w.send(&pb.Update{FromRevision: 5, Revision: 6, TimeMs: start, Items: []*pb.Item{{Kind: "flag", Key: "launch", Definition: `{
+			"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"off",
+			"rollout":{"variant":"on","steps":[{"at":"2030-01-01T00:00:00Z","percent":100}]}}`}}})
+		equal(t, f.Bool(t.Context(), "launch", false, nil), true)
+		w.send(&pb.Update{FromRevision: 6, Revision: 6, TimeMs: start - 3_600_000})
+		equal(t, f.Bool(t.Context(), "launch", true, nil), false)
+		w.send(&pb.Update{FromRevision: 6, Revision: 6, TimeMs: start, Isolated: true})
+		equal(t, f.Bool(t.Context(), "launch", true, nil), false)
+	})
+}
+
+func TestTheFirstRulesComeFromAnIsolatedNodeOnlyIfThereIsNoOther(t *testing.T) {
+	isolated := func(revision uint32) *pb.Update {
+		return &pb.Update{Snapshot: true, Revision: revision, Isolated: true}
+	}
+	for name, nodes := range map[string][]*pb.Update{
+		"another has a leader": {isolated(1), {Snapshot: true, Revision: 2}},
+		"none has a leader":    {isolated(1), isolated(2), isolated(1)},
+		"others are silent":    {isolated(2)},
+	} {
+		t.Run(name, func(t *testing.T) {
+			inCluster(t, func(t *testing.T, c *cluster) {
+				f, first := c.Client(0).Flags("shop"), make(chan flags.Status)
+				go func() { first <- f.Status(t.Context()) }()
+				for _, u := range nodes {
+					(<-c.watches).send(u)
+				}
+				equal(t, (<-first).Revision, 2)
+			})
+		})
+	}
+}

@@ -28,6 +28,8 @@ const (
 	catchUpTime = 2 * time.Second
 	// joinPoll is how often a joining node checks whether it has the whole catalog.
 	joinPoll = 20 * time.Millisecond
+	// maxJitter is the largest step back of the node's time, in milliseconds, that is not taken for a correction.
+	maxJitter = 1000
 )
 
 // Store has the flag sets of a node. It is safe for concurrent use.
@@ -129,12 +131,17 @@ func (s *Store) replica(id ID) *replica {
 // Ready reports whether the copy has at least everything that was written before the node joined its cluster.
 func (s *Store) Ready() bool { return s.ready.Load() }
 
-// Now returns the catalog's shard time, which keeps running between entries. It never goes back.
+// Now returns the catalog's shard time. Between entries, it runs on with the time that most nodes agree on. It goes back
+// only when the node learns that its clock was ahead, and never to before the last entry.
 func (s *Store) Now() time.Time {
-	now := int64(s.node.Now(serve.CatalogGroup))
 	for {
-		if last := s.now.Load(); last >= now || s.now.CompareAndSwap(last, now) {
-			return time.UnixMilli(max(last, now))
+		last := s.now.Load() // first, so that a delayed caller cannot store an old time
+		now := int64(s.node.Now(serve.CatalogGroup))
+		if now <= last && last-now <= maxJitter {
+			return time.UnixMilli(last)
+		}
+		if s.now.CompareAndSwap(last, now) {
+			return time.UnixMilli(now)
 		}
 	}
 }
@@ -260,9 +267,13 @@ func (s *Store) load(rows *fsm.View, id ID) (*replica, error) {
 			return
 		}
 		item, err := eval.Parse(name, []byte(v.Definition))
-		if err != nil { // one item must not stop the changes of all others
+		if err != nil { // one item must not stop the changes of all others, nor its own kill
 			s.log.Error("cannot compile a stored flag or segment; upgrade this node", "revision", v.Revision)
-			return
+			previous := s.replica(id).set.Get(name)
+			if previous == nil {
+				return
+			}
+			item = new(*previous)
 		}
 		item.Revision, item.Killed = v.Revision, v.KilledVariant
 		put = append(put, item)

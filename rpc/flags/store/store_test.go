@@ -266,3 +266,35 @@ func TestChangesReturnsWholeRevisions(t *testing.T) {
 		}
 	})
 }
+
+type nodeAt struct {
+	serve.Node
+	now fsm.Time
+}
+
+func (n nodeAt) Now(uint32) fsm.Time { return n.now }
+
+func TestTimeIgnoresJitterButFollowsACorrectedClock(t *testing.T) {
+	var s Store
+	for _, step := range []struct{ node, want fsm.Time }{{3_600_000, 3_600_000}, {5000, 5000}, {4900, 5000}, {5100, 5100}} {
+		s.node = nodeAt{now: step.node}
+		if got := s.Now().UnixMilli(); got != int64(step.want) {
+			t.Errorf("node at %d: got %d, want %d", step.node, got, step.want)
+		}
+	}
+}
+
+func TestAFlagThatTheNodeCannotCompileCanBeKilled(t *testing.T) {
+	withStores(t, func(t *testing.T, s, _ testStore) {
+		s.put("f", 1)
+		s.ok(s.command(t.Context(), flags.OpCommit, &pb.Commit{
+			Set: shop.String(), Base: 1,
+			Edits: []*pb.Edit{{Item: storedName(eval.Name{Kind: eval.Flag, Key: "f"}), Definition: `{"new":1}`}},
+		}))
+		s.ok(s.Kill(t.Context(), &pb.KillRequest{Project: "shop", Key: "f"}, ""))
+		set, _ := s.Set(shop)
+		if got := set.Evaluate("f", nil, s.Now()); got.Variant != "off" || set.Revision() != 3 {
+			t.Errorf("got %+v at revision %d, want off at 3", got, set.Revision())
+		}
+	})
+}
