@@ -3,6 +3,7 @@ package eval
 import (
 	"errors"
 	"fmt"
+	"iter"
 	"maps"
 	"sync"
 	"time"
@@ -41,13 +42,30 @@ type Result struct {
 
 // Evaluate returns the variant of a flag for a context at a time. Values in the context count as their JSON would.
 func (s *Set) Evaluate(key string, context map[string]any, now time.Time) Result {
-	return s.evaluate(key, context, now, nil)
+	return s.evaluate(key, context, now, nil, nil)
+}
+
+// The budget of EvaluateAll starts at bulkSteps and grows with each flag, so expensive flags cannot make cheap ones fail.
+const bulkSteps, bulkStepsPerFlag = 25_000_000, 500
+
+// EvaluateAll yields the results of all flags, by key. The flags share a budget of steps. One that needs more than is left
+// fails.
+func (s *Set) EvaluateAll(context map[string]any, now time.Time) iter.Seq2[string, Result] {
+	return func(yield func(string, Result) bool) {
+		budget := bulkSteps
+		for item := range s.All(Flag, "") {
+			budget += bulkStepsPerFlag
+			if !yield(item.Key, s.evaluate(item.Key, context, now, nil, &budget)) {
+				return
+			}
+		}
+	}
 }
 
 // Explain is like Evaluate, and also returns the steps that led to the result, for people to read.
 func (s *Set) Explain(key string, context map[string]any, now time.Time) (Result, []string) {
 	var trace logic.Trace
-	r := s.evaluate(key, context, now, &trace)
+	r := s.evaluate(key, context, now, &trace, nil)
 	last := fmt.Sprintf("result: variant %q (%s)", r.Variant, r.Reason)
 	if r.ErrorCode != "" {
 		last = fmt.Sprintf("result: the caller's default (%s: %s)", r.ErrorCode, r.ErrorDetails)
@@ -59,7 +77,7 @@ func (s *Set) Explain(key string, context map[string]any, now time.Time) (Result
 
 var evaluations = sync.Pool{New: func() any { return new(evaluation) }}
 
-func (s *Set) evaluate(key string, context map[string]any, now time.Time, trace *logic.Trace) Result {
+func (s *Set) evaluate(key string, context map[string]any, now time.Time, trace *logic.Trace, budget *int) Result {
 	item := s.Get(Name{Flag, key})
 	if item == nil {
 		return failure(CodeFlagNotFound, fmt.Sprintf("%s does not exist", Name{Flag, key}), s.Metadata())
@@ -69,7 +87,7 @@ func (s *Set) evaluate(key string, context map[string]any, now time.Time, trace 
 	if !ok {
 		e, _ := evaluations.Get().(*evaluation)
 		e.set, e.Library, e.Context, e.Now, e.OldSplit, e.Trace = s, e, context, now.Unix(), s.oldSplit(), trace
-		d = e.decide(item.flag)
+		d = e.decideWithin(item.flag, budget)
 		err := e.Err()
 		*e = evaluation{}
 		evaluations.Put(e)
@@ -176,6 +194,18 @@ func (e *evaluation) Rule(name string) *logic.Rule {
 		return segment.rule
 	}
 	return nil
+}
+
+// decideWithin is like decide, but takes its steps from a budget, unless that is nil.
+func (e *evaluation) decideWithin(f *flag, budget *int) decision {
+	if budget == nil {
+		return e.decide(f)
+	}
+	allowed := min(*budget, e.Left())
+	e.Spend(e.Left() - allowed)
+	d := e.decide(f)
+	*budget -= allowed - e.Left()
+	return d
 }
 
 func (e *evaluation) decide(f *flag) decision {

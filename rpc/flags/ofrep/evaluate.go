@@ -92,8 +92,8 @@ func (h *Handler) answer(ctx context.Context, w http.ResponseWriter, q *request)
 func (h *Handler) answerBulk(ctx context.Context, w http.ResponseWriter, id store.ID, set *eval.Set, attributes map[string]any, ifNoneMatch string) {
 	now := h.sets.Now()
 	results := func(yield func(string, eval.Result) bool) {
-		for flag := range set.All(eval.Flag, "") {
-			if ctx.Err() != nil || !yield(flag.Key, set.Evaluate(flag.Key, attributes, now)) {
+		for key, r := range set.EvaluateAll(attributes, now) {
+			if ctx.Err() != nil || !yield(key, r) {
 				return
 			}
 		}

@@ -3,6 +3,7 @@ package ofrep
 import (
 	"context"
 	"encoding/json"
+	"fmt"
 	"net/http"
 	"net/http/httptest"
 	"strings"
@@ -185,4 +186,16 @@ func TestNodeWithoutCopyPassesTheCallOn(t *testing.T) {
 		expect(t, n.post("/ok", "", store.SelectorHeader, "flagSetId=other"), 404)
 		expect(t, n.post("", "", "If-None-Match", n.post("", "").Header().Get("ETag")), 304)
 	})
+}
+
+func TestBulkEvaluationIsBoundedAndStillAnswersCheapFlags(t *testing.T) {
+	var expensive strings.Builder
+	for i := range 300 {
+		fmt.Fprintf(&expensive, `"f%03d": {"state": "ENABLED", %s, "targeting": {"if": [{"$ref": "long"}, "on", "off"]}},`, i, onOff)
+	}
+	long := `{"and": [` + strings.Repeat(`{"in": ["x", {"var": "text"}]},`, 30) + `true]}`
+	n := newNode(t, strings.Replace(document, `"flags": {`, `"$evaluators": {"long": `+long+`}, "flags": {`+expensive.String(), 1))
+	body := `{"context": {"plan": "pro", "text": "` + strings.Repeat("x", 60_000) + `"}}`
+	expect(t, n.post("", body), 200, `"f000","value":true`, `"f299","errorCode":"GENERAL"`, `"pro","value":true`)
+	expect(t, n.post("/f299", body), 200, `"value":true`)
 }

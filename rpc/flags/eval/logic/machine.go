@@ -70,6 +70,9 @@ func (m *Machine) Spend(steps int) bool {
 	return m.err == nil
 }
 
+// Left returns the number of steps that the evaluation may still take.
+func (m *Machine) Left() int { return max(maxSteps-m.steps, 0) }
+
 func (m *Machine) mismatch(want string, got any) {
 	if m.err == nil {
 		m.err = fmt.Errorf("a rule needs %s but got %s", want, TypeOf(got))
