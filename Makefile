@@ -9,6 +9,8 @@ SIM_HOURS ?= $(if $(SIM_SEED),,8)
 SIM_SEED ?=
 SIM_DIR ?=
 BENCH_FLAGS ?=
+# Packages that are tested at a time. Tests with real nodes mostly wait for elections.
+TEST_PACKAGES ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 2)))
 GOLANGCI_LINT := github.com/golangci/golangci-lint/v2/cmd/golangci-lint@v2.15.0
 
 .PHONY: help
@@ -43,7 +45,7 @@ test: ## run every test, most of them with the race detector
 	if [ "$$(go env CGO_ENABLED)" != 1 ] || ! command -v "$$(go env CC | cut -d ' ' -f 1)" > /dev/null; then \
 		race=; echo "no C compiler for cgo: testing without the race detector"; \
 	fi; \
-	go test $$race -timeout 40m $$(go list ./... | grep -v -e /cluster-tests/sim$$ -e /cluster-tests/chaos -e /cluster-tests/planted)
+	go test $$race -p $(TEST_PACKAGES) -timeout 40m $$(go list ./... | grep -v -e /cluster-tests/sim$$ -e /cluster-tests/chaos -e /cluster-tests/planted)
 	go test -timeout 40m ./cluster-tests/sim
 	@# These tests build the program themselves, so go cannot know when a cached result is out of date.
 	cd cluster-tests/peers && go test -timeout 40m -count 1 ./...

@@ -74,6 +74,7 @@ func TestANearlyFullDiskCostsLeadership(t *testing.T) {
 				handedOver, told := 0, 0
 				var full atomic.Bool
 				var free atomic.Uint64
+				free.Store(total) // the watch looks at once
 				ctx, cancel := context.WithCancel(t.Context())
 				defer cancel()
 				go spaceWatch{

@@ -50,6 +50,11 @@ func TestCommandsThatMoveReplicas(t *testing.T) {
 			continue
 		}
 		out, errs, code := on(t.Context(), c, step.line)
+		// Status fails while a shard changes its leader, which goes on after replicas have moved.
+		for end := time.Now().Add(time.Minute); step.line == "cluster status" && code != step.code && time.Now().Before(end); {
+			time.Sleep(100 * time.Millisecond)
+			out, errs, code = on(t.Context(), c, step.line)
+		}
 		if code != step.code || !strings.Contains(out+errs, step.says) {
 			t.Fatalf("holdfast %s: exit code %d, want %d and %q\n%s%s", step.line, code, step.code, step.says, out, errs)
 		}
