@@ -89,6 +89,9 @@ func (f *Flags) keepFile(ctx context.Context, path string) {
 
 // writeCache replaces the file atomically, so several processes may share it.
 func writeCache(path string, set *eval.Set) error {
+	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
+		return err
+	}
 	file, err := os.CreateTemp(filepath.Dir(path), filepath.Base(path)+".*")
 	if err != nil {
 		return err

@@ -36,7 +36,7 @@ func Env(name string) Option { return Option{env: name} }
 func File(path string) Option { return Option{file: path} }
 
 // CacheFile names a file in which the client keeps the current rules, including kills. If it exists at the next start,
-// it takes the place of File. Each flag set needs a file of its own.
+// it takes the place of File. Each flag set needs a file of its own. Missing directories are created.
 func CacheFile(path string) Option { return Option{cache: path} }
 
 // StartWait sets how long after the start of the watch evaluations wait for the cluster's rules. The default is two

@@ -220,7 +220,7 @@ func TestARolloutFollowsShardTimeAlsoWhileTheClusterIsAway(t *testing.T) {
 
 func TestAnOfflineClientUsesFilesUntilANodeAnswers(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *cluster) {
-		ctx, cache := t.Context(), filepath.Join(t.TempDir(), "cache")
+		ctx, cache := t.Context(), filepath.Join(t.TempDir(), "missing", "cache")
 		start := func(addr string) (*client.Client, *flags.Flags) {
 			cl, err := client.Dial(ctx, client.Config{Addrs: []string{addr}, Dial: c.Dial, AllowOffline: true})
 			if err != nil {
