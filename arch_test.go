@@ -34,7 +34,7 @@ var layers = []layer{
 	{"cmd/holdfast/", []string{"client", "rpc/holdfastpb", "rpc/exact", "rpc/seal/keyring", "cmd/holdfast/cli"}, "the commands of data types must not depend on each other"},
 	{"cmd/holdfast/limits", []string{"client", "rpc/holdfastpb", "fsm", "fsm/limits", "cmd/holdfast/cli"}, "a replay runs the state machine of limits"},
 	{"cmd/holdfast/links/", []string{"client", "client/links", "rpc/pb/links", "rpc/links/target", "cmd/holdfast/cli", "cmd/holdfast/links/"}, "an import compares targets as nodes do"},
-	{"cmd/holdfast/flags/", []string{"client", "client/flags", "rpc/pb/flags", "rpc/flags/eval", "cmd/holdfast/cli", "cmd/holdfast/flags/"}, "files are checked as nodes check them"},
+	{"cmd/holdfast/flags/", []string{"client", "client/flags", "rpc/pb/flags", "rpc/flags/eval/", "rpc/flags/restjson", "cmd/holdfast/cli", "cmd/holdfast/flags/"}, "files are checked, and JSON is printed, as nodes do it"},
 	{"cmd/holdfast/cli", []string{"client"}, "code shared by all commands must not depend on a data type"},
 	{"client", []string{"client/"}, "it has a method for each data type"},
 	{"client/conn", []string{"rpc/holdfastpb", "rpc/codec"}, "the transport must not depend on data types, nor on the server, because users link it"},

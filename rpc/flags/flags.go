@@ -17,6 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/flags/guard"
 	"github.com/holdfastdb/holdfast/rpc/flags/hooks"
 	"github.com/holdfastdb/holdfast/rpc/flags/ofrep"
+	"github.com/holdfastdb/holdfast/rpc/flags/restjson"
 	"github.com/holdfastdb/holdfast/rpc/flags/store"
 	"github.com/holdfastdb/holdfast/rpc/flags/usage"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/flags"
@@ -37,7 +38,7 @@ var Type = serve.Type{
 		serve.REST(pb.RegisterExperimentsHandlerClient, pb.NewExperimentsClient),
 		serve.REST(pb.RegisterFlagWebhooksHandlerClient, pb.NewFlagWebhooksClient),
 	},
-	JSON:     restJSON{},
+	JSON:     restjson.Codec{},
 	Protocol: ofrep.Protocol,
 	Open:     open,
 }

@@ -32,19 +32,20 @@ larger one in parts.
 Exit codes: 0 done; 1 refused, or diff found differences; 2 invalid file or usage; 3 the cluster did not answer.`
 )
 
-func (s *scope) importFile() *cobra.Command {
-	return s.writeCommand("import FILE", "Import a flagd file; the same as apply", "  holdfast flag import flags.json --project shop --env production")
-}
+// source returns the document that a command names, as JSON.
+type source func(context.Context, call) (string, error)
+
+func asWritten(_ context.Context, c call) (string, error) { return readFile(c.args[0]) }
 
 func (s *scope) apply() *cobra.Command {
 	return s.writeCommand("apply FILE", "Create and replace the flags and segments of a file",
-		"  holdfast flag apply flags.yaml --project shop --prune --dry-run\n  holdfast flag apply flags.yaml --project shop --prune --reason release-42")
+		"  holdfast flag apply flags.yaml --project shop --prune --dry-run\n  holdfast flag apply flags.yaml --project shop --prune --reason release-42",
+		&pb.ApplyRequest{}, asWritten)
 }
 
-func (s *scope) writeCommand(use, short, example string) *cobra.Command {
-	q := &pb.ApplyRequest{}
+func (s *scope) writeCommand(use, short, example string, q *pb.ApplyRequest, read source) *cobra.Command {
 	cmd := s.command(use, short, example, func(ctx context.Context, c call) error {
-		_, err := s.applyFile(ctx, c, q)
+		_, err := s.applyFile(ctx, c, q, read)
 		return err
 	})
 	cmd.Long = short + fileHelp
@@ -54,7 +55,7 @@ func (s *scope) writeCommand(use, short, example string) *cobra.Command {
 func (s *scope) diff() *cobra.Command {
 	q := &pb.ApplyRequest{DryRun: true}
 	cmd := s.command("diff FILE", "Show what apply would change", "  holdfast flag diff flags.yaml --project shop --prune", func(ctx context.Context, c call) error {
-		changes, err := s.applyFile(ctx, c, q)
+		changes, err := s.applyFile(ctx, c, q, asWritten)
 		if err == nil && changes > 0 {
 			return cli.ErrDenied
 		}
@@ -65,8 +66,8 @@ func (s *scope) diff() *cobra.Command {
 }
 
 // applyFile applies the file that the command names, prints the changes and returns their number.
-func (s *scope) applyFile(ctx context.Context, c call, q *pb.ApplyRequest) (changes uint32, err error) {
-	if q.Document, err = readFile(c.args[0]); err != nil {
+func (s *scope) applyFile(ctx context.Context, c call, q *pb.ApplyRequest, read source) (changes uint32, err error) {
+	if q.Document, err = read(ctx, c); err != nil {
 		return 0, err
 	}
 	var r *pb.WriteResponse

@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"os"
+	"os/user"
 	"strconv"
 	"strings"
 
@@ -83,7 +84,13 @@ func (s *scope) command(use, short, example string, run func(context.Context, ca
 
 // actor returns the user's name for the history, in the characters that a header can carry.
 func actor() string {
-	quoted := strconv.QuoteToASCII(cmp.Or(os.Getenv("HOLDFAST_ACTOR"), os.Getenv("USER")))
+	name := cmp.Or(os.Getenv("HOLDFAST_ACTOR"), os.Getenv("USER"))
+	if name == "" { // as in most containers
+		if u, err := user.Current(); err == nil {
+			name = u.Username
+		}
+	}
+	quoted := strconv.QuoteToASCII(name)
 	return quoted[1 : len(quoted)-1]
 }
 

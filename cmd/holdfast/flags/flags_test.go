@@ -127,3 +127,11 @@ func TestALargeFileIsCheckedAndThenWrittenInParts(t *testing.T) {
 	write()
 	p.expect("apply big.json --prune", 0, "7 changed")
 }
+
+func TestJSONOutputIsThatOfREST(t *testing.T) {
+	p := newProject(t)
+	p.expect("create f -o json", 0, `"variants": { "off": false, "on": true }`)
+	p.expect("on f -o json", 0, `"default_variant": "on"`)
+	p.expect("explain f -o json", 0, `"value": true`)
+	p.expect("history f -o json", 0, `"after": "on"`)
+}

@@ -189,6 +189,12 @@ func (s *scope) split() *cobra.Command {
 		"  holdfast flag split flagd-0.15 --project shop",
 		func(ctx context.Context, c call) error {
 			q.Split = c.args[0]
-			return s.printSets(c.flags.SetSplit(ctx, q))
+			r, err := c.flags.SetSplit(ctx, q)
+			if err != nil || len(r.Sets) > 0 {
+				return s.printSets(r, err)
+			}
+			t := &cli.Table{}
+			t.Add(fmt.Sprintf("project %s has no flags yet; they will use %s", s.project, q.Split))
+			return s.Print(r, t)
 		}), q, help{"reason": reasonHelp})
 }

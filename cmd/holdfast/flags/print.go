@@ -7,9 +7,25 @@ import (
 	"fmt"
 	"strings"
 
+	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
+
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/rpc/flags/restjson"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/flags"
 )
+
+// Print is like CLI.Print, but definitions and values are JSON, as over REST, and not strings.
+func (s *scope) Print(m proto.Message, t *cli.Table) error {
+	text, err := protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true}.Marshal(m)
+	if err == nil {
+		text, err = restjson.Codec{}.Rewrite(m, text)
+	}
+	if err != nil {
+		return fmt.Errorf("encode the response: %w", err)
+	}
+	return s.PrintValue(json.RawMessage(text), t)
+}
 
 // printItem prints the result of a call, or returns its error.
 func (s *scope) printItem(item *pb.Item, err error) error {

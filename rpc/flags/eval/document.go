@@ -3,6 +3,7 @@ package eval
 import (
 	"errors"
 	"math"
+	"slices"
 	"strings"
 
 	"github.com/holdfastdb/holdfast/rpc/flags/eval/jsonvalue"
@@ -78,13 +79,18 @@ func (e entry) inDocument(pointer string) string {
 	return e.pointer + pointer
 }
 
+var documentFields = []string{"$schema", "flags", "metadata", "$evaluators", "$segments", "$split", "$killed"}
+
+// IsDocumentField reports whether a document may have a field of that name.
+func IsDocumentField(name string) bool { return slices.Contains(documentFields, name) }
+
 func readDocument(text []byte) ([]entry, error) {
 	v, err := jsonvalue.Parse(text, documentNesting)
 	if err != nil {
 		return nil, err
 	}
 	p := &parser{}
-	o := p.object(field{value: v}, "$schema", "flags", "metadata", "$evaluators", "$segments", "$split", "$killed")
+	o := p.object(field{value: v}, documentFields...)
 	var entries []entry
 	if split, metadata := o.values["$split"], o.values["metadata"]; split != nil || metadata != nil {
 		entries = append(entries, entry{name: Name{Kind: Settings}, field: field{value: map[string]any{"split": split, "metadata": metadata}}})

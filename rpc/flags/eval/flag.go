@@ -1,6 +1,7 @@
 package eval
 
 import (
+	"cmp"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -43,8 +44,13 @@ func (f *flag) variant(name string) *variant {
 	return nil
 }
 
+var flagFields = []string{"state", "variants", "defaultVariant", "targeting", "metadata", "description", "owners", "offVariant", "prerequisites", "rollout"}
+
+// IsFlagField reports whether the definition of a flag may have a field of that name.
+func IsFlagField(name string) bool { return slices.Contains(flagFields, cmp.Or(camelCase[name], name)) }
+
 func (p *parser) flag(root field) {
-	o := p.object(root, "state", "variants", "defaultVariant", "targeting", "metadata", "description", "owners", "offVariant", "prerequisites", "rollout")
+	o := p.object(root, flagFields...)
 	f := &flag{key: p.item.Key, enabled: p.either(o.get("state"), "ENABLED", "DISABLED")}
 	p.item.flag = f
 	if o.values["state"] == nil {

@@ -69,6 +69,8 @@ func compile(name Name, definition any) (*Item, error) {
 	switch {
 	case name == Name{Kind: Settings}:
 		p.settings(root)
+	case name.Key == "." || name.Key == "..":
+		p.failf("", "%q cannot be a key, because HTTP clients remove it from URLs", name.Key)
 	case name.Kind == Flag:
 		p.checkKey("", name.Key)
 		p.flag(root)

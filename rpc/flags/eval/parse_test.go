@@ -81,6 +81,7 @@ func TestMistakesInDocumentsAreLocated(t *testing.T) {
 		{`{"flags":{},"$segments":{"s":{‸"keys":` + keyList(maxSegmentKeys+1) + `}}}`, "at most 10000"},
 		{`{"flags":[{"key":"f",ON},‸{"key":"f",ON}]}`, "defined twice"},
 		{`{"flags":{‸"":{ON}}}`, "a name must have"},
+		{`{"flags":{‸"..":{ON}}}`, "cannot be a key"},
 		// open-feature/flagd#1875
 		{`{"flags":{"f":{ON,"targeting":{"if":[{‸"$ref":"staf"},"on"]}}}}`, `/flags/f/targeting/if/0/$ref: segment "staf" does not exist`},
 		{`{"flags":{},"$evaluators":{"inner":{‸"$ref":"outer"},"outer":{"$ref":"inner"}}}`, "cycle: inner -> outer -> inner"},

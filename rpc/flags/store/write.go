@@ -168,7 +168,7 @@ func (s *Store) Promote(ctx context.Context, q *pb.PromoteRequest) (*pb.WriteRes
 			return notFound(from, name)
 		}
 		if missing := lacking(d.base, source, item); len(missing) > 0 {
-			return serve.Invalidf("%s lacks %s, which flag %q needs: create or promote them first", to, enumerate(missing), name.Key)
+			return serve.Invalidf("%s lacks %s, which flag %q needs: first put the segments there, and promote the flags", to, enumerate(missing), name.Key)
 		}
 		d.put(item, "promote", "")
 		return d.expect(name, q.Revision)

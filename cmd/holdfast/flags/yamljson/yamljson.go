@@ -16,18 +16,28 @@ import (
 // ToJSON converts a YAML document. Each value stays on its line, so that an error in the JSON has the right line.
 func ToJSON(text []byte) ([]byte, error) {
 	d := yaml.NewDecoder(bytes.NewReader(text))
-	var root, second yaml.Node
+	var root yaml.Node
 	if err := d.Decode(&root); errors.Is(err, io.EOF) {
 		return nil, errors.New("the file is empty")
 	} else if err != nil {
 		return nil, err
 	}
-	if err := d.Decode(&second); !errors.Is(err, io.EOF) {
+	if !atEnd(d) {
 		return nil, errors.New("the file has more than one YAML document")
 	}
 	w := writer{line: 1, budget: 1<<22 + 100*len(text)}
 	err := w.value(root.Content[0], 0)
 	return w.out, err
+}
+
+// atEnd reports whether only empty documents follow, such as the one after a final "---".
+func atEnd(d *yaml.Decoder) bool {
+	for {
+		var next yaml.Node
+		if err := d.Decode(&next); err != nil || next.Content[0].Tag != "!!null" {
+			return errors.Is(err, io.EOF)
+		}
+	}
 }
 
 const maxDepth = 500

@@ -109,6 +109,28 @@ func Operation(rule any) (name string, argument any, ok bool) {
 	return name, argument, ok
 }
 
+// AlwaysNull reports whether a rule is a sem_ver, starts_with or ends_with for which flagd gives null in any context,
+// because of its constants or the number of its arguments.
+func AlwaysNull(rule any) bool {
+	name, argument, _ := Operation(rule)
+	list, isList := argument.([]any)
+	if !isList || name != "sem_ver" && name != "starts_with" && name != "ends_with" {
+		return false
+	}
+	c := compiler{seen: map[string]bool{}}
+	args, err := c.each(list, "")
+	if err != nil {
+		return false
+	}
+	if name == "sem_ver" {
+		return checkSemVer(args, "") != nil
+	}
+	return len(args) != 2 || slices.ContainsFunc(args, func(n node) bool {
+		_, isString := n.value.(string)
+		return n.op == nil && !isString
+	})
+}
+
 // Compile compiles the rule found at a JSON pointer. Its errors are of type *jsonvalue.Error.
 func Compile(rule any, pointer string) (*Rule, error) {
 	c := compiler{seen: map[string]bool{}}

@@ -1,4 +1,5 @@
-package flags
+// Package restjson defines the JSON form of the messages for feature flags, for REST and the command line.
+package restjson
 
 import (
 	"bytes"
@@ -15,12 +16,12 @@ import (
 	pb "github.com/holdfastdb/holdfast/rpc/pb/flags"
 )
 
-// restJSON gives REST real JSON where the messages have JSON in strings. It copies that JSON as text, so that integers
+// Codec gives REST real JSON where the messages have JSON in strings. It copies that JSON as text, so that integers
 // stay exact and errors have the lines of the body.
-type restJSON struct{}
+type Codec struct{}
 
 // Decoder implements serve.JSON.
-func (restJSON) Decoder(m proto.Message) func([]byte) error {
+func (Codec) Decoder(m proto.Message) func([]byte) error {
 	switch q := m.(type) {
 	case *pb.PutRequest:
 		return envelope{q, "definition", &q.Definition, true, []string{"kind", "killed_variant", "created_at", "updated_at"}}.decode
@@ -134,7 +135,7 @@ func blank(text []byte) []byte {
 }
 
 // Rewrite implements serve.JSON.
-func (restJSON) Rewrite(m proto.Message, text []byte) ([]byte, error) {
+func (Codec) Rewrite(m proto.Message, text []byte) ([]byte, error) {
 	return rewrite(m.ProtoReflect().Descriptor(), text)
 }
 
