@@ -106,6 +106,7 @@ func (p *parser) variants(f field) []variant {
 		v, pointer := values[name], jsonvalue.Member(f.pointer, name)
 		variants[i] = variant{name, jsonvalue.Format(v), v}
 		p.checkKey(pointer, name)
+		p.item.memory += elementMemory + len(variants[i].json) + valueMemory(v)
 		if _, isList := v.([]any); isList || v == nil {
 			p.failf(pointer, "must be a boolean, a string, a number or an object, not %s", logic.TypeOf(v))
 		}
@@ -127,6 +128,9 @@ func (p *parser) variantName(f field) string {
 
 // checkOutcomes finds misspelled variants in the branches of if and the shares of fractional.
 func (p *parser) checkOutcomes(rule field) {
+	if p.err != nil { // the rule may have operators of any length, which each pointer would repeat
+		return
+	}
 	if _, ok := rule.value.(string); ok {
 		p.variantName(rule)
 	}

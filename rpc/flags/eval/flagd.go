@@ -10,8 +10,11 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/flags/eval/logic"
 )
 
-// The bytes of definitions that may be inlined into one flag, and into all flags of a document.
+// The bytes that may be inlined into one flag, and into all flags of a document.
 const maxInlinedPerFlag, maxInlined = 2 << 20, 64 << 20
+
+// An inlined operation and an element of a list count as more bytes than they have, because they are slow to build.
+const operationBytes, elementBytes = 32, 4
 
 // Flagd returns the set as a document without extensions, from which flagd computes the same results. Segments,
 // prerequisites, rollouts and kills become plain targeting. Flags for which that is not possible are left out.
@@ -128,10 +131,32 @@ func (t *translator) inline(name Name, convert func(*Item) any) any {
 	if t.failIf(item == nil || t.depth == maxChain || t.inlined+len(item.JSON) > t.limit); t.failed {
 		return nil
 	}
-	t.inlined += len(item.JSON)
+	if name.Kind == Flag { // unlike a segment, it is parsed for each use
+		t.inlined += len(item.JSON)
+	}
 	t.depth++
 	defer func() { t.depth-- }()
 	return convert(item)
+}
+
+// spend counts a part of an inlined rule. A translation can be many times as large as its definition.
+func (t *translator) spend(part any) {
+	if t.depth == 0 || t.failed {
+		return
+	}
+	switch part := part.(type) {
+	case []any:
+		t.inlined += elementBytes * len(part)
+	case json.RawMessage:
+		t.inlined += len(part)
+	default:
+		if _, _, ok := logic.Operation(part); ok {
+			t.inlined += operationBytes
+		} else {
+			t.inlined += len(jsonvalue.Format(part))
+		}
+	}
+	t.failIf(t.inlined > t.limit)
 }
 
 // guard returns a rule that gives met or unmet, depending on the prerequisites of a flag.
@@ -189,6 +214,9 @@ func (t *translator) choice(item *Item, fields map[string]any) any {
 
 // rule returns a copy of a rule of the flag owner, with segments inlined.
 func (t *translator) rule(owner *Item, rule any) any {
+	if t.spend(rule); t.failed {
+		return nil
+	}
 	if list, ok := rule.([]any); ok {
 		copied := make([]any, len(list))
 		for i, element := range list {
@@ -211,6 +239,7 @@ func (t *translator) rule(owner *Item, rule any) any {
 			return t.rule(owner, t.segments[segment])
 		})
 	case op == "var" && foreign && argument == logic.FlagKey:
+		t.spend(owner.Key)
 		return owner.Key
 	}
 	argument = t.rule(owner, argument)

@@ -75,6 +75,7 @@ type Item struct {
 	notes    *notes // nil if empty
 	metadata map[string]any
 	uses     []use
+	memory   int // see Set.Memory
 
 	flag     *flag       // of a flag
 	rule     *logic.Rule // of a segment

@@ -19,6 +19,7 @@ const (
 	maxDefinitionBytes = 1 << 20 // in canonical form
 	maxTextBytes       = 4 << 20 // of a definition as written
 	maxContextBytes    = 1 << 20
+	maxSettingsBytes   = 4 << 10 // every result repeats their metadata
 	maxNesting         = 100
 	maxSegmentKeys     = 10_000
 	maxOwners          = 100
@@ -65,10 +66,11 @@ func ParseContext(text []byte) (map[string]any, error) {
 // compile makes an item of a definition, which it changes to the canonical form.
 func compile(name Name, definition any) (*Item, error) {
 	p := parser{item: &Item{Name: name}, used: map[Name]bool{}}
-	root := field{value: definition}
+	root, limit := field{value: definition}, maxDefinitionBytes
 	switch {
 	case name == Name{Kind: Settings}:
 		p.settings(root)
+		limit = maxSettingsBytes
 	case name.Key == "." || name.Key == "..":
 		p.failf("", "%q cannot be a key, because HTTP clients remove it from URLs", name.Key)
 	case name.Kind == Flag:
@@ -80,9 +82,10 @@ func compile(name Name, definition any) (*Item, error) {
 	default:
 		p.failf("", "an item is a flag, a segment, or the settings, which have no key")
 	}
-	if p.item.JSON = jsonvalue.Format(definition); len(p.item.JSON) > maxDefinitionBytes {
-		p.failf("", "the definition is larger than %d bytes", maxDefinitionBytes)
+	if p.item.JSON = jsonvalue.Format(definition); len(p.item.JSON) > limit {
+		p.failf("", "the definition is larger than %d bytes", limit)
 	}
+	p.item.memory += objectMemory + 2*len(p.item.JSON) // the text, and the strings in it
 	return p.item, p.err
 }
 
@@ -193,6 +196,7 @@ func (p *parser) use(name Name, pointer string) {
 	if !p.used[name] {
 		p.used[name] = true
 		p.item.uses = append(p.item.uses, use{name, pointer})
+		p.item.memory += 2*elementMemory + len(pointer) + len(name.Key) + len(p.item.Key)
 	}
 }
 
@@ -206,6 +210,7 @@ func (p *parser) rule(f field) *logic.Rule {
 		p.err = err
 		return nil
 	}
+	p.item.memory += ruleMemory(f.value)
 	for _, ref := range rule.Refs {
 		p.use(Name{Segment, ref.Name}, ref.Pointer)
 	}
@@ -233,6 +238,7 @@ func (p *parser) annotations(o object) {
 		}
 	}
 	p.item.metadata = metadata
+	p.item.memory += valueMemory(metadata)
 }
 
 func (p *parser) settings(root field) {
@@ -249,6 +255,7 @@ func (p *parser) segment(root field) {
 	keys := o.get("keys")
 	for _, key := range p.list(keys, maxSegmentKeys) {
 		p.required(key)
+		p.item.memory += elementMemory
 	}
 	if keys.value != nil {
 		p.item.rule = logic.Keys(attribute, optional[[]any](p, keys), p.item.rule)

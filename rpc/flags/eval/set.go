@@ -13,6 +13,7 @@ import (
 type Set struct {
 	revision uint32
 	timed    int // items that depend on the time
+	memory   int64
 
 	copying                   sync.Mutex // copying a tree writes to a field that readers do not use
 	flags, segments, settings btree.Map[string, *Item]
@@ -42,7 +43,7 @@ func (s *Set) With(revision uint32, put []*Item, remove []Name) *Set {
 	if s != nil {
 		s.copying.Lock()
 		next.flags, next.segments, next.settings = *s.flags.Copy(), *s.segments.Copy(), *s.settings.Copy()
-		next.users, next.timed = *s.users.Copy(), s.timed
+		next.users, next.timed, next.memory = *s.users.Copy(), s.timed, s.memory
 		s.copying.Unlock()
 	}
 	for _, name := range remove {
@@ -61,6 +62,7 @@ func (s *Set) With(revision uint32, put []*Item, remove []Name) *Set {
 }
 
 func (s *Set) index(item *Item) {
+	s.memory += int64(item.memory)
 	for _, u := range item.uses {
 		s.users.Set(u.indexKey()+item.indexKey(), item.Name)
 	}
@@ -70,6 +72,7 @@ func (s *Set) index(item *Item) {
 }
 
 func (s *Set) unindex(item *Item) {
+	s.memory -= int64(item.memory)
 	for _, u := range item.uses {
 		s.users.Delete(u.indexKey() + item.indexKey())
 	}

@@ -82,11 +82,11 @@ func (g Guard) handle(ctx context.Context, q *pb.GetRequest, a alert, kill bool)
 	if err != nil {
 		return outcome{}, err
 	}
-	history, err := g.flags.History(ctx, &pb.HistoryRequest{Project: q.Project, Env: q.Env, Key: q.Key, PageSize: 100}, eval.Flag)
+	history, err := g.history(ctx, q, a.since)
 	if err != nil {
 		return outcome{}, err
 	}
-	origin := originOf(history.Changes)
+	origin := originOf(history)
 	handled := func(c *pb.Change) bool {
 		return (isRollback(c.Action) || c.Action == "lift") && !c.At.AsTime().Before(a.since)
 	}
@@ -97,17 +97,33 @@ func (g Guard) handle(ctx context.Context, q *pb.GetRequest, a alert, kill bool)
 		return outcome{"none", "the flag is killed", flag.Revision}, nil
 	case !kill && isRollback(origin):
 		return outcome{"none", "the flag is already rolled back", flag.Revision}, nil
-	case !a.since.IsZero() && slices.ContainsFunc(history.Changes, handled):
+	case !a.since.IsZero() && slices.ContainsFunc(history, handled):
 		return outcome{"none", "the alert was already handled", flag.Revision}, nil
 	case !kill && origin != "create":
 		item, err := g.flags.Revert(ctx, &pb.RevertRequest{Project: q.Project, Env: q.Env, Key: q.Key, Revision: &flag.Revision, Reason: a.reason()}, eval.Flag, action)
-		// The previous definition may have left the history, or need a segment that is gone.
-		if code := serve.CodeOf(err); code != fsm.NotFound && code != fsm.Invalid {
+		// The previous definition may have left the history, need a segment that is gone, or no longer fit.
+		if code := serve.CodeOf(err); code != fsm.NotFound && code != fsm.Invalid && code != fsm.Exhausted {
 			return outcome{"revert", a.reason(), item.GetRevision()}, err
 		}
 	}
 	item, err := g.flags.Kill(ctx, &pb.KillRequest{Project: q.Project, Env: q.Env, Key: q.Key, Revision: &flag.Revision, Reason: a.reason()}, action)
 	return outcome{"kill", a.reason(), item.GetRevision()}, err
+}
+
+// history returns the newest changes, back to the one that wrote the current definition and to since, if that is set.
+// It reads no further, because comparing all versions of a large flag can take longer than a request may.
+func (g Guard) history(ctx context.Context, q *pb.GetRequest, since time.Time) (changes []*pb.Change, _ error) {
+	next := &pb.HistoryRequest{Project: q.Project, Env: q.Env, Key: q.Key, PageSize: 1}
+	for {
+		page, err := g.flags.History(ctx, next, eval.Flag)
+		if err != nil {
+			return nil, err
+		}
+		changes, next.PageToken = append(changes, page.Changes...), page.NextPageToken
+		if next.PageToken == "" || originOf(changes) != "create" && (since.IsZero() || changes[len(changes)-1].At.AsTime().Before(since)) {
+			return changes, nil
+		}
+	}
 }
 
 func isRollback(a string) bool { return a == action || a == "revert" }

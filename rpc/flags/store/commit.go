@@ -30,6 +30,7 @@ const (
 	maxItems        = 250_000
 	maxBytes        = 128 << 20
 	maxHistoryBytes = 4 << 30
+	maxMemory       = 1 << 30
 )
 
 const (

@@ -4,7 +4,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"maps"
-	"reflect"
 	"slices"
 	"strconv"
 	"strings"
@@ -61,30 +60,47 @@ func show(value any) string {
 // differences lists how two JSON values differ, for people to read.
 type differences []*pb.Difference
 
-func (d *differences) compare(path string, before, after any) {
-	if len(*d) > maxDifferences || reflect.DeepEqual(before, after) {
+// compare takes time in proportion to the size of the values. For that, all levels append to the same path.
+func (d *differences) compare(path []byte, before, after any) {
+	if len(*d) > maxDifferences {
 		return
 	}
 	var inner differences
+	compared := false
 	switch a := before.(type) {
 	case map[string]any:
 		if b, ok := after.(map[string]any); ok {
 			inner.objects(path, a, b)
+			compared = true
 		}
 	case []any:
 		if b, ok := after.([]any); ok {
 			inner.arrays(path, a, b)
+			compared = true
 		}
+	default:
+		compared = before == after
 	}
-	if len(inner) == 0 || len(inner) > maxDifferences || slices.ContainsFunc(inner, func(d *pb.Difference) bool { return len(d.Path) > maxShown }) {
-		inner = differences{{Path: path, Before: show(before), After: show(after)}}
+	switch {
+	case len(path) > maxShown && (!compared || len(inner) > 0):
+		inner = differences{{Path: string(path[:maxShown+1])}} // an outer value is shown instead
+	case !compared || len(inner) > maxDifferences || slices.ContainsFunc(inner, func(d *pb.Difference) bool { return len(d.Path) > maxShown }):
+		inner = differences{{Path: string(path), Before: show(before), After: show(after)}}
 	}
 	*d = append(*d, inner...)
 }
 
+// child appends a part to a path, unless the path is too long to be shown.
+func child(path []byte, part string) []byte {
+	if len(path) > maxShown {
+		return path
+	}
+	return append(append(path, '/'), part...)
+}
+
 var pointerEscapes = strings.NewReplacer("~", "~0", "/", "~1")
 
-func (d *differences) objects(path string, a, b map[string]any) {
+func (d *differences) objects(path []byte, a, b map[string]any) {
 	field := func(object map[string]any, name string) any {
 		if value, ok := object[name]; ok {
 			return value
@@ -94,23 +110,23 @@ func (d *differences) objects(path string, a, b map[string]any) {
 	names := slices.AppendSeq(slices.Collect(maps.Keys(a)), maps.Keys(b))
 	slices.Sort(names)
 	for _, name := range slices.Compact(names) {
-		d.compare(path+"/"+pointerEscapes.Replace(name), field(a, name), field(b, name))
+		d.compare(child(path, pointerEscapes.Replace(name)), field(a, name), field(b, name))
 	}
 }
 
 // arrays shows an element that only one side has as added or removed, so that one new key of a segment is one difference.
-func (d *differences) arrays(path string, a, b []any) {
+func (d *differences) arrays(path []byte, a, b []any) {
 	sharedA, sharedB := shared(a, b), shared(b, a)
 	for i, j := 0, 0; (i < len(a) || j < len(b)) && len(*d) <= maxDifferences; {
 		switch {
 		case j == len(b) || i < len(a) && !sharedA[i] && sharedB[j]:
-			d.compare(path+"/"+strconv.Itoa(i), a[i], absent{})
+			d.compare(child(path, strconv.Itoa(i)), a[i], absent{})
 			i++
 		case i == len(a) || sharedA[i] && !sharedB[j]:
-			d.compare(path+"/"+strconv.Itoa(j), absent{}, b[j])
+			d.compare(child(path, strconv.Itoa(j)), absent{}, b[j])
 			j++
 		default:
-			d.compare(path+"/"+strconv.Itoa(j), a[i], b[j])
+			d.compare(child(path, strconv.Itoa(j)), a[i], b[j])
 			i, j = i+1, j+1
 		}
 	}

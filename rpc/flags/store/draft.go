@@ -45,11 +45,26 @@ func (s *Store) prepare(w write) (*draft, error) {
 	for i, e := range c.Edits {
 		changed[i] = nameOf(e.Item)
 	}
-	err := base.With(c.Base+1, d.written, d.removed).Check(changed)
+	next := base.With(c.Base+1, d.written, d.removed)
+	if err := s.checkMemory(next.Memory() - base.Memory()); err != nil {
+		return nil, err
+	}
+	err := next.Check(changed)
 	if e, ok := errors.AsType[*eval.Error](err); ok {
 		w.locate(e)
 	}
 	return d, invalid(err)
+}
+
+// checkMemory refuses growth that could leave all nodes without the memory to start. It uses the node's copy, so
+// concurrent writes can exceed the limit by their own size.
+func (s *Store) checkMemory(growth int64) error {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	if growth > 0 && s.memory+growth > maxMemory {
+		return fsm.Errorf(fsm.Exhausted, "the flags and segments of the cluster would need more than %d bytes of memory: delete or simplify some", maxMemory)
+	}
+	return nil
 }
 
 // locate gives an error its line, if it is in the text of the request.

@@ -36,7 +36,7 @@ func (s *Store) History(ctx context.Context, q *pb.HistoryRequest, kind eval.Kin
 	var list changeList
 	for room := true; v != nil && room && len(list.changes) < size; {
 		before, err := flags.VersionAt(rows, id.String(), storedName(name), v.Revision-1)
-		if err != nil {
+		if err := cmp.Or(err, ctx.Err()); err != nil {
 			return nil, err
 		}
 		room, v = list.add(describe(name, before, v)), before
@@ -85,8 +85,10 @@ func eachChange(rows *fsm.View, id ID, after, last uint32, f func(*pb.Change) bo
 // describe returns the change between two versions. before is nil for the oldest one in the history.
 func describe(name eval.Name, before, v *pb.Version) *pb.Change {
 	var d differences
-	d.compare("", decode(before.GetDefinition()), decode(v.Definition))
-	d.compare("/killed_variant", orAbsent(before.GetKilledVariant()), orAbsent(v.KilledVariant))
+	if old := before.GetDefinition(); old != v.Definition {
+		d.compare(make([]byte, 0, min(len(old), 2*maxShown)), decode(old), decode(v.Definition))
+	}
+	d.compare([]byte("/killed_variant"), orAbsent(before.GetKilledVariant()), orAbsent(v.KilledVariant))
 	return &pb.Change{
 		Kind: string(name.Kind), Key: name.Key, Revision: v.Revision, Action: v.Action, Actor: v.Actor, Reason: v.Reason,
 		At: serve.Timestamp(fsm.Time(v.Updated)), Differences: d,

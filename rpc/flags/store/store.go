@@ -47,6 +47,7 @@ type Store struct {
 	mu       sync.RWMutex
 	sets     map[ID]*replica
 	missing  *replica // stands for all sets that do not exist
+	memory   int64    // of all sets
 	totals   *pb.CatalogRow
 	advanced chan struct{} // closed when totals is replaced
 }
@@ -297,6 +298,7 @@ func (s *Store) publish(loaded map[ID]*replica, totals *pb.CatalogRow) {
 			old, s.missing = s.missing, &replica{changed: make(chan struct{})}
 		}
 		s.sets[id] = r
+		s.memory += r.set.Memory() - old.set.Memory()
 		close(old.changed)
 	}
 	close(s.advanced)

@@ -11,6 +11,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"math/big"
 	"strconv"
 	"strings"
 	"unicode/utf8"
@@ -204,11 +205,24 @@ func (r *reader) value(depth int) (any, *Error) {
 	if u, err := strconv.ParseUint(string(token), 10, 64); err == nil {
 		return u, nil
 	}
-	f, err := strconv.ParseFloat(string(token), 64)
+	f, err := parseFloat(string(token))
 	if err != nil {
 		return nil, r.errorAt(r.at-len(token), "the number is too large")
 	}
 	return Number(f), nil
+}
+
+// parseFloat avoids strconv for numbers around the smallest float, where it is so slow that a list of them takes seconds.
+func parseFloat(s string) (float64, error) {
+	if i := strings.IndexAny(s, "eE"); i >= 0 && len(s) < 100 {
+		if exponent, _ := strconv.Atoi(s[i+1:]); exponent < -200 && exponent > -450 {
+			if exact, ok := new(big.Rat).SetString(s); ok {
+				f, _ := exact.Float64()
+				return f, nil
+			}
+		}
+	}
+	return strconv.ParseFloat(s, 64)
 }
 
 func (r *reader) object(depth int) (any, *Error) {

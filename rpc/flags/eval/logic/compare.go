@@ -46,7 +46,7 @@ func truthy(v any) bool {
 }
 
 // coerce converts v for a comparison, much as JavaScript does.
-func coerce(v any) number {
+func (m *Machine) coerce(v any) number {
 	n, ok := asNumber(v)
 	switch v := v.(type) {
 	case nil:
@@ -60,7 +60,7 @@ func coerce(v any) number {
 		if strings.TrimSpace(v) == "" {
 			return number{}
 		}
-		n, ok = parseNumber(v)
+		n, ok = m.parseNumber(v)
 	}
 	if !ok {
 		return number{f: math.NaN()}
@@ -76,33 +76,35 @@ func bothStrings(a, b any) (x, y string, ok bool) {
 }
 
 // equal is ==. Lists and objects are not equal to anything.
-func equal(a, b any) bool {
+func (m *Machine) equal(a, b any) bool {
 	if x, y, ok := bothStrings(a, b); ok {
 		return x == y
 	}
-	return (a == nil) == (b == nil) && coerce(a) == coerce(b)
+	return (a == nil) == (b == nil) && m.coerce(a) == m.coerce(b)
 }
 
-func identical(a, b any) bool { return TypeOf(a) == TypeOf(b) && equal(a, b) }
+func (m *Machine) identical(a, b any) bool { return TypeOf(a) == TypeOf(b) && m.equal(a, b) }
 
-func less(a, b any) bool {
+func (m *Machine) less(a, b any) bool {
 	if x, y, ok := bothStrings(a, b); ok {
 		return x < y
 	}
-	return coerce(a).less(coerce(b))
+	return m.coerce(a).less(m.coerce(b))
 }
 
 func is(want bool) func(*Machine, *node, []any) any {
 	return func(_ *Machine, _ *node, args []any) any { return (len(args) > 0 && truthy(args[0])) == want }
 }
 
-func equality(same func(a, b any) bool, want bool) func(*Machine, *node, []any) any {
-	return func(_ *Machine, _ *node, args []any) any { return (len(args) >= 2 && same(args[0], args[1])) == want }
+func equality(same func(m *Machine, a, b any) bool, want bool) func(*Machine, *node, []any) any {
+	return func(m *Machine, _ *node, args []any) any {
+		return (len(args) >= 2 && same(m, args[0], args[1])) == want
+	}
 }
 
 // ordering with three arguments tests whether the second is between the others.
-func ordering(before func(a, b any) bool) func(*Machine, *node, []any) any {
-	return func(_ *Machine, _ *node, args []any) any {
-		return len(args) >= 2 && before(args[0], args[1]) && (len(args) != 3 || before(args[1], args[2]))
+func ordering(before func(m *Machine, a, b any) bool) func(*Machine, *node, []any) any {
+	return func(m *Machine, _ *node, args []any) any {
+		return len(args) >= 2 && before(m, args[0], args[1]) && (len(args) != 3 || before(m, args[1], args[2]))
 	}
 }

@@ -42,7 +42,7 @@ func (m *Machine) matches(v, element any) bool {
 	if n, ok := asNumber(v); ok {
 		return n == m.operand(element)
 	}
-	return identical(v, element)
+	return m.identical(v, element)
 }
 
 func (m *Machine) inKeys(n *node) any {
@@ -73,7 +73,7 @@ func (m *Machine) contains(n *node, args []any) any {
 	}
 	for i := 0; i < len(want) && m.err == nil; i++ {
 		v := m.read(want[i])
-		if found := slices.ContainsFunc(have, func(h any) bool { return identical(v, m.read(h)) || m.err != nil }); found != all {
+		if found := slices.ContainsFunc(have, func(h any) bool { return m.identical(v, m.read(h)) || m.err != nil }); found != all {
 			return found && !none
 		}
 	}

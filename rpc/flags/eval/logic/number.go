@@ -4,6 +4,7 @@ import (
 	"math"
 	"math/big"
 	"strconv"
+	"strings"
 )
 
 // number is f + rest. For an integer beyond 2^53, f is the nearest float and rest is what rounding lost.
@@ -41,7 +42,32 @@ func asNumber(v any) (number, bool) {
 	return number{}, false
 }
 
-func parseNumber(s string) (number, bool) {
+// parseCost returns the extra steps for converting s to a number. With many digits or a large exponent, ParseFloat can
+// take a thousand times as long as usual, even if other text follows the number.
+func parseCost(s string) int {
+	const cheapDigits, floatDigits, stepsPerDigit = 32, 350, 4
+	rest := strings.TrimLeft(s, "+-._0123456789")
+	digits, exponent := len(s)-len(rest), 0
+	if digits > 0 && rest != "" && (rest[0] == 'e' || rest[0] == 'E') {
+		for _, c := range strings.TrimLeft(rest[1:], "+-") {
+			if c >= '0' && c <= '9' {
+				exponent = 10*exponent + int(c-'0')
+			} else if c != '_' {
+				break
+			}
+			if exponent > digits+floatDigits { // plainly zero or infinite, like the start of some UUIDs
+				exponent = 0
+				break
+			}
+		}
+	}
+	return stepsPerDigit * min(max(digits+exponent-cheapDigits, 0), floatDigits)
+}
+
+func (m *Machine) parseNumber(s string) (number, bool) {
+	if !m.Spend(parseCost(s)) {
+		return number{}, false
+	}
 	f, err := strconv.ParseFloat(s, 64)
 	if large(f) {
 		if i, err := strconv.ParseInt(s, 10, 64); err == nil {
@@ -110,7 +136,7 @@ func (n number) integer() *big.Int {
 }
 
 // calculate is exact if the operands and the result are 64-bit integers, except for division.
-func calculate(op string, a, b number) number {
+func (m *Machine) calculate(op string, a, b number) number {
 	var f float64
 	var exact func(z, x, y *big.Int) *big.Int
 	switch op {
@@ -121,6 +147,9 @@ func calculate(op string, a, b number) number {
 	case "*":
 		f, exact = a.f*b.f, (*big.Int).Mul
 	case "%":
+		_, high := math.Frexp(a.f)
+		_, low := math.Frexp(b.f)
+		m.Spend(max(high-low, 0)) // Mod loops over the bits of the quotient
 		f, exact = math.Mod(a.f, b.f), (*big.Int).Rem
 	default:
 		return number{f: a.f / b.f}
@@ -142,7 +171,7 @@ func calculate(op string, a, b number) number {
 func (m *Machine) operand(v any) number {
 	n, ok := asNumber(v)
 	if s, isString := v.(string); isString {
-		n, _ = parseNumber(s)
+		n, _ = m.parseNumber(s)
 	} else if !ok {
 		m.mismatch("a number", v)
 	}
@@ -171,7 +200,7 @@ func (m *Machine) arithmetic(n *node, args []any) any {
 		result, args = m.operand(args[0]), args[1:]
 	}
 	for _, arg := range args {
-		result = calculate(n.op.name, result, m.operand(arg))
+		result = m.calculate(n.op.name, result, m.operand(arg))
 	}
 	return result.value()
 }
