@@ -47,6 +47,7 @@ const (
 	KindWatch     = models.BrokenWatch
 	KindPolicy    = models.BrokenPolicy
 	KindSession   = models.BrokenSession
+	KindFlag      = models.BrokenFlag
 	KindSum       = models.BrokenSum
 	KindRows      = "rows"            // a shard has rows that the model no longer has, or the reverse
 	KindDurable   = "durability"      // synced data is gone after a crash

@@ -58,6 +58,7 @@ const (
 	BrokenPolicy  = "policy"  // an acknowledged change of a policy is missing
 	BrokenSession = "session" // an ended session is valid, or a valid one is refused
 	BrokenLink    = "link"    // a link is lost or stale, has two codes, or shares its code
+	BrokenFlag    = "flag"    // the flags of an SDK or node differ from the writes up to their revision, or go back
 	BrokenLease   = "lease"   // a holder spent tokens that it did not have, or no longer had
 	BrokenWatch   = "watch"   // a watcher missed an event, or got a wrong one
 )

@@ -93,6 +93,7 @@ var bugs = []struct {
 	{plant.SpareNone, "an excepted session ends", retries, []string{check.KindSession}},
 	{plant.WrongReason, "a session has the wrong end reason", retries, []string{check.KindSession}},
 	{plant.MissBegins, "watchers miss new sessions", retries, []string{check.KindWatch}},
+	{plant.ResumeShort, "a resumed watch of flags skips a change", divided, []string{check.KindFlag}},
 	// The same bugs, found by porcupine, which uses only what callers saw.
 	{plant.SkipDedup, "skip dedup, found by porcupine", retries, []string{check.KindSequence}},
 	{plant.FollowerReads, "a follower serves a query, found by porcupine", moved, []string{check.KindSequence}},

@@ -42,4 +42,5 @@ const (
 	SpareNone           // ending all sessions except one ends that one too
 	WrongReason         // an evicted session is recorded as revoked
 	MissBegins          // watchers of sessions miss some new sessions
+	ResumeShort         // a watch of flags that resumes skips one of the changes that it has missed
 )

@@ -3,6 +3,7 @@ package all
 
 import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/flags"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/limits"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/links"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/sessions"
@@ -10,5 +11,5 @@ import (
 
 // Types returns all data types.
 func Types() []models.Type {
-	return []models.Type{limits.Type(), limits.Policies(), sessions.Type(), links.Type()}
+	return []models.Type{limits.Type(), limits.Policies(), sessions.Type(), links.Type(), flags.Type()}
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/flags/eval"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/flags"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/storage/plant"
 )
 
 const (
@@ -135,6 +136,9 @@ func (w *watcher) missed(r *replica) (items []*pb.Item, ok bool, err error) {
 	})
 	if err != nil || len(names) == maxResumed {
 		return nil, false, err
+	}
+	if plant.On(plant.ResumeShort) && len(names) > 0 {
+		names = names[1:]
 	}
 	return delta(r.set, w.revision, names), true, nil
 }

@@ -1,0 +1,61 @@
+package flags
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/holdfastdb/holdfast/cluster-tests/history"
+)
+
+// correct returns a history without violations. Operation i has revision i+1, except for the last two.
+func correct() ([]history.Op, []view) {
+	ops := []history.Op{
+		{Input: write{apply, []int{0, 1}, 1}, Output: uint32(1)},
+		{Input: write{kill, []int{0}, 2}, Output: uint32(2)},
+		{Input: write{put, []int{0}, 3}, Output: uint32(3)},
+		{Input: write{put, []int{2}, 4}},
+		{Input: write{remove, []int{1}, 5}, Output: uint32(5)},
+		{Input: write{prune, []int{0}, 6}, Output: uint32(6)},
+		{Input: write{kill, []int{0}, 7}, Output: uint32(6)},
+		{Input: wait{6}, Output: uint32(6)},
+	}
+	for i := range ops {
+		ops[i].Call, ops[i].Return = time.Duration(2*i), time.Duration(2*i+1)
+		if ops[i].Output != nil {
+			ops[i].Outcome = history.Definite
+		}
+	}
+	return ops, []view{{"a", 1, state{1, 1}}, {"a", 3, state{-3, 1}}, {"a", 5, state{-3, 0, 4}}, {"b", 2, state{-1, 1}}, {"b", 6, state{-6}}}
+}
+
+func TestACorrectHistoryPasses(t *testing.T) {
+	if j := judge(correct()); len(j.Violations)+len(j.Idle()) > 0 {
+		t.Errorf("got %+v, want no violations and no idle check", j)
+	}
+}
+
+func TestWrongHistoriesAreFound(t *testing.T) {
+	for _, test := range []struct {
+		name, want string
+		spoil      func([]history.Op, []view)
+	}{
+		{"half of an apply", "served 0 for flag 1", func(_ []history.Op, v []view) { v[0].state[1] = 0 }},
+		{"skipped delete", "served 1 for flag 1", func(_ []history.Op, v []view) { v[2].state[1] = 1 }},
+		{"put lifts a kill", "served 3 for flag 0", func(_ []history.Op, v []view) { v[1].state[0] = 3 }},
+		{"going back", "went back", func(_ []history.Op, v []view) { v[3].by = "a" }},
+		{"executed twice", "no acknowledged write", func(_ []history.Op, v []view) { v[4].revision = 7 }},
+		{"failed but executed", "served 4 for flag 2", func(o []history.Op, _ []view) { o[3].Outcome = history.Failed }},
+		{"ignored kill", "not in effect", func(_ []history.Op, v []view) { v[3].state[0] = 1 }},
+		{"old revision", "before its call", func(o []history.Op, _ []view) { o[5].Output = uint32(4) }},
+		{"shared revision", "several writes", func(o []history.Op, _ []view) { o[5].Call, o[5].Output = o[4].Call, o[4].Output }},
+		{"WaitFor returns early", "waited for", func(o []history.Op, _ []view) { o[7].Output = uint32(5) }},
+	} {
+		ops, views := correct()
+		test.spoil(ops, views)
+		if got := fmt.Sprint(judge(ops, views).Violations); !strings.Contains(got, test.want) {
+			t.Errorf("%s: got %s, want %q", test.name, got, test.want)
+		}
+	}
+}

@@ -1,0 +1,201 @@
+package sim
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/http"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/holdfastdb/holdfast/client/flags"
+	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
+)
+
+// flagSite is three nodes and an SDK. Its tests use one flag, "ramp".
+type flagSite struct {
+	site
+	sdk *flags.Flags
+}
+
+func withFlags(t *testing.T, scene func(w *flagSite, nodes []*server)) {
+	synctest.Test(t, func(t *testing.T) {
+		c := New(Options{Seed: 1, Nodes: 3, Shards: 1, TrailingEntries: 4096, Checksum: time.Hour, Logger: slog.New(slog.DiscardHandler)})
+		defer func() {
+			if err := c.Stop(); err != nil {
+				t.Error(err)
+			}
+		}()
+		ctx, cancel := context.WithTimeout(t.Context(), startTimeout)
+		defer cancel()
+		if err := c.Start(ctx); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(10 * time.Second) // until leadership is balanced
+		cl, err := c.Dial(ctx, clientIPs[1])
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer cl.Close()
+		host := c.net.Host(clientIPs[0])
+		dial := func(ctx context.Context, _, addr string) (net.Conn, error) { return host.Dial(ctx, addr) }
+		scene(&flagSite{site{c, t, &http.Transport{DialContext: dial, DisableKeepAlives: true}}, cl.Flags("default")}, c.list())
+	})
+}
+
+// put defines the flag, and waits until the SDK has it.
+func (w *flagSite) put(members string) {
+	w.t.Helper()
+	ctx, cancel := context.WithTimeout(w.t.Context(), mostCalm)
+	defer cancel()
+	item, err := w.sdk.Put(ctx, &flags.PutRequest{Key: "ramp", Definition: `{"state": "ENABLED", "variants": {"on": true, "off": false}, ` + members + `}`})
+	if err == nil {
+		err = w.sdk.WaitFor(ctx, item.Revision)
+	}
+	if err != nil {
+		w.t.Fatal(err)
+	}
+}
+
+// ofrep evaluates the flag on a node, which must answer at once.
+func (w *flagSite) ofrep(s *server, user string) (on bool, etag string) {
+	w.t.Helper()
+	ctx, cancel := context.WithTimeout(w.t.Context(), mostHaste)
+	defer cancel()
+	url := fmt.Sprint("http://", s.ip, ":", httpPort, "/ofrep/v1/evaluate/flags")
+	q, _ := http.NewRequestWithContext(ctx, "POST", url, strings.NewReader(`{"context": {"targetingKey": "`+user+`"}}`))
+	q.Header.Set("Content-Type", "application/json")
+	r, err := w.http.RoundTrip(q)
+	if err != nil {
+		w.t.Fatalf("OFREP on %s: %v", s.name, err)
+	}
+	defer r.Body.Close()
+	var answer struct{ Flags []struct{ Value *bool } }
+	if err := json.NewDecoder(r.Body).Decode(&answer); err != nil || r.StatusCode != http.StatusOK || len(answer.Flags) != 1 || answer.Flags[0].Value == nil {
+		w.t.Fatalf("OFREP on %s: got %d %v, %v, want 200 and one value", s.name, r.StatusCode, answer, err)
+	}
+	return *answer.Flags[0].Value, r.Header.Get("ETag")
+}
+
+// agree checks that nodes serve a value with the same ETag, which it returns.
+func (w *flagSite) agree(want bool, nodes ...*server) string {
+	w.t.Helper()
+	_, first := w.ofrep(nodes[0], "ada")
+	for _, s := range nodes {
+		if got, etag := w.ofrep(s, "ada"); got != want || etag != first || etag == "" {
+			w.t.Errorf("%s: got %v with ETag %s, want %v with %s", s.name, got, etag, want, first)
+		}
+	}
+	return first
+}
+
+func TestANodeThatIsCutOffServesItsLastFlags(t *testing.T) {
+	for i := range 3 { // one of them leads the catalog
+		t.Run(fmt.Sprint("n", i+1), func(t *testing.T) {
+			withFlags(t, func(w *flagSite, nodes []*server) {
+				lonely, others := nodes[i], []*server{nodes[(i+1)%3], nodes[(i+2)%3]}
+				w.put(`"defaultVariant": "on"`)
+				before := w.agree(true, nodes...)
+				for _, s := range others {
+					w.net.Cut(network.Link{From: lonely.ip, To: s.ip})
+					w.net.Cut(network.Link{From: s.ip, To: lonely.ip})
+				}
+				for range 20 {
+					w.agree(true, nodes...)
+					time.Sleep(time.Second)
+				}
+				w.put(`"defaultVariant": "off"`)
+				w.agree(false, others...)
+				w.agree(true, lonely)
+				w.net.HealAll()
+				time.Sleep(mostCalm)
+				if after := w.agree(false, nodes...); after == before {
+					w.t.Errorf("got ETag %s after a change, want a new one", after)
+				}
+			})
+		})
+	}
+}
+
+func TestANodeThatRestartsAloneServesItsLastFlags(t *testing.T) {
+	withFlags(t, func(w *flagSite, nodes []*server) {
+		w.put(`"defaultVariant": "off"`)
+		w.put(`"defaultVariant": "on"`)
+		want := w.agree(true, nodes...)
+		for _, s := range nodes {
+			s.powerCut(0)
+		}
+		for _, s := range nodes {
+			s.start()
+			for range 10 {
+				time.Sleep(2 * time.Second)
+				if got := w.agree(true, s); got != want {
+					w.t.Errorf("%s: got ETag %s, want %s as before", s.name, got, want)
+				}
+			}
+			s.kill()
+		}
+		if !w.sdk.Bool(w.t.Context(), "ramp", false, nil) {
+			w.t.Error("the SDK without a cluster: got false, want true")
+		}
+	})
+}
+
+// enabled returns the users among the first 40 for whom the flag is on, by node and for the SDK.
+func (w *flagSite) enabled() map[string][]int {
+	users := map[string][]int{"SDK": nil}
+	for _, s := range w.list() {
+		users[s.name] = nil
+	}
+	for i := range 40 {
+		user := fmt.Sprint("user-", i)
+		if w.sdk.Bool(w.t.Context(), "ramp", false, flags.Context{"targetingKey": user}) {
+			users["SDK"] = append(users["SDK"], i)
+		}
+		for _, s := range w.list() {
+			if on, _ := w.ofrep(s, user); on {
+				users[s.name] = append(users[s.name], i)
+			}
+		}
+	}
+	return users
+}
+
+// In thomaspoignant/go-feature-flag#4630, a rollout went on growing after its end.
+func TestARolloutOfFlagsStopsAtItsEnd(t *testing.T) {
+	withFlags(t, func(w *flagSite, nodes []*server) {
+		want := []int{16, 22, 25, 29, 33, 34, 35, 36, 38, 39}
+		begin := time.Now().Add(5 * time.Second).Truncate(time.Second)
+		w.put(fmt.Sprintf(`"defaultVariant": "off", "rollout": {"variant": "on", "mode": "linear", "steps": [{"at": %q, "percent": 0}, {"at": %q, "percent": 25}]}`,
+			begin.Format(time.RFC3339), begin.Add(time.Minute).Format(time.RFC3339)))
+		var before map[string][]int
+		look := func(at time.Duration) {
+			now := w.enabled()
+			for who, got := range now {
+				lost := slices.ContainsFunc(before[who], func(user int) bool { return !slices.Contains(got, user) })
+				if lost || at < 0 && len(got) > 0 || at >= time.Minute && !slices.Equal(got, want) {
+					w.t.Errorf("%s at %v: got %v after %v, want growth from none to %v within a minute", who, at, got, before[who], want)
+				}
+			}
+			before = now
+		}
+		for _, at := range []time.Duration{-4 * time.Second, 15 * time.Second, 30 * time.Second, 45 * time.Second, time.Minute, 10 * time.Minute} {
+			time.Sleep(time.Until(begin.Add(at)))
+			look(at)
+		}
+		const late = 31 * time.Hour // too long to simulate, so all nodes' clocks jump
+		for _, s := range nodes {
+			s.skew.Store(int64(late - time.Since(begin)))
+		}
+		time.Sleep(mostCalm)
+		if got := time.UnixMilli(int64(nodes[0].running().Node.Now(0))).Sub(begin); got < late {
+			w.t.Fatalf("the shard time is %v after the start, want %v", got, late)
+		}
+		look(late)
+	})
+}
