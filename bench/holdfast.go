@@ -4,7 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"net"
+	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -21,7 +23,9 @@ type holdfastPeer struct {
 	nodes       []*process
 	client      *client.Client
 	limits      *client.Limits
-	redirect    string // the public address of the first node
+	grpc        string   // of the first node
+	http        []string // of all nodes
+	redirect    string   // the public address of the first node
 	names       []string
 	tokens, ids []string // of the sessions that fill has created
 }
@@ -48,10 +52,11 @@ func startHoldfast(ctx context.Context, dir string, shards int) (_ *holdfastPeer
 		a := addrs[i*4:]
 		args := []string{
 			"start", "--name", "n" + strconv.Itoa(i+1), "--data", filepath.Join(dir, "holdfast-"+strconv.Itoa(i+1)),
-			"--grpc", a[0], "--http", a[1], "--peer", a[2], "--gossip", a[3], "--shards", strconv.Itoa(shards), "--log-level", "warn",
+			"--grpc", a[0], "--http", a[1], "--peer", a[2], "--gossip", a[3], "--shards", strconv.Itoa(shards), "--log-level", "warn", "--pprof",
 		}
+		p.http = append(p.http, a[1])
 		if i == 0 {
-			p.redirect = addrs[12]
+			p.grpc, p.redirect = a[0], addrs[12]
 			args = append(args, "--bootstrap", "--redirect", p.redirect)
 		} else {
 			args = append(args, "--join", addrs[3])
@@ -140,6 +145,43 @@ func (p *holdfastPeer) usage() (cpu time.Duration, largest int64, err error) {
 		largest = max(largest, pages*int64(os.Getpagesize()))
 	}
 	return cpu, largest, nil
+}
+
+// memory describes the largest resident memory and the largest live heap of a node.
+func (p *holdfastPeer) memory(ctx context.Context) (string, error) {
+	_, resident, err := p.usage()
+	if err != nil {
+		return "", err
+	}
+	var largest int64
+	for _, addr := range p.http {
+		heap, err := liveHeap(ctx, addr)
+		if err != nil {
+			return "", fmt.Errorf("read the heap profile of %s: %w", addr, err)
+		}
+		largest = max(largest, heap)
+	}
+	return fmt.Sprintf("%d MB resident and %d MB of live heap", resident/1e6, largest/1e6), nil
+}
+
+// liveHeap returns the bytes on the heap of a node after a garbage collection.
+func liveHeap(ctx context.Context, addr string) (bytes int64, err error) {
+	q, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+addr+"/debug/pprof/heap?gc=1&debug=1", nil)
+	if err != nil {
+		return 0, err
+	}
+	r, err := http.DefaultClient.Do(q)
+	if err != nil {
+		return 0, err
+	}
+	defer r.Body.Close()
+	profile, err := io.ReadAll(r.Body)
+	if err != nil {
+		return 0, err
+	}
+	_, value, _ := strings.Cut(string(profile), "# HeapAlloc = ")
+	_, err = fmt.Sscan(value, &bytes)
+	return bytes, err
 }
 
 func (p *holdfastPeer) close() {

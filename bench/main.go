@@ -1,4 +1,4 @@
-// Command bench compares Holdfast with etcd and Redis. It runs the same work on each system in turn, on the same
+// Command bench compares Holdfast with etcd, Redis and flagd. It runs the same work on each system in turn, on the same
 // machine, and prints a table.
 package main
 
@@ -34,6 +34,7 @@ type settings struct {
 	rounds           int
 	systems          []string
 	shards, links    int
+	flags, sdks      int
 }
 
 func run(ctx context.Context, args []string) error {
@@ -47,9 +48,11 @@ func run(ctx context.Context, args []string) error {
 	flags.IntVar(&s.rounds, "rounds", 3, "number of measurements of each system; the result is the median")
 	flags.IntVar(&s.shards, "shards", 8, "number of shards of the Holdfast cluster")
 	flags.IntVar(&s.links, "links", manyKeys, "with -work links: number of links to visit")
+	flags.IntVar(&s.flags, "flags", 100_000, "with -work flags: number of flags whose memory is measured")
+	flags.IntVar(&s.sdks, "sdks", 200, "with -work flags: number of SDKs that a change must reach")
 	bare := flags.String("serve-302", "", "internal: answer all HTTP requests to `ADDR` with a redirect")
-	work := flags.String("work", "limits", "what to measure: limits, sessions or links")
-	systems := flags.String("systems", "holdfast,etcd,redis", "systems to measure, in this order; not for links")
+	work := flags.String("work", "limits", "what to measure: limits, sessions, links or flags")
+	systems := flags.String("systems", "holdfast,etcd,redis", "systems to measure, in this order; not for links and flags")
 	if err := flags.Parse(args); err != nil {
 		return err
 	}
@@ -75,8 +78,10 @@ func run(ctx context.Context, args []string) error {
 		return s.measureSessions(ctx)
 	case "links":
 		return s.measureLinks(ctx)
+	case "flags":
+		return s.measureFlags(ctx)
 	}
-	return fmt.Errorf("unknown work %q: use limits, sessions or links", *work)
+	return fmt.Errorf("unknown work %q: use limits, sessions, links or flags", *work)
 }
 
 // manyKeys is the number of clients or sessions in the measurements.
@@ -191,6 +196,10 @@ func medianOf(rounds []load.Result, value func(load.Result) float64) float64 {
 	for i, r := range rounds {
 		values[i] = value(r)
 	}
+	return median(values)
+}
+
+func median(values []float64) float64 {
 	slices.Sort(values)
 	return values[len(values)/2]
 }

@@ -55,6 +55,7 @@ var workloads = map[string]struct {
 	"limit-lease":      {benchLease, 16}, // leases are for hot keys
 	"session-validate": {benchValidate, 10_000},
 	"session-create":   {benchCreate, 100_000},
+	"flag-eval":        {benchFlagEval, 10_000},
 	"link-create":      {benchLinkCreate, 10_000},
 	"link-redirect":    {benchRedirect, 10_000},
 }
@@ -74,7 +75,8 @@ Workloads:
   session-validate   validations of --keys sessions; with --cached, answered from a local cache
   session-create     logins of --keys users
   link-create        new short links with random codes
-  link-redirect      visits of --keys short links, on the HTTP ports of all nodes`,
+  link-redirect      visits of --keys short links, on the HTTP ports of all nodes
+  flag-eval          evaluations of a feature flag for --keys users, answered locally`,
 		Example: `  holdfast bench limit-check --clients 256 --duration 10s
   holdfast bench limit-check --clients 1 -o json
   holdfast bench limit-check --rate 20000        measure latency at a fixed load
@@ -158,7 +160,7 @@ func runBench(ctx context.Context, c *cli.CLI, name string, r *benchRun) (err er
 		Callers: r.clients, Keys: r.keys, Warmup: r.warmup, Duration: r.duration, Zipf: r.zipf, PerSecond: r.rate,
 		Unknown: func(err error) bool { return errors.Is(err, client.ErrOutcomeUnknown) },
 	}
-	if name == "limit-lease" || r.cached > 0 {
+	if name == "limit-lease" || name == "flag-eval" || r.cached > 0 {
 		l.Sample = 64
 	}
 	got := l.Run(ctx, do)

@@ -40,3 +40,14 @@ func TestBenchDeletesItsLinks(t *testing.T) {
 		t.Errorf("links are left after the benchmark: %s", out)
 	}
 }
+
+func TestBenchDeletesItsFlag(t *testing.T) {
+	out := shell.Must(t, strings.Fields("bench flag-eval --keys 20 --clients 1 --warmup 0s --duration 500ms -o json")...)
+	var r benchResult
+	if err := json.Unmarshal([]byte(out), &r); err != nil || r.Ops == 0 || r.Errors+r.Unknown > 0 {
+		t.Errorf("bench flag-eval: %s", out)
+	}
+	if out := shell.Must(t, "flag", "list", "--project", benchProject, "-o", "json"); strings.Contains(out, "bench-") {
+		t.Errorf("a flag is left after the benchmark: %s", out)
+	}
+}

@@ -1,0 +1,45 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/flags"
+	"github.com/holdfastdb/holdfast/client/load"
+)
+
+// benchProject is the same for all runs, because a flag set stays after its last flag is deleted.
+const benchProject = "holdfast-bench"
+
+// benchFlagEval evaluates a flag with a rule and a percentage split. The keys of the workload are users.
+func benchFlagEval(ctx context.Context, cl *client.Client, r *benchRun) (load.Work, func(context.Context) error, error) {
+	f, key := cl.Flags(benchProject), userNames(1)[0]
+	item, err := f.Put(ctx, &flags.PutRequest{Key: key, Definition: `{
+		"state": "ENABLED", "variants": {"on": true, "off": false}, "defaultVariant": "off",
+		"targeting": {"if": [{"ends_with": [{"var": "email"}, "@staff.example"]}, "on", {"fractional": [["on", 25], ["off", 75]]}]}}`})
+	if err != nil {
+		return nil, nil, fmt.Errorf("create the benchmark's flag: %w", err)
+	}
+	cleanup := func(ctx context.Context) error {
+		_, err := f.Delete(ctx, &flags.DeleteRequest{Key: key})
+		return err
+	}
+	waiting, cancel := context.WithTimeout(ctx, 30*time.Second)
+	defer cancel()
+	if err := f.WaitFor(waiting, item.Revision); err != nil {
+		return nil, nil, errors.Join(err, cleanup(context.WithoutCancel(ctx)))
+	}
+	users := make([]flags.Context, r.keys)
+	for i, name := range keyNames(r.keys) {
+		users[i] = flags.Context{"targetingKey": name, "email": name + "@example.com"}
+	}
+	return func(ctx context.Context, _, user int) error {
+		if d := f.BoolDetails(ctx, key, false, users[user]); d.Variant == "" {
+			return fmt.Errorf("the flag served no variant: %s %s", d.Reason, d.ErrorDetails)
+		}
+		return nil
+	}, cleanup, nil
+}
