@@ -11,5 +11,5 @@ import (
 
 // Types returns all data types.
 func Types() []models.Type {
-	return []models.Type{limits.Type(), limits.Policies(), sessions.Type(), links.Type(), flags.Type()}
+	return []models.Type{limits.Type(), limits.Policies(), sessions.Type(), links.Type(), flags.Type(), flags.Usage()}
 }
