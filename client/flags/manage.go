@@ -159,7 +159,7 @@ func call[Q proto.Message, R any](ctx context.Context, f *Flags, effect conn.Eff
 		ctx = withHeader(ctx, "idempotency-key", rand.Text())
 	}
 	return invoke(ctx, f, effect, func(ctx context.Context, q Q, _ ...grpc.CallOption) (R, error) {
-		return m(pb.NewFlagsClient(f.c), ctx, q)
+		return conn.Hedge(ctx, f.c, func(ctx context.Context) (R, error) { return m(pb.NewFlagsClient(f.c), ctx, q) })
 	}, q)
 }
 

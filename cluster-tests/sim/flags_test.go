@@ -146,6 +146,17 @@ func TestANodeThatRestartsAloneServesItsLastFlags(t *testing.T) {
 	})
 }
 
+func TestFlagsCanBeChangedRightAfterAnyNodeLosesPower(t *testing.T) {
+	for i := range 3 { // the SDK calls one of them first
+		withFlags(t, func(w *flagSite, nodes []*server) {
+			w.put(`"defaultVariant": "on"`)
+			nodes[i].powerCut(0)
+			w.put(`"defaultVariant": "off"`)
+			w.agree(false, nodes[(i+1)%3], nodes[(i+2)%3])
+		})
+	}
+}
+
 // enabled returns the users among the first 40 for whom the flag is on, by node and for the SDK.
 func (w *flagSite) enabled() map[string][]int {
 	users := map[string][]int{"SDK": nil}

@@ -1,0 +1,53 @@
+package conn
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"sync"
+	"time"
+)
+
+// hedgeDelay is longer than the two seconds for which a node waits for others to confirm a change.
+const hedgeDelay = 2500 * time.Millisecond
+
+// Hedge is one attempt of Unary, for calls on c that may run twice at the same time. If the answer is late, it also
+// calls another node, because a node that has lost its power or its peers stays silent until the deadline. The first
+// call goes on, because it may just be slow.
+func Hedge[R any](ctx context.Context, c *Conn, call func(context.Context) (R, error)) (R, error) {
+	type answer struct {
+		r   R
+		err error
+	}
+	var calls sync.WaitGroup
+	defer calls.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	answers := make(chan answer, 2)
+	send := func() {
+		r, err := call(ctx)
+		answers <- answer{r, err}
+	}
+	asked := c.known()[0]
+	calls.Go(send)
+	var lost error // of a call that may have had an effect
+	for pending := 1; ; {
+		select {
+		case <-time.After(hedgeDelay):
+			if pending < cap(answers) {
+				pending++
+				c.silent.Store(&asked)
+				calls.Go(send)
+			}
+		case a := <-answers:
+			if err, _ := unaryError(a.err); errors.Is(err, ErrOutcomeUnknown) {
+				lost = a.err
+			} else if !errors.Is(err, ErrUnavailable) {
+				return a.r, a.err
+			}
+			if pending--; pending == 0 {
+				return a.r, cmp.Or(lost, a.err)
+			}
+		}
+	}
+}
