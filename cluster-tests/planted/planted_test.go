@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/cluster-tests/check"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
 	"github.com/holdfastdb/holdfast/cluster-tests/sim"
 	"github.com/holdfastdb/holdfast/storage/plant"
 )
@@ -36,6 +37,8 @@ var (
 	deposed = trouble{"deposed", []string{"leader replaced without noticing"}, 4096, []uint64{1, 2, 3, 4, 5, 6}, 0}
 	// divided: leaders are cut off from the others.
 	divided = trouble{"divided", []string{"partition", "leader replaced without noticing"}, 4096, []uint64{1, 2, 3, 4}, 0}
+	// flagged: the same, while clients also use feature flags.
+	flagged = trouble{"flagged", divided.faults, 4096, divided.seeds, 0}
 	// moved: leaders become followers that lag behind.
 	moved = trouble{"moved", []string{"leadership transfers on a slow network"}, 4096, []uint64{1, 2, 3}, 0}
 	// behind: replicas restart after the log has lost old entries. States are rarely compared, because a comparison
@@ -93,7 +96,7 @@ var bugs = []struct {
 	{plant.SpareNone, "an excepted session ends", retries, []string{check.KindSession}},
 	{plant.WrongReason, "a session has the wrong end reason", retries, []string{check.KindSession}},
 	{plant.MissBegins, "watchers miss new sessions", retries, []string{check.KindWatch}},
-	{plant.ResumeShort, "a resumed watch of flags skips a change", divided, []string{check.KindFlag}},
+	{plant.ResumeShort, "a resumed watch of flags skips a change", flagged, []string{check.KindFlag}},
 	// The same bugs, found by porcupine, which uses only what callers saw.
 	{plant.SkipDedup, "skip dedup, found by porcupine", retries, []string{check.KindSequence}},
 	{plant.FollowerReads, "a follower serves a query, found by porcupine", moved, []string{check.KindSequence}},
@@ -120,6 +123,9 @@ func run(t *testing.T, by trouble, seed uint64) (*sim.Report, map[string]int, er
 	opts := sim.Options{
 		Seed: seed, Nodes: 3, Shards: 1, Duration: 2 * time.Minute, Think: 150 * time.Millisecond, TrailingEntries: by.trailing,
 		Faults: by.faults, Pause: 5 * time.Second, Checksum: by.checksum, Logger: slog.New(slog.DiscardHandler),
+	}
+	if by.name == flagged.name {
+		opts.Types = all.Types()
 	}
 	if name := os.Getenv("SIM_LOG"); name != "" {
 		f, err := os.Create(name)
@@ -187,7 +193,7 @@ func counts(found map[string]int) string {
 // Without a bug, the same seeds find nothing.
 func TestNothingIsFoundWithoutABug(t *testing.T) {
 	possible(t)
-	for _, by := range []trouble{retries, deposed, divided, moved, behind, outrun, cuts, anything} {
+	for _, by := range []trouble{retries, deposed, divided, flagged, moved, behind, outrun, cuts, anything} {
 		for _, seed := range by.tried(t) {
 			t.Run(fmt.Sprintf("%s/seed %d", by.name, seed), func(t *testing.T) {
 				report, _, err := run(t, by, seed)

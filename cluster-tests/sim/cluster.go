@@ -44,7 +44,7 @@ type Options struct {
 	// Faults are the names of the faults; nil means all. Pause is the longest time between two, 25 s by default.
 	Faults []string
 	Pause  time.Duration
-	// Types are the data types that clients use; nil means all.
+	// Types are the data types that clients use; nil means all.WithoutFlags.
 	Types []models.Type
 	// Churn makes nodes join and leave all the time, instead of other faults.
 	Churn  bool
@@ -102,7 +102,7 @@ func New(opts Options) *Cluster {
 		opts.Checksum = checksumEvery
 	}
 	if opts.Types == nil {
-		opts.Types = all.Types()
+		opts.Types = all.WithoutFlags()
 	}
 	if opts.Begin == 0 {
 		opts.Begin = opts.Nodes

@@ -10,6 +10,9 @@ import (
 )
 
 // Types returns all data types.
-func Types() []models.Type {
-	return []models.Type{limits.Type(), limits.Policies(), sessions.Type(), links.Type(), flags.Type(), flags.Usage()}
+func Types() []models.Type { return append(WithoutFlags(), flags.Type(), flags.Usage()) }
+
+// WithoutFlags is for tests of shards. Each change of a flag syncs the state of all shards, which would hide some bugs.
+func WithoutFlags() []models.Type {
+	return []models.Type{limits.Type(), limits.Policies(), sessions.Type(), links.Type()}
 }
