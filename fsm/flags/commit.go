@@ -91,7 +91,7 @@ func (p *pending) execute() (*pb.Receipt, error) {
 		return nil, err
 	}
 	now := int64(p.tx.Now())
-	receipt := &pb.Receipt{Revision: p.Base, Edits: uint32(len(p.Edits))}
+	receipt := &pb.Receipt{Revision: p.Base, Edits: uint32(len(p.Edits)), Refusal: p.Refusal}
 	switch {
 	case len(p.Edits) == 0:
 	case p.set.WriterUntil > now && p.set.Writer != p.Writer && p.Isolation != pb.Isolation_ISOLATION_KILL:

@@ -175,6 +175,17 @@ func TestARepeatedRequestGetsItsFirstAnswer(t *testing.T) {
 	a.want(200, "GET flags/shop", "", `"revision":5`, `"total":0`)
 }
 
+func TestARefusedRequestCannotTakeEffectLater(t *testing.T) {
+	a := newRESTAPI(t)
+	a.idempotencyKey = "delete"
+	a.want(404, "DELETE flags/shop/f", "")
+	a.idempotencyKey = "create"
+	a.want(200, "PUT flags/shop/f", switchFlag("on"))
+	a.idempotencyKey = "delete"
+	a.want(404, "DELETE flags/shop/f", "")
+	a.want(200, "GET flags/shop/f", "", `"revision":1`)
+}
+
 func TestListsHavePagesAndFilters(t *testing.T) {
 	a := newRESTAPI(t)
 	a.want(200, "PUT flags/shop/a", switchFlag("on"))

@@ -103,6 +103,9 @@ func execute[R any](ctx context.Context, s *Store, w write, answer func(*fsm.Vie
 	if err != nil {
 		return nil, err
 	}
+	if r := receipt.Refusal; r != nil {
+		return nil, fsm.Result{Code: fsm.Code(r.Code), Body: r.Message}.Err()
+	}
 	var spreading sync.WaitGroup
 	defer spreading.Wait()
 	if receipt.Edits > 0 {
@@ -176,12 +179,7 @@ func (a *attempts) try(ctx context.Context) (*pb.Receipt, error) {
 	}
 	d, err := a.prepare(a.write)
 	if err != nil {
-		if a.requestID != "" { // a concurrent repetition of the request may be the cause
-			if first, err := a.catchUp(ctx, head); err != nil || first != nil {
-				return first, err
-			}
-		}
-		return nil, err
+		return a.refuse(ctx, err)
 	}
 	c := d.commit
 	if len(c.Edits) == 0 && a.requestID == "" {
@@ -202,6 +200,17 @@ func (a *attempts) try(ctx context.Context) (*pb.Receipt, error) {
 		a.hasTurn = receipt.Stale && a.writer != 0
 	}
 	return receipt, err
+}
+
+// refuse stores why a request that may be repeated was refused, so that a delayed attempt of it cannot take effect later.
+// If another attempt came first, it returns the receipt of that one.
+func (a *attempts) refuse(ctx context.Context, cause error) (*pb.Receipt, error) {
+	code := serve.CodeOf(cause)
+	if a.requestID == "" || code == fsm.OK || serve.KindOf(cause).Retryable {
+		return nil, cause
+	}
+	refusal := &pb.Refusal{Code: uint32(code), Message: fmt.Appendf(nil, "%.4096s", cause)}
+	return a.command(ctx, flags.OpCommit, &pb.Commit{Set: a.id.String(), Request: a.requestID, Refusal: refusal})
 }
 
 // stage moves the edits of a commit into chunks.

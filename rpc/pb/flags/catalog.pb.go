@@ -98,8 +98,10 @@ type Commit struct {
 	Parent         string    `protobuf:"bytes,11,opt,name=parent,proto3" json:"parent,omitempty"`
 	ParentRevision uint32    `protobuf:"varint,12,opt,name=parent_revision,json=parentRevision,proto3" json:"parent_revision,omitempty"`
 	Capacity       *Capacity `protobuf:"bytes,13,opt,name=capacity,proto3" json:"capacity,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// Set in place of edits if the node has refused the request.
+	Refusal       *Refusal `protobuf:"bytes,14,opt,name=refusal,proto3" json:"refusal,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Commit) Reset() {
@@ -223,6 +225,67 @@ func (x *Commit) GetCapacity() *Capacity {
 	return nil
 }
 
+func (x *Commit) GetRefusal() *Refusal {
+	if x != nil {
+		return x.Refusal
+	}
+	return nil
+}
+
+// Refusal is the error with which a request was answered.
+type Refusal struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// A result code of package fsm.
+	Code          uint32 `protobuf:"varint,1,opt,name=code,proto3" json:"code,omitempty"`
+	Message       []byte `protobuf:"bytes,2,opt,name=message,proto3" json:"message,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Refusal) Reset() {
+	*x = Refusal{}
+	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Refusal) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Refusal) ProtoMessage() {}
+
+func (x *Refusal) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Refusal.ProtoReflect.Descriptor instead.
+func (*Refusal) Descriptor() ([]byte, []int) {
+	return file_holdfast_flags_v1_catalog_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *Refusal) GetCode() uint32 {
+	if x != nil {
+		return x.Code
+	}
+	return 0
+}
+
+func (x *Refusal) GetMessage() []byte {
+	if x != nil {
+		return x.Message
+	}
+	return nil
+}
+
 // Edit writes one item.
 type Edit struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -237,7 +300,7 @@ type Edit struct {
 
 func (x *Edit) Reset() {
 	*x = Edit{}
-	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[1]
+	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -249,7 +312,7 @@ func (x *Edit) String() string {
 func (*Edit) ProtoMessage() {}
 
 func (x *Edit) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[1]
+	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -262,7 +325,7 @@ func (x *Edit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Edit.ProtoReflect.Descriptor instead.
 func (*Edit) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_catalog_proto_rawDescGZIP(), []int{1}
+	return file_holdfast_flags_v1_catalog_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *Edit) GetItem() string {
@@ -308,7 +371,7 @@ type Capacity struct {
 
 func (x *Capacity) Reset() {
 	*x = Capacity{}
-	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[2]
+	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -320,7 +383,7 @@ func (x *Capacity) String() string {
 func (*Capacity) ProtoMessage() {}
 
 func (x *Capacity) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[2]
+	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -333,7 +396,7 @@ func (x *Capacity) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Capacity.ProtoReflect.Descriptor instead.
 func (*Capacity) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_catalog_proto_rawDescGZIP(), []int{2}
+	return file_holdfast_flags_v1_catalog_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Capacity) GetSets() int64 {
@@ -373,15 +436,16 @@ type Receipt struct {
 	Revision uint32 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
 	Edits    uint32 `protobuf:"varint,3,opt,name=edits,proto3" json:"edits,omitempty"`
 	// A node has the commit when its copy has this sequence number.
-	Sequence      uint64 `protobuf:"varint,4,opt,name=sequence,proto3" json:"sequence,omitempty"`
-	Until         int64  `protobuf:"varint,5,opt,name=until,proto3" json:"until,omitempty"`
+	Sequence      uint64   `protobuf:"varint,4,opt,name=sequence,proto3" json:"sequence,omitempty"`
+	Until         int64    `protobuf:"varint,5,opt,name=until,proto3" json:"until,omitempty"`
+	Refusal       *Refusal `protobuf:"bytes,6,opt,name=refusal,proto3" json:"refusal,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Receipt) Reset() {
 	*x = Receipt{}
-	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[3]
+	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -393,7 +457,7 @@ func (x *Receipt) String() string {
 func (*Receipt) ProtoMessage() {}
 
 func (x *Receipt) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[3]
+	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -406,7 +470,7 @@ func (x *Receipt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Receipt.ProtoReflect.Descriptor instead.
 func (*Receipt) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_catalog_proto_rawDescGZIP(), []int{3}
+	return file_holdfast_flags_v1_catalog_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Receipt) GetStale() bool {
@@ -444,6 +508,13 @@ func (x *Receipt) GetUntil() int64 {
 	return 0
 }
 
+func (x *Receipt) GetRefusal() *Refusal {
+	if x != nil {
+		return x.Refusal
+	}
+	return nil
+}
+
 // Chunk is a part of a commit that does not fit into a frame.
 type Chunk struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -457,7 +528,7 @@ type Chunk struct {
 
 func (x *Chunk) Reset() {
 	*x = Chunk{}
-	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[4]
+	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -469,7 +540,7 @@ func (x *Chunk) String() string {
 func (*Chunk) ProtoMessage() {}
 
 func (x *Chunk) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[4]
+	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -482,7 +553,7 @@ func (x *Chunk) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Chunk.ProtoReflect.Descriptor instead.
 func (*Chunk) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_catalog_proto_rawDescGZIP(), []int{4}
+	return file_holdfast_flags_v1_catalog_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Chunk) GetUpload() uint64 {
@@ -523,7 +594,7 @@ type HeadQuery struct {
 
 func (x *HeadQuery) Reset() {
 	*x = HeadQuery{}
-	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[5]
+	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -535,7 +606,7 @@ func (x *HeadQuery) String() string {
 func (*HeadQuery) ProtoMessage() {}
 
 func (x *HeadQuery) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[5]
+	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -548,7 +619,7 @@ func (x *HeadQuery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeadQuery.ProtoReflect.Descriptor instead.
 func (*HeadQuery) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_catalog_proto_rawDescGZIP(), []int{5}
+	return file_holdfast_flags_v1_catalog_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *HeadQuery) GetSet() string {
@@ -576,7 +647,7 @@ type Head struct {
 
 func (x *Head) Reset() {
 	*x = Head{}
-	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[6]
+	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -588,7 +659,7 @@ func (x *Head) String() string {
 func (*Head) ProtoMessage() {}
 
 func (x *Head) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[6]
+	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -601,7 +672,7 @@ func (x *Head) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Head.ProtoReflect.Descriptor instead.
 func (*Head) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_catalog_proto_rawDescGZIP(), []int{6}
+	return file_holdfast_flags_v1_catalog_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Head) GetSequence() uint64 {
@@ -631,7 +702,7 @@ type CatalogRow struct {
 
 func (x *CatalogRow) Reset() {
 	*x = CatalogRow{}
-	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[7]
+	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -643,7 +714,7 @@ func (x *CatalogRow) String() string {
 func (*CatalogRow) ProtoMessage() {}
 
 func (x *CatalogRow) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[7]
+	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -656,7 +727,7 @@ func (x *CatalogRow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CatalogRow.ProtoReflect.Descriptor instead.
 func (*CatalogRow) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_catalog_proto_rawDescGZIP(), []int{7}
+	return file_holdfast_flags_v1_catalog_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *CatalogRow) GetSequence() uint64 {
@@ -697,7 +768,7 @@ type SetRow struct {
 
 func (x *SetRow) Reset() {
 	*x = SetRow{}
-	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[8]
+	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -709,7 +780,7 @@ func (x *SetRow) String() string {
 func (*SetRow) ProtoMessage() {}
 
 func (x *SetRow) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[8]
+	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -722,7 +793,7 @@ func (x *SetRow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetRow.ProtoReflect.Descriptor instead.
 func (*SetRow) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_catalog_proto_rawDescGZIP(), []int{8}
+	return file_holdfast_flags_v1_catalog_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *SetRow) GetRevision() uint32 {
@@ -780,7 +851,7 @@ type ItemRow struct {
 
 func (x *ItemRow) Reset() {
 	*x = ItemRow{}
-	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[9]
+	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -792,7 +863,7 @@ func (x *ItemRow) String() string {
 func (*ItemRow) ProtoMessage() {}
 
 func (x *ItemRow) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[9]
+	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -805,7 +876,7 @@ func (x *ItemRow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ItemRow.ProtoReflect.Descriptor instead.
 func (*ItemRow) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_catalog_proto_rawDescGZIP(), []int{9}
+	return file_holdfast_flags_v1_catalog_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ItemRow) GetRevisions() []uint32 {
@@ -846,7 +917,7 @@ type Version struct {
 
 func (x *Version) Reset() {
 	*x = Version{}
-	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[10]
+	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -858,7 +929,7 @@ func (x *Version) String() string {
 func (*Version) ProtoMessage() {}
 
 func (x *Version) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[10]
+	mi := &file_holdfast_flags_v1_catalog_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -871,7 +942,7 @@ func (x *Version) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Version.ProtoReflect.Descriptor instead.
 func (*Version) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_catalog_proto_rawDescGZIP(), []int{10}
+	return file_holdfast_flags_v1_catalog_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Version) GetRevision() uint32 {
@@ -934,7 +1005,7 @@ var File_holdfast_flags_v1_catalog_proto protoreflect.FileDescriptor
 
 const file_holdfast_flags_v1_catalog_proto_rawDesc = "" +
 	"\n" +
-	"\x1fholdfast/flags/v1/catalog.proto\x12\x11holdfast.flags.v1\"\xa3\x03\n" +
+	"\x1fholdfast/flags/v1/catalog.proto\x12\x11holdfast.flags.v1\"\xd9\x03\n" +
 	"\x06Commit\x12\x10\n" +
 	"\x03set\x18\x01 \x01(\tR\x03set\x12\x12\n" +
 	"\x04base\x18\x02 \x01(\rR\x04base\x12:\n" +
@@ -949,7 +1020,11 @@ const file_holdfast_flags_v1_catalog_proto_rawDesc = "" +
 	" \x01(\x06R\x06writer\x12\x16\n" +
 	"\x06parent\x18\v \x01(\tR\x06parent\x12'\n" +
 	"\x0fparent_revision\x18\f \x01(\rR\x0eparentRevision\x127\n" +
-	"\bcapacity\x18\r \x01(\v2\x1b.holdfast.flags.v1.CapacityR\bcapacity\"y\n" +
+	"\bcapacity\x18\r \x01(\v2\x1b.holdfast.flags.v1.CapacityR\bcapacity\x124\n" +
+	"\arefusal\x18\x0e \x01(\v2\x1a.holdfast.flags.v1.RefusalR\arefusal\"7\n" +
+	"\aRefusal\x12\x12\n" +
+	"\x04code\x18\x01 \x01(\rR\x04code\x12\x18\n" +
+	"\amessage\x18\x02 \x01(\fR\amessage\"y\n" +
 	"\x04Edit\x12\x12\n" +
 	"\x04item\x18\x01 \x01(\tR\x04item\x12\x1e\n" +
 	"\n" +
@@ -961,13 +1036,14 @@ const file_holdfast_flags_v1_catalog_proto_rawDesc = "" +
 	"\x04sets\x18\x01 \x01(\x03R\x04sets\x12\x14\n" +
 	"\x05items\x18\x02 \x01(\x03R\x05items\x12\x14\n" +
 	"\x05bytes\x18\x03 \x01(\x03R\x05bytes\x12#\n" +
-	"\rhistory_bytes\x18\x04 \x01(\x03R\fhistoryBytes\"\x83\x01\n" +
+	"\rhistory_bytes\x18\x04 \x01(\x03R\fhistoryBytes\"\xb9\x01\n" +
 	"\aReceipt\x12\x14\n" +
 	"\x05stale\x18\x01 \x01(\bR\x05stale\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\rR\brevision\x12\x14\n" +
 	"\x05edits\x18\x03 \x01(\rR\x05edits\x12\x1a\n" +
 	"\bsequence\x18\x04 \x01(\x04R\bsequence\x12\x14\n" +
-	"\x05until\x18\x05 \x01(\x03R\x05until\"_\n" +
+	"\x05until\x18\x05 \x01(\x03R\x05until\x124\n" +
+	"\arefusal\x18\x06 \x01(\v2\x1a.holdfast.flags.v1.RefusalR\arefusal\"_\n" +
 	"\x05Chunk\x12\x16\n" +
 	"\x06upload\x18\x01 \x01(\x06R\x06upload\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\rR\x05index\x12\x12\n" +
@@ -1024,32 +1100,35 @@ func file_holdfast_flags_v1_catalog_proto_rawDescGZIP() []byte {
 }
 
 var file_holdfast_flags_v1_catalog_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_holdfast_flags_v1_catalog_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
+var file_holdfast_flags_v1_catalog_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
 var file_holdfast_flags_v1_catalog_proto_goTypes = []any{
 	(Isolation)(0),     // 0: holdfast.flags.v1.Isolation
 	(*Commit)(nil),     // 1: holdfast.flags.v1.Commit
-	(*Edit)(nil),       // 2: holdfast.flags.v1.Edit
-	(*Capacity)(nil),   // 3: holdfast.flags.v1.Capacity
-	(*Receipt)(nil),    // 4: holdfast.flags.v1.Receipt
-	(*Chunk)(nil),      // 5: holdfast.flags.v1.Chunk
-	(*HeadQuery)(nil),  // 6: holdfast.flags.v1.HeadQuery
-	(*Head)(nil),       // 7: holdfast.flags.v1.Head
-	(*CatalogRow)(nil), // 8: holdfast.flags.v1.CatalogRow
-	(*SetRow)(nil),     // 9: holdfast.flags.v1.SetRow
-	(*ItemRow)(nil),    // 10: holdfast.flags.v1.ItemRow
-	(*Version)(nil),    // 11: holdfast.flags.v1.Version
+	(*Refusal)(nil),    // 2: holdfast.flags.v1.Refusal
+	(*Edit)(nil),       // 3: holdfast.flags.v1.Edit
+	(*Capacity)(nil),   // 4: holdfast.flags.v1.Capacity
+	(*Receipt)(nil),    // 5: holdfast.flags.v1.Receipt
+	(*Chunk)(nil),      // 6: holdfast.flags.v1.Chunk
+	(*HeadQuery)(nil),  // 7: holdfast.flags.v1.HeadQuery
+	(*Head)(nil),       // 8: holdfast.flags.v1.Head
+	(*CatalogRow)(nil), // 9: holdfast.flags.v1.CatalogRow
+	(*SetRow)(nil),     // 10: holdfast.flags.v1.SetRow
+	(*ItemRow)(nil),    // 11: holdfast.flags.v1.ItemRow
+	(*Version)(nil),    // 12: holdfast.flags.v1.Version
 }
 var file_holdfast_flags_v1_catalog_proto_depIdxs = []int32{
 	0, // 0: holdfast.flags.v1.Commit.isolation:type_name -> holdfast.flags.v1.Isolation
-	2, // 1: holdfast.flags.v1.Commit.edits:type_name -> holdfast.flags.v1.Edit
-	3, // 2: holdfast.flags.v1.Commit.capacity:type_name -> holdfast.flags.v1.Capacity
-	4, // 3: holdfast.flags.v1.Head.receipt:type_name -> holdfast.flags.v1.Receipt
-	3, // 4: holdfast.flags.v1.CatalogRow.used:type_name -> holdfast.flags.v1.Capacity
-	5, // [5:5] is the sub-list for method output_type
-	5, // [5:5] is the sub-list for method input_type
-	5, // [5:5] is the sub-list for extension type_name
-	5, // [5:5] is the sub-list for extension extendee
-	0, // [0:5] is the sub-list for field type_name
+	3, // 1: holdfast.flags.v1.Commit.edits:type_name -> holdfast.flags.v1.Edit
+	4, // 2: holdfast.flags.v1.Commit.capacity:type_name -> holdfast.flags.v1.Capacity
+	2, // 3: holdfast.flags.v1.Commit.refusal:type_name -> holdfast.flags.v1.Refusal
+	2, // 4: holdfast.flags.v1.Receipt.refusal:type_name -> holdfast.flags.v1.Refusal
+	5, // 5: holdfast.flags.v1.Head.receipt:type_name -> holdfast.flags.v1.Receipt
+	4, // 6: holdfast.flags.v1.CatalogRow.used:type_name -> holdfast.flags.v1.Capacity
+	7, // [7:7] is the sub-list for method output_type
+	7, // [7:7] is the sub-list for method input_type
+	7, // [7:7] is the sub-list for extension type_name
+	7, // [7:7] is the sub-list for extension extendee
+	0, // [0:7] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_flags_v1_catalog_proto_init() }
@@ -1063,7 +1142,7 @@ func file_holdfast_flags_v1_catalog_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_flags_v1_catalog_proto_rawDesc), len(file_holdfast_flags_v1_catalog_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   11,
+			NumMessages:   12,
 			NumExtensions: 0,
 			NumServices:   0,
 		},
