@@ -194,7 +194,7 @@ func purge(tx *fsm.Tx, from string) error {
 		keys = append(keys, string(it.Key()[1:]))
 	}
 	err = it.Err()
-	it.Close()
+	_ = it.Close()
 	for _, key := range keys {
 		periods.Delete(tx, key)
 	}

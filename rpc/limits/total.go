@@ -14,7 +14,7 @@ import (
 func (s *policies) total(ctx context.Context, l catalog.List) (*uint32, error) {
 	view := s.node.CatalogView()
 	n, stored, err := catalog.Total(catalog.View(view), l)
-	view.Close()
+	_ = view.Close()
 	if err != nil {
 		return nil, err
 	}

@@ -430,7 +430,7 @@ func (c *Cluster) REST(method, path, body string, headers ...string) (int, map[s
 	if body != "" {
 		r = strings.NewReader(body)
 	}
-	q := httptest.NewRequest(method, path, r)
+	q := httptest.NewRequestWithContext(c.t.Context(), method, path, r)
 	for i := 0; i < len(headers); i += 2 {
 		q.Header.Set(headers[i], headers[i+1])
 	}

@@ -1,3 +1,4 @@
+//nolint:bodyclose // listen closes the bodies when the test ends
 package ofrep
 
 import (

@@ -79,7 +79,7 @@ func (s *service) awaitSettings(ctx context.Context) {
 	for {
 		view := s.Node.CatalogView()
 		revision, err := catalog.SettingsRevision(catalog.View(view), settingsKind)
-		view.Close()
+		_ = view.Close()
 		if err != nil || revision != 0 {
 			return
 		}

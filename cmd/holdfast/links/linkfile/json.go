@@ -20,7 +20,7 @@ import (
 // WriteJSON writes links in the form of a CreateBatchRequest, one in each line. It stops at the first error.
 func WriteJSON(w io.Writer, all iter.Seq2[*links.CreateRequest, error]) error {
 	out := bufio.NewWriter(w)
-	fmt.Fprint(out, `{"links":[`)
+	_, _ = out.WriteString(`{"links":[`) // Flush returns the error
 	separator := "\n"
 	for l, err := range all {
 		if err != nil {
@@ -39,7 +39,7 @@ func WriteJSON(w io.Writer, all iter.Seq2[*links.CreateRequest, error]) error {
 		}
 		separator = ",\n"
 	}
-	fmt.Fprint(out, "\n]}\n")
+	_, _ = out.WriteString("\n]}\n") // Flush returns the error
 	return out.Flush()
 }
 
