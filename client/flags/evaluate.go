@@ -25,7 +25,7 @@ type Details[T any] struct {
 	ErrorDetails string
 	// Metadata is shared, and must not be changed.
 	Metadata map[string]any
-	// Revision is that of the rules that were used.
+	// Revision identifies the rules that were used.
 	Revision uint32
 }
 

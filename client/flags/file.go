@@ -12,7 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/flags/eval"
 )
 
-// fallBack ends the wait for the first rules. If none have arrived, it uses those of a file, if there is one.
+// fallBack ends the wait for the first rules. If none have arrived, it reads them from a file, if there is one.
 func (f *Flags) fallBack(o Option, why error) {
 	f.publishing.Lock()
 	defer f.publishing.Unlock()

@@ -17,7 +17,7 @@ type (
 	DeleteStatsResponse = pb.DeleteStatsResponse
 )
 
-// Stats returns the clicks of a link, by default for all time. Those of the last second may be missing.
+// Stats returns the clicks of a link, by default for all time. The last second may be missing.
 func (l *Links) Stats(ctx context.Context, q *StatsRequest) (*StatsResponse, error) {
 	return call(ctx, l.c, conn.ReadOnly, pb.NewStatisticsClient(l.c).Stats, q)
 }

@@ -102,7 +102,7 @@ func unassign(tx *fsm.Tx, q *Body[Assign]) (Body[uint32], error) {
 	})
 }
 
-// assignedAmong returns those of the clients that are assigned to a policy.
+// assignedAmong returns the given clients that are assigned to a policy.
 func assignedAmong(r kv.Reader, policy uint32, clients []string) (assigned []string, err error) {
 	for _, client := range clients {
 		_, found, err := get[Nothing](r, clientKey(policy, client))

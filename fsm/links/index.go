@@ -183,7 +183,7 @@ func findReusables(v *fsm.View, q *pb.Terms) (*pb.Terms, error) {
 // maxSkipped is the number of index keys after which a new iterator is cheaper than further steps.
 const maxSkipped = 32
 
-// indexed returns those of the terms for reuse that the index has.
+// indexed returns the given terms for reuse that the index has.
 func indexed(v *fsm.View, sorted [][]byte) (found [][]byte, err error) {
 	for rest := sorted; len(rest) > 0; {
 		it, err := v.Iter(indexKey(string(rest[0]), nil), []byte{prefixIndex, reuseKind[0] + 1})

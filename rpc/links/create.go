@@ -32,7 +32,7 @@ func linkOf(q *pb.CreateRequest, d *pb.Domain) *pb.Link {
 	}
 }
 
-// planCreate creates the usual link within the SDK's frame. A random code is drawn from those of the frame's shard.
+// planCreate creates the usual link within the SDK's frame. It draws only codes that belong to the frame's shard.
 func (s *service) planCreate(q *pb.CreateRequest, w serve.Who) (serve.Step, error) {
 	slow := handled(w, q, s.create)
 	if q.Password != "" || q.Reuse {

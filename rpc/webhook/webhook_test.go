@@ -13,7 +13,7 @@ import (
 	"time"
 )
 
-// The test vector is that of the Standard Webhooks libraries.
+// The test vector is from the Standard Webhooks libraries.
 func TestSignatureMatchesTheStandard(t *testing.T) {
 	key, err := ParseSecret(secretPrefix + "MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw")
 	got := sign(key, "msg_p5jXN8AQM9LWM0D4loKWxJek", "1614265330", []byte(`{"test": 2432232314}`))

@@ -158,7 +158,7 @@ func (w *watcher) send(u *pb.Update) error {
 	}
 }
 
-// delta returns those of the named items that are newer than a revision, or that the set does not have.
+// delta returns the named items that are newer than a revision, or that the set does not have.
 func delta(set *eval.Set, from uint32, names []eval.Name) []*pb.Item {
 	items := make([]*pb.Item, 0, len(names))
 	for _, name := range names {

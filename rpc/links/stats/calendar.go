@@ -63,7 +63,7 @@ func (c calendar) startOfDay(year int, month time.Month, day int) time.Time {
 	return t
 }
 
-// start returns the start of the interval that contains t. Hours are those of UTC, in which clicks are stored.
+// start returns the start of the interval that contains t. Hours are in UTC, as clicks are stored.
 func (c calendar) start(t time.Time) time.Time {
 	year, month, day := t.In(c.zone).Date()
 	switch c.interval {
