@@ -11,6 +11,8 @@ SIM_DIR ?=
 BENCH_FLAGS ?=
 # Packages that are tested at a time. Tests with real nodes mostly wait for elections.
 TEST_PACKAGES ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 2)))
+# The race detector makes these packages many times slower. State machines have no goroutines, and the others are test code.
+WITHOUT_RACE := /fsm(/|$$)|/cluster-tests/(sim$$|check|models)
 GOLANGCI_LINT := github.com/golangci/golangci-lint/v2/cmd/golangci-lint@v2.15.0
 
 .PHONY: help
@@ -39,17 +41,17 @@ lint: ## run golangci-lint with .golangci.yml (the first run builds it: a few mi
 	go run $(GOLANGCI_LINT) run ./...
 
 .PHONY: test
-test: export GOFLAGS := $(GOFLAGS) -pgo=off # see vet
+test: export GOFLAGS := $(GOFLAGS) -pgo=off -vet=off -timeout=40m # see vet
 test: ## run every test, most of them with the race detector
 	@race=-race; \
 	if [ "$$(go env CGO_ENABLED)" != 1 ] || ! command -v "$$(go env CC | cut -d ' ' -f 1)" > /dev/null; then \
 		race=; echo "no C compiler for cgo: testing without the race detector"; \
 	fi; \
-	go test $$race -p $(TEST_PACKAGES) -timeout 40m $$(go list ./... | grep -v -e /cluster-tests/sim$$ -e /cluster-tests/chaos -e /cluster-tests/planted)
-	go test -timeout 40m ./cluster-tests/sim
+	go test $$race -p $(TEST_PACKAGES) $$(go list ./... | grep -Ev '$(WITHOUT_RACE)|/cluster-tests/(chaos|planted)')
+	go test $$(go list ./... | grep -E '$(WITHOUT_RACE)')
 	@# These tests build the program themselves, so go cannot know when a cached result is out of date.
-	cd cluster-tests/peers && go test -timeout 40m -count 1 ./...
-	go test -timeout 40m -count 1 ./cluster-tests/chaos
+	cd cluster-tests/peers && go test -count 1 ./...
+	go test -count 1 ./cluster-tests/chaos
 
 .PHONY: fuzz
 fuzz: export GOFLAGS := $(GOFLAGS) -pgo=off # see vet

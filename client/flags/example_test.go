@@ -20,7 +20,7 @@ func Example() {
 	f := c.Flags("shop", flags.Env("production"))
 	item, err := f.Put(ctx, &flags.PutRequest{Key: "new-checkout", Definition: `{
 		"state": "ENABLED", "variants": {"on": true, "off": false}, "defaultVariant": "off",
-		"targeting": {"fractional": [["on", 25], ["off", 75]]}
+		"targeting": {"if": [{"==": [{"var": "plan"}, "pro"]}, "on", {"fractional": [["on", 25], ["off", 75]]}]}
 	}`})
 	if err != nil {
 		log.Fatal(err)
@@ -28,7 +28,8 @@ func Example() {
 	if err := f.WaitFor(ctx, item.Revision); err != nil {
 		log.Fatal(err)
 	}
-	fmt.Println(f.Bool(ctx, "new-checkout", false, flags.Context{"targetingKey": "ann"}))
+	fmt.Println(f.Bool(ctx, "new-checkout", false, flags.Context{"targetingKey": "ann", "plan": "pro"}))
+	// Prints: true
 }
 
 // A service can start while its cluster is away.

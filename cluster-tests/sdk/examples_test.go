@@ -18,6 +18,7 @@ func TestExamplesPrintWhatTheirCommentsSay(t *testing.T) {
 	var overlay struct{ Replace map[string]string } // see go help build
 	overlay.Replace = make(map[string]string)
 	examples := 0
+	var packages []string
 	for _, pattern := range []string{"../../client/example*_test.go", "../../client/*/example*_test.go"} {
 		files, err := filepath.Glob(pattern)
 		if err != nil {
@@ -28,20 +29,22 @@ func TestExamplesPrintWhatTheirCommentsSay(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			examples += strings.Count(string(text), "// Prints:")
 			here := strings.NewReplacer("// Prints:", "// Output:", "127.0.0.1:7400", cluster.Addrs()[0]).Replace(string(text))
+			examples += strings.Count(here, "// Output:")
 			original, err := filepath.Abs(name)
 			if err != nil {
 				t.Fatal(err)
 			}
 			overlay.Replace[original] = write(t, here)
+			packages = append(packages, filepath.Dir(original))
 		}
 	}
 	rows, err := json.Marshal(overlay)
 	if err != nil {
 		t.Fatal(err)
 	}
-	cmd := exec.CommandContext(t.Context(), "go", "test", "-count=1", "-v", "-run=^Example", "-overlay="+write(t, string(rows)), "./client/...")
+	cmd := exec.CommandContext(t.Context(), "go", "test", "-count=1", "-vet=off", "-v", "-run=^Example", "-overlay="+write(t, string(rows)))
+	cmd.Args = append(cmd.Args, packages...)
 	cmd.Dir = "../.."
 	out, err := cmd.CombinedOutput()
 	if passed := strings.Count(string(out), "--- PASS: Example"); err != nil || passed != examples || examples == 0 {
