@@ -343,6 +343,7 @@ func (n *Node) openNetwork() (err error) {
 	n.confirmer = newConfirmer(n.identity.NodeID, n.net.ConfirmTerms)
 	n.net.Handle(callPropose, func(ctx context.Context, _ string, q []byte) ([]byte, error) { return n.router.servePropose(ctx, q) })
 	n.net.Handle(callQuery, func(ctx context.Context, _ string, q []byte) ([]byte, error) { return n.router.serveQuery(ctx, q) })
+	n.net.Handle(callRelay, func(ctx context.Context, _ string, q []byte) ([]byte, error) { return n.router.serveRelay(ctx, q) })
 	n.net.HandleOpen(callJoin, n.serveJoin)
 	n.net.Handle(callStatus, n.serveStatus)
 	n.net.Handle(callCatalogAt, n.serveCatalogAt)

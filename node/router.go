@@ -36,6 +36,8 @@ type router struct {
 	call func(ctx context.Context, nodeID, method string, request []byte) ([]byte, error)
 	log  *slog.Logger
 
+	relaying sync.Map // by node id: the time until which requests to it are relayed at once
+
 	mu    sync.Mutex
 	times map[uint32]fsm.Time // latest time of each group in an answer of another node
 	// detours are for groups that are not led by the node that was believed to lead them.
@@ -100,7 +102,7 @@ func (r *router) proposeOnce(ctx context.Context, group uint32, f *fsm.Frame, re
 	if here && g.IsLeader() {
 		return g.Propose(ctx, f)
 	}
-	out, err := r.askLeader(ctx, group, callPropose, request, fsm.ErrOutcomeUnknown)
+	out, err := r.askLeader(ctx, group, callPropose, request, f.Client != [16]byte{}, fsm.ErrOutcomeUnknown)
 	if err == nil {
 		r.heard(group, out.Time)
 	}
@@ -142,19 +144,19 @@ func (r *router) queryOnce(ctx context.Context, group uint32, calls []fsm.Call) 
 		return g.Query(ctx, calls)
 	}
 	f := fsm.Frame{Calls: calls}
-	out, err := r.askLeader(ctx, group, callQuery, f.Append(binary.AppendUvarint(nil, uint64(group))), errNoAnswer)
+	out, err := r.askLeader(ctx, group, callQuery, f.Append(binary.AppendUvarint(nil, uint64(group))), true, errNoAnswer)
 	return out.Results, fsm.Applied{Index: out.Index, Time: out.Time}, err
 }
 
 // askLeader sends a request to the node that is believed to lead the group. If that fails, the next attempt asks
-// another node. noAnswer is the error to wrap if no answer came.
-func (r *router) askLeader(ctx context.Context, group uint32, method string, request []byte, noAnswer error) (fsm.FrameOutcome, error) {
+// another node. noAnswer is the error to wrap if no answer came. A repeatable request may arrive twice.
+func (r *router) askLeader(ctx context.Context, group uint32, method string, request []byte, repeatable bool, noAnswer error) (fsm.FrameOutcome, error) {
 	leader, ok := r.leader(group)
 	if !ok {
 		r.search(group, leader, "")
 		return fsm.FrameOutcome{}, errNoLeader
 	}
-	answer, err := r.ask(ctx, group, leader, method, request)
+	answer, err := r.ask(ctx, group, leader, method, request, repeatable)
 	if err != nil {
 		r.search(group, leader, "")
 		return fsm.FrameOutcome{}, fmt.Errorf("%w: node %s: %v", noAnswer, leader, err) //nolint:errorlint // callers must not match the network error
@@ -173,7 +175,7 @@ func (r *router) askLeader(ctx context.Context, group uint32, method string, req
 }
 
 // ask calls the leader, and gives up when another node leads: a frozen leader keeps its connections but never answers.
-func (r *router) ask(ctx context.Context, group uint32, leader, method string, request []byte) ([]byte, error) {
+func (r *router) ask(ctx context.Context, group uint32, leader, method string, request []byte, repeatable bool) ([]byte, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	believed := r.leads(group)
@@ -189,6 +191,9 @@ func (r *router) ask(ctx context.Context, group uint32, leader, method string, r
 		}
 		cancel()
 	}()
+	if repeatable {
+		return r.callOrRelay(ctx, group, leader, method, request)
+	}
 	return r.call(ctx, leader, method, request)
 }
 

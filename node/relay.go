@@ -1,0 +1,78 @@
+package node
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"math/rand/v2"
+	"slices"
+	"time"
+)
+
+const (
+	// callRelay asks a node to pass on a call. The request is the id of the receiver, 0, the method, 0, and its request.
+	callRelay = "relay"
+	// relayAfter is how long a leader may be silent before a request is also sent through another node.
+	relayAfter = time.Second
+	// relayFor is how long requests to a leader are relayed at once after a relayed one was answered first.
+	relayFor = 5 * time.Second
+)
+
+var errOneOfTwo = errors.New("one copy of the request was refused, and the other has no answer")
+
+// callOrRelay calls the leader of a group. If that fails or takes long, it also calls through another node of the group:
+// two nodes may be cut off from each other while both reach the rest. The leader may get the request twice.
+func (r *router) callOrRelay(ctx context.Context, group uint32, leader, method string, request []byte) ([]byte, error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	var (
+		relayed []byte
+		sent    bool
+	)
+	done := make(chan struct{})
+	relay := func() {
+		defer close(done)
+		others := slices.DeleteFunc(slices.Clone(r.holders(group)), func(id string) bool { return id == leader || id == r.nodeID })
+		if len(others) == 0 || ctx.Err() != nil {
+			return
+		}
+		sent = true
+		answer, err := r.call(ctx, others[rand.IntN(len(others))], callRelay, append([]byte(leader+"\x00"+method+"\x00"), request...))
+		if err == nil {
+			relayed = answer
+			cancel()
+		}
+	}
+	delay := relayAfter
+	if until, ok := r.relaying.Load(leader); ok && time.Now().Before(until.(time.Time)) {
+		delay = 0
+	}
+	start := time.AfterFunc(delay, relay)
+	answer, err := r.call(ctx, leader, method, request)
+	if err == nil {
+		cancel()
+	} else {
+		defer time.AfterFunc(relayAfter, cancel).Stop() // the other node may be silent too
+	}
+	if start.Stop() {
+		relay()
+	}
+	<-done
+	if err != nil && relayed != nil {
+		r.relaying.Store(leader, time.Now().Add(relayFor))
+		answer, err = relayed, nil
+	}
+	if err == nil && sent && !bytes.HasPrefix(answer, []byte{answerOutcome}) {
+		return nil, errOneOfTwo // a refusal would promise that the request has no effect
+	}
+	return answer, err
+}
+
+// serveRelay passes on a proposal or a query.
+func (r *router) serveRelay(ctx context.Context, request []byte) ([]byte, error) {
+	parts := bytes.SplitN(request, []byte{0}, 3)
+	if len(parts) != 3 || string(parts[1]) != callPropose && string(parts[1]) != callQuery {
+		return nil, errMalformed
+	}
+	return r.call(ctx, string(parts[0]), string(parts[1]), parts[2])
+}

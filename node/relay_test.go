@@ -1,0 +1,67 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/holdfastdb/holdfast/fsm"
+)
+
+// cutOffRouter returns the router of node a, whose calls to the leader b get no answer. Node c reaches b.
+func cutOffRouter(refusal error) *router {
+	c := &router{call: func(_ context.Context, to, method string, _ []byte) ([]byte, error) {
+		if to != "b" || method != callPropose {
+			return nil, errMalformed
+		}
+		return writeAnswer(&fsm.FrameOutcome{Index: 7}, refusal), nil
+	}}
+	return &router{
+		nodeID:  "a",
+		local:   func(uint32) (replica, bool) { return nil, false },
+		hint:    func(uint32) (string, bool) { return "b", true },
+		holders: func(uint32) []string { return []string{"b", "c"} },
+		call: func(ctx context.Context, to, method string, request []byte) ([]byte, error) {
+			if to == "c" && method == callRelay {
+				return c.serveRelay(ctx, request)
+			}
+			<-ctx.Done()
+			return nil, ctx.Err()
+		},
+	}
+}
+
+func TestALeaderThatIsCutOffFromOneNodeIsReachedThroughAnother(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := cutOffRouter(nil)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		for _, want := range []time.Duration{relayAfter, 0} {
+			begun := time.Now()
+			out, err := r.propose(ctx, 1, &fsm.Frame{Client: [16]byte{1}, Seq: 1})
+			if took := time.Since(begun); err != nil || out.Index != 7 || took != want {
+				t.Errorf("got entry %d and error %v after %v, want entry 7 after %v", out.Index, err, took, want)
+			}
+		}
+	})
+}
+
+func TestARelayNeverHidesOrDoublesAnExecution(t *testing.T) {
+	for name, tt := range map[string]struct {
+		frame   fsm.Frame
+		refusal error
+	}{
+		"a frame without a client is not relayed": {},
+		"only the relayed copy is refused":        {fsm.Frame{Client: [16]byte{1}, Seq: 1}, fsm.ErrOverloaded},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
+			defer cancel()
+			if _, err := cutOffRouter(tt.refusal).propose(ctx, 1, &tt.frame); !errors.Is(err, fsm.ErrOutcomeUnknown) {
+				t.Errorf("%s: got error %v, want an unknown outcome", name, err)
+			}
+		})
+	}
+}
