@@ -9,7 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/webhook"
 )
 
-// withNotices returns the operations of sessions together with those of logout notices. dial is nil except in tests.
+// withNotices returns the operations of sessions and of logout notices. dial is nil except in tests.
 func (s *service) withNotices(env serve.Env, dial webhook.Dialer) (*serve.Service, error) {
 	own := s.service()
 	n, err := notices.Open(env, s.describeNotice, dial)

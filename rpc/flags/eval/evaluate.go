@@ -37,7 +37,7 @@ type Result struct {
 	Reason       string
 	ErrorCode    string
 	ErrorDetails string
-	Metadata     map[string]any // of the settings, overridden by that of the flag
+	Metadata     map[string]any // the set's metadata, overridden by the flag's
 }
 
 // Evaluate returns the variant of a flag for a context at a time. Values in the context count as their JSON would.

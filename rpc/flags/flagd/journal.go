@@ -16,7 +16,7 @@ import (
 const (
 	// journalTime is how long changes are kept. It is much longer than providers wait before they reconnect.
 	journalTime = time.Minute
-	// journalKeys limits the flag keys in the journal, apart from those of the newest changes.
+	// journalKeys limits the flag keys in the journal, not counting the newest changes.
 	journalKeys = 200_000
 	// eventKeys is the maximum number of flag keys in an event. Clients limit the size of messages.
 	eventKeys = 1000

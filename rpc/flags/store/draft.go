@@ -15,7 +15,7 @@ import (
 // draft collects the edits of a write against one revision of a set. Each item may be edited once.
 type draft struct {
 	base *eval.Set
-	// settings are those of the set, or those that a new set gets from its project. They may be nil.
+	// settings belong to the set; a new set gets them from its project. They may be nil.
 	settings *eval.Item
 	commit   *pb.Commit
 	written  []*eval.Item

@@ -7,7 +7,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/rpc/pb/links"
 )
 
-// WithQuery adds the parameters of a query to a canonical URL. They replace those of the same name. All bytes stay as they
+// WithQuery adds the parameters of a query to a canonical URL. They replace parameters of the same name. All bytes stay as they
 // are, except for a # in the query, which would begin a fragment.
 func WithQuery(canonical, query string) string {
 	if query == "" {
