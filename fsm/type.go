@@ -119,7 +119,7 @@ func PointOp[Q any, P request[Q], R response](number uint8, name string, run fun
 
 // Level is the feature level of this build. Each release with new commands or new stored formats raises it, so that
 // nothing enters the log that a member cannot read. A member that reads such an entry stops.
-const Level = 2
+const Level = 3
 
 // Since returns the operation with the feature level in which it was added.
 func (o Op) Since(level int) Op {
