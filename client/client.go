@@ -4,7 +4,7 @@
 //	d, err := c.Limits().Check(ctx, limits.Request{Client: "alice"})
 //	if d.Allowed { … }
 //
-// The API of each data type is in a package of its own: limits, sessions, links and flags.
+// The API of each data type is in a package of its own: limits, sessions, links, flags and queues.
 //
 // # Retries
 //
@@ -30,6 +30,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/flags"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/client/links"
+	"github.com/holdfastdb/holdfast/client/queues"
 	"github.com/holdfastdb/holdfast/client/sessions"
 )
 
@@ -106,6 +107,9 @@ func (c *Client) Sessions() *sessions.Sessions { return c.sessions }
 
 // Links returns the API of short links.
 func (c *Client) Links() *links.Links { return links.New(c.conn) }
+
+// Queues returns the API of task queues.
+func (c *Client) Queues() *queues.Queues { return queues.New(c.conn) }
 
 // Flags returns the feature flags of a project. All calls for the same project and environment return the same value.
 func (c *Client) Flags(project string, options ...flags.Option) *flags.Flags {

@@ -2,7 +2,6 @@ package conn
 
 import (
 	"errors"
-	"fmt"
 	"strings"
 
 	"google.golang.org/grpc/codes"
@@ -27,9 +26,22 @@ var resultErrors = map[codes.Code]error{
 	codes.Unauthenticated: ErrToken, codes.ResourceExhausted: ErrExhausted, codes.Unavailable: ErrUnavailable, codes.DeadlineExceeded: ErrOutcomeUnknown,
 }
 
+// Refusal is the error with which a node answered an operation. It wraps one of the errors above.
+type Refusal struct {
+	// Reason and Holder are as in holdfast.v1.OpResult.
+	Reason, Holder string
+
+	kind    error
+	message string
+}
+
+func (r *Refusal) Error() string { return r.kind.Error() + ": " + r.message }
+func (r *Refusal) Unwrap() error { return r.kind }
+
 func resultError(r *pb.OpResult) error {
 	if err := resultErrors[codes.Code(r.Code)]; err != nil {
-		return fmt.Errorf("%w: %s", err, strings.TrimPrefix(r.Message, "token not accepted: ")) // ErrToken says so already
+		message := strings.TrimPrefix(r.Message, "token not accepted: ") // ErrToken says so already
+		return &Refusal{Reason: r.Reason, Holder: r.Holder, kind: err, message: message}
 	}
 	return errors.New("holdfast: " + r.Message)
 }

@@ -94,6 +94,7 @@ const (
 	laneWaiting = 1 << 16
 	maxOps      = 512
 	maxBytes    = 192 << 10 // size of all requests in a frame; the commands that a shard makes of them then stay below 256 KiB
+	maxRequest  = 240 << 10 // size of one request; above maxBytes, it has a frame to itself
 	window      = 16        // number of frames whose results a shard keeps for a client; half of it is reserved for late answers
 )
 
@@ -132,8 +133,8 @@ func (c *Conn) Execute(ctx context.Context, shard uint32, op Op, q proto.Message
 	if o.request, err = codec.Marshal(q); err != nil {
 		return Answer{}, fmt.Errorf("%w: %w", ErrInvalid, err)
 	}
-	if len(o.request) > maxBytes { // nodes would refuse the whole frame
-		return Answer{}, fmt.Errorf("%w: the request has %d bytes, at most %d are allowed", ErrInvalid, len(o.request), maxBytes)
+	if len(o.request) > maxRequest { // nodes would refuse the whole frame
+		return Answer{}, fmt.Errorf("%w: the request has %d bytes, at most %d are allowed", ErrInvalid, len(o.request), maxRequest)
 	}
 	if err := l.enqueue(o); err != nil {
 		return Answer{}, err

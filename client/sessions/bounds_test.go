@@ -64,7 +64,7 @@ func TestTooLargeValuesAreRefusedByTheSDK(t *testing.T) {
 			_, err := s.SetAttributes(ctx, id, sessions.AttributeChange{Set: many})
 			return err
 		}},
-		"remove attributes": {196608, func() error {
+		"remove attributes": {245760, func() error {
 			_, err := s.SetAttributes(ctx, id, sessions.AttributeChange{Remove: []string{large}})
 			return err
 		}},
@@ -85,7 +85,7 @@ func TestTooLargeValuesAreRefusedByTheSDK(t *testing.T) {
 		"save": {65280, func() error {
 			return s.Saved().Save(ctx, sessions.KeyOf("x"), []byte(large), time.Now().Add(time.Minute))
 		}},
-		"policies of a limit": {196608, func() error {
+		"policies of a limit": {245760, func() error {
 			_, err := c.Limits().Check(ctx, limits.Request{Client: "x", Policies: []string{large}})
 			return err
 		}},

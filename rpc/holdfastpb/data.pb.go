@@ -379,7 +379,11 @@ type OpResult struct {
 	// Error message.
 	Message string `protobuf:"bytes,2,opt,name=message,proto3" json:"message,omitempty"`
 	// The response message of the method.
-	Response      []byte `protobuf:"bytes,3,opt,name=response,proto3" json:"response,omitempty"`
+	Response []byte `protobuf:"bytes,3,opt,name=response,proto3" json:"response,omitempty"`
+	// Stable name of the error, such as LEASE_LOST. May be empty.
+	Reason string `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
+	// With the reason DUPLICATE, the id of the object that holds the key.
+	Holder        string `protobuf:"bytes,5,opt,name=holder,proto3" json:"holder,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -433,6 +437,20 @@ func (x *OpResult) GetResponse() []byte {
 		return x.Response
 	}
 	return nil
+}
+
+func (x *OpResult) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *OpResult) GetHolder() string {
+	if x != nil {
+		return x.Holder
+	}
+	return ""
 }
 
 type FrameError struct {
@@ -871,11 +889,13 @@ const file_holdfast_v1_data_proto_rawDesc = "" +
 	"\x05index\x18\x04 \x01(\x04R\x05index\x12\"\n" +
 	"\rshard_time_ms\x18\x05 \x01(\x03R\vshardTimeMs\x12\x1f\n" +
 	"\vdeadline_ms\x18\x06 \x01(\x03R\n" +
-	"deadlineMs\"T\n" +
+	"deadlineMs\"\x84\x01\n" +
 	"\bOpResult\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\rR\x04code\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12\x1a\n" +
-	"\bresponse\x18\x03 \x01(\fR\bresponse\"\x82\x03\n" +
+	"\bresponse\x18\x03 \x01(\fR\bresponse\x12\x16\n" +
+	"\x06reason\x18\x04 \x01(\tR\x06reason\x12\x16\n" +
+	"\x06holder\x18\x05 \x01(\tR\x06holder\"\x82\x03\n" +
 	"\n" +
 	"FrameError\x126\n" +
 	"\x06reason\x18\x01 \x01(\x0e2\x1e.holdfast.v1.FrameError.ReasonR\x06reason\x12\x18\n" +

@@ -1,0 +1,60 @@
+package conn
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+)
+
+// pollMapAge replaces mapAge during long polls. Only the cluster map shows the difference between a node that has
+// nothing to report and one that has lost its power.
+const pollMapAge = 5 * time.Second
+
+// LongPoll makes one read-only gRPC call to the leader of a shard, which may hold it for up to wait. If another node
+// becomes the leader, the call ends with ErrUnavailable.
+func (c *Conn) LongPoll(ctx context.Context, shard uint32, wait time.Duration, call func(context.Context, grpc.ClientConnInterface) error) error {
+	addr := c.routes.Load().leaders[shard]
+	if addr == "" {
+		_ = c.refresh(ctx) // for the next call
+		return fmt.Errorf("%w: %w", ErrUnavailable, errNoLeader)
+	}
+	node, err := c.node(addr)
+	if err != nil {
+		return err
+	}
+	polling, cancel := context.WithTimeout(ctx, wait+c.cfg.Timeout)
+	var watching sync.WaitGroup
+	watching.Go(func() {
+		c.whileLeader(polling, shard, addr)
+		cancel()
+	})
+	err, said := unaryError(call(polling, node))
+	cancel()
+	watching.Wait()
+	switch {
+	case !errors.Is(err, ErrUnavailable) && !errors.Is(err, ErrOutcomeUnknown):
+		return err
+	case c.ctx.Err() != nil:
+		return ErrClosed
+	case ctx.Err() != nil:
+		return fmt.Errorf("%w: %w", ErrUnavailable, ctx.Err())
+	}
+	_ = c.refresh(ctx) // for the next call
+	return fmt.Errorf("%w: lost the leader at %s: %s", ErrUnavailable, addr, said)
+}
+
+// whileLeader returns when the node at addr no longer leads a shard, or ctx ends.
+func (c *Conn) whileLeader(ctx context.Context, shard uint32, addr string) {
+	for c.routes.Load().leaders[shard] == addr && sleep(ctx, time.Second) == nil {
+		c.mu.Lock()
+		age := time.Since(c.refreshed)
+		c.mu.Unlock()
+		if age >= pollMapAge {
+			_ = c.refresh(ctx) // on an error, the next round tries again
+		}
+	}
+}

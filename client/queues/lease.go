@@ -1,0 +1,122 @@
+package queues
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc"
+
+	pb "github.com/holdfastdb/holdfast/rpc/pb/queues"
+)
+
+// LeaseRequest asks for tasks of one queue. Only Queue is required.
+type LeaseRequest struct {
+	Queue string
+	// Types selects tasks by type. Empty means all.
+	Types []string
+	// Labels are compared with NewTask.Requires.
+	Labels   map[string]string
+	WorkerID string
+	// Max is the number of tasks, at most 1,000. The default is 1.
+	Max int
+	// Duration is the length of the leases, from 1 second to 24 hours. The default is 30 seconds.
+	Duration time.Duration
+}
+
+func (l *LeaseRequest) proto() *pb.LeaseRequest {
+	return &pb.LeaseRequest{Queue: l.Queue, Types: l.Types, Labels: l.Labels, WorkerId: l.WorkerID, Max: count(l.Max), LeaseSeconds: l.Duration.Seconds()}
+}
+
+// Lease borrows ready tasks, the most urgent first. If there are none, it returns at once; see Wait. End each lease with
+// Complete, Fail or Release. Most programs use a Worker instead.
+func (q *Queues) Lease(ctx context.Context, l LeaseRequest) ([]*Task, error) {
+	var r pb.LeaseResponse
+	if err := q.onShard(ctx, q.c.ShardOf(l.Queue), pb.FrameLease, l.proto(), &r); err != nil {
+		return nil, err
+	}
+	return tasksOf(r.Tasks), nil
+}
+
+const longPoll = 50 * time.Second
+
+// Wait blocks until Lease would find a task, or ctx ends. Another worker may take the task first. If the leader of the
+// queue's shard fails, the error is a client.ErrUnavailable.
+func (q *Queues) Wait(ctx context.Context, l LeaseRequest) error {
+	request := l.proto()
+	request.WaitSeconds = longPoll.Seconds()
+	for {
+		var r *pb.WaitResponse
+		begun := time.Now()
+		err := q.c.LongPoll(ctx, q.c.ShardOf(l.Queue), longPoll, func(ctx context.Context, node grpc.ClientConnInterface) (err error) {
+			r, err = pb.NewTasksClient(node).Wait(ctx, request)
+			return err
+		})
+		if err != nil || len(r.Queues) > 0 {
+			return err
+		}
+		sleep(ctx, 250*time.Millisecond-time.Since(begun)) // a node that is shutting down answers at once
+	}
+}
+
+// Complete finishes a leased task, stores t.Result and enqueues t.FollowUps, all in one step. It is safe to call it again
+// after a client.ErrOutcomeUnknown. Like Fail, Extend and Release, it identifies the lease by t.ID and t.LeaseToken, and
+// returns ErrLeaseLost if the lease has ended.
+func (q *Queues) Complete(ctx context.Context, t *Task) (Outcome, error) {
+	return q.change(ctx, pb.FrameComplete, &pb.CompleteRequest{TaskId: t.ID, LeaseToken: t.LeaseToken, Result: t.Result, FollowUps: protos(t.FollowUps)})
+}
+
+const maxErrorBytes = 4096
+
+// Fail uses up an attempt of a leased task. The task is retried after its backoff, or is dead if no attempt is left. To
+// change that, wrap cause with Permanent or RetryAfter.
+func (q *Queues) Fail(ctx context.Context, t *Task, cause error) (Outcome, error) {
+	text := fmt.Sprint(cause) // unlike cause.Error, this survives nil pointers
+	request := &pb.FailRequest{TaskId: t.ID, LeaseToken: t.LeaseToken, Error: strings.ToValidUTF8(text[:min(len(text), maxErrorBytes)], "?")}
+	if f, ok := errors.AsType[*failure](cause); ok {
+		request.Permanent, request.RetryAfter = f.permanent, optional(f.after, time.Duration.Seconds)
+	}
+	return q.change(ctx, pb.FrameFail, request)
+}
+
+// Extend renews a lease for d from now, or for its first length if d is 0. It returns the time that is left, which is
+// less if the task's timeout comes first. After ErrCancelled, stop the work and call Release.
+func (q *Queues) Extend(ctx context.Context, t *Task, d time.Duration) (left time.Duration, err error) {
+	var r pb.ExtendResponse
+	err = q.onTask(ctx, pb.FrameExtend, &pb.ExtendRequest{TaskId: t.ID, LeaseToken: t.LeaseToken, LeaseSeconds: d.Seconds()}, &r)
+	if r.Cancelled {
+		err = ErrCancelled
+	}
+	return duration(r.LeaseSeconds), err
+}
+
+// Release gives a leased task back without using up an attempt. The task is due again after delay.
+func (q *Queues) Release(ctx context.Context, t *Task, delay time.Duration) (Outcome, error) {
+	return q.change(ctx, pb.FrameRelease, &pb.ReleaseRequest{TaskId: t.ID, LeaseToken: t.LeaseToken, Delay: delay.Seconds()})
+}
+
+// Permanent marks an error for which retries are useless. The task is dead at once.
+func Permanent(err error) error { return &failure{err: err, permanent: true} }
+
+// RetryAfter marks an error after which the task waits for d instead of its backoff. It uses up an attempt.
+func RetryAfter(err error, d time.Duration) error { return &failure{err: err, after: new(max(d, 0))} }
+
+type failure struct {
+	err       error
+	permanent bool
+	after     *time.Duration
+}
+
+func (f *failure) Error() string { return fmt.Sprint(f.err) }
+func (f *failure) Unwrap() error { return f.err }
+
+// sleep waits for d. It returns false if ctx has ended.
+func sleep(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-time.After(d):
+	case <-ctx.Done():
+	}
+	return ctx.Err() == nil
+}

@@ -1,0 +1,145 @@
+package queues
+
+import (
+	"context"
+	"fmt"
+	"iter"
+	"time"
+
+	"github.com/holdfastdb/holdfast/client/conn"
+	pb "github.com/holdfastdb/holdfast/rpc/pb/queues"
+)
+
+// The statistics of a queue, and the progress of an action on many tasks. queues.proto describes their fields.
+type (
+	Queue = pb.Queue
+	Job   = pb.Job
+)
+
+func (q *Queues) api() pb.QueuesClient { return pb.NewQueuesClient(q.c) }
+
+// Queue returns the settings and statistics of a queue. A queue that was never used is empty.
+func (q *Queues) Queue(ctx context.Context, name string) (*Queue, error) {
+	return call(ctx, q.c, conn.ReadOnly, q.api().GetQueue, &pb.QueueRequest{Queue: name})
+}
+
+// List yields the queues whose names begin with prefix, by name. It ends after the first error.
+func (q *Queues) List(ctx context.Context, prefix string) iter.Seq2[*Queue, error] {
+	return conn.Pages("", func(token string) ([]*Queue, string, error) {
+		r, err := call(ctx, q.c, conn.ReadOnly, q.api().ListQueues, &pb.ListQueuesRequest{Prefix: prefix, PageToken: token})
+		return r.GetQueues(), r.GetNextPageToken(), err
+	})
+}
+
+// Settings are changes to a queue. Fields that are nil keep their value.
+type Settings struct {
+	// Defaults for new tasks; see NewTask.
+	MaxAttempts *int
+	Backoff     *Backoff
+	Timeout     *time.Duration
+	// MaxRunning limits the running tasks of all workers together. 0 means no limit.
+	MaxRunning *int
+	// MaxRunningByType does the same for single types. Other types keep their limit.
+	MaxRunningByType map[string]int
+	// RatePolicy names a rate-limit policy. Each leased task takes one token. Empty means none.
+	RatePolicy *string
+	// Retention is how long finished tasks are kept, except dead and failed ones. The default is a day.
+	Retention *time.Duration
+	// DeadRetention is how long dead and failed tasks are kept. The default, 0, keeps them until they are deleted.
+	DeadRetention *time.Duration
+}
+
+// Configure changes the settings of a queue.
+func (q *Queues) Configure(ctx context.Context, queue string, s Settings) (*Queue, error) {
+	byType := make(map[string]uint32)
+	for taskType, n := range s.MaxRunningByType {
+		byType[taskType] = count(n)
+	}
+	seconds := time.Duration.Seconds
+	return call(ctx, q.c, conn.Idempotent, q.api().Configure, &pb.ConfigureRequest{
+		Queue: queue, MaxAttempts: optional(s.MaxAttempts, count), Backoff: s.Backoff.proto(), Timeout: optional(s.Timeout, seconds),
+		MaxRunning: optional(s.MaxRunning, count), MaxRunningByType: byType, RatePolicy: s.RatePolicy,
+		Retention: optional(s.Retention, seconds), DeadRetention: optional(s.DeadRetention, seconds),
+	})
+}
+
+// DeleteQueue deletes the settings and statistics of a queue without tasks.
+func (q *Queues) DeleteQueue(ctx context.Context, name string) error {
+	_, err := call(ctx, q.c, conn.NotIdempotent, q.api().DeleteQueue, &pb.QueueRequest{Queue: name})
+	return err
+}
+
+// Pause stops leases of one type, or of the whole queue if taskType is empty. Tasks can still be enqueued and completed.
+func (q *Queues) Pause(ctx context.Context, queue, taskType string) error {
+	_, err := call(ctx, q.c, conn.Idempotent, q.api().Pause, &pb.PauseRequest{Queue: queue, Type: taskType})
+	return err
+}
+
+// Resume undoes Pause.
+func (q *Queues) Resume(ctx context.Context, queue, taskType string) error {
+	_, err := call(ctx, q.c, conn.Idempotent, q.api().Resume, &pb.PauseRequest{Queue: queue, Type: taskType})
+	return err
+}
+
+// Filter selects the tasks of a queue that match all fields that are set. Queue is required.
+type Filter struct {
+	Queue                       string
+	State                       State
+	Type, Group, ErrorContains  string
+	CreatedAfter, CreatedBefore time.Time
+}
+
+// Tasks yields the matching tasks, oldest first. It ends after the first error.
+func (q *Queues) Tasks(ctx context.Context, f Filter) iter.Seq2[*Task, error] {
+	return conn.Pages("", func(token string) ([]*Task, string, error) {
+		r, err := call(ctx, q.c, conn.ReadOnly, q.api().ListTasks, &pb.ListTasksRequest{
+			Queue: f.Queue, State: string(f.State), Type: f.Type, Group: f.Group, ErrorContains: f.ErrorContains,
+			CreatedAfter: timestamp(f.CreatedAfter), CreatedBefore: timestamp(f.CreatedBefore), PageToken: token,
+		})
+		return tasksOf(r.GetTasks()), r.GetNextPageToken(), err
+	})
+}
+
+// Action is what a job does with each task.
+type Action string
+
+// The actions of jobs.
+const (
+	RetryTasks  Action = "retry"
+	CancelTasks Action = "cancel"
+	DeleteTasks Action = "delete"
+)
+
+// StartJob applies an action to the matching tasks that exist now: to at most limit tasks, or to all if limit is 0. Small
+// jobs are done when it returns. Others go on in the cluster; Job returns their progress.
+func (q *Queues) StartJob(ctx context.Context, a Action, f Filter, limit int) (*Job, error) {
+	if limit < 0 {
+		return nil, fmt.Errorf("%w: the limit is negative", conn.ErrInvalid)
+	}
+	return call(ctx, q.c, conn.NotIdempotent, q.api().StartJob, &pb.JobRequest{
+		Queue: f.Queue, State: string(f.State), Type: f.Type, Group: f.Group, ErrorContains: f.ErrorContains,
+		CreatedAfter: timestamp(f.CreatedAfter), CreatedBefore: timestamp(f.CreatedBefore), Action: string(a), Limit: count(limit),
+	})
+}
+
+// Redrive starts a job that retries the matching dead tasks.
+func (q *Queues) Redrive(ctx context.Context, f Filter) (*Job, error) {
+	f.State = Dead
+	return q.StartJob(ctx, RetryTasks, f, 0)
+}
+
+// Discard starts a job that deletes the matching dead tasks.
+func (q *Queues) Discard(ctx context.Context, f Filter) (*Job, error) {
+	f.State = Dead
+	return q.StartJob(ctx, DeleteTasks, f, 0)
+}
+
+// Job returns the progress of a job, until a day after its end.
+func (q *Queues) Job(ctx context.Context, queue, id string) (*Job, error) {
+	return call(ctx, q.c, conn.ReadOnly, q.api().GetJob, &pb.GetJobRequest{Queue: queue, JobId: id})
+}
+
+// StopJob ends a job early.
+func (q *Queues) StopJob(ctx context.Context, queue, id string) (*Job, error) {
+	return call(ctx, q.c, conn.Idempotent, q.api().StopJob, &pb.GetJobRequest{Queue: queue, JobId: id})
+}

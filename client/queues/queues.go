@@ -1,0 +1,212 @@
+// Package queues enqueues, runs and inspects background tasks. To use it, call client.Client.Queues.
+//
+// A task can run more than once, for example if its worker crashes, but only one run can complete it.
+package queues
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/holdfastdb/holdfast/client/conn"
+	pb "github.com/holdfastdb/holdfast/rpc/pb/queues"
+)
+
+// Errors are wrapped, so compare them with errors.Is. These two are also a client.ErrConflict.
+var (
+	// ErrLeaseLost means that the lease has ended. Another worker may have the task now.
+	ErrLeaseLost = fmt.Errorf("%w: the lease was lost", conn.ErrConflict)
+	// ErrDuplicate means that a unique key is taken. The error is a *DuplicateError.
+	ErrDuplicate = fmt.Errorf("%w: the unique key is taken", conn.ErrConflict)
+)
+
+// ErrCancelled means that a task was cancelled while it was running.
+var ErrCancelled = errors.New("holdfast: the task was cancelled")
+
+// DuplicateError is an ErrDuplicate with the id of the task that holds the unique key.
+type DuplicateError struct{ Holder string }
+
+func (e *DuplicateError) Error() string { return ErrDuplicate.Error() + " by task " + e.Holder }
+func (e *DuplicateError) Unwrap() error { return ErrDuplicate }
+
+// Queues is the API of the task queues of a cluster. It is safe for concurrent use.
+type Queues struct{ c *conn.Conn }
+
+// New is for package client. Programs call client.Client.Queues.
+func New(c *conn.Conn) *Queues { return &Queues{c} }
+
+// Enqueue adds a task and returns its id. If its unique key is taken, the error is an ErrDuplicate.
+func (q *Queues) Enqueue(ctx context.Context, t NewTask) (id string, err error) {
+	var r pb.EnqueueResponse
+	err = q.onShard(ctx, q.c.ShardOf(t.Queue), pb.FrameEnqueue, t.proto(), &r)
+	return r.TaskId, err
+}
+
+// Enqueued is the result for one task of a batch.
+type Enqueued struct {
+	ID  string
+	Err error
+}
+
+// Limits for one part of a batch. They leave room in the frame for the fields that the node adds to each task.
+const (
+	partTasks = 500
+	partBytes = 128 << 10
+)
+
+// EnqueueBatch adds any number of tasks to a queue, in order. Their Queue may be empty. It always returns one result for
+// each task, and the first of their errors.
+//
+// A batch is not atomic. An invalid or duplicate task does not affect the others. If the cluster becomes unavailable,
+// the remaining tasks are not sent, and fail with client.ErrUnavailable.
+func (q *Queues) EnqueueBatch(ctx context.Context, queue string, tasks []NewTask) ([]Enqueued, error) {
+	results := make([]Enqueued, len(tasks))
+	for done := 0; done < len(tasks); {
+		part := firstPart(tasks[done:])
+		err := q.enqueuePart(ctx, queue, part, results[done:done+len(part)])
+		done += len(part)
+		if err != nil && !errors.Is(err, conn.ErrInvalid) {
+			notSent := fmt.Errorf("%w: not sent, because an earlier part of the batch failed", conn.ErrUnavailable)
+			for ; done < len(tasks); done++ {
+				results[done].Err = notSent
+			}
+		}
+	}
+	for i, r := range results {
+		if r.Err != nil {
+			return results, fmt.Errorf("task %d of the batch: %w", i, r.Err)
+		}
+	}
+	return results, nil
+}
+
+// firstPart returns the first tasks that fit into a frame, and at least one.
+func firstPart(tasks []NewTask) (part []*pb.NewTask) {
+	size := 0
+	for i := range min(len(tasks), partTasks) {
+		t := tasks[i].proto()
+		if size += proto.Size(t); size > partBytes && i > 0 {
+			break
+		}
+		part = append(part, t)
+	}
+	return part
+}
+
+// enqueuePart fills in results. It returns an error if the whole part failed.
+func (q *Queues) enqueuePart(ctx context.Context, queue string, part []*pb.NewTask, results []Enqueued) error {
+	var r pb.EnqueueBatchResponse
+	err := q.onShard(ctx, q.c.ShardOf(queue), pb.FrameEnqueueBatch, &pb.EnqueueBatchRequest{Queue: queue, Tasks: part}, &r)
+	if err == nil && len(r.Results) != len(part) {
+		err = fmt.Errorf("%w: %d results for %d tasks", conn.ErrOutcomeUnknown, len(r.Results), len(part))
+	}
+	for i := range results {
+		switch {
+		case err != nil:
+			results[i].Err = err
+		case r.Results[i].TaskId != "":
+			results[i].ID = r.Results[i].TaskId
+		default:
+			results[i].Err = batchError(r.Results[i])
+		}
+	}
+	return err
+}
+
+func batchError(r *pb.EnqueueResult) error {
+	switch r.Reason {
+	case "DUPLICATE":
+		return &DuplicateError{Holder: r.DuplicateOf}
+	case "EXHAUSTED":
+		return fmt.Errorf("%w: %s", conn.ErrExhausted, r.Error)
+	}
+	return fmt.Errorf("%w: %s", conn.ErrInvalid, r.Error)
+}
+
+// Task returns a task with its timeline. If there is none, the error is a client.ErrNotFound.
+func (q *Queues) Task(ctx context.Context, id string) (*Task, error) {
+	var r pb.Task
+	if err := q.onTask(ctx, pb.FrameGetTask, &pb.TaskRequest{TaskId: id}, &r); err != nil {
+		return nil, err
+	}
+	return taskOf(&r), nil
+}
+
+// Outcome is the state of a task after a change.
+type Outcome struct {
+	State State
+	// RunAt is the time at which the task is due again.
+	RunAt time.Time
+	// Repeated reports that an earlier Complete with the same lease was accepted, so this one had no effect.
+	Repeated bool
+}
+
+// Cancel ends an unfinished task. If the task is running, its worker learns this with the next heartbeat.
+func (q *Queues) Cancel(ctx context.Context, id string) (Outcome, error) {
+	return q.change(ctx, pb.FrameCancel, &pb.TaskRequest{TaskId: id})
+}
+
+// Retry makes a task due now. A finished task gets all its attempts again. Running and completed tasks are refused.
+func (q *Queues) Retry(ctx context.Context, id string) (Outcome, error) {
+	return q.change(ctx, pb.FrameRetry, &pb.TaskRequest{TaskId: id})
+}
+
+// DeleteTask deletes a task that is not running.
+func (q *Queues) DeleteTask(ctx context.Context, id string) error {
+	_, err := q.change(ctx, pb.FrameDeleteTask, &pb.TaskRequest{TaskId: id})
+	return err
+}
+
+type taskRequest interface {
+	proto.Message
+	GetTaskId() string
+}
+
+func (q *Queues) change(ctx context.Context, op uint32, request taskRequest) (Outcome, error) {
+	var r pb.Outcome
+	err := q.onTask(ctx, op, request, &r)
+	return Outcome{State: State(r.State), RunAt: timeOf(r.RunAt), Repeated: r.Repeated}, err
+}
+
+func (q *Queues) onTask(ctx context.Context, op uint32, request taskRequest, response proto.Message) error {
+	id, ok := pb.ParseID(request.GetTaskId())
+	if !ok {
+		return fmt.Errorf("%w: %q is not the id of a task", conn.ErrInvalid, request.GetTaskId())
+	}
+	return q.onShard(ctx, q.c.ShardAt(id.Slot()), op, request, response)
+}
+
+func (q *Queues) onShard(ctx context.Context, shard, op uint32, request, response proto.Message) error {
+	return typed(q.c.ExecuteInto(ctx, shard, conn.Op{Type: pb.TypeID, Number: op}, request, response))
+}
+
+// call calls a gRPC method, with the retries and errors of the SDK.
+func call[Q, R any](ctx context.Context, c *conn.Conn, effect conn.Effect, method func(context.Context, Q, ...grpc.CallOption) (R, error), q Q) (r R, err error) {
+	send := func(ctx context.Context) (R, error) { return method(ctx, q) }
+	err = c.Unary(ctx, effect, func(ctx context.Context) (err error) {
+		if effect == conn.ReadOnly {
+			r, err = conn.Hedge(ctx, c, send)
+		} else {
+			r, err = send(ctx)
+		}
+		return err
+	})
+	return r, err
+}
+
+// typed converts the refusals that have an error of their own in this package.
+func typed(err error) error {
+	if r, ok := errors.AsType[*conn.Refusal](err); ok {
+		switch r.Reason {
+		case "LEASE_LOST":
+			return ErrLeaseLost
+		case "DUPLICATE":
+			return &DuplicateError{Holder: r.Holder}
+		}
+	}
+	return err
+}

@@ -1,0 +1,226 @@
+package queues
+
+import (
+	"math"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/holdfastdb/holdfast/rpc/pb/queues"
+)
+
+// NewTask describes a task to enqueue. Only Queue is required.
+type NewTask struct {
+	// Queue is the name of the queue. The first task creates the queue.
+	Queue string
+	// Type selects the worker's handler.
+	Type string
+	// Payload has at most 200,000 bytes. If it is JSON, the REST API shows it as such.
+	Payload []byte
+	// Priority is from 1, the most urgent, to 10. The default is 5.
+	Priority int
+	// The task does not start before RunAt, or before Delay has passed. Set at most one.
+	RunAt time.Time
+	Delay time.Duration
+	// No attempt starts from ExpiresAt on, or after ExpiresIn has passed. Set at most one.
+	ExpiresAt time.Time
+	ExpiresIn time.Duration
+	// MaxAttempts is the number of failures and expired leases after which the task is dead. The default is the queue's
+	// setting, or 25.
+	MaxAttempts int
+	// Backoff is the delay after a failure. The default is the queue's setting, or from 1 second to 1 hour with a jitter
+	// of 0.2.
+	Backoff *Backoff
+	// Timeout limits one attempt, from 1 second to 24 hours. The default is the queue's setting, or 24 hours.
+	Timeout time.Duration
+	// Tasks of a queue with the same Group run one at a time, in the order in which they were enqueued.
+	Group string
+	// The queue refuses other tasks with this UniqueKey while this one is unfinished. After completion, the key stays
+	// taken until UniqueWindow has passed since the task was enqueued.
+	UniqueKey    string
+	UniqueWindow time.Duration
+	// Requires has the labels that a worker must have.
+	Requires map[string]string
+	// DependsOn lists the tasks that must finish first: their ids, or in a workflow also their names.
+	DependsOn []string
+	// OnFailure applies if a dependency ends without being completed, OnUnknown if it does not exist. The default is Fail.
+	OnFailure, OnUnknown Policy
+	// Name identifies the task in its workflow.
+	Name string
+	// TraceContext is passed to the worker. It can be an OpenTelemetry propagation.MapCarrier.
+	TraceContext map[string]string
+}
+
+// Policy says what happens to a task whose dependency was not completed.
+type Policy string
+
+// The policies for dependencies.
+const (
+	Fail     Policy = "fail"     // the task ends in the state Failed
+	Skip     Policy = "skip"     // the task ends in the state Skipped
+	Continue Policy = "continue" // the task runs anyway
+)
+
+// Backoff is the delay after a failure: Initial × Multiplier^(attempt - 1), at most Max. The zero value retries at once.
+type Backoff struct {
+	Initial    time.Duration
+	Multiplier float64       // 0 means the default, 2
+	Max        time.Duration // 0 means the default, an hour or Initial
+	Jitter     float64       // the delay grows by a random part of up to this share, from 0 to 1
+}
+
+// State is the state of a task.
+type State string
+
+// The states of unfinished tasks.
+const (
+	Waiting   State = "waiting" // for dependencies or for its group
+	Scheduled State = "scheduled"
+	Ready     State = "ready"
+	Running   State = "running"
+	Retrying  State = "retrying"
+)
+
+// The states of finished tasks.
+const (
+	Completed State = "completed"
+	Dead      State = "dead" // no attempt is left, or it failed permanently
+	Cancelled State = "cancelled"
+	Expired   State = "expired"
+	Failed    State = "failed"  // because of a dependency
+	Skipped   State = "skipped" // because of a dependency
+)
+
+// Task is a stored task. NewTask describes the fields that both have.
+type Task struct {
+	ID       string
+	Queue    string
+	Type     string
+	Payload  []byte
+	Priority int
+	State    State
+	// Attempt is the number of the running or completed attempt, from 1. In other states, it counts the used attempts.
+	Attempt     int
+	MaxAttempts int
+	Timeout     time.Duration
+	Group       string
+	UniqueKey   string
+
+	Requires, TraceContext                  map[string]string
+	CreatedAt, RunAt, FinishedAt, ExpiresAt time.Time
+
+	// LeaseToken proves the lease. Only leased tasks have it.
+	LeaseToken string
+	// Fence grows with each lease of the task. Other systems can use it to refuse the writes of an earlier worker.
+	Fence uint32
+	// LeaseLeft and TimeoutLeft were left of the lease and of the attempt when the cluster answered.
+	LeaseLeft, TimeoutLeft time.Duration
+	LeaseExpiresAt         time.Time
+	WorkerID               string
+	// CancelRequested reports that the task was cancelled while it was running.
+	CancelRequested bool
+
+	// Result is stored by Complete. A handler may set it.
+	Result []byte
+	// FollowUps are enqueued by Complete, by default in the same queue. A handler may add up to 1,000. Together with
+	// Result, they may have 200,000 bytes. A follow-up whose unique key is taken is dropped.
+	FollowUps []NewTask
+	// Error is the last failure, or the reason why the task ended without completion.
+	Error string
+
+	WorkflowID, Name string
+	Dependencies     []*Dependency
+	// Schedule is the schedule that enqueued the task, and Occurrence the time for which it did.
+	Schedule   string
+	Occurrence time.Time
+	// Timeline has the first transition and the latest ones. Leased tasks come without it.
+	Timeline []*Transition
+}
+
+// Parts of a task. task.proto describes their fields.
+type (
+	Dependency = pb.Dependency
+	Transition = pb.Transition
+)
+
+func (t *NewTask) proto() *pb.NewTask {
+	return &pb.NewTask{
+		Queue: t.Queue, Type: t.Type, Payload: t.Payload, Priority: unlessZero(count(t.Priority)),
+		RunAt: timestamp(t.RunAt), Delay: t.Delay.Seconds(), ExpiresAt: timestamp(t.ExpiresAt), ExpiresIn: t.ExpiresIn.Seconds(),
+		MaxAttempts: count(t.MaxAttempts), Backoff: t.Backoff.proto(), Timeout: t.Timeout.Seconds(),
+		Group: t.Group, UniqueKey: t.UniqueKey, UniqueWindow: t.UniqueWindow.Seconds(), Requires: t.Requires,
+		DependsOn: t.DependsOn, OnFailure: string(t.OnFailure), OnUnknown: string(t.OnUnknown), Name: t.Name,
+		TraceContext: t.TraceContext,
+	}
+}
+
+func protos(tasks []NewTask) []*pb.NewTask {
+	list := make([]*pb.NewTask, len(tasks))
+	for i := range tasks {
+		list[i] = tasks[i].proto()
+	}
+	return list
+}
+
+func (b *Backoff) proto() *pb.Backoff {
+	if b == nil {
+		return nil
+	}
+	return &pb.Backoff{Initial: new(b.Initial.Seconds()), Multiplier: unlessZero(b.Multiplier), Max: unlessZero(b.Max.Seconds()), Jitter: &b.Jitter}
+}
+
+func taskOf(t *pb.Task) *Task {
+	return &Task{
+		ID: t.TaskId, Queue: t.Queue, Type: t.Type, Payload: t.Payload, Priority: int(t.Priority), State: State(t.State),
+		Attempt: int(t.Attempt), MaxAttempts: int(t.MaxAttempts), Timeout: duration(t.Timeout), Group: t.Group, UniqueKey: t.UniqueKey,
+		Requires: t.Requires, TraceContext: t.TraceContext,
+		CreatedAt: timeOf(t.CreatedAt), RunAt: timeOf(t.RunAt), FinishedAt: timeOf(t.FinishedAt), ExpiresAt: timeOf(t.ExpiresAt),
+		LeaseToken: t.LeaseToken, Fence: t.Fence, LeaseLeft: duration(t.LeaseSeconds), TimeoutLeft: duration(t.TimeoutSecondsLeft),
+		LeaseExpiresAt: timeOf(t.LeaseExpiresAt), WorkerID: t.WorkerId, CancelRequested: t.CancelRequested,
+		Result: t.Result, Error: t.Error, WorkflowID: t.WorkflowId, Name: t.Name, Dependencies: t.Dependencies,
+		Schedule: t.Schedule, Occurrence: timeOf(t.Occurrence), Timeline: t.Timeline,
+	}
+}
+
+func tasksOf(tasks []*pb.Task) []*Task {
+	list := make([]*Task, len(tasks))
+	for i, t := range tasks {
+		list[i] = taskOf(t)
+	}
+	return list
+}
+
+// count converts n without wrapping around to a small number. Negative numbers become the largest one.
+func count(n int) uint32 { return uint32(min(uint64(n), math.MaxUint32)) }
+
+func unlessZero[T uint32 | float64](v T) *T {
+	if v == 0 {
+		return nil
+	}
+	return new(v)
+}
+
+func optional[T, U any](v *T, convert func(T) U) *U {
+	if v == nil {
+		return nil
+	}
+	return new(convert(*v))
+}
+
+func duration(seconds float64) time.Duration {
+	return time.Duration(math.Round(seconds*1000)) * time.Millisecond
+}
+
+func timestamp(t time.Time) *timestamppb.Timestamp {
+	if t.IsZero() {
+		return nil
+	}
+	return timestamppb.New(t)
+}
+
+func timeOf(t *timestamppb.Timestamp) time.Time {
+	if t == nil {
+		return time.Time{}
+	}
+	return t.AsTime()
+}

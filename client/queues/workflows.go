@@ -1,0 +1,44 @@
+package queues
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/holdfastdb/holdfast/client/conn"
+	pb "github.com/holdfastdb/holdfast/rpc/pb/queues"
+)
+
+// Workflow is a set of tasks that depend on each other. workflows.proto describes its fields.
+type Workflow = pb.Workflow
+
+func (q *Queues) workflows() pb.WorkflowsClient { return pb.NewWorkflowsClient(q.c) }
+
+// Submit enqueues all tasks of a workflow, or none. Each needs a Name and a Queue. If a workflow with this id and the
+// same tasks exists, Submit returns it.
+func (q *Queues) Submit(ctx context.Context, id string, tasks []NewTask) (*Workflow, error) {
+	return call(ctx, q.c, conn.Idempotent, q.workflows().Submit, &pb.SubmitRequest{WorkflowId: id, Tasks: protos(tasks)})
+}
+
+// Workflow returns a workflow with the states of its tasks.
+func (q *Queues) Workflow(ctx context.Context, id string) (*Workflow, error) {
+	return call(ctx, q.c, conn.ReadOnly, q.workflows().GetWorkflow, &pb.WorkflowRequest{WorkflowId: id})
+}
+
+// CancelWorkflow cancels the unfinished tasks of a workflow.
+func (q *Queues) CancelWorkflow(ctx context.Context, id string) (*Workflow, error) {
+	return call(ctx, q.c, conn.Idempotent, q.workflows().CancelWorkflow, &pb.WorkflowRequest{WorkflowId: id})
+}
+
+// Dependency returns a dependency of t with its result. It asks the cluster only if the result did not fit into t.
+func (q *Queues) Dependency(ctx context.Context, t *Task, nameOrID string) (*Dependency, error) {
+	for _, d := range t.Dependencies {
+		if d.Name != nameOrID && d.TaskId != nameOrID {
+			continue
+		}
+		if !d.ResultOmitted {
+			return d, nil
+		}
+		return call(ctx, q.c, conn.ReadOnly, q.workflows().GetDependency, &pb.DependencyRequest{TaskId: t.ID, DependencyId: d.TaskId})
+	}
+	return nil, fmt.Errorf("%w: task %s does not depend on %q", conn.ErrNotFound, t.ID, nameOrID)
+}
