@@ -71,6 +71,7 @@ var layers = []layer{
 	{"rpc/limits/policy", []string{"fsm/", "storage/kv"}, "finding limits needs the catalog but not the network"},
 	{"rpc/limits/envoyrls", []string{"fsm/", "rpc/limits/policy", "rpc/subject"}, "a foreign protocol is only translated"},
 	{"rpc/limits/top", nil, "a leaf: it only counts"},
+	{"rpc/queues/cron", nil, "a leaf, shared by the server and the command line"},
 	{"rpc/proto/", nil, "a build tool"},
 	{"rpc/holdfastpb", nil, "generated code is a leaf"},
 	{"rpc/codec", nil, "a leaf, shared by SDK and server"},

@@ -1,0 +1,106 @@
+// Package cron computes the times of recurring tasks.
+//
+// When the clocks of a zone change:
+//   - The runs that the change skips become one run, at the moment of the change.
+//   - A time that the clocks show twice has one run, the first.
+//   - An expression that allows all 24 hours runs in every real hour: also in a repeated one, and without making up for
+//     whole hours that are skipped.
+package cron
+
+import "time"
+
+// Schedule is a parsed expression in a time zone. It is safe for concurrent use.
+type Schedule struct {
+	zone  *time.Location
+	every time.Duration // if not 0, the other fields are unused
+
+	minutes, hours, days, months, weekdays set
+	eitherDay                              bool // a date needs to match only one of days and weekdays
+}
+
+// set has one bit for each value that a field allows.
+type set uint64
+
+const allHours set = 1<<24 - 1
+
+func (s set) has(value int) bool { return s>>value&1 == 1 }
+
+// maxChange is more than any zone has ever moved its clocks at once.
+const maxChange = 48 * time.Hour
+
+// Next returns the first run that is later than after, in the schedule's zone. There always is one. For @every it is
+// after plus the interval.
+func (s *Schedule) Next(after time.Time) time.Time {
+	after = after.In(s.zone)
+	if s.every != 0 {
+		return after.Add(s.every)
+	}
+	hourly := s.hours == allHours
+	// Each turn examines a period in which the zone's offset is constant. Clock readings are represented as times in UTC.
+	start := after.Add(-maxChange)
+	unseen := start.UTC().Add(offsetAt(start)) // the clocks have not yet shown this reading, or a later one
+	for {
+		offset, end := offsetAt(start), periodEnd(start)
+		from := start.UTC().Add(offset)
+		if gap := from.Sub(unseen); gap > 0 && start.After(after) && (!hourly || gap%time.Hour != 0) && s.match(unseen).Before(from) {
+			return start
+		}
+		if !hourly {
+			from = later(from, unseen)
+		}
+		run := s.match(later(from, after.UTC().Add(offset+time.Nanosecond))).Add(-offset)
+		if end.IsZero() || run.Before(end) {
+			return run.In(s.zone)
+		}
+		start, unseen = end, later(unseen, end.UTC().Add(offset))
+	}
+}
+
+// match returns the first clock reading from the given one on that the fields allow.
+func (s *Schedule) match(from time.Time) time.Time {
+	t := from.Add(time.Minute - time.Nanosecond).Truncate(time.Minute)
+	for {
+		switch year, month, day := t.Date(); {
+		case !s.months.has(int(month)):
+			t = time.Date(year, month+1, 1, 0, 0, 0, 0, time.UTC)
+		case !s.allowsDay(t):
+			t = time.Date(year, month, day+1, 0, 0, 0, 0, time.UTC)
+		case !s.hours.has(t.Hour()):
+			t = t.Truncate(time.Hour).Add(time.Hour)
+		case !s.minutes.has(t.Minute()):
+			t = t.Add(time.Minute)
+		default:
+			return t
+		}
+	}
+}
+
+func (s *Schedule) allowsDay(t time.Time) bool {
+	day, weekday := s.days.has(t.Day()), s.weekdays.has(int(t.Weekday()))
+	if s.eitherDay {
+		return day || weekday
+	}
+	return day && weekday
+}
+
+func offsetAt(t time.Time) time.Duration {
+	_, seconds := t.Zone()
+	return time.Duration(seconds) * time.Second
+}
+
+// periodEnd returns a time after t until which the offset stays the same, or the zero time if it never changes.
+func periodEnd(t time.Time) time.Time {
+	_, end := t.ZoneBounds()
+	if !end.IsZero() && !end.After(t) {
+		// ZoneBounds can end a leap year after 365 days, and returns that end throughout December 31.
+		return t.Add(time.Hour)
+	}
+	return end
+}
+
+func later(a, b time.Time) time.Time {
+	if a.After(b) {
+		return a
+	}
+	return b
+}
