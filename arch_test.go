@@ -90,6 +90,7 @@ var layers = []layer{
 	{"node/gossip", nil, "gossip only reports which nodes are alive"},
 	{"fsm", []string{"storage/kv", "storage/wire", "storage/plant"}, "state machines only compute; the node does everything else"},
 	{"fsm/catalog/catalogtest", []string{"fsm", "fsm/catalog", "storage/kv"}, "a catalog in memory, for tests"},
+	{"fsm/queues/", []string{"fsm", "fsm/message", "fsm/queues/ordered", "rpc/pb/queuestate", "storage/kv", "storage/wire", "storage/plant"}, "data types must not depend on each other"},
 	{"fsm/message", []string{"fsm", "storage/kv"}, "protobuf messages in any state machine"},
 	{"fsm/message/messagetest", []string{"fsm", "fsm/message"}, "a shard in memory, for tests of types with protobuf messages"},
 	{"fsm/*", []string{"fsm", "fsm/message", "rpc/pb/*", "storage/kv", "storage/wire", "storage/plant"}, "data types must not depend on each other"},

@@ -1,0 +1,31 @@
+package queues
+
+import (
+	"strconv"
+	"strings"
+
+	"github.com/holdfastdb/holdfast/fsm"
+)
+
+// A stored result has only a code and a message, so these conflicts are recognized by the start of their message.
+const (
+	leaseLostPrefix = "the lease was lost"
+	duplicatePrefix = "duplicate task: its unique key is held by task "
+)
+
+// LeaseLost returns the error for a token that is not valid for the task.
+func LeaseLost(id uint64) error {
+	return fsm.Errorf(fsm.Conflict, "%s: task %d is no longer leased with this token; stop working on it", leaseLostPrefix, id)
+}
+
+// IsLeaseLost reports whether message is that of LeaseLost.
+func IsLeaseLost(message string) bool { return strings.HasPrefix(message, leaseLostPrefix) }
+
+func duplicate(holder uint64) error { return fsm.Errorf(fsm.Conflict, "%s%d", duplicatePrefix, holder) }
+
+// DuplicateOf returns the task that holds the unique key, if message is the refusal of a duplicate.
+func DuplicateOf(message string) (holder uint64, ok bool) {
+	rest, ok := strings.CutPrefix(message, duplicatePrefix)
+	holder, err := strconv.ParseUint(rest, 10, 64)
+	return holder, ok && err == nil
+}
