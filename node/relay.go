@@ -68,10 +68,10 @@ func (r *router) callOrRelay(ctx context.Context, group uint32, leader, method s
 	return answer, err
 }
 
-// serveRelay passes on a proposal or a query.
+// serveRelay passes on a request to a leader.
 func (r *router) serveRelay(ctx context.Context, request []byte) ([]byte, error) {
 	parts := bytes.SplitN(request, []byte{0}, 3)
-	if len(parts) != 3 || string(parts[1]) != callPropose && string(parts[1]) != callQuery {
+	if len(parts) != 3 || string(parts[1]) != callPropose && string(parts[1]) != callQuery && !bytes.HasPrefix(parts[1], []byte(callLeader)) {
 		return nil, errMalformed
 	}
 	return r.call(ctx, string(parts[0]), string(parts[1]), parts[2])

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"log/slog"
 	"math/rand/v2"
+	"strings"
 	"sync"
 	"time"
 
@@ -158,7 +159,9 @@ func (r *router) askLeader(ctx context.Context, group uint32, method string, req
 	}
 	answer, err := r.ask(ctx, group, leader, method, request, repeatable)
 	if err != nil {
-		r.search(group, leader, "")
+		if ctx.Err() == nil || !strings.HasPrefix(method, callLeader) { // the callers of long polls often leave first
+			r.search(group, leader, "")
+		}
 		return fsm.FrameOutcome{}, fmt.Errorf("%w: node %s: %v", noAnswer, leader, err) //nolint:errorlint // callers must not match the network error
 	}
 	body, err := readAnswer(answer)

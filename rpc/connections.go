@@ -201,6 +201,16 @@ func (c *connection) end() {
 	}
 }
 
+// resume counts a request again after end. c may be nil.
+func (c *connection) resume() {
+	if c == nil {
+		return
+	}
+	c.all.mu.Lock()
+	defer c.all.mu.Unlock()
+	c.work()
+}
+
 func beginCall(ctx context.Context, method string) (*connection, error) {
 	p, ok := peer.FromContext(ctx)
 	if !ok || method == grpc_health_v1.Health_Check_FullMethodName {
@@ -261,10 +271,6 @@ type trackedBody struct {
 
 func (b *trackedBody) Read(p []byte) (int, error) {
 	b.c.end()
-	defer func() {
-		b.c.all.mu.Lock()
-		defer b.c.all.mu.Unlock()
-		b.c.work()
-	}()
+	defer b.c.resume()
 	return b.ReadCloser.Read(p)
 }

@@ -130,6 +130,7 @@ type problem struct {
 	Detail    string `json:"detail"`
 	Retryable bool   `json:"retryable"`
 	Reason    string `json:"reason"`
+	Holder    string `json:"task_id,omitempty"`
 }
 
 // writeProblem answers with an error.
@@ -147,7 +148,7 @@ func writeProblem(_ context.Context, _ *runtime.ServeMux, _ runtime.Marshaler, w
 	for _, d := range s.Details() {
 		switch d := d.(type) {
 		case *errdetails.ErrorInfo:
-			p.Reason, p.Retryable = d.Reason, d.Metadata["retryable"] == "true"
+			p.Reason, p.Retryable, p.Holder = d.Reason, d.Metadata["retryable"] == "true", d.Metadata["holder"]
 		case *errdetails.RetryInfo:
 			w.Header().Set("Retry-After", limitheader.RetryAfter(d.RetryDelay.AsDuration()))
 		}

@@ -53,6 +53,13 @@ func routes(services []protoreflect.FullName) routeTable {
 
 func (t routeTable) add(m protoreflect.MethodDescriptor) {
 	rule, _ := proto.GetExtension(m.Options(), annotations.E_Http).(*annotations.HttpRule)
+	t.bind(m, rule)
+	for _, other := range rule.GetAdditionalBindings() {
+		t.bind(m, other)
+	}
+}
+
+func (t routeTable) bind(m protoreflect.MethodDescriptor, rule *annotations.HttpRule) {
 	var method string
 	switch rule.GetPattern().(type) {
 	case *annotations.HttpRule_Get:

@@ -53,7 +53,7 @@ type Server struct {
 	starting atomic.Pointer[string] // why the node is not open yet
 	open     atomic.Pointer[services]
 	opened   chan struct{} // closed when open is set
-	// EndHTTPStreams ends event streams. An HTTP server that shuts down would wait for them.
+	// EndHTTPStreams ends event streams and long polls. An HTTP server that shuts down would wait for them.
 	EndHTTPStreams func()
 	httpStreams    context.Context
 	closing        chan struct{} // closed when streams must end
@@ -117,7 +117,7 @@ func (s *Server) serviceNames() []protoreflect.FullName {
 // Open starts to serve requests for a node. It must be called only once.
 func (s *Server) Open(n Node) error {
 	o := s.options
-	env := serve.Env{Node: n, Log: o.Log, Seal: seal.New(o.Keys), Closing: s.closing, Reserved: s.segments.reserved, Links: o.Links}
+	env := serve.Env{Node: n, Log: o.Log, Seal: seal.New(o.Keys), Closing: s.closing, Draining: s.httpStreams.Done(), Reserved: s.segments.reserved, Links: o.Links}
 	table, err := serve.Open(env, o.Types...)
 	if err != nil {
 		return err
@@ -142,25 +142,6 @@ func (s *Server) Open(n Node) error {
 	s.open.Store(open)
 	close(s.opened)
 	return nil
-}
-
-// callTimeout is the maximum duration of a call, because a call to a group without a majority would never end. It is
-// slightly longer than the deadline of commands, so that their outcome is known by then.
-const callTimeout = serve.RequestTimeout + 2*time.Second
-
-func bounded(ctx context.Context, q any, _ *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
-	ctx, cancel := context.WithTimeout(ctx, callTimeout)
-	defer cancel()
-	return handle(ctx, q)
-}
-
-// boundedHTTP is like bounded, for HTTP.
-func boundedHTTP(h http.Handler) http.Handler {
-	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		ctx, cancel := context.WithTimeout(r.Context(), callTimeout)
-		defer cancel()
-		h.ServeHTTP(w, r.WithContext(ctx))
-	})
 }
 
 // withoutReadDeadline removes the deadline for reading the request. Otherwise, net/http would end handlers that take

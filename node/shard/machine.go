@@ -29,6 +29,7 @@ type machine struct {
 	sending  sending
 
 	turn     sync.Mutex // held during Apply, Query, Flush and Reload
+	released bool       // close was called; guarded by turn
 	watchers []*watcher // guarded by turn
 
 	mu       sync.Mutex
@@ -143,6 +144,9 @@ func (m *machine) flush() error {
 func (m *machine) query(calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 	m.turn.Lock()
 	defer m.turn.Unlock()
+	if m.released {
+		return nil, fsm.Applied{}, fsm.ErrClosed
+	}
 	results, applied, err := m.Query(calls)
 	if err != nil {
 		return nil, fsm.Applied{}, fmt.Errorf("query: %w", err)
@@ -154,6 +158,7 @@ func (m *machine) query(calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 func (m *machine) close() error {
 	m.turn.Lock()
 	defer m.turn.Unlock()
+	m.released = true
 	return errors.Join(m.Flush(), m.Close())
 }
 

@@ -29,6 +29,11 @@ func (g *Group) Query(ctx context.Context, calls []fsm.Call) ([]fsm.Result, fsm.
 	if err := g.sync(ctx); err != nil {
 		return nil, fsm.Applied{}, err
 	}
+	return g.ReadLocal(calls)
+}
+
+// ReadLocal answers read-only calls from what this replica has applied, which may be stale.
+func (g *Group) ReadLocal(calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 	if g.cfg.Registry.Point(calls) {
 		return g.machine.query(calls)
 	}

@@ -110,5 +110,6 @@ func respond(r *pb.OpResult, m proto.Message, err error) {
 }
 
 func fail(r *pb.OpResult, err error) {
-	r.Code, r.Message = uint32(serve.KindOf(err).FrameCode()), err.Error()
+	k := serve.KindOf(err)
+	r.Code, r.Message, r.Reason, r.Holder = uint32(k.FrameCode()), err.Error(), k.Reason, serve.HolderOf(err)
 }

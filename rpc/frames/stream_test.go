@@ -151,6 +151,9 @@ func (l leading) Watch(func(uint64, fsm.Time, []fsm.Event)) func() {
 func (l leading) Query(context.Context, []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 	return nil, fsm.Applied{}, fsm.ErrNotLeader
 }
+func (l leading) ReadLocal([]fsm.Call) ([]fsm.Result, fsm.Applied, error) {
+	return nil, fsm.Applied{}, fsm.ErrClosed
+}
 func (l leading) Overloaded() bool { return l.busy }
 
 func (l leading) ProposeAsync(f *fsm.Frame, done func(fsm.FrameOutcome, error)) error {

@@ -35,6 +35,8 @@ type Caller struct {
 	ID uint64
 	// Named reports whether the request may be repeated. Propose then returns the first result.
 	Named bool
+	// Repeated reports whether the idempotency key was seen before.
+	Repeated bool
 	// Propose executes one call in a group.
 	Propose func(ctx context.Context, group uint32, p CallID, call fsm.Call) (fsm.FrameOutcome, error)
 
@@ -54,7 +56,20 @@ func (c Caller) Part(n Node, i int) Caller {
 // CallID identifies a call among those that a request sends to one group. Number starts at 1. Choice distinguishes
 // alternatives: of calls with the same number and different choices only the first is executed, and the others fail
 // with a conflict.
-type CallID struct{ Number, Choice uint64 }
+type CallID struct {
+	Number, Choice uint64
+	// Recall only fetches the result of an earlier execution by a named Caller. If there is none, the outcome is
+	// fsm.Expired.
+	Recall bool
+}
+
+// deadline returns the deadline for the call's frame. Shards look for an earlier result before they check it.
+func (id CallID) deadline(usual fsm.Time) fsm.Time {
+	if id.Recall {
+		return 1
+	}
+	return usual
+}
 
 // Who identifies a request. It is the same for retries, so that secrets can be derived from it. Requests with neither a
 // frame nor a key are never repeated.
@@ -131,7 +146,7 @@ func CallerOf(ctx context.Context, n Node, q proto.Message) (Caller, error) {
 		return Caller{}, fmt.Errorf("record the idempotency key: %w", err)
 	}
 	hash := xxh3.HashString128(key)
-	return Caller{ID: hash.Lo, Named: true, Propose: named(n, hash, fingerprint), key: key}, nil
+	return Caller{ID: hash.Lo, Named: true, Repeated: out.Replayed, Propose: named(n, hash, fingerprint), key: key}, nil
 }
 
 // named returns a function that proposes calls under a name. Results are kept for a day.
@@ -139,7 +154,7 @@ func named(n Node, name xxh3.Uint128, fingerprint uint64) func(context.Context, 
 	client := fsm.OneShot(name.Bytes())
 	return func(ctx context.Context, group uint32, id CallID, call fsm.Call) (fsm.FrameOutcome, error) {
 		return n.Propose(ctx, group, &fsm.Frame{
-			Client: client, Seq: id.Number, Deadline: n.Now(group) + fsm.Time(RequestTimeout.Milliseconds()),
+			Client: client, Seq: id.Number, Deadline: id.deadline(n.Now(group) + fsm.Time(RequestTimeout.Milliseconds())),
 			Retain: keyRetain, Fingerprint: fingerprint + id.Choice, Calls: []fsm.Call{call},
 		})
 	}
@@ -164,7 +179,7 @@ func Framed(n Node, w Who) Caller {
 			deadline += fsm.Time(RequestTimeout.Milliseconds())
 		}
 		return n.Propose(ctx, group, &fsm.Frame{
-			Client: client, Seq: id.Number, Fingerprint: id.Choice, Deadline: deadline, Calls: []fsm.Call{call},
+			Client: client, Seq: id.Number, Fingerprint: id.Choice, Deadline: id.deadline(deadline), Calls: []fsm.Call{call},
 		})
 	}}
 }

@@ -28,6 +28,8 @@ var (
 	Invalid        = Kind{codes.InvalidArgument, "INVALID", false}
 	NotFound       = Kind{codes.NotFound, "NOT_FOUND", false}
 	Conflict       = Kind{codes.Aborted, "CONFLICT", false}
+	LeaseLost      = Kind{codes.Aborted, "LEASE_LOST", false}
+	Duplicate      = Kind{codes.Aborted, "DUPLICATE", false}
 	Exhausted      = Kind{codes.ResourceExhausted, "EXHAUSTED", true}
 	Expired        = Kind{codes.DeadlineExceeded, "EXPIRED", true}
 	Overloaded     = Kind{codes.ResourceExhausted, "OVERLOADED", true}
@@ -46,13 +48,25 @@ var kinds = map[fsm.Code]Kind{
 type kindError struct {
 	kind    Kind
 	message string
+	holder  string
 }
 
 func (e *kindError) Error() string { return e.message }
 
 // Errorf returns an error of the given kind. Use it for errors without a code in package fsm.
 func Errorf(k Kind, format string, args ...any) error {
-	return &kindError{k, fmt.Sprintf(format, args...)}
+	return &kindError{kind: k, message: fmt.Sprintf(format, args...)}
+}
+
+// DuplicateOf returns the error for a unique key that holder has taken.
+func DuplicateOf(holder, message string) error { return &kindError{Duplicate, message, holder} }
+
+// HolderOf returns the holder in an error from DuplicateOf, or "".
+func HolderOf(err error) string {
+	if own, ok := errors.AsType[*kindError](err); ok {
+		return own.holder
+	}
+	return ""
 }
 
 // Invalidf returns the error for an invalid request.
@@ -144,6 +158,9 @@ func StatusOf(err error) error {
 	info := &errdetails.ErrorInfo{Reason: k.Reason, Domain: "holdfast", Metadata: map[string]string{"retryable": "false"}}
 	if k.Retryable {
 		info.Metadata["retryable"] = "true"
+	}
+	if holder := HolderOf(err); holder != "" {
+		info.Metadata["holder"] = holder
 	}
 	s := status.New(k.Code, err.Error())
 	with, detailErr := s.WithDetails(info)

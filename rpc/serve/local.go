@@ -31,3 +31,21 @@ func (l Local) Invoke(ctx context.Context, method string, q, r any, _ ...grpc.Ca
 func (Local) NewStream(context.Context, *grpc.StreamDesc, string, ...grpc.CallOption) (grpc.ClientStream, error) {
 	return nil, status.Error(codes.Unimplemented, "streams are not available over REST: use gRPC")
 }
+
+// api is Env.API.
+type api struct{ Local }
+
+// Invoke implements grpc.ClientConnInterface.
+func (a api) Invoke(ctx context.Context, method string, q, r any, _ ...grpc.CallOption) error {
+	a.adding.RLock()
+	o := a.methods[method]
+	a.adding.RUnlock()
+	if o == nil {
+		return noMethod(method)
+	}
+	answer, err := o.call(metadata.NewIncomingContext(context.WithValue(ctx, whoKey{}, nil), nil), q.(proto.Message))
+	if err == nil {
+		proto.Merge(r.(proto.Message), answer)
+	}
+	return err
+}

@@ -52,6 +52,11 @@ type Node interface {
 	AskAny(ctx context.Context, topic string, request []byte) (answer []byte, ok bool)
 	// HandleGather sets the function that answers requests for a topic. Topics start with the name of the data type.
 	HandleGather(topic string, answer func(request []byte) ([]byte, error))
+	// AskLeader sends a request to the node that leads a group, which may take its time. The request is repeated after
+	// fsm.ErrNotLeader and when the leader changes, until ctx ends.
+	AskLeader(ctx context.Context, group uint32, topic string, request []byte) ([]byte, error)
+	// HandleLeader sets the function that answers AskLeader for a topic.
+	HandleLeader(topic string, answer func(ctx context.Context, group uint32, request []byte) ([]byte, error))
 }
 
 // Replica is the replica of a group on this node.
@@ -69,6 +74,8 @@ type Replica interface {
 	Watch(f func(index uint64, at fsm.Time, events []fsm.Event)) (stop func())
 	// Query answers queries linearizably if this replica is the leader.
 	Query(ctx context.Context, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error)
+	// ReadLocal answers queries from what this replica has applied, which may be stale. It asks no other node.
+	ReadLocal(calls []fsm.Call) ([]fsm.Result, fsm.Applied, error)
 }
 
 // AllHaveLevel reports whether all members of the cluster have at least the given feature level.

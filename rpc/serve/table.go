@@ -22,6 +22,7 @@ type Table struct {
 	methods map[string]*operation // by full gRPC name: /package.Service/Method
 	types   map[uint32]*Operations
 	opened  []*Service
+	adding  sync.RWMutex // held by Add while it changes methods, which Env.API may already read
 }
 
 // operation is an Op with its data type.
@@ -47,6 +48,7 @@ type Operations struct {
 // Open opens the services of all data types.
 func Open(env Env, types ...Type) (*Table, error) {
 	t := &Table{node: env.Node, methods: make(map[string]*operation), types: make(map[uint32]*Operations)}
+	env.API = api{Local{t}}
 	for i := range types {
 		if err := t.Add(env, &types[i]); err != nil {
 			t.Close()
@@ -63,6 +65,8 @@ func (t *Table) Add(env Env, typ *Type) error {
 	if err != nil {
 		return fmt.Errorf("open %s: %w", typ.name(), err)
 	}
+	t.adding.Lock()
+	defer t.adding.Unlock()
 	t.opened = append(t.opened, s)
 	f := &Operations{Name: typ.State.Name, table: t, id: typ.State.ID, ops: make(map[uint32]*operation), names: make(map[uint32]string), batch: s.Batch}
 	for i := range typ.State.Ops {

@@ -73,6 +73,11 @@ type Env struct {
 	Seal *seal.Sealer
 	// Closing is closed when streams must end.
 	Closing <-chan struct{}
+	// Draining is closed before Closing, when long polls must end.
+	Draining <-chan struct{}
+	// API connects generated gRPC clients to the public operations of the other data types. Its calls are requests of their
+	// own, without the frame or idempotency key of the caller.
+	API grpc.ClientConnInterface
 	// Reserved reports whether routes of the node begin with a path segment, or may do so with other flags or in a later
 	// version. It must not be called before the first request.
 	Reserved func(segment string) bool
@@ -93,6 +98,8 @@ type Service struct {
 	HTTP map[string]func(http.ResponseWriter, *http.Request) error
 	// Protocol serves the Protocol of the type.
 	Protocol http.Handler
+	// Engine is for the servers of foreign protocols in this process. It is optional.
+	Engine any
 	// Site is optional. At most one data type has it.
 	Site    Site
 	Metrics []prometheus.Collector

@@ -5,6 +5,7 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"log/slog"
@@ -44,7 +45,7 @@ type Cluster struct {
 
 	t      testing.TB
 	types  []serve.Type
-	topics sync.Map // functions of HandleGather
+	topics sync.Map // functions of HandleGather and HandleLeader
 
 	mu      sync.Mutex
 	catalog *catalogtest.Shard
@@ -158,6 +159,25 @@ func (c *Cluster) Broadcast(ctx context.Context, topic string, request []byte) b
 }
 
 func (c *Cluster) AskAny(context.Context, string, []byte) ([]byte, bool) { return nil, false }
+
+func (c *Cluster) HandleLeader(topic string, answer func(context.Context, uint32, []byte) ([]byte, error)) {
+	c.topics.Store(topic, answer)
+}
+
+func (c *Cluster) AskLeader(ctx context.Context, group uint32, topic string, request []byte) ([]byte, error) {
+	f, _ := c.topics.Load(topic)
+	for {
+		if !c.Shards[group].Silent.Load() {
+			answer, err := f.(func(context.Context, uint32, []byte) ([]byte, error))(ctx, group, request)
+			if !errors.Is(err, fsm.ErrNotLeader) {
+				return answer, err
+			}
+		}
+		if serve.Sleep(ctx, 10*time.Millisecond) != nil {
+			return nil, fmt.Errorf("shard %d: %w", group, fsm.ErrNotLeader)
+		}
+	}
+}
 
 func (c *Cluster) ShardOf(key string) (uint32, bool) {
 	group, err := serve.ShardAt(c, serve.SlotOf(key))
@@ -280,6 +300,12 @@ func (r replica) Query(ctx context.Context, calls []fsm.Call) ([]fsm.Result, fsm
 	return r.s.query(calls)
 }
 
+func (r replica) ReadLocal(calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
+	r.s.mu.Lock()
+	defer r.s.mu.Unlock()
+	return r.s.read(calls)
+}
+
 func (s *Shard) propose(f *fsm.Frame) (fsm.FrameOutcome, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -327,6 +353,11 @@ func (s *Shard) query(calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.apply(&fsm.Entry{Kind: fsm.Nudge, Time: Now()})
+	return s.read(calls)
+}
+
+// read answers queries. The caller holds the cluster's mutex.
+func (s *Shard) read(calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 	if s.registry.Point(calls) {
 		return s.Machine.Query(calls)
 	}

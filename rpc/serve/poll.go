@@ -1,0 +1,26 @@
+package serve
+
+import (
+	"context"
+	"time"
+)
+
+// Extender implements LongPoll for the calls of a server.
+type Extender func(ctx context.Context, wait time.Duration) (context.Context, context.CancelFunc)
+
+type extenderKey struct{}
+
+// WithExtender returns the context for a call that may become a long poll.
+func WithExtender(ctx context.Context, e Extender) context.Context {
+	return context.WithValue(ctx, extenderKey{}, e)
+}
+
+// LongPoll adds wait to the time that the server allows for a call. The new context still ends when the caller leaves.
+// The call no longer counts as work, so the data type must limit the number of its long polls, and end them with
+// Env.Draining.
+func LongPoll(ctx context.Context, wait time.Duration) (context.Context, context.CancelFunc) {
+	if extend, ok := ctx.Value(extenderKey{}).(Extender); ok {
+		return extend(ctx, wait)
+	}
+	return context.WithTimeout(ctx, wait+RequestTimeout)
+}
