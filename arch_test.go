@@ -62,6 +62,7 @@ var layers = []layer{
 	{"rpc/webhook", nil, "a leaf: signed requests to other services, for any data type"},
 	{"rpc/links/", append([]string{"client/clientip", "fsm/links", "fsm/message", "rpc/links/", "rpc/pb/links"}, typeService...), "data types must not depend on each other"},
 	{"rpc/flags/", append([]string{"fsm/flags/", "rpc/flags/", "rpc/pb/flags", "rpc/webhook"}, typeService...), "data types must not depend on each other"},
+	{"rpc/queues/", append([]string{"fsm/queues", "fsm/message", "rpc/queues/", "rpc/pb/queues", "rpc/pb/queuestate"}, typeService...), "data types must not depend on each other"},
 	{"rpc/servetest", []string{"rpc", "rpc/serve", "rpc/holdfastpb", "rpc/seal", "fsm/", "storage/kv"}, "a cluster in memory for the tests of any data type"},
 	{"rpc/*", append([]string{"fsm/*", "rpc/pb/*"}, typeService...), "data types must not depend on each other"},
 	{"rpc/pb/", nil, "a leaf: generated code, and routing keys for the SDK and the server"},
