@@ -46,8 +46,9 @@ type NewTask struct {
 	ExpiresInMs    int64    `protobuf:"varint,15,opt,name=expires_in_ms,json=expiresInMs,proto3" json:"expires_in_ms,omitempty"`
 	TraceContext   []*Pair  `protobuf:"bytes,16,rep,name=trace_context,json=traceContext,proto3" json:"trace_context,omitempty"`
 	// Makes the task a beanstalk job, which has no timeout and no limit on attempts.
-	TtrMs         int64   `protobuf:"varint,17,opt,name=ttr_ms,json=ttrMs,proto3" json:"ttr_ms,omitempty"`
-	Origin        *Origin `protobuf:"bytes,18,opt,name=origin,proto3" json:"origin,omitempty"`
+	TtrMs         int64         `protobuf:"varint,17,opt,name=ttr_ms,json=ttrMs,proto3" json:"ttr_ms,omitempty"`
+	Origin        *Origin       `protobuf:"bytes,18,opt,name=origin,proto3" json:"origin,omitempty"`
+	Dependencies  *Dependencies `protobuf:"bytes,20,opt,name=dependencies,proto3" json:"dependencies,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -204,6 +205,13 @@ func (x *NewTask) GetTtrMs() int64 {
 func (x *NewTask) GetOrigin() *Origin {
 	if x != nil {
 		return x.Origin
+	}
+	return nil
+}
+
+func (x *NewTask) GetDependencies() *Dependencies {
+	if x != nil {
+		return x.Dependencies
 	}
 	return nil
 }
@@ -1512,8 +1520,9 @@ type TaskInfo struct {
 	Body   *Body                  `protobuf:"bytes,2,opt,name=body,proto3" json:"body,omitempty"`
 	Result []byte                 `protobuf:"bytes,3,opt,name=result,proto3" json:"result,omitempty"`
 	// Only the query for a single task sets these two. The time is that of the task's own timer; see Available.
-	NextDueAt     int64 `protobuf:"varint,4,opt,name=next_due_at,json=nextDueAt,proto3" json:"next_due_at,omitempty"`
-	Now           int64 `protobuf:"varint,5,opt,name=now,proto3" json:"now,omitempty"`
+	NextDueAt     int64     `protobuf:"varint,4,opt,name=next_due_at,json=nextDueAt,proto3" json:"next_due_at,omitempty"`
+	Now           int64     `protobuf:"varint,5,opt,name=now,proto3" json:"now,omitempty"`
+	Parents       []*Parent `protobuf:"bytes,10,rep,name=parents,proto3" json:"parents,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1581,6 +1590,13 @@ func (x *TaskInfo) GetNow() int64 {
 		return x.Now
 	}
 	return 0
+}
+
+func (x *TaskInfo) GetParents() []*Parent {
+	if x != nil {
+		return x.Parents
+	}
+	return nil
 }
 
 type TaskIDs struct {
@@ -2111,7 +2127,7 @@ var File_holdfast_queuestate_v1_ops_proto protoreflect.FileDescriptor
 
 const file_holdfast_queuestate_v1_ops_proto_rawDesc = "" +
 	"\n" +
-	" holdfast/queuestate/v1/ops.proto\x12\x16holdfast.queuestate.v1\x1a!holdfast/queuestate/v1/rows.proto\"\x86\x05\n" +
+	" holdfast/queuestate/v1/ops.proto\x12\x16holdfast.queuestate.v1\x1a)holdfast/queuestate/v1/dependencies.proto\x1a!holdfast/queuestate/v1/rows.proto\"\xd0\x05\n" +
 	"\aNewTask\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x12\n" +
 	"\x04type\x18\x02 \x01(\tR\x04type\x12\x18\n" +
@@ -2134,7 +2150,8 @@ const file_holdfast_queuestate_v1_ops_proto_rawDesc = "" +
 	"\rexpires_in_ms\x18\x0f \x01(\x03R\vexpiresInMs\x12A\n" +
 	"\rtrace_context\x18\x10 \x03(\v2\x1c.holdfast.queuestate.v1.PairR\ftraceContext\x12\x15\n" +
 	"\x06ttr_ms\x18\x11 \x01(\x03R\x05ttrMs\x126\n" +
-	"\x06origin\x18\x12 \x01(\v2\x1e.holdfast.queuestate.v1.OriginR\x06origin\"f\n" +
+	"\x06origin\x18\x12 \x01(\v2\x1e.holdfast.queuestate.v1.OriginR\x06origin\x12H\n" +
+	"\fdependencies\x18\x14 \x01(\v2$.holdfast.queuestate.v1.DependenciesR\fdependencies\"f\n" +
 	"\aEnqueue\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x125\n" +
 	"\x05tasks\x18\x02 \x03(\v2\x1f.holdfast.queuestate.v1.NewTaskR\x05tasks\x12\x0e\n" +
@@ -2233,13 +2250,15 @@ const file_holdfast_queuestate_v1_ops_proto_rawDesc = "" +
 	"\tlength_ms\x18\x04 \x01(\x03R\blengthMs\".\n" +
 	"\x06JobRef\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x0e\n" +
-	"\x02id\x18\x02 \x01(\x04R\x02id\"\xb8\x01\n" +
+	"\x02id\x18\x02 \x01(\x04R\x02id\"\xf2\x01\n" +
 	"\bTaskInfo\x120\n" +
 	"\x04task\x18\x01 \x01(\v2\x1c.holdfast.queuestate.v1.TaskR\x04task\x120\n" +
 	"\x04body\x18\x02 \x01(\v2\x1c.holdfast.queuestate.v1.BodyR\x04body\x12\x16\n" +
 	"\x06result\x18\x03 \x01(\fR\x06result\x12\x1e\n" +
 	"\vnext_due_at\x18\x04 \x01(\x03R\tnextDueAt\x12\x10\n" +
-	"\x03now\x18\x05 \x01(\x03R\x03now\"\x1b\n" +
+	"\x03now\x18\x05 \x01(\x03R\x03now\x128\n" +
+	"\aparents\x18\n" +
+	" \x03(\v2\x1e.holdfast.queuestate.v1.ParentR\aparents\"\x1b\n" +
 	"\aTaskIDs\x12\x10\n" +
 	"\x03ids\x18\x01 \x03(\x04R\x03ids\"\x85\x01\n" +
 	"\tListTasks\x12\x14\n" +
@@ -2325,48 +2344,52 @@ var file_holdfast_queuestate_v1_ops_proto_goTypes = []any{
 	(*Backoff)(nil),             // 31: holdfast.queuestate.v1.Backoff
 	(*Pair)(nil),                // 32: holdfast.queuestate.v1.Pair
 	(*Origin)(nil),              // 33: holdfast.queuestate.v1.Origin
-	(State)(0),                  // 34: holdfast.queuestate.v1.State
-	(*Settings)(nil),            // 35: holdfast.queuestate.v1.Settings
-	(*Task)(nil),                // 36: holdfast.queuestate.v1.Task
-	(*Body)(nil),                // 37: holdfast.queuestate.v1.Body
-	(*Filter)(nil),              // 38: holdfast.queuestate.v1.Filter
-	(*Queue)(nil),               // 39: holdfast.queuestate.v1.Queue
-	(*Events)(nil),              // 40: holdfast.queuestate.v1.Events
+	(*Dependencies)(nil),        // 34: holdfast.queuestate.v1.Dependencies
+	(State)(0),                  // 35: holdfast.queuestate.v1.State
+	(*Settings)(nil),            // 36: holdfast.queuestate.v1.Settings
+	(*Task)(nil),                // 37: holdfast.queuestate.v1.Task
+	(*Body)(nil),                // 38: holdfast.queuestate.v1.Body
+	(*Parent)(nil),              // 39: holdfast.queuestate.v1.Parent
+	(*Filter)(nil),              // 40: holdfast.queuestate.v1.Filter
+	(*Queue)(nil),               // 41: holdfast.queuestate.v1.Queue
+	(*Events)(nil),              // 42: holdfast.queuestate.v1.Events
 }
 var file_holdfast_queuestate_v1_ops_proto_depIdxs = []int32{
 	31, // 0: holdfast.queuestate.v1.NewTask.backoff:type_name -> holdfast.queuestate.v1.Backoff
 	32, // 1: holdfast.queuestate.v1.NewTask.requires:type_name -> holdfast.queuestate.v1.Pair
 	32, // 2: holdfast.queuestate.v1.NewTask.trace_context:type_name -> holdfast.queuestate.v1.Pair
 	33, // 3: holdfast.queuestate.v1.NewTask.origin:type_name -> holdfast.queuestate.v1.Origin
-	0,  // 4: holdfast.queuestate.v1.Enqueue.tasks:type_name -> holdfast.queuestate.v1.NewTask
-	3,  // 5: holdfast.queuestate.v1.EnqueueResults.results:type_name -> holdfast.queuestate.v1.Enqueued
-	34, // 6: holdfast.queuestate.v1.Enqueued.state:type_name -> holdfast.queuestate.v1.State
-	32, // 7: holdfast.queuestate.v1.Selector.labels:type_name -> holdfast.queuestate.v1.Pair
-	4,  // 8: holdfast.queuestate.v1.LeaseTasks.selector:type_name -> holdfast.queuestate.v1.Selector
-	7,  // 9: holdfast.queuestate.v1.Leased.grants:type_name -> holdfast.queuestate.v1.Grant
-	8,  // 10: holdfast.queuestate.v1.Leased.available:type_name -> holdfast.queuestate.v1.Available
-	9,  // 11: holdfast.queuestate.v1.Complete.token:type_name -> holdfast.queuestate.v1.Token
-	0,  // 12: holdfast.queuestate.v1.Complete.follow_ups:type_name -> holdfast.queuestate.v1.NewTask
-	9,  // 13: holdfast.queuestate.v1.Fail.token:type_name -> holdfast.queuestate.v1.Token
-	9,  // 14: holdfast.queuestate.v1.Extend.token:type_name -> holdfast.queuestate.v1.Token
-	9,  // 15: holdfast.queuestate.v1.Release.token:type_name -> holdfast.queuestate.v1.Token
-	34, // 16: holdfast.queuestate.v1.Outcome.state:type_name -> holdfast.queuestate.v1.State
-	35, // 17: holdfast.queuestate.v1.Configure.settings:type_name -> holdfast.queuestate.v1.Settings
-	30, // 18: holdfast.queuestate.v1.Configure.type_limits:type_name -> holdfast.queuestate.v1.Configure.TypeLimit
-	36, // 19: holdfast.queuestate.v1.TaskInfo.task:type_name -> holdfast.queuestate.v1.Task
-	37, // 20: holdfast.queuestate.v1.TaskInfo.body:type_name -> holdfast.queuestate.v1.Body
-	38, // 21: holdfast.queuestate.v1.ListTasks.filter:type_name -> holdfast.queuestate.v1.Filter
-	22, // 22: holdfast.queuestate.v1.TaskList.tasks:type_name -> holdfast.queuestate.v1.TaskInfo
-	39, // 23: holdfast.queuestate.v1.QueueInfo.queue:type_name -> holdfast.queuestate.v1.Queue
-	40, // 24: holdfast.queuestate.v1.QueueInfo.recent:type_name -> holdfast.queuestate.v1.Events
-	27, // 25: holdfast.queuestate.v1.QueueInfo.wait:type_name -> holdfast.queuestate.v1.Percentiles
-	27, // 26: holdfast.queuestate.v1.QueueInfo.run:type_name -> holdfast.queuestate.v1.Percentiles
-	26, // 27: holdfast.queuestate.v1.QueueList.queues:type_name -> holdfast.queuestate.v1.QueueInfo
-	28, // [28:28] is the sub-list for method output_type
-	28, // [28:28] is the sub-list for method input_type
-	28, // [28:28] is the sub-list for extension type_name
-	28, // [28:28] is the sub-list for extension extendee
-	0,  // [0:28] is the sub-list for field type_name
+	34, // 4: holdfast.queuestate.v1.NewTask.dependencies:type_name -> holdfast.queuestate.v1.Dependencies
+	0,  // 5: holdfast.queuestate.v1.Enqueue.tasks:type_name -> holdfast.queuestate.v1.NewTask
+	3,  // 6: holdfast.queuestate.v1.EnqueueResults.results:type_name -> holdfast.queuestate.v1.Enqueued
+	35, // 7: holdfast.queuestate.v1.Enqueued.state:type_name -> holdfast.queuestate.v1.State
+	32, // 8: holdfast.queuestate.v1.Selector.labels:type_name -> holdfast.queuestate.v1.Pair
+	4,  // 9: holdfast.queuestate.v1.LeaseTasks.selector:type_name -> holdfast.queuestate.v1.Selector
+	7,  // 10: holdfast.queuestate.v1.Leased.grants:type_name -> holdfast.queuestate.v1.Grant
+	8,  // 11: holdfast.queuestate.v1.Leased.available:type_name -> holdfast.queuestate.v1.Available
+	9,  // 12: holdfast.queuestate.v1.Complete.token:type_name -> holdfast.queuestate.v1.Token
+	0,  // 13: holdfast.queuestate.v1.Complete.follow_ups:type_name -> holdfast.queuestate.v1.NewTask
+	9,  // 14: holdfast.queuestate.v1.Fail.token:type_name -> holdfast.queuestate.v1.Token
+	9,  // 15: holdfast.queuestate.v1.Extend.token:type_name -> holdfast.queuestate.v1.Token
+	9,  // 16: holdfast.queuestate.v1.Release.token:type_name -> holdfast.queuestate.v1.Token
+	35, // 17: holdfast.queuestate.v1.Outcome.state:type_name -> holdfast.queuestate.v1.State
+	36, // 18: holdfast.queuestate.v1.Configure.settings:type_name -> holdfast.queuestate.v1.Settings
+	30, // 19: holdfast.queuestate.v1.Configure.type_limits:type_name -> holdfast.queuestate.v1.Configure.TypeLimit
+	37, // 20: holdfast.queuestate.v1.TaskInfo.task:type_name -> holdfast.queuestate.v1.Task
+	38, // 21: holdfast.queuestate.v1.TaskInfo.body:type_name -> holdfast.queuestate.v1.Body
+	39, // 22: holdfast.queuestate.v1.TaskInfo.parents:type_name -> holdfast.queuestate.v1.Parent
+	40, // 23: holdfast.queuestate.v1.ListTasks.filter:type_name -> holdfast.queuestate.v1.Filter
+	22, // 24: holdfast.queuestate.v1.TaskList.tasks:type_name -> holdfast.queuestate.v1.TaskInfo
+	41, // 25: holdfast.queuestate.v1.QueueInfo.queue:type_name -> holdfast.queuestate.v1.Queue
+	42, // 26: holdfast.queuestate.v1.QueueInfo.recent:type_name -> holdfast.queuestate.v1.Events
+	27, // 27: holdfast.queuestate.v1.QueueInfo.wait:type_name -> holdfast.queuestate.v1.Percentiles
+	27, // 28: holdfast.queuestate.v1.QueueInfo.run:type_name -> holdfast.queuestate.v1.Percentiles
+	26, // 29: holdfast.queuestate.v1.QueueList.queues:type_name -> holdfast.queuestate.v1.QueueInfo
+	30, // [30:30] is the sub-list for method output_type
+	30, // [30:30] is the sub-list for method input_type
+	30, // [30:30] is the sub-list for extension type_name
+	30, // [30:30] is the sub-list for extension extendee
+	0,  // [0:30] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_queuestate_v1_ops_proto_init() }
@@ -2374,6 +2397,7 @@ func file_holdfast_queuestate_v1_ops_proto_init() {
 	if File_holdfast_queuestate_v1_ops_proto != nil {
 		return
 	}
+	file_holdfast_queuestate_v1_dependencies_proto_init()
 	file_holdfast_queuestate_v1_rows_proto_init()
 	file_holdfast_queuestate_v1_ops_proto_msgTypes[11].OneofWrappers = []any{}
 	file_holdfast_queuestate_v1_ops_proto_msgTypes[14].OneofWrappers = []any{}

@@ -480,10 +480,14 @@ type Task struct {
 	// The delay of the enqueue or of the latest release.
 	DelayMs int64 `protobuf:"varint,31,opt,name=delay_ms,json=delayMs,proto3" json:"delay_ms,omitempty"`
 	// Numbers of expired leases, releases, deaths and manual retries.
-	Timeouts      uint32 `protobuf:"varint,32,opt,name=timeouts,proto3" json:"timeouts,omitempty"`
-	Releases      uint32 `protobuf:"varint,33,opt,name=releases,proto3" json:"releases,omitempty"`
-	Buries        uint32 `protobuf:"varint,34,opt,name=buries,proto3" json:"buries,omitempty"`
-	Kicks         uint32 `protobuf:"varint,35,opt,name=kicks,proto3" json:"kicks,omitempty"`
+	Timeouts uint32 `protobuf:"varint,32,opt,name=timeouts,proto3" json:"timeouts,omitempty"`
+	Releases uint32 `protobuf:"varint,33,opt,name=releases,proto3" json:"releases,omitempty"`
+	Buries   uint32 `protobuf:"varint,34,opt,name=buries,proto3" json:"buries,omitempty"`
+	Kicks    uint32 `protobuf:"varint,35,opt,name=kicks,proto3" json:"kicks,omitempty"`
+	// What the parents add to a TaskInfo, at most. It is 0 only if the task has no Dependencies row.
+	DependencyBytes uint32 `protobuf:"varint,40,opt,name=dependency_bytes,json=dependencyBytes,proto3" json:"dependency_bytes,omitempty"`
+	// Number of Subscriber rows.
+	Subscribers   uint32 `protobuf:"varint,41,opt,name=subscribers,proto3" json:"subscribers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -759,6 +763,20 @@ func (x *Task) GetBuries() uint32 {
 func (x *Task) GetKicks() uint32 {
 	if x != nil {
 		return x.Kicks
+	}
+	return 0
+}
+
+func (x *Task) GetDependencyBytes() uint32 {
+	if x != nil {
+		return x.DependencyBytes
+	}
+	return 0
+}
+
+func (x *Task) GetSubscribers() uint32 {
+	if x != nil {
+		return x.Subscribers
 	}
 	return 0
 }
@@ -2042,7 +2060,7 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"workflowId\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1a\n" +
 	"\bschedule\x18\x03 \x01(\tR\bschedule\x12#\n" +
-	"\roccurrence_at\x18\x04 \x01(\x03R\foccurrenceAt\"\x8a\t\n" +
+	"\roccurrence_at\x18\x04 \x01(\x03R\foccurrenceAt\"\xd7\t\n" +
 	"\x04Task\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x14\n" +
 	"\x05queue\x18\x02 \x01(\tR\x05queue\x12\x12\n" +
@@ -2085,7 +2103,9 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\btimeouts\x18  \x01(\rR\btimeouts\x12\x1a\n" +
 	"\breleases\x18! \x01(\rR\breleases\x12\x16\n" +
 	"\x06buries\x18\" \x01(\rR\x06buries\x12\x14\n" +
-	"\x05kicks\x18# \x01(\rR\x05kicks\"\x92\x01\n" +
+	"\x05kicks\x18# \x01(\rR\x05kicks\x12)\n" +
+	"\x10dependency_bytes\x18( \x01(\rR\x0fdependencyBytes\x12 \n" +
+	"\vsubscribers\x18) \x01(\rR\vsubscribers\"\x92\x01\n" +
 	"\x05Lease\x12\x16\n" +
 	"\x06secret\x18\x01 \x01(\fR\x06secret\x12\x16\n" +
 	"\x06worker\x18\x02 \x01(\tR\x06worker\x12\x1d\n" +

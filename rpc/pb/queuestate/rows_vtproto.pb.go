@@ -211,6 +211,20 @@ func (m *Task) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.Subscribers != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Subscribers))
+		i--
+		dAtA[i] = 0x2
+		i--
+		dAtA[i] = 0xc8
+	}
+	if m.DependencyBytes != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.DependencyBytes))
+		i--
+		dAtA[i] = 0x2
+		i--
+		dAtA[i] = 0xc0
+	}
 	if m.Kicks != 0 {
 		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Kicks))
 		i--
@@ -1807,6 +1821,12 @@ func (m *Task) SizeVT() (n int) {
 	}
 	if m.Kicks != 0 {
 		n += 2 + protohelpers.SizeOfVarint(uint64(m.Kicks))
+	}
+	if m.DependencyBytes != 0 {
+		n += 2 + protohelpers.SizeOfVarint(uint64(m.DependencyBytes))
+	}
+	if m.Subscribers != 0 {
+		n += 2 + protohelpers.SizeOfVarint(uint64(m.Subscribers))
 	}
 	n += len(m.unknownFields)
 	return n
@@ -3517,6 +3537,44 @@ func (m *Task) UnmarshalVT(dAtA []byte) error {
 				b := dAtA[iNdEx]
 				iNdEx++
 				m.Kicks |= uint32(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+		case 40:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field DependencyBytes", wireType)
+			}
+			m.DependencyBytes = 0
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				m.DependencyBytes |= uint32(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+		case 41:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field Subscribers", wireType)
+			}
+			m.Subscribers = 0
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				m.Subscribers |= uint32(b&0x7F) << shift
 				if b < 0x80 {
 					break
 				}
