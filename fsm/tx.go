@@ -15,6 +15,13 @@ type Row interface {
 	Append(dst []byte) []byte
 }
 
+// SizedRow is a Row that knows the size of its encoding. The cache counts it from the moment it is created. Other rows
+// count as small until they are first written.
+type SizedRow interface {
+	Row
+	Size() int
+}
+
 // Tx gives a command access to the state of its data type. Keys are relative to the type. For each key, use either Row,
 // PutRow and DeleteRow, or Get, Set and Delete, but never both.
 type Tx struct {
@@ -189,7 +196,7 @@ type rowCache struct {
 type cachedRow struct {
 	key        string
 	row        Row // nil: the key is known to have no row
-	size       int // size of the encoding when the row was last read or written
+	size       int // size of the encoding when the row was created, or last read or written
 	generation uint64
 	dirty      bool
 	frozen     bool
@@ -246,7 +253,12 @@ func (c *rowCache) keep(key []byte, row Row, size int) {
 func (c *rowCache) put(key []byte, row Row) {
 	r := c.own(key)
 	if r == nil {
-		r = c.add(key, row, 0)
+		r = c.add(key, nil, 0)
+	}
+	if r.row == nil {
+		if sized, ok := row.(SizedRow); ok {
+			c.resize(r, sized.Size())
+		}
 	}
 	r.row = row
 	if !r.dirty {
@@ -307,6 +319,10 @@ func (c *rowCache) write(r *cachedRow, w kv.Writer) {
 		w.Set([]byte(r.key), c.buf)
 		size = len(c.buf)
 	}
+	c.resize(r, size)
+}
+
+func (c *rowCache) resize(r *cachedRow, size int) {
 	if r.generation == c.generation {
 		c.bytes += size - r.size
 	}

@@ -37,6 +37,9 @@ func (b body[T, P]) Append(dst []byte) []byte {
 	return dst
 }
 
+// Size implements fsm.SizedRow.
+func (b body[T, P]) Size() int { return b.m.SizeVT() }
+
 // Decode returns an error for unknown fields. If a replica ignored them, its state would differ from that of newer
 // replicas.
 func (b *body[T, P]) Decode(raw []byte) error {

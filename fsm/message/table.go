@@ -1,6 +1,8 @@
 package message
 
 import (
+	"bytes"
+
 	"google.golang.org/protobuf/proto"
 
 	"github.com/holdfastdb/holdfast/fsm"
@@ -21,12 +23,20 @@ type Reader interface {
 	Iter(lower, upper []byte) (kv.Iterator, error)
 }
 
-func (t Table[T, P]) key(k string) []byte { return append([]byte{t.Prefix}, k...) }
+// ReadRow calls r.Row. Unlike a call through the interface, it lets key stay on the caller's stack.
+func ReadRow(r Reader, key []byte, decode func([]byte) (fsm.Row, error)) (fsm.Row, error) {
+	if tx, ok := r.(*fsm.Tx); ok {
+		return tx.Row(key, decode)
+	}
+	return r.Row(bytes.Clone(key), decode)
+}
+
+func (t Table[T, P]) key(k string) []byte { return append(append(make([]byte, 0, 64), t.Prefix), k...) }
 
 // Get returns a copy of the row with key k, or nil if there is none or it has expired. To change the row, pass the
 // changed copy to Put.
 func (t Table[T, P]) Get(r Reader, k string) (P, error) {
-	row, err := r.Row(t.key(k), decode[T, P])
+	row, err := ReadRow(r, t.key(k), decode[T, P])
 	if err != nil || row == nil {
 		return nil, err
 	}
@@ -62,9 +72,9 @@ func (t Table[T, P]) Put(tx *fsm.Tx, k string, m P) {
 }
 
 // Borrow is like Get, but returns the stored row itself, even if it has expired. An operation that changes the row must
-// also pass it to Keep.
-func (t Table[T, P]) Borrow(tx *fsm.Tx, k string) (P, error) {
-	row, err := tx.Row(t.key(k), decode[T, P])
+// also pass it to Keep, and a query must not change it.
+func (t Table[T, P]) Borrow(r Reader, k string) (P, error) {
+	row, err := ReadRow(r, t.key(k), decode[T, P])
 	if err != nil || row == nil {
 		return nil, err
 	}

@@ -4,6 +4,13 @@
 // change of a task's state goes through queue.move, which keeps the ordered sets, the counts and the timeline in step.
 package queues
 
+import (
+	"fmt"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+)
+
 // TypeID is the number of the data type.
 const TypeID = 4
 
@@ -53,3 +60,51 @@ const (
 
 	day = 24 * 3600 * 1000
 )
+
+// Type returns the data type.
+func Type() fsm.Type {
+	ops := []fsm.Op{
+		message.Command(OpEnqueue, "enqueue", enqueue),
+		message.Command(OpEnqueueBatch, "enqueue_batch", enqueueBatch),
+		message.Command(OpLease, "lease", lease),
+		message.Command(OpComplete, "complete", complete),
+		message.Command(OpFail, "fail", fail),
+		message.Command(OpExtend, "extend", extend),
+		message.Command(OpRelease, "release", release),
+		message.Command(OpCancel, "cancel", onTask((*queue).cancel)),
+		message.Command(OpRetry, "retry", onTask((*queue).retry)),
+		message.Command(OpDeleteTask, "delete_task", onTask((*queue).delete)),
+		message.Command(OpAdvance, "advance", advance),
+		message.Command(OpConfigure, "configure", configure),
+		message.Command(OpPause, "pause", pause),
+		message.Command(OpDeleteQueue, "delete_queue", deleteQueue),
+		message.Command(OpStartJob, "start_job", startJob),
+		message.Command(OpStopJob, "stop_job", stopJob),
+		message.Query(OpGetTask, "get_task", getTask),
+		message.Query(OpGetLeased, "get_leased", getLeased),
+		message.Query(OpAvailable, "available", getAvailable),
+		message.Query(OpGetQueue, "get_queue", getQueue),
+		message.Scan(OpListQueues, "list_queues", listQueues),
+		message.Scan(OpListTasks, "list_tasks", listTasks), // as a point query, it would hold up commands
+		message.Query(OpGetJob, "get_job", getJob),
+	}
+	for i := range ops {
+		ops[i] = ops[i].Since(3)
+	}
+	return fsm.Type{ID: TypeID, Name: "queues", Ops: ops, Sweep: sweep}
+}
+
+// keyHeader is the length of the table byte and the slot.
+const keyHeader = 3
+
+func sweep(tx *fsm.Tx, key []byte) error {
+	switch key[0] {
+	case queueRows.Prefix:
+		return sweepQueue(tx, string(key[keyHeader:]))
+	case uniques.Prefix:
+		return uniques.Sweep(tx, key)
+	case jobs.Prefix:
+		return jobs.Sweep(tx, key)
+	}
+	return fmt.Errorf("%w: table %d in the expiry index", fsm.ErrCorrupt, key[0])
+}

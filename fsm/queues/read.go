@@ -1,0 +1,197 @@
+package queues
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/queues/ordered"
+	state "github.com/holdfastdb/holdfast/rpc/pb/queuestate"
+)
+
+// maxExamined bounds the tasks that are read for one page of a list.
+const maxExamined = 5000
+
+// taskInfo returns a task with its body and result.
+func taskInfo(r message.Reader, t *state.Task) (info *state.TaskInfo, err error) {
+	info = &state.TaskInfo{Task: t}
+	if info.Body, err = bodyOf(r, t); err != nil || t.ResultBytes == 0 {
+		return info, err
+	}
+	result, err := results.Borrow(r, idKey(t.Id))
+	info.Result = result.GetResult()
+	return info, err
+}
+
+func bodyOf(r message.Reader, t *state.Task) (*state.Body, error) {
+	if t.BodyBytes == 0 {
+		return &state.Body{}, nil
+	}
+	return bodies.Borrow(r, idKey(t.Id))
+}
+
+func getTask(v *fsm.View, c *state.TaskRef) (*state.TaskInfo, error) {
+	q, t, err := openTask(v, c.Id, c.Queue)
+	if err != nil {
+		return nil, err
+	}
+	info, err := taskInfo(v, t)
+	if err != nil {
+		return nil, err
+	}
+	info.Now = q.now
+	for _, e := range entriesOf(t) {
+		if slices.Contains(timerSets[:], e.kind) {
+			info.NextDueAt = earlier(info.NextDueAt, q.dueAt(e))
+		}
+	}
+	return info, nil
+}
+
+func getLeased(v *fsm.View, c *state.TaskIDs) (*state.TaskList, error) {
+	r := &state.TaskList{Now: int64(v.Now())}
+	for _, id := range c.Ids {
+		t, err := tasks.Borrow(v, idKey(id))
+		if err != nil {
+			return nil, err
+		}
+		if t == nil {
+			continue
+		}
+		body, err := bodyOf(v, t)
+		if err != nil {
+			return nil, err
+		}
+		r.Tasks = append(r.Tasks, &state.TaskInfo{Task: t, Body: body})
+	}
+	return r, nil
+}
+
+func getAvailable(v *fsm.View, s *state.Selector) (*state.Available, error) {
+	q, err := openQueue(v, s.Queue)
+	if err != nil {
+		return nil, err
+	}
+	return q.available(s)
+}
+
+func getQueue(v *fsm.View, c *state.QueueRef) (*state.QueueInfo, error) {
+	q, err := openQueue(v, c.Queue)
+	if err != nil {
+		return nil, err
+	}
+	return q.info()
+}
+
+func pageSize(limit uint32) int { return int(min(cmp.Or(limit, MaxTasks), MaxTasks)) }
+
+// listQueues reads the names of all queues in the shard, because their rows are sorted by slot.
+func listQueues(v *fsm.View, c *state.ListQueues) (*state.QueueList, error) {
+	it, err := v.Iter([]byte{queueRows.Prefix}, []byte{queueRows.Prefix + 1})
+	if err != nil {
+		return nil, err
+	}
+	defer it.Close()
+	r, limit := &state.QueueList{}, pageSize(c.Limit)
+	var names []string
+	for it.Next() {
+		if name := string(it.Key()[keyHeader:]); name > c.After && strings.HasPrefix(name, c.Prefix) {
+			i, _ := slices.BinarySearch(names, name)
+			if names = slices.Insert(names, i, name); len(names) > limit {
+				names, r.More = names[:limit], true
+			}
+		}
+	}
+	for _, name := range names {
+		info, err := getQueue(v, &state.QueueRef{Queue: name})
+		if err != nil {
+			return nil, err
+		}
+		info.Queue.Types = nil
+		r.Queues = append(r.Queues, info)
+	}
+	return r, it.Err()
+}
+
+// checkFilter returns f, or an empty filter for nil.
+func checkFilter(f *state.Filter) (*state.Filter, error) {
+	if s := int(f.GetState()); s < 0 || s >= numStates {
+		return nil, fsm.Errorf(fsm.Invalid, "unknown state %d", s)
+	}
+	return cmp.Or(f, &state.Filter{}), nil
+}
+
+func matches(f *state.Filter, t *state.Task) bool {
+	return (f.State == state.State_NONE || f.State == t.State) &&
+		(f.Type == "" || f.Type == t.Type) &&
+		(f.Group == "" || f.Group == t.Group) &&
+		strings.Contains(t.Error, f.ErrorContains) &&
+		t.CreatedAt > f.CreatedAfter && (f.CreatedBefore == 0 || t.CreatedAt < f.CreatedBefore)
+}
+
+// idsAfter returns the next ids of the tasks in a state, or in any state for NONE.
+func (q *queue) idsAfter(in state.State, after uint64, limit int) (ids []uint64, err error) {
+	for s, n := range q.Depth {
+		if n == 0 || in != state.State_NONE && int(in) != s {
+			continue
+		}
+		keys, err := q.set(setKind(s)).From(q.r, ordered.Key{ID: after + 1}, limit)
+		if err != nil {
+			return nil, err
+		}
+		for _, k := range keys {
+			ids = append(ids, k.ID)
+		}
+	}
+	slices.Sort(ids)
+	return ids[:min(len(ids), limit)], nil
+}
+
+func listTasks(v *fsm.View, c *state.ListTasks) (*state.TaskList, error) {
+	f, err := checkFilter(c.Filter)
+	if err != nil {
+		return nil, err
+	}
+	q, err := openQueue(v, c.Queue)
+	if err != nil {
+		return nil, err
+	}
+	ids, err := q.idsAfter(f.State, c.After, maxExamined+1)
+	if err != nil {
+		return nil, err
+	}
+	r, size := &state.TaskList{Now: q.now, Total: q.countMatches(f)}, 0
+	for i, id := range ids {
+		if i == maxExamined || len(r.Tasks) == pageSize(c.Limit) || size >= MaxBytes {
+			r.Next = ids[i-1]
+			break
+		}
+		t, err := q.task(id)
+		if err != nil {
+			return nil, err
+		}
+		if matches(f, t) {
+			info, err := taskInfo(v, t)
+			if err != nil {
+				return nil, err
+			}
+			r.Tasks = append(r.Tasks, info)
+			size += info.SizeVT()
+		}
+	}
+	r.NextDueAt, err = q.nextDue()
+	return r, err
+}
+
+// countMatches returns the number of matching tasks, or nil if it would have to read them.
+func (q *queue) countMatches(f *state.Filter) *uint32 {
+	switch {
+	case f.Group != "" || f.ErrorContains != "" || f.CreatedAfter != 0 || f.CreatedBefore != 0:
+		return nil
+	case f.Type != "":
+		return new(total(q.findType(f.Type).GetDepth(), f.State))
+	}
+	return new(total(q.Depth, f.State))
+}
