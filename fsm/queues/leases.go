@@ -27,8 +27,8 @@ func lease(tx *fsm.Tx, c *state.LeaseTasks) (*state.Leased, error) {
 }
 
 func (q *queue) lease(c *state.LeaseTasks) (grants []*state.Grant, err error) {
-	heads := q.heads(c.Selector)
-	for size := 0; len(grants) < int(min(c.Max, MaxTasks)) && size < MaxBytes; {
+	heads, maxBytes := q.heads(c.Selector), int(min(cmp.Or(c.MaxBytes, MaxBytes), MaxBytes))
+	for size := 0; len(grants) < int(min(c.Max, MaxTasks)) && size < maxBytes; {
 		t, err := q.nextReady(heads)
 		// A ready task can have expired if more timers are due than one command fires. The next commands catch up.
 		if t == nil || t.ExpiresAt != 0 && t.ExpiresAt <= q.now {

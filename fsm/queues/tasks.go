@@ -112,7 +112,7 @@ func onTask(act action) func(*fsm.Tx, *state.TaskRef) (*state.Outcome, error) {
 }
 
 func outcome(t *state.Task, err error) (*state.Outcome, error) {
-	o := &state.Outcome{Id: t.Id, State: t.State}
+	o := &state.Outcome{Id: t.Id, State: t.State, LeasedAt: t.Lease.GetStartedAt()}
 	if unfinished(t.State) {
 		o.RunAt = t.RunAt
 	}

@@ -5,9 +5,10 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/flags"
 	"github.com/holdfastdb/holdfast/rpc/limits"
 	"github.com/holdfastdb/holdfast/rpc/links"
+	"github.com/holdfastdb/holdfast/rpc/queues"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/sessions"
 )
 
 // Types lists the data types.
-var Types = []serve.Type{limits.Type, sessions.Type, links.Type, flags.Type}
+var Types = []serve.Type{limits.Type, sessions.Type, links.Type, flags.Type, queues.Type}

@@ -462,7 +462,9 @@ type LeaseTasks struct {
 	// Random, drawn by the proposing node.
 	Secret []byte `protobuf:"bytes,5,opt,name=secret,proto3" json:"secret,omitempty"`
 	// The policy from which the node took tokens. If the queue has another one, nothing is leased.
-	RatePolicy    string `protobuf:"bytes,6,opt,name=rate_policy,json=ratePolicy,proto3" json:"rate_policy,omitempty"`
+	RatePolicy string `protobuf:"bytes,6,opt,name=rate_policy,json=ratePolicy,proto3" json:"rate_policy,omitempty"`
+	// Lowers the size of tasks at which the lease ends.
+	MaxBytes      uint32 `protobuf:"varint,7,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -537,6 +539,13 @@ func (x *LeaseTasks) GetRatePolicy() string {
 		return x.RatePolicy
 	}
 	return ""
+}
+
+func (x *LeaseTasks) GetMaxBytes() uint32 {
+	if x != nil {
+		return x.MaxBytes
+	}
+	return 0
 }
 
 // Leased has no payloads, because results are stored in the client's window.
@@ -1186,8 +1195,10 @@ type Outcome struct {
 	Id    uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
 	State State                  `protobuf:"varint,2,opt,name=state,proto3,enum=holdfast.queuestate.v1.State" json:"state,omitempty"`
 	// Set if the task is unfinished.
-	RunAt         int64 `protobuf:"varint,3,opt,name=run_at,json=runAt,proto3" json:"run_at,omitempty"`
-	Repeated      bool  `protobuf:"varint,4,opt,name=repeated,proto3" json:"repeated,omitempty"`
+	RunAt    int64 `protobuf:"varint,3,opt,name=run_at,json=runAt,proto3" json:"run_at,omitempty"`
+	Repeated bool  `protobuf:"varint,4,opt,name=repeated,proto3" json:"repeated,omitempty"`
+	// The start of the latest lease.
+	LeasedAt      int64 `protobuf:"varint,5,opt,name=leased_at,json=leasedAt,proto3" json:"leased_at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1248,6 +1259,13 @@ func (x *Outcome) GetRepeated() bool {
 		return x.Repeated
 	}
 	return false
+}
+
+func (x *Outcome) GetLeasedAt() int64 {
+	if x != nil {
+		return x.LeasedAt
+	}
+	return 0
 }
 
 type QueueRef struct {
@@ -2166,7 +2184,7 @@ const file_holdfast_queuestate_v1_ops_proto_rawDesc = "" +
 	"\bSelector\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x14\n" +
 	"\x05types\x18\x02 \x03(\tR\x05types\x124\n" +
-	"\x06labels\x18\x03 \x03(\v2\x1c.holdfast.queuestate.v1.PairR\x06labels\"\xc8\x01\n" +
+	"\x06labels\x18\x03 \x03(\v2\x1c.holdfast.queuestate.v1.PairR\x06labels\"\xe5\x01\n" +
 	"\n" +
 	"LeaseTasks\x12<\n" +
 	"\bselector\x18\x01 \x01(\v2 .holdfast.queuestate.v1.SelectorR\bselector\x12\x16\n" +
@@ -2175,7 +2193,8 @@ const file_holdfast_queuestate_v1_ops_proto_rawDesc = "" +
 	"\blease_ms\x18\x04 \x01(\x03R\aleaseMs\x12\x16\n" +
 	"\x06secret\x18\x05 \x01(\fR\x06secret\x12\x1f\n" +
 	"\vrate_policy\x18\x06 \x01(\tR\n" +
-	"ratePolicy\"\x98\x01\n" +
+	"ratePolicy\x12\x1b\n" +
+	"\tmax_bytes\x18\a \x01(\rR\bmaxBytes\"\x98\x01\n" +
 	"\x06Leased\x125\n" +
 	"\x06grants\x18\x01 \x03(\v2\x1d.holdfast.queuestate.v1.GrantR\x06grants\x12\x16\n" +
 	"\x06secret\x18\x02 \x01(\fR\x06secret\x12?\n" +
@@ -2225,12 +2244,13 @@ const file_holdfast_queuestate_v1_ops_proto_rawDesc = "" +
 	"\aTaskRef\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x14\n" +
 	"\x05queue\x18\x02 \x01(\tR\x05queue\x12\x0e\n" +
-	"\x02by\x18\x03 \x01(\tR\x02by\"\x81\x01\n" +
+	"\x02by\x18\x03 \x01(\tR\x02by\"\x9e\x01\n" +
 	"\aOutcome\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x123\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x1d.holdfast.queuestate.v1.StateR\x05state\x12\x15\n" +
 	"\x06run_at\x18\x03 \x01(\x03R\x05runAt\x12\x1a\n" +
-	"\brepeated\x18\x04 \x01(\bR\brepeated\" \n" +
+	"\brepeated\x18\x04 \x01(\bR\brepeated\x12\x1b\n" +
+	"\tleased_at\x18\x05 \x01(\x03R\bleasedAt\" \n" +
 	"\bQueueRef\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\"\a\n" +
 	"\x05Empty\"\xef\x01\n" +

@@ -11,7 +11,7 @@ import (
 
 const (
 	// grace is how long woken workers have to lease their tasks, before others are woken for them.
-	grace = 25 * time.Millisecond
+	grace = 20 * time.Millisecond
 	// pause is the minimum time between two looks at a queue for the same filter.
 	pause = time.Millisecond
 	// A waiter takes a place in one line for each of its queues.

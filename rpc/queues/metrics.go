@@ -1,0 +1,122 @@
+package queues
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/holdfastdb/holdfast/fsm/queues"
+	state "github.com/holdfastdb/holdfast/rpc/pb/queuestate"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+const (
+	// namedQueues is the number of queues with a label of their own. The smaller ones share otherQueues.
+	namedQueues = 100
+	otherQueues = "other"
+	// scrapedQueues limits the queues of a shard that a scrape reads.
+	scrapedQueues = 10_000
+)
+
+func newRunTimes() *prometheus.HistogramVec {
+	return prometheus.NewHistogramVec(prometheus.HistogramOpts{
+		Name: "holdfast_queue_task_seconds", Help: "Time from the lease of a task until its worker reported to this node.",
+		Buckets: prometheus.ExponentialBuckets(0.004, 4, 12),
+	}, []string{"outcome"})
+}
+
+// observe records the run time if a command has ended an attempt.
+func (e *Engine) observe(op uint8, r *state.Outcome, d serve.Done) {
+	var outcome string
+	switch op {
+	case queues.OpComplete:
+		outcome = "completed"
+	case queues.OpFail:
+		outcome = "failed"
+	case queues.OpRelease:
+		outcome = "released"
+	}
+	if outcome != "" && r.LeasedAt != 0 && !d.Replayed && !r.Repeated {
+		e.runTimes.WithLabelValues(outcome).Observe(seconds(int64(d.At) - r.LeasedAt))
+	}
+}
+
+// collector reports the queues of the shards that this node leads, so the sum over all nodes counts each task once.
+type collector struct {
+	engine               *Engine
+	tasks, oldest, polls *prometheus.Desc
+}
+
+func newCollector(e *Engine) *collector {
+	return &collector{
+		engine: e,
+		tasks:  prometheus.NewDesc("holdfast_queue_tasks", "Tasks in the shards that this node leads.", []string{"queue", "state"}, nil),
+		oldest: prometheus.NewDesc("holdfast_queue_oldest_seconds", "How long the oldest ready task has waited.", []string{"queue"}, nil),
+		polls:  prometheus.NewDesc("holdfast_queue_long_polls", "Calls that wait for tasks at this node.", nil, nil),
+	}
+}
+
+// Describe implements prometheus.Collector.
+func (c *collector) Describe(ch chan<- *prometheus.Desc) {
+	ch <- c.tasks
+	ch <- c.oldest
+	ch <- c.polls
+}
+
+// sample has the gauges of a queue.
+type sample struct {
+	queue         string
+	depth         [len(stateNames)]float64
+	total, oldest float64
+}
+
+// Collect implements prometheus.Collector.
+func (c *collector) Collect(ch chan<- prometheus.Metric) {
+	ch <- prometheus.MustNewConstMetric(c.polls, prometheus.GaugeValue, float64(c.engine.polls.Load()))
+	var all []sample
+	for _, r := range c.engine.ledShards {
+		all = append(all, samplesOf(r)...)
+	}
+	slices.SortFunc(all, func(a, b sample) int { return cmp.Or(cmp.Compare(b.total, a.total), cmp.Compare(a.queue, b.queue)) })
+	var rest sample
+	for i := range all {
+		s := &all[i]
+		if i < namedQueues && s.queue != otherQueues {
+			c.report(ch, s)
+			continue
+		}
+		rest.queue, rest.oldest = otherQueues, max(rest.oldest, s.oldest)
+		for j, n := range s.depth {
+			rest.depth[j] += n
+		}
+	}
+	if rest.queue != "" {
+		c.report(ch, &rest)
+	}
+}
+
+func (c *collector) report(ch chan<- prometheus.Metric, s *sample) {
+	ch <- prometheus.MustNewConstMetric(c.oldest, prometheus.GaugeValue, s.oldest, s.queue)
+	for i := 1; i < len(stateNames); i++ {
+		ch <- prometheus.MustNewConstMetric(c.tasks, prometheus.GaugeValue, s.depth[i], s.queue, stateNames[i])
+	}
+}
+
+func samplesOf(r serve.Replica) (all []sample) {
+	for query, more := (&state.ListQueues{Limit: 1000}), true; more && len(all) < scrapedQueues; {
+		var page state.QueueList
+		if _, err := readLocal(r, queues.OpListQueues, query, &page); err != nil {
+			return nil // the replica is closing
+		}
+		for _, info := range page.Queues {
+			s := sample{queue: info.Queue.Name, oldest: oldestReady(info, int64(r.Now()))}
+			for i, n := range info.Queue.Depth {
+				s.depth[i], s.total = float64(n), s.total+float64(n)
+			}
+			all, query.After = append(all, s), s.queue
+		}
+		more = page.More
+	}
+	return all
+}

@@ -1,0 +1,83 @@
+// Package queues serves task queues. It validates requests, converts them to the commands of package fsm/queues, and lets
+// workers wait for tasks.
+package queues
+
+import (
+	"context"
+	"log/slog"
+	"slices"
+	"sync"
+	"sync/atomic"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	"github.com/holdfastdb/holdfast/fsm/queues"
+	"github.com/holdfastdb/holdfast/rpc/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/rpc/pb/queues"
+	"github.com/holdfastdb/holdfast/rpc/queues/restjson"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// Type declares the data type.
+var Type = serve.Type{
+	State: queues.Type(),
+	Services: []protoreflect.FullName{
+		"holdfast.queues.v1.Tasks",
+		"holdfast.queues.v1.Queues",
+	},
+	REST: []serve.Gateway{
+		serve.REST(pb.RegisterTasksHandlerClient, pb.NewTasksClient),
+		serve.REST(pb.RegisterQueuesHandlerClient, pb.NewQueuesClient),
+	},
+	JSON: restjson.Form{},
+	Open: open,
+}
+
+// level is the feature level of task queues.
+const level = 3
+
+// Engine is the service of task queues on a node.
+type Engine struct {
+	node     serve.Node
+	log      *slog.Logger
+	limits   holdfastpb.LimitsClient
+	draining <-chan struct{}
+	runTimes *prometheus.HistogramVec
+
+	ctx     context.Context // ends when the service is closed
+	work    sync.WaitGroup
+	duties  []duty
+	elected chan struct{} // asks for an early check of leadership
+	rooms   sync.Map      // of *waiters.Room, by the shards that this node leads
+	polls   atomic.Int64
+}
+
+// EngineOf returns the engine of a node, or nil if the node does not serve task queues.
+func EngineOf(local serve.Local) *Engine {
+	for _, s := range local.Services() {
+		if e, ok := s.Engine.(*Engine); ok {
+			return e
+		}
+	}
+	return nil
+}
+
+func open(env serve.Env) (*serve.Service, error) {
+	ctx, cancel := context.WithCancel(context.Background())
+	e := &Engine{
+		node: env.Node, log: env.Log, limits: holdfastpb.NewLimitsClient(env.API), draining: env.Draining,
+		runTimes: newRunTimes(), ctx: ctx, elected: make(chan struct{}, 1),
+	}
+	ops := slices.Concat(e.taskOps(), e.queueOps())
+	for i := range ops {
+		ops[i] = ops[i].Since(level)
+	}
+	e.node.HandleLeader(topicReady, e.serveReady)
+	e.lead(e.keepRoom)
+	e.work.Go(e.followLeadership)
+	return &serve.Service{Ops: ops, Engine: e, Metrics: []prometheus.Collector{e.runTimes, newCollector(e)}, Close: func() {
+		cancel()
+		e.work.Wait()
+	}}, nil
+}
