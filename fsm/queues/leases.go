@@ -39,7 +39,7 @@ func (q *queue) lease(c *state.LeaseTasks) (grants []*state.Grant, err error) {
 			return nil, err
 		}
 		grants = append(grants, g)
-		size += t.SizeVT() + int(t.BodyBytes)
+		size += t.SizeVT() + int(t.BodyBytes+t.DependencyBytes)
 	}
 	return grants, nil
 }
@@ -103,7 +103,10 @@ func complete(tx *fsm.Tx, c *state.Complete) (*state.Outcome, error) {
 	if t.ResultBytes = uint32(len(c.Result)); t.ResultBytes > 0 {
 		results.Keep(tx, idKey(t.Id), &state.Result{Result: c.Result})
 	}
-	return outcome(t, q.move(t, state.State_COMPLETED, change{event: state.Transition_COMPLETED, by: t.Lease.Worker}))
+	if err := q.move(t, state.State_COMPLETED, change{event: state.Transition_COMPLETED, by: t.Lease.Worker}); err != nil {
+		return nil, err
+	}
+	return outcome(t, q.followUp(c.FollowUps))
 }
 
 func fail(tx *fsm.Tx, c *state.Fail) (*state.Outcome, error) {

@@ -78,6 +78,9 @@ func (q *queue) move(t *state.Task, to state.State, c change) error {
 	if err := q.updateUnique(t, from, c.event); err != nil {
 		return err
 	}
+	if err := q.updateLinks(t, from); err != nil {
+		return err
+	}
 	return q.leaveGroup(t)
 }
 

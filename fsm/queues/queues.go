@@ -6,15 +6,20 @@ package queues
 
 import (
 	"fmt"
+	"slices"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/queues/outbox"
+	"github.com/holdfastdb/holdfast/fsm/queues/schedules"
+	"github.com/holdfastdb/holdfast/fsm/queues/workflows"
 )
 
 // TypeID is the number of the data type.
 const TypeID = 4
 
 // The numbers of the operations, with their messages in package queuestate. They are stored and must not change.
+// The packages outbox, workflows and schedules have more, from 30 to 49 and from 80 to 89.
 const (
 	OpEnqueue      = 1  // Enqueue with one task → Enqueued; a refusal is an error
 	OpEnqueueBatch = 2  // Enqueue → EnqueueResults
@@ -40,6 +45,8 @@ const (
 	OpListQueues = 68 // ListQueues → QueueList
 	OpListTasks  = 69 // ListTasks → TaskList
 	OpGetJob     = 70 // JobRef → Job
+	OpGetParent  = 82 // ParentRef → Parent
+	OpGetStates  = 83 // TaskIDs → TaskStates
 )
 
 // Defaults and limits. Replicas must agree on them, so a change needs a new feature level.
@@ -87,10 +94,13 @@ func Type() fsm.Type {
 		message.Scan(OpListQueues, "list_queues", listQueues),
 		message.Scan(OpListTasks, "list_tasks", listTasks), // as a point query, it would hold up commands
 		message.Query(OpGetJob, "get_job", getJob),
+		message.Query(OpGetParent, "get_parent", getParent),
+		message.Query(OpGetStates, "get_states", getStates),
 	}
 	for i := range ops {
 		ops[i] = ops[i].Since(3)
 	}
+	ops = slices.Concat(ops, outbox.Ops(receive), workflows.Ops(), schedules.Ops())
 	return fsm.Type{ID: TypeID, Name: "queues", Ops: ops, Sweep: sweep}
 }
 
@@ -103,6 +113,8 @@ func sweep(tx *fsm.Tx, key []byte) error {
 		return sweepQueue(tx, string(key[keyHeader:]))
 	case uniques.Prefix:
 		return uniques.Sweep(tx, key)
+	case workflows.Prefix:
+		return workflows.Sweep(tx, key)
 	case jobs.Prefix:
 		return jobs.Sweep(tx, key)
 	}

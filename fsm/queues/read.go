@@ -14,9 +14,12 @@ import (
 // maxExamined bounds the tasks that are read for one page of a list.
 const maxExamined = 5000
 
-// taskInfo returns a task with its body and result.
+// taskInfo returns a task with its parents, body and result.
 func taskInfo(r message.Reader, t *state.Task) (info *state.TaskInfo, err error) {
 	info = &state.TaskInfo{Task: t}
+	if info.Parents, err = parentsOf(r, t); err != nil {
+		return nil, err
+	}
 	if info.Body, err = bodyOf(r, t); err != nil || t.ResultBytes == 0 {
 		return info, err
 	}
@@ -64,7 +67,11 @@ func getLeased(v *fsm.View, c *state.TaskIDs) (*state.TaskList, error) {
 		if err != nil {
 			return nil, err
 		}
-		r.Tasks = append(r.Tasks, &state.TaskInfo{Task: t, Body: body})
+		parents, err := parentsOf(v, t)
+		if err != nil {
+			return nil, err
+		}
+		r.Tasks = append(r.Tasks, &state.TaskInfo{Task: t, Body: body, Parents: parents})
 	}
 	return r, nil
 }

@@ -105,6 +105,7 @@ type queue struct {
 	scope  string // slot, name and a zero byte: the start of the keys of sets, unique keys and jobs
 	exists bool
 	woken  bool
+	copied int // bytes of the outputs of parents
 }
 
 // openQueue returns a queue. If it does not exist, it is empty, and save creates it.

@@ -60,10 +60,13 @@ func (q *queue) add(n *state.NewTask, by string) (*state.Task, error) {
 	if err != nil {
 		return nil, err
 	}
-	return t, q.place(t, change{event: state.Transition_ENQUEUED, by: by})
+	if err := q.place(t, change{event: state.Transition_ENQUEUED, by: by}); err != nil || n.Dependencies == nil {
+		return t, err
+	}
+	return t, q.settle(t, n.Dependencies)
 }
 
-// newTask gives a task its id and stores its body. The caller must then move it. The task shares the slices and messages
+// newTask gives a task its id and stores its other rows. The caller must then move it. The task shares the slices and messages
 // in n, so they must not change.
 func (q *queue) newTask(n *state.NewTask) (*state.Task, error) {
 	id, err := nextID(q.tx, q.slot)
@@ -94,7 +97,10 @@ func (q *queue) newTask(n *state.NewTask) (*state.Task, error) {
 	if t.BodyBytes = uint32(body.SizeVT()); t.BodyBytes > 0 {
 		bodies.Keep(q.tx, idKey(id), body)
 	}
-	return t, nil
+	if n.Dependencies != nil {
+		err = q.link(t, n.Dependencies)
+	}
+	return t, err
 }
 
 // action changes a task on behalf of a caller, or refuses without any change.
@@ -140,6 +146,9 @@ func (q *queue) retry(t *state.Task, by string) error {
 		return nil
 	case finished(t.State):
 		if err := q.checkUnique(t.UniqueKey); err != nil {
+			return err
+		}
+		if err := q.checkParents(t); err != nil {
 			return err
 		}
 	}

@@ -638,7 +638,9 @@ type TaskStates_Entry struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	State State                  `protobuf:"varint,1,opt,name=state,proto3,enum=holdfast.queuestate.v1.State" json:"state,omitempty"`
 	// The id has been given to a task, which may be deleted by now.
-	Issued        bool `protobuf:"varint,2,opt,name=issued,proto3" json:"issued,omitempty"`
+	Issued bool `protobuf:"varint,2,opt,name=issued,proto3" json:"issued,omitempty"`
+	// See Dependencies.
+	Held          bool `protobuf:"varint,3,opt,name=held,proto3" json:"held,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -683,6 +685,13 @@ func (x *TaskStates_Entry) GetState() State {
 func (x *TaskStates_Entry) GetIssued() bool {
 	if x != nil {
 		return x.Issued
+	}
+	return false
+}
+
+func (x *TaskStates_Entry) GetHeld() bool {
+	if x != nil {
+		return x.Held
 	}
 	return false
 }
@@ -735,13 +744,14 @@ const file_holdfast_queuestate_v1_dependencies_proto_rawDesc = "" +
 	"\tParentRef\x12\x12\n" +
 	"\x04task\x18\x01 \x01(\x04R\x04task\x12\x14\n" +
 	"\x05queue\x18\x02 \x01(\tR\x05queue\x12\x16\n" +
-	"\x06parent\x18\x03 \x01(\x04R\x06parent\"\xa6\x01\n" +
+	"\x06parent\x18\x03 \x01(\x04R\x06parent\"\xba\x01\n" +
 	"\n" +
 	"TaskStates\x12B\n" +
-	"\aentries\x18\x01 \x03(\v2(.holdfast.queuestate.v1.TaskStates.EntryR\aentries\x1aT\n" +
+	"\aentries\x18\x01 \x03(\v2(.holdfast.queuestate.v1.TaskStates.EntryR\aentries\x1ah\n" +
 	"\x05Entry\x123\n" +
 	"\x05state\x18\x01 \x01(\x0e2\x1d.holdfast.queuestate.v1.StateR\x05state\x12\x16\n" +
-	"\x06issued\x18\x02 \x01(\bR\x06issuedB=Z;github.com/holdfastdb/holdfast/rpc/pb/queuestate;queuestateb\x06proto3"
+	"\x06issued\x18\x02 \x01(\bR\x06issued\x12\x12\n" +
+	"\x04held\x18\x03 \x01(\bR\x04heldB=Z;github.com/holdfastdb/holdfast/rpc/pb/queuestate;queuestateb\x06proto3"
 
 var (
 	file_holdfast_queuestate_v1_dependencies_proto_rawDescOnce sync.Once

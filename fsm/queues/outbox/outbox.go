@@ -1,0 +1,156 @@
+// Package outbox passes messages between slots, in order and exactly once.
+//
+// A command stores a message together with its other changes. The leader of the source reads it, delivers it with a
+// command to the target, and then acknowledges it. Any step may be repeated at any time, because the target never
+// forgets the number of the last message from each source.
+package outbox
+
+import (
+	"encoding/binary"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	pb "github.com/holdfastdb/holdfast/rpc/pb/queuestate"
+)
+
+// Numbers of the operations. They never change.
+const (
+	OpDeliver     = 30
+	OpAcknowledge = 31
+	OpRead        = 80
+	OpPending     = 81
+)
+
+// Event begins the event about a new message. The key of its channel follows.
+const Event = "\x00o"
+
+const (
+	maxMessages = 128       // of a delivery
+	maxBytes    = 192 << 10 // of a delivery with several messages
+	pageSize    = 10_000
+)
+
+var (
+	channels = message.Table[pb.Channel, *pb.Channel]{Prefix: 0xE0} // by source and target
+	messages = message.Table[pb.Message, *pb.Message]{Prefix: 0xE1} // by source, target and number
+	pending  = message.Table[pb.Cursor, *pb.Cursor]{Prefix: 0xE2}   // an empty row for each channel with messages
+	inboxes  = message.Table[pb.Cursor, *pb.Cursor]{Prefix: 0xE3}   // by target and source
+)
+
+func key(own, other uint32) string { return string(binary.BigEndian.AppendUint32(nil, own<<16|other)) }
+
+func messageKey(channel string, n uint64) string {
+	return string(binary.BigEndian.AppendUint64([]byte(channel), n))
+}
+
+// ChannelOf returns the source and the target for a key from an event or from OpPending.
+func ChannelOf(key string) *pb.Cursor {
+	n := binary.BigEndian.Uint32([]byte(key))
+	return &pb.Cursor{Source: n >> 16, Target: n & 0xFFFF}
+}
+
+// Receiver applies a message in its target slot. It cannot refuse the message: an error stops the replica.
+type Receiver func(tx *fsm.Tx, slot uint16, m *pb.Message) error
+
+// Ops returns the operations of the outbox.
+func Ops(receive Receiver) []fsm.Op {
+	return []fsm.Op{
+		message.Command(OpDeliver, "deliver", receive.deliver).Since(3),
+		message.Command(OpAcknowledge, "acknowledge", acknowledge).Since(3),
+		message.Query(OpRead, "read_outbox", read).Since(3),
+		message.Scan(OpPending, "pending_channels", listPending).Since(3),
+	}
+}
+
+// Send stores a copy of m for delivery. m must fit into a frame.
+func Send(tx *fsm.Tx, source, target uint16, m *pb.Message) error {
+	k := key(uint32(source), uint32(target))
+	c, err := channels.Borrow(tx, k)
+	if err != nil {
+		return err
+	}
+	if c == nil {
+		c = &pb.Channel{}
+	}
+	if c.Sent == c.Acknowledged { // otherwise the leader learns of the message from its next acknowledgment
+		pending.Keep(tx, k, &pb.Cursor{})
+		tx.Emit([]byte(Event + k))
+	}
+	c.Sent++
+	channels.Keep(tx, k, c)
+	messages.Put(tx, messageKey(k, c.Sent), m)
+	return nil
+}
+
+// read returns the oldest messages of a channel.
+func read(v *fsm.View, q *pb.Cursor) (*pb.Delivery, error) {
+	k := key(q.Source, q.Target)
+	c, err := channels.Get(v, k)
+	if err != nil {
+		return nil, err
+	}
+	q.Received = c.GetAcknowledged()
+	d, size := &pb.Delivery{After: q}, 0
+	for n := q.Received + 1; n <= c.GetSent() && len(d.Messages) < maxMessages; n++ {
+		m, err := messages.Get(v, messageKey(k, n))
+		if err != nil {
+			return nil, err
+		}
+		if size += m.SizeVT(); size > maxBytes && len(d.Messages) > 0 {
+			break
+		}
+		d.Messages = append(d.Messages, m)
+	}
+	return d, nil
+}
+
+// deliver applies the messages that the target has not received yet, and returns its new position.
+func (receive Receiver) deliver(tx *fsm.Tx, d *pb.Delivery) (*pb.Cursor, error) {
+	k := key(d.After.Target, d.After.Source)
+	inbox, err := inboxes.Borrow(tx, k)
+	if err != nil {
+		return nil, err
+	}
+	at := &pb.Cursor{Source: d.After.Source, Target: d.After.Target, Received: inbox.GetReceived()}
+	if d.After.Received > at.Received {
+		return nil, fsm.Errorf(fsm.Conflict, "slot %d is missing message %d of slot %d", at.Target, at.Received+1, at.Source)
+	}
+	for _, m := range d.Messages[min(at.Received-d.After.Received, uint64(len(d.Messages))):] {
+		if err := receive(tx, uint16(at.Target), m); err != nil {
+			return nil, err
+		}
+		at.Received++
+	}
+	inboxes.Keep(tx, k, &pb.Cursor{Received: at.Received})
+	return at, nil
+}
+
+// acknowledge deletes the messages that the target has received.
+func acknowledge(tx *fsm.Tx, q *pb.Cursor) (*pb.Channel, error) {
+	k := key(q.Source, q.Target)
+	c, err := channels.Borrow(tx, k)
+	if err != nil || c == nil {
+		return nil, err
+	}
+	for c.Acknowledged < min(q.Received, c.Sent) {
+		c.Acknowledged++
+		messages.Delete(tx, messageKey(k, c.Acknowledged))
+	}
+	if c.Acknowledged == c.Sent {
+		pending.Delete(tx, k)
+	}
+	channels.Keep(tx, k, c)
+	return c, nil
+}
+
+// listPending returns the keys of channels with messages.
+func listPending(v *fsm.View, q *pb.KeyPage) (*pb.KeyPage, error) {
+	page := &pb.KeyPage{}
+	err := pending.Each(v, string(q.After), func(k string, _ *pb.Cursor) bool {
+		if page.Keys = append(page.Keys, []byte(k)); len(page.Keys) == pageSize {
+			page.After = []byte(k)
+		}
+		return page.After == nil
+	})
+	return page, err
+}

@@ -1,0 +1,111 @@
+package queues
+
+import (
+	"encoding/binary"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/queues/outbox"
+	state "github.com/holdfastdb/holdfast/rpc/pb/queuestate"
+)
+
+// A step of a fan-out has at most this many notices and bytes. Only the notices of a completion can be large enough for
+// shorter steps. They are the last of their task, so fan-outs never overtake each other.
+const fanOutNotices, fanOutBytes = 32, 1 << 20
+
+var subscribers = message.Table[state.Subscriber, *state.Subscriber]{Prefix: 0xE7} // by task and number
+
+func itemKey(id uint64, i uint32) string {
+	return string(binary.BigEndian.AppendUint32([]byte(idKey(id)), i))
+}
+
+// subscribe sends s a notice now if the task is finished, and whenever it finishes or is retried. If the task does not
+// exist, s gets the notice missing.
+func subscribe(tx *fsm.Tx, id uint64, s *state.Subscriber, missing *state.Parent) error {
+	t, err := tasks.Borrow(tx, idKey(id))
+	if err != nil {
+		return err
+	}
+	if t == nil {
+		return notify(tx, s, missing)
+	}
+	if t.State != state.State_COMPLETED {
+		subscribers.Keep(tx, itemKey(id, t.Subscribers), s)
+		t.Subscribers++
+		tasks.Keep(tx, idKey(id), t)
+	}
+	if !finished(t.State) {
+		return nil
+	}
+	p, err := asParent(tx, t)
+	if err != nil {
+		return err
+	}
+	return notify(tx, s, p)
+}
+
+// asParent describes a task to its subscribers.
+func asParent(tx *fsm.Tx, t *state.Task) (*state.Parent, error) {
+	switch {
+	case !finished(t.State):
+		return &state.Parent{Id: t.Id}, nil
+	case t.State != state.State_COMPLETED:
+		return &state.Parent{Id: t.Id, State: t.State, Output: &state.Output{Error: t.Error}}, nil
+	}
+	r, err := results.Borrow(tx, idKey(t.Id))
+	return &state.Parent{Id: t.Id, State: t.State, Output: &state.Output{Result: r.GetResult()}}, err
+}
+
+func deletedParent(id uint64) *state.Parent {
+	return &state.Parent{Id: id, State: state.State_CANCELLED, Output: &state.Output{Error: "the task was deleted"}}
+}
+
+// notify uses the outbox even within a slot, so that a cascade of any length takes many small commands.
+func notify(tx *fsm.Tx, s *state.Subscriber, p *state.Parent) error {
+	target := uint16(s.Task)
+	if s.Workflow != "" {
+		target, p = slotOf(s.Workflow), &state.Parent{Id: p.Id, State: p.State}
+	}
+	return outbox.Send(tx, uint16(p.Id), target, &state.Message{Kind: &state.Message_Notice{Notice: &state.Notice{To: s, Parent: p}}})
+}
+
+// publish informs the subscribers of a task that has left the state from.
+func publish(tx *fsm.Tx, t *state.Task, from state.State) (err error) {
+	deleted := t.State == state.State_NONE
+	if t.Subscribers == 0 || !deleted && finished(from) == finished(t.State) {
+		return nil
+	}
+	f := &state.FanOut{Task: t.Id, To: t.Subscribers, Last: deleted || t.State == state.State_COMPLETED}
+	if !deleted {
+		if f.Parent, err = asParent(tx, t); err != nil {
+			return err
+		}
+	} else if !finished(from) {
+		f.Parent = deletedParent(t.Id)
+	}
+	if f.Last {
+		t.Subscribers = 0
+	}
+	return fanOut(tx, f)
+}
+
+// fanOut takes one step, and sends the rest of the work to its own slot.
+func fanOut(tx *fsm.Tx, f *state.FanOut) error {
+	for end := min(f.To, f.From+uint32(min(fanOutNotices, fanOutBytes/f.SizeVT()))); f.From < end; f.From++ {
+		k := itemKey(f.Task, f.From)
+		s, err := subscribers.Borrow(tx, k)
+		if err == nil && s != nil && f.Parent != nil {
+			err = notify(tx, s, f.Parent)
+		}
+		if err != nil {
+			return err
+		}
+		if f.Last {
+			subscribers.Delete(tx, k)
+		}
+	}
+	if f.From == f.To {
+		return nil
+	}
+	return outbox.Send(tx, uint16(f.Task), uint16(f.Task), &state.Message{Kind: &state.Message_FanOut{FanOut: f}})
+}

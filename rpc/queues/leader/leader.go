@@ -1,0 +1,139 @@
+// Package leader does the background work of a shard's leader: it delivers the outbox and fires schedules. Events and
+// timers drive it, so an idle shard costs nothing. Every step is safe if a deposed leader takes it, too.
+package leader
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"log/slog"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/queues/outbox"
+	"github.com/holdfastdb/holdfast/fsm/queues/schedules"
+	"github.com/holdfastdb/holdfast/rpc/codec"
+	pb "github.com/holdfastdb/holdfast/rpc/pb/queues"
+	state "github.com/holdfastdb/holdfast/rpc/pb/queuestate"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// Config is what the work needs from its node.
+type Config struct {
+	Node serve.Node
+	Log  *slog.Logger
+	// Do executes a command or query in the shard of a slot.
+	Do func(ctx context.Context, slot uint16, op uint8, q, r proto.Message) error
+}
+
+// term is the work for one shard during one period of leadership.
+type term struct {
+	Config
+	ctx       context.Context
+	shard     uint32
+	replica   serve.Replica
+	schedules *workQueue
+
+	mu       sync.Mutex
+	channels map[uint32]*workQueue // by target shard, so that a shard without a leader delays no other
+}
+
+// Run works for a shard until ctx ends.
+func (c Config) Run(ctx context.Context, shard uint32, r serve.Replica) {
+	t := &term{Config: c, ctx: ctx, shard: shard, replica: r, channels: make(map[uint32]*workQueue)}
+	t.schedules = newWorkQueue(ctx, t.fire)
+	scans := newWorkQueue(ctx, t.scan)
+	stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
+		if len(events) == 0 { // some were missed
+			scans.add("")
+		}
+		for _, e := range events {
+			if e.Type != pb.TypeID {
+				continue
+			}
+			if key, ok := bytes.CutPrefix(e.Body, []byte(outbox.Event)); ok {
+				t.addChannel(string(key))
+			} else if key, ok := bytes.CutPrefix(e.Body, []byte(schedules.Event)); ok {
+				t.schedules.add(string(key))
+			}
+		}
+	})
+	scans.add("")
+	scans.wait()
+	stop()
+	t.schedules.wait()
+	t.mu.Lock()
+	channels := t.channels
+	t.channels = nil
+	t.mu.Unlock()
+	for _, q := range channels {
+		q.wait()
+	}
+}
+
+// scan finds the work for which this node has seen no event.
+func (t *term) scan(ctx context.Context, _ string) (time.Duration, error) {
+	return done, errors.Join(
+		EachKey(ctx, t.Node, t.shard, outbox.OpPending, t.addChannel),
+		EachKey(ctx, t.Node, t.shard, schedules.OpKeys, t.schedules.add))
+}
+
+// EachKey calls f for the keys on all pages of a query.
+func EachKey(ctx context.Context, n serve.Node, shard uint32, op uint8, f func(key string)) error {
+	for after := []byte(nil); ; {
+		body, err := codec.Marshal(&state.KeyPage{After: after})
+		if err != nil {
+			return err
+		}
+		results, _, err := n.Query(ctx, shard, []fsm.Call{{Type: pb.TypeID, Op: op, Body: body}})
+		if err != nil {
+			return err
+		}
+		if err := results[0].Err(); err != nil {
+			return err
+		}
+		var page state.KeyPage
+		if err := page.UnmarshalVT(results[0].Body); err != nil {
+			return err
+		}
+		for _, key := range page.Keys {
+			f(string(key))
+		}
+		if after = page.After; len(after) == 0 {
+			return nil
+		}
+	}
+}
+
+func (t *term) addChannel(key string) {
+	target, _ := serve.ShardAt(t.Node, uint16(outbox.ChannelOf(key).Target)) // any queue can deliver to any shard
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.ctx.Err() != nil {
+		return
+	}
+	if t.channels[target] == nil {
+		t.channels[target] = newWorkQueue(t.ctx, t.deliver)
+	}
+	t.channels[target].add(key)
+}
+
+// deliver moves the oldest messages of a channel to their target.
+func (t *term) deliver(ctx context.Context, key string) (time.Duration, error) {
+	c := outbox.ChannelOf(key)
+	delivery, received, left := &state.Delivery{}, &state.Cursor{}, &state.Channel{}
+	if err := t.Do(ctx, uint16(c.Source), outbox.OpRead, c, delivery); err != nil || len(delivery.Messages) == 0 {
+		return done, err
+	}
+	if err := t.Do(ctx, uint16(c.Target), outbox.OpDeliver, delivery, received); err != nil {
+		t.Log.Debug("cannot deliver queue messages; will retry", "shard", t.shard, "target_slot", c.Target, "error", err)
+		return done, err
+	}
+	if err := t.Do(ctx, uint16(c.Source), outbox.OpAcknowledge, received, left); err != nil || left.Acknowledged == left.Sent {
+		return done, err
+	}
+	return 0, nil
+}
