@@ -21,6 +21,9 @@ func rateCheck(queue, policy string, weight uint32) *holdfastpb.CheckRequest {
 // errPolicy means that the rate policy of a queue was deleted, or changed so that it cannot limit a queue.
 var errPolicy = serve.Errorf(serve.Conflict, "the rate policy of the queue cannot be used")
 
+// peekLag is how far the time of a query can be behind. A token that Peek expects within it may already be there.
+const peekLag = 250 * time.Millisecond
+
 // tokens returns the number of tasks that the policy allows now. If that is 0, it also returns when to ask again.
 func (e *Engine) tokens(ctx context.Context, queue, policy string) (n uint32, again time.Duration, err error) {
 	const longest = 5 // seconds; no event reports that a policy has changed
@@ -37,7 +40,7 @@ func (e *Engine) tokens(ctx context.Context, queue, policy string) (n uint32, ag
 			return 0, 0, fmt.Errorf("%w: %q limits concurrency; use max_running for that", errPolicy, policy)
 		}
 		if !l.Shadow {
-			n = min(n, l.RemainingQuota+1) // Peek deducts the token for which it was asked
+			n = min(n, max(l.RemainingQuota, 1))
 		}
 	}
 	switch {
@@ -61,7 +64,10 @@ func (e *Engine) checkPolicy(ctx context.Context, queue, policy string) error {
 // leased tasks and returns the other tokens. After an error, the tasks may be unpaid and the caller must release them.
 func (e *Engine) Metered(ctx context.Context, queue, policy string, want uint32, lease func(paid uint32) (leased uint32, err error)) error {
 	for {
-		n, _, err := e.tokens(ctx, queue, policy)
+		n, again, err := e.tokens(ctx, queue, policy)
+		if again > 0 && again <= peekLag {
+			n = 1
+		}
 		if want = min(want, n); want == 0 {
 			return err
 		}
@@ -69,7 +75,7 @@ func (e *Engine) Metered(ctx context.Context, queue, policy string, want uint32,
 		if err != nil {
 			return serve.Errorf(serve.Unavailable, "reserve tokens of the rate policy: %v", err)
 		}
-		if !r.Check.Allowed { // another worker was faster
+		if !r.Check.Allowed {
 			want /= 2
 			continue
 		}

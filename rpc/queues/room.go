@@ -24,7 +24,7 @@ func (e *Engine) keepRoom(ctx context.Context, shard uint32, r serve.Replica) {
 		room := waiters.New(func(ctx context.Context, queue, filter string) (int, time.Duration) {
 			ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 			defer cancel()
-			n, again, err := e.look(ctx, r, queue, filter)
+			n, again, err := e.look(ctx, r, queue, filter, true)
 			if err != nil {
 				return 0, shortPatience
 			}
@@ -50,7 +50,8 @@ func (e *Engine) keepRoom(ctx context.Context, shard uint32, r serve.Replica) {
 }
 
 // look implements waiters.Look. It reads the replica's memory, because a linearizable read of an idle shard writes to the log.
-func (e *Engine) look(ctx context.Context, r serve.Replica, queue, filter string) (tasks int, again time.Duration, err error) {
+// If it is patient, it waits for a token that is due soon.
+func (e *Engine) look(ctx context.Context, r serve.Replica, queue, filter string, patient bool) (tasks int, again time.Duration, err error) {
 	selector := &state.Selector{Queue: queue}
 	if err := selector.UnmarshalVT([]byte(filter)); err != nil {
 		return 0, 0, err
@@ -66,6 +67,9 @@ func (e *Engine) look(ctx context.Context, r serve.Replica, queue, filter string
 			n, again, err := e.tokens(ctx, queue, a.RatePolicy)
 			if errors.Is(err, errPolicy) { // Lease reports it to the worker
 				return 1, 0, nil
+			}
+			if patient && again > 0 && again <= peekLag {
+				return 1, 0, serve.Sleep(ctx, again)
 			}
 			return int(min(n, a.Count)), again, err
 		case a.Count > 0 || a.NextDueAt == 0:
@@ -112,7 +116,7 @@ func (e *Engine) readyNow(ctx context.Context, shard uint32, q *state.Poll, filt
 	}
 	for _, queue := range q.Queues {
 		brief, cancel := context.WithTimeout(ctx, shortPatience/2)
-		n, _, err := e.look(brief, r, queue, filter)
+		n, _, err := e.look(brief, r, queue, filter, false)
 		// The shard of a rate policy may be down. That must not hide the other queues, so Lease has to find out.
 		if n > 0 || err != nil && brief.Err() != nil {
 			ready = append(ready, queue)
