@@ -174,6 +174,7 @@ func newTask(q *pb.NewTask) (*state.NewTask, error) {
 		ExpiresAt:      c.time("expires_at", q.ExpiresAt),
 		ExpiresInMs:    c.millis("expires_in", q.ExpiresIn, 0, century),
 		TraceContext:   c.pairs("trace_context", q.TraceContext, maxTrace),
+		Dependencies:   c.dependencies(q),
 	}
 	if q.Priority != nil {
 		t.Priority = *q.Priority

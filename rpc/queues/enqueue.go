@@ -34,15 +34,16 @@ func taskFor(queue string, q *pb.NewTask) (*state.NewTask, error) {
 	return t, nil
 }
 
-func (e *Engine) planEnqueue(q *pb.NewTask, by string) (serve.Step, error) {
+func (e *Engine) planEnqueue(q *pb.NewTask, w serve.Who, by string) (serve.Step, error) {
 	t, err := taskFor(q.Queue, q)
 	if err = cmp.Or(CheckName("queue", q.Queue), err); err != nil {
 		return serve.Step{}, err
 	}
 	command := &state.Enqueue{Queue: q.Queue, Tasks: []*state.NewTask{t}, By: by}
-	return stepTo(serve.SlotOf(q.Queue), queues.OpEnqueue, command, func(r *state.Enqueued, _ serve.Done) proto.Message {
+	s, err := stepTo(serve.SlotOf(q.Queue), queues.OpEnqueue, command, func(r *state.Enqueued, _ serve.Done) proto.Message {
 		return &pb.EnqueueResponse{TaskId: pb.ID(r.Id).String(), State: stateName(r.State)}
 	})
+	return e.checkParentsFirst(s, w, q, command, command.Tasks), err
 }
 
 // batch is a call of EnqueueBatch in progress.
@@ -103,16 +104,17 @@ func (b *batch) chunk() []*state.NewTask {
 	return b.tasks
 }
 
-func (e *Engine) planBatch(q *pb.EnqueueBatchRequest, _ serve.Who) (serve.Step, error) {
+func (e *Engine) planBatch(q *pb.EnqueueBatchRequest, w serve.Who) (serve.Step, error) {
 	b, err := newBatch(q, chunkTasks)
 	if err != nil {
 		return serve.Step{}, err
 	}
 	command := &state.Enqueue{Queue: q.Queue, Tasks: b.tasks, By: unnamed}
-	return stepTo(serve.SlotOf(q.Queue), queues.OpEnqueueBatch, command, func(r *state.EnqueueResults, _ serve.Done) proto.Message {
+	s, err := stepTo(serve.SlotOf(q.Queue), queues.OpEnqueueBatch, command, func(r *state.EnqueueResults, _ serve.Done) proto.Message {
 		b.record(r.Results)
 		return b.response
 	})
+	return e.checkParentsFirst(s, w, q, command, command.Tasks), err
 }
 
 func (e *Engine) enqueueBatch(ctx context.Context, q *pb.EnqueueBatchRequest) (*pb.EnqueueBatchResponse, error) {
@@ -122,6 +124,9 @@ func (e *Engine) enqueueBatch(ctx context.Context, q *pb.EnqueueBatchRequest) (*
 	}
 	c, err := serve.CallerOf(ctx, e.node, q)
 	if err != nil {
+		return nil, err
+	}
+	if err := e.markUnknown(ctx, foreignParents(serve.SlotOf(q.Queue), b.tasks), c.Repeated); err != nil {
 		return nil, err
 	}
 	for i := 0; len(b.tasks) > 0; i++ {

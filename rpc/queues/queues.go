@@ -15,6 +15,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/queues"
 	"github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/queues"
+	"github.com/holdfastdb/holdfast/rpc/queues/leader"
 	"github.com/holdfastdb/holdfast/rpc/queues/restjson"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -25,10 +26,14 @@ var Type = serve.Type{
 	Services: []protoreflect.FullName{
 		"holdfast.queues.v1.Tasks",
 		"holdfast.queues.v1.Queues",
+		"holdfast.queues.v1.Workflows",
+		"holdfast.queues.v1.Schedules",
 	},
 	REST: []serve.Gateway{
 		serve.REST(pb.RegisterTasksHandlerClient, pb.NewTasksClient),
 		serve.REST(pb.RegisterQueuesHandlerClient, pb.NewQueuesClient),
+		serve.REST(pb.RegisterWorkflowsHandlerClient, pb.NewWorkflowsClient),
+		serve.REST(pb.RegisterSchedulesHandlerClient, pb.NewSchedulesClient),
 	},
 	JSON: restjson.Form{},
 	Open: open,
@@ -69,12 +74,13 @@ func open(env serve.Env) (*serve.Service, error) {
 		node: env.Node, log: env.Log, limits: holdfastpb.NewLimitsClient(env.API), draining: env.Draining,
 		runTimes: newRunTimes(), ctx: ctx, elected: make(chan struct{}, 1),
 	}
-	ops := slices.Concat(e.taskOps(), e.queueOps())
+	ops := slices.Concat(e.taskOps(), e.queueOps(), e.workflowOps(), e.scheduleOps())
 	for i := range ops {
 		ops[i] = ops[i].Since(level)
 	}
 	e.node.HandleLeader(topicReady, e.serveReady)
 	e.lead(e.keepRoom)
+	e.lead(leader.Config{Node: e.node, Log: e.log, Do: e.Do}.Run)
 	e.work.Go(e.followLeadership)
 	return &serve.Service{Ops: ops, Engine: e, Metrics: []prometheus.Collector{e.runTimes, newCollector(e)}, Close: func() {
 		cancel()

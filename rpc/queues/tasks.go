@@ -40,9 +40,9 @@ func actor(ctx context.Context) string {
 }
 
 // attributed is like serve.Planned, for a command that records its caller in the timeline.
-func attributed[R, Q any, PR message.Of[R], PQ message.Of[Q]](e *Engine, method string, number uint8, plan func(q PQ, by string) (serve.Step, error)) serve.Op {
+func attributed[R, Q any, PR message.Of[R], PQ message.Of[Q]](e *Engine, method string, number uint8, plan func(q PQ, w serve.Who, by string) (serve.Step, error)) serve.Op {
 	plain := serve.Handled(method, 0, serve.Write, func(ctx context.Context, q PQ) (PR, error) {
-		s, err := plan(q, actor(ctx))
+		s, err := plan(q, serve.Who{}, actor(ctx))
 		if err != nil {
 			return nil, err
 		}
@@ -50,17 +50,18 @@ func attributed[R, Q any, PR message.Of[R], PQ message.Of[Q]](e *Engine, method 
 		r, _ := m.(PR)
 		return r, err
 	})
-	return serve.InFrames(plain, number, func(q PQ, _ serve.Who) (serve.Step, error) { return plan(q, unnamed) })
+	return serve.InFrames(plain, number, func(q PQ, w serve.Who) (serve.Step, error) { return plan(q, w, unnamed) })
 }
 
-func (e *Engine) planComplete(q *pb.CompleteRequest, _ serve.Who) (serve.Step, error) {
+func (e *Engine) planComplete(q *pb.CompleteRequest, w serve.Who) (serve.Step, error) {
 	var c checker
 	c.atMost("result", len(q.Result), maxPayload, "bytes")
-	command := &state.Complete{Result: q.Result, Token: c.token(q.TaskId, q.Queue, q.LeaseToken)}
+	command := &state.Complete{Result: q.Result, FollowUps: c.followUps(q), Token: c.token(q.TaskId, q.Queue, q.LeaseToken)}
 	if c.err != nil {
 		return serve.Step{}, c.err
 	}
-	return e.outcomeStep(command.Token.Id, queues.OpComplete, command)
+	s, err := e.outcomeStep(command.Token.Id, queues.OpComplete, command)
+	return e.checkParentsFirst(s, w, q, command, command.FollowUps), err
 }
 
 func (e *Engine) planFail(q *pb.FailRequest, _ serve.Who) (serve.Step, error) {
@@ -102,8 +103,8 @@ func taskRef(q *pb.TaskRequest, by string) (*state.TaskRef, error) {
 }
 
 // planAction returns the plan for a command that needs no lease.
-func (e *Engine) planAction(op uint8) func(*pb.TaskRequest, string) (serve.Step, error) {
-	return func(q *pb.TaskRequest, by string) (serve.Step, error) {
+func (e *Engine) planAction(op uint8) func(*pb.TaskRequest, serve.Who, string) (serve.Step, error) {
+	return func(q *pb.TaskRequest, _ serve.Who, by string) (serve.Step, error) {
 		ref, err := taskRef(q, by)
 		if err != nil {
 			return serve.Step{}, err

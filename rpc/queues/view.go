@@ -62,6 +62,9 @@ func taskOf(info *state.TaskInfo, now int64) *pb.Task {
 		r.LeaseExpiresAt, r.LeaseSeconds = timestamp(end), seconds(end-now)
 		r.TimeoutSecondsLeft = seconds(t.Lease.StartedAt + t.TimeoutMs - now)
 	}
+	for _, p := range info.Parents {
+		r.Dependencies = append(r.Dependencies, dependencyOf(p))
+	}
 	for _, x := range t.Timeline {
 		r.Timeline = append(r.Timeline, &pb.Transition{
 			At: timestamp(x.At), Event: strings.ToLower(x.Event.String()), State: stateName(x.State), By: x.By, Attempt: x.Attempt, Error: x.Error,

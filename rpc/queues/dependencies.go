@@ -1,0 +1,199 @@
+package queues
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/queues"
+	pb "github.com/holdfastdb/holdfast/rpc/pb/queues"
+	state "github.com/holdfastdb/holdfast/rpc/pb/queuestate"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+const (
+	maxParents, maxFollowUps = 1000, 1000
+	parallelQueries          = 16
+)
+
+func (c *checker) policy(what, name string) state.Dependencies_Policy {
+	switch name {
+	case "", "fail":
+	case "skip":
+		return state.Dependencies_SKIP
+	case "continue":
+		return state.Dependencies_CONTINUE
+	default:
+		c.failf("%s is %.40q: use fail, skip or continue", what, name)
+	}
+	return state.Dependencies_FAIL
+}
+
+// policies returns the dependencies of a task without its parents.
+func (c *checker) policies(q *pb.NewTask) *state.Dependencies {
+	c.atMost("depends_on", len(q.DependsOn), maxParents, "tasks")
+	return &state.Dependencies{OnFailure: c.policy("on_failure", q.OnFailure), OnUnknown: c.policy("on_unknown", q.OnUnknown)}
+}
+
+// dependencies returns the dependencies of a task outside of a workflow, or nil.
+func (c *checker) dependencies(q *pb.NewTask) *state.Dependencies {
+	if q.Name != "" {
+		c.failf("name is only for the tasks of a workflow")
+	}
+	if len(q.DependsOn) == 0 {
+		c.policy("on_failure", q.OnFailure)
+		c.policy("on_unknown", q.OnUnknown)
+		return nil
+	}
+	d := c.policies(q)
+	if c.err == nil {
+		for _, id := range distinct(q.DependsOn) {
+			d.Parents = append(d.Parents, &state.Parent{Id: c.id("depends_on", id)})
+		}
+	}
+	return d
+}
+
+// distinct returns a list without repetitions, in its order.
+func distinct(list []string) (first []string) {
+	seen := make(map[string]bool, len(list))
+	for _, s := range list {
+		if !seen[s] {
+			first, seen[s] = append(first, s), true
+		}
+	}
+	return first
+}
+
+func (c *checker) followUps(q *pb.CompleteRequest) (list []*state.NewTask) {
+	c.atMost("follow_ups", len(q.FollowUps), maxFollowUps, "tasks")
+	size := len(q.Result)
+	for i := 0; i < len(q.FollowUps) && c.err == nil; i++ {
+		t, err := newTask(q.FollowUps[i])
+		if err != nil {
+			c.failf("follow_ups[%d]: %v", i, err)
+		}
+		list, size = append(list, t), size+q.FollowUps[i].SizeVT()
+	}
+	c.atMost("the result with the follow-ups", size, maxPayload, "bytes")
+	return list
+}
+
+// foreignParents returns the parents that are not in the slots of their children. Tasks without a queue are in slot home.
+func foreignParents(home uint16, tasks []*state.NewTask) (parents []*state.Parent) {
+	for _, t := range tasks {
+		for _, p := range t.Dependencies.GetParents() {
+			slot := home
+			if t.Queue != "" {
+				slot = serve.SlotOf(t.Queue)
+			}
+			if pb.ID(p.Id).Slot() != slot {
+				parents = append(parents, p)
+			}
+		}
+	}
+	return parents
+}
+
+// markUnknown marks the parents whose ids have not been given out. So a task can only wait for older ones, which rules
+// out cycles. repeated means that an earlier attempt of the request may have been executed.
+func (e *Engine) markUnknown(ctx context.Context, parents []*state.Parent, repeated bool) error {
+	ids := make([]uint64, len(parents))
+	for i, p := range parents {
+		ids[i] = p.Id
+	}
+	states, err := e.statesOf(ctx, ids)
+	if err != nil && repeated {
+		return fmt.Errorf("%w: %w", fsm.ErrOutcomeUnknown, err)
+	}
+	for _, p := range parents {
+		p.Unknown = !states[p.Id].GetIssued()
+	}
+	return err
+}
+
+// checkParentsFirst changes the step for a command with new tasks, if they have parents in other slots. The command
+// then leaves the caller's frame, and is executed after markUnknown.
+func (e *Engine) checkParentsFirst(s serve.Step, w serve.Who, request, command proto.Message, tasks []*state.NewTask) serve.Step {
+	parents := foreignParents(s.Slot, tasks)
+	if len(parents) == 0 {
+		return s
+	}
+	slot, op, finish := s.Slot, s.Call.Op, s.Finish
+	return serve.Step{Complete: func(ctx context.Context, _ serve.Done) (proto.Message, error) {
+		if w.Frame != nil {
+			ctx = serve.WithWho(ctx, w)
+		}
+		if err := e.markUnknown(ctx, parents, w.Frame != nil || serve.IdempotencyKey(ctx) != ""); err != nil {
+			return nil, err
+		}
+		marked, err := step(slot, op, command)
+		if err != nil {
+			return nil, err
+		}
+		marked.Finish = finish
+		return serve.Run(ctx, e.node, request, marked, queues.TypeID)
+	}}
+}
+
+type taskStates map[uint64]*state.TaskStates_Entry
+
+// statesOf asks the shards of tasks for their states.
+func (e *Engine) statesOf(ctx context.Context, ids []uint64) (taskStates, error) {
+	byShard := make(map[uint32][]uint64)
+	for _, id := range slices.Compact(slices.Sorted(slices.Values(ids))) {
+		shard, err := serve.ShardAt(e.node, pb.ID(id).Slot())
+		if err != nil {
+			return nil, err
+		}
+		byShard[shard] = append(byShard[shard], id)
+	}
+	var mu sync.Mutex
+	states := make(taskStates)
+	g, ctx := errgroup.WithContext(ctx)
+	g.SetLimit(parallelQueries)
+	for _, all := range byShard {
+		for ids := range slices.Chunk(all, queues.MaxTasks) {
+			g.Go(func() error {
+				r := &state.TaskStates{}
+				err := e.Do(ctx, pb.ID(ids[0]).Slot(), queues.OpGetStates, &state.TaskIDs{Ids: ids}, r)
+				mu.Lock()
+				defer mu.Unlock()
+				for i, entry := range r.Entries {
+					states[ids[i]] = entry
+				}
+				return err
+			})
+		}
+	}
+	return states, g.Wait()
+}
+
+func (e *Engine) getDependency(ctx context.Context, q *pb.DependencyRequest) (*pb.Dependency, error) {
+	var c checker
+	ref := &state.ParentRef{Task: c.id("task_id", q.TaskId), Queue: c.name("queue", q.Queue), Parent: c.id("dependency_id", q.DependencyId)}
+	if c.err != nil {
+		return nil, c.err
+	}
+	p := &state.Parent{}
+	err := e.Do(ctx, pb.ID(ref.Task).Slot(), queues.OpGetParent, ref, p)
+	return dependencyOf(p), err
+}
+
+func dependencyOf(p *state.Parent) *pb.Dependency {
+	d := &pb.Dependency{
+		TaskId: pb.ID(p.Id).String(), Name: p.Name, Result: p.Output.GetResult(), Error: p.Output.GetError(),
+		ResultOmitted: p.OutputBytes > 0 && p.Output == nil,
+	}
+	if p.Unknown {
+		d.State = "unknown"
+	} else if p.State != state.State_NONE {
+		d.State = stateName(p.State)
+	}
+	return d
+}
