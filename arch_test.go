@@ -35,6 +35,7 @@ var layers = []layer{
 	{"cmd/holdfast/limits", []string{"client", "rpc/holdfastpb", "fsm", "fsm/limits", "cmd/holdfast/cli"}, "a replay runs the state machine of limits"},
 	{"cmd/holdfast/links/", []string{"client", "client/links", "rpc/pb/links", "rpc/links/target", "cmd/holdfast/cli", "cmd/holdfast/links/"}, "an import compares targets as nodes do"},
 	{"cmd/holdfast/flags/", []string{"client", "client/flags", "rpc/pb/flags", "rpc/flags/eval/", "rpc/flags/restjson", "cmd/holdfast/cli", "cmd/holdfast/flags/"}, "files are checked, and JSON is printed, as nodes do it"},
+	{"cmd/holdfast/queues", []string{"client", "rpc/pb/queues", "rpc/queues/cron", "rpc/queues/restjson", "cmd/holdfast/cli"}, "times are computed, and JSON is printed, as nodes do it"},
 	{"cmd/holdfast/cli", []string{"client"}, "code shared by all commands must not depend on a data type"},
 	{"client", []string{"client/"}, "it has a method for each data type"},
 	{"client/conn", []string{"rpc/holdfastpb", "rpc/codec"}, "the transport must not depend on data types, nor on the server, because users link it"},
@@ -114,7 +115,7 @@ var layers = []layer{
 	{"cluster-tests/check", []string{"rpc/all", "rpc/serve", "fsm", "fsm/catalog", "storage/kv", "cluster-tests/history", "cluster-tests/models"}, "the checks know data types only by their models"},
 	{"cluster-tests/sim", []string{"client", "rpc/process", "node/", "fsm", "fsm/catalog", "cluster-tests/"}, "the tests know data types only through package models"},
 	{"cluster-tests/chaos", []string{"client", "rpc/holdfastpb", "fsm", "storage/plant", "cluster-tests/"}, "the tests know data types only through package models"},
-	{"bench", []string{"client", "client/flags", "client/load", "rpc/holdfastpb", "rpc/pb/links", "fsm/", "storage"}, "it uses the SDK, and the packages that it measures by themselves"},
+	{"bench", []string{"client", "client/flags", "client/load", "client/queues", "rpc/holdfastpb", "rpc/pb/links", "fsm/", "storage"}, "it uses the SDK, and the packages that it measures by themselves"},
 }
 
 // testKits may only be imported by tests, by each other and by cluster-tests.

@@ -10,6 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/flags"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/limits"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/links"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/queues"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/sessions"
 )
 
@@ -17,8 +18,8 @@ import (
 func newRoot(stdout, stderr io.Writer) *cobra.Command {
 	return cli.Root(&cobra.Command{
 		Use:   "holdfast",
-		Short: "A replicated store for rate limits, sessions, short links and feature flags",
-		Long: `Holdfast is a replicated store for rate limits, sessions, short links and feature flags.
+		Short: "A replicated store for rate limits, sessions, short links, feature flags and task queues",
+		Long: `Holdfast is a replicated store for rate limits, sessions, short links, feature flags and task queues.
 A change is acknowledged when a quorum has it on disk, and takes effect exactly once, even if it is retried.
 
 Start here:
@@ -26,5 +27,5 @@ Start here:
   holdfast policy create --name api --rate 100 --window 60
   holdfast policy assign api alice
   holdfast limit check alice`,
-	}, stdout, stderr, newDev, newStart, cluster.New, limits.NewPolicy, limits.New, sessions.New, links.New, flags.New, newBench, newDebug, newVersion)
+	}, stdout, stderr, newDev, newStart, cluster.New, limits.NewPolicy, limits.New, sessions.New, links.New, flags.New, queues.New, newBench, newDebug, newVersion)
 }

@@ -121,6 +121,7 @@ Try in another terminal:
   holdfast limit check alice%[1]s
   holdfast session create alice%[1]s
   holdfast link create https://example.com --alias docs%[1]s
+  holdfast queue enqueue mail --type welcome --payload '{"to":"alice"}'%[1]s
   curl -s http://%[2]s/api/v1/ratelimit/check -d '{"client_id":"alice"}'
 (In a source tree, holdfast stands for: go run ./cmd/holdfast, or bin/holdfast after make build.)
 Data: %[3]s. Stop with Ctrl-C.

@@ -18,11 +18,15 @@ const CallTimeout = 30 * time.Second
 
 // With connects to the cluster, calls do, and closes the connection.
 func (c *CLI) With(ctx context.Context, do func(context.Context, *client.Client) error) error {
+	return c.within(ctx, CallTimeout, do)
+}
+
+func (c *CLI) within(ctx context.Context, timeout time.Duration, do func(context.Context, *client.Client) error) error {
 	cl, err := c.Dial(ctx)
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(ctx, CallTimeout)
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	return WithExitCode(errors.Join(do(ctx, cl), cl.Close()))
 }

@@ -4,6 +4,8 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
+	"os"
 	"slices"
 	"strconv"
 	"strings"
@@ -20,6 +22,7 @@ type field struct {
 	protoreflect.FieldDescriptor
 	message protoreflect.Message
 	outer   *field // the field that contains message, or nil if message is the request
+	seconds bool   // the field is a duration in seconds
 }
 
 func newField(m protoreflect.Message, name string) *field {
@@ -64,7 +67,7 @@ func (f *field) Type() string {
 		return strings.Join(enumNames(f.Enum()), "|")
 	case strings.HasSuffix(name, "_at_ms") || f.Message() != nil && f.Message().FullName() == "google.protobuf.Timestamp":
 		return "time"
-	case strings.HasSuffix(name, "_ms"):
+	case f.seconds || strings.HasSuffix(name, "_ms"):
 		return "duration"
 	}
 	return f.Kind().String()
@@ -108,10 +111,21 @@ func (f *field) value(text string) (any, error) {
 		return []any{m}, err
 	case "bool":
 		return strconv.ParseBool(text)
+	case "bytes":
+		if path, ok := strings.CutPrefix(text, "@"); ok {
+			return ReadFile(path)
+		}
+		return []byte(text), nil
 	case "duration":
+		if _, err := strconv.ParseFloat(text, 64); err == nil && f.seconds {
+			text += "s"
+		}
 		d, err := parseDuration(text)
 		if err != nil || d < 0 {
 			return nil, errors.New("use a duration such as 500ms or 24h")
+		}
+		if f.seconds {
+			return d.Seconds(), nil
 		}
 		return d.Milliseconds(), nil
 	case "time":
@@ -126,6 +140,14 @@ func (f *field) value(text string) (any, error) {
 		return []string{text}, nil
 	}
 	return text, nil // protojson also accepts numbers and enums as strings
+}
+
+// ReadFile reads a file, or standard input if path is "-".
+func ReadFile(path string) ([]byte, error) {
+	if path == "-" {
+		return io.ReadAll(os.Stdin)
+	}
+	return os.ReadFile(path)
 }
 
 // pairs parses NAME=VALUE,NAME=VALUE. The last field of the message takes the rest of the text, so it may contain commas.

@@ -3,8 +3,10 @@ package cli
 import (
 	"cmp"
 	"context"
+	"encoding/json"
 	"fmt"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/proto"
@@ -27,7 +29,8 @@ type Verb struct {
 	// duration: idle_timeout_ms becomes --idle-timeout 5m. A time takes a duration from now or RFC 3339: expires_at_ms
 	// becomes --expires-in 24h. For times that end in _after or _before, the duration counts backwards. The nested field
 	// utm.source becomes --utm-source, and the key "tags as tag" chooses the name --tag. A list of messages takes
-	// NAME=VALUE,NAME=VALUE for each message.
+	// NAME=VALUE,NAME=VALUE for each message. Bytes take text or @FILE. With the key "delay in seconds", a field in
+	// seconds also takes a duration.
 	Flags map[string]string
 	// Inherited maps request fields to the values of flags that a parent command has.
 	Inherited map[string]*string
@@ -35,6 +38,12 @@ type Verb struct {
 	Columns []string
 	// Vertical prints a line for each column that is not empty. It is for a single message with many fields.
 	Vertical bool
+	// Rewrite changes the JSON of the response, from which the columns are also taken.
+	Rewrite func(response proto.Message, usual []byte) ([]byte, error)
+	// Table replaces Columns.
+	Table func(response proto.Message) *Table
+	// Wait is how long the method may block, in addition to CallTimeout.
+	Wait time.Duration
 }
 
 // Parent returns a command with a subcommand for each verb.
@@ -76,21 +85,14 @@ func (c *CLI) command(v Verb) *cobra.Command {
 					return UsageErrorf("%s %q: %w", f.Name(), text, err)
 				}
 			}
-			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+			return c.within(cmd.Context(), CallTimeout+v.Wait, func(ctx context.Context, cl *client.Client) error {
 				response := newMessage(method.Output()).Interface()
 				// Conn never sends a call twice. If the response is lost, the error says that the call may have taken
 				// effect.
 				if err := cl.Conn().Invoke(ctx, "/"+v.Method, request.Interface(), response); err != nil {
 					return err
 				}
-				t, err := messageTable(response, list, v.Columns)
-				if err != nil {
-					return err
-				}
-				if v.Vertical {
-					t = vertical(t)
-				}
-				return c.Print(response, t)
+				return c.printResponse(&v, response, list)
 			})
 		},
 	}
@@ -98,11 +100,34 @@ func (c *CLI) command(v Verb) *cobra.Command {
 	return cmd
 }
 
+func (c *CLI) printResponse(v *Verb, response proto.Message, list string) error {
+	b, err := toJSON(response)
+	if err == nil && v.Rewrite != nil {
+		b, err = v.Rewrite(response, b)
+	}
+	if err != nil {
+		return err
+	}
+	if v.Table != nil {
+		return c.PrintValue(json.RawMessage(b), v.Table(response))
+	}
+	t, err := messageTable(b, list, v.Columns)
+	if err != nil {
+		return err
+	}
+	if v.Vertical {
+		t = vertical(t)
+	}
+	return c.PrintValue(json.RawMessage(b), t)
+}
+
 // AddFlags adds flags that set the fields of a request. Verb.Flags describes the map.
 func AddFlags(cmd *cobra.Command, request proto.Message, flags map[string]string) {
 	for key, help := range flags {
 		path, name, _ := strings.Cut(key, " as ")
+		path, seconds := strings.CutSuffix(path, " in seconds")
 		f := newField(request.ProtoReflect(), path)
+		f.seconds = seconds
 		flag := cmd.Flags().VarPF(f, cmp.Or(name, f.flagName()), "", help)
 		switch f.Kind() {
 		case protoreflect.BoolKind:
@@ -155,16 +180,12 @@ func listOf(response protoreflect.MessageDescriptor, columns []string) string {
 }
 
 // messageTable returns a table with one row for the response, or one for each message in its list.
-func messageTable(response proto.Message, list string, columns []string) (*Table, error) {
+func messageTable(response []byte, list string, columns []string) (*Table, error) {
 	if len(columns) == 0 {
 		return &Table{Rows: [][]string{{"done"}}}, nil
 	}
-	b, err := toJSON(response)
-	if err != nil {
-		return nil, err
-	}
 	var all map[string]any
-	if err := fromJSON(b, &all); err != nil {
+	if err := fromJSON(response, &all); err != nil {
 		return nil, err
 	}
 	rows := []any{all}
@@ -178,7 +199,11 @@ func messageTable(response proto.Message, list string, columns []string) (*Table
 	for _, row := range rows {
 		cells := make([]string, len(columns))
 		for i, name := range columns {
-			cells[i] = fieldText(name, row.(map[string]any)[name])
+			values := row.(map[string]any)
+			cells[i] = fieldText(name, values[name])
+			if encoded, _ := values[name+"_base64"].(string); encoded != "" { // bytes that Verb.Rewrite cannot show as JSON
+				cells[i] = "base64:" + encoded
+			}
 		}
 		t.Add(cells...)
 	}
@@ -192,7 +217,7 @@ func messageTable(response proto.Message, list string, columns []string) (*Table
 func vertical(t *Table) *Table {
 	lines := &Table{}
 	for i, name := range t.Header {
-		if cell := t.Rows[0][i]; cell != "" && cell != "[]" {
+		if cell := t.Rows[0][i]; cell != "" && cell != "[]" && cell != "{}" {
 			lines.Add(name, cell)
 		}
 	}
