@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"maps"
 	"math"
 	"slices"
@@ -19,13 +20,16 @@ import (
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 )
 
-// benchRun contains the flags of bench.
+// benchRun contains the flags of bench and the state of its run.
 type benchRun struct {
 	clients, keys    int
 	duration, warmup time.Duration
 	zipf, rate       float64
 	resource         string
 	cached           time.Duration
+
+	stderr io.Writer
+	tasks  *queueBench // set by workloads that use queues
 }
 
 // benchResult is the JSON output of bench. Scripts depend on the names.
@@ -41,6 +45,7 @@ type benchResult struct {
 	P95       float64 `json:"p95_us"`
 	P99       float64 `json:"p99_us"`
 	P999      float64 `json:"p999_us"`
+	*TaskCounts
 }
 
 // workload prepares the cluster and returns the operation to measure. cleanup deletes what it created.
@@ -58,12 +63,14 @@ var workloads = map[string]struct {
 	"flag-eval":        {benchFlagEval, 10_000},
 	"link-create":      {benchLinkCreate, 10_000},
 	"link-redirect":    {benchRedirect, 10_000},
+	"queue":            {benchQueue, benchQueues},
+	"mixed":            {benchMixed, 10_000},
 }
 
 func workloadNames() []string { return slices.Sorted(maps.Keys(workloads)) }
 
 func newBench(c *cli.CLI) *cobra.Command {
-	var r benchRun
+	r := benchRun{stderr: c.Stderr}
 	cmd := &cobra.Command{
 		Use:   "bench WORKLOAD",
 		Short: "Generate load and measure throughput and latency",
@@ -76,13 +83,18 @@ Workloads:
   session-create     logins of --keys users
   link-create        new short links with random codes
   link-redirect      visits of --keys short links, on the HTTP ports of all nodes
-  flag-eval          evaluations of a feature flag for --keys users, answered locally`,
+  flag-eval          evaluations of a feature flag for --keys users, answered locally
+  queue              whole lifecycles of tasks (enqueue, lease, complete) in --keys queues
+  mixed              queue, limit-check, session-validate, link-redirect and flag-eval in turns
+
+queue and mixed also verify that no acknowledged task is lost or completed twice. If one is, the exit code is 1.`,
 		Example: `  holdfast bench limit-check --clients 256 --duration 10s
   holdfast bench limit-check --clients 1 -o json
   holdfast bench limit-check --rate 20000        measure latency at a fixed load
   holdfast bench session-validate --clients 256
   holdfast bench session-validate --cached 500ms
-  holdfast bench link-redirect --keys 1          measure one viral link`,
+  holdfast bench link-redirect --keys 1          measure one viral link
+  holdfast bench queue --duration 2m             restart nodes meanwhile: no task may be lost`,
 		Args:      cobra.ExactArgs(1),
 		ValidArgs: workloadNames(),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -94,7 +106,7 @@ Workloads:
 	}
 	f := cmd.Flags()
 	f.IntVar(&r.clients, "clients", 64, "number of concurrent callers")
-	f.IntVar(&r.keys, "keys", 0, "number of different clients, sessions, users or links (default 10000; 16 for limit-lease, 100000 for session-create)")
+	f.IntVar(&r.keys, "keys", 0, "number of different clients, sessions, users, links or queues (default 10000; 8 for queue, 16 for limit-lease, 100000 for session-create)")
 	f.DurationVar(&r.duration, "duration", 10*time.Second, "how long to measure")
 	f.DurationVar(&r.warmup, "warmup", 2*time.Second, "how long to run before measuring")
 	f.Float64Var(&r.zipf, "zipf", 0, "Zipf exponent for the choice of keys, greater than 1; 0 chooses all keys equally often")
@@ -169,7 +181,15 @@ func runBench(ctx context.Context, c *cli.CLI, name string, r *benchRun) (err er
 	if got.SampleError != nil {
 		fmt.Fprintln(c.Stderr, "example of an error:", got.SampleError)
 	}
-	return c.PrintValue(resultOf(name, r, got), resultTable(name, r, got))
+	result, table := resultOf(name, r, got), resultTable(name, r, got)
+	if r.tasks == nil {
+		return c.PrintValue(result, table)
+	}
+	if result.TaskCounts, err = r.tasks.verify(context.WithoutCancel(ctx)); err != nil {
+		return errors.Join(c.PrintValue(result, table), fmt.Errorf("cannot verify the benchmark's tasks: %w", err))
+	}
+	result.addTo(table)
+	return errors.Join(c.PrintValue(result, table), result.violation())
 }
 
 func resultOf(name string, r *benchRun, got load.Result) benchResult {
@@ -191,6 +211,31 @@ func resultTable(name string, r *benchRun, got load.Result) *cli.Table {
 	t.Add(name, strconv.Itoa(r.clients), fmt.Sprintf("%.0f", got.PerSecond), short(got.P50), short(got.P95), short(got.P99),
 		short(got.P999), strconv.FormatUint(got.Errors, 10), strconv.FormatUint(got.Unknown, 10))
 	return t
+}
+
+// benchMixed lets each caller use all data types in turns.
+func benchMixed(ctx context.Context, cl *client.Client, r *benchRun) (load.Work, func(context.Context) error, error) {
+	r.tasks = newQueueBench(cl, min(r.keys, benchQueues), r.stderr)
+	works, cleanups := []load.Work{r.tasks.lifecycle}, []func(context.Context) error{r.tasks.cleanup}
+	cleanupAll := func(ctx context.Context) (err error) {
+		for _, cleanup := range cleanups {
+			err = errors.Join(err, cleanup(ctx))
+		}
+		return err
+	}
+	for _, prepare := range []workload{benchCheck, benchValidate, benchRedirect, benchFlagEval} {
+		do, cleanup, err := prepare(ctx, cl, r)
+		if err != nil {
+			return nil, nil, errors.Join(err, cleanupAll(context.WithoutCancel(ctx)))
+		}
+		works, cleanups = append(works, do), append(cleanups, cleanup)
+	}
+	turns := make([]int, r.clients)
+	return func(ctx context.Context, caller, key int) error {
+		do := works[(caller+turns[caller])%len(works)]
+		turns[caller]++
+		return do(ctx, caller, key)
+	}, cleanupAll, nil
 }
 
 // benchPolicy creates a policy that never denies and returns its resource, unless a resource is given.

@@ -1,0 +1,213 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"strconv"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/load"
+	"github.com/holdfastdb/holdfast/client/queues"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+const (
+	benchQueues = 8
+	// benchTaskLease is also how long the verification waits for a task whose lease was granted but never arrived.
+	benchTaskLease = 10 * time.Second
+	verifyTimeout  = time.Minute
+	deleteTimeout  = 20 * time.Second
+	benchPoll      = 100 * time.Millisecond
+)
+
+// TaskCounts is the result of the verification of a run, including its warm-up.
+type TaskCounts struct {
+	Enqueued   int `json:"enqueued"`   // acknowledged
+	Completed  int `json:"completed"`  // at least once, acknowledged or not
+	Lost       int `json:"lost"`       // acknowledged, but never completed
+	Duplicates int `json:"duplicates"` // completed more than once
+}
+
+func (n *TaskCounts) addTo(t *cli.Table) {
+	t.Header = append(t.Header, "enqueued", "completed", "lost", "duplicates")
+	t.Rows[0] = append(t.Rows[0], strconv.Itoa(n.Enqueued), strconv.Itoa(n.Completed), strconv.Itoa(n.Lost), strconv.Itoa(n.Duplicates))
+}
+
+func (n *TaskCounts) violation() error {
+	if n.Lost+n.Duplicates == 0 {
+		return nil
+	}
+	return fmt.Errorf("%d acknowledged tasks were lost, and %d were completed more than once", n.Lost, n.Duplicates)
+}
+
+// queueBench runs tasks and records what happens to each. It knows a task by the serial number in its payload, not by its
+// id, so it also notices an enqueue that took effect twice.
+type queueBench struct {
+	api     *queues.Queues
+	names   []string
+	stderr  io.Writer
+	suspect bool // the verification failed, so the queues are kept
+
+	mu      sync.Mutex
+	records []taskRecord   // by serial number
+	unsure  []*queues.Task // leases whose completion has no answer yet
+}
+
+type taskRecord struct{ acknowledged, completed, duplicate bool }
+
+func newQueueBench(cl *client.Client, n int, stderr io.Writer) *queueBench {
+	return &queueBench{api: cl.Queues(), names: userNames(n), stderr: stderr}
+}
+
+// benchQueue runs whole lifecycles of tasks. The keys of the workload are queues.
+func benchQueue(_ context.Context, cl *client.Client, r *benchRun) (load.Work, func(context.Context) error, error) {
+	r.tasks = newQueueBench(cl, r.keys, r.stderr)
+	return r.tasks.lifecycle, r.tasks.cleanup, nil
+}
+
+// lifecycle enqueues a task, and leases and completes the first task of the same queue.
+func (b *queueBench) lifecycle(ctx context.Context, _, key int) error {
+	queue := b.names[key%len(b.names)]
+	if _, err := b.enqueue(ctx, queue); err != nil {
+		return err
+	}
+	tasks, err := b.api.Lease(ctx, queues.LeaseRequest{Queue: queue, Duration: benchTaskLease})
+	if err != nil {
+		return err
+	}
+	if len(tasks) == 0 {
+		return fmt.Errorf("queue %s had no ready task after an enqueue", queue)
+	}
+	return b.complete(ctx, tasks[0])
+}
+
+func (b *queueBench) enqueue(ctx context.Context, queue string) (id string, err error) {
+	b.mu.Lock()
+	serial := len(b.records)
+	b.records = append(b.records, taskRecord{})
+	b.mu.Unlock()
+	id, err = b.api.Enqueue(ctx, queues.NewTask{Queue: queue, Type: "bench", Payload: []byte(strconv.Itoa(serial))})
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.records[serial].acknowledged = err == nil
+	return id, err
+}
+
+func (b *queueBench) complete(ctx context.Context, t *queues.Task) error {
+	_, err := b.api.Complete(ctx, t)
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if err != nil {
+		if !errors.Is(err, queues.ErrLeaseLost) {
+			b.unsure = append(b.unsure, t)
+		}
+		return err
+	}
+	serial, err := strconv.Atoi(string(t.Payload))
+	if err != nil || serial < 0 || serial >= len(b.records) {
+		return fmt.Errorf("task %s has a payload that the benchmark did not send", t.ID)
+	}
+	r := &b.records[serial]
+	r.duplicate, r.completed = r.completed, true
+	return nil
+}
+
+// verify completes the remaining tasks and counts all of them. Call it after the load has ended.
+func (b *queueBench) verify(ctx context.Context) (*TaskCounts, error) {
+	ctx, cancel := context.WithTimeout(ctx, verifyTimeout)
+	defer cancel()
+	b.suspect = true
+	if err := retry(ctx, func() error { return b.drain(ctx) }); err != nil {
+		return nil, err
+	}
+	var n TaskCounts
+	for _, r := range b.records {
+		if r.acknowledged {
+			n.Enqueued++
+		}
+		if r.completed {
+			n.Completed++
+		} else if r.acknowledged {
+			n.Lost++
+		}
+		if r.duplicate {
+			n.Duplicates++
+		}
+	}
+	b.suspect = n.violation() != nil
+	return &n, nil
+}
+
+// drain completes tasks. It returns nil if no task is unfinished and the outcome of every completion is known.
+func (b *queueBench) drain(ctx context.Context) error {
+	unsure := b.unsure
+	b.unsure = nil
+	if err := b.completeAll(ctx, unsure); err != nil {
+		return err
+	} // a completion that took effect is confirmed again
+	return each(ctx, len(b.names), func(_ context.Context, i int) error { // one queue's error must not interrupt other leases
+		tasks, err := b.api.Lease(ctx, queues.LeaseRequest{Queue: b.names[i], Max: preparers, Duration: benchTaskLease})
+		if err != nil {
+			return err
+		}
+		if err := b.completeAll(ctx, tasks); err != nil {
+			return err
+		}
+		q, err := b.api.Queue(ctx, b.names[i])
+		if n := q.GetBacklog() + q.GetDepth().GetRetrying(); n > 0 {
+			return fmt.Errorf("queue %s has %d unfinished tasks", q.Queue, n)
+		}
+		return err
+	})
+}
+
+// completeAll tries every task, even after an error.
+func (b *queueBench) completeAll(ctx context.Context, tasks []*queues.Task) error {
+	var g errgroup.Group
+	g.SetLimit(preparers)
+	for _, t := range tasks {
+		g.Go(func() error { return b.complete(ctx, t) })
+	}
+	return g.Wait()
+}
+
+// cleanup deletes the queues. A failure is only a warning, because exit code 1 stands for a failed verification.
+func (b *queueBench) cleanup(ctx context.Context) error {
+	if b.suspect {
+		fmt.Fprintf(b.stderr, "the benchmark's queues are kept for inspection; the first is %s\n", b.names[0])
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, deleteTimeout)
+	defer cancel()
+	if err := each(ctx, len(b.names), func(ctx context.Context, i int) error { return b.delete(ctx, b.names[i]) }); err != nil {
+		fmt.Fprintf(b.stderr, "the benchmark's queues are not deleted yet (%v); see holdfast queue list --prefix bench-\n", err)
+	}
+	return nil
+}
+
+func (b *queueBench) delete(ctx context.Context, queue string) error {
+	if _, err := b.api.StartJob(ctx, queues.DeleteTasks, queues.Filter{Queue: queue}, 0); err != nil {
+		return err
+	}
+	return retry(ctx, func() error { // the queue cannot be deleted until the job is done
+		if err := b.api.DeleteQueue(ctx, queue); !errors.Is(err, client.ErrNotFound) {
+			return err
+		}
+		return nil
+	})
+}
+
+// retry calls try until it succeeds. If ctx ends first, it returns the last error.
+func retry(ctx context.Context, try func() error) error {
+	for {
+		if err := try(); err == nil || cli.Sleep(ctx, benchPoll) != nil {
+			return err
+		}
+	}
+}
