@@ -86,12 +86,13 @@ sim: ## test simulated clusters for SIM_HOURS (8) of virtual time and update doc
 		go test -cpu $${GOMAXPROCS:-1} -parallel $${GOMAXPROCS:-1} -count 1 -timeout 0 -v -run TestSimulation ./cluster-tests/sim
 
 .PHONY: bench
-bench: ## compare Holdfast with etcd, Redis and flagd, and update docs/benchmarks.md (20 minutes; needs redis-server)
+bench: ## compare Holdfast with etcd, Redis, flagd and NATS, and update docs/benchmarks.md (25 minutes; needs redis-server)
 	cd bench && go build -o ../bin/holdfast-bench .
 	cd bench && ../bin/holdfast-bench -out ../docs/benchmarks.md $(BENCH_FLAGS)
 	cd bench && ../bin/holdfast-bench -out ../docs/benchmarks.md -work sessions $(BENCH_FLAGS)
 	cd bench && ../bin/holdfast-bench -out ../docs/benchmarks.md -work links $(BENCH_FLAGS)
 	cd bench && ../bin/holdfast-bench -out ../docs/benchmarks.md -work flags $(BENCH_FLAGS)
+	cd bench && ../bin/holdfast-bench -out ../docs/benchmarks.md -work queues $(BENCH_FLAGS)
 
 .PHONY: pgo
 pgo: build ## profile three nodes under load; the compiler uses the result, cmd/holdfast/default.pgo

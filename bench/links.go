@@ -18,7 +18,7 @@ import (
 )
 
 const (
-	linkCallers = 256
+	manyCallers = 256
 	// maxFirstVisits is how long links may be visited one after another before redirects are measured.
 	maxFirstVisits = time.Minute
 	// maxStoredLinks is the number of links whose size is measured.
@@ -51,7 +51,7 @@ func (s *settings) measureLinks(ctx context.Context) error {
 	}
 	defer h.close()
 	var b strings.Builder
-	fmt.Fprintf(&b, "| work, %d callers | system | ops/s | p50 | p99 | errors | Holdfast compared |\n|%s\n", linkCallers, strings.Repeat(" --- |", 7))
+	fmt.Fprintf(&b, "| work, %d callers | system | ops/s | p50 | p99 | errors | Holdfast compared |\n|%s\n", manyCallers, strings.Repeat(" --- |", 7))
 	codes, err := s.compareCreating(ctx, h, &b)
 	if err != nil {
 		return err
@@ -114,14 +114,14 @@ func (s *settings) compareRedirects(ctx context.Context, h *holdfastPeer, codes 
 		return err
 	}
 	defer server.stop()
-	bare, stopBare := load.Redirects(addrs, codes, linkCallers)
+	bare, stopBare := load.Redirects(addrs, codes, manyCallers)
 	defer stopBare()
 	for begin := time.Now(); bare(ctx, 0, 0) != nil; time.Sleep(50 * time.Millisecond) {
 		if time.Since(begin) > 10*time.Second {
 			return errors.New("the bare HTTP server did not start")
 		}
 	}
-	visit, stop := load.Redirects([]string{h.redirect}, codes, linkCallers)
+	visit, stop := load.Redirects([]string{h.redirect}, codes, manyCallers)
 	defer stop()
 	constant := trial{"constant 302", "net/http", 1, bare}
 	if err := s.compare(ctx, table, constant, trial{"redirect, one link", "holdfast", 1, visit}); err != nil {
@@ -130,8 +130,8 @@ func (s *settings) compareRedirects(ctx context.Context, h *holdfastPeer, codes 
 	fmt.Println("holdfast  visiting each link once")
 	var visited atomic.Int64
 	begin := time.Now()
-	err = inParallel(linkCallers, func(caller int) (err error) {
-		for key := caller; key < len(codes) && err == nil && ctx.Err() == nil && time.Since(begin) < maxFirstVisits; key += linkCallers {
+	err = inParallel(manyCallers, func(caller int) (err error) {
+		for key := caller; key < len(codes) && err == nil && ctx.Err() == nil && time.Since(begin) < maxFirstVisits; key += manyCallers {
 			err = visit(ctx, caller, key)
 			visited.Add(1)
 		}
@@ -151,7 +151,7 @@ func (s *settings) compare(ctx context.Context, table *strings.Builder, peer, ow
 	var failed [2]uint64
 	for round := range s.rounds {
 		for i, t := range trials {
-			l := load.Load{Callers: linkCallers, Keys: t.keys, Warmup: s.warmup, Duration: s.duration}
+			l := load.Load{Callers: manyCallers, Keys: t.keys, Warmup: s.warmup, Duration: s.duration}
 			r := l.Run(ctx, t.work)
 			if ctx.Err() != nil {
 				return ctx.Err()

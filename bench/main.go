@@ -1,5 +1,5 @@
-// Command bench compares Holdfast with etcd, Redis and flagd. It runs the same work on each system in turn, on the same
-// machine, and prints a table.
+// Command bench compares Holdfast with etcd, Redis, flagd and NATS. It runs the same work on each system in turn, on the
+// same machine, and prints a table.
 package main
 
 import (
@@ -35,6 +35,7 @@ type settings struct {
 	systems          []string
 	shards, links    int
 	flags, sdks      int
+	backlog, burst   int
 }
 
 func run(ctx context.Context, args []string) error {
@@ -50,14 +51,20 @@ func run(ctx context.Context, args []string) error {
 	flags.IntVar(&s.links, "links", manyKeys, "with -work links: number of links to visit")
 	flags.IntVar(&s.flags, "flags", 100_000, "with -work flags: number of flags whose memory is measured")
 	flags.IntVar(&s.sdks, "sdks", 200, "with -work flags: number of SDKs that a change must reach")
+	flags.IntVar(&s.backlog, "backlog", 1_000_000, "with -work queues: number of tasks in the long queue")
+	flags.IntVar(&s.burst, "burst", 100_000, "with -work queues: number of tasks that are due at once")
+	natsFile := flags.String("serve-nats", "", "internal: run a NATS server with the configuration in `FILE`")
 	bare := flags.String("serve-302", "", "internal: answer all HTTP requests to `ADDR` with a redirect")
-	work := flags.String("work", "limits", "what to measure: limits, sessions, links or flags")
-	systems := flags.String("systems", "holdfast,etcd,redis", "systems to measure, in this order; not for links and flags")
+	work := flags.String("work", "limits", "what to measure: limits, sessions, links, flags or queues")
+	systems := flags.String("systems", "holdfast,etcd,redis", "systems to measure, in this order; only for limits and sessions")
 	if err := flags.Parse(args); err != nil {
 		return err
 	}
 	if *serve >= 0 {
 		return serveEtcd(ctx, *serve, 3, s.dir)
+	}
+	if *natsFile != "" {
+		return serveNATS(ctx, *natsFile)
 	}
 	if *bare != "" {
 		return serve302(ctx, *bare)
@@ -80,8 +87,10 @@ func run(ctx context.Context, args []string) error {
 		return s.measureLinks(ctx)
 	case "flags":
 		return s.measureFlags(ctx)
+	case "queues":
+		return s.measureQueues(ctx)
 	}
-	return fmt.Errorf("unknown work %q: use limits, sessions, links or flags", *work)
+	return fmt.Errorf("unknown work %q: use limits, sessions, links, flags or queues", *work)
 }
 
 // manyKeys is the number of clients or sessions in the measurements.
