@@ -57,3 +57,18 @@ func TestRowCacheIsBoundedBySize(t *testing.T) {
 		}
 	}
 }
+
+type sizedRow []byte
+
+func (r sizedRow) Append(dst []byte) []byte { return append(dst, r...) }
+func (r sizedRow) Size() int                { return len(r) }
+
+func TestRowCacheCountsSizedRowsBeforeTheyAreWritten(t *testing.T) {
+	c := newRowCache(1 << 20)
+	c.put([]byte("k"), make(sizedRow, 1<<20))
+	before := c.bytes
+	c.flush(fsmtest.NewMemory().NewBatch())
+	if want := rowOverhead + 1<<20; before != want || c.bytes != want {
+		t.Errorf("got %d bytes before the flush and %d after it, want %d", before, c.bytes, want)
+	}
+}

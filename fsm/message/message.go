@@ -5,6 +5,7 @@ package message
 import (
 	"fmt"
 
+	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
@@ -47,7 +48,7 @@ func (b *body[T, P]) Decode(raw []byte) error {
 	if err := b.m.UnmarshalVT(raw); err != nil {
 		return fmt.Errorf("%w: %T: %w", fsm.ErrCorrupt, b.m, err)
 	}
-	if HasUnknown(b.m.ProtoReflect()) {
+	if m := b.m.ProtoReflect(); !allKnown(m.Descriptor(), raw) && HasUnknown(m) {
 		return fmt.Errorf("%w: %T has a field of a later version: upgrade this node", fsm.ErrCorrupt, b.m)
 	}
 	return nil
@@ -58,24 +59,58 @@ func decode[T any, P Of[T]](raw []byte) (fsm.Row, error) {
 	return b, b.Decode(raw)
 }
 
+// allKnown reports whether an encoding has only fields that this build knows. It is much faster than HasUnknown, but also
+// sees fields that decoding drops, so HasUnknown has the last word.
+func allKnown(d protoreflect.MessageDescriptor, raw []byte) bool {
+	fields := d.Fields()
+	count := fields.Len()
+	for len(raw) > 0 {
+		number, kind, n := protowire.ConsumeTag(raw)
+		if n < 0 {
+			return false
+		}
+		raw = raw[n:]
+		var f protoreflect.FieldDescriptor
+		if int(number) <= count {
+			f = fields.Get(int(number) - 1) // most fields are numbered in order, which saves a map lookup
+		}
+		if f == nil || f.Number() != number {
+			f = fields.ByNumber(number)
+		}
+		if n = protowire.ConsumeFieldValue(number, kind, raw); n < 0 || f == nil {
+			return false
+		}
+		if kind == protowire.BytesType && f.Message() != nil {
+			if inner, _ := protowire.ConsumeBytes(raw); !allKnown(f.Message(), inner) {
+				return false
+			}
+		}
+		raw = raw[n:]
+	}
+	return true
+}
+
 // HasUnknown reports whether m or a message in it has a field that this build does not know.
-func HasUnknown(m protoreflect.Message) (found bool) {
+func HasUnknown(m protoreflect.Message) bool {
 	if len(m.GetUnknown()) > 0 {
 		return true
 	}
-	m.Range(func(f protoreflect.FieldDescriptor, v protoreflect.Value) bool {
-		switch {
-		case f.Message() == nil || f.IsMap():
+	fields := m.Descriptor().Fields()
+	for i := range fields.Len() { // unlike m.Range, this reads only the fields that are messages
+		switch f := fields.Get(i); {
+		case f.Message() == nil || f.IsMap() || !m.Has(f):
 		case f.IsList():
-			for i := range v.List().Len() {
-				found = found || HasUnknown(v.List().Get(i).Message())
+			list := m.Get(f).List()
+			for j := range list.Len() {
+				if HasUnknown(list.Get(j).Message()) {
+					return true
+				}
 			}
-		default:
-			found = HasUnknown(v.Message())
+		case HasUnknown(m.Get(f).Message()):
+			return true
 		}
-		return !found
-	})
-	return found
+	}
+	return false
 }
 
 // stored panics if the message contains a map, because the order of its entries would differ between replicas.

@@ -101,7 +101,7 @@ func Type() fsm.Type {
 		ops[i] = ops[i].Since(3)
 	}
 	ops = slices.Concat(ops, outbox.Ops(receive), workflows.Ops(), schedules.Ops())
-	return fsm.Type{ID: TypeID, Name: "queues", Ops: ops, Sweep: sweep}
+	return fsm.Type{ID: TypeID, Name: "queues", Ops: ops, Sweep: sweep, Check: check}
 }
 
 // keyHeader is the length of the table byte and the slot.

@@ -3,6 +3,9 @@ package messagetest
 
 import (
 	"encoding/hex"
+	"fmt"
+	"maps"
+	"slices"
 	"strings"
 	"testing"
 
@@ -23,6 +26,8 @@ type Shard struct {
 	Now fsm.Time
 	// Level is the feature level of the next entries. It starts as that of this build.
 	Level int
+	// Events collects the events of all entries.
+	Events []fsm.Event
 
 	t            testing.TB
 	typ          fsm.Type
@@ -80,6 +85,7 @@ func (s *Shard) apply(e fsm.Entry) fsm.Outcome {
 			s.t.Fatal(err)
 		}
 	}
+	s.Events = append(s.Events, out[0].Events...)
 	return out[0]
 }
 
@@ -99,6 +105,20 @@ func (s *Shard) Rows() (n int) {
 		}
 	}
 	return n
+}
+
+// Store returns a copy of the shard's store.
+func (s *Shard) Store() *fsmtest.Memory { return s.kept.Clone() }
+
+// Dump returns the keys and values of the data type, sorted, one on each line.
+func (s *Shard) Dump() string {
+	var b strings.Builder
+	for _, key := range slices.Sorted(maps.Keys(s.kept.Keys)) {
+		if key[0] == s.typ.ID {
+			fmt.Fprintf(&b, "%+q %x\n", key[1:], s.kept.Keys[key])
+		}
+	}
+	return b.String()
 }
 
 // Expiries returns the number of entries in the shard's expiry index.
