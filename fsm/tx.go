@@ -333,7 +333,7 @@ func (c *rowCache) resize(r *cachedRow, size int) {
 func (c *rowCache) age() {
 	if c.full() {
 		c.old, c.bytes = c.young, 0
-		c.young = make(map[string]*cachedRow)
+		c.young = make(map[string]*cachedRow, len(c.old))
 		c.generation++
 	}
 }

@@ -22,7 +22,8 @@ type Of[T any] interface {
 	UnmarshalVT(b []byte) error
 }
 
-// body adapts a message to the requests, responses and rows of package fsm.
+// body adapts a message to the requests, responses and rows of package fsm. It is a single pointer, so making a
+// fsm.Row of it allocates nothing.
 type body[T any, P Of[T]] struct{ m P }
 
 // Append implements fsm.Row.
@@ -55,8 +56,9 @@ func (b *body[T, P]) Decode(raw []byte) error {
 }
 
 func decode[T any, P Of[T]](raw []byte) (fsm.Row, error) {
-	b := &body[T, P]{}
-	return b, b.Decode(raw)
+	var b body[T, P]
+	err := b.Decode(raw)
+	return b, err
 }
 
 // allKnown reports whether an encoding has only fields that this build knows. It is much faster than HasUnknown, but also

@@ -1,8 +1,6 @@
 package message
 
 import (
-	"bytes"
-
 	"google.golang.org/protobuf/proto"
 
 	"github.com/holdfastdb/holdfast/fsm"
@@ -16,19 +14,19 @@ type Table[T any, P Of[T]] struct {
 	Until func(P) fsm.Time
 }
 
-// Reader is implemented by fsm.Tx and fsm.View.
+// Reader is a *fsm.Tx or a *fsm.View.
 type Reader interface {
 	Now() fsm.Time
 	Row(key []byte, decode func([]byte) (fsm.Row, error)) (fsm.Row, error)
 	Iter(lower, upper []byte) (kv.Iterator, error)
 }
 
-// ReadRow calls r.Row. Unlike a call through the interface, it lets key stay on the caller's stack.
+// ReadRow calls r.Row. Unlike a call through the interface, it lets the arguments stay on the caller's stack.
 func ReadRow(r Reader, key []byte, decode func([]byte) (fsm.Row, error)) (fsm.Row, error) {
 	if tx, ok := r.(*fsm.Tx); ok {
 		return tx.Row(key, decode)
 	}
-	return r.Row(bytes.Clone(key), decode)
+	return r.(*fsm.View).Row(key, decode)
 }
 
 func (t Table[T, P]) key(k string) []byte { return append(append(make([]byte, 0, 64), t.Prefix), k...) }
@@ -40,7 +38,7 @@ func (t Table[T, P]) Get(r Reader, k string) (P, error) {
 	if err != nil || row == nil {
 		return nil, err
 	}
-	m := row.(*body[T, P]).m
+	m := row.(body[T, P]).m
 	if at := t.until(m); at != 0 && at <= r.Now() {
 		return nil, nil
 	}
@@ -61,11 +59,11 @@ func (t Table[T, P]) Put(tx *fsm.Tx, k string, m P) {
 	if at != 0 { // each ExpireAt stores an index entry until that time, so avoid needless ones
 		old, err := tx.Row(key, decode[T, P])
 		if err == nil && old != nil {
-			before := t.until(old.(*body[T, P]).m)
+			before := t.until(old.(body[T, P]).m)
 			known = before != 0 && before <= at // then Sweep is already due by then, and schedules the later time
 		}
 	}
-	tx.PutRow(key, &body[T, P]{proto.Clone(m).(P)})
+	tx.PutRow(key, body[T, P]{proto.Clone(m).(P)})
 	if at != 0 && !known {
 		tx.ExpireAt(key, at)
 	}
@@ -78,12 +76,12 @@ func (t Table[T, P]) Borrow(r Reader, k string) (P, error) {
 	if err != nil || row == nil {
 		return nil, err
 	}
-	return row.(*body[T, P]).m, nil
+	return row.(body[T, P]).m, nil
 }
 
 // Keep is like Put, but stores m itself and schedules no expiry. The operation may go on changing m until it ends or
 // iterates over rows.
-func (t Table[T, P]) Keep(tx *fsm.Tx, k string, m P) { tx.PutRow(t.key(k), &body[T, P]{m}) }
+func (t Table[T, P]) Keep(tx *fsm.Tx, k string, m P) { tx.PutRow(t.key(k), body[T, P]{m}) }
 
 // Delete deletes a row.
 func (t Table[T, P]) Delete(tx *fsm.Tx, k string) { tx.DeleteRow(t.key(k)) }
@@ -94,7 +92,7 @@ func (t Table[T, P]) Sweep(tx *fsm.Tx, key []byte) error {
 	if err != nil || row == nil {
 		return err
 	}
-	switch at := t.until(row.(*body[T, P]).m); {
+	switch at := t.until(row.(body[T, P]).m); {
 	case at == 0: // the row no longer expires
 	case at > tx.Now():
 		tx.ExpireAt(key, at)

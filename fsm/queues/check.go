@@ -89,7 +89,7 @@ func (c *checker) addTask(t *state.Task) error {
 	q.count(typ, t, +1)
 	for _, e := range entriesOf(t) {
 		if e.kind != 0 {
-			c.expect(q.setFor(t, e.kind), e.rank, t)
+			c.expect(q.subset(e.kind, e.subsetName(t)), e.rank, t)
 		}
 	}
 	c.rows[bodies.Prefix] += int(min(t.BodyBytes, 1))

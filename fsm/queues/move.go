@@ -200,11 +200,12 @@ func entriesOf(t *state.Task) (e entries) {
 	return e
 }
 
-func (q *queue) setFor(t *state.Task, kind setKind) ordered.Set {
-	if kind == setLane {
-		return q.subset(setLane, laneName(t.Type, t.Lane))
+// subsetName returns the name of the subset to which an entry of t belongs.
+func (e entry) subsetName(t *state.Task) string {
+	if e.kind == setLane {
+		return laneName(t.Type, t.Lane)
 	}
-	return q.set(kind)
+	return ""
 }
 
 // store writes or deletes the rows of a changed task, and moves it from its places before the change to its new ones.
@@ -230,12 +231,12 @@ func (q *queue) store(t *state.Task, before entries) error {
 			if err := q.announce(e); err != nil {
 				return err
 			}
-			if err := q.setFor(t, e.kind).Insert(q.tx, ordered.Key{Rank: e.rank, ID: t.Id}); err != nil {
+			if err := q.subset(e.kind, e.subsetName(t)).Insert(q.tx, ordered.Key{Rank: e.rank, ID: t.Id}); err != nil {
 				return err
 			}
 		}
 		if old.kind != 0 {
-			if err := q.setFor(t, old.kind).Delete(q.tx, ordered.Key{Rank: old.rank, ID: t.Id}); err != nil {
+			if err := q.subset(old.kind, old.subsetName(t)).Delete(q.tx, ordered.Key{Rank: old.rank, ID: t.Id}); err != nil {
 				return err
 			}
 		}

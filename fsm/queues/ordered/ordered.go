@@ -51,7 +51,14 @@ func (p *page) leaf() bool { return len(p.children) == 0 }
 
 // find returns the position of k in a leaf, or that of the child that covers k.
 func (p *page) find(k Key) (i int, found bool) {
-	i, found = slices.BinarySearchFunc(p.keys, k, Key.Compare)
+	switch n := len(p.keys); { // queues mostly add at the end and take from the start
+	case n == 0 || p.keys[n-1].Compare(k) < 0:
+		i = n
+	case k.Compare(p.keys[0]) <= 0:
+		found = k == p.keys[0]
+	default:
+		i, found = slices.BinarySearchFunc(p.keys, k, Key.Compare)
+	}
 	if found && !p.leaf() {
 		i++
 	}
@@ -167,8 +174,8 @@ func (p *page) split(atEnd bool) (bound Key, right *page) {
 	if atEnd {
 		at = maxKeys
 	}
-	bound, right = p.keys[at], &page{keys: slices.Clone(p.keys[at:])}
-	p.keys = slices.Clone(p.keys[:at]) // drops the spare capacity
+	bound, right = p.keys[at], &page{keys: append(make([]Key, 0, maxKeys+1), p.keys[at:]...)}
+	p.keys = p.keys[:at]
 	if !p.leaf() {
 		right.keys, right.children = right.keys[1:], slices.Clone(p.children[at+1:])
 		p.children = p.children[:at+1]
