@@ -1,0 +1,115 @@
+package main
+
+import (
+	"encoding/json"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+// wantQueue runs a subcommand of queue and checks its output, in which any white space counts as one space.
+func wantQueue(t *testing.T, line string, wants ...string) {
+	t.Helper()
+	out := shell.Must(t, strings.Fields("queue "+line)...)
+	for _, want := range wants {
+		if !strings.Contains(strings.Join(strings.Fields(out), " "), want) {
+			t.Errorf("queue %s: want %q in\n%s", line, want, out)
+		}
+	}
+}
+
+// leaseTask returns the id of a task, and the arguments that identify its lease.
+func leaseTask(t *testing.T, queue string) (id, lease string) {
+	t.Helper()
+	var r struct{ Tasks []map[string]any }
+	out := shell.Must(t, "queue", "lease", queue, "--wait", "1m", "--lease", "1h", "--worker", "ann", "-o", "json")
+	if err := json.Unmarshal([]byte(out), &r); err != nil || len(r.Tasks) != 1 {
+		t.Fatalf("want one task, got %v\n%s", err, out)
+	}
+	id = r.Tasks[0]["task_id"].(string)
+	return id, id + " " + r.Tasks[0]["lease_token"].(string)
+}
+
+func fileWith(t *testing.T, content string) string {
+	t.Helper()
+	path := filepath.Join(t.TempDir(), "file")
+	if err := os.WriteFile(path, []byte(content), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	return path
+}
+
+func TestQueueCommandsFollowATask(t *testing.T) {
+	wantQueue(t, `enqueue mail --type welcome --timeout 2h --payload {"to":"ann"}`, "ready")
+	id, lease := leaseTask(t, "mail")
+	wantQueue(t, "extend "+lease+" --lease 600", " 600 ")
+	wantQueue(t, "release "+lease+" --delay 1d", "scheduled")
+	shell.CheckExit(t, cli.ExitRefused, map[string]string{"queue complete " + lease: "lease was lost"})
+	wantQueue(t, "retry "+id, "ready")
+	_, lease = leaseTask(t, "mail")
+	wantQueue(t, "fail "+lease+" --error bounced --permanent", "dead")
+	wantQueue(t, "dead mail", id, "bounced")
+	wantQueue(t, "discard mail --type other -o json", `"changed": 0`)
+	wantQueue(t, "redrive mail -o json", `"changed": 1`, `"done": true`)
+	_, lease = leaseTask(t, "mail")
+	wantQueue(t, "complete "+lease+" --result @"+fileWith(t, "\xff")+" --follow-ups "+fileWith(t, "[{type: survey}]"), "completed")
+	wantQueue(t, "task "+id, `payload {"to":"ann"}`, "result base64:/w==")
+	wantQueue(t, "task "+id+" -o json", `"payload": { "to": "ann" }`, `"timeout": 7200`)
+	wantQueue(t, "timeline "+id, "enqueued", "leased running ann")
+	wantQueue(t, "tasks mail --state ready", "survey")
+	shell.CheckFormats(t, "queue get mail", "queue list", "queue tasks mail")
+}
+
+func TestQueueCommandsControlAQueue(t *testing.T) {
+	wantQueue(t, "configure bulk --max-running 3 --max-running-by-type a=2 --retention 7d", "max running 3", "a=2", "retention 7d")
+	wantQueue(t, "pause bulk", "paused true")
+	wantQueue(t, "resume bulk", "paused false")
+	shell.CheckExit(t, cli.ExitRefused, map[string]string{"queue batch bulk " + fileWith(t, "[{unique_key: a}, {unique_key: a}]"): "1 of 2 tasks"})
+	shell.CheckExit(t, cli.ExitUsage, map[string]string{
+		"queue batch bulk " + fileWith(t, "[{typo: a}]"): "typo",
+		"queue enqueue bulk --delay soon":                "duration",
+		"queue job start bulk delete":                    "--all",
+	})
+	wantQueue(t, "batch bulk "+fileWith(t, strings.Repeat("- type: a\n", 1200))+" -o json", `"enqueued": 1200`)
+	wantQueue(t, "job start bulk delete --all -o json", `"changed": 1201`, `"done": true`)
+	wantQueue(t, "remove bulk", "done")
+}
+
+func TestQueueWorkflowFromAFile(t *testing.T) {
+	file := fileWith(t, `
+tasks:
+  - {name: fetch, queue: steps, payload: {day: 2026-01-31}}
+  - {name: store, queue: steps, depends_on: [fetch]}`)
+	wantQueue(t, "workflow submit "+file+" --id import-1", "import-1", "fetch", "store")
+	wantQueue(t, "workflow submit "+file+" --id import-1 -o json", `"existed": true`)
+	id, _ := leaseTask(t, "steps")
+	wantQueue(t, "task "+id, `{"day":"2026-01-31"}`)
+	wantQueue(t, "workflow get import-1", "waiting")
+	wantQueue(t, "workflow cancel import-1", "cancelled")
+}
+
+func TestQueueCronStoresASchedule(t *testing.T) {
+	wantQueue(t, "cron report --schedule @yearly --zone Asia/Tokyo --queue reports --next 1", "-01-01T00:00:00+09:00")
+	wantQueue(t, "schedule list", "report @yearly Asia/Tokyo reports report false")
+	wantQueue(t, "schedule pause report", "true")
+	wantQueue(t, "schedule resume report", "false")
+	wantQueue(t, "schedule delete report", "done")
+	shell.CheckExit(t, cli.ExitRefused, map[string]string{"queue schedule get report": "schedule"})
+}
+
+func TestQueueCronDryRunNeedsNoCluster(t *testing.T) {
+	out, errs, code := shell.RunAt(t.Context(), "127.0.0.1:1", "queue", "cron", "x", "--schedule", "30 2 * * *", "--zone", "Europe/Berlin",
+		"--after", "2026-03-28T12:00:00+01:00", "--next", "2", "--dry-run", "-o", "json")
+	if want := `["2026-03-29T03:00:00+02:00","2026-03-30T02:30:00+02:00"]`; code != cli.ExitDone || strings.Join(strings.Fields(out), "") != want {
+		t.Errorf("got exit code %d and %s%s, want %s", code, out, errs, want)
+	}
+	shell.CheckExit(t, cli.ExitUsage, map[string]string{
+		"queue cron x --dry-run":                                      "schedule",
+		"queue cron x --schedule @daily --zone Mars":                  "time zone",
+		"queue cron x --schedule @daily --next 0":                     "--next",
+		"queue cron x --schedule @daily --after 2026-01-31T00:00:00Z": "--dry-run",
+	})
+}
