@@ -69,7 +69,7 @@ var layers = []layer{
 	{"rpc/pb/", nil, "a leaf: generated code, and routing keys for the SDK and the server"},
 	{"rpc/seal", nil, "a leaf: encryption before the log"},
 	{"rpc/seal/keyring", []string{"rpc/seal"}, "key files need a library that other packages must not link"},
-	{"rpc/process", []string{"rpc", "rpc/all", "rpc/seal", "rpc/serve", "node/", "fsm/catalog"}, "the only place that connects services with the node"},
+	{"rpc/process", []string{"rpc", "rpc/all", "rpc/queues/beanstalk", "rpc/seal", "rpc/serve", "node/", "fsm/catalog"}, "the only place that connects services with the node"},
 	{"rpc/limits/policy", []string{"fsm/", "storage/kv"}, "finding limits needs the catalog but not the network"},
 	{"rpc/limits/envoyrls", []string{"fsm/", "rpc/limits/policy", "rpc/subject"}, "a foreign protocol is only translated"},
 	{"rpc/limits/top", nil, "a leaf: it only counts"},

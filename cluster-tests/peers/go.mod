@@ -7,6 +7,7 @@ replace github.com/holdfastdb/holdfast => ../..
 replace github.com/hashicorp/go-metrics => github.com/hashicorp/go-metrics v0.6.1
 
 require (
+	github.com/beanstalkd/go-beanstalk v0.2.0
 	github.com/holdfastdb/holdfast v0.0.0
 	github.com/open-feature/flagd/core v0.19.3
 	github.com/open-feature/go-sdk v1.20.0

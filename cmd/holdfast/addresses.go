@@ -19,9 +19,17 @@ func (c *serverConfig) addresses() []address {
 	return []address{{"grpc", c.grpc}, {"http", c.http}, {"peer", c.peer}, {"gossip", c.gossip}}
 }
 
+// privateAddresses returns the addresses of all listeners that are not meant for the public.
+func (c *serverConfig) privateAddresses() []address {
+	if c.beanstalk == "" {
+		return c.addresses()
+	}
+	return append(c.addresses(), address{"beanstalk", c.beanstalk})
+}
+
 // checkAddresses returns an error for invalid or conflicting addresses.
 func (c *serverConfig) checkAddresses() error {
-	list := c.addresses()
+	list := c.privateAddresses()
 	if c.redirect != "" {
 		list = append(list, address{"redirect", c.redirect})
 	}

@@ -18,6 +18,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/queues/beanstalk"
 	"github.com/holdfastdb/holdfast/rpc/seal"
 	"github.com/holdfastdb/holdfast/rpc/seal/keyring"
 )
@@ -44,6 +45,8 @@ type serverConfig struct {
 	name, data               string
 	grpc, http, peer, gossip string
 	advertise, redirect      string
+	beanstalk                string
+	beanstalkJobSize         int
 	links                    linkFlags
 	bootstrap                bool
 	join, hosts, origins     []string
@@ -69,6 +72,8 @@ func (c *serverConfig) devFlags(f *pflag.FlagSet) {
 	f.StringVar(&c.http, "http", "127.0.0.1:7480", "address for REST, metrics and health")
 	f.StringVar(&c.redirect, "redirect", "", "public address that serves short links and nothing else, such as :8080")
 	c.links.add(f)
+	f.StringVar(&c.beanstalk, "beanstalk", "", "address for clients of beanstalkd, such as 127.0.0.1:11300")
+	f.IntVar(&c.beanstalkJobSize, "beanstalk-job-size", beanstalk.DefaultJobSize, "largest job that clients of beanstalkd may put, in bytes")
 	f.StringSliceVar(&c.hosts, "host", nil, "host names to accept in HTTP requests, besides localhost, IP addresses and --advertise")
 	f.StringSliceVar(&c.origins, "ofrep-origins", nil, "origins of web pages that may evaluate feature flags (CORS), such as https://app.example.com; * for all")
 	f.IntVar(&c.shards, "shards", 8, "number of shards of a new cluster; cannot be changed later")
@@ -76,7 +81,7 @@ func (c *serverConfig) devFlags(f *pflag.FlagSet) {
 	f.Uint64Var(&c.trailingEntries, "trailing-entries", 4096, "applied entries to keep in each Raft log, so that a restarted node can catch up without a snapshot")
 	f.Var(&c.memory, "memory", "memory for the caches of the node, such as 2GiB (default a quarter of the machine's or container's)")
 	f.StringVar(&c.sessionKeys, "session-keys", "", "file with the keys that encrypt session data; see holdfast session keys")
-	f.BoolVar(&c.insecure, "insecure", false, "allow plain-text gRPC and HTTP on addresses other than loopback")
+	f.BoolVar(&c.insecure, "insecure", false, "allow plain-text gRPC, HTTP and beanstalk on addresses other than loopback")
 	f.BoolVar(&c.pprof, "pprof", false, "serve profiles under /debug/pprof/ on the HTTP address")
 	f.StringVar(&c.logLevel, "log-level", "warn", "lowest level to log: debug, info, warn or error")
 	f.StringVar(&c.logFormat, "log-format", "text", "log format: text or json")
@@ -228,11 +233,13 @@ func (c *serverConfig) check() error {
 		return cli.UsageErrorf("session keys are set by --session-keys and by %sSESSION_KEYSET: use one of them", envPrefix)
 	case c.heartbeat < minHeartbeat || c.heartbeat > maxHeartbeat:
 		return cli.UsageErrorf("--heartbeat must be %v to %v", minHeartbeat, maxHeartbeat)
+	case c.beanstalkJobSize < 1 || c.beanstalkJobSize > beanstalk.MaxJobSize:
+		return cli.UsageErrorf("--beanstalk-job-size must be 1 to %d", beanstalk.MaxJobSize)
 	}
 	if err := cmp.Or(c.checkAddresses(), c.links.check()); err != nil {
 		return err
 	}
-	for _, a := range c.addresses() {
+	for _, a := range c.privateAddresses() {
 		host, _, _ := net.SplitHostPort(a.addr)
 		if ip := net.ParseIP(host); host == "localhost" || ip != nil && ip.IsLoopback() {
 			continue

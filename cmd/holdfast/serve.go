@@ -87,7 +87,7 @@ func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, nodes int, logge
 		if i == 0 {
 			pc.Node.Bootstrap = true
 		} else {
-			pc.GRPC, pc.HTTP, pc.Redirect = "127.0.0.1:0", "127.0.0.1:0", ""
+			pc.GRPC, pc.HTTP, pc.Redirect, pc.Beanstalk = "127.0.0.1:0", "127.0.0.1:0", "", ""
 			pc.Node.Join = []string{seed}
 		}
 		p, err := process.Start(start, pc)
@@ -136,6 +136,9 @@ func readyLine(p *process.Process) string {
 	if p.RedirectAddr() != "" {
 		line += " redirect=" + p.RedirectAddr()
 	}
+	if p.BeanstalkAddr() != "" {
+		line += " beanstalk=" + p.BeanstalkAddr()
+	}
 	return line
 }
 
@@ -157,6 +160,9 @@ func replicate(ctx context.Context, n *node.Node, nodes int) error {
 func stopAll(running []*process.Process) error {
 	ctx, cancel := context.WithTimeout(context.Background(), stopTimeout)
 	defer cancel()
+	for _, p := range running {
+		p.CloseBeanstalk(ctx) // while the shards still have a quorum
+	}
 	var errs []error
 	for i := len(running) - 1; i >= 0; i-- {
 		errs = append(errs, running[i].Close(ctx))
@@ -268,6 +274,7 @@ func (c *serverConfig) process(logger *slog.Logger) process.Config {
 	return process.Config{
 		GRPC: c.grpc, HTTP: c.http, Peer: c.peer, Advertise: c.advertise, Hosts: c.hosts, Origins: c.origins, Profiles: c.pprof,
 		Redirect: c.redirect, Links: c.links.options(c.nodeMemory()),
+		Beanstalk: c.beanstalk, BeanstalkJobSize: c.beanstalkJobSize,
 		Node: node.Config{
 			Name: c.name, Unnamed: !c.given("name"), Zone: c.zone, Dir: c.data, Gossip: c.gossip, Bootstrap: c.bootstrap, Join: c.join,
 			Shards: uint32(c.shards), Replicas: c.replicas, BoltLog: c.raftLog == "boltdb",

@@ -97,6 +97,7 @@ func Type() fsm.Type {
 		message.Query(OpGetParent, "get_parent", getParent),
 		message.Query(OpGetStates, "get_states", getStates),
 	}
+	ops = append(ops, beanstalkOps()...)
 	for i := range ops {
 		ops[i] = ops[i].Since(3)
 	}

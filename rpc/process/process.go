@@ -18,6 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/node"
 	"github.com/holdfastdb/holdfast/rpc"
 	"github.com/holdfastdb/holdfast/rpc/all"
+	"github.com/holdfastdb/holdfast/rpc/queues/beanstalk"
 	"github.com/holdfastdb/holdfast/rpc/seal"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -30,6 +31,10 @@ type Config struct {
 	GRPC, HTTP, Peer string
 	// Redirect is the address of a listener that serves only the visitors of short links. It is optional.
 	Redirect string
+	// Beanstalk is the address of a listener for the beanstalk protocol. It is optional.
+	Beanstalk string
+	// BeanstalkJobSize limits the jobs that are put there, in bytes. 0 selects the default.
+	BeanstalkJobSize int
 	// Links configures short links. Start sets its Listeners.
 	Links serve.LinkOptions
 	// Advertise is the host at which others reach this node. Default: that of each address.
@@ -64,6 +69,7 @@ type Process struct {
 	grpcAt     net.Addr
 	httpAt     net.Addr
 	redirectAt string
+	beanstalk  *beanstalk.Server // nil without Config.Beanstalk
 	work       sync.WaitGroup
 	once       sync.Once
 	err        error
@@ -114,6 +120,13 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 		}
 		cfg.Links.Listeners = append(cfg.Links.Listeners, addresses(redirectLis, cfg)...)
 	}
+	var beanstalkLis net.Listener
+	if cfg.Beanstalk != "" { // its server limits connections itself
+		if beanstalkLis, err = cfg.Listen(ctx, cfg.Beanstalk); err != nil {
+			return nil, &ListenError{Name: "beanstalk", Addr: cfg.Beanstalk, Err: err}
+		}
+		open = append(open, beanstalkLis)
+	}
 	if cfg.Node.Logger == nil {
 		cfg.Node.Logger = slog.New(slog.DiscardHandler)
 	}
@@ -140,6 +153,9 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 	if p.Node, err = node.Open(ctx, cfg.Node); err == nil {
 		err = p.server.Open(adapter{p.Node})
 	}
+	if err == nil && beanstalkLis != nil {
+		err = p.serveBeanstalk(beanstalkLis, beanstalk.Options{MaxJobSize: cfg.BeanstalkJobSize, Connections: files.beanstalk})
+	}
 	if err != nil {
 		stopped, cancel := context.WithCancel(context.Background())
 		cancel() // there are no requests to wait for
@@ -150,7 +166,7 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 
 // ListenError means that the process cannot listen on an address.
 type ListenError struct {
-	Name string // grpc, http, peer or redirect
+	Name string // grpc, http, peer, redirect or beanstalk
 	Addr string
 	Err  error
 }
@@ -204,6 +220,16 @@ func (p *Process) serveHTTP(l net.Listener, h http.Handler) {
 	})
 }
 
+// serveBeanstalk starts the server for the beanstalk protocol. Close stops it.
+func (p *Process) serveBeanstalk(l net.Listener, o beanstalk.Options) error {
+	local, err := p.server.Local()
+	if err != nil {
+		return err
+	}
+	p.beanstalk = beanstalk.Start(l, adapter{p.Node}, local, p.log, o)
+	return nil
+}
+
 // advertised returns the address at which others reach a listener.
 func advertised(l net.Listener, host string) string {
 	if host == "" {
@@ -224,6 +250,14 @@ func (p *Process) HTTPAddr() string { return p.httpAt.String() }
 
 // RedirectAddr returns the address of the public listener for short links, or "" if there is none.
 func (p *Process) RedirectAddr() string { return p.redirectAt }
+
+// BeanstalkAddr returns the address of the listener for the beanstalk protocol, or "" if there is none.
+func (p *Process) BeanstalkAddr() string {
+	if p.beanstalk == nil {
+		return ""
+	}
+	return p.beanstalk.Addr().String()
+}
 
 // WaitReady waits until the node can serve requests.
 func (p *Process) WaitReady(ctx context.Context) error {
@@ -246,10 +280,20 @@ func (p *Process) WaitReady(ctx context.Context) error {
 	}
 }
 
+// CloseBeanstalk closes the connections of the beanstalk protocol and releases their jobs. It is the first step of Close.
+func (p *Process) CloseBeanstalk(ctx context.Context) {
+	if p.beanstalk != nil {
+		ctx, cancel := context.WithTimeout(ctx, 4*time.Second)
+		defer cancel()
+		p.beanstalk.Close(ctx)
+	}
+}
+
 // Close shuts down: it accepts no more requests, hands leadership over, waits for requests in progress until ctx ends,
 // and stops the node.
 func (p *Process) Close(ctx context.Context) error {
 	p.once.Do(func() {
+		p.CloseBeanstalk(ctx)
 		grace, cancel := context.WithTimeout(ctx, 2*time.Second)
 		defer cancel()
 		for _, server := range p.http {

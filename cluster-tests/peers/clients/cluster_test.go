@@ -50,10 +50,15 @@ func run(t *testing.T, dir, program string, args ...string) {
 	}
 }
 
+func build(t *testing.T) (program string) {
+	program = filepath.Join(t.TempDir(), "holdfast")
+	run(t, "../../..", "go", "build", "-pgo=off", "-ldflags=-s", "-o", program, "./cmd/holdfast")
+	return program
+}
+
 // startCluster starts three processes and waits until the cluster can lose one.
 func startCluster(t *testing.T) []*node {
-	program := filepath.Join(t.TempDir(), "holdfast")
-	run(t, "../../..", "go", "build", "-pgo=off", "-ldflags=-s", "-o", program, "./cmd/holdfast")
+	program := build(t)
 	first := startNode(t, program, "n1", "--bootstrap", "--shards", "1")
 	nodes := []*node{first, startNode(t, program, "n2", "--join", first.Gossip), startNode(t, program, "n3", "--join", first.Gossip)}
 	eventually(t, "wait for a healthy cluster", func() error {

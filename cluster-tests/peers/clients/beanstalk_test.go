@@ -1,0 +1,119 @@
+package clients
+
+import (
+	"bufio"
+	"bytes"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/beanstalkd/go-beanstalk"
+)
+
+// jobSize is the highest value of --beanstalk-job-size.
+const jobSize = 200_000
+
+// startDev starts three nodes in one process and returns the beanstalk address from the ready line.
+func startDev(t *testing.T, program, dir string) (addr string, stop func()) {
+	cmd := exec.CommandContext(t.Context(), program, "dev", "--nodes", "3", "--shards", "3", "--data", dir,
+		"--grpc", anyPort, "--http", anyPort, "--beanstalk", anyPort, "--beanstalk-job-size", fmt.Sprint(jobSize))
+	cmd.Stderr = t.Output()
+	out, err := cmd.StdoutPipe()
+	must(t, err)
+	must(t, cmd.Start())
+	t.Cleanup(func() { _ = cmd.Wait() }) // the context has killed it
+	line, err := bufio.NewReader(out).ReadString('\n')
+	_, addr, found := strings.Cut(strings.TrimSpace(line), " beanstalk=")
+	if !found {
+		t.Fatalf("got %q, %v; want a ready line with the address", line, err)
+	}
+	return addr, func() {
+		must(t, cmd.Process.Signal(os.Interrupt))
+		must(t, cmd.Wait())
+	}
+}
+
+func must(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+func dialBeanstalk(t *testing.T, addr string) *beanstalk.Conn {
+	c, err := beanstalk.Dial("tcp", addr)
+	must(t, err)
+	t.Cleanup(func() { _ = c.Close() })
+	return c
+}
+
+func TestBeanstalk(t *testing.T) {
+	program, dir := build(t), t.TempDir()
+	addr, stop := startDev(t, program, dir)
+	t.Run("same replies as beanstalkd", func(t *testing.T) { compareWithBeanstalkd(t, addr) }) // first: it compares counters
+	t.Run("go-beanstalk", func(t *testing.T) { useGoBeanstalk(t, addr) })
+	t.Run("jackd", func(t *testing.T) {
+		if _, err := exec.LookPath("npm"); err != nil {
+			t.Skip("Node.js and npm are not installed")
+		}
+		into := t.TempDir()
+		must(t, os.CopyFS(into, os.DirFS("testdata/jackd")))
+		run(t, into, "npm", "ci", "--prefer-offline", "--no-audit", "--no-fund")
+		run(t, into, "node", "client.cjs", fmt.Sprint(portOf(addr)))
+	})
+
+	c := dialBeanstalk(t, addr)
+	id, err := c.Put([]byte("x"), 0, 0, time.Hour)
+	must(t, err)
+	_, err = c.ReserveJob(id)
+	must(t, err)
+	stop()
+	addr, _ = startDev(t, program, dir)
+	if stats, err := dialBeanstalk(t, addr).StatsJob(id); stats["state"] != "ready" {
+		t.Errorf("a reserved job after a restart: got %v, %v; want it ready", stats, err)
+	}
+}
+
+func useGoBeanstalk(t *testing.T, addr string) {
+	producer, worker := dialBeanstalk(t, addr), dialBeanstalk(t, addr)
+	tube, watched := beanstalk.NewTube(producer, "go"), beanstalk.NewTubeSet(worker, "go", "idle")
+	if _, _, err := watched.Reserve(0); !errors.Is(err, beanstalk.ErrTimeout) {
+		t.Errorf("empty tubes: got %v, want a timeout", err)
+	}
+	body := bytes.Repeat([]byte("\x00\xff\r\n"), jobSize/4)
+	id, err := tube.Put(body, 7, 0, time.Hour)
+	must(t, err)
+	isJob := func(gotID uint64, got []byte, err error) {
+		t.Helper()
+		if err != nil || gotID != id || !bytes.Equal(got, body) {
+			t.Fatalf("got job %d with %d bytes, %v; want job %d as it was put", gotID, len(got), err, id)
+		}
+	}
+	isJob(watched.Reserve(time.Minute))
+	must(t, worker.Touch(id))
+	must(t, worker.Release(id, 8, time.Hour))
+	isJob(tube.PeekDelayed())
+	must(t, producer.KickJob(id))
+	isJob(watched.Reserve(time.Minute))
+	must(t, worker.Bury(id, 9))
+	isJob(tube.PeekBuried())
+	if n, err := tube.Kick(10); n != 1 {
+		t.Errorf("kicked %d jobs, %v; want 1", n, err)
+	}
+	must(t, tube.Pause(time.Hour))
+	if stats, err := tube.Stats(); stats["current-jobs-ready"] != "1" || stats["pause"] != "3600" {
+		t.Errorf("got %v, %v; want a paused tube with a ready job", stats, err)
+	}
+	if names, err := producer.ListTubes(); !slices.Contains(names, "go") {
+		t.Errorf("got tubes %v, %v; want go among them", names, err)
+	}
+	must(t, worker.Delete(id))
+	if _, err := producer.Peek(id); !errors.Is(err, beanstalk.ErrNotFound) {
+		t.Errorf("a deleted job: got %v, want not found", err)
+	}
+}

@@ -1,0 +1,192 @@
+package beanstalk
+
+import (
+	"bufio"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"time"
+
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+const defaultTube = "default"
+
+// errHangUp ends a connection without a reply.
+var errHangUp = errors.New("the connection has ended")
+
+// conn is a connection. One goroutine executes its commands, in order.
+type conn struct {
+	server *Server
+	socket net.Conn
+	in     *bufio.Reader
+	tubes  tubes
+
+	used             string
+	watched          []string
+	reserved         map[uint64]reservation
+	producer, worker bool
+}
+
+func (s *Server) open(socket net.Conn) *conn {
+	s.usage.connections.Add(1)
+	s.usage.accepted.Add(1)
+	s.usage.add(users{using: 1, watching: 1}, defaultTube)
+	return &conn{
+		server: s, socket: socket, in: bufio.NewReaderSize(socket, bufferSize),
+		tubes: tubes{node: s.node, engine: s.engine, worker: "beanstalk/" + socket.RemoteAddr().String()},
+		used:  defaultTube, watched: []string{defaultTube}, reserved: make(map[uint64]reservation),
+	}
+}
+
+func (c *conn) serve(ctx context.Context) {
+	defer c.close(ctx)
+	defer context.AfterFunc(c.server.serving, c.interrupt)()
+	for c.server.serving.Err() == nil {
+		err := c.next(ctx)
+		if err != nil && !errors.Is(err, errHangUp) {
+			err = c.reply("%s", c.refusalOf(err))
+		}
+		if err != nil {
+			return
+		}
+	}
+}
+
+// close closes the socket last, so that a client that sees the end knows that its jobs are ready.
+func (c *conn) close(ctx context.Context) {
+	c.abandonAll(ctx)
+	u := &c.server.usage
+	u.add(users{using: -1}, c.used)
+	u.add(users{watching: -1}, c.watched...)
+	if c.producer {
+		u.producers.Add(-1)
+	}
+	if c.worker {
+		u.workers.Add(-1)
+	}
+	u.connections.Add(-1)
+	_ = c.socket.Close()
+}
+
+// next reads and executes a command. It has replied unless it returns an error.
+func (c *conn) next(ctx context.Context) error {
+	c.setDeadline(time.Time{})
+	line, err := readLine(c.in)
+	if errors.Is(err, errBadFormat) {
+		return err
+	}
+	if err != nil {
+		return errHangUp
+	}
+	q, err := parse(line, c.server.options.MaxJobSize)
+	if q.command != "" {
+		c.server.usage.count(q.command)
+	}
+	if err != nil {
+		return err
+	}
+	return c.execute(ctx, q)
+}
+
+// refusalOf returns the reply for an error. OUT_OF_MEMORY is the protocol's only way to say "no effect, try again later".
+func (c *conn) refusalOf(err error) refusal {
+	if r, ok := errors.AsType[refusal](err); ok {
+		return r
+	}
+	switch kind := serve.KindOf(err); {
+	case kind == serve.NotFound:
+		return errNotFound
+	case kind.Retryable:
+		return errOutOfMemory
+	case kind == serve.Internal:
+		c.server.log.Error("beanstalk command failed", "error", err)
+	}
+	return errInternal
+}
+
+// interrupt ends reading at once, and writing soon. Deadlines fail only on closed sockets, where reads and writes fail too.
+func (c *conn) interrupt() {
+	_ = c.socket.SetReadDeadline(time.Now())
+	_ = c.socket.SetWriteDeadline(time.Now().Add(stopTimeout))
+}
+
+// setDeadline sets the deadline of the socket without undoing interrupt.
+func (c *conn) setDeadline(t time.Time) {
+	_ = c.socket.SetDeadline(t)
+	if c.server.serving.Err() != nil {
+		c.interrupt()
+	}
+}
+
+// readBody reads the body of a put. The caller must call free unless there is an error.
+func (c *conn) readBody(size uint32) (body []byte, free func(), err error) {
+	c.setDeadline(time.Now().Add(transferTimeout))
+	if int64(size) > int64(c.server.options.MaxJobSize) {
+		return nil, nil, c.skipBody(size, errTooBig)
+	}
+	if !c.producer {
+		c.producer = true
+		c.server.usage.producers.Add(1)
+	}
+	free, ok := c.server.claim(int(size))
+	if !ok {
+		return nil, nil, c.skipBody(size, errOutOfMemory)
+	}
+	body = make([]byte, size+2)
+	if _, err := io.ReadFull(c.in, body); err != nil {
+		free()
+		return nil, nil, errHangUp
+	}
+	if string(body[size:]) != "\r\n" {
+		free()
+		return nil, nil, errExpectedCRLF
+	}
+	return body[:size], free, nil
+}
+
+func (c *conn) skipBody(size uint32, reason refusal) error {
+	if _, err := io.CopyN(io.Discard, c.in, int64(size)+2); err != nil {
+		return errHangUp
+	}
+	return reason
+}
+
+func (c *conn) reply(format string, args ...any) error {
+	text := append(fmt.Appendf(nil, format, args...), "\r\n"...)
+	c.setDeadline(time.Now().Add(transferTimeout))
+	if _, err := c.socket.Write(text); err != nil {
+		return errHangUp
+	}
+	return nil
+}
+
+func (c *conn) replyWithBody(head string, body []byte) error {
+	free, ok := c.server.claim(len(body))
+	if !ok {
+		return errOutOfMemory
+	}
+	defer free()
+	return c.reply("%s %d\r\n%s", head, len(body), body)
+}
+
+// untilHangUp returns a context that ends when the client closes its side or the server stops. The connection must not
+// be read until stop is called.
+func (c *conn) untilHangUp() (ctx context.Context, stop func()) {
+	ctx, cancel := context.WithCancel(c.server.serving)
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		defer cancel()
+		if _, err := c.in.Peek(bufferSize); err == nil {
+			sleep(ctx, transferTimeout) // the buffer is full of further commands, so the end cannot be seen
+		}
+	}()
+	return ctx, func() {
+		cancel()
+		_ = c.socket.SetReadDeadline(time.Now())
+		<-done
+	}
+}

@@ -1,0 +1,60 @@
+package beanstalk
+
+import (
+	"bufio"
+	"errors"
+	"fmt"
+	"io"
+	"strings"
+	"testing"
+)
+
+// format writes a request in its usual form.
+func format(q request) string {
+	switch q.command {
+	case "put":
+		return fmt.Sprint("put ", q.priority, q.delay, q.ttr, q.size)
+	case "release":
+		return fmt.Sprint("release ", q.id, q.priority, q.delay)
+	case "bury":
+		return fmt.Sprint("bury ", q.id, q.priority)
+	case "kick":
+		return fmt.Sprint("kick ", q.bound)
+	case "reserve-with-timeout":
+		return fmt.Sprint("reserve-with-timeout ", q.timeout)
+	case "pause-tube":
+		return fmt.Sprint("pause-tube ", q.tube, " ", q.delay)
+	case "delete", "reserve-job", "touch", "kick-job", "peek", "stats-job":
+		return fmt.Sprint(q.command, " ", q.id)
+	}
+	return strings.TrimSpace(q.command + " " + q.tube)
+}
+
+func FuzzParse(f *testing.F) {
+	for _, prefix := range &prefixes {
+		f.Add(prefix + "\r\n" + prefix + "1\r\n" + prefix + "1 2\r\n" + prefix + "1 2 3\r\n" + prefix + "1 2 3 4\r\n")
+	}
+	f.Add(strings.Repeat("x", maxLine-2) + "\r\n" + strings.Repeat("x", maxLine-1) + "\r\n\r\r\n\nkick -1x\r\nuse \x00\r\nrest")
+	f.Fuzz(func(t *testing.T, input string) {
+		in, lines := bufio.NewReader(strings.NewReader(input)), strings.Split(input, "\r\n")
+		for _, want := range lines[:len(lines)-1] {
+			var wantErr error
+			if len(want)+2 > maxLine {
+				want, wantErr = "", errBadFormat
+			}
+			if got, err := readLine(in); got != want || !errors.Is(err, wantErr) {
+				t.Fatalf("got line %q, %v; want %q, %v", got, err, want, wantErr)
+			}
+			q, err := parse(want, DefaultJobSize)
+			if errors.Is(err, errBadFormat) || errors.Is(err, errUnknown) {
+				continue
+			}
+			if again, err := parse(format(q), DefaultJobSize); err != nil || again != q {
+				t.Fatalf("%q is %+v, but %q is %+v, %v", want, q, format(q), again, err)
+			}
+		}
+		if got, err := readLine(in); !errors.Is(err, io.EOF) {
+			t.Fatalf("after the last CRLF: got %q, %v; want EOF", got, err)
+		}
+	})
+}
