@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"fmt"
 	"math/rand/v2"
 	"slices"
 	"time"
@@ -15,9 +16,11 @@ const (
 	// relayAfter is how long a leader may be silent before a request is also sent through another node.
 	relayAfter = time.Second
 	// relayFor is how long requests to a leader are relayed at once after a relayed one was answered first.
+	// A direct answer ends that time.
 	relayFor = 5 * time.Second
 )
 
+// errOneOfTwo accompanies a refusal that does not promise that the request has no effect.
 var errOneOfTwo = errors.New("one copy of the request was refused, and the other has no answer")
 
 // callOrRelay calls the leader of a group. If that fails or takes long, it also calls through another node of the group:
@@ -40,7 +43,9 @@ func (r *router) callOrRelay(ctx context.Context, group uint32, leader, method s
 		answer, err := r.call(ctx, others[rand.IntN(len(others))], callRelay, append([]byte(leader+"\x00"+method+"\x00"), request...))
 		if err == nil {
 			relayed = answer
-			cancel()
+			if !bytes.HasPrefix(answer, []byte{answerOverloaded}) { // a busy leader may still be working on the direct copy
+				cancel()
+			}
 		}
 	}
 	delay := relayAfter
@@ -51,6 +56,9 @@ func (r *router) callOrRelay(ctx context.Context, group uint32, leader, method s
 	answer, err := r.call(ctx, leader, method, request)
 	if err == nil {
 		cancel()
+		if delay == 0 {
+			r.relaying.Delete(leader)
+		}
 	} else {
 		defer time.AfterFunc(relayAfter, cancel).Stop() // the other node may be silent too
 	}
@@ -62,8 +70,10 @@ func (r *router) callOrRelay(ctx context.Context, group uint32, leader, method s
 		r.relaying.Store(leader, time.Now().Add(relayFor))
 		answer, err = relayed, nil
 	}
-	if err == nil && sent && !bytes.HasPrefix(answer, []byte{answerOutcome}) {
-		return nil, errOneOfTwo // a refusal would promise that the request has no effect
+	if err == nil && sent {
+		if _, refusal := readAnswer(answer); refusal != nil {
+			return nil, fmt.Errorf("%w: %w", errOneOfTwo, refusal)
+		}
 	}
 	return answer, err
 }

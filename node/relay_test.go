@@ -3,6 +3,7 @@ package node
 import (
 	"context"
 	"errors"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -64,4 +65,61 @@ func TestARelayNeverHidesOrDoublesAnExecution(t *testing.T) {
 			}
 		})
 	}
+}
+
+// answerDirectly lets the leader of a cutOffRouter answer direct calls after a delay. It counts the relayed calls.
+func answerDirectly(r *router, delay time.Duration, refusal error) *atomic.Int32 {
+	relay, relayed := r.call, new(atomic.Int32)
+	r.call = func(ctx context.Context, to, method string, request []byte) ([]byte, error) {
+		if method == callRelay {
+			relayed.Add(1)
+			time.Sleep(10 * time.Millisecond)
+			return relay(ctx, to, method, request)
+		}
+		select {
+		case <-time.After(delay):
+			return writeAnswer(&fsm.FrameOutcome{Index: 7}, refusal), nil
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		}
+	}
+	return relayed
+}
+
+func TestAnOverloadedLeaderGetsAtMostTwoCopies(t *testing.T) {
+	for name, tt := range map[string]struct{ direct, want error }{
+		"the direct copy succeeds":   {},
+		"the direct copy is refused": {fsm.ErrOverloaded, fsm.ErrOutcomeUnknown},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				r := cutOffRouter(fsm.ErrOverloaded)
+				relayed := answerDirectly(r, 2*relayAfter, tt.direct)
+				ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+				defer cancel()
+				_, err := r.propose(ctx, 1, &fsm.Frame{Client: [16]byte{1}, Seq: 1})
+				if !errors.Is(err, tt.want) || relayed.Load() != 1 {
+					t.Errorf("got error %v after %d relayed copies, want %v after 1", err, relayed.Load(), tt.want)
+				}
+			})
+		})
+	}
+}
+
+func TestADirectAnswerEndsRelaying(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := cutOffRouter(nil)
+		propose := func(seq uint64) {
+			if _, err := r.propose(t.Context(), 1, &fsm.Frame{Client: [16]byte{1}, Seq: seq}); err != nil {
+				t.Fatal(err)
+			}
+		}
+		propose(1)
+		relayed := answerDirectly(r, time.Millisecond, nil)
+		propose(2)
+		propose(3)
+		if got := relayed.Load(); got != 1 {
+			t.Errorf("%d requests were relayed after the network recovered, want 1", got)
+		}
+	})
 }

@@ -158,17 +158,22 @@ func (r *router) askLeader(ctx context.Context, group uint32, method string, req
 		return fsm.FrameOutcome{}, errNoLeader
 	}
 	answer, err := r.ask(ctx, group, leader, method, request, repeatable)
-	if err != nil {
+	var body []byte
+	if err == nil {
+		body, err = readAnswer(answer)
+	} else if !errors.Is(err, errOneOfTwo) {
 		if ctx.Err() == nil || !strings.HasPrefix(method, callLeader) { // the callers of long polls often leave first
 			r.search(group, leader, "")
 		}
 		return fsm.FrameOutcome{}, fmt.Errorf("%w: node %s: %v", noAnswer, leader, err) //nolint:errorlint // callers must not match the network error
 	}
-	body, err := readAnswer(answer)
 	if other := (*elsewhereError)(nil); errors.As(err, &other) {
 		r.search(group, leader, other.leader)
 	} else if errors.Is(err, fsm.ErrNotLeader) {
 		r.search(group, leader, "")
+	}
+	if errors.Is(err, errOneOfTwo) {
+		err = fmt.Errorf("%w: node %s: %w", noAnswer, leader, err)
 	}
 	if err != nil {
 		return fsm.FrameOutcome{}, err
