@@ -9,8 +9,8 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions"
 )
 
-// The names in this file have moved to the packages limits, sessions and conn. They remain here for one release. Run
-// go fix ./... to update programs that use them.
+// The names in this file have moved to the packages limits, sessions and conn. They remain here so that existing
+// programs still compile. Run go fix ./... to update programs that use them.
 
 // Types that have moved.
 type (
