@@ -11,8 +11,11 @@ SIM_DIR ?=
 BENCH_FLAGS ?=
 # Packages that are tested at a time. Tests with real nodes mostly wait for elections.
 TEST_PACKAGES ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 2)))
-# The race detector makes these packages many times slower. State machines have no goroutines, and the others are test code.
-WITHOUT_RACE := /fsm(/|$$)|/cluster-tests/(sim$$|check|models)
+# Packages that make test runs with the race detector. Slow ones come first, so that others can run while they wait.
+# Storage is covered through the tests of nodes: with the detector, Pebble also turns on expensive checks of its own.
+RACE := ./node/... ./rpc/process ./client/... ./rpc/...
+# Packages that test-packages leaves to other targets.
+SEPARATE := /cluster-tests/(sim|chaos|planted)$$
 GOLANGCI_LINT := github.com/golangci/golangci-lint/v2/cmd/golangci-lint@v2.15.0
 
 .PHONY: help
@@ -27,12 +30,15 @@ deps: ## download the modules
 build: ## build bin/holdfast
 	go build -o bin/holdfast ./cmd/holdfast
 
+# With the profile of make pgo, go would compile all packages again. GOGC lets the compiler and the linker use more memory
+# and less time.
+vet test-packages test-sim test-processes: export GOFLAGS := $(GOFLAGS) -pgo=off -vet=off -timeout=40m
+vet test-packages test-sim test-processes: export GOGC ?= 300
+
 .PHONY: vet
-vet: export GOFLAGS := $(GOFLAGS) -pgo=off # with the profile of make pgo, go would compile all packages again
-vet: ## check the format, build everything and run go vet
+vet: ## check the format and run go vet
 	@unformatted=$$(git ls-files '*.go' | xargs -r gofmt -l); \
 	if [ -n "$$unformatted" ]; then echo "not formatted, run gofmt -w on:"; echo "$$unformatted"; exit 1; fi
-	go build ./...
 	go vet ./...
 	go vet -tags planted ./storage/plant
 
@@ -41,14 +47,32 @@ lint: ## run golangci-lint with .golangci.yml (the first run builds it: a few mi
 	go run $(GOLANGCI_LINT) run ./...
 
 .PHONY: test
-test: export GOFLAGS := $(GOFLAGS) -pgo=off -vet=off -timeout=40m # see vet
-test: ## run every test, most of them with the race detector
+test: test-packages ## run every test; those of client, node and rpc with the race detector
+	@$(MAKE) --no-print-directory -j 2 test-sim test-processes
+
+.PHONY: race
+race: ## run the tests of all packages with the race detector, except the simulation and those that start processes
+	@$(MAKE) --no-print-directory test-packages RACE=./...
+
+.PHONY: test-packages
+test-packages: export GORACE ?= atexit_sleep_ms=0
+test-packages:
 	@race=-race; \
 	if [ "$$(go env CGO_ENABLED)" != 1 ] || ! command -v "$$(go env CC | cut -d ' ' -f 1)" > /dev/null; then \
 		race=; echo "no C compiler for cgo: testing without the race detector"; \
 	fi; \
-	go test $$race -p $(TEST_PACKAGES) $$(go list ./... | grep -Ev '$(WITHOUT_RACE)|/cluster-tests/(chaos|planted)')
-	go test $$(go list ./... | grep -E '$(WITHOUT_RACE)')
+	with=$$(go list $(RACE) | grep -Ev '$(SEPARATE)'); \
+	without=$$(go list ./... | grep -Ev '$(SEPARATE)' | { grep -Fxv "$$with" || true; }); \
+	go test $$race -p $(TEST_PACKAGES) $$with; \
+	if [ -n "$$without" ]; then go test -p $(TEST_PACKAGES) $$without; fi
+
+# The simulation runs in virtual time, so it can use the CPU that the tests with real processes leave idle.
+.PHONY: test-sim
+test-sim:
+	nice go test ./cluster-tests/sim
+
+.PHONY: test-processes
+test-processes:
 	@# These tests build the program themselves, so go cannot know when a cached result is out of date.
 	cd cluster-tests/peers && go test -count 1 ./...
 	go test -count 1 ./cluster-tests/chaos
