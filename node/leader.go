@@ -30,10 +30,11 @@ func (n *Node) HandleLeader(topic string, answer func(ctx context.Context, group
 
 // AskLeader sends a request for a topic to the node that leads a group. It repeats the request while there is no leader
 // and when the leader changes, until ctx ends.
-func (n *Node) AskLeader(ctx context.Context, group uint32, topic string, request []byte) ([]byte, error) {
+func (n *Node) AskLeader(ctx context.Context, group uint32, topic string, request []byte, longPoll bool) ([]byte, error) {
 	f := fsm.Frame{Calls: []fsm.Call{{Body: request}}}
 	request = f.Append(binary.AppendUvarint(nil, uint64(group)))
-	relay := false // a slow answer is normal here, so only a failed call is a reason to go through another node
+	// Silence is normal for a long poll, so it goes through another node only if there are other signs of a cut.
+	relay := !longPoll || n.router.relays(n.router.leads(group))
 	for pause := retryMin; ; pause = min(2*pause, retryMax) {
 		out, err := n.router.askTopic(ctx, group, callLeader+topic, request, relay)
 		switch {
@@ -44,7 +45,7 @@ func (n *Node) AskLeader(ctx context.Context, group uint32, topic string, reques
 		case !errors.Is(err, fsm.ErrNotLeader):
 			return nil, fmt.Errorf("shard %d: %w", group, err)
 		}
-		relay = errors.Is(err, errNoAnswer)
+		relay = !longPoll || errors.Is(err, errNoAnswer)
 		if stop := wait(ctx, pause); stop != nil {
 			return nil, fmt.Errorf("shard %d: %w", group, errors.Join(err, stop))
 		}

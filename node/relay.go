@@ -49,7 +49,7 @@ func (r *router) callOrRelay(ctx context.Context, group uint32, leader, method s
 		}
 	}
 	delay := relayAfter
-	if until, ok := r.relaying.Load(leader); ok && time.Now().Before(until.(time.Time)) {
+	if r.relays(leader) {
 		delay = 0
 	}
 	start := time.AfterFunc(delay, relay)
@@ -76,6 +76,12 @@ func (r *router) callOrRelay(ctx context.Context, group uint32, leader, method s
 		}
 	}
 	return answer, err
+}
+
+// relays reports whether requests to a node are relayed at once.
+func (r *router) relays(nodeID string) bool {
+	until, ok := r.relaying.Load(nodeID)
+	return ok && time.Now().Before(until.(time.Time))
 }
 
 // serveRelay passes on a request to a leader.

@@ -130,7 +130,7 @@ func (e *Engine) askLeader(ctx context.Context, shard uint32, q *state.Poll) ([]
 	if err != nil {
 		return nil, err
 	}
-	answer, err := e.node.AskLeader(ctx, shard, topicReady, request)
+	answer, err := e.node.AskLeader(ctx, shard, topicReady, request, q.Block)
 	if errors.Is(err, fsm.ErrOutcomeUnknown) { // a poll has no effect
 		err = serve.Errorf(serve.Unavailable, "shard %d cannot look for tasks", shard)
 	}

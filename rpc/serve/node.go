@@ -52,9 +52,9 @@ type Node interface {
 	AskAny(ctx context.Context, topic string, request []byte) (answer []byte, ok bool)
 	// HandleGather sets the function that answers requests for a topic. Topics start with the name of the data type.
 	HandleGather(topic string, answer func(request []byte) ([]byte, error))
-	// AskLeader sends a request to the node that leads a group, which may take its time. The request is repeated after
-	// fsm.ErrNotLeader and when the leader changes, until ctx ends.
-	AskLeader(ctx context.Context, group uint32, topic string, request []byte) ([]byte, error)
+	// AskLeader sends a request to the node that leads a group. The request is repeated after
+	// fsm.ErrNotLeader and when the leader changes, until ctx ends. longPoll means that a late answer is normal.
+	AskLeader(ctx context.Context, group uint32, topic string, request []byte, longPoll bool) ([]byte, error)
 	// HandleLeader sets the function that answers AskLeader for a topic.
 	HandleLeader(topic string, answer func(ctx context.Context, group uint32, request []byte) ([]byte, error))
 }

@@ -164,7 +164,7 @@ func (c *Cluster) HandleLeader(topic string, answer func(context.Context, uint32
 	c.topics.Store(topic, answer)
 }
 
-func (c *Cluster) AskLeader(ctx context.Context, group uint32, topic string, request []byte) ([]byte, error) {
+func (c *Cluster) AskLeader(ctx context.Context, group uint32, topic string, request []byte, _ bool) ([]byte, error) {
 	f, _ := c.topics.Load(topic)
 	for {
 		if !c.Shards[group].Silent.Load() {
