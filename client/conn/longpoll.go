@@ -14,9 +14,16 @@ import (
 // nothing to report and one that has lost its power.
 const pollMapAge = 5 * time.Second
 
+// maxPolls leaves room for other calls: a node accepts 256 streams on a connection.
+const maxPolls = 200
+
 // LongPoll makes one read-only gRPC call to the leader of a shard, which may hold it for up to wait. If another node
-// becomes the leader, the call ends with ErrUnavailable.
+// becomes the leader, the call ends with ErrUnavailable. If too many calls are waiting, the error is an ErrExhausted.
 func (c *Conn) LongPoll(ctx context.Context, shard uint32, wait time.Duration, call func(context.Context, grpc.ClientConnInterface) error) error {
+	defer c.polls.Add(-1)
+	if c.polls.Add(1) > maxPolls {
+		return fmt.Errorf("%w: %d calls of this client are waiting already", ErrExhausted, maxPolls)
+	}
 	addr := c.routes.Load().leaders[shard]
 	if addr == "" {
 		_ = c.refresh(ctx) // for the next call

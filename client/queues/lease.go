@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/holdfastdb/holdfast/client/conn"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/queues"
 )
 
@@ -40,10 +41,14 @@ func (q *Queues) Lease(ctx context.Context, l LeaseRequest) ([]*Task, error) {
 	return tasksOf(r.Tasks), nil
 }
 
-const longPoll = 50 * time.Second
+const (
+	longPoll      = 50 * time.Second
+	maxPayload    = 200_000
+	maxErrorBytes = 4096
+)
 
 // Wait blocks until Lease would find a task, or ctx ends. Another worker may take the task first. If the leader of the
-// queue's shard fails, the error is a client.ErrUnavailable.
+// queue's shard fails, the error is a client.ErrUnavailable. Beyond 200 concurrent calls, it is a client.ErrExhausted.
 func (q *Queues) Wait(ctx context.Context, l LeaseRequest) error {
 	request := l.proto()
 	request.WaitSeconds = longPoll.Seconds()
@@ -65,10 +70,15 @@ func (q *Queues) Wait(ctx context.Context, l LeaseRequest) error {
 // after a client.ErrOutcomeUnknown. Like Fail, Extend and Release, it identifies the lease by t.ID and t.LeaseToken, and
 // returns ErrLeaseLost if the lease has ended.
 func (q *Queues) Complete(ctx context.Context, t *Task) (Outcome, error) {
+	size := len(t.Result)
+	for i := range t.FollowUps {
+		size += len(t.FollowUps[i].Payload)
+	}
+	if size > maxPayload { // the transport's error would name another limit
+		return Outcome{}, fmt.Errorf("%w: result and follow-ups have %d bytes, at most %d are allowed", conn.ErrInvalid, size, maxPayload)
+	}
 	return q.change(ctx, pb.FrameComplete, &pb.CompleteRequest{TaskId: t.ID, LeaseToken: t.LeaseToken, Result: t.Result, FollowUps: protos(t.FollowUps)})
 }
-
-const maxErrorBytes = 4096
 
 // Fail uses up an attempt of a leased task. The task is retried after its backoff, or is dead if no attempt is left. To
 // change that, wrap cause with Permanent or RetryAfter.

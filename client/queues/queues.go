@@ -41,6 +41,9 @@ func New(c *conn.Conn) *Queues { return &Queues{c} }
 
 // Enqueue adds a task and returns its id. If its unique key is taken, the error is an ErrDuplicate.
 func (q *Queues) Enqueue(ctx context.Context, t NewTask) (id string, err error) {
+	if len(t.Payload) > maxPayload {
+		return "", fmt.Errorf("%w: the payload has %d bytes, at most %d are allowed", conn.ErrInvalid, len(t.Payload), maxPayload)
+	}
 	var r pb.EnqueueResponse
 	err = q.onShard(ctx, q.c.ShardOf(t.Queue), pb.FrameEnqueue, t.proto(), &r)
 	return r.TaskId, err

@@ -1,0 +1,160 @@
+package queues
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"runtime/debug"
+	"slices"
+	"time"
+
+	"github.com/holdfastdb/holdfast/client/conn"
+)
+
+const (
+	// timeoutMargin ends a handler's context before the task's timeout ends the lease. The failure can then still be
+	// reported, so that the backoff applies.
+	timeoutMargin = 100 * time.Millisecond
+	minHeartbeat  = 50 * time.Millisecond
+)
+
+// attempt runs the handler of a task and keeps its lease alive. It returns nil if the task is to be completed, a
+// postponed if it is to be released, and otherwise the failure.
+//
+// Lease and timeout count from the moment of the request on the monotonic clock. So they end here before they do in the
+// cluster, whatever the wall clocks say.
+func (r *run) attempt(t *Task, asked time.Time) error {
+	ctx, cancel := context.WithCancelCause(r.handling)
+	defer cancel(nil)
+	if t.TimeoutLeft > 0 {
+		var stop context.CancelFunc
+		ctx, stop = context.WithDeadline(ctx, asked.Add(t.TimeoutLeft-timeoutMargin))
+		defer stop()
+	}
+	expiry := asked.Add(t.LeaseLeft)
+	if r.leasing.Err() != nil || ctx.Err() != nil || time.Until(expiry) <= 0 {
+		return postponed(0)
+	}
+	beating, stopBeating := context.WithCancel(r.awaiting)
+	defer stopBeating()
+	r.work.Go(func() { cancel(r.heartbeat(beating, t, expiry)) })
+
+	own := *t // the handler may change its copy
+	done := make(chan error, 1)
+	go r.invoke(ctx, &own, done)
+	var err error
+	select {
+	case err = <-done:
+	case <-r.awaiting.Done():
+		r.abandoned.Add(1)
+		return postponed(0)
+	}
+	switch cause := context.Cause(ctx); {
+	case err == nil: // finished work is kept if the cluster still accepts it
+		t.Result, t.FollowUps = own.Result, traced(own.FollowUps, own.TraceContext)
+	case errors.Is(cause, context.DeadlineExceeded):
+		return fmt.Errorf("timeout of %v: %w", t.Timeout, err)
+	case cause != nil && !deliberate(err):
+		return postponed(0)
+	}
+	return err
+}
+
+// deliberate reports whether a handler's error says what should happen to the task.
+func deliberate(err error) bool {
+	return errors.As(err, new(*failure)) || errors.As(err, new(postponed))
+}
+
+// traced gives a trace context to the tasks that have none.
+func traced(tasks []NewTask, trace map[string]string) []NewTask {
+	tasks = slices.Clone(tasks)
+	for i := range tasks {
+		if tasks[i].TraceContext == nil {
+			tasks[i].TraceContext = trace
+		}
+	}
+	return tasks
+}
+
+var errGoexit = errors.New("the handler called runtime.Goexit")
+
+// invoke calls the handler and sends its error to done, however the handler ends.
+func (r *run) invoke(ctx context.Context, t *Task, done chan<- error) {
+	err := errGoexit
+	defer func() {
+		if v := recover(); v != nil {
+			stack := string(debug.Stack())
+			r.cfg.Logger.Error("handler panicked", "queue", t.Queue, "type", t.Type, "task", t.ID, "stack", stack)
+			err = fmt.Errorf("panic: %v\n\n%s", v, stack)
+		}
+		done <- err
+	}()
+	err = r.handler(ctx, t)
+	deliberate(err) // unwrapping a nil pointer panics, and only here is that recovered
+}
+
+// heartbeat renews a lease until ctx ends. It returns ErrCancelled or ErrLeaseLost if the handler must stop.
+func (r *run) heartbeat(ctx context.Context, t *Task, expiry time.Time) error {
+	for ctx.Err() == nil {
+		if time.Until(expiry) <= 0 {
+			return ErrLeaseLost
+		}
+		valid, cancel := context.WithDeadline(ctx, expiry)
+		var err error
+		if sleep(valid, max(time.Until(expiry)/3, minHeartbeat)) {
+			asked := time.Now()
+			var left time.Duration
+			if left, err = r.q.Extend(valid, t, 0); err == nil {
+				expiry = asked.Add(left)
+			}
+		}
+		cancel()
+		if errors.Is(err, ErrCancelled) || errors.Is(err, ErrLeaseLost) {
+			return err
+		}
+	}
+	return nil
+}
+
+// report sends the outcome of an attempt to the cluster. It retries for as long as the lease can be valid.
+func (r *run) report(t *Task, outcome error) {
+	until := time.Now().Add(max(r.cfg.Lease, t.LeaseLeft))
+	for failures := 0; ; failures++ {
+		err := r.send(t, outcome)
+		released := errors.As(outcome, new(postponed))
+		switch {
+		case err == nil:
+			return
+		case errors.Is(err, ErrLeaseLost):
+			r.cfg.Logger.Warn("task was cancelled or its lease was lost", "queue", t.Queue, "type", t.Type, "task", t.ID)
+			if !released {
+				_, _ = r.q.Release(r.reporting, t, 0) // frees the group of a cancelled task before the lease expires
+			}
+			return
+		case errors.Is(err, conn.ErrInvalid) && outcome == nil:
+			// Another attempt would repeat the work and be refused again.
+			outcome = Permanent(fmt.Errorf("the handler succeeded, but its result or follow-ups were refused: %w", err))
+		case errors.Is(err, conn.ErrInvalid) && failures == 0:
+			outcome = fmt.Errorf("the handler's delay was refused: %w; it returned: %s", err, fmt.Sprint(outcome))
+		case hopeless(err) || time.Now().After(until) || !sleep(r.reporting, backoff(failures, maxErrorPause)):
+			r.cfg.Logger.Error("cannot report the outcome of a task; it may run again", "queue", t.Queue, "type", t.Type, "task", t.ID, "error", err)
+			return
+		}
+	}
+}
+
+func (r *run) send(t *Task, outcome error) error {
+	if outcome == nil {
+		_, err := r.q.Complete(r.reporting, t)
+		return err
+	}
+	if delay, ok := errors.AsType[postponed](outcome); ok {
+		_, err := r.q.Release(r.reporting, t, time.Duration(delay))
+		return err
+	}
+	o, err := r.q.Fail(r.reporting, t, outcome)
+	if err == nil {
+		r.cfg.Logger.Warn("task failed", "queue", t.Queue, "type", t.Type, "task", t.ID, "attempt", t.Attempt, "state", string(o.State))
+	}
+	return err
+}

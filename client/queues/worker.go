@@ -1,0 +1,231 @@
+package queues
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log/slog"
+	"maps"
+	"os"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/holdfastdb/holdfast/client/conn"
+)
+
+// Handler runs a task. If it returns nil, the task is completed with t.Result and t.FollowUps. An error or a panic uses
+// up an attempt; see also Permanent, RetryAfter and Postpone.
+//
+// The handler should return when ctx ends. context.Cause then returns ErrCancelled, ErrLeaseLost, ErrStopped, or
+// context.DeadlineExceeded for the task's timeout.
+type Handler func(ctx context.Context, t *Task) error
+
+// Middleware wraps a handler, for example for metrics or tracing.
+type Middleware func(next Handler) Handler
+
+// ErrStopped means that the worker is stopping and WorkerConfig.StopTimeout has passed.
+var ErrStopped = errors.New("holdfast: the worker has stopped")
+
+// JSON returns a handler that decodes the payload for h. A payload that cannot be decoded is a permanent failure.
+func JSON[T any](h func(ctx context.Context, t *Task, payload T) error) Handler {
+	return func(ctx context.Context, t *Task) error {
+		var payload T
+		if err := json.Unmarshal(t.Payload, &payload); err != nil {
+			return Permanent(fmt.Errorf("decode the payload: %w", err))
+		}
+		return h(ctx, t, payload)
+	}
+}
+
+// Postpone returns an error with which a handler asks to run again after d, without using up an attempt.
+func Postpone(d time.Duration) error { return postponed(max(d, 0)) }
+
+type postponed time.Duration
+
+func (p postponed) Error() string { return "postponed by " + time.Duration(p).String() }
+
+// WorkerConfig configures a Worker. Only Queues is required.
+type WorkerConfig struct {
+	// Queues take turns, unless StrictOrder is set.
+	Queues []string
+	// StrictOrder serves a queue only while the queues before it are empty or unavailable.
+	StrictOrder bool
+	// Concurrency is the number of handlers that run at the same time. The default is 10.
+	Concurrency int
+	// Lease is how long the tasks of a crashed worker stay leased. The worker sends a heartbeat after each third of it,
+	// so handlers may run longer. The default is 30 seconds.
+	Lease time.Duration
+	// StopTimeout is how long handlers may go on after the context of Run has ended. The default is 10 seconds. A negative
+	// value cancels them at once.
+	StopTimeout time.Duration
+	// Labels are compared with NewTask.Requires.
+	Labels map[string]string
+	// Schedules are periodic tasks that Run stores with PutSchedule. Any number of workers may have the same ones. They
+	// stay in the cluster until DeleteSchedule is called. Their queue defaults to the first of Queues.
+	Schedules []NewSchedule
+	// ID appears in the timelines of tasks. The default is host name and process id.
+	ID string
+	// Logger defaults to slog.Default(). It gets neither payloads nor the errors of handlers, which are in Task.Error.
+	Logger *slog.Logger
+}
+
+// Worker leases tasks and runs their handlers. Register handlers and middleware before calling Run.
+type Worker struct {
+	q          *Queues
+	cfg        WorkerConfig
+	handlers   map[string]Handler
+	fallback   Handler
+	middleware []Middleware
+}
+
+// NewWorker returns a worker without handlers.
+func (q *Queues) NewWorker(cfg WorkerConfig) *Worker {
+	cfg.Concurrency = cmp.Or(cfg.Concurrency, 10)
+	cfg.Lease = cmp.Or(cfg.Lease, 30*time.Second)
+	cfg.StopTimeout = cmp.Or(cfg.StopTimeout, 10*time.Second)
+	cfg.Logger = cmp.Or(cfg.Logger, slog.Default())
+	if cfg.ID == "" {
+		host, _ := os.Hostname() // the id is only a hint for people
+		cfg.ID = fmt.Sprintf("%s:%d", host, os.Getpid())
+	}
+	return &Worker{q: q, cfg: cfg, handlers: make(map[string]Handler)}
+}
+
+// Handle registers the handler of a type. It panics if h is nil or the type has a handler already.
+func (w *Worker) Handle(taskType string, h Handler) {
+	if h == nil || w.handlers[taskType] != nil {
+		panic(fmt.Sprintf("queues: nil or second handler for type %q", taskType))
+	}
+	w.handlers[taskType] = h
+}
+
+// HandleDefault registers the handler of all other types. Without it, the worker leaves such tasks to other workers.
+func (w *Worker) HandleDefault(h Handler) { w.fallback = h }
+
+// Use adds middleware to all handlers. The first one is the outermost.
+func (w *Worker) Use(m ...Middleware) { w.middleware = append(w.middleware, m...) }
+
+// The steps of a stop that follow StopTimeout.
+const (
+	handlerGrace = 2 * time.Second // for cancelled handlers to return
+	reportGrace  = 5 * time.Second // for the last calls to the cluster
+)
+
+// run is the state of one call of Worker.Run.
+type run struct {
+	q       *Queues
+	cfg     WorkerConfig
+	handler Handler
+	types   []string // nil means all
+
+	// A stop ends these contexts in this order.
+	leasing   context.Context // the worker takes new tasks
+	handling  context.Context // handlers may go on
+	awaiting  context.Context // the worker waits for handlers to return
+	reporting context.Context // the worker calls the cluster
+
+	stop      context.CancelFunc // ends leasing
+	work      sync.WaitGroup
+	fatal     atomic.Pointer[error]
+	abandoned atomic.Int64 // handlers that did not return
+}
+
+// Run works until ctx ends, and waits out any outage of the cluster. It returns early only if the configuration is
+// invalid or the client is closed.
+//
+// When ctx ends, Run takes no more tasks and waits for the handlers. After StopTimeout it cancels them, and releases
+// their tasks without using up an attempt. It returns at most 7 seconds later. The result is nil unless a handler
+// ignores its context and is still running. Its task is released, too, so the program should exit.
+func (w *Worker) Run(ctx context.Context) error {
+	if err := w.check(); err != nil {
+		return err
+	}
+	r := &run{q: w.q, cfg: w.cfg, handler: w.route}
+	for _, m := range slices.Backward(w.middleware) {
+		r.handler = m(r.handler)
+	}
+	if w.fallback == nil {
+		r.types = slices.Sorted(maps.Keys(w.handlers))
+	}
+	var cancelHandlers, abandonHandlers, cancelCalls context.CancelCauseFunc
+	r.reporting, cancelCalls = context.WithCancelCause(context.WithoutCancel(ctx))
+	defer cancelCalls(nil)
+	r.awaiting, abandonHandlers = context.WithCancelCause(r.reporting)
+	r.handling, cancelHandlers = context.WithCancelCause(r.awaiting)
+	r.leasing, r.stop = context.WithCancel(ctx)
+	defer r.stop()
+
+	for _, s := range w.cfg.Schedules {
+		r.work.Go(func() { r.putSchedule(s) })
+	}
+	slots := newSlots(w.cfg.Concurrency, len(w.cfg.Queues), w.cfg.StrictOrder)
+	for i, name := range w.cfg.Queues {
+		r.work.Go(func() { r.fetch(name, slots.queues[i]) })
+	}
+	select {
+	case <-r.leasing.Done():
+	case <-w.q.c.Done():
+		r.abort(conn.ErrClosed)
+	}
+
+	timeout := min(max(w.cfg.StopTimeout, 0), 365*24*time.Hour) // the sums must not overflow
+	defer time.AfterFunc(timeout, func() { cancelHandlers(ErrStopped) }).Stop()
+	defer time.AfterFunc(timeout+handlerGrace, func() { abandonHandlers(ErrStopped) }).Stop()
+	defer time.AfterFunc(timeout+handlerGrace+reportGrace, func() { cancelCalls(ErrStopped) }).Stop()
+	r.work.Wait()
+	if err := r.fatal.Load(); err != nil {
+		return *err
+	}
+	if n := r.abandoned.Load(); n > 0 {
+		return fmt.Errorf("%w, but %d of its handlers ignore their context and are still running", ErrStopped, n)
+	}
+	return nil
+}
+
+func (w *Worker) check() error {
+	switch {
+	case len(w.cfg.Queues) == 0:
+		return fmt.Errorf("%w: the worker has no queues", conn.ErrInvalid)
+	case len(w.handlers) == 0 && w.fallback == nil:
+		return fmt.Errorf("%w: the worker has no handlers; call Handle before Run", conn.ErrInvalid)
+	case w.cfg.Concurrency < 0:
+		return fmt.Errorf("%w: the worker's concurrency is negative", conn.ErrInvalid)
+	case w.cfg.Lease < time.Second || w.cfg.Lease > 24*time.Hour:
+		return fmt.Errorf("%w: the worker's lease is %v, it must be from 1 second to 24 hours", conn.ErrInvalid, w.cfg.Lease)
+	}
+	return nil
+}
+
+func (w *Worker) route(ctx context.Context, t *Task) error {
+	if h := w.handlers[t.Type]; h != nil {
+		return h(ctx, t)
+	}
+	return w.fallback(ctx, t)
+}
+
+// abort stops the worker. Run returns the first such error.
+func (r *run) abort(err error) {
+	r.fatal.CompareAndSwap(nil, &err)
+	r.stop()
+}
+
+func (r *run) putSchedule(s NewSchedule) {
+	s.Task.Queue = cmp.Or(s.Task.Queue, r.cfg.Queues[0])
+	for failures := 0; ; failures++ {
+		_, err := r.q.PutSchedule(r.leasing, s)
+		switch {
+		case err == nil || r.leasing.Err() != nil:
+			return
+		case hopeless(err):
+			r.abort(fmt.Errorf("schedule %q: %w", s.Name, err))
+			return
+		case failures == 0:
+			r.cfg.Logger.Warn("cannot store a schedule, retrying", "schedule", s.Name, "error", err)
+		}
+		sleep(r.leasing, backoff(failures, maxErrorPause))
+	}
+}

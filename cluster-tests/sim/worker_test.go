@@ -1,0 +1,441 @@
+package sim
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net/url"
+	"runtime"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/conn"
+	"github.com/holdfastdb/holdfast/client/queues"
+	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
+)
+
+// workerScene is a cluster with a producer and a worker on different hosts.
+type workerScene struct {
+	*Cluster
+	t        *testing.T
+	producer *queues.Queues
+	consumer *client.Client
+}
+
+// withWorker runs a test in virtual time. The cluster has a shard for each node.
+func withWorker(t *testing.T, nodes int, scene func(s *workerScene)) {
+	synctest.Test(t, func(t *testing.T) {
+		c := New(Options{Seed: 1, Nodes: nodes, Shards: uint32(nodes), TrailingEntries: 4096, Logger: slog.New(slog.DiscardHandler)})
+		s := &workerScene{Cluster: c, t: t}
+		ctx, cancel := context.WithTimeout(t.Context(), startTimeout)
+		defer cancel()
+		s.must(c.Start(ctx))
+		t.Cleanup(func() { s.must(c.Stop()) })
+		dial := func(ip string) *client.Client {
+			sdk, err := c.Dial(ctx, ip)
+			s.must(err)
+			t.Cleanup(func() { _ = sdk.Close() })
+			return sdk
+		}
+		s.producer, s.consumer = dial(clientIPs[0]).Queues(), dial(clientIPs[1])
+		scene(s)
+	})
+}
+
+func (s *workerScene) must(err error) {
+	s.t.Helper()
+	if err != nil {
+		s.t.Fatal(err)
+	}
+}
+
+func (s *workerScene) enqueue(t queues.NewTask) string {
+	s.t.Helper()
+	id, err := s.producer.Enqueue(s.t.Context(), t)
+	s.must(err)
+	return id
+}
+
+// fill enqueues n tasks and returns the id of the last one.
+func (s *workerScene) fill(queue string, n int) string {
+	s.t.Helper()
+	results, err := s.producer.EnqueueBatch(s.t.Context(), queue, make([]queues.NewTask, n))
+	s.must(err)
+	return results[n-1].ID
+}
+
+// worker returns a worker, by default for the queue "q".
+func (s *workerScene) worker(cfg queues.WorkerConfig, h queues.Handler) *queues.Worker {
+	if cfg.Queues == nil {
+		cfg.Queues = []string{"q"}
+	}
+	cfg.Logger = slog.New(slog.DiscardHandler)
+	w := s.consumer.Queues().NewWorker(cfg)
+	w.HandleDefault(h)
+	return w
+}
+
+// run starts a worker. It stops at the end of the test, or when stop is called.
+func (s *workerScene) run(w *queues.Worker) (stop func() error) {
+	ctx, cancel := context.WithCancel(s.t.Context())
+	var running sync.WaitGroup
+	var err error
+	running.Go(func() { err = w.Run(ctx) })
+	s.t.Cleanup(running.Wait)
+	return func() error {
+		cancel()
+		running.Wait()
+		return err
+	}
+}
+
+// expect waits for a task to be in a state.
+func (s *workerScene) expect(id string, state queues.State, attempt int, within time.Duration) *queues.Task {
+	s.t.Helper()
+	for end := time.Now().Add(within); ; time.Sleep(100 * time.Millisecond) {
+		task, err := s.producer.Task(s.t.Context(), id)
+		s.must(err)
+		if task.State == state && task.Attempt == attempt {
+			return task
+		}
+		if time.Now().After(end) {
+			s.t.Fatalf("task of type %q: got %s with attempt %d and error %q, want %s with attempt %d", task.Type, task.State, task.Attempt, task.Error, state, attempt)
+		}
+	}
+}
+
+// disconnect silently cuts the worker off from a server.
+func (s *workerScene) disconnect(from *server) {
+	s.net.Cut(network.Link{From: clientIPs[1], To: from.ip})
+	s.net.Cut(network.Link{From: from.ip, To: clientIPs[1]})
+}
+
+func (s *workerScene) leaderOf(queue string) *server {
+	return s.leader(s.consumer.Conn().(*conn.Conn).ShardOf(queue))
+}
+
+func sleepingHandler(d time.Duration) queues.Handler {
+	return func(ctx context.Context, _ *queues.Task) error { return sleep(ctx, d) }
+}
+
+// blockingHandler returns a handler that waits for its context, and a function that checks why the context has ended.
+func (s *workerScene) blockingHandler() (h queues.Handler, endedWith func(error)) {
+	var cause atomic.Pointer[error]
+	cause.Store(new(error))
+	h = func(ctx context.Context, _ *queues.Task) error {
+		<-ctx.Done()
+		cause.Store(new(context.Cause(ctx)))
+		return ctx.Err()
+	}
+	return h, func(want error) {
+		s.t.Helper()
+		if got := *cause.Load(); !errors.Is(got, want) {
+			s.t.Errorf("the handler's context: got the cause %v, want %v", got, want)
+		}
+	}
+}
+
+func TestWorkerReportsHowAHandlerEnded(t *testing.T) {
+	broken := errors.New("broken")
+	cases := map[string]struct {
+		do      func(*queues.Task) error
+		state   queues.State
+		attempt int
+		text    string
+	}{
+		"success":       {func(*queues.Task) error { return nil }, queues.Completed, 1, ""},
+		"changed task":  {func(t *queues.Task) error { *t = queues.Task{}; return nil }, queues.Completed, 1, ""},
+		"error":         {func(*queues.Task) error { return broken }, queues.Retrying, 1, "broken"},
+		"binary error":  {func(*queues.Task) error { return errors.New(strings.Repeat("a\xff", 1<<18)) }, queues.Retrying, 1, "a?"},
+		"nil pointer":   {func(*queues.Task) error { return (*url.Error)(nil) }, queues.Retrying, 1, "panic"},
+		"panic":         {func(*queues.Task) error { panic("boom") }, queues.Retrying, 1, "panic: boom"},
+		"goexit":        {func(*queues.Task) error { runtime.Goexit(); return nil }, queues.Retrying, 1, "Goexit"},
+		"permanent":     {func(*queues.Task) error { return fmt.Errorf("send: %w", queues.Permanent(broken)) }, queues.Dead, 1, "send: broken"},
+		"retry after":   {func(*queues.Task) error { return queues.RetryAfter(broken, 0) }, queues.Dead, 3, "broken"},
+		"postpone":      {func(*queues.Task) error { return queues.Postpone(time.Hour) }, queues.Scheduled, 0, ""},
+		"endless delay": {func(*queues.Task) error { return queues.Postpone(1<<63 - 1) }, queues.Retrying, 1, "delay was refused"},
+		"full result":   {func(t *queues.Task) error { t.Result = make([]byte, 200_000); return nil }, queues.Completed, 1, ""},
+		"large result":  {func(t *queues.Task) error { t.Result = make([]byte, 1<<20); return nil }, queues.Dead, 1, "at most 200000"},
+		"bad follow-up": {func(t *queues.Task) error { t.FollowUps = []queues.NewTask{{Priority: 11}}; return nil }, queues.Dead, 1, "priority"},
+	}
+	withWorker(t, 1, func(s *workerScene) {
+		s.run(s.worker(queues.WorkerConfig{Concurrency: 1}, func(_ context.Context, t *queues.Task) error {
+			return cases[string(t.Payload)].do(t)
+		}))
+		for name, want := range cases {
+			id := s.enqueue(queues.NewTask{
+				Queue: "q", Type: strings.ReplaceAll(name, " ", "-"), Payload: []byte(name), MaxAttempts: 3, Backoff: &queues.Backoff{Initial: time.Hour},
+			})
+			if got := s.expect(id, want.state, want.attempt, time.Second).Error; !strings.Contains(got, want.text) {
+				s.t.Errorf("%s: got the error %.200q, want one with %q", name, got, want.text)
+			}
+		}
+	})
+}
+
+func TestWorkerRoutesByTypeThroughMiddleware(t *testing.T) {
+	withWorker(t, 1, func(s *workerScene) {
+		w := s.worker(queues.WorkerConfig{}, nil)
+		for _, mark := range []byte("12") {
+			w.Use(func(next queues.Handler) queues.Handler {
+				return func(ctx context.Context, t *queues.Task) error {
+					t.Result = append(t.Result, mark)
+					return next(ctx, t)
+				}
+			})
+		}
+		w.Handle("echo", queues.JSON(func(_ context.Context, t *queues.Task, text string) error {
+			t.Result = append(t.Result, text...)
+			return nil
+		}))
+		other := s.enqueue(queues.NewTask{Queue: "q", Type: "other"})
+		s.run(w)
+		id := s.enqueue(queues.NewTask{Queue: "q", Type: "echo", Payload: []byte(`"3"`)})
+		if got := s.expect(id, queues.Completed, 1, time.Second).Result; string(got) != "123" {
+			s.t.Errorf("got the result %q, want 123", got)
+		}
+		s.expect(s.enqueue(queues.NewTask{Queue: "q", Type: "echo", Payload: []byte("{")}), queues.Dead, 1, time.Second)
+		s.expect(other, queues.Ready, 0, 0)
+	})
+}
+
+func TestWorkerPassesTheTraceToFollowUps(t *testing.T) {
+	withWorker(t, 1, func(s *workerScene) {
+		s.run(s.worker(queues.WorkerConfig{}, func(_ context.Context, t *queues.Task) error {
+			t.FollowUps = []queues.NewTask{{Queue: "next"}}
+			return nil
+		}))
+		s.enqueue(queues.NewTask{Queue: "q", TraceContext: map[string]string{"traceparent": "x"}})
+		time.Sleep(2 * time.Second)
+		tasks, err := s.producer.Lease(s.t.Context(), queues.LeaseRequest{Queue: "next", Max: 2})
+		if len(tasks) != 1 || tasks[0].TraceContext["traceparent"] != "x" {
+			s.t.Errorf("got %+v, %v, want one task with the trace", tasks, err)
+		}
+	})
+}
+
+func TestWorkersShareAPeriodicTask(t *testing.T) {
+	withWorker(t, 1, func(s *workerScene) {
+		var runs atomic.Int32
+		for range 3 {
+			cfg := queues.WorkerConfig{Schedules: []queues.NewSchedule{{Name: "tick", Cron: "@every 5s"}}}
+			s.run(s.worker(cfg, func(context.Context, *queues.Task) error { runs.Add(1); return nil }))
+		}
+		time.Sleep(16 * time.Second)
+		if n := runs.Load(); n != 3 && n != 4 {
+			s.t.Errorf("got %d runs, want 3 or 4", n)
+		}
+	})
+}
+
+func TestWorkerUsesItsConcurrencyAndNoMore(t *testing.T) {
+	withWorker(t, 1, func(s *workerScene) {
+		s.fill("a", 20)
+		s.fill("b", 2)
+		var started atomic.Int32
+		s.run(s.worker(queues.WorkerConfig{Queues: []string{"empty", "a", "b"}, Concurrency: 7}, func(ctx context.Context, _ *queues.Task) error {
+			started.Add(1)
+			return sleep(ctx, 2*time.Second)
+		}))
+		for _, want := range []int32{7, 14, 21, 22} {
+			time.Sleep(time.Second)
+			if got := started.Load(); got != want {
+				s.t.Errorf("got %d started tasks, want %d", got, want)
+			}
+			time.Sleep(time.Second)
+		}
+	})
+}
+
+func TestWorkerServesQueuesInTurnsOrInOrder(t *testing.T) {
+	withWorker(t, 1, func(s *workerScene) {
+		for strict, want := range map[bool][]string{true: {"aaabbb"}, false: {"ababab", "bababa"}} {
+			s.fill("b", 3)
+			s.fill("a", 3)
+			got := ""
+			cfg := queues.WorkerConfig{Queues: []string{"a", "b"}, Concurrency: 1, StrictOrder: strict}
+			stop := s.run(s.worker(cfg, func(_ context.Context, t *queues.Task) error { got += t.Queue; return nil }))
+			time.Sleep(time.Second)
+			s.must(stop())
+			if !slices.Contains(want, got) {
+				s.t.Errorf("strict order %v: got %s, want one of %v", strict, got, want)
+			}
+		}
+	})
+}
+
+func TestWorkerServesMoreQueuesThanAConnectionHasStreams(t *testing.T) {
+	withWorker(t, 1, func(s *workerScene) {
+		var cfg queues.WorkerConfig
+		for i := range 270 {
+			cfg.Queues = append(cfg.Queues, fmt.Sprint("q", i))
+		}
+		var runs atomic.Int32
+		s.run(s.worker(cfg, func(context.Context, *queues.Task) error { runs.Add(1); return nil }))
+		time.Sleep(time.Second)
+		_, err := s.consumer.Queues().Queue(s.t.Context(), "q0") // needs a stream
+		s.must(err)
+		for _, name := range cfg.Queues {
+			s.fill(name, 1)
+		}
+		time.Sleep(3 * time.Second)
+		if got := int(runs.Load()); got != len(cfg.Queues) {
+			s.t.Errorf("got %d runs, want %d", got, len(cfg.Queues))
+		}
+	})
+}
+
+func TestWorkerKeepsTheLeaseOfALongTask(t *testing.T) {
+	withWorker(t, 1, func(s *workerScene) {
+		s.run(s.worker(queues.WorkerConfig{Lease: time.Second}, sleepingHandler(5*time.Second)))
+		s.expect(s.fill("q", 1), queues.Completed, 1, 6*time.Second)
+	})
+}
+
+func TestWorkerStopsACancelledTaskAndFreesItsGroup(t *testing.T) {
+	withWorker(t, 1, func(s *workerScene) {
+		h, endedWith := s.blockingHandler()
+		s.run(s.worker(queues.WorkerConfig{Lease: 9 * time.Second, StopTimeout: -1}, h))
+		first, second := s.enqueue(queues.NewTask{Queue: "q", Group: "g"}), s.enqueue(queues.NewTask{Queue: "q", Group: "g"})
+		s.expect(first, queues.Running, 1, time.Second)
+		_, err := s.producer.Cancel(s.t.Context(), first)
+		s.must(err)
+		s.expect(second, queues.Running, 1, 4*time.Second)
+		endedWith(queues.ErrCancelled)
+	})
+}
+
+func TestWorkerReportsATimeoutAsAFailure(t *testing.T) {
+	withWorker(t, 1, func(s *workerScene) {
+		h, endedWith := s.blockingHandler()
+		s.run(s.worker(queues.WorkerConfig{Lease: time.Second}, h))
+		id := s.enqueue(queues.NewTask{Queue: "q", Timeout: 3 * time.Second, Backoff: &queues.Backoff{Initial: time.Hour}})
+		s.expect(id, queues.Retrying, 1, 4*time.Second)
+		endedWith(context.DeadlineExceeded)
+	})
+}
+
+func TestWorkerStopsAHandlerBeforeOthersCanLeaseItsTask(t *testing.T) {
+	withWorker(t, 1, func(s *workerScene) {
+		h, endedWith := s.blockingHandler()
+		s.run(s.worker(queues.WorkerConfig{Lease: 3 * time.Second}, h))
+		s.fill("q", 1)
+		time.Sleep(1500 * time.Millisecond)
+		s.disconnect(s.leaderOf("q"))
+		s.must(s.producer.Wait(s.t.Context(), queues.LeaseRequest{Queue: "q"}))
+		endedWith(queues.ErrLeaseLost)
+	})
+}
+
+func TestWorkerStopFinishesOrReleasesTasks(t *testing.T) {
+	withWorker(t, 1, func(s *workerScene) {
+		h, endedWith := s.blockingHandler()
+		w := s.worker(queues.WorkerConfig{Lease: time.Second, StopTimeout: 5 * time.Second}, h)
+		w.Handle("short", sleepingHandler(4*time.Second))
+		long, short := s.fill("q", 1), s.enqueue(queues.NewTask{Queue: "q", Type: "short"})
+		stop := s.run(w)
+		time.Sleep(time.Second)
+		s.must(stop())
+		s.expect(short, queues.Completed, 1, 0)
+		s.expect(long, queues.Ready, 0, 0)
+		endedWith(queues.ErrStopped)
+	})
+}
+
+func TestWorkerStopDoesNotWaitForAStuckHandler(t *testing.T) {
+	withWorker(t, 1, func(s *workerScene) {
+		id := s.fill("q", 1)
+		stop := s.run(s.worker(queues.WorkerConfig{StopTimeout: -1}, func(context.Context, *queues.Task) error {
+			<-s.t.Context().Done()
+			return nil
+		}))
+		time.Sleep(time.Second)
+		if err := stop(); !errors.Is(err, queues.ErrStopped) {
+			s.t.Errorf("got %v, want ErrStopped", err)
+		}
+		s.expect(id, queues.Ready, 0, 0)
+	})
+}
+
+func TestWorkerReleasesALeaseThatArrivesDuringTheStop(t *testing.T) {
+	withWorker(t, 1, func(s *workerScene) {
+		id, err := s.consumer.Queues().Enqueue(s.t.Context(), queues.NewTask{Queue: "q"}) // also opens the stream
+		s.must(err)
+		s.net.Cut(network.Link{From: s.leaderOf("q").ip, To: clientIPs[1]})
+		stop := s.run(s.worker(queues.WorkerConfig{}, sleepingHandler(0)))
+		s.expect(id, queues.Running, 1, time.Second)
+		time.AfterFunc(time.Second, s.net.HealAll)
+		s.must(stop())
+		s.expect(id, queues.Ready, 0, 0)
+	})
+}
+
+func TestWorkerCompletesATaskAfterAnOutage(t *testing.T) {
+	withWorker(t, 1, func(s *workerScene) {
+		id := s.fill("q", 1)
+		s.run(s.worker(queues.WorkerConfig{Lease: time.Minute}, sleepingHandler(2*time.Second)))
+		time.Sleep(time.Second)
+		node := s.leaderOf("q")
+		node.kill()
+		time.Sleep(30 * time.Second) // longer than the client's timeout; a busy loop would stop the virtual clock
+		node.start()
+		time.Sleep(10 * time.Second)
+		if fence := s.expect(id, queues.Completed, 1, 0).Fence; fence != 1 {
+			s.t.Errorf("got %d leases, want 1", fence)
+		}
+		s.expect(s.fill("q", 1), queues.Completed, 1, 5*time.Second)
+	})
+}
+
+func TestWorkerServesOtherQueuesWhileAShardIsSilent(t *testing.T) {
+	withWorker(t, 3, func(s *workerScene) {
+		other := "q"
+		for i := 0; s.leaderOf(other) == s.leaderOf("q") || s.leaderOf(other) == nil || s.leaderOf("q") == nil; i++ {
+			time.Sleep(10 * time.Second) // until leadership is balanced
+			other = fmt.Sprint("q", i)
+		}
+		s.fill("q", 100)
+		last := s.fill(other, 10)
+		s.run(s.worker(queues.WorkerConfig{Queues: []string{"q", other}, StrictOrder: true, Concurrency: 2}, sleepingHandler(200*time.Millisecond)))
+		time.Sleep(500 * time.Millisecond)
+		s.disconnect(s.leaderOf("q"))
+		s.expect(last, queues.Completed, 1, 3*time.Second)
+	})
+}
+
+func TestWorkerThatIsIdleFindsANewLeader(t *testing.T) {
+	withWorker(t, 3, func(s *workerScene) {
+		time.Sleep(10 * time.Second) // until leadership is balanced
+		s.run(s.worker(queues.WorkerConfig{}, sleepingHandler(0)))
+		time.Sleep(time.Second)
+		s.leaderOf("q").powerCut(100)
+		time.Sleep(3 * time.Second)
+		s.expect(s.fill("q", 1), queues.Completed, 1, 7*time.Second)
+	})
+}
+
+func TestWorkerReturnsErrorsThatRetriesCannotFix(t *testing.T) {
+	withWorker(t, 1, func(s *workerScene) {
+		ctx, cancel := context.WithTimeout(s.t.Context(), time.Minute)
+		defer cancel()
+		for _, cfg := range []queues.WorkerConfig{
+			{Queues: []string{}}, {Queues: []string{"q", ""}}, {Concurrency: -1}, {Lease: 30},
+			{Schedules: []queues.NewSchedule{{Name: "tick", Cron: "often"}}},
+		} {
+			if err := s.worker(cfg, sleepingHandler(0)).Run(ctx); !errors.Is(err, client.ErrInvalid) {
+				s.t.Errorf("%+v: got %v, want ErrInvalid", cfg, err)
+			}
+		}
+		time.AfterFunc(time.Second, func() { _ = s.consumer.Close() })
+		if err := s.worker(queues.WorkerConfig{}, sleepingHandler(0)).Run(ctx); !errors.Is(err, client.ErrClosed) {
+			s.t.Errorf("got %v, want ErrClosed", err)
+		}
+	})
+}
