@@ -115,6 +115,7 @@ var layers = []layer{
 	{"cluster-tests/check", []string{"rpc/all", "rpc/serve", "fsm", "fsm/catalog", "storage/kv", "cluster-tests/history", "cluster-tests/models"}, "the checks know data types only by their models"},
 	{"cluster-tests/sim", []string{"client", "rpc/process", "node/", "fsm", "fsm/catalog", "cluster-tests/"}, "the tests know data types only through package models"},
 	{"cluster-tests/chaos", []string{"client", "rpc/holdfastpb", "fsm", "storage/plant", "cluster-tests/"}, "the tests know data types only through package models"},
+	{"examples/", []string{"client", "client/queues"}, "examples only use the public SDK"},
 	{"bench", []string{"client", "client/flags", "client/load", "client/queues", "rpc/holdfastpb", "rpc/pb/links", "fsm/", "storage"}, "it uses the SDK, and the packages that it measures by themselves"},
 }
 
