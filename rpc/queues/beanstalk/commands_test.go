@@ -210,3 +210,17 @@ func TestKickSkipsATaskWhoseUniqueKeyIsTaken(t *testing.T) {
 		w.wantState(b, "ready")
 	})
 }
+
+func TestATaskCanDependOnAJob(t *testing.T) {
+	run(t, func(_ *testing.T, w *world) {
+		c := w.dial()
+		job := c.put(1, 0, 60)
+		task := w.enqueue(&pb.NewTask{DependsOn: []string{job}})
+		c.do("reserve-job "+task, "NOT_FOUND")
+		c.do("reserve", reserved(job))
+		time.Sleep(5 * time.Second)
+		c.do("delete "+job, "DELETED")
+		time.Sleep(5 * time.Second)
+		w.wantState(task, "ready")
+	})
+}
