@@ -115,6 +115,7 @@ func (q *queue) settle(t *state.Task, d *state.Dependencies) error {
 	end, reason := obstacle(d)
 	switch waiting := t.State == state.State_WAITING; {
 	case d.Held:
+		d.FailedWhileHeld = d.FailedWhileHeld || end != state.State_NONE
 	case waiting && end != state.State_NONE:
 		return q.move(t, end, change{event: state.Transition_DEPENDENCY_FAILED, err: reason})
 	case waiting && wasBlocked && !t.Blocked:

@@ -117,6 +117,12 @@ func startMember(tx *fsm.Tx, c *state.StartMember) error {
 		d.Parents[i].Id = id
 	}
 	d.Held = false
+	// A retried parent has gone to the end of its group. Its descendants get behind it by failing and being revived.
+	if end, _ := obstacle(d); end == state.State_NONE && d.FailedWhileHeld && unfinished(t.State) {
+		if err := q.move(t, state.State_FAILED, change{event: state.Transition_DEPENDENCY_FAILED}); err != nil {
+			return err
+		}
+	}
 	return q.settle(t, d)
 }
 

@@ -78,9 +78,11 @@ type Dependencies struct {
 	OnFailure Dependencies_Policy    `protobuf:"varint,2,opt,name=on_failure,json=onFailure,proto3,enum=holdfast.queuestate.v1.Dependencies_Policy" json:"on_failure,omitempty"`
 	OnUnknown Dependencies_Policy    `protobuf:"varint,3,opt,name=on_unknown,json=onUnknown,proto3,enum=holdfast.queuestate.v1.Dependencies_Policy" json:"on_unknown,omitempty"`
 	// The task's workflow has not started yet.
-	Held          bool `protobuf:"varint,4,opt,name=held,proto3" json:"held,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Held bool `protobuf:"varint,4,opt,name=held,proto3" json:"held,omitempty"`
+	// A parent would have ended the task if it had not been held.
+	FailedWhileHeld bool `protobuf:"varint,5,opt,name=failed_while_held,json=failedWhileHeld,proto3" json:"failed_while_held,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Dependencies) Reset() {
@@ -137,6 +139,13 @@ func (x *Dependencies) GetOnUnknown() Dependencies_Policy {
 func (x *Dependencies) GetHeld() bool {
 	if x != nil {
 		return x.Held
+	}
+	return false
+}
+
+func (x *Dependencies) GetFailedWhileHeld() bool {
+	if x != nil {
+		return x.FailedWhileHeld
 	}
 	return false
 }
@@ -700,14 +709,15 @@ var File_holdfast_queuestate_v1_dependencies_proto protoreflect.FileDescriptor
 
 const file_holdfast_queuestate_v1_dependencies_proto_rawDesc = "" +
 	"\n" +
-	")holdfast/queuestate/v1/dependencies.proto\x12\x16holdfast.queuestate.v1\x1a!holdfast/queuestate/v1/rows.proto\"\xa0\x02\n" +
+	")holdfast/queuestate/v1/dependencies.proto\x12\x16holdfast.queuestate.v1\x1a!holdfast/queuestate/v1/rows.proto\"\xcc\x02\n" +
 	"\fDependencies\x128\n" +
 	"\aparents\x18\x01 \x03(\v2\x1e.holdfast.queuestate.v1.ParentR\aparents\x12J\n" +
 	"\n" +
 	"on_failure\x18\x02 \x01(\x0e2+.holdfast.queuestate.v1.Dependencies.PolicyR\tonFailure\x12J\n" +
 	"\n" +
 	"on_unknown\x18\x03 \x01(\x0e2+.holdfast.queuestate.v1.Dependencies.PolicyR\tonUnknown\x12\x12\n" +
-	"\x04held\x18\x04 \x01(\bR\x04held\"*\n" +
+	"\x04held\x18\x04 \x01(\bR\x04held\x12*\n" +
+	"\x11failed_while_held\x18\x05 \x01(\bR\x0ffailedWhileHeld\"*\n" +
 	"\x06Policy\x12\b\n" +
 	"\x04FAIL\x10\x00\x12\b\n" +
 	"\x04SKIP\x10\x01\x12\f\n" +

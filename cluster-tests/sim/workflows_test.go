@@ -1,0 +1,143 @@
+package sim
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"slices"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/holdfastdb/holdfast/client/queues"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// withTwoSDKs runs a test on three nodes with two shards.
+func withTwoSDKs(t *testing.T, scene func(ctx context.Context, t *testing.T, c *Cluster, sdks [2]*queues.Queues)) {
+	synctest.Test(t, func(t *testing.T) {
+		c := New(Options{Seed: 1, Nodes: 3, Shards: 2, TrailingEntries: 4096, Logger: slog.New(slog.DiscardHandler)})
+		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute)
+		defer cancel()
+		if err := c.Start(ctx); err != nil {
+			t.Fatal(err)
+		}
+		defer func() {
+			if err := c.Stop(); err != nil {
+				t.Error(err)
+			}
+		}()
+		var sdks [2]*queues.Queues
+		for i := range sdks {
+			sdk, err := c.Dial(ctx, clientIPs[i])
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer sdk.Close()
+			sdks[i] = sdk.Queues()
+		}
+		scene(ctx, t, c, sdks)
+	})
+}
+
+// killLeaderOf kills the leader of the shard with a routing key, and starts it again after an election.
+func killLeaderOf(c *Cluster, key string) {
+	for ; ; time.Sleep(time.Millisecond) {
+		if s := c.leader(1 + uint32(serve.SlotOf(key))*c.opts.Shards>>16); s != nil {
+			s.kill()
+			time.Sleep(5 * time.Second)
+			s.start()
+			time.Sleep(5 * time.Second)
+			return
+		}
+	}
+}
+
+func TestTwoProcessesThatRegisterAScheduleGetOneRunForEachTime(t *testing.T) {
+	withTwoSDKs(t, func(ctx context.Context, t *testing.T, c *Cluster, sdks [2]*queues.Queues) {
+		start := time.Now().Truncate(time.Minute)
+		var registering sync.WaitGroup
+		for _, sdk := range sdks {
+			registering.Go(func() {
+				if _, err := sdk.PutSchedule(ctx, queues.NewSchedule{Name: "report", Cron: "* * * * *"}); err != nil {
+					t.Error(err)
+				}
+			})
+		}
+		registering.Wait()
+		time.Sleep(time.Until(start.Add(2*time.Minute + 2*time.Millisecond)))
+		killLeaderOf(c, "report")
+		time.Sleep(time.Minute)
+		got, err := sdks[0].Lease(ctx, queues.LeaseRequest{Queue: "default", Max: 10})
+		if err != nil || len(got) != 3 {
+			t.Fatalf("got %d tasks and error %v, want 3 tasks", len(got), err)
+		}
+		for i, task := range got {
+			if want := start.Add(time.Duration(i+1) * time.Minute); !task.Occurrence.Equal(want) {
+				t.Errorf("task %d: got the occurrence %v, want %v", i, task.Occurrence, want)
+			}
+		}
+		if late := got[0].CreatedAt.Sub(got[0].Occurrence); late < 0 || late > 100*time.Millisecond {
+			t.Errorf("the first task is %v late, want 0 to 100ms", late)
+		}
+	})
+}
+
+func TestWorkflowsAndFollowUpsSurviveTheDeathOfLeaders(t *testing.T) {
+	withTwoSDKs(t, func(ctx context.Context, t *testing.T, c *Cluster, sdks [2]*queues.Queues) {
+		sdk := sdks[0]
+		var chain []queues.NewTask
+		var want []string
+		for i := range 4 {
+			name := fmt.Sprint("step", i)
+			chain, want = append(chain, queues.NewTask{Name: name, Queue: name, Group: "g", DependsOn: want}), append(want, name)
+		}
+		var submitting sync.WaitGroup
+		submitting.Go(func() {
+			for sleep(ctx, time.Second) == nil {
+				if _, err := sdk.Submit(ctx, "chain", chain); err == nil {
+					return
+				}
+			}
+		})
+		time.Sleep(time.Second + 15*time.Millisecond)
+		killLeaderOf(c, "chain")
+		submitting.Wait()
+		lease := func(queue string, n int) []*queues.Task {
+			request := queues.LeaseRequest{Queue: queue, Max: 10}
+			got, err := sdk.Lease(ctx, request)
+			for len(got) < n && err == nil && sdk.Wait(ctx, request) == nil {
+				var more []*queues.Task
+				more, err = sdk.Lease(ctx, request)
+				got = append(got, more...)
+			}
+			if err != nil || len(got) != n {
+				t.Fatalf("queue %s: got %d tasks and error %v, want %d tasks", queue, len(got), err, n)
+			}
+			return got
+		}
+		for i, name := range want {
+			task := lease(name, 1)[0]
+			if !slices.EqualFunc(task.Dependencies, want[:i], func(d *queues.Dependency, name string) bool { return string(d.Result) == name }) {
+				t.Errorf("%s: got the dependencies %v, want the results %v", name, task.Dependencies, want[:i])
+			}
+			task.Result, task.FollowUps = []byte(name), []queues.NewTask{{Queue: "audit", Type: name}}
+			if _, err := sdk.Complete(ctx, task); err != nil {
+				t.Fatal(err)
+			}
+			time.Sleep(time.Duration(i) * 2 * time.Millisecond) // for different steps of the delivery
+			killLeaderOf(c, name)
+		}
+		var got []string
+		for _, task := range lease("audit", len(want)) {
+			got = append(got, task.Type)
+		}
+		if slices.Sort(got); !slices.Equal(got, want) {
+			t.Errorf("got the follow-ups %v, want %v", got, want)
+		}
+		if w, err := sdk.Workflow(ctx, "chain"); w.GetState() != "completed" {
+			t.Errorf("got the workflow %v and error %v, want a completed one", w, err)
+		}
+	})
+}
