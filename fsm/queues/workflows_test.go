@@ -2,27 +2,27 @@ package queues_test
 
 import (
 	"fmt"
+	"math/rand/v2"
 	"slices"
 	"testing"
 
 	"github.com/zeebo/xxh3"
-	"pgregory.net/rapid"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/fsmtest"
 	"github.com/holdfastdb/holdfast/fsm/message"
 	"github.com/holdfastdb/holdfast/fsm/message/messagetest"
 	"github.com/holdfastdb/holdfast/fsm/queues"
 	"github.com/holdfastdb/holdfast/fsm/queues/outbox"
+	"github.com/holdfastdb/holdfast/fsm/queues/schedules"
 	"github.com/holdfastdb/holdfast/fsm/queues/workflows"
 	state "github.com/holdfastdb/holdfast/rpc/pb/queuestate"
-	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
 // relay is a shard whose messages the test delivers. Its queues delete completed tasks at once.
 type relay struct {
 	*messagetest.Shard
-	t         rapid.TB
-	store     kv.Reader
+	t         *testing.T
 	workflow  *state.Workflow
 	delivered []*state.Delivery
 	completed []string
@@ -41,10 +41,8 @@ func relayed[R any, PR message.Of[R], Q any, PQ message.Of[Q]](r *relay, op uint
 	return answer
 }
 
-func newRelay(t *testing.T, failures rapid.TB) *relay {
-	r, typ := &relay{t: failures, workflow: &state.Workflow{Ref: &state.WorkflowRef{Slot: slotFor("w"), Id: "w"}}}, queues.Type()
-	typ.Check = func(store kv.Reader, _ fsm.Time) error { r.store = store; return nil }
-	r.Shard = messagetest.New(t, typ)
+func newRelay(t *testing.T) *relay {
+	r := &relay{Shard: messagetest.New(t, queues.Type()), t: t, workflow: &state.Workflow{Ref: &state.WorkflowRef{Slot: slotFor("w"), Id: "w"}}}
 	for _, queue := range relayQueues {
 		relayed[state.Empty](r, queues.OpConfigure, &state.Configure{Queue: queue, Settings: &state.Settings{RetentionMs: new(int64)}})
 	}
@@ -117,7 +115,7 @@ func (r *relay) finish() {
 	}
 	r.Now = fsm.Time(w.ExpiresAt)
 	r.Sweep()
-	it, err := fsm.NewView(r.store, queues.TypeID).Iter(nil, nil)
+	it, err := fsm.NewView(r.Store().View(), queues.TypeID).Iter(nil, nil)
 	if err != nil {
 		r.t.Fatal(err)
 	}
@@ -130,35 +128,33 @@ func (r *relay) finish() {
 }
 
 func TestAWorkflowCompletesWhateverTheOrderOfItsMessages(t *testing.T) {
-	rapid.Check(t, func(rt *rapid.T) {
-		r, queue := newRelay(t, rt), rapid.SampledFrom(relayQueues)
-		for i := range rapid.Uint32Range(2, 5).Draw(rt, "tasks") {
-			var parents []uint32
-			for p := range i {
-				if rapid.Bool().Draw(rt, "depends") {
-					parents = append(parents, p)
+	for seed := range uint64(12) {
+		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
+			r, random := newRelay(t), rand.New(rand.NewPCG(seed, 0))
+			for i := range uint32(5) {
+				parents := slices.DeleteFunc([]uint32{0, 1, 2, 3}[:i], func(uint32) bool { return random.IntN(2) == 0 })
+				r.add(anyOf(random, relayQueues...), anyOf(random, "g", ""), anyOf(random, state.Dependencies_FAIL, state.Dependencies_CONTINUE), parents...)
+			}
+			relayed[state.Submitted](r, workflows.OpSubmit, r.workflow)
+			for range 20 {
+				if keys := r.pending(); len(keys) > 0 {
+					r.deliver(outbox.ChannelOf(string(anyOf(random, keys...))), 1+random.IntN(4))
+				}
+				if action := random.IntN(3); action < 2 {
+					r.work(anyOf(random, relayQueues...), action == 0)
+				} else {
+					r.repeat(anyOf(random, r.delivered...))
 				}
 			}
-			policy := rapid.SampledFrom([]state.Dependencies_Policy{state.Dependencies_FAIL, state.Dependencies_CONTINUE})
-			r.add(queue.Draw(rt, "queue"), rapid.SampledFrom([]string{"g", ""}).Draw(rt, "group"), policy.Draw(rt, "policy"), parents...)
-		}
-		relayed[state.Submitted](r, workflows.OpSubmit, r.workflow)
-		for range 20 {
-			if keys := r.pending(); len(keys) > 0 {
-				r.deliver(outbox.ChannelOf(string(rapid.SampledFrom(keys).Draw(rt, "channel"))), rapid.IntRange(1, 4).Draw(rt, "messages"))
-			}
-			if action := rapid.IntRange(0, 2).Draw(rt, "action"); action < 2 {
-				r.work(queue.Draw(rt, "worker"), action == 0)
-			} else {
-				r.repeat(rapid.SampledFrom(r.delivered).Draw(rt, "repeated"))
-			}
-		}
-		r.finish()
-	})
+			r.finish()
+		})
+	}
 }
 
+func anyOf[T any](random *rand.Rand, list ...T) T { return list[random.IntN(len(list))] }
+
 func TestARedriveBeforeAllTasksHaveStartedDoesNotBlockAGroup(t *testing.T) {
-	r := newRelay(t, t)
+	r := newRelay(t)
 	r.add("a", "g", state.Dependencies_FAIL)
 	r.add("b", "", state.Dependencies_FAIL, 0)
 	r.add("a", "g", state.Dependencies_FAIL, 1)
@@ -171,4 +167,51 @@ func TestARedriveBeforeAllTasksHaveStartedDoesNotBlockAGroup(t *testing.T) {
 	}
 	r.deliver(&state.Cursor{Source: slotFor("a"), Target: slotFor("b")}, 100)
 	r.finish()
+}
+
+// schedule stores a schedule that is due in a second, and returns the command that fires it.
+func (r *relay) schedule() *state.MoveSchedule {
+	at := int64(r.Now) + 1000
+	relayed[state.Schedule](r, schedules.OpPut, &state.Schedule{
+		Slot: 1, Name: "s", Cron: "@every 1s", Zone: "UTC", Task: &state.NewTask{Queue: "a"}, QueueSlot: slotFor("a"), Written: []byte("w"), CatchUp: 2, Next: at,
+	})
+	return &state.MoveSchedule{Schedule: &state.ScheduleRef{Slot: 1, Name: "s"}, Cron: "@every 1s", Zone: "UTC", From: at, Times: []int64{at}, Next: at + 1000}
+}
+
+func TestAScheduleFiresNeitherEarlyNorTwice(t *testing.T) {
+	r := newRelay(t)
+	fire := r.schedule()
+	for i, want := range []bool{false, true, false} {
+		r.Now = fsm.Time(fire.From) + fsm.Time(i-1)
+		if _, err := messagetest.Do[state.ScheduleRef](r.Shard, schedules.OpFire, fire); (err == nil) != want {
+			t.Errorf("%d ms after its time: got error %v, want accepted = %t", i-1, err, want)
+		}
+	}
+}
+
+func TestEncodingsOfWorkflowsAndSchedulesDoNotChange(t *testing.T) {
+	r := newRelay(t)
+	r.add("a", "", state.Dependencies_FAIL)
+	r.add("b", "", state.Dependencies_SKIP, 0)
+	r.workflow.Members[1].Parents = append(r.workflow.Members[1].Parents, &state.MemberParent{Outside: &state.Parent{Id: 7}})
+	r.workflow.Members[1].Stage = 1
+	relayed[state.Submitted](r, workflows.OpSubmit, r.workflow)
+	fire := r.schedule()
+	r.Now += 1000
+	relayed[state.ScheduleRef](r, schedules.OpFire, fire)
+	for keys := r.pending(); len(keys) > 0; keys = r.pending() {
+		r.deliver(outbox.ChannelOf(string(keys[0])), 100)
+	}
+	relayed[state.Empty](r, workflows.OpCancel, r.workflow.Ref)
+	fsmtest.GoldenFile(t, "workflow_rows.txt", r.Dump())
+
+	all := &state.Delivery{After: &state.Cursor{Source: 1, Target: 2, Received: 3}, Messages: []*state.Message{{Kind: &state.Message_FanOut{
+		FanOut: &state.FanOut{Task: 1, From: 2, To: 3, Last: true, Parent: &state.Parent{OutputBytes: 4, Output: &state.Output{Result: []byte("r"), Error: "e"}}},
+	}}}}
+	for _, d := range r.delivered {
+		all.Messages = append(all.Messages, d.Messages...)
+	}
+	messagetest.Golden(t, "delivery", all)
+	messagetest.Golden(t, "submit_workflow", r.workflow)
+	messagetest.Golden(t, "move_schedule", fire)
 }

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm/queues/outbox"
+	"github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/queues"
 	"github.com/holdfastdb/holdfast/rpc/queues"
 	"github.com/holdfastdb/holdfast/rpc/servetest"
@@ -209,6 +210,21 @@ func TestNoTaskOfAWorkflowRunsBeforeAllExist(t *testing.T) {
 	})
 }
 
+func TestTwoWorkflowsDoNotBlockEachOthersGroups(t *testing.T) {
+	withFlow(t, func(f *flow) {
+		f.Of(f.b).Silent.Store(true)
+		_, err := f.Submit(f.t.Context(), &pb.SubmitRequest{WorkflowId: f.c, Tasks: []*pb.NewTask{inGroup(member("x", f.b)), inGroup(member("y", f.c, "x"))}})
+		f.mentions(err, "repeat it")
+		time.Sleep(time.Second) // the next attempt to deliver x hangs, so the second workflow overtakes it
+		f.Of(f.b).Silent.Store(false)
+		f.submit(inGroup(member("x", f.c)), inGroup(member("y", f.b, "x")))
+		time.Sleep(time.Minute)
+		for _, queue := range []string{f.c, f.b, f.b, f.c} {
+			f.complete(f.take(queue, 1)[0], "")
+		}
+	})
+}
+
 func TestCancellingAWorkflowStartsNoTask(t *testing.T) {
 	withFlow(t, func(f *flow) {
 		cleanup := member("z", f.c, "y")
@@ -267,6 +283,22 @@ func TestGuessingFutureIDsMakesNoCycle(t *testing.T) {
 		f.equal("guessed id", f.add(member("", f.b, x)), guess)
 		time.Sleep(time.Minute)
 		f.equal("states", f.get(x).State+" "+f.get(guess).State, "failed failed")
+	})
+}
+
+func TestARepeatedFrameEnqueuesADependentTaskOnce(t *testing.T) {
+	withFlow(t, func(f *flow) {
+		request, err := member("", f.b, f.add(&pb.NewTask{Queue: f.a})).MarshalVT()
+		f.ok(request, err)
+		for range 2 {
+			answers := f.Frames(&holdfastpb.PackedFrame{
+				Client: []byte("0123456789abcdef"), Shard: f.Of(f.b).ID, Seq: 1, DeadlineMs: int64(servetest.Now()) + 5000,
+				Ops: servetest.Packed(&holdfastpb.Op{Type: pb.TypeID, Method: pb.FrameEnqueue, Request: request}),
+			})
+			f.mentions(answers, "waiting")
+		}
+		f.complete(f.take(f.a, 1)[0], "")
+		f.take(f.b, 1)
 	})
 }
 
