@@ -27,7 +27,7 @@ type layer struct {
 }
 
 // typeService is what the service of any data type may import.
-var typeService = []string{"fsm", "fsm/catalog", "rpc/serve", "rpc/codec", "rpc/holdfastpb", "rpc/seal", "storage/wire", "storage/plant"}
+var typeService = []string{"fsm", "fsm/catalog", "rpc/access", "rpc/serve", "rpc/codec", "rpc/holdfastpb", "rpc/seal", "storage/wire", "storage/plant"}
 
 var layers = []layer{
 	{"cmd/holdfast", []string{"client/", "rpc/", "node/", "fsm/", "storage/raftlog", "cmd/"}, "the program wires everything together"},
@@ -60,6 +60,7 @@ var layers = []layer{
 	{"rpc/limits", append([]string{"fsm/limits", "rpc/limits/", "rpc/limitheader", "rpc/subject", "storage/kv"}, typeService...), "data types must not depend on each other"},
 	{"rpc/sessions", append([]string{"fsm/sessions", "rpc/pb/sessions", "rpc/sessions/", "rpc/webhook"}, typeService...), "data types must not depend on each other"},
 	{"rpc/sessions/notices", append([]string{"fsm/sessions", "rpc/pb/sessions", "rpc/webhook"}, typeService...), "data types must not depend on each other"},
+	{"rpc/access", nil, "a leaf: callers and what they may do"},
 	{"rpc/webhook", nil, "a leaf: signed requests to other services, for any data type"},
 	{"rpc/links/", append([]string{"client/clientip", "fsm/links", "fsm/message", "rpc/links/", "rpc/pb/links"}, typeService...), "data types must not depend on each other"},
 	{"rpc/flags/", append([]string{"fsm/flags/", "rpc/flags/", "rpc/pb/flags", "rpc/webhook"}, typeService...), "data types must not depend on each other"},

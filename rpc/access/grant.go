@@ -1,0 +1,109 @@
+// Package access describes callers and what they may do. Listeners find the Principal of a request, and package serve
+// checks its grants.
+package access
+
+import (
+	"fmt"
+	"strings"
+	"unicode"
+	"unicode/utf8"
+)
+
+// Role is a level of permission. Each role includes the previous one.
+type Role uint8
+
+// The roles.
+const (
+	Read Role = iota + 1
+	Write
+	Admin
+)
+
+// String returns the name of the role in grants.
+func (r Role) String() string {
+	switch r {
+	case Read:
+		return "read"
+	case Write:
+		return "write"
+	case Admin:
+		return "admin"
+	}
+	return "none"
+}
+
+// ParseRole returns the role with a name.
+func ParseRole(name string) (Role, error) {
+	for r := Read; r <= Admin; r++ {
+		if r.String() == name {
+			return r, nil
+		}
+	}
+	return 0, fmt.Errorf("unknown role %q: use read, write or admin", name)
+}
+
+// Area is a data type, or a part of the cluster's administration.
+type Area string
+
+// The areas.
+const (
+	Everything Area = "*"
+	Limits     Area = "limits"
+	Sessions   Area = "sessions"
+	Links      Area = "links"
+	Flags      Area = "flags"
+	Queues     Area = "queues"
+	Cluster    Area = "cluster" // members, shards and metrics
+	Keys       Area = "keys"    // credentials
+	Audit      Area = "audit"
+)
+
+// maxPattern is the longest pattern of a grant, in bytes.
+const maxPattern = 512
+
+// Grant is a role for some names of an area.
+type Grant struct {
+	Role Role
+	Area Area
+	// Pattern is a name, or a prefix followed by "*".
+	Pattern string
+}
+
+// ParseGrant parses ROLE, ROLE:AREA or ROLE:AREA:PATTERN, such as "write:flags:shop/*". Omitted parts are "*".
+func ParseGrant(text string) (Grant, error) {
+	parts := append(strings.SplitN(text, ":", 3), "*", "*")
+	role, err := ParseRole(parts[0])
+	if err != nil {
+		return Grant{}, err
+	}
+	g := Grant{Role: role, Area: Area(parts[1]), Pattern: parts[2]}
+	switch g.Area {
+	case Everything, Limits, Sessions, Links, Flags, Queues:
+	case Cluster, Keys, Audit:
+		if g.Pattern != "*" {
+			return Grant{}, fmt.Errorf("the area %s has no names: use %s:%s", g.Area, g.Role, g.Area)
+		}
+	default:
+		return Grant{}, fmt.Errorf("unknown area %q: use limits, sessions, links, flags, queues, cluster, keys, audit or *", g.Area)
+	}
+	if g.Pattern == "" || len(g.Pattern) > maxPattern || !utf8.ValidString(g.Pattern) ||
+		strings.ContainsFunc(g.Pattern, unicode.IsControl) || strings.Contains(strings.TrimSuffix(g.Pattern, "*"), "*") {
+		return Grant{}, fmt.Errorf("invalid pattern %.80q: use a name, or a prefix followed by *", g.Pattern)
+	}
+	return g, nil
+}
+
+// String returns the form that ParseGrant reads.
+func (g Grant) String() string { return g.Role.String() + ":" + string(g.Area) + ":" + g.Pattern }
+
+func (g Grant) applies(role Role, area Area) bool {
+	return g.Role >= role && (g.Area == area || g.Area == Everything)
+}
+
+func (g Grant) matches(name string) bool { return g.Pattern == name || g.includes(name) }
+
+// includes reports whether the pattern matches all names that begin with prefix.
+func (g Grant) includes(prefix string) bool {
+	own, wild := strings.CutSuffix(g.Pattern, "*")
+	return wild && strings.HasPrefix(prefix, own)
+}

@@ -1,0 +1,77 @@
+package access
+
+import (
+	"context"
+	"crypto/x509"
+	"net/netip"
+	"slices"
+	"strings"
+)
+
+// Principal is a caller whose credential was accepted. It is immutable. A nil Principal may do nothing.
+type Principal struct {
+	// Name is "key:NAME", "cert:NAME" or "oidc:SUBJECT". It stays the same when the credential is rotated.
+	Name string
+	// Person is the human who is responsible for the credential. Approvals need two different ones.
+	Person string
+	Grants []Grant
+	// Valid reports whether the credential is still accepted with these grants. It is cheap enough to call for each frame
+	// of a stream. It is nil if the credential cannot end.
+	Valid func() bool
+}
+
+// Unrestricted returns a principal that may do everything: the node itself, or a caller who needs no credential.
+func Unrestricted(name string) *Principal {
+	return &Principal{Name: name, Grants: []Grant{{Admin, Everything, "*"}}}
+}
+
+// May reports whether p has a role for a name.
+func (p *Principal) May(role Role, area Area, name string) bool {
+	return p.has(func(g Grant) bool { return g.applies(role, area) && g.matches(name) })
+}
+
+// MayAll reports whether p has a role for all names that begin with prefix. The empty prefix means the whole area.
+func (p *Principal) MayAll(role Role, area Area, prefix string) bool {
+	return p.has(func(g Grant) bool { return g.applies(role, area) && g.includes(prefix) })
+}
+
+// MaySome reports whether p has a role for at least one name of an area.
+func (p *Principal) MaySome(role Role, area Area) bool {
+	return p.has(func(g Grant) bool { return g.applies(role, area) })
+}
+
+// Covers reports whether p may do everything that g allows.
+func (p *Principal) Covers(g Grant) bool {
+	if prefix, wild := strings.CutSuffix(g.Pattern, "*"); wild {
+		return p.MayAll(g.Role, g.Area, prefix)
+	}
+	return p.May(g.Role, g.Area, g.Pattern)
+}
+
+func (p *Principal) has(f func(Grant) bool) bool { return p != nil && slices.ContainsFunc(p.Grants, f) }
+
+type principalKey struct{}
+
+// With returns a context for a request of p.
+func With(ctx context.Context, p *Principal) context.Context {
+	return context.WithValue(ctx, principalKey{}, p)
+}
+
+// From returns the principal of a request, or nil.
+func From(ctx context.Context) *Principal {
+	p, _ := ctx.Value(principalKey{}).(*Principal)
+	return p
+}
+
+// Credential is what a caller has presented.
+type Credential struct {
+	// Token is an API key or a JWT. It takes precedence over Certificate.
+	Token string
+	// Certificate is a client certificate that TLS has verified.
+	Certificate *x509.Certificate
+	// Addr is the address of the caller.
+	Addr netip.Addr
+}
+
+// Authenticate returns the principal of a credential.
+type Authenticate func(context.Context, Credential) (*Principal, error)
