@@ -18,6 +18,7 @@ type Table[T any, P Of[T]] struct {
 type Reader interface {
 	Now() fsm.Time
 	Row(key []byte, decode func([]byte) (fsm.Row, error)) (fsm.Row, error)
+	Preload(keys []string, decode func([]byte) (fsm.Row, error)) error
 	Iter(lower, upper []byte) (kv.Iterator, error)
 }
 
@@ -77,6 +78,18 @@ func (t Table[T, P]) Borrow(r Reader, k string) (P, error) {
 		return nil, err
 	}
 	return row.(body[T, P]).m, nil
+}
+
+// Cached reports whether a row is in memory; see fsm.Tx.Cached.
+func (t Table[T, P]) Cached(tx *fsm.Tx, k string) bool { return tx.Cached(t.key(k)) }
+
+// Preload reads neighboring rows into memory; see fsm.Tx.Preload.
+func (t Table[T, P]) Preload(r Reader, keys []string) error {
+	full := make([]string, len(keys))
+	for i, k := range keys {
+		full[i] = string(t.key(k))
+	}
+	return r.Preload(full, decode[T, P])
 }
 
 // Keep is like Put, but stores m itself and schedules no expiry. The operation may go on changing m until it ends or

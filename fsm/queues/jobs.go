@@ -82,6 +82,9 @@ func (q *queue) stepJob(j *state.Job, steps int) error {
 
 // runJob applies a job to tasks and stores it. If there are more tasks, the job gets in line for another step.
 func (q *queue) runJob(j *state.Job, ids []uint64, more bool) error {
+	if err := preload(q.r, tasks, ids, taskGap); err != nil {
+		return err
+	}
 	for _, id := range ids {
 		if err := q.examine(j, id); err != nil {
 			return err

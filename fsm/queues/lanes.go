@@ -162,7 +162,7 @@ func (q *queue) nextReady(heads []head) (*state.Task, error) {
 		return nil, nil
 	}
 	best.known = false
-	return q.task(best.key.ID)
+	return q.firstTask(best.set, best.key.ID, MaxTasks/len(heads))
 }
 
 // head remembers the first task of a lane. It is valid as long as only the tasks from nextReady change.

@@ -54,6 +54,9 @@ func getTask(v *fsm.View, c *state.TaskRef) (*state.TaskInfo, error) {
 }
 
 func getLeased(v *fsm.View, c *state.TaskIDs) (*state.TaskList, error) {
+	if err := preload(v, bodies, c.Ids, bodyGap); err != nil {
+		return nil, err
+	}
 	r := &state.TaskList{Now: int64(v.Now())}
 	for _, id := range c.Ids {
 		t, err := tasks.Borrow(v, idKey(id))

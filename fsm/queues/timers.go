@@ -125,7 +125,7 @@ func (q *queue) fire(kinds []setKind, steps int) error {
 		if first.at == 0 || first.at > q.now {
 			return err
 		}
-		t, err := q.task(first.id)
+		t, err := q.firstTask(q.set(first.kind), first.id, steps)
 		if err != nil {
 			return err
 		}
