@@ -41,7 +41,8 @@ type Settings struct {
 	MaxRunning *int
 	// MaxRunningByType does the same for single types. Other types keep their limit.
 	MaxRunningByType map[string]int
-	// RatePolicy names a rate-limit policy. Each leased task takes one token. Empty means none.
+	// RatePolicy names a rate-limit policy. Each leased task takes one token. Empty means none. A policy with the scope
+	// client limits each queue by itself, and one with the scope resource all its queues together.
 	RatePolicy *string
 	// Retention is how long finished tasks are kept, except dead and failed ones. The default is a day.
 	Retention *time.Duration
@@ -92,11 +93,30 @@ type Filter struct {
 // Tasks yields the matching tasks, oldest first. It ends after the first error.
 func (q *Queues) Tasks(ctx context.Context, f Filter) iter.Seq2[*Task, error] {
 	return conn.Pages("", func(token string) ([]*Task, string, error) {
-		r, err := call(ctx, q.c, conn.ReadOnly, q.api().ListTasks, &pb.ListTasksRequest{
-			Queue: f.Queue, State: string(f.State), Type: f.Type, Group: f.Group, ErrorContains: f.ErrorContains,
-			CreatedAfter: timestamp(f.CreatedAfter), CreatedBefore: timestamp(f.CreatedBefore), PageToken: token,
-		})
+		r, err := q.listTasks(ctx, f, token, 0)
 		return tasksOf(r.GetTasks()), r.GetNextPageToken(), err
+	})
+}
+
+// Count returns the number of matching tasks. With other filters than State and Type, it has to list the tasks, which is
+// slow in a large queue.
+func (q *Queues) Count(ctx context.Context, f Filter) (int, error) {
+	r, err := q.listTasks(ctx, f, "", 1)
+	for n := 0; err == nil; r, err = q.listTasks(ctx, f, r.NextPageToken, 0) {
+		if r.Total != nil {
+			return int(*r.Total), nil
+		}
+		if n += len(r.Tasks); r.NextPageToken == "" {
+			return n, nil
+		}
+	}
+	return 0, err
+}
+
+func (q *Queues) listTasks(ctx context.Context, f Filter, token string, size uint32) (*pb.ListTasksResponse, error) {
+	return call(ctx, q.c, conn.ReadOnly, q.api().ListTasks, &pb.ListTasksRequest{
+		Queue: f.Queue, State: string(f.State), Type: f.Type, Group: f.Group, ErrorContains: f.ErrorContains,
+		CreatedAfter: timestamp(f.CreatedAfter), CreatedBefore: timestamp(f.CreatedBefore), PageToken: token, PageSize: size,
 	})
 }
 
@@ -116,9 +136,22 @@ func (q *Queues) StartJob(ctx context.Context, a Action, f Filter, limit int) (*
 	if limit < 0 {
 		return nil, fmt.Errorf("%w: the limit is negative", conn.ErrInvalid)
 	}
+	return q.startJob(ctx, a, f, limit, nil)
+}
+
+// StartJobFor is StartJob for the tasks that have one of 1 to 1,000 ids and also match f.
+func (q *Queues) StartJobFor(ctx context.Context, a Action, f Filter, ids []string) (*Job, error) {
+	if len(ids) == 0 { // the request would select all tasks
+		return nil, fmt.Errorf("%w: the list of task ids is empty", conn.ErrInvalid)
+	}
+	return q.startJob(ctx, a, f, 0, ids)
+}
+
+func (q *Queues) startJob(ctx context.Context, a Action, f Filter, limit int, ids []string) (*Job, error) {
 	return call(ctx, q.c, conn.NotIdempotent, q.api().StartJob, &pb.JobRequest{
 		Queue: f.Queue, State: string(f.State), Type: f.Type, Group: f.Group, ErrorContains: f.ErrorContains,
 		CreatedAfter: timestamp(f.CreatedAfter), CreatedBefore: timestamp(f.CreatedBefore), Action: string(a), Limit: count(limit),
+		TaskIds: ids,
 	})
 }
 

@@ -166,3 +166,25 @@ func TestQueuesCancelAWorkflow(t *testing.T) {
 		return err == nil && w.Tasks[0].State == string(queues.Cancelled)
 	})
 }
+
+func TestQueuesChangeChosenTasksAndCount(t *testing.T) {
+	q, name := newQueue(t)
+	ctx, all := t.Context(), queues.Filter{Queue: name}
+	added, err := q.EnqueueBatch(ctx, name, []queues.NewTask{{}, {Group: "g"}, {Group: "g"}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if _, err := q.StartJobFor(ctx, queues.DeleteTasks, all, nil); !errors.Is(err, client.ErrInvalid) {
+		t.Errorf("no ids: got %v, want ErrInvalid", err)
+	}
+	if job, err := q.StartJobFor(ctx, queues.CancelTasks, all, []string{added[0].ID}); job.GetChanged() != 1 {
+		t.Errorf("one id: got %v, %v, want one change", job, err)
+	}
+	for f, want := range map[queues.Filter]int{
+		all: 3, {Queue: name, State: queues.Cancelled}: 1, {Queue: name, Group: "g"}: 2, {Queue: name, State: queues.Dead}: 0,
+	} {
+		if got, err := q.Count(ctx, f); got != want || err != nil {
+			t.Errorf("Count(%+v): got %d, %v, want %d", f, got, err, want)
+		}
+	}
+}
