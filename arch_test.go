@@ -27,7 +27,7 @@ type layer struct {
 }
 
 // typeService is what the service of any data type may import.
-var typeService = []string{"fsm", "fsm/catalog", "rpc/serve", "rpc/codec", "rpc/holdfastpb", "rpc/seal", "storage/wire", "storage/plant"}
+var typeService = []string{"fsm", "fsm/catalog", "rpc/serve", "rpc/codec", "rpc/holdfastpb", "rpc/jsonerror", "rpc/seal", "storage/wire", "storage/plant"}
 
 var layers = []layer{
 	{"cmd/holdfast", []string{"client/", "rpc/", "node/", "fsm/", "storage/raftlog", "cmd/"}, "the program wires everything together"},
@@ -53,7 +53,7 @@ var layers = []layer{
 	{"client/internal/webstore", []string{"client", "client/sessions"}, "the common part of the stores for frameworks"},
 	{"client/load", nil, "load generation must not depend on the system under test"},
 	{"client/holdfasttest", []string{"client", "node/", "rpc/process", "rpc/holdfastpb"}, "a real cluster for users' tests"},
-	{"rpc", []string{"rpc/serve", "rpc/frames", "rpc/codec", "rpc/exact", "rpc/holdfastpb", "rpc/limitheader", "rpc/seal", "fsm", "fsm/catalog"}, "the servers get the data types as a list"},
+	{"rpc", []string{"rpc/serve", "rpc/frames", "rpc/codec", "rpc/exact", "rpc/jsonerror", "rpc/holdfastpb", "rpc/limitheader", "rpc/seal", "fsm", "fsm/catalog"}, "the servers get the data types as a list"},
 	{"rpc/all", []string{"rpc/"}, "the list of data types"},
 	{"rpc/serve", []string{"fsm", "fsm/catalog", "fsm/message", "rpc/codec", "rpc/holdfastpb", "rpc/seal", "storage/kv"}, "code shared by all data types must not depend on one of them"},
 	{"rpc/frames", []string{"rpc/serve", "rpc/codec", "rpc/holdfastpb", "fsm", "storage/plant"}, "frames carry operations of any data type"},
@@ -78,6 +78,7 @@ var layers = []layer{
 	{"rpc/holdfastpb", nil, "generated code is a leaf"},
 	{"rpc/codec", nil, "a leaf, shared by SDK and server"},
 	{"rpc/exact", nil, "a leaf, shared by SDK and server"},
+	{"rpc/jsonerror", nil, "a leaf, shared by CLI and server"},
 	{"rpc/limits/lease", []string{"storage/plant"}, "a leaf, shared by SDK and server"},
 	{"rpc/limitheader", nil, "a leaf, shared by SDK and server"},
 	{"rpc/subject", nil, "a leaf, shared by SDK and server"},

@@ -19,6 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/exact"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
+	"github.com/holdfastdb/holdfast/rpc/jsonerror"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -145,7 +146,7 @@ func (j jsonBody) NewDecoder(r io.Reader) runtime.Decoder {
 			value = serve.ReadableJSON(value)
 		}
 		if err := j.UnmarshalOptions.Unmarshal(value, m); err != nil {
-			return explained(err)
+			return jsonerror.Explain(explained(err), value, m)
 		}
 		if err := exact.CheckJSON(value); err != nil {
 			return err

@@ -178,6 +178,15 @@ func scopesOf(query url.Values) map[string]string {
 	return found
 }
 
+// parameters lists the query parameters, without their aliases in camel case.
+func (r route) parameters() string {
+	names := slices.DeleteFunc(slices.Clone(r.query), func(name string) bool { return name != strings.ToLower(name) })
+	if r.status {
+		names = append(names, queryStatus)
+	}
+	return cmp.Or(strings.Join(slices.Compact(names), ", "), "none")
+}
+
 // check validates a query string. denied reports whether the caller wants status 429 for denied requests.
 func (r route) check(text string) (denied bool, err error) {
 	query, err := url.ParseQuery(text)
@@ -193,7 +202,7 @@ func (r route) check(text string) (denied bool, err error) {
 		case len(values) > 1 && slices.Contains(scopes, name):
 			return false, serve.Invalidf("the query has the parameter %s more than once", name)
 		case !slices.Contains(r.query, name):
-			return false, serve.Invalidf("unknown query parameter %q", name)
+			return false, serve.Invalidf("unknown query parameter %q: this call takes %s", name, r.parameters())
 		}
 	}
 	return denied, nil

@@ -71,6 +71,7 @@ func TestQueueCommandsControlAQueue(t *testing.T) {
 	shell.CheckExit(t, cli.ExitUsage, map[string]string{
 		"queue batch bulk " + fileWith(t, "[{typo: a}]"): "typo",
 		"queue enqueue bulk --delay soon":                "duration",
+		"queue discard bulk --type=":                     "--type is empty",
 		"queue job start bulk delete":                    "--all",
 	})
 	wantQueue(t, "batch bulk "+fileWith(t, strings.Repeat("- type: a\n", 1200))+" -o json", `"enqueued": 1200`)

@@ -28,6 +28,8 @@ func TestBadInput(t *testing.T) {
 		says               string
 	}{
 		"not JSON":                      {"POST", "/api/v1/ratelimit/check", `{`, 400, "INVALID", "EOF"},
+		"misspelled parameter":          {"GET", "/api/v1/ratelimit/status?client=a", "", 400, "INVALID", "takes client_id, "},
+		"duration with a unit":          {"POST", "/api/v1/policies", `{"time_window":"1m"}`, 400, "INVALID", "durations are seconds"},
 		"unknown field":                 {"POST", "/api/v1/ratelimit/check", `{"client":"a"}`, 400, "INVALID", "unknown field"},
 		"nothing to limit":              {"POST", "/api/v1/ratelimit/check", `{}`, 400, "INVALID", "at least one of client_id"},
 		"weight too large":              {"POST", "/api/v1/ratelimit/check", `{"client_id":"a","weight":4000000000}`, 400, "INVALID", "weight"},

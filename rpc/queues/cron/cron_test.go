@@ -110,6 +110,7 @@ func TestBadAndNeverRunningExpressionsAreRefused(t *testing.T) {
 		{"", "", "five fields"},
 		{"@reboot", "", "five fields"},
 		{"* * * * * *", "", "five fields"},
+		{"CRON_TZ=Asia/Tokyo 0 1 * * *", "", "zone of the schedule"},
 		{"60 * * * *", "", "minute"},
 		{"1, * * * *", "", "minute"},
 		{"* * * * 8", "", "day of the week"},

@@ -59,6 +59,9 @@ func Parse(expr, zone string) (*Schedule, error) {
 }
 
 func (s *Schedule) parse(words []string) (err error) {
+	if len(words) > 0 && strings.Contains(words[0], "tz=") {
+		return errors.New("give the time zone as the zone of the schedule, not in the expression")
+	}
 	if len(words) == 2 && words[0] == "@every" {
 		s.every, err = time.ParseDuration(words[1])
 		if err != nil || s.every < time.Second || s.every > maxInterval {

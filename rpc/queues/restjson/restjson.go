@@ -15,6 +15,9 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
+
+	"github.com/holdfastdb/holdfast/rpc/jsonerror"
+	pb "github.com/holdfastdb/holdfast/rpc/pb/queues"
 )
 
 const suffix = "_base64"
@@ -24,6 +27,9 @@ type Form struct{}
 
 // Decoder implements serve.JSON.
 func (Form) Decoder(request proto.Message) func([]byte) error {
+	if job, ok := request.(*pb.JobRequest); ok {
+		return func(body []byte) error { return unmarshalJob(body, job) }
+	}
 	if request == nil || !hasBytes(request.ProtoReflect().Descriptor()) {
 		return nil
 	}
@@ -50,7 +56,7 @@ func Unmarshal(text []byte, m proto.Message) error {
 	if err != nil {
 		return err
 	}
-	return protojson.Unmarshal(usual, m)
+	return jsonerror.Explain(protojson.Unmarshal(usual, m), usual, m)
 }
 
 // hasBytes reports whether d is a message of task queues with bytes in it. None of these messages contains itself.
@@ -107,7 +113,7 @@ func convert(text []byte, d protoreflect.MessageDescriptor, change converter) ([
 		name, _ := key.(string)
 		switch f := cmp.Or(d.Fields().ByTextName(strings.TrimSuffix(name, suffix)), d.Fields().ByJSONName(name)); {
 		case f == nil:
-			err = fmt.Errorf("unknown field %.100q", name)
+			err = jsonerror.UnknownField(name, d)
 		case f.Kind() == protoreflect.BytesKind:
 			name, value, err = change(name, value)
 		case f.IsList():

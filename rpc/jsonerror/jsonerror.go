@@ -1,0 +1,139 @@
+// Package jsonerror explains why JSON does not fit a protobuf message: which field is wrong, and what to send instead.
+// The errors of protojson often have only a position and a token.
+package jsonerror
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/json"
+	"fmt"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+)
+
+// These limits bound the work for an explanation, which reads the text again at each level.
+const (
+	maxText  = 512 << 10
+	maxDepth = 4
+)
+
+// Explain returns a clearer error than err, with which protojson has refused text for m. If it finds none, it returns err.
+func Explain(err error, text []byte, m proto.Message) error {
+	if err == nil || len(text) > maxText || !json.Valid(text) {
+		return err
+	}
+	return cmp.Or(checkMessage(text, m.ProtoReflect(), nil), err)
+}
+
+// UnknownField returns the error for a name that is not a field of d.
+func UnknownField(name string, d protoreflect.MessageDescriptor) error {
+	return fmt.Errorf("unknown field %.100q: use %s", name, object(d))
+}
+
+func checkMessage(text []byte, m protoreflect.Message, path []string) error {
+	d, in := m.Descriptor(), json.NewDecoder(bytes.NewReader(text))
+	if first, _ := in.Token(); first != json.Delim('{') {
+		return fmt.Errorf("invalid value for %s: use %s", cmp.Or(strings.Join(path, "."), "the request"), object(d))
+	}
+	for in.More() {
+		key, err := in.Token()
+		var value json.RawMessage
+		if err = cmp.Or(err, in.Decode(&value)); err != nil {
+			return err
+		}
+		name, _ := key.(string)
+		at := append(path[:len(path):len(path)], name)
+		f := cmp.Or(d.Fields().ByTextName(name), d.Fields().ByJSONName(name))
+		if f == nil {
+			return UnknownField(strings.Join(at, "."), d)
+		}
+		if err := checkField(value, m, f, at); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func checkField(value []byte, m protoreflect.Message, f protoreflect.FieldDescriptor, path []string) error {
+	nested := f.Message() != nil && !f.IsMap() && f.Message().ParentFile().Package() != "google.protobuf"
+	switch {
+	case string(value) == "null" || len(path) > maxDepth:
+		return nil
+	case nested && !f.IsList():
+		return checkMessage(value, m.NewField(f).Message(), path)
+	case nested && value[0] == '[':
+		return checkList(value, m.NewField(f).List().NewElement().Message(), path)
+	}
+	want := expected(f)
+	err := protojson.Unmarshal(fmt.Appendf(nil, "{%q:%s}", f.TextName(), value), m.New().Interface())
+	if err == nil || want == "" || !wrongType(err) {
+		return nil
+	}
+	if _, err := time.ParseDuration(strings.Trim(string(value), `"`)); err == nil && f.Kind() == protoreflect.DoubleKind {
+		want += ", without a unit (durations are seconds)"
+	}
+	return fmt.Errorf("invalid value for %s: use %s", strings.Join(path, "."), want)
+}
+
+// wrongType reports whether err is about the type or range of a value. Other errors of protojson, such as those for
+// invalid UTF-8 and duplicate keys, are clear as they are.
+func wrongType(err error) bool {
+	return strings.Contains(err.Error(), "unexpected token") || strings.Contains(err.Error(), " value")
+}
+
+func checkList(text []byte, item protoreflect.Message, path []string) error {
+	in, name := json.NewDecoder(bytes.NewReader(text)), path[len(path)-1]
+	_, err := in.Token()
+	for i := 0; err == nil && in.More(); i++ {
+		var value json.RawMessage
+		if err = in.Decode(&value); err == nil {
+			path[len(path)-1] = fmt.Sprintf("%s[%d]", name, i)
+			err = checkMessage(value, item, path)
+		}
+	}
+	return err
+}
+
+// expected describes the values of a field. It returns "" for types without a short description.
+func expected(f protoreflect.FieldDescriptor) string {
+	var container string
+	if f.IsMap() {
+		container, f = "an object in which each value is ", f.MapValue()
+	} else if f.IsList() {
+		container = "a list in which each item is "
+	}
+	switch k := f.Kind(); {
+	case k == protoreflect.StringKind:
+		return container + "a string"
+	case k == protoreflect.BytesKind:
+		return container + "a string in base64"
+	case k == protoreflect.BoolKind:
+		return container + "true or false"
+	case k == protoreflect.DoubleKind:
+		return container + "a number"
+	case k == protoreflect.Uint32Kind:
+		return container + "a whole number from 0 to 4294967295"
+	case k != protoreflect.MessageKind:
+		return ""
+	case f.Message().FullName() == "google.protobuf.Timestamp":
+		return container + "a time with its zone, such as 2026-01-31T00:00:00Z"
+	case f.IsList():
+		return container + "an object"
+	}
+	return ""
+}
+
+func object(d protoreflect.MessageDescriptor) string {
+	names := make([]string, d.Fields().Len())
+	for i := range names {
+		names[i] = d.Fields().Get(i).TextName()
+	}
+	if len(names) == 0 {
+		return "an empty object"
+	}
+	return "an object with the fields " + strings.Join(names, ", ")
+}
