@@ -14,6 +14,8 @@ import (
 const (
 	// inlineBytes bounds the outputs of parents that come with a task, and those that an enqueue copies itself.
 	inlineBytes = 256 << 10
+	// Later commands of an entry copy less, down to minInlineBytes, so that the whole entry stays small.
+	minInlineBytes = 8 << 10
 	// parentBytes is the size of a parent in a response, at most, without its name and output.
 	parentBytes = 48
 )
@@ -44,16 +46,22 @@ func (q *queue) link(t *state.Task, d *state.Dependencies) error {
 // follow subscribes to a parent, at once if it is in the same slot.
 func (q *queue) follow(s *state.Subscribe) error {
 	if uint16(s.Parent) == q.slot {
-		parent, err := tasks.Borrow(q.r, idKey(s.Parent))
+		n, err := outputBytes(q.r, s.Parent)
 		if err != nil {
 			return err
 		}
-		if copied := q.copied + int(parent.GetResultBytes()) + len(parent.GetError()); copied <= inlineBytes {
-			q.copied = copied
+		if q.copied+n <= max(inlineBytes/(q.tx.Op()+1), minInlineBytes) {
+			q.copied += n
 			return subscribe(q.tx, s.Parent, s.Subscriber, unknownParent(s.Parent))
 		}
 	}
 	return outbox.Send(q.tx, q.slot, uint16(s.Parent), &state.Message{Kind: &state.Message_Subscribe{Subscribe: s}})
+}
+
+// outputBytes returns the size of the result and the error of a task, or 0 if it does not exist.
+func outputBytes(r message.Reader, id uint64) (int, error) {
+	t, err := tasks.Borrow(r, idKey(id))
+	return int(t.GetResultBytes()) + len(t.GetError()), err
 }
 
 func unknownParent(id uint64) *state.Parent { return &state.Parent{Id: id, Unknown: true} }

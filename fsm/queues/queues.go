@@ -101,7 +101,7 @@ func Type() fsm.Type {
 	for i := range ops {
 		ops[i] = ops[i].Since(3)
 	}
-	ops = slices.Concat(ops, outbox.Ops(receive), workflows.Ops(), schedules.Ops())
+	ops = slices.Concat(ops, outbox.Ops(outbox.Receiver{Apply: receive, Cost: receiveCost}), workflows.Ops(), schedules.Ops())
 	return fsm.Type{ID: TypeID, Name: "queues", Ops: ops, Sweep: sweep, Check: check}
 }
 

@@ -1,6 +1,7 @@
 package queues
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 
@@ -13,7 +14,7 @@ import (
 // workflowCancelled is the error of the tasks of a cancelled workflow. Their children recognize it, so it must not change.
 const workflowCancelled = "the workflow was cancelled"
 
-// receive is the outbox.Receiver.
+// receive applies a message of the outbox.
 func receive(tx *fsm.Tx, slot uint16, m *state.Message) error {
 	switch m := m.Kind.(type) {
 	case *state.Message_Enqueue:
@@ -45,6 +46,27 @@ func receive(tx *fsm.Tx, slot uint16, m *state.Message) error {
 		return q.cancelMember(t)
 	}
 	return fmt.Errorf("%w: empty message in the outbox", fsm.ErrCorrupt)
+}
+
+// receiveCost estimates the bytes of results and errors that receive copies for a message.
+func receiveCost(tx *fsm.Tx, slot uint16, m *state.Message) (cost int, err error) {
+	if f := m.GetFanOut(); f != nil {
+		return fanOutNotices * f.SizeVT(), nil
+	}
+	if s := m.GetSubscribe(); s != nil {
+		return outputBytes(tx, s.Parent)
+	}
+	for _, p := range cmp.Or(m.GetEnqueue(), m.GetCreate().GetTask()).GetDependencies().GetParents() {
+		if uint16(p.Id) != slot {
+			continue
+		}
+		n, err := outputBytes(tx, p.Id)
+		if err != nil {
+			return 0, err
+		}
+		cost += n
+	}
+	return min(cost, inlineBytes), nil
 }
 
 // unlessRefused returns nil for an error that is meant for a caller. Messages have none.

@@ -28,6 +28,8 @@ const (
 	maxMessages = 128       // of a delivery
 	maxBytes    = 192 << 10 // of a delivery with several messages
 	pageSize    = 10_000
+	// maxCopied is the cost at which a delivery ends early. Replicas must agree on it.
+	maxCopied = 1 << 20
 )
 
 var (
@@ -49,13 +51,17 @@ func ChannelOf(key string) *pb.Cursor {
 	return &pb.Cursor{Source: n >> 16, Target: n & 0xFFFF}
 }
 
-// Receiver applies a message in its target slot. It cannot refuse the message: an error stops the replica.
-type Receiver func(tx *fsm.Tx, slot uint16, m *pb.Message) error
+// Receiver handles messages in their target slot. It cannot refuse them: an error stops the replica.
+type Receiver struct {
+	Apply func(tx *fsm.Tx, slot uint16, m *pb.Message) error
+	// Cost estimates the bytes that Apply copies, which can be far more than the message has.
+	Cost func(tx *fsm.Tx, slot uint16, m *pb.Message) (int, error)
+}
 
 // Ops returns the operations of the outbox.
-func Ops(receive Receiver) []fsm.Op {
+func Ops(r Receiver) []fsm.Op {
 	return []fsm.Op{
-		message.Command(OpDeliver, "deliver", receive.deliver).Since(3),
+		message.Command(OpDeliver, "deliver", r.deliver).Since(3),
 		message.Command(OpAcknowledge, "acknowledge", acknowledge).Since(3),
 		message.Query(OpRead, "read_outbox", read).Since(3),
 		message.Scan(OpPending, "pending_channels", listPending).Since(3),
@@ -104,8 +110,8 @@ func read(v *fsm.View, q *pb.Cursor) (*pb.Delivery, error) {
 	return d, nil
 }
 
-// deliver applies the messages that the target has not received yet, and returns its new position.
-func (receive Receiver) deliver(tx *fsm.Tx, d *pb.Delivery) (*pb.Cursor, error) {
+// deliver applies the messages that the target has not received yet, up to maxCopied, and returns its new position.
+func (r Receiver) deliver(tx *fsm.Tx, d *pb.Delivery) (*pb.Cursor, error) {
 	k := key(d.After.Target, d.After.Source)
 	inbox, err := inboxes.Borrow(tx, k)
 	if err != nil {
@@ -115,11 +121,19 @@ func (receive Receiver) deliver(tx *fsm.Tx, d *pb.Delivery) (*pb.Cursor, error) 
 	if d.After.Received > at.Received {
 		return nil, fsm.Errorf(fsm.Conflict, "slot %d is missing message %d of slot %d", at.Target, at.Received+1, at.Source)
 	}
+	copied := 0
 	for _, m := range d.Messages[min(at.Received-d.After.Received, uint64(len(d.Messages))):] {
-		if err := receive(tx, uint16(at.Target), m); err != nil {
+		cost, err := r.Cost(tx, uint16(at.Target), m)
+		if err != nil {
+			return nil, err
+		}
+		if err := r.Apply(tx, uint16(at.Target), m); err != nil {
 			return nil, err
 		}
 		at.Received++
+		if copied += cost; copied >= maxCopied {
+			break
+		}
 	}
 	inboxes.Keep(tx, k, &pb.Cursor{Received: at.Received})
 	return at, nil
