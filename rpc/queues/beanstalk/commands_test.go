@@ -224,3 +224,12 @@ func TestATaskCanDependOnAJob(t *testing.T) {
 		w.wantState(task, "ready")
 	})
 }
+
+func TestATubeMustHaveTheNameOfAQueue(t *testing.T) {
+	run(t, func(_ *testing.T, w *world) {
+		c := w.dial()
+		c.do("use .", "BAD_FORMAT") // its jobs could never be reserved
+		c.do("watch ..", "BAD_FORMAT")
+		c.do("use ...", "USING ...")
+	})
+}

@@ -6,6 +6,8 @@ import (
 	"math"
 	"strconv"
 	"strings"
+
+	"github.com/holdfastdb/holdfast/rpc/queues"
 )
 
 // Limits of the protocol, in bytes. A line includes its CRLF.
@@ -158,5 +160,5 @@ func (s *scanner) name() string {
 }
 
 func validName(name string) bool {
-	return name != "" && len(name) <= maxName && name[0] != '-' && strings.TrimLeft(name, nameChars) == ""
+	return queues.CheckName("tube", name) == nil && len(name) <= maxName && name[0] != '-' && strings.TrimLeft(name, nameChars) == ""
 }
