@@ -132,11 +132,11 @@ func batchError(r *pb.EnqueueResult) error {
 
 // Task returns a task with its timeline. If there is none, the error is a client.ErrNotFound.
 func (q *Queues) Task(ctx context.Context, id string) (*Task, error) {
-	var r pb.Task
-	if err := q.onTask(ctx, pb.FrameGetTask, &pb.TaskRequest{TaskId: id}, &r); err != nil {
+	r, err := call(ctx, q.c, conn.ReadOnly, pb.NewTasksClient(q.c).GetTask, &pb.TaskRequest{TaskId: id})
+	if err != nil {
 		return nil, err
 	}
-	return taskOf(&r), nil
+	return taskOf(r), nil
 }
 
 // Outcome is the state of a task after a change.

@@ -21,6 +21,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/limits"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/queues"
 	"github.com/holdfastdb/holdfast/rpc/queues/restjson"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/servetest"
 )
 
@@ -300,6 +301,17 @@ func TestMetricsNameOnlyTheLargestQueues(t *testing.T) {
 		same(t, "queues", strings.Count(got, "holdfast_queue_oldest_seconds{"), namedQueues+1)
 		for _, want := range []string{`tasks{queue="other",state="ready"} 5`, `oldest_seconds{queue="q"} 3`, `task_seconds_sum{outcome="completed"} 3`} {
 			same(t, want, strings.Contains(got, "holdfast_queue_"+want+"\n"), true)
+		}
+	})
+}
+
+func TestASmallFrameCannotAskForManyLargeTasks(t *testing.T) {
+	withNode(t, func(t *testing.T, n testNode) {
+		request, _ := proto.Marshal(&pb.TaskRequest{TaskId: n.put("q", `{"payload":`+strings.Repeat("1", maxPayload)+`}`)})
+		ops := servetest.Packed(&holdfastpb.Op{Type: pb.TypeID, Method: serve.FirstQuery, Request: request})
+		r := n.Frames(&holdfastpb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: n.Of("q").ID, Query: true, Ops: slices.Repeat(ops, 512)})[0]
+		if size := r.SizeVT(); size > frameLeaseBytes {
+			t.Errorf("got an answer of %d bytes, want at most %d", size, frameLeaseBytes)
 		}
 	})
 }

@@ -28,7 +28,7 @@ func (e *Engine) taskOps() []serve.Op {
 		attributed[pb.Outcome](e, "Cancel", pb.FrameCancel, e.planAction(queues.OpCancel)),
 		attributed[pb.Outcome](e, "Retry", pb.FrameRetry, e.planAction(queues.OpRetry)),
 		attributed[pb.Outcome](e, "DeleteTask", pb.FrameDeleteTask, e.planAction(queues.OpDeleteTask)),
-		serve.Planned("GetTask", pb.FrameGetTask, serve.Read, e.planGetTask),
+		serve.Planned("GetTask", 0, serve.Read, e.planGetTask), // the answer to a frame of these could be huge
 	}
 }
 

@@ -19,7 +19,6 @@ const (
 	FrameCancel       = 8
 	FrameRetry        = 9
 	FrameDeleteTask   = 10
-	FrameGetTask      = 64
 )
 
 // ID identifies a task. It is counter × 65,536 + slot, where slot is the hash slot of the task's queue and each slot has
