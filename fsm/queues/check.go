@@ -82,8 +82,8 @@ func (c *checker) addTask(t *state.Task) error {
 	if q == nil {
 		return errors.New("the queue does not exist")
 	}
-	typ := q.findType(t.Type)
-	if lane := findLane(typ, t.Requires); lane == nil || lane.Number != t.Lane {
+	typ, hadNoRoom := q.typeOf(t), t.Lane == noLane && t.State == state.State_DEAD
+	if lane := findLane(typ, t.Requires); !hadNoRoom && (lane == nil || lane.Number != t.Lane) {
 		return errors.New("wrong lane")
 	}
 	q.count(typ, t, +1)

@@ -10,6 +10,18 @@ import (
 	state "github.com/holdfastdb/holdfast/rpc/pb/queuestate"
 )
 
+// noLane is the lane of a new task, and of a dead one for which the queue had no room. It is stored. Such a task is not
+// in the counts of its type.
+const noLane = math.MaxUint32
+
+// typeOf returns the type that counts a task, or nil.
+func (q *queue) typeOf(t *state.Task) *state.TaskType {
+	if t.Lane == noLane {
+		return nil
+	}
+	return q.findType(t.Type)
+}
+
 func (q *queue) searchType(name string) (int, bool) {
 	return slices.BinarySearchFunc(q.Types, name, func(t *state.TaskType, name string) int { return cmp.Compare(t.Name, name) })
 }
@@ -70,6 +82,14 @@ func ensureLane(typ *state.TaskType, requires []*state.Pair) *state.Lane {
 func laneOf(typ *state.TaskType, t *state.Task) *state.Lane {
 	i, _ := slices.BinarySearchFunc(typ.Lanes, t.Lane, func(l *state.Lane, n uint32) int { return cmp.Compare(l.Number, n) })
 	return typ.Lanes[i]
+}
+
+// checkLane returns an error unless the queue has this lane, or room for it.
+func (q *queue) checkLane(typeName string, requires []*state.Pair) error {
+	if typ := q.findType(typeName); typ == nil || len(typ.Lanes) > 0 && findLane(typ, requires) == nil {
+		return q.checkRoom(1)
+	}
+	return nil
 }
 
 // checkRoom returns an error unless the queue can take n more lanes. A type without tasks counts as one.

@@ -42,14 +42,20 @@ type change struct {
 func (q *queue) place(t *state.Task, c change) error { return q.move(t, inLine, c) }
 
 // move changes the state of a task. A move from NONE stores a new task, and a move to NONE deletes it. move never
-// refuses: before a task becomes unfinished, the caller checks that its unique key is free.
+// refuses: before a task becomes unfinished, the caller checks that its unique key is free. If the queue has no room for
+// its lane, the task becomes dead instead.
 func (q *queue) move(t *state.Task, to state.State, c change) error {
 	from, before := t.State, entriesOf(t)
-	typ := q.ensureType(t.Type)
-	if from == state.State_NONE {
-		t.Lane = ensureLane(typ, t.Requires).Number
-	}
+	typ := q.typeOf(t)
 	q.count(typ, t, -1)
+	if t.Lane == noLane && to != state.State_NONE {
+		if full := q.checkLane(t.Type, t.Requires); full != nil {
+			to, c.err = state.State_DEAD, full.Error()
+		} else {
+			typ = q.ensureType(t.Type)
+			t.Lane = ensureLane(typ, t.Requires).Number
+		}
+	}
 	if c.edit != nil {
 		c.edit()
 	}
@@ -69,7 +75,7 @@ func (q *queue) move(t *state.Task, to state.State, c change) error {
 	if to == state.State_READY && laneOf(typ, t).Ready == 1 {
 		q.wake()
 	}
-	if to == state.State_NONE {
+	if to == state.State_NONE && typ != nil {
 		q.prune(typ)
 	}
 	if err := q.store(t, before); err != nil {
@@ -128,8 +134,12 @@ func (q *queue) count(typ *state.TaskType, t *state.Task, sign int) {
 	if t.State == state.State_NONE {
 		return
 	}
-	n, lane := uint32(sign), laneOf(typ, t)
+	n := uint32(sign)
 	q.Depth[t.State] += n
+	if t.Lane == noLane {
+		return
+	}
+	lane := laneOf(typ, t)
 	typ.Depth[t.State] += n
 	lane.Tasks += n
 	if leased(t) {

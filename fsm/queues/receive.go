@@ -77,7 +77,7 @@ func unlessRefused(err error) error {
 	return err
 }
 
-// accept adds a task that was already promised, so MaxLanes does not apply. It drops a task whose unique key is taken.
+// accept adds a task that was already promised, so it cannot refuse. It drops a task whose unique key is taken.
 func (q *queue) accept(n *state.NewTask) error {
 	if err := q.checkUnique(n.UniqueKey); err != nil {
 		return unlessRefused(err)

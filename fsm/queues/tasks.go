@@ -46,10 +46,8 @@ func (q *queue) enqueue(n *state.NewTask, by string) (*state.Enqueued, error) {
 
 // admit returns an error if the queue refuses a new task.
 func (q *queue) admit(n *state.NewTask) error {
-	if typ := q.findType(n.Type); typ == nil || len(typ.Lanes) > 0 && findLane(typ, n.Requires) == nil {
-		if err := q.checkRoom(1); err != nil {
-			return err
-		}
+	if err := q.checkLane(n.Type, n.Requires); err != nil {
+		return err
 	}
 	return q.checkUnique(n.UniqueKey)
 }
@@ -74,7 +72,7 @@ func (q *queue) newTask(n *state.NewTask) (*state.Task, error) {
 		return nil, err
 	}
 	t := &state.Task{
-		Id: id, Queue: q.Name, Type: n.Type, Priority: n.Priority, Requires: n.Requires, Origin: n.Origin,
+		Id: id, Queue: q.Name, Type: n.Type, Priority: n.Priority, Requires: n.Requires, Lane: noLane, Origin: n.Origin,
 		CreatedAt: q.now, RunAt: max(n.RunAt, q.now+n.DelayMs), ExpiresAt: n.ExpiresAt,
 		Group: n.Group, UniqueKey: n.UniqueKey, TtrMs: n.TtrMs, Backoff: mergeBackoff(n.Backoff, q.Settings.Backoff),
 		Timeline: make([]*state.Transition, 0, 3),
@@ -146,6 +144,9 @@ func (q *queue) retry(t *state.Task, by string) error {
 		return nil
 	case finished(t.State):
 		if err := q.checkUnique(t.UniqueKey); err != nil {
+			return err
+		}
+		if err := q.checkLane(t.Type, t.Requires); err != nil {
 			return err
 		}
 		if err := q.checkParents(t); err != nil {
