@@ -34,7 +34,7 @@ func (q *queue) link(t *state.Task, d *state.Dependencies) error {
 			p.Unknown = true
 		}
 		if p.Name == "" && !p.Unknown {
-			if err := q.follow(&state.Subscribe{Parent: p.Id, Subscriber: &state.Subscriber{Task: t.Id, Index: uint32(i)}}); err != nil {
+			if err := q.follow(&state.Subscribe{Parent: p.Id, Revivals: p.Revivals, Subscriber: &state.Subscriber{Task: t.Id, Index: uint32(i)}}); err != nil {
 				return err
 			}
 		}
@@ -46,11 +46,12 @@ func (q *queue) link(t *state.Task, d *state.Dependencies) error {
 // follow subscribes to a parent, at once if it is in the same slot.
 func (q *queue) follow(s *state.Subscribe) error {
 	if uint16(s.Parent) == q.slot {
-		n, err := outputBytes(q.r, s.Parent)
+		parent, err := tasks.Borrow(q.r, idKey(s.Parent))
 		if err != nil {
 			return err
 		}
-		if q.copied+n <= max(inlineBytes/(q.tx.Op()+1), minInlineBytes) {
+		s.Revivals = parent.GetRevivals()
+		if n := outputSize(parent); q.copied+n <= max(inlineBytes/(q.tx.Op()+1), minInlineBytes) {
 			q.copied += n
 			return subscribe(q.tx, s.Parent, s.Subscriber, unknownParent(s.Parent))
 		}
@@ -61,8 +62,10 @@ func (q *queue) follow(s *state.Subscribe) error {
 // outputBytes returns the size of the result and the error of a task, or 0 if it does not exist.
 func outputBytes(r message.Reader, id uint64) (int, error) {
 	t, err := tasks.Borrow(r, idKey(id))
-	return int(t.GetResultBytes()) + len(t.GetError()), err
+	return outputSize(t), err
 }
+
+func outputSize(t *state.Task) int { return int(t.GetResultBytes()) + len(t.GetError()) }
 
 func unknownParent(id uint64) *state.Parent { return &state.Parent{Id: id, Unknown: true} }
 
@@ -188,6 +191,9 @@ func (q *queue) checkParents(t *state.Task) error {
 
 // updateLinks informs the children of a task that has moved, and deletes the dependencies of a deleted one.
 func (q *queue) updateLinks(t *state.Task, from state.State) error {
+	if finished(from) && unfinished(t.State) {
+		t.Revivals, t.RevivedFrom = t.Revivals+1, from
+	}
 	if err := publish(q.tx, t, from); err != nil || !hasDependencies(t) {
 		return err
 	}
@@ -257,7 +263,9 @@ func getStates(v *fsm.View, c *state.TaskIDs) (*state.TaskStates, error) {
 		if err != nil {
 			return nil, err
 		}
-		r.Entries = append(r.Entries, &state.TaskStates_Entry{State: t.GetState(), Issued: id <= taskID(last.GetTask(), uint16(id)), Held: d.GetHeld()})
+		r.Entries = append(r.Entries, &state.TaskStates_Entry{
+			State: t.GetState(), Issued: id <= taskID(last.GetTask(), uint16(id)), Held: d.GetHeld(), Revivals: t.GetRevivals(),
+		})
 	}
 	return r, nil
 }

@@ -24,7 +24,7 @@ func receive(tx *fsm.Tx, slot uint16, m *state.Message) error {
 		}
 		return q.accept(m.Enqueue)
 	case *state.Message_Subscribe:
-		return subscribe(tx, m.Subscribe.Parent, m.Subscribe.Subscriber, unknownParent(m.Subscribe.Parent))
+		return subscribeLate(tx, m.Subscribe)
 	case *state.Message_Notice:
 		if m.Notice.To.Workflow != "" {
 			return workflows.Notice(tx, slot, m.Notice)

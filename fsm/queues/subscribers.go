@@ -44,6 +44,23 @@ func subscribe(tx *fsm.Tx, id uint64, s *state.Subscriber, missing *state.Parent
 	return notify(tx, s, p)
 }
 
+// subscribeLate applies a subscription from the outbox. If the task has ended and was retried meanwhile, the subscriber
+// gets both notices. The task is now last in its group, and without them its descendants would stay ahead of it for ever.
+func subscribeLate(tx *fsm.Tx, s *state.Subscribe) error {
+	t, err := tasks.Borrow(tx, idKey(s.Parent))
+	if err != nil {
+		return err
+	}
+	if unfinished(t.GetState()) && t.Revivals != s.Revivals {
+		for _, missed := range []*state.Parent{{Id: t.Id, State: t.RevivedFrom, Output: &state.Output{Error: t.Error}}, {Id: t.Id}} {
+			if err := notify(tx, s.Subscriber, missed); err != nil {
+				return err
+			}
+		}
+	}
+	return subscribe(tx, s.Parent, s.Subscriber, unknownParent(s.Parent))
+}
+
 // asParent describes a task to its subscribers.
 func asParent(tx *fsm.Tx, t *state.Task) (*state.Parent, error) {
 	switch {

@@ -112,7 +112,7 @@ func (e *Engine) markUnknown(ctx context.Context, parents []*state.Parent, repea
 		return fmt.Errorf("%w: %w", fsm.ErrOutcomeUnknown, err)
 	}
 	for _, p := range parents {
-		p.Unknown = !states[p.Id].GetIssued()
+		p.Unknown, p.Revivals = !states[p.Id].GetIssued(), states[p.Id].GetRevivals()
 	}
 	return err
 }

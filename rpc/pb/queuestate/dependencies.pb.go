@@ -160,8 +160,10 @@ type Parent struct {
 	State   State `protobuf:"varint,3,opt,name=state,proto3,enum=holdfast.queuestate.v1.State" json:"state,omitempty"`
 	Unknown bool  `protobuf:"varint,4,opt,name=unknown,proto3" json:"unknown,omitempty"`
 	// The output is a separate row. Only queries fill it in.
-	OutputBytes   uint32  `protobuf:"varint,5,opt,name=output_bytes,json=outputBytes,proto3" json:"output_bytes,omitempty"`
-	Output        *Output `protobuf:"bytes,6,opt,name=output,proto3" json:"output,omitempty"`
+	OutputBytes uint32  `protobuf:"varint,5,opt,name=output_bytes,json=outputBytes,proto3" json:"output_bytes,omitempty"`
+	Output      *Output `protobuf:"bytes,6,opt,name=output,proto3" json:"output,omitempty"`
+	// Task.revivals of the parent when the child was enqueued.
+	Revivals      uint32 `protobuf:"varint,7,opt,name=revivals,proto3" json:"revivals,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -236,6 +238,13 @@ func (x *Parent) GetOutput() *Output {
 		return x.Output
 	}
 	return nil
+}
+
+func (x *Parent) GetRevivals() uint32 {
+	if x != nil {
+		return x.Revivals
+	}
+	return 0
 }
 
 // Output is a copy of what a finished task left behind.
@@ -354,9 +363,11 @@ func (x *Subscriber) GetIndex() uint32 {
 }
 
 type Subscribe struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Parent        uint64                 `protobuf:"varint,1,opt,name=parent,proto3" json:"parent,omitempty"`
-	Subscriber    *Subscriber            `protobuf:"bytes,2,opt,name=subscriber,proto3" json:"subscriber,omitempty"`
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	Parent     uint64                 `protobuf:"varint,1,opt,name=parent,proto3" json:"parent,omitempty"`
+	Subscriber *Subscriber            `protobuf:"bytes,2,opt,name=subscriber,proto3" json:"subscriber,omitempty"`
+	// See Parent.
+	Revivals      uint32 `protobuf:"varint,3,opt,name=revivals,proto3" json:"revivals,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -403,6 +414,13 @@ func (x *Subscribe) GetSubscriber() *Subscriber {
 		return x.Subscriber
 	}
 	return nil
+}
+
+func (x *Subscribe) GetRevivals() uint32 {
+	if x != nil {
+		return x.Revivals
+	}
+	return 0
 }
 
 // Notice reports that a task is finished, unfinished again, or unknown.
@@ -649,7 +667,9 @@ type TaskStates_Entry struct {
 	// The id has been given to a task, which may be deleted by now.
 	Issued bool `protobuf:"varint,2,opt,name=issued,proto3" json:"issued,omitempty"`
 	// See Dependencies.
-	Held          bool `protobuf:"varint,3,opt,name=held,proto3" json:"held,omitempty"`
+	Held bool `protobuf:"varint,3,opt,name=held,proto3" json:"held,omitempty"`
+	// See Task.
+	Revivals      uint32 `protobuf:"varint,4,opt,name=revivals,proto3" json:"revivals,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -705,6 +725,13 @@ func (x *TaskStates_Entry) GetHeld() bool {
 	return false
 }
 
+func (x *TaskStates_Entry) GetRevivals() uint32 {
+	if x != nil {
+		return x.Revivals
+	}
+	return 0
+}
+
 var File_holdfast_queuestate_v1_dependencies_proto protoreflect.FileDescriptor
 
 const file_holdfast_queuestate_v1_dependencies_proto_rawDesc = "" +
@@ -721,14 +748,15 @@ const file_holdfast_queuestate_v1_dependencies_proto_rawDesc = "" +
 	"\x06Policy\x12\b\n" +
 	"\x04FAIL\x10\x00\x12\b\n" +
 	"\x04SKIP\x10\x01\x12\f\n" +
-	"\bCONTINUE\x10\x02\"\xd6\x01\n" +
+	"\bCONTINUE\x10\x02\"\xf2\x01\n" +
 	"\x06Parent\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x123\n" +
 	"\x05state\x18\x03 \x01(\x0e2\x1d.holdfast.queuestate.v1.StateR\x05state\x12\x18\n" +
 	"\aunknown\x18\x04 \x01(\bR\aunknown\x12!\n" +
 	"\foutput_bytes\x18\x05 \x01(\rR\voutputBytes\x126\n" +
-	"\x06output\x18\x06 \x01(\v2\x1e.holdfast.queuestate.v1.OutputR\x06output\"6\n" +
+	"\x06output\x18\x06 \x01(\v2\x1e.holdfast.queuestate.v1.OutputR\x06output\x12\x1a\n" +
+	"\brevivals\x18\a \x01(\rR\brevivals\"6\n" +
 	"\x06Output\x12\x16\n" +
 	"\x06result\x18\x01 \x01(\fR\x06result\x12\x14\n" +
 	"\x05error\x18\x02 \x01(\tR\x05error\"R\n" +
@@ -736,12 +764,13 @@ const file_holdfast_queuestate_v1_dependencies_proto_rawDesc = "" +
 	"Subscriber\x12\x12\n" +
 	"\x04task\x18\x01 \x01(\x04R\x04task\x12\x1a\n" +
 	"\bworkflow\x18\x02 \x01(\tR\bworkflow\x12\x14\n" +
-	"\x05index\x18\x03 \x01(\rR\x05index\"g\n" +
+	"\x05index\x18\x03 \x01(\rR\x05index\"\x83\x01\n" +
 	"\tSubscribe\x12\x16\n" +
 	"\x06parent\x18\x01 \x01(\x04R\x06parent\x12B\n" +
 	"\n" +
 	"subscriber\x18\x02 \x01(\v2\".holdfast.queuestate.v1.SubscriberR\n" +
-	"subscriber\"t\n" +
+	"subscriber\x12\x1a\n" +
+	"\brevivals\x18\x03 \x01(\rR\brevivals\"t\n" +
 	"\x06Notice\x122\n" +
 	"\x02to\x18\x01 \x01(\v2\".holdfast.queuestate.v1.SubscriberR\x02to\x126\n" +
 	"\x06parent\x18\x02 \x01(\v2\x1e.holdfast.queuestate.v1.ParentR\x06parent\"\x8c\x01\n" +
@@ -754,14 +783,15 @@ const file_holdfast_queuestate_v1_dependencies_proto_rawDesc = "" +
 	"\tParentRef\x12\x12\n" +
 	"\x04task\x18\x01 \x01(\x04R\x04task\x12\x14\n" +
 	"\x05queue\x18\x02 \x01(\tR\x05queue\x12\x16\n" +
-	"\x06parent\x18\x03 \x01(\x04R\x06parent\"\xba\x01\n" +
+	"\x06parent\x18\x03 \x01(\x04R\x06parent\"\xd7\x01\n" +
 	"\n" +
 	"TaskStates\x12B\n" +
-	"\aentries\x18\x01 \x03(\v2(.holdfast.queuestate.v1.TaskStates.EntryR\aentries\x1ah\n" +
+	"\aentries\x18\x01 \x03(\v2(.holdfast.queuestate.v1.TaskStates.EntryR\aentries\x1a\x84\x01\n" +
 	"\x05Entry\x123\n" +
 	"\x05state\x18\x01 \x01(\x0e2\x1d.holdfast.queuestate.v1.StateR\x05state\x12\x16\n" +
 	"\x06issued\x18\x02 \x01(\bR\x06issued\x12\x12\n" +
-	"\x04held\x18\x03 \x01(\bR\x04heldB=Z;github.com/holdfastdb/holdfast/rpc/pb/queuestate;queuestateb\x06proto3"
+	"\x04held\x18\x03 \x01(\bR\x04held\x12\x1a\n" +
+	"\brevivals\x18\x04 \x01(\rR\brevivalsB=Z;github.com/holdfastdb/holdfast/rpc/pb/queuestate;queuestateb\x06proto3"
 
 var (
 	file_holdfast_queuestate_v1_dependencies_proto_rawDescOnce sync.Once

@@ -123,6 +123,11 @@ func (m *Parent) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.Revivals != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Revivals))
+		i--
+		dAtA[i] = 0x38
+	}
 	if m.Output != nil {
 		size, err := m.Output.MarshalToSizedBufferVT(dAtA[:i])
 		if err != nil {
@@ -294,6 +299,11 @@ func (m *Subscribe) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 	if m.unknownFields != nil {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
+	}
+	if m.Revivals != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Revivals))
+		i--
+		dAtA[i] = 0x18
 	}
 	if m.Subscriber != nil {
 		size, err := m.Subscriber.MarshalToSizedBufferVT(dAtA[:i])
@@ -514,6 +524,11 @@ func (m *TaskStates_Entry) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.Revivals != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Revivals))
+		i--
+		dAtA[i] = 0x20
+	}
 	if m.Held {
 		i--
 		if m.Held {
@@ -641,6 +656,9 @@ func (m *Parent) SizeVT() (n int) {
 		l = m.Output.SizeVT()
 		n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
 	}
+	if m.Revivals != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.Revivals))
+	}
 	n += len(m.unknownFields)
 	return n
 }
@@ -695,6 +713,9 @@ func (m *Subscribe) SizeVT() (n int) {
 	if m.Subscriber != nil {
 		l = m.Subscriber.SizeVT()
 		n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
+	}
+	if m.Revivals != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.Revivals))
 	}
 	n += len(m.unknownFields)
 	return n
@@ -778,6 +799,9 @@ func (m *TaskStates_Entry) SizeVT() (n int) {
 	}
 	if m.Held {
 		n += 2
+	}
+	if m.Revivals != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.Revivals))
 	}
 	n += len(m.unknownFields)
 	return n
@@ -1136,6 +1160,25 @@ func (m *Parent) UnmarshalVT(dAtA []byte) error {
 				return err
 			}
 			iNdEx = postIndex
+		case 7:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field Revivals", wireType)
+			}
+			m.Revivals = 0
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				m.Revivals |= uint32(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])
@@ -1480,6 +1523,25 @@ func (m *Subscribe) UnmarshalVT(dAtA []byte) error {
 				return err
 			}
 			iNdEx = postIndex
+		case 3:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field Revivals", wireType)
+			}
+			m.Revivals = 0
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				m.Revivals |= uint32(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])
@@ -1998,6 +2060,25 @@ func (m *TaskStates_Entry) UnmarshalVT(dAtA []byte) error {
 				}
 			}
 			m.Held = bool(v != 0)
+		case 4:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field Revivals", wireType)
+			}
+			m.Revivals = 0
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				m.Revivals |= uint32(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])

@@ -487,7 +487,10 @@ type Task struct {
 	// What the parents add to a TaskInfo, at most. It is 0 only if the task has no Dependencies row.
 	DependencyBytes uint32 `protobuf:"varint,40,opt,name=dependency_bytes,json=dependencyBytes,proto3" json:"dependency_bytes,omitempty"`
 	// Number of Subscriber rows.
-	Subscribers   uint32 `protobuf:"varint,41,opt,name=subscribers,proto3" json:"subscribers,omitempty"`
+	Subscribers uint32 `protobuf:"varint,41,opt,name=subscribers,proto3" json:"subscribers,omitempty"`
+	// How often the task became unfinished again, and from which state the last time.
+	Revivals      uint32 `protobuf:"varint,42,opt,name=revivals,proto3" json:"revivals,omitempty"`
+	RevivedFrom   State  `protobuf:"varint,43,opt,name=revived_from,json=revivedFrom,proto3,enum=holdfast.queuestate.v1.State" json:"revived_from,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -779,6 +782,20 @@ func (x *Task) GetSubscribers() uint32 {
 		return x.Subscribers
 	}
 	return 0
+}
+
+func (x *Task) GetRevivals() uint32 {
+	if x != nil {
+		return x.Revivals
+	}
+	return 0
+}
+
+func (x *Task) GetRevivedFrom() State {
+	if x != nil {
+		return x.RevivedFrom
+	}
+	return State_NONE
 }
 
 type Lease struct {
@@ -2060,7 +2077,8 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"workflowId\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1a\n" +
 	"\bschedule\x18\x03 \x01(\tR\bschedule\x12#\n" +
-	"\roccurrence_at\x18\x04 \x01(\x03R\foccurrenceAt\"\xd7\t\n" +
+	"\roccurrence_at\x18\x04 \x01(\x03R\foccurrenceAt\"\xb5\n" +
+	"\n" +
 	"\x04Task\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x14\n" +
 	"\x05queue\x18\x02 \x01(\tR\x05queue\x12\x12\n" +
@@ -2105,7 +2123,9 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\x06buries\x18\" \x01(\rR\x06buries\x12\x14\n" +
 	"\x05kicks\x18# \x01(\rR\x05kicks\x12)\n" +
 	"\x10dependency_bytes\x18( \x01(\rR\x0fdependencyBytes\x12 \n" +
-	"\vsubscribers\x18) \x01(\rR\vsubscribers\"\x92\x01\n" +
+	"\vsubscribers\x18) \x01(\rR\vsubscribers\x12\x1a\n" +
+	"\brevivals\x18* \x01(\rR\brevivals\x12@\n" +
+	"\frevived_from\x18+ \x01(\x0e2\x1d.holdfast.queuestate.v1.StateR\vrevivedFrom\"\x92\x01\n" +
 	"\x05Lease\x12\x16\n" +
 	"\x06secret\x18\x01 \x01(\fR\x06secret\x12\x16\n" +
 	"\x06worker\x18\x02 \x01(\tR\x06worker\x12\x1d\n" +
@@ -2315,26 +2335,27 @@ var file_holdfast_queuestate_v1_rows_proto_depIdxs = []int32{
 	4,  // 3: holdfast.queuestate.v1.Task.backoff:type_name -> holdfast.queuestate.v1.Backoff
 	3,  // 4: holdfast.queuestate.v1.Task.requires:type_name -> holdfast.queuestate.v1.Pair
 	5,  // 5: holdfast.queuestate.v1.Task.origin:type_name -> holdfast.queuestate.v1.Origin
-	1,  // 6: holdfast.queuestate.v1.Transition.event:type_name -> holdfast.queuestate.v1.Transition.Event
-	0,  // 7: holdfast.queuestate.v1.Transition.state:type_name -> holdfast.queuestate.v1.State
-	3,  // 8: holdfast.queuestate.v1.Body.trace_context:type_name -> holdfast.queuestate.v1.Pair
-	14, // 9: holdfast.queuestate.v1.Queue.settings:type_name -> holdfast.queuestate.v1.Settings
-	15, // 10: holdfast.queuestate.v1.Queue.types:type_name -> holdfast.queuestate.v1.TaskType
-	17, // 11: holdfast.queuestate.v1.Queue.totals:type_name -> holdfast.queuestate.v1.Events
-	18, // 12: holdfast.queuestate.v1.Queue.periods:type_name -> holdfast.queuestate.v1.Period
-	4,  // 13: holdfast.queuestate.v1.Settings.backoff:type_name -> holdfast.queuestate.v1.Backoff
-	16, // 14: holdfast.queuestate.v1.TaskType.lanes:type_name -> holdfast.queuestate.v1.Lane
-	3,  // 15: holdfast.queuestate.v1.Lane.requires:type_name -> holdfast.queuestate.v1.Pair
-	17, // 16: holdfast.queuestate.v1.Period.events:type_name -> holdfast.queuestate.v1.Events
-	0,  // 17: holdfast.queuestate.v1.Filter.state:type_name -> holdfast.queuestate.v1.State
-	21, // 18: holdfast.queuestate.v1.Job.request:type_name -> holdfast.queuestate.v1.StartJob
-	2,  // 19: holdfast.queuestate.v1.StartJob.action:type_name -> holdfast.queuestate.v1.Job.Action
-	19, // 20: holdfast.queuestate.v1.StartJob.filter:type_name -> holdfast.queuestate.v1.Filter
-	21, // [21:21] is the sub-list for method output_type
-	21, // [21:21] is the sub-list for method input_type
-	21, // [21:21] is the sub-list for extension type_name
-	21, // [21:21] is the sub-list for extension extendee
-	0,  // [0:21] is the sub-list for field type_name
+	0,  // 6: holdfast.queuestate.v1.Task.revived_from:type_name -> holdfast.queuestate.v1.State
+	1,  // 7: holdfast.queuestate.v1.Transition.event:type_name -> holdfast.queuestate.v1.Transition.Event
+	0,  // 8: holdfast.queuestate.v1.Transition.state:type_name -> holdfast.queuestate.v1.State
+	3,  // 9: holdfast.queuestate.v1.Body.trace_context:type_name -> holdfast.queuestate.v1.Pair
+	14, // 10: holdfast.queuestate.v1.Queue.settings:type_name -> holdfast.queuestate.v1.Settings
+	15, // 11: holdfast.queuestate.v1.Queue.types:type_name -> holdfast.queuestate.v1.TaskType
+	17, // 12: holdfast.queuestate.v1.Queue.totals:type_name -> holdfast.queuestate.v1.Events
+	18, // 13: holdfast.queuestate.v1.Queue.periods:type_name -> holdfast.queuestate.v1.Period
+	4,  // 14: holdfast.queuestate.v1.Settings.backoff:type_name -> holdfast.queuestate.v1.Backoff
+	16, // 15: holdfast.queuestate.v1.TaskType.lanes:type_name -> holdfast.queuestate.v1.Lane
+	3,  // 16: holdfast.queuestate.v1.Lane.requires:type_name -> holdfast.queuestate.v1.Pair
+	17, // 17: holdfast.queuestate.v1.Period.events:type_name -> holdfast.queuestate.v1.Events
+	0,  // 18: holdfast.queuestate.v1.Filter.state:type_name -> holdfast.queuestate.v1.State
+	21, // 19: holdfast.queuestate.v1.Job.request:type_name -> holdfast.queuestate.v1.StartJob
+	2,  // 20: holdfast.queuestate.v1.StartJob.action:type_name -> holdfast.queuestate.v1.Job.Action
+	19, // 21: holdfast.queuestate.v1.StartJob.filter:type_name -> holdfast.queuestate.v1.Filter
+	22, // [22:22] is the sub-list for method output_type
+	22, // [22:22] is the sub-list for method input_type
+	22, // [22:22] is the sub-list for extension type_name
+	22, // [22:22] is the sub-list for extension extendee
+	0,  // [0:22] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_queuestate_v1_rows_proto_init() }

@@ -211,6 +211,20 @@ func (m *Task) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.RevivedFrom != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.RevivedFrom))
+		i--
+		dAtA[i] = 0x2
+		i--
+		dAtA[i] = 0xd8
+	}
+	if m.Revivals != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Revivals))
+		i--
+		dAtA[i] = 0x2
+		i--
+		dAtA[i] = 0xd0
+	}
 	if m.Subscribers != 0 {
 		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Subscribers))
 		i--
@@ -1827,6 +1841,12 @@ func (m *Task) SizeVT() (n int) {
 	}
 	if m.Subscribers != 0 {
 		n += 2 + protohelpers.SizeOfVarint(uint64(m.Subscribers))
+	}
+	if m.Revivals != 0 {
+		n += 2 + protohelpers.SizeOfVarint(uint64(m.Revivals))
+	}
+	if m.RevivedFrom != 0 {
+		n += 2 + protohelpers.SizeOfVarint(uint64(m.RevivedFrom))
 	}
 	n += len(m.unknownFields)
 	return n
@@ -3575,6 +3595,44 @@ func (m *Task) UnmarshalVT(dAtA []byte) error {
 				b := dAtA[iNdEx]
 				iNdEx++
 				m.Subscribers |= uint32(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+		case 42:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field Revivals", wireType)
+			}
+			m.Revivals = 0
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				m.Revivals |= uint32(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+		case 43:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field RevivedFrom", wireType)
+			}
+			m.RevivedFrom = 0
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				m.RevivedFrom |= State(b&0x7F) << shift
 				if b < 0x80 {
 					break
 				}
