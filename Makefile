@@ -109,6 +109,13 @@ sim: ## test simulated clusters for SIM_HOURS (8) of virtual time and update doc
 	SIM_HOURS=$(SIM_HOURS) SIM_SEED=$(SIM_SEED) SIM_DIR=$(SIM_DIR) SIM_OUT=$${SIM_OUT-$(if $(SIM_HOURS),$(CURDIR)/docs/reliability.md)} \
 		go test -cpu $${GOMAXPROCS:-1} -parallel $${GOMAXPROCS:-1} -count 1 -timeout 0 -v -run TestSimulation ./cluster-tests/sim
 
+.PHONY: sim-tasks chaos-tasks
+sim-tasks: ## follow TASKS (1000000) tasks through simulated clusters under faults
+	TASKS=$${TASKS:-1000000} go test -cpu 1 -count 1 -timeout 0 -v -run TestManyTasks ./cluster-tests/sim
+
+chaos-tasks: ## follow TASKS (1000000) tasks through real processes under faults
+	TASKS=$${TASKS:-1000000} go test -count 1 -timeout 0 -v -run TestManyTasks ./cluster-tests/chaos
+
 .PHONY: bench
 bench: ## compare Holdfast with etcd, Redis, flagd and NATS, and update docs/benchmarks.md (25 minutes; needs redis-server)
 	cd bench && go build -o ../bin/holdfast-bench .

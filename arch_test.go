@@ -112,6 +112,7 @@ var layers = []layer{
 	{"cluster-tests/history", []string{"client"}, "a history has operations of any data type"},
 	{"cluster-tests/models", []string{"client", "fsm", "cluster-tests/history"}, "code shared by all models must not depend on a data type"},
 	{"cluster-tests/models/*", []string{"client", "client/*", "rpc/holdfastpb", "rpc/pb/*", "rpc/sessions/sessiontoken", "fsm/", "cluster-tests/history", "cluster-tests/models"}, "data types must not depend on each other"},
+	{"cluster-tests/models/queues", []string{"client/conn", "rpc/pb/queues", "cluster-tests/history", "cluster-tests/models"}, "the checks of queues know only the API, not the state machine"},
 	{"cluster-tests/models/all", []string{"cluster-tests/models/"}, "the list of the data types"},
 	{"cluster-tests/check", []string{"rpc/all", "rpc/serve", "fsm", "fsm/catalog", "storage/kv", "cluster-tests/history", "cluster-tests/models"}, "the checks know data types only by their models"},
 	{"cluster-tests/sim", []string{"client", "rpc/process", "node/", "fsm", "fsm/catalog", "cluster-tests/"}, "the tests know data types only through package models"},

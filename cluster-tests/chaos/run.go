@@ -31,6 +31,7 @@ type Plan struct {
 	RaftLog   string        // type of the nodes' Raft logs; empty means the default
 	Bug       plant.Bug     // planted into the nodes, for the checks to find
 	ShortLogs bool          // the logs are cut, so that replicas that were away need whole states; such logs cannot be replayed
+	Types     []models.Type // that clients use; nil lets the seed choose
 }
 
 // Fault is one fault of a history. Its times are relative to the beginning of the history.
@@ -91,7 +92,10 @@ func (r *run) violate(format string, args ...any) {
 // that is a violation too.
 func Run(t testing.TB, plan Plan) *Result {
 	t.Helper()
-	r := &run{t: t, plan: plan, rng: rand.New(rand.NewPCG(plan.Seed, 0)), types: models.Pick(all.Types(), plan.Seed)}
+	r := &run{t: t, plan: plan, rng: rand.New(rand.NewPCG(plan.Seed, 0)), types: plan.Types}
+	if r.types == nil {
+		r.types = models.Pick(all.Types(), plan.Seed)
+	}
 	if err := r.begin(); err != nil {
 		return r.unbegun(err)
 	}

@@ -12,9 +12,10 @@ import (
 // Shard is the reference model of one shard: exactly-once, expiry and time, with the models of the data types. It
 // remembers everything that ever happened, so that any operation of a history can be looked up.
 type Shard struct {
-	ID     uint32
-	Models map[uint8]Model
-	named  map[string]Model // by the name of the data type
+	ID        uint32
+	Models    map[uint8]Model
+	named     map[string]Model // by the name of the data type
+	unmodeled [256]bool        // by the number of the data type: its commands are skipped
 
 	Index uint64
 	Now   fsm.Time
@@ -47,6 +48,8 @@ func NewShard(types []Type, id uint32) *Shard {
 		if t.Model != nil {
 			m := t.Model()
 			s.Models[t.ID], s.named[t.Name] = m, m
+		} else if t.ID != 0 {
+			s.unmodeled[t.ID] = true
 		}
 	}
 	return s
@@ -135,7 +138,7 @@ func (s *Shard) execute(f *fsm.Frame, first, place int) error {
 	done := make([]Execution, 0, len(f.Calls))
 	for i, call := range f.Calls {
 		x := Execution{Shard: s.ID, Index: s.Index, Place: place + i, Time: s.Now, Call: call, Result: fsm.Result{Code: fsm.Skipped}}
-		if call.Type != 0 || call.Op != 0 {
+		if (call.Type != 0 || call.Op != 0) && !s.unmodeled[call.Type] {
 			m := s.Models[call.Type]
 			if m == nil {
 				return fmt.Errorf("no model of data type %d", call.Type)

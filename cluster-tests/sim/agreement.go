@@ -4,8 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"hash/fnv"
 	"time"
+
+	"github.com/zeebo/xxh3"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/node/shard"
@@ -88,11 +89,9 @@ func readState(server string, g *shard.Group) (_ *state, err error) {
 	}
 	defer func() { err = errors.Join(err, it.Close()) }()
 	one := &state{server: server, index: at.Index, rows: make(map[uint8]int)}
-	sum := fnv.New64a()
 	for it.Next() {
 		one.rows[it.Key()[0]]++
-		_, _ = fmt.Fprintf(sum, "%x=%x\n", it.Key(), it.Value())
+		one.hash = xxh3.HashSeed(it.Value(), xxh3.HashSeed(it.Key(), one.hash))
 	}
-	one.hash = sum.Sum64()
 	return one, it.Err()
 }

@@ -26,48 +26,45 @@ func keeper(seed uint64) (dir string, chosen bool, err error) {
 }
 
 // simulate runs a seed in a bubble of its own. If the run fails or SIM_DIR is set, it keeps the nodes' log, the history
-// and porcupine's drawings.
-func simulate(t *testing.T, seed uint64, sum *totals) {
-	t.Run(fmt.Sprintf("seed %d", seed), func(t *testing.T) {
-		t.Parallel()
-		dir, chosen, err := keeper(seed)
-		if err != nil {
-			t.Fatal(err)
-		}
-		log, err := os.Create(filepath.Join(dir, "log.txt"))
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer log.Close()
-		opts := FromSeed(seed)
-		level := slog.LevelInfo
-		if chosen {
-			level = slog.LevelDebug
-		}
-		opts.Logger = slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: level}))
-		wall := time.Now()
-		var r *Report
-		synctest.Test(t, func(*testing.T) { r, err = Run(opts) })
-		t.Log(r)
-		if err != nil { // reported here, because a failure inside the bubble would end the test before the figures are added
-			t.Errorf("make sim SIM_SEED=%d (repeats the faults, and mostly the failure): %v", seed, err)
-		}
-		sampled := r.Sample(dir, chosen)
-		for _, v := range sampled.Violations {
-			t.Errorf("make sim SIM_SEED=%d: %s", seed, v)
-		}
-		sum.add(r, &sampled)
-		t.Logf("checked by porcupine: %d operations on %d keys; %d operations and %d keys were left out", sampled.Operations, sampled.Keys, sampled.Left, sampled.Skipped)
-		t.Logf("%v of real time", time.Since(wall).Round(time.Millisecond))
-		if !chosen && !t.Failed() {
-			_ = os.RemoveAll(dir)
-			return
-		}
-		t.Logf("the nodes' log and the history are in %s", dir)
-		if err := r.Save(dir); err != nil {
-			t.Error(err)
-		}
-	})
+// and porcupine's drawings. target is the make target that repeats the run.
+func simulate(t *testing.T, opts Options, target string, sum *totals) {
+	seed := opts.Seed
+	dir, chosen, err := keeper(seed)
+	if err != nil {
+		t.Fatal(err)
+	}
+	log, err := os.Create(filepath.Join(dir, "log.txt"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer log.Close()
+	level := slog.LevelInfo
+	if chosen {
+		level = slog.LevelDebug
+	}
+	opts.Logger = slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: level}))
+	wall := time.Now()
+	var r *Report
+	synctest.Test(t, func(*testing.T) { r, err = Run(opts) })
+	t.Log(r)
+	if err != nil { // reported here, because a failure inside the bubble would end the test before the figures are added
+		t.Errorf("make %s SIM_SEED=%d (repeats the faults, and mostly the failure): %v", target, seed, err)
+	}
+	sampled := r.Sample(dir, chosen)
+	for _, v := range sampled.Violations {
+		t.Errorf("make %s SIM_SEED=%d: %s", target, seed, v)
+	}
+	sum.add(r, &sampled)
+	t.Logf("checked by porcupine: %d operations on %d keys; %d operations and %d keys were left out", sampled.Operations, sampled.Keys, sampled.Left, sampled.Skipped)
+	t.Logf("%v of real time", time.Since(wall).Round(time.Millisecond))
+	if !chosen && !t.Failed() {
+		_ = os.RemoveAll(dir)
+		return
+	}
+	t.Logf("the nodes' log and the history are in %s", dir)
+	if err := r.Save(dir); err != nil {
+		t.Error(err)
+	}
 }
 
 func number(t *testing.T, name string) (n float64, ok bool) {
@@ -112,7 +109,11 @@ func TestSimulation(t *testing.T) {
 	sum := newTotals()
 	t.Run("runs", func(t *testing.T) {
 		for i := range seeds {
-			simulate(t, first+uint64(i), sum)
+			seed := first + uint64(i)
+			t.Run(fmt.Sprintf("seed %d", seed), func(t *testing.T) {
+				t.Parallel()
+				simulate(t, FromSeed(seed), "sim", sum)
+			})
 		}
 	})
 	sum.used = cpu() - before

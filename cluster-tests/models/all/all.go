@@ -6,13 +6,15 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models/flags"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/limits"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/links"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/queues"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/sessions"
 )
 
 // Types returns all data types.
-func Types() []models.Type { return append(WithoutFlags(), flags.Type(), flags.Usage()) }
+func Types() []models.Type { return append(WithoutFlags(), flags.Type(), flags.Usage(), queues.Type()) }
 
 // WithoutFlags is for tests of shards. Each change of a flag syncs the state of all shards, which would hide some bugs.
+// Queues are left out too, because no model replays their commands.
 func WithoutFlags() []models.Type {
 	return []models.Type{limits.Type(), limits.Policies(), sessions.Type(), links.Type()}
 }

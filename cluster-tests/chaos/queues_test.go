@@ -1,0 +1,78 @@
+package chaos
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/json"
+	"fmt"
+	"os"
+	"strconv"
+	"testing"
+	"time"
+
+	"github.com/holdfastdb/holdfast/cluster-tests/models"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/limits"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/queues"
+)
+
+// The nodes restart in turn for as long as the benchmark runs, which is CHAOS_SECONDS in make chaos.
+func TestBenchQueueLosesNoTaskInARollingRestart(t *testing.T) {
+	length := 4 * time.Second
+	if s := readSettings(t); s.minutes > 0 && s.wants("rolling-restart") {
+		length = s.length
+	}
+	c, err := Start(t, Options{Nodes: 3, Shards: 2, Heartbeat: lanTiming, Checksum: checksumUsual})
+	if err != nil {
+		t.Fatal(err)
+	}
+	var printed, complaints bytes.Buffer
+	cmd := c.command("bench", "queue", "--clients", "8", "--duration", length.String(), "--warmup", "0s", "-o", "json")
+	cmd.Stdout, cmd.Stderr = &printed, &complaints
+	if err := cmd.Start(); err != nil {
+		t.Fatal(err)
+	}
+	ended := make(chan error, 1)
+	go func() { ended <- cmd.Wait() }()
+	restarts := 0
+	for ; len(ended) == 0 && !t.Failed(); restarts++ {
+		time.Sleep(length / 16)
+		n := c.Nodes[restarts%len(c.Nodes)]
+		if err := cmp.Or(n.Stop(recovery), n.Start(), n.WaitReady(recovery), c.WaitHealthy(recovery)); err != nil {
+			t.Error(err)
+		}
+	}
+	var said struct{ Enqueued, Completed, Lost, Duplicates, Errors int }
+	if err := cmp.Or(<-ended, json.Unmarshal(printed.Bytes(), &said)); err != nil {
+		t.Fatalf("holdfast bench queue: %v\n%s%s", err, &printed, &complaints)
+	}
+	t.Logf("%d restarts: %+v", restarts, said)
+	if said.Enqueued == 0 || said.Completed != said.Enqueued || said.Lost+said.Duplicates+said.Errors > 0 {
+		t.Errorf("got %+v, want all tasks completed once, without errors", said)
+	}
+}
+
+// This runs one history after another until TASKS tasks have been checked.
+func TestManyTasks(t *testing.T) {
+	want, err := strconv.Atoi(os.Getenv("TASKS"))
+	if err != nil {
+		t.Skip("run make chaos-tasks")
+	}
+	s := readSettings(t)
+	if s.kinds == nil {
+		s.kinds = []string{"kill-leader", "kill-follower", "kill-all", "pause-leader", "partition-leader", "vanish-leader", "transfer", "rolling-restart"}
+	}
+	var sum models.Judged
+	for seed, faults := s.seed, 0; sum.Looked[queues.Followed] < want && !t.Failed(); seed++ {
+		name := fmt.Sprint("tasks-", seed)
+		t.Run(name, func(t *testing.T) {
+			res := Run(t, Plan{
+				Name: "tasks", Kinds: s.kinds, Nodes: cmp.Or(s.nodes, 3), Length: s.length, Seed: seed, Dir: artefacts(t, s.dir, name),
+				Types: []models.Type{limits.Type(), queues.InBatches(500)},
+			})
+			res.complain(t)
+			sum.Add(models.Judged{Looked: res.Looked})
+			faults += len(res.Faults)
+		})
+		t.Logf("so far %d tasks under %d faults; checked: %v", sum.Looked[queues.Followed], faults, sum.Looked)
+	}
+}
