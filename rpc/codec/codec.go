@@ -99,6 +99,11 @@ type Target struct {
 // Unmarshal implements encoding.CodecV2.
 func (c GRPC) Unmarshal(data mem.BufferSlice, v any) error {
 	if t, ok := v.(*Target); ok {
+		if m, ok := t.Message.(proto.Message); ok && data.Len() > maxUncounted {
+			if t.Err = checkItems(data.Materialize(), m); t.Err != nil {
+				return nil //nolint:nilerr // the caller reads t.Err
+			}
+		}
 		t.Err = c.Unmarshal(data, t.Message)
 		if t.Err != nil && t.Repair != nil {
 			t.Err = c.Unmarshal(mem.BufferSlice{mem.SliceBuffer(t.Repair(data.Materialize()))}, t.Message)

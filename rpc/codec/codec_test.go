@@ -155,3 +155,18 @@ func decodeInto(t *testing.T, m, want proto.Message) {
 		t.Errorf("got %v, want %v (%v)", m, want, err)
 	}
 }
+
+func TestRequestsWithTooManyItemsAreNotDecoded(t *testing.T) {
+	item, err := proto.Marshal(&pb.FrameRequest{Ops: []*pb.Op{{Type: 1}}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	for items, want := range map[int]int{1 << 17: 1 << 17, 1<<17 + 1: 0} {
+		var q pb.FrameRequest
+		target := &codec.Target{Message: &q}
+		err := codec.GRPC{}.Unmarshal(mem.BufferSlice{mem.SliceBuffer(bytes.Repeat(item, items))}, target)
+		if err != nil || len(q.Ops) != want || (target.Err != nil) != (want == 0) {
+			t.Errorf("%d items: got %d and errors %v, %v; want %d", items, len(q.Ops), err, target.Err, want)
+		}
+	}
+}
