@@ -52,6 +52,12 @@ func (s *Schedule) Next(after time.Time) time.Time {
 		if end.IsZero() || run.Before(end) {
 			return run.In(s.zone)
 		}
+		// No change of the clocks can reach a match from here. Skip ahead, or each period would search for the same run.
+		if near := run.Add(-maxChange); near.After(end) && end.Sub(later(start, after)) > maxChange {
+			start = near.In(s.zone)
+			unseen = start.UTC().Add(offsetAt(start))
+			continue
+		}
 		start, unseen = end, later(unseen, end.UTC().Add(offset))
 	}
 }

@@ -83,6 +83,13 @@ func TestALeapDayCanBeEightYearsAway(t *testing.T) {
 		"2104-02-29T00:00:00+01:00")
 }
 
+func TestRareRunsAreFoundAcrossManyClockChanges(t *testing.T) {
+	const after = "2026-06-01T00:00:00Z"
+	wantRuns(t, "59 23 29 2 */7", "Europe/Berlin", after, "2032-02-29T23:59:00+01:00", "2060-02-29T23:59:00+01:00")
+	wantRuns(t, "30 2 31 3 */7", "Europe/Berlin", after, "2030-03-31T03:00:00+02:00", "2041-03-31T03:00:00+02:00")
+	wantRuns(t, "30 2 31 10 */7", "Europe/Berlin", after, "2027-10-31T02:30:00+02:00", "2032-10-31T02:30:00+02:00")
+}
+
 func TestIntervalsIgnoreClockChanges(t *testing.T) {
 	wantRuns(t, "@every 90m", "Europe/Berlin", "2026-03-29T01:00:07+01:00",
 		"2026-03-29T03:30:07+02:00", "2026-03-29T05:00:07+02:00")
