@@ -216,6 +216,17 @@ func TestRESTKeepsPayloadsByteForByte(t *testing.T) {
 	})
 }
 
+func TestDeeplyNestedPayloadsAreReturnedInBase64(t *testing.T) {
+	withNode(t, func(t *testing.T, n testNode) {
+		nested := func(depth int) string { return strings.Repeat("[", depth) + `"\"["` + strings.Repeat("]", depth) }
+		for depth, field := range map[int]string{90: "payload", 91: "payload_base64", 9999: "payload_base64"} {
+			n.put("q", `{"payload":`+nested(depth)+`}`)
+			task := n.send(200, "POST queues/q/lease", `{}`)["tasks"].([]any)[0].(map[string]any)
+			same(t, fmt.Sprint("has ", field, " at depth ", depth), task[field] != nil, true)
+		}
+	})
+}
+
 func FuzzRESTForm(f *testing.F) {
 	f.Add([]byte(`{"result":[1e400],"follow_ups":[{"payload_base64":"/w=="},{"requires":{"payload":"x"}}]}`))
 	f.Fuzz(func(t *testing.T, text []byte) {
