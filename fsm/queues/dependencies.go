@@ -7,6 +7,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/queues/dedup"
 	"github.com/holdfastdb/holdfast/fsm/queues/outbox"
 	state "github.com/holdfastdb/holdfast/rpc/pb/queuestate"
 )
@@ -160,10 +161,15 @@ func notice(tx *fsm.Tx, n *state.Notice) error {
 	if n.Parent.State == state.State_NONE && verdict(d, p) == state.State_READY {
 		return nil // a task that continues does not wait again: the retried parent may now be behind it in its group
 	}
-	if output.SizeVT() > 0 {
+	if err := dropOutput(tx, t.Id, int(n.To.Index), p); err != nil {
+		return err
+	}
+	if dedup.Shared(n.Parent) {
+		if err := dedup.Hold(tx, q.slot, n.Parent); err != nil {
+			return err
+		}
+	} else if output.SizeVT() > 0 {
 		outputs.Keep(tx, key, output)
-	} else if p.OutputBytes > 0 {
-		outputs.Delete(tx, key)
 	}
 	p.Id, p.State, p.Unknown, p.OutputBytes = n.Parent.Id, n.Parent.State, n.Parent.Unknown, uint32(output.SizeVT())
 	if p.Name != "" && p.State == state.State_CANCELLED && output.GetError() == workflowCancelled {
@@ -205,12 +211,31 @@ func (q *queue) updateLinks(t *state.Task, from state.State) error {
 	}
 	d, err := dependencies.Borrow(q.r, idKey(t.Id))
 	for i, p := range d.GetParents() {
-		if p.OutputBytes > 0 {
-			outputs.Delete(q.tx, itemKey(t.Id, uint32(i)))
+		if err := dropOutput(q.tx, t.Id, i, p); err != nil {
+			return err
 		}
 	}
 	dependencies.Delete(q.tx, idKey(t.Id))
 	return err
+}
+
+// outputOf returns the output of p, which is parent i of a child.
+func outputOf(r message.Reader, child uint64, i int, p *state.Parent) (*state.Output, error) {
+	if dedup.Shared(p) {
+		return dedup.Borrow(r, uint16(child), p)
+	}
+	return outputs.Borrow(r, itemKey(child, uint32(i)))
+}
+
+// dropOutput takes the output of p, which is parent i, from a child.
+func dropOutput(tx *fsm.Tx, child uint64, i int, p *state.Parent) error {
+	if dedup.Shared(p) {
+		return dedup.Release(tx, uint16(child), p)
+	}
+	if p.OutputBytes > 0 {
+		outputs.Delete(tx, itemKey(child, uint32(i)))
+	}
+	return nil
 }
 
 // parentsOf returns the parents of a task, with as many outputs as fit.
@@ -223,7 +248,7 @@ func parentsOf(r message.Reader, t *state.Task) ([]*state.Parent, error) {
 	for i, p := range d.GetParents() {
 		if p.OutputBytes > 0 && p.OutputBytes <= left {
 			left -= p.OutputBytes
-			if p.Output, err = outputs.Borrow(r, itemKey(t.Id, uint32(i))); err != nil {
+			if p.Output, err = outputOf(r, t.Id, i, p); err != nil {
 				return nil, err
 			}
 		}
@@ -241,7 +266,7 @@ func getParent(v *fsm.View, c *state.ParentRef) (*state.Parent, error) {
 	}
 	for i, p := range d.GetParents() {
 		if p.Id == c.Parent {
-			p.Output, err = outputs.Borrow(v, itemKey(c.Task, uint32(i)))
+			p.Output, err = outputOf(v, c.Task, i, p)
 			return p, err
 		}
 	}

@@ -9,9 +9,8 @@ import (
 	state "github.com/holdfastdb/holdfast/rpc/pb/queuestate"
 )
 
-// A step of a fan-out has at most this many notices and bytes. Only the notices of a completion can be large enough for
-// shorter steps. They are the last of their task, so fan-outs never overtake each other.
-const fanOutNotices, fanOutBytes = 32, 1 << 20
+// fanOutNotices is the number of notices in a step of a fan-out. It is fixed, so fan-outs never overtake each other.
+const fanOutNotices = 32
 
 var subscribers = message.Table[state.Subscriber, *state.Subscriber]{Prefix: 0xE7} // by task and number
 
@@ -70,7 +69,8 @@ func asParent(tx *fsm.Tx, t *state.Task) (*state.Parent, error) {
 		return &state.Parent{Id: t.Id, State: t.State, Output: &state.Output{Error: t.Error}}, nil
 	}
 	r, err := results.Borrow(tx, idKey(t.Id))
-	return &state.Parent{Id: t.Id, State: t.State, Output: &state.Output{Result: r.GetResult()}}, err
+	output := &state.Output{Result: r.GetResult()}
+	return &state.Parent{Id: t.Id, State: t.State, Output: output, OutputBytes: uint32(output.SizeVT())}, err
 }
 
 func deletedParent(id uint64) *state.Parent {
@@ -108,7 +108,7 @@ func publish(tx *fsm.Tx, t *state.Task, from state.State) (err error) {
 
 // fanOut takes one step, and sends the rest of the work to its own slot.
 func fanOut(tx *fsm.Tx, f *state.FanOut) error {
-	for end := min(f.To, f.From+uint32(min(fanOutNotices, fanOutBytes/f.SizeVT()))); f.From < end; f.From++ {
+	for end := min(f.To, f.From+fanOutNotices); f.From < end; f.From++ {
 		k := itemKey(f.Task, f.From)
 		s, err := subscribers.Borrow(tx, k)
 		if err == nil && s != nil && f.Parent != nil {

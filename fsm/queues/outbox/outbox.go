@@ -6,10 +6,12 @@
 package outbox
 
 import (
+	"cmp"
 	"encoding/binary"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/queues/dedup"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/queuestate"
 )
 
@@ -26,7 +28,7 @@ const Event = "\x00o"
 
 const (
 	maxMessages = 128       // of a delivery
-	maxBytes    = 192 << 10 // of a delivery with several messages
+	maxBytes    = 224 << 10 // of a delivery with several messages
 	pageSize    = 10_000
 	// maxCopied is the cost at which a delivery ends early. Replicas must agree on it.
 	maxCopied = 1 << 20
@@ -68,6 +70,15 @@ func Ops(r Receiver) []fsm.Op {
 	}
 }
 
+// sharedParent returns the parent that m describes if its output is shared, and otherwise nil. Such a message is stored
+// without the output. In a delivery, only the first message about the parent has it.
+func sharedParent(m *pb.Message) *pb.Parent {
+	if p := cmp.Or(m.GetNotice().GetParent(), m.GetFanOut().GetParent()); dedup.Shared(p) {
+		return p
+	}
+	return nil
+}
+
 // Send stores a copy of m for delivery. m must fit into a frame.
 func Send(tx *fsm.Tx, source, target uint16, m *pb.Message) error {
 	k := key(uint32(source), uint32(target))
@@ -81,6 +92,14 @@ func Send(tx *fsm.Tx, source, target uint16, m *pb.Message) error {
 	if c.Sent == c.Acknowledged { // otherwise the leader learns of the message from its next acknowledgment
 		pending.Keep(tx, k, &pb.Cursor{})
 		tx.Emit([]byte(Event + k))
+	}
+	if p := sharedParent(m); p != nil {
+		if err := dedup.Hold(tx, source, p); err != nil {
+			return err
+		}
+		output := p.Output
+		p.Output = nil
+		defer func() { p.Output = output }()
 	}
 	c.Sent++
 	channels.Keep(tx, k, c)
@@ -97,10 +116,17 @@ func read(v *fsm.View, q *pb.Cursor) (*pb.Delivery, error) {
 	}
 	q.Received = c.GetAcknowledged()
 	d, size := &pb.Delivery{After: q}, 0
+	carried := make(map[uint64]bool)
 	for n := q.Received + 1; n <= c.GetSent() && len(d.Messages) < maxMessages; n++ {
 		m, err := messages.Get(v, messageKey(k, n))
 		if err != nil {
 			return nil, err
+		}
+		if p := sharedParent(m); p != nil && !carried[p.Id] {
+			carried[p.Id] = true
+			if p.Output, err = dedup.Borrow(v, uint16(q.Source), p); err != nil {
+				return nil, err
+			}
 		}
 		if size += m.SizeVT(); size > maxBytes && len(d.Messages) > 0 {
 			break
@@ -120,6 +146,13 @@ func (r Receiver) deliver(tx *fsm.Tx, d *pb.Delivery) (*pb.Cursor, error) {
 	at := &pb.Cursor{Source: d.After.Source, Target: d.After.Target, Received: inbox.GetReceived()}
 	if d.After.Received > at.Received {
 		return nil, fsm.Errorf(fsm.Conflict, "slot %d is missing message %d of slot %d", at.Target, at.Received+1, at.Source)
+	}
+	outputs := make(map[uint64]*pb.Output)
+	for _, m := range d.Messages {
+		if p := sharedParent(m); p != nil {
+			p.Output = cmp.Or(p.Output, outputs[p.Id])
+			outputs[p.Id] = p.Output
+		}
 	}
 	copied := 0
 	for _, m := range d.Messages[min(at.Received-d.After.Received, uint64(len(d.Messages))):] {
@@ -148,6 +181,13 @@ func acknowledge(tx *fsm.Tx, q *pb.Cursor) (*pb.Channel, error) {
 	}
 	for c.Acknowledged < min(q.Received, c.Sent) {
 		c.Acknowledged++
+		m, err := messages.Borrow(tx, messageKey(k, c.Acknowledged))
+		if p := sharedParent(m); p != nil {
+			err = dedup.Release(tx, uint16(q.Source), p)
+		}
+		if err != nil {
+			return nil, err
+		}
 		messages.Delete(tx, messageKey(k, c.Acknowledged))
 	}
 	if c.Acknowledged == c.Sent {

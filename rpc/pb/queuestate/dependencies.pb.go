@@ -661,6 +661,51 @@ func (x *TaskStates) GetEntries() []*TaskStates_Entry {
 	return nil
 }
 
+// Holders counts the messages and tasks of a slot that share an output.
+type Holders struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Count         uint64                 `protobuf:"varint,1,opt,name=count,proto3" json:"count,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Holders) Reset() {
+	*x = Holders{}
+	mi := &file_holdfast_queuestate_v1_dependencies_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Holders) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Holders) ProtoMessage() {}
+
+func (x *Holders) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_queuestate_v1_dependencies_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Holders.ProtoReflect.Descriptor instead.
+func (*Holders) Descriptor() ([]byte, []int) {
+	return file_holdfast_queuestate_v1_dependencies_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *Holders) GetCount() uint64 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
 type TaskStates_Entry struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	State State                  `protobuf:"varint,1,opt,name=state,proto3,enum=holdfast.queuestate.v1.State" json:"state,omitempty"`
@@ -676,7 +721,7 @@ type TaskStates_Entry struct {
 
 func (x *TaskStates_Entry) Reset() {
 	*x = TaskStates_Entry{}
-	mi := &file_holdfast_queuestate_v1_dependencies_proto_msgTypes[9]
+	mi := &file_holdfast_queuestate_v1_dependencies_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -688,7 +733,7 @@ func (x *TaskStates_Entry) String() string {
 func (*TaskStates_Entry) ProtoMessage() {}
 
 func (x *TaskStates_Entry) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_dependencies_proto_msgTypes[9]
+	mi := &file_holdfast_queuestate_v1_dependencies_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -791,7 +836,9 @@ const file_holdfast_queuestate_v1_dependencies_proto_rawDesc = "" +
 	"\x05state\x18\x01 \x01(\x0e2\x1d.holdfast.queuestate.v1.StateR\x05state\x12\x16\n" +
 	"\x06issued\x18\x02 \x01(\bR\x06issued\x12\x12\n" +
 	"\x04held\x18\x03 \x01(\bR\x04held\x12\x1a\n" +
-	"\brevivals\x18\x04 \x01(\rR\brevivalsB=Z;github.com/holdfastdb/holdfast/rpc/pb/queuestate;queuestateb\x06proto3"
+	"\brevivals\x18\x04 \x01(\rR\brevivals\"\x1f\n" +
+	"\aHolders\x12\x14\n" +
+	"\x05count\x18\x01 \x01(\x04R\x05countB=Z;github.com/holdfastdb/holdfast/rpc/pb/queuestate;queuestateb\x06proto3"
 
 var (
 	file_holdfast_queuestate_v1_dependencies_proto_rawDescOnce sync.Once
@@ -806,7 +853,7 @@ func file_holdfast_queuestate_v1_dependencies_proto_rawDescGZIP() []byte {
 }
 
 var file_holdfast_queuestate_v1_dependencies_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_holdfast_queuestate_v1_dependencies_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
+var file_holdfast_queuestate_v1_dependencies_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
 var file_holdfast_queuestate_v1_dependencies_proto_goTypes = []any{
 	(Dependencies_Policy)(0), // 0: holdfast.queuestate.v1.Dependencies.Policy
 	(*Dependencies)(nil),     // 1: holdfast.queuestate.v1.Dependencies
@@ -818,21 +865,22 @@ var file_holdfast_queuestate_v1_dependencies_proto_goTypes = []any{
 	(*FanOut)(nil),           // 7: holdfast.queuestate.v1.FanOut
 	(*ParentRef)(nil),        // 8: holdfast.queuestate.v1.ParentRef
 	(*TaskStates)(nil),       // 9: holdfast.queuestate.v1.TaskStates
-	(*TaskStates_Entry)(nil), // 10: holdfast.queuestate.v1.TaskStates.Entry
-	(State)(0),               // 11: holdfast.queuestate.v1.State
+	(*Holders)(nil),          // 10: holdfast.queuestate.v1.Holders
+	(*TaskStates_Entry)(nil), // 11: holdfast.queuestate.v1.TaskStates.Entry
+	(State)(0),               // 12: holdfast.queuestate.v1.State
 }
 var file_holdfast_queuestate_v1_dependencies_proto_depIdxs = []int32{
 	2,  // 0: holdfast.queuestate.v1.Dependencies.parents:type_name -> holdfast.queuestate.v1.Parent
 	0,  // 1: holdfast.queuestate.v1.Dependencies.on_failure:type_name -> holdfast.queuestate.v1.Dependencies.Policy
 	0,  // 2: holdfast.queuestate.v1.Dependencies.on_unknown:type_name -> holdfast.queuestate.v1.Dependencies.Policy
-	11, // 3: holdfast.queuestate.v1.Parent.state:type_name -> holdfast.queuestate.v1.State
+	12, // 3: holdfast.queuestate.v1.Parent.state:type_name -> holdfast.queuestate.v1.State
 	3,  // 4: holdfast.queuestate.v1.Parent.output:type_name -> holdfast.queuestate.v1.Output
 	4,  // 5: holdfast.queuestate.v1.Subscribe.subscriber:type_name -> holdfast.queuestate.v1.Subscriber
 	4,  // 6: holdfast.queuestate.v1.Notice.to:type_name -> holdfast.queuestate.v1.Subscriber
 	2,  // 7: holdfast.queuestate.v1.Notice.parent:type_name -> holdfast.queuestate.v1.Parent
 	2,  // 8: holdfast.queuestate.v1.FanOut.parent:type_name -> holdfast.queuestate.v1.Parent
-	10, // 9: holdfast.queuestate.v1.TaskStates.entries:type_name -> holdfast.queuestate.v1.TaskStates.Entry
-	11, // 10: holdfast.queuestate.v1.TaskStates.Entry.state:type_name -> holdfast.queuestate.v1.State
+	11, // 9: holdfast.queuestate.v1.TaskStates.entries:type_name -> holdfast.queuestate.v1.TaskStates.Entry
+	12, // 10: holdfast.queuestate.v1.TaskStates.Entry.state:type_name -> holdfast.queuestate.v1.State
 	11, // [11:11] is the sub-list for method output_type
 	11, // [11:11] is the sub-list for method input_type
 	11, // [11:11] is the sub-list for extension type_name
@@ -852,7 +900,7 @@ func file_holdfast_queuestate_v1_dependencies_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_queuestate_v1_dependencies_proto_rawDesc), len(file_holdfast_queuestate_v1_dependencies_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   10,
+			NumMessages:   11,
 			NumExtensions: 0,
 			NumServices:   0,
 		},
