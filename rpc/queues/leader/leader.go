@@ -10,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/sync/semaphore"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/holdfastdb/holdfast/fsm"
@@ -20,6 +21,9 @@ import (
 	state "github.com/holdfastdb/holdfast/rpc/pb/queuestate"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
+
+// maxInFlight limits the bytes of deliveries on their way to one shard, whose other commands wait behind them.
+const maxInFlight = fsm.MaxFrameBytes
 
 // Config is what the work needs from its node.
 type Config struct {
@@ -116,19 +120,31 @@ func (t *term) addChannel(key string) {
 		return
 	}
 	if t.channels[target] == nil {
-		t.channels[target] = newWorkQueue(t.ctx, t.deliver)
+		t.channels[target] = t.newDeliveries()
 	}
 	t.channels[target].add(key)
 }
 
+// newDeliveries returns the work queue for the channels to one shard.
+func (t *term) newDeliveries() *workQueue {
+	inFlight := semaphore.NewWeighted(maxInFlight)
+	return newWorkQueue(t.ctx, func(ctx context.Context, key string) (time.Duration, error) { return t.deliver(ctx, key, inFlight) })
+}
+
 // deliver moves the oldest messages of a channel to their target.
-func (t *term) deliver(ctx context.Context, key string) (time.Duration, error) {
+func (t *term) deliver(ctx context.Context, key string, inFlight *semaphore.Weighted) (time.Duration, error) {
 	c := outbox.ChannelOf(key)
 	delivery, received, left := &state.Delivery{}, &state.Cursor{}, &state.Channel{}
 	if err := t.Do(ctx, uint16(c.Source), outbox.OpRead, c, delivery); err != nil || len(delivery.Messages) == 0 {
 		return done, err
 	}
-	if err := t.Do(ctx, uint16(c.Target), outbox.OpDeliver, delivery, received); err != nil {
+	size := int64(delivery.SizeVT())
+	if err := inFlight.Acquire(ctx, size); err != nil {
+		return done, err
+	}
+	err := t.Do(ctx, uint16(c.Target), outbox.OpDeliver, delivery, received)
+	inFlight.Release(size)
+	if err != nil {
 		t.Log.Debug("cannot deliver queue messages; will retry", "shard", t.shard, "target_slot", c.Target, "error", err)
 		return done, err
 	}
