@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"log/slog"
-	"runtime/debug"
 	"strings"
 	"sync"
 	"testing"
@@ -24,7 +23,6 @@ func TestManyTasks(t *testing.T) {
 	if !ok {
 		t.Skip("run make sim-tasks")
 	}
-	defer debug.SetGCPercent(debug.SetGCPercent(400))
 	first, _ := number(t, "SIM_SEED")
 	sum := newTotals()
 	for seed := cmp.Or(uint64(first), uint64(time.Now().Unix())); sum.sum.Looked[tasks.Followed] < int(want) && !t.Failed(); seed++ {
