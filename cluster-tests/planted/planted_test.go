@@ -15,7 +15,10 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/cluster-tests/check"
+	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/limits"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/queues"
 	"github.com/holdfastdb/holdfast/cluster-tests/sim"
 	"github.com/holdfastdb/holdfast/storage/plant"
 )
@@ -33,6 +36,8 @@ type trouble struct {
 var (
 	// retries: answers are lost and replicas restart.
 	retries = trouble{"retries", []string{"connections reset on a slow network", "kill"}, 4096, []uint64{1, 2, 3, 4}, 0}
+	// queued: the same, while clients use task queues.
+	queued = trouble{"queued", retries.faults, 4096, retries.seeds, time.Minute}
 	// deposed: leaders are replaced without noticing.
 	deposed = trouble{"deposed", []string{"leader replaced without noticing"}, 4096, []uint64{1, 2, 3, 4, 5, 6}, 0}
 	// divided: leaders are cut off from the others.
@@ -97,6 +102,15 @@ var bugs = []struct {
 	{plant.WrongReason, "a session has the wrong end reason", retries, []string{check.KindSession}},
 	{plant.MissBegins, "watchers miss new sessions", retries, []string{check.KindWatch}},
 	{plant.ResumeShort, "a resumed watch of flags skips a change", flagged, []string{check.KindFlag}},
+	{plant.DropFollowUp, "tasks: a follow-up is dropped", queued, []string{queues.Lost}},
+	{plant.CompleteTwice, "tasks: a task is completed twice", queued, []string{queues.Twice}},
+	{plant.ShareKey, "tasks: two share a unique key", queued, []string{queues.Twice}},
+	{plant.SkipDelay, "tasks: delays are ignored", queued, []string{queues.Early}},
+	{plant.SkipParents, "tasks: dependencies are ignored", queued, []string{queues.Early}},
+	{plant.SkipGroup, "tasks: groups are ignored", queued, []string{queues.Disorder}},
+	{plant.MissLane, "tasks: a lease passes over a task", queued, []string{queues.Disorder}},
+	{plant.StaleToken, "tasks: a token outlives its lease", queued, []string{queues.Fencing}},
+	{plant.SkipDedup, "tasks: skip dedup", queued, []string{queues.Twice}},
 	// The same bugs, found by porcupine, which uses only what callers saw.
 	{plant.SkipDedup, "skip dedup, found by porcupine", retries, []string{check.KindSequence}},
 	{plant.FollowerReads, "a follower serves a query, found by porcupine", moved, []string{check.KindSequence}},
@@ -124,8 +138,12 @@ func run(t *testing.T, by trouble, seed uint64) (*sim.Report, map[string]int, er
 		Seed: seed, Nodes: 3, Shards: 1, Duration: 2 * time.Minute, Think: 150 * time.Millisecond, TrailingEntries: by.trailing,
 		Faults: by.faults, Pause: 5 * time.Second, Checksum: by.checksum, Logger: slog.New(slog.DiscardHandler),
 	}
-	if by.name == flagged.name {
+	switch by.name {
+	case flagged.name:
 		opts.Types = all.Types()
+	case queued.name:
+		opts.Types = []models.Type{limits.Type(), limits.Policies(), queues.InBatches(20)}
+		opts.Think = time.Second
 	}
 	if name := os.Getenv("SIM_LOG"); name != "" {
 		f, err := os.Create(name)
@@ -193,7 +211,7 @@ func counts(found map[string]int) string {
 // Without a bug, the same seeds find nothing.
 func TestNothingIsFoundWithoutABug(t *testing.T) {
 	possible(t)
-	for _, by := range []trouble{retries, deposed, divided, flagged, moved, behind, outrun, cuts, anything} {
+	for _, by := range []trouble{retries, queued, deposed, divided, flagged, moved, behind, outrun, cuts, anything} {
 		for _, seed := range by.tried(t) {
 			t.Run(fmt.Sprintf("%s/seed %d", by.name, seed), func(t *testing.T) {
 				report, _, err := run(t, by, seed)

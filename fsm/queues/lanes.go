@@ -8,6 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/queues/ordered"
 	state "github.com/holdfastdb/holdfast/rpc/pb/queuestate"
+	"github.com/holdfastdb/holdfast/storage/plant"
 )
 
 // noLane is the lane of a new task, and of a dead one for which the queue had no room. It is stored. Such a task is not
@@ -198,6 +199,9 @@ type head struct {
 func (q *queue) heads(s *state.Selector) (heads []head) {
 	for _, typ := range q.typesFor(s) {
 		for _, lane := range typ.Lanes {
+			if plant.On(plant.MissLane) && len(lane.Requires) > 0 && len(heads) > 0 {
+				continue
+			}
 			if lane.Ready > 0 && qualifies(s, lane) {
 				heads = append(heads, head{typ: typ, lane: lane, set: q.laneSet(typ, lane)})
 			}

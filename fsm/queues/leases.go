@@ -6,6 +6,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	state "github.com/holdfastdb/holdfast/rpc/pb/queuestate"
+	"github.com/holdfastdb/holdfast/storage/plant"
 )
 
 func lease(tx *fsm.Tx, c *state.LeaseTasks) (*state.Leased, error) {
@@ -72,6 +73,7 @@ func openToken(tx *fsm.Tx, token *state.Token) (*queue, *state.Task, error) {
 		return nil, nil, err
 	case t != nil && token.Queue != "" && token.Queue != t.Queue:
 		return nil, nil, fsm.Errorf(fsm.NotFound, "task %d not found", t.Id)
+	case plant.On(plant.StaleToken) && t != nil && leased(t):
 	case t.GetLease() == nil || t.Fence != token.Fence || subtle.ConstantTimeCompare(t.Lease.Secret, token.Secret) == 0:
 		return nil, nil, LeaseLost(token.GetId())
 	}
@@ -94,7 +96,7 @@ func complete(tx *fsm.Tx, c *state.Complete) (*state.Outcome, error) {
 	case err != nil:
 		return nil, err
 	case t.State == state.State_COMPLETED:
-		return &state.Outcome{Id: t.Id, State: t.State, Repeated: true}, nil
+		return &state.Outcome{Id: t.Id, State: t.State, Repeated: !plant.On(plant.CompleteTwice)}, nil
 	case t.State == state.State_CANCELLED:
 		return nil, fsm.Errorf(fsm.Conflict, "%s: task %d was cancelled", leaseLostPrefix, t.Id)
 	case !q.held(t):

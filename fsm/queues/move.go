@@ -8,6 +8,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm/queues/ordered"
 	state "github.com/holdfastdb/holdfast/rpc/pb/queuestate"
+	"github.com/holdfastdb/holdfast/storage/plant"
 )
 
 const (
@@ -92,9 +93,9 @@ func (q *queue) move(t *state.Task, to state.State, c change) error {
 
 func (q *queue) stateInLine(t *state.Task, firstOfGroup bool, event state.Transition_Event) state.State {
 	switch {
-	case t.Blocked || !firstOfGroup:
+	case t.Blocked && !plant.On(plant.SkipParents), !firstOfGroup && !plant.On(plant.SkipGroup):
 		return state.State_WAITING
-	case t.RunAt <= q.now:
+	case t.RunAt <= q.now, plant.On(plant.SkipDelay):
 		return state.State_READY
 	case event == state.Transition_FAILED:
 		return state.State_RETRYING
@@ -295,7 +296,7 @@ func (q *queue) leaveGroup(t *state.Task) error {
 
 // checkUnique returns an error if a unique key is taken. The empty key never is.
 func (q *queue) checkUnique(key string) error {
-	if key == "" {
+	if key == "" || plant.On(plant.ShareKey) {
 		return nil
 	}
 	u, err := uniques.Borrow(q.r, q.scope+key)

@@ -9,6 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/queues/outbox"
 	"github.com/holdfastdb/holdfast/fsm/queues/workflows"
 	state "github.com/holdfastdb/holdfast/rpc/pb/queuestate"
+	"github.com/holdfastdb/holdfast/storage/plant"
 )
 
 // workflowCancelled is the error of the tasks of a cancelled workflow. Their children recognize it, so it must not change.
@@ -79,7 +80,7 @@ func unlessRefused(err error) error {
 
 // accept adds a task that was already promised, so it cannot refuse. It drops a task whose unique key is taken.
 func (q *queue) accept(n *state.NewTask) error {
-	if err := q.checkUnique(n.UniqueKey); err != nil {
+	if err := q.checkUnique(n.UniqueKey); err != nil || plant.On(plant.DropFollowUp) {
 		return unlessRefused(err)
 	}
 	_, err := q.add(n, "")

@@ -43,4 +43,12 @@ const (
 	WrongReason         // an evicted session is recorded as revoked
 	MissBegins          // watchers of sessions miss some new sessions
 	ResumeShort         // a watch of flags that resumes skips one of the changes that it has missed
+	DropFollowUp        // follow-ups of tasks are acknowledged but not enqueued
+	CompleteTwice       // a repeated completion of a task is accepted like the first
+	ShareKey            // a unique key is never taken
+	SkipDelay           // a task is ready before its time
+	SkipParents         // a task does not wait for its dependencies
+	SkipGroup           // a task does not wait for its group
+	MissLane            // a lease overlooks the tasks that require labels, if there are others
+	StaleToken          // the token of an earlier lease of a task is accepted
 )
