@@ -20,6 +20,7 @@ package client
 
 import (
 	"context"
+	"crypto/tls"
 	"net"
 	"time"
 
@@ -49,7 +50,18 @@ type Config struct {
 	// AllowOffline lets Dial succeed although no node has answered within DialTimeout, whose default is then one second.
 	// The client keeps trying. Until a node answers, flags come from flags.File, and operations fail with ErrUnavailable.
 	AllowOffline bool
-	// Creds secures the connections. If it is nil, they are plain text.
+	// APIKey is the key with which the client authenticates.
+	APIKey string
+	// Token replaces APIKey for credentials that change. It returns the current API key or JWT; see TokenFile. It is called
+	// concurrently, for each gRPC call and each new stream, so it should cache. Its errors are retried like those of the network.
+	Token func(context.Context) (string, error)
+	// AllowPlaintextKey allows sending the key or token without TLS to addresses other than loopback.
+	AllowPlaintextKey bool
+	// TLS turns on TLS. An empty configuration trusts the CAs of the system.
+	TLS *tls.Config
+	// TLSFiles also turns on TLS. Its files take precedence over the certificates in TLS.
+	TLSFiles TLSFiles
+	// Creds replaces TLS and TLSFiles. Without any of the three, connections are plain text.
 	Creds credentials.TransportCredentials
 	// SessionCache is the maximum size in bytes of the cache for sessions.MaxStale. The default is 64 MiB.
 	SessionCache int
@@ -76,6 +88,13 @@ var (
 	// ErrExhausted means that a limit was reached, for example the queue of a shard or the sessions of a user. The
 	// operation had no effect.
 	ErrExhausted = conn.ErrExhausted
+	// ErrUnauthenticated means that the client's key, token or certificate is missing or not accepted. The operation is
+	// not retried. It had no effect, unless the error is also an ErrOutcomeUnknown.
+	ErrUnauthenticated = conn.ErrUnauthenticated
+	// ErrPermission means that the client's credential lacks a grant, which the message names. The operation is not retried.
+	ErrPermission = conn.ErrPermission
+	// ErrHandshake comes with an ErrUnavailable if the client's TLS settings do not fit those of a node.
+	ErrHandshake = conn.ErrHandshake
 )
 
 // Client is a connection to a cluster. It is safe for concurrent use. A program needs only one, which it closes at the
@@ -88,10 +107,12 @@ type Client struct {
 }
 
 // Dial connects to a cluster and waits until a node answers. If no node answers within Config.DialTimeout, the error is
-// an ErrUnavailable that lists the error of every address.
+// an ErrUnavailable that lists the error of every address. If a node refuses the credential, Dial returns an
+// ErrUnauthenticated at once, even with AllowOffline.
 func Dial(ctx context.Context, cfg Config) (*Client, error) {
 	c, err := conn.Dial(ctx, conn.Config{
 		Addrs: cfg.Addrs, Timeout: cfg.Timeout, DialTimeout: cfg.DialTimeout, AllowOffline: cfg.AllowOffline, Creds: cfg.Creds, Dial: cfg.Dial,
+		APIKey: cfg.APIKey, Token: cfg.Token, AllowPlaintextKey: cfg.AllowPlaintextKey, TLS: cfg.TLS, TLSFiles: conn.TLSFiles(cfg.TLSFiles),
 	})
 	if err != nil {
 		return nil, err

@@ -6,6 +6,7 @@ package conn
 import (
 	"context"
 	"crypto/rand"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"math"
@@ -17,7 +18,6 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/credentials"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/keepalive"
 
 	"github.com/holdfastdb/holdfast/rpc/codec"
@@ -31,11 +31,18 @@ type Config struct {
 	AllowOffline bool
 	Creds        credentials.TransportCredentials
 	Dial         func(ctx context.Context, addr string) (net.Conn, error)
+
+	APIKey            string
+	Token             func(context.Context) (string, error)
+	AllowPlaintextKey bool
+	TLS               *tls.Config
+	TLSFiles          TLSFiles
 }
 
 // Conn is a connection to a cluster. It is safe for concurrent use.
 type Conn struct {
 	cfg    Config
+	creds  credentials.TransportCredentials
 	id     [16]byte
 	routes atomic.Pointer[routes]
 	silent atomic.Pointer[string] // the last address that did not answer; known puts it at the end
@@ -85,11 +92,21 @@ func Dial(ctx context.Context, cfg Config) (*Conn, error) {
 		cfg: cfg, conns: make(map[string]*grpc.ClientConn), streams: make(map[string]*stream), lanes: make(map[laneKey]*lane),
 		refreshing: make(chan struct{}, 1), online: make(chan struct{}),
 	}
+	var err error
+	if c.creds, err = cfg.transport(); err == nil {
+		err = c.checkToken()
+	}
+	if err != nil {
+		return nil, fmt.Errorf("%w: %w", ErrInvalid, err)
+	}
 	c.operations.New = func() any { return &operation{done: make(chan struct{}, 1)} }
 	_, _ = rand.Read(c.id[:]) // never fails: crypto/rand stops the process instead
 	c.ctx, c.stop = context.WithCancel(context.Background())
 	c.routes.Store(offlineRoutes())
-	if err := c.reach(ctx, cfg.DialTimeout); err != nil && !cfg.AllowOffline {
+	if cfg.TLSFiles != (TLSFiles{}) {
+		c.Go(c.reloadTLS)
+	}
+	if err := c.reach(ctx, cfg.DialTimeout); err != nil && (!cfg.AllowOffline || Denied(err)) {
 		_ = c.Close()
 		return nil, err
 	}
@@ -97,7 +114,7 @@ func Dial(ctx context.Context, cfg Config) (*Conn, error) {
 	return c, nil
 }
 
-// reach tries to fetch the cluster map until a node answers. The limit is as Config.DialTimeout.
+// reach tries to fetch the cluster map until a node answers, or refuses the client. The limit is as Config.DialTimeout.
 func (c *Conn) reach(ctx context.Context, limit time.Duration) error {
 	if _, bounded := ctx.Deadline(); limit == 0 && !bounded {
 		limit = defaultDialTimeout
@@ -111,8 +128,11 @@ func (c *Conn) reach(ctx context.Context, limit time.Duration) error {
 	var reason error // from the last round that ctx did not cut short
 	for pause := 10 * time.Millisecond; ; pause = min(2*pause, time.Second) {
 		err := c.refresh(ctx)
-		if err == nil {
-			return nil
+		if err == nil || Denied(err) {
+			return err
+		}
+		if limit >= 0 && len(c.cfg.Addrs) == 1 && errors.Is(err, ErrHandshake) {
+			return fmt.Errorf("%w: %w", ErrUnavailable, err)
 		}
 		if reason == nil || ctx.Err() == nil {
 			reason = err
@@ -175,12 +195,8 @@ func (c *Conn) nodeLocked(addr string) (*grpc.ClientConn, error) {
 	if conn := c.conns[addr]; conn != nil {
 		return conn, nil
 	}
-	creds := c.cfg.Creds
-	if creds == nil {
-		creds = insecure.NewCredentials()
-	}
 	options := []grpc.DialOption{
-		grpc.WithTransportCredentials(creds),
+		grpc.WithTransportCredentials(c.creds),
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff:           backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: time.Second},
 			MinConnectTimeout: 2 * time.Second,
@@ -191,6 +207,9 @@ func (c *Conn) nodeLocked(addr string) (*grpc.ClientConn, error) {
 		grpc.WithDefaultCallOptions(grpc.ForceCodecV2(codec.GRPC{}), grpc.MaxCallRecvMsgSize(math.MaxInt32)),
 		grpc.WithInitialWindowSize(1 << 20), grpc.WithInitialConnWindowSize(4 << 20),
 		grpc.WithDisableServiceConfig(),
+	}
+	if c.hasToken() {
+		options = append(options, grpc.WithPerRPCCredentials(bearer{&c.cfg, c.checkPrivate(addr)}))
 	}
 	if c.cfg.Dial != nil {
 		options = append(options, grpc.WithContextDialer(c.cfg.Dial))

@@ -143,6 +143,8 @@ func (f *frame) attempt() {
 // answered handles the answer to an attempt, or the error of its stream.
 func (f *frame) answered(r *pb.FrameResponse, err error) {
 	switch {
+	case Denied(err):
+		f.denied(err)
 	case errors.Is(err, errNotSent):
 		f.retry(err, 0)
 	case err != nil:
@@ -155,6 +157,16 @@ func (f *frame) answered(r *pb.FrameResponse, err error) {
 	default:
 		f.succeed(r)
 	}
+}
+
+// denied ends a frame whose stream was not accepted.
+func (f *frame) denied(err error) {
+	f.mu.Lock()
+	if f.maybeReceived && !f.l.query {
+		err = fmt.Errorf("%w: %w", ErrOutcomeUnknown, err)
+	}
+	f.mu.Unlock()
+	f.fail(err)
 }
 
 // refused handles an error for the whole frame.

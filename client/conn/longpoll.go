@@ -40,6 +40,9 @@ func (c *Conn) LongPoll(ctx context.Context, shard uint32, wait time.Duration, c
 		cancel()
 	})
 	err, said := unaryError(call(polling, node))
+	if errors.Is(err, ErrUnauthenticated) && c.cfg.Token != nil { // the token may have been replaced while the call waited
+		err, said = unaryError(call(polling, node))
+	}
 	cancel()
 	watching.Wait()
 	switch {

@@ -106,8 +106,10 @@ const mapAge = 15 * time.Second
 
 // keepMap refreshes the cluster map when it is older than mapAge, until the Conn is closed.
 func (c *Conn) keepMap(ctx context.Context) {
-	if c.Offline() != nil && c.reach(ctx, -1) != nil {
-		return
+	for c.Offline() != nil && c.reach(ctx, -1) != nil {
+		if sleep(ctx, mapAge) != nil { // the credential was refused, but it may be replaced
+			return
+		}
 	}
 	for {
 		c.mu.Lock()
@@ -139,8 +141,10 @@ func (c *Conn) askForMap(ctx context.Context) (maps []*pb.ClusterMapResponse, fa
 	for _, addr := range addrs {
 		asking.Go(func() {
 			m, err := c.mapOf(ctx, addr)
-			if err != nil {
-				err = fmt.Errorf("%s: %w", addr, err)
+			if denial := Denial(err); denial != nil {
+				err = denial
+			} else if err != nil {
+				err = fmt.Errorf("%s: %w", addr, c.explain(err))
 			}
 			answers <- answer{m, err}
 		})
@@ -151,7 +155,11 @@ func (c *Conn) askForMap(ctx context.Context) (maps []*pb.ClusterMapResponse, fa
 		select {
 		case a := <-answers:
 			if a.err != nil {
-				failed = fmt.Errorf("%w; %w", failed, a.err)
+				if Denied(a.err) {
+					failed = a.err
+				} else if !Denied(failed) {
+					failed = fmt.Errorf("%w; %w", failed, a.err)
+				}
 				continue
 			}
 			maps = append(maps, a.m)

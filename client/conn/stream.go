@@ -1,6 +1,7 @@
 package conn
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -72,12 +73,12 @@ func (c *Conn) stream(addr string) (*stream, error) {
 	s := &stream{pending: make(map[uint64]func(*pb.FrameResponse, error)), wake: make(chan struct{}, 1)}
 	s.ctx, s.cancel = context.WithCancel(c.ctx)
 	c.streams[addr] = s
-	c.work.Go(func() { s.run(conn) })
+	c.work.Go(func() { s.run(conn, c.explain) })
 	return s, nil
 }
 
 // run opens the stream, and receives answers until it breaks.
-func (s *stream) run(conn *grpc.ClientConn) {
+func (s *stream) run(conn *grpc.ClientConn, explain func(error) error) {
 	defer s.cancel()
 	late := time.AfterFunc(connectTimeout, s.cancel)
 	st, err := pb.NewDataClient(conn).Frames(s.ctx)
@@ -85,19 +86,17 @@ func (s *stream) run(conn *grpc.ClientConn) {
 		err = context.DeadlineExceeded
 	}
 	if err != nil {
-		s.end(fmt.Errorf("%w: %w", errNotSent, err))
+		s.end(cmp.Or(Denial(err), fmt.Errorf("%w: %w", errNotSent, explain(err))))
 		return
 	}
 	var writer sync.WaitGroup
-	writer.Go(func() {
-		defer s.cancel()
-		s.write(st)
-	})
+	writer.Go(func() { s.write(st) })
 	for {
 		r, err := st.Recv()
 		if err != nil {
+			err = endOf(st, err)
 			s.cancel()
-			s.end(fmt.Errorf("%w: %w", errBroken, err))
+			s.end(err)
 			break
 		}
 		s.mu.Lock()
@@ -109,6 +108,18 @@ func (s *stream) run(conn *grpc.ClientConn) {
 		}
 	}
 	writer.Wait()
+}
+
+// endOf returns the error for the unanswered frames of a stream that ended with err. A node sends headers before it
+// reads frames, so a denial without headers means that none was executed. After a later denial the frames are retried
+// on a new stream, which has the current token.
+func endOf(st grpc.ClientStream, err error) error {
+	if denial := Denial(err); denial != nil {
+		if header, _ := st.Header(); header == nil {
+			return denial
+		}
+	}
+	return fmt.Errorf("%w: %w", errBroken, err)
 }
 
 // errNotSent means that the node has not received the frame.
@@ -128,7 +139,7 @@ func (s *stream) write(st grpc.BidiStreamingClient[pb.FrameRequest, pb.FrameResp
 		s.mu.Unlock()
 		for _, q := range queue {
 			if st.Send(q) != nil {
-				return // run reports the reason
+				return // the stream has ended, and run reports the reason
 			}
 		}
 	}

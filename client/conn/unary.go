@@ -33,6 +33,9 @@ func (c *Conn) Unary(ctx context.Context, effect Effect, call func(context.Conte
 	unsure := false // an earlier attempt may have had an effect
 	for pause := 10 * time.Millisecond; ; pause = min(2*pause, time.Second) {
 		err, said := unaryError(call(ctx))
+		if unsure && effect != ReadOnly && Denied(err) {
+			return fmt.Errorf("%w: %w", ErrOutcomeUnknown, err)
+		}
 		lost := errors.Is(err, ErrOutcomeUnknown)
 		if !lost && !errors.Is(err, ErrUnavailable) || lost && effect == NotIdempotent {
 			return err
@@ -58,6 +61,9 @@ func unaryError(err error) (_ error, said string) {
 	said = status.Convert(err).Message()
 	if errors.Is(err, ErrOutcomeUnknown) { // the connection was lost
 		return err, said
+	}
+	if denial := Denial(err); denial != nil {
+		return denial, said
 	}
 	kind := resultErrors[status.Code(err)]
 	for _, d := range status.Convert(err).Details() {

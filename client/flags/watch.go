@@ -35,6 +35,7 @@ var (
 func (f *Flags) watch(ctx context.Context, o Option) {
 	for pause := minPause; ; pause = min(2*pause, maxPause) {
 		err, anyWorked := errSilent, false
+		var denial error // watching goes on, because the credential or its grants may change
 		for node := range f.c.Nodes() {
 			began := time.Now()
 			var worked bool
@@ -43,6 +44,7 @@ func (f *Flags) watch(ctx context.Context, o Option) {
 				f.fail(o, fmt.Errorf("%w: %s", conn.ErrInvalid, status.Convert(err).Message()))
 				return
 			}
+			denial = cmp.Or(conn.Denial(err), denial)
 			anyWorked = anyWorked || worked
 			if worked && time.Since(began) > maxPause {
 				pause = minPause
@@ -53,7 +55,7 @@ func (f *Flags) watch(ctx context.Context, o Option) {
 		}
 		if !anyWorked {
 			f.useStandby()
-			f.fail(o, fmt.Errorf("%w: cannot watch the flags: %w", conn.ErrUnavailable, err))
+			f.fail(o, cmp.Or(denial, fmt.Errorf("%w: cannot watch the flags: %w", conn.ErrUnavailable, err)))
 		}
 		if !sleep(ctx, jitter(pause)) {
 			return
@@ -117,7 +119,7 @@ func (f *Flags) useStandby() {
 
 // fail records why the rules may be out of date.
 func (f *Flags) fail(o Option, err error) {
-	if errors.Is(err, conn.ErrInvalid) { // waiting does not help
+	if errors.Is(err, conn.ErrInvalid) || conn.Denied(err) { // waiting does not help
 		f.fallBack(o, err)
 	}
 	f.publishing.Lock()

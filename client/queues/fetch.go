@@ -92,7 +92,7 @@ func (r *run) lease(request LeaseRequest, slots *share) (int, error) {
 
 // hopeless reports whether a call would fail in the same way again.
 func hopeless(err error) bool {
-	return errors.Is(err, conn.ErrInvalid) || errors.Is(err, conn.ErrClosed)
+	return errors.Is(err, conn.ErrInvalid) || errors.Is(err, conn.ErrClosed) || conn.Denied(err)
 }
 
 // backoff returns a random pause that doubles with n, up to limit.

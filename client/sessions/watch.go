@@ -8,6 +8,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/holdfastdb/holdfast/client/conn"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/sessions/sessiontoken"
 )
@@ -61,6 +62,8 @@ const (
 // Events can be lost when a shard changes its leader, when the connection breaks, or when the loop is too slow. Watch
 // then reconnects, and yields an EventLost before the gap and an EventFollowed after it. If you must not miss a change,
 // read the state with Get, List or History after an EventFollowed.
+//
+// While nodes refuse the client, each attempt yields an EventLost with an ErrUnauthenticated or an ErrPermission.
 func (s *Sessions) Watch(ctx context.Context) iter.Seq[Event] {
 	return func(yield func(Event) bool) {
 		if !s.c.WaitOnline(ctx) {
@@ -117,6 +120,8 @@ func (w *watcher) tell(ctx context.Context, e Event) {
 func (w *watcher) listen(ctx context.Context, leader grpc.ClientConnInterface) (again bool) {
 	if followed, err := w.follow(ctx, leader); followed {
 		w.tell(ctx, Event{Kind: EventLost, Err: err})
+	} else if denial := conn.Denial(err); denial != nil {
+		w.tell(ctx, Event{Kind: EventLost, Err: denial})
 	}
 	return true
 }

@@ -83,6 +83,9 @@ func newStream(ctx context.Context, s *Server) *stream {
 func (s *Server) Frames(st grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameResponse]) error {
 	ctx, cancel := context.WithCancelCause(st.Context())
 	defer cancel(nil)
+	if err := st.SendHeader(nil); err != nil { // SDKs take a refusal without headers as proof that no frame was executed
+		return err
+	}
 	x := newStream(ctx, s)
 	written, stalled := make(chan struct{}), make(chan struct{})
 	s.streams.Go(func() {

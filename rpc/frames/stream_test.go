@@ -10,6 +10,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/holdfastdb/holdfast/fsm"
@@ -34,6 +35,8 @@ func newSDK(ctx context.Context, room int) *sdk {
 }
 
 func (s *sdk) Context() context.Context { return s.ctx }
+
+func (*sdk) SendHeader(metadata.MD) error { return nil }
 
 func (s *sdk) RecvMsg(m any) error {
 	select {

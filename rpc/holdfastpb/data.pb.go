@@ -635,9 +635,11 @@ type NodeInfo struct {
 	HttpAddr string                 `protobuf:"bytes,4,opt,name=http_addr,json=httpAddr,proto3" json:"http_addr,omitempty"`
 	Zone     string                 `protobuf:"bytes,5,opt,name=zone,proto3" json:"zone,omitempty"`
 	// joining, up, draining, or down if the node does not answer.
-	State         string `protobuf:"bytes,6,opt,name=state,proto3" json:"state,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	State string `protobuf:"bytes,6,opt,name=state,proto3" json:"state,omitempty"`
+	// When the first of the node's TLS certificates and CAs expires, in RFC 3339. Only in the cluster status, and empty without TLS.
+	CertificateExpiresAt string `protobuf:"bytes,7,opt,name=certificate_expires_at,json=certificateExpiresAt,proto3" json:"certificate_expires_at,omitempty"`
+	unknownFields        protoimpl.UnknownFields
+	sizeCache            protoimpl.SizeCache
 }
 
 func (x *NodeInfo) Reset() {
@@ -708,6 +710,13 @@ func (x *NodeInfo) GetZone() string {
 func (x *NodeInfo) GetState() string {
 	if x != nil {
 		return x.State
+	}
+	return ""
+}
+
+func (x *NodeInfo) GetCertificateExpiresAt() string {
+	if x != nil {
+		return x.CertificateExpiresAt
 	}
 	return ""
 }
@@ -919,14 +928,15 @@ const file_holdfast_v1_data_proto_rawDesc = "" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12+\n" +
 	"\x05nodes\x18\x03 \x03(\v2\x15.holdfast.v1.NodeInfoR\x05nodes\x12.\n" +
-	"\x06shards\x18\x04 \x03(\v2\x16.holdfast.v1.ShardInfoR\x06shards\"\x9b\x01\n" +
+	"\x06shards\x18\x04 \x03(\v2\x16.holdfast.v1.ShardInfoR\x06shards\"\xd1\x01\n" +
 	"\bNodeInfo\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1b\n" +
 	"\tgrpc_addr\x18\x03 \x01(\tR\bgrpcAddr\x12\x1b\n" +
 	"\thttp_addr\x18\x04 \x01(\tR\bhttpAddr\x12\x12\n" +
 	"\x04zone\x18\x05 \x01(\tR\x04zone\x12\x14\n" +
-	"\x05state\x18\x06 \x01(\tR\x05state\"\xbf\x01\n" +
+	"\x05state\x18\x06 \x01(\tR\x05state\x124\n" +
+	"\x16certificate_expires_at\x18\a \x01(\tR\x14certificateExpiresAt\"\xbf\x01\n" +
 	"\tShardInfo\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x1d\n" +
 	"\n" +

@@ -39,4 +39,6 @@ type LinkOptions struct {
 	ClickRetention time.Duration
 	// Listeners has each host:port at which the node serves links.
 	Listeners []string
+	// TLS is true if the listener of the API uses TLS.
+	TLS bool
 }

@@ -105,10 +105,10 @@ func New(t testing.TB, names ...string) *Cluster {
 	return f
 }
 
-// Add starts a node and adds it to the cluster map.
-func (f *Cluster) Add(name string) *Node {
+// Add starts a node and adds it to the cluster map. It can replace a stopped node.
+func (f *Cluster) Add(name string, options ...grpc.ServerOption) *Node {
 	n := &Node{f: f, name: name, lis: bufconn.Listen(1 << 16)}
-	n.server = grpc.NewServer(grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 5 * time.Second}))
+	n.server = grpc.NewServer(append(options, grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 5 * time.Second}))...)
 	n.Serve = f.Execute
 	pb.RegisterDataServer(n.server, n)
 	pb.RegisterPoliciesServer(n.server, n)
@@ -118,7 +118,9 @@ func (f *Cluster) Add(name string) *Node {
 	f.Mu.Lock()
 	defer f.Mu.Unlock()
 	f.Nodes[name] = n
-	f.members = append(f.members, name)
+	if !slices.Contains(f.members, name) {
+		f.members = append(f.members, name)
+	}
 	return n
 }
 

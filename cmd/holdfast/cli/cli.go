@@ -11,6 +11,8 @@ import (
 	"strings"
 
 	"github.com/spf13/cobra"
+
+	"github.com/holdfastdb/holdfast/client"
 )
 
 // CLI is the environment of a command: its output and the cluster that it talks to.
@@ -18,6 +20,7 @@ type CLI struct {
 	Stdout, Stderr io.Writer
 	Addrs          []string // gRPC addresses of nodes
 	Format         string   // table, json or yaml
+	credentials    credentials
 }
 
 // formats are the values of --output.
@@ -38,6 +41,7 @@ func Root(root *cobra.Command, stdout, stderr io.Writer, commands ...func(*CLI) 
 	root.SetFlagErrorFunc(func(_ *cobra.Command, err error) error { return UsageErrorf("%w", err) })
 	root.PersistentFlags().StringSliceVar(&c.Addrs, "addr", defaultAddrs(), "gRPC addresses of one or more nodes, or set $HOLDFAST_ADDR")
 	root.PersistentFlags().StringVarP(&c.Format, "output", "o", "table", "output format: table, json or yaml")
+	c.credentials.addFlags(root.PersistentFlags())
 	_ = root.RegisterFlagCompletionFunc("output", cobra.FixedCompletions(formats, cobra.ShellCompDirectiveNoFileComp))
 	for _, command := range commands {
 		root.AddCommand(command(c))
@@ -104,6 +108,10 @@ func Run(ctx context.Context, root *cobra.Command, args []string) int {
 		switch code {
 		case ExitUsage:
 			fmt.Fprintf(stderr, "See: %s --help\n", cmd.CommandPath())
+		case ExitRefused:
+			if errors.Is(err, client.ErrUnauthenticated) {
+				fmt.Fprintln(stderr, "Pass a valid API key with --api-key-file or $HOLDFAST_API_KEY.")
+			}
 		case ExitUnreachable:
 			if answered(err) {
 				break

@@ -44,8 +44,18 @@ func (c *CLI) Dial(ctx context.Context) (*client.Client, error) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
-	cl, err := client.Dial(ctx, client.Config{Addrs: c.Addrs})
+	cfg, err := c.credentials.config(ctx)
 	if err != nil {
+		return nil, err
+	}
+	cfg.Addrs = c.Addrs
+	cl, err := client.Dial(ctx, cfg)
+	switch {
+	case errors.Is(err, client.ErrInvalid):
+		return nil, &ExitError{Code: ExitUsage, Err: err}
+	case errors.Is(err, client.ErrUnauthenticated), errors.Is(err, client.ErrPermission):
+		return nil, &ExitError{Code: ExitRefused, Err: err}
+	case err != nil:
 		return nil, &ExitError{Code: ExitUnreachable, Err: err}
 	}
 	return cl, nil

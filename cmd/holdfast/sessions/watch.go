@@ -51,6 +51,8 @@ func watch(ctx context.Context, c *cli.CLI) (err error) {
 	followed := make(map[uint32]bool)
 	for e := range cl.Sessions().Watch(ctx) {
 		switch {
+		case errors.Is(e.Err, client.ErrUnauthenticated), errors.Is(e.Err, client.ErrPermission):
+			return e.Err
 		case e.Kind == client.EventLost:
 			fmt.Fprintf(c.Stderr, "shard %d: event stream interrupted: %v\n", e.Shard, cli.WithExitCode(e.Err))
 		case e.Kind == client.EventFollowed && followed[e.Shard]:

@@ -1,0 +1,67 @@
+package conn
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"strings"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+// checkToken returns an error if the key or token could not be sent to the configured addresses.
+func (c *Conn) checkToken() error {
+	switch {
+	case !c.hasToken():
+		return nil
+	case c.cfg.APIKey != "" && c.cfg.Token != nil:
+		return errors.New("set either APIKey or Token")
+	}
+	for _, addr := range c.cfg.Addrs {
+		if err := c.checkPrivate(addr); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (c *Conn) hasToken() bool { return c.cfg.APIKey != "" || c.cfg.Token != nil }
+
+// checkPrivate returns an error if others could read a token on its way to addr.
+func (c *Conn) checkPrivate(addr string) error {
+	host, _, _ := net.SplitHostPort(addr)
+	if !c.plaintext() || c.cfg.AllowPlaintextKey || host == "localhost" || net.ParseIP(host).IsLoopback() {
+		return nil
+	}
+	return fmt.Errorf("the key would go to %s in plain text: use TLS (--tls-ca or TLSFiles.CA), "+
+		"or allow it in a private network (--allow-plaintext-key or AllowPlaintextKey)", addr)
+}
+
+// bearer adds the key or the current token to each call and stream for one node.
+type bearer struct {
+	cfg     *Config
+	exposed error // from checkPrivate; the cluster map may have addresses that Dial has not checked
+}
+
+// GetRequestMetadata implements credentials.PerRPCCredentials.
+func (b bearer) GetRequestMetadata(ctx context.Context, _ ...string) (_ map[string]string, err error) {
+	if b.exposed != nil {
+		return nil, status.Error(codes.Unauthenticated, b.exposed.Error())
+	}
+	token := b.cfg.APIKey
+	if b.cfg.Token != nil {
+		if token, err = b.cfg.Token(ctx); err != nil {
+			return nil, status.Errorf(codes.Unavailable, "get a token: %v", err)
+		}
+	}
+	token = strings.TrimSpace(token)
+	if token == "" || strings.ContainsFunc(token, func(r rune) bool { return r <= ' ' || r > '~' }) {
+		return nil, status.Error(codes.Unauthenticated, "a key or token must be one word of ASCII characters")
+	}
+	return map[string]string{"authorization": "Bearer " + token}, nil
+}
+
+// RequireTransportSecurity implements credentials.PerRPCCredentials. checkPrivate decides instead of gRPC.
+func (bearer) RequireTransportSecurity() bool { return false }

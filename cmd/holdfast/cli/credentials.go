@@ -1,0 +1,58 @@
+package cli
+
+import (
+	"context"
+	"crypto/tls"
+	"os"
+	"strings"
+
+	"github.com/spf13/pflag"
+
+	"github.com/holdfastdb/holdfast/client"
+)
+
+// credentials has the flags that secure the connection to a cluster. The key itself is not a flag, because other users
+// of a machine can read command lines.
+type credentials struct {
+	flags          *pflag.FlagSet
+	keyFile        string
+	files          client.TLSFiles
+	tls, plaintext bool
+}
+
+func (c *credentials) addFlags(to *pflag.FlagSet) {
+	f := pflag.NewFlagSet("", pflag.ContinueOnError)
+	f.StringVar(&c.keyFile, "api-key-file", "", "file with an API key or a JWT, or set $HOLDFAST_API_KEY")
+	f.BoolVar(&c.tls, "tls", false, "connect with TLS and trust the CAs of the system")
+	f.StringVar(&c.files.CA, "tls-ca", "", "connect with TLS and trust the CAs in this file, or set $HOLDFAST_TLS_CA")
+	f.StringVar(&c.files.Cert, "tls-cert", "", "file with a client certificate")
+	f.StringVar(&c.files.Key, "tls-key", "", "file with the key of the client certificate")
+	f.BoolVar(&c.plaintext, "allow-plaintext-key", false, "send the API key to other machines even without TLS")
+	c.flags = f
+	to.AddFlagSet(f)
+}
+
+// config returns the settings of the flags and the environment.
+func (c *credentials) config(ctx context.Context) (cfg client.Config, err error) {
+	if c.flags != nil {
+		c.flags.VisitAll(func(f *pflag.Flag) {
+			name := "HOLDFAST_" + strings.ToUpper(strings.ReplaceAll(f.Name, "-", "_"))
+			if v := os.Getenv(name); v != "" && !f.Changed && f.Value.Set(v) != nil {
+				err = UsageErrorf("$%s: use true or false", name)
+			}
+		})
+	}
+	cfg = client.Config{TLSFiles: c.files, AllowPlaintextKey: c.plaintext}
+	if c.tls {
+		cfg.TLS = &tls.Config{MinVersion: tls.VersionTLS13}
+	}
+	if c.keyFile == "" {
+		cfg.APIKey = os.Getenv("HOLDFAST_API_KEY")
+		return cfg, err
+	}
+	cfg.Token = client.TokenFile(c.keyFile)
+	if _, err := cfg.Token(ctx); err != nil {
+		return cfg, UsageErrorf("--api-key-file: %w", err)
+	}
+	return cfg, err
+}
