@@ -9,6 +9,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/frames"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -24,7 +25,7 @@ var clusterServices = []protoreflect.FullName{"holdfast.v1.Cluster", "holdfast.v
 // clusterType returns the operations of clusterServices. Each operation in a frame has an access level of its own.
 func clusterType(n Node, f *frames.Server) *serve.Type {
 	s := &cluster{n}
-	return &serve.Type{Services: clusterServices, Open: func(serve.Env) (*serve.Service, error) {
+	return &serve.Type{Area: access.Cluster, Services: clusterServices, Open: func(serve.Env) (*serve.Service, error) {
 		return &serve.Service{Ops: []serve.Op{
 			serve.Handled("Status", 0, serve.Read, s.Status),
 			serve.Handled("Health", 0, serve.Read, s.Health),
@@ -35,8 +36,8 @@ func clusterType(n Node, f *frames.Server) *serve.Type {
 			serve.Handled("RemoveNode", 0, serve.Admin, s.RemoveNode),
 			serve.Handled("Configure", 0, serve.Admin, s.Configure),
 			serve.Handled("TransferLeader", 0, serve.Admin, s.TransferLeader),
-			serve.Handled("ClusterMap", 0, serve.Read, s.ClusterMap),
-			serve.Stream("Frames", serve.Read, f.Frames),
+			serve.Handled("ClusterMap", 0, serve.Read, s.ClusterMap).ForAnyCaller(),
+			serve.Stream("Frames", serve.Read, f.Frames).ForAnyCaller(),
 		}}, nil
 	}}
 }

@@ -3,6 +3,7 @@ package rpc
 import (
 	"net/http"
 
+	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -11,22 +12,25 @@ import (
 func (s *Server) front() http.Handler {
 	mux := http.NewServeMux()
 	s.segments.handle(mux, "GET /healthz", func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte("ok\n")) })
-	s.segments.handle(mux, "GET /readyz", func(w http.ResponseWriter, _ *http.Request) {
+	s.segments.handle(mux, "GET /readyz", func(w http.ResponseWriter, r *http.Request) {
 		if err := s.ready(); err != nil {
+			if r, _ := s.identifyRequest(r); !access.From(r.Context()).MayAll(access.Read, access.Cluster, "") {
+				err = errStarting
+			}
 			http.Error(w, err.Error(), http.StatusServiceUnavailable)
 			return
 		}
 		_, _ = w.Write([]byte("ok\n"))
 	})
-	s.segments.handle(mux, "GET /metrics", s.options.Metrics.Handler().ServeHTTP)
-	mux.Handle("/", busyHTTP(func(w http.ResponseWriter, r *http.Request) {
+	s.segments.handle(mux, "GET /metrics", s.identified(needs(access.Read, s.options.Metrics.Handler())))
+	mux.Handle("/", s.identified(busyHTTP(func(w http.ResponseWriter, r *http.Request) {
 		open := s.open.Load()
 		if open == nil {
 			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(s.notReady()))
 			return
 		}
 		open.rest.ServeHTTP(w, r)
-	}))
+	})))
 	names := newHosts(s.options.Hosts)
 	guarded := names.only(s.withProtocol(sameOrigin(mux)))
 	return s.withSite(names, s.options.Metrics.counted(notStored(http.MaxBytesHandler(guarded, maxRequest))))

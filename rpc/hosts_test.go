@@ -84,7 +84,7 @@ func TestPagesOfOtherOriginsCannotStartProfiles(t *testing.T) {
 			q := httptest.NewRequest(http.MethodGet, path, nil)
 			q.Header.Set("Sec-Fetch-Site", site)
 			w := httptest.NewRecorder()
-			rest.ServeHTTP(w, q)
+			New(Options{Metrics: NewMetrics()}).identified(rest).ServeHTTP(w, q)
 			if w.Code != code {
 				t.Errorf("%s with Sec-Fetch-Site %q: got %d, want %d", path, site, w.Code, code)
 			}

@@ -68,7 +68,14 @@ func decodeRequest(decode func(any) error, q codec.Target) error {
 
 // unary handles a unary call.
 func (s *Server) unary(ctx context.Context, method string, decode func(any) error, next grpc.UnaryServerInterceptor) (any, error) {
+	ctx, err := s.identifyCall(ctx)
+	if err != nil {
+		return nil, err
+	}
 	t, err := s.table()
+	if err == nil {
+		err = t.Admit(ctx, method)
+	}
 	if err != nil {
 		return nil, err
 	}

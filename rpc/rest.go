@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/protojson"
 
+	"github.com/holdfastdb/holdfast/rpc/access"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/limitheader"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -38,7 +39,7 @@ func (s *Server) newREST(table *serve.Table) (http.Handler, error) {
 		}}}}),
 		runtime.WithErrorHandler(writeProblem),
 		runtime.WithRoutingErrorHandler(known.notFound),
-		runtime.WithMiddlewares(known.exact),
+		runtime.WithMiddlewares(known.admit(table), known.exact),
 		runtime.WithDisablePathLengthFallback(), // otherwise, a POST of a form would be treated as a GET
 		runtime.WithIncomingHeaderMatcher(func(name string) (string, bool) {
 			switch lower := strings.ToLower(name); lower {
@@ -65,10 +66,8 @@ func (s *Server) newREST(table *serve.Table) (http.Handler, error) {
 	large := &bodies{}
 	mux := http.NewServeMux()
 	mux.Handle("/", boundedHTTP(large.bounded(forGateway(gateway))))
-	for _, service := range table.Services() {
-		for pattern, handle := range service.HTTP {
-			s.segments.handle(mux, pattern, boundedHTTP(large.bounded(problems(handle))).ServeHTTP)
-		}
+	for pattern, handle := range table.Handlers() {
+		s.segments.handle(mux, pattern, boundedHTTP(large.bounded(problems(handle))).ServeHTTP)
 	}
 	s.segments.handle(mux, "GET /openapi.json", func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("Content-Type", "application/json")
@@ -81,7 +80,7 @@ func (s *Server) newREST(table *serve.Table) (http.Handler, error) {
 	} {
 		s.segments.add(pattern) // other nodes may serve profiles even if this one does not
 		if s.options.Profiles {
-			mux.Handle(pattern, ownPagesOnly(handle))
+			mux.Handle(pattern, needs(access.Admin, ownPagesOnly(handle)))
 		}
 	}
 	return mux, nil
@@ -160,6 +159,9 @@ func writeProblem(_ context.Context, _ *runtime.ServeMux, _ runtime.Marshaler, w
 	}
 	if s.Code() == codes.Unimplemented { // the path exists, but not with this method
 		p.Status = http.StatusMethodNotAllowed
+	}
+	if p.Reason == serve.Unauthenticated.Reason {
+		challenge(w, r)
 	}
 	p.Type = "urn:holdfast:error:" + strings.ToLower(strings.ReplaceAll(p.Reason, "_", "-"))
 	p.Title = http.StatusText(p.Status)

@@ -21,8 +21,9 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// route describes the query parameters of a REST call.
+// route describes a REST call.
 type route struct {
+	method string   // full gRPC name
 	query  []string // names of the parameters
 	status bool     // whether http_status is allowed, which asks for status 429 for denied requests
 }
@@ -77,6 +78,7 @@ func (t routeTable) bind(m protoreflect.MethodDescriptor, rule *annotations.Http
 	}
 	path := cmp.Or(rule.GetGet(), rule.GetDelete(), rule.GetPost(), rule.GetPut(), rule.GetPatch())
 	r := route{status: m.Output() == (&pb.CheckResponse{}).ProtoReflect().Descriptor()}
+	r.method = "/" + string(m.Parent().FullName()) + "/" + string(m.Name())
 	for i := range m.Input().Fields().Len() {
 		f := m.Input().Fields().Get(i)
 		scope := slices.Contains(scopes, f.TextName()) && f.Kind() == protoreflect.StringKind && !f.IsList()
@@ -135,6 +137,20 @@ func forGateway(next http.Handler) http.Handler {
 		marked.URL = &at
 		next.ServeHTTP(w, &marked)
 	})
+}
+
+// admit refuses callers without the role of an operation before their body is read.
+func (t routeTable) admit(table *serve.Table) runtime.Middleware {
+	return func(next runtime.HandlerFunc) runtime.HandlerFunc {
+		return func(w http.ResponseWriter, r *http.Request, path map[string]string) {
+			pattern, _ := runtime.HTTPPattern(r.Context())
+			if err := table.Admit(r.Context(), t[r.Method+" "+pattern.String()].method); err != nil {
+				writeProblem(r.Context(), nil, nil, w, r, err)
+				return
+			}
+			next(w, r, path)
+		}
+	}
 }
 
 // exact refuses requests with parts that would be ignored: unknown query parameters, fields in the body that contradict

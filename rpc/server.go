@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/reflection"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
+	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/codec"
 	"github.com/holdfastdb/holdfast/rpc/frames"
 	"github.com/holdfastdb/holdfast/rpc/seal"
@@ -25,6 +26,7 @@ type Options struct {
 	// Types are the data types to serve.
 	Types   []serve.Type
 	Metrics *Metrics
+	Auth    Auth
 	// Creds secures gRPC; nil means plain text.
 	Creds credentials.TransportCredentials
 	// Keys encrypts session data. If it is nil, session data is stored unencrypted.
@@ -57,6 +59,8 @@ type Server struct {
 	EndHTTPStreams func()
 	httpStreams    context.Context
 	closing        chan struct{} // closed when streams must end
+
+	local, anonymous *access.Principal
 }
 
 // services has the services of an open node.
@@ -67,6 +71,8 @@ type services struct {
 	protocol http.Handler
 	table    *serve.Table
 	frames   *frames.Server
+
+	authenticate access.Authenticate
 }
 
 // maxRequest is the maximum size of a request in bytes, over HTTP and gRPC.
@@ -79,6 +85,7 @@ const idleTime = 5 * time.Minute
 func New(o Options) *Server {
 	s := &Server{options: o, segments: make(segments), opened: make(chan struct{}), closing: make(chan struct{})}
 	s.httpStreams, s.EndHTTPStreams = context.WithCancel(context.Background())
+	s.local, s.anonymous = access.Unrestricted(access.LocalName), &access.Principal{Name: access.AnonymousName, Grants: o.Auth.Anonymous}
 	s.Starting("it is opening its data directory")
 	options := []grpc.ServerOption{
 		grpc.MaxRecvMsgSize(maxRequest), grpc.ForceServerCodecV2(codec.GRPC{}),
@@ -89,7 +96,7 @@ func New(o Options) *Server {
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: 30 * time.Second, Timeout: 10 * time.Second, MaxConnectionIdle: idleTime}),
 		grpc.ConnectionTimeout(HandshakeTimeout),
 		grpc.ChainUnaryInterceptor(o.Metrics.unary, busyUnary, bounded),
-		grpc.ChainStreamInterceptor(BusyStream, decodeStream),
+		grpc.ChainStreamInterceptor(s.identifyStream, BusyStream, decodeStream),
 		grpc.WaitForHandlers(true), // so that the state is not closed while handlers still read it
 	}
 	if o.Creds != nil {
@@ -132,6 +139,9 @@ func (s *Server) Open(n Node) error {
 	o.Metrics.registry.MustRegister(newShardCollector(n), newClusterCollector(n))
 	for _, service := range table.Services() {
 		o.Metrics.registry.MustRegister(service.Metrics...)
+		if service.Authenticate != nil {
+			open.authenticate = service.Authenticate
+		}
 		if service.Site != nil {
 			open.site = service.Site
 		}

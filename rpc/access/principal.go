@@ -20,6 +20,19 @@ type Principal struct {
 	Valid func() bool
 }
 
+// The names of principals without a credential.
+const (
+	LocalName     = "local"     // on a listener that needs none
+	AnonymousName = "anonymous" // on a listener that needs one
+	NodeName      = "node"      // the node itself
+)
+
+// KeyPrefix is the beginning of all API keys.
+const KeyPrefix = "hfk_"
+
+// HasCredential reports whether p has presented a credential.
+func (p *Principal) HasCredential() bool { return p != nil && strings.Contains(p.Name, ":") }
+
 // Unrestricted returns a principal that may do everything: the node itself, or a caller who needs no credential.
 func Unrestricted(name string) *Principal {
 	return &Principal{Name: name, Grants: []Grant{{Admin, Everything, "*"}}}

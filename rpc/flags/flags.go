@@ -3,7 +3,6 @@ package flags
 
 import (
 	"context"
-	"net/http"
 	"slices"
 
 	"google.golang.org/grpc"
@@ -11,6 +10,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm/flags"
 	state "github.com/holdfastdb/holdfast/fsm/flags/usage"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/flags/eval"
 	"github.com/holdfastdb/holdfast/rpc/flags/experiments"
 	"github.com/holdfastdb/holdfast/rpc/flags/flagd"
@@ -26,6 +26,7 @@ import (
 
 // Type declares the data type.
 var Type = serve.Type{
+	Area:    access.Flags,
 	State:   state.Type(),
 	Catalog: flags.Definitions(),
 	Services: []protoreflect.FullName{
@@ -61,9 +62,8 @@ func open(env serve.Env) (*serve.Service, error) {
 	}
 	served := usage.Open(env.Node, s)
 	return &serve.Service{
-		Ops:      slices.Concat(definitionOps(s), served.Ops(), trials.Ops(), webhooks.Ops(), flagd.Ops(env, s, served.Count)),
+		Ops:      slices.Concat(definitionOps(s), served.Ops(), trials.Ops(), webhooks.Ops(), guard.New(s).Ops(), flagd.Ops(env, s, served.Count)),
 		Protocol: ofrep.New(env.Node, s, served.Count),
-		HTTP:     map[string]func(http.ResponseWriter, *http.Request) error{guard.Pattern: guard.New(s).Serve},
 		Metrics:  s.Metrics(),
 		Leave:    served.Leave,
 		Close: func() {

@@ -41,7 +41,7 @@ func TestReadingStopsWhenAStreamUsesTooMuchMemory(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		s := newSDK(ctx, 0)
 		service := newServer(t, &leader{})
-		x := newStream(ctx, service)
+		x := newStream(local(ctx), service)
 		go x.read(s) // no writer
 		q := asking(200)
 		q.Query, q.Seq = false, 1 // commands, which are never answered

@@ -18,7 +18,7 @@ import (
 func TestFramesAreCountedByDataType(t *testing.T) {
 	node := &leader{now: 1}
 	s := newServer(t, node)
-	x := newStream(t.Context(), s)
+	x := newStream(local(t.Context()), s)
 	x.frame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(
 		&pb.Op{Type: toyType, Method: toyWait}, &pb.Op{Type: toyType, Method: toyWait}, &pb.Op{Type: toyType, Method: 9}, &pb.Op{Type: 77, Method: toyWait},
 	)})

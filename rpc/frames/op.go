@@ -3,6 +3,7 @@ package frames
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"sync"
 
@@ -43,18 +44,22 @@ func (x *stream) prepare(w *work, i int, packed []byte, q *pb.PackedFrame) (call
 		o.err = serve.Invalidf("no data type %d", in.Type)
 		return fsm.Noop()
 	}
+	if o.err = o.of.Authorize(x.caller, in.Method, in.Request); o.err != nil {
+		return fsm.Noop()
+	}
 	o.batch = w.batchOf(o.of)
-	if call, o.err = o.batch.Prepare(i, in.Method, in.Request, serve.Who{Frame: q, Index: i}); o.err != nil {
+	if call, o.err = o.batch.Prepare(i, in.Method, in.Request, serve.Who{Frame: q, Index: i, Principal: x.caller}); o.err != nil {
 		return fsm.Noop()
 	}
 	return call
 }
 
 // finish adds the results to the reply and returns the operations that must still be completed by carry.
-func (w *work) finish(r *reply, done func(i int) serve.Done) (elsewhere []int) {
+func (w *work) finish(ctx context.Context, r *reply, done func(i int) serve.Done) (elsewhere []int) {
 	for i := range w.ops {
 		o, d := &w.ops[i], done(i)
 		if o.err != nil {
+			o.err = o.failure(ctx, d, o.err)
 			fail(r.Results[i], o.refused(d))
 			continue
 		}
@@ -66,7 +71,7 @@ func (w *work) finish(r *reply, done func(i int) serve.Done) (elsewhere []int) {
 			o.done = d
 			elsewhere = append(elsewhere, i)
 		case err != nil:
-			fail(r.Results[i], err)
+			fail(r.Results[i], o.failure(ctx, d, err))
 		default:
 			r.buf = buf
 			r.Results[i].Response = buf[begin:len(buf):len(buf)]
@@ -78,10 +83,23 @@ func (w *work) finish(r *reply, done func(i int) serve.Done) (elsewhere []int) {
 // refused returns the error of an operation that was refused before it was proposed. If the frame is a retry, the
 // operation may have been accepted and executed the first time.
 func (o *op) refused(d serve.Done) error {
-	if d.Code != fsm.Skipped {
+	if d.Code != fsm.Skipped && !errors.Is(o.err, fsm.ErrOutcomeUnknown) {
 		return fmt.Errorf("%w: it was accepted at the first attempt but is refused now: %s", fsm.ErrOutcomeUnknown, o.err.Error())
 	}
 	return o.err
+}
+
+// failure reports a denial, and returns the error for the client. The first attempt of a frame may have had more grants,
+// and its result does not show what was then executed in other shards.
+func (o *op) failure(ctx context.Context, d serve.Done, err error) error {
+	if !serve.IsDenial(err) {
+		return err
+	}
+	o.of.Denied(ctx, o.method, err)
+	if d.Replayed {
+		return fmt.Errorf("%w: the retry was denied: %s", fsm.ErrOutcomeUnknown, err.Error())
+	}
+	return err
 }
 
 // carry completes operations that take time or need other shards, several at a time, and adds their results.
@@ -93,7 +111,7 @@ func (w *work) carry(ctx context.Context, which []int, results []*pb.OpResult) {
 		running.Go(func() {
 			defer func() { <-slots }()
 			m, err := w.ops[i].batch.Complete(ctx, i, w.ops[i].done)
-			respond(results[i], m, err)
+			respond(results[i], m, w.ops[i].failure(ctx, w.ops[i].done, err))
 		})
 	}
 	running.Wait()

@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/storage/plant"
@@ -57,14 +58,15 @@ const (
 
 // stream is the stream of an SDK.
 type stream struct {
-	s     *Server
-	ctx   context.Context
-	room  chan struct{} // one slot for each frame whose answer was not sent yet
-	work  sync.WaitGroup
-	mu    sync.Mutex
-	queue []*reply
-	ended bool
-	wake  chan struct{}
+	s      *Server
+	ctx    context.Context
+	caller *access.Principal
+	room   chan struct{} // one slot for each frame whose answer was not sent yet
+	work   sync.WaitGroup
+	mu     sync.Mutex
+	queue  []*reply
+	ended  bool
+	wake   chan struct{}
 
 	memory atomic.Int64  // memory for its frames, in bytes
 	freed  chan struct{} // signals that memory has decreased
@@ -74,7 +76,8 @@ type stream struct {
 
 func newStream(ctx context.Context, s *Server) *stream {
 	return &stream{
-		s: s, ctx: ctx, room: make(chan struct{}, maxFrames), wake: make(chan struct{}, 1), freed: make(chan struct{}, 1),
+		s: s, ctx: ctx, caller: access.From(ctx),
+		room: make(chan struct{}, maxFrames), wake: make(chan struct{}, 1), freed: make(chan struct{}, 1),
 	}
 }
 
@@ -239,7 +242,7 @@ func (x *stream) frame(q *pb.PackedFrame) {
 	}
 	w := s.begin(len(q.Ops))
 	f := &w.frame
-	f.Client, f.Seq, f.AckUpTo, f.Deadline = [16]byte(q.Client), q.Seq, q.AckUpTo, fsm.Time(q.DeadlineMs)
+	f.Client, f.Seq, f.AckUpTo, f.Deadline = clientOf(q), q.Seq, q.AckUpTo, fsm.Time(q.DeadlineMs)
 	for i, packed := range q.Ops {
 		f.Calls[i] = x.prepare(w, i, packed, q)
 	}
@@ -253,6 +256,16 @@ func (x *stream) frame(q *pb.PackedFrame) {
 	if err != nil {
 		x.failed(q, err)
 	}
+}
+
+// clientOf returns the id under which the shard remembers a frame. SDKs choose random ids, which others cannot guess. The
+// ids for idempotency keys can be computed, so frames must not reach them.
+func clientOf(q *pb.PackedFrame) [16]byte {
+	id := [16]byte(q.Client)
+	if id == fsm.OneShot(id) {
+		id[0] = ^id[0]
+	}
+	return id
 }
 
 // tooLarge reports whether a frame is larger than SDKs send. It would block its shard for too long.
@@ -338,7 +351,7 @@ func (x *stream) executed(q *pb.PackedFrame, w *work, out fsm.FrameOutcome, err 
 	}
 	r := x.s.replyOf(len(w.ops), resultBytes)
 	r.Id, r.Index, r.ShardTimeMs, r.DeadlineMs = q.Id, out.Index, int64(out.Time), q.DeadlineMs
-	elsewhere := w.finish(r, func(i int) serve.Done {
+	elsewhere := w.finish(x.ctx, r, func(i int) serve.Done {
 		return serve.Done{Result: out.Results[i], At: out.Time, Replayed: out.Replayed}
 	})
 	if len(elsewhere) == 0 {
@@ -387,7 +400,7 @@ func (x *stream) query(q *pb.PackedFrame, w *work, replica serve.Replica, begin 
 	}
 	r := x.s.replyOf(len(w.ops), answerBytes)
 	r.Id, r.Index, r.ShardTimeMs = q.Id, applied.Index, int64(applied.Time)
-	elsewhere := w.finish(r, func(i int) serve.Done {
+	elsewhere := w.finish(x.ctx, r, func(i int) serve.Done {
 		d := serve.Done{Result: fsm.Result{Code: fsm.Skipped}, At: applied.Time}
 		if w.frame.Calls[i].Type != 0 {
 			d.Result, results = results[0], results[1:]

@@ -31,7 +31,7 @@ type sdk struct {
 var clientID = []byte("0123456789abcdef")
 
 func newSDK(ctx context.Context, room int) *sdk {
-	return &sdk{ctx: ctx, frames: make(chan *pb.PackedFrame), answers: make(chan *pb.FrameResponse, room)}
+	return &sdk{ctx: local(ctx), frames: make(chan *pb.PackedFrame), answers: make(chan *pb.FrameResponse, room)}
 }
 
 func (s *sdk) Context() context.Context { return s.ctx }
@@ -172,7 +172,7 @@ func TestDeadlineMayComeFromAClockThatIsAhead(t *testing.T) {
 		now - 1: true, now + fsm.MaxDeadline: true, now + fsm.MaxDeadline + 2000: true, now + 2*fsm.MaxDeadline: false,
 	} {
 		node := &leader{now: now}
-		x := newStream(t.Context(), newServer(t, node))
+		x := newStream(local(t.Context()), newServer(t, node))
 		x.frame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, DeadlineMs: deadline, Ops: packed(&pb.Op{})})
 		if (len(node.frames) == 1) != accepted || (len(x.queue) == 0) != accepted {
 			t.Errorf("deadline in %d ms: %d frames were proposed, answers %v", deadline-now, len(node.frames), x.queue)
@@ -182,7 +182,7 @@ func TestDeadlineMayComeFromAClockThatIsAhead(t *testing.T) {
 
 // Streams last for days, so they must not keep the memory of frames.
 func TestStreamDoesNotKeepTheMemoryOfFrames(t *testing.T) {
-	x := newStream(t.Context(), newServer(t, &leader{now: 1}))
+	x := newStream(local(t.Context()), newServer(t, &leader{now: 1}))
 	x.frame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(&pb.Op{Type: toyType, Method: toyWait, Request: []byte("text")})})
 	if len(x.queue) != 0 || x.in.Request != nil {
 		t.Errorf("answers %v; the stream still refers to %v", x.queue, &x.in)
@@ -192,7 +192,7 @@ func TestStreamDoesNotKeepTheMemoryOfFrames(t *testing.T) {
 // An operation that cannot be decoded must not affect the others in its frame.
 func TestMalformedOperationDoesNotAffectOthers(t *testing.T) {
 	node := &leader{now: 1}
-	x := newStream(t.Context(), newServer(t, node))
+	x := newStream(local(t.Context()), newServer(t, node))
 	ops := append(packed(&pb.Op{Type: 77}), []byte{0xff})
 	q := &pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: ops}
 	x.frame(q)
@@ -211,7 +211,7 @@ func TestMalformedOperationDoesNotAffectOthers(t *testing.T) {
 // The fingerprint lets a shard notice that a frame number is reused for other operations.
 func TestFingerprintDependsOnTheOperations(t *testing.T) {
 	node := &leader{now: 1}
-	x := newStream(t.Context(), newServer(t, node))
+	x := newStream(local(t.Context()), newServer(t, node))
 	wait, other := &pb.Op{Type: toyType, Method: toyWait}, &pb.Op{Type: toyType, Method: toyWait, Request: []byte("\x0a\x01a")}
 	seen := make(map[uint64]bool)
 	for _, ops := range [][]*pb.Op{{wait}, {other}, {wait, other}, {other, wait}, {wait, wait}} {
@@ -229,7 +229,7 @@ func TestFingerprintDependsOnTheOperations(t *testing.T) {
 func TestStoredResultsOfAnotherFrameAreNotReturned(t *testing.T) {
 	for _, results := range []int{0, 1, 3} {
 		node := &leader{now: 1}
-		x := newStream(t.Context(), newServer(t, node))
+		x := newStream(local(t.Context()), newServer(t, node))
 		x.frame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(&pb.Op{}, &pb.Op{})})
 		node.done(fsm.FrameOutcome{Replayed: true, Results: make([]fsm.Result, results)}, nil)
 		if len(x.queue) != 1 || x.queue[0].Error.GetReason() != pb.FrameError_REASON_INVALID {
@@ -241,7 +241,7 @@ func TestStoredResultsOfAnotherFrameAreNotReturned(t *testing.T) {
 func TestTooLargeFrameIsRefused(t *testing.T) {
 	for size, accepted := range map[int]bool{fsm.MaxFrameBytes - 100: true, fsm.MaxFrameBytes: false} {
 		node := &leader{now: 1}
-		x := newStream(t.Context(), newServer(t, node))
+		x := newStream(local(t.Context()), newServer(t, node))
 		x.frame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(&pb.Op{Request: make([]byte, size/2)}, &pb.Op{Request: make([]byte, size/2)})})
 		if (len(node.frames) == 1) != accepted {
 			t.Errorf("%d bytes: %d frames were proposed, answers %v", size, len(node.frames), x.queue)
@@ -253,7 +253,7 @@ func TestTooLargeFrameIsRefused(t *testing.T) {
 func TestCommandsWithoutAClientIDAreRefused(t *testing.T) {
 	for id, accepted := range map[string]bool{string(clientID): true, string(make([]byte, 16)): false, "short": false} {
 		node := &leader{now: 1}
-		x := newStream(t.Context(), newServer(t, node))
+		x := newStream(local(t.Context()), newServer(t, node))
 		x.frame(&pb.PackedFrame{Client: []byte(id), Shard: 1, Seq: 1, Ops: packed(&pb.Op{})})
 		if (len(node.frames) == 1) != accepted {
 			t.Errorf("client %q: %d frames were proposed, answers %v", id, len(node.frames), x.queue)
@@ -264,7 +264,7 @@ func TestCommandsWithoutAClientIDAreRefused(t *testing.T) {
 // Frames that a busy shard would refuse are refused before any work is done for them. They can be retried.
 func TestFramesForABusyShardAreRefusedEarly(t *testing.T) {
 	node := &leader{now: 1, busy: true}
-	x := newStream(t.Context(), newServer(t, node))
+	x := newStream(local(t.Context()), newServer(t, node))
 	x.frame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(&pb.Op{})})
 	if len(node.frames) != 0 || len(x.queue) != 1 || x.queue[0].Error.GetReason() != pb.FrameError_REASON_OVERLOADED || x.queue[0].Error.RetryAfterMs == 0 {
 		t.Errorf("%d frames were proposed, answers %v; want OVERLOADED", len(node.frames), x.queue)
@@ -274,7 +274,7 @@ func TestFramesForABusyShardAreRefusedEarly(t *testing.T) {
 func TestQueriesEndAfterTheirTimeout(t *testing.T) {
 	for ms, want := range map[uint32]time.Duration{0: serve.RequestTimeout, 300: 300 * time.Millisecond, 60_000: serve.RequestTimeout} {
 		synctest.Test(t, func(t *testing.T) {
-			x := newStream(t.Context(), newServer(t, &leader{}))
+			x := newStream(local(t.Context()), newServer(t, &leader{}))
 			begin := time.Now()
 			x.frame(&pb.PackedFrame{
 				Client: make([]byte, 16), Shard: 1, Query: true, TimeoutMs: ms,

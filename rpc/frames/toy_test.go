@@ -8,6 +8,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -20,7 +21,7 @@ const (
 )
 
 func toy() serve.Type {
-	return serve.Type{State: fsm.Type{ID: toyType, Name: "toy"}, Open: func(serve.Env) (*serve.Service, error) {
+	return serve.Type{Area: access.Limits, State: fsm.Type{ID: toyType, Name: "toy"}, Open: func(serve.Env) (*serve.Service, error) {
 		return &serve.Service{Ops: []serve.Op{
 			serve.Planned("Wait", toyWait, serve.Write, func(*pb.CheckRequest, serve.Who) (serve.Step, error) {
 				return serve.Step{Shard: 1, Call: fsm.Call{Op: toyWait}}, nil
@@ -42,4 +43,8 @@ func newServer(t *testing.T, n serve.Node) *Server {
 		t.Fatal(err)
 	}
 	return New(n, table, NewMetrics([]float64{1}), make(chan struct{}))
+}
+
+func local(ctx context.Context) context.Context {
+	return access.With(ctx, access.Unrestricted(access.LocalName))
 }

@@ -6,7 +6,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net/http"
 	"sync"
 	"time"
 
@@ -16,6 +15,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/limits"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/limits/envoyrls"
 	"github.com/holdfastdb/holdfast/rpc/limits/policy"
@@ -25,6 +25,7 @@ import (
 
 // Type is the data type of rate limits.
 var Type = serve.Type{
+	Area:     access.Limits,
 	State:    limits.Type(),
 	Services: []protoreflect.FullName{"holdfast.v1.Limits", "holdfast.v1.Policies", "envoy.service.ratelimit.v3.RateLimitService"},
 	REST:     []serve.Gateway{serve.REST(pb.RegisterLimitsHandlerClient, pb.NewLimitsClient), serve.REST(pb.RegisterPoliciesHandlerClient, pb.NewPoliciesClient)},
@@ -82,6 +83,7 @@ func open(env serve.Env) (*serve.Service, error) {
 			serve.Planned("Status", methodStatus, serve.Read, l.status),
 			serve.Handled("Top", 0, serve.Read, l.Top),
 			envoyCheck,
+			serve.HTTP("POST /json", serve.Write, envoyJSON(env.Table)).Filtered(),
 
 			serve.Handled("CreatePolicy", 0, serve.Admin, p.CreatePolicy),
 			serve.Handled("GetPolicy", 0, serve.Read, p.GetPolicy),
@@ -99,7 +101,6 @@ func open(env serve.Env) (*serve.Service, error) {
 		},
 		Batch:   l.batch,
 		Metrics: []prometheus.Collector{l.decisions.total, l.rules.total},
-		HTTP:    map[string]func(http.ResponseWriter, *http.Request) error{"POST /json": envoyJSON(envoy)},
 		Leave:   l.leases.close,
 		Close: func() {
 			envoy.Close()

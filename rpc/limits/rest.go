@@ -12,7 +12,6 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/limitheader"
-	"github.com/holdfastdb/holdfast/rpc/limits/envoyrls"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -54,7 +53,7 @@ func duration(seconds float64) time.Duration { return time.Duration(seconds * fl
 
 // envoyJSON returns the HTTP handler for Envoy's rate limit service. As in the reference service, the status is 429 if
 // the request is over the limit.
-func envoyJSON(envoy *envoyrls.Service) func(http.ResponseWriter, *http.Request) error {
+func envoyJSON(table *serve.Table) serve.Handler {
 	return func(w http.ResponseWriter, r *http.Request) error {
 		var q rls.RateLimitRequest
 		body, err := io.ReadAll(r.Body)
@@ -64,7 +63,7 @@ func envoyJSON(envoy *envoyrls.Service) func(http.ResponseWriter, *http.Request)
 		if err != nil {
 			return serve.Invalidf("malformed request: %v", err)
 		}
-		answer, err := envoy.ShouldRateLimit(r.Context(), &q)
+		answer, err := table.Call(r.Context(), rls.RateLimitService_ShouldRateLimit_FullMethodName, &q)
 		if err != nil {
 			return err
 		}
@@ -73,7 +72,7 @@ func envoyJSON(envoy *envoyrls.Service) func(http.ResponseWriter, *http.Request)
 			return err
 		}
 		w.Header().Set("Content-Type", "application/json")
-		if answer.OverallCode == rls.RateLimitResponse_OVER_LIMIT {
+		if answer.(*rls.RateLimitResponse).OverallCode == rls.RateLimitResponse_OVER_LIMIT {
 			w.WriteHeader(http.StatusTooManyRequests)
 		}
 		_, _ = w.Write(text)

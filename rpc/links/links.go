@@ -15,6 +15,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/links"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/links/clicks"
 	"github.com/holdfastdb/holdfast/rpc/links/domains"
 	"github.com/holdfastdb/holdfast/rpc/links/password"
@@ -28,6 +29,7 @@ import (
 
 // Type is the data type of short links.
 var Type = serve.Type{
+	Area:     access.Links,
 	State:    links.Type(),
 	Services: []protoreflect.FullName{"holdfast.links.v1.Links", "holdfast.links.v1.Domains", "holdfast.links.v1.Statistics"},
 	REST: []serve.Gateway{

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/holdfastdb/holdfast/fsm/queues"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/queues"
 	"github.com/holdfastdb/holdfast/rpc/queues/leader"
@@ -22,6 +23,7 @@ import (
 
 // Type declares the data type.
 var Type = serve.Type{
+	Area:  access.Queues,
 	State: queues.Type(),
 	Services: []protoreflect.FullName{
 		"holdfast.queues.v1.Tasks",

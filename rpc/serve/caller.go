@@ -2,6 +2,7 @@ package serve
 
 import (
 	"context"
+	"crypto/sha256"
 	"encoding/binary"
 	"fmt"
 	"math/rand/v2"
@@ -12,6 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/codec"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 )
@@ -76,13 +78,29 @@ func (id CallID) deadline(usual fsm.Time) fsm.Time {
 type Who struct {
 	Frame *pb.PackedFrame // nil for plain calls
 	Index int             // index of the operation in its frame
-	Key   string          // idempotency key of a plain call, or ""
+	Key   string          // IdempotencyKey of a plain call
+
+	Principal *access.Principal
+	rule      *Rule
 }
 
-// IdempotencyKey returns the idempotency key of a request, or "".
+// WhoOf returns the Who of a plain call.
+func WhoOf(ctx context.Context) Who {
+	rule, _ := ctx.Value(ruleKey{}).(*Rule)
+	return Who{Key: IdempotencyKey(ctx), Principal: access.From(ctx), rule: rule}
+}
+
+// IdempotencyKey returns the idempotency key of a request, or "". Each principal with a credential has keys of its own.
 func IdempotencyKey(ctx context.Context) string {
-	md, _ := metadata.FromIncomingContext(ctx)
-	if keys := md.Get(HeaderIdempotency); len(keys) > 0 {
+	key := sentKey(ctx)
+	if p := access.From(ctx); key != "" && p.HasCredential() {
+		return fmt.Sprintf("\x01%x", sha256.Sum256([]byte(p.Name+"\x00"+key))) // CheckKey lets no caller send this
+	}
+	return key
+}
+
+func sentKey(ctx context.Context) string {
+	if keys := metadata.ValueFromIncomingContext(ctx, HeaderIdempotency); len(keys) > 0 {
 		return keys[0]
 	}
 	return ""
@@ -118,7 +136,7 @@ func CallerOf(ctx context.Context, n Node, q proto.Message) (Caller, error) {
 	if key == "" {
 		return Anonymous(n), nil
 	}
-	if err := CheckKey(key); err != nil {
+	if err := CheckKey(sentKey(ctx)); err != nil {
 		return Caller{}, err
 	}
 	text, err := proto.MarshalOptions{Deterministic: true}.Marshal(q)
@@ -140,7 +158,7 @@ func CallerOf(ctx context.Context, n Node, q proto.Message) (Caller, error) {
 		err = out.Err()
 	}
 	if CodeOf(err) == fsm.Conflict {
-		return Caller{}, fsm.Errorf(fsm.Conflict, "the idempotency key %q was already used for a different request", key)
+		return Caller{}, fsm.Errorf(fsm.Conflict, "the idempotency key %q was already used for a different request", sentKey(ctx))
 	}
 	if err != nil {
 		return Caller{}, fmt.Errorf("record the idempotency key: %w", err)

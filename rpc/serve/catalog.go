@@ -2,6 +2,7 @@ package serve
 
 import (
 	"context"
+	"fmt"
 	"strings"
 
 	"google.golang.org/grpc/metadata"
@@ -9,11 +10,27 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/access"
 )
 
-// Actor describes the caller for audit logs, with the name that it sends and its address.
+// Address returns the address of the caller's connection, or "". Headers have no influence on it.
+func Address(ctx context.Context) string {
+	if p, ok := peer.FromContext(ctx); ok {
+		return p.Addr.String()
+	}
+	return ""
+}
+
+// Actor describes the caller for histories, with its name and address. A caller without a credential can choose both.
 func Actor(ctx context.Context) string {
 	md, _ := metadata.FromIncomingContext(ctx)
+	if p := access.From(ctx); p.HasCredential() {
+		name := p.Name
+		if v := md.Get("holdfast-actor"); len(v) > 0 && v[0] != "" {
+			name += fmt.Sprintf(" for %q", v[0][:min(len(v[0]), 64)])
+		}
+		return strings.TrimSpace(name + " " + Address(ctx))
+	}
 	var parts []string
 	if v := md.Get("holdfast-actor"); len(v) > 0 && v[0] != "" {
 		parts = append(parts, v[0][:min(len(v[0]), 128)])

@@ -25,18 +25,20 @@ type Kind struct {
 
 // The error table. docs/errors.md documents it for users and must match.
 var (
-	Invalid        = Kind{codes.InvalidArgument, "INVALID", false}
-	NotFound       = Kind{codes.NotFound, "NOT_FOUND", false}
-	Conflict       = Kind{codes.Aborted, "CONFLICT", false}
-	LeaseLost      = Kind{codes.Aborted, "LEASE_LOST", false}
-	Duplicate      = Kind{codes.Aborted, "DUPLICATE", false}
-	Exhausted      = Kind{codes.ResourceExhausted, "EXHAUSTED", true}
-	Expired        = Kind{codes.DeadlineExceeded, "EXPIRED", true}
-	Overloaded     = Kind{codes.ResourceExhausted, "OVERLOADED", true}
-	OutcomeUnknown = Kind{codes.DeadlineExceeded, "OUTCOME_UNKNOWN", false}
-	Unavailable    = Kind{codes.Unavailable, "UNAVAILABLE", true}
-	TokenRefused   = Kind{codes.Unauthenticated, "TOKEN_REFUSED", false}
-	Internal       = Kind{codes.Internal, "INTERNAL", false}
+	Invalid          = Kind{codes.InvalidArgument, "INVALID", false}
+	NotFound         = Kind{codes.NotFound, "NOT_FOUND", false}
+	Conflict         = Kind{codes.Aborted, "CONFLICT", false}
+	LeaseLost        = Kind{codes.Aborted, "LEASE_LOST", false}
+	Duplicate        = Kind{codes.Aborted, "DUPLICATE", false}
+	Exhausted        = Kind{codes.ResourceExhausted, "EXHAUSTED", true}
+	Expired          = Kind{codes.DeadlineExceeded, "EXPIRED", true}
+	Overloaded       = Kind{codes.ResourceExhausted, "OVERLOADED", true}
+	OutcomeUnknown   = Kind{codes.DeadlineExceeded, "OUTCOME_UNKNOWN", false}
+	Unavailable      = Kind{codes.Unavailable, "UNAVAILABLE", true}
+	TokenRefused     = Kind{codes.Unauthenticated, "TOKEN_REFUSED", false}
+	Unauthenticated  = Kind{codes.Unauthenticated, "UNAUTHENTICATED", false}
+	PermissionDenied = Kind{codes.PermissionDenied, "PERMISSION_DENIED", false}
+	Internal         = Kind{codes.Internal, "INTERNAL", false}
 )
 
 var kinds = map[fsm.Code]Kind{

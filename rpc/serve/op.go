@@ -2,19 +2,22 @@ package serve
 
 import (
 	"context"
+	"net/http"
 
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/codec"
 )
 
 // FirstQuery is the lowest number of a query. Commands have lower numbers.
 const FirstQuery = 64
 
-// Op is an operation of a data type. Create it with Direct, Planned, Handled or Stream.
+// Op is an operation of a data type. Create it with Direct, Planned, Handled, Stream or HTTP. Callers need the role
+// Access for the whole area of the type, unless On, OnAll or a method of Op says otherwise.
 type Op struct {
 	// Method is the name of the method in one of the type's gRPC services. Operations that only exist in frames have a
 	// name, too.
@@ -34,6 +37,11 @@ type Op struct {
 	plan    func(proto.Message, Who) (Step, error)
 	stream  func(grpc.ServerStream) error
 	answer  func() proto.Message
+	http    Handler
+
+	area  access.Area
+	scope Scope
+	names func(request any) []string
 }
 
 // Since returns the operation with the feature level in which it was added.
@@ -153,3 +161,10 @@ func Stream[Q, R any](method string, may Access, f func(grpc.BidiStreamingServer
 		return f(&grpc.GenericServerStream[Q, R]{ServerStream: st})
 	}}
 }
+
+// Handler answers an HTTP request. Errors that it returns are sent as problem documents.
+type Handler func(http.ResponseWriter, *http.Request) error
+
+// HTTP declares an operation for requests other than REST, with a pattern of net/http. For On, its request is the
+// http.Request.
+func HTTP(pattern string, may Access, h Handler) Op { return Op{Method: pattern, Access: may, http: h} }

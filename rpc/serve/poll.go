@@ -15,12 +15,21 @@ func WithExtender(ctx context.Context, e Extender) context.Context {
 	return context.WithValue(ctx, extenderKey{}, e)
 }
 
-// LongPoll adds wait to the time that the server allows for a call. The new context still ends when the caller leaves.
-// The call no longer counts as work, so the data type must limit the number of its long polls, and end them with
-// Env.Draining.
+// LongPoll adds wait to the time that the server allows for a call. The new context still ends when the caller leaves
+// or its credential ends. The call no longer counts as work, so the data type must limit the number of its long
+// polls, and end them with Env.Draining.
 func LongPoll(ctx context.Context, wait time.Duration) (context.Context, context.CancelFunc) {
-	if extend, ok := ctx.Value(extenderKey{}).(Extender); ok {
-		return extend(ctx, wait)
+	ctx, cancel := extend(ctx, wait)
+	ctx, stop := WhileValid(ctx)
+	return ctx, func() {
+		stop()
+		cancel()
+	}
+}
+
+func extend(ctx context.Context, wait time.Duration) (context.Context, context.CancelFunc) {
+	if e, ok := ctx.Value(extenderKey{}).(Extender); ok {
+		return e(ctx, wait)
 	}
 	return context.WithTimeout(ctx, wait+RequestTimeout)
 }

@@ -5,8 +5,10 @@ import (
 	"slices"
 
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/codec"
 )
 
@@ -20,6 +22,35 @@ func (f *Operations) OpName(number uint32) string {
 		return name
 	}
 	return "unknown"
+}
+
+// Authorize returns an error if p may not execute an operation of a frame. It must be called before Batch.Prepare. It
+// decodes the request only for callers who are restricted to some names.
+func (f *Operations) Authorize(p *access.Principal, number uint32, request []byte) error {
+	o := f.ops[number]
+	if o == nil {
+		return f.noNumber(number)
+	}
+	if o.rule.allowsAll(p) {
+		return nil
+	}
+	if err := o.rule.Admit(p); err != nil || o.names == nil {
+		return err
+	}
+	q, err := o.readFramed(request)
+	if err != nil {
+		return err
+	}
+	return o.authorize(p, q)
+}
+
+// Denied reports the denial of an operation in a frame to the Hook.
+func (f *Operations) Denied(ctx context.Context, number uint32, err error) {
+	_ = f.ops[number].report(ctx, nil, err)
+}
+
+func (f *Operations) noNumber(number uint32) error {
+	return Invalidf("no method %d of data type %d", number, f.id)
 }
 
 // Begin returns a batch for this type's operations in a frame with n operations.
@@ -38,14 +69,20 @@ func (f *Operations) Begin(n int) Batch {
 // steps is the default Batch. It has one step for each operation.
 type steps struct {
 	of   *Operations
-	list []Step
+	list []framedStep
+}
+
+type framedStep struct {
+	Step
+	op      *operation
+	watched proto.Message // the request, if the hook watches the operation
 }
 
 // Prepare implements Batch.
 func (b *steps) Prepare(i int, number uint32, request []byte, w Who) (fsm.Call, error) {
 	o := b.of.ops[number]
 	if o == nil {
-		return fsm.Noop(), Invalidf("no method %d of data type %d", number, b.of.id)
+		return fsm.Noop(), b.of.noNumber(number)
 	}
 	if (number >= FirstQuery) != w.Frame.Query {
 		return fsm.Noop(), Invalidf("method %d of data type %d is in the wrong kind of frame: commands and queries need separate frames", number, b.of.id)
@@ -54,9 +91,16 @@ func (b *steps) Prepare(i int, number uint32, request []byte, w Who) (fsm.Call, 
 		return fsm.Noop(), err
 	}
 	s := &b.list[i]
+	s.op, w.rule = o, &o.rule
+	if o.watched.Load() {
+		var err error
+		if s.watched, err = o.readFramed(request); err != nil {
+			return fsm.Noop(), err
+		}
+	}
 	if o.plan == nil {
-		*s = Step{Complete: func(ctx context.Context, _ Done) (proto.Message, error) {
-			q, err := read(request, o.request())
+		s.Step = Step{Complete: func(ctx context.Context, _ Done) (proto.Message, error) {
+			q, err := o.readFramed(request)
 			if err != nil {
 				return nil, err
 			}
@@ -64,9 +108,9 @@ func (b *steps) Prepare(i int, number uint32, request []byte, w Who) (fsm.Call, 
 		}}
 		return fsm.Noop(), nil
 	}
-	q, err := read(request, o.framed())
+	q, err := o.readFramed(request)
 	if err == nil {
-		*s, err = o.plan(q, w)
+		s.Step, err = o.plan(q, w)
 	}
 	if err != nil {
 		return fsm.Noop(), err
@@ -89,7 +133,12 @@ func (b *steps) Prepare(i int, number uint32, request []byte, w Who) (fsm.Call, 
 	return call, nil
 }
 
-func read(request []byte, q proto.Message) (proto.Message, error) {
+func (o *operation) readFramed(request []byte) (proto.Message, error) {
+	empty := o.framed
+	if empty == nil {
+		empty = o.request
+	}
+	q := empty()
 	if err := codec.Unmarshal(request, q); err != nil {
 		return nil, Invalidf("malformed request: %v", err)
 	}
@@ -99,7 +148,7 @@ func read(request []byte, q proto.Message) (proto.Message, error) {
 // Finish implements Batch.
 func (b *steps) Finish(dst []byte, i int, d Done) ([]byte, bool, error) {
 	s := &b.list[i]
-	if s.later(d) {
+	if s.watched != nil || s.later(d) {
 		return dst, true, nil
 	}
 	if s.Finish == nil {
@@ -115,7 +164,26 @@ func (b *steps) Finish(dst []byte, i int, d Done) ([]byte, bool, error) {
 
 // Complete implements Batch.
 func (b *steps) Complete(ctx context.Context, i int, d Done) (proto.Message, error) {
-	return b.list[i].Complete(ctx, d)
+	s := &b.list[i]
+	ctx = WithRule(ctx, &s.op.rule)
+	if s.watched == nil {
+		return s.Complete(ctx, d)
+	}
+	c := s.op.describe(s.watched)
+	c.Executed, c.Replayed = d.Code != fsm.Skipped, d.Replayed
+	return b.of.table.hook.Around(ctx, c, func(ctx context.Context) (proto.Message, error) {
+		switch {
+		case s.later(d):
+			return s.Complete(ctx, d)
+		case s.Finish != nil:
+			return s.Finish(d)
+		case d.Err() != nil:
+			return nil, d.Err()
+		}
+		r := new(emptypb.Empty) // keeps the encoded result as unknown fields
+		r.ProtoReflect().SetUnknown(d.Body)
+		return r, nil
+	})
 }
 
 // End implements Batch.

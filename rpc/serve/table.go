@@ -1,18 +1,22 @@
 package serve
 
 import (
+	"cmp"
 	"context"
 	"fmt"
+	"net/http"
+	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"unicode"
 
-	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/reflect/protoregistry"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/codec"
 )
 
@@ -21,6 +25,8 @@ type Table struct {
 	node    Node
 	methods map[string]*operation // by full gRPC name: /package.Service/Method
 	types   map[uint32]*Operations
+	all     []*operation
+	hook    Hook
 	opened  []*Service
 	adding  sync.RWMutex // held by Add while it changes methods, which Env.API may already read
 }
@@ -28,7 +34,10 @@ type Table struct {
 // operation is an Op with its data type.
 type operation struct {
 	Op
-	of *Operations
+	of       *Operations
+	rule     Rule
+	fullName string      // in gRPC
+	watched  atomic.Bool // by the hook
 }
 
 // Operations are the operations of one data type, by their numbers in frames.
@@ -48,7 +57,7 @@ type Operations struct {
 // Open opens the services of all data types.
 func Open(env Env, types ...Type) (*Table, error) {
 	t := &Table{node: env.Node, methods: make(map[string]*operation), types: make(map[uint32]*Operations)}
-	env.API = api{Local{t}}
+	env.API, env.Table = api{Local{t, access.Unrestricted(access.NodeName)}}, t
 	for i := range types {
 		if err := t.Add(env, &types[i]); err != nil {
 			t.Close()
@@ -83,7 +92,14 @@ func (t *Table) Add(env Env, typ *Type) error {
 		if op.Access < Read || op.Access > Admin {
 			return fmt.Errorf("%s: operation %s has no Access", typ.name(), op.Method)
 		}
-		o := &operation{op, f}
+		o := &operation{Op: op, of: f, rule: Rule{cmp.Or(op.area, typ.Area), op.Access, op.scope}}
+		if o.rule.Area == "" {
+			return fmt.Errorf("%s: operation %s has no Area", typ.name(), op.Method)
+		}
+		if op.scope == Public && op.http == nil {
+			return fmt.Errorf("%s: operation %s cannot be public", typ.name(), op.Method)
+		}
+		t.all = append(t.all, o)
 		rows[op.Method] = o
 		if op.Number != 0 {
 			if other := f.ops[uint32(op.Number)]; other != nil {
@@ -106,8 +122,15 @@ func (t *Table) Add(env Env, typ *Type) error {
 			if o.answer, err = newMessage(m.Output().FullName()); err != nil {
 				return err
 			}
-			t.methods["/"+string(name)+"/"+string(m.Name())] = o
+			o.fullName = "/" + string(name) + "/" + string(m.Name())
+			t.methods[o.fullName] = o
 		}
+	}
+	if s.Hook != nil {
+		t.hook = s.Hook
+	}
+	for _, o := range t.all {
+		o.watched.Store(t.hook != nil && t.hook.Watches(o.info()))
 	}
 	return nil
 }
@@ -152,7 +175,7 @@ func snakeCase(name string) string {
 	return b.String()
 }
 
-// Services returns the opened services, which may have metrics, HTTP handlers and functions for shutdown.
+// Services returns the opened services, which may have metrics and functions for shutdown.
 func (t *Table) Services() []*Service { return t.opened }
 
 // Close closes all services. They must no longer be in use.
@@ -175,6 +198,15 @@ func (t *Table) Request(method string) (m proto.Message, repair func([]byte) []b
 
 func noMethod(method string) error { return fsm.Errorf(fsm.NotFound, "no method %s", method) }
 
+// Admit returns an error with a gRPC status if the caller may not use a method, whatever the request is.
+func (t *Table) Admit(ctx context.Context, method string) error {
+	o := t.methods[method]
+	if o == nil {
+		return StatusOf(noMethod(method))
+	}
+	return StatusOf(o.report(ctx, nil, o.rule.Admit(access.From(ctx))))
+}
+
 // Call executes a method for gRPC or REST. Errors have a gRPC status.
 func (t *Table) Call(ctx context.Context, method string, q proto.Message) (proto.Message, error) {
 	o := t.methods[method]
@@ -189,13 +221,17 @@ func (t *Table) Call(ctx context.Context, method string, q proto.Message) (proto
 }
 
 func (o *operation) call(ctx context.Context, q proto.Message) (proto.Message, error) {
+	return o.guard(ctx, q, func(ctx context.Context) (proto.Message, error) { return o.execute(ctx, q) })
+}
+
+func (o *operation) execute(ctx context.Context, q proto.Message) (proto.Message, error) {
 	if err := o.known(); err != nil {
 		return nil, err
 	}
 	if o.handle != nil {
 		return o.handle(ctx, q)
 	}
-	step, err := o.plan(q, Who{Key: IdempotencyKey(ctx)})
+	step, err := o.plan(q, WhoOf(ctx))
 	if err != nil {
 		return nil, err
 	}
@@ -231,13 +267,24 @@ func (f *Operations) known(c fsm.Call) error {
 	return nil
 }
 
-// Stream serves a streaming method.
-func (t *Table) Stream(method string, st grpc.ServerStream) error {
-	o := t.methods[method]
-	if o == nil || o.stream == nil {
-		return StatusOf(noMethod(method))
+// Handlers returns the HTTP operations by their patterns.
+func (t *Table) Handlers() map[string]Handler {
+	handlers := make(map[string]Handler)
+	for _, o := range t.all {
+		if o.http == nil {
+			continue
+		}
+		handlers[o.Method] = func(w http.ResponseWriter, r *http.Request) error {
+			_, err := o.guard(r.Context(), r, func(ctx context.Context) (proto.Message, error) { return nil, o.http(w, r.WithContext(ctx)) })
+			return err
+		}
 	}
-	return StatusOf(o.stream(st))
+	return handlers
+}
+
+// IsPublic reports whether a public operation has exactly this pattern.
+func (t *Table) IsPublic(pattern string) bool {
+	return slices.ContainsFunc(t.all, func(o *operation) bool { return o.scope == Public && o.Method == pattern })
 }
 
 // Run executes the step of a plain call.

@@ -9,6 +9,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -19,6 +20,7 @@ func frames(context.Context, *pb.ClusterMapRequest) (*pb.ClusterMapResponse, err
 
 func opened(ops ...serve.Op) (*serve.Table, error) {
 	return serve.Open(serve.Env{Node: members{}}, serve.Type{
+		Area:  access.Limits,
 		State: fsm.Type{ID: 9, Name: "toy"}, Services: []protoreflect.FullName{"holdfast.v1.Data"},
 		Open: func(serve.Env) (*serve.Service, error) { return &serve.Service{Ops: ops}, nil },
 	})
@@ -58,7 +60,7 @@ func TestOperationIsUnavailableUntilAllMembersKnowIt(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		_, err = table.Call(t.Context(), "/holdfast.v1.Data/ClusterMap", &pb.ClusterMapRequest{})
+		_, err = table.CallAs(t.Context(), access.Unrestricted(access.LocalName), "/holdfast.v1.Data/ClusterMap", &pb.ClusterMapRequest{})
 		if (err == nil) != want || err != nil && serve.KindOf(err) != serve.Unavailable {
 			t.Errorf("level %d: got error %v, want success: %v", level, err, want)
 		}
@@ -72,6 +74,7 @@ func TestUnknownCommandIsRefusedWithoutItsFrame(t *testing.T) {
 	}
 	for level, want := range map[int]bool{0: true, 1: false} {
 		table, err := serve.Open(serve.Env{Node: members{}}, serve.Type{
+			Area:  access.Limits,
 			State: fsm.Type{ID: 9, Name: "toy", Ops: []fsm.Op{fsm.Op{Number: 1}.Since(level)}},
 			Open: func(serve.Env) (*serve.Service, error) {
 				return &serve.Service{Ops: []serve.Op{serve.Planned("Do", 1, serve.Write, plan)}}, nil

@@ -12,11 +12,14 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/seal"
 )
 
 // Type declares a data type. Package rpc/all lists all of them.
 type Type struct {
+	// Area is the area of the grants for its operations.
+	Area access.Area
 	// State is the type's state machine in shards. Catalog is its state machine in the catalog's Raft group, for data that
 	// every node needs. A type may lack either.
 	State, Catalog fsm.Type
@@ -63,6 +66,8 @@ type Protocol struct {
 	Prefix string
 	// NotReady answers a request that has waited in vain for the node to start.
 	NotReady func(http.ResponseWriter, *http.Request, error)
+	// Deny answers a request with an error for which IsDenial is true.
+	Deny func(http.ResponseWriter, *http.Request, error)
 }
 
 // Env is what a node provides to its data types.
@@ -76,8 +81,10 @@ type Env struct {
 	// Draining is closed before Closing, when long polls must end.
 	Draining <-chan struct{}
 	// API connects generated gRPC clients to the public operations of the other data types. Its calls are requests of their
-	// own, without the frame or idempotency key of the caller.
+	// own, without the frame or idempotency key of the caller, and may do everything.
 	API grpc.ClientConnInterface
+	// Table has the operations of all types. It must not be used before the first request.
+	Table *Table
 	// Reserved reports whether routes of the node begin with a path segment, or may do so with other flags or in a later
 	// version. It must not be called before the first request.
 	Reserved func(segment string) bool
@@ -87,16 +94,17 @@ type Env struct {
 // Service is the part of a data type that runs on each node. Simple types only need Ops.
 type Service struct {
 	// Ops are the type's operations, in any order: one for each method of its gRPC services, and those that only exist
-	// in frames. gRPC, REST, frames and metrics are derived from them.
+	// in frames or HTTP. gRPC, REST, frames and metrics are derived from them.
 	Ops []Op
 
 	// Batch executes operations of a frame without allocating memory for each of them. It is optional, and can leave
-	// operations to usual, the default batch.
+	// operations to usual, the default batch. It gets only operations that their rule has admitted, and must leave those
+	// that are filtered or that a Hook watches to usual.
 	Batch func(n int, usual Batch) Batch
-	// HTTP has handlers for requests other than REST, by net/http pattern. Errors that they return are sent as problem
-	// documents.
-	HTTP map[string]func(http.ResponseWriter, *http.Request) error
-	// Protocol serves the Protocol of the type.
+	// Hook and Authenticate are optional. At most one type has each. Errors of Authenticate must have a Kind.
+	Hook         Hook
+	Authenticate access.Authenticate
+	// Protocol serves the Protocol of the type to callers who may read some name. It must check names with Allow.
 	Protocol http.Handler
 	// Engine is for the servers of foreign protocols in this process. It is optional.
 	Engine any
@@ -118,16 +126,6 @@ func REST[C any](register func(context.Context, *runtime.ServeMux, C) error, cli
 		return register(ctx, mux, client(conn))
 	}
 }
-
-// Access is the permission that a caller needs.
-type Access uint8
-
-// Permissions. Each includes the previous one.
-const (
-	Read Access = iota + 1
-	Write
-	Admin
-)
 
 // Step is a command or query for one shard, with functions that turn its result into an answer.
 type Step struct {

@@ -24,6 +24,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/catalog/catalogtest"
 	"github.com/holdfastdb/holdfast/rpc"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/seal"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -119,6 +120,7 @@ func New(t testing.TB, keys seal.AEAD, types ...serve.Type) *Cluster {
 	if c.Conn, err = c.Server.Local(); err != nil {
 		t.Fatal(err)
 	}
+	c.Conn.Default = access.Unrestricted(access.LocalName)
 	return c
 }
 
@@ -406,7 +408,12 @@ func (s *Shard) Done(op uint8) int {
 // Frames sends frames on a stream and returns the answers.
 func (c *Cluster) Frames(frames ...*pb.PackedFrame) []*pb.FrameResponse {
 	c.t.Helper()
-	st := &exchange{ctx: c.t.Context(), frames: frames, answered: make(chan struct{})}
+	return c.frames(c.t.Context(), frames)
+}
+
+func (c *Cluster) frames(ctx context.Context, frames []*pb.PackedFrame) []*pb.FrameResponse {
+	c.t.Helper()
+	st := &exchange{ctx: ctx, frames: frames, answered: make(chan struct{})}
 	if err := c.Conn.Stream("/holdfast.v1.Data/Frames", st); err != nil {
 		c.t.Fatal(err)
 	}
@@ -457,11 +464,16 @@ func Packed(ops ...*pb.Op) (list [][]byte) {
 // REST sends a REST request. It returns the status and the decoded JSON of the response.
 func (c *Cluster) REST(method, path, body string, headers ...string) (int, map[string]any) {
 	c.t.Helper()
+	return c.rest(c.t.Context(), method, path, body, headers)
+}
+
+func (c *Cluster) rest(ctx context.Context, method, path, body string, headers []string) (int, map[string]any) {
+	c.t.Helper()
 	var r io.Reader
 	if body != "" {
 		r = strings.NewReader(body)
 	}
-	q := httptest.NewRequestWithContext(c.t.Context(), method, path, r)
+	q := httptest.NewRequestWithContext(ctx, method, path, r)
 	for i := 0; i < len(headers); i += 2 {
 		q.Header.Set(headers[i], headers[i+1])
 	}

@@ -18,7 +18,7 @@ func (s *service) withNotices(env serve.Env, dial webhook.Dialer) (*serve.Servic
 		return nil, err
 	}
 	both := *own
-	both.Ops, both.Metrics, both.HTTP = append(both.Ops, n.Ops...), append(both.Metrics, n.Metrics...), n.HTTP
+	both.Ops, both.Metrics = append(both.Ops, n.Ops...), append(both.Metrics, n.Metrics...)
 	both.Close = func() {
 		n.Close()
 		own.Close()

@@ -14,6 +14,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/sessions"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/seal"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -23,6 +24,7 @@ import (
 
 // Type is the data type of sessions.
 var Type = serve.Type{
+	Area:     access.Sessions,
 	State:    sessions.Type(),
 	Services: []protoreflect.FullName{"holdfast.v1.Sessions", notices.ServiceName},
 	REST:     []serve.Gateway{serve.REST(pb.RegisterSessionsHandlerClient, pb.NewSessionsClient), notices.REST},

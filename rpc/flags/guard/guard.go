@@ -34,6 +34,9 @@ type Guard struct{ flags *store.Store }
 // New returns a guard for the flags of a store.
 func New(flags *store.Store) Guard { return Guard{flags} }
 
+// Ops returns the guard's operation.
+func (g Guard) Ops() []serve.Op { return []serve.Op{serve.HTTP(Pattern, serve.Write, g.Serve)} }
+
 type outcome struct {
 	Action   string `json:"action"`
 	Reason   string `json:"reason"`

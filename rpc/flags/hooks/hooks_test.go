@@ -24,6 +24,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/flags"
 	state "github.com/holdfastdb/holdfast/fsm/flags/usage"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/flags/store"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/flags"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -76,7 +77,7 @@ type scene struct {
 func run(t *testing.T, test func(*scene)) {
 	synctest.Test(t, func(t *testing.T) {
 		var env serve.Env
-		c := servetest.New(t, masking{}, serve.Type{State: state.Type(), Catalog: flags.Definitions(), Open: func(e serve.Env) (*serve.Service, error) {
+		c := servetest.New(t, masking{}, serve.Type{Area: access.Flags, State: state.Type(), Catalog: flags.Definitions(), Open: func(e serve.Env) (*serve.Service, error) {
 			env = e
 			return &serve.Service{}, nil
 		}})

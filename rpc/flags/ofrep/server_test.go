@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/holdfastdb/holdfast/rpc"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/servetest"
 )
@@ -27,7 +28,7 @@ const allowedOrigin = "https://app.example"
 func behindServer(t *testing.T, n *fakeNode) (s *rpc.Server, open func()) {
 	service := &serve.Service{Protocol: n.handler}
 	s = rpc.New(rpc.Options{
-		Types:   []serve.Type{{Protocol: Protocol, Open: func(serve.Env) (*serve.Service, error) { return service, nil }}},
+		Types:   []serve.Type{{Area: access.Flags, Protocol: Protocol, Open: func(serve.Env) (*serve.Service, error) { return service, nil }}},
 		Metrics: rpc.NewMetrics(), Log: slog.New(slog.DiscardHandler), Hosts: []string{"example.com"}, Origins: []string{allowedOrigin},
 	})
 	n.handler = s.HTTP

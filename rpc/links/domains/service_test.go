@@ -5,6 +5,7 @@ import (
 	"net"
 	"testing"
 
+	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/links"
 	"github.com/holdfastdb/holdfast/rpc/links/domains"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/links"
@@ -14,7 +15,7 @@ import (
 
 func TestAClaimedDomainIsVerifiedOnlyByItsRecord(t *testing.T) {
 	var ds *domains.Domains
-	typ := serve.Type{State: links.Type.State, Open: func(env serve.Env) (_ *serve.Service, err error) {
+	typ := serve.Type{Area: access.Links, State: links.Type.State, Open: func(env serve.Env) (_ *serve.Service, err error) {
 		ds, err = domains.Open(env)
 		return &serve.Service{Ops: ds.Ops(), Close: ds.Close}, err
 	}}

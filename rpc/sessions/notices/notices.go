@@ -6,7 +6,6 @@ package notices
 
 import (
 	"context"
-	"net/http"
 	"sync"
 	"time"
 
@@ -66,8 +65,8 @@ func Open(env serve.Env, describe func(*pb.Notice) (Ended, error), dial webhook.
 			serve.Handled("ListReceivers", 0, serve.Admin, s.ListReceivers),
 			serve.Handled("DeleteReceiver", 0, serve.Admin, s.DeleteReceiver).Since(2),
 			serve.Handled("SetLogoutKey", 0, serve.Admin, s.SetLogoutKey).Since(2),
+			serve.HTTP("GET /.well-known/jwks.json", serve.Read, s.serveKeys).Public(),
 		},
-		HTTP:    map[string]func(http.ResponseWriter, *http.Request) error{"GET /.well-known/jwks.json": s.serveKeys},
 		Metrics: []prometheus.Collector{newCollector(s)},
 		Close: func() {
 			stop()

@@ -1,0 +1,169 @@
+package rpc
+
+import (
+	"context"
+	"crypto/tls"
+	"net"
+	"net/http"
+	"net/netip"
+	"strings"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
+
+	"github.com/holdfastdb/holdfast/rpc/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// Auth says which callers need a credential.
+type Auth struct {
+	// GRPC and HTTP are true if the listener needs credentials. Otherwise, callers without an API key may do everything.
+	GRPC, HTTP bool
+	// Anonymous are the grants of callers without a credential on listeners that need one.
+	Anonymous []access.Grant
+}
+
+// maxToken is the maximum size of an API key or JWT in bytes.
+const maxToken = 16 << 10
+
+// errStarting does not say what the node is waiting for, because the caller is not known.
+var errStarting = serve.Errorf(serve.Unavailable, "the node is not ready yet")
+
+// tokenOf returns the token in the values of the headers Authorization and X-API-Key, or "". It ignores other schemes than
+// Bearer, which are meant for a proxy.
+func tokenOf(authorization, apiKey []string) (string, error) {
+	var token string
+	if len(authorization) > 1 || len(apiKey) > 1 {
+		return "", serve.Errorf(serve.Unauthenticated, "the request has several credentials: send one")
+	}
+	if len(apiKey) == 1 {
+		token = strings.TrimSpace(apiKey[0])
+	}
+	if token == "" && len(authorization) == 1 {
+		if scheme, rest, _ := strings.Cut(authorization[0], " "); strings.EqualFold(scheme, "Bearer") {
+			token = strings.TrimSpace(rest)
+		}
+	}
+	if len(token) > maxToken {
+		return "", serve.Errorf(serve.Unauthenticated, "the credential has %d bytes, the maximum is %d", len(token), maxToken)
+	}
+	return token, nil
+}
+
+func credentialOf(token string, state *tls.ConnectionState, from netip.AddrPort) access.Credential {
+	c := access.Credential{Token: token, Addr: from.Addr().Unmap()}
+	if state != nil && len(state.VerifiedChains) > 0 {
+		c.Certificate = state.VerifiedChains[0][0]
+	}
+	return c
+}
+
+// Identify returns the principal of a caller. required says whether its listener needs credentials.
+func (s *Server) Identify(ctx context.Context, c access.Credential, required bool) (*access.Principal, error) {
+	if !required && !strings.HasPrefix(c.Token, access.KeyPrefix) {
+		return s.local, nil
+	}
+	if c.Token == "" && c.Certificate == nil {
+		if len(s.anonymous.Grants) == 0 {
+			return nil, serve.ErrNoCredential
+		}
+		return s.anonymous, nil
+	}
+	open := s.open.Load()
+	if open == nil {
+		return nil, errStarting
+	}
+	if open.authenticate == nil {
+		return nil, serve.Errorf(serve.Unauthenticated, "this node accepts no credentials")
+	}
+	return open.authenticate(ctx, c)
+}
+
+// identifyCall adds the principal to the context of a gRPC call.
+func (s *Server) identifyCall(ctx context.Context) (context.Context, error) {
+	token, err := tokenOf(metadata.ValueFromIncomingContext(ctx, "authorization"), metadata.ValueFromIncomingContext(ctx, "x-api-key"))
+	if err != nil {
+		return nil, serve.StatusOf(err)
+	}
+	var state *tls.ConnectionState
+	var from netip.AddrPort
+	if caller, ok := peer.FromContext(ctx); ok {
+		from, _ = netip.ParseAddrPort(caller.Addr.String()) // other networks than TCP have no address
+		if info, ok := caller.AuthInfo.(credentials.TLSInfo); ok {
+			state = &info.State
+		}
+	}
+	p, err := s.Identify(ctx, credentialOf(token, state, from), s.options.Auth.GRPC)
+	return access.With(ctx, p), serve.StatusOf(err)
+}
+
+// identifyStream is an interceptor that needs a principal for all streams but that of the health service.
+func (s *Server) identifyStream(service any, st grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
+	if info.FullMethod == grpc_health_v1.Health_Watch_FullMethodName {
+		return handle(service, st)
+	}
+	ctx, err := s.identifyCall(st.Context())
+	if err != nil {
+		return err
+	}
+	return handle(service, serve.StreamWith(ctx, st))
+}
+
+// identifyRequest adds the principal and its address to the context of an HTTP request. Requests from within the process
+// may already have a principal.
+func (s *Server) identifyRequest(r *http.Request) (*http.Request, error) {
+	from, _ := netip.ParseAddrPort(r.RemoteAddr) // other networks than TCP have no address
+	ctx := peer.NewContext(r.Context(), &peer.Peer{Addr: net.TCPAddrFromAddrPort(from)})
+	if access.From(ctx) != nil {
+		return r.WithContext(ctx), nil
+	}
+	token, err := tokenOf(r.Header["Authorization"], r.Header["X-Api-Key"])
+	if err != nil {
+		return r, err
+	}
+	p, err := s.Identify(ctx, credentialOf(token, r.TLS, from), s.options.Auth.HTTP)
+	if err != nil {
+		return r, err
+	}
+	return r.WithContext(access.With(ctx, p)), nil
+}
+
+// identified refuses requests without a principal, except those for public operations.
+func (s *Server) identified(next http.Handler) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		r, err := s.identifyRequest(r)
+		if err != nil && !s.isPublic(r) {
+			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
+			return
+		}
+		next.ServeHTTP(w, r)
+	}
+}
+
+func (s *Server) isPublic(r *http.Request) bool {
+	open := s.open.Load()
+	return open != nil && open.table.IsPublic(r.Method+" "+r.URL.EscapedPath())
+}
+
+// needs refuses callers without a role for the cluster.
+func needs(role access.Role, next http.Handler) http.Handler {
+	rule := &serve.Rule{Area: access.Cluster, Role: role}
+	return problems(func(w http.ResponseWriter, r *http.Request) error {
+		err := rule.Admit(access.From(r.Context()))
+		if err == nil {
+			next.ServeHTTP(w, r)
+		}
+		return err
+	})
+}
+
+// challenge prepares the answer to a request that lacks a valid credential.
+func challenge(w http.ResponseWriter, r *http.Request) {
+	w.Header().Set("WWW-Authenticate", `Bearer realm="holdfast"`)
+	if r.ContentLength != 0 && r.ProtoMajor == 1 {
+		w.Header().Set("Connection", "close") // otherwise, net/http waits for the body before it answers
+	}
+}

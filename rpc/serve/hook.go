@@ -1,0 +1,92 @@
+package serve
+
+import (
+	"context"
+	"net/http"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/holdfastdb/holdfast/rpc/access"
+)
+
+// Hook sees the calls of all data types, for audit and approvals. The caller is access.From(ctx).
+type Hook interface {
+	// Watches reports whether Around must be called for an operation. It is asked when the node starts.
+	Watches(Info) bool
+	// Around handles a call that its rule has admitted. next executes it. For HTTP operations and streams, next sends the
+	// answer itself and returns no message.
+	Around(ctx context.Context, c *Call, next func(context.Context) (proto.Message, error)) (proto.Message, error)
+	// Denied reports that a principal was refused any operation, watched or not. It must not block.
+	Denied(ctx context.Context, c *Call, err error)
+}
+
+// Info describes an operation.
+type Info struct {
+	Rule
+	// Name is Op.Method.
+	Name string
+	// Method is the full gRPC name, /package.Service/Method. It is empty if the operation exists only in frames or HTTP.
+	Method string
+	// Type and Number identify the operation in frames. Number is 0 if it cannot be in one.
+	Type, Number uint8
+	Stream, HTTP bool
+}
+
+// Call is a request as a Hook sees it.
+type Call struct {
+	Info
+	// Names are those that On or OnAll found.
+	Names []string
+	// Request is nil for streams and HTTP operations, and may be nil in a denial.
+	Request proto.Message
+	// HTTPRequest is set for HTTP operations.
+	HTTPRequest *http.Request
+	// Executed is true for planned steps in frames. They are executed with their frame, so Around cannot prevent them.
+	Executed bool
+	// Replayed is true if the operation came in a frame that was received before.
+	Replayed bool
+}
+
+func (o *operation) info() Info {
+	return Info{Rule: o.rule, Name: o.Method, Method: o.fullName, Type: o.of.id, Number: o.Number, Stream: o.stream != nil, HTTP: o.http != nil}
+}
+
+func (o *operation) describe(q any) *Call {
+	c := &Call{Info: o.info(), Names: o.namesOf(q)}
+	c.Request, _ = q.(proto.Message)
+	c.HTTPRequest, _ = q.(*http.Request)
+	return c
+}
+
+// report passes err to the hook if it is a denial, and returns it.
+func (o *operation) report(ctx context.Context, q any, err error) error {
+	if IsDenial(err) && o.of.table.hook != nil && access.From(ctx) != nil {
+		o.of.table.hook.Denied(ctx, o.describe(q), err)
+	}
+	return err
+}
+
+// guard executes a request with next if the rule and the hook allow it.
+func (o *operation) guard(ctx context.Context, q any, next func(context.Context) (proto.Message, error)) (r proto.Message, err error) {
+	if err = o.authorize(access.From(ctx), q); err == nil {
+		r, err = o.around(ctx, q, next)
+	}
+	return r, o.report(ctx, q, err)
+}
+
+func (o *operation) around(ctx context.Context, q any, next func(context.Context) (proto.Message, error)) (proto.Message, error) {
+	ctx = WithRule(ctx, &o.rule)
+	if o.watched.Load() {
+		return o.of.table.hook.Around(ctx, o.describe(q), next)
+	}
+	return next(ctx)
+}
+
+// Operations describes all operations.
+func (t *Table) Operations() []Info {
+	list := make([]Info, len(t.all))
+	for i, o := range t.all {
+		list[i] = o.info()
+	}
+	return list
+}
