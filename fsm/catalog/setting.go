@@ -24,6 +24,9 @@ type SettingEdit struct {
 	// Expected is the revision that the setting must have; 0 means that it must not exist. nil accepts any.
 	Expected *uint64 `json:",omitempty"`
 	Actor    string  `json:",omitempty"`
+	// ExpectedKind is the SettingsRevision that the kind must have, for edits that depend on other settings. It needs
+	// feature level 3.
+	ExpectedKind *uint64 `json:",omitempty"`
 }
 
 // MaxSettings is the maximum number of settings of one kind. Every node keeps all of them in memory.
@@ -48,6 +51,8 @@ func editSetting(tx *fsm.Tx, body *Body[SettingEdit]) (none Body[Setting], err e
 	switch {
 	case err != nil:
 		return none, err
+	case q.ExpectedKind != nil && tx.Level() >= 3 && *q.ExpectedKind != kind.Revision:
+		return none, fsm.Errorf(fsm.Conflict, "another %s was changed at the same time: try again", q.Kind)
 	case q.Delete && !found:
 		return none, fsm.Errorf(fsm.NotFound, "no %s %+q", q.Kind, q.Name)
 	case q.Expected != nil && *q.Expected == 0 && found:

@@ -28,3 +28,10 @@ func TestKindsOfSettingsAreSeparate(t *testing.T) {
 	equal(t, "settings", read(c, func(r kv.Reader) ([]Setting, error) { return Settings(r, "k") }), []Setting{a, b})
 	equal(t, "revision", read(c, func(r kv.Reader) (uint64, error) { return SettingsRevision(r, "k") }), 2)
 }
+
+func TestAnEditCanDependOnAllSettingsOfItsKind(t *testing.T) {
+	c := setUp(t, 1)
+	done[Setting](c, OpEditSetting, SettingEdit{Kind: "k", Name: "a", ExpectedKind: new(uint64(0))})
+	refused(c, OpEditSetting, SettingEdit{Kind: "k", Name: "b", ExpectedKind: new(uint64(0))}, fsm.Conflict)
+	done[Setting](c, OpEditSetting, SettingEdit{Kind: "k", Name: "b", ExpectedKind: new(uint64(1))})
+}

@@ -169,7 +169,7 @@ func (c *Cluster) HandleLeader(topic string, answer func(context.Context, uint32
 func (c *Cluster) AskLeader(ctx context.Context, group uint32, topic string, request []byte, _ bool) ([]byte, error) {
 	f, _ := c.topics.Load(topic)
 	for {
-		if !c.Shards[group].Silent.Load() {
+		if group == serve.CatalogGroup || !c.Shards[group].Silent.Load() {
 			answer, err := f.(func(context.Context, uint32, []byte) ([]byte, error))(ctx, group, request)
 			if !errors.Is(err, fsm.ErrNotLeader) {
 				return answer, err
