@@ -32,6 +32,7 @@ var typeService = []string{"fsm", "fsm/catalog", "rpc/access", "rpc/serve", "rpc
 var layers = []layer{
 	{"cmd/holdfast", []string{"client/", "rpc/", "node/", "fsm/", "storage/raftlog", "cmd/"}, "the program wires everything together"},
 	{"cmd/holdfast/", []string{"client", "rpc/holdfastpb", "rpc/exact", "rpc/seal/keyring", "cmd/holdfast/cli"}, "the commands of data types must not depend on each other"},
+	{"cmd/holdfast/keys", []string{"client", "rpc/pb/keys", "cmd/holdfast/cli"}, "keys are managed through the public API"},
 	{"cmd/holdfast/limits", []string{"client", "rpc/holdfastpb", "fsm", "fsm/limits", "cmd/holdfast/cli"}, "a replay runs the state machine of limits"},
 	{"cmd/holdfast/links/", []string{"client", "client/links", "rpc/pb/links", "rpc/links/target", "cmd/holdfast/cli", "cmd/holdfast/links/"}, "an import compares targets as nodes do"},
 	{"cmd/holdfast/flags/", []string{"client", "client/flags", "rpc/pb/flags", "rpc/flags/eval/", "rpc/flags/restjson", "cmd/holdfast/cli", "cmd/holdfast/flags/"}, "files are checked, and JSON is printed, as nodes do it"},
@@ -70,7 +71,7 @@ var layers = []layer{
 	{"rpc/pb/", nil, "a leaf: generated code, and routing keys for the SDK and the server"},
 	{"rpc/seal", nil, "a leaf: encryption before the log"},
 	{"rpc/seal/keyring", []string{"rpc/seal"}, "key files need a library that other packages must not link"},
-	{"rpc/process", []string{"rpc/access", "rpc", "rpc/all", "rpc/queues/beanstalk", "rpc/seal", "rpc/serve", "node/", "fsm/catalog"}, "the only place that connects services with the node"},
+	{"rpc/process", []string{"rpc/access", "rpc", "rpc/all", "rpc/keys", "rpc/queues/beanstalk", "rpc/seal", "rpc/serve", "node/", "fsm/catalog"}, "the only place that connects services with the node"},
 	{"rpc/limits/policy", []string{"fsm/", "storage/kv"}, "finding limits needs the catalog but not the network"},
 	{"rpc/limits/envoyrls", []string{"fsm/", "rpc/limits/policy", "rpc/subject"}, "a foreign protocol is only translated"},
 	{"rpc/limits/top", nil, "a leaf: it only counts"},

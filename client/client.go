@@ -29,6 +29,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/client/conn"
 	"github.com/holdfastdb/holdfast/client/flags"
+	"github.com/holdfastdb/holdfast/client/keys"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/client/links"
 	"github.com/holdfastdb/holdfast/client/queues"
@@ -131,6 +132,9 @@ func (c *Client) Links() *links.Links { return links.New(c.conn) }
 
 // Queues returns the API of task queues.
 func (c *Client) Queues() *queues.Queues { return queues.New(c.conn) }
+
+// Keys returns the API that manages API keys.
+func (c *Client) Keys() *keys.Keys { return keys.New(c.conn) }
 
 // Flags returns the feature flags of a project. All calls for the same project and environment return the same value.
 func (c *Client) Flags(project string, options ...flags.Option) *flags.Flags {

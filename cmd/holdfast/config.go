@@ -48,6 +48,7 @@ type serverConfig struct {
 	beanstalk                string
 	beanstalkJobSize         int
 	links                    linkFlags
+	credentials              credentialFlags
 	bootstrap                bool
 	join, hosts, origins     []string
 	shards, replicas         int
@@ -72,6 +73,7 @@ func (c *serverConfig) devFlags(f *pflag.FlagSet) {
 	f.StringVar(&c.http, "http", "127.0.0.1:7480", "address for REST, metrics and health")
 	f.StringVar(&c.redirect, "redirect", "", "public address that serves short links and nothing else, such as :8080")
 	c.links.add(f)
+	c.credentials.add(f)
 	f.StringVar(&c.beanstalk, "beanstalk", "", "address for clients of beanstalkd, such as 127.0.0.1:11300")
 	f.IntVar(&c.beanstalkJobSize, "beanstalk-job-size", beanstalk.DefaultJobSize, "largest job that clients of beanstalkd may put, in bytes")
 	f.StringSliceVar(&c.hosts, "host", nil, "host names to accept in HTTP requests, besides localhost, IP addresses and --advertise")
@@ -208,6 +210,9 @@ func (c *serverConfig) keys() (seal.AEAD, error) {
 
 // check returns an error for invalid settings.
 func (c *serverConfig) check() error {
+	if err := c.credentials.load(); err != nil {
+		return err
+	}
 	switch {
 	case strings.TrimSpace(c.name) == "":
 		return cli.UsageErrorf("--name is empty: choose a name, for example n1")

@@ -8,6 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cluster"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/flags"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/keys"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/limits"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/links"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/queues"
@@ -27,5 +28,5 @@ Start here:
   holdfast policy create --name api --rate 100 --window 60
   holdfast policy assign api alice
   holdfast limit check alice`,
-	}, stdout, stderr, newDev, newStart, cluster.New, limits.NewPolicy, limits.New, sessions.New, links.New, flags.New, queues.New, newBench, newDebug, newVersion)
+	}, stdout, stderr, newDev, newStart, cluster.New, limits.NewPolicy, limits.New, sessions.New, links.New, flags.New, queues.New, keys.New, newBench, newDebug, newVersion)
 }

@@ -273,7 +273,7 @@ func (c *serverConfig) nodeMemory() int {
 func (c *serverConfig) process(logger *slog.Logger) process.Config {
 	return process.Config{
 		GRPC: c.grpc, HTTP: c.http, Peer: c.peer, Advertise: c.advertise, Hosts: c.hosts, Origins: c.origins, Profiles: c.pprof,
-		Redirect: c.redirect, Links: c.links.options(c.nodeMemory()),
+		Redirect: c.redirect, Links: c.links.options(c.nodeMemory()), Credentials: c.credentials.Options,
 		Beanstalk: c.beanstalk, BeanstalkJobSize: c.beanstalkJobSize,
 		Node: node.Config{
 			Name: c.name, Unnamed: !c.given("name"), Zone: c.zone, Dir: c.data, Gossip: c.gossip, Bootstrap: c.bootstrap, Join: c.join,

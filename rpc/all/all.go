@@ -3,6 +3,7 @@ package all
 
 import (
 	"github.com/holdfastdb/holdfast/rpc/flags"
+	"github.com/holdfastdb/holdfast/rpc/keys"
 	"github.com/holdfastdb/holdfast/rpc/limits"
 	"github.com/holdfastdb/holdfast/rpc/links"
 	"github.com/holdfastdb/holdfast/rpc/queues"
@@ -11,4 +12,9 @@ import (
 )
 
 // Types lists the data types.
-var Types = []serve.Type{limits.Type, sessions.Type, links.Type, flags.Type, queues.Type}
+var Types = With(keys.Options{})
+
+// With returns Types for a node that accepts the given credentials.
+func With(credentials keys.Options) []serve.Type {
+	return []serve.Type{limits.Type, sessions.Type, links.Type, flags.Type, queues.Type, keys.Type(credentials)}
+}

@@ -18,6 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/node"
 	"github.com/holdfastdb/holdfast/rpc"
 	"github.com/holdfastdb/holdfast/rpc/all"
+	"github.com/holdfastdb/holdfast/rpc/keys"
 	"github.com/holdfastdb/holdfast/rpc/queues/beanstalk"
 	"github.com/holdfastdb/holdfast/rpc/seal"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -45,6 +46,8 @@ type Config struct {
 	Profiles bool
 	// Keys encrypts session data. If it is nil, session data is stored unencrypted.
 	Keys seal.AEAD
+	// Credentials configures the admin key and OIDC.
+	Credentials keys.Options
 	// Hosts lists the host names to accept in HTTP requests, in addition to localhost, IP addresses and Advertise.
 	Hosts []string
 	// Origins lists the origins of web pages that may evaluate feature flags. "*" allows all.
@@ -138,7 +141,7 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 	cfg.Node.OnSync = metrics.ObserveSync
 	cfg.Node.OpenFiles = files.tables
 	p := &Process{log: cfg.Node.Logger, grpcAt: grpcLis.Addr(), httpAt: httpLis.Addr()}
-	p.server = rpc.New(rpc.Options{Types: all.Types, Origins: cfg.Origins,
+	p.server = rpc.New(rpc.Options{Types: all.With(cfg.Credentials), Origins: cfg.Origins,
 		Metrics: metrics, Profiles: cfg.Profiles, Log: cfg.Node.Logger, Keys: cfg.Keys, Hosts: hosts(cfg), Links: cfg.Links,
 	})
 	cfg.Node.OnWaiting = func(reason error) {
@@ -278,6 +281,16 @@ func (p *Process) WaitReady(ctx context.Context) error {
 			return fmt.Errorf("not ready: %w", errors.Join(err, ctx.Err()))
 		}
 	}
+}
+
+// FirstAdminKey creates an admin key and returns it, or returns "" if the cluster ever had one. It waits until the
+// cluster can store keys.
+func (p *Process) FirstAdminKey(ctx context.Context) (string, error) {
+	local, err := p.server.Local()
+	if err != nil {
+		return "", err
+	}
+	return keys.FirstAdminKey(ctx, local)
 }
 
 // CloseBeanstalk closes the connections of the beanstalk protocol and releases their jobs. It is the first step of Close.

@@ -1,0 +1,46 @@
+package main
+
+import (
+	"os"
+	"strings"
+
+	"github.com/spf13/pflag"
+
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/rpc/keys"
+)
+
+// credentialFlags are the settings of a node for the credentials that it accepts.
+type credentialFlags struct {
+	keys.Options
+	adminKeyFile string
+}
+
+func (c *credentialFlags) add(f *pflag.FlagSet) {
+	f.StringVar(&c.adminKeyFile, "admin-key-file", "", "file with an API key to store as an admin key, instead of printing one; also recovers from a lost key")
+	f.StringVar(&c.OIDC.Issuer, "oidc-issuer", "", "URL of the OpenID Connect provider whose tokens are accepted")
+	f.StringVar(&c.OIDC.Audience, "oidc-audience", "", "value that the claim aud of tokens must have")
+	f.StringSliceVar(&c.OIDC.Grants, "oidc-grant", nil, "`VALUE=GRANT` for tokens whose --oidc-claim has the value, such as developers=write:flags; repeatable")
+	f.StringVar(&c.OIDC.Claim, "oidc-claim", "groups", "claim for --oidc-grant, such as sub, scope or realm_access.roles")
+	f.StringVar(&c.OIDC.PersonClaim, "oidc-person-claim", "sub", "claim that names the person, such as email")
+	f.StringVar(&c.OIDC.JWKS, "oidc-jwks", "", "URL of the provider's signing keys (default: discovered from --oidc-issuer)")
+}
+
+// load checks the flags and reads the admin key.
+func (c *credentialFlags) load() error {
+	if err := c.OIDC.Check(); err != nil {
+		return cli.UsageErrorf("--oidc-issuer, --oidc-audience and --oidc-grant: %w", err)
+	}
+	if c.adminKeyFile == "" {
+		return nil
+	}
+	text, err := os.ReadFile(c.adminKeyFile)
+	if err != nil {
+		return cli.UsageErrorf("read --admin-key-file: %w", err)
+	}
+	c.AdminKey = strings.TrimSpace(string(text))
+	if err := keys.CheckSecret(c.AdminKey); err != nil {
+		return cli.UsageErrorf("--admin-key-file %s: %w; create one with: echo hfk_$(openssl rand -hex 32)", c.adminKeyFile, err)
+	}
+	return nil
+}

@@ -1,0 +1,84 @@
+package keys
+
+import (
+	"context"
+	"encoding/json"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// Nodes keep the last use of each key in memory. In each saveInterval, a node stores one that is at least saveLag newer
+// than the catalog's.
+const (
+	saveInterval = 10 * time.Second
+	saveLag      = 24 * time.Hour
+)
+
+func (r *record) touch() {
+	if now := time.Now().Unix(); r.used.Load() != now {
+		r.used.Store(now)
+	}
+}
+
+func (r *record) unsaved() bool {
+	return r.used.Load()-r.Key.LastUsedAt.GetSeconds() >= int64(saveLag.Seconds())
+}
+
+// saveUses runs until ctx ends.
+func (s *store) saveUses(ctx context.Context) {
+	for serve.Sleep(ctx, saveInterval) == nil {
+		if !slices.ContainsFunc(s.current.Load().list, (*record).unsaved) {
+			continue
+		}
+		_ = s.change(ctx, func(v *version) (edit, error) { // after a failure, the next interval tries again
+			i := slices.IndexFunc(v.list, (*record).unsaved)
+			if i < 0 {
+				return edit{}, nil
+			}
+			next := proto.CloneOf(v.list[i].StoredKey)
+			next.Key.LastUsedAt = &timestamppb.Timestamp{Seconds: v.list[i].used.Load()}
+			return edit{v.list[i].id, next}, nil
+		})
+	}
+}
+
+// localUses answers topicUses.
+func (s *store) localUses(request []byte) ([]byte, error) {
+	var uses map[string]int64
+	if err := json.Unmarshal(request, &uses); err != nil {
+		return nil, err
+	}
+	for id := range uses {
+		if r := s.current.Load().records[id]; r != nil {
+			uses[id] = r.used.Load()
+		}
+	}
+	return json.Marshal(uses)
+}
+
+// lastUses returns the last use of records on any node that answers, by id and in Unix seconds.
+func (s *store) lastUses(ctx context.Context, list []*record) (map[string]int64, error) {
+	uses := make(map[string]int64, len(list))
+	for _, r := range list {
+		uses[r.id] = r.Key.LastUsedAt.GetSeconds()
+	}
+	request, err := json.Marshal(uses)
+	if err != nil {
+		return nil, err
+	}
+	for _, answer := range s.node.Gather(ctx, topicUses, request) {
+		var local map[string]int64
+		if err := json.Unmarshal(answer, &local); err != nil {
+			return nil, err
+		}
+		for id, at := range local {
+			uses[id] = max(uses[id], at)
+		}
+	}
+	return uses, nil
+}
