@@ -119,7 +119,7 @@ var layers = []layer{
 	{"cluster-tests/models/queues", []string{"client/conn", "rpc/pb/queues", "cluster-tests/history", "cluster-tests/models"}, "the checks of queues know only the API, not the state machine"},
 	{"cluster-tests/models/all", []string{"cluster-tests/models/"}, "the list of the data types"},
 	{"cluster-tests/check", []string{"rpc/all", "rpc/serve", "fsm", "fsm/catalog", "storage/kv", "cluster-tests/history", "cluster-tests/models"}, "the checks know data types only by their models"},
-	{"cluster-tests/sim", []string{"client", "rpc/process", "node/", "fsm", "fsm/catalog", "cluster-tests/"}, "the tests know data types only through package models"},
+	{"cluster-tests/sim", []string{"client", "rpc/access", "rpc/process", "node/", "fsm", "fsm/catalog", "cluster-tests/"}, "the tests know data types only through package models"},
 	{"cluster-tests/chaos", []string{"client", "rpc/holdfastpb", "fsm", "storage/plant", "cluster-tests/"}, "the tests know data types only through package models"},
 	{"examples/", []string{"client", "client/queues"}, "examples only use the public SDK"},
 	{"bench", []string{"client", "client/flags", "client/load", "client/queues", "rpc/holdfastpb", "rpc/pb/links", "fsm/", "storage"}, "it uses the SDK, and the packages that it measures by themselves"},

@@ -126,7 +126,7 @@ func (n *Node) askMember(ctx context.Context, member string) (clusterID string, 
 	}
 	answer, err := n.net.Call(ctx, member, callJoin, request)
 	if errors.Is(err, raftnet.ErrRefused) {
-		return "", fmt.Errorf("%w: to join from another machine, pass the cluster's join secret with --join-secret-file", err)
+		return "", fmt.Errorf("%w: to join from another machine or a cluster that needs credentials, pass the cluster's join secret with --join-secret-file", err)
 	}
 	if err != nil {
 		return "", err
@@ -192,14 +192,14 @@ func (n *Node) serveJoin(ctx context.Context, from raftnet.Caller, request []byt
 	return json.Marshal(a)
 }
 
-// mayJoin checks the proof that the caller knows the join secret. From a loopback address none is needed, but a wrong
-// one is refused.
+// mayJoin checks the proof that the caller knows the join secret. From a loopback address none is needed, except with
+// Config.DistrustLoopback, but a wrong one is refused.
 func (n *Node) mayJoin(from raftnet.Caller, proof []byte) error {
 	switch {
-	case len(proof) == 0 && isLoopback(from.Addr):
+	case len(proof) == 0 && isLoopback(from.Addr) && !n.cfg.DistrustLoopback:
 		return nil
 	case len(proof) == 0:
-		return errors.New("the request comes from another machine and has no proof of the join secret")
+		return errors.New("the request has no proof of the join secret")
 	case n.secret == "":
 		return errors.New("the node has a join secret, but this cluster has none: start every member once with the same --join-secret-file")
 	case !hmac.Equal(proof, joinProof(n.secret, proofOfJoiner, from.Key, n.identity.Key)):

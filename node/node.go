@@ -62,6 +62,8 @@ type Config struct {
 	// JoinSecret is the secret of the cluster to join or to create; see secret.go. Members do not need it, because they
 	// have stored it.
 	JoinSecret string
+	// DistrustLoopback makes nodes on this machine need the join secret too.
+	DistrustLoopback bool
 	// Bootstrap creates a new cluster, unless the data directory already belongs to one.
 	Bootstrap bool
 	// Join lists gossip addresses of the cluster to join.

@@ -2,12 +2,14 @@ package rpc
 
 import (
 	"context"
+	"errors"
 	"net"
 	"net/http"
 	"slices"
 	"strings"
 	"time"
 
+	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -22,7 +24,18 @@ func (s *Server) withProtocol(next http.Handler) http.Handler {
 	}
 	p := s.options.Types[i].Protocol
 	s.segments.add(p.Prefix)
-	protocol := allowOrigins(s.options.Origins, func(w http.ResponseWriter, r *http.Request) { s.serveProtocol(p, w, r) })
+	rule := &serve.Rule{Area: s.options.Types[i].Area, Role: access.Read, Scope: serve.Filtered}
+	protocol := allowOrigins(s.options.Origins, func(w http.ResponseWriter, r *http.Request) {
+		switch r, err := s.admitProtocol(rule, r); {
+		case serve.IsDenial(err):
+			challenge(w, r)
+			p.Deny(w, r, err)
+		case err != nil:
+			p.NotReady(w, r, err)
+		default:
+			s.serveProtocol(p, w, r)
+		}
+	})
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if strings.HasPrefix(r.URL.Path, p.Prefix) {
 			protocol.ServeHTTP(w, r)
@@ -30,6 +43,18 @@ func (s *Server) withProtocol(next http.Handler) http.Handler {
 		}
 		next.ServeHTTP(w, r)
 	})
+}
+
+// admitProtocol adds the principal and the rule to a request.
+func (s *Server) admitProtocol(rule *serve.Rule, r *http.Request) (*http.Request, error) {
+	r, err := s.identifyRequest(r)
+	if errors.Is(err, errStarting) && s.waitOpen(r.Context()) != nil {
+		r, err = s.identifyRequest(r)
+	}
+	if err != nil {
+		return r, err
+	}
+	return r.WithContext(serve.WithRule(r.Context(), rule)), rule.Admit(access.From(r.Context()))
 }
 
 // serveProtocol answers even if the maximum number of connections is busy. The connection then counts as idle, so a new
@@ -47,6 +72,8 @@ func (s *Server) serveProtocol(p *serve.Protocol, w http.ResponseWriter, r *http
 		ctx, cancel := context.WithCancel(r.Context())
 		defer cancel()
 		defer context.AfterFunc(s.httpStreams, cancel)()
+		ctx, stop := serve.WhileValid(ctx)
+		defer stop()
 		open.protocol.ServeHTTP(w, r.WithContext(ctx))
 		return
 	}

@@ -18,6 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
 	"github.com/holdfastdb/holdfast/node"
 	"github.com/holdfastdb/holdfast/node/shard"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/process"
 )
 
@@ -89,6 +90,7 @@ func (p *processRun) run(ctx context.Context) {
 	}
 	cfg := process.Config{
 		GRPC: p.host.Addr(grpcPort), HTTP: p.host.Addr(httpPort), Peer: p.host.Addr(peerPort),
+		Anonymous: access.Unrestricted(access.AnonymousName).Grants,
 		Listen: func(_ context.Context, addr string) (net.Listener, error) {
 			_, port, err := net.SplitHostPort(addr)
 			if err != nil {

@@ -47,6 +47,9 @@ type serverConfig struct {
 	advertise, redirect      string
 	beanstalk                string
 	beanstalkJobSize         int
+	beanstalkKeyFile         string
+	auth                     bool
+	anonymous                grantList
 	links                    linkFlags
 	credentials              credentialFlags
 	bootstrap                bool
@@ -76,6 +79,9 @@ func (c *serverConfig) devFlags(f *pflag.FlagSet) {
 	c.credentials.add(f)
 	f.StringVar(&c.beanstalk, "beanstalk", "", "address for clients of beanstalkd, such as 127.0.0.1:11300")
 	f.IntVar(&c.beanstalkJobSize, "beanstalk-job-size", beanstalk.DefaultJobSize, "largest job that clients of beanstalkd may put, in bytes")
+	f.StringVar(&c.beanstalkKeyFile, "beanstalk-key-file", "", "file with the API key as which clients of beanstalkd act; read again when it changes")
+	f.BoolVar(&c.auth, "auth", false, "require credentials on loopback addresses too; use it behind a proxy on this machine")
+	f.Var(&c.anonymous, "anonymous", "grants for callers without a credential, such as read:cluster,read:flags:web/*")
 	f.StringSliceVar(&c.hosts, "host", nil, "host names to accept in HTTP requests, besides localhost, IP addresses and --advertise")
 	f.StringSliceVar(&c.origins, "ofrep-origins", nil, "origins of web pages that may evaluate feature flags (CORS), such as https://app.example.com; * for all")
 	f.IntVar(&c.shards, "shards", 8, "number of shards of a new cluster; cannot be changed later")

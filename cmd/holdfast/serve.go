@@ -88,7 +88,7 @@ func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, nodes int, logge
 			pc.Node.Bootstrap = true
 		} else {
 			pc.GRPC, pc.HTTP, pc.Redirect, pc.Beanstalk = "127.0.0.1:0", "127.0.0.1:0", "", ""
-			pc.Node.Join = []string{seed}
+			pc.Node.Join, pc.Node.JoinSecret = []string{seed}, running[0].Node.JoinSecret()
 		}
 		p, err := process.Start(start, pc)
 		if err != nil {
@@ -274,7 +274,8 @@ func (c *serverConfig) process(logger *slog.Logger) process.Config {
 	return process.Config{
 		GRPC: c.grpc, HTTP: c.http, Peer: c.peer, Advertise: c.advertise, Hosts: c.hosts, Origins: c.origins, Profiles: c.pprof,
 		Redirect: c.redirect, Links: c.links.options(c.nodeMemory()), Credentials: c.credentials.Options,
-		Beanstalk: c.beanstalk, BeanstalkJobSize: c.beanstalkJobSize,
+		Beanstalk: c.beanstalk, BeanstalkJobSize: c.beanstalkJobSize, BeanstalkKeyFile: c.beanstalkKeyFile,
+		Auth: c.auth, Anonymous: c.anonymous,
 		Node: node.Config{
 			Name: c.name, Unnamed: !c.given("name"), Zone: c.zone, Dir: c.data, Gossip: c.gossip, Bootstrap: c.bootstrap, Join: c.join,
 			Shards: uint32(c.shards), Replicas: c.replicas, BoltLog: c.raftLog == "boltdb",

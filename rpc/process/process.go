@@ -17,6 +17,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/node"
 	"github.com/holdfastdb/holdfast/rpc"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/all"
 	"github.com/holdfastdb/holdfast/rpc/keys"
 	"github.com/holdfastdb/holdfast/rpc/queues/beanstalk"
@@ -36,6 +37,12 @@ type Config struct {
 	Beanstalk string
 	// BeanstalkJobSize limits the jobs that are put there, in bytes. 0 selects the default.
 	BeanstalkJobSize int
+	// BeanstalkKeyFile has the API key as which clients of that listener act.
+	BeanstalkKeyFile string
+	// Auth makes loopback listeners need credentials. All others always do.
+	Auth bool
+	// Anonymous are the grants of callers without a credential on listeners that need one.
+	Anonymous []access.Grant
 	// Links configures short links. Start sets its Listeners.
 	Links serve.LinkOptions
 	// Advertise is the host at which others reach this node. Default: that of each address.
@@ -68,6 +75,7 @@ type Process struct {
 	Node       *node.Node
 	log        *slog.Logger
 	server     *rpc.Server
+	auth       rpc.Auth
 	http       []*http.Server
 	grpcAt     net.Addr
 	httpAt     net.Addr
@@ -141,7 +149,11 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 	cfg.Node.OnSync = metrics.ObserveSync
 	cfg.Node.OpenFiles = files.tables
 	p := &Process{log: cfg.Node.Logger, grpcAt: grpcLis.Addr(), httpAt: httpLis.Addr()}
-	p.server = rpc.New(rpc.Options{Types: all.With(cfg.Credentials), Origins: cfg.Origins,
+	if p.auth, err = cfg.auth(grpcLis, httpLis, beanstalkLis); err != nil {
+		return nil, err
+	}
+	cfg.Node.DistrustLoopback = p.auth.GRPC && p.auth.HTTP // a member may do everything
+	p.server = rpc.New(rpc.Options{Types: all.With(cfg.Credentials), Origins: cfg.Origins, Auth: p.auth,
 		Metrics: metrics, Profiles: cfg.Profiles, Log: cfg.Node.Logger, Keys: cfg.Keys, Hosts: hosts(cfg), Links: cfg.Links,
 	})
 	cfg.Node.OnWaiting = func(reason error) {
@@ -157,7 +169,9 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 		err = p.server.Open(adapter{p.Node})
 	}
 	if err == nil && beanstalkLis != nil {
-		err = p.serveBeanstalk(beanstalkLis, beanstalk.Options{MaxJobSize: cfg.BeanstalkJobSize, Connections: files.beanstalk})
+		err = p.serveBeanstalk(beanstalkLis, beanstalk.Options{
+			MaxJobSize: cfg.BeanstalkJobSize, Connections: files.beanstalk, Principal: p.beanstalkPrincipal(&cfg, beanstalkLis),
+		})
 	}
 	if err != nil {
 		stopped, cancel := context.WithCancel(context.Background())

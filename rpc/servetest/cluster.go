@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/holdfastdb/holdfast/fsm"
@@ -431,6 +432,8 @@ type exchange struct {
 }
 
 func (e *exchange) Context() context.Context { return e.ctx }
+
+func (*exchange) SendHeader(metadata.MD) error { return nil }
 
 func (e *exchange) RecvMsg(m any) error {
 	if e.sent == len(e.frames) {

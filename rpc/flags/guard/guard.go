@@ -35,7 +35,11 @@ type Guard struct{ flags *store.Store }
 func New(flags *store.Store) Guard { return Guard{flags} }
 
 // Ops returns the guard's operation.
-func (g Guard) Ops() []serve.Op { return []serve.Op{serve.HTTP(Pattern, serve.Write, g.Serve)} }
+func (g Guard) Ops() []serve.Op {
+	return []serve.Op{serve.On(serve.HTTP(Pattern, serve.Write, g.Serve), func(r *http.Request) string {
+		return r.PathValue("project") + "/" + cmp.Or(r.URL.Query().Get("env"), "default")
+	})}
+}
 
 type outcome struct {
 	Action   string `json:"action"`

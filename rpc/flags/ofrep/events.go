@@ -7,7 +7,6 @@ import (
 	"net/http"
 	"time"
 
-	"github.com/holdfastdb/holdfast/rpc/flags/eval"
 	"github.com/holdfastdb/holdfast/rpc/flags/store"
 )
 
@@ -28,9 +27,8 @@ func startEvents(w http.ResponseWriter) {
 // client may have missed a change, and with each heartbeat while flags depend on time.
 func (h *Handler) serveEvents(w http.ResponseWriter, r *http.Request) {
 	// The EventSource of browsers cannot send headers.
-	id, err := store.ParseSelector(cmp.Or(r.Header.Get(store.SelectorHeader), r.URL.Query().Get("selector")))
-	if err != nil {
-		fail(w, http.StatusBadRequest, "", eval.CodeGeneral, err.Error())
+	id, ok := admit(w, r, cmp.Or(r.Header.Get(store.SelectorHeader), r.URL.Query().Get("selector")))
+	if !ok {
 		return
 	}
 	control := http.NewResponseController(w)

@@ -41,6 +41,28 @@ var Protocol = &serve.Protocol{
 		key, _ := keyOf(r)
 		fail(w, http.StatusBadRequest, key, eval.CodeGeneral, err.Error())
 	},
+	Deny: deny,
+}
+
+func deny(w http.ResponseWriter, r *http.Request, err error) {
+	status := http.StatusForbidden
+	if serve.KindOf(err) == serve.Unauthenticated {
+		status = http.StatusUnauthorized
+	}
+	key, _ := keyOf(r)
+	fail(w, status, key, eval.CodeGeneral, err.Error())
+}
+
+// admit returns the set of a selector. If the caller may not read it, admit answers the request and returns false.
+func admit(w http.ResponseWriter, r *http.Request, selector string) (store.ID, bool) {
+	id, err := store.ParseSelector(selector)
+	if err != nil {
+		key, _ := keyOf(r)
+		fail(w, http.StatusBadRequest, key, eval.CodeGeneral, err.Error())
+	} else if err = serve.Allow(r.Context(), id.String()); err != nil {
+		deny(w, r, err)
+	}
+	return id, err == nil
 }
 
 // Sets is the part of store.Store that OFREP uses.
@@ -111,6 +133,9 @@ func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 }
 
 func (h *Handler) serveEvaluation(w http.ResponseWriter, r *http.Request, key string) {
+	if _, ok := admit(w, r, r.Header.Get(store.SelectorHeader)); !ok {
+		return
+	}
 	body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, maxBody))
 	if errors.As(err, new(*http.MaxBytesError)) {
 		err = fmt.Errorf("it has more than %d bytes", maxBody)

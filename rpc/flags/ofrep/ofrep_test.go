@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/flags/eval"
 	"github.com/holdfastdb/holdfast/rpc/flags/store"
 )
@@ -90,7 +91,7 @@ func (n *fakeNode) post(path, body string, header ...string) *httptest.ResponseR
 	if header != nil {
 		r.Header.Set(header[0], header[1])
 	}
-	n.handler.ServeHTTP(w, r)
+	n.handler.ServeHTTP(w, r.WithContext(access.With(r.Context(), access.Unrestricted(access.LocalName))))
 	return w
 }
 

@@ -79,7 +79,8 @@ func (s *Service) flush(ctx context.Context, timeout time.Duration) {
 	})
 }
 
-// prepare checks a report, and removes the flags that do not exist, so that callers cannot create rows at will.
+// prepare checks a report, and removes the flags and variants that do not exist. Callers need only the role read, so they
+// must not be able to create rows or to displace the counts of real variants.
 func (s *Service) prepare(q *pb.UsageReport) error {
 	_, set, err := s.flags.Lookup(q.Project, q.Env)
 	if err != nil {
@@ -88,14 +89,15 @@ func (s *Service) prepare(q *pb.UsageReport) error {
 	if len(q.Served) > pb.MaxServed {
 		return serve.Invalidf("the report has %d counts, the maximum is %d: split it", len(q.Served), pb.MaxServed)
 	}
-	q.Served = slices.DeleteFunc(q.Served, func(c *pb.Served) bool {
-		return c.GetCount() == 0 || set.Get(eval.Name{Kind: eval.Flag, Key: c.Key}) == nil
-	})
 	for _, c := range q.Served {
-		if err := serve.CheckText("variant", c.Variant); err != nil {
+		if err := serve.CheckText("variant", c.GetVariant()); err != nil {
 			return err
 		}
 	}
+	q.Served = slices.DeleteFunc(q.Served, func(c *pb.Served) bool {
+		flag := set.Get(eval.Name{Kind: eval.Flag, Key: c.GetKey()})
+		return c.GetCount() == 0 || flag == nil || c.Variant != "" && !slices.Contains(flag.Variants(), c.Variant)
+	})
 	return nil
 }
 

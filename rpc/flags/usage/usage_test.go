@@ -75,6 +75,7 @@ func TestUsageIsByVariantAndDay(t *testing.T) {
 		c.put("f", "")
 		c.report("f", "on")
 		c.report("f", "off")
+		c.report("f", "invented")
 		time.Sleep(day)
 		c.report("f", "on")
 		c.wantUsage(0, "off 2000-01-01 3/3", "on 2000-01-01 3/6", "on 2000-01-02 3/6")

@@ -36,7 +36,7 @@ func (s *Server) open(socket net.Conn) *conn {
 	s.usage.add(users{using: 1, watching: 1}, defaultTube)
 	return &conn{
 		server: s, socket: socket, in: bufio.NewReaderSize(socket, bufferSize),
-		tubes: tubes{node: s.node, engine: s.engine, worker: "beanstalk/" + socket.RemoteAddr().String()},
+		tubes: tubes{node: s.node, engine: s.engine, principal: s.options.Principal, worker: "beanstalk/" + socket.RemoteAddr().String()},
 		used:  defaultTube, watched: []string{defaultTube}, reserved: make(map[uint64]reservation),
 	}
 }
@@ -99,6 +99,8 @@ func (c *conn) refusalOf(err error) refusal {
 	switch kind := serve.KindOf(err); {
 	case kind == serve.NotFound:
 		return errNotFound
+	case serve.IsDenial(err):
+		return errDenied
 	case kind.Retryable:
 		return errOutOfMemory
 	case kind == serve.Internal:

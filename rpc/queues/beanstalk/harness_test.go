@@ -12,10 +12,12 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/holdfastdb/holdfast/rpc/access"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/queues"
 	"github.com/holdfastdb/holdfast/rpc/queues"
 	"github.com/holdfastdb/holdfast/rpc/servetest"
@@ -32,6 +34,7 @@ type world struct {
 	tasks    pb.TasksClient
 	incoming chan net.Conn
 	closed   sync.Once
+	caller   atomic.Pointer[access.Principal]
 }
 
 func run(t *testing.T, f func(*testing.T, *world)) {
@@ -39,7 +42,9 @@ func run(t *testing.T, f func(*testing.T, *world)) {
 		w := &world{t: t, cluster: servetest.New(t, nil, queues.Type), incoming: make(chan net.Conn)}
 		defer w.cluster.Close()
 		w.tasks = pb.NewTasksClient(w.cluster.Conn)
-		w.server = Start(w, w.cluster, w.cluster.Conn, slog.New(slog.NewTextHandler(t.Output(), nil)), Options{Connections: testConnections})
+		w.caller.Store(access.Unrestricted(access.LocalName))
+		principal := func(context.Context) (*access.Principal, error) { return w.caller.Load(), nil }
+		w.server = Start(w, w.cluster, w.cluster.Conn, slog.New(slog.NewTextHandler(t.Output(), nil)), Options{Connections: testConnections, Principal: principal})
 		defer func() {
 			w.server.Close(context.Background())
 			if free := w.server.memory.TryAcquire(transferMemory); !free || len(w.server.usage.tubes) > 0 {

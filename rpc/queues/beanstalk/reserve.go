@@ -14,6 +14,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	machine "github.com/holdfastdb/holdfast/fsm/queues"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/queues"
 	state "github.com/holdfastdb/holdfast/rpc/pb/queuestate"
 	"github.com/holdfastdb/holdfast/rpc/queues"
@@ -39,12 +40,16 @@ type reservation struct {
 }
 
 func (c *conn) reserve(ctx context.Context, timeout int64) error {
+	_, watched, err := c.tubes.allowed(ctx, access.Write, c.watched...) // many clients never ignore the default tube
+	if err != nil {
+		return err
+	}
 	c.becomeWorker()
 	if c.full() {
 		return errOutOfMemory
 	}
 	until, reason := c.waitLimit(timeout)
-	task, err := c.tubes.lease(ctx, c.rank(ctx), 0)
+	task, err := c.tubes.lease(ctx, c.rank(ctx, watched), 0)
 	if task == nil && transient(err) && time.Now().Before(until) {
 		task, err = c.await(until)
 	}
@@ -80,9 +85,9 @@ func (c *conn) waitLimit(timeout int64) (time.Time, refusal) {
 }
 
 // rank returns the watched tubes that may have a ready job, the one with the most urgent job first.
-func (c *conn) rank(ctx context.Context) []string {
-	if len(c.watched) == 1 {
-		return c.watched
+func (c *conn) rank(ctx context.Context, watched []string) []string {
+	if len(watched) == 1 {
+		return watched
 	}
 	ctx, cancel := context.WithTimeout(ctx, rankTimeout)
 	defer cancel()
@@ -90,9 +95,9 @@ func (c *conn) rank(ctx context.Context) []string {
 		tube string
 		job  *state.BeanstalkJob
 	}
-	heads := make([]head, len(c.watched))
+	heads := make([]head, len(watched))
 	var reads sync.WaitGroup
-	for i, tube := range c.watched {
+	for i, tube := range watched {
 		reads.Go(func() {
 			v, err := c.tubes.read(ctx, &state.BeanstalkPeek{Tube: tube, State: state.BeanstalkJob_READY})
 			heads[i] = head{tube, v.GetJob()}

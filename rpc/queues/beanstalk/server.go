@@ -15,6 +15,7 @@ import (
 
 	"golang.org/x/sync/semaphore"
 
+	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/queues"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -47,6 +48,8 @@ type Options struct {
 	MaxJobSize int
 	// Connections limits open connections. 0 means the highest value, 10,000.
 	Connections int
+	// Principal returns the principal of all connections, because the protocol has no credentials. It is called for each command.
+	Principal func(context.Context) (*access.Principal, error)
 }
 
 // Server serves the connections of one listener.

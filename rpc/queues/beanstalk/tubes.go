@@ -2,11 +2,13 @@ package beanstalk
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	"google.golang.org/protobuf/proto"
 
 	machine "github.com/holdfastdb/holdfast/fsm/queues"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/queues"
 	state "github.com/holdfastdb/holdfast/rpc/pb/queuestate"
 	"github.com/holdfastdb/holdfast/rpc/queues"
@@ -20,11 +22,53 @@ const (
 	maxAdvances = 3
 )
 
-// tubes is a connection's only access to stored data. write and lease change tubes; read and each read them.
+// tubes is a connection's only access to stored data. write and lease change tubes; read and each read them. They
+// check the grants.
 type tubes struct {
 	node   serve.Node
 	engine *queues.Engine
 	worker string // the connection's name in the timelines of tasks
+
+	principal func(context.Context) (*access.Principal, error)
+}
+
+// errDenied is not a reply of beanstalkd, which has no access control.
+const errDenied refusal = "PERMISSION_DENIED"
+
+// as returns a context in which serve.Allow checks a role. It fails if the principal has that role for no tube.
+func (t tubes) as(ctx context.Context, role access.Role) (context.Context, error) {
+	p, err := t.principal(ctx)
+	if err != nil {
+		return nil, err
+	}
+	rule := &serve.Rule{Area: access.Queues, Role: role, Scope: serve.Filtered}
+	return serve.WithRule(access.With(ctx, p), rule), rule.Admit(p)
+}
+
+// allowed returns the tubes for which the principal has a role. It fails if there is none.
+func (t tubes) allowed(ctx context.Context, role access.Role, names ...string) (context.Context, []string, error) {
+	ctx, err := t.as(ctx, role)
+	if err != nil {
+		return nil, nil, err
+	}
+	names = slices.DeleteFunc(slices.Clone(names), func(name string) bool { return serve.Allow(ctx, name) != nil })
+	if len(names) == 0 {
+		return nil, nil, errDenied
+	}
+	return ctx, names, nil
+}
+
+// authorize checks a command. It needs the same role as its counterpart in the API.
+func (t tubes) authorize(ctx context.Context, op uint8, tube string) error {
+	role := access.Write
+	switch op {
+	case machine.OpBeanstalkAbandon: // the node gives back its own lease
+		return nil
+	case machine.OpBeanstalkPause, machine.OpBeanstalkKick:
+		role = access.Admin
+	}
+	_, _, err := t.allowed(ctx, role, tube)
+	return err
 }
 
 // command is a request that affects only the tube that it names.
@@ -34,6 +78,9 @@ type command interface {
 }
 
 func (t tubes) write(ctx context.Context, op uint8, q command, r proto.Message) error {
+	if err := t.authorize(ctx, op, q.GetTube()); err != nil {
+		return err
+	}
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	return t.engine.Do(ctx, serve.SlotOf(q.GetTube()), op, q, r)
@@ -43,6 +90,10 @@ func (t tubes) write(ctx context.Context, op uint8, q command, r proto.Message) 
 func (t tubes) lease(ctx context.Context, names []string, wait time.Duration) (*pb.Task, error) {
 	if len(names) == 0 {
 		return nil, nil
+	}
+	ctx, names, err := t.allowed(ctx, access.Write, names...)
+	if err != nil {
+		return nil, err
 	}
 	ctx, cancel := context.WithTimeout(ctx, wait+callTimeout)
 	defer cancel()
@@ -55,6 +106,13 @@ func (t tubes) lease(ctx context.Context, names []string, wait time.Duration) (*
 
 // read returns a tube and maybe one of its jobs. If the request has only an id, the result names the tube.
 func (t tubes) read(ctx context.Context, q *state.BeanstalkPeek) (*state.BeanstalkView, error) {
+	ctx, err := t.as(ctx, access.Read)
+	if err == nil && q.Tube != "" {
+		err = serve.Allow(ctx, q.Tube)
+	}
+	if err != nil {
+		return nil, err
+	}
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	slot := pb.ID(q.Id).Slot()
@@ -66,7 +124,7 @@ func (t tubes) read(ctx context.Context, q *state.BeanstalkPeek) (*state.Beansta
 		if err := t.engine.Do(ctx, slot, machine.OpBeanstalkPeek, q, v); err != nil {
 			return nil, err
 		}
-		if !validName(v.Tube.GetName()) {
+		if !validName(v.Tube.GetName()) || serve.Allow(ctx, v.Tube.Name) != nil {
 			return nil, errNotFound
 		}
 		if !v.Overdue || advances == maxAdvances {
@@ -78,8 +136,12 @@ func (t tubes) read(ctx context.Context, q *state.BeanstalkPeek) (*state.Beansta
 	}
 }
 
-// each calls f for each queue of the cluster whose name is valid for a tube.
+// each calls f for each queue that the principal may read and whose name is valid for a tube.
 func (t tubes) each(ctx context.Context, f func(*state.BeanstalkTube)) error {
+	ctx, err := t.as(ctx, access.Read)
+	if err != nil {
+		return err
+	}
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	topology := t.node.Topology()
@@ -93,7 +155,7 @@ func (t tubes) each(ctx context.Context, f func(*state.BeanstalkTube)) error {
 				return err
 			}
 			for _, tube := range page.Tubes {
-				if validName(tube.Name) {
+				if validName(tube.Name) && serve.Allow(ctx, tube.Name) == nil {
 					f(tube)
 				}
 			}

@@ -1,0 +1,142 @@
+package serve_test
+
+import (
+	"context"
+	"net/http"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/access"
+	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
+	"github.com/holdfastdb/holdfast/rpc/limits"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/servetest"
+)
+
+// The operations of the type in withRules. Each counts its executions.
+const (
+	wholeOp = iota + 1
+	namedOp
+	filteredOp
+)
+
+func withRules(t *testing.T, test func(t *testing.T, c *servetest.Cluster, executed *atomic.Int32)) {
+	synctest.Test(t, func(t *testing.T) {
+		var executed atomic.Int32
+		count := func(_ context.Context, q *pb.CheckRequest) (*pb.CheckRequest, error) {
+			executed.Add(1)
+			return q, nil
+		}
+		ops := []serve.Op{
+			serve.Handled("Whole", wholeOp, serve.Write, count),
+			serve.OnAll(serve.Handled("Named", namedOp, serve.Write, count), func(q *pb.CheckRequest) []string { return strings.Fields(q.ClientId) }),
+			serve.Handled("Filtered", filteredOp, serve.Write, func(ctx context.Context, q *pb.CheckRequest) (*pb.CheckRequest, error) {
+				if err := serve.Allow(ctx, q.ClientId); err != nil {
+					return nil, err
+				}
+				return count(ctx, q)
+			}).Filtered(),
+		}
+		c := servetest.New(t, nil, limits.Type, serve.Type{
+			Area: access.Links, State: fsm.Type{ID: 9, Name: "toy"},
+			Open: func(serve.Env) (*serve.Service, error) { return &serve.Service{Ops: ops}, nil },
+		})
+		defer c.Close()
+		c.REST("POST", "/api/v1/policies", `{"name":"p","rate_limit":10,"time_window":60}`)
+		if _, err := pb.NewPoliciesClient(c.Conn).AssignClients(t.Context(), &pb.AssignClientsRequest{PolicyId: "p", ClientIds: []string{"a"}}); err != nil {
+			t.Fatal(err)
+		}
+		test(t, c, &executed)
+	})
+}
+
+func opOn(typeID, method uint32, name string) *pb.Op {
+	q, _ := proto.Marshal(&pb.CheckRequest{ClientId: name})
+	return &pb.Op{Type: typeID, Method: method, Request: q}
+}
+
+// wantReasons sends the first frame of a client.
+func wantReasons(t *testing.T, c *servetest.Cluster, p *access.Principal, ops []*pb.Op, want ...string) {
+	t.Helper()
+	r := c.As(p).Frames(&pb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: c.Of("a").ID, Seq: 1, Ops: servetest.Packed(ops...)})[0]
+	var got []string
+	for _, result := range r.Results {
+		got = append(got, result.Reason)
+	}
+	if !slices.Equal(got, want) {
+		t.Errorf("got %q, %v, want %q", got, r.Error, want)
+	}
+}
+
+func wantRemaining(t *testing.T, c servetest.Caller, want float64, header ...string) {
+	t.Helper()
+	if _, r := c.REST("POST", "/api/v1/ratelimit/check", `{"client_id":"a"}`, header...); r["remaining_quota"] != want {
+		t.Errorf("got %v, want %v remaining", r, want)
+	}
+}
+
+func TestEachOperationOfAFrameIsDeniedAlone(t *testing.T) {
+	withRules(t, func(t *testing.T, c *servetest.Cluster, executed *atomic.Int32) {
+		const no = "PERMISSION_DENIED"
+		wantReasons(t, c, servetest.Principal(t, "shop", "write:*:shop/*", "read"), []*pb.Op{
+			opOn(9, wholeOp, "shop/a"), opOn(9, namedOp, "shop/a shop/b"), opOn(9, namedOp, "shop/a bank/a"), opOn(9, namedOp, ""),
+			opOn(9, filteredOp, "shop/a"), opOn(9, filteredOp, "bank/a"), opOn(1, 1, "a"),
+		}, no, "", no, no, "", no, no)
+		if executed.Load() != 2 {
+			t.Errorf("got %d executions, want 2", executed.Load())
+		}
+		wantRemaining(t, c.As(c.Conn.Default), 9)
+	})
+}
+
+func TestARetryWithAnotherKeyIsNeitherRepeatedNorDisowned(t *testing.T) {
+	withRules(t, func(t *testing.T, c *servetest.Cluster, _ *atomic.Int32) {
+		const unknown = "OUTCOME_UNKNOWN"
+		ops := []*pb.Op{opOn(1, 1, "a"), opOn(9, namedOp, "a"), opOn(9, filteredOp, "a")}
+		wantReasons(t, c, servetest.Principal(t, "old", "write"), ops, "", "", "")
+		wantReasons(t, c, servetest.Principal(t, "new", "write"), ops, "", "", "")
+		wantReasons(t, c, servetest.Principal(t, "narrow", "write:*:b"), ops, unknown, unknown, unknown)
+		wantRemaining(t, c.As(c.Conn.Default), 8)
+	})
+}
+
+func TestEachPrincipalHasItsOwnIdempotencyKeys(t *testing.T) {
+	withRules(t, func(t *testing.T, c *servetest.Cluster, _ *atomic.Int32) {
+		for range 2 {
+			wantRemaining(t, c.As(servetest.Principal(t, "ann", "write")), 9, "Idempotency-Key", "k")
+			wantRemaining(t, c.As(servetest.Principal(t, "bob", "write")), 8, "Idempotency-Key", "k")
+		}
+	})
+}
+
+func TestAContextWithoutPrincipalMayDoNothing(t *testing.T) {
+	withRules(t, func(t *testing.T, c *servetest.Cluster, _ *atomic.Int32) {
+		for _, op := range c.Conn.Operations() {
+			if q, _, err := c.Conn.Request(op.Method); err == nil {
+				if _, err := c.Conn.Table.Call(t.Context(), op.Method, q); serve.KindOf(err) != serve.Unauthenticated {
+					t.Errorf("%s: got %v, want UNAUTHENTICATED", op.Method, err)
+				}
+			}
+		}
+	})
+}
+
+func TestAnOperationWithoutARuleIsRefused(t *testing.T) {
+	handle := func(http.ResponseWriter, *http.Request) error { return nil }
+	for want, op := range map[string]serve.Op{
+		"has no Area":      serve.HTTP("GET /a", serve.Read, handle),
+		"has no Access":    serve.HTTP("GET /a", 0, handle).In(access.Links),
+		"cannot be public": serve.Handled("A", 0, serve.Read, frames).In(access.Links).Public(),
+	} {
+		_, err := serve.Open(serve.Env{}, serve.Type{Open: func(serve.Env) (*serve.Service, error) { return &serve.Service{Ops: []serve.Op{op}}, nil }})
+		if err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("got %v, want %q", err, want)
+		}
+	}
+}
