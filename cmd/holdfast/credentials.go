@@ -1,6 +1,8 @@
 package main
 
 import (
+	"context"
+	"fmt"
 	"os"
 	"strings"
 
@@ -8,6 +10,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/rpc/keys"
+	"github.com/holdfastdb/holdfast/rpc/process"
 )
 
 // credentialFlags are the settings of a node for the credentials that it accepts.
@@ -43,4 +46,19 @@ func (c *credentialFlags) load() error {
 		return cli.UsageErrorf("--admin-key-file %s: %w; create one with: echo hfk_$(openssl rand -hex 32)", c.adminKeyFile, err)
 	}
 	return nil
+}
+
+// printAdminKey prints the first admin key of a cluster that needs one. During an upgrade, it waits for the last node.
+func printAdminKey(ctx context.Context, c *cli.CLI, p *process.Process) error {
+	if !p.NeedsCredentials() {
+		return nil
+	}
+	key, err := p.FirstAdminKey(ctx)
+	if key != "" {
+		fmt.Fprintf(c.Stdout, "holdfast: admin key, shown only once, for $HOLDFAST_API_KEY or --api-key-file: %s\n", key)
+	}
+	if ctx.Err() != nil {
+		return nil // stopped while it waited
+	}
+	return err
 }

@@ -110,6 +110,9 @@ func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, nodes int, logge
 	}
 	cfg.warnFixed(first.Node.Topology(), logger)
 	fmt.Fprintln(c.Stdout, readyLine(first))
+	if err := printAdminKey(ctx, c, first); err != nil {
+		return err
+	}
 	addr := ""
 	if first.GRPCAddr() != "127.0.0.1:7400" {
 		addr = " --addr " + first.GRPCAddr()
@@ -232,6 +235,9 @@ func runStart(ctx context.Context, c *cli.CLI, cfg *serverConfig, logger *slog.L
 	fmt.Fprintln(c.Stdout, readyLine(p))
 	if secret := p.Node.JoinSecret(); cfg.bootstrap && secret != "" {
 		fmt.Fprintf(c.Stdout, "holdfast: join secret for nodes on other machines, to be saved in a file for --join-secret-file: %s\n", secret)
+	}
+	if err := printAdminKey(ctx, c, p); err != nil {
+		return err
 	}
 	<-ctx.Done()
 	logger.Info("stopping")

@@ -1,0 +1,72 @@
+package main
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/rpc/keys"
+)
+
+func TestThePrintedAdminKeyManagesKeysAndCanBeReplaced(t *testing.T) {
+	data, addr := t.TempDir(), ""
+	// start returns the line after the ready line.
+	start := func(flags ...string) (string, func() int) {
+		stdout, stderr, stop := shell.Start(t, append([]string{"dev", "--auth", "--shards", "1", "--grpc", "127.0.0.1:0", "--http", "127.0.0.1:0", "--data", data}, flags...)...)
+		go discard(stderr)
+		stdout.Scan()
+		_, addr, _ = strings.Cut(stdout.Text(), "grpc=")
+		stdout.Scan()
+		line := stdout.Text()
+		go discard(stdout)
+		return line, stop
+	}
+	save := func(key string) string {
+		path := filepath.Join(t.TempDir(), "key")
+		if err := os.WriteFile(path, []byte(key), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		return path
+	}
+	as := func(file, line, says string) string {
+		out, errs, _ := shell.RunAt(t.Context(), addr, append(strings.Fields(line), "--api-key-file", file)...)
+		if !strings.Contains(out+errs, says) {
+			t.Errorf("%s: got %q, want %q in it", line, out+errs, says)
+		}
+		return out
+	}
+
+	line, stop := start()
+	admin := save(line[strings.LastIndex(line, " ")+1:])
+	old := save(as(admin, "key create shop --role write --scope flags:shop/* --expires-in 90d", "hfk_"))
+	as(old, "key whoami", "write:flags:shop/*")
+	as(old, "key create more --grant read:flags:shop/*", "admin:keys")
+	shop := save(as(admin, "key rotate shop --overlap 0", "hfk_"))
+	as(admin, "key revoke admin", "last admin key")
+	stop()
+
+	recovered := save(keys.Generate())
+	line, stop = start("--admin-key-file", recovered)
+	defer stop()
+	if line != "" {
+		t.Errorf("the second start printed %q, want no key", line)
+	}
+	as(recovered, "key revoke admin", "done")
+	as(recovered, "key list", "revoked")
+	as(shop, "key whoami", "key:shop")
+	as(old, "key whoami", "not accepted")
+	as(admin, "key whoami", "not accepted")
+}
+
+func TestIncompleteCredentialFlagsAreRefused(t *testing.T) {
+	shell.CheckExit(t, cli.ExitUsage, map[string]string{
+		"key create a":                                                     "--grant",
+		"key create a --scope flags":                                       "--role",
+		"dev --admin-key-file main.go":                                     "hexadecimal",
+		"dev --oidc-issuer https://a --oidc-grant a=read":                  "an audience",
+		"dev --oidc-issuer http://a --oidc-audience a --oidc-grant a=read": "use https",
+		"dev --oidc-issuer https://a --oidc-audience a --oidc-grant admin": "VALUE=GRANT",
+	})
+}
