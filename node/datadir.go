@@ -12,6 +12,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/storage"
+	"github.com/holdfastdb/holdfast/storage/crypt"
 	"github.com/holdfastdb/holdfast/storage/manifest"
 	"github.com/holdfastdb/holdfast/storage/raftlog"
 )
@@ -88,7 +89,8 @@ func (n *Node) explained(err error) error {
 
 // damaged reports whether an error means that data on disk is not what was written.
 func damaged(err error) bool {
-	if errors.Is(err, pebble.ErrCorruption) || errors.Is(err, raftlog.ErrCorrupt) || errors.Is(err, storage.ErrCorrupt) || errors.Is(err, manifest.ErrCorrupt) {
+	if errors.Is(err, pebble.ErrCorruption) || errors.Is(err, raftlog.ErrCorrupt) || errors.Is(err, storage.ErrCorrupt) || errors.Is(err, manifest.ErrCorrupt) ||
+		errors.Is(err, crypt.ErrCorrupt) {
 		return true
 	}
 	return err != nil && slices.ContainsFunc(damageWords, func(words string) bool { return strings.Contains(err.Error(), words) })

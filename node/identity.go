@@ -178,7 +178,7 @@ func writeSynced(filesystem vfs.FS, path string, b []byte) error {
 	if err != nil {
 		return err
 	}
-	if filesystem == vfs.Default { // other file systems have no modes
+	if vfs.Root(filesystem) == vfs.Default { // other file systems have no modes
 		err = os.Chmod(path, 0o600)
 	}
 	if err == nil {

@@ -6,10 +6,12 @@ import (
 	"os"
 	"path/filepath"
 
+	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/hashicorp/raft"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/storage"
+	"github.com/holdfastdb/holdfast/storage/crypt"
 	"github.com/holdfastdb/holdfast/storage/raftlog"
 	"github.com/holdfastdb/holdfast/storage/raftlog/bolt"
 )
@@ -26,8 +28,9 @@ type StoredLog struct {
 	close       []func() error
 }
 
-// OpenStoredLog opens the log of a group for reading, without changing anything on disk.
-func OpenStoredLog(dir string, group uint32) (_ *StoredLog, err error) {
+// OpenStoredLog opens the log of a group for reading, without changing anything on disk. ring may be nil if the
+// directory is not encrypted.
+func OpenStoredLog(dir string, group uint32, ring crypt.Ring) (_ *StoredLog, err error) {
 	s := &StoredLog{Group: group}
 	defer func() {
 		if err != nil {
@@ -37,7 +40,11 @@ func OpenStoredLog(dir string, group uint32) (_ *StoredLog, err error) {
 	if _, err := os.Stat(filepath.Join(dir, identityFile)); err != nil {
 		return nil, err
 	}
-	state, err := storage.Open(storage.Options{Dir: filepath.Join(dir, "state"), ReadOnly: true, OnFatal: unreadable})
+	keys, err := readKeys(vfs.Default, dir, ring)
+	if err != nil {
+		return nil, err
+	}
+	state, err := storage.Open(storage.Options{Dir: filepath.Join(dir, "state"), Keys: keys, ReadOnly: true, OnFatal: unreadable})
 	if err != nil {
 		return nil, err
 	}
@@ -48,7 +55,7 @@ func OpenStoredLog(dir string, group uint32) (_ *StoredLog, err error) {
 	if err != nil {
 		return nil, err
 	}
-	provider, err := openStoredLogs(dir, group)
+	provider, err := openStoredLogs(dir, group, keys)
 	if err != nil {
 		return nil, err
 	}
@@ -64,15 +71,15 @@ func OpenStoredLog(dir string, group uint32) (_ *StoredLog, err error) {
 }
 
 // openStoredLogs opens the logs in the format that the node uses for the group.
-func openStoredLogs(dir string, group uint32) (raftlog.Provider, error) {
+func openStoredLogs(dir string, group uint32, keys *crypt.Keys) (raftlog.Provider, error) {
 	dir = filepath.Join(dir, "raft")
 	if group == catalogGroup {
 		dir = filepath.Join(filepath.Dir(dir), "catalog")
 	}
 	if _, err := os.Stat(filepath.Join(dir, fmt.Sprintf("group-%d.db", group))); err == nil {
-		return bolt.Open(bolt.Options{Dir: dir, ReadOnly: true})
+		return bolt.Open(bolt.Options{Dir: dir, Keys: keys, ReadOnly: true})
 	}
-	return raftlog.Open(raftlog.Options{Dir: dir, ReadOnly: true, OnFatal: unreadable})
+	return raftlog.Open(raftlog.Options{Dir: dir, Keys: keys, ReadOnly: true, OnFatal: unreadable})
 }
 
 // unreadable ends the process, because the data that it should read cannot be read.
@@ -106,4 +113,22 @@ func (s *StoredLog) Close() error {
 	}
 	s.close = nil
 	return errors.Join(errs...)
+}
+
+// StoredEncryption returns the encryption status of a data directory. The node may be running.
+func StoredEncryption(dir string) (crypt.Status, error) {
+	if _, err := os.Stat(filepath.Join(dir, identityFile)); err != nil {
+		return crypt.Status{}, fmt.Errorf("%s is not a readable data directory: %w", dir, err)
+	}
+	return crypt.ReadStatus(vfs.Default, dir)
+}
+
+// StoredJoinSecret returns the join secret in a data directory. The node may be running. ring may be nil if the
+// directory is not encrypted.
+func StoredJoinSecret(dir string, ring crypt.Ring) (string, error) {
+	keys, err := readKeys(vfs.Default, dir, ring)
+	if err != nil {
+		return "", err
+	}
+	return readSecret(keys.FS(vfs.Default), filepath.Join(dir, secretFile), keys != nil)
 }

@@ -23,6 +23,7 @@ import (
 	"github.com/holdfastdb/holdfast/node/shard"
 	"github.com/holdfastdb/holdfast/rpc/raftnet"
 	"github.com/holdfastdb/holdfast/storage"
+	"github.com/holdfastdb/holdfast/storage/crypt"
 	"github.com/holdfastdb/holdfast/storage/raftlog"
 	"github.com/holdfastdb/holdfast/storage/raftlog/bolt"
 )
@@ -43,6 +44,8 @@ type Config struct {
 	Dir string
 	// FS is the file system; nil means the operating system's.
 	FS vfs.FS
+	// Encryption encrypts the data directory.
+	Encryption Encryption
 	// GRPC and HTTP are the addresses at which others reach this node's services.
 	GRPC, HTTP string
 	// Peer accepts connections of other nodes. They use PeerAddr, which defaults to the listener's address.
@@ -117,6 +120,9 @@ type Node struct {
 	key      ed25519.PrivateKey
 	secret   string        // the join secret; set before the node belongs to a cluster
 	joins    chan struct{} // semaphore: one node joins at a time
+
+	keys         *crypt.Keys // nil if the data directory is not encrypted
+	reloadFailed atomic.Bool
 
 	state    *storage.Engine
 	logs     raftlog.Provider // of the shards
@@ -215,7 +221,7 @@ func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 		}
 	}()
 	n.cfg.OnFatal = func(err error) { cfg.OnFatal(n.explained(err)) }
-	if err := n.openStorage(); err != nil {
+	if err := n.openStorage(ctx); err != nil {
 		return nil, n.explained(err)
 	}
 	kept := n.recallClock() // before any replica can be elected
@@ -232,6 +238,7 @@ func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 	n.work.Go(n.clockLoop)
 	n.work.Go(func() { n.clockKeeper(kept) })
 	n.work.Go(n.watchDisk)
+	n.work.Go(n.reloadKeys)
 	n.work.Go(func() { space.run(n.ctx) })
 	return n, nil
 }
@@ -243,7 +250,7 @@ func (n *Node) filesystem() vfs.FS {
 	return n.cfg.FS
 }
 
-func (n *Node) openStorage() (err error) {
+func (n *Node) openStorage(ctx context.Context) (err error) {
 	filesystem := n.filesystem()
 	if err := makeDir(filesystem, n.cfg.Dir); err != nil {
 		return fmt.Errorf("make the data directory: %w", err)
@@ -268,13 +275,16 @@ func (n *Node) openStorage() (err error) {
 	if err != nil {
 		return err
 	}
+	if err := n.openKeys(ctx, filesystem); err != nil {
+		return err
+	}
 	if err := n.checkDir(filesystem, found); err != nil {
 		return err
 	}
 	if n.identity.ClusterID == "" && !n.cfg.Bootstrap && len(n.cfg.Join) == 0 {
 		return fmt.Errorf("data directory %s belongs to no cluster yet: start with --bootstrap to create a cluster, or with --join to join one", n.cfg.Dir)
 	}
-	key, made, err := n.identity.openKey(filesystem, n.cfg.Dir)
+	key, made, err := n.identity.openKey(n.keys.FS(filesystem), n.cfg.Dir)
 	if err != nil {
 		return err
 	}
@@ -286,7 +296,7 @@ func (n *Node) openStorage() (err error) {
 	}
 	n.log = n.log.With("node", n.cfg.Name)
 	n.setCluster(n.identity.ClusterID)
-	if err := n.openSecret(filesystem); err != nil {
+	if err := n.openSecret(n.keys.FS(filesystem)); err != nil {
 		return err
 	}
 	if n.catReg, err = fsm.New(append([]fsm.Type{catalog.Type()}, n.cfg.CatalogTypes...)...); err != nil {
@@ -300,7 +310,7 @@ func (n *Node) openStorage() (err error) {
 	}
 	n.state, err = storage.Open(storage.Options{
 		FS: n.cfg.FS, Dir: filesystem.PathJoin(n.cfg.Dir, stateDir), Logger: n.log, OnDiskSlow: slow, OnFatal: n.cfg.OnFatal,
-		OpenFiles: n.cfg.OpenFiles, CacheBytes: n.memory.blocks, MemTableBytes: n.memory.memtable,
+		OpenFiles: n.cfg.OpenFiles, CacheBytes: n.memory.blocks, MemTableBytes: n.memory.memtable, Keys: n.keys,
 	})
 	if err != nil {
 		return err
@@ -316,11 +326,11 @@ func (n *Node) openStorage() (err error) {
 func (n *Node) openLogs(filesystem vfs.FS, where part, slow func(time.Duration, string)) (p raftlog.Provider, err error) {
 	dir := filesystem.PathJoin(n.cfg.Dir, where.name)
 	if where.bolt {
-		p, err = bolt.Open(bolt.Options{Dir: dir, OnSync: n.cfg.OnSync, OnFatal: n.cfg.OnFatal})
+		p, err = bolt.Open(bolt.Options{Dir: dir, Keys: n.keys, OnSync: n.cfg.OnSync, OnFatal: n.cfg.OnFatal})
 	} else {
 		p, err = raftlog.Open(raftlog.Options{
 			FS: n.cfg.FS, Dir: dir, Logger: n.log, OnSync: n.cfg.OnSync, OnDiskSlow: slow, OnFatal: n.cfg.OnFatal, LogBytes: n.cfg.LogBytes,
-			BeforeSync: n.cfg.BeforeSync, OpenFiles: n.cfg.OpenFiles, CacheBytes: n.memory.entries,
+			BeforeSync: n.cfg.BeforeSync, OpenFiles: n.cfg.OpenFiles, CacheBytes: n.memory.entries, Keys: n.keys,
 		})
 	}
 	if err != nil {

@@ -5,12 +5,14 @@ import (
 	"io/fs"
 	"os"
 	"slices"
+
+	"github.com/holdfastdb/holdfast/storage/crypt"
 )
 
 // ownFiles are the names at the top of a node's data directory. A file that is being replaced ends with .new.
 var ownFiles = []string{
-	stateDir, raftDir, catalogDir, identityFile, clockFile, keyFile, secretFile,
-	identityFile + ".new", clockFile + ".new", keyFile + ".new", secretFile + ".new", "lost+found",
+	stateDir, raftDir, catalogDir, identityFile, clockFile, keyFile, secretFile, crypt.KeysFile,
+	identityFile + ".new", clockFile + ".new", keyFile + ".new", secretFile + ".new", crypt.KeysFile + ".new", "lost+found",
 }
 
 // protectDir denies other users access to an existing data directory. A directory with other files keeps its mode,

@@ -23,7 +23,7 @@ const secretDigits = 64
 
 func checkSecret(text string) error {
 	if b, err := hex.DecodeString(text); err != nil || 2*len(b) != secretDigits {
-		return fmt.Errorf("a join secret has %d hexadecimal digits: copy the cluster's secret from the file %s of any member, or create one with openssl rand -hex 32", secretDigits, secretFile)
+		return fmt.Errorf("a join secret has %d hexadecimal digits: print the cluster's secret with holdfast debug join-secret on any member, or create one with openssl rand -hex 32", secretDigits)
 	}
 	return nil
 }
@@ -42,11 +42,10 @@ func (n *Node) openSecret(filesystem vfs.FS) error {
 		return nil
 	}
 	path := filesystem.PathJoin(n.cfg.Dir, secretFile)
-	text, err := readFile(filesystem, path)
+	kept, err := readSecret(filesystem, path, n.keys != nil)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return fmt.Errorf("read the join secret: %w", err)
+		return err
 	}
-	kept := strings.TrimSpace(string(text))
 	switch {
 	case kept != "" && (given == "" || given == kept):
 		n.secret = kept
@@ -61,12 +60,23 @@ func (n *Node) openSecret(filesystem vfs.FS) error {
 	return n.keepSecret(given)
 }
 
+func readSecret(filesystem vfs.FS, path string, encrypted bool) (string, error) {
+	text, err := readFile(filesystem, path)
+	if err != nil {
+		return "", fmt.Errorf("read the join secret: %w", err)
+	}
+	if encrypted && len(text) == 0 { // a file that is shorter than the encryption header reads as empty
+		return "", fmt.Errorf("%s is truncated or not encrypted: move it out of the data directory and start with --join-secret-file", path)
+	}
+	return strings.TrimSpace(string(text)), nil
+}
+
 func (n *Node) keepSecret(secret string) error {
 	n.secret = secret
 	if secret == "" {
 		return nil
 	}
-	if err := replaceFile(n.filesystem(), n.cfg.Dir, secretFile, []byte(secret+"\n")); err != nil {
+	if err := replaceFile(n.keys.FS(n.filesystem()), n.cfg.Dir, secretFile, []byte(secret+"\n")); err != nil {
 		return fmt.Errorf("write the join secret: %w", err)
 	}
 	return nil

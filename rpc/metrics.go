@@ -52,6 +52,9 @@ func NewMetrics() *Metrics {
 // ObserveSync records the duration of a sync of the Raft log.
 func (m *Metrics) ObserveSync(d time.Duration) { m.sync.Observe(d.Seconds()) }
 
+// Register adds metrics.
+func (m *Metrics) Register(c prometheus.Collector) { m.registry.MustRegister(c) }
+
 // Handler returns the handler for GET /metrics.
 func (m *Metrics) Handler() http.Handler {
 	return promhttp.HandlerFor(m.registry, promhttp.HandlerOpts{})

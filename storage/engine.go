@@ -19,6 +19,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/bloom"
 	"github.com/cockroachdb/pebble/v2/vfs"
 
+	"github.com/holdfastdb/holdfast/storage/crypt"
 	"github.com/holdfastdb/holdfast/storage/fatal"
 	"github.com/holdfastdb/holdfast/storage/manifest"
 	"github.com/holdfastdb/holdfast/storage/opening"
@@ -30,6 +31,8 @@ type Options struct {
 	// FS is the file system; nil means the operating system's, monitored for slow writes.
 	FS  vfs.FS
 	Dir string
+	// Keys encrypts all files, including those of snapshots; nil means no encryption.
+	Keys *crypt.Keys
 	// ReadOnly opens the database without changing anything on disk, to inspect the data of a stopped node.
 	ReadOnly bool
 	// CacheBytes and MemTableBytes default to 160 MiB and 32 MiB.
@@ -80,6 +83,7 @@ func Open(opts Options) (*Engine, error) {
 	if e.files == nil {
 		e.files = vfs.Default
 	}
+	e.files = opts.Keys.FS(e.files)
 	guard := fatal.New(opts.Logger, "state database", opts.OnFatal)
 	if err := manifest.Check(e.files, opts.Dir); err != nil {
 		return nil, fmt.Errorf("open state database %s: %w", opts.Dir, err)

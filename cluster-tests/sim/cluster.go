@@ -46,6 +46,8 @@ type Options struct {
 	Pause  time.Duration
 	// Types are the data types that clients use; nil means all.WithoutFlags.
 	Types []models.Type
+	// Encrypted encrypts the data directories, and rotates their keys all the time.
+	Encrypted bool
 	// Churn makes nodes join and leave all the time, instead of other faults.
 	Churn  bool
 	Logger *slog.Logger
@@ -56,9 +58,10 @@ const runTime = 10 * time.Minute
 
 // FromSeed returns the options of a seed. Every fourth seed has five nodes; every fourth begins with one or two nodes,
 // which others join; in every eighth, nodes join and leave all the time; and in every second, states are rarely
-// compared, and so rarely written.
+// compared, and so rarely written. Every third is encrypted.
 func FromSeed(seed uint64) Options {
 	o := Options{Seed: seed, Nodes: 3, Shards: 2, Duration: runTime, Think: time.Second, TrailingEntries: 64, Types: models.Pick(all.Types(), seed)}
+	o.Encrypted = seed%3 == 2
 	if seed%4 >= 2 {
 		o.Checksum = 45 * time.Second
 	}

@@ -20,6 +20,8 @@ import (
 	"github.com/holdfastdb/holdfast/node/shard"
 	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/process"
+	"github.com/holdfastdb/holdfast/storage/crypt"
+	"github.com/holdfastdb/holdfast/storage/storagetest"
 )
 
 // The ports of every server.
@@ -117,6 +119,9 @@ func (p *processRun) run(ctx context.Context) {
 		},
 	}
 	cfg.Node.Join = s.join
+	if s.c.opts.Encrypted {
+		cfg.Node.Encryption = node.Encryption{Ring: rotatingRing, Reload: 5 * time.Second}
+	}
 	for _, other := range s.c.list() {
 		if other != s && s.join == nil {
 			cfg.Node.Join = append(cfg.Node.Join, net.JoinHostPort(other.ip, strconv.Itoa(gossipPort)))
@@ -255,4 +260,10 @@ func (s *server) stop() error {
 		return fmt.Errorf("stop %s: %w", s.name, err)
 	}
 	return nil
+}
+
+// rotatingRing returns a ring of two keys that take turns as the primary key every 20 seconds.
+func rotatingRing(context.Context) (crypt.Ring, error) {
+	turn := uint32(time.Now().Unix() / 20 % 2)
+	return storagetest.Ring{1 + turn, 2 - turn}, nil
 }

@@ -61,6 +61,7 @@ type serverConfig struct {
 	snapshotRate, memory     byteSize
 	heartbeat, checksum      time.Duration
 	joinSecretFile           string
+	ring                     ringSource
 	sessionKeys              string // a file
 	sessionKeyset            string // the contents of such a file; not a flag, because other users can see command lines
 	insecure, pprof          bool
@@ -88,6 +89,7 @@ func (c *serverConfig) devFlags(f *pflag.FlagSet) {
 	f.StringVar(&c.raftLog, "raft-log", "pebble", "storage of the Raft logs: pebble (one database for all shards) or boltdb (one file per shard)")
 	f.Uint64Var(&c.trailingEntries, "trailing-entries", 4096, "applied entries to keep in each Raft log, so that a restarted node can catch up without a snapshot")
 	f.Var(&c.memory, "memory", "memory for the caches of the node, such as 2GiB (default a quarter of the machine's or container's)")
+	c.ring.add(f)
 	f.StringVar(&c.sessionKeys, "session-keys", "", "file with the keys that encrypt session data; see holdfast session keys")
 	f.BoolVar(&c.insecure, "insecure", false, "allow plain-text gRPC, HTTP and beanstalk on addresses other than loopback")
 	f.BoolVar(&c.pprof, "pprof", false, "serve profiles under /debug/pprof/ on the HTTP address")
@@ -133,6 +135,7 @@ func (c *serverConfig) load(cmd *cobra.Command, lookupEnv func(string) (string, 
 	if err := errors.Join(errs...); err != nil {
 		return &cli.ExitError{Code: cli.ExitUsage, Err: err}
 	}
+	c.ring.keyset, _ = lookupEnv(keysetVariable)
 	c.sessionKeyset, _ = lookupEnv(envPrefix + "SESSION_KEYSET")
 	if c.config == "" {
 		return nil
@@ -197,8 +200,14 @@ func (c *serverConfig) logger(w io.Writer) (*slog.Logger, error) {
 
 // keys returns the keys that encrypt session data, or nil if there are none.
 func (c *serverConfig) keys() (seal.AEAD, error) {
-	var ring *keyring.Ring
-	var err error
+	ring, err := c.sessionRing()
+	if ring == nil {
+		return nil, err
+	}
+	return ring.AEAD()
+}
+
+func (c *serverConfig) sessionRing() (ring *keyring.Ring, err error) {
 	switch {
 	case c.sessionKeys != "":
 		if ring, err = keyring.Read(c.sessionKeys); err != nil {
@@ -208,10 +217,8 @@ func (c *serverConfig) keys() (seal.AEAD, error) {
 		if ring, err = keyring.Parse([]byte(c.sessionKeyset)); err != nil {
 			return nil, cli.UsageErrorf("%sSESSION_KEYSET: %w", envPrefix, err)
 		}
-	default:
-		return nil, nil
 	}
-	return ring.AEAD()
+	return ring, nil
 }
 
 // check returns an error for invalid settings.

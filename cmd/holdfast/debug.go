@@ -18,16 +18,17 @@ import (
 
 func newDebug(c *cli.CLI) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "debug", Short: "Inspect the data directory of a stopped node: log",
+		Use: "debug", Short: "Inspect the data directory of a node: log, join-secret",
 		Example: "  holdfast debug log --data /var/lib/holdfast --shard 1",
 	}
-	cmd.AddCommand(newDebugLog(c))
+	cmd.AddCommand(newDebugLog(c), newDebugJoinSecret(c))
 	return cmd
 }
 
 func newDebugLog(c *cli.CLI) *cobra.Command {
 	var data string
 	var shard uint32
+	var source ringSource
 	cmd := &cobra.Command{
 		Use:   "log",
 		Short: "Print the Raft log of a shard",
@@ -40,11 +41,15 @@ noop or barrier) and data in base64.`,
 		Example: `  holdfast debug log --data /var/lib/holdfast --shard 1
   holdfast debug log --data /var/lib/holdfast --shard 0 -o json > catalog.log     the log of the catalog`,
 		Args: cobra.NoArgs,
-		RunE: func(*cobra.Command, []string) error {
+		RunE: func(cmd *cobra.Command, _ []string) error {
 			if c.Format == "yaml" {
 				return cli.UsageErrorf("-o yaml is not supported here: use table or json")
 			}
-			log, err := node.OpenStoredLog(data, shard)
+			ring, err := source.offline(cmd.Context())
+			if err != nil {
+				return err
+			}
+			log, err := node.OpenStoredLog(data, shard, ring)
 			if err != nil {
 				if strings.Contains(err.Error(), "resource temporarily unavailable") || strings.Contains(err.Error(), "lock held") {
 					return fmt.Errorf("data directory %s is in use: stop the node first: %w", data, err)
@@ -61,6 +66,35 @@ noop or barrier) and data in base64.`,
 	}
 	cmd.Flags().StringVar(&data, "data", "./holdfast-data", "data directory of the node")
 	cmd.Flags().Uint32Var(&shard, "shard", 1, "number of the shard; 0 is the catalog")
+	source.add(cmd.Flags())
+	return cmd
+}
+
+func newDebugJoinSecret(c *cli.CLI) *cobra.Command {
+	var data string
+	var source ringSource
+	cmd := &cobra.Command{
+		Use:     "join-secret",
+		Short:   "Print the secret that other machines need to join the cluster",
+		Long:    "join-secret reads the secret from a data directory, also from an encrypted one. The node may be running.",
+		Example: "  holdfast debug join-secret --data /var/lib/holdfast --encryption-keys keys.json",
+		Args:    cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			ring, err := source.offline(cmd.Context())
+			if err != nil {
+				return err
+			}
+			secret, err := node.StoredJoinSecret(data, ring)
+			if err != nil {
+				return err
+			}
+			t := &cli.Table{}
+			t.Add(secret)
+			return c.PrintValue(map[string]string{"join_secret": secret}, t)
+		},
+	}
+	cmd.Flags().StringVar(&data, "data", "./holdfast-data", "data directory of the node")
+	source.add(cmd.Flags())
 	return cmd
 }
 

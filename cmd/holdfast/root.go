@@ -28,5 +28,5 @@ Start here:
   holdfast policy create --name api --rate 100 --window 60
   holdfast policy assign api alice
   holdfast limit check alice`,
-	}, stdout, stderr, newDev, newStart, cluster.New, limits.NewPolicy, limits.New, sessions.New, links.New, flags.New, queues.New, keys.New, newBench, newDebug, newVersion)
+	}, stdout, stderr, newDev, newStart, cluster.New, limits.NewPolicy, limits.New, sessions.New, links.New, flags.New, queues.New, keys.New, newEncryption, newBench, newDebug, newVersion)
 }

@@ -179,7 +179,7 @@ func newStart(c *cli.CLI) *cobra.Command {
 		Use:   "start",
 		Short: "Run one node of a cluster",
 		Long: `start runs one node of a cluster. Start the first node with --bootstrap, and every other node with --join and the
-gossip address of any member. To join from another machine, also copy the file join-secret from the data directory of a
+gossip address of any member. To join from another machine, also save the output of holdfast debug join-secret on a
 member and pass it with --join-secret-file. A restart needs none of these flags.
 
 Every flag can also be set in the YAML file or in the environment: --raft-log is raft_log or HOLDFAST_RAFT_LOG.`,
@@ -213,8 +213,8 @@ func runStart(ctx context.Context, c *cli.CLI, cfg *serverConfig, logger *slog.L
 	if pc.Keys, err = cfg.keys(); err != nil {
 		return err
 	}
-	if pc.Keys == nil {
-		logger.Warn("session data is stored unencrypted: create a key file with holdfast session keys create and pass it to all nodes with --session-keys")
+	if pc.Keys == nil && !cfg.ring.given() {
+		logger.Warn("data is stored unencrypted: create a key file with holdfast encryption create and pass it with --encryption-keys")
 	}
 	p, err := process.Start(ctx, pc)
 	if err != nil {
@@ -284,7 +284,7 @@ func (c *serverConfig) process(logger *slog.Logger) process.Config {
 		Auth: c.auth, Anonymous: c.anonymous,
 		Node: node.Config{
 			Name: c.name, Unnamed: !c.given("name"), Zone: c.zone, Dir: c.data, Gossip: c.gossip, Bootstrap: c.bootstrap, Join: c.join,
-			Shards: uint32(c.shards), Replicas: c.replicas, BoltLog: c.raftLog == "boltdb",
+			Shards: uint32(c.shards), Replicas: c.replicas, BoltLog: c.raftLog == "boltdb", Encryption: c.encryption(),
 			TrailingEntries: c.trailingEntries, SnapshotRate: int(c.snapshotRate), Memory: c.nodeMemory(), Timing: c.timing(), Logger: logger,
 		},
 	}

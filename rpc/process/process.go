@@ -166,6 +166,7 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 		p.serveHTTP(redirectLis, p.server.Public)
 	}
 	if p.Node, err = node.Open(ctx, cfg.Node); err == nil {
+		metrics.Register(newEncryptionMetrics(p.Node))
 		err = p.server.Open(adapter{p.Node})
 	}
 	if err == nil && beanstalkLis != nil {

@@ -16,6 +16,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/hashicorp/raft"
 
+	"github.com/holdfastdb/holdfast/storage/crypt"
 	"github.com/holdfastdb/holdfast/storage/fatal"
 	"github.com/holdfastdb/holdfast/storage/manifest"
 	"github.com/holdfastdb/holdfast/storage/opening"
@@ -65,6 +66,8 @@ type Options struct {
 	// FS is the file system; nil means the operating system's, monitored for slow writes.
 	FS  vfs.FS
 	Dir string
+	// Keys encrypts all files; nil means no encryption.
+	Keys *crypt.Keys
 	// ReadOnly opens the logs without changing anything on disk, to inspect the data of a stopped node.
 	ReadOnly bool
 	// OpenFiles is roughly how many tables are kept open; 0 means Pebble's default.
@@ -163,6 +166,9 @@ func Open(opts Options) (*Store, error) {
 	options.Experimental.CompactionScheduler = compactions
 	if options.FS == nil {
 		options.FS = vfs.Default
+	}
+	options.FS = opts.Keys.FS(options.FS)
+	if opts.FS == nil {
 		options.WithFSDefaults() // Pebble calls this itself only if FS is nil
 	}
 	prewriter := newPrewriter(options.FS, opts.Dir, int64(opts.LogBytes))

@@ -1,6 +1,6 @@
-// Package keyring manages the AES-256-GCM keys that encrypt session data. They are stored as a Tink keyset in JSON. The
-// primary key encrypts, and all keys of the ring decrypt. Only this package imports Tink, so that programs without keys
-// do not link it.
+// Package keyring manages the AES-256-GCM keys that encrypt data directories and session data. They are stored as a
+// Tink keyset in JSON. The primary key encrypts, and all keys of the ring decrypt. Only this package imports Tink, so
+// that programs without keys do not link it.
 //
 // The file contains the keys in plain text: anyone who can read the file, or the environment of the process, can
 // decrypt the data. So Read refuses files that other users can access.
@@ -13,6 +13,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"slices"
 
 	"github.com/tink-crypto/tink-go/v2/aead"
 	"github.com/tink-crypto/tink-go/v2/aead/aesgcm"
@@ -123,6 +124,44 @@ func (r *Ring) Keys() []Key {
 	return list
 }
 
+// Primary returns the id of the key that encrypts.
+func (r *Ring) Primary() uint32 { return r.handle.KeysetInfo().GetPrimaryKeyId() }
+
+// Has reports whether the ring can decrypt with a key.
+func (r *Ring) Has(id uint32) bool {
+	return slices.ContainsFunc(r.Keys(), func(k Key) bool { return k.ID == id && k.Enabled })
+}
+
+// Remove returns the ring without a key.
+func (r *Ring) Remove(id uint32) (*Ring, error) {
+	if id == r.Primary() {
+		return nil, fmt.Errorf("key %d is the one that encrypts: rotate first", id)
+	}
+	m := keyset.NewManagerFromHandle(r.handle)
+	if err := m.Delete(id); err != nil {
+		return nil, fmt.Errorf("remove key %d: %w", id, err)
+	}
+	return ring(m, r.Primary())
+}
+
+// Encrypt encrypts with the primary key. For many texts, AEAD is faster.
+func (r *Ring) Encrypt(plaintext, associated []byte) ([]byte, error) {
+	a, err := r.AEAD()
+	if err != nil {
+		return nil, err
+	}
+	return a.Encrypt(plaintext, associated)
+}
+
+// Decrypt decrypts with any key of the ring.
+func (r *Ring) Decrypt(ciphertext, associated []byte) ([]byte, error) {
+	a, err := r.AEAD()
+	if err != nil {
+		return nil, err
+	}
+	return a.Decrypt(ciphertext, associated)
+}
+
 // AEAD returns the cipher that uses the keys.
 func (r *Ring) AEAD() (seal.AEAD, error) {
 	a, err := aead.New(r.handle)
@@ -177,6 +216,14 @@ func Read(path string) (*Ring, error) {
 	return r, nil
 }
 
+// Sync makes a key file durable, which the tool that wrote it may not have done. It ignores errors, because the file
+// systems for secrets are often read-only or cannot sync.
+func Sync(path string) {
+	if info, err := os.Stat(path); err == nil && info.Mode().IsRegular() {
+		_, _ = syncPath(path), syncPath(filepath.Dir(path))
+	}
+}
+
 // Create writes the ring to a new file. It never overwrites a file, because data cannot be decrypted if its keys are
 // lost.
 func (r *Ring) Create(path string) error {
@@ -192,7 +239,7 @@ func (r *Ring) Create(path string) error {
 	if err = errors.Join(err, f.Sync(), f.Close()); err != nil {
 		return fmt.Errorf("write keys: %w", errors.Join(err, os.Remove(path)))
 	}
-	return syncDir(filepath.Dir(path))
+	return syncPath(filepath.Dir(path))
 }
 
 // Replace atomically replaces the ring in a file.
@@ -207,7 +254,7 @@ func (r *Ring) Replace(path string) error {
 	if err := os.Rename(next, path); err != nil {
 		return fmt.Errorf("write keys: %w", errors.Join(err, os.Remove(next)))
 	}
-	return syncDir(filepath.Dir(path))
+	return syncPath(filepath.Dir(path))
 }
 
 func (r *Ring) text() ([]byte, error) {
@@ -219,7 +266,7 @@ func (r *Ring) text() ([]byte, error) {
 	return b.Bytes(), nil
 }
 
-func syncDir(path string) error {
+func syncPath(path string) error {
 	d, err := os.Open(path)
 	if err != nil {
 		return fmt.Errorf("write keys: %w", err)

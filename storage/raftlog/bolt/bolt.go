@@ -18,12 +18,15 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/holdfastdb/holdfast/storage/crypt"
 	"github.com/holdfastdb/holdfast/storage/raftlog"
 )
 
 // Options says where and how the logs are stored.
 type Options struct {
 	Dir string
+	// Keys encrypts the data of entries; nil means no encryption.
+	Keys *crypt.Keys
 	// ReadOnly opens the logs without changing anything on disk, to inspect the data of a stopped node.
 	ReadOnly bool
 	// OnSync is called after each synced write with the time that it took.
@@ -52,7 +55,11 @@ func Open(opts Options) (*Provider, error) {
 			return nil, fmt.Errorf("open Raft logs: %w", err)
 		}
 	}
-	return &Provider{opts: opts, pending: make(map[uint64]time.Time)}, nil
+	return newProvider(opts), nil
+}
+
+func newProvider(opts Options) *Provider {
+	return &Provider{opts: opts, pending: make(map[uint64]time.Time)}
 }
 
 // syncDir makes the entries of a directory durable. BoltDB does not do this, so a power cut could remove a new file.
@@ -118,13 +125,24 @@ const lockTimeout = 5 * time.Second
 // keyVote is the key of a whole vote: the term, eight bytes big-endian, and the candidate.
 const keyVote = "Vote"
 
+// fileName is the format of the name of a group's file.
+const fileName = "group-%d.db"
+
 // Open implements raftlog.Provider.
 func (p *Provider) Open(group uint32) (raftlog.Log, error) {
-	path := filepath.Join(p.opts.Dir, fmt.Sprintf("group-%d.db", group))
+	l, _, err := p.openFile(group, filepath.Join(p.opts.Dir, fmt.Sprintf(fileName, group)))
+	if err != nil {
+		return nil, err
+	}
+	return l, nil
+}
+
+// openFile opens a log and returns the indexes of its entries.
+func (p *Provider) openFile(group uint32, path string) (_ *log, entries []uint64, err error) {
 	l := &log{p: p, path: path, group: group}
-	err := l.caught(func() error {
-		entries, old, err := l.check()
-		if err != nil {
+	err = l.caught(func() (err error) {
+		var old bool
+		if entries, old, err = l.check(); err != nil {
 			return err
 		}
 		l.BoltStore, err = raftboltdb.New(raftboltdb.Options{
@@ -145,16 +163,16 @@ func (p *Provider) Open(group uint32) (raftlog.Log, error) {
 		return l.verify(entries)
 	})
 	if err == nil {
-		err = syncDir(p.opts.Dir)
+		err = syncDir(filepath.Dir(path))
 	}
 	if err != nil {
 		err = fmt.Errorf("open Raft log of group %d: %w", group, err)
 		if l.BoltStore != nil {
 			err = errors.Join(err, l.BoltStore.Close())
 		}
-		return nil, err
+		return nil, nil, err
 	}
-	return l, nil
+	return l, entries, nil
 }
 
 // StoreLog implements raft.LogStore.
@@ -165,7 +183,11 @@ func (l *log) StoreLogs(entries []*raft.Log) error {
 	sealed := make([]raft.Log, len(entries))
 	refs := make([]*raft.Log, len(entries))
 	for i, e := range entries {
-		sealed[i], refs[i] = l.seal(e), &sealed[i]
+		encrypted, err := l.encrypt(*e)
+		if err != nil {
+			return err
+		}
+		sealed[i], refs[i] = l.seal(&encrypted), &sealed[i]
 	}
 	return l.p.timed(func() error { return l.BoltStore.StoreLogs(refs) })
 }
@@ -174,7 +196,10 @@ func (l *log) StoreLogs(entries []*raft.Log) error {
 func (l *log) GetLog(index uint64, out *raft.Log) error {
 	switch err := l.BoltStore.GetLog(index, out); {
 	case err == nil:
-		return l.open(index, out)
+		if err := l.open(index, out); err != nil {
+			return err
+		}
+		return l.decrypt(out)
 	case errors.Is(err, raft.ErrLogNotFound), errors.Is(err, bolterrors.ErrDatabaseNotOpen), errors.Is(err, bolterrors.ErrInvalidMapping):
 		return err
 	default: // the library cannot decode the entry

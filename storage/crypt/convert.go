@@ -1,0 +1,183 @@
+package crypt
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"slices"
+	"strings"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+)
+
+// stage says how far the conversion of a plain directory is. The stage and the name of a file say whether the file is
+// encrypted, and each stage can be repeated after a crash.
+type stage string
+
+const (
+	copying  stage = "copying"  // each plain file is replaced by an encrypted copy with copySuffix
+	renaming stage = "renaming" // all files are encrypted, and the copies get the original names
+	complete stage = "complete"
+)
+
+const copySuffix = ".encrypted"
+
+// Options describes a directory to encrypt.
+type Options struct {
+	FS   vfs.FS
+	Dir  string
+	Ring Ring
+	// Names are the files and directories in Dir that are encrypted, in this order. They need not exist.
+	Names []string
+	// Copy writes a synced, encrypted copy of a plain file. The default is Keys.Copy.
+	Copy func(k *Keys, from, to string) error
+}
+
+// Open returns the keys of a directory, after it has changed to the primary key of the ring. If the directory is plain,
+// Open encrypts it first, which needs free space for its largest file. The caller must have locked the directory.
+func Open(ctx context.Context, o Options) (*Keys, error) {
+	k, err := read(o.FS, o.Dir, o.Ring)
+	if err != nil {
+		return nil, err
+	}
+	if k == nil {
+		k = &Keys{disk: o.FS, dir: o.Dir}
+		if err = o.walk(ctx, func(path string) error { return CheckPlain(o.FS, path) }); err == nil {
+			err = k.save(o.Ring, copying, random(keyBytes))
+		}
+	} else if err = syncDir(o.FS, o.Dir); err == nil { // the previous process may have ended before KeysFile was durable
+		err = k.Use(o.Ring)
+	}
+	if err != nil {
+		return nil, err
+	}
+	if o.Copy == nil {
+		o.Copy = (*Keys).Copy
+	}
+	for _, step := range []struct {
+		from, to stage
+		visit    func(path string) error
+	}{
+		{copying, renaming, func(path string) error { return o.replace(k, path) }},
+		{renaming, complete, o.rename},
+	} {
+		if now := k.current.Load(); now.Stage == step.from {
+			if err := o.walk(ctx, step.visit); err != nil {
+				return nil, fmt.Errorf("encrypt %s: %w", o.Dir, err)
+			}
+			if err := k.save(o.Ring, step.to, now.keys); err != nil {
+				return nil, err
+			}
+		}
+	}
+	return k, nil
+}
+
+// CheckPlain returns an error if a file of a directory without KeysFile is encrypted. The file need not exist.
+func CheckPlain(disk vfs.FS, path string) error {
+	start, err := readStart(disk, path, int64(len(magic)))
+	switch {
+	case errors.Is(err, fs.ErrNotExist):
+		return nil
+	case string(start) == magic:
+		return fmt.Errorf("%w: %s is encrypted, but %s is missing", ErrCorrupt, path, KeysFile)
+	}
+	return err
+}
+
+// replace replaces a plain file by its encrypted copy.
+func (o Options) replace(k *Keys, path string) error {
+	if strings.HasSuffix(path, copySuffix) {
+		return nil
+	}
+	if err := o.FS.Remove(path + copySuffix); err != nil && !errors.Is(err, fs.ErrNotExist) { // it may be incomplete
+		return err
+	}
+	if err := o.Copy(k, path, path+copySuffix); err != nil {
+		return err
+	}
+	if err := syncDir(o.FS, o.FS.PathDir(path)); err != nil {
+		return err
+	}
+	return o.FS.Remove(path)
+}
+
+func (o Options) rename(path string) error {
+	if original, ok := strings.CutSuffix(path, copySuffix); ok {
+		return o.FS.Rename(path, original)
+	}
+	return nil
+}
+
+// walk visits the files under Names and their copies, and syncs the directories. It skips empty files: they are the
+// same when encrypted, and opening a lock file would release the lock.
+func (o Options) walk(ctx context.Context, visit func(path string) error) error {
+	var names []string
+	for _, name := range o.Names {
+		names = append(names, name, name+copySuffix)
+	}
+	return o.walkDir(ctx, o.Dir, names, visit)
+}
+
+func (o Options) walkDir(ctx context.Context, dir string, names []string, visit func(path string) error) error {
+	for _, name := range names {
+		path := o.FS.PathJoin(dir, name)
+		info, err := o.FS.Stat(path)
+		switch {
+		case errors.Is(err, fs.ErrNotExist), name == "lost+found":
+			continue
+		case err != nil:
+		case info.IsDir():
+			var inside []string
+			if inside, err = o.FS.List(path); err == nil {
+				slices.Sort(inside)
+				err = o.walkDir(ctx, path, inside, visit)
+			}
+		case info.Size() > 0:
+			err = visit(path)
+		}
+		if err := errors.Join(err, ctx.Err()); err != nil {
+			return err
+		}
+	}
+	return syncDir(o.FS, dir)
+}
+
+// Copy writes a synced copy of a plain file in the format of FS.
+func (k *Keys) Copy(from, to string) error {
+	f, err := k.disk.Open(from)
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+	return writeFile(k.FS(k.disk), to, f)
+}
+
+// writeFile writes and syncs a file that only its owner may read.
+func writeFile(disk vfs.FS, path string, content io.Reader) error {
+	f, err := disk.Create(path, vfs.WriteCategoryUnspecified)
+	if err != nil {
+		return err
+	}
+	if vfs.Root(disk) == vfs.Default { // other file systems have no modes
+		err = os.Chmod(path, 0o600)
+	}
+	if err == nil {
+		_, err = io.Copy(f, content)
+	}
+	if err == nil {
+		err = f.Sync()
+	}
+	return errors.Join(err, f.Close())
+}
+
+func syncDir(disk vfs.FS, dir string) error {
+	d, err := disk.OpenDir(dir)
+	if err != nil {
+		return err
+	}
+	return errors.Join(d.Sync(), d.Close())
+}

@@ -1,0 +1,89 @@
+package bolt
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"path/filepath"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/holdfastdb/holdfast/storage/crypt"
+	"github.com/holdfastdb/holdfast/storage/raftlog"
+)
+
+// BoltDB maps its file into memory, so the file cannot be encrypted as a whole. The data of each entry is encrypted
+// instead. Indexes, terms, times and votes are not.
+
+// place returns the associated data of an entry, so that its data is valid in no other entry.
+func (l *log) place(e *raft.Log) []byte {
+	b := binary.BigEndian.AppendUint32(make([]byte, 0, 24), l.group)
+	b = binary.BigEndian.AppendUint64(b, e.Index)
+	return append(binary.BigEndian.AppendUint64(b, e.Term), byte(e.Type))
+}
+
+func (l *log) encrypt(e raft.Log) (_ raft.Log, err error) {
+	if keys := l.p.opts.Keys; keys != nil {
+		e.Data, err = keys.Encrypt(e.Data, l.place(&e))
+	}
+	return e, err
+}
+
+func (l *log) decrypt(e *raft.Log) (err error) {
+	if keys := l.p.opts.Keys; keys != nil {
+		if e.Data, err = keys.Decrypt(e.Data, l.place(e)); err != nil {
+			return l.corrupt("entry %d: %v", e.Index, err)
+		}
+	}
+	return nil
+}
+
+// GroupOf returns the group whose log has the given path. ok is false for other files.
+func GroupOf(path string) (group uint32, ok bool) {
+	name := filepath.Base(path)
+	_, err := fmt.Sscanf(name, fileName, &group)
+	return group, err == nil && name == fmt.Sprintf(fileName, group)
+}
+
+// copyBytes is roughly how much EncryptCopy stores in one commit.
+const copyBytes = 4 << 20
+
+// EncryptCopy writes an encrypted copy of a group's plain log. Encrypting it in place would leave plain entries in free
+// pages.
+func EncryptCopy(keys *crypt.Keys, group uint32, from, to string) (err error) {
+	source, entries, err := newProvider(Options{}).openFile(group, from)
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, source.Close()) }()
+	target, _, err := newProvider(Options{Keys: keys}).openFile(group, to)
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, target.Close()) }()
+	for _, key := range []string{keyTerm, keyVote} {
+		value, err := source.get([]byte(key))
+		if err == nil {
+			err = target.set([]byte(key), value)
+		}
+		if err != nil && !errors.Is(err, raftlog.ErrKeyNotFound) {
+			return err
+		}
+	}
+	var batch []*raft.Log
+	size := 0
+	for i, index := range entries {
+		e := new(raft.Log)
+		if err := source.GetLog(index, e); err != nil {
+			return err
+		}
+		batch, size = append(batch, e), size+len(e.Data)
+		if size >= copyBytes || i == len(entries)-1 {
+			if err := target.StoreLogs(batch); err != nil {
+				return err
+			}
+			batch, size = nil, 0
+		}
+	}
+	return nil
+}
