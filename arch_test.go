@@ -27,7 +27,7 @@ type layer struct {
 }
 
 // typeService is what the service of any data type may import.
-var typeService = []string{"fsm", "fsm/catalog", "rpc/access", "rpc/serve", "rpc/codec", "rpc/holdfastpb", "rpc/jsonerror", "rpc/seal", "storage/wire", "storage/plant"}
+var typeService = []string{"fsm", "fsm/catalog", "rpc/access", "rpc/serve", "rpc/codec", "rpc/holdfastpb", "rpc/jsonerror", "rpc/seal", "rpc/tenant", "storage/wire", "storage/plant"}
 
 var layers = []layer{
 	{"cmd/holdfast", []string{"client/", "rpc/", "node/", "fsm/", "storage/crypt", "storage/raftlog", "cmd/"}, "the program wires everything together"},
@@ -57,6 +57,7 @@ var layers = []layer{
 	{"rpc", []string{"rpc/access", "rpc/serve", "rpc/frames", "rpc/codec", "rpc/exact", "rpc/jsonerror", "rpc/holdfastpb", "rpc/limitheader", "rpc/seal", "fsm", "fsm/catalog"}, "the servers get the data types as a list"},
 	{"rpc/all", []string{"rpc/"}, "the list of data types"},
 	{"rpc/serve", []string{"rpc/access", "fsm", "fsm/catalog", "fsm/message", "rpc/codec", "rpc/holdfastpb", "rpc/seal", "storage/kv"}, "code shared by all data types must not depend on one of them"},
+	{"rpc/tenant", []string{"rpc/access", "rpc/serve"}, "code shared by all data types must not depend on one of them"},
 	{"rpc/frames", []string{"rpc/access", "rpc/serve", "rpc/codec", "rpc/holdfastpb", "fsm", "storage/plant"}, "frames carry operations of any data type"},
 	{"rpc/limits", append([]string{"fsm/limits", "rpc/limits/", "rpc/limitheader", "rpc/subject", "storage/kv"}, typeService...), "data types must not depend on each other"},
 	{"rpc/sessions", append([]string{"fsm/sessions", "rpc/pb/sessions", "rpc/sessions/", "rpc/webhook"}, typeService...), "data types must not depend on each other"},
@@ -97,10 +98,11 @@ var layers = []layer{
 	{"node/gossip", nil, "gossip only reports which nodes are alive"},
 	{"fsm", []string{"storage/kv", "storage/wire", "storage/plant"}, "state machines only compute; the node does everything else"},
 	{"fsm/catalog/catalogtest", []string{"fsm", "fsm/catalog", "storage/kv"}, "a catalog in memory, for tests"},
-	{"fsm/queues/", []string{"fsm", "fsm/message", "fsm/queues/", "rpc/pb/queuestate", "storage/kv", "storage/wire", "storage/plant"}, "data types must not depend on each other"},
+	{"fsm/pattern", nil, "a leaf: it only matches names"},
+	{"fsm/queues/", []string{"fsm", "fsm/message", "fsm/pattern", "fsm/queues/", "rpc/pb/queuestate", "storage/kv", "storage/wire", "storage/plant"}, "data types must not depend on each other"},
 	{"fsm/message", []string{"fsm", "storage/kv"}, "protobuf messages in any state machine"},
 	{"fsm/message/messagetest", []string{"fsm", "fsm/message"}, "a shard in memory, for tests of types with protobuf messages"},
-	{"fsm/*", []string{"fsm", "fsm/message", "rpc/pb/*", "storage/kv", "storage/wire", "storage/plant"}, "data types must not depend on each other"},
+	{"fsm/*", []string{"fsm", "fsm/message", "fsm/pattern", "rpc/pb/*", "storage/kv", "storage/wire", "storage/plant"}, "data types must not depend on each other"},
 	{"storage", []string{"storage/crypt", "storage/kv", "storage/opening", "storage/fatal", "storage/manifest", "storage/pace"}, "storage only handles keys and values"},
 	{"storage/opening", nil, "a leaf: when a database may compact"},
 	{"storage/pace", nil, "a leaf: a file system that spreads writes over time"},

@@ -1,0 +1,16 @@
+// Package pattern matches names against the patterns of grants. A command that finds its row by an id carries the patterns
+// of its caller, so that the shard checks the row's name in the same step.
+package pattern
+
+import "strings"
+
+// Allows reports whether name matches one of the patterns. A pattern is a name, or a prefix followed by "*". The empty list
+// allows all names.
+func Allows(patterns []string, name string) bool {
+	for _, p := range patterns {
+		if prefix, wild := strings.CutSuffix(p, "*"); p == name || wild && strings.HasPrefix(name, prefix) {
+			return true
+		}
+	}
+	return len(patterns) == 0
+}
