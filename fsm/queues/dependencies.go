@@ -257,7 +257,7 @@ func parentsOf(r message.Reader, t *state.Task) ([]*state.Parent, error) {
 }
 
 func getParent(v *fsm.View, c *state.ParentRef) (*state.Parent, error) {
-	if _, _, err := openTask(v, c.Task, c.Queue); err != nil {
+	if _, _, err := openTask(v, c.Task, c.Queue, c.Within...); err != nil {
 		return nil, err
 	}
 	d, err := dependencies.Get(v, idKey(c.Task))
@@ -290,6 +290,7 @@ func getStates(v *fsm.View, c *state.TaskIDs) (*state.TaskStates, error) {
 		}
 		r.Entries = append(r.Entries, &state.TaskStates_Entry{
 			State: t.GetState(), Issued: id <= taskID(last.GetTask(), uint16(id)), Held: d.GetHeld(), Revivals: t.GetRevivals(),
+			Queue: t.GetQueue(),
 		})
 	}
 	return r, nil

@@ -5,6 +5,7 @@ import (
 	"crypto/subtle"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/pattern"
 	state "github.com/holdfastdb/holdfast/rpc/pb/queuestate"
 	"github.com/holdfastdb/holdfast/storage/plant"
 )
@@ -71,6 +72,8 @@ func openToken(tx *fsm.Tx, token *state.Token) (*queue, *state.Task, error) {
 	switch {
 	case err != nil:
 		return nil, nil, err
+	case !pattern.Allows(token.GetWithin(), t.GetQueue()):
+		return nil, nil, LeaseLost(token.GetId())
 	case t != nil && token.Queue != "" && token.Queue != t.Queue:
 		return nil, nil, fsm.Errorf(fsm.NotFound, "task %d not found", t.Id)
 	case plant.On(plant.StaleToken) && t != nil && leased(t):

@@ -7,6 +7,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/pattern"
 	"github.com/holdfastdb/holdfast/fsm/queues/ordered"
 	state "github.com/holdfastdb/holdfast/rpc/pb/queuestate"
 )
@@ -36,7 +37,7 @@ func bodyOf(r message.Reader, t *state.Task) (*state.Body, error) {
 }
 
 func getTask(v *fsm.View, c *state.TaskRef) (*state.TaskInfo, error) {
-	q, t, err := openTask(v, c.Id, c.Queue)
+	q, t, err := openTask(v, c.Id, c.Queue, c.Within...)
 	if err != nil {
 		return nil, err
 	}
@@ -107,7 +108,7 @@ func listQueues(v *fsm.View, c *state.ListQueues) (*state.QueueList, error) {
 	r, limit := &state.QueueList{}, pageSize(c.Limit)
 	var names []string
 	for it.Next() {
-		if name := string(it.Key()[keyHeader:]); name > c.After && strings.HasPrefix(name, c.Prefix) {
+		if name := string(it.Key()[keyHeader:]); name > c.After && strings.HasPrefix(name, c.Prefix) && pattern.Allows(c.Within, name) {
 			i, _ := slices.BinarySearch(names, name)
 			if names = slices.Insert(names, i, name); len(names) > limit {
 				names, r.More = names[:limit], true

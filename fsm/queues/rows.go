@@ -10,6 +10,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/pattern"
 	"github.com/holdfastdb/holdfast/fsm/queues/ordered"
 	state "github.com/holdfastdb/holdfast/rpc/pb/queuestate"
 )
@@ -168,12 +169,12 @@ func (q *queue) task(id uint64) (*state.Task, error) {
 }
 
 // openTask returns a task and its queue. If name is not empty, tasks of other queues are not found.
-func openTask(r message.Reader, id uint64, name string) (*queue, *state.Task, error) {
+func openTask(r message.Reader, id uint64, name string, within ...string) (*queue, *state.Task, error) {
 	t, err := tasks.Borrow(r, idKey(id))
 	if err != nil {
 		return nil, nil, err
 	}
-	if t == nil || name != "" && name != t.Queue {
+	if t == nil || name != "" && name != t.Queue || !pattern.Allows(within, t.Queue) {
 		return nil, nil, fsm.Errorf(fsm.NotFound, "task %d not found", id)
 	}
 	q, err := openQueue(r, t.Queue)

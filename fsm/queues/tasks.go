@@ -107,7 +107,7 @@ type action func(q *queue, t *state.Task, by string) error
 // onTask returns the command that applies an action to one task.
 func onTask(act action) func(*fsm.Tx, *state.TaskRef) (*state.Outcome, error) {
 	return func(tx *fsm.Tx, c *state.TaskRef) (*state.Outcome, error) {
-		q, t, err := openTask(tx, c.Id, c.Queue)
+		q, t, err := openTask(tx, c.Id, c.Queue, c.Within...)
 		if err != nil {
 			return nil, err
 		}

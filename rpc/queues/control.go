@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/holdfastdb/holdfast/fsm/queues"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/queues"
 	state "github.com/holdfastdb/holdfast/rpc/pb/queuestate"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -19,19 +20,19 @@ import (
 
 func (e *Engine) queueOps() []serve.Op {
 	return []serve.Op{
-		serve.Handled("GetQueue", 0, serve.Read, e.getQueue),
-		serve.Handled("ListQueues", 0, serve.Read, e.listQueues),
-		serve.Handled("Configure", 0, serve.Admin, e.configure),
-		serve.Handled("DeleteQueue", 0, serve.Admin, e.deleteQueue),
-		serve.Handled("Pause", 0, serve.Admin, e.setPaused(true)),
-		serve.Handled("Resume", 0, serve.Admin, e.setPaused(false)),
-		serve.Handled("ListTasks", 0, serve.Read, e.listTasks("")),
-		serve.Handled("ListDead", 0, serve.Read, e.listTasks("dead")),
-		serve.Handled("StartJob", 0, serve.Admin, e.startJob("", "")),
-		serve.Handled("Redrive", 0, serve.Admin, e.startJob("retry", "dead")),
-		serve.Handled("Discard", 0, serve.Admin, e.startJob("delete", "dead")),
-		serve.Planned("GetJob", 0, serve.Read, planJob(queues.OpGetJob)),
-		serve.Planned("StopJob", 0, serve.Admin, planJob(queues.OpStopJob)),
+		onQueue[pb.QueueRequest](serve.Handled("GetQueue", 0, serve.Read, e.getQueue)),
+		serve.Handled("ListQueues", 0, serve.Read, e.listQueues).Filtered(),
+		onQueue[pb.ConfigureRequest](serve.Handled("Configure", 0, serve.Admin, e.configure)),
+		onQueue[pb.QueueRequest](serve.Handled("DeleteQueue", 0, serve.Admin, e.deleteQueue)),
+		onQueue[pb.PauseRequest](serve.Handled("Pause", 0, serve.Admin, e.setPaused(true))),
+		onQueue[pb.PauseRequest](serve.Handled("Resume", 0, serve.Admin, e.setPaused(false))),
+		onQueue[pb.ListTasksRequest](serve.Handled("ListTasks", 0, serve.Read, e.listTasks(""))),
+		onQueue[pb.ListTasksRequest](serve.Handled("ListDead", 0, serve.Read, e.listTasks("dead"))),
+		onQueue[pb.JobRequest](serve.Handled("StartJob", 0, serve.Admin, e.startJob("", ""))),
+		onQueue[pb.JobRequest](serve.Handled("Redrive", 0, serve.Admin, e.startJob("retry", "dead"))),
+		onQueue[pb.JobRequest](serve.Handled("Discard", 0, serve.Admin, e.startJob("delete", "dead"))),
+		onQueue[pb.GetJobRequest](serve.Planned("GetJob", 0, serve.Read, planJob(queues.OpGetJob))),
+		onQueue[pb.GetJobRequest](serve.Planned("StopJob", 0, serve.Admin, planJob(queues.OpStopJob))),
 	}
 }
 
@@ -55,7 +56,9 @@ func (e *Engine) listQueues(ctx context.Context, q *pb.ListQueuesRequest) (*pb.L
 	if err = cmp.Or(err, serve.CheckText("prefix", q.Prefix)); err != nil {
 		return nil, err
 	}
-	s, err := step(0, queues.OpListQueues, &state.ListQueues{Prefix: q.Prefix, After: string(after), Limit: uint32(size)})
+	s, err := step(0, queues.OpListQueues, &state.ListQueues{
+		Prefix: q.Prefix, After: string(after), Limit: uint32(size), Within: within(access.From(ctx), serve.Read),
+	})
 	if err != nil {
 		return nil, err
 	}

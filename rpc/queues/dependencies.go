@@ -11,9 +11,11 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/queues"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/queues"
 	state "github.com/holdfastdb/holdfast/rpc/pb/queuestate"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/tenant"
 )
 
 const (
@@ -84,15 +86,16 @@ func (c *checker) followUps(q *pb.CompleteRequest) (list []*state.NewTask) {
 	return list
 }
 
-// foreignParents returns the parents that are not in the slots of their children. Tasks without a queue are in slot home.
-func foreignParents(home uint16, tasks []*state.NewTask) (parents []*state.Parent) {
+// parentsToCheck returns the parents that are not in the slots of their children, or all if the caller is a tenant. Tasks
+// without a queue are in slot home.
+func parentsToCheck(caller *access.Principal, home uint16, tasks []*state.NewTask) (parents []*state.Parent) {
 	for _, t := range tasks {
 		for _, p := range t.Dependencies.GetParents() {
 			slot := home
 			if t.Queue != "" {
 				slot = serve.SlotOf(t.Queue)
 			}
-			if pb.ID(p.Id).Slot() != slot {
+			if pb.ID(p.Id).Slot() != slot || !caller.MayAll(access.Read, access.Queues, "") {
 				parents = append(parents, p)
 			}
 		}
@@ -101,7 +104,8 @@ func foreignParents(home uint16, tasks []*state.NewTask) (parents []*state.Paren
 }
 
 // markUnknown marks the parents whose ids have not been given out. So a task can only wait for older ones, which rules
-// out cycles. repeated means that an earlier attempt of the request may have been executed.
+// out cycles. It also marks those that the caller may not read, because a task gets the results of its parents.
+// repeated means that an earlier attempt of the request may have been executed.
 func (e *Engine) markUnknown(ctx context.Context, parents []*state.Parent, repeated bool) error {
 	ids := make([]uint64, len(parents))
 	for i, p := range parents {
@@ -111,21 +115,26 @@ func (e *Engine) markUnknown(ctx context.Context, parents []*state.Parent, repea
 	if err != nil && repeated {
 		return fmt.Errorf("%w: %w", fsm.ErrOutcomeUnknown, err)
 	}
+	own := tenant.From(ctx, access.Read, access.Queues)
 	for _, p := range parents {
-		p.Unknown, p.Revivals = !states[p.Id].GetIssued(), states[p.Id].GetRevivals()
+		s := states[p.Id]
+		p.Unknown, p.Revivals = !s.GetIssued() || !own.Has(s.GetQueue()), s.GetRevivals()
 	}
 	return err
 }
 
-// checkParentsFirst changes the step for a command with new tasks, if they have parents in other slots. The command
+// checkParentsFirst changes the step for a command with new tasks, if they have parents to check. The command
 // then leaves the caller's frame, and is executed after markUnknown.
 func (e *Engine) checkParentsFirst(s serve.Step, w serve.Who, request, command proto.Message, tasks []*state.NewTask) serve.Step {
-	parents := foreignParents(s.Slot, tasks)
+	parents := parentsToCheck(w.Principal, s.Slot, tasks)
 	if len(parents) == 0 {
 		return s
 	}
 	slot, op, finish := s.Slot, s.Call.Op, s.Finish
-	return serve.Step{Complete: func(ctx context.Context, _ serve.Done) (proto.Message, error) {
+	return serve.Step{Complete: func(ctx context.Context, d serve.Done) (proto.Message, error) {
+		if d.Code != fsm.Skipped { // an earlier attempt had more grants, and stayed in its frame
+			return finish(d)
+		}
 		if w.Frame != nil {
 			ctx = serve.WithWho(ctx, w)
 		}
@@ -180,6 +189,7 @@ func (e *Engine) getDependency(ctx context.Context, q *pb.DependencyRequest) (*p
 	if c.err != nil {
 		return nil, c.err
 	}
+	ref.Within = within(access.From(ctx), serve.Read)
 	p := &state.Parent{}
 	err := e.Do(ctx, pb.ID(ref.Task).Slot(), queues.OpGetParent, ref, p)
 	return dependencyOf(p), err

@@ -9,6 +9,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/queues"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/queues"
 	state "github.com/holdfastdb/holdfast/rpc/pb/queuestate"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -126,7 +127,7 @@ func (e *Engine) enqueueBatch(ctx context.Context, q *pb.EnqueueBatchRequest) (*
 	if err != nil {
 		return nil, err
 	}
-	if err := e.markUnknown(ctx, foreignParents(serve.SlotOf(q.Queue), b.tasks), c.Repeated); err != nil {
+	if err := e.markUnknown(ctx, parentsToCheck(access.From(ctx), serve.SlotOf(q.Queue), b.tasks), c.Repeated); err != nil {
 		return nil, err
 	}
 	for i := 0; len(b.tasks) > 0; i++ {

@@ -53,6 +53,9 @@ func (e *Engine) tokens(ctx context.Context, queue, policy string) (n uint32, ag
 }
 
 func (e *Engine) checkPolicy(ctx context.Context, queue, policy string) error {
+	if err := allowPolicy(ctx, policy); err != nil {
+		return err
+	}
 	_, _, err := e.tokens(ctx, queue, policy)
 	if errors.Is(err, errPolicy) {
 		return serve.Invalidf("%v", err)

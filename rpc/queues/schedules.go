@@ -12,24 +12,29 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/queues/schedules"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/queues"
 	state "github.com/holdfastdb/holdfast/rpc/pb/queuestate"
 	"github.com/holdfastdb/holdfast/rpc/queues/cron"
 	"github.com/holdfastdb/holdfast/rpc/queues/leader"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/tenant"
 )
 
 const maxCatchUp, maxPreview = 1000, 1000
 
+// defaultQueue gets the tasks of schedules that name no queue.
+const defaultQueue = "default"
+
 func (e *Engine) scheduleOps() []serve.Op {
 	return []serve.Op{
-		serve.Handled("PutSchedule", 0, serve.Write, e.putSchedule),
-		serve.Handled("GetSchedule", 0, serve.Read, e.getSchedule),
-		serve.Handled("DeleteSchedule", 0, serve.Write, e.deleteSchedule),
-		serve.Handled("PauseSchedule", 0, serve.Write, e.pauseSchedule),
-		serve.Handled("ResumeSchedule", 0, serve.Write, e.resumeSchedule),
-		serve.Handled("ListSchedules", 0, serve.Read, e.listSchedules),
-		serve.Handled("Preview", 0, serve.Read, preview),
+		serve.OnAll(serve.Handled("PutSchedule", 0, serve.Write, e.putSchedule), scheduleNames),
+		serve.On(serve.Handled("GetSchedule", 0, serve.Read, e.getSchedule), (*pb.ScheduleRequest).GetName),
+		serve.On(serve.Handled("DeleteSchedule", 0, serve.Write, e.deleteSchedule), (*pb.ScheduleRequest).GetName),
+		serve.On(serve.Handled("PauseSchedule", 0, serve.Write, e.pauseSchedule), (*pb.ScheduleRequest).GetName),
+		serve.On(serve.Handled("ResumeSchedule", 0, serve.Write, e.resumeSchedule), (*pb.ScheduleRequest).GetName),
+		serve.Handled("ListSchedules", 0, serve.Read, e.listSchedules).Filtered(),
+		serve.Handled("Preview", 0, serve.Read, preview).Filtered(),
 	}
 }
 
@@ -99,7 +104,7 @@ func scheduledTask(q *pb.PutScheduleRequest) (*pb.NewTask, error) {
 	case len(t.DependsOn) > 0:
 		return nil, serve.Invalidf("a recurring task cannot have depends_on")
 	}
-	t.Queue, t.Type, t.Payload = cmp.Or(t.Queue, q.Queue, "default"), cmp.Or(t.Type, q.Type, q.Name), append(t.Payload, q.Payload...)
+	t.Queue, t.Type, t.Payload = cmp.Or(t.Queue, q.Queue, defaultQueue), cmp.Or(t.Type, q.Type, q.Name), append(t.Payload, q.Payload...)
 	return t, cmp.Or(CheckName("name", q.Name), CheckName("queue", t.Queue))
 }
 
@@ -161,6 +166,8 @@ func (e *Engine) listSchedules(ctx context.Context, q *pb.ListSchedulesRequest) 
 	if err != nil {
 		return nil, err
 	}
+	own := tenant.From(ctx, access.Read, access.Queues)
+	names = slices.DeleteFunc(names, func(name string) bool { return !own.Has(name) })
 	page, bytes := &pb.ListSchedulesResponse{}, 0
 	for i, name := range names {
 		if i == size || bytes >= serve.MaxPageBytes {

@@ -17,18 +17,18 @@ import (
 
 func (e *Engine) taskOps() []serve.Op {
 	return []serve.Op{
-		attributed[pb.EnqueueResponse](e, "Enqueue", pb.FrameEnqueue, e.planEnqueue),
-		serve.InFrames(serve.Handled("EnqueueBatch", 0, serve.Write, e.enqueueBatch), pb.FrameEnqueueBatch, e.planBatch),
-		serve.InFrames(serve.Handled("Lease", 0, serve.Write, e.Lease), pb.FrameLease, e.planLease),
-		serve.Handled("Wait", 0, serve.Read, e.Wait),
-		serve.Planned("Complete", pb.FrameComplete, serve.Write, e.planComplete),
-		serve.Planned("Fail", pb.FrameFail, serve.Write, e.planFail),
-		serve.Planned("Extend", pb.FrameExtend, serve.Write, planExtend),
-		serve.Planned("Release", pb.FrameRelease, serve.Write, e.planRelease),
-		attributed[pb.Outcome](e, "Cancel", pb.FrameCancel, e.planAction(queues.OpCancel)),
-		attributed[pb.Outcome](e, "Retry", pb.FrameRetry, e.planAction(queues.OpRetry)),
-		attributed[pb.Outcome](e, "DeleteTask", pb.FrameDeleteTask, e.planAction(queues.OpDeleteTask)),
-		serve.Planned("GetTask", 0, serve.Read, e.planGetTask), // the answer to a frame of these could be huge
+		onQueue[pb.NewTask](attributed[pb.EnqueueResponse](e, "Enqueue", pb.FrameEnqueue, e.planEnqueue)),
+		onQueue[pb.EnqueueBatchRequest](serve.InFrames(serve.Handled("EnqueueBatch", 0, serve.Write, e.enqueueBatch), pb.FrameEnqueueBatch, e.planBatch)),
+		serve.OnAll(serve.InFrames(serve.Handled("Lease", 0, serve.Write, e.Lease), pb.FrameLease, e.planLease), leaseNames),
+		serve.OnAll(serve.Handled("Wait", 0, serve.Read, e.Wait), leaseNames),
+		serve.OnAll(serve.Planned("Complete", pb.FrameComplete, serve.Write, e.planComplete), completeNames).Filtered(),
+		onTask[pb.FailRequest](serve.Planned("Fail", pb.FrameFail, serve.Write, e.planFail)),
+		onTask[pb.ExtendRequest](serve.Planned("Extend", pb.FrameExtend, serve.Write, planExtend)),
+		onTask[pb.ReleaseRequest](serve.Planned("Release", pb.FrameRelease, serve.Write, e.planRelease)),
+		onTask[pb.TaskRequest](attributed[pb.Outcome](e, "Cancel", pb.FrameCancel, e.planAction(queues.OpCancel))),
+		onTask[pb.TaskRequest](attributed[pb.Outcome](e, "Retry", pb.FrameRetry, e.planAction(queues.OpRetry))),
+		onTask[pb.TaskRequest](attributed[pb.Outcome](e, "DeleteTask", pb.FrameDeleteTask, e.planAction(queues.OpDeleteTask))),
+		onTask[pb.TaskRequest](serve.Planned("GetTask", 0, serve.Read, e.planGetTask)), // the answer to a frame of these could be huge
 	}
 }
 
@@ -42,7 +42,7 @@ func actor(ctx context.Context) string {
 // attributed is like serve.Planned, for a command that records its caller in the timeline.
 func attributed[R, Q any, PR message.Of[R], PQ message.Of[Q]](e *Engine, method string, number uint8, plan func(q PQ, w serve.Who, by string) (serve.Step, error)) serve.Op {
 	plain := serve.Handled(method, 0, serve.Write, func(ctx context.Context, q PQ) (PR, error) {
-		s, err := plan(q, serve.Who{}, actor(ctx))
+		s, err := plan(q, serve.WhoOf(ctx), actor(ctx))
 		if err != nil {
 			return nil, err
 		}
@@ -56,7 +56,7 @@ func attributed[R, Q any, PR message.Of[R], PQ message.Of[Q]](e *Engine, method 
 func (e *Engine) planComplete(q *pb.CompleteRequest, w serve.Who) (serve.Step, error) {
 	var c checker
 	c.atMost("result", len(q.Result), maxPayload, "bytes")
-	command := &state.Complete{Result: q.Result, FollowUps: c.followUps(q), Token: c.token(q.TaskId, q.Queue, q.LeaseToken)}
+	command := &state.Complete{Result: q.Result, FollowUps: c.followUps(q), Token: c.token(w, q.TaskId, q.Queue, q.LeaseToken)}
 	if c.err != nil {
 		return serve.Step{}, c.err
 	}
@@ -64,11 +64,11 @@ func (e *Engine) planComplete(q *pb.CompleteRequest, w serve.Who) (serve.Step, e
 	return e.checkParentsFirst(s, w, q, command, command.FollowUps), err
 }
 
-func (e *Engine) planFail(q *pb.FailRequest, _ serve.Who) (serve.Step, error) {
+func (e *Engine) planFail(q *pb.FailRequest, w serve.Who) (serve.Step, error) {
 	var c checker
 	command := &state.Fail{
 		Error: strings.ToValidUTF8(q.Error[:min(len(q.Error), maxError)], ""), Permanent: q.Permanent, Random: rand.Uint32(),
-		RetryAfterMs: c.optionalMillis("retry_after", q.RetryAfter), Token: c.token(q.TaskId, q.Queue, q.LeaseToken),
+		RetryAfterMs: c.optionalMillis("retry_after", q.RetryAfter), Token: c.token(w, q.TaskId, q.Queue, q.LeaseToken),
 	}
 	if c.err != nil {
 		return serve.Step{}, c.err
@@ -76,18 +76,18 @@ func (e *Engine) planFail(q *pb.FailRequest, _ serve.Who) (serve.Step, error) {
 	return e.outcomeStep(command.Token.Id, queues.OpFail, command)
 }
 
-func (e *Engine) planRelease(q *pb.ReleaseRequest, _ serve.Who) (serve.Step, error) {
+func (e *Engine) planRelease(q *pb.ReleaseRequest, w serve.Who) (serve.Step, error) {
 	var c checker
-	command := &state.Release{DelayMs: c.millis("delay", q.Delay, 0, century), Token: c.token(q.TaskId, q.Queue, q.LeaseToken)}
+	command := &state.Release{DelayMs: c.millis("delay", q.Delay, 0, century), Token: c.token(w, q.TaskId, q.Queue, q.LeaseToken)}
 	if c.err != nil {
 		return serve.Step{}, c.err
 	}
 	return e.outcomeStep(command.Token.Id, queues.OpRelease, command)
 }
 
-func planExtend(q *pb.ExtendRequest, _ serve.Who) (serve.Step, error) {
+func planExtend(q *pb.ExtendRequest, w serve.Who) (serve.Step, error) {
 	var c checker
-	command := &state.Extend{LeaseMs: c.millis("lease_seconds", q.LeaseSeconds, 1, day), Token: c.token(q.TaskId, q.Queue, q.LeaseToken)}
+	command := &state.Extend{LeaseMs: c.millis("lease_seconds", q.LeaseSeconds, 1, day), Token: c.token(w, q.TaskId, q.Queue, q.LeaseToken)}
 	if c.err != nil {
 		return serve.Step{}, c.err
 	}
@@ -96,16 +96,16 @@ func planExtend(q *pb.ExtendRequest, _ serve.Who) (serve.Step, error) {
 	})
 }
 
-func taskRef(q *pb.TaskRequest, by string) (*state.TaskRef, error) {
+func taskRef(q *pb.TaskRequest, by string, within []string) (*state.TaskRef, error) {
 	var c checker
-	ref := &state.TaskRef{Id: c.id("task_id", q.TaskId), Queue: c.name("queue", q.Queue), By: by}
+	ref := &state.TaskRef{Id: c.id("task_id", q.TaskId), Queue: c.name("queue", q.Queue), By: by, Within: within}
 	return ref, c.err
 }
 
 // planAction returns the plan for a command that needs no lease.
 func (e *Engine) planAction(op uint8) func(*pb.TaskRequest, serve.Who, string) (serve.Step, error) {
-	return func(q *pb.TaskRequest, _ serve.Who, by string) (serve.Step, error) {
-		ref, err := taskRef(q, by)
+	return func(q *pb.TaskRequest, w serve.Who, by string) (serve.Step, error) {
+		ref, err := taskRef(q, by, within(w.Principal, serve.Write))
 		if err != nil {
 			return serve.Step{}, err
 		}
@@ -120,8 +120,8 @@ func (e *Engine) outcomeStep(id uint64, op uint8, command proto.Message) (serve.
 	})
 }
 
-func (e *Engine) planGetTask(q *pb.TaskRequest, _ serve.Who) (serve.Step, error) {
-	ref, err := taskRef(q, "")
+func (e *Engine) planGetTask(q *pb.TaskRequest, w serve.Who) (serve.Step, error) {
+	ref, err := taskRef(q, "", within(w.Principal, serve.Read))
 	if err != nil {
 		return serve.Step{}, err
 	}

@@ -7,6 +7,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm/queues"
 	state "github.com/holdfastdb/holdfast/rpc/pb/queuestate"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 // A lease token is the task's id, the fence and the secret of the lease, in base64.
@@ -28,8 +29,8 @@ func tokenOf(g *state.Grant, secret []byte) string {
 	return base64.RawURLEncoding.EncodeToString(append(b, secret...))
 }
 
-func (c *checker) token(taskID, queue, text string) *state.Token {
-	t := &state.Token{Id: c.id("task_id", taskID), Queue: c.name("queue", queue)}
+func (c *checker) token(w serve.Who, taskID, queue, text string) *state.Token {
+	t := &state.Token{Id: c.id("task_id", taskID), Queue: c.name("queue", queue), Within: within(w.Principal, serve.Write)}
 	switch b, err := base64.RawURLEncoding.Strict().DecodeString(text); {
 	case text == "":
 		c.failf("lease_token is required")

@@ -16,10 +16,10 @@ import (
 
 func (e *Engine) workflowOps() []serve.Op {
 	return []serve.Op{
-		serve.Handled("Submit", 0, serve.Write, e.submit),
-		serve.Handled("GetWorkflow", 0, serve.Read, e.getWorkflow),
-		serve.Handled("CancelWorkflow", 0, serve.Write, e.cancelWorkflow),
-		serve.Handled("GetDependency", 0, serve.Read, e.getDependency),
+		serve.OnAll(serve.Handled("Submit", 0, serve.Write, e.submit), submitNames),
+		serve.On(serve.Handled("GetWorkflow", 0, serve.Read, e.getWorkflow), (*pb.WorkflowRequest).GetWorkflowId),
+		serve.On(serve.Handled("CancelWorkflow", 0, serve.Write, e.cancelWorkflow), (*pb.WorkflowRequest).GetWorkflowId),
+		onTask[pb.DependencyRequest](serve.Handled("GetDependency", 0, serve.Read, e.getDependency)),
 	}
 }
 

@@ -559,8 +559,10 @@ type ParentRef struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Task  uint64                 `protobuf:"varint,1,opt,name=task,proto3" json:"task,omitempty"`
 	// Optional. A task of another queue is not found.
-	Queue         string `protobuf:"bytes,2,opt,name=queue,proto3" json:"queue,omitempty"`
-	Parent        uint64 `protobuf:"varint,3,opt,name=parent,proto3" json:"parent,omitempty"`
+	Queue  string `protobuf:"bytes,2,opt,name=queue,proto3" json:"queue,omitempty"`
+	Parent uint64 `protobuf:"varint,3,opt,name=parent,proto3" json:"parent,omitempty"`
+	// The queues of the caller; see package fsm/pattern.
+	Within        []string `protobuf:"bytes,4,rep,name=within,proto3" json:"within,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -614,6 +616,13 @@ func (x *ParentRef) GetParent() uint64 {
 		return x.Parent
 	}
 	return 0
+}
+
+func (x *ParentRef) GetWithin() []string {
+	if x != nil {
+		return x.Within
+	}
+	return nil
 }
 
 // TaskStates has an entry for each id of a request.
@@ -715,6 +724,7 @@ type TaskStates_Entry struct {
 	Held bool `protobuf:"varint,3,opt,name=held,proto3" json:"held,omitempty"`
 	// See Task.
 	Revivals      uint32 `protobuf:"varint,4,opt,name=revivals,proto3" json:"revivals,omitempty"`
+	Queue         string `protobuf:"bytes,5,opt,name=queue,proto3" json:"queue,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -777,6 +787,13 @@ func (x *TaskStates_Entry) GetRevivals() uint32 {
 	return 0
 }
 
+func (x *TaskStates_Entry) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
 var File_holdfast_queuestate_v1_dependencies_proto protoreflect.FileDescriptor
 
 const file_holdfast_queuestate_v1_dependencies_proto_rawDesc = "" +
@@ -824,19 +841,21 @@ const file_holdfast_queuestate_v1_dependencies_proto_rawDesc = "" +
 	"\x04from\x18\x02 \x01(\rR\x04from\x12\x0e\n" +
 	"\x02to\x18\x03 \x01(\rR\x02to\x126\n" +
 	"\x06parent\x18\x04 \x01(\v2\x1e.holdfast.queuestate.v1.ParentR\x06parent\x12\x12\n" +
-	"\x04last\x18\x05 \x01(\bR\x04last\"M\n" +
+	"\x04last\x18\x05 \x01(\bR\x04last\"e\n" +
 	"\tParentRef\x12\x12\n" +
 	"\x04task\x18\x01 \x01(\x04R\x04task\x12\x14\n" +
 	"\x05queue\x18\x02 \x01(\tR\x05queue\x12\x16\n" +
-	"\x06parent\x18\x03 \x01(\x04R\x06parent\"\xd7\x01\n" +
+	"\x06parent\x18\x03 \x01(\x04R\x06parent\x12\x16\n" +
+	"\x06within\x18\x04 \x03(\tR\x06within\"\xed\x01\n" +
 	"\n" +
 	"TaskStates\x12B\n" +
-	"\aentries\x18\x01 \x03(\v2(.holdfast.queuestate.v1.TaskStates.EntryR\aentries\x1a\x84\x01\n" +
+	"\aentries\x18\x01 \x03(\v2(.holdfast.queuestate.v1.TaskStates.EntryR\aentries\x1a\x9a\x01\n" +
 	"\x05Entry\x123\n" +
 	"\x05state\x18\x01 \x01(\x0e2\x1d.holdfast.queuestate.v1.StateR\x05state\x12\x16\n" +
 	"\x06issued\x18\x02 \x01(\bR\x06issued\x12\x12\n" +
 	"\x04held\x18\x03 \x01(\bR\x04held\x12\x1a\n" +
-	"\brevivals\x18\x04 \x01(\rR\brevivals\"\x1f\n" +
+	"\brevivals\x18\x04 \x01(\rR\brevivals\x12\x14\n" +
+	"\x05queue\x18\x05 \x01(\tR\x05queue\"\x1f\n" +
 	"\aHolders\x12\x14\n" +
 	"\x05count\x18\x01 \x01(\x04R\x05countB=Z;github.com/holdfastdb/holdfast/rpc/pb/queuestate;queuestateb\x06proto3"
 

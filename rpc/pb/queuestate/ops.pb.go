@@ -754,9 +754,11 @@ type Token struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
 	// Optional. A task of another queue is not found.
-	Queue         string `protobuf:"bytes,2,opt,name=queue,proto3" json:"queue,omitempty"`
-	Fence         uint32 `protobuf:"varint,3,opt,name=fence,proto3" json:"fence,omitempty"`
-	Secret        []byte `protobuf:"bytes,4,opt,name=secret,proto3" json:"secret,omitempty"`
+	Queue  string `protobuf:"bytes,2,opt,name=queue,proto3" json:"queue,omitempty"`
+	Fence  uint32 `protobuf:"varint,3,opt,name=fence,proto3" json:"fence,omitempty"`
+	Secret []byte `protobuf:"bytes,4,opt,name=secret,proto3" json:"secret,omitempty"`
+	// The queues of the caller; see package fsm/pattern.
+	Within        []string `protobuf:"bytes,5,rep,name=within,proto3" json:"within,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -815,6 +817,13 @@ func (x *Token) GetFence() uint32 {
 func (x *Token) GetSecret() []byte {
 	if x != nil {
 		return x.Secret
+	}
+	return nil
+}
+
+func (x *Token) GetWithin() []string {
+	if x != nil {
+		return x.Within
 	}
 	return nil
 }
@@ -1133,8 +1142,10 @@ type TaskRef struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
 	// Optional. A task of another queue is not found.
-	Queue         string `protobuf:"bytes,2,opt,name=queue,proto3" json:"queue,omitempty"`
-	By            string `protobuf:"bytes,3,opt,name=by,proto3" json:"by,omitempty"`
+	Queue string `protobuf:"bytes,2,opt,name=queue,proto3" json:"queue,omitempty"`
+	By    string `protobuf:"bytes,3,opt,name=by,proto3" json:"by,omitempty"`
+	// The queues of the caller; see package fsm/pattern.
+	Within        []string `protobuf:"bytes,4,rep,name=within,proto3" json:"within,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1188,6 +1199,13 @@ func (x *TaskRef) GetBy() string {
 		return x.By
 	}
 	return ""
+}
+
+func (x *TaskRef) GetWithin() []string {
+	if x != nil {
+		return x.Within
+	}
+	return nil
 }
 
 type Outcome struct {
@@ -1977,10 +1995,12 @@ func (x *Percentiles) GetP99Ms() int64 {
 }
 
 type ListQueues struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Prefix        string                 `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
-	After         string                 `protobuf:"bytes,2,opt,name=after,proto3" json:"after,omitempty"`
-	Limit         uint32                 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Prefix string                 `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	After  string                 `protobuf:"bytes,2,opt,name=after,proto3" json:"after,omitempty"`
+	Limit  uint32                 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
+	// The queues of the caller; see package fsm/pattern.
+	Within        []string `protobuf:"bytes,4,rep,name=within,proto3" json:"within,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2034,6 +2054,13 @@ func (x *ListQueues) GetLimit() uint32 {
 		return x.Limit
 	}
 	return 0
+}
+
+func (x *ListQueues) GetWithin() []string {
+	if x != nil {
+		return x.Within
+	}
+	return nil
 }
 
 type QueueList struct {
@@ -2210,12 +2237,13 @@ const file_holdfast_queuestate_v1_ops_proto_rawDesc = "" +
 	"\vnext_due_at\x18\x02 \x01(\x03R\tnextDueAt\x12\x1f\n" +
 	"\vrate_policy\x18\x03 \x01(\tR\n" +
 	"ratePolicy\x12\x10\n" +
-	"\x03now\x18\x04 \x01(\x03R\x03now\"[\n" +
+	"\x03now\x18\x04 \x01(\x03R\x03now\"s\n" +
 	"\x05Token\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x14\n" +
 	"\x05queue\x18\x02 \x01(\tR\x05queue\x12\x14\n" +
 	"\x05fence\x18\x03 \x01(\rR\x05fence\x12\x16\n" +
-	"\x06secret\x18\x04 \x01(\fR\x06secret\"\x97\x01\n" +
+	"\x06secret\x18\x04 \x01(\fR\x06secret\x12\x16\n" +
+	"\x06within\x18\x05 \x03(\tR\x06within\"\x97\x01\n" +
 	"\bComplete\x123\n" +
 	"\x05token\x18\x01 \x01(\v2\x1d.holdfast.queuestate.v1.TokenR\x05token\x12\x16\n" +
 	"\x06result\x18\x02 \x01(\fR\x06result\x12>\n" +
@@ -2240,11 +2268,12 @@ const file_holdfast_queuestate_v1_ops_proto_rawDesc = "" +
 	"\x05token\x18\x01 \x01(\v2\x1d.holdfast.queuestate.v1.TokenR\x05token\x12\x19\n" +
 	"\bdelay_ms\x18\x02 \x01(\x03R\adelayMs\x12\x1f\n" +
 	"\bpriority\x18\x03 \x01(\rH\x00R\bpriority\x88\x01\x01B\v\n" +
-	"\t_priority\"?\n" +
+	"\t_priority\"W\n" +
 	"\aTaskRef\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x14\n" +
 	"\x05queue\x18\x02 \x01(\tR\x05queue\x12\x0e\n" +
-	"\x02by\x18\x03 \x01(\tR\x02by\"\x9e\x01\n" +
+	"\x02by\x18\x03 \x01(\tR\x02by\x12\x16\n" +
+	"\x06within\x18\x04 \x03(\tR\x06within\"\x9e\x01\n" +
 	"\aOutcome\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x123\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x1d.holdfast.queuestate.v1.StateR\x05state\x12\x15\n" +
@@ -2306,12 +2335,13 @@ const file_holdfast_queuestate_v1_ops_proto_rawDesc = "" +
 	"\vPercentiles\x12\x15\n" +
 	"\x06p50_ms\x18\x01 \x01(\x03R\x05p50Ms\x12\x15\n" +
 	"\x06p95_ms\x18\x02 \x01(\x03R\x05p95Ms\x12\x15\n" +
-	"\x06p99_ms\x18\x03 \x01(\x03R\x05p99Ms\"P\n" +
+	"\x06p99_ms\x18\x03 \x01(\x03R\x05p99Ms\"h\n" +
 	"\n" +
 	"ListQueues\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12\x14\n" +
 	"\x05after\x18\x02 \x01(\tR\x05after\x12\x14\n" +
-	"\x05limit\x18\x03 \x01(\rR\x05limit\"Z\n" +
+	"\x05limit\x18\x03 \x01(\rR\x05limit\x12\x16\n" +
+	"\x06within\x18\x04 \x03(\tR\x06within\"Z\n" +
 	"\tQueueList\x129\n" +
 	"\x06queues\x18\x01 \x03(\v2!.holdfast.queuestate.v1.QueueInfoR\x06queues\x12\x12\n" +
 	"\x04more\x18\x02 \x01(\bR\x04moreB=Z;github.com/holdfastdb/holdfast/rpc/pb/queuestate;queuestateb\x06proto3"
