@@ -22,6 +22,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/flags/usage"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/flags"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/tenant"
 )
 
 // Type declares the data type.
@@ -77,36 +78,43 @@ func open(env serve.Env) (*serve.Service, error) {
 
 // definitionOps returns the operations of the gRPC service Flags. The store checks the feature level.
 func definitionOps(s *store.Store) []serve.Op {
+	expensive := newTurns()
 	revert := func(ctx context.Context, q *pb.RevertRequest, kind eval.Kind) (*pb.Item, error) {
 		return s.Revert(ctx, q, kind, "")
 	}
+	promote := func(ctx context.Context, q *pb.PromoteRequest) (*pb.WriteResponse, error) {
+		if err := tenant.From(ctx, access.Read, access.Flags).Allow(store.NameOf(q.Project, q.Env)); err != nil {
+			return nil, err
+		}
+		return s.Promote(ctx, q)
+	}
 	return []serve.Op{
-		serve.Handled("Put", 0, serve.Write, with(s.Put, eval.Flag)),
-		serve.Handled("Get", 0, serve.Read, with(s.Get, eval.Flag)),
-		serve.Handled("Delete", 0, serve.Write, with(s.Delete, eval.Flag)),
-		serve.Handled("List", 0, serve.Read, with(s.List, eval.Flag)),
-		serve.Handled("Kill", 0, serve.Write, with(s.Kill, "")),
-		serve.Handled("History", 0, serve.Read, with(s.History, eval.Flag)),
-		serve.Handled("Revert", 0, serve.Write, with(revert, eval.Flag)),
-		serve.Handled("Promote", 0, serve.Write, s.Promote),
-		serve.Handled("Explain", 0, serve.Read, s.Explain),
-		serve.Handled("PutSegment", 0, serve.Write, with(s.Put, eval.Segment)),
-		serve.Handled("GetSegment", 0, serve.Read, with(s.Get, eval.Segment)),
-		serve.Handled("DeleteSegment", 0, serve.Write, with(s.Delete, eval.Segment)),
-		serve.Handled("ListSegments", 0, serve.Read, with(s.List, eval.Segment)),
-		serve.Handled("SegmentHistory", 0, serve.Read, with(s.History, eval.Segment)),
-		serve.Handled("RevertSegment", 0, serve.Write, with(revert, eval.Segment)),
-		serve.Handled("Apply", 0, serve.Write, s.Apply),
-		serve.Handled("Export", 0, serve.Read, s.Export),
-		serve.Handled("ListSets", 0, serve.Read, s.ListSets),
-		serve.Handled("SetSplit", 0, serve.Admin, s.SetSplit),
-		serve.Stream("Watch", serve.Read, func(stream grpc.BidiStreamingServer[pb.WatchRequest, pb.Update]) error {
+		store.On[pb.PutRequest](serve.Handled("Put", 0, serve.Write, with(s.Put, eval.Flag))),
+		store.On[pb.GetRequest](serve.Handled("Get", 0, serve.Read, with(s.Get, eval.Flag))),
+		store.On[pb.DeleteRequest](serve.Handled("Delete", 0, serve.Write, with(s.Delete, eval.Flag))),
+		store.On[pb.ListRequest](serve.Handled("List", 0, serve.Read, with(s.List, eval.Flag))),
+		store.On[pb.KillRequest](serve.Handled("Kill", 0, serve.Write, with(s.Kill, ""))),
+		store.On[pb.HistoryRequest](serve.Handled("History", 0, serve.Read, inTurn(expensive, with(s.History, eval.Flag)))),
+		store.On[pb.RevertRequest](serve.Handled("Revert", 0, serve.Write, with(revert, eval.Flag))),
+		serve.On(serve.Handled("Promote", 0, serve.Write, promote), promoteTarget),
+		store.On[pb.ExplainRequest](serve.Handled("Explain", 0, serve.Read, inTurn(expensive, s.Explain))),
+		store.On[pb.PutRequest](serve.Handled("PutSegment", 0, serve.Write, with(s.Put, eval.Segment))),
+		store.On[pb.GetRequest](serve.Handled("GetSegment", 0, serve.Read, with(s.Get, eval.Segment))),
+		store.On[pb.DeleteRequest](serve.Handled("DeleteSegment", 0, serve.Write, with(s.Delete, eval.Segment))),
+		store.On[pb.ListRequest](serve.Handled("ListSegments", 0, serve.Read, with(s.List, eval.Segment))),
+		store.On[pb.HistoryRequest](serve.Handled("SegmentHistory", 0, serve.Read, inTurn(expensive, with(s.History, eval.Segment)))),
+		store.On[pb.RevertRequest](serve.Handled("RevertSegment", 0, serve.Write, with(revert, eval.Segment))),
+		store.On[pb.ApplyRequest](serve.Handled("Apply", 0, serve.Write, inTurn(expensive, s.Apply))),
+		store.On[pb.ExportRequest](serve.Handled("Export", 0, serve.Read, inTurn(expensive, s.Export))),
+		serve.Handled("ListSets", 0, serve.Read, s.ListSets).Filtered(),
+		serve.On(serve.Handled("SetSplit", 0, serve.Admin, s.SetSplit), wholeProject),
+		store.On[pb.WatchRequest](serve.Stream("Watch", serve.Read, func(stream grpc.BidiStreamingServer[pb.WatchRequest, pb.Update]) error {
 			q, err := stream.Recv()
 			if err != nil {
 				return err
 			}
 			return s.Watch(stream.Context(), q, stream.Send)
-		}),
+		})),
 	}
 }
 
@@ -114,3 +122,8 @@ func definitionOps(s *store.Store) []serve.Op {
 func with[Q, A, R any](f func(context.Context, Q, A) (R, error), last A) func(context.Context, Q) (R, error) {
 	return func(ctx context.Context, q Q) (R, error) { return f(ctx, q, last) }
 }
+
+func promoteTarget(q *pb.PromoteRequest) string { return store.NameOf(q.Project, q.ToEnv) }
+
+// wholeProject returns a name that only patterns for all environments of the project match.
+func wholeProject(q *pb.SetSplitRequest) string { return store.NameOf(q.Project, "*") }

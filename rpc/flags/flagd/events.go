@@ -1,10 +1,14 @@
 package flagd
 
 import (
+	"context"
 	"time"
 
 	evaluationpb "buf.build/gen/go/open-feature/flagd/protocolbuffers/go/flagd/evaluation/v2"
 	"google.golang.org/grpc"
+
+	"github.com/holdfastdb/holdfast/rpc/access"
+	"github.com/holdfastdb/holdfast/rpc/tenant"
 )
 
 // keepAlive is the interval of events that keep proxies from closing a stream.
@@ -20,7 +24,7 @@ const (
 type event = evaluationpb.EventStreamResponse
 
 // eventStream names the flags that have changed, so that providers remove them from their caches. Without a selector, it
-// covers all sets: the provider for Node.js sends its selector with evaluations, but not with this call.
+// covers all sets of the caller: the provider for Node.js sends its selector with evaluations, but not with this call.
 //
 // Providers can miss changes while they reconnect, and keep cached values all the same. So a stream begins with a change
 // without flags, at which the provider for Go empties its cache, and with the recent changes for the others.
@@ -28,8 +32,7 @@ func (s *service) eventStream(st grpc.BidiStreamingServer[evaluationpb.EventStre
 	if _, err := st.Recv(); err != nil {
 		return err
 	}
-	selector := selectorOf(st.Context())
-	id, err := s.selected(selector)
+	covers, err := s.covered(st.Context())
 	if err != nil {
 		return err
 	}
@@ -43,7 +46,7 @@ func (s *service) eventStream(st grpc.BidiStreamingServer[evaluationpb.EventStre
 			return err
 		}
 		for _, e := range entries {
-			if selector == "" || e.id == id {
+			if covers(e.id.String()) {
 				events = append(events, e.event)
 			}
 		}
@@ -63,4 +66,16 @@ func (s *service) eventStream(st grpc.BidiStreamingServer[evaluationpb.EventStre
 			return st.Context().Err()
 		}
 	}
+}
+
+// covered returns a function that reports whether an event stream covers a set.
+func (s *service) covered(ctx context.Context) (func(name string) bool, error) {
+	if selector := selectorOf(ctx); selector != "" {
+		id, err := s.selected(ctx, selector)
+		return func(name string) bool { return name == id.String() }, err
+	}
+	if !s.sets.Ready() {
+		return nil, errNoCopy
+	}
+	return tenant.From(ctx, access.Read, access.Flags).Has, nil
 }

@@ -39,15 +39,15 @@ type service struct {
 func Ops(env serve.Env, sets *store.Store, count func(id store.ID, key, variant string)) []serve.Op {
 	s := &service{count: count, sets: sets, closing: env.Closing, journal: journal{sets: sets}, documents: documents{log: env.Log}}
 	return []serve.Op{
-		serve.Handled("ResolveBoolean", 0, serve.Read, s.resolveBoolean),
-		serve.Handled("ResolveString", 0, serve.Read, s.resolveString),
-		serve.Handled("ResolveInt", 0, serve.Read, s.resolveInt),
-		serve.Handled("ResolveFloat", 0, serve.Read, s.resolveFloat),
-		serve.Handled("ResolveObject", 0, serve.Read, s.resolveObject),
-		serve.Stream("EventStream", serve.Read, s.eventStream),
-		serve.Stream("SyncFlags", serve.Read, s.syncFlags),
-		serve.Handled("FetchAllFlags", 0, serve.Read, s.fetchAllFlags),
-		serve.Handled("GetMetadata", 0, serve.Read, getMetadata),
+		serve.Handled("ResolveBoolean", 0, serve.Read, s.resolveBoolean).Filtered(),
+		serve.Handled("ResolveString", 0, serve.Read, s.resolveString).Filtered(),
+		serve.Handled("ResolveInt", 0, serve.Read, s.resolveInt).Filtered(),
+		serve.Handled("ResolveFloat", 0, serve.Read, s.resolveFloat).Filtered(),
+		serve.Handled("ResolveObject", 0, serve.Read, s.resolveObject).Filtered(),
+		serve.Stream("EventStream", serve.Read, s.eventStream).Filtered(),
+		serve.Stream("SyncFlags", serve.Read, s.syncFlags).Filtered(),
+		serve.Handled("FetchAllFlags", 0, serve.Read, s.fetchAllFlags).Filtered(),
+		serve.Handled("GetMetadata", 0, serve.Read, getMetadata).Filtered(),
 	}
 }
 
@@ -59,9 +59,12 @@ func selectorOf(ctx context.Context) string {
 	return ""
 }
 
-// selected returns the set that a selector names, or an error if the node cannot serve it.
-func (s *service) selected(selector string) (store.ID, error) {
-	id, err := store.ParseSelector(selector)
+// selected returns the set that a selector names, or an error if the node cannot serve it to the caller.
+func (s *service) selected(ctx context.Context, selector string) (store.ID, error) {
+	id, err := store.ParseSelector(store.SelectorOf(ctx, selector))
+	if err == nil {
+		err = serve.Allow(ctx, id.String())
+	}
 	if err == nil && !s.sets.Ready() {
 		err = errNoCopy
 	}

@@ -184,3 +184,24 @@ func TestSyncSendsEachChangeAndNamesLeftOutFlags(t *testing.T) {
 		next(0, "odd")
 	})
 }
+
+func TestATenantGetsOnlyItsSets(t *testing.T) {
+	withCluster(t, func(t *testing.T, c *servetest.Cluster) {
+		shop := c.As(servetest.Principal(t, "shop", "read:flags:shop/default")).Conn
+		s := &stream{ctx: t.Context(), request: &evaluationpb.EventStreamRequest{}, sent: make(chan any, 100)}
+		go func() { _ = shop.Stream(evaluation+"EventStream", s) }()
+		synctest.Wait()
+		apply(t, c, "bank", document)
+		apply(t, c, "shop", `{"flags": {"cart": {`+onOff+`}}}`)
+		s.expectChanges(t, "write cart")
+
+		for selector, want := range map[string]codes.Code{"": codes.OK, "flagSetId=bank": codes.PermissionDenied} {
+			ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs("flagd-selector", selector))
+			_, resolved := shop.Call(ctx, evaluation+"ResolveBoolean", &evaluationpb.ResolveBooleanRequest{FlagKey: "cart"})
+			_, fetched := shop.Call(ctx, "/flagd.sync.v1.FlagSyncService/FetchAllFlags", &syncpb.FetchAllFlagsRequest{})
+			if status.Code(resolved) != want || status.Code(fetched) != want {
+				t.Errorf("selector %q: got %v and %v, want %v", selector, resolved, fetched, want)
+			}
+		}
+	})
+}

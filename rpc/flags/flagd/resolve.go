@@ -36,7 +36,7 @@ type resolution[T any] struct {
 
 // resolve evaluates a flag whose value must be a T. Errors have the status codes that flagd uses.
 func resolve[T any](ctx context.Context, s *service, q resolveRequest, typeName string) (r resolution[T], err error) {
-	id, err := s.selected(selectorOf(ctx))
+	id, err := s.selected(ctx, selectorOf(ctx))
 	if err != nil {
 		return r, err
 	}

@@ -27,7 +27,7 @@ func (s *service) syncFlags(st grpc.BidiStreamingServer[syncpb.SyncFlagsRequest,
 	if err != nil {
 		return err
 	}
-	id, err := s.selected(syncSelector(st.Context(), q))
+	id, err := s.selected(st.Context(), syncSelector(st.Context(), q))
 	if err != nil {
 		return err
 	}
@@ -51,7 +51,7 @@ func (s *service) syncFlags(st grpc.BidiStreamingServer[syncpb.SyncFlagsRequest,
 }
 
 func (s *service) fetchAllFlags(ctx context.Context, q *syncpb.FetchAllFlagsRequest) (*syncpb.FetchAllFlagsResponse, error) {
-	id, err := s.selected(syncSelector(ctx, q))
+	id, err := s.selected(ctx, syncSelector(ctx, q))
 	if err != nil {
 		return nil, err
 	}

@@ -55,7 +55,7 @@ func deny(w http.ResponseWriter, r *http.Request, err error) {
 
 // admit returns the set of a selector. If the caller may not read it, admit answers the request and returns false.
 func admit(w http.ResponseWriter, r *http.Request, selector string) (store.ID, bool) {
-	id, err := store.ParseSelector(selector)
+	id, err := store.ParseSelector(store.SelectorOf(r.Context(), selector))
 	if err != nil {
 		key, _ := keyOf(r)
 		fail(w, http.StatusBadRequest, key, eval.CodeGeneral, err.Error())
@@ -133,7 +133,8 @@ func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 }
 
 func (h *Handler) serveEvaluation(w http.ResponseWriter, r *http.Request, key string) {
-	if _, ok := admit(w, r, r.Header.Get(store.SelectorHeader)); !ok {
+	id, ok := admit(w, r, r.Header.Get(store.SelectorHeader))
+	if !ok {
 		return
 	}
 	body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, maxBody))
@@ -145,7 +146,7 @@ func (h *Handler) serveEvaluation(w http.ResponseWriter, r *http.Request, key st
 		return
 	}
 	q := &request{
-		Selector: r.Header.Get(store.SelectorHeader), Key: key, Body: body,
+		Selector: id.Selector(), Key: key, Body: body,
 		IfNoneMatch: strings.Join(r.Header.Values("If-None-Match"), ","),
 	}
 	if revision, err := strconv.ParseUint(r.URL.Query().Get("flagConfigEtag"), 10, 32); err == nil {

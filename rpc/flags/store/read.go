@@ -9,9 +9,11 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/flags"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/flags/eval"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/flags"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/tenant"
 )
 
 // Item returns an item of the node's copy, or a NotFound error.
@@ -129,11 +131,12 @@ func (s *Store) ListSets(ctx context.Context, q *pb.ListSetsRequest) (*pb.ListSe
 	if _, err := s.catchUp(ctx, &pb.HeadQuery{}); err != nil {
 		return nil, err
 	}
-	return s.listSets(q.Project, idOf(after), size), nil
+	return s.listSets(ctx, q.Project, idOf(after), size), nil
 }
 
-func (s *Store) listSets(project string, after ID, size int) *pb.ListSetsResponse {
-	ids := slices.DeleteFunc(s.IDs(), func(id ID) bool { return project != "" && id.Project != project })
+func (s *Store) listSets(ctx context.Context, project string, after ID, size int) *pb.ListSetsResponse {
+	own := tenant.From(ctx, access.Read, access.Flags)
+	ids := slices.DeleteFunc(s.IDs(), func(id ID) bool { return project != "" && id.Project != project || !own.Has(id.String()) })
 	r := &pb.ListSetsResponse{Total: uint32(len(ids))}
 	if ids = slices.DeleteFunc(ids, func(id ID) bool { return id.compare(after) <= 0 }); len(ids) > size {
 		ids, r.NextPageToken = ids[:size], pageToken(ids[size-1].String())

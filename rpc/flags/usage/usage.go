@@ -47,9 +47,9 @@ func Open(node serve.Node, flags *store.Store) *Service {
 // Ops returns the operations.
 func (s *Service) Ops() []serve.Op {
 	return []serve.Op{
-		serve.Direct("ReportUsage", state.OpReport, serve.Read, s.prepare).Since(2),
-		serve.Handled("GetUsage", 0, serve.Read, s.getUsage).Since(2),
-		serve.Handled("ListStale", 0, serve.Read, s.listStale).Since(2),
+		store.On[pb.UsageReport](serve.Direct("ReportUsage", state.OpReport, serve.Read, s.prepare).Since(2)),
+		store.On[pb.UsageRequest](serve.Handled("GetUsage", 0, serve.Read, s.getUsage).Since(2)),
+		store.On[pb.ListStaleRequest](serve.Handled("ListStale", 0, serve.Read, s.listStale).Since(2)),
 	}
 }
 
