@@ -28,7 +28,7 @@ func TestRetriedFrameChangesAttributesOnce(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		return c.sessions.SetAttributes(serve.WithWho(t.Context(), serve.Who{Frame: frame}), &pb.SetAttributesRequest{SessionId: made.SessionId, Set: set, Version: version})
+		return c.sessions.SetAttributes(serve.WithWho(servetest.Context(t), serve.Who{Frame: frame}), &pb.SetAttributesRequest{SessionId: made.SessionId, Set: set, Version: version})
 	}
 	expect := func(what string, m *pb.SetAttributesResponse, err error, version uint32, value any) {
 		t.Helper()
@@ -79,7 +79,7 @@ func TestRetriedLogoutReturnsFirstResult(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	step, err := c.sessions.planLogout(&pb.LogoutRequest{Token: rotated.Token}, serve.Who{})
+	step, err := c.sessions.planLogout(&pb.LogoutRequest{Token: rotated.Token}, serve.WhoOf(servetest.Context(t)))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -107,7 +107,7 @@ func TestFailedReissueHasUnknownOutcome(t *testing.T) {
 	c := newSmall(t, nil)
 	defer c.Close()
 	shard := c.Of("ada")
-	step, err := c.sessions.planCreate(&pb.CreateSessionRequest{UserId: "ada"}, serve.Who{})
+	step, err := c.sessions.planCreate(&pb.CreateSessionRequest{UserId: "ada"}, serve.WhoOf(servetest.Context(t)))
 	if err != nil {
 		t.Fatal(err)
 	}

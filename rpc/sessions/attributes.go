@@ -47,14 +47,18 @@ func (s *service) SetAttributes(ctx context.Context, q *pb.SetAttributesRequest)
 	if err != nil {
 		return nil, err
 	}
-	done, err := s.changes.wait(ctx, keyOf(id))
+	k, err := s.writable(ctx, keyOf(id), c.Named)
+	if err != nil {
+		return nil, err
+	}
+	done, err := s.changes.wait(ctx, k)
 	if err != nil {
 		return nil, err
 	}
 	defer done()
 	pause := attributePause
 	for try := uint64(1); ; try++ {
-		m, err := s.tryAttributes(ctx, keyOf(id), q, c, serve.CallID{Number: try})
+		m, err := s.tryAttributes(ctx, k, q, c, serve.CallID{Number: try})
 		if serve.CodeOf(err) != fsm.Conflict || q.Version != nil {
 			return m, err
 		}

@@ -89,35 +89,39 @@ func refuse(reason string) error {
 }
 
 // planRefresh plans the exchange of a refresh token.
-func (s *service) planRefresh(q *pb.RefreshSessionRequest, _ serve.Who) (serve.Step, error) {
+func (s *service) planRefresh(q *pb.RefreshSessionRequest, w serve.Who) (serve.Step, error) {
 	old, err := sessiontoken.Parse(q.RefreshToken, sessiontoken.Refresh, s.cluster())
 	if err != nil {
 		return serve.Step{}, refuse(tokenReason(err))
 	}
-	t := tokens{cluster: old.Cluster, access: secret(), refresh: secret(), family: old.Family, both: true}
-	c := sessions.RefreshRequest{
-		Session: keyOf(old.Session), Family: old.Family.Hash(), Token: old.Secret.Hash(), Access: t.access.Hash(), Next: t.refresh.Hash(),
-	}
-	again := t.reissue
-	if serve.AllHaveLevel(s.node, 1) {
-		c.Grace = s.policies.graces()
-		again = func(_ sessions.Key, at fsm.Time) fsm.Call {
-			c.Again = at
-			return call(sessions.OpRefresh, &c)
+	return s.changing(q, w, keyOf(old.Session), func(k sessions.Key) serve.Step {
+		t := tokens{cluster: old.Cluster, access: secret(), refresh: secret(), family: old.Family, both: true}
+		c := sessions.RefreshRequest{
+			Session: k, Family: old.Family.Hash(), Token: old.Secret.Hash(), Access: t.access.Hash(), Next: t.refresh.Hash(),
 		}
-	}
-	return s.exchange(c.Session, call(sessions.OpRefresh, &c), t, again), nil
+		again := t.reissue
+		if serve.AllHaveLevel(s.node, 1) {
+			c.Grace = s.policies.graces()
+			again = func(_ sessions.Key, at fsm.Time) fsm.Call {
+				c.Again = at
+				return call(sessions.OpRefresh, &c)
+			}
+		}
+		return s.exchange(c.Session, call(sessions.OpRefresh, &c), t, again)
+	}), nil
 }
 
 // planRotate plans the exchange of an access token.
-func (s *service) planRotate(q *pb.RotateSessionRequest, _ serve.Who) (serve.Step, error) {
+func (s *service) planRotate(q *pb.RotateSessionRequest, w serve.Who) (serve.Step, error) {
 	old, err := sessiontoken.Parse(q.Token, sessiontoken.Access, s.cluster())
 	if err != nil {
 		return serve.Step{}, refuse(tokenReason(err))
 	}
-	t := tokens{cluster: old.Cluster, access: secret()}
-	c := sessions.RotateRequest{Session: keyOf(old.Session), Token: old.Secret.Hash(), Access: t.access.Hash(), Proved: q.StepUpDone}
-	return s.exchange(c.Session, call(sessions.OpRotate, &c), t, t.reissue), nil
+	return s.changing(q, w, keyOf(old.Session), func(k sessions.Key) serve.Step {
+		t := tokens{cluster: old.Cluster, access: secret()}
+		c := sessions.RotateRequest{Session: k, Token: old.Secret.Hash(), Access: t.access.Hash(), Proved: q.StepUpDone}
+		return s.exchange(c.Session, call(sessions.OpRotate, &c), t, t.reissue)
+	}), nil
 }
 
 // exchange returns the step that exchanges tokens of a session for t. If its answer is lost, again returns the command

@@ -9,8 +9,10 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/sessions"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/tenant"
 	"github.com/holdfastdb/holdfast/storage/plant"
 )
 
@@ -33,7 +35,9 @@ func (s *service) Follow(st grpc.BidiStreamingServer[pb.FollowRequest, pb.Follow
 	ctx, cancel := context.WithCancel(st.Context())
 	defer cancel()
 	f := &follower{wake: make(chan struct{}, 1), pings: make(chan uint64, 1)}
-	if first.WithUserIds {
+	if own := tenant.From(ctx, access.Read, access.Sessions); !own.All() {
+		f.userID, f.sees = s.userID, own.Has
+	} else if first.WithUserIds {
 		f.userID = s.userID
 	}
 	stop := replica.Watch(f.applied)
@@ -87,7 +91,8 @@ type follower struct {
 	behind bool
 	wake   chan struct{}
 	pings  chan uint64
-	userID func(sessions.Event) string // nil if the follower wants no user ids
+	userID func(sessions.Event) string // nil if the follower needs no user ids
+	sees   func(user string) bool      // nil if it may see all users
 }
 
 // userID returns the user of an event, or "" if this node cannot decrypt the profile.
@@ -166,15 +171,19 @@ func (f *follower) send(st grpc.BidiStreamingServer[pb.FollowRequest, pb.FollowR
 	if behind {
 		return errBehind
 	}
-	if len(events) == 0 && pong == 0 {
-		return nil
-	}
-	m := &pb.FollowResponse{Events: make([]*pb.SessionEvent, len(events)), Pong: pong}
-	for i, e := range events {
-		var err error
-		if m.Events[i], err = f.message(e.body, e.index, e.at); err != nil {
+	m := &pb.FollowResponse{Events: make([]*pb.SessionEvent, 0, len(events)), Pong: pong}
+	for _, e := range events {
+		switch event, err := f.message(e.body, e.index, e.at); {
+		case err != nil:
 			return err
+		case f.sees == nil || f.sees(event.UserId):
+			m.Events = append(m.Events, event)
+		case event.UserId == "": // it may be about a session that the follower has cached
+			return errBehind
 		}
+	}
+	if len(m.Events) == 0 && pong == 0 {
+		return nil
 	}
 	return st.Send(m)
 }

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/holdfastdb/holdfast/rpc/access"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/servetest"
@@ -95,17 +96,17 @@ func TestFollowerGetsAllEventsInOrder(t *testing.T) {
 		defer c.Close()
 		s := c.Of("alice")
 		c.login("alice") // before the follower starts, so it does not get this event
-		w := c.follow(t.Context(), s.ID)
+		w := c.follow(servetest.Context(t), s.ID)
 		if events, _ := w.until(1); len(events) != 0 {
 			t.Errorf("got events %q from before the start, want none", events)
 		}
 		for round := range uint64(20) {
 			m := c.login("alice")
-			next, err := c.Rotate(t.Context(), &pb.RotateSessionRequest{Token: m.Token})
+			next, err := c.Rotate(servetest.Context(t), &pb.RotateSessionRequest{Token: m.Token})
 			if err != nil {
 				t.Fatal(err)
 			}
-			if _, err := c.Logout(t.Context(), &pb.LogoutRequest{Token: next.Token}); err != nil {
+			if _, err := c.Logout(servetest.Context(t), &pb.LogoutRequest{Token: next.Token}); err != nil {
 				t.Fatal(err)
 			}
 			at := s.Machine.Applied().Index
@@ -153,7 +154,7 @@ func TestStreamEndsIfEventsAreMissed(t *testing.T) {
 				defer c.Close()
 			}
 			s := c.Of("alice")
-			w := c.follow(t.Context(), s.ID)
+			w := c.follow(servetest.Context(t), s.ID)
 			w.until(1)
 			what(c, s, w)
 			if code := w.end(t); code != codes.Unavailable {
@@ -171,9 +172,28 @@ func TestOnlyLeaderCanBeFollowed(t *testing.T) {
 		defer c.Close()
 		c.Shards[1].Follower = true
 		for _, shard := range []uint32{1, 99} {
-			if code := c.follow(t.Context(), shard).end(t); code != codes.Unavailable {
+			if code := c.follow(servetest.Context(t), shard).end(t); code != codes.Unavailable {
 				t.Errorf("shard %d: got %v, want UNAVAILABLE", shard, code)
 			}
+		}
+	})
+}
+
+func TestATenantFollowsOnlyItsUsers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newSmall(t, nil)
+		defer c.Close()
+		ctx := access.With(t.Context(), servetest.Principal(t, "shop", "read:sessions:shop/*"))
+		ctx, cancel := context.WithCancel(ctx)
+		defer cancel()
+		w := c.follow(ctx, c.Of("shop/ann").ID)
+		w.until(1)
+		for _, user := range append(users(20), "shop/ann") {
+			c.login(user)
+		}
+		w.pings <- &pb.FollowRequest{Ping: 2}
+		if events, _ := w.until(2); len(events) != 1 {
+			t.Errorf("got events %q, want only the login of shop/ann", events)
 		}
 	})
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/sessions"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/servetest"
 )
 
 // During an upgrade, older members must be able to read all commands and policies.
@@ -23,7 +24,7 @@ func TestOlderMembersCanReadAllCommands(t *testing.T) {
 		login := c.login("alice", func(q *pb.CreateSessionRequest) { q.Ip, q.RememberMe = "192.0.2.7", true })
 		c.Map.Nodes = append(c.Map.Nodes, catalog.Node{ID: "older"})
 
-		step, err := c.sessions.planRefresh(&pb.RefreshSessionRequest{RefreshToken: *login.RefreshToken}, serve.Who{})
+		step, err := c.sessions.planRefresh(&pb.RefreshSessionRequest{RefreshToken: *login.RefreshToken}, serve.WhoOf(servetest.Context(t)))
 		if err != nil {
 			t.Fatal(err)
 		}

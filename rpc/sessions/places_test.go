@@ -17,6 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/sessions"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
+	"github.com/holdfastdb/holdfast/rpc/servetest"
 )
 
 func TestPlacesSeen(t *testing.T) {
@@ -146,7 +147,7 @@ func TestPolicyDecidesOnTwoNetworks(t *testing.T) {
 			defer c.Close()
 			c.policy(&pb.PutSessionPolicyRequest{Type: "web", OnNetworkChange: "ignore", OnTwoNetworks: act})
 			m := c.login("alice", func(q *pb.CreateSessionRequest) { q.Ip = "192.0.2.7" })
-			ctx, cancel := context.WithCancel(t.Context())
+			ctx, cancel := context.WithCancel(servetest.Context(t))
 			w := c.follow(ctx, c.Of("alice").ID)
 			w.until(1)
 			for n, ip := range []string{"192.0.2.8", "203.0.113.9", "2001:db8::1", "203.0.113.9"} {
@@ -200,7 +201,7 @@ func TestTwoNetworksAreReportedDespiteFlag(t *testing.T) {
 		c := newSmall(t, nil)
 		defer c.Close()
 		m := c.login("alice", func(q *pb.CreateSessionRequest) { q.Ip = "192.0.2.7" })
-		ctx, cancel := context.WithCancel(t.Context())
+		ctx, cancel := context.WithCancel(servetest.Context(t))
 		w := c.follow(ctx, c.Of("alice").ID)
 		w.until(1)
 		use := func(n int) {

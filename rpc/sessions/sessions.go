@@ -61,30 +61,30 @@ func open(env serve.Env) (*service, error) {
 func (s *service) service() *serve.Service {
 	return &serve.Service{
 		Ops: []serve.Op{
-			serve.Planned("Create", 1, serve.Write, s.planCreate),
-			serve.Planned("Refresh", 2, serve.Write, s.planRefresh),
-			serve.Planned("Rotate", 3, serve.Write, s.planRotate),
-			serve.Planned("Logout", 4, serve.Write, s.planLogout),
-			serve.Planned("Revoke", 5, serve.Write, planRevoke),
-			serve.Handled("SetAttributes", 6, serve.Write, s.SetAttributes),
-			serve.Planned("RevokeUser", 7, serve.Write, planRevokeUser),
-			serve.Planned("EraseUser", 8, serve.Write, planErase),
+			serve.On(serve.Planned("Create", 1, serve.Write, s.planCreate), (*pb.CreateSessionRequest).GetUserId),
+			serve.Planned("Refresh", 2, serve.Write, s.planRefresh).Filtered(),
+			serve.Planned("Rotate", 3, serve.Write, s.planRotate).Filtered(),
+			serve.Planned("Logout", 4, serve.Write, s.planLogout).Filtered(),
+			serve.Planned("Revoke", 5, serve.Write, s.planRevoke).Filtered(),
+			serve.Handled("SetAttributes", 6, serve.Write, s.SetAttributes).Filtered(),
+			serve.On(serve.Planned("RevokeUser", 7, serve.Write, planRevokeUser), (*pb.RevokeUserRequest).GetUserId),
+			serve.On(serve.Planned("EraseUser", 8, serve.Write, planErase), (*pb.EraseUserRequest).GetUserId),
 			serve.Planned("Save", 9, serve.Write, s.planSave),
 			serve.Planned("Drop", 10, serve.Write, planDrop),
-			serve.InFrames(serve.Handled("Validate", 0, serve.Read, s.Validate), 64, s.planValidate),
-			serve.InFrames(serve.Handled("Get", 0, serve.Read, s.Get), 65, s.planGet),
-			serve.InFrames(serve.Handled("List", 0, serve.Read, s.List), 66, s.planList),
-			serve.InFrames(serve.Handled("History", 0, serve.Read, s.History), 67, s.planHistory),
+			serve.InFrames(serve.Handled("Validate", 0, serve.Read, s.Validate), 64, s.planValidate).Filtered(),
+			serve.InFrames(serve.Handled("Get", 0, serve.Read, s.Get), 65, s.planGet).Filtered(),
+			serve.On(serve.InFrames(serve.Handled("List", 0, serve.Read, s.List), 66, s.planList), (*pb.ListSessionsRequest).GetUserId),
+			serve.On(serve.InFrames(serve.Handled("History", 0, serve.Read, s.History), 67, s.planHistory), (*pb.ListSessionsRequest).GetUserId),
 			serve.Planned("FindSaved", 68, serve.Read, s.planFindSaved),
 			serve.Planned("ScanSaved", 69, serve.Read, s.planScanSaved),
 
-			serve.Planned("ClearFlag", 0, serve.Write, planClearFlag),
-			serve.Handled("Search", 0, serve.Admin, s.Search),
+			serve.Planned("ClearFlag", 0, serve.Write, s.planClearFlag).Filtered(),
+			serve.OnAll(serve.Handled("Search", 0, serve.Admin, s.Search), searchNames),
 			serve.Handled("RevokeMatching", 0, serve.Admin, s.RevokeMatching),
 			serve.Handled("Stats", 0, serve.Read, s.Stats),
-			serve.Handled("ListPolicies", 0, serve.Read, s.ListPolicies),
+			serve.Handled("ListPolicies", 0, serve.Read, s.ListPolicies).Filtered(),
 			serve.Handled("PutPolicy", 0, serve.Admin, s.PutPolicy),
-			serve.Stream("Follow", serve.Read, s.Follow),
+			serve.Stream("Follow", serve.Read, s.Follow).Filtered(),
 		},
 		Metrics: []prometheus.Collector{newCollector(s.node), s.uses.signs},
 		Close: func() {
@@ -147,7 +147,7 @@ func (s *service) Validate(ctx context.Context, q *pb.ValidateSessionRequest) (*
 	if err != nil {
 		return nil, err
 	}
-	step, err := s.planValidate(&pb.PresentedToken{Token: q.Token, Ip: q.Ip, Device: device, WithoutAttributes: q.WithoutAttributes}, serve.Who{})
+	step, err := s.planValidate(&pb.PresentedToken{Token: q.Token, Ip: q.Ip, Device: device, WithoutAttributes: q.WithoutAttributes}, serve.WhoOf(ctx))
 	framed, err := run[*pb.HeldValidation](ctx, s, q, step, err)
 	if err != nil {
 		return nil, err
@@ -158,7 +158,7 @@ func (s *service) Validate(ctx context.Context, q *pb.ValidateSessionRequest) (*
 
 // Get implements the service.
 func (s *service) Get(ctx context.Context, q *pb.GetSessionRequest) (*pb.Session, error) {
-	step, err := s.planGet(q, serve.Who{})
+	step, err := s.planGet(q, serve.WhoOf(ctx))
 	framed, err := run[*pb.HeldSession](ctx, s, q, step, err)
 	if err != nil {
 		return nil, err
@@ -168,13 +168,13 @@ func (s *service) Get(ctx context.Context, q *pb.GetSessionRequest) (*pb.Session
 
 // List implements the service.
 func (s *service) List(ctx context.Context, q *pb.ListSessionsRequest) (*pb.ListSessionsResponse, error) {
-	step, err := s.planList(q, serve.Who{})
+	step, err := s.planList(q, serve.WhoOf(ctx))
 	return s.shownList(ctx, q, step, err)
 }
 
 // History implements the service.
 func (s *service) History(ctx context.Context, q *pb.ListSessionsRequest) (*pb.ListSessionsResponse, error) {
-	step, err := s.planHistory(q, serve.Who{})
+	step, err := s.planHistory(q, serve.WhoOf(ctx))
 	return s.shownList(ctx, q, step, err)
 }
 

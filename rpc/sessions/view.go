@@ -11,6 +11,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/sessions"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/codec"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/seal"
@@ -67,6 +68,9 @@ func (s *service) planValidate(q *pb.PresentedToken, w serve.Who) (serve.Step, e
 			var i sessions.Info
 			if err := i.Decode(r.Body); err != nil {
 				return nil, err
+			}
+			if own, err := s.owns(w.Principal, access.Read, &i); !own && i.Verdict != sessions.RotatedAway { // that verdict has no profile
+				return &pb.HeldValidation{Reason: verdictReasons[sessions.UnknownToken]}, err
 			}
 			return s.judged(&i, &p, r.At)
 		},
@@ -190,7 +194,7 @@ func apiSessions(h *pb.HeldSessions) (*pb.ListSessionsResponse, error) {
 }
 
 // planGet plans the query for a session.
-func (s *service) planGet(q *pb.GetSessionRequest, _ serve.Who) (serve.Step, error) {
+func (s *service) planGet(q *pb.GetSessionRequest, w serve.Who) (serve.Step, error) {
 	id, err := sessiontoken.ParseID(q.SessionId)
 	if err != nil {
 		return serve.Step{}, errSessionID
@@ -204,6 +208,9 @@ func (s *service) planGet(q *pb.GetSessionRequest, _ serve.Who) (serve.Step, err
 			var i sessions.Info
 			if err := i.Decode(r.Body); err != nil {
 				return nil, err
+			}
+			if own, err := s.owns(w.Principal, access.Read, &i); !own {
+				return nil, cmp.Or(err, errNoSession)
 			}
 			return s.framedSession(&i)
 		},
@@ -266,13 +273,15 @@ func revoking(slot uint16, call fsm.Call) serve.Step {
 	}}
 }
 
-func planRevoke(q *pb.RevokeSessionRequest, _ serve.Who) (serve.Step, error) {
+func (s *service) planRevoke(q *pb.RevokeSessionRequest, w serve.Who) (serve.Step, error) {
 	id, err := sessiontoken.ParseID(q.SessionId)
 	if err != nil {
 		return serve.Step{}, errSessionID
 	}
-	c := sessions.RevokeRequest{Reason: sessions.Revoked, Sessions: []sessions.Key{keyOf(id)}}
-	return revoking(id.Slot(), call(sessions.OpRevoke, &c)), nil
+	return s.changing(q, w, keyOf(id), func(k sessions.Key) serve.Step {
+		c := sessions.RevokeRequest{Reason: sessions.Revoked, Sessions: []sessions.Key{k}}
+		return revoking(id.Slot(), call(sessions.OpRevoke, &c))
+	}), nil
 }
 
 func planRevokeUser(q *pb.RevokeUserRequest, _ serve.Who) (serve.Step, error) {
@@ -303,29 +312,31 @@ func planErase(q *pb.EraseUserRequest, _ serve.Who) (serve.Step, error) {
 }
 
 // planClearFlag plans the command that removes the flag of a session.
-func planClearFlag(q *pb.ClearSessionFlagRequest, _ serve.Who) (serve.Step, error) {
+func (s *service) planClearFlag(q *pb.ClearSessionFlagRequest, w serve.Who) (serve.Step, error) {
 	id, err := sessiontoken.ParseID(q.SessionId)
 	if err != nil {
 		return serve.Step{}, errSessionID
 	}
-	c := sessions.AmendRequest{Session: keyOf(id), Unflag: true}
-	return serve.Step{Slot: id.Slot(), Call: call(sessions.OpAmend, &c), Finish: func(r serve.Done) (proto.Message, error) {
-		if err := r.Err(); err != nil {
-			return nil, err
-		}
-		var done sessions.Done
-		if err := done.Decode(r.Body); err != nil {
-			return nil, err
-		}
-		if !done.Found {
-			return nil, fsm.Errorf(fsm.NotFound, "there is no such session, or it has ended")
-		}
-		return &pb.ClearSessionFlagResponse{}, nil
-	}}, nil
+	return s.changing(q, w, keyOf(id), func(k sessions.Key) serve.Step {
+		c := sessions.AmendRequest{Session: k, Unflag: true}
+		return serve.Step{Slot: id.Slot(), Call: call(sessions.OpAmend, &c), Finish: func(r serve.Done) (proto.Message, error) {
+			if err := r.Err(); err != nil {
+				return nil, err
+			}
+			var done sessions.Done
+			if err := done.Decode(r.Body); err != nil {
+				return nil, err
+			}
+			if !done.Found {
+				return nil, errNoSession
+			}
+			return &pb.ClearSessionFlagResponse{}, nil
+		}}
+	}), nil
 }
 
 // planLogout plans the command that ends the session of a token.
-func (s *service) planLogout(q *pb.LogoutRequest, _ serve.Who) (serve.Step, error) {
+func (s *service) planLogout(q *pb.LogoutRequest, w serve.Who) (serve.Step, error) {
 	token, err := sessiontoken.ParseAny(cmp.Or(q.RefreshToken, q.Token), s.cluster())
 	if err != nil {
 		return serve.Step{}, refuse(tokenReason(err))
@@ -336,27 +347,29 @@ func (s *service) planLogout(q *pb.LogoutRequest, _ serve.Who) (serve.Step, erro
 			return serve.Step{}, serve.Invalidf("token and refresh_token belong to different sessions: send only one of them")
 		}
 	}
-	c := sessions.LogoutRequest{Session: keyOf(token.Session), Token: token.Secret.Hash()}
-	if token.Kind == sessiontoken.Refresh {
-		c.Token = token.Family.Hash()
-	}
-	switch {
-	case q.Everywhere:
-		c.Scope = sessions.Everywhere
-	case q.WholeLogin:
-		c.Scope = sessions.WholeLogin
-	}
-	return serve.Step{Slot: token.Session.Slot(), Call: call(sessions.OpLogout, &c), Finish: func(r serve.Done) (proto.Message, error) {
-		if err := r.Err(); err != nil {
-			return nil, err
+	return s.changing(q, w, keyOf(token.Session), func(k sessions.Key) serve.Step {
+		c := sessions.LogoutRequest{Session: k, Token: token.Secret.Hash()}
+		if token.Kind == sessiontoken.Refresh {
+			c.Token = token.Family.Hash()
 		}
-		var done sessions.LogoutResult
-		if err := done.Decode(r.Body); err != nil {
-			return nil, err
+		switch {
+		case q.Everywhere:
+			c.Scope = sessions.Everywhere
+		case q.WholeLogin:
+			c.Scope = sessions.WholeLogin
 		}
-		if done.Verdict == sessions.UnknownToken || done.Verdict == sessions.RotatedAway {
-			return nil, refuse(verdictReasons[done.Verdict])
-		}
-		return &pb.RevokedSessions{Revoked: done.Ended.N}, nil
-	}}, nil
+		return serve.Step{Slot: token.Session.Slot(), Call: call(sessions.OpLogout, &c), Finish: func(r serve.Done) (proto.Message, error) {
+			if err := r.Err(); err != nil {
+				return nil, err
+			}
+			var done sessions.LogoutResult
+			if err := done.Decode(r.Body); err != nil {
+				return nil, err
+			}
+			if done.Verdict == sessions.UnknownToken || done.Verdict == sessions.RotatedAway {
+				return nil, refuse(verdictReasons[done.Verdict])
+			}
+			return &pb.RevokedSessions{Revoked: done.Ended.N}, nil
+		}}
+	}), nil
 }
