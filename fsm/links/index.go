@@ -84,6 +84,11 @@ func IsPosition(b []byte) bool {
 	return err == nil
 }
 
+// Rewind returns the position before all links that were created at the time of a position. It names no link.
+func Rewind(position []byte) []byte {
+	return append(position[:timeBytes:timeBytes], refKey(&pb.Ref{})...)
+}
+
 func timePosition(t fsm.Time) []byte {
 	return binary.BigEndian.AppendUint64(nil, ^uint64(t))[8-timeBytes:]
 }

@@ -86,6 +86,10 @@ func outcome(l *pb.Link, now fsm.Time) *pb.Outcome {
 // ErrTaken returns the error for a code that another link has.
 func ErrTaken(code string) error { return fsm.Errorf(fsm.Conflict, "the code %+q is taken", code) }
 
+func errTakenDown(l *pb.Link) error {
+	return fsm.Errorf(fsm.Conflict, "the link %+q is taken down: only an admin of all links can delete it or set its expiry", l.ShortCode)
+}
+
 func insert(tx *fsm.Tx, q *pb.Insert) (*pb.Outcome, error) {
 	if q.Found != nil {
 		return &pb.Outcome{Link: q.Found}, nil
@@ -133,6 +137,9 @@ func lookup(v *fsm.View, a *pb.Address) (*pb.Outcome, error) {
 
 func edit(tx *fsm.Tx, q *pb.Edit) (*pb.Outcome, error) {
 	return withLink(tx, q.Address, func(old *pb.Link) (*pb.Outcome, error) {
+		if q.Address.KeepTakenDown && old.TakedownReason != "" && q.Update.GetExpiresAt() != nil {
+			return nil, errTakenDown(old)
+		}
 		l := editable(old)
 		if q.Update != nil {
 			if err := rename(l, q); err != nil {
@@ -192,6 +199,9 @@ func set[T any](field, value *T) {
 
 func remove(tx *fsm.Tx, a *pb.Address) (*pb.Outcome, error) {
 	return withLink(tx, a, func(l *pb.Link) (*pb.Outcome, error) {
+		if a.KeepTakenDown && l.TakedownReason != "" {
+			return nil, errTakenDown(l)
+		}
 		return outcome(l, tx.Now()), drop(tx, l)
 	})
 }
@@ -212,7 +222,7 @@ func admit(tx *fsm.Tx, q *pb.Admit) (*pb.Outcome, error) {
 // maxErase is the number of links that one command erases. Other commands wait for it.
 const maxErase = 200
 
-func erase(tx *fsm.Tx, q *pb.EraseUserRequest) (*pb.Erased, error) {
+func erase(tx *fsm.Tx, q *pb.Erase) (*pb.Erased, error) {
 	var found []*pb.Link
 	err := eachLink(tx, userTerm(q.UserId), nil, func(l *pb.Link) bool {
 		found = append(found, l)
@@ -223,6 +233,12 @@ func erase(tx *fsm.Tx, q *pb.EraseUserRequest) (*pb.Erased, error) {
 	}
 	r := &pb.Erased{Deleted: uint32(len(found)), More: len(found) == maxErase}
 	for _, l := range found {
+		if q.KeepTakenDown && l.TakedownReason != "" {
+			if err := anonymize(tx, l); err != nil {
+				return nil, err
+			}
+			continue
+		}
 		if Renamed(l) {
 			r.Renamed = append(r.Renamed, &pb.Address{Domain: l.Domain, Code: l.ShortCode, Ref: RefOf(l)})
 		}
@@ -231,4 +247,15 @@ func erase(tx *fsm.Tx, q *pb.EraseUserRequest) (*pb.Erased, error) {
 		}
 	}
 	return r, nil
+}
+
+// anonymize reduces a link to what its takedown needs.
+func anonymize(tx *fsm.Tx, l *pb.Link) error {
+	dropPeriods(tx, l)
+	_, err := replace(tx, l, &pb.Link{
+		ShortCode: l.ShortCode, Domain: l.Domain, LongUrl: l.LongUrl, TakedownReason: l.TakedownReason,
+		CreatedAt: l.CreatedAt, ExpiresAt: l.ExpiresAt,
+		Private: &pb.Private{Id: l.Private.Id, FirstCode: l.Private.FirstCode, Epoch: l.Private.Epoch, RawUrl: l.Private.RawUrl},
+	})
+	return err
 }

@@ -147,7 +147,7 @@ func TestEncodingsOfLevel2DoNotChange(t *testing.T) {
 	messagetest.Golden(t, "edit", &pb.Edit{Address: a, Update: update, PasswordHash: new("h"), TakedownReason: new("r"), Epoch: 2})
 	messagetest.Golden(t, "claim", &pb.Claim{Code: "new", Pointer: pointer})
 	messagetest.Golden(t, "admit", &pb.Admit{Address: a, PasswordHash: "h"})
-	messagetest.Golden(t, "erase", &pb.EraseUserRequest{UserId: "ann"})
+	messagetest.Golden(t, "erase", &pb.Erase{UserId: "ann"})
 	messagetest.Golden(t, "erased", &pb.Erased{Deleted: 2, More: true, Renamed: []*pb.Address{a}})
 	messagetest.Golden(t, "outcome", &pb.Outcome{Link: &pb.Link{}, Pointer: pointer, Revision: 4, Counted: true})
 	messagetest.Golden(t, "head", &pb.Head{LastId: 7, Revision: 4, Backfill: true, IndexedTo: []byte("x")})

@@ -10,6 +10,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/pattern"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/links"
 )
 
@@ -113,7 +114,7 @@ func withLink(r message.Reader, a *pb.Address, f func(*pb.Link) (*pb.Outcome, er
 	switch l, err := find(r, a); {
 	case err != nil:
 		return nil, err
-	case l == nil:
+	case l == nil, pointerOf(l) == nil && !pattern.Allows(a.Owners, l.UserId):
 		return nil, fsm.Errorf(fsm.NotFound, "no link %+q", a.Code)
 	case pointerOf(l) != nil:
 		return &pb.Outcome{Pointer: pointerOf(l)}, nil

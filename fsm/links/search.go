@@ -8,6 +8,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/pattern"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/links"
 )
 
@@ -74,7 +75,7 @@ func rarestTerm(v *fsm.View, q *pb.Scan) (rarest string, total uint32, err error
 }
 
 func matches(l *pb.Link, q *pb.Scan) bool {
-	if q.UserId != "" && l.UserId != q.UserId || q.Domain != nil && l.Domain != *q.Domain {
+	if q.UserId != "" && l.UserId != q.UserId || q.Domain != nil && l.Domain != *q.Domain || !pattern.Allows(q.Owners, l.UserId) {
 		return false
 	}
 	for _, tag := range q.Tags {

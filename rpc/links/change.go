@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/holdfastdb/holdfast/fsm/links"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/links/shards"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/links"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -17,10 +18,11 @@ import (
 
 // beginAt starts the commands of a request for one link.
 func (s *service) beginAt(ctx context.Context, q proto.Message, domain, code string) (*shards.Request, *pb.Address, error) {
-	a, err := s.domains.Address(domain, code)
+	a, err := s.domains.AddressFor(access.From(ctx), access.Write, domain, code)
 	if err != nil {
 		return nil, nil, err
 	}
+	a.KeepTakenDown = shards.KeepTakenDown(s.node, access.From(ctx))
 	r, err := s.begin(ctx, q)
 	return r, a, err
 }
@@ -40,7 +42,7 @@ func (s *service) change(ctx context.Context, r *shards.Request, a *pb.Address, 
 }
 
 func (s *service) planUpdate(q *pb.UpdateRequest, w serve.Who) (serve.Step, error) {
-	if s.upgrading() {
+	if s.upgrading() && w.Principal.MayAll(access.Write, access.Links, "") {
 		return s.updateLevel1(q)
 	}
 	return handled(w, q, s.update), nil
@@ -119,7 +121,7 @@ func (s *service) takeDown(ctx context.Context, q *pb.TakeDownRequest) (*pb.Link
 }
 
 func (s *service) planDelete(q *pb.DeleteRequest, w serve.Who) (serve.Step, error) {
-	if s.upgrading() {
+	if s.upgrading() && w.Principal.MayAll(access.Write, access.Links, "") {
 		return deleteLevel1(q)
 	}
 	return handled(w, q, s.remove), nil
@@ -166,9 +168,10 @@ func (s *service) eraseUser(ctx context.Context, q *pb.EraseUserRequest) (*pb.Er
 
 func (s *service) eraseIn(ctx context.Context, shard uint32, user string, begun time.Time) (deleted uint32, more bool, err error) {
 	defer s.site.Spread(ctx, shard)
+	c := &pb.Erase{UserId: user, KeepTakenDown: shards.KeepTakenDown(s.node, access.From(ctx))}
 	for more = true; more && time.Since(begun) < eraseTime; {
 		var step pb.Erased
-		if err := shards.Once(s.node).Do(ctx, shard, links.OpErase, &pb.EraseUserRequest{UserId: user}, &step); err != nil {
+		if err := shards.Once(s.node).Do(ctx, shard, links.OpErase, c, &step); err != nil {
 			return 0, false, err
 		}
 		var tidied sync.WaitGroup

@@ -97,17 +97,17 @@ func open(env serve.Env) (*serve.Service, error) {
 	}
 	return &serve.Service{
 		Ops: append(append(s.domains.Ops(), stats.Ops(s.node, s.domains, s.clicks)...),
-			serve.InFrames(serve.Handled("Create", 0, serve.Write, s.create), frameCreate, s.planCreate),
-			serve.InFrames(serve.Handled("Resolve", 0, serve.Read, s.resolve), frameResolve, s.planResolve),
-			serve.Planned("Update", frameUpdate, serve.Write, s.planUpdate),
-			serve.Planned("Delete", frameDelete, serve.Write, s.planDelete),
+			serve.OnAll(serve.InFrames(serve.Handled("Create", 0, serve.Write, s.create), frameCreate, s.planCreate), s.createNames),
+			serve.InFrames(serve.Handled("Resolve", 0, serve.Read, s.resolve), frameResolve, s.planResolve).Filtered(),
+			serve.OnAll(serve.Planned("Update", frameUpdate, serve.Write, s.planUpdate), s.updateNames).Filtered(),
+			serve.Planned("Delete", frameDelete, serve.Write, s.planDelete).Filtered(),
 			serve.Handled("TakeDown", frameTakeDown, serve.Admin, s.takeDown).Since(shards.Level),
-			serve.Handled("CreateBatch", 0, serve.Write, s.createBatch).Since(shards.Level),
-			serve.Handled("QRCode", 0, serve.Read, s.qrCode),
-			serve.Handled("Search", 0, serve.Read, s.search).Since(shards.Level),
-			serve.Handled("ListUser", 0, serve.Read, s.listUser).Since(shards.Level),
-			serve.Handled("Export", 0, serve.Admin, s.export).Since(shards.Level),
-			serve.Handled("EraseUser", 0, serve.Write, s.eraseUser).Since(shards.Level),
+			serve.OnAll(serve.Handled("CreateBatch", 0, serve.Write, s.createBatch).Since(shards.Level), s.batchNames),
+			serve.Handled("QRCode", 0, serve.Read, s.qrCode).Filtered(),
+			serve.OnAll(serve.Handled("Search", 0, serve.Read, s.search).Since(shards.Level), searchNames).Filtered(),
+			serve.OnAll(serve.Handled("ListUser", 0, serve.Read, s.listUser).Since(shards.Level), searchNames),
+			serve.OnAll(serve.Handled("Export", 0, serve.Admin, s.export).Since(shards.Level), searchNames).Filtered(),
+			serve.On(serve.Handled("EraseUser", 0, serve.Write, s.eraseUser).Since(shards.Level), (*pb.EraseUserRequest).GetUserId),
 		),
 		Site:    s.site,
 		Metrics: append(s.site.Metrics(), s.clicks.Metrics()...),
@@ -152,7 +152,7 @@ func (s *service) shortcut(code string, call fsm.Call, slow serve.Step) serve.St
 }
 
 func (s *service) planResolve(q *pb.ResolveRequest, w serve.Who) (serve.Step, error) {
-	a, err := s.domains.Address(q.Domain, q.ShortCode)
+	a, err := s.domains.AddressFor(w.Principal, access.Read, q.Domain, q.ShortCode)
 	switch {
 	case err != nil:
 		return serve.Step{}, err
@@ -163,7 +163,7 @@ func (s *service) planResolve(q *pb.ResolveRequest, w serve.Who) (serve.Step, er
 }
 
 func (s *service) resolve(ctx context.Context, q *pb.ResolveRequest) (*pb.Link, error) {
-	a, err := s.domains.Address(q.Domain, q.ShortCode)
+	a, err := s.domains.AddressFor(access.From(ctx), access.Read, q.Domain, q.ShortCode)
 	switch {
 	case err != nil:
 		return nil, err

@@ -12,6 +12,7 @@ import (
 	"unicode"
 
 	"github.com/holdfastdb/holdfast/fsm/links"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/links/domains"
 	"github.com/holdfastdb/holdfast/rpc/links/shards"
 	"github.com/holdfastdb/holdfast/rpc/links/target"
@@ -35,7 +36,7 @@ func (s *service) listUser(ctx context.Context, q *pb.SearchRequest) (*pb.Search
 }
 
 func (s *service) search(ctx context.Context, q *pb.SearchRequest) (*pb.SearchResponse, error) {
-	page, err := s.find(ctx, q)
+	page, err := s.find(ctx, access.Read, q)
 	o := originOf(ctx)
 	for _, l := range page.GetLinks() {
 		s.show(l, o)
@@ -44,7 +45,7 @@ func (s *service) search(ctx context.Context, q *pb.SearchRequest) (*pb.SearchRe
 }
 
 func (s *service) export(ctx context.Context, q *pb.SearchRequest) (*pb.ExportResponse, error) {
-	page, err := s.find(ctx, q)
+	page, err := s.find(ctx, access.Admin, q)
 	if err != nil {
 		return nil, err
 	}
@@ -62,8 +63,8 @@ func (s *service) export(ctx context.Context, q *pb.SearchRequest) (*pb.ExportRe
 	return r, nil
 }
 
-// find returns a page of stored links.
-func (s *service) find(ctx context.Context, q *pb.SearchRequest) (*pb.SearchResponse, error) {
+// find returns a page of the stored links for which the caller has a role.
+func (s *service) find(ctx context.Context, role access.Role, q *pb.SearchRequest) (*pb.SearchResponse, error) {
 	most, err := serve.PageSize(q.PageSize)
 	if err != nil {
 		return nil, err
@@ -72,6 +73,10 @@ func (s *service) find(ctx context.Context, q *pb.SearchRequest) (*pb.SearchResp
 	if err != nil {
 		return nil, err
 	}
+	if scan.Owners, err = shards.Owners(s.node, access.From(ctx), role); err != nil {
+		return nil, err
+	}
+	start := scan.After
 	// Links are spread evenly, so twice the share of a shard almost always fills the page in one round.
 	scan.Limit = uint32(min(most, 2*most/len(s.node.Topology().Shards)+8))
 	r, size := new(pb.SearchResponse), 0
@@ -81,7 +86,7 @@ func (s *service) find(ctx context.Context, q *pb.SearchRequest) (*pb.SearchResp
 		if err != nil {
 			return nil, err
 		}
-		if counted(q) {
+		if counted(q) && (scan.Owners == nil || q.UserId != "") {
 			r.Total = &total
 		}
 		var found []*pb.Link
@@ -93,11 +98,27 @@ func (s *service) find(ctx context.Context, q *pb.SearchRequest) (*pb.SearchResp
 			}
 			r.Links, size = append(r.Links, l), size+l.SizeVT()
 		}
-		if scan.After == nil || full() || time.Since(begun) > searchTime {
-			r.NextPageToken = base64.RawURLEncoding.EncodeToString(scan.After)
+		next := resumeAt(scan, r.Links)
+		if next == nil || full() || time.Since(begun) > searchTime && bytes.Compare(next, start) > 0 {
+			r.NextPageToken = base64.RawURLEncoding.EncodeToString(next)
 			return r, nil
 		}
 	}
+}
+
+// resumeAt returns the position for the next page. A position contains the code of a link, so a tenant gets that of its
+// own last link, or only a time.
+func resumeAt(scan *pb.Scan, page []*pb.Link) []byte {
+	if scan.Owners == nil || scan.After == nil {
+		return scan.After
+	}
+	at := links.Rewind(scan.After)
+	if len(page) > 0 {
+		if last := links.Position(page[len(page)-1]); bytes.Compare(last, at) > 0 {
+			return last
+		}
+	}
+	return at
 }
 
 // merge returns the links that shards have found, in order, up to the position that all of them have reached. That

@@ -1,6 +1,7 @@
 package links
 
 import (
+	"bytes"
 	"fmt"
 	"slices"
 	"strings"
@@ -9,6 +10,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/holdfastdb/holdfast/fsm/links"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/links"
 	"github.com/holdfastdb/holdfast/rpc/servetest"
 )
@@ -106,4 +108,20 @@ func TestSearchFindsURLsAsPeopleWriteThem(t *testing.T) {
 			t.Errorf("long text: got error %v, want one that names the limit", err)
 		}
 	})
+}
+
+func TestPageTokensOfTenantsNameNoOtherLink(t *testing.T) {
+	link := func(code string, second int64) *pb.Link {
+		return &pb.Link{ShortCode: code, CreatedAt: &timestamppb.Timestamp{Seconds: second}}
+	}
+	scan := &pb.Scan{Owners: []string{"shop/*"}, After: links.Position(link("secret", 5))}
+	for _, own := range []*pb.Link{link("own", 6), link("own", 5)} {
+		got := resumeAt(scan, []*pb.Link{own})
+		if bytes.Contains(got, []byte("secret")) || !links.IsPosition(got) {
+			t.Errorf("got %q, want a position without the code secret", got)
+		}
+		if bytes.Compare(got, links.Position(own)) < 0 || bytes.Compare(got, scan.After) > 0 {
+			t.Errorf("got %q, want a position from %q to %q", got, links.Position(own), scan.After)
+		}
+	}
 }

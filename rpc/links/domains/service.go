@@ -12,21 +12,23 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/links/shards"
 	"github.com/holdfastdb/holdfast/rpc/links/target"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/links"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/tenant"
 )
 
 // Ops returns the operations of the gRPC service Domains.
 func (ds *Domains) Ops() []serve.Op {
 	return []serve.Op{
 		serve.Handled("AddDomain", 0, serve.Admin, ds.add),
-		serve.Handled("ClaimDomain", 0, serve.Write, ds.claim),
-		serve.Handled("VerifyDomain", 0, serve.Write, ds.verify),
+		serve.OnAll(serve.Handled("ClaimDomain", 0, serve.Write, ds.claim), ds.names),
+		serve.OnAll(serve.Handled("VerifyDomain", 0, serve.Write, ds.verify), ds.names),
 		serve.Handled("UpdateDomain", 0, serve.Admin, ds.update),
-		serve.Handled("GetDomain", 0, serve.Read, ds.get),
-		serve.Handled("ListDomains", 0, serve.Read, ds.list),
+		serve.OnAll(serve.Handled("GetDomain", 0, serve.Read, ds.get), ds.names).Filtered(),
+		serve.Handled("ListDomains", 0, serve.Read, ds.list).Filtered(),
 		serve.Handled("DeleteDomain", 0, serve.Admin, ds.remove),
 	}
 }
@@ -164,14 +166,15 @@ func (ds *Domains) get(_ context.Context, q *pb.DomainName) (*pb.Domain, error) 
 	return d, err
 }
 
-func (ds *Domains) list(_ context.Context, q *pb.ListDomainsRequest) (*pb.ListDomainsResponse, error) {
+func (ds *Domains) list(ctx context.Context, q *pb.ListDomainsRequest) (*pb.ListDomainsResponse, error) {
 	most, err := serve.PageSize(q.PageSize)
 	if err != nil {
 		return nil, err
 	}
 	r, size, text := new(pb.ListDomainsResponse), 0, strings.ToLower(q.Text)
+	own := tenant.From(ctx, access.Read, access.Links)
 	for _, s := range ds.settings.All() {
-		if !strings.Contains(s.Name, text) {
+		if !strings.Contains(s.Name, text) || !s.Value.Default && !own.Has(s.Name) {
 			continue
 		}
 		switch r.Total++; {

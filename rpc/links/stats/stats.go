@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm/links"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/links/clicks"
 	"github.com/holdfastdb/holdfast/rpc/links/domains"
 	"github.com/holdfastdb/holdfast/rpc/links/shards"
@@ -27,15 +28,15 @@ type service struct {
 func Ops(n serve.Node, ds *domains.Domains, r *clicks.Recorder) []serve.Op {
 	s := &service{n, ds, r}
 	return []serve.Op{
-		serve.Handled("Stats", 0, serve.Read, s.stats).Since(shards.Level),
-		serve.Handled("StatsCSV", 0, serve.Read, s.statsCSV).Since(shards.Level),
-		serve.Handled("DeleteStats", 0, serve.Write, s.deleteStats).Since(shards.Level),
+		serve.Handled("Stats", 0, serve.Read, s.stats).Since(shards.Level).Filtered(),
+		serve.Handled("StatsCSV", 0, serve.Read, s.statsCSV).Since(shards.Level).Filtered(),
+		serve.Handled("DeleteStats", 0, serve.Write, s.deleteStats).Since(shards.Level).Filtered(),
 	}
 }
 
 // find returns a link and its shard, after the clicks that wait on this node have reached the shard.
-func (s *service) find(ctx context.Context, domain, code string) (*pb.Link, uint32, error) {
-	a, err := s.domains.Address(domain, code)
+func (s *service) find(ctx context.Context, role access.Role, domain, code string) (*pb.Link, uint32, error) {
+	a, err := s.domains.AddressFor(access.From(ctx), role, domain, code)
 	if err != nil {
 		return nil, 0, err
 	}
@@ -55,7 +56,7 @@ func (s *service) stats(ctx context.Context, q *pb.StatsRequest) (*pb.StatsRespo
 	if err != nil {
 		return nil, err
 	}
-	l, shard, err := s.find(ctx, q.Domain, q.ShortCode)
+	l, shard, err := s.find(ctx, access.Read, q.Domain, q.ShortCode)
 	if err != nil {
 		return nil, err
 	}
@@ -87,7 +88,7 @@ func (s *service) statsCSV(ctx context.Context, q *pb.StatsRequest) (*pb.StatsFi
 }
 
 func (s *service) deleteStats(ctx context.Context, q *pb.DeleteStatsRequest) (*pb.DeleteStatsResponse, error) {
-	l, _, err := s.find(ctx, q.Domain, q.ShortCode)
+	l, _, err := s.find(ctx, access.Write, q.Domain, q.ShortCode)
 	if err != nil {
 		return nil, err
 	}
@@ -96,6 +97,9 @@ func (s *service) deleteStats(ctx context.Context, q *pb.DeleteStatsRequest) (*p
 		return nil, err
 	}
 	a := &pb.Address{Domain: l.Domain, Code: l.ShortCode, Ref: links.RefOf(l)}
+	if a.Owners, err = shards.Owners(s.node, access.From(ctx), access.Write); err != nil {
+		return nil, err
+	}
 	_, err = shards.Begin(s.node, caller).At(ctx, a, links.OpDeleteStats, a)
 	return &pb.DeleteStatsResponse{}, err
 }

@@ -30,7 +30,11 @@ type Address struct {
 	Domain string                 `protobuf:"bytes,1,opt,name=domain,proto3" json:"domain,omitempty"`
 	Code   string                 `protobuf:"bytes,2,opt,name=code,proto3" json:"code,omitempty"`
 	// If this is set, the request goes to the shard of that link, and fails unless the link has the code.
-	Ref           *Ref `protobuf:"bytes,3,opt,name=ref,proto3" json:"ref,omitempty"`
+	Ref *Ref `protobuf:"bytes,3,opt,name=ref,proto3" json:"ref,omitempty"`
+	// Links of other owners are not found; see package fsm/pattern. Feature level 3.
+	Owners []string `protobuf:"bytes,4,rep,name=owners,proto3" json:"owners,omitempty"`
+	// Refuses changes that would free the code of a link that is taken down. Feature level 3.
+	KeepTakenDown bool `protobuf:"varint,5,opt,name=keep_taken_down,json=keepTakenDown,proto3" json:"keep_taken_down,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -84,6 +88,20 @@ func (x *Address) GetRef() *Ref {
 		return x.Ref
 	}
 	return nil
+}
+
+func (x *Address) GetOwners() []string {
+	if x != nil {
+		return x.Owners
+	}
+	return nil
+}
+
+func (x *Address) GetKeepTakenDown() bool {
+	if x != nil {
+		return x.KeepTakenDown
+	}
+	return false
 }
 
 // Outcome is the result of most operations.
@@ -415,6 +433,60 @@ func (x *Admit) GetPasswordHash() string {
 	return ""
 }
 
+// Erase deletes some links of a user.
+type Erase struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	UserId string                 `protobuf:"bytes,1,opt,name=user_id,json=userId,proto3" json:"user_id,omitempty"`
+	// Links that are taken down lose their owner, settings and statistics, but keep their code. Feature level 3.
+	KeepTakenDown bool `protobuf:"varint,2,opt,name=keep_taken_down,json=keepTakenDown,proto3" json:"keep_taken_down,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Erase) Reset() {
+	*x = Erase{}
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Erase) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Erase) ProtoMessage() {}
+
+func (x *Erase) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Erase.ProtoReflect.Descriptor instead.
+func (*Erase) Descriptor() ([]byte, []int) {
+	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *Erase) GetUserId() string {
+	if x != nil {
+		return x.UserId
+	}
+	return ""
+}
+
+func (x *Erase) GetKeepTakenDown() bool {
+	if x != nil {
+		return x.KeepTakenDown
+	}
+	return false
+}
+
 type Erased struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Deleted uint32                 `protobuf:"varint,1,opt,name=deleted,proto3" json:"deleted,omitempty"`
@@ -427,7 +499,7 @@ type Erased struct {
 
 func (x *Erased) Reset() {
 	*x = Erased{}
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[6]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -439,7 +511,7 @@ func (x *Erased) String() string {
 func (*Erased) ProtoMessage() {}
 
 func (x *Erased) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[6]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -452,7 +524,7 @@ func (x *Erased) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Erased.ProtoReflect.Descriptor instead.
 func (*Erased) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{6}
+	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Erased) GetDeleted() uint32 {
@@ -493,7 +565,7 @@ type Head struct {
 
 func (x *Head) Reset() {
 	*x = Head{}
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[7]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -505,7 +577,7 @@ func (x *Head) String() string {
 func (*Head) ProtoMessage() {}
 
 func (x *Head) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[7]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -518,7 +590,7 @@ func (x *Head) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Head.ProtoReflect.Descriptor instead.
 func (*Head) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{7}
+	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Head) GetLastId() uint64 {
@@ -564,7 +636,7 @@ type Backfill struct {
 
 func (x *Backfill) Reset() {
 	*x = Backfill{}
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[8]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -576,7 +648,7 @@ func (x *Backfill) String() string {
 func (*Backfill) ProtoMessage() {}
 
 func (x *Backfill) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[8]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -589,7 +661,7 @@ func (x *Backfill) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Backfill.ProtoReflect.Descriptor instead.
 func (*Backfill) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{8}
+	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{9}
 }
 
 // Count is the row with the number of links of a term of the index.
@@ -602,7 +674,7 @@ type Count struct {
 
 func (x *Count) Reset() {
 	*x = Count{}
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[9]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -614,7 +686,7 @@ func (x *Count) String() string {
 func (*Count) ProtoMessage() {}
 
 func (x *Count) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[9]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -627,7 +699,7 @@ func (x *Count) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Count.ProtoReflect.Descriptor instead.
 func (*Count) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{9}
+	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Count) GetLinks() uint32 {
@@ -646,7 +718,7 @@ type ChangesQuery struct {
 
 func (x *ChangesQuery) Reset() {
 	*x = ChangesQuery{}
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[10]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -658,7 +730,7 @@ func (x *ChangesQuery) String() string {
 func (*ChangesQuery) ProtoMessage() {}
 
 func (x *ChangesQuery) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[10]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -671,7 +743,7 @@ func (x *ChangesQuery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangesQuery.ProtoReflect.Descriptor instead.
 func (*ChangesQuery) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{10}
+	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ChangesQuery) GetSince() uint64 {
@@ -695,7 +767,7 @@ type Changes struct {
 
 func (x *Changes) Reset() {
 	*x = Changes{}
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[11]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -707,7 +779,7 @@ func (x *Changes) String() string {
 func (*Changes) ProtoMessage() {}
 
 func (x *Changes) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[11]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -720,7 +792,7 @@ func (x *Changes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Changes.ProtoReflect.Descriptor instead.
 func (*Changes) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{11}
+	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Changes) GetRevision() uint64 {
@@ -756,7 +828,7 @@ type Terms struct {
 
 func (x *Terms) Reset() {
 	*x = Terms{}
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[12]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -768,7 +840,7 @@ func (x *Terms) String() string {
 func (*Terms) ProtoMessage() {}
 
 func (x *Terms) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[12]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -781,7 +853,7 @@ func (x *Terms) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Terms.ProtoReflect.Descriptor instead.
 func (*Terms) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{12}
+	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Terms) GetTerms() [][]byte {
@@ -814,15 +886,17 @@ type Scan struct {
 	Limit uint32 `protobuf:"varint,8,opt,name=limit,proto3" json:"limit,omitempty"`
 	// Other readings of the text. A link must match one of text, target and short_url, if any is set.
 	// target is a part of a canonical URL. short_url stands for its whole domain if it has no code.
-	Target        string   `protobuf:"bytes,9,opt,name=target,proto3" json:"target,omitempty"`
-	ShortUrl      *Address `protobuf:"bytes,10,opt,name=short_url,json=shortUrl,proto3" json:"short_url,omitempty"`
+	Target   string   `protobuf:"bytes,9,opt,name=target,proto3" json:"target,omitempty"`
+	ShortUrl *Address `protobuf:"bytes,10,opt,name=short_url,json=shortUrl,proto3" json:"short_url,omitempty"`
+	// See Address.
+	Owners        []string `protobuf:"bytes,11,rep,name=owners,proto3" json:"owners,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Scan) Reset() {
 	*x = Scan{}
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[13]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -834,7 +908,7 @@ func (x *Scan) String() string {
 func (*Scan) ProtoMessage() {}
 
 func (x *Scan) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[13]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -847,7 +921,7 @@ func (x *Scan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Scan.ProtoReflect.Descriptor instead.
 func (*Scan) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{13}
+	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Scan) GetUserId() string {
@@ -920,6 +994,13 @@ func (x *Scan) GetShortUrl() *Address {
 	return nil
 }
 
+func (x *Scan) GetOwners() []string {
+	if x != nil {
+		return x.Owners
+	}
+	return nil
+}
+
 type Scanned struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Links []*Link                `protobuf:"bytes,1,rep,name=links,proto3" json:"links,omitempty"`
@@ -935,7 +1016,7 @@ type Scanned struct {
 
 func (x *Scanned) Reset() {
 	*x = Scanned{}
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[14]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -947,7 +1028,7 @@ func (x *Scanned) String() string {
 func (*Scanned) ProtoMessage() {}
 
 func (x *Scanned) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[14]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -960,7 +1041,7 @@ func (x *Scanned) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Scanned.ProtoReflect.Descriptor instead.
 func (*Scanned) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{14}
+	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Scanned) GetLinks() []*Link {
@@ -995,11 +1076,13 @@ var File_holdfast_links_v1_shard_proto protoreflect.FileDescriptor
 
 const file_holdfast_links_v1_shard_proto_rawDesc = "" +
 	"\n" +
-	"\x1dholdfast/links/v1/shard.proto\x12\x11holdfast.links.v1\x1a\x1dholdfast/links/v1/links.proto\"_\n" +
+	"\x1dholdfast/links/v1/shard.proto\x12\x11holdfast.links.v1\x1a\x1dholdfast/links/v1/links.proto\"\x9f\x01\n" +
 	"\aAddress\x12\x16\n" +
 	"\x06domain\x18\x01 \x01(\tR\x06domain\x12\x12\n" +
 	"\x04code\x18\x02 \x01(\tR\x04code\x12(\n" +
-	"\x03ref\x18\x03 \x01(\v2\x16.holdfast.links.v1.RefR\x03ref\"\xa2\x01\n" +
+	"\x03ref\x18\x03 \x01(\v2\x16.holdfast.links.v1.RefR\x03ref\x12\x16\n" +
+	"\x06owners\x18\x04 \x03(\tR\x06owners\x12&\n" +
+	"\x0fkeep_taken_down\x18\x05 \x01(\bR\rkeepTakenDown\"\xa2\x01\n" +
 	"\aOutcome\x12+\n" +
 	"\x04link\x18\x01 \x01(\v2\x17.holdfast.links.v1.LinkR\x04link\x124\n" +
 	"\apointer\x18\x02 \x01(\v2\x1a.holdfast.links.v1.PointerR\apointer\x12\x1a\n" +
@@ -1023,7 +1106,10 @@ const file_holdfast_links_v1_shard_proto_rawDesc = "" +
 	"\apointer\x18\x02 \x01(\v2\x1a.holdfast.links.v1.PointerR\apointer\"b\n" +
 	"\x05Admit\x124\n" +
 	"\aaddress\x18\x01 \x01(\v2\x1a.holdfast.links.v1.AddressR\aaddress\x12#\n" +
-	"\rpassword_hash\x18\x02 \x01(\tR\fpasswordHash\"l\n" +
+	"\rpassword_hash\x18\x02 \x01(\tR\fpasswordHash\"H\n" +
+	"\x05Erase\x12\x17\n" +
+	"\auser_id\x18\x01 \x01(\tR\x06userId\x12&\n" +
+	"\x0fkeep_taken_down\x18\x02 \x01(\bR\rkeepTakenDown\"l\n" +
 	"\x06Erased\x12\x18\n" +
 	"\adeleted\x18\x01 \x01(\rR\adeleted\x12\x12\n" +
 	"\x04more\x18\x02 \x01(\bR\x04more\x124\n" +
@@ -1047,7 +1133,7 @@ const file_holdfast_links_v1_shard_proto_rawDesc = "" +
 	"\x04lost\x18\x03 \x01(\bR\x04lost\"L\n" +
 	"\x05Terms\x12\x14\n" +
 	"\x05terms\x18\x01 \x03(\fR\x05terms\x12-\n" +
-	"\x05links\x18\x02 \x03(\v2\x17.holdfast.links.v1.LinkR\x05links\"\xa9\x02\n" +
+	"\x05links\x18\x02 \x03(\v2\x17.holdfast.links.v1.LinkR\x05links\"\xc1\x02\n" +
 	"\x04Scan\x12\x17\n" +
 	"\auser_id\x18\x01 \x01(\tR\x06userId\x12\x12\n" +
 	"\x04tags\x18\x02 \x03(\tR\x04tags\x12\x1b\n" +
@@ -1059,7 +1145,8 @@ const file_holdfast_links_v1_shard_proto_rawDesc = "" +
 	"\x05limit\x18\b \x01(\rR\x05limit\x12\x16\n" +
 	"\x06target\x18\t \x01(\tR\x06target\x127\n" +
 	"\tshort_url\x18\n" +
-	" \x01(\v2\x1a.holdfast.links.v1.AddressR\bshortUrlB\t\n" +
+	" \x01(\v2\x1a.holdfast.links.v1.AddressR\bshortUrl\x12\x16\n" +
+	"\x06owners\x18\v \x03(\tR\x06ownersB\t\n" +
 	"\a_domainB\b\n" +
 	"\x06_to_ms\"\x89\x01\n" +
 	"\aScanned\x12-\n" +
@@ -1081,7 +1168,7 @@ func file_holdfast_links_v1_shard_proto_rawDescGZIP() []byte {
 	return file_holdfast_links_v1_shard_proto_rawDescData
 }
 
-var file_holdfast_links_v1_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
+var file_holdfast_links_v1_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
 var file_holdfast_links_v1_shard_proto_goTypes = []any{
 	(*Address)(nil),       // 0: holdfast.links.v1.Address
 	(*Outcome)(nil),       // 1: holdfast.links.v1.Outcome
@@ -1089,35 +1176,36 @@ var file_holdfast_links_v1_shard_proto_goTypes = []any{
 	(*Edit)(nil),          // 3: holdfast.links.v1.Edit
 	(*Claim)(nil),         // 4: holdfast.links.v1.Claim
 	(*Admit)(nil),         // 5: holdfast.links.v1.Admit
-	(*Erased)(nil),        // 6: holdfast.links.v1.Erased
-	(*Head)(nil),          // 7: holdfast.links.v1.Head
-	(*Backfill)(nil),      // 8: holdfast.links.v1.Backfill
-	(*Count)(nil),         // 9: holdfast.links.v1.Count
-	(*ChangesQuery)(nil),  // 10: holdfast.links.v1.ChangesQuery
-	(*Changes)(nil),       // 11: holdfast.links.v1.Changes
-	(*Terms)(nil),         // 12: holdfast.links.v1.Terms
-	(*Scan)(nil),          // 13: holdfast.links.v1.Scan
-	(*Scanned)(nil),       // 14: holdfast.links.v1.Scanned
-	(*Ref)(nil),           // 15: holdfast.links.v1.Ref
-	(*Link)(nil),          // 16: holdfast.links.v1.Link
-	(*Pointer)(nil),       // 17: holdfast.links.v1.Pointer
-	(*UpdateRequest)(nil), // 18: holdfast.links.v1.UpdateRequest
+	(*Erase)(nil),         // 6: holdfast.links.v1.Erase
+	(*Erased)(nil),        // 7: holdfast.links.v1.Erased
+	(*Head)(nil),          // 8: holdfast.links.v1.Head
+	(*Backfill)(nil),      // 9: holdfast.links.v1.Backfill
+	(*Count)(nil),         // 10: holdfast.links.v1.Count
+	(*ChangesQuery)(nil),  // 11: holdfast.links.v1.ChangesQuery
+	(*Changes)(nil),       // 12: holdfast.links.v1.Changes
+	(*Terms)(nil),         // 13: holdfast.links.v1.Terms
+	(*Scan)(nil),          // 14: holdfast.links.v1.Scan
+	(*Scanned)(nil),       // 15: holdfast.links.v1.Scanned
+	(*Ref)(nil),           // 16: holdfast.links.v1.Ref
+	(*Link)(nil),          // 17: holdfast.links.v1.Link
+	(*Pointer)(nil),       // 18: holdfast.links.v1.Pointer
+	(*UpdateRequest)(nil), // 19: holdfast.links.v1.UpdateRequest
 }
 var file_holdfast_links_v1_shard_proto_depIdxs = []int32{
-	15, // 0: holdfast.links.v1.Address.ref:type_name -> holdfast.links.v1.Ref
-	16, // 1: holdfast.links.v1.Outcome.link:type_name -> holdfast.links.v1.Link
-	17, // 2: holdfast.links.v1.Outcome.pointer:type_name -> holdfast.links.v1.Pointer
-	16, // 3: holdfast.links.v1.Insert.link:type_name -> holdfast.links.v1.Link
-	16, // 4: holdfast.links.v1.Insert.found:type_name -> holdfast.links.v1.Link
+	16, // 0: holdfast.links.v1.Address.ref:type_name -> holdfast.links.v1.Ref
+	17, // 1: holdfast.links.v1.Outcome.link:type_name -> holdfast.links.v1.Link
+	18, // 2: holdfast.links.v1.Outcome.pointer:type_name -> holdfast.links.v1.Pointer
+	17, // 3: holdfast.links.v1.Insert.link:type_name -> holdfast.links.v1.Link
+	17, // 4: holdfast.links.v1.Insert.found:type_name -> holdfast.links.v1.Link
 	0,  // 5: holdfast.links.v1.Edit.address:type_name -> holdfast.links.v1.Address
-	18, // 6: holdfast.links.v1.Edit.update:type_name -> holdfast.links.v1.UpdateRequest
-	17, // 7: holdfast.links.v1.Claim.pointer:type_name -> holdfast.links.v1.Pointer
+	19, // 6: holdfast.links.v1.Edit.update:type_name -> holdfast.links.v1.UpdateRequest
+	18, // 7: holdfast.links.v1.Claim.pointer:type_name -> holdfast.links.v1.Pointer
 	0,  // 8: holdfast.links.v1.Admit.address:type_name -> holdfast.links.v1.Address
 	0,  // 9: holdfast.links.v1.Erased.renamed:type_name -> holdfast.links.v1.Address
 	0,  // 10: holdfast.links.v1.Changes.changed:type_name -> holdfast.links.v1.Address
-	16, // 11: holdfast.links.v1.Terms.links:type_name -> holdfast.links.v1.Link
+	17, // 11: holdfast.links.v1.Terms.links:type_name -> holdfast.links.v1.Link
 	0,  // 12: holdfast.links.v1.Scan.short_url:type_name -> holdfast.links.v1.Address
-	16, // 13: holdfast.links.v1.Scanned.links:type_name -> holdfast.links.v1.Link
+	17, // 13: holdfast.links.v1.Scanned.links:type_name -> holdfast.links.v1.Link
 	14, // [14:14] is the sub-list for method output_type
 	14, // [14:14] is the sub-list for method input_type
 	14, // [14:14] is the sub-list for extension type_name
@@ -1132,14 +1220,14 @@ func file_holdfast_links_v1_shard_proto_init() {
 	}
 	file_holdfast_links_v1_links_proto_init()
 	file_holdfast_links_v1_shard_proto_msgTypes[3].OneofWrappers = []any{}
-	file_holdfast_links_v1_shard_proto_msgTypes[13].OneofWrappers = []any{}
+	file_holdfast_links_v1_shard_proto_msgTypes[14].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_links_v1_shard_proto_rawDesc), len(file_holdfast_links_v1_shard_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   15,
+			NumMessages:   16,
 			NumExtensions: 0,
 			NumServices:   0,
 		},
