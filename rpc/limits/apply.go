@@ -14,9 +14,11 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/limits/policy"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/tenant"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
@@ -32,7 +34,7 @@ type step struct {
 
 // ApplyPolicies implements the service. It checks the whole request before it changes anything.
 func (s *policies) ApplyPolicies(ctx context.Context, q *pb.ApplyPoliciesRequest) (*pb.ApplyPoliciesResponse, error) {
-	steps, err := s.planApply(q, serve.Actor(ctx))
+	steps, err := s.planApply(namesOf(ctx, access.Admin), q, serve.Actor(ctx))
 	if err != nil {
 		return nil, err
 	}
@@ -63,7 +65,7 @@ type applier struct {
 }
 
 // planApply compares a request with the catalog, and returns the changes to make.
-func (s *policies) planApply(q *pb.ApplyPoliciesRequest, actor string) ([]step, error) {
+func (s *policies) planApply(own tenant.Names, q *pb.ApplyPoliciesRequest, actor string) ([]step, error) {
 	view := s.node.CatalogView()
 	defer view.Close()
 	a := &applier{policies: s, view: catalog.View(view), actor: actor, assigned: make(map[string]map[uint32]catalog.Assignment)}
@@ -71,6 +73,7 @@ func (s *policies) planApply(q *pb.ApplyPoliciesRequest, actor string) ([]step, 
 	if err != nil {
 		return nil, err
 	}
+	all = slices.DeleteFunc(all, func(p catalog.Policy) bool { return !own.Has(p.Name) })
 	known := make(map[string]*catalog.Policy, len(all))
 	for i := range all {
 		known[all[i].Name] = &all[i]
@@ -88,6 +91,13 @@ func (s *policies) planApply(q *pb.ApplyPoliciesRequest, actor string) ([]step, 
 	for i := range all {
 		if p := &all[i]; q.Prune && !listed[p.Name] {
 			a.add("delete", p.Name, "", catalog.Call(catalog.OpDeletePolicy, catalog.PolicyRef{Policy: p.ID(), Actor: actor}))
+		}
+	}
+	for _, step := range a.steps {
+		if p := known[step.change.Policy]; p != nil {
+			if err := s.allowExclusive(own, p); err != nil {
+				return nil, err
+			}
 		}
 	}
 	return a.steps, nil

@@ -19,7 +19,7 @@ import (
 // applied applies a request and returns the changes as lines.
 func applied(t *testing.T, s *policies, q *pb.ApplyPoliciesRequest) string {
 	t.Helper()
-	r, err := s.ApplyPolicies(t.Context(), q)
+	r, err := s.ApplyPolicies(servetest.Context(t), q)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -38,7 +38,7 @@ func TestApplyMakesExactlyTheChangesThatAreNeeded(t *testing.T) {
 	s, n := newPolicies(t)
 	n.shard.OpenOnce = true
 	create(t, s, "other")
-	if _, err := s.AssignClients(t.Context(), &pb.AssignClientsRequest{PolicyId: "other", ClientIds: []string{"zoe"}}); err != nil {
+	if _, err := s.AssignClients(servetest.Context(t), &pb.AssignClientsRequest{PolicyId: "other", ClientIds: []string{"zoe"}}); err != nil {
 		t.Fatal(err)
 	}
 	everyone, alice := &pb.Assignment{ClientId: "*"}, &pb.Assignment{ClientId: "alice", OverrideRateLimit: proto.Uint32(500)}
@@ -83,7 +83,7 @@ func TestApplyMakesExactlyTheChangesThatAreNeeded(t *testing.T) {
 			t.Errorf("%s, again: changes %q", step.name, got)
 		}
 	}
-	list, err := s.ListPolicies(t.Context(), &pb.ListPoliciesRequest{})
+	list, err := s.ListPolicies(servetest.Context(t), &pb.ListPoliciesRequest{})
 	if err != nil || len(list.Policies) != 1 || list.Policies[0].RateLimit != 20 {
 		t.Errorf("policies: %v, %v", list, err)
 	}
@@ -128,7 +128,7 @@ func TestApplyChangesNothingIfAnyPolicyIsInvalid(t *testing.T) {
 		"empty id":                           {good, spec("bad", 1, &pb.Assignment{})},
 		"name must have":                     {good, {}},
 	} {
-		_, err := s.ApplyPolicies(t.Context(), &pb.ApplyPoliciesRequest{Policies: bad})
+		_, err := s.ApplyPolicies(servetest.Context(t), &pb.ApplyPoliciesRequest{Policies: bad})
 		if serve.KindOf(err) != serve.Invalid || !strings.Contains(err.Error(), text) {
 			t.Errorf("%v; want %q", err, text)
 		}
@@ -146,7 +146,7 @@ func TestALongApplyIsContinuedByTheNextRequest(t *testing.T) {
 		}
 		var made []int
 		for more := true; more; {
-			r, err := s.ApplyPolicies(t.Context(), q)
+			r, err := s.ApplyPolicies(servetest.Context(t), q)
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -176,11 +176,11 @@ func TestClientsCannotBeBlockedWhileTheClusterHasAnOlderMember(t *testing.T) {
 	s.node = olderMember{n}
 	for name, q := range map[string]*pb.AssignClientsRequest{"blocked": {Blocked: true}, "unlimited": {Unlimited: true}, "burst": {OverrideBurstCapacity: proto.Uint32(5)}} {
 		q.PolicyId, q.ClientIds = "api", []string{"a"}
-		if _, err := s.AssignClients(t.Context(), q); !errors.Is(err, fsm.ErrTooNew) {
+		if _, err := s.AssignClients(servetest.Context(t), q); !errors.Is(err, fsm.ErrTooNew) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	if _, err := s.AssignClients(t.Context(), &pb.AssignClientsRequest{PolicyId: "api", ClientIds: []string{"a"}, OverrideRateLimit: proto.Uint32(7)}); err != nil {
+	if _, err := s.AssignClients(servetest.Context(t), &pb.AssignClientsRequest{PolicyId: "api", ClientIds: []string{"a"}, OverrideRateLimit: proto.Uint32(7)}); err != nil {
 		t.Errorf("assignment with only a rate: %v", err)
 	}
 }

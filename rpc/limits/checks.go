@@ -7,9 +7,11 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/codec"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/tenant"
 	"github.com/holdfastdb/holdfast/storage/plant"
 )
 
@@ -89,7 +91,7 @@ func (b *checks) Prepare(i int, number uint32, request []byte, w serve.Who) (fsm
 		return fsm.Noop(), serve.Invalidf("malformed check: %v", err)
 	}
 	p := b.plan()
-	err := b.limits.planCheckIn(p, &b.request)
+	err := b.limits.planWithin(tenant.Of(w.Principal, access.Write, access.Limits), p, &b.request, b.limits.planCheckIn)
 	if err != nil {
 		*p = plan{}
 	}
@@ -149,6 +151,6 @@ func (b *checks) Complete(ctx context.Context, i int, d serve.Done) (proto.Messa
 func (l *service) checked(room *answerRoom, p *plan, d decision) *pb.CheckResponse {
 	m := l.answerIn(room, p, d.allowed, d.results, d.now)
 	l.countAnswer(p, m)
-	m.ReleaseToken = encodeToken(slots, d.holds)
+	m.ReleaseToken = p.token(slots, d.holds)
 	return m
 }

@@ -1,12 +1,14 @@
 package limits
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/limits/envoyrls"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -18,7 +20,7 @@ func (s *policies) ImportEnvoy(ctx context.Context, q *pb.ImportEnvoyRequest) (*
 	if err != nil {
 		return nil, serve.Invalidf("yaml: %v", err)
 	}
-	if err := serve.CheckText("domain", d.Name); err != nil {
+	if err := cmp.Or(serve.CheckText("domain", d.Name), namesOf(ctx, access.Admin).Allow(d.Name)); err != nil {
 		return nil, err
 	}
 	if d.InnerWildcards && !serve.AllHaveLevel(s.node, 2) {
@@ -65,17 +67,23 @@ func (s *policies) ListEnvoy(ctx context.Context, q *pb.ListEnvoyRequest) (*pb.L
 	view := s.node.CatalogView()
 	defer view.Close()
 	r, size := &pb.ListEnvoyResponse{}, 0
+	own, seen := namesOf(ctx, access.Read), uint32(0)
 	err := catalog.DomainsAfter(catalog.View(view), q.PageToken, func(d catalog.Domain) bool {
-		if size >= envoyPage {
+		if !own.Has(d.Name) {
+			return true
+		}
+		if seen++; size >= envoyPage {
 			r.NextPageToken = r.Domains[len(r.Domains)-1].Domain
-			return false
+			return !own.All() // the catalog has no total for a tenant
 		}
 		r.Domains = append(r.Domains, &pb.EnvoyDomain{Domain: d.Name, Yaml: d.YAML, Actor: d.Actor, UpdatedAt: serve.Timestamp(d.Updated)})
 		size += len(d.YAML)
 		return true
 	})
 	if err == nil && q.PageToken == "" {
-		r.Total, err = s.total(ctx, catalog.List{Domains: true})
+		if r.Total = &seen; own.All() {
+			r.Total, err = s.total(ctx, catalog.List{Domains: true})
+		}
 	}
 	return r, err
 }

@@ -11,15 +11,18 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/limits"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/limits/lease"
 	"github.com/holdfastdb/holdfast/rpc/limits/policy"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/tenant"
 )
 
 // leaser manages the leases of this node, for checks with async.
 type leaser struct {
 	limits *service
+	node   *access.Principal // takes the leases; each check that uses one is authorized by itself
 	table  *lease.Table[leaseKey]
 }
 
@@ -43,7 +46,7 @@ func leaseKeyOf(q *policy.Request) leaseKey {
 }
 
 func newLeaser(l *service) *leaser {
-	x := &leaser{limits: l}
+	x := &leaser{limits: l, node: access.Unrestricted(access.NodeName)}
 	x.table = lease.New(x.ask, leaseKey.hash)
 	return x
 }
@@ -74,7 +77,7 @@ func (x *leaser) ask(ctx context.Context, key leaseKey, q lease.Request) (lease.
 	for _, r := range q.Returns {
 		request.Returns = append(request.Returns, &pb.LeaseReturn{LeaseId: r.ID, Unused: r.Unused})
 	}
-	p, call, err := x.limits.planLease(request)
+	p, call, err := x.limits.planLease(x.node, request)
 	if err != nil {
 		return lease.Grant{}, err
 	}
@@ -104,7 +107,7 @@ func (x *leaser) ask(ctx context.Context, key leaseKey, q lease.Request) (lease.
 
 // lease plans a lease for an SDK.
 func (l *service) lease(q *pb.LeaseRequest, w serve.Who) (serve.Step, error) {
-	p, call, err := l.planLease(q)
+	p, call, err := l.planLease(w.Principal, q)
 	if err != nil {
 		return serve.Step{}, err
 	}
@@ -125,8 +128,8 @@ func (l *service) lease(q *pb.LeaseRequest, w serve.Who) (serve.Step, error) {
 
 // planLease finds the limits of a lease. The call is empty if they cannot be leased, because no limit applies or they
 // are in several groups.
-func (l *service) planLease(q *pb.LeaseRequest) (*plan, fsm.Call, error) {
-	p, err := l.planCheck(q.Check)
+func (l *service) planLease(caller *access.Principal, q *pb.LeaseRequest) (*plan, fsm.Call, error) {
+	p, err := l.planFor(tenant.Of(caller, access.Write, access.Limits), q.Check, l.planCheckIn)
 	if err != nil {
 		return nil, fsm.Call{}, err
 	}

@@ -25,7 +25,8 @@ func TestLeaseKeysAreShort(t *testing.T) {
 	defer resolver.Close()
 	l := &service{node: n, resolver: resolver}
 	long := strings.Repeat("x", 1<<20)
-	p, err := l.plan(&pb.CheckRequest{ClientId: long, ApiKey: long, Resource: long, Region: long, Ip: "fe80::1%" + long})
+	p := &plan{}
+	err = l.planIn(p, &pb.CheckRequest{ClientId: long, ApiKey: long, Resource: long, Region: long, Ip: "fe80::1%" + long})
 	if err != nil {
 		t.Fatal(err)
 	}

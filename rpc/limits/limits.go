@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	rls "github.com/envoyproxy/go-control-plane/envoy/service/ratelimit/v3"
 	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
@@ -21,6 +22,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/limits/policy"
 	"github.com/holdfastdb/holdfast/rpc/limits/top"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/tenant"
 )
 
 // Type is the data type of rate limits.
@@ -71,33 +73,33 @@ func open(env serve.Env) (*serve.Service, error) {
 	envoyCheck.Repair = envoyrls.Repair
 	return &serve.Service{
 		Ops: []serve.Op{
-			serve.Handled("Check", methodCheck, serve.Write, l.Check),
-			serve.Handled("Reset", 2, serve.Write, l.Reset),
-			serve.Handled("Reserve", 3, serve.Write, l.Reserve),
-			serve.Handled("Commit", 4, serve.Write, l.Commit),
-			serve.Handled("Refund", 5, serve.Write, l.Refund),
-			serve.Handled("Release", 6, serve.Write, l.Release),
-			serve.Planned("Lease", methodLease, serve.Write, l.lease),
-			serve.Handled("Record", methodRecord, serve.Write, l.Record),
-			serve.Planned("Peek", methodPeek, serve.Read, l.peek),
-			serve.Planned("Status", methodStatus, serve.Read, l.status),
-			serve.Handled("Top", 0, serve.Read, l.Top),
-			envoyCheck,
+			serve.Handled("Check", methodCheck, serve.Write, l.Check).Filtered(),
+			serve.OnAll(serve.Handled("Reset", 2, serve.Write, l.Reset), resetNames).Filtered(),
+			serve.Handled("Reserve", 3, serve.Write, l.Reserve).Filtered(),
+			serve.Handled("Commit", 4, serve.Write, l.Commit).Filtered(),
+			serve.Handled("Refund", 5, serve.Write, l.Refund).Filtered(),
+			serve.Handled("Release", 6, serve.Write, l.Release).Filtered(),
+			serve.Planned("Lease", methodLease, serve.Write, l.lease).Filtered(),
+			serve.Handled("Record", methodRecord, serve.Write, l.Record).Filtered(),
+			serve.Planned("Peek", methodPeek, serve.Read, l.peek).Filtered(),
+			serve.Planned("Status", methodStatus, serve.Read, l.status).Filtered(),
+			serve.Handled("Top", 0, serve.Read, l.Top).Filtered(),
+			serve.On(envoyCheck, (*rls.RateLimitRequest).GetDomain),
 			serve.HTTP("POST /json", serve.Write, envoyJSON(env.Table)).Filtered(),
 
-			serve.Handled("CreatePolicy", 0, serve.Admin, p.CreatePolicy),
-			serve.Handled("GetPolicy", 0, serve.Read, p.GetPolicy),
-			serve.Handled("ListPolicies", 0, serve.Read, p.ListPolicies),
-			serve.Handled("UpdatePolicy", 0, serve.Admin, p.UpdatePolicy),
-			serve.Handled("DeletePolicy", 0, serve.Admin, p.DeletePolicy),
-			serve.Handled("AssignClients", 0, serve.Admin, p.AssignClients),
-			serve.Handled("UnassignClients", 0, serve.Admin, p.UnassignClients),
-			serve.Handled("ListClients", 0, serve.Read, p.ListClients),
-			serve.Handled("PolicyHistory", 0, serve.Read, p.PolicyHistory),
-			serve.Handled("ApplyPolicies", 0, serve.Admin, p.ApplyPolicies),
-			serve.Handled("ImportEnvoy", 0, serve.Admin, p.ImportEnvoy),
-			serve.Handled("ListEnvoy", 0, serve.Read, p.ListEnvoy),
-			serve.Handled("DeleteEnvoy", 0, serve.Admin, p.DeleteEnvoy),
+			serve.On(serve.Handled("CreatePolicy", 0, serve.Admin, p.CreatePolicy), (*pb.CreatePolicyRequest).GetName),
+			onPolicy[pb.GetPolicyRequest](serve.Handled("GetPolicy", 0, serve.Read, p.GetPolicy)),
+			serve.Handled("ListPolicies", 0, serve.Read, p.ListPolicies).Filtered(),
+			onPolicy[pb.UpdatePolicyRequest](serve.Handled("UpdatePolicy", 0, serve.Admin, p.UpdatePolicy)),
+			onPolicy[pb.DeletePolicyRequest](serve.Handled("DeletePolicy", 0, serve.Admin, p.DeletePolicy)),
+			onPolicy[pb.AssignClientsRequest](serve.Handled("AssignClients", 0, serve.Admin, p.AssignClients)),
+			onPolicy[pb.UnassignClientsRequest](serve.Handled("UnassignClients", 0, serve.Admin, p.UnassignClients)),
+			onPolicy[pb.ListClientsRequest](serve.Handled("ListClients", 0, serve.Read, p.ListClients)),
+			onPolicy[pb.PolicyHistoryRequest](serve.Handled("PolicyHistory", 0, serve.Read, p.PolicyHistory)),
+			serve.OnAll(serve.Handled("ApplyPolicies", 0, serve.Admin, p.ApplyPolicies), applyNames).Filtered(),
+			serve.Handled("ImportEnvoy", 0, serve.Admin, p.ImportEnvoy).Filtered(),
+			serve.Handled("ListEnvoy", 0, serve.Read, p.ListEnvoy).Filtered(),
+			serve.On(serve.Handled("DeleteEnvoy", 0, serve.Admin, p.DeleteEnvoy), (*pb.DeleteEnvoyRequest).GetDomain),
 		},
 		Batch:   l.batch,
 		Metrics: []prometheus.Collector{l.decisions.total, l.rules.total},
@@ -114,7 +116,7 @@ func (l *service) now() fsm.Time { return l.node.Now(0) }
 
 // Check implements the service.
 func (l *service) Check(ctx context.Context, q *pb.CheckRequest) (*pb.CheckResponse, error) {
-	p, err := l.planCheck(q)
+	p, err := l.planFor(namesOf(ctx, access.Write), q, l.planCheckIn)
 	if err != nil {
 		return nil, err
 	}
@@ -211,14 +213,14 @@ func (l envoyCounters) Credit(ctx context.Context, weights []uint32, matches []p
 
 // peek plans a query for what a check would answer.
 func (l *service) peek(q *pb.CheckRequest, w serve.Who) (serve.Step, error) {
-	p, err := l.plan(q)
+	p, err := l.planFor(tenant.Of(w.Principal, access.Read, access.Limits), q, l.planIn)
 	p.block()
 	return l.question(p, w, func(d decision) proto.Message { return l.answer(p, d.allowed, d.results, d.now) }), err
 }
 
 // status plans a query for the state of each limit that applies.
 func (l *service) status(q *pb.LimitStatusRequest, w serve.Who) (serve.Step, error) {
-	p, err := l.plan(checkOf(q.ClientId, q.ApiKey, q.Resource, q.Ip, q.Region, q.PolicyId))
+	p, err := l.planFor(tenant.Of(w.Principal, access.Read, access.Limits), checkOf(q.ClientId, q.ApiKey, q.Resource, q.Ip, q.Region, q.PolicyId), l.planIn)
 	return l.question(p, w, func(d decision) proto.Message {
 		return &pb.LimitStatusResponse{Policies: l.answer(p, true, d.results, d.now).Limits}
 	}), err
@@ -286,7 +288,7 @@ func checkOf(client, apiKey, resource, ip, region, policyID string) *pb.CheckReq
 
 // Reset implements the service.
 func (l *service) Reset(ctx context.Context, q *pb.LimitResetRequest) (*pb.LimitResetResponse, error) {
-	p, err := l.plan(checkOf(q.ClientId, q.ApiKey, q.Resource, q.Ip, q.Region, q.PolicyId))
+	p, err := l.planFor(namesOf(ctx, access.Write), checkOf(q.ClientId, q.ApiKey, q.Resource, q.Ip, q.Region, q.PolicyId), l.planIn)
 	if err != nil {
 		return nil, err
 	}
@@ -341,7 +343,7 @@ func lasting(ttlSeconds uint32) (time.Duration, error) {
 
 // Reserve implements the service.
 func (l *service) Reserve(ctx context.Context, q *pb.ReserveRequest) (*pb.ReserveResponse, error) {
-	p, err := l.planCheck(q.Check)
+	p, err := l.planFor(namesOf(ctx, access.Write), q.Check, l.planCheckIn)
 	if err != nil {
 		return nil, err
 	}
@@ -360,7 +362,7 @@ func (l *service) Reserve(ctx context.Context, q *pb.ReserveRequest) (*pb.Reserv
 	if err != nil {
 		return nil, err
 	}
-	r := &pb.ReserveResponse{Check: l.answer(p, d.allowed, d.results, d.now), ReservationId: encodeToken(reservation, d.holds)}
+	r := &pb.ReserveResponse{Check: l.answer(p, d.allowed, d.results, d.now), ReservationId: p.token(reservation, d.holds)}
 	l.countAnswer(p, r.Check)
 	if len(d.holds) > 0 {
 		r.ExpiresAt = serve.Timestamp(d.now + fsm.Time(p.holdsFor(ttl)))
@@ -386,7 +388,7 @@ func (p *plan) holdsFor(ttl time.Duration) fsm.Millis {
 // that repeating the request settles the remaining groups.
 func (l *service) settle(ctx context.Context, q proto.Message, kind tokenKind, token string, actual uint32) (limits.SettleResult, error) {
 	var all limits.SettleResult
-	holds, err := decodeToken(kind, token)
+	holds, err := l.holdsOf(namesOf(ctx, access.Write), kind, token)
 	if err != nil {
 		return all, err
 	}

@@ -6,17 +6,18 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
+	"github.com/holdfastdb/holdfast/rpc/servetest"
 )
 
 func TestListsAreFiltered(t *testing.T) {
 	s, n := newPolicies(t)
 	for name, algorithm := range map[string]string{"api": "token_bucket", "web": "fixed_window"} {
-		if _, err := s.CreatePolicy(t.Context(), &pb.CreatePolicyRequest{Name: name, Algorithm: algorithm, RateLimit: 5, TimeWindow: 60}); err != nil {
+		if _, err := s.CreatePolicy(servetest.Context(t), &pb.CreatePolicyRequest{Name: name, Algorithm: algorithm, RateLimit: 5, TimeWindow: 60}); err != nil {
 			t.Fatal(err)
 		}
 	}
 	for q, want := range map[*pb.ListPoliciesRequest]int{{}: 2, {Contains: "p"}: 1, {Algorithm: "fixed_window"}: 1, {Scope: "ip"}: 0} {
-		if r, err := s.ListPolicies(t.Context(), q); err != nil || len(r.Policies) != want {
+		if r, err := s.ListPolicies(servetest.Context(t), q); err != nil || len(r.Policies) != want {
 			t.Errorf("%v: got %v, %v; want %d policies", q, r, err, want)
 		}
 	}
@@ -24,7 +25,7 @@ func TestListsAreFiltered(t *testing.T) {
 	n.shard.Do(catalog.Call(catalog.OpAssign, catalog.Assign{Policy: "api", Clients: []string{"bot"}, Blocked: true}))
 	for q, want := range map[*pb.ListClientsRequest]int{{}: 3, {Contains: "bo"}: 2, {Blocked: true}: 1, {Unlimited: true}: 0} {
 		q.PolicyId = "api"
-		if r, err := s.ListClients(t.Context(), q); err != nil || len(r.Clients) != want {
+		if r, err := s.ListClients(servetest.Context(t), q); err != nil || len(r.Clients) != want {
 			t.Errorf("%v: got %v, %v; want %d clients", q, r, err, want)
 		}
 	}
@@ -32,14 +33,14 @@ func TestListsAreFiltered(t *testing.T) {
 
 func TestPolicyFiltersAreReadLikePolicies(t *testing.T) {
 	s, _ := newPolicies(t)
-	if _, err := s.CreatePolicy(t.Context(), &pb.CreatePolicyRequest{Name: "api", Scope: "ip+client", RateLimit: 5, TimeWindow: 60}); err != nil {
+	if _, err := s.CreatePolicy(servetest.Context(t), &pb.CreatePolicyRequest{Name: "api", Scope: "ip+client", RateLimit: 5, TimeWindow: 60}); err != nil {
 		t.Fatal(err)
 	}
-	if r, err := s.ListPolicies(t.Context(), &pb.ListPoliciesRequest{Scope: "ip+client"}); err != nil || len(r.Policies) != 1 {
+	if r, err := s.ListPolicies(servetest.Context(t), &pb.ListPoliciesRequest{Scope: "ip+client"}); err != nil || len(r.Policies) != 1 {
 		t.Errorf("got %v, %v; want the policy", r, err)
 	}
 	for _, q := range []*pb.ListPoliciesRequest{{Scope: "user"}, {Algorithm: "bucket"}} {
-		if r, err := s.ListPolicies(t.Context(), q); err == nil {
+		if r, err := s.ListPolicies(servetest.Context(t), q); err == nil {
 			t.Errorf("%v: got %v, want an error", q, r)
 		}
 	}
@@ -59,14 +60,14 @@ func TestListsFromLevel1HaveTotalsAndAreCountedOnce(t *testing.T) {
 	commands := 0
 	n.shard.Level, n.before = 2, func() { commands++ }
 	for range 2 {
-		if r, err := s.ListClients(t.Context(), &pb.ListClientsRequest{PolicyId: "api", PageSize: 1}); int(r.GetTotal()) != len(clients) || commands != 1 {
+		if r, err := s.ListClients(servetest.Context(t), &pb.ListClientsRequest{PolicyId: "api", PageSize: 1}); int(r.GetTotal()) != len(clients) || commands != 1 {
 			t.Errorf("got %v, %v after %d commands; want a total of %d after 1", r, err, commands, len(clients))
 		}
 	}
-	if r, err := s.ListPolicies(t.Context(), &pb.ListPoliciesRequest{PageSize: 1}); r.GetTotal() != 2 {
+	if r, err := s.ListPolicies(servetest.Context(t), &pb.ListPoliciesRequest{PageSize: 1}); r.GetTotal() != 2 {
 		t.Errorf("got %v, %v; want a total of 2", r, err)
 	}
-	if r, err := s.ListEnvoy(t.Context(), &pb.ListEnvoyRequest{}); r.GetTotal() != 1 {
+	if r, err := s.ListEnvoy(servetest.Context(t), &pb.ListEnvoyRequest{}); r.GetTotal() != 1 {
 		t.Errorf("got %v, %v; want a total of 1", r, err)
 	}
 }

@@ -21,6 +21,8 @@ type plan struct {
 	weights []uint32 // weights of the matches, or nil if all are the same
 	// parts has a part for each group, that of the subject first. A plan with one part is decided in one step.
 	parts []part
+	// ofTenant is set if the caller has only some names.
+	ofTenant bool
 
 	// Memory for a check with one limit, the usual case.
 	room struct {
@@ -40,14 +42,8 @@ type part struct {
 	at     []int // indexes of the limits in plan.matches
 }
 
-// planCheck plans a request that takes tokens. It refuses a weight of 0, because this is usually a mistake and would
+// planCheckIn plans a request that takes tokens. It refuses a weight of 0, because this is usually a mistake and would
 // always be allowed.
-func (l *service) planCheck(q *pb.CheckRequest) (*plan, error) {
-	p := &plan{}
-	return p, l.planCheckIn(p, q)
-}
-
-// planCheckIn is like planCheck, but uses the memory of an empty plan.
 func (l *service) planCheckIn(p *plan, q *pb.CheckRequest) error {
 	if q != nil && q.Weight != nil && *q.Weight == 0 {
 		return serve.Invalidf("weight must be 1 to %d; use peek to take no tokens", limits.MaxRate)
@@ -85,13 +81,7 @@ func (p *plan) unasked() decision {
 	return d
 }
 
-// plan validates a request and finds its limits. If no limit applies, the plan has no parts.
-func (l *service) plan(q *pb.CheckRequest) (*plan, error) {
-	p := &plan{}
-	return p, l.planIn(p, q)
-}
-
-// planIn is like plan, but uses the memory of an empty plan.
+// planIn validates a request and finds its limits. If no limit applies, the plan has no parts.
 func (l *service) planIn(p *plan, q *pb.CheckRequest) error {
 	if q == nil {
 		return serve.Invalidf("the check is missing")

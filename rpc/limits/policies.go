@@ -10,6 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/limits"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/limits/policy"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -163,11 +164,16 @@ func policyMessage(p *catalog.Policy) *pb.Policy {
 	}
 }
 
+// get returns a policy that the caller may read.
 func (s *policies) get(ctx context.Context, idOrName string) (catalog.Policy, error) {
 	if idOrName == "" {
 		return catalog.Policy{}, serve.Invalidf("policy_id is missing")
 	}
-	return serve.AskCatalog[catalog.Policy](ctx, s.node, catalog.Call(catalog.OpGetPolicy, catalog.PolicyRef{Policy: idOrName}))
+	p, err := serve.AskCatalog[catalog.Policy](ctx, s.node, catalog.Call(catalog.OpGetPolicy, catalog.PolicyRef{Policy: idOrName}))
+	if err == nil && !namesOf(ctx, access.Read).Has(p.Name) {
+		return catalog.Policy{}, errNoPolicy(idOrName)
+	}
+	return p, err
 }
 
 // GetPolicy implements the service.
@@ -200,16 +206,11 @@ func (s *policies) ListPolicies(ctx context.Context, q *pb.ListPoliciesRequest) 
 	if _, ok := limits.ParseAlgorithm(q.Algorithm); q.Algorithm != "" && !ok {
 		return nil, serve.Invalidf("algorithm %.64q: use one of %s", q.Algorithm, strings.Join(limits.Algorithms(), ", "))
 	}
-	page, err := serve.AskCatalog[catalog.Policies](ctx, s.node, catalog.Call(catalog.OpListPolicies, catalog.Page{After: q.PageToken, Size: pageSize(q.PageSize)}))
+	page, total, err := s.page(ctx, catalog.Page{After: q.PageToken, Size: pageSize(q.PageSize)})
 	if err != nil {
 		return nil, err
 	}
-	r := &pb.ListPoliciesResponse{}
-	if q.PageToken == "" {
-		if r.Total, err = s.total(ctx, catalog.List{}); err != nil {
-			return nil, err
-		}
-	}
+	r := &pb.ListPoliciesResponse{Total: total}
 	for i := range page.List {
 		p := policyMessage(&page.List[i])
 		if strings.Contains(p.Name, q.Contains) && (q.Scope == "" || p.Scope == scope) && (q.Algorithm == "" || p.Algorithm == q.Algorithm) {
@@ -245,6 +246,9 @@ func (s *policies) UpdatePolicy(ctx context.Context, q *pb.UpdatePolicyRequest) 
 }
 
 func (s *policies) update(ctx context.Context, p catalog.Policy, q *pb.UpdatePolicyRequest) (catalog.Policy, error) {
+	if err := s.allowExclusive(namesOf(ctx, access.Admin), &p); err != nil {
+		return p, err
+	}
 	old, from := p, p.Revision
 	if q.ExpectedRevision != 0 {
 		from = q.ExpectedRevision
@@ -318,7 +322,11 @@ func (s *policies) DeletePolicy(ctx context.Context, q *pb.DeletePolicyRequest) 
 	if q.PolicyId == "" {
 		return nil, serve.Invalidf("policy_id is missing")
 	}
-	_, err := serve.ChangeCatalog[catalog.Nothing](ctx, s.node, catalog.Call(catalog.OpDeletePolicy, catalog.PolicyRef{Policy: q.PolicyId, Actor: serve.Actor(ctx)}))
+	ref, err := s.exclusive(ctx, access.Admin, q.PolicyId)
+	if err != nil {
+		return nil, err
+	}
+	_, err = serve.ChangeCatalog[catalog.Nothing](ctx, s.node, catalog.Call(catalog.OpDeletePolicy, catalog.PolicyRef{Policy: ref, Actor: serve.Actor(ctx)}))
 	if err != nil {
 		return nil, err
 	}
@@ -365,6 +373,9 @@ func (s *policies) AssignClients(ctx context.Context, q *pb.AssignClientsRequest
 	}
 	a, err := s.newAssign(p, q)
 	if err != nil {
+		return nil, err
+	}
+	if a.Policy, err = s.exclusive(ctx, access.Admin, q.PolicyId); err != nil {
 		return nil, err
 	}
 	a.Actor = serve.Actor(ctx)
@@ -420,7 +431,11 @@ func (s *policies) UnassignClients(ctx context.Context, q *pb.UnassignClientsReq
 	if err := checkClients(q.PolicyId, q.ClientIds); err != nil {
 		return nil, err
 	}
-	n, err := serve.ChangeCatalog[uint32](ctx, s.node, catalog.Call(catalog.OpUnassign, catalog.Assign{Policy: q.PolicyId, Clients: q.ClientIds, Actor: serve.Actor(ctx)}))
+	ref, err := s.exclusive(ctx, access.Admin, q.PolicyId)
+	if err != nil {
+		return nil, err
+	}
+	n, err := serve.ChangeCatalog[uint32](ctx, s.node, catalog.Call(catalog.OpUnassign, catalog.Assign{Policy: ref, Clients: q.ClientIds, Actor: serve.Actor(ctx)}))
 	if err != nil {
 		return nil, err
 	}
@@ -429,7 +444,11 @@ func (s *policies) UnassignClients(ctx context.Context, q *pb.UnassignClientsReq
 
 // ListClients implements the service.
 func (s *policies) ListClients(ctx context.Context, q *pb.ListClientsRequest) (*pb.ListClientsResponse, error) {
-	page, err := serve.AskCatalog[catalog.Clients](ctx, s.node, catalog.Call(catalog.OpListClients, catalog.Page{Policy: q.PolicyId, After: q.PageToken, Size: pageSize(q.PageSize)}))
+	ref, err := s.exclusive(ctx, access.Read, q.PolicyId)
+	if err != nil {
+		return nil, err
+	}
+	page, err := serve.AskCatalog[catalog.Clients](ctx, s.node, catalog.Call(catalog.OpListClients, catalog.Page{Policy: ref, After: q.PageToken, Size: pageSize(q.PageSize)}))
 	if err != nil {
 		return nil, err
 	}
@@ -464,12 +483,19 @@ func (s *policies) ListClients(ctx context.Context, q *pb.ListClientsRequest) (*
 
 // PolicyHistory implements the service.
 func (s *policies) PolicyHistory(ctx context.Context, q *pb.PolicyHistoryRequest) (*pb.PolicyHistoryResponse, error) {
-	list, err := serve.AskCatalog[[]catalog.Audit](ctx, s.node, catalog.Call(catalog.OpHistory, catalog.PolicyRef{Policy: q.PolicyId}))
+	ref, err := s.exclusive(ctx, access.Read, q.PolicyId)
+	if err != nil {
+		return nil, err
+	}
+	list, err := serve.AskCatalog[[]catalog.Audit](ctx, s.node, catalog.Call(catalog.OpHistory, catalog.PolicyRef{Policy: ref}))
 	if err != nil {
 		return nil, err
 	}
 	r := &pb.PolicyHistoryResponse{}
 	for _, a := range list {
+		if hidden(namesOf(ctx, access.Read), &a) {
+			continue
+		}
 		c := &pb.PolicyChange{At: serve.Timestamp(a.At), Actor: a.Actor, Action: a.Action, Revision: a.Revision, Detail: a.Detail}
 		if a.Policy != nil {
 			c.Policy = policyMessage(a.Policy)

@@ -18,6 +18,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/limits/policy"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/servetest"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
@@ -64,14 +65,14 @@ func TestUpdateKeepsBurst(t *testing.T) {
 		"token bucket with own burst, new rate":     {*token, 3, &pb.UpdatePolicyRequest{RateLimit: proto.Uint32(9)}, 3},
 	} {
 		s, _ := newPolicies(t)
-		p, err := s.CreatePolicy(t.Context(), &pb.CreatePolicyRequest{
+		p, err := s.CreatePolicy(servetest.Context(t), &pb.CreatePolicyRequest{
 			Name: "api", Algorithm: tt.algorithm, RateLimit: 5, TimeWindow: 60, BurstCapacity: tt.burst,
 		})
 		if err != nil {
 			t.Fatal(err)
 		}
 		tt.update.PolicyId = p.PolicyId
-		if p, err = s.UpdatePolicy(t.Context(), tt.update); err != nil || p.BurstCapacity != tt.want {
+		if p, err = s.UpdatePolicy(servetest.Context(t), tt.update); err != nil || p.BurstCapacity != tt.want {
 			t.Errorf("%s: got burst %d, error %v; want %d", name, p.GetBurstCapacity(), err, tt.want)
 		}
 	}
@@ -87,7 +88,7 @@ func TestListEnvoyReturnsSmallPages(t *testing.T) {
 	var names []string
 	pages := 0
 	for token, more := "", true; more; more = token != "" {
-		r, err := s.ListEnvoy(t.Context(), &pb.ListEnvoyRequest{PageToken: token})
+		r, err := s.ListEnvoy(servetest.Context(t), &pb.ListEnvoyRequest{PageToken: token})
 		if err != nil || proto.Size(r) > 4<<20 || len(r.Domains) == 0 {
 			t.Fatalf("got a page of %d domains and %d bytes, error %v; want at most 4 MiB", len(r.GetDomains()), proto.Size(r), err)
 		}
@@ -108,7 +109,7 @@ func (n *oneNode) WatchCatalog(func()) (stop func()) { return func() {} }
 
 func create(t *testing.T, s *policies, name string) *pb.Policy {
 	t.Helper()
-	p, err := s.CreatePolicy(t.Context(), &pb.CreatePolicyRequest{Name: name, RateLimit: 5, TimeWindow: 60})
+	p, err := s.CreatePolicy(servetest.Context(t), &pb.CreatePolicyRequest{Name: name, RateLimit: 5, TimeWindow: 60})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -127,12 +128,12 @@ func TestConcurrentUpdatesWithoutRevisionSucceed(t *testing.T) {
 			}
 			before := n.before
 			n.before = func() {}
-			if _, err := s.UpdatePolicy(t.Context(), &pb.UpdatePolicyRequest{PolicyId: "api", Description: proto.String(fmt.Sprint(others))}); err != nil {
+			if _, err := s.UpdatePolicy(servetest.Context(t), &pb.UpdatePolicyRequest{PolicyId: "api", Description: proto.String(fmt.Sprint(others))}); err != nil {
 				t.Errorf("concurrent update: %v", err)
 			}
 			n.before = before
 		}
-		return s.UpdatePolicy(t.Context(), q)
+		return s.UpdatePolicy(servetest.Context(t), q)
 	}
 	got, err := update(&pb.UpdatePolicyRequest{PolicyId: "api", RateLimit: proto.Uint32(9)})
 	if err != nil || got.RateLimit != 9 || got.Description != "0" || got.Revision != 5 {
@@ -143,7 +144,7 @@ func TestConcurrentUpdatesWithoutRevisionSucceed(t *testing.T) {
 	}
 	n.before = func() {}
 	create(t, s, "taken")
-	if _, err := s.UpdatePolicy(t.Context(), &pb.UpdatePolicyRequest{PolicyId: p.PolicyId, Name: proto.String("taken")}); serve.KindOf(err) != serve.Conflict {
+	if _, err := s.UpdatePolicy(servetest.Context(t), &pb.UpdatePolicyRequest{PolicyId: p.PolicyId, Name: proto.String("taken")}); serve.KindOf(err) != serve.Conflict {
 		t.Errorf("name of another policy: got error %v, want a conflict", err)
 	}
 }
@@ -154,17 +155,17 @@ func TestUpdateWithoutChangeExecutesNoCommand(t *testing.T) {
 	same := &pb.UpdatePolicyRequest{PolicyId: "api", RateLimit: proto.Uint32(5), Algorithm: proto.String("token_bucket"), Scope: proto.String("client")}
 	n.before = func() { t.Error("a command was executed") }
 	for _, same.ExpectedRevision = range []uint32{0, p.Revision} {
-		if got, err := s.UpdatePolicy(t.Context(), same); err != nil || !proto.Equal(got, p) {
+		if got, err := s.UpdatePolicy(servetest.Context(t), same); err != nil || !proto.Equal(got, p) {
 			t.Errorf("got %v, error %v; want %v", got, err, p)
 		}
 	}
 	n.before = func() {}
 	same.ExpectedRevision = 7
-	if _, err := s.UpdatePolicy(t.Context(), same); serve.KindOf(err) != serve.Conflict {
+	if _, err := s.UpdatePolicy(servetest.Context(t), same); serve.KindOf(err) != serve.Conflict {
 		t.Errorf("with another revision: got error %v, want a conflict", err)
 	}
 	same.ExpectedRevision, same.RateLimit = 0, proto.Uint32(6)
-	if got, err := s.UpdatePolicy(t.Context(), same); err != nil || got.Revision != 2 {
+	if got, err := s.UpdatePolicy(servetest.Context(t), same); err != nil || got.Revision != 2 {
 		t.Errorf("with a change: got %v, error %v; want revision 2", got, err)
 	}
 }
@@ -175,15 +176,15 @@ func TestUnusedBurstOfOldPolicyIsRemoved(t *testing.T) {
 	n.shard.Do(catalog.Call(catalog.OpCreatePolicy, catalog.PolicyEdit{Policy: catalog.Policy{
 		Name: "old", Algorithm: "fixed_window", Rate: 5, Burst: 7, WindowMS: 1000, Scope: "client", OnUnavailable: "local",
 	}}))
-	p, err := s.UpdatePolicy(t.Context(), &pb.UpdatePolicyRequest{PolicyId: "old", RateLimit: proto.Uint32(6)})
+	p, err := s.UpdatePolicy(servetest.Context(t), &pb.UpdatePolicyRequest{PolicyId: "old", RateLimit: proto.Uint32(6)})
 	if err != nil || p.BurstCapacity != 0 {
 		t.Errorf("got %v, error %v; want no burst", p, err)
 	}
-	p, err = s.UpdatePolicy(t.Context(), &pb.UpdatePolicyRequest{PolicyId: "old", Algorithm: proto.String("token_bucket"), BurstCapacity: proto.Uint32(9)})
+	p, err = s.UpdatePolicy(servetest.Context(t), &pb.UpdatePolicyRequest{PolicyId: "old", Algorithm: proto.String("token_bucket"), BurstCapacity: proto.Uint32(9)})
 	if err != nil || p.BurstCapacity != 9 {
 		t.Errorf("got %v, error %v; want burst 9", p, err)
 	}
-	if _, err := s.UpdatePolicy(t.Context(), &pb.UpdatePolicyRequest{PolicyId: "old", Algorithm: proto.String("sliding_window"), BurstCapacity: proto.Uint32(9)}); serve.KindOf(err) != serve.Invalid || !strings.Contains(err.Error(), "burst_capacity") {
+	if _, err := s.UpdatePolicy(servetest.Context(t), &pb.UpdatePolicyRequest{PolicyId: "old", Algorithm: proto.String("sliding_window"), BurstCapacity: proto.Uint32(9)}); serve.KindOf(err) != serve.Invalid || !strings.Contains(err.Error(), "burst_capacity") {
 		t.Errorf("sliding_window with a burst: got error %v, want INVALID", err)
 	}
 }
@@ -194,7 +195,7 @@ func TestDescriptionIsStoredWhole(t *testing.T) {
 		strings.Repeat("x", serve.MaxField-1) + "é": true, strings.Repeat("x", maxDescription): true,
 		strings.Repeat("x", maxDescription+1): false, strings.Repeat("x", serve.MaxField+1) + "\xff": false,
 	} {
-		p, err := s.CreatePolicy(t.Context(), &pb.CreatePolicyRequest{Name: fmt.Sprintf("p-%d-%v", len(text), ok), RateLimit: 5, TimeWindow: 60, Description: text})
+		p, err := s.CreatePolicy(servetest.Context(t), &pb.CreatePolicyRequest{Name: fmt.Sprintf("p-%d-%v", len(text), ok), RateLimit: 5, TimeWindow: 60, Description: text})
 		if (err == nil) != ok || ok && p.Description != text {
 			t.Errorf("description of %d bytes: got error %v, want valid %v", len(text), err, ok)
 		}
@@ -208,7 +209,7 @@ func TestInvalidTimestampsAreRefused(t *testing.T) {
 		"from": {EffectiveFrom: &timestamppb.Timestamp{Seconds: 1 << 40}}, "to": {EffectiveTo: &timestamppb.Timestamp{Nanos: -1}},
 	} {
 		q.PolicyId, q.ClientIds = "api", []string{"a"}
-		if _, err := s.AssignClients(t.Context(), q); serve.KindOf(err) != serve.Invalid || !strings.Contains(err.Error(), name) {
+		if _, err := s.AssignClients(servetest.Context(t), q); serve.KindOf(err) != serve.Invalid || !strings.Contains(err.Error(), name) {
 			t.Errorf("%s: got error %v, want INVALID", name, err)
 		}
 	}
@@ -232,24 +233,24 @@ func TestNumberOfDomainsIsLimited(t *testing.T) {
 	for i := range maxDomains {
 		n.shard.Do(catalog.Call(catalog.OpPutDomain, catalog.Domain{Name: fmt.Sprint("d", i), YAML: yaml(i).Yaml}))
 	}
-	if _, err := s.ImportEnvoy(t.Context(), yaml(maxDomains)); serve.KindOf(err) != serve.Exhausted {
+	if _, err := s.ImportEnvoy(servetest.Context(t), yaml(maxDomains)); serve.KindOf(err) != serve.Exhausted {
 		t.Errorf("one domain too many: got error %v, want EXHAUSTED", err)
 	}
-	if _, err := s.ImportEnvoy(t.Context(), yaml(0)); err != nil {
+	if _, err := s.ImportEnvoy(servetest.Context(t), yaml(0)); err != nil {
 		t.Errorf("replace an existing domain: %v", err)
 	}
-	if _, err := s.DeleteEnvoy(t.Context(), &pb.DeleteEnvoyRequest{Domain: "d0"}); err != nil {
+	if _, err := s.DeleteEnvoy(servetest.Context(t), &pb.DeleteEnvoyRequest{Domain: "d0"}); err != nil {
 		t.Fatal(err)
 	}
-	list, err := s.ListEnvoy(t.Context(), &pb.ListEnvoyRequest{})
+	list, err := s.ListEnvoy(servetest.Context(t), &pb.ListEnvoyRequest{})
 	if err != nil || len(list.Domains) != maxDomains-1 {
 		t.Errorf("got %d domains, error %v; want %d", len(list.Domains), err, maxDomains-1)
 	}
-	ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs("holdfast-actor", "alice"))
+	ctx := metadata.NewIncomingContext(servetest.Context(t), metadata.Pairs("holdfast-actor", "alice"))
 	if _, err := s.ImportEnvoy(ctx, yaml(maxDomains)); err != nil {
 		t.Errorf("after a domain was deleted: %v", err)
 	}
-	list, err = s.ListEnvoy(t.Context(), &pb.ListEnvoyRequest{})
+	list, err = s.ListEnvoy(servetest.Context(t), &pb.ListEnvoyRequest{})
 	if err != nil || !slices.ContainsFunc(list.Domains, func(d *pb.EnvoyDomain) bool { return d.Actor == "alice" && d.UpdatedAt.IsValid() }) {
 		t.Errorf("error %v, or no domain has the actor and time of its import", err)
 	}

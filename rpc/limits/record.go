@@ -5,6 +5,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/limits"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -18,9 +19,9 @@ func (l *service) Record(ctx context.Context, q *pb.RecordRequest) (*pb.RecordRe
 	if q.Tokens < 0 {
 		weight, sign = uint32(-q.Tokens), -1
 	}
-	p, err := l.plan(&pb.CheckRequest{
+	p, err := l.planFor(namesOf(ctx, access.Write), &pb.CheckRequest{
 		ClientId: q.ClientId, ApiKey: q.ApiKey, Resource: q.Resource, Ip: q.Ip, Region: q.Region, Policies: q.Policies, Weight: &weight,
-	})
+	}, l.planIn)
 	if err != nil {
 		return nil, err
 	}

@@ -10,9 +10,11 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/limits"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/limits/policy"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/servetest"
 )
 
 // Policies, and with them the groups that decide, can change between a request and its retry. The retry must not take
@@ -44,12 +46,12 @@ func TestRetryUnderOtherPoliciesTakesNothingMore(t *testing.T) {
 				}
 				return fine
 			}
-			first, err := decide(t.Context(), planFor(tt.first), g.requestOf(1))
+			first, err := decide(servetest.Context(t), planFor(tt.first), g.requestOf(1))
 			if (err == nil) != (tt.fault == fine) {
 				t.Fatalf("first attempt: got error %v with fault %d", err, tt.fault)
 			}
 			for range 3 {
-				d, err := decide(t.Context(), planFor(tt.again), g.requestOf(1))
+				d, err := decide(servetest.Context(t), planFor(tt.again), g.requestOf(1))
 				if err != nil || !d.allowed || len(d.holds) != 0 {
 					t.Fatalf("retry: got %+v, error %v; want allowed without holds", d, err)
 				}
@@ -69,9 +71,9 @@ func TestRetryUnderOtherPoliciesTakesNothingMore(t *testing.T) {
 				}
 				return fine
 			}
-			_, _ = coordinate(t.Context(), planFor(tt.first), time.Minute, g.requestOf(1))
+			_, _ = coordinate(servetest.Context(t), planFor(tt.first), time.Minute, g.requestOf(1))
 			g.fault = func(int, uint32) fault { return fine }
-			d, err := coordinate(t.Context(), planFor(tt.again), time.Minute, g.requestOf(1))
+			d, err := coordinate(servetest.Context(t), planFor(tt.again), time.Minute, g.requestOf(1))
 			if err != nil || len(d.holds) == 0 {
 				t.Fatalf("retry: got %+v, error %v; want a reservation", d, err)
 			}
@@ -98,7 +100,7 @@ func TestRetriedFrameUnderOtherPoliciesTakesNothingMore(t *testing.T) {
 	// of limits in each response.
 	send := func(seq uint64, tries ...[]limits.Limit) (rows []int) {
 		for _, all := range tries {
-			w := serve.Who{Frame: &pb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: 1, Seq: seq, DeadlineMs: int64(g.now) + 10_000}}
+			w := serve.Who{Principal: access.Unrestricted(access.LocalName), Frame: &pb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: 1, Seq: seq, DeadlineMs: int64(g.now) + 10_000}}
 			b := service.batch(1, usual{}).(*checks)
 			b.of[0] = check{plan: planOf(weight, all...), who: w}
 			call := fsm.Noop()
@@ -108,7 +110,7 @@ func TestRetriedFrameUnderOtherPoliciesTakesNothingMore(t *testing.T) {
 			if len(all) == 1 {
 				call = b.of[0].plan.take()
 			}
-			out, err := g.Propose(t.Context(), 1, &fsm.Frame{Client: [16]byte(w.Frame.Client), Seq: seq, Deadline: fsm.Time(w.Frame.DeadlineMs), Calls: []fsm.Call{call}})
+			out, err := g.Propose(servetest.Context(t), 1, &fsm.Frame{Client: [16]byte(w.Frame.Client), Seq: seq, Deadline: fsm.Time(w.Frame.DeadlineMs), Calls: []fsm.Call{call}})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -117,7 +119,7 @@ func TestRetriedFrameUnderOtherPoliciesTakesNothingMore(t *testing.T) {
 			body, later, err := b.Finish(nil, 0, d)
 			if err == nil && later {
 				var m proto.Message
-				if m, err = b.Complete(t.Context(), 0, d); err == nil {
+				if m, err = b.Complete(servetest.Context(t), 0, d); err == nil {
 					answer = m.(*pb.CheckResponse)
 				}
 			} else if err == nil {

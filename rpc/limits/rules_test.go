@@ -94,7 +94,7 @@ func TestInnerWildcardsAreRefusedWhileTheClusterHasAnOlderMember(t *testing.T) {
 	s.node = olderMember{n}
 	for value, want := range map[string]error{"a*": nil, "*a": fsm.ErrTooNew} {
 		q := &pb.ImportEnvoyRequest{DryRun: true, Yaml: fmt.Sprintf("{domain: a, descriptors: [{key: k, value: %q}]}", value)}
-		if _, err := s.ImportEnvoy(t.Context(), q); !errors.Is(err, want) {
+		if _, err := s.ImportEnvoy(servetest.Context(t), q); !errors.Is(err, want) {
 			t.Errorf("%s: got %v, want %v", value, err, want)
 		}
 	}

@@ -9,23 +9,24 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/limits"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/servetest"
 )
 
 // The other groups are settled even if one fails, and a retry settles the rest.
 func TestSettleContinuesAfterFailedGroup(t *testing.T) {
 	g := newGroups(t, 1, 2, 3)
 	l := &service{node: g}
-	d, err := coordinate(t.Context(), planOf(weight, limitIn(1), limitIn(2), limitIn(3)), time.Minute, serve.Anonymous(l.node))
+	d, err := coordinate(servetest.Context(t), planOf(weight, limitIn(1), limitIn(2), limitIn(3)), time.Minute, serve.Anonymous(l.node))
 	if err != nil {
 		t.Fatal(err)
 	}
 	token := encodeToken(reservation, d.holds)
 	g.fault = func(_ int, group uint32) fault { return map[bool]fault{true: refused}[group == 2] }
-	if _, err := l.Commit(t.Context(), &pb.CommitRequest{ReservationId: token, Actual: proto.Uint32(1)}); serve.KindOf(err) != serve.Overloaded {
+	if _, err := l.Commit(servetest.Context(t), &pb.CommitRequest{ReservationId: token, Actual: proto.Uint32(1)}); serve.KindOf(err) != serve.Overloaded {
 		t.Errorf("with a failed group: got error %v, want OVERLOADED", err)
 	}
 	g.fault = func(int, uint32) fault { return fine }
-	if _, err := l.Commit(t.Context(), &pb.CommitRequest{ReservationId: token, Actual: proto.Uint32(1)}); err != nil {
+	if _, err := l.Commit(servetest.Context(t), &pb.CommitRequest{ReservationId: token, Actual: proto.Uint32(1)}); err != nil {
 		t.Errorf("retry: %v", err)
 	}
 	for id := uint32(1); id <= 3; id++ {
@@ -33,7 +34,7 @@ func TestSettleContinuesAfterFailedGroup(t *testing.T) {
 			t.Errorf("group %d: got %d tokens in use, want 1", id, used)
 		}
 	}
-	if _, err := l.Commit(t.Context(), &pb.CommitRequest{ReservationId: token, Actual: proto.Uint32(1)}); serve.KindOf(err) != serve.NotFound {
+	if _, err := l.Commit(servetest.Context(t), &pb.CommitRequest{ReservationId: token, Actual: proto.Uint32(1)}); serve.KindOf(err) != serve.NotFound {
 		t.Errorf("third attempt: got error %v, want NOT_FOUND", err)
 	}
 }
@@ -41,7 +42,7 @@ func TestSettleContinuesAfterFailedGroup(t *testing.T) {
 func TestTokenForUnknownShardIsInvalid(t *testing.T) {
 	g := newGroups(t, 1)
 	token := encodeToken(reservation, []hold{{group: 77, id: 1, keys: []limits.Key{{1}}}})
-	if _, err := (&service{node: g}).Refund(t.Context(), &pb.RefundRequest{ReservationId: token}); serve.KindOf(err) != serve.Invalid || g.calls != 0 {
+	if _, err := (&service{node: g}).Refund(servetest.Context(t), &pb.RefundRequest{ReservationId: token}); serve.KindOf(err) != serve.Invalid || g.calls != 0 {
 		t.Errorf("got error %v after %d calls, want INVALID after 0", err, g.calls)
 	}
 }

@@ -10,6 +10,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/limits/top"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -41,6 +42,7 @@ func (l *service) Top(ctx context.Context, q *pb.LimitTopRequest) (*pb.LimitTopR
 	if err != nil {
 		return nil, err
 	}
+	all = l.ownDenials(namesOf(ctx, access.Read), all)
 	r := &pb.LimitTopResponse{
 		TotalDenied: float64(all.Total.Denied), TotalShadowDenied: float64(all.Total.Shadow), MaxError: float64(all.Error),
 		Since: serve.Timestamp(fsm.Time(query.First * millisPerMinute)), MissingNodes: missing,

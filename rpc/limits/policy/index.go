@@ -3,7 +3,6 @@ package policy
 import (
 	"cmp"
 	"crypto/sha256"
-	"encoding/binary"
 	"fmt"
 	"hash"
 	"math"
@@ -222,12 +221,7 @@ func newWorkspace() any { return &workspace{Hash: sha256.New()} }
 
 // key returns the key of the counter. See limits.Key.
 func (r *rule) key(q *Request, w *workspace) (k limits.Key) {
-	b := binary.BigEndian.AppendUint32(w.room[:0], r.policy.Number)
-	for i, v := range q.values() {
-		if r.scope&(1<<i) != 0 {
-			b = append(binary.AppendUvarint(append(b, byte(i)), uint64(len(v))), v...)
-		}
-	}
+	b := q.appendCounter(w.room[:0], r.policy.Number, r.scope)
 	w.Reset()
 	w.Write(b)
 	copy(k[:], w.Sum(w.sum[:0]))

@@ -374,3 +374,11 @@ func (r *Resolver) Policy(number uint32) *catalog.Policy {
 	}
 	return nil
 }
+
+// Named returns the policy with the given name, or nil.
+func (r *Resolver) Named(name string) *catalog.Policy {
+	if rule := r.index.Load().byName[name]; rule != nil {
+		return rule.policy
+	}
+	return nil
+}
