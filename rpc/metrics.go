@@ -64,8 +64,12 @@ func (m *Metrics) Handler() http.Handler {
 func (m *Metrics) unary(ctx context.Context, q any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
 	begin := time.Now()
 	r, err := handle(ctx, q)
-	m.calls.WithLabelValues(methodLabel(info.FullMethod), status.Code(err).String()).Observe(time.Since(begin).Seconds())
+	m.called(info.FullMethod, begin, err)
 	return r, err
+}
+
+func (m *Metrics) called(method string, begin time.Time, err error) {
+	m.calls.WithLabelValues(methodLabel(method), status.Code(err).String()).Observe(time.Since(begin).Seconds())
 }
 
 // methodLabel is the name of a method in the metrics. Data types with a package of their own share names such as Create, so that theirs

@@ -3,6 +3,7 @@ package rpc
 import (
 	"context"
 	"fmt"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
@@ -68,15 +69,17 @@ func decodeRequest(decode func(any) error, q codec.Target) error {
 
 // unary handles a unary call.
 func (s *Server) unary(ctx context.Context, method string, decode func(any) error, next grpc.UnaryServerInterceptor) (any, error) {
+	begin := time.Now()
+	var t *serve.Table
 	ctx, err := s.identifyCall(ctx)
-	if err != nil {
-		return nil, err
+	if err == nil {
+		t, err = s.table()
 	}
-	t, err := s.table()
 	if err == nil {
 		err = t.Admit(ctx, method)
 	}
 	if err != nil {
+		s.options.Metrics.called(method, begin, err)
 		return nil, err
 	}
 	q, repair, err := t.Request(method)

@@ -160,6 +160,9 @@ func parsePEM(text []byte) crypto.PrivateKey {
 
 // serveKeys answers with the public keys as a JWK set.
 func (s *service) serveKeys(w http.ResponseWriter, _ *http.Request) error {
+	if len(s.current().GetPublicKeys()) == 0 {
+		return serve.Errorf(serve.NotFound, "there is no key for logout tokens")
+	}
 	w.Header().Set("Content-Type", "application/json")
 	w.Header().Set("Cache-Control", "no-cache")
 	_, _ = fmt.Fprintf(w, `{"keys":[%s]}`, bytes.Join(s.current().GetPublicKeys(), []byte(",")))
