@@ -124,6 +124,7 @@ bench: ## compare Holdfast with etcd, Redis, flagd and NATS, and update docs/ben
 	cd bench && ../bin/holdfast-bench -out ../docs/benchmarks.md -work links $(BENCH_FLAGS)
 	cd bench && ../bin/holdfast-bench -out ../docs/benchmarks.md -work flags $(BENCH_FLAGS)
 	cd bench && ../bin/holdfast-bench -out ../docs/benchmarks.md -work queues $(BENCH_FLAGS)
+	cd bench && ../bin/holdfast-bench -out ../docs/benchmarks.md -work tls $(BENCH_FLAGS)
 
 .PHONY: pgo
 pgo: build ## profile three nodes under load; the compiler uses the result, cmd/holdfast/default.pgo

@@ -31,12 +31,24 @@ type holdfastPeer struct {
 }
 
 // startHoldfast builds the binary, starts three nodes, and waits until the cluster is ready for measurements.
-func startHoldfast(ctx context.Context, dir string, shards int) (_ *holdfastPeer, err error) {
+func startHoldfast(ctx context.Context, dir string, shards int) (*holdfastPeer, error) {
+	return startCluster(ctx, dir, shards, false)
+}
+
+// startCluster is like startHoldfast. A secured cluster needs TLS and an API key.
+func startCluster(ctx context.Context, dir string, shards int, secured bool) (_ *holdfastPeer, err error) {
 	binary := filepath.Join(dir, "holdfast")
 	build := exec.CommandContext(ctx, "go", "build", "-o", binary, "./cmd/holdfast")
 	build.Dir, build.Stderr = "..", os.Stderr
 	if err := build.Run(); err != nil {
 		return nil, fmt.Errorf("build holdfast: %w", err)
+	}
+	var flags []string
+	var cfg client.Config
+	if secured {
+		if flags, cfg, err = secure(ctx, binary, dir); err != nil {
+			return nil, err
+		}
 	}
 	p := &holdfastPeer{names: keyNames(manyKeys)}
 	defer func() {
@@ -61,7 +73,7 @@ func startHoldfast(ctx context.Context, dir string, shards int) (_ *holdfastPeer
 		} else {
 			args = append(args, "--join", addrs[3])
 		}
-		n, err := startProcessTo(ctx, nil, binary, args...)
+		n, err := startProcessTo(ctx, nil, binary, append(args, flags...)...)
 		if err != nil {
 			return nil, err
 		}
@@ -69,7 +81,11 @@ func startHoldfast(ctx context.Context, dir string, shards int) (_ *holdfastPeer
 	}
 	begin, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
-	if p.client, err = client.Dial(begin, client.Config{Addrs: []string{addrs[0]}}); err != nil {
+	cfg.Addrs = addrs[:1]
+	for p.client, err = client.Dial(begin, cfg); errors.Is(err, client.ErrUnauthenticated); p.client, err = client.Dial(begin, cfg) {
+		time.Sleep(time.Second) // the node has not stored the admin key yet
+	}
+	if err != nil {
 		return nil, err
 	}
 	p.limits = p.client.Limits()

@@ -55,7 +55,7 @@ func run(ctx context.Context, args []string) error {
 	flags.IntVar(&s.burst, "burst", 100_000, "with -work queues: number of tasks that are due at once")
 	natsFile := flags.String("serve-nats", "", "internal: run a NATS server with the configuration in `FILE`")
 	bare := flags.String("serve-302", "", "internal: answer all HTTP requests to `ADDR` with a redirect")
-	work := flags.String("work", "limits", "what to measure: limits, sessions, links, flags or queues")
+	work := flags.String("work", "limits", "what to measure: limits, sessions, links, flags, queues or tls")
 	systems := flags.String("systems", "holdfast,etcd,redis", "systems to measure, in this order; only for limits and sessions")
 	if err := flags.Parse(args); err != nil {
 		return err
@@ -89,8 +89,10 @@ func run(ctx context.Context, args []string) error {
 		return s.measureFlags(ctx)
 	case "queues":
 		return s.measureQueues(ctx)
+	case "tls":
+		return s.measureTLS(ctx)
 	}
-	return fmt.Errorf("unknown work %q: use limits, sessions, links, flags or queues", *work)
+	return fmt.Errorf("unknown work %q: use limits, sessions, links, flags, queues or tls", *work)
 }
 
 // manyKeys is the number of clients or sessions in the measurements.

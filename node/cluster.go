@@ -231,11 +231,16 @@ type Status struct {
 	NodeID   string
 	DiskFull bool // the node accepts no commands
 	Groups   []shard.Status
+	// CertificateExpiry is the result of Config.CertificateExpiry.
+	CertificateExpiry time.Time `json:",omitzero"`
 }
 
 // LocalStatus returns the status of this node and its replicas.
 func (n *Node) LocalStatus() Status {
 	s := Status{NodeID: n.identity.NodeID, DiskFull: n.full.Load()}
+	if n.cfg.CertificateExpiry != nil {
+		s.CertificateExpiry = n.cfg.CertificateExpiry()
+	}
 	for _, m := range n.members() {
 		s.Groups = append(s.Groups, m.Status())
 	}

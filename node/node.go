@@ -94,6 +94,8 @@ type Config struct {
 	Clock func() time.Time
 	// OnSync is called after each synced write to a Raft log with the time that it took. It must not block.
 	OnSync func(time.Duration)
+	// CertificateExpiry returns when the first certificate for clients expires, or the zero time. It may be nil.
+	CertificateExpiry func() time.Time
 	// OnWaiting is called with the reason, again and again, while the start waits for other nodes. It must not block.
 	OnWaiting func(reason error)
 	// Memory is roughly how many bytes all caches of the node use together; 0 means 1 GiB. Requests in progress and

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"slices"
+	"time"
 
 	"google.golang.org/protobuf/reflect/protoreflect"
 
@@ -65,6 +66,9 @@ func (s *cluster) Status(ctx context.Context, _ *pb.ClusterStatusRequest) (*pb.C
 			info.State = "down"
 		case info.State == "down": // it answers, but gossip has not noticed yet
 			info.State = "up"
+		}
+		if expiry := found.answers[n.ID].CertificateExpiry; !expiry.IsZero() {
+			info.CertificateExpiresAt = expiry.UTC().Format(time.RFC3339)
 		}
 		r.Nodes = append(r.Nodes, info)
 	}

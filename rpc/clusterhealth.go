@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/certs"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -39,6 +40,7 @@ func (s *survey) health() *pb.ClusterHealth {
 	if len(h.Advice) == 0 && !h.Healthy {
 		h.Advice = s.incomplete()
 	}
+	h.Advice = append(h.Advice, s.expiringCertificates()...)
 	return h
 }
 
@@ -176,6 +178,21 @@ func (s *survey) fullDisks() []string {
 	for i := range s.t.Nodes {
 		if n := &s.t.Nodes[i]; s.answers[n.ID].DiskFull {
 			list = append(list, fmt.Sprintf("the disk of %s is nearly full, so the node refuses commands: make room", n.Name))
+		}
+	}
+	return list
+}
+
+func (s *survey) expiringCertificates() []string {
+	var list []string
+	for i := range s.t.Nodes {
+		n := &s.t.Nodes[i]
+		if expiry := s.answers[n.ID].CertificateExpiry; !expiry.IsZero() && time.Until(expiry) < certs.ExpiryWarning {
+			verb := "expires"
+			if time.Now().After(expiry) {
+				verb = "expired"
+			}
+			list = append(list, fmt.Sprintf("a certificate of %s %s at %s: replace the file that its log names", n.Name, verb, expiry.UTC().Format(time.RFC3339)))
 		}
 	}
 	return list

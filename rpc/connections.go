@@ -8,6 +8,7 @@ import (
 	"net"
 	"net/http"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
@@ -16,6 +17,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/strangers"
 )
 
 // HandshakeTimeout is the maximum time between connecting and the first request of a client.
@@ -34,6 +36,8 @@ var errConnections = fmt.Errorf("%w: the maximum number of connections is busy",
 // Connections is a listener that limits the number of open connections, so that enough file descriptors remain for
 // storage and for other nodes. A new connection beyond the limit replaces the one that has been idle for longest. A
 // connection is busy while it has requests. The interceptors and handlers of this package count them.
+//
+// The connections of strangers on a strangers.Listener are limited there, and only count here after trust.
 type Connections struct {
 	net.Listener
 	// working is the maximum number of busy connections.
@@ -61,6 +65,11 @@ func (l *Connections) Accept() (net.Conn, error) {
 			return nil, err
 		}
 		c := &connection{Conn: raw, all: l}
+		if s, ok := raw.(*strangers.Conn); ok && !s.Trusted() {
+			c.stranger = s
+			c.uncounted.Store(true)
+			return c, nil
+		}
 		wait, ok := l.admit(c)
 		for ; wait > 0; wait, ok = l.admit(c) {
 			select {
@@ -82,7 +91,7 @@ func (l *Connections) Accept() (net.Conn, error) {
 func (l *Connections) admit(c *connection) (wait time.Duration, ok bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.busy+l.idle.Len() >= l.working+healthReserve {
+	if l.full() {
 		first := l.idle.Front()
 		if first == nil {
 			return 0, false
@@ -91,12 +100,13 @@ func (l *Connections) admit(c *connection) (wait time.Duration, ok bool) {
 		if age := time.Since(old.since); age < minIdle {
 			return minIdle - age, false
 		}
-		old.leave()
-		_ = old.Conn.Close()
+		old.evict()
 	}
 	c.rest()
 	return 0, true
 }
+
+func (l *Connections) full() bool { return l.busy+l.idle.Len() >= l.working+healthReserve }
 
 // Close implements net.Listener. It also closes connections that never had a request. Otherwise, a server that shuts
 // down would wait for their first one.
@@ -124,6 +134,15 @@ type connection struct {
 	requests int           // in progress
 	served   bool          // it has had a request
 	gone     bool          // it is closed and no longer counted
+
+	stranger  *strangers.Conn
+	uncounted atomic.Bool // it still belongs to a stranger; changed with the listener's mutex
+}
+
+// evict closes an idle connection. The caller holds the listener's mutex.
+func (c *connection) evict() {
+	c.leave()
+	_ = c.Conn.Close()
 }
 
 // rest adds the connection to the end of the idle list. The caller holds the listener's mutex.
@@ -134,7 +153,7 @@ func (c *connection) rest() {
 // leave stops counting the connection. The caller holds the listener's mutex.
 func (c *connection) leave() {
 	switch {
-	case c.gone:
+	case c.gone, c.uncounted.Load():
 	case c.place != nil:
 		c.all.idle.Remove(c.place)
 	default:
@@ -164,8 +183,8 @@ type remoteAddr struct {
 // answered. It returns an error if too many connections are busy.
 func begin(addr net.Addr) (*connection, error) {
 	remote, ok := addr.(remoteAddr)
-	if !ok {
-		return nil, nil // not from a Connections listener
+	if !ok || remote.connection.uncounted.Load() {
+		return nil, nil // no Connections listener counts it
 	}
 	c := remote.connection
 	c.all.mu.Lock()

@@ -97,6 +97,9 @@ func (s *Server) identifyCall(ctx context.Context) (context.Context, error) {
 		}
 	}
 	p, err := s.Identify(ctx, credentialOf(token, state, from), s.options.Auth.GRPC)
+	if err == nil {
+		s.trust(ctx, p)
+	}
 	return access.With(ctx, p), serve.StatusOf(err)
 }
 
@@ -128,6 +131,7 @@ func (s *Server) identifyRequest(r *http.Request) (*http.Request, error) {
 	if err != nil {
 		return r, err
 	}
+	s.trust(ctx, p)
 	return r.WithContext(access.With(ctx, p)), nil
 }
 

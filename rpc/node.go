@@ -78,6 +78,8 @@ type Outlook struct {
 type NodeStatus struct {
 	DiskFull bool // the node refuses commands
 	Replicas []ReplicaStatus
+	// CertificateExpiry is zero without TLS.
+	CertificateExpiry time.Time
 }
 
 // Member is a replica in the Raft configuration of its group.

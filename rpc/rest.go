@@ -13,6 +13,7 @@ import (
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/protojson"
 
@@ -41,6 +42,12 @@ func (s *Server) newREST(table *serve.Table) (http.Handler, error) {
 		runtime.WithRoutingErrorHandler(known.notFound),
 		runtime.WithMiddlewares(known.admit(table), known.exact),
 		runtime.WithDisablePathLengthFallback(), // otherwise, a POST of a form would be treated as a GET
+		runtime.WithMetadata(func(_ context.Context, r *http.Request) metadata.MD {
+			if r.TLS == nil {
+				return nil
+			}
+			return metadata.Pairs("x-forwarded-proto", "https")
+		}),
 		runtime.WithIncomingHeaderMatcher(func(name string) (string, bool) {
 			switch lower := strings.ToLower(name); lower {
 			case serve.HeaderIdempotency, "holdfast-actor", "x-forwarded-proto":

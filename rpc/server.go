@@ -90,7 +90,7 @@ func New(o Options) *Server {
 	options := []grpc.ServerOption{
 		grpc.MaxRecvMsgSize(maxRequest), grpc.ForceServerCodecV2(codec.GRPC{}),
 		// gRPC buffers up to a window of data for each stream, even if nothing reads from the stream.
-		grpc.MaxConcurrentStreams(256),
+		grpc.MaxConcurrentStreams(maxStreams), grpc.MaxHeaderListSize(MaxHeaderBytes), grpc.InTapHandle(admitCall),
 		grpc.InitialWindowSize(1 << 20), grpc.InitialConnWindowSize(4 << 20),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 5 * time.Second, PermitWithoutStream: true}),
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: 30 * time.Second, Timeout: 10 * time.Second, MaxConnectionIdle: idleTime}),
@@ -108,7 +108,7 @@ func New(o Options) *Server {
 	}
 	s.registerHealth()
 	reflection.Register(s.GRPC)
-	s.HTTP, s.Public = s.front(), s.visit(true)
+	s.HTTP, s.Public = admitted(s.front()), admitted(s.visit(true))
 	return s
 }
 

@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 )
@@ -111,12 +113,12 @@ func (s *stream) run(conn *grpc.ClientConn, explain func(error) error) {
 }
 
 // endOf returns the error for the unanswered frames of a stream that ended with err. A node sends headers before it
-// reads frames, so a denial without headers means that none was executed. After a later denial the frames are retried
+// reads frames, so a refusal without headers means that none was executed. After a later one, the frames are retried
 // on a new stream, which has the current token.
 func endOf(st grpc.ClientStream, err error) error {
-	if denial := Denial(err); denial != nil {
+	if denial := Denial(err); denial != nil || status.Code(err) == codes.ResourceExhausted {
 		if header, _ := st.Header(); header == nil {
-			return denial
+			return cmp.Or(denial, fmt.Errorf("%w: %w", errNotSent, err))
 		}
 	}
 	return fmt.Errorf("%w: %w", errBroken, err)

@@ -115,7 +115,7 @@ func (c *Conn) reconnect() {
 // ErrHandshake means that the TLS settings of the client do not fit those of a node.
 var ErrHandshake = errors.New("TLS handshake failed")
 
-// handshakeAdvice maps parts of the messages of crypto/tls to advice. gRPC passes on only the text of these errors.
+// handshakeAdvice maps parts of the messages of failed handshakes to advice. gRPC passes on only the text of these errors.
 var handshakeAdvice = []struct{ sign, advice string }{
 	{"x509: certificate signed by unknown authority", "the node's certificate is from a CA that this client does not trust: pass the cluster's ca.crt as --tls-ca or TLSFiles.CA"},
 	{"x509: certificate is valid for", wrongHost},
@@ -124,6 +124,7 @@ var handshakeAdvice = []struct{ sign, advice string }{
 	{"x509: certificate has expired", "renew the node's certificate, or correct this machine's clock"},
 	{"x509: ", "the node's certificate is not accepted"},
 	{"tls: first record does not look like", "the node does not use TLS on this port: start it with --tls-dir, or connect without TLS"},
+	{"initial http2 frame from server is not a settings frame: *http2.GoAwayFrame", "the node uses TLS: pass its CA as --tls-ca or TLSFiles.CA"},
 	{"remote error: tls: no application protocol", "this is not the node's gRPC port"},
 	{"remote error: tls: unknown certificate authority", "the client certificate is from a CA that the node does not trust"},
 	{"remote error: tls: expired certificate", "renew the client certificate"},

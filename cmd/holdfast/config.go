@@ -64,7 +64,8 @@ type serverConfig struct {
 	ring                     ringSource
 	sessionKeys              string // a file
 	sessionKeyset            string // the contents of such a file; not a flag, because other users can see command lines
-	insecure, pprof          bool
+	tls                      tlsFlags
+	pprof                    bool
 	logLevel, logFormat      string
 	config                   string
 	given                    func(flag string) bool // whether a setting was given as a flag, variable or YAML key
@@ -91,7 +92,7 @@ func (c *serverConfig) devFlags(f *pflag.FlagSet) {
 	f.Var(&c.memory, "memory", "memory for the caches of the node, such as 2GiB (default a quarter of the machine's or container's)")
 	c.ring.add(f)
 	f.StringVar(&c.sessionKeys, "session-keys", "", "file with the keys that encrypt session data; see holdfast session keys")
-	f.BoolVar(&c.insecure, "insecure", false, "allow plain-text gRPC, HTTP and beanstalk on addresses other than loopback")
+	c.tls.add(f)
 	f.BoolVar(&c.pprof, "pprof", false, "serve profiles under /debug/pprof/ on the HTTP address")
 	f.StringVar(&c.logLevel, "log-level", "warn", "lowest level to log: debug, info, warn or error")
 	f.StringVar(&c.logFormat, "log-format", "text", "log format: text or json")
@@ -121,6 +122,9 @@ func (c *serverConfig) flags(f *pflag.FlagSet) {
 func (c *serverConfig) load(cmd *cobra.Command, lookupEnv func(string) (string, bool)) error {
 	flags := cmd.Flags()
 	c.given = flags.Changed
+	if c.given("tls") || c.given("tls-ca") {
+		return cli.UsageErrorf("--tls and --tls-ca are for clients: a node needs --tls-dir, or --tls-cert and --tls-key")
+	}
 	var errs []error
 	flags.VisitAll(func(f *pflag.Flag) {
 		if f.Changed || f.Name == "help" {
@@ -160,7 +164,7 @@ func setFromYAML(flags *pflag.FlagSet, text []byte) error {
 	for key, value := range values {
 		name := strings.ReplaceAll(key, "_", "-")
 		f := flags.Lookup(name)
-		if f == nil || name == "config" {
+		if f == nil || name == "config" || name == "tls" || name == "tls-ca" {
 			errs = append(errs, fmt.Errorf("unknown key %q", key))
 			continue
 		}
@@ -257,17 +261,7 @@ func (c *serverConfig) check() error {
 	if err := cmp.Or(c.checkAddresses(), c.links.check()); err != nil {
 		return err
 	}
-	for _, a := range c.privateAddresses() {
-		host, _, _ := net.SplitHostPort(a.addr)
-		if ip := net.ParseIP(host); host == "localhost" || ip != nil && ip.IsLoopback() {
-			continue
-		}
-		if a.flag == "peer" || a.flag == "gossip" || c.insecure { // traffic between nodes is encrypted
-			continue
-		}
-		return cli.UsageErrorf("--%s %s would serve plain text to other machines: use a loopback address, or add --insecure if the network is private", a.flag, a.addr)
-	}
-	return nil
+	return c.checkTLS()
 }
 
 // checkReachable returns an error if the addresses that the node publishes cannot be reached by others.

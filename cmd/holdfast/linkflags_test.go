@@ -21,7 +21,7 @@ func TestInvalidLinkSettingsNameTheFlag(t *testing.T) {
 }
 
 func TestPublicListenerNeedsNoOtherFlags(t *testing.T) {
-	c, err := loadConfig(t, []string{"--redirect", ":8080"}, nil, "")
+	c, err := loadConfig(t, []string{"--redirect", ":8080", "--plaintext", "redirect"}, nil, "")
 	if err = cmp.Or(err, c.check(), c.checkReachable()); err != nil {
 		t.Error(err)
 	}

@@ -2,6 +2,7 @@ package main
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -70,6 +71,7 @@ func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, nodes int, logge
 	if err != nil {
 		return err
 	}
+	cfg.tls.warn(logger)
 	start, cancel := context.WithTimeout(ctx, readyTimeout)
 	defer cancel()
 	var running []*process.Process
@@ -117,6 +119,11 @@ func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, nodes int, logge
 	if first.GRPCAddr() != "127.0.0.1:7400" {
 		addr = " --addr " + first.GRPCAddr()
 	}
+	url := "http://" + first.HTTPAddr()
+	if t := cfg.tlsConfig(); t.Secures("http") {
+		ca := cmp.Or(t.ClientCA, "CA_FILE")
+		addr, url = addr+" --tls-ca "+ca, "--cacert "+ca+" https://"+first.HTTPAddr()
+	}
 	fmt.Fprintf(c.Stdout, `
 Try in another terminal:
   holdfast policy create --name api --rate 5 --window 60%[1]s
@@ -125,10 +132,10 @@ Try in another terminal:
   holdfast session create alice%[1]s
   holdfast link create https://example.com --alias docs%[1]s
   holdfast queue enqueue mail --type welcome --payload '{"to":"alice"}'%[1]s
-  curl -s http://%[2]s/api/v1/ratelimit/check -d '{"client_id":"alice"}'
+  curl -s %[2]s/api/v1/ratelimit/check -d '{"client_id":"alice"}'
 (In a source tree, holdfast stands for: go run ./cmd/holdfast, or bin/holdfast after make build.)
 Data: %[3]s. Stop with Ctrl-C.
-`, addr, first.HTTPAddr(), cfg.data)
+`, addr, url, cfg.data)
 	<-ctx.Done()
 	fmt.Fprintln(c.Stdout, "holdfast: stopping")
 	return nil
@@ -182,6 +189,8 @@ func newStart(c *cli.CLI) *cobra.Command {
 gossip address of any member. To join from another machine, also save the output of holdfast debug join-secret on a
 member and pass it with --join-secret-file. A restart needs none of these flags.
 
+Addresses other than loopback need TLS. holdfast cert writes a --tls-dir for each node, which includes the join secret.
+
 Every flag can also be set in the YAML file or in the environment: --raft-log is raft_log or HOLDFAST_RAFT_LOG.`,
 		Example: `  holdfast start --name n1 --data /var/lib/holdfast --bootstrap
   holdfast start --name n2 --data d2 --grpc 127.0.0.1:7410 --http 127.0.0.1:7490 \
@@ -216,6 +225,7 @@ func runStart(ctx context.Context, c *cli.CLI, cfg *serverConfig, logger *slog.L
 	if pc.Keys == nil && !cfg.ring.given() {
 		logger.Warn("data is stored unencrypted: create a key file with holdfast encryption create and pass it with --encryption-keys")
 	}
+	cfg.tls.warn(logger)
 	p, err := process.Start(ctx, pc)
 	if err != nil {
 		if ctx.Err() != nil {
@@ -233,7 +243,7 @@ func runStart(ctx context.Context, c *cli.CLI, cfg *serverConfig, logger *slog.L
 	}
 	cfg.warnFixed(p.Node.Topology(), logger)
 	fmt.Fprintln(c.Stdout, readyLine(p))
-	if secret := p.Node.JoinSecret(); cfg.bootstrap && secret != "" {
+	if secret := p.Node.JoinSecret(); cfg.bootstrap && secret != "" && cfg.tls.dir == "" {
 		fmt.Fprintf(c.Stdout, "holdfast: join secret for nodes on other machines, to be saved in a file for --join-secret-file: %s\n", secret)
 	}
 	if err := printAdminKey(ctx, c, p); err != nil {
@@ -246,6 +256,9 @@ func runStart(ctx context.Context, c *cli.CLI, cfg *serverConfig, logger *slog.L
 
 // joinSecret returns the contents of --join-secret-file.
 func (c *serverConfig) joinSecret() (string, error) {
+	if c.joinSecretFile == "" {
+		c.joinSecretFile = c.joinSecretOfTLSDir()
+	}
 	if c.joinSecretFile == "" {
 		return "", nil
 	}
@@ -281,7 +294,7 @@ func (c *serverConfig) process(logger *slog.Logger) process.Config {
 		GRPC: c.grpc, HTTP: c.http, Peer: c.peer, Advertise: c.advertise, Hosts: c.hosts, Origins: c.origins, Profiles: c.pprof,
 		Redirect: c.redirect, Links: c.links.options(c.nodeMemory()), Credentials: c.credentials.Options,
 		Beanstalk: c.beanstalk, BeanstalkJobSize: c.beanstalkJobSize, BeanstalkKeyFile: c.beanstalkKeyFile,
-		Auth: c.auth, Anonymous: c.anonymous,
+		TLS: c.tlsConfig(), Limits: c.tls.limits, Auth: c.auth, Anonymous: c.anonymous,
 		Node: node.Config{
 			Name: c.name, Unnamed: !c.given("name"), Zone: c.zone, Dir: c.data, Gossip: c.gossip, Bootstrap: c.bootstrap, Join: c.join,
 			Shards: uint32(c.shards), Replicas: c.replicas, BoltLog: c.raftLog == "boltdb", Encryption: c.encryption(),

@@ -50,6 +50,7 @@ const (
 )
 
 type service struct {
+	tls       bool // of the HTTP listener
 	node      serve.Node
 	domains   *domains.Domains
 	passwords *password.Hasher
@@ -90,7 +91,7 @@ func (s *service) close() {
 }
 
 func open(env serve.Env) (*serve.Service, error) {
-	s := &service{node: env.Node, passwords: password.New(), reserved: env.Reserved}
+	s := &service{node: env.Node, passwords: password.New(), reserved: env.Reserved, tls: env.Links.TLS}
 	if err := s.openParts(env); err != nil {
 		s.close()
 		return nil, err
@@ -202,10 +203,14 @@ type origin struct{ scheme, host string }
 
 // memberOrigin returns the HTTP address of the first active member, so that all nodes show the same short URL.
 func (s *service) memberOrigin() origin {
+	scheme := "http"
+	if s.tls {
+		scheme = "https"
+	}
 	if t := s.node.Topology(); t != nil {
 		for _, n := range t.Nodes {
 			if n.State == catalog.Active {
-				return origin{"http", n.HTTP}
+				return origin{scheme, n.HTTP}
 			}
 		}
 	}

@@ -20,7 +20,7 @@ func (a adapter) Replica(group uint32) (serve.Replica, bool) { return a.Group(gr
 func (a adapter) Statuses(ctx context.Context) map[string]rpc.NodeStatus {
 	all := make(map[string]rpc.NodeStatus)
 	for id, s := range a.ClusterStatus(ctx) {
-		all[id] = rpc.NodeStatus{DiskFull: s.DiskFull, Replicas: replicaStatuses(s.Groups)}
+		all[id] = rpc.NodeStatus{DiskFull: s.DiskFull, CertificateExpiry: s.CertificateExpiry, Replicas: replicaStatuses(s.Groups)}
 	}
 	return all
 }

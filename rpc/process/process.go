@@ -23,6 +23,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/queues/beanstalk"
 	"github.com/holdfastdb/holdfast/rpc/seal"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/servertls"
+	"github.com/holdfastdb/holdfast/rpc/strangers"
 )
 
 // Config configures a Process.
@@ -43,6 +45,10 @@ type Config struct {
 	Auth bool
 	// Anonymous are the grants of callers without a credential on listeners that need one.
 	Anonymous []access.Grant
+	// TLS secures the listeners for clients.
+	TLS TLS
+	// Limits apply to each address that connects. Start sets its Proxies.
+	Limits strangers.Limits
 	// Links configures short links. Start sets its Listeners.
 	Links serve.LinkOptions
 	// Advertise is the host at which others reach this node. Default: that of each address.
@@ -81,6 +87,7 @@ type Process struct {
 	httpAt     net.Addr
 	redirectAt string
 	beanstalk  *beanstalk.Server // nil without Config.Beanstalk
+	stopReload context.CancelFunc
 	work       sync.WaitGroup
 	once       sync.Once
 	err        error
@@ -102,13 +109,20 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 			return (&net.ListenConfig{}).Listen(ctx, "tcp", addr)
 		}
 	}
+	if cfg.Node.Logger == nil {
+		cfg.Node.Logger = slog.New(slog.DiscardHandler)
+	}
+	guard, err := newGuard(&cfg)
+	if err != nil {
+		return nil, err
+	}
 	files := divide(fileLimit() / max(cfg.Nodes, 1))
 	listen := func(name, addr string, working int) (net.Listener, error) {
 		l, err := cfg.Listen(ctx, addr)
 		if err != nil {
 			return nil, &ListenError{Name: name, Addr: addr, Err: err}
 		}
-		bounded := rpc.Bound(l, working)
+		bounded := guard.protect(name, l, working)
 		open = append(open, bounded)
 		return bounded, nil
 	}
@@ -138,9 +152,6 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 		}
 		open = append(open, beanstalkLis)
 	}
-	if cfg.Node.Logger == nil {
-		cfg.Node.Logger = slog.New(slog.DiscardHandler)
-	}
 	metrics := rpc.NewMetrics()
 	cfg.Node.GRPC, cfg.Node.HTTP = advertised(grpcLis, cfg.Advertise), advertised(httpLis, cfg.Advertise)
 	cfg.Node.PeerAddr, cfg.Node.Advertise = advertised(cfg.Node.Peer, cfg.Advertise), cfg.Advertise
@@ -153,12 +164,13 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 		return nil, err
 	}
 	cfg.Node.DistrustLoopback = p.auth.GRPC && p.auth.HTTP // a member may do everything
-	p.server = rpc.New(rpc.Options{Types: all.With(cfg.Credentials), Origins: cfg.Origins, Auth: p.auth,
+	p.server = rpc.New(rpc.Options{Types: all.With(cfg.Credentials), Origins: cfg.Origins, Auth: p.auth, Creds: servertls.GRPC(),
 		Metrics: metrics, Profiles: cfg.Profiles, Log: cfg.Node.Logger, Keys: cfg.Keys, Hosts: hosts(cfg), Links: cfg.Links,
 	})
 	cfg.Node.OnWaiting = func(reason error) {
 		p.server.Starting(fmt.Sprintf("it is waiting to join the cluster: %v", reason))
 	}
+	p.watch(guard, metrics)
 	p.serveGRPC(grpcLis)
 	p.serveHTTP(httpLis, p.server.HTTP)
 	if redirectLis != nil {
@@ -170,8 +182,11 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 		err = p.server.Open(adapter{p.Node})
 	}
 	if err == nil && beanstalkLis != nil {
+		lent := p.beanstalkPrincipal(&cfg, beanstalkLis)
+		beanstalkLis = guard.protectBeanstalk(beanstalkLis, files.beanstalk, p.server, lent)
+		open = append(open, beanstalkLis)
 		err = p.serveBeanstalk(beanstalkLis, beanstalk.Options{
-			MaxJobSize: cfg.BeanstalkJobSize, Connections: files.beanstalk, Principal: p.beanstalkPrincipal(&cfg, beanstalkLis),
+			MaxJobSize: cfg.BeanstalkJobSize, Connections: files.beanstalk, Principal: lent,
 		})
 	}
 	if err != nil {
@@ -226,7 +241,7 @@ func (p *Process) serveGRPC(l net.Listener) {
 func (p *Process) serveHTTP(l net.Listener, h http.Handler) {
 	server := &http.Server{
 		Handler: h, ReadHeaderTimeout: rpc.HandshakeTimeout, ReadTimeout: readTimeout, WriteTimeout: time.Minute,
-		IdleTimeout: 2 * time.Minute, MaxHeaderBytes: 64 << 10, ConnContext: rpc.WithConnection, DisableGeneralOptionsHandler: true,
+		IdleTimeout: 2 * time.Minute, MaxHeaderBytes: rpc.MaxHeaderBytes, ConnContext: rpc.WithConnection, DisableGeneralOptionsHandler: true,
 		ErrorLog: slog.NewLogLogger(p.log.Handler(), slog.LevelInfo),
 	}
 	server.RegisterOnShutdown(p.server.EndHTTPStreams)
@@ -334,6 +349,7 @@ func (p *Process) Close(ctx context.Context) error {
 			p.Node.HandOver(grace)
 		}
 		p.server.Close(grace)
+		p.stopReload()
 		p.work.Wait()
 		if p.Node != nil {
 			p.err = errors.Join(p.err, p.Node.Close())

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -168,6 +169,12 @@ func statusTable(r *pb.ClusterStatusResponse) *cli.Table {
 	t := &cli.Table{Header: []string{"node", "state", "leads", "replicas", "catalog", "grpc", "http", "zone"}}
 	for _, n := range r.Nodes {
 		t.Add(n.Name, n.State, strconv.Itoa(leads[n.NodeId]), strconv.Itoa(replicas[n.NodeId]), catalog[n.NodeId], n.GrpcAddr, n.HttpAddr, n.Zone)
+	}
+	if slices.ContainsFunc(r.Nodes, func(n *pb.NodeInfo) bool { return n.CertificateExpiresAt != "" }) {
+		t.Header = append(t.Header, "certificate expires")
+		for i, n := range r.Nodes {
+			t.Rows[i] = append(t.Rows[i], n.CertificateExpiresAt)
+		}
 	}
 	t.Add()
 	addHealth(t, fmt.Sprintf("cluster %s, shards: %d, replicas of each: %d, ", r.ClusterId, len(r.Shards)-1, r.Settings.GetReplicas()), r.Health)

@@ -1,0 +1,303 @@
+package main
+
+import (
+	"bufio"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/limits"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/rpc/certs"
+	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
+	keyspb "github.com/holdfastdb/holdfast/rpc/pb/keys"
+)
+
+// tlsCluster is a cluster with certificates from holdfast cert. In its command lines, DIR is their directory.
+type tlsCluster struct {
+	t     *testing.T
+	dir   string
+	nodes []map[string]string // the addresses of each node, by listener
+}
+
+func newTLSCluster(t *testing.T) *tlsCluster {
+	c := &tlsCluster{t: t, dir: t.TempDir()}
+	c.cert("init", "client admin --grant admin")
+	return c
+}
+
+func (c *tlsCluster) args(line string) []string {
+	return strings.Fields(strings.ReplaceAll(line, "DIR", c.dir))
+}
+
+func (c *tlsCluster) cert(lines ...string) {
+	for _, line := range lines {
+		shell.Must(c.t, c.args("cert --dir DIR "+line)...)
+	}
+}
+
+func (c *tlsCluster) check(err error) {
+	c.t.Helper()
+	if err != nil {
+		c.t.Fatal(err)
+	}
+}
+
+func (c *tlsCluster) save(name, text string) {
+	c.check(os.WriteFile(filepath.Join(c.dir, name), []byte(text), 0o600))
+}
+
+func (c *tlsCluster) start(flags string) {
+	stdout, stderr, stop := shell.Start(c.t, c.args(fmt.Sprintf("start --name n%d --tls-dir DIR/nodes/n%[1]d --data DIR/data%[1]d --auth --shards 2 --heartbeat 500ms "+
+		"--grpc 127.0.0.1:0 --http 127.0.0.1:0 --peer 127.0.0.1:0 --gossip 127.0.0.1:0 %s", len(c.nodes)+1, flags))...)
+	c.t.Cleanup(func() { stop() })
+	var text string
+	for !strings.Contains(text, "msg=started") && stderr.Scan() {
+		text += stderr.Text() + "\n"
+	}
+	go discard(stderr)
+	if !stdout.Scan() {
+		c.t.Fatalf("the node did not start: %s", text)
+	}
+	addrs := make(map[string]string)
+	for _, m := range regexp.MustCompile(`(\w+)=\S+:(\d+)\b`).FindAllStringSubmatch(text+stdout.Text(), -1) {
+		addrs[m[1]] = "127.0.0.1:" + m[2]
+	}
+	go discard(stdout)
+	c.nodes = append(c.nodes, addrs)
+}
+
+func (c *tlsCluster) admin(line string) string {
+	c.t.Helper()
+	out, errs, code := shell.RunAt(c.t.Context(), c.nodes[0]["grpc"],
+		c.args(line+" --tls-ca DIR/ca.crt --tls-cert DIR/clients/admin/client.crt --tls-key DIR/clients/admin/client.key")...)
+	if code != cli.ExitDone {
+		c.t.Fatalf("%s: exit code %d\n%s%s", line, code, out, errs)
+	}
+	return out
+}
+
+func (c *tlsCluster) files(name string) client.TLSFiles {
+	dir := filepath.Join(c.dir, "clients", name)
+	return client.TLSFiles{CA: filepath.Join(dir, "ca.crt"), Cert: filepath.Join(dir, "client.crt"), Key: filepath.Join(dir, "client.key")}
+}
+
+// config has the current files of a client, or no certificate if name is empty.
+func (c *tlsCluster) config(name string) *tls.Config {
+	roots, err := certs.LoadBundle(filepath.Join(c.dir, "ca.crt"))
+	c.check(err)
+	config := &tls.Config{RootCAs: roots.Current().Pool}
+	if name != "" {
+		pair, err := certs.LoadPair(c.files(name).Cert, c.files(name).Key, x509.ExtKeyUsageClientAuth)
+		c.check(err)
+		config.Certificates = []tls.Certificate{pair.Current().Certificate}
+	}
+	return config
+}
+
+// fetchTLS returns the status and body of a GET, or the error.
+func fetchTLS(config *tls.Config, url string) string {
+	r, err := (&http.Client{Transport: &http.Transport{TLSClientConfig: config, DisableKeepAlives: true}}).Get(url)
+	if err != nil {
+		return err.Error()
+	}
+	defer r.Body.Close()
+	body, _ := io.ReadAll(r.Body)
+	return r.Status + "\n" + string(body)
+}
+
+func (c *tlsCluster) await(what string, ok func() bool) {
+	c.t.Helper()
+	for end := time.Now().Add(time.Minute); !ok(); time.Sleep(100 * time.Millisecond) {
+		if time.Now().After(end) {
+			c.t.Fatalf("timed out waiting until %s", what)
+		}
+	}
+}
+
+func (c *tlsCluster) awaitAllNodes(what string, config *tls.Config, answer string) {
+	c.t.Helper()
+	for _, n := range c.nodes {
+		c.await(what, func() bool { return strings.HasPrefix(fetchTLS(config, "https://"+n["http"]+"/metrics"), answer) })
+	}
+}
+
+func TestKeysAndCertificatesRotateUnderLoadWithoutAFailedCall(t *testing.T) {
+	c, ctx := newTLSCluster(t), t.Context()
+	c.cert("node n1 n2 n3", "client shop --grant write:limits --owner before")
+	c.start("--bootstrap")
+	c.start("--join " + c.nodes[0]["gossip"])
+	c.start("--join " + c.nodes[0]["gossip"])
+	c.admin("cluster health --wait 60s")
+	c.admin("policy create --name api --algorithm sliding_log --rate 10000 --window 86400")
+	c.admin("policy assign api *")
+	c.save("key", c.admin("key create app --grant write:limits"))
+	dial := func(cfg client.Config) *client.Client {
+		cfg.Addrs, cfg.Timeout = []string{c.nodes[0]["grpc"]}, time.Minute
+		cl, err := client.Dial(ctx, cfg)
+		c.check(err)
+		t.Cleanup(func() { _ = cl.Close() })
+		return cl
+	}
+	ca := client.TLSFiles{CA: filepath.Join(c.dir, "ca.crt")}
+	token := client.TokenFile(filepath.Join(c.dir, "key"))
+	oldKey, err := token(ctx)
+	c.check(err)
+	byKey, byCert := dial(client.Config{TLSFiles: ca, Token: token}), dial(client.Config{TLSFiles: c.files("shop")})
+	stale := dial(client.Config{TLSFiles: ca, APIKey: oldKey})
+
+	var stopped atomic.Bool
+	var callers sync.WaitGroup
+	var calls [8]atomic.Int64
+	defer callers.Wait()
+	defer stopped.Store(true)
+	for i := range calls {
+		cl := []*client.Client{byKey, byCert}[i%2]
+		callers.Go(func() {
+			for ; !stopped.Load(); time.Sleep(25 * time.Millisecond) {
+				d, err := cl.Limits().Check(ctx, limits.Request{Client: fmt.Sprint("caller", i)})
+				if err == nil && i < 2 {
+					_, err = pb.NewPoliciesClient(cl.Conn()).ListPolicies(ctx, &pb.ListPoliciesRequest{})
+				}
+				if want := 10000 - calls[i].Add(1); err != nil || int64(d.Remaining) != want {
+					t.Errorf("caller %d: got %d remaining and error %v, want %d", i, d.Remaining, err, want)
+					return
+				}
+			}
+		})
+	}
+	progress := func() {
+		for i := range calls {
+			before := calls[i].Load()
+			c.await("every caller has made more calls", func() bool { return t.Failed() || calls[i].Load() > before+1 })
+		}
+	}
+	progress()
+	c.save("key", c.admin("key rotate app --overlap 5s"))
+
+	old := c.config("admin")
+	c.cert("rotate-ca", "client admin --grant admin")
+	c.awaitAllNodes("the nodes trust the new CA", c.config("admin"), "200")
+	c.cert("node n1 n2 n3", "client shop --grant write:limits --owner after")
+	c.awaitAllNodes("the nodes have new certificates", old, "Get")
+	c.await("the client uses its new certificate", func() bool {
+		who, err := keyspb.NewKeysClient(byCert.Conn()).WhoAmI(ctx, &keyspb.WhoAmIRequest{})
+		c.check(err)
+		return strings.Contains(who.String(), "after")
+	})
+	c.cert("retire-ca")
+	old.RootCAs = c.config("").RootCAs
+	c.awaitAllNodes("the old CA is refused", old, "401")
+	c.await("the old key is refused", func() bool {
+		_, err := stale.Limits().Check(ctx, limits.Request{Client: "stale"})
+		return errors.Is(err, client.ErrUnauthenticated)
+	})
+	progress()
+}
+
+func TestAllListenersUseTLS(t *testing.T) {
+	c, other := newTLSCluster(t), newTLSCluster(t)
+	c.cert("node n1 --days 20", "client reader --grant read", "client worker --grant write:queues")
+	c.start("--bootstrap --replicas 1 --redirect 127.0.0.1:0 --beanstalk :0 --beanstalk-key-file DIR/key")
+	n := c.nodes[0]
+	c.save("key", c.admin("key create jobs --grant write:queues"))
+	expect := func(what, got, want string) {
+		t.Helper()
+		if !strings.Contains(got, want) {
+			t.Errorf("%s: got %.500q, want %q in it", what, got, want)
+		}
+	}
+	expect("status", c.admin("cluster status"), "a certificate of n1 expires at")
+	expect("short URL", c.admin("link create https://example.com"), "https://"+n["http"])
+	expect("metrics", fetchTLS(c.config("reader"), "https://"+n["http"]+"/metrics"), "holdfast_certificate_expiry_timestamp_seconds{")
+	expect("metrics for a stranger", fetchTLS(c.config(""), "https://"+n["http"]+"/metrics"), "401")
+	expect("public listener", fetchTLS(c.config(""), "https://"+n["redirect"]+"/none"), "404")
+	expect("plain HTTP", fetchTLS(nil, "http://"+n["http"]+"/healthz"), "uses TLS")
+	secret, err := os.ReadFile(filepath.Join(c.dir, "join-secret"))
+	c.check(err)
+	kept, _ := os.ReadFile(filepath.Join(c.dir, "data1", "join-secret"))
+	expect("join secret", string(kept), string(secret))
+
+	for name, want := range map[string]bool{"worker": true, "reader": false, "": false} {
+		conn, err := tls.Dial("tcp", n["beanstalk"], c.config(name))
+		c.check(err)
+		_, _ = io.WriteString(conn, "reserve-with-timeout 0\r\nput 0 0 60 1\r\nx\r\n")
+		in := bufio.NewScanner(conn)
+		if got := in.Scan() && in.Scan() && strings.HasPrefix(in.Text(), "INSERTED"); got != want {
+			t.Errorf("beanstalk with certificate %q: got %q, want inserted %v", name, in.Text(), want)
+		}
+		if want {
+			c.admin("key revoke worker --certificate")
+			_ = conn.SetReadDeadline(time.Now().Add(time.Minute))
+			if in.Scan() || errors.Is(in.Err(), os.ErrDeadlineExceeded) {
+				t.Error("the beanstalk connection has outlived its revoked certificate")
+			}
+		}
+		_ = conn.Close()
+	}
+
+	foreign := other.files("admin")
+	for _, test := range []struct{ addr, flags, says string }{
+		{n["grpc"], "--tls-ca DIR/ca.crt", "--api-key-file"},
+		{n["grpc"], "--tls-ca " + foreign.CA, "a CA that this client does not trust"},
+		{n["grpc"], "--tls-ca DIR/ca.crt --tls-cert " + foreign.Cert + " --tls-key " + foreign.Key, "a CA that the node does not trust"},
+		{n["grpc"], "", "the node uses TLS"},
+		{n["http"], "--tls-ca DIR/ca.crt", "not the node's gRPC port"},
+		{shell.Addrs()[0], "--tls", "does not use TLS"},
+		{"192.0.2.1:7400", "--api-key-file DIR/key", "--allow-plaintext-key"},
+	} {
+		_, errs, _ := shell.RunAt(t.Context(), test.addr, c.args("cluster status "+test.flags)...)
+		expect(test.flags, errs, test.says)
+	}
+	_, port, _ := net.SplitHostPort(n["grpc"])
+	_, err = client.Dial(t.Context(), client.Config{Addrs: []string{"localhost:" + port}, TLSFiles: c.files("admin"), TLS: &tls.Config{ServerName: "elsewhere"}})
+	expect("wrong host", fmt.Sprint(err), "is for another host")
+}
+
+func TestCertKeepsHostsAndSecrets(t *testing.T) {
+	c := newTLSCluster(t)
+	c.cert("node n1=10.0.0.1,db.example.com", "rotate-ca", "node n1", "retire-ca")
+	pair, err := tls.LoadX509KeyPair(c.dir+"/nodes/n1/node.crt", c.dir+"/nodes/n1/node.key")
+	c.check(err)
+	for _, host := range []string{"10.0.0.1", "db.example.com", "localhost"} {
+		_, err := pair.Leaf.Verify(x509.VerifyOptions{DNSName: host, Roots: c.config("").RootCAs})
+		c.check(err)
+	}
+	c.check(filepath.Walk(c.dir, func(path string, info os.FileInfo, err error) error {
+		text, _ := os.ReadFile(path)
+		if secret := strings.Contains(string(text), "PRIVATE") || info.Name() == "join-secret"; secret && info.Mode().Perm() != 0o600 {
+			t.Errorf("%s has mode %v, want 0600", path, info.Mode())
+		}
+		return err
+	}))
+	shell.CheckExit(t, cli.ExitRefused, map[string]string{"cert init --dir " + c.dir: "exists already", "cert node n1 --dir " + t.TempDir(): "cert init"})
+}
+
+func TestUnprotectedListenersNeedAFlag(t *testing.T) {
+	shell.CheckExit(t, cli.ExitUsage, map[string]string{
+		"dev --redirect :1":                                    "--plaintext redirect",
+		"dev --beanstalk :1 --insecure":                        "--beanstalk-open",
+		"dev --beanstalk :1 --tls-cert a --tls-key b":          "--beanstalk-open",
+		"dev --beanstalk :1 --tls-dir a --plaintext beanstalk": "--beanstalk-open",
+		"dev --grpc :1 --plaintext grpc":                       "use redirect, beanstalk",
+		"dev --tls-dir a --insecure":                           "--tls-optional",
+		"dev --tls":                                            "for clients",
+		"dev --acme-domains a.example":                         "--acme-cache",
+		"cert node ../n1":                                      "NAME=HOST",
+		"cert node n1=10.0.0.1:7400":                           "without a port",
+		"cert client a --grant root":                           "--grant",
+	})
+}

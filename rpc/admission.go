@@ -1,0 +1,94 @@
+package rpc
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"net/http"
+	"slices"
+	"strings"
+
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/tap"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// MaxHeaderBytes limits the headers of a request, over HTTP and gRPC.
+const MaxHeaderBytes = 32 << 10
+
+// maxStreams limits the streams of a connection. Strangers can keep only health checks open, and at most healthStreams.
+const maxStreams, healthStreams = 256, 8
+
+var errStranger = fmt.Errorf("%w: too many requests without a credential from this address", fsm.ErrOverloaded)
+
+// strangerOf returns the connection of an HTTP request or a gRPC call if no credential was accepted on it yet, or nil.
+func strangerOf(ctx context.Context) *connection {
+	addr, ok := ctx.Value(remoteKey{}).(net.Addr)
+	if !ok {
+		if p, ok := peer.FromContext(ctx); ok {
+			addr = p.Addr
+		}
+	}
+	if remote, ok := addr.(remoteAddr); ok && remote.connection.uncounted.Load() {
+		return remote.connection
+	}
+	return nil
+}
+
+// trust records that the credential of a request was accepted. From now on, its connection counts towards the limit of
+// its Connections, and strangers cannot displace it. Callers without grants remain strangers, and so do anonymous ones
+// who may only look at the cluster.
+func (s *Server) trust(ctx context.Context, p *access.Principal) {
+	c := strangerOf(ctx)
+	if c == nil || !slices.ContainsFunc(p.Grants, func(g access.Grant) bool { return p != s.anonymous || g.Area != access.Cluster }) {
+		return
+	}
+	c.stranger.Trust()
+	l := c.all
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if !c.uncounted.Swap(false) || c.gone {
+		return
+	}
+	if first := l.idle.Front(); first != nil && l.full() {
+		old, _ := first.Value.(*connection)
+		old.evict()
+	}
+	c.served = true
+	c.rest()
+}
+
+// admitCall applies the limits for strangers to a gRPC call before it gets a goroutine.
+func admitCall(ctx context.Context, info *tap.Info) (context.Context, error) {
+	c := strangerOf(ctx)
+	if c == nil {
+		return ctx, nil
+	}
+	concurrent := maxStreams
+	if strings.Contains(info.FullMethodName, "grpc.health.v1.Health/") {
+		concurrent = healthStreams
+	}
+	if !c.stranger.Begin(concurrent) {
+		return ctx, serve.StatusOf(errStranger)
+	}
+	context.AfterFunc(ctx, c.stranger.End)
+	return ctx, nil
+}
+
+// admitted applies the limits for strangers to HTTP requests.
+func admitted(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if c := strangerOf(r.Context()); c != nil {
+			if !c.stranger.Begin(1) {
+				w.Header().Set("Connection", "close")
+				writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(errStranger))
+				return
+			}
+			defer c.stranger.End()
+		}
+		next.ServeHTTP(w, r)
+	})
+}

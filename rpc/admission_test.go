@@ -1,0 +1,98 @@
+package rpc
+
+import (
+	"bufio"
+	"context"
+	"io"
+	"log/slog"
+	"net"
+	"net/http"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/status"
+	"google.golang.org/grpc/test/bufconn"
+
+	"github.com/holdfastdb/holdfast/rpc/access"
+	"github.com/holdfastdb/holdfast/rpc/strangers"
+)
+
+func withStrangers(l net.Listener) net.Listener {
+	return Bound(strangers.Listen(l, 4, strangers.Limits{}, func(string) {}), 1)
+}
+
+func TestStrangersCannotEvictAuthenticatedConnections(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		metrics := []access.Grant{{Role: access.Read, Area: access.Cluster, Pattern: "*"}}
+		s := New(Options{Metrics: NewMetrics(), Log: slog.New(slog.DiscardHandler), Auth: Auth{HTTP: true, Anonymous: metrics}})
+		s.open.Store(&services{
+			rest: http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}),
+			authenticate: func(context.Context, access.Credential) (*access.Principal, error) {
+				return access.Unrestricted("key:a"), nil
+			},
+		})
+		p := make(pipes)
+		server := &http.Server{Handler: s.HTTP, ConnContext: WithConnection}
+		go func() { _ = server.Serve(withStrangers(p)) }()
+		defer server.Close()
+		get := func(header string) net.Conn {
+			c := p.connect(t)
+			_, _ = io.WriteString(c, "GET /work HTTP/1.1\r\nHost: localhost\r\n"+header+"\r\n")
+			r, err := http.ReadResponse(bufio.NewReader(c), nil)
+			if err != nil || r.StatusCode != http.StatusOK {
+				t.Fatalf("got %v, %v, want 200", r, err)
+			}
+			_ = r.Body.Close()
+			time.Sleep(time.Second)
+			return c
+		}
+		known, stranger := get("X-API-Key: a\r\n"), get("")
+		for range 20 {
+			get("")
+		}
+		if closed(known) || !closed(stranger) {
+			t.Errorf("got closed %v with a key and %v without, want false and true", closed(known), closed(stranger))
+		}
+		for range 1 + healthReserve {
+			get("X-API-Key: a\r\n")
+		}
+		if !closed(known) {
+			t.Error("authenticated connections exceed their limit")
+		}
+	})
+}
+
+func TestAStrangerHasFewHealthStreams(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, l := New(Options{Metrics: NewMetrics(), Log: slog.New(slog.DiscardHandler), Auth: Auth{GRPC: true}}), bufconn.Listen(1<<16)
+		go func() { _ = s.GRPC.Serve(withStrangers(l)) }()
+		defer s.GRPC.Stop()
+		conn, err := grpc.NewClient("passthrough:node", grpc.WithTransportCredentials(insecure.NewCredentials()),
+			grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return l.DialContext(ctx) }))
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer conn.Close()
+		health := grpc_health_v1.NewHealthClient(conn)
+		for i := range 3000 { // together more than a stranger may send at a time
+			if _, err := health.Check(t.Context(), &grpc_health_v1.HealthCheckRequest{}); err != nil {
+				t.Fatalf("check %d: %v", i, err)
+			}
+			synctest.Wait()
+		}
+		for i := range healthStreams + 1 {
+			st, err := health.Watch(t.Context(), &grpc_health_v1.HealthCheckRequest{})
+			if err == nil {
+				_, err = st.Recv()
+			}
+			if refused := status.Code(err) == codes.ResourceExhausted; refused != (i == healthStreams) {
+				t.Errorf("stream %d: got %v, want only stream %d refused", i, err, healthStreams)
+			}
+		}
+	})
+}

@@ -1,0 +1,112 @@
+package servertls
+
+import (
+	"crypto/tls"
+	"errors"
+	"log/slog"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"golang.org/x/crypto/acme"
+	"golang.org/x/crypto/acme/autocert"
+	"golang.org/x/sync/semaphore"
+)
+
+// Public returns the configuration for the public listener. It selects the certificate by the name that the client asks
+// for. Other names get the first public certificate, or the node's if the listener has none of its own.
+func (c *Certificates) Public() *tls.Config {
+	config := &tls.Config{MinVersion: tls.VersionTLS13, NextProtos: []string{"http/1.1"}, GetCertificate: c.publicFor}
+	if c.acme != nil {
+		config.NextProtos = append(config.NextProtos, acme.ALPNProto)
+	}
+	return config
+}
+
+func (c *Certificates) publicFor(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
+	if name := strings.ToLower(hello.ServerName); c.acme != nil && c.acme.waiting[name] != nil {
+		return c.acme.get(name, hello)
+	}
+	for _, pair := range c.public {
+		if cert := &pair.Current().Certificate; hello.SupportsCertificate(cert) == nil {
+			return cert, nil
+		}
+	}
+	switch {
+	case len(c.public) > 0:
+		return &c.public[0].Current().Certificate, nil
+	case c.acme != nil:
+		return nil, errors.New("no certificate for this name")
+	}
+	return &c.node.Current().Certificate, nil
+}
+
+// ACME configures certificates from a CA such as Let's Encrypt. The node answers TLS-ALPN-01 challenges.
+type ACME struct {
+	Domains []string
+	Email   string
+	// Directory is the URL of the CA. The default is Let's Encrypt.
+	Directory string
+	// Cache is the directory for the account key, certificates and challenges.
+	Cache string
+}
+
+// maxWaiting limits the handshakes that wait for the certificate of a domain. autocert cannot cancel them.
+const maxWaiting = 256
+
+type acmeSource struct {
+	manager *autocert.Manager
+	waiting map[string]*semaphore.Weighted // by domain
+	expiry  *prometheus.GaugeVec
+	log     *slog.Logger
+	warned  atomic.Int64 // minutes since 1970
+}
+
+func newACME(cfg ACME, expiry *prometheus.GaugeVec, log *slog.Logger) *acmeSource {
+	a := &acmeSource{expiry: expiry, log: log, waiting: make(map[string]*semaphore.Weighted), manager: &autocert.Manager{
+		Prompt: autocert.AcceptTOS, HostPolicy: autocert.HostWhitelist(cfg.Domains...), Email: cfg.Email,
+		Cache: autocert.DirCache(cfg.Cache), Client: &acme.Client{DirectoryURL: cfg.Directory},
+	}}
+	for _, domain := range cfg.Domains {
+		a.waiting[strings.ToLower(domain)] = semaphore.NewWeighted(maxWaiting)
+	}
+	return a
+}
+
+func (a *acmeSource) get(domain string, hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
+	if slices.Equal(hello.SupportedProtos, []string{acme.ALPNProto}) { // the challenge of the CA
+		return a.manager.GetCertificate(hello)
+	}
+	if !a.waiting[domain].TryAcquire(1) {
+		return nil, errors.New("the certificate has not been issued yet")
+	}
+	type result struct {
+		cert *tls.Certificate
+		err  error
+	}
+	done := make(chan result, 1)
+	go func() { // outlives a handshake that times out, by at most the five minutes that autocert allows an order
+		defer a.waiting[domain].Release(1)
+		cert, err := a.obtain(domain)
+		done <- result{cert, err}
+	}()
+	select {
+	case r := <-done:
+		return r.cert, r.err
+	case <-hello.Context().Done():
+		return nil, hello.Context().Err()
+	}
+}
+
+// obtain always asks for ECDSA. autocert would order an RSA certificate for clients without the ciphers of TLS 1.2.
+func (a *acmeSource) obtain(domain string) (*tls.Certificate, error) {
+	cert, err := a.manager.GetCertificate(&tls.ClientHelloInfo{ServerName: domain, CipherSuites: []uint16{tls.TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256}})
+	if err == nil {
+		a.expiry.WithLabelValues("acme:" + domain).Set(float64(cert.Leaf.NotAfter.Unix()))
+	} else if minute := time.Now().Unix() / 60; a.warned.Swap(minute) != minute {
+		a.log.Error("cannot get a certificate by ACME", "domain", domain, "error", err)
+	}
+	return cert, err
+}

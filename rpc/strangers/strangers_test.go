@@ -1,0 +1,154 @@
+package strangers
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/netip"
+	"os"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+// port is a Listener in memory.
+type port struct {
+	net.Listener
+	l    *Listener
+	next net.Conn
+}
+
+func open(places int, limits Limits) *port {
+	p := &port{}
+	p.l = Listen(p, places, limits, func(string) {})
+	return p
+}
+
+func (p *port) Accept() (c net.Conn, _ error) {
+	if c, p.next = p.next, nil; c == nil {
+		return nil, io.EOF
+	}
+	return c, nil
+}
+
+type from struct {
+	net.Conn
+	ip string
+}
+
+func (f from) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.ParseIP(f.ip), Port: 1} }
+
+// connect returns both ends of a connection. That of the server is nil if it was refused.
+func (p *port) connect(ip string) (*Conn, net.Conn) {
+	here, there := net.Pipe()
+	p.next = from{there, ip}
+	accepted, _ := p.l.Accept()
+	c, _ := accepted.(*Conn)
+	return c, here
+}
+
+func isOpen(c net.Conn) bool {
+	_ = c.SetReadDeadline(time.Now())
+	_, err := c.Read(make([]byte, 1))
+	return errors.Is(err, os.ErrDeadlineExceeded)
+}
+
+func TestStrangersOnlyDisplaceStrangers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := open(8, Limits{})
+		known, client := p.connect("10.0.0.1")
+		known.Trust()
+		_, first := p.connect("10.0.0.2")
+		for i := range 200 {
+			p.connect(fmt.Sprintf("10.0.0.%d", i))
+		}
+		if !isOpen(client) || isOpen(first) || p.l.strangers.Len() != 8 {
+			t.Errorf("got trusted open %v, stranger open %v, %d strangers; want true, false, 8", isOpen(client), isOpen(first), p.l.strangers.Len())
+		}
+		time.Sleep(maxInactive + time.Second)
+		if !isOpen(client) {
+			t.Error("the trusted connection timed out")
+		}
+		_ = known.Close()
+		if p.l.strangers.Len()+len(p.l.addresses) != 0 {
+			t.Errorf("got %d strangers and %d addresses in the end, want none", p.l.strangers.Len(), len(p.l.addresses))
+		}
+	})
+}
+
+func TestConnectionsOfAnAddress(t *testing.T) {
+	for _, test := range []struct {
+		name  string
+		ip    func(i int) string
+		trust bool
+		want  int
+	}{
+		{"strangers", func(int) string { return "10.0.0.1" }, false, 4},
+		{"trusted", func(int) string { return "10.0.0.1" }, true, 16},
+		{"IPv6 network", func(i int) string { return fmt.Sprintf("2001:db8::%d", i) }, false, 4},
+		{"proxy", func(int) string { return "192.168.0.1" }, false, 40},
+		{"loopback", func(int) string { return "::1" }, false, 40},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			p, got := open(100, Limits{Connections: 16, Proxies: []netip.Prefix{netip.MustParsePrefix("192.168.0.0/16")}}), 0
+			for i := range 40 {
+				if c, _ := p.connect(test.ip(i)); c != nil {
+					if got++; test.trust {
+						c.Trust()
+					}
+				}
+			}
+			if other, _ := p.connect("10.0.0.2"); got != test.want || other == nil {
+				t.Errorf("%s: got %d connections, another address accepted %v; want %d, true", test.name, got, other != nil, test.want)
+			}
+			time.Sleep(ownStay)
+			if c, _ := p.connect(test.ip(0)); (c == nil) != test.trust {
+				t.Errorf("%s: got a later connection refused %v, want %v", test.name, c == nil, test.trust)
+			}
+		})
+	}
+}
+
+func TestOnlyStrangersHaveARate(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := open(100, Limits{Rate: 10})
+		for i := range 100 {
+			c, _ := p.connect("10.0.0.1")
+			if c == nil || !c.Begin(1) {
+				t.Fatalf("connection %d with a credential was refused", i)
+			}
+			c.Trust()
+			_ = c.Close()
+		}
+		c, _ := p.connect("10.0.0.1")
+		for _, want := range []int{40 - connectionCost, 10} {
+			got := 0
+			for ; got < 100 && c.Begin(1); got++ {
+				if c.Begin(1) {
+					t.Fatal("a second request at the same time was accepted")
+				}
+				c.End()
+			}
+			if again, _ := p.connect("10.0.0.1"); got != want || again != nil {
+				t.Errorf("got %d requests, new connection %v; want %d, false", got, again != nil, want)
+			}
+			time.Sleep(time.Second)
+		}
+	})
+}
+
+func TestLargeRequestsWaitForTrust(t *testing.T) {
+	for trust, want := range map[bool]int64{false: maxBytes, true: 1 << 20} {
+		synctest.Test(t, func(t *testing.T) {
+			c, client := open(1, Limits{}).connect("10.0.0.1")
+			go func() { _, _ = client.Write(make([]byte, 1<<20)); _ = client.Close() }()
+			if trust {
+				time.AfterFunc(trustWait/2, c.Trust)
+			}
+			if got, _ := io.Copy(io.Discard, c); got != want {
+				t.Errorf("trusted %v: read %d bytes, want %d", trust, got, want)
+			}
+		})
+	}
+}
