@@ -101,7 +101,8 @@ func TestARetryWithAnotherKeyIsNeitherRepeatedNorDisowned(t *testing.T) {
 		ops := []*pb.Op{opOn(1, 1, "a"), opOn(9, namedOp, "a"), opOn(9, filteredOp, "a")}
 		wantReasons(t, c, servetest.Principal(t, "old", "write"), ops, "", "", "")
 		wantReasons(t, c, servetest.Principal(t, "new", "write"), ops, "", "", "")
-		wantReasons(t, c, servetest.Principal(t, "narrow", "write:*:b"), ops, unknown, unknown, unknown)
+		wantReasons(t, c, servetest.Principal(t, "narrow", "write:*:b"), ops, "", unknown, unknown) // a check returns its stored result
+		wantReasons(t, c, servetest.Principal(t, "reader", "read"), ops, unknown, unknown, unknown)
 		wantRemaining(t, c.As(c.Conn.Default), 8)
 	})
 }
