@@ -27,12 +27,13 @@ type layer struct {
 }
 
 // typeService is what the service of any data type may import.
-var typeService = []string{"fsm", "fsm/catalog", "rpc/access", "rpc/serve", "rpc/codec", "rpc/holdfastpb", "rpc/jsonerror", "rpc/seal", "rpc/tenant", "storage/wire", "storage/plant"}
+var typeService = []string{"fsm", "fsm/catalog", "rpc/access", "rpc/change", "rpc/serve", "rpc/codec", "rpc/holdfastpb", "rpc/jsonerror", "rpc/seal", "rpc/tenant", "storage/wire", "storage/plant"}
 
 var layers = []layer{
 	{"cmd/holdfast", []string{"client/", "rpc/", "node/", "fsm/", "storage/crypt", "storage/raftlog", "cmd/"}, "the program wires everything together"},
 	{"cmd/holdfast/", []string{"client", "rpc/holdfastpb", "rpc/exact", "rpc/seal/keyring", "cmd/holdfast/cli", "cmd/holdfast/keyfile"}, "the commands of data types must not depend on each other"},
 	{"cmd/holdfast/keys", []string{"client", "rpc/pb/keys", "cmd/holdfast/cli"}, "keys are managed through the public API"},
+	{"cmd/holdfast/audit", []string{"client", "client/audit", "client/approvals", "cmd/holdfast/cli"}, "it only uses the public SDK"},
 	{"cmd/holdfast/limits", []string{"client", "rpc/holdfastpb", "fsm", "fsm/limits", "cmd/holdfast/cli"}, "a replay runs the state machine of limits"},
 	{"cmd/holdfast/links/", []string{"client", "client/links", "rpc/pb/links", "rpc/links/target", "cmd/holdfast/cli", "cmd/holdfast/links/"}, "an import compares targets as nodes do"},
 	{"cmd/holdfast/flags/", []string{"client", "client/flags", "rpc/pb/flags", "rpc/flags/eval/", "rpc/flags/restjson", "cmd/holdfast/cli", "cmd/holdfast/flags/"}, "files are checked, and JSON is printed, as nodes do it"},
@@ -63,6 +64,8 @@ var layers = []layer{
 	{"rpc/sessions", append([]string{"fsm/sessions", "rpc/pb/sessions", "rpc/sessions/", "rpc/webhook"}, typeService...), "data types must not depend on each other"},
 	{"rpc/sessions/notices", append([]string{"fsm/sessions", "rpc/pb/sessions", "rpc/webhook"}, typeService...), "data types must not depend on each other"},
 	{"rpc/access", nil, "a leaf: callers and what they may do"},
+	{"rpc/change", nil, "a leaf: what a request is about to change"},
+	{"rpc/audit", append([]string{"fsm/audit", "rpc/pb/audit", "rpc/approvals"}, typeService...), "it knows data types only by their messages"},
 	{"rpc/webhook", nil, "a leaf: signed requests to other services, for any data type"},
 	{"rpc/links/", append([]string{"client/clientip", "fsm/links", "fsm/message", "rpc/links/", "rpc/pb/links"}, typeService...), "data types must not depend on each other"},
 	{"rpc/flags/", append([]string{"fsm/flags/", "rpc/flags/", "rpc/pb/flags", "rpc/webhook"}, typeService...), "data types must not depend on each other"},

@@ -27,6 +27,8 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 
+	"github.com/holdfastdb/holdfast/client/approvals"
+	"github.com/holdfastdb/holdfast/client/audit"
 	"github.com/holdfastdb/holdfast/client/conn"
 	"github.com/holdfastdb/holdfast/client/flags"
 	"github.com/holdfastdb/holdfast/client/keys"
@@ -86,6 +88,8 @@ var (
 	ErrConflict = conn.ErrConflict
 	// ErrToken means that a session token is not valid or has expired.
 	ErrToken = conn.ErrToken
+	// ErrApprovalRequired means that a change of a protected flag or policy was stored for a second person to approve.
+	ErrApprovalRequired = conn.ErrApprovalRequired
 	// ErrExhausted means that a limit was reached, for example the queue of a shard or the sessions of a user. The
 	// operation had no effect.
 	ErrExhausted = conn.ErrExhausted
@@ -140,6 +144,12 @@ func (c *Client) Keys() *keys.Keys { return keys.New(c.conn) }
 func (c *Client) Flags(project string, options ...flags.Option) *flags.Flags {
 	return c.flags.Get(project, options...)
 }
+
+// Audit returns the API of the audit log.
+func (c *Client) Audit() *audit.Log { return audit.New(c.conn) }
+
+// Approvals returns the API of protections and of requests for approval.
+func (c *Client) Approvals() *approvals.Approvals { return approvals.New(c.conn) }
 
 // Conn returns a connection for gRPC calls that have no method in the SDK. Use it with the generated clients in package
 // holdfastpb. Calls go to any node that can be reached, and are not retried once they have been sent.

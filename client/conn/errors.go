@@ -13,14 +13,15 @@ import (
 
 // The errors of the SDK. Package client describes them.
 var (
-	ErrUnavailable    = errors.New("holdfast: unavailable")
-	ErrOutcomeUnknown = errors.New("holdfast: outcome unknown, the operation may have been executed")
-	ErrClosed         = errors.New("holdfast: client closed")
-	ErrInvalid        = errors.New("holdfast: invalid request")
-	ErrNotFound       = errors.New("holdfast: not found")
-	ErrConflict       = errors.New("holdfast: conflict")
-	ErrToken          = errors.New("holdfast: token not accepted")
-	ErrExhausted      = errors.New("holdfast: limit reached")
+	ErrUnavailable      = errors.New("holdfast: unavailable")
+	ErrOutcomeUnknown   = errors.New("holdfast: outcome unknown, the operation may have been executed")
+	ErrClosed           = errors.New("holdfast: client closed")
+	ErrInvalid          = errors.New("holdfast: invalid request")
+	ErrNotFound         = errors.New("holdfast: not found")
+	ErrConflict         = errors.New("holdfast: conflict")
+	ErrApprovalRequired = errors.New("holdfast: approval required")
+	ErrToken            = errors.New("holdfast: token not accepted")
+	ErrExhausted        = errors.New("holdfast: limit reached")
 
 	ErrUnauthenticated = errors.New("holdfast: not authenticated")
 	ErrPermission      = errors.New("holdfast: permission denied")

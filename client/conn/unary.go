@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 )
@@ -69,6 +70,8 @@ func unaryError(err error) (_ error, said string) {
 	for _, d := range status.Convert(err).Details() {
 		if info, ok := d.(*errdetails.ErrorInfo); ok && (info.Reason == "OVERLOADED" || info.Reason == "EXPIRED") {
 			kind = ErrUnavailable
+		} else if ok && info.Reason == "APPROVAL_REQUIRED" {
+			kind = ErrApprovalRequired
 		}
 	}
 	switch {
@@ -78,4 +81,13 @@ func unaryError(err error) (_ error, said string) {
 		return errors.New("holdfast: " + said), said
 	}
 	return fmt.Errorf("%w: %s", kind, said), said
+}
+
+// Call is like Unary, for a method of a generated client.
+func Call[Q, R any](ctx context.Context, c *Conn, effect Effect, method func(context.Context, Q, ...grpc.CallOption) (R, error), q Q) (r R, err error) {
+	err = c.Unary(ctx, effect, func(ctx context.Context) (err error) {
+		r, err = method(ctx, q)
+		return err
+	})
+	return r, err
 }

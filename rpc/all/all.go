@@ -2,6 +2,8 @@
 package all
 
 import (
+	"github.com/holdfastdb/holdfast/rpc/approvals"
+	"github.com/holdfastdb/holdfast/rpc/audit"
 	"github.com/holdfastdb/holdfast/rpc/flags"
 	"github.com/holdfastdb/holdfast/rpc/keys"
 	"github.com/holdfastdb/holdfast/rpc/limits"
@@ -16,5 +18,5 @@ var Types = With(keys.Options{})
 
 // With returns Types for a node that accepts the given credentials.
 func With(credentials keys.Options) []serve.Type {
-	return []serve.Type{limits.Type, sessions.Type, links.Type, flags.Type, queues.Type, keys.Type(credentials)}
+	return []serve.Type{limits.Type, sessions.Type, links.Type, flags.Type, queues.Type, approvals.Type, audit.Type, keys.Type(credentials)}
 }

@@ -38,6 +38,11 @@ func (s *policies) ApplyPolicies(ctx context.Context, q *pb.ApplyPoliciesRequest
 	if err != nil {
 		return nil, err
 	}
+	if !q.DryRun {
+		if err := s.announce(ctx, steps); err != nil {
+			return nil, err
+		}
+	}
 	r := &pb.ApplyPoliciesResponse{}
 	begin := time.Now()
 	for _, step := range steps {

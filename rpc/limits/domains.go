@@ -54,7 +54,7 @@ func (s *policies) domains() ([]catalog.Domain, error) {
 }
 
 func (s *policies) putDomain(ctx context.Context, d catalog.Domain) error {
-	_, err := serve.ChangeCatalog[catalog.Nothing](ctx, s.node, catalog.Call(catalog.OpPutDomain, d))
+	_, err := commit[catalog.Nothing](ctx, s, catalog.Call(catalog.OpPutDomain, d))
 	return err
 }
 

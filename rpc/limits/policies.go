@@ -144,7 +144,7 @@ func (s *policies) CreatePolicy(ctx context.Context, q *pb.CreatePolicyRequest) 
 	if err != nil {
 		return nil, err
 	}
-	p, err = serve.ChangeCatalog[catalog.Policy](ctx, s.node, catalog.Call(catalog.OpCreatePolicy, catalog.PolicyEdit{Policy: p, Actor: serve.Actor(ctx)}))
+	p, err = commit[catalog.Policy](ctx, s, catalog.Call(catalog.OpCreatePolicy, catalog.PolicyEdit{Policy: p, Actor: serve.Actor(ctx)}))
 	if err != nil {
 		return nil, err
 	}
@@ -268,7 +268,7 @@ func (s *policies) update(ctx context.Context, p catalog.Policy, q *pb.UpdatePol
 	if plant.On(plant.ForgetPolicy) {
 		return p, nil
 	}
-	return serve.ChangeCatalog[catalog.Policy](ctx, s.node, catalog.Call(catalog.OpUpdatePolicy, catalog.PolicyEdit{Policy: p, Expected: from, Actor: serve.Actor(ctx)}))
+	return commit[catalog.Policy](ctx, s, catalog.Call(catalog.OpUpdatePolicy, catalog.PolicyEdit{Policy: p, Expected: from, Actor: serve.Actor(ctx)}))
 }
 
 // merge sets the fields of a policy that are set in the request.
@@ -326,7 +326,7 @@ func (s *policies) DeletePolicy(ctx context.Context, q *pb.DeletePolicyRequest) 
 	if err != nil {
 		return nil, err
 	}
-	_, err = serve.ChangeCatalog[catalog.Nothing](ctx, s.node, catalog.Call(catalog.OpDeletePolicy, catalog.PolicyRef{Policy: ref, Actor: serve.Actor(ctx)}))
+	_, err = commit[catalog.Nothing](ctx, s, catalog.Call(catalog.OpDeletePolicy, catalog.PolicyRef{Policy: ref, Actor: serve.Actor(ctx)}))
 	if err != nil {
 		return nil, err
 	}
@@ -379,7 +379,7 @@ func (s *policies) AssignClients(ctx context.Context, q *pb.AssignClientsRequest
 		return nil, err
 	}
 	a.Actor = serve.Actor(ctx)
-	n, err := serve.ChangeCatalog[uint32](ctx, s.node, catalog.Call(catalog.OpAssign, a))
+	n, err := commit[uint32](ctx, s, catalog.Call(catalog.OpAssign, a))
 	if err != nil {
 		return nil, err
 	}
@@ -435,7 +435,7 @@ func (s *policies) UnassignClients(ctx context.Context, q *pb.UnassignClientsReq
 	if err != nil {
 		return nil, err
 	}
-	n, err := serve.ChangeCatalog[uint32](ctx, s.node, catalog.Call(catalog.OpUnassign, catalog.Assign{Policy: ref, Clients: q.ClientIds, Actor: serve.Actor(ctx)}))
+	n, err := commit[uint32](ctx, s, catalog.Call(catalog.OpUnassign, catalog.Assign{Policy: ref, Clients: q.ClientIds, Actor: serve.Actor(ctx)}))
 	if err != nil {
 		return nil, err
 	}
@@ -466,19 +466,23 @@ func (s *policies) ListClients(ctx context.Context, q *pb.ListClientsRequest) (*
 		if !strings.Contains(a.Client, q.Contains) || q.Blocked && !a.Blocked || q.Unlimited && !a.Unlimited {
 			continue
 		}
-		m := &pb.Assignment{ClientId: a.Client, Priority: a.Priority, EffectiveFrom: serve.Timestamp(a.From), EffectiveTo: serve.Timestamp(a.To), Blocked: a.Blocked, Unlimited: a.Unlimited}
-		if a.Rate != 0 {
-			m.OverrideRateLimit = &a.Rate
-		}
-		if a.Burst != 0 {
-			m.OverrideBurstCapacity = &a.Burst
-		}
-		r.Clients = append(r.Clients, m)
+		r.Clients = append(r.Clients, assignmentMessage(a))
 	}
 	if page.More {
 		r.NextPageToken = page.List[len(page.List)-1].Client
 	}
 	return r, nil
+}
+
+func assignmentMessage(a catalog.Assignment) *pb.Assignment {
+	m := &pb.Assignment{ClientId: a.Client, Priority: a.Priority, EffectiveFrom: serve.Timestamp(a.From), EffectiveTo: serve.Timestamp(a.To), Blocked: a.Blocked, Unlimited: a.Unlimited}
+	if a.Rate != 0 {
+		m.OverrideRateLimit = &a.Rate
+	}
+	if a.Burst != 0 {
+		m.OverrideBurstCapacity = &a.Burst
+	}
+	return m
 }
 
 // PolicyHistory implements the service.

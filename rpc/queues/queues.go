@@ -46,6 +46,9 @@ const level = 3
 
 // Engine is the service of task queues on a node.
 type Engine struct {
+	// Table has the operations of the node.
+	Table *serve.Table
+
 	node     serve.Node
 	log      *slog.Logger
 	limits   holdfastpb.LimitsClient
@@ -74,7 +77,7 @@ func open(env serve.Env) (*serve.Service, error) {
 	ctx, cancel := context.WithCancel(context.Background())
 	e := &Engine{
 		node: env.Node, log: env.Log, limits: holdfastpb.NewLimitsClient(env.API), draining: env.Draining,
-		runTimes: newRunTimes(), ctx: ctx, elected: make(chan struct{}, 1),
+		Table: env.Table, runTimes: newRunTimes(), ctx: ctx, elected: make(chan struct{}, 1),
 	}
 	ops := slices.Concat(e.taskOps(), e.queueOps(), e.workflowOps(), e.scheduleOps())
 	for i := range ops {

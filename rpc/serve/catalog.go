@@ -7,10 +7,13 @@ import (
 
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/fsm/message"
 	"github.com/holdfastdb/holdfast/rpc/access"
+	"github.com/holdfastdb/holdfast/rpc/codec"
 )
 
 // Address returns the address of the caller's connection, or "". Headers have no influence on it.
@@ -64,4 +67,30 @@ func AskCatalog[R any](ctx context.Context, n Node, call fsm.Call) (R, error) {
 		return none, err
 	}
 	return catalog.Decode[R](results[0].Body)
+}
+
+// InCatalog executes a command or query of a data type's state machine in the catalog's group. Unlike ChangeCatalog, it
+// does not wait for all nodes.
+func InCatalog[R any, P message.Of[R]](ctx context.Context, n Node, typeID, op uint8, q proto.Message) (P, error) {
+	if message.HasUnknown(q.ProtoReflect()) { // replicas would stop at an unknown field
+		return nil, Invalidf("the request has a field that this node does not know")
+	}
+	body, err := codec.Marshal(q)
+	if err != nil {
+		return nil, err
+	}
+	var out fsm.FrameOutcome
+	if calls := []fsm.Call{{Type: typeID, Op: op, Body: body}}; op >= FirstQuery {
+		out.Results, _, err = n.Query(ctx, CatalogGroup, calls)
+	} else {
+		out, err = n.Do(ctx, CatalogGroup, calls)
+	}
+	if err != nil {
+		return nil, err
+	}
+	if body, err = Only(out); err != nil {
+		return nil, err
+	}
+	r := P(new(R))
+	return r, r.UnmarshalVT(body)
 }

@@ -30,6 +30,7 @@ var (
 	Conflict         = Kind{codes.Aborted, "CONFLICT", false}
 	LeaseLost        = Kind{codes.Aborted, "LEASE_LOST", false}
 	Duplicate        = Kind{codes.Aborted, "DUPLICATE", false}
+	ApprovalRequired = Kind{codes.Aborted, "APPROVAL_REQUIRED", false}
 	Exhausted        = Kind{codes.ResourceExhausted, "EXHAUSTED", true}
 	Expired          = Kind{codes.DeadlineExceeded, "EXPIRED", true}
 	Overloaded       = Kind{codes.ResourceExhausted, "OVERLOADED", true}

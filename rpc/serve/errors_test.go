@@ -77,7 +77,7 @@ func TestDocumentedErrorTableIsComplete(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, k := range []serve.Kind{serve.Invalid, serve.NotFound, serve.Conflict, serve.LeaseLost, serve.Duplicate, serve.Exhausted, serve.Expired, serve.Overloaded, serve.Unavailable, serve.OutcomeUnknown, serve.TokenRefused, serve.Unauthenticated, serve.PermissionDenied, serve.Internal} {
+	for _, k := range []serve.Kind{serve.Invalid, serve.NotFound, serve.Conflict, serve.LeaseLost, serve.Duplicate, serve.ApprovalRequired, serve.Exhausted, serve.Expired, serve.Overloaded, serve.Unavailable, serve.OutcomeUnknown, serve.TokenRefused, serve.Unauthenticated, serve.PermissionDenied, serve.Internal} {
 		row := ""
 		for line := range strings.Lines(string(text)) {
 			if strings.HasPrefix(line, "| `"+k.Reason+"`") {

@@ -13,6 +13,9 @@ import (
 type Hook interface {
 	// Watches reports whether Around must be called for an operation. It is asked when the node starts.
 	Watches(Info) bool
+	// Before is called for a planned command of a frame, before the frame is proposed. An error refuses the command. If
+	// the frame is executed, Around follows with the same Call.
+	Before(ctx context.Context, c *Call) error
 	// Around handles a call that its rule has admitted. next executes it. For HTTP operations and streams, next sends the
 	// answer itself and returns no message.
 	Around(ctx context.Context, c *Call, next func(context.Context) (proto.Message, error)) (proto.Message, error)
@@ -45,6 +48,8 @@ type Call struct {
 	Executed bool
 	// Replayed is true if the operation came in a frame that was received before.
 	Replayed bool
+	// State is for the Hook.
+	State any
 }
 
 func (o *operation) info() Info {
@@ -89,4 +94,15 @@ func (t *Table) Operations() []Info {
 		list[i] = o.info()
 	}
 	return list
+}
+
+// Observe runs a command of a foreign protocol if the caller has the role of a method for a name. The Hook sees the
+// command as the request q of that method.
+func (t *Table) Observe(ctx context.Context, method, name string, q proto.Message, run func() error) error {
+	o := t.methods[method]
+	err := o.rule.allow(access.From(ctx), name)
+	if err == nil {
+		_, err = o.around(ctx, q, func(context.Context) (proto.Message, error) { return nil, run() })
+	}
+	return o.report(ctx, q, err)
 }

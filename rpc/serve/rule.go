@@ -27,6 +27,7 @@ const (
 	WholeArea Scope = iota
 	Named           // see On and OnAll
 	Filtered        // see Op.Filtered
+	AnyArea         // see Op.InAnyArea
 	AnyCaller       // see Op.ForAnyCaller
 	Public          // see Op.Public
 )
@@ -67,6 +68,12 @@ func (o Op) Filtered() Op {
 	return o
 }
 
+// InAnyArea returns an operation that admits callers who have its role anywhere. Its function must check their grants.
+func (o Op) InAnyArea() Op {
+	o.scope = AnyArea
+	return o
+}
+
 // ForAnyCaller returns an operation that needs a principal, but no grant.
 func (o Op) ForAnyCaller() Op {
 	o.scope = AnyCaller
@@ -90,11 +97,15 @@ func (r *Rule) Admit(p *access.Principal) error {
 	if r.allowsAll(p) || r.Scope != WholeArea && p.MaySome(r.Role, r.Area) {
 		return nil
 	}
+	if r.Scope == AnyArea {
+		return Deny(p, r.Role, access.Everything, "*")
+	}
 	return Deny(p, r.Role, r.Area, "*")
 }
 
 func (r *Rule) allowsAll(p *access.Principal) bool {
-	return p.MayAll(r.Role, r.Area, "") || r.Scope == Public || r.Scope == AnyCaller && p != nil
+	return p.MayAll(r.Role, r.Area, "") || r.Scope == Public || r.Scope == AnyCaller && p != nil ||
+		r.Scope == AnyArea && p != nil && slices.ContainsFunc(p.Grants, func(g access.Grant) bool { return g.Role >= r.Role })
 }
 
 func (r *Rule) allow(p *access.Principal, name string) error {

@@ -10,6 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/sessions"
+	"github.com/holdfastdb/holdfast/rpc/change"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -163,6 +164,13 @@ func (s *service) putPolicy(ctx context.Context, q *pb.PutSessionPolicyRequest) 
 	}
 	if err != nil {
 		return nil, 0, err
+	}
+	if err := change.Announce(ctx, func() (*change.Plan, error) {
+		old := s.policies.of(kindNamed(q.Type)).SessionPolicy
+		e := change.Edit{Noun: change.SessionPolicy, Name: p.Type, Before: change.JSON(policyMessage(&old)), After: change.JSON(policyMessage(&p))}
+		return &change.Plan{Kind: change.SessionPolicy, Edits: []change.Edit{e}, Affects: func() []string { return []string{p.Type} }}, nil
+	}); err != nil {
+		return nil, p.Revision, err
 	}
 	p.Actor = serve.Actor(ctx) // with the old revision, so that concurrent changes are detected
 	made, err := serve.ChangeCatalog[catalog.SessionPolicy](ctx, s.node, catalog.Call(catalog.OpPutSessionPolicy, p))

@@ -18,6 +18,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/flags"
+	"github.com/holdfastdb/holdfast/rpc/change"
 	"github.com/holdfastdb/holdfast/rpc/codec"
 	"github.com/holdfastdb/holdfast/rpc/flags/eval"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/flags"
@@ -180,6 +181,9 @@ func (a *attempts) try(ctx context.Context) (*pb.Receipt, error) {
 	d, err := a.prepare(a.write)
 	if err != nil {
 		return a.refuse(ctx, err)
+	}
+	if err := change.Announce(ctx, d.describe); err != nil {
+		return nil, err
 	}
 	c := d.commit
 	if len(c.Edits) == 0 && a.requestID == "" {

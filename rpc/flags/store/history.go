@@ -7,6 +7,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/flags"
+	"github.com/holdfastdb/holdfast/rpc/change"
 	"github.com/holdfastdb/holdfast/rpc/flags/eval"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/flags"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -84,11 +85,14 @@ func eachChange(rows *fsm.View, id ID, after, last uint32, f func(*pb.Change) bo
 
 // describe returns the change between two versions. before is nil for the oldest one in the history.
 func describe(name eval.Name, before, v *pb.Version) *pb.Change {
-	var d differences
-	if old := before.GetDefinition(); old != v.Definition {
-		d.compare(make([]byte, 0, min(len(old), 2*maxShown)), decode(old), decode(v.Definition))
+	found := change.Diff(before.GetDefinition(), v.Definition)
+	if old := before.GetKilledVariant(); old != v.KilledVariant {
+		found = append(found, change.Diff(killState(old), killState(v.KilledVariant))...)
 	}
-	d.compare([]byte("/killed_variant"), orAbsent(before.GetKilledVariant()), orAbsent(v.KilledVariant))
+	var d []*pb.Difference
+	for _, x := range found {
+		d = append(d, &pb.Difference{Path: x.Path, Before: x.Before, After: x.After})
+	}
 	return &pb.Change{
 		Kind: string(name.Kind), Key: name.Key, Revision: v.Revision, Action: v.Action, Actor: v.Actor, Reason: v.Reason,
 		At: serve.Timestamp(fsm.Time(v.Updated)), Differences: d,

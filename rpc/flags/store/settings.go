@@ -6,6 +6,7 @@ import (
 	"context"
 	"encoding/json"
 
+	"github.com/holdfastdb/holdfast/rpc/change"
 	"github.com/holdfastdb/holdfast/rpc/flags/eval"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/flags"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -59,6 +60,10 @@ func (s *Store) SetSplit(ctx context.Context, q *pb.SetSplitRequest) (*pb.ListSe
 	if q.Split != defaultSplit && q.Split != olderSplit {
 		return nil, serve.Invalidf("split %.40q: use %s or %s", q.Split, defaultSplit, olderSplit)
 	}
+	if err := change.Announce(ctx, func() (*change.Plan, error) { return s.describeSplit(ctx, q) }); err != nil {
+		return nil, err
+	}
+	ctx = change.WithReview(ctx, nil)
 	// The template comes first. From then on, no environment is created with the previous split.
 	template := ID{Project: q.Project}
 	w := write{id: template, request: q, plan: func(d *draft) error { return d.configure(settings{Split: q.Split}, false) }}

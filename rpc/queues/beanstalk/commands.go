@@ -158,6 +158,9 @@ func (c *conn) pause(ctx context.Context, q request) error {
 func (c *conn) peek(ctx context.Context, q *state.BeanstalkPeek) error {
 	q.WithBody = true
 	v, err := c.find(ctx, q)
+	if err == nil {
+		err = c.tubes.inspected(ctx, v)
+	}
 	if err != nil {
 		return err
 	}

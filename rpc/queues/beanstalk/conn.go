@@ -36,7 +36,7 @@ func (s *Server) open(socket net.Conn) *conn {
 	s.usage.add(users{using: 1, watching: 1}, defaultTube)
 	return &conn{
 		server: s, socket: socket, in: bufio.NewReaderSize(socket, bufferSize),
-		tubes: tubes{node: s.node, engine: s.engine, principal: s.options.Principal, worker: "beanstalk/" + socket.RemoteAddr().String()},
+		tubes: tubes{node: s.node, engine: s.engine, principal: s.options.Principal, addr: socket.RemoteAddr(), worker: "beanstalk/" + socket.RemoteAddr().String()},
 		used:  defaultTube, watched: []string{defaultTube}, reserved: make(map[uint64]reservation),
 	}
 }

@@ -2,9 +2,11 @@ package beanstalk
 
 import (
 	"context"
+	"net"
 	"slices"
 	"time"
 
+	"google.golang.org/grpc/peer"
 	"google.golang.org/protobuf/proto"
 
 	machine "github.com/holdfastdb/holdfast/fsm/queues"
@@ -27,6 +29,7 @@ const (
 type tubes struct {
 	node   serve.Node
 	engine *queues.Engine
+	addr   net.Addr
 	worker string // the connection's name in the timelines of tasks
 
 	principal func(context.Context) (*access.Principal, error)
@@ -58,17 +61,13 @@ func (t tubes) allowed(ctx context.Context, role access.Role, names ...string) (
 	return ctx, names, nil
 }
 
-// authorize checks a command. It needs the same role as its counterpart in the API.
-func (t tubes) authorize(ctx context.Context, op uint8, tube string) error {
-	role := access.Write
-	switch op {
-	case machine.OpBeanstalkAbandon: // the node gives back its own lease
-		return nil
-	case machine.OpBeanstalkPause, machine.OpBeanstalkKick:
-		role = access.Admin
+// audited runs a command as its counterpart in the API: with the same role, and with the same record in the audit log.
+func (t tubes) audited(ctx context.Context, method, tube string, q proto.Message, run func() error) error {
+	p, err := t.principal(ctx)
+	if err != nil {
+		return err
 	}
-	_, _, err := t.allowed(ctx, role, tube)
-	return err
+	return t.engine.Table.Observe(peer.NewContext(access.With(ctx, p), &peer.Peer{Addr: t.addr}), method, tube, q, run)
 }
 
 // command is a request that affects only the tube that it names.
@@ -78,12 +77,39 @@ type command interface {
 }
 
 func (t tubes) write(ctx context.Context, op uint8, q command, r proto.Message) error {
-	if err := t.authorize(ctx, op, q.GetTube()); err != nil {
+	tube := q.GetTube()
+	run := func() error {
+		ctx, cancel := context.WithTimeout(ctx, callTimeout)
+		defer cancel()
+		return t.engine.Do(ctx, serve.SlotOf(tube), op, q, r)
+	}
+	switch op {
+	case machine.OpBeanstalkAbandon: // the node gives back its own lease
+		return run()
+	case machine.OpBeanstalkPause:
+		return t.audited(ctx, pb.Queues_Pause_FullMethodName, tube, &pb.PauseRequest{Queue: tube}, run)
+	case machine.OpBeanstalkKick:
+		return t.audited(ctx, pb.Queues_Redrive_FullMethodName, tube, &pb.JobRequest{Queue: tube}, run)
+	}
+	if c, ok := q.(*state.BeanstalkChange); ok && c.Fence == 0 { // the job is not reserved by this connection
+		task := &pb.TaskRequest{Queue: tube, TaskId: pb.ID(c.Id).String()}
+		switch op {
+		case machine.OpBeanstalkKickJob:
+			return t.audited(ctx, pb.Tasks_Retry_FullMethodName, tube, task, run)
+		case machine.OpBeanstalkDelete:
+			return t.audited(ctx, pb.Tasks_DeleteTask_FullMethodName, tube, task, run)
+		}
+	}
+	if _, _, err := t.allowed(ctx, access.Write, tube); err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(ctx, callTimeout)
-	defer cancel()
-	return t.engine.Do(ctx, serve.SlotOf(q.GetTube()), op, q, r)
+	return run()
+}
+
+// inspected records that a client has peeked at a job.
+func (t tubes) inspected(ctx context.Context, v *state.BeanstalkView) error {
+	task := &pb.TaskRequest{Queue: v.Tube.Name, TaskId: pb.ID(v.Job.Id).String()}
+	return t.audited(ctx, pb.Tasks_GetTask_FullMethodName, task.Queue, task, func() error { return nil })
 }
 
 // lease leases a job from the first of the tubes that has one. It returns nil if there is none.

@@ -1,4 +1,4 @@
-package store
+package change
 
 import (
 	"encoding/json"
@@ -7,8 +7,6 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-
-	pb "github.com/holdfastdb/holdfast/rpc/pb/flags"
 )
 
 const (
@@ -21,16 +19,21 @@ const (
 // absent stands for a value that does not exist, unlike null.
 type absent struct{}
 
-func orAbsent(s string) any {
-	if s == "" {
-		return absent{}
+// Difference is a changed value at a JSON pointer. Before and After are JSON, or empty if there is no value.
+type Difference struct{ Path, Before, After string }
+
+// Diff compares two texts, each of which is JSON or empty.
+func Diff(before, after string) []Difference {
+	var d differences
+	if before != after {
+		d.compare(make([]byte, 0, min(len(before), 2*maxShown)), decode(before), decode(after))
 	}
-	return s
+	return d
 }
 
-// decode decodes a stored definition, which is valid JSON or empty.
-func decode(definition string) (value any) {
-	d := json.NewDecoder(strings.NewReader(definition))
+// decode decodes a text that is valid JSON or empty.
+func decode(text string) (value any) {
+	d := json.NewDecoder(strings.NewReader(text))
 	d.UseNumber()
 	if d.Decode(&value) != nil {
 		return absent{}
@@ -58,7 +61,7 @@ func show(value any) string {
 }
 
 // differences lists how two JSON values differ, for people to read.
-type differences []*pb.Difference
+type differences []Difference
 
 // compare takes time in proportion to the size of the values. For that, all levels append to the same path.
 func (d *differences) compare(path []byte, before, after any) {
@@ -84,7 +87,7 @@ func (d *differences) compare(path []byte, before, after any) {
 	switch {
 	case len(path) > maxShown && (!compared || len(inner) > 0):
 		inner = differences{{Path: string(path[:maxShown+1])}} // an outer value is shown instead
-	case !compared || len(inner) > maxDifferences || slices.ContainsFunc(inner, func(d *pb.Difference) bool { return len(d.Path) > maxShown }):
+	case !compared || len(inner) > maxDifferences || slices.ContainsFunc(inner, func(d Difference) bool { return len(d.Path) > maxShown }):
 		inner = differences{{Path: string(path), Before: show(before), After: show(after)}}
 	}
 	*d = append(*d, inner...)

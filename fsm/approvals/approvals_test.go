@@ -1,0 +1,59 @@
+package approvals
+
+import (
+	"testing"
+
+	"github.com/holdfastdb/holdfast/fsm/message/messagetest"
+	pb "github.com/holdfastdb/holdfast/rpc/pb/approvals"
+)
+
+func ask(s *messagetest.Shard, person string, digest byte) error {
+	_, err := messagetest.Do[pb.ApprovalRef](s, OpRequest, &pb.StoredApproval{
+		Approval: &pb.Approval{Person: person, Digest: []byte{digest}}, Change: &pb.HeldChange{Request: []byte{1}},
+	})
+	return err
+}
+
+func withRequests(t *testing.T, n byte) *messagetest.Shard {
+	s := messagetest.New(t, Type())
+	for i := range n {
+		if err := ask(s, "ann", i); err != nil {
+			t.Fatal(err)
+		}
+	}
+	return s
+}
+
+func begins(s *messagetest.Shard, id uint64) bool {
+	_, err := messagetest.Do[pb.Approval](s, OpDecide, &pb.ApprovalStep{Id: id, State: Applying})
+	return err == nil
+}
+
+func TestARequestExpiresAndIsDeleted(t *testing.T) {
+	s := withRequests(t, 1)
+	if s.Now += pendingTime * 1000; begins(s, 1) {
+		t.Error("an expired request was approved")
+	}
+	s.Now += keepTime * 1000
+	if s.Sweep(); s.Rows() != 1 {
+		t.Errorf("got %d rows, want only the last id", s.Rows())
+	}
+}
+
+func TestALostOutcomeDelaysOthersAndIsNeverAppliedAgain(t *testing.T) {
+	s := withRequests(t, 2)
+	if first, second := begins(s, 1), begins(s, 2); !first || second {
+		t.Errorf("got %t and %t, want only the first to begin", first, second)
+	}
+	s.Now += applyTime * 1000
+	if first, second := begins(s, 1), begins(s, 2); first || !second {
+		t.Errorf("got %t and %t, want only the second to begin", first, second)
+	}
+}
+
+func TestOnePersonCannotTakeAllRoom(t *testing.T) {
+	s := withRequests(t, maxPending)
+	if own, other := ask(s, "ann", maxPending), ask(s, "bob", 0); own == nil || other != nil {
+		t.Errorf("got %v and %v, want an error only for the first", own, other)
+	}
+}

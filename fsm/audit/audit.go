@@ -1,0 +1,264 @@
+// Package audit is the state machine of the audit log. It runs in the catalog's Raft group.
+//
+// The log has a partition for each kind and area. A full partition deletes its own oldest records, so a write is never
+// refused, and a flood in one partition does not affect the others.
+package audit
+
+import (
+	"encoding/binary"
+	"slices"
+	"strconv"
+	"strings"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	pb "github.com/holdfastdb/holdfast/rpc/pb/audit"
+)
+
+// TypeID is the number of the data type.
+const TypeID = 8
+
+// Level is the feature level that added the audit log.
+const Level = 3
+
+// Numbers of the operations.
+const (
+	OpWrite        = 1
+	OpSetRetention = 2
+	OpList         = 64
+	OpRetention    = 65
+)
+
+// The kinds of records.
+const (
+	Config = "config"
+	Data   = "data"
+	Read   = "read"
+	Denial = "denial"
+)
+
+// Started is the outcome of a change until the real one is stored.
+const Started = "STARTED"
+
+// Changing any of these needs a new feature level. Times are in milliseconds.
+const (
+	refused       = "refused" // the kind of the partitions for changes without effect
+	defaultDays   = 365
+	day           = 24 * 3600 * 1000
+	sweepInterval = 3600 * 1000
+	maxTrimmed    = 1000 // records of a partition in one step
+)
+
+var (
+	maxBytes = map[string]uint32{Config: 32 << 20, Data: 16 << 20, Read: 8 << 20, Denial: 1 << 20, refused: 1 << 20}
+	refusals = []string{"INVALID", "NOT_FOUND", "CONFLICT", "PERMISSION_DENIED", "UNAUTHENTICATED"}
+
+	heads   = message.Table[pb.LogHead, *pb.LogHead]{Prefix: 'h'} // one row
+	records = message.Table[pb.AuditRecord, *pb.AuditRecord]{Prefix: 'r'}
+)
+
+// recordKey orders records newest first.
+func recordKey(id uint64) string { return string(binary.BigEndian.AppendUint64(nil, ^id)) }
+
+// indexKey orders the ids of a partition oldest first.
+func indexKey(p *pb.Partition, id uint64) []byte {
+	return binary.BigEndian.AppendUint64([]byte("i"+p.Kind+"/"+p.Area+"\x00"), id)
+}
+
+// Type returns the state machine.
+func Type() fsm.Type {
+	return fsm.Type{ID: TypeID, Name: "audit", Sweep: sweep, Ops: []fsm.Op{
+		message.Command(OpWrite, "write", write).Since(Level),
+		message.Command(OpSetRetention, "set_retention", setRetention).Since(Level),
+		message.Scan(OpList, "list", list),
+		message.Query(OpRetention, "retention", retention),
+	}}
+}
+
+func readHead(r message.Reader) (*pb.LogHead, error) {
+	h, err := heads.Get(r, "")
+	if h == nil {
+		h = &pb.LogHead{Retention: &pb.Retention{Days: defaultDays}}
+	}
+	return h, err
+}
+
+func millis(t *timestamppb.Timestamp) int64 { return t.GetSeconds()*1000 + int64(t.GetNanos())/1e6 }
+
+func expired(h *pb.LogHead, r *pb.AuditRecord, now fsm.Time) bool {
+	return millis(r.At)+int64(h.Retention.Days)*day <= int64(now)
+}
+
+// partitionOf returns the partition for a record, and adds it if it is new.
+func partitionOf(h *pb.LogHead, r *pb.AuditRecord) *pb.Partition {
+	kind := r.Kind
+	if (kind == Config || kind == Data) && len(r.Differences) == 0 && slices.Contains(refusals, r.Outcome) {
+		kind = refused
+	}
+	for _, p := range h.Retention.Partitions {
+		if p.Kind == kind && p.Area == r.Area {
+			return p
+		}
+	}
+	p := &pb.Partition{Kind: kind, Area: r.Area, MaxBytes: maxBytes[kind]}
+	h.Retention.Partitions = append(h.Retention.Partitions, p)
+	return p
+}
+
+func write(tx *fsm.Tx, q *pb.LogWrite) (*pb.LogWritten, error) {
+	h, err := readHead(tx)
+	if err != nil {
+		return nil, err
+	}
+	for _, r := range q.Records {
+		if err := put(tx, h, r); err != nil {
+			return nil, err
+		}
+	}
+	if !h.SweepScheduled {
+		h.SweepScheduled = true
+		tx.ExpireAt([]byte{heads.Prefix}, tx.Now()+sweepInterval)
+	}
+	heads.Keep(tx, "", h)
+	return &pb.LogWritten{LastId: h.LastId}, nil
+}
+
+func put(tx *fsm.Tx, h *pb.LogHead, r *pb.AuditRecord) error {
+	if r.Id == 0 {
+		h.LastId++
+		r.Id, r.At = h.LastId, &timestamppb.Timestamp{Seconds: int64(tx.Now() / 1000), Nanos: int32(tx.Now()%1000) * 1e6}
+	} else {
+		old, err := records.Borrow(tx, recordKey(r.Id))
+		if err != nil || old.GetOutcome() != Started {
+			return err
+		}
+		r.At = old.At
+		remove(tx, partitionOf(h, old), old)
+	}
+	p := partitionOf(h, r)
+	p.Records, p.Bytes, p.FirstId = p.Records+1, p.Bytes+uint32(r.SizeVT()), min(p.FirstId, r.Id)
+	records.Keep(tx, recordKey(r.Id), r)
+	tx.Set(indexKey(p, r.Id), []byte{0})
+	limit := p.MaxBytes
+	if r.Outcome == Started { // the change may still be refused, and must then not have evicted anything
+		limit += limit / 4
+	}
+	if p.Bytes <= limit {
+		return nil
+	}
+	n, err := trim(tx, p, func(*pb.AuditRecord) bool { return p.Bytes > limit })
+	p.Evicted += uint64(n)
+	return err
+}
+
+func remove(tx *fsm.Tx, p *pb.Partition, r *pb.AuditRecord) {
+	p.Records, p.Bytes = p.Records-1, p.Bytes-uint32(r.SizeVT())
+	records.Delete(tx, recordKey(r.Id))
+	tx.Delete(indexKey(p, r.Id))
+}
+
+// trim deletes the oldest records of a partition while due is true, and returns their number.
+func trim(tx *fsm.Tx, p *pb.Partition, due func(*pb.AuditRecord) bool) (n int, _ error) {
+	for ; n < maxTrimmed && p.Records > 0; n++ {
+		r, err := oldest(tx, p)
+		if err != nil || r == nil || !due(r) {
+			return n, err
+		}
+		remove(tx, p, r)
+	}
+	return n, nil
+}
+
+func oldest(tx *fsm.Tx, p *pb.Partition) (*pb.AuditRecord, error) {
+	it, err := tx.Iter(indexKey(p, p.FirstId), indexKey(p, ^uint64(0)))
+	if err != nil {
+		return nil, err
+	}
+	defer it.Close()
+	if !it.Next() {
+		return nil, it.Err()
+	}
+	p.FirstId = binary.BigEndian.Uint64(it.Key()[len(it.Key())-8:])
+	return records.Borrow(tx, recordKey(p.FirstId))
+}
+
+func sweep(tx *fsm.Tx, key []byte) error {
+	h, err := readHead(tx)
+	if err != nil {
+		return err
+	}
+	next := tx.Now() + sweepInterval
+	h.SweepScheduled = false
+	for _, p := range h.Retention.Partitions {
+		n, err := trim(tx, p, func(r *pb.AuditRecord) bool { return expired(h, r, tx.Now()) })
+		if err != nil {
+			return err
+		}
+		if n == maxTrimmed {
+			next = tx.Now() + 1000
+		}
+		h.SweepScheduled = h.SweepScheduled || p.Records > 0
+	}
+	if h.SweepScheduled {
+		tx.ExpireAt(key, next)
+	}
+	heads.Keep(tx, "", h)
+	return nil
+}
+
+func setRetention(tx *fsm.Tx, q *pb.SetRetentionRequest) (*pb.Retention, error) {
+	h, err := readHead(tx)
+	if err != nil {
+		return nil, err
+	}
+	h.Retention.Days = q.Days
+	heads.Keep(tx, "", h)
+	return h.Retention, nil
+}
+
+func retention(v *fsm.View, _ *pb.GetRetentionRequest) (*pb.Retention, error) {
+	h, err := readHead(v)
+	return h.Retention, err
+}
+
+// list returns a page of records. The subject of the request is a pseudonym.
+func list(v *fsm.View, q *pb.ListRecordsRequest) (*pb.ListRecordsResponse, error) {
+	const maxExamined, maxPageBytes = 20_000, 1 << 20
+	h, err := readHead(v)
+	if err != nil {
+		return nil, err
+	}
+	before := h.LastId + 1
+	if q.PageToken != "" {
+		if before, err = strconv.ParseUint(q.PageToken, 10, 64); err != nil {
+			return nil, fsm.Errorf(fsm.Invalid, "page_token is not a next_page_token of an earlier response")
+		}
+	}
+	page, examined, size := &pb.ListRecordsResponse{}, 0, 0
+	return page, records.Each(v, recordKey(before), func(_ string, r *pb.AuditRecord) bool {
+		if r.Id <= q.AfterId || expired(h, r, v.Now()) || millis(r.At) < millis(q.RecordedAfter) {
+			return false
+		}
+		if examined++; examined > maxExamined || size > maxPageBytes || len(page.Records) == int(q.PageSize) {
+			page.NextPageToken = strconv.FormatUint(r.Id+1, 10)
+			return false
+		}
+		if matches(q, r) {
+			page.Records, size = append(page.Records, r), size+r.SizeVT()
+		}
+		return true
+	})
+}
+
+func matches(q *pb.ListRecordsRequest, r *pb.AuditRecord) bool {
+	is := func(want, got string) bool { return want == "" || want == got }
+	names := func(part string) bool {
+		return strings.Contains(r.Target, part) ||
+			slices.ContainsFunc(r.Differences, func(d *pb.AuditDifference) bool { return strings.Contains(d.Target, part) })
+	}
+	return is(q.Kind, r.Kind) && is(q.Area, r.Area) && is(q.Operation, r.Operation) && is(q.Outcome, r.Outcome) &&
+		(is(q.Who, r.Principal) || q.Who == r.Person) && (q.RecordedBefore == nil || millis(r.At) < millis(q.RecordedBefore)) &&
+		names(q.Target) && (names(q.Subject) || strings.Contains(r.Request, q.Subject))
+}

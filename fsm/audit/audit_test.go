@@ -1,0 +1,74 @@
+package audit
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/holdfastdb/holdfast/fsm/message/messagetest"
+	pb "github.com/holdfastdb/holdfast/rpc/pb/audit"
+)
+
+func store(t *testing.T, s *messagetest.Shard, r *pb.AuditRecord) uint64 {
+	t.Helper()
+	written, err := messagetest.Do[pb.LogWritten](s, OpWrite, &pb.LogWrite{Records: []*pb.AuditRecord{r}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return written.LastId
+}
+
+func listed(t *testing.T, s *messagetest.Shard, outcome string) []*pb.AuditRecord {
+	t.Helper()
+	page, err := messagetest.Do[pb.ListRecordsResponse](s, OpList, &pb.ListRecordsRequest{Outcome: outcome, PageSize: 100})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return page.Records
+}
+
+func TestFloodsEvictOnlyTheirOwnOldestRecords(t *testing.T) {
+	s, large := messagetest.New(t, Type()), strings.Repeat("x", 200<<10)
+	store(t, s, &pb.AuditRecord{Kind: Config, Outcome: "OK"})
+	var last uint64
+	for range 7 {
+		store(t, s, &pb.AuditRecord{Kind: Denial, Outcome: "PERMISSION_DENIED", Request: large})
+		last = store(t, s, &pb.AuditRecord{Kind: Config, Outcome: Started, Request: large})
+		store(t, s, &pb.AuditRecord{Id: last, Kind: Config, Outcome: "INVALID", Request: large})
+	}
+	for outcome, want := range map[string]int{"OK": 1, "PERMISSION_DENIED": 5, "INVALID": 5, Started: 0} {
+		if got := len(listed(t, s, outcome)); got != want {
+			t.Errorf("%s: got %d records, want %d", outcome, got, want)
+		}
+	}
+	if got := listed(t, s, "")[0].Id; got != last {
+		t.Errorf("the newest record is %d, want %d", got, last)
+	}
+}
+
+func TestAnOutcomeCannotBeReplaced(t *testing.T) {
+	s := messagetest.New(t, Type())
+	id := store(t, s, &pb.AuditRecord{Kind: Config, Outcome: "OK"})
+	store(t, s, &pb.AuditRecord{Id: id, Kind: Config, Outcome: "INVALID"})
+	if got := listed(t, s, ""); len(got) != 1 || got[0].Outcome != "OK" {
+		t.Errorf("got %v, want the first outcome", got)
+	}
+}
+
+func TestRetentionAppliesToExistingRecords(t *testing.T) {
+	s := messagetest.New(t, Type())
+	store(t, s, &pb.AuditRecord{Kind: Config})
+	one := s.Rows()
+	s.Now += 8 * day
+	s.Sweep()
+	recent := store(t, s, &pb.AuditRecord{Kind: Config})
+	if _, err := messagetest.Do[pb.Retention](s, OpSetRetention, &pb.SetRetentionRequest{Days: 7}); err != nil {
+		t.Fatal(err)
+	}
+	if got := listed(t, s, ""); len(got) != 1 || got[0].Id != recent {
+		t.Errorf("got %v, want only record %d", got, recent)
+	}
+	s.Now += 2 * sweepInterval
+	if s.Sweep(); s.Rows() != one {
+		t.Errorf("got %d rows, want %d", s.Rows(), one)
+	}
+}
