@@ -151,6 +151,21 @@ func TestEmergenciesNeedNoDataShard(t *testing.T) {
 	})
 }
 
+func TestAKillWithAnIdempotencyKeyTakesEffectOnceWithoutItsShard(t *testing.T) {
+	run(t, func(t *testing.T, w *world) {
+		w.do("PUT flags/shop/cart " + flag("on"))
+		for _, lost := range []bool{true, false} {
+			for _, s := range w.Shards {
+				s.Silent.Store(lost)
+			}
+			if status, got := w.ann.REST("POST", "/api/v1/flags/shop/cart/kill", "{}", "Idempotency-Key", "k"); status != 200 || got["revision"] != 2.0 {
+				t.Errorf("shards lost: %t: got %d %v, want the kill at revision 2", lost, status, got)
+			}
+			w.do(`POST flags/shop/cart/kill {"lift":true}`)
+		}
+	})
+}
+
 func TestNothingIsWrittenBelowLevel3(t *testing.T) {
 	run(t, func(t *testing.T, w *world) {
 		synctest.Wait()

@@ -39,6 +39,8 @@ const (
 	chunkBytes = 192 << 10
 	// parallelChunks is small, so that other commands do not wait behind a whole upload.
 	parallelChunks = 3
+	// killKeyWait is how long a kill waits for the shard of its idempotency key.
+	killKeyWait = 500 * time.Millisecond
 	// retryPause is the longest pause of a writer that waits for its turn.
 	retryPause = 10 * time.Millisecond
 )
@@ -92,7 +94,7 @@ func execute[R any](ctx context.Context, s *Store, w write, answer func(*fsm.Vie
 	if err := serve.CheckText("reason", w.request.GetReason()); err != nil {
 		return nil, err
 	}
-	caller, err := serve.CallerOf(ctx, s.node, w.request)
+	caller, err := s.callerOf(ctx, w.request)
 	if err != nil {
 		return nil, err
 	}
@@ -128,6 +130,21 @@ func execute[R any](ctx context.Context, s *Store, w write, answer func(*fsm.Vie
 	rows, done := s.view()
 	defer done()
 	return answer(rows, w, receipt)
+}
+
+// callerOf is like serve.CallerOf, but a kill goes on if the shard of its idempotency key is unavailable. The shard only
+// detects a key that is reused for another request; the receipt in the catalog still makes the kill take effect once.
+func (s *Store) callerOf(ctx context.Context, request proto.Message) (serve.Caller, error) {
+	if q, ok := request.(*pb.KillRequest); !ok || q.Lift {
+		return serve.CallerOf(ctx, s.node, request)
+	}
+	ctx, cancel := context.WithTimeout(ctx, killKeyWait)
+	defer cancel()
+	caller, err := serve.CallerOf(ctx, s.node, request)
+	if k := serve.KindOf(err); k.Retryable || k == serve.OutcomeUnknown {
+		return serve.Caller{ID: xxh3.HashString128(serve.IdempotencyKey(ctx)).Lo, Named: true}, nil
+	}
+	return caller, err
 }
 
 // attempts repeats a write until it is not stale.
