@@ -38,7 +38,7 @@ var layers = []layer{
 	{"cmd/holdfast/links/", []string{"client", "client/links", "rpc/pb/links", "rpc/links/target", "cmd/holdfast/cli", "cmd/holdfast/links/"}, "an import compares targets as nodes do"},
 	{"cmd/holdfast/flags/", []string{"client", "client/flags", "rpc/pb/flags", "rpc/flags/eval/", "rpc/flags/restjson", "cmd/holdfast/cli", "cmd/holdfast/flags/"}, "files are checked, and JSON is printed, as nodes do it"},
 	{"cmd/holdfast/queues", []string{"client", "rpc/pb/queues", "rpc/queues/cron", "rpc/queues/restjson", "cmd/holdfast/cli"}, "times are computed, and JSON is printed, as nodes do it"},
-	{"cmd/holdfast/cli", []string{"client"}, "code shared by all commands must not depend on a data type"},
+	{"cmd/holdfast/cli", []string{"client", "rpc/certs"}, "code shared by all commands must not depend on a data type"},
 	{"client", []string{"client/"}, "it has a method for each data type"},
 	{"client/conn", []string{"rpc/certs", "rpc/holdfastpb", "rpc/codec"}, "the transport must not depend on data types, nor on the server, because users link it"},
 	{"client/limits", []string{"client/conn", "rpc/holdfastpb", "rpc/limits/lease", "rpc/subject"}, "data types must not depend on each other"},

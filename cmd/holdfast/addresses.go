@@ -48,7 +48,9 @@ func (c *serverConfig) checkAddresses() error {
 		if err := checkPort(address{"join", addr}); err != nil {
 			return err
 		}
-		if overlap(addr, c.gossip) {
+		host, _, _ := net.SplitHostPort(addr)
+		here := addr == c.gossip || host == c.advertise || isWildcard(host) || !exposed(addr) // other machines use the same port
+		if here && overlap(addr, c.gossip) {
 			own++
 		}
 	}

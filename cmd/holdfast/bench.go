@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"io"
@@ -29,6 +30,7 @@ type benchRun struct {
 	cached           time.Duration
 
 	stderr io.Writer
+	tls    *tls.Config // for visits of short links
 	tasks  *queueBench // set by workloads that use queues
 }
 
@@ -87,7 +89,8 @@ Workloads:
   queue              whole lifecycles of tasks (enqueue, lease, complete) in --keys queues
   mixed              queue, limit-check, session-validate, link-redirect and flag-eval in turns
 
-queue and mixed also verify that no acknowledged task is lost or completed twice. If one is, the exit code is 1.`,
+queue and mixed also verify that no acknowledged task is lost or completed twice. If one is, the exit code is 1.
+Visits of short links have no credential, so the --address-rate of the nodes limits them from other machines.`,
 		Example: `  holdfast bench limit-check --clients 256 --duration 10s
   holdfast bench limit-check --clients 1 -o json
   holdfast bench limit-check --rate 20000        measure latency at a fixed load
@@ -155,6 +158,9 @@ func runBench(ctx context.Context, c *cli.CLI, name string, r *benchRun) (err er
 		return err
 	}
 	defer func() { err = cli.WithExitCode(errors.Join(err, cl.Close())) }()
+	if r.tls, err = c.VisitorTLS(ctx); err != nil {
+		return err
+	}
 	do, cleanup, err := workloads[name].make(ctx, cl, r)
 	if err != nil {
 		return err

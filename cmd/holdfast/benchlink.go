@@ -61,7 +61,7 @@ func benchRedirect(ctx context.Context, cl *client.Client, r *benchRun) (load.Wo
 	if err != nil {
 		return nil, nil, errors.Join(fmt.Errorf("create the benchmark's links: %w", err), eraseLinks(context.WithoutCancel(ctx), cl, user))
 	}
-	visit, stop := load.Redirects(addrs, codes, r.clients)
+	visit, stop := load.RedirectsTLS(addrs, codes, r.clients, r.tls)
 	return visit, func(ctx context.Context) error {
 		stop()
 		return eraseLinks(ctx, cl, user)

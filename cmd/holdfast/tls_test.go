@@ -61,7 +61,7 @@ func (c *tlsCluster) save(name, text string) {
 }
 
 func (c *tlsCluster) start(flags string) {
-	stdout, stderr, stop := shell.Start(c.t, c.args(fmt.Sprintf("start --name n%d --tls-dir DIR/nodes/n%[1]d --data DIR/data%[1]d --auth --shards 2 --heartbeat 500ms "+
+	stdout, stderr, stop := shell.Start(c.t, c.args(fmt.Sprintf("start --name n%d --tls-dir DIR/nodes/n%[1]d --data DIR/data%[1]d --auth --shards 1 --heartbeat 500ms "+
 		"--grpc 127.0.0.1:0 --http 127.0.0.1:0 --peer 127.0.0.1:0 --gossip 127.0.0.1:0 %s", len(c.nodes)+1, flags))...)
 	c.t.Cleanup(func() { stop() })
 	var text string
@@ -222,6 +222,7 @@ func TestAllListenersUseTLS(t *testing.T) {
 	}
 	expect("status", c.admin("cluster status"), "a certificate of n1 expires at")
 	expect("short URL", c.admin("link create https://example.com"), "https://"+n["http"])
+	expect("bench", c.admin("bench link-redirect --keys 1 --clients 1 --warmup 0s --duration 100ms -o json"), `"errors": 0`)
 	expect("metrics", fetchTLS(c.config("reader"), "https://"+n["http"]+"/metrics"), "holdfast_certificate_expiry_timestamp_seconds{")
 	expect("metrics for a stranger", fetchTLS(c.config(""), "https://"+n["http"]+"/metrics"), "401")
 	expect("public listener", fetchTLS(c.config(""), "https://"+n["redirect"]+"/none"), "404")
@@ -257,6 +258,7 @@ func TestAllListenersUseTLS(t *testing.T) {
 		{n["grpc"], "", "the node uses TLS"},
 		{n["http"], "--tls-ca DIR/ca.crt", "not the node's gRPC port"},
 		{shell.Addrs()[0], "--tls", "does not use TLS"},
+		{n["grpc"], "--api-key-file hfk_mistaken", "open (a token)"},
 		{"192.0.2.1:7400", "--api-key-file DIR/key", "--allow-plaintext-key"},
 	} {
 		_, errs, _ := shell.RunAt(t.Context(), test.addr, c.args("cluster status "+test.flags)...)
@@ -300,4 +302,21 @@ func TestUnprotectedListenersNeedAFlag(t *testing.T) {
 		"cert node n1=10.0.0.1:7400":                           "without a port",
 		"cert client a --grant root":                           "--grant",
 	})
+}
+
+func TestTheStartsInTheDocumentationAreAccepted(t *testing.T) {
+	page, err := os.ReadFile("../../docs/tls.md")
+	starts := regexp.MustCompile(`(?m)^holdfast start (--name .*)`).FindAllStringSubmatch(string(page), -1)
+	if len(starts) != 3 {
+		t.Fatalf("got %d commands and error %v, want 3", len(starts), err)
+	}
+	for _, start := range starts {
+		c, err := loadConfig(t, strings.Fields(start[1]), nil, "")
+		if err == nil {
+			err = errors.Join(c.check(), c.checkReachable())
+		}
+		if err != nil {
+			t.Errorf("%s: %v", start[0], err)
+		}
+	}
 }

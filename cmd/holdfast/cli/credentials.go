@@ -9,6 +9,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/rpc/certs"
 )
 
 // credentials has the flags that secure the connection to a cluster. The key itself is not a flag, because other users
@@ -43,7 +44,7 @@ func (c *credentials) config(ctx context.Context) (cfg client.Config, err error)
 		})
 	}
 	cfg = client.Config{TLSFiles: c.files, AllowPlaintextKey: c.plaintext}
-	if c.tls {
+	if c.tls || c.files.Cert != "" {
 		cfg.TLS = &tls.Config{MinVersion: tls.VersionTLS13}
 	}
 	if c.keyFile == "" {
@@ -55,4 +56,17 @@ func (c *credentials) config(ctx context.Context) (cfg client.Config, err error)
 		return cfg, UsageErrorf("--api-key-file: %w", err)
 	}
 	return cfg, err
+}
+
+// VisitorTLS returns the configuration for HTTP requests without a credential, or nil if the flags do not ask for TLS.
+func (c *CLI) VisitorTLS(ctx context.Context) (*tls.Config, error) {
+	cfg, err := c.credentials.config(ctx)
+	if err != nil || cfg.TLSFiles.CA == "" {
+		return cfg.TLS, err
+	}
+	roots, err := certs.LoadBundle(cfg.TLSFiles.CA)
+	if err != nil {
+		return nil, UsageErrorf("--tls-ca: %w", err)
+	}
+	return &tls.Config{MinVersion: tls.VersionTLS13, RootCAs: roots.Current().Pool}, nil
 }

@@ -91,9 +91,9 @@ func WithExitCode(err error) error {
 	return &ExitError{Code: code, Err: errors.New(s.Message()), answered: s.Code() != codes.Unavailable || len(s.Details()) > 0}
 }
 
-// secrets matches session tokens, complete or truncated.
-var secrets = regexp.MustCompile(`\bhf[sr]_[\w-]+`)
+// secrets matches session tokens and API keys, complete or truncated.
+var secrets = regexp.MustCompile(`\bhf[srk]_[\w-]+`)
 
-// WithoutSecrets removes session tokens from a message. Otherwise the error for a mistyped command line could put them
+// WithoutSecrets removes session tokens and API keys from a message. Otherwise the error for a mistyped command line could put them
 // into a log.
 func WithoutSecrets(text string) string { return secrets.ReplaceAllString(text, "(a token)") }
