@@ -3,6 +3,8 @@ package approvals
 import (
 	"testing"
 
+	"google.golang.org/protobuf/types/known/timestamppb"
+
 	"github.com/holdfastdb/holdfast/fsm/message/messagetest"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/approvals"
 )
@@ -56,4 +58,17 @@ func TestOnePersonCannotTakeAllRoom(t *testing.T) {
 	if own, other := ask(s, "ann", maxPending), ask(s, "bob", 0); own == nil || other != nil {
 		t.Errorf("got %v and %v, want an error only for the first", own, other)
 	}
+}
+
+func TestEncodingsDoNotChange(t *testing.T) {
+	at := func(s int64) *timestamppb.Timestamp { return &timestamppb.Timestamp{Seconds: s} }
+	messagetest.Golden(t, "request", &pb.StoredApproval{
+		Approval: &pb.Approval{
+			Id: 1, State: Applied, Method: "a", Target: "b", Principal: "key:c", Person: "ann", CreatedAt: at(2), ExpiresAt: at(3),
+			Needs: []string{"write"}, DecidedBy: "bob", DecidedAt: at(4), Reason: "d", Incomplete: true, Digest: []byte{5},
+		},
+		Change: &pb.HeldChange{Request: []byte{6}, Grants: []string{"admin"}, Differences: []*pb.ApprovalDifference{{Target: "e", Path: "/f", Before: "7", After: "8"}}},
+	})
+	messagetest.Golden(t, "step", &pb.ApprovalStep{Id: 1, State: Rejected, Person: "bob", Reason: "a"})
+	messagetest.Golden(t, "protections", &pb.Protections{Protections: []*pb.Protection{{Kind: "flag", Pattern: "*"}}})
 }

@@ -4,6 +4,8 @@ import (
 	"strings"
 	"testing"
 
+	"google.golang.org/protobuf/types/known/timestamppb"
+
 	"github.com/holdfastdb/holdfast/fsm/message/messagetest"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/audit"
 )
@@ -71,4 +73,15 @@ func TestRetentionAppliesToExistingRecords(t *testing.T) {
 	if s.Sweep(); s.Rows() != one {
 		t.Errorf("got %d rows, want %d", s.Rows(), one)
 	}
+}
+
+func TestEncodingsDoNotChange(t *testing.T) {
+	messagetest.Golden(t, "write", &pb.LogWrite{Records: []*pb.AuditRecord{{
+		Id: 1, At: &timestamppb.Timestamp{Seconds: 2}, Kind: Config, Principal: "key:a", Person: "ann", Address: "b", Area: "flags",
+		Operation: "Put", Target: "c", Request: "{}", Outcome: Started, Incomplete: true, Count: 3, ApprovalId: 4, ApprovedBy: "bob",
+		Differences: []*pb.AuditDifference{{Target: "d", Path: "/e", Before: "5", After: "6"}},
+	}}})
+	messagetest.Golden(t, "head", &pb.LogHead{LastId: 1, SweepScheduled: true, Retention: &pb.Retention{
+		Days: 2, Partitions: []*pb.Partition{{Kind: refused, Area: "flags", Records: 3, Bytes: 4, MaxBytes: 5, Evicted: 6, FirstId: 7}},
+	}})
 }
