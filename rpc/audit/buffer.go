@@ -21,7 +21,7 @@ const (
 	batchBytes = 128 << 10
 )
 
-// buffer collects records for which no caller waits: reads, denials, and outcomes that could not be stored at once.
+// buffer collects records for which no caller waits: reads, denials, and some outcomes of changes.
 type buffer struct {
 	node serve.Node
 	log  *slog.Logger
@@ -67,6 +67,13 @@ func (b *buffer) admit(s source) bool {
 	}
 	b.sources[s] = t
 	return detailed
+}
+
+// hasRoom reports whether the queue can take an outcome and still has room for reads and denials.
+func (b *buffer) hasRoom() bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return len(b.queue) < maxQueued/2
 }
 
 func (b *buffer) add(records ...*pb.AuditRecord) {

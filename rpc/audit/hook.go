@@ -160,7 +160,8 @@ func (s *service) Around(ctx context.Context, c *serve.Call, next func(context.C
 	} else if err == nil {
 		s.compare(ctx, c, in, response)
 	}
-	if s.store(ctx, in.record, shortWait) != nil {
+	batched := in.record.Kind == state.Data && s.buffer.hasRoom() // such changes can be frequent
+	if batched || s.store(ctx, in.record, shortWait) != nil {
 		s.buffer.add(in.record)
 	}
 	return response, err
