@@ -17,6 +17,7 @@ RACE := ./node/... ./rpc/process ./client/... ./rpc/...
 # Packages that test-packages leaves to other targets.
 SEPARATE := /cluster-tests/(sim|chaos|planted)$$
 GOLANGCI_LINT := github.com/golangci/golangci-lint/v2/cmd/golangci-lint@v2.15.0
+GOVULNCHECK := golang.org/x/vuln/cmd/govulncheck@v1.11.0
 
 .PHONY: help
 help: ## list the targets
@@ -45,6 +46,10 @@ vet: ## check the format and run go vet
 .PHONY: lint
 lint: ## run golangci-lint with .golangci.yml (the first run builds it: a few minutes)
 	go run $(GOLANGCI_LINT) run ./...
+
+.PHONY: vuln
+vuln: ## check Go and the modules for known vulnerabilities; fails if it cannot download their database
+	go run $(GOVULNCHECK) ./...
 
 .PHONY: test
 test: test-packages ## run every test; those of client, node and rpc with the race detector
