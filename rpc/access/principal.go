@@ -53,6 +53,11 @@ func (p *Principal) MaySome(role Role, area Area) bool {
 	return p.has(func(g Grant) bool { return g.applies(role, area) })
 }
 
+// ReadOnly reports whether p is a principal without any role above Read.
+func (p *Principal) ReadOnly() bool {
+	return p != nil && !p.has(func(g Grant) bool { return g.Role > Read })
+}
+
 // Covers reports whether p may do everything that g allows.
 func (p *Principal) Covers(g Grant) bool {
 	if prefix, wild := strings.CutSuffix(g.Pattern, "*"); wild {

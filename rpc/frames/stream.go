@@ -31,11 +31,12 @@ type Server struct {
 	memory  atomic.Int64    // memory for the frames of all streams, in bytes
 	works   sync.Pool       // of *work
 	replies sync.Pool       // of *reply
+	readers readers
 }
 
 // New returns a server. After closing is closed, each stream ends when all its frames are answered.
 func New(n serve.Node, types *serve.Table, m *Metrics, closing <-chan struct{}) *Server {
-	return &Server{node: n, types: types, metrics: m, closing: closing}
+	return &Server{node: n, types: types, metrics: m, closing: closing, readers: readers{full: make(map[uint32]time.Time)}}
 }
 
 // Wait waits until all streams have ended.
@@ -275,7 +276,7 @@ func (x *stream) propose(q *pb.PackedFrame, w *work, replica serve.Replica, begi
 // ids for idempotency keys can be computed, so frames must not reach them.
 func clientOf(q *pb.PackedFrame) [16]byte {
 	id := [16]byte(q.Client)
-	if id == fsm.OneShot(id) {
+	if id == fsm.OneShot(id) || id == serve.PrivateClient(id) {
 		id[0] = ^id[0]
 	}
 	return id
@@ -304,7 +305,7 @@ func (x *stream) admit(q *pb.PackedFrame, replica serve.Replica) bool {
 	switch {
 	case q.DeadlineMs > now+fsm.MaxDeadline+maxSkew:
 		x.refuse(q, pb.FrameError_REASON_INVALID, "the deadline is too far away")
-	case replica.Overloaded():
+	case replica.Overloaded(), x.caller.ReadOnly() && !x.s.readers.allow(q.Shard):
 		x.failed(q, fsm.ErrOverloaded)
 	default:
 		return true

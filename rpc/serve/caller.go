@@ -6,6 +6,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"math/rand/v2"
+	"strings"
 	"time"
 
 	"github.com/zeebo/xxh3"
@@ -52,7 +53,7 @@ func (c Caller) Part(n Node, i int) Caller {
 		return Anonymous(n)
 	}
 	hash := xxh3.HashString128(fmt.Sprint(c.key, "\x00", i)) // keys contain no NUL
-	return Caller{ID: hash.Lo, Named: true, Propose: named(n, hash, 0)}
+	return Caller{ID: hash.Lo, Named: true, Propose: named(n, c.key, hash, 0)}
 }
 
 // CallID identifies a call among those that a request sends to one group. Number starts at 1. Choice distinguishes
@@ -91,12 +92,28 @@ func WhoOf(ctx context.Context) Who {
 }
 
 // IdempotencyKey returns the idempotency key of a request, or "". Each principal with a credential has keys of its own.
+// Those who may only read have none, or they could fill the records of a shard for a day.
 func IdempotencyKey(ctx context.Context) string {
-	key := sentKey(ctx)
-	if p := access.From(ctx); key != "" && p.HasCredential() {
-		return fmt.Sprintf("\x01%x", sha256.Sum256([]byte(p.Name+"\x00"+key))) // CheckKey lets no caller send this
+	key, p := sentKey(ctx), access.From(ctx)
+	switch {
+	case key == "" || p.ReadOnly():
+		return ""
+	case p.HasCredential():
+		return fmt.Sprintf("%s%x", privateKey, sha256.Sum256([]byte(p.Name+"\x00"+key)))
 	}
 	return key
+}
+
+// privateKey begins the idempotency keys of principals with a credential. CheckKey lets no caller send it.
+const privateKey = "\x01"
+
+// PrivateClient returns the client id for the hash of an idempotency key that belongs to a credential. XXH3 can be
+// inverted, so callers can reach any result of fsm.OneShot with a frame or an anonymous key. These ids differ from all of
+// them in the last bit.
+func PrivateClient(hash [16]byte) [16]byte {
+	id := fsm.OneShot(hash)
+	id[len(id)-1] = id[len(id)-1]&^1 | 2 // the zero id means no client
+	return id
 }
 
 func sentKey(ctx context.Context) string {
@@ -153,7 +170,7 @@ func CallerOf(ctx context.Context, n Node, q proto.Message) (Caller, error) {
 	if !ok {
 		return Caller{}, fsm.ErrNotLeader
 	}
-	out, err := named(n, xxh3.HashString128Seed(key, 1), fingerprint)(ctx, home, CallID{Number: 1}, fsm.Noop())
+	out, err := named(n, key, xxh3.HashString128Seed(key, 1), fingerprint)(ctx, home, CallID{Number: 1}, fsm.Noop())
 	if err == nil {
 		err = out.Err()
 	}
@@ -164,12 +181,15 @@ func CallerOf(ctx context.Context, n Node, q proto.Message) (Caller, error) {
 		return Caller{}, fmt.Errorf("record the idempotency key: %w", err)
 	}
 	hash := xxh3.HashString128(key)
-	return Caller{ID: hash.Lo, Named: true, Repeated: out.Replayed, Propose: named(n, hash, fingerprint), key: key}, nil
+	return Caller{ID: hash.Lo, Named: true, Repeated: out.Replayed, Propose: named(n, key, hash, fingerprint), key: key}, nil
 }
 
-// named returns a function that proposes calls under a name. Results are kept for a day.
-func named(n Node, name xxh3.Uint128, fingerprint uint64) func(context.Context, uint32, CallID, fsm.Call) (fsm.FrameOutcome, error) {
-	client := fsm.OneShot(name.Bytes())
+// named returns a function that proposes calls under a hash of an idempotency key. Results are kept for a day.
+func named(n Node, key string, hash xxh3.Uint128, fingerprint uint64) func(context.Context, uint32, CallID, fsm.Call) (fsm.FrameOutcome, error) {
+	client := fsm.OneShot(hash.Bytes())
+	if strings.HasPrefix(key, privateKey) {
+		client = PrivateClient(client)
+	}
 	return func(ctx context.Context, group uint32, id CallID, call fsm.Call) (fsm.FrameOutcome, error) {
 		return n.Propose(ctx, group, &fsm.Frame{
 			Client: client, Seq: id.Number, Deadline: id.deadline(n.Now(group) + fsm.Time(RequestTimeout.Milliseconds())),

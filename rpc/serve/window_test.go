@@ -1,0 +1,96 @@
+package serve_test
+
+import (
+	"encoding/binary"
+	"fmt"
+	"math/bits"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/zeebo/xxh3"
+	"google.golang.org/grpc/metadata"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/access"
+	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/servetest"
+)
+
+// forge returns a frame whose first operation has the client id fsm.OneShot(hash). It runs XXH3 for 32 bytes backwards.
+func forge(hash xxh3.Uint128, shard uint32) *pb.PackedFrame {
+	var p1, p2, p4 uint64 = 0x9e3779b185ebca87, 0xc2b2ae3d27d4eb4f, 0x85ebca77c2b2ae63
+	const secret0, secret2, secret3 = 0xbe4ba423396cfeb8, 0xdb979083e96dd4de, 0x1f67b3b7a4a44072
+	divide := func(x, odd uint64) uint64 {
+		inverse := odd
+		for range 5 {
+			inverse *= 2 - odd*inverse
+		}
+		return x * inverse
+	}
+	unmix := func(h uint64) uint64 {
+		h = divide(h^h>>32, 0x165667919e3779f9)
+		return h ^ h>>37
+	}
+	for sum := unmix(hash.Lo); ; hash.Hi += 1 << 32 { // ids leave out these bits
+		rest := unmix(-hash.Hi) - 32*p2 - sum*p4
+		if rest%4 != 0 {
+			continue
+		}
+		low, group := divide(rest/4, (p1-p4)/4), uint64(bits.ReverseBytes32(shard))
+		seq := (low ^ 32*p1) - group
+		hi, lo := bits.Mul64((seq>>32<<32|group)^secret2, seq<<32>>32^secret3)
+		client := binary.LittleEndian.AppendUint64(binary.LittleEndian.AppendUint64(nil, secret0), ((sum-low)^hi^lo)-secret0)
+		return &pb.PackedFrame{Client: client, Shard: shard, Seq: bits.ReverseBytes64(bits.RotateLeft64(seq, 32)), DeadlineMs: int64(servetest.Now())}
+	}
+}
+
+func TestAForgedFrameCannotReachTheResultOfAnIdempotencyKey(t *testing.T) {
+	withRules(t, func(t *testing.T, c *servetest.Cluster, _ *atomic.Int32) {
+		bank, shard := servetest.Principal(t, "bank", "write"), c.Of("a").ID
+		wantRemaining(t, c.As(bank), 9, "Idempotency-Key", "order-1")
+		ctx := metadata.NewIncomingContext(access.With(t.Context(), bank), metadata.Pairs(serve.HeaderIdempotency, "order-1"))
+		hash := xxh3.HashString128(serve.IdempotencyKey(ctx))
+		q := forge(hash, shard)
+		id := serve.OperationClient([16]byte(q.Client), shard, q.Seq, 0)
+		if id != fsm.OneShot(hash.Bytes()) {
+			t.Fatalf("forged the id %x for the hash %x", id, hash.Bytes())
+		}
+		out, err := serve.Framed(c, serve.Who{Frame: q}).Propose(t.Context(), shard, serve.CallID{Number: 1}, fsm.Noop())
+		if err != nil || out.Replayed {
+			t.Errorf("got %+v, %v, want no stored result", out, err)
+		}
+		id = serve.PrivateClient(id) // this frame would overwrite the result
+		c.Frames(&pb.PackedFrame{Client: id[:], Shard: shard, Seq: 1 + fsm.MaxWindow, AckUpTo: 1, Ops: servetest.Packed(opOn(9, wholeOp, ""))})
+		wantRemaining(t, c.As(bank), 9, "Idempotency-Key", "order-1")
+	})
+}
+
+func TestReadersCannotUseUpTheClientsOfAShard(t *testing.T) {
+	withRules(t, func(t *testing.T, c *servetest.Cluster, _ *atomic.Int32) {
+		reader, ops, sent := servetest.Principal(t, "reader", "read"), []*pb.Op{opOn(1, 1, "a")}, 0
+		flood := func() (recorded int) {
+			for ; recorded < 2000; recorded++ {
+				sent++
+				q := &pb.PackedFrame{Client: fmt.Appendf(nil, "%16d", sent), Shard: c.Of("a").ID, Seq: 1, Ops: servetest.Packed(ops...)}
+				if c.As(reader).Frames(q)[0].Error.GetReason() == pb.FrameError_REASON_OVERLOADED {
+					break
+				}
+			}
+			return recorded
+		}
+		burst := flood()
+		time.Sleep(time.Second)
+		const kept = 3 * fsm.MaxDeadline / 1000 // seconds
+		if rate := flood(); rate == 0 || burst+rate*kept > fsm.MaxClients/2 {
+			t.Errorf("got %d records at once and %d a second, want some, and room for writers", burst, rate)
+		}
+		wantReasons(t, c, servetest.Principal(t, "writer", "write"), ops, "")
+
+		ctx := metadata.NewIncomingContext(access.With(t.Context(), reader), metadata.Pairs(serve.HeaderIdempotency, "k"))
+		if caller, err := serve.CallerOf(ctx, c, &pb.CheckRequest{}); err != nil || caller.Named {
+			t.Errorf("got named %t, %v, want no record of a reader's idempotency key", caller.Named, err)
+		}
+	})
+}
