@@ -124,15 +124,19 @@ func (e *Engine) markUnknown(ctx context.Context, parents []*state.Parent, repea
 }
 
 // checkParentsFirst changes the step for a command with new tasks, if they have parents to check. The command
-// then leaves the caller's frame, and is executed after markUnknown.
+// then leaves the caller's frame, and is executed after markUnknown. A retry goes the way of its first attempt, which may
+// have had other grants.
 func (e *Engine) checkParentsFirst(s serve.Step, w serve.Who, request, command proto.Message, tasks []*state.NewTask) serve.Step {
-	parents := parentsToCheck(w.Principal, s.Slot, tasks)
-	if len(parents) == 0 {
+	if !slices.ContainsFunc(tasks, func(t *state.NewTask) bool { return len(t.Dependencies.GetParents()) > 0 }) {
 		return s
 	}
+	parents := parentsToCheck(w.Principal, s.Slot, tasks)
 	slot, op, finish := s.Slot, s.Call.Op, s.Finish
-	return serve.Step{Complete: func(ctx context.Context, d serve.Done) (proto.Message, error) {
-		if d.Code != fsm.Skipped { // an earlier attempt had more grants, and stayed in its frame
+	if len(parents) > 0 {
+		s = serve.Step{}
+	}
+	s.Complete = func(ctx context.Context, d serve.Done) (proto.Message, error) {
+		if d.Code != fsm.Skipped { // an earlier attempt stayed in its frame
 			return finish(d)
 		}
 		if w.Frame != nil {
@@ -147,7 +151,8 @@ func (e *Engine) checkParentsFirst(s serve.Step, w serve.Who, request, command p
 		}
 		marked.Finish = finish
 		return serve.Run(ctx, e.node, request, marked, queues.TypeID)
-	}}
+	}
+	return s
 }
 
 type taskStates map[uint64]*state.TaskStates_Entry

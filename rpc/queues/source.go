@@ -140,7 +140,8 @@ func (s *source) tasks(ctx context.Context) ([]*pb.Task, error) {
 		if len(found) == 0 || found[0].Task.Id != g.Id {
 			continue
 		}
-		if info := found[0]; info.Task.Fence == g.Fence && info.Task.Lease.GetExpiresAt() > list.Now {
+		// With a forged fingerprint, the stored result could be that of another request, and name any task.
+		if info := found[0]; info.Task.Queue == s.command.Selector.Queue && info.Task.Fence == g.Fence && info.Task.Lease.GetExpiresAt() > list.Now {
 			info.Task.Timeline = nil
 			t := taskOf(info, now)
 			t.LeaseToken, t.Attempt = tokenOf(g, s.leased.Secret), g.Attempt

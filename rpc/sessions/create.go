@@ -142,6 +142,9 @@ func (s *service) planCreate(q *pb.CreateSessionRequest, w serve.Who) (serve.Ste
 				if err := made.Decode(r.Body); err != nil {
 					return nil, err
 				}
+				if made.Session.User != c.User { // fingerprints can be forged
+					return nil, fsm.Errorf(fsm.Conflict, "the stored result is that of a different request")
+				}
 				if err := s.replace(ctx, made.Session, t.reissue(made.Session, r.At)); err != nil {
 					return nil, err
 				}

@@ -55,13 +55,21 @@ func (s *service) writable(ctx context.Context, k sessions.Key, repeated bool) (
 }
 
 // changing returns the step that plan makes for a command on a session. The command of a tenant leaves its frame, and is
-// planned after writable.
+// planned after writable. A retry goes the way of its first attempt, which may have had other grants.
 func (s *service) changing(q proto.Message, w serve.Who, k sessions.Key, plan func(sessions.Key) serve.Step) serve.Step {
+	var step serve.Step
 	if tenant.Of(w.Principal, access.Write, access.Sessions).All() {
-		return plan(k)
+		step = plan(k)
 	}
-	return serve.Step{Complete: func(ctx context.Context, d serve.Done) (proto.Message, error) {
-		if d.Code != fsm.Skipped {
+	finish, complete := step.Finish, step.Complete
+	step.Complete = func(ctx context.Context, d serve.Done) (proto.Message, error) {
+		switch {
+		case d.Code == fsm.Skipped:
+		case complete != nil:
+			return complete(ctx, d)
+		case finish != nil:
+			return finish(d)
+		default:
 			return nil, fmt.Errorf("%w: an earlier attempt was executed with other grants", fsm.ErrOutcomeUnknown)
 		}
 		k, err := s.writable(ctx, k, w.Frame != nil || w.Key != "")
@@ -72,5 +80,6 @@ func (s *service) changing(q proto.Message, w serve.Who, k sessions.Key, plan fu
 			ctx = serve.WithWho(ctx, w)
 		}
 		return serve.Run(ctx, s.node, q, plan(k), sessions.TypeID)
-	}}
+	}
+	return step
 }
