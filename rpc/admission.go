@@ -40,16 +40,19 @@ func strangerOf(ctx context.Context) *connection {
 
 // trust records that the credential of a request was accepted. From now on, its connection counts towards the limit of
 // its Connections, and strangers cannot displace it. Callers without grants remain strangers, and so do anonymous ones
-// who may only look at the cluster.
+// who may only look at the cluster. Other anonymous readers do once half of the limit is in use.
 func (s *Server) trust(ctx context.Context, p *access.Principal) {
 	c := strangerOf(ctx)
 	if c == nil || !slices.ContainsFunc(p.Grants, func(g access.Grant) bool { return p != s.anonymous || g.Area != access.Cluster }) {
 		return
 	}
-	c.stranger.Trust()
 	l := c.all
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	if p == s.anonymous && p.ReadOnly() && l.busy+l.idle.Len() >= l.working/2 {
+		return
+	}
+	c.stranger.Trust()
 	if !c.uncounted.Swap(false) || c.gone {
 		return
 	}

@@ -23,13 +23,13 @@ import (
 )
 
 func withStrangers(l net.Listener) net.Listener {
-	return Bound(strangers.Listen(l, 4, strangers.Limits{}, func(string) {}), 1)
+	return Bound(strangers.Listen(l, 4, strangers.Limits{}, func(string) {}), 4)
 }
 
 func TestStrangersCannotEvictAuthenticatedConnections(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		metrics := []access.Grant{{Role: access.Read, Area: access.Cluster, Pattern: "*"}}
-		s := New(Options{Metrics: NewMetrics(), Log: slog.New(slog.DiscardHandler), Auth: Auth{HTTP: true, Anonymous: metrics}})
+		public := []access.Grant{{Role: access.Read, Area: access.Cluster, Pattern: "*"}, {Role: access.Read, Area: access.Flags, Pattern: "*"}}
+		s := New(Options{Metrics: NewMetrics(), Log: slog.New(slog.DiscardHandler), Auth: Auth{HTTP: true, Anonymous: public}})
 		s.open.Store(&services{
 			rest: http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}),
 			authenticate: func(context.Context, access.Credential) (*access.Principal, error) {
@@ -51,14 +51,17 @@ func TestStrangersCannotEvictAuthenticatedConnections(t *testing.T) {
 			time.Sleep(time.Second)
 			return c
 		}
-		known, stranger := get("X-API-Key: a\r\n"), get("")
+		known, reader, stranger := get("X-API-Key: a\r\n"), get(""), get("")
 		for range 20 {
 			get("")
+		}
+		if closed(reader) {
+			t.Error("an anonymous reader was displaced although it came while there was room")
 		}
 		if closed(known) || !closed(stranger) {
 			t.Errorf("got closed %v with a key and %v without, want false and true", closed(known), closed(stranger))
 		}
-		for range 1 + healthReserve {
+		for range 4 + healthReserve {
 			get("X-API-Key: a\r\n")
 		}
 		if !closed(known) {
