@@ -70,3 +70,18 @@ func TestIncompleteCredentialFlagsAreRefused(t *testing.T) {
 		"dev --oidc-issuer https://a --oidc-audience a --oidc-grant admin": "VALUE=GRANT",
 	})
 }
+
+// Service managers save standard output, and the join secret gives access to all data.
+func TestStartDoesNotPrintTheJoinSecret(t *testing.T) {
+	const line = "start --bootstrap --auth --shards 1 --grpc 127.0.0.1:0 --http 127.0.0.1:0 --peer 127.0.0.1:0 --gossip 127.0.0.1:0 --data"
+	data, printed := t.TempDir(), ""
+	stdout, stderr, stop := shell.Start(t, append(strings.Fields(line), data)...)
+	defer stop()
+	go discard(stderr)
+	for !strings.Contains(printed, "hfk_") && stdout.Scan() { // the admin key comes last
+		printed += stdout.Text()
+	}
+	if secret := shell.Must(t, "debug", "join-secret", "--data", data); strings.Contains(printed, strings.TrimSpace(secret)) {
+		t.Errorf("got %q, want no join secret", printed)
+	}
+}

@@ -243,9 +243,6 @@ func runStart(ctx context.Context, c *cli.CLI, cfg *serverConfig, logger *slog.L
 	}
 	cfg.warnFixed(p.Node.Topology(), logger)
 	fmt.Fprintln(c.Stdout, readyLine(p))
-	if secret := p.Node.JoinSecret(); cfg.bootstrap && secret != "" && cfg.tls.dir == "" {
-		fmt.Fprintf(c.Stdout, "holdfast: join secret for nodes on other machines, to be saved in a file for --join-secret-file: %s\n", secret)
-	}
 	if err := printAdminKey(ctx, c, p); err != nil {
 		return err
 	}

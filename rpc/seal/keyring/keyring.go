@@ -32,6 +32,8 @@ var ErrExposed = errors.New("other users can access the keys: run chmod 600 on t
 const (
 	keyBytes = 32
 	maxFile  = 1 << 20
+	// mountedMode is the mode of systemd's credentials, and of Kubernetes secrets with an fsGroup.
+	mountedMode = 0o440
 )
 
 // Ring is an immutable set of keys. One of them is the primary key.
@@ -193,14 +195,14 @@ func Parse(text []byte) (*Ring, error) {
 	return &Ring{h}, nil
 }
 
-// Read reads a ring from a file. It returns ErrExposed if other users can access the file.
+// Read reads a ring from a file. It returns ErrExposed if other users can access the file, unless its mode is 0440.
 func Read(path string) (*Ring, error) {
 	info, err := os.Stat(path)
 	if err != nil {
 		return nil, fmt.Errorf("read keys: %w", err)
 	}
 	switch {
-	case info.Mode().Perm()&0o077 != 0:
+	case info.Mode().Perm()&0o077 != 0 && info.Mode().Perm() != mountedMode:
 		return nil, fmt.Errorf("%s has mode %#o: %w", path, info.Mode().Perm(), ErrExposed)
 	case info.Size() > maxFile:
 		return nil, fmt.Errorf("%s: %w", path, ErrInvalid)

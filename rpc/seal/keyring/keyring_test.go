@@ -156,7 +156,13 @@ func TestFiles(t *testing.T) {
 	if list, err := os.ReadDir(filepath.Dir(path)); err != nil || len(list) != 1 {
 		t.Errorf("got files %v, error %v; want one file", list, err)
 	}
-	for _, mode := range []fs.FileMode{0o640, 0o604, 0o620, 0o666} {
+	if err := os.Chmod(path, 0o440); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := keyring.Read(path); err != nil {
+		t.Errorf("mode of a mounted secret: %v", err)
+	}
+	for _, mode := range []fs.FileMode{0o444, 0o640, 0o604, 0o620, 0o666} {
 		if err := os.Chmod(path, mode); err != nil {
 			t.Fatal(err)
 		}
