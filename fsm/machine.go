@@ -237,13 +237,24 @@ func (m *Machine) applyEntry(e *LogEntry, out *Outcome) error {
 	if len(entry.Frames) == 0 {
 		return nil
 	}
-	out.Frames = make([]FrameOutcome, len(entry.Frames))
+	out.Frames, out.Quiet = make([]FrameOutcome, len(entry.Frames)), m.quiet(entry.Frames)
 	for i := range entry.Frames {
 		if err := m.applyFrame(&tx, &entry.Frames[i], &out.Frames[i]); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+func (m *Machine) quiet(frames []Frame) bool {
+	for i := range frames {
+		for _, call := range frames[i].Calls {
+			if t := m.reg.byID[call.Type]; t == nil || !t.Quiet {
+				return false
+			}
+		}
+	}
+	return true
 }
 
 // set and del write to the batch and count the writes.

@@ -14,6 +14,8 @@ type Outcome struct {
 	Frames []FrameOutcome
 	// Events were emitted by the entry's commands.
 	Events []Event
+	// Quiet is true if the entry has frames, and all their commands belong to quiet types.
+	Quiet bool
 }
 
 // Event is a message from a command to clients that watch the shard.

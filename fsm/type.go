@@ -18,6 +18,8 @@ type Type struct {
 	Name string
 	// Ops lists all operations.
 	Ops []Op
+	// Quiet is true if nodes keep no copy of the rows, and so need not be told of commands.
+	Quiet bool
 	// Sweep is called for a row whose expiry is due (see Tx.ExpireAt). It must delete what has expired at tx.Now() or
 	// call Tx.ExpireAt with the later time. Types without expiry leave it nil.
 	Sweep func(tx *Tx, key []byte) error

@@ -101,6 +101,7 @@ type Config struct {
 	// goroutine of the group and must not block.
 	OnLead func(leading bool, term uint64)
 	// OnApplied is called after each change of the state, from the goroutine that applies entries. It must not block.
+	// It is not called for the commands of quiet types; see fsm.Type.
 	OnApplied func(fsm.Applied)
 	// OnCommit is called with entries before they are applied, and again when they are applied again after a restart.
 	// It is called from the goroutine that applies entries, and must neither block nor change them.

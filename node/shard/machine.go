@@ -75,10 +75,11 @@ func (m *machine) ApplyBatch(logs []*raft.Log) []any {
 		m.onFatal(fmt.Errorf("apply: %w", err))
 		return answers
 	}
+	quiet := true
 	for i := range outcomes {
-		answers[i] = &outcomes[i]
+		answers[i], quiet = &outcomes[i], quiet && outcomes[i].Quiet
 	}
-	m.moved()
+	m.moved(quiet)
 	return answers
 }
 
@@ -96,14 +97,14 @@ func (m *machine) durable(index uint64) error {
 // Apply implements raft.FSM.
 func (m *machine) Apply(l *raft.Log) any { return m.ApplyBatch([]*raft.Log{l})[0] }
 
-func (m *machine) moved() {
+func (m *machine) moved(quiet bool) {
 	m.mu.Lock()
 	if m.advanced != nil {
 		close(m.advanced)
 		m.advanced = nil
 	}
 	m.mu.Unlock()
-	if m.onApplied != nil {
+	if m.onApplied != nil && !quiet {
 		m.onApplied(m.Applied())
 	}
 }
@@ -206,7 +207,7 @@ func (m *machine) Restore(r io.ReadCloser) error {
 		m.onFatal(fmt.Errorf("restore: %w", err))
 		return err
 	}
-	m.moved()
+	m.moved(false)
 	return nil
 }
 

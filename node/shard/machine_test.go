@@ -9,6 +9,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/storage"
 )
 
 // lateDisk is a log whose entries are on disk only when the test says so.
@@ -59,5 +60,40 @@ func TestNothingIsAppliedBeforeItIsOnDiskHere(t *testing.T) {
 				}
 			})
 		})
+	}
+}
+
+func TestCommandsOfQuietTypesAreNotReported(t *testing.T) {
+	quiet := sums()
+	quiet.ID, quiet.Quiet = sumType+1, true
+	registry, err := fsm.New(sums(), quiet)
+	if err != nil {
+		t.Fatal(err)
+	}
+	engine, err := storage.Open(storage.Options{Dir: t.TempDir(), MemTableBytes: 1 << 20})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer engine.Close()
+	var reported bool
+	m, err := openMachine(Config{
+		Registry: registry, State: engine.Shard(1), OnApplied: func(fsm.Applied) { reported = true }, OnFatal: func(err error) { t.Error(err) },
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer m.Close()
+	loud, silent := call(opAdd, 1), call(opAdd, 1)
+	silent.Type = quiet.ID
+	for i, batch := range [][][]fsm.Call{{{silent}, {silent}}, {{silent, loud}}, {{loud}, {silent}}} {
+		var logs []*raft.Log
+		for j, calls := range batch {
+			e := fsm.Entry{Kind: fsm.Commands, Time: 1, Frames: []fsm.Frame{{Calls: calls}}}
+			logs = append(logs, &raft.Log{Index: m.Applied().Index + 1 + uint64(j), Term: 1, Data: e.Append(nil)})
+		}
+		reported = false
+		if m.ApplyBatch(logs); reported != (i > 0) {
+			t.Errorf("batch %d: reported is %t, want %t", i, reported, i > 0)
+		}
 	}
 }
