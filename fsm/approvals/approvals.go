@@ -71,7 +71,7 @@ func Type() fsm.Type {
 		message.Command(OpDecide, "decide", decide).Since(Level),
 		message.Command(OpFinish, "finish", finish).Since(Level),
 		message.Query(OpProtections, "protections", func(v *fsm.View, _ *pb.ListProtectionsRequest) (*pb.Protections, error) {
-			return protections.Get(v, "")
+			return Protections(v)
 		}),
 		message.Query(OpGet, "get", get),
 		message.Scan(OpList, "list", func(v *fsm.View, _ *pb.ListApprovalsRequest) (*pb.ApprovalList, error) {
@@ -80,6 +80,9 @@ func Type() fsm.Type {
 		}),
 	}}
 }
+
+// Protections returns all protections.
+func Protections(r message.Reader) (*pb.Protections, error) { return protections.Get(r, "") }
 
 // others returns all protections but q.
 func others(tx *fsm.Tx, q *pb.Protection) ([]*pb.Protection, error) {

@@ -23,6 +23,9 @@ type Assign struct {
 	Burst     uint32 `json:",omitempty"`
 	Blocked   bool   `json:",omitempty"`
 	Unlimited bool   `json:",omitempty"`
+
+	// ExpectedRank is the rank that the policy must have for an assignment, unless it is nil. It needs level 3.
+	ExpectedRank *Rank `json:",omitempty"`
 }
 
 // Of returns the assignment that the command stores for a client.
@@ -53,6 +56,9 @@ func assign(tx *fsm.Tx, q *Body[Assign]) (Body[uint32], error) {
 	p, err := FindPolicy(tx, q.V.Policy)
 	if err != nil {
 		return Body[uint32]{}, err
+	}
+	if want := q.V.ExpectedRank; want != nil && *want != p.Rank() {
+		return Body[uint32]{}, errConcurrent(&p)
 	}
 	clients := distinct(q.V.Clients)
 	known, err := assignedAmong(tx, p.Number, clients)

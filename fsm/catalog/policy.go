@@ -126,11 +126,23 @@ func (e *edit) changed(ch Change) {
 func (e *edit) end(n uint32, a Audit) error {
 	set(e.tx, []byte(keyCluster), e.c)
 	a.At = e.tx.Now()
-	prefix := numbered(prefixHistory, n)
-	var first, last uint32
-	it, err := e.tx.Iter(prefix, numbered(prefixHistory, n+1))
+	first, last, err := HistoryRange(e.tx, n)
 	if err != nil {
-		return fmt.Errorf("read history: %w", err)
+		return err
+	}
+	set(e.tx, binary.BigEndian.AppendUint32(numbered(prefixHistory, n), last+1), a)
+	if first > 0 && last+1-first >= HistoryKept {
+		e.tx.Delete(binary.BigEndian.AppendUint32(numbered(prefixHistory, n), first))
+	}
+	return nil
+}
+
+// HistoryRange returns the numbers of the first and last entry in the history of policy n.
+func HistoryRange(r kv.Reader, n uint32) (first, last uint32, _ error) {
+	prefix := numbered(prefixHistory, n)
+	it, err := r.Iter(prefix, numbered(prefixHistory, n+1))
+	if err != nil {
+		return 0, 0, fmt.Errorf("read history: %w", err)
 	}
 	defer it.Close()
 	for it.Next() {
@@ -140,13 +152,23 @@ func (e *edit) end(n uint32, a Audit) error {
 		}
 	}
 	if err := it.Err(); err != nil {
-		return fmt.Errorf("read history: %w", err)
+		return 0, 0, fmt.Errorf("read history: %w", err)
 	}
-	set(e.tx, binary.BigEndian.AppendUint32(prefix, last+1), a)
-	if first > 0 && last+1-first >= HistoryKept {
-		e.tx.Delete(binary.BigEndian.AppendUint32(numbered(prefixHistory, n), first))
-	}
-	return nil
+	return first, last, nil
+}
+
+// Rank has the fields of a policy that decide which other policies it displaces.
+type Rank struct {
+	Scope, Resource string
+	Priority        int32
+	Active, Shadow  bool
+}
+
+// Rank returns the rank of the policy.
+func (p *Policy) Rank() Rank { return Rank{p.Scope, p.Resource, p.Priority, p.Active, p.Shadow} }
+
+func errConcurrent(p *Policy) error {
+	return fsm.Errorf(fsm.Conflict, "policy %s or its assignments were changed at the same time: try again", p.ID())
 }
 
 func (e *edit) putPolicy(p Policy) {
@@ -160,6 +182,8 @@ type PolicyEdit struct {
 	// Expected is the revision that the caller has read, or 0 to change any revision.
 	Expected uint32 `json:",omitempty"`
 	Actor    string
+	// ExpectedHistory is the last entry that the policy's history must have, unless it is nil. It needs level 3.
+	ExpectedHistory *uint32 `json:",omitempty"`
 }
 
 // FindPolicy returns the policy with the given id or name. r is a view of the catalog's keys.
@@ -227,6 +251,13 @@ func updatePolicy(tx *fsm.Tx, q *Body[PolicyEdit]) (Body[Policy], error) {
 	}
 	if q.V.Expected != 0 && q.V.Expected != old.Revision {
 		return Body[Policy]{}, fsm.Errorf(fsm.Conflict, "policy %s is at revision %d, not %d: read it again", p.ID(), old.Revision, q.V.Expected)
+	}
+	if want := q.V.ExpectedHistory; want != nil {
+		if _, last, err := HistoryRange(tx, p.Number); err != nil {
+			return Body[Policy]{}, err
+		} else if last != *want {
+			return Body[Policy]{}, errConcurrent(&p)
+		}
 	}
 	if err := e.checkName(p.Name, p.Number); err != nil {
 		return Body[Policy]{}, err

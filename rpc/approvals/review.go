@@ -63,16 +63,32 @@ func Review(ctx context.Context, n serve.Node, c *serve.Call, p *change.Plan) (i
 	if err != nil || len(list) == 0 {
 		return 0, err
 	}
-	for _, name := range p.Affects() {
-		if slices.ContainsFunc(list, func(x *pb.Protection) bool { return matches(x.Pattern, name) }) {
-			return hold(ctx, n, c, p, p.Kind+" "+name)
+	protected := func(name string) bool {
+		return slices.ContainsFunc(list, func(x *pb.Protection) bool { return matches(x.Pattern, name) })
+	}
+	var displaced []string
+	if p.Displaces != nil {
+		if displaced, err = p.Displaces(protected); err != nil {
+			return 0, err
+		}
+	}
+	for _, name := range slices.Concat(p.Affects(), displaced) {
+		if protected(name) {
+			return hold(ctx, n, c, p, p.Kind+" "+name, displaced)
 		}
 	}
 	return 0, nil
 }
 
-func protectionsOf(ctx context.Context, n serve.Node, kind string) ([]*pb.Protection, error) {
-	r, err := serve.InCatalog[pb.Protections](ctx, n, state.TypeID, state.OpProtections, &pb.ListProtectionsRequest{})
+func protectionsOf(ctx context.Context, n serve.Node, kind string) (_ []*pb.Protection, err error) {
+	var r *pb.Protections
+	if serve.AllHaveLevel(n, state.Level) {
+		r, err = serve.InCatalog[pb.Protections](ctx, n, state.TypeID, state.OpProtections, &pb.ListProtectionsRequest{})
+	} else { // the leader may not know the query, but an older member must not switch protections off
+		view := n.CatalogView()
+		defer view.Close()
+		r, err = state.Protections(fsm.ViewOf(view, state.TypeID, 0))
+	}
 	return slices.DeleteFunc(r.GetProtections(), func(p *pb.Protection) bool { return p.Kind != kind }), err
 }
 
@@ -93,9 +109,12 @@ func digest(p *change.Plan) []byte {
 }
 
 // hold stores a call as a request. It always returns an error.
-func hold(ctx context.Context, n serve.Node, c *serve.Call, p *change.Plan, target string) (uint64, error) {
+func hold(ctx context.Context, n serve.Node, c *serve.Call, p *change.Plan, target string, displaced []string) (uint64, error) {
 	if c.Request == nil { // the guard of flags, which then kills instead
 		return 0, serve.Invalidf("%s is protected, and this operation cannot wait for approval", target)
+	}
+	if !serve.AllHaveLevel(n, state.Level) {
+		return 0, fmt.Errorf("%s is protected: %w", target, fsm.ErrTooNew)
 	}
 	caller := access.From(ctx)
 	if err := checkPerson(caller); err != nil {
@@ -108,12 +127,12 @@ func hold(ctx context.Context, n serve.Node, c *serve.Call, p *change.Plan, targ
 	if len(packed) > maxRequest {
 		return 0, serve.Invalidf("%s is protected, and the request is too large to wait for approval (%d bytes compressed, at most %d): split it", target, len(packed), maxRequest)
 	}
-	a := &pb.Approval{Method: c.Method, Target: target, Principal: caller.Name, Person: caller.Person, Needs: needs(c, p), Digest: digest(p)}
+	a := &pb.Approval{Method: c.Method, Target: target, Principal: caller.Name, Person: caller.Person, Needs: needs(c, p, displaced), Digest: digest(p)}
 	held := &pb.HeldChange{Request: packed}
 	for _, g := range caller.Grants {
 		held.Grants = append(held.Grants, g.String())
 	}
-	held.Differences, a.Incomplete = differences(p)
+	held.Differences, a.Incomplete = differences(p, displaced)
 	ref, err := serve.InCatalog[pb.ApprovalRef](ctx, n, state.TypeID, state.OpRequest, &pb.StoredApproval{Approval: a, Change: held})
 	if err != nil {
 		return 0, err
@@ -123,8 +142,8 @@ func hold(ctx context.Context, n serve.Node, c *serve.Call, p *change.Plan, targ
 
 // needs returns the grants for all names in a request and its plan. If they are many, it returns one for their common
 // prefix.
-func needs(c *serve.Call, p *change.Plan) (grants []string) {
-	for _, name := range c.Names {
+func needs(c *serve.Call, p *change.Plan, displaced []string) (grants []string) {
+	for _, name := range slices.Concat(c.Names, displaced) {
 		grants = append(grants, grantFor(c.Role, p.Kind, name).String())
 	}
 	for _, e := range p.Edits {
@@ -141,9 +160,13 @@ func needs(c *serve.Call, p *change.Plan) (grants []string) {
 	return []string{strings.ToValidUTF8(strings.TrimSuffix(prefix, "*"), "") + "*"}
 }
 
-func differences(p *change.Plan) (list []*pb.ApprovalDifference, incomplete bool) {
+func differences(p *change.Plan, displaced []string) (list []*pb.ApprovalDifference, incomplete bool) {
+	var edits []change.Edit
+	for _, name := range displaced {
+		edits = append(edits, change.Edit{Noun: p.Kind, Name: name, Before: "{}", After: `{"may_be_displaced":true}`})
+	}
 	size := 0
-	for _, e := range p.Edits {
+	for _, e := range append(edits, p.Edits...) {
 		for _, d := range change.Diff(e.Before, e.After) {
 			next := &pb.ApprovalDifference{Target: strings.TrimSpace(e.Noun + " " + e.Name + " " + e.Client), Path: d.Path, Before: d.Before, After: d.After}
 			if size += next.SizeVT(); size > maxDifferences {

@@ -24,6 +24,8 @@ type Plan struct {
 	Edits []Edit
 	// Affects returns the names whose behavior may change. It is nil for a kill, which needs no approval.
 	Affects func() []string
+	// Displaces returns the protected names over which the changed things may take precedence. It may be nil.
+	Displaces func(protected func(name string) bool) ([]string, error)
 	// Basis describes further state on which the effect depends. It may be nil.
 	Basis func() string
 }

@@ -1,7 +1,9 @@
 package limits
 
 import (
+	"cmp"
 	"context"
+	"fmt"
 	"slices"
 	"strings"
 
@@ -14,18 +16,35 @@ import (
 
 // commit announces a command that changes policies or domains, and executes it.
 func commit[R any](ctx context.Context, s *policies, call fsm.Call) (none R, _ error) {
-	if err := s.announce(ctx, []step{{call: call}}); err != nil {
+	steps := []step{{call: call}}
+	if err := s.announce(ctx, steps); err != nil {
 		return none, err
 	}
-	return serve.ChangeCatalog[R](ctx, s.node, call)
+	return serve.ChangeCatalog[R](ctx, s.node, steps[0].call)
 }
 
-// announce describes catalog commands for the audit log and for approvals.
+// announce describes catalog commands for the audit log and for approvals. If policies are protected, it makes the
+// commands conditional: an update and an assignment that are each harmless could together displace one.
 func (s *policies) announce(ctx context.Context, steps []step) error {
+	view := s.node.CatalogView()
+	defer view.Close()
 	return change.Announce(ctx, func() (*change.Plan, error) {
-		view := s.node.CatalogView()
-		defer view.Close()
-		d := &description{view: catalog.View(view)}
+		d := &description{view: catalog.View(view), rivals: make(map[string]*rival)}
+		pin := func() {
+			if serve.AllHaveLevel(s.node, 3) {
+				for i := range steps {
+					steps[i].call = d.pinned[i]
+				}
+			}
+		}
+		d.Displaces = func(protected func(string) bool) ([]string, error) {
+			pin()
+			return d.displaced(ctx, protected)
+		}
+		d.Basis = func() string {
+			pin()
+			return fmt.Sprint(d.histories)
+		}
 		d.Kind, d.Affects = change.Policy, func() []string { return d.names }
 		d.find = func(ref string) (catalog.Policy, error) {
 			if len(steps) == 1 { // the caller may name a policy that this node does not have yet
@@ -34,6 +53,7 @@ func (s *policies) announce(ctx context.Context, steps []step) error {
 			return catalog.FindPolicy(d.view, ref)
 		}
 		for _, step := range steps {
+			d.pinned = append(d.pinned, step.call)
 			if err := d.add(step.call); err != nil {
 				return nil, err
 			}
@@ -48,7 +68,11 @@ type description struct {
 	view    kv.Reader
 	find    func(idOrName string) (catalog.Policy, error)
 	names   []string
-	created string // the name of the last new policy, whose assignments may follow
+	rivals  map[string]*rival // by name
+	created string            // the name of the last new policy, whose assignments may follow
+
+	pinned    []fsm.Call // the commands, with the conditions under which the plan is true
+	histories []uint32   // the ExpectedHistory of updates
 }
 
 func (d *description) add(call fsm.Call) error {
@@ -62,13 +86,26 @@ func (d *description) add(call fsm.Call) error {
 	}
 	return decoded(call, func(q catalog.PolicyEdit) error {
 		d.names = append(d.names, q.Policy.Name)
+		d.rivals[q.Policy.Name] = &rival{Policy: q.Policy, allClients: true}
 		after := change.JSON(policyMessage(&q.Policy))
 		if call.Op == catalog.OpUpdatePolicy {
-			return d.replace(q.Policy.ID(), after)
+			return cmp.Or(d.replace(q.Policy.ID(), after), d.pinUpdate(q))
 		}
 		d.created, d.Edits = q.Policy.Name, append(d.Edits, change.Edit{Noun: change.Policy, Name: q.Policy.Name, After: after})
 		return nil
 	})
+}
+
+// pinUpdate makes a change of rank depend on the assignments that the view has.
+func (d *description) pinUpdate(q catalog.PolicyEdit) error {
+	old, err := catalog.FindPolicy(d.view, q.Policy.ID())
+	if err == nil && old.Revision == q.Expected && old.Rank() == q.Policy.Rank() {
+		return nil
+	}
+	_, last, err := catalog.HistoryRange(d.view, q.Policy.Number)
+	q.ExpectedHistory, d.histories = &last, append(d.histories, last)
+	d.pinned[len(d.pinned)-1] = catalog.Call(catalog.OpUpdatePolicy, q)
+	return err
 }
 
 func decoded[Q any](call fsm.Call, f func(Q) error) error {
@@ -97,6 +134,12 @@ func (d *description) assignments(q *catalog.Assign, assign bool) (err error) {
 		}
 	}
 	d.names = append(d.names, p.Name)
+	r := cmp.Or(d.rivals[p.Name], &rival{Policy: p})
+	d.rivals[p.Name], r.allClients = r, r.allClients || slices.Contains(q.Clients, catalog.Everyone)
+	if assign {
+		q.ExpectedRank = new(r.Rank())
+		d.pinned[len(d.pinned)-1] = catalog.Call(catalog.OpAssign, q)
+	}
 	for _, client := range q.Clients {
 		list, err := catalog.AssignmentsOf(d.view, client)
 		if err != nil {
@@ -107,6 +150,7 @@ func (d *description) assignments(q *catalog.Assign, assign bool) (err error) {
 			e.Before = change.JSON(assignmentMessage(list[i]))
 		}
 		if assign {
+			r.added = append(r.added, q.Of(p.Number, client))
 			e.After = change.JSON(assignmentMessage(q.Of(p.Number, client)))
 		}
 		d.Edits = append(d.Edits, e)

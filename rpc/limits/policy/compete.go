@@ -1,0 +1,28 @@
+package policy
+
+import (
+	"cmp"
+	"strings"
+
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+)
+
+// Compete reports whether two policies have the same class and a resource in common.
+func Compete(p, q *catalog.Policy) bool {
+	return p.Scope == q.Scope && p.Shadow == q.Shadow && (includes(p.Resource, q.Resource) || includes(q.Resource, p.Resource))
+}
+
+func includes(resource, other string) bool {
+	prefix, wild := strings.CutSuffix(resource, "*")
+	return resource == "" || resource == other || wild && strings.HasPrefix(other, prefix)
+}
+
+// Outranks reports whether p, under the assignment a, may at some time keep a competing policy q from applying under b.
+// It must agree with offer and choose.
+func Outranks(p *catalog.Policy, a *catalog.Assignment, q *catalog.Policy, b *catalog.Assignment) bool {
+	return cmp.Or(
+		cmp.Compare(a.EffectivePriority(p), b.EffectivePriority(q)),
+		cmp.Compare(specificity(p.Resource), specificity(q.Resource)),
+		compareBool(a.Client != catalog.Everyone, b.Client != catalog.Everyone),
+	) > 0
+}
