@@ -25,15 +25,21 @@ func (s *Server) withProtocol(next http.Handler) http.Handler {
 	p := s.options.Types[i].Protocol
 	s.segments.add(p.Prefix)
 	rule := &serve.Rule{Area: s.options.Types[i].Area, Role: access.Read, Scope: serve.Filtered}
+	denied := func(ctx context.Context, err error, names ...string) {
+		if open := s.open.Load(); open != nil {
+			open.table.Denied(ctx, &serve.Call{Info: serve.Info{Rule: *rule, Name: p.Name}, Names: names}, err)
+		}
+	}
 	protocol := allowOrigins(s.options.Origins, func(w http.ResponseWriter, r *http.Request) {
 		switch r, err := s.admitProtocol(rule, r); {
 		case serve.IsDenial(err):
+			denied(r.Context(), err)
 			challenge(w, r)
 			p.Deny(w, r, err)
 		case err != nil:
 			p.NotReady(w, r, err)
 		default:
-			s.serveProtocol(p, w, r)
+			s.serveProtocol(p, w, r.WithContext(serve.OnDenial(r.Context(), denied)))
 		}
 	})
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

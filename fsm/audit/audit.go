@@ -1,7 +1,7 @@
 // Package audit is the state machine of the audit log. It runs in the catalog's Raft group.
 //
-// The log has a partition for each kind and area. A full partition deletes its own oldest records, so a write is never
-// refused, and a flood in one partition does not affect the others.
+// The log has a partition for each kind and area. A full partition deletes the oldest records of the principal that
+// uses most of it, so a write is never refused, and a flood costs its author's records first.
 package audit
 
 import (
@@ -37,6 +37,8 @@ const (
 	Data   = "data"
 	Read   = "read"
 	Denial = "denial"
+	// Eviction says that records of a principal were deleted early. Only the state machine writes it.
+	Eviction = "eviction"
 )
 
 // Started is the outcome of a change until the real one is stored.
@@ -52,7 +54,7 @@ const (
 )
 
 var (
-	maxBytes = map[string]uint32{Config: 32 << 20, Data: 16 << 20, Read: 8 << 20, Denial: 1 << 20, refused: 1 << 20}
+	maxBytes = map[string]uint32{Config: 32 << 20, Data: 16 << 20, Read: 8 << 20, Denial: 1 << 20, Eviction: 1 << 20, refused: 1 << 20}
 	refusals = []string{"INVALID", "NOT_FOUND", "CONFLICT", "PERMISSION_DENIED", "UNAUTHENTICATED"}
 
 	heads   = message.Table[pb.LogHead, *pb.LogHead]{Prefix: 'h'} // one row
@@ -69,7 +71,7 @@ func indexKey(p *pb.Partition, id uint64) []byte {
 
 // Type returns the state machine.
 func Type() fsm.Type {
-	return fsm.Type{ID: TypeID, Name: "audit", Sweep: sweep, Ops: []fsm.Op{
+	return fsm.Type{ID: TypeID, Name: "audit", Quiet: true, Sweep: sweep, Ops: []fsm.Op{
 		message.Command(OpWrite, "write", write).Since(Level),
 		message.Command(OpSetRetention, "set_retention", setRetention).Since(Level),
 		message.Scan(OpList, "list", list),
@@ -112,7 +114,11 @@ func write(tx *fsm.Tx, q *pb.LogWrite) (*pb.LogWritten, error) {
 	if err != nil {
 		return nil, err
 	}
+	written := &pb.LogWritten{}
 	for _, r := range q.Records {
+		if r.Id == 0 {
+			written.LastId = h.LastId + 1
+		}
 		if err := put(tx, h, r); err != nil {
 			return nil, err
 		}
@@ -122,7 +128,7 @@ func write(tx *fsm.Tx, q *pb.LogWrite) (*pb.LogWritten, error) {
 		tx.ExpireAt([]byte{heads.Prefix}, tx.Now()+sweepInterval)
 	}
 	heads.Keep(tx, "", h)
-	return &pb.LogWritten{LastId: h.LastId}, nil
+	return written, nil
 }
 
 func put(tx *fsm.Tx, h *pb.LogHead, r *pb.AuditRecord) error {
@@ -135,44 +141,64 @@ func put(tx *fsm.Tx, h *pb.LogHead, r *pb.AuditRecord) error {
 			return err
 		}
 		r.At = old.At
-		remove(tx, partitionOf(h, old), old)
+		if err := remove(tx, partitionOf(h, old), old); err != nil {
+			return err
+		}
 	}
 	p := partitionOf(h, r)
 	p.Records, p.Bytes, p.FirstId = p.Records+1, p.Bytes+uint32(r.SizeVT()), min(p.FirstId, r.Id)
 	records.Keep(tx, recordKey(r.Id), r)
 	tx.Set(indexKey(p, r.Id), []byte{0})
+	if err := addToShare(tx, p, r); err != nil {
+		return err
+	}
 	limit := p.MaxBytes
 	if r.Outcome == Started { // the change may still be refused, and must then not have evicted anything
 		limit += limit / 4
 	}
-	if p.Bytes <= limit {
-		return nil
+	for n := 0; n < maxTrimmed && p.Bytes > limit; n++ {
+		if err := evict(tx, h, p); err != nil {
+			return err
+		}
 	}
-	n, err := trim(tx, p, func(*pb.AuditRecord) bool { return p.Bytes > limit })
-	p.Evicted += uint64(n)
-	return err
+	return nil
 }
 
-func remove(tx *fsm.Tx, p *pb.Partition, r *pb.AuditRecord) {
+func remove(tx *fsm.Tx, p *pb.Partition, r *pb.AuditRecord) error {
 	p.Records, p.Bytes = p.Records-1, p.Bytes-uint32(r.SizeVT())
 	records.Delete(tx, recordKey(r.Id))
 	tx.Delete(indexKey(p, r.Id))
+	return removeFromShare(tx, p, r)
 }
 
-// trim deletes the oldest records of a partition while due is true, and returns their number.
-func trim(tx *fsm.Tx, p *pb.Partition, due func(*pb.AuditRecord) bool) (n int, _ error) {
+// trim deletes expired records of a partition, and returns their number.
+func trim(tx *fsm.Tx, h *pb.LogHead, p *pb.Partition) (n int, _ error) {
 	for ; n < maxTrimmed && p.Records > 0; n++ {
-		r, err := oldest(tx, p)
-		if err != nil || r == nil || !due(r) {
+		r, err := first(tx, indexKey(p, p.FirstId), indexKey(p, ^uint64(0)))
+		if err != nil || r == nil {
 			return n, err
 		}
-		remove(tx, p, r)
+		if p.FirstId = r.Id; !expired(h, r, tx.Now()) {
+			break
+		}
+		if err := remove(tx, p, r); err != nil {
+			return n, err
+		}
 	}
 	return n, nil
 }
 
-func oldest(tx *fsm.Tx, p *pb.Partition) (*pb.AuditRecord, error) {
-	it, err := tx.Iter(indexKey(p, p.FirstId), indexKey(p, ^uint64(0)))
+// first returns the first record in a range of an index whose keys end with ids, or nil.
+func first(tx *fsm.Tx, lower, upper []byte) (*pb.AuditRecord, error) {
+	key, err := firstKey(tx, lower, upper)
+	if key == nil {
+		return nil, err
+	}
+	return records.Borrow(tx, recordKey(binary.BigEndian.Uint64(key[len(key)-8:])))
+}
+
+func firstKey(tx *fsm.Tx, lower, upper []byte) ([]byte, error) {
+	it, err := tx.Iter(lower, upper)
 	if err != nil {
 		return nil, err
 	}
@@ -180,8 +206,7 @@ func oldest(tx *fsm.Tx, p *pb.Partition) (*pb.AuditRecord, error) {
 	if !it.Next() {
 		return nil, it.Err()
 	}
-	p.FirstId = binary.BigEndian.Uint64(it.Key()[len(it.Key())-8:])
-	return records.Borrow(tx, recordKey(p.FirstId))
+	return slices.Clone(it.Key()), nil
 }
 
 func sweep(tx *fsm.Tx, key []byte) error {
@@ -192,7 +217,7 @@ func sweep(tx *fsm.Tx, key []byte) error {
 	next := tx.Now() + sweepInterval
 	h.SweepScheduled = false
 	for _, p := range h.Retention.Partitions {
-		n, err := trim(tx, p, func(r *pb.AuditRecord) bool { return expired(h, r, tx.Now()) })
+		n, err := trim(tx, h, p)
 		if err != nil {
 			return err
 		}

@@ -47,6 +47,33 @@ func TestFloodsEvictOnlyTheirOwnOldestRecords(t *testing.T) {
 	}
 }
 
+func TestAFloodSparesOtherPrincipalsAndLeavesARecord(t *testing.T) {
+	s := messagetest.New(t, Type())
+	deny := func(principal, outcome string) {
+		id := store(t, s, &pb.AuditRecord{Kind: Denial, Principal: principal, Outcome: outcome, Request: strings.Repeat("x", 100<<10)})
+		if got := listed(t, s, outcome)[0].Id; got != id {
+			t.Fatalf("the write returned the id %d, want %d", id, got)
+		}
+	}
+	for i := range 30 {
+		if i%10 == 0 {
+			deny("key:ann", "rare")
+		}
+		deny("key:eve", "flood")
+	}
+	if rare, flood := len(listed(t, s, "rare")), len(listed(t, s, "flood")); rare != 3 || flood != 7 {
+		t.Errorf("got %d records of ann and %d of eve, want 3 and 7", rare, flood)
+	}
+	page, err := messagetest.Do[pb.ListRecordsResponse](s, OpList, &pb.ListRecordsRequest{Kind: Eviction, PageSize: 100})
+	if got := page.GetRecords(); len(got) != 1 || got[0].Principal != "key:eve" || got[0].Target != Denial {
+		t.Errorf("got %v, %v, want one eviction of eve's denials", got, err)
+	}
+	s.Now += (defaultDays + 1) * day
+	if s.Sweep(); s.Rows() != 1 {
+		t.Errorf("got %d rows after the retention, want only the head", s.Rows())
+	}
+}
+
 func TestAnOutcomeCannotBeReplaced(t *testing.T) {
 	s := messagetest.New(t, Type())
 	id := store(t, s, &pb.AuditRecord{Kind: Config, Outcome: "OK"})
@@ -81,6 +108,7 @@ func TestEncodingsDoNotChange(t *testing.T) {
 		Operation: "Put", Target: "c", Request: "{}", Outcome: Started, Incomplete: true, Count: 3, ApprovalId: 4, ApprovedBy: "bob",
 		Differences: []*pb.AuditDifference{{Target: "d", Path: "/e", Before: "5", After: "6"}},
 	}}})
+	messagetest.Golden(t, "share", &pb.LogShare{Bytes: 1, FirstId: 2, NextNotice: 3})
 	messagetest.Golden(t, "head", &pb.LogHead{LastId: 1, SweepScheduled: true, Retention: &pb.Retention{
 		Days: 2, Partitions: []*pb.Partition{{Kind: refused, Area: "flags", Records: 3, Bytes: 4, MaxBytes: 5, Evicted: 6, FirstId: 7}},
 	}})

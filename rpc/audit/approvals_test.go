@@ -6,6 +6,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 
 	"github.com/holdfastdb/holdfast/rpc/access"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/audit"
@@ -159,4 +160,77 @@ func TestAClosedOrOutdatedRequestIsNotApplied(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestDisplacingAProtectedPolicyWaitsForApproval(t *testing.T) {
+	const higher, toEveryone = `PATCH policies/free {"priority":1}`, `PUT policies/free/clients {"client_ids":["*"]}`
+	const toA, toB = `PUT policies/free/clients {"client_ids":["a"]}`, `PUT policies/free/clients {"client_ids":["b"]}`
+	for name, c := range map[string]struct {
+		client string   // of the protected policy
+		lines  []string // only the last one displaces it
+	}{
+		"priority":          {"a", []string{toA, higher}},
+		"assignment":        {"a", []string{higher, toB, toA}},
+		"everyone":          {"a", []string{higher, toEveryone}},
+		"own priority":      {"a", []string{`PUT policies/free/clients {"client_ids":["a"],"priority":1}`}},
+		"own policy":        {"*", []string{toA}},
+		"specific resource": {"*", []string{toEveryone, `PATCH policies/free {"resource":"/login"}`}},
+		"other resource":    {"*", []string{`PATCH policies/free {"resource":"/x*"}`, higher, toA, `PATCH policies/free {"resource":"/*"}`}},
+		"scope":             {"a", []string{`PATCH policies/free {"scope":"ip"}`, higher, toA, `PATCH policies/free {"scope":"client"}`}},
+		"shadow":            {"a", []string{`PATCH policies/free {"shadow":true}`, higher, toA, `PATCH policies/free {"shadow":false}`}},
+		"inactive":          {"a", []string{`PATCH policies/free {"active":false}`, higher, toA, `PATCH policies/free {"active":true}`}},
+		"apply":             {"a", []string{`POST policies:apply {"policies":[{"name":"free2","rate_limit":99,"time_window":1,"priority":1,"clients":[{"client_id":"a"}]}]}`}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			run(t, func(t *testing.T, w *world) {
+				w.do(`POST policies {"name":"api","rate_limit":1,"time_window":60,"resource":"/l*"}`, `PUT policies/api/clients {"client_ids":["`+c.client+`"]}`,
+					`POST protections {"kind":"policy","pattern":"api"}`, `POST policies {"name":"free","rate_limit":99,"time_window":1,"resource":"/l*"}`)
+				last := len(c.lines) - 1
+				w.do(c.lines[:last]...)
+				w.expect(w.ann, held, c.lines[last])
+				w.expect(w.as("tom", "read", "admin:limits:free*", "admin:limits:a"), "PERMISSION_DENIED", approveFirst)
+				const check = `POST ratelimit/check {"client_id":"a","resource":"/login"}`
+				if got := w.do(check, check); got["allowed"] == true {
+					t.Errorf("got %v, want a denial by the protected policy", got)
+				}
+				w.expect(w.bob, "", approveFirst)
+				if got := w.do(check); got["allowed"] != true {
+					t.Errorf("got %v, want that the protected policy no longer applies", got)
+				}
+			})
+		})
+	}
+}
+
+func TestAnOlderMemberDoesNotSwitchProtectionsOff(t *testing.T) {
+	run(t, func(t *testing.T, w *world) {
+		w.protect()
+		synctest.Wait()
+		w.Map.Nodes[0].Level = 2
+		for _, line := range []string{"DELETE policies/api", "DELETE flags/shop/cart", `PUT session-policies/web {"max_sessions":3}`} {
+			w.expect(w.ann, "UNAVAILABLE", line)
+		}
+		w.do("DELETE policies/free", "POST flags/shop/cart/kill {}")
+	})
+}
+
+func TestTwoHarmlessChangesCannotRaceToDisplaceAProtectedPolicy(t *testing.T) {
+	lines := []string{`PATCH policies/free {"priority":1}`, `PUT policies/free/clients {"client_ids":["a"]}`}
+	for i, line := range lines {
+		run(t, func(t *testing.T, w *world) {
+			w.protect()
+			w.meanwhile = func() { w.do(lines[1-i]) }
+			w.expect(w.ann, "CONFLICT", line)
+		})
+	}
+}
+
+func TestAnApprovedPriorityDoesNotCoverLaterAssignments(t *testing.T) {
+	run(t, func(t *testing.T, w *world) {
+		w.protect()
+		w.do(`PUT policies/free/clients {"client_ids":["a"]}`)
+		w.expect(w.ann, held, `PATCH policies/free {"priority":1}`)
+		w.do(`PUT policies/free/clients {"client_ids":["*"]}`)
+		w.expect(w.bob, "CONFLICT", approveFirst)
+	})
 }

@@ -27,17 +27,13 @@ var Type = serve.Type{
 // The shortest retention keeps an administrator from erasing recent records.
 const minDays, maxDays = 7, 3650
 
-// maxDataWrites limits the concurrent writes of a node for changes of data, so that they cannot overload the catalog.
-const maxDataWrites = 128
-
 type service struct {
 	serve.Env
-	buffer     *buffer
-	dataWrites chan struct{}
+	buffer *buffer
 }
 
 func open(env serve.Env) (*serve.Service, error) {
-	s := &service{Env: env, buffer: startBuffer(env.Node, env.Log), dataWrites: make(chan struct{}, maxDataWrites)}
+	s := &service{Env: env, buffer: startBuffer(env.Node, env.Log)}
 	return &serve.Service{
 		Ops: []serve.Op{
 			serve.Handled("ListRecords", 0, serve.Read, s.list).Since(state.Level),
@@ -55,8 +51,8 @@ func (s *service) list(ctx context.Context, q *pb.ListRecordsRequest) (*pb.ListR
 	if err := cmp.Or(err, serve.CheckText("target", q.Target)); err != nil {
 		return nil, err
 	}
-	if !slices.Contains([]string{"", state.Config, state.Data, state.Read, state.Denial}, q.Kind) {
-		return nil, serve.Invalidf("kind %.40q: use config, data, read or denial", q.Kind)
+	if !slices.Contains([]string{"", state.Config, state.Data, state.Read, state.Denial, state.Eviction}, q.Kind) {
+		return nil, serve.Invalidf("kind %.40q: use config, data, read, denial or eviction", q.Kind)
 	}
 	if _, err := access.ParseGrant("read:" + cmp.Or(q.Area, "*")); err != nil {
 		return nil, serve.Invalidf("%.200v", err)

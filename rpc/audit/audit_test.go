@@ -13,6 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/audit"
 	"github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/audit"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/servetest"
 )
 
@@ -28,6 +29,9 @@ func TestEveryOperationIsClassified(t *testing.T) {
 			if _, _, err := w.Conn.Request(getter); getter != "" && err != nil {
 				t.Errorf("the getter of %s: %v", name, err)
 			}
+			if op.Number != 0 && op.Role != serve.Admin && audit.KindOf(op) == "config" {
+				t.Errorf("%s would make the frames of applications wait for the catalog", name)
+			}
 			delete(classified, name)
 		}
 		if len(classified) > 0 {
@@ -38,7 +42,6 @@ func TestEveryOperationIsClassified(t *testing.T) {
 
 func TestChangesAreRecordedWithTheirDifference(t *testing.T) {
 	run(t, func(t *testing.T, w *world) {
-		w.do(`POST links {"long_url":"https://a.example/x","alias":"sale"}`)
 		for _, c := range [][2]string{
 			{createPolicy, `"rate_limit":10`},
 			{`PATCH policies/p1 {"rate_limit":20}`, "policy api /rate_limit: 10 > 20"},
@@ -54,8 +57,6 @@ func TestChangesAreRecordedWithTheirDifference(t *testing.T) {
 			{`PATCH queues/mail {"max_attempts":3}`, "max_attempts"},
 			{"POST queues/mail/pause {}", "mail /paused:  > true"},
 			{`PUT schedules/daily {"cron":"0 3 * * *","queue":"mail","type":"send"}`, "0 3 * * *"},
-			{`PATCH links/sale {"long_url":"https://b.example/x"}`, `/long_url: "https://a.example/(hidden)" > "https://b.example/(hidden)"`},
-			{"DELETE links/sale", `"short_code":"sale"`},
 			{`POST link-domains {"name":"go.example"}`, `"name":"go.example"`},
 			{`POST keys {"name":"ci","grants":["read"]}`, `"grants":["read:*:*"]`},
 			{"DELETE keys/ci", "/revoked_at"},
@@ -70,8 +71,8 @@ func TestChangesAreRecordedWithTheirDifference(t *testing.T) {
 				t.Errorf("%s: got %v, want a complete record with %s", c[0], r, c[1])
 			}
 		}
-		if got := len(w.records(&pb.ListRecordsRequest{Who: "ann", PageSize: 7})); got != 20 {
-			t.Errorf("got %d records, want 20", got)
+		if got := len(w.records(&pb.ListRecordsRequest{Who: "ann", PageSize: 7})); got != 18 {
+			t.Errorf("got %d records, want 18", got)
 		}
 	})
 }
@@ -104,34 +105,60 @@ func TestAFloodOfDenialsIsCounted(t *testing.T) {
 	})
 }
 
-func TestNoChangeTakesEffectWithoutARecord(t *testing.T) {
+func TestNoChangeOfConfigurationTakesEffectWithoutARecord(t *testing.T) {
+	run(t, func(t *testing.T, w *world) {
+		w.writes.Store(0)
+		w.expect(w.ann, "UNAVAILABLE", createPolicy)
+		w.expect(w.ann, "NOT_FOUND", "GET policies/api")
+		w.writes.Store(1) // the outcome is lost
+		w.do(createPolicy)
+		for _, want := range []string{"STARTED", "OK"} {
+			if got := w.records(&pb.ListRecordsRequest{Who: "ann"}); len(got) != 1 || got[0].Outcome != want {
+				t.Errorf("got %v, want one record with %s", got, want)
+			}
+			w.writes.Store(unlimited)
+		}
+	})
+}
+
+func TestManyChangesOfDataShareFewWrites(t *testing.T) {
+	run(t, func(t *testing.T, w *world) {
+		for range 700 {
+			w.do("DELETE users/zoe/sessions")
+		}
+		time.Sleep(61 * time.Second)
+		if got := unlimited - w.writes.Load(); got != 2 {
+			t.Errorf("got %d writes to the catalog, want one for the records and one for the count", got)
+		}
+		if got := w.records(&pb.ListRecordsRequest{Kind: "data"}); len(got) != 601 || got[0].Count != 100 {
+			t.Errorf("got %d records, want 600 and one that counts 100", len(got))
+		}
+	})
+}
+
+func TestALogoutNeedsNoCatalogAndIsRecordedLater(t *testing.T) {
 	const revokeUser = 7
-	for way, revoke := range map[string]func(*world, uint64) bool{
-		"REST": func(w *world, _ uint64) bool {
+	for way, revoke := range map[string]func(*world) bool{
+		"REST": func(w *world) bool {
 			status, _ := w.ann.REST("DELETE", "/api/v1/users/zoe/sessions", "")
 			return status == 200
 		},
-		"frame": func(w *world, seq uint64) bool {
+		"frame": func(w *world) bool {
 			request, _ := proto.Marshal(&holdfastpb.RevokeUserRequest{UserId: "zoe"})
 			ops := servetest.Packed(&holdfastpb.Op{Type: sessions.TypeID, Method: revokeUser, Request: request})
-			return w.ann.Frames(&holdfastpb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: w.Of("zoe").ID, Seq: seq, Ops: ops})[0].Results[0].Code == 0
+			return w.ann.Frames(&holdfastpb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: w.Of("zoe").ID, Seq: 1, Ops: ops})[0].Results[0].Code == 0
 		},
 	} {
 		run(t, func(t *testing.T, w *world) {
 			validate := fmt.Sprintf(`POST sessions/validate {"token":%q}`, w.do(`POST sessions {"user_id":"zoe"}`)["token"])
 			w.writes.Store(0)
-			if revoke(w, 1) || w.do(validate)["valid"] != true {
-				t.Fatalf("%s: the session was revoked without a record", way)
+			if begin := time.Now(); !revoke(w) || w.do(validate)["valid"] == true || time.Since(begin) > 0 || w.writes.Load() != 0 {
+				t.Fatalf("%s: the session was not revoked at once and without the catalog", way)
 			}
-			w.writes.Store(1) // the outcome is lost
-			if !revoke(w, 2) || w.do(validate)["valid"] == true {
-				t.Fatalf("%s: the session was not revoked", way)
-			}
-			for _, want := range []string{"STARTED", "OK"} {
-				if got := w.records(&pb.ListRecordsRequest{Who: "ann"}); len(got) != 1 || got[0].Outcome != want {
-					t.Errorf("%s: got %v, want one record with %s", way, got, want)
-				}
-				w.writes.Store(unlimited)
+			time.Sleep(5500 * time.Millisecond)
+			w.writes.Store(unlimited)
+			if got := w.records(&pb.ListRecordsRequest{Subject: "zoe"}); len(got) != 1 || got[0].Outcome != "OK" {
+				t.Errorf("%s: got %v, want one record with OK", way, got)
 			}
 		})
 	}

@@ -6,6 +6,7 @@ import (
 	"sync"
 	"time"
 
+	state "github.com/holdfastdb/holdfast/fsm/audit"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/audit"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -13,22 +14,26 @@ import (
 const (
 	flushInterval = time.Second
 	// In each window, a source gets maxDetailed records, and one more that counts its other calls.
-	window      = time.Minute
-	maxDetailed = 60
-	maxSources  = 1000
+	window          = time.Minute
+	maxDetailed     = 60
+	maxDetailedData = 600
+	maxSources      = 1000
 	// maxQueued is the length of the queue from which calls are only counted. Outcomes of changes may double it.
 	maxQueued  = 2000
 	batchBytes = 128 << 10
 )
 
-// buffer collects records for which no caller waits: reads, denials, and some outcomes of changes.
+// buffer collects records for which no caller waits: changes of data, reads, denials, and late outcomes.
 type buffer struct {
 	node serve.Node
 	log  *slog.Logger
 	stop func()
+	// flushing is a lock, so that a flush also waits for the records that an earlier one has taken.
+	flushing chan struct{}
 
 	mu      sync.Mutex
 	queue   []*pb.AuditRecord
+	unsent  int // the records in the queue, and those that a flush has taken
 	sources map[source]tally
 }
 
@@ -39,7 +44,7 @@ type tally struct{ detailed, counted uint32 }
 func startBuffer(n serve.Node, log *slog.Logger) *buffer {
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
-	b := &buffer{node: n, log: log, sources: make(map[source]tally), stop: func() {
+	b := &buffer{node: n, log: log, flushing: make(chan struct{}, 1), sources: make(map[source]tally), stop: func() {
 		cancel()
 		running.Wait()
 	}}
@@ -58,8 +63,11 @@ func (b *buffer) admit(s source) bool {
 	if _, known := b.sources[s]; !known && len(b.sources) >= maxSources {
 		s.principal, s.person = "(others)", ""
 	}
-	t := b.sources[s]
-	detailed := t.detailed < maxDetailed && len(b.queue) < maxQueued
+	t, most := b.sources[s], uint32(maxDetailed)
+	if s.kind == state.Data {
+		most = maxDetailedData
+	}
+	detailed := t.detailed < most && b.unsent < maxQueued
 	if detailed {
 		t.detailed++
 	} else {
@@ -69,35 +77,37 @@ func (b *buffer) admit(s source) bool {
 	return detailed
 }
 
-// hasRoom reports whether the queue can take an outcome and still has room for reads and denials.
-func (b *buffer) hasRoom() bool {
+func (b *buffer) add(r *pb.AuditRecord) {
 	b.mu.Lock()
-	defer b.mu.Unlock()
-	return len(b.queue) < maxQueued/2
+	full := b.unsent >= 2*maxQueued
+	if !full {
+		b.queue, b.unsent = append(b.queue, r), b.unsent+1
+	}
+	b.mu.Unlock()
+	if full {
+		b.log.Error("an audit record was lost because the catalog is unavailable")
+	}
 }
 
-func (b *buffer) add(records ...*pb.AuditRecord) {
+// settle ends a flush, and puts the records that it could not store back at the front.
+func (b *buffer) settle(stored int, rest []*pb.AuditRecord) {
 	b.mu.Lock()
-	kept := min(len(records), max(2*maxQueued-len(b.queue), 0))
-	b.queue = append(b.queue, records[:kept]...)
-	b.mu.Unlock()
-	if kept < len(records) {
-		b.log.Error("audit records were lost because the catalog is unavailable", "records", len(records)-kept)
-	}
+	defer b.mu.Unlock()
+	b.queue, b.unsent = append(rest, b.queue...), b.unsent-stored
 }
 
 func (b *buffer) take(endWindow bool) (records []*pb.AuditRecord) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	records, b.queue = b.queue, nil
-	if !endWindow || len(records) >= maxQueued { // counts need no room while they wait
+	if !endWindow || b.unsent >= maxQueued { // counts need no room while they wait
 		return records
 	}
 	for s, t := range b.sources {
 		if t.counted > 0 {
 			r := s.record()
 			r.Count = t.counted
-			records = append(records, r)
+			records, b.unsent = append(records, r), b.unsent+1
 		}
 	}
 	clear(b.sources)
@@ -110,7 +120,14 @@ func (s source) record() *pb.AuditRecord {
 
 // flush stores the queued records. It keeps those whose write fails, so a record may be stored twice.
 func (b *buffer) flush(ctx context.Context, endWindow bool) {
-	for records := b.take(endWindow); len(records) > 0; {
+	select {
+	case b.flushing <- struct{}{}:
+		defer func() { <-b.flushing }()
+	case <-ctx.Done():
+		return
+	}
+	records, stored := b.take(endWindow), 0
+	for len(records) > 0 {
 		n := 0
 		for size := 0; n < len(records) && size < batchBytes; n++ {
 			size += records[n].SizeVT()
@@ -119,9 +136,9 @@ func (b *buffer) flush(ctx context.Context, endWindow bool) {
 		_, err := write(ctx, b.node, records[:n]...)
 		cancel()
 		if err != nil {
-			b.add(records...)
-			return
+			break
 		}
-		records = records[n:]
+		records, stored = records[n:], stored+n
 	}
+	b.settle(stored, records)
 }

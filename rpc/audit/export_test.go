@@ -8,3 +8,6 @@ func Classified() map[string]string {
 	}
 	return getters
 }
+
+// KindOf returns the kind of an operation's records.
+var KindOf = kindOf

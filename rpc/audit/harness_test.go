@@ -23,17 +23,27 @@ type world struct {
 	ann, bob servetest.Caller
 	// writes is how many more commands of the audit service succeed.
 	writes atomic.Int64
+	// meanwhile is called once, after the next query of the audit service.
+	meanwhile func()
 }
 
 const unlimited = 1 << 40
 
 type faultyNode struct {
 	serve.Node
-	writes *atomic.Int64
+	w *world
+}
+
+func (n faultyNode) Query(ctx context.Context, group uint32, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
+	if f := n.w.meanwhile; f != nil {
+		n.w.meanwhile = nil
+		defer f()
+	}
+	return n.Node.Query(ctx, group, calls)
 }
 
 func (n faultyNode) Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.FrameOutcome, error) {
-	if n.writes.Add(-1) < 0 {
+	if n.w.writes.Add(-1) < 0 {
 		return fsm.FrameOutcome{}, fsm.ErrNotLeader
 	}
 	return n.Node.Do(ctx, group, calls)
@@ -45,7 +55,7 @@ func run(t *testing.T, test func(*testing.T, *world)) {
 		w.writes.Store(unlimited)
 		i := slices.IndexFunc(types, func(x serve.Type) bool { return x.Catalog.ID == audit.Type.Catalog.ID })
 		types[i].Open = func(env serve.Env) (*serve.Service, error) {
-			env.Node = faultyNode{env.Node, &w.writes}
+			env.Node = faultyNode{env.Node, w}
 			return audit.Type.Open(env)
 		}
 		w.Cluster = servetest.New(t, nil, types...)

@@ -36,9 +36,9 @@ type intent struct {
 // Watches implements serve.Hook.
 func (s *service) Watches(op serve.Info) bool { return kindOf(op) != traffic }
 
-// records reports whether the calls of a caller are recorded. The node's own are only steps of other calls.
-func (s *service) records(ctx context.Context) bool {
-	return serve.AllHaveLevel(s.Node, state.Level) && access.From(ctx).Name != access.NodeName
+// records reports whether the calls of a caller are recorded. Most of the node's own are steps of other calls.
+func (s *service) records(ctx context.Context, c *serve.Call) bool {
+	return serve.AllHaveLevel(s.Node, state.Level) && (c.Own || access.From(ctx).Name != access.NodeName)
 }
 
 // Denied implements serve.Hook.
@@ -50,7 +50,7 @@ func (s *service) Denied(ctx context.Context, c *serve.Call, err error) {
 
 // note records a call in the background.
 func (s *service) note(ctx context.Context, kind string, c *serve.Call, err error) {
-	if s.records(ctx) && s.buffer.admit(sourceOf(ctx, kind, c)) {
+	if s.records(ctx, c) && s.buffer.admit(sourceOf(ctx, kind, c)) {
 		s.buffer.add(s.describe(ctx, kind, c, outcomeOf(err)))
 	}
 }
@@ -81,12 +81,9 @@ func (s *service) describe(ctx context.Context, kind string, c *serve.Call, outc
 	return r
 }
 
-// Before implements serve.Hook. It stores the record of a change, so that none takes effect without one.
-func (s *service) Before(ctx context.Context, c *serve.Call) error {
-	if q, ok := c.Request.(interface{ GetDryRun() bool }); ok && q.GetDryRun() || !s.records(ctx) {
-		return nil
-	}
-	in := &intent{record: s.describe(ctx, kindOf(c.Info), c, state.Started)}
+// begin stores the record of a change of configuration, so that none takes effect without one.
+func (s *service) begin(ctx context.Context, c *serve.Call) (*intent, error) {
+	in := &intent{record: s.describe(ctx, state.Config, c, state.Started)}
 	wait, optional := serve.RequestTimeout, nameOf(c.Info) == withoutCatalog
 	if optional {
 		wait = shortWait
@@ -98,28 +95,19 @@ func (s *service) Before(ctx context.Context, c *serve.Call) error {
 		} else if !kind.Retryable {
 			kind = serve.Unavailable
 		}
-		return serve.Errorf(kind, "the change was not started, because the catalog did not confirm its audit record: %v", err)
+		return nil, serve.Errorf(kind, "the change was not started, because the catalog did not confirm its audit record: %v", err)
 	}
 	var err error
 	if in.before, err = s.snapshot(ctx, c); err != nil {
 		in.record.Incomplete = true
 	}
-	c.State = in
-	return nil
+	return in, nil
 }
 
 // store writes a record, and sets its id if it is new.
 func (s *service) store(ctx context.Context, r *pb.AuditRecord, wait time.Duration) error {
 	ctx, cancel := context.WithTimeout(ctx, wait)
 	defer cancel()
-	if r.Kind == state.Data {
-		select {
-		case s.dataWrites <- struct{}{}:
-			defer func() { <-s.dataWrites }()
-		case <-ctx.Done():
-			return ctx.Err()
-		}
-	}
 	id, err := write(ctx, s.Node, r)
 	if r.Id == 0 {
 		r.Id = id
@@ -129,17 +117,18 @@ func (s *service) store(ctx context.Context, r *pb.AuditRecord, wait time.Durati
 
 // Around implements serve.Hook.
 func (s *service) Around(ctx context.Context, c *serve.Call, next func(context.Context) (proto.Message, error)) (proto.Message, error) {
-	if kindOf(c.Info) == state.Read {
-		return s.read(ctx, c, next)
+	if kind := kindOf(c.Info); kind != state.Config || c.Executed {
+		return s.afterwards(ctx, kind, c, next)
 	}
-	if c.State == nil && !c.Executed {
-		if err := s.Before(ctx, c); err != nil {
-			return nil, err
-		}
+	if q, ok := c.Request.(interface{ GetDryRun() bool }); ok && q.GetDryRun() || !s.records(ctx, c) {
+		return next(change.WithReview(ctx, func(ctx context.Context, p *change.Plan) error {
+			_, err := approvals.Review(ctx, s.Node, c, p)
+			return err
+		}))
 	}
-	in, ok := c.State.(*intent)
-	if !ok {
-		return next(ctx)
+	in, err := s.begin(ctx, c)
+	if err != nil {
+		return nil, err
 	}
 	response, err := next(change.WithReview(ctx, func(ctx context.Context, p *change.Plan) error {
 		id, err := approvals.Review(ctx, s.Node, c, p)
@@ -160,21 +149,21 @@ func (s *service) Around(ctx context.Context, c *serve.Call, next func(context.C
 	} else if err == nil {
 		s.compare(ctx, c, in, response)
 	}
-	batched := in.record.Kind == state.Data && s.buffer.hasRoom() // such changes can be frequent
-	if batched || s.store(ctx, in.record, shortWait) != nil {
+	if s.store(ctx, in.record, shortWait) != nil {
 		s.buffer.add(in.record)
 	}
 	return response, err
 }
 
-func (s *service) read(ctx context.Context, c *serve.Call, next func(context.Context) (proto.Message, error)) (proto.Message, error) {
+// afterwards executes a call that neither waits for its record nor needs the catalog.
+func (s *service) afterwards(ctx context.Context, kind string, c *serve.Call, next func(context.Context) (proto.Message, error)) (proto.Message, error) {
 	if c.Stream { // it may never end
-		s.note(ctx, state.Read, c, nil)
+		s.note(ctx, kind, c, nil)
 		return next(ctx)
 	}
 	response, err := next(ctx)
 	if !serve.IsDenial(err) {
-		s.note(ctx, state.Read, c, err)
+		s.note(ctx, kind, c, err)
 	}
 	return response, err
 }

@@ -22,7 +22,8 @@ type class struct {
 	getter getter
 }
 
-// operations classifies every operation, by nameOf. A test fails if one is missing.
+// operations classifies every operation, by nameOf. A test fails if one is missing. Operations of the kind Config
+// wait for the catalog, so those that applications call for single items must have the kind Data.
 var operations = index([]class{
 	{access.Cluster, traffic, "Status, Health, Events, Plan, ClusterMap, Frames", getter{}},
 	{access.Cluster, state.Config, "Drain, Undrain, RemoveNode, Configure, TransferLeader", getter{}},
@@ -43,14 +44,14 @@ var operations = index([]class{
 	{access.Sessions, traffic, `Create, Refresh, Rotate, Logout, SetAttributes, Save, Drop, Validate, FindSaved, Stats, ListPolicies,
 		ListReceivers, GET /.well-known/jwks.json`, getter{}},
 	{access.Sessions, state.Read, "Get, List, History, Search, ScanSaved, Follow", getter{}},
-	{access.Sessions, state.Data, "Revoke, RevokeUser, RevokeMatching, EraseUser, ClearFlag", getter{}},
-	{access.Sessions, state.Config, "PutPolicy, SetLogoutKey", getter{}},
+	{access.Sessions, state.Data, "Revoke, RevokeUser, EraseUser, ClearFlag", getter{}},
+	{access.Sessions, state.Config, "PutPolicy, SetLogoutKey, RevokeMatching", getter{}},
 	{access.Sessions, state.Config, "PutReceiver, DeleteReceiver", getter{"/holdfast.sessions.v1.LogoutNotices/ListReceivers", "receivers"}},
 
 	{access.Links, traffic, "Create, CreateBatch, Resolve, QRCode, Stats, GetDomain, ListDomains", getter{}},
 	{access.Links, state.Read, "Search, ListUser, Export, StatsCSV", getter{}},
-	{access.Links, state.Data, "EraseUser, DeleteStats", getter{}},
-	{access.Links, state.Data, "Update, Delete, TakeDown", getter{method: "/holdfast.links.v1.Links/Resolve"}},
+	{access.Links, state.Data, "Update, Delete, EraseUser, DeleteStats", getter{}},
+	{access.Links, state.Config, "TakeDown", getter{method: "/holdfast.links.v1.Links/Resolve"}},
 	{access.Links, state.Config, "AddDomain, ClaimDomain, VerifyDomain, UpdateDomain, DeleteDomain", getter{method: "/holdfast.links.v1.Domains/GetDomain"}},
 
 	{access.Flags, traffic, `Get, List, History, Explain, GetSegment, ListSegments, SegmentHistory, ListSets, Watch, ListWebhooks,

@@ -12,6 +12,7 @@ import (
 
 	"google.golang.org/protobuf/reflect/protoreflect"
 
+	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/change"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -67,6 +68,9 @@ func (r redactor) pseudonym(id string) string {
 func (r redactor) target(c *serve.Call) string {
 	if q := c.HTTPRequest; q != nil {
 		return clean(q.PathValue("key"))
+	}
+	if c.Request == nil && c.Area == access.Flags { // the names of other areas may be personal
+		return clean(strings.Join(c.Names, ", "))
 	}
 	if c.Request == nil {
 		return ""

@@ -6,9 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"sync"
-	"time"
 
-	"golang.org/x/sync/errgroup"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/holdfastdb/holdfast/fsm"
@@ -54,34 +52,6 @@ func (x *stream) prepare(w *work, i int, packed []byte, q *pb.PackedFrame) (call
 		return fsm.Noop()
 	}
 	return call
-}
-
-// announceTimeout limits how long the other operations of a frame wait for the hook.
-const announceTimeout = 3 * time.Second
-
-// watched reports whether operation i is a command in the frame that the hook must see first.
-func (w *work) watched(i int) bool {
-	return w.frame.Calls[i].Op != 0 && w.ops[i].of.Watched(w.ops[i].method)
-}
-
-// announce shows watched commands to the hook, and replaces those that it refuses by placeholders. It goes on if the
-// stream ends, because a retry of the frame would get the same refusals.
-func (w *work) announce(ctx context.Context) {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), announceTimeout)
-	defer cancel()
-	var running errgroup.Group
-	running.SetLimit(maxElsewhere)
-	for i := range w.ops {
-		if o := &w.ops[i]; w.watched(i) {
-			running.Go(func() error {
-				if o.err = o.batch.Announce(ctx, i); o.err != nil {
-					w.frame.Calls[i] = fsm.Noop()
-				}
-				return nil
-			})
-		}
-	}
-	_ = running.Wait()
 }
 
 // finish adds the results to the reply and returns the operations that must still be completed by carry.

@@ -244,10 +244,8 @@ func (x *stream) frame(q *pb.PackedFrame) {
 	w := s.begin(len(q.Ops))
 	f := &w.frame
 	f.Client, f.Seq, f.AckUpTo, f.Deadline = clientOf(q), q.Seq, q.AckUpTo, fsm.Time(q.DeadlineMs)
-	watched := false
 	for i, packed := range q.Ops {
 		f.Calls[i] = x.prepare(w, i, packed, q)
-		watched = watched || w.watched(i)
 	}
 	x.in.Reset() // release the frame's memory, to which it refers
 	f.Fingerprint = s.fingerprint(q)
@@ -255,18 +253,7 @@ func (x *stream) frame(q *pb.PackedFrame) {
 		x.work.Go(func() { x.query(q, w, replica, begin) })
 		return
 	}
-	if watched { // other frames must not wait for the hook
-		x.work.Go(func() {
-			w.announce(x.ctx)
-			x.propose(q, w, replica, begin)
-		})
-		return
-	}
-	x.propose(q, w, replica, begin)
-}
-
-func (x *stream) propose(q *pb.PackedFrame, w *work, replica serve.Replica, begin time.Time) {
-	err := replica.ProposeAsync(&w.frame, func(out fsm.FrameOutcome, err error) { x.executed(q, w, out, err, begin) })
+	err := replica.ProposeAsync(f, func(out fsm.FrameOutcome, err error) { x.executed(q, w, out, err, begin) })
 	if err != nil {
 		x.failed(q, err)
 	}

@@ -39,6 +39,7 @@ const (
 
 // store is the node's copy of the keys in the catalog.
 type store struct {
+	table   *serve.Table
 	node    serve.Node
 	unwatch func()
 	leader  *job // sets latest
@@ -93,7 +94,7 @@ func (v *version) find(hash digest) *secret {
 }
 
 func openStore(env serve.Env) (*store, error) {
-	s := &store{node: env.Node, writing: make(chan struct{}, 1)}
+	s := &store{table: env.Table, node: env.Node, writing: make(chan struct{}, 1)}
 	s.current.Store(&version{replaced: make(chan struct{})})
 	s.leader = newJob(leaderPause, s.askLeader)
 	s.disk = newJob(0, func(context.Context) error { return s.node.SyncCatalog() })
@@ -271,7 +272,7 @@ func (s *store) change(ctx context.Context, plan func(*version) (edit, error)) e
 		if err != nil || e.id == "" {
 			return err
 		}
-		if err := s.commit(ctx, e, v.revision); serve.CodeOf(err) != fsm.Conflict {
+		if err := s.commitAudited(ctx, e, v); serve.CodeOf(err) != fsm.Conflict {
 			return err
 		}
 		s.learn(v.revision + 1)
@@ -279,6 +280,15 @@ func (s *store) change(ctx context.Context, plan func(*version) (edit, error)) e
 			return err
 		}
 	}
+}
+
+// commitAudited adds an audit record for a new key that the node stores without a caller.
+func (s *store) commitAudited(ctx context.Context, e edit, v *version) error {
+	if access.From(ctx) != nil || v.records[e.id] != nil || len(e.value.GetSecrets()) == 0 {
+		return s.commit(ctx, e, v.revision)
+	}
+	q := &pb.CreateKeyRequest{Name: e.value.Key.Name, Grants: e.value.Key.Grants, Owner: e.value.Key.Owner}
+	return s.table.ObserveOwn(ctx, access.Keys, "InstallKey", q, func() error { return s.commit(ctx, e, v.revision) })
 }
 
 func (s *store) commit(ctx context.Context, e edit, base uint64) error {

@@ -215,3 +215,18 @@ func TestSecretsAndPersonalValuesReachNoLogMetricOrAuditRecord(t *testing.T) {
 		}
 	}
 }
+
+func TestInstalledKeysAndDenialsOfOFREPAreRecorded(t *testing.T) {
+	admin := keys.Generate()
+	g := startGuarded(t, func(c *process.Config) { c.Credentials.AdminKey = admin })
+	if _, err := keys.FirstAdminKey(t.Context(), g.local); err != nil { // waits until the key is stored
+		t.Fatal(err)
+	}
+	for _, grant := range []string{"read:links", "read:flags:other/*"} {
+		g.withCanaries("POST", "/ofrep/v1/evaluate/flags", "{}", g.key(grant))
+	}
+	want := regexp.MustCompile(`(?s)OFREP shop/default PERMISSION_DENIED.*OFREP  PERMISSION_DENIED.*InstallKey admin-\w+ OK`)
+	if got := g.auditExport(admin); !want.MatchString(got) || strings.Contains(got, admin) {
+		t.Errorf("got %s, want a match of %s and no secret", got, want)
+	}
+}

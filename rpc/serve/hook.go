@@ -13,9 +13,6 @@ import (
 type Hook interface {
 	// Watches reports whether Around must be called for an operation. It is asked when the node starts.
 	Watches(Info) bool
-	// Before is called for a planned command of a frame, before the frame is proposed. An error refuses the command. If
-	// the frame is executed, Around follows with the same Call.
-	Before(ctx context.Context, c *Call) error
 	// Around handles a call that its rule has admitted. next executes it. For HTTP operations and streams, next sends the
 	// answer itself and returns no message.
 	Around(ctx context.Context, c *Call, next func(context.Context) (proto.Message, error)) (proto.Message, error)
@@ -48,8 +45,8 @@ type Call struct {
 	Executed bool
 	// Replayed is true if the operation came in a frame that was received before.
 	Replayed bool
-	// State is for the Hook.
-	State any
+	// Own is true for a change that the node makes by itself, as opposed to a step of another call.
+	Own bool
 }
 
 func (o *operation) info() Info {
@@ -105,4 +102,30 @@ func (t *Table) Observe(ctx context.Context, method, name string, q proto.Messag
 		_, err = o.around(ctx, q, func(context.Context) (proto.Message, error) { return nil, run() })
 	}
 	return o.report(ctx, q, err)
+}
+
+// ObserveOwn runs an administrative change that the node makes by itself. The Hook sees it as an operation with the
+// request q.
+func (t *Table) ObserveOwn(ctx context.Context, area access.Area, operation string, q proto.Message, run func() error) error {
+	if t.hook == nil {
+		return run()
+	}
+	c := &Call{Info: Info{Rule: Rule{Area: area, Role: Admin}, Name: operation}, Request: q, Own: true}
+	ctx = access.With(ctx, access.Unrestricted(access.NodeName))
+	_, err := t.hook.Around(ctx, c, func(context.Context) (proto.Message, error) { return nil, run() })
+	return err
+}
+
+// Denied reports to the Hook that a caller was refused something that is not in the table.
+func (t *Table) Denied(ctx context.Context, c *Call, err error) {
+	if t.hook != nil {
+		t.hook.Denied(ctx, c, err)
+	}
+}
+
+type onDenialKey struct{}
+
+// OnDenial returns a context in which Allow also passes its errors to f.
+func OnDenial(ctx context.Context, f func(ctx context.Context, err error, names ...string)) context.Context {
+	return context.WithValue(ctx, onDenialKey{}, f)
 }

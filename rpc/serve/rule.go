@@ -150,7 +150,13 @@ func WithRule(ctx context.Context, r *Rule) context.Context {
 // Allow returns an error unless the caller has the role of the current operation for a name. The error contains the name.
 func Allow(ctx context.Context, name string) error {
 	r, _ := ctx.Value(ruleKey{}).(*Rule)
-	return r.allow(access.From(ctx), name)
+	err := r.allow(access.From(ctx), name)
+	if err != nil {
+		if f, ok := ctx.Value(onDenialKey{}).(func(context.Context, error, ...string)); ok {
+			f(ctx, err, name)
+		}
+	}
+	return err
 }
 
 // Allow is like the function Allow, for planned steps.

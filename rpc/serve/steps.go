@@ -44,9 +44,6 @@ func (f *Operations) Authorize(p *access.Principal, number uint32, request []byt
 	return o.authorize(p, q)
 }
 
-// Watched reports whether an operation is a command that the Hook watches.
-func (f *Operations) Watched(number uint32) bool { return f.watched>>number&1 != 0 }
-
 // Denied reports the denial of an operation in a frame to the Hook.
 func (f *Operations) Denied(ctx context.Context, number uint32, err error) {
 	_ = f.ops[number].report(ctx, nil, err)
@@ -78,7 +75,7 @@ type steps struct {
 type framedStep struct {
 	Step
 	op      *operation
-	watched *Call // nil unless the hook watches the operation
+	watched proto.Message // the request, if the hook watches the operation
 }
 
 // Prepare implements Batch.
@@ -96,11 +93,10 @@ func (b *steps) Prepare(i int, number uint32, request []byte, w Who) (fsm.Call, 
 	s := &b.list[i]
 	s.op, w.rule = o, &o.rule
 	if o.watched.Load() {
-		q, err := o.readFramed(request)
-		if err != nil {
+		var err error
+		if s.watched, err = o.readFramed(request); err != nil {
 			return fsm.Noop(), err
 		}
-		s.watched = o.describe(q)
 	}
 	if o.plan == nil {
 		s.Step = Step{Complete: func(ctx context.Context, _ Done) (proto.Message, error) {
@@ -149,11 +145,6 @@ func (o *operation) readFramed(request []byte) (proto.Message, error) {
 	return q, nil
 }
 
-// Announce implements Batch.
-func (b *steps) Announce(ctx context.Context, i int) error {
-	return b.of.table.hook.Before(ctx, b.list[i].watched)
-}
-
 // Finish implements Batch.
 func (b *steps) Finish(dst []byte, i int, d Done) ([]byte, bool, error) {
 	s := &b.list[i]
@@ -178,7 +169,7 @@ func (b *steps) Complete(ctx context.Context, i int, d Done) (proto.Message, err
 	if s.watched == nil {
 		return s.Complete(ctx, d)
 	}
-	c := s.watched
+	c := s.op.describe(s.watched)
 	c.Executed, c.Replayed = d.Code != fsm.Skipped, d.Replayed
 	return b.of.table.hook.Around(ctx, c, func(ctx context.Context) (proto.Message, error) {
 		switch {

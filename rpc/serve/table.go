@@ -50,7 +50,6 @@ type Operations struct {
 	ops     map[uint32]*operation
 	names   map[uint32]string
 	levels  [256]int // feature levels of the commands, by their number in the log
-	watched uint64   // a bit for each command that the hook watches, by its number in frames
 	batch   func(int, Batch) Batch
 	batches sync.Pool // of *steps
 }
@@ -132,9 +131,6 @@ func (t *Table) Add(env Env, typ *Type) error {
 	}
 	for _, o := range t.all {
 		o.watched.Store(t.hook != nil && t.hook.Watches(o.info()))
-		if o.watched.Load() {
-			o.of.watched |= 1 << o.Number
-		}
 	}
 	return nil
 }

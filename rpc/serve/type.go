@@ -62,6 +62,8 @@ type JSON interface {
 // refuses its requests for overload, so the handler must limit the size of bodies. GET requests are event streams: their
 // context ends when the node shuts down.
 type Protocol struct {
+	// Name is the operation as which the Hook sees its denials.
+	Name string
 	// Prefix is the beginning of its paths, such as "/ofrep/".
 	Prefix string
 	// NotReady answers a request that has waited in vain for the node to start.
@@ -171,13 +173,11 @@ func (s *Step) later(d Done) bool {
 }
 
 // Batch executes the operations of one data type in a frame. Its methods must not be called concurrently, except for
-// Announce and Complete.
+// Complete.
 type Batch interface {
 	// Prepare decodes operation i of the frame and returns its call for the frame's shard. It returns fsm.Noop if the
 	// operation is already answered or needs other shards.
 	Prepare(i int, number uint32, request []byte, w Who) (fsm.Call, error)
-	// Announce passes a prepared command that the Hook watches to Hook.Before. It may wait.
-	Announce(ctx context.Context, i int) error
 	// Finish appends the answer to dst. later is true if Complete must be called.
 	Finish(dst []byte, i int, d Done) (answer []byte, later bool, err error)
 	// Complete completes an operation that takes time or needs other shards.

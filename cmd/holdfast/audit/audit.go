@@ -19,7 +19,7 @@ import (
 type help = map[string]string
 
 var filters = help{
-	"kind": "config, data, read or denial", "who": "a principal such as key:deploy, or a person",
+	"kind": "config, data, read, denial or eviction", "who": "a principal such as key:deploy, or a person",
 	"area": "limits, sessions, links, flags, queues, cluster, keys or audit", "operation": "an operation such as Kill",
 	"target": "a part of the target", "subject": "the id of a user, client or session", "outcome": "OK, STARTED or the reason of an error",
 	"recorded_after as since": "only records from this time on", "recorded_before as until": "only records before this time",

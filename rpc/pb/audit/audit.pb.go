@@ -28,7 +28,7 @@ type AuditRecord struct {
 	// Ids grow in the order in which records are stored.
 	Id uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
 	At *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=at,proto3" json:"at,omitempty"`
-	// config, data, read or denial.
+	// config, data, read, denial or eviction.
 	Kind      string `protobuf:"bytes,3,opt,name=kind,proto3" json:"kind,omitempty"`
 	Principal string `protobuf:"bytes,4,opt,name=principal,proto3" json:"principal,omitempty"`
 	Person    string `protobuf:"bytes,5,opt,name=person,proto3" json:"person,omitempty"`
@@ -44,7 +44,7 @@ type AuditRecord struct {
 	Differences []*AuditDifference `protobuf:"bytes,12,rep,name=differences,proto3" json:"differences,omitempty"`
 	// Some of the request or of the differences is missing.
 	Incomplete bool `protobuf:"varint,13,opt,name=incomplete,proto3" json:"incomplete,omitempty"`
-	// If not 0, the record stands for this many reads or denials.
+	// If not 0, the record stands for this many calls.
 	Count uint32 `protobuf:"varint,14,opt,name=count,proto3" json:"count,omitempty"`
 	// The request for approval that the call created or applied.
 	ApprovalId    uint64 `protobuf:"varint,15,opt,name=approval_id,json=approvalId,proto3" json:"approval_id,omitempty"`
@@ -742,6 +742,69 @@ func (x *LogHead) GetSweepScheduled() bool {
 	return false
 }
 
+// LogShare is what one principal has in one partition.
+type LogShare struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Bytes uint32                 `protobuf:"varint,1,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	// No record of the share has a lower id.
+	FirstId uint64 `protobuf:"varint,2,opt,name=first_id,json=firstId,proto3" json:"first_id,omitempty"`
+	// The shard time before which no further eviction is recorded.
+	NextNotice    int64 `protobuf:"varint,3,opt,name=next_notice,json=nextNotice,proto3" json:"next_notice,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LogShare) Reset() {
+	*x = LogShare{}
+	mi := &file_holdfast_audit_v1_audit_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LogShare) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LogShare) ProtoMessage() {}
+
+func (x *LogShare) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_audit_v1_audit_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LogShare.ProtoReflect.Descriptor instead.
+func (*LogShare) Descriptor() ([]byte, []int) {
+	return file_holdfast_audit_v1_audit_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *LogShare) GetBytes() uint32 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
+func (x *LogShare) GetFirstId() uint64 {
+	if x != nil {
+		return x.FirstId
+	}
+	return 0
+}
+
+func (x *LogShare) GetNextNotice() int64 {
+	if x != nil {
+		return x.NextNotice
+	}
+	return 0
+}
+
 type LogWrite struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A record with an id replaces the one that was STARTED.
@@ -752,7 +815,7 @@ type LogWrite struct {
 
 func (x *LogWrite) Reset() {
 	*x = LogWrite{}
-	mi := &file_holdfast_audit_v1_audit_proto_msgTypes[9]
+	mi := &file_holdfast_audit_v1_audit_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -764,7 +827,7 @@ func (x *LogWrite) String() string {
 func (*LogWrite) ProtoMessage() {}
 
 func (x *LogWrite) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_audit_v1_audit_proto_msgTypes[9]
+	mi := &file_holdfast_audit_v1_audit_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -777,7 +840,7 @@ func (x *LogWrite) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogWrite.ProtoReflect.Descriptor instead.
 func (*LogWrite) Descriptor() ([]byte, []int) {
-	return file_holdfast_audit_v1_audit_proto_rawDescGZIP(), []int{9}
+	return file_holdfast_audit_v1_audit_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *LogWrite) GetRecords() []*AuditRecord {
@@ -796,7 +859,7 @@ type LogWritten struct {
 
 func (x *LogWritten) Reset() {
 	*x = LogWritten{}
-	mi := &file_holdfast_audit_v1_audit_proto_msgTypes[10]
+	mi := &file_holdfast_audit_v1_audit_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -808,7 +871,7 @@ func (x *LogWritten) String() string {
 func (*LogWritten) ProtoMessage() {}
 
 func (x *LogWritten) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_audit_v1_audit_proto_msgTypes[10]
+	mi := &file_holdfast_audit_v1_audit_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -821,7 +884,7 @@ func (x *LogWritten) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogWritten.ProtoReflect.Descriptor instead.
 func (*LogWritten) Descriptor() ([]byte, []int) {
-	return file_holdfast_audit_v1_audit_proto_rawDescGZIP(), []int{10}
+	return file_holdfast_audit_v1_audit_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *LogWritten) GetLastId() uint64 {
@@ -900,7 +963,12 @@ const file_holdfast_audit_v1_audit_proto_rawDesc = "" +
 	"\aLogHead\x12\x17\n" +
 	"\alast_id\x18\x01 \x01(\x04R\x06lastId\x12:\n" +
 	"\tretention\x18\x02 \x01(\v2\x1c.holdfast.audit.v1.RetentionR\tretention\x12'\n" +
-	"\x0fsweep_scheduled\x18\x03 \x01(\bR\x0esweepScheduled\"D\n" +
+	"\x0fsweep_scheduled\x18\x03 \x01(\bR\x0esweepScheduled\"\\\n" +
+	"\bLogShare\x12\x14\n" +
+	"\x05bytes\x18\x01 \x01(\rR\x05bytes\x12\x19\n" +
+	"\bfirst_id\x18\x02 \x01(\x04R\afirstId\x12\x1f\n" +
+	"\vnext_notice\x18\x03 \x01(\x03R\n" +
+	"nextNotice\"D\n" +
 	"\bLogWrite\x128\n" +
 	"\arecords\x18\x01 \x03(\v2\x1e.holdfast.audit.v1.AuditRecordR\arecords\"%\n" +
 	"\n" +
@@ -923,7 +991,7 @@ func file_holdfast_audit_v1_audit_proto_rawDescGZIP() []byte {
 	return file_holdfast_audit_v1_audit_proto_rawDescData
 }
 
-var file_holdfast_audit_v1_audit_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
+var file_holdfast_audit_v1_audit_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
 var file_holdfast_audit_v1_audit_proto_goTypes = []any{
 	(*AuditRecord)(nil),           // 0: holdfast.audit.v1.AuditRecord
 	(*AuditDifference)(nil),       // 1: holdfast.audit.v1.AuditDifference
@@ -934,15 +1002,16 @@ var file_holdfast_audit_v1_audit_proto_goTypes = []any{
 	(*Retention)(nil),             // 6: holdfast.audit.v1.Retention
 	(*Partition)(nil),             // 7: holdfast.audit.v1.Partition
 	(*LogHead)(nil),               // 8: holdfast.audit.v1.LogHead
-	(*LogWrite)(nil),              // 9: holdfast.audit.v1.LogWrite
-	(*LogWritten)(nil),            // 10: holdfast.audit.v1.LogWritten
-	(*timestamppb.Timestamp)(nil), // 11: google.protobuf.Timestamp
+	(*LogShare)(nil),              // 9: holdfast.audit.v1.LogShare
+	(*LogWrite)(nil),              // 10: holdfast.audit.v1.LogWrite
+	(*LogWritten)(nil),            // 11: holdfast.audit.v1.LogWritten
+	(*timestamppb.Timestamp)(nil), // 12: google.protobuf.Timestamp
 }
 var file_holdfast_audit_v1_audit_proto_depIdxs = []int32{
-	11, // 0: holdfast.audit.v1.AuditRecord.at:type_name -> google.protobuf.Timestamp
+	12, // 0: holdfast.audit.v1.AuditRecord.at:type_name -> google.protobuf.Timestamp
 	1,  // 1: holdfast.audit.v1.AuditRecord.differences:type_name -> holdfast.audit.v1.AuditDifference
-	11, // 2: holdfast.audit.v1.ListRecordsRequest.recorded_after:type_name -> google.protobuf.Timestamp
-	11, // 3: holdfast.audit.v1.ListRecordsRequest.recorded_before:type_name -> google.protobuf.Timestamp
+	12, // 2: holdfast.audit.v1.ListRecordsRequest.recorded_after:type_name -> google.protobuf.Timestamp
+	12, // 3: holdfast.audit.v1.ListRecordsRequest.recorded_before:type_name -> google.protobuf.Timestamp
 	0,  // 4: holdfast.audit.v1.ListRecordsResponse.records:type_name -> holdfast.audit.v1.AuditRecord
 	7,  // 5: holdfast.audit.v1.Retention.partitions:type_name -> holdfast.audit.v1.Partition
 	6,  // 6: holdfast.audit.v1.LogHead.retention:type_name -> holdfast.audit.v1.Retention
@@ -971,7 +1040,7 @@ func file_holdfast_audit_v1_audit_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_audit_v1_audit_proto_rawDesc), len(file_holdfast_audit_v1_audit_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   11,
+			NumMessages:   12,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
