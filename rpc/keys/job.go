@@ -72,8 +72,16 @@ func (j *job) repeat(interval time.Duration) {
 // wait reports whether the round succeeds in time.
 func (r *round) wait(ctx context.Context) bool { return await(ctx, r.done) && r.err == nil }
 
+// refresh requests a round and reports whether it succeeds in time. It also waits for the pause before the round.
+func (j *job) refresh(ctx context.Context) bool {
+	r := j.request()
+	return awaitFor(ctx, r.done, j.pause+maxWait) && r.err == nil
+}
+
 // await reports whether done is closed within maxWait.
-func await(ctx context.Context, done <-chan struct{}) bool {
+func await(ctx context.Context, done <-chan struct{}) bool { return awaitFor(ctx, done, maxWait) }
+
+func awaitFor(ctx context.Context, done <-chan struct{}, wait time.Duration) bool {
 	select {
 	case <-done:
 		return true
@@ -83,7 +91,7 @@ func await(ctx context.Context, done <-chan struct{}) bool {
 	case <-done:
 		return true
 	case <-ctx.Done():
-	case <-time.After(maxWait):
+	case <-time.After(wait):
 	}
 	return false
 }

@@ -116,7 +116,7 @@ func (s *service) authenticate(ctx context.Context, c access.Credential) (*acces
 	}
 	if source != nil {
 		// Clients do not retry a refusal, so a credential that is newer than the node's copy must not get one.
-		if source.request().wait(ctx) {
+		if source.refresh(ctx) {
 			p, _, err = s.check(ctx, c)
 		} else {
 			err = serve.Errorf(serve.Unavailable, "this node does not know the credential, and cannot find out now whether it is new: try again")

@@ -261,6 +261,7 @@ func TestInvalidKeysAreRefused(t *testing.T) {
 			{Grants: read}, {Name: "a/b", Grants: read}, {Name: Generate(), Grants: read}, {Name: "a\x00", Certificate: true, Grants: read},
 			{Name: "a"}, {Name: "a", Grants: []string{"root"}}, {Name: "a", Grants: strings.Fields(strings.Repeat("read ", maxGrants+1))},
 			{Name: "a", Grants: read, Owner: "\n"}, {Name: "a", Grants: read, ExpiresAt: in(-time.Second)},
+			{Name: "a" + Generate(), Grants: read}, {Name: "a", Grants: read, Owner: Generate()}, {Name: "a", Grants: []string{"read:*:" + Generate()}},
 		} {
 			want(t, q.String(), errOf(m.CreateKey(m.root(), q)), serve.Invalid)
 		}

@@ -148,7 +148,7 @@ func TestUnknownSigningKeysCauseFewFetches(t *testing.T) {
 		m := start(t, i.options())
 		for n := range int64(20) {
 			_, err := m.authenticate(t.Context(), access.Credential{Token: token(t, n+1, nil)})
-			equal(t, "accepted", err == nil, false)
+			want(t, "an unknown signing key", err, serve.Unauthenticated)
 		}
 		if got, most := i.fetches.Load(), int64(time.Since(began)/fetchPause)+1; got > most {
 			t.Errorf("got %d fetches, want at most %d", got, most)

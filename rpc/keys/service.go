@@ -30,11 +30,16 @@ const (
 
 var keyName = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._@-]{0,127}$`)
 
+// secretForm finds an API key in a text that would be stored, listed or quoted in an error.
+var secretForm = regexp.MustCompile(prefix + `[0-9A-Fa-f]{64}`)
+
 // CreateKey implements the method of that name.
 func (s *service) CreateKey(ctx context.Context, q *pb.CreateKeyRequest) (*pb.Key, error) {
 	caller, id := access.From(ctx), idOf(q.Name, q.Certificate)
 	grants, err := parseGrants(q.Grants)
 	switch {
+	case secretForm.MatchString(q.Owner), slices.ContainsFunc(q.Grants, secretForm.MatchString):
+		return nil, serve.Invalidf("the owner or a grant contains the secret of an API key: remove it")
 	case err != nil:
 		return nil, serve.Invalidf("%v", err)
 	case len(grants) == 0 || len(grants) > maxGrants:
@@ -205,8 +210,8 @@ func withSecret(key *pb.Key, text string, err error) (*pb.Key, error) {
 // does not know which grants the certificates carry.
 func checkName(caller *access.Principal, name string, certificate bool) error {
 	switch {
-	case strings.HasPrefix(name, prefix): // it would be repeated in errors and lists
-		return serve.Invalidf("a name cannot begin with %s: give the name of the key, not its secret", prefix)
+	case strings.HasPrefix(name, prefix), secretForm.MatchString(name): // it would be repeated in errors and lists
+		return serve.Invalidf("a name cannot begin with %s or contain a secret: give the name of the key, not its secret", prefix)
 	case certificate && !isLabel(name):
 		return serve.Invalidf("the name of a certificate must have 1 to %d bytes and no control characters", maxLabel)
 	case certificate:
