@@ -31,10 +31,13 @@ var Type = serve.Type{
 	Open:     open,
 }
 
-type service struct{ *serve.Env }
+type service struct {
+	*serve.Env
+	protecting chan struct{} // held from counting protections to adding one, so a race adds at most one for each node
+}
 
 func open(env serve.Env) (*serve.Service, error) {
-	s := service{&env}
+	s := service{&env, make(chan struct{}, 1)}
 	ops := []serve.Op{
 		serve.Handled("Protect", 0, serve.Admin, s.protect),
 		serve.Handled("Unprotect", 0, serve.Admin, s.unprotect),

@@ -13,6 +13,9 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
+// maxOwnProtections keeps a tenant from using up the cluster's protections, each of which takes two persons to remove.
+const maxOwnProtections = 100
+
 var areas = map[string]access.Area{
 	change.Flag: access.Flags, change.Policy: access.Limits, change.Envoy: access.Limits, change.SessionPolicy: access.Sessions,
 }
@@ -56,7 +59,32 @@ func (s service) protect(ctx context.Context, q *pb.Protection) (*pb.Protection,
 	if err := checkProtection(access.From(ctx), q); err != nil {
 		return nil, err
 	}
+	select {
+	case s.protecting <- struct{}{}:
+		defer func() { <-s.protecting }()
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+	if err := s.checkShare(ctx, q); err != nil {
+		return nil, err
+	}
 	return serve.InCatalog[pb.Protection](ctx, s.Node, state.TypeID, state.OpProtect, q)
+}
+
+// checkShare returns an error if the caller is a tenant, and has too many protections besides q.
+func (s service) checkShare(ctx context.Context, q *pb.Protection) error {
+	caller := access.From(ctx)
+	if caller.MayAll(access.Admin, areas[q.Kind], "") {
+		return nil
+	}
+	r, err := s.listProtections(ctx, &pb.ListProtectionsRequest{})
+	own := slices.DeleteFunc(r.Protections, func(p *pb.Protection) bool {
+		return !caller.Covers(grantFor(access.Admin, p.Kind, p.Pattern)) || p.Kind == q.Kind && p.Pattern == q.Pattern
+	})
+	if len(own) >= maxOwnProtections {
+		return fsm.Errorf(fsm.Exhausted, "the names of %s already have %d protections: replace some by a pattern", caller.Name, len(own))
+	}
+	return err
 }
 
 func (s service) unprotect(ctx context.Context, q *pb.Protection) (*pb.Protection, error) {

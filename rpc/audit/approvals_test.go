@@ -234,3 +234,17 @@ func TestAnApprovedPriorityDoesNotCoverLaterAssignments(t *testing.T) {
 		w.expect(w.bob, "CONFLICT", approveFirst)
 	})
 }
+
+func TestATenantCannotUseUpTheProtections(t *testing.T) {
+	run(t, func(_ *testing.T, w *world) {
+		const line = `POST protections {"kind":"policy","pattern":"%s/%d"}`
+		shop := w.as("eve", "admin:*:shop/*")
+		for i := range 100 {
+			w.expect(shop, "", fmt.Sprintf(line, "shop", i))
+		}
+		w.expect(shop, "EXHAUSTED", fmt.Sprintf(line, "shop", 100))
+		w.expect(shop, "", fmt.Sprintf(line, "shop", 0))
+		w.expect(w.as("joe", "admin:*:bank/*"), "", fmt.Sprintf(line, "bank", 0))
+		w.do(fmt.Sprintf(line, "shop", 100))
+	})
+}
