@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"slices"
 	"strings"
+	"time"
 
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/tap"
@@ -22,28 +23,40 @@ const MaxHeaderBytes = 32 << 10
 // maxStreams limits the streams of a connection. Strangers can keep only health checks open, and at most healthStreams.
 const maxStreams, healthStreams = 256, 8
 
+// callerInterval is how often the last credential of a connection is checked. It is longer than a long poll, because
+// other callers may share the connection through a proxy.
+const callerInterval = 90 * time.Second
+
 var errStranger = fmt.Errorf("%w: too many requests without a credential from this address", fsm.ErrOverloaded)
 
 // strangerOf returns the connection of an HTTP request or a gRPC call if no credential was accepted on it yet, or nil.
 func strangerOf(ctx context.Context) *connection {
+	if c := connectionOf(ctx); c != nil && c.uncounted.Load() {
+		return c
+	}
+	return nil
+}
+
+func connectionOf(ctx context.Context) *connection {
 	addr, ok := ctx.Value(remoteKey{}).(net.Addr)
 	if !ok {
 		if p, ok := peer.FromContext(ctx); ok {
 			addr = p.Addr
 		}
 	}
-	if remote, ok := addr.(remoteAddr); ok && remote.connection.uncounted.Load() {
-		return remote.connection
-	}
-	return nil
+	remote, _ := addr.(remoteAddr)
+	return remote.connection
 }
 
 // trust records that the credential of a request was accepted. From now on, its connection counts towards the limit of
 // its Connections, and strangers cannot displace it. Callers without grants remain strangers, and so do anonymous ones
 // who may only look at the cluster. Other anonymous readers do once half of the limit is in use.
 func (s *Server) trust(ctx context.Context, p *access.Principal) {
-	c := strangerOf(ctx)
+	c := connectionOf(ctx)
 	if c == nil || !slices.ContainsFunc(p.Grants, func(g access.Grant) bool { return p != s.anonymous || g.Area != access.Cluster }) {
+		return
+	}
+	if c.caller.Store(p); !c.uncounted.Load() {
 		return
 	}
 	l := c.all
@@ -62,6 +75,28 @@ func (s *Server) trust(ctx context.Context, p *access.Principal) {
 	}
 	c.served = true
 	c.rest()
+	c.watchCaller(nil)
+}
+
+// watchCaller closes the connection when two checks in a row find that its last credential has ended. The holder of a
+// revoked key could otherwise keep its places for ever. ended is the result of the previous check. The caller holds the
+// listener's mutex.
+func (c *connection) watchCaller(ended *access.Principal) {
+	c.watch = time.AfterFunc(callerInterval, func() {
+		p := c.caller.Load()
+		valid := p.Valid == nil || p.Valid()
+		c.all.mu.Lock()
+		defer c.all.mu.Unlock()
+		switch {
+		case c.gone:
+		case valid:
+			c.watchCaller(nil)
+		case p == ended:
+			c.evict()
+		default:
+			c.watchCaller(p)
+		}
+	})
 }
 
 // admitCall applies the limits for strangers to a gRPC call before it gets a goroutine.

@@ -99,3 +99,28 @@ func TestAStrangerHasFewHealthStreams(t *testing.T) {
 		}
 	})
 }
+
+func TestAConnectionEndsAfterItsLastCredential(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, p := new(Server), make(pipes, 1)
+		l := withStrangers(p)
+		defer l.Close()
+		client := p.connect(t)
+		c, err := l.Accept()
+		if err != nil {
+			t.Fatal(err)
+		}
+		for range 3 { // each credential has ended for a while when the next one is shown
+			caller, end := access.Unrestricted("key:a"), time.Now().Add(time.Hour)
+			caller.Valid = func() bool { return time.Now().Before(end) }
+			s.trust(WithConnection(t.Context(), c), caller)
+			time.Sleep(time.Hour + callerInterval - time.Second)
+		}
+		if _, err := begin(c.RemoteAddr()); err != nil || closed(client) {
+			t.Fatalf("the connection was closed although its credential was renewed: %v", err)
+		}
+		if time.Sleep(callerInterval + time.Second); !closed(client) {
+			t.Error("a busy connection outlives its credential")
+		}
+	})
+}

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/peer"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/strangers"
 )
@@ -137,9 +138,12 @@ type connection struct {
 
 	stranger  *strangers.Conn
 	uncounted atomic.Bool // it still belongs to a stranger; changed with the listener's mutex
+
+	caller atomic.Pointer[access.Principal] // of the last credential that was accepted
+	watch  *time.Timer                      // see watchCaller
 }
 
-// evict closes an idle connection. The caller holds the listener's mutex.
+// evict closes the connection. The caller holds the listener's mutex.
 func (c *connection) evict() {
 	c.leave()
 	_ = c.Conn.Close()
@@ -158,6 +162,9 @@ func (c *connection) leave() {
 		c.all.idle.Remove(c.place)
 	default:
 		c.all.busy--
+	}
+	if c.watch != nil {
+		c.watch.Stop()
 	}
 	c.place, c.gone = nil, true
 }

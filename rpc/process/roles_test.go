@@ -413,3 +413,41 @@ func TestBeanstalkFollowsItsKeyFile(t *testing.T) {
 		t.Errorf("beyond loopback without a key file: got %v, want advice", err)
 	}
 }
+
+func TestARequestThatIsHeldBackDoesNotOutliveItsKey(t *testing.T) {
+	g := startGuarded(t, nil)
+	key := g.key("write")
+	type held struct {
+		net.Conn
+		answers *bufio.Reader
+	}
+	requests := make(map[string]held)
+	for _, path := range []string{"/api/v1/queues/q/tasks", "/api/v1/flags/shop/f/guard", "/ofrep/v1/evaluate/flags"} {
+		c, err := new(net.Dialer).DialContext(t.Context(), "tcp", g.HTTPAddr())
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer c.Close()
+		requests[path] = held{c, bufio.NewReader(c)}
+		_, _ = fmt.Fprintf(c, "POST %s HTTP/1.1\r\nHost: localhost\r\nX-API-Key: %s\r\nExpect: 100-continue\r\nConnection: close\r\nContent-Length: 2\r\n\r\n", path, key)
+		if line, err := requests[path].answers.ReadString('\n'); !strings.Contains(line, "100 Continue") {
+			t.Fatalf("%s: got %q, %v, want a request for the body", path, line, err)
+		}
+	}
+	ctx := metadata.AppendToOutgoingContext(t.Context(), "x-api-key", key)
+	st, err := g.conn.NewStream(ctx, &grpc.StreamDesc{}, pb.Policies_ListPolicies_FullMethodName)
+	if err != nil {
+		t.Fatal(err)
+	}
+	g.want(admitted, "DELETE /api/v1/keys/k0", g.key("admin"))
+	for path, c := range requests {
+		_, _ = io.WriteString(c, "{}")
+		if answer, _ := io.ReadAll(c.answers); !strings.Contains(string(answer), "revoked") {
+			t.Errorf("%s: got %s, want the end of the credential", path, answer)
+		}
+	}
+	_ = st.SendMsg(new(emptypb.Empty)) // RecvMsg returns the error
+	if err := st.RecvMsg(new(emptypb.Empty)); !strings.Contains(fmt.Sprint(err), "revoked") {
+		t.Errorf("gRPC: got %v, want the end of the credential", err)
+	}
+}

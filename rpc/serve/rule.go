@@ -188,6 +188,15 @@ const validInterval = time.Second
 // errCredentialEnded invites a retry, because the client may already have the next credential.
 var errCredentialEnded = Errorf(Unavailable, "the credential has expired, or was revoked or changed: connect again")
 
+// CheckValid returns an error if the caller's credential has ended. Call it after reading a request: a caller can send
+// its headers, and hold back the rest until its key is revoked.
+func CheckValid(ctx context.Context) error {
+	if p := access.From(ctx); p != nil && p.Valid != nil && !p.Valid() {
+		return errCredentialEnded
+	}
+	return nil
+}
+
 // WhileValid returns a context that ends when the credential of its caller does.
 func WhileValid(ctx context.Context) (context.Context, context.CancelFunc) {
 	p := access.From(ctx)

@@ -213,6 +213,9 @@ func (t *Table) Call(ctx context.Context, method string, q proto.Message) (proto
 	if o == nil {
 		return nil, StatusOf(noMethod(method))
 	}
+	if err := CheckValid(ctx); err != nil {
+		return nil, StatusOf(err)
+	}
 	r, err := o.call(ctx, q)
 	if err != nil {
 		return nil, StatusOf(err)

@@ -66,6 +66,9 @@ func (g Guard) Serve(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return serve.Invalidf("read the alert: %v", err)
 	}
+	if err := serve.CheckValid(r.Context()); err != nil {
+		return err
+	}
 	host, _, _ := net.SplitHostPort(r.RemoteAddr)
 	actor := metadata.Pairs("holdfast-actor", cmp.Or(r.Header.Get("Holdfast-Actor"), r.UserAgent()), "x-forwarded-for", host)
 	ctx, cancel := context.WithTimeout(metadata.NewIncomingContext(r.Context(), actor), serve.RequestTimeout)

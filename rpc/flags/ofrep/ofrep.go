@@ -146,6 +146,10 @@ func (h *Handler) serveEvaluation(w http.ResponseWriter, r *http.Request, key st
 		fail(w, http.StatusBadRequest, key, eval.CodeInvalidContext, "cannot read the body: "+err.Error())
 		return
 	}
+	if err := serve.CheckValid(r.Context()); err != nil {
+		deny(w, r, err)
+		return
+	}
 	q := &request{
 		Selector: id.Selector(), Key: key, Body: body,
 		IfNoneMatch: strings.Join(r.Header.Values("If-None-Match"), ","),
