@@ -100,7 +100,11 @@ func (r *Rule) Admit(p *access.Principal) error {
 	if r.Scope == AnyArea {
 		return Deny(p, r.Role, access.Everything, "*")
 	}
-	return Deny(p, r.Role, r.Area, "*")
+	err := Deny(p, r.Role, r.Area, "*")
+	if r.Scope != WholeArea && KindOf(err) == PermissionDenied { // otherwise, operators would grant more than is needed
+		return Errorf(PermissionDenied, `%s lacks the grant "%s:%s" for the names that it uses`, p.Name, r.Role, r.Area)
+	}
+	return err
 }
 
 func (r *Rule) allowsAll(p *access.Principal) bool {

@@ -141,3 +141,17 @@ func TestAnOperationWithoutARuleIsRefused(t *testing.T) {
 		}
 	}
 }
+
+func TestADenialAsksForTheWholeAreaOnlyIfItIsNeeded(t *testing.T) {
+	p := servetest.Principal(t, "ann", "read:links:shop/*")
+	for scope, want := range map[serve.Scope]string{
+		serve.WholeArea: `"write:links:*"`,
+		serve.Named:     `"write:links" for the names`,
+		serve.Filtered:  `"write:links" for the names`,
+	} {
+		rule := serve.Rule{Area: access.Links, Role: serve.Write, Scope: scope}
+		if err := rule.Admit(p); !serve.IsDenial(err) || !strings.Contains(err.Error(), want) {
+			t.Errorf("scope %d: got %v, want a denial with %s", scope, err, want)
+		}
+	}
+}
