@@ -138,9 +138,9 @@ func (p *provider) checkClaims(header *jose.Header, c *jwt.Claims) error {
 	}
 	switch err := c.ValidateWithLeeway(jwt.Expected{Issuer: p.Issuer, AnyAudience: jwt.Audience{p.Audience}, Time: time.Now()}, leeway); {
 	case errors.Is(err, jwt.ErrInvalidIssuer):
-		return refusal("the token is from another issuer")
+		return refusal(fmt.Sprintf("the token is from the issuer %.200q, which must equal --oidc-issuer", c.Issuer))
 	case errors.Is(err, jwt.ErrInvalidAudience):
-		return refusal("the token is for another audience")
+		return refusal(fmt.Sprintf("the token is for the audience %.200q, which must include --oidc-audience", strings.Join(c.Audience, ", ")))
 	case errors.Is(err, jwt.ErrExpired):
 		return refusal("the token has expired")
 	case err != nil:
@@ -183,11 +183,20 @@ func (p *provider) hasValue(claims map[string]any, value string) bool {
 	return false
 }
 
-// claim returns the claim with a name, or else the nested claim at that path, or nil.
+// claim returns the claim with a name, or else the nested claim at that path, or nil. A path through a list of objects
+// returns the list of their values.
 func claim(claims map[string]any, path string) any {
 	first, rest, nested := strings.Cut(path, ".")
 	if value, found := claims[path]; found || !nested {
 		return value
+	}
+	if list, ok := claims[first].([]any); ok {
+		values := make([]any, len(list))
+		for i, item := range list {
+			inner, _ := item.(map[string]any)
+			values[i] = claim(inner, rest)
+		}
+		return values
 	}
 	inner, _ := claims[first].(map[string]any)
 	return claim(inner, rest)

@@ -99,6 +99,26 @@ func TestClaimsCanBeChosen(t *testing.T) {
 	})
 }
 
+func TestGroupsCanBeObjects(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		o := new(issuer).options()
+		o.OIDC.Claim = "groups.name"
+		groups := []any{"ops", object{"id": "ops"}, object{"name": object{}}, object{"name": "cn=dev"}}
+		p := start(t, o).login("objects", token(t, 0, object{"groups": groups}), ok)
+		equal(t, "grants", fmt.Sprint(p.Grants), "[write:flags:*]")
+	})
+}
+
+func TestARefusalQuotesTheIssuerOrAudienceOfTheToken(t *testing.T) {
+	p, err := newProvider(new(issuer).options().OIDC, nil)
+	want(t, "configure", err, ok)
+	for name, value := range map[string]string{"iss": issuerURL + "/", "aud": "holdfast/"} {
+		if _, _, err := p.check(t.Context(), token(t, 0, object{name: value})); err == nil || !strings.Contains(err.Error(), value) {
+			t.Errorf("%s: got %v, want an error with %s", name, err, value)
+		}
+	}
+}
+
 func TestForgedAndForeignTokensAreRefused(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := start(t, new(issuer).options())
