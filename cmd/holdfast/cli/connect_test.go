@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"testing"
 
+	"github.com/spf13/pflag"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -26,6 +27,22 @@ func TestExitCodesOfServiceErrors(t *testing.T) {
 	} {
 		if code := ExitCode(WithExitCode(fmt.Errorf("check: %w", tt.err))); code != tt.code {
 			t.Errorf("%s: exit code %d, want %d", name, code, tt.code)
+		}
+	}
+}
+
+func TestACertificateOnTheCommandLineWinsOverAKeyInTheEnvironment(t *testing.T) {
+	t.Setenv("HOLDFAST_API_KEY", "hfk_admin")
+	t.Setenv("HOLDFAST_TLS_CERT", "other.crt")
+	for flag, want := range map[string]string{"--tls-cert=client.crt": "", "--tls": "hfk_admin"} {
+		var c credentials
+		flags := pflag.NewFlagSet("", pflag.ContinueOnError)
+		c.addFlags(flags)
+		if err := flags.Parse([]string{flag}); err != nil {
+			t.Fatal(err)
+		}
+		if cfg, err := c.config(t.Context()); err != nil || cfg.APIKey != want {
+			t.Errorf("%s: got the key %q, %v, want %q", flag, cfg.APIKey, err, want)
 		}
 	}
 }

@@ -26,7 +26,7 @@ func (c *credentials) addFlags(to *pflag.FlagSet) {
 	f.StringVar(&c.keyFile, "api-key-file", "", "file with an API key or a JWT, or set $HOLDFAST_API_KEY")
 	f.BoolVar(&c.tls, "tls", false, "connect with TLS and trust the CAs of the system")
 	f.StringVar(&c.files.CA, "tls-ca", "", "connect with TLS and trust the CAs in this file, or set $HOLDFAST_TLS_CA")
-	f.StringVar(&c.files.Cert, "tls-cert", "", "file with a client certificate")
+	f.StringVar(&c.files.Cert, "tls-cert", "", "file with a client certificate, used instead of an API key in the environment")
 	f.StringVar(&c.files.Key, "tls-key", "", "file with the key of the client certificate")
 	f.BoolVar(&c.plaintext, "allow-plaintext-key", false, "send the API key to other machines even without TLS")
 	c.flags = f
@@ -46,6 +46,9 @@ func (c *credentials) config(ctx context.Context) (cfg client.Config, err error)
 	cfg = client.Config{TLSFiles: c.files, AllowPlaintextKey: c.plaintext}
 	if c.tls || c.files.Cert != "" {
 		cfg.TLS = &tls.Config{MinVersion: tls.VersionTLS13}
+	}
+	if c.files.Cert != "" && c.flags.Changed("tls-cert") && !c.flags.Changed("api-key-file") {
+		return cfg, err // nodes would prefer a key from the environment to the certificate that the user asked for
 	}
 	if c.keyFile == "" {
 		cfg.APIKey = os.Getenv("HOLDFAST_API_KEY")
