@@ -7,6 +7,8 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
+	"net/http/httptest"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -19,6 +21,7 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/holdfastdb/holdfast/rpc/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/strangers"
 )
 
@@ -123,4 +126,26 @@ func TestAConnectionEndsAfterItsLastCredential(t *testing.T) {
 			t.Error("a busy connection outlives its credential")
 		}
 	})
+}
+
+func TestMetricsShowCallersWithoutACredential(t *testing.T) {
+	m := NewMetrics()
+	s := New(Options{Metrics: m, Log: slog.New(slog.DiscardHandler), Auth: Auth{GRPC: true, Anonymous: access.Unrestricted("").Grants}})
+	want := func(line string) {
+		t.Helper()
+		w := httptest.NewRecorder()
+		m.Handler().ServeHTTP(w, httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/metrics", nil))
+		if !strings.Contains(w.Body.String(), line+"\n") {
+			t.Errorf("got %s, want the line %s", w.Body, line)
+		}
+	}
+	err := s.identifyStream(nil, serve.StreamWith(t.Context(), nil), &grpc.StreamServerInfo{}, func(any, grpc.ServerStream) error {
+		want("holdfast_anonymous_streams 1")
+		return nil
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	want("holdfast_anonymous_streams 0")
+	want("holdfast_anonymous_requests_total 1")
 }

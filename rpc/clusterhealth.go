@@ -40,7 +40,7 @@ func (s *survey) health() *pb.ClusterHealth {
 	if len(h.Advice) == 0 && !h.Healthy {
 		h.Advice = s.incomplete()
 	}
-	h.Advice = append(h.Advice, s.expiringCertificates()...)
+	h.Advice = slices.Concat(h.Advice, s.expiringCertificates(), s.olderNodes())
 	return h
 }
 
@@ -216,6 +216,25 @@ func (s *survey) behind() []string {
 		}
 	}
 	return list
+}
+
+// olderNodes returns advice about nodes that keep the cluster at a lower feature level than others have.
+func (s *survey) olderNodes() []string {
+	members := slices.DeleteFunc(slices.Clone(s.t.Nodes), func(n catalog.Node) bool { return n.State == catalog.Removed })
+	newest := 0
+	for i := range members {
+		newest = max(newest, members[i].Level)
+	}
+	var names []string
+	for i := range members {
+		if members[i].Level < newest {
+			names = append(names, members[i].Name)
+		}
+	}
+	if len(names) == 0 {
+		return nil
+	}
+	return []string{"new features are off until all nodes have the new version: upgrade " + listed(names)}
 }
 
 // incomplete returns advice about groups that still get replicas.

@@ -104,6 +104,7 @@ func TestHealth(t *testing.T) {
 		advice          string // part of the advice, or "" for none
 	}{
 		"three nodes":                        {3, 3, nil, stateHealthy, 1, ""},
+		"unfinished upgrade":                 {3, 3, func(c *scene) { c.t.Nodes[0].Level++ }, stateHealthy, 1, "upgrade n2 and n3"},
 		"five replicas":                      {5, 5, nil, stateHealthy, 2, ""},
 		"one replica by choice":              {1, 1, nil, stateHealthy, 0, ""},
 		"one node for three replicas":        {1, 3, nil, stateUnderReplicated, 0, "only 1 node can have one: add 2 nodes, or run holdfast cluster replicas 1"},

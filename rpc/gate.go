@@ -70,6 +70,7 @@ func (s *Server) Identify(ctx context.Context, c access.Credential, required boo
 		if len(s.anonymous.Grants) == 0 {
 			return nil, serve.ErrNoCredential
 		}
+		s.options.Metrics.anonymousRequests.Inc()
 		return s.anonymous, nil
 	}
 	open := s.open.Load()
@@ -111,6 +112,10 @@ func (s *Server) identifyStream(service any, st grpc.ServerStream, info *grpc.St
 	ctx, err := s.identifyCall(st.Context())
 	if err != nil {
 		return err
+	}
+	if access.From(ctx) == s.anonymous {
+		s.options.Metrics.anonymousStreams.Inc()
+		defer s.options.Metrics.anonymousStreams.Dec()
 	}
 	return handle(service, serve.StreamWith(ctx, st))
 }

@@ -24,6 +24,9 @@ type Metrics struct {
 	calls    *prometheus.HistogramVec
 	http     *prometheus.HistogramVec
 	sync     prometheus.Histogram
+
+	anonymousRequests prometheus.Counter
+	anonymousStreams  prometheus.Gauge
 }
 
 // latencyBuckets go from 50 µs to 3 s.
@@ -43,8 +46,14 @@ func NewMetrics() *Metrics {
 		sync: prometheus.NewHistogram(prometheus.HistogramOpts{
 			Name: "holdfast_raft_log_sync_seconds", Help: "Duration of each sync of the Raft log.", Buckets: latencyBuckets,
 		}),
+		anonymousRequests: prometheus.NewCounter(prometheus.CounterOpts{
+			Name: "holdfast_anonymous_requests_total", Help: "Requests without a credential that got the grants of --anonymous.",
+		}),
+		anonymousStreams: prometheus.NewGauge(prometheus.GaugeOpts{
+			Name: "holdfast_anonymous_streams", Help: "Open gRPC streams that have the grants of --anonymous.",
+		}),
 	}
-	m.registry.MustRegister(m.frames, m.calls, m.http, m.sync,
+	m.registry.MustRegister(m.frames, m.calls, m.http, m.sync, m.anonymousRequests, m.anonymousStreams,
 		collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	return m
 }
