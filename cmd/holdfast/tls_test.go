@@ -307,8 +307,8 @@ func TestUnprotectedListenersNeedAFlag(t *testing.T) {
 func TestTheStartsInTheDocumentationAreAccepted(t *testing.T) {
 	page, err := os.ReadFile("../../docs/tls.md")
 	starts := regexp.MustCompile(`(?m)^holdfast start (--name .*)`).FindAllStringSubmatch(string(page), -1)
-	if len(starts) != 3 {
-		t.Fatalf("got %d commands and error %v, want 3", len(starts), err)
+	if len(starts) != 6 {
+		t.Fatalf("got %d commands and error %v, want 6", len(starts), err)
 	}
 	for _, start := range starts {
 		c, err := loadConfig(t, strings.Fields(start[1]), nil, "")
