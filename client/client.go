@@ -56,7 +56,7 @@ type Config struct {
 	// APIKey is the key with which the client authenticates.
 	APIKey string
 	// Token replaces APIKey for credentials that change. It returns the current API key or JWT; see TokenFile. It is called
-	// concurrently, for each gRPC call and each new stream, so it should cache. Its errors are retried like those of the network.
+	// concurrently, for each gRPC call and each new stream, so it should cache. Its errors are retried like network errors.
 	Token func(context.Context) (string, error)
 	// AllowPlaintextKey allows sending the key or token without TLS to addresses other than loopback.
 	AllowPlaintextKey bool
@@ -98,7 +98,7 @@ var (
 	ErrUnauthenticated = conn.ErrUnauthenticated
 	// ErrPermission means that the client's credential lacks a grant, which the message names. The operation is not retried.
 	ErrPermission = conn.ErrPermission
-	// ErrHandshake comes with an ErrUnavailable if the client's TLS settings do not fit those of a node.
+	// ErrHandshake comes with an ErrUnavailable if the client's TLS settings do not match a node's.
 	ErrHandshake = conn.ErrHandshake
 )
 

@@ -112,7 +112,7 @@ func (c *Conn) reconnect() {
 	})
 }
 
-// ErrHandshake means that the TLS settings of the client do not fit those of a node.
+// ErrHandshake means that the TLS settings of client and node do not match.
 var ErrHandshake = errors.New("TLS handshake failed")
 
 // handshakeAdvice maps parts of the messages of failed handshakes to advice. gRPC passes on only the text of these errors.

@@ -55,7 +55,7 @@ func TestBenchQueueLosesNoTaskInARollingRestart(t *testing.T) {
 func TestManyTasks(t *testing.T) {
 	want, err := strconv.Atoi(os.Getenv("TASKS"))
 	if err != nil {
-		t.Skip("run make chaos-tasks")
+		t.Skip("takes half an hour: run make chaos-tasks")
 	}
 	s := readSettings(t)
 	if s.kinds == nil {

@@ -21,7 +21,7 @@ import (
 func TestManyTasks(t *testing.T) {
 	want, ok := number(t, "TASKS")
 	if !ok {
-		t.Skip("run make sim-tasks")
+		t.Skip("takes ten minutes or more: run make sim-tasks")
 	}
 	first, _ := number(t, "SIM_SEED")
 	sum := newTotals()

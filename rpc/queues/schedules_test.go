@@ -26,7 +26,7 @@ func TestAScheduleFiresOnTimeWithoutPolling(t *testing.T) {
 		asked := f.Asked.Load()
 		time.Sleep(8 * time.Minute)
 		f.equal("queries while idle", f.Asked.Load()-asked, 0)
-		f.Of(f.a).Fault = servetest.Answered
+		f.Of(f.a).FailNext(servetest.Answered)
 		time.Sleep(3 * time.Minute)
 		got := f.take(f.b, 1)[0]
 		f.equal("task", []string{got.Schedule, got.Type, string(got.Payload)}, []string{f.a, f.a, "p"})

@@ -73,6 +73,13 @@ type Shard struct {
 	did     map[uint8]int // number of commands, by operation
 }
 
+// FailNext sets Fault while other goroutines may send commands.
+func (s *Shard) FailNext(f Fault) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.Fault = f
+}
+
 // Fault is the way in which a command fails.
 type Fault int
 

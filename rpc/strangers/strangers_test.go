@@ -54,6 +54,12 @@ func isOpen(c net.Conn) bool {
 	return errors.Is(err, os.ErrDeadlineExceeded)
 }
 
+func count(l *Listener) (strangers, addresses int) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.strangers.Len(), len(l.addresses)
+}
+
 func TestStrangersOnlyDisplaceStrangers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := open(8, Limits{})
@@ -63,16 +69,16 @@ func TestStrangersOnlyDisplaceStrangers(t *testing.T) {
 		for i := range 200 {
 			p.connect(fmt.Sprintf("10.0.0.%d", i))
 		}
-		if !isOpen(client) || isOpen(first) || p.l.strangers.Len() != 8 {
-			t.Errorf("got trusted open %v, stranger open %v, %d strangers; want true, false, 8", isOpen(client), isOpen(first), p.l.strangers.Len())
+		if n, _ := count(p.l); !isOpen(client) || isOpen(first) || n != 8 {
+			t.Errorf("got trusted open %v, stranger open %v, %d strangers; want true, false, 8", isOpen(client), isOpen(first), n)
 		}
 		time.Sleep(maxInactive + time.Second)
 		if !isOpen(client) {
 			t.Error("the trusted connection timed out")
 		}
 		_ = known.Close()
-		if p.l.strangers.Len()+len(p.l.addresses) != 0 {
-			t.Errorf("got %d strangers and %d addresses in the end, want none", p.l.strangers.Len(), len(p.l.addresses))
+		if n, addresses := count(p.l); n+addresses != 0 {
+			t.Errorf("got %d strangers and %d addresses in the end, want none", n, addresses)
 		}
 	})
 }
