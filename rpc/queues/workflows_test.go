@@ -232,7 +232,7 @@ func TestCancellingAWorkflowStartsNoTask(t *testing.T) {
 		f.submit(member("x", f.a), member("y", f.b, "x"), cleanup)
 		f.complete(f.take(f.a, 1)[0], "")
 		f.take(f.b, 1)
-		f.Of(f.c).Fault = servetest.Refused // the notice about y overtakes the cancellation of z
+		f.Of(f.c).FailNext(servetest.Refused) // the notice about y overtakes the cancellation of z
 		f.ok(f.CancelWorkflow(f.t.Context(), &pb.WorkflowRequest{WorkflowId: f.a}))
 		f.states("failed: completed cancelled cancelled")
 		z := f.get(f.submit(member("x", f.a), member("y", f.b, "x"), cleanup).Tasks[2].TaskId)
@@ -334,7 +334,7 @@ func TestFollowUpsAreEnqueuedOnceAndInOrder(t *testing.T) {
 				followUps = append(followUps, &pb.NewTask{Queue: f.b, Payload: fmt.Append(nil, i)})
 			}
 			task := f.take(f.a, 1)[0]
-			f.Of(f.b).Fault = fault
+			f.Of(f.b).FailNext(fault)
 			f.complete(task, "done", followUps...)
 			f.complete(task, "done", followUps...)
 			time.Sleep(time.Second)

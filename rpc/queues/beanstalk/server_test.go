@@ -56,7 +56,7 @@ func TestAFailedReleaseIsRepeated(t *testing.T) {
 		c := w.dial()
 		id := c.put(1, 0, 60)
 		c.do("reserve", reserved(id))
-		w.cluster.Of(defaultTube).Fault = servetest.Lost
+		w.cluster.Of(defaultTube).FailNext(servetest.Lost)
 		c.do("quit", "EOF")
 		w.wantState(id, "ready")
 	})
@@ -81,9 +81,9 @@ func TestCloseDoesNotWaitForClientsOrShardsThatHang(t *testing.T) {
 func TestRepliesSayWhetherAFailedCommandMayHaveHadAnEffect(t *testing.T) {
 	run(t, func(_ *testing.T, w *world) {
 		c := w.dial()
-		w.cluster.Of(defaultTube).Fault = servetest.Refused
+		w.cluster.Of(defaultTube).FailNext(servetest.Refused)
 		c.do("put 1 0 1 1\r\nx", "OUT_OF_MEMORY")
-		w.cluster.Of(defaultTube).Fault = servetest.Answered
+		w.cluster.Of(defaultTube).FailNext(servetest.Answered)
 		c.do("put 1 0 1 1\r\nx", "INTERNAL_ERROR")
 		c.has("stats-tube default", "total-jobs: 1")
 	})
