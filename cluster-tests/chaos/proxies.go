@@ -5,8 +5,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"net"
 	"os"
+	"strconv"
 	"strings"
 	"sync"
 	"time"
@@ -51,20 +53,6 @@ func newProxies(nodes int, pid func(node int) int) (_ *proxies, err error) {
 			err = errors.Join(err, p.close())
 		}
 	}()
-	var held []net.Listener // open until all ports are chosen, so that no two are the same
-	defer func() {
-		for _, l := range held {
-			err = errors.Join(err, l.Close())
-		}
-	}()
-	free := func(host string) (string, error) {
-		l, err := net.Listen("tcp", net.JoinHostPort(proxyHost, "0"))
-		if err != nil {
-			return "", err
-		}
-		held = append(held, l)
-		return strings.Replace(l.Addr().String(), proxyHost, host, 1), nil
-	}
 	for i := range nodes {
 		var at environment
 		if at.grpc, at.grpcAt, err = p.serve(i, false); err != nil {
@@ -73,10 +61,10 @@ func newProxies(nodes int, pid func(node int) int) (_ *proxies, err error) {
 		if at.peer, _, err = p.serve(i, true); err != nil {
 			return nil, err
 		}
-		if at.http, err = free("127.0.0.1"); err != nil {
+		if at.http, err = p.reserve("127.0.0.1"); err != nil {
 			return nil, err
 		}
-		if at.gossip, err = free(proxyHost); err != nil {
+		if at.gossip, err = p.reserve(proxyHost); err != nil {
 			return nil, err
 		}
 		at.gossipAt, at.flags = at.gossip, []string{"--advertise", proxyHost}
@@ -85,17 +73,38 @@ func newProxies(nodes int, pid func(node int) int) (_ *proxies, err error) {
 	return p, nil
 }
 
+// reserve returns a free address on host, which stays free while its node is down. The port is below the range that Linux
+// hands out by itself, and a listener on a third address keeps other clusters from choosing it.
+func (p *proxies) reserve(host string) (addr string, err error) {
+	for range 100 {
+		port := strconv.Itoa(20_000 + rand.IntN(12_000))
+		var l net.Listener
+		if l, err = net.Listen("tcp", net.JoinHostPort("127.0.0.3", port)); err != nil {
+			continue
+		}
+		p.mu.Lock()
+		p.open = append(p.open, l)
+		p.mu.Unlock()
+		if l, err = net.Listen("tcp", net.JoinHostPort(host, port)); err == nil {
+			return l.Addr().String(), l.Close()
+		}
+	}
+	return "", fmt.Errorf("find a free port: %w", err)
+}
+
 // serve starts a proxy for a node. It returns the address on which the node must listen and the address of the proxy.
 func (p *proxies) serve(node int, peers bool) (behind, front string, err error) {
-	l, err := net.Listen("tcp", net.JoinHostPort(proxyHost, "0"))
+	if behind, err = p.reserve("127.0.0.1"); err != nil {
+		return "", "", err
+	}
+	front = strings.Replace(behind, "127.0.0.1", proxyHost, 1)
+	l, err := net.Listen("tcp", front)
 	if err != nil {
 		return "", "", err
 	}
 	p.mu.Lock()
 	p.open = append(p.open, l)
 	p.mu.Unlock()
-	front = l.Addr().String()
-	behind = strings.Replace(front, proxyHost, "127.0.0.1", 1)
 	p.work.Go(func() {
 		for {
 			c, err := l.Accept()
