@@ -68,7 +68,7 @@ func (w *flagSite) ofrep(s *server, user string) (on bool, etag string) {
 	ctx, cancel := context.WithTimeout(w.t.Context(), mostHaste)
 	defer cancel()
 	url := fmt.Sprint("http://", s.ip, ":", httpPort, "/ofrep/v1/evaluate/flags")
-	q, _ := http.NewRequestWithContext(ctx, "POST", url, strings.NewReader(`{"context": {"targetingKey": "`+user+`"}}`))
+	q, _ := http.NewRequestWithContext(ctx, http.MethodPost, url, strings.NewReader(`{"context": {"targetingKey": "`+user+`"}}`))
 	q.Header.Set("Content-Type", "application/json")
 	r, err := w.http.RoundTrip(q)
 	if err != nil {

@@ -58,7 +58,7 @@ func printAdminKey(ctx context.Context, c *cli.CLI, p *process.Process) error {
 		fmt.Fprintf(c.Stdout, "holdfast: admin key, shown only once, for $HOLDFAST_API_KEY or --api-key-file: %s\n", key)
 	}
 	if ctx.Err() != nil {
-		return nil // stopped while it waited
+		return nil //nolint:nilerr // stopped while it waited
 	}
 	return err
 }

@@ -237,7 +237,8 @@ func TestAllListenersUseTLS(t *testing.T) {
 		c.check(err)
 		_, _ = io.WriteString(conn, "reserve-with-timeout 0\r\nput 0 0 60 1\r\nx\r\n")
 		in := bufio.NewScanner(conn)
-		if got := in.Scan() && in.Scan() && strings.HasPrefix(in.Text(), "INSERTED"); got != want {
+		in.Scan() // the reply to reserve
+		if got := in.Scan() && strings.HasPrefix(in.Text(), "INSERTED"); got != want {
 			t.Errorf("beanstalk with certificate %q: got %q, want inserted %v", name, in.Text(), want)
 		}
 		if want {

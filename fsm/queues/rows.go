@@ -17,7 +17,7 @@ import (
 
 var (
 	counters  = message.Table[state.Counters, *state.Counters]{Prefix: 'c'} // by slotKey
-	queueRows = message.Table[state.Queue, *state.Queue]{Prefix: 'q'}       // by nameKey
+	queueRows = message.Table[state.Queue, *state.Queue]{Prefix: 'q'}       // by slot and name
 	tasks     = message.Table[state.Task, *state.Task]{Prefix: 't'}         // by idKey
 	bodies    = message.Table[state.Body, *state.Body]{Prefix: 'b'}         // by idKey
 	results   = message.Table[state.Result, *state.Result]{Prefix: 'r'}     // by idKey
@@ -56,8 +56,6 @@ const (
 func slotOf(name string) uint16 { return uint16(xxh3.HashString(name) >> 48) }
 
 func slotKey(slot uint16) string { return string([]byte{byte(slot >> 8), byte(slot)}) }
-
-func nameKey(name string) string { return slotKey(slotOf(name)) + name }
 
 // idKey returns the slot of a task, followed by its counter.
 func idKey(id uint64) string {

@@ -56,6 +56,10 @@ type side struct {
 
 func (s *side) connect(i int) {
 	c, err := net.Dial("tcp", s.addr)
+	for begin := time.Now(); err != nil && time.Since(begin) < time.Minute; { // beanstalkd prints its address before it listens
+		time.Sleep(10 * time.Millisecond)
+		c, err = net.Dial("tcp", s.addr)
+	}
 	must(s.t, err)
 	s.conns[i] = c.(*net.TCPConn)
 	s.send(i, "watch "+s.tube)
