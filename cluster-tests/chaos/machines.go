@@ -219,11 +219,12 @@ func (r *run) replace(n *Node) error {
 	if err != nil {
 		return fmt.Errorf("reach the cluster through the new %s: %w", n.Name, err)
 	}
+	r.t.Cleanup(func() { _ = cl.Close() }) // not earlier: at the end, every SDK must have the latest flags
 	for _, part := range r.w.parts {
-		by := r.w.process("through "+n.Name, cl, rand.New(rand.NewPCG(r.plan.Seed, uint64(r.replaced))))
+		by := r.w.process(fmt.Sprint("through replacement ", r.replaced), cl, rand.New(rand.NewPCG(r.plan.Seed, uint64(r.replaced))))
 		err = errors.Join(err, part.Callers()[0].Step(by))
 	}
-	return errors.Join(err, cl.Close())
+	return err
 }
 
 // mostJoining is the longest time before a joining node is killed. By then it may be a member, have replicas, or have
