@@ -79,6 +79,8 @@ type Report struct {
 	UnclearOps []*history.Op
 	// Rows has the number of rows of each shard at the end of its log, by data type.
 	Rows map[uint32]map[uint8]int
+	// Overdue is the longest time that an expired row has waited for a sweep at the end of its log.
+	Overdue time.Duration
 }
 
 func (r *Report) add(kind string, op *history.Op, format string, args ...any) {
@@ -139,7 +141,7 @@ func Replay(types []models.Type, logs map[uint32][]Entry, ops []history.Op) *Rep
 			}
 			r.answered(s, spots[spot{id, e.Index}])
 		}
-		r.Rows[id] = s.Rows()
+		r.Rows[id], r.Overdue = s.Rows(), max(r.Overdue, s.Overdue())
 		for _, broken := range s.Broken() {
 			r.add(KindInvariant, nil, "shard %d: %s", id, broken)
 		}

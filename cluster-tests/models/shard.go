@@ -70,6 +70,14 @@ func (s *Shard) Rows() map[uint8]int {
 	return rows
 }
 
+// Overdue returns for how long the oldest expired row has waited for a sweep.
+func (s *Shard) Overdue() time.Duration {
+	if len(s.due) == 0 {
+		return 0
+	}
+	return time.Duration(max(s.Now-s.due[0].at, 0)) * time.Millisecond
+}
+
 // Broken lists the broken invariants of the shard and its models.
 func (s *Shard) Broken() []string {
 	all := s.broken

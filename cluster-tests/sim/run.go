@@ -251,6 +251,9 @@ func (c *Cluster) replay(l *load, agreed map[uint32]*state, r *Report, own *mode
 	var found []check.Violation
 	r.Timed, r.Excused, found = judgeClocks(ops, begin, c.wrong.leads)
 	r.Violations = append(r.Violations, found...)
+	if judged.Overdue > settle/2 { // models sweep when the log does, so their rows do not show that sweeps are missing
+		r.found(check.KindRows, fmt.Errorf("a row expired %v ago and was not swept", judged.Overdue))
+	}
 	for shard, at := range agreed {
 		for typeID, n := range judged.Rows[shard] {
 			if at.rows[typeID] != n {
