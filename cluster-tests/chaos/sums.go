@@ -59,8 +59,11 @@ func (r *run) compareStates() {
 			last[o.Trace.Shard] = max(last[o.Trace.Shard], o.Trace.Index)
 		}
 	}
-	delete(last, 0)
-	err := r.c.wait(6*checksumEvery, "comparison of the last states", func() error {
+	last[0] = 0 // any comparison of the catalog will do
+	// Sweeps and deliveries also add entries, so its index does not show whether an entry is the first or the second.
+	// It was the second if no other follows.
+	first, seen := make(map[uint32]uint64), make(map[uint32]time.Time)
+	err := r.c.wait(9*checksumEvery, "comparison of the last states", func() (pending error) {
 		for _, n := range r.c.Nodes {
 			m, err := n.metrics()
 			if err != nil {
@@ -68,12 +71,16 @@ func (r *run) compareStates() {
 			}
 			at := m["holdfast_shard_checksum_index"]
 			for shard, index := range last {
-				if have := at[shard]; uint64(have) < index+2 {
-					return fmt.Errorf("shard %d: %s has last compared its state at entry %.0f, but an operation was executed at %d", shard, n.Name, have, index)
+				have := uint64(at[shard])
+				if have > index && first[shard] == 0 {
+					first[shard], seen[shard] = have, time.Now()
+				}
+				if have < max(index+2, first[shard]) || have == first[shard] && time.Since(seen[shard]) < 3*checksumEvery {
+					pending = fmt.Errorf("shard %d: %s has last compared its state at entry %d, but an operation was executed at %d", shard, n.Name, have, index)
 				}
 			}
 		}
-		return nil
+		return pending
 	})
 	if err != nil {
 		r.violate("%v", err)
