@@ -104,7 +104,7 @@ func (s *Server) identifyCall(ctx context.Context) (context.Context, error) {
 	return access.With(ctx, p), serve.StatusOf(err)
 }
 
-// identifyStream is an interceptor that needs a principal for all streams but that of the health service.
+// identifyStream is an interceptor that needs a principal for all streams except health checks.
 func (s *Server) identifyStream(service any, st grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
 	if info.FullMethod == grpc_health_v1.Health_Watch_FullMethodName {
 		return handle(service, st)

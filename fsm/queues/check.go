@@ -22,7 +22,7 @@ type checker struct {
 	stored  []*queue
 	counted map[string]*queue
 	sets    map[ordered.Set][]ordered.Key
-	rows    map[byte]int // expected rows by table; of unique keys, only those of unfinished tasks
+	rows    map[byte]int // expected rows by table; unique keys count only for unfinished tasks
 }
 
 // check implements fsm.Type.Check.

@@ -12,7 +12,7 @@ import (
 type Principal struct {
 	// Name is "key:NAME", "cert:NAME" or "oidc:SUBJECT". It stays the same when the credential is rotated.
 	Name string
-	// Person is the human who is responsible for the credential. Approvals need two different ones.
+	// Person is the human responsible for the credential. Approvals need two different ones.
 	Person string
 	Grants []Grant
 	// Valid reports whether the credential is still accepted with these grants. It is cheap enough to call for each frame

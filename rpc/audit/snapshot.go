@@ -14,7 +14,7 @@ import (
 
 // getter reads the target of changes that announce no plan.
 type getter struct {
-	// method gets the fields of its request from those of the change with the same names.
+	// method gets the fields of its request from the change's fields with the same names.
 	method string
 	// list is the field of the response in which the target is, if the method returns many.
 	list protoreflect.Name

@@ -36,7 +36,7 @@ type Edit struct {
 	Noun, Name string
 	// Client is the client of an assignment. It is personal data.
 	Client string
-	// Revision is that of the state before.
+	// Revision is the revision before the change.
 	Revision uint64
 	// Before and After are JSON, or empty if the thing does not exist.
 	Before, After string

@@ -52,7 +52,7 @@ func (s *service) checkCertificate(ctx context.Context, c *x509.Certificate) (*a
 }
 
 // carried returns the grants and the owner that holdfast cert client has written into a certificate. Other authorities
-// may let requesters choose their subject, so their certificates carry none. Neither do those of nodes.
+// may let requesters choose their subject, so their certificates carry none. Neither do node certificates.
 func carried(c *x509.Certificate) (grants []access.Grant, owner string, err error) {
 	if !slices.Contains(c.Issuer.Organization, "Holdfast") || !slices.Equal(c.ExtKeyUsage, []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}) {
 		return nil, "", nil

@@ -88,7 +88,7 @@ func (p *pair) newTask(t *rapid.T) *pb.NewTask {
 
 func (p *pair) task(t *rapid.T) *modelTask {
 	if len(p.m.tasks) == 0 {
-		t.Skip("no task")
+		t.Skip("this step needs a task: draw another")
 	}
 	return p.m.tasks[rapid.IntRange(0, len(p.m.tasks)-1).Draw(t, "task")]
 }
@@ -96,7 +96,7 @@ func (p *pair) task(t *rapid.T) *modelTask {
 // ticket draws a lease. Recent ones are more likely.
 func (p *pair) ticket(t *rapid.T) ticket {
 	if len(p.tickets) == 0 {
-		t.Skip("no lease")
+		t.Skip("this step needs a lease: draw another")
 	}
 	return p.tickets[len(p.tickets)-rapid.IntRange(1, len(p.tickets)).Draw(t, "leases ago")]
 }

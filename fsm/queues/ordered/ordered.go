@@ -49,7 +49,7 @@ type page struct {
 
 func (p *page) leaf() bool { return len(p.children) == 0 }
 
-// find returns the position of k in a leaf, or that of the child that covers k.
+// find returns the position of k in a leaf, or the index of the child that covers k.
 func (p *page) find(k Key) (i int, found bool) {
 	switch n := len(p.keys); { // queues mostly add at the end and take from the start
 	case n == 0 || p.keys[n-1].Compare(k) < 0:
