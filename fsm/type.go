@@ -23,6 +23,9 @@ type Type struct {
 	// Sweep is called for a row whose expiry is due (see Tx.ExpireAt). It must delete what has expired at tx.Now() or
 	// call Tx.ExpireAt with the later time. Types without expiry leave it nil.
 	Sweep func(tx *Tx, key []byte) error
+	// Slot returns the slot of a row, or of a key that was passed to Tx.ExpireAt. ok is false for rows that belong to
+	// the shard as a whole, such as totals. Types in the catalog leave it nil.
+	Slot func(key []byte) (slot uint16, ok bool)
 	// Check reads a shard's whole state and returns an error that describes the first broken invariant. It is slow and
 	// only used in tests.
 	Check func(r kv.Reader, now Time) error
@@ -121,7 +124,7 @@ func PointOp[Q any, P request[Q], R response](number uint8, name string, run fun
 
 // Level is the feature level of this build. Each release with new commands or new stored formats raises it, so that
 // nothing enters the log that a member cannot read. A member that reads such an entry stops.
-const Level = 3
+const Level = 4
 
 // Since returns the operation with the feature level in which it was added.
 func (o Op) Since(level int) Op {
