@@ -135,13 +135,16 @@ func (r *Recorder) run() {
 	}
 }
 
-// aggregate moves the queued clicks to the lanes of their shards.
-func (r *Recorder) aggregate(ctx context.Context) {
+// aggregate moves the queued clicks to the lanes of their shards. It returns a copy of the lanes, taken before a sender
+// can finish one of the new batches.
+func (r *Recorder) aggregate(ctx context.Context) map[uint32][]*batch {
 	r.queueMu.Lock()
 	n := len(r.queue)
 	r.queueMu.Unlock()
 	if n == 0 {
-		return
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		return r.copyLanes()
 	}
 	ready := serve.AllHaveLevel(r.node, shards.Level)
 	var key []byte
@@ -164,6 +167,18 @@ func (r *Recorder) aggregate(ctx context.Context) {
 			b.add(c, r.visitors, key)
 		}
 	}
+	return r.copyLanes()
+}
+
+// copyLanes returns the unfinished batches by shard. The caller holds mu.
+func (r *Recorder) copyLanes() map[uint32][]*batch {
+	lanes := make(map[uint32][]*batch)
+	for shard, lane := range r.lanes {
+		if len(lane) > 0 {
+			lanes[shard] = slices.Clone(lane)
+		}
+	}
+	return lanes
 }
 
 // visitorKey returns the cluster's key for hashing visitors, and creates it first if necessary. It returns nil if that
@@ -230,25 +245,16 @@ func (r *Recorder) commit(shard uint32, q *pb.RecordClicks) error {
 
 // Flush returns when the clicks of a shard that are waiting now have been committed.
 func (r *Recorder) Flush(ctx context.Context, shard uint32) error {
-	r.aggregate(ctx)
-	r.mu.Lock()
-	lane := slices.Clone(r.lanes[shard])
-	r.mu.Unlock()
-	return await(ctx, lane)
+	return await(ctx, r.aggregate(ctx)[shard])
 }
 
 // flushAll is like Flush for all shards, but waits only briefly.
 func (r *Recorder) flushAll(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, stopTime)
 	defer cancel()
-	r.aggregate(ctx)
-	var all []*batch
-	r.mu.Lock()
-	for _, lane := range r.lanes {
-		all = append(all, lane...)
+	for _, lane := range r.aggregate(ctx) {
+		_ = await(ctx, lane) // the senders count what is lost
 	}
-	r.mu.Unlock()
-	_ = await(ctx, all) // the senders count what is lost
 }
 
 func await(ctx context.Context, batches []*batch) (err error) {
