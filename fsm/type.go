@@ -23,12 +23,25 @@ type Type struct {
 	// Sweep is called for a row whose expiry is due (see Tx.ExpireAt). It must delete what has expired at tx.Now() or
 	// call Tx.ExpireAt with the later time. Types without expiry leave it nil.
 	Sweep func(tx *Tx, key []byte) error
-	// Slot returns the slot of a row, or of a key that was passed to Tx.ExpireAt. ok is false for rows that belong to
-	// the shard as a whole, such as totals. Types in the catalog leave it nil.
-	Slot func(key []byte) (slot uint16, ok bool)
+	// Slot returns the slot of a row, or with a nil value, of a key that was passed to Tx.ExpireAt. It accepts any bytes.
+	// ok is false for rows that belong to the shard as a whole, such as totals, and for rows that were stored without
+	// their slot before feature level 4. Types in the catalog leave it nil.
+	Slot func(key, value []byte) (slot uint16, ok bool)
+	// Load validates a row of another shard, and stores, merges or drops it. A row without a slot is passed to every shard
+	// that gets slots of its source. Rows arrive once, source after source, in key order. The caller copies the expiry
+	// index in the same way.
+	Load func(tx *Tx, from Origin, key, value []byte) error
 	// Check reads a shard's whole state and returns an error that describes the first broken invariant. It is slow and
 	// only used in tests.
 	Check func(r kv.Reader, now Time) error
+}
+
+// Origin describes the shard from which a row is loaded.
+type Origin struct {
+	// First is its first slot.
+	First uint16
+	// Heir is true in the shard that has this slot now. It takes what must not be duplicated, such as totals.
+	Heir bool
 }
 
 // Call is an operation with its encoded request. The body is only valid during the call to which it is passed.
