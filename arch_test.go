@@ -110,6 +110,7 @@ var layers = []layer{
 	{"fsm/message/messagetest", []string{"fsm", "fsm/message"}, "a shard in memory, for tests of types with protobuf messages"},
 	{"fsm/*", []string{"fsm", "fsm/message", "fsm/pattern", "rpc/pb/*", "storage/kv", "storage/wire", "storage/plant"}, "data types must not depend on each other"},
 	{"storage", []string{"storage/crypt", "storage/kv", "storage/opening", "storage/fatal", "storage/manifest", "storage/pace"}, "storage only handles keys and values"},
+	{"storage/backup", []string{"storage/wire"}, "backups are read and written without a server"},
 	{"storage/opening", nil, "a leaf: when a database may compact"},
 	{"storage/pace", nil, "a leaf: a file system that spreads writes over time"},
 	{"storage/fatal", nil, "a leaf: how a database ends the process"},

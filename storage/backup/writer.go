@@ -1,0 +1,193 @@
+package backup
+
+import (
+	"bytes"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+
+	"github.com/gofrs/flock"
+)
+
+// Writer writes one backup. It is not safe for concurrent use, but several Writers may use one directory.
+type Writer struct {
+	dir      string
+	manifest Manifest
+	codec    *codec
+	lock     *flock.Flock
+
+	shard   int             // index of the shard that is being written
+	last    []byte          // its last key
+	rows    []byte          // the chunk that is being filled
+	folders map[string]bool // to be synced before the manifest is written
+	written int64
+	failed  error // a row is missing, so Commit must fail
+}
+
+// Create starts a backup, and makes the directory if necessary. It sets ID, Encryption and Types in its copy of m. The
+// backup is plain if ring is nil. The caller must close the Writer.
+func Create(ctx context.Context, dir string, m Manifest, ring Ring) (*Writer, error) {
+	w := &Writer{dir: dir, manifest: m, lock: newLock(dir, os.O_RDWR|os.O_CREATE)}
+	w.folders = map[string]bool{dir: true, filepath.Join(dir, chunksDir): true}
+	for path := filepath.Clean(dir); path != filepath.Dir(path); path = filepath.Dir(path) {
+		if _, err := os.Stat(path); errors.Is(err, fs.ErrNotExist) {
+			w.folders[filepath.Dir(path)] = true
+		}
+	}
+	for _, name := range []string{manifestsDir, chunksDir, tmpDir} {
+		if err := os.MkdirAll(filepath.Join(dir, name), 0o700); err != nil {
+			return nil, err
+		}
+	}
+	if _, err := w.lock.TryRLockContext(ctx, lockRetry); err != nil {
+		return nil, fmt.Errorf("lock %s: %w", dir, err)
+	}
+	w.manifest.Created, w.manifest.Shards = m.Created.UTC(), slices.Clone(m.Shards)
+	w.manifest.ID = w.manifest.Created.Format("20060102T150405.000Z-") + rand.Text()[:6]
+	if err := w.prepare(ring); err != nil {
+		return nil, errors.Join(err, w.Close())
+	}
+	return w, nil
+}
+
+// prepare checks that the backup fits the previous one, and uses the same secret until the ring is rotated.
+func (w *Writer) prepare(ring Ring) (err error) {
+	m := &w.manifest
+	switch previous := Newest(w.dir); {
+	case previous == nil:
+	case previous.ClusterID != m.ClusterID: // after a disaster, backups of an empty cluster must not push out the real ones
+		return fmt.Errorf("%w: %s has backups of cluster %s; choose another directory", ErrMixed, w.dir, previous.ClusterID)
+	case previous.Encryption != nil && ring == nil:
+		return fmt.Errorf("%w: %s has encrypted backups; give the keys or choose another directory", ErrMixed, w.dir)
+	case previous.Encryption == nil && ring != nil:
+		return fmt.Errorf("%w: %s has plain backups; choose another directory for encrypted ones", ErrMixed, w.dir)
+	case ring != nil && previous.Encryption.Key == ring.Primary():
+		m.Encryption = previous.Encryption
+	}
+	if ring != nil && m.Encryption == nil {
+		secret := make([]byte, secretBytes)
+		_, _ = rand.Read(secret) // never fails
+		m.Encryption = &Encryption{Key: ring.Primary()}
+		if m.Encryption.Secret, err = ring.Encrypt(secret, []byte(secretUse)); err != nil {
+			return err
+		}
+	}
+	w.codec, err = newCodec(m.Encryption, ring)
+	return err
+}
+
+// Newest returns the newest manifest that can be read, or nil. It does not authenticate it.
+func Newest(dir string) *Manifest {
+	ids, _ := IDs(dir)
+	for _, id := range slices.Backward(ids) {
+		if m, _, err := readManifest(dir, id); err == nil {
+			return m
+		}
+	}
+	return nil
+}
+
+// Add adds a row. Shards must come in the order of the manifest, and the keys of each in ascending order.
+func (w *Writer) Add(shard uint32, key, value []byte) error {
+	if w.failed == nil {
+		w.failed = w.add(shard, key, value)
+	}
+	return w.failed
+}
+
+func (w *Writer) add(shard uint32, key, value []byte) error {
+	shards := w.manifest.Shards
+	for w.shard < len(shards) && shards[w.shard].ID != shard {
+		if err := w.flush(); err != nil {
+			return err
+		}
+		w.shard, w.last = w.shard+1, nil
+	}
+	size := len(key) + len(value)
+	if w.shard == len(shards) || bytes.Compare(key, w.last) <= 0 || size > maxRow {
+		return fmt.Errorf("a row of shard %d is out of order or too large", shard)
+	}
+	s := &shards[w.shard]
+	if len(w.last) == 0 || w.last[0] != key[0] {
+		if err := w.flush(); err != nil {
+			return err
+		}
+		s.Types = append(s.Types, Type{ID: key[0]})
+	}
+	t := &s.Types[len(s.Types)-1]
+	t.Rows, t.Bytes = t.Rows+1, t.Bytes+int64(size)
+	w.last, w.rows = append(w.last[:0], key...), AppendRow(w.rows, key, value)
+	if w.codec.ends(len(w.rows), key, value) {
+		return w.flush()
+	}
+	return nil
+}
+
+// flush ends a chunk. An existing copy is read before it is reused, so that a new backup never inherits damage.
+func (w *Writer) flush() error {
+	if len(w.rows) == 0 {
+		return nil
+	}
+	name := w.codec.name(w.rows)
+	path := chunkPath(w.dir, name)
+	if _, err := readChunk(w.dir, name, w.codec); err != nil {
+		stored, err := w.codec.encode(name, w.rows)
+		if err != nil {
+			return err
+		}
+		if err := writeFile(w.dir, path, stored); err != nil {
+			return err
+		}
+		w.written += int64(len(stored))
+	}
+	w.folders[filepath.Dir(path)] = true // also for an existing chunk: its writer may have been interrupted
+	types := w.manifest.Shards[w.shard].Types
+	t := &types[len(types)-1]
+	t.Chunks, w.rows = append(t.Chunks, name), w.rows[:0]
+	return nil
+}
+
+// Written returns the size of the chunks that were added to the directory.
+func (w *Writer) Written() int64 { return w.written }
+
+// Commit completes the backup and makes it durable. names has the names of the data types by id.
+func (w *Writer) Commit(names map[uint8]string) (*Manifest, error) {
+	if w.failed != nil {
+		return nil, w.failed
+	}
+	w.failed = fs.ErrClosed
+	if err := w.flush(); err != nil {
+		return nil, err
+	}
+	for path := range w.folders {
+		if err := syncDir(path); err != nil {
+			return nil, err
+		}
+	}
+	m := &w.manifest
+	for t := range m.types {
+		t.Name = names[t.ID]
+	}
+	text, err := encodeManifest(m, w.codec)
+	if err != nil {
+		return nil, err
+	}
+	if len(text) > maxManifest {
+		return nil, errors.New("the backup has too many chunks")
+	}
+	if err := writeFile(w.dir, manifestPath(w.dir, m.ID), text); err != nil {
+		return nil, err
+	}
+	return m, syncDir(filepath.Join(w.dir, manifestsDir))
+}
+
+// Close releases the directory. Without Commit, the chunks stay for the next backup to use, or for Prune to delete.
+func (w *Writer) Close() error {
+	w.failed = fs.ErrClosed
+	return w.lock.Close()
+}
