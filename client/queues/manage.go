@@ -82,6 +82,32 @@ func (q *Queues) Resume(ctx context.Context, queue, taskType string) error {
 	return err
 }
 
+// ResumeRestored resumes the queues and schedules that a restore has paused, and returns their numbers. What was paused
+// at the time of the backup stays paused. After an error, another call resumes the rest.
+func (q *Queues) ResumeRestored(ctx context.Context) (queues, schedules int, err error) {
+	for queue, err := range q.List(ctx, "") {
+		if queue.GetRestored() {
+			if err = q.Resume(ctx, queue.Queue, ""); err == nil {
+				queues++
+			}
+		}
+		if err != nil {
+			return queues, 0, err
+		}
+	}
+	for s, err := range q.Schedules(ctx, "") {
+		if s.GetRestored() {
+			if _, err = q.ResumeSchedule(ctx, s.Name); err == nil {
+				schedules++
+			}
+		}
+		if err != nil {
+			return queues, schedules, err
+		}
+	}
+	return queues, schedules, nil
+}
+
 // Filter selects the tasks of a queue that match all fields that are set. Queue is required.
 type Filter struct {
 	Queue                       string

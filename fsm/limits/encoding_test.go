@@ -36,9 +36,9 @@ func resultCodec[R any, P interface {
 }
 
 var sampleLimits = []Limit{
-	{Key{1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12}, 7, false, false, Params{Algorithm: TokenBucket, Rate: 100, Window: 60_000, Burst: 250}},
-	{Key{0xff}, 1<<32 - 1, true, false, Params{Algorithm: FixedWindow, Rate: MaxRate, Window: 1, Calendar: Month}},
-	{Key{0xaa}, 0, false, false, Params{Algorithm: Concurrency, Rate: MaxListed, Window: MaxWindow}},
+	{Key{1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12}, Home{}, 7, false, false, Params{Algorithm: TokenBucket, Rate: 100, Window: 60_000, Burst: 250}},
+	{Key{0xff}, Home{}, 1<<32 - 1, true, false, Params{Algorithm: FixedWindow, Rate: MaxRate, Window: 1, Calendar: Month}},
+	{Key{0xaa}, Home{}, 0, false, false, Params{Algorithm: Concurrency, Rate: MaxListed, Window: MaxWindow}},
 }
 
 var sampleState = TakeResult{Hold: 1<<40 + 3, Limits: []LimitResult{
@@ -55,7 +55,7 @@ func codecs() map[string]codec {
 			"zoned": &TakeRequest{1, []Limit{{Key: Key{1}, Params: Params{
 				Algorithm: FixedWindow, Rate: 10, Window: 23 * hour, Calendar: Zoned, Begin: epoch, Before: day,
 			}}}},
-			"counts_denied": &TakeRequest{1, []Limit{{Key{1}, 0, true, true, Params{Algorithm: FixedWindow, Rate: 10, Window: 1000, Calendar: Year}}}},
+			"counts_denied": &TakeRequest{1, []Limit{{Key{1}, Home{}, 0, true, true, Params{Algorithm: FixedWindow, Rate: 10, Window: 1000, Calendar: Year}}}},
 		}),
 		"reserve_request": requestCodec[ReserveRequest](map[string]encoder{
 			"made":  &ReserveRequest{TTL: 1, TakeRequest: take},

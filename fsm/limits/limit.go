@@ -123,6 +123,8 @@ func (p *Params) Validate() error {
 // Limit identifies a counter and has the rules for it.
 type Limit struct {
 	Key Key
+	// Home is set from feature level 4, for all limits of a command or for none.
+	Home Home
 	// Policy is the number of the policy from which the rules come. It is returned with the result.
 	Policy uint32
 	// Shadow limits count and report, but never deny.
@@ -187,9 +189,15 @@ func decodeLimit(d *wire.Decoder) Limit {
 }
 
 func appendLimits(dst []byte, limits []Limit) []byte {
+	homes := len(limits) > 0 && limits[0].Home.Known
+	if homes {
+		dst = append(dst, 0) // not a valid number of limits
+	}
 	dst = binary.AppendUvarint(dst, uint64(len(limits)))
 	for i := range limits {
-		dst = limits[i].append(dst)
+		if dst = limits[i].append(dst); homes {
+			dst = binary.BigEndian.AppendUint16(dst, limits[i].Home.Slot)
+		}
 	}
 	return dst
 }
@@ -197,6 +205,10 @@ func appendLimits(dst []byte, limits []Limit) []byte {
 // decodeLimits decodes limits into room if they fit. Otherwise it allocates memory.
 func decodeLimits(d *wire.Decoder, room []Limit) []Limit {
 	n := d.Count(limitMinBytes)
+	homes := n == 0
+	if homes {
+		n = d.Count(limitMinBytes)
+	}
 	if n == 0 || n > MaxLimits {
 		d.Fail()
 		return nil
@@ -206,7 +218,9 @@ func decodeLimits(d *wire.Decoder, room []Limit) []Limit {
 		limits = make([]Limit, n)
 	}
 	for i := range limits {
-		limits[i] = decodeLimit(d)
+		if limits[i] = decodeLimit(d); homes {
+			limits[i].Home = decodeHome(d)
+		}
 	}
 	return limits
 }

@@ -53,6 +53,8 @@ func Type() fsm.Type {
 			fsm.QueryOp(OpPeek, "peek", peek),
 		},
 		Sweep: sweep,
+		Slot:  rowSlot,
+		Load:  loadRow,
 		Check: check,
 	}
 }

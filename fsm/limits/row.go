@@ -20,6 +20,7 @@ type row struct {
 	// level0 is true at feature level 0, where a change of the algorithm discards the usage and expired reservations
 	// cannot be charged.
 	level0 bool
+	home   Home
 }
 
 // holdKind determines what happens to the tokens of a hold when it expires. The values are stored and must not change.
@@ -316,6 +317,7 @@ func (r *row) living(now fsm.Time) int {
 const (
 	rowHasHolds = 0x80
 	rowHasSize  = 0x40 // not set in buckets that earlier builds stored
+	rowHasHome  = 0x20
 )
 
 // Append implements fsm.Row.
@@ -329,7 +331,10 @@ func (r *row) Append(dst []byte) []byte {
 	if sized {
 		head |= rowHasSize
 	}
-	dst = append(dst, head)
+	if r.home.Known {
+		head |= rowHasHome
+	}
+	dst = r.home.append(append(dst, head))
 	dst = binary.AppendVarint(dst, int64(r.expires))
 	if len(r.holds) > 0 {
 		dst = binary.AppendUvarint(dst, uint64(len(r.holds)))
@@ -357,7 +362,11 @@ const holdMinBytes = 12
 func decodeRow(b []byte) (fsm.Row, error) {
 	d := wire.NewDecoder(b)
 	head := d.Byte()
-	r := &row{alg: Algorithm(head &^ (rowHasHolds | rowHasSize)), expires: fsm.Time(d.Varint()), stored: true}
+	r := &row{alg: Algorithm(head &^ (rowHasHolds | rowHasSize | rowHasHome)), stored: true}
+	if head&rowHasHome != 0 {
+		r.home = decodeHome(&d)
+	}
+	r.expires = fsm.Time(d.Varint())
 	if head&rowHasHolds != 0 {
 		r.holds = make([]hold, d.Count(holdMinBytes))
 		for i := range r.holds {
@@ -426,20 +435,26 @@ func (r *row) expiry(tx *fsm.Tx) fsm.Time {
 func (r *row) put(tx *fsm.Tx, key *Key) {
 	if !r.stored {
 		r.stored = true
-		tx.ExpireAt(key[:], r.expiry(tx))
+		r.schedule(tx, key[:])
 	}
 	tx.PutRow(key[:], r)
 }
 
+// schedule adds the counter to the expiry index, under its key and its home.
+func (r *row) schedule(tx *fsm.Tx, key []byte) {
+	tx.ExpireAt(r.home.append(append(make([]byte, 0, KeyBytes+homeBytes), key...)), r.expiry(tx))
+}
+
 // sweep deletes a counter that is equivalent to an unused one.
 func sweep(tx *fsm.Tx, key []byte) error {
+	key = key[:min(len(key), KeyBytes)]
 	stored, err := tx.Row(key, decodeRow)
 	if err != nil || stored == nil {
 		return err
 	}
 	r := stored.(*row)
 	if r.expires > tx.Now() {
-		tx.ExpireAt(key, r.expiry(tx))
+		r.schedule(tx, key)
 		return nil
 	}
 	tx.DeleteRow(key)

@@ -1,6 +1,7 @@
 package limits
 
 import (
+	"cmp"
 	"encoding/binary"
 
 	"github.com/holdfastdb/holdfast/fsm"
@@ -192,6 +193,7 @@ func (d *decision) store(tx *fsm.Tx, taken bool) {
 		r := d.rows[i]
 		if r.stored || taken && !d.short[i] || d.countsDenied(i) {
 			r.expires = r.unusedAt(&d.limits[i].Params, d.now)
+			r.home = cmp.Or(d.limits[i].Home, r.home)
 			r.put(tx, &d.limits[i].Key)
 		}
 	}

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"encoding/binary"
 	"fmt"
+	"math"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/message"
@@ -61,6 +62,9 @@ func expiryOf(h *pb.Head, length, hour uint32) fsm.Time {
 
 // keptFrom returns the first hour whose period of a length has not expired.
 func keptFrom(h *pb.Head, length uint32, now fsm.Time) uint32 {
+	if h.GetRetentionDays() == 0 { // unknown until the next click
+		h = &pb.Head{RetentionDays: math.MaxUint32}
+	}
 	return firstHour(oneDay, uint32(max(0, int64(now)/hourMillis-keptHours(h, length))))
 }
 
@@ -74,7 +78,7 @@ func record(tx *fsm.Tx, q *pb.RecordClicks) (*pb.Outcome, error) {
 			l.Clicks = Sum(l.Clicks, c.Uncounted)
 			p := l.Private
 			if p.RecentVisits = append(p.RecentVisits, c.Visits...); len(p.RecentVisits) > maxRecentBytes {
-				return fold(tx, head, p)
+				return fold(tx, head, l)
 			}
 			if !p.FoldScheduled {
 				p.FoldScheduled = true
@@ -119,14 +123,15 @@ func recentVisits(p *pb.Private) ([]*pb.Visit, error) {
 }
 
 // fold moves the recent visits of a link into its periods.
-func fold(tx *fsm.Tx, head *pb.Head, p *pb.Private) error {
+func fold(tx *fsm.Tx, head *pb.Head, l *pb.Link) error {
+	p := l.Private
 	visits, err := recentVisits(p)
 	if err != nil || len(visits) == 0 {
 		return err
 	}
 	p.RecentVisits = nil
 	if p.StatsId == 0 {
-		if _, err := changeHead(tx, func(h *pb.Head) { h.LastId++; p.StatsId = h.LastId }); err != nil {
+		if p.StatsId, err = newStatsID(tx, l); err != nil {
 			return err
 		}
 	}
@@ -142,6 +147,20 @@ func fold(tx *fsm.Tx, head *pb.Head, p *pb.Private) error {
 		}
 	}
 	return nil
+}
+
+// newStatsID returns an unused stats id for a link.
+func newStatsID(tx *fsm.Tx, l *pb.Link) (uint64, error) {
+	for {
+		head, err := changeHead(tx, func(h *pb.Head) { h.LastId++ })
+		if err != nil || tx.Level() < 4 {
+			return head.GetLastId(), err
+		}
+		id := statsIDIn(homeOf(l), head.LastId) // drops the high bits, so it may be in use
+		if used, err := periods.Borrow(tx, periodKey(id, allTime, 0)); used == nil {
+			return id, err
+		}
+	}
 }
 
 // openPeriod returns a stored period that the operation may change in place. It creates the period if necessary.
@@ -211,7 +230,11 @@ func sweepPeriod(tx *fsm.Tx, key string) error {
 	if err := cmp.Or(headErr, err); err != nil || p == nil {
 		return err
 	}
-	if at := expiryOf(head, p.Hours, p.FirstHour); at > tx.Now() {
+	at := expiryOf(head, p.Hours, p.FirstHour)
+	if head.GetRetentionDays() == 0 && tx.Level() >= 4 { // unknown until the next click
+		at = tx.Now() + oneDay*hourMillis
+	}
+	if at > tx.Now() {
 		tx.ExpireAt(prefixed(prefixPeriod, key), at)
 	} else {
 		periods.Delete(tx, key)
@@ -228,6 +251,6 @@ func sweepRecent(tx *fsm.Tx, key string) error {
 	}
 	return changeByRef(tx, ref, func(l *pb.Link) error {
 		l.Private.FoldScheduled = false
-		return fold(tx, head, l.Private)
+		return fold(tx, head, l)
 	})
 }

@@ -19,6 +19,8 @@ import (
 const (
 	allTerm   = "a"
 	reuseKind = "r"
+	// reuseBytes is the size of the hash after reuseKind. Only these terms can contain a NUL.
+	reuseBytes = 16
 )
 
 func userTerm(id string) string     { return "u" + id }
@@ -40,7 +42,7 @@ func ReuseTerm(l *pb.Link) string {
 	}
 	b, _ := behavior.MarshalVT() // never fails
 	sum := sha256.Sum256(b)
-	return reuseKind + string(sum[:16])
+	return reuseKind + string(sum[:reuseBytes])
 }
 
 // Interchangeable reports whether a request for link b may reuse link a.
@@ -119,7 +121,9 @@ func reindex(tx *fsm.Tx, old, l *pb.Link) error {
 	return nil
 }
 
-func count(tx *fsm.Tx, term string, delta int64) error {
+// count changes the number of links of a term. It wraps around, so the sum of all shards is right even if another shard
+// counted the link.
+func count(tx *fsm.Tx, term string, delta int32) error {
 	if term[:1] == reuseKind {
 		return nil
 	}
@@ -127,10 +131,10 @@ func count(tx *fsm.Tx, term string, delta int64) error {
 	if err != nil {
 		return err
 	}
-	if n := int64(c.GetLinks()) + delta; n == 0 {
+	if n := c.GetLinks() + uint32(delta); n == 0 {
 		counts.Delete(tx, term)
 	} else {
-		counts.Keep(tx, term, &pb.Count{Links: uint32(n)})
+		counts.Keep(tx, term, &pb.Count{Links: n})
 	}
 	return nil
 }

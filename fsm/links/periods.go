@@ -13,14 +13,15 @@ import (
 func listPeriods(v *fsm.View, q *pb.PeriodsQuery) (*pb.Periods, error) {
 	head, headErr := heads.Get(v, "")
 	l, err := byRef(v, q.Ref)
-	if err := cmp.Or(headErr, err); err != nil || head.GetRetentionDays() == 0 {
+	id := l.GetPrivate().GetStatsId()
+	clicked := head.GetRetentionDays() != 0 || id != 0 || len(l.GetPrivate().GetRecentVisits()) > 0
+	if err := cmp.Or(headErr, err); err != nil || !clicked {
 		return &pb.Periods{LinkClicks: l.GetClicks()}, err // without an error, the shard has not had a click yet
 	}
 	visits, err := recentVisits(l.GetPrivate())
 	if err != nil {
 		return nil, err
 	}
-	id := l.GetPrivate().GetStatsId()
 	r := &pb.Periods{LinkClicks: l.GetClicks(), KeptFrom: keptFrom(head, oneDay, v.Now())}
 	if q.AllTime {
 		if r.AllTime, err = periods.Get(v, periodKey(id, allTime, 0)); err != nil {

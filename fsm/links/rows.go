@@ -22,6 +22,7 @@ const (
 	prefixIndex  = 'i' // term, 0, Position of a link; no value
 	prefixCount  = 'n' // term
 	prefixPeriod = 's' // see periodKey
+	prefixMoved  = 'm' // see movedKey
 	prefixFold   = 'f' // refKey; only in the expiry index
 	prefixPurge  = 'p' // periodKey; only in the expiry index
 )
@@ -143,13 +144,16 @@ func changeHead(tx *fsm.Tx, change func(*pb.Head)) (*pb.Head, error) {
 	return head, nil
 }
 
-// readHead returns the shard's head. All links of a shard without a stored head are of feature level 1.
+// readHead returns the shard's head. The links of a shard without a stored head may be of feature level 1.
 func readHead(r message.Reader) (*pb.Head, error) {
 	head, err := heads.Get(r, "")
 	if err != nil || head != nil {
 		return head, err
 	}
 	head = new(pb.Head)
+	if tx, ok := r.(*fsm.Tx); ok && tx.Level() >= 4 {
+		head.LastId = tx.Index() * fsm.MaxOps // above the ids of a shard that had these slots before
+	}
 	err = rows.Each(r, "", func(string, *pb.Link) bool {
 		head.Backfill = true
 		return false
@@ -212,6 +216,9 @@ func sweep(tx *fsm.Tx, key []byte) error {
 		return sweepPeriod(tx, string(key[1:]))
 	case prefixFold:
 		return sweepRecent(tx, string(key[1:]))
+	case prefixMoved:
+		tx.Delete(key)
+		return nil
 	case prefixPurge:
 		return purge(tx, string(key[1:]))
 	}

@@ -67,7 +67,7 @@ func rarestTerm(v *fsm.View, q *pb.Scan) (rarest string, total uint32, err error
 		if err != nil {
 			return "", 0, err
 		}
-		if i == 0 || c.GetLinks() < total {
+		if i <= 1 || c.GetLinks() < total { // no condition has more links than allTerm
 			rarest, total = term, c.GetLinks()
 		}
 	}

@@ -1,6 +1,9 @@
 package message
 
 import (
+	"fmt"
+
+	"github.com/zeebo/xxh3"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/holdfastdb/holdfast/fsm"
@@ -136,3 +139,30 @@ func (t Table[T, P]) Each(r Reader, after string, f func(k string, m P) bool) er
 	}
 	return it.Err()
 }
+
+// Decode decodes the stored value of a row.
+func (t Table[T, P]) Decode(value []byte) (P, error) {
+	var b body[T, P]
+	err := b.Decode(value)
+	return b.m, err
+}
+
+// Load validates and stores a row of another shard; see fsm.Type.Load. The key includes the prefix.
+func (t Table[T, P]) Load(tx *fsm.Tx, key, value []byte) error {
+	return LoadRow(tx, key, value, decode[T, P])
+}
+
+// LoadRow is Table.Load for rows with an encoding of their own.
+func LoadRow(tx *fsm.Tx, key, value []byte, decode func([]byte) (fsm.Row, error)) error {
+	row, err := decode(value)
+	if err == nil {
+		tx.PutRow(key, row)
+	}
+	return err
+}
+
+// ErrKey is the error of fsm.Type.Load for a key that the data type never stores.
+var ErrKey = fmt.Errorf("%w: unknown form of key", fsm.ErrCorrupt)
+
+// SlotOf returns the hash slot of a routing key.
+func SlotOf(key string) uint16 { return uint16(xxh3.HashString(key) >> 48) }

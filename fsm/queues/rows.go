@@ -6,8 +6,6 @@ import (
 	"math/bits"
 	"strconv"
 
-	"github.com/zeebo/xxh3"
-
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/message"
 	"github.com/holdfastdb/holdfast/fsm/pattern"
@@ -52,8 +50,7 @@ const (
 	setFinished setKind = 'e' // other finished tasks without a lease: when they finished
 )
 
-// slotOf returns the hash slot of a routing key, as serve.SlotOf does.
-func slotOf(name string) uint16 { return uint16(xxh3.HashString(name) >> 48) }
+func slotOf(name string) uint16 { return message.SlotOf(name) }
 
 func slotKey(slot uint16) string { return string([]byte{byte(slot >> 8), byte(slot)}) }
 

@@ -68,7 +68,7 @@ func pause(tx *fsm.Tx, c *state.Pause) (*state.Empty, error) {
 		return &state.Empty{}, err
 	}
 	if c.Type == "" {
-		q.Paused, q.PausedUntil, q.PauseMs = c.Paused, 0, 0
+		q.Paused, q.PausedUntil, q.PauseMs, q.Restored = c.Paused, 0, 0, false
 		if c.Paused && c.LengthMs > 0 {
 			q.PausedUntil, q.PauseMs = q.now+c.LengthMs, c.LengthMs
 		}

@@ -111,7 +111,7 @@ func (q *queue) info() (*state.QueueInfo, error) {
 	}
 	r := &state.QueueInfo{
 		Queue: &state.Queue{
-			Name: q.Name, Settings: q.fullSettings(), Paused: q.paused(), PausedUntil: q.PausedUntil, PauseMs: q.PauseMs,
+			Name: q.Name, Settings: q.fullSettings(), Paused: q.paused(), PausedUntil: q.PausedUntil, PauseMs: q.PauseMs, Restored: q.Restored,
 			Depth: q.Depth, Leases: q.Leases, ReadyByPriority: q.ReadyByPriority, Urgent: q.Urgent, Totals: q.Totals, Jobs: q.Jobs,
 		},
 		Exists: q.exists, OldestReadyAt: int64(oldest.Rank), Now: q.now,

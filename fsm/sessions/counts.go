@@ -8,7 +8,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// counts are the session statistics of a shard. active includes expired sessions that were not swept yet.
+// counts are the session statistics of a shard. active includes expired sessions that were not swept yet. It is signed,
+// in two's complement, because a shard may end sessions that another one counted.
 type counts struct {
 	active  [kinds + 1]uint64   // by Kind
 	created [kinds + 1]uint64   // by Kind

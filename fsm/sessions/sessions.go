@@ -94,6 +94,8 @@ func Type() fsm.Type {
 			message.Query(OpNotices, "notices", nextNotices),
 		},
 		Sweep: sweep,
+		Slot:  rowSlot,
+		Load:  loadRow,
 		Check: check,
 	}
 }

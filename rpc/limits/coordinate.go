@@ -133,7 +133,7 @@ func (r *round) run(ctx context.Context) (decision, error) {
 	}
 	for i := range r.parts {
 		if keys := r.reservedKeys(i, r.ttl == 0); len(keys) > 0 {
-			d.holds = append(d.holds, hold{r.parts[i].group, r.ID, keys})
+			d.holds = append(d.holds, hold{group: r.parts[i].group, id: r.ID, keys: keys})
 		}
 	}
 	return d, nil
@@ -210,7 +210,7 @@ func (r *round) keep(ctx context.Context) error {
 		if len(keys) == 0 {
 			return nil
 		}
-		h := hold{r.parts[i].group, r.ID, keys}
+		h := hold{group: r.parts[i].group, id: r.ID, keys: keys}
 		call := h.settle(limits.Confirm, 0)
 		if r.ttl != 0 {
 			call = fsm.Noop()
@@ -284,7 +284,7 @@ func (r *round) refund(ctx context.Context, contested bool) (decided bool) {
 			recorded[i] = !t.Allowed
 			return nil
 		}
-		h := hold{r.parts[i].group, r.ID, keysOf(r.parts[i].limits)}
+		h := hold{group: r.parts[i].group, id: r.ID, keys: keysOf(r.parts[i].limits)}
 		_, err := r.second(ctx, h.group, choiceRefund, h.settle(limits.Charge, 0))
 		if serve.CodeOf(err) == fsm.NotFound {
 			err = nil // there was nothing to refund
@@ -332,7 +332,7 @@ func (p *part) slots(id uint64) []hold {
 	if len(keys) == 0 {
 		return nil
 	}
-	return []hold{{p.group, id, keys}}
+	return []hold{{group: p.group, id: id, keys: keys}}
 }
 
 func keysOf(all []limits.Limit) []limits.Key {

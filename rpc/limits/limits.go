@@ -392,11 +392,8 @@ func (l *service) settle(ctx context.Context, q proto.Message, kind tokenKind, t
 	if err != nil {
 		return all, err
 	}
-	t := l.node.Topology()
-	for i := range holds {
-		if t != nil && !serve.HasShard(t, holds[i].group) {
-			return all, errToken
-		}
+	if holds, err = regroup(l.node, holds); err != nil {
+		return all, err
 	}
 	c, err := serve.CallerOf(ctx, l.node, q)
 	if err != nil {

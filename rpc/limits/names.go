@@ -65,6 +65,7 @@ func (l *service) hasPolicy(own tenant.Names, number uint32) bool {
 // token returns the token for the holds of a plan. Anybody can compute keys and guess ids, so the token of a tenant goes
 // on with the names of its counters, each after a dot. They prove to whom the keys belong.
 func (p *plan) token(kind tokenKind, holds []hold) string {
+	p.addHomes(holds)
 	token := encodeToken(kind, holds)
 	if token == "" || !p.ofTenant {
 		return token

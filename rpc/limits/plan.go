@@ -151,6 +151,7 @@ func (l *service) route(p *plan) error {
 // assign adds each limit to the part of its group. It validates all limits, because a command that a state machine
 // cannot decode would stop all replicas.
 func (l *service) assign(p *plan) error {
+	homes := serve.AllHaveLevel(l.node, 4)
 	for i := range p.matches {
 		m := &p.matches[i]
 		if err := m.Limit.Validate(); err != nil {
@@ -163,6 +164,9 @@ func (l *service) assign(p *plan) error {
 		group, ok := l.node.ShardOf(m.RoutingKey)
 		if !ok {
 			return fsm.ErrNotLeader
+		}
+		if homes {
+			m.Limit.Home = limits.Home{Slot: serve.SlotOf(m.RoutingKey), Known: true}
 		}
 		at := 0
 		for at < len(p.parts) && (p.parts[at].group != group || p.parts[at].weight != weight || len(p.parts[at].limits) == limits.MaxLimits) {

@@ -3,6 +3,7 @@ package limits
 import (
 	"encoding/base64"
 	"encoding/binary"
+	"slices"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/limits"
@@ -15,13 +16,15 @@ type hold struct {
 	group uint32
 	id    uint64
 	keys  []limits.Key
+	homes []uint16 // hash slots of the keys; only in tokens
 }
 
 // tokenKind is the first byte of a token. It distinguishes reservations from slots.
 type tokenKind byte
 
 // A token is the reservation_id or release_token that callers get. It is the URL-safe base64 encoding of its kind and
-// of the group, id and keys of each hold.
+// of the group, id and keys of each hold. From feature level 4, the hash slots of all keys follow, so that the token
+// stays valid when its counters move to other shards.
 const (
 	reservation   tokenKind = 1
 	slots         tokenKind = 2
@@ -50,6 +53,11 @@ func encodeToken(kind tokenKind, holds []hold) string {
 		b = binary.AppendUvarint(b, uint64(len(h.keys)))
 		for _, k := range h.keys {
 			b = append(b, k[:]...)
+		}
+	}
+	for _, h := range holds {
+		for _, slot := range h.homes {
+			b = binary.BigEndian.AppendUint16(b, slot)
 		}
 	}
 	return base64.RawURLEncoding.EncodeToString(b)
@@ -84,6 +92,13 @@ func decodeToken(want tokenKind, token string) ([]hold, error) {
 			copy(h.keys[j][:], d.Bytes(limits.KeyBytes))
 		}
 	}
+	if len(d.Rest()) > 0 {
+		for i := range holds {
+			for range holds[i].keys {
+				holds[i].homes = append(holds[i].homes, uint16(d.Byte())<<8|uint16(d.Byte()))
+			}
+		}
+	}
 	if d.End("token") != nil {
 		return nil, errToken
 	}
@@ -96,4 +111,48 @@ func decodeToken(want tokenKind, token string) ([]hold, error) {
 func (h *hold) settle(mode limits.SettleMode, actual uint32) fsm.Call {
 	q := limits.SettleRequest{ID: h.id, Mode: mode, Actual: actual, Keys: h.keys}
 	return fsm.Call{Type: limits.TypeID, Op: limits.OpSettle, Body: q.Append(nil)}
+}
+
+// addHomes sets the homes of the plan's holds.
+func (p *plan) addHomes(holds []hold) {
+	for i := range holds {
+		h := &holds[i]
+		h.homes = nil
+		for _, key := range h.keys {
+			for j := range p.matches {
+				if l := &p.matches[j].Limit; l.Key == key && l.Home.Known {
+					h.homes = append(h.homes, l.Home.Slot)
+					break
+				}
+			}
+		}
+	}
+}
+
+// regroup divides the holds of a token among the shards that have their counters now.
+func regroup(n serve.Node, holds []hold) (now []hold, err error) {
+	for _, h := range holds {
+		if h.homes == nil {
+			if t := n.Topology(); t != nil && !serve.HasShard(t, h.group) {
+				return nil, errToken
+			}
+			now = append(now, h)
+		}
+		first := len(now)
+		for i, slot := range h.homes {
+			group, err := serve.ShardAt(n, slot)
+			if err != nil {
+				return nil, err
+			}
+			if at := slices.IndexFunc(now[first:], func(h hold) bool { return h.group == group }); at >= 0 {
+				now[first+at].keys = append(now[first+at].keys, h.keys[i])
+			} else {
+				now = append(now, hold{group: group, id: h.id, keys: []limits.Key{h.keys[i]}})
+			}
+		}
+	}
+	if len(now) > maxTokenParts {
+		return nil, errToken
+	}
+	return now, nil
 }

@@ -60,7 +60,7 @@ func (e *Engine) onSchedule(ctx context.Context, request proto.Message, name str
 	}
 	task.Payload = s.Task.GetPayload()
 	return &pb.Schedule{
-		Name: s.Name, Cron: s.Cron, Zone: s.Zone, Task: task, CatchUp: s.CatchUp, Paused: s.Paused,
+		Name: s.Name, Cron: s.Cron, Zone: s.Zone, Task: task, CatchUp: s.CatchUp, Paused: s.Paused, Restored: s.Restored,
 		NextRunAt: serve.Timestamp(fsm.Time(s.Next)), LastRunAt: serve.Timestamp(fsm.Time(s.Last)), UpdatedAt: serve.Timestamp(fsm.Time(s.Updated)),
 	}, nil
 }

@@ -77,7 +77,7 @@ func queueOf(info *state.QueueInfo) *pb.Queue {
 	q := info.Queue
 	s := q.Settings
 	r := &pb.Queue{
-		Queue: q.Name, Paused: q.Paused, Depth: countsOf(q.Depth), ReadyByPriority: make(map[uint32]uint32),
+		Queue: q.Name, Paused: q.Paused, Restored: q.Restored, Depth: countsOf(q.Depth), ReadyByPriority: make(map[uint32]uint32),
 		Settings: &pb.ConfigureRequest{
 			Queue: q.Name, MaxAttempts: s.MaxAttempts, Backoff: backoffOf(s.Backoff), Timeout: optionalSeconds(s.TimeoutMs),
 			MaxRunning: s.MaxRunning, MaxRunningByType: make(map[string]uint32), RatePolicy: s.RatePolicy,

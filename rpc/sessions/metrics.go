@@ -66,7 +66,7 @@ func (c *collector) collect(ctx context.Context, ch chan<- prometheus.Metric, id
 	}
 	shard := strconv.Itoa(int(id))
 	for k := sessions.Web; int(k) < len(kinds); k++ {
-		ch <- prometheus.MustNewConstMetric(c.active, prometheus.GaugeValue, float64(n.Active[k]), shard, kinds[k].name)
+		ch <- prometheus.MustNewConstMetric(c.active, prometheus.GaugeValue, float64(int64(n.Active[k])), shard, kinds[k].name)
 		ch <- prometheus.MustNewConstMetric(c.created, prometheus.CounterValue, float64(n.Created[k]), shard, kinds[k].name)
 	}
 	for reason, ended := range n.Ended {

@@ -203,7 +203,7 @@ func (s *service) Stats(ctx context.Context, _ *pb.SessionStatsRequest) (*pb.Ses
 			return nil, err
 		}
 		for kind := sessions.Web; int(kind) < len(kinds); kind++ {
-			m.Active[kinds[kind].name] += float64(c.Active[kind])
+			m.Active[kinds[kind].name] += float64(int64(c.Active[kind]))
 			m.Created[kinds[kind].name] += float64(c.Created[kind])
 		}
 		for reason, n := range c.Ended {

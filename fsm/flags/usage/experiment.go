@@ -1,6 +1,7 @@
 package usage
 
 import (
+	"cmp"
 	"encoding/binary"
 	"slices"
 	"strings"
@@ -28,11 +29,49 @@ func unitKey(q *pb.UnitEvent) string { return runKey(q.Run) + string(q.Unit) }
 
 // borrow returns the rows of an event. unit is nil if the unit was not exposed.
 func borrow(tx *fsm.Tx, q *pb.UnitEvent) (run *pb.RunRow, unit *pb.UnitRow, err error) {
-	if run, err = runs.Borrow(tx, runKey(q.Run)); err != nil || run == nil {
-		return &pb.RunRow{}, nil, err
+	run, runErr := runs.Borrow(tx, runKey(q.Run))
+	if run == nil {
+		run = &pb.RunRow{}
 	}
 	unit, err = units.Borrow(tx, unitKey(q))
-	return run, unit, err
+	return run, unit, cmp.Or(runErr, err)
+}
+
+// keep stores the rows of an event.
+func keep(tx *fsm.Tx, q *pb.UnitEvent, run *pb.RunRow, unit *pb.UnitRow) {
+	if q.Slot != nil {
+		unit.Variant = new(variantOf(run, unit))
+		unit.Slot, unit.Arm = q.Slot, 0
+	}
+	runs.Keep(tx, runKey(q.Run), run)
+	units.Keep(tx, unitKey(q), unit)
+}
+
+func variantOf(run *pb.RunRow, unit *pb.UnitRow) string {
+	if unit.Variant == nil && int(unit.Arm) < len(run.Arms) {
+		return run.Arms[unit.Arm].Variant
+	}
+	return unit.GetVariant()
+}
+
+func armIndex(run *pb.RunRow, variant string) int {
+	return slices.IndexFunc(run.Arms, func(a *pb.Arm) bool { return a.Variant == variant })
+}
+
+// ensureArm returns the arm of a variant, and adds it first if necessary.
+func ensureArm(run *pb.RunRow, variant string) *pb.Arm {
+	if i := armIndex(run, variant); i >= 0 {
+		return run.Arms[i]
+	}
+	run.Arms = append(run.Arms, &pb.Arm{Variant: variant})
+	return run.Arms[len(run.Arms)-1]
+}
+
+func addConversions(arm *pb.Arm, metric int, n uint32) {
+	for len(arm.Conversions) <= metric {
+		arm.Conversions = append(arm.Conversions, 0)
+	}
+	arm.Conversions[metric] += n
 }
 
 func expose(tx *fsm.Tx, q *pb.UnitEvent) (*pb.Recorded, error) {
@@ -40,26 +79,21 @@ func expose(tx *fsm.Tx, q *pb.UnitEvent) (*pb.Recorded, error) {
 	if err != nil || run.DroppedMs != 0 {
 		return &pb.Recorded{}, err
 	}
-	arm := slices.IndexFunc(run.Arms, func(a *pb.Arm) bool { return a.Variant == q.Variant })
 	first := unit == nil
 	switch {
 	case first:
-		if arm < 0 {
-			if arm = len(run.Arms); arm >= MaxVariants {
-				return nil, fsm.Errorf(fsm.Conflict, "the experiment has the maximum of %d variants: restart it with fewer", MaxVariants)
-			}
-			run.Arms = append(run.Arms, &pb.Arm{Variant: q.Variant})
+		if len(run.Arms) >= MaxVariants && armIndex(run, q.Variant) < 0 {
+			return nil, fsm.Errorf(fsm.Conflict, "the experiment has the maximum of %d variants: restart it with fewer", MaxVariants)
 		}
-		run.Arms[arm].Exposures++
-		unit = &pb.UnitRow{Arm: uint32(arm)}
-	case int(unit.Arm) != arm && !unit.Crossed:
+		ensureArm(run, q.Variant).Exposures++
+		unit = &pb.UnitRow{Arm: uint32(armIndex(run, q.Variant))}
+	case variantOf(run, unit) != q.Variant && !unit.Crossed:
 		unit.Crossed = true
 		run.Crossovers++
 	default:
 		return &pb.Recorded{}, nil
 	}
-	runs.Keep(tx, runKey(q.Run), run)
-	units.Keep(tx, unitKey(q), unit)
+	keep(tx, q, run, unit)
 	return &pb.Recorded{Counted: first}, nil
 }
 
@@ -69,13 +103,8 @@ func convert(tx *fsm.Tx, q *pb.UnitEvent) (*pb.Recorded, error) {
 		return &pb.Recorded{}, err
 	}
 	unit.Converted |= 1 << q.Metric
-	arm := run.Arms[unit.Arm]
-	for len(arm.Conversions) <= int(q.Metric) {
-		arm.Conversions = append(arm.Conversions, 0)
-	}
-	arm.Conversions[q.Metric]++
-	runs.Keep(tx, runKey(q.Run), run)
-	units.Keep(tx, unitKey(q), unit)
+	addConversions(ensureArm(run, variantOf(run, unit)), int(q.Metric), 1)
+	keep(tx, q, run, unit)
 	return &pb.Recorded{Counted: true}, nil
 }
 

@@ -36,7 +36,7 @@ const (
 // Type returns the data type.
 func Type() fsm.Type {
 	return fsm.Type{
-		ID: TypeID, Name: "flags",
+		ID: TypeID, Name: "flags", Slot: rowSlot, Load: loadRow,
 		Ops: []fsm.Op{
 			message.Command(OpReport, "report_usage", report).Since(2),
 			message.Command(OpExpose, "expose", expose).Since(2),

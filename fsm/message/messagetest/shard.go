@@ -34,6 +34,7 @@ type Shard struct {
 	registry     *fsm.Registry
 	machine      *fsm.Machine
 	kept, stored *fsmtest.Memory
+	split        bool // see Cluster.Split
 }
 
 // New returns an empty shard.
@@ -80,7 +81,7 @@ func (s *Shard) apply(e fsm.Entry) fsm.Outcome {
 	if !s.kept.Equal(s.stored) {
 		s.t.Fatalf("the state of %s depends on something that it does not store", s.typ.Name)
 	}
-	if s.typ.Check != nil {
+	if s.typ.Check != nil && !s.split {
 		if err := s.typ.Check(s.kept.View(), s.Now); err != nil {
 			s.t.Fatal(err)
 		}
@@ -131,6 +132,21 @@ func (s *Shard) Expiries() (n int) {
 	return n
 }
 
+// Call executes an encoded command or query.
+func (s *Shard) Call(number uint8, body []byte) fsm.Result {
+	s.t.Helper()
+	calls := []fsm.Call{{Type: s.typ.ID, Op: number, Body: body}}
+	if number < firstQuery {
+		return s.apply(fsm.Entry{Frames: []fsm.Frame{{Calls: calls}}}).Frames[0].Results[0]
+	}
+	s.apply(fsm.Entry{Kind: fsm.Nudge}) // advances shard time to Now
+	results, _, err := s.machine.Query(calls)
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	return results[0]
+}
+
 // Do executes a command or query and returns its response.
 func Do[R any, PR message.Of[R], Q any, PQ message.Of[Q]](s *Shard, number uint8, q PQ) (PR, error) {
 	s.t.Helper()
@@ -138,18 +154,7 @@ func Do[R any, PR message.Of[R], Q any, PQ message.Of[Q]](s *Shard, number uint8
 	if err != nil {
 		s.t.Fatal(err)
 	}
-	call := fsm.Call{Type: s.typ.ID, Op: number, Body: body}
-	var result fsm.Result
-	if number >= firstQuery {
-		s.apply(fsm.Entry{Kind: fsm.Nudge}) // advances shard time to Now
-		results, _, err := s.machine.Query([]fsm.Call{call})
-		if err != nil {
-			s.t.Fatal(err)
-		}
-		result = results[0]
-	} else {
-		result = s.apply(fsm.Entry{Frames: []fsm.Frame{{Calls: []fsm.Call{call}}}}).Frames[0].Results[0]
-	}
+	result := s.Call(number, body)
 	if err := result.Err(); err != nil {
 		return nil, err
 	}

@@ -63,3 +63,14 @@ func Release(tx *fsm.Tx, slot uint16, p *pb.Parent) error {
 func Borrow(r message.Reader, slot uint16, p *pb.Parent) (*pb.Output, error) {
 	return outputs.Borrow(r, key(slot, p))
 }
+
+// Load stores a row of another shard. It returns message.ErrKey for rows of other packages.
+func Load(tx *fsm.Tx, key, value []byte) error {
+	switch key[0] {
+	case outputs.Prefix:
+		return outputs.Load(tx, key, value)
+	case holders.Prefix:
+		return holders.Load(tx, key, value)
+	}
+	return message.ErrKey
+}

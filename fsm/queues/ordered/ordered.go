@@ -262,3 +262,6 @@ func (s Set) collect(r message.Reader, number uint64, from Key, limit int, keys 
 	}
 	return keys, err
 }
+
+// Load stores a page of another shard.
+func Load(tx *fsm.Tx, key, value []byte) error { return message.LoadRow(tx, key, value, decodePage) }

@@ -208,3 +208,21 @@ func listPending(v *fsm.View, q *pb.KeyPage) (*pb.KeyPage, error) {
 	})
 	return page, err
 }
+
+// Load stores a row of another shard. It returns message.ErrKey for rows of other packages.
+func Load(tx *fsm.Tx, key, value []byte) error {
+	switch key[0] {
+	case channels.Prefix:
+		return channels.Load(tx, key, value)
+	case messages.Prefix:
+		return messages.Load(tx, key, value)
+	case inboxes.Prefix:
+		return inboxes.Load(tx, key, value)
+	case pending.Prefix:
+		if len(key) == 1+2+2 {
+			tx.Emit(append([]byte(Event), key[1:]...))
+			return pending.Load(tx, key, value)
+		}
+	}
+	return message.ErrKey
+}

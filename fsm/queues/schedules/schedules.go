@@ -73,7 +73,7 @@ func put(tx *fsm.Tx, s *pb.Schedule) (*pb.Schedule, error) {
 	if err != nil {
 		return nil, err
 	}
-	s.Paused, s.Last, s.Updated = old.GetPaused(), old.GetLast(), int64(tx.Now())
+	s.Paused, s.Restored, s.Last, s.Updated = old.GetPaused(), old.GetRestored(), old.GetLast(), int64(tx.Now())
 	if old != nil && (old.Paused || old.Cron == s.Cron && old.Zone == s.Zone) {
 		s.Next = old.Next
 	}
@@ -92,10 +92,10 @@ func remove(tx *fsm.Tx, q *pb.ScheduleRef) (*pb.ScheduleRef, error) {
 
 func pause(tx *fsm.Tx, q *pb.ScheduleRef) (*pb.Schedule, error) {
 	s, err := get(tx, q)
-	if err != nil || s.Paused {
+	if err != nil || s.Paused && !s.Restored {
 		return s, err
 	}
-	s.Paused, s.Next, s.Updated = true, 0, int64(tx.Now())
+	s.Paused, s.Restored, s.Next, s.Updated = true, false, 0, int64(tx.Now())
 	return store(tx, s), nil
 }
 
@@ -107,7 +107,7 @@ func resume(tx *fsm.Tx, q *pb.MoveSchedule) (*pb.Schedule, error) {
 	if err := compare(s, q); err != nil {
 		return nil, err
 	}
-	s.Paused, s.Next, s.Updated = false, q.Next, int64(tx.Now())
+	s.Paused, s.Restored, s.Next, s.Updated = false, false, q.Next, int64(tx.Now())
 	return store(tx, s), nil
 }
 
@@ -154,4 +154,20 @@ func keys(v *fsm.View, q *pb.KeyPage) (*pb.KeyPage, error) {
 		return page.After == nil
 	})
 	return page, err
+}
+
+// Load stores a schedule of another shard, paused. It returns message.ErrKey for rows of other packages.
+func Load(tx *fsm.Tx, key, value []byte) error {
+	if key[0] != table.Prefix {
+		return message.ErrKey
+	}
+	s, err := table.Decode(value)
+	if err != nil {
+		return err
+	}
+	if !s.Paused {
+		s.Paused, s.Restored, s.Next = true, true, 0
+	}
+	table.Keep(tx, string(key[1:]), s)
+	return nil
 }

@@ -181,3 +181,6 @@ func cancelMembers(tx *fsm.Tx, w *pb.Workflow) error {
 	}
 	return nil
 }
+
+// Load stores a workflow of another shard.
+func Load(tx *fsm.Tx, key, value []byte) error { return table.Load(tx, key, value) }

@@ -22,7 +22,7 @@ func (s *Service) expose(q *pb.ExposeRequest, _ serve.Who) (serve.Step, error) {
 	if err := checkVariant(set, q.Key, "variant", q.Variant); err != nil {
 		return serve.Step{}, err
 	}
-	return record(e.Value, state.OpExpose, q.Unit, &pb.UnitEvent{Variant: q.Variant})
+	return s.record(e.Value, state.OpExpose, q.Unit, &pb.UnitEvent{Variant: q.Variant})
 }
 
 func (s *Service) convert(q *pb.ConvertRequest, _ serve.Who) (serve.Step, error) {
@@ -35,11 +35,11 @@ func (s *Service) convert(q *pb.ConvertRequest, _ serve.Who) (serve.Step, error)
 	if i < 0 {
 		return serve.Step{}, serve.Invalidf("metric %.64q: use one of %s", q.Metric, strings.Join(metrics, ", "))
 	}
-	return record(e.Value, state.OpConvert, q.Unit, &pb.UnitEvent{Metric: uint32(i)})
+	return s.record(e.Value, state.OpConvert, q.Unit, &pb.UnitEvent{Metric: uint32(i)})
 }
 
 // record completes an event and returns its step.
-func record(e *pb.StoredExperiment, op uint8, unit string, event *pb.UnitEvent) (step serve.Step, err error) {
+func (s *Service) record(e *pb.StoredExperiment, op uint8, unit string, event *pb.UnitEvent) (step serve.Step, err error) {
 	if unit == "" {
 		return step, serve.Invalidf("unit is empty: pass the id of a user, or of whatever the experiment counts")
 	}
@@ -55,6 +55,9 @@ func record(e *pb.StoredExperiment, op uint8, unit string, event *pb.UnitEvent) 
 	// The hash is stored and must not change. The run salts it, so that units cannot be matched between experiments.
 	hash := sha256.Sum256(append(binary.BigEndian.AppendUint64(nil, e.Run), unit...))
 	event.Run, event.Unit = e.Run, hash[:16]
+	if serve.AllHaveLevel(s.node, 4) {
+		event.Slot = new(uint32(step.Slot))
+	}
 	step.Call, err = call(op, event)
 	return step, err
 }

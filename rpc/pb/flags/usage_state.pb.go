@@ -372,7 +372,9 @@ type UnitEvent struct {
 	Unit    []byte `protobuf:"bytes,2,opt,name=unit,proto3" json:"unit,omitempty"`
 	Variant string `protobuf:"bytes,3,opt,name=variant,proto3" json:"variant,omitempty"`
 	// An index into the metrics of the experiment.
-	Metric        uint32 `protobuf:"varint,4,opt,name=metric,proto3" json:"metric,omitempty"`
+	Metric uint32 `protobuf:"varint,4,opt,name=metric,proto3" json:"metric,omitempty"`
+	// The hash slot of the unit. From feature level 4.
+	Slot          *uint32 `protobuf:"varint,5,opt,name=slot,proto3,oneof" json:"slot,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -435,13 +437,23 @@ func (x *UnitEvent) GetMetric() uint32 {
 	return 0
 }
 
+func (x *UnitEvent) GetSlot() uint32 {
+	if x != nil && x.Slot != nil {
+		return *x.Slot
+	}
+	return 0
+}
+
 type UnitRow struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// An index into RunRow.arms.
+	// An index into RunRow.arms, unless variant is set.
 	Arm uint32 `protobuf:"varint,1,opt,name=arm,proto3" json:"arm,omitempty"`
 	// A bit for each metric.
-	Converted     uint32 `protobuf:"varint,2,opt,name=converted,proto3" json:"converted,omitempty"`
-	Crossed       bool   `protobuf:"varint,3,opt,name=crossed,proto3" json:"crossed,omitempty"`
+	Converted uint32 `protobuf:"varint,2,opt,name=converted,proto3" json:"converted,omitempty"`
+	Crossed   bool   `protobuf:"varint,3,opt,name=crossed,proto3" json:"crossed,omitempty"`
+	// From feature level 4, a unit has what it needs to move to another shard.
+	Slot          *uint32 `protobuf:"varint,4,opt,name=slot,proto3,oneof" json:"slot,omitempty"`
+	Variant       *string `protobuf:"bytes,5,opt,name=variant,proto3,oneof" json:"variant,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -497,6 +509,20 @@ func (x *UnitRow) GetCrossed() bool {
 	return false
 }
 
+func (x *UnitRow) GetSlot() uint32 {
+	if x != nil && x.Slot != nil {
+		return *x.Slot
+	}
+	return 0
+}
+
+func (x *UnitRow) GetVariant() string {
+	if x != nil && x.Variant != nil {
+		return *x.Variant
+	}
+	return ""
+}
+
 // RunRow has the totals of a run in one shard.
 type RunRow struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
@@ -504,9 +530,11 @@ type RunRow struct {
 	Crossovers uint32                 `protobuf:"varint,2,opt,name=crossovers,proto3" json:"crossovers,omitempty"`
 	DroppedMs  int64                  `protobuf:"varint,3,opt,name=dropped_ms,json=droppedMs,proto3" json:"dropped_ms,omitempty"`
 	// The key of the last unit that was deleted after the run was dropped.
-	Swept         []byte `protobuf:"bytes,4,opt,name=swept,proto3" json:"swept,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Swept []byte `protobuf:"bytes,4,opt,name=swept,proto3" json:"swept,omitempty"`
+	// The variants of the arms in the shard from which rows were last loaded.
+	SourceVariants []string `protobuf:"bytes,5,rep,name=source_variants,json=sourceVariants,proto3" json:"source_variants,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *RunRow) Reset() {
@@ -563,6 +591,13 @@ func (x *RunRow) GetDroppedMs() int64 {
 func (x *RunRow) GetSwept() []byte {
 	if x != nil {
 		return x.Swept
+	}
+	return nil
+}
+
+func (x *RunRow) GetSourceVariants() []string {
+	if x != nil {
+		return x.SourceVariants
 	}
 	return nil
 }
@@ -656,16 +691,23 @@ const file_holdfast_flags_v1_usage_state_proto_rawDesc = "" +
 	"\x03run\x18\x02 \x01(\x06R\x03run\x12\x1c\n" +
 	"\tdiscarded\x18\x03 \x01(\bR\tdiscarded\"!\n" +
 	"\rExperimentRun\x12\x10\n" +
-	"\x03run\x18\x01 \x01(\x06R\x03run\"c\n" +
+	"\x03run\x18\x01 \x01(\x06R\x03run\"\x85\x01\n" +
 	"\tUnitEvent\x12\x10\n" +
 	"\x03run\x18\x01 \x01(\x06R\x03run\x12\x12\n" +
 	"\x04unit\x18\x02 \x01(\fR\x04unit\x12\x18\n" +
 	"\avariant\x18\x03 \x01(\tR\avariant\x12\x16\n" +
-	"\x06metric\x18\x04 \x01(\rR\x06metric\"S\n" +
+	"\x06metric\x18\x04 \x01(\rR\x06metric\x12\x17\n" +
+	"\x04slot\x18\x05 \x01(\rH\x00R\x04slot\x88\x01\x01B\a\n" +
+	"\x05_slot\"\xa0\x01\n" +
 	"\aUnitRow\x12\x10\n" +
 	"\x03arm\x18\x01 \x01(\rR\x03arm\x12\x1c\n" +
 	"\tconverted\x18\x02 \x01(\rR\tconverted\x12\x18\n" +
-	"\acrossed\x18\x03 \x01(\bR\acrossed\"\x89\x01\n" +
+	"\acrossed\x18\x03 \x01(\bR\acrossed\x12\x17\n" +
+	"\x04slot\x18\x04 \x01(\rH\x00R\x04slot\x88\x01\x01\x12\x1d\n" +
+	"\avariant\x18\x05 \x01(\tH\x01R\avariant\x88\x01\x01B\a\n" +
+	"\x05_slotB\n" +
+	"\n" +
+	"\b_variant\"\xb2\x01\n" +
 	"\x06RunRow\x12*\n" +
 	"\x04arms\x18\x01 \x03(\v2\x16.holdfast.flags.v1.ArmR\x04arms\x12\x1e\n" +
 	"\n" +
@@ -673,7 +715,8 @@ const file_holdfast_flags_v1_usage_state_proto_rawDesc = "" +
 	"crossovers\x12\x1d\n" +
 	"\n" +
 	"dropped_ms\x18\x03 \x01(\x03R\tdroppedMs\x12\x14\n" +
-	"\x05swept\x18\x04 \x01(\fR\x05swept\"_\n" +
+	"\x05swept\x18\x04 \x01(\fR\x05swept\x12'\n" +
+	"\x0fsource_variants\x18\x05 \x03(\tR\x0esourceVariants\"_\n" +
 	"\x03Arm\x12\x18\n" +
 	"\avariant\x18\x01 \x01(\tR\avariant\x12\x1c\n" +
 	"\texposures\x18\x02 \x01(\rR\texposures\x12 \n" +
@@ -723,6 +766,8 @@ func file_holdfast_flags_v1_usage_state_proto_init() {
 		return
 	}
 	file_holdfast_flags_v1_usage_proto_init()
+	file_holdfast_flags_v1_usage_state_proto_msgTypes[6].OneofWrappers = []any{}
+	file_holdfast_flags_v1_usage_state_proto_msgTypes[7].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

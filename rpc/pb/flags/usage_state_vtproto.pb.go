@@ -393,6 +393,11 @@ func (m *UnitEvent) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.Slot != nil {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(*m.Slot))
+		i--
+		dAtA[i] = 0x28
+	}
 	if m.Metric != 0 {
 		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Metric))
 		i--
@@ -451,6 +456,18 @@ func (m *UnitRow) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.Variant != nil {
+		i -= len(*m.Variant)
+		copy(dAtA[i:], *m.Variant)
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(len(*m.Variant)))
+		i--
+		dAtA[i] = 0x2a
+	}
+	if m.Slot != nil {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(*m.Slot))
+		i--
+		dAtA[i] = 0x20
+	}
 	if m.Crossed {
 		i--
 		if m.Crossed {
@@ -503,6 +520,15 @@ func (m *RunRow) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 	if m.unknownFields != nil {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
+	}
+	if len(m.SourceVariants) > 0 {
+		for iNdEx := len(m.SourceVariants) - 1; iNdEx >= 0; iNdEx-- {
+			i -= len(m.SourceVariants[iNdEx])
+			copy(dAtA[i:], m.SourceVariants[iNdEx])
+			i = protohelpers.EncodeVarint(dAtA, i, uint64(len(m.SourceVariants[iNdEx])))
+			i--
+			dAtA[i] = 0x2a
+		}
 	}
 	if len(m.Swept) > 0 {
 		i -= len(m.Swept)
@@ -747,6 +773,9 @@ func (m *UnitEvent) SizeVT() (n int) {
 	if m.Metric != 0 {
 		n += 1 + protohelpers.SizeOfVarint(uint64(m.Metric))
 	}
+	if m.Slot != nil {
+		n += 1 + protohelpers.SizeOfVarint(uint64(*m.Slot))
+	}
 	n += len(m.unknownFields)
 	return n
 }
@@ -765,6 +794,13 @@ func (m *UnitRow) SizeVT() (n int) {
 	}
 	if m.Crossed {
 		n += 2
+	}
+	if m.Slot != nil {
+		n += 1 + protohelpers.SizeOfVarint(uint64(*m.Slot))
+	}
+	if m.Variant != nil {
+		l = len(*m.Variant)
+		n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
 	}
 	n += len(m.unknownFields)
 	return n
@@ -791,6 +827,12 @@ func (m *RunRow) SizeVT() (n int) {
 	l = len(m.Swept)
 	if l > 0 {
 		n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
+	}
+	if len(m.SourceVariants) > 0 {
+		for _, s := range m.SourceVariants {
+			l = len(s)
+			n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
+		}
 	}
 	n += len(m.unknownFields)
 	return n
@@ -1732,6 +1774,26 @@ func (m *UnitEvent) UnmarshalVT(dAtA []byte) error {
 					break
 				}
 			}
+		case 5:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field Slot", wireType)
+			}
+			var v uint32
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				v |= uint32(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+			m.Slot = &v
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])
@@ -1841,6 +1903,59 @@ func (m *UnitRow) UnmarshalVT(dAtA []byte) error {
 				}
 			}
 			m.Crossed = bool(v != 0)
+		case 4:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field Slot", wireType)
+			}
+			var v uint32
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				v |= uint32(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+			m.Slot = &v
+		case 5:
+			if wireType != 2 {
+				return fmt.Errorf("proto: wrong wireType = %d for field Variant", wireType)
+			}
+			var stringLen uint64
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				stringLen |= uint64(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+			intStringLen := int(stringLen)
+			if intStringLen < 0 {
+				return protohelpers.ErrInvalidLength
+			}
+			postIndex := iNdEx + intStringLen
+			if postIndex < 0 {
+				return protohelpers.ErrInvalidLength
+			}
+			if postIndex > l {
+				return io.ErrUnexpectedEOF
+			}
+			s := string(dAtA[iNdEx:postIndex])
+			m.Variant = &s
+			iNdEx = postIndex
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])
@@ -1997,6 +2112,38 @@ func (m *RunRow) UnmarshalVT(dAtA []byte) error {
 			if m.Swept == nil {
 				m.Swept = []byte{}
 			}
+			iNdEx = postIndex
+		case 5:
+			if wireType != 2 {
+				return fmt.Errorf("proto: wrong wireType = %d for field SourceVariants", wireType)
+			}
+			var stringLen uint64
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				stringLen |= uint64(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+			intStringLen := int(stringLen)
+			if intStringLen < 0 {
+				return protohelpers.ErrInvalidLength
+			}
+			postIndex := iNdEx + intStringLen
+			if postIndex < 0 {
+				return protohelpers.ErrInvalidLength
+			}
+			if postIndex > l {
+				return io.ErrUnexpectedEOF
+			}
+			m.SourceVariants = append(m.SourceVariants, string(dAtA[iNdEx:postIndex]))
 			iNdEx = postIndex
 		default:
 			iNdEx = preIndex

@@ -236,8 +236,10 @@ type Queue struct {
 	Totals *Events `protobuf:"bytes,9,opt,name=totals,proto3" json:"totals,omitempty"`
 	Rates  *Events `protobuf:"bytes,10,opt,name=rates,proto3" json:"rates,omitempty"`
 	// Time from ready to leased, and from leased to completed, in the last minutes.
-	WaitSeconds   *Latency `protobuf:"bytes,11,opt,name=wait_seconds,json=waitSeconds,proto3" json:"wait_seconds,omitempty"`
-	RunSeconds    *Latency `protobuf:"bytes,12,opt,name=run_seconds,json=runSeconds,proto3" json:"run_seconds,omitempty"`
+	WaitSeconds *Latency `protobuf:"bytes,11,opt,name=wait_seconds,json=waitSeconds,proto3" json:"wait_seconds,omitempty"`
+	RunSeconds  *Latency `protobuf:"bytes,12,opt,name=run_seconds,json=runSeconds,proto3" json:"run_seconds,omitempty"`
+	// The queue is paused only because it was restored from a backup.
+	Restored      bool `protobuf:"varint,13,opt,name=restored,proto3" json:"restored,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -354,6 +356,13 @@ func (x *Queue) GetRunSeconds() *Latency {
 		return x.RunSeconds
 	}
 	return nil
+}
+
+func (x *Queue) GetRestored() bool {
+	if x != nil {
+		return x.Restored
+	}
+	return false
 }
 
 type Counts struct {
@@ -1352,7 +1361,7 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\f_rate_policyB\f\n" +
 	"\n" +
 	"_retentionB\x11\n" +
-	"\x0f_dead_retention\"\xae\x05\n" +
+	"\x0f_dead_retention\"\xca\x05\n" +
 	"\x05Queue\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x16\n" +
 	"\x06paused\x18\x02 \x01(\bR\x06paused\x12@\n" +
@@ -1367,7 +1376,8 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	" \x01(\v2\x1a.holdfast.queues.v1.EventsR\x05rates\x12>\n" +
 	"\fwait_seconds\x18\v \x01(\v2\x1b.holdfast.queues.v1.LatencyR\vwaitSeconds\x12<\n" +
 	"\vrun_seconds\x18\f \x01(\v2\x1b.holdfast.queues.v1.LatencyR\n" +
-	"runSeconds\x1aB\n" +
+	"runSeconds\x12\x1a\n" +
+	"\brestored\x18\r \x01(\bR\brestored\x1aB\n" +
 	"\x14ReadyByPriorityEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01\"\xa8\x02\n" +

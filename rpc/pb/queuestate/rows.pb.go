@@ -1190,8 +1190,10 @@ type Queue struct {
 	SweepAt           int64  `protobuf:"varint,14,opt,name=sweep_at,json=sweepAt,proto3" json:"sweep_at,omitempty"`
 	LastGroupPosition uint64 `protobuf:"varint,15,opt,name=last_group_position,json=lastGroupPosition,proto3" json:"last_group_position,omitempty"`
 	LastDeadPosition  uint64 `protobuf:"varint,16,opt,name=last_dead_position,json=lastDeadPosition,proto3" json:"last_dead_position,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// A restore paused the queue. From feature level 4.
+	Restored      bool `protobuf:"varint,17,opt,name=restored,proto3" json:"restored,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Queue) Reset() {
@@ -1334,6 +1336,13 @@ func (x *Queue) GetLastDeadPosition() uint64 {
 		return x.LastDeadPosition
 	}
 	return 0
+}
+
+func (x *Queue) GetRestored() bool {
+	if x != nil {
+		return x.Restored
+	}
+	return false
 }
 
 // Settings are the settings of a queue. Fields that are not set have their default.
@@ -2175,7 +2184,7 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\x06Unique\x12\x16\n" +
 	"\x06holder\x18\x01 \x01(\x04R\x06holder\x12\x1d\n" +
 	"\n" +
-	"held_until\x18\x02 \x01(\x03R\theldUntil\"\xd8\x04\n" +
+	"held_until\x18\x02 \x01(\x03R\theldUntil\"\xf4\x04\n" +
 	"\x05Queue\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12<\n" +
 	"\bsettings\x18\x02 \x01(\v2 .holdfast.queuestate.v1.SettingsR\bsettings\x12\x16\n" +
@@ -2193,7 +2202,8 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\x04jobs\x18\r \x03(\x04R\x04jobs\x12\x19\n" +
 	"\bsweep_at\x18\x0e \x01(\x03R\asweepAt\x12.\n" +
 	"\x13last_group_position\x18\x0f \x01(\x04R\x11lastGroupPosition\x12,\n" +
-	"\x12last_dead_position\x18\x10 \x01(\x04R\x10lastDeadPosition\"\x9d\x03\n" +
+	"\x12last_dead_position\x18\x10 \x01(\x04R\x10lastDeadPosition\x12\x1a\n" +
+	"\brestored\x18\x11 \x01(\bR\brestored\"\x9d\x03\n" +
 	"\bSettings\x12&\n" +
 	"\fmax_attempts\x18\x01 \x01(\rH\x00R\vmaxAttempts\x88\x01\x01\x129\n" +
 	"\abackoff\x18\x02 \x01(\v2\x1f.holdfast.queuestate.v1.BackoffR\abackoff\x12\"\n" +

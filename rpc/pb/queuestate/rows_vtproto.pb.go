@@ -843,6 +843,18 @@ func (m *Queue) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.Restored {
+		i--
+		if m.Restored {
+			dAtA[i] = 1
+		} else {
+			dAtA[i] = 0
+		}
+		i--
+		dAtA[i] = 0x1
+		i--
+		dAtA[i] = 0x88
+	}
 	if m.LastDeadPosition != 0 {
 		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.LastDeadPosition))
 		i--
@@ -2049,6 +2061,9 @@ func (m *Queue) SizeVT() (n int) {
 	}
 	if m.LastDeadPosition != 0 {
 		n += 2 + protohelpers.SizeOfVarint(uint64(m.LastDeadPosition))
+	}
+	if m.Restored {
+		n += 3
 	}
 	n += len(m.unknownFields)
 	return n
@@ -4988,6 +5003,26 @@ func (m *Queue) UnmarshalVT(dAtA []byte) error {
 					break
 				}
 			}
+		case 17:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field Restored", wireType)
+			}
+			var v int
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				v |= int(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+			m.Restored = bool(v != 0)
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])

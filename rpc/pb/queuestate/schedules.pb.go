@@ -34,10 +34,12 @@ type Schedule struct {
 	CatchUp uint32 `protobuf:"varint,7,opt,name=catch_up,json=catchUp,proto3" json:"catch_up,omitempty"`
 	Paused  bool   `protobuf:"varint,8,opt,name=paused,proto3" json:"paused,omitempty"`
 	// 0 if the schedule is paused.
-	Next          int64  `protobuf:"varint,9,opt,name=next,proto3" json:"next,omitempty"`
-	Last          int64  `protobuf:"varint,10,opt,name=last,proto3" json:"last,omitempty"`
-	Updated       int64  `protobuf:"varint,11,opt,name=updated,proto3" json:"updated,omitempty"`
-	QueueSlot     uint32 `protobuf:"varint,12,opt,name=queue_slot,json=queueSlot,proto3" json:"queue_slot,omitempty"`
+	Next      int64  `protobuf:"varint,9,opt,name=next,proto3" json:"next,omitempty"`
+	Last      int64  `protobuf:"varint,10,opt,name=last,proto3" json:"last,omitempty"`
+	Updated   int64  `protobuf:"varint,11,opt,name=updated,proto3" json:"updated,omitempty"`
+	QueueSlot uint32 `protobuf:"varint,12,opt,name=queue_slot,json=queueSlot,proto3" json:"queue_slot,omitempty"`
+	// A restore paused the schedule. From feature level 4.
+	Restored      bool `protobuf:"varint,13,opt,name=restored,proto3" json:"restored,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -154,6 +156,13 @@ func (x *Schedule) GetQueueSlot() uint32 {
 		return x.QueueSlot
 	}
 	return 0
+}
+
+func (x *Schedule) GetRestored() bool {
+	if x != nil {
+		return x.Restored
+	}
+	return false
 }
 
 type ScheduleRef struct {
@@ -299,7 +308,7 @@ var File_holdfast_queuestate_v1_schedules_proto protoreflect.FileDescriptor
 
 const file_holdfast_queuestate_v1_schedules_proto_rawDesc = "" +
 	"\n" +
-	"&holdfast/queuestate/v1/schedules.proto\x12\x16holdfast.queuestate.v1\x1a holdfast/queuestate/v1/ops.proto\"\xbd\x02\n" +
+	"&holdfast/queuestate/v1/schedules.proto\x12\x16holdfast.queuestate.v1\x1a holdfast/queuestate/v1/ops.proto\"\xd9\x02\n" +
 	"\bSchedule\x12\x12\n" +
 	"\x04slot\x18\x01 \x01(\rR\x04slot\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
@@ -314,7 +323,8 @@ const file_holdfast_queuestate_v1_schedules_proto_rawDesc = "" +
 	" \x01(\x03R\x04last\x12\x18\n" +
 	"\aupdated\x18\v \x01(\x03R\aupdated\x12\x1d\n" +
 	"\n" +
-	"queue_slot\x18\f \x01(\rR\tqueueSlot\"5\n" +
+	"queue_slot\x18\f \x01(\rR\tqueueSlot\x12\x1a\n" +
+	"\brestored\x18\r \x01(\bR\brestored\"5\n" +
 	"\vScheduleRef\x12\x12\n" +
 	"\x04slot\x18\x01 \x01(\rR\x04slot\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\"\xb5\x01\n" +

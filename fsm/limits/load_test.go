@@ -1,0 +1,32 @@
+package limits
+
+import (
+	"bytes"
+	"math/rand/v2"
+	"testing"
+
+	"github.com/holdfastdb/holdfast/fsm/message/messagetest"
+)
+
+func TestMovedCountersDecideLikeCountersThatStay(t *testing.T) {
+	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
+		still, random := messagetest.NewCluster(t, Type(), 1), rand.New(rand.NewPCG(1, 1))
+		algorithms := []Algorithm{TokenBucket, SlidingWindow, SlidingLog, FixedWindow, LeakyBucket, Concurrency}
+		return func(c messagetest.Cluster) {
+			for range 100 {
+				n := random.IntN(64)
+				l, home := limit(byte(n), params(algorithms[n%len(algorithms)], 10, 3_600_000)), uint16(n<<10)
+				l.Home = Home{Slot: home, Known: c[0].Level >= 4}
+				q := (&ReserveRequest{ID: random.Uint64(), TTL: 500_000, TakeRequest: TakeRequest{Weight: 1, Limits: []Limit{l}}}).Append(nil)
+				if got, want := c.At(home).Call(OpReserve, q), still[0].Call(OpReserve, q); got.Err() != nil || !bytes.Equal(got.Body, want.Body) {
+					t.Fatalf("counter %d: got %v, want %v", n, got, want)
+				}
+			}
+			if rows := c.Restore(4).Pass(24 * 3_600_000); rows != 0 {
+				t.Errorf("%d counters never expire", rows)
+			}
+			c.Pass(200_000)
+			still.Pass(200_000)
+		}
+	})
+}

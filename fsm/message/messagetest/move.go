@@ -1,0 +1,203 @@
+package messagetest
+
+import (
+	"errors"
+	"maps"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/fsmtest"
+)
+
+// Cluster is a list of shards that divide the slots evenly.
+type Cluster []*Shard
+
+// NewCluster returns n empty shards.
+func NewCluster(t testing.TB, typ fsm.Type, n int) (c Cluster) {
+	t.Helper()
+	for range n {
+		c = append(c, New(t, typ))
+	}
+	return c
+}
+
+// At returns the shard of a slot.
+func (c Cluster) At(slot uint16) *Shard { return c[c.index(int(slot))] }
+
+func (c Cluster) index(slot int) int { return slot * len(c) >> 16 }
+
+func (c Cluster) first(i int) int { return (i<<16 + len(c) - 1) / len(c) }
+
+// SetLevel sets the Level of all shards.
+func (c Cluster) SetLevel(level int) {
+	for _, s := range c {
+		s.Level = level
+	}
+}
+
+// Pass advances the time, sweeps, and returns the number of rows that are left.
+func (c Cluster) Pass(ms fsm.Time) (rows int) {
+	for _, s := range c {
+		s.Now += ms
+		s.Sweep()
+		rows += s.Rows()
+	}
+	return rows
+}
+
+// Keys of the machine.
+const (
+	appliedKey   = "\x00a"
+	expiryPrefix = "\x00x"
+	expiryHeader = len(expiryPrefix) + 6 + 1
+)
+
+// slot returns the slot for a key of the store.
+func (s *Shard) slot(key string) (uint16, bool) {
+	switch {
+	case strings.HasPrefix(key, expiryPrefix):
+		return s.typ.Slot([]byte(key[expiryHeader:]), nil)
+	case key[0] == s.typ.ID:
+		return s.typ.Slot([]byte(key[1:]), s.kept.Keys[key])
+	}
+	return 0, false
+}
+
+// over returns a shard with the given store, at the time and the log index of s.
+func (s *Shard) over(store *fsmtest.Memory) *Shard {
+	if applied, ok := s.kept.Keys[appliedKey]; ok {
+		store.Keys[appliedKey] = applied
+	}
+	next := New(s.t, s.typ)
+	next.Now, next.kept, next.stored, next.machine = s.Now, store, store.Clone(), next.open(store)
+	return next
+}
+
+// Split halves each shard. The upper halves get only rows that have a slot. Type.Check is no longer called, because
+// counts are now only right in sum.
+func (c Cluster) Split() Cluster {
+	halves := make(Cluster, 2*len(c))
+	for i, s := range c {
+		lower, upper := s.Store(), fsmtest.NewMemory()
+		for key, value := range s.kept.Keys {
+			if slot, ok := s.slot(key); ok && halves.index(int(slot)) != 2*i {
+				upper.Keys[key] = value
+				delete(lower.Keys, key)
+			}
+		}
+		halves[2*i], halves[2*i+1] = s.over(lower), s.over(upper)
+	}
+	for _, s := range halves {
+		s.split = true
+	}
+	return halves
+}
+
+// Restore loads the rows into n new shards, as fsm.Type.Load describes.
+func (c Cluster) Restore(n int) Cluster {
+	latest := slices.MaxFunc(c, func(a, b *Shard) int { return int(a.machine.Applied().Index - b.machine.Applied().Index) })
+	targets := make(Cluster, n)
+	for to := range targets {
+		expiries := make(map[string][]byte)
+		store := latest.run(func(tx *fsm.Tx) {
+			for i, s := range c {
+				heir, last := targets.index(c.first(i)), targets.index(c.first(i+1)-1)
+				for _, key := range slices.Sorted(maps.Keys(s.kept.Keys)) {
+					switch slot, ok := s.slot(key); {
+					case ok && c.At(slot) != s:
+						s.t.Fatalf("shard %d of %d has the key %q of slot %d", i, len(c), key, slot)
+					case to < heir || to > last || ok && targets.index(int(slot)) != to:
+					case strings.HasPrefix(key, expiryPrefix):
+						expiries[key] = []byte{}
+					case key[0] == s.typ.ID:
+						if err := s.typ.Load(tx, fsm.Origin{First: uint16(c.first(i)), Heir: to == heir}, []byte(key[1:]), s.kept.Keys[key]); err != nil {
+							s.t.Fatalf("load %q: %v", key, err)
+						}
+					}
+				}
+			}
+		})
+		maps.Copy(store.Keys, expiries)
+		targets[to] = latest.over(store)
+	}
+	return targets
+}
+
+// Moves calls round for a cluster whose rows move between the calls. One series begins with rows of feature level 3,
+// which are divided and merged. The other has splits too. begin starts a series and returns its round.
+func Moves(t *testing.T, typ fsm.Type, begin func(t *testing.T) (round func(Cluster))) {
+	const split = 0
+	for name, series := range map[string]struct {
+		level int
+		sizes []int
+	}{"old rows": {3, []int{5, 3, 1}}, "splits": {fsm.Level, []int{split, 3, split, 1}}} {
+		t.Run(name, func(t *testing.T) {
+			c, round := NewCluster(t, typ, 2), begin(t)
+			c.SetLevel(series.level)
+			round(c)
+			slices.MaxFunc(c, func(a, b *Shard) int { return a.Rows() - b.Rows() }).loadDamaged()
+			for _, n := range series.sizes {
+				if n == split {
+					c = c.Split()
+				} else {
+					c = c.Restore(n)
+				}
+				t.Logf("%d shards", len(c))
+				round(c)
+			}
+		})
+	}
+}
+
+// loadDamaged passes damaged copies of all rows to Slot and Load, which must not panic, and must refuse some.
+func (s *Shard) loadDamaged() {
+	refused, unchecked := 0, *s
+	unchecked.typ.Check = nil
+	unchecked.run(func(tx *fsm.Tx) {
+		load := func(key string, value []byte) {
+			s.typ.Slot([]byte(key), value)
+			if err := s.typ.Load(tx, fsm.Origin{Heir: true}, []byte(key), value); errors.Is(err, fsm.ErrCorrupt) {
+				refused++
+			} else if err != nil {
+				s.t.Errorf("load %q: got %v, want ErrCorrupt", key, err)
+			}
+		}
+		for _, key := range slices.Sorted(maps.Keys(s.kept.Keys)) {
+			value := s.kept.Keys[key]
+			for i := range len(key) {
+				load(key[1:1+i], value)
+			}
+			for i := range min(len(value), 100) {
+				load(key[1:], value[:i])
+				load(key[1:], slices.Concat(value[:i], []byte{value[i] ^ 0x1f}, value[i+1:]))
+			}
+		}
+	})
+	if refused == 0 {
+		s.t.Error("all damaged rows were loaded")
+	}
+}
+
+// nothing is an empty request and response.
+type nothing struct{}
+
+// Decode accepts any bytes.
+func (*nothing) Decode([]byte) error { return nil }
+
+// Append appends nothing.
+func (*nothing) Append(dst []byte) []byte { return dst }
+
+// run calls f as a command in an empty shard of the same type, and returns its store.
+func (s *Shard) run(f func(*fsm.Tx)) *fsmtest.Memory {
+	typ := s.typ
+	typ.Ops = []fsm.Op{fsm.Command(1, "run", func(tx *fsm.Tx, q *nothing) (*nothing, error) {
+		f(tx)
+		return q, nil
+	})}
+	empty := New(s.t, typ)
+	empty.Now = s.Now
+	empty.Call(1, nil)
+	return empty.kept
+}
