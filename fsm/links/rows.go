@@ -151,12 +151,12 @@ func readHead(r message.Reader) (*pb.Head, error) {
 		return head, err
 	}
 	head = new(pb.Head)
-	if tx, ok := r.(*fsm.Tx); ok && tx.Level() >= 4 {
-		head.LastId = tx.Index() * fsm.MaxOps // above the ids of a shard that had these slots before
-	}
-	err = rows.Each(r, "", func(string, *pb.Link) bool {
+	err = rows.Each(r, "", func(_ string, l *pb.Link) bool {
 		head.Backfill = true
-		return false
+		if tx, ok := r.(*fsm.Tx); ok && tx.Level() >= 4 && pointerOf(l) == nil {
+			head.LastId = tx.Index() * fsm.MaxOps // above the ids of a shard that had these links before
+		}
+		return pointerOf(l) != nil
 	})
 	return head, err
 }
