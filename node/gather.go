@@ -26,6 +26,11 @@ func (n *Node) Gather(ctx context.Context, topic string, request []byte) map[str
 	return n.callAll(ctx, callGather+topic, request)
 }
 
+// Ask is like Gather, for one member.
+func (n *Node) Ask(ctx context.Context, nodeID, topic string, request []byte) ([]byte, error) {
+	return n.net.Call(ctx, nodeID, callGather+topic, request)
+}
+
 // Broadcast is like Gather, but leaves out members that are known to be dead. It reports whether all others answered.
 func (n *Node) Broadcast(ctx context.Context, topic string, request []byte) bool {
 	live := 0

@@ -16,6 +16,7 @@ import (
 	"github.com/spf13/pflag"
 	"go.yaml.in/yaml/v3"
 
+	"github.com/holdfastdb/holdfast/cmd/holdfast/backup"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/rpc/queues/beanstalk"
@@ -38,6 +39,8 @@ const minMemory = 64 << 20
 
 // minChecksum is low enough for tests.
 const minChecksum = time.Second
+
+type byteSize = cli.ByteSize
 
 // serverConfig is the configuration of a node. Every field can be set by a flag, an environment variable or a YAML key,
 // in this order of precedence.
@@ -62,6 +65,7 @@ type serverConfig struct {
 	heartbeat, checksum      time.Duration
 	joinSecretFile           string
 	ring                     ringSource
+	backup                   backup.ScheduleFlags
 	sessionKeys              string // a file
 	sessionKeyset            string // the contents of such a file; not a flag, because other users can see command lines
 	tls                      tlsFlags
@@ -112,6 +116,7 @@ func (c *serverConfig) flags(f *pflag.FlagSet) {
 	f.StringSliceVar(&c.join, "join", nil, "gossip addresses of one or more members of the cluster to join")
 	f.DurationVar(&c.checksum, "checksum-interval", 5*time.Minute, "how often the replicas of a shard compare checksums of their state, if it has changed; 0 for never")
 	f.DurationVar(&c.heartbeat, "heartbeat", time.Second, "how long a follower waits for its leader before it starts an election")
+	c.backup.Add(f)
 	c.snapshotRate = 32 << 20
 	f.Var(&c.snapshotRate, "snapshot-rate", "bytes per second for sending snapshots to new or outdated replicas, such as 32MiB; 0 for unlimited")
 	f.StringVar(&c.zone, "zone", "", "failure domain of the node, such as a rack or data center; replicas are spread over zones")

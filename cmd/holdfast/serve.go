@@ -18,6 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/node"
 	"github.com/holdfastdb/holdfast/node/shard"
+	"github.com/holdfastdb/holdfast/rpc/backup"
 	"github.com/holdfastdb/holdfast/rpc/process"
 )
 
@@ -222,6 +223,9 @@ func runStart(ctx context.Context, c *cli.CLI, cfg *serverConfig, logger *slog.L
 	if pc.Keys, err = cfg.keys(); err != nil {
 		return err
 	}
+	if pc.Backup.Schedule, err = cfg.backup.Schedule(ctx, cfg.ring.given()); err != nil {
+		return err
+	}
 	if pc.Keys == nil && !cfg.ring.given() {
 		logger.Warn("data is stored unencrypted: create a key file with holdfast encryption create and pass it with --encryption-keys")
 	}
@@ -290,6 +294,7 @@ func (c *serverConfig) process(logger *slog.Logger) process.Config {
 	return process.Config{
 		GRPC: c.grpc, HTTP: c.http, Peer: c.peer, Advertise: c.advertise, Hosts: c.hosts, Origins: c.origins, Profiles: c.pprof,
 		Redirect: c.redirect, Links: c.links.options(c.nodeMemory()), Credentials: c.credentials.Options,
+		Backup:    backup.Options{Version: buildVersion().Version},
 		Beanstalk: c.beanstalk, BeanstalkJobSize: c.beanstalkJobSize, BeanstalkKeyFile: c.beanstalkKeyFile,
 		TLS: c.tlsConfig(), Limits: c.tls.limits, Auth: c.auth, Anonymous: c.anonymous,
 		Node: node.Config{

@@ -24,6 +24,7 @@ type proposer struct {
 	batch   int           // number of operations taken then
 	spent   time.Duration // average time per entry while frames waited
 	did     float64       // average number of operations in these entries
+	pauses  int           // no frame is taken while there is a Pause
 	closed  bool
 
 	wake     chan struct{}
@@ -108,6 +109,9 @@ func (p *proposer) busy(now time.Time) bool {
 func (p *proposer) next() []proposal {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	if p.pauses > 0 {
+		return nil
+	}
 	n, ops, size := 0, 0, 0
 	for ; n < len(p.waiting); n++ {
 		w := &p.waiting[n]

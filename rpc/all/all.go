@@ -4,6 +4,7 @@ package all
 import (
 	"github.com/holdfastdb/holdfast/rpc/approvals"
 	"github.com/holdfastdb/holdfast/rpc/audit"
+	"github.com/holdfastdb/holdfast/rpc/backup"
 	"github.com/holdfastdb/holdfast/rpc/flags"
 	"github.com/holdfastdb/holdfast/rpc/keys"
 	"github.com/holdfastdb/holdfast/rpc/limits"
@@ -14,9 +15,10 @@ import (
 )
 
 // Types lists the data types.
-var Types = With(keys.Options{})
+var Types = With(keys.Options{}, backup.Options{})
 
-// With returns Types for a node that accepts the given credentials.
-func With(credentials keys.Options) []serve.Type {
-	return []serve.Type{limits.Type, sessions.Type, links.Type, flags.Type, queues.Type, approvals.Type, audit.Type, keys.Type(credentials)}
+// With returns Types for a node with the given options.
+func With(credentials keys.Options, backups backup.Options) []serve.Type {
+	types := []serve.Type{limits.Type, sessions.Type, links.Type, flags.Type, queues.Type, approvals.Type, audit.Type, keys.Type(credentials)}
+	return append(types, backup.Type(backups, types))
 }

@@ -31,6 +31,8 @@ var operations = index([]class{
 	{access.Keys, traffic, "ListKeys, WhoAmI", getter{}},
 	{access.Keys, state.Config, "CreateKey, RotateKey, RevokeKey", getter{"/holdfast.keys.v1.Keys/ListKeys", "keys"}},
 
+	{access.Everything, state.Config, "Backup", getter{}}, // no data leaves before the record is stored
+
 	{access.Audit, traffic, "GetRetention, ListProtections, ListApprovals, GetApproval", getter{}},
 	{access.Audit, state.Read, "ListRecords", getter{}},
 	{access.Audit, state.Config, "Protect, Unprotect, Approve, Reject", getter{}},

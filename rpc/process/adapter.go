@@ -3,10 +3,12 @@ package process
 import (
 	"context"
 
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/node"
 	"github.com/holdfastdb/holdfast/node/shard"
 	"github.com/holdfastdb/holdfast/rpc"
+	"github.com/holdfastdb/holdfast/rpc/backup"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -15,6 +17,17 @@ type adapter struct{ *node.Node }
 
 // Replica implements rpc.Node.
 func (a adapter) Replica(group uint32) (serve.Replica, bool) { return a.Group(group) }
+
+var _ backup.Node = adapter{}
+
+// Pause implements backup.Node.
+func (a adapter) Pause(group uint32) (backup.Pause, error) {
+	g, ok := a.Group(group)
+	if !ok {
+		return nil, fsm.ErrNotLeader
+	}
+	return g.Pause()
+}
 
 // Statuses implements rpc.Node.
 func (a adapter) Statuses(ctx context.Context) map[string]rpc.NodeStatus {

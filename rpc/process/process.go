@@ -19,6 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc"
 	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/all"
+	"github.com/holdfastdb/holdfast/rpc/backup"
 	"github.com/holdfastdb/holdfast/rpc/keys"
 	"github.com/holdfastdb/holdfast/rpc/queues/beanstalk"
 	"github.com/holdfastdb/holdfast/rpc/seal"
@@ -61,6 +62,8 @@ type Config struct {
 	Keys seal.AEAD
 	// Credentials configures the admin key and OIDC.
 	Credentials keys.Options
+	// Backup configures backups.
+	Backup backup.Options
 	// Hosts lists the host names to accept in HTTP requests, in addition to localhost, IP addresses and Advertise.
 	Hosts []string
 	// Origins lists the origins of web pages that may evaluate feature flags. "*" allows all.
@@ -164,7 +167,7 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 		return nil, err
 	}
 	cfg.Node.DistrustLoopback = p.auth.GRPC && p.auth.HTTP // a member may do everything
-	p.server = rpc.New(rpc.Options{Types: all.With(cfg.Credentials), Origins: cfg.Origins, Auth: p.auth, Creds: servertls.GRPC(),
+	p.server = rpc.New(rpc.Options{Types: all.With(cfg.Credentials, cfg.Backup), Origins: cfg.Origins, Auth: p.auth, Creds: servertls.GRPC(),
 		Metrics: metrics, Profiles: cfg.Profiles, Log: cfg.Node.Logger, Keys: cfg.Keys, Hosts: hosts(cfg), Links: cfg.Links,
 	})
 	cfg.Node.OnWaiting = func(reason error) {

@@ -64,7 +64,7 @@ type Shard struct {
 	Types []Type `json:"types"`
 }
 
-// Type has the rows of a shard whose keys start with the byte ID. Type 0 is the expiry index of all data types.
+// Type has the rows of a shard whose keys start with the byte ID. Type 0 is mostly the expiry index of all types.
 type Type struct {
 	ID   uint8  `json:"id"`
 	Name string `json:"name"`

@@ -2,6 +2,7 @@ package backup
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io/fs"
 	"os"
@@ -28,8 +29,8 @@ type Pruned struct {
 // Prune deletes the backups that keep does not want, and then all chunks that no backup needs. It deletes nothing if
 // dryRun is set, if the directory is in use (ErrBusy), or if a manifest cannot be read.
 func Prune(ctx context.Context, dir string, keep Retention, dryRun bool) (Pruned, error) {
-	if _, err := IDs(dir); err != nil {
-		return Pruned{}, err
+	if _, err := os.Stat(filepath.Join(dir, manifestsDir)); err != nil {
+		return Pruned{}, fmt.Errorf("%w: %w", ErrNotFound, err)
 	}
 	lock := newLock(dir, os.O_RDWR|os.O_CREATE)
 	defer lock.Close()
@@ -78,10 +79,10 @@ func Prune(ctx context.Context, dir string, keep Retention, dryRun bool) (Pruned
 // plan sorts the backups into kept and removed ones, newest first, and returns the chunks of the kept ones.
 func (r Retention) plan(dir string) (Pruned, map[string]bool, error) {
 	ids, err := IDs(dir)
-	if err != nil {
+	if err != nil && !errors.Is(err, ErrNotFound) {
 		return Pruned{}, nil, err
 	}
-	p, needed, days := Pruned{Removed: []string{}}, make(map[string]bool), make(map[string]bool)
+	p, needed, days := Pruned{Kept: []string{}, Removed: []string{}}, make(map[string]bool), make(map[string]bool)
 	for age := range ids {
 		m, _, err := readManifest(dir, ids[len(ids)-1-age])
 		if err != nil {

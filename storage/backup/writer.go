@@ -10,9 +10,14 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"time"
 
 	"github.com/gofrs/flock"
 )
+
+// MaxSkew is how much older than the newest backup of a directory a new one may be. Backups from the future would hide
+// the current ones, and Prune would prefer them.
+const MaxSkew = 10 * time.Minute
 
 // Writer writes one backup. It is not safe for concurrent use, but several Writers may use one directory.
 type Writer struct {
@@ -62,6 +67,8 @@ func (w *Writer) prepare(ring Ring) (err error) {
 	case previous == nil:
 	case previous.ClusterID != m.ClusterID: // after a disaster, backups of an empty cluster must not push out the real ones
 		return fmt.Errorf("%w: %s has backups of cluster %s; choose another directory", ErrMixed, w.dir, previous.ClusterID)
+	case previous.Created.Sub(m.Created) > MaxSkew:
+		return fmt.Errorf("%w: %s is from the future; correct the clock or remove that file", ErrMixed, manifestPath(w.dir, previous.ID))
 	case previous.Encryption != nil && ring == nil:
 		return fmt.Errorf("%w: %s has encrypted backups; give the keys or choose another directory", ErrMixed, w.dir)
 	case previous.Encryption == nil && ring != nil:

@@ -1,4 +1,4 @@
-package main
+package cli
 
 import (
 	"errors"
@@ -7,8 +7,8 @@ import (
 	"strings"
 )
 
-// byteSize is the value of a flag for a number of bytes, such as 32MiB or 1048576.
-type byteSize int
+// ByteSize is the value of a flag for a number of bytes, such as 32MiB or 1048576.
+type ByteSize int
 
 var byteUnits = []struct {
 	name string
@@ -16,7 +16,7 @@ var byteUnits = []struct {
 }{{"GiB", 1 << 30}, {"MiB", 1 << 20}, {"KiB", 1 << 10}}
 
 // String implements pflag.Value.
-func (s *byteSize) String() string {
+func (s *ByteSize) String() string {
 	for _, u := range byteUnits {
 		if n := int(*s); n != 0 && n%u.size == 0 {
 			return strconv.Itoa(n/u.size) + u.name
@@ -26,7 +26,7 @@ func (s *byteSize) String() string {
 }
 
 // Set implements pflag.Value.
-func (s *byteSize) Set(text string) error {
+func (s *ByteSize) Set(text string) error {
 	digits, unit := text, 1
 	for _, u := range byteUnits {
 		if rest, ok := strings.CutSuffix(text, u.name); ok {
@@ -37,9 +37,9 @@ func (s *byteSize) Set(text string) error {
 	if err != nil || n < 0 || n > math.MaxInt/unit {
 		return errors.New("use a number of bytes, or one with KiB, MiB or GiB, such as 32MiB")
 	}
-	*s = byteSize(n * unit)
+	*s = ByteSize(n * unit)
 	return nil
 }
 
 // Type implements pflag.Value.
-func (*byteSize) Type() string { return "size" }
+func (*ByteSize) Type() string { return "size" }

@@ -1,0 +1,177 @@
+package sim
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"regexp"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/backup"
+	"github.com/holdfastdb/holdfast/client/links"
+	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
+	format "github.com/holdfastdb/holdfast/storage/backup"
+)
+
+// chain creates numbered links in all shards, each after the previous one was acknowledged. A consistent backup has
+// them without a gap.
+type chain struct {
+	*Cluster
+	t      *testing.T
+	sdk    *client.Client
+	dir    string
+	length atomic.Int64
+}
+
+func withChain(t *testing.T, encrypted bool, scene func(*testing.T, *chain)) {
+	synctest.Test(t, func(t *testing.T) {
+		c := &chain{t: t, dir: t.TempDir()}
+		c.Cluster = New(Options{Seed: 1, Nodes: 3, Shards: 3, Encrypted: encrypted, TrailingEntries: 4096, Logger: slog.New(slog.DiscardHandler)})
+		ctx, cancel := context.WithTimeout(t.Context(), startTimeout)
+		defer cancel()
+		err := c.Start(ctx)
+		if err == nil {
+			c.sdk, err = c.Dial(ctx, clientIPs[0])
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer func() {
+			if err := errors.Join(c.sdk.Close(), c.Stop()); err != nil {
+				t.Error(err)
+			}
+		}()
+		scene(t, c)
+	})
+}
+
+func (c *chain) extend(padding int) {
+	n := c.length.Load() + 1
+	q := &links.CreateRequest{Alias: fmt.Sprint("link", n), LongUrl: fmt.Sprintf("https://example.com/chain%d/%s", n, strings.Repeat("x", padding))}
+	if _, err := c.sdk.Links().Create(c.t.Context(), q); err != nil {
+		c.t.Errorf("link %d: %v", n, err)
+	}
+	c.length.Store(n)
+}
+
+var chainLink = regexp.MustCompile(`/chain(\d+)/`)
+
+// backUp makes a backup, checks it, and returns the length of the chain in it.
+func (c *chain) backUp(o backup.Options) (last int, _ error) {
+	ctx, before := c.t.Context(), int(c.length.Load())
+	r, err := backup.Create(ctx, c.sdk.Conn(), c.dir, o)
+	if err != nil {
+		return 0, err
+	}
+	b, err := format.Open(ctx, c.dir, r.ID, nil)
+	if err != nil {
+		return 0, err
+	}
+	found := make(map[int]bool)
+	for _, s := range b.Shards {
+		for i := range s.Types {
+			err = errors.Join(err, b.Rows(ctx, &s.Types[i], func(_, value []byte) error {
+				if m := chainLink.FindSubmatch(value); m != nil {
+					n, _ := strconv.Atoi(string(m[1]))
+					found[n], last = true, max(last, n)
+				}
+				return nil
+			}))
+		}
+	}
+	if len(found) != last || last < before {
+		c.t.Errorf("the backup has %d of the first %d links; %d were acknowledged before it began", len(found), last, before)
+	}
+	return last, errors.Join(err, b.Close())
+}
+
+func TestABackupUnderLoadIsOneCutThroughAllShards(t *testing.T) {
+	withChain(t, false, func(t *testing.T, c *chain) {
+		var done atomic.Bool
+		var writer sync.WaitGroup
+		writer.Go(func() {
+			for ; !done.Load(); time.Sleep(10 * time.Millisecond) {
+				c.extend(0)
+			}
+		})
+		// One slow link at a time: every leader commits quickly, but one hears late from the node that makes the backup.
+		for _, from := range c.list() {
+			for _, to := range c.list() {
+				if from == to {
+					continue
+				}
+				link := network.Link{From: from.ip, To: to.ip}
+				c.net.SetQuality(link, network.Quality{Latency: 100 * time.Millisecond})
+				if _, err := c.backUp(backup.Options{}); err != nil {
+					t.Error(err)
+				}
+				c.net.SetQuality(link, network.Default)
+			}
+		}
+		done.Store(true)
+		writer.Wait()
+	})
+}
+
+func TestABackupSurvivesNewLeadersButNotTheLossOfItsNodes(t *testing.T) {
+	withChain(t, false, func(t *testing.T, c *chain) {
+		const length = 240 // more than a page in a shard
+		for range length {
+			c.extend(8000)
+		}
+		meanwhile := func(f func()) backup.Options {
+			once := sync.OnceFunc(f)
+			return backup.Options{Rate: 128 << 10, Progress: func(int, int, int64) { once() }}
+		}
+		got, err := c.backUp(meanwhile(func() {
+			for _, s := range c.list() {
+				s.running().Node.HandOver(t.Context())
+				c.extend(0)
+			}
+		}))
+		if got != length || err != nil {
+			t.Errorf("with new leaders: got %d links, %v; want %d", got, err, length)
+		}
+
+		_, err = c.backUp(meanwhile(func() {
+			for _, s := range c.list() {
+				if err := s.stop(); err != nil { // fails if a view is still open
+					t.Error(err)
+				}
+			}
+		}))
+		if ids, _ := format.IDs(c.dir); err == nil || len(ids) != 1 {
+			t.Errorf("without nodes: got %v and the backups %v, want an error and only the first backup", err, ids)
+		}
+
+		for _, s := range c.list()[1:] {
+			s.start()
+		}
+		for begin := time.Now(); err != nil && time.Since(begin) < 5*time.Minute; time.Sleep(5 * time.Second) {
+			_, err = c.backUp(backup.Options{})
+		}
+		if err != nil {
+			t.Errorf("with two of three nodes: %v", err)
+		}
+	})
+}
+
+func TestAnEncryptedClusterGivesAPlainBackupOnlyOnRequest(t *testing.T) {
+	withChain(t, true, func(t *testing.T, c *chain) {
+		c.extend(0)
+		if _, err := c.backUp(backup.Options{}); err == nil || !strings.Contains(err.Error(), "encrypted at rest") {
+			t.Errorf("got %v, want a refusal", err)
+		}
+		if _, err := c.backUp(backup.Options{Plain: true}); err != nil {
+			t.Error(err)
+		}
+	})
+}

@@ -1,0 +1,12 @@
+package backup
+
+import (
+	"os"
+	"testing"
+
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/clitest"
+)
+
+var shell = clitest.NewFor(New)
+
+func TestMain(m *testing.M) { os.Exit(shell.Main(m)) }

@@ -1,0 +1,228 @@
+package backup
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"sync"
+	"time"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	format "github.com/holdfastdb/holdfast/storage/backup"
+	"github.com/holdfastdb/holdfast/storage/kv"
+)
+
+const (
+	topic = "backup/cut"
+	// pinTTL is how long a pin lasts unless it is renewed. It keeps overwritten rows on disk.
+	pinTTL    = 2 * time.Minute
+	pageBytes = 512 << 10
+	// A backup leaves out the machine's keys that mean nothing in another Raft group: the position in the log and the
+	// members, which come before firstKey, and the windows of clients.
+	firstKey, windows, afterWindows = "\x00r", "\x00w", "\x00x"
+)
+
+// The steps of a cut. The last two are for all of its groups.
+const stepPause, stepPin, stepRead, stepDone, stepRenew, stepRelease = "pause", "pin", "read", "done", "renew", "release"
+
+var errNoPin = errors.New("the node has restarted, or the backup made no progress for two minutes")
+
+// The messages between nodes.
+type (
+	request struct {
+		Cut, Step string
+		Group     uint32
+		From      []byte
+	}
+	leader struct {
+		Node      string
+		Encrypted bool
+	}
+	pinned struct {
+		Index, Term uint64
+		Time        int64
+		// Only for the catalog.
+		Level  int
+		Shards []catalog.Shard
+	}
+)
+
+func (q request) encode() []byte {
+	b, _ := json.Marshal(q) // cannot fail for these fields
+	return b
+}
+
+// pins are this node's parts of all cuts.
+type pins struct {
+	ctx  context.Context
+	node Node
+	work sync.WaitGroup
+
+	mu      sync.Mutex
+	byGroup map[uint32]map[string]*pin
+}
+
+// pin is one group in one cut.
+type pin struct {
+	ctx    context.Context
+	end    context.CancelFunc
+	expiry *time.Timer
+	pause  Pause
+	turn   chan struct{} // semaphore for view
+	view   kv.View
+}
+
+func newPins(ctx context.Context, n Node) *pins {
+	p := &pins{ctx: ctx, node: n, byGroup: make(map[uint32]map[string]*pin)}
+	n.HandleLeader(topic, p.leader)
+	n.HandleGather(topic, p.answer)
+	return p
+}
+
+// wait waits until all views are closed. The context of p must have ended.
+func (p *pins) wait() {
+	p.mu.Lock()
+	p.byGroup = nil
+	p.mu.Unlock()
+	p.work.Wait()
+}
+
+func (p *pins) leader(ctx context.Context, group uint32, _ []byte) ([]byte, error) {
+	r, ok := p.node.Replica(group)
+	if !ok {
+		return nil, fsm.ErrNotLeader
+	}
+	if _, _, err := r.Query(ctx, nil); err != nil { // proves that the group has a quorum
+		return nil, err
+	}
+	_, encrypted := p.node.EncryptionKey()
+	return json.Marshal(leader{Node: p.node.ID(), Encrypted: encrypted})
+}
+
+func (p *pins) answer(body []byte) ([]byte, error) {
+	var q request
+	if err := json.Unmarshal(body, &q); err != nil {
+		return nil, err
+	}
+	switch q.Step {
+	case stepPause:
+		return nil, p.add(q)
+	case stepRenew:
+		p.each(q.Cut, func(x *pin) { x.expiry.Reset(pinTTL) })
+		return nil, nil
+	case stepRelease:
+		p.each(q.Cut, func(x *pin) { x.end() })
+		return nil, nil
+	}
+	p.mu.Lock()
+	x := p.byGroup[q.Group][q.Cut]
+	p.mu.Unlock()
+	if x == nil {
+		return nil, errNoPin
+	}
+	select {
+	case x.turn <- struct{}{}:
+		defer func() { <-x.turn }()
+	case <-x.ctx.Done():
+		return nil, errNoPin
+	}
+	switch {
+	case q.Step == stepPin && x.view == nil:
+		return x.take(q.Group)
+	case q.Step == stepRead && x.view != nil:
+		return x.read(q.From)
+	case q.Step == stepDone:
+		x.end()
+		return nil, nil
+	}
+	return nil, errors.New("unexpected step of a backup")
+}
+
+func (p *pins) each(cut string, f func(*pin)) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, cuts := range p.byGroup {
+		if x := cuts[cut]; x != nil {
+			f(x)
+		}
+	}
+}
+
+func (p *pins) add(q request) error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	switch cuts := p.byGroup[q.Group]; {
+	case p.ctx.Err() != nil:
+		return fsm.ErrClosed
+	case cuts[q.Cut] != nil:
+		return nil
+	case len(cuts) >= maxBackups:
+		return errTooMany
+	case cuts == nil:
+		p.byGroup[q.Group] = make(map[string]*pin)
+	}
+	pause, err := p.node.Pause(q.Group)
+	if err != nil {
+		return err
+	}
+	x := &pin{pause: pause, turn: make(chan struct{}, 1)}
+	x.ctx, x.end = context.WithCancel(p.ctx)
+	x.expiry = time.AfterFunc(stepTimeout, x.end)
+	p.byGroup[q.Group][q.Cut] = x
+	p.work.Go(func() {
+		<-x.ctx.Done()
+		pause.End()
+		p.mu.Lock()
+		delete(p.byGroup[q.Group], q.Cut)
+		p.mu.Unlock()
+		x.turn <- struct{}{}
+		x.expiry.Stop()
+		if x.view != nil {
+			_ = x.view.Close() // it has written nothing
+		}
+	})
+	return nil
+}
+
+func (x *pin) take(group uint32) (_ []byte, err error) {
+	if x.view, err = x.pause.Pin(x.ctx); err != nil {
+		return nil, err
+	}
+	x.expiry.Reset(pinTTL)
+	at, err := fsm.ReadApplied(x.view)
+	if err != nil {
+		return nil, err
+	}
+	answer := pinned{Index: at.Index, Term: at.Term, Time: int64(at.Time)}
+	if group == serve.CatalogGroup {
+		t, _, err := catalog.ReadTopology(catalog.View(x.view), nil)
+		if err != nil {
+			return nil, err
+		}
+		answer.Level, answer.Shards = t.Level(), t.Shards
+	}
+	return json.Marshal(answer)
+}
+
+func (x *pin) read(from []byte) ([]byte, error) {
+	if string(from) < windows {
+		if rows, err := x.scan(from, []byte(windows)); len(rows) > 0 || err != nil {
+			return rows, err
+		}
+		from = []byte(afterWindows)
+	}
+	return x.scan(from, nil)
+}
+
+func (x *pin) scan(from, to []byte) (rows []byte, err error) {
+	it, err := x.view.Iter(from, to)
+	if err != nil {
+		return nil, err
+	}
+	for len(rows) < pageBytes && it.Next() {
+		rows = format.AppendRow(rows, it.Key(), it.Value())
+	}
+	return rows, errors.Join(it.Err(), it.Close())
+}

@@ -1,0 +1,56 @@
+package backup
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/holdfastdb/holdfast/storage/kv"
+)
+
+// views is a node with empty shards, which counts its open views.
+type views struct {
+	Node
+	kv.Reader
+	open atomic.Int32
+}
+
+func (v *views) Pause(uint32) (Pause, error)          { return v, nil }
+func (v *views) End()                                 {}
+func (v *views) Pin(context.Context) (kv.View, error) { v.open.Add(1); return v, nil }
+func (v *views) Get([]byte) ([]byte, error)           { return nil, kv.ErrNotFound }
+func (v *views) Close() error                         { v.open.Add(-1); return nil }
+
+func TestPinsAreBoundedAndAlwaysClosed(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ctx, stop := context.WithCancel(t.Context())
+		defer stop()
+		v := new(views)
+		p := &pins{ctx: ctx, node: v, byGroup: make(map[uint32]map[string]*pin)}
+		do := func(cut int, step string, want error, open int) {
+			t.Helper()
+			_, err := p.answer(request{Cut: fmt.Sprint(cut), Step: step, Group: 1}.encode())
+			synctest.Wait()
+			if !errors.Is(err, want) || int(v.open.Load()) != open {
+				t.Errorf("%s of cut %d: got %v and %d open views, want %v and %d", step, cut, err, v.open.Load(), want, open)
+			}
+		}
+		for cut := range maxBackups {
+			do(cut, stepPause, nil, cut)
+			do(cut, stepPin, nil, cut+1)
+		}
+		do(maxBackups, stepPause, errTooMany, maxBackups)
+		do(0, stepRelease, nil, maxBackups-1)
+		time.Sleep(pinTTL - time.Second)
+		do(1, stepRenew, nil, maxBackups-1)
+		time.Sleep(2 * time.Second)
+		do(2, stepRead, errNoPin, 1)
+		stop()
+		p.wait()
+		do(1, stepRead, errNoPin, 0)
+	})
+}
