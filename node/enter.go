@@ -1,7 +1,9 @@
 package node
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"time"
 
@@ -23,7 +25,7 @@ func (n *Node) enter(ctx context.Context) error {
 			return err
 		}
 		n.readTopology()
-		if n.topology.Load() == nil && n.cfg.Bootstrap {
+		if n.topology.Load() == nil && (n.cfg.Bootstrap || n.cfg.Founder) {
 			// The process ended between the two steps of a bootstrap.
 			if err := n.makeCluster(ctx); err != nil {
 				return err
@@ -31,19 +33,15 @@ func (n *Node) enter(ctx context.Context) error {
 		}
 		n.work.Go(n.register)
 	case n.cfg.Bootstrap:
-		// The group comes first. If the process stops before the identity is saved, the next start finds the group and
-		// continues. In the other order it would wait for a group that does not exist.
-		if err := n.openGroup(catalogGroup, 1, true); err != nil {
-			return err
-		}
-		if err := n.setIdentity(newID()); err != nil {
-			return err
-		}
-		if err := n.makeCluster(ctx); err != nil {
-			return err
-		}
+		return n.bootstrap(ctx)
 	default:
 		id, err := n.join(ctx)
+		if errors.Is(err, errAllNew) {
+			if err := n.keepSecret(cmp.Or(n.secret, newID()+newID())); err != nil {
+				return err
+			}
+			return n.bootstrap(ctx)
+		}
 		if err != nil {
 			return err
 		}
@@ -54,6 +52,23 @@ func (n *Node) enter(ctx context.Context) error {
 		if err := n.setIdentity(id); err != nil {
 			return err
 		}
+	}
+	n.wake()
+	return nil
+}
+
+// bootstrap creates a cluster with this node as its only member.
+func (n *Node) bootstrap(ctx context.Context) error {
+	// The group comes first. If the process stops before the identity is saved, the next start finds the group and
+	// continues. In the other order it would wait for a group that does not exist.
+	if err := n.openGroup(catalogGroup, 1, true); err != nil {
+		return err
+	}
+	if err := n.setIdentity(newID()); err != nil {
+		return err
+	}
+	if err := n.makeCluster(ctx); err != nil {
+		return err
 	}
 	n.wake()
 	return nil

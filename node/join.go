@@ -46,6 +46,29 @@ const (
 	namesakeAway = 5 * time.Second
 )
 
+// errAllNew ends the founder's attempts to join: there is no cluster yet.
+var errAllNew = errors.New("no node belongs to a cluster")
+
+// allNew reports whether a different node answers at each address of Config.Join, and none belongs to a cluster. A
+// majority is not enough, because a silent node may have the last copy of the data.
+func (n *Node) allNew() bool {
+	for _, addr := range n.cfg.Join {
+		if n.gossip.Join([]string{addr}) != nil {
+			return false
+		}
+	}
+	alive := 0
+	for _, m := range n.gossip.Members() {
+		if m.Meta.ClusterID != "" {
+			return false
+		}
+		if m.Alive {
+			alive++
+		}
+	}
+	return alive >= len(n.cfg.Join)
+}
+
 // join asks the members that gossip finds until one accepts this node. It returns the id of their cluster.
 func (n *Node) join(ctx context.Context) (clusterID string, err error) {
 	told := ""
@@ -55,6 +78,9 @@ func (n *Node) join(ctx context.Context) (clusterID string, err error) {
 			var id string
 			if id, err = n.askToJoin(ctx); err == nil {
 				return id, nil
+			}
+			if n.cfg.Founder && n.allNew() {
+				return "", errAllNew
 			}
 		}
 		if n.cfg.OnWaiting != nil {

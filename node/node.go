@@ -69,6 +69,9 @@ type Config struct {
 	DistrustLoopback bool
 	// Bootstrap creates a new cluster, unless the data directory already belongs to one.
 	Bootstrap bool
+	// Founder lets this node create the cluster if all nodes of Join answer and none belongs to a cluster. Join must
+	// list all nodes, including this one, and only one of them may be the founder.
+	Founder bool
 	// Join lists gossip addresses of the cluster to join.
 	Join []string
 	// Shards and Replicas are the number of shards of a new cluster, and of replicas of each shard.

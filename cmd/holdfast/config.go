@@ -56,6 +56,7 @@ type serverConfig struct {
 	links                    linkFlags
 	credentials              credentialFlags
 	bootstrap                bool
+	founder, peerAdvertise   string
 	join, hosts, origins     []string
 	shards, replicas         int
 	zone                     string
@@ -113,6 +114,8 @@ func (c *serverConfig) flags(f *pflag.FlagSet) {
 	f.StringVar(&c.gossip, "gossip", "127.0.0.1:7402", "address for gossip between nodes")
 	f.StringVar(&c.advertise, "advertise", "", "host name or IP address at which others reach this node, if it is not the one it listens on")
 	f.BoolVar(&c.bootstrap, "bootstrap", false, "start a new cluster with this node")
+	f.StringVar(&c.founder, "founder", "", "name of the node that starts a new cluster if all nodes of --join answer and none belongs to one; --join must list every node")
+	f.StringVar(&c.peerAdvertise, "peer-advertise", "", "host name or IP address at which other nodes reach this node, if it differs from --advertise")
 	f.StringSliceVar(&c.join, "join", nil, "gossip addresses of one or more members of the cluster to join")
 	f.DurationVar(&c.checksum, "checksum-interval", 5*time.Minute, "how often the replicas of a shard compare checksums of their state, if it has changed; 0 for never")
 	f.DurationVar(&c.heartbeat, "heartbeat", time.Second, "how long a follower waits for its leader before it starts an election")
@@ -242,6 +245,8 @@ func (c *serverConfig) check() error {
 		return cli.UsageErrorf("--data is empty: choose a directory for the node's data")
 	case c.bootstrap && len(c.join) > 0:
 		return cli.UsageErrorf("--bootstrap starts a new cluster and --join joins an existing one: use only one of them")
+	case c.founder != "" && len(c.join) < 2:
+		return cli.UsageErrorf("--founder needs --join with the gossip addresses of all nodes, including this one; for a single node use --bootstrap")
 	case c.shards < 1 || c.shards > catalog.MaxShards:
 		return cli.UsageErrorf("--shards must be 1 to %d", catalog.MaxShards)
 	case c.replicas < 1 || c.replicas > 9:
@@ -271,8 +276,10 @@ func (c *serverConfig) check() error {
 
 // checkReachable returns an error if the addresses that the node publishes cannot be reached by others.
 func (c *serverConfig) checkReachable() error {
-	if _, _, err := net.SplitHostPort(c.advertise); err == nil || isWildcard(c.advertise) && c.advertise != "" {
-		return cli.UsageErrorf("--advertise %q: use a host name or an IP address, without a port", c.advertise)
+	for _, a := range []address{{"advertise", c.advertise}, {"peer-advertise", c.peerAdvertise}} {
+		if _, _, err := net.SplitHostPort(a.addr); err == nil || isWildcard(a.addr) && a.addr != "" {
+			return cli.UsageErrorf("--%s %q: use a host name or an IP address, without a port", a.flag, a.addr)
+		}
 	}
 	for _, a := range c.addresses() {
 		if host, _, err := net.SplitHostPort(a.addr); err == nil && isWildcard(host) && c.advertise == "" {

@@ -32,6 +32,8 @@ func TestExitCodes(t *testing.T) {
 		"start --peer 0.0.0.0:1":                             "--advertise",
 		"start --http :1 --insecure":                         "--advertise",
 		"start --advertise 192.0.2.7:7400":                   "without a port",
+		"start --peer-advertise 192.0.2.7:7401":              "without a port",
+		"start --founder n1":                                 "--founder needs --join",
 		"start --grpc 127.0.0.1:7400 --http 127.0.0.1:7400":  "--grpc 127.0.0.1:7400 and --http 127.0.0.1:7400",
 		"start --peer localhost:7402":                        "--peer localhost:7402 and --gossip 127.0.0.1:7402",
 		"dev --grpc 127.0.0.1:1 --http 0.0.0.0:1 --insecure": "--http 0.0.0.0:1 use the same port",

@@ -56,6 +56,7 @@ in the data directory. Stop the node with Ctrl-C.`,
 				err = cli.UsageErrorf("--nodes must be 1 to 9")
 			}
 			if err == nil {
+				logVersion(logger)
 				err = runDev(cmd.Context(), c, cfg, nodes, logger)
 			}
 			return cfg.logged(logger, err)
@@ -206,6 +207,7 @@ Every flag can also be set in the YAML file or in the environment: --raft-log is
 				return err
 			}
 			if err = errors.Join(cfg.check(), cfg.checkReachable()); err == nil {
+				logVersion(logger)
 				err = runStart(cmd.Context(), c, cfg, logger)
 			}
 			return cfg.logged(logger, err)
@@ -296,9 +298,9 @@ func (c *serverConfig) process(logger *slog.Logger) process.Config {
 		Redirect: c.redirect, Links: c.links.options(c.nodeMemory()), Credentials: c.credentials.Options,
 		Backup:    backup.Options{Version: buildVersion().Version},
 		Beanstalk: c.beanstalk, BeanstalkJobSize: c.beanstalkJobSize, BeanstalkKeyFile: c.beanstalkKeyFile,
-		TLS: c.tlsConfig(), Limits: c.tls.limits, Auth: c.auth, Anonymous: c.anonymous,
+		TLS: c.tlsConfig(), Limits: c.tls.limits, Auth: c.auth, Anonymous: c.anonymous, PeerAdvertise: c.peerAdvertise,
 		Node: node.Config{
-			Name: c.name, Unnamed: !c.given("name"), Zone: c.zone, Dir: c.data, Gossip: c.gossip, Bootstrap: c.bootstrap, Join: c.join,
+			Name: c.name, Unnamed: !c.given("name"), Zone: c.zone, Dir: c.data, Gossip: c.gossip, Bootstrap: c.bootstrap, Join: c.join, Founder: c.founder == c.name,
 			Shards: uint32(c.shards), Replicas: c.replicas, BoltLog: c.raftLog == "boltdb", Encryption: c.encryption(),
 			TrailingEntries: c.trailingEntries, SnapshotRate: int(c.snapshotRate), Memory: c.nodeMemory(), Timing: c.timing(), Logger: logger,
 		},

@@ -1,11 +1,13 @@
 package main
 
 import (
+	"log/slog"
 	buildinfo "runtime/debug"
 
 	"github.com/spf13/cobra"
 
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/fsm"
 )
 
 // version describes the build.
@@ -14,10 +16,11 @@ type version struct {
 	Commit   string `json:"commit"`
 	Modified bool   `json:"modified"` // there were uncommitted changes
 	Go       string `json:"go"`
+	Level    int    `json:"feature_level"`
 }
 
 func buildVersion() version {
-	v := version{Version: "unknown", Commit: "unknown"}
+	v := version{Version: "unknown", Commit: "unknown", Level: fsm.Level}
 	info, ok := buildinfo.ReadBuildInfo()
 	if !ok {
 		return v
@@ -32,6 +35,12 @@ func buildVersion() version {
 		}
 	}
 	return v
+}
+
+// logVersion writes the first line of a node's log.
+func logVersion(logger *slog.Logger) {
+	v := buildVersion()
+	logger.Info("starting holdfast", "version", v.Version, "commit", v.Commit, "feature_level", v.Level, "go", v.Go)
 }
 
 func newVersion(c *cli.CLI) *cobra.Command {

@@ -3,6 +3,7 @@
 package process
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -54,6 +55,8 @@ type Config struct {
 	Links serve.LinkOptions
 	// Advertise is the host at which others reach this node. Default: that of each address.
 	Advertise string
+	// PeerAdvertise replaces Advertise for traffic between nodes.
+	PeerAdvertise string
 	// Listen opens a listener. Default: TCP.
 	Listen func(ctx context.Context, addr string) (net.Listener, error)
 	// Profiles serves net/http/pprof.
@@ -157,7 +160,8 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 	}
 	metrics := rpc.NewMetrics()
 	cfg.Node.GRPC, cfg.Node.HTTP = advertised(grpcLis, cfg.Advertise), advertised(httpLis, cfg.Advertise)
-	cfg.Node.PeerAddr, cfg.Node.Advertise = advertised(cfg.Node.Peer, cfg.Advertise), cfg.Advertise
+	cfg.Node.Advertise = cmp.Or(cfg.PeerAdvertise, cfg.Advertise)
+	cfg.Node.PeerAddr = advertised(cfg.Node.Peer, cfg.Node.Advertise)
 	cfg.Node.PeerOptions = []grpc.ServerOption{grpc.ChainStreamInterceptor(rpc.BusyStream), grpc.ConnectionTimeout(rpc.HandshakeTimeout)}
 	cfg.Node.Types, cfg.Node.CatalogTypes = serve.States(all.Types)
 	cfg.Node.OnSync = metrics.ObserveSync

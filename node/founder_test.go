@@ -1,0 +1,47 @@
+package node
+
+import (
+	"crypto/ed25519"
+	"testing"
+
+	"github.com/holdfastdb/holdfast/node/gossip"
+	"github.com/holdfastdb/holdfast/rpc/raftnet"
+)
+
+func gossiper(t *testing.T, clusterID string) *gossip.Gossip {
+	t.Helper()
+	public, private, err := ed25519.GenerateKey(nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	g, err := gossip.Start(gossip.Config{
+		NodeID: newID(), Bind: "127.0.0.1:0", Identity: private, Meta: gossip.Meta{ClusterID: clusterID, Key: raftnet.KeyText(public)},
+		KeyOf: func(string) (string, bool) { return "", false }, OnChange: func() {}, Logger: testLogger(t.Name()),
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = g.Close() })
+	return g
+}
+
+func TestAFounderNeedsAllNodesToBeNew(t *testing.T) {
+	t.Parallel()
+	n := &Node{gossip: gossiper(t, "")}
+	second := gossiper(t, "").Addr()
+	with := func(third string) bool {
+		n.cfg.Join = []string{n.gossip.Addr(), second, third}
+		return n.allNew()
+	}
+	if with(second) {
+		t.Error("it would create a cluster although two addresses lead to one node")
+	}
+	third := gossiper(t, "").Addr()
+	eventually(t, "three new nodes are enough", func() bool { return with(third) })
+	if with("127.0.0.1:1") {
+		t.Error("it would create a cluster although a node is silent")
+	}
+	if with(gossiper(t, "old").Addr()) {
+		t.Error("it would create a cluster although a node belongs to one")
+	}
+}
