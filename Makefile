@@ -9,6 +9,7 @@ SIM_HOURS ?= $(if $(SIM_SEED),,8)
 SIM_SEED ?=
 SIM_DIR ?=
 BENCH_FLAGS ?=
+PLATFORMS ?= linux_amd64 linux_arm64 darwin_amd64 darwin_arm64
 # Packages that are tested at a time. Tests with real nodes mostly wait for elections.
 TEST_PACKAGES ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 2)))
 # Packages that make test runs with the race detector. Slow ones come first, so that others can run while they wait.
@@ -31,10 +32,23 @@ deps: ## download the modules
 build: ## build bin/holdfast
 	go build -o bin/holdfast ./cmd/holdfast
 
+.PHONY: release
+release: ## replace dist with archives, packages and checksums for PLATFORMS (Linux and macOS, amd64 and arm64)
+	rm -rf dist
+	for platform in $(PLATFORMS); do \
+		CGO_ENABLED=0 GOOS=$${platform%_*} GOARCH=$${platform#*_} go build -trimpath -ldflags=-s -o dist/$$platform/holdfast ./cmd/holdfast; \
+	done
+	deploy/package.sh dist
+
+.PHONY: test-release
+test-release: ## replace dist with a release for Linux and one for macOS, and test its packages, the Compose file and the chart
+	@$(MAKE) --no-print-directory release PLATFORMS="linux_$$(go env GOHOSTARCH) darwin_arm64"
+	cd cluster-tests/install && HOLDFAST_DIST="$(CURDIR)/dist" go test -count 1 -parallel 8 -v . | grep -v '^=== '
+
 # With the profile of make pgo, go would compile all packages again. GOGC lets the compiler and the linker use more memory
 # and less time.
-vet test-packages test-sim test-processes: export GOFLAGS := $(GOFLAGS) -pgo=off -vet=off -timeout=40m
-vet test-packages test-sim test-processes: export GOGC ?= 300
+vet test-packages test-sim test-processes test-release: export GOFLAGS := $(GOFLAGS) -pgo=off -vet=off -timeout=40m
+vet test-packages test-sim test-processes test-release: export GOGC ?= 300
 
 .PHONY: vet
 vet: ## check the format and run go vet

@@ -1,0 +1,25 @@
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}
+  namespace: {{ quote .Release.Namespace }}
+  labels: {{ include "holdfast.labels" . }}
+spec:
+  selector: {{ include "holdfast.labels" . }}
+  ports:
+    - {name: grpc, port: 7400, targetPort: grpc}
+    - {name: https, port: 7480, targetPort: https}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}-nodes
+  namespace: {{ quote .Release.Namespace }}
+  labels: {{ include "holdfast.labels" . }}
+spec:
+  clusterIP: None
+  # Nodes must find each other to become ready.
+  publishNotReadyAddresses: true
+  selector: {{ include "holdfast.labels" . }}
+  ports:
+    - {name: grpc, port: 7400, targetPort: grpc}
