@@ -95,6 +95,19 @@ func (c *chain) backUp(o backup.Options) (last int, _ error) {
 
 func TestABackupUnderLoadIsOneCutThroughAllShards(t *testing.T) {
 	withChain(t, false, func(t *testing.T, c *chain) {
+		for i, s := range c.list() { // each node leads one shard
+			group := uint32(i + 1)
+			for begin := time.Now(); c.leader(group) != s; time.Sleep(100 * time.Millisecond) {
+				if time.Since(begin) > 5*time.Minute {
+					t.Fatalf("%s does not lead shard %d", s.name, group)
+				}
+				if leader := c.leader(group); leader != nil {
+					from, _ := leader.running().Node.Group(group)
+					to, _ := s.running().Node.Group(group)
+					_ = from.TransferLeadership(t.Context(), to.ReplicaID())
+				}
+			}
+		}
 		var done atomic.Bool
 		var writer sync.WaitGroup
 		writer.Go(func() {
@@ -109,7 +122,7 @@ func TestABackupUnderLoadIsOneCutThroughAllShards(t *testing.T) {
 					continue
 				}
 				link := network.Link{From: from.ip, To: to.ip}
-				c.net.SetQuality(link, network.Quality{Latency: 100 * time.Millisecond})
+				c.net.SetQuality(link, network.Quality{Latency: 200 * time.Millisecond})
 				if _, err := c.backUp(backup.Options{}); err != nil {
 					t.Error(err)
 				}
