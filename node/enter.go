@@ -11,6 +11,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/clusterid"
 )
 
 // enter makes the node a member of a cluster: of the one that its directory belongs to, of a new one, or of the one
@@ -25,7 +26,7 @@ func (n *Node) enter(ctx context.Context) error {
 			return err
 		}
 		n.readTopology()
-		if n.topology.Load() == nil && (n.cfg.Bootstrap || n.cfg.Founder) {
+		if n.topology.Load() == nil && (n.cfg.Bootstrap || n.cfg.Founder) && clusterid.Parse(n.ClusterID()).Recoveries == 0 {
 			// The process ended between the two steps of a bootstrap.
 			if err := n.makeCluster(ctx); err != nil {
 				return err

@@ -19,6 +19,8 @@ type identity struct {
 	NodeID string `json:"node_id"`
 	// ClusterID is empty until the node belongs to a cluster.
 	ClusterID string `json:"cluster_id,omitempty"`
+	// Recovering is the code of the plan while a recovery changes the directory.
+	Recovering string `json:"recovering,omitempty"`
 	// RaftLog is the format of the shards' Raft logs. With another format the node would find neither its logs nor its
 	// votes.
 	RaftLog string `json:"raft_log,omitempty"`

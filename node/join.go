@@ -13,6 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/node/gossip"
+	"github.com/holdfastdb/holdfast/rpc/clusterid"
 	"github.com/holdfastdb/holdfast/rpc/raftnet"
 )
 
@@ -109,7 +110,12 @@ func (n *Node) checkJoin() error {
 	select {
 	case err := <-answer:
 		var foreign *gossip.ForeignError
-		if errors.As(err, &foreign) {
+		switch {
+		case !errors.As(err, &foreign), clusterid.Replaces(n.ClusterID(), foreign.ClusterID):
+		case clusterid.Replaces(foreign.ClusterID, n.ClusterID()):
+			return fmt.Errorf("the cluster was recovered, but data directory %s was not: if the plan has this node as a survivor, "+
+				"run holdfast cluster recover here too; otherwise join with a new --data directory", n.cfg.Dir)
+		default:
 			return fmt.Errorf("data directory %s belongs to cluster %s, but the nodes at --join %v belong to cluster %s: "+
 				"omit --join to start the node in its own cluster, or join the other one with a new --data directory",
 				n.cfg.Dir, n.ClusterID(), n.cfg.Join, foreign.ClusterID)

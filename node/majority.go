@@ -62,7 +62,7 @@ func (n *Node) withoutMajority(group uint32) string {
 	if len(up) > all/2 || all == 0 {
 		return ""
 	}
-	return fmt.Sprintf("%d of %d voters up, %d needed: start %s again", len(up), all, all/2+1, strings.Join(down, ", "))
+	return fmt.Sprintf("%d of %d voters up, %d needed: start %s again; if that is impossible, see holdfast cluster recover --help", len(up), all, all/2+1, strings.Join(down, ", "))
 }
 
 // voters returns the nodes that vote in a group, according to this node's replica or, if it has none, the catalog.

@@ -276,6 +276,9 @@ func (n *Node) openStorage(ctx context.Context) (err error) {
 			return errors.New("BoltDB needs the real file system: choose the other Raft log")
 		}
 	}
+	if err := n.identity.checkRecovered(); err != nil {
+		return err
+	}
 	changed, err := n.identity.useLog(kind)
 	if err != nil {
 		return err

@@ -58,7 +58,7 @@ func (s *survey) lostMajorities() []string {
 		return nil
 	}
 	slices.Sort(missing)
-	return []string{fmt.Sprintf("no majority of voters in %s: start %s again", groupNames(groups), listed(slices.Compact(missing)))}
+	return []string{fmt.Sprintf("no majority of voters in %s: start %s again; if that is impossible, see holdfast cluster recover --help", groupNames(groups), listed(slices.Compact(missing)))}
 }
 
 // silent returns the names of nodes that have a voter of the group and do not answer.

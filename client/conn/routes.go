@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
+	"github.com/holdfastdb/holdfast/rpc/clusterid"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 )
 
@@ -135,7 +136,7 @@ func (c *Conn) askForMap(ctx context.Context) (maps []*pb.ClusterMapResponse, fa
 	defer asking.Wait()
 	ctx, cancel := context.WithTimeout(ctx, mapTimeout)
 	defer cancel()
-	addrs := c.known()
+	addrs := c.candidates(c.routes.Load().addrs)
 	addrs = addrs[:min(len(addrs), mostAsked)]
 	answers := make(chan answer, len(addrs))
 	for _, addr := range addrs {
@@ -184,13 +185,28 @@ func (c *Conn) mapOf(ctx context.Context, addr string) (*pb.ClusterMapResponse, 
 	if err == nil && len(m.Shards) == 0 {
 		err = errors.New("the node has no shard map yet")
 	}
+	if err == nil && clusterid.Replaces(c.ClusterID(), m.ClusterId) {
+		c.lost.Store(addr, true)
+		err = errors.New("the cluster was recovered without this node")
+	} else if err == nil {
+		c.lost.Delete(addr)
+	}
 	return m, err
 }
 
-// known returns the addresses of all nodes in the order in which to try them: those in the cluster map, then the
-// configured ones. The last address that did not answer is at the end.
+// known returns the candidates without lost nodes, which would serve old data.
 func (c *Conn) known() []string {
-	addrs := slices.Clone(c.routes.Load().addrs)
+	members := c.routes.Load().addrs
+	return slices.DeleteFunc(c.candidates(members), func(addr string) bool {
+		_, lost := c.lost.Load(addr)
+		return lost && len(members) > 0 && !slices.Contains(members, addr)
+	})
+}
+
+// candidates returns the addresses of all nodes in the order in which to try them: those in the cluster map, then the
+// configured ones. The last address that did not answer is at the end.
+func (c *Conn) candidates(members []string) []string {
+	addrs := slices.Clone(members)
 	for _, a := range c.cfg.Addrs {
 		if !slices.Contains(addrs, a) {
 			addrs = append(addrs, a)
@@ -245,7 +261,11 @@ func (c *Conn) learn(maps []*pb.ClusterMapResponse) {
 			}
 		}
 	}
-	c.routes.Store(r)
+	if old := c.routes.Swap(r); clusterid.Replaces(r.cluster, old.cluster) {
+		for _, addr := range old.addrs {
+			c.lost.Store(addr, true) // known keeps the survivors, because they are in the map
+		}
+	}
 	c.mu.Lock()
 	if c.refreshed.IsZero() {
 		close(c.online)

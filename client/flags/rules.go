@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/client/conn"
+	"github.com/holdfastdb/holdfast/rpc/clusterid"
 	"github.com/holdfastdb/holdfast/rpc/flags/eval"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/flags"
 )
@@ -46,6 +47,9 @@ func (f *Flags) apply(u *pb.Update) error {
 	f.publishing.Lock()
 	defer f.publishing.Unlock()
 	old := f.latest()
+	if old.watched && clusterid.Replaces(old.cluster, u.ClusterId) {
+		return fmt.Errorf("the node belongs to cluster %s, which was recovered without it", u.ClusterId)
+	}
 	continues := old.watched && old.cluster == u.ClusterId
 	var have uint32
 	if continues {

@@ -9,7 +9,6 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/backup"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cert"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
-	"github.com/holdfastdb/holdfast/cmd/holdfast/cluster"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/flags"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/keys"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/limits"
@@ -31,5 +30,5 @@ Start here:
   holdfast policy create --name api --rate 100 --window 60
   holdfast policy assign api alice
   holdfast limit check alice`,
-	}, stdout, stderr, newDev, newStart, cluster.New, cert.New, limits.NewPolicy, limits.New, sessions.New, links.New, flags.New, queues.New, keys.New, audit.New, audit.NewApproval, backup.New, newEncryption, newBench, newDebug, newVersion)
+	}, stdout, stderr, newDev, newStart, newCluster, cert.New, limits.NewPolicy, limits.New, sessions.New, links.New, flags.New, queues.New, keys.New, audit.New, audit.NewApproval, backup.New, newEncryption, newBench, newDebug, newVersion)
 }

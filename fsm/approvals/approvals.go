@@ -184,7 +184,8 @@ func request(tx *fsm.Tx, q *pb.StoredApproval) (*pb.ApprovalRef, error) {
 	if len(list) >= maxRequests {
 		forget(tx, keyOf(oldestClosed))
 	}
-	a.Id, a.State = last.GetId()+1, Pending
+	const stride = 1_000_000 // an approver may still have the id of a lost request
+	a.Id, a.State = max(last.GetId(), tx.Recoveries()*stride)+1, Pending
 	a.CreatedAt, a.ExpiresAt = &timestamppb.Timestamp{Seconds: seconds(tx)}, &timestamppb.Timestamp{Seconds: seconds(tx) + pendingTime}
 	ref := &pb.ApprovalRef{Id: a.Id}
 	lastID.Keep(tx, "", ref)

@@ -114,6 +114,8 @@ func write(tx *fsm.Tx, q *pb.LogWrite) (*pb.LogWritten, error) {
 	if err != nil {
 		return nil, err
 	}
+	const stride = 1_000_000_000 // readers that have seen lost records continue after their ids
+	h.LastId = max(h.LastId, tx.Recoveries()*stride)
 	written := &pb.LogWritten{}
 	for _, r := range q.Records {
 		if r.Id == 0 {

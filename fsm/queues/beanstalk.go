@@ -280,7 +280,7 @@ func beanstalkPeek(v *fsm.View, c *state.BeanstalkPeek) (_ *state.BeanstalkView,
 	r.Job = &state.BeanstalkJob{
 		Id: t.Id, State: beanstalkState(t), Priority: t.Priority, Created: t.CreatedAt, Age: q.now - t.CreatedAt,
 		Delay: t.DelayMs, Ttr: cmp.Or(t.TtrMs, DefaultLeaseMs),
-		Reserves: t.Fence, Timeouts: t.Timeouts, Releases: t.Releases, Buries: t.Buries, Kicks: t.Kicks,
+		Reserves: t.Fence % fenceStride, Timeouts: t.Timeouts, Releases: t.Releases, Buries: t.Buries, Kicks: t.Kicks,
 	}
 	if t.State != state.State_DEAD {
 		r.Job.TimeLeft = max(cmp.Or(t.Lease.GetExpiresAt(), t.RunAt)-q.now, 0)

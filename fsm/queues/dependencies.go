@@ -157,6 +157,9 @@ func notice(tx *fsm.Tx, n *state.Notice) error {
 	if err != nil || d == nil || t.State == state.State_COMPLETED {
 		return err
 	}
+	if int(n.To.Index) >= len(d.Parents) { // see startMember
+		return nil
+	}
 	p, key, output := d.Parents[n.To.Index], itemKey(t.Id, n.To.Index), n.Parent.Output
 	if n.Parent.State == state.State_NONE && verdict(d, p) == state.State_READY {
 		return nil // a task that continues does not wait again: the retried parent may now be behind it in its group

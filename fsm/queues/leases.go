@@ -49,7 +49,7 @@ func (q *queue) lease(c *state.LeaseTasks) (grants []*state.Grant, err error) {
 // grant leases a task to a worker; see LeaseTasks.
 func (q *queue) grant(t *state.Task, worker string, secret []byte, leaseMs int64) (*state.Grant, error) {
 	err := q.move(t, state.State_RUNNING, change{event: state.Transition_LEASED, by: worker, edit: func() {
-		t.Fence++
+		t.Fence = max(t.Fence, uint32(q.tx.Recoveries())*fenceStride) + 1
 		t.Lease = &state.Lease{Secret: secret, Worker: worker, StartedAt: q.now, LengthMs: cmp.Or(leaseMs, t.TtrMs, DefaultLeaseMs)}
 		q.renew(t, t.Lease.LengthMs)
 	}})

@@ -133,7 +133,7 @@ func startMember(tx *fsm.Tx, c *state.StartMember) error {
 		}
 	}
 	q, t, d, err := openDependent(tx, c.Id)
-	if err != nil || d == nil {
+	if err != nil || d == nil || len(c.Parents) > len(d.Parents) { // after a recovery, it can belong to a lost workflow
 		return err
 	}
 	for i, id := range c.Parents {

@@ -63,6 +63,9 @@ func idKey(id uint64) string {
 
 func taskID(counter uint64, slot uint16) uint64 { return counter<<16 | uint64(slot) }
 
+// After each recovery, counters and fences continue at the next multiple of these, above the values of lost entries.
+const counterStride, fenceStride = 1 << 36, 1 << 20
+
 // editCounters returns the counters of a slot, for the caller to change.
 func editCounters(tx *fsm.Tx, slot uint16) (*state.Counters, error) {
 	c, err := counters.Borrow(tx, slotKey(slot))
@@ -72,6 +75,8 @@ func editCounters(tx *fsm.Tx, slot uint16) (*state.Counters, error) {
 	if c == nil {
 		c = &state.Counters{}
 	}
+	floor := tx.Recoveries() * counterStride
+	c.Task, c.Job = max(c.Task, floor), max(c.Job, floor)
 	counters.Keep(tx, slotKey(slot), c)
 	return c, nil
 }

@@ -21,7 +21,7 @@ type Meta struct {
 // fits returns an error if the data is too long for memberlist, or will be when the node belongs to a cluster and its
 // disk is full.
 func (m Meta) fits() error {
-	m.ClusterID, m.Full, m.Signature = strings.Repeat("0", 32), true, make([]byte, ed25519.SignatureSize)
+	m.ClusterID, m.Full, m.Signature = strings.Repeat("0", 50), true, make([]byte, ed25519.SignatureSize)
 	b, err := json.Marshal(m)
 	if err == nil && len(b) > memberlist.MetaMaxSize {
 		err = fmt.Errorf("the address for other nodes is %d bytes too long: shorten it", len(b)-memberlist.MetaMaxSize)

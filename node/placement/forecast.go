@@ -76,11 +76,11 @@ func MayRemove(t *catalog.Topology, v View, node string, force bool) error {
 	// Each group needs a majority to remove the dead replica.
 	for i := range t.Shards {
 		if _, has := find(&t.Shards[i], node); has && !agrees(&t.Shards[i], v) {
-			return fmt.Errorf("shard %d has no majority without %s: start that node, or others that hold the shard", t.Shards[i].ID, name(t, node))
+			return fmt.Errorf("shard %d has no majority without %s: start that node, or others that hold the shard; if that is impossible, see holdfast cluster recover --help", t.Shards[i].ID, name(t, node))
 		}
 	}
 	if !majority(v) {
-		return fmt.Errorf("the catalog has no majority without %s: start that node, or others that are down", name(t, node))
+		return fmt.Errorf("the catalog has no majority without %s: start that node, or others that are down; if that is impossible, see holdfast cluster recover --help", name(t, node))
 	}
 	return nil
 }

@@ -76,7 +76,7 @@ func (n *Net) caller(ctx context.Context) (from Caller, member bool, err error) 
 	case theirs == "":
 		return from, false, nil
 	case theirs != mine:
-		return from, false, n.refuse(from.NodeID, fmt.Errorf("it belongs to cluster %.32q", theirs))
+		return from, false, n.refuse(from.NodeID, fmt.Errorf("it belongs to cluster %.50q", theirs))
 	case key == "":
 		return from, false, n.refuse(from.NodeID, errUnknown)
 	case key != from.Key:

@@ -26,6 +26,8 @@ type Shard struct {
 	Now fsm.Time
 	// Level is the feature level of the next entries. It starts as that of this build.
 	Level int
+	// Recoveries is what fsm.Tx.Recoveries returns for the next entries. It can only grow.
+	Recoveries uint64
 	// Events collects the events of all entries.
 	Events []fsm.Event
 
@@ -64,7 +66,7 @@ func (s *Shard) apply(e fsm.Entry) fsm.Outcome {
 	if e.Time = s.Now; e.Kind != fsm.Nudge {
 		e.Level = s.Level
 	}
-	entry := []fsm.LogEntry{{Index: s.machine.Applied().Index + 1, Term: 1, Data: e.Append(nil)}}
+	entry := []fsm.LogEntry{{Index: max(s.machine.Applied().Index, s.Recoveries*fsm.RecoveryStride) + 1, Term: 1, Data: e.Append(nil)}}
 	out, err := s.machine.Apply(entry)
 	if err != nil {
 		s.t.Fatal(err)

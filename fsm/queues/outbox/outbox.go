@@ -32,6 +32,9 @@ const (
 	pageSize    = 10_000
 	// maxCopied is the cost at which a delivery ends early. Replicas must agree on it.
 	maxCopied = 1 << 20
+	// After each recovery, numbers continue at the next multiple of stride. The target may have received messages that
+	// the source has lost, and would take new ones with their numbers for repetitions.
+	stride = 1 << 40
 )
 
 var (
@@ -89,7 +92,9 @@ func Send(tx *fsm.Tx, source, target uint16, m *pb.Message) error {
 	if c == nil {
 		c = &pb.Channel{}
 	}
+	last := max(c.Sent, tx.Recoveries()*stride)
 	if c.Sent == c.Acknowledged { // otherwise the leader learns of the message from its next acknowledgment
+		c.Acknowledged = last
 		pending.Keep(tx, k, &pb.Cursor{})
 		tx.Emit([]byte(Event + k))
 	}
@@ -101,7 +106,7 @@ func Send(tx *fsm.Tx, source, target uint16, m *pb.Message) error {
 		p.Output = nil
 		defer func() { p.Output = output }()
 	}
-	c.Sent++
+	c.Sent = last + 1
 	channels.Keep(tx, k, c)
 	messages.Put(tx, messageKey(k, c.Sent), m)
 	return nil
@@ -121,6 +126,9 @@ func read(v *fsm.View, q *pb.Cursor) (*pb.Delivery, error) {
 		m, err := messages.Get(v, messageKey(k, n))
 		if err != nil {
 			return nil, err
+		}
+		if m == nil { // see skipGap
+			break
 		}
 		if p := sharedParent(m); p != nil && !carried[p.Id] {
 			carried[p.Id] = true
@@ -144,6 +152,9 @@ func (r Receiver) deliver(tx *fsm.Tx, d *pb.Delivery) (*pb.Cursor, error) {
 		return nil, err
 	}
 	at := &pb.Cursor{Source: d.After.Source, Target: d.After.Target, Received: inbox.GetReceived()}
+	if tx.Recoveries() > 0 { // the source has skipped numbers, or this shard has lost messages for good
+		at.Received = max(at.Received, d.After.Received)
+	}
 	if d.After.Received > at.Received {
 		return nil, fsm.Errorf(fsm.Conflict, "slot %d is missing message %d of slot %d", at.Target, at.Received+1, at.Source)
 	}
@@ -189,12 +200,26 @@ func acknowledge(tx *fsm.Tx, q *pb.Cursor) (*pb.Channel, error) {
 			return nil, err
 		}
 		messages.Delete(tx, messageKey(k, c.Acknowledged))
+		if err := skipGap(tx, k, c); err != nil {
+			return nil, err
+		}
 	}
 	if c.Acknowledged == c.Sent {
 		pending.Delete(tx, k)
 	}
 	channels.Keep(tx, k, c)
 	return c, nil
+}
+
+// skipGap acknowledges the unused numbers after the last message from before a recovery.
+func skipGap(tx *fsm.Tx, k string, c *pb.Channel) error {
+	for c.Acknowledged/stride < c.Sent/stride {
+		if next, err := messages.Borrow(tx, messageKey(k, c.Acknowledged+1)); err != nil || next != nil {
+			return err
+		}
+		c.Acknowledged = (c.Acknowledged/stride + 1) * stride
+	}
+	return nil
 }
 
 // listPending returns the keys of channels with messages.

@@ -102,6 +102,9 @@ func Created(tx *fsm.Tx, slot uint16, c *pb.MemberCreated) error {
 	if err != nil || w == nil {
 		return err
 	}
+	if tx.Recoveries() > 0 && (int(c.Index) >= len(w.Members) || w.Members[c.Index].Id != 0 || w.Members[c.Index].Task != nil) {
+		return nil // the task was created twice, or the entry that asked for it is lost
+	}
 	w.Members[c.Index].Id = c.Id
 	table.Keep(tx, keyOf(w.Ref), w)
 	stage := w.Members[c.Index].Stage

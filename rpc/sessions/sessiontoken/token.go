@@ -17,6 +17,8 @@ import (
 	"errors"
 	"hash/crc32"
 	"strings"
+
+	"github.com/holdfastdb/holdfast/rpc/clusterid"
 )
 
 // Kind is the kind of a token.
@@ -61,7 +63,7 @@ type Cluster [clusterBytes]byte
 
 // ClusterOf returns the Cluster for a cluster id.
 func ClusterOf(id string) (c Cluster) {
-	sum := sha256.Sum256([]byte("holdfast cluster " + id))
+	sum := sha256.Sum256([]byte("holdfast cluster " + clusterid.Parse(id).Origin)) // tokens outlive a recovery
 	copy(c[:], sum[:])
 	return c
 }

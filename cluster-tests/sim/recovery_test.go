@@ -1,0 +1,235 @@
+package sim
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/flags"
+	"github.com/holdfastdb/holdfast/client/queues"
+	"github.com/holdfastdb/holdfast/client/sessions"
+	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
+	"github.com/holdfastdb/holdfast/node"
+	"github.com/holdfastdb/holdfast/node/recovery"
+	"github.com/holdfastdb/holdfast/rpc/all"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// disaster is a cluster that loses nodes, with an SDK that runs all the time.
+type disaster struct {
+	*Cluster
+	t   *testing.T
+	ctx context.Context
+	sdk *client.Client
+}
+
+func withDisaster(t *testing.T, o Options, scene func(t *testing.T, d *disaster)) {
+	synctest.Test(t, func(t *testing.T) {
+		o.Seed, o.TrailingEntries, o.Checksum, o.Logger = 1, 4096, time.Hour, slog.New(slog.DiscardHandler)
+		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute)
+		defer cancel()
+		d := &disaster{Cluster: New(o), t: t, ctx: ctx}
+		defer func() { d.must(d.Stop()) }()
+		d.must(d.Start(ctx))
+		time.Sleep(30 * time.Second) // until replicas are balanced
+		var err error
+		d.sdk, err = d.Dial(ctx, clientIPs[0])
+		d.must(err)
+		defer d.sdk.Close()
+		scene(t, d)
+	})
+}
+
+func (d *disaster) must(err error) {
+	d.t.Helper()
+	if err != nil {
+		d.t.Fatal(err)
+	}
+}
+
+// cutPower stops servers when they have all writes so far, and waits for elections.
+func (d *disaster) cutPower(servers ...*server) {
+	time.Sleep(time.Second)
+	for _, s := range servers {
+		s.powerCut(0)
+	}
+	time.Sleep(20 * time.Second)
+}
+
+// recoverWith stops all servers, and recovers and starts the survivors.
+func (d *disaster) recoverWith(survivors ...*server) *recovery.Plan {
+	d.t.Helper()
+	d.cutPower(d.list()...)
+	config := func(s *server) node.Config {
+		cfg := node.Config{Dir: "data", FS: s.disk}
+		cfg.Types, cfg.CatalogTypes = serve.States(all.Types)
+		if d.opts.Encrypted {
+			cfg.Encryption.Ring = rotatingRing
+		}
+		return cfg
+	}
+	var reports []recovery.Report
+	for _, s := range survivors {
+		r, err := node.Report(d.ctx, config(s))
+		d.must(err)
+		reports = append(reports, r)
+	}
+	plan, err := recovery.NewPlan(reports)
+	d.must(err)
+	d.mu.Lock()
+	d.servers = survivors
+	d.mu.Unlock()
+	for _, s := range survivors {
+		d.must(node.Recover(d.ctx, config(s), plan))
+		s.disk = s.disk.Crash(0, d.random())
+	}
+	d.must(d.Start(d.ctx))
+	time.Sleep(30 * time.Second) // until the SDK has reconnected
+	return plan
+}
+
+func (d *disaster) growBack() {
+	d.t.Helper()
+	for len(d.list()) < replicas {
+		d.addServer()
+	}
+	d.must(d.Start(d.ctx))
+}
+
+// enqueue adds a task to a queue in the given shard.
+func (d *disaster) enqueue(shard uint32) (queue, id string) {
+	d.t.Helper()
+	for i := 0; queue == "" || 1+uint32(serve.SlotOf(queue))*d.opts.Shards>>16 != shard; i++ {
+		queue = fmt.Sprint("q", i)
+	}
+	id, err := d.sdk.Queues().Enqueue(d.ctx, queues.NewTask{Queue: queue, Type: "t"})
+	d.must(err)
+	return queue, id
+}
+
+func (d *disaster) lease(queue string) *queues.Task {
+	d.t.Helper()
+	tasks, err := d.sdk.Queues().Lease(d.ctx, queues.LeaseRequest{Queue: queue, WorkerID: "w"})
+	if len(tasks) != 1 {
+		d.t.Fatalf("leased %d tasks with error %v, want 1", len(tasks), err)
+	}
+	return tasks[0]
+}
+
+func TestOneSurvivorOfThreeContinuesWithoutTracesOfLostWrites(t *testing.T) {
+	withDisaster(t, Options{Nodes: 3, Shards: 1, Encrypted: true}, func(t *testing.T, d *disaster) {
+		survivor, lost := d.list()[2], d.list()[:2]
+		site := flagSite{site{d.Cluster, t, nil}, d.sdk.Flags("default")}
+		login := func() sessions.Tokens {
+			tokens, err := d.sdk.Sessions().Create(d.ctx, sessions.Login{UserID: "ada"})
+			d.must(err)
+			return tokens
+		}
+		site.put(`"defaultVariant": "on"`)
+		queue, keptTask := d.enqueue(1)
+		keptLogin := login()
+
+		d.cutPower(survivor)
+		site.put(`"defaultVariant": "off"`)
+		lostLease, lostLogin := d.lease(queue), login()
+		_, lostTask := d.enqueue(1)
+
+		d.recoverWith(survivor)
+		check := func(when string) {
+			if !site.sdk.Bool(d.ctx, "ramp", false, flags.Context{}) {
+				t.Errorf("%s: the SDK has the flag of a lost revision", when)
+			}
+			for token, want := range map[string]bool{keptLogin.Token: true, lostLogin.Token: false} {
+				if v, err := d.sdk.Sessions().Validate(d.ctx, token); err != nil || v.Valid != want {
+					t.Errorf("%s: validation %+v, %v, want valid: %v", when, v, err, want)
+				}
+			}
+		}
+		check("after the recovery")
+		if got := d.lease(queue); got.ID != keptTask || got.Fence <= lostLease.Fence {
+			t.Errorf("leased task %s with fence %d, want %s with more than %d", got.ID, got.Fence, keptTask, lostLease.Fence)
+		}
+		if _, err := d.sdk.Queues().Complete(d.ctx, lostLease); err == nil {
+			t.Error("a lost lease completed its task")
+		}
+		if _, id := d.enqueue(1); id == lostTask {
+			t.Errorf("the id %s of a lost task was used again", id)
+		}
+
+		// The lost nodes form their old majority, and for a while the SDK reaches only them.
+		survivor.kill()
+		for _, s := range lost {
+			defer s.kill()
+			d.net.Cut(network.Link{From: s.ip, To: survivor.ip})
+			s.start()
+		}
+		time.Sleep(40 * time.Second)
+		d.must(lost[0].running().Node.Ready())
+		if _, err := d.sdk.Queues().Task(d.ctx, lostTask); err == nil || !site.sdk.Bool(d.ctx, "ramp", false, flags.Context{}) {
+			t.Errorf("the SDK went back to the old cluster; reading a lost task: %v", err)
+		}
+		d.net.HealAll()
+		survivor.join = []string{fmt.Sprint(lost[0].ip, ":", gossipPort)}
+		d.growBack()
+		time.Sleep(30 * time.Second)
+		if lost[0].up() && lost[1].up() {
+			t.Error("the old majority still runs")
+		}
+		d.cutPower(survivor)
+		check("on the new nodes")
+	})
+}
+
+func TestEachShardContinuesFromItsBestSurvivor(t *testing.T) {
+	for name, survivors := range map[string]int{"the catalog has a majority": 3, "a shard has no replica": 2} {
+		t.Run(name, func(t *testing.T) {
+			withDisaster(t, Options{Nodes: 5, Shards: 5}, func(t *testing.T, d *disaster) {
+				holds := func(s *server, shard uint32) int {
+					if _, ok := s.running().Node.Group(shard); ok {
+						return 1
+					}
+					return 0
+				}
+				left := slices.SortedStableFunc(slices.Values(d.list()), func(a, b *server) int { return holds(a, 1) - holds(b, 1) })[:survivors]
+				copies, kept := make(map[uint32]int), make(map[string]bool)
+				for shard := uint32(1); shard <= 5; shard++ {
+					for _, s := range left {
+						copies[shard] += holds(s, shard)
+					}
+					_, id := d.enqueue(shard)
+					kept[id] = copies[shard] > 0
+				}
+				d.cutPower(left[0])
+				for shard := range copies {
+					_, id := d.enqueue(shard)
+					kept[id] = slices.ContainsFunc(left[1:], func(s *server) bool { return holds(s, shard) > 0 })
+				}
+				plan := d.recoverWith(left...)
+				if got := plan.Groups[0].Loss; (got == recovery.Nothing) != (survivors == 3) {
+					t.Errorf("with %d of 5 voters, the catalog may lose: %s", survivors, got)
+				}
+				d.growBack()
+				for _, g := range plan.Groups[1:] {
+					if want := []recovery.Loss{recovery.Everything, recovery.Recent, recovery.Nothing}[min(copies[g.ID], 2)]; g.Loss != want {
+						t.Errorf("shard %d may lose %s, want %s", g.ID, g.Loss, want)
+					}
+					_, id := d.enqueue(g.ID)
+					if _, used := kept[id]; used {
+						t.Errorf("the id %s was used again", id)
+					}
+				}
+				for id, want := range kept {
+					if _, err := d.sdk.Queues().Task(d.ctx, id); (err == nil) != want || !want && !strings.Contains(err.Error(), "not found") {
+						t.Errorf("task %s: got error %v, want it kept: %v", id, err, want)
+					}
+				}
+			})
+		})
+	}
+}

@@ -1,0 +1,58 @@
+package catalog
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/holdfastdb/holdfast/fsm"
+)
+
+// OpRecover is the command of OfflineType. It never enters a log.
+const OpRecover = 63
+
+// OfflineType returns the data type with OpRecover, for the data directory of a stopped node.
+func OfflineType() fsm.Type {
+	t := Type()
+	t.Ops = append(t.Ops, fsm.Command(OpRecover, "recover", recoverCluster))
+	return t
+}
+
+// Recover renames the cluster, removes all nodes but the survivors, and leaves each shard with one replica.
+type Recover struct {
+	ClusterID string
+	Survivors []string           // node ids
+	Replicas  map[uint32]Replica // by shard
+}
+
+// A recovery skips values that lost entries may have used. SDKs prefer the map with the highest epoch, and shards keep
+// counters by the number of their policy.
+const skippedEpochs, skippedPolicies = 1 << 20, 1 << 16
+
+func recoverCluster(tx *fsm.Tx, q *Body[Recover]) (none Body[Nothing], _ error) {
+	t, _, err := ReadTopology(tx, nil)
+	if err != nil {
+		return none, err
+	}
+	c := t.Cluster
+	for _, n := range t.Nodes {
+		if slices.Contains(q.V.Survivors, n.ID) {
+			n.State = Active
+		} else if n.State != Removed {
+			n.State = Removed
+			event(tx, &c, Event{Node: n.ID, What: "node removed", Reason: "the cluster was recovered without it"})
+		}
+		set(tx, []byte(prefixNode+n.ID), n)
+	}
+	for _, s := range t.Shards {
+		r, ok := q.V.Replicas[s.ID]
+		if !ok {
+			return none, fmt.Errorf("the plan has no replica of shard %d", s.ID)
+		}
+		s.Epoch, s.Gens, s.Replicas = s.Epoch+1, max(s.Gens, r.Gen), []Replica{r}
+		set(tx, numbered(prefixShard, s.ID), s)
+	}
+	event(tx, &c, Event{What: "cluster recovered", Reason: "cluster " + c.ID + " lost a majority"})
+	c.ID, c.Epoch, c.Policies = q.V.ClusterID, c.Epoch+skippedEpochs, c.Policies+skippedPolicies
+	set(tx, []byte(keyCluster), c)
+	return none, nil
+}
