@@ -20,9 +20,10 @@ const (
 	Stale      Code = 6 // the client had already acknowledged this frame, so its results are deleted
 	WindowFull Code = 7 // the client has too many unacknowledged frames
 	Skipped    Code = 8 // the call was a Noop
+	Restoring  Code = 9 // the data type is being restored; retry later
 )
 
-var codeNames = [...]string{"ok", "invalid", "not_found", "conflict", "exhausted", "expired", "stale", "window_full", "skipped"}
+var codeNames = [...]string{"ok", "invalid", "not_found", "conflict", "exhausted", "expired", "stale", "window_full", "skipped", "restoring"}
 
 func (c Code) String() string {
 	if int(c) < len(codeNames) {

@@ -11,6 +11,9 @@ import (
 // for them.
 const MaxSweep = 256
 
+// fencedDelay is how long a sweep postpones the rows of a type that is being restored, in milliseconds.
+const fencedDelay = 30_000
+
 // expireAt adds a row to the expiry index (I6). Times in the past are replaced by the current shard time.
 func (m *Machine) expireAt(typeID uint8, key []byte, at Time) {
 	at = max(at, m.applied.Time)
@@ -41,6 +44,10 @@ func (m *Machine) sweep(tx *Tx) error {
 			if err := m.sweepClient(row.key); err != nil {
 				return err
 			}
+			continue
+		}
+		if m.reg.fenced(&m.restore, row.typeID) {
+			m.expireAt(row.typeID, row.key, m.applied.Time+fencedDelay)
 			continue
 		}
 		t, ok := m.reg.byID[row.typeID]

@@ -54,6 +54,7 @@ type Machine struct {
 	direct      int      // number of writes to batch
 	unflushed   int      // size of the log entries whose effects are not in the store yet, in bytes
 	applied     Applied
+	restore     Restore
 	rows        *rowCache
 	clients     map[[16]byte]*client
 	windows     []changedWindow
@@ -98,6 +99,9 @@ func (m *Machine) Reload() error {
 	}
 	if plant.On(plant.ApplyTwice) {
 		applied.Index -= min(applied.Index, 3)
+	}
+	if m.restore, err = ReadRestore(view); err != nil {
+		return err
 	}
 	m.applied, m.swept = applied, 0
 	m.rows, m.clients, m.windows = newRowCache(m.reg.memory.rows), make(map[[16]byte]*client), nil
@@ -286,6 +290,10 @@ func (m *Machine) applyFrame(tx *Tx, f *Frame, out *FrameOutcome) error {
 			return nil
 		}
 	}
+	if f.Retain != 0 && len(f.Calls) == 1 && m.reg.fenced(&m.restore, f.Calls[0].Type) { // an idempotency key must not keep this answer
+		*out = FrameOutcome{Code: Restoring, Message: restoring, Index: m.applied.Index, Time: m.applied.Time}
+		return nil
+	}
 	stored, results, err := m.execute(tx, f.Calls)
 	if err != nil {
 		return err
@@ -325,6 +333,10 @@ func (m *Machine) executeOne(tx *Tx, call Call) (Code, error) {
 	op, ok := m.reg.Lookup(call.Type, call.Op)
 	if !ok || op.Query {
 		return 0, fmt.Errorf("%w: no command %d of type %d: upgrade this node", ErrCorrupt, call.Op, call.Type)
+	}
+	if m.reg.fenced(&m.restore, call.Type) {
+		m.value = append(m.value, restoring...)
+		return Restoring, nil
 	}
 	tx.typeID = call.Type
 	body, err := op.apply(tx, call.Body, m.value)

@@ -27,6 +27,7 @@ func (r *Registry) Within(bytes int) *Registry {
 // used twice.
 func New(types ...Type) (*Registry, error) {
 	r := &Registry{types: types, byID: make(map[uint8]*Type, len(types)), memory: divide(defaultMemory)}
+	r.ops[0] = r.restoreOps()
 	for i := range types {
 		t := &types[i]
 		if t.ID == 0 || t.Name == "" {
@@ -68,7 +69,7 @@ func (r *Registry) Lookup(typeID, op uint8) (Op, bool) {
 func (r *Registry) Allowed(f *Frame, level int) bool {
 	for i := range f.Calls {
 		c := &f.Calls[i]
-		if ops := r.ops[c.Type]; c.Type != 0 && (int(c.Op) >= len(ops) || ops[c.Op].Number == 0 || ops[c.Op].Level > level) {
+		if ops := r.ops[c.Type]; (c.Type != 0 || c.Op != 0) && (int(c.Op) >= len(ops) || ops[c.Op].Number == 0 || ops[c.Op].Level > level) {
 			return false
 		}
 	}
@@ -81,7 +82,11 @@ func (r *Registry) Query(reader kv.Reader, calls []Call) ([]Result, Applied, err
 	if err != nil {
 		return nil, Applied{}, err
 	}
-	results, err := r.query(&View{reader: reader, now: applied.Time}, calls)
+	restore, err := ReadRestore(reader)
+	if err != nil {
+		return nil, Applied{}, err
+	}
+	results, err := r.query(&View{reader: reader, now: applied.Time}, &restore, calls)
 	return results, applied, err
 }
 
@@ -101,20 +106,24 @@ func (m *Machine) Query(calls []Call) ([]Result, Applied, error) {
 	if m.failed != nil {
 		return nil, Applied{}, m.failed
 	}
-	results, err := m.reg.query(&View{reader: m.batch, rows: m.rows, now: m.applied.Time}, calls)
+	results, err := m.reg.query(&View{reader: m.batch, rows: m.rows, now: m.applied.Time}, &m.restore, calls)
 	return results, m.applied, err
 }
 
 // queryBytes is the expected size of an answer. Larger answers only cost an allocation.
 const queryBytes = 192
 
-func (r *Registry) query(v *View, calls []Call) ([]Result, error) {
+func (r *Registry) query(v *View, restore *Restore, calls []Call) ([]Result, error) {
 	results := make([]Result, len(calls))
 	buf := make([]byte, 0, queryBytes*len(calls))
 	for i, call := range calls {
 		op, ok := r.Lookup(call.Type, call.Op)
 		if !ok || !op.Query {
 			results[i] = Result{Code: Invalid, Body: fmt.Appendf(nil, "no query %d of type %d", call.Op, call.Type)}
+			continue
+		}
+		if r.fenced(restore, call.Type) {
+			results[i] = Result{Code: Restoring, Body: []byte(restoring)}
 			continue
 		}
 		v.typeID = call.Type

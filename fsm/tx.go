@@ -41,8 +41,8 @@ func (tx *Tx) Now() Time {
 	return tx.m.applied.Time
 }
 
-// Index returns the log index of the entry being applied.
-func (tx *Tx) Index() uint64 { return tx.index }
+// Index returns the log index of the entry being applied, plus Restore.Base.
+func (tx *Tx) Index() uint64 { return tx.m.restore.Base + tx.index }
 
 // Level returns the feature level of the entry being applied. A command whose behavior has changed since then must
 // behave as it did in that level; see Entry.Level.
@@ -342,6 +342,8 @@ func (c *rowCache) age() {
 const (
 	keyApplied       = "\x00a" // index, term, time, number of clients
 	keyConfiguration = "\x00g" // index, Raft configuration
+	prefixPiece      = "\x00p" // number: a piece of a Load
+	KeyRestore       = "\x00r" // Restore; backups have it
 	prefixWindow     = "\x00w" // client id, slot: results of one frame
 	prefixExpiry     = "\x00x" // time, type, key of a row that expires
 )

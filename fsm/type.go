@@ -20,9 +20,13 @@ type Type struct {
 	Ops []Op
 	// Quiet is true if nodes keep no copy of the rows, and so need not be told of commands.
 	Quiet bool
+	// Shared is set for types that stay in use during a restore.
+	Shared *Shared
 	// Sweep is called for a row whose expiry is due (see Tx.ExpireAt). It must delete what has expired at tx.Now() or
 	// call Tx.ExpireAt with the later time. Types without expiry leave it nil.
 	Sweep func(tx *Tx, key []byte) error
+	// Sweeps reports whether Sweep accepts a key from a backup. It is nil if Sweep accepts every key that is not empty.
+	Sweeps func(key []byte) bool
 	// Slot returns the slot of a row, or with a nil value, of a key that was passed to Tx.ExpireAt. It accepts any bytes.
 	// ok is false for rows that belong to the shard as a whole, such as totals, and for rows that were stored without
 	// their slot before feature level 4. Types in the catalog leave it nil.

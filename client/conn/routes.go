@@ -29,6 +29,8 @@ type routes struct {
 	live    int               // number of live nodes
 	byNode  map[string]string // addresses by node id
 	leaders map[uint32]string // addresses by shard
+
+	restoredSessions bool
 }
 
 // shardAt returns the shard of a slot.
@@ -39,6 +41,9 @@ func (r *routes) shardAt(slot uint16) uint32 {
 	}
 	return r.shards[i].Shard
 }
+
+// RestoredSessions reports whether the cluster has sessions from a backup.
+func (c *Conn) RestoredSessions() bool { return c.routes.Load().restoredSessions }
 
 // ClusterID returns the id of the cluster.
 func (c *Conn) ClusterID() string { return c.routes.Load().cluster }
@@ -241,6 +246,7 @@ func (c *Conn) learn(maps []*pb.ClusterMapResponse) {
 		return cmp.Or(cmp.Compare(a.Epoch, b.Epoch), cmp.Compare(nodesUp(a), nodesUp(b)))
 	})
 	r := &routes{cluster: m.ClusterId, shards: m.Shards, byNode: make(map[string]string), leaders: make(map[uint32]string)}
+	r.restoredSessions = m.RestoredSessions
 	slices.SortFunc(r.shards, func(a, b *pb.ShardInfo) int { return int(a.FirstSlot) - int(b.FirstSlot) })
 	var down []string
 	for _, n := range m.Nodes {

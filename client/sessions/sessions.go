@@ -91,8 +91,11 @@ func (s *Sessions) end(ctx context.Context, user UserKey, method uint32, q proto
 	return int(r.Revoked), nil
 }
 
-// cluster returns the mark of this cluster's tokens.
+// cluster returns the mark of this cluster's tokens, or zero if they may have any.
 func (s *Sessions) cluster() sessiontoken.Cluster {
+	if s.c.RestoredSessions() {
+		return sessiontoken.Cluster{}
+	}
 	id := s.c.ClusterID()
 	m := s.mark.Load()
 	if m == nil || m.id != id {

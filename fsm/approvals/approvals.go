@@ -64,7 +64,7 @@ func keyOf(id uint64) string { return string(binary.BigEndian.AppendUint64(nil, 
 
 // Type returns the state machine.
 func Type() fsm.Type {
-	return fsm.Type{ID: TypeID, Name: "approvals", Sweep: sweep, Ops: []fsm.Op{
+	return fsm.Type{ID: TypeID, Name: "approvals", Sweep: sweep, Load: load, Ops: []fsm.Op{
 		message.Command(OpProtect, "protect", protect).Since(Level),
 		message.Command(OpUnprotect, "unprotect", unprotect).Since(Level),
 		message.Command(OpRequest, "request", request).Since(Level),
@@ -237,4 +237,25 @@ func finish(tx *fsm.Tx, q *pb.ApprovalStep) (*pb.Approval, error) {
 	}
 	requests.Keep(tx, keyOf(a.Id), a)
 	return a, nil
+}
+
+// load checks and stores a row of a backup.
+func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
+	err := fsm.ErrCorrupt
+	switch key[0] {
+	case protections.Prefix:
+		_, err = protections.Decode(value)
+	case lastID.Prefix:
+		_, err = lastID.Decode(value)
+	case requests.Prefix:
+		if a, bad := requests.Decode(value); bad == nil && a.ExpiresAt != nil && (a.State != Applying || a.DecidedAt != nil) {
+			err = nil
+		}
+	case changes.Prefix:
+		_, err = changes.Decode(value)
+	}
+	if err == nil {
+		tx.Set(key, value)
+	}
+	return err
 }

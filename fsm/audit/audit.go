@@ -71,7 +71,7 @@ func indexKey(p *pb.Partition, id uint64) []byte {
 
 // Type returns the state machine.
 func Type() fsm.Type {
-	return fsm.Type{ID: TypeID, Name: "audit", Quiet: true, Sweep: sweep, Ops: []fsm.Op{
+	return fsm.Type{ID: TypeID, Name: "audit", Quiet: true, Sweep: sweep, Load: load, Shared: &fsm.Shared{}, Ops: []fsm.Op{
 		message.Command(OpWrite, "write", write).Since(Level),
 		message.Command(OpSetRetention, "set_retention", setRetention).Since(Level),
 		message.Scan(OpList, "list", list),
@@ -148,10 +148,7 @@ func put(tx *fsm.Tx, h *pb.LogHead, r *pb.AuditRecord) error {
 		}
 	}
 	p := partitionOf(h, r)
-	p.Records, p.Bytes, p.FirstId = p.Records+1, p.Bytes+uint32(r.SizeVT()), min(p.FirstId, r.Id)
-	records.Keep(tx, recordKey(r.Id), r)
-	tx.Set(indexKey(p, r.Id), []byte{0})
-	if err := addToShare(tx, p, r); err != nil {
+	if err := insert(tx, p, r); err != nil {
 		return err
 	}
 	limit := p.MaxBytes
@@ -164,6 +161,13 @@ func put(tx *fsm.Tx, h *pb.LogHead, r *pb.AuditRecord) error {
 		}
 	}
 	return nil
+}
+
+func insert(tx *fsm.Tx, p *pb.Partition, r *pb.AuditRecord) error {
+	p.Records, p.Bytes, p.FirstId = p.Records+1, p.Bytes+uint32(r.SizeVT()), min(p.FirstId, r.Id)
+	records.Keep(tx, recordKey(r.Id), r)
+	tx.Set(indexKey(p, r.Id), []byte{0})
+	return addToShare(tx, p, r)
 }
 
 func remove(tx *fsm.Tx, p *pb.Partition, r *pb.AuditRecord) error {

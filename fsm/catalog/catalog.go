@@ -60,19 +60,19 @@ func Type() fsm.Type {
 			fsm.Command(OpPutNode, "put_node", putNode),
 			fsm.Command(OpAddReplica, "add_replica", addReplica),
 			fsm.Command(OpSetReplica, "set_replica", setReplica),
-			fsm.Command(OpCreatePolicy, "create_policy", createPolicy),
-			fsm.Command(OpUpdatePolicy, "update_policy", updatePolicy),
-			fsm.Command(OpDeletePolicy, "delete_policy", deletePolicy),
-			fsm.Command(OpAssign, "assign", assign),
-			fsm.Command(OpUnassign, "unassign", unassign),
-			fsm.Command(OpPutDomain, "put_domain", putDomain),
-			fsm.Command(OpPutSessionPolicy, "put_session_policy", putSessionPolicy),
+			fsm.Command(OpCreatePolicy, "create_policy", of(limitsID, createPolicy)),
+			fsm.Command(OpUpdatePolicy, "update_policy", of(limitsID, updatePolicy)),
+			fsm.Command(OpDeletePolicy, "delete_policy", of(limitsID, deletePolicy)),
+			fsm.Command(OpAssign, "assign", of(limitsID, assign)),
+			fsm.Command(OpUnassign, "unassign", of(limitsID, unassign)),
+			fsm.Command(OpPutDomain, "put_domain", of(limitsID, putDomain)),
+			fsm.Command(OpPutSessionPolicy, "put_session_policy", of(sessionsID, putSessionPolicy)),
 			// set_node has no level, so that a lost member of an older build can be removed. Otherwise that member
 			// would block new commands for ever. Builds that do not know set_node cannot talk to this one anyway.
 			fsm.Command(OpSetNode, "set_node", setNode),
 			fsm.Command(OpSetCluster, "set_cluster", setCluster).Since(1),
 			fsm.Command(OpEditSetting, "edit_setting", editSetting).Since(2),
-			fsm.Command(OpStoreTotal, "store_total", storeTotal).Since(2),
+			fsm.Command(OpStoreTotal, "store_total", of(limitsID, storeTotal)).Since(2),
 			fsm.QueryOp(OpGetPolicy, "get_policy", getPolicy),
 			fsm.QueryOp(OpListPolicies, "list_policies", listPolicies),
 			fsm.QueryOp(OpListClients, "list_clients", listClients),
@@ -80,7 +80,9 @@ func Type() fsm.Type {
 			fsm.QueryOp(OpTopology, "topology", topology),
 			fsm.QueryOp(OpEvents, "events", events),
 		},
-		Check: check,
+		Check:  check,
+		Load:   load,
+		Shared: shared(),
 	}
 }
 

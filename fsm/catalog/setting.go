@@ -42,6 +42,11 @@ func settingKey(kind, name string) []byte { return []byte(prefixSetting + kind +
 
 func editSetting(tx *fsm.Tx, body *Body[SettingEdit]) (none Body[Setting], err error) {
 	q := &body.V
+	if owner := ownerOfKind(q.Kind); owner != TypeID { // keys can be revoked at any time
+		if err := tx.Fence(owner); err != nil {
+			return none, err
+		}
+	}
 	key, kindKey := settingKey(q.Kind, q.Name), []byte(prefixSettingKind+q.Kind)
 	old, found, err := get[Setting](tx, key)
 	if err != nil {

@@ -25,6 +25,10 @@ type Cluster struct {
 	RepairAfter fsm.Millis `json:",omitempty"`
 	// Events is the number of events so far, including those that are no longer kept.
 	Events uint64 `json:",omitempty"`
+	// RestoredSessions is true if the cluster has sessions whose tokens name another cluster. It needs feature level 4.
+	RestoredSessions bool `json:",omitempty"`
+	// AuditOrigin is the id of the cluster that began a restored audit log. It needs feature level 4.
+	AuditOrigin string `json:",omitempty"`
 }
 
 // Node is a member of the cluster.

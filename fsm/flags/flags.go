@@ -67,7 +67,7 @@ func fullKey(prefix byte, key string) []byte { return append([]byte{prefix}, key
 
 // Definitions returns the state machine.
 func Definitions() fsm.Type {
-	return fsm.Type{ID: TypeID, Name: "flags", Sweep: sweep, Ops: []fsm.Op{
+	return fsm.Type{ID: TypeID, Name: "flags", Sweep: sweep, Load: load, Ops: []fsm.Op{
 		message.Command(OpCommit, "commit", commit).Since(Level),
 		message.Command(OpStage, "stage", stage).Since(Level),
 		message.Query(OpHead, "head", head),

@@ -40,7 +40,7 @@ const (
 
 // Type returns the data type.
 func Type() fsm.Type {
-	return fsm.Type{ID: TypeID, Name: "links", Sweep: sweep, Slot: rowSlot, Load: loadRow, Check: check, Ops: []fsm.Op{
+	return fsm.Type{ID: TypeID, Name: "links", Sweep: sweep, Sweeps: sweeps, Slot: rowSlot, Load: loadRow, Check: check, Ops: []fsm.Op{
 		message.Command(OpCreate, "create", createLevel1).Since(1),
 		message.Command(OpUpdate, "update", updateLevel1).Since(1),
 		message.Command(OpDelete, "delete", deleteLevel1).Since(1),

@@ -235,3 +235,12 @@ func sweep(tx *fsm.Tx, key []byte) error {
 	}
 	return links.Sweep(tx, key)
 }
+
+// sweeps reports whether sweep knows the form of a key.
+func sweeps(key []byte) bool {
+	if key[0] == prefixFold {
+		_, err := parseRefKey(string(key[1:]))
+		return err == nil
+	}
+	return key[0] != prefixPurge || len(key) >= 1+8
+}

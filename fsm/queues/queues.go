@@ -102,7 +102,7 @@ func Type() fsm.Type {
 		ops[i] = ops[i].Since(3)
 	}
 	ops = slices.Concat(ops, outbox.Ops(outbox.Receiver{Apply: receive, Cost: receiveCost}), workflows.Ops(), schedules.Ops())
-	return fsm.Type{ID: TypeID, Name: "queues", Ops: ops, Sweep: sweep, Slot: rowSlot, Load: loadRow, Check: check}
+	return fsm.Type{ID: TypeID, Name: "queues", Ops: ops, Sweep: sweep, Sweeps: sweeps, Slot: rowSlot, Load: loadRow, Check: check}
 }
 
 // keyHeader is the length of the table byte and the slot.
@@ -120,4 +120,13 @@ func sweep(tx *fsm.Tx, key []byte) error {
 		return jobs.Sweep(tx, key)
 	}
 	return fmt.Errorf("%w: table %d in the expiry index", fsm.ErrCorrupt, key[0])
+}
+
+// sweeps reports whether sweep knows the form of a key.
+func sweeps(key []byte) bool {
+	switch key[0] {
+	case queueRows.Prefix, uniques.Prefix, workflows.Prefix, jobs.Prefix:
+		return len(key) >= keyHeader
+	}
+	return false
 }

@@ -129,6 +129,17 @@ func sweep(tx *fsm.Tx, key []byte) error {
 	return fmt.Errorf("%w: session key %x in the expiry index", fsm.ErrCorrupt, key)
 }
 
+// sweeps reports whether sweep knows the form of a key.
+func sweeps(key []byte) bool {
+	switch key[0] {
+	case prefixSession, prefixEnded:
+		return len(key) == 1+KeyBytes
+	case prefixSaved:
+		return len(key) == 1+len(Hash{})
+	}
+	return key[0] == prefixClosed && len(key) == 1+8
+}
+
 func sweepSession(tx *fsm.Tx, k Key) error {
 	stored, err := tx.Row(k.under(prefixSession), decodeRow)
 	if err != nil || stored == nil {

@@ -93,10 +93,11 @@ func Type() fsm.Type {
 			message.Query(OpOutboxes, "outboxes", readOutboxes),
 			message.Query(OpNotices, "notices", nextNotices),
 		},
-		Sweep: sweep,
-		Slot:  rowSlot,
-		Load:  loadRow,
-		Check: check,
+		Sweep:  sweep,
+		Sweeps: sweeps,
+		Slot:   rowSlot,
+		Load:   loadRow,
+		Check:  check,
 	}
 }
 

@@ -38,6 +38,9 @@ var operations = index([]class{
 	{access.Audit, state.Config, "Protect, Unprotect, Approve, Reject", getter{}},
 	{access.Audit, state.Config, "SetRetention", getter{method: "/holdfast.audit.v1.Audit/GetRetention"}},
 
+	{access.Everything, traffic, "ClearGroup, LoadRows, GetRestore", getter{}},
+	{access.Everything, state.Config, "BeginRestore, FinishRestore, ResumeDeliveries", getter{}},
+
 	{access.Limits, traffic, `Check, Reserve, Commit, Refund, Release, Lease, Record, Peek, Status, Top, ShouldRateLimit, POST /json,
 		GetPolicy, ListPolicies, ListClients, PolicyHistory, ListEnvoy`, getter{}},
 	{access.Limits, state.Data, "Reset", getter{}},

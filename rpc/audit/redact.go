@@ -22,11 +22,11 @@ const hidden = "(hidden)"
 // A text is hidden unless one of these lists has its field, so a new field cannot leak.
 var (
 	// plainFields have names, settings and reasons, which administrators choose.
-	plainFields = strings.Fields(`action after_id algorithm alias area audience calendar clear control created_after created_before
+	plainFields = strings.Fields(`action after_id algorithm alias area audience backup_id calendar clear control created_after created_before
 		created_by cron domain effective_from effective_to env envs grants id ip_binding issuer job_id key key_id kind max_clicks
 		metrics name node on_burst on_device_change on_limit on_network_change on_two_networks on_unavailable operation outcome owner
 		pattern policy_id project protocol queue rate_policy reason reasons scope service shard short_code split state
-		takedown_reason task_id task_ids time_zone to_env type variant who zone`)
+		takedown_reason task_id task_ids time_zone to_env type types variant who zone`)
 	// personalFields identify users. They get pseudonyms.
 	personalFields = strings.Fields("client_id client_ids except login session_id subject user_id workflow_id")
 	// ruleFields are the plain fields in definitions of flags and segments.
@@ -51,7 +51,10 @@ type redactor struct {
 	rules bool // the values are definitions of flags or segments
 }
 
-func (s *service) redactor() redactor { return redactor{salt: s.Node.Topology().Cluster.ID} }
+func (s *service) redactor() redactor {
+	c := &s.Node.Topology().Cluster
+	return redactor{salt: cmp.Or(c.AuditOrigin, c.ID)}
+}
 
 // clean returns a copy of a text that is short, valid UTF-8 and free of known kinds of secrets.
 func clean(text string) string {

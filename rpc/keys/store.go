@@ -146,6 +146,9 @@ func (s *store) load() error {
 		for _, stored := range r.Secrets {
 			var hash digest
 			copy(hash[:], stored.Sha256)
+			if other := v.find(hash); other != nil && other.of.Key.Name == nameFor(hash) {
+				continue // a restored key must not hide the admin key with the same secret
+			}
 			v.secrets[hash.selector()] = &secret{r, hash, stored.EndsAt, &access.Principal{
 				Name: r.id, Person: r.Key.Owner, Grants: r.grants,
 				Valid: func() bool { return s.use(s.current.Load().secrets[hash.selector()]) },

@@ -55,3 +55,12 @@ func (s *Sealer) Open(sealed, place []byte) ([]byte, error) {
 	}
 	return nil, ErrUnreadable
 }
+
+// KeyOf returns the bytes with which a key ring marks the key of sealed data, or "" if the data is not encrypted.
+func KeyOf(sealed []byte) string {
+	const header = 6 // our byte, the ring's format, and the key's id
+	if len(sealed) < header || sealed[0] != encrypted {
+		return ""
+	}
+	return string(sealed[1:header])
+}

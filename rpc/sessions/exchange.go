@@ -90,7 +90,7 @@ func refuse(reason string) error {
 
 // planRefresh plans the exchange of a refresh token.
 func (s *service) planRefresh(q *pb.RefreshSessionRequest, w serve.Who) (serve.Step, error) {
-	old, err := sessiontoken.Parse(q.RefreshToken, sessiontoken.Refresh, s.cluster())
+	old, err := sessiontoken.Parse(q.RefreshToken, sessiontoken.Refresh, s.accepted())
 	if err != nil {
 		return serve.Step{}, refuse(tokenReason(err))
 	}
@@ -113,7 +113,7 @@ func (s *service) planRefresh(q *pb.RefreshSessionRequest, w serve.Who) (serve.S
 
 // planRotate plans the exchange of an access token.
 func (s *service) planRotate(q *pb.RotateSessionRequest, w serve.Who) (serve.Step, error) {
-	old, err := sessiontoken.Parse(q.Token, sessiontoken.Access, s.cluster())
+	old, err := sessiontoken.Parse(q.Token, sessiontoken.Access, s.accepted())
 	if err != nil {
 		return serve.Step{}, refuse(tokenReason(err))
 	}

@@ -40,3 +40,13 @@ func (s *service) openAs(sealed []byte, user sessions.UserKey, part string, m pr
 	}
 	return codec.Unmarshal(text, m)
 }
+
+// EachSealed calls f if a stored row has the profile of a live session, or a session of a framework.
+func EachSealed(key, value []byte, f func(sealed, place []byte)) {
+	if user, sealed := sessions.StoredProfile(key, value); sealed != nil {
+		f(sealed, append(user[:], profilePart...))
+	}
+	if token, sealed := sessions.StoredSaved(key, value); sealed != nil {
+		f(sealed, savedPlace(&token))
+	}
+}

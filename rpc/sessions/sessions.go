@@ -101,6 +101,14 @@ type clusterMark struct {
 	mark sessiontoken.Cluster
 }
 
+// accepted returns the mark that tokens must have, or zero if they may have any.
+func (s *service) accepted() sessiontoken.Cluster {
+	if t := s.node.Topology(); t != nil && t.Cluster.RestoredSessions {
+		return sessiontoken.Cluster{}
+	}
+	return s.cluster()
+}
+
 // cluster returns this cluster's mark in tokens.
 func (s *service) cluster() sessiontoken.Cluster {
 	t := s.node.Topology()

@@ -46,7 +46,7 @@ func (s *service) planValidate(q *pb.PresentedToken, w serve.Who) (serve.Step, e
 		p.hash = deviceHash(device)
 	}
 	var refusal *pb.HeldValidation
-	token, err := sessiontoken.Parse(q.Token, sessiontoken.Access, s.cluster())
+	token, err := sessiontoken.Parse(q.Token, sessiontoken.Access, s.accepted())
 	if err != nil {
 		refusal = &pb.HeldValidation{Reason: tokenReason(err)}
 		if w.Frame != nil {
@@ -337,12 +337,12 @@ func (s *service) planClearFlag(q *pb.ClearSessionFlagRequest, w serve.Who) (ser
 
 // planLogout plans the command that ends the session of a token.
 func (s *service) planLogout(q *pb.LogoutRequest, w serve.Who) (serve.Step, error) {
-	token, err := sessiontoken.ParseAny(cmp.Or(q.RefreshToken, q.Token), s.cluster())
+	token, err := sessiontoken.ParseAny(cmp.Or(q.RefreshToken, q.Token), s.accepted())
 	if err != nil {
 		return serve.Step{}, refuse(tokenReason(err))
 	}
 	if q.Token != "" && q.RefreshToken != "" {
-		other, err := sessiontoken.ParseAny(q.Token, s.cluster())
+		other, err := sessiontoken.ParseAny(q.Token, s.accepted())
 		if err != nil || other.Session != token.Session {
 			return serve.Step{}, serve.Invalidf("token and refresh_token belong to different sessions: send only one of them")
 		}

@@ -26,6 +26,7 @@ holdfast start --backup-dir.`,
 		Example: "  holdfast backup create ./backups\n  holdfast backup verify ./backups",
 	}
 	cmd.AddCommand(newCreate(c), newVerify(c), newList(c), newPrune(c))
+	cmd.AddCommand(restoreCommands(c)...)
 	return cmd
 }
 

@@ -77,7 +77,7 @@ func (s *Shard) Do(call fsm.Call) fsm.Result {
 	before := s.kept.Writes
 	outs := s.apply(s.machine, log)
 	frame := &outs[0].Frames[0]
-	if r := frame.Results[0]; r.Code != fsm.OK && s.kept.Writes != before {
+	if r := frame.Results[0]; r.Code != fsm.OK && s.kept.Writes != before && call.Type != 0 { // a restore records its failure
 		s.T.Fatalf("command %d was refused but wrote %d times: %v %s", call.Op, s.kept.Writes-before, r.Code, r.Body)
 	}
 	if s.OpenOnce {

@@ -11,6 +11,7 @@ import (
 
 	"google.golang.org/protobuf/encoding/protojson"
 
+	"github.com/holdfastdb/holdfast/fsm/flags"
 	"github.com/holdfastdb/holdfast/rpc/flags/store"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/flags"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -59,6 +60,9 @@ func (s *Service) leads() bool {
 
 // work delivers to one webhook until ctx ends or the webhook is deleted.
 func (s *Service) work(ctx context.Context, name string, id uint64) {
+	if serve.AwaitDeliveries(ctx, s.env.Node, flags.TypeID) != nil {
+		return
+	}
 	var retryAt time.Time
 	for backoff := poll; ; {
 		stored, found := s.settings.Get(name)

@@ -129,7 +129,8 @@ func (s *Store) replica(id ID) *replica {
 	return s.missing
 }
 
-// Ready reports whether the copy has at least everything that was written before the node joined its cluster.
+// Ready reports whether the copy has at least everything that was written before the node joined its cluster. It is
+// false while flags are being restored.
 func (s *Store) Ready() bool { return s.ready.Load() }
 
 // Now returns the catalog's shard time. Between entries, it runs on with the time that most nodes agree on. It goes back
@@ -219,8 +220,17 @@ func (s *Store) follow(ctx context.Context, news <-chan struct{}) {
 // refresh brings the copy up to date with the node's catalog.
 func (s *Store) refresh() error {
 	complete, _ := s.node.CatalogStatus() // before the view, so that it is true of the view
-	rows, done := s.view()
-	defer done()
+	view := s.node.CatalogView()
+	defer view.Close()
+	restore, err := fsm.ReadRestore(view)
+	if err != nil {
+		return err
+	}
+	if restore.Fences(flags.TypeID) {
+		s.ready.Store(false)
+		return nil
+	}
+	rows := fsm.NewView(view, flags.TypeID)
 	totals, err := flags.Totals(rows)
 	if err != nil {
 		return err

@@ -98,6 +98,9 @@ func (s *service) lead(ctx context.Context, shard uint32, replica serve.Replica,
 			return
 		}
 	}
+	if serve.AwaitDeliveries(ctx, s.Node, sessions.TypeID) != nil {
+		return
+	}
 	var running sync.WaitGroup
 	for _, r := range all.Receivers {
 		c := &courier{service: s, shard: shard, version: all.Version, to: r, failed: make(signal, 1)}

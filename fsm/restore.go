@@ -1,0 +1,228 @@
+package fsm
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/holdfastdb/holdfast/storage/kv"
+)
+
+// RestoreLevel is the feature level that added restores.
+const RestoreLevel = 4
+
+// Operations of the machine itself, which has type number 0. Except for opLoad, they take and return a Restore.
+const (
+	OpBeginRestore  = 1  // fences Types, or takes over from an earlier attempt
+	OpClear         = 2  // deletes some rows of the fenced types; the phase is Loading when none is left
+	opLoad          = 3  // see Load
+	OpCommitRestore = 4  // lifts the fence
+	OpEndRestore    = 5  // notes in the catalog that all shards have committed
+	OpResume        = 6  // clears Held
+	OpInspect       = 64 // returns the state, with the requested types that have data as Occupied
+)
+
+// Phase is how far a restore has come in a group. The values are stored.
+type Phase uint8
+
+// The phases.
+const (
+	Idle      Phase = 0
+	Clearing  Phase = 1
+	Loading   Phase = 2
+	Failed    Phase = 3 // a row was refused, so the attempt cannot be committed
+	Committed Phase = 4
+)
+
+// maxBase leaves room for ids that multiply Tx.Index by MaxOps.
+const maxBase = 1 << 53
+
+// Restore is the state of the last restore in a group. It is stored as JSON.
+type Restore struct {
+	Backup string `json:",omitempty"`
+	// Attempt grows with each run. Commands of other attempts are refused.
+	Attempt uint64 `json:",omitempty"`
+	Phase   Phase  `json:",omitempty"`
+	// Types are the numbers of the data types, in ascending order. They are fenced until the commit.
+	Types []uint8 `json:",omitempty"`
+	// Base is added to log indexes, so that ids made from Tx.Index are greater than all restored ones.
+	Base uint64 `json:",omitempty"`
+	// Held is true while nothing may be sent to webhooks and receivers of logout notices.
+	Held bool `json:",omitempty"`
+
+	Cursor   []byte  `json:",omitempty"` // where OpClear continues
+	Loads    uint64  `json:",omitempty"` // number of the last Load
+	Pieces   uint8   `json:",omitempty"` // stored pieces of an incomplete Load
+	Occupied []uint8 `json:",omitempty"` // only in the result of OpInspect
+}
+
+// Append appends the encoding.
+func (r Restore) Append(dst []byte) []byte {
+	text, _ := json.Marshal(r) // cannot fail with these fields
+	return append(dst, text...)
+}
+
+// Decode decodes what Append encoded.
+func (r *Restore) Decode(b []byte) error {
+	if json.Unmarshal(b, r) != nil {
+		return fmt.Errorf("%w: state of a restore", ErrCorrupt)
+	}
+	return nil
+}
+
+// Fences reports whether a data type is being restored.
+func (r *Restore) Fences(typeID uint8) bool {
+	return slices.Contains(r.Types, typeID) && r.Phase != Committed
+}
+
+// ReadRestore reads the state of the last restore from a view of a group. It is zero if there was none.
+func ReadRestore(r kv.Reader) (state Restore, _ error) {
+	value, err := r.Get([]byte(KeyRestore))
+	if errors.Is(err, kv.ErrNotFound) {
+		return state, nil
+	}
+	if err == nil {
+		err = state.Decode(value)
+	}
+	return state, err
+}
+
+// Span is the range of keys from Lower up to, but not including, Upper.
+type Span struct{ Lower, Upper string }
+
+// Shared describes a type that the cluster needs during a restore. It is never fenced, and its Load merges rows.
+type Shared struct {
+	// Spans are the rows that it keeps for other types, by their numbers. They count as data of these
+	// types and are cleared with them.
+	Spans map[uint8][]Span
+	// Commit is called before the fence is lifted. It may be nil.
+	Commit func(tx *Tx) error
+}
+
+const restoring = "this data type is being restored from a backup: try again when the restore has finished"
+
+// Fence returns an error while a data type is being restored. Only shared types need to ask.
+func (tx *Tx) Fence(typeID uint8) error {
+	if tx.m.restore.Fences(typeID) {
+		return Errorf(Restoring, restoring)
+	}
+	return nil
+}
+
+// fenced reports whether commands, queries and sweeps of a type must not run.
+func (r *Registry) fenced(state *Restore, typeID uint8) bool {
+	return state.Fences(typeID) && r.byID[typeID] != nil && r.byID[typeID].Shared == nil
+}
+
+// restoreOps returns the machine's own operations, by number.
+func (r *Registry) restoreOps() []Op {
+	ops := make([]Op, OpInspect+1)
+	for _, op := range []Op{
+		Command(OpBeginRestore, "begin_restore", beginRestore),
+		Command(OpClear, "clear", clearSome),
+		Command(opLoad, "load", load),
+		Command(OpCommitRestore, "commit_restore", commitRestore),
+		Command(OpEndRestore, "end_restore", endRestore),
+		Command(OpResume, "resume", resume),
+		QueryOp(OpInspect, "inspect", r.inspect),
+	} {
+		ops[op.Number] = op.Since(RestoreLevel)
+	}
+	return ops
+}
+
+func (m *Machine) saveRestore() Restore {
+	m.set([]byte(KeyRestore), m.restore.Append(nil))
+	return m.restore
+}
+
+// dropRows empties the cache of rows, so that it cannot hide direct writes.
+func (m *Machine) dropRows() {
+	m.encodeSome(-1)
+	m.direct += m.rows.flush(m.batch)
+	m.rows = newRowCache(m.reg.memory.rows)
+}
+
+// Expect returns an error unless an attempt is the current one and is in one of the phases.
+func (r *Restore) Expect(attempt uint64, phases ...Phase) error {
+	if attempt != r.Attempt {
+		return Errorf(Conflict, "another restore has taken over")
+	}
+	if !slices.Contains(phases, r.Phase) {
+		return Errorf(Conflict, "the restore has failed or skipped a step: run it again")
+	}
+	return nil
+}
+
+func (r *Registry) inspect(v *View, q *Restore) (Restore, error) {
+	state, err := ReadRestore(v.reader)
+	if err == nil {
+		state.Occupied, err = r.occupied(v.reader, &state, q.Types)
+	}
+	return state, err
+}
+
+// beginRestore keeps the fences of earlier attempts. So an attempt without types and rows undoes them.
+func beginRestore(tx *Tx, q *Restore) (Restore, error) {
+	m, old := tx.m, tx.m.restore
+	switch {
+	case q.Attempt <= old.Attempt:
+		return old, Errorf(Conflict, "another restore has taken over")
+	case old.Phase == Committed:
+		return old, Errorf(Conflict, "another restore is just finishing")
+	case q.Base > maxBase:
+		return old, Errorf(Invalid, "the backup has an impossible log index")
+	}
+	m.dropRows()
+	occupied, err := m.reg.occupied(m.batch, &old, q.Types)
+	if err != nil {
+		return old, err
+	}
+	if len(occupied) > 0 {
+		return old, Errorf(Conflict, "a client has written data while the restore began: undo it with holdfast backup abort")
+	}
+	types := slices.Concat(old.Types, q.Types)
+	slices.Sort(types)
+	m.restore = Restore{
+		Backup: q.Backup, Attempt: q.Attempt, Phase: Clearing, Types: slices.Compact(types), Base: max(old.Base, q.Base), Held: old.Held,
+	}
+	return m.saveRestore(), nil
+}
+
+// commitRestore enters the phase of the request: Committed in the catalog, which decides for all groups, and Idle in shards.
+func commitRestore(tx *Tx, q *Restore) (Restore, error) {
+	m, r := tx.m, &tx.m.restore
+	if err := r.Expect(q.Attempt, Loading, Committed, Idle); err != nil || r.Phase != Loading {
+		return *r, err
+	}
+	m.dropRows()
+	for i := range m.reg.types {
+		if t := &m.reg.types[i]; t.Shared != nil && t.Shared.Commit != nil {
+			tx.typeID = t.ID
+			if err := t.Shared.Commit(tx); err != nil {
+				return *r, err
+			}
+		}
+	}
+	if r.Phase, r.Held = q.Phase, r.Held || q.Held; r.Phase == Idle {
+		r.Types = nil
+	}
+	return m.saveRestore(), nil
+}
+
+func endRestore(tx *Tx, q *Restore) (Restore, error) {
+	if err := tx.m.restore.Expect(q.Attempt, Committed, Idle); err != nil {
+		return Restore{}, err
+	}
+	tx.m.restore.Phase, tx.m.restore.Types = Idle, nil
+	return tx.m.saveRestore(), nil
+}
+
+func resume(tx *Tx, _ *Restore) (Restore, error) {
+	if tx.m.restore.Phase != Idle {
+		return Restore{}, Errorf(Conflict, "the restore is unfinished: wait for it, or run it again")
+	}
+	tx.m.restore.Held = false
+	return tx.m.saveRestore(), nil
+}
