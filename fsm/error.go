@@ -60,8 +60,8 @@ var (
 	ErrNotLeader = errors.New("this node does not lead the shard")
 	// ErrOverloaded means that the shard's queue is full; wait before the next attempt.
 	ErrOverloaded = errors.New("the shard's queue is full")
-	// ErrDiskFull means that the leader's disk is nearly full and the rest is reserved for essential writes.
-	ErrDiskFull = errors.New("the disk of the shard's leader is nearly full: free some space or add a larger one")
+	// ErrDiskFull means that the remaining disk space is reserved for essential commands; see Op.Essential.
+	ErrDiskFull = errors.New(diskFullMessage)
 	// ErrTooNew means that a member of the cluster does not know the command yet.
 	ErrTooNew = errors.New("the command is newer than a node of the cluster: upgrade all nodes, then try again")
 	// ErrClosed means that the shard is stopping on this node.

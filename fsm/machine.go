@@ -70,11 +70,12 @@ type Machine struct {
 
 	published  atomic.Pointer[Applied]
 	nextExpiry atomic.Int64
+	cached     []atomic.Int64 // bytes of rows, in the order of Registry.Types
 }
 
 // Open returns a machine that continues after the last entry in the store.
 func Open(reg *Registry, store Store) (*Machine, error) {
-	m := &Machine{reg: reg, store: store}
+	m := &Machine{reg: reg, store: store, cached: make([]atomic.Int64, len(reg.types))}
 	if err := m.Reload(); err != nil {
 		return nil, fmt.Errorf("open state machine: %w", err)
 	}
@@ -125,6 +126,7 @@ func (m *Machine) publish() {
 	applied := m.applied
 	m.published.Store(&applied)
 	m.nextExpiry.Store(int64(m.next))
+	m.publishCacheUse()
 }
 
 // Apply executes committed entries in order, publishes the new position and returns one outcome for each entry. Entries
@@ -329,6 +331,10 @@ func (m *Machine) executeOne(tx *Tx, call Call) (Code, error) {
 	m.value = m.value[:0]
 	if call.Type == 0 && call.Op == 0 {
 		return Skipped, nil
+	}
+	if call.Type == 0 && call.Op == opDiskFull {
+		m.value = append(m.value, diskFullMessage...)
+		return Exhausted, nil
 	}
 	op, ok := m.reg.Lookup(call.Type, call.Op)
 	if !ok || op.Query {

@@ -350,7 +350,7 @@ func TestApplyWritesToTheStoreWhenALimitIsReached(t *testing.T) {
 		entries int
 		call    func(i int) Call
 	}{
-		{"bytes of the log", divide(defaultMemory).log/(64<<10) + 1, func(int) Call { return call(opAppendRow, big, 1) }},
+		{"bytes of the log", divide(Budget{Memory: defaultMemory}, nil).log/(64<<10) + 1, func(int) Call { return call(opAppendRow, big, 1) }},
 		{"direct writes", maxChanges + 1, func(i int) Call { return call(opAppend, "k", uint64(i)) }},
 		{"rows", maxChanges + 1, func(i int) Call { return call(opAppendRow, fmt.Sprint(i), 1) }},
 	} {

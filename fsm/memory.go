@@ -1,11 +1,51 @@
 package fsm
 
+import "cmp"
+
 // memory limits what a machine keeps in memory. Apply writes all changes to the store when one of the limits is reached.
 type memory struct {
-	rows    int // bytes of decoded rows, in two generations
-	clients int // bytes of decoded windows
-	changes int // changed rows and direct writes that are not stored yet
-	log     int // bytes of log entries whose effects are not stored yet
+	rows    []rowShare // in the order of Registry.Types
+	clients int        // bytes of decoded windows
+	changes int        // changed rows and direct writes that are not stored yet
+	log     int        // bytes of log entries whose effects are not stored yet
+}
+
+// rowShare is the memory that is guaranteed to the decoded rows of a data type, in two generations.
+type rowShare struct {
+	typeID uint8
+	bytes  int
+}
+
+// Budget limits the resources of one machine. It does not affect any outcome, so replicas may have different budgets.
+type Budget struct {
+	// Memory is roughly how many bytes the machine uses.
+	Memory int
+	// Weights divides the memory for rows among the data types, by Type.Name. The default weight is 1.
+	Weights map[string]int
+	// Unstored limits the bytes of log entries whose effects still need space in the store; 0 means 16 MiB.
+	Unstored int
+}
+
+// CacheUse is the estimated memory of the cached rows of one data type. Bytes exceeds Share while the type borrows.
+type CacheUse struct {
+	Type         string
+	Bytes, Share int
+}
+
+// CacheUse returns the memory use of each data type. It may be called at any time.
+func (m *Machine) CacheUse() []CacheUse {
+	uses := make([]CacheUse, len(m.cached))
+	for i := range uses {
+		uses[i] = CacheUse{Type: m.reg.types[i].Name, Bytes: int(m.cached[i].Load()), Share: m.reg.memory.rows[i].bytes}
+	}
+	return uses
+}
+
+func (m *Machine) publishCacheUse() {
+	for i := range m.cached {
+		t := &m.rows.types[i]
+		m.cached[i].Store(int64(t.young.bytes + t.old.bytes))
+	}
 }
 
 // defaultMemory is the limit of machines without Registry.Within, in bytes.
@@ -20,11 +60,19 @@ const maxUnstored = 16 << 20
 const maxChanges = 65_536
 
 // divide splits the memory of one machine.
-func divide(bytes int) memory {
+func divide(b Budget, types []Type) memory {
+	bytes, total := b.Memory, 0
+	for i := range types {
+		total += max(b.Weights[types[i].Name], 1)
+	}
+	rows := make([]rowShare, len(types))
+	for i := range types {
+		rows[i] = rowShare{types[i].ID, bytes / 4 * 3 / total * max(b.Weights[types[i].Name], 1)}
+	}
 	return memory{
-		rows:    bytes / 4 * 3,
+		rows:    rows,
 		clients: bytes / 16,
 		changes: min(bytes/1024, maxChanges),
-		log:     min(bytes/16, maxUnstored),
+		log:     min(bytes/16, maxUnstored, cmp.Or(b.Unstored, maxUnstored)),
 	}
 }

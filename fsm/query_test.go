@@ -177,7 +177,7 @@ func TestPointQueriesStayWithinTheMemoryLimit(t *testing.T) {
 			if got := r.inMemory(name(i)); got[:len(want)] != want {
 				t.Fatalf("%s is %s, want %s…", name(i), got, want)
 			}
-			if n, most := len(r.m.rows.young)+len(r.m.rows.old), 2*32+1; n > most {
+			if n, most := len(r.m.rows.byID[toldType].young.byKey)+len(r.m.rows.byID[toldType].old.byKey), 2*32+1; n > most {
 				t.Fatalf("%d rows are kept, at most %d are allowed", n, most)
 			}
 		}

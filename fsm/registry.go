@@ -17,16 +17,19 @@ type Registry struct {
 
 // Within returns a copy of the registry whose machines use about the given number of bytes each. The memory of a process
 // is divided among its shards. The limit does not affect any outcome.
-func (r *Registry) Within(bytes int) *Registry {
+func (r *Registry) Within(bytes int) *Registry { return r.WithBudget(Budget{Memory: bytes}) }
+
+// WithBudget returns a copy of the registry whose machines have the given budget each.
+func (r *Registry) WithBudget(b Budget) *Registry {
 	within := *r
-	within.memory = divide(bytes)
+	within.memory = divide(b, r.types)
 	return &within
 }
 
 // New returns a registry of the given data types. It returns an error if a number or a name is missing or a number is
 // used twice.
 func New(types ...Type) (*Registry, error) {
-	r := &Registry{types: types, byID: make(map[uint8]*Type, len(types)), memory: divide(defaultMemory)}
+	r := &Registry{types: types, byID: make(map[uint8]*Type, len(types)), memory: divide(Budget{Memory: defaultMemory}, types)}
 	r.ops[0] = r.restoreOps()
 	for i := range types {
 		t := &types[i]
@@ -107,6 +110,7 @@ func (m *Machine) Query(calls []Call) ([]Result, Applied, error) {
 		return nil, Applied{}, m.failed
 	}
 	results, err := m.reg.query(&View{reader: m.batch, rows: m.rows, now: m.applied.Time}, &m.restore, calls)
+	m.publishCacheUse()
 	return results, m.applied, err
 }
 

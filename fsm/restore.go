@@ -119,12 +119,12 @@ func (r *Registry) fenced(state *Restore, typeID uint8) bool {
 func (r *Registry) restoreOps() []Op {
 	ops := make([]Op, OpInspect+1)
 	for _, op := range []Op{
-		Command(OpBeginRestore, "begin_restore", beginRestore),
-		Command(OpClear, "clear", clearSome),
+		Command(OpBeginRestore, "begin_restore", beginRestore).Essential(),
+		Command(OpClear, "clear", clearSome).Essential(),
 		Command(opLoad, "load", load),
-		Command(OpCommitRestore, "commit_restore", commitRestore),
-		Command(OpEndRestore, "end_restore", endRestore),
-		Command(OpResume, "resume", resume),
+		Command(OpCommitRestore, "commit_restore", commitRestore).Essential(),
+		Command(OpEndRestore, "end_restore", endRestore).Essential(),
+		Command(OpResume, "resume", resume).Essential(),
 		QueryOp(OpInspect, "inspect", r.inspect),
 	} {
 		ops[op.Number] = op.Since(RestoreLevel)

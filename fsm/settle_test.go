@@ -59,12 +59,12 @@ func TestStoreIsConsistentWhileRowsAreWrittenInSteps(t *testing.T) {
 				continue
 			}
 			moments = append(moments, maps.Clone(state))
-			bytes := 0
-			for _, row := range r.m.rows.young {
+			bytes, young := 0, &r.m.rows.byID[toldType].young
+			for _, row := range young.byKey {
 				bytes += rowOverhead + row.size
 			}
-			if bytes != r.m.rows.bytes {
-				rt.Fatalf("the young rows have %d bytes, and the cache counts %d", bytes, r.m.rows.bytes)
+			if bytes != young.bytes {
+				rt.Fatalf("the young rows have %d bytes, and the cache counts %d", bytes, young.bytes)
 			}
 			if r.m.sealed != nil && len(r.m.rows.frozen) > 0 {
 				partly++

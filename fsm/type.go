@@ -70,6 +70,8 @@ type Op struct {
 	Point  bool   // a query that only reads single keys, so the machine can answer it from memory
 	Level  int    // feature level that all members must have before the operation may enter the log
 
+	essential bool
+
 	apply func(tx *Tx, body, dst []byte) ([]byte, error)
 	query func(q *View, body, dst []byte) ([]byte, error)
 }

@@ -229,7 +229,7 @@ func (n *Node) serveCatalogAt(ctx context.Context, _ string, request []byte) ([]
 // Status is what a node reports about itself.
 type Status struct {
 	NodeID   string
-	DiskFull bool // the node accepts no commands
+	DiskFull bool // the disk is nearly full
 	Groups   []shard.Status
 	// CertificateExpiry is the result of Config.CertificateExpiry.
 	CertificateExpiry time.Time `json:",omitzero"`

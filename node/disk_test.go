@@ -67,10 +67,10 @@ func TestAHangingDiskCostsLeadershipAndThenTheProcess(t *testing.T) {
 // changes of the free space do not switch this on and off.
 func TestANearlyFullDiskCostsLeadership(t *testing.T) {
 	const reserve = diskReserve
-	for name, total := range map[string]uint64{"large": 1 << 40, "small": 10 * reserve} {
+	for name, total := range map[string]uint64{"large": 1 << 40, "small": 3 * reserve} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				reserve := min(reserve, total/20)
+				reserve := min(reserve, total/4)
 				handedOver, told := 0, 0
 				var full atomic.Bool
 				var free atomic.Uint64

@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"crypto/ed25519"
 	"errors"
@@ -104,6 +105,8 @@ type Config struct {
 	// Memory is roughly how many bytes all caches of the node use together; 0 means 1 GiB. Requests in progress and
 	// garbage come on top.
 	Memory int
+	// MemoryWeights is fsm.Budget.Weights for the shards.
+	MemoryWeights map[string]int
 	// OpenFiles is roughly how many files each database of the node keeps open; 0 means their default.
 	OpenFiles int
 	// OnFatal is called with the reason when the node must stop. The default logs the error and exits.
@@ -171,8 +174,9 @@ type Node struct {
 	// level is the feature level that all members support.
 	level atomic.Int64
 
-	// full reports that the disk is nearly full; see disk.go.
+	// full reports that the disk is nearly full; see space.go.
 	full atomic.Bool
+	disk diskSize // at the start
 
 	ctx  context.Context
 	stop context.CancelFunc
@@ -243,6 +247,7 @@ func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 	n.work.Go(n.clockLoop)
 	n.work.Go(func() { n.clockKeeper(kept) })
 	n.work.Go(n.watchDisk)
+	n.work.Go(n.reclaimLoop)
 	n.work.Go(n.reloadKeys)
 	n.work.Go(func() { space.run(n.ctx) })
 	return n, nil
@@ -316,9 +321,11 @@ func (n *Node) openStorage(ctx context.Context) (err error) {
 	slow := func(d time.Duration, path string) {
 		n.log.Warn("a write to the disk takes long", "duration", d, "path", path)
 	}
+	n.disk = n.measureDisk()
 	n.state, err = storage.Open(storage.Options{
 		FS: n.cfg.FS, Dir: filesystem.PathJoin(n.cfg.Dir, stateDir), Logger: n.log, OnDiskSlow: slow, OnFatal: n.cfg.OnFatal,
-		OpenFiles: n.cfg.OpenFiles, CacheBytes: n.memory.blocks, MemTableBytes: n.memory.memtable, Keys: n.keys,
+		OpenFiles: n.cfg.OpenFiles, CacheBytes: n.memory.blocks, Keys: n.keys,
+		MemTableBytes: min(n.memory.memtable, uint64(n.disk.logBytes())), KeepFree: n.disk.reserve() / 2,
 	})
 	if err != nil {
 		return err
@@ -337,7 +344,8 @@ func (n *Node) openLogs(filesystem vfs.FS, where part, slow func(time.Duration, 
 		p, err = bolt.Open(bolt.Options{Dir: dir, Keys: n.keys, OnSync: n.cfg.OnSync, OnFatal: n.cfg.OnFatal})
 	} else {
 		p, err = raftlog.Open(raftlog.Options{
-			FS: n.cfg.FS, Dir: dir, Logger: n.log, OnSync: n.cfg.OnSync, OnDiskSlow: slow, OnFatal: n.cfg.OnFatal, LogBytes: n.cfg.LogBytes,
+			FS: n.cfg.FS, Dir: dir, Logger: n.log, OnSync: n.cfg.OnSync, OnDiskSlow: slow, OnFatal: n.cfg.OnFatal,
+			LogBytes:   cmp.Or(n.cfg.LogBytes, n.disk.logBytes()),
 			BeforeSync: n.cfg.BeforeSync, OpenFiles: n.cfg.OpenFiles, CacheBytes: n.memory.entries, Keys: n.keys,
 		})
 	}
@@ -358,7 +366,7 @@ func (n *Node) openNetwork() (err error) {
 		Logger:      n.log, Heartbeat: n.cfg.Timing.Heartbeat, MaxAppendEntries: shard.MaxAppendEntries, SnapshotRate: n.cfg.SnapshotRate,
 		Tamper: n.cfg.Tamper, Clock: n.cfg.Clock,
 	})
-	n.router = &router{nodeID: n.identity.NodeID, local: n.local, hint: n.gossipLeader, holders: n.holders, call: n.net.Call, log: n.log}
+	n.router = &router{nodeID: n.identity.NodeID, local: n.local, hint: n.gossipLeader, holders: n.holders, noSpace: n.noSpace, call: n.net.Call, log: n.log}
 	n.gateway = newGateway(randomID(), n.Now, n.router.propose)
 	n.confirmer = newConfirmer(n.identity.NodeID, n.net.ConfirmTerms)
 	n.net.Handle(callPropose, func(ctx context.Context, _ string, q []byte) ([]byte, error) { return n.router.servePropose(ctx, q) })

@@ -44,10 +44,14 @@ func (n *Node) openGroup(group uint32, gen uint32, bootstrap bool) error {
 	if open || leaving {
 		return nil
 	}
-	provider, registry := n.logs, n.shardReg.Within(n.memory.machines/n.shards())
+	provider, registry := n.logs, n.shardReg.WithBudget(fsm.Budget{
+		Memory: n.memory.machines / n.shards(), Weights: n.cfg.MemoryWeights, Unstored: n.disk.unstored() / n.shards(),
+	})
+	noSpace := func() bool { return n.noSpace(group) }
 	var onApplied func(fsm.Applied)
 	if group == catalogGroup {
 		provider, registry, onApplied = n.catLogs, n.catReg, n.catalogApplied
+		noSpace = nil // repairs, kills and audit records need the catalog
 	}
 	log, err := provider.Open(group)
 	if err != nil {
@@ -84,7 +88,7 @@ func (n *Node) openGroup(group uint32, gen uint32, bootstrap bool) error {
 			return n.askSums(ctx, group, replicaIDs)
 		},
 		Timing: timing, TrailingEntries: n.cfg.TrailingEntries, Bootstrap: bootstrap, Logger: n.log, OnApplied: onApplied, OnFatal: n.cfg.OnFatal,
-		OnCommit: onCommit, Clock: n.cfg.Clock, ClockWrong: n.clockWrong, DiskFull: n.full.Load,
+		OnCommit: onCommit, Clock: n.cfg.Clock, ClockWrong: n.clockWrong, DiskFull: n.full.Load, NoSpace: noSpace,
 		Level: func() int { return int(n.level.Load()) },
 		Fit: func(ctx context.Context, replicaID string) bool {
 			g, ok := n.Group(group)

@@ -33,6 +33,8 @@ type router struct {
 	hint func(group uint32) (nodeID string, ok bool)
 	// holders returns the nodes that have a replica of a group.
 	holders func(group uint32) []string
+	// noSpace reports whether any other leader of a group would also refuse new data. It may be nil.
+	noSpace func(group uint32) bool
 	// call sends a request to another node, which answers it with servePropose or serveQuery.
 	call func(ctx context.Context, nodeID, method string, request []byte) ([]byte, error)
 	log  *slog.Logger
@@ -85,7 +87,7 @@ func (r *router) propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.F
 			unknown = true
 		}
 		var stop error
-		full := errors.Is(err, fsm.ErrDiskFull) && time.Since(begun) > handOverTime
+		full := errors.Is(err, fsm.ErrDiskFull) && (time.Since(begun) > handOverTime || r.noSpace != nil && r.noSpace(group))
 		if !full && !errors.Is(err, fsm.ErrOverloaded) && !errors.Is(err, fsm.ErrTooNew) { // report these at once, or queues would grow everywhere
 			if stop = wait(ctx, pause); stop == nil {
 				continue

@@ -177,7 +177,7 @@ func (s *survey) fullDisks() []string {
 	var list []string
 	for i := range s.t.Nodes {
 		if n := &s.t.Nodes[i]; s.answers[n.ID].DiskFull {
-			list = append(list, fmt.Sprintf("the disk of %s is nearly full, so the node refuses commands: make room", n.Name))
+			list = append(list, fmt.Sprintf("the disk of %s is nearly full, so new data may be refused: delete data or add disk space", n.Name))
 		}
 	}
 	return list

@@ -123,7 +123,7 @@ func (w *codeWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }
 type shardCollector struct {
 	node                                                       Node
 	leader, term, applied, commit, queued, entries, cmds, size *prometheus.Desc
-	checksum, diverged                                         *prometheus.Desc
+	checksum, diverged, cached, share                          *prometheus.Desc
 }
 
 func newShardCollector(n Node) *shardCollector {
@@ -143,6 +143,9 @@ func newShardCollector(n Node) *shardCollector {
 
 		checksum: desc("checksum_index", "Log entry at which the replica's state was last compared with the others."),
 		diverged: desc("diverged_total", "Replicas whose state differed from the others. Every replica counts the same event. Any other value than 0 is an emergency."),
+
+		cached: prometheus.NewDesc("holdfast_row_cache_bytes", "Estimated memory of the cached rows of a data type.", []string{"type"}, nil),
+		share:  prometheus.NewDesc("holdfast_row_cache_share_bytes", "Memory for cached rows that other data types cannot take away.", []string{"type"}, nil),
 	}
 }
 
@@ -151,7 +154,12 @@ func (c *shardCollector) Describe(ch chan<- *prometheus.Desc) { prometheus.Descr
 
 // Collect implements prometheus.Collector.
 func (c *shardCollector) Collect(ch chan<- prometheus.Metric) {
+	cached, shares := make(map[string]int), make(map[string]int)
 	for _, s := range c.node.LocalReplicas() {
+		for _, use := range s.Caches {
+			cached[use.Type] += use.Bytes
+			shares[use.Type] += use.Share
+		}
 		shard := strconv.Itoa(int(s.Group))
 		leads := 0.0
 		if s.State == "leader" {
@@ -175,5 +183,9 @@ func (c *shardCollector) Collect(ch chan<- prometheus.Metric) {
 		} {
 			ch <- prometheus.MustNewConstMetric(v.desc, v.kind, v.value, shard)
 		}
+	}
+	for name, share := range shares {
+		ch <- prometheus.MustNewConstMetric(c.cached, prometheus.GaugeValue, float64(cached[name]), name)
+		ch <- prometheus.MustNewConstMetric(c.share, prometheus.GaugeValue, float64(share), name)
 	}
 }

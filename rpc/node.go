@@ -8,6 +8,7 @@ import (
 	"context"
 	"time"
 
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -76,7 +77,7 @@ type Outlook struct {
 
 // NodeStatus is the status that a node reports about itself.
 type NodeStatus struct {
-	DiskFull bool // the node refuses commands
+	DiskFull bool // the disk is nearly full
 	Replicas []ReplicaStatus
 	// CertificateExpiry is zero without TLS.
 	CertificateExpiry time.Time
@@ -100,4 +101,6 @@ type ReplicaStatus struct {
 	// Checksum is the log entry at which the state was last hashed, and Diverged how often a replica's state differed from
 	// the others.
 	Checksum, Diverged uint64
+	// Caches is only known for the replicas of this node.
+	Caches []fsm.CacheUse
 }

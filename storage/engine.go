@@ -38,6 +38,8 @@ type Options struct {
 	// CacheBytes and MemTableBytes default to 160 MiB and 32 MiB.
 	CacheBytes    int64
 	MemTableBytes uint64
+	// KeepFree is the disk space, in bytes, that the temporary files of snapshots must leave.
+	KeepFree uint64
 	// OpenFiles is roughly how many tables are kept open; 0 means Pebble's default.
 	OpenFiles int
 	Logger    *slog.Logger

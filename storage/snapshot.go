@@ -53,12 +53,12 @@ type Export struct {
 	// Size is the length of the stream in bytes.
 	Size int64
 
-	files []vfs.File
-	fs    vfs.FS
-	dir   string
+	sources []io.Closer
+	fs      vfs.FS
+	dir     string
 }
 
-// Export writes the shard's current content to temporary files and returns it as a stream. It also calls read with
+// Export returns the shard's current content as a stream, from temporary files if they fit. It also calls read with
 // exactly this content, so that the caller can read the log position that belongs to it. One export is built at a time;
 // ctx ends the wait for others.
 func (s *Shard) Export(ctx context.Context, read func(kv.Reader) error) (_ *Export, err error) {
@@ -81,6 +81,13 @@ func (s *Shard) Export(ctx context.Context, read func(kv.Reader) error) (_ *Expo
 	defer v.Close()
 	if err := read(v); err != nil {
 		return nil, err
+	}
+	size, err := s.Size()
+	if err != nil {
+		return nil, err
+	}
+	if !s.e.fits(2 * size) { // the size is only an estimate
+		return x, s.exportDirect(ctx, v, x)
 	}
 	tables, err := s.writeTables(ctx, v, x.dir)
 	if err != nil {
@@ -133,19 +140,23 @@ func (s *Shard) writeTables(ctx context.Context, v *view, dir string) ([]string,
 	return tables, it.Error()
 }
 
-// open builds the stream from the tables.
-func (x *Export) open(group uint32, tables []string) error {
+func streamHeader(group uint32, tables int) []byte {
 	header := append([]byte(streamMagic), make([]byte, streamHeaderBytes-len(streamMagic))...)
 	binary.LittleEndian.PutUint32(header[4:], group)
-	binary.LittleEndian.PutUint32(header[8:], uint32(len(tables)))
-	parts := []io.Reader{bytes.NewReader(header)}
+	binary.LittleEndian.PutUint32(header[8:], uint32(tables))
+	return header
+}
+
+// open builds the stream from the tables.
+func (x *Export) open(group uint32, tables []string) error {
+	parts := []io.Reader{bytes.NewReader(streamHeader(group, len(tables)))}
 	x.Size = streamHeaderBytes
 	for _, path := range tables {
 		f, err := x.fs.Open(path)
 		if err != nil {
 			return err
 		}
-		x.files = append(x.files, f)
+		x.sources = append(x.sources, f)
 		sum := crc32.New(castagnoli)
 		n, err := io.Copy(sum, f)
 		if err != nil {
@@ -163,10 +174,10 @@ func (x *Export) open(group uint32, tables []string) error {
 // Close deletes the temporary files.
 func (x *Export) Close() error {
 	var errs []error
-	for _, f := range x.files {
+	for _, f := range x.sources {
 		errs = append(errs, f.Close())
 	}
-	x.files = nil
+	x.sources = nil
 	return errors.Join(append(errs, x.fs.RemoveAll(x.dir))...)
 }
 
@@ -177,6 +188,7 @@ type Install struct {
 	dir    string
 	file   vfs.File
 	tables []string
+	bytes  uint64 // received so far
 }
 
 // NewInstall starts to receive a stream.
@@ -194,7 +206,15 @@ func (s *Shard) NewInstall() (*Install, error) {
 
 // Write receives the next bytes of the stream. It copies them because a vfs.File may modify its argument, which an
 // io.Writer must not do.
-func (in *Install) Write(b []byte) (int, error) { return in.file.Write(bytes.Clone(b)) }
+func (in *Install) Write(b []byte) (int, error) {
+	const checkEvery = 1 << 20
+	before := in.bytes
+	in.bytes += uint64(len(b))
+	if before/checkEvery != in.bytes/checkEvery && !in.s.e.fits(in.bytes) { // Finish makes a second copy
+		return 0, fmt.Errorf("receive group %d: %w", in.s.group, ErrNoSpace)
+	}
+	return in.file.Write(bytes.Clone(b))
+}
 
 // Finish checks that the stream is complete and intact. If not, the error wraps ErrCorrupt.
 func (in *Install) Finish() error {

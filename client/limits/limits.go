@@ -180,7 +180,7 @@ func (l *Limits) Async(ctx context.Context, q Request) (Decision, error) {
 	if err == lease.ErrNotLeasable { //nolint:errorlint // never wrapped, and this path is hot
 		decision, err := l.Check(ctx, q)
 		known := false
-		if ctx.Err() == nil && (errors.Is(err, conn.ErrUnavailable) || errors.Is(err, conn.ErrOutcomeUnknown)) {
+		if ctx.Err() == nil && cannotDecide(err) {
 			d, known = l.leases.Unreachable(key, max(q.Weight, 1))
 		}
 		if !known {
@@ -403,4 +403,12 @@ func (l *Limits) askLease(ctx context.Context, k leaseKey, q lease.Request) (lea
 		}
 	}
 	return g, nil
+}
+
+// cannotDecide reports whether the failure mode of a policy applies after err.
+func cannotDecide(err error) bool {
+	if r, ok := errors.AsType[*conn.Refusal](err); ok && r.Reason == "DISK_FULL" {
+		return true
+	}
+	return errors.Is(err, conn.ErrUnavailable) || errors.Is(err, conn.ErrOutcomeUnknown)
 }

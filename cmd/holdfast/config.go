@@ -63,6 +63,7 @@ type serverConfig struct {
 	raftLog                  string
 	trailingEntries          uint64
 	snapshotRate, memory     byteSize
+	memoryShares             memoryShares
 	heartbeat, checksum      time.Duration
 	joinSecretFile           string
 	ring                     ringSource
@@ -95,6 +96,7 @@ func (c *serverConfig) devFlags(f *pflag.FlagSet) {
 	f.StringVar(&c.raftLog, "raft-log", "pebble", "storage of the Raft logs: pebble (one database for all shards) or boltdb (one file per shard)")
 	f.Uint64Var(&c.trailingEntries, "trailing-entries", 4096, "applied entries to keep in each Raft log, so that a restarted node can catch up without a snapshot")
 	f.Var(&c.memory, "memory", "memory for the caches of the node, such as 2GiB (default a quarter of the machine's or container's)")
+	f.Var(&c.memoryShares, "memory-shares", "how the data types share the memory for rows, such as sessions=4,queues=2 (default 1 for each)")
 	c.ring.add(f)
 	f.StringVar(&c.sessionKeys, "session-keys", "", "file with the keys that encrypt session data; see holdfast session keys")
 	c.tls.add(f)

@@ -1,6 +1,12 @@
 package main
 
-import "github.com/KimMachineGun/automemlimit/memlimit"
+import (
+	"fmt"
+	"strconv"
+	"strings"
+
+	"github.com/KimMachineGun/automemlimit/memlimit"
+)
 
 // unknownMemory is assumed where the system does not say how much memory there is.
 const unknownMemory = 4 << 30
@@ -21,3 +27,33 @@ func machineMemory() int {
 	}
 	return int(least)
 }
+
+// memoryShares is the value of --memory-shares.
+type memoryShares struct {
+	text    string
+	weights map[string]int // by fsm.Type.Name
+}
+
+// Set implements pflag.Value.
+func (s *memoryShares) Set(text string) error {
+	stored := map[string]string{"limits": "counter", "sessions": "session", "links": "links", "flags": "flags", "queues": "queues"}
+	weights := make(map[string]int)
+	for _, pair := range strings.FieldsFunc(text, func(r rune) bool { return r == ',' }) {
+		name, number, _ := strings.Cut(strings.TrimSpace(pair), "=")
+		if stored[name] == "" {
+			return fmt.Errorf("unknown data type %q: use limits, sessions, links, flags or queues", name)
+		}
+		weight, err := strconv.Atoi(number)
+		if err != nil || weight < 1 || weight > 100 {
+			return fmt.Errorf("use a weight from 1 to 100, such as %s=4", name)
+		}
+		weights[stored[name]] = weight
+	}
+	s.text, s.weights = text, weights
+	return nil
+}
+
+func (s *memoryShares) String() string { return s.text }
+
+// Type implements pflag.Value.
+func (*memoryShares) Type() string { return "weights" }

@@ -302,7 +302,8 @@ func (c *serverConfig) process(logger *slog.Logger) process.Config {
 		Node: node.Config{
 			Name: c.name, Unnamed: !c.given("name"), Zone: c.zone, Dir: c.data, Gossip: c.gossip, Bootstrap: c.bootstrap, Join: c.join, Founder: c.founder == c.name,
 			Shards: uint32(c.shards), Replicas: c.replicas, BoltLog: c.raftLog == "boltdb", Encryption: c.encryption(),
-			TrailingEntries: c.trailingEntries, SnapshotRate: int(c.snapshotRate), Memory: c.nodeMemory(), Timing: c.timing(), Logger: logger,
+			TrailingEntries: c.trailingEntries, SnapshotRate: int(c.snapshotRate), Memory: c.nodeMemory(),
+			MemoryWeights: c.memoryShares.weights, Timing: c.timing(), Logger: logger,
 		},
 	}
 }

@@ -46,9 +46,9 @@ func Type() fsm.Type {
 		Ops: []fsm.Op{
 			fsm.Command(OpTake, "take", take),
 			fsm.Command(OpReserve, "reserve", reserve),
-			fsm.Command(OpSettle, "settle", settle),
+			fsm.Command(OpSettle, "settle", settle).Essential(),
 			fsm.Command(OpLease, "lease", grantLease),
-			fsm.Command(OpReset, "reset", reset),
+			fsm.Command(OpReset, "reset", reset).Essential(),
 			fsm.Command(OpRecord, "record", record).Since(1),
 			fsm.QueryOp(OpPeek, "peek", peek),
 		},

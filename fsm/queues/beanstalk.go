@@ -33,15 +33,15 @@ const byBeanstalk = "beanstalk"
 func beanstalkOps() []fsm.Op {
 	return []fsm.Op{
 		message.Command(OpBeanstalkPut, "beanstalk_put", beanstalkPut),
-		message.Command(OpBeanstalkReserveJob, "beanstalk_reserve_job", beanstalkCommand(beanstalkReserve)),
-		message.Command(OpBeanstalkDelete, "beanstalk_delete", beanstalkCommand(beanstalkDelete)),
-		message.Command(OpBeanstalkRelease, "beanstalk_release", beanstalkCommand(beanstalkRelease)),
-		message.Command(OpBeanstalkBury, "beanstalk_bury", beanstalkCommand(beanstalkBury)),
-		message.Command(OpBeanstalkTouch, "beanstalk_touch", beanstalkCommand(beanstalkTouch)),
-		message.Command(OpBeanstalkAbandon, "beanstalk_abandon", beanstalkCommand(beanstalkAbandon)),
+		message.Command(OpBeanstalkReserveJob, "beanstalk_reserve_job", beanstalkCommand(beanstalkReserve)).Essential(),
+		message.Command(OpBeanstalkDelete, "beanstalk_delete", beanstalkCommand(beanstalkDelete)).Essential(),
+		message.Command(OpBeanstalkRelease, "beanstalk_release", beanstalkCommand(beanstalkRelease)).Essential(),
+		message.Command(OpBeanstalkBury, "beanstalk_bury", beanstalkCommand(beanstalkBury)).Essential(),
+		message.Command(OpBeanstalkTouch, "beanstalk_touch", beanstalkCommand(beanstalkTouch)).Essential(),
+		message.Command(OpBeanstalkAbandon, "beanstalk_abandon", beanstalkCommand(beanstalkAbandon)).Essential(),
 		message.Command(OpBeanstalkKickJob, "beanstalk_kick_job", beanstalkCommand(beanstalkKickJob)),
 		message.Command(OpBeanstalkKick, "beanstalk_kick", beanstalkKick),
-		message.Command(OpBeanstalkPause, "beanstalk_pause", beanstalkPause),
+		message.Command(OpBeanstalkPause, "beanstalk_pause", beanstalkPause).Essential(),
 		message.Query(OpBeanstalkPeek, "beanstalk_peek", beanstalkPeek),
 		message.Scan(OpBeanstalkList, "beanstalk_list", beanstalkList),
 	}

@@ -70,6 +70,7 @@ type Gossip struct {
 	known   []string // gossip addresses of the cluster's nodes, see SetKnown
 
 	foreign atomic.Pointer[ForeignError] // the last foreign cluster that was seen
+	full    atomic.Int64                 // number of live members with a nearly full disk
 
 	changed chan struct{}
 	learned chan struct{} // wakes rejoin when known has new addresses
@@ -369,6 +370,12 @@ func (g *Gossip) update(n *memberlist.Node, alive bool) {
 		m.Since = time.Now()
 	}
 	g.members[n.Name] = m
+	if m.Alive && m.Meta.Full {
+		g.full.Add(1)
+	}
+	if old.Alive && old.Meta.Full {
+		g.full.Add(-1)
+	}
 	if key, complete := g.cfg.KeyOf(n.Name); key == "" && complete && !alive {
 		delete(g.members, n.Name) // it never became a member
 	}

@@ -28,3 +28,6 @@ func (m Meta) fits() error {
 	}
 	return err
 }
+
+// AnyFull reports whether a live node has a nearly full disk. It takes no lock.
+func (g *Gossip) AnyFull() bool { return g.full.Load() > 0 }

@@ -270,6 +270,7 @@ func (r *replica) start() {
 		Clock:      func() time.Time { return time.Now().Add(time.Duration(r.skew.Load())) },
 		ClockWrong: func() bool { return r.skew.Load() != 0 },
 		DiskFull:   r.full.Load,
+		NoSpace:    func() bool { return false },
 		AskSums:    func(_ context.Context, ids []string) map[string]fsm.Sum { return r.c.askSums(ids) },
 		Confirm: func(ctx context.Context, check TermCheck) error {
 			if r.c.confirm != nil {

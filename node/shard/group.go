@@ -90,8 +90,11 @@ type Config struct {
 	// ClockWrong reports whether this node's clock is wrong according to most other nodes; nil means never. Such a
 	// replica does not lead if another one can, because shard time would jump or stand still.
 	ClockWrong func() bool
-	// DiskFull reports whether the disk is nearly full; nil means never. Such a replica accepts no frames.
+	// DiskFull reports whether the disk is nearly full; nil means never. Such a replica hands over leadership.
 	DiskFull func() bool
+	// NoSpace reports whether full disks leave the group without a majority that has space. If it is nil, no command
+	// is refused for lack of space.
+	NoSpace func() bool
 	// Fit reports whether another replica could lead: its node is alive, its clock is right and its log is caught up.
 	// If Fit is nil, any replica could.
 	Fit func(ctx context.Context, replicaID string) bool

@@ -208,11 +208,12 @@ func (g *Group) ProposeAsync(f *fsm.Frame, done func(fsm.FrameOutcome, error)) e
 	if !g.IsLeader() {
 		return fsm.ErrNotLeader
 	}
-	if g.cfg.DiskFull != nil && g.cfg.DiskFull() {
-		return fsm.ErrDiskFull
-	}
 	if !g.cfg.Registry.Allowed(f, g.cfg.Level()) {
 		return fsm.ErrTooNew
+	}
+	f, err := g.withinSpace(f)
+	if err != nil {
+		return err
 	}
 	return g.proposer.submit(f, done)
 }

@@ -82,3 +82,28 @@ func TestALeaderWithAFullDiskTakesNoFrames(t *testing.T) {
 		}
 	})
 }
+
+func TestTruncateLogKeepsOnlyLaterEntries(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t, Timing{})
+		defer c.stop()
+		l := c.leader(c.replicas...)
+		for seq := range uint64(10) {
+			if _, _, err := l.add(frame(1, seq+1, 1)); err != nil {
+				t.Fatal(err)
+			}
+		}
+		synctest.Wait()
+		g := l.Group
+		keep := g.Applied().Index - 2
+		if err := g.TruncateLog(keep); err != nil {
+			t.Fatal(err)
+		}
+		if first, err := g.cfg.Log.FirstIndex(); err != nil || first != keep {
+			t.Errorf("the log starts at %d (%v), want %d", first, err, keep)
+		}
+		if got := g.raft().ReloadableConfig().TrailingLogs; got != g.cfg.TrailingEntries {
+			t.Errorf("later snapshots keep %d entries, want %d", got, g.cfg.TrailingEntries)
+		}
+	})
+}

@@ -1,6 +1,10 @@
 package process
 
-import "testing"
+import (
+	"log/slog"
+	"strings"
+	"testing"
+)
 
 // rest is the number of other files that a node has open, including its connections to other nodes.
 const rest = 50
@@ -11,6 +15,19 @@ func TestSharesOfFileDescriptorsFitIntoLimit(t *testing.T) {
 		s := divide(limit)
 		if sum := 2*s.tables + s.grpc + s.http + s.peer + reserves + rest; sum > limit || min(s.tables, s.grpc, s.http, s.peer) < 10 {
 			t.Errorf("limit %d: got %+v, which is too much with %d other files, or a share below 10", limit, s, reserves+rest)
+		}
+	}
+}
+
+func TestALowFileLimitIsReportedWithAdvice(t *testing.T) {
+	for _, tt := range []struct {
+		limit, nodes int
+		fails, warns bool
+	}{{255, 1, true, false}, {256, 1, false, true}, {512, 3, true, false}, {4096, 3, false, false}} {
+		var log strings.Builder
+		err := checkFiles(tt.limit, tt.nodes, slog.New(slog.NewTextHandler(&log, nil)))
+		if fails := err != nil && strings.Contains(err.Error(), "ulimit -n"); fails != tt.fails || strings.Contains(log.String(), "ulimit -n") != tt.warns {
+			t.Errorf("%+v: got the error %v and the log %q", tt, err, log.String())
 		}
 	}
 }

@@ -122,6 +122,9 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 	if err != nil {
 		return nil, err
 	}
+	if err := checkFiles(fileLimit(), max(cfg.Nodes, 1), cfg.Node.Logger); err != nil {
+		return nil, err
+	}
 	files := divide(fileLimit() / max(cfg.Nodes, 1))
 	listen := func(name, addr string, working int) (net.Listener, error) {
 		l, err := cfg.Listen(ctx, addr)

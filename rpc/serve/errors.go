@@ -32,6 +32,7 @@ var (
 	Duplicate        = Kind{codes.Aborted, "DUPLICATE", false}
 	ApprovalRequired = Kind{codes.Aborted, "APPROVAL_REQUIRED", false}
 	Exhausted        = Kind{codes.ResourceExhausted, "EXHAUSTED", true}
+	DiskFull         = Kind{codes.ResourceExhausted, "DISK_FULL", true}
 	Expired          = Kind{codes.DeadlineExceeded, "EXPIRED", true}
 	Overloaded       = Kind{codes.ResourceExhausted, "OVERLOADED", true}
 	OutcomeUnknown   = Kind{codes.DeadlineExceeded, "OUTCOME_UNKNOWN", false}
@@ -86,13 +87,16 @@ func KindOf(err error) Kind {
 	case errors.Is(err, fsm.ErrOutcomeUnknown): // first, because a part of the request may have been executed
 		return OutcomeUnknown
 	case errors.As(err, &refusal):
+		if refusal.Code == fsm.Exhausted && refusal.Message == fsm.ErrDiskFull.Error() { // refused in the log
+			return DiskFull
+		}
 		return kinds[refusal.Code]
 	case errors.As(err, &own):
 		return own.kind
 	case errors.Is(err, fsm.ErrOverloaded):
 		return Overloaded
 	case errors.Is(err, fsm.ErrDiskFull):
-		return Exhausted
+		return DiskFull
 	case errors.Is(err, fsm.ErrNotLeader), errors.Is(err, fsm.ErrTooNew), errors.Is(err, fsm.ErrClosed),
 		errors.Is(err, context.DeadlineExceeded), errors.Is(err, context.Canceled):
 		return Unavailable

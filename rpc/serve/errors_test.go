@@ -31,7 +31,7 @@ func TestStatusHasTheCodeReasonAndAdviceOfTheErrorTable(t *testing.T) {
 		"expired":         {fsm.Errorf(fsm.Expired, "no"), codes.DeadlineExceeded, "EXPIRED", true},
 		"window":          {fsm.Errorf(fsm.WindowFull, "no"), codes.ResourceExhausted, "OVERLOADED", true},
 		"overloaded":      {fsm.ErrOverloaded, codes.ResourceExhausted, "OVERLOADED", true},
-		"full disk":       {fsm.ErrDiskFull, codes.ResourceExhausted, "EXHAUSTED", true},
+		"full disk":       {fsm.ErrDiskFull, codes.ResourceExhausted, "DISK_FULL", true},
 		"unknown outcome": {fsm.ErrOutcomeUnknown, codes.DeadlineExceeded, "OUTCOME_UNKNOWN", false},
 		"no leader":       {fsm.ErrNotLeader, codes.Unavailable, "UNAVAILABLE", true},
 		"closing":         {fsm.ErrClosed, codes.Unavailable, "UNAVAILABLE", true},
@@ -77,7 +77,7 @@ func TestDocumentedErrorTableIsComplete(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, k := range []serve.Kind{serve.Invalid, serve.NotFound, serve.Conflict, serve.LeaseLost, serve.Duplicate, serve.ApprovalRequired, serve.Exhausted, serve.Expired, serve.Overloaded, serve.Unavailable, serve.OutcomeUnknown, serve.TokenRefused, serve.Unauthenticated, serve.PermissionDenied, serve.Internal} {
+	for _, k := range []serve.Kind{serve.Invalid, serve.NotFound, serve.Conflict, serve.LeaseLost, serve.Duplicate, serve.ApprovalRequired, serve.Exhausted, serve.DiskFull, serve.Expired, serve.Overloaded, serve.Unavailable, serve.OutcomeUnknown, serve.TokenRefused, serve.Unauthenticated, serve.PermissionDenied, serve.Internal} {
 		row := ""
 		for line := range strings.Lines(string(text)) {
 			if strings.HasPrefix(line, "| `"+k.Reason+"`") {

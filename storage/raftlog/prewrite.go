@@ -105,6 +105,9 @@ const (
 )
 
 func (p *prewriter) fill() (err error) {
+	if u, err := p.GetDiskUsage(p.PathDir(p.spare)); err == nil && u.AvailBytes < 8*uint64(p.size) {
+		return errors.New("no space for a spare")
+	}
 	f, err := p.FS.Create(p.spare, "pebble-wal")
 	if err != nil {
 		return err

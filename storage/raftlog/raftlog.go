@@ -3,6 +3,7 @@
 package raftlog
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -21,6 +22,7 @@ import (
 	"github.com/holdfastdb/holdfast/storage/manifest"
 	"github.com/holdfastdb/holdfast/storage/opening"
 	"github.com/holdfastdb/holdfast/storage/pace"
+	"github.com/holdfastdb/holdfast/storage/reclaim"
 )
 
 // Log is the log and the stable store of one group. It allows gaps between entries, because a received snapshot leaves
@@ -201,6 +203,13 @@ func (s *Store) Close() error {
 		return fmt.Errorf("close Raft log: %w", err)
 	}
 	return nil
+}
+
+// Reclaim returns the space of deleted entries to the file system.
+func (s *Store) Reclaim(ctx context.Context) error {
+	s.paced.Hurry()
+	defer s.paced.Relax()
+	return reclaim.Deleted(ctx, s.db)
 }
 
 // SyncPending implements Provider.

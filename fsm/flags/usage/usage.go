@@ -41,7 +41,7 @@ func Type() fsm.Type {
 			message.Command(OpReport, "report_usage", report).Since(2),
 			message.Command(OpExpose, "expose", expose).Since(2),
 			message.Command(OpConvert, "convert", convert).Since(2),
-			message.Command(OpDrop, "drop_run", drop).Since(2),
+			message.Command(OpDrop, "drop_run", drop).Since(2).Essential(),
 			message.Query(OpUsage, "usage", read).Since(2),
 			message.Query(OpTotals, "totals", totals).Since(2),
 		},

@@ -44,8 +44,8 @@ func RefOf(key string) *pb.ScheduleRef {
 func Ops() []fsm.Op {
 	return []fsm.Op{
 		message.Command(OpPut, "put_schedule", put).Since(3),
-		message.Command(OpDelete, "delete_schedule", remove).Since(3),
-		message.Command(OpPause, "pause_schedule", pause).Since(3),
+		message.Command(OpDelete, "delete_schedule", remove).Since(3).Essential(),
+		message.Command(OpPause, "pause_schedule", pause).Since(3).Essential(),
 		message.Command(OpResume, "resume_schedule", resume).Since(3),
 		message.Command(OpFire, "fire_schedule", fire).Since(3),
 		message.Query(OpGet, "get_schedule", func(v *fsm.View, q *pb.ScheduleRef) (*pb.Schedule, error) { return get(v, q) }).Since(3),

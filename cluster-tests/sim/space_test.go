@@ -1,0 +1,95 @@
+package sim
+
+import (
+	"errors"
+	"fmt"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/audit"
+	"github.com/holdfastdb/holdfast/client/conn"
+	"github.com/holdfastdb/holdfast/client/flags"
+	"github.com/holdfastdb/holdfast/client/links"
+	"github.com/holdfastdb/holdfast/client/queues"
+	"github.com/holdfastdb/holdfast/client/sessions"
+)
+
+// With two full disks, the third node leads and refuses on behalf of its followers.
+func TestFullDisksRefuseNewDataAndAcceptDeletes(t *testing.T) {
+	for _, full := range []int{2, 3} {
+		t.Run(fmt.Sprint(full), func(t *testing.T) {
+			withWorker(t, 3, func(s *workerScene) { fullDisks(s, s.list()[:full]) })
+		})
+	}
+}
+
+func fullDisks(s *workerScene, nodes []*server) {
+	t, ctx, c := s.t, s.t.Context(), s.consumer
+	must := func(_ any, err error) { t.Helper(); s.must(err) }
+	refused := func(_ any, err error) {
+		t.Helper()
+		if r, ok := errors.AsType[*conn.Refusal](err); !ok || r.Reason != "DISK_FULL" || !errors.Is(err, client.ErrExhausted) {
+			t.Errorf("got %v, want ErrExhausted with the reason DISK_FULL", err)
+		}
+	}
+	fill := func(full bool) {
+		for _, n := range nodes {
+			n.currentDisk().Fill(full)
+		}
+		time.Sleep(10 * time.Second)
+	}
+	records := func() (n int) {
+		for record, err := range c.Audit().Records(ctx, &audit.Filter{}) {
+			must(record, err)
+			n++
+		}
+		return n
+	}
+	user, newLink := sessions.Login{UserID: "alice"}, &links.CreateRequest{LongUrl: "https://example.com/"}
+	login, err := c.Sessions().Create(ctx, user)
+	s.must(err)
+	link, err := c.Links().Create(ctx, newLink)
+	s.must(err)
+	must(c.Flags("shop").Put(ctx, &flags.PutRequest{Key: "f", Definition: `{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"on"}`}))
+	s.fill("q", 20)
+	purged := s.fill("purged", 20)
+
+	fill(true)
+	refused(c.Sessions().Create(ctx, user))
+	refused(c.Links().Create(ctx, newLink))
+	if v, err := c.Sessions().Validate(ctx, login.Token); err != nil || !v.Valid {
+		t.Errorf("got %+v and %v, want a valid session", v, err)
+	}
+	must(c.Sessions().Logout(ctx, login.Token))
+	must(c.Sessions().RevokeUser(ctx, user.UserID))
+	must(c.Sessions().EraseUser(ctx, user.UserID))
+	must(c.Links().Delete(ctx, &links.DeleteRequest{ShortCode: link.ShortCode}))
+	must(c.Links().EraseUser(ctx, user.UserID))
+	s.must(c.Queues().DeleteTask(ctx, purged))
+	before := records()
+	must(c.Flags("shop").Kill(ctx, &flags.KillRequest{Key: "f", Variant: "off"}))
+	if records() <= before {
+		t.Error("the kill has no audit record")
+	}
+	tasks, err := c.Queues().Lease(ctx, queues.LeaseRequest{Queue: "q", Max: 20})
+	if len(tasks) != 20 {
+		t.Fatalf("leased %d tasks (%v), want 20", len(tasks), err)
+	}
+	var calls sync.WaitGroup // concurrent calls share frames
+	for _, task := range tasks {
+		calls.Go(func() { refused(c.Queues().Enqueue(ctx, queues.NewTask{Queue: "q"})) })
+		calls.Go(func() {
+			if _, err := c.Queues().Complete(ctx, task); err != nil {
+				t.Error(err)
+			}
+		})
+	}
+	calls.Wait()
+
+	fill(false)
+	must(c.Sessions().Create(ctx, user))
+	must(c.Links().Create(ctx, newLink))
+	s.fill("q", 1)
+}

@@ -1,0 +1,47 @@
+package fsm
+
+import "slices"
+
+// opDiskFull is a call of the machine itself. It takes the place of a command that the leader refused.
+const opDiskFull = 255
+
+// diskFullMessage is the result of opDiskFull. It is stored in client windows, so it must not change.
+const diskFullMessage = "the shard's disks are nearly full: delete data or add disk space"
+
+// Essential returns the command, marked as accepted while disks are nearly full. Use it for commands that delete data,
+// take access away, or continue work that was accepted earlier.
+func (o Op) Essential() Op {
+	o.essential = true
+	return o
+}
+
+func (r *Registry) needsSpace(c Call) bool {
+	op, _ := r.Lookup(c.Type, c.Op)
+	return !op.essential && (c.Type != 0 || c.Op != 0)
+}
+
+// Essential reports whether all commands of the frame are essential.
+func (r *Registry) Essential(f *Frame) bool { return !slices.ContainsFunc(f.Calls, r.needsSpace) }
+
+// OnlyEssential returns the frame to propose instead of f while disks are nearly full. Its other commands lose their
+// bodies and have the result Exhausted. They are refused in the log, and not before it, so that a retry of an executed
+// frame still gets its stored results.
+//
+// The frame of a single request is refused as a whole, with ErrDiskFull. A stored refusal would take space, and an
+// idempotency key would return it for a day.
+func (r *Registry) OnlyEssential(f *Frame, level int) (*Frame, error) {
+	if r.Essential(f) {
+		return f, nil
+	}
+	if level < 4 || isOneShot(&f.Client) || f.Retain != 0 {
+		return nil, ErrDiskFull
+	}
+	reduced := *f
+	reduced.Calls = slices.Clone(f.Calls)
+	for i, c := range f.Calls {
+		if r.needsSpace(c) {
+			reduced.Calls[i] = Call{Op: opDiskFull}
+		}
+	}
+	return &reduced, nil
+}

@@ -1,0 +1,174 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"sync/atomic"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/storage/raftlog"
+)
+
+const (
+	// diskReserve is the free space that is kept for essential commands, compactions and the entries of other leaders.
+	// With less, the disk is nearly full until there is a quarter more.
+	diskReserve = 512 << 20
+	// tightEvery replaces diskEvery near the reserve, which a second of writes could use up.
+	tightEvery = 100 * time.Millisecond
+	// reclaimEvery is the shortest pause between attempts to free space. The logs keep the entries of one pause.
+	reclaimEvery = 3 * time.Second
+)
+
+// diskSize is the size of the file system in bytes. Small ones get a smaller reserve and smaller buffers.
+type diskSize uint64
+
+func (d diskSize) reserve() uint64 { return min(diskReserve, uint64(d)/4) }
+
+// logBytes limits a write-ahead log. Each of the three databases keeps several.
+func (d diskSize) logBytes() int { return int(min(max(d/256, 256<<10), 32<<20)) }
+
+// unstored limits the changes that all shards together have yet to write, because the reserve must have room for them.
+func (d diskSize) unstored() int { return int(d.reserve() / 4) }
+
+func (n *Node) measureDisk() diskSize {
+	u, err := n.filesystem().GetDiskUsage(n.cfg.Dir)
+	if err != nil || u.TotalBytes == 0 {
+		return 1 << 40
+	}
+	return diskSize(u.TotalBytes)
+}
+
+// spaceWatch reacts before the disk is full. It is separate from diskWatch, because asking for the free space may hang
+// with the disk.
+type spaceWatch struct {
+	usage    func() (vfs.DiskUsage, error) // returns an error if the file system does not know
+	full     *atomic.Bool
+	handOver func() // must not block
+	tell     func() // announces a change to the other nodes
+	log      *slog.Logger
+}
+
+func (w spaceWatch) run(ctx context.Context) {
+	for pause := w.look(); wait(ctx, pause) == nil; {
+		pause = w.look()
+	}
+}
+
+// look checks the free space and returns the time until the next check.
+func (w spaceWatch) look() time.Duration {
+	u, err := w.usage()
+	if err != nil {
+		return diskEvery
+	}
+	reserve := diskSize(u.TotalBytes).reserve()
+	switch full := w.full.Load(); {
+	case !full && u.AvailBytes < reserve:
+		w.log.Error("the disk is nearly full: new data may be refused; delete data or add disk space", "free_bytes", u.AvailBytes, "needed_bytes", reserve+reserve/4)
+		w.full.Store(true)
+		w.handOver()
+		w.tell()
+	case full && u.AvailBytes >= reserve+reserve/4:
+		w.log.Info("the disk has enough free space again", "free_bytes", u.AvailBytes)
+		w.full.Store(false)
+		w.tell()
+	}
+	if u.AvailBytes < 4*reserve {
+		return tightEvery
+	}
+	return diskEvery
+}
+
+func (n *Node) spaceWatch() spaceWatch {
+	return spaceWatch{
+		usage: func() (vfs.DiskUsage, error) { return n.filesystem().GetDiskUsage(n.cfg.Dir) },
+		full:  &n.full, log: n.log, handOver: n.beginHandOver,
+		tell: func() {
+			if err := n.gossip.SetMeta(n.meta()); err != nil {
+				n.log.Info("could not announce whether this disk has free space, other nodes may learn it late", "error", err)
+			}
+		},
+	}
+}
+
+// noSpace reports whether a shard accepts only essential commands, as far as this node knows.
+func (n *Node) noSpace(group uint32) bool {
+	if !n.full.Load() && !n.gossip.AnyFull() {
+		return false
+	}
+	t := n.Topology()
+	if t == nil {
+		return false
+	}
+	for i := range t.Shards {
+		if t.Shards[i].ID == group {
+			return lacksSpace(t.Shards[i].Replicas, n.diskOf)
+		}
+	}
+	return false
+}
+
+func (n *Node) diskOf(nodeID string) (alive, full bool) {
+	if nodeID == n.identity.NodeID {
+		return true, n.full.Load()
+	}
+	m, _ := n.gossip.Member(nodeID)
+	return m.Alive, m.Meta.Full
+}
+
+// lacksSpace reports whether the majority of a shard depends on a nearly full disk. A full minority stops no writes,
+// like any other failure of a minority.
+func lacksSpace(replicas []catalog.Replica, diskOf func(nodeID string) (alive, full bool)) bool {
+	voters, withSpace, anyFull := 0, 0, false
+	for _, r := range replicas {
+		if r.Role != catalog.Voter {
+			continue
+		}
+		voters++
+		switch alive, full := diskOf(r.Node); {
+		case alive && full:
+			anyFull = true
+		case alive:
+			withSpace++
+		}
+	}
+	return anyFull && withSpace <= voters/2
+}
+
+// reclaimLoop frees the space of deleted rows while the disk is nearly full. It frees old log entries earlier, so that
+// logs alone cause no refusals.
+func (n *Node) reclaimLoop() {
+	var before map[uint32]uint64 // applied indexes one pause ago; followers may still need later entries
+	for pause := reclaimEvery; wait(n.ctx, pause) == nil; {
+		begin := time.Now()
+		if free, ok := n.DiskFree(); n.full.Load() || ok && free < 2*n.disk.reserve() {
+			if err := n.reclaim(before); err != nil && n.ctx.Err() == nil {
+				n.log.Warn("could not free disk space", "error", err)
+			}
+		}
+		pause = min(max(reclaimEvery, time.Since(begin)), time.Minute)
+		before = make(map[uint32]uint64)
+		for _, m := range n.members() {
+			before[m.ID()] = m.Applied().Index
+		}
+	}
+}
+
+func (n *Node) reclaim(before map[uint32]uint64) error {
+	var errs []error
+	for _, m := range n.members() {
+		errs = append(errs, m.TruncateLog(before[m.ID()]))
+	}
+	for _, logs := range []raftlog.Provider{n.logs, n.catLogs} {
+		if store, ok := logs.(*raftlog.Store); ok { // BoltDB reuses its pages, but never shrinks
+			errs = append(errs, store.Reclaim(n.ctx))
+		}
+	}
+	if n.full.Load() {
+		errs = append(errs, n.state.Reclaim(n.ctx))
+	}
+	return errors.Join(errs...)
+}
