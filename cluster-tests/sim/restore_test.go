@@ -1,0 +1,289 @@
+package sim
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/http"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/backup"
+	"github.com/holdfastdb/holdfast/client/flags"
+	"github.com/holdfastdb/holdfast/client/limits"
+	"github.com/holdfastdb/holdfast/client/links"
+	"github.com/holdfastdb/holdfast/client/queues"
+	"github.com/holdfastdb/holdfast/client/sessions"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
+	linkrows "github.com/holdfastdb/holdfast/fsm/links"
+	queuerows "github.com/holdfastdb/holdfast/fsm/queues"
+	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
+	restore "github.com/holdfastdb/holdfast/rpc/restore/load"
+	stored "github.com/holdfastdb/holdfast/storage/backup"
+)
+
+// need returns a function that returns v, or ends the test if err is not nil.
+func need[T any](v T, err error) func(*testing.T) T {
+	return func(t *testing.T) T {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+		return v
+	}
+}
+
+// shop is a cluster with an application whose data the test knows.
+type shop struct {
+	*Cluster
+	sdk *client.Client
+	t   *testing.T
+}
+
+func withShop(ctx context.Context, t *testing.T, nodes int, shards uint32, scene func(shop)) {
+	t.Logf("%d nodes, %d shards", nodes, shards)
+	c := New(Options{
+		Seed: 1, Nodes: nodes, Shards: shards, Types: all.Types(), Think: 200 * time.Millisecond, TrailingEntries: 4096,
+		Logger: slog.New(slog.DiscardHandler),
+	})
+	defer func() {
+		if err, damage := c.Stop(), c.damage(); err != nil || len(damage) > 0 {
+			t.Error(err, damage)
+		}
+	}()
+	need(0, c.Start(ctx))(t)
+	time.Sleep(10 * time.Second) // until leadership is balanced
+	sdk := need(c.Dial(ctx, "10.0.1.9"))(t)
+	defer sdk.Close()
+	scene(shop{c, sdk, t})
+}
+
+// customer has what a user of the shop got before the backup.
+type customer struct {
+	name, reservation string
+	login, ended      sessions.Tokens
+	request           client.Request
+}
+
+const (
+	customers = 6
+	steps     = 3 // of a workflow, each in a queue of its own
+)
+
+func (s shop) open(ctx context.Context) (list []customer) {
+	t, f, q := s.t, s.sdk.Flags("restored"), s.sdk.Queues()
+	for _, scope := range []string{"client", "ip"} {
+		need(pb.NewPoliciesClient(s.sdk.Conn()).CreatePolicy(ctx, &pb.CreatePolicyRequest{
+			Name: "shop-" + scope, Scope: scope, Algorithm: "sliding_log", RateLimit: 10, TimeWindow: 3600,
+		}))(t)
+	}
+	need(f.Put(ctx, &flags.PutRequest{Key: "sale", Definition: `{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"on"}`}))(t)
+	need(f.StartExperiment(ctx, &flags.StartExperimentRequest{Key: "sale", Control: "off", Metrics: []string{"paid"}}))(t)
+	need(q.PutSchedule(ctx, queues.NewSchedule{Name: "report", Cron: "0 12 * * *"}))(t)
+	need(0, q.Pause(ctx, "held", ""))(t)
+	need(q.Configure(ctx, "step0", queues.Settings{MaxAttempts: new(3)}))(t)
+	for i := range customers {
+		c := customer{name: fmt.Sprint("customer", i)}
+		c.request = client.Request{Client: c.name, IP: fmt.Sprint("192.0.2.", i), Weight: 5, Policies: []string{"shop-client", "shop-ip"}}
+		c.reservation = need(s.sdk.Limits().Reserve(ctx, c.request, time.Hour))(t).ID
+		login := sessions.Login{UserID: c.name, Attributes: map[string]any{"cart": i}}
+		c.login, c.ended = need(s.sdk.Sessions().Create(ctx, login))(t), need(s.sdk.Sessions().Create(ctx, login))(t)
+		need(s.sdk.Sessions().Logout(ctx, c.ended.Token))(t)
+		need(0, s.sdk.Sessions().Saved().Save(ctx, sessions.KeyOf(c.name), []byte(c.name), time.Now().Add(time.Hour)))(t)
+		need(f.Expose(ctx, "sale", c.name, []string{"on", "off"}[i%2]))(t)
+		need(s.sdk.Links().Create(ctx, &links.CreateRequest{Alias: c.name, UserId: c.name, LongUrl: oldTarget}))(t)
+		list = append(list, c)
+	}
+	s.click(ctx, list)
+	return list
+}
+
+const clicks = 12
+
+// click visits the customers' links from long referrers, so that the visits are folded into rows of their own.
+func (s shop) click(ctx context.Context, list []customer) {
+	host := s.net.Host("10.0.1.8")
+	browser := &http.Transport{DialContext: func(ctx context.Context, _, addr string) (net.Conn, error) { return host.Dial(ctx, addr) }}
+	defer browser.CloseIdleConnections()
+	for i := range clicks * len(list) {
+		url := fmt.Sprint("http://", s.list()[0].ip, ":", httpPort, "/", list[i/clicks].name)
+		q := need(http.NewRequestWithContext(ctx, http.MethodGet, url, nil))(s.t)
+		q.Header.Set("User-Agent", "Mozilla/5.0 (X11; Linux x86_64; rv:128.0) Gecko/20100101 Firefox/128.0")
+		q.Header.Set("Referer", fmt.Sprintf("https://r%040d.example/", i))
+		r, err := browser.RoundTrip(q)
+		need(0, err)(s.t)
+		_ = r.Body.Close()
+	}
+}
+
+// trade renames a link and submits workflows until ctx ends. Both span shards.
+func (s shop) trade(ctx context.Context, working *sync.WaitGroup, c customer) {
+	working.Go(func() {
+		for i, code := 0, c.name; sleep(ctx, time.Millisecond) == nil; i++ {
+			if l, err := s.sdk.Links().Update(ctx, &links.UpdateRequest{ShortCode: code, Alias: new(fmt.Sprint(c.name, "-", i))}); err == nil {
+				code = l.ShortCode
+			}
+		}
+	})
+	working.Go(func() {
+		for i := 0; sleep(ctx, 20*time.Millisecond) == nil; i++ {
+			id := fmt.Sprint(c.name, "-", i)
+			var chain []queues.NewTask
+			var earlier []string
+			for step := range steps {
+				name := fmt.Sprint("step", step)
+				chain, earlier = append(chain, queues.NewTask{Name: name, Queue: name, Payload: []byte(id), DependsOn: earlier}), append(earlier, name)
+			}
+			_, _ = s.sdk.Queues().Submit(ctx, id, chain) // the log says which ones the backup must have
+		}
+	})
+}
+
+// backUpUnderLoad returns the contents at the indexes that the backup names. It repeats the backup until messages between
+// shards were under way at that moment.
+func (s shop) backUpUnderLoad(ctx context.Context, dir string, list []customer) (want contents) {
+	l, err := startLoad(ctx, s.Cluster)
+	defer func() { _ = l.close() }()
+	need(0, err)(s.t)
+	var working sync.WaitGroup
+	defer working.Wait()
+	loaded, end := context.WithCancel(ctx)
+	defer end()
+	working.Go(func() { l.run(loaded) })
+	time.Sleep(5 * time.Second)
+	for _, c := range list {
+		s.trade(loaded, &working, c)
+	}
+	for range 10 {
+		time.Sleep(200 * time.Millisecond)
+		shards := need(backup.Create(ctx, s.sdk.Conn(), dir, backup.Options{}))(s.t).Shards
+		want = s.contentsAt(s.t, func(group uint32) uint64 {
+			return shards[slices.IndexFunc(shards, func(s stored.Shard) bool { return s.ID == group })].Index
+		})
+		if want.missing() == nil {
+			return want
+		}
+	}
+	s.t.Fatalf("the load left the tables %+v empty", want.missing())
+	return nil
+}
+
+func (s shop) expect(what string, got, want any) {
+	s.t.Helper()
+	if fmt.Sprint(got) != fmt.Sprint(want) {
+		s.t.Errorf("%s: got %v, want %v", what, got, want)
+	}
+}
+
+// serve uses what a customer got from the old cluster.
+func (s shop) serve(ctx context.Context, c customer) {
+	t, logins, f := s.t, s.sdk.Sessions(), s.sdk.Flags("restored")
+	status := func(policy string) []limits.State {
+		return need(s.sdk.Limits().Status(ctx, client.Request{Client: c.name, IP: c.request.IP, Policies: []string{policy}}))(t)
+	}
+	used := func() (n []uint32) {
+		for _, state := range slices.Concat(status("shop-client"), status("shop-ip")) {
+			if strings.HasPrefix(state.PolicyName, "shop-") {
+				n = append(n, state.Used)
+			}
+		}
+		return n
+	}
+	s.expect("reserved tokens", used(), "[5 5]")
+	need(pb.NewLimitsClient(s.sdk.Conn()).Commit(ctx, &pb.CommitRequest{ReservationId: c.reservation, Actual: new(uint32(2))}))(t)
+	s.expect("committed tokens", used(), "[2 2]")
+
+	s.expect("a session is valid", need(logins.Validate(ctx, c.login.Token))(t).Valid, true)
+	s.expect("an ended session is valid", need(logins.Validate(ctx, c.ended.Token))(t).Valid, false)
+	need(logins.Create(ctx, sessions.Login{UserID: c.name}))(t)
+	s.expect("sessions", len(need(logins.List(ctx, c.name))(t)), 2)
+	saved, _, err := logins.Saved().Find(ctx, c.name)
+	s.expect("saved session", string(need(saved, err)(t)), c.name)
+
+	s.expect("flag", f.Bool(ctx, "sale", false, flags.Context{}), true)
+	s.expect("a second exposure counts", need(f.Expose(ctx, "sale", c.name, "on"))(t), false)
+	s.expect("a conversion counts", need(f.Convert(ctx, "sale", c.name, "paid"))(t), true)
+
+	page := need(s.sdk.Links().SearchPage(ctx, &links.SearchRequest{UserId: c.name}))(t)
+	s.expect("links and their total", fmt.Sprint(len(page.Links), page.GetTotal()), "1 1")
+	for _, l := range page.Links {
+		need(s.sdk.Links().Update(ctx, &links.UpdateRequest{ShortCode: l.ShortCode, Alias: new(c.name + "-new")}))(t)
+		s.expect("clicks", need(s.sdk.Links().Stats(ctx, &links.StatsRequest{ShortCode: c.name + "-new"}))(t).Clicks, clicks)
+	}
+}
+
+// finishWorkflows checks that queues are paused, and that afterwards each step of each workflow in the backup runs once.
+func (s shop) finishWorkflows(ctx context.Context, want contents) {
+	t, q := s.t, s.sdk.Queues()
+	s.expect("tasks before the resume", len(need(q.Lease(ctx, queues.LeaseRequest{Queue: "step0"}))(t)), 0)
+	_, schedules, err := q.ResumeRestored(ctx)
+	s.expect("resumed schedules", need(schedules, err)(t), 1)
+	s.expect("an older pause stays", need(q.Queue(ctx, "held"))(t).Paused, true)
+	once := make(map[string]int)
+	for key := range want[table{false, queuerows.TypeID, workflowRows}] {
+		once[key[3:]] = 1
+	}
+	for step := range steps {
+		runs := make(map[string]int)
+		for attempt := 0; len(runs) < len(once) && attempt < 60; attempt++ {
+			time.Sleep(time.Second)
+			for _, task := range need(q.Lease(ctx, queues.LeaseRequest{Queue: fmt.Sprint("step", step), Max: 100}))(t) {
+				runs[string(task.Payload)]++
+				need(q.Complete(ctx, task))(t)
+			}
+		}
+		s.expect(fmt.Sprint("runs of step ", step), runs, once)
+	}
+}
+
+func (s shop) resolveLinks(ctx context.Context, want contents) {
+	for _, value := range want[table{false, linkrows.TypeID, 'l'}] {
+		var l links.Link
+		need(0, l.UnmarshalVT([]byte(value)))(s.t)
+		if l.ShortCode != "" { // otherwise a pointer
+			s.expect("target of "+l.ShortCode, need(s.sdk.Links().Resolve(ctx, &links.ResolveRequest{ShortCode: l.ShortCode}))(s.t).LongUrl, l.LongUrl)
+		}
+	}
+}
+
+func TestABackupUnderLoadRestoresIntoLargerAndSmallerClusters(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Minute)
+		defer cancel()
+		dir := t.TempDir()
+		var list []customer
+		var want contents
+		withShop(ctx, t, 3, 3, func(s shop) {
+			list = s.open(ctx)
+			want = s.backUpUnderLoad(ctx, dir, list)
+		})
+		want.pause(t)
+		b := need(stored.Open(ctx, dir, "", nil))(t)
+		defer b.Close()
+		restored := func(s shop) {
+			need(restore.Run(ctx, s.sdk.Conn(), b, restore.Options{}))(t)
+			s.sdk = need(s.Dial(ctx, "10.0.1.7"))(t) // the first one accepts old session tokens only with its next cluster map
+			defer s.sdk.Close()
+			s.contentsAt(t, s.restoredAt).mustEqual(t, want)
+			s.resolveLinks(ctx, want)
+			for _, c := range list {
+				s.serve(ctx, c)
+			}
+			var results []uint32
+			for _, r := range need(s.sdk.Flags("restored").Results(ctx, &flags.ResultsRequest{Key: "sale"}))(t).Results {
+				results = append(results, r.Exposures, r.Conversions)
+			}
+			s.expect("exposures and conversions", results, slices.Repeat([]int{customers / 2}, 4))
+			s.finishWorkflows(ctx, want)
+			s.contentsAt(t, func(group uint32) uint64 { return uint64(len(s.record.entries(group))) }) // checks slots and invariants
+		}
+		withShop(ctx, t, 4, 5, restored)
+		withShop(ctx, t, 1, 2, restored)
+	})
+}

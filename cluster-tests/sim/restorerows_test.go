@@ -1,0 +1,172 @@
+package sim
+
+import (
+	"maps"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/fsm/flags/usage"
+	"github.com/holdfastdb/holdfast/fsm/fsmtest"
+	"github.com/holdfastdb/holdfast/fsm/limits"
+	"github.com/holdfastdb/holdfast/fsm/links"
+	"github.com/holdfastdb/holdfast/fsm/queues"
+	"github.com/holdfastdb/holdfast/fsm/sessions"
+	"github.com/holdfastdb/holdfast/rpc/all"
+	"github.com/holdfastdb/holdfast/rpc/pb/queuestate"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// table names the rows of a data type with the same first byte.
+type table struct {
+	inCatalog      bool
+	typeID, prefix byte
+}
+
+// expiries is the prefix of the table that has the keys of a type in the expiry index.
+const expiries = 0xFF
+
+// contents has the rows of a whole cluster that a restore must not change.
+type contents map[table]map[string]string
+
+// stateAt executes the recorded log of a group up to an index.
+func (c *Cluster) stateAt(t *testing.T, group uint32, index uint64, types []fsm.Type) map[string][]byte {
+	t.Helper()
+	store := fsmtest.NewMemory()
+	m := need(fsm.Open(need(fsm.New(types...))(t), store))(t)
+	for _, e := range c.record.entries(group)[:index] {
+		if e.Type == raft.LogCommand {
+			need(m.Apply([]fsm.LogEntry{{Index: e.Index, Term: e.Term, Data: e.Data}}))(t)
+		}
+	}
+	need(0, m.Flush())(t)
+	for _, typ := range types {
+		if typ.Check != nil {
+			need(0, typ.Check(store.View(), m.Applied().Time))(t)
+		}
+	}
+	return store.Keys
+}
+
+// restoredAt returns the index of the entry that ended a restore in a group.
+func (c *Cluster) restoredAt(group uint32) uint64 {
+	for _, e := range slices.Backward(c.record.entries(group)) {
+		entry, _ := fsm.DecodeEntry(e.Data)
+		for _, f := range entry.Frames {
+			if slices.ContainsFunc(f.Calls, func(c fsm.Call) bool { return c.Type == 0 && c.Op == fsm.OpCommitRestore }) {
+				return e.Index
+			}
+		}
+	}
+	return 0
+}
+
+// contentsAt computes the contents from the logs, so it does not depend on the code of backups. It checks that each row
+// is in the shard of its slot.
+func (c *Cluster) contentsAt(t *testing.T, index func(group uint32) uint64) contents {
+	t.Helper()
+	found := make(contents)
+	add := func(in table, key string, value []byte) {
+		if found[in] == nil {
+			found[in] = make(map[string]string)
+		}
+		found[in][key] = string(value)
+	}
+	types, inCatalog := serve.States(all.Types)
+	// Policies with their names, clients and history; flags with their versions.
+	copied := map[byte]string{catalog.TypeID: "pmabh", usage.TypeID: "iv"}
+	for key, value := range c.stateAt(t, 0, index(0), append(inCatalog, catalog.Type())) {
+		if strings.IndexByte(copied[key[0]], key[1]) >= 0 {
+			add(table{true, key[0], key[1]}, key[1:], value)
+		}
+	}
+	shardWide := map[byte]string{sessions.TypeID: "codn", links.TypeID: "hcn", usage.TypeID: "r"}
+	for _, shard := range c.list()[0].running().Node.Topology().Shards {
+		for stored, value := range c.stateAt(t, shard.ID, index(shard.ID), types) {
+			id, key, expiry := fsm.OwnerOf([]byte(stored))
+			if id == 0 || strings.IndexByte(shardWide[id], key[0]) >= 0 {
+				continue
+			}
+			typ := types[slices.IndexFunc(types, func(typ fsm.Type) bool { return typ.ID == id })]
+			if slot, ok := typ.Slot(key, value); !ok || slot < shard.First || slot > shard.Last {
+				t.Fatalf("%s %q: got slot %d, %v in the shard of the slots %d to %d", typ.Name, key, slot, ok, shard.First, shard.Last)
+			}
+			switch {
+			case expiry:
+				add(table{false, id, expiries}, string(key), nil)
+			case id == limits.TypeID:
+				add(table{false, id, 0}, string(key), value)
+			default:
+				add(table{false, id, key[0]}, string(key), value)
+			}
+		}
+	}
+	return found
+}
+
+// Tables of queues.
+const (
+	outboxMessages = 0xE1
+	scheduleRows   = 0xE4
+	workflowRows   = 0xE8
+)
+
+// pause makes the changes that a restore must make.
+func (c contents) pause(t *testing.T) {
+	t.Helper()
+	rows := c[table{false, queues.TypeID, 'q'}]
+	for key, value := range rows {
+		var q queuestate.Queue
+		need(0, q.UnmarshalVT([]byte(value)))(t)
+		q.Paused, q.Restored = true, !q.Paused
+		rows[key] = string(need(q.MarshalVT())(t))
+	}
+	rows = c[table{false, queues.TypeID, scheduleRows}]
+	for key, value := range rows {
+		var s queuestate.Schedule
+		need(0, s.UnmarshalVT([]byte(value)))(t)
+		s.Paused, s.Restored, s.Next = true, !s.Paused, 0
+		rows[key] = string(need(s.MarshalVT())(t))
+	}
+}
+
+// missing returns the tables without which a comparison would prove too little.
+func (c contents) missing() (empty []table) {
+	for in, prefixes := range map[table][]byte{
+		{typeID: limits.TypeID}:   {0, expiries},
+		{typeID: sessions.TypeID}: {'s', 'u', 'a', 'e', 'x', expiries},
+		{typeID: links.TypeID}:    {'l', 'i', 's', expiries},
+		{typeID: usage.TypeID}:    {'u'},
+		{typeID: queues.TypeID}:   {'q', 't', 'b', 'o', outboxMessages, scheduleRows, workflowRows},
+		{true, catalog.TypeID, 0}: {'p', 'a'},
+		{true, usage.TypeID, 0}:   {'i', 'v'},
+	} {
+		for _, in.prefix = range prefixes {
+			if len(c[in]) == 0 {
+				empty = append(empty, in)
+			}
+		}
+	}
+	return empty
+}
+
+func (c contents) mustEqual(t *testing.T, want contents) {
+	t.Helper()
+	tables := maps.Clone(want)
+	maps.Copy(tables, c)
+	for in := range tables {
+		if len(c[in]) != len(want[in]) {
+			t.Errorf("table %+v: got %d rows, want %d", in, len(c[in]), len(want[in]))
+		}
+		for key, value := range want[in] {
+			if got, ok := c[in][key]; !ok || got != value {
+				t.Errorf("table %+v, key %q: got %q, %v, want %q", in, key, got, ok, value)
+				break
+			}
+		}
+	}
+}
