@@ -109,6 +109,13 @@ func (s *service) serve(st grpc.BidiStreamingServer[pb.BackupRequest, pb.BackupP
 	if err != nil {
 		return err
 	}
+	// The schedule needs no place here, so callers that have stopped reading cannot block it once their pins expire.
+	select {
+	case s.running <- struct{}{}:
+		defer func() { <-s.running }()
+	default:
+		return errTooMany
+	}
 	return s.copy(st.Context(), q, st.Send)
 }
 
@@ -122,12 +129,6 @@ func (s *service) copy(ctx context.Context, q *pb.BackupRequest, send func(*pb.B
 		return serve.ErrNoTopology
 	case !serve.AllHaveLevel(s.node, level):
 		return fmt.Errorf("backup: %w", fsm.ErrTooNew)
-	}
-	select {
-	case s.running <- struct{}{}:
-		defer func() { <-s.running }()
-	default:
-		return errTooMany
 	}
 	c, err := s.cut(ctx, q.EncryptionDecided)
 	if err != nil {

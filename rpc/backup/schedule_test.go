@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -28,7 +29,8 @@ type hourly struct {
 
 func (c *hourly) source(_ context.Context, _ *pb.BackupRequest, send func(*pb.BackupPart) error) error {
 	c.started.Add(1)
-	err := send(&pb.BackupPart{Header: &pb.BackupHeader{ClusterId: c.id, Created: timestamppb.Now()}})
+	shards := []*pb.BackupShard{{}, {Id: 1, LastSlot: catalog.Slots - 1}}
+	err := send(&pb.BackupPart{Header: &pb.BackupHeader{ClusterId: c.id, Created: timestamppb.Now(), Shards: shards}})
 	time.Sleep(time.Minute)
 	if c.broken.Load() {
 		return errors.New("broken")
@@ -77,6 +79,28 @@ func TestNodesThatShareADirectoryMakeOneBackupPerInterval(t *testing.T) {
 		c.check(t, 4, 2)
 		if got := age(t, restarted.success); got > time.Hour {
 			t.Errorf("after a restart, the last success is %v old", got)
+		}
+	})
+}
+
+// leaderless is a node that finds no leaders.
+type leaderless struct{ Node }
+
+func (leaderless) Topology() *catalog.Topology {
+	return &catalog.Topology{Nodes: []catalog.Node{{State: catalog.Active, Level: level}}}
+}
+
+func (leaderless) AskLeader(context.Context, uint32, string, []byte, bool) ([]byte, error) {
+	return nil, errors.New("no leader")
+}
+
+func (leaderless) Broadcast(context.Context, string, []byte) bool { return true }
+
+func TestStalledCallersDoNotKeepAScheduledBackupFromStarting(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := &service{node: leaderless{}, running: make(chan struct{})} // no room for callers
+		if err := s.copy(t.Context(), &pb.BackupRequest{}, nil); err == nil || !strings.Contains(err.Error(), "no leader") {
+			t.Errorf("got %v, want the error of an attempt to find the leaders", err)
 		}
 	})
 }

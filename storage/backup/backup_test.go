@@ -171,6 +171,28 @@ func TestAnEncryptedBackupCannotBeReadOrForgedWithoutItsKey(t *testing.T) {
 	want(t, "a plain manifest", forge(), ErrKey)
 }
 
+func TestAnImpossibleManifestIsNeitherReadNorWritten(t *testing.T) {
+	for name, edit := range map[string]func(*Manifest){
+		"no shards":        func(m *Manifest) { m.Shards = nil },
+		"no catalog":       func(m *Manifest) { m.Shards = m.Shards[1:] },
+		"two catalogs":     func(m *Manifest) { m.Shards[1].ID = 0 },
+		"no first slot":    func(m *Manifest) { m.Shards[1].First++ },
+		"no last slot":     func(m *Manifest) { m.Shards[1].Last-- },
+		"a shard twice":    func(m *Manifest) { m.Shards = append(m.Shards, m.Shards[1]) },
+		"a type twice":     func(m *Manifest) { m.Shards[1].Types = []Type{{ID: 6}, {ID: 6}} },
+		"a huge index":     func(m *Manifest) { m.Shards[1].Index = maxIndex + 1 },
+		"terminal escapes": func(m *Manifest) { m.Version = "\x1b[2J" },
+	} {
+		w := begin(t, t.TempDir(), 0, nil, nil)
+		edit(&w.manifest)
+		_, err := w.Commit(nil)
+		want(t, "write "+name, errors.Join(err, w.Close()), ErrCorrupt)
+		text, err := encodeManifest(&w.manifest, w.codec)
+		check(t, errors.Join(err, os.WriteFile(manifestPath(w.dir, w.manifest.ID), text, 0o600)))
+		want(t, "read "+name, verify(t, w.dir, "", nil), ErrCorrupt)
+	}
+}
+
 func TestBackupsAfterARotationNeedOnlyTheNewKey(t *testing.T) {
 	dir := t.TempDir()
 	old, _ := write(t, dir, 0, storagetest.Ring{1}, sample(0, 3))
@@ -274,7 +296,7 @@ func FuzzDecode(f *testing.F) {
 	rows := AppendRow(nil, []byte("key"), []byte("value"))
 	f.Add(rows)
 	f.Add(c.encoder.EncodeAll(rows, nil))
-	f.Add([]byte(`{"shards":[{"types":[{"chunks":["` + sum(rows) + `","../x"]}]}]}`))
+	f.Add([]byte(`{"shards":[{},{"id":1,"lastSlot":65535,"types":[{"chunks":["` + sum(rows) + `","../x"]}]}]}`))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if got, err := c.decode(sum(rows), b); err == nil && !bytes.Equal(got, rows) {
 			t.Errorf("the chunk was accepted with other rows: %q", got)

@@ -10,13 +10,17 @@
 package backup
 
 import (
+	"cmp"
 	"crypto/sha256"
 	"encoding/hex"
 	"encoding/json"
 	"errors"
 	"fmt"
+	"math"
+	"slices"
 	"strings"
 	"time"
+	"unicode"
 )
 
 // Errors are returned wrapped.
@@ -31,6 +35,10 @@ var (
 
 // format is the version of manifests and chunks.
 const format = 1
+
+// maxIndex is half of what a restore accepts. A restored cluster counts on from the index, and its own backups must be
+// accepted too.
+const maxIndex = 1 << 52
 
 // Manifest describes a backup.
 type Manifest struct {
@@ -130,12 +138,52 @@ func decodeManifest(text []byte) (*Manifest, *envelope, error) {
 	if err := json.Unmarshal(e.Manifest, &m); err != nil {
 		return nil, nil, fmt.Errorf("%w: %w", ErrCorrupt, err)
 	}
-	for t := range m.types {
-		for _, name := range t.Chunks {
-			if !isSum(name) { // it becomes part of a path
-				return nil, nil, fmt.Errorf("%w: invalid name of a chunk", ErrCorrupt)
-			}
-		}
+	if err := m.check(); err != nil {
+		return nil, nil, fmt.Errorf("%w: %w", ErrCorrupt, err)
 	}
 	return &m, &e, nil
 }
+
+// check returns an error unless a cluster could have made the manifest.
+func (m *Manifest) check() error {
+	if !printable(m.ID + m.ClusterID + m.Version) {
+		return errors.New("invalid id or version")
+	}
+	if !m.complete() {
+		return errors.New("it does not have the catalog and each slot exactly once")
+	}
+	for _, s := range m.Shards {
+		if s.Index > maxIndex {
+			return fmt.Errorf("shard %d has an impossible log index", s.ID)
+		}
+		for i, t := range s.Types {
+			if i > 0 && t.ID <= s.Types[i-1].ID || !printable(t.Name) {
+				return fmt.Errorf("shard %d has an invalid list of data types", s.ID)
+			}
+			for _, name := range t.Chunks {
+				if !isSum(name) { // it becomes part of a path
+					return errors.New("invalid name of a chunk")
+				}
+			}
+		}
+	}
+	return nil
+}
+
+// complete reports whether the catalog comes first, and each slot is in exactly one of the other shards.
+func (m *Manifest) complete() bool {
+	if len(m.Shards) == 0 || m.Shards[0].ID != 0 {
+		return false
+	}
+	next := 0
+	for _, s := range slices.SortedFunc(slices.Values(m.Shards[1:]), func(a, b Shard) int { return cmp.Compare(a.First, b.First) }) {
+		if s.ID == 0 || int(s.First) != next || s.Last < s.First {
+			return false
+		}
+		next = int(s.Last) + 1
+	}
+	return next == math.MaxUint16+1
+}
+
+// printable reports whether a text is safe to show in a terminal.
+func printable(s string) bool { return !strings.ContainsFunc(s, unicode.IsControl) }

@@ -180,6 +180,9 @@ func (w *Writer) Commit(names map[uint8]string) (*Manifest, error) {
 	for t := range m.types {
 		t.Name = names[t.ID]
 	}
+	if err := m.check(); err != nil {
+		return nil, fmt.Errorf("%w: %w", ErrCorrupt, err)
+	}
 	text, err := encodeManifest(m, w.codec)
 	if err != nil {
 		return nil, err
