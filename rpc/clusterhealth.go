@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/rpc/certs"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
@@ -40,7 +41,7 @@ func (s *survey) health() *pb.ClusterHealth {
 	if len(h.Advice) == 0 && !h.Healthy {
 		h.Advice = s.incomplete()
 	}
-	h.Advice = slices.Concat(h.Advice, s.expiringCertificates(), s.olderNodes())
+	h.Advice = slices.Concat(h.Advice, s.unfinishedRestore(), s.expiringCertificates(), s.olderNodes())
 	return h
 }
 
@@ -181,6 +182,17 @@ func (s *survey) fullDisks() []string {
 		}
 	}
 	return list
+}
+
+// unfinishedRestore returns advice about a restore that may wait for an operator.
+func (s *survey) unfinishedRestore() []string {
+	switch {
+	case s.restore.Phase != fsm.Idle:
+		return []string{"a restore is unfinished, so its data types are unavailable: if it was interrupted, run it again or use holdfast backup abort"}
+	case s.restore.Held:
+		return []string{"webhooks and logout notices are paused after a restore: when the old cluster has stopped, run holdfast backup resume"}
+	}
+	return nil
 }
 
 func (s *survey) expiringCertificates() []string {

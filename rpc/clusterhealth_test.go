@@ -11,10 +11,12 @@ import (
 
 	"google.golang.org/protobuf/encoding/protojson"
 
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/node/placement"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
 // scene is a healthy cluster as one of its nodes sees it, until a test changes it. It has two shards, whose replicas are
@@ -23,6 +25,7 @@ type scene struct {
 	Node
 	t       catalog.Topology
 	outlook Outlook
+	restore fsm.Restore
 	answers map[string]NodeStatus
 	changes []string // changes made by operators
 	// meanwhile is called just before the first change, to simulate another operator.
@@ -89,6 +92,18 @@ func (c *scene) members(group uint32, change func([]Member) []Member) {
 
 func (c *scene) Topology() *catalog.Topology { return &c.t }
 
+func (c *scene) CatalogView() kv.View { return oneValue{value: c.restore.Append(nil)} }
+
+// oneValue is a view that has the same value for every key.
+type oneValue struct {
+	kv.View
+	value []byte
+}
+
+func (v oneValue) Get([]byte) ([]byte, error) { return v.value, nil }
+
+func (oneValue) Close() error { return nil }
+
 func (c *scene) Outlook() Outlook { return c.outlook }
 
 func (c *scene) Statuses(context.Context) map[string]NodeStatus { return c.answers }
@@ -105,6 +120,8 @@ func TestHealth(t *testing.T) {
 	}{
 		"three nodes":                        {3, 3, nil, stateHealthy, 1, ""},
 		"unfinished upgrade":                 {3, 3, func(c *scene) { c.t.Nodes[0].Level++ }, stateHealthy, 1, "upgrade n2 and n3"},
+		"unfinished restore":                 {3, 3, func(c *scene) { c.restore.Phase = fsm.Loading }, stateHealthy, 1, "a restore is unfinished"},
+		"restore without resume":             {3, 3, func(c *scene) { c.restore.Held = true }, stateHealthy, 1, "holdfast backup resume"},
 		"five replicas":                      {5, 5, nil, stateHealthy, 2, ""},
 		"one replica by choice":              {1, 1, nil, stateHealthy, 0, ""},
 		"one node for three replicas":        {1, 3, nil, stateUnderReplicated, 0, "only 1 node can have one: add 2 nodes, or run holdfast cluster replicas 1"},

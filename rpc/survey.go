@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -18,6 +19,7 @@ const maxLag = 1000
 type survey struct {
 	t       *catalog.Topology
 	outlook Outlook
+	restore fsm.Restore           // according to this node's catalog
 	answers map[string]NodeStatus // by node id
 	unseen  map[string]bool       // nodes that gossip considers dead, by node id
 	groups  []groupSurvey         // the catalog, then the shards
@@ -46,6 +48,9 @@ type replicaSurvey struct {
 // look asks all nodes for their status. The node must know the topology.
 func look(ctx context.Context, n Node) *survey {
 	s := &survey{t: n.Topology(), outlook: n.Outlook(), answers: n.Statuses(ctx), unseen: make(map[string]bool)}
+	view := n.CatalogView()
+	s.restore, _ = fsm.ReadRestore(view) // the rest of the survey is useful without it
+	_ = view.Close()
 	for i := range s.t.Nodes {
 		s.unseen[s.t.Nodes[i].ID] = !n.Alive(s.t.Nodes[i].ID)
 	}

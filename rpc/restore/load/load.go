@@ -4,6 +4,7 @@ package load
 import (
 	"context"
 	"slices"
+	"strings"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -31,7 +32,11 @@ const (
 type UnfinishedError struct{ error }
 
 func (e *UnfinishedError) Error() string {
-	return status.Convert(e.error).Message() + "; the restore is unfinished: run it again, or undo it with holdfast backup abort"
+	text := status.Convert(e.error).Message()
+	if strings.Contains(text, "has taken over") { // a new attempt or an abort would in turn end the other restore
+		return text + ": see holdfast backup status, and wait for it"
+	}
+	return text + "; the restore is unfinished: run it again, or undo it with holdfast backup abort"
 }
 
 func (e *UnfinishedError) Unwrap() error { return e.error }
@@ -68,6 +73,9 @@ func Run(ctx context.Context, conn grpc.ClientConnInterface, b *backup.Backup, o
 	}
 	api := pb.NewRestoreClient(conn)
 	attempt, err := insist(ctx, api.BeginRestore, &src.begin)
+	if temporary(err) || status.Code(err) == codes.Canceled { // some groups may have begun
+		return Result{}, &UnfinishedError{err}
+	}
 	if err != nil {
 		return Result{}, err
 	}
@@ -136,12 +144,15 @@ func insist[Q, R any](ctx context.Context, call func(context.Context, Q, ...grpc
 		once, cancel := context.WithTimeout(ctx, callTimeout)
 		r, err := call(once, q)
 		cancel()
-		code := status.Code(err)
-		temporary := code == codes.Unavailable || code == codes.DeadlineExceeded || code == codes.ResourceExhausted
-		if !temporary || time.Since(start) > patience || serve.Sleep(ctx, retryPause) != nil {
+		if !temporary(err) || time.Since(start) > patience || serve.Sleep(ctx, retryPause) != nil {
 			return r, err
 		}
 	}
+}
+
+func temporary(err error) bool {
+	code := status.Code(err)
+	return code == codes.Unavailable || code == codes.DeadlineExceeded || code == codes.ResourceExhausted
 }
 
 // ownerOf is like fsm.OwnerOf, but attributes the records of the catalog to their data types.

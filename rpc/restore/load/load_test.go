@@ -212,6 +212,24 @@ func TestARestoreThatTheCatalogHasCommittedOnlyFinishes(t *testing.T) {
 	})
 }
 
+func TestAnInterruptedRestoreSaysWhatToDo(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		old, c := start(t, nil).fill(), start(t, nil)
+		b := old.backup(nil)
+		_, err := Run(t.Context(), &faulty{ClientConnInterface: c.Conn, at: 1, err: status.Error(codes.Canceled, "interrupted")}, b, Options{})
+		refused(t, err, "the restore is unfinished")
+		overtaken := false
+		_, err = Run(t.Context(), c.Conn, b, Options{Progress: func(step string, _, _ int64) {
+			if step == "restore" && !overtaken {
+				overtaken = true
+				must(t, c.restore(b))
+			}
+		}})
+		refused(t, err, "has taken over: see holdfast backup status")
+		c.equals(old)
+	})
+}
+
 func TestTypesAreRestoredOneByOneAndKeepWhatTheClusterHas(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b, c := start(t, nil).fill().backup(nil), start(t, nil)
