@@ -10,6 +10,9 @@ SIM_SEED ?=
 SIM_DIR ?=
 BENCH_FLAGS ?=
 PLATFORMS ?= linux_amd64 linux_arm64 darwin_amd64 darwin_arm64
+# The previous release, and where its program is put.
+FROM ?= 22ba8c39
+PREVIOUS := $(CURDIR)/bin/holdfast-previous
 # Packages that are tested at a time. Tests with real nodes mostly wait for elections.
 TEST_PACKAGES ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 2)))
 # Packages that make test runs with the race detector. Slow ones come first, so that others can run while they wait.
@@ -118,6 +121,22 @@ fuzz: ## run all fuzz targets for FUZZ_MINUTES (14) in total, builds included, a
 chaos: ## test real processes under faults for CHAOS_MINUTES (30) and update docs/reliability.md, which explains more settings
 	CHAOS_MINUTES=$(CHAOS_MINUTES) CHAOS_DIR=$${CHAOS_DIR:-$(CURDIR)/bin/chaos} CHAOS_OUT=$${CHAOS_OUT-$(CURDIR)/docs/reliability.md} \
 		go test -count 1 -timeout 0 -v ./cluster-tests/chaos
+
+.PHONY: upgrade
+upgrade: previous ## upgrade real clusters under load and faults; FROM is a git revision or a program (the previous release)
+	UPGRADE_FROM=$(PREVIOUS) go test -count 1 -timeout 30m -v -run "$${RUN:-TestUpgrade}" ./cluster-tests/chaos
+
+.PHONY: golden-data
+golden-data: previous ## let the release FROM write a data directory, which make test then opens
+	UPGRADE_FROM=$(PREVIOUS) go test -pgo=off -count 1 -run 'TestRecordARelease|TestDataOfEveryRelease' ./cmd/holdfast
+
+.PHONY: previous
+previous:
+	@mkdir -p bin; \
+	if [ -f '$(FROM)' ]; then install '$(FROM)' $(PREVIOUS); exit; fi; \
+	source=$$(mktemp -d); trap 'rm -r "$$source"' EXIT; \
+	git archive '$(FROM)' | tar -x -C "$$source"; \
+	go build -C "$$source" -pgo=off -trimpath -o $(PREVIOUS) ./cmd/holdfast
 
 .PHONY: planted
 planted: ## plant one bug after another and check that the simulation finds it; RUN='TestEvery.*/skip_dedup' and PLANTED_SEED=N select

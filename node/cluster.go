@@ -51,6 +51,10 @@ func (n *Node) readTopology() bool {
 	if !found || old != nil && old.Cluster == t.Cluster {
 		return false
 	}
+	if err := n.keepLevel(t.Level()); err != nil {
+		n.cfg.OnFatal(err)
+		return false
+	}
 	n.topology.Store(&t)
 	n.level.Store(int64(t.Level()))
 	// After a crash, the node uses the stored topology to find the others. Only then can a leader tell it how much of
@@ -233,11 +237,12 @@ type Status struct {
 	Groups   []shard.Status
 	// CertificateExpiry is the result of Config.CertificateExpiry.
 	CertificateExpiry time.Time `json:",omitzero"`
+	Version           string    `json:",omitempty"`
 }
 
 // LocalStatus returns the status of this node and its replicas.
 func (n *Node) LocalStatus() Status {
-	s := Status{NodeID: n.identity.NodeID, DiskFull: n.full.Load()}
+	s := Status{NodeID: n.identity.NodeID, DiskFull: n.full.Load(), Version: n.cfg.Version}
 	if n.cfg.CertificateExpiry != nil {
 		s.CertificateExpiry = n.cfg.CertificateExpiry()
 	}

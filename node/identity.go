@@ -9,8 +9,11 @@ import (
 	"hash/crc32"
 	"io/fs"
 	"os"
+	"strings"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/holdfastdb/holdfast/fsm"
 )
 
 // identity identifies the owner of a data directory. A node with a new directory has a new id. Ids are never reused,
@@ -26,6 +29,8 @@ type identity struct {
 	RaftLog string `json:"raft_log,omitempty"`
 	// Key is the public key for the private key in keyFile.
 	Key string `json:"key,omitempty"`
+	// Level is the highest feature level at which this node has seen its cluster, or 0 below firstKeptLevel.
+	Level int `json:"level,omitempty"`
 }
 
 // The formats of Raft logs, as they are called in identity.RaftLog and on the command line.
@@ -70,6 +75,10 @@ func loadIdentity(filesystem vfs.FS, dir string) (id identity, found bool, err e
 	if id, err = parseIdentity(b); err != nil {
 		return identity{}, false, fmt.Errorf("%s is damaged: %w: %s", path, err, adviceLost)
 	}
+	if id.Level > fsm.Level {
+		return identity{}, false, fmt.Errorf("data directory %s has data of feature level %d, but this program has level %d: "+
+			"start the newer version again; to go back, restore a backup from before the upgrade into a new cluster", dir, id.Level, fsm.Level)
+	}
 	return id, true, nil
 }
 
@@ -109,11 +118,15 @@ func parseIdentity(b []byte) (identity, error) {
 	case len(file.NodeID) != 32:
 		return identity{}, fmt.Errorf("node_id has %d digits, want 32", len(file.NodeID))
 	}
+	file.RaftLog = strings.TrimSuffix(file.RaftLog, newerMark)
 	return file.identity, nil
 }
 
 // save stores the identity. After a crash, the file has either the old or the new content.
 func (id identity) save(filesystem vfs.FS, dir string) error {
+	if id.Level >= firstKeptLevel {
+		id.RaftLog += newerMark
+	}
 	b, err := json.Marshal(id)
 	if err != nil {
 		return fmt.Errorf("encode the node's identity: %w", err)

@@ -196,6 +196,9 @@ func (n *Node) serveJoin(ctx context.Context, from raftnet.Caller, request []byt
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
+	if err := q.Node.CheckLevel(int(n.level.Load())); err != nil { // before a member is removed to make room
+		return nil, err
+	}
 	if err := n.makeRoom(ctx, &q); err != nil {
 		return nil, err
 	}

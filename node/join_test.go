@@ -142,7 +142,7 @@ func TestForgedRequestsToJoinChangeNothing(t *testing.T) {
 	for i := range 60 {
 		id := newID()
 		s, key := stranger(t, id, n)
-		if err := askAs(t, s, joinRequest{Node: catalog.Node{ID: id, Name: id, Peer: "evil:3", Key: key, Level: 1}}, n); err == nil {
+		if err := askAs(t, s, joinRequest{Node: catalog.Node{ID: id, Name: id, Peer: "evil:3", Key: key, Level: fsm.Level}}, n); err == nil {
 			t.Fatalf("request %d was accepted", i)
 		}
 		s.Close()
@@ -161,7 +161,7 @@ func TestTheNumberOfJoiningNodesIsLimited(t *testing.T) {
 	nodes, _ := startCluster(t, 1)
 	for i := range maxJoining {
 		id := newID()
-		record := catalog.Node{ID: id, Name: id, Peer: fmt.Sprint("127.0.0.1:", i+1), Key: id, Level: 1}
+		record := catalog.Node{ID: id, Name: id, Peer: fmt.Sprint("127.0.0.1:", i+1), Key: id, Level: fsm.Level}
 		if _, err := nodes[0].command(t.Context(), catalog.Call(catalog.OpPutNode, record)); err != nil {
 			t.Fatal(err)
 		}

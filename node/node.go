@@ -98,6 +98,8 @@ type Config struct {
 	Clock func() time.Time
 	// OnSync is called after each synced write to a Raft log with the time that it took. It must not block.
 	OnSync func(time.Duration)
+	// Version is the version of the program, which the node reports in its status.
+	Version string
 	// CertificateExpiry returns when the first certificate for clients expires, or the zero time. It may be nil.
 	CertificateExpiry func() time.Time
 	// OnWaiting is called with the reason, again and again, while the start waits for other nodes. It must not block.

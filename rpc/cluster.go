@@ -67,6 +67,7 @@ func (s *cluster) Status(ctx context.Context, _ *pb.ClusterStatusRequest) (*pb.C
 		case info.State == "down": // it answers, but gossip has not noticed yet
 			info.State = "up"
 		}
+		info.Version = found.answers[n.ID].Version
 		if expiry := found.answers[n.ID].CertificateExpiry; !expiry.IsZero() {
 			info.CertificateExpiresAt = expiry.UTC().Format(time.RFC3339)
 		}

@@ -81,6 +81,7 @@ type NodeStatus struct {
 	Replicas []ReplicaStatus
 	// CertificateExpiry is zero without TLS.
 	CertificateExpiry time.Time
+	Version           string
 }
 
 // Member is a replica in the Raft configuration of its group.

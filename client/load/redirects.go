@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"context"
 	"crypto/tls"
+	"errors"
 	"fmt"
 	"net"
 	"net/http"
@@ -17,6 +18,8 @@ const (
 
 // Redirects returns work that requests /codes[key] over HTTP/1.1 and expects status 302. Each caller keeps a connection
 // to one of addrs until stop is called. It does not use http.Client, which needs more CPU time than the server.
+//
+// Like a load balancer, a caller moves to the next address if its connection fails or the status is 503.
 func Redirects(addrs, codes []string, callers int) (work Work, stop func()) {
 	return RedirectsTLS(addrs, codes, callers, nil)
 }
@@ -30,12 +33,19 @@ func RedirectsTLS(addrs, codes []string, callers int, config *tls.Config) (work 
 	}
 	visitors := make([]visitor, callers)
 	for i := range visitors {
-		visitors[i].dial = dial
+		visitors[i].dial, visitors[i].at = dial, i%len(addrs)
 	}
-	work = func(ctx context.Context, caller, key int) error {
-		err := visitors[caller].visit(ctx, addrs[caller%len(addrs)], codes[key])
-		if err != nil {
-			visitors[caller].close()
+	work = func(ctx context.Context, caller, key int) (err error) {
+		v := &visitors[caller]
+		for range len(addrs) + 1 { // the first address twice: its server may have restarted since the last visit
+			if err = v.visit(ctx, addrs[v.at], codes[key]); err == nil {
+				return nil
+			}
+			v.close()
+			if errors.Is(err, errNoRedirect) || ctx.Err() != nil {
+				return err
+			}
+			v.at = (v.at + 1) % len(addrs)
 		}
 		return err
 	}
@@ -46,7 +56,10 @@ func RedirectsTLS(addrs, codes []string, callers int, config *tls.Config) (work 
 	}
 }
 
+var errNoRedirect = errors.New("want 302")
+
 type visitor struct {
+	at      int // index of its address
 	dial    func(ctx context.Context, network, addr string) (net.Conn, error)
 	conn    net.Conn // nil until the next visit
 	answers *bufio.Reader
@@ -70,8 +83,11 @@ func (v *visitor) visit(ctx context.Context, addr, code string) (err error) {
 		return err
 	}
 	defer r.Body.Close() // reads the rest of the response
+	if r.StatusCode == http.StatusServiceUnavailable {
+		return fmt.Errorf("GET %s/%s: status %s", addr, code, r.Status)
+	}
 	if r.StatusCode != http.StatusFound {
-		return fmt.Errorf("GET %s/%s: status %s, want 302", addr, code, r.Status)
+		return fmt.Errorf("GET %s/%s: status %s, %w", addr, code, r.Status, errNoRedirect)
 	}
 	return nil
 }

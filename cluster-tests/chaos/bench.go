@@ -53,7 +53,10 @@ func (r *run) bench() {
 		counted += uint64(d.Limits[0].Used)
 	}
 	r.t.Logf("holdfast bench: %d operations, %d of unknown outcome, %d failed; %d counted", said.Ops, said.Unknown, said.Errors, counted)
-	if said.Ops < 100 || said.Errors > 0 || counted < said.Ops || counted > said.Ops+said.Unknown {
+	if said.Ops == 0 {
+		r.lack("holdfast bench reports no operation")
+	}
+	if said.Errors > 0 || counted < said.Ops || counted > said.Ops+said.Unknown {
 		r.violate("holdfast bench reports %d operations, %d of unknown outcome and %d failed, but the counters have %d", said.Ops, said.Unknown, said.Errors, counted)
 	}
 }

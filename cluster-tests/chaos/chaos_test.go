@@ -112,11 +112,11 @@ func (p *Plan) missing() error {
 func TestChaos(t *testing.T) {
 	s := readSettings(t)
 	if s.minutes == 0 {
-		t.Run("short", func(t *testing.T) {
-			Run(t, Plan{
+		thoroughly(t, "short", func(t *testing.T, tail int) *Result {
+			return Run(t, Plan{
 				Name: "short", Kinds: []string{"kill-leader", "partition-leader", "kill-all"}, Each: true, Bench: true,
-				Nodes: cmp.Or(s.nodes, 3), Seed: s.seed, Heartbeat: lanTiming, Dir: artefacts(t, s.dir, "short"),
-			}).complain(t)
+				Nodes: cmp.Or(s.nodes, 3), Seed: s.seed, Heartbeat: lanTiming, Dir: artefacts(t, s.dir, "short"), Tail: tail,
+			})
 		})
 		return
 	}
@@ -155,6 +155,24 @@ func TestChaos(t *testing.T) {
 			if err := publish(s.out, p.Name, sums[p.Name]); err != nil { // at once, because the next history may be interrupted
 				t.Error(err)
 			}
+		})
+	}
+}
+
+// thoroughly runs a history. If nothing was wrong but a check had too little to examine, it runs a longer one. A check
+// that stays idle fails the test in the end, and any other violation fails it at once.
+func thoroughly(t *testing.T, name string, history func(t *testing.T, tail int) *Result) {
+	t.Helper()
+	tails := []int{150, 600, 2400}
+	for i, again := 0, true; again; i++ {
+		again = false
+		t.Run(name, func(t *testing.T) {
+			res := history(t, tails[i])
+			if again = res.thin && i+1 < len(tails); again {
+				t.Logf("a longer history follows: %q", res.Violations)
+				return
+			}
+			res.complain(t)
 		})
 	}
 }

@@ -45,6 +45,13 @@ func build(name string, flags ...string) (string, error) {
 	return path, nil
 }
 
+// Release is an earlier version of the program. The zero value means this build.
+type Release struct {
+	Path string
+	// Open is set if the release has no credentials, and so no flag --anonymous.
+	Open bool
+}
+
 // Options describe the cluster to start.
 type Options struct {
 	Nodes int
@@ -64,6 +71,8 @@ type Options struct {
 	RaftLog, LogLevel string
 	// Bug is planted into all nodes.
 	Bug plant.Bug
+	// Release is the program with which the nodes begin, by default this build.
+	Release Release
 }
 
 const (
@@ -85,14 +94,15 @@ type Cluster struct {
 
 // Node is one node: its process, and what outlives the process.
 type Node struct {
-	c    *Cluster
-	Name string
-	GRPC string // address for clients
-	env  environment
-	join []string // flags with which it creates or joins the cluster
-	data string
-	log  string
-	disk *disk // nil without one of its own
+	c       *Cluster
+	Name    string
+	GRPC    string // address for clients
+	env     environment
+	release Release  // for the next start
+	join    []string // flags with which it creates or joins the cluster
+	data    string
+	log     string
+	disk    *disk // nil without one of its own
 
 	mu       sync.Mutex
 	cmd      *exec.Cmd
@@ -140,7 +150,7 @@ func Start(t testing.TB, opts Options) (*Cluster, error) {
 	}
 	t.Cleanup(c.stop)
 	for i, n := range all {
-		n.c = c
+		n.c, n.release = c, opts.Release
 		n.env = c.net.environment(i)
 		n.GRPC, n.log, n.data = n.env.grpcAt, filepath.Join(opts.Dir, n.Name+".log"), filepath.Join(opts.Dir, n.Name)
 		n.join = []string{"--bootstrap", "--shards", strconv.Itoa(opts.Shards), "--replicas", strconv.Itoa(cmp.Or(opts.Replicas, opts.Nodes))}
@@ -337,9 +347,12 @@ func (n *Node) start(cmd *exec.Cmd) error {
 func (n *Node) command() *exec.Cmd {
 	p := n.env
 	args := slices.Concat(p.wrap, []string{
-		n.c.binary, "start", "--name", n.Name, "--data", n.data, "--log-format", "json", "--checksum-interval", cmp.Or(n.c.opts.Checksum, checksumEvery).String(),
+		cmp.Or(n.release.Path, n.c.binary), "start", "--name", n.Name, "--data", n.data, "--log-format", "json", "--checksum-interval", cmp.Or(n.c.opts.Checksum, checksumEvery).String(),
 		"--grpc", p.grpc, "--http", p.http, "--peer", p.peer, "--gossip", p.gossip,
 	}, p.flags, n.join)
+	if slices.Contains(args, "--insecure") && !n.release.Open {
+		args = append(args, "--anonymous", "admin")
+	}
 	if n.c.opts.Heartbeat > 0 {
 		args = append(args, "--heartbeat", n.c.opts.Heartbeat.String())
 	}

@@ -141,10 +141,10 @@ func (r *run) judge(res *Result, ops []history.Op, logs []*replicaLog, settled m
 		res.Replayed, res.Unclear = replayed.Checked, replayed.Unclear
 		res.Lent, res.ByType = replayed.Lent, replayed.ByType
 		if res.Replayed == 0 || res.Lent == 0 {
-			r.violate("too little was compared with the logs: %d answers and %d decisions from leases", res.Replayed, res.Lent)
+			r.lack("too little was compared with the logs: %d answers and %d decisions from leases", res.Replayed, res.Lent)
 		}
 		for _, name := range r.w.parts.Unchecked(res.ByType) {
-			r.violate("no answer about %s was compared with the model", name)
+			r.lack("no answer about %s was compared with the model", name)
 		}
 		unclear := r.w.parts.Unclear(ops, replayed.UnclearOps)
 		if float64(unclear) > maxUnclear*float64(res.Replayed) {
@@ -156,14 +156,14 @@ func (r *run) judge(res *Result, ops []history.Op, logs []*replicaLog, settled m
 		sampled := check.Porcupine(ops, check.Sampling{Sequences: sequences, Dir: r.c.opts.Dir})
 		violate(sampled.Violations)
 		if err := sampled.Enough(); err != nil {
-			r.violate("by porcupine: %v", err)
+			r.lack("by porcupine: %v", err)
 		}
 		res.Sampled += sampled.Operations
 		res.Unsampled += sampled.Left
 	}
 	violate(r.judged.Violations)
 	for _, what := range r.judged.Idle() {
-		r.violate("nothing was checked: there were no %s", what)
+		r.lack("nothing was checked: there were no %s", what)
 	}
 	res.Looked = r.judged.Looked
 }

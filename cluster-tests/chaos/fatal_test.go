@@ -30,6 +30,7 @@ func TestAHistoryThatBreaksOffIsChecked(t *testing.T) {
 		t.Fatal(err)
 	}
 	r.list = []nemesis{{name: "no end", hold: 300 * time.Millisecond, serving: true, strike: func(r *run) (func() error, error) {
+		r.w.await(20)
 		r.describe("n2 goes for good", r.c.Nodes[1])
 		r.c.Nodes[1].Kill()
 		return func() error { return errors.New("it is not found") }, nil

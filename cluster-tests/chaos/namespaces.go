@@ -105,7 +105,7 @@ func (n *namespaces) String() string {
 func (n *namespaces) environment(node int) environment {
 	at := func(port int) string { return fmt.Sprintf("%s:%d", n.addr(node), port) }
 	return environment{
-		wrap: []string{"ip", "netns", "exec", n.name(node)}, flags: []string{"--insecure", "--anonymous", "admin", "--join-secret-file", n.secret},
+		wrap: []string{"ip", "netns", "exec", n.name(node)}, flags: []string{"--insecure", "--join-secret-file", n.secret},
 		grpc: at(7400), http: at(7480), peer: at(7401), gossip: at(7402), grpcAt: at(7400), gossipAt: at(7402),
 	}
 }

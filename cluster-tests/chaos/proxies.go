@@ -18,7 +18,7 @@ import (
 const impairDelay = 60 * time.Millisecond
 
 // proxyHost is where the proxies listen, and so the address that nodes advertise. The nodes listen on the same ports of
-// 127.0.0.1; all of 127.0.0.0/8 is loopback. Gossip has no proxy, so the nodes listen for it on proxyHost.
+// 127.0.0.1; all of 127.0.0.0/8 is loopback. Gossip and HTTP have no proxy, so the nodes serve them on proxyHost.
 const proxyHost = "127.0.0.2"
 
 // proxies runs the nodes on loopback, each behind a proxy to which the other nodes connect. TCP would send lost data
@@ -61,7 +61,7 @@ func newProxies(nodes int, pid func(node int) int) (_ *proxies, err error) {
 		if at.peer, _, err = p.serve(i, true); err != nil {
 			return nil, err
 		}
-		if at.http, err = p.reserve("127.0.0.1"); err != nil {
+		if at.http, err = p.reserve(proxyHost); err != nil {
 			return nil, err
 		}
 		if at.gossip, err = p.reserve(proxyHost); err != nil {

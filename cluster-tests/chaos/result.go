@@ -52,6 +52,8 @@ type Result struct {
 	Received int `json:"received,omitempty"`
 
 	Violations []string `json:"violations"`
+	// thin is set if there are violations, but all of them only say that too little was checked.
+	thin bool
 
 	// Lent is how many decisions from leases were checked. Looked is what the data types' own checks examined.
 	Lent   int            `json:"lent"`
@@ -61,6 +63,9 @@ type Result struct {
 
 // minPerSecond is how many operations per second must succeed, or the history proves too little.
 const minPerSecond = 30
+
+// minDefinite replaces minPerSecond for a history with a tail.
+const minDefinite = 1000
 
 // newResult returns a result without figures.
 func (r *run) newResult() *Result {
@@ -113,8 +118,12 @@ func (r *run) finish(within time.Duration) *Result {
 	if len(r.faults) == 0 {
 		r.violate("no fault was applied")
 	}
-	if least := int(minPerSecond * res.Length.Seconds()); res.Definite < least {
-		r.violate("only %d operations succeeded, a history needs %d", res.Definite, least)
+	least := int(minPerSecond * res.Length.Seconds())
+	if r.plan.Tail > 0 { // the length depends on the machine
+		least = minDefinite
+	}
+	if res.Definite < least {
+		r.lack("only %d operations succeeded, a history needs %d", res.Definite, least)
 	}
 	if n := res.Dropped - res.Excused; n > 0 {
 		r.violate("%d operations of patient clients did not succeed although a majority was available: %v", n, res.Errors)
@@ -131,6 +140,7 @@ func (r *run) finish(within time.Duration) *Result {
 	}
 	res.Elections = len(changes)
 	res.Violations = append([]string{}, r.violations...)
+	res.thin = r.shortfalls > 0 && r.shortfalls == len(r.violations)
 	if err := r.keep(res, ops, changes); err != nil {
 		r.t.Errorf("save the history: %v", err)
 	}

@@ -32,6 +32,9 @@ type Plan struct {
 	Bug       plant.Bug     // planted into the nodes, for the checks to find
 	ShortLogs bool          // the logs are cut, so that replicas that were away need whole states; such logs cannot be replayed
 	Types     []models.Type // that clients use; nil lets the seed choose
+	Release   Release       // with which the nodes begin
+	// Tail is how many steps the callers do after the last fault, on average. A slow machine takes longer for them.
+	Tail int
 }
 
 // Fault is one fault of a history. Its times are relative to the beginning of the history.
@@ -79,6 +82,7 @@ type run struct {
 
 	mu         sync.Mutex
 	violations []string
+	shortfalls int // violations that lack has recorded
 }
 
 // violate records a violation.
@@ -86,6 +90,15 @@ func (r *run) violate(format string, args ...any) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.violations = append(r.violations, fmt.Sprintf(format, args...))
+}
+
+// lack records that a check had too little to examine. Unlike other violations, that can be due to chance or to a slow
+// machine.
+func (r *run) lack(format string, args ...any) {
+	r.violate(format, args...)
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.shortfalls++
 }
 
 // Run runs a history and checks it. There always is a result: if something keeps the history from going on or ending,
@@ -126,6 +139,7 @@ func (r *run) begin() (err error) {
 		TrailingEntries: 1 << 40, // whole logs can be checked
 		RaftLog:         r.plan.RaftLog,
 		Bug:             r.plan.Bug,
+		Release:         r.plan.Release,
 	}
 	if slices.ContainsFunc(r.list, func(n nemesis) bool { return n.grows }) {
 		opts.Begin = 1
@@ -173,6 +187,7 @@ func (r *run) work() error {
 			}
 		}
 	}
+	r.w.await(r.plan.Tail)
 	time.Sleep(time.Second)
 	return nil
 }

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/holdfastdb/holdfast/client"
@@ -21,6 +22,8 @@ type workload struct {
 	history *history.History
 	clients []*client.Client
 	parts   models.Loads
+
+	callers, steps atomic.Int64 // started and finished so far
 }
 
 // hasty is the prefix of processes whose clients give up before a new leader can be elected. This gives operations of
@@ -59,6 +62,14 @@ func (w *workload) process(name string, cl *client.Client, rng *rand.Rand) *mode
 	return &models.Process{Name: name, Client: cl, Rand: rng, History: w.history}
 }
 
+// await waits until the callers have done n more steps on average, but no longer than recovery.
+func (w *workload) await(n int) {
+	before, end := w.steps.Load(), w.now()+recovery
+	for w.steps.Load()-before < int64(n)*w.callers.Load() && w.now() < end {
+		time.Sleep(think)
+	}
+}
+
 // run lets all clients work until ctx ends, and then waits for their last steps.
 func (w *workload) run(ctx context.Context, seed uint64) {
 	var working sync.WaitGroup
@@ -66,6 +77,7 @@ func (w *workload) run(ctx context.Context, seed uint64) {
 	for _, part := range w.parts {
 		for _, caller := range part.Callers() {
 			n++
+			w.callers.Add(1)
 			cl, name := w.clients[n%uint64(len(w.clients))], fmt.Sprint("p", n)
 			if cl == w.clients[2] {
 				name = hasty + name
@@ -74,6 +86,7 @@ func (w *workload) run(ctx context.Context, seed uint64) {
 			working.Go(func() {
 				for ctx.Err() == nil {
 					_ = caller.Step(by) // the history records errors
+					w.steps.Add(1)
 					time.Sleep(time.Duration(by.Rand.ExpFloat64() * float64(think)))
 				}
 			})

@@ -81,6 +81,9 @@ func (m *model) putNode(q Node, now fsm.Time) fsm.Code {
 	if !m.there() {
 		return fsm.NotFound
 	}
+	if q.Level > 0 && q.Level < fsm.Level {
+		return fsm.Conflict
+	}
 	old, i := m.node(q.ID)
 	if old != nil && (old.State == Removed || old.Key != "" && old.Key != q.Key) {
 		return fsm.Conflict

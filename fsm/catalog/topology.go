@@ -44,6 +44,14 @@ type Node struct {
 	Level int `json:",omitempty"`
 }
 
+// CheckLevel returns an error if the node is too old for a cluster that works at the given feature level.
+func (n *Node) CheckLevel(level int) error {
+	if n.Level >= level {
+		return nil
+	}
+	return fsm.Errorf(fsm.Conflict, "the cluster has feature level %d, but node %s has level %d: install the version that the other nodes run", level, n.Name, n.Level)
+}
+
 // NodeState is the state of a node in the cluster.
 type NodeState string
 
@@ -158,6 +166,11 @@ func putNode(tx *fsm.Tx, q *Body[Node]) (Body[Cluster], error) {
 	n := q.V
 	if n.ID == "" || n.Peer == "" {
 		return Body[Cluster]{}, fsm.Errorf(fsm.Invalid, "a node needs an id and an address")
+	}
+	if tx.Level() >= 4 && n.Level > 0 { // the level must not fall: the node could not even apply this entry
+		if err := n.CheckLevel(tx.Level()); err != nil {
+			return Body[Cluster]{}, err
+		}
 	}
 	old, found, err := get[Node](tx, []byte(prefixNode+n.ID))
 	switch {

@@ -647,8 +647,12 @@ type NodeInfo struct {
 	State string `protobuf:"bytes,6,opt,name=state,proto3" json:"state,omitempty"`
 	// When the first of the node's TLS certificates and CAs expires, in RFC 3339. Only in the cluster status, and empty without TLS.
 	CertificateExpiresAt string `protobuf:"bytes,7,opt,name=certificate_expires_at,json=certificateExpiresAt,proto3" json:"certificate_expires_at,omitempty"`
-	unknownFields        protoimpl.UnknownFields
-	sizeCache            protoimpl.SizeCache
+	// Version of the node's program. Only in the cluster status, and empty if the node is down or below feature level 4.
+	Version string `protobuf:"bytes,8,opt,name=version,proto3" json:"version,omitempty"`
+	// Feature level of the node's program. The cluster works at the lowest level of its nodes.
+	Level         uint32 `protobuf:"varint,9,opt,name=level,proto3" json:"level,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *NodeInfo) Reset() {
@@ -728,6 +732,20 @@ func (x *NodeInfo) GetCertificateExpiresAt() string {
 		return x.CertificateExpiresAt
 	}
 	return ""
+}
+
+func (x *NodeInfo) GetVersion() string {
+	if x != nil {
+		return x.Version
+	}
+	return ""
+}
+
+func (x *NodeInfo) GetLevel() uint32 {
+	if x != nil {
+		return x.Level
+	}
+	return 0
 }
 
 type ShardInfo struct {
@@ -938,7 +956,7 @@ const file_holdfast_v1_data_proto_rawDesc = "" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12+\n" +
 	"\x05nodes\x18\x03 \x03(\v2\x15.holdfast.v1.NodeInfoR\x05nodes\x12.\n" +
 	"\x06shards\x18\x04 \x03(\v2\x16.holdfast.v1.ShardInfoR\x06shards\x12+\n" +
-	"\x11restored_sessions\x18\x05 \x01(\bR\x10restoredSessions\"\xd1\x01\n" +
+	"\x11restored_sessions\x18\x05 \x01(\bR\x10restoredSessions\"\x81\x02\n" +
 	"\bNodeInfo\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1b\n" +
@@ -946,7 +964,9 @@ const file_holdfast_v1_data_proto_rawDesc = "" +
 	"\thttp_addr\x18\x04 \x01(\tR\bhttpAddr\x12\x12\n" +
 	"\x04zone\x18\x05 \x01(\tR\x04zone\x12\x14\n" +
 	"\x05state\x18\x06 \x01(\tR\x05state\x124\n" +
-	"\x16certificate_expires_at\x18\a \x01(\tR\x14certificateExpiresAt\"\xbf\x01\n" +
+	"\x16certificate_expires_at\x18\a \x01(\tR\x14certificateExpiresAt\x12\x18\n" +
+	"\aversion\x18\b \x01(\tR\aversion\x12\x14\n" +
+	"\x05level\x18\t \x01(\rR\x05level\"\xbf\x01\n" +
 	"\tShardInfo\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x1d\n" +
 	"\n" +

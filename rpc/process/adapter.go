@@ -33,7 +33,7 @@ func (a adapter) Pause(group uint32) (backup.Pause, error) {
 func (a adapter) Statuses(ctx context.Context) map[string]rpc.NodeStatus {
 	all := make(map[string]rpc.NodeStatus)
 	for id, s := range a.ClusterStatus(ctx) {
-		all[id] = rpc.NodeStatus{DiskFull: s.DiskFull, CertificateExpiry: s.CertificateExpiry, Replicas: replicaStatuses(s.Groups)}
+		all[id] = rpc.NodeStatus{DiskFull: s.DiskFull, CertificateExpiry: s.CertificateExpiry, Version: s.Version, Replicas: replicaStatuses(s.Groups)}
 	}
 	return all
 }

@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -40,7 +41,7 @@ func newStatus(c *cli.CLI) *cobra.Command {
 
 func newNodes(c *cli.CLI) *cobra.Command {
 	return &cobra.Command{
-		Use: "nodes", Short: "List the nodes and their addresses", Example: "  holdfast cluster nodes", Args: cobra.NoArgs,
+		Use: "nodes", Short: "List the nodes with their versions and addresses", Example: "  holdfast cluster nodes", Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			_, err := showStatus(cmd.Context(), c, "nodes", nodesTable)
 			return err
@@ -182,9 +183,13 @@ func statusTable(r *pb.ClusterStatusResponse) *cli.Table {
 }
 
 func nodesTable(r *pb.ClusterStatusResponse) *cli.Table {
-	t := &cli.Table{Header: []string{"name", "id", "state", "grpc", "http", "zone"}}
+	t := &cli.Table{Header: []string{"name", "id", "state", "version", "level", "grpc", "http", "zone"}}
 	for _, n := range r.Nodes {
-		t.Add(n.Name, n.NodeId, n.State, n.GrpcAddr, n.HttpAddr, n.Zone)
+		level := "-" // a node below level 4 has answered
+		if n.Level > 0 {
+			level = figure(&n.Level)
+		}
+		t.Add(n.Name, n.NodeId, n.State, cmp.Or(n.Version, "-"), level, n.GrpcAddr, n.HttpAddr, n.Zone)
 	}
 	return t
 }

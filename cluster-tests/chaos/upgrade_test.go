@@ -1,0 +1,182 @@
+package chaos
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/json"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"os/exec"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/holdfastdb/holdfast/cluster-tests/models"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
+	"github.com/holdfastdb/holdfast/fsm"
+	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
+)
+
+// mixedFor is how long clients work after each step of an upgrade.
+const mixedFor = 3 * time.Second
+
+// previous returns the release from which to upgrade, and the data types that it has.
+func previous(t *testing.T) (Release, []models.Type) {
+	t.Helper()
+	path := os.Getenv("UPGRADE_FROM")
+	if path == "" {
+		t.Skip("needs the previous release: run make upgrade")
+	}
+	mentions := func(word string, args ...string) bool {
+		help, err := exec.CommandContext(t.Context(), path, args...).Output()
+		if err != nil {
+			t.Fatalf("%s %v: %v", path, args, err)
+		}
+		return bytes.Contains(help, []byte(word))
+	}
+	types := all.Types()
+	if !mentions("\n  queue ", "--help") {
+		types = slices.DeleteFunc(types, func(one models.Type) bool { return one.Name == "queues" })
+	}
+	return Release{Path: path, Open: !mentions("--anonymous", "start", "--help")}, types
+}
+
+// install restarts the node with another program, as docs/upgrade.md says.
+func (n *Node) install(release Release) error {
+	if err := n.Stop(stopTime); err != nil {
+		return err
+	}
+	n.release = release
+	return cmp.Or(n.Start(), n.WaitReady(recovery), n.c.WaitHealthy(recovery))
+}
+
+// waitUpgraded waits until all nodes report a version and the feature level of this build.
+func (c *Cluster) waitUpgraded() error {
+	return c.wait(recovery, "upgraded cluster", func() error {
+		s, err := c.Status(c.t.Context())
+		if slices.ContainsFunc(s.GetNodes(), func(n *pb.NodeInfo) bool { return n.Level != fsm.Level || n.Version == "" }) {
+			return fmt.Errorf("the nodes are %v", s.Nodes)
+		}
+		return err
+	})
+}
+
+// switching replaces the program of one node that runs from: the one that leads the most shards, or the fewest.
+func switching(name string, from, to Release, leader bool) nemesis {
+	return nemesis{name: name, hold: mixedFor, serving: true, strike: func(r *run) (func() error, error) {
+		leads, err := r.leads()
+		if err != nil {
+			return nil, err
+		}
+		nodes := slices.DeleteFunc(slices.Clone(r.c.Nodes), func(n *Node) bool { return n.release != from })
+		slices.SortStableFunc(nodes, func(a, b *Node) int { return len(leads[a]) - len(leads[b]) })
+		if leader {
+			slices.Reverse(nodes)
+		}
+		r.describe(fmt.Sprintf("%s, which leads %v", nodes[0].Name, leads[nodes[0]]), nodes[0])
+		return func() error { return nil }, nodes[0].install(to)
+	}}
+}
+
+// The models hold and the replicas agree with a minority and with a majority of new nodes, under faults and after a
+// rollback.
+func TestUpgradeKeepsAllPromises(t *testing.T) {
+	old, types := previous(t)
+	s := readSettings(t)
+	for i, name := range []string{"leaders-first", "followers-first"} {
+		thoroughly(t, name, func(t *testing.T, tail int) *Result {
+			plan := Plan{
+				Name: name, Kinds: []string{"kill-leader", "partition-leader"}, Each: true, Nodes: 3, Seed: s.seed + uint64(i),
+				Dir: artefacts(t, s.dir, name), Release: old, Tail: tail,
+			}
+			r := &run{t: t, plan: plan, rng: rand.New(rand.NewPCG(plan.Seed, 0)), types: types}
+			if err := r.begin(); err != nil {
+				return r.unbegun(err)
+			}
+			up, back := switching("upgrade", old, Release{}, i == 0), switching("rollback", Release{}, old, i == 0)
+			r.list = []nemesis{up, r.list[i], up, r.list[1-i], back, back, up, up, up, r.list[0]}
+			return r.history()
+		})
+	}
+}
+
+// benchFigures is the output of holdfast bench.
+type benchFigures struct{ Ops, Errors, Unknown, Enqueued, Completed int }
+
+// startBench runs a workload of a program's bench until stop is called. No call may fail.
+func startBench(t *testing.T, c *Cluster, program, workload string) (stop func() benchFigures) {
+	t.Helper()
+	var printed, complaints bytes.Buffer
+	cmd := exec.CommandContext(t.Context(), program, "bench", workload, "--addr", strings.Join(c.Addrs(), ","),
+		"--clients", "16", "--keys", "200", "--duration", "1h", "--warmup", "0s", "-o", "json")
+	cmd.Stdout, cmd.Stderr = &printed, &complaints
+	if err := cmd.Start(); err != nil {
+		t.Fatal(err)
+	}
+	return func() (got benchFigures) {
+		err := cmp.Or(cmd.Process.Signal(os.Interrupt), cmd.Wait(), json.Unmarshal(printed.Bytes(), &got))
+		t.Logf("bench %s: %+v\n%s", workload, got, &complaints)
+		if err != nil || got.Ops == 0 || got.Errors+got.Unknown > 0 {
+			t.Errorf("bench %s: got %+v and error %v, want only calls that succeed", workload, got, err)
+		}
+		return got
+	}
+}
+
+func TestUpgradeFailsNoCall(t *testing.T) {
+	old, _ := previous(t)
+	c, err := Start(t, Options{Nodes: 3, Release: old})
+	if err != nil {
+		t.Fatal(err)
+	}
+	stopNew, stopOld := startBench(t, c, c.binary, "mixed"), startBench(t, c, old.Path, "limit-check")
+	time.Sleep(2 * mixedFor) // they create their data first
+	for _, n := range c.Nodes {
+		if err := n.install(Release{}); err != nil {
+			t.Error(err)
+		}
+		time.Sleep(mixedFor)
+	}
+	if err := c.waitUpgraded(); err != nil {
+		t.Error(err)
+	}
+	time.Sleep(mixedFor)
+	stopOld()
+	if got := stopNew(); got.Enqueued == 0 || got.Completed < got.Enqueued {
+		t.Errorf("got %+v, want some tasks, all of them completed", got)
+	}
+}
+
+func TestUpgradeShutsOutThePreviousRelease(t *testing.T) {
+	old, _ := previous(t)
+	c, err := Start(t, Options{Nodes: 2, Begin: 1, Replicas: 1, Shards: 1, Release: old})
+	must := func(err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	must(err)
+	says := func(n *Node, words string) error {
+		return c.wait(recovery, "line in the log of "+n.Name, func() error {
+			log, err := os.ReadFile(n.log)
+			if err == nil && !bytes.Contains(log, []byte(words)) {
+				return fmt.Errorf("want %q", words)
+			}
+			return err
+		})
+	}
+	member, joiner := c.Nodes[0], c.later[0]
+	must(cmp.Or(member.install(Release{}), c.waitUpgraded()))
+
+	must(cmp.Or(joiner.Start(), says(joiner, "install the version that the other nodes run")))
+	joiner.Kill()
+
+	must(member.Stop(stopTime))
+	member.release = old
+	must(cmp.Or(member.Start(), says(member, "newer version")))
+	<-member.expectEnd()
+	must(cmp.Or(member.install(Release{}), c.waitUpgraded()))
+}
