@@ -147,6 +147,11 @@ sim: ## test simulated clusters for SIM_HOURS (8) of virtual time and update doc
 	SIM_HOURS=$(SIM_HOURS) SIM_SEED=$(SIM_SEED) SIM_DIR=$(SIM_DIR) SIM_OUT=$${SIM_OUT-$(if $(SIM_HOURS),$(CURDIR)/docs/reliability.md)} \
 		go test -cpu $${GOMAXPROCS:-1} -parallel $${GOMAXPROCS:-1} -count 1 -timeout 0 -v -run TestSimulation ./cluster-tests/sim
 
+.PHONY: scale
+scale: ## simulate clusters of SCALE_NODES ("10 25 50 100") nodes with ten shards per node, and update docs/scale.md (needs 8 GB)
+	SCALE_NODES="$${SCALE_NODES:-10 25 50 100}" SCALE_OUT=$${SCALE_OUT-$(CURDIR)/docs/scale.md} GOGC=200 GOMEMLIMIT=6GiB \
+		nice go test -cpu 1 -count 1 -timeout 0 -v -run TestCostBySize ./cluster-tests/sim
+
 .PHONY: sim-tasks chaos-tasks
 sim-tasks: ## follow TASKS (1000000) tasks through simulated clusters under faults
 	TASKS=$${TASKS:-1000000} go test -cpu 1 -count 1 -timeout 0 -v -run TestManyTasks ./cluster-tests/sim

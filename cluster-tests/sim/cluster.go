@@ -49,7 +49,11 @@ type Options struct {
 	// Encrypted encrypts the data directories, and rotates their keys all the time.
 	Encrypted bool
 	// Churn makes nodes join and leave all the time, instead of other faults.
-	Churn  bool
+	Churn bool
+	// Unwatched turns off the polling of catalogs and hashes, whose cost would distort a measurement.
+	Unwatched bool
+	// Memory is node.Config.Memory.
+	Memory int
 	Logger *slog.Logger
 }
 

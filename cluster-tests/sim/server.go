@@ -118,7 +118,7 @@ func (p *processRun) run(ctx context.Context) {
 			},
 		},
 	}
-	cfg.Node.Join = s.join
+	cfg.Node.Join, cfg.Node.Memory = s.join, s.c.opts.Memory
 	if s.c.opts.Encrypted {
 		cfg.Node.Encryption = node.Encryption{Ring: rotatingRing, Reload: 5 * time.Second}
 	}
@@ -139,7 +139,9 @@ func (p *processRun) run(ctx context.Context) {
 		return
 	}
 	p.process = proc
-	s.c.work.Go(func() { p.follow(ctx) })
+	if !s.c.opts.Unwatched {
+		s.c.work.Go(func() { p.follow(ctx) })
+	}
 }
 
 // broken is called by the disk when a write fails that no process survives.

@@ -71,6 +71,7 @@ type conn struct {
 	peer          *conn
 	in, out       *pipe
 	local, remote net.Addr
+	port          int // of the listener
 
 	// Guarded by the network's mutex.
 	closed                      bool
@@ -83,8 +84,8 @@ func (n *Network) connect(from, to *Host, port int) (dialed, accepted *conn) {
 	there := &pipe{link: Link{from.ip, to.ip}, wake: make(chan struct{})}
 	back := &pipe{link: Link{to.ip, from.ip}, wake: make(chan struct{})}
 	a, b := address(from.ip, from.nextPort), address(to.ip, port)
-	dialed = &conn{n: n, host: from, in: back, out: there, local: a, remote: b}
-	accepted = &conn{n: n, host: to, in: there, out: back, local: b, remote: a}
+	dialed = &conn{n: n, host: from, in: back, out: there, local: a, remote: b, port: port}
+	accepted = &conn{n: n, host: to, in: there, out: back, local: b, remote: a, port: port}
 	dialed.peer, accepted.peer = accepted, dialed
 	n.conns[dialed], n.conns[accepted] = struct{}{}, struct{}{}
 	return dialed, accepted
@@ -182,6 +183,7 @@ func (c *conn) Write(b []byte) (int, error) {
 		case passed(c.writeDeadline):
 			err = os.ErrDeadlineExceeded
 		case c.out.size < window || c.out.gone:
+			c.n.count(c.port, len(b))
 			c.out.push(c.n, segment{data: append([]byte(nil), b...)})
 			c.n.mu.Unlock()
 			return len(b), nil

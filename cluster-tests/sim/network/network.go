@@ -21,6 +21,7 @@ type Network struct {
 	links map[Link]*state
 	conns map[*conn]struct{}
 	stats Stats
+	sent  map[int]Traffic // by the port that listens
 }
 
 // Link is one direction between two hosts, given by their IP addresses.
@@ -57,6 +58,7 @@ const retransmit = 200 * time.Millisecond
 func New(seed uint64) *Network {
 	return &Network{
 		rng: rand.New(rand.NewPCG(seed, 1)), hosts: make(map[string]*Host), links: make(map[Link]*state), conns: make(map[*conn]struct{}),
+		sent: make(map[int]Traffic),
 	}
 }
 
@@ -220,6 +222,29 @@ func (n *Network) Stats() Stats {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.stats
+}
+
+// Traffic counts packets and writes to connections, and their bytes without the headers of IP, TCP and UDP.
+type Traffic struct{ Messages, Bytes int }
+
+// Sent returns the traffic so far to and from a listening port, on all hosts.
+func (n *Network) Sent(port int) Traffic {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.sent[port]
+}
+
+// Connections returns the number of connections with at least one open end.
+func (n *Network) Connections() int {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return len(n.conns) / 2
+}
+
+// count records a message. The network's mutex must be held.
+func (n *Network) count(port, bytes int) {
+	t := n.sent[port]
+	n.sent[port] = Traffic{t.Messages + 1, t.Bytes + bytes}
 }
 
 // delay returns a random delay of a link. The network's mutex must be held.

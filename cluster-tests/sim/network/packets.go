@@ -74,6 +74,7 @@ func (p *Packets) WriteTo(b []byte, addr string) (time.Time, error) {
 	if p.h.down || s.stops() {
 		return now, nil
 	}
+	n.count(to.Port, len(b))
 	if n.chance(s.quality.Loss) {
 		n.stats.Lost++
 		return now, nil

@@ -1,0 +1,254 @@
+package sim
+
+import (
+	"fmt"
+	"log/slog"
+	"maps"
+	"runtime"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
+)
+
+// A quantity is something that a cluster uses up.
+type quantity int
+
+const (
+	virtualSeconds quantity = iota
+	cpuSeconds              // of the process: all nodes and the simulator
+	allocations
+	peerMessages
+	peerBytes
+	gossipMessages
+	gossipBytes
+	catalogEntries
+	replicasCopied
+	shardTerms
+	quantities
+)
+
+// cost has a sum over all nodes for each quantity.
+type cost [quantities]float64
+
+// scaleRun measures a cluster of one size.
+type scaleRun struct {
+	nodes, shards                                  int
+	form, idle, change, status, join, loss         cost
+	connections, mapBytes, lostReplicas, mostLeads int
+}
+
+// meter reads the costs of a cluster.
+type meter struct {
+	*Cluster
+	t     *testing.T
+	began time.Time
+}
+
+func (m meter) total() cost {
+	var mem runtime.MemStats
+	runtime.ReadMemStats(&mem)
+	peer, gossip := m.net.Sent(peerPort), m.net.Sent(gossipPort)
+	sum := cost{
+		virtualSeconds: time.Since(m.began).Seconds(), cpuSeconds: cpu().Seconds(), allocations: float64(mem.Mallocs),
+		peerMessages: float64(peer.Messages), peerBytes: float64(peer.Bytes),
+		gossipMessages: float64(gossip.Messages), gossipBytes: float64(gossip.Bytes),
+	}
+	first := m.list()[0].running()
+	if first == nil {
+		return sum
+	}
+	g, _ := first.Node.Group(0)
+	sum[catalogEntries] = float64(g.Applied().Index)
+	for _, s := range first.Node.Topology().Shards {
+		sum[replicasCopied] += float64(s.Gens - 1)
+	}
+	_, terms := m.leads()
+	sum[shardTerms] = float64(terms)
+	return sum
+}
+
+// measure returns the cost of f, including what the cluster does in the background meanwhile.
+func (m meter) measure(name string, f func()) cost {
+	before := m.total()
+	f()
+	used := m.total()
+	for q := range used {
+		used[q] -= before[q]
+	}
+	m.t.Logf("%s: %.1f s of virtual time, %.1f s of CPU time", name, used[virtualSeconds], used[cpuSeconds])
+	return used
+}
+
+// leads returns the most shards that a node leads, and the sum of the leaders' terms.
+func (m meter) leads() (most int, terms uint64) {
+	for _, s := range m.list() {
+		p, count := s.running(), 0
+		if p == nil {
+			continue
+		}
+		for _, sh := range p.Node.Topology().Shards {
+			if g, ok := p.Node.Group(sh.ID); ok && g.IsLeader() {
+				_, term := g.Leader()
+				count, terms = count+1, terms+term
+			}
+		}
+		most = max(most, count)
+	}
+	return most, terms
+}
+
+// loads returns the number of replicas by node id.
+func (m meter) loads() map[string]int {
+	loads := make(map[string]int)
+	for _, s := range m.list()[0].running().Node.Topology().Shards {
+		for _, r := range s.Replicas {
+			loads[r.Node]++
+		}
+	}
+	return loads
+}
+
+// unbalanced returns an error until all replicas vote and are spread evenly over the servers that are up.
+func (m meter) unbalanced() error {
+	up := slices.DeleteFunc(slices.Clone(m.list()), func(s *server) bool { return !s.up() })
+	for _, s := range up {
+		if s.running() == nil {
+			return fmt.Errorf("%s is starting", s.name)
+		}
+	}
+	if err := spread(up[0].running(), len(m.list())); err != nil {
+		return err
+	}
+	if loads := slices.Sorted(maps.Values(m.loads())); len(loads) != len(up) || loads[len(loads)-1] > loads[0]+1 {
+		return fmt.Errorf("%d nodes have %v replicas", len(up), loads)
+	}
+	for _, s := range up {
+		if err := s.running().Node.Ready(); err != nil {
+			return fmt.Errorf("%s: %w", s.name, err)
+		}
+	}
+	return nil
+}
+
+// quietTime is longer than a new leader waits before it hands over.
+const quietTime = 7 * time.Second
+
+// converge measures an event until replicas are balanced and leaders have stayed for quietTime. The virtual time of the
+// result ends when the replicas are balanced.
+func (m meter) converge(name string, event func()) cost {
+	var took time.Duration
+	used := m.measure(name, func() {
+		begin := time.Now()
+		event()
+		for err := m.unbalanced(); err != nil; err = m.unbalanced() {
+			if time.Since(begin) > time.Hour {
+				m.t.Fatalf("%s: %v", name, err)
+			}
+			time.Sleep(500 * time.Millisecond)
+		}
+		took = time.Since(begin)
+		for last := uint64(0); ; time.Sleep(quietTime) {
+			_, terms := m.leads()
+			if terms == last {
+				return
+			}
+			if last = terms; time.Since(begin) > took+10*time.Minute {
+				m.t.Fatalf("%s: leaders keep changing", name)
+			}
+		}
+	})
+	used[virtualSeconds] = took.Seconds()
+	return used
+}
+
+// request returns the mean cost of a request after the first, which opens connections.
+func (m meter) request(name string, f func() error) cost {
+	const times = 5
+	do := func() {
+		if err := f(); err != nil {
+			m.t.Fatalf("%s: %v", name, err)
+		}
+	}
+	do()
+	runtime.GC() // a collection of all nodes' memory would cost more than the requests
+	used := m.measure(name, func() {
+		for range times {
+			do()
+		}
+	})
+	for q := range used {
+		used[q] /= times
+	}
+	return used
+}
+
+// measureScale forms a cluster, leaves it idle, sends it requests, adds a node and loses another.
+func measureScale(t *testing.T, nodes, shards int) *scaleRun {
+	r := &scaleRun{nodes: nodes, shards: shards}
+	synctest.Test(t, func(t *testing.T) {
+		m := meter{t: t, began: time.Now(), Cluster: New(Options{
+			Seed: 1, Nodes: nodes, Shards: uint32(shards), Checksum: 5 * time.Minute, Unwatched: true, Memory: 64 << 20,
+			Logger: slog.New(slog.DiscardHandler),
+		})}
+		defer func() {
+			if err := m.Stop(); err != nil {
+				t.Error(err)
+			}
+		}()
+		first := m.list()[0]
+		start := func(s *server) {
+			s.join = []string{fmt.Sprintf("%s:%d", first.ip, gossipPort)}
+			s.start()
+		}
+		r.form = m.converge("form", func() {
+			for _, s := range m.list() {
+				start(s)
+				time.Sleep(50 * time.Millisecond)
+			}
+		})
+		r.idle = m.measure("idle", func() { time.Sleep(20 * time.Second) })
+		r.connections = m.net.Connections()
+		r.requests(m)
+		r.join = m.converge("join", func() { start(m.addServer()) })
+		victim := m.list()[nodes/2]
+		r.lostReplicas = m.loads()[victim.running().Node.ID()]
+		r.loss = m.converge("loss", func() { victim.powerCut(0) })
+		r.mostLeads, _ = m.leads()
+	})
+	return r
+}
+
+// requests measures requests about the cluster. It leaves the cluster with a repair delay of ten seconds.
+func (r *scaleRun) requests(m meter) {
+	ctx, first := m.t.Context(), m.list()[0]
+	sdk, err := client.Dial(ctx, client.Config{Dial: m.net.Host("10.0.1.1").Dial, Addrs: []string{fmt.Sprintf("%s:%d", first.ip, grpcPort)}})
+	if err != nil {
+		m.t.Fatal(err)
+	}
+	defer sdk.Close()
+	settings := catalog.SetCluster{RepairAfter: 10_000}
+	r.change = m.request("change", func() error {
+		settings.RepairAfter++
+		_, err := first.running().Node.Catalog(ctx, catalog.Call(catalog.OpSetCluster, settings))
+		return err
+	})
+	r.status = m.request("status", func() error {
+		status, err := pb.NewClusterClient(sdk.Conn()).Status(ctx, &pb.ClusterStatusRequest{})
+		if err == nil && !status.Healthy {
+			err = fmt.Errorf("not healthy: %v", status.Health)
+		}
+		return err
+	})
+	routes, err := pb.NewDataClient(sdk.Conn()).ClusterMap(ctx, &pb.ClusterMapRequest{})
+	if err != nil {
+		m.t.Fatal(err)
+	}
+	r.mapBytes = proto.Size(routes)
+}
