@@ -85,7 +85,11 @@ func (n *Node) setIdentity(clusterID string) error {
 		return err
 	}
 	n.setCluster(clusterID)
-	return n.gossip.SetMeta(n.meta())
+	// When many nodes join at once, gossip can be slow. The data is set anyway, and others get it with the next exchange.
+	if err := n.gossip.SetMeta(n.meta()); err != nil {
+		n.log.Warn("gossip has not announced this node's cluster yet", "error", err)
+	}
+	return nil
 }
 
 // record returns this node's entry in the catalog.
