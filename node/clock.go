@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/node/shard"
 )
 
@@ -20,6 +21,8 @@ const (
 	// clockSoon replaces clockEvery while a node has too few others to compare with, for example after its start. It
 	// should know whether its clock is right before it is elected.
 	clockSoon = 500 * time.Millisecond
+	// clockSample is how many other nodes are asked as long as they all agree with this one.
+	clockSample = 8
 )
 
 // clockLoop regularly compares this node's clock with those of the other nodes and decides whether it is right.
@@ -68,27 +71,51 @@ func (n *Node) clockLoop() {
 	}
 }
 
-// readClocks asks all live nodes for their clocks. It returns what each clock showed when this process started, see
+// readClocks asks live nodes for their clocks. It returns what each clock showed when this process started, see
 // clockOf: on a slow network a reading may be old, and this node's clock may have been set since.
 func (n *Node) readClocks() []time.Time {
 	t := n.topology.Load()
 	if t == nil {
 		return nil
 	}
+	// Each node begins with its successors by id, so that all are asked equally often, on the same connections.
+	self := slices.IndexFunc(t.Nodes, func(node catalog.Node) bool { return node.ID == n.identity.NodeID })
+	var others []string
+	for i := range t.Nodes {
+		if id := t.Nodes[(self+1+i)%len(t.Nodes)].ID; id != n.identity.NodeID && n.alive(id) {
+			others = append(others, id)
+		}
+	}
+	return sampleClocks(others, n.clockDrift(), n.askClocks)
+}
+
+// sampleClocks reads the clocks of the first clockSample nodes. It reads the rest too if one of them differs from a
+// clock with the given drift, or if at most half of them answer. So a sample never decides that a clock is wrong.
+func sampleClocks(nodes []string, drift int64, ask func(nodes []string) []time.Time) []time.Time {
+	if len(nodes) <= clockSample {
+		return ask(nodes)
+	}
+	clocks := ask(nodes[:clockSample])
+	differs := func(at time.Time) bool { return aheadOf(at, drift).Abs() > maxClockOffset }
+	if len(clocks) <= clockSample/2 || slices.ContainsFunc(clocks, differs) {
+		clocks = append(clocks, ask(nodes[clockSample:])...)
+	}
+	return clocks
+}
+
+// askClocks returns the clocks of the nodes that answer.
+func (n *Node) askClocks(nodes []string) []time.Time {
 	ctx, cancel := context.WithTimeout(n.ctx, time.Second)
 	defer cancel()
 	var mu sync.Mutex
 	var asked sync.WaitGroup
 	var clocks []time.Time
-	for _, node := range t.Nodes {
-		if node.ID == n.identity.NodeID || !n.alive(node.ID) {
-			continue
-		}
+	for _, id := range nodes {
 		asked.Go(func() {
-			if _, err := n.net.ConfirmTerms(ctx, node.ID, nil); err != nil {
+			if _, err := n.net.ConfirmTerms(ctx, id, nil); err != nil {
 				return
 			}
-			if at, ok := n.clockOf(node.ID); ok {
+			if at, ok := n.clockOf(id); ok {
 				mu.Lock()
 				clocks = append(clocks, at)
 				mu.Unlock()
@@ -176,7 +203,7 @@ func (n *Node) fit(ctx context.Context, g *shard.Group, replicaID string) bool {
 func (n *Node) hasRoom(ctx context.Context, nodeID string) bool {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
-	status, err := n.nodeStatus(ctx, nodeID)
+	status, err := n.nodeStatus(ctx, nodeID, catalogGroup)
 	return err == nil && !status.DiskFull
 }
 

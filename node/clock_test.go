@@ -184,3 +184,28 @@ func TestAVerdictSurvivesAPowerCut(t *testing.T) {
 		}
 	}
 }
+
+func TestAllClocksAreReadOnlyIfTheSampleLeavesDoubt(t *testing.T) {
+	now := time.Unix(1e9, 0)
+	for name, tt := range map[string]struct{ wrong, silent, asked int }{
+		"all agree":       {asked: clockSample},
+		"one is silent":   {silent: 1, asked: clockSample},
+		"half are silent": {silent: clockSample / 2, asked: 99},
+		"one differs":     {wrong: 1, asked: 99},
+	} {
+		asked := 0
+		clocks := sampleClocks(make([]string, 99), now.UnixNano(), func(nodes []string) (clocks []time.Time) {
+			for range nodes {
+				if asked++; asked <= tt.wrong {
+					clocks = append(clocks, now.Add(-time.Second))
+				} else if asked > tt.silent {
+					clocks = append(clocks, now)
+				}
+			}
+			return clocks
+		})
+		if asked != tt.asked || len(clocks) != tt.asked-tt.silent {
+			t.Errorf("%s: %d clocks from %d nodes, want %d from %d", name, len(clocks), asked, tt.asked-tt.silent, tt.asked)
+		}
+	}
+}

@@ -7,6 +7,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -242,22 +243,44 @@ type Status struct {
 
 // LocalStatus returns the status of this node and its replicas.
 func (n *Node) LocalStatus() Status {
-	s := Status{NodeID: n.identity.NodeID, DiskFull: n.full.Load(), Version: n.cfg.Version}
-	if n.cfg.CertificateExpiry != nil {
-		s.CertificateExpiry = n.cfg.CertificateExpiry()
-	}
+	s := n.statusWithoutGroups()
 	for _, m := range n.members() {
 		s.Groups = append(s.Groups, m.Status())
 	}
 	return s
 }
 
-func (n *Node) serveStatus(context.Context, string, []byte) ([]byte, error) {
-	return json.Marshal(n.LocalStatus())
+func (n *Node) statusWithoutGroups() Status {
+	s := Status{NodeID: n.identity.NodeID, DiskFull: n.full.Load(), Version: n.cfg.Version}
+	if n.cfg.CertificateExpiry != nil {
+		s.CertificateExpiry = n.cfg.CertificateExpiry()
+	}
+	return s
 }
 
-func (n *Node) nodeStatus(ctx context.Context, nodeID string) (Status, error) {
-	answer, err := n.net.Call(ctx, nodeID, callStatus, nil)
+// serveStatus answers with the replica of the group in the request, or with all replicas if the request is empty.
+func (n *Node) serveStatus(_ context.Context, _ string, request []byte) ([]byte, error) {
+	var s Status
+	if group, used := binary.Uvarint(request); used <= 0 {
+		s = n.LocalStatus()
+	} else {
+		s = n.statusWithoutGroups()
+		if g, ok := n.Group(uint32(group)); ok {
+			s.Groups = []shard.Status{g.Status()}
+		}
+	}
+	for i := range s.Groups {
+		// Every node is a member of the catalog's group. It is enough that the leader lists all learners.
+		if g := &s.Groups[i]; g.Group == catalogGroup && g.Leader != "" && g.Leader != g.ReplicaID {
+			g.Members = slices.DeleteFunc(g.Members, func(m shard.Member) bool { return !m.Voter })
+		}
+	}
+	return json.Marshal(s)
+}
+
+// nodeStatus asks a node for its status with the replica of one group. Older nodes answer with all their replicas.
+func (n *Node) nodeStatus(ctx context.Context, nodeID string, group uint32) (Status, error) {
+	answer, err := n.net.Call(ctx, nodeID, callStatus, binary.AppendUvarint(nil, uint64(group)))
 	if err != nil {
 		return Status{}, err
 	}
@@ -276,7 +299,7 @@ func (n *Node) askSums(ctx context.Context, group uint32, replicaIDs []string) m
 	for _, id := range replicaIDs {
 		node := nodeOf(id)
 		asked.Go(func() {
-			status, err := n.nodeStatus(ctx, node)
+			status, err := n.nodeStatus(ctx, node, group)
 			if err != nil {
 				return
 			}

@@ -294,6 +294,6 @@ func (n *Node) makeRoom(ctx context.Context, q *joinRequest) error {
 func (n *Node) answers(ctx context.Context, nodeID string) bool {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
-	_, err := n.nodeStatus(ctx, nodeID)
+	_, err := n.nodeStatus(ctx, nodeID, catalogGroup)
 	return err == nil
 }

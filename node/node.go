@@ -161,6 +161,7 @@ type Node struct {
 
 	absences absences
 	slow     map[string]bool // nodes that answered slowly in this round; only for the reconcile loop
+	planned  []fsm.Call      // catalog commands of this round; only for the reconcile loop
 
 	// clockAhead is how far the right time was ahead of this node's clock at the last comparison, or 0 if the clock was
 	// right; see clock.go.

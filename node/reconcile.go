@@ -22,6 +22,9 @@ import (
 
 const (
 	reconcileEvery = time.Second
+	// restPerShard is the pause after a round, for each shard of the cluster. A round looks at all shards, and every
+	// change of the catalog asks for one. With the pause, the share of time spent on rounds does not grow with the cluster.
+	restPerShard = 250 * time.Microsecond
 	// changeTimeout limits one change of a group.
 	changeTimeout = 10 * time.Second
 	// promoteLag is how many entries a learner may be behind when it becomes a voter.
@@ -72,25 +75,34 @@ func (n *Node) reconcileLoop() {
 		n.absences.look(t, n.alive)
 		n.removeUnassigned(t)
 		n.openAssigned(t)
-		leaders := placement.Leaders(t)
-		clear(n.slow)
-		for group, m := range n.members() {
-			if !m.IsLeader() {
-				delete(led, group)
-				continue
-			}
-			if led[group].IsZero() {
-				led[group] = time.Now()
-			}
-			if !m.Settled() { // otherwise the catalog could forget a replica that still has a vote
-				continue
-			}
-			if group == catalogGroup {
-				n.reconcileCatalog(m.Group, t)
-			} else if s, ok := shardOf(t, group); ok {
-				settled := time.Since(led[group]) > settleBeats*cmp.Or(n.cfg.Timing.Heartbeat, time.Second)
-				n.reconcileShard(m.Group, &s, leaders[group], settled)
-			}
+		n.reconcileGroups(t, led)
+		if wait(n.ctx, time.Duration(len(t.Shards))*restPerShard) != nil {
+			return
+		}
+	}
+}
+
+// reconcileGroups takes the next step for each group that this node leads, and updates led.
+func (n *Node) reconcileGroups(t *catalog.Topology, led map[uint32]time.Time) {
+	defer n.recordAll()
+	leadership := placement.NewLeadership(t, n.identity.NodeID, n.router.leads)
+	clear(n.slow)
+	for group, m := range n.members() {
+		if !m.IsLeader() {
+			delete(led, group)
+			continue
+		}
+		if led[group].IsZero() {
+			led[group] = time.Now()
+		}
+		if !m.Settled() { // otherwise the catalog could forget a replica that still has a vote
+			continue
+		}
+		if group == catalogGroup {
+			n.reconcileCatalog(m.Group, t)
+		} else if s, ok := shardOf(t, group); ok {
+			settled := time.Since(led[group]) > settleBeats*cmp.Or(n.cfg.Timing.Heartbeat, time.Second)
+			n.reconcileShard(m.Group, &s, leadership, settled)
 		}
 	}
 }
@@ -178,28 +190,39 @@ func (n *Node) reconcileCatalog(g *shard.Group, t *catalog.Topology) {
 }
 
 // reconcileShard takes the next step for a shard that this node leads.
-func (n *Node) reconcileShard(g *shard.Group, s *catalog.Shard, preferred string, settled bool) {
+func (n *Node) reconcileShard(g *shard.Group, s *catalog.Shard, leadership *placement.Leadership, settled bool) {
 	if change, ok := placement.Next(s, n.asGroup(g)); ok {
 		n.carryOut(g, s, change)
 		return
 	}
 	// The replicas are as planned, so leadership can move to the preferred node.
-	if !settled || preferred == "" || preferred == n.identity.NodeID {
+	preferred, better := leadership.Successor(s.ID)
+	if !settled || !better {
 		return
 	}
 	for _, r := range s.Replicas {
 		if r.Node == preferred && !g.Tried(r.ID()) && n.ask(r.Node, func() bool { return n.fit(n.ctx, g, r.ID()) }) {
-			n.change("hand leadership to the preferred node", func(ctx context.Context) error { return g.TransferLeadership(ctx, r.ID()) })
+			n.change("hand leadership to the preferred node", func(ctx context.Context) error {
+				err := g.TransferLeadership(ctx, r.ID())
+				if err == nil {
+					leadership.HandedOver(preferred)
+				}
+				return err
+			})
 		}
 	}
 }
 
 // carryOut makes one change to a group. s is nil for the catalog.
 func (n *Node) carryOut(g *shard.Group, s *catalog.Shard, c placement.Change) {
-	n.change(string(c.Action), func(ctx context.Context) error { return n.execute(ctx, g, s, c) })
+	if c.Action == placement.Record {
+		plan(n, catalog.OpSetReplica, catalog.SetReplica{Shard: s.ID, Epoch: s.Epoch, Node: c.Node, Role: c.Role})
+		return
+	}
+	n.change(string(c.Action), func(ctx context.Context) error { return n.execute(ctx, g, c) })
 }
 
-func (n *Node) execute(ctx context.Context, g *shard.Group, s *catalog.Shard, c placement.Change) error {
+func (n *Node) execute(ctx context.Context, g *shard.Group, c placement.Change) error {
 	switch c.Action {
 	case placement.AddLearner:
 		return g.AddLearner(ctx, c.Replica)
@@ -218,32 +241,43 @@ func (n *Node) execute(ctx context.Context, g *shard.Group, s *catalog.Shard, c 
 			return errNoSuccessor
 		}
 		return nil
-	case placement.Record:
-		return n.commandAndWait(ctx, catalog.Call(catalog.OpSetReplica, catalog.SetReplica{Shard: s.ID, Epoch: s.Epoch, Node: c.Node, Role: c.Role}))
 	}
 	return fmt.Errorf("unknown action %q", c.Action)
 }
 
-// plan records a planned step in the catalog.
-func plan[T any](n *Node, op uint8, v T) {
-	n.change("record a plan", func(ctx context.Context) error { return n.commandAndWait(ctx, catalog.Call(op, v)) })
+// plan queues a command for the catalog until the end of the round.
+func plan[T any](n *Node, op uint8, v T) { n.planned = append(n.planned, catalog.Call(op, v)) }
+
+// recordAll executes the commands of a round. It sends them together, so that they share log entries, which every node
+// has to store and apply.
+func (n *Node) recordAll() {
+	for calls := range slices.Chunk(n.planned, fsm.MaxOps) {
+		n.change("record a plan", func(ctx context.Context) error { return n.commandAndWait(ctx, calls...) })
+	}
+	n.planned = nil
 }
 
-// commandAndWait executes a catalog command and waits until this node's copy includes the result, because the next plan
-// depends on it.
-func (n *Node) commandAndWait(ctx context.Context, call fsm.Call) error {
-	out, err := n.gateway.do(ctx, catalogGroup, []fsm.Call{call})
+// commandAndWait executes catalog commands and waits until this node's copy includes the results, because the next plan
+// depends on them. A refused command does not affect the others.
+func (n *Node) commandAndWait(ctx context.Context, calls ...fsm.Call) error {
+	out, err := n.gateway.do(ctx, catalogGroup, calls)
 	if err != nil {
 		return err
 	}
-	if err := out.Results[0].Err(); err != nil {
-		return err
+	var refused []error
+	for _, r := range out.Results {
+		if err := r.Err(); err != nil {
+			refused = append(refused, err)
+		}
+	}
+	if len(refused) == len(calls) {
+		return errors.Join(refused...)
 	}
 	g, ok := n.Group(catalogGroup)
 	if !ok {
 		return fsm.ErrClosed
 	}
-	return g.WaitApplied(ctx, out.Index)
+	return errors.Join(append(refused, g.WaitApplied(ctx, out.Index))...)
 }
 
 func (n *Node) change(what string, do func(ctx context.Context) error) {
@@ -267,7 +301,7 @@ func nodeOf(replicaID string) string {
 func (n *Node) caughtUp(ctx context.Context, g *shard.Group, replicaID string) bool {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
-	status, err := n.nodeStatus(ctx, nodeOf(replicaID))
+	status, err := n.nodeStatus(ctx, nodeOf(replicaID), g.ID())
 	if err != nil {
 		return false
 	}

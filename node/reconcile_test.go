@@ -36,7 +36,7 @@ func TestHandingOverWithoutASuccessorIsAnError(t *testing.T) {
 	n := startTestNode(t, "n1", t.TempDir(), "")
 	defer n.Close()
 	g, _ := n.Group(catalogGroup)
-	if err := n.execute(t.Context(), g, nil, placement.Change{Action: placement.HandOver}); !errors.Is(err, errNoSuccessor) {
+	if err := n.execute(t.Context(), g, placement.Change{Action: placement.HandOver}); !errors.Is(err, errNoSuccessor) {
 		t.Errorf("handing over as the only member: error %v, want errNoSuccessor", err)
 	}
 }

@@ -77,19 +77,18 @@ func (s *cluster) Status(ctx context.Context, _ *pb.ClusterStatusRequest) (*pb.C
 		return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.NodeId, b.NodeId))
 	})
 	for i := range found.groups {
-		r.Shards = append(r.Shards, found.groups[i].status(t))
+		status := found.groups[i].status()
+		if i > 0 { // the catalog comes first
+			status.Info.FirstSlot, status.Info.LastSlot = uint32(t.Shards[i-1].First), uint32(t.Shards[i-1].Last)
+		}
+		r.Shards = append(r.Shards, status)
 	}
 	return r, nil
 }
 
 // status returns the group's status for the API.
-func (g *groupSurvey) status(t *catalog.Topology) *pb.ShardStatus {
+func (g *groupSurvey) status() *pb.ShardStatus {
 	r := &pb.ShardStatus{Info: &pb.ShardInfo{Shard: g.id, Leader: g.leader, Term: g.term}}
-	for i := range t.Shards {
-		if t.Shards[i].ID == g.id {
-			r.Info.FirstSlot, r.Info.LastSlot = uint32(t.Shards[i].First), uint32(t.Shards[i].Last)
-		}
-	}
 	for _, x := range g.replicas {
 		m := &pb.ReplicaStatus{NodeId: x.node, Role: x.role, State: "unreachable"}
 		if x.answered {

@@ -212,19 +212,18 @@ func (s *survey) expiringCertificates() []string {
 
 // behind returns advice about nodes whose voters have not applied enough of the log.
 func (s *survey) behind() []string {
-	var list []string
-	for i := range s.t.Nodes {
-		n := &s.t.Nodes[i]
-		most, shards := uint64(0), 0
-		for _, g := range s.groups {
-			for _, r := range g.replicas {
-				if r.node == n.ID && r.role == "voter" && r.lag > maxLag {
-					most, shards = max(most, r.lag), shards+1
-				}
+	lags := make(map[string][]uint64) // by node id
+	for _, g := range s.groups {
+		for _, r := range g.replicas {
+			if r.role == "voter" && r.lag > maxLag {
+				lags[r.node] = append(lags[r.node], r.lag)
 			}
 		}
-		if shards > 0 {
-			list = append(list, fmt.Sprintf("%s is up to %d entries behind in %s: it is catching up", n.Name, most, plural(shards, "shard", "shards")))
+	}
+	var list []string
+	for _, n := range s.t.Nodes {
+		if lag := lags[n.ID]; len(lag) > 0 {
+			list = append(list, fmt.Sprintf("%s is up to %d entries behind in %s: it is catching up", n.Name, slices.Max(lag), plural(len(lag), "shard", "shards")))
 		}
 	}
 	return list

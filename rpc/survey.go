@@ -51,34 +51,33 @@ func look(ctx context.Context, n Node) *survey {
 	view := n.CatalogView()
 	s.restore, _ = fsm.ReadRestore(view) // the rest of the survey is useful without it
 	_ = view.Close()
+	reports := make(map[uint32][]ReplicaStatus) // by group
 	for i := range s.t.Nodes {
+		for _, r := range s.answers[s.t.Nodes[i].ID].Replicas {
+			reports[r.Group] = append(reports[r.Group], r)
+		}
 		s.unseen[s.t.Nodes[i].ID] = !n.Alive(s.t.Nodes[i].ID)
 	}
-	s.groups = append(s.groups, s.group(serve.CatalogGroup, s.outlook.CatalogVoters, nil))
+	s.groups = append(s.groups, s.group(serve.CatalogGroup, s.outlook.CatalogVoters, nil, reports[serve.CatalogGroup]))
 	for i := range s.t.Shards {
 		c := &s.t.Shards[i]
-		s.groups = append(s.groups, s.group(c.ID, s.t.Cluster.Replicas, c.Replicas))
+		s.groups = append(s.groups, s.group(c.ID, s.t.Cluster.Replicas, c.Replicas, reports[c.ID]))
 	}
 	return s
 }
 
 // group combines the status of a group's replicas with their places according to the catalog.
-func (s *survey) group(id uint32, want int, placed []catalog.Replica) groupSurvey {
+func (s *survey) group(id uint32, want int, placed []catalog.Replica, reports []ReplicaStatus) groupSurvey {
 	g := groupSurvey{id: id, want: want}
 	said := make(map[string]ReplicaStatus) // by replica id
 	var lead, newest ReplicaStatus
-	for i := range s.t.Nodes {
-		for _, r := range s.answers[s.t.Nodes[i].ID].Replicas {
-			if r.Group != id {
-				continue
-			}
-			said[r.ReplicaID] = r
-			if r.State == "leader" && r.Term >= lead.Term { // an earlier leader may not know yet that it was replaced
-				lead = r
-			}
-			if r.Commit >= newest.Commit {
-				newest = r
-			}
+	for _, r := range reports {
+		said[r.ReplicaID] = r
+		if r.State == "leader" && r.Term >= lead.Term { // an earlier leader may not know yet that it was replaced
+			lead = r
+		}
+		if r.Commit >= newest.Commit {
+			newest = r
 		}
 	}
 	members := newest.Members

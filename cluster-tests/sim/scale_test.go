@@ -148,7 +148,10 @@ func (m meter) converge(name string, event func()) cost {
 		begin := time.Now()
 		event()
 		for err := m.unbalanced(); err != nil; err = m.unbalanced() {
-			if time.Since(begin) > time.Hour {
+			m.mu.Lock()
+			failed := len(m.errs) > 0 // Stop reports them
+			m.mu.Unlock()
+			if failed || time.Since(begin) > 20*time.Minute {
 				m.t.Fatalf("%s: %v", name, err)
 			}
 			time.Sleep(500 * time.Millisecond)
@@ -251,4 +254,20 @@ func (r *scaleRun) requests(m meter) {
 		m.t.Fatal(err)
 	}
 	r.mapBytes = proto.Size(routes)
+}
+
+// The budgets leave room, because the order of goroutines differs from run to run.
+func TestASmallClusterStaysWithinItsBudget(t *testing.T) {
+	r := measureScale(t, 4, 10)
+	for name, tt := range map[string]struct{ got, most float64 }{
+		"idle bytes per shard and second":    {r.idle[peerBytes] / r.idle[virtualSeconds] / float64(r.shards), 4000},
+		"bytes of a catalog change per node": {r.change[peerBytes] / float64(r.nodes), 3000},
+		"copies per replica of a new node":   {r.join[replicasCopied] / 6, 2},
+		"copies per lost replica":            {r.loss[replicasCopied] / float64(r.lostReplicas), 3},
+	} {
+		if tt.got <= 0 || tt.got > tt.most {
+			t.Errorf("%s: %.1f, want more than 0 and at most %v", name, tt.got, tt.most)
+		}
+		t.Logf("%s: %.1f", name, tt.got)
+	}
 }

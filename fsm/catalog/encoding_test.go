@@ -100,7 +100,7 @@ func formats() map[string]format {
 		"setting":              formatOf(Setting{Kind: "k", Name: "a", Value: []byte{1}, Actor: "me", Updated: at, Revision: 3}),
 		"setting_edit":         formatOf(SettingEdit{Kind: "k", Name: "a", Value: []byte{1}, Delete: true, Expected: ptr(uint64(0)), Actor: "me"}),
 		"setting_kind":         formatOf(settingKind{Revision: 3, Count: 2}),
-		"topology":             formatOf(Topology{cluster, []Node{node}, []Shard{shard}}),
+		"topology":             formatOf(Topology{Cluster: cluster, Nodes: []Node{node}, Shards: []Shard{shard}}),
 		"policies":             formatOf(Policies{[]Policy{policy}, true}),
 		"clients":              formatOf(Clients{[]Assignment{assignment}, true}),
 		"history":              formatOf([]Audit{audit}),

@@ -1,6 +1,7 @@
 package catalog
 
 import (
+	"bytes"
 	"fmt"
 	"slices"
 
@@ -319,15 +320,19 @@ type Topology struct {
 	Cluster Cluster
 	Nodes   []Node
 	Shards  []Shard
+
+	// The stored forms of Nodes and Shards, if they come from ReadTopology.
+	nodeRows, shardRows [][]byte
 }
 
 // Node returns the node with the given id.
 func (t *Topology) Node(id string) (Node, bool) {
-	i := slices.IndexFunc(t.Nodes, func(n Node) bool { return n.ID == id })
-	if i < 0 {
-		return Node{}, false
+	for i := range t.Nodes {
+		if t.Nodes[i].ID == id {
+			return t.Nodes[i], true
+		}
 	}
-	return t.Nodes[i], true
+	return Node{}, false
 }
 
 // Level returns the lowest feature level of all members.
@@ -342,28 +347,46 @@ func (t *Topology) Level() int {
 }
 
 // ReadTopology reads the topology. r is a view of the catalog's keys. found is false before the bootstrap. known is an
-// earlier topology or nil: if its epoch is still current, its nodes and shards are reused, so that frequent changes of
-// policies are cheap in large clusters.
+// earlier topology or nil: its unchanged nodes and shards are reused, because every node reads the topology after every
+// change. Neither topology may be modified.
 func ReadTopology(r kv.Reader, known *Topology) (t Topology, found bool, err error) {
 	if t.Cluster, found, err = get[Cluster](r, []byte(keyCluster)); err != nil || !found {
 		return t, found, err
 	}
-	if known != nil && known.Cluster.ID == t.Cluster.ID && known.Cluster.Epoch == t.Cluster.Epoch {
-		t.Nodes, t.Shards = known.Nodes, known.Shards
+	if known == nil {
+		known = &Topology{}
+	} else if known.Cluster.ID == t.Cluster.ID && known.Cluster.Epoch == t.Cluster.Epoch {
+		t.Nodes, t.nodeRows, t.Shards, t.shardRows = known.Nodes, known.nodeRows, known.Shards, known.shardRows
 		return t, true, nil
 	}
-	err = each(r, []byte(prefixNode), after([]byte(prefixNode)), func(_ []byte, n Node) bool {
-		t.Nodes = append(t.Nodes, n)
-		return true
-	})
-	if err != nil {
+	if t.Nodes, t.nodeRows, err = reread(r, prefixNode, known.Nodes, known.nodeRows); err != nil {
 		return t, false, err
 	}
-	err = each(r, []byte(prefixShard), after([]byte(prefixShard)), func(_ []byte, s Shard) bool {
-		t.Shards = append(t.Shards, s)
-		return true
-	})
+	t.Shards, t.shardRows, err = reread(r, prefixShard, known.Shards, known.shardRows)
 	return t, err == nil, err
+}
+
+// reread returns the records under a prefix and their stored forms. It decodes only the rows that differ from the row
+// at the same position of an earlier result.
+func reread[T any](r kv.Reader, prefix string, old []T, oldRows [][]byte) (records []T, rows [][]byte, err error) {
+	it, err := r.Iter([]byte(prefix), after([]byte(prefix)))
+	if err != nil {
+		return nil, nil, fmt.Errorf("read catalog: %w", err)
+	}
+	defer it.Close()
+	records, rows = slices.Grow(records, len(old)), slices.Grow(rows, len(old))
+	for i := 0; it.Next(); i++ {
+		if i < len(oldRows) && bytes.Equal(oldRows[i], it.Value()) {
+			records, rows = append(records, old[i]), append(rows, oldRows[i])
+			continue
+		}
+		v, err := Decode[T](it.Value())
+		if err != nil {
+			return nil, nil, err
+		}
+		records, rows = append(records, v), append(rows, bytes.Clone(it.Value()))
+	}
+	return records, rows, it.Err()
 }
 
 func topology(v *fsm.View, _ *Body[Nothing]) (Body[Topology], error) {

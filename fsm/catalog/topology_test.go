@@ -188,4 +188,8 @@ func TestTopologyOfAKnownEpochIsReused(t *testing.T) {
 	equal(t, "nodes, if another cluster is known", len(read(&other).Nodes), len(first.Nodes)+1)
 	done[Cluster](c, OpPutNode, Node{ID: "y", Peer: "h"})
 	equal(t, "nodes of the next epoch", len(read(&again).Nodes), len(first.Nodes)+2)
+	done[Shard](c, OpAddReplica, AddReplica{Shard: 2, Epoch: first.Shards[1].Epoch, Node: "y"})
+	next := read(&again)
+	equal(t, "replicas of the changed shard", len(next.Shards[1].Replicas), len(first.Shards[1].Replicas)+1)
+	equal(t, "the other shard is reused", &next.Shards[0].Replicas[0] == &first.Shards[0].Replicas[0], true)
 }

@@ -194,6 +194,9 @@ func (g *Gossip) SetKnown(addrs []string) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	old := g.known
+	if slices.Equal(old, addrs) {
+		return
+	}
 	g.known = slices.Clone(addrs)
 	if slices.ContainsFunc(addrs, func(addr string) bool { return !slices.Contains(old, addr) }) {
 		select {
@@ -341,16 +344,11 @@ func (g *Gossip) rejoin(ctx context.Context) {
 func (g *Gossip) toCall() []string {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	var missing []string
-	for _, addr := range g.known {
-		seen := false
-		for _, m := range g.members {
-			seen = seen || (m.Alive && m.Gossip == addr)
-		}
-		if !seen {
-			missing = append(missing, addr)
-		}
+	seen := make(map[string]bool, len(g.members))
+	for _, m := range g.members {
+		seen[m.Gossip] = seen[m.Gossip] || m.Alive
 	}
+	missing := slices.DeleteFunc(slices.Clone(g.known), func(addr string) bool { return seen[addr] })
 	if len(missing) == 0 && len(g.known) > 0 {
 		return nil
 	}

@@ -6,6 +6,7 @@ import (
 	"encoding/base64"
 	"errors"
 	"fmt"
+	"reflect"
 	"strconv"
 	"strings"
 
@@ -44,11 +45,13 @@ func (g *Gossip) check(n *memberlist.Node, meta *Meta) error {
 	if len(n.Meta) > memberlist.MetaMaxSize || len(n.Name) > maxNodeID {
 		return errors.New("its data is too long")
 	}
-	if !signed(meta.Key, meta.text(n.Name), meta.Signature) {
+	// Every exchange of state repeats the data of all nodes. Stored data has been verified.
+	heard, known := g.members[n.Name]
+	verified := known && reflect.DeepEqual(&heard.Meta, meta)
+	if !verified && !signed(meta.Key, meta.text(n.Name), meta.Signature) {
 		return errors.New("its data is not signed with its key")
 	}
 	key, complete := g.cfg.KeyOf(n.Name)
-	heard := g.members[n.Name]
 	if complete && key == "" && !heard.Alive && g.unknown() >= maxUnknown {
 		return fmt.Errorf("there are already %d nodes that are not members", maxUnknown)
 	}

@@ -22,25 +22,40 @@ type Step struct {
 
 // planner is one round of planning.
 type planner struct {
-	t      *catalog.Topology
-	v      View
-	fates  map[string]fate
-	load   map[string]int // replicas by node, without those that are leaving
-	steps  []Step
-	room   int  // how many more shards may begin to change
-	moving int  // shards that are changing
-	calm   bool // all nodes with replicas are alive
+	t        *catalog.Topology
+	v        View
+	fates    map[string]fate
+	load     map[string]int // replicas by node, without those that are leaving
+	nodes    map[string]*catalog.Node
+	incoming map[string]int      // learners by node
+	takers   map[string][]string // nodes that can get replicas, by zone
+	sorted   bool                // takers are ordered by load, then by id
+	steps    []Step
+	room     int  // how many more shards may begin to change
+	moving   int  // shards that are changing
+	calm     bool // all nodes with replicas are alive
 }
 
 // Plan returns the next steps, at most one for each shard. A shard's next step waits until the previous one is
 // complete.
 func Plan(t *catalog.Topology, v View) []Step {
 	p := planner{t: t, v: v, fates: fates(t, v), load: make(map[string]int), calm: true}
+	p.nodes, p.incoming, p.takers = nodesByID(t), make(map[string]int), make(map[string][]string)
+	takers := 0
+	for i := range t.Nodes {
+		if n := &t.Nodes[i]; n.State == catalog.Active && v.alive(n.ID) && !v.Full[n.ID] {
+			p.takers[n.Zone] = append(p.takers[n.Zone], n.ID)
+			takers++
+		}
+	}
 	for i := range t.Shards {
 		busy := false
 		for _, r := range t.Shards[i].Replicas {
 			if r.Role != catalog.Leaving {
 				p.load[r.Node]++
+			}
+			if r.Role == catalog.Learner {
+				p.incoming[r.Node]++
 			}
 			busy = busy || r.Role != catalog.Voter
 			p.calm = p.calm && v.alive(r.Node)
@@ -49,27 +64,51 @@ func Plan(t *catalog.Topology, v View) []Step {
 			p.moving++
 		}
 	}
-	p.room = maxChanges - p.moving
+	p.room = min(max(nodeChanges, takers), maxChanges) - p.moving
 	for i := range t.Shards {
 		p.shard(&t.Shards[i])
 	}
 	if p.calm && len(p.steps) == 0 {
-		p.balance()
+		p.balance(takers)
 	}
 	return p.steps
 }
+
+func nodesByID(t *catalog.Topology) map[string]*catalog.Node {
+	nodes := make(map[string]*catalog.Node, len(t.Nodes))
+	for i := range t.Nodes {
+		nodes[t.Nodes[i].ID] = &t.Nodes[i]
+	}
+	return nodes
+}
+
+func (p *planner) zone(node string) string {
+	if n := p.nodes[node]; n != nil {
+		return n.Zone
+	}
+	return ""
+}
+
+func (p *planner) addLoad(node string, replicas int) {
+	p.load[node] += replicas
+	p.sorted = false
+}
+
+// mayAdd reports whether a node may begin to receive another replica.
+func (p *planner) mayAdd(node string) bool { return p.room > 0 && p.incoming[node] < nodeChanges }
 
 func (p *planner) leave(s *catalog.Shard, node, format string, args ...any) {
 	if !survives(s, p.v, node) {
 		return
 	}
-	p.load[node]--
+	p.addLoad(node, -1)
 	p.steps = append(p.steps, Step{Shard: s.ID, Epoch: s.Epoch, Node: node, Leaves: true, Reason: fmt.Sprintf(format, args...)})
 }
 
 func (p *planner) add(s *catalog.Shard, node, instead, format string, args ...any) {
 	p.room--
-	p.load[node]++
+	p.incoming[node]++
+	p.addLoad(node, 1)
 	p.steps = append(p.steps, Step{Shard: s.ID, Epoch: s.Epoch, Node: node, Instead: instead, Reason: fmt.Sprintf(format, args...)})
 }
 
@@ -127,7 +166,7 @@ func (p *planner) shard(s *catalog.Shard) {
 	case worst >= 0:
 		p.replace(s, s.Replicas[worst].Node)
 	case len(s.Replicas) < want:
-		if node, ok := p.target(s, ""); ok && p.room > 0 {
+		if node, ok := p.target(s, ""); ok && p.mayAdd(node) {
 			p.add(s, node, "", "shard %d has %d of %d replicas", s.ID, len(s.Replicas), want)
 		}
 	}
@@ -149,11 +188,7 @@ func (p *planner) trim(s *catalog.Shard) {
 
 // spare orders a shard's replicas by how well the shard can do without them. The last one is the first to go.
 func (p *planner) spare(s *catalog.Shard) func(a, b catalog.Replica) int {
-	zones := p.zones(s, "")
-	zoneOf := func(node string) int {
-		n, _ := p.t.Node(node)
-		return zones[n.Zone]
-	}
+	zoneOf := func(node string) int { return p.inZone(s, p.zone(node), "") }
 	return func(a, b catalog.Replica) int {
 		return cmp.Or(
 			cmp.Compare(p.fates[a.Node], p.fates[b.Node]), cmp.Compare(p.v.Away[a.Node], p.v.Away[b.Node]),
@@ -168,7 +203,7 @@ func (p *planner) replace(s *catalog.Shard, node string) {
 	n, _ := p.t.Node(node)
 	target, ok := p.target(s, node)
 	switch {
-	case ok && p.room > 0:
+	case ok && p.mayAdd(target):
 		instead := ""
 		if !p.v.alive(node) {
 			instead = node
@@ -189,86 +224,89 @@ func (p *planner) why(n catalog.Node) string {
 	return fmt.Sprintf("is away for more than %v", RepairAfter(&p.t.Cluster))
 }
 
-// zones returns the number of a shard's replicas in each zone, without the replica of one node.
-func (p *planner) zones(s *catalog.Shard, without string) map[string]int {
-	zones := make(map[string]int)
+// inZone returns the number of a shard's replicas in a zone, without the replica of one node.
+func (p *planner) inZone(s *catalog.Shard, zone, without string) (count int) {
 	for _, r := range s.Replicas {
-		if n, ok := p.t.Node(r.Node); ok && r.Node != without {
-			zones[n.Zone]++
+		if r.Node != without && p.zone(r.Node) == zone {
+			count++
 		}
 	}
-	return zones
+	return count
 }
 
 // target returns the node for a shard's next replica: a live one with free disk space, in a zone with the fewest
 // replicas of the shard, then with the fewest replicas overall, then with the smallest id.
 func (p *planner) target(s *catalog.Shard, without string) (string, bool) {
-	var free []catalog.Node
-	for _, n := range p.t.Nodes {
-		if _, has := find(s, n.ID); !has && n.State == catalog.Active && p.v.alive(n.ID) && !p.v.Full[n.ID] {
-			free = append(free, n)
+	byLoad := func(a, b string) int { return cmp.Or(cmp.Compare(p.load[a], p.load[b]), cmp.Compare(a, b)) }
+	best, fewest := "", 0
+	for zone, nodes := range p.takers {
+		if !p.sorted {
+			slices.SortFunc(nodes, byLoad)
+		}
+		i := slices.IndexFunc(nodes, func(node string) bool {
+			_, has := find(s, node)
+			return !has
+		})
+		if i < 0 {
+			continue
+		}
+		if count := p.inZone(s, zone, without); best == "" || cmp.Or(cmp.Compare(count, fewest), byLoad(nodes[i], best)) < 0 {
+			best, fewest = nodes[i], count
 		}
 	}
-	if len(free) == 0 {
-		return "", false
-	}
-	zones := p.zones(s, without)
-	best := slices.MinFunc(free, func(a, b catalog.Node) int {
-		return cmp.Or(cmp.Compare(zones[a.Zone], zones[b.Zone]), cmp.Compare(p.load[a.ID], p.load[b.ID]), cmp.Compare(a.ID, b.ID))
-	})
-	return best.ID, true
+	p.sorted = true
+	return best, best != ""
 }
 
 // balance moves replicas to nodes with at least two fewer, or to zones without a replica of the shard. It adds the new
 // replica first; trim removes another one later.
-func (p *planner) balance() {
+func (p *planner) balance(takers int) {
+	want := p.t.Cluster.Replicas
+	var idle []*catalog.Shard
 	for i := range p.t.Shards {
-		if p.moving >= maxMoves {
+		s := &p.t.Shards[i]
+		switch {
+		case hasRole(s, catalog.Leaving):
+		case len(s.Replicas) > want: // a move is under way: count its source as it will be afterwards
+			p.addLoad(slices.MaxFunc(s.Replicas, p.spare(s)).Node, -1)
+		case len(s.Replicas) == want && !hasRole(s, catalog.Learner):
+			idle = append(idle, s)
+		}
+	}
+	// Nodes above the mean give first. Other nodes would have to get a replica back later.
+	limit := min(max(nodeMoves, takers/2), maxChanges)
+	for _, keep := range []int{len(p.t.Shards) * want / max(takers, 1), 0} {
+		for _, s := range idle {
+			if p.moving < limit {
+				p.move(s, keep)
+			}
+		}
+		if p.moving > 0 {
 			return
 		}
-		s := &p.t.Shards[i]
-		if len(s.Replicas) != p.t.Cluster.Replicas || slices.ContainsFunc(s.Replicas, func(r catalog.Replica) bool { return r.Role != catalog.Voter }) {
-			continue
-		}
-		from := slices.MaxFunc(s.Replicas, p.spare(s)).Node
-		to, ok := p.target(s, from)
-		if !ok {
-			continue
-		}
-		old, _ := p.t.Node(from)
-		next, _ := p.t.Node(to)
-		zones := p.zones(s, from)
-		switch {
-		case zones[next.Zone] < zones[old.Zone]:
-			p.add(s, to, "", "zone %q has no replica of shard %d", next.Zone, s.ID)
-		case zones[next.Zone] == zones[old.Zone] && p.load[from] >= p.load[to]+2:
-			p.add(s, to, "", "%s has %d replicas, %s has %d", p.name(from), p.load[from], p.name(to), p.load[to])
-		default:
-			continue
-		}
-		p.load[from]--
-		p.moving++
 	}
 }
 
-// Leaders returns the node that should lead each shard. It spreads the leaders over the active nodes.
-func Leaders(t *catalog.Topology) map[uint32]string {
-	leads := make(map[string]int)
-	chosen := make(map[uint32]string, len(t.Shards))
-	for i := range t.Shards {
-		s := &t.Shards[i]
-		var voters []string
-		for _, r := range s.Replicas {
-			if n, _ := t.Node(r.Node); r.Role == catalog.Voter && n.State == catalog.Active {
-				voters = append(voters, r.Node)
-			}
-		}
-		if len(voters) == 0 {
-			continue
-		}
-		node := slices.MinFunc(voters, func(a, b string) int { return cmp.Or(cmp.Compare(leads[a], leads[b]), cmp.Compare(a, b)) })
-		leads[node]++
-		chosen[s.ID] = node
+func hasRole(s *catalog.Shard, role catalog.Role) bool {
+	return slices.ContainsFunc(s.Replicas, func(r catalog.Replica) bool { return r.Role == role })
+}
+
+// move begins to move a replica of a shard if that improves the balance. A node with at most keep replicas gives one up
+// only for a better zone.
+func (p *planner) move(s *catalog.Shard, keep int) {
+	from := slices.MaxFunc(s.Replicas, p.spare(s)).Node
+	to, ok := p.target(s, from)
+	if !ok || p.incoming[to] >= nodeMoves {
+		return
 	}
-	return chosen
+	switch old, next := p.inZone(s, p.zone(from), from), p.inZone(s, p.zone(to), from); {
+	case next < old:
+		p.add(s, to, "", "zone %q has no replica of shard %d", p.zone(to), s.ID)
+	case next == old && p.load[from] > keep && p.load[from] >= p.load[to]+2:
+		p.add(s, to, "", "%s has %d replicas, %s has %d", p.name(from), p.load[from], p.name(to), p.load[to])
+	default:
+		return
+	}
+	p.addLoad(from, -1)
+	p.moving++
 }

@@ -16,10 +16,13 @@ const (
 	DefaultRepairAfter = 5 * time.Minute
 	// learnerAway is how long a node without a vote may be away before it is given up.
 	learnerAway = 30 * time.Second
-	// maxChanges is how many shards may change their replicas at the same time, and maxMoves how many of them only to
-	// balance.
-	maxChanges = 8
-	maxMoves   = 2
+	// nodeChanges is how many replicas a node may receive at the same time, and nodeMoves how many of them only to
+	// balance. In small clusters, they are also the limits for the whole cluster.
+	nodeChanges = 8
+	nodeMoves   = 2
+	// maxChanges is how many shards may change at the same time in a cluster of any size. One node may lead them all,
+	// and its snapshots, which share one rate, must not stall.
+	maxChanges = 64
 )
 
 // View is what a node knows about the others.
