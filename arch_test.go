@@ -65,7 +65,7 @@ var layers = []layer{
 	{"rpc/sessions/notices", append([]string{"fsm/sessions", "rpc/pb/sessions", "rpc/webhook"}, typeService...), "data types must not depend on each other"},
 	{"rpc/access", nil, "a leaf: callers and what they may do"},
 	{"rpc/change", nil, "a leaf: what a request is about to change"},
-	{"rpc/audit", append([]string{"fsm/audit", "rpc/pb/audit", "rpc/approvals"}, typeService...), "it knows data types only by their messages"},
+	{"rpc/audit", append([]string{"fsm/audit", "rpc/pb/audit", "rpc/approvals", "rpc/clusterid"}, typeService...), "it knows data types only by their messages"},
 	{"rpc/backup", append([]string{"rpc/backup/save", "rpc/pb/backup", "storage/backup", "storage/kv"}, typeService...), "it copies the rows of any data type"},
 	{"rpc/backup/save", []string{"rpc/pb/backup", "storage/backup"}, "shared by SDK and server"},
 	{"client/backup", []string{"rpc/backup/save", "rpc/pb/backup"}, "only programs that make backups link their format"},

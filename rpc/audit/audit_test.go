@@ -11,6 +11,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm/sessions"
 	"github.com/holdfastdb/holdfast/rpc/audit"
+	"github.com/holdfastdb/holdfast/rpc/clusterid"
 	"github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/audit"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -73,6 +74,17 @@ func TestChangesAreRecordedWithTheirDifference(t *testing.T) {
 		}
 		if got := len(w.records(&pb.ListRecordsRequest{Who: "ann", PageSize: 7})); got != 18 {
 			t.Errorf("got %d records, want 18", got)
+		}
+	})
+}
+
+func TestRecordsAboutAUserAreFoundAfterARecovery(t *testing.T) {
+	run(t, func(t *testing.T, w *world) {
+		w.do("GET users/zoe/sessions")
+		synctest.Wait()
+		w.Map.Cluster.ID = clusterid.Recovered(w.Map.Cluster.ID, "plan")
+		if got := w.records(&pb.ListRecordsRequest{Subject: "zoe"}); len(got) != 1 {
+			t.Errorf("got %v, want the record from before the recovery", got)
 		}
 	})
 }

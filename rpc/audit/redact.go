@@ -14,6 +14,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/change"
+	"github.com/holdfastdb/holdfast/rpc/clusterid"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -53,7 +54,7 @@ type redactor struct {
 
 func (s *service) redactor() redactor {
 	c := &s.Node.Topology().Cluster
-	return redactor{salt: cmp.Or(c.AuditOrigin, c.ID)}
+	return redactor{salt: clusterid.Parse(cmp.Or(c.AuditOrigin, c.ID)).Origin} // pseudonyms outlive restores and recoveries
 }
 
 // clean returns a copy of a text that is short, valid UTF-8 and free of known kinds of secrets.
