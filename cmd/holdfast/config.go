@@ -249,6 +249,8 @@ func (c *serverConfig) check() error {
 		return cli.UsageErrorf("--bootstrap starts a new cluster and --join joins an existing one: use only one of them")
 	case c.founder != "" && len(c.join) < 2:
 		return cli.UsageErrorf("--founder needs --join with the gossip addresses of all nodes, including this one; for a single node use --bootstrap")
+	case c.founder != "" && !c.given("name"): // with the default name, every node could be the founder
+		return cli.UsageErrorf("--founder needs --name, with a different name on each node")
 	case c.shards < 1 || c.shards > catalog.MaxShards:
 		return cli.UsageErrorf("--shards must be 1 to %d", catalog.MaxShards)
 	case c.replicas < 1 || c.replicas > 9:

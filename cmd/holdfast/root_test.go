@@ -34,6 +34,7 @@ func TestExitCodes(t *testing.T) {
 		"start --advertise 192.0.2.7:7400":                   "without a port",
 		"start --peer-advertise 192.0.2.7:7401":              "without a port",
 		"start --founder n1":                                 "--founder needs --join",
+		"start --founder n1 --join a:7402,b:7402":            "--founder needs --name",
 		"start --grpc 127.0.0.1:7400 --http 127.0.0.1:7400":  "--grpc 127.0.0.1:7400 and --http 127.0.0.1:7400",
 		"start --peer localhost:7402":                        "--peer localhost:7402 and --gossip 127.0.0.1:7402",
 		"dev --grpc 127.0.0.1:1 --http 0.0.0.0:1 --insecure": "--http 0.0.0.0:1 use the same port",
