@@ -214,7 +214,7 @@ func (s survivor) begin(ctx context.Context, p *recovery.Plan) error {
 	if err != nil {
 		return fmt.Errorf("store the report: %w", err)
 	}
-	s.identity.Recovering = p.Code
+	s.identity.Recovering, s.identity.Level = p.Code, fsm.Level // older programs would not notice the recovery
 	return s.identity.save(s.filesystem(), s.cfg.Dir)
 }
 

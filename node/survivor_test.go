@@ -34,6 +34,10 @@ func TestARecoveryCanBeRepeatedAfterAPowerCutAtAnySync(t *testing.T) {
 	_, err = a.Do(t.Context(), 1, []fsm.Call{takeCall('k', 1)})
 	must(errors.Join(err, b.Close(), a.Close()))
 
+	old, _, err := loadIdentity(disk, "data")
+	old.Level = 0 // as the previous release leaves it
+	must(errors.Join(err, old.save(disk, "data")))
+
 	before, err := Report(t.Context(), config(disk))
 	must(err)
 	plan, err := recovery.NewPlan([]recovery.Report{before})
@@ -72,6 +76,9 @@ func TestARecoveryCanBeRepeatedAfterAPowerCutAtAnySync(t *testing.T) {
 		}
 		if id, _, _ := loadIdentity(cut, "data"); id.Recovering != "" {
 			midway = append(midway, cut)
+			if id.Level != fsm.Level {
+				t.Fatalf("cut %d: the directory has level %d, so an older program would use it", i, id.Level)
+			}
 			if _, err := Open(t.Context(), Config{Dir: "data", FS: cut, PeerAddr: "a"}); err == nil || !strings.Contains(err.Error(), plan.Code) {
 				t.Fatalf("cut %d: the start returned %v, want advice to repeat the recovery", i, err)
 			}

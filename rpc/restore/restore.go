@@ -128,15 +128,17 @@ func (s *service) begin(ctx context.Context, q *pb.BeginRestoreRequest) (*pb.Res
 		}
 		last.Phase = fsm.Idle
 	}
-	switch {
-	case len(types) == 0 && last.Phase == fsm.Idle:
-		return nil, serve.Errorf(serve.NotFound, "there is nothing to undo: the last restore, if any, has finished")
-	case len(types) > 0 && last.Phase != fsm.Idle && !slices.Equal(last.Types, types):
-		return nil, serve.Errorf(serve.Conflict, "a restore of %s is unfinished: run it again, or undo it with holdfast backup abort", list(last.Types))
-	}
 	states, err := s.inShards(ctx, fsm.OpInspect, next)
 	if err != nil {
 		return nil, err
+	}
+	// A recovery can take a shard back into a restore that the catalog has finished.
+	unfinished := func(r fsm.Restore) bool { return r.Phase != fsm.Idle }
+	switch {
+	case len(types) == 0 && !unfinished(last) && !slices.ContainsFunc(states, unfinished):
+		return nil, serve.Errorf(serve.NotFound, "there is nothing to undo: the last restore, if any, has finished")
+	case len(types) > 0 && unfinished(last) && !slices.Equal(last.Types, types):
+		return nil, serve.Errorf(serve.Conflict, "a restore of %s is unfinished: run it again, or undo it with holdfast backup abort", list(last.Types))
 	}
 	var occupied []uint8
 	for _, state := range append(states, last) {

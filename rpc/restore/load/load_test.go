@@ -272,6 +272,23 @@ func TestAMalformedBackupCanBeUndone(t *testing.T) {
 	})
 }
 
+func TestAbortFreesAShardThatHasLostTheEndOfARestore(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := start(t, nil)
+		c.rest(newPolicy("kept"), ok)
+		types, err := pb.TypeIDs([]string{"limits", "links"})
+		must(t, err)
+		begin := fsm.Call{Op: fsm.OpBeginRestore, Body: fsm.Restore{Attempt: 1, Types: types}.Append(nil)}
+		_, err = c.Do(t.Context(), c.Map.Shards[0].ID, []fsm.Call{begin})
+		must(t, err)
+		c.rest("GET links", "status 503")
+		_, err = Abort(t.Context(), c.Conn)
+		must(t, err)
+		c.rest("GET links", ok)
+		c.rest("GET policies", "kept")
+	})
+}
+
 func TestARowMayBeLargerThanAFrame(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := start(t, nil)
