@@ -5,6 +5,7 @@ import (
 	"errors"
 	"math"
 
+	"github.com/holdfastdb/holdfast/storage/kv"
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
@@ -49,6 +50,12 @@ func (l *Load) Decode(b []byte) error {
 func AppendRow(dst, key, value []byte) []byte {
 	dst = append(binary.AppendUvarint(dst, uint64(len(key))), key...)
 	return append(binary.AppendUvarint(dst, uint64(len(value))), value...)
+}
+
+// ScanBackup calls f for the rows that belong in a backup, starting at the key from, until f returns false. It leaves
+// out what means nothing in another Raft group: the position in the log, the members, and the windows of clients.
+func ScanBackup(r kv.Reader, from []byte, f func(key, value []byte) bool) error {
+	return scan(r, []Span{{KeyRestore, KeyRestore + "\x00"}, {prefixExpiry, afterTypes}}, string(from), f)
 }
 
 // OwnerOf returns the data type of a stored row or entry of the expiry index, and the key that the type knows. The type

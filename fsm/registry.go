@@ -33,8 +33,8 @@ func New(types ...Type) (*Registry, error) {
 	r.ops[0] = r.restoreOps()
 	for i := range types {
 		t := &types[i]
-		if t.ID == 0 || t.Name == "" {
-			return nil, fmt.Errorf("data type %q: the number %d or the name is missing", t.Name, t.ID)
+		if t.ID == 0 || t.ID == afterTypes[0] || t.Name == "" {
+			return nil, fmt.Errorf("data type %q with the number %d: it needs a name and a number from 1 to 254", t.Name, t.ID)
 		}
 		if other := r.byID[t.ID]; other != nil {
 			return nil, fmt.Errorf("data type %q: number %d belongs to %q", t.Name, t.ID, other.Name)

@@ -127,6 +127,25 @@ func TestMalformedRowsFailTheRestoreButNotTheReplica(t *testing.T) {
 	}
 }
 
+func TestABackupHasOnlyRowsThatAnotherGroupCanUse(t *testing.T) {
+	r := newRig(t)
+	r.beginRestore(1)
+	r.expect(OK, restoreCall(OpCommitRestore, 1))
+	r.frame(Frame{Client: [16]byte{15: 1}, Seq: 1, Deadline: epoch, Retain: MaxRetain, Calls: []Call{call(opAppend, "a", 3)}})
+	r.flush()
+	row := string([]byte{listType, 'a'})
+	for from, want := range map[string]string{"": KeyRestore + prefixExpiry + row, KeyRestore + "\x00": prefixExpiry + row, row: row} {
+		got := ""
+		err := ScanBackup(r.store.View(), []byte(from), func(key, _ []byte) bool {
+			got += string(key[:2])
+			return true
+		})
+		if got != want || err != nil {
+			t.Errorf("from %q: got the prefixes %q and error %v, want %q", from, got, err, want)
+		}
+	}
+}
+
 func TestRestoresNeedTheirFeatureLevel(t *testing.T) {
 	reg, f := newRig(t).reg, &Frame{Calls: []Call{Noop(), restoreCall(OpBeginRestore, 1)}}
 	if before, at := reg.Allowed(f, RestoreLevel-1), reg.Allowed(f, RestoreLevel); before || !at {

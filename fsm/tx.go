@@ -181,6 +181,7 @@ const (
 	KeyRestore       = "\x00r" // Restore; backups have it
 	prefixWindow     = "\x00w" // client id, slot: results of one frame
 	prefixExpiry     = "\x00x" // time, type, key of a row that expires
+	afterTypes       = "\xff"  // above all keys; no data type has this number
 )
 
 const expiryTimeBytes = 6

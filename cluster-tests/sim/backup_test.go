@@ -18,6 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/backup"
 	"github.com/holdfastdb/holdfast/client/links"
 	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
+	restorepb "github.com/holdfastdb/holdfast/rpc/pb/restore"
 	format "github.com/holdfastdb/holdfast/storage/backup"
 )
 
@@ -185,6 +186,22 @@ func TestAnEncryptedClusterGivesAPlainBackupOnlyOnRequest(t *testing.T) {
 		}
 		if _, err := c.backUp(backup.Options{Plain: true}); err != nil {
 			t.Error(err)
+		}
+	})
+}
+
+func TestABackupIsRefusedDuringARestore(t *testing.T) {
+	withChain(t, false, func(t *testing.T, c *chain) {
+		api, q := restorepb.NewRestoreClient(c.sdk.Conn()), &restorepb.BeginRestoreRequest{BackupId: "old", Types: []string{"links"}}
+		for begin := time.Now(); ; time.Sleep(time.Second) { // leaders may still move
+			if _, err := api.BeginRestore(t.Context(), q); err == nil {
+				break
+			} else if time.Since(begin) > time.Minute {
+				t.Fatal(err)
+			}
+		}
+		if _, err := c.backUp(backup.Options{}); err == nil || !strings.Contains(err.Error(), "a restore is unfinished") {
+			t.Errorf("got %v, want a refusal", err)
 		}
 	})
 }

@@ -140,7 +140,7 @@ func (s *service) copy(ctx context.Context, q *pb.BackupRequest, send func(*pb.B
 		return err
 	}
 	for i, shard := range c.header.Shards {
-		for from := []byte(firstKey); ; {
+		for from := []byte(nil); ; {
 			begin := time.Now()
 			rows, err := s.page(ctx, c, i, from)
 			if err != nil {

@@ -27,6 +27,8 @@ const (
 var (
 	errTooMany = serve.Errorf(serve.Exhausted, "%d backups are running already: wait for one to end", maxBackups)
 	errPlain   = serve.Invalidf("the cluster is encrypted at rest: give a key ring for the backup (--keys), or ask for an unencrypted backup (--plain)")
+	// Such a backup could not be restored, but would be the newest.
+	errRestoring = serve.Errorf(serve.Conflict, "a restore is unfinished: wait for it, run it again, or undo it with holdfast backup abort")
 )
 
 // cut is a pinned view of each group, such that no view has the effect of a command that another view lacks.
@@ -50,7 +52,7 @@ func (s *service) cut(ctx context.Context, encryptionDecided bool) (*cut, error)
 			return c, nil
 		}
 		c.release(ctx)
-		if errors.Is(err, errPlain) {
+		if errors.Is(err, errPlain) || errors.Is(err, errRestoring) {
 			return nil, err
 		}
 		if attempt == attempts {
@@ -98,6 +100,9 @@ func (c *cut) take(ctx context.Context, encryptionDecided bool) error {
 		var p pinned
 		if err := json.Unmarshal(answer, &p); err != nil {
 			return err
+		}
+		if p.Restoring {
+			return errRestoring
 		}
 		shards[i].Index, shards[i].Term, shards[i].Time = p.Index, p.Term, p.Time
 		if shards[i].Id != serve.CatalogGroup {

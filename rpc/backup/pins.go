@@ -19,9 +19,6 @@ const (
 	// pinTTL is how long a pin lasts unless it is renewed. It keeps overwritten rows on disk.
 	pinTTL    = 2 * time.Minute
 	pageBytes = 512 << 10
-	// A backup leaves out the machine's keys that mean nothing in another Raft group: the position in the log and the
-	// members, which come before firstKey, and the windows of clients.
-	firstKey, windows, afterWindows = "\x00r", "\x00w", "\x00x"
 )
 
 // The steps of a cut. The last two are for all of its groups.
@@ -43,6 +40,7 @@ type (
 	pinned struct {
 		Index, Term uint64
 		Time        int64
+		Restoring   bool
 		// Only for the catalog.
 		Level  int
 		Shards []catalog.Shard
@@ -195,7 +193,11 @@ func (x *pin) take(group uint32) (_ []byte, err error) {
 	if err != nil {
 		return nil, err
 	}
-	answer := pinned{Index: at.Index, Term: at.Term, Time: int64(at.Time)}
+	restore, err := fsm.ReadRestore(x.view)
+	if err != nil {
+		return nil, err
+	}
+	answer := pinned{Index: at.Index, Term: at.Term, Time: int64(at.Time), Restoring: restore.Phase != fsm.Idle}
 	if group == serve.CatalogGroup {
 		t, _, err := catalog.ReadTopology(catalog.View(x.view), nil)
 		if err != nil {
@@ -206,23 +208,10 @@ func (x *pin) take(group uint32) (_ []byte, err error) {
 	return json.Marshal(answer)
 }
 
-func (x *pin) read(from []byte) ([]byte, error) {
-	if string(from) < windows {
-		if rows, err := x.scan(from, []byte(windows)); len(rows) > 0 || err != nil {
-			return rows, err
-		}
-		from = []byte(afterWindows)
-	}
-	return x.scan(from, nil)
-}
-
-func (x *pin) scan(from, to []byte) (rows []byte, err error) {
-	it, err := x.view.Iter(from, to)
-	if err != nil {
-		return nil, err
-	}
-	for len(rows) < pageBytes && it.Next() {
-		rows = format.AppendRow(rows, it.Key(), it.Value())
-	}
-	return rows, errors.Join(it.Err(), it.Close())
+func (x *pin) read(from []byte) (rows []byte, err error) {
+	err = fsm.ScanBackup(x.view, from, func(key, value []byte) bool {
+		rows = format.AppendRow(rows, key, value)
+		return len(rows) < pageBytes
+	})
+	return rows, err
 }
