@@ -115,6 +115,8 @@ func (s *survey) fate(n *catalog.Node, away time.Duration) string {
 	switch {
 	case !s.hasReplicas(n.ID):
 		return "the cluster does not need its data; start it again or remove it with " + remove
+	case s.neededForMajority(n.Name):
+		return "start it again with its data; a node with an empty data directory cannot restore a majority"
 	case s.takers() < s.t.Cluster.Replicas:
 		return "no other node can take its replicas; start it again. If its data is gone, start it with --join, its name and an empty data directory"
 	case n.State == catalog.Draining:
@@ -127,6 +129,16 @@ func (s *survey) fate(n *catalog.Node, away time.Duration) string {
 		return fmt.Sprintf("it is replaced in %s unless it comes back", rounded(s.outlook.RepairAfter-away))
 	}
 	return "its replicas are being replaced"
+}
+
+// neededForMajority reports whether the named node is a silent voter of a group that has lost its majority.
+func (s *survey) neededForMajority(name string) bool {
+	for i := range s.groups {
+		if silent := s.silent(&s.groups[i]); s.groups[i].lost(len(silent)) && slices.Contains(silent, name) {
+			return true
+		}
+	}
+	return false
 }
 
 // unseenNodes returns advice about nodes that answer although gossip considers them dead.

@@ -133,6 +133,7 @@ func TestHealth(t *testing.T) {
 		"dead node in a partition":           {4, 3, func(c *scene) { c.down("n3", time.Hour); c.outlook.Partitioned = true }, stateUnderReplicated, 0, "too many nodes are down"},
 		"dead node without replicas":         {4, 3, func(c *scene) { c.down("n4", time.Hour) }, stateHealthy, 1, "remove it with holdfast cluster remove n4"},
 		"no majority":                        {3, 3, func(c *scene) { c.down("n2", 0); c.down("n3", 0) }, stateUnavailable, 0, "no majority of voters in the catalog and shards 1 and 2: start n2 and n3 again; if that is impossible, see holdfast cluster recover --help"},
+		"dead node of a lost majority":       {3, 3, func(c *scene) { c.down("n2", 0); c.down("n3", 0) }, stateUnavailable, 0, "n3 does not answer: start it again with its data"},
 		"no leader yet":                      {3, 3, func(c *scene) { c.replica("n1", 2).State = "follower" }, stateUnavailable, 0, "no leader yet in shard 2"},
 		"voter that is slightly behind":      {3, 3, func(c *scene) { c.replica("n2", 1).Applied -= maxLag }, stateHealthy, 1, ""},
 		"voter that is far behind":           {3, 3, func(c *scene) { c.replica("n2", 1).Applied -= maxLag + 1 }, stateUnderReplicated, 0, "n2 is up to 1001 entries behind in 1 shard"},

@@ -135,6 +135,7 @@ func Open(opts Options) (*Engine, error) {
 		return nil, fmt.Errorf("open state database %s: %w", opts.Dir, err)
 	}
 	e.db = db
+	guard.Opened()
 	compactions.Opened()
 	e.paced.Relax()
 	if opts.ReadOnly {

@@ -335,11 +335,19 @@ func (c *Conn) Invoke(ctx context.Context, method string, q, r any, opts ...grpc
 	return err
 }
 
-// NewStream implements grpc.ClientConnInterface. The stream goes to the first address that known returns.
+// NewStream implements grpc.ClientConnInterface. The stream goes to the first node that can be reached.
 func (c *Conn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption) (grpc.ClientStream, error) {
-	conn, err := c.node(c.known()[0])
-	if err != nil {
-		return nil, err
+	var err error
+	for _, addr := range c.known() {
+		var conn *grpc.ClientConn
+		if conn, err = c.node(addr); err != nil {
+			return nil, err
+		}
+		var stream grpc.ClientStream
+		if stream, err = conn.NewStream(ctx, desc, method, opts...); status.Code(err) != codes.Unavailable {
+			return stream, err
+		}
+		c.silent.Store(&addr)
 	}
-	return conn.NewStream(ctx, desc, method, opts...)
+	return nil, err
 }

@@ -178,6 +178,20 @@ func TestABackupSurvivesNewLeadersButNotTheLossOfItsNodes(t *testing.T) {
 	})
 }
 
+func TestABackupStartsWhicheverNodeHasStopped(t *testing.T) {
+	for i := range 3 {
+		withChain(t, false, func(t *testing.T, c *chain) {
+			if err := c.list()[i].stop(); err != nil {
+				t.Error(err)
+			}
+			time.Sleep(time.Second) // until the client has seen the connection close
+			if _, err := c.backUp(backup.Options{}); err != nil {
+				t.Errorf("without %s: %v", c.list()[i].name, err)
+			}
+		})
+	}
+}
+
 func TestAnEncryptedClusterGivesAPlainBackupOnlyOnRequest(t *testing.T) {
 	withChain(t, true, func(t *testing.T, c *chain) {
 		c.extend(0)

@@ -6,6 +6,7 @@ import (
 	"io"
 	"os"
 	"strings"
+	"syscall"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
@@ -142,6 +143,16 @@ type table struct {
 	vfs.File
 	g    *Guard
 	name string
+}
+
+// Write implements vfs.File. A full disk ends the process while the database is being opened: Pebble waits for this
+// table, and would retry without a pause or a limit.
+func (t table) Write(b []byte) (int, error) {
+	n, err := t.File.Write(b)
+	if errors.Is(err, syscall.ENOSPC) && !t.g.open.Load() {
+		t.g.stop(fmt.Errorf("%s: %w: add disk space and start again; do not delete files of the data directory", t.g.name, err))
+	}
+	return n, err
 }
 
 // Read implements vfs.File.

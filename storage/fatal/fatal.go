@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 )
 
 // Guard is Pebble's logger for one database. It logs information at debug level and ends the process when Pebble
@@ -15,12 +16,16 @@ type Guard struct {
 	name string
 	end  func(error)
 	once sync.Once
+	open atomic.Bool
 }
 
 // New returns the guard of the named database. It calls end once, with the reason, to end the process.
 func New(log *slog.Logger, name string, end func(error)) *Guard {
 	return &Guard{log: log, name: name, end: end}
 }
+
+// Opened records that pebble.Open has returned.
+func (g *Guard) Opened() { g.open.Store(true) }
 
 // Infof implements pebble.Logger.
 func (g *Guard) Infof(format string, args ...any) {

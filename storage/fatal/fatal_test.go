@@ -134,3 +134,26 @@ func TestAFatalErrorOfPebbleEndsTheProcess(t *testing.T) {
 	}()
 	fatal.New(slog.New(slog.DiscardHandler), "log", func(err error) { why = err }).Fatalf("no log %d", 7)
 }
+
+func TestATableWithoutSpaceEndsTheProcessOnlyAtTheStart(t *testing.T) {
+	full := errorfs.InjectorFunc(func(op errorfs.Op) error {
+		if op.Kind == errorfs.OpFileWrite {
+			return syscall.ENOSPC
+		}
+		return nil
+	})
+	for _, opened := range []bool{false, true} {
+		var why error
+		guard := fatal.New(slog.New(slog.DiscardHandler), "log", func(err error) { why = err })
+		if opened {
+			guard.Opened()
+		}
+		f, err := guard.Disk(errorfs.Wrap(vfs.NewMem(), full)).Create("1.sst", vfs.WriteCategoryUnspecified)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if _, err := f.Write([]byte("x")); !errors.Is(err, syscall.ENOSPC) || errors.Is(why, syscall.ENOSPC) == opened {
+			t.Errorf("opened: %t: the call returned %v, the process ended with %v", opened, err, why)
+		}
+	}
+}

@@ -9,6 +9,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/client/holdfasttest"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 )
 
 // The cluster has four nodes and three replicas per shard. One node is drained, put back into use and removed. Another
@@ -111,5 +112,12 @@ func TestNodesAndShardsPrintOnlyOneField(t *testing.T) {
 		if err := json.Unmarshal([]byte(text), &answer); err != nil || len(answer) != 1 || len(answer[field]) == 0 {
 			t.Errorf("cluster %s: %v\n%s", field, err, text)
 		}
+	}
+}
+
+func TestRebalanceWaitsForJoiningNodes(t *testing.T) {
+	s := &pb.ClusterStatusResponse{Nodes: []*pb.NodeInfo{{State: "up"}, {State: "joining"}, {State: "down"}}}
+	if got := planLeft(s, &pb.PlacementPlan{}); got != 1 {
+		t.Errorf("got %d steps, want 1", got)
 	}
 }

@@ -98,9 +98,16 @@ func stuck(what string, h *pb.ClusterHealth) error {
 	return &cli.ExitError{Code: cli.ExitRefused, Err: err}
 }
 
-// planLeft returns the number of steps that are planned or under way.
-func planLeft(_ *pb.ClusterStatusResponse, p *pb.PlacementPlan) int {
-	return len(p.Steps) + int(p.UnderWay)
+// planLeft returns the number of steps that are planned or under way. A joining node counts as one, because the plan does
+// not include it yet.
+func planLeft(s *pb.ClusterStatusResponse, p *pb.PlacementPlan) int {
+	left := len(p.Steps) + int(p.UnderWay)
+	for _, n := range s.Nodes {
+		if n.State == "joining" {
+			left++
+		}
+	}
+	return left
 }
 
 // planTable lists the steps of a plan.
