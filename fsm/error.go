@@ -12,18 +12,19 @@ type Code uint8
 // Result codes. An operation with any code other than OK had no effect.
 const (
 	OK         Code = 0
-	Invalid    Code = 1 // the request is not valid; a retry fails again
-	NotFound   Code = 2 // the named object does not exist
-	Conflict   Code = 3 // the request contradicts the state: wrong revision, name taken, key reused for another request
-	Exhausted  Code = 4 // a limit of the system is reached; retry later
-	Expired    Code = 5 // the deadline passed before the frame was applied; it can be sent again as a new frame
-	Stale      Code = 6 // the client had already acknowledged this frame, so its results are deleted
-	WindowFull Code = 7 // the client has too many unacknowledged frames
-	Skipped    Code = 8 // the call was a Noop
-	Restoring  Code = 9 // the data type is being restored; retry later
+	Invalid    Code = 1  // the request is not valid; a retry fails again
+	NotFound   Code = 2  // the named object does not exist
+	Conflict   Code = 3  // the request contradicts the state: wrong revision, name taken, key reused for another request
+	Exhausted  Code = 4  // a limit of the system is reached; retry later
+	Expired    Code = 5  // the deadline passed before the frame was applied; it can be sent again as a new frame
+	Stale      Code = 6  // the client had already acknowledged this frame, so its results are deleted
+	WindowFull Code = 7  // the client has too many unacknowledged frames
+	Skipped    Code = 8  // the call was a Noop
+	Restoring  Code = 9  // the data type is being restored; retry later
+	Moved      Code = 10 // the shard has split and no longer has all slots of the call; see MovedSlots
 )
 
-var codeNames = [...]string{"ok", "invalid", "not_found", "conflict", "exhausted", "expired", "stale", "window_full", "skipped", "restoring"}
+var codeNames = [...]string{"ok", "invalid", "not_found", "conflict", "exhausted", "expired", "stale", "window_full", "skipped", "restoring", "moved"}
 
 func (c Code) String() string {
 	if int(c) < len(codeNames) {

@@ -35,6 +35,7 @@ type Applied struct {
 	// ConfigIndex and Configuration are the index and content of the last configuration entry.
 	ConfigIndex   uint64
 	Configuration []byte
+	Half          Half
 }
 
 // Machine is the replicated state machine of one shard. Apply, Flush, Reload and Query must not run concurrently;

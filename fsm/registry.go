@@ -89,7 +89,7 @@ func (r *Registry) Query(reader kv.Reader, calls []Call) ([]Result, Applied, err
 	if err != nil {
 		return nil, Applied{}, err
 	}
-	results, err := r.query(&View{reader: reader, now: applied.Time}, &restore, calls)
+	results, err := r.query(&View{reader: reader, now: applied.Time, reg: r, half: applied.Half}, &restore, calls)
 	return results, applied, err
 }
 
@@ -109,7 +109,7 @@ func (m *Machine) Query(calls []Call) ([]Result, Applied, error) {
 	if m.failed != nil {
 		return nil, Applied{}, m.failed
 	}
-	results, err := m.reg.query(&View{reader: m.batch, rows: m.rows, now: m.applied.Time}, &m.restore, calls)
+	results, err := m.reg.query(&View{reader: m.batch, rows: m.rows, now: m.applied.Time, reg: m.reg, half: m.applied.Half}, &m.restore, calls)
 	m.publishCacheUse()
 	return results, m.applied, err
 }

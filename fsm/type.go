@@ -35,6 +35,12 @@ type Type struct {
 	// that gets slots of its source. Rows arrive once, source after source, in key order. The caller copies the expiry
 	// index in the same way.
 	Load func(tx *Tx, from Origin, key, value []byte) error
+	// Touches returns the smallest range with all slots whose rows a command or query may use. request is a pointer to
+	// the decoded request. ok is false for operations on a shard as a whole.
+	Touches func(op uint8, request any) (s Slots, ok bool)
+	// Inherit returns what the child of a split gets of a row without a slot, or false for nothing. The parent keeps the
+	// row as it is. If Inherit is nil, the child gets a copy. It must not change value, and may be called concurrently.
+	Inherit func(key, value []byte) (inherited []byte, ok bool)
 	// Check reads a shard's whole state and returns an error that describes the first broken invariant. It is slow and
 	// only used in tests.
 	Check func(r kv.Reader, now Time) error
@@ -111,6 +117,9 @@ func Command[Q any, P request[Q], R response](number uint8, name string, apply f
 		if err := P(q).Decode(body); err != nil {
 			return dst, err
 		}
+		if err := tx.m.reg.checkSlots(tx.m.applied.Half, tx.typeID, number, q); err != nil {
+			return dst, err
+		}
 		r, err := apply(tx, q)
 		if err != nil {
 			return dst, err
@@ -124,6 +133,9 @@ func QueryOp[Q any, P request[Q], R response](number uint8, name string, run fun
 	return Op{Number: number, Name: name, Query: true, query: func(v *View, body, dst []byte) ([]byte, error) {
 		var q Q
 		if err := P(&q).Decode(body); err != nil {
+			return dst, err
+		}
+		if err := v.reg.checkSlots(v.half, v.typeID, number, &q); err != nil {
 			return dst, err
 		}
 		r, err := run(v, &q)
@@ -156,6 +168,8 @@ type View struct {
 	reader kv.Reader
 	rows   *rowCache // the machine's rows if it answers from memory, or nil
 	now    Time
+	reg    *Registry
+	half   Half
 	typeID uint8
 	key    []byte
 }

@@ -39,6 +39,9 @@ func (b body[T, P]) Append(dst []byte) []byte {
 	return dst
 }
 
+// Message returns the message, for fsm.Type.Touches.
+func (b body[T, P]) Message() any { return b.m }
+
 // Size implements fsm.SizedRow.
 func (b body[T, P]) Size() int { return b.m.SizeVT() }
 

@@ -1,0 +1,87 @@
+package fsm
+
+import (
+	"errors"
+	"fmt"
+	"math"
+)
+
+// Slots is a range of hash slots that includes First and Last.
+type Slots struct{ First, Last uint16 }
+
+// OneSlot returns the range of a single slot.
+func OneSlot(slot uint16) Slots { return Slots{slot, slot} }
+
+// With returns the smallest range that includes s and slot.
+func (s Slots) With(slot uint16) Slots { return Slots{min(s.First, slot), max(s.Last, slot)} }
+
+// Has reports whether slot is in s.
+func (s Slots) Has(slot uint16) bool { return s.First <= slot && slot <= s.Last }
+
+// Covers reports whether all slots of other are in s.
+func (s Slots) Covers(other Slots) bool { return s.Has(other.First) && s.Has(other.Last) }
+
+// Division describes the split of a shard. The parent keeps the slots of Whole below At, and the child gets the others.
+type Division struct {
+	Child uint32
+	Whole Slots
+	At    uint16
+}
+
+// Half describes the last split in which a shard took part, as parent or as child. It is zero if there was none.
+type Half struct {
+	Division
+	// Index is the log index of the split.
+	Index uint64
+	// Upper is true in the child.
+	Upper bool
+}
+
+// Slots returns the slots for which the shard accepts calls. Before its first split, it accepts all: only the catalog
+// knows its slots, and no caller can have an outdated route to it.
+func (h Half) Slots() Slots {
+	switch {
+	case h.Index == 0:
+		return Slots{0, math.MaxUint16}
+	case h.Upper:
+		return Slots{h.At, h.Whole.Last}
+	}
+	return Slots{h.Whole.First, h.At - 1}
+}
+
+// Slots returns the slots for which the shard accepts calls; see Half.Slots.
+func (tx *Tx) Slots() Slots { return tx.m.applied.Half.Slots() }
+
+// Slots returns the slots for which the shard accepts calls; see Half.Slots.
+func (v *View) Slots() Slots { return v.half.Slots() }
+
+// movedFormat is the message of a Moved result. It is stored in windows and parsed, so it must not change.
+const movedFormat = "slots %d to %d are no longer all in this shard"
+
+// MovedSlots returns the slots that a call touches, if err says that it was refused with Moved.
+func MovedSlots(err error) (s Slots, ok bool) {
+	refusal, ok := errors.AsType[*Error](err)
+	if !ok || refusal.Code != Moved {
+		return s, false
+	}
+	_, err = fmt.Sscanf(refusal.Message, movedFormat, &s.First, &s.Last)
+	return s, err == nil
+}
+
+// checkSlots refuses a decoded request that touches slots of other shards.
+func (r *Registry) checkSlots(h Half, typeID, op uint8, request any) error {
+	if h.Index == 0 {
+		return nil
+	}
+	t := r.byID[typeID]
+	if t == nil || t.Touches == nil {
+		return nil
+	}
+	if adapter, ok := request.(interface{ Message() any }); ok {
+		request = adapter.Message()
+	}
+	if s, ok := t.Touches(op, request); ok && !h.Slots().Covers(s) {
+		return Errorf(Moved, movedFormat, s.First, s.Last)
+	}
+	return nil
+}
