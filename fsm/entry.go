@@ -29,6 +29,7 @@ const (
 	Sweep     EntryKind = 2 // deletes expired rows, a bounded number of them
 	Nudge     EntryKind = 3 // only advances shard time
 	Checksum  EntryKind = 4 // every replica hashes its state at this entry; see checksum.go
+	Split     EntryKind = 5 // gives the upper slots to a new shard; see split.go
 )
 
 // Frame is a list of commands from one client for one shard. They are executed together, in order and exactly once.
@@ -65,6 +66,8 @@ type Entry struct {
 	Agreed Sum
 	// Differ, in a Checksum entry, is the number of replicas whose hash was different from Agreed.
 	Differ uint64
+	// Division describes a Split entry.
+	Division Division
 }
 
 // ErrCorrupt is wrapped by errors about data that cannot be decoded.
@@ -80,7 +83,7 @@ const (
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
 // Append appends the entry's encoding: version, CRC-32C of the rest, kind, time, level, frames, and the fields of a
-// Checksum.
+// Checksum or a Split.
 func (e *Entry) Append(dst []byte) []byte {
 	start := len(dst)
 	version := byte(entryVersion)
@@ -105,6 +108,9 @@ func (e *Entry) Append(dst []byte) []byte {
 		if e.Differ != 0 {
 			dst = binary.AppendUvarint(dst, e.Differ)
 		}
+	}
+	if e.Kind == Split {
+		dst = e.Division.append(dst)
 	}
 	sum := crc32.Checksum(dst[start+entryHeader:], castagnoli)
 	binary.LittleEndian.PutUint32(dst[start+1:], sum)
@@ -131,7 +137,7 @@ func DecodeEntry(b []byte) (Entry, error) {
 		}
 	}
 	n := d.Count(1)
-	if e.Kind > Checksum {
+	if e.Kind > Split {
 		return Entry{}, fmt.Errorf("%w: entry kind %d: upgrade this node", ErrCorrupt, e.Kind)
 	}
 	for range n {
@@ -147,6 +153,9 @@ func DecodeEntry(b []byte) (Entry, error) {
 		if b[0] == entryVersionDiffer {
 			e.Differ = d.Uvarint()
 		}
+	}
+	if e.Kind == Split {
+		e.Division = decodeDivision(&d)
 	}
 	if (b[0] == entryVersionDiffer) != (e.Differ != 0) {
 		return Entry{}, fmt.Errorf("%w: entry of kind %d in format %d", ErrCorrupt, e.Kind, b[0])

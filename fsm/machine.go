@@ -231,6 +231,7 @@ func (m *Machine) applyEntry(e *LogEntry, out *Outcome) error {
 	if entry.Level > Level {
 		return fmt.Errorf("%w: an entry of feature level %d, this node has %d: upgrade it", ErrCorrupt, entry.Level, Level)
 	}
+	before := m.applied
 	m.applied.Index, m.applied.Term = e.Index, e.Term
 	m.applied.Time = max(m.applied.Time, entry.Time) // I2
 	out.Time = m.applied.Time
@@ -238,6 +239,8 @@ func (m *Machine) applyEntry(e *LogEntry, out *Outcome) error {
 	switch entry.Kind {
 	case Sweep:
 		return m.sweep(&tx)
+	case Split:
+		return m.split(entry.Division, before, out)
 	case Checksum:
 		return m.checksum(&entry)
 	}
@@ -302,7 +305,9 @@ func (m *Machine) applyFrame(tx *Tx, f *Frame, out *FrameOutcome) error {
 		return err
 	}
 	*out = FrameOutcome{Index: m.applied.Index, Time: m.applied.Time, Results: results}
-	if !anonymous {
+	// A one-shot client may send another call under the number of a moved one, such as the part for this shard.
+	moved := len(results) == 1 && results[0].Code == Moved && isOneShot(&f.Client)
+	if !anonymous && !moved {
 		m.record(c, f, stored)
 	}
 	return nil
@@ -375,6 +380,9 @@ func ReadApplied(r kv.Reader) (Applied, error) {
 		a.OneShots = d.Uvarint()
 	}
 	if err := d.End("applied index"); err != nil {
+		return Applied{}, err
+	}
+	if a.Half, err = readHalf(r); err != nil {
 		return Applied{}, err
 	}
 	value, err = r.Get([]byte(keyConfiguration))

@@ -16,6 +16,8 @@ type Outcome struct {
 	Events []Event
 	// Quiet is true if the entry has frames, and all their commands belong to quiet types.
 	Quiet bool
+	// Split is true if the shard split at this entry.
+	Split bool
 }
 
 // Event is a message from a command to clients that watch the shard.

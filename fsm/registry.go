@@ -30,7 +30,7 @@ func (r *Registry) WithBudget(b Budget) *Registry {
 // used twice.
 func New(types ...Type) (*Registry, error) {
 	r := &Registry{types: types, byID: make(map[uint8]*Type, len(types)), memory: divide(Budget{Memory: defaultMemory}, types)}
-	r.ops[0] = r.restoreOps()
+	r.ops[0] = append(r.restoreOps(), halfOp()) // OpHalf has the next number
 	for i := range types {
 		t := &types[i]
 		if t.ID == 0 || t.Name == "" {

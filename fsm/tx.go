@@ -177,6 +177,7 @@ func (it relativeIter) Key() []byte { return it.Iterator.Key()[1:] }
 const (
 	keyApplied       = "\x00a" // index, term, time, number of clients
 	keyConfiguration = "\x00g" // index, Raft configuration
+	keyHalf          = "\x00h" // Half
 	prefixPiece      = "\x00p" // number: a piece of a Load
 	KeyRestore       = "\x00r" // Restore; backups have it
 	prefixWindow     = "\x00w" // client id, slot: results of one frame

@@ -78,6 +78,11 @@ func (b *batch) Get(key []byte) ([]byte, error) {
 		return w.value, nil
 	}
 	b.release()
+	if m := b.s.move(); m != nil {
+		snap := b.s.e.db.NewSnapshot()
+		defer snap.Close()
+		return m.get(snap, b.s, key)
+	}
 	value, closer, err := get(b.s.e.db, full)
 	b.pending = closer
 	return value, err
@@ -153,6 +158,15 @@ func (b *batch) Wait() error {
 func (b *batch) write() error {
 	p := b.s.e.db.NewBatch()
 	defer p.Close()
+	if m := b.s.move(); m != nil {
+		m.turn <- struct{}{}
+		defer func() { <-m.turn }()
+		for it := b.writes.Iter(); it.Next(); {
+			if err := m.beforeWrite(p, []byte(it.Key()[prefixBytes:])); err != nil {
+				return fmt.Errorf("fill batch of group %d: %w", b.s.group, err)
+			}
+		}
+	}
 	var key []byte
 	for it := b.writes.Iter(); it.Next(); {
 		w := it.Value()
@@ -184,7 +198,7 @@ func (b *batch) Iter(lower, upper []byte) (kv.Iterator, error) {
 	if err != nil {
 		return nil, err
 	}
-	it, err := b.s.iter(b.s.e.db, lower, upper)
+	it, err := b.stored(lower, upper)
 	if err != nil {
 		return nil, err
 	}
@@ -193,6 +207,15 @@ func (b *batch) Iter(lower, upper []byte) (kv.Iterator, error) {
 		it = under.over(it, from, to)
 	}
 	return b.over(it, from, to), nil
+}
+
+func (b *batch) stored(lower, upper []byte) (kv.Iterator, error) {
+	if m := b.s.move(); m != nil {
+		snap := b.s.e.db.NewSnapshot()
+		defer snap.Close() // iterators keep what they need
+		return m.iter(snap, b.s, lower, upper)
+	}
+	return b.s.iter(b.s.e.db, lower, upper)
 }
 
 // over returns an iterator over stored with the batch's current writes to [from, to) on top.
@@ -292,6 +315,7 @@ func (m *mergedIter) Close() error  { return m.stored.Close() }
 // into the shard.
 type view struct {
 	s       *Shard
+	move    *move // nil unless rows were being moved
 	snap    *pebble.EventuallyFileOnlySnapshot
 	key     []byte
 	pending io.Closer
@@ -299,7 +323,18 @@ type view struct {
 
 // View returns a consistent view of the shard's current content.
 func (s *Shard) View() kv.View {
-	return &view{s: s, snap: s.e.db.NewEventuallyFileOnlySnapshot([]pebble.KeyRange{s.span()})}
+	for {
+		splits := s.e.splits.Load()
+		m, spans := s.move(), []pebble.KeyRange{s.span()}
+		if m != nil {
+			spans = m.spans()
+		}
+		snap := s.e.db.NewEventuallyFileOnlySnapshot(spans)
+		if s.e.splits.Load() == splits {
+			return &view{s: s, move: m, snap: snap}
+		}
+		_ = snap.Close() // it may include a split that began after m was read
+	}
 }
 
 func (v *view) release() {
@@ -310,6 +345,9 @@ func (v *view) release() {
 }
 
 func (v *view) Get(key []byte) ([]byte, error) {
+	if v.move != nil {
+		return v.move.get(v.snap, v.s, key)
+	}
 	v.release()
 	v.key = append(append(v.key[:0], v.s.prefix...), key...)
 	value, closer, err := get(v.snap, v.key)
@@ -317,7 +355,12 @@ func (v *view) Get(key []byte) ([]byte, error) {
 	return value, err
 }
 
-func (v *view) Iter(lower, upper []byte) (kv.Iterator, error) { return v.s.iter(v.snap, lower, upper) }
+func (v *view) Iter(lower, upper []byte) (kv.Iterator, error) {
+	if v.move != nil {
+		return v.move.iter(v.snap, v.s, lower, upper)
+	}
+	return v.s.iter(v.snap, lower, upper)
+}
 
 func (v *view) Close() error {
 	v.release()

@@ -13,6 +13,7 @@ import (
 	"os"
 	"runtime"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
@@ -21,6 +22,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/storage/crypt"
 	"github.com/holdfastdb/holdfast/storage/fatal"
+	"github.com/holdfastdb/holdfast/storage/kv"
 	"github.com/holdfastdb/holdfast/storage/manifest"
 	"github.com/holdfastdb/holdfast/storage/opening"
 	"github.com/holdfastdb/holdfast/storage/pace"
@@ -33,6 +35,8 @@ type Options struct {
 	Dir string
 	// Keys encrypts all files, including those of snapshots; nil means no encryption.
 	Keys *crypt.Keys
+	// Divide continues the splits that were under way when the database was closed.
+	Divide kv.Divide
 	// ReadOnly opens the database without changing anything on disk, to inspect the data of a stopped node.
 	ReadOnly bool
 	// CacheBytes and MemTableBytes default to 160 MiB and 32 MiB.
@@ -59,6 +63,11 @@ type Engine struct {
 	seal    *manifest.Seal
 	exports chan struct{} // semaphore: one export is built at a time
 	once    sync.Once
+
+	moves   sync.Map      // by group: the *move in which it takes part
+	splits  atomic.Uint64 // grows after each addition to moves
+	movers  sync.WaitGroup
+	closing chan struct{}
 }
 
 // ErrCorrupt is returned, wrapped, for a stored or received stream that fails its checks.
@@ -81,7 +90,7 @@ func Open(opts Options) (*Engine, error) {
 	if opts.MemTableBytes == 0 {
 		opts.MemTableBytes = 32 << 20
 	}
-	e := &Engine{opts: opts, files: opts.FS, exports: make(chan struct{}, 1)}
+	e := &Engine{opts: opts, files: opts.FS, exports: make(chan struct{}, 1), closing: make(chan struct{})}
 	if e.files == nil {
 		e.files = vfs.Default
 	}
@@ -137,15 +146,18 @@ func Open(opts Options) (*Engine, error) {
 	e.db = db
 	compactions.Opened()
 	e.paced.Relax()
+	if err := e.resumeMoves(); err != nil {
+		return nil, errors.Join(fmt.Errorf("open state database %s: %w", opts.Dir, err), e.Close())
+	}
 	if opts.ReadOnly {
 		return e, nil
 	}
 	// A crash during an export or an install leaves files that nothing refers to.
 	if err := e.files.RemoveAll(e.spool()); err != nil {
-		return nil, errors.Join(fmt.Errorf("remove old spool files: %w", err), db.Close())
+		return nil, errors.Join(fmt.Errorf("remove old spool files: %w", err), e.Close())
 	}
 	if err := e.files.MkdirAll(e.spool(), 0o700); err != nil {
-		return nil, errors.Join(fmt.Errorf("make spool directory: %w", err), db.Close())
+		return nil, errors.Join(fmt.Errorf("make spool directory: %w", err), e.Close())
 	}
 	return e, nil
 }
@@ -173,6 +185,8 @@ func (e *Engine) Close() error {
 	var err error
 	e.once.Do(func() {
 		e.paced.Hurry()
+		close(e.closing)
+		e.movers.Wait()
 		err = errors.Join(e.db.Close(), e.seal.Close())
 	})
 	if err != nil {
@@ -229,6 +243,9 @@ func (s *Shard) Compact(ctx context.Context) error {
 
 // Destroy durably deletes all keys of the shard.
 func (s *Shard) Destroy() error {
+	if err := s.finishMove(context.Background()); err != nil {
+		return err
+	}
 	s.e.paced.Hurry() // Pebble may have to write memtables first, and blocks all commits meanwhile
 	defer s.e.paced.Relax()
 	if err := s.e.db.Excise(context.Background(), s.span()); err != nil {

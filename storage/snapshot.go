@@ -77,7 +77,10 @@ func (s *Shard) Export(ctx context.Context, read func(kv.Reader) error) (_ *Expo
 			err = errors.Join(fmt.Errorf("export group %d: %w", s.group, err), x.Close())
 		}
 	}()
-	v := s.View().(*view)
+	v, err := s.settledView(ctx)
+	if err != nil {
+		return nil, err
+	}
 	defer v.Close()
 	if err := read(v); err != nil {
 		return nil, err
@@ -94,6 +97,19 @@ func (s *Shard) Export(ctx context.Context, read func(kv.Reader) error) (_ *Expo
 		return nil, err
 	}
 	return x, x.open(s.group, tables)
+}
+
+// settledView returns a view in which the shard's prefix has exactly its rows.
+func (s *Shard) settledView(ctx context.Context) (*view, error) {
+	for {
+		v := s.View().(*view)
+		if v.move == nil {
+			return v, nil
+		}
+		if err := errors.Join(v.Close(), s.finishMove(ctx)); err != nil {
+			return nil, err
+		}
+	}
 }
 
 // writeTables writes the view as sorted tables of bounded size.
@@ -311,6 +327,9 @@ func readTable(r io.Reader, w io.Writer) error {
 func (in *Install) Apply() error {
 	if in.file != nil {
 		return errors.New("storage: install is not finished")
+	}
+	if err := in.s.finishMove(context.Background()); err != nil {
+		return err
 	}
 	in.s.e.paced.Hurry() // see Destroy
 	defer in.s.e.paced.Relax()

@@ -11,7 +11,11 @@ import (
 )
 
 // Memory is the store of one shard, kept in a map. It is slow to iterate but simple.
-type Memory struct{ Keys map[string][]byte }
+type Memory struct {
+	Keys map[string][]byte
+	// Child is the store that the last Split made.
+	Child *Memory
+}
 
 // NewMemory returns an empty store.
 func NewMemory() *Memory { return &Memory{Keys: make(map[string][]byte)} }
@@ -22,8 +26,29 @@ func (s *Memory) NewBatch() kv.Batch { return &batch{store: s, changes: make(map
 // View implements fsm.Store.
 func (s *Memory) View() kv.View { return &batch{store: s.Clone()} }
 
+// Split implements fsm.Splitter.
+func (s *Memory) Split(split kv.Split) error {
+	s.Child = NewMemory()
+	for key, value := range s.Keys {
+		stays, inherited, moves := split.Divide(split.At, []byte(key), value)
+		if moves {
+			s.Child.Keys[key] = append([]byte{}, inherited...)
+		}
+		if !stays {
+			delete(s.Keys, key)
+		}
+	}
+	for _, row := range split.Lower {
+		s.Keys[string(row.Key)] = row.Value
+	}
+	for _, row := range split.Upper {
+		s.Child.Keys[string(row.Key)] = row.Value
+	}
+	return nil
+}
+
 // Clone returns a copy of the store.
-func (s *Memory) Clone() *Memory { return &Memory{maps.Clone(s.Keys)} }
+func (s *Memory) Clone() *Memory { return &Memory{Keys: maps.Clone(s.Keys)} }
 
 // Equal reports whether both stores have the same keys with the same values.
 func (s *Memory) Equal(other *Memory) bool { return maps.EqualFunc(s.Keys, other.Keys, bytes.Equal) }

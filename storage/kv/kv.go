@@ -58,3 +58,21 @@ type View interface {
 	Reader
 	Close() error
 }
+
+// Divide decides what happens to a row when its shard splits at a slot: whether the parent keeps it, and whether the
+// child gets it, and with which value. It is a pure function.
+type Divide func(at uint16, key, value []byte) (stays bool, inherited []byte, moves bool)
+
+// Pair is a key with its value.
+type Pair struct{ Key, Value []byte }
+
+// Split divides the rows of a shard between it and a new shard.
+type Split struct {
+	Child  uint32
+	At     uint16
+	Divide Divide
+	// Lower and Upper are written to the parent and to the child in the same atomic step.
+	Lower, Upper []Pair
+	// Discard deletes the child's rows instead, and leaves the shard Child as it is.
+	Discard bool
+}
