@@ -13,7 +13,6 @@ import (
 	"github.com/zeebo/xxh3"
 
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/node/shard"
 	"github.com/holdfastdb/holdfast/rpc/raftnet"
 	"github.com/holdfastdb/holdfast/storage/kv"
@@ -29,40 +28,6 @@ const (
 func randomID() (id [16]byte) {
 	_, _ = rand.Read(id[:]) // never fails: crypto/rand stops the process instead
 	return id
-}
-
-// readTopology reads the topology from the local replica of the catalog and reports whether it has changed.
-func (n *Node) readTopology() bool {
-	g, ok := n.Group(catalogGroup)
-	if !ok || g.Applied().Index == 0 {
-		return false
-	}
-	view, err := g.View()
-	if err != nil {
-		return false // the node is stopping
-	}
-	defer view.Close()
-	old := n.topology.Load()
-	t, found, err := catalog.ReadTopology(catalog.View(view), old)
-	if err != nil {
-		n.cfg.OnFatal(fmt.Errorf("read the catalog: %w", err))
-		return false
-	}
-	if !found || old != nil && old.Cluster == t.Cluster {
-		return false
-	}
-	if err := n.keepLevel(t.Level()); err != nil {
-		n.cfg.OnFatal(err)
-		return false
-	}
-	n.topology.Store(&t)
-	n.level.Store(int64(t.Level()))
-	// After a crash, the node uses the stored topology to find the others. Only then can a leader tell it how much of
-	// its log is committed.
-	if err := n.state.Sync(); err != nil {
-		n.cfg.OnFatal(fmt.Errorf("store the topology: %w", err))
-	}
-	return true
 }
 
 // WatchCatalog calls f after each change of the local catalog, from one goroutine at a time. f must not block. The
@@ -136,9 +101,6 @@ func (n *Node) CatalogStatus() (complete, led bool) {
 	}
 	return complete, led
 }
-
-// Topology returns the cluster according to this node's copy of the catalog, or nil if the node has none yet.
-func (n *Node) Topology() *catalog.Topology { return n.topology.Load() }
 
 // ShardOf returns the shard of a routing key. It returns false if the topology is not known yet.
 func (n *Node) ShardOf(routingKey string) (uint32, bool) {

@@ -152,7 +152,14 @@ type Node struct {
 	withoutData map[uint32]bool        // shards without data on this node; true while the data is being deleted
 	cluster     atomic.Pointer[string] // cluster id
 
-	topology atomic.Pointer[catalog.Topology]
+	// See topology.go.
+	recorded, topology atomic.Pointer[catalog.Topology]
+	reading            chan struct{} // semaphore for readTopology
+	splits             struct {
+		sync.Mutex
+		seen []fsm.Division // applied by shards, but not in recorded
+	}
+
 	watchers struct {
 		sync.Mutex
 		list map[int]func()
@@ -223,6 +230,7 @@ func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 		cfg.PeerAddr = cfg.Peer.Addr().String()
 	}
 	n := &Node{cfg: cfg, memory: divide(cfg.Memory), log: cfg.Logger, groups: make(map[uint32]*member), withoutData: make(map[uint32]bool), slow: make(map[string]bool), poke: make(chan struct{}, 1), catalogNews: make(chan struct{}, 1), joins: make(chan struct{}, 1), clockNews: make(chan struct{}, 1), started: time.Now()}
+	n.reading = make(chan struct{}, 1)
 	n.clockBase.Store(n.clockDrift())
 	n.watchers.list = make(map[int]func())
 	n.ctx, n.stop = context.WithCancel(context.Background())

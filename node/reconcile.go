@@ -59,7 +59,7 @@ func (n *Node) reconcileLoop() {
 		if n.readTopology() {
 			n.notify()
 		}
-		t := n.topology.Load()
+		t := n.recorded.Load()
 		if t == nil {
 			continue
 		}

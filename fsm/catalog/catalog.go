@@ -42,6 +42,9 @@ const (
 	OpEditSetting = 14
 	OpStoreTotal  = 15
 
+	OpBeginSplit  = 16
+	OpFinishSplit = 17
+
 	OpGetPolicy    = 64
 	OpListPolicies = 65
 	OpListClients  = 66
@@ -73,6 +76,8 @@ func Type() fsm.Type {
 			fsm.Command(OpSetCluster, "set_cluster", setCluster).Since(1),
 			fsm.Command(OpEditSetting, "edit_setting", editSetting).Since(2),
 			fsm.Command(OpStoreTotal, "store_total", of(limitsID, storeTotal)).Since(2),
+			fsm.Command(OpBeginSplit, "begin_split", beginSplit).Since(fsm.SplitLevel),
+			fsm.Command(OpFinishSplit, "finish_split", finishSplit).Since(fsm.SplitLevel),
 			fsm.QueryOp(OpGetPolicy, "get_policy", getPolicy),
 			fsm.QueryOp(OpListPolicies, "list_policies", listPolicies),
 			fsm.QueryOp(OpListClients, "list_clients", listClients),

@@ -96,10 +96,14 @@ func ReplicaID(node string, gen uint32) string { return fmt.Sprintf("%s/%d", nod
 type Shard struct {
 	ID          uint32
 	First, Last uint16
-	// Epoch is the number of changes to Replicas. Each change names the epoch on which it is based.
+	// Epoch grows with each change of the record. Each change names the epoch on which it is based.
 	Epoch    uint64
 	Gens     uint32 // highest Gen that was ever used
 	Replicas []Replica
+	// Parent is the shard from which this one was split off, or 0. Split is the split under way, or nil. Both need
+	// feature level 4.
+	Parent uint32 `json:",omitempty"`
+	Split  *Split `json:",omitempty"`
 }
 
 // Slots is the number of hash slots.
@@ -291,6 +295,8 @@ func shardAt(tx *fsm.Tx, id uint32, epoch uint64) (Shard, error) {
 		return s, err
 	case !found:
 		return s, fsm.Errorf(fsm.NotFound, "no shard %d", id)
+	case s.Split != nil:
+		return s, fsm.Errorf(fsm.Conflict, "shard %d is being split: try again later", id)
 	case s.Epoch != epoch:
 		return s, fsm.Errorf(fsm.Conflict, "shard %d is at epoch %d, not %d: plan again", id, s.Epoch, epoch)
 	}
@@ -314,7 +320,8 @@ func putShard(tx *fsm.Tx, s Shard, e Event) (Body[Shard], error) {
 	return Body[Shard]{s}, nil
 }
 
-// Topology is the cluster with its nodes, ordered by id, and its shards, ordered by number.
+// Topology is the cluster with its nodes, ordered by id, and its shards, ordered by number. After a split, that is
+// not the order of their slots, and numbers can be missing for a while.
 type Topology struct {
 	Cluster Cluster
 	Nodes   []Node

@@ -1,0 +1,102 @@
+package catalog
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/holdfastdb/holdfast/fsm"
+)
+
+// Split is a split that has begun. It cannot be cancelled, because its entry may already be in the shard's log.
+type Split struct {
+	Child uint32
+	// At is the child's first slot.
+	At uint16
+}
+
+// Slots returns the shard's slots.
+func (s *Shard) Slots() fsm.Slots { return fsm.Slots{First: s.First, Last: s.Last} }
+
+// Halves returns the two shards that result from a split.
+func (s *Shard) Halves(split Split) (parent, child Shard) {
+	parent, child = *s, *s
+	parent.Last, parent.Split = split.At-1, nil
+	child.ID, child.Parent, child.First, child.Split = split.Child, s.ID, split.At, nil
+	return parent, child
+}
+
+// MaySplit returns the reason why the shard cannot begin a split now, or nil.
+func (s *Shard) MaySplit() error {
+	switch {
+	case s.Split != nil:
+		return fsm.Errorf(fsm.Conflict, "shard %d is being split already", s.ID)
+	case s.First == s.Last:
+		return fsm.Errorf(fsm.Invalid, "shard %d has only one slot", s.ID)
+	case slices.ContainsFunc(s.Replicas, func(r Replica) bool { return r.Role != Voter }):
+		return fsm.Errorf(fsm.Conflict, "the replicas of shard %d are changing: try again later", s.ID)
+	}
+	return nil
+}
+
+// BeginSplit reserves a number for the upper half of a shard, and freezes its replicas. The answer is the Shard.
+type BeginSplit struct {
+	Shard uint32
+	Epoch uint64
+	// Reason is recorded with the event.
+	Reason string `json:",omitempty"`
+}
+
+func beginSplit(tx *fsm.Tx, q *Body[BeginSplit]) (none Body[Shard], _ error) {
+	s, err := shardAt(tx, q.V.Shard, q.V.Epoch)
+	if err != nil {
+		return none, err
+	}
+	if err := s.MaySplit(); err != nil {
+		return none, err
+	}
+	var highest uint32
+	err = each(tx, []byte(prefixShard), after([]byte(prefixShard)), func(_ []byte, other Shard) bool {
+		if highest = max(highest, other.ID); other.Split != nil {
+			highest = max(highest, other.Split.Child)
+		}
+		return true
+	})
+	if err != nil {
+		return none, err
+	}
+	if highest >= MaxShards {
+		return none, fsm.Errorf(fsm.Exhausted, "a cluster has at most %d shards", MaxShards)
+	}
+	s.Split = &Split{Child: highest + 1, At: s.First + (s.Last-s.First)/2 + 1}
+	return putShard(tx, s, Event{What: "split begun", Reason: q.V.Reason})
+}
+
+// FinishSplit records both halves, after the child has committed an entry. The answer is the child's Shard.
+type FinishSplit struct{ Shard, Child uint32 }
+
+func finishSplit(tx *fsm.Tx, q *Body[FinishSplit]) (none Body[Shard], _ error) {
+	child, found, err := get[Shard](tx, numbered(prefixShard, q.V.Child))
+	if err != nil || found && child.Parent == q.V.Shard {
+		return Body[Shard]{child}, err
+	}
+	s, _, err := get[Shard](tx, numbered(prefixShard, q.V.Shard))
+	if err != nil {
+		return none, err
+	}
+	if s.Split == nil || s.Split.Child != q.V.Child {
+		return none, fsm.Errorf(fsm.Conflict, "shard %d is not being split into shard %d", q.V.Shard, q.V.Child)
+	}
+	c, err := cluster(tx)
+	if err != nil {
+		return none, err
+	}
+	c.Shards++
+	c.Epoch++
+	s.Epoch++
+	s, child = s.Halves(*s.Split)
+	event(tx, &c, Event{Shard: s.ID, What: "shard split", Reason: fmt.Sprintf("shard %d serves slots %d to %d", child.ID, child.First, child.Last)})
+	set(tx, []byte(keyCluster), c)
+	set(tx, numbered(prefixShard, s.ID), s)
+	set(tx, numbered(prefixShard, child.ID), child)
+	return Body[Shard]{child}, nil
+}
