@@ -293,6 +293,7 @@ func (m *Machine) applyFrame(tx *Tx, f *Frame, out *FrameOutcome) error {
 		}
 		if refused := m.admit(c, f); refused != nil && !(refused.Replayed && (plant.On(plant.SkipDedup) || plant.On(plant.ApplyTwice) && refused.Index == m.applied.Index)) {
 			*out = *refused
+			m.redirect(f, out)
 			return nil
 		}
 	}
@@ -306,7 +307,7 @@ func (m *Machine) applyFrame(tx *Tx, f *Frame, out *FrameOutcome) error {
 	}
 	*out = FrameOutcome{Index: m.applied.Index, Time: m.applied.Time, Results: results}
 	// A one-shot client may send another call under the number of a moved one, such as the part for this shard.
-	moved := len(results) == 1 && results[0].Code == Moved && isOneShot(&f.Client)
+	moved := f.Forwardable() && results[0].Code == Moved
 	if !anonymous && !moved {
 		m.record(c, f, stored)
 	}

@@ -73,15 +73,46 @@ func (r *Registry) checkSlots(h Half, typeID, op uint8, request any) error {
 	if h.Index == 0 {
 		return nil
 	}
-	t := r.byID[typeID]
+	if s, ok := r.byID[typeID].touches(op, request); ok && !h.Slots().Covers(s) {
+		return Errorf(Moved, movedFormat, s.First, s.Last)
+	}
+	return nil
+}
+
+func (t *Type) touches(op uint8, request any) (s Slots, ok bool) {
 	if t == nil || t.Touches == nil {
-		return nil
+		return s, false
 	}
 	if adapter, ok := request.(interface{ Message() any }); ok {
 		request = adapter.Message()
 	}
-	if s, ok := t.Touches(op, request); ok && !h.Slots().Covers(s) {
-		return Errorf(Moved, movedFormat, s.First, s.Last)
+	return t.Touches(op, request)
+}
+
+// Touched is like Touches, for an encoded call. ok is also false if the call is not a valid one of this type.
+func (t *Type) Touched(c Call) (s Slots, ok bool) {
+	for i := range t.Ops {
+		if op := &t.Ops[i]; c.Type == t.ID && op.Number == c.Op {
+			if request, err := op.decode(c.Body); err == nil {
+				return t.touches(c.Op, request)
+			}
+		}
 	}
-	return nil
+	return s, false
+}
+
+// Forwardable reports whether the frame may be sent on to another shard if its call has moved.
+func (f *Frame) Forwardable() bool { return len(f.Calls) == 1 && isOneShot(&f.Client) }
+
+// redirect replaces the refusal of a forwardable frame with Moved if its call has moved. A refusal says that the frame
+// was never executed, which only the shard with its slots can know.
+func (m *Machine) redirect(f *Frame, out *FrameOutcome) {
+	if out.Code != Expired && out.Code != Exhausted || !f.Forwardable() || m.reg.byID[f.Calls[0].Type] == nil {
+		return
+	}
+	own := m.applied.Half.Slots()
+	if s, ok := m.reg.byID[f.Calls[0].Type].Touched(f.Calls[0]); ok && !own.Has(s.First) {
+		out.Code, out.Message = OK, ""
+		out.Results = []Result{{Code: Moved, Body: fmt.Appendf(nil, movedFormat, s.First, s.Last)}}
+	}
 }

@@ -78,8 +78,9 @@ type Op struct {
 
 	essential bool
 
-	apply func(tx *Tx, body, dst []byte) ([]byte, error)
-	query func(q *View, body, dst []byte) ([]byte, error)
+	apply  func(tx *Tx, body, dst []byte) ([]byte, error)
+	decode func(body []byte) (request any, err error)
+	query  func(q *View, body, dst []byte) ([]byte, error)
 }
 
 // request is implemented by the pointer type of each request. The request may alias the body, which stays valid while
@@ -88,6 +89,11 @@ type request[T any] interface {
 	*T
 	// Decode decodes b. It returns an error, and never panics, for invalid input and for trailing bytes.
 	Decode(b []byte) error
+}
+
+func decode[Q any, P request[Q]](body []byte) (any, error) {
+	q := new(Q)
+	return q, P(q).Decode(body)
 }
 
 // reusable is implemented by requests whose memory Command can reuse for the next request of the same type. The state
@@ -107,7 +113,7 @@ type response interface {
 // requests must be validated before they are proposed.
 func Command[Q any, P request[Q], R response](number uint8, name string, apply func(tx *Tx, q P) (R, error)) Op {
 	_, again := any(new(Q)).(reusable)
-	return Op{Number: number, Name: name, apply: func(tx *Tx, body, dst []byte) ([]byte, error) {
+	return Op{Number: number, Name: name, decode: decode[Q, P], apply: func(tx *Tx, body, dst []byte) ([]byte, error) {
 		q, ok := tx.m.request.(*Q)
 		if ok {
 			any(q).(reusable).Empty()
@@ -130,7 +136,7 @@ func Command[Q any, P request[Q], R response](number uint8, name string, apply f
 
 // QueryOp declares a read-only operation, which runs on a consistent view at the view's shard time.
 func QueryOp[Q any, P request[Q], R response](number uint8, name string, run func(v *View, q P) (R, error)) Op {
-	return Op{Number: number, Name: name, Query: true, query: func(v *View, body, dst []byte) ([]byte, error) {
+	return Op{Number: number, Name: name, Query: true, decode: decode[Q, P], query: func(v *View, body, dst []byte) ([]byte, error) {
 		var q Q
 		if err := P(&q).Decode(body); err != nil {
 			return dst, err

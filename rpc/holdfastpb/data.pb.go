@@ -93,7 +93,7 @@ func (x FrameError_Reason) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use FrameError_Reason.Descriptor instead.
 func (FrameError_Reason) EnumDescriptor() ([]byte, []int) {
-	return file_holdfast_v1_data_proto_rawDescGZIP(), []int{4, 0}
+	return file_holdfast_v1_data_proto_rawDescGZIP(), []int{5, 0}
 }
 
 // FrameRequest is a frame: operations of one client for one shard, which are executed together and exactly once. To
@@ -295,7 +295,10 @@ type FrameResponse struct {
 	// Shard time of the result.
 	ShardTimeMs int64 `protobuf:"varint,5,opt,name=shard_time_ms,json=shardTimeMs,proto3" json:"shard_time_ms,omitempty"`
 	// The frame's deadline. Retries must send it.
-	DeadlineMs    int64 `protobuf:"varint,6,opt,name=deadline_ms,json=deadlineMs,proto3" json:"deadline_ms,omitempty"`
+	DeadlineMs int64 `protobuf:"varint,6,opt,name=deadline_ms,json=deadlineMs,proto3" json:"deadline_ms,omitempty"`
+	// Number of shards that the node knows. It grows with each split, earlier than the epoch of the cluster map. A client
+	// whose map has fewer shards should fetch it again.
+	Shards        uint32 `protobuf:"varint,7,opt,name=shards,proto3" json:"shards,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -372,6 +375,13 @@ func (x *FrameResponse) GetDeadlineMs() int64 {
 	return 0
 }
 
+func (x *FrameResponse) GetShards() uint32 {
+	if x != nil {
+		return x.Shards
+	}
+	return 0
+}
+
 type OpResult struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A google.rpc.Code. 0 means OK.
@@ -383,7 +393,9 @@ type OpResult struct {
 	// Stable name of the error, such as LEASE_LOST. May be empty.
 	Reason string `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
 	// With the reason DUPLICATE, the id of the object that holds the key.
-	Holder        string `protobuf:"bytes,5,opt,name=holder,proto3" json:"holder,omitempty"`
+	Holder string `protobuf:"bytes,5,opt,name=holder,proto3" json:"holder,omitempty"`
+	// Set if another shard executed the operation after a split. The response's index and time then do not apply to it.
+	Forwarded     *Forwarded `protobuf:"bytes,6,opt,name=forwarded,proto3" json:"forwarded,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -453,6 +465,84 @@ func (x *OpResult) GetHolder() string {
 	return ""
 }
 
+func (x *OpResult) GetForwarded() *Forwarded {
+	if x != nil {
+		return x.Forwarded
+	}
+	return nil
+}
+
+// Forwarded says where a forwarded operation was executed.
+type Forwarded struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Shard uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
+	// As in FrameResponse, for that shard.
+	Index       uint64 `protobuf:"varint,2,opt,name=index,proto3" json:"index,omitempty"`
+	ShardTimeMs int64  `protobuf:"varint,3,opt,name=shard_time_ms,json=shardTimeMs,proto3" json:"shard_time_ms,omitempty"`
+	// Position of the operation in the forwarded frame.
+	Position      uint32 `protobuf:"varint,4,opt,name=position,proto3" json:"position,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Forwarded) Reset() {
+	*x = Forwarded{}
+	mi := &file_holdfast_v1_data_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Forwarded) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Forwarded) ProtoMessage() {}
+
+func (x *Forwarded) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_data_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Forwarded.ProtoReflect.Descriptor instead.
+func (*Forwarded) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_data_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *Forwarded) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *Forwarded) GetIndex() uint64 {
+	if x != nil {
+		return x.Index
+	}
+	return 0
+}
+
+func (x *Forwarded) GetShardTimeMs() int64 {
+	if x != nil {
+		return x.ShardTimeMs
+	}
+	return 0
+}
+
+func (x *Forwarded) GetPosition() uint32 {
+	if x != nil {
+		return x.Position
+	}
+	return 0
+}
+
 type FrameError struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
 	Reason       FrameError_Reason      `protobuf:"varint,1,opt,name=reason,proto3,enum=holdfast.v1.FrameError_Reason" json:"reason,omitempty"`
@@ -466,7 +556,7 @@ type FrameError struct {
 
 func (x *FrameError) Reset() {
 	*x = FrameError{}
-	mi := &file_holdfast_v1_data_proto_msgTypes[4]
+	mi := &file_holdfast_v1_data_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -478,7 +568,7 @@ func (x *FrameError) String() string {
 func (*FrameError) ProtoMessage() {}
 
 func (x *FrameError) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_data_proto_msgTypes[4]
+	mi := &file_holdfast_v1_data_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -491,7 +581,7 @@ func (x *FrameError) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FrameError.ProtoReflect.Descriptor instead.
 func (*FrameError) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_data_proto_rawDescGZIP(), []int{4}
+	return file_holdfast_v1_data_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *FrameError) GetReason() FrameError_Reason {
@@ -530,7 +620,7 @@ type ClusterMapRequest struct {
 
 func (x *ClusterMapRequest) Reset() {
 	*x = ClusterMapRequest{}
-	mi := &file_holdfast_v1_data_proto_msgTypes[5]
+	mi := &file_holdfast_v1_data_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -542,7 +632,7 @@ func (x *ClusterMapRequest) String() string {
 func (*ClusterMapRequest) ProtoMessage() {}
 
 func (x *ClusterMapRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_data_proto_msgTypes[5]
+	mi := &file_holdfast_v1_data_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -555,7 +645,7 @@ func (x *ClusterMapRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterMapRequest.ProtoReflect.Descriptor instead.
 func (*ClusterMapRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_data_proto_rawDescGZIP(), []int{5}
+	return file_holdfast_v1_data_proto_rawDescGZIP(), []int{6}
 }
 
 type ClusterMapResponse struct {
@@ -573,7 +663,7 @@ type ClusterMapResponse struct {
 
 func (x *ClusterMapResponse) Reset() {
 	*x = ClusterMapResponse{}
-	mi := &file_holdfast_v1_data_proto_msgTypes[6]
+	mi := &file_holdfast_v1_data_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -585,7 +675,7 @@ func (x *ClusterMapResponse) String() string {
 func (*ClusterMapResponse) ProtoMessage() {}
 
 func (x *ClusterMapResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_data_proto_msgTypes[6]
+	mi := &file_holdfast_v1_data_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -598,7 +688,7 @@ func (x *ClusterMapResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterMapResponse.ProtoReflect.Descriptor instead.
 func (*ClusterMapResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_data_proto_rawDescGZIP(), []int{6}
+	return file_holdfast_v1_data_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ClusterMapResponse) GetClusterId() string {
@@ -657,7 +747,7 @@ type NodeInfo struct {
 
 func (x *NodeInfo) Reset() {
 	*x = NodeInfo{}
-	mi := &file_holdfast_v1_data_proto_msgTypes[7]
+	mi := &file_holdfast_v1_data_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -669,7 +759,7 @@ func (x *NodeInfo) String() string {
 func (*NodeInfo) ProtoMessage() {}
 
 func (x *NodeInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_data_proto_msgTypes[7]
+	mi := &file_holdfast_v1_data_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -682,7 +772,7 @@ func (x *NodeInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeInfo.ProtoReflect.Descriptor instead.
 func (*NodeInfo) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_data_proto_rawDescGZIP(), []int{7}
+	return file_holdfast_v1_data_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *NodeInfo) GetNodeId() string {
@@ -766,7 +856,7 @@ type ShardInfo struct {
 
 func (x *ShardInfo) Reset() {
 	*x = ShardInfo{}
-	mi := &file_holdfast_v1_data_proto_msgTypes[8]
+	mi := &file_holdfast_v1_data_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -778,7 +868,7 @@ func (x *ShardInfo) String() string {
 func (*ShardInfo) ProtoMessage() {}
 
 func (x *ShardInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_data_proto_msgTypes[8]
+	mi := &file_holdfast_v1_data_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -791,7 +881,7 @@ func (x *ShardInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardInfo.ProtoReflect.Descriptor instead.
 func (*ShardInfo) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_data_proto_rawDescGZIP(), []int{8}
+	return file_holdfast_v1_data_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ShardInfo) GetShard() uint32 {
@@ -848,7 +938,7 @@ type ReplicaInfo struct {
 
 func (x *ReplicaInfo) Reset() {
 	*x = ReplicaInfo{}
-	mi := &file_holdfast_v1_data_proto_msgTypes[9]
+	mi := &file_holdfast_v1_data_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -860,7 +950,7 @@ func (x *ReplicaInfo) String() string {
 func (*ReplicaInfo) ProtoMessage() {}
 
 func (x *ReplicaInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_data_proto_msgTypes[9]
+	mi := &file_holdfast_v1_data_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -873,7 +963,7 @@ func (x *ReplicaInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaInfo.ProtoReflect.Descriptor instead.
 func (*ReplicaInfo) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_data_proto_rawDescGZIP(), []int{9}
+	return file_holdfast_v1_data_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ReplicaInfo) GetNodeId() string {
@@ -917,7 +1007,7 @@ const file_holdfast_v1_data_proto_rawDesc = "" +
 	"\x02Op\x12\x12\n" +
 	"\x04type\x18\x01 \x01(\rR\x04type\x12\x16\n" +
 	"\x06method\x18\x02 \x01(\rR\x06method\x12\x18\n" +
-	"\arequest\x18\x03 \x01(\fR\arequest\"\xda\x01\n" +
+	"\arequest\x18\x03 \x01(\fR\arequest\"\xf2\x01\n" +
 	"\rFrameResponse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12-\n" +
 	"\x05error\x18\x02 \x01(\v2\x17.holdfast.v1.FrameErrorR\x05error\x12/\n" +
@@ -925,13 +1015,20 @@ const file_holdfast_v1_data_proto_rawDesc = "" +
 	"\x05index\x18\x04 \x01(\x04R\x05index\x12\"\n" +
 	"\rshard_time_ms\x18\x05 \x01(\x03R\vshardTimeMs\x12\x1f\n" +
 	"\vdeadline_ms\x18\x06 \x01(\x03R\n" +
-	"deadlineMs\"\x84\x01\n" +
+	"deadlineMs\x12\x16\n" +
+	"\x06shards\x18\a \x01(\rR\x06shards\"\xba\x01\n" +
 	"\bOpResult\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\rR\x04code\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12\x1a\n" +
 	"\bresponse\x18\x03 \x01(\fR\bresponse\x12\x16\n" +
 	"\x06reason\x18\x04 \x01(\tR\x06reason\x12\x16\n" +
-	"\x06holder\x18\x05 \x01(\tR\x06holder\"\x82\x03\n" +
+	"\x06holder\x18\x05 \x01(\tR\x06holder\x124\n" +
+	"\tforwarded\x18\x06 \x01(\v2\x16.holdfast.v1.ForwardedR\tforwarded\"w\n" +
+	"\tForwarded\x12\x14\n" +
+	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x14\n" +
+	"\x05index\x18\x02 \x01(\x04R\x05index\x12\"\n" +
+	"\rshard_time_ms\x18\x03 \x01(\x03R\vshardTimeMs\x12\x1a\n" +
+	"\bposition\x18\x04 \x01(\rR\bposition\"\x82\x03\n" +
 	"\n" +
 	"FrameError\x126\n" +
 	"\x06reason\x18\x01 \x01(\x0e2\x1e.holdfast.v1.FrameError.ReasonR\x06reason\x12\x18\n" +
@@ -998,37 +1095,39 @@ func file_holdfast_v1_data_proto_rawDescGZIP() []byte {
 }
 
 var file_holdfast_v1_data_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_holdfast_v1_data_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
+var file_holdfast_v1_data_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
 var file_holdfast_v1_data_proto_goTypes = []any{
 	(FrameError_Reason)(0),     // 0: holdfast.v1.FrameError.Reason
 	(*FrameRequest)(nil),       // 1: holdfast.v1.FrameRequest
 	(*Op)(nil),                 // 2: holdfast.v1.Op
 	(*FrameResponse)(nil),      // 3: holdfast.v1.FrameResponse
 	(*OpResult)(nil),           // 4: holdfast.v1.OpResult
-	(*FrameError)(nil),         // 5: holdfast.v1.FrameError
-	(*ClusterMapRequest)(nil),  // 6: holdfast.v1.ClusterMapRequest
-	(*ClusterMapResponse)(nil), // 7: holdfast.v1.ClusterMapResponse
-	(*NodeInfo)(nil),           // 8: holdfast.v1.NodeInfo
-	(*ShardInfo)(nil),          // 9: holdfast.v1.ShardInfo
-	(*ReplicaInfo)(nil),        // 10: holdfast.v1.ReplicaInfo
+	(*Forwarded)(nil),          // 5: holdfast.v1.Forwarded
+	(*FrameError)(nil),         // 6: holdfast.v1.FrameError
+	(*ClusterMapRequest)(nil),  // 7: holdfast.v1.ClusterMapRequest
+	(*ClusterMapResponse)(nil), // 8: holdfast.v1.ClusterMapResponse
+	(*NodeInfo)(nil),           // 9: holdfast.v1.NodeInfo
+	(*ShardInfo)(nil),          // 10: holdfast.v1.ShardInfo
+	(*ReplicaInfo)(nil),        // 11: holdfast.v1.ReplicaInfo
 }
 var file_holdfast_v1_data_proto_depIdxs = []int32{
 	2,  // 0: holdfast.v1.FrameRequest.ops:type_name -> holdfast.v1.Op
-	5,  // 1: holdfast.v1.FrameResponse.error:type_name -> holdfast.v1.FrameError
+	6,  // 1: holdfast.v1.FrameResponse.error:type_name -> holdfast.v1.FrameError
 	4,  // 2: holdfast.v1.FrameResponse.results:type_name -> holdfast.v1.OpResult
-	0,  // 3: holdfast.v1.FrameError.reason:type_name -> holdfast.v1.FrameError.Reason
-	8,  // 4: holdfast.v1.ClusterMapResponse.nodes:type_name -> holdfast.v1.NodeInfo
-	9,  // 5: holdfast.v1.ClusterMapResponse.shards:type_name -> holdfast.v1.ShardInfo
-	10, // 6: holdfast.v1.ShardInfo.replicas:type_name -> holdfast.v1.ReplicaInfo
-	1,  // 7: holdfast.v1.Data.Frames:input_type -> holdfast.v1.FrameRequest
-	6,  // 8: holdfast.v1.Data.ClusterMap:input_type -> holdfast.v1.ClusterMapRequest
-	3,  // 9: holdfast.v1.Data.Frames:output_type -> holdfast.v1.FrameResponse
-	7,  // 10: holdfast.v1.Data.ClusterMap:output_type -> holdfast.v1.ClusterMapResponse
-	9,  // [9:11] is the sub-list for method output_type
-	7,  // [7:9] is the sub-list for method input_type
-	7,  // [7:7] is the sub-list for extension type_name
-	7,  // [7:7] is the sub-list for extension extendee
-	0,  // [0:7] is the sub-list for field type_name
+	5,  // 3: holdfast.v1.OpResult.forwarded:type_name -> holdfast.v1.Forwarded
+	0,  // 4: holdfast.v1.FrameError.reason:type_name -> holdfast.v1.FrameError.Reason
+	9,  // 5: holdfast.v1.ClusterMapResponse.nodes:type_name -> holdfast.v1.NodeInfo
+	10, // 6: holdfast.v1.ClusterMapResponse.shards:type_name -> holdfast.v1.ShardInfo
+	11, // 7: holdfast.v1.ShardInfo.replicas:type_name -> holdfast.v1.ReplicaInfo
+	1,  // 8: holdfast.v1.Data.Frames:input_type -> holdfast.v1.FrameRequest
+	7,  // 9: holdfast.v1.Data.ClusterMap:input_type -> holdfast.v1.ClusterMapRequest
+	3,  // 10: holdfast.v1.Data.Frames:output_type -> holdfast.v1.FrameResponse
+	8,  // 11: holdfast.v1.Data.ClusterMap:output_type -> holdfast.v1.ClusterMapResponse
+	10, // [10:12] is the sub-list for method output_type
+	8,  // [8:10] is the sub-list for method input_type
+	8,  // [8:8] is the sub-list for extension type_name
+	8,  // [8:8] is the sub-list for extension extendee
+	0,  // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_v1_data_proto_init() }
@@ -1042,7 +1141,7 @@ func file_holdfast_v1_data_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_v1_data_proto_rawDesc), len(file_holdfast_v1_data_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   10,
+			NumMessages:   11,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

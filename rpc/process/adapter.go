@@ -18,6 +18,21 @@ type adapter struct{ *node.Node }
 // Replica implements rpc.Node.
 func (a adapter) Replica(group uint32) (serve.Replica, bool) { return a.Group(group) }
 
+// Do implements rpc.Node.
+func (a adapter) Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.FrameOutcome, error) {
+	return serve.Router{Groups: a.Node}.Do(ctx, group, calls)
+}
+
+// Propose implements rpc.Node.
+func (a adapter) Propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.FrameOutcome, error) {
+	return serve.Router{Groups: a.Node}.Propose(ctx, group, f)
+}
+
+// Query implements rpc.Node.
+func (a adapter) Query(ctx context.Context, group uint32, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
+	return serve.Router{Groups: a.Node}.Query(ctx, group, calls)
+}
+
 var _ backup.Node = adapter{}
 
 // Pause implements backup.Node.

@@ -228,6 +228,12 @@ func OperationClient(client [16]byte, shard uint32, seq uint64, op int) [16]byte
 	return fsm.OneShot(operationHash(client, shard, seq, op).Bytes())
 }
 
+// ForwardClient returns the client id under which commands of a frame are forwarded after a split. Commands with the
+// same slots share a frame with the number 1. first is the position of the first of them.
+func ForwardClient(client [16]byte, shard uint32, seq uint64, first int) [16]byte {
+	return OperationClient(client, shard, seq, fsm.MaxOps+first)
+}
+
 func operationHash(client [16]byte, shard uint32, seq uint64, op int) xxh3.Uint128 {
 	b := append(make([]byte, 0, 32), client[:]...)
 	b = binary.BigEndian.AppendUint32(b, shard)

@@ -16,7 +16,8 @@ import (
 // CatalogGroup is the number of the catalog's Raft group. Shards have the numbers from 1.
 const CatalogGroup = 0
 
-// Node is the node on which a data type runs. Do, Propose and Query return errors that wrap those of package fsm.
+// Node is the node on which a data type runs. Do, Propose and Query return errors that wrap the errors of
+// package fsm. They forward calls whose slots have moved; see Router.
 type Node interface {
 	// ShardOf returns the group for a routing key. ok is false until the topology is known.
 	ShardOf(routingKey string) (group uint32, ok bool)
@@ -39,6 +40,8 @@ type Node interface {
 	CatalogStatus() (complete, led bool)
 	// Topology returns the cluster's topology as known to this node, or nil if it is not known yet.
 	Topology() *catalog.Topology
+	// CatchUp waits until Topology shows all splits of a group that took effect before the call.
+	CatchUp(ctx context.Context, group uint32) error
 	// Leader returns the node that leads a group.
 	Leader(group uint32) (nodeID string, term uint64, ok bool)
 	// Replica returns this node's replica of a group. Frames that reach the leader directly use it.
@@ -62,6 +65,8 @@ type Node interface {
 // Replica is the replica of a group on this node.
 type Replica interface {
 	IsLeader() bool
+	// Applied returns the position of the replica in its log.
+	Applied() fsm.Applied
 	// Now returns the current time of the leader.
 	Now() fsm.Time
 	// Overloaded reports whether a new frame would have to wait too long and should be refused.
@@ -93,8 +98,10 @@ func HasShard(t *catalog.Topology, group uint32) bool {
 func SlotOf(key string) uint16 { return uint16(xxh3.HashString(key) >> 48) }
 
 // ShardAt returns the shard of a hash slot.
-func ShardAt(n Node, slot uint16) (group uint32, err error) {
-	if t := n.Topology(); t != nil {
+func ShardAt(n Groups, slot uint16) (group uint32, err error) { return shardAt(n.Topology(), slot) }
+
+func shardAt(t *catalog.Topology, slot uint16) (group uint32, err error) {
+	if t != nil {
 		for i := range t.Shards {
 			if x := &t.Shards[i]; slot >= x.First && slot <= x.Last {
 				return x.ID, nil

@@ -127,10 +127,20 @@ func (b *steps) Prepare(i int, number uint32, request []byte, w Who) (fsm.Call, 
 			return fsm.Noop(), err
 		}
 	}
-	if s.Shard != w.Frame.Shard {
+	if s.Shard != w.Frame.Shard && !b.of.checkedBy(w.Frame.Shard, call) {
 		return fsm.Noop(), Invalidf("the request belongs to shard %d", s.Shard)
 	}
 	return call, nil
+}
+
+// Touched returns the slots of a call; see fsm.Type.Touched.
+func (f *Operations) Touched(c fsm.Call) (fsm.Slots, bool) { return f.state.Touched(c) }
+
+// checkedBy reports whether a shard would find out by itself that a call belongs to another. The maps of the SDK and
+// of this node then do not matter.
+func (f *Operations) checkedBy(shard uint32, c fsm.Call) bool {
+	_, ok := f.Touched(c)
+	return ok && HasSplit(f.table.node, shard)
 }
 
 func (o *operation) readFramed(request []byte) (proto.Message, error) {
@@ -170,7 +180,7 @@ func (b *steps) Complete(ctx context.Context, i int, d Done) (proto.Message, err
 		return s.Complete(ctx, d)
 	}
 	c := s.op.describe(s.watched)
-	c.Executed, c.Replayed = d.Code != fsm.Skipped, d.Replayed
+	c.Executed, c.Replayed = d.Executed(), d.Replayed
 	return b.of.table.hook.Around(ctx, c, func(ctx context.Context) (proto.Message, error) {
 		switch {
 		case s.later(d):

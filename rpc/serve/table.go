@@ -47,6 +47,7 @@ type Operations struct {
 
 	table   *Table
 	id      uint8
+	state   fsm.Type
 	ops     map[uint32]*operation
 	names   map[uint32]string
 	levels  [256]int // feature levels of the commands, by their number in the log
@@ -77,7 +78,10 @@ func (t *Table) Add(env Env, typ *Type) error {
 	t.adding.Lock()
 	defer t.adding.Unlock()
 	t.opened = append(t.opened, s)
-	f := &Operations{Name: typ.State.Name, table: t, id: typ.State.ID, ops: make(map[uint32]*operation), names: make(map[uint32]string), batch: s.Batch}
+	f := &Operations{
+		Name: typ.State.Name, table: t, id: typ.State.ID, state: typ.State,
+		ops: make(map[uint32]*operation), names: make(map[uint32]string), batch: s.Batch,
+	}
 	for i := range typ.State.Ops {
 		f.levels[typ.State.Ops[i].Number] = typ.State.Ops[i].Level
 	}

@@ -154,6 +154,10 @@ type Done struct {
 	Replayed bool
 }
 
+// Executed reports whether a shard has executed the step. If not, it never will: the step had no call, or its slots are
+// now in several shards.
+func (d Done) Executed() bool { return d.Code != fsm.Skipped && d.Code != fsm.Moved }
+
 // Err returns the result as an error. An operation is skipped if it was refused when its frame was first received and
 // would be accepted now.
 func (d Done) Err() error {
@@ -169,14 +173,15 @@ func (s *Step) later(d Done) bool {
 	if s.Unfinished != nil {
 		return s.Unfinished(d)
 	}
-	return s.Complete != nil && (d.Replayed || d.Code == fsm.Skipped)
+	return s.Complete != nil && (d.Replayed || !d.Executed())
 }
 
 // Batch executes the operations of one data type in a frame. Its methods must not be called concurrently, except for
 // Complete.
 type Batch interface {
 	// Prepare decodes operation i of the frame and returns its call for the frame's shard. It returns fsm.Noop if the
-	// operation is already answered or needs other shards.
+	// operation is already answered or needs other shards. If HasSplit is true for the frame's shard, the call may be
+	// for slots of another shard. It is then forwarded before Finish.
 	Prepare(i int, number uint32, request []byte, w Who) (fsm.Call, error)
 	// Finish appends the answer to dst. later is true if Complete must be called.
 	Finish(dst []byte, i int, d Done) (answer []byte, later bool, err error)

@@ -4,29 +4,19 @@ package servetest
 import (
 	"bytes"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"log/slog"
-	"net/http"
-	"net/http/httptest"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
-
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/metadata"
-	"google.golang.org/protobuf/proto"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/catalog/catalogtest"
 	"github.com/holdfastdb/holdfast/rpc"
 	"github.com/holdfastdb/holdfast/rpc/access"
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/seal"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/storage/kv"
@@ -41,13 +31,17 @@ type Cluster struct {
 	Conn    serve.Local  // connection to the services
 	Logs    bytes.Buffer // log output of the services
 	Shards  map[uint32]*Shard
-	Map     *catalog.Topology // topology that the node knows
+	Map     *catalog.Topology // topology at the start
 
 	Asked atomic.Int64 // number of queries to all shards
 
 	t      testing.TB
 	types  []serve.Type
 	topics sync.Map // functions of HandleGather and HandleLeader
+
+	shards   sync.Map // copy of Shards
+	topology atomic.Pointer[catalog.Topology]
+	hook     atomic.Pointer[stepHook]
 
 	mu      sync.Mutex
 	catalog *catalogtest.Shard
@@ -58,6 +52,8 @@ type Cluster struct {
 type Shard struct {
 	*Cluster
 	ID       uint32
+	parent   uint32
+	slots    fsm.Slots
 	registry *fsm.Registry
 	Store    *catalogtest.Memory
 	Machine  *fsm.Machine
@@ -109,15 +105,12 @@ func New(t testing.TB, keys seal.AEAD, types ...serve.Type) *Cluster {
 		t.Fatal(found, err)
 	}
 	c.Map = &topology
-	for i := range topology.Shards {
-		s := &Shard{Cluster: c, ID: topology.Shards[i].ID, Store: new(catalogtest.Memory), did: make(map[uint8]int), watchers: make(map[*func(uint64, fsm.Time, []fsm.Event)]bool)}
-		if s.registry, err = fsm.New(states...); err != nil {
-			t.Fatal(err)
-		}
-		if s.Machine, err = fsm.Open(s.registry, s.Store); err != nil {
-			t.Fatal(err)
-		}
-		c.Shards[s.ID] = s
+	registry, err := fsm.New(states...)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, s := range topology.Shards {
+		c.addShard(s.ID, fsm.Slots{First: s.First, Last: s.Last}, registry, new(catalogtest.Memory))
 	}
 	log := slog.New(slog.NewTextHandler(&c.Logs, &slog.HandlerOptions{Level: slog.LevelDebug}))
 	c.Metrics = rpc.NewMetrics()
@@ -132,12 +125,22 @@ func New(t testing.TB, keys seal.AEAD, types ...serve.Type) *Cluster {
 	return c
 }
 
+func (c *Cluster) addShard(id uint32, slots fsm.Slots, registry *fsm.Registry, store *catalogtest.Memory) {
+	machine, err := fsm.Open(registry, store)
+	if err != nil {
+		c.t.Fatal(err)
+	}
+	c.Shards[id] = &Shard{
+		Cluster: c, ID: id, slots: slots, registry: registry, Store: store, Machine: machine,
+		did: make(map[uint8]int), watchers: make(map[*func(uint64, fsm.Time, []fsm.Event)]bool),
+	}
+	c.shards.Store(id, c.Shards[id])
+}
+
 // Close stops the services.
 func (c *Cluster) Close() { c.Server.Close(context.Background()) }
 
 func (c *Cluster) Ready() error { return nil }
-
-func (c *Cluster) Topology() *catalog.Topology { return c.Map }
 
 func (c *Cluster) Leader(uint32) (string, uint64, bool) { return "n1", 1, true }
 
@@ -177,7 +180,7 @@ func (c *Cluster) HandleLeader(topic string, answer func(context.Context, uint32
 func (c *Cluster) AskLeader(ctx context.Context, group uint32, topic string, request []byte, _ bool) ([]byte, error) {
 	f, _ := c.topics.Load(topic)
 	for {
-		if group == serve.CatalogGroup || !c.Shards[group].Silent.Load() {
+		if group == serve.CatalogGroup || !c.Shard(group).Silent.Load() {
 			answer, err := f.(func(context.Context, uint32, []byte) ([]byte, error))(ctx, group, request)
 			if !errors.Is(err, fsm.ErrNotLeader) {
 				return answer, err
@@ -226,6 +229,14 @@ func (c *Cluster) changeCatalog(call fsm.Call) fsm.Result {
 	c.catalog.Now = Now()
 	c.catalog.Sweep()
 	r := c.catalog.Do(call)
+	c.mu.Unlock()
+	c.notify()
+	return r
+}
+
+// notify calls the watchers of the catalog.
+func (c *Cluster) notify() {
+	c.mu.Lock()
 	var told []func()
 	for f := range c.changed {
 		told = append(told, *f)
@@ -234,18 +245,17 @@ func (c *Cluster) changeCatalog(call fsm.Call) fsm.Result {
 	for _, f := range told {
 		f()
 	}
-	return r
 }
 
-func (c *Cluster) Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.FrameOutcome, error) {
+func (c groups) Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.FrameOutcome, error) {
 	if group == serve.CatalogGroup {
 		return fsm.FrameOutcome{Results: []fsm.Result{c.changeCatalog(calls[0])}}, nil
 	}
 	return c.Propose(ctx, group, &fsm.Frame{Calls: calls})
 }
 
-func (c *Cluster) Propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.FrameOutcome, error) {
-	s := c.Shards[group]
+func (c groups) Propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.FrameOutcome, error) {
+	s := c.Shard(group)
 	if s.Silent.Load() {
 		<-ctx.Done()
 		return fsm.FrameOutcome{}, fmt.Errorf("shard %d: %w", group, fsm.ErrNotLeader)
@@ -253,19 +263,19 @@ func (c *Cluster) Propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.
 	return s.propose(f)
 }
 
-func (c *Cluster) Query(_ context.Context, group uint32, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
+func (c groups) Query(_ context.Context, group uint32, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 	if group == serve.CatalogGroup {
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		return []fsm.Result{c.catalog.Query(calls[0])}, fsm.Applied{}, nil
 	}
 	c.Asked.Add(1)
-	return c.Shards[group].query(calls)
+	return c.Shard(group).query(calls)
 }
 
 func (c *Cluster) Replica(group uint32) (serve.Replica, bool) {
-	s, here := c.Shards[group]
-	return replica{s}, here
+	s := c.Shard(group)
+	return replica{s}, s != nil
 }
 
 // replica is the node's replica of a shard.
@@ -276,6 +286,8 @@ func (r replica) IsLeader() bool {
 	defer r.s.mu.Unlock()
 	return !r.s.Follower
 }
+
+func (r replica) Applied() fsm.Applied { return r.s.Machine.Applied() }
 
 func (r replica) Now() fsm.Time { return Now() }
 
@@ -317,6 +329,7 @@ func (r replica) ReadLocal(calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) 
 }
 
 func (s *Shard) propose(f *fsm.Frame) (fsm.FrameOutcome, error) {
+	s.step()
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	what := s.Fault
@@ -360,6 +373,7 @@ func (s *Shard) apply(e *fsm.Entry) fsm.Outcome {
 }
 
 func (s *Shard) query(calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
+	s.step()
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.apply(&fsm.Entry{Kind: fsm.Nudge, Time: Now()})
@@ -380,7 +394,7 @@ func (s *Shard) read(calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 // Of returns the shard of a routing key.
 func (c *Cluster) Of(user string) *Shard {
 	group, _ := c.ShardOf(user)
-	return c.Shards[group]
+	return c.Shard(group)
 }
 
 // Watchers returns the number of active calls of Replica.Watch.
@@ -411,90 +425,4 @@ func (s *Shard) Done(op uint8) int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.did[op]
-}
-
-// Frames sends frames on a stream and returns the answers.
-func (c *Cluster) Frames(frames ...*pb.PackedFrame) []*pb.FrameResponse {
-	c.t.Helper()
-	return c.frames(c.t.Context(), frames)
-}
-
-func (c *Cluster) frames(ctx context.Context, frames []*pb.PackedFrame) []*pb.FrameResponse {
-	c.t.Helper()
-	st := &exchange{ctx: ctx, frames: frames, answered: make(chan struct{})}
-	if err := c.Conn.Stream("/holdfast.v1.Data/Frames", st); err != nil {
-		c.t.Fatal(err)
-	}
-	return st.answers
-}
-
-// exchange is the stream of an SDK that sends frames and closes the stream when all are answered.
-type exchange struct {
-	grpc.ServerStream
-	ctx      context.Context
-	frames   []*pb.PackedFrame
-	sent     int
-	answers  []*pb.FrameResponse
-	answered chan struct{}
-}
-
-func (e *exchange) Context() context.Context { return e.ctx }
-
-func (*exchange) SendHeader(metadata.MD) error { return nil }
-
-func (e *exchange) RecvMsg(m any) error {
-	if e.sent == len(e.frames) {
-		<-e.answered
-		return io.EOF
-	}
-	proto.Merge(m.(*pb.PackedFrame), e.frames[e.sent])
-	e.sent++
-	return nil
-}
-
-func (e *exchange) SendMsg(r any) error {
-	if e.answers = append(e.answers, proto.Clone(r.(*pb.FrameResponse)).(*pb.FrameResponse)); len(e.answers) == len(e.frames) {
-		close(e.answered)
-	}
-	return nil
-}
-
-// Packed returns encoded operations for a PackedFrame.
-func Packed(ops ...*pb.Op) (list [][]byte) {
-	for _, o := range ops {
-		b, err := proto.Marshal(o)
-		if err != nil {
-			panic(err) // impossible: only strings can be invalid, and an Op has none
-		}
-		list = append(list, b)
-	}
-	return list
-}
-
-// REST sends a REST request. It returns the status and the decoded JSON of the response.
-func (c *Cluster) REST(method, path, body string, headers ...string) (int, map[string]any) {
-	c.t.Helper()
-	return c.rest(c.t.Context(), method, path, body, headers)
-}
-
-func (c *Cluster) rest(ctx context.Context, method, path, body string, headers []string) (int, map[string]any) {
-	c.t.Helper()
-	var r io.Reader
-	if body != "" {
-		r = strings.NewReader(body)
-	}
-	q := httptest.NewRequestWithContext(ctx, method, path, r)
-	for i := 0; i < len(headers); i += 2 {
-		q.Header.Set(headers[i], headers[i+1])
-	}
-	w := httptest.NewRecorder()
-	c.Server.HTTP.ServeHTTP(w, q)
-	answer := make(map[string]any)
-	if err := json.Unmarshal(w.Body.Bytes(), &answer); err != nil {
-		c.t.Fatalf("%s %s: %q: %v", method, path, w.Body, err)
-	}
-	if kind := w.Header().Get("Content-Type"); (w.Code >= http.StatusBadRequest) != (kind == "application/problem+json") {
-		c.t.Errorf("%s %s: got status %d with content type %s", method, path, w.Code, kind)
-	}
-	return w.Code, answer
 }

@@ -17,6 +17,8 @@ type Memory struct {
 	root atomic.Pointer[node]
 	// Writes is the number of writes to keys other than the machine's own, including those that changed nothing.
 	Writes int
+	// Child is the store that the last Split made.
+	Child *Memory
 }
 
 // NewBatch implements fsm.Store.
@@ -24,6 +26,34 @@ func (s *Memory) NewBatch() kv.Batch { return &view{store: s, root: s.root.Load(
 
 // View implements fsm.Store.
 func (s *Memory) View() kv.View { return &view{root: s.root.Load()} }
+
+// Split implements fsm.Splitter. Existing batches do not see it, so the machine must be reloaded.
+func (s *Memory) Split(split kv.Split) error {
+	s.Child = new(Memory)
+	lower, upper := s.NewBatch(), s.Child.NewBatch()
+	it, err := s.View().Iter(nil, nil)
+	if err != nil {
+		return err
+	}
+	for it.Next() {
+		stays, inherited, moves := split.Divide(split.At, it.Key(), it.Value())
+		if moves {
+			upper.Set(it.Key(), inherited)
+		}
+		if !stays {
+			lower.Delete(it.Key())
+		}
+	}
+	for _, row := range split.Lower {
+		lower.Set(row.Key, row.Value)
+	}
+	for _, row := range split.Upper {
+		upper.Set(row.Key, row.Value)
+	}
+	lower.Commit()
+	upper.Commit()
+	return it.Close()
+}
 
 // Equal reports whether both stores have the same keys with the same values.
 func (s *Memory) Equal(other *Memory) bool { return s.root.Load().equal(other.root.Load()) }

@@ -1,0 +1,140 @@
+package servetest
+
+import (
+	"context"
+	"slices"
+	"sync/atomic"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// Shard returns a shard, or nil. Unlike Shards, it may be used while shards split.
+func (c *Cluster) Shard(id uint32) *Shard {
+	s, _ := c.shards.Load(id)
+	shard, _ := s.(*Shard)
+	return shard
+}
+
+// Split halves a shard and returns the new one. The node's topology stays as it is until a call meets the split, or
+// until Publish.
+func (c *Cluster) Split(shard uint32) (child uint32) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.Shards[shard].halve()
+}
+
+// SplitAt is like Split. The new shard gets the slots from at.
+func (c *Cluster) SplitAt(shard uint32, at uint16) (child uint32) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.Shards[shard].split(at)
+}
+
+// SplitAll is like Split, for every shard.
+func (c *Cluster) SplitAll() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for i := range uint32(len(c.Shards)) {
+		c.Shards[i+1].halve()
+	}
+}
+
+func (s *Shard) halve() uint32 { return s.split(s.slots.First + (s.slots.Last-s.slots.First)/2 + 1) }
+
+// split applies a split. The caller holds the cluster's mutex.
+func (s *Shard) split(at uint16) (child uint32) {
+	child = uint32(len(s.Shards) + 1)
+	out := s.apply(&fsm.Entry{Kind: fsm.Split, Time: Now(), Level: fsm.Level, Division: fsm.Division{Child: child, Whole: s.slots, At: at}})
+	if err := s.Machine.Reload(); err != nil || !out.Split { // the machine's batch has the store's previous content
+		s.t.Fatalf("shard %d did not split at slot %d: %v", s.ID, at, err)
+	}
+	s.addShard(child, fsm.Slots{First: at, Last: s.slots.Last}, s.registry, s.Store.Child)
+	s.Shards[child].parent, s.slots.Last = s.ID, at-1
+	for f := range s.watchers {
+		(*f)(out.Index, out.Time, nil)
+	}
+	return child
+}
+
+// Topology returns Map until the node learns of a split.
+func (c *Cluster) Topology() *catalog.Topology {
+	if t := c.topology.Load(); t != nil {
+		return t
+	}
+	return c.Map
+}
+
+// SetTopology replaces the node's topology. With an earlier one, the next request acts as if it had reached another
+// node, which has not learned of the latest splits.
+func (c *Cluster) SetTopology(t *catalog.Topology) { c.topology.Store(t) }
+
+// Publish makes the node's topology show all splits.
+func (c *Cluster) Publish() {
+	c.mu.Lock()
+	t := *c.Topology()
+	t.Shards = slices.Clone(t.Shards)
+	for len(t.Shards) < len(c.Shards) {
+		t.Shards = append(t.Shards, catalog.Shard{ID: uint32(len(t.Shards) + 1), Replicas: t.Shards[0].Replicas})
+		t.Cluster.Shards++
+		t.Cluster.Epoch++
+	}
+	for i := range t.Shards {
+		s := &t.Shards[i]
+		now := c.Shards[s.ID]
+		s.First, s.Last, s.Parent = now.slots.First, now.slots.Last, now.parent
+	}
+	c.topology.Store(&t)
+	c.mu.Unlock()
+	c.notify()
+}
+
+// CatchUp calls Publish if the group has split.
+func (c *Cluster) CatchUp(_ context.Context, group uint32) error {
+	if known, ok := serve.SlotsOf(c, group); !ok || !c.Shard(group).Machine.Applied().Half.Slots().Covers(known) {
+		c.Publish()
+	}
+	return nil
+}
+
+// stepHook is a pending call of BeforeStep.
+type stepHook struct {
+	left atomic.Int64
+	run  func(shard uint32)
+}
+
+// BeforeStep calls f once, before the n-th next frame or linearizable query reaches its shard. n starts at 1. It
+// replaces the previous hook. fired reports whether that step was reached.
+func (c *Cluster) BeforeStep(n int, f func(shard uint32)) (fired func() bool) {
+	h := &stepHook{run: f}
+	h.left.Store(int64(n))
+	c.hook.Store(h)
+	return func() bool { return h.left.Load() <= 0 }
+}
+
+// SplitBefore calls SplitAll before the n-th next step; see BeforeStep.
+func (c *Cluster) SplitBefore(n int) (fired func() bool) {
+	return c.BeforeStep(n, func(uint32) { c.SplitAll() })
+}
+
+func (s *Shard) step() {
+	if h := s.hook.Load(); h != nil && h.left.Add(-1) == 0 {
+		h.run(s.ID)
+	}
+}
+
+// groups reaches the groups of a cluster without forwarding.
+type groups struct{ *Cluster }
+
+func (c *Cluster) Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.FrameOutcome, error) {
+	return serve.Router{Groups: groups{c}}.Do(ctx, group, calls)
+}
+
+func (c *Cluster) Propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.FrameOutcome, error) {
+	return serve.Router{Groups: groups{c}}.Propose(ctx, group, f)
+}
+
+func (c *Cluster) Query(ctx context.Context, group uint32, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
+	return serve.Router{Groups: groups{c}}.Query(ctx, group, calls)
+}
