@@ -115,6 +115,8 @@ func (s *survey) fate(n *catalog.Node, away time.Duration) string {
 	switch {
 	case !s.hasReplicas(n.ID):
 		return "the cluster does not need its data; start it again or remove it with " + remove
+	case s.neededForMajority(n.Name):
+		return "start it again with its data; a node with an empty data directory cannot restore a majority"
 	case s.takers() < s.t.Cluster.Replicas:
 		return "no other node can take its replicas; start it again. If its data is gone, start it with --join, its name and an empty data directory"
 	case n.State == catalog.Draining:
@@ -127,6 +129,16 @@ func (s *survey) fate(n *catalog.Node, away time.Duration) string {
 		return fmt.Sprintf("it is replaced in %s unless it comes back", rounded(s.outlook.RepairAfter-away))
 	}
 	return "its replicas are being replaced"
+}
+
+// neededForMajority reports whether the named node is a silent voter of a group that has lost its majority.
+func (s *survey) neededForMajority(name string) bool {
+	for i := range s.groups {
+		if silent := s.silent(&s.groups[i]); s.groups[i].lost(len(silent)) && slices.Contains(silent, name) {
+			return true
+		}
+	}
+	return false
 }
 
 // unseenNodes returns advice about nodes that answer although gossip considers them dead.
@@ -212,19 +224,18 @@ func (s *survey) expiringCertificates() []string {
 
 // behind returns advice about nodes whose voters have not applied enough of the log.
 func (s *survey) behind() []string {
-	var list []string
-	for i := range s.t.Nodes {
-		n := &s.t.Nodes[i]
-		most, shards := uint64(0), 0
-		for _, g := range s.groups {
-			for _, r := range g.replicas {
-				if r.node == n.ID && r.role == "voter" && r.lag > maxLag {
-					most, shards = max(most, r.lag), shards+1
-				}
+	lags := make(map[string][]uint64) // by node id
+	for _, g := range s.groups {
+		for _, r := range g.replicas {
+			if r.role == "voter" && r.lag > maxLag {
+				lags[r.node] = append(lags[r.node], r.lag)
 			}
 		}
-		if shards > 0 {
-			list = append(list, fmt.Sprintf("%s is up to %d entries behind in %s: it is catching up", n.Name, most, plural(shards, "shard", "shards")))
+	}
+	var list []string
+	for _, n := range s.t.Nodes {
+		if lag := lags[n.ID]; len(lag) > 0 {
+			list = append(list, fmt.Sprintf("%s is up to %d entries behind in %s: it is catching up", n.Name, slices.Max(lag), plural(len(lag), "shard", "shards")))
 		}
 	}
 	return list
