@@ -70,7 +70,7 @@ func codecs() map[string]codec {
 			"returns": &LeaseRequest{0, 1, []LeaseReturn{{300, 4}, {1 << 63, 1<<32 - 1}}, sampleLimits[:1]},
 		}),
 		"reset_request": requestCodec[ResetRequest](map[string]encoder{
-			"two": &ResetRequest{[]Key{{1}, sampleLimits[0].Key}},
+			"two": &ResetRequest{Keys: []Key{{1}, sampleLimits[0].Key}},
 		}),
 		"record_request": requestCodec[RecordRequest](map[string]encoder{
 			"charge": &RecordRequest{MaxRate, sampleLimits}, "credit": &RecordRequest{-5, sampleLimits[:1]},
@@ -146,7 +146,7 @@ func TestInvalidRequestsAreNotDecoded(t *testing.T) {
 		"too much":         {&RecordRequest{MaxRate + 1, many[:1]}, &RecordRequest{}},
 		"too much credit":  {&RecordRequest{-MaxRate - 1, many[:1]}, &RecordRequest{}},
 		"no keys":          {&SettleRequest{Mode: Confirm}, &SettleRequest{}},
-		"too many keys":    {&ResetRequest{make([]Key, MaxLimits+1)}, &ResetRequest{}},
+		"too many keys":    {&ResetRequest{Keys: make([]Key, MaxLimits+1)}, &ResetRequest{}},
 	}
 	for name, test := range tests {
 		err := test.into.(interface{ Decode([]byte) error }).Decode(test.q.Append(nil))

@@ -57,7 +57,7 @@ func old(s *shard, seed uint64) string {
 			s.sweep()
 		case 4:
 			if chance.IntN(10) == 0 {
-				r = s.do(OpReset, &ResetRequest{[]Key{some[0].Key}})
+				r = s.do(OpReset, &ResetRequest{Keys: []Key{some[0].Key}})
 			}
 		default:
 			r = s.do(OpTake, &TakeRequest{weight, some})

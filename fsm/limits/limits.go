@@ -52,9 +52,10 @@ func Type() fsm.Type {
 			fsm.Command(OpRecord, "record", record).Since(1),
 			fsm.QueryOp(OpPeek, "peek", peek),
 		},
-		Sweep: sweep,
-		Slot:  rowSlot,
-		Load:  loadRow,
-		Check: check,
+		Sweep:   sweep,
+		Slot:    rowSlot,
+		Load:    loadRow,
+		Touches: touches,
+		Check:   check,
 	}
 }

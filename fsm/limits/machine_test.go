@@ -132,7 +132,7 @@ func (s *shard) lease(want uint32, ttl fsm.Millis, returns []LeaseReturn, limits
 
 func (s *shard) reset(keys ...Key) uint32 {
 	s.t.Helper()
-	return decoded(s, s.do(OpReset, &ResetRequest{keys}), DecodeResetResult).Reset
+	return decoded(s, s.do(OpReset, &ResetRequest{Keys: keys}), DecodeResetResult).Reset
 }
 
 // peek queries the state at s.now, after advancing shard time to it.

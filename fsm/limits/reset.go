@@ -10,15 +10,20 @@ import (
 // ResetRequest resets the usage of the counters Keys to zero. Leased tokens stay deducted.
 type ResetRequest struct {
 	Keys []Key
+	// Homes has the hash slot of each key, from feature level 4.
+	Homes []uint16
 }
 
 // Append appends the encoding.
-func (q *ResetRequest) Append(dst []byte) []byte { return appendKeys(dst, q.Keys) }
+func (q *ResetRequest) Append(dst []byte) []byte {
+	return appendHomes(appendKeys(dst, q.Keys), q.Homes)
+}
 
 // Decode decodes what Append encoded.
 func (q *ResetRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	q.Keys = decodeKeys(&d)
+	q.Homes = decodeHomes(&d, len(q.Keys))
 	return d.End("reset")
 }
 
@@ -39,6 +44,9 @@ func DecodeResetResult(b []byte) (ResetResult, error) {
 
 // reset leaves it to the sweep to delete the rows, because each row has exactly one entry in the expiry index.
 func reset(tx *fsm.Tx, q *ResetRequest) (*ResetResult, error) {
+	if err := requireHomes(tx.Slots(), q.Homes != nil); err != nil {
+		return nil, err
+	}
 	s := &ResetResult{}
 	for i := range q.Keys {
 		r, err := load(tx, &q.Keys[i])
@@ -51,6 +59,9 @@ func reset(tx *fsm.Tx, q *ResetRequest) (*ResetResult, error) {
 		r.restart(0)
 		if len(r.holds) == 0 { // otherwise the leases keep the row until its old expiry
 			r.expires = tx.Now()
+		}
+		if q.Homes != nil {
+			r.home = Home{Slot: q.Homes[i], Known: true}
 		}
 		r.put(tx, &q.Keys[i])
 		s.Reset++

@@ -114,6 +114,9 @@ type SettleRequest struct {
 	Mode   SettleMode
 	Actual uint32
 	Keys   []Key
+	// Homes has the hash slot of each key, from feature level 4. Without them, the request must be sent to every
+	// shard that may have the counters. They come from a caller's token, so counters must not store them.
+	Homes []uint16
 }
 
 // Append appends the encoding.
@@ -121,7 +124,7 @@ func (q *SettleRequest) Append(dst []byte) []byte {
 	dst = binary.LittleEndian.AppendUint64(dst, q.ID)
 	dst = append(dst, byte(q.Mode))
 	dst = binary.AppendUvarint(dst, uint64(q.Actual))
-	return appendKeys(dst, q.Keys)
+	return appendHomes(appendKeys(dst, q.Keys), q.Homes)
 }
 
 // Decode decodes what Append encoded.
@@ -132,6 +135,7 @@ func (q *SettleRequest) Decode(b []byte) error {
 		d.Fail()
 	}
 	q.Keys = decodeKeys(&d)
+	q.Homes = decodeHomes(&d, len(q.Keys))
 	return d.End("settle")
 }
 

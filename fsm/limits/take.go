@@ -175,6 +175,9 @@ func clamp(n int64) uint32 { return uint32(min(max(n, 0), 1<<32-1)) }
 
 // load reads the counters of the limits.
 func (d *decision) load(tx *fsm.Tx, limits []Limit) error {
+	if err := requireHomes(tx.Slots(), limits[0].Home.Known); err != nil {
+		return err
+	}
 	d.now, d.limits = tx.Now(), limits
 	for i := range limits {
 		r, err := load(tx, &limits[i].Key)
@@ -280,6 +283,9 @@ func (d *decision) take(t *TakeResult, weight int64, id uint64, room []LimitResu
 
 // peek returns what take would return, without taking tokens.
 func peek(v *fsm.View, q *TakeRequest) (*TakeResult, error) {
+	if err := requireHomes(v.Slots(), q.Limits[0].Home.Known); err != nil {
+		return nil, err
+	}
 	d := decision{now: v.Now(), limits: q.Limits}
 	for i := range q.Limits {
 		r, err := view(v, &q.Limits[i].Key)

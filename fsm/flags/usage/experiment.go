@@ -29,6 +29,9 @@ func unitKey(q *pb.UnitEvent) string { return runKey(q.Run) + string(q.Unit) }
 
 // borrow returns the rows of an event. unit is nil if the unit was not exposed.
 func borrow(tx *fsm.Tx, q *pb.UnitEvent) (run *pb.RunRow, unit *pb.UnitRow, err error) {
+	if q.Slot == nil && tx.Slots() != (fsm.Half{}).Slots() { // the unit may be in the other half
+		return nil, nil, fsm.Errorf(fsm.Moved, "the shard has split, and the call does not name its slot")
+	}
 	run, runErr := runs.Borrow(tx, runKey(q.Run))
 	if run == nil {
 		run = &pb.RunRow{}

@@ -36,7 +36,7 @@ const (
 // Type returns the data type.
 func Type() fsm.Type {
 	return fsm.Type{
-		ID: TypeID, Name: "flags", Slot: rowSlot, Load: loadRow,
+		ID: TypeID, Name: "flags", Slot: rowSlot, Load: loadRow, Touches: touches, Inherit: inherit,
 		Ops: []fsm.Op{
 			message.Command(OpReport, "report_usage", report).Since(2),
 			message.Command(OpExpose, "expose", expose).Since(2),

@@ -1,0 +1,66 @@
+package limits
+
+import (
+	"encoding/binary"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/storage/wire"
+)
+
+// touches implements fsm.Type.Touches.
+func touches(_ uint8, request any) (fsm.Slots, bool) {
+	return request.(interface{ slots() (fsm.Slots, bool) }).slots()
+}
+
+func (q *TakeRequest) slots() (fsm.Slots, bool)   { return slotsOfLimits(q.Limits) }
+func (q *LeaseRequest) slots() (fsm.Slots, bool)  { return slotsOfLimits(q.Limits) }
+func (q *RecordRequest) slots() (fsm.Slots, bool) { return slotsOfLimits(q.Limits) }
+func (q *SettleRequest) slots() (fsm.Slots, bool) { return slotsOfHomes(q.Homes) }
+func (q *ResetRequest) slots() (fsm.Slots, bool)  { return slotsOfHomes(q.Homes) }
+
+func slotsOfLimits(limits []Limit) (fsm.Slots, bool) {
+	s := fsm.OneSlot(limits[0].Home.Slot)
+	for i := range limits {
+		s = s.With(limits[i].Home.Slot)
+	}
+	return s, limits[0].Home.Known
+}
+
+func slotsOfHomes(homes []uint16) (fsm.Slots, bool) {
+	if len(homes) == 0 {
+		return fsm.Slots{}, false
+	}
+	s := fsm.OneSlot(homes[0])
+	for _, home := range homes {
+		s = s.With(home)
+	}
+	return s, true
+}
+
+// requireHomes refuses a call without homes in a shard that has split, because its counters may be in the other half.
+// Such a call comes from a node that has not yet seen the cluster reach feature level 4.
+func requireHomes(shard fsm.Slots, known bool) error {
+	if known || shard == (fsm.Half{}).Slots() {
+		return nil
+	}
+	return fsm.Errorf(fsm.Moved, "the shard has split, and the call does not name its slots")
+}
+
+func appendHomes(dst []byte, homes []uint16) []byte {
+	for _, home := range homes {
+		dst = binary.BigEndian.AppendUint16(dst, home)
+	}
+	return dst
+}
+
+// decodeHomes decodes the optional homes of n keys at the end of a request.
+func decodeHomes(d *wire.Decoder, n int) []uint16 {
+	if len(d.Rest()) == 0 {
+		return nil
+	}
+	homes := make([]uint16, n)
+	for i := range homes {
+		homes[i] = decodeHome(d).Slot
+	}
+	return homes
+}
