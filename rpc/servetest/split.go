@@ -46,7 +46,7 @@ func (s *Shard) halve() uint32 { return s.split(s.slots.First + (s.slots.Last-s.
 // split applies a split. The caller holds the cluster's mutex.
 func (s *Shard) split(at uint16) (child uint32) {
 	child = uint32(len(s.Shards) + 1)
-	out := s.apply(&fsm.Entry{Kind: fsm.Split, Time: Now(), Level: fsm.Level, Division: fsm.Division{Child: child, Whole: s.slots, At: at}})
+	out := s.apply(&fsm.Entry{Kind: fsm.Split, Time: Now(), Division: fsm.Division{Child: child, Whole: s.slots, At: at}})
 	if err := s.Machine.Reload(); err != nil || !out.Split { // the machine's batch has the store's previous content
 		s.t.Fatalf("shard %d did not split at slot %d: %v", s.ID, at, err)
 	}
