@@ -51,8 +51,6 @@ func Interchangeable(a, b *pb.Link) bool {
 	return term != "" && term == ReuseTerm(b)
 }
 
-var counts = message.Table[pb.Count, *pb.Count]{Prefix: prefixCount}
-
 // terms returns the terms of a row, which may be nil. Pointers and links without a private part have none.
 func terms(l *pb.Link) []string {
 	if l.GetPrivate() == nil || pointerOf(l) != nil {
@@ -105,7 +103,7 @@ func reindex(tx *fsm.Tx, old, l *pb.Link) error {
 	for _, term := range before {
 		if !slices.Contains(after, term) {
 			tx.Delete(indexKey(term, position))
-			if err := count(tx, term, -1); err != nil {
+			if err := count(tx, term, position, -1); err != nil {
 				return err
 			}
 		}
@@ -113,7 +111,7 @@ func reindex(tx *fsm.Tx, old, l *pb.Link) error {
 	for _, term := range after {
 		if !slices.Contains(before, term) {
 			tx.Set(indexKey(term, position), nil)
-			if err := count(tx, term, 1); err != nil {
+			if err := count(tx, term, position, 1); err != nil {
 				return err
 			}
 		}
@@ -121,35 +119,25 @@ func reindex(tx *fsm.Tx, old, l *pb.Link) error {
 	return nil
 }
 
-// count changes the number of links of a term. It wraps around, so the sum of all shards is right even if another shard
-// counted the link.
-func count(tx *fsm.Tx, term string, delta int32) error {
-	if term[:1] == reuseKind {
-		return nil
-	}
-	c, err := counts.Borrow(tx, term)
-	if err != nil {
-		return err
-	}
-	if n := c.GetLinks() + uint32(delta); n == 0 {
-		counts.Delete(tx, term)
-	} else {
-		counts.Keep(tx, term, &pb.Count{Links: n})
-	}
-	return nil
+// entriesAfter iterates over the index entries of a term after a position.
+func entriesAfter(r message.Reader, term string, after []byte) (kv.Iterator, error) {
+	end := indexKey(term, nil)
+	end[len(end)-1]++
+	return r.Iter(append(indexKey(term, after), 0), end)
 }
+
+// positionIn returns the position in an indexKey of a term.
+func positionIn(key []byte, term string) []byte { return key[1+len(term)+1:] }
 
 // eachLink calls f for the links of a term after a position, until f returns false. It includes links that are gone.
 func eachLink(r message.Reader, term string, after []byte, f func(*pb.Link) bool) error {
-	end := indexKey(term, nil)
-	end[len(end)-1]++
-	it, err := r.Iter(append(indexKey(term, after), 0), end)
+	it, err := entriesAfter(r, term, after)
 	if err != nil {
 		return err
 	}
 	defer it.Close()
 	for it.Next() {
-		ref, err := parseRefKey(string(it.Key()[len(end)+timeBytes:]))
+		ref, err := parseRefKey(string(positionIn(it.Key(), term)[timeBytes:]))
 		if err != nil {
 			return fmt.Errorf("%w: index of links: %w", fsm.ErrCorrupt, err)
 		}
@@ -244,9 +232,13 @@ func check(r kv.Reader, now fsm.Time) error {
 	if slices.Sort(want); !slices.Equal(got, want) {
 		return cmp.Or(it.Err(), fmt.Errorf("links: the %d entries of the index are not the %d that the links need", len(got), len(want)))
 	}
+	applied, err := fsm.ReadApplied(r)
+	if err != nil {
+		return err
+	}
 	wrong := 0
 	err = counts.Each(v, "", func(term string, c *pb.Count) bool {
-		if c.Links != sizes[term] {
+		if c.Links < sizes[term] || c.Links > sizes[term] && exact(c, applied.Half.Slots()) {
 			wrong++
 		}
 		delete(sizes, term)

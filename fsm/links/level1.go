@@ -97,8 +97,11 @@ func deleteLevel1(tx *fsm.Tx, q *pb.DeleteRequest) (*pb.DeleteResponse, error) {
 // maxBackfill is the number of rows that one backfill examines.
 const maxBackfill = 1000
 
-// backfill adds the next links of feature level 1 to the index.
-func backfill(tx *fsm.Tx, _ *pb.Backfill) (*pb.Head, error) {
+// backfill adds the next links of feature level 1 to the index, or counts the next links of a term.
+func backfill(tx *fsm.Tx, q *pb.Backfill) (*pb.Head, error) {
+	if len(q.Term) > 0 {
+		return &pb.Head{}, repairCount(tx, string(q.Term), maxCountedInBackfill)
+	}
 	head, err := readHead(tx)
 	if err != nil || !head.Backfill {
 		return head, err

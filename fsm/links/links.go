@@ -40,7 +40,7 @@ const (
 
 // Type returns the data type.
 func Type() fsm.Type {
-	return fsm.Type{ID: TypeID, Name: "links", Sweep: sweep, Sweeps: sweeps, Slot: rowSlot, Load: loadRow, Check: check, Ops: []fsm.Op{
+	return fsm.Type{ID: TypeID, Name: "links", Sweep: sweep, Sweeps: sweeps, Slot: rowSlot, Load: loadRow, Touches: touches, Check: check, Ops: []fsm.Op{
 		message.Command(OpCreate, "create", createLevel1).Since(1),
 		message.Command(OpUpdate, "update", updateLevel1).Since(1),
 		message.Command(OpDelete, "delete", deleteLevel1).Since(1).Essential(),
@@ -245,6 +245,9 @@ func erase(tx *fsm.Tx, q *pb.Erase) (*pb.Erased, error) {
 		if err := drop(tx, l); err != nil {
 			return nil, err
 		}
+	}
+	if !r.More && foreignSlots(tx.Slots()) > 0 { // a count from before the split would keep the user's id
+		counts.Delete(tx, userTerm(q.UserId))
 	}
 	return r, nil
 }

@@ -20,10 +20,19 @@ func scan(v *fsm.View, q *pb.Scan) (*pb.Scanned, error) {
 	if err != nil || head.Backfill {
 		return &pb.Scanned{Backfill: true}, err
 	}
-	term, total, err := rarestTerm(v, q)
-	r := &pb.Scanned{Total: total}
-	if err != nil || q.ToMs != nil && *q.ToMs <= 0 {
-		return r, err
+	terms := conditions(q)
+	term, c, err := rarestTerm(v, terms)
+	if err != nil {
+		return nil, err
+	}
+	if len(terms) == 1 {
+		if err := recount(v, v.Slots(), term, c, maxCountedInScan); err != nil || !exact(c, v.Slots()) {
+			return &pb.Scanned{Backfill: true, Term: []byte(term)}, err
+		}
+	}
+	r := &pb.Scanned{Total: c.GetLinks()}
+	if q.ToMs != nil && *q.ToMs <= 0 {
+		return r, nil
 	}
 	after := q.After
 	if q.ToMs != nil {
@@ -50,9 +59,8 @@ func scan(v *fsm.View, q *pb.Scan) (*pb.Scanned, error) {
 	return r, err
 }
 
-// rarestTerm returns the condition of a scan that the fewest links meet, and their number.
-func rarestTerm(v *fsm.View, q *pb.Scan) (rarest string, total uint32, err error) {
-	list := []string{allTerm}
+// conditions returns the terms that a scan asks for. There is at least one.
+func conditions(q *pb.Scan) (list []string) {
 	if q.UserId != "" {
 		list = append(list, userTerm(q.UserId))
 	}
@@ -62,16 +70,24 @@ func rarestTerm(v *fsm.View, q *pb.Scan) (rarest string, total uint32, err error
 	for _, tag := range q.Tags {
 		list = append(list, tagTerm(tag))
 	}
-	for i, term := range list {
+	if list == nil {
+		return []string{allTerm}
+	}
+	return list
+}
+
+// rarestTerm returns the term with the lowest count, and a copy of that count.
+func rarestTerm(v *fsm.View, terms []string) (rarest string, lowest *pb.Count, err error) {
+	for i, term := range terms {
 		c, err := counts.Get(v, term)
 		if err != nil {
-			return "", 0, err
+			return "", nil, err
 		}
-		if i <= 1 || c.GetLinks() < total { // no condition has more links than allTerm
-			rarest, total = term, c.GetLinks()
+		if i == 0 || c.GetLinks() < lowest.GetLinks() {
+			rarest, lowest = term, c
 		}
 	}
-	return rarest, total, nil
+	return rarest, lowest, nil
 }
 
 func matches(l *pb.Link, q *pb.Scan) bool {

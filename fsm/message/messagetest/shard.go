@@ -63,7 +63,7 @@ func (s *Shard) open(store *fsmtest.Memory) *fsm.Machine {
 // apply applies an entry to both machines and compares their states.
 func (s *Shard) apply(e fsm.Entry) fsm.Outcome {
 	s.t.Helper()
-	if e.Time = s.Now; e.Kind != fsm.Nudge {
+	if e.Time = s.Now; e.Kind != fsm.Nudge && e.Kind != fsm.Split {
 		e.Level = s.Level
 	}
 	entry := []fsm.LogEntry{{Index: max(s.machine.Applied().Index, s.Recoveries*fsm.RecoveryStride) + 1, Term: 1, Data: e.Append(nil)}}

@@ -185,7 +185,9 @@ type Insert struct {
 	Drawn []string `protobuf:"bytes,2,rep,name=drawn,proto3" json:"drawn,omitempty"`
 	Reuse bool     `protobuf:"varint,3,opt,name=reuse,proto3" json:"reuse,omitempty"`
 	// A link of any shard that the request reuses. The command only returns it, so that a repeated request gets it too.
-	Found         *Link `protobuf:"bytes,4,opt,name=found,proto3" json:"found,omitempty"`
+	Found *Link `protobuf:"bytes,4,opt,name=found,proto3" json:"found,omitempty"`
+	// The slots of the shard for which the codes were drawn. After a split, no shard accepts the command. Feature level 4.
+	Slots         *SlotRange `protobuf:"bytes,5,opt,name=slots,proto3" json:"slots,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -248,6 +250,66 @@ func (x *Insert) GetFound() *Link {
 	return nil
 }
 
+func (x *Insert) GetSlots() *SlotRange {
+	if x != nil {
+		return x.Slots
+	}
+	return nil
+}
+
+// SlotRange includes first and last.
+type SlotRange struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	First         uint32                 `protobuf:"varint,1,opt,name=first,proto3" json:"first,omitempty"`
+	Last          uint32                 `protobuf:"varint,2,opt,name=last,proto3" json:"last,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SlotRange) Reset() {
+	*x = SlotRange{}
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SlotRange) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SlotRange) ProtoMessage() {}
+
+func (x *SlotRange) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SlotRange.ProtoReflect.Descriptor instead.
+func (*SlotRange) Descriptor() ([]byte, []int) {
+	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *SlotRange) GetFirst() uint32 {
+	if x != nil {
+		return x.First
+	}
+	return 0
+}
+
+func (x *SlotRange) GetLast() uint32 {
+	if x != nil {
+		return x.Last
+	}
+	return 0
+}
+
 // Edit changes a link.
 type Edit struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
@@ -264,7 +326,7 @@ type Edit struct {
 
 func (x *Edit) Reset() {
 	*x = Edit{}
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[3]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -276,7 +338,7 @@ func (x *Edit) String() string {
 func (*Edit) ProtoMessage() {}
 
 func (x *Edit) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[3]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -289,7 +351,7 @@ func (x *Edit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Edit.ProtoReflect.Descriptor instead.
 func (*Edit) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{3}
+	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Edit) GetAddress() *Address {
@@ -338,7 +400,7 @@ type Claim struct {
 
 func (x *Claim) Reset() {
 	*x = Claim{}
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[4]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -350,7 +412,7 @@ func (x *Claim) String() string {
 func (*Claim) ProtoMessage() {}
 
 func (x *Claim) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[4]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -363,7 +425,7 @@ func (x *Claim) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Claim.ProtoReflect.Descriptor instead.
 func (*Claim) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{4}
+	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Claim) GetCode() string {
@@ -391,7 +453,7 @@ type Admit struct {
 
 func (x *Admit) Reset() {
 	*x = Admit{}
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[5]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -403,7 +465,7 @@ func (x *Admit) String() string {
 func (*Admit) ProtoMessage() {}
 
 func (x *Admit) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[5]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -416,7 +478,7 @@ func (x *Admit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Admit.ProtoReflect.Descriptor instead.
 func (*Admit) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{5}
+	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Admit) GetAddress() *Address {
@@ -445,7 +507,7 @@ type Erase struct {
 
 func (x *Erase) Reset() {
 	*x = Erase{}
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[6]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -457,7 +519,7 @@ func (x *Erase) String() string {
 func (*Erase) ProtoMessage() {}
 
 func (x *Erase) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[6]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -470,7 +532,7 @@ func (x *Erase) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Erase.ProtoReflect.Descriptor instead.
 func (*Erase) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{6}
+	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Erase) GetUserId() string {
@@ -499,7 +561,7 @@ type Erased struct {
 
 func (x *Erased) Reset() {
 	*x = Erased{}
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[7]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -511,7 +573,7 @@ func (x *Erased) String() string {
 func (*Erased) ProtoMessage() {}
 
 func (x *Erased) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[7]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -524,7 +586,7 @@ func (x *Erased) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Erased.ProtoReflect.Descriptor instead.
 func (*Erased) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{7}
+	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Erased) GetDeleted() uint32 {
@@ -565,7 +627,7 @@ type Head struct {
 
 func (x *Head) Reset() {
 	*x = Head{}
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[8]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -577,7 +639,7 @@ func (x *Head) String() string {
 func (*Head) ProtoMessage() {}
 
 func (x *Head) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[8]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -590,7 +652,7 @@ func (x *Head) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Head.ProtoReflect.Descriptor instead.
 func (*Head) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{8}
+	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Head) GetLastId() uint64 {
@@ -628,15 +690,18 @@ func (x *Head) GetRetentionDays() uint32 {
 	return 0
 }
 
+// Backfill continues to index the links of feature level 1.
 type Backfill struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// If set, it continues to count the links of this term instead. Feature level 4.
+	Term          []byte `protobuf:"bytes,1,opt,name=term,proto3" json:"term,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Backfill) Reset() {
 	*x = Backfill{}
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[9]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -648,7 +713,7 @@ func (x *Backfill) String() string {
 func (*Backfill) ProtoMessage() {}
 
 func (x *Backfill) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[9]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -661,20 +726,33 @@ func (x *Backfill) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Backfill.ProtoReflect.Descriptor instead.
 func (*Backfill) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{9}
+	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *Backfill) GetTerm() []byte {
+	if x != nil {
+		return x.Term
+	}
+	return nil
 }
 
 // Count is the row with the number of links of a term of the index.
 type Count struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Links         uint32                 `protobuf:"varint,1,opt,name=links,proto3" json:"links,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// After a split, this is an upper bound until the term has been counted again.
+	Links uint32 `protobuf:"varint,1,opt,name=links,proto3" json:"links,omitempty"`
+	// The number of slots that the shard refused when it began to count. Each split raises that number. Feature level 4.
+	ForeignSlots uint32 `protobuf:"varint,2,opt,name=foreign_slots,json=foreignSlots,proto3" json:"foreign_slots,omitempty"`
+	// While the term is counted again: the last position so far, and the number of links up to it. Feature level 4.
+	CountedTo     []byte `protobuf:"bytes,3,opt,name=counted_to,json=countedTo,proto3" json:"counted_to,omitempty"`
+	Counted       uint32 `protobuf:"varint,4,opt,name=counted,proto3" json:"counted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Count) Reset() {
 	*x = Count{}
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[10]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -686,7 +764,7 @@ func (x *Count) String() string {
 func (*Count) ProtoMessage() {}
 
 func (x *Count) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[10]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -699,12 +777,33 @@ func (x *Count) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Count.ProtoReflect.Descriptor instead.
 func (*Count) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{10}
+	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Count) GetLinks() uint32 {
 	if x != nil {
 		return x.Links
+	}
+	return 0
+}
+
+func (x *Count) GetForeignSlots() uint32 {
+	if x != nil {
+		return x.ForeignSlots
+	}
+	return 0
+}
+
+func (x *Count) GetCountedTo() []byte {
+	if x != nil {
+		return x.CountedTo
+	}
+	return nil
+}
+
+func (x *Count) GetCounted() uint32 {
+	if x != nil {
+		return x.Counted
 	}
 	return 0
 }
@@ -718,7 +817,7 @@ type ChangesQuery struct {
 
 func (x *ChangesQuery) Reset() {
 	*x = ChangesQuery{}
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[11]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -730,7 +829,7 @@ func (x *ChangesQuery) String() string {
 func (*ChangesQuery) ProtoMessage() {}
 
 func (x *ChangesQuery) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[11]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -743,7 +842,7 @@ func (x *ChangesQuery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangesQuery.ProtoReflect.Descriptor instead.
 func (*ChangesQuery) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{11}
+	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ChangesQuery) GetSince() uint64 {
@@ -767,7 +866,7 @@ type Changes struct {
 
 func (x *Changes) Reset() {
 	*x = Changes{}
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[12]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -779,7 +878,7 @@ func (x *Changes) String() string {
 func (*Changes) ProtoMessage() {}
 
 func (x *Changes) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[12]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -792,7 +891,7 @@ func (x *Changes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Changes.ProtoReflect.Descriptor instead.
 func (*Changes) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{12}
+	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Changes) GetRevision() uint64 {
@@ -828,7 +927,7 @@ type Terms struct {
 
 func (x *Terms) Reset() {
 	*x = Terms{}
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[13]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -840,7 +939,7 @@ func (x *Terms) String() string {
 func (*Terms) ProtoMessage() {}
 
 func (x *Terms) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[13]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -853,7 +952,7 @@ func (x *Terms) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Terms.ProtoReflect.Descriptor instead.
 func (*Terms) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{13}
+	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Terms) GetTerms() [][]byte {
@@ -896,7 +995,7 @@ type Scan struct {
 
 func (x *Scan) Reset() {
 	*x = Scan{}
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[14]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -908,7 +1007,7 @@ func (x *Scan) String() string {
 func (*Scan) ProtoMessage() {}
 
 func (x *Scan) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[14]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -921,7 +1020,7 @@ func (x *Scan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Scan.ProtoReflect.Descriptor instead.
 func (*Scan) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{14}
+	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Scan) GetUserId() string {
@@ -1006,17 +1105,19 @@ type Scanned struct {
 	Links []*Link                `protobuf:"bytes,1,rep,name=links,proto3" json:"links,omitempty"`
 	// The position of the last link that was examined. Empty if the scan has reached the end.
 	StoppedAt []byte `protobuf:"bytes,2,opt,name=stopped_at,json=stoppedAt,proto3" json:"stopped_at,omitempty"`
-	// The number of links of the term that was scanned.
+	// The number of links of the term that was scanned. With several conditions, it is an upper bound.
 	Total uint32 `protobuf:"varint,3,opt,name=total,proto3" json:"total,omitempty"`
 	// The index is not complete: send Backfill first.
-	Backfill      bool `protobuf:"varint,4,opt,name=backfill,proto3" json:"backfill,omitempty"`
+	Backfill bool `protobuf:"varint,4,opt,name=backfill,proto3" json:"backfill,omitempty"`
+	// The term for that Backfill.
+	Term          []byte `protobuf:"bytes,5,opt,name=term,proto3" json:"term,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Scanned) Reset() {
 	*x = Scanned{}
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[15]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1028,7 +1129,7 @@ func (x *Scanned) String() string {
 func (*Scanned) ProtoMessage() {}
 
 func (x *Scanned) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_shard_proto_msgTypes[15]
+	mi := &file_holdfast_links_v1_shard_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1041,7 +1142,7 @@ func (x *Scanned) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Scanned.ProtoReflect.Descriptor instead.
 func (*Scanned) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{15}
+	return file_holdfast_links_v1_shard_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Scanned) GetLinks() []*Link {
@@ -1072,6 +1173,13 @@ func (x *Scanned) GetBackfill() bool {
 	return false
 }
 
+func (x *Scanned) GetTerm() []byte {
+	if x != nil {
+		return x.Term
+	}
+	return nil
+}
+
 var File_holdfast_links_v1_shard_proto protoreflect.FileDescriptor
 
 const file_holdfast_links_v1_shard_proto_rawDesc = "" +
@@ -1087,12 +1195,16 @@ const file_holdfast_links_v1_shard_proto_rawDesc = "" +
 	"\x04link\x18\x01 \x01(\v2\x17.holdfast.links.v1.LinkR\x04link\x124\n" +
 	"\apointer\x18\x02 \x01(\v2\x1a.holdfast.links.v1.PointerR\apointer\x12\x1a\n" +
 	"\brevision\x18\x03 \x01(\x04R\brevision\x12\x18\n" +
-	"\acounted\x18\x04 \x01(\bR\acounted\"\x90\x01\n" +
+	"\acounted\x18\x04 \x01(\bR\acounted\"\xc4\x01\n" +
 	"\x06Insert\x12+\n" +
 	"\x04link\x18\x01 \x01(\v2\x17.holdfast.links.v1.LinkR\x04link\x12\x14\n" +
 	"\x05drawn\x18\x02 \x03(\tR\x05drawn\x12\x14\n" +
 	"\x05reuse\x18\x03 \x01(\bR\x05reuse\x12-\n" +
-	"\x05found\x18\x04 \x01(\v2\x17.holdfast.links.v1.LinkR\x05found\"\x8a\x02\n" +
+	"\x05found\x18\x04 \x01(\v2\x17.holdfast.links.v1.LinkR\x05found\x122\n" +
+	"\x05slots\x18\x05 \x01(\v2\x1c.holdfast.links.v1.SlotRangeR\x05slots\"5\n" +
+	"\tSlotRange\x12\x14\n" +
+	"\x05first\x18\x01 \x01(\rR\x05first\x12\x12\n" +
+	"\x04last\x18\x02 \x01(\rR\x04last\"\x8a\x02\n" +
 	"\x04Edit\x124\n" +
 	"\aaddress\x18\x01 \x01(\v2\x1a.holdfast.links.v1.AddressR\aaddress\x128\n" +
 	"\x06update\x18\x02 \x01(\v2 .holdfast.links.v1.UpdateRequestR\x06update\x12(\n" +
@@ -1120,11 +1232,15 @@ const file_holdfast_links_v1_shard_proto_rawDesc = "" +
 	"\bbackfill\x18\x03 \x01(\bR\bbackfill\x12\x1d\n" +
 	"\n" +
 	"indexed_to\x18\x04 \x01(\fR\tindexedTo\x12%\n" +
-	"\x0eretention_days\x18\x05 \x01(\rR\rretentionDays\"\n" +
-	"\n" +
-	"\bBackfill\"\x1d\n" +
+	"\x0eretention_days\x18\x05 \x01(\rR\rretentionDays\"\x1e\n" +
+	"\bBackfill\x12\x12\n" +
+	"\x04term\x18\x01 \x01(\fR\x04term\"{\n" +
 	"\x05Count\x12\x14\n" +
-	"\x05links\x18\x01 \x01(\rR\x05links\"$\n" +
+	"\x05links\x18\x01 \x01(\rR\x05links\x12#\n" +
+	"\rforeign_slots\x18\x02 \x01(\rR\fforeignSlots\x12\x1d\n" +
+	"\n" +
+	"counted_to\x18\x03 \x01(\fR\tcountedTo\x12\x18\n" +
+	"\acounted\x18\x04 \x01(\rR\acounted\"$\n" +
 	"\fChangesQuery\x12\x14\n" +
 	"\x05since\x18\x01 \x01(\x04R\x05since\"o\n" +
 	"\aChanges\x12\x1a\n" +
@@ -1148,13 +1264,14 @@ const file_holdfast_links_v1_shard_proto_rawDesc = "" +
 	" \x01(\v2\x1a.holdfast.links.v1.AddressR\bshortUrl\x12\x16\n" +
 	"\x06owners\x18\v \x03(\tR\x06ownersB\t\n" +
 	"\a_domainB\b\n" +
-	"\x06_to_ms\"\x89\x01\n" +
+	"\x06_to_ms\"\x9d\x01\n" +
 	"\aScanned\x12-\n" +
 	"\x05links\x18\x01 \x03(\v2\x17.holdfast.links.v1.LinkR\x05links\x12\x1d\n" +
 	"\n" +
 	"stopped_at\x18\x02 \x01(\fR\tstoppedAt\x12\x14\n" +
 	"\x05total\x18\x03 \x01(\rR\x05total\x12\x1a\n" +
-	"\bbackfill\x18\x04 \x01(\bR\bbackfillB3Z1github.com/holdfastdb/holdfast/rpc/pb/links;linksb\x06proto3"
+	"\bbackfill\x18\x04 \x01(\bR\bbackfill\x12\x12\n" +
+	"\x04term\x18\x05 \x01(\fR\x04termB3Z1github.com/holdfastdb/holdfast/rpc/pb/links;linksb\x06proto3"
 
 var (
 	file_holdfast_links_v1_shard_proto_rawDescOnce sync.Once
@@ -1168,49 +1285,51 @@ func file_holdfast_links_v1_shard_proto_rawDescGZIP() []byte {
 	return file_holdfast_links_v1_shard_proto_rawDescData
 }
 
-var file_holdfast_links_v1_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
+var file_holdfast_links_v1_shard_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
 var file_holdfast_links_v1_shard_proto_goTypes = []any{
 	(*Address)(nil),       // 0: holdfast.links.v1.Address
 	(*Outcome)(nil),       // 1: holdfast.links.v1.Outcome
 	(*Insert)(nil),        // 2: holdfast.links.v1.Insert
-	(*Edit)(nil),          // 3: holdfast.links.v1.Edit
-	(*Claim)(nil),         // 4: holdfast.links.v1.Claim
-	(*Admit)(nil),         // 5: holdfast.links.v1.Admit
-	(*Erase)(nil),         // 6: holdfast.links.v1.Erase
-	(*Erased)(nil),        // 7: holdfast.links.v1.Erased
-	(*Head)(nil),          // 8: holdfast.links.v1.Head
-	(*Backfill)(nil),      // 9: holdfast.links.v1.Backfill
-	(*Count)(nil),         // 10: holdfast.links.v1.Count
-	(*ChangesQuery)(nil),  // 11: holdfast.links.v1.ChangesQuery
-	(*Changes)(nil),       // 12: holdfast.links.v1.Changes
-	(*Terms)(nil),         // 13: holdfast.links.v1.Terms
-	(*Scan)(nil),          // 14: holdfast.links.v1.Scan
-	(*Scanned)(nil),       // 15: holdfast.links.v1.Scanned
-	(*Ref)(nil),           // 16: holdfast.links.v1.Ref
-	(*Link)(nil),          // 17: holdfast.links.v1.Link
-	(*Pointer)(nil),       // 18: holdfast.links.v1.Pointer
-	(*UpdateRequest)(nil), // 19: holdfast.links.v1.UpdateRequest
+	(*SlotRange)(nil),     // 3: holdfast.links.v1.SlotRange
+	(*Edit)(nil),          // 4: holdfast.links.v1.Edit
+	(*Claim)(nil),         // 5: holdfast.links.v1.Claim
+	(*Admit)(nil),         // 6: holdfast.links.v1.Admit
+	(*Erase)(nil),         // 7: holdfast.links.v1.Erase
+	(*Erased)(nil),        // 8: holdfast.links.v1.Erased
+	(*Head)(nil),          // 9: holdfast.links.v1.Head
+	(*Backfill)(nil),      // 10: holdfast.links.v1.Backfill
+	(*Count)(nil),         // 11: holdfast.links.v1.Count
+	(*ChangesQuery)(nil),  // 12: holdfast.links.v1.ChangesQuery
+	(*Changes)(nil),       // 13: holdfast.links.v1.Changes
+	(*Terms)(nil),         // 14: holdfast.links.v1.Terms
+	(*Scan)(nil),          // 15: holdfast.links.v1.Scan
+	(*Scanned)(nil),       // 16: holdfast.links.v1.Scanned
+	(*Ref)(nil),           // 17: holdfast.links.v1.Ref
+	(*Link)(nil),          // 18: holdfast.links.v1.Link
+	(*Pointer)(nil),       // 19: holdfast.links.v1.Pointer
+	(*UpdateRequest)(nil), // 20: holdfast.links.v1.UpdateRequest
 }
 var file_holdfast_links_v1_shard_proto_depIdxs = []int32{
-	16, // 0: holdfast.links.v1.Address.ref:type_name -> holdfast.links.v1.Ref
-	17, // 1: holdfast.links.v1.Outcome.link:type_name -> holdfast.links.v1.Link
-	18, // 2: holdfast.links.v1.Outcome.pointer:type_name -> holdfast.links.v1.Pointer
-	17, // 3: holdfast.links.v1.Insert.link:type_name -> holdfast.links.v1.Link
-	17, // 4: holdfast.links.v1.Insert.found:type_name -> holdfast.links.v1.Link
-	0,  // 5: holdfast.links.v1.Edit.address:type_name -> holdfast.links.v1.Address
-	19, // 6: holdfast.links.v1.Edit.update:type_name -> holdfast.links.v1.UpdateRequest
-	18, // 7: holdfast.links.v1.Claim.pointer:type_name -> holdfast.links.v1.Pointer
-	0,  // 8: holdfast.links.v1.Admit.address:type_name -> holdfast.links.v1.Address
-	0,  // 9: holdfast.links.v1.Erased.renamed:type_name -> holdfast.links.v1.Address
-	0,  // 10: holdfast.links.v1.Changes.changed:type_name -> holdfast.links.v1.Address
-	17, // 11: holdfast.links.v1.Terms.links:type_name -> holdfast.links.v1.Link
-	0,  // 12: holdfast.links.v1.Scan.short_url:type_name -> holdfast.links.v1.Address
-	17, // 13: holdfast.links.v1.Scanned.links:type_name -> holdfast.links.v1.Link
-	14, // [14:14] is the sub-list for method output_type
-	14, // [14:14] is the sub-list for method input_type
-	14, // [14:14] is the sub-list for extension type_name
-	14, // [14:14] is the sub-list for extension extendee
-	0,  // [0:14] is the sub-list for field type_name
+	17, // 0: holdfast.links.v1.Address.ref:type_name -> holdfast.links.v1.Ref
+	18, // 1: holdfast.links.v1.Outcome.link:type_name -> holdfast.links.v1.Link
+	19, // 2: holdfast.links.v1.Outcome.pointer:type_name -> holdfast.links.v1.Pointer
+	18, // 3: holdfast.links.v1.Insert.link:type_name -> holdfast.links.v1.Link
+	18, // 4: holdfast.links.v1.Insert.found:type_name -> holdfast.links.v1.Link
+	3,  // 5: holdfast.links.v1.Insert.slots:type_name -> holdfast.links.v1.SlotRange
+	0,  // 6: holdfast.links.v1.Edit.address:type_name -> holdfast.links.v1.Address
+	20, // 7: holdfast.links.v1.Edit.update:type_name -> holdfast.links.v1.UpdateRequest
+	19, // 8: holdfast.links.v1.Claim.pointer:type_name -> holdfast.links.v1.Pointer
+	0,  // 9: holdfast.links.v1.Admit.address:type_name -> holdfast.links.v1.Address
+	0,  // 10: holdfast.links.v1.Erased.renamed:type_name -> holdfast.links.v1.Address
+	0,  // 11: holdfast.links.v1.Changes.changed:type_name -> holdfast.links.v1.Address
+	18, // 12: holdfast.links.v1.Terms.links:type_name -> holdfast.links.v1.Link
+	0,  // 13: holdfast.links.v1.Scan.short_url:type_name -> holdfast.links.v1.Address
+	18, // 14: holdfast.links.v1.Scanned.links:type_name -> holdfast.links.v1.Link
+	15, // [15:15] is the sub-list for method output_type
+	15, // [15:15] is the sub-list for method input_type
+	15, // [15:15] is the sub-list for extension type_name
+	15, // [15:15] is the sub-list for extension extendee
+	0,  // [0:15] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_links_v1_shard_proto_init() }
@@ -1219,15 +1338,15 @@ func file_holdfast_links_v1_shard_proto_init() {
 		return
 	}
 	file_holdfast_links_v1_links_proto_init()
-	file_holdfast_links_v1_shard_proto_msgTypes[3].OneofWrappers = []any{}
-	file_holdfast_links_v1_shard_proto_msgTypes[14].OneofWrappers = []any{}
+	file_holdfast_links_v1_shard_proto_msgTypes[4].OneofWrappers = []any{}
+	file_holdfast_links_v1_shard_proto_msgTypes[15].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_links_v1_shard_proto_rawDesc), len(file_holdfast_links_v1_shard_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   16,
+			NumMessages:   17,
 			NumExtensions: 0,
 			NumServices:   0,
 		},
