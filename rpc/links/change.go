@@ -6,9 +6,9 @@ import (
 	"sync"
 	"time"
 
-	"golang.org/x/sync/errgroup"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/links"
 	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/links/shards"
@@ -33,11 +33,7 @@ func (s *service) change(ctx context.Context, r *shards.Request, a *pb.Address, 
 	if err != nil || out.Link == nil { // the link was deleted at feature level 1, when nodes had no copies
 		return nil, err
 	}
-	shard, err := shards.Home(s.node, out.Link)
-	if err != nil {
-		return nil, err
-	}
-	s.site.Spread(ctx, shard)
+	s.site.Spread(ctx, fsm.OneSlot(shards.Home(out.Link)))
 	return s.show(out.Link, originOf(ctx)), nil
 }
 
@@ -149,27 +145,25 @@ func (s *service) eraseUser(ctx context.Context, q *pb.EraseUserRequest) (*pb.Er
 		return nil, err
 	}
 	var (
-		mu   sync.Mutex
-		r    pb.EraseUserResponse
-		work errgroup.Group
+		mu sync.Mutex
+		r  pb.EraseUserResponse
 	)
 	begun := time.Now()
-	for _, shard := range s.node.Topology().Shards {
-		work.Go(func() error {
-			deleted, more, err := s.eraseIn(ctx, shard.ID, q.UserId, begun)
-			mu.Lock()
-			defer mu.Unlock()
-			r.Deleted, r.More = r.Deleted+deleted, r.More || more
-			return err
-		})
-	}
-	return &r, work.Wait()
+	err := serve.AllShards(ctx, s.node, func(ctx context.Context, shard uint32) error {
+		deleted, more, err := s.eraseIn(ctx, shard, q.UserId, begun)
+		mu.Lock()
+		defer mu.Unlock()
+		r.Deleted, r.More = r.Deleted+deleted, r.More || more
+		return err
+	})
+	return &r, err
 }
 
 func (s *service) eraseIn(ctx context.Context, shard uint32, user string, begun time.Time) (deleted uint32, more bool, err error) {
-	defer s.site.Spread(ctx, shard)
+	slots, _ := serve.SlotsOf(s.node, shard) // before the commands, because a split takes some away
+	defer s.site.Spread(ctx, slots)
 	c := &pb.Erase{UserId: user, KeepTakenDown: shards.KeepTakenDown(s.node, access.From(ctx))}
-	for more = true; more && time.Since(begun) < eraseTime; {
+	for again := true; again; again = more && time.Since(begun) < eraseTime {
 		var step pb.Erased
 		if err := shards.Once(s.node).Do(ctx, shard, links.OpErase, c, &step); err != nil {
 			return 0, false, err

@@ -6,8 +6,8 @@ import (
 	"strings"
 	"unicode"
 
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/links/domains"
-	"github.com/holdfastdb/holdfast/rpc/links/shards"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/links"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -18,8 +18,17 @@ const letters = "23456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
 // maxDraws bounds the search for codes of a shard. If codes are very short, a small shard may have none.
 const maxDraws = 1 << 16
 
-// draw returns up to n random codes that belong to a shard. They cannot be predicted.
-func (s *service) draw(shard uint32, length uint32, n int) []string {
+// drawFor gives a command up to n random codes for the shard with the given slots. If that shard has split, the command
+// is refused instead of following its codes to a half where a repeated request would not look for its result.
+func (s *service) drawFor(c *pb.Insert, slots fsm.Slots, length uint32, n int) {
+	c.Drawn = s.draw(slots, length, n)
+	if serve.AllHaveLevel(s.node, fsm.SplitLevel) {
+		c.Slots = &pb.SlotRange{First: uint32(slots.First), Last: uint32(slots.Last)}
+	}
+}
+
+// draw returns up to n random codes in a range of slots. They cannot be predicted.
+func (s *service) draw(slots fsm.Slots, length uint32, n int) []string {
 	var seed [32]byte
 	_, _ = rand.Read(seed[:]) // never fails: crypto/rand stops the process instead
 	random := mathrand.New(mathrand.NewChaCha8(seed))
@@ -29,7 +38,7 @@ func (s *service) draw(shard uint32, length uint32, n int) []string {
 		for i := range b {
 			b[i] = letters[random.IntN(len(letters))]
 		}
-		if of, _ := shards.Of(s.node, string(b)); of == shard && !s.reserved(string(b)) {
+		if slots.Has(serve.SlotOf(string(b))) && !s.reserved(string(b)) {
 			if codes = append(codes, string(b)); len(codes) == n {
 				break
 			}

@@ -42,17 +42,22 @@ func (s *service) planCreate(q *pb.CreateRequest, w serve.Who) (serve.Step, erro
 	if err != nil {
 		return serve.Step{}, err
 	}
-	c, code := &pb.Insert{Link: linkOf(q, d)}, q.Alias
-	if code == "" {
-		if c.Drawn = s.draw(w.Frame.Shard, cmp.Or(q.CodeLength, d.CodeLength), 1); len(c.Drawn) == 0 {
-			return slow, nil
+	c, slot := &pb.Insert{Link: linkOf(q, d)}, serve.SlotOf(q.Alias)
+	if q.Alias == "" {
+		slots, ok := serve.SlotsOf(s.node, w.Frame.Shard)
+		if !ok {
+			return serve.Step{}, serve.ErrNoTopology
 		}
-		code = c.Drawn[0]
+		slot = slots.First
+		s.drawFor(c, slots, cmp.Or(q.CodeLength, d.CodeLength), 1)
 	}
-	if s.upgrading() {
+	if !s.upgrading() { // even without a code: an earlier attempt may have found one
+		return s.shortcut(slot, shards.Call(links.OpInsert, c), slow), nil
+	}
+	if code := cmp.Or(q.Alias, cmp.Or(c.Drawn...)); code != "" {
 		return s.createLevel1(q, code, origin{})
 	}
-	return s.shortcut(code, shards.Call(links.OpInsert, c), slow), nil
+	return slow, nil
 }
 
 func (s *service) create(ctx context.Context, q *pb.CreateRequest) (*pb.Link, error) {
@@ -66,14 +71,14 @@ func (s *service) create(ctx context.Context, q *pb.CreateRequest) (*pb.Link, er
 	}
 	if s.upgrading() {
 		return runLevel1(ctx, s.node, q, func(q *pb.CreateRequest, o origin) (serve.Step, error) {
-			shard, err := serve.ShardAt(s.node, uint16(r.ID)) // as in insert, which may get the repetition
+			shard, err := shards.Owner(s.node.Topology(), uint16(r.ID)) // as in insert, which may get the repetition
 			if err != nil {
 				return serve.Step{}, err
 			}
-			return s.createLevel1(q, cmp.Or(q.Alias, cmp.Or(s.draw(shard, d.CodeLength, 1)...)), o)
+			return s.createLevel1(q, cmp.Or(q.Alias, cmp.Or(s.draw(shard.Slots(), d.CodeLength, 1)...)), o)
 		})
 	}
-	l, err := s.insert(ctx, r, q, d, s.findReusable)
+	l, err := s.insert(ctx, r, q, d, s.singleFinder())
 	if err != nil {
 		return nil, err
 	}
@@ -81,7 +86,7 @@ func (s *service) create(ctx context.Context, q *pb.CreateRequest) (*pb.Link, er
 }
 
 // insert executes a checked request, and returns the stored link.
-func (s *service) insert(ctx context.Context, r *shards.Request, q *pb.CreateRequest, d *pb.Domain, find finder) (*pb.Link, error) {
+func (s *service) insert(ctx context.Context, r *shards.Request, q *pb.CreateRequest, d *pb.Domain, f finder) (*pb.Link, error) {
 	l := linkOf(q, d)
 	hash, err := s.passwords.Hash(ctx, q.Password)
 	if err != nil {
@@ -96,20 +101,19 @@ func (s *service) insert(ctx context.Context, r *shards.Request, q *pb.CreateReq
 		}
 		return out.GetLink(), err
 	}
-	slot := uint16(r.ID)
-	if c.Reuse {
-		// With an idempotency key, the answer must come from a command: a repeated request may find another link.
-		if c.Found, err = find(ctx, l); err != nil || c.Found != nil && serve.IdempotencyKey(ctx) == "" {
-			return c.Found, err
-		}
-		// Concurrent requests for the same link meet in this shard, which looks again before it creates one.
-		slot = uint16(xxh3.HashString(links.ReuseTerm(l)))
-	}
-	return s.insertDrawn(ctx, r, c, slot, cmp.Or(q.CodeLength, d.CodeLength))
+	return s.insertDrawn(ctx, r, c, cmp.Or(q.CodeLength, d.CodeLength), f)
 }
 
-// finder returns the newest link of any shard that can be used in place of l, or nil.
-type finder func(ctx context.Context, l *pb.Link) (*pb.Link, error)
+// finder looks for links to reuse.
+type finder struct {
+	// before is the topology from before any shard was asked.
+	before *catalog.Topology
+	// find returns the newest link of any shard that can be used in place of l, or nil.
+	find func(ctx context.Context, l *pb.Link) (*pb.Link, error)
+}
+
+// singleFinder returns a finder that asks all shards for each link.
+func (s *service) singleFinder() finder { return finder{s.node.Topology(), s.findReusable} }
 
 // termsPerQuery bounds the work of one query in a shard.
 const termsPerQuery = 2048
@@ -118,7 +122,7 @@ const termsPerQuery = 2048
 // for each link would take too long. The links that it finds have an address, but no settings.
 func (s *service) batchFinder(ctx context.Context, terms [][]byte) (finder, error) {
 	slices.SortFunc(terms, bytes.Compare)
-	newest := make(map[string]*pb.Link)
+	before, newest := s.node.Topology(), make(map[string]*pb.Link)
 	for some := range slices.Chunk(slices.CompactFunc(terms, bytes.Equal), termsPerQuery) {
 		err := serve.EachShard(ctx, s.node, shards.Call(links.OpReusables, &pb.Terms{Terms: some}), func(_ uint32, answer []byte) error {
 			var found pb.Terms
@@ -132,15 +136,14 @@ func (s *service) batchFinder(ctx context.Context, terms [][]byte) (finder, erro
 			return err
 		})
 		if err != nil {
-			return nil, err
+			return finder{}, err
 		}
 	}
-	return func(_ context.Context, l *pb.Link) (*pb.Link, error) {
+	return finder{before, func(_ context.Context, l *pb.Link) (*pb.Link, error) {
 		return proto.CloneOf(newest[links.ReuseTerm(l)]), nil
-	}, nil
+	}}, nil
 }
 
-// findReusable is a finder that asks all shards.
 func (s *service) findReusable(ctx context.Context, l *pb.Link) (found *pb.Link, err error) {
 	err = serve.EachShard(ctx, s.node, shards.Call(links.OpReusable, l), func(_ uint32, answer []byte) error {
 		var out pb.Outcome
@@ -160,23 +163,47 @@ const (
 	manyCodes = 128
 )
 
-// insertDrawn creates a link with a random code. It tries the shard of a slot twice, and then the following shards. A
-// repeated request draws other codes, but asks the same shards, which return their first results.
-func (s *service) insertDrawn(ctx context.Context, r *shards.Request, c *pb.Insert, slot uint16, length uint32) (*pb.Link, error) {
-	t := s.node.Topology()
-	if t == nil {
-		return nil, serve.ErrNoTopology
+// insertDrawn creates a link with a random code. It tries the shard of a slot twice, and then other shards. A repeated
+// request draws other codes, but asks the shards of the same slots, which return their first results.
+//
+// Concurrent requests to reuse the same link meet in one shard, which looks again before it creates one. If that shard
+// has split since the search began, the link may be in the other half, so the search is repeated.
+func (s *service) insertDrawn(ctx context.Context, r *shards.Request, c *pb.Insert, length uint32, f finder) (*pb.Link, error) {
+	slot, search := uint16(r.ID), c.Reuse
+	if c.Reuse {
+		slot = uint16(xxh3.HashString(links.ReuseTerm(c.Link)))
 	}
-	first := slices.IndexFunc(t.Shards, func(x catalog.Shard) bool { return x.First <= slot && slot <= x.Last })
-	for attempt, n := 0, 1; attempt < maxAttempts; attempt, n = attempt+1, manyCodes {
-		shard := t.Shards[(first+max(attempt-1, 0))%len(t.Shards)].ID
-		c.Drawn = s.draw(shard, length, n)
-		var out pb.Outcome
-		if err := r.Do(ctx, shard, links.OpInsert, c, &out); err != nil || out.Link != nil {
-			return out.Link, err
+	for attempt, n := 0, 1; attempt < maxAttempts; {
+		shard, err := shards.Owner(f.before, slot)
+		if err != nil {
+			return nil, err
 		}
+		if search {
+			// With an idempotency key, the answer must come from a command: a repeated request may find another link.
+			if c.Found, err = f.find(ctx, c.Link); err != nil || c.Found != nil && serve.IdempotencyKey(ctx) == "" {
+				return c.Found, err
+			}
+		}
+		s.drawFor(c, shard.Slots(), length, n)
+		var out pb.Outcome
+		switch err := r.Do(ctx, shard.ID, links.OpInsert, c, &out); {
+		case serve.CodeOf(err) == fsm.Moved && len(s.node.Topology().Shards) > len(f.before.Shards):
+			f, search = s.singleFinder(), c.Reuse
+			continue
+		case err != nil || out.Link != nil:
+			return out.Link, err
+		case attempt > 0:
+			slot = nextSlot(f.before, slot)
+		}
+		attempt, n, search = attempt+1, manyCodes, false
 	}
 	return nil, fsm.Errorf(fsm.Conflict, "almost all codes of %d characters are taken: use a greater code_length", length)
+}
+
+// nextSlot returns a slot in the next of the shards with which the cluster began. It does not depend on splits.
+func nextSlot(t *catalog.Topology, slot uint16) uint16 {
+	next := shards.Original(t, shards.Original(t, slot).Last+1)
+	return next.First + uint16(xxh3.HashSeed(nil, uint64(slot))%(uint64(next.Last-next.First)+1))
 }
 
 const (

@@ -133,10 +133,10 @@ func handled[Q any, R proto.Message](w serve.Who, q Q, f func(context.Context, Q
 }
 
 // shortcut returns a step that first tries a single call within the frame. slow takes over if the call finds no link.
-func (s *service) shortcut(code string, call fsm.Call, slow serve.Step) serve.Step {
+func (s *service) shortcut(slot uint16, call fsm.Call, slow serve.Step) serve.Step {
 	out := new(pb.Outcome)
 	var failed error
-	slow.Slot, slow.Call = serve.SlotOf(code), call
+	slow.Slot, slow.Call = slot, call
 	slow.Unfinished = func(d serve.Done) bool {
 		if failed = d.Err(); failed == nil {
 			failed = shards.DecodeOutcome(d.Body, out)
@@ -160,7 +160,7 @@ func (s *service) planResolve(q *pb.ResolveRequest, w serve.Who) (serve.Step, er
 	case s.upgrading():
 		return s.resolveLevel1(q, origin{})
 	}
-	return s.shortcut(a.Code, shards.Call(links.OpLookup, a), handled(w, q, s.resolve)), nil
+	return s.shortcut(serve.SlotOf(a.Code), shards.Call(links.OpLookup, a), handled(w, q, s.resolve)), nil
 }
 
 func (s *service) resolve(ctx context.Context, q *pb.ResolveRequest) (*pb.Link, error) {

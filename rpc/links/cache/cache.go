@@ -3,6 +3,9 @@
 // While the links of a shard have visitors, the node asks the shard which links have changed, and drops them. An answer
 // confirms all other links for a limited time, counted from when the query was sent. Links that are not confirmed are
 // read from their shard. Unknown codes are not cached, so a new link works at once.
+//
+// An answer only confirms the slots that the shard still has, so a split drops the copies of its links. Both halves
+// continue the parent's revisions, so a link that was read before a split can be confirmed by either.
 package cache
 
 import (
@@ -15,6 +18,7 @@ import (
 	"golang.org/x/sync/singleflight"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/links"
 	"github.com/holdfastdb/holdfast/rpc/links/shards"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/links"
@@ -50,6 +54,7 @@ type shard struct {
 	refreshing atomic.Bool
 
 	mu            sync.Mutex    // held to change the fields below, and to add a link
+	slots         fsm.Slots     // include all copies of this generation
 	revision      uint64        // links that changed up to this revision were dropped
 	invalidations uint64        // calls of Invalidate
 	until         atomic.Int64  // the time until which the copies are confirmed
@@ -123,7 +128,8 @@ func (c *Cache) lookup(k Key) (*Link, error) {
 	if err != nil {
 		return nil, err
 	}
-	home, err := shards.Home(c.node, out.Link)
+	slot := shards.Home(out.Link)
+	home, err := shards.Owner(c.node.Topology(), slot)
 	if err != nil {
 		return nil, err
 	}
@@ -135,7 +141,7 @@ func (c *Cache) lookup(k Key) (*Link, error) {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if out.Revision >= s.revision { // otherwise, a refresh may already have passed a change of this link
+	if out.Revision >= s.revision && s.slots.Has(slot) { // otherwise, a refresh may already have passed a change of this link
 		l.shard, l.generation = s, s.generation.Load()
 		c.table.put(Key{k.Domain, strings.Clone(k.Code)}, l) // the code is part of a request line
 	}
@@ -143,28 +149,29 @@ func (c *Cache) lookup(k Key) (*Link, error) {
 }
 
 // shard returns the state of a shard. A new state begins at the given revision, and is not confirmed.
-func (c *Cache) shard(id uint32, revision uint64) *shard {
+func (c *Cache) shard(of *catalog.Shard, revision uint64) *shard {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.shards[id] == nil {
-		c.shards[id] = &shard{id: id, revision: revision}
+	if c.shards[of.ID] == nil {
+		c.shards[of.ID] = &shard{id: of.ID, slots: of.Slots(), revision: revision}
 	}
-	return c.shards[id]
+	return c.shards[of.ID]
 }
 
 // Forget drops the copy of a link.
 func (c *Cache) Forget(k Key) { c.table.remove(k) }
 
-// Invalidate stops using the copies of a shard's links until a later query confirms them.
-func (c *Cache) Invalidate(id uint32) {
+// Invalidate stops using the copies from shards with any of the slots, until a later query confirms them.
+func (c *Cache) Invalidate(slots fsm.Slots) {
 	c.mu.Lock()
-	s := c.shards[id]
-	c.mu.Unlock()
-	if s != nil {
+	defer c.mu.Unlock()
+	for _, s := range c.shards {
 		s.mu.Lock()
-		defer s.mu.Unlock()
-		s.invalidations++
-		s.until.Store(0)
+		if shards.Overlap(s.slots, slots) {
+			s.invalidations++
+			s.until.Store(0)
+		}
+		s.mu.Unlock()
 	}
 }
 
@@ -191,18 +198,19 @@ func (c *Cache) refresh(s *shard) {
 	s.mu.Unlock()
 	sent := time.Since(c.start)
 	var changes pb.Changes
-	if shards.Once(c.node).Do(ctx, s.id, links.OpChanges, &pb.ChangesQuery{Since: since}, &changes) != nil {
+	answer, covered, err := serve.QueryShard(ctx, c.node, s.id, shards.Call(links.OpChanges, &pb.ChangesQuery{Since: since}))
+	if err != nil || changes.UnmarshalVT(answer) != nil {
 		return
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if changes.Lost {
+	if changes.Lost || covered != s.slots {
 		s.generation.Add(1)
 	}
 	for _, a := range changes.Changed {
 		c.table.remove(Key{a.Domain, a.Code})
 	}
-	s.revision = changes.Revision
+	s.revision, s.slots = changes.Revision, covered
 	if s.invalidations == invalidations {
 		s.until.Store(int64(sent + c.staleness))
 	}

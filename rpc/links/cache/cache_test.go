@@ -13,6 +13,7 @@ import (
 	service "github.com/holdfastdb/holdfast/rpc/links"
 	"github.com/holdfastdb/holdfast/rpc/links/cache"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/links"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/servetest"
 )
 
@@ -127,7 +128,7 @@ func TestEarlierRefreshDoesNotUndoInvalidation(t *testing.T) {
 		n.delays.Store(links.OpChanges, staleness/10)
 		n.hit()
 		n.change()
-		n.cache.Invalidate(n.Of("docs").ID)
+		n.cache.Invalidate(fsm.OneSlot(serve.SlotOf("docs")))
 		if time.Sleep(staleness / 5); n.hit() {
 			t.Error("the old copy is in use")
 		}
@@ -188,4 +189,43 @@ func TestTargetsOfLevel1AreMadeCanonical(t *testing.T) {
 			t.Errorf("%s: got %q, gone %t; want %q", raw, l.Location[0], l.Gone, want)
 		}
 	}
+}
+
+func TestParentDoesNotConfirmLinksOfItsChild(t *testing.T) {
+	for _, told := range []bool{false, true} {
+		run(t, func(t *testing.T, n *node) {
+			n.hit()
+			slot := serve.SlotOf("docs")
+			n.SplitAt(n.Of("docs").ID, slot)
+			n.change()
+			n.SetTopology(n.Map)
+			if told {
+				n.cache.Invalidate(fsm.OneSlot(slot))
+			} else {
+				time.Sleep(staleness)
+			}
+			if before, after := n.hit(), n.hit(); before || after {
+				t.Errorf("told %t: the old copy was used before the refresh: %t, after it: %t", told, before, after)
+			}
+			got := n.load(docs)
+			if n.hit(); !n.hit() || got != newURL {
+				t.Errorf("told %t: got %q, want a confirmed copy of %q", told, got, newURL)
+			}
+		})
+	}
+}
+
+func TestChildDropsALateCopyFromItsParent(t *testing.T) {
+	run(t, func(t *testing.T, n *node) {
+		n.delays.Store(links.OpLookup, staleness)
+		var late sync.WaitGroup
+		late.Go(func() { n.load(docs) })
+		synctest.Wait()
+		n.SplitAt(n.Of("docs").ID, serve.SlotOf("docs"))
+		n.change()
+		late.Wait()
+		if n.hit(); n.hit() {
+			t.Error("the copy survived a change in the child")
+		}
+	})
 }

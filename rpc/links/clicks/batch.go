@@ -10,6 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/links"
 	"github.com/holdfastdb/holdfast/rpc/links/visitor"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/links"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 const (
@@ -19,7 +20,7 @@ const (
 	groupBytes, markBytes = 80, 3
 )
 
-// batch has the clicks of one command.
+// batch has the clicks of one command, or of several if their shard splits.
 type batch struct {
 	index  map[traits]*group
 	groups []*group
@@ -93,9 +94,11 @@ func mark(c *Click, key []byte) uint32 {
 	return links.Mark(binary.BigEndian.Uint64(sum[:]))
 }
 
-func (b *batch) command(retentionDays uint32) *pb.RecordClicks {
-	q := &pb.RecordClicks{RetentionDays: retentionDays, Links: make([]*pb.LinkClicks, len(b.groups))}
-	for i, g := range b.groups {
+func (g *group) slot() uint16 { return serve.SlotOf(g.code) }
+
+func command(groups []*group, retentionDays uint32) *pb.RecordClicks {
+	q := &pb.RecordClicks{RetentionDays: retentionDays, Links: make([]*pb.LinkClicks, len(groups))}
+	for i, g := range groups {
 		visit := &pb.Visit{Hour: g.hour, Clicks: g.clicks, Bot: g.bot, Values: g.values[:], Marks: g.marks}
 		visits, _ := (&pb.Visits{Visits: []*pb.Visit{visit}}).MarshalVT() // never fails
 		q.Links[i] = &pb.LinkClicks{Ref: g.link, Uncounted: g.uncounted, Visits: visits}

@@ -8,13 +8,16 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"math"
 	"net/netip"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/links"
 	"github.com/holdfastdb/holdfast/rpc/links/shards"
 	"github.com/holdfastdb/holdfast/rpc/links/visitor"
@@ -66,8 +69,8 @@ type Recorder struct {
 	scheduled  bool // a goroutine will aggregate the queue
 	closed     bool
 
-	mu    sync.Mutex          // locked before queueMu
-	lanes map[uint32][]*batch // by shard; a sender works on the first batch of each lane
+	mu    sync.Mutex             // locked before queueMu
+	lanes map[fsm.Slots][]*batch // by the slots that the shard had; a sender works on the first batch of each lane
 }
 
 // Open returns a Recorder. The retention is rounded up to whole days; 0 means DefaultRetention.
@@ -77,7 +80,7 @@ func Open(env serve.Env, visitors *visitor.Reader, retention time.Duration) (*Re
 		return nil, err
 	}
 	r := &Recorder{
-		node: env.Node, visitors: visitors, keys: keys, lanes: make(map[uint32][]*batch),
+		node: env.Node, visitors: visitors, keys: keys, lanes: make(map[fsm.Slots][]*batch),
 		retentionDays: uint32((cmp.Or(retention, DefaultRetention)-1)/day + 1),
 		recorded: prometheus.NewCounter(prometheus.CounterOpts{
 			Name: "holdfast_link_clicks_recorded_total", Help: "Clicks that this node has committed to their shards.",
@@ -137,7 +140,7 @@ func (r *Recorder) run() {
 
 // aggregate moves the queued clicks to the lanes of their shards. It returns a copy of the lanes, taken before a sender
 // can finish one of the new batches.
-func (r *Recorder) aggregate(ctx context.Context) map[uint32][]*batch {
+func (r *Recorder) aggregate(ctx context.Context) map[fsm.Slots][]*batch {
 	r.queueMu.Lock()
 	n := len(r.queue)
 	r.queueMu.Unlock()
@@ -159,9 +162,9 @@ func (r *Recorder) aggregate(ctx context.Context) map[uint32][]*batch {
 	r.queueMu.Unlock()
 	for i := range queue {
 		c := &queue[i]
-		if shard, err := shards.Of(r.node, c.Link.FirstCode); err != nil || !ready {
+		if shard, err := shards.Owner(r.node.Topology(), serve.SlotOf(c.Link.FirstCode)); err != nil || !ready {
 			r.drop("unavailable", 1)
-		} else if b := r.openBatch(shard); b == nil {
+		} else if b := r.openBatch(shard.Slots()); b == nil {
 			r.drop("full", 1)
 		} else {
 			b.add(c, r.visitors, key)
@@ -170,13 +173,11 @@ func (r *Recorder) aggregate(ctx context.Context) map[uint32][]*batch {
 	return r.copyLanes()
 }
 
-// copyLanes returns the unfinished batches by shard. The caller holds mu.
-func (r *Recorder) copyLanes() map[uint32][]*batch {
-	lanes := make(map[uint32][]*batch)
-	for shard, lane := range r.lanes {
-		if len(lane) > 0 {
-			lanes[shard] = slices.Clone(lane)
-		}
+// copyLanes returns the unfinished batches. The caller holds mu.
+func (r *Recorder) copyLanes() map[fsm.Slots][]*batch {
+	lanes := make(map[fsm.Slots][]*batch)
+	for slots, lane := range r.lanes {
+		lanes[slots] = slices.Clone(lane)
 	}
 	return lanes
 }
@@ -198,63 +199,73 @@ func (r *Recorder) visitorKey(ctx context.Context) []byte {
 }
 
 // openBatch returns a batch with room for a click, or nil if the lane is full. The caller holds mu.
-func (r *Recorder) openBatch(shard uint32) *batch {
-	lane := r.lanes[shard]
+func (r *Recorder) openBatch(slots fsm.Slots) *batch {
+	lane := r.lanes[slots]
 	switch n := len(lane); {
 	case n == 0:
-		r.work.Go(func() { r.send(shard) })
+		r.work.Go(func() { r.send(slots) })
 	case lane[n-1].hasRoom():
 		return lane[n-1]
 	case n == maxBatches:
 		return nil
 	}
 	b := newBatch()
-	r.lanes[shard] = append(lane, b)
+	r.lanes[slots] = append(lane, b)
 	return b
 }
 
 // send commits the batches of a lane until it is empty.
-func (r *Recorder) send(shard uint32) {
+func (r *Recorder) send(slots fsm.Slots) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	for len(r.lanes[shard]) > 0 {
-		b := r.lanes[shard][0]
+	for len(r.lanes[slots]) > 0 {
+		b := r.lanes[slots][0]
 		b.sealed = true
 		r.mu.Unlock()
-		if b.err = r.commit(shard, b.command(r.retentionDays)); b.err != nil {
-			r.drop("unconfirmed", b.clicks)
-		} else {
-			r.recorded.Add(float64(b.clicks))
-		}
+		b.err = r.deliver(b)
 		r.mu.Lock()
 		close(b.done)
-		r.lanes[shard] = slices.Delete(r.lanes[shard], 0, 1)
+		r.lanes[slots] = slices.Delete(r.lanes[slots], 0, 1)
 	}
+	delete(r.lanes, slots)
+}
+
+// deliver commits a batch in the shards that now have its links, and counts its clicks as recorded or dropped.
+func (r *Recorder) deliver(b *batch) error {
+	var recorded atomic.Uint32
+	err := serve.BySlot(r.ctx, r.node, b.groups, (*group).slot, func(ctx context.Context, shard uint32, part []*group) error {
+		if err := r.commit(ctx, shard, command(part, r.retentionDays)); err != nil {
+			return err
+		}
+		for _, g := range part {
+			recorded.Add(g.clicks)
+		}
+		return nil
+	})
+	r.recorded.Add(float64(recorded.Load()))
+	r.drop("unconfirmed", b.clicks-int(recorded.Load()))
+	return err
 }
 
 // commit executes a command. It sends the command again only if it is certain that it had no effect.
-func (r *Recorder) commit(shard uint32, q *pb.RecordClicks) error {
-	for r.ctx.Err() == nil {
-		err := shards.Once(r.node).Do(r.ctx, shard, links.OpRecord, q, new(pb.Outcome))
-		if err == nil || !serve.KindOf(err).Retryable || serve.Sleep(r.ctx, interval) != nil {
+func (r *Recorder) commit(ctx context.Context, shard uint32, q *pb.RecordClicks) error {
+	for ctx.Err() == nil {
+		err := shards.Once(r.node).Do(ctx, shard, links.OpRecord, q, new(pb.Outcome))
+		if err == nil || serve.CodeOf(err) == fsm.Moved || !serve.KindOf(err).Retryable || serve.Sleep(ctx, interval) != nil {
 			return err
 		}
 	}
-	return r.ctx.Err()
+	return ctx.Err()
 }
 
-// Flush returns when the clicks of a shard that are waiting now have been committed.
-func (r *Recorder) Flush(ctx context.Context, shard uint32) error {
-	return await(ctx, r.aggregate(ctx)[shard])
-}
-
-// flushAll is like Flush for all shards, but waits only briefly.
-func (r *Recorder) flushAll(ctx context.Context) {
-	ctx, cancel := context.WithTimeout(ctx, stopTime)
-	defer cancel()
-	for _, lane := range r.aggregate(ctx) {
-		_ = await(ctx, lane) // the senders count what is lost
+// Flush returns when the clicks in a range of slots that are waiting now have been committed.
+func (r *Recorder) Flush(ctx context.Context, slots fsm.Slots) (err error) {
+	for of, lane := range r.aggregate(ctx) {
+		if shards.Overlap(of, slots) {
+			err = cmp.Or(err, await(ctx, lane))
+		}
 	}
+	return err
 }
 
 func await(ctx context.Context, batches []*batch) (err error) {
@@ -274,7 +285,9 @@ func (r *Recorder) Close() {
 	r.queueMu.Lock()
 	r.closed = true
 	r.queueMu.Unlock()
-	r.flushAll(r.ctx)
+	ctx, cancel := context.WithTimeout(r.ctx, stopTime)
+	defer cancel()
+	_ = r.Flush(ctx, fsm.Slots{Last: math.MaxUint16}) // the senders count what is lost
 	r.stop()
 	r.work.Wait()
 	r.keys.Close()

@@ -95,7 +95,7 @@ func TestOnlyRefusedClicksAreSentAgain(t *testing.T) {
 			c := f.link("a")
 			f.cluster.Of("a").Fault = fault
 			f.Record(c)
-			if err := f.Flush(f.Context(), f.cluster.Of("a").ID); (err != nil) != (want.dropped > 0) {
+			if err := f.Flush(f.Context(), fsm.OneSlot(serve.SlotOf("a"))); (err != nil) != (want.dropped > 0) {
 				f.Errorf("fault %d: Flush returned %v with %v dropped clicks", fault, err, want.dropped)
 			}
 			time.Sleep(time.Minute)
@@ -122,9 +122,10 @@ func TestASilentShardDelaysNoOtherAndHasABoundedLane(t *testing.T) {
 		time.Sleep(time.Second / 4)
 		waiting := 0
 		f.mu.Lock()
-		for _, b := range f.lanes[f.cluster.Of(code).ID] {
+		slots, _ := serve.SlotsOf(f.node, f.cluster.Of(code).ID)
+		for _, b := range f.lanes[slots] {
 			waiting += b.clicks
-			if size := b.command(1).SizeVT(); size > fsm.MaxFrameBytes/2 {
+			if size := command(b.groups, 1).SizeVT(); size > fsm.MaxFrameBytes/2 {
 				f.Errorf("a command has %d bytes, want at most half a frame", size)
 			}
 		}
@@ -163,4 +164,27 @@ func TestAMarkDependsOnKeyLinkAddressAndAgent(t *testing.T) {
 			t.Errorf("other %s: got mark %d, want 18 bits other than %d", name, got, base)
 		}
 	}
+}
+
+func TestFlushWaitsForABatchFromBeforeASplit(t *testing.T) {
+	withRecorder(t, func(f fixture) {
+		code := "b"
+		for f.cluster.Of(code) != f.cluster.Of("a") {
+			code += "b"
+		}
+		f.Record(f.link("a"))
+		f.Record(f.link(code))
+		at := max(serve.SlotOf("a"), serve.SlotOf(code))
+		f.cluster.BeforeStep(1, func(shard uint32) {
+			f.cluster.SplitAt(shard, at)
+			f.cluster.Publish()
+			time.Sleep(time.Minute)
+		})
+		time.Sleep(time.Second)
+		if err := f.Flush(f.Context(), fsm.OneSlot(at)); err != nil {
+			f.Fatal(err)
+		}
+		f.want("a", 1, 0)
+		f.want(code, 1, 0)
+	})
 }

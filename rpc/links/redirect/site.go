@@ -6,12 +6,14 @@ import (
 	"context"
 	"encoding/binary"
 	"errors"
+	"math"
 	"net/http"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/holdfastdb/holdfast/client/clientip"
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/links/blocklist"
 	"github.com/holdfastdb/holdfast/rpc/links/cache"
 	"github.com/holdfastdb/holdfast/rpc/links/clicks"
@@ -108,33 +110,46 @@ func (s *Site) Metrics() []prometheus.Collector {
 }
 
 const (
-	// topicChanged announces a change. The request is the number of the shard.
+	// topicChanged announces a change. The request is the number of the shard. From feature level 4, the first and the
+	// last slot of the change follow, because nodes learn of a split at different times.
 	topicChanged = "links/changed"
 	// confirmTimeout is how long a node may take to confirm a change.
 	confirmTimeout = time.Second
 )
 
-// Spread must be called after a change in a shard. It returns when no live node uses an older copy of a link. If a node
-// does not confirm that, Spread waits until the node's copies have expired. It does so even if ctx ends, because the
-// caller is about to report success.
-func (s *Site) Spread(ctx context.Context, shard uint32) {
+// Spread must be called after a change in some slots of a shard. It returns when no live node uses an older copy of a link.
+// If a node does not confirm that, Spread waits until the node's copies have expired. It does so even if ctx ends, because
+// the caller is about to report success.
+func (s *Site) Spread(ctx context.Context, slots fsm.Slots) {
 	expired := time.Now().Add(s.staleness)
 	ctx = context.WithoutCancel(ctx)
 	confirm, cancel := context.WithTimeout(ctx, confirmTimeout)
 	defer cancel()
-	if !s.node.Broadcast(confirm, topicChanged, binary.BigEndian.AppendUint32(nil, shard)) {
+	shard, err := serve.ShardAt(s.node, slots.First)
+	request := binary.BigEndian.AppendUint32(nil, shard)
+	if serve.AllHaveLevel(s.node, fsm.SplitLevel) {
+		request = binary.BigEndian.AppendUint16(binary.BigEndian.AppendUint16(request, slots.First), slots.Last)
+	}
+	if err != nil || !s.node.Broadcast(confirm, topicChanged, request) {
 		_ = serve.Sleep(ctx, time.Until(expired)) // ctx never ends
 	}
 }
 
 // changed answers Spread. It commits pending clicks, because they count towards a limit that the change may have set.
 func (s *Site) changed(request []byte) ([]byte, error) {
-	if len(request) != 4 {
-		return nil, errors.New("the request is not the number of a shard")
+	slots := fsm.Slots{Last: math.MaxUint16}
+	switch len(request) {
+	case 4:
+		if known, ok := serve.SlotsOf(s.node, binary.BigEndian.Uint32(request)); ok {
+			slots = known
+		}
+	case 8:
+		slots = fsm.Slots{First: binary.BigEndian.Uint16(request[4:]), Last: binary.BigEndian.Uint16(request[6:])}
+	default:
+		return nil, errors.New("the request names neither a shard nor slots")
 	}
-	shard := binary.BigEndian.Uint32(request)
-	s.cache.Invalidate(shard)
+	s.cache.Invalidate(slots)
 	ctx, cancel := context.WithTimeout(context.Background(), confirmTimeout)
 	defer cancel()
-	return nil, s.parts.Clicks.Flush(ctx, shard)
+	return nil, s.parts.Clicks.Flush(ctx, slots)
 }

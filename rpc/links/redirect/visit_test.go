@@ -129,6 +129,18 @@ func TestTakedownHoldsWhenItReturns(t *testing.T) {
 	}
 }
 
+func TestTakedownInTheChildOfASplitHoldsWhenItReturns(t *testing.T) {
+	run(t, serve.LinkOptions{}, func(_ *testing.T, s *site) {
+		s.create("docs")
+		s.warm("docs")
+		s.SplitAt(s.Of("docs").ID, serve.SlotOf("docs"))
+		s.api("POST", "links/docs/takedown", "{}", 200)
+		s.SetTopology(s.Map)
+		s.expect("GET /docs", 410, "")
+		s.expectClicks("docs", 2)
+	})
+}
+
 func TestTakedownHoldsForVisitorsWhosePasswordIsBeingChecked(t *testing.T) {
 	run(t, serve.LinkOptions{}, func(_ *testing.T, s *site) {
 		s.create("docs", `"password": "x"`)

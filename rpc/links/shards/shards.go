@@ -29,18 +29,16 @@ func Call(op uint8, q Message) fsm.Call {
 // Of returns the shard of a code.
 func Of(n serve.Node, code string) (uint32, error) { return serve.ShardAt(n, serve.SlotOf(code)) }
 
-// Home returns the shard that stores a link.
-func Home(n serve.Node, l *pb.Link) (uint32, error) { return Of(n, links.RefOf(l).FirstCode) }
-
-// Request sends the operations of one request. It numbers the commands for each shard, so a repeated request gets the
-// first results if it chooses its commands by those results alone. It is not safe for concurrent use.
+// Request sends the operations of one request. It numbers the commands, so a repeated request gets the first results if it
+// chooses its commands by those results alone. Shards with a common ancestor share one sequence, so that splits change no
+// number. It is not safe for concurrent use.
 type Request struct {
 	serve.Caller
 	node serve.Node
-	sent map[uint32]uint64 // commands by shard
+	sent map[uint32]uint64 // commands by root
 }
 
-// Begin returns a Request of a caller. If the caller is named, it can send fewer than fsm.MaxWindow commands to a shard.
+// Begin returns a Request of a caller. If the caller is named, it can send fewer than fsm.MaxWindow commands.
 func Begin(n serve.Node, c serve.Caller) *Request {
 	return &Request{Caller: c, node: n, sent: make(map[uint32]uint64)}
 }
@@ -55,8 +53,7 @@ func (r *Request) Do(ctx context.Context, shard uint32, op uint8, q Message, ans
 	if op >= serve.FirstQuery {
 		out.Results, _, err = r.node.Query(ctx, shard, []fsm.Call{Call(op, q)})
 	} else {
-		r.sent[shard]++
-		out, err = r.Propose(ctx, shard, serve.CallID{Number: r.sent[shard]}, Call(op, q))
+		out, err = r.command(ctx, shard, Call(op, q))
 	}
 	if err != nil {
 		return err
@@ -69,6 +66,16 @@ func (r *Request) Do(ctx context.Context, shard uint32, op uint8, q Message, ans
 		return DecodeOutcome(body, outcome)
 	}
 	return codec.Unmarshal(body, answer)
+}
+
+// command proposes a call under the next number. A call that has moved is not recorded, and leaves its number free.
+func (r *Request) command(ctx context.Context, shard uint32, call fsm.Call) (fsm.FrameOutcome, error) {
+	sequence := root(r.node.Topology(), shard)
+	out, err := r.Propose(ctx, shard, serve.CallID{Number: r.sent[sequence] + 1}, call)
+	if len(out.Results) != 1 || out.Results[0].Code != fsm.Moved {
+		r.sent[sequence]++
+	}
+	return out, err
 }
 
 // DecodeOutcome decodes the result of an operation of any feature level. A repeated command gets the result of its first
@@ -136,29 +143,33 @@ func Reclaim(ctx context.Context, n serve.Node, c *pb.Claim) (holder *pb.Link, e
 	return nil, err
 }
 
-// Scan searches one shard. It first completes the shard's index if that is necessary.
-func Scan(ctx context.Context, n serve.Node, shard uint32, q *pb.Scan) (*pb.Scanned, error) {
+// backfill completes the index and the count that a scan of a shard needs.
+func backfill(ctx context.Context, n serve.Node, shard uint32, q *pb.Scan) error {
 	for {
 		page := new(pb.Scanned)
 		if err := Once(n).Do(ctx, shard, links.OpScan, q, page); err != nil || !page.Backfill {
-			return page, err
+			return err
 		}
-		if err := Once(n).Do(ctx, shard, links.OpBackfill, &pb.Backfill{}, new(pb.Head)); err != nil {
-			return nil, serve.Errorf(serve.Unavailable, "links from before the upgrade are still being indexed: try again (%v)", err)
+		if err := Once(n).Do(ctx, shard, links.OpBackfill, &pb.Backfill{Term: page.Term}, new(pb.Head)); err != nil {
+			return serve.Errorf(serve.Unavailable, "links are still being indexed after an upgrade or a split: try again (%v)", err)
 		}
 	}
 }
 
 // ScanAll searches all shards, and returns their answers with the sum of their totals.
 func ScanAll(ctx context.Context, n serve.Node, q *pb.Scan) (pages []*pb.Scanned, total uint32, err error) {
-	err = serve.EachShard(ctx, n, Call(links.OpScan, q), func(shard uint32, answer []byte) error {
-		page := new(pb.Scanned)
-		err := page.UnmarshalVT(answer)
-		if err == nil && page.Backfill {
-			page, err = Scan(ctx, n, shard, q)
-		}
-		pages, total = append(pages, page), total+page.GetTotal()
-		return err
-	})
+	for again := true; again && err == nil; {
+		pages, total, again = nil, 0, false
+		err = serve.EachShard(ctx, n, Call(links.OpScan, q), func(shard uint32, answer []byte) error {
+			page := new(pb.Scanned)
+			err := page.UnmarshalVT(answer)
+			if err == nil && page.Backfill {
+				again = true // all shards, because this one may split meanwhile
+				return backfill(ctx, n, shard, q)
+			}
+			pages, total = append(pages, page), total+page.Total
+			return err
+		})
+	}
 	return pages, total, err
 }

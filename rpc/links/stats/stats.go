@@ -6,6 +6,7 @@ import (
 	"context"
 	"time"
 
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/links"
 	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/links/clicks"
@@ -44,10 +45,11 @@ func (s *service) find(ctx context.Context, role access.Role, domain, code strin
 	if err != nil {
 		return nil, 0, err
 	}
-	shard, err := shards.Home(s.node, out.Link)
+	home := shards.Home(out.Link)
+	shard, err := serve.ShardAt(s.node, home)
 	ctx, cancel := context.WithTimeout(ctx, flushTime)
 	defer cancel()
-	_ = s.recorder.Flush(ctx, shard) // statistics may lag
+	_ = s.recorder.Flush(ctx, fsm.OneSlot(home)) // statistics may lag
 	return out.Link, shard, err
 }
 
