@@ -1,6 +1,7 @@
 package sessions
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 
@@ -27,7 +28,12 @@ func check(r kv.Reader, now fsm.Time) error {
 	if err != nil {
 		return err
 	}
-	if c, _ := stored.(*counts); c != nil && c.active != active || c == nil && active != [kinds + 1]uint64{} {
+	applied, err := fsm.ReadApplied(r)
+	if err != nil {
+		return err
+	}
+	// After a split, only the sum over all shards agrees.
+	if c, _ := stored.(*counts); applied.Half.Index == 0 && cmp.Or(c, &counts{}).active != active {
 		return fmt.Errorf("%v sessions are stored, but %v are counted", active, stored)
 	}
 	isLive, isEnded := make(map[Key]bool), make(map[Key]bool)

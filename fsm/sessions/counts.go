@@ -9,7 +9,7 @@ import (
 )
 
 // counts are the session statistics of a shard. active includes expired sessions that were not swept yet. It is signed,
-// in two's complement, because a shard may end sessions that another one counted.
+// in two's complement, because the child of a split ends sessions that its parent counted.
 type counts struct {
 	active  [kinds + 1]uint64   // by Kind
 	created [kinds + 1]uint64   // by Kind

@@ -11,7 +11,7 @@
 // behavior at feature level 0, row.go a stored session, user.go the record of a user, ended.go the history of ended
 // sessions, and counts.go the statistics. The commands are in create.go, refresh.go, revoke.go, logout.go and
 // change.go, and the queries in query.go. saved.go stores the sessions of frameworks that generate their own tokens.
-// outbox.go queues logout notices for other services.
+// outbox.go queues logout notices for other services. load.go and split.go move rows to other shards.
 //
 // # Invariants
 //
@@ -93,11 +93,13 @@ func Type() fsm.Type {
 			message.Query(OpOutboxes, "outboxes", readOutboxes),
 			message.Query(OpNotices, "notices", nextNotices),
 		},
-		Sweep:  sweep,
-		Sweeps: sweeps,
-		Slot:   rowSlot,
-		Load:   loadRow,
-		Check:  check,
+		Sweep:   sweep,
+		Sweeps:  sweeps,
+		Slot:    rowSlot,
+		Load:    loadRow,
+		Touches: touches,
+		Inherit: inherit,
+		Check:   check,
 	}
 }
 

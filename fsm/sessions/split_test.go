@@ -1,0 +1,66 @@
+package sessions
+
+import (
+	"slices"
+	"testing"
+
+	"github.com/holdfastdb/holdfast/fsm"
+)
+
+func TestEveryOperationNamesItsSlots(t *testing.T) {
+	user, other := NewUserKey(7, "ann"), Key{User: NewUserKey(3, "bob")}
+	k, saved := Key{user, 1}, Hash{0, 7}
+	requests := map[uint8]encoder{
+		OpCreate: &CreateRequest{User: user, Kind: Web, Life: 1}, OpReissue: &ReissueRequest{Session: k},
+		OpRefresh: &RefreshRequest{Session: k}, OpRotate: &RotateRequest{Session: k}, OpLogout: &LogoutRequest{Session: k},
+		OpRevokeUser: &RevokeUserRequest{User: user, Reason: Revoked}, OpPurgeUser: &PurgeUserRequest{user},
+		OpSetAttributes: &SetAttributesRequest{Session: k}, OpMark: &MarkRequest{Session: k, Sign: Burst, Act: Flag},
+		OpAmend: &AmendRequest{Session: k}, OpValidate: &ValidateRequest{Session: k}, OpGet: &GetRequest{k},
+		OpList: &ListRequest{user}, OpHistory: &ListRequest{user},
+		OpSave: &SaveRequest{Token: saved}, OpDrop: &DropRequest{saved}, OpFindSaved: &DropRequest{saved},
+		OpTouch: &TouchRequest{[]Use{{Session: k}, {Session: other}}}, OpRevoke: &RevokeRequest{Revoked, []Key{other, k}},
+	}
+	wholeShard := []uint8{OpSubscribe, OpAttempts, OpScan, OpCounts, OpScanSaved, OpOutboxes, OpNotices}
+	typ := Type()
+	for _, op := range typ.Ops {
+		q, want := requests[op.Number], fsm.OneSlot(7)
+		if q == nil {
+			if !slices.Contains(wholeShard, op.Number) {
+				t.Errorf("%s is not classified", op.Name)
+			}
+			continue
+		}
+		if op.Number == OpTouch || op.Number == OpRevoke {
+			want.First = 3
+		}
+		if got, ok := typ.Touched(call(op.Number, q)); !ok || got != want {
+			t.Errorf("%s touches %v (%v), want %v", op.Name, got, ok, want)
+		}
+	}
+}
+
+func TestHalvesAreConsistentAndCountEachSessionOnce(t *testing.T) {
+	parent, child := newShard(t), newShard(t)
+	var moved Key
+	for _, slot := range []uint16{99, 100, 101} {
+		q := parent.request("", func(q *CreateRequest) { q.User, q.Attributes = NewUserKey(slot, "ann"), []byte("a") })
+		moved = into[CreateResult](parent, parent.do(OpCreate, q)).Session
+	}
+	parent.entry(fsm.Entry{Kind: fsm.Split, Division: fsm.Division{Child: 2, Whole: fsm.Slots{Last: 200}, At: 100}})
+	child.kept, child.stored, child.index = parent.kept.Child, parent.stored.Child, parent.index
+	child.machine = child.open(child.reg, child.kept)
+	var active, created uint64
+	for s, want := range map[*shard]fsm.Code{parent: fsm.Moved, child: fsm.OK} {
+		if got := s.do(OpRevoke, &RevokeRequest{Revoked, []Key{moved}}).Code; got != want {
+			t.Errorf("revoke: got %v, want %v", got, want)
+		}
+		if err := check(s.stored.View(), s.now); err != nil {
+			t.Error(err)
+		}
+		n := into[Counts](s, s.query(OpCounts, &CountsRequest{}))
+		active, created = active+n.Active[Web], created+n.Created[Web]
+	}
+	if active != 2 || created != 3 {
+		t.Errorf("got %d active and %d created sessions, want 2 and 3", active, created)
+	}
+}
