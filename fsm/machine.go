@@ -71,12 +71,14 @@ type Machine struct {
 
 	published  atomic.Pointer[Applied]
 	nextExpiry atomic.Int64
-	cached     []atomic.Int64 // bytes of rows, in the order of Registry.Types
+	budget     atomic.Pointer[Registry] // reg, for CacheUse
+	cached     []atomic.Int64           // bytes of rows, in the order of Registry.Types
 }
 
 // Open returns a machine that continues after the last entry in the store.
 func Open(reg *Registry, store Store) (*Machine, error) {
 	m := &Machine{reg: reg, store: store, cached: make([]atomic.Int64, len(reg.types))}
+	m.budget.Store(reg)
 	if err := m.Reload(); err != nil {
 		return nil, fmt.Errorf("open state machine: %w", err)
 	}
@@ -169,6 +171,18 @@ func (m *Machine) Flush() error {
 	}
 	m.encodeSome(-1)
 	return m.Wait()
+}
+
+// FlushSome takes a short step of a flush and reports whether there is another one. begin is set for the first step. Entries
+// may be applied between the steps. The last step does not wait for the store.
+func (m *Machine) FlushSome(begin bool) (more bool, _ error) {
+	if begin {
+		if err := m.beginFlush(); err != nil {
+			return false, err
+		}
+	}
+	m.encodeSome(minEncoded)
+	return m.sealed != nil, nil
 }
 
 // Wait waits for writes to the store that are under way. It does not start one.

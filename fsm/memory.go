@@ -26,6 +26,25 @@ type Budget struct {
 	Unstored int
 }
 
+// SetBudget changes the machine's budget. It must not run concurrently with Apply. The cache shrinks as it is used. If it
+// has twice the new size, it is dropped, because the shard may be idle.
+func (m *Machine) SetBudget(b Budget) {
+	m.reg = m.reg.WithBudget(b)
+	m.budget.Store(m.reg)
+	used := 0
+	m.rows.most = 0
+	for i, s := range m.reg.memory.rows {
+		t := &m.rows.types[i]
+		t.share = s.bytes / 2
+		m.rows.most += t.share
+		used += t.young.bytes + t.old.bytes
+	}
+	if used > 4*m.rows.most { // most is for one of two generations
+		m.dropRows()
+		m.publishCacheUse()
+	}
+}
+
 // CacheUse is the estimated memory of the cached rows of one data type. Bytes exceeds Share while the type borrows.
 type CacheUse struct {
 	Type         string
@@ -34,9 +53,9 @@ type CacheUse struct {
 
 // CacheUse returns the memory use of each data type. It may be called at any time.
 func (m *Machine) CacheUse() []CacheUse {
-	uses := make([]CacheUse, len(m.cached))
+	reg, uses := m.budget.Load(), make([]CacheUse, len(m.cached))
 	for i := range uses {
-		uses[i] = CacheUse{Type: m.reg.types[i].Name, Bytes: int(m.cached[i].Load()), Share: m.reg.memory.rows[i].bytes}
+		uses[i] = CacheUse{Type: reg.types[i].Name, Bytes: int(m.cached[i].Load()), Share: reg.memory.rows[i].bytes}
 	}
 	return uses
 }

@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"bytes"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -21,10 +22,18 @@ type Splitter interface {
 	Split(kv.Split) error
 }
 
+// IsSplit reports whether an encoded entry is a Split. It does not check the encoding.
+func IsSplit(entry []byte) bool {
+	return len(entry) > entryHeader && EntryKind(entry[entryHeader]) == Split
+}
+
+// Restoring reports whether a restore is under way. It must not run concurrently with Apply.
+func (m *Machine) Restoring() bool { return m.restore.Phase != Idle }
+
 // split applies a Split entry. before is the position of the previous entry. The entry has no effect if it is a
 // repetition, or while a restore is under way.
 func (m *Machine) split(d Division, before Applied, out *Outcome) error {
-	if !m.applied.Half.Slots().Covers(d.Whole) || m.restore.Phase != Idle {
+	if !m.applied.Half.Slots().Covers(d.Whole) || m.Restoring() {
 		return nil
 	}
 	store, ok := m.store.(Splitter)
@@ -39,7 +48,7 @@ func (m *Machine) split(d Division, before Applied, out *Outcome) error {
 	}
 	lower.Half = Half{Division: d, Index: lower.Index}
 	upper := lower
-	upper.Half.Upper = true
+	upper.Half.Upper, upper.Clients = true, 0
 	err := store.Split(kv.Split{Child: d.Child, At: d.At, Divide: m.reg.Divide, Lower: lower.rows(), Upper: upper.rows()})
 	if err != nil {
 		return err
@@ -53,12 +62,20 @@ func (a *Applied) rows() []kv.Pair {
 	return []kv.Pair{{Key: []byte(keyApplied), Value: appendApplied(nil, a)}, {Key: []byte(keyHalf), Value: a.Half.Append(nil)}}
 }
 
-// Divide implements kv.Divide. Both halves get the machine's own rows, which include the windows of clients.
+// Divide implements kv.Divide. Both halves get the machine's own rows, including the windows of one-shot clients. Other
+// windows stay with the parent: their clients retry there, and number their frames for the child from 1.
 func (r *Registry) Divide(at uint16, key, value []byte) (stays bool, inherited []byte, moves bool) {
 	_, typeID, row, isExpiry := splitExpiryKey(key)
 	var content []byte
 	if !isExpiry {
 		typeID, row, content = key[0], key[1:], value
+	}
+	client, isWindow := bytes.CutPrefix(key, []byte(prefixWindow))
+	if isExpiry && typeID == 0 {
+		client, isWindow = row, true
+	}
+	if isWindow {
+		return true, value, bytes.HasPrefix(client, oneShot[:])
 	}
 	t := r.byID[typeID]
 	if t == nil || t.Slot == nil {

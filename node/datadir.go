@@ -101,7 +101,7 @@ func damaged(err error) bool {
 var damageWords = []string{"on-disk corruption", "malformed manifest", "object size mismatch", "unknown to the objstorage provider"}
 
 // checkLog returns an error if the log of a group is empty although the group has a state. A log that was ever written
-// contains at least a term.
+// contains at least a term. The exception is a child that has only the state of its split: it gets the term of that entry.
 func checkLog(group uint32, log raftlog.Log, state *storage.Shard) error {
 	view := state.View()
 	applied, err := fsm.ReadApplied(view)
@@ -112,6 +112,9 @@ func checkLog(group uint32, log raftlog.Log, state *storage.Shard) error {
 	term, err := log.GetUint64([]byte("CurrentTerm")) // the key of the Raft library
 	if err != nil {
 		return fmt.Errorf("read the term of group %d: %w", group, err)
+	}
+	if applied.Half.Upper && applied.Index == applied.Half.Index && term < applied.Term {
+		return log.SetUint64([]byte("CurrentTerm"), applied.Term)
 	}
 	if term == 0 && applied.Index > 0 {
 		return fmt.Errorf("the Raft log of group %d is empty, but its state is at entry %d: %s", group, applied.Index, adviceLost)

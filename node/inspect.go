@@ -44,7 +44,11 @@ func OpenStoredLog(dir string, group uint32, ring crypt.Ring) (_ *StoredLog, err
 	if err != nil {
 		return nil, err
 	}
-	state, err := storage.Open(storage.Options{Dir: filepath.Join(dir, "state"), Keys: keys, ReadOnly: true, OnFatal: unreadable})
+	registry, err := fsm.New() // only the machine's own rows are read, so no data type is needed
+	if err != nil {
+		return nil, err
+	}
+	state, err := storage.Open(storage.Options{Divide: registry.Divide, Dir: filepath.Join(dir, "state"), Keys: keys, ReadOnly: true, OnFatal: unreadable})
 	if err != nil {
 		return nil, err
 	}

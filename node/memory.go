@@ -1,5 +1,7 @@
 package node
 
+import "github.com/holdfastdb/holdfast/fsm"
+
 // defaultMemory is for nodes without Config.Memory.
 const defaultMemory = 1 << 30
 
@@ -18,4 +20,9 @@ func divide(bytes int) memory {
 		memtable: uint64(min(bytes/32, 32<<20)),
 		entries:  min(bytes/16, 32<<20),
 	}
+}
+
+// budget returns the share of one of the given number of shards.
+func (n *Node) budget(shards int) fsm.Budget {
+	return fsm.Budget{Memory: n.memory.machines / shards, Weights: n.cfg.MemoryWeights, Unstored: n.disk.unstored() / shards}
 }

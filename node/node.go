@@ -152,6 +152,10 @@ type Node struct {
 	withoutData map[uint32]bool        // shards without data on this node; true while the data is being deleted
 	cluster     atomic.Pointer[string] // cluster id
 
+	// A replica is opened, deleted or created by a split only with its lock.
+	replicaLocks groupLocks
+	awaited      map[uint32]time.Time // by child: since when the reconcile loop waits for its parent to split
+
 	// See topology.go.
 	recorded, topology atomic.Pointer[catalog.Topology]
 	reading            chan struct{} // semaphore for readTopology
@@ -203,6 +207,10 @@ type Node struct {
 type member struct {
 	*shard.Group
 	log raftlog.Log
+
+	// Only for the reconcile loop.
+	shards   int    // number of shards for which its budget was computed
+	prepared uint32 // child of the last split for which it was prepared
 }
 
 // Open starts a node and returns when it belongs to a cluster. Ready reports when it can serve requests. ctx only
@@ -231,7 +239,7 @@ func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 		cfg.PeerAddr = cfg.Peer.Addr().String()
 	}
 	n := &Node{cfg: cfg, memory: divide(cfg.Memory), log: cfg.Logger, groups: make(map[uint32]*member), withoutData: make(map[uint32]bool), slow: make(map[string]bool), poke: make(chan struct{}, 1), catalogNews: make(chan struct{}, 1), joins: make(chan struct{}, 1), clockNews: make(chan struct{}, 1), started: time.Now()}
-	n.reading = make(chan struct{}, 1)
+	n.reading, n.awaited = make(chan struct{}, 1), make(map[uint32]time.Time)
 	n.clockBase.Store(n.clockDrift())
 	n.watchers.list = make(map[int]func())
 	n.ctx, n.stop = context.WithCancel(context.Background())
@@ -335,7 +343,7 @@ func (n *Node) openStorage(ctx context.Context) (err error) {
 	n.disk = n.measureDisk()
 	n.state, err = storage.Open(storage.Options{
 		FS: n.cfg.FS, Dir: filesystem.PathJoin(n.cfg.Dir, stateDir), Logger: n.log, OnDiskSlow: slow, OnFatal: n.cfg.OnFatal,
-		OpenFiles: n.cfg.OpenFiles, CacheBytes: n.memory.blocks, Keys: n.keys,
+		OpenFiles: n.cfg.OpenFiles, CacheBytes: n.memory.blocks, Keys: n.keys, Divide: n.shardReg.Divide,
 		MemTableBytes: min(n.memory.memtable, uint64(n.disk.logBytes())), KeepFree: n.disk.reserve() / 2,
 	})
 	if err != nil {
@@ -493,7 +501,12 @@ func (n *Node) close() error {
 	if n.gateway != nil {
 		n.gateway.close()
 	}
-	n.loop.Wait() // after this no replica is opened
+	n.loop.Wait()
+	n.replicaLocks.wait() // after this no replica is opened
+	if n.reading != nil {
+		n.reading <- struct{}{} // nor is the topology read
+		<-n.reading
+	}
 	var errs []error
 	var closing sync.WaitGroup
 	var mu sync.Mutex
@@ -519,6 +532,7 @@ func (n *Node) close() error {
 		errs = append(errs, n.gossip.Close())
 	}
 	n.work.Wait()
+	n.replicaLocks.wait()
 	for _, m := range n.members() {
 		errs = append(errs, m.log.Close())
 	}

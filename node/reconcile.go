@@ -75,6 +75,7 @@ func (n *Node) reconcileLoop() {
 		n.absences.look(t, n.alive)
 		n.removeUnassigned(t)
 		n.openAssigned(t)
+		n.prepareReplicas(t)
 		n.reconcileGroups(t, led)
 		if wait(n.ctx, time.Duration(len(t.Shards))*restPerShard) != nil {
 			return
@@ -103,6 +104,8 @@ func (n *Node) reconcileGroups(t *catalog.Topology, led map[uint32]time.Time) {
 		} else if s, ok := shardOf(t, group); ok {
 			settled := time.Since(led[group]) > settleBeats*cmp.Or(n.cfg.Timing.Heartbeat, time.Second)
 			n.reconcileShard(m.Group, &s, leadership, settled)
+		} else {
+			n.finishSplit(t, group)
 		}
 	}
 }
@@ -193,6 +196,10 @@ func (n *Node) reconcileCatalog(g *shard.Group, t *catalog.Topology) {
 func (n *Node) reconcileShard(g *shard.Group, s *catalog.Shard, leadership *placement.Leadership, settled bool) {
 	if change, ok := placement.Next(s, n.asGroup(g)); ok {
 		n.carryOut(g, s, change)
+		return
+	}
+	if s.Split != nil {
+		n.reconcileSplit(g, s)
 		return
 	}
 	// The replicas are as planned, so leadership can move to the preferred node.

@@ -23,30 +23,38 @@ const keyReplica = "Replica"
 func (n *Node) openAssigned(t *catalog.Topology) {
 	for i := range t.Shards {
 		s := &t.Shards[i]
-		for _, r := range s.Replicas {
-			if r.Node != n.identity.NodeID {
-				continue
-			}
-			if err := n.openGroup(s.ID, r.Gen, makesGroup(s)); err != nil {
-				n.cfg.OnFatal(err) // its files cannot be read
-				return
-			}
+		err := n.openShard(s)
+		if err == nil && s.Split != nil {
+			_, child := s.Halves(*s.Split)
+			err = n.openShard(&child)
+		}
+		if err != nil {
+			n.cfg.OnFatal(err) // its files cannot be read
+			return
 		}
 	}
 }
 
-// openGroup starts a replica on this node.
+func (n *Node) openShard(s *catalog.Shard) error {
+	for _, r := range s.Replicas {
+		if r.Node == n.identity.NodeID && !n.awaitsParent(s, r.ID()) {
+			return n.replicaLocks.ifFree(s.ID, func() error { return n.openGroup(s.ID, r.Gen, makesGroup(s)) })
+		}
+	}
+	return nil
+}
+
+// openGroup starts a replica on this node. For a shard, the caller has the group's lock.
 func (n *Node) openGroup(group uint32, gen uint32, bootstrap bool) error {
 	n.mu.RLock()
 	_, open := n.groups[group]
 	leaving := n.withoutData[group]
 	n.mu.RUnlock()
-	if open || leaving {
+	if open || leaving || n.ctx.Err() != nil {
 		return nil
 	}
-	provider, registry := n.logs, n.shardReg.WithBudget(fsm.Budget{
-		Memory: n.memory.machines / n.shards(), Weights: n.cfg.MemoryWeights, Unstored: n.disk.unstored() / n.shards(),
-	})
+	shards := n.shards()
+	provider, registry := n.logs, n.shardReg.WithBudget(n.budget(shards))
 	noSpace := func() bool { return n.noSpace(group) }
 	var onApplied func(fsm.Applied)
 	if group == catalogGroup {
@@ -89,7 +97,8 @@ func (n *Node) openGroup(group uint32, gen uint32, bootstrap bool) error {
 		},
 		Timing: timing, TrailingEntries: n.cfg.TrailingEntries, Bootstrap: bootstrap, Logger: n.log, OnApplied: onApplied, OnFatal: n.cfg.OnFatal,
 		OnCommit: onCommit, Clock: n.cfg.Clock, ClockWrong: n.clockWrong, DiskFull: n.full.Load, NoSpace: noSpace,
-		Level: func() int { return int(n.level.Load()) },
+		Children: children{n, group, gen},
+		Level:    func() int { return int(n.level.Load()) },
 		Fit: func(ctx context.Context, replicaID string) bool {
 			g, ok := n.Group(group)
 			return ok && n.fit(ctx, g, replicaID)
@@ -105,17 +114,18 @@ func (n *Node) openGroup(group uint32, gen uint32, bootstrap bool) error {
 		return errors.Join(err, log.Close())
 	}
 	n.mu.Lock()
-	n.groups[group] = &member{g, log}
+	n.groups[group] = &member{Group: g, log: log, shards: shards}
 	delete(n.withoutData, group)
 	n.mu.Unlock()
+	n.sawSplit(g.Applied().Half)
 	return nil
 }
 
 // makesGroup reports whether this node's replica creates the Raft group if there is none. That is the shard's first
 // replica, as long as no other was ever added: the node that plans opens its own replica, and so creates the group,
 // before it adds others. A later replica without data has lost it, and must not create the group again beside the
-// existing one.
-func makesGroup(s *catalog.Shard) bool { return s.Epoch == 1 && len(s.Replicas) == 1 }
+// existing one. A child gets its group from its parent.
+func makesGroup(s *catalog.Shard) bool { return s.Parent == 0 && s.Epoch == 1 && len(s.Replicas) == 1 }
 
 // mine returns the id of the replica that the catalog assigns to this node, or "".
 func (n *Node) mine(s *catalog.Shard) string {
@@ -132,28 +142,35 @@ func (n *Node) mine(s *catalog.Shard) string {
 func (n *Node) removeUnassigned(t *catalog.Topology) {
 	for i := range t.Shards {
 		s := &t.Shards[i]
-		id := n.mine(s)
-		n.mu.Lock()
-		m := n.groups[s.ID]
-		retire := m != nil && m.ReplicaID() != id
-		_, known := n.withoutData[s.ID]
-		look := m == nil && id == "" && !known
-		if retire {
-			delete(n.groups, s.ID)
-			n.withoutData[s.ID] = true
-		}
-		n.mu.Unlock()
-		switch {
-		case retire:
-			n.work.Go(func() { n.retire(s.ID, m) })
-		case look:
-			if err := n.removeRest(s.ID); err != nil {
-				n.cfg.OnFatal(err)
-				return
-			}
-			n.markEmpty(s.ID)
+		if err := n.replicaLocks.ifFree(s.ID, func() error { return n.removeIfUnassigned(s) }); err != nil {
+			n.cfg.OnFatal(err)
+			return
 		}
 	}
+}
+
+func (n *Node) removeIfUnassigned(s *catalog.Shard) error {
+	id := n.mine(s)
+	n.mu.Lock()
+	m := n.groups[s.ID]
+	retire := m != nil && m.ReplicaID() != id
+	_, known := n.withoutData[s.ID]
+	look := m == nil && id == "" && !known
+	if retire {
+		delete(n.groups, s.ID)
+		n.withoutData[s.ID] = true
+	}
+	n.mu.Unlock()
+	switch {
+	case retire:
+		n.work.Go(func() { n.retire(s.ID, m) })
+	case look:
+		if err := n.removeRest(s.ID); err != nil {
+			return err
+		}
+		n.markEmpty(s.ID)
+	}
+	return nil
 }
 
 // retire closes a replica and deletes its data.

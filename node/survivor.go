@@ -9,6 +9,7 @@ import (
 	"log/slog"
 	"os"
 	"reflect"
+	"slices"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
@@ -50,6 +51,9 @@ func Recover(ctx context.Context, cfg Config, p *recovery.Plan) error {
 				return fmt.Errorf("recover shard %d: %w", p.Groups[i].ID, err)
 			}
 		}
+		if err := s.removeCancelled(p); err != nil {
+			return err
+		}
 		s.identity.ClusterID, s.identity.Recovering = p.Cluster, ""
 		return s.identity.save(s.filesystem(), cfg.Dir)
 	})
@@ -62,8 +66,12 @@ func withSurvivor(ctx context.Context, cfg Config, readOnly bool, f func(survivo
 		return err
 	}
 	disk := s.filesystem()
+	if s.shardReg, err = fsm.New(cfg.Types...); err != nil {
+		return err
+	}
 	s.state, err = storage.Open(storage.Options{
-		FS: cfg.FS, Dir: disk.PathJoin(cfg.Dir, stateDir), Keys: s.keys, ReadOnly: readOnly, Logger: s.log, OnFatal: unreadable,
+		Divide: s.shardReg.Divide,
+		FS:     cfg.FS, Dir: disk.PathJoin(cfg.Dir, stateDir), Keys: s.keys, ReadOnly: readOnly, Logger: s.log, OnFatal: unreadable,
 	})
 	if err != nil {
 		return err
@@ -143,13 +151,9 @@ func (s survivor) report(ctx context.Context) (r recovery.Report, _ error) {
 	for _, shard := range t.Shards {
 		r.Shards = append(r.Shards, shard.ID)
 	}
-	groups := append([]uint32{catalogGroup}, r.Shards...)
-	if len(r.Shards) == 0 { // an earlier recovery can have left shards here, but no catalog
-		for i := range uint32(catalog.MaxShards) {
-			groups = append(groups, i+1)
-		}
-	}
-	for _, group := range groups {
+	r.Splits = recovery.Splits(&t)
+	// The catalog can lack shards after a split, and after an earlier recovery.
+	for group := range uint32(catalog.MaxShards + 1) {
 		replica, err := s.describe(ctx, group)
 		if err != nil {
 			return r, fmt.Errorf("read shard %d: %w", group, err)
@@ -256,6 +260,24 @@ func (s survivor) recoverGroup(ctx context.Context, p *recovery.Plan, g *recover
 		return err
 	}
 	return errors.Join(resetLog(log, term), log.Set([]byte(keyReplica), []byte(g.ReplicaID())))
+}
+
+// removeCancelled deletes the empty children of cancelled splits, because their numbers will be used again.
+func (s survivor) removeCancelled(p *recovery.Plan) error {
+	own, _ := p.Report(s.identity.NodeID)
+	for group := range own.Replicas {
+		if slices.ContainsFunc(p.Groups, func(g recovery.Group) bool { return g.ID == group }) {
+			continue
+		}
+		log, err := s.openLog(group)
+		if err == nil {
+			err = s.destroy(group, log)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // resetLog deletes all entries, and raises the term to at least the given one. Storing the term also syncs the deletion.

@@ -59,6 +59,9 @@ func formats() map[string]format {
 		"set_replica":          formatOf(SetReplica{Shard: 2, Epoch: 3, Node: "n2", Role: Voter}),
 		"add_replica_instead":  formatOf(AddReplica{Shard: 2, Epoch: 3, Node: "n2", Instead: "n1", Reason: "n1 was removed"}),
 		"set_replica_leaving":  formatOf(SetReplica{Shard: 2, Epoch: 3, Node: "n2", Role: Leaving, Reason: "n2 is draining"}),
+		"begin_split":          formatOf(BeginSplit{Shard: 2, Epoch: 3, Reason: "asked for"}),
+		"finish_split":         formatOf(FinishSplit{Shard: 2, Child: 3}),
+		"shard_splitting":      formatOf(Shard{ID: 2, Parent: 1, Split: &Split{Child: 3, At: 9}}),
 		"set_node":             formatOf(SetNode{Node: "n2", State: Draining, Reason: "asked for"}),
 		"set_cluster":          formatOf(SetCluster{Replicas: 5, RepairAfter: -1, Reason: "asked for"}),
 		"event":                formatOf(event),
@@ -177,14 +180,14 @@ func TestOperationNumbersAndNamesDoNotChange(t *testing.T) {
 	want := map[uint8]string{
 		1: "bootstrap", 2: "put_node", 3: "add_replica", 4: "set_replica", 5: "create_policy", 6: "update_policy",
 		7: "delete_policy", 8: "assign", 9: "unassign", 10: "put_domain", 11: "put_session_policy",
-		12: "set_node", 13: "set_cluster", 14: "edit_setting", 15: "store_total",
+		12: "set_node", 13: "set_cluster", 14: "edit_setting", 15: "store_total", 16: "begin_split", 17: "finish_split",
 		64: "get_policy", 65: "list_policies", 66: "list_clients", 67: "history", 68: "topology", 69: "events",
 	}
 	for _, op := range typ.Ops {
 		if want[op.Number] != op.Name || op.Query != (op.Number >= 64) {
 			t.Errorf("operation %d: %+v", op.Number, op)
 		}
-		if since := map[uint8]int{13: 1, 14: 2, 15: 2}; op.Level != since[op.Number] {
+		if since := map[uint8]int{13: 1, 14: 2, 15: 2, 16: 4, 17: 4}; op.Level != since[op.Number] {
 			t.Errorf("operation %d has level %d", op.Number, op.Level)
 		}
 		delete(want, op.Number)

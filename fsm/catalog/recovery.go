@@ -1,7 +1,6 @@
 package catalog
 
 import (
-	"fmt"
 	"slices"
 
 	"github.com/holdfastdb/holdfast/fsm"
@@ -20,8 +19,8 @@ func OfflineType() fsm.Type {
 // Recover renames the cluster, removes all nodes but the survivors, and leaves each shard with one replica.
 type Recover struct {
 	ClusterID string
-	Survivors []string           // node ids
-	Replicas  map[uint32]Replica // by shard
+	Survivors []string // node ids
+	Shards    []Shard  // replace the recorded ones
 }
 
 // A recovery skips values that lost entries may have used. SDKs prefer the map with the highest epoch, and shards keep
@@ -43,14 +42,16 @@ func recoverCluster(tx *fsm.Tx, q *Body[Recover]) (none Body[Nothing], _ error) 
 		}
 		set(tx, []byte(prefixNode+n.ID), n)
 	}
+	old := make(map[uint32]Shard)
 	for _, s := range t.Shards {
-		r, ok := q.V.Replicas[s.ID]
-		if !ok {
-			return none, fmt.Errorf("the plan has no replica of shard %d", s.ID)
-		}
-		s.Epoch, s.Gens, s.Replicas = s.Epoch+1, max(s.Gens, r.Gen), []Replica{r}
+		old[s.ID] = s
+		tx.Delete(numbered(prefixShard, s.ID))
+	}
+	for _, s := range q.V.Shards {
+		s.Epoch, s.Gens = old[s.ID].Epoch+1, max(s.Gens, old[s.ID].Gens)
 		set(tx, numbered(prefixShard, s.ID), s)
 	}
+	c.Shards = uint32(len(q.V.Shards))
 	event(tx, &c, Event{What: "cluster recovered", Reason: "cluster " + c.ID + " lost a majority"})
 	c.ID, c.Epoch, c.Policies = q.V.ClusterID, c.Epoch+skippedEpochs, c.Policies+skippedPolicies
 	set(tx, []byte(keyCluster), c)

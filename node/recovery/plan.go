@@ -25,10 +25,11 @@ type Report struct {
 	Level   int    `json:"level"` // of the program that wrote the report
 	Cluster string `json:"cluster_id"`
 	Node    string `json:"node_id"`
-	// Epoch, Members and Shards come from the node's catalog. Members has names by node id.
+	// Epoch, Members, Shards and Splits come from the node's catalog. Members has names by node id.
 	Epoch    uint64             `json:"epoch"`
 	Members  map[string]string  `json:"members"`
 	Shards   []uint32           `json:"shards"`
+	Splits   []fsm.Division     `json:"splits,omitempty"`
 	Replicas map[uint32]Replica `json:"replicas"` // by group
 }
 
@@ -39,6 +40,9 @@ type Replica struct {
 	Term   uint64   `json:"term"`
 	Time   fsm.Time `json:"time_ms"`
 	Voters []string `json:"voters"` // replica ids
+	// Splits has the last split in the state and all later ones in the log. LastChild is the child of the former.
+	Splits    []fsm.Division `json:"splits,omitempty"`
+	LastChild uint32         `json:"last_child,omitempty"`
 }
 
 // Loss says which acknowledged writes of a group may be lost.
@@ -75,8 +79,11 @@ type Group struct {
 	LastTime  time.Time `json:"last_time,omitzero"`
 	Loss      Loss      `json:"may_lose"`
 
-	gen  uint32
-	term uint64
+	gen    uint32
+	term   uint64
+	parent uint32
+	slots  fsm.Slots
+	splits []fsm.Division // in which it is the parent
 }
 
 // ReplicaID returns the id of the group's only voter.
@@ -123,10 +130,11 @@ func NewPlan(reports []Report) (*Plan, error) {
 	}
 	slices.Sort(p.Survivors)
 	slices.Sort(p.Removed)
-	for _, id := range append([]uint32{0}, newest.Shards...) {
-		g := planGroup(id, reports)
-		g.Name = newest.Members[g.Node]
-		p.Groups = append(p.Groups, g)
+	if err := p.planGroups(&newest); err != nil {
+		return nil, err
+	}
+	for i := range p.Groups {
+		p.Groups[i].Name = newest.Members[p.Groups[i].Node]
 	}
 	if !slices.ContainsFunc(p.Groups, func(g Group) bool { return g.Loss != Nothing }) {
 		return nil, ErrNotNeeded

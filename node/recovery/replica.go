@@ -45,6 +45,9 @@ func Describe(ctx context.Context, state fsm.Store, log raft.LogStore) (Replica,
 		return Replica{}, err
 	}
 	r, configuration := Replica{Index: applied.Index, Term: applied.Term, Time: applied.Time}, applied.Configuration
+	if h := applied.Half; h.Index != 0 {
+		r.Splits, r.LastChild = []fsm.Division{h.Division}, h.Child
+	}
 	err = tail(ctx, log, applied, func(l *raft.Log) error {
 		r.Index, r.Term = l.Index, l.Term
 		if l.Type == raft.LogConfiguration {
@@ -55,6 +58,9 @@ func Describe(ctx context.Context, state fsm.Store, log raft.LogStore) (Replica,
 		}
 		e, err := fsm.DecodeEntry(l.Data)
 		r.Time = max(r.Time, e.Time)
+		if e.Kind == fsm.Split {
+			r.Splits = append(r.Splits, e.Division)
+		}
 		return err
 	})
 	if len(configuration) > 0 {
@@ -69,8 +75,8 @@ func Describe(ctx context.Context, state fsm.Store, log raft.LogStore) (Replica,
 
 // Rewrite applies a replica's whole log, because any entry may have been acknowledged, and makes the replica the only
 // voter. It can be repeated. The caller must then sync the state, empty the log and store the returned term.
-func (p *Plan) Rewrite(ctx context.Context, g *Group, types *fsm.Registry, state fsm.Store, log raft.LogStore) (term uint64, err error) {
-	m, err := fsm.Open(types, state)
+func (p *Plan) Rewrite(ctx context.Context, g *Group, types *fsm.Registry, state Store, log raft.LogStore) (term uint64, err error) {
+	m, err := fsm.Open(types, parentStore{state, p, g.Node})
 	if err != nil {
 		return 0, err
 	}
@@ -82,6 +88,9 @@ func (p *Plan) Rewrite(ctx context.Context, g *Group, types *fsm.Registry, state
 		return err
 	})
 	if err != nil {
+		return 0, err
+	}
+	if err := g.completeSplits(m); err != nil {
 		return 0, err
 	}
 	first := fsm.Entry{Kind: fsm.Nudge}
@@ -102,12 +111,15 @@ func (p *Plan) Rewrite(ctx context.Context, g *Group, types *fsm.Registry, state
 }
 
 func (p *Plan) catalogCall() fsm.Call {
-	q := catalog.Recover{ClusterID: p.Cluster, Replicas: make(map[uint32]catalog.Replica)}
+	q := catalog.Recover{ClusterID: p.Cluster}
 	for _, r := range p.reports {
 		q.Survivors = append(q.Survivors, r.Node)
 	}
 	for _, g := range p.Groups[1:] {
-		q.Replicas[g.ID] = catalog.Replica{Node: g.Node, Gen: g.gen, Role: catalog.Voter}
+		q.Shards = append(q.Shards, catalog.Shard{
+			ID: g.ID, Parent: g.parent, First: g.slots.First, Last: g.slots.Last, Gens: g.gen,
+			Replicas: []catalog.Replica{{Node: g.Node, Gen: g.gen, Role: catalog.Voter}},
+		})
 	}
 	return catalog.Call(catalog.OpRecover, q)
 }

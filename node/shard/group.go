@@ -84,7 +84,9 @@ type Config struct {
 	TrailingEntries uint64
 	// Bootstrap creates a new group with this replica as its only voter, if there is no state yet.
 	Bootstrap bool
-	Logger    *slog.Logger
+	// Children may be nil if the group never splits.
+	Children Children
+	Logger   *slog.Logger
 	// Clock is the node's wall clock; nil means time.Now.
 	Clock func() time.Time
 	// ClockWrong reports whether this node's clock is wrong according to most other nodes; nil means never. Such a
@@ -124,8 +126,9 @@ type Group struct {
 	nudges    nudges
 	agreement *agreement
 
-	current atomic.Pointer[instance]
-	ready   atomic.Uint64 // the term in which this replica has committed an entry as leader
+	current  atomic.Pointer[instance]
+	ready    atomic.Uint64             // the term in which this replica has committed an entry as leader
+	campaign atomic.Pointer[time.Time] // until when requests for votes are repeated; see askAgain
 
 	ctx  context.Context // ends at Close
 	stop context.CancelFunc
@@ -173,7 +176,7 @@ func Open(cfg Config) (*Group, error) {
 		poke: make(chan struct{}, 1), redo: make(chan string, 1), members: make(chan struct{}, 1),
 	}
 	g.ctx, g.stop = context.WithCancel(context.Background())
-	m.restored = g.restored
+	m.restored, m.reserveChild = g.restored, g.reserveChild
 	g.agreement = &agreement{g: g}
 	m.OnChecksum(g.agreement.at)
 	g.snaps = &snapshotStore{group: g}

@@ -184,7 +184,7 @@ func (g *Group) electorate() []string {
 }
 
 func (g *Group) startRaft() error {
-	r, err := raft.NewRaft(g.raftConfig(), g.machine, g.cfg.Log, g.cfg.Log, g.snaps, votes{g.cfg.Transport, g.electorate})
+	r, err := raft.NewRaft(g.raftConfig(), g.machine, childLog{g.cfg.Log, g.Applied}, g.cfg.Log, g.snaps, votes{g.cfg.Transport, g.electorate, g.askAgain})
 	if err != nil {
 		return fmt.Errorf("start Raft of group %d: %w", g.cfg.Group, err)
 	}

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"sync"
 
 	"github.com/hashicorp/raft"
@@ -17,7 +18,8 @@ import (
 // machine connects Raft with the state machine. Raft calls it from one goroutine.
 type machine struct {
 	*fsm.Machine
-	state     *storage.Shard
+	state     *store
+	children  Children
 	log       Durability
 	sync      func() error
 	onApplied func(fsm.Applied)
@@ -25,8 +27,11 @@ type machine struct {
 	onFatal   func(error)
 	// restored is called after a received state has replaced the old one.
 	restored func() error
-	entries  []fsm.LogEntry
-	sending  sending
+	// reserveChild is called before a split.
+	reserveChild func(*raft.Log) (release func(), err error)
+	entries      []fsm.LogEntry
+	sending      sending
+	failed       error // a split was not applied, so later entries must not be
 
 	turn     sync.Mutex // held during Apply, Query, Flush and Reload
 	released bool       // close was called; guarded by turn
@@ -38,11 +43,12 @@ type machine struct {
 }
 
 func openMachine(cfg Config) (*machine, error) {
-	m, err := fsm.Open(cfg.Registry, cfg.State)
+	state := &store{Shard: cfg.State}
+	m, err := fsm.Open(cfg.Registry, state)
 	if err != nil {
 		return nil, err
 	}
-	return &machine{Machine: m, state: cfg.State, log: cfg.Durability, sync: cfg.Sync, onApplied: cfg.OnApplied, onCommit: cfg.OnCommit, onFatal: cfg.OnFatal}, nil
+	return &machine{Machine: m, state: state, children: cfg.Children, log: cfg.Durability, sync: cfg.Sync, onApplied: cfg.OnApplied, onCommit: cfg.OnCommit, onFatal: cfg.OnFatal}, nil
 }
 
 // ApplyBatch implements raft.BatchingFSM. It returns an *fsm.Outcome for each entry.
@@ -54,6 +60,36 @@ func (m *machine) ApplyBatch(logs []*raft.Log) []any {
 	}
 	if m.onCommit != nil {
 		m.onCommit(logs)
+	}
+	for done := 0; done < len(logs); {
+		n := slices.IndexFunc(logs[done:], isSplit)
+		if n < 0 {
+			n = len(logs) - done
+		}
+		n = max(n, 1) // a split is applied alone
+		if err := m.apply(logs[done:done+n], answers[done:]); err != nil {
+			m.onFatal(fmt.Errorf("apply: %w", err))
+			break
+		}
+		done += n
+	}
+	return answers
+}
+
+func isSplit(l *raft.Log) bool { return l.Type == raft.LogCommand && fsm.IsSplit(l.Data) }
+
+func (m *machine) apply(logs []*raft.Log, answers []any) error {
+	if m.failed != nil {
+		return m.failed
+	}
+	if isSplit(logs[0]) {
+		var release func()
+		if release, m.failed = m.reserveChild(logs[0]); m.failed != nil {
+			return m.failed
+		}
+		if m.state.reserved = release != nil; m.state.reserved {
+			defer release()
+		}
 	}
 	m.entries = m.entries[:0]
 	for _, l := range logs {
@@ -70,17 +106,19 @@ func (m *machine) ApplyBatch(logs []*raft.Log) []any {
 	if err == nil && len(m.watchers) > 0 {
 		m.tell(outcomes)
 	}
+	if err == nil && outcomes[0].Split {
+		m.gap()
+	}
 	m.turn.Unlock()
 	if err != nil {
-		m.onFatal(fmt.Errorf("apply: %w", err))
-		return answers
+		return err
 	}
 	quiet := true
 	for i := range outcomes {
 		answers[i], quiet = &outcomes[i], quiet && outcomes[i].Quiet
 	}
 	m.moved(quiet)
-	return answers
+	return nil
 }
 
 // durable waits until an entry is on this replica's disk. Raft may already have counted this replica for the quorum, so

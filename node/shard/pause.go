@@ -66,6 +66,12 @@ func (p *Pause) Pin(ctx context.Context) (kv.View, error) {
 	return m.state.View(), nil
 }
 
+func (p *proposer) paused() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.pauses > 0
+}
+
 // pause changes the number of pauses.
 func (p *proposer) pause(change int) {
 	p.mu.Lock()

@@ -66,12 +66,18 @@ func (s *snapshotStore) Open(id string) (_ *raft.SnapshotMeta, _ io.ReadCloser, 
 			sending.end(false)
 		}
 	}()
+	half := s.group.Applied().Half
+	if err := s.group.awaitChild(half); err != nil {
+		return nil, nil, err
+	}
 	if err := s.group.machine.flush(); err != nil {
 		return nil, nil, fmt.Errorf("snapshot of group %d: %w", s.group.cfg.Group, err)
 	}
 	var applied fsm.Applied
 	export, err := s.group.cfg.State.Export(ctx, func(r kv.Reader) (err error) {
-		applied, err = fsm.ReadApplied(r)
+		if applied, err = fsm.ReadApplied(r); err == nil && applied.Half != half {
+			return errChildFirst
+		}
 		return err
 	})
 	if err != nil {

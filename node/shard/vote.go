@@ -22,6 +22,8 @@ type votes struct {
 	Transport
 	// voters returns the voters in the candidate's configuration.
 	voters func() []string
+	// again reports whether to repeat a pre-vote that got no answer.
+	again func() bool
 }
 
 // RequestVote omits the candidate's id. The receiver then does not check whether the candidate is a voter. For
@@ -37,6 +39,9 @@ func (v votes) RequestVote(id raft.ServerID, addr raft.ServerAddress, q *raft.Re
 // and its other reasons to refuse depend on the address and the log, not on the id.
 func (v votes) RequestPreVote(id raft.ServerID, addr raft.ServerAddress, q *raft.RequestPreVoteRequest, a *raft.RequestPreVoteResponse) error {
 	err := v.Transport.RequestPreVote(id, addr, q, a)
+	for err != nil && v.again() {
+		err = v.Transport.RequestPreVote(id, addr, q, a)
+	}
 	for _, voter := range v.voters() {
 		if err != nil || a.Granted || a.Term > q.Term {
 			break

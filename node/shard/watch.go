@@ -14,6 +14,7 @@ type watcher struct {
 // Watch calls f for each entry applied from now on whose commands emitted events, in order. It does so before the entry
 // becomes visible to others, so f has seen the events of everything that a Query returns. f must not block. When the
 // replica receives a whole state, f is called without events, because those of the entries in it are missing.
+// The same happens at a split, after which the events of the upper slots are missing.
 func (g *Group) Watch(f func(index uint64, at fsm.Time, events []fsm.Event)) (stop func()) {
 	m, w := g.machine, &watcher{f}
 	m.turn.Lock()
@@ -29,6 +30,9 @@ func (g *Group) Watch(f func(index uint64, at fsm.Time, events []fsm.Event)) (st
 // gap tells the watchers that events are missing. The caller holds turn.
 func (m *machine) gap() {
 	a := m.Applied()
+	if a.Half.Index != 0 {
+		m.children.Saw(a.Half)
+	}
 	for _, w := range m.watchers {
 		w.told(a.Index, a.Time, nil)
 	}

@@ -1,0 +1,98 @@
+package recovery
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/storage/kv"
+)
+
+// Survivors can be on different sides of a split. A recovery completes each split that a catalog has finished or that a
+// replica has in its log or state. It cancels the others.
+
+// Splits returns the finished splits that have led to a topology.
+func Splits(t *catalog.Topology) (splits []fsm.Division) {
+	slots := make(map[uint32]fsm.Slots)
+	for i := range t.Shards {
+		slots[t.Shards[i].ID] = t.Shards[i].Slots()
+	}
+	for _, s := range slices.Backward(t.Shards) {
+		if s.Parent != 0 {
+			slots[s.Parent] = slots[s.Parent].With(slots[s.ID].Last)
+			splits = append(splits, fsm.Division{Child: s.ID, Whole: slots[s.Parent], At: s.First})
+		}
+	}
+	return splits
+}
+
+// planGroups plans the catalog, the cluster's first shards and all their descendants, in the order of their numbers.
+func (p *Plan) planGroups(newest *Report) error {
+	first := uint32(max(len(newest.Shards)-len(newest.Splits), 0))
+	p.Groups = []Group{planGroup(0, p.reports)}
+	for i := range first {
+		g := planGroup(newest.Shards[i], p.reports)
+		g.slots.First, g.slots.Last = catalog.SplitSlots(i, first)
+		p.Groups = append(p.Groups, g)
+	}
+	splits := slices.Clone(newest.Splits)
+	for _, r := range p.reports {
+		for _, replica := range r.Replicas {
+			splits = append(splits, replica.Splits...)
+		}
+	}
+	slices.SortFunc(splits, func(a, b fsm.Division) int { return cmp.Compare(a.Child, b.Child) })
+	for _, d := range slices.Compact(splits) {
+		i := slices.IndexFunc(p.Groups, func(g Group) bool { return g.slots == d.Whole })
+		if i < 0 {
+			return fmt.Errorf("no survivor knows the splits that led to shard %d: restore a backup into a new cluster", d.Child)
+		}
+		parent, child := &p.Groups[i], planGroup(d.Child, p.reports)
+		source, _ := p.Report(parent.Node)
+		if child.Loss == Everything && parent.Loss != Everything && source.Replicas[parent.ID].LastChild < d.Child {
+			// The parent still has the rows.
+			child.Node, child.LastIndex, child.LastTime, child.Loss = parent.Node, parent.LastIndex, parent.LastTime, Recent
+		}
+		child.gen, child.term = max(child.gen, parent.gen), max(child.term, parent.term)
+		child.parent, child.slots = parent.ID, fsm.Slots{First: d.At, Last: d.Whole.Last}
+		parent.slots.Last, parent.splits = d.At-1, append(parent.splits, d)
+		p.Groups = append(p.Groups, child)
+	}
+	return nil
+}
+
+// Store is the state of a replica.
+type Store interface {
+	fsm.Store
+	fsm.Splitter
+}
+
+// parentStore keeps a child's rows only if the plan has no other source for them.
+type parentStore struct {
+	Store
+	plan *Plan
+	node string
+}
+
+func (s parentStore) Split(split kv.Split) error {
+	own, _ := s.plan.Report(s.node)
+	chosen := slices.ContainsFunc(s.plan.Groups, func(g Group) bool { return g.ID == split.Child && g.Node == s.node })
+	split.Discard = !chosen || own.Replicas[split.Child].Index > 0
+	return s.Store.Split(split)
+}
+
+// completeSplits applies the splits that a replica has missed.
+func (g *Group) completeSplits(m *fsm.Machine) error {
+	for _, d := range g.splits {
+		if a := m.Applied(); a.Half.Slots().Covers(d.Whole) {
+			e := fsm.Entry{Kind: fsm.Split, Division: d}
+			// With the new term, a repetition does not take entries of the old log for a continuation.
+			if _, err := m.Apply([]fsm.LogEntry{{Index: a.Index + 1, Term: g.term, Data: e.Append(nil)}}); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
