@@ -77,6 +77,7 @@ func load(tx *Tx, q *Load) (Restore, error) {
 		return Restore{}, Errorf(Conflict, "rows of the restore are missing: run it again")
 	}
 	r.Loads++
+	q.From.Heir = q.From.Heir && tx.Slots().Has(q.From.First) // the node may have missed a split
 	err := tx.m.loadRows(tx, q)
 	if err != nil {
 		r.Phase = Failed

@@ -96,6 +96,8 @@ type Shared struct {
 	// Spans are the rows that it keeps for other types, by their numbers. They count as data of these
 	// types and are cleared with them.
 	Spans map[uint8][]Span
+	// Begin can refuse a restore. It is not called for an attempt that only undoes another one. It may be nil.
+	Begin func(tx *Tx) error
 	// Commit is called before the fence is lifted. It may be nil.
 	Commit func(tx *Tx) error
 }
@@ -109,6 +111,9 @@ func (tx *Tx) Fence(typeID uint8) error {
 	}
 	return nil
 }
+
+// Restoring reports whether a restore is unfinished in this group.
+func (tx *Tx) Restoring() bool { return tx.m.restore.Phase != Idle }
 
 // fenced reports whether commands, queries and sweeps of a type must not run.
 func (r *Registry) fenced(state *Restore, typeID uint8) bool {
@@ -173,6 +178,14 @@ func beginRestore(tx *Tx, q *Restore) (Restore, error) {
 		return old, Errorf(Conflict, "another restore is just finishing")
 	case q.Base > maxBase:
 		return old, Errorf(Invalid, "the backup has an impossible log index")
+	}
+	for i := range m.reg.types {
+		if t := &m.reg.types[i]; t.Shared != nil && t.Shared.Begin != nil && len(q.Types) > 0 {
+			tx.typeID = t.ID
+			if err := t.Shared.Begin(tx); err != nil {
+				return old, err
+			}
+		}
 	}
 	m.dropRows()
 	occupied, err := m.reg.occupied(m.batch, &old, q.Types)

@@ -101,6 +101,14 @@ func (t *Type) Touched(c Call) (s Slots, ok bool) {
 	return s, false
 }
 
+// Touched is like Type.Touched, for a call of any type.
+func (r *Registry) Touched(c Call) (s Slots, ok bool) {
+	if t := r.byID[c.Type]; t != nil {
+		return t.Touched(c)
+	}
+	return s, false
+}
+
 // Forwardable reports whether the frame may be sent on to another shard if its call has moved.
 func (f *Frame) Forwardable() bool { return len(f.Calls) == 1 && isOneShot(&f.Client) }
 

@@ -15,6 +15,11 @@ import (
 // Split halves a shard and returns the number of the new one, once the catalog has recorded both. If it returns a number
 // and an error, the split has begun and will finish later.
 func (n *Node) Split(ctx context.Context, id uint32, reason string) (child uint32, err error) {
+	return n.SplitSlots(ctx, id, fsm.Slots{}, reason)
+}
+
+// SplitSlots is like Split, but refuses a shard that no longer has the given slots, unless they are zero.
+func (n *Node) SplitSlots(ctx context.Context, id uint32, slots fsm.Slots, reason string) (child uint32, err error) {
 	results, _, err := n.Query(ctx, catalogGroup, []fsm.Call{catalog.Call(catalog.OpTopology, catalog.Nothing{})})
 	if err != nil {
 		return 0, err
@@ -24,6 +29,9 @@ func (n *Node) Split(ctx context.Context, id uint32, reason string) (child uint3
 		return 0, err
 	}
 	s, _ := shardOf(&t, id) // the catalog refuses an unknown shard
+	if slots != (fsm.Slots{}) && slots != s.Slots() {
+		return 0, fsm.Errorf(fsm.Conflict, "shard %d has just been split: see holdfast cluster shards", id)
+	}
 	answer, err := n.Catalog(ctx, catalog.Call(catalog.OpBeginSplit, catalog.BeginSplit{Shard: id, Epoch: s.Epoch, Reason: reason}))
 	if err != nil {
 		return 0, err

@@ -37,6 +37,7 @@ func clusterType(n Node, f *frames.Server) *serve.Type {
 			serve.Handled("RemoveNode", 0, serve.Admin, s.RemoveNode),
 			serve.Handled("Configure", 0, serve.Admin, s.Configure),
 			serve.Handled("TransferLeader", 0, serve.Admin, s.TransferLeader),
+			serve.Handled("SplitShard", 0, serve.Admin, s.SplitShard).Since(fsm.SplitLevel),
 			serve.Handled("ClusterMap", 0, serve.Read, s.ClusterMap).ForAnyCaller(),
 			serve.Stream("Frames", serve.Read, f.Frames).ForAnyCaller(),
 		}}, nil
@@ -52,7 +53,10 @@ func (s *cluster) Status(ctx context.Context, _ *pb.ClusterStatusRequest) (*pb.C
 	t := found.t
 	r := &pb.ClusterStatusResponse{
 		ClusterId: t.Cluster.ID, Epoch: uint32(t.Cluster.Epoch), Health: found.health(),
-		Settings: &pb.ClusterSettings{Replicas: uint32(t.Cluster.Replicas), RepairAfter: found.outlook.RepairAfter.Seconds()},
+		Settings: &pb.ClusterSettings{
+			Replicas: uint32(t.Cluster.Replicas), RepairAfter: found.outlook.RepairAfter.Seconds(),
+			SplitBytes: float64(t.Cluster.AutoSplit.Size()), SplitAfter: float64(t.Cluster.AutoSplit.Busy()) / 1000,
+		},
 	}
 	r.Healthy = r.Health.Healthy
 	for i := range t.Nodes {
@@ -80,6 +84,7 @@ func (s *cluster) Status(ctx context.Context, _ *pb.ClusterStatusRequest) (*pb.C
 		status := found.groups[i].status()
 		if i > 0 { // the catalog comes first
 			status.Info.FirstSlot, status.Info.LastSlot = uint32(t.Shards[i-1].First), uint32(t.Shards[i-1].Last)
+			status.Parent, status.Splitting = t.Shards[i-1].Parent, t.Shards[i-1].Split != nil
 		}
 		r.Shards = append(r.Shards, status)
 	}

@@ -37,6 +37,9 @@ type Placement interface {
 	MayRemove(nodeID string, force bool) error
 	// Configure changes settings of the cluster.
 	Configure(ctx context.Context, settings catalog.SetCluster) error
+	// SplitSlots halves a shard, unless it no longer has the given slots. If it returns a child and an error, the split
+	// finishes later.
+	SplitSlots(ctx context.Context, shard uint32, slots fsm.Slots, reason string) (child uint32, err error)
 	// Forecast returns the steps that would follow from a change of the topology. It calls change with a copy of the
 	// topology. If change is nil, it returns the remaining steps.
 	Forecast(change func(*catalog.Topology)) []Step

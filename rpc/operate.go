@@ -227,7 +227,7 @@ const maxRepairAfter = 366 * 24 * 60 * 60
 func (s *cluster) Configure(ctx context.Context, q *pb.ConfigureRequest) (*pb.PlacementPlan, error) {
 	return s.change(ctx, q.DryRun, func(t *catalog.Topology) (operation, error) {
 		settings, err := settingsOf(t, q)
-		before := catalog.SetCluster{Replicas: t.Cluster.Replicas, RepairAfter: t.Cluster.RepairAfter, Reason: together}
+		before := catalog.SetCluster{Replicas: t.Cluster.Replicas, RepairAfter: t.Cluster.RepairAfter, AutoSplit: t.Cluster.AutoSplit, Reason: together}
 		on := func(t *catalog.Topology) {
 			if settings.Replicas != 0 {
 				t.Cluster.Replicas = settings.Replicas
@@ -235,6 +235,7 @@ func (s *cluster) Configure(ctx context.Context, q *pb.ConfigureRequest) (*pb.Pl
 			if settings.RepairAfter != 0 {
 				t.Cluster.RepairAfter = settings.RepairAfter
 			}
+			t.Cluster.AutoSplit = t.Cluster.AutoSplit.With(settings.AutoSplit)
 		}
 		return operation{
 			on: on,
@@ -300,8 +301,11 @@ func settingsOf(t *catalog.Topology, q *pb.ConfigureRequest) (catalog.SetCluster
 		}
 		c.Reason += reason
 	}
+	if err := addSplitSettings(&c, t, q); err != nil {
+		return c, err
+	}
 	if c.Reason == "" {
-		return c, serve.Invalidf("nothing to change: set replicas or repair_after")
+		return c, serve.Invalidf("nothing to change: set replicas, repair_after, split_bytes or split_after")
 	}
 	return c, nil
 }

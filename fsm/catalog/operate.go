@@ -63,6 +63,7 @@ type SetCluster struct {
 	Replicas int `json:",omitempty"`
 	// RepairAfter is the new Cluster.RepairAfter.
 	RepairAfter fsm.Millis `json:",omitempty"`
+	AutoSplit   AutoSplit  `json:",omitzero"`
 	Reason      string
 }
 
@@ -83,6 +84,9 @@ func setCluster(tx *fsm.Tx, q *Body[SetCluster]) (Body[Cluster], error) {
 	}
 	if q.V.RepairAfter != 0 {
 		c.RepairAfter = q.V.RepairAfter
+	}
+	if tx.Level() >= fsm.SplitLevel {
+		c.AutoSplit = c.AutoSplit.With(q.V.AutoSplit)
 	}
 	if c == old {
 		return Body[Cluster]{c}, nil

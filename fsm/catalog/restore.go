@@ -58,7 +58,7 @@ func shared() *fsm.Shared {
 			spans[o.typeID] = append(spans[o.typeID], span(string(settingKey(o.kind, ""))))
 		}
 	}
-	return &fsm.Shared{Spans: spans, Commit: announce}
+	return &fsm.Shared{Spans: spans, Begin: checkNoSplit, Commit: announce}
 }
 
 // of returns a command that is refused while its data type is being restored.

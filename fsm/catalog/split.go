@@ -1,6 +1,7 @@
 package catalog
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 
@@ -16,6 +17,9 @@ type Split struct {
 
 // Slots returns the shard's slots.
 func (s *Shard) Slots() fsm.Slots { return fsm.Slots{First: s.First, Last: s.Last} }
+
+// Middle returns the first slot of the shard's upper half.
+func (s *Shard) Middle() uint16 { return s.First + (s.Last-s.First)/2 + 1 }
 
 // Halves returns the two shards that result from a split.
 func (s *Shard) Halves(split Split) (parent, child Shard) {
@@ -54,6 +58,9 @@ func beginSplit(tx *fsm.Tx, q *Body[BeginSplit]) (none Body[Shard], _ error) {
 	if err := s.MaySplit(); err != nil {
 		return none, err
 	}
+	if tx.Restoring() {
+		return none, fsm.Errorf(fsm.Conflict, "shards cannot split during a restore")
+	}
 	var highest uint32
 	err = each(tx, []byte(prefixShard), after([]byte(prefixShard)), func(_ []byte, other Shard) bool {
 		if highest = max(highest, other.ID); other.Split != nil {
@@ -67,7 +74,7 @@ func beginSplit(tx *fsm.Tx, q *Body[BeginSplit]) (none Body[Shard], _ error) {
 	if highest >= MaxShards {
 		return none, fsm.Errorf(fsm.Exhausted, "a cluster has at most %d shards", MaxShards)
 	}
-	s.Split = &Split{Child: highest + 1, At: s.First + (s.Last-s.First)/2 + 1}
+	s.Split = &Split{Child: highest + 1, At: s.Middle()}
 	return putShard(tx, s, Event{What: "split begun", Reason: q.V.Reason})
 }
 
@@ -99,4 +106,37 @@ func finishSplit(tx *fsm.Tx, q *Body[FinishSplit]) (none Body[Shard], _ error) {
 	set(tx, numbered(prefixShard, s.ID), s)
 	set(tx, numbered(prefixShard, child.ID), child)
 	return Body[Shard]{child}, nil
+}
+
+// checkNoSplit refuses a restore during a split, because a restore routes rows by one shard map.
+func checkNoSplit(tx *fsm.Tx) (refusal error) {
+	err := each(tx, []byte(prefixShard), after([]byte(prefixShard)), func(_ []byte, s Shard) bool {
+		if s.Split != nil {
+			refusal = fsm.Errorf(fsm.Conflict, "shard %d is being split: try again when that has finished", s.ID)
+		}
+		return refusal == nil
+	})
+	return cmp.Or(err, refusal)
+}
+
+// AutoSplit has the settings for automatic splits. In each field, 0 means the default and a negative value never.
+type AutoSplit struct {
+	Bytes int64      `json:",omitempty"`
+	After fsm.Millis `json:",omitempty"`
+}
+
+const (
+	defaultSplitBytes = 4 << 30
+	defaultSplitAfter = 10 * 60 * 1000
+)
+
+// Size returns the size in bytes from which a shard splits, or 0 for never.
+func (a AutoSplit) Size() uint64 { return uint64(max(cmp.Or(a.Bytes, defaultSplitBytes), 0)) }
+
+// Busy returns how long a shard must be busy before it splits, or 0 for never.
+func (a AutoSplit) Busy() fsm.Millis { return max(cmp.Or(a.After, defaultSplitAfter), 0) }
+
+// With returns a with the fields that are set in change.
+func (a AutoSplit) With(change AutoSplit) AutoSplit {
+	return AutoSplit{cmp.Or(change.Bytes, a.Bytes), cmp.Or(change.After, a.After)}
 }

@@ -30,6 +30,8 @@ type Cluster struct {
 	RestoredSessions bool `json:",omitempty"`
 	// AuditOrigin is the id of the cluster that began a restored audit log. It needs feature level 4.
 	AuditOrigin string `json:",omitempty"`
+	// AutoSplit needs feature level 4.
+	AutoSplit AutoSplit `json:",omitzero"`
 }
 
 // Node is a member of the cluster.

@@ -15,6 +15,7 @@ func Forecast(t *catalog.Topology, v View, change func(*catalog.Topology)) []Ste
 	next.Shards = slices.Clone(t.Shards)
 	for i := range next.Shards { // assume that running changes complete
 		s := &next.Shards[i]
+		s.Split = nil
 		s.Replicas = slices.DeleteFunc(slices.Clone(s.Replicas), func(r catalog.Replica) bool { return r.Role == catalog.Leaving })
 		for j := range s.Replicas {
 			s.Replicas[j].Role = catalog.Voter

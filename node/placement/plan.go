@@ -139,6 +139,9 @@ func name(t *catalog.Topology, node string) string {
 // shard plans the next step of a shard: it gives up a learner that is gone, replaces a lost replica, adds a missing one
 // or removes a surplus one.
 func (p *planner) shard(s *catalog.Shard) {
+	if s.Split != nil {
+		return
+	}
 	worst, busy := -1, false
 	for i, r := range s.Replicas {
 		switch {
@@ -266,7 +269,7 @@ func (p *planner) balance(takers int) {
 	for i := range p.t.Shards {
 		s := &p.t.Shards[i]
 		switch {
-		case hasRole(s, catalog.Leaving):
+		case s.Split != nil, hasRole(s, catalog.Leaving):
 		case len(s.Replicas) > want: // a move is under way: count its source as it will be afterwards
 			p.addLoad(slices.MaxFunc(s.Replicas, p.spare(s)).Node, -1)
 		case len(s.Replicas) == want && !hasRole(s, catalog.Learner):

@@ -26,7 +26,7 @@ type class struct {
 // wait for the catalog, so those that applications call for single items must have the kind Data.
 var operations = index([]class{
 	{access.Cluster, traffic, "Status, Health, Events, Plan, ClusterMap, Frames", getter{}},
-	{access.Cluster, state.Config, "Drain, Undrain, RemoveNode, Configure, TransferLeader", getter{}},
+	{access.Cluster, state.Config, "Drain, Undrain, RemoveNode, Configure, TransferLeader, SplitShard", getter{}},
 
 	{access.Keys, traffic, "ListKeys, WhoAmI", getter{}},
 	{access.Keys, state.Config, "CreateKey, RotateKey, RevokeKey", getter{"/holdfast.keys.v1.Keys/ListKeys", "keys"}},

@@ -159,7 +159,11 @@ type ClusterSettings struct {
 	// Voters per shard.
 	Replicas uint32 `protobuf:"varint,1,opt,name=replicas,proto3" json:"replicas,omitempty"`
 	// Seconds that a node may be down before its replicas are replaced. 0 means never.
-	RepairAfter   float64 `protobuf:"fixed64,2,opt,name=repair_after,json=repairAfter,proto3" json:"repair_after,omitempty"`
+	RepairAfter float64 `protobuf:"fixed64,2,opt,name=repair_after,json=repairAfter,proto3" json:"repair_after,omitempty"`
+	// Size from which a shard splits automatically. 0 means never.
+	SplitBytes float64 `protobuf:"fixed64,3,opt,name=split_bytes,json=splitBytes,proto3" json:"split_bytes,omitempty"`
+	// Seconds that a shard must be busy before it splits automatically. 0 means never.
+	SplitAfter    float64 `protobuf:"fixed64,4,opt,name=split_after,json=splitAfter,proto3" json:"split_after,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -204,6 +208,20 @@ func (x *ClusterSettings) GetReplicas() uint32 {
 func (x *ClusterSettings) GetRepairAfter() float64 {
 	if x != nil {
 		return x.RepairAfter
+	}
+	return 0
+}
+
+func (x *ClusterSettings) GetSplitBytes() float64 {
+	if x != nil {
+		return x.SplitBytes
+	}
+	return 0
+}
+
+func (x *ClusterSettings) GetSplitAfter() float64 {
+	if x != nil {
+		return x.SplitAfter
 	}
 	return 0
 }
@@ -320,9 +338,13 @@ func (x *ClusterHealth) GetAdvice() []string {
 }
 
 type ShardStatus struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Info          *ShardInfo             `protobuf:"bytes,1,opt,name=info,proto3" json:"info,omitempty"`
-	Replicas      []*ReplicaStatus       `protobuf:"bytes,2,rep,name=replicas,proto3" json:"replicas,omitempty"`
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Info     *ShardInfo             `protobuf:"bytes,1,opt,name=info,proto3" json:"info,omitempty"`
+	Replicas []*ReplicaStatus       `protobuf:"bytes,2,rep,name=replicas,proto3" json:"replicas,omitempty"`
+	// The shard from which this one was split, or 0.
+	Parent uint32 `protobuf:"varint,3,opt,name=parent,proto3" json:"parent,omitempty"`
+	// True while the shard takes part in a split that has not finished.
+	Splitting     bool `protobuf:"varint,4,opt,name=splitting,proto3" json:"splitting,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -369,6 +391,20 @@ func (x *ShardStatus) GetReplicas() []*ReplicaStatus {
 		return x.Replicas
 	}
 	return nil
+}
+
+func (x *ShardStatus) GetParent() uint32 {
+	if x != nil {
+		return x.Parent
+	}
+	return 0
+}
+
+func (x *ShardStatus) GetSplitting() bool {
+	if x != nil {
+		return x.Splitting
+	}
+	return false
 }
 
 // ReplicaStatus is the state of a replica. If its node does not answer, the optional fields are absent.
@@ -871,7 +907,11 @@ type ConfigureRequest struct {
 	// Seconds that a node may be down before its replicas are replaced. 0 means never.
 	RepairAfter *float64 `protobuf:"fixed64,2,opt,name=repair_after,json=repairAfter,proto3,oneof" json:"repair_after,omitempty"`
 	// Only return the steps, without changing anything.
-	DryRun        bool `protobuf:"varint,3,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	DryRun bool `protobuf:"varint,3,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	// Size from which a shard splits automatically: at least 64 MiB, or 0 for never.
+	SplitBytes *float64 `protobuf:"fixed64,4,opt,name=split_bytes,json=splitBytes,proto3,oneof" json:"split_bytes,omitempty"`
+	// Seconds that a shard must be busy before it splits automatically: at least 60, or 0 for never.
+	SplitAfter    *float64 `protobuf:"fixed64,5,opt,name=split_after,json=splitAfter,proto3,oneof" json:"split_after,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -925,6 +965,20 @@ func (x *ConfigureRequest) GetDryRun() bool {
 		return x.DryRun
 	}
 	return false
+}
+
+func (x *ConfigureRequest) GetSplitBytes() float64 {
+	if x != nil && x.SplitBytes != nil {
+		return *x.SplitBytes
+	}
+	return 0
+}
+
+func (x *ConfigureRequest) GetSplitAfter() float64 {
+	if x != nil && x.SplitAfter != nil {
+		return *x.SplitAfter
+	}
+	return 0
 }
 
 // PlacementPlan lists the remaining steps until every replica is in its place.
@@ -1157,6 +1211,155 @@ func (x *TransferLeaderResponse) GetLeader() string {
 	return ""
 }
 
+type SplitShardRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Shard uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
+	// Only check the request and return the halves, without changing anything.
+	DryRun bool `protobuf:"varint,2,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	// If set, the split is refused unless this is still the shard's last slot. Then a retry cannot split twice.
+	LastSlot      *uint32 `protobuf:"varint,3,opt,name=last_slot,json=lastSlot,proto3,oneof" json:"last_slot,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SplitShardRequest) Reset() {
+	*x = SplitShardRequest{}
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SplitShardRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SplitShardRequest) ProtoMessage() {}
+
+func (x *SplitShardRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SplitShardRequest.ProtoReflect.Descriptor instead.
+func (*SplitShardRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *SplitShardRequest) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *SplitShardRequest) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
+}
+
+func (x *SplitShardRequest) GetLastSlot() uint32 {
+	if x != nil && x.LastSlot != nil {
+		return *x.LastSlot
+	}
+	return 0
+}
+
+type SplitShardResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Shard uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
+	// 0 in a dry run.
+	NewShard uint32 `protobuf:"varint,2,opt,name=new_shard,json=newShard,proto3" json:"new_shard,omitempty"`
+	// The shard keeps the slots from first_slot to split_slot - 1. The new shard gets split_slot to last_slot.
+	FirstSlot uint32 `protobuf:"varint,3,opt,name=first_slot,json=firstSlot,proto3" json:"first_slot,omitempty"`
+	SplitSlot uint32 `protobuf:"varint,4,opt,name=split_slot,json=splitSlot,proto3" json:"split_slot,omitempty"`
+	LastSlot  uint32 `protobuf:"varint,5,opt,name=last_slot,json=lastSlot,proto3" json:"last_slot,omitempty"`
+	// If false, the split continues in the background; see ShardStatus.splitting.
+	Finished      bool `protobuf:"varint,6,opt,name=finished,proto3" json:"finished,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SplitShardResponse) Reset() {
+	*x = SplitShardResponse{}
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SplitShardResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SplitShardResponse) ProtoMessage() {}
+
+func (x *SplitShardResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SplitShardResponse.ProtoReflect.Descriptor instead.
+func (*SplitShardResponse) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *SplitShardResponse) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *SplitShardResponse) GetNewShard() uint32 {
+	if x != nil {
+		return x.NewShard
+	}
+	return 0
+}
+
+func (x *SplitShardResponse) GetFirstSlot() uint32 {
+	if x != nil {
+		return x.FirstSlot
+	}
+	return 0
+}
+
+func (x *SplitShardResponse) GetSplitSlot() uint32 {
+	if x != nil {
+		return x.SplitSlot
+	}
+	return 0
+}
+
+func (x *SplitShardResponse) GetLastSlot() uint32 {
+	if x != nil {
+		return x.LastSlot
+	}
+	return 0
+}
+
+func (x *SplitShardResponse) GetFinished() bool {
+	if x != nil {
+		return x.Finished
+	}
+	return false
+}
+
 var File_holdfast_v1_cluster_proto protoreflect.FileDescriptor
 
 const file_holdfast_v1_cluster_proto_rawDesc = "" +
@@ -1171,19 +1374,25 @@ const file_holdfast_v1_cluster_proto_rawDesc = "" +
 	"\x06shards\x18\x04 \x03(\v2\x18.holdfast.v1.ShardStatusR\x06shards\x12\x18\n" +
 	"\ahealthy\x18\x05 \x01(\bR\ahealthy\x122\n" +
 	"\x06health\x18\x06 \x01(\v2\x1a.holdfast.v1.ClusterHealthR\x06health\x128\n" +
-	"\bsettings\x18\a \x01(\v2\x1c.holdfast.v1.ClusterSettingsR\bsettings\"P\n" +
+	"\bsettings\x18\a \x01(\v2\x1c.holdfast.v1.ClusterSettingsR\bsettings\"\x92\x01\n" +
 	"\x0fClusterSettings\x12\x1a\n" +
 	"\breplicas\x18\x01 \x01(\rR\breplicas\x12!\n" +
-	"\frepair_after\x18\x02 \x01(\x01R\vrepairAfter\"\x16\n" +
+	"\frepair_after\x18\x02 \x01(\x01R\vrepairAfter\x12\x1f\n" +
+	"\vsplit_bytes\x18\x03 \x01(\x01R\n" +
+	"splitBytes\x12\x1f\n" +
+	"\vsplit_after\x18\x04 \x01(\x01R\n" +
+	"splitAfter\"\x16\n" +
 	"\x14ClusterHealthRequest\"r\n" +
 	"\rClusterHealth\x12\x18\n" +
 	"\ahealthy\x18\x01 \x01(\bR\ahealthy\x12\x14\n" +
 	"\x05state\x18\x02 \x01(\tR\x05state\x12\x19\n" +
 	"\bmay_fail\x18\x03 \x01(\rR\amayFail\x12\x16\n" +
-	"\x06advice\x18\x04 \x03(\tR\x06advice\"q\n" +
+	"\x06advice\x18\x04 \x03(\tR\x06advice\"\xa7\x01\n" +
 	"\vShardStatus\x12*\n" +
 	"\x04info\x18\x01 \x01(\v2\x16.holdfast.v1.ShardInfoR\x04info\x126\n" +
-	"\breplicas\x18\x02 \x03(\v2\x1a.holdfast.v1.ReplicaStatusR\breplicas\"\xbb\x02\n" +
+	"\breplicas\x18\x02 \x03(\v2\x1a.holdfast.v1.ReplicaStatusR\breplicas\x12\x16\n" +
+	"\x06parent\x18\x03 \x01(\rR\x06parent\x12\x1c\n" +
+	"\tsplitting\x18\x04 \x01(\bR\tsplitting\"\xbb\x02\n" +
 	"\rReplicaStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x12\n" +
 	"\x04role\x18\x02 \x01(\tR\x04role\x12\x14\n" +
@@ -1221,13 +1430,19 @@ const file_holdfast_v1_cluster_proto_rawDesc = "" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x14\n" +
 	"\x05force\x18\x02 \x01(\bR\x05force\x12\x17\n" +
 	"\adry_run\x18\x03 \x01(\bR\x06dryRun\"\r\n" +
-	"\vPlanRequest\"\x92\x01\n" +
+	"\vPlanRequest\"\xfe\x01\n" +
 	"\x10ConfigureRequest\x12\x1f\n" +
 	"\breplicas\x18\x01 \x01(\rH\x00R\breplicas\x88\x01\x01\x12&\n" +
 	"\frepair_after\x18\x02 \x01(\x01H\x01R\vrepairAfter\x88\x01\x01\x12\x17\n" +
-	"\adry_run\x18\x03 \x01(\bR\x06dryRunB\v\n" +
+	"\adry_run\x18\x03 \x01(\bR\x06dryRun\x12$\n" +
+	"\vsplit_bytes\x18\x04 \x01(\x01H\x02R\n" +
+	"splitBytes\x88\x01\x01\x12$\n" +
+	"\vsplit_after\x18\x05 \x01(\x01H\x03R\n" +
+	"splitAfter\x88\x01\x01B\v\n" +
 	"\t_replicasB\x0f\n" +
-	"\r_repair_after\"^\n" +
+	"\r_repair_afterB\x0e\n" +
+	"\f_split_bytesB\x0e\n" +
+	"\f_split_after\"^\n" +
 	"\rPlacementPlan\x120\n" +
 	"\x05steps\x18\x01 \x03(\v2\x1a.holdfast.v1.PlacementStepR\x05steps\x12\x1b\n" +
 	"\tunder_way\x18\x02 \x01(\rR\bunderWay\"\x82\x01\n" +
@@ -1241,7 +1456,22 @@ const file_holdfast_v1_cluster_proto_rawDesc = "" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\"0\n" +
 	"\x16TransferLeaderResponse\x12\x16\n" +
-	"\x06leader\x18\x01 \x01(\tR\x06leader2\xfa\a\n" +
+	"\x06leader\x18\x01 \x01(\tR\x06leader\"r\n" +
+	"\x11SplitShardRequest\x12\x14\n" +
+	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x17\n" +
+	"\adry_run\x18\x02 \x01(\bR\x06dryRun\x12 \n" +
+	"\tlast_slot\x18\x03 \x01(\rH\x00R\blastSlot\x88\x01\x01B\f\n" +
+	"\n" +
+	"_last_slot\"\xbe\x01\n" +
+	"\x12SplitShardResponse\x12\x14\n" +
+	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x1b\n" +
+	"\tnew_shard\x18\x02 \x01(\rR\bnewShard\x12\x1d\n" +
+	"\n" +
+	"first_slot\x18\x03 \x01(\rR\tfirstSlot\x12\x1d\n" +
+	"\n" +
+	"split_slot\x18\x04 \x01(\rR\tsplitSlot\x12\x1b\n" +
+	"\tlast_slot\x18\x05 \x01(\rR\blastSlot\x12\x1a\n" +
+	"\bfinished\x18\x06 \x01(\bR\bfinished2\xfa\b\n" +
 	"\aCluster\x12h\n" +
 	"\x06Status\x12!.holdfast.v1.ClusterStatusRequest\x1a\".holdfast.v1.ClusterStatusResponse\"\x17\x82\xd3\xe4\x93\x02\x11\x12\x0f/api/v1/cluster\x12g\n" +
 	"\x06Health\x12!.holdfast.v1.ClusterHealthRequest\x1a\x1a.holdfast.v1.ClusterHealth\"\x1e\x82\xd3\xe4\x93\x02\x18\x12\x16/api/v1/cluster/health\x12o\n" +
@@ -1252,7 +1482,9 @@ const file_holdfast_v1_cluster_proto_rawDesc = "" +
 	"RemoveNode\x12\x1e.holdfast.v1.RemoveNodeRequest\x1a\x1a.holdfast.v1.PlacementPlan\"$\x82\xd3\xe4\x93\x02\x1e*\x1c/api/v1/cluster/nodes/{node}\x12Z\n" +
 	"\x04Plan\x12\x18.holdfast.v1.PlanRequest\x1a\x1a.holdfast.v1.PlacementPlan\"\x1c\x82\xd3\xe4\x93\x02\x16\x12\x14/api/v1/cluster/plan\x12k\n" +
 	"\tConfigure\x12\x1d.holdfast.v1.ConfigureRequest\x1a\x1a.holdfast.v1.PlacementPlan\"#\x82\xd3\xe4\x93\x02\x1d:\x01*2\x18/api/v1/cluster/settings\x12\x8d\x01\n" +
-	"\x0eTransferLeader\x12\".holdfast.v1.TransferLeaderRequest\x1a#.holdfast.v1.TransferLeaderResponse\"2\x82\xd3\xe4\x93\x02,:\x01*\"'/api/v1/cluster/shards/{shard}/transferB:Z8github.com/holdfastdb/holdfast/rpc/holdfastpb;holdfastpbb\x06proto3"
+	"\x0eTransferLeader\x12\".holdfast.v1.TransferLeaderRequest\x1a#.holdfast.v1.TransferLeaderResponse\"2\x82\xd3\xe4\x93\x02,:\x01*\"'/api/v1/cluster/shards/{shard}/transfer\x12~\n" +
+	"\n" +
+	"SplitShard\x12\x1e.holdfast.v1.SplitShardRequest\x1a\x1f.holdfast.v1.SplitShardResponse\"/\x82\xd3\xe4\x93\x02):\x01*\"$/api/v1/cluster/shards/{shard}/splitB:Z8github.com/holdfastdb/holdfast/rpc/holdfastpb;holdfastpbb\x06proto3"
 
 var (
 	file_holdfast_v1_cluster_proto_rawDescOnce sync.Once
@@ -1266,7 +1498,7 @@ func file_holdfast_v1_cluster_proto_rawDescGZIP() []byte {
 	return file_holdfast_v1_cluster_proto_rawDescData
 }
 
-var file_holdfast_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
+var file_holdfast_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
 var file_holdfast_v1_cluster_proto_goTypes = []any{
 	(*ClusterStatusRequest)(nil),   // 0: holdfast.v1.ClusterStatusRequest
 	(*ClusterStatusResponse)(nil),  // 1: holdfast.v1.ClusterStatusResponse
@@ -1287,19 +1519,21 @@ var file_holdfast_v1_cluster_proto_goTypes = []any{
 	(*PlacementStep)(nil),          // 16: holdfast.v1.PlacementStep
 	(*TransferLeaderRequest)(nil),  // 17: holdfast.v1.TransferLeaderRequest
 	(*TransferLeaderResponse)(nil), // 18: holdfast.v1.TransferLeaderResponse
-	(*NodeInfo)(nil),               // 19: holdfast.v1.NodeInfo
-	(*ShardInfo)(nil),              // 20: holdfast.v1.ShardInfo
-	(*timestamppb.Timestamp)(nil),  // 21: google.protobuf.Timestamp
+	(*SplitShardRequest)(nil),      // 19: holdfast.v1.SplitShardRequest
+	(*SplitShardResponse)(nil),     // 20: holdfast.v1.SplitShardResponse
+	(*NodeInfo)(nil),               // 21: holdfast.v1.NodeInfo
+	(*ShardInfo)(nil),              // 22: holdfast.v1.ShardInfo
+	(*timestamppb.Timestamp)(nil),  // 23: google.protobuf.Timestamp
 }
 var file_holdfast_v1_cluster_proto_depIdxs = []int32{
-	19, // 0: holdfast.v1.ClusterStatusResponse.nodes:type_name -> holdfast.v1.NodeInfo
+	21, // 0: holdfast.v1.ClusterStatusResponse.nodes:type_name -> holdfast.v1.NodeInfo
 	5,  // 1: holdfast.v1.ClusterStatusResponse.shards:type_name -> holdfast.v1.ShardStatus
 	4,  // 2: holdfast.v1.ClusterStatusResponse.health:type_name -> holdfast.v1.ClusterHealth
 	2,  // 3: holdfast.v1.ClusterStatusResponse.settings:type_name -> holdfast.v1.ClusterSettings
-	20, // 4: holdfast.v1.ShardStatus.info:type_name -> holdfast.v1.ShardInfo
+	22, // 4: holdfast.v1.ShardStatus.info:type_name -> holdfast.v1.ShardInfo
 	6,  // 5: holdfast.v1.ShardStatus.replicas:type_name -> holdfast.v1.ReplicaStatus
 	9,  // 6: holdfast.v1.ClusterEventsResponse.events:type_name -> holdfast.v1.ClusterEvent
-	21, // 7: holdfast.v1.ClusterEvent.at:type_name -> google.protobuf.Timestamp
+	23, // 7: holdfast.v1.ClusterEvent.at:type_name -> google.protobuf.Timestamp
 	16, // 8: holdfast.v1.PlacementPlan.steps:type_name -> holdfast.v1.PlacementStep
 	0,  // 9: holdfast.v1.Cluster.Status:input_type -> holdfast.v1.ClusterStatusRequest
 	3,  // 10: holdfast.v1.Cluster.Health:input_type -> holdfast.v1.ClusterHealthRequest
@@ -1310,17 +1544,19 @@ var file_holdfast_v1_cluster_proto_depIdxs = []int32{
 	13, // 15: holdfast.v1.Cluster.Plan:input_type -> holdfast.v1.PlanRequest
 	14, // 16: holdfast.v1.Cluster.Configure:input_type -> holdfast.v1.ConfigureRequest
 	17, // 17: holdfast.v1.Cluster.TransferLeader:input_type -> holdfast.v1.TransferLeaderRequest
-	1,  // 18: holdfast.v1.Cluster.Status:output_type -> holdfast.v1.ClusterStatusResponse
-	4,  // 19: holdfast.v1.Cluster.Health:output_type -> holdfast.v1.ClusterHealth
-	8,  // 20: holdfast.v1.Cluster.Events:output_type -> holdfast.v1.ClusterEventsResponse
-	15, // 21: holdfast.v1.Cluster.Drain:output_type -> holdfast.v1.PlacementPlan
-	15, // 22: holdfast.v1.Cluster.Undrain:output_type -> holdfast.v1.PlacementPlan
-	15, // 23: holdfast.v1.Cluster.RemoveNode:output_type -> holdfast.v1.PlacementPlan
-	15, // 24: holdfast.v1.Cluster.Plan:output_type -> holdfast.v1.PlacementPlan
-	15, // 25: holdfast.v1.Cluster.Configure:output_type -> holdfast.v1.PlacementPlan
-	18, // 26: holdfast.v1.Cluster.TransferLeader:output_type -> holdfast.v1.TransferLeaderResponse
-	18, // [18:27] is the sub-list for method output_type
-	9,  // [9:18] is the sub-list for method input_type
+	19, // 18: holdfast.v1.Cluster.SplitShard:input_type -> holdfast.v1.SplitShardRequest
+	1,  // 19: holdfast.v1.Cluster.Status:output_type -> holdfast.v1.ClusterStatusResponse
+	4,  // 20: holdfast.v1.Cluster.Health:output_type -> holdfast.v1.ClusterHealth
+	8,  // 21: holdfast.v1.Cluster.Events:output_type -> holdfast.v1.ClusterEventsResponse
+	15, // 22: holdfast.v1.Cluster.Drain:output_type -> holdfast.v1.PlacementPlan
+	15, // 23: holdfast.v1.Cluster.Undrain:output_type -> holdfast.v1.PlacementPlan
+	15, // 24: holdfast.v1.Cluster.RemoveNode:output_type -> holdfast.v1.PlacementPlan
+	15, // 25: holdfast.v1.Cluster.Plan:output_type -> holdfast.v1.PlacementPlan
+	15, // 26: holdfast.v1.Cluster.Configure:output_type -> holdfast.v1.PlacementPlan
+	18, // 27: holdfast.v1.Cluster.TransferLeader:output_type -> holdfast.v1.TransferLeaderResponse
+	20, // 28: holdfast.v1.Cluster.SplitShard:output_type -> holdfast.v1.SplitShardResponse
+	19, // [19:29] is the sub-list for method output_type
+	9,  // [9:19] is the sub-list for method input_type
 	9,  // [9:9] is the sub-list for extension type_name
 	9,  // [9:9] is the sub-list for extension extendee
 	0,  // [0:9] is the sub-list for field type_name
@@ -1334,13 +1570,14 @@ func file_holdfast_v1_cluster_proto_init() {
 	file_holdfast_v1_data_proto_init()
 	file_holdfast_v1_cluster_proto_msgTypes[6].OneofWrappers = []any{}
 	file_holdfast_v1_cluster_proto_msgTypes[14].OneofWrappers = []any{}
+	file_holdfast_v1_cluster_proto_msgTypes[19].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_v1_cluster_proto_rawDesc), len(file_holdfast_v1_cluster_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   19,
+			NumMessages:   21,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

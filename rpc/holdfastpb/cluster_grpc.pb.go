@@ -28,6 +28,7 @@ const (
 	Cluster_Plan_FullMethodName           = "/holdfast.v1.Cluster/Plan"
 	Cluster_Configure_FullMethodName      = "/holdfast.v1.Cluster/Configure"
 	Cluster_TransferLeader_FullMethodName = "/holdfast.v1.Cluster/TransferLeader"
+	Cluster_SplitShard_FullMethodName     = "/holdfast.v1.Cluster/SplitShard"
 )
 
 // ClusterClient is the client API for Cluster service.
@@ -63,6 +64,11 @@ type ClusterClient interface {
 	Configure(ctx context.Context, in *ConfigureRequest, opts ...grpc.CallOption) (*PlacementPlan, error)
 	// TransferLeader makes a node the leader of a shard. Shard 0 is the catalog.
 	TransferLeader(ctx context.Context, in *TransferLeaderRequest, opts ...grpc.CallOption) (*TransferLeaderResponse, error)
+	// SplitShard moves the upper half of a shard's slots to a new shard with the same replicas. Shards never merge.
+	//
+	// It waits up to five seconds for the split to finish. It is refused while the shard's replicas are changing, during
+	// a restore or an upgrade, and if a replica's disk is nearly full.
+	SplitShard(ctx context.Context, in *SplitShardRequest, opts ...grpc.CallOption) (*SplitShardResponse, error)
 }
 
 type clusterClient struct {
@@ -163,6 +169,16 @@ func (c *clusterClient) TransferLeader(ctx context.Context, in *TransferLeaderRe
 	return out, nil
 }
 
+func (c *clusterClient) SplitShard(ctx context.Context, in *SplitShardRequest, opts ...grpc.CallOption) (*SplitShardResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SplitShardResponse)
+	err := c.cc.Invoke(ctx, Cluster_SplitShard_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // ClusterServer is the server API for Cluster service.
 // All implementations must embed UnimplementedClusterServer
 // for forward compatibility.
@@ -196,6 +212,11 @@ type ClusterServer interface {
 	Configure(context.Context, *ConfigureRequest) (*PlacementPlan, error)
 	// TransferLeader makes a node the leader of a shard. Shard 0 is the catalog.
 	TransferLeader(context.Context, *TransferLeaderRequest) (*TransferLeaderResponse, error)
+	// SplitShard moves the upper half of a shard's slots to a new shard with the same replicas. Shards never merge.
+	//
+	// It waits up to five seconds for the split to finish. It is refused while the shard's replicas are changing, during
+	// a restore or an upgrade, and if a replica's disk is nearly full.
+	SplitShard(context.Context, *SplitShardRequest) (*SplitShardResponse, error)
 	mustEmbedUnimplementedClusterServer()
 }
 
@@ -232,6 +253,9 @@ func (UnimplementedClusterServer) Configure(context.Context, *ConfigureRequest) 
 }
 func (UnimplementedClusterServer) TransferLeader(context.Context, *TransferLeaderRequest) (*TransferLeaderResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method TransferLeader not implemented")
+}
+func (UnimplementedClusterServer) SplitShard(context.Context, *SplitShardRequest) (*SplitShardResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SplitShard not implemented")
 }
 func (UnimplementedClusterServer) mustEmbedUnimplementedClusterServer() {}
 func (UnimplementedClusterServer) testEmbeddedByValue()                 {}
@@ -416,6 +440,24 @@ func _Cluster_TransferLeader_Handler(srv interface{}, ctx context.Context, dec f
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Cluster_SplitShard_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SplitShardRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).SplitShard(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_SplitShard_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).SplitShard(ctx, req.(*SplitShardRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Cluster_ServiceDesc is the grpc.ServiceDesc for Cluster service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -458,6 +500,10 @@ var Cluster_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "TransferLeader",
 			Handler:    _Cluster_TransferLeader_Handler,
+		},
+		{
+			MethodName: "SplitShard",
+			Handler:    _Cluster_SplitShard_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

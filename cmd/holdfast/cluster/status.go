@@ -196,11 +196,12 @@ func nodesTable(r *pb.ClusterStatusResponse) *cli.Table {
 
 func shardsTable(r *pb.ClusterStatusResponse) *cli.Table {
 	names := nodeNames(r)
-	t := &cli.Table{Header: []string{"shard", "slots", "node", "role", "state", "term", "applied", "lag", "size"}}
+	t := &cli.Table{Header: []string{"shard", "slots", "node", "role", "state", "term", "applied", "lag", "size", "split"}}
 	for _, s := range r.Shards {
 		for i, x := range s.Replicas {
-			shard, slots := "", ""
+			shard, slots, split := "", "", ""
 			if i == 0 {
+				split = splitText(s)
 				shard, slots = strconv.Itoa(int(s.Info.Shard)), fmt.Sprintf("%d-%d", s.Info.FirstSlot, s.Info.LastSlot)
 			}
 			if i == 0 && s.Info.Shard == 0 {
@@ -210,7 +211,7 @@ func shardsTable(r *pb.ClusterStatusResponse) *cli.Table {
 			if name == "" { // the node was removed, but is still a member of the Raft group
 				name = x.NodeId
 			}
-			t.Add(shard, slots, name, x.Role, x.State, figure(x.Term), figure(x.AppliedIndex), figure(x.Lag), cli.BytesText(x.GetSizeBytes()))
+			t.Add(shard, slots, name, x.Role, x.State, figure(x.Term), figure(x.AppliedIndex), figure(x.Lag), cli.BytesText(x.GetSizeBytes()), split)
 		}
 	}
 	return t
@@ -227,7 +228,7 @@ func figure[N uint32 | float64](n *N) string {
 func newEvents(c *cli.CLI) *cobra.Command {
 	var limit uint32
 	cmd := &cobra.Command{
-		Use: "events", Short: "List changes to nodes and replicas with their reasons, newest first",
+		Use: "events", Short: "List changes to nodes, shards and replicas with their reasons, newest first",
 		Example: "  holdfast cluster events\n  holdfast cluster events --limit 500 -o json", Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
