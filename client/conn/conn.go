@@ -49,7 +49,8 @@ type Conn struct {
 	lost   sync.Map               // addresses of nodes that a recovery of the cluster has left behind
 	polls  atomic.Int32           // calls of LongPoll in progress
 
-	online chan struct{} // closed when a node has answered for the first time
+	online   chan struct{} // closed when a node has answered for the first time
+	outdated chan struct{} // signals that a node knows more shards
 
 	ctx  context.Context
 	stop context.CancelFunc
@@ -91,7 +92,7 @@ func Dial(ctx context.Context, cfg Config) (*Conn, error) {
 	}
 	c := &Conn{
 		cfg: cfg, conns: make(map[string]*grpc.ClientConn), streams: make(map[string]*stream), lanes: make(map[laneKey]*lane),
-		refreshing: make(chan struct{}, 1), online: make(chan struct{}),
+		refreshing: make(chan struct{}, 1), online: make(chan struct{}), outdated: make(chan struct{}, 1),
 	}
 	var err error
 	if c.creds, err = cfg.transport(); err == nil {
@@ -128,7 +129,7 @@ func (c *Conn) reach(ctx context.Context, limit time.Duration) error {
 	begun := time.Now()
 	var reason error // from the last round that ctx did not cut short
 	for pause := 10 * time.Millisecond; ; pause = min(2*pause, time.Second) {
-		err := c.refresh(ctx)
+		err := c.Refresh(ctx)
 		if err == nil || Denied(err) {
 			return err
 		}

@@ -104,7 +104,7 @@ func (f *frame) look(addr string, turn int) {
 func (f *frame) refresh() {
 	ctx, cancel := context.WithDeadline(f.l.c.ctx, f.packed.Add(f.l.c.cfg.Timeout))
 	defer cancel()
-	_ = f.l.c.refresh(ctx)
+	_ = f.l.c.Refresh(ctx)
 }
 
 // attempt sends the frame to the last known leader.
@@ -142,6 +142,7 @@ func (f *frame) attempt() {
 
 // answered handles the answer to an attempt, or the error of its stream.
 func (f *frame) answered(r *pb.FrameResponse, err error) {
+	f.l.c.sawShards(r.GetShards())
 	switch {
 	case Denied(err):
 		f.denied(err)
@@ -272,6 +273,9 @@ func (f *frame) succeed(r *pb.FrameResponse) {
 	for i, o := range f.ops {
 		o.mu.Lock()
 		o.index, o.at = r.Index, r.ShardTimeMs
+		if o.forwarded = r.Results[i].Forwarded; o.forwarded != nil {
+			o.index, o.at = o.forwarded.Index, o.forwarded.ShardTimeMs
+		}
 		o.mu.Unlock()
 		o.finish(r.Results[i], nil)
 	}

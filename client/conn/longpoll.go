@@ -18,15 +18,17 @@ const pollMapAge = 5 * time.Second
 const maxPolls = 200
 
 // LongPoll makes one read-only gRPC call to the leader of a shard, which may hold it for up to wait. If another node
-// becomes the leader, the call ends with ErrUnavailable. If too many calls are waiting, the error is an ErrExhausted.
+// becomes the leader or the shard splits, the call ends with ErrUnavailable. If too many calls are waiting, the
+// error is an ErrExhausted.
 func (c *Conn) LongPoll(ctx context.Context, shard uint32, wait time.Duration, call func(context.Context, grpc.ClientConnInterface) error) error {
 	defer c.polls.Add(-1)
 	if c.polls.Add(1) > maxPolls {
 		return fmt.Errorf("%w: %d calls of this client are waiting already", ErrExhausted, maxPolls)
 	}
-	addr := c.routes.Load().leaders[shard]
+	begun := c.routes.Load()
+	addr := begun.leaders[shard]
 	if addr == "" {
-		_ = c.refresh(ctx) // for the next call
+		_ = c.Refresh(ctx) // for the next call
 		return fmt.Errorf("%w: %w", ErrUnavailable, errNoLeader)
 	}
 	node, err := c.node(addr)
@@ -36,7 +38,7 @@ func (c *Conn) LongPoll(ctx context.Context, shard uint32, wait time.Duration, c
 	polling, cancel := context.WithTimeout(ctx, wait+c.cfg.Timeout)
 	var watching sync.WaitGroup
 	watching.Go(func() {
-		c.whileLeader(polling, shard, addr)
+		c.whileLeader(polling, shard, begun)
 		cancel()
 	})
 	err, said := unaryError(call(polling, node))
@@ -53,18 +55,23 @@ func (c *Conn) LongPoll(ctx context.Context, shard uint32, wait time.Duration, c
 	case ctx.Err() != nil:
 		return fmt.Errorf("%w: %w", ErrUnavailable, ctx.Err())
 	}
-	_ = c.refresh(ctx) // for the next call
+	_ = c.Refresh(ctx) // for the next call
 	return fmt.Errorf("%w: lost the leader at %s: %s", ErrUnavailable, addr, said)
 }
 
-// whileLeader returns when the node at addr no longer leads a shard, or ctx ends.
-func (c *Conn) whileLeader(ctx context.Context, shard uint32, addr string) {
-	for c.routes.Load().leaders[shard] == addr && sleep(ctx, time.Second) == nil {
+// whileLeader returns when a shard has another leader or other slots than in begun, or ctx ends.
+func (c *Conn) whileLeader(ctx context.Context, shard uint32, begun *routes) {
+	_, last, _ := begun.slotsOf(shard)
+	unchanged := func(r *routes) bool {
+		_, now, _ := r.slotsOf(shard)
+		return now == last && r.leaders[shard] == begun.leaders[shard]
+	}
+	for unchanged(c.routes.Load()) && sleep(ctx, time.Second) == nil {
 		c.mu.Lock()
 		age := time.Since(c.refreshed)
 		c.mu.Unlock()
 		if age >= pollMapAge {
-			_ = c.refresh(ctx) // on an error, the next round tries again
+			_ = c.Refresh(ctx) // on an error, the next round tries again
 		}
 	}
 }

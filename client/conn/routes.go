@@ -31,6 +31,7 @@ type routes struct {
 	leaders map[uint32]string // addresses by shard
 
 	restoredSessions bool
+	replaced         chan struct{} // closed by the next call of learn
 }
 
 // shardAt returns the shard of a slot.
@@ -77,8 +78,8 @@ const (
 	mapGrace = 50 * time.Millisecond
 )
 
-// refresh fetches the cluster map. Concurrent callers share one fetch.
-func (c *Conn) refresh(ctx context.Context) error {
+// Refresh fetches the cluster map. Concurrent callers share one fetch.
+func (c *Conn) Refresh(ctx context.Context) error {
 	asked := time.Now()
 	select {
 	case c.refreshing <- struct{}{}:
@@ -110,7 +111,7 @@ func (c *Conn) refresh(ctx context.Context) error {
 // one node, would not learn about new nodes, and could lose the cluster when that node goes away.
 const mapAge = 15 * time.Second
 
-// keepMap refreshes the cluster map when it is older than mapAge, until the Conn is closed.
+// keepMap refreshes the cluster map when it is older than mapAge or lacks a shard, until the Conn is closed.
 func (c *Conn) keepMap(ctx context.Context) {
 	for c.Offline() != nil && c.reach(ctx, -1) != nil {
 		if sleep(ctx, mapAge) != nil { // the credential was refused, but it may be replaced
@@ -122,11 +123,15 @@ func (c *Conn) keepMap(ctx context.Context) {
 		age := time.Since(c.refreshed)
 		c.mu.Unlock()
 		if age >= mapAge {
-			_ = c.refresh(ctx) // on an error, the next round tries again
+			_ = c.Refresh(ctx) // on an error, the next round tries again
 			age = 0
 		}
-		if sleep(ctx, mapAge-age+rand.N(mapAge/4)) != nil { // random, so that clients do not ask at the same time
+		select {
+		case <-ctx.Done():
 			return
+		case <-c.outdated:
+			_ = c.Refresh(ctx) // on an error, the next response asks for it again
+		case <-time.After(mapAge - age + rand.N(mapAge/4)): // random, so that clients do not ask at the same time
 		}
 	}
 }
@@ -238,16 +243,15 @@ func (c *Conn) Nodes() iter.Seq[grpc.ClientConnInterface] {
 	}
 }
 
-// learn replaces the routes. It takes nodes and shards from the map with the highest epoch or, if there are several,
-// from the one with the most live nodes. It takes the leader of a shard from the map with the highest term for that
-// shard.
+// learn replaces the routes. It takes the nodes from the map with the highest epoch or, if there are several, from the
+// one with the most live nodes. It takes the leader of a shard from the map with the highest term for that shard. It
+// never forgets a split.
 func (c *Conn) learn(maps []*pb.ClusterMapResponse) {
 	m := slices.MaxFunc(maps, func(a, b *pb.ClusterMapResponse) int {
 		return cmp.Or(cmp.Compare(a.Epoch, b.Epoch), cmp.Compare(nodesUp(a), nodesUp(b)))
 	})
-	r := &routes{cluster: m.ClusterId, shards: m.Shards, byNode: make(map[string]string), leaders: make(map[uint32]string)}
+	r := &routes{cluster: m.ClusterId, replaced: make(chan struct{}), byNode: make(map[string]string), leaders: make(map[uint32]string)}
 	r.restoredSessions = m.RestoredSessions
-	slices.SortFunc(r.shards, func(a, b *pb.ShardInfo) int { return int(a.FirstSlot) - int(b.FirstSlot) })
 	var down []string
 	for _, n := range m.Nodes {
 		r.byNode[n.NodeId] = n.GrpcAddr
@@ -259,15 +263,11 @@ func (c *Conn) learn(maps []*pb.ClusterMapResponse) {
 	}
 	r.live = len(r.addrs)
 	r.addrs = append(r.addrs, down...)
-	terms := make(map[uint32]uint64)
-	for _, one := range maps {
-		for _, s := range one.Shards {
-			if addr := r.byNode[s.Leader]; addr != "" && s.Term >= terms[s.Shard] && one.ClusterId == m.ClusterId {
-				r.leaders[s.Shard], terms[s.Shard] = addr, s.Term
-			}
-		}
-	}
-	if old := c.routes.Swap(r); clusterid.Replaces(r.cluster, old.cluster) {
+	old := c.routes.Load()
+	r.learnShards(maps, old)
+	c.routes.Store(r)
+	close(old.replaced)
+	if clusterid.Replaces(r.cluster, old.cluster) {
 		for _, addr := range old.addrs {
 			c.lost.Store(addr, true) // known keeps the survivors, because they are in the map
 		}
@@ -278,6 +278,34 @@ func (c *Conn) learn(maps []*pb.ClusterMapResponse) {
 	}
 	c.refreshed = time.Now()
 	c.mu.Unlock()
+}
+
+// learnShards sets the shards and their leaders.
+func (r *routes) learnShards(maps []*pb.ClusterMapResponse, old *routes) {
+	var reported []*pb.ShardInfo
+	for _, m := range maps {
+		if m.ClusterId == r.cluster {
+			reported = append(reported, m.Shards...)
+		}
+	}
+	terms, listed := make(map[uint32]uint64), make(map[uint32]bool)
+	for _, s := range reported {
+		listed[s.Shard] = true
+		if addr := r.byNode[s.Leader]; addr != "" && s.Term >= terms[s.Shard] {
+			r.leaders[s.Shard], terms[s.Shard] = addr, s.Term
+		}
+	}
+	if old.cluster != r.cluster {
+		r.shards = mergeShards(reported)
+		return
+	}
+	r.shards = mergeShards(slices.Concat(old.shards, reported))
+	for _, s := range r.shards {
+		// A new shard usually elects the leader of its parent. A shard that these nodes do not know keeps its leader.
+		if before := old.shardAt(uint16(s.FirstSlot)); r.leaders[s.Shard] == "" && (before != s.Shard || !listed[s.Shard]) {
+			r.leaders[s.Shard] = old.leaders[before]
+		}
+	}
 }
 
 const stateUp = "up"

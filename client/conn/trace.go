@@ -21,6 +21,10 @@ type Trace struct {
 	// an answer.
 	Index uint64
 	Time  time.Time
+	// MovedTo is the shard that answered if the operation was forwarded after a split, and otherwise 0. Index and Time
+	// then belong to that shard, and MovedOp is the position of the operation in the forwarded frame.
+	MovedTo uint32
+	MovedOp int
 }
 
 type traceKey struct{}
@@ -48,5 +52,6 @@ func (l *lane) trace(ctx context.Context, o *operation) {
 	}
 	if o.index != 0 {
 		t.Index, t.Time = o.index, time.UnixMilli(o.at)
+		t.MovedTo, t.MovedOp = o.forwarded.GetShard(), int(o.forwarded.GetPosition())
 	}
 }

@@ -21,7 +21,10 @@ type op struct {
 	method uint32
 	batch  serve.Batch
 	err    error      // why it was refused before it was proposed
-	done   serve.Done // result, if the batch must complete it
+	done   serve.Done // result of its call
+
+	forwarded *pb.Forwarded // set if another shard executed it
+	skipped   error         // why that shard got a placeholder instead
 }
 
 // Expected size of the result of a check and of the answer to a query. Larger ones only cost an allocation.
@@ -55,9 +58,10 @@ func (x *stream) prepare(w *work, i int, packed []byte, q *pb.PackedFrame) (call
 }
 
 // finish adds the results to the reply and returns the operations that must still be completed by carry.
-func (w *work) finish(ctx context.Context, r *reply, done func(i int) serve.Done) (elsewhere []int) {
+func (w *work) finish(ctx context.Context, r *reply) (elsewhere []int) {
 	for i := range w.ops {
-		o, d := &w.ops[i], done(i)
+		o, d := &w.ops[i], w.ops[i].done
+		r.Results[i].Forwarded = o.forwarded
 		if o.err != nil {
 			o.err = o.failure(ctx, d, o.err)
 			fail(r.Results[i], o.refused(d))
@@ -67,9 +71,10 @@ func (w *work) finish(ctx context.Context, r *reply, done func(i int) serve.Done
 		buf, later, err := o.batch.Finish(r.buf, i, d)
 		switch {
 		case later:
-			d.Body = bytes.Clone(d.Body) // the shard reuses this memory
-			o.done = d
+			o.done.Body = bytes.Clone(d.Body) // the shard reuses this memory
 			elsewhere = append(elsewhere, i)
+		case err != nil && d.Code == fsm.Skipped && o.skipped != nil:
+			fail(r.Results[i], o.skipped)
 		case err != nil:
 			fail(r.Results[i], o.failure(ctx, d, err))
 		default:

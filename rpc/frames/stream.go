@@ -3,10 +3,12 @@
 package frames
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
 	"runtime"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -173,6 +175,9 @@ func (x *stream) write(st grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameResp
 
 // answer queues the answer to a frame.
 func (x *stream) answer(q *pb.PackedFrame, r *reply) {
+	if t := x.s.node.Topology(); t != nil {
+		r.Shards = uint32(len(t.Shards))
+	}
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	if x.ended {
@@ -352,20 +357,44 @@ func (x *stream) executed(q *pb.PackedFrame, w *work, out fsm.FrameOutcome, err 
 	}
 	r := x.s.replyOf(len(w.ops), resultBytes)
 	r.Id, r.Index, r.ShardTimeMs, r.DeadlineMs = q.Id, out.Index, int64(out.Time), q.DeadlineMs
-	elsewhere := w.finish(x.ctx, r, func(i int) serve.Done {
-		return serve.Done{Result: out.Results[i], At: out.Time, Replayed: out.Replayed}
-	})
+	for i, result := range out.Results {
+		w.ops[i].done = serve.Done{Result: result, At: out.Time, Replayed: out.Replayed}
+	}
+	if slices.ContainsFunc(out.Results, isMoved) {
+		for i, result := range out.Results {
+			w.ops[i].done.Body = bytes.Clone(result.Body) // the shard reuses this memory
+		}
+		x.complete(q, w, r, begin, func(ctx context.Context) ([]int, error) {
+			if err := x.s.forward(ctx, q, w); err != nil {
+				return nil, err
+			}
+			return w.finish(ctx, r), nil
+		})
+		return
+	}
+	elsewhere := w.finish(x.ctx, r)
 	if len(elsewhere) == 0 {
 		x.s.metrics.frame(w.ops, begin)
 		x.s.end(w)
 		x.answer(q, r)
 		return
 	}
-	// This continues even if the stream has ended, because operations that were started must be completed. The frame's
-	// memory is not reused, because later steps may still refer to it.
+	x.complete(q, w, r, begin, func(context.Context) ([]int, error) { return elsewhere, nil })
+}
+
+// complete answers a frame in the background. unfinished returns the operations for carry.
+//
+// It continues even if the stream has ended, because operations that were started must be completed. The frame's memory
+// is not reused, because later steps may still refer to it.
+func (x *stream) complete(q *pb.PackedFrame, w *work, r *reply, begin time.Time, unfinished func(context.Context) ([]int, error)) {
 	go func() {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(x.ctx), serve.RequestTimeout)
 		defer cancel()
+		elsewhere, err := unfinished(ctx)
+		if err != nil {
+			x.refuse(q, pb.FrameError_REASON_UNKNOWN_OUTCOME, err.Error())
+			return
+		}
 		w.carry(ctx, elsewhere, r.Results)
 		x.s.metrics.frame(w.ops, begin)
 		x.answer(q, r)
@@ -399,18 +428,25 @@ func (x *stream) query(q *pb.PackedFrame, w *work, replica serve.Replica, begin 
 			return
 		}
 	}
+	moved := slices.ContainsFunc(results, isMoved)
+	for i := range w.ops {
+		w.ops[i].done = serve.Done{Result: fsm.Result{Code: fsm.Skipped}, At: applied.Time}
+		if w.frame.Calls[i].Type != 0 {
+			w.ops[i].done.Result, results = results[0], results[1:]
+		}
+	}
+	if moved {
+		if err := x.s.forward(ctx, q, w); err != nil {
+			x.refuse(q, pb.FrameError_REASON_UNAVAILABLE, err.Error())
+			return
+		}
+	}
 	r := x.s.replyOf(len(w.ops), answerBytes)
 	r.Id, r.Index, r.ShardTimeMs = q.Id, applied.Index, int64(applied.Time)
-	elsewhere := w.finish(x.ctx, r, func(i int) serve.Done {
-		d := serve.Done{Result: fsm.Result{Code: fsm.Skipped}, At: applied.Time}
-		if w.frame.Calls[i].Type != 0 {
-			d.Result, results = results[0], results[1:]
-		}
-		return d
-	})
+	elsewhere := w.finish(x.ctx, r)
 	w.carry(ctx, elsewhere, r.Results)
 	x.s.metrics.frame(w.ops, begin)
-	if len(elsewhere) == 0 {
+	if len(elsewhere) == 0 && !moved {
 		x.s.end(w)
 	}
 	x.answer(q, r)

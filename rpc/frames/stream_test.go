@@ -151,6 +151,8 @@ func (l leading) Now() fsm.Time  { return l.now }
 func (l leading) Watch(func(uint64, fsm.Time, []fsm.Event)) func() {
 	return func() {}
 }
+func (leading) Applied() fsm.Applied { return fsm.Applied{} }
+
 func (l leading) Query(context.Context, []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 	return nil, fsm.Applied{}, fsm.ErrNotLeader
 }

@@ -131,11 +131,16 @@ func (r Router) target(ctx context.Context, group uint32, result fsm.Result) (ui
 	if !moved {
 		return group, nil
 	}
-	if shard, err := ShardAt(r.Groups, slots.First); err != nil || shard != group {
+	return ShardAfter(ctx, r.Groups, group, slots.First)
+}
+
+// ShardAfter returns the shard to ask for a slot after asking group. It returns group only if that still has the slot.
+func ShardAfter(ctx context.Context, n Groups, group uint32, slot uint16) (uint32, error) {
+	if shard, err := ShardAt(n, slot); err != nil || shard != group {
 		return shard, err
 	}
-	if err := r.Groups.CatchUp(ctx, group); err != nil {
+	if err := n.CatchUp(ctx, group); err != nil {
 		return 0, fmt.Errorf("find the other half of shard %d: %w", group, err)
 	}
-	return ShardAt(r.Groups, slots.First)
+	return ShardAt(n, slot)
 }

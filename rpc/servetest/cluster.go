@@ -85,6 +85,7 @@ const (
 	Refused        // not executed; the caller gets ErrOverloaded
 	Lost           // not executed; the caller gets ErrOutcomeUnknown
 	Answered       // executed; the caller gets ErrOutcomeUnknown
+	DiskFull       // not executed; the caller gets ErrDiskFull
 )
 
 // Shards is the number of shards of a cluster.
@@ -337,6 +338,8 @@ func (s *Shard) propose(f *fsm.Frame) (fsm.FrameOutcome, error) {
 	switch what {
 	case Refused:
 		return fsm.FrameOutcome{}, fmt.Errorf("shard %d: %w", s.ID, fsm.ErrOverloaded)
+	case DiskFull:
+		return fsm.FrameOutcome{}, fmt.Errorf("shard %d: %w", s.ID, fsm.ErrDiskFull)
 	case Lost:
 		return fsm.FrameOutcome{}, fmt.Errorf("shard %d: %w", s.ID, fsm.ErrOutcomeUnknown)
 	}
