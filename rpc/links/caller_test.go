@@ -7,6 +7,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/links"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -19,6 +20,7 @@ type fingerprints struct {
 
 func (fingerprints) ShardOf(string) (uint32, bool) { return 1, true }
 func (fingerprints) Now(uint32) fsm.Time           { return 0 }
+func (fingerprints) Topology() *catalog.Topology   { return nil }
 
 func (n fingerprints) Propose(_ context.Context, _ uint32, f *fsm.Frame) (fsm.FrameOutcome, error) {
 	n.seen[f.Fingerprint] = true

@@ -38,7 +38,8 @@ type Caller struct {
 	ID uint64
 	// Named reports whether the request may be repeated. Propose then returns the first result.
 	Named bool
-	// Repeated reports whether the idempotency key was seen before.
+	// Repeated reports whether the idempotency key was seen before. It can also be true for a first attempt during
+	// which the key's shard split.
 	Repeated bool
 	// Propose executes one call in a group.
 	Propose func(ctx context.Context, group uint32, p CallID, call fsm.Call) (fsm.FrameOutcome, error)
@@ -164,13 +165,7 @@ func CallerOf(ctx context.Context, n Node, q proto.Message) (Caller, error) {
 		return Caller{}, err
 	}
 	fingerprint := max(xxh3.HashSeed(text, xxh3.HashString(string(q.ProtoReflect().Descriptor().FullName()))), 1)
-	// Different requests with the same key may go to different shards. So each of them first records its fingerprint in
-	// the key's own shard, under an id that is not used for anything else.
-	home, ok := n.ShardOf(key)
-	if !ok {
-		return Caller{}, fsm.ErrNotLeader
-	}
-	out, err := named(n, key, xxh3.HashString128Seed(key, 1), fingerprint)(ctx, home, CallID{Number: 1}, fsm.Noop())
+	out, err := recordKey(ctx, n, key, fingerprint)
 	if err == nil {
 		err = out.Err()
 	}
@@ -182,6 +177,38 @@ func CallerOf(ctx context.Context, n Node, q proto.Message) (Caller, error) {
 	}
 	hash := xxh3.HashString128(key)
 	return Caller{ID: hash.Lo, Named: true, Repeated: out.Replayed, Propose: named(n, key, hash, fingerprint), key: key}, nil
+}
+
+// recordKey stores the fingerprint of a request in the shard of its idempotency key, under an id that is not used for
+// anything else. The calls of different requests with that key may go to different shards.
+func recordKey(ctx context.Context, n Node, key string, fingerprint uint64) (fsm.FrameOutcome, error) {
+	home, ok := n.ShardOf(key)
+	if !ok {
+		return fsm.FrameOutcome{}, fsm.ErrNotLeader
+	}
+	propose, slot := named(n, key, xxh3.HashString128Seed(key, 1), fingerprint), SlotOf(key)
+	for {
+		out, err := propose(ctx, home, CallID{Number: 1}, fsm.Noop())
+		if err != nil || !AllHaveLevel(n, fsm.SplitLevel) || hadSlot(n, home, slot, out.Index) {
+			return out, err
+		}
+		// A placeholder has no slot, so a shard accepts it even if the key has moved.
+		next, err := ShardAfter(ctx, n, home, slot)
+		if err != nil || next == home {
+			return out, err
+		}
+		home = next
+	}
+}
+
+// hadSlot reports whether this node's replica shows that a shard still had a slot at a log index.
+func hadSlot(n Node, shard uint32, slot uint16, index uint64) bool {
+	replica, here := n.Replica(shard)
+	if !here {
+		return false
+	}
+	at := replica.Applied()
+	return at.Index >= index && at.Half.Slots().Has(slot)
 }
 
 // named returns a function that proposes calls under a hash of an idempotency key. Results are kept for a day.

@@ -10,7 +10,10 @@ import (
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/grpc/metadata"
+
 	"github.com/holdfastdb/holdfast/fsm"
+	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/servetest"
 )
@@ -119,6 +122,19 @@ func TestPerShardStartsJobsForNewShards(t *testing.T) {
 		synctest.Wait()
 		if got := sum.Load(); got != 1+2+3+4 {
 			t.Errorf("the shards of the jobs add up to %d, want 10", got)
+		}
+	})
+}
+
+func TestIdempotencyKeyIsRecordedInItsCurrentShard(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		ctx := metadata.NewIncomingContext(servetest.Context(t), metadata.Pairs(serve.HeaderIdempotency, "key"))
+		w.SplitAt(w.Of("key").ID, serve.SlotOf("key"))
+		for _, want := range []bool{false, true} {
+			if c, err := serve.CallerOf(ctx, w, &pb.Op{}); err != nil || c.Repeated != want {
+				t.Errorf("got Repeated %v, %v; want %v", c.Repeated, err, want)
+			}
+			w.Publish()
 		}
 	})
 }
