@@ -112,16 +112,17 @@ func (b *checks) Prepare(i int, number uint32, request []byte, w serve.Who) (fsm
 // Finish implements serve.Batch.
 func (b *checks) Finish(dst []byte, i int, d serve.Done) ([]byte, bool, error) {
 	c := &b.of[i]
+	skipped := !d.Executed()
 	switch {
 	case c.plan == nil:
 		return b.Batch.Finish(dst, i, d)
-	case d.Code == fsm.Skipped && c.refused != nil:
+	case skipped && c.refused != nil:
 		return dst, false, c.refused
-	case d.Code == fsm.Skipped && len(c.plan.parts) > 0:
+	case skipped && len(c.plan.parts) > 0:
 		return dst, true, nil
 	}
 	found := c.plan.unasked()
-	if d.Code != fsm.Skipped {
+	if !skipped {
 		if err := d.Err(); err != nil {
 			return dst, false, err
 		}

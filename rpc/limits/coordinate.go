@@ -5,12 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/limits"
+	"github.com/holdfastdb/holdfast/rpc/limits/policy"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -21,7 +21,7 @@ import (
 //
 // A request with a frame or an idempotency key can be executed again, even by two nodes at the same time. The first
 // step then finds the existing reservations. Groups record the second step: keep and refund have the same number there,
-// so the one that arrives first is executed, and the other one fails with a conflict. The first group that can deny
+// so the one that arrives first is executed, and the other one fails with a conflict. One group that can deny
 // decides: it gets the second step before the others, which follow its decision. If a request finds that its
 // reservations were refunded by an earlier attempt, it starts another round with new numbers.
 //
@@ -43,7 +43,8 @@ import (
 // soon expires.
 //
 // The policies may have changed since an earlier attempt. What a group recorded then stays valid. If it was the only
-// group and so made the whole decision, its result is the answer.
+// group and so made the whole decision, its result is the answer. The same holds if that group has split since; see
+// parts.go.
 
 const (
 	// reserveTTL is how long reservations wait for the second step. It is longer than the longest deadline of a frame,
@@ -79,7 +80,7 @@ var errRefunded = errors.New("the reservations were refunded")
 func coordinate(ctx context.Context, p *plan, ttl time.Duration, c serve.Caller) (decision, error) {
 	c.ID |= crossHold
 	for n := range uint64(maxRounds) {
-		r := round{plan: p, Caller: c, ttl: ttl, number: 2*n + 1, takes: make([]limits.TakeResult, len(p.parts))}
+		r := round{plan: p, Caller: c, ttl: ttl, number: 2*n + 1}
 		d, err := r.run(ctx)
 		if !errors.Is(err, errRefunded) {
 			return d, err
@@ -93,36 +94,26 @@ type round struct {
 	*plan
 	serve.Caller
 	ttl    time.Duration
-	number uint64 // of the first step
-	takes  []limits.TakeResult
+	number uint64      // of the first step
 	again  atomic.Bool // a first step was already executed in an earlier attempt
 }
 
 func (r *round) run(ctx context.Context) (decision, error) {
-	times := make([]fsm.Time, len(r.parts))
-	err := r.each(func(i int) (err error) {
-		times[i], err = r.take(ctx, i)
-		return err
-	})
-	for i := range r.takes {
-		if t := &r.takes[i]; t.Allowed && t.Hold != r.ID { // not a reservation: in an earlier attempt, the group was the only one and decided
+	err := r.each(func(x *part) error { return r.take(ctx, x) })
+	for _, x := range r.parts {
+		if t := &x.result; t.Allowed && t.Hold != r.ID { // not a reservation: in an earlier attempt, the group was the only one and decided
 			r.refund(ctx, false)
-			return taken(r.plan, r.parts[i].group, t, times[i]), nil
+			return taken(r.plan, x.group, t, x.time), nil
 		}
 	}
+	d := r.merge()
 	if err != nil {
 		return decision{}, r.failed(ctx, err)
 	}
-	d := decision{allowed: true, results: make([]limits.LimitResult, len(r.matches))}
-	for i := range r.takes {
-		d.allowed = d.allowed && r.takes[i].Allowed
-		d.results = r.place(d.results, i, r.takes[i].Limits)
-		d.now = max(d.now, times[i])
-	}
 	if !d.allowed {
 		r.refund(ctx, false) // a group has recorded its denial, so no attempt can keep a reservation
-		for i := range r.takes {
-			if r.takes[i].Allowed {
+		for i := range r.parts {
+			if r.parts[i].result.Allowed {
 				r.applyRefund(d.results, i)
 			}
 		}
@@ -131,43 +122,40 @@ func (r *round) run(ctx context.Context) (decision, error) {
 	if err := r.keep(ctx); err != nil {
 		return decision{}, err
 	}
-	for i := range r.parts {
-		if keys := r.reservedKeys(i, r.ttl == 0); len(keys) > 0 {
-			d.holds = append(d.holds, hold{group: r.parts[i].group, id: r.ID, keys: keys})
+	for _, x := range r.parts {
+		if keys := x.reservedKeys(r.ttl == 0); len(keys) > 0 {
+			d.holds = append(d.holds, hold{group: x.group, id: r.ID, keys: keys})
 		}
 	}
 	return d, nil
 }
 
 // take executes the first step of a part.
-func (r *round) take(ctx context.Context, i int) (fsm.Time, error) {
+func (r *round) take(ctx context.Context, x *part) error {
 	wait := r.ttl
 	if wait == 0 {
 		wait = reserveTTL
 	}
-	part := &r.parts[i]
+	x.result = limits.TakeResult{}
 	q := limits.ReserveRequest{
-		ID: r.ID, TTL: wait.Milliseconds(), TakeRequest: limits.TakeRequest{Weight: part.weight, Limits: part.limits},
+		ID: r.ID, TTL: wait.Milliseconds(), TakeRequest: limits.TakeRequest{Weight: x.weight, Limits: x.limits},
 	}
-	out, err := r.Propose(ctx, part.group, serve.CallID{Number: r.number}, fsm.Call{Type: limits.TypeID, Op: limits.OpReserve, Body: q.Append(nil)})
+	body, out, err := r.propose(ctx, r.Caller, x, serve.CallID{Number: r.number}, fsm.Call{Type: limits.TypeID, Op: limits.OpReserve, Body: q.Append(nil)})
 	if err != nil {
-		return 0, err
-	}
-	body, err := serve.Only(out)
-	if err != nil {
-		return 0, err
+		return err
 	}
 	if out.Replayed {
 		r.again.Store(true)
 	}
-	r.takes[i], err = limits.DecodeTakeResult(body)
-	return out.Time, err
+	x.time = out.Time
+	x.result, err = limits.DecodeTakeResult(body)
+	return err
 }
 
 // reservedKeys returns the keys of the limits from which a part has reserved. Shadow limits with too few tokens are not
 // among them. If slots is true, it only returns concurrency limits, whose slots stay in use after a check.
-func (r *round) reservedKeys(i int, slots bool) []limits.Key {
-	all, results := r.parts[i].limits, r.takes[i].Limits
+func (p *part) reservedKeys(slots bool) []limits.Key {
+	all, results := p.limits, p.result.Limits
 	var keys []limits.Key
 	for j := range all {
 		if slots && all[j].Algorithm != limits.Concurrency ||
@@ -181,45 +169,64 @@ func (r *round) reservedKeys(i int, slots bool) []limits.Key {
 
 // ordered runs f for all parts. If contested is true, because other nodes may execute the same request, it first runs f
 // for the part that decides.
-func (r *round) ordered(contested bool, f func(i int) error) error {
-	first := -1
-	if contested {
-		first = slices.IndexFunc(r.parts, func(p part) bool { return p.denies() })
+func (r *round) ordered(contested bool, f func(*part) error) error {
+	first := r.decider()
+	if !contested || first < 0 {
+		return r.each(f)
 	}
-	if first >= 0 {
-		if err := f(first); err != nil {
-			return err
-		}
+	x := &r.parts[first]
+	err := f(x)
+	if parts := r.follow(x, err); parts != nil {
+		r.parts = slices.Replace(r.parts, first, first+1, parts...)
+		return r.ordered(contested, f)
 	}
-	return r.each(func(i int) error {
-		if i == first {
+	if err != nil {
+		return err
+	}
+	return r.each(func(other *part) error {
+		if other == x {
 			return nil
 		}
-		return f(i)
+		return f(other)
 	})
+}
+
+// decider returns the index of the part that decides, or -1 if no limit can deny. Attempts with different topologies
+// must agree, so it is the part with the first such limit, preferably in the subject's slot.
+func (r *round) decider() int {
+	if !r.matches[0].Limit.Home.Known { // as older members do
+		return slices.IndexFunc(r.parts, func(p part) bool { return p.denies() })
+	}
+	subject := r.subjectSlot()
+	at := slices.IndexFunc(r.matches, func(m policy.Match) bool { return !m.Limit.Shadow && m.Limit.Home.Slot == subject })
+	if at < 0 {
+		at = slices.IndexFunc(r.matches, func(m policy.Match) bool { return !m.Limit.Shadow })
+	}
+	return slices.IndexFunc(r.parts, func(p part) bool { return slices.Contains(p.at, at) })
 }
 
 // keep executes the second step if all groups have reserved. A check confirms its reservations. A reservation stays
 // unchanged, but the step prevents another attempt from refunding it.
 func (r *round) keep(ctx context.Context) error {
-	if r.ttl != 0 && (!r.Named || len(r.parts) == 1 && !r.again.Load()) { // there may have been more parts in an earlier attempt
+	// Only attempts with several parts refund. An earlier attempt may have had more, and so may one after a split.
+	if r.ttl != 0 && (!r.Named || len(r.parts) == 1 && !r.again.Load() && !r.parts[0].divisible()) {
 		return nil
 	}
-	err := r.ordered(r.Named, func(i int) error {
-		keys := r.reservedKeys(i, false)
-		if len(keys) == 0 {
+	err := r.ordered(r.Named, func(x *part) error {
+		if len(x.reservedKeys(false)) == 0 {
 			return nil
 		}
-		h := hold{group: r.parts[i].group, id: r.ID, keys: keys}
-		call := h.settle(limits.Confirm, 0)
-		if r.ttl != 0 {
-			call = fsm.Noop()
+		call := fsm.Noop()
+		if r.ttl == 0 {
+			call = x.hold(r.ID).settle(limits.Confirm, 0)
+		} else if x.limits[0].Home.Known {
+			call = x.hold(0).settle(limits.Confirm, 0) // finds no hold, but unlike a Noop it follows the counters
 		}
-		_, err := r.second(ctx, h.group, choiceKeep, call)
-		switch serve.CodeOf(err) {
-		case fsm.Skipped:
+		err := r.second(ctx, x, choiceKeep, call)
+		switch code := serve.CodeOf(err); {
+		case code == fsm.Skipped, code == fsm.NotFound && r.ttl != 0:
 			return nil
-		case fsm.NotFound, fsm.Conflict:
+		case code == fsm.NotFound, code == fsm.Conflict:
 			return errRefunded
 		}
 		return err
@@ -236,14 +243,11 @@ func (r *round) keep(ctx context.Context) error {
 
 // second proposes a second step. It does so even if the caller has left, because its reservations would block other
 // requests.
-func (r *round) second(ctx context.Context, group uint32, choice uint64, call fsm.Call) ([]byte, error) {
+func (r *round) second(ctx context.Context, x *part, choice uint64, call fsm.Call) error {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), serve.RequestTimeout)
 	defer cancel()
-	out, err := r.Propose(ctx, group, serve.CallID{Number: r.number + 1, Choice: choice}, call)
-	if err != nil {
-		return nil, err
-	}
-	return serve.Only(out)
+	_, _, err := r.propose(ctx, r.Caller, x, serve.CallID{Number: r.number + 1, Choice: choice}, call)
+	return err
 }
 
 // nothingTaken is the error message if the first step failed and had no effect.
@@ -260,13 +264,19 @@ func (r *round) failed(ctx context.Context, err error) error {
 	// with a later deadline may be in progress.
 	code := serve.CodeOf(err)
 	never := code == fsm.Expired || code == fsm.Conflict
-	if decided := r.refund(ctx, r.Named); r.Named && !never && !decided {
+	if decided := r.refund(ctx, r.Named); r.Named && !never && (!decided || r.mayHaveTaken()) {
 		return fmt.Errorf("%w: %w", fsm.ErrOutcomeUnknown, err)
 	}
 	if errors.Is(err, fsm.ErrOutcomeUnknown) && !r.lasts() {
 		return serve.Errorf(serve.Unavailable, "%s: %s", nothingTaken, err.Error()) // not wrapped, because this outcome is known
 	}
 	return err
+}
+
+// mayHaveTaken reports whether an earlier attempt may have taken the tokens in one step, before a split separated the
+// parts. Any part that answers would return that result.
+func (r *round) mayHaveTaken() bool {
+	return r.ttl == 0 && r.matches[0].Limit.Home.Known && !slices.ContainsFunc(r.parts, func(p part) bool { return p.time != 0 })
 }
 
 // lasts reports whether a reservation would last for long if its first step was executed after the refund.
@@ -277,22 +287,20 @@ func (r *round) lasts() bool {
 // refund executes the second step if not all groups have reserved. decided reports whether a group that can deny has
 // recorded it, so that no attempt can keep its reservations. Reservations that cannot be refunded now expire.
 func (r *round) refund(ctx context.Context, contested bool) (decided bool) {
-	recorded := make([]bool, len(r.parts))
-	_ = r.ordered(contested, func(i int) error {
-		t := &r.takes[i]
-		if len(t.Limits) > 0 && (!t.Allowed || len(r.reservedKeys(i, false)) == 0) {
-			recorded[i] = !t.Allowed
+	var recorded atomic.Bool
+	_ = r.ordered(contested, func(x *part) error {
+		if t := &x.result; len(t.Limits) > 0 && (!t.Allowed || len(x.reservedKeys(false)) == 0) {
+			recorded.CompareAndSwap(false, !t.Allowed)
 			return nil
 		}
-		h := hold{group: r.parts[i].group, id: r.ID, keys: keysOf(r.parts[i].limits)}
-		_, err := r.second(ctx, h.group, choiceRefund, h.settle(limits.Charge, 0))
+		err := r.second(ctx, x, choiceRefund, x.hold(r.ID).settle(limits.Charge, 0))
 		if serve.CodeOf(err) == fsm.NotFound {
 			err = nil // there was nothing to refund
 		}
-		recorded[i] = err == nil && r.parts[i].denies()
+		recorded.CompareAndSwap(false, err == nil && x.denies())
 		return err
 	})
-	return slices.Contains(recorded, true)
+	return recorded.Load()
 }
 
 // applyRefund updates the results of a part whose reservation was refunded.
@@ -310,17 +318,6 @@ func (p *part) denies() bool {
 	return slices.ContainsFunc(p.limits, func(l limits.Limit) bool { return !l.Shadow })
 }
 
-// each runs f for all parts concurrently.
-func (p *plan) each(f func(i int) error) error {
-	errs := make([]error, len(p.parts))
-	var running sync.WaitGroup
-	for i := range p.parts {
-		running.Go(func() { errs[i] = f(i) })
-	}
-	running.Wait()
-	return errors.Join(errs...)
-}
-
 // slots returns the slots that a part has taken from concurrency limits under the given id.
 func (p *part) slots(id uint64) []hold {
 	var keys []limits.Key
@@ -333,12 +330,4 @@ func (p *part) slots(id uint64) []hold {
 		return nil
 	}
 	return []hold{{group: p.group, id: id, keys: keys}}
-}
-
-func keysOf(all []limits.Limit) []limits.Key {
-	keys := make([]limits.Key, len(all))
-	for i := range all {
-		keys[i] = all[i].Key
-	}
-	return keys
 }

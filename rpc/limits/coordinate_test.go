@@ -63,10 +63,12 @@ func newGroups(t *testing.T, ids ...uint32) *groups {
 func (g *groups) Topology() *catalog.Topology {
 	t := &catalog.Topology{}
 	for id := range g.machines {
-		t.Shards = append(t.Shards, catalog.Shard{ID: id})
+		t.Shards = append(t.Shards, catalog.Shard{ID: id, Last: 1<<16 - 1})
 	}
 	return t
 }
+
+func (*groups) CatchUp(context.Context, uint32) error { return nil }
 
 func (g *groups) Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.FrameOutcome, error) {
 	return g.Propose(ctx, group, &fsm.Frame{Calls: calls})

@@ -89,6 +89,9 @@ func (x *leaser) ask(ctx context.Context, key leaseKey, q lease.Request) (lease.
 		return lease.Grant{}, err
 	}
 	body, err := serve.Only(out)
+	if serve.CodeOf(err) == fsm.Moved { // a split has separated the limits
+		return lease.Grant{}, nil
+	}
 	if err != nil {
 		return lease.Grant{}, err
 	}
@@ -112,7 +115,7 @@ func (l *service) lease(q *pb.LeaseRequest, w serve.Who) (serve.Step, error) {
 		return serve.Step{}, err
 	}
 	step := serve.Step{Finish: func(d serve.Done) (proto.Message, error) {
-		if d.Code == fsm.Skipped {
+		if !d.Executed() {
 			return l.noLease(p), nil
 		}
 		if err := d.Err(); err != nil {
@@ -120,8 +123,13 @@ func (l *service) lease(q *pb.LeaseRequest, w serve.Who) (serve.Step, error) {
 		}
 		return l.leaseAnswer(p, d.Body, d.At)
 	}}
-	if call.Type != 0 && p.parts[0].group == w.Frame.Shard {
-		step.Shard, step.Call = w.Frame.Shard, call
+	if call.Type == 0 {
+		return step, nil
+	}
+	// A frame for a shard that has split is forwarded to the subject's new shard.
+	group := p.parts[0].group
+	if subject, _ := l.node.ShardOf(p.request.SubjectKey()); group == w.Frame.Shard || group == subject && serve.HasSplit(l.node, w.Frame.Shard) {
+		step.Shard, step.Call = group, call
 	}
 	return step, nil
 }

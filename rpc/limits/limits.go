@@ -4,9 +4,10 @@ package limits
 
 import (
 	"context"
-	"errors"
 	"fmt"
+	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	rls "github.com/envoyproxy/go-control-plane/envoy/service/ratelimit/v3"
@@ -15,6 +16,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/limits"
 	"github.com/holdfastdb/holdfast/rpc/access"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
@@ -53,6 +55,7 @@ type service struct {
 	decisions *decisions
 	rules     *ruleDecisions
 	denials   top.Recorder
+	withHomes atomic.Pointer[catalog.Topology] // see usesHomes
 }
 
 func open(env serve.Env) (*serve.Service, error) {
@@ -144,11 +147,11 @@ func decide(ctx context.Context, p *plan, c serve.Caller) (decision, error) {
 	case 0:
 		return p.unasked(), nil
 	case 1:
-		out, err := c.Propose(ctx, p.parts[0].group, serve.CallID{Number: 1}, p.take())
-		if err != nil {
-			return decision{}, err
+		body, out, err := p.propose(ctx, c, &p.parts[0], serve.CallID{Number: 1}, p.take())
+		if parts := p.follow(&p.parts[0], err); parts != nil {
+			p.parts = parts
+			return decide(ctx, p, c)
 		}
-		body, err := serve.Only(out)
 		if err != nil {
 			return decision{}, err
 		}
@@ -172,9 +175,11 @@ func decided(p *plan, group uint32, body []byte, now fsm.Time) (decision, error)
 
 func taken(p *plan, group uint32, t *limits.TakeResult, now fsm.Time) decision {
 	d := decision{allowed: t.Allowed, results: t.Limits, now: now, reserved: t.Hold >= crossHold}
+	inResult := func(l limits.Limit) bool { return indexOfPolicy(t.Limits, l.Policy) >= 0 }
 	for i := range p.parts {
-		if t.Hold != 0 && p.parts[i].group == group {
-			d.holds = append(d.holds, p.parts[i].slots(t.Hold)...)
+		// A split may have moved limits of the result to other groups.
+		if x := &p.parts[i]; t.Hold != 0 && (x.group == group || slices.ContainsFunc(x.limits, inResult)) {
+			d.holds = append(d.holds, x.slots(t.Hold)...)
 		}
 	}
 	return d
@@ -227,25 +232,24 @@ func (l *service) status(q *pb.LimitStatusRequest, w serve.Who) (serve.Step, err
 }
 
 // question returns the step for a query. If all limits are in one shard, the query can be part of a frame for this
-// shard. Otherwise, Complete asks all shards.
+// shard. Otherwise, or if a split separates them, Complete asks all shards.
 func (l *service) question(p *plan, w serve.Who, answer func(decision) proto.Message) serve.Step {
-	if len(p.parts) == 1 && (w.Frame == nil || p.parts[0].group == w.Frame.Shard) {
-		take := limits.TakeRequest{Weight: p.weight, Limits: p.parts[0].limits}
-		return serve.Step{
-			Shard: p.parts[0].group, Call: fsm.Call{Op: limits.OpPeek, Body: take.Append(nil)},
-			Finish: func(d serve.Done) (proto.Message, error) {
-				if err := d.Err(); err != nil {
-					return nil, err
-				}
-				found, err := decided(p, p.parts[0].group, d.Body, d.At)
-				return answer(found), err
-			},
-		}
-	}
-	return serve.Step{Complete: func(ctx context.Context, _ serve.Done) (proto.Message, error) {
+	step := serve.Step{Complete: func(ctx context.Context, _ serve.Done) (proto.Message, error) {
 		d, err := l.ask(ctx, p)
 		return answer(d), err
 	}}
+	if len(p.parts) == 1 && (w.Frame == nil || p.parts[0].group == w.Frame.Shard) {
+		take := limits.TakeRequest{Weight: p.weight, Limits: p.parts[0].limits}
+		step.Shard, step.Call = p.parts[0].group, fsm.Call{Op: limits.OpPeek, Body: take.Append(nil)}
+		step.Finish = func(d serve.Done) (proto.Message, error) {
+			if err := d.Err(); err != nil {
+				return nil, err
+			}
+			found, err := decided(p, p.parts[0].group, d.Body, d.At)
+			return answer(found), err
+		}
+	}
+	return step
 }
 
 // ask queries the limits of all parts of a plan.
@@ -253,28 +257,20 @@ func (l *service) ask(ctx context.Context, p *plan) (decision, error) {
 	if len(p.parts) == 0 {
 		return p.unasked(), nil
 	}
-	takes := make([]limits.TakeResult, len(p.parts))
-	times := make([]fsm.Time, len(p.parts))
-	err := p.each(func(i int) error {
-		q := limits.TakeRequest{Weight: p.parts[i].weight, Limits: p.parts[i].limits}
-		results, applied, err := l.node.Query(ctx, p.parts[i].group, []fsm.Call{{Type: limits.TypeID, Op: limits.OpPeek, Body: q.Append(nil)}})
+	err := p.each(func(x *part) error {
+		q := limits.TakeRequest{Weight: x.weight, Limits: x.limits}
+		results, applied, err := l.node.Query(ctx, x.group, []fsm.Call{{Type: limits.TypeID, Op: limits.OpPeek, Body: q.Append(nil)}})
 		if err != nil {
 			return err
 		}
 		if err := results[0].Err(); err != nil {
 			return err
 		}
-		times[i] = applied.Time
-		takes[i], err = limits.DecodeTakeResult(results[0].Body)
+		x.time = applied.Time
+		x.result, err = limits.DecodeTakeResult(results[0].Body)
 		return err
 	})
-	d := decision{allowed: true, results: make([]limits.LimitResult, len(p.matches))}
-	for i := range takes {
-		d.allowed = d.allowed && takes[i].Allowed
-		d.results = p.place(d.results, i, takes[i].Limits)
-		d.now = max(d.now, times[i])
-	}
-	return d, err
+	return p.merge(), err
 }
 
 func checkOf(client, apiKey, resource, ip, region, policyID string) *pb.CheckRequest {
@@ -296,33 +292,30 @@ func (l *service) Reset(ctx context.Context, q *pb.LimitResetRequest) (*pb.Limit
 	if err != nil {
 		return nil, err
 	}
-	counts := make([]uint32, len(p.parts))
-	err = p.each(func(i int) error {
-		out, err := c.Propose(ctx, p.parts[i].group, serve.CallID{Number: 1}, resetCall(p.parts[i].limits))
-		if err != nil {
-			return err
+	// Each slot gets a command of its own. After a split, both halves would repeat the count of a shared one.
+	perSlot := len(p.parts) > 0 && p.matches[0].Limit.Home.Known
+	if perSlot {
+		p.parts = p.bySlot()
+	}
+	var count atomic.Uint32
+	err = p.each(func(x *part) error {
+		id, h := serve.CallID{Number: 1}, x.hold(0)
+		if perSlot {
+			id.Number += uint64(x.at[0])
 		}
-		body, err := serve.Only(out)
+		reset := limits.ResetRequest{Keys: h.keys, Homes: h.homes}
+		body, _, err := p.propose(ctx, c, x, id, fsm.Call{Type: limits.TypeID, Op: limits.OpReset, Body: reset.Append(nil)})
 		if err != nil {
 			return err
 		}
 		r, err := limits.DecodeResetResult(body)
-		counts[i] = r.Reset
+		count.Add(r.Reset)
 		return err
 	})
 	if err != nil {
 		return nil, err
 	}
-	r := &pb.LimitResetResponse{}
-	for _, n := range counts {
-		r.Reset_ += n
-	}
-	return r, nil
-}
-
-func resetCall(all []limits.Limit) fsm.Call {
-	q := limits.ResetRequest{Keys: keysOf(all)}
-	return fsm.Call{Type: limits.TypeID, Op: limits.OpReset, Body: q.Append(nil)}
+	return &pb.LimitResetResponse{Reset_: count.Load()}, nil
 }
 
 const (
@@ -382,55 +375,6 @@ func (p *plan) holdsFor(ttl time.Duration) fsm.Millis {
 		first = min(first, lasts)
 	}
 	return first
-}
-
-// settle ends the reservation or frees the slots that a token names, in all groups. It continues after an error, so
-// that repeating the request settles the remaining groups.
-func (l *service) settle(ctx context.Context, q proto.Message, kind tokenKind, token string, actual uint32) (limits.SettleResult, error) {
-	var all limits.SettleResult
-	holds, err := l.holdsOf(namesOf(ctx, access.Write), kind, token)
-	if err != nil {
-		return all, err
-	}
-	if holds, err = regroup(l.node, holds); err != nil {
-		return all, err
-	}
-	c, err := serve.CallerOf(ctx, l.node, q)
-	if err != nil {
-		return all, err
-	}
-	var failed, missing error // missing is the error of a state machine, whose text is about reservations
-	found := false
-	for i := range holds {
-		out, err := c.Propose(ctx, holds[i].group, serve.CallID{Number: uint64(i + 1)}, holds[i].settle(limits.Charge, actual))
-		var body []byte
-		if err == nil {
-			body, err = serve.Only(out)
-		}
-		switch {
-		case serve.CodeOf(err) == fsm.NotFound:
-			missing = err
-			continue
-		case err != nil:
-			failed = errors.Join(failed, err)
-			continue
-		}
-		r, err := limits.DecodeSettleResult(body)
-		if err != nil {
-			return all, err
-		}
-		found = true
-		all.Refunded, all.Charged = max(all.Refunded, r.Refunded), max(all.Charged, r.Charged)
-	}
-	switch {
-	case failed != nil:
-		return all, failed
-	case !found && kind == slots:
-		return all, errReleased
-	case !found:
-		return all, missing
-	}
-	return all, nil
 }
 
 // Commit implements the service.

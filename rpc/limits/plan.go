@@ -14,6 +14,7 @@ import (
 
 // plan is a check with the limits that apply and their shards.
 type plan struct {
+	node serve.Node
 	// request has the normalized values by which limits count.
 	request policy.Request
 	weight  uint32
@@ -32,14 +33,6 @@ type plan struct {
 		at      [1]int
 		results [1]limits.LimitResult
 	}
-}
-
-// part has the limits of a check that are in one group.
-type part struct {
-	group  uint32
-	weight uint32 // for all limits of the part
-	limits []limits.Limit
-	at     []int // indexes of the limits in plan.matches
 }
 
 // planCheckIn plans a request that takes tokens. It refuses a weight of 0, because this is usually a mistake and would
@@ -113,7 +106,7 @@ func (l *service) planIn(p *plan, q *pb.CheckRequest) error {
 	if len(p.matches) > limits.MaxLimits {
 		return fsm.Errorf(fsm.Conflict, "more than %d limits apply to this request: give some of the policies another priority", limits.MaxLimits)
 	}
-	return l.route(p)
+	return l.assign(p)
 }
 
 // address returns the standard form of an IP address, so that all spellings are counted together. While the cluster has
@@ -132,26 +125,33 @@ func (l *service) address(given string) (string, error) {
 	return ip, nil
 }
 
-// route assigns the limits to groups.
-func (l *service) route(p *plan) error {
-	home, ok := l.node.ShardOf(p.request.SubjectKey())
-	if !ok {
-		return fsm.ErrNotLeader
+// usesHomes reports whether all members understand the homes of counters. It looks at each topology only once, because
+// every check asks.
+func (l *service) usesHomes(t *catalog.Topology) bool {
+	if l.withHomes.Load() == t {
+		return true
 	}
-	p.parts = append(p.room.parts[:0], part{group: home, weight: p.weight, limits: p.room.limits[:0], at: p.room.at[:0]})
-	if err := l.assign(p); err != nil {
-		return err
+	if t.Level() < 4 {
+		return false
 	}
-	if len(p.parts[0].limits) == 0 { // no limit is in the subject's group
-		p.parts = p.parts[1:]
-	}
-	return nil
+	l.withHomes.Store(t)
+	return true
 }
 
 // assign adds each limit to the part of its group. It validates all limits, because a command that a state machine
 // cannot decode would stop all replicas.
 func (l *service) assign(p *plan) error {
-	homes := serve.AllHaveLevel(l.node, 4)
+	t := l.node.Topology()
+	if t == nil {
+		return fsm.ErrNotLeader
+	}
+	homes := l.usesHomes(t)
+	first, err := shardAt(t, p.subjectSlot())
+	if err != nil {
+		return err
+	}
+	p.node = l.node
+	p.parts = append(p.room.parts[:0], part{group: first, weight: p.weight, limits: p.room.limits[:0], at: p.room.at[:0]})
 	for i := range p.matches {
 		m := &p.matches[i]
 		if err := m.Limit.Validate(); err != nil {
@@ -161,12 +161,10 @@ func (l *service) assign(p *plan) error {
 		if p.weights != nil {
 			weight = p.weights[i]
 		}
-		group, ok := l.node.ShardOf(m.RoutingKey)
-		if !ok {
-			return fsm.ErrNotLeader
-		}
-		if homes {
-			m.Limit.Home = limits.Home{Slot: serve.SlotOf(m.RoutingKey), Known: true}
+		m.Limit.Home = limits.Home{Slot: serve.SlotOf(m.RoutingKey), Known: homes}
+		group, err := shardAt(t, m.Limit.Home.Slot)
+		if err != nil {
+			return err
 		}
 		at := 0
 		for at < len(p.parts) && (p.parts[at].group != group || p.parts[at].weight != weight || len(p.parts[at].limits) == limits.MaxLimits) {
@@ -178,22 +176,14 @@ func (l *service) assign(p *plan) error {
 		p.parts[at].limits = append(p.parts[at].limits, m.Limit)
 		p.parts[at].at = append(p.parts[at].at, i)
 	}
+	if len(p.parts[0].limits) == 0 { // no limit is in the subject's group
+		p.parts = p.parts[1:]
+	}
 	return nil
 }
 
-// place adds the results of part i to those of the plan. If a repeated request was first decided under other policies,
-// the number of results can differ.
-func (p *plan) place(results []limits.LimitResult, i int, of []limits.LimitResult) []limits.LimitResult {
-	if len(of) != len(p.parts[i].at) {
-		return append(results, of...)
-	}
-	for j, at := range p.parts[i].at {
-		if at < len(results) {
-			results[at] = of[j]
-		}
-	}
-	return results
-}
+// subjectSlot returns the slot to which SDKs send the request.
+func (p *plan) subjectSlot() uint16 { return serve.SlotOf(p.request.SubjectKey()) }
 
 // take returns the call for a check with one part.
 func (p *plan) take() fsm.Call {

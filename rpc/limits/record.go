@@ -38,27 +38,15 @@ func (l *service) Record(ctx context.Context, q *pb.RecordRequest) (*pb.RecordRe
 
 // record charges the weights of a plan, or returns them if sign is -1. After an error, some groups may have done so.
 func record(ctx context.Context, p *plan, sign int64, c serve.Caller) (decision, error) {
-	recorded := make([][]limits.LimitResult, len(p.parts))
-	times := make([]fsm.Time, len(p.parts))
-	err := p.each(func(i int) error {
-		part := &p.parts[i]
-		q := limits.RecordRequest{Tokens: sign * int64(part.weight), Limits: part.limits}
-		out, err := c.Propose(ctx, part.group, serve.CallID{Number: 1}, fsm.Call{Type: limits.TypeID, Op: limits.OpRecord, Body: q.Append(nil)})
+	err := p.each(func(x *part) error {
+		q := limits.RecordRequest{Tokens: sign * int64(x.weight), Limits: x.limits}
+		body, out, err := p.propose(ctx, c, x, serve.CallID{Number: 1}, fsm.Call{Type: limits.TypeID, Op: limits.OpRecord, Body: q.Append(nil)})
 		if err != nil {
 			return err
 		}
-		body, err := serve.Only(out)
-		if err != nil {
-			return err
-		}
-		t, err := limits.DecodeTakeResult(body)
-		recorded[i], times[i] = t.Limits, out.Time
+		x.time = out.Time
+		x.result, err = limits.DecodeTakeResult(body)
 		return err
 	})
-	d := decision{allowed: true, results: make([]limits.LimitResult, len(p.matches))}
-	for i := range recorded {
-		d.results = p.place(d.results, i, recorded[i])
-		d.now = max(d.now, times[i])
-	}
-	return d, err
+	return p.merge(), err
 }

@@ -3,7 +3,6 @@ package limits
 import (
 	"encoding/base64"
 	"encoding/binary"
-	"slices"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/limits"
@@ -16,7 +15,7 @@ type hold struct {
 	group uint32
 	id    uint64
 	keys  []limits.Key
-	homes []uint16 // hash slots of the keys; only in tokens
+	homes []uint16 // hash slots of the keys, or nil before feature level 4
 }
 
 // tokenKind is the first byte of a token. It distinguishes reservations from slots.
@@ -109,7 +108,7 @@ func decodeToken(want tokenKind, token string) ([]hold, error) {
 }
 
 func (h *hold) settle(mode limits.SettleMode, actual uint32) fsm.Call {
-	q := limits.SettleRequest{ID: h.id, Mode: mode, Actual: actual, Keys: h.keys}
+	q := limits.SettleRequest{ID: h.id, Mode: mode, Actual: actual, Keys: h.keys, Homes: h.homes}
 	return fsm.Call{Type: limits.TypeID, Op: limits.OpSettle, Body: q.Append(nil)}
 }
 
@@ -127,32 +126,4 @@ func (p *plan) addHomes(holds []hold) {
 			}
 		}
 	}
-}
-
-// regroup divides the holds of a token among the shards that have their counters now.
-func regroup(n serve.Node, holds []hold) (now []hold, err error) {
-	for _, h := range holds {
-		if h.homes == nil {
-			if t := n.Topology(); t != nil && !serve.HasShard(t, h.group) {
-				return nil, errToken
-			}
-			now = append(now, h)
-		}
-		first := len(now)
-		for i, slot := range h.homes {
-			group, err := serve.ShardAt(n, slot)
-			if err != nil {
-				return nil, err
-			}
-			if at := slices.IndexFunc(now[first:], func(h hold) bool { return h.group == group }); at >= 0 {
-				now[first+at].keys = append(now[first+at].keys, h.keys[i])
-			} else {
-				now = append(now, hold{group: group, id: h.id, keys: []limits.Key{h.keys[i]}})
-			}
-		}
-	}
-	if len(now) > maxTokenParts {
-		return nil, errToken
-	}
-	return now, nil
 }

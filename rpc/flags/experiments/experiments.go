@@ -10,7 +10,6 @@ import (
 	"slices"
 	"strings"
 
-	"golang.org/x/sync/errgroup"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
@@ -152,8 +151,7 @@ func (s *Service) delete(ctx context.Context, q *pb.ExperimentRequest) (*pb.Ackn
 // discard drops the current run in all shards. It marks the experiment first, so that a failure leaves neither partial
 // results nor rows that no experiment refers to.
 func (s *Service) discard(ctx context.Context, e setting) (setting, error) {
-	t := s.node.Topology()
-	if t == nil {
+	if s.node.Topology() == nil {
 		return e, serve.ErrNoTopology
 	}
 	next := s.stopped(e)
@@ -165,17 +163,14 @@ func (s *Service) discard(ctx context.Context, e setting) (setting, error) {
 	if e, err = s.settings.Put(ctx, e.Name, next, e.Revision); err != nil {
 		return e, err
 	}
-	var shards errgroup.Group
-	for i := range t.Shards {
-		shards.Go(func() error {
-			out, err := s.node.Do(ctx, t.Shards[i].ID, []fsm.Call{drop})
-			if err == nil {
-				_, err = serve.Only(out)
-			}
-			return err
-		})
-	}
-	if err := shards.Wait(); err != nil {
+	err = serve.AllShards(ctx, s.node, func(ctx context.Context, shard uint32) error {
+		out, err := s.node.Do(ctx, shard, []fsm.Call{drop})
+		if err == nil {
+			_, err = serve.Only(out)
+		}
+		return err
+	})
+	if err != nil {
 		return e, serve.Errorf(serve.OutcomeUnknown, "the experiment is stopped, but not all shards have discarded it (%v): repeat the request", err)
 	}
 	return e, nil

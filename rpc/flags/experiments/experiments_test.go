@@ -112,3 +112,35 @@ func TestInvalidRequestsAreRefused(t *testing.T) {
 	c.want(400, "GET", "/f?confidence=95", "")
 	c.want(400, "GET", "/f?confidence=NaN", "")
 }
+
+func TestSplitsNeitherLoseNorDoubleUnits(t *testing.T) {
+	c := start(t)
+	variants := []string{"off", "on"}
+	for i := range 40 {
+		c.Map.Nodes[0].Level = 3 + i/20 // half of the units are stored without their slot
+		c.expose(fmt.Sprint(i), variants[i%2], true)
+	}
+	c.expose("0", "on", false)
+	c.SplitAll()
+	for i := range 40 {
+		c.expose(fmt.Sprint(i), variants[i%2], false)
+		c.want(200, "POST", "/f/conversions", fmt.Sprintf(`{"unit":"%d","metric":"paid"}`, i))
+	}
+	c.SplitBefore(2)
+	r, err := pb.NewExperimentsClient(c.Conn).GetResults(t.Context(), &pb.ResultsRequest{Project: "p", Key: "f"})
+	if err != nil || len(r.Results) != 4 || r.Crossovers != 1 {
+		t.Fatalf("got %v, %v; want 4 results and one crossover", r, err)
+	}
+	for _, v := range r.Results[2:] {
+		if v.Exposures != 20 || v.Conversions != 20 {
+			t.Errorf("got %v, want 20 exposures and conversions", v)
+		}
+	}
+	c.SplitAll()
+	c.want(200, "DELETE", "/f", "")
+	for id, s := range c.Shards {
+		if s.Done(state.OpDrop) == 0 {
+			t.Errorf("shard %d has not dropped the run", id)
+		}
+	}
+}
