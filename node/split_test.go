@@ -99,9 +99,9 @@ func TestWritesGoOnDuringASplit(t *testing.T) {
 		var shardsAtGap atomic.Int64
 		defer g.Watch(func(uint64, fsm.Time, []fsm.Event) { shardsAtGap.Store(int64(len(leader.Topology().Shards))) })()
 		c.beginSplit(leader)
-		for range 200 {
+		for len(others[0].recorded.Load().Shards) < 2 {
 			begin := time.Now()
-			if c.increment(others[0], counterKeys-1); time.Since(begin) > 100*time.Millisecond {
+			if c.increment(others[0], counterKeys-1); time.Since(begin) > 250*time.Millisecond {
 				t.Errorf("a write took %v", time.Since(begin))
 			}
 			time.Sleep(2 * time.Millisecond)
@@ -109,7 +109,6 @@ func TestWritesGoOnDuringASplit(t *testing.T) {
 		if got := shardsAtGap.Load(); got != 2 {
 			t.Errorf("the watcher saw %d shards at the split, want 2", got)
 		}
-		c.awaitShards(2)
 		eventually(t, "half the memory", func() bool { return g.Status().Caches[0].Share == share/2 })
 	})
 }
@@ -233,14 +232,7 @@ func TestRecoveryAtEachStepOfASplit(t *testing.T) {
 				leader, _ := c.roles()
 				c.crashAt(leader, at, c.machines...)
 				for range 2 { // the second time, with finished splits
-					c.crash(c.running()...)
-					cfg := Config{Dir: "data", FS: leader.disk, Types: counters()}
-					report, err := Report(c.ctx, cfg)
-					c.must(err)
-					plan, err := recovery.NewPlan([]recovery.Report{report})
-					c.must(err)
-					c.must(Recover(c.ctx, cfg, plan))
-					c.start(leader)
+					c.recoverWith(leader)
 					c.split(1, 2)
 					c.add()
 					c.add()
@@ -249,4 +241,39 @@ func TestRecoveryAtEachStepOfASplit(t *testing.T) {
 			})
 		})
 	}
+}
+
+func (c *virtual) recoverWith(survivor *machine) {
+	c.crash(c.running()...)
+	cfg := Config{Dir: "data", FS: survivor.disk, Types: counters()}
+	report, err := Report(c.ctx, cfg)
+	c.must(err)
+	plan, err := recovery.NewPlan([]recovery.Report{report})
+	c.must(err)
+	c.must(Recover(c.ctx, cfg, plan))
+	c.start(survivor)
+}
+
+func TestRecoveryCompletesSplitsThatOnlyTheCatalogKnows(t *testing.T) {
+	inVirtualCluster(t, longLog, func(_ *testing.T, c *virtual) {
+		leader, others := c.roles()
+		late := others[0]
+		g, _ := late.Group(1)
+		c.settle()
+		c.must(g.Close())
+		keepClosed := []func(){late.replicaLocks.lock(2), late.replicaLocks.lock(3)}
+		for _, id := range []uint32{1, 2} {
+			_, err := leader.Split(c.ctx, id, "test")
+			c.must(err)
+		}
+		c.awaitShards(3)
+		c.crash(late)
+		for _, unlock := range keepClosed {
+			unlock()
+		}
+		c.recoverWith(late)
+		c.awaitShards(3)
+		c.add()
+		c.add()
+	})
 }

@@ -13,7 +13,8 @@ func TestARecoveryRaisesTheFeatureLevel(t *testing.T) {
 	for _, call := range []fsm.Call{
 		catalog.Call(catalog.OpBootstrap, catalog.Bootstrap{ClusterID: "old", Shards: 1, Replicas: 1, Node: catalog.Node{ID: "a", Level: 3}}),
 		catalog.Call(catalog.OpRecover, catalog.Recover{
-			ClusterID: "new", Survivors: []string{"a"}, Replicas: map[uint32]catalog.Replica{1: {Node: "a", Gen: 2, Role: catalog.Voter}},
+			ClusterID: "new", Survivors: []string{"a"},
+			Shards: []catalog.Shard{{ID: 1, Last: catalog.Slots - 1, Replicas: []catalog.Replica{{Node: "a", Gen: 2, Role: catalog.Voter}}}},
 		}),
 	} {
 		if r := s.Do(call); r.Err() != nil {
