@@ -129,7 +129,7 @@ func (c *Conn) reach(ctx context.Context, limit time.Duration) error {
 	begun := time.Now()
 	var reason error // from the last round that ctx did not cut short
 	for pause := 10 * time.Millisecond; ; pause = min(2*pause, time.Second) {
-		err := c.Refresh(ctx)
+		err := c.refresh(ctx)
 		if err == nil || Denied(err) {
 			return err
 		}

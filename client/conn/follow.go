@@ -27,7 +27,7 @@ func (c *Conn) Follow(ctx context.Context, shard uint32, listen func(ctx context
 		if sleep(ctx, pause) != nil {
 			return
 		}
-		_ = c.Refresh(ctx) // on an error, try the previous leader again
+		_ = c.refresh(ctx) // on an error, try the previous leader again
 	}
 }
 

@@ -104,7 +104,7 @@ func (f *frame) look(addr string, turn int) {
 func (f *frame) refresh() {
 	ctx, cancel := context.WithDeadline(f.l.c.ctx, f.packed.Add(f.l.c.cfg.Timeout))
 	defer cancel()
-	_ = f.l.c.Refresh(ctx)
+	_ = f.l.c.refresh(ctx)
 }
 
 // attempt sends the frame to the last known leader.

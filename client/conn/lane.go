@@ -160,7 +160,7 @@ func (c *Conn) Execute(ctx context.Context, shard uint32, op Op, q proto.Message
 	if result.Code != 0 {
 		return Answer{}, resultError(result)
 	}
-	return Answer{Response: result.Response, MovedTo: result.Forwarded.GetShard(), at: at}, nil
+	return Answer{Response: result.Response, at: at}, nil
 }
 
 // leave records that the caller no longer waits. It returns true if the operation has no effect for certain.

@@ -28,7 +28,7 @@ func (c *Conn) LongPoll(ctx context.Context, shard uint32, wait time.Duration, c
 	begun := c.routes.Load()
 	addr := begun.leaders[shard]
 	if addr == "" {
-		_ = c.Refresh(ctx) // for the next call
+		_ = c.refresh(ctx) // for the next call
 		return fmt.Errorf("%w: %w", ErrUnavailable, errNoLeader)
 	}
 	node, err := c.node(addr)
@@ -55,7 +55,7 @@ func (c *Conn) LongPoll(ctx context.Context, shard uint32, wait time.Duration, c
 	case ctx.Err() != nil:
 		return fmt.Errorf("%w: %w", ErrUnavailable, ctx.Err())
 	}
-	_ = c.Refresh(ctx) // for the next call
+	_ = c.refresh(ctx) // for the next call
 	return fmt.Errorf("%w: lost the leader at %s: %s", ErrUnavailable, addr, said)
 }
 
@@ -71,7 +71,7 @@ func (c *Conn) whileLeader(ctx context.Context, shard uint32, begun *routes) {
 		age := time.Since(c.refreshed)
 		c.mu.Unlock()
 		if age >= pollMapAge {
-			_ = c.Refresh(ctx) // on an error, the next round tries again
+			_ = c.refresh(ctx) // on an error, the next round tries again
 		}
 	}
 }

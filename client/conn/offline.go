@@ -13,9 +13,7 @@ const noShard = math.MaxUint32
 
 var errOffline = fmt.Errorf("%w: no node has answered since the client was created", ErrUnavailable)
 
-func offlineRoutes() *routes {
-	return &routes{shards: []*pb.ShardInfo{{Shard: noShard}}, replaced: make(chan struct{})}
-}
+func offlineRoutes() *routes { return &routes{shards: []*pb.ShardInfo{{Shard: noShard}}} }
 
 // Offline returns an ErrUnavailable if no node has answered yet, which is only possible with Config.AllowOffline.
 func (c *Conn) Offline() error {

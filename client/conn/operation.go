@@ -55,9 +55,7 @@ func (c *Conn) ExecuteInto(ctx context.Context, shard uint32, op Op, q, r proto.
 type Answer struct {
 	// Response is the encoded message. It shares memory with the frame that contained it.
 	Response []byte
-	// MovedTo is the shard that answered if the operation was forwarded after a split, and otherwise 0.
-	MovedTo uint32
-	at      int64 // shard time in milliseconds
+	at       int64 // shard time in milliseconds
 }
 
 // Time returns the shard time of the answer.

@@ -31,7 +31,6 @@ type routes struct {
 	leaders map[uint32]string // addresses by shard
 
 	restoredSessions bool
-	replaced         chan struct{} // closed by the next call of learn
 }
 
 // shardAt returns the shard of a slot.
@@ -78,8 +77,8 @@ const (
 	mapGrace = 50 * time.Millisecond
 )
 
-// Refresh fetches the cluster map. Concurrent callers share one fetch.
-func (c *Conn) Refresh(ctx context.Context) error {
+// refresh fetches the cluster map. Concurrent callers share one fetch.
+func (c *Conn) refresh(ctx context.Context) error {
 	asked := time.Now()
 	select {
 	case c.refreshing <- struct{}{}:
@@ -123,14 +122,14 @@ func (c *Conn) keepMap(ctx context.Context) {
 		age := time.Since(c.refreshed)
 		c.mu.Unlock()
 		if age >= mapAge {
-			_ = c.Refresh(ctx) // on an error, the next round tries again
+			_ = c.refresh(ctx) // on an error, the next round tries again
 			age = 0
 		}
 		select {
 		case <-ctx.Done():
 			return
 		case <-c.outdated:
-			_ = c.Refresh(ctx) // on an error, the next response asks for it again
+			_ = c.refresh(ctx) // on an error, the next response asks for it again
 		case <-time.After(mapAge - age + rand.N(mapAge/4)): // random, so that clients do not ask at the same time
 		}
 	}
@@ -250,7 +249,7 @@ func (c *Conn) learn(maps []*pb.ClusterMapResponse) {
 	m := slices.MaxFunc(maps, func(a, b *pb.ClusterMapResponse) int {
 		return cmp.Or(cmp.Compare(a.Epoch, b.Epoch), cmp.Compare(nodesUp(a), nodesUp(b)))
 	})
-	r := &routes{cluster: m.ClusterId, replaced: make(chan struct{}), byNode: make(map[string]string), leaders: make(map[uint32]string)}
+	r := &routes{cluster: m.ClusterId, byNode: make(map[string]string), leaders: make(map[uint32]string)}
 	r.restoredSessions = m.RestoredSessions
 	var down []string
 	for _, n := range m.Nodes {
@@ -266,7 +265,6 @@ func (c *Conn) learn(maps []*pb.ClusterMapResponse) {
 	old := c.routes.Load()
 	r.learnShards(maps, old)
 	c.routes.Store(r)
-	close(old.replaced)
 	if clusterid.Replaces(r.cluster, old.cluster) {
 		for _, addr := range old.addrs {
 			c.lost.Store(addr, true) // known keeps the survivors, because they are in the map

@@ -1,11 +1,9 @@
 package conn
 
 import (
-	"context"
 	"maps"
 	"math"
 	"slices"
-	"sync"
 
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 )
@@ -46,29 +44,6 @@ func (c *Conn) sawShards(n uint32) {
 		select {
 		case c.outdated <- struct{}{}:
 		default:
-		}
-	}
-}
-
-// EachShard runs job on a goroutine for each shard, including shards that appear later. When ctx ends or c is closed,
-// it cancels the jobs and waits for them.
-func (c *Conn) EachShard(ctx context.Context, job func(ctx context.Context, shard uint32)) {
-	var jobs sync.WaitGroup
-	defer jobs.Wait()
-	ctx, stop := context.WithCancel(ctx)
-	defer stop()
-	defer context.AfterFunc(c.ctx, stop)()
-	for started := map[uint32]bool{noShard: true}; ctx.Err() == nil; {
-		r := c.routes.Load()
-		for _, s := range r.shards {
-			if !started[s.Shard] {
-				started[s.Shard] = true
-				jobs.Go(func() { job(ctx, s.Shard) })
-			}
-		}
-		select {
-		case <-r.replaced:
-		case <-ctx.Done():
 		}
 	}
 }

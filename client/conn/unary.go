@@ -43,7 +43,7 @@ func (c *Conn) Unary(ctx context.Context, effect Effect, call func(context.Conte
 		}
 		unsure = unsure || lost
 		if sleep(ctx, pause) == nil {
-			_ = c.Refresh(ctx) // to try another node if this one is down
+			_ = c.refresh(ctx) // to try another node if this one is down
 			continue
 		}
 		kind := ErrUnavailable

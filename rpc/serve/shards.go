@@ -7,7 +7,6 @@ import (
 	"math"
 	"slices"
 	"sync"
-	"time"
 
 	"golang.org/x/sync/errgroup"
 
@@ -192,33 +191,4 @@ func BySlot[T any](ctx context.Context, n Node, items []T, slot func(T) uint16, 
 		})
 	}
 	return sent.Wait()
-}
-
-// PerShard runs job on a goroutine for each shard, including shards that appear later. It returns when ctx has ended
-// and all jobs have returned.
-func PerShard(ctx context.Context, n Node, job func(ctx context.Context, shard uint32)) {
-	var jobs sync.WaitGroup
-	defer jobs.Wait()
-	changed := make(chan struct{}, 1)
-	defer n.WatchCatalog(func() {
-		select {
-		case changed <- struct{}{}:
-		default:
-		}
-	})()
-	for started := make(map[uint32]bool); ctx.Err() == nil; {
-		if t := n.Topology(); t != nil {
-			for i := range t.Shards {
-				if shard := t.Shards[i].ID; !started[shard] {
-					started[shard] = true
-					jobs.Go(func() { job(ctx, shard) })
-				}
-			}
-		}
-		select {
-		case <-ctx.Done():
-		case <-changed:
-		case <-time.After(time.Second): // the topology can change after the catalog's watchers were called
-		}
-	}
 }

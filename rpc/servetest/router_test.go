@@ -4,10 +4,7 @@ import (
 	"context"
 	"errors"
 	"maps"
-	"sync"
-	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc/metadata"
@@ -104,24 +101,6 @@ func TestAllShardsVisitsShardsThatSplitOffMeanwhile(t *testing.T) {
 		})
 		if want := [7]int{0, 1, 1, 1, 1, 1}; err != nil || visits != want {
 			t.Errorf("got the visits %v, %v; want %v", visits, err, want)
-		}
-	})
-}
-
-func TestPerShardStartsJobsForNewShards(t *testing.T) {
-	inWorld(t, func(t *testing.T, w *world) {
-		var running sync.WaitGroup
-		defer running.Wait()
-		ctx, cancel := context.WithCancel(t.Context())
-		defer cancel()
-		var sum atomic.Uint32
-		running.Go(func() { serve.PerShard(ctx, w, func(_ context.Context, shard uint32) { sum.Add(shard) }) })
-		synctest.Wait()
-		w.Split(2)
-		w.Publish()
-		synctest.Wait()
-		if got := sum.Load(); got != 1+2+3+4 {
-			t.Errorf("the shards of the jobs add up to %d, want 10", got)
 		}
 	})
 }
