@@ -105,7 +105,7 @@ type Stats struct {
 	Ended           map[EndReason]int
 }
 
-// Stats returns the numbers of sessions in the cluster. It asks one shard after another, so the numbers are not a
+// Stats returns the numbers of sessions in the cluster. It asks each shard separately, so the numbers are not a
 // consistent snapshot.
 func (s *Sessions) Stats(ctx context.Context) (Stats, error) {
 	var r *pb.SessionStats

@@ -143,7 +143,7 @@ func sameDevice(stored, presented map[string]any) bool {
 // begin creates the entry for a validation before the request is sent. So the entry also sees events that arrive before
 // the response.
 func (k *cache) begin(key cacheKey, id sessiontoken.ID, shard uint32, o *ValidateOption) *cached {
-	f := k.feed(shard)
+	f := k.feed(shard, id.Slot())
 	f.noteMaxStale(o.stale)
 	e := &cached{key: key, id: id, feed: f, ip: o.ip, bare: o.bare}
 	f.add(e)
@@ -252,14 +252,15 @@ func (k *cache) bury(dead []*cached) {
 	}
 }
 
-// feed returns the feed of a shard, and starts it if it is not running.
-func (k *cache) feed(shard uint32) *feed {
+// feed returns the feed of a shard for an entry in a slot, and starts it if it is not running.
+func (k *cache) feed(shard uint32, slot uint16) *feed {
 	k.mu.Lock()
 	f := k.feeds[shard]
 	if f == nil {
-		f = &feed{k: k, shard: shard, byUser: make(map[UserKey][]*cached)}
+		f = &feed{k: k, shard: shard, lowest: slot, highest: slot, byUser: make(map[UserKey][]*cached)}
 		k.feeds[shard] = f
 	}
+	f.lowest, f.highest = min(f.lowest, slot), max(f.highest, slot)
 	k.mu.Unlock()
 	f.follow()
 	return f
@@ -268,11 +269,16 @@ func (k *cache) feed(shard uint32) *feed {
 // forgetUser removes all sessions of a user. The client calls it after its own changes, so that they are visible before
 // their events arrive.
 func (k *cache) forgetUser(user UserKey) {
-	shard := k.c.ShardAt(uint16(user[0])<<8 | uint16(user[1]))
+	slot := uint16(user[0])<<8 | uint16(user[1])
+	var feeds []*feed // several if the user's shard has split
 	k.mu.Lock()
-	f := k.feeds[shard]
+	for _, f := range k.feeds {
+		if f.lowest <= slot && slot <= f.highest {
+			feeds = append(feeds, f)
+		}
+	}
 	k.mu.Unlock()
-	if f != nil {
+	for _, f := range feeds {
 		f.end(user, nil)
 	}
 }

@@ -18,6 +18,8 @@ import (
 type feed struct {
 	k     *cache
 	shard uint32
+	// lowest and highest bound the slots of the entries. They are guarded by k.mu.
+	lowest, highest uint16
 	// wanted is the smallest MaxStale since look last read it; 0 if there was none.
 	wanted  atomic.Int64
 	running atomic.Bool
@@ -38,6 +40,9 @@ type feed struct {
 // remaining entry was valid when the ping was sent. This only holds for entries that were created after the first pong
 // of the stream, because no event can have been missed since then. When the stream breaks or hangs, confirmed stops and
 // the entries age. An entry never moves to another stream.
+//
+// A split ends the stream. If the client then asks the shard about a session that has moved, the leader sends an event
+// for it before the next pong.
 type eventStream struct {
 	confirmed atomic.Int64 // when the last answered ping was sent
 

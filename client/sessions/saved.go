@@ -86,11 +86,11 @@ func (s *Saved) Drop(ctx context.Context, key SavedKey) (bool, error) {
 // after the first error.
 func (s *Saved) Scan(ctx context.Context) iter.Seq2[SavedSession, error] {
 	return func(yield func(SavedSession, error) bool) {
-		for _, shard := range s.c.Shards() {
-			q := &pb.ScanSavedRequest{Shard: shard}
+		for _, part := range allSpans(s.c) {
+			q := &pb.ScanSavedRequest{Shard: part.shard, EndSlot: part.end}
 			for more := true; more; more = len(q.After) > 0 {
 				var r pb.ScanSavedResponse
-				if err := s.c.ExecuteInto(ctx, shard, conn.Op{Type: typeID, Number: methodScanSaved}, q, &r); err != nil {
+				if err := s.c.ExecuteInto(ctx, part.shard, conn.Op{Type: typeID, Number: methodScanSaved}, q, &r); err != nil {
 					yield(SavedSession{}, fmt.Errorf("scan saved sessions: %w", err))
 					return
 				}

@@ -1,7 +1,9 @@
 package sessions
 
 import (
+	"cmp"
 	"context"
+	"fmt"
 	"iter"
 	"sync"
 	"time"
@@ -59,9 +61,10 @@ const (
 // events of one user arrive in order, because they come from one shard. Events of different shards may arrive in any
 // order. No event arrives twice.
 //
-// Events can be lost when a shard changes its leader, when the connection breaks, or when the loop is too slow. Watch
-// then reconnects, and yields an EventLost before the gap and an EventFollowed after it. If you must not miss a change,
-// read the state with Get, List or History after an EventFollowed.
+// Events can be lost when a shard changes its leader or splits, when the connection breaks, or when the loop is too slow.
+// Watch then reconnects, and yields an EventLost before the gap and an EventFollowed after it. A new shard begins with an
+// EventLost, which comes before the next EventFollowed of the shard that has split. If you must not miss a change, read
+// the state with Get, List or History after an EventFollowed.
 //
 // While nodes refuse the client, each attempt yields an EventLost with an ErrUnauthenticated or an ErrPermission.
 func (s *Sessions) Watch(ctx context.Context) iter.Seq[Event] {
@@ -72,9 +75,13 @@ func (s *Sessions) Watch(ctx context.Context) iter.Seq[Event] {
 		ctx, stop := context.WithCancel(ctx)
 		told := make(chan Event)
 		var watchers sync.WaitGroup
-		for _, shard := range s.c.Shards() {
-			w := &watcher{shard: shard, told: told}
-			watchers.Go(func() { s.c.Follow(ctx, shard, w.listen) })
+		var start func(span)
+		start = func(part span) {
+			w := &watcher{span: part, c: s.c, told: told, start: start}
+			watchers.Go(func() { s.c.Follow(ctx, part.shard, w.listen) })
+		}
+		for _, part := range allSpans(s.c) {
+			start(part)
 		}
 		ended := make(chan struct{})
 		go func() {
@@ -100,13 +107,15 @@ func (s *Sessions) Watch(ctx context.Context) iter.Seq[Event] {
 
 // watcher follows one shard from leader to leader.
 type watcher struct {
-	shard uint32
+	span
+	c     *conn.Conn
+	start func(span) // starts the watcher of another shard
 	told  chan<- Event
 	last  uint64 // highest index of the events that were yielded
 }
 
 func (w *watcher) tell(ctx context.Context, e Event) {
-	e.Shard = w.shard
+	e.Shard = cmp.Or(e.Shard, w.shard)
 	if ctx.Err() != nil {
 		return // if both cases below are ready, select could choose the first one
 	}
@@ -116,8 +125,15 @@ func (w *watcher) tell(ctx context.Context, e Event) {
 	}
 }
 
-// listen follows one leader until the stream ends.
+// listen follows one leader until the stream ends. First it starts watchers for shards that have split off. Doing that
+// between two streams keeps the events of a user in order.
 func (w *watcher) listen(ctx context.Context, leader grpc.ClientConnInterface) (again bool) {
+	parts := w.divide(w.c)
+	w.span = parts[0]
+	for _, part := range parts[1:] {
+		w.tell(ctx, Event{Kind: EventLost, Shard: part.shard, Err: fmt.Errorf("%w: it has just split from shard %d", conn.ErrUnavailable, w.shard)})
+		w.start(part)
+	}
 	if followed, err := w.follow(ctx, leader); followed {
 		w.tell(ctx, Event{Kind: EventLost, Err: err})
 	} else if denial := conn.Denial(err); denial != nil {
@@ -169,7 +185,7 @@ func (w *watcher) follow(ctx context.Context, leader grpc.ClientConnInterface) (
 // ping sends pings until the stream ends.
 func (w *watcher) ping(ctx context.Context, st events) {
 	for n := uint64(1); ; n++ {
-		if st.Send(&pb.FollowRequest{Shard: w.shard, Ping: n, WithUserIds: true}) != nil {
+		if st.Send(&pb.FollowRequest{Shard: w.shard, Ping: n, WithUserIds: true, EndSlot: w.end}) != nil {
 			return // follow reports the reason
 		}
 		select {

@@ -47,6 +47,11 @@ func (e Event) appendWith(dst, profile []byte) []byte {
 	return appendSealed(append(dst, byte(e.Reason), byte(e.Mark)|eventProfile), profile)
 }
 
+// Changed returns an EventChanged without a profile.
+func Changed(k Key) fsm.Event {
+	return fsm.Event{Type: TypeID, Body: Event{Kind: EventChanged, Session: k}.appendWith(nil, nil)}
+}
+
 // IsEnd reports whether an event of any data type is the end of a session.
 func IsEnd(e fsm.Event) bool { return e.Type == TypeID && e.Body[0] == byte(EventEnded) }
 

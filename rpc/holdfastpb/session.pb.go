@@ -2254,7 +2254,10 @@ type FollowRequest struct {
 	// Number that is repeated in the response to this ping.
 	Ping uint64 `protobuf:"varint,2,opt,name=ping,proto3" json:"ping,omitempty"`
 	// Set user_id in events. Only used in the first request.
-	WithUserIds   bool `protobuf:"varint,3,opt,name=with_user_ids,json=withUserIds,proto3" json:"with_user_ids,omitempty"`
+	WithUserIds bool `protobuf:"varint,3,opt,name=with_user_ids,json=withUserIds,proto3" json:"with_user_ids,omitempty"`
+	// The shard's last slot plus 1, according to the caller's cluster map. If it is set and the shard has split since, the
+	// stream is refused. Only used in the first request.
+	EndSlot       uint32 `protobuf:"varint,4,opt,name=end_slot,json=endSlot,proto3" json:"end_slot,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2308,6 +2311,13 @@ func (x *FollowRequest) GetWithUserIds() bool {
 		return x.WithUserIds
 	}
 	return false
+}
+
+func (x *FollowRequest) GetEndSlot() uint32 {
+	if x != nil {
+		return x.EndSlot
+	}
+	return 0
 }
 
 type FollowResponse struct {
@@ -2371,7 +2381,8 @@ type SessionEvent struct {
 	// For ended, the reason as in Session.ended. For suspicious, the sign: network_changed, two_networks, device_changed
 	// or validation_burst.
 	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
-	// Index of the log entry that caused the event.
+	// Index of the log entry that caused the event. It is 0 in a changed event that only tells caches that the session is
+	// now in another shard. Streams with user ids have no such events.
 	Index uint64                 `protobuf:"varint,4,opt,name=index,proto3" json:"index,omitempty"`
 	At    *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=at,proto3" json:"at,omitempty"`
 	// Only with with_user_ids. Empty if the node does not have the key to decrypt it.
@@ -2688,11 +2699,12 @@ const file_holdfast_v1_session_proto_rawDesc = "" +
 	"\r_max_sessionsB\x0e\n" +
 	"\f_max_devicesB\b\n" +
 	"\x06_burstB\x10\n" +
-	"\x0e_refresh_grace\"]\n" +
+	"\x0e_refresh_grace\"x\n" +
 	"\rFollowRequest\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x12\n" +
 	"\x04ping\x18\x02 \x01(\x04R\x04ping\x12\"\n" +
-	"\rwith_user_ids\x18\x03 \x01(\bR\vwithUserIds\"W\n" +
+	"\rwith_user_ids\x18\x03 \x01(\bR\vwithUserIds\x12\x19\n" +
+	"\bend_slot\x18\x04 \x01(\rR\aendSlot\"W\n" +
 	"\x0eFollowResponse\x121\n" +
 	"\x06events\x18\x01 \x03(\v2\x19.holdfast.v1.SessionEventR\x06events\x12\x12\n" +
 	"\x04pong\x18\x02 \x01(\x04R\x04pong\"\xb6\x01\n" +

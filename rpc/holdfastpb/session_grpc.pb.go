@@ -98,7 +98,7 @@ type SessionsClient interface {
 	// Follow streams the events of a shard's sessions, in order.
 	//
 	// Only the shard's leader serves it. The response to a ping comes after the events of all changes that were
-	// acknowledged before the ping was sent.
+	// acknowledged before the ping was sent. The stream ends when the shard splits.
 	Follow(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[FollowRequest, FollowResponse], error)
 }
 
@@ -361,7 +361,7 @@ type SessionsServer interface {
 	// Follow streams the events of a shard's sessions, in order.
 	//
 	// Only the shard's leader serves it. The response to a ping comes after the events of all changes that were
-	// acknowledged before the ping was sent.
+	// acknowledged before the ping was sent. The stream ends when the shard splits.
 	Follow(grpc.BidiStreamingServer[FollowRequest, FollowResponse]) error
 	mustEmbedUnimplementedSessionsServer()
 }

@@ -2071,6 +2071,11 @@ func (m *FollowRequest) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.EndSlot != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.EndSlot))
+		i--
+		dAtA[i] = 0x20
+	}
 	if m.WithUserIds {
 		i--
 		if m.WithUserIds {
@@ -3041,6 +3046,9 @@ func (m *FollowRequest) SizeVT() (n int) {
 	}
 	if m.WithUserIds {
 		n += 2
+	}
+	if m.EndSlot != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.EndSlot))
 	}
 	n += len(m.unknownFields)
 	return n

@@ -536,7 +536,10 @@ type ScanSavedRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Shard uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
 	// next of the previous response.
-	After         []byte `protobuf:"bytes,2,opt,name=after,proto3" json:"after,omitempty"`
+	After []byte `protobuf:"bytes,2,opt,name=after,proto3" json:"after,omitempty"`
+	// The shard's last slot plus 1, according to the caller's cluster map. If it is set, the scan goes on to that slot even
+	// if the shard splits.
+	EndSlot       uint32 `protobuf:"varint,3,opt,name=end_slot,json=endSlot,proto3" json:"end_slot,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -583,6 +586,13 @@ func (x *ScanSavedRequest) GetAfter() []byte {
 		return x.After
 	}
 	return nil
+}
+
+func (x *ScanSavedRequest) GetEndSlot() uint32 {
+	if x != nil {
+		return x.EndSlot
+	}
+	return 0
 }
 
 type ScanSavedResponse struct {
@@ -692,10 +702,11 @@ const file_holdfast_v1_sessionframe_proto_rawDesc = "" +
 	"token_hash\x18\x01 \x01(\fR\ttokenHash\x12\"\n" +
 	"\rexpires_at_ms\x18\x02 \x01(\x03R\vexpiresAtMs\x12\x12\n" +
 	"\x04data\x18\x03 \x01(\fR\x04data\x12\x14\n" +
-	"\x05found\x18\x04 \x01(\bR\x05found\">\n" +
+	"\x05found\x18\x04 \x01(\bR\x05found\"Y\n" +
 	"\x10ScanSavedRequest\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x14\n" +
-	"\x05after\x18\x02 \x01(\fR\x05after\"^\n" +
+	"\x05after\x18\x02 \x01(\fR\x05after\x12\x19\n" +
+	"\bend_slot\x18\x03 \x01(\rR\aendSlot\"^\n" +
 	"\x11ScanSavedResponse\x125\n" +
 	"\bsessions\x18\x01 \x03(\v2\x19.holdfast.v1.SavedSessionR\bsessions\x12\x12\n" +
 	"\x04next\x18\x02 \x01(\fR\x04nextB:Z8github.com/holdfastdb/holdfast/rpc/holdfastpb;holdfastpbb\x06proto3"

@@ -510,6 +510,11 @@ func (m *ScanSavedRequest) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.EndSlot != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.EndSlot))
+		i--
+		dAtA[i] = 0x18
+	}
 	if len(m.After) > 0 {
 		i -= len(m.After)
 		copy(dAtA[i:], m.After)
@@ -851,6 +856,9 @@ func (m *ScanSavedRequest) SizeVT() (n int) {
 	l = len(m.After)
 	if l > 0 {
 		n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
+	}
+	if m.EndSlot != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.EndSlot))
 	}
 	n += len(m.unknownFields)
 	return n
@@ -2262,6 +2270,25 @@ func (m *ScanSavedRequest) UnmarshalVTUnsafe(dAtA []byte) error {
 			}
 			m.After = dAtA[iNdEx:postIndex]
 			iNdEx = postIndex
+		case 3:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field EndSlot", wireType)
+			}
+			m.EndSlot = 0
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				m.EndSlot |= uint32(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])

@@ -99,6 +99,7 @@ const (
 	methodSetAttributes  = 6
 	methodSave           = 9
 	methodDrop           = 10
+	methodValidate       = 64
 	methodFindSaved      = 68
 	methodScanSaved      = 69
 )

@@ -42,6 +42,13 @@ func (s *service) Follow(st grpc.BidiStreamingServer[pb.FollowRequest, pb.Follow
 	}
 	stop := replica.Watch(f.applied)
 	defer stop()
+	if !first.WithUserIds {
+		defer s.caches.add(first.Shard, f)()
+	}
+	confirm, err := s.confirmer(ctx, replica, first)
+	if err != nil {
+		return err
+	}
 	f.pings <- first.Ping
 	ended := make(chan struct{})
 	s.streams.Go(func() { // Recv ends at the latest when this function returns
@@ -71,9 +78,7 @@ func (s *service) Follow(st grpc.BidiStreamingServer[pb.FollowRequest, pb.Follow
 				return err
 			}
 		case ping := <-f.pings:
-			asking, done := context.WithTimeout(ctx, serve.RequestTimeout)
-			_, _, err := replica.Query(asking, []fsm.Call{call(sessions.OpCounts, &sessions.CountsRequest{})})
-			done()
+			err := confirm()
 			if err == nil {
 				err = f.send(st, ping)
 			}
@@ -82,6 +87,39 @@ func (s *service) Follow(st grpc.BidiStreamingServer[pb.FollowRequest, pb.Follow
 			}
 		}
 	}
+}
+
+var errSplit = fmt.Errorf("%w: the shard has split: fetch the cluster map and follow both parts", fsm.ErrClosed)
+
+// confirmer returns a function that waits until the replica has reported the events of all acknowledged changes. The
+// function fails once the shard's slots or its term have changed.
+func (s *service) confirmer(ctx context.Context, replica serve.Replica, q *pb.FollowRequest) (func() error, error) {
+	_, term, _ := s.node.Leader(q.Shard)
+	half := replica.Applied().Half
+	if known, ok := serve.SlotsOf(s.node, q.Shard); !ok || !half.Slots().Covers(known) { // uncacheMoved relies on the topology
+		ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
+		defer cancel()
+		if err := s.node.CatchUp(ctx, q.Shard); err != nil {
+			return nil, err
+		}
+	}
+	if q.EndSlot > uint32(half.Slots().Last)+1 {
+		return nil, errSplit
+	}
+	return func() error {
+		ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
+		defer cancel()
+		_, applied, err := replica.Query(ctx, []fsm.Call{call(sessions.OpCounts, &sessions.CountsRequest{})})
+		switch _, now, _ := s.node.Leader(q.Shard); {
+		case err != nil:
+			return err
+		case applied.Half != half:
+			return errSplit
+		case now != term:
+			return errBehind
+		}
+		return nil
+	}, nil
 }
 
 // follower has the events that are not sent yet.

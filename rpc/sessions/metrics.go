@@ -23,7 +23,7 @@ type collector struct {
 func newCollector(n serve.Node) *collector {
 	return &collector{
 		node:    n,
-		active:  prometheus.NewDesc("holdfast_sessions_active", "Active sessions in the shards that this node leads.", []string{"shard", "type"}, nil),
+		active:  prometheus.NewDesc("holdfast_sessions_active", "Created minus ended sessions in the shards that this node leads. The sum over all shards is the number of active sessions.", []string{"shard", "type"}, nil),
 		created: prometheus.NewDesc("holdfast_sessions_created_total", "Created sessions in the shards that this node leads.", []string{"shard", "type"}, nil),
 		ended:   prometheus.NewDesc("holdfast_sessions_ended_total", "Ended sessions in the shards that this node leads, by reason.", []string{"shard", "reason"}, nil),
 	}

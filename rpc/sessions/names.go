@@ -64,7 +64,7 @@ func (s *service) changing(q proto.Message, w serve.Who, k sessions.Key, plan fu
 	finish, complete := step.Finish, step.Complete
 	step.Complete = func(ctx context.Context, d serve.Done) (proto.Message, error) {
 		switch {
-		case d.Code == fsm.Skipped:
+		case !d.Executed():
 		case complete != nil:
 			return complete(ctx, d)
 		case finish != nil:

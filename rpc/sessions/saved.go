@@ -1,7 +1,8 @@
 package sessions
 
 import (
-	"encoding/binary"
+	"cmp"
+	"context"
 
 	"google.golang.org/protobuf/proto"
 
@@ -19,7 +20,7 @@ func savedHash(b []byte) (h sessions.Hash, slot uint16, err error) {
 		return h, 0, serve.Invalidf("token_hash has %d bytes, it must have %d", len(b), len(h))
 	}
 	copy(h[:], b)
-	return h, binary.BigEndian.Uint16(b), nil
+	return h, h.Slot(), nil
 }
 
 func savedPlace(h *sessions.Hash) []byte { return append(h[:len(h):len(h)], savedPart...) }
@@ -103,28 +104,42 @@ func (s *service) planScanSaved(q *pb.ScanSavedRequest, w serve.Who) (serve.Step
 			return serve.Step{}, err
 		}
 	}
-	return serve.Step{
-		Shard: w.Frame.Shard, Call: call(sessions.OpScanSaved, &c),
-		Finish: func(r serve.Done) (proto.Message, error) {
-			if err := r.Err(); err != nil {
-				return nil, err
-			}
-			var list sessions.SavedList
-			if err := list.Decode(r.Body); err != nil {
-				return nil, err
-			}
-			m := &pb.ScanSavedResponse{}
-			for i := range list.List {
-				one, err := s.savedMessage(&list.List[i])
-				if err != nil {
-					return nil, err
-				}
-				m.Sessions = append(m.Sessions, one)
-			}
-			if list.More {
-				m.Next = list.Next[:]
-			}
-			return m, nil
-		},
-	}, nil
+	if q.EndSlot > slotCount {
+		return serve.Step{}, serve.Invalidf("end_slot is %d, the maximum is %d", q.EndSlot, slotCount)
+	}
+	own, ok := serve.SlotsOf(s.node, w.Frame.Shard)
+	if !ok {
+		return serve.Step{}, serve.ErrNoTopology
+	}
+	end := cmp.Or(q.EndSlot, uint32(own.Last)+1)
+	return serve.Step{Complete: func(ctx context.Context, _ serve.Done) (proto.Message, error) {
+		return s.scanSaved(ctx, &c, uint32(max(own.First, c.After.Slot())), end)
+	}}, nil
+}
+
+// scanSaved returns a page of the saved sessions from slot up to end, where a shard must end.
+func (s *service) scanSaved(ctx context.Context, q *sessions.ScanSavedRequest, slot, end uint32) (*pb.ScanSavedResponse, error) {
+	var list sessions.SavedList
+	for slot < end && len(list.List) == 0 && !list.More {
+		answer, next, err := s.scanAt(ctx, uint16(slot), call(sessions.OpScanSaved, q))
+		if err != nil {
+			return nil, err
+		}
+		if err := list.Decode(answer); err != nil {
+			return nil, err
+		}
+		slot = next
+	}
+	m := &pb.ScanSavedResponse{}
+	for i := range list.List {
+		one, err := s.savedMessage(&list.List[i])
+		if err != nil {
+			return nil, err
+		}
+		m.Sessions = append(m.Sessions, one)
+	}
+	if list.More || slot < end {
+		m.Next = list.Next[:]
+	}
+	return m, nil
 }

@@ -60,7 +60,7 @@ func (s *service) Search(ctx context.Context, q *pb.SearchSessionsRequest) (*pb.
 	end := time.Now().Add(callTime(ctx))
 	for range maxScans {
 		checked := at
-		_, page, err := s.scanPage(ctx, &at)
+		page, err := s.scanPage(ctx, &at)
 		if err != nil {
 			return nil, err
 		}

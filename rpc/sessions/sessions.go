@@ -4,7 +4,6 @@ package sessions
 
 import (
 	"context"
-	"errors"
 	"sync"
 	"sync/atomic"
 
@@ -44,6 +43,7 @@ type service struct {
 	policies *policies
 	uses     *uses
 	changes  turns // serializes changes of attributes
+	caches   caches
 	mark     atomic.Pointer[clusterMark]
 	closing  <-chan struct{} // closed when streams must end
 	streams  sync.WaitGroup  // readers of Follow
@@ -196,19 +196,11 @@ func (s *service) shownList(ctx context.Context, q proto.Message, step serve.Ste
 
 // Stats implements the service.
 func (s *service) Stats(ctx context.Context, _ *pb.SessionStatsRequest) (*pb.SessionStats, error) {
-	t := s.node.Topology()
-	if t == nil {
-		return nil, serve.ErrNoTopology
-	}
 	m := &pb.SessionStats{Active: map[string]float64{}, Created: map[string]float64{}, Ended: map[string]float64{}}
-	for i := range t.Shards {
-		r, _, err := s.node.Query(ctx, t.Shards[i].ID, []fsm.Call{call(sessions.OpCounts, &sessions.CountsRequest{})})
-		if err != nil {
-			return nil, err
-		}
+	err := serve.EachShard(ctx, s.node, call(sessions.OpCounts, &sessions.CountsRequest{}), func(_ uint32, answer []byte) error {
 		var c sessions.Counts
-		if err := errors.Join(r[0].Err(), c.Decode(r[0].Body)); err != nil {
-			return nil, err
+		if err := c.Decode(answer); err != nil {
+			return err
 		}
 		for kind := sessions.Web; int(kind) < len(kinds); kind++ {
 			m.Active[kinds[kind].name] += float64(int64(c.Active[kind]))
@@ -217,6 +209,7 @@ func (s *service) Stats(ctx context.Context, _ *pb.SessionStatsRequest) (*pb.Ses
 		for reason, n := range c.Ended {
 			m.Ended[reason.String()] += float64(n)
 		}
-	}
-	return m, nil
+		return nil
+	})
+	return m, err
 }

@@ -6,6 +6,7 @@ import (
 	"encoding/binary"
 	"net/netip"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -21,7 +22,8 @@ import (
 // returns a cursor, with which the next call continues. So a sweep can be interrupted at any time, and costs the shards
 // little.
 
-// cursor is the position of a sweep: after a session in the shard of a slot.
+// cursor is the position of a sweep: after a session or, if there is none, at the shard that begins with a slot. It
+// stays valid when shards split.
 type cursor struct {
 	slot  uint32
 	after sessions.Key
@@ -169,37 +171,41 @@ func (s *service) RevokeMatching(ctx context.Context, q *pb.RevokeMatchingReques
 
 // sweepPage processes a page of sessions and advances the cursor. It returns false when all sessions are processed.
 func (s *service) sweepPage(ctx context.Context, f *filter, at *cursor, dry bool, m *pb.RevokeMatchingResponse) (bool, error) {
-	group, page, err := s.scanPage(ctx, at)
+	page, err := s.scanPage(ctx, at)
 	if err != nil {
 		return false, err
 	}
-	q := sessions.RevokeRequest{Reason: sessions.Revoked}
+	var matches []sessions.Key
 	for i := range page.List {
 		m.Scanned++
 		if ok, err := s.selects(f, &page.List[i]); err != nil {
 			m.Unreadable++
 		} else if ok {
-			q.Sessions = append(q.Sessions, page.List[i].Session)
+			matches = append(matches, page.List[i].Session)
 		}
 	}
-	if dry {
-		m.Revoked += uint32(len(q.Sessions))
-	} else if len(q.Sessions) > 0 {
-		out, err := s.node.Do(ctx, group, []fsm.Call{call(sessions.OpRevoke, &q)})
+	n := uint32(len(matches))
+	if !dry {
+		n, err = s.revokeAll(ctx, matches)
+	}
+	m.Revoked += n
+	return at.slot < slotCount, err
+}
+
+// revokeAll ends sessions in any shards, and returns how many were live.
+func (s *service) revokeAll(ctx context.Context, list []sessions.Key) (uint32, error) {
+	var revoked atomic.Uint32
+	err := serve.BySlot(ctx, s.node, list, sessions.Key.Slot, func(ctx context.Context, _ uint32, part []sessions.Key) error {
+		body, err := s.do(ctx, part[0].Slot(), call(sessions.OpRevoke, &sessions.RevokeRequest{Reason: sessions.Revoked, Sessions: part}))
 		if err != nil {
-			return false, err
-		}
-		body, err := serve.Only(out)
-		if err != nil {
-			return false, err
+			return err
 		}
 		var n sessions.Count
-		if err := n.Decode(body); err != nil {
-			return false, err
-		}
-		m.Revoked += n.N
-	}
-	return at.slot < slotCount, nil
+		err = n.Decode(body)
+		revoked.Add(n.N)
+		return err
+	})
+	return revoked.Load(), err
 }
 
 // callTime returns how long a call may scan.
@@ -225,36 +231,35 @@ func (s *service) selects(f *filter, i *sessions.Info) (bool, error) {
 	return f.matches(i, profile, device), nil
 }
 
-// scanPage returns the next page of sessions and their shard, and moves the cursor past them.
-func (s *service) scanPage(ctx context.Context, at *cursor) (uint32, *sessions.Infos, error) {
-	t := s.node.Topology()
-	if t == nil {
-		return 0, nil, serve.ErrNoTopology
-	}
-	group, err := serve.ShardAt(s.node, uint16(at.slot))
+// scanPage returns the next page of sessions, and moves the cursor past them.
+func (s *service) scanPage(ctx context.Context, at *cursor) (*sessions.Infos, error) {
+	slot := max(uint16(at.slot), at.after.Slot())
+	answer, end, err := s.scanAt(ctx, slot, call(sessions.OpScan, &sessions.ScanRequest{After: at.after, Limit: matchPage}))
 	if err != nil {
-		return 0, nil, err
-	}
-	c := sessions.ScanRequest{After: at.after, Limit: matchPage}
-	results, _, err := s.node.Query(ctx, group, []fsm.Call{call(sessions.OpScan, &c)})
-	if err == nil {
-		err = results[0].Err()
-	}
-	if err != nil {
-		return 0, nil, err
+		return nil, err
 	}
 	var page sessions.Infos
-	if err := page.Decode(results[0].Body); err != nil {
-		return 0, nil, err
+	if err := page.Decode(answer); err != nil {
+		return nil, err
 	}
 	if page.More {
 		at.after = page.Next
-		return group, &page, nil
+	} else {
+		*at = cursor{slot: end}
 	}
-	for i := range t.Shards {
-		if x := &t.Shards[i]; x.ID == group {
-			*at = cursor{slot: uint32(x.Last) + 1}
+	return &page, nil
+}
+
+// scanAt sends a scan to the shard that has a slot. end is the first slot after that shard at the time of the answer.
+func (s *service) scanAt(ctx context.Context, slot uint16, scan fsm.Call) (answer []byte, end uint32, err error) {
+	for ctx.Err() == nil {
+		shard, err := serve.ShardAt(s.node, slot)
+		if err != nil {
+			return nil, 0, err
+		}
+		if answer, covered, err := serve.QueryShard(ctx, s.node, shard, scan); err != nil || covered.Has(slot) {
+			return answer, uint32(covered.Last) + 1, err
 		}
 	}
-	return group, &page, nil
+	return nil, 0, ctx.Err()
 }

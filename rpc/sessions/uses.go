@@ -3,6 +3,7 @@ package sessions
 import (
 	"context"
 	"log/slog"
+	"slices"
 	"sync"
 	"time"
 
@@ -155,16 +156,8 @@ func (u *uses) send(group uint32, w *shardUses) {
 			return
 		}
 		u.mu.Unlock()
-		for calls := noted.calls(); len(calls) > 0; {
-			n := min(len(calls), maxUseCalls)
-			ctx, cancel := context.WithTimeout(u.ctx, serve.RequestTimeout)
-			_, err := u.node.Do(ctx, group, calls[:n])
-			cancel()
-			if err != nil {
-				u.log.Debug("failed to store uses of sessions", "group", group, "error", err)
-				break
-			}
-			calls = calls[n:]
+		if err := u.store(group, noted); err != nil {
+			u.log.Debug("failed to store uses of sessions", "group", group, "error", err)
 		}
 	}
 }
@@ -172,8 +165,9 @@ func (u *uses) send(group uint32, w *shardUses) {
 // maxUseCalls is the maximum number of calls in a batch, so that it is not larger than a frame may be.
 const maxUseCalls = 2
 
-// calls returns the commands. Marks come after amendments, because the profile in a mark must win.
-func (n *notes) calls() []fsm.Call {
+// store executes the commands for the notes of a shard, which may have split since they were taken. Marks come after
+// amendments, because the profile in a mark must win.
+func (u *uses) store(group uint32, n notes) error {
 	var calls []fsm.Call
 	for _, q := range n.amends {
 		calls = append(calls, call(sessions.OpAmend, &q))
@@ -181,17 +175,36 @@ func (n *notes) calls() []fsm.Call {
 	for _, q := range n.marks {
 		calls = append(calls, call(sessions.OpMark, &q))
 	}
-	var q sessions.TouchRequest
-	for k, at := range n.uses {
-		if q.Uses = append(q.Uses, sessions.Use{Session: k, At: at}); len(q.Uses) == sessions.MaxTouch {
-			calls = append(calls, call(sessions.OpTouch, &q))
-			q.Uses = nil
+	for batch := range slices.Chunk(calls, maxUseCalls) {
+		if _, err := u.do(u.ctx, group, batch...); err != nil {
+			return err
 		}
 	}
-	if len(q.Uses) > 0 {
-		calls = append(calls, call(sessions.OpTouch, &q))
+	list := make([]sessions.Use, 0, len(n.uses))
+	for k, at := range n.uses {
+		list = append(list, sessions.Use{Session: k, At: at})
 	}
-	return calls
+	return serve.BySlot(u.ctx, u.node, list, sessions.Use.Slot, u.touch)
+}
+
+// touch stores uses in a shard. It is idempotent.
+func (u *uses) touch(ctx context.Context, shard uint32, list []sessions.Use) error {
+	for batch := range slices.Chunk(list, sessions.MaxTouch) {
+		out, err := u.do(ctx, shard, call(sessions.OpTouch, &sessions.TouchRequest{Uses: batch}))
+		if err != nil {
+			return err
+		}
+		if _, err := serve.Only(out); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (u *uses) do(ctx context.Context, shard uint32, calls ...fsm.Call) (fsm.FrameOutcome, error) {
+	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
+	defer cancel()
+	return u.node.Do(ctx, shard, calls)
 }
 
 func (u *uses) close() {

@@ -161,16 +161,13 @@ func TestBurstIsReportedOncePerWindow(t *testing.T) {
 }
 
 func TestBatchesFitIntoFrames(t *testing.T) {
-	noted := make(map[sessions.Key]fsm.Time)
-	for i := range uint64(maxUses) {
-		noted[sessions.Key{Number: i}] = 4_000_000_000_000
+	q := sessions.TouchRequest{Uses: make([]sessions.Use, sessions.MaxTouch)}
+	for i := range q.Uses {
+		q.Uses[i].At = 4_000_000_000_000
 	}
-	calls := (&notes{uses: noted}).calls()
-	for i := 0; i < len(calls); i += maxUseCalls {
-		f := fsm.Frame{Calls: calls[i:min(i+maxUseCalls, len(calls))]}
-		if size := len(f.Append(nil)); size > fsm.MaxFrameBytes {
-			t.Fatalf("got a frame of %d bytes, want at most %d", size, fsm.MaxFrameBytes)
-		}
+	f := fsm.Frame{Calls: []fsm.Call{call(sessions.OpTouch, &q)}}
+	if size := len(f.Append(nil)); size > fsm.MaxFrameBytes {
+		t.Errorf("got a frame of %d bytes, want at most %d", size, fsm.MaxFrameBytes)
 	}
 }
 

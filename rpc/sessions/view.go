@@ -55,6 +55,9 @@ func (s *service) planValidate(q *pb.PresentedToken, w serve.Who) (serve.Step, e
 		token = decoyToken(q.Token)
 	}
 	k := keyOf(token.Session)
+	if w.Frame != nil {
+		s.uncacheMoved(w.Frame.Shard, k)
+	}
 	c := sessions.ValidateRequest{Session: k, Token: token.Secret.Hash(), Attributes: !q.WithoutAttributes}
 	return serve.Step{
 		Slot: k.User.Slot(), Call: call(sessions.OpValidate, &c),

@@ -23,7 +23,7 @@ func newWatch(c *cli.CLI) *cobra.Command {
 		Use:   "watch",
 		Short: "Print session events until you press Ctrl-C",
 		Long: `watch prints an event when a session is created, changes, ends or behaves suspiciously. The events of one shard are in
-order. Events may be lost while a shard changes its leader; watch then prints a warning on standard error. With -o json,
+order. Events may be lost while a shard splits or changes its leader; watch then prints a warning on standard error. With -o json,
 every event is one line.`,
 		Example: `  holdfast session watch
   holdfast session watch -o json`,
@@ -48,14 +48,15 @@ func watch(ctx context.Context, c *cli.CLI) (err error) {
 			return fmt.Errorf("write the header: %w", err)
 		}
 	}
-	followed := make(map[uint32]bool)
+	followed, lost := make(map[uint32]bool), make(map[uint32]bool)
 	for e := range cl.Sessions().Watch(ctx) {
 		switch {
 		case errors.Is(e.Err, client.ErrUnauthenticated), errors.Is(e.Err, client.ErrPermission):
 			return e.Err
 		case e.Kind == client.EventLost:
+			lost[e.Shard] = true
 			fmt.Fprintf(c.Stderr, "shard %d: event stream interrupted: %v\n", e.Shard, cli.WithExitCode(e.Err))
-		case e.Kind == client.EventFollowed && followed[e.Shard]:
+		case e.Kind == client.EventFollowed && lost[e.Shard]:
 			fmt.Fprintf(c.Stderr, "shard %d: event stream restored; some events may be missing\n", e.Shard)
 		case e.Kind == client.EventFollowed:
 			if followed[e.Shard] = true; len(followed) == len(m.Shards) {

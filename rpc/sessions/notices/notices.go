@@ -138,15 +138,6 @@ func (s *service) shards() (ids []uint32) {
 	return ids
 }
 
-// inAllShards calls f for all shards concurrently, and waits for the calls.
-func (s *service) inAllShards(f func(shard uint32)) {
-	var calls sync.WaitGroup
-	for _, id := range s.shards() {
-		calls.Go(func() { f(id) })
-	}
-	calls.Wait()
-}
-
 // leads reports whether this node leads a shard.
 func (s *service) leads(shard uint32) bool {
 	replica, here := s.Node.Replica(shard)

@@ -79,11 +79,16 @@ func (s *service) subscribeAll(ctx context.Context, all *pb.NoticeSettings) uint
 	ctx, cancel := context.WithTimeout(ctx, most)
 	defer cancel()
 	var missing atomic.Uint32
-	s.inAllShards(func(shard uint32) {
-		if s.subscribe(ctx, shard, all) != nil {
+	err := serve.AllShards(ctx, s.Node, func(ctx context.Context, shard uint32) error {
+		err := s.subscribe(ctx, shard, all)
+		if err != nil {
 			missing.Add(1)
 		}
+		return err
 	})
+	if err != nil { // even if all known shards have confirmed, one may have split before
+		missing.CompareAndSwap(0, 1)
+	}
 	return missing.Load()
 }
 

@@ -2,6 +2,7 @@ package notices
 
 import (
 	"context"
+	"slices"
 	"strconv"
 	"sync"
 	"time"
@@ -18,17 +19,17 @@ import (
 // statusTimeout is the maximum time to wait for the status of a shard.
 const statusTimeout = 2 * time.Second
 
-// eachOutbox calls f, one call at a time, with the outbox of receivers[i] in each wanted shard that answers.
-func (s *service) eachOutbox(ctx context.Context, receivers []*pb.StoredReceiver, wanted func(shard uint32) bool, f func(shard uint32, i int, o *pb.Outbox)) {
+// eachOutbox calls f, one call at a time, with the outbox of receivers[i] in each of the shards that answers.
+func (s *service) eachOutbox(ctx context.Context, receivers []*pb.StoredReceiver, shards []uint32, f func(shard uint32, i int, o *pb.Outbox)) {
 	if len(receivers) == 0 {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
 	var mu sync.Mutex
-	s.inAllShards(func(shard uint32) {
+	ask := func(shard uint32) {
 		all := &pb.Outboxes{}
-		if !wanted(shard) || s.call(ctx, shard, sessions.OpOutboxes, &pb.None{}, all) != nil {
+		if s.call(ctx, shard, sessions.OpOutboxes, &pb.None{}, all) != nil {
 			return // a partial status is better than none
 		}
 		mu.Lock()
@@ -38,18 +39,23 @@ func (s *service) eachOutbox(ctx context.Context, receivers []*pb.StoredReceiver
 				f(shard, i, o)
 			}
 		}
-	})
+	}
+	var calls sync.WaitGroup
+	for _, shard := range shards {
+		calls.Go(func() { ask(shard) })
+	}
+	calls.Wait()
 }
 
 // ListReceivers implements the service.
 func (s *service) ListReceivers(ctx context.Context, _ *pb.ListReceiversRequest) (*pb.ListReceiversResponse, error) {
-	stored := s.current().GetReceivers()
+	stored, shards := s.current().GetReceivers(), s.shards()
 	list := make([]*pb.Receiver, len(stored))
 	for i, r := range stored {
 		list[i] = proto.CloneOf(r.Receiver)
-		list[i].MissingShards = uint32(len(s.shards()))
+		list[i].MissingShards = uint32(len(shards))
 	}
-	s.eachOutbox(ctx, stored, func(uint32) bool { return true }, func(_ uint32, i int, o *pb.Outbox) {
+	s.eachOutbox(ctx, stored, shards, func(_ uint32, i int, o *pb.Outbox) {
 		r := list[i]
 		r.MissingShards--
 		r.Backlog += sessions.Backlog(o)
@@ -85,7 +91,8 @@ func (c *collector) Describe(ch chan<- *prometheus.Desc) {
 // Collect implements prometheus.Collector.
 func (c *collector) Collect(ch chan<- prometheus.Metric) {
 	stored := c.s.current().GetReceivers()
-	c.s.eachOutbox(context.Background(), stored, c.s.leads, func(id uint32, i int, o *pb.Outbox) {
+	led := slices.DeleteFunc(c.s.shards(), func(shard uint32) bool { return !c.s.leads(shard) })
+	c.s.eachOutbox(context.Background(), stored, led, func(id uint32, i int, o *pb.Outbox) {
 		shard, name := strconv.Itoa(int(id)), stored[i].Receiver.Name
 		ch <- prometheus.MustNewConstMetric(c.backlog, prometheus.GaugeValue, float64(sessions.Backlog(o)), shard, name)
 		for outcome, n := range map[string]uint64{"delivered": o.Delivered, "failed": o.Failures, "dropped": o.Dropped} {
