@@ -132,7 +132,8 @@ func handled[Q any, R proto.Message](w serve.Who, q Q, f func(context.Context, Q
 	}}
 }
 
-// shortcut returns a step that first tries a single call within the frame. slow takes over if the call finds no link.
+// shortcut returns a step that first tries a single call within the frame. slow takes over if the call finds no link,
+// or if a split has divided its slots.
 func (s *service) shortcut(slot uint16, call fsm.Call, slow serve.Step) serve.Step {
 	out := new(pb.Outcome)
 	var failed error
@@ -141,7 +142,7 @@ func (s *service) shortcut(slot uint16, call fsm.Call, slow serve.Step) serve.St
 		if failed = d.Err(); failed == nil {
 			failed = shards.DecodeOutcome(d.Body, out)
 		}
-		return failed == nil && out.Link == nil
+		return d.Code == fsm.Moved || failed == nil && out.Link == nil
 	}
 	slow.Finish = func(serve.Done) (proto.Message, error) {
 		if failed != nil {

@@ -95,6 +95,28 @@ func TestCreationTakesEffectOnceAcrossSplits(t *testing.T) {
 	})
 }
 
+func TestFramesCreateOnceAcrossSplits(t *testing.T) {
+	f := &frames.PackedFrame{Client: []byte("0123456789abcdef"), Shard: 1, Seq: 1}
+	for _, alias := range []string{"", "", "", "", codeNear(lowerHalf), codeNear(upperHalf)} {
+		body, _ := proto.Marshal(&pb.CreateRequest{LongUrl: longURL, Alias: alias})
+		f.Ops = append(f.Ops, servetest.Packed(&frames.Op{Type: links.TypeID, Method: frameCreate, Request: body})...)
+	}
+	atEachStep(t, func(t *testing.T, s *splitting) {
+		repeated(t, s, func(context.Context) (*pb.SearchResponse, error) {
+			made := new(pb.SearchResponse)
+			for _, r := range s.Frames(f)[0].Results {
+				l := new(pb.Link)
+				if l.UnmarshalVT(r.Response) != nil || l.ShortCode == "" {
+					return nil, fmt.Errorf("got %v, want a link", r)
+				}
+				made.Links = append(made.Links, l)
+			}
+			return made, nil
+		})
+		s.wantLinks(t, 6)
+	})
+}
+
 func TestScarceCodesAreDrawnOnceAcrossSplits(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *servetest.Cluster, client pb.LinksClient) {
 		var fill []fsm.Call

@@ -1,0 +1,73 @@
+package sim
+
+import (
+	"fmt"
+	"net/http"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/holdfastdb/holdfast/client/links"
+)
+
+func TestLinksAreCreatedRenamedAndTakenDownWhileShardsSplit(t *testing.T) {
+	withLink(t, func(w *site, nodes []*server) {
+		t, ctx := w.t, w.t.Context()
+		sdk, err := w.Dial(ctx, clientIPs[1])
+		if err != nil {
+			t.Error(err)
+			return
+		}
+		defer sdk.Close()
+		var writers sync.WaitGroup
+		var stop atomic.Bool
+		made := make([][]string, 4)
+		for i := range made {
+			writers.Go(func() {
+				for ; !stop.Load(); time.Sleep(5 * time.Millisecond) {
+					l, err := sdk.Links().Create(ctx, &links.CreateRequest{LongUrl: oldTarget, UserId: "alice"})
+					if err == nil && i%2 == 0 {
+						l, err = sdk.Links().Update(ctx, &links.UpdateRequest{ShortCode: l.ShortCode, Alias: new(fmt.Sprint("new-", l.ShortCode))})
+					}
+					if err != nil {
+						t.Error(err)
+						return
+					}
+					made[i] = append(made[i], l.ShortCode)
+				}
+			})
+		}
+		for shard := range uint32(3) { // each split moves /docs to the child
+			w.warm(nodes...)
+			w.warm(nodes...)
+			if _, err := nodes[0].running().Node.Split(ctx, shard+1, "test"); err != nil {
+				t.Error(err)
+			}
+			w.change(nodes[shard], "POST", "/docs/takedown", `{}`)
+			w.expect(http.StatusGone, "", nodes...)
+			w.change(nodes[shard], "POST", "/docs/takedown", `{"lift": true}`)
+		}
+		stop.Store(true)
+		writers.Wait()
+
+		var got []string
+		for l, err := range sdk.Links().Search(ctx, &links.SearchRequest{UserId: "alice"}) {
+			if got = append(got, l.GetShortCode()); err != nil {
+				t.Error(err)
+			}
+		}
+		want := slices.Sorted(slices.Values(slices.Concat(made...)))
+		if slices.Sort(got); len(want) == 0 || !slices.Equal(got, want) {
+			t.Errorf("the %d links found are not the %d created", len(got), len(want))
+		}
+		if n, err := sdk.Links().EraseUser(ctx, "alice"); err != nil || n != len(want) {
+			t.Errorf("erased %d links with error %v, want %d", n, err, len(want))
+		}
+		time.Sleep(staleBound)
+		if l, err := sdk.Links().Resolve(ctx, &links.ResolveRequest{ShortCode: "docs"}); err != nil || l.Clicks != 21 {
+			t.Errorf("got %d clicks with error %v, want 21", l.GetClicks(), err)
+		}
+	})
+}
