@@ -107,17 +107,38 @@ func (e *Engine) execute(ctx context.Context, c serve.Caller, id serve.CallID, s
 	return out, codec.Unmarshal(body, r)
 }
 
-// readLocal answers a query from a replica without asking other nodes. It returns the index of the last applied entry.
-func readLocal(replica serve.Replica, op uint8, q, r proto.Message) (index uint64, err error) {
+// readLocal answers a query from a replica without asking other nodes.
+func readLocal(replica serve.Replica, op uint8, q, r proto.Message) error {
 	s, err := step(0, op, q)
 	if err != nil {
-		return 0, err
+		return err
 	}
-	results, applied, err := replica.ReadLocal([]fsm.Call{s.Call})
+	results, _, err := replica.ReadLocal([]fsm.Call{s.Call})
 	if err != nil {
-		return 0, err
+		return err
 	}
-	return applied.Index, decode(serve.Done{Result: results[0]}, r)
+	return decode(serve.Done{Result: results[0]}, r)
+}
+
+// EachPage reads all pages of a query from all shards. request returns the query for the rows after a key. add gets
+// one page at a time, and returns the key after which its shard continues, or nothing.
+func EachPage[R any, P message.Of[R]](ctx context.Context, n serve.Node, op uint8, request func(after []byte) proto.Message, add func(P) (after []byte)) error {
+	first, err := step(0, op, request(nil))
+	switch {
+	case err != nil:
+		return err
+	case n.Topology() != nil && !serve.AllHaveLevel(n, level):
+		return fsm.ErrTooNew
+	}
+	return serve.EachPage(ctx, n, first, func(s serve.Step) fsm.Call { return s.Call }, func(_ uint32, answer []byte) (next serve.Step, more bool, err error) {
+		page := P(new(R))
+		if err := page.UnmarshalVT(answer); err != nil {
+			return next, false, err
+		}
+		after := add(page)
+		next, err = step(0, op, request(after))
+		return next, len(after) > 0, err
+	})
 }
 
 // timed is the result of a query that reports the next timer.

@@ -6,7 +6,6 @@ import (
 	"slices"
 	"sync"
 
-	"golang.org/x/sync/errgroup"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/holdfastdb/holdfast/fsm"
@@ -18,10 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/tenant"
 )
 
-const (
-	maxParents, maxFollowUps = 1000, 1000
-	parallelQueries          = 16
-)
+const maxParents, maxFollowUps = 1000, 1000
 
 func (c *checker) policy(what, name string) state.Dependencies_Policy {
 	switch name {
@@ -136,7 +132,7 @@ func (e *Engine) checkParentsFirst(s serve.Step, w serve.Who, request, command p
 		s = serve.Step{}
 	}
 	s.Complete = func(ctx context.Context, d serve.Done) (proto.Message, error) {
-		if d.Code != fsm.Skipped { // an earlier attempt stayed in its frame
+		if d.Executed() { // an earlier attempt stayed in its frame
 			return finish(d)
 		}
 		if w.Frame != nil {
@@ -159,33 +155,24 @@ type taskStates map[uint64]*state.TaskStates_Entry
 
 // statesOf asks the shards of tasks for their states.
 func (e *Engine) statesOf(ctx context.Context, ids []uint64) (taskStates, error) {
-	byShard := make(map[uint32][]uint64)
-	for _, id := range slices.Compact(slices.Sorted(slices.Values(ids))) {
-		shard, err := serve.ShardAt(e.node, pb.ID(id).Slot())
-		if err != nil {
-			return nil, err
-		}
-		byShard[shard] = append(byShard[shard], id)
-	}
 	var mu sync.Mutex
 	states := make(taskStates)
-	g, ctx := errgroup.WithContext(ctx)
-	g.SetLimit(parallelQueries)
-	for _, all := range byShard {
-		for ids := range slices.Chunk(all, queues.MaxTasks) {
-			g.Go(func() error {
-				r := &state.TaskStates{}
-				err := e.Do(ctx, pb.ID(ids[0]).Slot(), queues.OpGetStates, &state.TaskIDs{Ids: ids}, r)
-				mu.Lock()
-				defer mu.Unlock()
-				for i, entry := range r.Entries {
-					states[ids[i]] = entry
-				}
+	slot := func(id uint64) uint16 { return pb.ID(id).Slot() }
+	ids = slices.Compact(slices.Sorted(slices.Values(ids)))
+	return states, serve.BySlot(ctx, e.node, ids, slot, func(ctx context.Context, _ uint32, part []uint64) error {
+		for ids := range slices.Chunk(part, queues.MaxTasks) {
+			r := &state.TaskStates{}
+			if err := e.Do(ctx, slot(ids[0]), queues.OpGetStates, &state.TaskIDs{Ids: ids}, r); err != nil {
 				return err
-			})
+			}
+			mu.Lock()
+			for i, entry := range r.Entries {
+				states[ids[i]] = entry
+			}
+			mu.Unlock()
 		}
-	}
-	return states, g.Wait()
+		return nil
+	})
 }
 
 func (e *Engine) getDependency(ctx context.Context, q *pb.DependencyRequest) (*pb.Dependency, error) {

@@ -106,7 +106,7 @@ func (c *collector) report(ch chan<- prometheus.Metric, s *sample) {
 func samplesOf(r serve.Replica) (all []sample) {
 	for query, more := (&state.ListQueues{Limit: 1000}), true; more && len(all) < scrapedQueues; {
 		var page state.QueueList
-		if _, err := readLocal(r, queues.OpListQueues, query, &page); err != nil {
+		if err := readLocal(r, queues.OpListQueues, query, &page); err != nil {
 			return nil // the replica is closing
 		}
 		for _, info := range page.Queues {

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
@@ -58,7 +59,7 @@ func (e *Engine) look(ctx context.Context, r serve.Replica, queue, filter string
 	}
 	for i := 0; ; i++ {
 		var a state.Available
-		if _, err := readLocal(r, queues.OpAvailable, selector, &a); err != nil {
+		if err := readLocal(r, queues.OpAvailable, selector, &a); err != nil {
 			return 0, 0, err
 		}
 		left := a.NextDueAt - int64(r.Now())
@@ -98,10 +99,30 @@ func (e *Engine) serveReady(ctx context.Context, shard uint32, request []byte) (
 		find = e.readyLater
 	}
 	ready, err := find(ctx, shard, q, string(filter))
+	if serve.CodeOf(err) == fsm.Moved {
+		ready, err = e.forwardPoll(ctx, shard, q)
+	}
 	if err != nil {
 		return nil, err
 	}
 	return (&pb.WaitResponse{Queues: ready}).MarshalVT()
+}
+
+// forwardPoll divides a poll among the present shards of its queues, after a split that its sender did not know of.
+func (e *Engine) forwardPoll(ctx context.Context, shard uint32, q *state.Poll) ([]string, error) {
+	if known, _ := serve.SlotsOf(e.node, shard); hasQueues(known, q) && e.node.CatchUp(ctx, shard) != nil {
+		return nil, fsm.ErrNotLeader
+	}
+	ready, err := e.askLeaders(ctx, q, maxWait*time.Second)
+	if q.Block && ctx.Err() != nil { // the normal end of a long poll
+		err = nil
+	}
+	return ready, err
+}
+
+// hasQueues reports whether all queues of a poll are in a range of slots.
+func hasQueues(slots fsm.Slots, q *state.Poll) bool {
+	return !slices.ContainsFunc(q.Queues, func(name string) bool { return !slots.Has(serve.SlotOf(name)) })
 }
 
 func (e *Engine) readyNow(ctx context.Context, shard uint32, q *state.Poll, filter string) (ready []string, failure error) {
@@ -122,6 +143,9 @@ func (e *Engine) readyNow(ctx context.Context, shard uint32, q *state.Poll, filt
 			ready = append(ready, queue)
 		}
 		cancel()
+		if serve.CodeOf(err) == fsm.Moved {
+			return nil, err
+		}
 		failure = cmp.Or(failure, err)
 	}
 	if len(ready) > 0 {
@@ -132,12 +156,16 @@ func (e *Engine) readyNow(ctx context.Context, shard uint32, q *state.Poll, filt
 
 func (e *Engine) readyLater(ctx context.Context, shard uint32, q *state.Poll, filter string) ([]string, error) {
 	room, ok := e.rooms.Load(shard)
-	if !ok {
+	r, here := e.node.Replica(shard)
+	if !ok || !here {
 		select {
 		case e.elected <- struct{}{}:
 		default:
 		}
 		return nil, fsm.ErrNotLeader
+	}
+	if !hasQueues(r.Applied().Half.Slots(), q) { // a split after this check closes the room
+		return nil, fsm.Errorf(fsm.Moved, "shard %d has split", shard)
 	}
 	switch queue, err := room.(*waiters.Room).Wait(ctx, q.Queues, filter, int(q.Max)); {
 	case errors.Is(err, waiters.ErrFull):

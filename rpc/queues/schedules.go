@@ -7,7 +7,6 @@ import (
 	"strings"
 	"time"
 
-	"golang.org/x/sync/errgroup"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/holdfastdb/holdfast/fsm"
@@ -16,7 +15,6 @@ import (
 	pb "github.com/holdfastdb/holdfast/rpc/pb/queues"
 	state "github.com/holdfastdb/holdfast/rpc/pb/queuestate"
 	"github.com/holdfastdb/holdfast/rpc/queues/cron"
-	"github.com/holdfastdb/holdfast/rpc/queues/leader"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/tenant"
 )
@@ -188,24 +186,18 @@ func (e *Engine) listSchedules(ctx context.Context, q *pb.ListSchedulesRequest) 
 
 // scheduleNames returns the sorted names of the schedules in all shards that have the prefix and follow after.
 func (e *Engine) scheduleNames(ctx context.Context, prefix, after string) ([]string, error) {
-	t := e.node.Topology()
-	if t == nil {
-		return nil, serve.ErrNoTopology
-	}
-	found := make([][]string, len(t.Shards))
-	g, ctx := errgroup.WithContext(ctx)
-	g.SetLimit(parallelQueries)
-	for i := range t.Shards {
-		g.Go(func() error {
-			return leader.EachKey(ctx, e.node, t.Shards[i].ID, schedules.OpKeys, func(key string) {
-				if name := schedules.RefOf(key).Name; name > after && strings.HasPrefix(name, prefix) {
-					found[i] = append(found[i], name)
-				}
-			})
-		})
-	}
-	err := g.Wait()
-	return slices.Sorted(slices.Values(slices.Concat(found...))), err
+	var names []string
+	request := func(key []byte) proto.Message { return &state.KeyPage{After: key} }
+	err := EachPage(ctx, e.node, schedules.OpKeys, request, func(page *state.KeyPage) []byte {
+		for _, key := range page.Keys {
+			if name := schedules.RefOf(string(key)).Name; name > after && strings.HasPrefix(name, prefix) {
+				names = append(names, name)
+			}
+		}
+		return page.After
+	})
+	slices.Sort(names)
+	return names, err
 }
 
 func preview(_ context.Context, q *pb.PreviewRequest) (*pb.PreviewResponse, error) {

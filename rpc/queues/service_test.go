@@ -99,9 +99,14 @@ func (n testNode) report(status int, verb string, t *pb.Task) map[string]any {
 // frame sends a frame with the same request several times to the shard of queue q.
 func (n testNode) frame(seq uint64, method uint32, q proto.Message, times int) []*holdfastpb.OpResult {
 	n.t.Helper()
+	return n.frameTo(n.Of("q").ID, seq, method, q, times)
+}
+
+func (n testNode) frameTo(shard uint32, seq uint64, method uint32, q proto.Message, times int) []*holdfastpb.OpResult {
+	n.t.Helper()
 	request, _ := proto.Marshal(q)
 	ops := servetest.Packed(&holdfastpb.Op{Type: pb.TypeID, Method: method, Request: request})
-	r := n.Frames(&holdfastpb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: n.Of("q").ID, Seq: seq, Ops: slices.Repeat(ops, times)})[0]
+	r := n.Frames(&holdfastpb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: shard, Seq: seq, Ops: slices.Repeat(ops, times)})[0]
 	same(n.t, "error of the frame", r.Error, nil)
 	return r.Results
 }

@@ -22,9 +22,8 @@ type source struct {
 	// keep means that the caller can fetch its tasks with an idempotency key, so they stay leased if it leaves.
 	keep bool
 
-	// The result of the latest command, and its log entry.
+	// The result of the latest command.
 	leased   *state.Leased
-	index    uint64
 	replayed bool
 }
 
@@ -75,7 +74,7 @@ func (s *source) propose(ctx context.Context, recall bool) error {
 	out, err := s.execute(ctx, s.caller, serve.CallID{Number: s.number + 1, Recall: recall}, s.slot(), queues.OpLease, s.command, r)
 	if err == nil {
 		s.number++
-		s.leased, s.index, s.replayed = r, out.Index, out.Replayed
+		s.leased, s.replayed = r, out.Replayed
 	}
 	return err
 }
@@ -152,15 +151,16 @@ func (s *source) tasks(ctx context.Context) ([]*pb.Task, error) {
 	return tasks, nil
 }
 
-// readGranted reads the leased tasks. Any replica that has applied the lease can answer without a quorum.
+// readGranted reads the leased tasks. Any replica that has applied the lease can answer without a quorum. The fences
+// show whether it has: a log index would not, because the lease may have been forwarded to another shard.
 func (s *source) readGranted(ctx context.Context) (*state.TaskList, error) {
 	ids, list := &state.TaskIDs{Ids: make([]uint64, len(s.leased.Grants))}, &state.TaskList{}
 	for i, g := range s.leased.Grants {
 		ids.Ids[i] = g.Id
 	}
 	shard, _ := s.node.ShardOf(s.command.Selector.Queue)
-	if replica, here := s.node.Replica(shard); here && (!s.replayed || replica.IsLeader()) {
-		if index, err := readLocal(replica, queues.OpGetLeased, ids, list); err == nil && index >= s.index {
+	if replica, here := s.node.Replica(shard); here && !s.replayed && readLocal(replica, queues.OpGetLeased, ids, list) == nil {
+		if slices.EqualFunc(list.Tasks, s.leased.Grants, func(t *state.TaskInfo, g *state.Grant) bool { return t.Task.Fence >= g.Fence }) {
 			return list, nil
 		}
 	}

@@ -60,9 +60,9 @@ func (e *Engine) beginPoll(ctx context.Context, wait time.Duration) (_ context.C
 
 // ready returns the queues that have a task for the demand, in its order. If there is none, it waits until end.
 func (e *Engine) ready(ctx context.Context, d *demand, end time.Time) ([]string, error) {
-	ready, err := e.askLeaders(ctx, d, false, serve.RequestTimeout)
+	ready, err := e.askLeaders(ctx, d.poll(false), serve.RequestTimeout)
 	if left := time.Until(end); err == nil && len(ready) == 0 && left > 0 {
-		if ready, err = e.askLeaders(ctx, d, true, left); !time.Now().Before(end) {
+		if ready, err = e.askLeaders(ctx, d.poll(true), left); !time.Now().Before(end) {
 			err = nil
 		}
 	}
@@ -72,10 +72,14 @@ func (e *Engine) ready(ctx context.Context, d *demand, end time.Time) ([]string,
 	return slices.DeleteFunc(slices.Clone(d.queues), func(name string) bool { return !slices.Contains(ready, name) }), nil
 }
 
+func (d *demand) poll(block bool) *state.Poll {
+	return &state.Poll{Queues: d.queues, Filter: d.filter, Max: d.max, Block: block, Linearizable: d.wait == 0}
+}
+
 // askLeaders asks the leaders of all queues at the same time. It fails only if all of them fail.
-func (e *Engine) askLeaders(ctx context.Context, d *demand, block bool, timeout time.Duration) (ready []string, err error) {
+func (e *Engine) askLeaders(ctx context.Context, q *state.Poll, timeout time.Duration) (ready []string, err error) {
 	byShard := make(map[uint32][]string)
-	for _, queue := range d.queues {
+	for _, queue := range q.Queues {
 		shard, ok := e.node.ShardOf(queue)
 		if !ok {
 			return nil, serve.ErrNoTopology
@@ -89,15 +93,16 @@ func (e *Engine) askLeaders(ctx context.Context, d *demand, block bool, timeout 
 	answers, failures := make(chan []string, len(byShard)), make(chan error, len(byShard))
 	for shard, names := range byShard {
 		asking.Go(func() {
-			if names, err := e.askLeader(ctx, shard, &state.Poll{Queues: names, Filter: d.filter, Max: d.max, Block: block, Linearizable: d.wait == 0}); err != nil {
+			if names, err := e.askLeader(ctx, shard, &state.Poll{Queues: names, Filter: q.Filter, Max: q.Max, Block: q.Block, Linearizable: q.Linearizable}); err != nil {
 				failures <- err
 			} else {
 				answers <- names
 			}
 		})
 	}
+	longPoll := !q.Linearizable
 	var draining <-chan struct{}
-	if d.wait > 0 {
+	if longPoll {
 		draining = e.draining
 	}
 	var patience <-chan time.Time
@@ -105,9 +110,9 @@ func (e *Engine) askLeaders(ctx context.Context, d *demand, block bool, timeout 
 		select {
 		case names := <-answers:
 			switch ready = append(ready, names...); {
-			case block:
+			case q.Block:
 				return ready, nil
-			case len(ready) > 0 || d.wait > 0:
+			case len(ready) > 0 || longPoll:
 				patience = time.After(shortPatience)
 			default:
 				patience = time.After(longPatience)

@@ -144,6 +144,7 @@ func TestTubesExistWhileTheyHaveJobsOrUsers(t *testing.T) {
 		c.has("list-tubes", "- default", "- t0", "- t999")
 		c.do("use default", "USING default")
 		c.do("stats-tube t999", "NOT_FOUND")
+		w.cluster.SplitBefore(4) // between pages
 		c.has("stats", "current-tubes: 1000", "current-jobs-ready: 999", "total-jobs: 1000")
 	})
 }

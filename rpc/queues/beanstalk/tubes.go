@@ -170,23 +170,13 @@ func (t tubes) each(ctx context.Context, f func(*state.BeanstalkTube)) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	topology := t.node.Topology()
-	if topology == nil {
-		return serve.ErrNoTopology
-	}
-	for i := range topology.Shards {
-		for q, more := new(state.BeanstalkList), true; more; more = len(q.After) > 0 {
-			var page state.BeanstalkTubes
-			if err := t.engine.Do(ctx, topology.Shards[i].First, machine.OpBeanstalkList, q, &page); err != nil {
-				return err
+	request := func(after []byte) proto.Message { return &state.BeanstalkList{After: after} }
+	return queues.EachPage(ctx, t.node, machine.OpBeanstalkList, request, func(page *state.BeanstalkTubes) []byte {
+		for _, tube := range page.Tubes {
+			if validName(tube.Name) && serve.Allow(ctx, tube.Name) == nil {
+				f(tube)
 			}
-			for _, tube := range page.Tubes {
-				if validName(tube.Name) && serve.Allow(ctx, tube.Name) == nil {
-					f(tube)
-				}
-			}
-			q.After = page.Next
 		}
-	}
-	return nil
+		return page.Next
+	})
 }

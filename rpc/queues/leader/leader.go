@@ -33,7 +33,7 @@ type Config struct {
 	Do func(ctx context.Context, slot uint16, op uint8, q, r proto.Message) error
 }
 
-// term is the work for one shard during one period of leadership.
+// term is the work for one shard while its leader and its slots stay the same.
 type term struct {
 	Config
 	ctx       context.Context
@@ -47,12 +47,22 @@ type term struct {
 
 // Run works for a shard until ctx ends.
 func (c Config) Run(ctx context.Context, shard uint32, r serve.Replica) {
+	for ctx.Err() == nil {
+		c.runTerm(ctx, shard, r)
+	}
+}
+
+// runTerm works until ctx ends or events are missed. A split counts as missed events, so the next term has none of the
+// channels and timers that went to the new shard.
+func (c Config) runTerm(ctx context.Context, shard uint32, r serve.Replica) {
+	ctx, missed := context.WithCancel(ctx)
+	defer missed()
 	t := &term{Config: c, ctx: ctx, shard: shard, replica: r, channels: make(map[uint32]*workQueue)}
 	t.schedules = newWorkQueue(ctx, t.fire)
 	scans := newWorkQueue(ctx, t.scan)
 	stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
-		if len(events) == 0 { // some were missed
-			scans.add("")
+		if len(events) == 0 {
+			missed()
 		}
 		for _, e := range events {
 			if e.Type != pb.TypeID {
@@ -81,26 +91,23 @@ func (c Config) Run(ctx context.Context, shard uint32, r serve.Replica) {
 // scan finds the work for which this node has seen no event.
 func (t *term) scan(ctx context.Context, _ string) (time.Duration, error) {
 	return done, errors.Join(
-		EachKey(ctx, t.Node, t.shard, outbox.OpPending, t.addChannel),
-		EachKey(ctx, t.Node, t.shard, schedules.OpKeys, t.schedules.add))
+		t.eachKey(ctx, outbox.OpPending, t.addChannel),
+		t.eachKey(ctx, schedules.OpKeys, t.schedules.add))
 }
 
-// EachKey calls f for the keys on all pages of a query.
-func EachKey(ctx context.Context, n serve.Node, shard uint32, op uint8, f func(key string)) error {
+// eachKey calls f for the keys on all pages of a query.
+func (t *term) eachKey(ctx context.Context, op uint8, f func(key string)) error {
 	for after := []byte(nil); ; {
 		body, err := codec.Marshal(&state.KeyPage{After: after})
 		if err != nil {
 			return err
 		}
-		results, _, err := n.Query(ctx, shard, []fsm.Call{{Type: pb.TypeID, Op: op, Body: body}})
+		answer, _, err := serve.QueryShard(ctx, t.Node, t.shard, fsm.Call{Type: pb.TypeID, Op: op, Body: body})
 		if err != nil {
 			return err
 		}
-		if err := results[0].Err(); err != nil {
-			return err
-		}
 		var page state.KeyPage
-		if err := page.UnmarshalVT(results[0].Body); err != nil {
+		if err := page.UnmarshalVT(answer); err != nil {
 			return err
 		}
 		for _, key := range page.Keys {
