@@ -54,11 +54,15 @@ func (q *Queues) Wait(ctx context.Context, l LeaseRequest) error {
 	request.WaitSeconds = longPoll.Seconds()
 	for {
 		var r *pb.WaitResponse
-		begun := time.Now()
-		err := q.c.LongPoll(ctx, q.c.ShardOf(l.Queue), longPoll, func(ctx context.Context, node grpc.ClientConnInterface) (err error) {
+		begun, shard := time.Now(), q.c.ShardOf(l.Queue)
+		_, last, _ := q.c.SlotsOf(shard)
+		err := q.c.LongPoll(ctx, shard, longPoll, func(ctx context.Context, node grpc.ClientConnInterface) (err error) {
 			r, err = pb.NewTasksClient(node).Wait(ctx, request)
 			return err
 		})
+		if _, now, _ := q.c.SlotsOf(shard); now != last && errors.Is(err, conn.ErrUnavailable) { // the shard has split
+			continue
+		}
 		if err != nil || len(r.Queues) > 0 {
 			return err
 		}
