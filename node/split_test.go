@@ -44,6 +44,7 @@ func (c *virtual) awaitShards(want int) {
 func (c *virtual) truncateLogs() {
 	for range 4 {
 		c.incrementAll()
+		time.Sleep(time.Second) // an append that waits for a crashed follower must not have all entries
 	}
 	time.Sleep(45 * time.Second)
 }
@@ -98,6 +99,11 @@ func TestWritesGoOnDuringASplit(t *testing.T) {
 		share := g.Status().Caches[0].Share
 		var shardsAtGap atomic.Int64
 		defer g.Watch(func(uint64, fsm.Time, []fsm.Event) { shardsAtGap.Store(int64(len(leader.Topology().Shards))) })()
+		c.onCommit.Store(new(func(m *machine, group uint32, l *raft.Log) {
+			if m != leader && atSplitEntry(group, l) {
+				time.Sleep(20 * time.Millisecond) // the first requests for votes find no replica
+			}
+		}))
 		c.beginSplit(leader)
 		for len(others[0].recorded.Load().Shards) < 2 {
 			begin := time.Now()
@@ -146,8 +152,11 @@ func TestTheOnlyCopyOfAChildIsSentBeforeItsParent(t *testing.T) {
 		c.truncateLogs()
 		c.crashAt(leader, atSplitEntry, others[1])
 		c.start(late)
-		eventually(t, "the parent's snapshot", func() bool { g, ok := late.Group(1); return ok && g.Applied().Half.Index > 0 })
-		if g, ok := late.Group(2); !ok || g.Applied().Index == 0 {
+		unlock := late.replicaLocks.lock(2) // keeps the child closed
+		time.Sleep(30 * time.Second)
+		g, _ := late.Group(1)
+		skipped := g.Applied().Half.Index > 0
+		if unlock(); skipped {
 			t.Error("a replica skipped the split while only one had the child")
 		}
 		c.awaitShards(2)
@@ -160,6 +169,7 @@ func TestAFollowerMissesSeveralSplits(t *testing.T) {
 		inVirtualCluster(t, trailing, func(_ *testing.T, c *virtual) {
 			_, others := c.roles()
 			c.crash(others[0])
+			c.truncateLogs()
 			c.split(1, 2, 1, 3)
 			c.truncateLogs()
 			c.start(others[0])
