@@ -45,3 +45,13 @@ func TestSplitsAreLimited(t *testing.T) {
 	}
 	refused(c, OpBeginSplit, BeginSplit{Shard: s.ID, Epoch: s.Epoch}, fsm.Invalid)
 }
+
+func TestSplitsAndRestoresExcludeEachOther(t *testing.T) {
+	c := setUp(t, 2)
+	restore := fsm.Call{Op: fsm.OpBeginRestore, Body: fsm.Restore{Attempt: 1, Types: []uint8{limitsID}}.Append(nil)}
+	done[Shard](c, OpBeginSplit, BeginSplit{Shard: 1, Epoch: 1})
+	equal(t, "a restore during a split", c.Do(restore).Code, fsm.Conflict)
+	done[Shard](c, OpFinishSplit, FinishSplit{1, 3})
+	equal(t, "a restore after a split", c.Do(restore).Code, fsm.OK)
+	refused(c, OpBeginSplit, BeginSplit{Shard: 2, Epoch: 1}, fsm.Conflict)
+}

@@ -12,7 +12,6 @@ import (
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
-	"github.com/holdfastdb/holdfast/fsm/catalog"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/backup"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -105,13 +104,11 @@ func (c *cut) take(ctx context.Context, encryptionDecided bool) error {
 			return errRestoring
 		}
 		shards[i].Index, shards[i].Term, shards[i].Time = p.Index, p.Term, p.Time
-		if shards[i].Id != serve.CatalogGroup {
-			return nil
+		if shards[i].Id == serve.CatalogGroup {
+			c.header.Level, c.header.Created = uint32(p.Level), timestamppb.Now()
+		} else if !p.Slots.Covers(t.Shards[i-1].Slots()) { // the catalog may not know yet
+			return errors.Join(errors.New("the shard has just split"), c.node.CatchUp(ctx, shards[i].Id))
 		}
-		if !slices.EqualFunc(t.Shards, p.Shards, func(a, b catalog.Shard) bool { return a.ID == b.ID && a.First == b.First && a.Last == b.Last }) {
-			return errors.New("the shard map has changed")
-		}
-		c.header.Level, c.header.Created = uint32(p.Level), timestamppb.Now()
 		return nil
 	})
 }

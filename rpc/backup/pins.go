@@ -41,9 +41,8 @@ type (
 		Index, Term uint64
 		Time        int64
 		Restoring   bool
-		// Only for the catalog.
-		Level  int
-		Shards []catalog.Shard
+		Slots       fsm.Slots // see fsm.Half.Slots
+		Level       int       // only for the catalog
 	}
 )
 
@@ -197,13 +196,13 @@ func (x *pin) take(group uint32) (_ []byte, err error) {
 	if err != nil {
 		return nil, err
 	}
-	answer := pinned{Index: at.Index, Term: at.Term, Time: int64(at.Time), Restoring: restore.Phase != fsm.Idle}
+	answer := pinned{Index: at.Index, Term: at.Term, Time: int64(at.Time), Restoring: restore.Phase != fsm.Idle, Slots: at.Half.Slots()}
 	if group == serve.CatalogGroup {
 		t, _, err := catalog.ReadTopology(catalog.View(x.view), nil)
 		if err != nil {
 			return nil, err
 		}
-		answer.Level, answer.Shards = t.Level(), t.Shards
+		answer.Level = t.Level()
 	}
 	return json.Marshal(answer)
 }

@@ -68,8 +68,11 @@ func (s *service) step(ctx context.Context, group uint32, op uint8, q fsm.Restor
 	return r, err
 }
 
-// inShards runs an operation in all shards.
+// inShards runs an operation in all shards. None can split once the catalog has begun the restore.
 func (s *service) inShards(ctx context.Context, op uint8, q fsm.Restore) ([]fsm.Restore, error) {
+	if err := s.awaitTopology(ctx, lacksShards); err != nil {
+		return nil, err
+	}
 	shards := s.Node.Topology().Shards
 	states := make([]fsm.Restore, len(shards))
 	var g errgroup.Group
@@ -161,15 +164,21 @@ func (s *service) begin(ctx context.Context, q *pb.BeginRestoreRequest) (*pb.Res
 	return r, nil
 }
 
-func checkGroup(t *catalog.Topology, group uint32) error {
-	if group != serve.CatalogGroup && !serve.HasShard(t, group) {
+func (s *service) checkGroup(ctx context.Context, group uint32) error {
+	if group == serve.CatalogGroup || serve.HasShard(s.Node.Topology(), group) {
+		return nil
+	}
+	if err := s.awaitTopology(ctx, lacksShards); err != nil {
+		return err
+	}
+	if !serve.HasShard(s.Node.Topology(), group) {
 		return serve.Invalidf("no shard %d", group)
 	}
 	return nil
 }
 
 func (s *service) clear(ctx context.Context, q *pb.ClearGroupRequest) (*pb.ClearGroupResponse, error) {
-	if err := checkGroup(s.Node.Topology(), q.Group); err != nil {
+	if err := s.checkGroup(ctx, q.Group); err != nil {
 		return nil, err
 	}
 	state, err := s.step(ctx, q.Group, fsm.OpClear, fsm.Restore{Attempt: q.Attempt})
@@ -177,7 +186,7 @@ func (s *service) clear(ctx context.Context, q *pb.ClearGroupRequest) (*pb.Clear
 }
 
 func (s *service) load(ctx context.Context, q *pb.LoadRowsRequest) (*pb.LoadRowsResponse, error) {
-	if err := checkGroup(s.Node.Topology(), q.Group); err != nil {
+	if err := s.checkGroup(ctx, q.Group); err != nil {
 		return nil, err
 	}
 	if len(q.Rows) > fsm.MaxLoad || q.SourceSlot > math.MaxUint16 {
@@ -206,7 +215,8 @@ func (s *service) finish(ctx context.Context, q *pb.FinishRestoreRequest) (*pb.R
 			return nil, err
 		}
 	}
-	s.awaitTopology(ctx)
+	// Without the restored catalog.Cluster, this node refuses old session tokens. That is no reason to fail.
+	_ = s.awaitTopology(ctx, func(own, latest *catalog.Topology) bool { return own.Cluster.Epoch < latest.Cluster.Epoch })
 	commit := fsm.Restore{Attempt: q.Attempt, Phase: fsm.Committed, Held: q.HoldDeliveries}
 	if _, err := s.step(ctx, serve.CatalogGroup, fsm.OpCommitRestore, commit); err != nil {
 		return nil, err
@@ -217,14 +227,20 @@ func (s *service) finish(ctx context.Context, q *pb.FinishRestoreRequest) (*pb.R
 	return statusOf(s.step(ctx, serve.CatalogGroup, fsm.OpEndRestore, attempt))
 }
 
-// awaitTopology gives this node time to read the restored catalog.Cluster, without which it refuses old session tokens.
-func (s *service) awaitTopology(ctx context.Context) {
+func lacksShards(own, latest *catalog.Topology) bool { return len(own.Shards) < len(latest.Shards) }
+
+// awaitTopology waits while this node's topology is behind the catalog's.
+func (s *service) awaitTopology(ctx context.Context, behind func(own, latest *catalog.Topology) bool) error {
 	ctx, cancel := context.WithTimeout(ctx, catchUpTime)
 	defer cancel()
 	latest, err := serve.AskCatalog[catalog.Topology](ctx, s.Node, catalog.Call(catalog.OpTopology, catalog.Nothing{}))
-	for err == nil && s.Node.Topology().Cluster.Epoch < latest.Cluster.Epoch {
+	for err == nil && behind(s.Node.Topology(), &latest) {
 		err = serve.Sleep(ctx, catchUpTime/100)
 	}
+	if err != nil {
+		return serve.Errorf(serve.Unavailable, "this node could not read the current shard map: %v", err)
+	}
+	return nil
 }
 
 func (s *service) resume(ctx context.Context, _ *pb.ResumeDeliveriesRequest) (*pb.RestoreStatus, error) {

@@ -87,6 +87,8 @@ func WithExitCode(err error) error {
 		code = ExitUnreachable
 	case codes.InvalidArgument:
 		code = ExitUsage
+	case codes.Unimplemented:
+		s = status.Newf(s.Code(), "the cluster is too old for this command (%s): upgrade all nodes first; holdfast cluster nodes lists them", s.Message())
 	}
 	return &ExitError{Code: code, Err: errors.New(s.Message()), answered: s.Code() != codes.Unavailable || len(s.Details()) > 0}
 }
