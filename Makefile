@@ -169,6 +169,11 @@ bench: ## compare Holdfast with etcd, Redis, flagd and NATS, and update docs/ben
 	cd bench && ../bin/holdfast-bench -out ../docs/benchmarks.md -work queues $(BENCH_FLAGS)
 	cd bench && ../bin/holdfast-bench -out ../docs/benchmarks.md -work tls $(BENCH_FLAGS)
 
+.PHONY: bench-splits
+bench-splits: ## measure ten splits under load, and the default shards against one; update docs/benchmarks.md (8 minutes)
+	cd bench && go run . -out ../docs/benchmarks.md -work splits $(BENCH_FLAGS)
+	cd bench && go run . -out ../docs/benchmarks.md -work shards $(BENCH_FLAGS)
+
 .PHONY: pgo
 pgo: build ## profile three nodes under load; the compiler uses the result, cmd/holdfast/default.pgo
 	data=$$(mktemp -d); trap 'kill $$pid; wait; rm -rf $$data' EXIT; \

@@ -107,6 +107,7 @@ var layers = []layer{
 	{"node", []string{"node/", "rpc/clusterid", "rpc/raftnet", "storage/", "fsm", "fsm/catalog"}, "the node runs any data type and must not depend on one"},
 	{"node/shard", []string{"fsm", "storage", "storage/kv", "storage/plant"}, "a Raft group can be tested without a node"},
 	{"node/placement", []string{"fsm/catalog"}, "the planner is a pure function of the catalog"},
+	{"node/growth", []string{"fsm", "fsm/catalog"}, "the decision to split is a pure function of measurements"},
 	{"node/recovery", []string{"fsm", "fsm/catalog", "rpc/clusterid", "storage/kv"}, "a recovery needs no running node"},
 	{"node/gossip", nil, "gossip only reports which nodes are alive"},
 	{"fsm", []string{"storage/kv", "storage/wire", "storage/plant"}, "state machines only compute; the node does everything else"},

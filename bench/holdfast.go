@@ -50,6 +50,9 @@ func startCluster(ctx context.Context, dir string, shards int, secured bool) (_ 
 			return nil, err
 		}
 	}
+	if shards != defaultShards {
+		flags = append(flags, "--shards", strconv.Itoa(shards))
+	}
 	p := &holdfastPeer{names: keyNames(manyKeys)}
 	defer func() {
 		if err != nil {
@@ -64,7 +67,7 @@ func startCluster(ctx context.Context, dir string, shards int, secured bool) (_ 
 		a := addrs[i*4:]
 		args := []string{
 			"start", "--name", "n" + strconv.Itoa(i+1), "--data", filepath.Join(dir, "holdfast-"+strconv.Itoa(i+1)),
-			"--grpc", a[0], "--http", a[1], "--peer", a[2], "--gossip", a[3], "--shards", strconv.Itoa(shards), "--log-level", "warn", "--pprof",
+			"--grpc", a[0], "--http", a[1], "--peer", a[2], "--gossip", a[3], "--log-level", "warn", "--pprof",
 		}
 		p.http = append(p.http, a[1])
 		if i == 0 {

@@ -36,6 +36,8 @@ type settings struct {
 	shards, links    int
 	flags, sdks      int
 	backlog, burst   int
+	workload         string
+	clients          int
 }
 
 func run(ctx context.Context, args []string) error {
@@ -47,15 +49,17 @@ func run(ctx context.Context, args []string) error {
 	flags.DurationVar(&s.duration, "duration", 10*time.Second, "length of each measurement")
 	flags.DurationVar(&s.warmup, "warmup", 2*time.Second, "how long to run before each measurement")
 	flags.IntVar(&s.rounds, "rounds", 3, "number of measurements of each system; the result is the median")
-	flags.IntVar(&s.shards, "shards", 8, "number of shards of the Holdfast cluster")
+	flags.IntVar(&s.shards, "shards", defaultShards, "number of shards of the Holdfast cluster")
 	flags.IntVar(&s.links, "links", manyKeys, "with -work links: number of links to visit")
 	flags.IntVar(&s.flags, "flags", 100_000, "with -work flags: number of flags whose memory is measured")
 	flags.IntVar(&s.sdks, "sdks", 200, "with -work flags: number of SDKs that a change must reach")
 	flags.IntVar(&s.backlog, "backlog", 1_000_000, "with -work queues: number of tasks in the long queue")
 	flags.IntVar(&s.burst, "burst", 100_000, "with -work queues: number of tasks that are due at once")
+	flags.StringVar(&s.workload, "workload", "limit-check", "with -work shards or splits: workload of holdfast bench")
+	flags.IntVar(&s.clients, "clients", manyCallers, "with -work shards or splits: callers of holdfast bench")
 	natsFile := flags.String("serve-nats", "", "internal: run a NATS server with the configuration in `FILE`")
 	bare := flags.String("serve-302", "", "internal: answer all HTTP requests to `ADDR` with a redirect")
-	work := flags.String("work", "limits", "what to measure: limits, sessions, links, flags, queues or tls")
+	work := flags.String("work", "limits", "what to measure: limits, sessions, links, flags, queues, tls, shards or splits")
 	systems := flags.String("systems", "holdfast,etcd,redis", "systems to measure, in this order; only for limits and sessions")
 	if err := flags.Parse(args); err != nil {
 		return err
@@ -91,8 +95,12 @@ func run(ctx context.Context, args []string) error {
 		return s.measureQueues(ctx)
 	case "tls":
 		return s.measureTLS(ctx)
+	case "shards":
+		return s.measureShards(ctx)
+	case "splits":
+		return s.measureSplits(ctx)
 	}
-	return fmt.Errorf("unknown work %q: use limits, sessions, links, flags, queues or tls", *work)
+	return fmt.Errorf("unknown work %q: use limits, sessions, links, flags, queues, tls, shards or splits", *work)
 }
 
 // manyKeys is the number of clients or sessions in the measurements.

@@ -267,6 +267,7 @@ func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 	n.work.Go(func() { n.clockKeeper(kept) })
 	n.work.Go(n.watchDisk)
 	n.work.Go(n.reclaimLoop)
+	n.loop.Go(n.growthLoop)
 	n.work.Go(n.reloadKeys)
 	n.work.Go(func() { space.run(n.ctx) })
 	return n, nil

@@ -41,7 +41,7 @@ func (s *survey) health() *pb.ClusterHealth {
 	if len(h.Advice) == 0 && !h.Healthy {
 		h.Advice = s.incomplete()
 	}
-	h.Advice = slices.Concat(h.Advice, s.unfinishedRestore(), s.unfinishedSplits(), s.expiringCertificates(), s.olderNodes())
+	h.Advice = slices.Concat(h.Advice, s.unfinishedRestore(), unfinishedSplits(s.t), s.expiringCertificates(), s.olderNodes())
 	return h
 }
 

@@ -15,6 +15,7 @@ import (
 type clusterCollector struct {
 	node                                         Node
 	missing, members, alive, free, offset, build *prometheus.Desc
+	shards, splitting                            *prometheus.Desc
 	version, commit                              string
 }
 
@@ -30,6 +31,9 @@ func newClusterCollector(n Node) *clusterCollector {
 		free:    desc("disk_free_bytes", "Free disk space for the data directory."),
 		offset:  desc("clock_offset_seconds", "How far this node's clock is ahead of the median of the other nodes' clocks."),
 		build:   desc("build_info", "Always 1. The labels describe the build.", "version", "commit", "level"),
+
+		shards:    desc("cluster_shards", "Number of shards, without the catalog. It grows with each split."),
+		splitting: desc("cluster_splits_unfinished", "Splits that have begun and not finished."),
 	}
 	if info, ok := debug.ReadBuildInfo(); ok {
 		c.version = info.Main.Version
@@ -44,7 +48,7 @@ func newClusterCollector(n Node) *clusterCollector {
 
 // Describe implements prometheus.Collector.
 func (c *clusterCollector) Describe(ch chan<- *prometheus.Desc) {
-	for _, d := range []*prometheus.Desc{c.missing, c.members, c.alive, c.free, c.offset, c.build} {
+	for _, d := range []*prometheus.Desc{c.missing, c.members, c.alive, c.free, c.offset, c.build, c.shards, c.splitting} {
 		ch <- d
 	}
 }
@@ -65,6 +69,8 @@ func (c *clusterCollector) Collect(ch chan<- prometheus.Metric) {
 	if t == nil {
 		return
 	}
+	gauge(c.shards, float64(len(t.Shards)))
+	gauge(c.splitting, float64(len(unfinishedSplits(t))))
 	members, alive := 0, 0
 	for i := range t.Nodes {
 		if t.Nodes[i].State == catalog.Removed {

@@ -24,6 +24,7 @@ func TestMetricsReportMissingVoters(t *testing.T) {
 	m.Handler().ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/metrics", nil))
 	for _, line := range []string{
 		`holdfast_shard_missing_voters{shard="0"} 1`, `holdfast_shard_missing_voters{shard="1"} 1`,
+		"holdfast_cluster_shards 2", "holdfast_cluster_splits_unfinished 0",
 		"holdfast_cluster_members 3", "holdfast_cluster_members_alive 2", "holdfast_disk_free_bytes 5000", "holdfast_clock_offset_seconds -0.25",
 	} {
 		if !strings.Contains(w.Body.String(), line+"\n") {

@@ -123,7 +123,7 @@ func (w *codeWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }
 type shardCollector struct {
 	node                                                       Node
 	leader, term, applied, commit, queued, entries, cmds, size *prometheus.Desc
-	checksum, diverged, cached, share                          *prometheus.Desc
+	checksum, diverged, cached, share, busy                    *prometheus.Desc
 }
 
 func newShardCollector(n Node) *shardCollector {
@@ -140,6 +140,7 @@ func newShardCollector(n Node) *shardCollector {
 		entries: desc("entries_total", "Log entries proposed by this node. Commands divided by entries is the average batch size."),
 		cmds:    desc("commands_total", "Commands proposed by this node."),
 		size:    desc("size_bytes", "Estimated size of the replica's state on disk."),
+		busy:    desc("busy_seconds_total", "Time that the replica's state machine has worked. It can use one core."),
 
 		checksum: desc("checksum_index", "Log entry at which the replica's state was last compared with the others."),
 		diverged: desc("diverged_total", "Replicas whose state differed from the others. Every replica counts the same event. Any other value than 0 is an emergency."),
@@ -178,6 +179,7 @@ func (c *shardCollector) Collect(ch chan<- prometheus.Metric) {
 			{c.entries, prometheus.CounterValue, float64(s.Entries)},
 			{c.cmds, prometheus.CounterValue, float64(s.Commands)},
 			{c.size, prometheus.GaugeValue, float64(s.SizeBytes)},
+			{c.busy, prometheus.CounterValue, s.Busy.Seconds()},
 			{c.checksum, prometheus.GaugeValue, float64(s.Checksum)},
 			{c.diverged, prometheus.CounterValue, float64(s.Diverged)},
 		} {

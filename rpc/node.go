@@ -105,6 +105,7 @@ type ReplicaStatus struct {
 	// Checksum is the log entry at which the state was last hashed, and Diverged how often a replica's state differed from
 	// the others.
 	Checksum, Diverged uint64
-	// Caches is only known for the replicas of this node.
+	// Caches and Busy are only known for the replicas of this node.
 	Caches []fsm.CacheUse
+	Busy   time.Duration
 }

@@ -63,9 +63,9 @@ func (s *survey) splittable(q *pb.SplitShardRequest) (*catalog.Shard, error) {
 }
 
 // unfinishedSplits returns advice about each split that has begun.
-func (s *survey) unfinishedSplits() (list []string) {
-	for i := range s.t.Shards {
-		if x := &s.t.Shards[i]; x.Split != nil && x.Split.Child != x.ID {
+func unfinishedSplits(t *catalog.Topology) (list []string) {
+	for i := range t.Shards {
+		if x := &t.Shards[i]; x.Split != nil && x.Split.Child != x.ID {
 			list = append(list, fmt.Sprintf("shard %d is being split into shards %d and %d: its replicas cannot move until that has finished", x.ID, x.ID, x.Split.Child))
 		}
 	}

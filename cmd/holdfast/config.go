@@ -92,7 +92,7 @@ func (c *serverConfig) devFlags(f *pflag.FlagSet) {
 	f.Var(&c.anonymous, "anonymous", "grants for callers without a credential, such as read:cluster,read:flags:web/*")
 	f.StringSliceVar(&c.hosts, "host", nil, "host names to accept in HTTP requests, besides localhost, IP addresses and --advertise")
 	f.StringSliceVar(&c.origins, "ofrep-origins", nil, "origins of web pages that may evaluate feature flags (CORS), such as https://app.example.com; * for all")
-	f.IntVar(&c.shards, "shards", 8, "number of shards of a new cluster; cannot be changed later")
+	f.IntVar(&c.shards, "shards", 2, "number of shards of a new cluster; they split as it grows")
 	f.StringVar(&c.raftLog, "raft-log", "pebble", "storage of the Raft logs: pebble (one database for all shards) or boltdb (one file per shard)")
 	f.Uint64Var(&c.trailingEntries, "trailing-entries", 4096, "applied entries to keep in each Raft log, so that a restarted node can catch up without a snapshot")
 	f.Var(&c.memory, "memory", "memory for the caches of the node, such as 2GiB (default a quarter of the machine's or container's)")

@@ -70,7 +70,7 @@ func TestConfigErrorsNameTheSetting(t *testing.T) {
 
 func TestYAMLKeyWithoutAValueIsIgnored(t *testing.T) {
 	c, err := loadConfig(t, nil, nil, "zone:\nshards: ~\nname: n2\n")
-	if err != nil || c.zone != "" || c.shards != 8 || c.name != "n2" {
+	if err != nil || c.zone != "" || c.shards != 2 || c.name != "n2" {
 		t.Errorf("%+v, %v", c, err)
 	}
 }
@@ -107,7 +107,7 @@ func TestHostNamesAreSetFromYAML(t *testing.T) {
 }
 
 func TestFlagsWithoutEffectOnAnExistingClusterAreLogged(t *testing.T) {
-	existing := &catalog.Topology{Cluster: catalog.Cluster{Replicas: 3}, Shards: make([]catalog.Shard, 8)}
+	existing := &catalog.Topology{Cluster: catalog.Cluster{Replicas: 3}, Shards: append(make([]catalog.Shard, 8), catalog.Shard{Parent: 1})}
 	for _, tt := range []struct {
 		args []string
 		file string
@@ -115,7 +115,7 @@ func TestFlagsWithoutEffectOnAnExistingClusterAreLogged(t *testing.T) {
 	}{
 		{nil, "", nil},
 		{[]string{"--shards", "8", "--replicas", "3"}, "", nil},
-		{[]string{"--shards", "16"}, "", []string{"--shards has no effect", "flag=16", "cluster=8"}},
+		{[]string{"--shards", "16"}, "", []string{"--shards has no effect", "flag=16", "cluster=9"}},
 		{nil, "replicas: 5\n", []string{"--replicas has no effect", "flag=5", "cluster=3"}},
 	} {
 		c, err := loadConfig(t, tt.args, nil, tt.file)

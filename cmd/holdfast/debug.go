@@ -150,6 +150,9 @@ func logTable(c *cli.CLI, log *node.StoredLog) error {
 				n += len(e.Frames[i].Calls)
 			}
 			kind, at = entryNames[e.Kind], time.UnixMilli(int64(e.Time)).UTC().Format(time.RFC3339Nano)
+			if e.Kind == fsm.Split {
+				kind = fmt.Sprintf("split: slots %d-%d to shard %d", e.Division.At, e.Division.Whole.Last, e.Division.Child)
+			}
 			frames, calls = strconv.Itoa(len(e.Frames)), strconv.Itoa(n)
 		}
 		t.Add(strconv.FormatUint(l.Index, 10), strconv.FormatUint(l.Term, 10), kind, at, frames, calls, strconv.Itoa(len(l.Data)))

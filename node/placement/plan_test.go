@@ -216,3 +216,16 @@ func TestForecast(t *testing.T) {
 		t.Error("the forecast changed the topology itself")
 	}
 }
+
+func TestReplicasMoveOnlyAfterASplit(t *testing.T) {
+	for _, first := range []string{"a-", "a"} { // to drain it, and to balance
+		topology := &catalog.Topology{Cluster: catalog.Cluster{Replicas: 1}, Nodes: nodes(first, "b"), Shards: shards("a", "a")}
+		for i := range topology.Shards {
+			topology.Shards[i].Split = new(catalog.Split)
+		}
+		now, later := placement.Plan(topology, placement.View{}), placement.Forecast(topology, placement.View{}, nil)
+		if len(now) > 0 || len(later) == 0 {
+			t.Errorf("%s: got %v now and %v later, want only later steps", first, now, later)
+		}
+	}
+}

@@ -213,6 +213,7 @@ type Status struct {
 	Diverged  uint64  // how often a replica, possibly this one, was found to differ
 
 	Caches []fsm.CacheUse `json:"-"` // not sent to other nodes
+	Busy   time.Duration  `json:"-"` // see Group.Busy
 }
 
 // Status returns the current status of the replica.
@@ -231,7 +232,7 @@ func (g *Group) Status() Status {
 		Group: g.cfg.Group, ReplicaID: g.cfg.ReplicaID, Members: g.Members(), State: stateNames[r.State()], Leader: leader, Term: term,
 		Commit: r.CommitIndex(), Applied: a.Index, Last: r.LastIndex(), Queued: queued, Time: a.Time, SizeBytes: size,
 		Entries: g.proposer.entries.Load(), Frames: g.proposer.frames.Load(), Commands: g.proposer.commands.Load(),
-		Sum: g.Sum(), Diverged: g.agreement.diverged.Load(), Caches: g.machine.CacheUse(),
+		Sum: g.Sum(), Diverged: g.agreement.diverged.Load(), Caches: g.machine.CacheUse(), Busy: g.Busy(),
 	}
 }
 

@@ -7,6 +7,7 @@ import (
 	"io"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/hashicorp/raft"
 
@@ -31,6 +32,7 @@ type machine struct {
 	reserveChild func(*raft.Log) (release func(), err error)
 	entries      []fsm.LogEntry
 	sending      sending
+	meter        meter
 	failed       error // a split was not applied, so later entries must not be
 
 	turn     sync.Mutex // held during Apply, Query, Flush and Reload
@@ -48,7 +50,10 @@ func openMachine(cfg Config) (*machine, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &machine{Machine: m, state: state, children: cfg.Children, log: cfg.Durability, sync: cfg.Sync, onApplied: cfg.OnApplied, onCommit: cfg.OnCommit, onFatal: cfg.OnFatal}, nil
+	return &machine{
+		Machine: m, meter: meter{registry: cfg.Registry}, state: state, children: cfg.Children, log: cfg.Durability,
+		sync: cfg.Sync, onApplied: cfg.OnApplied, onCommit: cfg.OnCommit, onFatal: cfg.OnFatal,
+	}, nil
 }
 
 // ApplyBatch implements raft.BatchingFSM. It returns an *fsm.Outcome for each entry.
@@ -102,7 +107,9 @@ func (m *machine) apply(logs []*raft.Log, answers []any) error {
 		m.entries = append(m.entries, e)
 	}
 	m.turn.Lock()
+	begin := time.Now()
 	outcomes, err := m.Machine.Apply(m.entries)
+	m.meter.worked(begin)
 	if err == nil && len(m.watchers) > 0 {
 		m.tell(outcomes)
 	}
@@ -186,6 +193,8 @@ func (m *machine) query(calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 	if m.released {
 		return nil, fsm.Applied{}, fsm.ErrClosed
 	}
+	defer m.meter.worked(time.Now())
+	m.meter.sample(calls)
 	results, applied, err := m.Query(calls)
 	if err != nil {
 		return nil, fsm.Applied{}, fmt.Errorf("query: %w", err)

@@ -62,7 +62,7 @@ func replicaStatuses(groups []shard.Status) []rpc.ReplicaStatus {
 		list[i] = rpc.ReplicaStatus{
 			Group: s.Group, ReplicaID: s.ReplicaID, State: s.State, Term: s.Term, Commit: s.Commit, Applied: s.Applied,
 			SizeBytes: s.SizeBytes, Queued: s.Queued, Entries: s.Entries, Commands: s.Commands,
-			Checksum: s.Sum.Index, Diverged: s.Diverged, Caches: s.Caches,
+			Checksum: s.Sum.Index, Diverged: s.Diverged, Caches: s.Caches, Busy: s.Busy,
 		}
 		for _, m := range s.Members {
 			list[i].Members = append(list[i].Members, rpc.Member(m))

@@ -33,7 +33,7 @@ func New(c *cli.CLI) *cobra.Command {
 func newTransfer(c *cli.CLI) *cobra.Command {
 	return &cobra.Command{
 		Use: "transfer SHARD NODE", Short: "Make a node the leader of a shard; shard 0 is the catalog",
-		Example: "  holdfast cluster transfer 3 n2", Args: cobra.ExactArgs(2), ValidArgsFunction: completeNode(c, 1),
+		Example: "  holdfast cluster transfer 2 n2", Args: cobra.ExactArgs(2), ValidArgsFunction: completeNode(c, 1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			shard, err := strconv.ParseUint(args[0], 10, 32)
 			if err != nil {

@@ -75,12 +75,15 @@ func newAutoSplit(c *cli.CLI) *cobra.Command {
 		Long: `A shard splits when it is large, or when it has been busy for a long time and the cluster has cores for another shard.
 It stays whole if nearly all of its data or load would end up in one half. New clusters use --size 4GiB --busy 10m.`,
 		Example:   "  holdfast cluster auto-split\n  holdfast cluster auto-split --size 16GiB --busy 0\n  holdfast cluster auto-split off",
-		ValidArgs: []string{"off"}, Args: cobra.MatchAll(cobra.MaximumNArgs(1), cobra.OnlyValidArgs),
+		ValidArgs: []string{"off"}, Args: cobra.MaximumNArgs(1),
 	}
 	cmd.Flags().Var(&size, "size", "split shards of this size: at least 64MiB, or 0 for never")
 	cmd.Flags().DurationVar(&busy, "busy", 0, "split shards that are busy for this long: at least 1m, or 0 for never")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		q, off := &pb.ConfigureRequest{}, len(args) > 0
+		if off && args[0] != "off" {
+			return cli.UsageErrorf("unknown argument %q: use off, or turn splits on with --size 4GiB --busy 10m", args[0])
+		}
 		if off && (size != 0 || busy != 0) {
 			return cli.UsageErrorf("off cannot be combined with --size or --busy")
 		}

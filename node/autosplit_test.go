@@ -1,0 +1,56 @@
+package node
+
+import (
+	"context"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/node/growth"
+)
+
+func TestALargeShardSplitsByItselfOnce(t *testing.T) {
+	inVirtualCluster(t, longLog, func(t *testing.T, c *virtual) {
+		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
+		t.Cleanup(cancel)
+		c.ctx = ctx
+		const rowBytes = 3
+		n := c.running()[0]
+		c.must(n.Configure(ctx, catalog.SetCluster{AutoSplit: catalog.AutoSplit{Bytes: counterKeys * rowBytes}}))
+		c.settle()
+		for _, m := range c.running() { // the size on disk includes only tables
+			g, _ := m.Group(1)
+			view, err := g.View()
+			c.must(err)
+			c.must(view.Close())
+			c.must(m.state.Shard(1).Compact(ctx))
+		}
+		time.Sleep(10 * time.Minute)
+		c.awaitShards(2)
+
+		var h growth.History
+		after := n.recorded.Load()
+		for range 2 {
+			h.Observe(&after.Shards[0], time.Hour, 0, nil)
+		}
+		time.Sleep(time.Second) // for the rows to move
+		c.must(n.grow(after, &after.Shards[0], &h))
+		if got := n.recorded.Load().Shards[0]; got.Epoch != after.Shards[0].Epoch || h.ShouldWeigh(after, 1<<40) {
+			t.Errorf("got %+v, %+v, want a half that was weighed and stays whole", got, h)
+		}
+	})
+}
+
+func TestALeaderSamplesTheSlotsOfCalls(t *testing.T) {
+	inVirtualCluster(t, longLog, func(t *testing.T, c *virtual) {
+		eventually(t, "a sample of the hot key", func() bool {
+			leader, _ := c.roles()
+			g, _ := leader.Group(1)
+			g.TakeSamples()
+			c.increment(leader, 5)
+			return slices.Equal(g.TakeSamples(), []fsm.Slots{fsm.OneSlot(slotOfKey(5))})
+		})
+	})
+}

@@ -1,0 +1,102 @@
+// Package growth decides when a shard splits by itself. It is pure: the shard's leader supplies the measurements.
+//
+// Shards never merge, and each one makes the batches of the others smaller. So a shard splits only if both halves would
+// get a real part of its data or load.
+package growth
+
+import (
+	"slices"
+	"time"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+)
+
+const (
+	// busyShare is the part of the time that a busy shard spends in its state machine, which runs on one core.
+	busyShare = 0.5
+	// coresPerReplica is what a busy replica needs: a core for its state machine, and one for its log and its clients.
+	coresPerReplica = 2
+	// smallerHalf is the part of the calls, or of the size limit, that each half must have.
+	smallerHalf = 0.25
+	// minCalls is the smallest sample that shows how the load is spread.
+	minCalls = 16
+	// firstWeighing leaves time for compactions after a split, and weighEvery limits the cost of a shard that cannot split.
+	firstWeighing = 10 * time.Minute
+	weighEvery    = 6 * time.Hour
+)
+
+// Allowed reports whether the cluster is in a state for an automatic split of s. fit reports whether a node is alive and
+// has disk space.
+func Allowed(t *catalog.Topology, s *catalog.Shard, fit func(node string) bool) bool {
+	return t.Level() >= fsm.SplitLevel && len(t.Shards) < catalog.MaxShards &&
+		s.MaySplit() == nil && len(s.Replicas) <= t.Cluster.Replicas &&
+		!slices.ContainsFunc(t.Nodes, func(n catalog.Node) bool { return n.State != catalog.Removed && n.Level != t.Level() }) &&
+		!slices.ContainsFunc(t.Shards, func(x catalog.Shard) bool { return x.Split != nil }) &&
+		!slices.ContainsFunc(s.Replicas, func(r catalog.Replica) bool { return !fit(r.Node) })
+}
+
+// History is what a leader remembers about a shard. The zero value is ready for use.
+type History struct {
+	slots   fsm.Slots
+	busy    time.Duration // without an interruption, and in both halves
+	weighIn time.Duration
+}
+
+// Observe adds a period, of which the state machine worked for busy. calls has the slots of some of its calls.
+func (h *History) Observe(s *catalog.Shard, period, busy time.Duration, calls []fsm.Slots) {
+	if h.slots != s.Slots() { // the period began before a split, or under another leader
+		*h = History{slots: s.Slots(), weighIn: firstWeighing}
+		return
+	}
+	h.weighIn -= period
+	h.busy += period
+	if float64(busy) < busyShare*float64(period) || !spread(calls, s.Middle()) {
+		h.busy = 0
+	}
+}
+
+func spread(calls []fsm.Slots, middle uint16) bool {
+	lower, upper := 0, 0
+	for _, c := range calls {
+		if c.First < middle {
+			lower++
+		}
+		if c.Last >= middle {
+			upper++
+		}
+	}
+	return len(calls) >= minCalls && float64(min(lower, upper)) >= smallerHalf*float64(len(calls))
+}
+
+// Overloaded reports whether the shard should split because of its load, if every node has the given number of cores.
+func (h *History) Overloaded(t *catalog.Topology, cores int) bool {
+	nodes := 0
+	for i := range t.Nodes {
+		if t.Nodes[i].State == catalog.Active {
+			nodes++
+		}
+	}
+	replicas := (len(t.Shards) + 1) * min(t.Cluster.Replicas, nodes)
+	after := time.Duration(t.Cluster.AutoSplit.Busy()) * time.Millisecond
+	return after > 0 && h.busy >= after && replicas*coresPerReplica <= nodes*cores
+}
+
+// ShouldWeigh reports whether to add up the rows of a shard with the given size on disk. That size alone decides
+// nothing: it includes deleted rows and, after a split, the rows of the other half.
+func (h *History) ShouldWeigh(t *catalog.Topology, onDisk uint64) bool {
+	limit := t.Cluster.AutoSplit.Size()
+	return limit > 0 && onDisk >= limit && h.weighIn <= 0
+}
+
+// Postpone records that the shard was weighed and stays whole.
+func (h *History) Postpone() { h.weighIn = weighEvery }
+
+// Weight has the bytes of the rows that a split would leave only in the lower half, and only in the upper half.
+type Weight struct{ Lower, Upper uint64 }
+
+// Oversized reports whether the shard should split because of its size. More rows never change true to false.
+func (w Weight) Oversized(t *catalog.Topology) bool {
+	limit := t.Cluster.AutoSplit.Size()
+	return limit > 0 && w.Lower+w.Upper >= limit && float64(min(w.Lower, w.Upper)) >= smallerHalf*float64(limit)
+}

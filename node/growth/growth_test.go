@@ -1,0 +1,131 @@
+package growth
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+)
+
+func cluster(nodes, shards int) *catalog.Topology {
+	t := &catalog.Topology{Cluster: catalog.Cluster{Replicas: 3}, Shards: make([]catalog.Shard, shards)}
+	t.Shards[0] = catalog.Shard{ID: 1, Last: 99}
+	for i := range nodes {
+		t.Nodes = append(t.Nodes, catalog.Node{ID: fmt.Sprint("n", i+1), State: catalog.Active, Level: fsm.SplitLevel})
+		if i < 3 {
+			t.Shards[0].Replicas = append(t.Shards[0].Replicas, catalog.Replica{Node: t.Nodes[i].ID, Role: catalog.Voter})
+		}
+	}
+	return t
+}
+
+func calls(lower, upper int) []fsm.Slots {
+	return append(slices.Repeat([]fsm.Slots{fsm.OneSlot(49)}, lower), slices.Repeat([]fsm.Slots{fsm.OneSlot(50)}, upper)...)
+}
+
+// observed returns the history after some minutes: x is a busy one, and a dot one that is not quite busy.
+func observed(t *catalog.Topology, minutes string, sample []fsm.Slots) *History {
+	h := new(History)
+	for _, m := range "x" + minutes {
+		h.Observe(&t.Shards[0], time.Minute, map[rune]time.Duration{'x': 30 * time.Second, '.': 29 * time.Second}[m], sample)
+	}
+	return h
+}
+
+const long = "xxxxxxxxxx"
+
+func TestLoadSplitsAShardOnlyIfThatAddsCapacity(t *testing.T) {
+	even := calls(50, 50)
+	for name, tt := range map[string]struct {
+		nodes, cores, shards int
+		minutes              string
+		calls                []fsm.Slots
+		want                 bool
+	}{
+		"sustained":             {3, 8, 2, long, even, true},
+		"short":                 {3, 8, 2, long[1:], even, false},
+		"interrupted":           {3, 8, 2, long + "." + long[1:], even, false},
+		"uneven":                {3, 8, 2, long, calls(25, 75), true},
+		"hot lower key":         {3, 8, 2, long, calls(76, 24), false},
+		"hot upper key":         {3, 8, 2, long, calls(24, 76), false},
+		"few calls":             {3, 8, 2, long, calls(2, 2), false},
+		"calls for both halves": {3, 8, 2, long, slices.Repeat([]fsm.Slots{{Last: 99}}, 20), true},
+		"two cores":             {3, 2, 1, long, even, false},
+		"the last free cores":   {3, 8, 3, long, even, true},
+		"no free cores":         {3, 8, 4, long, even, false},
+		"many small nodes":      {9, 2, 2, long, even, true},
+		"one large node":        {1, 8, 2, long, even, true},
+	} {
+		c := cluster(tt.nodes, tt.shards)
+		if got := observed(c, tt.minutes, tt.calls).Overloaded(c, tt.cores); got != tt.want {
+			t.Errorf("%s: got %v, want %v", name, got, tt.want)
+		}
+	}
+}
+
+func TestALargeShardSplitsOnlyIfBothHalvesHaveRows(t *testing.T) {
+	for w, want := range map[Weight]bool{
+		{2 << 30, 2 << 30}: true, {100 << 30, 1 << 30}: true,
+		{1 << 30, 2 << 30}: false, {100 << 30, 1<<30 - 1}: false, {0, 100 << 30}: false,
+	} {
+		if got := w.Oversized(cluster(3, 2)); got != want {
+			t.Errorf("%+v: got %v, want %v", w, got, want)
+		}
+	}
+}
+
+func TestOnlyLargeShardsAreWeighedAndRarely(t *testing.T) {
+	c := cluster(3, 2)
+	h := observed(c, long, nil)
+	got := []bool{h.ShouldWeigh(c, 4<<30-1), h.ShouldWeigh(c, 4<<30)}
+	h.Postpone()
+	for range 2 {
+		h.Observe(&c.Shards[0], weighEvery/2, 0, nil)
+		got = append(got, h.ShouldWeigh(c, 4<<30))
+	}
+	if want := []bool{false, true, false, true}; !slices.Equal(got, want) {
+		t.Errorf("got %v, want %v", got, want)
+	}
+}
+
+func TestASplitStartsANewHistory(t *testing.T) {
+	c := cluster(3, 2)
+	h := observed(c, long, calls(50, 50))
+	c.Shards[0].Last = 49
+	h.Observe(&c.Shards[0], time.Hour, time.Hour, slices.Repeat([]fsm.Slots{{Last: 49}}, 20))
+	if h.Overloaded(c, 64) || h.ShouldWeigh(c, 1<<40) {
+		t.Errorf("got %+v, want an empty history", h)
+	}
+}
+
+func TestSplitsCanBeTurnedOff(t *testing.T) {
+	c := cluster(3, 2)
+	c.Cluster.AutoSplit = catalog.AutoSplit{Bytes: -1, After: -1}
+	h := observed(c, long, calls(50, 50))
+	if got := []bool{h.Overloaded(c, 64), h.ShouldWeigh(c, 1<<40), Weight{1 << 40, 1 << 40}.Oversized(c)}; slices.Contains(got, true) {
+		t.Errorf("got %v, want no split", got)
+	}
+}
+
+func TestSplitsWaitForACalmCluster(t *testing.T) {
+	for name, change := range map[string]func(*catalog.Topology){
+		"calm":           func(*catalog.Topology) {},
+		"older node":     func(c *catalog.Topology) { c.Nodes[3].Level-- },
+		"newer node":     func(c *catalog.Topology) { c.Nodes[3].Level++ },
+		"another split":  func(c *catalog.Topology) { c.Shards[1].Split = new(catalog.Split) },
+		"learner":        func(c *catalog.Topology) { c.Shards[0].Replicas[0].Role = catalog.Learner },
+		"surplus voter":  func(c *catalog.Topology) { c.Cluster.Replicas = 2 },
+		"unfit node":     func(c *catalog.Topology) { c.Shards[0].Replicas[0].Node = "n4" },
+		"one slot":       func(c *catalog.Topology) { c.Shards[0].Last = 0 },
+		"maximum shards": func(c *catalog.Topology) { *c = *cluster(4, catalog.MaxShards) },
+	} {
+		c := cluster(4, 2)
+		change(c)
+		if got := Allowed(c, &c.Shards[0], func(node string) bool { return node != "n4" }); got != (name == "calm") {
+			t.Errorf("%s: got %v, want %v", name, got, !got)
+		}
+	}
+}

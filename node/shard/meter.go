@@ -1,0 +1,57 @@
+package shard
+
+import (
+	"math/rand/v2"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/holdfastdb/holdfast/fsm"
+)
+
+const (
+	// sampleEvery is the average number of entries and queries for each call that is decoded to learn its slots.
+	sampleEvery = 16
+	maxSamples  = 256
+)
+
+// meter measures the load of a replica.
+type meter struct {
+	registry *fsm.Registry
+	busy     atomic.Int64 // nanoseconds
+
+	mu    sync.Mutex
+	calls []fsm.Slots
+}
+
+func (m *meter) worked(since time.Time) { m.busy.Add(int64(time.Since(since))) }
+
+// sample sometimes records the slots of one of the calls.
+func (m *meter) sample(calls []fsm.Call) {
+	if len(calls) == 0 || rand.N(sampleEvery) != 0 {
+		return
+	}
+	slots, ok := m.registry.Touched(calls[rand.N(len(calls))])
+	if !ok {
+		return
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if len(m.calls) < maxSamples {
+		m.calls = append(m.calls, slots)
+	} else {
+		m.calls[rand.N(maxSamples)] = slots
+	}
+}
+
+// Busy returns how long the state machine has worked on entries and on queries from memory.
+func (g *Group) Busy() time.Duration { return time.Duration(g.machine.meter.busy.Load()) }
+
+// TakeSamples returns the slots of some calls that this replica has received since the previous call.
+func (g *Group) TakeSamples() (calls []fsm.Slots) {
+	m := &g.machine.meter
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	calls, m.calls = m.calls, nil
+	return calls
+}
