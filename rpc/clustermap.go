@@ -14,7 +14,7 @@ func (s *cluster) ClusterMap(context.Context, *pb.ClusterMapRequest) (*pb.Cluste
 	if t == nil {
 		return nil, serve.ErrNoTopology
 	}
-	r := &pb.ClusterMapResponse{ClusterId: t.Cluster.ID, Epoch: t.Cluster.Epoch, RestoredSessions: t.Cluster.RestoredSessions}
+	r := &pb.ClusterMapResponse{ClusterId: t.Cluster.ID, Epoch: t.Cluster.Epoch}
 	for i := range t.Nodes {
 		if t.Nodes[i].State != catalog.Removed {
 			r.Nodes = append(r.Nodes, nodeInfo(s.node, &t.Nodes[i]))

@@ -30,7 +30,6 @@ type routes struct {
 	byNode  map[string]string // addresses by node id
 	leaders map[uint32]string // addresses by shard
 
-	restoredSessions bool
 }
 
 // shardAt returns the shard of a slot.
@@ -41,9 +40,6 @@ func (r *routes) shardAt(slot uint16) uint32 {
 	}
 	return r.shards[i].Shard
 }
-
-// RestoredSessions reports whether the cluster has sessions from a backup.
-func (c *Conn) RestoredSessions() bool { return c.routes.Load().restoredSessions }
 
 // ClusterID returns the id of the cluster.
 func (c *Conn) ClusterID() string { return c.routes.Load().cluster }
@@ -250,7 +246,6 @@ func (c *Conn) learn(maps []*pb.ClusterMapResponse) {
 		return cmp.Or(cmp.Compare(a.Epoch, b.Epoch), cmp.Compare(nodesUp(a), nodesUp(b)))
 	})
 	r := &routes{cluster: m.ClusterId, byNode: make(map[string]string), leaders: make(map[uint32]string)}
-	r.restoredSessions = m.RestoredSessions
 	var down []string
 	for _, n := range m.Nodes {
 		r.byNode[n.NodeId] = n.GrpcAddr

@@ -402,10 +402,9 @@ func TestInvalidTokensAreRefusedWithoutTheCluster(t *testing.T) {
 	r := newRegister(f)
 	token, _ := r.login("alice", nil)
 	c := f.Client(0)
-	foreign := foreignToken(t, token)
 	for text, want := range map[string]sessions.Reason{
 		"": sessions.ReasonMalformed, "hfs_": sessions.ReasonMalformed, token[:len(token)-1]: sessions.ReasonMalformed,
-		"hfr_" + token[4:]: sessions.ReasonMalformed, foreign: sessions.ReasonForeign,
+		"hfr_" + token[4:]:       sessions.ReasonMalformed,
 		fmt.Sprintf("%0200d", 1): sessions.ReasonMalformed,
 	} {
 		for _, options := range [][]sessions.ValidateOption{nil, {sessions.MaxStale(time.Hour)}} {

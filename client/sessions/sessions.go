@@ -5,9 +5,7 @@ import (
 	"context"
 	"crypto/sha256"
 	"encoding/binary"
-	"errors"
 	"fmt"
-	"sync/atomic"
 	"time"
 
 	"github.com/zeebo/xxh3"
@@ -26,13 +24,6 @@ type Sessions struct {
 	c     *conn.Conn
 	cache *cache
 	saved *Saved
-	mark  atomic.Pointer[mark]
-}
-
-// mark is the part of a token that identifies its cluster, computed from the cluster's id.
-type mark struct {
-	id string
-	sessiontoken.Cluster
 }
 
 // New is for package client. Programs call client.Client.Sessions.
@@ -91,45 +82,14 @@ func (s *Sessions) end(ctx context.Context, user UserKey, method uint32, q proto
 	return int(r.Revoked), nil
 }
 
-// cluster returns the mark of this cluster's tokens, or zero if they may have any.
-func (s *Sessions) cluster() sessiontoken.Cluster {
-	if s.c.RestoredSessions() {
-		return sessiontoken.Cluster{}
-	}
-	id := s.c.ClusterID()
-	m := s.mark.Load()
-	if m == nil || m.id != id {
-		m = &mark{id, sessiontoken.ClusterOf(id)}
-		s.mark.Store(m)
-	}
-	return m.Cluster
-}
+var errMalformed = fmt.Errorf("%w: %s", conn.ErrToken, ReasonMalformed)
 
-// parse parses a token and detects tokens of other clusters, without a round trip. Its running time depends only on the
-// token's length, checksum and mark, which are not secret.
-func (s *Sessions) parse(token string, kind sessiontoken.Kind) (sessiontoken.Token, Reason) {
-	t, err := sessiontoken.Parse(token, kind, s.cluster())
-	return t, reasonOf(err)
-}
-
-func reasonOf(err error) Reason {
-	switch {
-	case err == nil:
-		return ""
-	case errors.Is(err, sessiontoken.ErrForeign):
-		return ReasonForeign
-	}
-	return ReasonMalformed
-}
-
-// token parses a token. If it is not a token of this cluster, the error is an ErrToken.
-func (s *Sessions) token(token string, kind sessiontoken.Kind) (sessiontoken.Token, error) {
-	if err := s.c.Offline(); err != nil {
-		return sessiontoken.Token{}, err
-	}
-	t, reason := s.parse(token, kind)
-	if reason != "" {
-		return t, fmt.Errorf("%w: %s", conn.ErrToken, reason)
+// parse parses a token of any cluster. Only the nodes can tell that a token is foreign, because a restore makes the
+// tokens of another cluster valid.
+func parse(token string, kind sessiontoken.Kind) (sessiontoken.Token, error) {
+	t, err := sessiontoken.Parse(token, kind, sessiontoken.Cluster{})
+	if err != nil {
+		return t, errMalformed
 	}
 	return t, nil
 }
@@ -159,7 +119,7 @@ func (s *Sessions) Create(ctx context.Context, login Login) (Tokens, error) {
 // within Policy.RefreshGrace; each gets a pair of its own. If the token is used again later, it was probably stolen.
 // The session then ends, and the error is an ErrToken.
 func (s *Sessions) Refresh(ctx context.Context, refreshToken string) (Tokens, error) {
-	t, err := s.token(refreshToken, sessiontoken.Refresh)
+	t, err := parse(refreshToken, sessiontoken.Refresh)
 	if err != nil {
 		return Tokens{}, err
 	}
@@ -174,7 +134,7 @@ func (s *Sessions) Refresh(ctx context.Context, refreshToken string) (Tokens, er
 // Rotate replaces an access token and invalidates the old one at once. Call it when a user gains privileges, so that a
 // token that leaked earlier does not give access to them.
 func (s *Sessions) Rotate(ctx context.Context, token string) (Tokens, error) {
-	t, err := s.token(token, sessiontoken.Access)
+	t, err := parse(token, sessiontoken.Access)
 	if err != nil {
 		return Tokens{}, err
 	}
@@ -199,9 +159,9 @@ const (
 // Logout ends the session of an access or refresh token and returns the number of sessions that ended. It accepts
 // tokens that have expired or were exchanged. If the session had already ended, it returns 0 and no error.
 func (s *Sessions) Logout(ctx context.Context, token string, also ...LogoutScope) (int, error) {
-	t, err := sessiontoken.ParseAny(token, s.cluster())
+	t, err := sessiontoken.ParseAny(token, sessiontoken.Cluster{})
 	if err != nil {
-		return 0, fmt.Errorf("%w: %s", conn.ErrToken, reasonOf(err))
+		return 0, errMalformed
 	}
 	q := &pb.LogoutRequest{Token: token}
 	for _, a := range also {

@@ -168,8 +168,7 @@ func TestInvalidTokensAndIDsAreRefusedByTheSDK(t *testing.T) {
 		do   func() error
 		want error
 	}{
-		"logout":  {func() error { _, err := s.Logout(t.Context(), "x"); return err }, client.ErrToken},
-		"foreign": {func() error { _, err := s.Rotate(t.Context(), foreignToken(t, token)); return err }, client.ErrToken},
+		"logout": {func() error { _, err := s.Logout(t.Context(), "x"); return err }, client.ErrToken},
 		"refresh with an access token": {func() error {
 			_, err := s.Refresh(t.Context(), token)
 			return err
@@ -187,6 +186,18 @@ func TestInvalidTokensAndIDsAreRefusedByTheSDK(t *testing.T) {
 	}
 	if len(f.Log()) != 0 {
 		t.Errorf("the cluster was asked:\n%s", f.Describe())
+	}
+}
+
+func TestTheClusterDecidesWhetherATokenIsForeign(t *testing.T) {
+	f := fake.New(t, "n1")
+	token, _ := newRegister(f).login("alice", nil)
+	c := f.Client(0)
+	for _, want := range []*pb.HeldValidation{{Reason: "foreign"}, {Valid: true}} { // before and after a restore
+		f.On("n1", answer(t, want))
+		if v := validate(t, c, foreignToken(t, token)); v.Valid != want.Valid || string(v.Reason) != want.Reason {
+			t.Errorf("got %+v, want %v", v, want)
+		}
 	}
 }
 

@@ -66,7 +66,7 @@ func (o *ValidateOption) add(p *ValidateOption) {
 // Validation.Valid. A validation counts as a use of the session and restarts its idle timeout. Without MaxStale, the
 // result is linearizable.
 func (s *Sessions) Validate(ctx context.Context, token string, options ...ValidateOption) (Validation, error) {
-	if err := s.c.Offline(); err != nil { // without the id of the cluster, all tokens would seem foreign
+	if err := s.c.Offline(); err != nil { // the cache has no shard to follow yet
 		return Validation{}, err
 	}
 	var o ValidateOption
@@ -74,9 +74,9 @@ func (s *Sessions) Validate(ctx context.Context, token string, options ...Valida
 		o.add(&options[i])
 	}
 	if o.stale <= 0 {
-		t, reason := s.parse(token, sessiontoken.Access)
-		if reason != "" {
-			return Validation{Reason: reason}, nil
+		t, err := parse(token, sessiontoken.Access)
+		if err != nil {
+			return Validation{Reason: ReasonMalformed}, nil
 		}
 		v, err := s.ask(ctx, s.c.ShardAt(t.Session.Slot()), token, &o)
 		return v.Validation, err
@@ -94,9 +94,9 @@ func (s *Sessions) Validate(ctx context.Context, token string, options ...Valida
 
 // learn asks the cluster and stores the result in the cache.
 func (s *Sessions) learn(ctx context.Context, token string, o ValidateOption, key cacheKey) (Validation, error) {
-	t, reason := s.parse(token, sessiontoken.Access)
-	if reason != "" {
-		return Validation{Reason: reason}, nil
+	t, err := parse(token, sessiontoken.Access)
+	if err != nil {
+		return Validation{Reason: ReasonMalformed}, nil
 	}
 	shard := s.c.ShardAt(t.Session.Slot())
 	e := s.cache.begin(key, t.Session, shard, &o)

@@ -268,8 +268,6 @@ func TestABackupUnderLoadRestoresIntoLargerAndSmallerClusters(t *testing.T) {
 		defer b.Close()
 		restored := func(s shop) {
 			need(restore.Run(ctx, s.sdk.Conn(), b, restore.Options{}))(t)
-			s.sdk = need(s.Dial(ctx, "10.0.1.7"))(t) // the first one accepts old session tokens only with its next cluster map
-			defer s.sdk.Close()
 			s.contentsAt(t, s.restoredAt).mustEqual(t, want)
 			s.resolveLinks(ctx, want)
 			for _, c := range list {

@@ -652,13 +652,11 @@ type ClusterMapResponse struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	ClusterId string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	// Grows with each change of nodes or shards.
-	Epoch  uint64       `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	Nodes  []*NodeInfo  `protobuf:"bytes,3,rep,name=nodes,proto3" json:"nodes,omitempty"`
-	Shards []*ShardInfo `protobuf:"bytes,4,rep,name=shards,proto3" json:"shards,omitempty"`
-	// Sessions were restored from a backup, so valid tokens may name another cluster.
-	RestoredSessions bool `protobuf:"varint,5,opt,name=restored_sessions,json=restoredSessions,proto3" json:"restored_sessions,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	Epoch         uint64       `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	Nodes         []*NodeInfo  `protobuf:"bytes,3,rep,name=nodes,proto3" json:"nodes,omitempty"`
+	Shards        []*ShardInfo `protobuf:"bytes,4,rep,name=shards,proto3" json:"shards,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ClusterMapResponse) Reset() {
@@ -717,13 +715,6 @@ func (x *ClusterMapResponse) GetShards() []*ShardInfo {
 		return x.Shards
 	}
 	return nil
-}
-
-func (x *ClusterMapResponse) GetRestoredSessions() bool {
-	if x != nil {
-		return x.RestoredSessions
-	}
-	return false
 }
 
 type NodeInfo struct {
@@ -1046,14 +1037,13 @@ const file_holdfast_v1_data_proto_rawDesc = "" +
 	"\x12REASON_WINDOW_FULL\x10\a\x12\x10\n" +
 	"\fREASON_STALE\x10\b\x12\x16\n" +
 	"\x12REASON_UNAVAILABLE\x10\t\"\x04\b\x02\x10\x02\"\x13\n" +
-	"\x11ClusterMapRequest\"\xd3\x01\n" +
+	"\x11ClusterMapRequest\"\xa6\x01\n" +
 	"\x12ClusterMapResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12+\n" +
 	"\x05nodes\x18\x03 \x03(\v2\x15.holdfast.v1.NodeInfoR\x05nodes\x12.\n" +
-	"\x06shards\x18\x04 \x03(\v2\x16.holdfast.v1.ShardInfoR\x06shards\x12+\n" +
-	"\x11restored_sessions\x18\x05 \x01(\bR\x10restoredSessions\"\x81\x02\n" +
+	"\x06shards\x18\x04 \x03(\v2\x16.holdfast.v1.ShardInfoR\x06shards\"\x81\x02\n" +
 	"\bNodeInfo\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1b\n" +
