@@ -159,6 +159,13 @@ sim-tasks: ## follow TASKS (1000000) tasks through simulated clusters under faul
 chaos-tasks: ## follow TASKS (1000000) tasks through real processes under faults
 	TASKS=$${TASKS:-1000000} go test -count 1 -timeout 0 -v -run TestManyTasks ./cluster-tests/chaos
 
+.PHONY: sim-splits chaos-splits
+sim-splits: ## split the shards of simulated clusters under faults until OPS (10000000) operations are checked
+	OPS=$${OPS:-10000000} go test -count 1 -timeout 0 -v -run TestManySplits ./cluster-tests/sim
+
+chaos-splits: ## split the shards of real processes under faults until OPS (10000000) operations are checked
+	OPS=$${OPS:-10000000} go test -count 1 -timeout 0 -v -run TestManySplits ./cluster-tests/chaos
+
 .PHONY: bench
 bench: ## compare Holdfast with etcd, Redis, flagd and NATS, and update docs/benchmarks.md (25 minutes; needs redis-server)
 	cd bench && go build -o ../bin/holdfast-bench .

@@ -75,7 +75,7 @@ func (s *settings) plan(kind string, nodes int) *Plan {
 	case mixed:
 		p.Kinds = nil
 		for _, n := range nemeses {
-			if !n.behind && !n.grows && !n.spare && (n.needs == nil || n.needs() == nil) {
+			if !n.behind && !n.grows && !n.spare && !n.splits && (n.needs == nil || n.needs() == nil) {
 				p.Kinds = append(p.Kinds, n.name)
 			}
 		}
@@ -85,6 +85,10 @@ func (s *settings) plan(kind string, nodes int) *Plan {
 		p.Kinds, p.Each, p.ShortLogs = []string{"fall-behind", "kill-leader", "kill-leader"}, true, true
 	case "join": // the leaders are killed afterwards, so that new nodes lead
 		p.Kinds, p.Each = append(slices.Repeat([]string{"join"}, nodes-1), "kill-leader", "kill-leader"), true
+	case splitting: // only one node loses its data, so that the others have the whole logs of the new shards
+		p.Kinds, p.Each = []string{"split", "split-kill-leader", "split-absent", "split-partition", "split-kill-all", "split-kill-leader", "split-wipe", "split"}, true
+	case splittingBehind:
+		p.Kinds, p.Each, p.ShortLogs = []string{"split-fall-behind", "split-kill-leader", "kill-leader"}, true, true
 	case lan:
 		p.Kinds, p.Heartbeat = []string{"kill-leader", "transfer"}, lanTiming
 	}

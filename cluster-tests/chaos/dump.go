@@ -112,7 +112,9 @@ func (r *run) judge(res *Result, ops []history.Op, logs []*replicaLog, settled m
 	byShard := make(map[uint32]map[string][]check.Entry)
 	for _, l := range logs {
 		// While they stop, some replicas may apply more entries than others.
-		if whole := uint64(len(l.entries)) == l.applied; l.applied < settled[l.shard] || !whole && !r.plan.ShortLogs {
+		// The log of a child begins after its split, or after the state that the replica received.
+		child := int(l.shard) > r.plan.shards()
+		if whole := child || uint64(len(l.entries)) == l.applied; l.applied < settled[l.shard] || !whole && !r.plan.ShortLogs {
 			r.violate("shard %d: %s has applied %d entries, has %d of them in its log, and had applied %d before it stopped",
 				l.shard, l.node, l.applied, len(l.entries), settled[l.shard])
 		}
@@ -139,6 +141,7 @@ func (r *run) judge(res *Result, ops []history.Op, logs []*replicaLog, settled m
 		replayed := check.Replay(r.types, merged, ops)
 		violate(replayed.Violations)
 		res.Replayed, res.Unclear = replayed.Checked, replayed.Unclear
+		res.Splits, res.Moved = replayed.Splits, replayed.Moved
 		res.Lent, res.ByType = replayed.Lent, replayed.ByType
 		if res.Replayed == 0 || res.Lent == 0 {
 			r.lack("too little was compared with the logs: %d answers and %d decisions from leases", res.Replayed, res.Lent)

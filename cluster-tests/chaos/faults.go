@@ -26,6 +26,8 @@ type nemesis struct {
 	// behind is set if logs must be short, grows if the history begins with one node, and spare if it has one machine
 	// more than nodes. Mixed histories do not have these faults.
 	behind, grows, spare bool
+	// splits is set if a shard splits. These faults happen only in the histories of splits.
+	splits bool
 	// strike causes the fault and returns a function that ends it.
 	strike func(r *run) (end func() error, err error)
 }
@@ -59,6 +61,13 @@ var nemeses = []nemesis{
 	{name: "fall-behind", hold: time.Millisecond, serving: true, behind: true, strike: onFollower((*run).leaveBehind)},
 	{name: "replace", hold: time.Millisecond, serving: true, spare: true, strike: (*run).exchange},
 	{name: "join", hold: time.Millisecond, grows: true, strike: (*run).join},
+	{name: "split", hold: time.Millisecond, serving: true, splits: true, strike: (*run).splitAlone},
+	{name: "split-kill-leader", hold: 2500 * time.Millisecond, serving: true, splits: true, strike: duringSplit((*run).killOne)},
+	{name: "split-kill-all", hold: time.Millisecond, splits: true, strike: duringSplit(func(r *run, _ *Node) (func() error, error) { return r.kill(r.c.Nodes...) })},
+	{name: "split-partition", hold: 4 * time.Second, serving: true, splits: true, strike: duringSplit((*run).isolate)},
+	{name: "split-wipe", hold: time.Second, serving: true, splits: true, strike: duringSplit((*run).wipeOne)},
+	{name: "split-absent", hold: time.Second, serving: true, splits: true, strike: splitDuring(onFollower((*run).killOne))},
+	{name: "split-fall-behind", hold: time.Millisecond, serving: true, splits: true, behind: true, strike: splitDuring(onFollower((*run).leaveBehind))},
 }
 
 // nemesesOf returns the faults with the given names.

@@ -172,8 +172,9 @@ func (r *run) rot() (func() error, error) {
 }
 
 // wipe deletes a node's data. It comes back as a new node, because ids are never used again.
-func (r *run) wipe() (func() error, error) {
-	n := r.c.Nodes[r.rng.IntN(len(r.c.Nodes))]
+func (r *run) wipe() (func() error, error) { return r.wipeOne(r.c.Nodes[r.rng.IntN(len(r.c.Nodes))]) }
+
+func (r *run) wipeOne(n *Node) (func() error, error) {
 	r.describe("kill -9 "+n.Name+" and remove its data", n)
 	n.Kill()
 	return func() error { return r.replace(n) }, nil

@@ -179,9 +179,11 @@ const (
 func allKinds() []string {
 	var kinds []string
 	for _, n := range nemeses {
-		kinds = append(kinds, n.name)
+		if !n.splits {
+			kinds = append(kinds, n.name)
+		}
 	}
-	return append(kinds, lan, boltdb, mixed)
+	return append(kinds, lan, boltdb, splitting, splittingBehind, mixed)
 }
 
 // goals are the longest acceptable pauses in writes, by fault and heartbeat. They apply to the 99th percentile.

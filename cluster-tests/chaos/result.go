@@ -50,6 +50,9 @@ type Result struct {
 	Unsampled int `json:"unsampled"`
 	// Received is how many whole states replicas received because the logs no longer had the entries that they needed.
 	Received int `json:"received,omitempty"`
+	// Splits is how many shards split, and Moved how many operations a shard refused as moved.
+	Splits int `json:"splits,omitempty"`
+	Moved  int `json:"moved,omitempty"`
 
 	Violations []string `json:"violations"`
 	// thin is set if there are violations, but all of them only say that too little was checked.
@@ -250,6 +253,9 @@ func spread(all []time.Duration) string {
 		quantile(all, 0.99).Round(time.Millisecond), slices.Max(all).Round(time.Millisecond))
 }
 
+// manyOps is the size from which saving a history takes seconds.
+const manyOps = 200_000
+
 // keep saves the history for people and for programs.
 func (r *run) keep(res *Result, ops []history.Op, changes []leaderChange) error {
 	b, err := json.MarshalIndent(res, "", "  ")
@@ -258,6 +264,9 @@ func (r *run) keep(res *Result, ops []history.Op, changes []leaderChange) error 
 	}
 	if err := os.WriteFile(r.artefact("result.json"), b, 0o644); err != nil {
 		return err
+	}
+	if r.plan.Dir == "" && len(res.Violations) == 0 && len(ops) > manyOps {
+		return nil // the directory is about to be deleted
 	}
 	if err := history.Save(r.c.opts.Dir, ops); err != nil {
 		return err

@@ -37,6 +37,9 @@ type Plan struct {
 	Tail int
 }
 
+// shards returns the number of shards at the beginning.
+func (p *Plan) shards() int { return p.Nodes - 1 }
+
 // Fault is one fault of a history. Its times are relative to the beginning of the history.
 type Fault struct {
 	Kind string        `json:"kind"`
@@ -79,6 +82,8 @@ type run struct {
 	replaced  int           // nodes that came back without their data
 	judged    models.Judged // results of the data types' own checks
 	received  int           // whole states that replicas received
+	splitTime time.Duration // of the last split without a fault
+	described func(*Fault)  // if set, it is called right before the next fault takes effect
 
 	mu         sync.Mutex
 	violations []string
@@ -134,7 +139,7 @@ func (r *run) begin() (err error) {
 		return err
 	}
 	opts := Options{
-		Nodes: r.plan.Nodes, Dir: r.plan.Dir, Shards: r.plan.Nodes - 1, Heartbeat: r.plan.Heartbeat,
+		Nodes: r.plan.Nodes, Dir: r.plan.Dir, Shards: r.plan.shards(), Heartbeat: r.plan.Heartbeat,
 		Disks:           slices.ContainsFunc(r.list, func(n nemesis) bool { return n.disks }),
 		TrailingEntries: 1 << 40, // whole logs can be checked
 		RaftLog:         r.plan.RaftLog,
@@ -275,6 +280,9 @@ func (r *run) describe(what string, victims ...*Node) {
 	f.What = what
 	for _, n := range victims {
 		f.Led = append(f.Led, leads[n]...)
+	}
+	if r.described != nil {
+		r.described(f)
 	}
 	f.From = r.w.now()
 }

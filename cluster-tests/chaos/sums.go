@@ -56,7 +56,7 @@ func (r *run) compareStates() {
 	last := make(map[uint32]uint64) // the last entry of the history, by shard
 	for _, o := range r.w.history.Ops() {
 		if o.Outcome == history.Definite && !o.Trace.Query {
-			last[o.Trace.Shard] = max(last[o.Trace.Shard], o.Trace.Index)
+			last[o.Shard()] = max(last[o.Shard()], o.Trace.Index)
 		}
 	}
 	last[0] = 0 // any comparison of the catalog will do

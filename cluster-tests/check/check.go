@@ -18,7 +18,6 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 // Entry is a committed entry of a shard's log, as one replica has it.
@@ -71,6 +70,8 @@ type Report struct {
 	// Local is how many operations no shard received, Lent how many of these were checked against leases, caches or
 	// events, and Queries how many were answered by a shard without a log entry.
 	Local, Lent, Queries int
+	// Splits is how many shards split, and Moved how many operations a shard refused as moved.
+	Splits, Moved int
 	// ByType counts the operations of Checked and Lent by data type.
 	ByType map[string]int
 	// Unclear is how many queries the model could not answer, because it did not know which limits applied: the client
@@ -93,8 +94,9 @@ type replay struct {
 	types     []models.Type
 	shards    map[uint32]*models.Shard
 	positions []position
-	alone     *models.Shard // an empty shard, to check answers by themselves
-	told      bool          // entries have the time at which they were committed
+	oneShots  map[[16]byte][]models.Execution // of all shards
+	alone     *models.Shard                   // an empty shard, to check answers by themselves
+	told      bool                            // entries have the time at which they were committed
 }
 
 // position is the position of an operation in a shard's log.
@@ -108,10 +110,13 @@ type position struct {
 const afterEntry = math.MaxInt
 
 // Replay checks all operations of a history against the logs of the shards, which must be complete from the first entry
-// on. It ignores the catalog, shard 0; see Merge and Watches. Operations of types without a model are skipped.
+// on. The log of a child begins after the split in the log of its parent, which has a lower id.
+//
+// It ignores the catalog, shard 0; see Merge and Watches. Operations of types without a model are skipped.
 func Replay(types []models.Type, logs map[uint32][]Entry, ops []history.Op) *Report {
 	r := &replay{types: types, shards: make(map[uint32]*models.Shard), alone: models.NewShard(types, 0)}
 	r.Rows, r.ByType = make(map[uint32]map[uint8]int), make(map[string]int)
+	r.oneShots = make(map[[16]byte][]models.Execution)
 	type spot struct {
 		shard uint32
 		index uint64
@@ -119,7 +124,7 @@ func Replay(types []models.Type, logs map[uint32][]Entry, ops []history.Op) *Rep
 	spots := make(map[spot][]*history.Op)
 	for i := range ops {
 		if t := &ops[i].Trace; t.Index != 0 && ops[i].Outcome == history.Definite && r.alone.Of(&ops[i]) != nil {
-			at := spot{t.Shard, t.Index}
+			at := spot{ops[i].Shard(), t.Index}
 			spots[at] = append(spots[at], &ops[i])
 		}
 	}
@@ -127,12 +132,18 @@ func Replay(types []models.Type, logs map[uint32][]Entry, ops []history.Op) *Rep
 		if id == 0 {
 			continue
 		}
-		s := models.NewShard(types, id)
-		r.shards[id] = s
+		if r.shards[id] == nil {
+			r.shards[id] = models.NewShard(types, id)
+		}
+		s := r.shards[id]
+		r.answered(s, spots[spot{id, s.Born}])
 		for _, e := range logs[id] {
 			data := e.Data
 			if e.Type != raft.LogCommand {
 				data = nil
+			}
+			if e.Index <= s.Born && len(data) == 0 {
+				continue
 			}
 			s.Told, r.told = e.Told, r.told || e.Told != 0
 			if err := s.Apply(e.Index, data); err != nil {
@@ -140,6 +151,10 @@ func Replay(types []models.Type, logs map[uint32][]Entry, ops []history.Op) *Rep
 				break
 			}
 			r.answered(s, spots[spot{id, e.Index}])
+		}
+		r.adopt(s, logs)
+		for client, done := range s.OneShots {
+			r.oneShots[client] = append(r.oneShots[client], done...)
 		}
 		r.Rows[id], r.Overdue = s.Rows(), max(r.Overdue, s.Overdue())
 		for _, broken := range s.Broken() {
@@ -167,8 +182,17 @@ func sortedKeys[V any](m map[uint32]V) []uint32 {
 func (r *replay) answered(s *models.Shard, ops []*history.Op) {
 	for _, op := range ops {
 		observer, ok := s.Of(op).(models.Observer)
-		if done := s.Done(models.FrameID{Client: op.Trace.Client, Seq: op.Trace.Seq}); ok && !op.Trace.Query && op.Trace.Op < len(done) {
-			observer.Observe(op, done[op.Trace.Op:op.Trace.Op+1])
+		if !ok || op.Trace.Query {
+			continue
+		}
+		frame := r.frameOf(op)
+		if op.Trace.Op >= len(frame) {
+			continue
+		}
+		if frame[op.Trace.Op].Result.Code != fsm.Moved {
+			observer.Observe(op, frame[op.Trace.Op:op.Trace.Op+1])
+		} else if done := r.forwarded(op, frame); len(done) > 0 {
+			observer.Observe(op, done)
 		}
 	}
 	for _, op := range ops {
@@ -178,6 +202,10 @@ func (r *replay) answered(s *models.Shard, ops []*history.Op) {
 		r.positions = append(r.positions, position{op, s.ID, s.Index, afterEntry})
 		r.checkTime(op, s.Now)
 		r.Queries++
+		if !s.MayAnswer(op) {
+			r.add(KindResult, op, "shard %d answered a query at entry %d, when it did not have the slot", s.ID, s.Index)
+			continue
+		}
 		m := s.Of(op)
 		result, ok := m.Query(s.Now, op)
 		if !ok {
@@ -236,17 +264,21 @@ func (r *replay) judge(op *history.Op) {
 		return
 	}
 	s := r.shards[op.Trace.Shard]
-	if s == nil {
-		r.add(KindLog, op, "there is no log of shard %d", op.Trace.Shard)
+	if s == nil || r.shards[op.Shard()] == nil {
+		r.add(KindLog, op, "there is no log of its shard")
 		return
 	}
 	if op.Trace.Query {
-		if op.Outcome == history.Definite && (op.Trace.Index == 0 || op.Trace.Index > s.Index) {
-			r.add(KindLost, op, "a query was answered at entry %d, but the log ends at %d", op.Trace.Index, s.Index)
+		if op.Trace.MovedTo != 0 {
+			s = r.shards[op.Trace.MovedTo]
+			r.Moved++
+		}
+		if op.Outcome == history.Definite && (op.Trace.Index < max(s.Born, 1) || op.Trace.Index > s.Index) {
+			r.add(KindLost, op, "a query was answered at entry %d, but the log goes from %d to %d", op.Trace.Index, s.Born, s.Index)
 		}
 		return
 	}
-	frame := s.Done(models.FrameID{Client: op.Trace.Client, Seq: op.Trace.Seq})
+	frame := r.frameOf(op)
 	if frame == nil {
 		if op.Outcome == history.Definite {
 			r.add(KindLost, op, "acknowledged, but missing in the log")
@@ -257,8 +289,18 @@ func (r *replay) judge(op *history.Op) {
 		r.add(KindLog, op, "its frame has only %d operations", len(frame))
 		return
 	}
-	own := frame[op.Trace.Op]
-	done := r.carriedOut(op, own)
+	own, steps := frame[op.Trace.Op], r.oneShots[oneShotOf(op)]
+	if own.Result.Code == fsm.Moved {
+		r.Moved++
+	}
+	for _, x := range r.forwarded(op, frame) {
+		if own.Executed() {
+			r.add(KindInvariant, op, "forwarded to the shards %d and %d, and executed in both", own.Shard, x.Shard)
+		}
+		own = x
+	}
+	r.checkOnce(op, own, steps)
+	done := r.carriedOut(op, own, steps)
 	for _, x := range done {
 		r.positions = append(r.positions, position{op, x.Shard, x.Index, x.Place})
 	}
@@ -270,8 +312,8 @@ func (r *replay) judge(op *history.Op) {
 			r.add(KindEffect, op, "it failed, but was executed at entry %d: %s", done[0].Index, op.Error)
 		}
 	case history.Definite:
-		if op.Trace.Index != own.Index {
-			r.add(KindOrder, op, "the answer has entry %d, but the log has the operation at %d", op.Trace.Index, own.Index)
+		if !r.shards[op.Shard()].Continues(own) || op.Trace.Index != own.Index {
+			r.add(KindOrder, op, "the answer has entry %d, but the log has the operation at %d of shard %d", op.Trace.Index, own.Index, own.Shard)
 		}
 		r.checkTime(op, own.Time)
 		r.checked(op)
@@ -320,26 +362,17 @@ func (r *replay) judgeLocal(ops []history.Op) {
 	}
 }
 
-// carriedOut returns the commands of an operation. That is its own command in the frame. If that is only a placeholder,
-// it is the commands that a node executed for it in other frames. A models.Stepper chooses from both.
-func (r *replay) carriedOut(op *history.Op, own models.Execution) []models.Execution {
+// carriedOut returns the commands of an operation. That is its own command in the frame. If that is only a placeholder
+// or has moved, it is the steps that a node executed for it in other frames. A models.Stepper chooses from both.
+func (r *replay) carriedOut(op *history.Op, own models.Execution, steps []models.Execution) []models.Execution {
 	stepper, stepped := r.alone.Of(op).(models.Stepper)
 	var done []models.Execution
-	if own.Result.Code != fsm.Skipped {
+	if own.Executed() {
 		if done = append(done, own); !stepped {
 			return done
 		}
 	}
-	client := serve.OperationClient(op.Trace.Client, op.Trace.Shard, op.Trace.Seq, op.Trace.Op)
-	for _, id := range sortedKeys(r.shards) {
-		for step := uint64(1); step < fsm.MaxWindow; step++ {
-			for _, x := range r.shards[id].Done(models.FrameID{Client: client, Seq: step}) {
-				if x.Result.Code != fsm.Skipped { // a skipped one only records that a reservation is kept
-					done = append(done, x)
-				}
-			}
-		}
-	}
+	done = append(done, steps...)
 	if stepped {
 		return stepper.Decisive(op, done)
 	}
@@ -352,6 +385,7 @@ func (r *replay) checkRealTime() {
 	for _, p := range r.positions {
 		byShard[p.shard] = append(byShard[p.shard], p)
 	}
+	r.addSplits(byShard)
 	for _, id := range sortedKeys(byShard) {
 		called := byShard[id]
 		returned := slices.Clone(called)

@@ -3,6 +3,7 @@ package history
 
 import (
 	"bufio"
+	"cmp"
 	"encoding/hex"
 	"encoding/json"
 	"errors"
@@ -54,6 +55,9 @@ type Op struct {
 	Output  any // as the data type's model expects it; nil unless the outcome is definite
 	Error   string
 }
+
+// Shard returns the shard that answered, to which Trace.Index and Trace.Time refer.
+func (op *Op) Shard() uint32 { return cmp.Or(op.Trace.MovedTo, op.Trace.Shard) }
 
 // History collects operations. Its methods are safe for concurrent use.
 type History struct {
@@ -125,6 +129,7 @@ type line struct {
 	EndNS   int64      `json:"return_ns"`
 	Outcome string     `json:"outcome"`
 	Shard   uint32     `json:"shard,omitempty"`
+	MovedTo uint32     `json:"moved_to,omitempty"`
 	Client  string     `json:"client,omitempty"`
 	Seq     uint64     `json:"seq,omitempty"`
 	Op      int        `json:"op,omitempty"`
@@ -149,7 +154,7 @@ func Save(dir string, ops []Op) (err error) {
 	for _, op := range ops {
 		l := line{
 			Process: op.Process, CallNS: int64(op.Call), EndNS: int64(op.Return), Outcome: op.Outcome.String(),
-			Shard: op.Trace.Shard, Seq: op.Trace.Seq, Op: op.Trace.Op, Query: op.Trace.Query, Index: op.Trace.Index,
+			Shard: op.Trace.Shard, MovedTo: op.Trace.MovedTo, Seq: op.Trace.Seq, Op: op.Trace.Op, Query: op.Trace.Query, Index: op.Trace.Index,
 			Type: op.Input.DataType(), Input: op.Input, Output: op.Output, Error: op.Error,
 		}
 		if op.Trace.Shard != 0 {

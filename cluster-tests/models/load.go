@@ -1,8 +1,11 @@
 package models
 
 import (
+	"cmp"
 	"context"
+	"fmt"
 	"math/rand/v2"
+	"sync"
 	"time"
 
 	"github.com/anishathalye/porcupine"
@@ -91,6 +94,8 @@ type Process struct {
 	History *history.History
 	// Patience draws how long to wait for an answer. If it is nil, the SDK decides.
 	Patience func(*rand.Rand) time.Duration
+
+	helpers []*Process // see Together
 }
 
 // Do calls the cluster and records the operation in the history.
@@ -106,4 +111,21 @@ func (p *Process) Do(in history.Input, call func(ctx context.Context) (any, erro
 	out, err := call(ctx)
 	pending.End(out, trace, err)
 	return err
+}
+
+// Together calls step n times concurrently, each with a process of its own, and returns the first error. The SDK packs
+// their operations into few frames.
+func (p *Process) Together(n int, step func(by *Process, i int) error) error {
+	for i := len(p.helpers); i < n; i++ {
+		helper := *p
+		helper.Name, helper.Rand, helper.helpers = fmt.Sprint(p.Name, ".", i), rand.New(rand.NewPCG(p.Rand.Uint64(), 0)), nil
+		p.helpers = append(p.helpers, &helper)
+	}
+	errs := make([]error, n)
+	var working sync.WaitGroup
+	for i := range n {
+		working.Go(func() { errs[i] = step(p.helpers[i], i) })
+	}
+	working.Wait()
+	return cmp.Or(errs...)
 }

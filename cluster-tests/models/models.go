@@ -49,7 +49,7 @@ func Pick(types []Type, seed uint64) []Type {
 }
 
 // Model is the reference model of one data type in one shard. It only gets commands and operations of its type. Types
-// that need more also implement Sweeper, Observer, Stepper, AnswerChecker, LocalJudge or InvariantChecker.
+// that need more also implement Divider, Sweeper, Observer, Stepper, AnswerChecker, LocalJudge or InvariantChecker.
 type Model interface {
 	// Apply executes a command.
 	Apply(m *Moment, call fsm.Call) (fsm.Result, error)
@@ -121,9 +121,15 @@ func (m *Moment) Expire(key string, at fsm.Time) { m.expire(key, at) }
 // Execution is a command that was executed, with the result that the model computed.
 type Execution struct {
 	Shard  uint32
+	Slots  fsm.Slots // that the command touches; only known in shards that took part in a split
 	Index  uint64
 	Place  int // position among all commands of the entry, repeated frames included
 	Time   fsm.Time
 	Call   fsm.Call
 	Result fsm.Result
+}
+
+// Executed reports whether the command ran: it was not a placeholder, and its slots had not moved.
+func (x *Execution) Executed() bool {
+	return x.Result.Code != fsm.Skipped && x.Result.Code != fsm.Moved
 }

@@ -22,6 +22,15 @@ type Shard struct {
 	// Told is when the next entry was committed, on the clock of the history.
 	Told time.Duration
 
+	// Parent is the shard from which this one split, at the entry Born; nil for the first shards.
+	Parent   *Shard
+	Born     uint64
+	Children []*Shard
+	// OneShots has the executed commands of each one-shot client, without placeholders and moved ones.
+	OneShots map[[16]byte][]Execution
+
+	types   []Type
+	slots   fsm.Slots
 	clients map[[16]byte]*window
 	due     dueRows
 	listed  map[dueRow]bool
@@ -42,7 +51,7 @@ type window [fsm.MaxWindow]fsm.Frame
 func NewShard(types []Type, id uint32) *Shard {
 	s := &Shard{
 		ID: id, Models: make(map[uint8]Model), named: make(map[string]Model), clients: make(map[[16]byte]*window), listed: make(map[dueRow]bool),
-		done: make(map[FrameID][]Execution),
+		done: make(map[FrameID][]Execution), OneShots: make(map[[16]byte][]Execution), types: types, slots: AllSlots(),
 	}
 	for _, t := range types {
 		if t.Model != nil {
@@ -107,6 +116,9 @@ func (s *Shard) Apply(index uint64, data []byte) error {
 		s.sweep()
 		return nil
 	}
+	if e.Kind == fsm.Split {
+		return s.split(e.Division)
+	}
 	executed, place := 0, 0
 	for i := range e.Frames {
 		f := &e.Frames[i]
@@ -140,7 +152,7 @@ func (s *Shard) admit(f *fsm.Frame) bool {
 
 func (s *Shard) execute(f *fsm.Frame, first, place int) error {
 	id := FrameID{f.Client, f.Seq}
-	if s.done[id] != nil && f.Client != [16]byte{} && f.Retain == 0 {
+	if f.Client != [16]byte{} && f.Retain == 0 && s.executed(id) {
 		s.broken = append(s.broken, fmt.Sprintf("shard %d: frame %d of client %x is executed again at entry %d", s.ID, f.Seq, f.Client, s.Index))
 	}
 	done := make([]Execution, 0, len(f.Calls))
@@ -152,7 +164,9 @@ func (s *Shard) execute(f *fsm.Frame, first, place int) error {
 				return fmt.Errorf("no model of data type %d", call.Type)
 			}
 			var err error
-			if x.Result, err = m.Apply(s.moment(call.Type, first+i, f.Client), call); err != nil {
+			if !s.mayExecute(&x) {
+				x.Result.Code = fsm.Moved
+			} else if x.Result, err = m.Apply(s.moment(call.Type, first+i, f.Client), call); err != nil {
 				return err
 			}
 		}
@@ -160,6 +174,16 @@ func (s *Shard) execute(f *fsm.Frame, first, place int) error {
 	}
 	if f.Client == [16]byte{} {
 		return nil
+	}
+	if isOneShot(f.Client) {
+		if len(done) == 1 && done[0].Result.Code == fsm.Moved {
+			return nil // its number can be used again
+		}
+		for _, x := range done {
+			if x.Executed() {
+				s.OneShots[f.Client] = append(s.OneShots[f.Client], x)
+			}
+		}
 	}
 	s.done[id] = done
 	w, known := s.clients[f.Client]

@@ -24,7 +24,7 @@ type state struct {
 func (c *Cluster) checkAgreement(ctx context.Context) (map[uint32]*state, error) {
 	agreed := make(map[uint32]*state)
 	var errs []error
-	for group := range c.opts.Shards + 1 {
+	for group := range c.shards() + 1 {
 		for {
 			one, again, err := c.compare(group)
 			if err == nil {

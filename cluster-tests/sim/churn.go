@@ -44,6 +44,9 @@ func (c *Cluster) churn(ctx context.Context, n *nemesis) {
 		err := h.whole(bounded)
 		begin := time.Now()
 		if err == nil {
+			if c.opts.SplitTo > 0 {
+				h.splitMeanwhile(ctx, what)
+			}
 			err = change(bounded)
 		}
 		cancel()

@@ -32,6 +32,8 @@ type Options struct {
 	// in between.
 	Nodes, Begin int
 	Shards       uint32
+	// SplitTo adds faults that split shards, until there are this many.
+	SplitTo uint32
 	// Duration is how long faults and load last.
 	Duration time.Duration
 	// Think is how long each caller waits between two steps, on average.
@@ -92,6 +94,7 @@ type Cluster struct {
 	record  *record
 	frames  atomic.Pointer[Frames]
 	frame   frameStats
+	wake    atomic.Pointer[chan struct{}] // see hurry
 
 	watch watched
 	wrong wrongClocks
@@ -115,6 +118,7 @@ func New(opts Options) *Cluster {
 		opts.Begin = opts.Nodes
 	}
 	c := &Cluster{opts: opts, net: network.New(opts.Seed), rng: rand.New(rand.NewPCG(opts.Seed, 2)), record: newRecord()}
+	c.wake.Store(new(make(chan struct{})))
 	for range opts.Begin {
 		c.addServer()
 	}
@@ -138,6 +142,28 @@ func (c *Cluster) list() []*server {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.servers
+}
+
+// leader returns the server that leads a group, or nil if none or more than one says that it does.
+func (c *Cluster) leader(group uint32) (found *server) {
+	for _, s := range c.list() {
+		if p := s.running(); p != nil {
+			if g, ok := p.Node.Group(group); ok && g.IsLeader() {
+				if found != nil {
+					return nil
+				}
+				found = s
+			}
+		}
+	}
+	return found
+}
+
+// shards returns the highest id of a shard so far.
+func (c *Cluster) shards() uint32 {
+	c.record.mu.Lock()
+	defer c.record.mu.Unlock()
+	return max(c.opts.Shards, c.record.highest)
 }
 
 func (c *Cluster) fail(err error) {
@@ -210,6 +236,9 @@ func spread(p *process.Process, nodes int) error {
 		return fmt.Errorf("it knows %d active nodes", members)
 	}
 	for _, sh := range t.Shards {
+		if sh.Split != nil {
+			return fmt.Errorf("shard %d is splitting", sh.ID)
+		}
 		voters := 0
 		for _, r := range sh.Replicas {
 			if n, _ := t.Node(r.Node); r.Role == catalog.Voter && n.State == catalog.Active {

@@ -281,7 +281,7 @@ func transfers(n *nemesis) func(context.Context) bool {
 	}
 	var moves []move
 	for range 3 + n.rng.IntN(20) {
-		moves = append(moves, move{uint32(n.rng.IntN(int(n.c.opts.Shards) + 1)), n.server()})
+		moves = append(moves, move{uint32(n.rng.IntN(int(n.c.shards()) + 1)), n.server()})
 	}
 	pause := n.between(10*time.Millisecond, 2*time.Second)
 	return func(ctx context.Context) bool {
@@ -331,7 +331,7 @@ func powerCutAt(what disk.Write, most int) func(*nemesis) func(context.Context) 
 				close(done)
 			})
 			defer k.CutAt(what, 0, nil)
-			for group := range n.c.opts.Shards + 1 {
+			for group := range n.c.shards() + 1 {
 				if p := other.running(); p != nil {
 					try, cancel := context.WithTimeout(ctx, 2*time.Second)
 					_ = p.Node.Transfer(try, group, p.Node.ID()) // there may be no leader
@@ -372,7 +372,7 @@ func deposedUnheard(n *nemesis) func(context.Context) bool {
 		}
 		hold(ctx, time.Second)
 		done := false
-		for group := range n.c.opts.Shards + 1 {
+		for group := range n.c.shards() + 1 {
 			if g, ok := p.Node.Group(group); ok && g.IsLeader() && next.running() != nil {
 				try, cancel := context.WithTimeout(ctx, 5*time.Second)
 				done = p.Node.Transfer(try, group, next.running().Node.ID()) == nil || done

@@ -53,6 +53,7 @@ func (s *totals) add(r *Report, sampled *check.Sampled) {
 	t.Faulted += r.Faulted
 	t.Calm, t.Healed = max(t.Calm, r.Calm), max(t.Healed, r.Healed)
 	for to, from := range map[*int]int{
+		&t.Splits: r.Splits, &t.Moved: r.Moved,
 		&t.Terms: r.Terms, &t.Installs: r.Installs, &t.Entries: r.Entries, &t.Checked: r.Checked, &t.Lent: r.Lent,
 		&t.Timed: r.Timed, &t.Excused: r.Excused, &t.Queries: r.Queries, &t.Unclear: r.Unclear, &t.Watched: r.Watched, &t.Sums: r.Sums,
 		&s.sampled.Keys: sampled.Keys, &s.sampled.Operations: sampled.Operations, &s.sampled.Skipped: sampled.Skipped, &s.sampled.Left: sampled.Left,

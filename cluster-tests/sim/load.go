@@ -71,15 +71,34 @@ func (l *load) run(ctx context.Context) {
 			w := l.process(fmt.Sprintf("w%d", i+1), cl, rand.New(rand.NewPCG(l.c.opts.Seed, uint64(100+i))))
 			i++
 			working.Go(func() {
-				for ctx.Err() == nil {
+				for hurried := 0; ctx.Err() == nil; hurried-- {
+					alarm := l.c.alarm()
 					_ = caller.Step(w) // the history records errors
-					hold(ctx, time.Duration(w.Rand.ExpFloat64()*float64(l.c.opts.Think)))
+					think := l.c.opts.Think
+					if hurried > 0 {
+						think = time.Millisecond
+					}
+					select {
+					case <-time.After(time.Duration(w.Rand.ExpFloat64() * float64(think))):
+					case <-alarm:
+						hurried = hurriedSteps
+					case <-ctx.Done():
+					}
 				}
 			})
 		}
 	}
 	working.Wait()
 }
+
+// hurriedSteps is how many steps callers make in quick succession after hurry.
+const hurriedSteps = 4
+
+// hurry wakes all callers. Otherwise few operations would meet an event that takes milliseconds.
+func (c *Cluster) hurry() { close(*c.wake.Swap(new(make(chan struct{})))) }
+
+// alarm returns a channel that the next hurry closes.
+func (c *Cluster) alarm() <-chan struct{} { return *c.wake.Load() }
 
 func (l *load) close() error {
 	var first error

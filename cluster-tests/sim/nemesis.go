@@ -48,8 +48,11 @@ const faultPauseMax = 25 * time.Second
 func (n *nemesis) run(ctx context.Context) {
 	defer n.work.Wait()
 	kinds, longest := faults, faultPauseMax
+	if n.c.opts.SplitTo > 0 {
+		kinds = splitFaults()
+	}
 	if only := n.c.opts.Faults; only != nil {
-		kinds = slices.DeleteFunc(slices.Clone(faults), func(f fault) bool { return !slices.Contains(only, f.name) })
+		kinds = slices.DeleteFunc(slices.Clone(kinds), func(f fault) bool { return !slices.Contains(only, f.name) })
 	}
 	if n.c.opts.Pause != 0 {
 		longest = n.c.opts.Pause

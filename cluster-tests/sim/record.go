@@ -3,6 +3,7 @@ package sim
 import (
 	"bytes"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -18,8 +19,19 @@ type record struct {
 	groups    map[uint32]map[uint64]*raft.Log
 	first     map[*raft.Log]time.Time // when the first replica applied it
 	last      map[replica]uint64      // the newest entry that a replica has applied
+	highest   uint32                  // of the groups
+	observers []observer
 	installs  int
 	conflicts []error
+}
+
+// observer is called for each entry when the first replica applies it, until it is done.
+type observer func(group uint32, e *raft.Log) (done bool)
+
+func (r *record) observe(o observer) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.observers = append(r.observers, o)
 }
 
 type replica struct {
@@ -41,7 +53,7 @@ func (r *record) committed(l *processRun, group uint32, entries []*raft.Log) {
 	known := r.groups[group]
 	if known == nil {
 		known = make(map[uint64]*raft.Log)
-		r.groups[group] = known
+		r.groups[group], r.highest = known, max(r.highest, group)
 	}
 	for _, e := range entries {
 		who := replica{l.s.name, group}
@@ -56,6 +68,7 @@ func (r *record) committed(l *processRun, group uint32, entries []*raft.Log) {
 			kept.Data = bytes.Clone(e.Data)
 			known[e.Index] = &kept
 			r.first[&kept] = time.Now()
+			r.observers = slices.DeleteFunc(r.observers, func(o observer) bool { return o(group, e) })
 		case first.Term != e.Term || first.Type != e.Type || !bytes.Equal(first.Data, e.Data):
 			r.conflicts = append(r.conflicts, fmt.Errorf("group %d: %s applies an entry at %d of term %d, but another replica applied a different one, of term %d",
 				group, l.s.name, e.Index, e.Term, first.Term))
@@ -64,7 +77,7 @@ func (r *record) committed(l *processRun, group uint32, entries []*raft.Log) {
 }
 
 // entries returns the entries of a group in order, without gaps. Missing ones are entries of Raft itself, which
-// replicas do not apply.
+// replicas do not apply, or entries of the parent.
 func (r *record) entries(group uint32) []*raft.Log {
 	r.mu.Lock()
 	defer r.mu.Unlock()

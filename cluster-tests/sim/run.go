@@ -27,6 +27,8 @@ type Report struct {
 	Terms    int            // elections that led to a leader, over all groups
 	Installs int            // whole states sent to replicas that were too far behind
 	Entries  int
+	Splits   int
+	Moved    int            // operations that a shard refused as moved
 	Checked  int            // answers compared with the models
 	Lent     int            // decisions from leases that were compared with the leases
 	ByType   map[string]int // of Checked and Lent, by data type
@@ -81,6 +83,9 @@ func (r *Report) String() string {
 		r.Seed, r.Faulted.Round(time.Second), r.FaultCount(), r.Calm.Round(time.Millisecond), r.Healed.Round(time.Millisecond), r.Ops[history.Definite], r.Ops[history.Failed], r.Ops[history.Unknown], r.Entries, r.Terms, r.Installs, r.Messages)
 	fmt.Fprintf(&b, "  checked: %d answers by the models, which could not answer %d of %d queries, %d decisions from leases, %d shard times, %d of them excused, %d changes seen by nodes, %d hashes of states\n",
 		r.Checked, r.Unclear, r.Queries, r.Lent, r.Timed, r.Excused, r.Watched, r.Sums)
+	if r.Splits > 0 {
+		fmt.Fprintf(&b, "  %d splits, %d moved operations\n", r.Splits, r.Moved)
+	}
 	for _, what := range slices.Sorted(maps.Keys(r.Looked)) {
 		fmt.Fprintf(&b, "  %4d  %s\n", r.Looked[what], what)
 	}
@@ -115,7 +120,7 @@ func Run(opts Options) (*Report, error) {
 	r.found(check.KindHealth, c.simulate(r))
 	r.found(check.KindNode, c.Stop())
 	r.Terms, r.Installs = c.record.terms(), c.record.installs
-	for group := range opts.Shards + 1 {
+	for group := range c.shards() + 1 {
 		r.Entries += len(c.record.entries(group))
 	}
 	net := c.net.Stats()
@@ -190,10 +195,11 @@ func (c *Cluster) simulate(r *Report) error {
 	running.Wait()
 	r.Faulted = c.opts.Duration
 	var found []check.Violation
-	r.Calm, found = judgeService(l.history.Ops(), l.history.Start(), n.spans, l.parts.MayFail)
+	ops := l.history.Ops()
+	r.Calm, found = judgeService(ops, l.history.Start(), n.spans, l.parts.MayFail)
 	r.Violations = append(r.Violations, found...)
 	r.Faults, r.Ops, r.Refusals = n.applied, make(map[history.Outcome]int), make(map[string]int)
-	for _, op := range l.history.Ops() {
+	for _, op := range ops {
 		r.Ops[op.Outcome]++
 		if op.Outcome == history.Failed {
 			r.Refusals[shorten(op.Error)]++
@@ -236,7 +242,7 @@ func (c *Cluster) replay(l *load, agreed map[uint32]*state, r *Report, own *mode
 	begin, ops := l.history.Start(), l.history.Ops()
 	r.history, r.parts = ops, l.parts
 	logs := make(map[uint32][]check.Entry)
-	for shard := uint32(1); shard <= c.opts.Shards; shard++ {
+	for shard := uint32(1); shard <= c.shards(); shard++ {
 		for _, e := range c.record.log(shard, begin) {
 			if at := agreed[shard]; at == nil || e.Index <= at.index {
 				logs[shard] = append(logs[shard], e)
@@ -245,6 +251,7 @@ func (c *Cluster) replay(l *load, agreed map[uint32]*state, r *Report, own *mode
 	}
 	judged := check.Replay(c.opts.Types, logs, ops)
 	r.Checked, r.Lent, r.Queries, r.ByType = judged.Checked, judged.Lent, judged.Queries, judged.ByType
+	r.Splits, r.Moved = judged.Splits, judged.Moved
 	r.Unclear = l.parts.Unclear(ops, judged.UnclearOps)
 	own.Add(l.parts.Judge(ops, c.shardTimes(begin)))
 	r.Violations = append(r.Violations, judged.Violations...)

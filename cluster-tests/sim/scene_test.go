@@ -49,21 +49,6 @@ func preparedUnderLoad(t *testing.T, prepare func(c *Cluster), scene func(ctx co
 	})
 }
 
-// leader returns the server that leads a group, or nil if none or more than one says that it does.
-func (c *Cluster) leader(group uint32) (found *server) {
-	for _, s := range c.list() {
-		if p := s.running(); p != nil {
-			if g, ok := p.Node.Group(group); ok && g.IsLeader() {
-				if found != nil {
-					return nil
-				}
-				found = s
-			}
-		}
-	}
-	return found
-}
-
 // leadsAny reports whether the server leads a shard or the catalog.
 func (c *Cluster) leadsAny(s *server) bool {
 	p := s.running()

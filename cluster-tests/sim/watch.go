@@ -57,7 +57,7 @@ func (p *processRun) follow(ctx context.Context) {
 		if err != nil && p.disk.Failures() == 0 && p.alive() {
 			c.violate(check.KindWatch, "%s: %v", one.name, err)
 		}
-		for group := range c.opts.Shards + 1 {
+		for group := range c.shards() + 1 {
 			g, ok := p.process.Node.Group(group)
 			if !ok {
 				continue

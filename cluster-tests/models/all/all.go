@@ -18,3 +18,12 @@ func Types() []models.Type { return append(WithoutFlags(), flags.Type(), flags.U
 func WithoutFlags() []models.Type {
 	return []models.Type{limits.Type(), limits.Policies(), sessions.Type(), links.Type()}
 }
+
+// InBursts returns all data types, with loads that spread over all slots and make many calls at once. size is the number
+// of concurrent checks of limits. Other operations cost more, so there are fewer of them.
+func InBursts(size int) []models.Type {
+	return []models.Type{
+		limits.Type(), limits.Policies(), limits.Bursts(size), sessions.InBursts(16 + size/32), links.Type(),
+		flags.Type(), flags.Usage(), queues.InBatches(4 + size/16),
+	}
+}

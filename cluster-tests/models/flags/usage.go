@@ -1,7 +1,11 @@
 package flags
 
 import (
+	"google.golang.org/protobuf/proto"
+
+	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/flags/usage"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/flags"
 )
@@ -31,3 +35,20 @@ func (r *reports) report(_ *models.Moment, q *pb.UsageReport) (*pb.Acknowledged,
 
 // Rows implements models.Model.
 func (r *reports) Rows() int { return len(r.flags) }
+
+// Divide implements models.Divider.
+func (r *reports) Divide(at uint16) (models.Model, func(string) bool) {
+	child := newReports().(*reports)
+	child.flags = models.Extract(r.flags, func(key [2]string, _ bool) bool { return models.SlotOf(key[0]) >= at })
+	return child, func(string) bool { return false }
+}
+
+// CommandSlots implements models.Divider.
+func (*reports) CommandSlots(call fsm.Call) []uint16 {
+	var q pb.UsageReport
+	_ = proto.Unmarshal(call.Body, &q) // Apply reports unreadable commands
+	return []uint16{models.SlotOf(q.RoutingKey())}
+}
+
+// QuerySlots implements models.Divider. Histories have no queries of usage.
+func (*reports) QuerySlots(*history.Op) []uint16 { return nil }

@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/anishathalye/porcupine"
-	"github.com/zeebo/xxh3"
 
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
@@ -110,7 +109,7 @@ func (l *chaosLoad) Prepare(ctx context.Context, by *models.Process) error {
 
 // shardOf returns the shard of a routing key.
 func shardOf(shards []*pb.ShardStatus, key string) uint32 {
-	slot := uint32(xxh3.HashString(key) >> 48)
+	slot := uint32(models.SlotOf(key))
 	i := slices.IndexFunc(shards, func(s *pb.ShardStatus) bool {
 		return s.Info.Shard != 0 && slot >= s.Info.FirstSlot && slot <= s.Info.LastSlot
 	})

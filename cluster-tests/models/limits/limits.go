@@ -3,6 +3,7 @@ package limits
 import (
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/holdfastdb/holdfast/client"
@@ -25,12 +26,14 @@ type model struct {
 	learned map[string][]limits.Limit // limits that apply to a request, by subject
 	admits  map[limits.Key]*admissions
 	loans   map[uint64]*loaned
+	homes   map[limits.Key]uint16 // the slot of each counter; shared with the other halves of splits
 	broken  []string
 }
 
 func newModel() models.Model {
 	return &model{
 		meters: make(map[limits.Key]*meter), learned: make(map[string][]limits.Limit), admits: make(map[limits.Key]*admissions), loans: make(map[uint64]*loaned),
+		homes: make(map[limits.Key]uint16),
 	}
 }
 
@@ -49,6 +52,7 @@ func (l *model) deal(m *models.Moment, asked []limits.Limit) *deal {
 		one := l.meters[asked[i].Key]
 		if one == nil {
 			one = &meter{}
+			l.homes[asked[i].Key] = asked[i].Home.Slot
 		}
 		d.on = append(d.on, one)
 	}
@@ -428,7 +432,7 @@ func (l *model) Observe(op *history.Op, done []models.Execution) {
 }
 
 func subject(r client.Request) string {
-	return fmt.Sprintf("%q", append([]string{r.Client, r.APIKey, r.Resource, r.IP, r.Region}, r.Policies...))
+	return strings.Join(append([]string{r.Client, r.APIKey, r.Resource, r.IP, r.Region}, r.Policies...), "\x00")
 }
 
 // Query implements models.Model.

@@ -41,6 +41,8 @@ type model struct {
 	pointers map[address]*pb.Pointer
 
 	lastID, revision uint64
+	// elsewhere has the lists of the links in the other halves of splits. Their stored lengths never reach zero.
+	elsewhere []string
 }
 
 func newModel() models.Model {
@@ -308,10 +310,15 @@ func (m *model) release(_ *models.Moment, q *pb.Claim) (*pb.Outcome, error) {
 	return &pb.Outcome{}, nil
 }
 
+// byKey returns the link for a key that touch passed to Expire, or nil.
+func (m *model) byKey(key string) *pb.Link {
+	id, _ := strconv.ParseUint(key, 10, 64)
+	return m.links[id]
+}
+
 // Sweep implements models.Sweeper.
 func (m *model) Sweep(at *models.Moment, key string) {
-	id, _ := strconv.ParseUint(key, 10, 64) // written by touch
-	if l := m.links[id]; !exists(at, l) {
+	if l := m.byKey(key); !exists(at, l) {
 		m.drop(l)
 	}
 }
@@ -320,7 +327,19 @@ func (m *model) Sweep(at *models.Moment, key string) {
 // for each way to find a link, and the length of each list that can be searched.
 func (m *model) Rows() int {
 	rows := len(m.links) + len(m.pointers) + int(min(m.lastID, 1)+min(m.revision, links.ChangesKept))
-	var lists []string
+	for _, l := range m.links {
+		if reusable(l) {
+			rows++
+		}
+	}
+	lists := m.lists()
+	counted := slices.Concat(lists, m.elsewhere)
+	slices.Sort(counted)
+	return rows + len(lists) + len(slices.Compact(counted))
+}
+
+// lists returns the name of each list once for each link in it.
+func (m *model) lists() (lists []string) {
 	for _, l := range m.links {
 		lists = append(lists, "all", "domain "+l.Domain)
 		if l.UserId != "" {
@@ -329,10 +348,6 @@ func (m *model) Rows() int {
 		for _, tag := range l.Tags {
 			lists = append(lists, "tag "+tag)
 		}
-		if reusable(l) {
-			rows++
-		}
 	}
-	slices.Sort(lists)
-	return rows + len(lists) + len(slices.Compact(lists))
+	return lists
 }

@@ -8,8 +8,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/zeebo/xxh3"
-
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/fsm"
@@ -37,7 +35,7 @@ func idOfSession(k sessions.Key) string {
 }
 
 func userKeyOf(user string) sessions.UserKey {
-	return sessions.NewUserKey(uint16(xxh3.HashString(user)>>48), user)
+	return sessions.NewUserKey(models.SlotOf(user), user)
 }
 
 // Observe implements models.Observer: the log has the contents of saved sessions encrypted, the request has them as
@@ -328,7 +326,7 @@ func (s *model) JudgeLocal(shard uint32, ops []*history.Op, _ func(*history.Op) 
 		}
 		k, h, err := presented(in.Token)
 		l := s.all[k]
-		if err != nil || l == nil {
+		if err != nil || l == nil || !s.slots.Has(slotOf(k.User[:])) {
 			continue // the session is in another shard
 		}
 		judged++

@@ -125,7 +125,7 @@ func (s *model) create(m *models.Moment, q *sessions.CreateRequest) (result, fsm
 	if s.all[l.key] != nil {
 		s.violate("session %x was created twice", l.key.Append(nil))
 	}
-	s.all[l.key] = l
+	s.all[l.key], s.counted = l, true
 	u.live = append(u.live, l)
 	s.happened(m, client.EventCreated, l.key, "")
 	look(m, storedKey('s', l.key), l.end())

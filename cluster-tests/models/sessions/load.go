@@ -45,8 +45,9 @@ const (
 // load is what test clients do with sessions. The callers are divided into crowds that share no sessions. This way
 // porcupine has few concurrent operations to order, however many callers there are.
 type load struct {
-	crowds []*crowd
-	watch  *watch
+	together bool // all crowds make their steps at the same time
+	crowds   []*crowd
+	watch    *watch
 }
 
 // crowd is a group of callers with users of their own. They share the tokens that any of them got, and go on using them
@@ -86,7 +87,7 @@ type theft struct {
 func newSimLoad() models.Load   { return newLoad(1, 3*time.Second, 1) }
 func newChaosLoad() models.Load { return newLoad(4, 500*time.Millisecond, 20) }
 
-func newLoad(crowds int, stale time.Duration, burst int) models.Load {
+func newLoad(crowds int, stale time.Duration, burst int) *load {
 	l := &load{}
 	for i := range crowds {
 		l.crowds = append(l.crowds, &crowd{suffix: fmt.Sprint("-", i), stale: stale, burst: burst, known: make(map[string][]*pass)})
@@ -122,6 +123,14 @@ func (c *crowd) loners() (names []string) {
 
 // Callers implements models.Load: in each crowd, one of four callers only reads.
 func (l *load) Callers() (all []models.Caller) {
+	if l.together {
+		each := func(step func(*crowd, *models.Process) error) func(*models.Process) error {
+			return func(by *models.Process) error {
+				return by.Together(len(l.crowds), func(by *models.Process, i int) error { return step(l.crowds[i], by) })
+			}
+		}
+		return []models.Caller{{Step: each((*crowd).step)}, {Reads: true, Step: each((*crowd).read)}, {Step: each((*crowd).step)}}
+	}
 	for _, c := range l.crowds {
 		all = append(all, models.Caller{Step: c.step}, models.Caller{Reads: true, Step: c.read}, models.Caller{Step: c.step}, models.Caller{Step: c.step})
 	}

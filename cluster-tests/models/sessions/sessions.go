@@ -16,21 +16,35 @@ func Type() models.Type {
 	return models.Type{Name: sessionsName, ID: sessions.TypeID, Model: newModel, Sim: newSimLoad, Chaos: newChaosLoad}
 }
 
+// InBursts returns the data type with a load in which size groups of users act at the same time.
+func InBursts(size int) models.Type {
+	t := Type()
+	t.Sim = func() models.Load {
+		l := newLoad(size, time.Second, 4)
+		l.together = true
+		return l
+	}
+	t.Chaos = t.Sim
+	return t
+}
+
 // model is the reference model of sessions. It has every session that ever existed, when and why it ended, and every
 // token that was issued.
 type model struct {
-	all    map[sessions.Key]*login
-	users  map[sessions.UserKey]*holder
-	saved  map[sessions.Hash]*savedLogin
-	values map[string]string // contents of saved sessions, by their encrypted bytes
-	events []Event           // in the order of the log
-	broken []string
+	all     map[sessions.Key]*login // shared with the other halves of splits, like values
+	slots   fsm.Slots
+	counted bool // the shard has a row of statistics
+	users   map[sessions.UserKey]*holder
+	saved   map[sessions.Hash]*savedLogin
+	values  map[string]string // contents of saved sessions, by their encrypted bytes
+	events  []Event           // in the order of the log
+	broken  []string
 }
 
 func newModel() models.Model {
 	return &model{
 		all: make(map[sessions.Key]*login), users: make(map[sessions.UserKey]*holder), saved: make(map[sessions.Hash]*savedLogin),
-		values: make(map[string]string),
+		values: make(map[string]string), slots: models.AllSlots(),
 	}
 }
 
@@ -153,6 +167,7 @@ func (s *model) user(k sessions.UserKey) *holder {
 // end ends a session that has not been ended before.
 func (s *model) end(m *models.Moment, l *login, reason sessions.Reason) {
 	s.happened(m, client.EventEnded, l.key, reason.String())
+	s.counted = true
 	u := s.user(l.key.User)
 	u.live = slices.DeleteFunc(u.live, func(other *login) bool { return other == l })
 	l.ended, l.endedAt, l.endedTold, l.version = reason, m.Now, m.Told, 0
@@ -217,7 +232,7 @@ func (s *model) Sweep(m *models.Moment, key string) {
 // Rows implements models.Model. There are rows for active sessions, their attributes, histories, users, saved sessions,
 // and one for the statistics.
 func (s *model) Rows() (n int) {
-	if len(s.all) > 0 {
+	if s.counted {
 		n++
 	}
 	for _, u := range s.users {

@@ -102,13 +102,16 @@ func (f *fates) judgeWatch(j *models.Judged, told []WatchedEvent, end time.Durat
 	index := make(map[uint32]uint64)
 	kinds := make(map[string][]client.SessionEventKind) // by session
 	for _, e := range told {
-		spans, before := followed[e.Shard], kinds[e.Session]
+		spans, named := followed[e.Shard]
+		before := kinds[e.Session]
 		follows := len(spans) > 0 && spans[len(spans)-1].to == end
 		switch {
 		case e.Kind == client.EventFollowed && !follows:
 			followed[e.Shard] = append(spans, span{e.Seen, end})
 		case e.Kind == client.EventLost && follows:
 			spans[len(spans)-1].to = e.Seen
+		case e.Kind == client.EventLost && !named && len(followed) > 0: // a split has created the shard
+			followed[e.Shard] = nil
 		case e.Kind == client.EventFollowed || e.Kind == client.EventLost:
 			violate("shard %d is %s twice", e.Shard, e.Kind)
 		default:
@@ -127,14 +130,14 @@ func (f *fates) judgeWatch(j *models.Judged, told []WatchedEvent, end time.Durat
 	for id, one := range f.of {
 		told := func(kind client.SessionEventKind, acknowledged time.Duration) {
 			told := slices.Contains(kinds[id], kind)
-			must := slices.ContainsFunc(followed[one.login.Trace.Shard], func(s span) bool {
+			must := slices.ContainsFunc(followed[one.login.Shard()], func(s span) bool {
 				return s.from <= one.login.Call && acknowledged+mostSilence <= s.to
 			})
 			if must {
 				j.Looked[lookedTold]++
 			}
 			if must && !told {
-				violate("shard %d: no event says that session %s was %s, which was acknowledged at %s", one.login.Trace.Shard, id, kind, acknowledged)
+				violate("shard %d: no event says that session %s was %s, which was acknowledged at %s", one.login.Shard(), id, kind, acknowledged)
 			}
 		}
 		told(client.EventCreated, one.login.Return)

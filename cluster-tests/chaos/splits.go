@@ -1,0 +1,112 @@
+package chaos
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
+)
+
+// The kinds of histories in which shards split.
+const splitting, splittingBehind = "splits", "splits-behind"
+
+// widest returns one of the shards with the most slots, so that all have their turn.
+func (r *run) widest() (uint32, error) {
+	s, err := r.c.Status(context.Background())
+	if err != nil {
+		return 0, err
+	}
+	shards := slices.DeleteFunc(s.Shards, func(s *pb.ShardStatus) bool { return s.Info.Shard == 0 })
+	return slices.MaxFunc(shards, func(a, b *pb.ShardStatus) int {
+		return int(a.Info.LastSlot-a.Info.FirstSlot) - int(b.Info.LastSlot-b.Info.FirstSlot)
+	}).Info.Shard, nil
+}
+
+// split asks for a split until one succeeds, and returns the new shard. If an answer is lost, the shard splits twice.
+func (r *run) split(shard uint32) (child int, took time.Duration, err error) {
+	begun := r.w.now()
+	err = r.c.wait(recovery, fmt.Sprint("split of shard ", shard), func() error {
+		ctx, cancel := context.WithTimeout(context.Background(), patience)
+		defer cancel()
+		answer, err := pb.NewClusterClient(r.w.clients[0].Conn()).SplitShard(ctx, &pb.SplitShardRequest{Shard: shard})
+		child, took = int(answer.GetNewShard()), r.w.now()-begun
+		return err
+	})
+	if err != nil {
+		return 0, 0, err
+	}
+	err = r.c.wait(recovery, fmt.Sprint("shard ", child), func() error {
+		s, err := r.c.Status(context.Background())
+		if err == nil && len(s.Shards) <= child { // the catalog is one of them
+			err = fmt.Errorf("there are %d shards", len(s.Shards)-1)
+		}
+		return err
+	})
+	return child, took, err
+}
+
+// splitAlone splits a shard without another fault.
+func (r *run) splitAlone() (func() error, error) {
+	shard, err := r.widest()
+	if err != nil {
+		return nil, err
+	}
+	r.describe(fmt.Sprintf("shard %d splits", shard))
+	child, took, err := r.split(shard)
+	r.c.opts.Shards, r.splitTime = max(r.c.opts.Shards, child), took
+	return func() error { return nil }, err
+}
+
+// duringSplit applies a fault to a shard's leader at a random moment of the shard's split.
+func duringSplit(strike func(*run, *Node) (func() error, error)) func(*run) (func() error, error) {
+	return func(r *run) (func() error, error) {
+		shard, err := r.widest()
+		if err != nil {
+			return nil, err
+		}
+		leads, err := r.leads()
+		if err != nil {
+			return nil, err
+		}
+		var child int
+		done := make(chan error, 1)
+		r.described = func(f *Fault) {
+			go func() { // the end of the fault awaits it
+				var err error
+				child, _, err = r.split(shard)
+				done <- err
+			}()
+			delay := time.Duration(r.rng.Int64N(int64(max(r.splitTime, 30*time.Millisecond))))
+			f.What += fmt.Sprintf(", %v into a split of shard %d", delay.Round(time.Millisecond), shard)
+			time.Sleep(delay)
+		}
+		end, err := strike(r, r.c.Nodes[slices.IndexFunc(r.c.Nodes, func(n *Node) bool { return slices.Contains(leads[n], shard) })])
+		r.described = nil
+		return func() error {
+			err := errors.Join(end(), <-done)
+			r.c.opts.Shards = max(r.c.opts.Shards, child)
+			return err
+		}, err
+	}
+}
+
+// splitDuring splits a shard while a fault lasts.
+func splitDuring(strike func(*run) (func() error, error)) func(*run) (func() error, error) {
+	return func(r *run) (func() error, error) {
+		shard, err := r.widest()
+		if err != nil {
+			return nil, err
+		}
+		end, err := strike(r)
+		if err != nil {
+			return nil, err
+		}
+		r.faults[len(r.faults)-1].What += fmt.Sprintf(", and shard %d splits", shard)
+		child, _, err := r.split(shard)
+		r.c.opts.Shards = max(r.c.opts.Shards, child)
+		return end, err
+	}
+}

@@ -1,0 +1,106 @@
+package check
+
+import (
+	"bytes"
+	"slices"
+
+	"github.com/holdfastdb/holdfast/cluster-tests/history"
+	"github.com/holdfastdb/holdfast/cluster-tests/models"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// adopt records the children of a shard, whose logs are replayed later.
+func (r *replay) adopt(parent *models.Shard, logs map[uint32][]Entry) {
+	for _, child := range parent.Children {
+		if _, ok := logs[child.ID]; !ok || r.shards[child.ID] != nil {
+			r.add(KindLog, nil, "shard %d splits at entry %d, but shard %d exists already or has no log", parent.ID, child.Born, child.ID)
+			continue
+		}
+		r.shards[child.ID] = child
+		r.Splits++
+	}
+}
+
+// oneShotOf returns the client id under which nodes execute commands for an operation outside of its frame.
+func oneShotOf(op *history.Op) [16]byte {
+	return serve.OperationClient(op.Trace.Client, op.Trace.Shard, op.Trace.Seq, op.Trace.Op)
+}
+
+// frameOf returns the commands of an operation's frame, or nil if the frame was not executed.
+func (r *replay) frameOf(op *history.Op) []models.Execution {
+	if s := r.shards[op.Trace.Shard]; s != nil {
+		return s.Done(models.FrameID{Client: op.Trace.Client, Seq: op.Trace.Seq})
+	}
+	return nil
+}
+
+// unmodeled reports whether a command is of a type without a model, so that its slots and result are unknown.
+func unmodeled(x models.Execution) bool { return x.Result.Code == fsm.Skipped && x.Call.Type != 0 }
+
+// forwarded returns the executions of a moved command in other shards. There is none if the node failed, or divided the
+// operation into other commands. The moved commands of a frame that have the same slots are forwarded as one frame,
+// which is named after the first of them.
+func (r *replay) forwarded(op *history.Op, frame []models.Execution) (found []models.Execution) {
+	own := frame[op.Trace.Op]
+	if own.Result.Code != fsm.Moved {
+		return nil
+	}
+	var names []models.FrameID
+	rank := -1
+	for i, x := range frame[:op.Trace.Op+1] {
+		alike := x.Result.Code == fsm.Moved && x.Slots == own.Slots
+		if rank < 0 && (alike || unmodeled(x)) {
+			names = append(names, models.FrameID{Client: serve.ForwardClient(op.Trace.Client, op.Trace.Shard, op.Trace.Seq, i), Seq: 1})
+		}
+		if alike {
+			rank++
+		}
+	}
+	for _, s := range r.shards {
+		for _, name := range names {
+			part := slices.DeleteFunc(slices.Clone(s.Done(name)), unmodeled)
+			if rank < len(part) && part[rank].Slots == own.Slots && part[rank].Executed() {
+				found = append(found, part[rank])
+			}
+		}
+	}
+	return found
+}
+
+// checkOnce checks that no other shard executed the command of an operation again. Only the steps of a models.Stepper
+// may repeat.
+func (r *replay) checkOnce(op *history.Op, own models.Execution, steps []models.Execution) {
+	if _, stepped := r.alone.Of(op).(models.Stepper); stepped || len(steps) == 0 {
+		return
+	}
+	all := append([]models.Execution{own}, steps...)
+	for i, a := range all {
+		for _, b := range all[:i] {
+			if a.Shard != b.Shard && a.Result.Code == fsm.OK && b.Result.Code == fsm.OK && a.Call.Op == b.Call.Op && bytes.Equal(a.Call.Body, b.Call.Body) {
+				r.add(KindInvariant, op, "executed in shard %d at entry %d, and again in shard %d at entry %d", b.Shard, b.Index, a.Shard, a.Index)
+			}
+		}
+	}
+}
+
+// addSplits adds the first operation that each child answered to the positions of its parent, at the split. Whatever is
+// called after that answer must come after the split.
+func (r *replay) addSplits(byShard map[uint32][]position) {
+	for _, id := range slices.Backward(sortedKeys(r.shards)) {
+		s := r.shards[id]
+		if s.Parent == nil {
+			continue
+		}
+		var first *history.Op
+		for _, p := range byShard[id] {
+			if p.op.Outcome == history.Definite && (first == nil || p.op.Return < first.Return) {
+				first = p.op
+			}
+		}
+		if first != nil {
+			answer := &history.Op{Process: first.Process, Return: first.Return, Outcome: history.Definite} // Call is 0: nothing must precede it
+			byShard[s.Parent.ID] = append(byShard[s.Parent.ID], position{answer, s.Parent.ID, s.Born, 0})
+		}
+	}
+}

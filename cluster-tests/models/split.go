@@ -1,0 +1,128 @@
+package models
+
+import (
+	"container/heap"
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+
+	"github.com/zeebo/xxh3"
+
+	"github.com/holdfastdb/holdfast/cluster-tests/history"
+	"github.com/holdfastdb/holdfast/fsm"
+)
+
+// Divider is for models whose shards split. It must not use the state machine's Slot, Touches or Inherit.
+type Divider interface {
+	// Divide moves everything in the slots from at on to a new model. moved reports whether a key that was passed to
+	// Moment.Expire went with it.
+	Divide(at uint16) (child Model, moved func(key string) bool)
+	// CommandSlots returns the slots that a shard must have to execute a command.
+	CommandSlots(call fsm.Call) []uint16
+	// QuerySlots returns the slots that a shard must have to answer a query.
+	QuerySlots(op *history.Op) []uint16
+}
+
+// SlotOf returns the slot of a routing key.
+func SlotOf(key string) uint16 { return uint16(xxh3.HashString(key) >> 48) }
+
+// AllSlots returns the slots that a shard accepts before its first split.
+func AllSlots() fsm.Slots { return fsm.Slots{Last: math.MaxUint16} }
+
+// Extract removes the pairs for which moves is true from a map, and returns them.
+func Extract[K comparable, V any](from map[K]V, moves func(K, V) bool) map[K]V {
+	to := make(map[K]V)
+	for k, v := range from {
+		if moves(k, v) {
+			to[k] = v
+			delete(from, k)
+		}
+	}
+	return to
+}
+
+// split executes a Split entry. A repeated one has no effect.
+func (s *Shard) split(d fsm.Division) error {
+	if !s.slots.Covers(d.Whole) {
+		return nil
+	}
+	child := NewShard(s.types, d.Child)
+	child.Parent, child.Born, child.Index, child.Now = s, s.Index, s.Index, s.Now
+	s.slots, child.slots = fsm.Slots{First: d.Whole.First, Last: d.At - 1}, fsm.Slots{First: d.At, Last: d.Whole.Last}
+	for id, w := range s.clients {
+		if isOneShot(id) { // other clients number their frames for each shard, and repeat them there
+			child.clients[id] = new(*w)
+		}
+	}
+	moved := make(map[uint8]func(string) bool)
+	for _, t := range s.types {
+		if t.Model == nil {
+			continue
+		}
+		m, ok := s.Models[t.ID].(Divider)
+		if !ok {
+			return fmt.Errorf("entry %d: the model of %s cannot split", s.Index, t.Name)
+		}
+		child.Models[t.ID], moved[t.ID] = m.Divide(d.At)
+		child.named[t.Name] = child.Models[t.ID]
+	}
+	for _, row := range s.due {
+		switch {
+		case row.typeID == 0 && isOneShot([16]byte([]byte(row.key))):
+			child.listed[row] = true
+		case row.typeID != 0 && moved[row.typeID](row.key):
+			child.listed[row] = true
+			delete(s.listed, row)
+		}
+	}
+	for _, half := range []*Shard{s, child} {
+		half.due = slices.Collect(maps.Keys(half.listed))
+		heap.Init(&half.due)
+	}
+	s.Children = append(s.Children, child)
+	return nil
+}
+
+// MayAnswer reports whether the shard has the slots of a query.
+func (s *Shard) MayAnswer(op *history.Op) bool {
+	return s.slots == AllSlots() || s.has(s.Of(op).(Divider).QuerySlots(op))
+}
+
+// mayExecute sets the slots of a command, and reports whether the shard has them.
+func (s *Shard) mayExecute(x *Execution) bool {
+	if s.slots == AllSlots() {
+		return true
+	}
+	slots := s.Models[x.Call.Type].(Divider).CommandSlots(x.Call)
+	if len(slots) > 0 {
+		x.Slots = fsm.Slots{First: slices.Min(slots), Last: slices.Max(slots)}
+	}
+	return s.has(slots)
+}
+
+func (s *Shard) has(slots []uint16) bool {
+	return !slices.ContainsFunc(slots, func(slot uint16) bool { return !s.slots.Has(slot) })
+}
+
+func isOneShot(client [16]byte) bool { return client == fsm.OneShot(client) }
+
+// Continues reports whether an execution is in the shard's log, or in an ancestor's before the split.
+func (s *Shard) Continues(x Execution) bool {
+	for until := s.Index; s != nil; s, until = s.Parent, s.Born {
+		if s.ID == x.Shard {
+			return x.Index <= until
+		}
+	}
+	return false
+}
+
+// executed reports whether the shard has executed a frame, or has inherited its effects.
+func (s *Shard) executed(id FrameID) bool {
+	for p := s.Parent; p != nil && isOneShot(id.Client); p = p.Parent {
+		if slices.ContainsFunc(p.done[id], s.Continues) {
+			return true
+		}
+	}
+	return s.done[id] != nil
+}

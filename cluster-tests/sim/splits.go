@@ -1,0 +1,247 @@
+package sim
+
+import (
+	"context"
+	"math/rand/v2"
+	"slices"
+	"time"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+)
+
+// splitSteps name the steps of a split. Each is reached when the first replica applies an entry; see beginSplit.
+var splitSteps = [...]string{"its beginning", "its entry", "the child's first entry", "its end"}
+
+// splitFaults returns the faults that split a shard, and short versions of all others.
+func splitFaults() []fault {
+	list := []fault{
+		{"split", 10, true, split},
+		{"split on a slow network", 20, false, together(brief(slowNetwork), split)},
+		{"split on a lossy network", 10, false, together(brief(lossyNetwork), split)},
+		{"split during leadership transfers", 10, true, together(brief(transfers), split)},
+		{"split with a stalled disk", 10, true, together(stalledDisk, split)},
+		{"split while answers are lost", 20, false, splitUnanswered},
+		{"splits during a short absence", 15, true, splitWithout(0)},
+		{"splits during a long absence", 15, true, splitWithout(30 * time.Second)},
+	}
+	for step, name := range splitSteps {
+		list = append(list,
+			fault{"split, leader killed at " + name, 10, true, splitAnd(step, func(_ *nemesis, leader *server) func(context.Context) bool {
+				return crash(leader, (*server).kill, 4*time.Second)
+			})},
+			fault{"split, leader cut off at " + name, 7, true, splitAnd(step, isolate)},
+			fault{"split, power cut of all at " + name, 7, false, splitAnd(step, func(n *nemesis, _ *server) func(context.Context) bool {
+				survives := 50 * n.rng.IntN(2)
+				return crashAll(func(s *server) bool { return s.powerCut(survives) })(n)
+			})},
+		)
+	}
+	for _, f := range faults {
+		list = append(list, fault{f.name, f.weight, f.few, brief(f.plan)})
+	}
+	return list
+}
+
+// brief ends a fault early, which leaves time for more splits.
+func brief(plan func(*nemesis) func(context.Context) bool) func(*nemesis) func(context.Context) bool {
+	return func(n *nemesis) func(context.Context) bool {
+		apply := plan(n)
+		return func(ctx context.Context) bool {
+			ctx, cancel := context.WithTimeout(ctx, 8*time.Second)
+			defer cancel()
+			return apply(ctx)
+		}
+	}
+}
+
+// splitTime is how long a request for a split is repeated.
+const splitTime = 20 * time.Second
+
+// splitting is a split under way.
+type splitting struct {
+	shard   uint32
+	reached [len(splitSteps)]chan struct{}
+	done    chan struct{} // closed when the request has ended
+}
+
+// beginSplit asks for the split of one of the widest shards, so that all have their turn. It returns nil if no server
+// runs, or if there are enough shards.
+func (n *nemesis) beginSplit(ctx context.Context, rng *rand.Rand) *splitting {
+	var shards []catalog.Shard
+	for _, s := range n.c.list() {
+		if p := s.running(); p != nil && len(p.Node.Topology().Shards) > len(shards) {
+			shards = slices.Clone(p.Node.Topology().Shards)
+		}
+	}
+	if len(shards) == 0 || n.c.shards() >= n.c.opts.SplitTo {
+		return nil
+	}
+	rng.Shuffle(len(shards), func(i, j int) { shards[i], shards[j] = shards[j], shards[i] })
+	widest := slices.MaxFunc(shards, func(a, b catalog.Shard) int { return int(a.Last-a.First) - int(b.Last-b.First) })
+	sp := &splitting{shard: widest.ID, done: make(chan struct{})}
+	for i := range sp.reached {
+		sp.reached[i] = make(chan struct{})
+	}
+	step, group := 0, uint32(0) // the next step is an entry of this group
+	n.c.record.observe(func(of uint32, e *raft.Log) (done bool) {
+		if of != group {
+			return false
+		}
+		switch step {
+		case 0:
+			group = sp.shard
+		case 1:
+			entry, err := fsm.DecodeEntry(e.Data)
+			if err != nil || entry.Kind != fsm.Split {
+				return false
+			}
+			group = entry.Division.Child
+		default:
+			group = 0
+		}
+		if step <= 1 {
+			n.c.hurry()
+		}
+		close(sp.reached[step])
+		step++
+		return step == len(splitSteps)
+	})
+	first := rng.IntN(mostServers)
+	n.work.Go(func() {
+		defer close(sp.done)
+		ctx, cancel := context.WithTimeout(ctx, splitTime)
+		defer cancel()
+		for i := first; ctx.Err() == nil && !sp.has(1); i++ {
+			list := n.c.list()
+			if p := list[i%len(list)].running(); p != nil {
+				if _, err := p.Node.Split(ctx, sp.shard, "simulation"); err == nil {
+					return
+				}
+			}
+			hold(ctx, 500*time.Millisecond)
+		}
+	})
+	return sp
+}
+
+func (sp *splitting) has(step int) bool {
+	select {
+	case <-sp.reached[step]:
+		return true
+	default:
+		return false
+	}
+}
+
+// await waits for a step, and reports whether it was reached before the request ended. sp may be nil.
+func (sp *splitting) await(step int) bool {
+	if sp == nil {
+		return false
+	}
+	select {
+	case <-sp.reached[step]:
+	case <-sp.done:
+	}
+	return sp.has(step)
+}
+
+// fork returns a source of random numbers for a fault that draws some while it runs.
+func (n *nemesis) fork() *rand.Rand { return rand.New(rand.NewPCG(n.rng.Uint64(), 0)) }
+
+func split(n *nemesis) func(context.Context) bool {
+	rng := n.fork()
+	return func(ctx context.Context) bool { return n.beginSplit(ctx, rng).await(len(splitSteps) - 1) }
+}
+
+// splitAnd applies a fault at a step of a split, or up to a few round trips later. The leader is mostly the shard's, and
+// sometimes the catalog's.
+func splitAnd(step int, plan func(n *nemesis, leader *server) func(context.Context) bool) func(*nemesis) func(context.Context) bool {
+	return func(n *nemesis) func(context.Context) bool {
+		rng, delay := n.fork(), max(0, n.between(-2*time.Millisecond, 4*time.Millisecond))
+		return func(ctx context.Context) bool {
+			sp := n.beginSplit(ctx, rng)
+			if !sp.await(step) {
+				return false
+			}
+			leader := n.c.leader(sp.shard)
+			if rng.IntN(4) == 0 {
+				leader = n.c.leader(0)
+			}
+			time.Sleep(delay)
+			return leader != nil && plan(&nemesis{c: n.c, rng: rng}, leader)(ctx)
+		}
+	}
+}
+
+// isolate cuts a server off from the others. Clients still reach it.
+func isolate(n *nemesis, s *server) func(context.Context) bool {
+	var links []network.Link
+	for _, o := range n.c.list() {
+		if o != s {
+			links = append(links, network.Link{From: o.ip, To: s.ip}, network.Link{From: s.ip, To: o.ip})
+		}
+	}
+	return cut(n, links, n.between(time.Second, 8*time.Second))
+}
+
+// splitWithout splits two shards while a server is down. The longer it stays away, the more likely it is that the logs no
+// longer have the splits, and that it needs whole states.
+func splitWithout(absence time.Duration) func(*nemesis) func(context.Context) bool {
+	return func(n *nemesis) func(context.Context) bool {
+		s, one := n.server(), split(n)
+		return func(ctx context.Context) bool {
+			defer s.start()
+			if !s.kill() || !one(ctx) {
+				return false
+			}
+			one(ctx)
+			hold(ctx, absence)
+			return true
+		}
+	}
+}
+
+// splitUnanswered makes clients repeat, after a split, frames that were executed before it.
+func splitUnanswered(n *nemesis) func(context.Context) bool {
+	one, before := split(n), n.between(300*time.Millisecond, 1500*time.Millisecond)
+	return func(ctx context.Context) bool {
+		var links []network.Link
+		for _, s := range n.c.list() {
+			for _, ip := range clientIPs {
+				links = append(links, network.Link{From: s.ip, To: ip})
+			}
+		}
+		for _, l := range links {
+			n.c.net.Cut(l)
+		}
+		n.c.hurry()
+		hold(ctx, before)
+		done := one(ctx)
+		for _, l := range links {
+			n.c.net.Reset(l.From, l.To)
+			n.c.net.Heal(l)
+		}
+		return done
+	}
+}
+
+// splitMeanwhile makes the next change of nodes begin at a step of a split, or a split begin during the change.
+func (h *churn) splitMeanwhile(ctx context.Context, change string) {
+	rng := h.n.fork()
+	if rng.IntN(3) > 0 {
+		if h.n.beginSplit(ctx, rng).await(rng.IntN(len(splitSteps) - 1)) {
+			h.n.count("split, during which " + change)
+		}
+		return
+	}
+	h.n.work.Go(func() {
+		hold(ctx, time.Duration(rng.Int64N(int64(3*time.Second))))
+		if h.n.beginSplit(ctx, rng).await(1) {
+			h.n.count("split requested while " + change)
+		}
+	})
+}

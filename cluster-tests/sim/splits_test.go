@@ -1,0 +1,64 @@
+package sim
+
+import (
+	"cmp"
+	"fmt"
+	"runtime"
+	"runtime/debug"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
+)
+
+// withSplits returns the options of a seed in which one or two shards become twelve.
+func withSplits(seed uint64, burst int) Options {
+	o := FromSeed(seed)
+	o.Shards, o.SplitTo, o.Types = 1+uint32(seed/4%2), 12, all.InBursts(burst)
+	o.Duration, o.Think, o.Pause, o.Churn = 2*time.Minute, 3*time.Second, 3*time.Second, seed%4 == 3
+	o.Checksum = max(o.Checksum, 15*time.Second)
+	return o
+}
+
+func TestShardsSplitUnderFaults(t *testing.T) {
+	opts, sum := withSplits(1, 8), newTotals()
+	opts.SplitTo, opts.Duration, opts.Think = 4, 70*time.Second, time.Second
+	opts.Faults = []string{"split while answers are lost", "split, leader killed at its entry", "splits during a short absence"}
+	simulate(t, opts, "test", sum)
+	if sum.sum.Splits < 2 {
+		t.Errorf("got %d splits, want at least 2", sum.sum.Splits)
+	}
+}
+
+// This runs seeds from SIM_SEED on, one on each CPU, until OPS answers have been compared with the models.
+func TestManySplits(t *testing.T) {
+	want, ok := number(t, "OPS")
+	if !ok {
+		t.Skip("takes minutes: run make sim-splits")
+	}
+	defer debug.SetGCPercent(debug.SetGCPercent(400))
+	defer debug.SetMemoryLimit(debug.SetMemoryLimit(5 << 30))
+	first, _ := number(t, "SIM_SEED")
+	burst, _ := number(t, "BURST")
+	var next atomic.Uint64
+	next.Store(cmp.Or(uint64(first), uint64(time.Now().Unix())))
+	sum := newTotals()
+	more := func() bool {
+		sum.mu.Lock()
+		defer sum.mu.Unlock()
+		return sum.sum.Checked < int(want) && !t.Failed()
+	}
+	t.Run("runs", func(t *testing.T) {
+		for i := range min(runtime.GOMAXPROCS(0), 4, int(want)) {
+			t.Run(fmt.Sprint(i), func(t *testing.T) {
+				t.Parallel()
+				for more() {
+					simulate(t, withSplits(next.Add(1)-1, cmp.Or(int(burst), 512)), "sim-splits OPS=1", sum)
+				}
+			})
+		}
+	})
+	sum.used = cpu()
+	t.Logf("%d splits, %d operations that a shard refused as moved\n%s", sum.sum.Splits, sum.sum.Moved, sum.page())
+}
