@@ -99,7 +99,7 @@ func (b *checks) Prepare(i int, number uint32, request []byte, w serve.Who) (fsm
 	if w.Frame.Seq%32 == 0 && plant.On(plant.FailOpen) {
 		p.parts = nil
 	}
-	if len(p.parts) == 1 && p.parts[0].group == w.Frame.Shard {
+	if len(p.parts) == 1 && b.limits.fitsFrame(p, w.Frame.Shard) {
 		var call fsm.Call
 		call, b.bodies = p.appendTake(b.bodies)
 		return call, nil
@@ -107,6 +107,17 @@ func (b *checks) Prepare(i int, number uint32, request []byte, w serve.Who) (fsm
 	// Either some limits are in other shards, no limit applies, or the check is refused. The frame then has a
 	// placeholder for the operation. Complete executes checks that need other shards.
 	return fsm.Noop(), nil
+}
+
+// fitsFrame reports whether the only part of a plan can be in a frame for a shard. If the shard has split, the call is
+// forwarded to the subject's new shard, in the order of the frame.
+func (l *service) fitsFrame(p *plan, shard uint32) bool {
+	group := p.parts[0].group
+	if group == shard {
+		return true
+	}
+	subject, _ := l.node.ShardOf(p.request.SubjectKey())
+	return group == subject && serve.HasSplit(l.node, shard)
 }
 
 // Finish implements serve.Batch.

@@ -126,10 +126,8 @@ func (l *service) lease(q *pb.LeaseRequest, w serve.Who) (serve.Step, error) {
 	if call.Type == 0 {
 		return step, nil
 	}
-	// A frame for a shard that has split is forwarded to the subject's new shard.
-	group := p.parts[0].group
-	if subject, _ := l.node.ShardOf(p.request.SubjectKey()); group == w.Frame.Shard || group == subject && serve.HasSplit(l.node, w.Frame.Shard) {
-		step.Shard, step.Call = group, call
+	if l.fitsFrame(p, w.Frame.Shard) {
+		step.Shard, step.Call = p.parts[0].group, call
 	}
 	return step, nil
 }

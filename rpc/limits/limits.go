@@ -238,7 +238,7 @@ func (l *service) question(p *plan, w serve.Who, answer func(decision) proto.Mes
 		d, err := l.ask(ctx, p)
 		return answer(d), err
 	}}
-	if len(p.parts) == 1 && (w.Frame == nil || p.parts[0].group == w.Frame.Shard) {
+	if len(p.parts) == 1 && (w.Frame == nil || l.fitsFrame(p, w.Frame.Shard)) {
 		take := limits.TakeRequest{Weight: p.weight, Limits: p.parts[0].limits}
 		step.Shard, step.Call = p.parts[0].group, fsm.Call{Op: limits.OpPeek, Body: take.Append(nil)}
 		step.Finish = func(d serve.Done) (proto.Message, error) {

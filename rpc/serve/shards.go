@@ -28,9 +28,16 @@ func SlotsOf(n Node, shard uint32) (slots fsm.Slots, ok bool) {
 	return slots, false
 }
 
-// HasSplit reports whether this node's replica of a shard has taken part in a split. Only such a shard checks the slots
-// of calls itself.
+// HasSplit reports whether a shard has taken part in a split. Only such a shard checks the slots of calls itself. The
+// topology may know it before the replica of a new leader does.
 func HasSplit(n Node, shard uint32) bool {
+	if t := n.Topology(); t != nil {
+		for i := range t.Shards {
+			if t.Shards[i].Parent == shard {
+				return true
+			}
+		}
+	}
 	replica, here := n.Replica(shard)
 	return here && replica.Applied().Half.Index != 0
 }
