@@ -4,6 +4,8 @@ import (
 	"errors"
 	"fmt"
 	"math"
+
+	"github.com/holdfastdb/holdfast/storage/plant"
 )
 
 // Slots is a range of hash slots that includes First and Last.
@@ -70,7 +72,7 @@ func MovedSlots(err error) (s Slots, ok bool) {
 
 // checkSlots refuses a decoded request that touches slots of other shards.
 func (r *Registry) checkSlots(h Half, typeID, op uint8, request any) error {
-	if h.Index == 0 {
+	if h.Index == 0 || plant.On(plant.AcceptMoved) {
 		return nil
 	}
 	if s, ok := r.byID[typeID].touches(op, request); ok && !h.Slots().Covers(s) {

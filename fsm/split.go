@@ -7,6 +7,7 @@ import (
 	"fmt"
 
 	"github.com/holdfastdb/holdfast/storage/kv"
+	"github.com/holdfastdb/holdfast/storage/plant"
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
@@ -75,14 +76,14 @@ func (r *Registry) Divide(at uint16, key, value []byte) (stays bool, inherited [
 		client, isWindow = row, true
 	}
 	if isWindow {
-		return true, value, bytes.HasPrefix(client, oneShot[:])
+		return true, value, bytes.HasPrefix(client, oneShot[:]) && !plant.On(plant.NoWindows)
 	}
 	t := r.byID[typeID]
 	if t == nil || t.Slot == nil {
 		return true, value, true
 	}
 	if slot, ok := t.Slot(row, content); ok {
-		return slot < at, value, slot >= at
+		return slot < at || plant.On(plant.KeepMoved), value, slot >= at
 	}
 	if isExpiry || t.Inherit == nil {
 		return true, value, true

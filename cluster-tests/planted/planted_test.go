@@ -54,6 +54,8 @@ var (
 	outrun = trouble{"outrun", []string{"kill"}, 16, []uint64{2, 3, 4}, 2 * time.Second}
 	// cuts: the power fails right after a write.
 	cuts = trouble{"cuts", []string{"power cut at an entry", "power cut at a vote"}, 4096, []uint64{1, 2}, 0}
+	// halved: shards split, and clients repeat frames from before.
+	halved = trouble{"halved", []string{"split while answers are lost"}, 4096, []uint64{1, 2}, time.Minute}
 	// anything: all faults, as in the simulation itself.
 	anything = trouble{"anything", nil, 64, []uint64{1, 2, 3}, 0}
 )
@@ -111,6 +113,9 @@ var bugs = []struct {
 	{plant.MissLane, "tasks: a lease passes over a task", queued, []string{queues.Disorder}},
 	{plant.StaleToken, "tasks: a token outlives its lease", queued, []string{queues.Fencing}},
 	{plant.SkipDedup, "tasks: skip dedup", queued, []string{queues.Twice}},
+	{plant.NoWindows, "splits: the child has no windows", halved, []string{check.KindSum, check.KindResult}},
+	{plant.AcceptMoved, "splits: the parent accepts moved slots", halved, []string{check.KindSum, check.KindResult}},
+	{plant.KeepMoved, "splits: the parent keeps moved rows", halved, []string{check.KindRows}},
 	// The same bugs, found by porcupine, which uses only what callers saw.
 	{plant.SkipDedup, "skip dedup, found by porcupine", retries, []string{check.KindSequence}},
 	{plant.FollowerReads, "a follower serves a query, found by porcupine", moved, []string{check.KindSequence}},
@@ -141,6 +146,8 @@ func run(t *testing.T, by trouble, seed uint64) (*sim.Report, map[string]int, er
 	switch by.name {
 	case flagged.name:
 		opts.Types = all.Types()
+	case halved.name:
+		opts.Types, opts.SplitTo, opts.Think, opts.Duration = all.InBursts(8), 8, time.Second, time.Minute
 	case queued.name:
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), queues.InBatches(20)}
 		opts.Think = time.Second
@@ -211,7 +218,7 @@ func counts(found map[string]int) string {
 // Without a bug, the same seeds find nothing.
 func TestNothingIsFoundWithoutABug(t *testing.T) {
 	possible(t)
-	for _, by := range []trouble{retries, queued, deposed, divided, flagged, moved, behind, outrun, cuts, anything} {
+	for _, by := range []trouble{retries, queued, deposed, divided, flagged, moved, behind, outrun, cuts, halved, anything} {
 		for _, seed := range by.tried(t) {
 			t.Run(fmt.Sprintf("%s/seed %d", by.name, seed), func(t *testing.T) {
 				report, _, err := run(t, by, seed)

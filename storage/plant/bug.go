@@ -51,4 +51,7 @@ const (
 	SkipGroup           // a task does not wait for its group
 	MissLane            // a lease overlooks the tasks that require labels, if there are others
 	StaleToken          // the token of an earlier lease of a task is accepted
+	NoWindows           // the child of a split does not inherit the windows of one-shot clients
+	AcceptMoved         // the parent of a split executes calls for the slots of its child
+	KeepMoved           // the parent of a split keeps the rows of its child
 )

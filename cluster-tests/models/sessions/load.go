@@ -129,7 +129,7 @@ func (l *load) Callers() (all []models.Caller) {
 				return by.Together(len(l.crowds), func(by *models.Process, i int) error { return step(l.crowds[i], by) })
 			}
 		}
-		return []models.Caller{{Step: each((*crowd).step)}, {Reads: true, Step: each((*crowd).read)}, {Step: each((*crowd).step)}}
+		return []models.Caller{{Reads: true, Step: each((*crowd).read)}, {Step: each((*crowd).step)}, {Step: each((*crowd).step)}}
 	}
 	for _, c := range l.crowds {
 		all = append(all, models.Caller{Step: c.step}, models.Caller{Reads: true, Step: c.read}, models.Caller{Step: c.step}, models.Caller{Step: c.step})
