@@ -1,6 +1,7 @@
 package chaos
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -26,6 +27,8 @@ type Plan struct {
 	Length    time.Duration
 	Seed      uint64
 	Heartbeat time.Duration // 0 means the default
+	Think     time.Duration // between two steps of a caller, on average; 0 means the default
+	Pause     time.Duration // between two faults, at least; 0 means the default
 	Dir       string        // for the artefacts; if empty, they are kept only if the test fails
 	Bench     bool          // holdfast bench runs beside the other clients
 	RaftLog   string        // type of the nodes' Raft logs; empty means the default
@@ -173,7 +176,7 @@ func (r *run) work() error {
 	var working sync.WaitGroup
 	defer working.Wait()
 	defer cancel()
-	working.Go(func() { r.w.run(ctx, r.plan.Seed) })
+	working.Go(func() { r.w.run(ctx, r.plan.Seed, cmp.Or(r.plan.Think, usualThink)) })
 	if r.plan.Bench {
 		working.Go(r.bench)
 	}
@@ -199,7 +202,7 @@ func (r *run) work() error {
 
 // strike causes a fault, ends it and waits until the cluster has recovered.
 func (r *run) strike(n nemesis) error {
-	time.Sleep(between(r.rng, 700*time.Millisecond))
+	time.Sleep(between(r.rng, cmp.Or(r.plan.Pause, 700*time.Millisecond)))
 	r.faults = append(r.faults, Fault{Kind: n.name, From: r.w.now(), Serving: n.serving})
 	f := &r.faults[len(r.faults)-1]
 	end, err := n.strike(r)

@@ -13,8 +13,8 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 )
 
-// think is the time between two steps of a client, on average.
-const think = 8 * time.Millisecond
+// usualThink is the time between two steps of a client, on average.
+const usualThink = 8 * time.Millisecond
 
 // workload is what clients do during a history, with all data types.
 type workload struct {
@@ -66,12 +66,12 @@ func (w *workload) process(name string, cl *client.Client, rng *rand.Rand) *mode
 func (w *workload) await(n int) {
 	before, end := w.steps.Load(), w.now()+recovery
 	for w.steps.Load()-before < int64(n)*w.callers.Load() && w.now() < end {
-		time.Sleep(think)
+		time.Sleep(usualThink)
 	}
 }
 
 // run lets all clients work until ctx ends, and then waits for their last steps.
-func (w *workload) run(ctx context.Context, seed uint64) {
+func (w *workload) run(ctx context.Context, seed uint64, think time.Duration) {
 	var working sync.WaitGroup
 	n := uint64(0)
 	for _, part := range w.parts {

@@ -2,6 +2,7 @@ package check
 
 import (
 	"bytes"
+	"maps"
 	"slices"
 
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
@@ -12,12 +13,19 @@ import (
 
 // adopt records the children of a shard, whose logs are replayed later.
 func (r *replay) adopt(parent *models.Shard, logs map[uint32][]Entry) {
+	senders := make(map[[16]byte][16]byte)
+	maps.Copy(senders, parent.Senders)
+	for frame, moved := range parent.Moved {
+		for _, i := range moved {
+			senders[serve.ForwardClient(frame.Client, parent.ID, frame.Seq, i)] = frame.Client
+		}
+	}
 	for _, child := range parent.Children {
 		if _, ok := logs[child.ID]; !ok || r.shards[child.ID] != nil {
 			r.add(KindLog, nil, "shard %d splits at entry %d, but shard %d exists already or has no log", parent.ID, child.Born, child.ID)
 			continue
 		}
-		r.shards[child.ID] = child
+		r.shards[child.ID], child.Senders = child, senders
 		r.Splits++
 	}
 }

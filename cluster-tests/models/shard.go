@@ -1,6 +1,7 @@
 package models
 
 import (
+	"cmp"
 	"container/heap"
 	"fmt"
 	"time"
@@ -28,6 +29,10 @@ type Shard struct {
 	Children []*Shard
 	// OneShots has the executed commands of each one-shot client, without placeholders and moved ones.
 	OneShots map[[16]byte][]Execution
+	// Moved has the positions of the commands in each frame that were refused as moved.
+	Moved map[FrameID][]int
+	// Senders has the original senders of forwarded frames, by the client id under which they travel.
+	Senders map[[16]byte][16]byte
 
 	types   []Type
 	slots   fsm.Slots
@@ -51,7 +56,8 @@ type window [fsm.MaxWindow]fsm.Frame
 func NewShard(types []Type, id uint32) *Shard {
 	s := &Shard{
 		ID: id, Models: make(map[uint8]Model), named: make(map[string]Model), clients: make(map[[16]byte]*window), listed: make(map[dueRow]bool),
-		done: make(map[FrameID][]Execution), OneShots: make(map[[16]byte][]Execution), types: types, slots: AllSlots(),
+		done: make(map[FrameID][]Execution), OneShots: make(map[[16]byte][]Execution), Moved: make(map[FrameID][]int),
+		types: types, slots: AllSlots(),
 	}
 	for _, t := range types {
 		if t.Model != nil {
@@ -155,6 +161,7 @@ func (s *Shard) execute(f *fsm.Frame, first, place int) error {
 	if f.Client != [16]byte{} && f.Retain == 0 && s.executed(id) {
 		s.broken = append(s.broken, fmt.Sprintf("shard %d: frame %d of client %x is executed again at entry %d", s.ID, f.Seq, f.Client, s.Index))
 	}
+	sender := cmp.Or(s.Senders[f.Client], f.Client)
 	done := make([]Execution, 0, len(f.Calls))
 	for i, call := range f.Calls {
 		x := Execution{Shard: s.ID, Index: s.Index, Place: place + i, Time: s.Now, Call: call, Result: fsm.Result{Code: fsm.Skipped}}
@@ -165,8 +172,8 @@ func (s *Shard) execute(f *fsm.Frame, first, place int) error {
 			}
 			var err error
 			if !s.mayExecute(&x) {
-				x.Result.Code = fsm.Moved
-			} else if x.Result, err = m.Apply(s.moment(call.Type, first+i, f.Client), call); err != nil {
+				x.Result.Code, s.Moved[id] = fsm.Moved, append(s.Moved[id], i)
+			} else if x.Result, err = m.Apply(s.moment(call.Type, first+i, sender), call); err != nil {
 				return err
 			}
 		}

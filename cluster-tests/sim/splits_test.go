@@ -54,7 +54,7 @@ func TestManySplits(t *testing.T) {
 			t.Run(fmt.Sprint(i), func(t *testing.T) {
 				t.Parallel()
 				for more() {
-					simulate(t, withSplits(next.Add(1)-1, cmp.Or(int(burst), 512)), "sim-splits OPS=1", sum)
+					simulate(t, withSplits(next.Add(1)-1, cmp.Or(int(burst), 1024)), "sim-splits OPS=1", sum)
 				}
 			})
 		}

@@ -23,7 +23,7 @@ func WithoutFlags() []models.Type {
 // of concurrent checks of limits. Other operations cost more, so there are fewer of them.
 func InBursts(size int) []models.Type {
 	return []models.Type{
-		limits.Type(), limits.Policies(), limits.Bursts(size), sessions.InBursts(16 + size/32), links.Type(),
-		flags.Type(), flags.Usage(), queues.InBatches(4 + size/16),
+		limits.Type(), limits.Policies(), limits.Bursts(size), sessions.InBursts(16 + size/64), links.Type(),
+		flags.Type(), flags.Usage(), queues.InBatches(4 + size/32),
 	}
 }
