@@ -159,6 +159,13 @@ sim-tasks: ## follow TASKS (1000000) tasks through simulated clusters under faul
 chaos-tasks: ## follow TASKS (1000000) tasks through real processes under faults
 	TASKS=$${TASKS:-1000000} go test -count 1 -timeout 0 -v -run TestManyTasks ./cluster-tests/chaos
 
+.PHONY: sim-splits chaos-splits
+sim-splits: ## split the shards of simulated clusters under faults until OPS (10000000) operations are checked
+	OPS=$${OPS:-10000000} go test -count 1 -timeout 0 -v -run TestManySplits ./cluster-tests/sim
+
+chaos-splits: ## split the shards of real processes under faults until OPS (10000000) operations are checked
+	OPS=$${OPS:-10000000} go test -count 1 -timeout 0 -v -run TestManySplits ./cluster-tests/chaos
+
 .PHONY: bench
 bench: ## compare Holdfast with etcd, Redis, flagd and NATS, and update docs/benchmarks.md (25 minutes; needs redis-server)
 	cd bench && go build -o ../bin/holdfast-bench .
@@ -168,6 +175,11 @@ bench: ## compare Holdfast with etcd, Redis, flagd and NATS, and update docs/ben
 	cd bench && ../bin/holdfast-bench -out ../docs/benchmarks.md -work flags $(BENCH_FLAGS)
 	cd bench && ../bin/holdfast-bench -out ../docs/benchmarks.md -work queues $(BENCH_FLAGS)
 	cd bench && ../bin/holdfast-bench -out ../docs/benchmarks.md -work tls $(BENCH_FLAGS)
+
+.PHONY: bench-splits
+bench-splits: ## measure ten splits under load, and the default shards against one; update docs/benchmarks.md (8 minutes)
+	cd bench && go run . -out ../docs/benchmarks.md -work splits $(BENCH_FLAGS)
+	cd bench && go run . -out ../docs/benchmarks.md -work shards $(BENCH_FLAGS)
 
 .PHONY: pgo
 pgo: build ## profile three nodes under load; the compiler uses the result, cmd/holdfast/default.pgo

@@ -35,6 +35,7 @@ type Applied struct {
 	// ConfigIndex and Configuration are the index and content of the last configuration entry.
 	ConfigIndex   uint64
 	Configuration []byte
+	Half          Half
 }
 
 // Machine is the replicated state machine of one shard. Apply, Flush, Reload and Query must not run concurrently;
@@ -70,12 +71,14 @@ type Machine struct {
 
 	published  atomic.Pointer[Applied]
 	nextExpiry atomic.Int64
-	cached     []atomic.Int64 // bytes of rows, in the order of Registry.Types
+	budget     atomic.Pointer[Registry] // reg, for CacheUse
+	cached     []atomic.Int64           // bytes of rows, in the order of Registry.Types
 }
 
 // Open returns a machine that continues after the last entry in the store.
 func Open(reg *Registry, store Store) (*Machine, error) {
 	m := &Machine{reg: reg, store: store, cached: make([]atomic.Int64, len(reg.types))}
+	m.budget.Store(reg)
 	if err := m.Reload(); err != nil {
 		return nil, fmt.Errorf("open state machine: %w", err)
 	}
@@ -170,6 +173,18 @@ func (m *Machine) Flush() error {
 	return m.Wait()
 }
 
+// FlushSome takes a short step of a flush and reports whether there is another one. begin is set for the first step. Entries
+// may be applied between the steps. The last step does not wait for the store.
+func (m *Machine) FlushSome(begin bool) (more bool, _ error) {
+	if begin {
+		if err := m.beginFlush(); err != nil {
+			return false, err
+		}
+	}
+	m.encodeSome(minEncoded)
+	return m.sealed != nil, nil
+}
+
 // Wait waits for writes to the store that are under way. It does not start one.
 func (m *Machine) Wait() error {
 	if err := m.batch.Wait(); err != nil {
@@ -230,6 +245,7 @@ func (m *Machine) applyEntry(e *LogEntry, out *Outcome) error {
 	if entry.Level > Level {
 		return fmt.Errorf("%w: an entry of feature level %d, this node has %d: upgrade it", ErrCorrupt, entry.Level, Level)
 	}
+	before := m.applied
 	m.applied.Index, m.applied.Term = e.Index, e.Term
 	m.applied.Time = max(m.applied.Time, entry.Time) // I2
 	out.Time = m.applied.Time
@@ -237,6 +253,8 @@ func (m *Machine) applyEntry(e *LogEntry, out *Outcome) error {
 	switch entry.Kind {
 	case Sweep:
 		return m.sweep(&tx)
+	case Split:
+		return m.split(entry.Division, before, out)
 	case Checksum:
 		return m.checksum(&entry)
 	}
@@ -289,6 +307,7 @@ func (m *Machine) applyFrame(tx *Tx, f *Frame, out *FrameOutcome) error {
 		}
 		if refused := m.admit(c, f); refused != nil && !(refused.Replayed && (plant.On(plant.SkipDedup) || plant.On(plant.ApplyTwice) && refused.Index == m.applied.Index)) {
 			*out = *refused
+			m.redirect(f, out)
 			return nil
 		}
 	}
@@ -301,7 +320,9 @@ func (m *Machine) applyFrame(tx *Tx, f *Frame, out *FrameOutcome) error {
 		return err
 	}
 	*out = FrameOutcome{Index: m.applied.Index, Time: m.applied.Time, Results: results}
-	if !anonymous {
+	// A one-shot client may send another call under the number of a moved one, such as the part for this shard.
+	moved := f.Forwardable() && results[0].Code == Moved
+	if !anonymous && !moved {
 		m.record(c, f, stored)
 	}
 	return nil
@@ -374,6 +395,9 @@ func ReadApplied(r kv.Reader) (Applied, error) {
 		a.OneShots = d.Uvarint()
 	}
 	if err := d.End("applied index"); err != nil {
+		return Applied{}, err
+	}
+	if a.Half, err = readHalf(r); err != nil {
 		return Applied{}, err
 	}
 	value, err = r.Get([]byte(keyConfiguration))

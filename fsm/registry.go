@@ -30,7 +30,7 @@ func (r *Registry) WithBudget(b Budget) *Registry {
 // used twice.
 func New(types ...Type) (*Registry, error) {
 	r := &Registry{types: types, byID: make(map[uint8]*Type, len(types)), memory: divide(Budget{Memory: defaultMemory}, types)}
-	r.ops[0] = r.restoreOps()
+	r.ops[0] = append(r.restoreOps(), halfOp()) // OpHalf has the next number
 	for i := range types {
 		t := &types[i]
 		if t.ID == 0 || t.ID == afterTypes[0] || t.Name == "" {
@@ -89,7 +89,7 @@ func (r *Registry) Query(reader kv.Reader, calls []Call) ([]Result, Applied, err
 	if err != nil {
 		return nil, Applied{}, err
 	}
-	results, err := r.query(&View{reader: reader, now: applied.Time}, &restore, calls)
+	results, err := r.query(&View{reader: reader, now: applied.Time, reg: r, half: applied.Half}, &restore, calls)
 	return results, applied, err
 }
 
@@ -109,7 +109,7 @@ func (m *Machine) Query(calls []Call) ([]Result, Applied, error) {
 	if m.failed != nil {
 		return nil, Applied{}, m.failed
 	}
-	results, err := m.reg.query(&View{reader: m.batch, rows: m.rows, now: m.applied.Time}, &m.restore, calls)
+	results, err := m.reg.query(&View{reader: m.batch, rows: m.rows, now: m.applied.Time, reg: m.reg, half: m.applied.Half}, &m.restore, calls)
 	m.publishCacheUse()
 	return results, m.applied, err
 }

@@ -35,6 +35,12 @@ type Type struct {
 	// that gets slots of its source. Rows arrive once, source after source, in key order. The caller copies the expiry
 	// index in the same way.
 	Load func(tx *Tx, from Origin, key, value []byte) error
+	// Touches returns the smallest range with all slots whose rows a command or query may use. request is a pointer to
+	// the decoded request. ok is false for operations on a shard as a whole.
+	Touches func(op uint8, request any) (s Slots, ok bool)
+	// Inherit returns what the child of a split gets of a row without a slot, or false for nothing. The parent keeps the
+	// row as it is. If Inherit is nil, the child gets a copy. It must not change value, and may be called concurrently.
+	Inherit func(key, value []byte) (inherited []byte, ok bool)
 	// Check reads a shard's whole state and returns an error that describes the first broken invariant. It is slow and
 	// only used in tests.
 	Check func(r kv.Reader, now Time) error
@@ -72,8 +78,9 @@ type Op struct {
 
 	essential bool
 
-	apply func(tx *Tx, body, dst []byte) ([]byte, error)
-	query func(q *View, body, dst []byte) ([]byte, error)
+	apply  func(tx *Tx, body, dst []byte) ([]byte, error)
+	decode func(body []byte) (request any, err error)
+	query  func(q *View, body, dst []byte) ([]byte, error)
 }
 
 // request is implemented by the pointer type of each request. The request may alias the body, which stays valid while
@@ -82,6 +89,11 @@ type request[T any] interface {
 	*T
 	// Decode decodes b. It returns an error, and never panics, for invalid input and for trailing bytes.
 	Decode(b []byte) error
+}
+
+func decode[Q any, P request[Q]](body []byte) (any, error) {
+	q := new(Q)
+	return q, P(q).Decode(body)
 }
 
 // reusable is implemented by requests whose memory Command can reuse for the next request of the same type. The state
@@ -101,7 +113,7 @@ type response interface {
 // requests must be validated before they are proposed.
 func Command[Q any, P request[Q], R response](number uint8, name string, apply func(tx *Tx, q P) (R, error)) Op {
 	_, again := any(new(Q)).(reusable)
-	return Op{Number: number, Name: name, apply: func(tx *Tx, body, dst []byte) ([]byte, error) {
+	return Op{Number: number, Name: name, decode: decode[Q, P], apply: func(tx *Tx, body, dst []byte) ([]byte, error) {
 		q, ok := tx.m.request.(*Q)
 		if ok {
 			any(q).(reusable).Empty()
@@ -109,6 +121,9 @@ func Command[Q any, P request[Q], R response](number uint8, name string, apply f
 			tx.m.request = q
 		}
 		if err := P(q).Decode(body); err != nil {
+			return dst, err
+		}
+		if err := tx.m.reg.checkSlots(tx.m.applied.Half, tx.typeID, number, q); err != nil {
 			return dst, err
 		}
 		r, err := apply(tx, q)
@@ -121,9 +136,12 @@ func Command[Q any, P request[Q], R response](number uint8, name string, apply f
 
 // QueryOp declares a read-only operation, which runs on a consistent view at the view's shard time.
 func QueryOp[Q any, P request[Q], R response](number uint8, name string, run func(v *View, q P) (R, error)) Op {
-	return Op{Number: number, Name: name, Query: true, query: func(v *View, body, dst []byte) ([]byte, error) {
+	return Op{Number: number, Name: name, Query: true, decode: decode[Q, P], query: func(v *View, body, dst []byte) ([]byte, error) {
 		var q Q
 		if err := P(&q).Decode(body); err != nil {
+			return dst, err
+		}
+		if err := v.reg.checkSlots(v.half, v.typeID, number, &q); err != nil {
 			return dst, err
 		}
 		r, err := run(v, &q)
@@ -156,6 +174,8 @@ type View struct {
 	reader kv.Reader
 	rows   *rowCache // the machine's rows if it answers from memory, or nil
 	now    Time
+	reg    *Registry
+	half   Half
 	typeID uint8
 	key    []byte
 }

@@ -152,7 +152,18 @@ type Node struct {
 	withoutData map[uint32]bool        // shards without data on this node; true while the data is being deleted
 	cluster     atomic.Pointer[string] // cluster id
 
-	topology atomic.Pointer[catalog.Topology]
+	// A replica is opened, deleted or created by a split only with its lock.
+	replicaLocks groupLocks
+	awaited      map[uint32]time.Time // by child: since when the reconcile loop waits for its parent to split
+
+	// See topology.go.
+	recorded, topology atomic.Pointer[catalog.Topology]
+	reading            chan struct{} // semaphore for readTopology
+	splits             struct {
+		sync.Mutex
+		seen []fsm.Division // applied by shards, but not in recorded
+	}
+
 	watchers struct {
 		sync.Mutex
 		list map[int]func()
@@ -196,6 +207,10 @@ type Node struct {
 type member struct {
 	*shard.Group
 	log raftlog.Log
+
+	// Only for the reconcile loop.
+	shards   int    // number of shards for which its budget was computed
+	prepared uint32 // child of the last split for which it was prepared
 }
 
 // Open starts a node and returns when it belongs to a cluster. Ready reports when it can serve requests. ctx only
@@ -224,6 +239,7 @@ func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 		cfg.PeerAddr = cfg.Peer.Addr().String()
 	}
 	n := &Node{cfg: cfg, memory: divide(cfg.Memory), log: cfg.Logger, groups: make(map[uint32]*member), withoutData: make(map[uint32]bool), slow: make(map[string]bool), poke: make(chan struct{}, 1), catalogNews: make(chan struct{}, 1), joins: make(chan struct{}, 1), clockNews: make(chan struct{}, 1), started: time.Now()}
+	n.reading, n.awaited = make(chan struct{}, 1), make(map[uint32]time.Time)
 	n.clockBase.Store(n.clockDrift())
 	n.watchers.list = make(map[int]func())
 	n.ctx, n.stop = context.WithCancel(context.Background())
@@ -251,6 +267,7 @@ func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 	n.work.Go(func() { n.clockKeeper(kept) })
 	n.work.Go(n.watchDisk)
 	n.work.Go(n.reclaimLoop)
+	n.loop.Go(n.growthLoop)
 	n.work.Go(n.reloadKeys)
 	n.work.Go(func() { space.run(n.ctx) })
 	return n, nil
@@ -327,7 +344,7 @@ func (n *Node) openStorage(ctx context.Context) (err error) {
 	n.disk = n.measureDisk()
 	n.state, err = storage.Open(storage.Options{
 		FS: n.cfg.FS, Dir: filesystem.PathJoin(n.cfg.Dir, stateDir), Logger: n.log, OnDiskSlow: slow, OnFatal: n.cfg.OnFatal,
-		OpenFiles: n.cfg.OpenFiles, CacheBytes: n.memory.blocks, Keys: n.keys,
+		OpenFiles: n.cfg.OpenFiles, CacheBytes: n.memory.blocks, Keys: n.keys, Divide: n.shardReg.Divide,
 		MemTableBytes: min(n.memory.memtable, uint64(n.disk.logBytes())), KeepFree: n.disk.reserve() / 2,
 	})
 	if err != nil {
@@ -463,65 +480,4 @@ func (n *Node) shards() int {
 		return max(len(t.Shards), 1)
 	}
 	return 1
-}
-
-// HandOver transfers the leadership of all groups to other nodes, as far as possible before ctx ends.
-func (n *Node) HandOver(ctx context.Context) {
-	var moving sync.WaitGroup
-	for _, m := range n.members() {
-		moving.Go(func() { m.HandOver(ctx) })
-	}
-	moving.Wait()
-}
-
-// Close hands over leadership, stops everything and closes the files.
-func (n *Node) Close() error {
-	n.once.Do(func() { n.err = n.close() })
-	return n.err
-}
-
-func (n *Node) close() error {
-	n.stop()
-	if n.gateway != nil {
-		n.gateway.close()
-	}
-	n.loop.Wait() // after this no replica is opened
-	var errs []error
-	var closing sync.WaitGroup
-	var mu sync.Mutex
-	for _, m := range n.members() {
-		closing.Go(func() {
-			err := m.Group.Close()
-			mu.Lock()
-			errs = append(errs, err)
-			mu.Unlock()
-		})
-	}
-	closing.Wait()
-	if n.peers != nil {
-		n.peers.Stop()
-	}
-	if n.confirmer != nil {
-		n.confirmer.close()
-	}
-	if n.net != nil {
-		n.net.Close()
-	}
-	if n.gossip != nil {
-		errs = append(errs, n.gossip.Close())
-	}
-	n.work.Wait()
-	for _, m := range n.members() {
-		errs = append(errs, m.log.Close())
-	}
-	if n.logs != nil {
-		errs = append(errs, n.logs.Close())
-	}
-	if n.catLogs != nil {
-		errs = append(errs, n.catLogs.Close())
-	}
-	if n.state != nil {
-		errs = append(errs, n.state.Close())
-	}
-	return errors.Join(errs...)
 }

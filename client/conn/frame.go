@@ -142,6 +142,7 @@ func (f *frame) attempt() {
 
 // answered handles the answer to an attempt, or the error of its stream.
 func (f *frame) answered(r *pb.FrameResponse, err error) {
+	f.l.c.sawShards(r.GetShards())
 	switch {
 	case Denied(err):
 		f.denied(err)
@@ -272,6 +273,9 @@ func (f *frame) succeed(r *pb.FrameResponse) {
 	for i, o := range f.ops {
 		o.mu.Lock()
 		o.index, o.at = r.Index, r.ShardTimeMs
+		if o.forwarded = r.Results[i].Forwarded; o.forwarded != nil {
+			o.index, o.at = o.forwarded.Index, o.forwarded.ShardTimeMs
+		}
 		o.mu.Unlock()
 		o.finish(r.Results[i], nil)
 	}

@@ -79,6 +79,8 @@ type operation struct {
 	place int    // position in the frame
 	index uint64 // log entry of the answer
 	at    int64  // shard time of the answer
+
+	forwarded *pb.Forwarded // set with index, if another shard answered
 }
 
 const (

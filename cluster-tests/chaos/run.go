@@ -1,6 +1,7 @@
 package chaos
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -26,6 +27,8 @@ type Plan struct {
 	Length    time.Duration
 	Seed      uint64
 	Heartbeat time.Duration // 0 means the default
+	Think     time.Duration // between two steps of a caller, on average; 0 means the default
+	Pause     time.Duration // between two faults, at least; 0 means the default
 	Dir       string        // for the artefacts; if empty, they are kept only if the test fails
 	Bench     bool          // holdfast bench runs beside the other clients
 	RaftLog   string        // type of the nodes' Raft logs; empty means the default
@@ -36,6 +39,9 @@ type Plan struct {
 	// Tail is how many steps the callers do after the last fault, on average. A slow machine takes longer for them.
 	Tail int
 }
+
+// shards returns the number of shards at the beginning.
+func (p *Plan) shards() int { return p.Nodes - 1 }
 
 // Fault is one fault of a history. Its times are relative to the beginning of the history.
 type Fault struct {
@@ -79,6 +85,8 @@ type run struct {
 	replaced  int           // nodes that came back without their data
 	judged    models.Judged // results of the data types' own checks
 	received  int           // whole states that replicas received
+	splitTime time.Duration // of the last split without a fault
+	described func(*Fault)  // if set, it is called right before the next fault takes effect
 
 	mu         sync.Mutex
 	violations []string
@@ -134,7 +142,7 @@ func (r *run) begin() (err error) {
 		return err
 	}
 	opts := Options{
-		Nodes: r.plan.Nodes, Dir: r.plan.Dir, Shards: r.plan.Nodes - 1, Heartbeat: r.plan.Heartbeat,
+		Nodes: r.plan.Nodes, Dir: r.plan.Dir, Shards: r.plan.shards(), Heartbeat: r.plan.Heartbeat,
 		Disks:           slices.ContainsFunc(r.list, func(n nemesis) bool { return n.disks }),
 		TrailingEntries: 1 << 40, // whole logs can be checked
 		RaftLog:         r.plan.RaftLog,
@@ -168,7 +176,7 @@ func (r *run) work() error {
 	var working sync.WaitGroup
 	defer working.Wait()
 	defer cancel()
-	working.Go(func() { r.w.run(ctx, r.plan.Seed) })
+	working.Go(func() { r.w.run(ctx, r.plan.Seed, cmp.Or(r.plan.Think, usualThink)) })
 	if r.plan.Bench {
 		working.Go(r.bench)
 	}
@@ -194,7 +202,7 @@ func (r *run) work() error {
 
 // strike causes a fault, ends it and waits until the cluster has recovered.
 func (r *run) strike(n nemesis) error {
-	time.Sleep(between(r.rng, 700*time.Millisecond))
+	time.Sleep(between(r.rng, cmp.Or(r.plan.Pause, 700*time.Millisecond)))
 	r.faults = append(r.faults, Fault{Kind: n.name, From: r.w.now(), Serving: n.serving})
 	f := &r.faults[len(r.faults)-1]
 	end, err := n.strike(r)
@@ -275,6 +283,9 @@ func (r *run) describe(what string, victims ...*Node) {
 	f.What = what
 	for _, n := range victims {
 		f.Led = append(f.Led, leads[n]...)
+	}
+	if r.described != nil {
+		r.described(f)
 	}
 	f.From = r.w.now()
 }

@@ -132,16 +132,17 @@ func handled[Q any, R proto.Message](w serve.Who, q Q, f func(context.Context, Q
 	}}
 }
 
-// shortcut returns a step that first tries a single call within the frame. slow takes over if the call finds no link.
-func (s *service) shortcut(code string, call fsm.Call, slow serve.Step) serve.Step {
+// shortcut returns a step that first tries a single call within the frame. slow takes over if the call finds no link,
+// or if a split has divided its slots.
+func (s *service) shortcut(slot uint16, call fsm.Call, slow serve.Step) serve.Step {
 	out := new(pb.Outcome)
 	var failed error
-	slow.Slot, slow.Call = serve.SlotOf(code), call
+	slow.Slot, slow.Call = slot, call
 	slow.Unfinished = func(d serve.Done) bool {
 		if failed = d.Err(); failed == nil {
 			failed = shards.DecodeOutcome(d.Body, out)
 		}
-		return failed == nil && out.Link == nil
+		return d.Code == fsm.Moved || failed == nil && out.Link == nil
 	}
 	slow.Finish = func(serve.Done) (proto.Message, error) {
 		if failed != nil {
@@ -160,7 +161,7 @@ func (s *service) planResolve(q *pb.ResolveRequest, w serve.Who) (serve.Step, er
 	case s.upgrading():
 		return s.resolveLevel1(q, origin{})
 	}
-	return s.shortcut(a.Code, shards.Call(links.OpLookup, a), handled(w, q, s.resolve)), nil
+	return s.shortcut(serve.SlotOf(a.Code), shards.Call(links.OpLookup, a), handled(w, q, s.resolve)), nil
 }
 
 func (s *service) resolve(ctx context.Context, q *pb.ResolveRequest) (*pb.Link, error) {
