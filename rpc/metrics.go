@@ -17,10 +17,11 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/frames"
 )
 
-// Metrics has the Prometheus metrics of a node. They are documented in docs/operations.md.
+// Metrics has the Prometheus metrics of a node. They are documented in docs/monitoring.md.
 type Metrics struct {
 	registry *prometheus.Registry
 	frames   *frames.Metrics
+	requests requestMetrics
 	calls    *prometheus.HistogramVec
 	http     *prometheus.HistogramVec
 	sync     prometheus.Histogram
@@ -34,9 +35,11 @@ var latencyBuckets = prometheus.ExponentialBuckets(50e-6, 2, 17)
 
 // NewMetrics returns the metrics of a node.
 func NewMetrics() *Metrics {
+	requests := newRequestMetrics()
 	m := &Metrics{
 		registry: prometheus.NewRegistry(),
-		frames:   frames.NewMetrics(latencyBuckets),
+		frames:   frames.NewMetrics(latencyBuckets, requests.answered),
+		requests: requests,
 		calls: prometheus.NewHistogramVec(prometheus.HistogramOpts{
 			Name: "holdfast_grpc_seconds", Help: "Duration of unary gRPC calls, by method and status code.", Buckets: latencyBuckets,
 		}, []string{"method", "code"}),
@@ -53,7 +56,7 @@ func NewMetrics() *Metrics {
 			Name: "holdfast_anonymous_streams", Help: "Open gRPC streams that have the grants of --anonymous.",
 		}),
 	}
-	m.registry.MustRegister(m.frames, m.calls, m.http, m.sync, m.anonymousRequests, m.anonymousStreams,
+	m.registry.MustRegister(m.frames, requests.total, requests.seconds, m.calls, m.http, m.sync, m.anonymousRequests, m.anonymousStreams,
 		collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	return m
 }

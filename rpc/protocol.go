@@ -39,6 +39,9 @@ func (s *Server) withProtocol(next http.Handler) http.Handler {
 		case err != nil:
 			p.NotReady(w, r, err)
 		default:
+			if r.Method != http.MethodGet { // not an event stream
+				defer s.options.Metrics.requests.called(rule.Area, r, time.Now())
+			}
 			s.serveProtocol(p, w, r.WithContext(serve.OnDenial(r.Context(), denied)))
 		}
 	})

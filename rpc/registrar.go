@@ -90,6 +90,7 @@ func (s *Server) unary(ctx context.Context, method string, decode func(any) erro
 		return nil, err
 	}
 	return next(ctx, q, &grpc.UnaryServerInfo{FullMethod: method}, func(ctx context.Context, q any) (any, error) {
+		defer s.options.Metrics.requests.called(t.AreaOf(method), q, begin)
 		return t.Call(ctx, method, q.(proto.Message))
 	})
 }

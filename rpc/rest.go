@@ -66,7 +66,7 @@ func (s *Server) newREST(table *serve.Table) (http.Handler, error) {
 	gateway := runtime.NewServeMux(options...)
 	ctx := context.Background() // the generated functions do not use it later
 	for _, mount := range gateways {
-		if err := mount(ctx, gateway, serve.Local{Table: table}); err != nil {
+		if err := mount(ctx, gateway, measuredConn{serve.Local{Table: table}, s.options.Metrics.requests}); err != nil {
 			return nil, fmt.Errorf("build the REST interface: %w", err)
 		}
 	}

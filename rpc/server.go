@@ -137,6 +137,11 @@ func (s *Server) Open(n Node) error {
 		return err
 	}
 	o.Metrics.registry.MustRegister(newShardCollector(n), newClusterCollector(n))
+	for i := range o.Types {
+		if area := o.Types[i].Area; area != "" {
+			o.Metrics.requests.expect(area)
+		}
+	}
 	for _, service := range table.Services() {
 		o.Metrics.registry.MustRegister(service.Metrics...)
 		if service.Authenticate != nil {

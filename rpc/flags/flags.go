@@ -65,7 +65,7 @@ func open(env serve.Env) (*serve.Service, error) {
 	return &serve.Service{
 		Ops:      slices.Concat(definitionOps(s), served.Ops(), trials.Ops(), webhooks.Ops(), guard.New(s).Ops(), flagd.Ops(env, s, served.Count)),
 		Protocol: ofrep.New(env.Node, s, served.Count),
-		Metrics:  s.Metrics(),
+		Metrics:  append(s.Metrics(), served.Metrics()),
 		Leave:    served.Leave,
 		Close: func() {
 			served.Close()

@@ -5,20 +5,24 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/holdfastdb/holdfast/rpc/access"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Metrics are the metrics for frames. docs/operations.md explains them.
+// Metrics are the metrics for frames. docs/monitoring.md explains them.
 type Metrics struct {
 	ops      *prometheus.CounterVec
 	latency  *prometheus.HistogramVec
 	refusals *prometheus.CounterVec
+	answered func(access.Area, int, time.Duration)
 }
 
-// NewMetrics returns the metrics of a node. buckets are the histogram buckets in seconds.
-func NewMetrics(buckets []float64) *Metrics {
-	return &Metrics{
+// NewMetrics returns the metrics of a node. buckets are the histogram buckets in seconds. answered is called for each run of
+// operations of one data type in an answered frame.
+func NewMetrics(buckets []float64, answered func(area access.Area, ops int, took time.Duration)) *Metrics {
+	m := &Metrics{
+		answered: answered,
 		ops: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "holdfast_ops_total", Help: "Operations in data frames, by data type and operation.",
 		}, []string{"type", "op"}),
@@ -29,6 +33,8 @@ func NewMetrics(buckets []float64) *Metrics {
 			Name: "holdfast_frames_refused_total", Help: "Data frames refused as a whole, by reason.",
 		}, []string{"reason"}),
 	}
+	m.refusals.WithLabelValues(pb.FrameError_REASON_OVERLOADED.String()) // alerts cannot see the first increase of a new series
+	return m
 }
 
 // Describe implements prometheus.Collector.
@@ -47,21 +53,24 @@ func (m *Metrics) Collect(ch chan<- prometheus.Metric) {
 
 // frame records an answered frame once for each data type in it.
 func (m *Metrics) frame(ops []op, begin time.Time) {
-	took := time.Since(begin).Seconds()
+	took := time.Since(begin)
 	kind := "command"
 	if len(ops) > 0 && ops[0].method >= serve.FirstQuery {
 		kind = "query"
 	}
-	var last *serve.Operations
+	first := 0                  // of the current run of one data type
 	for i := 0; i < len(ops); { // most frames have runs of the same method
 		o, n := &ops[i], i+1
 		for n < len(ops) && ops[n].of == o.of && ops[n].method == o.method {
 			n++
 		}
 		typ, name := o.names()
-		if i == 0 || o.of != last {
-			m.latency.WithLabelValues(typ, kind).Observe(took)
-			last = o.of
+		if n == len(ops) || ops[n].of != o.of {
+			m.latency.WithLabelValues(typ, kind).Observe(took.Seconds())
+			if o.of != nil {
+				m.answered(o.of.Area, n-first, took)
+			}
+			first = n
 		}
 		m.ops.WithLabelValues(typ, name).Add(float64(n - i))
 		i = n

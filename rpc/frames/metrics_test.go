@@ -3,13 +3,16 @@ package frames
 import (
 	"net/http"
 	"net/http/httptest"
+	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 )
 
@@ -18,11 +21,16 @@ import (
 func TestFramesAreCountedByDataType(t *testing.T) {
 	node := &leader{now: 1}
 	s := newServer(t, node)
+	var answered []int
+	s.metrics.answered = func(_ access.Area, ops int, _ time.Duration) { answered = append(answered, ops) }
 	x := newStream(local(t.Context()), s)
 	x.frame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(
 		&pb.Op{Type: toyType, Method: toyWait}, &pb.Op{Type: toyType, Method: toyWait}, &pb.Op{Type: toyType, Method: 9}, &pb.Op{Type: 77, Method: toyWait},
 	)})
 	node.done(fsm.FrameOutcome{Results: make([]fsm.Result, 4)}, nil)
+	if !slices.Equal(answered, []int{3}) {
+		t.Errorf("got runs of %v operations, want one of 3", answered)
+	}
 	registry := prometheus.NewRegistry()
 	registry.MustRegister(s.metrics)
 	w := httptest.NewRecorder()

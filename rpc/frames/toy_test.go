@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"testing"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -42,7 +43,7 @@ func newServer(t *testing.T, n serve.Node) *Server {
 	if err != nil {
 		t.Fatal(err)
 	}
-	return New(n, table, NewMetrics([]float64{1}), make(chan struct{}))
+	return New(n, table, NewMetrics([]float64{1}, func(access.Area, int, time.Duration) {}), make(chan struct{}))
 }
 
 func local(ctx context.Context) context.Context {

@@ -44,8 +44,8 @@ func (e *Engine) observe(op uint8, r *state.Outcome, d serve.Done) {
 
 // collector reports the queues of the shards that this node leads, so the sum over all nodes counts each task once.
 type collector struct {
-	engine               *Engine
-	tasks, oldest, polls *prometheus.Desc
+	engine                               *Engine
+	tasks, oldest, paused, events, polls *prometheus.Desc
 }
 
 func newCollector(e *Engine) *collector {
@@ -53,6 +53,8 @@ func newCollector(e *Engine) *collector {
 		engine: e,
 		tasks:  prometheus.NewDesc("holdfast_queue_tasks", "Tasks in the shards that this node leads.", []string{"queue", "state"}, nil),
 		oldest: prometheus.NewDesc("holdfast_queue_oldest_seconds", "How long the oldest ready task has waited.", []string{"queue"}, nil),
+		paused: prometheus.NewDesc("holdfast_queue_paused", "1 while the queue is paused.", []string{"queue"}, nil),
+		events: prometheus.NewDesc("holdfast_queue_events_total", "Events of tasks since the queue was created.", []string{"queue", "event"}, nil),
 		polls:  prometheus.NewDesc("holdfast_queue_long_polls", "Calls that wait for tasks at this node.", nil, nil),
 	}
 }
@@ -61,14 +63,18 @@ func newCollector(e *Engine) *collector {
 func (c *collector) Describe(ch chan<- *prometheus.Desc) {
 	ch <- c.tasks
 	ch <- c.oldest
+	ch <- c.paused
+	ch <- c.events
 	ch <- c.polls
 }
 
-// sample has the gauges of a queue.
+// sample has the metrics of a queue.
 type sample struct {
 	queue         string
 	depth         [len(stateNames)]float64
 	total, oldest float64
+	paused        bool
+	events        *state.Events
 }
 
 // Collect implements prometheus.Collector.
@@ -84,6 +90,7 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 		s := &all[i]
 		if i < namedQueues && s.queue != otherQueues {
 			c.report(ch, s)
+			c.reportNamed(ch, s)
 			continue
 		}
 		rest.queue, rest.oldest = otherQueues, max(rest.oldest, s.oldest)
@@ -103,6 +110,21 @@ func (c *collector) report(ch chan<- prometheus.Metric, s *sample) {
 	}
 }
 
+// reportNamed reports the metrics that otherQueues lacks. A sum of its counters would jump whenever its members change.
+func (c *collector) reportNamed(ch chan<- prometheus.Metric, s *sample) {
+	paused := 0.0
+	if s.paused {
+		paused = 1
+	}
+	ch <- prometheus.MustNewConstMetric(c.paused, prometheus.GaugeValue, paused, s.queue)
+	for event, n := range map[string]uint64{
+		"enqueued": s.events.GetEnqueued(), "leased": s.events.GetLeased(), "completed": s.events.GetCompleted(),
+		"failed": s.events.GetFailed(), "lease_expired": s.events.GetLeasesExpired(), "dead": s.events.GetDead(),
+	} {
+		ch <- prometheus.MustNewConstMetric(c.events, prometheus.CounterValue, float64(n), s.queue, event)
+	}
+}
+
 func samplesOf(r serve.Replica) (all []sample) {
 	for query, more := (&state.ListQueues{Limit: 1000}), true; more && len(all) < scrapedQueues; {
 		var page state.QueueList
@@ -110,7 +132,7 @@ func samplesOf(r serve.Replica) (all []sample) {
 			return nil // the replica is closing
 		}
 		for _, info := range page.Queues {
-			s := sample{queue: info.Queue.Name, oldest: oldestReady(info, int64(r.Now()))}
+			s := sample{queue: info.Queue.Name, oldest: oldestReady(info, int64(r.Now())), paused: info.Queue.Paused, events: info.Queue.Totals}
 			for i, n := range info.Queue.Depth {
 				s.depth[i], s.total = float64(n), s.total+float64(n)
 			}

@@ -315,7 +315,11 @@ func TestMetricsNameOnlyTheLargestQueues(t *testing.T) {
 		n.report(200, "complete", task)
 		got := n.get("/metrics")
 		same(t, "queues", strings.Count(got, "holdfast_queue_oldest_seconds{"), namedQueues+1)
-		for _, want := range []string{`tasks{queue="other",state="ready"} 5`, `oldest_seconds{queue="q"} 3`, `task_seconds_sum{outcome="completed"} 3`} {
+		same(t, "queues with counters", strings.Count(got, `holdfast_queue_events_total{event="dead"`), namedQueues)
+		for _, want := range []string{
+			`events_total{event="enqueued",queue="q"} 2`, `events_total{event="completed",queue="q"} 1`, `paused{queue="q"} 0`,
+			`tasks{queue="other",state="ready"} 5`, `oldest_seconds{queue="q"} 3`, `task_seconds_sum{outcome="completed"} 3`,
+		} {
 			same(t, want, strings.Contains(got, "holdfast_queue_"+want+"\n"), true)
 		}
 	})

@@ -44,6 +44,7 @@ type operation struct {
 type Operations struct {
 	// Name is the label of the data type in metrics.
 	Name string
+	Area access.Area
 
 	table   *Table
 	id      uint8
@@ -79,7 +80,7 @@ func (t *Table) Add(env Env, typ *Type) error {
 	defer t.adding.Unlock()
 	t.opened = append(t.opened, s)
 	f := &Operations{
-		Name: typ.State.Name, table: t, id: typ.State.ID, state: typ.State,
+		Name: typ.State.Name, Area: typ.Area, table: t, id: typ.State.ID, state: typ.State,
 		ops: make(map[uint32]*operation), names: make(map[uint32]string), batch: s.Batch,
 	}
 	for i := range typ.State.Ops {
@@ -198,6 +199,14 @@ func (t *Table) Request(method string) (m proto.Message, repair func([]byte) []b
 		return nil, nil, noMethod(method)
 	}
 	return o.request(), o.Repair, nil
+}
+
+// AreaOf returns the area of a method, or "" if there is no such method.
+func (t *Table) AreaOf(method string) access.Area {
+	if o := t.methods[method]; o != nil {
+		return o.rule.Area
+	}
+	return ""
 }
 
 func noMethod(method string) error { return fsm.Errorf(fsm.NotFound, "no method %s", method) }

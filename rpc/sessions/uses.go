@@ -72,6 +72,11 @@ func newUses(n serve.Node, policies *policies, log *slog.Logger) *uses {
 	u.signs = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "holdfast_sessions_suspicious_total", Help: "Signs of stolen sessions that this node saw.",
 	}, []string{"sign"})
+	for _, name := range signNames {
+		if name != "" {
+			u.signs.WithLabelValues(name)
+		}
+	}
 	u.burst.hits, u.places.away = make(map[sessions.Key]*uint32), make(map[sessions.Key]place)
 	u.ctx, u.stop = context.WithCancel(context.Background())
 	return u

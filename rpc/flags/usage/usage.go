@@ -8,6 +8,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
+
 	"github.com/holdfastdb/holdfast/fsm"
 	state "github.com/holdfastdb/holdfast/fsm/flags/usage"
 	"github.com/holdfastdb/holdfast/rpc/flags/eval"
@@ -30,12 +32,19 @@ type Service struct {
 	counter *tally.Counter
 	stop    context.CancelFunc
 	running sync.WaitGroup
+
+	evaluations   *prometheus.CounterVec
+	byNode, bySDK prometheus.Counter
 }
 
 // Open starts the service. The caller must close it.
 func Open(node serve.Node, flags *store.Store) *Service {
 	ctx, stop := context.WithCancel(context.Background())
 	s := &Service{node: node, flags: flags, counter: tally.New(), stop: stop}
+	s.evaluations = prometheus.NewCounterVec(prometheus.CounterOpts{
+		Name: "holdfast_flag_evaluations_total", Help: "Evaluations of flags that this node made, or that SDKs reported to it.",
+	}, []string{"source"})
+	s.byNode, s.bySDK = s.evaluations.WithLabelValues("node"), s.evaluations.WithLabelValues("sdk")
 	s.running.Go(func() {
 		for serve.Sleep(ctx, tally.Interval) == nil {
 			s.flush(ctx, tally.Interval)
@@ -43,6 +52,9 @@ func Open(node serve.Node, flags *store.Store) *Service {
 	})
 	return s
 }
+
+// Metrics returns the metrics of the service.
+func (s *Service) Metrics() prometheus.Collector { return s.evaluations }
 
 // Ops returns the operations.
 func (s *Service) Ops() []serve.Op {
@@ -56,6 +68,7 @@ func (s *Service) Ops() []serve.Op {
 // Count counts an evaluation by this node. The flag must exist.
 func (s *Service) Count(id store.ID, key, variant string) {
 	s.counter.Add(id.Project, id.Env, key, variant, 1)
+	s.byNode.Inc()
 }
 
 // Leave reports the remaining evaluations before the node shuts down.
@@ -98,6 +111,9 @@ func (s *Service) prepare(q *pb.UsageReport) error {
 		flag := set.Get(eval.Name{Kind: eval.Flag, Key: c.GetKey()})
 		return c.GetCount() == 0 || flag == nil || c.Variant != "" && !slices.Contains(flag.Variants(), c.Variant)
 	})
+	for _, c := range q.Served {
+		s.bySDK.Add(float64(c.Count))
+	}
 	return nil
 }
 

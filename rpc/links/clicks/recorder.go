@@ -98,7 +98,24 @@ func Open(env serve.Env, visitors *visitor.Reader, retention time.Duration) (*Re
 
 // Metrics returns the metrics of the recorder.
 func (r *Recorder) Metrics() []prometheus.Collector {
-	return []prometheus.Collector{r.recorded, r.dropped}
+	return []prometheus.Collector{r.recorded, r.dropped, prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+		Name: "holdfast_link_clicks_waiting", Help: "Clicks that this node has not committed to their shards yet.",
+	}, func() float64 { return float64(r.waiting()) })}
+}
+
+// waiting returns the number of clicks in the queue and in unfinished batches.
+func (r *Recorder) waiting() int {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.queueMu.Lock()
+	n := len(r.queue)
+	r.queueMu.Unlock()
+	for _, lane := range r.lanes {
+		for _, b := range lane {
+			n += b.clicks
+		}
+	}
+	return n
 }
 
 func (r *Recorder) drop(reason string, clicks int) {

@@ -77,8 +77,12 @@ func TestClicksAreSentTogetherAndThenNothingRuns(t *testing.T) {
 			c.Admitted = i < 10
 			f.Record(c)
 		}
+		before := f.waiting()
 		time.Sleep(time.Second / 4)
 		f.want("a", 990, 0)
+		if after := f.waiting(); before != 1000 || after != 0 {
+			f.Errorf("got %d and then %d waiting clicks, want 1000 and 0", before, after)
+		}
 		f.work.Wait()
 		if n := f.cluster.Of("a").Done(links.OpRecord); n != 1 {
 			f.Errorf("got %d commands, want 1", n)
