@@ -30,7 +30,7 @@ type layer struct {
 var typeService = []string{"fsm", "fsm/catalog", "rpc/access", "rpc/change", "rpc/serve", "rpc/codec", "rpc/holdfastpb", "rpc/jsonerror", "rpc/seal", "rpc/tenant", "storage/wire", "storage/plant"}
 
 var layers = []layer{
-	{"cmd/holdfast", []string{"client/", "rpc/", "node/", "fsm/", "storage/crypt", "storage/raftlog", "cmd/"}, "the program wires everything together"},
+	{"cmd/holdfast", []string{"rpc/console", "client/", "rpc/", "node/", "fsm/", "storage/crypt", "storage/raftlog", "cmd/"}, "the program wires everything together"},
 	{"cmd/holdfast/", []string{"client", "rpc/holdfastpb", "rpc/exact", "rpc/seal/keyring", "cmd/holdfast/cli", "cmd/holdfast/keyfile"}, "the commands of data types must not depend on each other"},
 	{"cmd/holdfast/keys", []string{"client", "rpc/pb/keys", "cmd/holdfast/cli"}, "keys are managed through the public API"},
 	{"cmd/holdfast/audit", []string{"client", "client/audit", "client/approvals", "cmd/holdfast/cli"}, "it only uses the public SDK"},
@@ -74,13 +74,15 @@ var layers = []layer{
 	{"rpc/links/", append([]string{"client/clientip", "fsm/links", "fsm/message", "rpc/links/", "rpc/pb/links"}, typeService...), "data types must not depend on each other"},
 	{"rpc/flags/", append([]string{"fsm/flags/", "rpc/flags/", "rpc/pb/flags", "rpc/webhook"}, typeService...), "data types must not depend on each other"},
 	{"rpc/queues/", append([]string{"fsm/queues/", "fsm/message", "rpc/queues/", "rpc/pb/queues", "rpc/pb/queuestate"}, typeService...), "data types must not depend on each other"},
+	{"rpc/console", []string{"rpc/access", "rpc/console/", "rpc/serve"}, "it knows data types only as sections"},
+	{"rpc/console/", []string{"rpc/access", "rpc/console/chart", "rpc/console/page", "rpc/holdfastpb", "rpc/pb/", "rpc/serve"}, "sections use the API, so that roles and the audit log apply"},
 	{"rpc/servetest", []string{"rpc/access", "rpc", "rpc/serve", "rpc/holdfastpb", "rpc/seal", "fsm/", "storage/kv"}, "a cluster in memory for the tests of any data type"},
 	{"rpc/*", append([]string{"fsm/*", "rpc/pb/*"}, typeService...), "data types must not depend on each other"},
 	{"rpc/restore/load", []string{"fsm/", "rpc/access", "rpc/all", "rpc/pb/", "rpc/seal", "rpc/serve", "rpc/sessions", "storage/backup"}, "it reads the rows of all data types, but reaches the cluster only through the API"},
 	{"rpc/pb/", nil, "a leaf: generated code, and routing keys for the SDK and the server"},
 	{"rpc/seal", nil, "a leaf: encryption before the log"},
 	{"rpc/seal/keyring", []string{"rpc/seal"}, "key files need a library that other packages must not link"},
-	{"rpc/process", []string{"rpc/access", "rpc", "rpc/all", "rpc/backup", "fsm", "rpc/keys", "rpc/queues/beanstalk", "rpc/seal", "rpc/serve", "rpc/servertls", "rpc/strangers", "node/", "fsm/catalog"}, "the only place that connects services with the node"},
+	{"rpc/process", []string{"rpc/access", "rpc", "rpc/all", "rpc/backup", "rpc/console", "fsm", "rpc/keys", "rpc/queues/beanstalk", "rpc/seal", "rpc/serve", "rpc/servertls", "rpc/strangers", "node/", "fsm/catalog"}, "the only place that connects services with the node"},
 	{"rpc/limits/policy", []string{"fsm/", "storage/kv"}, "finding limits needs the catalog but not the network"},
 	{"rpc/limits/envoyrls", []string{"fsm/", "rpc/limits/policy", "rpc/subject"}, "a foreign protocol is only translated"},
 	{"rpc/limits/top", nil, "a leaf: it only counts"},

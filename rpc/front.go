@@ -32,7 +32,7 @@ func (s *Server) front() http.Handler {
 		open.rest.ServeHTTP(w, r)
 	})))
 	names := newHosts(s.options.Hosts)
-	guarded := names.only(s.withProtocol(sameOrigin(mux)))
+	guarded := names.only(s.withProtocol(sameOrigin(s.withConsole(mux))))
 	return s.withSite(names, s.options.Metrics.counted(notStored(http.MaxBytesHandler(guarded, maxRequest))))
 }
 

@@ -39,6 +39,9 @@ type Options struct {
 	// Origins lists the origins of web pages that may use the serve.Protocol. "*" allows all.
 	Origins []string
 	Links   serve.LinkOptions
+	// Console creates the handler for all paths below ConsolePath, unless that is empty.
+	Console     func(serve.ConsoleEnv) (serve.Console, error)
+	ConsolePath string
 }
 
 // Server serves gRPC and REST for a node. It can be used before Open is called. Until then, health checks and metrics
@@ -69,6 +72,7 @@ type services struct {
 	rest     http.Handler
 	site     serve.Site
 	protocol http.Handler
+	console  serve.Console
 	table    *serve.Table
 	frames   *frames.Server
 
@@ -154,6 +158,10 @@ func (s *Server) Open(n Node) error {
 			open.protocol = service.Protocol
 		}
 	}
+	if err := s.openConsole(env, open); err != nil {
+		table.Close()
+		return err
+	}
 	s.open.Store(open)
 	close(s.opened)
 	return nil
@@ -192,6 +200,9 @@ func (s *Server) Close(ctx context.Context) {
 		<-stopped
 	}
 	if open != nil {
+		if open.console != nil {
+			open.console.Close()
+		}
 		open.frames.Wait()
 		open.table.Close()
 	}

@@ -71,6 +71,7 @@ type serverConfig struct {
 	sessionKeys              string // a file
 	sessionKeyset            string // the contents of such a file; not a flag, because other users can see command lines
 	tls                      tlsFlags
+	console                  consoleFlags
 	pprof                    bool
 	logLevel, logFormat      string
 	config                   string
@@ -100,6 +101,7 @@ func (c *serverConfig) devFlags(f *pflag.FlagSet) {
 	c.ring.add(f)
 	f.StringVar(&c.sessionKeys, "session-keys", "", "file with the keys that encrypt session data; see holdfast session keys")
 	c.tls.add(f)
+	c.console.add(f)
 	f.BoolVar(&c.pprof, "pprof", false, "serve profiles under /debug/pprof/ on the HTTP address")
 	f.StringVar(&c.logLevel, "log-level", "warn", "lowest level to log: debug, info, warn or error")
 	f.StringVar(&c.logFormat, "log-format", "text", "log format: text or json")
@@ -237,6 +239,9 @@ func (c *serverConfig) sessionRing() (ring *keyring.Ring, err error) {
 
 // check returns an error for invalid settings.
 func (c *serverConfig) check() error {
+	if err := c.console.check(); err != nil {
+		return err
+	}
 	if err := c.credentials.load(); err != nil {
 		return err
 	}

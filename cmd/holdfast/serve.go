@@ -121,10 +121,13 @@ func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, nodes int, logge
 	if first.GRPCAddr() != "127.0.0.1:7400" {
 		addr = " --addr " + first.GRPCAddr()
 	}
-	url := "http://" + first.HTTPAddr()
+	url, curl := "http://"+first.HTTPAddr(), ""
 	if t := cfg.tlsConfig(); t.Secures("http") {
 		ca := cmp.Or(t.ClientCA, "CA_FILE")
-		addr, url = addr+" --tls-ca "+ca, "--cacert "+ca+" https://"+first.HTTPAddr()
+		addr, curl, url = addr+" --tls-ca "+ca, "--cacert "+ca+" ", "https://"+first.HTTPAddr()
+	}
+	if path := cfg.console.options().Path; path != "" {
+		fmt.Fprintf(c.Stdout, "\nConsole: %s%s\n", url, path)
 	}
 	fmt.Fprintf(c.Stdout, `
 Try in another terminal:
@@ -137,7 +140,7 @@ Try in another terminal:
   curl -s %[2]s/api/v1/ratelimit/check -d '{"client_id":"alice"}'
 (In a source tree, holdfast stands for: go run ./cmd/holdfast, or bin/holdfast after make build.)
 Data: %[3]s. Stop with Ctrl-C.
-`, addr, url, cfg.data)
+`, addr, curl+url, cfg.data)
 	<-ctx.Done()
 	fmt.Fprintln(c.Stdout, "holdfast: stopping")
 	return nil
@@ -296,6 +299,7 @@ func (c *serverConfig) process(logger *slog.Logger) process.Config {
 	return process.Config{
 		GRPC: c.grpc, HTTP: c.http, Peer: c.peer, Advertise: c.advertise, Hosts: c.hosts, Origins: c.origins, Profiles: c.pprof,
 		Redirect: c.redirect, Links: c.links.options(c.nodeMemory()), Credentials: c.credentials.Options,
+		Console:   c.console.options(),
 		Backup:    backup.Options{Version: buildVersion().Version},
 		Beanstalk: c.beanstalk, BeanstalkJobSize: c.beanstalkJobSize, BeanstalkKeyFile: c.beanstalkKeyFile,
 		TLS: c.tlsConfig(), Limits: c.tls.limits, Auth: c.auth, Anonymous: c.anonymous, PeerAdvertise: c.peerAdvertise,

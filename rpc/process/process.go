@@ -21,6 +21,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/all"
 	"github.com/holdfastdb/holdfast/rpc/backup"
+	"github.com/holdfastdb/holdfast/rpc/console"
 	"github.com/holdfastdb/holdfast/rpc/keys"
 	"github.com/holdfastdb/holdfast/rpc/queues/beanstalk"
 	"github.com/holdfastdb/holdfast/rpc/seal"
@@ -65,6 +66,8 @@ type Config struct {
 	Keys seal.AEAD
 	// Credentials configures the admin key and OIDC.
 	Credentials keys.Options
+	// Console configures the web console.
+	Console console.Options
 	// Backup configures backups.
 	Backup backup.Options
 	// Hosts lists the host names to accept in HTTP requests, in addition to localhost, IP addresses and Advertise.
@@ -176,6 +179,7 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 	cfg.Node.DistrustLoopback = p.auth.GRPC && p.auth.HTTP // a member may do everything
 	p.server = rpc.New(rpc.Options{Types: all.With(cfg.Credentials, cfg.Backup), Origins: cfg.Origins, Auth: p.auth, Creds: servertls.GRPC(),
 		Metrics: metrics, Profiles: cfg.Profiles, Log: cfg.Node.Logger, Keys: cfg.Keys, Hosts: hosts(cfg), Links: cfg.Links,
+		ConsolePath: cfg.Console.Path, Console: func(env serve.ConsoleEnv) (serve.Console, error) { return console.New(env, cfg.Console) },
 	})
 	cfg.Node.OnWaiting = func(reason error) {
 		p.server.Starting(fmt.Sprintf("it is waiting to join the cluster: %v", reason))

@@ -55,7 +55,11 @@ func (Local) NewStream(context.Context, *grpc.StreamDesc, string, ...grpc.CallOp
 	return nil, status.Error(codes.Unimplemented, "streams are not available over REST: use gRPC")
 }
 
-// api is Env.API.
+// API returns Env.API for a table.
+func API(t *Table) grpc.ClientConnInterface {
+	return api{Local{t, access.Unrestricted(access.NodeName)}}
+}
+
 type api struct{ Local }
 
 // Invoke implements grpc.ClientConnInterface.

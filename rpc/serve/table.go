@@ -59,7 +59,7 @@ type Operations struct {
 // Open opens the services of all data types.
 func Open(env Env, types ...Type) (*Table, error) {
 	t := &Table{node: env.Node, methods: make(map[string]*operation), types: make(map[uint32]*Operations)}
-	env.API, env.Table = api{Local{t, access.Unrestricted(access.NodeName)}}, t
+	env.API, env.Table = API(t), t
 	for i := range types {
 		if err := t.Add(env, &types[i]); err != nil {
 			t.Close()

@@ -1,0 +1,60 @@
+package rpc
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"net/http"
+	"net/netip"
+	"strings"
+
+	"google.golang.org/grpc/peer"
+
+	"github.com/holdfastdb/holdfast/rpc/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// openConsole must be called after all other routes are known.
+func (s *Server) openConsole(env serve.Env, open *services) (err error) {
+	path := s.options.ConsolePath
+	if path == "" {
+		return nil
+	}
+	if s.segments[firstSegment(path)] {
+		return fmt.Errorf("cannot serve the console at %s: the API uses /%s; choose another --console-path", path, firstSegment(path))
+	}
+	s.segments.add(path)
+	env.Table = open.table
+	env.API = serve.API(open.table)
+	open.console, err = s.options.Console(serve.ConsoleEnv{
+		Env: env, IdentifyRequest: s.identifyRequest, Trust: s.trust,
+		Identify: func(ctx context.Context, c access.Credential) (*access.Principal, error) {
+			return s.Identify(ctx, c, s.options.Auth.HTTP)
+		},
+	})
+	return err
+}
+
+// withConsole serves the requests of the console, and sends all others to next.
+func (s *Server) withConsole(next http.Handler) http.Handler {
+	if s.options.ConsolePath == "" {
+		return next
+	}
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if !strings.HasPrefix(r.URL.Path+"/", s.options.ConsolePath) {
+			next.ServeHTTP(w, r)
+			return
+		}
+		from, _ := netip.ParseAddrPort(r.RemoteAddr) // other networks than TCP have no address
+		r = r.WithContext(peer.NewContext(r.Context(), &peer.Peer{Addr: net.TCPAddrFromAddrPort(from)}))
+		switch open := s.open.Load(); {
+		case open == nil:
+			w.Header().Set("Refresh", "2")
+			http.Error(w, "The node is starting. This page reloads by itself.", http.StatusServiceUnavailable)
+		case open.console.IsStream(r): // its connection counts as idle, or viewers could lock out all other clients
+			open.console.ServeHTTP(w, r)
+		default:
+			busyHTTP(boundedHTTP(open.console).ServeHTTP).ServeHTTP(w, r)
+		}
+	})
+}

@@ -1,0 +1,90 @@
+package page
+
+import (
+	"slices"
+	"strings"
+)
+
+// Line is a line of a difference.
+type Line struct {
+	Sign string // "+", "-", " ", or "…" for omitted lines
+	Text string
+}
+
+const (
+	contextLines = 4
+	// maxPairs limits the work of a comparison. Larger changes are shown as a replacement.
+	maxPairs = 1 << 20
+)
+
+// Diff returns the changed lines of a text with their surroundings, for the template "diff".
+func Diff(before, after string) (shown []Line) {
+	if before == after {
+		return nil
+	}
+	all := compare(lines(before), lines(after))
+	for i, line := range all {
+		near := all[max(i-contextLines, 0):min(i+contextLines+1, len(all))]
+		if slices.ContainsFunc(near, func(l Line) bool { return l.Sign != " " }) {
+			shown = append(shown, line)
+		} else if len(shown) == 0 || shown[len(shown)-1].Sign != "…" {
+			shown = append(shown, Line{Sign: "…"})
+		}
+	}
+	return shown
+}
+
+func lines(text string) []string {
+	if text == "" {
+		return nil
+	}
+	return strings.Split(strings.TrimSuffix(text, "\n"), "\n")
+}
+
+func signed(sign string, texts []string) (list []Line) {
+	for _, text := range texts {
+		list = append(list, Line{sign, text})
+	}
+	return list
+}
+
+func compare(a, b []string) []Line {
+	head, tail, both := 0, 0, min(len(a), len(b))
+	for head < both && a[head] == b[head] {
+		head++
+	}
+	for head+tail < both && a[len(a)-1-tail] == b[len(b)-1-tail] {
+		tail++
+	}
+	return slices.Concat(signed(" ", a[:head]), align(a[head:len(a)-tail], b[head:len(b)-tail]), signed(" ", a[len(a)-tail:]))
+}
+
+// align keeps the longest common subsequence.
+func align(a, b []string) (list []Line) {
+	width := len(b) + 1
+	if len(a)+1 > maxPairs/width {
+		return append(signed("-", a), signed("+", b)...)
+	}
+	common := make([]uint16, (len(a)+1)*width) // at i*width+j: the length for a[i:] and b[j:]
+	for i := range slices.Backward(a) {
+		for j := range slices.Backward(b) {
+			if at := i*width + j; a[i] == b[j] {
+				common[at] = common[at+width+1] + 1
+			} else {
+				common[at] = max(common[at+width], common[at+1])
+			}
+		}
+	}
+	i, j := 0, 0
+	for i < len(a) && j < len(b) {
+		switch at := i*width + j; {
+		case a[i] == b[j]:
+			list, i, j = append(list, Line{" ", a[i]}), i+1, j+1
+		case common[at+width] >= common[at+1]:
+			list, i = append(list, Line{"-", a[i]}), i+1
+		default:
+			list, j = append(list, Line{"+", b[j]}), j+1
+		}
+	}
+	return slices.Concat(list, signed("-", a[i:]), signed("+", b[j:]))
+}

@@ -1,0 +1,175 @@
+package page
+
+import (
+	"bytes"
+	"encoding/json"
+	"fmt"
+	"html/template"
+	"math"
+	"regexp"
+	"strconv"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
+)
+
+// none stands for a value that does not exist.
+const none = "–"
+
+// Funcs returns the functions that all templates have.
+func Funcs() template.FuncMap {
+	return template.FuncMap{
+		"url": URL, "number": Number, "short": Short, "bytes": Bytes, "duration": Duration, "percent": Percent,
+		"json": JSON, "command": Command, "diff": Diff,
+	}
+}
+
+// float converts a number of any type. ok is false if it is not finite.
+func float(number any) (f float64, ok bool) {
+	if f, ok = number.(float64); !ok {
+		var err error
+		f, err = strconv.ParseFloat(fmt.Sprint(number), 64)
+		ok = err == nil
+	}
+	return f, ok && !math.IsNaN(f) && !math.IsInf(f, 0)
+}
+
+// rounded keeps three significant digits, and all before the decimal point.
+func rounded(f float64) string {
+	scale := 1.0
+	for math.Abs(f*scale) < 100 && scale < 1e4 {
+		scale *= 10
+	}
+	return strconv.FormatFloat(math.Round(f*scale)/scale, 'f', -1, 64)
+}
+
+// Number formats a number as in "1,234,567". Integers keep all digits.
+func Number(number any) string {
+	f, ok := float(number)
+	if !ok {
+		return none
+	}
+	text := fmt.Sprint(number)
+	if strings.ContainsAny(text, ".e") {
+		text = rounded(f)
+	}
+	whole, _, _ := strings.Cut(text, ".")
+	for i := len(whole) - 3; i > 0 && text[i-1] != '-'; i -= 3 {
+		text = text[:i] + "," + text[i:]
+	}
+	return text
+}
+
+// Short formats a number as in "1.23 M".
+func Short(number any) string { return scaled(number, 1000, "", " k", " M", " G", " T") }
+
+// Bytes formats a size as in "1.5 GiB".
+func Bytes(number any) string { return scaled(number, 1024, " B", " KiB", " MiB", " GiB", " TiB") }
+
+func scaled(number any, step float64, units ...string) string {
+	f, ok := float(number)
+	if !ok {
+		return none
+	}
+	for math.Round(math.Abs(f)) >= step && len(units) > 1 {
+		f, units = f/step, units[1:]
+	}
+	return rounded(f) + units[0]
+}
+
+// Percent formats 0.125 as "12.5%".
+func Percent(fraction any) string {
+	if f, ok := float(fraction); ok {
+		return rounded(100*f) + "%"
+	}
+	return none
+}
+
+const day = 24 * time.Hour
+
+func unitOf(d time.Duration) (time.Duration, string) {
+	switch d = d.Abs(); {
+	case d >= 2*day:
+		return day, " days"
+	case d >= time.Hour:
+		return time.Hour, " h"
+	case d >= time.Minute:
+		return time.Minute, " min"
+	case d >= time.Second || d == 0:
+		return time.Second, " s"
+	case d >= time.Millisecond:
+		return time.Millisecond, " ms"
+	}
+	return time.Microsecond, " µs"
+}
+
+// Duration formats a duration as in "1.5 ms" or "3 days".
+func Duration(d time.Duration) string {
+	unit, name := unitOf(d)
+	return rounded(float64(d)/float64(unit)) + name
+}
+
+func roughly(d time.Duration) string {
+	unit, _ := unitOf(d)
+	return Duration(d.Round(unit))
+}
+
+// maxIndented limits the product of size and depth of JSON that is indented, because the result grows with both.
+const maxIndented = 8 << 20
+
+// JSON indents JSON text, a protobuf message or another value. Numbers keep their digits. Text that is not JSON is
+// returned as it is.
+func JSON(value any) string {
+	var text []byte
+	var err error
+	switch v := value.(type) {
+	case string:
+		text = []byte(v)
+	case []byte:
+		text = v
+	case proto.Message:
+		text, err = protojson.MarshalOptions{UseProtoNames: true}.Marshal(v)
+	default:
+		text, err = json.Marshal(v)
+	}
+	if err != nil {
+		return err.Error()
+	}
+	var indented bytes.Buffer
+	if len(text)*depth(text) <= maxIndented && json.Indent(&indented, text, "", "  ") == nil {
+		text = indented.Bytes()
+	}
+	return strings.ToValidUTF8(string(text), "\uFFFD")
+}
+
+// depth returns how deeply JSON text is nested.
+func depth(text []byte) (deepest int) {
+	d, open := json.NewDecoder(bytes.NewReader(text)), 0
+	d.UseNumber()
+	for token, err := d.Token(); err == nil; token, err = d.Token() {
+		switch token {
+		case json.Delim('['), json.Delim('{'):
+			open++
+		case json.Delim(']'), json.Delim('}'):
+			open--
+		}
+		deepest = max(deepest, open)
+	}
+	return deepest
+}
+
+var plainWord = regexp.MustCompile(`^[\w@%+:,./-][\w@%+=:,./-]*$`)
+
+// Command returns a command line of holdfast, quoted for POSIX shells.
+func Command(args ...string) string {
+	words := []string{"holdfast"}
+	for _, word := range args {
+		if !plainWord.MatchString(word) {
+			word = "'" + strings.ReplaceAll(word, "'", `'\''`) + "'"
+		}
+		words = append(words, word)
+	}
+	return strings.Join(words, " ")
+}

@@ -1,0 +1,75 @@
+package console
+
+import (
+	"bytes"
+	"crypto/sha256"
+	"encoding/hex"
+	"net/http"
+	"strings"
+	"sync"
+
+	"github.com/klauspost/compress/gzip"
+)
+
+// response is an answer that can be sent more than once.
+type response struct {
+	status     int
+	header     map[string]string
+	body       []byte
+	compressed func() []byte // nil unless the body is text
+	reusable   bool          // whether the cache may keep it
+}
+
+func textResponse(status int, mediaType string, body []byte) *response {
+	return &response{
+		status: status, header: map[string]string{"Content-Type": mediaType + "; charset=utf-8", "Vary": "Accept-Encoding"}, body: body,
+		compressed: sync.OnceValue(func() []byte {
+			var b bytes.Buffer
+			z, _ := gzip.NewWriterLevel(&b, gzip.StatelessCompression) // the level is valid, and a buffer cannot fail
+			_, _ = z.Write(body)
+			_ = z.Close()
+			return b.Bytes()
+		}),
+	}
+}
+
+func (a *response) send(w http.ResponseWriter, r *http.Request) {
+	for name, value := range a.header {
+		w.Header().Set(name, value)
+	}
+	body := a.body
+	// Another site could guess the contents of a page from its compressed size (BREACH).
+	foreign := strings.HasSuffix(r.Header.Get("Sec-Fetch-Site"), "-site")
+	if a.compressed != nil && !foreign && strings.Contains(r.Header.Get("Accept-Encoding"), "gzip") {
+		w.Header().Set("Content-Encoding", "gzip")
+		body = a.compressed()
+	}
+	w.WriteHeader(a.status)
+	_, _ = w.Write(body)
+}
+
+// asset is the stylesheet or the script.
+type asset struct {
+	*response
+	version string
+}
+
+func loadAssets() (map[string]asset, error) {
+	assets := make(map[string]asset)
+	for name, mediaType := range map[string]string{"console.css": "text/css", "console.js": "text/javascript"} {
+		text, err := files.ReadFile("assets/" + name)
+		if err != nil {
+			return nil, err
+		}
+		sum := sha256.Sum256(text)
+		assets[name] = asset{textResponse(http.StatusOK, mediaType, text), hex.EncodeToString(sum[:6])}
+	}
+	return assets, nil
+}
+
+func (a asset) serve(w http.ResponseWriter, r *http.Request) {
+	if r.URL.Query().Get("v") == a.version { // during an upgrade, the page may have come from another version
+		w.Header().Set("Cache-Control", "max-age=31536000, immutable")
+	}
+	a.send(w, r)
+}
