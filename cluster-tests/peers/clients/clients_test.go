@@ -1,4 +1,5 @@
-// Package clients tests OpenFeature's providers for OFREP and flagd, in Go and Node.js, against real processes.
+// Package clients tests OpenFeature's providers, clients of beanstalkd, and the queries of alerts and dashboards against
+// real processes.
 package clients
 
 import (

@@ -50,8 +50,20 @@ func run(t *testing.T, dir, program string, args ...string) {
 	}
 }
 
+// programDir is shared by all tests, so that go build links the program only once.
+var programDir string
+
+func TestMain(m *testing.M) {
+	var err error
+	if programDir, err = os.MkdirTemp("", "holdfast"); err != nil {
+		panic(err)
+	}
+	defer os.RemoveAll(programDir)
+	m.Run()
+}
+
 func build(t *testing.T) (program string) {
-	program = filepath.Join(t.TempDir(), "holdfast")
+	program = filepath.Join(programDir, "holdfast")
 	run(t, "../../..", "go", "build", "-pgo=off", "-ldflags=-s", "-o", program, "./cmd/holdfast")
 	return program
 }
