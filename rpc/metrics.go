@@ -67,6 +67,9 @@ func (m *Metrics) ObserveSync(d time.Duration) { m.sync.Observe(d.Seconds()) }
 // Register adds metrics.
 func (m *Metrics) Register(c prometheus.Collector) { m.registry.MustRegister(c) }
 
+// Gatherer returns the source of all metrics.
+func (m *Metrics) Gatherer() prometheus.Gatherer { return m.registry }
+
 // Handler returns the handler for GET /metrics.
 func (m *Metrics) Handler() http.Handler {
 	return promhttp.HandlerFor(m.registry, promhttp.HandlerOpts{})

@@ -19,6 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/backup"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/monitor"
 	"github.com/holdfastdb/holdfast/rpc/queues/beanstalk"
 	"github.com/holdfastdb/holdfast/rpc/seal"
 	"github.com/holdfastdb/holdfast/rpc/seal/keyring"
@@ -68,6 +69,8 @@ type serverConfig struct {
 	joinSecretFile           string
 	ring                     ringSource
 	backup                   backup.ScheduleFlags
+	monitor                  monitor.Options
+	flightRecorder           bool
 	sessionKeys              string // a file
 	sessionKeyset            string // the contents of such a file; not a flag, because other users can see command lines
 	tls                      tlsFlags
@@ -104,6 +107,7 @@ func (c *serverConfig) devFlags(f *pflag.FlagSet) {
 	c.console.add(f)
 	f.BoolVar(&c.pprof, "pprof", false, "serve profiles under /debug/pprof/ on the HTTP address")
 	f.StringVar(&c.logLevel, "log-level", "warn", "lowest level to log: debug, info, warn or error")
+	f.BoolVar(&c.flightRecorder, "flight-recorder", false, "keep a runtime trace of the last seconds in memory, for download from the console")
 	f.StringVar(&c.logFormat, "log-format", "text", "log format: text or json")
 	f.StringVar(&c.config, "config", "", "YAML file with any of these settings")
 }
@@ -137,6 +141,9 @@ func (c *serverConfig) load(cmd *cobra.Command, lookupEnv func(string) (string, 
 	if c.given("tls") || c.given("tls-ca") {
 		return cli.UsageErrorf("--tls and --tls-ca are for clients: a node needs --tls-dir, or --tls-cert and --tls-key")
 	}
+	from := make(origins)
+	from.note(flags, "flag")
+	defer func() { c.monitor = monitor.Options{History: true, Settings: from.settings(cmd.LocalFlags())} }()
 	var errs []error
 	flags.VisitAll(func(f *pflag.Flag) {
 		if f.Changed || f.Name == "help" {
@@ -151,6 +158,7 @@ func (c *serverConfig) load(cmd *cobra.Command, lookupEnv func(string) (string, 
 	if err := errors.Join(errs...); err != nil {
 		return &cli.ExitError{Code: cli.ExitUsage, Err: err}
 	}
+	from.note(flags, "environment")
 	c.ring.keyset, _ = lookupEnv(keysetVariable)
 	c.sessionKeyset, _ = lookupEnv(envPrefix + "SESSION_KEYSET")
 	if c.config == "" {
@@ -163,6 +171,7 @@ func (c *serverConfig) load(cmd *cobra.Command, lookupEnv func(string) (string, 
 	if err := setFromYAML(flags, text); err != nil {
 		return &cli.ExitError{Code: cli.ExitUsage, Err: fmt.Errorf("%s: %w", c.config, err)}
 	}
+	from.note(flags, "file")
 	return nil
 }
 

@@ -69,6 +69,11 @@ in the data directory. Stop the node with Ctrl-C.`,
 
 // runDev runs the nodes until ctx ends.
 func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, nodes int, logger *slog.Logger) (err error) {
+	stopRecorder, err := cfg.startRecorder()
+	if err != nil {
+		return err
+	}
+	defer stopRecorder()
 	keys, err := cfg.keys()
 	if err != nil {
 		return err
@@ -221,6 +226,11 @@ Every flag can also be set in the YAML file or in the environment: --raft-log is
 }
 
 func runStart(ctx context.Context, c *cli.CLI, cfg *serverConfig, logger *slog.Logger) (err error) {
+	stopRecorder, err := cfg.startRecorder()
+	if err != nil {
+		return err
+	}
+	defer stopRecorder()
 	pc := cfg.process(logger)
 	if pc.Node.JoinSecret, err = cfg.joinSecret(); err != nil {
 		return err
@@ -301,6 +311,7 @@ func (c *serverConfig) process(logger *slog.Logger) process.Config {
 		Redirect: c.redirect, Links: c.links.options(c.nodeMemory()), Credentials: c.credentials.Options,
 		Console:   c.console.options(),
 		Backup:    backup.Options{Version: buildVersion().Version},
+		Monitor:   c.monitor,
 		Beanstalk: c.beanstalk, BeanstalkJobSize: c.beanstalkJobSize, BeanstalkKeyFile: c.beanstalkKeyFile,
 		TLS: c.tlsConfig(), Limits: c.tls.limits, Auth: c.auth, Anonymous: c.anonymous, PeerAdvertise: c.peerAdvertise,
 		Node: node.Config{

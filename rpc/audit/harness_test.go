@@ -11,6 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/all"
 	"github.com/holdfastdb/holdfast/rpc/audit"
+	"github.com/holdfastdb/holdfast/rpc/monitor"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/audit"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/servetest"
@@ -51,7 +52,7 @@ func (n faultyNode) Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm
 
 func run(t *testing.T, test func(*testing.T, *world)) {
 	synctest.Test(t, func(t *testing.T) {
-		w, types := &world{t: t}, slices.Clone(all.Types)
+		w, types := &world{t: t}, append(slices.Clone(all.Types), monitor.Type(monitor.Options{}, monitor.Sources{}))
 		w.writes.Store(unlimited)
 		i := slices.IndexFunc(types, func(x serve.Type) bool { return x.Catalog.ID == audit.Type.Catalog.ID })
 		types[i].Open = func(env serve.Env) (*serve.Service, error) {

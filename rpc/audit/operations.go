@@ -25,7 +25,8 @@ type class struct {
 // operations classifies every operation, by nameOf. A test fails if one is missing. Operations of the kind Config
 // wait for the catalog, so those that applications call for single items must have the kind Data.
 var operations = index([]class{
-	{access.Cluster, traffic, "Status, Health, Events, Plan, ClusterMap, Frames", getter{}},
+	{access.Cluster, traffic, "Status, Health, Events, Plan, ClusterMap, Frames, QueryMetrics", getter{}},
+	{access.Cluster, state.Read, "Inspect, Profile", getter{}},
 	{access.Cluster, state.Config, "Drain, Undrain, RemoveNode, Configure, TransferLeader, SplitShard", getter{}},
 
 	{access.Keys, traffic, "ListKeys, WhoAmI", getter{}},

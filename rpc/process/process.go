@@ -23,6 +23,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/backup"
 	"github.com/holdfastdb/holdfast/rpc/console"
 	"github.com/holdfastdb/holdfast/rpc/keys"
+	"github.com/holdfastdb/holdfast/rpc/monitor"
 	"github.com/holdfastdb/holdfast/rpc/queues/beanstalk"
 	"github.com/holdfastdb/holdfast/rpc/seal"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -68,6 +69,8 @@ type Config struct {
 	Credentials keys.Options
 	// Console configures the web console.
 	Console console.Options
+	// Monitor configures the history of metrics, and diagnostics.
+	Monitor monitor.Options
 	// Backup configures backups.
 	Backup backup.Options
 	// Hosts lists the host names to accept in HTTP requests, in addition to localhost, IP addresses and Advertise.
@@ -177,7 +180,9 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 		return nil, err
 	}
 	cfg.Node.DistrustLoopback = p.auth.GRPC && p.auth.HTTP // a member may do everything
-	p.server = rpc.New(rpc.Options{Types: all.With(cfg.Credentials, cfg.Backup), Origins: cfg.Origins, Auth: p.auth, Creds: servertls.GRPC(),
+	sources := monitor.Sources{Version: cfg.Node.Version, Metrics: metrics.Gatherer(), Slow: &monitor.SlowCalls{}}
+	types := append(all.With(cfg.Credentials, cfg.Backup), monitor.Type(cfg.Monitor, sources))
+	p.server = rpc.New(rpc.Options{Types: types, Origins: cfg.Origins, Auth: p.auth, Creds: servertls.GRPC(),
 		Metrics: metrics, Profiles: cfg.Profiles, Log: cfg.Node.Logger, Keys: cfg.Keys, Hosts: hosts(cfg), Links: cfg.Links,
 		ConsolePath: cfg.Console.Path, Console: func(env serve.ConsoleEnv) (serve.Console, error) { return console.New(env, cfg.Console) },
 	})

@@ -1,10 +1,7 @@
 package sessions
 
 import (
-	"context"
 	"strconv"
-	"sync"
-	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 
@@ -29,9 +26,6 @@ func newCollector(n serve.Node) *collector {
 	}
 }
 
-// countTimeout is the maximum time to wait for a shard.
-const countTimeout = time.Second
-
 // Describe implements prometheus.Collector.
 func (c *collector) Describe(ch chan<- *prometheus.Desc) {
 	ch <- c.active
@@ -39,27 +33,23 @@ func (c *collector) Describe(ch chan<- *prometheus.Desc) {
 	ch <- c.ended
 }
 
-// Collect implements prometheus.Collector. Shards that do not answer in time are missing.
+// Collect implements prometheus.Collector. It reads locally, because a linearizable read of an idle shard writes to its log.
 func (c *collector) Collect(ch chan<- prometheus.Metric) {
 	t := c.node.Topology()
 	if t == nil {
 		return
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), countTimeout)
-	defer cancel()
-	var asked sync.WaitGroup // concurrently, so that a shard that does not answer delays no other
 	for i := range t.Shards {
-		asked.Go(func() { c.collect(ctx, ch, t.Shards[i].ID) })
+		c.collect(ch, t.Shards[i].ID)
 	}
-	asked.Wait()
 }
 
-func (c *collector) collect(ctx context.Context, ch chan<- prometheus.Metric, id uint32) {
+func (c *collector) collect(ch chan<- prometheus.Metric, id uint32) {
 	replica, here := c.node.Replica(id)
 	if !here || !replica.IsLeader() {
 		return
 	}
-	r, _, err := replica.Query(ctx, []fsm.Call{call(sessions.OpCounts, &sessions.CountsRequest{})})
+	r, _, err := replica.ReadLocal([]fsm.Call{call(sessions.OpCounts, &sessions.CountsRequest{})})
 	var n sessions.Counts
 	if err != nil || r[0].Err() != nil || n.Decode(r[0].Body) != nil {
 		return

@@ -2,7 +2,6 @@ package notices
 
 import (
 	"context"
-	"slices"
 	"strconv"
 	"sync"
 	"time"
@@ -20,7 +19,7 @@ import (
 const statusTimeout = 2 * time.Second
 
 // eachOutbox calls f, one call at a time, with the outbox of receivers[i] in each of the shards that answers.
-func (s *service) eachOutbox(ctx context.Context, receivers []*pb.StoredReceiver, shards []uint32, f func(shard uint32, i int, o *pb.Outbox)) {
+func (s *service) eachOutbox(ctx context.Context, receivers []*pb.StoredReceiver, shards []uint32, f func(i int, o *pb.Outbox)) {
 	if len(receivers) == 0 {
 		return
 	}
@@ -36,7 +35,7 @@ func (s *service) eachOutbox(ctx context.Context, receivers []*pb.StoredReceiver
 		defer mu.Unlock()
 		for i, r := range receivers {
 			if o := sessions.OutboxOf(all, r.Id); o != nil {
-				f(shard, i, o)
+				f(i, o)
 			}
 		}
 	}
@@ -55,7 +54,7 @@ func (s *service) ListReceivers(ctx context.Context, _ *pb.ListReceiversRequest)
 		list[i] = proto.CloneOf(r.Receiver)
 		list[i].MissingShards = uint32(len(shards))
 	}
-	s.eachOutbox(ctx, stored, shards, func(_ uint32, i int, o *pb.Outbox) {
+	s.eachOutbox(ctx, stored, shards, func(i int, o *pb.Outbox) {
 		r := list[i]
 		r.MissingShards--
 		r.Backlog += sessions.Backlog(o)
@@ -88,15 +87,33 @@ func (c *collector) Describe(ch chan<- *prometheus.Desc) {
 	ch <- c.outcomes
 }
 
-// Collect implements prometheus.Collector.
+// Collect implements prometheus.Collector. It reads locally, because a linearizable read of an idle shard writes to its log.
 func (c *collector) Collect(ch chan<- prometheus.Metric) {
 	stored := c.s.current().GetReceivers()
-	led := slices.DeleteFunc(c.s.shards(), func(shard uint32) bool { return !c.s.leads(shard) })
-	c.s.eachOutbox(context.Background(), stored, led, func(id uint32, i int, o *pb.Outbox) {
-		shard, name := strconv.Itoa(int(id)), stored[i].Receiver.Name
-		ch <- prometheus.MustNewConstMetric(c.backlog, prometheus.GaugeValue, float64(sessions.Backlog(o)), shard, name)
-		for outcome, n := range map[string]uint64{"delivered": o.Delivered, "failed": o.Failures, "dropped": o.Dropped} {
-			ch <- prometheus.MustNewConstMetric(c.outcomes, prometheus.CounterValue, float64(n), shard, name, outcome)
+	if len(stored) == 0 {
+		return
+	}
+	for _, id := range c.s.shards() {
+		replica, here := c.s.Node.Replica(id)
+		if !here || !replica.IsLeader() {
+			continue
 		}
-	})
+		all := &pb.Outboxes{}
+		results, _, err := replica.ReadLocal([]fsm.Call{{Type: sessions.TypeID, Op: sessions.OpOutboxes}})
+		if err != nil || results[0].Err() != nil || proto.Unmarshal(results[0].Body, all) != nil {
+			continue // the replica is closing
+		}
+		for _, r := range stored {
+			if o := sessions.OutboxOf(all, r.Id); o != nil {
+				c.report(ch, strconv.Itoa(int(id)), r.Receiver.Name, o)
+			}
+		}
+	}
+}
+
+func (c *collector) report(ch chan<- prometheus.Metric, shard, receiver string, o *pb.Outbox) {
+	ch <- prometheus.MustNewConstMetric(c.backlog, prometheus.GaugeValue, float64(sessions.Backlog(o)), shard, receiver)
+	for outcome, n := range map[string]uint64{"delivered": o.Delivered, "failed": o.Failures, "dropped": o.Dropped} {
+		ch <- prometheus.MustNewConstMetric(c.outcomes, prometheus.CounterValue, float64(n), shard, receiver, outcome)
+	}
 }

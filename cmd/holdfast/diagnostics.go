@@ -1,0 +1,60 @@
+package main
+
+import (
+	"cmp"
+	"fmt"
+	"runtime/trace"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/pflag"
+
+	pb "github.com/holdfastdb/holdfast/rpc/pb/monitor"
+)
+
+// origins says where each setting came from, by the name of its flag.
+type origins map[string]string
+
+// note gives an origin to the flags that were set since the last call.
+func (o origins) note(flags *pflag.FlagSet, origin string) {
+	flags.Visit(func(f *pflag.Flag) { o[f.Name] = cmp.Or(o[f.Name], origin) })
+}
+
+// settings lists the flags without their secrets.
+func (o origins) settings(flags *pflag.FlagSet) (list []*pb.NodeSetting) {
+	flags.VisitAll(func(f *pflag.Flag) {
+		if f.Name == "help" {
+			return
+		}
+		value := f.Value.String()
+		if values, ok := f.Value.(pflag.SliceValue); ok {
+			value = strings.Join(values.GetSlice(), ",")
+		}
+		if value != "" && mayBeSecret(f.Name, value) {
+			value = "(hidden)"
+		}
+		list = append(list, &pb.NodeSetting{Name: f.Name, Value: strings.ToValidUTF8(value, "?"), Origin: cmp.Or(o[f.Name], "default")})
+	})
+	return list
+}
+
+// mayBeSecret reports whether a setting must be hidden. Nodes read their secrets from files, but a shell command or a URL
+// can contain one too.
+func mayBeSecret(name, value string) bool {
+	last := name[strings.LastIndexByte(name, '-')+1:]
+	return slices.Contains([]string{"command", "secret", "token", "password", "salt"}, last) ||
+		strings.Contains(value, "://") && strings.ContainsAny(value, "@?")
+}
+
+// startRecorder starts the flight recorder if --flight-recorder is set. A process can have only one.
+func (c *serverConfig) startRecorder() (stop func(), err error) {
+	if !c.flightRecorder {
+		return func() {}, nil
+	}
+	c.monitor.Recorder = trace.NewFlightRecorder(trace.FlightRecorderConfig{MinAge: 10 * time.Second, MaxBytes: 8 << 20})
+	if err := c.monitor.Recorder.Start(); err != nil {
+		return nil, fmt.Errorf("--flight-recorder: %w", err)
+	}
+	return c.monitor.Recorder.Stop, nil
+}

@@ -1,0 +1,217 @@
+// Package history keeps the recent values of a node's metrics in a bounded amount of memory.
+package history
+
+import (
+	"math"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+
+	dto "github.com/prometheus/client_model/go"
+)
+
+// Samples are kept for ShortSpan, and the mean of each minute for LongSpan.
+const (
+	Interval  = 5 * time.Second
+	ShortSpan = 15 * time.Minute
+	LongSpan  = 24 * time.Hour
+)
+
+// A ring has spare slots, because a query ends before the slot that is being filled.
+const (
+	shortSlots = int64(ShortSpan/Interval) + 4
+	longSlots  = int64(LongSpan/time.Minute) + 4
+)
+
+// Limits on the number of series. Each bucket of a histogram is one. A metric always gets its reserve, so that names
+// chosen by users cannot displace the metrics of the node.
+const (
+	maxSeries       = 4096
+	maxMetricSeries = 1024
+	reservedSeries  = 64
+)
+
+// ring is a range of the slots of each series. Tick n covers the step that ends n steps after 1970.
+type ring struct {
+	step         time.Duration
+	first, slots int64
+}
+
+func rings() [2]ring { return [2]ring{{Interval, 0, shortSlots}, {time.Minute, shortSlots, longSlots}} }
+
+func (r ring) tick(at time.Time) int64 { return (at.UnixNano() + int64(r.step) - 1) / int64(r.step) }
+func (r ring) slot(tick int64) int64   { return r.first + (tick%r.slots+r.slots)%r.slots }
+
+// History is the history of one node. The zero value is ready to use.
+type History struct {
+	mu      sync.RWMutex
+	metrics map[string]*metric
+	size    int                // number of series
+	totals  map[string]float64 // the counters in the previous sample
+	last    time.Time          // of the previous sample
+	slots   [shortSlots + longSlots]struct{ tick, samples int64 }
+}
+
+type metric struct {
+	series  map[string]*series
+	dropped time.Time // when a value last found no room
+}
+
+type series struct {
+	labels []*dto.LabelPair
+	bucket Bucket
+	latest float64
+	used   time.Time
+	sums   [shortSlots + longSlots]float32
+}
+
+// Bucket is the range of a histogram's bucket. Both bounds of the last bucket are the largest finite one. Bucket is zero
+// for other metrics.
+type Bucket struct{ From, To float64 }
+
+// kept reports whether a metric has a history. Positions in logs mean nothing once the shards are added up.
+func kept(name string) bool {
+	switch name {
+	case "process_cpu_seconds_total", "process_resident_memory_bytes", "go_goroutines":
+		return true
+	}
+	return strings.HasPrefix(name, "holdfast_") && !strings.HasSuffix(name, "_index") && name != "holdfast_shard_term"
+}
+
+// Add records a sample. The first one only sets the base for rates.
+func (h *History) Add(at time.Time, families []*dto.MetricFamily) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.metrics == nil {
+		h.metrics = make(map[string]*metric)
+	}
+	s := sample{History: h, at: at, previous: h.totals}
+	if h.totals != nil {
+		s.seconds = at.Sub(h.last).Seconds()
+	}
+	h.totals, h.last = make(map[string]float64, len(h.totals)), at
+	for _, m := range h.metrics {
+		for key, x := range m.series {
+			x.latest = 0
+			idle := at.Sub(x.used)
+			if idle > LongSpan || idle > ShortSpan && at.Sub(m.dropped) < time.Minute {
+				delete(m.series, key)
+				h.size--
+			}
+		}
+	}
+	for _, f := range families {
+		if kept(f.GetName()) {
+			for _, m := range f.Metric {
+				s.add(f.GetName(), m)
+			}
+		}
+	}
+	if s.seconds > 0 {
+		for _, r := range rings() {
+			h.store(r, r.tick(at.Round(Interval)))
+		}
+	}
+}
+
+// store adds the latest values to the slot of a tick.
+func (h *History) store(r ring, tick int64) {
+	i := r.slot(tick)
+	stale := h.slots[i].tick != tick
+	if stale {
+		h.slots[i].tick, h.slots[i].samples = tick, 0
+	}
+	h.slots[i].samples++
+	for _, m := range h.metrics {
+		for _, x := range m.series {
+			if stale {
+				x.sums[i] = 0
+			}
+			x.sums[i] += float32(x.latest)
+		}
+	}
+}
+
+// sample is the state of one call of Add.
+type sample struct {
+	*History
+	at       time.Time
+	seconds  float64 // since the previous sample
+	previous map[string]float64
+}
+
+func (s *sample) add(name string, m *dto.Metric) {
+	switch {
+	case m.Gauge != nil:
+		if v := m.Gauge.GetValue(); v != 0 || len(m.Label) == 0 {
+			s.put(name, m.Label, Bucket{}, v)
+		}
+	case m.Counter != nil:
+		s.count(name, m.Label, Bucket{}, m.Counter.GetValue())
+	case m.Histogram != nil:
+		from, below := 0.0, uint64(0)
+		for _, b := range m.Histogram.Bucket {
+			if !math.IsInf(b.GetUpperBound(), 1) {
+				s.count(name, m.Label, Bucket{from, b.GetUpperBound()}, float64(b.GetCumulativeCount()-below))
+				from, below = b.GetUpperBound(), b.GetCumulativeCount()
+			}
+		}
+		s.count(name, m.Label, Bucket{from, from}, float64(m.Histogram.GetSampleCount()-below))
+	}
+}
+
+// count records the rate of a counter.
+func (s *sample) count(name string, labels []*dto.LabelPair, b Bucket, total float64) {
+	// The totals of shards and queues are stored. They appear on a node when it becomes their leader.
+	stored := valueOf(labels, "shard") != "" || valueOf(labels, "queue") != ""
+	if total == 0 && !stored {
+		return
+	}
+	key := name + keyOf(labels, b)
+	s.totals[key] = total
+	if before, known := s.previous[key]; s.seconds > 0 && total > before && (known || !stored) {
+		s.put(name, labels, b, (total-before)/s.seconds)
+	}
+}
+
+func (s *sample) put(name string, labels []*dto.LabelPair, b Bucket, value float64) {
+	m := s.metrics[name]
+	if m == nil {
+		m = &metric{series: make(map[string]*series)}
+		s.metrics[name] = m
+	}
+	labels = slices.DeleteFunc(slices.Clone(labels), func(l *dto.LabelPair) bool { return l.GetName() == "shard" })
+	key := keyOf(labels, b)
+	x := m.series[key]
+	if x == nil {
+		if n := len(m.series); n >= maxMetricSeries || n >= reservedSeries && s.size >= maxSeries {
+			m.dropped = s.at
+			return
+		}
+		x = &series{labels: labels, bucket: b}
+		m.series[key] = x
+		s.size++
+	}
+	x.latest += value
+	x.used = s.at
+}
+
+func keyOf(labels []*dto.LabelPair, b Bucket) string {
+	const separator = 0xff // not in UTF-8
+	key := make([]byte, 0, 128)
+	for _, l := range labels {
+		key = append(append(key, separator), l.GetValue()...)
+	}
+	return string(strconv.AppendUint(append(key, separator), math.Float64bits(b.From), 32))
+}
+
+func valueOf(labels []*dto.LabelPair, name string) string {
+	for _, l := range labels {
+		if l.GetName() == name {
+			return l.GetValue()
+		}
+	}
+	return ""
+}

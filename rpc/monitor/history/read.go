@@ -1,0 +1,187 @@
+package history
+
+import (
+	"cmp"
+	"maps"
+	"math"
+	"slices"
+	"time"
+)
+
+// Window is a number of equal steps.
+type Window struct {
+	// Age is how long ago the last step ended. It is not a time, because the clocks of nodes may differ.
+	Age, Step time.Duration
+	Points    int
+}
+
+// NewWindow returns the newest complete window of about the given span, with at most the given number of points.
+func NewWindow(now time.Time, span time.Duration, points int) Window {
+	unit := ringFor(span).step
+	slots := max(int(span/unit), 1)
+	each := (slots + points - 1) / points
+	end := now.Add(-time.Second).Truncate(unit) // nodes need a moment to take a sample
+	return Window{Age: now.Sub(end), Step: time.Duration(each) * unit, Points: slots / each}
+}
+
+func ringFor(span time.Duration) ring {
+	if span <= ShortSpan {
+		return rings()[0]
+	}
+	return rings()[1]
+}
+
+// Query selects the series of a metric and groups them.
+type Query struct {
+	Window
+	Metric string
+	// By is the label that names the lines.
+	By string
+	// Quantile is 0 to add up the buckets of a histogram.
+	Quantile float64
+	// Max combines series by their maximum instead of their sum.
+	Max bool
+}
+
+// Line has a value for each step of a window. NaN means that there was no sample.
+type Line struct {
+	Name   string
+	Bucket Bucket
+	Values []float64
+	Latest float64
+}
+
+// maxLines limits the lines of a node for one query.
+const maxLines = 500
+
+// Read returns this node's lines, for Merge. match selects series by their labels.
+func (h *History) Read(now time.Time, q *Query, match func(label func(name string) string) bool) (lines []Line, incomplete bool) {
+	h.mu.RLock()
+	defer h.mu.RUnlock()
+	span := q.Step * time.Duration(q.Points)
+	r := ringFor(span)
+	each := int64(q.Step / r.step)
+	last := r.tick(now.Add(-q.Age).Round(r.step))
+	values := make([]float64, q.Points)
+	fill := func(x *series) {
+		for p := range values {
+			var sum, samples float64
+			end := last - int64(q.Points-1-p)*each
+			for tick := end - each + 1; tick <= end; tick++ {
+				if i := r.slot(tick); h.slots[i].tick == tick {
+					sum, samples = sum+float64(x.sums[i]), samples+float64(h.slots[i].samples)
+				}
+			}
+			values[p] = sum / samples // NaN without samples
+		}
+	}
+	m := h.metrics[q.Metric]
+	if m == nil {
+		return nil, false
+	}
+	groups := make(groups)
+	for _, x := range m.series {
+		if now.Sub(x.used) <= span+q.Age && match(func(name string) string { return valueOf(x.labels, name) }) {
+			fill(x)
+			groups.add(q, Line{valueOf(x.labels, q.By), x.bucket, values, x.latest})
+		}
+	}
+	for _, name := range largestFirst(groups) {
+		if len(lines)+len(groups[name]) > maxLines {
+			return lines, true
+		}
+		lines = append(lines, groups[name]...)
+	}
+	return lines, now.Sub(m.dropped) < span
+}
+
+// Merge combines the lines of several nodes into one for each name, the largest first.
+func Merge(q *Query, lines []Line) (merged []Line) {
+	groups := make(groups)
+	for _, l := range lines {
+		if len(l.Values) == q.Points {
+			groups.add(q, l)
+		}
+	}
+	if q.Quantile > 0 {
+		for name, buckets := range groups {
+			slices.SortFunc(buckets, func(a, b Line) int { return cmp.Compare(a.Bucket.From, b.Bucket.From) })
+			l := Line{Name: name, Values: make([]float64, q.Points)}
+			for p := range l.Values {
+				l.Values[p] = quantile(q.Quantile, buckets, p)
+			}
+			groups[name] = []Line{l}
+		}
+	}
+	for _, name := range largestFirst(groups) {
+		merged = append(merged, groups[name]...)
+	}
+	return merged
+}
+
+// groups has a line for each name and bucket.
+type groups map[string][]Line
+
+func (g groups) add(q *Query, l Line) {
+	if q.Quantile == 0 {
+		l.Bucket = Bucket{}
+	}
+	i := slices.IndexFunc(g[l.Name], func(other Line) bool { return other.Bucket == l.Bucket })
+	if i < 0 {
+		l.Values = slices.Clone(l.Values)
+		g[l.Name] = append(g[l.Name], l)
+		return
+	}
+	into := &g[l.Name][i]
+	into.Latest = q.combine(into.Latest, l.Latest)
+	for p, v := range l.Values {
+		into.Values[p] = q.combine(into.Values[p], v)
+	}
+}
+
+func (q *Query) combine(a, b float64) float64 {
+	switch {
+	case math.IsNaN(a):
+		return b
+	case math.IsNaN(b):
+		return a
+	case q.Max:
+		return max(a, b)
+	}
+	return a + b
+}
+
+func largestFirst(g groups) []string {
+	sums := make(map[string]float64, len(g))
+	for name, lines := range g {
+		sum := 0.0
+		for _, l := range lines {
+			for _, v := range l.Values {
+				if !math.IsNaN(v) {
+					sum += math.Abs(v)
+				}
+			}
+		}
+		sums[name] = sum
+	}
+	return slices.SortedFunc(maps.Keys(g), func(a, b string) int { return cmp.Or(cmp.Compare(sums[b], sums[a]), cmp.Compare(a, b)) })
+}
+
+// quantile interpolates within a bucket, as Prometheus does. It returns NaN without observations at point p.
+func quantile(q float64, buckets []Line, p int) float64 {
+	var total, below float64
+	for _, b := range buckets {
+		if b.Values[p] > 0 {
+			total += b.Values[p]
+		}
+	}
+	for _, b := range buckets {
+		if n := b.Values[p]; n > 0 {
+			if below+n >= q*total {
+				return b.Bucket.From + (b.Bucket.To-b.Bucket.From)*(q*total-below)/n
+			}
+			below += n
+		}
+	}
+	return math.NaN()
+}
