@@ -3,6 +3,8 @@ package console
 import (
 	"net/http"
 
+	"github.com/holdfastdb/holdfast/rpc/console/cluster"
+	"github.com/holdfastdb/holdfast/rpc/console/diagnostics"
 	"github.com/holdfastdb/holdfast/rpc/console/links"
 	"github.com/holdfastdb/holdfast/rpc/console/page"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -11,7 +13,10 @@ import (
 // Sections lists the sections in the order of the navigation.
 func Sections() []page.Section {
 	return []page.Section{
+		cluster.Overview(),
+		cluster.Section(),
 		links.Section(),
+		diagnostics.Section(),
 	}
 }
 

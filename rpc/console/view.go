@@ -70,8 +70,10 @@ func (h *handler) show(w http.ResponseWriter, r *http.Request, v *view, query ur
 	f.Page = &page.Page{Request: q, Path: v.Path, Result: o.done.Show, Posted: o.posted, Once: rand.Text()}
 	err := checkText(query)
 	if err == nil && v.Load != nil {
+		stop := h.findSilent(q)
 		f.Data, err = v.Load(q)
 		_ = q.Wait() // Load may have returned early
+		stop()
 	}
 	other := notAPage(f.Data)
 	switch {
@@ -146,7 +148,7 @@ func (s *section) url() string {
 }
 
 func (s *section) listedFor(p *access.Principal) bool {
-	return p != nil && s.Title != "" && (s.Area == "" || p.MaySome(access.Read, s.Area))
+	return p != nil && s.Title != "" && (s.Area == "" || p.MaySome(max(s.Role, access.Read), s.Area))
 }
 
 // firstSection returns the first entry of the viewer's navigation, or nil.

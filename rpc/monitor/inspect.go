@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/monitor"
 )
 
@@ -50,7 +51,7 @@ type SlowCalls struct {
 }
 
 // Observe records a call that has just ended, if it was slow.
-func (s *SlowCalls) Observe(protocol, operation string, shard uint32, code string, took time.Duration) {
+func (s *SlowCalls) Observe(area access.Area, operation string, shard uint32, took time.Duration) {
 	if took < slowCall {
 		return
 	}
@@ -61,7 +62,7 @@ func (s *SlowCalls) Observe(protocol, operation string, shard uint32, code strin
 		if int64(c.At)/60 != now/60 {
 			break
 		}
-		if c.Shard == shard && c.Operation == operation && c.Protocol == protocol && c.Code == code {
+		if c.Shard == shard && c.Operation == operation && c.Area == string(area) {
 			if c.Count++; took.Seconds() > c.Seconds {
 				c.At, c.Seconds = float64(now), took.Seconds()
 			}
@@ -72,7 +73,7 @@ func (s *SlowCalls) Observe(protocol, operation string, shard uint32, code strin
 		s.calls = slices.Delete(s.calls, 0, 1)
 	}
 	s.calls = append(s.calls, &pb.SlowCall{
-		At: float64(now), Seconds: took.Seconds(), Count: 1, Protocol: protocol, Operation: operation, Shard: shard, Code: code,
+		At: float64(now), Seconds: took.Seconds(), Count: 1, Area: string(area), Operation: operation, Shard: shard,
 	})
 }
 

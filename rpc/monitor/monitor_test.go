@@ -268,7 +268,7 @@ func TestEqualSlowCallsShareAnEntry(t *testing.T) {
 	run(t, func(t *testing.T, c *cluster, n1, _ *node) {
 		for range 300 {
 			for _, took := range []time.Duration{time.Second, 3 * time.Second, 2 * time.Second, time.Millisecond} {
-				n1.slow.Observe("rest", "Check", 0, "OK", took)
+				n1.slow.Observe(access.Limits, "Check", 0, took)
 			}
 			time.Sleep(time.Minute)
 		}

@@ -46,6 +46,7 @@ type Request struct {
 	mu      sync.Mutex
 	failed  error
 	missing []string
+	silent  []string
 }
 
 // Context returns the context for calls.
@@ -141,6 +142,20 @@ func (r *Request) Missing() []string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return slices.Sorted(slices.Values(r.missing))
+}
+
+// Silent makes the page name nodes that do not answer.
+func (r *Request) Silent(nodes ...string) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.silent = append(r.silent, nodes...)
+}
+
+// SilentNodes lists the nodes that were passed to Silent.
+func (r *Request) SilentNodes() string {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return strings.Join(slices.Compact(slices.Sorted(slices.Values(r.silent))), ", ")
 }
 
 // Invalidf returns the error for bad input.

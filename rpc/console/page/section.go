@@ -19,6 +19,8 @@ type Section struct {
 	Title string
 	// Area hides the entry from viewers who may read nothing there. It is optional, and protects nothing: services do.
 	Area access.Area
+	// Role is optional. It hides the entry from viewers with a lower role in the area.
+	Role access.Role
 	// Templates has files *.html that define the templates of the views.
 	Templates fs.FS
 	// Funcs adds to the functions that all templates have.

@@ -653,13 +653,11 @@ type SlowCall struct {
 	At      float64 `protobuf:"fixed64,1,opt,name=at,proto3" json:"at,omitempty"`
 	Seconds float64 `protobuf:"fixed64,2,opt,name=seconds,proto3" json:"seconds,omitempty"`
 	Count   uint32  `protobuf:"varint,3,opt,name=count,proto3" json:"count,omitempty"`
-	// frame, grpc or rest.
-	Protocol  string `protobuf:"bytes,4,opt,name=protocol,proto3" json:"protocol,omitempty"`
+	Area    string  `protobuf:"bytes,4,opt,name=area,proto3" json:"area,omitempty"`
+	// For a frame of an SDK, its first operation.
 	Operation string `protobuf:"bytes,5,opt,name=operation,proto3" json:"operation,omitempty"`
 	// Only for frames.
-	Shard uint32 `protobuf:"varint,6,opt,name=shard,proto3" json:"shard,omitempty"`
-	// The gRPC status code. Empty for frames.
-	Code          string `protobuf:"bytes,7,opt,name=code,proto3" json:"code,omitempty"`
+	Shard         uint32 `protobuf:"varint,6,opt,name=shard,proto3" json:"shard,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -715,9 +713,9 @@ func (x *SlowCall) GetCount() uint32 {
 	return 0
 }
 
-func (x *SlowCall) GetProtocol() string {
+func (x *SlowCall) GetArea() string {
 	if x != nil {
-		return x.Protocol
+		return x.Area
 	}
 	return ""
 }
@@ -734,13 +732,6 @@ func (x *SlowCall) GetShard() uint32 {
 		return x.Shard
 	}
 	return 0
-}
-
-func (x *SlowCall) GetCode() string {
-	if x != nil {
-		return x.Code
-	}
-	return ""
 }
 
 type ProfileRequest struct {
@@ -913,15 +904,14 @@ const file_holdfast_monitor_v1_monitor_proto_rawDesc = "" +
 	"\vNodeSetting\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value\x12\x16\n" +
-	"\x06origin\x18\x03 \x01(\tR\x06origin\"\xae\x01\n" +
+	"\x06origin\x18\x03 \x01(\tR\x06origin\"\x92\x01\n" +
 	"\bSlowCall\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x01R\x02at\x12\x18\n" +
 	"\aseconds\x18\x02 \x01(\x01R\aseconds\x12\x14\n" +
-	"\x05count\x18\x03 \x01(\rR\x05count\x12\x1a\n" +
-	"\bprotocol\x18\x04 \x01(\tR\bprotocol\x12\x1c\n" +
+	"\x05count\x18\x03 \x01(\rR\x05count\x12\x12\n" +
+	"\x04area\x18\x04 \x01(\tR\x04area\x12\x1c\n" +
 	"\toperation\x18\x05 \x01(\tR\toperation\x12\x14\n" +
-	"\x05shard\x18\x06 \x01(\rR\x05shard\x12\x12\n" +
-	"\x04code\x18\a \x01(\tR\x04code\"R\n" +
+	"\x05shard\x18\x06 \x01(\rR\x05shard\"R\n" +
 	"\x0eProfileRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x12\n" +
 	"\x04kind\x18\x02 \x01(\tR\x04kind\x12\x18\n" +
