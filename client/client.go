@@ -70,7 +70,12 @@ type Config struct {
 	SessionCache int
 	// Dial opens a connection to a node. If it is nil, the client uses TCP.
 	Dial func(ctx context.Context, addr string) (net.Conn, error)
+	// Tracer traces calls, and passes their trace to the cluster and to enqueued tasks. It is optional.
+	Tracer Tracer
 }
+
+// Tracer connects a client to a library for distributed tracing. Package otelholdfast has one for OpenTelemetry.
+type Tracer = conn.Tracer
 
 // The errors of the SDK. Errors are wrapped, so compare them with errors.Is.
 var (
@@ -118,6 +123,7 @@ func Dial(ctx context.Context, cfg Config) (*Client, error) {
 	c, err := conn.Dial(ctx, conn.Config{
 		Addrs: cfg.Addrs, Timeout: cfg.Timeout, DialTimeout: cfg.DialTimeout, AllowOffline: cfg.AllowOffline, Creds: cfg.Creds, Dial: cfg.Dial,
 		APIKey: cfg.APIKey, Token: cfg.Token, AllowPlaintextKey: cfg.AllowPlaintextKey, TLS: cfg.TLS, TLSFiles: conn.TLSFiles(cfg.TLSFiles),
+		Tracer: cfg.Tracer,
 	})
 	if err != nil {
 		return nil, err

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/tracing"
 )
 
 // gateway sends the commands of callers without a client id of their own (REST, plain gRPC, other protocols) under this
@@ -16,6 +17,7 @@ type gateway struct {
 	client [16]byte // random for each start of the node
 	send   func(ctx context.Context, group uint32, f *fsm.Frame) (fsm.FrameOutcome, error)
 	now    func(group uint32) fsm.Time
+	tracer *tracing.Tracer
 
 	mu     sync.Mutex
 	lanes  map[uint32]*lane
@@ -35,10 +37,11 @@ type lane struct {
 
 // parcel holds the commands of one caller. They are sent in one frame.
 type parcel struct {
-	calls []fsm.Call
-	done  chan struct{}
-	out   fsm.FrameOutcome
-	err   error
+	calls   []fsm.Call
+	callers tracing.Callers
+	done    chan struct{}
+	out     fsm.FrameOutcome
+	err     error
 }
 
 const (
@@ -50,9 +53,9 @@ const (
 	gatewayDeadline = 10 * time.Second
 )
 
-func newGateway(client [16]byte, now func(group uint32) fsm.Time, send func(context.Context, uint32, *fsm.Frame) (fsm.FrameOutcome, error)) *gateway {
+func newGateway(client [16]byte, tracer *tracing.Tracer, now func(group uint32) fsm.Time, send func(context.Context, uint32, *fsm.Frame) (fsm.FrameOutcome, error)) *gateway {
 	ctx, stop := context.WithCancel(context.Background())
-	return &gateway{client: client, send: send, now: now, lanes: make(map[uint32]*lane), ctx: ctx, stop: stop}
+	return &gateway{client: client, send: send, now: now, tracer: tracer, lanes: make(map[uint32]*lane), ctx: ctx, stop: stop}
 }
 
 // do executes calls as one atomic step of the group and returns their results. If ctx ends first, the calls may still
@@ -61,7 +64,7 @@ func (g *gateway) do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.F
 	if len(calls) > fsm.MaxOps {
 		return fsm.FrameOutcome{}, fmt.Errorf("%d operations in one request, but at most %d are allowed", len(calls), fsm.MaxOps)
 	}
-	p := &parcel{calls: calls, done: make(chan struct{})}
+	p := &parcel{calls: calls, callers: g.tracer.Callers(ctx), done: make(chan struct{})}
 	if err := g.enqueue(group, p); err != nil {
 		return fsm.FrameOutcome{}, err
 	}
@@ -134,7 +137,11 @@ func (l *lane) pack(client [16]byte, deadline fsm.Time) (*fsm.Frame, []*parcel) 
 // carry sends one frame, which is retried until its deadline, and gives each caller its results.
 func (g *gateway) carry(l *lane, f *fsm.Frame, parcels []*parcel) {
 	defer g.work.Done()
-	ctx, cancel := context.WithTimeout(g.ctx, gatewayDeadline)
+	var callers tracing.Callers
+	for _, p := range parcels {
+		callers = append(callers, p.callers...)
+	}
+	ctx, cancel := context.WithTimeout(callers.Context(g.ctx), gatewayDeadline)
 	out, err := g.send(ctx, l.group, f)
 	cancel()
 	if err == nil {

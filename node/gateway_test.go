@@ -42,7 +42,7 @@ func groupTime(uint32) fsm.Time { return fsm.Time(time.Now().UnixMilli()) }
 func TestGatewayPacksWaitingCallersAndGivesEachItsOwnResults(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &echoServer{gate: make(chan struct{})}
-		g := newGateway([16]byte{1}, groupTime, s.send)
+		g := newGateway([16]byte{1}, nil, groupTime, s.send)
 		const callers = 100
 		var wg sync.WaitGroup
 		for i := range callers {
@@ -76,7 +76,7 @@ func TestGatewayNeverHasMoreFramesUnderWayThanTheWindow(t *testing.T) {
 		slow := make(chan struct{})
 		var mu sync.Mutex
 		var highest uint64
-		g := newGateway([16]byte{1}, groupTime, func(_ context.Context, _ uint32, f *fsm.Frame) (fsm.FrameOutcome, error) {
+		g := newGateway([16]byte{1}, nil, groupTime, func(_ context.Context, _ uint32, f *fsm.Frame) (fsm.FrameOutcome, error) {
 			if f.Seq == 1 {
 				<-slow // the oldest frame is stuck, later ones are not
 			}
@@ -106,7 +106,7 @@ func TestGatewayNeverHasMoreFramesUnderWayThanTheWindow(t *testing.T) {
 func TestGatewayRefusesAfterCloseAndWhenFull(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &echoServer{gate: make(chan struct{})}
-		g := newGateway([16]byte{1}, groupTime, s.send)
+		g := newGateway([16]byte{1}, nil, groupTime, s.send)
 		ctx, cancel := context.WithCancel(t.Context())
 		var wg sync.WaitGroup
 		for range gatewayQueue + gatewayFrames {

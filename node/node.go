@@ -23,6 +23,7 @@ import (
 	"github.com/holdfastdb/holdfast/node/gossip"
 	"github.com/holdfastdb/holdfast/node/shard"
 	"github.com/holdfastdb/holdfast/rpc/raftnet"
+	"github.com/holdfastdb/holdfast/rpc/tracing"
 	"github.com/holdfastdb/holdfast/storage"
 	"github.com/holdfastdb/holdfast/storage/crypt"
 	"github.com/holdfastdb/holdfast/storage/raftlog"
@@ -94,6 +95,8 @@ type Config struct {
 	// snapshot if they are new or were away for long.
 	SnapshotRate int
 	Logger       *slog.Logger
+	// Tracer records the spans of requests. It may be nil.
+	Tracer *tracing.Tracer
 	// Clock is the node's wall clock; nil means time.Now. Tests set it wrong.
 	Clock func() time.Time
 	// OnSync is called after each synced write to a Raft log with the time that it took. It must not block.
@@ -386,8 +389,11 @@ func (n *Node) openNetwork() (err error) {
 		Logger:      n.log, Heartbeat: n.cfg.Timing.Heartbeat, MaxAppendEntries: shard.MaxAppendEntries, SnapshotRate: n.cfg.SnapshotRate,
 		Tamper: n.cfg.Tamper, Clock: n.cfg.Clock,
 	})
-	n.router = &router{nodeID: n.identity.NodeID, local: n.local, hint: n.gossipLeader, holders: n.holders, noSpace: n.noSpace, call: n.net.Call, log: n.log}
-	n.gateway = newGateway(randomID(), n.Now, n.router.propose)
+	n.router = &router{
+		nodeID: n.identity.NodeID, local: n.local, hint: n.gossipLeader, holders: n.holders, noSpace: n.noSpace, call: n.net.Call,
+		log: n.log, tracer: n.cfg.Tracer,
+	}
+	n.gateway = newGateway(randomID(), n.cfg.Tracer, n.Now, n.router.propose)
 	n.confirmer = newConfirmer(n.identity.NodeID, n.net.ConfirmTerms)
 	n.net.Handle(callPropose, func(ctx context.Context, _ string, q []byte) ([]byte, error) { return n.router.servePropose(ctx, q) })
 	n.net.Handle(callQuery, func(ctx context.Context, _ string, q []byte) ([]byte, error) { return n.router.serveQuery(ctx, q) })

@@ -90,5 +90,5 @@ func (r *router) serveRelay(ctx context.Context, request []byte) ([]byte, error)
 	if len(parts) != 3 || string(parts[1]) != callPropose && string(parts[1]) != callQuery && !bytes.HasPrefix(parts[1], []byte(callLeader)) {
 		return nil, errMalformed
 	}
-	return r.call(ctx, string(parts[0]), string(parts[1]), parts[2])
+	return r.call(r.tracer.Send(r.tracer.Receive(ctx)), string(parts[0]), string(parts[1]), parts[2])
 }

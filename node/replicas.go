@@ -97,6 +97,7 @@ func (n *Node) openGroup(group uint32, gen uint32, bootstrap bool) error {
 		},
 		Timing: timing, TrailingEntries: n.cfg.TrailingEntries, Bootstrap: bootstrap, Logger: n.log, OnApplied: onApplied, OnFatal: n.cfg.OnFatal,
 		OnCommit: onCommit, Clock: n.cfg.Clock, ClockWrong: n.clockWrong, DiskFull: n.full.Load, NoSpace: noSpace,
+		Tracer:   n.cfg.Tracer,
 		Children: children{n, group, gen},
 		Level:    func() int { return int(n.level.Load()) },
 		Fit: func(ctx context.Context, replicaID string) bool {

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/tracing"
 )
 
 // replica is what the router needs from a Raft group on this node.
@@ -36,8 +37,9 @@ type router struct {
 	// noSpace reports whether any other leader of a group would also refuse new data. It may be nil.
 	noSpace func(group uint32) bool
 	// call sends a request to another node, which answers it with servePropose or serveQuery.
-	call func(ctx context.Context, nodeID, method string, request []byte) ([]byte, error)
-	log  *slog.Logger
+	call   func(ctx context.Context, nodeID, method string, request []byte) ([]byte, error)
+	log    *slog.Logger
+	tracer *tracing.Tracer
 
 	relaying sync.Map // by node id: the time until which requests to it are relayed at once
 
@@ -153,13 +155,15 @@ func (r *router) queryOnce(ctx context.Context, group uint32, calls []fsm.Call) 
 
 // askLeader sends a request to the node that is believed to lead the group. If that fails, the next attempt asks
 // another node. noAnswer is the error to wrap if no answer came. A repeatable request may arrive twice.
-func (r *router) askLeader(ctx context.Context, group uint32, method string, request []byte, repeatable bool, noAnswer error) (fsm.FrameOutcome, error) {
+func (r *router) askLeader(ctx context.Context, group uint32, method string, request []byte, repeatable bool, noAnswer error) (_ fsm.FrameOutcome, err error) {
 	leader, ok := r.leader(group)
 	if !ok {
 		r.search(group, leader, "")
 		return fsm.FrameOutcome{}, errNoLeader
 	}
-	answer, err := r.ask(ctx, group, leader, method, request, repeatable)
+	step := r.tracer.Step(ctx, "forward", group)
+	defer func() { step.End(err) }()
+	answer, err := r.ask(r.tracer.Send(step.Context(ctx)), group, leader, method, request, repeatable)
 	var body []byte
 	if err == nil {
 		body, err = readAnswer(answer)
@@ -279,7 +283,7 @@ func (r *router) servePropose(ctx context.Context, request []byte) ([]byte, erro
 	if err != nil {
 		return writeAnswer(nil, err), nil
 	}
-	out, err := g.Propose(ctx, f)
+	out, err := g.Propose(r.tracer.Receive(ctx), f)
 	return writeAnswer(&out, err), nil
 }
 
@@ -288,7 +292,7 @@ func (r *router) serveQuery(ctx context.Context, request []byte) ([]byte, error)
 	if err != nil {
 		return writeAnswer(nil, err), nil
 	}
-	results, applied, err := g.Query(ctx, f.Calls)
+	results, applied, err := g.Query(r.tracer.Receive(ctx), f.Calls)
 	return writeAnswer(&fsm.FrameOutcome{Index: applied.Index, Time: applied.Time, Results: results}, err), nil
 }
 

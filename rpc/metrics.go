@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/holdfastdb/holdfast/rpc/frames"
+	"github.com/holdfastdb/holdfast/rpc/tracing"
 )
 
 // Metrics has the Prometheus metrics of a node. They are documented in docs/monitoring.md.
@@ -70,21 +71,21 @@ func (m *Metrics) Register(c prometheus.Collector) { m.registry.MustRegister(c) 
 // Gatherer returns the source of all metrics.
 func (m *Metrics) Gatherer() prometheus.Gatherer { return m.registry }
 
-// Handler returns the handler for GET /metrics.
+// Handler returns the handler for GET /metrics. It offers OpenMetrics if there can be exemplars.
 func (m *Metrics) Handler() http.Handler {
-	return promhttp.HandlerFor(m.registry, promhttp.HandlerOpts{})
+	return promhttp.HandlerFor(m.registry, promhttp.HandlerOpts{EnableOpenMetrics: m.requests.tracer != nil})
 }
 
 // unary measures gRPC calls.
 func (m *Metrics) unary(ctx context.Context, q any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
 	begin := time.Now()
 	r, err := handle(ctx, q)
-	m.called(info.FullMethod, begin, err)
+	m.called(info.FullMethod, begin, err, m.requests.tracer.Request(ctx))
 	return r, err
 }
 
-func (m *Metrics) called(method string, begin time.Time, err error) {
-	m.calls.WithLabelValues(methodLabel(method), status.Code(err).String()).Observe(time.Since(begin).Seconds())
+func (m *Metrics) called(method string, begin time.Time, err error, exemplar *tracing.Request) {
+	exemplar.Observe(m.calls.WithLabelValues(methodLabel(method), status.Code(err).String()), time.Since(begin).Seconds())
 }
 
 // methodLabel is the name of a method in the metrics. Data types with a package of their own share names such as Create, so that theirs
@@ -108,7 +109,7 @@ func (m *Metrics) counted(h http.Handler) http.Handler {
 		default:
 			method = "other" // callers must not be able to create new label values
 		}
-		m.http.WithLabelValues(method, strconv.Itoa(cw.code)).Observe(time.Since(begin).Seconds())
+		m.requests.tracer.Request(r.Context()).Observe(m.http.WithLabelValues(method, strconv.Itoa(cw.code)), time.Since(begin).Seconds())
 	})
 }
 

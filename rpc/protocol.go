@@ -39,10 +39,12 @@ func (s *Server) withProtocol(next http.Handler) http.Handler {
 		case err != nil:
 			p.NotReady(w, r, err)
 		default:
+			ctx := serve.OnDenial(r.Context(), denied)
 			if r.Method != http.MethodGet { // not an event stream
-				defer s.options.Metrics.requests.called(rule.Area, r, time.Now())
+				ctx = s.options.Tracer.Begin(ctx, p.Name)
+				defer s.options.Metrics.requests.called(ctx, rule.Area, r, time.Now())
 			}
-			s.serveProtocol(p, w, r.WithContext(serve.OnDenial(r.Context(), denied)))
+			s.serveProtocol(p, w, r.WithContext(ctx))
 		}
 	})
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

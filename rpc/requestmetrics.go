@@ -9,12 +9,14 @@ import (
 
 	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/tracing"
 )
 
 // requestMetrics measure the requests of clients by area, whatever protocol they came by.
 type requestMetrics struct {
 	total   *prometheus.CounterVec
 	seconds *prometheus.HistogramVec
+	tracer  *tracing.Tracer // for exemplars; set by New
 }
 
 func newRequestMetrics() requestMetrics {
@@ -35,18 +37,18 @@ func (m requestMetrics) expect(area access.Area) {
 }
 
 // answered records requests that were answered together.
-func (m requestMetrics) answered(area access.Area, requests int, took time.Duration) {
+func (m requestMetrics) answered(area access.Area, requests int, took time.Duration, exemplar *tracing.Request) {
 	m.total.WithLabelValues(string(area)).Add(float64(requests))
-	m.seconds.WithLabelValues(string(area)).Observe(took.Seconds())
+	exemplar.Observe(m.seconds.WithLabelValues(string(area)), took.Seconds())
 }
 
 // called records a call. A long poll is only counted: its duration says nothing about the speed of the node.
-func (m requestMetrics) called(area access.Area, request any, begin time.Time) {
+func (m requestMetrics) called(ctx context.Context, area access.Area, request any, begin time.Time) {
 	if poll, ok := request.(interface{ GetWaitSeconds() float64 }); ok && poll.GetWaitSeconds() > 0 {
 		m.total.WithLabelValues(string(area)).Inc()
 		return
 	}
-	m.answered(area, 1, time.Since(begin))
+	m.answered(area, 1, time.Since(begin), m.tracer.Request(ctx))
 }
 
 // measuredConn records the calls of the REST gateway.
@@ -57,6 +59,6 @@ type measuredConn struct {
 
 // Invoke implements grpc.ClientConnInterface.
 func (c measuredConn) Invoke(ctx context.Context, method string, q, r any, options ...grpc.CallOption) error {
-	defer c.metrics.called(c.AreaOf(method), q, time.Now())
+	defer c.metrics.called(ctx, c.AreaOf(method), q, time.Now())
 	return c.Local.Invoke(ctx, method, q, r, options...)
 }

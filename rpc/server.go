@@ -19,6 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/frames"
 	"github.com/holdfastdb/holdfast/rpc/seal"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/tracing"
 )
 
 // Options configures a Server.
@@ -26,6 +27,7 @@ type Options struct {
 	// Types are the data types to serve.
 	Types   []serve.Type
 	Metrics *Metrics
+	Tracer  *tracing.Tracer // may be nil
 	Auth    Auth
 	// Creds secures gRPC; nil means plain text.
 	Creds credentials.TransportCredentials
@@ -103,6 +105,10 @@ func New(o Options) *Server {
 		grpc.ChainStreamInterceptor(s.identifyStream, BusyStream, decodeStream),
 		grpc.WaitForHandlers(true), // so that the state is not closed while handlers still read it
 	}
+	if o.Tracer != nil {
+		o.Metrics.requests.tracer = o.Tracer
+		options = append(options, grpc.UnaryInterceptor(tracedUnary)) // runs before the chain
+	}
 	if o.Creds != nil {
 		options = append(options, grpc.Creds(o.Creds))
 	}
@@ -128,12 +134,12 @@ func (s *Server) serviceNames() []protoreflect.FullName {
 // Open starts to serve requests for a node. It must be called only once.
 func (s *Server) Open(n Node) error {
 	o := s.options
-	env := serve.Env{Node: n, Log: o.Log, Seal: seal.New(o.Keys), Closing: s.closing, Draining: s.httpStreams.Done(), Reserved: s.segments.reserved, Links: o.Links}
+	env := serve.Env{Node: n, Log: o.Log, Tracer: o.Tracer, Seal: seal.New(o.Keys), Closing: s.closing, Draining: s.httpStreams.Done(), Reserved: s.segments.reserved, Links: o.Links}
 	table, err := serve.Open(env, o.Types...)
 	if err != nil {
 		return err
 	}
-	open := &services{node: n, table: table, frames: frames.New(n, table, o.Metrics.frames, s.closing)}
+	open := &services{node: n, table: table, frames: frames.New(n, table, o.Metrics.frames, o.Tracer, s.closing)}
 	if err := table.Add(env, clusterType(n, open.frames)); err != nil {
 		return err
 	}

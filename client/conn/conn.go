@@ -31,6 +31,7 @@ type Config struct {
 	AllowOffline bool
 	Creds        credentials.TransportCredentials
 	Dial         func(ctx context.Context, addr string) (net.Conn, error)
+	Tracer       Tracer
 
 	APIKey            string
 	Token             func(context.Context) (string, error)
@@ -212,6 +213,9 @@ func (c *Conn) nodeLocked(addr string) (*grpc.ClientConn, error) {
 	}
 	if c.hasToken() {
 		options = append(options, grpc.WithPerRPCCredentials(bearer{&c.cfg, c.checkPrivate(addr)}))
+	}
+	if c.cfg.Tracer != nil {
+		options = append(options, grpc.WithUnaryInterceptor(c.invokeTraced))
 	}
 	if c.cfg.Dial != nil {
 		options = append(options, grpc.WithContextDialer(c.cfg.Dial))

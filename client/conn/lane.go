@@ -66,6 +66,7 @@ func (l *lane) run() {
 type operation struct {
 	op      Op
 	request []byte
+	parent  string        // traceparent, if the call is sampled
 	done    chan struct{} // capacity 1; receives a value when result and err are set
 	result  *pb.OpResult
 	err     error
@@ -119,6 +120,13 @@ func (c *Conn) lane(shard uint32, query bool) (*lane, error) {
 // Execute executes an operation on a given shard, exactly once, and returns the encoded response. If the error is an
 // ErrOutcomeUnknown, the operation may or may not have been executed.
 func (c *Conn) Execute(ctx context.Context, shard uint32, op Op, q proto.Message) (Answer, error) {
+	if c.cfg.Tracer != nil {
+		return c.executeTraced(ctx, shard, op, q)
+	}
+	return c.execute(ctx, shard, op, q, "")
+}
+
+func (c *Conn) execute(ctx context.Context, shard uint32, op Op, q proto.Message, traceparent string) (Answer, error) {
 	if shard == noShard {
 		return Answer{}, errOffline
 	}
@@ -128,7 +136,7 @@ func (c *Conn) Execute(ctx context.Context, shard uint32, op Op, q proto.Message
 	}
 	o := c.operations.Get().(*operation)
 	o.op, o.result, o.err, o.gone, o.sent, o.index = op, nil, nil, false, false, 0
-	o.until = time.Time{}
+	o.until, o.parent = time.Time{}, traceparent
 	if until, bounded := ctx.Deadline(); bounded {
 		o.since, o.until = time.Now(), until
 	}
@@ -230,7 +238,7 @@ func (l *lane) pack() *frame {
 			o.finish(nil, fmt.Errorf("%w: too many operations are waiting for the shard", ErrUnavailable))
 			continue
 		}
-		if size += len(o.request) + 16; size > maxBytes && len(ops) > 0 {
+		if size += len(o.request) + len(o.parent) + 16; size > maxBytes && len(ops) > 0 {
 			break
 		}
 		o.mu.Lock()
@@ -271,7 +279,7 @@ func (l *lane) pack() *frame {
 	}
 	rows := make([]pb.Op, len(ops))
 	for i, o := range ops {
-		rows[i].Type, rows[i].Method, rows[i].Request = o.op.Type, o.op.Number, o.request
+		rows[i].Type, rows[i].Method, rows[i].Request, rows[i].Traceparent = o.op.Type, o.op.Number, o.request, o.parent
 		q.Ops[i] = &rows[i]
 	}
 	f := &frame{l: l, seq: l.seq, ops: ops, request: q, packed: now, until: until}

@@ -67,6 +67,9 @@ func deliberate(err error) bool {
 
 // traced gives a trace context to the tasks that have none.
 func traced(tasks []NewTask, trace map[string]string) []NewTask {
+	if trace == nil {
+		return tasks
+	}
 	tasks = slices.Clone(tasks)
 	for i := range tasks {
 		if tasks[i].TraceContext == nil {

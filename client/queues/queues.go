@@ -44,9 +44,20 @@ func (q *Queues) Enqueue(ctx context.Context, t NewTask) (id string, err error) 
 	if len(t.Payload) > maxPayload {
 		return "", fmt.Errorf("%w: the payload has %d bytes, at most %d are allowed", conn.ErrInvalid, len(t.Payload), maxPayload)
 	}
+	if t.TraceContext == nil {
+		t.TraceContext = q.traceContext(ctx)
+	}
 	var r pb.EnqueueResponse
 	err = q.onShard(ctx, q.c.ShardOf(t.Queue), pb.FrameEnqueue, t.proto(), &r)
 	return r.TaskId, err
+}
+
+// traceContext returns the default for the TraceContext of new tasks.
+func (q *Queues) traceContext(ctx context.Context) map[string]string {
+	if parent := q.c.Traceparent(ctx); parent != "" {
+		return map[string]string{"traceparent": parent}
+	}
+	return nil
 }
 
 // Enqueued is the result for one task of a batch.
@@ -67,6 +78,7 @@ const (
 // A batch is not atomic. An invalid or duplicate task does not affect the others. If the cluster becomes unavailable,
 // the remaining tasks are not sent, and fail with client.ErrUnavailable.
 func (q *Queues) EnqueueBatch(ctx context.Context, queue string, tasks []NewTask) ([]Enqueued, error) {
+	tasks = traced(tasks, q.traceContext(ctx))
 	results := make([]Enqueued, len(tasks))
 	for done := 0; done < len(tasks); {
 		part := firstPart(tasks[done:])

@@ -47,7 +47,8 @@ type NewTask struct {
 	OnFailure, OnUnknown Policy
 	// Name identifies the task in its workflow.
 	Name string
-	// TraceContext is passed to the worker. It can be an OpenTelemetry propagation.MapCarrier.
+	// TraceContext is passed to the worker. It can be an OpenTelemetry propagation.MapCarrier. If it is nil, a client
+	// with a Tracer passes the traceparent of the call's context.
 	TraceContext map[string]string
 }
 

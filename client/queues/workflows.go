@@ -16,6 +16,7 @@ func (q *Queues) workflows() pb.WorkflowsClient { return pb.NewWorkflowsClient(q
 // Submit enqueues all tasks of a workflow, or none. Each needs a Name and a Queue. If a workflow with this id and the
 // same tasks exists, Submit returns it.
 func (q *Queues) Submit(ctx context.Context, id string, tasks []NewTask) (*Workflow, error) {
+	tasks = traced(tasks, q.traceContext(ctx))
 	return call(ctx, q.c, conn.Idempotent, q.workflows().Submit, &pb.SubmitRequest{WorkflowId: id, Tasks: protos(tasks)})
 }
 

@@ -20,6 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/node/shard"
 	"github.com/holdfastdb/holdfast/rpc/backup"
 	"github.com/holdfastdb/holdfast/rpc/process"
+	"github.com/holdfastdb/holdfast/rpc/tracing/otlp"
 )
 
 // devTiming makes elections fast. It needs the low latency between processes on one machine.
@@ -79,6 +80,8 @@ func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, nodes int, logge
 		return err
 	}
 	cfg.tls.warn(logger)
+	spans := exportSpans(ctx, logger)
+	defer spans.Close()
 	start, cancel := context.WithTimeout(ctx, readyTimeout)
 	defer cancel()
 	var running []*process.Process
@@ -99,6 +102,7 @@ func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, nodes int, logge
 			pc.GRPC, pc.HTTP, pc.Redirect, pc.Beanstalk = "127.0.0.1:0", "127.0.0.1:0", "", ""
 			pc.Node.Join, pc.Node.JoinSecret = []string{seed}, running[0].Node.JoinSecret()
 		}
+		pc.Node.Tracer = spans.Tracer(pc.Node.Name, pc.Node.Version)
 		p, err := process.Start(start, pc)
 		if err != nil {
 			return cfg.startError(err)
@@ -245,6 +249,9 @@ func runStart(ctx context.Context, c *cli.CLI, cfg *serverConfig, logger *slog.L
 		logger.Warn("data is stored unencrypted: create a key file with holdfast encryption create and pass it with --encryption-keys")
 	}
 	cfg.tls.warn(logger)
+	spans := exportSpans(ctx, logger)
+	defer spans.Close()
+	pc.Node.Tracer = spans.Tracer(pc.Node.Name, pc.Node.Version)
 	p, err := process.Start(ctx, pc)
 	if err != nil {
 		if ctx.Err() != nil {
@@ -268,6 +275,17 @@ func runStart(ctx context.Context, c *cli.CLI, cfg *serverConfig, logger *slog.L
 	<-ctx.Done()
 	logger.Info("stopping")
 	return nil
+}
+
+// exportSpans returns nil if tracing is off. Invalid variables do not stop a node, because platforms set them for all programs.
+func exportSpans(ctx context.Context, logger *slog.Logger) *otlp.Exporter {
+	e, err := otlp.Open(ctx, logger)
+	if err != nil {
+		logger.Warn("tracing is off because its configuration is invalid", "error", err)
+	} else if e != nil {
+		logger.Info("tracing is on")
+	}
+	return e
 }
 
 // joinSecret returns the contents of --join-secret-file.

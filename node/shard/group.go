@@ -19,6 +19,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/tracing"
 	"github.com/holdfastdb/holdfast/storage"
 )
 
@@ -87,6 +88,7 @@ type Config struct {
 	// Children may be nil if the group never splits.
 	Children Children
 	Logger   *slog.Logger
+	Tracer   *tracing.Tracer // may be nil
 	// Clock is the node's wall clock; nil means time.Now.
 	Clock func() time.Time
 	// ClockWrong reports whether this node's clock is wrong according to most other nodes; nil means never. Such a

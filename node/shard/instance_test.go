@@ -21,7 +21,7 @@ func (r *replica) keepBusy(t *testing.T) (stop func() (done, refused, unknown in
 		for sent < cap(answers) {
 			f := frame(byte(sent), 1, 1)
 			f.Client[1], f.Client[2] = byte(sent>>8), 1
-			if err := r.ProposeAsync(f, func(_ fsm.FrameOutcome, err error) { answers <- err }); err == nil {
+			if err := r.ProposeAsync(t.Context(), f, func(_ fsm.FrameOutcome, err error) { answers <- err }); err == nil {
 				sent++
 			}
 			select {

@@ -33,6 +33,7 @@ type machine struct {
 	entries      []fsm.LogEntry
 	sending      sending
 	meter        meter
+	timed        bool  // outcomes are wrapped in a timedOutcome
 	failed       error // a split was not applied, so later entries must not be
 
 	turn     sync.Mutex // held during Apply, Query, Flush and Reload
@@ -52,11 +53,17 @@ func openMachine(cfg Config) (*machine, error) {
 	}
 	return &machine{
 		Machine: m, meter: meter{registry: cfg.Registry}, state: state, children: cfg.Children, log: cfg.Durability,
-		sync: cfg.Sync, onApplied: cfg.OnApplied, onCommit: cfg.OnCommit, onFatal: cfg.OnFatal,
+		sync: cfg.Sync, onApplied: cfg.OnApplied, onCommit: cfg.OnCommit, onFatal: cfg.OnFatal, timed: cfg.Tracer != nil,
 	}, nil
 }
 
-// ApplyBatch implements raft.BatchingFSM. It returns an *fsm.Outcome for each entry.
+// timedOutcome is the outcome of an entry, with the times at which its batch was applied.
+type timedOutcome struct {
+	outcome    *fsm.Outcome
+	begin, end time.Time
+}
+
+// ApplyBatch implements raft.BatchingFSM. It returns an *fsm.Outcome or a timedOutcome for each entry.
 func (m *machine) ApplyBatch(logs []*raft.Log) []any {
 	answers := make([]any, len(logs))
 	if err := m.durable(logs[len(logs)-1].Index); err != nil {
@@ -123,6 +130,9 @@ func (m *machine) apply(logs []*raft.Log, answers []any) error {
 	quiet := true
 	for i := range outcomes {
 		answers[i], quiet = &outcomes[i], quiet && outcomes[i].Quiet
+		if m.timed {
+			answers[i] = timedOutcome{&outcomes[i], begin, time.Now()}
+		}
 	}
 	m.moved(quiet)
 	return nil

@@ -29,7 +29,7 @@ func paused(t *testing.T, replicas int, test func(*testing.T, *replica, *Pause))
 func TestAPinnedViewLacksTheFramesThatWaitedAndOutlivesTheReplica(t *testing.T) {
 	paused(t, 1, func(t *testing.T, r *replica, p *Pause) {
 		done := make(chan error, 1)
-		if err := r.ProposeAsync(frame(1, 2, 10), func(_ fsm.FrameOutcome, err error) { done <- err }); err != nil {
+		if err := r.ProposeAsync(t.Context(), frame(1, 2, 10), func(_ fsm.FrameOutcome, err error) { done <- err }); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(maxPause / 2)

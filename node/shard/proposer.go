@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/tracing"
 )
 
 // proposer packs waiting frames into entries. It never waits for more frames: while entries are under way, other frames
@@ -38,12 +39,20 @@ type proposer struct {
 type proposal struct {
 	frame *fsm.Frame
 	size  int
+	step  tracing.Step
 	done  func(fsm.FrameOutcome, error)
+}
+
+func (p *proposal) finish(out fsm.FrameOutcome, err error) {
+	p.step.End(err)
+	p.done(out, err)
 }
 
 type batch struct {
 	proposals []proposal
 	entry     proposed
+	commands  int
+	begin     time.Time // only with a tracer
 }
 
 const (
@@ -75,7 +84,7 @@ func frameSize(f *fsm.Frame) int {
 	return n
 }
 
-func (p *proposer) submit(f *fsm.Frame, done func(fsm.FrameOutcome, error)) error {
+func (p *proposer) submit(f *fsm.Frame, step tracing.Step, done func(fsm.FrameOutcome, error)) error {
 	size := frameSize(f)
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -88,7 +97,7 @@ func (p *proposer) submit(f *fsm.Frame, done func(fsm.FrameOutcome, error)) erro
 	if len(p.waiting) == 0 {
 		p.emptied = time.Now()
 	}
-	p.waiting = append(p.waiting, proposal{frame: f, size: size, done: done})
+	p.waiting = append(p.waiting, proposal{frame: f, size: size, step: step, done: done})
 	p.ops += len(f.Calls)
 	p.bytes += size
 	select {
@@ -159,16 +168,21 @@ func (p *proposer) run() {
 
 func (p *proposer) propose(proposals []proposal) batch {
 	e := fsm.Entry{Kind: fsm.Commands, Frames: make([]fsm.Frame, len(proposals))}
-	size := 16
+	size, commands := 16, 0
 	for i := range proposals {
 		e.Frames[i] = *proposals[i].frame
 		size += proposals[i].size
-		p.commands.Add(uint64(len(proposals[i].frame.Calls)))
+		commands += len(proposals[i].frame.Calls)
 	}
+	p.commands.Add(uint64(commands))
 	p.g.machine.meter.sample(e.Frames[rand.N(len(e.Frames))].Calls)
 	p.entries.Add(1)
 	p.frames.Add(uint64(len(proposals)))
-	return batch{proposals, p.g.append(&e, size)}
+	var begin time.Time
+	if p.g.cfg.Tracer != nil {
+		begin = time.Now()
+	}
+	return batch{proposals, p.g.append(&e, size), commands, begin}
 }
 
 // complete passes the outcomes to the callers, in the order of the log.
@@ -176,20 +190,42 @@ func (p *proposer) complete() {
 	for b := range p.inflight {
 		err := fromRaft(b.entry.Error())
 		var out *fsm.Outcome
+		var timed timedOutcome
 		if err == nil {
-			out, _ = b.entry.Response().(*fsm.Outcome)
+			switch r := b.entry.Response().(type) {
+			case *fsm.Outcome:
+				out = r
+			case timedOutcome:
+				out, timed = r.outcome, r
+			}
 			if out == nil || len(out.Frames) != len(b.proposals) {
 				err = fsm.ErrOutcomeUnknown // the replica is stopping after a failed apply
 			}
 		}
+		if p.g.cfg.Tracer != nil {
+			p.trace(b, timed)
+		}
 		for i := range b.proposals {
 			if err != nil {
-				b.proposals[i].done(fsm.FrameOutcome{}, err)
+				b.proposals[i].finish(fsm.FrameOutcome{}, err)
 			} else {
-				b.proposals[i].done(out.Frames[i], nil)
+				b.proposals[i].finish(out.Frames[i], nil)
 			}
 		}
 	}
+}
+
+// trace records an entry if it has traced callers. applied is zero if the entry has failed.
+func (p *proposer) trace(b batch, applied timedOutcome) {
+	e := tracing.Entry{Shard: p.g.cfg.Group, Commands: b.commands, Proposed: b.begin, Committed: applied.begin, Applied: applied.end}
+	if applied.outcome != nil {
+		e.Index = b.entry.Index()
+	}
+	var waiting tracing.Step
+	for i := range b.proposals {
+		waiting = append(waiting, b.proposals[i].step...)
+	}
+	p.g.cfg.Tracer.Entry(e, waiting)
 }
 
 // close refuses all waiting frames and all later ones.
@@ -200,13 +236,14 @@ func (p *proposer) close() {
 	p.waiting, p.ops, p.bytes = nil, 0, 0
 	p.mu.Unlock()
 	for i := range waiting {
-		waiting[i].done(fsm.FrameOutcome{}, fsm.ErrClosed)
+		waiting[i].finish(fsm.FrameOutcome{}, fsm.ErrClosed)
 	}
 }
 
 // ProposeAsync executes a frame and calls done once, from a goroutine of the group, which done must not block. The
-// caller must not change the frame before that. If ProposeAsync returns an error, done is not called.
-func (g *Group) ProposeAsync(f *fsm.Frame, done func(fsm.FrameOutcome, error)) error {
+// caller must not change the frame before that. If ProposeAsync returns an error, done is not called. ctx is only
+// used for tracing.
+func (g *Group) ProposeAsync(ctx context.Context, f *fsm.Frame, done func(fsm.FrameOutcome, error)) error {
 	if !g.IsLeader() {
 		return fsm.ErrNotLeader
 	}
@@ -217,7 +254,11 @@ func (g *Group) ProposeAsync(f *fsm.Frame, done func(fsm.FrameOutcome, error)) e
 	if err != nil {
 		return err
 	}
-	return g.proposer.submit(f, done)
+	step := g.cfg.Tracer.Step(ctx, "propose", g.cfg.Group)
+	if err = g.proposer.submit(f, step, done); err != nil {
+		step.End(err)
+	}
+	return err
 }
 
 // Overloaded reports whether another frame would wait too long. New requests should then be refused. Further steps of
@@ -235,7 +276,7 @@ func (g *Group) Propose(ctx context.Context, f *fsm.Frame) (fsm.FrameOutcome, er
 		err error
 	}
 	answers := make(chan answer, 1)
-	err := g.ProposeAsync(f, func(out fsm.FrameOutcome, err error) { answers <- answer{out, err} })
+	err := g.ProposeAsync(ctx, f, func(out fsm.FrameOutcome, err error) { answers <- answer{out, err} })
 	if err != nil {
 		return fsm.FrameOutcome{}, err
 	}

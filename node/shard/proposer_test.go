@@ -17,7 +17,7 @@ func offer(p *proposer, f *fsm.Frame) error {
 	if busy {
 		return fsm.ErrOverloaded
 	}
-	return p.submit(f, func(fsm.FrameOutcome, error) {})
+	return p.submit(f, nil, func(fsm.FrameOutcome, error) {})
 }
 
 // A burst, or a short halt of the disk, fills a queue that becomes empty again. All frames wait and are served.

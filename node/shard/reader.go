@@ -25,7 +25,9 @@ import (
 const maxLag = 250
 
 // Query answers read-only calls linearizably from the current state.
-func (g *Group) Query(ctx context.Context, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
+func (g *Group) Query(ctx context.Context, calls []fsm.Call) (_ []fsm.Result, _ fsm.Applied, err error) {
+	step := g.cfg.Tracer.Step(ctx, "read", g.cfg.Group)
+	defer func() { step.End(err) }()
 	if err := g.sync(ctx); err != nil {
 		return nil, fsm.Applied{}, err
 	}

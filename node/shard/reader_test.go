@@ -44,7 +44,7 @@ func TestTheQueueIsBoundedByBytes(t *testing.T) {
 	body := make([]byte, fsm.MaxFrameBytes/2)
 	for n := 0; ; n++ {
 		f := &fsm.Frame{Calls: []fsm.Call{{Body: body}}}
-		if err := p.submit(f, nil); err != nil {
+		if err := p.submit(f, nil, nil); err != nil {
 			break
 		}
 		if n*len(body) > maxWaitingBytes {

@@ -286,7 +286,7 @@ func TestOverloadIsRefusedAtOnceAndHasNoEffect(t *testing.T) {
 		accepted, refused := 0, 0
 		done := make(chan error, 200)
 		for i := range byte(150) {
-			err := l.ProposeAsync(big(i), func(_ fsm.FrameOutcome, err error) { done <- err })
+			err := l.ProposeAsync(t.Context(), big(i), func(_ fsm.FrameOutcome, err error) { done <- err })
 			switch {
 			case err == nil:
 				accepted++

@@ -11,6 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/tracing"
 )
 
 // A frame is always retried at the shard that it names, whose window says which operations had moved and which slots
@@ -76,7 +77,11 @@ func (s *Server) forward(ctx context.Context, q *pb.PackedFrame, w *work) error 
 	var running errgroup.Group
 	running.SetLimit(maxElsewhere)
 	for _, p := range w.parts(q) {
-		running.Go(func() error { return s.forwardPart(ctx, q, p) })
+		var callers tracing.Callers
+		for _, o := range p.ops {
+			callers = append(callers, o.request.Callers()...)
+		}
+		running.Go(func() error { return s.forwardPart(callers.Context(ctx), q, p) })
 	}
 	if err := running.Wait(); err != nil {
 		return fmt.Errorf("forward operations after a split: %w", err)

@@ -8,6 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/access"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/tracing"
 )
 
 // Metrics are the metrics for frames. docs/monitoring.md explains them.
@@ -15,12 +16,12 @@ type Metrics struct {
 	ops      *prometheus.CounterVec
 	latency  *prometheus.HistogramVec
 	refusals *prometheus.CounterVec
-	answered func(access.Area, int, time.Duration)
+	answered func(access.Area, int, time.Duration, *tracing.Request)
 }
 
 // NewMetrics returns the metrics of a node. buckets are the histogram buckets in seconds. answered is called for each run of
 // operations of one data type in an answered frame.
-func NewMetrics(buckets []float64, answered func(area access.Area, ops int, took time.Duration)) *Metrics {
+func NewMetrics(buckets []float64, answered func(area access.Area, ops int, took time.Duration, exemplar *tracing.Request)) *Metrics {
 	m := &Metrics{
 		answered: answered,
 		ops: prometheus.NewCounterVec(prometheus.CounterOpts{
@@ -52,7 +53,7 @@ func (m *Metrics) Collect(ch chan<- prometheus.Metric) {
 }
 
 // frame records an answered frame once for each data type in it.
-func (m *Metrics) frame(ops []op, begin time.Time) {
+func (m *Metrics) frame(ops []op, begin time.Time, traced bool) {
 	took := time.Since(begin)
 	kind := "command"
 	if len(ops) > 0 && ops[0].method >= serve.FirstQuery {
@@ -66,9 +67,13 @@ func (m *Metrics) frame(ops []op, begin time.Time) {
 		}
 		typ, name := o.names()
 		if n == len(ops) || ops[n].of != o.of {
-			m.latency.WithLabelValues(typ, kind).Observe(took.Seconds())
+			var exemplar *tracing.Request
+			for j := first; traced && j < n && exemplar == nil; j++ {
+				exemplar = ops[j].request
+			}
+			exemplar.Observe(m.latency.WithLabelValues(typ, kind), took.Seconds())
 			if o.of != nil {
-				m.answered(o.of.Area, n-first, took)
+				m.answered(o.of.Area, n-first, took, exemplar)
 			}
 			first = n
 		}

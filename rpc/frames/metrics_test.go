@@ -14,6 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/access"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
+	"github.com/holdfastdb/holdfast/rpc/tracing"
 )
 
 // Operations are counted by data type. Unknown data types and methods share a label, so that clients cannot create
@@ -22,7 +23,7 @@ func TestFramesAreCountedByDataType(t *testing.T) {
 	node := &leader{now: 1}
 	s := newServer(t, node)
 	var answered []int
-	s.metrics.answered = func(_ access.Area, ops int, _ time.Duration) { answered = append(answered, ops) }
+	s.metrics.answered = func(_ access.Area, ops int, _ time.Duration, _ *tracing.Request) { answered = append(answered, ops) }
 	x := newStream(local(t.Context()), s)
 	x.frame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(
 		&pb.Op{Type: toyType, Method: toyWait}, &pb.Op{Type: toyType, Method: toyWait}, &pb.Op{Type: toyType, Method: 9}, &pb.Op{Type: 77, Method: toyWait},

@@ -13,6 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/codec"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/tracing"
 )
 
 // op is an operation of a frame that is being executed.
@@ -25,6 +26,8 @@ type op struct {
 
 	forwarded *pb.Forwarded // set if another shard executed it
 	skipped   error         // why that shard got a placeholder instead
+
+	request *tracing.Request // nil unless it is traced
 }
 
 // Expected size of the result of a check and of the answer to a query. Larger ones only cost an allocation.
@@ -49,6 +52,9 @@ func (x *stream) prepare(w *work, i int, packed []byte, q *pb.PackedFrame) (call
 	}
 	if o.err = o.of.Authorize(x.caller, in.Method, in.Request); o.err != nil {
 		return fsm.Noop()
+	}
+	if x.s.tracer != nil && in.Traceparent != "" {
+		w.startSpan(x.s.tracer, o, in.Traceparent)
 	}
 	o.batch = w.batchOf(o.of)
 	if call, o.err = o.batch.Prepare(i, in.Method, in.Request, serve.Who{Frame: q, Index: i, Principal: x.caller}); o.err != nil {
@@ -115,7 +121,7 @@ func (w *work) carry(ctx context.Context, which []int, results []*pb.OpResult) {
 		slots <- struct{}{}
 		running.Go(func() {
 			defer func() { <-slots }()
-			m, err := w.ops[i].batch.Complete(ctx, i, w.ops[i].done)
+			m, err := w.ops[i].batch.Complete(w.ops[i].request.Callers().Context(ctx), i, w.ops[i].done)
 			respond(results[i], m, w.ops[i].failure(ctx, w.ops[i].done, err))
 		})
 	}

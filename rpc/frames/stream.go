@@ -20,6 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/access"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/tracing"
 	"github.com/holdfastdb/holdfast/storage/plant"
 )
 
@@ -28,6 +29,7 @@ type Server struct {
 	node    serve.Node
 	types   *serve.Table
 	metrics *Metrics
+	tracer  *tracing.Tracer
 	closing <-chan struct{} // closed when streams must end
 	streams sync.WaitGroup  // readers and writers of all streams
 	memory  atomic.Int64    // memory for the frames of all streams, in bytes
@@ -37,8 +39,8 @@ type Server struct {
 }
 
 // New returns a server. After closing is closed, each stream ends when all its frames are answered.
-func New(n serve.Node, types *serve.Table, m *Metrics, closing <-chan struct{}) *Server {
-	return &Server{node: n, types: types, metrics: m, closing: closing, readers: readers{full: make(map[uint32]time.Time)}}
+func New(n serve.Node, types *serve.Table, m *Metrics, t *tracing.Tracer, closing <-chan struct{}) *Server {
+	return &Server{node: n, types: types, metrics: m, tracer: t, closing: closing, readers: readers{full: make(map[uint32]time.Time)}}
 }
 
 // Wait waits until all streams have ended.
@@ -258,9 +260,9 @@ func (x *stream) frame(q *pb.PackedFrame) {
 		x.work.Go(func() { x.query(q, w, replica, begin) })
 		return
 	}
-	err := replica.ProposeAsync(f, func(out fsm.FrameOutcome, err error) { x.executed(q, w, out, err, begin) })
+	err := replica.ProposeAsync(w.callers.Context(x.ctx), f, func(out fsm.FrameOutcome, err error) { x.executed(q, w, out, err, begin) })
 	if err != nil {
-		x.failed(q, err)
+		x.failed(q, w, err)
 	}
 }
 
@@ -298,7 +300,7 @@ func (x *stream) admit(q *pb.PackedFrame, replica serve.Replica) bool {
 	case q.DeadlineMs > now+fsm.MaxDeadline+maxSkew:
 		x.refuse(q, pb.FrameError_REASON_INVALID, "the deadline is too far away")
 	case replica.Overloaded(), x.caller.ReadOnly() && !x.s.readers.allow(q.Shard):
-		x.failed(q, fsm.ErrOverloaded)
+		x.refuse(q, pb.FrameError_REASON_OVERLOADED, fsm.ErrOverloaded.Error())
 	default:
 		return true
 	}
@@ -319,7 +321,7 @@ func (s *Server) fingerprint(q *pb.PackedFrame) uint64 {
 	return max(sum, 1)
 }
 
-func (x *stream) failed(q *pb.PackedFrame, err error) {
+func (x *stream) failed(q *pb.PackedFrame, w *work, err error) {
 	reason := pb.FrameError_REASON_UNKNOWN_OUTCOME
 	switch {
 	case errors.Is(err, fsm.ErrNotLeader):
@@ -329,7 +331,7 @@ func (x *stream) failed(q *pb.PackedFrame, err error) {
 	case errors.Is(err, fsm.ErrClosed), errors.Is(err, fsm.ErrTooNew):
 		reason = pb.FrameError_REASON_UNAVAILABLE
 	}
-	x.refuse(q, reason, err.Error())
+	x.abandon(q, w, reason, err.Error())
 }
 
 var frameReasons = map[fsm.Code]pb.FrameError_Reason{
@@ -341,18 +343,18 @@ var frameReasons = map[fsm.Code]pb.FrameError_Reason{
 // executed handles the result of a frame. The group calls it, so it must not block.
 func (x *stream) executed(q *pb.PackedFrame, w *work, out fsm.FrameOutcome, err error, begin time.Time) {
 	if err != nil {
-		x.failed(q, err)
+		x.failed(q, w, err)
 		return
 	}
 	if q.Seq%32 == 0 && plant.On(plant.RefuseDone) {
 		out.Code = fsm.Expired
 	}
 	if out.Code != fsm.OK {
-		x.refuse(q, frameReasons[out.Code], out.Message)
+		x.abandon(q, w, frameReasons[out.Code], out.Message)
 		return
 	}
 	if len(out.Results) != len(w.ops) { // executed earlier, without a fingerprint
-		x.refuse(q, pb.FrameError_REASON_INVALID, fmt.Sprintf("frame %d was already used for a different request", q.Seq))
+		x.abandon(q, w, pb.FrameError_REASON_INVALID, fmt.Sprintf("frame %d was already used for a different request", q.Seq))
 		return
 	}
 	r := x.s.replyOf(len(w.ops), resultBytes)
@@ -374,7 +376,7 @@ func (x *stream) executed(q *pb.PackedFrame, w *work, out fsm.FrameOutcome, err 
 	}
 	elsewhere := w.finish(x.ctx, r)
 	if len(elsewhere) == 0 {
-		x.s.metrics.frame(w.ops, begin)
+		x.s.answered(w, r, begin)
 		x.s.end(w)
 		x.answer(q, r)
 		return
@@ -392,11 +394,11 @@ func (x *stream) complete(q *pb.PackedFrame, w *work, r *reply, begin time.Time,
 		defer cancel()
 		elsewhere, err := unfinished(ctx)
 		if err != nil {
-			x.refuse(q, pb.FrameError_REASON_UNKNOWN_OUTCOME, err.Error())
+			x.abandon(q, w, pb.FrameError_REASON_UNKNOWN_OUTCOME, err.Error())
 			return
 		}
 		w.carry(ctx, elsewhere, r.Results)
-		x.s.metrics.frame(w.ops, begin)
+		x.s.answered(w, r, begin)
 		x.answer(q, r)
 	}()
 }
@@ -420,11 +422,11 @@ func (x *stream) query(q *pb.PackedFrame, w *work, replica serve.Replica, begin 
 	var applied fsm.Applied
 	if len(calls) > 0 {
 		var err error
-		if results, applied, err = replica.Query(ctx, calls); err != nil {
+		if results, applied, err = replica.Query(w.callers.Context(ctx), calls); err != nil {
 			if !fsm.Safe(err) {
 				err = fsm.ErrClosed // queries have no effect, so a retry is safe
 			}
-			x.failed(q, err)
+			x.failed(q, w, err)
 			return
 		}
 	}
@@ -437,7 +439,7 @@ func (x *stream) query(q *pb.PackedFrame, w *work, replica serve.Replica, begin 
 	}
 	if moved {
 		if err := x.s.forward(ctx, q, w); err != nil {
-			x.refuse(q, pb.FrameError_REASON_UNAVAILABLE, err.Error())
+			x.abandon(q, w, pb.FrameError_REASON_UNAVAILABLE, err.Error())
 			return
 		}
 	}
@@ -445,7 +447,7 @@ func (x *stream) query(q *pb.PackedFrame, w *work, replica serve.Replica, begin 
 	r.Id, r.Index, r.ShardTimeMs = q.Id, applied.Index, int64(applied.Time)
 	elsewhere := w.finish(x.ctx, r)
 	w.carry(ctx, elsewhere, r.Results)
-	x.s.metrics.frame(w.ops, begin)
+	x.s.answered(w, r, begin)
 	if len(elsewhere) == 0 && !moved {
 		x.s.end(w)
 	}

@@ -161,7 +161,7 @@ func (l leading) ReadLocal([]fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 }
 func (l leading) Overloaded() bool { return l.busy }
 
-func (l leading) ProposeAsync(f *fsm.Frame, done func(fsm.FrameOutcome, error)) error {
+func (l leading) ProposeAsync(_ context.Context, f *fsm.Frame, done func(fsm.FrameOutcome, error)) error {
 	l.frames, l.done = append(l.frames, f), done
 	return nil
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/access"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/tracing"
 )
 
 // The data type of these tests has a command for the shard, and a query for another shard that has no leader.
@@ -43,7 +44,7 @@ func newServer(t *testing.T, n serve.Node) *Server {
 	if err != nil {
 		t.Fatal(err)
 	}
-	return New(n, table, NewMetrics([]float64{1}, func(access.Area, int, time.Duration) {}), make(chan struct{}))
+	return New(n, table, NewMetrics([]float64{1}, func(access.Area, int, time.Duration, *tracing.Request) {}), nil, make(chan struct{}))
 }
 
 func local(ctx context.Context) context.Context {

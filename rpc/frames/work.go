@@ -6,6 +6,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/tracing"
 )
 
 // work is the memory for a frame that is being executed, and reply that for its answer. Both are reused for later
@@ -14,6 +15,7 @@ type work struct {
 	ops     []op
 	frame   fsm.Frame
 	batches []batch
+	callers tracing.Callers // the spans of ops
 }
 
 // batch is the batch of one data type.
@@ -50,7 +52,7 @@ func (s *Server) end(w *work) {
 		b.End()
 	}
 	clear(w.batches)
-	w.batches = w.batches[:0]
+	w.batches, w.callers = w.batches[:0], nil
 	clear(w.ops)
 	clear(w.frame.Calls)
 	s.works.Put(w)

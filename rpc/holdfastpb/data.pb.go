@@ -227,7 +227,9 @@ type Op struct {
 	Type   uint32 `protobuf:"varint,1,opt,name=type,proto3" json:"type,omitempty"`
 	Method uint32 `protobuf:"varint,2,opt,name=method,proto3" json:"method,omitempty"`
 	// The request message of the method.
-	Request       []byte `protobuf:"bytes,3,opt,name=request,proto3" json:"request,omitempty"`
+	Request []byte `protobuf:"bytes,3,opt,name=request,proto3" json:"request,omitempty"`
+	// The span of the caller in the format of W3C Trace Context, if the operation is to be traced. Retries must not change it.
+	Traceparent   string `protobuf:"bytes,4,opt,name=traceparent,proto3" json:"traceparent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -281,6 +283,13 @@ func (x *Op) GetRequest() []byte {
 		return x.Request
 	}
 	return nil
+}
+
+func (x *Op) GetTraceparent() string {
+	if x != nil {
+		return x.Traceparent
+	}
+	return ""
 }
 
 type FrameResponse struct {
@@ -994,11 +1003,12 @@ const file_holdfast_v1_data_proto_rawDesc = "" +
 	"\x05query\x18\a \x01(\bR\x05query\x12\x0e\n" +
 	"\x02id\x18\b \x01(\x04R\x02id\x12\x1d\n" +
 	"\n" +
-	"timeout_ms\x18\t \x01(\rR\ttimeoutMs\"J\n" +
+	"timeout_ms\x18\t \x01(\rR\ttimeoutMs\"l\n" +
 	"\x02Op\x12\x12\n" +
 	"\x04type\x18\x01 \x01(\rR\x04type\x12\x16\n" +
 	"\x06method\x18\x02 \x01(\rR\x06method\x12\x18\n" +
-	"\arequest\x18\x03 \x01(\fR\arequest\"\xf2\x01\n" +
+	"\arequest\x18\x03 \x01(\fR\arequest\x12 \n" +
+	"\vtraceparent\x18\x04 \x01(\tR\vtraceparent\"\xf2\x01\n" +
 	"\rFrameResponse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12-\n" +
 	"\x05error\x18\x02 \x01(\v2\x17.holdfast.v1.FrameErrorR\x05error\x12/\n" +

@@ -73,10 +73,10 @@ POST /api/v1/queues/mail/dead/redrive {"error_contains":"canary"}
 GET /api/v1/audit?subject=canary`
 
 // publicFields are the names and settings that records and metrics may show.
-var publicFields = strings.Fields(`action algorithm alias area audience calendar clear control cron domain env envs grants ip_binding issuer
+var publicFields = strings.Fields(`action algorithm alias area audience backup_id calendar clear control cron domain env envs grants ip_binding issuer
 	job_id key key_id kind metrics name node on_burst on_device_change on_limit on_network_change on_two_networks on_unavailable operation
 	outcome owner pattern policy_id project protocol queue rate_policy reason reasons scope service short_code split state task_id task_ids
-	time_zone to_env type variant who zone`)
+	time_zone to_env type types variant who zone`)
 
 // plant sets all texts of a message.
 func plant(m protoreflect.Message, depth int) {
@@ -114,6 +114,7 @@ func (g *guarded) withCanaries(method, path, body, key string) (status int, answ
 	q.Header = http.Header{
 		"X-Api-Key": {key}, "Cookie": {canary}, "User-Agent": {canary}, "Referer": {canary}, "X-Forwarded-For": {canaryIP},
 		"Idempotency-Key": {canary + rand.Text()}, "Flagd-Selector": {"flagSetId=shop"},
+		"Traceparent": {newTraceparent()}, "Tracestate": {"user=" + canary}, "Baggage": {"user=" + canary},
 	}
 	r, err := http.DefaultClient.Do(q)
 	if err != nil {
@@ -157,7 +158,7 @@ func (g *guarded) plantOverGRPC(key string) {
 		if request, _ := proto.Marshal(q); op.Number != 0 {
 			g.overGRPC(pb.Data_Frames_FullMethodName, key, &pb.FrameRequest{
 				Client: []byte(rand.Text()[:16]), Shard: 1, Seq: 1, Query: op.Number >= serve.FirstQuery,
-				Ops: []*pb.Op{{Type: uint32(op.Type), Method: uint32(op.Number), Request: request}},
+				Ops: []*pb.Op{{Type: uint32(op.Type), Method: uint32(op.Number), Request: request, Traceparent: canary}},
 			}, new(emptypb.Empty))
 		}
 	}
@@ -179,10 +180,12 @@ func (g *guarded) auditExport(key string) string {
 	return b.String()
 }
 
-func TestSecretsAndPersonalValuesReachNoLogMetricOrAuditRecord(t *testing.T) {
+func TestSecretsAndPersonalValuesReachNoLogMetricSpanOrAuditRecord(t *testing.T) {
 	var log journal
+	spans := newCollector(t)
 	g := startGuarded(t, func(c *process.Config) {
 		c.Auth, c.Beanstalk = false, "127.0.0.1:0"
+		c.Node.Tracer = spans.Tracer("n1", "")
 		c.Node.Logger = slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelDebug}))
 	})
 	admin, tenant, wrong := g.key("admin"), g.key("admin:*:other/*"), keys.Generate()
@@ -203,8 +206,11 @@ func TestSecretsAndPersonalValuesReachNoLogMetricOrAuditRecord(t *testing.T) {
 	if err := g.Close(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	all := log.text.String() + metrics + records
-	for _, part := range []string{"level=INFO", `queue="mail"`, "Update sale OK", "Pause default OK", "GetTask default/", "PERMISSION_DENIED"} {
+	all := log.text.String() + metrics + records + spans.text()
+	for _, part := range []string{
+		"level=INFO", `queue="mail"`, "Update sale OK", "Pause default OK", "GetTask default/", "PERMISSION_DENIED",
+		`"limits.Check"`, `"OFREP"`, `"frame"`, `"grpc"`, `"apply"`,
+	} {
 		if !strings.Contains(all, part) {
 			t.Errorf("the output lacks %q", part)
 		}

@@ -71,6 +71,9 @@ func (o *operation) report(ctx context.Context, q any, err error) error {
 // guard executes a request with next if the rule and the hook allow it.
 func (o *operation) guard(ctx context.Context, q any, next func(context.Context) (proto.Message, error)) (r proto.Message, err error) {
 	if err = o.authorize(access.From(ctx), q); err == nil {
+		if t := o.of.table.tracer; t != nil && o.scope != Public {
+			ctx = t.Begin(ctx, o.spanName())
+		}
 		r, err = o.around(ctx, q, next)
 	}
 	return r, o.report(ctx, q, err)

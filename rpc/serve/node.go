@@ -72,8 +72,8 @@ type Replica interface {
 	// Overloaded reports whether a new frame would have to wait too long and should be refused.
 	Overloaded() bool
 	// ProposeAsync executes a frame and then calls done once, unless it returns an error. done must not block. The
-	// frame must not change until done is called. After that, the replica no longer uses it.
-	ProposeAsync(f *fsm.Frame, done func(fsm.FrameOutcome, error)) error
+	// frame must not change until done is called. After that, the replica no longer uses it. ctx is only used for tracing.
+	ProposeAsync(ctx context.Context, f *fsm.Frame, done func(fsm.FrameOutcome, error)) error
 	// Watch calls f for each entry with events that is applied from now on, in order. f must not block. Events of an
 	// entry are reported before a Query can see its effects. A call without events means that some were missed.
 	Watch(f func(index uint64, at fsm.Time, events []fsm.Event)) (stop func())

@@ -18,11 +18,13 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/codec"
+	"github.com/holdfastdb/holdfast/rpc/tracing"
 )
 
 // Table holds the operations of all data types on a node and executes them.
 type Table struct {
 	node    Node
+	tracer  *tracing.Tracer
 	methods map[string]*operation // by full gRPC name: /package.Service/Method
 	types   map[uint32]*Operations
 	all     []*operation
@@ -58,7 +60,7 @@ type Operations struct {
 
 // Open opens the services of all data types.
 func Open(env Env, types ...Type) (*Table, error) {
-	t := &Table{node: env.Node, methods: make(map[string]*operation), types: make(map[uint32]*Operations)}
+	t := &Table{node: env.Node, tracer: env.Tracer, methods: make(map[string]*operation), types: make(map[uint32]*Operations)}
 	env.API, env.Table = API(t), t
 	for i := range types {
 		if err := t.Add(env, &types[i]); err != nil {
@@ -179,6 +181,17 @@ func snakeCase(name string) string {
 	}
 	return b.String()
 }
+
+// spanName returns the name of the operation in traces. The Method of an HTTP operation is its pattern.
+func (o *operation) spanName() string {
+	if o.http != nil {
+		return o.Method
+	}
+	return string(o.rule.Area) + "." + o.Method
+}
+
+// SpanName returns the name in traces of an operation that Authorize has accepted.
+func (f *Operations) SpanName(number uint32) string { return f.ops[number].spanName() }
 
 // Services returns the opened services, which may have metrics and functions for shutdown.
 func (t *Table) Services() []*Service { return t.opened }

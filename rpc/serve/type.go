@@ -14,6 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/seal"
+	"github.com/holdfastdb/holdfast/rpc/tracing"
 )
 
 // Type declares a data type. Package rpc/all lists all of them.
@@ -76,6 +77,8 @@ type Protocol struct {
 type Env struct {
 	Node Node
 	Log  *slog.Logger
+	// Tracer is nil if tracing is off.
+	Tracer *tracing.Tracer
 	// Seal encrypts data that must not be readable on disk.
 	Seal *seal.Sealer
 	// Closing is closed when streams must end.

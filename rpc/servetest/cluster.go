@@ -294,7 +294,7 @@ func (r replica) Now() fsm.Time { return Now() }
 
 func (r replica) Overloaded() bool { return false }
 
-func (r replica) ProposeAsync(f *fsm.Frame, done func(fsm.FrameOutcome, error)) error {
+func (r replica) ProposeAsync(_ context.Context, f *fsm.Frame, done func(fsm.FrameOutcome, error)) error {
 	done(r.s.propose(f))
 	return nil
 }

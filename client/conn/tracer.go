@@ -1,0 +1,53 @@
+package conn
+
+import (
+	"context"
+	"strings"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/proto"
+)
+
+// Tracer connects a client to a library for distributed tracing. It must be safe for concurrent use.
+type Tracer interface {
+	// Start starts the span of a call to the cluster. The client calls end once, with the error of the call.
+	Start(ctx context.Context, name string) (_ context.Context, end func(error))
+	// Traceparent returns the span of a context as a traceparent of W3C Trace Context, or "" if there is none.
+	Traceparent(ctx context.Context) string
+}
+
+const traceparentBytes = 55
+
+// Traceparent returns the traceparent of a context, or "" if it has none or the client has no Tracer.
+func (c *Conn) Traceparent(ctx context.Context) string {
+	if c.cfg.Tracer != nil {
+		if p := c.cfg.Tracer.Traceparent(ctx); len(p) == traceparentBytes {
+			return p
+		}
+	}
+	return ""
+}
+
+// executeTraced executes an operation in a span, which is named after the request message.
+func (c *Conn) executeTraced(ctx context.Context, shard uint32, op Op, q proto.Message) (Answer, error) {
+	ctx, end := c.cfg.Tracer.Start(ctx, strings.TrimSuffix(string(proto.MessageName(q)), "Request"))
+	parent := c.Traceparent(ctx)
+	if parent != "" && !strings.Contains("13579bdf", parent[traceparentBytes-1:]) { // the last bit means sampled
+		parent = ""
+	}
+	a, err := c.execute(ctx, shard, op, q, parent)
+	end(err)
+	return a, err
+}
+
+// invokeTraced is an interceptor that makes a gRPC call in a span.
+func (c *Conn) invokeTraced(ctx context.Context, method string, q, r any, node *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+	ctx, end := c.cfg.Tracer.Start(ctx, strings.TrimPrefix(method, "/"))
+	if parent := c.Traceparent(ctx); parent != "" {
+		ctx = metadata.AppendToOutgoingContext(ctx, "traceparent", parent)
+	}
+	err := invoke(ctx, method, q, r, node, opts...)
+	end(err)
+	return err
+}

@@ -1,0 +1,52 @@
+package tracing
+
+import (
+	"context"
+
+	"go.opentelemetry.io/otel/propagation"
+	"go.opentelemetry.io/otel/trace"
+	"google.golang.org/grpc/metadata"
+)
+
+// Header is the header of W3C Trace Context in HTTP and gRPC. Nodes ignore tracestate and baggage, which are free text.
+const Header = "traceparent"
+
+func parse(traceparent string) trace.SpanContext {
+	return trace.SpanContextFromContext(propagation.TraceContext{}.Extract(context.Background(), propagation.MapCarrier{Header: traceparent}))
+}
+
+const (
+	// callersHeader has the trace id and span id of each caller of a call between nodes. Older nodes ignore it.
+	callersHeader = "holdfast-callers-bin"
+	traceIDBytes  = len(trace.TraceID{})
+	callerBytes   = traceIDBytes + len(trace.SpanID{})
+)
+
+// Send returns a context that passes the callers of ctx to another node.
+func (t *Tracer) Send(ctx context.Context) context.Context {
+	var b []byte
+	for _, c := range t.Callers(ctx) {
+		traceID, spanID := c.TraceID(), c.SpanID()
+		b = append(append(b, traceID[:]...), spanID[:]...)
+	}
+	if b == nil {
+		return ctx
+	}
+	return metadata.AppendToOutgoingContext(ctx, callersHeader, string(b))
+}
+
+// Receive returns a context with the callers that another node has sent.
+func (t *Tracer) Receive(ctx context.Context) context.Context {
+	if t == nil {
+		return ctx
+	}
+	var callers Callers
+	for _, value := range metadata.ValueFromIncomingContext(ctx, callersHeader) {
+		for b := []byte(value); len(b) >= callerBytes && len(callers) < MaxCallers; b = b[callerBytes:] {
+			callers = append(callers, trace.NewSpanContext(trace.SpanContextConfig{
+				TraceID: trace.TraceID(b), SpanID: trace.SpanID(b[traceIDBytes:]), TraceFlags: trace.FlagsSampled, Remote: true,
+			}))
+		}
+	}
+	return callers.Context(ctx)
+}

@@ -1,0 +1,100 @@
+package tracing
+
+import (
+	"context"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"go.opentelemetry.io/otel/trace"
+	"google.golang.org/grpc/codes"
+)
+
+// Request is a request of a client. It gets its span only in Begin, when it is authorized and its operation is known. So
+// strangers cannot create spans, and clients cannot choose their names.
+type Request struct {
+	protocol string
+	parent   trace.SpanContext
+	arrived  time.Time
+	begun    atomic.Bool
+	span     atomic.Pointer[trace.Span] // nil unless it is sampled
+}
+
+type requestKey struct{}
+
+// Accept notes the arrival of a request. An invalid traceparent counts as none. The caller must end the request.
+func Accept(ctx context.Context, protocol, traceparent string) (context.Context, *Request) {
+	r := &Request{protocol: protocol, parent: parse(traceparent), arrived: time.Now()}
+	return context.WithValue(ctx, requestKey{}, r), r
+}
+
+// Request returns the request that Accept has added to a context, or nil.
+func (t *Tracer) Request(ctx context.Context) *Request {
+	if t == nil {
+		return nil
+	}
+	r, _ := ctx.Value(requestKey{}).(*Request)
+	return r
+}
+
+// Begin starts the span of the context's request, and returns the context for its steps. Only the first call for a
+// request has an effect.
+func (t *Tracer) Begin(ctx context.Context, operation string) context.Context {
+	r := t.Request(ctx)
+	if r == nil || r.begun.Swap(true) {
+		return ctx
+	}
+	_, span := t.requests.Start(under(r.parent), operation, trace.WithSpanKind(trace.SpanKindServer),
+		trace.WithTimestamp(r.arrived), trace.WithAttributes(keyProtocol.String(r.protocol)))
+	if span.SpanContext().IsSampled() {
+		r.span.Store(&span)
+	}
+	return r.Callers().Context(ctx)
+}
+
+// sampled returns the request's span, or nil. r may be nil, here and in all other methods.
+func (r *Request) sampled() trace.Span {
+	if r != nil {
+		if span := r.span.Load(); span != nil {
+			return *span
+		}
+	}
+	return nil
+}
+
+// Callers returns the request's span if it is sampled.
+func (r *Request) Callers() Callers {
+	if span := r.sampled(); span != nil {
+		return Callers{span.SpanContext()}
+	}
+	return nil
+}
+
+// End ends the request with the status code of its protocol. failed means that the cluster is at fault, not the client.
+func (r *Request) End(code string, failed bool) {
+	if span := r.sampled(); span != nil {
+		span.SetAttributes(keyCode.String(code))
+		end(span, failed)
+	}
+}
+
+// EndCall ends the request with a gRPC status code.
+func (r *Request) EndCall(code codes.Code) {
+	switch code {
+	case codes.Unknown, codes.DeadlineExceeded, codes.Unimplemented, codes.Internal, codes.Unavailable, codes.DataLoss:
+		r.End(code.String(), true)
+	default:
+		r.End(code.String(), false)
+	}
+}
+
+// Observe adds a value to a histogram. If the request is sampled, its trace becomes the exemplar.
+func (r *Request) Observe(histogram prometheus.Observer, value float64) {
+	if span := r.sampled(); span != nil {
+		if h, ok := histogram.(prometheus.ExemplarObserver); ok {
+			h.ObserveWithExemplar(value, prometheus.Labels{"trace_id": span.SpanContext().TraceID().String()})
+			return
+		}
+	}
+	histogram.Observe(value)
+}
