@@ -69,7 +69,7 @@ func (h *handler) refresh(w http.ResponseWriter, r *http.Request, v *view) *resp
 	if p == nil || serve.CheckValid(r.Context()) != nil {
 		return load()
 	}
-	key := fmt.Sprintf("%d %q %q %q", h.changes.Load(), r.URL.RequestURI(), originOf(r), p.Grants)
+	key := fmt.Sprintf("%d %q %q %q", h.changes.Load(), r.URL.RequestURI(), map[string][]string(originOf(r)), p.Grants)
 	if !v.Shared {
 		key += fmt.Sprintf(" %q %q", p.Name, p.Person)
 	}

@@ -68,6 +68,9 @@ func (h *handler) show(w http.ResponseWriter, r *http.Request, v *view, query ur
 	q.Title, q.Live = v.Title, v.Live
 	f := &frame{Done: o.done, Changes: h.changes.Load(), Refusal: page.Message(o.err)}
 	f.Page = &page.Page{Request: q, Path: v.Path, Result: o.done.Show, Posted: o.posted, Once: rand.Text()}
+	if serve.KindOf(o.err) == serve.OutcomeUnknown { // sending the form again must not act twice
+		f.Once = o.posted.Values.Get(page.FieldOnce)
+	}
 	err := checkText(query)
 	if err == nil && v.Load != nil {
 		stop := h.findSilent(q)
@@ -95,6 +98,9 @@ func (h *handler) show(w http.ResponseWriter, r *http.Request, v *view, query ur
 	}
 	if text := page.Message(err); text != f.Refusal {
 		f.Failure = text
+	}
+	if q.Live != "" && (len(q.Missing()) > 0 || statusOf(err) >= http.StatusTooManyRequests) {
+		q.Live = page.Numbers // try again, even if nothing changes
 	}
 	if calls.recorded.Load() {
 		f.Pause = auditedPause
