@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"go.opentelemetry.io/otel/attribute"
-	sdk "go.opentelemetry.io/otel/sdk/trace"
+	sdktrace "go.opentelemetry.io/otel/sdk/trace"
 	"go.opentelemetry.io/otel/sdk/trace/tracetest"
 
 	"github.com/holdfastdb/holdfast/fsm"
@@ -23,10 +23,10 @@ func TestTheSpansOfAFrameAreLimitedAndAlwaysEnd(t *testing.T) {
 	}{
 		"OK":                {out: fsm.FrameOutcome{Results: make([]fsm.Result, len(ops))}},
 		"REASON_EXPIRED":    {out: fsm.FrameOutcome{Code: fsm.Expired}},
-		"REASON_NOT_LEADER": {err: fsm.ErrNotLeader},
+		"REASON_OVERLOADED": {err: fsm.ErrOverloaded},
 	} {
 		node, spans := &leader{now: 1}, tracetest.NewSpanRecorder()
-		s, provider := newServer(t, node), sdk.NewTracerProvider(sdk.WithSpanProcessor(spans), sdk.WithSampler(sdk.AlwaysSample()))
+		s, provider := newServer(t, node), sdktrace.NewTracerProvider(sdktrace.WithSpanProcessor(spans), sdktrace.WithSampler(sdktrace.AlwaysSample()))
 		s.tracer = tracing.New(provider, provider)
 		newStream(local(t.Context()), s).frame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(ops...)})
 		node.done(end.out, end.err)
