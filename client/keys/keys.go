@@ -15,6 +15,7 @@ type (
 	RotateRequest = pb.RotateKeyRequest
 	RevokeRequest = pb.RevokeKeyRequest
 	Identity      = pb.Identity
+	Login         = pb.Login
 )
 
 // Keys manages the keys of a cluster. It is safe for concurrent use.
@@ -56,4 +57,15 @@ func (k *Keys) List(ctx context.Context) ([]*Key, error) {
 // WhoAmI returns the name and grants of the client's credential.
 func (k *Keys) WhoAmI(ctx context.Context) (*Identity, error) {
 	return k.api.WhoAmI(ctx, &pb.WhoAmIRequest{})
+}
+
+// Logins returns the logins of the console that the caller may see, newest first.
+func (k *Keys) Logins(ctx context.Context) ([]*Login, error) {
+	list, err := k.api.ListLogins(ctx, &pb.ListLoginsRequest{})
+	return list.GetLogins(), err
+}
+
+// EndLogin ends a login of the console. Its credential stays valid.
+func (k *Keys) EndLogin(ctx context.Context, id string) (*Login, error) {
+	return k.api.EndLogin(ctx, &pb.EndLoginRequest{Id: id})
 }

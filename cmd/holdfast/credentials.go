@@ -16,7 +16,7 @@ import (
 // credentialFlags are the settings of a node for the credentials that it accepts.
 type credentialFlags struct {
 	keys.Options
-	adminKeyFile string
+	adminKeyFile, clientSecretFile string
 }
 
 func (c *credentialFlags) add(f *pflag.FlagSet) {
@@ -27,12 +27,25 @@ func (c *credentialFlags) add(f *pflag.FlagSet) {
 	f.StringVar(&c.OIDC.Claim, "oidc-claim", "groups", "claim for --oidc-grant, such as sub, scope or realm_access.roles")
 	f.StringVar(&c.OIDC.PersonClaim, "oidc-person-claim", "sub", "claim that names the person, such as email")
 	f.StringVar(&c.OIDC.JWKS, "oidc-jwks", "", "URL of the provider's signing keys (default: discovered from --oidc-issuer)")
+	f.StringVar(&c.OIDC.ClientID, "oidc-client-id", "", "id of the console at the provider; lets people log in there")
+	f.StringVar(&c.clientSecretFile, "oidc-client-secret-file", "", "file with the secret of --oidc-client-id (default: a public client)")
+	f.StringSliceVar(&c.OIDC.Scopes, "oidc-scope", nil, "scope that the console requests in addition to openid, such as email or groups; repeatable")
 }
 
-// load checks the flags and reads the admin key.
+// load checks the flags and reads the secrets.
 func (c *credentialFlags) load() error {
 	if err := c.OIDC.Check(); err != nil {
 		return cli.UsageErrorf("--oidc-issuer, --oidc-audience and --oidc-grant: %w", err)
+	}
+	if c.OIDC.ClientID == "" && (c.clientSecretFile != "" || len(c.OIDC.Scopes) > 0) {
+		return cli.UsageErrorf("--oidc-client-secret-file and --oidc-scope need --oidc-client-id")
+	}
+	if c.clientSecretFile != "" {
+		text, err := os.ReadFile(c.clientSecretFile)
+		if err != nil {
+			return cli.UsageErrorf("read --oidc-client-secret-file: %w", err)
+		}
+		c.OIDC.ClientSecret = strings.TrimSpace(string(text))
 	}
 	if c.adminKeyFile == "" {
 		return nil

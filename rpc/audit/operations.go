@@ -14,6 +14,9 @@ const traffic = "traffic"
 // withoutCatalog is the only repair that works while the catalog is unavailable. It does not wait for its record.
 const withoutCatalog = "cluster.TransferLeader"
 
+// logIn is a login to the console. It is not an operation of the API.
+const logIn = "keys.LogIn"
+
 // class says how some operations of an area are recorded.
 type class struct {
 	area   access.Area
@@ -29,7 +32,8 @@ var operations = index([]class{
 	{access.Cluster, state.Read, "Inspect, Profile", getter{}},
 	{access.Cluster, state.Config, "Drain, Undrain, RemoveNode, Configure, TransferLeader, SplitShard", getter{}},
 
-	{access.Keys, traffic, "ListKeys, WhoAmI", getter{}},
+	{access.Keys, traffic, "ListKeys, WhoAmI, ListLogins", getter{}},
+	{access.Keys, state.Data, "EndLogin", getter{}},
 	{access.Keys, state.Config, "CreateKey, RotateKey, RevokeKey", getter{"/holdfast.keys.v1.Keys/ListKeys", "keys"}},
 
 	{access.Everything, state.Config, "Backup", getter{}}, // no data leaves before the record is stored
@@ -94,6 +98,9 @@ func nameOf(op serve.Info) string { return string(op.Area) + "." + op.Name }
 func kindOf(op serve.Info) string {
 	if c, ok := operations[nameOf(op)]; ok {
 		return c.kind
+	}
+	if nameOf(op) == logIn {
+		return state.Data
 	}
 	if op.Role == serve.Read {
 		return state.Read

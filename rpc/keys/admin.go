@@ -36,10 +36,8 @@ func (v *version) lastAdmin(r *record) bool {
 // FirstAdminKey creates an admin key and returns it, or returns "" if the cluster ever had one. It waits until the
 // cluster can store keys.
 func FirstAdminKey(ctx context.Context, local serve.Local) (string, error) {
-	for _, opened := range local.Services() {
-		if s, ok := opened.Engine.(*service); ok {
-			return s.firstAdminKey(ctx)
-		}
+	if s, found := engine[*service](local.Table); found {
+		return s.firstAdminKey(ctx)
 	}
 	return "", errors.New("the node has no service for keys")
 }

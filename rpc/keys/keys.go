@@ -1,5 +1,5 @@
 // Package keys authenticates callers by API keys, client certificates and the tokens of an OpenID Connect provider, and
-// serves holdfast.keys.v1.Keys.
+// keeps the logins of the console. It serves holdfast.keys.v1.Keys.
 package keys
 
 import (
@@ -44,13 +44,17 @@ type service struct {
 	failures *failures
 	refused  prometheus.Counter
 
+	logins *Logins
+	// codeFailures is apart from failures, because it also blocks valid authorization codes.
+	codeFailures *failures
+
 	supplied  digest        // of Options.AdminKey
 	installed chan struct{} // closed when Options.AdminKey is stored
 }
 
 func open(env serve.Env, o Options) (*serve.Service, error) {
 	s := &service{
-		log: env.Log, failures: newFailures(), installed: make(chan struct{}),
+		log: env.Log, failures: newFailures(), codeFailures: newFailures(), installed: make(chan struct{}),
 		refused: prometheus.NewCounter(prometheus.CounterOpts{Name: "holdfast_failed_logins_total", Help: "Credentials that this node did not accept."}),
 	}
 	var err error
@@ -68,11 +72,13 @@ func open(env serve.Env, o Options) (*serve.Service, error) {
 	if s.store, err = openStore(env); err != nil {
 		return nil, err
 	}
+	s.logins = newLogins(s)
 	ctx, stop := context.WithCancel(context.Background())
 	var running sync.WaitGroup
 	running.Go(func() { s.store.leader.run(ctx) })
 	running.Go(func() { s.store.disk.run(ctx) })
 	running.Go(func() { s.store.saveUses(ctx) })
+	running.Go(func() { s.logins.reader.run(ctx) })
 	if s.provider != nil {
 		running.Go(func() { s.provider.run(ctx) })
 	}
@@ -88,6 +94,8 @@ func open(env serve.Env, o Options) (*serve.Service, error) {
 			serve.Handled("RotateKey", 0, serve.Admin, s.RotateKey).Since(level),
 			serve.Handled("RevokeKey", 0, serve.Admin, s.RevokeKey).Since(level),
 			serve.Handled("WhoAmI", 0, serve.Read, whoAmI).ForAnyCaller(),
+			serve.Handled("ListLogins", 0, serve.Read, s.logins.list).ForAnyCaller(),
+			serve.Handled("EndLogin", 0, serve.Read, s.logins.end).ForAnyCaller(),
 		},
 		Authenticate: s.authenticate,
 		Engine:       s,

@@ -31,6 +31,10 @@ type OIDC struct {
 	Grants []string
 	// PersonClaim is the claim that names the person, by default "sub".
 	PersonClaim string
+	// ClientID lets people log in to the console. ClientSecret is empty for a public client.
+	ClientID, ClientSecret string
+	// Scopes are requested for such logins, in addition to openid.
+	Scopes []string
 	// Transport reaches the provider. It is optional.
 	Transport http.RoundTripper
 }
@@ -58,7 +62,7 @@ type rule struct {
 
 // Check returns an error if the configuration is incomplete or invalid.
 func (o *OIDC) Check() error {
-	if o.Issuer == "" && o.Audience == "" && o.JWKS == "" && len(o.Grants) == 0 {
+	if o.Issuer == "" && o.Audience == "" && o.JWKS == "" && o.ClientID == "" && len(o.Grants) == 0 {
 		return nil
 	}
 	_, err := o.parse()
@@ -92,17 +96,26 @@ func (p *provider) check(ctx context.Context, text string) (*access.Principal, *
 	if known := p.cached(hash); known != nil && known.Valid() {
 		return known, nil, nil
 	}
+	principal, _, source, err := p.verify(ctx, text, p.Audience)
+	if err == nil {
+		p.remember(hash, principal)
+	}
+	return principal, source, err
+}
+
+// verify is like check, for any audience. It also returns the claims.
+func (p *provider) verify(ctx context.Context, text, audience string) (*access.Principal, map[string]any, *job, error) {
 	token, err := jwt.ParseSigned(text, algorithms)
 	var claims jwt.Claims
 	if err != nil || token.UnsafeClaimsWithoutVerification(&claims) != nil {
-		return nil, nil, refusal("it is neither an API key nor a JWT that is signed with RSA, ECDSA or Ed25519")
+		return nil, nil, nil, refusal("it is neither an API key nor a JWT that is signed with RSA, ECDSA or Ed25519")
 	}
 	// Before the signature, so that tokens for others cause no requests to the provider.
-	if err := p.checkClaims(&token.Headers[0], &claims); err != nil {
-		return nil, nil, err
+	if err := p.checkClaims(&token.Headers[0], &claims, audience); err != nil {
+		return nil, nil, nil, err
 	}
 	if p.keys.Load() == nil && !p.fetch.first.wait(ctx) && !p.fetch.request().wait(ctx) {
-		return nil, nil, serve.Errorf(serve.Unavailable, "this node cannot get the signing keys of the OIDC provider: try again")
+		return nil, nil, nil, serve.Errorf(serve.Unavailable, "this node cannot get the signing keys of the OIDC provider: try again")
 	}
 	source, header := p.fetch, &token.Headers[0]
 	for thumbprint, key := range *p.keys.Load() {
@@ -118,17 +131,16 @@ func (p *provider) check(ctx context.Context, text string) (*access.Principal, *
 		}
 		principal, err := p.principal(claims.Subject, all)
 		if err != nil {
-			return nil, nil, err
+			return nil, nil, nil, err
 		}
 		ends := claims.Expiry.Time().Add(leeway)
 		principal.Valid = func() bool { return !time.Now().After(ends) && (*p.keys.Load())[thumbprint] != nil }
-		p.remember(hash, principal)
-		return principal, nil, nil
+		return principal, all, nil, nil
 	}
-	return nil, source, refusal("the token was not signed by the OIDC provider")
+	return nil, nil, source, refusal("the token was not signed by the OIDC provider")
 }
 
-func (p *provider) checkClaims(header *jose.Header, c *jwt.Claims) error {
+func (p *provider) checkClaims(header *jose.Header, c *jwt.Claims, audience string) error {
 	typ, _ := header.ExtraHeaders[jose.HeaderType].(string)
 	if !slices.Contains([]string{"", "jwt", "at+jwt"}, strings.TrimPrefix(strings.ToLower(typ), "application/")) {
 		return refusal("the token is neither an access token nor an ID token")
@@ -136,7 +148,7 @@ func (p *provider) checkClaims(header *jose.Header, c *jwt.Claims) error {
 	if c.Expiry == nil || !isLabel(c.Subject) {
 		return refusal("the token needs the claims exp and sub")
 	}
-	switch err := c.ValidateWithLeeway(jwt.Expected{Issuer: p.Issuer, AnyAudience: jwt.Audience{p.Audience}, Time: time.Now()}, leeway); {
+	switch err := c.ValidateWithLeeway(jwt.Expected{Issuer: p.Issuer, AnyAudience: jwt.Audience{audience}, Time: time.Now()}, leeway); {
 	case errors.Is(err, jwt.ErrInvalidIssuer):
 		return refusal(fmt.Sprintf("the token is from the issuer %.200q, which must equal --oidc-issuer", c.Issuer))
 	case errors.Is(err, jwt.ErrInvalidAudience):
@@ -161,16 +173,30 @@ func (p *provider) principal(subject string, claims map[string]any) (*access.Pri
 	if verified, found := claims["email_verified"]; found && verified != true && verified != "true" && (p.PersonClaim == "email" || p.Claim == "email") {
 		return nil, refusal("the token's email address is not verified")
 	}
-	principal := &access.Principal{Name: "oidc:" + subject, Person: person}
-	for _, r := range p.rules {
-		if p.hasValue(claims, r.value) {
-			principal.Grants = append(principal.Grants, r.grant)
-		}
-	}
+	principal := &access.Principal{Name: "oidc:" + subject, Person: person, Grants: p.grants(p.values(claims))}
 	if len(principal.Grants) == 0 {
 		return nil, refusal("no value of the token's claim " + p.Claim + " has a grant")
 	}
 	return principal, nil
+}
+
+// values returns the values of the configured claim that have a grant.
+func (p *provider) values(claims map[string]any) (values []string) {
+	for _, r := range p.rules {
+		if p.hasValue(claims, r.value) && !slices.Contains(values, r.value) {
+			values = append(values, r.value)
+		}
+	}
+	return values
+}
+
+func (p *provider) grants(values []string) (grants []access.Grant) {
+	for _, r := range p.rules {
+		if slices.Contains(values, r.value) {
+			grants = append(grants, r.grant)
+		}
+	}
+	return grants
 }
 
 func (p *provider) hasValue(claims map[string]any, value string) bool {

@@ -39,8 +39,19 @@ type provider struct {
 	fetch  *job
 	keys   atomic.Pointer[map[string]*jose.JSONWebKey] // by id and thumbprint; nil until a fetch succeeds
 
+	discovered atomic.Pointer[discovery]
+	exchanges  chan struct{}
+
 	mu       sync.RWMutex
 	verified map[digest]*access.Principal
+}
+
+// discovery is the document of OpenID Connect Discovery.
+type discovery struct {
+	Issuer        string `json:"issuer"`
+	JWKS          string `json:"jwks_uri"`
+	Authorization string `json:"authorization_endpoint"`
+	Token         string `json:"token_endpoint"`
 }
 
 func newProvider(o OIDC, log *slog.Logger) (*provider, error) {
@@ -53,6 +64,7 @@ func newProvider(o OIDC, log *slog.Logger) (*provider, error) {
 		Transport: o.Transport, Timeout: fetchTimeout,
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }, // it could lead to plain text
 	}}
+	p.exchanges = make(chan struct{}, maxExchanges)
 	p.fetch = newJob(fetchPause, func(ctx context.Context) error {
 		err := p.fetchKeys(ctx)
 		if err != nil && ctx.Err() == nil {
@@ -76,18 +88,16 @@ func (p *provider) run(ctx context.Context) {
 
 func (p *provider) fetchKeys(ctx context.Context) error {
 	location := p.JWKS
-	if location == "" {
-		var discovered struct {
-			Issuer string `json:"issuer"`
-			JWKS   string `json:"jwks_uri"`
-		}
+	if location == "" || p.ClientID != "" {
+		var discovered discovery
 		if err := p.get(ctx, strings.TrimSuffix(p.Issuer, "/")+"/.well-known/openid-configuration", &discovered); err != nil {
 			return err
 		}
 		if discovered.Issuer != p.Issuer {
 			return fmt.Errorf("the provider's issuer is %.200q, not %q", discovered.Issuer, p.Issuer)
 		}
-		location = discovered.JWKS
+		p.discovered.Store(&discovered)
+		location = cmp.Or(location, discovered.JWKS)
 	}
 	var set struct {
 		Keys []json.RawMessage `json:"keys"`

@@ -153,13 +153,11 @@ func (s *service) ListKeys(ctx context.Context, q *pb.ListKeysRequest) (*pb.List
 		return nil, err
 	}
 	caller, answer := access.From(ctx), new(pb.ListKeysResponse)
-	hidden := func(g access.Grant) bool {
-		g.Role = access.Read
-		return !caller.Covers(g)
-	}
+	hidden := hiddenFrom(caller)
 	var page []*record
 	for _, r := range v.list {
-		if r.id <= q.PageToken || slices.ContainsFunc(r.grants, hidden) || len(r.grants) == 0 && hidden(everything) {
+		if r.id <= q.PageToken || !strings.HasPrefix(r.Key.Name, q.Prefix) ||
+			slices.ContainsFunc(r.grants, hidden) || len(r.grants) == 0 && hidden(everything) {
 			continue
 		}
 		if len(page) == pageSize {
@@ -180,6 +178,14 @@ func (s *service) ListKeys(ctx context.Context, q *pb.ListKeysRequest) (*pb.List
 		answer.Keys = append(answer.Keys, key)
 	}
 	return answer, nil
+}
+
+// hiddenFrom returns a function that reports whether a grant is for data that a caller cannot read.
+func hiddenFrom(caller *access.Principal) func(access.Grant) bool {
+	return func(g access.Grant) bool {
+		g.Role = access.Read
+		return !caller.Covers(g)
+	}
 }
 
 func whoAmI(ctx context.Context, _ *pb.WhoAmIRequest) (*pb.Identity, error) {

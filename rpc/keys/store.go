@@ -182,9 +182,13 @@ func (s *store) now() time.Time { return time.UnixMilli(int64(s.node.Now(serve.C
 // passed reports whether a time is set and has been reached.
 func (s *store) passed(t *timestamppb.Timestamp) bool { return t != nil && !s.now().Before(t.AsTime()) }
 
+func (s *store) valid(x *secret) bool {
+	return x != nil && !s.passed(x.ends) && !s.passed(x.of.Key.ExpiresAt)
+}
+
 // use reports whether a secret exists and is valid, and notes its use.
 func (s *store) use(x *secret) bool {
-	if x == nil || s.passed(x.ends) || s.passed(x.of.Key.ExpiresAt) {
+	if !s.valid(x) {
 		return false
 	}
 	x.of.touch()

@@ -131,6 +131,9 @@ func (s *service) begin(ctx context.Context, q *pb.BeginRestoreRequest) (*pb.Res
 		}
 		last.Phase = fsm.Idle
 	}
+	if err := s.prepare(ctx, types); err != nil {
+		return nil, err
+	}
 	states, err := s.inShards(ctx, fsm.OpInspect, next)
 	if err != nil {
 		return nil, err
@@ -253,4 +256,20 @@ func (s *service) get(ctx context.Context, _ *pb.GetRestoreRequest) (*pb.Restore
 
 func statusOf(r fsm.Restore, err error) (*pb.RestoreStatus, error) {
 	return &pb.RestoreStatus{BackupId: r.Backup, Unfinished: r.Phase != fsm.Idle, FencedTypes: pb.TypeNames(r.Types), DeliveriesHeld: r.Held}, err
+}
+
+// preparer is the engine of a data type in which nodes store rows of their own. They must not count as data.
+type preparer interface {
+	BeforeRestore(ctx context.Context, types []uint8) error
+}
+
+func (s *service) prepare(ctx context.Context, types []uint8) error {
+	for _, other := range s.Table.Services() {
+		if p, ok := other.Engine.(preparer); ok {
+			if err := p.BeforeRestore(ctx, types); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
 }

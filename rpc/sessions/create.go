@@ -30,7 +30,14 @@ func call(op uint8, q interface{ Append([]byte) []byte }) fsm.Call {
 
 func userKey(user string) sessions.UserKey { return sessions.NewUserKey(serve.SlotOf(user), user) }
 
-func keyOf(id sessiontoken.ID) sessions.Key { return sessions.DecodeKey(id[:]) }
+// keyOf returns the key for an id from a caller, who must not reach the nodes' own sessions.
+func keyOf(id sessiontoken.ID) sessions.Key {
+	k := sessions.DecodeKey(id[:])
+	if k.User == ownUser {
+		return absent(k)
+	}
+	return k
+}
 
 func idOf(k sessions.Key) (id sessiontoken.ID) {
 	copy(id[:], k.Append(nil))

@@ -182,9 +182,10 @@ var signNames = [...]string{
 	sessions.TwoNetworks: "two_networks",
 }
 
+// message returns nil for the nodes' own sessions.
 func (f *follower) message(body []byte, index uint64, at fsm.Time) (*pb.SessionEvent, error) {
 	e, err := sessions.DecodeEvent(body)
-	if err != nil {
+	if err != nil || e.Session.User == ownUser {
 		return nil, err
 	}
 	m := &pb.SessionEvent{SessionId: idOf(e.Session).String(), Event: eventNames[e.Kind], Index: index, At: serve.Timestamp(at)}
@@ -214,6 +215,7 @@ func (f *follower) send(st grpc.BidiStreamingServer[pb.FollowRequest, pb.FollowR
 		switch event, err := f.message(e.body, e.index, e.at); {
 		case err != nil:
 			return err
+		case event == nil:
 		case f.sees == nil || f.sees(event.UserId):
 			m.Events = append(m.Events, event)
 		case event.UserId == "": // it may be about a session that the follower has cached

@@ -49,7 +49,7 @@ func (s *service) writable(ctx context.Context, k sessions.Key, repeated bool) (
 		err = fmt.Errorf("%w: read the session: %w", fsm.ErrOutcomeUnknown, err)
 	}
 	if !own {
-		k = sessions.Key{User: sessions.NewUserKey(k.User.Slot(), "")}
+		k = absent(k)
 	}
 	return k, err
 }

@@ -26,9 +26,12 @@ func (s *service) withNotices(env serve.Env, dial webhook.Dialer) (*serve.Servic
 	return &both, nil
 }
 
-// describeNotice decrypts a notice.
+// describeNotice decrypts a notice. It returns the zero value for the nodes' own sessions.
 func (s *service) describeNotice(n *noticepb.Notice) (notices.Ended, error) {
 	k := sessions.DecodeKey(n.Session)
+	if k.User == ownUser {
+		return notices.Ended{}, nil
+	}
 	var p pb.SessionProfile
 	err := s.openAs(n.SealedProfile, k.User, profilePart, &p)
 	return notices.Ended{

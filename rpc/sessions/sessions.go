@@ -86,6 +86,7 @@ func (s *service) service() *serve.Service {
 			serve.Handled("PutPolicy", 0, serve.Admin, s.PutPolicy),
 			serve.Stream("Follow", serve.Read, s.Follow).Filtered(),
 		},
+		Engine:  s,
 		Metrics: []prometheus.Collector{newCollector(s.node), s.uses.signs},
 		Close: func() {
 			s.streams.Wait()

@@ -219,6 +219,9 @@ func callTime(ctx context.Context) time.Duration {
 
 // selects reports whether a session matches f. It fails if f needs data that cannot be decrypted.
 func (s *service) selects(f *filter, i *sessions.Info) (bool, error) {
+	if i.Session.User == ownUser {
+		return false, nil
+	}
 	profile, device := &pb.SessionProfile{}, &structpb.Struct{}
 	if f.device != "" || f.from.IsValid() || f.service != "" || f.impersonated {
 		if err := s.openAs(i.Profile, i.Session.User, profilePart, profile); err != nil {

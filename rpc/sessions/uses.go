@@ -93,6 +93,11 @@ func (u *uses) note(i *sessions.Info, now fsm.Time) {
 	if u.burst.count(i.Session, policy, now) && !(i.Flagged && policy.onBurst == sessions.Flag) {
 		u.mark(sessions.MarkRequest{Session: i.Session, Sign: sessions.Burst, Act: policy.onBurst})
 	}
+	u.extend(i, now)
+}
+
+// extend restarts the idle timeout of a session.
+func (u *uses) extend(i *sessions.Info, now fsm.Time) {
 	if i.Idle == 0 || now < i.Seen+fsm.Time(useDue(i.Idle)) {
 		return
 	}

@@ -234,7 +234,10 @@ func (s *service) list(q *pb.ListSessionsRequest, op uint8) (serve.Step, error) 
 	if err := checkUser(q.UserId); err != nil {
 		return serve.Step{}, err
 	}
-	user := userKey(q.UserId)
+	return s.listing(userKey(q.UserId), op), nil
+}
+
+func (s *service) listing(user sessions.UserKey, op uint8) serve.Step {
 	return serve.Step{
 		Slot: user.Slot(), Call: call(op, &sessions.ListRequest{User: user}),
 		Finish: func(r serve.Done) (proto.Message, error) {
@@ -259,7 +262,7 @@ func (s *service) list(q *pb.ListSessionsRequest, op uint8) (serve.Step, error) 
 			}
 			return m, nil
 		},
-	}, nil
+	}
 }
 
 // revoking returns a step for a command that ends sessions.

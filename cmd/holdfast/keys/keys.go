@@ -31,6 +31,14 @@ func New(c *cli.CLI) *cobra.Command {
 			Use: "whoami", Short: "Show the name and grants of your credential", Example: "  holdfast key whoami",
 			Method: service + "WhoAmI", Columns: []string{"name", "person", "grants"}, Vertical: true,
 		},
+		cli.Verb{
+			Use: "logins", Short: "List the logins of the console", Example: "  holdfast key logins",
+			Method: service + "ListLogins", Columns: []string{"id", "principal", "person", "address", "created_at", "last_used_at"},
+		},
+		cli.Verb{
+			Use: "logout ID", Short: "End a login of the console", Example: "  holdfast key logout 5f0c2a9d41e7b386",
+			Method: service + "EndLogin", Args: []string{"id"}, Columns: []string{"id", "principal", "person"},
+		},
 	)
 	cmd.Example = "  holdfast key create shop --grant 'write:*:shop/*'\n  holdfast key list\n" + cmd.Example
 	cmd.AddCommand(newCreate(c), newRotate(c), newList(c))

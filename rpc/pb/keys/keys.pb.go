@@ -243,8 +243,10 @@ func (x *CreateKeyRequest) GetCertificate() bool {
 }
 
 type ListKeysRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	PageToken     string                 `protobuf:"bytes,1,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	PageToken string                 `protobuf:"bytes,1,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	// Only names that begin with this text.
+	Prefix        string `protobuf:"bytes,2,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -282,6 +284,13 @@ func (*ListKeysRequest) Descriptor() ([]byte, []int) {
 func (x *ListKeysRequest) GetPageToken() string {
 	if x != nil {
 		return x.PageToken
+	}
+	return ""
+}
+
+func (x *ListKeysRequest) GetPrefix() string {
+	if x != nil {
+		return x.Prefix
 	}
 	return ""
 }
@@ -561,6 +570,364 @@ func (x *Identity) GetGrants() []string {
 	return nil
 }
 
+// Login is a browser that is logged in to the console.
+type Login struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Id    string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// key:NAME or oidc:SUBJECT.
+	Principal string   `protobuf:"bytes,2,opt,name=principal,proto3" json:"principal,omitempty"`
+	Person    string   `protobuf:"bytes,3,opt,name=person,proto3" json:"person,omitempty"`
+	Grants    []string `protobuf:"bytes,4,rep,name=grants,proto3" json:"grants,omitempty"`
+	// The IP address and the header User-Agent at the time of the login.
+	Address   string                 `protobuf:"bytes,5,opt,name=address,proto3" json:"address,omitempty"`
+	UserAgent string                 `protobuf:"bytes,6,opt,name=user_agent,json=userAgent,proto3" json:"user_agent,omitempty"`
+	CreatedAt *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
+	// It can be a minute too early.
+	LastUsedAt *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=last_used_at,json=lastUsedAt,proto3" json:"last_used_at,omitempty"`
+	// When the login ends if it is not used before.
+	ExpiresAt     *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Login) Reset() {
+	*x = Login{}
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Login) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Login) ProtoMessage() {}
+
+func (x *Login) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Login.ProtoReflect.Descriptor instead.
+func (*Login) Descriptor() ([]byte, []int) {
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *Login) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *Login) GetPrincipal() string {
+	if x != nil {
+		return x.Principal
+	}
+	return ""
+}
+
+func (x *Login) GetPerson() string {
+	if x != nil {
+		return x.Person
+	}
+	return ""
+}
+
+func (x *Login) GetGrants() []string {
+	if x != nil {
+		return x.Grants
+	}
+	return nil
+}
+
+func (x *Login) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *Login) GetUserAgent() string {
+	if x != nil {
+		return x.UserAgent
+	}
+	return ""
+}
+
+func (x *Login) GetCreatedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.CreatedAt
+	}
+	return nil
+}
+
+func (x *Login) GetLastUsedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.LastUsedAt
+	}
+	return nil
+}
+
+func (x *Login) GetExpiresAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.ExpiresAt
+	}
+	return nil
+}
+
+type ListLoginsRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListLoginsRequest) Reset() {
+	*x = ListLoginsRequest{}
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListLoginsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListLoginsRequest) ProtoMessage() {}
+
+func (x *ListLoginsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListLoginsRequest.ProtoReflect.Descriptor instead.
+func (*ListLoginsRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{9}
+}
+
+type ListLoginsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// A cluster has at most 1,000.
+	Logins        []*Login `protobuf:"bytes,1,rep,name=logins,proto3" json:"logins,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListLoginsResponse) Reset() {
+	*x = ListLoginsResponse{}
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListLoginsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListLoginsResponse) ProtoMessage() {}
+
+func (x *ListLoginsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListLoginsResponse.ProtoReflect.Descriptor instead.
+func (*ListLoginsResponse) Descriptor() ([]byte, []int) {
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *ListLoginsResponse) GetLogins() []*Login {
+	if x != nil {
+		return x.Logins
+	}
+	return nil
+}
+
+type EndLoginRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EndLoginRequest) Reset() {
+	*x = EndLoginRequest{}
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EndLoginRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EndLoginRequest) ProtoMessage() {}
+
+func (x *EndLoginRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EndLoginRequest.ProtoReflect.Descriptor instead.
+func (*EndLoginRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *EndLoginRequest) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+// StoredLogin is the profile of a login's session. It is not part of the API.
+type StoredLogin struct {
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	TokenSha256 []byte                 `protobuf:"bytes,1,opt,name=token_sha256,json=tokenSha256,proto3" json:"token_sha256,omitempty"`
+	// A login is not valid in another cluster that restores it.
+	Cluster   string `protobuf:"bytes,2,opt,name=cluster,proto3" json:"cluster,omitempty"`
+	Principal string `protobuf:"bytes,3,opt,name=principal,proto3" json:"principal,omitempty"`
+	Person    string `protobuf:"bytes,4,opt,name=person,proto3" json:"person,omitempty"`
+	// For an API key: the first half of StoredSecret.sha256.
+	KeySelector []byte `protobuf:"bytes,5,opt,name=key_selector,json=keySelector,proto3" json:"key_selector,omitempty"`
+	// For OIDC: the provider, and the values of the token's claim that had a grant.
+	Issuer          string                 `protobuf:"bytes,6,opt,name=issuer,proto3" json:"issuer,omitempty"`
+	ClaimValues     []string               `protobuf:"bytes,7,rep,name=claim_values,json=claimValues,proto3" json:"claim_values,omitempty"`
+	AuthenticatedAt *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=authenticated_at,json=authenticatedAt,proto3" json:"authenticated_at,omitempty"`
+	Address         string                 `protobuf:"bytes,9,opt,name=address,proto3" json:"address,omitempty"`
+	UserAgent       string                 `protobuf:"bytes,10,opt,name=user_agent,json=userAgent,proto3" json:"user_agent,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *StoredLogin) Reset() {
+	*x = StoredLogin{}
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StoredLogin) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StoredLogin) ProtoMessage() {}
+
+func (x *StoredLogin) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StoredLogin.ProtoReflect.Descriptor instead.
+func (*StoredLogin) Descriptor() ([]byte, []int) {
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *StoredLogin) GetTokenSha256() []byte {
+	if x != nil {
+		return x.TokenSha256
+	}
+	return nil
+}
+
+func (x *StoredLogin) GetCluster() string {
+	if x != nil {
+		return x.Cluster
+	}
+	return ""
+}
+
+func (x *StoredLogin) GetPrincipal() string {
+	if x != nil {
+		return x.Principal
+	}
+	return ""
+}
+
+func (x *StoredLogin) GetPerson() string {
+	if x != nil {
+		return x.Person
+	}
+	return ""
+}
+
+func (x *StoredLogin) GetKeySelector() []byte {
+	if x != nil {
+		return x.KeySelector
+	}
+	return nil
+}
+
+func (x *StoredLogin) GetIssuer() string {
+	if x != nil {
+		return x.Issuer
+	}
+	return ""
+}
+
+func (x *StoredLogin) GetClaimValues() []string {
+	if x != nil {
+		return x.ClaimValues
+	}
+	return nil
+}
+
+func (x *StoredLogin) GetAuthenticatedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.AuthenticatedAt
+	}
+	return nil
+}
+
+func (x *StoredLogin) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *StoredLogin) GetUserAgent() string {
+	if x != nil {
+		return x.UserAgent
+	}
+	return ""
+}
+
 // StoredKey is a record in the catalog. It is not part of the API.
 type StoredKey struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -573,7 +940,7 @@ type StoredKey struct {
 
 func (x *StoredKey) Reset() {
 	*x = StoredKey{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[8]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -585,7 +952,7 @@ func (x *StoredKey) String() string {
 func (*StoredKey) ProtoMessage() {}
 
 func (x *StoredKey) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[8]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -598,7 +965,7 @@ func (x *StoredKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredKey.ProtoReflect.Descriptor instead.
 func (*StoredKey) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{8}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *StoredKey) GetKey() *Key {
@@ -626,7 +993,7 @@ type StoredSecret struct {
 
 func (x *StoredSecret) Reset() {
 	*x = StoredSecret{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[9]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -638,7 +1005,7 @@ func (x *StoredSecret) String() string {
 func (*StoredSecret) ProtoMessage() {}
 
 func (x *StoredSecret) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[9]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -651,7 +1018,7 @@ func (x *StoredSecret) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredSecret.ProtoReflect.Descriptor instead.
 func (*StoredSecret) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{9}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *StoredSecret) GetSha256() []byte {
@@ -699,10 +1066,11 @@ const file_holdfast_keys_v1_keys_proto_rawDesc = "" +
 	"\x05owner\x18\x03 \x01(\tR\x05owner\x129\n" +
 	"\n" +
 	"expires_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12 \n" +
-	"\vcertificate\x18\x05 \x01(\bR\vcertificate\"0\n" +
+	"\vcertificate\x18\x05 \x01(\bR\vcertificate\"H\n" +
 	"\x0fListKeysRequest\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x01 \x01(\tR\tpageToken\"e\n" +
+	"page_token\x18\x01 \x01(\tR\tpageToken\x12\x16\n" +
+	"\x06prefix\x18\x02 \x01(\tR\x06prefix\"e\n" +
 	"\x10ListKeysResponse\x12)\n" +
 	"\x04keys\x18\x01 \x03(\v2\x15.holdfast.keys.v1.KeyR\x04keys\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x8c\x01\n" +
@@ -721,19 +1089,54 @@ const file_holdfast_keys_v1_keys_proto_rawDesc = "" +
 	"\bIdentity\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06person\x18\x02 \x01(\tR\x06person\x12\x16\n" +
-	"\x06grants\x18\x03 \x03(\tR\x06grants\"n\n" +
+	"\x06grants\x18\x03 \x03(\tR\x06grants\"\xd2\x02\n" +
+	"\x05Login\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1c\n" +
+	"\tprincipal\x18\x02 \x01(\tR\tprincipal\x12\x16\n" +
+	"\x06person\x18\x03 \x01(\tR\x06person\x12\x16\n" +
+	"\x06grants\x18\x04 \x03(\tR\x06grants\x12\x18\n" +
+	"\aaddress\x18\x05 \x01(\tR\aaddress\x12\x1d\n" +
+	"\n" +
+	"user_agent\x18\x06 \x01(\tR\tuserAgent\x129\n" +
+	"\n" +
+	"created_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\tcreatedAt\x12<\n" +
+	"\flast_used_at\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\n" +
+	"lastUsedAt\x129\n" +
+	"\n" +
+	"expires_at\x18\t \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\"\x13\n" +
+	"\x11ListLoginsRequest\"E\n" +
+	"\x12ListLoginsResponse\x12/\n" +
+	"\x06logins\x18\x01 \x03(\v2\x17.holdfast.keys.v1.LoginR\x06logins\"!\n" +
+	"\x0fEndLoginRequest\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\"\xde\x02\n" +
+	"\vStoredLogin\x12!\n" +
+	"\ftoken_sha256\x18\x01 \x01(\fR\vtokenSha256\x12\x18\n" +
+	"\acluster\x18\x02 \x01(\tR\acluster\x12\x1c\n" +
+	"\tprincipal\x18\x03 \x01(\tR\tprincipal\x12\x16\n" +
+	"\x06person\x18\x04 \x01(\tR\x06person\x12!\n" +
+	"\fkey_selector\x18\x05 \x01(\fR\vkeySelector\x12\x16\n" +
+	"\x06issuer\x18\x06 \x01(\tR\x06issuer\x12!\n" +
+	"\fclaim_values\x18\a \x03(\tR\vclaimValues\x12E\n" +
+	"\x10authenticated_at\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\x0fauthenticatedAt\x12\x18\n" +
+	"\aaddress\x18\t \x01(\tR\aaddress\x12\x1d\n" +
+	"\n" +
+	"user_agent\x18\n" +
+	" \x01(\tR\tuserAgent\"n\n" +
 	"\tStoredKey\x12'\n" +
 	"\x03key\x18\x01 \x01(\v2\x15.holdfast.keys.v1.KeyR\x03key\x128\n" +
 	"\asecrets\x18\x02 \x03(\v2\x1e.holdfast.keys.v1.StoredSecretR\asecrets\"[\n" +
 	"\fStoredSecret\x12\x16\n" +
 	"\x06sha256\x18\x01 \x01(\fR\x06sha256\x123\n" +
-	"\aends_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x06endsAt2\x83\x04\n" +
+	"\aends_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x06endsAt2\xd9\x05\n" +
 	"\x04Keys\x12_\n" +
 	"\tCreateKey\x12\".holdfast.keys.v1.CreateKeyRequest\x1a\x15.holdfast.keys.v1.Key\"\x17\x82\xd3\xe4\x93\x02\x11:\x01*\"\f/api/v1/keys\x12g\n" +
 	"\bListKeys\x12!.holdfast.keys.v1.ListKeysRequest\x1a\".holdfast.keys.v1.ListKeysResponse\"\x14\x82\xd3\xe4\x93\x02\x0e\x12\f/api/v1/keys\x12m\n" +
 	"\tRotateKey\x12\".holdfast.keys.v1.RotateKeyRequest\x1a\x15.holdfast.keys.v1.Key\"%\x82\xd3\xe4\x93\x02\x1f:\x01*\"\x1a/api/v1/keys/{name}/rotate\x12c\n" +
 	"\tRevokeKey\x12\".holdfast.keys.v1.RevokeKeyRequest\x1a\x15.holdfast.keys.v1.Key\"\x1b\x82\xd3\xe4\x93\x02\x15*\x13/api/v1/keys/{name}\x12]\n" +
-	"\x06WhoAmI\x12\x1f.holdfast.keys.v1.WhoAmIRequest\x1a\x1a.holdfast.keys.v1.Identity\"\x16\x82\xd3\xe4\x93\x02\x10\x12\x0e/api/v1/whoamiB1Z/github.com/holdfastdb/holdfast/rpc/pb/keys;keysb\x06proto3"
+	"\x06WhoAmI\x12\x1f.holdfast.keys.v1.WhoAmIRequest\x1a\x1a.holdfast.keys.v1.Identity\"\x16\x82\xd3\xe4\x93\x02\x10\x12\x0e/api/v1/whoami\x12o\n" +
+	"\n" +
+	"ListLogins\x12#.holdfast.keys.v1.ListLoginsRequest\x1a$.holdfast.keys.v1.ListLoginsResponse\"\x16\x82\xd3\xe4\x93\x02\x10\x12\x0e/api/v1/logins\x12c\n" +
+	"\bEndLogin\x12!.holdfast.keys.v1.EndLoginRequest\x1a\x17.holdfast.keys.v1.Login\"\x1b\x82\xd3\xe4\x93\x02\x15*\x13/api/v1/logins/{id}B1Z/github.com/holdfastdb/holdfast/rpc/pb/keys;keysb\x06proto3"
 
 var (
 	file_holdfast_keys_v1_keys_proto_rawDescOnce sync.Once
@@ -747,7 +1150,7 @@ func file_holdfast_keys_v1_keys_proto_rawDescGZIP() []byte {
 	return file_holdfast_keys_v1_keys_proto_rawDescData
 }
 
-var file_holdfast_keys_v1_keys_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
+var file_holdfast_keys_v1_keys_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
 var file_holdfast_keys_v1_keys_proto_goTypes = []any{
 	(*Key)(nil),                   // 0: holdfast.keys.v1.Key
 	(*CreateKeyRequest)(nil),      // 1: holdfast.keys.v1.CreateKeyRequest
@@ -757,38 +1160,52 @@ var file_holdfast_keys_v1_keys_proto_goTypes = []any{
 	(*RevokeKeyRequest)(nil),      // 5: holdfast.keys.v1.RevokeKeyRequest
 	(*WhoAmIRequest)(nil),         // 6: holdfast.keys.v1.WhoAmIRequest
 	(*Identity)(nil),              // 7: holdfast.keys.v1.Identity
-	(*StoredKey)(nil),             // 8: holdfast.keys.v1.StoredKey
-	(*StoredSecret)(nil),          // 9: holdfast.keys.v1.StoredSecret
-	(*timestamppb.Timestamp)(nil), // 10: google.protobuf.Timestamp
+	(*Login)(nil),                 // 8: holdfast.keys.v1.Login
+	(*ListLoginsRequest)(nil),     // 9: holdfast.keys.v1.ListLoginsRequest
+	(*ListLoginsResponse)(nil),    // 10: holdfast.keys.v1.ListLoginsResponse
+	(*EndLoginRequest)(nil),       // 11: holdfast.keys.v1.EndLoginRequest
+	(*StoredLogin)(nil),           // 12: holdfast.keys.v1.StoredLogin
+	(*StoredKey)(nil),             // 13: holdfast.keys.v1.StoredKey
+	(*StoredSecret)(nil),          // 14: holdfast.keys.v1.StoredSecret
+	(*timestamppb.Timestamp)(nil), // 15: google.protobuf.Timestamp
 }
 var file_holdfast_keys_v1_keys_proto_depIdxs = []int32{
-	10, // 0: holdfast.keys.v1.Key.created_at:type_name -> google.protobuf.Timestamp
-	10, // 1: holdfast.keys.v1.Key.expires_at:type_name -> google.protobuf.Timestamp
-	10, // 2: holdfast.keys.v1.Key.rotated_at:type_name -> google.protobuf.Timestamp
-	10, // 3: holdfast.keys.v1.Key.overlap_ends_at:type_name -> google.protobuf.Timestamp
-	10, // 4: holdfast.keys.v1.Key.revoked_at:type_name -> google.protobuf.Timestamp
-	10, // 5: holdfast.keys.v1.Key.last_used_at:type_name -> google.protobuf.Timestamp
-	10, // 6: holdfast.keys.v1.CreateKeyRequest.expires_at:type_name -> google.protobuf.Timestamp
+	15, // 0: holdfast.keys.v1.Key.created_at:type_name -> google.protobuf.Timestamp
+	15, // 1: holdfast.keys.v1.Key.expires_at:type_name -> google.protobuf.Timestamp
+	15, // 2: holdfast.keys.v1.Key.rotated_at:type_name -> google.protobuf.Timestamp
+	15, // 3: holdfast.keys.v1.Key.overlap_ends_at:type_name -> google.protobuf.Timestamp
+	15, // 4: holdfast.keys.v1.Key.revoked_at:type_name -> google.protobuf.Timestamp
+	15, // 5: holdfast.keys.v1.Key.last_used_at:type_name -> google.protobuf.Timestamp
+	15, // 6: holdfast.keys.v1.CreateKeyRequest.expires_at:type_name -> google.protobuf.Timestamp
 	0,  // 7: holdfast.keys.v1.ListKeysResponse.keys:type_name -> holdfast.keys.v1.Key
-	10, // 8: holdfast.keys.v1.RotateKeyRequest.expires_at:type_name -> google.protobuf.Timestamp
-	0,  // 9: holdfast.keys.v1.StoredKey.key:type_name -> holdfast.keys.v1.Key
-	9,  // 10: holdfast.keys.v1.StoredKey.secrets:type_name -> holdfast.keys.v1.StoredSecret
-	10, // 11: holdfast.keys.v1.StoredSecret.ends_at:type_name -> google.protobuf.Timestamp
-	1,  // 12: holdfast.keys.v1.Keys.CreateKey:input_type -> holdfast.keys.v1.CreateKeyRequest
-	2,  // 13: holdfast.keys.v1.Keys.ListKeys:input_type -> holdfast.keys.v1.ListKeysRequest
-	4,  // 14: holdfast.keys.v1.Keys.RotateKey:input_type -> holdfast.keys.v1.RotateKeyRequest
-	5,  // 15: holdfast.keys.v1.Keys.RevokeKey:input_type -> holdfast.keys.v1.RevokeKeyRequest
-	6,  // 16: holdfast.keys.v1.Keys.WhoAmI:input_type -> holdfast.keys.v1.WhoAmIRequest
-	0,  // 17: holdfast.keys.v1.Keys.CreateKey:output_type -> holdfast.keys.v1.Key
-	3,  // 18: holdfast.keys.v1.Keys.ListKeys:output_type -> holdfast.keys.v1.ListKeysResponse
-	0,  // 19: holdfast.keys.v1.Keys.RotateKey:output_type -> holdfast.keys.v1.Key
-	0,  // 20: holdfast.keys.v1.Keys.RevokeKey:output_type -> holdfast.keys.v1.Key
-	7,  // 21: holdfast.keys.v1.Keys.WhoAmI:output_type -> holdfast.keys.v1.Identity
-	17, // [17:22] is the sub-list for method output_type
-	12, // [12:17] is the sub-list for method input_type
-	12, // [12:12] is the sub-list for extension type_name
-	12, // [12:12] is the sub-list for extension extendee
-	0,  // [0:12] is the sub-list for field type_name
+	15, // 8: holdfast.keys.v1.RotateKeyRequest.expires_at:type_name -> google.protobuf.Timestamp
+	15, // 9: holdfast.keys.v1.Login.created_at:type_name -> google.protobuf.Timestamp
+	15, // 10: holdfast.keys.v1.Login.last_used_at:type_name -> google.protobuf.Timestamp
+	15, // 11: holdfast.keys.v1.Login.expires_at:type_name -> google.protobuf.Timestamp
+	8,  // 12: holdfast.keys.v1.ListLoginsResponse.logins:type_name -> holdfast.keys.v1.Login
+	15, // 13: holdfast.keys.v1.StoredLogin.authenticated_at:type_name -> google.protobuf.Timestamp
+	0,  // 14: holdfast.keys.v1.StoredKey.key:type_name -> holdfast.keys.v1.Key
+	14, // 15: holdfast.keys.v1.StoredKey.secrets:type_name -> holdfast.keys.v1.StoredSecret
+	15, // 16: holdfast.keys.v1.StoredSecret.ends_at:type_name -> google.protobuf.Timestamp
+	1,  // 17: holdfast.keys.v1.Keys.CreateKey:input_type -> holdfast.keys.v1.CreateKeyRequest
+	2,  // 18: holdfast.keys.v1.Keys.ListKeys:input_type -> holdfast.keys.v1.ListKeysRequest
+	4,  // 19: holdfast.keys.v1.Keys.RotateKey:input_type -> holdfast.keys.v1.RotateKeyRequest
+	5,  // 20: holdfast.keys.v1.Keys.RevokeKey:input_type -> holdfast.keys.v1.RevokeKeyRequest
+	6,  // 21: holdfast.keys.v1.Keys.WhoAmI:input_type -> holdfast.keys.v1.WhoAmIRequest
+	9,  // 22: holdfast.keys.v1.Keys.ListLogins:input_type -> holdfast.keys.v1.ListLoginsRequest
+	11, // 23: holdfast.keys.v1.Keys.EndLogin:input_type -> holdfast.keys.v1.EndLoginRequest
+	0,  // 24: holdfast.keys.v1.Keys.CreateKey:output_type -> holdfast.keys.v1.Key
+	3,  // 25: holdfast.keys.v1.Keys.ListKeys:output_type -> holdfast.keys.v1.ListKeysResponse
+	0,  // 26: holdfast.keys.v1.Keys.RotateKey:output_type -> holdfast.keys.v1.Key
+	0,  // 27: holdfast.keys.v1.Keys.RevokeKey:output_type -> holdfast.keys.v1.Key
+	7,  // 28: holdfast.keys.v1.Keys.WhoAmI:output_type -> holdfast.keys.v1.Identity
+	10, // 29: holdfast.keys.v1.Keys.ListLogins:output_type -> holdfast.keys.v1.ListLoginsResponse
+	8,  // 30: holdfast.keys.v1.Keys.EndLogin:output_type -> holdfast.keys.v1.Login
+	24, // [24:31] is the sub-list for method output_type
+	17, // [17:24] is the sub-list for method input_type
+	17, // [17:17] is the sub-list for extension type_name
+	17, // [17:17] is the sub-list for extension extendee
+	0,  // [0:17] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_keys_v1_keys_proto_init() }
@@ -803,7 +1220,7 @@ func file_holdfast_keys_v1_keys_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_keys_v1_keys_proto_rawDesc), len(file_holdfast_keys_v1_keys_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   10,
+			NumMessages:   15,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -19,11 +19,13 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Keys_CreateKey_FullMethodName = "/holdfast.keys.v1.Keys/CreateKey"
-	Keys_ListKeys_FullMethodName  = "/holdfast.keys.v1.Keys/ListKeys"
-	Keys_RotateKey_FullMethodName = "/holdfast.keys.v1.Keys/RotateKey"
-	Keys_RevokeKey_FullMethodName = "/holdfast.keys.v1.Keys/RevokeKey"
-	Keys_WhoAmI_FullMethodName    = "/holdfast.keys.v1.Keys/WhoAmI"
+	Keys_CreateKey_FullMethodName  = "/holdfast.keys.v1.Keys/CreateKey"
+	Keys_ListKeys_FullMethodName   = "/holdfast.keys.v1.Keys/ListKeys"
+	Keys_RotateKey_FullMethodName  = "/holdfast.keys.v1.Keys/RotateKey"
+	Keys_RevokeKey_FullMethodName  = "/holdfast.keys.v1.Keys/RevokeKey"
+	Keys_WhoAmI_FullMethodName     = "/holdfast.keys.v1.Keys/WhoAmI"
+	Keys_ListLogins_FullMethodName = "/holdfast.keys.v1.Keys/ListLogins"
+	Keys_EndLogin_FullMethodName   = "/holdfast.keys.v1.Keys/EndLogin"
 )
 
 // KeysClient is the client API for Keys service.
@@ -43,6 +45,11 @@ type KeysClient interface {
 	RevokeKey(ctx context.Context, in *RevokeKeyRequest, opts ...grpc.CallOption) (*Key, error)
 	// WhoAmI describes the caller. It needs no grant.
 	WhoAmI(ctx context.Context, in *WhoAmIRequest, opts ...grpc.CallOption) (*Identity, error)
+	// ListLogins returns logins of the console, newest first: the caller's own, and with read:keys all whose grants are
+	// for data that the caller can read.
+	ListLogins(ctx context.Context, in *ListLoginsRequest, opts ...grpc.CallOption) (*ListLoginsResponse, error)
+	// EndLogin ends a login of the console. For another principal's login, it needs admin:keys and the login's grants.
+	EndLogin(ctx context.Context, in *EndLoginRequest, opts ...grpc.CallOption) (*Login, error)
 }
 
 type keysClient struct {
@@ -103,6 +110,26 @@ func (c *keysClient) WhoAmI(ctx context.Context, in *WhoAmIRequest, opts ...grpc
 	return out, nil
 }
 
+func (c *keysClient) ListLogins(ctx context.Context, in *ListLoginsRequest, opts ...grpc.CallOption) (*ListLoginsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListLoginsResponse)
+	err := c.cc.Invoke(ctx, Keys_ListLogins_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *keysClient) EndLogin(ctx context.Context, in *EndLoginRequest, opts ...grpc.CallOption) (*Login, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Login)
+	err := c.cc.Invoke(ctx, Keys_EndLogin_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // KeysServer is the server API for Keys service.
 // All implementations must embed UnimplementedKeysServer
 // for forward compatibility.
@@ -120,6 +147,11 @@ type KeysServer interface {
 	RevokeKey(context.Context, *RevokeKeyRequest) (*Key, error)
 	// WhoAmI describes the caller. It needs no grant.
 	WhoAmI(context.Context, *WhoAmIRequest) (*Identity, error)
+	// ListLogins returns logins of the console, newest first: the caller's own, and with read:keys all whose grants are
+	// for data that the caller can read.
+	ListLogins(context.Context, *ListLoginsRequest) (*ListLoginsResponse, error)
+	// EndLogin ends a login of the console. For another principal's login, it needs admin:keys and the login's grants.
+	EndLogin(context.Context, *EndLoginRequest) (*Login, error)
 	mustEmbedUnimplementedKeysServer()
 }
 
@@ -144,6 +176,12 @@ func (UnimplementedKeysServer) RevokeKey(context.Context, *RevokeKeyRequest) (*K
 }
 func (UnimplementedKeysServer) WhoAmI(context.Context, *WhoAmIRequest) (*Identity, error) {
 	return nil, status.Error(codes.Unimplemented, "method WhoAmI not implemented")
+}
+func (UnimplementedKeysServer) ListLogins(context.Context, *ListLoginsRequest) (*ListLoginsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListLogins not implemented")
+}
+func (UnimplementedKeysServer) EndLogin(context.Context, *EndLoginRequest) (*Login, error) {
+	return nil, status.Error(codes.Unimplemented, "method EndLogin not implemented")
 }
 func (UnimplementedKeysServer) mustEmbedUnimplementedKeysServer() {}
 func (UnimplementedKeysServer) testEmbeddedByValue()              {}
@@ -256,6 +294,42 @@ func _Keys_WhoAmI_Handler(srv interface{}, ctx context.Context, dec func(interfa
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Keys_ListLogins_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListLoginsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KeysServer).ListLogins(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Keys_ListLogins_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KeysServer).ListLogins(ctx, req.(*ListLoginsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Keys_EndLogin_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(EndLoginRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KeysServer).EndLogin(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Keys_EndLogin_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KeysServer).EndLogin(ctx, req.(*EndLoginRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Keys_ServiceDesc is the grpc.ServiceDesc for Keys service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -282,6 +356,14 @@ var Keys_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "WhoAmI",
 			Handler:    _Keys_WhoAmI_Handler,
+		},
+		{
+			MethodName: "ListLogins",
+			Handler:    _Keys_ListLogins_Handler,
+		},
+		{
+			MethodName: "EndLogin",
+			Handler:    _Keys_EndLogin_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

@@ -21,7 +21,9 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/fsmtest"
 	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/all"
+	"github.com/holdfastdb/holdfast/rpc/keys"
 	flagspb "github.com/holdfastdb/holdfast/rpc/pb/flags"
+	keyspb "github.com/holdfastdb/holdfast/rpc/pb/keys"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/restore"
 	"github.com/holdfastdb/holdfast/rpc/seal"
 	"github.com/holdfastdb/holdfast/rpc/seal/keyring"
@@ -400,4 +402,20 @@ func TestEveryDataTypeCanBeRestored(t *testing.T) {
 			t.Errorf("%s needs a name in DataTypes, Load and, in shards, Slot", typ.Name)
 		}
 	}
+}
+
+func TestLoginsOfTheConsoleDoNotPreventARestore(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		old, c := start(t, nil).fill(), start(t, nil)
+		for _, one := range []cluster{old, c} {
+			key, err := keyspb.NewKeysClient(one.Conn).CreateKey(t.Context(), &keyspb.CreateKeyRequest{Name: "ann", Grants: []string{"read"}})
+			must(t, err)
+			logins, err := keys.LoginsOf(one.Conn.Table)
+			must(t, err)
+			_, err = logins.WithKey(t.Context(), key.Secret, keys.Browser{})
+			must(t, err)
+		}
+		must(t, c.restore(old.backup(nil)))
+		c.rest("GET users/ann/sessions", `"user_id":"ann"`)
+	})
 }
