@@ -13,6 +13,7 @@ import (
 	"strings"
 	"sync/atomic"
 
+	"github.com/holdfastdb/holdfast/rpc/console/login"
 	"github.com/holdfastdb/holdfast/rpc/console/page"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -57,7 +58,7 @@ type action struct {
 type handler struct {
 	env      serve.ConsoleEnv
 	path     string
-	login    page.Login
+	login    *login.Login
 	layout   *template.Template
 	sections []*section
 	views    map[string]*view
@@ -74,14 +75,16 @@ type handler struct {
 // New returns the console of a node.
 func New(env serve.ConsoleEnv, o Options) (_ serve.Console, err error) {
 	h := &handler{env: env, path: o.Path, views: map[string]*view{}, actions: map[string]*action{}, audited: auditedMethods(env.Table)}
-	h.login = newLogin(env)
+	if h.login, err = login.New(env); err != nil {
+		return nil, err
+	}
 	if h.assets, err = loadAssets(); err != nil {
 		return nil, err
 	}
 	if h.layout, err = template.New("").Funcs(page.Funcs()).ParseFS(files, "*.html"); err != nil {
 		return nil, err
 	}
-	sections := append(Sections(), h.searchSection())
+	sections := append(Sections(), h.searchSection(), h.login.Section())
 	for _, s := range append(sections, o.Extra...) {
 		if err := h.add(&section{Section: s}); err != nil {
 			return nil, fmt.Errorf("console section %q: %w", s.Title, err)
@@ -177,7 +180,7 @@ func (h *handler) identify(w http.ResponseWriter, r *http.Request, public bool) 
 	switch {
 	case err == nil:
 		return known, true
-	case statusOf(err) != http.StatusUnauthorized || page.Background(r) || h.views["login"] == nil:
+	case statusOf(err) != http.StatusUnauthorized || page.Background(r):
 		h.refuse(w, r, err)
 	case r.Method == http.MethodPost:
 		_ = readForm(w, r, maxPublicForm) // without the form, the login leads to the first page

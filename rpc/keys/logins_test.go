@@ -27,7 +27,10 @@ type shard struct {
 	list  []*holdfastpb.HeldSession
 }
 
-func (s *shard) CreateOwn(_ context.Context, profile []byte, idle, _ time.Duration) error {
+func (s *shard) CreateOwn(_ context.Context, profile []byte, idle, life time.Duration) error {
+	if life != 12*time.Hour {
+		return fmt.Errorf("got an absolute timeout of %v, want 12 hours", life)
+	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.list = append(s.list, &holdfastpb.HeldSession{Profile: profile, CreatedAtMs: time.Now().UnixMilli(), ExpiresAtMs: time.Now().Add(idle).UnixMilli()})

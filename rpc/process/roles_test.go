@@ -35,6 +35,7 @@ import (
 	"github.com/holdfastdb/holdfast/node"
 	"github.com/holdfastdb/holdfast/node/shard"
 	"github.com/holdfastdb/holdfast/rpc/access"
+	"github.com/holdfastdb/holdfast/rpc/console"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/keys"
 	keyspb "github.com/holdfastdb/holdfast/rpc/pb/keys"
@@ -57,6 +58,7 @@ func startGuarded(t testing.TB, change func(*process.Config)) *guarded {
 	t.Helper()
 	cfg := process.Config{
 		GRPC: "127.0.0.1:0", HTTP: "127.0.0.1:0", Peer: "127.0.0.1:0", Auth: true, Profiles: true, Origins: []string{"*"},
+		Console: console.Options{Path: console.DefaultPath},
 		Node: node.Config{
 			Name: "n1", Dir: t.TempDir(), Gossip: "127.0.0.1:0", Bootstrap: true, Shards: 1, Replicas: 1,
 			Timing: shard.Timing{Heartbeat: 100 * time.Millisecond},

@@ -30,12 +30,16 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/holdfastdb/holdfast/node"
+	"github.com/holdfastdb/holdfast/rpc/console"
 	"github.com/holdfastdb/holdfast/rpc/keys"
 	"github.com/holdfastdb/holdfast/rpc/process"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 var publicPaths = []string{"/healthz", "/readyz", "/.well-known/jwks.json"}
+
+// publicPages are the login and the assets of the console.
+var publicPages = []string{"login", "login-provider", "login-callback", "console.css", "console.js"}
 
 const publicService = "/grpc.health.v1.Health/"
 
@@ -80,7 +84,14 @@ func wantNothing(t *testing.T, h http.Handler, request string) {
 		if r.Method == http.MethodOptions {
 			return
 		}
+	case http.StatusSeeOther:
+		if to, _, _ := strings.Cut(w.Header().Get("Location"), "?"); w.Body.Len() == 0 && (to == "login" || to == "console/") {
+			return
+		}
 	case http.StatusOK:
+		if slices.Contains(publicPages, strings.TrimPrefix(r.URL.Path, console.DefaultPath)) && !strings.Contains(w.Body.String(), "<nav") {
+			return
+		}
 		if slices.Contains(publicPaths, r.URL.Path) || r.URL.Path == "/robots.txt" {
 			return
 		}
@@ -95,6 +106,7 @@ func TestAStrangerGetsNothingFromAnyPort(t *testing.T) {
 		c.Auth, c.Advertise, c.BeanstalkKeyFile = false, "127.0.0.1", filepath.Join(t.TempDir(), "missing")
 	})
 	t.Run("http and redirect", g.tryRoutes)
+	t.Run("console", g.tryConsole)
 	t.Run("grpc", g.tryMethods)
 	t.Run("peer", g.tryPeer)
 	t.Run("beanstalk", func(t *testing.T) {
@@ -133,6 +145,35 @@ func (g *guarded) tryRoutes(t *testing.T) {
 			}
 			wantNothing(t, g.Server().Public, head+"\r\n")
 		}
+	}
+}
+
+func (g *guarded) tryConsole(t *testing.T) {
+	views, actions := []string{"", "live", "search"}, []string{}
+	for _, s := range console.Sections() {
+		for _, v := range s.Views {
+			views = append(views, v.Path)
+		}
+		for _, a := range s.Actions {
+			actions = append(actions, a.Path)
+		}
+	}
+	for method, paths := range map[string][]string{"GET": views, "POST": actions} {
+		for _, path := range paths {
+			route := method + " " + console.DefaultPath + path
+			for _, request := range append(disguises(route), route+" HTTP/1.0\r\nHoldfast-Live: 1\r\n\r\n") {
+				wantNothing(t, g.Server().HTTP, request)
+			}
+			wantNothing(t, g.Server().Public, route+" HTTP/1.0\r\n\r\n")
+			w := httptest.NewRecorder()
+			g.Server().HTTP.ServeHTTP(w, httptest.NewRequestWithContext(t.Context(), method, "http://localhost/console/"+path, nil))
+			if to := w.Header().Get("Location"); !strings.HasPrefix(to, "login?") && w.Code != http.StatusUnauthorized {
+				t.Errorf("%s: got %d to %q, want the login", route, w.Code, to)
+			}
+		}
+	}
+	for _, path := range append(publicPages, "keys", "login/../keys", "login%2f..%2fkeys") {
+		wantNothing(t, g.Server().HTTP, "GET /console/"+path+" HTTP/1.0\r\nCookie: holdfast=guess; holdfast-flow=e30\r\n\r\n")
 	}
 }
 
@@ -221,6 +262,7 @@ func FuzzHTTPOfAStranger(f *testing.F) {
 		f.Add(request)
 	}
 	f.Add("POST /ofrep/v1/evaluate/flags HTTP/1.0\r\nOrigin: https://a.example\r\nX-API-Key: " + keys.Generate() + "\r\nContent-Length: 2\r\n\r\n{}")
+	f.Add("POST /console/login?_back=keys&key=x HTTP/1.0\r\nCookie: holdfast=x\r\n\r\n")
 	f.Add("GET /metrics HTTP/1.0\r\nAuthorization: bearer e30.e30.\r\nAuthorization: Bearer\r\n\r\n")
 	f.Fuzz(func(t *testing.T, request string) {
 		wantNothing(t, g.Server().HTTP, request)

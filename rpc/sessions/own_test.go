@@ -27,7 +27,7 @@ func TestTheAPICannotReachTheOwnSessionsOfNodes(t *testing.T) {
 		shard, _ := serve.ShardAt(h.Cluster, ownUser.Slot())
 		w := h.follow(servetest.Context(t), shard)
 		w.until(1)
-		if err := h.sessions.CreateOwn(t.Context(), []byte("secret"), time.Hour, time.Hour); err != nil {
+		if err := h.sessions.CreateOwn(t.Context(), []byte("secret"), 2*time.Hour, time.Hour); err != nil {
 			t.Fatal(err)
 		}
 		w.pings <- &pb.FollowRequest{Ping: 2}
@@ -36,6 +36,9 @@ func TestTheAPICannotReachTheOwnSessionsOfNodes(t *testing.T) {
 		}
 		close(w.pings)
 
+		if s := only(); s.ExpiresAtMs-s.CreatedAtMs != time.Hour.Milliseconds() {
+			t.Errorf("got %v, want the absolute timeout of an hour", s)
+		}
 		id := sessiontoken.ID(only().SessionId).String()
 		for _, c := range []struct {
 			method, path, body string

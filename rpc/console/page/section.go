@@ -118,13 +118,5 @@ type Form struct {
 	Values url.Values
 }
 
-// Login identifies viewers.
-type Login interface {
-	// Identify adds the principal to a request. An error of the kind Unauthenticated leads to the view "login".
-	Identify(http.ResponseWriter, *http.Request) (*http.Request, error)
-	// StepUp returns the URL at which the viewer must log in again before a dangerous action, or "".
-	StepUp(*Request) string
-}
-
 // Background reports whether a script made a request without the user doing anything.
 func Background(r *http.Request) bool { return r.Header.Get("Holdfast-Live") != "" }
