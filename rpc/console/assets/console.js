@@ -155,6 +155,7 @@ function startLive() {
   const showState = (offline) => {
     const pause = main.dataset.pause / 1000;
     button.hidden = !main.dataset.live;
+    $('#offline').hidden = !(offline || failed) || button.hidden || !$('#ended').hidden;
     if (sessionStorage.paused) [button.textContent, button.className] = ['Paused', ''];
     else if (offline || failed) [button.textContent, button.className] = ['Offline', 'bad'];
     else [button.textContent, button.className] = [pause ? `Every ${pause} s` : 'Live', 'ok'];

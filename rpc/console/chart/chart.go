@@ -211,5 +211,5 @@ func render(name string, data any) template.HTML {
 	if err := templates.ExecuteTemplate(&b, name, data); err != nil {
 		panic(err) // impossible: the templates call no functions
 	}
-	return template.HTML(b.String()) //nolint:gosec // the output of html/template
+	return template.HTML(b.String()) // the output of html/template
 }

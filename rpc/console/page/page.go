@@ -99,7 +99,7 @@ func markup(format string, texts ...string) template.HTML {
 	for i, text := range texts {
 		args[i] = template.HTMLEscapeString(text)
 	}
-	return template.HTML(fmt.Sprintf(format, args...)) //nolint:gosec // escaped above
+	return template.HTML(fmt.Sprintf(format, args...)) // escaped above
 }
 
 // Sent reports whether the page shows the input for an action again.
