@@ -1,7 +1,6 @@
 package rpc
 
 import (
-	"context"
 	"fmt"
 	"net"
 	"net/http"
@@ -10,7 +9,6 @@ import (
 
 	"google.golang.org/grpc/peer"
 
-	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -28,9 +26,6 @@ func (s *Server) openConsole(env serve.Env, open *services) (err error) {
 	env.API = serve.API(open.table)
 	open.console, err = s.options.Console(serve.ConsoleEnv{
 		Env: env, IdentifyRequest: s.identifyRequest, Trust: s.trust,
-		Identify: func(ctx context.Context, c access.Credential) (*access.Principal, error) {
-			return s.Identify(ctx, c, s.options.Auth.HTTP)
-		},
 	})
 	return err
 }

@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/rpc/access"
+	"github.com/holdfastdb/holdfast/rpc/console"
 	"github.com/holdfastdb/holdfast/rpc/console/page"
 	keyspb "github.com/holdfastdb/holdfast/rpc/pb/keys"
 	linkspb "github.com/holdfastdb/holdfast/rpc/pb/links"
@@ -283,4 +284,23 @@ func TestTheFirstViewIsSmall(t *testing.T) {
 	if lines := strings.Count(string(must(os.ReadFile("assets/console.js"))), "\n"); lines > 600 {
 		t.Errorf("the script has %d lines, want at most 600", lines)
 	}
+}
+
+func TestEveryPageAndFormCopesWithoutInput(t *testing.T) {
+	run(t, func(t *testing.T, c *site) {
+		check := func(r *reply) {
+			if r.code >= 500 {
+				t.Errorf("%s: got status %d:\n%s", r.url, r.code, r.main())
+			}
+		}
+		viewer := c.as("read")
+		for _, s := range console.Sections() {
+			for _, v := range s.Views {
+				check(c.get(v.Path))
+			}
+			for _, a := range s.Actions {
+				check(viewer.post(a.Path))
+			}
+		}
+	})
 }

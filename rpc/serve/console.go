@@ -10,8 +10,6 @@ import (
 // ConsoleEnv is what a node provides to the web console, which identifies its callers itself.
 type ConsoleEnv struct {
 	Env
-	// Identify returns the principal of a credential on the HTTP listener.
-	Identify func(context.Context, access.Credential) (*access.Principal, error)
 	// IdentifyRequest adds the principal to a request as REST does, unless it has one.
 	IdentifyRequest func(*http.Request) (*http.Request, error)
 	// Trust lifts the limits for strangers from the connection of a request.
