@@ -32,6 +32,7 @@ var typeService = []string{"fsm", "fsm/catalog", "rpc/access", "rpc/change", "rp
 var layers = []layer{
 	{"cmd/holdfast", []string{"rpc/console", "client/", "rpc/", "node/", "fsm/", "storage/crypt", "storage/raftlog", "cmd/"}, "the program wires everything together"},
 	{"cmd/holdfast/", []string{"client", "rpc/holdfastpb", "rpc/exact", "rpc/seal/keyring", "cmd/holdfast/cli", "cmd/holdfast/keyfile"}, "the commands of data types must not depend on each other"},
+	{"cmd/holdfast/cluster", []string{"client", "rpc/holdfastpb", "rpc/pb/monitor", "cmd/holdfast/cli"}, "the cluster is managed through the public API"},
 	{"cmd/holdfast/keys", []string{"client", "rpc/pb/keys", "cmd/holdfast/cli"}, "keys are managed through the public API"},
 	{"cmd/holdfast/audit", []string{"client", "client/audit", "client/approvals", "cmd/holdfast/cli"}, "it only uses the public SDK"},
 	{"cmd/holdfast/limits", []string{"client", "rpc/holdfastpb", "fsm", "fsm/limits", "cmd/holdfast/cli"}, "a replay runs the state machine of limits"},

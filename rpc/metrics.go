@@ -68,6 +68,9 @@ func (m *Metrics) ObserveSync(d time.Duration) { m.sync.Observe(d.Seconds()) }
 // Register adds metrics.
 func (m *Metrics) Register(c prometheus.Collector) { m.registry.MustRegister(c) }
 
+// SetObserver passes the duration of each frame and call to o. It must be called before New.
+func (m *Metrics) SetObserver(o frames.Observer) { m.requests.observer, m.frames.Observer = o, o }
+
 // Gatherer returns the source of all metrics.
 func (m *Metrics) Gatherer() prometheus.Gatherer { return m.registry }
 

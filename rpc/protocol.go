@@ -42,7 +42,7 @@ func (s *Server) withProtocol(next http.Handler) http.Handler {
 			ctx := serve.OnDenial(r.Context(), denied)
 			if r.Method != http.MethodGet { // not an event stream
 				ctx = s.options.Tracer.Begin(ctx, p.Name)
-				defer s.options.Metrics.requests.called(ctx, rule.Area, r, time.Now())
+				defer s.options.Metrics.requests.called(ctx, rule.Area, p.Name, r, time.Now())
 			}
 			s.serveProtocol(p, w, r.WithContext(ctx))
 		}

@@ -90,7 +90,7 @@ func (s *Server) unary(ctx context.Context, method string, decode func(any) erro
 		return nil, err
 	}
 	return next(ctx, q, &grpc.UnaryServerInfo{FullMethod: method}, func(ctx context.Context, q any) (any, error) {
-		defer s.options.Metrics.requests.called(ctx, t.AreaOf(method), q, begin)
+		defer s.options.Metrics.requests.called(ctx, t.AreaOf(method), method, q, begin)
 		return t.Call(ctx, method, q.(proto.Message))
 	})
 }

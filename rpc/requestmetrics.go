@@ -8,15 +8,17 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/holdfastdb/holdfast/rpc/access"
+	"github.com/holdfastdb/holdfast/rpc/frames"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/tracing"
 )
 
 // requestMetrics measure the requests of clients by area, whatever protocol they came by.
 type requestMetrics struct {
-	total   *prometheus.CounterVec
-	seconds *prometheus.HistogramVec
-	tracer  *tracing.Tracer // for exemplars; set by New
+	total    *prometheus.CounterVec
+	seconds  *prometheus.HistogramVec
+	tracer   *tracing.Tracer // for exemplars; set by New
+	observer frames.Observer // optional
 }
 
 func newRequestMetrics() requestMetrics {
@@ -43,12 +45,16 @@ func (m requestMetrics) answered(area access.Area, requests int, took time.Durat
 }
 
 // called records a call. A long poll is only counted: its duration says nothing about the speed of the node.
-func (m requestMetrics) called(ctx context.Context, area access.Area, request any, begin time.Time) {
+func (m requestMetrics) called(ctx context.Context, area access.Area, method string, request any, begin time.Time) {
 	if poll, ok := request.(interface{ GetWaitSeconds() float64 }); ok && poll.GetWaitSeconds() > 0 {
 		m.total.WithLabelValues(string(area)).Inc()
 		return
 	}
-	m.answered(area, 1, time.Since(begin), m.tracer.Request(ctx))
+	took := time.Since(begin)
+	m.answered(area, 1, took, m.tracer.Request(ctx))
+	if m.observer != nil {
+		m.observer(area, methodLabel(method), 0, took)
+	}
 }
 
 // measuredConn records the calls of the REST gateway.
@@ -59,6 +65,6 @@ type measuredConn struct {
 
 // Invoke implements grpc.ClientConnInterface.
 func (c measuredConn) Invoke(ctx context.Context, method string, q, r any, options ...grpc.CallOption) error {
-	defer c.metrics.called(ctx, c.AreaOf(method), q, time.Now())
+	defer c.metrics.called(ctx, c.AreaOf(method), method, q, time.Now())
 	return c.Local.Invoke(ctx, method, q, r, options...)
 }

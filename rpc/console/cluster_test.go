@@ -73,6 +73,18 @@ func TestEveryPageComesInTimeAndNamesAFrozenNode(t *testing.T) {
 	})
 }
 
+func TestSlowCallsAreListed(t *testing.T) {
+	runNodes(t, 2, func(t *testing.T, c *site) {
+		c.awaitText("./", "All is well.")
+		c.get("diagnostics").has("No slow calls")
+		c.net.Cut(network.Link{From: "127.0.0.2", To: "127.0.0.1"})
+		must(holdfastpb.NewClusterClient(c.conn).Health(t.Context(), &holdfastpb.ClusterHealthRequest{})) // it waits for n2
+		c.net.HealAll()
+		c.get("diagnostics?node=n1&sort=slowest").has(">Health<")
+		c.get("diagnostics?q=links").lacks(">Health<")
+	})
+}
+
 func TestANodeIsDrainedAndRemovedAfterItsPlan(t *testing.T) {
 	runNodes(t, 2, func(_ *testing.T, c *site) {
 		c.awaitText("./", "All is well.")
@@ -221,7 +233,7 @@ func TestThePagesOfALargeClusterStaySmallAndShowProblemsFirst(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		for path, want := range map[string]string{
 			"x": "the disk of n100 is slow", "xcluster": `<tbody><tr data-key="n100">`, "xshards": `<tbody><tr data-key="1000">`,
-			"xshards?node=n50": "30 including the catalog", "xshards?cursor=1000": `data-key="999"`,
+			"xshards?node=n50": "0 of 30 rows", "xshards?cursor=1000": `data-key="999"`,
 		} {
 			size := len(c.get(path).has(want).body)
 			if calls := m.calls.Swap(0); size > 40<<10 || calls > 4 {

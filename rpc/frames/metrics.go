@@ -11,8 +11,14 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/tracing"
 )
 
+// Observer sees how long a frame or a call took. shard is 0 for a call.
+type Observer func(area access.Area, operation string, shard uint32, took time.Duration)
+
 // Metrics are the metrics for frames. docs/monitoring.md explains them.
 type Metrics struct {
+	// Observer is optional. It gets the first operation of each frame.
+	Observer Observer
+
 	ops      *prometheus.CounterVec
 	latency  *prometheus.HistogramVec
 	refusals *prometheus.CounterVec
@@ -53,7 +59,7 @@ func (m *Metrics) Collect(ch chan<- prometheus.Metric) {
 }
 
 // frame records an answered frame once for each data type in it.
-func (m *Metrics) frame(ops []op, begin time.Time, traced bool) {
+func (m *Metrics) frame(shard uint32, ops []op, begin time.Time, traced bool) {
 	took := time.Since(begin)
 	kind := "command"
 	if len(ops) > 0 && ops[0].method >= serve.FirstQuery {
@@ -66,6 +72,9 @@ func (m *Metrics) frame(ops []op, begin time.Time, traced bool) {
 			n++
 		}
 		typ, name := o.names()
+		if i == 0 && o.of != nil && m.Observer != nil {
+			m.Observer(o.of.Area, name, shard, took)
+		}
 		if n == len(ops) || ops[n].of != o.of {
 			var exemplar *tracing.Request
 			for j := first; traced && j < n && exemplar == nil; j++ {

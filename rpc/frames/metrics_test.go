@@ -24,6 +24,8 @@ func TestFramesAreCountedByDataType(t *testing.T) {
 	s := newServer(t, node)
 	var answered []int
 	s.metrics.answered = func(_ access.Area, ops int, _ time.Duration, _ *tracing.Request) { answered = append(answered, ops) }
+	var shards []uint32
+	s.metrics.Observer = func(_ access.Area, _ string, shard uint32, _ time.Duration) { shards = append(shards, shard) }
 	x := newStream(local(t.Context()), s)
 	x.frame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, Ops: packed(
 		&pb.Op{Type: toyType, Method: toyWait}, &pb.Op{Type: toyType, Method: toyWait}, &pb.Op{Type: toyType, Method: 9}, &pb.Op{Type: 77, Method: toyWait},
@@ -31,6 +33,9 @@ func TestFramesAreCountedByDataType(t *testing.T) {
 	node.done(fsm.FrameOutcome{Results: make([]fsm.Result, 4)}, nil)
 	if !slices.Equal(answered, []int{3}) {
 		t.Errorf("got runs of %v operations, want one of 3", answered)
+	}
+	if !slices.Equal(shards, []uint32{1}) {
+		t.Errorf("the observer saw frames for the shards %v, want one for shard 1", shards)
 	}
 	registry := prometheus.NewRegistry()
 	registry.MustRegister(s.metrics)

@@ -376,7 +376,7 @@ func (x *stream) executed(q *pb.PackedFrame, w *work, out fsm.FrameOutcome, err 
 	}
 	elsewhere := w.finish(x.ctx, r)
 	if len(elsewhere) == 0 {
-		x.s.answered(w, r, begin)
+		x.s.answered(q.Shard, w, r, begin)
 		x.s.end(w)
 		x.answer(q, r)
 		return
@@ -398,7 +398,7 @@ func (x *stream) complete(q *pb.PackedFrame, w *work, r *reply, begin time.Time,
 			return
 		}
 		w.carry(ctx, elsewhere, r.Results)
-		x.s.answered(w, r, begin)
+		x.s.answered(q.Shard, w, r, begin)
 		x.answer(q, r)
 	}()
 }
@@ -447,7 +447,7 @@ func (x *stream) query(q *pb.PackedFrame, w *work, replica serve.Replica, begin 
 	r.Id, r.Index, r.ShardTimeMs = q.Id, applied.Index, int64(applied.Time)
 	elsewhere := w.finish(x.ctx, r)
 	w.carry(ctx, elsewhere, r.Results)
-	x.s.answered(w, r, begin)
+	x.s.answered(q.Shard, w, r, begin)
 	if len(elsewhere) == 0 && !moved {
 		x.s.end(w)
 	}

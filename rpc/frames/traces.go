@@ -22,8 +22,8 @@ func (w *work) startSpan(t *tracing.Tracer, o *op, traceparent string) {
 }
 
 // answered records the metrics and spans of a frame that has results.
-func (s *Server) answered(w *work, r *reply, begin time.Time) {
-	s.metrics.frame(w.ops, begin, w.callers != nil)
+func (s *Server) answered(shard uint32, w *work, r *reply, begin time.Time) {
+	s.metrics.frame(shard, w.ops, begin, w.callers != nil)
 	if w.callers != nil {
 		for i := range w.ops {
 			w.ops[i].request.EndCall(codes.Code(r.Results[i].Code))

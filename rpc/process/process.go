@@ -181,6 +181,7 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 	}
 	cfg.Node.DistrustLoopback = p.auth.GRPC && p.auth.HTTP // a member may do everything
 	sources := monitor.Sources{Version: cfg.Node.Version, Metrics: metrics.Gatherer(), Slow: &monitor.SlowCalls{}}
+	metrics.SetObserver(sources.Slow.Observe)
 	types := append(all.With(cfg.Credentials, cfg.Backup), monitor.Type(cfg.Monitor, sources))
 	p.server = rpc.New(rpc.Options{Types: types, Origins: cfg.Origins, Auth: p.auth, Creds: servertls.GRPC(),
 		Metrics: metrics, Tracer: cfg.Node.Tracer, Profiles: cfg.Profiles, Log: cfg.Node.Logger, Keys: cfg.Keys, Hosts: hosts(cfg), Links: cfg.Links,

@@ -24,7 +24,7 @@ func overview(r *page.Request) (any, error) {
 	var d struct {
 		nodeList
 		Up, ShardCount int
-		Requests, Size float64
+		Requests       float64
 	}
 	d.Charts = graph.Draw(r, trafficCharts()...)
 	d.loadMetrics(r)
@@ -39,9 +39,6 @@ func overview(r *page.Request) (any, error) {
 		if n.Requests > 0 {
 			d.Requests += n.Requests
 		}
-	}
-	for _, x := range d.Shards {
-		d.Size += x.Size
 	}
 	d.ShardCount, d.Rows = len(d.Shards)-1, first(sorted(d.Nodes, r.Get("sort")), summarySize)
 	return &d, nil
@@ -108,7 +105,11 @@ func (s *state) Verdict() verdict {
 // Findings returns advice that follows from the node's metrics.
 func (n *node) Findings() (list []string) {
 	if n.SlowDisk {
-		list = append(list, fmt.Sprintf("the disk of %s is slow, with syncs of %s at p99: check what else uses it, or drain the node", n.Name, graph.Seconds(n.Sync)))
+		took := graph.Seconds(n.Sync) + " at p99"
+		if n.MedianSync > 0 {
+			took += " and " + graph.Seconds(n.MedianSync) + " at the median"
+		}
+		list = append(list, fmt.Sprintf("the disk of %s is slow, with syncs of %s: check what else uses it, or drain the node", n.Name, took))
 	}
 	if n.Overloaded > 0 {
 		list = append(list, n.Name+" is overloaded and refuses requests: check its disk and CPU, or add nodes")

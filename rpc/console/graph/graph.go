@@ -14,8 +14,11 @@ import (
 	pb "github.com/holdfastdb/holdfast/rpc/pb/monitor"
 )
 
-// maxLines is the number of lines that a reader can tell apart.
-const maxLines = 6
+const (
+	// maxLines is the number of lines that a reader can tell apart.
+	maxLines  = 6
+	minPoints = 12
+)
 
 // Query selects the series of a metric.
 type Query = pb.MetricQuery
@@ -63,6 +66,7 @@ func Draw(r *page.Request, charts ...Chart) *Charts {
 	}
 	r.Go("the charts", func(ctx context.Context) error {
 		results, err := Load(ctx, r, queries...)
+		trim(results)
 		for i, result := range results {
 			if !result.Hidden {
 				c.drawn = append(c.drawn, charts[i].lines(result).HTML())
@@ -71,6 +75,23 @@ func Draw(r *page.Request, charts ...Chart) *Charts {
 		return err
 	})
 	return c
+}
+
+// trim removes the time before the first value, so that the lines of a young cluster fill their charts.
+func trim(results []*pb.MetricResult) {
+	var all []*pb.MetricSeries
+	for _, r := range results {
+		all = append(all, r.Series...)
+	}
+	keep := minPoints
+	for _, s := range all {
+		if i := slices.IndexFunc(s.Values, func(v float64) bool { return !math.IsNaN(v) }); i >= 0 {
+			keep = max(keep, len(s.Values)-i)
+		}
+	}
+	for _, s := range all {
+		s.Values = s.Values[max(len(s.Values)-keep, 0):]
+	}
 }
 
 // Load returns a result for each query, and makes the page name the silent nodes.

@@ -1,0 +1,34 @@
+package cluster
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/holdfastdb/holdfast/client/holdfasttest"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+func TestCommandsThatInspectNodes(t *testing.T) {
+	c, file := holdfasttest.Start(t, 1), filepath.Join(t.TempDir(), "heap.pprof")
+	for _, step := range []struct {
+		line string
+		code int
+		says string
+	}{
+		{"cluster profile n1 heap " + file, cli.ExitDone, "wrote"},
+		{"cluster profile n9 heap " + file, cli.ExitRefused, "no node"},
+		{"cluster profile n1 disk " + file, cli.ExitUsage, "unknown kind"},
+		{"cluster diagnostics -o json", cli.ExitDone, "go1."},
+		{"cluster metric nothing", cli.ExitDone, "no values"},
+		{"cluster metric nothing mail", cli.ExitUsage, "LABEL=VALUE"},
+	} {
+		if out, errs, code := on(t.Context(), c, step.line); code != step.code || !strings.Contains(out+errs, step.says) {
+			t.Errorf("holdfast %s: exit code %d, want %d and %q\n%s%s", step.line, code, step.code, step.says, out, errs)
+		}
+	}
+	if data, err := os.ReadFile(file); len(data) == 0 {
+		t.Errorf("got no profile: %v", err)
+	}
+}
