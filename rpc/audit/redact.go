@@ -41,7 +41,7 @@ var (
 	}
 
 	// secrets finds keys and tokens that were put into the wrong field.
-	secrets = regexp.MustCompile(`(hf[ksr]_|whsec_|eyJ)[\w+/=.-]{16,}`)
+	secrets = regexp.MustCompile(`(hf[cksr]_|whsec_|eyJ)[\w+/=.-]{16,}`)
 	// envoySetting matches the lines of Envoy's configuration that cannot name a client.
 	envoySetting = regexp.MustCompile(`^[ -]*(domain|key|descriptors|rate_limit|unit|requests_per_unit|unlimited|shadow_mode): *[\w-]*$`)
 )

@@ -28,6 +28,8 @@ const (
 	loginLevel = 4
 	loginIdle  = 30 * time.Minute
 	loginLife  = 12 * time.Hour
+	// loginPrefix lets the audit log recognize a token that was sent in place of an id.
+	loginPrefix = "hfc_"
 	// maxLogins is per principal, so that one of them cannot displace the logins of all others.
 	maxLogins = 32
 
@@ -194,7 +196,7 @@ func (l *Logins) create(ctx context.Context, p *access.Principal, b Browser, sto
 	}
 	ctx, cancel := context.WithTimeout(access.With(ctx, p), serve.RequestTimeout)
 	defer cancel()
-	token := rand.Text() + rand.Text()
+	token := loginPrefix + rand.Text() + rand.Text()
 	hash := sha256.Sum256([]byte(token))
 	stored.TokenSha256, stored.Cluster, stored.Principal, stored.Person = hash[:], node.Topology().Cluster.ID, p.Name, p.Person
 	stored.UserAgent = strings.ToValidUTF8(b.UserAgent[:min(len(b.UserAgent), maxLabel)], "")

@@ -49,6 +49,7 @@ POST /api/v1/sessions/refresh {"refresh_token":"$refresh_token"}
 GET /api/v1/sessions/$session_id
 GET /api/v1/policies/$token  404
 DELETE /api/v1/keys/$secret  4
+DELETE /api/v1/logins/hfc_canarycanarycanary  404
 GET /api/v1/sessions?user_id=canary&ip_range=203.0.113.77/32
 DELETE /api/v1/sessions/$session_id
 POST /api/v1/links {"alias":"sale","long_url":"https://a.example/canary","user_id":"canary","title":"canary","password":"canary-canary"}
@@ -73,7 +74,7 @@ POST /api/v1/queues/mail/dead/redrive {"error_contains":"canary"}
 GET /api/v1/audit?subject=canary`
 
 // publicFields are the names and settings that records and metrics may show.
-var publicFields = strings.Fields(`action algorithm alias area audience backup_id calendar clear control cron domain env envs grants ip_binding issuer
+var publicFields = strings.Fields(`action algorithm alias area audience backup_id calendar clear control cron domain env envs grants id ip_binding issuer
 	job_id key key_id kind metrics name node on_burst on_device_change on_limit on_network_change on_two_networks on_unavailable operation
 	outcome owner pattern policy_id project protocol queue rate_policy reason reasons scope service short_code split state task_id task_ids
 	time_zone to_env type types variant who zone`)
