@@ -2,6 +2,7 @@ package queues
 
 import (
 	"cmp"
+	"math"
 	"slices"
 	"strings"
 
@@ -51,7 +52,8 @@ func getTask(v *fsm.View, c *state.TaskRef) (*state.TaskInfo, error) {
 			info.NextDueAt = earlier(info.NextDueAt, q.dueAt(e))
 		}
 	}
-	return info, nil
+	info.Children, err = childrenOf(v, t)
+	return info, err
 }
 
 func getLeased(v *fsm.View, c *state.TaskIDs) (*state.TaskList, error) {
@@ -143,12 +145,26 @@ func matches(f *state.Filter, t *state.Task) bool {
 }
 
 // idsAfter returns the next ids of the tasks in a state, or in any state for NONE.
-func (q *queue) idsAfter(in state.State, after uint64, limit int) (ids []uint64, err error) {
+func (q *queue) idsAfter(in state.State, after uint64, limit int) ([]uint64, error) {
+	ids, err := q.sortedIDs(in, func(s ordered.Set) ([]ordered.Key, error) { return s.From(q.r, ordered.Key{ID: after + 1}, limit) })
+	return ids[:min(len(ids), limit)], err
+}
+
+// idsBefore is like idsAfter, in descending order. With 0, it begins at the newest task.
+func (q *queue) idsBefore(in state.State, before uint64, limit int) ([]uint64, error) {
+	end := ordered.Key{ID: cmp.Or(before, math.MaxUint64)}
+	ids, err := q.sortedIDs(in, func(s ordered.Set) ([]ordered.Key, error) { return s.Before(q.r, end, limit) })
+	slices.Reverse(ids)
+	return ids[:min(len(ids), limit)], err
+}
+
+// sortedIDs merges what read returns for the set of a state, or for the sets of all states.
+func (q *queue) sortedIDs(in state.State, read func(ordered.Set) ([]ordered.Key, error)) (ids []uint64, err error) {
 	for s, n := range q.Depth {
 		if n == 0 || in != state.State_NONE && int(in) != s {
 			continue
 		}
-		keys, err := q.set(setKind(s)).From(q.r, ordered.Key{ID: after + 1}, limit)
+		keys, err := read(q.set(setKind(s)))
 		if err != nil {
 			return nil, err
 		}
@@ -157,7 +173,7 @@ func (q *queue) idsAfter(in state.State, after uint64, limit int) (ids []uint64,
 		}
 	}
 	slices.Sort(ids)
-	return ids[:min(len(ids), limit)], nil
+	return ids, nil
 }
 
 func listTasks(v *fsm.View, c *state.ListTasks) (*state.TaskList, error) {
@@ -169,7 +185,11 @@ func listTasks(v *fsm.View, c *state.ListTasks) (*state.TaskList, error) {
 	if err != nil {
 		return nil, err
 	}
-	ids, err := q.idsAfter(f.State, c.After, maxExamined+1)
+	next := q.idsAfter
+	if c.NewestFirst {
+		next = q.idsBefore
+	}
+	ids, err := next(f.State, c.After, maxExamined+1)
 	if err != nil {
 		return nil, err
 	}
@@ -183,14 +203,20 @@ func listTasks(v *fsm.View, c *state.ListTasks) (*state.TaskList, error) {
 		if err != nil {
 			return nil, err
 		}
-		if matches(f, t) {
-			info, err := taskInfo(v, t)
-			if err != nil {
-				return nil, err
-			}
-			r.Tasks = append(r.Tasks, info)
-			size += info.SizeVT()
+		if !matches(f, t) {
+			continue
 		}
+		info := &state.TaskInfo{Task: t}
+		if c.OmitBodies {
+			info.Parents, err = parentsOf(v, t)
+		} else {
+			info, err = taskInfo(v, t)
+		}
+		if err != nil {
+			return nil, err
+		}
+		r.Tasks = append(r.Tasks, info)
+		size += info.SizeVT()
 	}
 	r.NextDueAt, err = q.nextDue()
 	return r, err

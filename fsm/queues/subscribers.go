@@ -18,6 +18,23 @@ func itemKey(id uint64, i uint32) string {
 	return string(binary.BigEndian.AppendUint32([]byte(idKey(id)), i))
 }
 
+// maxChildren bounds the subscribers that childrenOf reads.
+const maxChildren = 100
+
+// childrenOf returns the first tasks that have subscribed to a task.
+func childrenOf(r message.Reader, t *state.Task) (ids []uint64, err error) {
+	for i := range min(t.Subscribers, maxChildren) {
+		s, err := subscribers.Borrow(r, itemKey(t.Id, i))
+		if err != nil {
+			return nil, err
+		}
+		if s.GetTask() != 0 {
+			ids = append(ids, s.Task)
+		}
+	}
+	return ids, nil
+}
+
 // subscribe sends s a notice now if the task is finished, and whenever it finishes or is retried. If the task does not
 // exist, s gets the notice missing.
 func subscribe(tx *fsm.Tx, id uint64, s *state.Subscriber, missing *state.Parent) error {

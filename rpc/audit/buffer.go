@@ -37,7 +37,11 @@ type buffer struct {
 	sources map[source]tally
 }
 
-type source struct{ kind, principal, person, area, operation string }
+type source struct {
+	kind, principal, person, area, operation string
+	// noPayload keeps reads without payloads from using up the records of reads with them.
+	noPayload bool
+}
 
 type tally struct{ detailed, counted uint32 }
 

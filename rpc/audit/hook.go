@@ -57,7 +57,8 @@ func (s *service) note(ctx context.Context, kind string, c *serve.Call, err erro
 
 func sourceOf(ctx context.Context, kind string, c *serve.Call) source {
 	p := access.From(ctx)
-	return source{kind, p.Name, p.Person, string(c.Area), c.Name}
+	q, ok := c.Request.(interface{ GetOmitPayload() bool })
+	return source{kind, p.Name, p.Person, string(c.Area), c.Name, ok && kind == state.Read && q.GetOmitPayload()}
 }
 
 // outcomeOf leaves out the message of an error, which may quote the request.

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"encoding/base64"
+	"fmt"
 	"maps"
 	"slices"
 	"strings"
@@ -11,6 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/queues"
 	"github.com/holdfastdb/holdfast/rpc/access"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/queues"
@@ -164,6 +166,9 @@ func (c *checker) filter(q filtered, impliedState string) *state.Filter {
 	}
 }
 
+// listLevel is the feature level from which shards list tasks in reverse, and without their bodies.
+const listLevel = 4
+
 func (e *Engine) listTasks(impliedState string) func(context.Context, *pb.ListTasksRequest) (*pb.ListTasksResponse, error) {
 	return func(ctx context.Context, q *pb.ListTasksRequest) (*pb.ListTasksResponse, error) {
 		size, err := serve.PageSize(q.PageSize)
@@ -172,13 +177,18 @@ func (e *Engine) listTasks(impliedState string) func(context.Context, *pb.ListTa
 		if c.err != nil {
 			return nil, c.err
 		}
+		if serve.AllHaveLevel(e.node, listLevel) {
+			query.NewestFirst, query.OmitBodies = q.NewestFirst, q.OmitPayload
+		} else if q.NewestFirst {
+			return nil, fmt.Errorf("%w: newest_first needs feature level %d; list the oldest tasks first", fsm.ErrTooNew, listLevel)
+		}
 		list := &state.TaskList{}
 		if err := e.read(ctx, q.Queue, queues.OpListTasks, query, list); err != nil {
 			return nil, err
 		}
 		r := &pb.ListTasksResponse{Total: list.Total}
 		for _, info := range list.Tasks {
-			r.Tasks = append(r.Tasks, taskOf(info, list.Now))
+			r.Tasks = append(r.Tasks, inspected(info, list.Now, q.OmitPayload))
 		}
 		if list.Next != 0 {
 			r.NextPageToken = pb.ID(list.Next).String()

@@ -4,15 +4,19 @@ import (
 	"cmp"
 	"context"
 	"math/rand/v2"
+	"slices"
 	"strings"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
 	"github.com/holdfastdb/holdfast/fsm/message"
 	"github.com/holdfastdb/holdfast/fsm/queues"
+	"github.com/holdfastdb/holdfast/rpc/access"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/queues"
 	state "github.com/holdfastdb/holdfast/rpc/pb/queuestate"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/tenant"
 )
 
 func (e *Engine) taskOps() []serve.Op {
@@ -120,19 +124,31 @@ func (e *Engine) outcomeStep(id uint64, op uint8, command proto.Message) (serve.
 	})
 }
 
+// childrenTimeout is how long GetTask waits for the shards of other tasks.
+const childrenTimeout = 300 * time.Millisecond
+
 func (e *Engine) planGetTask(q *pb.TaskRequest, w serve.Who) (serve.Step, error) {
 	ref, err := taskRef(q, "", within(w.Principal, serve.Read))
 	if err != nil {
 		return serve.Step{}, err
 	}
-	s, err := stepTo(pb.ID(ref.Id).Slot(), queues.OpGetTask, ref, func(r *state.TaskInfo, _ serve.Done) proto.Message { return taskOf(r, r.Now) })
+	s, err := stepTo(pb.ID(ref.Id).Slot(), queues.OpGetTask, ref, func(r *state.TaskInfo, _ serve.Done) proto.Message { return inspected(r, r.Now, q.OmitPayload) })
 	info := &state.TaskInfo{}
-	s.Unfinished = func(d serve.Done) bool { return decode(d, info) == nil && e.overdue(info.Task.Queue, info) }
+	s.Unfinished = func(d serve.Done) bool {
+		return decode(d, info) == nil && (e.overdue(info.Task.Queue, info) || len(ref.Within) > 0 && len(info.Children) > 0)
+	}
 	s.Complete = func(ctx context.Context, _ serve.Done) (proto.Message, error) {
 		if err := e.read(ctx, info.Task.Queue, queues.OpGetTask, ref, info); err != nil {
 			return nil, err
 		}
-		return taskOf(info, info.Now), nil
+		if len(ref.Within) > 0 { // a tenant sees only its own children, and none whose shard does not answer
+			ctx, cancel := context.WithTimeout(ctx, childrenTimeout)
+			defer cancel()
+			states, _ := e.statesOf(ctx, info.Children)
+			own := tenant.Of(w.Principal, access.Read, access.Queues)
+			info.Children = slices.DeleteFunc(info.Children, func(id uint64) bool { return !own.Has(states[id].GetQueue()) })
+		}
+		return inspected(info, info.Now, q.OmitPayload), nil
 	}
 	return s, err
 }

@@ -2,6 +2,7 @@ package queues
 
 import (
 	"cmp"
+	"slices"
 	"strings"
 
 	"google.golang.org/protobuf/types/known/timestamppb"
@@ -65,12 +66,32 @@ func taskOf(info *state.TaskInfo, now int64) *pb.Task {
 	for _, p := range info.Parents {
 		r.Dependencies = append(r.Dependencies, dependencyOf(p))
 	}
+	r.Dependents = idTexts(info.Children)
 	for _, x := range t.Timeline {
 		r.Timeline = append(r.Timeline, &pb.Transition{
 			At: timestamp(x.At), Event: strings.ToLower(x.Event.String()), State: stateName(x.State), By: x.By, Attempt: x.Attempt, Error: x.Error,
 		})
 	}
 	return r
+}
+
+// inspected is like taskOf, for callers that may not want to see the data of users.
+func inspected(info *state.TaskInfo, now int64, omitPayload bool) *pb.Task {
+	t := taskOf(info, now)
+	if omitPayload {
+		t.Payload, t.Result, t.TraceContext = nil, nil, nil
+		for _, d := range t.Dependencies {
+			d.Result, d.ResultOmitted = nil, d.ResultOmitted || len(d.Result) > 0
+		}
+	}
+	return t
+}
+
+func idTexts(ids []uint64) (texts []string) {
+	for _, id := range ids {
+		texts = append(texts, pb.ID(id).String())
+	}
+	return texts
 }
 
 func queueOf(info *state.QueueInfo) *pb.Queue {
@@ -86,6 +107,7 @@ func queueOf(info *state.QueueInfo) *pb.Queue {
 		Totals: eventsOf(q.Totals, 1), Rates: eventsOf(info.Recent, max(seconds(info.RecentMs), 1)),
 		WaitSeconds: latencyOf(info.Wait), RunSeconds: latencyOf(info.Run), OldestReadySeconds: oldestReady(info, info.Now),
 	}
+	r.JobIds = idTexts(slices.Sorted(slices.Values(q.Jobs)))
 	r.Backlog = r.Depth.Ready + r.Depth.Running
 	for i, n := range q.ReadyByPriority {
 		if n > 0 {

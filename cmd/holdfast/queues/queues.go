@@ -41,6 +41,7 @@ var (
 		"created_before": "only older tasks: an age, a date or a time",
 	}
 	stateFlag  = flags{"state": "only tasks that are waiting, scheduled, ready, running, retrying, completed, dead, cancelled, expired, failed or skipped"}
+	listFlags  = flags{"newest_first": "begin with the newest task", "omit_payload": "leave out payloads and results"}
 	prefixFlag = flags{"prefix": "only names that begin with this text"}
 	pageFlags  = flags{"page_size": "rows to show", "page_token": "continue an earlier list"}
 )
@@ -110,12 +111,12 @@ func queueVerbs() []cli.Verb {
 		},
 		{
 			Use: "tasks QUEUE", Short: "List tasks, oldest first", Example: "  holdfast queue tasks mail --state retrying --created-after 1h",
-			Method: "Queues/ListTasks", Args: queue, Flags: joined(stateFlag, filterFlags, pageFlags),
+			Method: "Queues/ListTasks", Args: queue, Flags: joined(stateFlag, filterFlags, listFlags, pageFlags),
 			Columns: []string{"task_id", "type", "state", "priority", "attempt", "created_at", "error"},
 		},
 		{
 			Use: "dead QUEUE", Short: "List dead letters", Example: "  holdfast queue dead mail --error-contains timeout",
-			Method: "Queues/ListDead", Args: queue, Flags: joined(filterFlags, pageFlags),
+			Method: "Queues/ListDead", Args: queue, Flags: joined(filterFlags, listFlags, pageFlags),
 			Columns: []string{"task_id", "type", "attempt", "finished_at", "error"},
 		},
 	}

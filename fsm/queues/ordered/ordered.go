@@ -263,5 +263,28 @@ func (s Set) collect(r message.Reader, number uint64, from Key, limit int, keys 
 	return keys, err
 }
 
+// Before returns up to limit keys that are less than end, in descending order.
+func (s Set) Before(r message.Reader, end Key, limit int) ([]Key, error) {
+	return s.collectBefore(r, rootPage, end, limit, nil)
+}
+
+func (s Set) collectBefore(r message.Reader, number uint64, end Key, limit int, keys []Key) ([]Key, error) {
+	p, err := s.load(r, number)
+	if p == nil {
+		return nil, err
+	}
+	at, _ := p.find(end)
+	if p.leaf() {
+		for ; at > 0 && len(keys) < limit; at-- {
+			keys = append(keys, p.keys[at-1])
+		}
+		return keys, nil
+	}
+	for ; at >= 0 && len(keys) < limit && err == nil; at-- {
+		keys, err = s.collectBefore(r, p.children[at], end, limit, keys)
+	}
+	return keys, err
+}
+
 // Load stores a page of another shard.
 func Load(tx *fsm.Tx, key, value []byte) error { return message.LoadRow(tx, key, value, decodePage) }

@@ -57,6 +57,11 @@ func TestSetBehavesLikeASortedSlice(t *testing.T) {
 				if got, err := set.From(tx, Key{}, math.MaxInt); !slices.Equal(got, model) {
 					t.Fatalf("the %d keys differ from the model's %d; error %v", len(got), len(model), err)
 				}
+				before := slices.Clone(model[max(at-limit, 0):at])
+				slices.Reverse(before)
+				if got, err := set.Before(tx, from, limit); !slices.Equal(got, before) {
+					t.Fatalf("Before(%v, %d) differs from the model; error %v", from, limit, err)
+				}
 				got, ok, err := set.First(tx)
 				if ok != (len(model) > 0) || ok && got != model[0] {
 					t.Fatalf("First returned %v, %v, want %v", got, ok, model[:min(1, len(model))])

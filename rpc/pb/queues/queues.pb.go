@@ -239,7 +239,9 @@ type Queue struct {
 	WaitSeconds *Latency `protobuf:"bytes,11,opt,name=wait_seconds,json=waitSeconds,proto3" json:"wait_seconds,omitempty"`
 	RunSeconds  *Latency `protobuf:"bytes,12,opt,name=run_seconds,json=runSeconds,proto3" json:"run_seconds,omitempty"`
 	// The queue is paused only because it was restored from a backup.
-	Restored      bool `protobuf:"varint,13,opt,name=restored,proto3" json:"restored,omitempty"`
+	Restored bool `protobuf:"varint,13,opt,name=restored,proto3" json:"restored,omitempty"`
+	// The jobs in progress.
+	JobIds        []string `protobuf:"bytes,14,rep,name=job_ids,json=jobIds,proto3" json:"job_ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -363,6 +365,13 @@ func (x *Queue) GetRestored() bool {
 		return x.Restored
 	}
 	return false
+}
+
+func (x *Queue) GetJobIds() []string {
+	if x != nil {
+		return x.JobIds
+	}
+	return nil
 }
 
 type Counts struct {
@@ -873,6 +882,10 @@ type ListTasksRequest struct {
 	CreatedBefore *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=created_before,json=createdBefore,proto3" json:"created_before,omitempty"`
 	PageSize      uint32                 `protobuf:"varint,8,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
 	PageToken     string                 `protobuf:"bytes,9,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	// Reverses the order. It needs feature level 4.
+	NewestFirst bool `protobuf:"varint,10,opt,name=newest_first,json=newestFirst,proto3" json:"newest_first,omitempty"`
+	// Leaves out payloads, results and trace contexts.
+	OmitPayload   bool `protobuf:"varint,11,opt,name=omit_payload,json=omitPayload,proto3" json:"omit_payload,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -968,6 +981,20 @@ func (x *ListTasksRequest) GetPageToken() string {
 		return x.PageToken
 	}
 	return ""
+}
+
+func (x *ListTasksRequest) GetNewestFirst() bool {
+	if x != nil {
+		return x.NewestFirst
+	}
+	return false
+}
+
+func (x *ListTasksRequest) GetOmitPayload() bool {
+	if x != nil {
+		return x.OmitPayload
+	}
+	return false
 }
 
 type ListTasksResponse struct {
@@ -1361,7 +1388,7 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\f_rate_policyB\f\n" +
 	"\n" +
 	"_retentionB\x11\n" +
-	"\x0f_dead_retention\"\xca\x05\n" +
+	"\x0f_dead_retention\"\xe3\x05\n" +
 	"\x05Queue\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x16\n" +
 	"\x06paused\x18\x02 \x01(\bR\x06paused\x12@\n" +
@@ -1377,7 +1404,8 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\fwait_seconds\x18\v \x01(\v2\x1b.holdfast.queues.v1.LatencyR\vwaitSeconds\x12<\n" +
 	"\vrun_seconds\x18\f \x01(\v2\x1b.holdfast.queues.v1.LatencyR\n" +
 	"runSeconds\x12\x1a\n" +
-	"\brestored\x18\r \x01(\bR\brestored\x1aB\n" +
+	"\brestored\x18\r \x01(\bR\brestored\x12\x17\n" +
+	"\ajob_ids\x18\x0e \x03(\tR\x06jobIds\x1aB\n" +
 	"\x14ReadyByPriorityEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01\"\xa8\x02\n" +
@@ -1419,7 +1447,7 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"8\n" +
 	"\fPauseRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x12\n" +
-	"\x04type\x18\x02 \x01(\tR\x04type\"\xcf\x02\n" +
+	"\x04type\x18\x02 \x01(\tR\x04type\"\x95\x03\n" +
 	"\x10ListTasksRequest\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x14\n" +
 	"\x05state\x18\x02 \x01(\tR\x05state\x12\x12\n" +
@@ -1430,7 +1458,10 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\x0ecreated_before\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\rcreatedBefore\x12\x1b\n" +
 	"\tpage_size\x18\b \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\t \x01(\tR\tpageToken\"\x90\x01\n" +
+	"page_token\x18\t \x01(\tR\tpageToken\x12!\n" +
+	"\fnewest_first\x18\n" +
+	" \x01(\bR\vnewestFirst\x12!\n" +
+	"\fomit_payload\x18\v \x01(\bR\vomitPayload\"\x90\x01\n" +
 	"\x11ListTasksResponse\x12.\n" +
 	"\x05tasks\x18\x01 \x03(\v2\x18.holdfast.queues.v1.TaskR\x05tasks\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x19\n" +

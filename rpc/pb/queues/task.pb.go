@@ -358,7 +358,9 @@ type Task struct {
 	Schedule   string                 `protobuf:"bytes,30,opt,name=schedule,proto3" json:"schedule,omitempty"`
 	Occurrence *timestamppb.Timestamp `protobuf:"bytes,31,opt,name=occurrence,proto3" json:"occurrence,omitempty"`
 	// The first transition and the latest ones. Lease leaves it out.
-	Timeline      []*Transition `protobuf:"bytes,32,rep,name=timeline,proto3" json:"timeline,omitempty"`
+	Timeline []*Transition `protobuf:"bytes,32,rep,name=timeline,proto3" json:"timeline,omitempty"`
+	// Ids of up to 100 tasks that depend on this one, until it is completed. Only GetTask returns them.
+	Dependents    []string `protobuf:"bytes,33,rep,name=dependents,proto3" json:"dependents,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -617,6 +619,13 @@ func (x *Task) GetTimeline() []*Transition {
 	return nil
 }
 
+func (x *Task) GetDependents() []string {
+	if x != nil {
+		return x.Dependents
+	}
+	return nil
+}
+
 // Dependency is a task on which another one depends.
 type Dependency struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
@@ -843,8 +852,7 @@ const file_holdfast_queues_v1_task_proto_rawDesc = "" +
 	"\b_initialB\r\n" +
 	"\v_multiplierB\x06\n" +
 	"\x04_maxB\t\n" +
-	"\a_jitter\"\xf1\n" +
-	"\n" +
+	"\a_jitter\"\x91\v\n" +
 	"\x04Task\x12\x17\n" +
 	"\atask_id\x18\x01 \x01(\tR\x06taskId\x12\x14\n" +
 	"\x05queue\x18\x02 \x01(\tR\x05queue\x12\x12\n" +
@@ -886,7 +894,10 @@ const file_holdfast_queues_v1_task_proto_rawDesc = "" +
 	"\n" +
 	"occurrence\x18\x1f \x01(\v2\x1a.google.protobuf.TimestampR\n" +
 	"occurrence\x12:\n" +
-	"\btimeline\x18  \x03(\v2\x1e.holdfast.queues.v1.TransitionR\btimeline\x1a;\n" +
+	"\btimeline\x18  \x03(\v2\x1e.holdfast.queues.v1.TransitionR\btimeline\x12\x1e\n" +
+	"\n" +
+	"dependents\x18! \x03(\tR\n" +
+	"dependents\x1a;\n" +
 	"\rRequiresEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a?\n" +

@@ -467,7 +467,9 @@ type TaskRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	TaskId string                 `protobuf:"bytes,1,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
 	// Optional. A task of another queue is not found.
-	Queue         string `protobuf:"bytes,2,opt,name=queue,proto3" json:"queue,omitempty"`
+	Queue string `protobuf:"bytes,2,opt,name=queue,proto3" json:"queue,omitempty"`
+	// Makes GetTask leave out the payload, results and the trace context.
+	OmitPayload   bool `protobuf:"varint,3,opt,name=omit_payload,json=omitPayload,proto3" json:"omit_payload,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -514,6 +516,13 @@ func (x *TaskRequest) GetQueue() string {
 		return x.Queue
 	}
 	return ""
+}
+
+func (x *TaskRequest) GetOmitPayload() bool {
+	if x != nil {
+		return x.OmitPayload
+	}
+	return false
 }
 
 type CompleteRequest struct {
@@ -993,10 +1002,11 @@ const file_holdfast_queues_v1_tasks_proto_rawDesc = "" +
 	"\rLeaseResponse\x12.\n" +
 	"\x05tasks\x18\x01 \x03(\v2\x18.holdfast.queues.v1.TaskR\x05tasks\"&\n" +
 	"\fWaitResponse\x12\x16\n" +
-	"\x06queues\x18\x01 \x03(\tR\x06queues\"<\n" +
+	"\x06queues\x18\x01 \x03(\tR\x06queues\"_\n" +
 	"\vTaskRequest\x12\x17\n" +
 	"\atask_id\x18\x01 \x01(\tR\x06taskId\x12\x14\n" +
-	"\x05queue\x18\x02 \x01(\tR\x05queue\"\xb5\x01\n" +
+	"\x05queue\x18\x02 \x01(\tR\x05queue\x12!\n" +
+	"\fomit_payload\x18\x03 \x01(\bR\vomitPayload\"\xb5\x01\n" +
 	"\x0fCompleteRequest\x12\x17\n" +
 	"\atask_id\x18\x01 \x01(\tR\x06taskId\x12\x14\n" +
 	"\x05queue\x18\x02 \x01(\tR\x05queue\x12\x1f\n" +

@@ -1556,9 +1556,11 @@ type TaskInfo struct {
 	Body   *Body                  `protobuf:"bytes,2,opt,name=body,proto3" json:"body,omitempty"`
 	Result []byte                 `protobuf:"bytes,3,opt,name=result,proto3" json:"result,omitempty"`
 	// Only the query for a single task sets these two. The time is that of the task's own timer; see Available.
-	NextDueAt     int64     `protobuf:"varint,4,opt,name=next_due_at,json=nextDueAt,proto3" json:"next_due_at,omitempty"`
-	Now           int64     `protobuf:"varint,5,opt,name=now,proto3" json:"now,omitempty"`
-	Parents       []*Parent `protobuf:"bytes,10,rep,name=parents,proto3" json:"parents,omitempty"`
+	NextDueAt int64     `protobuf:"varint,4,opt,name=next_due_at,json=nextDueAt,proto3" json:"next_due_at,omitempty"`
+	Now       int64     `protobuf:"varint,5,opt,name=now,proto3" json:"now,omitempty"`
+	Parents   []*Parent `protobuf:"bytes,10,rep,name=parents,proto3" json:"parents,omitempty"`
+	// The first tasks among the subscribers. Only the query for a single task sets them.
+	Children      []uint64 `protobuf:"varint,11,rep,packed,name=children,proto3" json:"children,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1635,6 +1637,13 @@ func (x *TaskInfo) GetParents() []*Parent {
 	return nil
 }
 
+func (x *TaskInfo) GetChildren() []uint64 {
+	if x != nil {
+		return x.Children
+	}
+	return nil
+}
+
 type TaskIDs struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Ids           []uint64               `protobuf:"varint,1,rep,packed,name=ids,proto3" json:"ids,omitempty"`
@@ -1680,11 +1689,14 @@ func (x *TaskIDs) GetIds() []uint64 {
 }
 
 type ListTasks struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Queue         string                 `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	Filter        *Filter                `protobuf:"bytes,2,opt,name=filter,proto3" json:"filter,omitempty"`
-	After         uint64                 `protobuf:"varint,3,opt,name=after,proto3" json:"after,omitempty"`
-	Limit         uint32                 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Queue  string                 `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	Filter *Filter                `protobuf:"bytes,2,opt,name=filter,proto3" json:"filter,omitempty"`
+	After  uint64                 `protobuf:"varint,3,opt,name=after,proto3" json:"after,omitempty"`
+	Limit  uint32                 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
+	// Both need feature level 4.
+	NewestFirst   bool `protobuf:"varint,5,opt,name=newest_first,json=newestFirst,proto3" json:"newest_first,omitempty"`
+	OmitBodies    bool `protobuf:"varint,6,opt,name=omit_bodies,json=omitBodies,proto3" json:"omit_bodies,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1745,6 +1757,20 @@ func (x *ListTasks) GetLimit() uint32 {
 		return x.Limit
 	}
 	return 0
+}
+
+func (x *ListTasks) GetNewestFirst() bool {
+	if x != nil {
+		return x.NewestFirst
+	}
+	return false
+}
+
+func (x *ListTasks) GetOmitBodies() bool {
+	if x != nil {
+		return x.OmitBodies
+	}
+	return false
 }
 
 type TaskList struct {
@@ -2299,7 +2325,7 @@ const file_holdfast_queuestate_v1_ops_proto_rawDesc = "" +
 	"\tlength_ms\x18\x04 \x01(\x03R\blengthMs\".\n" +
 	"\x06JobRef\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x0e\n" +
-	"\x02id\x18\x02 \x01(\x04R\x02id\"\xf2\x01\n" +
+	"\x02id\x18\x02 \x01(\x04R\x02id\"\x8e\x02\n" +
 	"\bTaskInfo\x120\n" +
 	"\x04task\x18\x01 \x01(\v2\x1c.holdfast.queuestate.v1.TaskR\x04task\x120\n" +
 	"\x04body\x18\x02 \x01(\v2\x1c.holdfast.queuestate.v1.BodyR\x04body\x12\x16\n" +
@@ -2307,14 +2333,18 @@ const file_holdfast_queuestate_v1_ops_proto_rawDesc = "" +
 	"\vnext_due_at\x18\x04 \x01(\x03R\tnextDueAt\x12\x10\n" +
 	"\x03now\x18\x05 \x01(\x03R\x03now\x128\n" +
 	"\aparents\x18\n" +
-	" \x03(\v2\x1e.holdfast.queuestate.v1.ParentR\aparents\"\x1b\n" +
+	" \x03(\v2\x1e.holdfast.queuestate.v1.ParentR\aparents\x12\x1a\n" +
+	"\bchildren\x18\v \x03(\x04R\bchildren\"\x1b\n" +
 	"\aTaskIDs\x12\x10\n" +
-	"\x03ids\x18\x01 \x03(\x04R\x03ids\"\x85\x01\n" +
+	"\x03ids\x18\x01 \x03(\x04R\x03ids\"\xc9\x01\n" +
 	"\tListTasks\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x126\n" +
 	"\x06filter\x18\x02 \x01(\v2\x1e.holdfast.queuestate.v1.FilterR\x06filter\x12\x14\n" +
 	"\x05after\x18\x03 \x01(\x04R\x05after\x12\x14\n" +
-	"\x05limit\x18\x04 \x01(\rR\x05limit\"\xad\x01\n" +
+	"\x05limit\x18\x04 \x01(\rR\x05limit\x12!\n" +
+	"\fnewest_first\x18\x05 \x01(\bR\vnewestFirst\x12\x1f\n" +
+	"\vomit_bodies\x18\x06 \x01(\bR\n" +
+	"omitBodies\"\xad\x01\n" +
 	"\bTaskList\x126\n" +
 	"\x05tasks\x18\x01 \x03(\v2 .holdfast.queuestate.v1.TaskInfoR\x05tasks\x12\x10\n" +
 	"\x03now\x18\x02 \x01(\x03R\x03now\x12\x12\n" +
