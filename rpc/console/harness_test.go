@@ -42,6 +42,7 @@ type site struct {
 	t        *testing.T
 	net      *network.Network
 	nodes    []*process.Process // n1 at 127.0.0.1, n2 at 127.0.0.2, ...
+	hosts    []*network.Host    // of the nodes
 	conn     *grpc.ClientConn   // to n1; it may do everything
 	adminKey string             // only if the nodes need credentials
 	base     string             // the URL of n1's console
@@ -114,7 +115,7 @@ func (c *site) startNode(replicas int, options []func(*process.Config)) {
 			c.t.Error(err)
 		}
 	})
-	c.nodes = append(c.nodes, p)
+	c.nodes, c.hosts = append(c.nodes, p), append(c.hosts, host)
 	c.base = "http://" + c.nodes[0].HTTPAddr() + cfg.Console.Path
 }
 

@@ -6,6 +6,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/console/diagnostics"
 	"github.com/holdfastdb/holdfast/rpc/console/links"
 	"github.com/holdfastdb/holdfast/rpc/console/page"
+	"github.com/holdfastdb/holdfast/rpc/console/queues"
 )
 
 // Sections lists the sections in the order of the navigation.
@@ -13,6 +14,7 @@ func Sections() []page.Section {
 	return []page.Section{
 		cluster.Overview(),
 		cluster.Section(),
+		queues.Section(),
 		links.Section(),
 		access.Section(),
 		diagnostics.Section(),
