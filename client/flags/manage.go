@@ -31,6 +31,7 @@ type (
 	ListRequest      = pb.ListRequest
 	ExportRequest    = pb.ExportRequest
 	SetSplitRequest  = pb.SetSplitRequest
+	Copies           = pb.ListCopiesResponse
 	WriteResponse    = pb.WriteResponse
 	ExportResponse   = pb.ExportResponse
 	ListSetsResponse = pb.ListSetsResponse
@@ -90,6 +91,11 @@ func (f *Flags) DeleteSegment(ctx context.Context, q *DeleteRequest) (*WriteResp
 // RevertSegment writes an earlier definition of a segment again.
 func (f *Flags) RevertSegment(ctx context.Context, q *RevertRequest) (*Item, error) {
 	return call(ctx, f, conn.Idempotent, pb.FlagsClient.RevertSegment, q)
+}
+
+// Copies reports which revision of the set each node has, and has sent to its watchers.
+func (f *Flags) Copies(ctx context.Context) (*Copies, error) {
+	return call(ctx, f, conn.ReadOnly, pb.FlagsClient.ListCopies, &pb.ListCopiesRequest{})
 }
 
 // Export returns the set as a document for Apply or File.

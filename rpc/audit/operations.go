@@ -66,7 +66,7 @@ var operations = index([]class{
 
 	{access.Flags, traffic, `Get, List, History, Explain, GetSegment, ListSegments, SegmentHistory, ListSets, Watch, ListWebhooks,
 		ReportUsage, GetUsage, ListStale, ListExperiments, GetResults, Expose, Convert, ResolveBoolean, ResolveString, ResolveInt,
-		ResolveFloat, ResolveObject, EventStream, SyncFlags, FetchAllFlags, GetMetadata`, getter{}},
+		ResolveFloat, ResolveObject, EventStream, SyncFlags, FetchAllFlags, GetMetadata, ExplainAll, ListCopies`, getter{}},
 	{access.Flags, state.Read, "Export", getter{}},
 	{access.Flags, state.Config, `Put, Delete, Kill, Revert, Promote, PutSegment, DeleteSegment, RevertSegment, Apply, SetSplit,
 		POST /api/v1/flags/{project}/{key}/guard`, getter{}},

@@ -106,6 +106,8 @@ func definitionOps(s *store.Store) []serve.Op {
 		store.On[pb.RevertRequest](serve.Handled("RevertSegment", 0, serve.Write, with(revert, eval.Segment))),
 		store.On[pb.ApplyRequest](serve.Handled("Apply", 0, serve.Write, inTurn(expensive, s.Apply))),
 		store.On[pb.ExportRequest](serve.Handled("Export", 0, serve.Read, inTurn(expensive, s.Export))),
+		store.On[pb.ExplainAllRequest](serve.Handled("ExplainAll", 0, serve.Read, inTurn(expensive, s.ExplainAll))),
+		store.On[pb.ListCopiesRequest](serve.Handled("ListCopies", 0, serve.Read, s.ListCopies)),
 		serve.Handled("ListSets", 0, serve.Read, s.ListSets).Filtered(),
 		serve.On(serve.Handled("SetSplit", 0, serve.Admin, s.SetSplit), wholeProject),
 		store.On[pb.WatchRequest](serve.Stream("Watch", serve.Read, func(stream grpc.BidiStreamingServer[pb.WatchRequest, pb.Update]) error {

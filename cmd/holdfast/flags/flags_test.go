@@ -67,7 +67,7 @@ func TestTheLifeOfAFlag(t *testing.T) {
 	p.expect("explain nothing", 1, "nothing")
 	p.expect("kill f", 0, "killed")
 	p.expect("on f", 1, "--lift")
-	for _, line := range []string{"get f", "list", "history f", "explain f", "sets", "segment list"} {
+	for _, line := range []string{"get f", "list", "history f", "explain f", "explain-all", "copies", "sets", "segment list"} {
 		shell.CheckFormats(t, "flag "+line+" --project "+p.name)
 	}
 }
@@ -92,6 +92,8 @@ flags:
 	p.expect("diff f.yaml", 1, "create flag f")
 	p.expect("import f.yaml", 0, "1 changed")
 	p.expect(`explain f --context {"targetingKey":"ann"}`, 0, "on true TARGETING_MATCH")
+	p.expect(`explain-all --context {"targetingKey":"ann"}`, 0, "f on true TARGETING_MATCH rule 1")
+	p.expect("copies", 0, "n1 2 0 watching")
 	p.expect("off f", 1, "kill")
 	p.expect("segment delete testers", 1, `"f"`)
 	for _, name := range []string{"out.json", "out.yml"} {

@@ -170,7 +170,53 @@ func (s *scope) explain() *cobra.Command {
 				return err
 			}
 			return cli.ErrDenied
-		}), q, help{"context": "attributes, as a JSON object", "at": "evaluate at another time: a duration from now, or RFC 3339"})
+		}), q, explainHelp)
+}
+
+var explainHelp = help{"context": "attributes, as a JSON object", "at": "evaluate at another time: a duration from now, or RFC 3339"}
+
+func (s *scope) explainAll() *cobra.Command {
+	q := &pb.ExplainAllRequest{}
+	return bind(s.command("explain-all", "Evaluate all flags and show what decided each", `  holdfast flag explain-all --context '{"targetingKey":"ann"}'`,
+		func(ctx context.Context, c call) error {
+			q.Project, q.Env = s.project, s.env
+			r, err := c.api.ExplainAll(ctx, q)
+			if err != nil {
+				return err
+			}
+			t := &cli.Table{Header: []string{"flag", "variant", "value", "reason", "decided by"}}
+			for _, x := range r.Results {
+				t.Add(x.Key, x.Variant, x.Value, strings.TrimSpace(x.Reason+" "+x.ErrorCode), strings.TrimSuffix(fmt.Sprint(x.DecidedBy, " ", x.Position), " 0"))
+			}
+			return s.Print(r, paged(t, r.NextPageToken))
+		}), q, explainHelp, pageHelp, help{"text": flagKind().filters["text"]})
+}
+
+func (s *scope) copies() *cobra.Command {
+	return s.command("copies", "Show which revision each node has, and has sent to SDKs", "  holdfast flag copies --project shop", func(ctx context.Context, c call) error {
+		r, err := c.flags.Copies(ctx)
+		if err != nil {
+			return err
+		}
+		t := &cli.Table{Header: []string{"node", "watcher", "revision", "note"}}
+		for _, n := range r.Nodes {
+			note := fmt.Sprint(n.Watching, " watching")
+			if n.Isolated {
+				note += ", no leader"
+			}
+			t.Add(n.Node, "", fmt.Sprint(n.Revision), note)
+			for _, w := range n.Watchers {
+				if note = "since " + cli.TimeText(w.StartedAt); w.EndedAt != nil {
+					note = "ended " + cli.TimeText(w.EndedAt)
+				}
+				t.Add(n.Node, strings.TrimSpace(w.Protocol+" "+w.Client+" "+w.Address), fmt.Sprint(w.Revision), note)
+			}
+		}
+		for _, name := range r.Silent {
+			t.Add(name, "", "", "no answer")
+		}
+		return s.Print(r, t)
+	})
 }
 
 func (s *scope) sets() (cmd *cobra.Command) {

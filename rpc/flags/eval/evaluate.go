@@ -64,15 +64,23 @@ func (s *Set) EvaluateAll(context map[string]any, now time.Time) iter.Seq2[strin
 
 // Explain is like Evaluate, and also returns the steps that led to the result, for people to read.
 func (s *Set) Explain(key string, context map[string]any, now time.Time) (Result, []string) {
+	r, trace := s.Trace(key, context, now)
+	return r, trace.Lines
+}
+
+// Trace is like Explain, and also returns which part of the flag decided.
+func (s *Set) Trace(key string, context map[string]any, now time.Time) (Result, logic.Trace) {
 	var trace logic.Trace
 	r := s.evaluate(key, context, now, &trace, nil)
 	last := fmt.Sprintf("result: variant %q (%s)", r.Variant, r.Reason)
 	if r.ErrorCode != "" {
+		trace.Decide("", 0)
 		last = fmt.Sprintf("result: the caller's default (%s: %s)", r.ErrorCode, r.ErrorDetails)
 	} else if r.Variant == "" {
 		last = fmt.Sprintf("result: the caller's default (%s)", r.Reason)
 	}
-	return r, append(trace.Lines, last)
+	trace.Lines = append(trace.Lines, last)
+	return r, trace
 }
 
 var evaluations = sync.Pool{New: func() any { return new(evaluation) }}
@@ -161,12 +169,12 @@ type decision struct{ variant, reason string }
 
 // fixed returns the decision of a flag, if it is the same for all contexts and times.
 func (it *Item) fixed(trace *logic.Trace) (d decision, ok bool) {
-	var why string
+	why, cause := "", "default"
 	switch f := it.flag; {
 	case it.Killed != "":
-		d, why = decision{it.Killed, ReasonStatic}, "is killed"
+		d, why, cause = decision{it.Killed, ReasonStatic}, "is killed", "kill"
 	case !f.enabled:
-		d, why = decision{"", ReasonDisabled}, "is disabled"
+		d, why, cause = decision{"", ReasonDisabled}, "is disabled", "state"
 	case f.targeting != nil || f.rollout != nil || len(f.prerequisites) > 0:
 		return d, false
 	case f.fallback == "":
@@ -176,6 +184,7 @@ func (it *Item) fixed(trace *logic.Trace) (d decision, ok bool) {
 	}
 	if trace != nil {
 		trace.Addf("%s %s", it.Name, why)
+		trace.Decide(cause, 0)
 	}
 	return d, true
 }
@@ -209,8 +218,9 @@ func (e *evaluation) decideWithin(f *flag, budget *int) decision {
 }
 
 func (e *evaluation) decide(f *flag) decision {
-	for _, p := range f.prerequisites {
+	for i, p := range f.prerequisites {
 		if !e.meets(p) {
+			e.Trace.Decide("prerequisite", i+1)
 			return decision{f.off, ReasonTargetingMatch}
 		}
 	}
@@ -218,6 +228,7 @@ func (e *evaluation) decide(f *flag) decision {
 		if result := e.Run(f.targeting, f.key); result != nil {
 			if e.tracing() {
 				e.Trace.Addf("targeting chooses %s", logic.Describe(result))
+				e.Trace.Decide("rule", e.Trace.Branch(f.targeting))
 			}
 			name, _ := logic.Name(result)
 			return decision{name, ReasonTargetingMatch}
@@ -228,9 +239,11 @@ func (e *evaluation) decide(f *flag) decision {
 	}
 	if f.rollout != nil {
 		if name := e.rollOut(f); name != "" {
+			e.Trace.Decide("rollout", 0)
 			return decision{name, ReasonTargetingMatch}
 		}
 	}
+	e.Trace.Decide("default", 0)
 	return decision{f.fallback, ReasonDefault}
 }
 

@@ -31,6 +31,8 @@ func (s *service) syncFlags(st grpc.BidiStreamingServer[syncpb.SyncFlagsRequest,
 	if err != nil {
 		return err
 	}
+	reached, end := s.sets.Track(st.Context(), id, "flagd")
+	defer end()
 	sent := ""
 	for {
 		set, changed := s.sets.Set(id)
@@ -40,6 +42,7 @@ func (s *service) syncFlags(st grpc.BidiStreamingServer[syncpb.SyncFlagsRequest,
 			}
 			sent = text
 		}
+		reached(set.Revision())
 		select {
 		case <-changed:
 		case <-s.closing:

@@ -24,9 +24,11 @@ type Codec struct{}
 func (Codec) Decoder(m proto.Message) func([]byte) error {
 	switch q := m.(type) {
 	case *pb.PutRequest:
-		return envelope{q, "definition", &q.Definition, true, []string{"kind", "killed_variant", "created_at", "updated_at"}}.decode
+		return envelope{q, "definition", &q.Definition, true, []string{"kind", "killed_variant", "created_at", "updated_at", "updated_by"}}.decode
 	case *pb.ApplyRequest:
 		return envelope{q, "document", &q.Document, true, []string{"left_out"}}.decode
+	case *pb.ExplainAllRequest:
+		return envelope{q, "context", &q.Context, false, nil}.decode
 	case *pb.ExplainRequest:
 		return envelope{q, "context", &q.Context, false, nil}.decode
 	}

@@ -3,7 +3,9 @@ package store
 import (
 	"cmp"
 	"context"
+	"slices"
 	"strconv"
+	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/flags"
@@ -66,6 +68,26 @@ func (s *Store) Changes(id ID, after uint32, limit int) (changes []*pb.Change, e
 		return true
 	})
 	return changes, err
+}
+
+// LastRevisionBefore returns the highest revision among the items that were written before a time, or 0. It reads few
+// rows, because times grow with revisions.
+func (s *Store) LastRevisionBefore(id ID, items []*eval.Item, t time.Time) (revision uint32, _ error) {
+	items = slices.SortedFunc(slices.Values(items), func(a, b *eval.Item) int { return cmp.Compare(a.Revision, b.Revision) })
+	rows, done := s.view()
+	defer done()
+	for len(items) > 0 {
+		i := len(items) / 2
+		switch v, err := flags.VersionAt(rows, id.String(), storedName(items[i].Name), items[i].Revision); {
+		case err != nil:
+			return 0, err
+		case v != nil && v.Updated < t.UnixMilli():
+			revision, items = items[i].Revision, items[i+1:]
+		default:
+			items = items[:i]
+		}
+	}
+	return revision, nil
 }
 
 // eachChange calls f for the changes in the revisions from after+1 to last, until f returns false.

@@ -34,6 +34,7 @@ func withTimes(rows *fsm.View, id ID, item *eval.Item) (*pb.Item, error) {
 	}
 	r := withoutTimes(item)
 	r.CreatedAt, r.UpdatedAt = serve.Timestamp(fsm.Time(v.GetCreated())), serve.Timestamp(fsm.Time(v.GetUpdated()))
+	r.UpdatedBy = v.GetActor()
 	return r, nil
 }
 
@@ -46,7 +47,27 @@ func (s *Store) Get(ctx context.Context, q *pb.GetRequest, kind eval.Kind) (*pb.
 	if _, err := s.Current(ctx, id); err != nil {
 		return nil, err
 	}
-	return s.Item(id, name)
+	if q.AtRevision == 0 {
+		return s.Item(id, name)
+	}
+	rows, done := s.view()
+	defer done()
+	v, err := flags.VersionAt(rows, id.String(), storedName(name), q.AtRevision)
+	if err != nil || v.GetDefinition() == "" {
+		return nil, cmp.Or(err, notInHistory(name, q.AtRevision))
+	}
+	return itemOf(name, v), nil
+}
+
+func notInHistory(name eval.Name, revision uint32) error {
+	return fsm.Errorf(fsm.NotFound, "the history of %s %q has no definition at revision %d", name.Kind, name.Key, revision)
+}
+
+func itemOf(name eval.Name, v *pb.Version) *pb.Item {
+	return &pb.Item{
+		Kind: string(name.Kind), Key: name.Key, Definition: v.Definition, Revision: v.Revision, KilledVariant: v.KilledVariant,
+		CreatedAt: serve.Timestamp(fsm.Time(v.Created)), UpdatedAt: serve.Timestamp(fsm.Time(v.Updated)), UpdatedBy: v.Actor,
+	}
 }
 
 var errPageToken = serve.Invalidf("page_token is not valid: use next_page_token of the previous page")
@@ -75,7 +96,7 @@ func (s *Store) List(ctx context.Context, q *pb.ListRequest, kind eval.Kind) (*p
 		return nil, err
 	}
 	r := &pb.ListResponse{Revision: set.Revision()}
-	if q.Text == "" && q.Owner == "" && q.State == "" {
+	if q.Text == "" && q.Owner == "" && q.State == "" && q.Segment == "" {
 		r.Total = new(uint32(set.Len(kind)))
 	}
 	rows, done := s.view()
@@ -105,6 +126,7 @@ func filter(q *pb.ListRequest, kind eval.Kind) (func(*eval.Item) bool, error) {
 	}
 	return func(i *eval.Item) bool {
 		return (state == "" || state == stateOf(i)) && (q.Owner == "" || slices.Contains(i.Owners(), q.Owner)) &&
+			(q.Segment == "" || slices.Contains(i.Uses(), eval.Name{Kind: eval.Segment, Key: q.Segment})) &&
 			(strings.Contains(strings.ToLower(i.Key), text) || strings.Contains(strings.ToLower(i.Description()), text))
 	}, cmp.Or(serve.CheckText("text", q.Text), serve.CheckText("owner", q.Owner))
 }
@@ -125,18 +147,35 @@ func (s *Store) ListSets(ctx context.Context, q *pb.ListSetsRequest) (*pb.ListSe
 	if err == nil && q.Project != "" {
 		err = checkName("project", q.Project)
 	}
-	if err != nil {
+	if err := cmp.Or(err, serve.CheckText("text", q.Text)); err != nil {
 		return nil, err
 	}
 	if _, err := s.catchUp(ctx, &pb.HeadQuery{}); err != nil {
 		return nil, err
 	}
-	return s.listSets(ctx, q.Project, idOf(after), size), nil
+	return s.listSets(ctx, q.Project, strings.ToLower(q.Text), idOf(after), size), nil
 }
 
-func (s *Store) listSets(ctx context.Context, project string, after ID, size int) *pb.ListSetsResponse {
+// mentions reports whether the name of a set, or one of its keys, contains a text in lower case.
+func (s *Store) mentions(id ID, text string) bool {
+	if strings.Contains(strings.ToLower(id.String()), text) {
+		return true
+	}
+	for _, kind := range []eval.Kind{eval.Flag, eval.Segment} {
+		for item := range s.replica(id).set.All(kind, "") {
+			if strings.Contains(strings.ToLower(item.Key), text) {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+func (s *Store) listSets(ctx context.Context, project, text string, after ID, size int) *pb.ListSetsResponse {
 	own := tenant.From(ctx, access.Read, access.Flags)
-	ids := slices.DeleteFunc(s.IDs(), func(id ID) bool { return project != "" && id.Project != project || !own.Has(id.String()) })
+	ids := slices.DeleteFunc(s.IDs(), func(id ID) bool {
+		return project != "" && id.Project != project || !own.Has(id.String()) || !s.mentions(id, text)
+	})
 	r := &pb.ListSetsResponse{Total: uint32(len(ids))}
 	if ids = slices.DeleteFunc(ids, func(id ID) bool { return id.compare(after) <= 0 }); len(ids) > size {
 		ids, r.NextPageToken = ids[:size], pageToken(ids[size-1].String())
@@ -166,34 +205,4 @@ func (s *Store) Export(ctx context.Context, q *pb.ExportRequest) (*pb.ExportResp
 	}
 	document, leftOut := set.Flagd()
 	return &pb.ExportResponse{Document: string(document), Revision: set.Revision(), LeftOut: leftOut}, nil
-}
-
-// Explain evaluates a flag and lists the steps that led to the result.
-func (s *Store) Explain(ctx context.Context, q *pb.ExplainRequest) (*pb.ExplainResponse, error) {
-	id, name, err := address(q, eval.Flag)
-	if err != nil {
-		return nil, err
-	}
-	attributes, err := eval.ParseContext([]byte(q.Context))
-	if err != nil {
-		return nil, serve.Invalidf("context: %v", err)
-	}
-	at := s.Now()
-	if q.At != nil {
-		if !q.At.IsValid() {
-			return nil, serve.Invalidf("at is not a time between the years 1 and 9999")
-		}
-		at = q.At.AsTime()
-	}
-	set, err := s.Current(ctx, id)
-	if err != nil {
-		return nil, err
-	}
-	if set.Get(name) == nil {
-		return nil, notFound(id, name)
-	}
-	r, steps := set.Explain(name.Key, attributes, at)
-	return &pb.ExplainResponse{
-		Variant: r.Variant, Value: r.JSON, Reason: r.Reason, ErrorCode: r.ErrorCode, Steps: steps, Revision: set.Revision(),
-	}, nil
 }

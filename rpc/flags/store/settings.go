@@ -83,7 +83,7 @@ func (s *Store) SetSplit(ctx context.Context, q *pb.SetSplitRequest) (*pb.ListSe
 			return nil, serve.Errorf(serve.OutcomeUnknown, "the split of %s may be unchanged: repeat the request: %v", w.id, err)
 		}
 	}
-	return s.listSets(ctx, q.Project, ID{}, maxSets), nil
+	return s.listSets(ctx, q.Project, "", ID{}, maxSets), nil
 }
 
 func splitOf(set *eval.Set) string {

@@ -39,6 +39,7 @@ type Store struct {
 	closing <-chan struct{}
 	stop    func()
 	metrics metrics
+	watches watches
 	now     atomic.Int64
 	ready   atomic.Bool
 	// retrying has locks, by the hash of a set, with which writers that lost a race queue up.
@@ -65,7 +66,7 @@ type replica struct {
 func Open(env serve.Env) (*Store, error) {
 	s := &Store{
 		node: env.Node, log: env.Log, closing: env.Closing, metrics: newMetrics(), sets: make(map[ID]*replica),
-		missing: &replica{changed: make(chan struct{})}, advanced: make(chan struct{}),
+		missing: &replica{changed: make(chan struct{})}, advanced: make(chan struct{}), watches: watches{open: make(map[*watch]bool)},
 	}
 	for i := range s.retrying {
 		s.retrying[i] = make(chan struct{}, 1)
@@ -89,6 +90,7 @@ func Open(env serve.Env) (*Store, error) {
 		cancel()
 		work.Wait()
 	}
+	s.node.HandleGather(topicCopy, s.describeCopy)
 	s.node.HandleGather(topicAwait, func(request []byte) ([]byte, error) {
 		sequence, n := binary.Uvarint(request)
 		if n <= 0 {

@@ -54,8 +54,12 @@ func (s *Store) Watch(ctx context.Context, q *pb.WatchRequest, send func(*pb.Upd
 	if err == nil && r.set.Revision() < w.revision {
 		return serve.Errorf(serve.Unavailable, "this node has revision %d of %s, not yet %d: watch another node", r.set.Revision(), id, w.revision)
 	}
+	sent, end := s.Track(ctx, id, "holdfast")
+	defer end()
+	sent(w.revision)
 	for first := true; err == nil; first = false {
 		if err = w.update(r, first); err == nil {
+			sent(w.revision)
 			r, err = w.next(ctx, w.revision+1, heartbeat)
 		}
 	}

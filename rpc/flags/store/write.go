@@ -143,7 +143,7 @@ func (s *Store) earlier(id ID, set *eval.Set, name eval.Name, to uint32) (defini
 	}
 	if to != 0 {
 		if v, err = at(to); err == nil && v.GetDefinition() == "" {
-			err = fsm.Errorf(fsm.NotFound, "the history of %s %q has no definition at revision %d", name.Kind, name.Key, to)
+			err = notInHistory(name, to)
 		}
 	} else if v == nil {
 		err = fsm.Errorf(fsm.NotFound, "the history of %s %q has no earlier definition", name.Kind, name.Key)
@@ -257,10 +257,7 @@ func itemAnswer(rows *fsm.View, w write, r *pb.Receipt) (*pb.Item, error) {
 		return nil, err
 	}
 	v = cmp.Or(v, &pb.Version{Revision: r.Revision}) // the version may have left the history before a repetition
-	return &pb.Item{
-		Kind: string(w.name.Kind), Key: w.name.Key, Definition: v.Definition, Revision: v.Revision, KilledVariant: v.KilledVariant,
-		CreatedAt: serve.Timestamp(fsm.Time(v.Created)), UpdatedAt: serve.Timestamp(fsm.Time(v.Updated)),
-	}, nil
+	return itemOf(w.name, v), nil
 }
 
 func changesAnswer(rows *fsm.View, w write, r *pb.Receipt) (*pb.WriteResponse, error) {

@@ -3,6 +3,7 @@ package usage
 import (
 	"cmp"
 	"context"
+	"iter"
 	"slices"
 	"time"
 
@@ -28,8 +29,11 @@ func (s *Service) listStale(ctx context.Context, q *pb.ListStaleRequest) (*pb.Li
 	if err := cmp.Or(badDays, badSize, err); err != nil {
 		return nil, err
 	}
+	if len(q.Keys) > keysPerQuery {
+		return nil, serve.Invalidf("the request has %d keys, the maximum is %d: split it", len(q.Keys), keysPerQuery)
+	}
 	since := s.flags.Now().Add(-time.Duration(days) * 24 * time.Hour)
-	keys, next, err := s.settled(id, set, q.PageToken, since)
+	keys, next, err := s.settled(id, set, candidates(set, q), since)
 	if err != nil {
 		return nil, err
 	}
@@ -55,24 +59,37 @@ func (s *Service) listStale(ctx context.Context, q *pb.ListStaleRequest) (*pb.Li
 	return r, nil
 }
 
-// settled returns the flags after a key that no other flag needs, and that neither a write nor a rollout has changed
-// since a time. next is the last key that it examined, or empty at the end of the set.
-func (s *Service) settled(id store.ID, set *eval.Set, after string, since time.Time) (keys []string, next string, err error) {
-	examined := 0
-	for flag := range set.All(eval.Flag, after) {
-		item, err := s.flags.Item(id, flag.Name)
-		switch {
-		case serve.CodeOf(err) == fsm.NotFound: // deleted meanwhile
-		case err != nil:
-			return nil, "", err
-		case item.UpdatedAt.AsTime().Before(since) && flag.RolloutEnd().Before(since) && len(set.Users(flag.Name)) == 0:
-			keys = append(keys, flag.Key)
-		}
-		if examined++; examined == maxExamined {
-			return keys, flag.Key, nil
+// candidates returns the flags that a request examines, by key.
+func candidates(set *eval.Set, q *pb.ListStaleRequest) iter.Seq[*eval.Item] {
+	if len(q.Keys) == 0 {
+		return set.All(eval.Flag, q.PageToken)
+	}
+	var flags []*eval.Item
+	for _, key := range slices.Compact(slices.Sorted(slices.Values(q.Keys))) {
+		if flag := set.Get(eval.Name{Kind: eval.Flag, Key: key}); flag != nil && key > q.PageToken {
+			flags = append(flags, flag)
 		}
 	}
-	return keys, "", nil
+	return slices.Values(flags)
+}
+
+// settled returns the flags that no other flag needs, and that neither a write nor a rollout has changed
+// since a time. next is the last key that it examined, or empty at the end of the set.
+func (s *Service) settled(id store.ID, set *eval.Set, flags iter.Seq[*eval.Item], since time.Time) (keys []string, next string, err error) {
+	var examined []*eval.Item
+	for flag := range flags {
+		if examined = append(examined, flag); len(examined) == maxExamined {
+			next = flag.Key
+			break
+		}
+	}
+	old, err := s.flags.LastRevisionBefore(id, examined, since)
+	for _, flag := range examined {
+		if flag.Revision <= old && flag.RolloutEnd().Before(since) && len(set.Users(flag.Name)) == 0 {
+			keys = append(keys, flag.Key)
+		}
+	}
+	return keys, next, err
 }
 
 // stale returns nil if more than one variant was reported since a time.

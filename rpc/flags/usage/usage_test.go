@@ -135,5 +135,9 @@ func TestOnlySettledFlagsAreStale(t *testing.T) {
 		if want := []string{"abandoned:unused:", "one:one_variant:on", "unused:unused:"}; !slices.Equal(got, want) {
 			c.t.Errorf("got %q, want %q", got, want)
 		}
+		r, err := pb.NewFlagUsageClient(c.Conn).ListStale(c.t.Context(), &pb.ListStaleRequest{Project: "p", Days: 1, Keys: []string{"one", "both", "missing", "one"}})
+		if err != nil || len(r.Flags) != 1 || r.Flags[0].Key != "one" {
+			c.t.Errorf("with keys: got %v, %v; want only the flag one", r, err)
+		}
 	})
 }

@@ -37,6 +37,8 @@ type Item struct {
 	KilledVariant string                 `protobuf:"bytes,5,opt,name=killed_variant,json=killedVariant,proto3" json:"killed_variant,omitempty"`
 	CreatedAt     *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
 	UpdatedAt     *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=updated_at,json=updatedAt,proto3" json:"updated_at,omitempty"`
+	// The actor of the last write.
+	UpdatedBy     string `protobuf:"bytes,8,opt,name=updated_by,json=updatedBy,proto3" json:"updated_by,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -118,6 +120,13 @@ func (x *Item) GetUpdatedAt() *timestamppb.Timestamp {
 		return x.UpdatedAt
 	}
 	return nil
+}
+
+func (x *Item) GetUpdatedBy() string {
+	if x != nil {
+		return x.UpdatedBy
+	}
+	return ""
 }
 
 type PutRequest struct {
@@ -208,10 +217,12 @@ func (x *PutRequest) GetReason() string {
 }
 
 type GetRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Project       string                 `protobuf:"bytes,1,opt,name=project,proto3" json:"project,omitempty"`
-	Env           string                 `protobuf:"bytes,2,opt,name=env,proto3" json:"env,omitempty"`
-	Key           string                 `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Project string                 `protobuf:"bytes,1,opt,name=project,proto3" json:"project,omitempty"`
+	Env     string                 `protobuf:"bytes,2,opt,name=env,proto3" json:"env,omitempty"`
+	Key     string                 `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
+	// Returns the item as it was at this revision of the set, if the history still has it.
+	AtRevision    uint32 `protobuf:"varint,4,opt,name=at_revision,json=atRevision,proto3" json:"at_revision,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -265,6 +276,13 @@ func (x *GetRequest) GetKey() string {
 		return x.Key
 	}
 	return ""
+}
+
+func (x *GetRequest) GetAtRevision() uint32 {
+	if x != nil {
+		return x.AtRevision
+	}
+	return 0
 }
 
 type DeleteRequest struct {
@@ -1074,9 +1092,11 @@ type ListRequest struct {
 	Text  string `protobuf:"bytes,3,opt,name=text,proto3" json:"text,omitempty"`
 	Owner string `protobuf:"bytes,4,opt,name=owner,proto3" json:"owner,omitempty"`
 	// enabled, disabled or killed.
-	State         string `protobuf:"bytes,5,opt,name=state,proto3" json:"state,omitempty"`
-	PageSize      uint32 `protobuf:"varint,6,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
-	PageToken     string `protobuf:"bytes,7,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	State     string `protobuf:"bytes,5,opt,name=state,proto3" json:"state,omitempty"`
+	PageSize  uint32 `protobuf:"varint,6,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
+	PageToken string `protobuf:"bytes,7,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	// Only items that refer to this segment directly.
+	Segment       string `protobuf:"bytes,8,opt,name=segment,proto3" json:"segment,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1156,6 +1176,13 @@ func (x *ListRequest) GetPageSize() uint32 {
 func (x *ListRequest) GetPageToken() string {
 	if x != nil {
 		return x.PageToken
+	}
+	return ""
+}
+
+func (x *ListRequest) GetSegment() string {
+	if x != nil {
+		return x.Segment
 	}
 	return ""
 }
@@ -1311,11 +1338,16 @@ type ExplainResponse struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Variant string                 `protobuf:"bytes,1,opt,name=variant,proto3" json:"variant,omitempty"`
 	// JSON. Empty if callers use their own default.
-	Value         string   `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
-	Reason        string   `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
-	ErrorCode     string   `protobuf:"bytes,4,opt,name=error_code,json=errorCode,proto3" json:"error_code,omitempty"`
-	Steps         []string `protobuf:"bytes,5,rep,name=steps,proto3" json:"steps,omitempty"`
-	Revision      uint32   `protobuf:"varint,6,opt,name=revision,proto3" json:"revision,omitempty"`
+	Value     string   `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
+	Reason    string   `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
+	ErrorCode string   `protobuf:"bytes,4,opt,name=error_code,json=errorCode,proto3" json:"error_code,omitempty"`
+	Steps     []string `protobuf:"bytes,5,rep,name=steps,proto3" json:"steps,omitempty"`
+	Revision  uint32   `protobuf:"varint,6,opt,name=revision,proto3" json:"revision,omitempty"`
+	Key       string   `protobuf:"bytes,7,opt,name=key,proto3" json:"key,omitempty"`
+	// kill, state, prerequisite, rule, rollout or default. Empty after an error.
+	DecidedBy string `protobuf:"bytes,8,opt,name=decided_by,json=decidedBy,proto3" json:"decided_by,omitempty"`
+	// Which prerequisite or rule decided, from 1. If the targeting is an if, each of its branches is a rule.
+	Position      uint32 `protobuf:"varint,9,opt,name=position,proto3" json:"position,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1392,6 +1424,456 @@ func (x *ExplainResponse) GetRevision() uint32 {
 	return 0
 }
 
+func (x *ExplainResponse) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *ExplainResponse) GetDecidedBy() string {
+	if x != nil {
+		return x.DecidedBy
+	}
+	return ""
+}
+
+func (x *ExplainResponse) GetPosition() uint32 {
+	if x != nil {
+		return x.Position
+	}
+	return 0
+}
+
+type ExplainAllRequest struct {
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Project string                 `protobuf:"bytes,1,opt,name=project,proto3" json:"project,omitempty"`
+	Env     string                 `protobuf:"bytes,2,opt,name=env,proto3" json:"env,omitempty"`
+	// A JSON object.
+	Context string `protobuf:"bytes,3,opt,name=context,proto3" json:"context,omitempty"`
+	// The default is now.
+	At *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=at,proto3" json:"at,omitempty"`
+	// Part of the key or the description.
+	Text          string `protobuf:"bytes,5,opt,name=text,proto3" json:"text,omitempty"`
+	PageSize      uint32 `protobuf:"varint,6,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
+	PageToken     string `protobuf:"bytes,7,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExplainAllRequest) Reset() {
+	*x = ExplainAllRequest{}
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExplainAllRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExplainAllRequest) ProtoMessage() {}
+
+func (x *ExplainAllRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExplainAllRequest.ProtoReflect.Descriptor instead.
+func (*ExplainAllRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *ExplainAllRequest) GetProject() string {
+	if x != nil {
+		return x.Project
+	}
+	return ""
+}
+
+func (x *ExplainAllRequest) GetEnv() string {
+	if x != nil {
+		return x.Env
+	}
+	return ""
+}
+
+func (x *ExplainAllRequest) GetContext() string {
+	if x != nil {
+		return x.Context
+	}
+	return ""
+}
+
+func (x *ExplainAllRequest) GetAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.At
+	}
+	return nil
+}
+
+func (x *ExplainAllRequest) GetText() string {
+	if x != nil {
+		return x.Text
+	}
+	return ""
+}
+
+func (x *ExplainAllRequest) GetPageSize() uint32 {
+	if x != nil {
+		return x.PageSize
+	}
+	return 0
+}
+
+func (x *ExplainAllRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+type ExplainAllResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Results       []*ExplainResponse     `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
+	NextPageToken string                 `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExplainAllResponse) Reset() {
+	*x = ExplainAllResponse{}
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExplainAllResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExplainAllResponse) ProtoMessage() {}
+
+func (x *ExplainAllResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExplainAllResponse.ProtoReflect.Descriptor instead.
+func (*ExplainAllResponse) Descriptor() ([]byte, []int) {
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *ExplainAllResponse) GetResults() []*ExplainResponse {
+	if x != nil {
+		return x.Results
+	}
+	return nil
+}
+
+func (x *ExplainAllResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
+type ListCopiesRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Project       string                 `protobuf:"bytes,1,opt,name=project,proto3" json:"project,omitempty"`
+	Env           string                 `protobuf:"bytes,2,opt,name=env,proto3" json:"env,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListCopiesRequest) Reset() {
+	*x = ListCopiesRequest{}
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListCopiesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListCopiesRequest) ProtoMessage() {}
+
+func (x *ListCopiesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListCopiesRequest.ProtoReflect.Descriptor instead.
+func (*ListCopiesRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *ListCopiesRequest) GetProject() string {
+	if x != nil {
+		return x.Project
+	}
+	return ""
+}
+
+func (x *ListCopiesRequest) GetEnv() string {
+	if x != nil {
+		return x.Env
+	}
+	return ""
+}
+
+type ListCopiesResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The newest revision on the nodes that answered.
+	Revision uint32 `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
+	// By name.
+	Nodes []*NodeCopy `protobuf:"bytes,2,rep,name=nodes,proto3" json:"nodes,omitempty"`
+	// The names of the nodes that did not answer within 400 ms.
+	Silent        []string `protobuf:"bytes,3,rep,name=silent,proto3" json:"silent,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListCopiesResponse) Reset() {
+	*x = ListCopiesResponse{}
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListCopiesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListCopiesResponse) ProtoMessage() {}
+
+func (x *ListCopiesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListCopiesResponse.ProtoReflect.Descriptor instead.
+func (*ListCopiesResponse) Descriptor() ([]byte, []int) {
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *ListCopiesResponse) GetRevision() uint32 {
+	if x != nil {
+		return x.Revision
+	}
+	return 0
+}
+
+func (x *ListCopiesResponse) GetNodes() []*NodeCopy {
+	if x != nil {
+		return x.Nodes
+	}
+	return nil
+}
+
+func (x *ListCopiesResponse) GetSilent() []string {
+	if x != nil {
+		return x.Silent
+	}
+	return nil
+}
+
+type NodeCopy struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Node     string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
+	Revision uint32                 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
+	// The node knows no leader of the catalog, so it gets no changes.
+	Isolated bool `protobuf:"varint,3,opt,name=isolated,proto3" json:"isolated,omitempty"`
+	// The number of open watches.
+	Watching uint32 `protobuf:"varint,4,opt,name=watching,proto3" json:"watching,omitempty"`
+	// Up to 20 open watches, the lowest revision first. Then up to 10 that ended in the last day, the latest first.
+	Watchers      []*Watcher `protobuf:"bytes,5,rep,name=watchers,proto3" json:"watchers,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *NodeCopy) Reset() {
+	*x = NodeCopy{}
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *NodeCopy) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*NodeCopy) ProtoMessage() {}
+
+func (x *NodeCopy) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use NodeCopy.ProtoReflect.Descriptor instead.
+func (*NodeCopy) Descriptor() ([]byte, []int) {
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *NodeCopy) GetNode() string {
+	if x != nil {
+		return x.Node
+	}
+	return ""
+}
+
+func (x *NodeCopy) GetRevision() uint32 {
+	if x != nil {
+		return x.Revision
+	}
+	return 0
+}
+
+func (x *NodeCopy) GetIsolated() bool {
+	if x != nil {
+		return x.Isolated
+	}
+	return false
+}
+
+func (x *NodeCopy) GetWatching() uint32 {
+	if x != nil {
+		return x.Watching
+	}
+	return 0
+}
+
+func (x *NodeCopy) GetWatchers() []*Watcher {
+	if x != nil {
+		return x.Watchers
+	}
+	return nil
+}
+
+// Watcher is a stream to an SDK, or to a provider of flagd that evaluates in its own process.
+type Watcher struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The principal and its address. Only callers that may write the set see them.
+	Client  string `protobuf:"bytes,1,opt,name=client,proto3" json:"client,omitempty"`
+	Address string `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
+	// holdfast or flagd.
+	Protocol string `protobuf:"bytes,3,opt,name=protocol,proto3" json:"protocol,omitempty"`
+	// The last revision that the connection accepted. Watchers do not confirm that they use it.
+	Revision      uint32                 `protobuf:"varint,4,opt,name=revision,proto3" json:"revision,omitempty"`
+	StartedAt     *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=started_at,json=startedAt,proto3" json:"started_at,omitempty"`
+	EndedAt       *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=ended_at,json=endedAt,proto3" json:"ended_at,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Watcher) Reset() {
+	*x = Watcher{}
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Watcher) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Watcher) ProtoMessage() {}
+
+func (x *Watcher) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Watcher.ProtoReflect.Descriptor instead.
+func (*Watcher) Descriptor() ([]byte, []int) {
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *Watcher) GetClient() string {
+	if x != nil {
+		return x.Client
+	}
+	return ""
+}
+
+func (x *Watcher) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *Watcher) GetProtocol() string {
+	if x != nil {
+		return x.Protocol
+	}
+	return ""
+}
+
+func (x *Watcher) GetRevision() uint32 {
+	if x != nil {
+		return x.Revision
+	}
+	return 0
+}
+
+func (x *Watcher) GetStartedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.StartedAt
+	}
+	return nil
+}
+
+func (x *Watcher) GetEndedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.EndedAt
+	}
+	return nil
+}
+
 type ExportRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Project string                 `protobuf:"bytes,1,opt,name=project,proto3" json:"project,omitempty"`
@@ -1404,7 +1886,7 @@ type ExportRequest struct {
 
 func (x *ExportRequest) Reset() {
 	*x = ExportRequest{}
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[17]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1416,7 +1898,7 @@ func (x *ExportRequest) String() string {
 func (*ExportRequest) ProtoMessage() {}
 
 func (x *ExportRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[17]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1429,7 +1911,7 @@ func (x *ExportRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportRequest.ProtoReflect.Descriptor instead.
 func (*ExportRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{17}
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ExportRequest) GetProject() string {
@@ -1466,7 +1948,7 @@ type ExportResponse struct {
 
 func (x *ExportResponse) Reset() {
 	*x = ExportResponse{}
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[18]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1478,7 +1960,7 @@ func (x *ExportResponse) String() string {
 func (*ExportResponse) ProtoMessage() {}
 
 func (x *ExportResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[18]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1491,7 +1973,7 @@ func (x *ExportResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportResponse.ProtoReflect.Descriptor instead.
 func (*ExportResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{18}
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ExportResponse) GetDocument() string {
@@ -1518,16 +2000,18 @@ func (x *ExportResponse) GetLeftOut() []string {
 type ListSetsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// By default, the sets of all projects are listed.
-	Project       string `protobuf:"bytes,1,opt,name=project,proto3" json:"project,omitempty"`
-	PageSize      uint32 `protobuf:"varint,2,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
-	PageToken     string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	Project   string `protobuf:"bytes,1,opt,name=project,proto3" json:"project,omitempty"`
+	PageSize  uint32 `protobuf:"varint,2,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
+	PageToken string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	// Part of PROJECT/ENV, or of the key of a flag or segment in the set.
+	Text          string `protobuf:"bytes,4,opt,name=text,proto3" json:"text,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListSetsRequest) Reset() {
 	*x = ListSetsRequest{}
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[19]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1539,7 +2023,7 @@ func (x *ListSetsRequest) String() string {
 func (*ListSetsRequest) ProtoMessage() {}
 
 func (x *ListSetsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[19]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1552,7 +2036,7 @@ func (x *ListSetsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSetsRequest.ProtoReflect.Descriptor instead.
 func (*ListSetsRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{19}
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ListSetsRequest) GetProject() string {
@@ -1576,6 +2060,13 @@ func (x *ListSetsRequest) GetPageToken() string {
 	return ""
 }
 
+func (x *ListSetsRequest) GetText() string {
+	if x != nil {
+		return x.Text
+	}
+	return ""
+}
+
 type ListSetsResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Sets          []*FlagSet             `protobuf:"bytes,1,rep,name=sets,proto3" json:"sets,omitempty"`
@@ -1587,7 +2078,7 @@ type ListSetsResponse struct {
 
 func (x *ListSetsResponse) Reset() {
 	*x = ListSetsResponse{}
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[20]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1599,7 +2090,7 @@ func (x *ListSetsResponse) String() string {
 func (*ListSetsResponse) ProtoMessage() {}
 
 func (x *ListSetsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[20]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1612,7 +2103,7 @@ func (x *ListSetsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSetsResponse.ProtoReflect.Descriptor instead.
 func (*ListSetsResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{20}
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ListSetsResponse) GetSets() []*FlagSet {
@@ -1650,7 +2141,7 @@ type FlagSet struct {
 
 func (x *FlagSet) Reset() {
 	*x = FlagSet{}
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[21]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1662,7 +2153,7 @@ func (x *FlagSet) String() string {
 func (*FlagSet) ProtoMessage() {}
 
 func (x *FlagSet) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[21]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1675,7 +2166,7 @@ func (x *FlagSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FlagSet.ProtoReflect.Descriptor instead.
 func (*FlagSet) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{21}
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *FlagSet) GetProject() string {
@@ -1732,7 +2223,7 @@ type SetSplitRequest struct {
 
 func (x *SetSplitRequest) Reset() {
 	*x = SetSplitRequest{}
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[22]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1744,7 +2235,7 @@ func (x *SetSplitRequest) String() string {
 func (*SetSplitRequest) ProtoMessage() {}
 
 func (x *SetSplitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[22]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1757,7 +2248,7 @@ func (x *SetSplitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetSplitRequest.ProtoReflect.Descriptor instead.
 func (*SetSplitRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{22}
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *SetSplitRequest) GetProject() string {
@@ -1795,7 +2286,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[23]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1807,7 +2298,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[23]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1820,7 +2311,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{23}
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *WatchRequest) GetProject() string {
@@ -1875,7 +2366,7 @@ type Update struct {
 
 func (x *Update) Reset() {
 	*x = Update{}
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[24]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1887,7 +2378,7 @@ func (x *Update) String() string {
 func (*Update) ProtoMessage() {}
 
 func (x *Update) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[24]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1900,7 +2391,7 @@ func (x *Update) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Update.ProtoReflect.Descriptor instead.
 func (*Update) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{24}
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Update) GetFromRevision() uint32 {
@@ -1963,7 +2454,7 @@ var File_holdfast_flags_v1_flags_proto protoreflect.FileDescriptor
 
 const file_holdfast_flags_v1_flags_proto_rawDesc = "" +
 	"\n" +
-	"\x1dholdfast/flags/v1/flags.proto\x12\x11holdfast.flags.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x85\x02\n" +
+	"\x1dholdfast/flags/v1/flags.proto\x12\x11holdfast.flags.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xa4\x02\n" +
 	"\x04Item\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1e\n" +
@@ -1975,7 +2466,9 @@ const file_holdfast_flags_v1_flags_proto_rawDesc = "" +
 	"\n" +
 	"created_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\tcreatedAt\x129\n" +
 	"\n" +
-	"updated_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\tupdatedAt\"\xb0\x01\n" +
+	"updated_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\tupdatedAt\x12\x1d\n" +
+	"\n" +
+	"updated_by\x18\b \x01(\tR\tupdatedBy\"\xb0\x01\n" +
 	"\n" +
 	"PutRequest\x12\x18\n" +
 	"\aproject\x18\x01 \x01(\tR\aproject\x12\x10\n" +
@@ -1986,12 +2479,14 @@ const file_holdfast_flags_v1_flags_proto_rawDesc = "" +
 	"definition\x12\x1f\n" +
 	"\brevision\x18\x05 \x01(\rH\x00R\brevision\x88\x01\x01\x12\x16\n" +
 	"\x06reason\x18\x06 \x01(\tR\x06reasonB\v\n" +
-	"\t_revision\"J\n" +
+	"\t_revision\"k\n" +
 	"\n" +
 	"GetRequest\x12\x18\n" +
 	"\aproject\x18\x01 \x01(\tR\aproject\x12\x10\n" +
 	"\x03env\x18\x02 \x01(\tR\x03env\x12\x10\n" +
-	"\x03key\x18\x03 \x01(\tR\x03key\"\x93\x01\n" +
+	"\x03key\x18\x03 \x01(\tR\x03key\x12\x1f\n" +
+	"\vat_revision\x18\x04 \x01(\rR\n" +
+	"atRevision\"\x93\x01\n" +
 	"\rDeleteRequest\x12\x18\n" +
 	"\aproject\x18\x01 \x01(\tR\aproject\x12\x10\n" +
 	"\x03env\x18\x02 \x01(\tR\x03env\x12\x10\n" +
@@ -2062,7 +2557,7 @@ const file_holdfast_flags_v1_flags_proto_rawDesc = "" +
 	"page_token\x18\x05 \x01(\tR\tpageToken\"n\n" +
 	"\x0fHistoryResponse\x123\n" +
 	"\achanges\x18\x01 \x03(\v2\x19.holdfast.flags.v1.ChangeR\achanges\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xb5\x01\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xcf\x01\n" +
 	"\vListRequest\x12\x18\n" +
 	"\aproject\x18\x01 \x01(\tR\aproject\x12\x10\n" +
 	"\x03env\x18\x02 \x01(\tR\x03env\x12\x12\n" +
@@ -2071,7 +2566,8 @@ const file_holdfast_flags_v1_flags_proto_rawDesc = "" +
 	"\x05state\x18\x05 \x01(\tR\x05state\x12\x1b\n" +
 	"\tpage_size\x18\x06 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\a \x01(\tR\tpageToken\"\xa6\x01\n" +
+	"page_token\x18\a \x01(\tR\tpageToken\x12\x18\n" +
+	"\asegment\x18\b \x01(\tR\asegment\"\xa6\x01\n" +
 	"\fListResponse\x12-\n" +
 	"\x05items\x18\x01 \x03(\v2\x17.holdfast.flags.v1.ItemR\x05items\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x19\n" +
@@ -2083,7 +2579,7 @@ const file_holdfast_flags_v1_flags_proto_rawDesc = "" +
 	"\x03env\x18\x02 \x01(\tR\x03env\x12\x10\n" +
 	"\x03key\x18\x03 \x01(\tR\x03key\x12\x18\n" +
 	"\acontext\x18\x04 \x01(\tR\acontext\x12*\n" +
-	"\x02at\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\"\xaa\x01\n" +
+	"\x02at\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\"\xf7\x01\n" +
 	"\x0fExplainResponse\x12\x18\n" +
 	"\avariant\x18\x01 \x01(\tR\avariant\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value\x12\x16\n" +
@@ -2091,7 +2587,44 @@ const file_holdfast_flags_v1_flags_proto_rawDesc = "" +
 	"\n" +
 	"error_code\x18\x04 \x01(\tR\terrorCode\x12\x14\n" +
 	"\x05steps\x18\x05 \x03(\tR\x05steps\x12\x1a\n" +
-	"\brevision\x18\x06 \x01(\rR\brevision\"Q\n" +
+	"\brevision\x18\x06 \x01(\rR\brevision\x12\x10\n" +
+	"\x03key\x18\a \x01(\tR\x03key\x12\x1d\n" +
+	"\n" +
+	"decided_by\x18\b \x01(\tR\tdecidedBy\x12\x1a\n" +
+	"\bposition\x18\t \x01(\rR\bposition\"\xd5\x01\n" +
+	"\x11ExplainAllRequest\x12\x18\n" +
+	"\aproject\x18\x01 \x01(\tR\aproject\x12\x10\n" +
+	"\x03env\x18\x02 \x01(\tR\x03env\x12\x18\n" +
+	"\acontext\x18\x03 \x01(\tR\acontext\x12*\n" +
+	"\x02at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\x12\x12\n" +
+	"\x04text\x18\x05 \x01(\tR\x04text\x12\x1b\n" +
+	"\tpage_size\x18\x06 \x01(\rR\bpageSize\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\a \x01(\tR\tpageToken\"z\n" +
+	"\x12ExplainAllResponse\x12<\n" +
+	"\aresults\x18\x01 \x03(\v2\".holdfast.flags.v1.ExplainResponseR\aresults\x12&\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"?\n" +
+	"\x11ListCopiesRequest\x12\x18\n" +
+	"\aproject\x18\x01 \x01(\tR\aproject\x12\x10\n" +
+	"\x03env\x18\x02 \x01(\tR\x03env\"{\n" +
+	"\x12ListCopiesResponse\x12\x1a\n" +
+	"\brevision\x18\x01 \x01(\rR\brevision\x121\n" +
+	"\x05nodes\x18\x02 \x03(\v2\x1b.holdfast.flags.v1.NodeCopyR\x05nodes\x12\x16\n" +
+	"\x06silent\x18\x03 \x03(\tR\x06silent\"\xaa\x01\n" +
+	"\bNodeCopy\x12\x12\n" +
+	"\x04node\x18\x01 \x01(\tR\x04node\x12\x1a\n" +
+	"\brevision\x18\x02 \x01(\rR\brevision\x12\x1a\n" +
+	"\bisolated\x18\x03 \x01(\bR\bisolated\x12\x1a\n" +
+	"\bwatching\x18\x04 \x01(\rR\bwatching\x126\n" +
+	"\bwatchers\x18\x05 \x03(\v2\x1a.holdfast.flags.v1.WatcherR\bwatchers\"\xe5\x01\n" +
+	"\aWatcher\x12\x16\n" +
+	"\x06client\x18\x01 \x01(\tR\x06client\x12\x18\n" +
+	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x1a\n" +
+	"\bprotocol\x18\x03 \x01(\tR\bprotocol\x12\x1a\n" +
+	"\brevision\x18\x04 \x01(\rR\brevision\x129\n" +
+	"\n" +
+	"started_at\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\tstartedAt\x125\n" +
+	"\bended_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\aendedAt\"Q\n" +
 	"\rExportRequest\x12\x18\n" +
 	"\aproject\x18\x01 \x01(\tR\aproject\x12\x10\n" +
 	"\x03env\x18\x02 \x01(\tR\x03env\x12\x14\n" +
@@ -2099,12 +2632,13 @@ const file_holdfast_flags_v1_flags_proto_rawDesc = "" +
 	"\x0eExportResponse\x12\x1a\n" +
 	"\bdocument\x18\x01 \x01(\tR\bdocument\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\rR\brevision\x12\x19\n" +
-	"\bleft_out\x18\x03 \x03(\tR\aleftOut\"g\n" +
+	"\bleft_out\x18\x03 \x03(\tR\aleftOut\"{\n" +
 	"\x0fListSetsRequest\x12\x18\n" +
 	"\aproject\x18\x01 \x01(\tR\aproject\x12\x1b\n" +
 	"\tpage_size\x18\x02 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x03 \x01(\tR\tpageToken\"\x80\x01\n" +
+	"page_token\x18\x03 \x01(\tR\tpageToken\x12\x12\n" +
+	"\x04text\x18\x04 \x01(\tR\x04text\"\x80\x01\n" +
 	"\x10ListSetsResponse\x12.\n" +
 	"\x04sets\x18\x01 \x03(\v2\x1a.holdfast.flags.v1.FlagSetR\x04sets\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x14\n" +
@@ -2135,7 +2669,7 @@ const file_holdfast_flags_v1_flags_proto_rawDesc = "" +
 	"\atime_ms\x18\x06 \x01(\x03R\x06timeMs\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\a \x01(\tR\tclusterId\x12\x1a\n" +
-	"\bisolated\x18\b \x01(\bR\bisolated2\xb7\x12\n" +
+	"\bisolated\x18\b \x01(\bR\bisolated2\xcb\x14\n" +
 	"\x05Flags\x12g\n" +
 	"\x03Put\x12\x1d.holdfast.flags.v1.PutRequest\x1a\x17.holdfast.flags.v1.Item\"(\x82\xd3\xe4\x93\x02\":\x01*\x1a\x1d/api/v1/flags/{project}/{key}\x12d\n" +
 	"\x03Get\x12\x1d.holdfast.flags.v1.GetRequest\x1a\x17.holdfast.flags.v1.Item\"%\x82\xd3\xe4\x93\x02\x1f\x12\x1d/api/v1/flags/{project}/{key}\x12s\n" +
@@ -2155,7 +2689,11 @@ const file_holdfast_flags_v1_flags_proto_rawDesc = "" +
 	"\x0eSegmentHistory\x12!.holdfast.flags.v1.HistoryRequest\x1a\".holdfast.flags.v1.HistoryResponse\"0\x82\xd3\xe4\x93\x02*\x12(/api/v1/segments/{project}/{key}/history\x12~\n" +
 	"\rRevertSegment\x12 .holdfast.flags.v1.RevertRequest\x1a\x17.holdfast.flags.v1.Item\"2\x82\xd3\xe4\x93\x02,:\x01*\"'/api/v1/segments/{project}/{key}/revert\x12x\n" +
 	"\x05Apply\x12\x1f.holdfast.flags.v1.ApplyRequest\x1a .holdfast.flags.v1.WriteResponse\",\x82\xd3\xe4\x93\x02&:\x01*\"!/api/v1/flag-sets/{project}/apply\x12y\n" +
-	"\x06Export\x12 .holdfast.flags.v1.ExportRequest\x1a!.holdfast.flags.v1.ExportResponse\"*\x82\xd3\xe4\x93\x02$\x12\"/api/v1/flag-sets/{project}/export\x12n\n" +
+	"\x06Export\x12 .holdfast.flags.v1.ExportRequest\x1a!.holdfast.flags.v1.ExportResponse\"*\x82\xd3\xe4\x93\x02$\x12\"/api/v1/flag-sets/{project}/export\x12\x89\x01\n" +
+	"\n" +
+	"ExplainAll\x12$.holdfast.flags.v1.ExplainAllRequest\x1a%.holdfast.flags.v1.ExplainAllResponse\".\x82\xd3\xe4\x93\x02(:\x01*\"#/api/v1/flag-sets/{project}/explain\x12\x85\x01\n" +
+	"\n" +
+	"ListCopies\x12$.holdfast.flags.v1.ListCopiesRequest\x1a%.holdfast.flags.v1.ListCopiesResponse\"*\x82\xd3\xe4\x93\x02$\x12\"/api/v1/flag-sets/{project}/copies\x12n\n" +
 	"\bListSets\x12\".holdfast.flags.v1.ListSetsRequest\x1a#.holdfast.flags.v1.ListSetsResponse\"\x19\x82\xd3\xe4\x93\x02\x13\x12\x11/api/v1/flag-sets\x12\x81\x01\n" +
 	"\bSetSplit\x12\".holdfast.flags.v1.SetSplitRequest\x1a#.holdfast.flags.v1.ListSetsResponse\",\x82\xd3\xe4\x93\x02&:\x01*\x1a!/api/v1/flag-sets/{project}/split\x12E\n" +
 	"\x05Watch\x12\x1f.holdfast.flags.v1.WatchRequest\x1a\x19.holdfast.flags.v1.Update0\x01B3Z1github.com/holdfastdb/holdfast/rpc/pb/flags;flagsb\x06proto3"
@@ -2172,7 +2710,7 @@ func file_holdfast_flags_v1_flags_proto_rawDescGZIP() []byte {
 	return file_holdfast_flags_v1_flags_proto_rawDescData
 }
 
-var file_holdfast_flags_v1_flags_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
+var file_holdfast_flags_v1_flags_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
 var file_holdfast_flags_v1_flags_proto_goTypes = []any{
 	(*Item)(nil),                  // 0: holdfast.flags.v1.Item
 	(*PutRequest)(nil),            // 1: holdfast.flags.v1.PutRequest
@@ -2191,72 +2729,88 @@ var file_holdfast_flags_v1_flags_proto_goTypes = []any{
 	(*ListResponse)(nil),          // 14: holdfast.flags.v1.ListResponse
 	(*ExplainRequest)(nil),        // 15: holdfast.flags.v1.ExplainRequest
 	(*ExplainResponse)(nil),       // 16: holdfast.flags.v1.ExplainResponse
-	(*ExportRequest)(nil),         // 17: holdfast.flags.v1.ExportRequest
-	(*ExportResponse)(nil),        // 18: holdfast.flags.v1.ExportResponse
-	(*ListSetsRequest)(nil),       // 19: holdfast.flags.v1.ListSetsRequest
-	(*ListSetsResponse)(nil),      // 20: holdfast.flags.v1.ListSetsResponse
-	(*FlagSet)(nil),               // 21: holdfast.flags.v1.FlagSet
-	(*SetSplitRequest)(nil),       // 22: holdfast.flags.v1.SetSplitRequest
-	(*WatchRequest)(nil),          // 23: holdfast.flags.v1.WatchRequest
-	(*Update)(nil),                // 24: holdfast.flags.v1.Update
-	(*timestamppb.Timestamp)(nil), // 25: google.protobuf.Timestamp
+	(*ExplainAllRequest)(nil),     // 17: holdfast.flags.v1.ExplainAllRequest
+	(*ExplainAllResponse)(nil),    // 18: holdfast.flags.v1.ExplainAllResponse
+	(*ListCopiesRequest)(nil),     // 19: holdfast.flags.v1.ListCopiesRequest
+	(*ListCopiesResponse)(nil),    // 20: holdfast.flags.v1.ListCopiesResponse
+	(*NodeCopy)(nil),              // 21: holdfast.flags.v1.NodeCopy
+	(*Watcher)(nil),               // 22: holdfast.flags.v1.Watcher
+	(*ExportRequest)(nil),         // 23: holdfast.flags.v1.ExportRequest
+	(*ExportResponse)(nil),        // 24: holdfast.flags.v1.ExportResponse
+	(*ListSetsRequest)(nil),       // 25: holdfast.flags.v1.ListSetsRequest
+	(*ListSetsResponse)(nil),      // 26: holdfast.flags.v1.ListSetsResponse
+	(*FlagSet)(nil),               // 27: holdfast.flags.v1.FlagSet
+	(*SetSplitRequest)(nil),       // 28: holdfast.flags.v1.SetSplitRequest
+	(*WatchRequest)(nil),          // 29: holdfast.flags.v1.WatchRequest
+	(*Update)(nil),                // 30: holdfast.flags.v1.Update
+	(*timestamppb.Timestamp)(nil), // 31: google.protobuf.Timestamp
 }
 var file_holdfast_flags_v1_flags_proto_depIdxs = []int32{
-	25, // 0: holdfast.flags.v1.Item.created_at:type_name -> google.protobuf.Timestamp
-	25, // 1: holdfast.flags.v1.Item.updated_at:type_name -> google.protobuf.Timestamp
+	31, // 0: holdfast.flags.v1.Item.created_at:type_name -> google.protobuf.Timestamp
+	31, // 1: holdfast.flags.v1.Item.updated_at:type_name -> google.protobuf.Timestamp
 	9,  // 2: holdfast.flags.v1.WriteResponse.changes:type_name -> holdfast.flags.v1.Change
-	25, // 3: holdfast.flags.v1.Change.at:type_name -> google.protobuf.Timestamp
+	31, // 3: holdfast.flags.v1.Change.at:type_name -> google.protobuf.Timestamp
 	10, // 4: holdfast.flags.v1.Change.differences:type_name -> holdfast.flags.v1.Difference
 	9,  // 5: holdfast.flags.v1.HistoryResponse.changes:type_name -> holdfast.flags.v1.Change
 	0,  // 6: holdfast.flags.v1.ListResponse.items:type_name -> holdfast.flags.v1.Item
-	25, // 7: holdfast.flags.v1.ExplainRequest.at:type_name -> google.protobuf.Timestamp
-	21, // 8: holdfast.flags.v1.ListSetsResponse.sets:type_name -> holdfast.flags.v1.FlagSet
-	0,  // 9: holdfast.flags.v1.Update.items:type_name -> holdfast.flags.v1.Item
-	1,  // 10: holdfast.flags.v1.Flags.Put:input_type -> holdfast.flags.v1.PutRequest
-	2,  // 11: holdfast.flags.v1.Flags.Get:input_type -> holdfast.flags.v1.GetRequest
-	3,  // 12: holdfast.flags.v1.Flags.Delete:input_type -> holdfast.flags.v1.DeleteRequest
-	13, // 13: holdfast.flags.v1.Flags.List:input_type -> holdfast.flags.v1.ListRequest
-	4,  // 14: holdfast.flags.v1.Flags.Kill:input_type -> holdfast.flags.v1.KillRequest
-	11, // 15: holdfast.flags.v1.Flags.History:input_type -> holdfast.flags.v1.HistoryRequest
-	5,  // 16: holdfast.flags.v1.Flags.Revert:input_type -> holdfast.flags.v1.RevertRequest
-	6,  // 17: holdfast.flags.v1.Flags.Promote:input_type -> holdfast.flags.v1.PromoteRequest
-	15, // 18: holdfast.flags.v1.Flags.Explain:input_type -> holdfast.flags.v1.ExplainRequest
-	1,  // 19: holdfast.flags.v1.Flags.PutSegment:input_type -> holdfast.flags.v1.PutRequest
-	2,  // 20: holdfast.flags.v1.Flags.GetSegment:input_type -> holdfast.flags.v1.GetRequest
-	3,  // 21: holdfast.flags.v1.Flags.DeleteSegment:input_type -> holdfast.flags.v1.DeleteRequest
-	13, // 22: holdfast.flags.v1.Flags.ListSegments:input_type -> holdfast.flags.v1.ListRequest
-	11, // 23: holdfast.flags.v1.Flags.SegmentHistory:input_type -> holdfast.flags.v1.HistoryRequest
-	5,  // 24: holdfast.flags.v1.Flags.RevertSegment:input_type -> holdfast.flags.v1.RevertRequest
-	7,  // 25: holdfast.flags.v1.Flags.Apply:input_type -> holdfast.flags.v1.ApplyRequest
-	17, // 26: holdfast.flags.v1.Flags.Export:input_type -> holdfast.flags.v1.ExportRequest
-	19, // 27: holdfast.flags.v1.Flags.ListSets:input_type -> holdfast.flags.v1.ListSetsRequest
-	22, // 28: holdfast.flags.v1.Flags.SetSplit:input_type -> holdfast.flags.v1.SetSplitRequest
-	23, // 29: holdfast.flags.v1.Flags.Watch:input_type -> holdfast.flags.v1.WatchRequest
-	0,  // 30: holdfast.flags.v1.Flags.Put:output_type -> holdfast.flags.v1.Item
-	0,  // 31: holdfast.flags.v1.Flags.Get:output_type -> holdfast.flags.v1.Item
-	8,  // 32: holdfast.flags.v1.Flags.Delete:output_type -> holdfast.flags.v1.WriteResponse
-	14, // 33: holdfast.flags.v1.Flags.List:output_type -> holdfast.flags.v1.ListResponse
-	0,  // 34: holdfast.flags.v1.Flags.Kill:output_type -> holdfast.flags.v1.Item
-	12, // 35: holdfast.flags.v1.Flags.History:output_type -> holdfast.flags.v1.HistoryResponse
-	0,  // 36: holdfast.flags.v1.Flags.Revert:output_type -> holdfast.flags.v1.Item
-	8,  // 37: holdfast.flags.v1.Flags.Promote:output_type -> holdfast.flags.v1.WriteResponse
-	16, // 38: holdfast.flags.v1.Flags.Explain:output_type -> holdfast.flags.v1.ExplainResponse
-	0,  // 39: holdfast.flags.v1.Flags.PutSegment:output_type -> holdfast.flags.v1.Item
-	0,  // 40: holdfast.flags.v1.Flags.GetSegment:output_type -> holdfast.flags.v1.Item
-	8,  // 41: holdfast.flags.v1.Flags.DeleteSegment:output_type -> holdfast.flags.v1.WriteResponse
-	14, // 42: holdfast.flags.v1.Flags.ListSegments:output_type -> holdfast.flags.v1.ListResponse
-	12, // 43: holdfast.flags.v1.Flags.SegmentHistory:output_type -> holdfast.flags.v1.HistoryResponse
-	0,  // 44: holdfast.flags.v1.Flags.RevertSegment:output_type -> holdfast.flags.v1.Item
-	8,  // 45: holdfast.flags.v1.Flags.Apply:output_type -> holdfast.flags.v1.WriteResponse
-	18, // 46: holdfast.flags.v1.Flags.Export:output_type -> holdfast.flags.v1.ExportResponse
-	20, // 47: holdfast.flags.v1.Flags.ListSets:output_type -> holdfast.flags.v1.ListSetsResponse
-	20, // 48: holdfast.flags.v1.Flags.SetSplit:output_type -> holdfast.flags.v1.ListSetsResponse
-	24, // 49: holdfast.flags.v1.Flags.Watch:output_type -> holdfast.flags.v1.Update
-	30, // [30:50] is the sub-list for method output_type
-	10, // [10:30] is the sub-list for method input_type
-	10, // [10:10] is the sub-list for extension type_name
-	10, // [10:10] is the sub-list for extension extendee
-	0,  // [0:10] is the sub-list for field type_name
+	31, // 7: holdfast.flags.v1.ExplainRequest.at:type_name -> google.protobuf.Timestamp
+	31, // 8: holdfast.flags.v1.ExplainAllRequest.at:type_name -> google.protobuf.Timestamp
+	16, // 9: holdfast.flags.v1.ExplainAllResponse.results:type_name -> holdfast.flags.v1.ExplainResponse
+	21, // 10: holdfast.flags.v1.ListCopiesResponse.nodes:type_name -> holdfast.flags.v1.NodeCopy
+	22, // 11: holdfast.flags.v1.NodeCopy.watchers:type_name -> holdfast.flags.v1.Watcher
+	31, // 12: holdfast.flags.v1.Watcher.started_at:type_name -> google.protobuf.Timestamp
+	31, // 13: holdfast.flags.v1.Watcher.ended_at:type_name -> google.protobuf.Timestamp
+	27, // 14: holdfast.flags.v1.ListSetsResponse.sets:type_name -> holdfast.flags.v1.FlagSet
+	0,  // 15: holdfast.flags.v1.Update.items:type_name -> holdfast.flags.v1.Item
+	1,  // 16: holdfast.flags.v1.Flags.Put:input_type -> holdfast.flags.v1.PutRequest
+	2,  // 17: holdfast.flags.v1.Flags.Get:input_type -> holdfast.flags.v1.GetRequest
+	3,  // 18: holdfast.flags.v1.Flags.Delete:input_type -> holdfast.flags.v1.DeleteRequest
+	13, // 19: holdfast.flags.v1.Flags.List:input_type -> holdfast.flags.v1.ListRequest
+	4,  // 20: holdfast.flags.v1.Flags.Kill:input_type -> holdfast.flags.v1.KillRequest
+	11, // 21: holdfast.flags.v1.Flags.History:input_type -> holdfast.flags.v1.HistoryRequest
+	5,  // 22: holdfast.flags.v1.Flags.Revert:input_type -> holdfast.flags.v1.RevertRequest
+	6,  // 23: holdfast.flags.v1.Flags.Promote:input_type -> holdfast.flags.v1.PromoteRequest
+	15, // 24: holdfast.flags.v1.Flags.Explain:input_type -> holdfast.flags.v1.ExplainRequest
+	1,  // 25: holdfast.flags.v1.Flags.PutSegment:input_type -> holdfast.flags.v1.PutRequest
+	2,  // 26: holdfast.flags.v1.Flags.GetSegment:input_type -> holdfast.flags.v1.GetRequest
+	3,  // 27: holdfast.flags.v1.Flags.DeleteSegment:input_type -> holdfast.flags.v1.DeleteRequest
+	13, // 28: holdfast.flags.v1.Flags.ListSegments:input_type -> holdfast.flags.v1.ListRequest
+	11, // 29: holdfast.flags.v1.Flags.SegmentHistory:input_type -> holdfast.flags.v1.HistoryRequest
+	5,  // 30: holdfast.flags.v1.Flags.RevertSegment:input_type -> holdfast.flags.v1.RevertRequest
+	7,  // 31: holdfast.flags.v1.Flags.Apply:input_type -> holdfast.flags.v1.ApplyRequest
+	23, // 32: holdfast.flags.v1.Flags.Export:input_type -> holdfast.flags.v1.ExportRequest
+	17, // 33: holdfast.flags.v1.Flags.ExplainAll:input_type -> holdfast.flags.v1.ExplainAllRequest
+	19, // 34: holdfast.flags.v1.Flags.ListCopies:input_type -> holdfast.flags.v1.ListCopiesRequest
+	25, // 35: holdfast.flags.v1.Flags.ListSets:input_type -> holdfast.flags.v1.ListSetsRequest
+	28, // 36: holdfast.flags.v1.Flags.SetSplit:input_type -> holdfast.flags.v1.SetSplitRequest
+	29, // 37: holdfast.flags.v1.Flags.Watch:input_type -> holdfast.flags.v1.WatchRequest
+	0,  // 38: holdfast.flags.v1.Flags.Put:output_type -> holdfast.flags.v1.Item
+	0,  // 39: holdfast.flags.v1.Flags.Get:output_type -> holdfast.flags.v1.Item
+	8,  // 40: holdfast.flags.v1.Flags.Delete:output_type -> holdfast.flags.v1.WriteResponse
+	14, // 41: holdfast.flags.v1.Flags.List:output_type -> holdfast.flags.v1.ListResponse
+	0,  // 42: holdfast.flags.v1.Flags.Kill:output_type -> holdfast.flags.v1.Item
+	12, // 43: holdfast.flags.v1.Flags.History:output_type -> holdfast.flags.v1.HistoryResponse
+	0,  // 44: holdfast.flags.v1.Flags.Revert:output_type -> holdfast.flags.v1.Item
+	8,  // 45: holdfast.flags.v1.Flags.Promote:output_type -> holdfast.flags.v1.WriteResponse
+	16, // 46: holdfast.flags.v1.Flags.Explain:output_type -> holdfast.flags.v1.ExplainResponse
+	0,  // 47: holdfast.flags.v1.Flags.PutSegment:output_type -> holdfast.flags.v1.Item
+	0,  // 48: holdfast.flags.v1.Flags.GetSegment:output_type -> holdfast.flags.v1.Item
+	8,  // 49: holdfast.flags.v1.Flags.DeleteSegment:output_type -> holdfast.flags.v1.WriteResponse
+	14, // 50: holdfast.flags.v1.Flags.ListSegments:output_type -> holdfast.flags.v1.ListResponse
+	12, // 51: holdfast.flags.v1.Flags.SegmentHistory:output_type -> holdfast.flags.v1.HistoryResponse
+	0,  // 52: holdfast.flags.v1.Flags.RevertSegment:output_type -> holdfast.flags.v1.Item
+	8,  // 53: holdfast.flags.v1.Flags.Apply:output_type -> holdfast.flags.v1.WriteResponse
+	24, // 54: holdfast.flags.v1.Flags.Export:output_type -> holdfast.flags.v1.ExportResponse
+	18, // 55: holdfast.flags.v1.Flags.ExplainAll:output_type -> holdfast.flags.v1.ExplainAllResponse
+	20, // 56: holdfast.flags.v1.Flags.ListCopies:output_type -> holdfast.flags.v1.ListCopiesResponse
+	26, // 57: holdfast.flags.v1.Flags.ListSets:output_type -> holdfast.flags.v1.ListSetsResponse
+	26, // 58: holdfast.flags.v1.Flags.SetSplit:output_type -> holdfast.flags.v1.ListSetsResponse
+	30, // 59: holdfast.flags.v1.Flags.Watch:output_type -> holdfast.flags.v1.Update
+	38, // [38:60] is the sub-list for method output_type
+	16, // [16:38] is the sub-list for method input_type
+	16, // [16:16] is the sub-list for extension type_name
+	16, // [16:16] is the sub-list for extension extendee
+	0,  // [0:16] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_flags_v1_flags_proto_init() }
@@ -2277,7 +2831,7 @@ func file_holdfast_flags_v1_flags_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_flags_v1_flags_proto_rawDesc), len(file_holdfast_flags_v1_flags_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   25,
+			NumMessages:   31,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -36,6 +36,8 @@ const (
 	Flags_RevertSegment_FullMethodName  = "/holdfast.flags.v1.Flags/RevertSegment"
 	Flags_Apply_FullMethodName          = "/holdfast.flags.v1.Flags/Apply"
 	Flags_Export_FullMethodName         = "/holdfast.flags.v1.Flags/Export"
+	Flags_ExplainAll_FullMethodName     = "/holdfast.flags.v1.Flags/ExplainAll"
+	Flags_ListCopies_FullMethodName     = "/holdfast.flags.v1.Flags/ListCopies"
 	Flags_ListSets_FullMethodName       = "/holdfast.flags.v1.Flags/ListSets"
 	Flags_SetSplit_FullMethodName       = "/holdfast.flags.v1.Flags/SetSplit"
 	Flags_Watch_FullMethodName          = "/holdfast.flags.v1.Flags/Watch"
@@ -84,6 +86,10 @@ type FlagsClient interface {
 	Apply(ctx context.Context, in *ApplyRequest, opts ...grpc.CallOption) (*WriteResponse, error)
 	// Export returns a flag set as a document that Apply accepts.
 	Export(ctx context.Context, in *ExportRequest, opts ...grpc.CallOption) (*ExportResponse, error)
+	// ExplainAll evaluates the flags of a set, by key. It leaves out the steps.
+	ExplainAll(ctx context.Context, in *ExplainAllRequest, opts ...grpc.CallOption) (*ExplainAllResponse, error)
+	// ListCopies reports which revision of a set each node has, and has sent to its watchers. It needs no leader.
+	ListCopies(ctx context.Context, in *ListCopiesRequest, opts ...grpc.CallOption) (*ListCopiesResponse, error)
 	// ListSets lists flag sets by project and environment.
 	ListSets(ctx context.Context, in *ListSetsRequest, opts ...grpc.CallOption) (*ListSetsResponse, error)
 	// SetSplit chooses the percentage split of all environments of a project, including later ones.
@@ -271,6 +277,26 @@ func (c *flagsClient) Export(ctx context.Context, in *ExportRequest, opts ...grp
 	return out, nil
 }
 
+func (c *flagsClient) ExplainAll(ctx context.Context, in *ExplainAllRequest, opts ...grpc.CallOption) (*ExplainAllResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ExplainAllResponse)
+	err := c.cc.Invoke(ctx, Flags_ExplainAll_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *flagsClient) ListCopies(ctx context.Context, in *ListCopiesRequest, opts ...grpc.CallOption) (*ListCopiesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListCopiesResponse)
+	err := c.cc.Invoke(ctx, Flags_ListCopies_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *flagsClient) ListSets(ctx context.Context, in *ListSetsRequest, opts ...grpc.CallOption) (*ListSetsResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListSetsResponse)
@@ -353,6 +379,10 @@ type FlagsServer interface {
 	Apply(context.Context, *ApplyRequest) (*WriteResponse, error)
 	// Export returns a flag set as a document that Apply accepts.
 	Export(context.Context, *ExportRequest) (*ExportResponse, error)
+	// ExplainAll evaluates the flags of a set, by key. It leaves out the steps.
+	ExplainAll(context.Context, *ExplainAllRequest) (*ExplainAllResponse, error)
+	// ListCopies reports which revision of a set each node has, and has sent to its watchers. It needs no leader.
+	ListCopies(context.Context, *ListCopiesRequest) (*ListCopiesResponse, error)
 	// ListSets lists flag sets by project and environment.
 	ListSets(context.Context, *ListSetsRequest) (*ListSetsResponse, error)
 	// SetSplit chooses the percentage split of all environments of a project, including later ones.
@@ -420,6 +450,12 @@ func (UnimplementedFlagsServer) Apply(context.Context, *ApplyRequest) (*WriteRes
 }
 func (UnimplementedFlagsServer) Export(context.Context, *ExportRequest) (*ExportResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Export not implemented")
+}
+func (UnimplementedFlagsServer) ExplainAll(context.Context, *ExplainAllRequest) (*ExplainAllResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ExplainAll not implemented")
+}
+func (UnimplementedFlagsServer) ListCopies(context.Context, *ListCopiesRequest) (*ListCopiesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListCopies not implemented")
 }
 func (UnimplementedFlagsServer) ListSets(context.Context, *ListSetsRequest) (*ListSetsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListSets not implemented")
@@ -757,6 +793,42 @@ func _Flags_Export_Handler(srv interface{}, ctx context.Context, dec func(interf
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Flags_ExplainAll_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ExplainAllRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(FlagsServer).ExplainAll(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Flags_ExplainAll_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(FlagsServer).ExplainAll(ctx, req.(*ExplainAllRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Flags_ListCopies_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListCopiesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(FlagsServer).ListCopies(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Flags_ListCopies_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(FlagsServer).ListCopies(ctx, req.(*ListCopiesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Flags_ListSets_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ListSetsRequest)
 	if err := dec(in); err != nil {
@@ -878,6 +950,14 @@ var Flags_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Export",
 			Handler:    _Flags_Export_Handler,
+		},
+		{
+			MethodName: "ExplainAll",
+			Handler:    _Flags_ExplainAll_Handler,
+		},
+		{
+			MethodName: "ListCopies",
+			Handler:    _Flags_ListCopies_Handler,
 		},
 		{
 			MethodName: "ListSets",

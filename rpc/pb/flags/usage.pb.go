@@ -423,9 +423,11 @@ type ListStaleRequest struct {
 	Project string                 `protobuf:"bytes,1,opt,name=project,proto3" json:"project,omitempty"`
 	Env     string                 `protobuf:"bytes,2,opt,name=env,proto3" json:"env,omitempty"`
 	// How long a flag must have been stale: 1 to 90. The default is 30.
-	Days          uint32 `protobuf:"varint,3,opt,name=days,proto3" json:"days,omitempty"`
-	PageSize      uint32 `protobuf:"varint,4,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
-	PageToken     string `protobuf:"bytes,5,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	Days      uint32 `protobuf:"varint,3,opt,name=days,proto3" json:"days,omitempty"`
+	PageSize  uint32 `protobuf:"varint,4,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
+	PageToken string `protobuf:"bytes,5,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	// Examines only these flags: at most 256.
+	Keys          []string `protobuf:"bytes,6,rep,name=keys,proto3" json:"keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -493,6 +495,13 @@ func (x *ListStaleRequest) GetPageToken() string {
 		return x.PageToken
 	}
 	return ""
+}
+
+func (x *ListStaleRequest) GetKeys() []string {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
 }
 
 type ListStaleResponse struct {
@@ -1560,14 +1569,15 @@ const file_holdfast_flags_v1_usage_proto_rawDesc = "" +
 	"\x04days\x18\x04 \x03(\v2\x1b.holdfast.flags.v1.DayUsageR\x04days\"4\n" +
 	"\bDayUsage\x12\x12\n" +
 	"\x04date\x18\x01 \x01(\tR\x04date\x12\x14\n" +
-	"\x05count\x18\x02 \x01(\x01R\x05count\"\x8e\x01\n" +
+	"\x05count\x18\x02 \x01(\x01R\x05count\"\xa2\x01\n" +
 	"\x10ListStaleRequest\x12\x18\n" +
 	"\aproject\x18\x01 \x01(\tR\aproject\x12\x10\n" +
 	"\x03env\x18\x02 \x01(\tR\x03env\x12\x12\n" +
 	"\x04days\x18\x03 \x01(\rR\x04days\x12\x1b\n" +
 	"\tpage_size\x18\x04 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x05 \x01(\tR\tpageToken\"o\n" +
+	"page_token\x18\x05 \x01(\tR\tpageToken\x12\x12\n" +
+	"\x04keys\x18\x06 \x03(\tR\x04keys\"o\n" +
 	"\x11ListStaleResponse\x122\n" +
 	"\x05flags\x18\x01 \x03(\v2\x1c.holdfast.flags.v1.StaleFlagR\x05flags\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xad\x01\n" +

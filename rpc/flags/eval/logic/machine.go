@@ -162,17 +162,18 @@ func (m *Machine) ref(n *node) any {
 	return v
 }
 
-func (m *Machine) choose(n *node) any {
+func (m *Machine) choose(n *node) (v any) {
 	args := n.args
-	for ; len(args) >= 2; args = args[2:] {
-		if m.holds(&args[0], m.eval(&args[0])) {
-			return m.eval(&args[1])
-		}
+	for len(args) >= 2 && !m.holds(&args[0], m.eval(&args[0])) {
+		args = args[2:]
 	}
-	if len(args) == 1 {
-		return m.eval(&args[0])
+	if len(args) > 0 {
+		v = m.eval(&args[min(1, len(args)-1)]) // the result after a condition, or the else
 	}
-	return nil
+	if m.Trace != nil {
+		m.Trace.branch = (len(n.args) - len(args)) / 2
+	}
+	return v
 }
 
 func firstThatIs(want bool) func(*Machine, *node) any {

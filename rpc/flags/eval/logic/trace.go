@@ -11,6 +11,26 @@ const maxTraceLines = 200
 type Trace struct {
 	Lines  []string
 	Indent int
+	// Cause is the part of a flag that decided, and Position its number among prerequisites or rules, from 1.
+	Cause    string
+	Position int
+	branch   int // taken by the if that ended last, from 0
+}
+
+// Decide records what decided a flag. Prerequisites end before the flag that needs them, so the last call counts. t may
+// be nil.
+func (t *Trace) Decide(cause string, position int) {
+	if t != nil {
+		t.Cause, t.Position = cause, position
+	}
+}
+
+// Branch returns which branch a rule has just taken, from 1. Only an if has more than one.
+func (t *Trace) Branch(r *Rule) int {
+	if op := r.root.op; op != nil && (op.name == "if" || op.name == "?:") {
+		return t.branch + 1
+	}
+	return 1
 }
 
 // Addf adds a line, unless there are too many.
