@@ -83,6 +83,7 @@ var layers = []layer{
 	{"rpc/console", []string{"rpc/access", "rpc/console/", "fsm/catalog", "rpc/pb/monitor", "rpc/serve"}, "it knows data types only as sections"},
 	{"rpc/console/", []string{"rpc/access", "rpc/console/chart", "rpc/console/form", "rpc/console/graph", "rpc/console/page", "rpc/holdfastpb", "rpc/pb/", "rpc/serve"}, "sections use the API, so that roles and the audit log apply"},
 	{"rpc/console/login", []string{"client/clientip", "rpc/access", "rpc/console/page", "rpc/keys", "rpc/pb/keys", "rpc/serve"}, "the API must not be able to create a login"},
+	{"rpc/console/flags", []string{"rpc/access", "rpc/console/chart", "rpc/console/graph", "rpc/console/page", "rpc/flags/eval/", "rpc/pb/", "rpc/serve"}, "definitions are read as nodes read them"},
 	{"rpc/servetest", []string{"rpc/access", "rpc", "rpc/serve", "rpc/holdfastpb", "rpc/seal", "fsm/", "storage/kv"}, "a cluster in memory for the tests of any data type"},
 	{"rpc/*", append([]string{"fsm/*", "rpc/pb/*"}, typeService...), "data types must not depend on each other"},
 	{"rpc/restore/load", []string{"fsm/", "rpc/access", "rpc/all", "rpc/pb/", "rpc/seal", "rpc/serve", "rpc/sessions", "storage/backup"}, "it reads the rows of all data types, but reaches the cluster only through the API"},

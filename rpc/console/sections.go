@@ -4,6 +4,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/console/access"
 	"github.com/holdfastdb/holdfast/rpc/console/cluster"
 	"github.com/holdfastdb/holdfast/rpc/console/diagnostics"
+	"github.com/holdfastdb/holdfast/rpc/console/flags"
 	"github.com/holdfastdb/holdfast/rpc/console/links"
 	"github.com/holdfastdb/holdfast/rpc/console/page"
 	"github.com/holdfastdb/holdfast/rpc/console/queues"
@@ -14,6 +15,7 @@ func Sections() []page.Section {
 	return []page.Section{
 		cluster.Overview(),
 		cluster.Section(),
+		flags.Section(),
 		queues.Section(),
 		links.Section(),
 		access.Section(),
