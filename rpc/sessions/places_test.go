@@ -181,7 +181,7 @@ func TestPolicyDecidesOnTwoNetworks(t *testing.T) {
 			}
 			cancel()
 			w.end(t)
-			if counted := strings.Contains(c.figures(), `holdfast_sessions_suspicious_total{sign="two_networks"}`); counted != (want.marks > 0) {
+			if counted := !strings.Contains(c.figures(), `holdfast_sessions_suspicious_total{sign="two_networks"} 0`); counted != (want.marks > 0) {
 				t.Errorf("%s: got metric for two_networks: %v, want %v", act, counted, want.marks > 0)
 			}
 		})

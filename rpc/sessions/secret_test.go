@@ -118,8 +118,8 @@ func sessionsAreCounted(t *testing.T) {
 	w = httptest.NewRecorder()
 	c.Server.HTTP.ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/metrics", nil))
 	for _, shard := range []string{"1", "2", "3"} {
-		if there := strings.Contains(w.Body.String(), `holdfast_sessions_active{shard="`+shard+`"`); there != (shard != "1") {
-			t.Errorf("while shard 1 does not answer: got metrics of shard %s: %v", shard, there)
+		if !strings.Contains(w.Body.String(), `holdfast_sessions_active{shard="`+shard+`"`) { // they are read locally
+			t.Errorf("while shard 1 does not answer: got no metrics of shard %s", shard)
 		}
 	}
 }
