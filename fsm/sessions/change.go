@@ -311,3 +311,15 @@ func amend(tx *fsm.Tx, q *AmendRequest) (*Done, error) {
 	r.emit(tx, Event{Kind: EventChanged, Session: q.Session})
 	return &Done{true}, nil
 }
+
+// requireStepUp makes a session invalid until its user has authenticated again, without a suspicious sign.
+func requireStepUp(tx *fsm.Tx, q *GetRequest) (*Done, error) {
+	r, err := load(tx, q.Session)
+	if err != nil || r == nil {
+		return &Done{}, err
+	}
+	r.stepUp = true
+	r.put(tx, q.Session)
+	r.emit(tx, Event{Kind: EventChanged, Session: q.Session})
+	return &Done{true}, nil
+}

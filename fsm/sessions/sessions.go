@@ -47,6 +47,7 @@ const (
 	OpAmend         = 14
 	OpSubscribe     = 15
 	OpAttempts      = 16
+	OpRequireStepUp = 17
 
 	OpValidate  = 64
 	OpGet       = 65
@@ -82,6 +83,7 @@ func Type() fsm.Type {
 			fsm.Command(OpAmend, "amend", amend).Since(1),
 			message.Command(OpSubscribe, "subscribe", subscribe).Since(2).Essential(),
 			message.Command(OpAttempts, "attempts", recordAttempts).Since(2).Essential(),
+			fsm.Command(OpRequireStepUp, "require_step_up", requireStepUp).Since(4).Essential(),
 			fsm.PointOp(OpValidate, "validate", validate),
 			fsm.PointOp(OpGet, "get", get),
 			fsm.QueryOp(OpList, "list", list),

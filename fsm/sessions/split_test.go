@@ -15,7 +15,7 @@ func TestEveryOperationNamesItsSlots(t *testing.T) {
 		OpRefresh: &RefreshRequest{Session: k}, OpRotate: &RotateRequest{Session: k}, OpLogout: &LogoutRequest{Session: k},
 		OpRevokeUser: &RevokeUserRequest{User: user, Reason: Revoked}, OpPurgeUser: &PurgeUserRequest{user},
 		OpSetAttributes: &SetAttributesRequest{Session: k}, OpMark: &MarkRequest{Session: k, Sign: Burst, Act: Flag},
-		OpAmend: &AmendRequest{Session: k}, OpValidate: &ValidateRequest{Session: k}, OpGet: &GetRequest{k},
+		OpAmend: &AmendRequest{Session: k}, OpValidate: &ValidateRequest{Session: k}, OpGet: &GetRequest{k}, OpRequireStepUp: &GetRequest{k},
 		OpList: &ListRequest{user}, OpHistory: &ListRequest{user},
 		OpSave: &SaveRequest{Token: saved}, OpDrop: &DropRequest{saved}, OpFindSaved: &DropRequest{saved},
 		OpTouch: &TouchRequest{[]Use{{Session: k}, {Session: other}}}, OpRevoke: &RevokeRequest{Revoked, []Key{other, k}},

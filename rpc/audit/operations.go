@@ -52,9 +52,9 @@ var operations = index([]class{
 	{access.Limits, state.Config, "CreatePolicy, UpdatePolicy, DeletePolicy, AssignClients, UnassignClients, ApplyPolicies, ImportEnvoy, DeleteEnvoy", getter{}},
 
 	{access.Sessions, traffic, `Create, Refresh, Rotate, Logout, SetAttributes, Save, Drop, Validate, FindSaved, Stats, ListPolicies,
-		ListReceivers, GET /.well-known/jwks.json`, getter{}},
+		ListSigns, ListReceivers, GET /.well-known/jwks.json`, getter{}},
 	{access.Sessions, state.Read, "Get, List, History, Search, ScanSaved, Follow", getter{}},
-	{access.Sessions, state.Data, "Revoke, RevokeUser, EraseUser, ClearFlag", getter{}},
+	{access.Sessions, state.Data, "Revoke, RevokeUser, EraseUser, ClearFlag, RequireStepUp", getter{}},
 	{access.Sessions, state.Config, "PutPolicy, SetLogoutKey, RevokeMatching", getter{}},
 	{access.Sessions, state.Config, "PutReceiver, DeleteReceiver", getter{"/holdfast.sessions.v1.LogoutNotices/ListReceivers", "receivers"}},
 

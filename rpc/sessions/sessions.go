@@ -15,6 +15,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/sessions"
 	"github.com/holdfastdb/holdfast/rpc/access"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
+	signpb "github.com/holdfastdb/holdfast/rpc/pb/sessions"
 	"github.com/holdfastdb/holdfast/rpc/seal"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/sessions/notices"
@@ -25,8 +26,11 @@ import (
 var Type = serve.Type{
 	Area:     access.Sessions,
 	State:    sessions.Type(),
-	Services: []protoreflect.FullName{"holdfast.v1.Sessions", notices.ServiceName},
-	REST:     []serve.Gateway{serve.REST(pb.RegisterSessionsHandlerClient, pb.NewSessionsClient), notices.REST},
+	Services: []protoreflect.FullName{"holdfast.v1.Sessions", "holdfast.sessions.v1.SuspiciousSessions", notices.ServiceName},
+	REST: []serve.Gateway{
+		serve.REST(pb.RegisterSessionsHandlerClient, pb.NewSessionsClient), notices.REST,
+		serve.REST(signpb.RegisterSuspiciousSessionsHandlerClient, signpb.NewSuspiciousSessionsClient),
+	},
 	Open: func(env serve.Env) (*serve.Service, error) {
 		s, err := open(env)
 		if err != nil {
@@ -79,6 +83,8 @@ func (s *service) service() *serve.Service {
 			serve.Planned("ScanSaved", 69, serve.Read, s.planScanSaved),
 
 			serve.Planned("ClearFlag", 0, serve.Write, s.planClearFlag).Filtered(),
+			serve.Planned("RequireStepUp", 0, serve.Write, s.planRequireStepUp).Filtered().Since(4),
+			serve.Handled("ListSigns", 0, serve.Read, s.ListSigns),
 			serve.OnAll(serve.Handled("Search", 0, serve.Admin, s.Search), searchNames),
 			serve.Handled("RevokeMatching", 0, serve.Admin, s.RevokeMatching),
 			serve.Handled("Stats", 0, serve.Read, s.Stats),

@@ -33,6 +33,7 @@ type uses struct {
 
 	burst  bursts
 	places places
+	recent recentSigns
 	signs  *prometheus.CounterVec
 }
 
@@ -79,6 +80,7 @@ func newUses(n serve.Node, policies *policies, log *slog.Logger) *uses {
 	}
 	u.burst.hits, u.places.away = make(map[sessions.Key]*uint32), make(map[sessions.Key]place)
 	u.ctx, u.stop = context.WithCancel(context.Background())
+	n.HandleGather(topicSigns, u.recent.report)
 	return u
 }
 
@@ -112,6 +114,7 @@ func (u *uses) extend(i *sessions.Info, now fsm.Time) {
 // the reactions are the same, TwoNetworks replaces NetworkChanged.
 func (u *uses) mark(q sessions.MarkRequest) {
 	u.signs.WithLabelValues(signNames[q.Sign]).Inc()
+	u.recent.add(q, u.node.Now(serve.CatalogGroup))
 	u.wait(q.Session, func(w *shardUses) {
 		if old, waits := w.marks[q.Session]; len(w.marks) < maxUses &&
 			(!waits || q.Act > old.Act || q.Act == old.Act && q.Sign == sessions.TwoNetworks && old.Sign == sessions.NetworkChanged) {

@@ -319,13 +319,19 @@ func planErase(q *pb.EraseUserRequest, _ serve.Who) (serve.Step, error) {
 
 // planClearFlag plans the command that removes the flag of a session.
 func (s *service) planClearFlag(q *pb.ClearSessionFlagRequest, w serve.Who) (serve.Step, error) {
-	id, err := sessiontoken.ParseID(q.SessionId)
+	return s.changingLive(q, w, q.SessionId, &pb.ClearSessionFlagResponse{}, func(k sessions.Key) fsm.Call {
+		return call(sessions.OpAmend, &sessions.AmendRequest{Session: k, Unflag: true})
+	})
+}
+
+// changingLive plans a command that fails if its session has ended.
+func (s *service) changingLive(q proto.Message, w serve.Who, sessionID string, answer proto.Message, command func(sessions.Key) fsm.Call) (serve.Step, error) {
+	id, err := sessiontoken.ParseID(sessionID)
 	if err != nil {
 		return serve.Step{}, errSessionID
 	}
 	return s.changing(q, w, keyOf(id), func(k sessions.Key) serve.Step {
-		c := sessions.AmendRequest{Session: k, Unflag: true}
-		return serve.Step{Slot: id.Slot(), Call: call(sessions.OpAmend, &c), Finish: func(r serve.Done) (proto.Message, error) {
+		return serve.Step{Slot: id.Slot(), Call: command(k), Finish: func(r serve.Done) (proto.Message, error) {
 			if err := r.Err(); err != nil {
 				return nil, err
 			}
@@ -336,7 +342,7 @@ func (s *service) planClearFlag(q *pb.ClearSessionFlagRequest, w serve.Who) (ser
 			if !done.Found {
 				return nil, errNoSession
 			}
-			return &pb.ClearSessionFlagResponse{}, nil
+			return answer, nil
 		}}
 	}), nil
 }

@@ -58,6 +58,9 @@ func (s *model) command(m *models.Moment, op uint8) (request, func() (result, fs
 	case sessions.OpAmend:
 		q := &sessions.AmendRequest{}
 		return q, func() (result, fsm.Code) { return done(s.amend(m, q)) }
+	case sessions.OpRequireStepUp:
+		q := &sessions.GetRequest{}
+		return q, func() (result, fsm.Code) { return done(s.requireStepUp(m, q)) }
 	case sessions.OpSave:
 		q := &sessions.SaveRequest{}
 		return q, func() (result, fsm.Code) { return s.save(m, q) }
@@ -371,6 +374,16 @@ func (s *model) amend(m *models.Moment, q *sessions.AmendRequest) result {
 	}
 	s.happened(m, client.EventChanged, l.key, "")
 	l.flagged = l.flagged && !q.Unflag
+	return &sessions.Done{Found: true}
+}
+
+func (s *model) requireStepUp(m *models.Moment, q *sessions.GetRequest) result {
+	l := s.find(q.Session, m.Now)
+	if l == nil {
+		return &sessions.Done{}
+	}
+	s.happened(m, client.EventChanged, l.key, "")
+	l.stepUp = true
 	return &sessions.Done{Found: true}
 }
 

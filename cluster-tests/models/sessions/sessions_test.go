@@ -248,6 +248,10 @@ func (g *game) mark() {
 
 func (g *game) amend() {
 	p := g.player()
+	if rapid.IntRange(0, 3).Draw(g.t, "step-up") == 3 {
+		g.do(sessions.OpRequireStepUp, &sessions.GetRequest{Session: p.Key})
+		return
+	}
 	q := &sessions.AmendRequest{Session: p.Key, Unflag: rapid.Bool().Draw(g.t, "unflag"), Profile: g.profile()}
 	if into[sessions.Done](g, g.do(sessions.OpAmend, q)).Found && len(q.Profile) > 0 {
 		p.profile = q.Profile

@@ -35,7 +35,7 @@ the shell history and the process list.`,
 	cmd.AddCommand(newCreate(c), newValidate(c), newRefresh(c), newRotate(c), newLogout(c),
 		newGet(c), newList(c), newHistory(c), newAttributes(c), newRevoke(c),
 		newRevokeUser(c), newEraseUser(c), newClearFlag(c), newSearch(c), newSweep(c), newStats(c), newPolicies(c), newSetPolicy(c), newWatch(c),
-		newKeys(c), newReceiver(c))
+		newSigns(c), newRequireStepUp(c), newKeys(c), newReceiver(c))
 	return cmd
 }
 

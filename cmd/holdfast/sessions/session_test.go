@@ -134,6 +134,16 @@ func TestSessionStaysFlaggedUntilCleared(t *testing.T) {
 	}
 }
 
+func TestSignsAreListedAndAStepUpCanBeRequired(t *testing.T) {
+	l := logIn(t, "create", "sol", "--ip", "192.0.2.7")
+	shell.Must(t, "session", "validate", l.Token, "--ip", "203.0.113.9")
+	if list := shell.Must(t, "session", "signs"); !strings.Contains(list, l.ID) {
+		t.Errorf("the signs lack %s:\n%s", l.ID, list)
+	}
+	shell.Must(t, "session", "require-step-up", l.ID)
+	refused(t, "step_up_required", "session", "validate", l.Token)
+}
+
 func TestErrorsDoNotShowTokens(t *testing.T) {
 	l := logIn(t, "create", "tom", "--remember-me")
 	for _, tt := range []struct {

@@ -1,0 +1,52 @@
+package sessions
+
+import (
+	"context"
+	"fmt"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/types/known/emptypb"
+
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+func newSigns(c *cli.CLI) *cobra.Command {
+	return &cobra.Command{
+		Use: "signs", Short: "List the last signs of suspicious use", Example: "  holdfast session signs -o json", Args: cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+				r, err := cl.Sessions().Signs(ctx)
+				if err != nil {
+					return err
+				}
+				t := &cli.Table{Header: []string{"at", "session", "sign", "action"}}
+				for _, s := range r.Signs {
+					t.Add(cli.TimeText(s.At), s.SessionId, s.Sign, s.Action)
+				}
+				if len(r.MissingNodes) > 0 {
+					fmt.Fprintf(c.Stderr, "The list is incomplete: no answer from %s.\n", strings.Join(r.MissingNodes, ", "))
+				}
+				return c.Print(r, t)
+			})
+		},
+	}
+}
+
+func newRequireStepUp(c *cli.CLI) *cobra.Command {
+	return &cobra.Command{
+		Use: "require-step-up SESSION", Short: "Make a session invalid until its user has authenticated again",
+		Example: "  holdfast session require-step-up ses_oTYZ4Rl2yr5Ojd3HkxCyVAAAAAAAAFAB", Args: cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+				if err := cl.Sessions().RequireStepUp(ctx, args[0]); err != nil {
+					return err
+				}
+				t := &cli.Table{}
+				t.Add("step-up required")
+				return c.Print(&emptypb.Empty{}, t)
+			})
+		},
+	}
+}
