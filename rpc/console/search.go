@@ -48,7 +48,15 @@ func (h *handler) search(r *page.Request) (any, error) {
 		})
 	}
 	err := r.Wait()
-	return append(pages, slices.Concat(found...)...), err
+	var guesses []page.Hit
+	for _, hit := range slices.Concat(found...) {
+		if hit.Guess {
+			guesses = append(guesses, hit)
+		} else {
+			pages = append(pages, hit)
+		}
+	}
+	return append(pages, guesses...), err
 }
 
 // pages returns the section and its tabs if their titles contain a text.

@@ -1,9 +1,7 @@
 package limits
 
 import (
-	"cmp"
 	"context"
-	"crypto/sha256"
 	"errors"
 	"fmt"
 	"io"
@@ -18,13 +16,12 @@ import (
 
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
-	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/fsm/limits"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
+	"github.com/holdfastdb/holdfast/rpc/limits/replay"
 )
 
-// replay contains the flags of limit replay.
-type replay struct {
+// replayFlags contains the flags of limit replay.
+type replayFlags struct {
 	algorithm, key, calendar, policy string
 	rate, burst                      uint32
 	window                           float64
@@ -33,7 +30,7 @@ type replay struct {
 }
 
 func newReplay(c *cli.CLI) *cobra.Command {
-	var r replay
+	var r replayFlags
 	cmd := &cobra.Command{
 		Use:   "replay FILE",
 		Short: "Show which requests in an access log a limit would have denied",
@@ -68,43 +65,8 @@ answers. It creates a temporary policy for this, unless you choose an existing o
 	return cmd
 }
 
-// params returns the parameters of the limit.
-func (r *replay) params() (limits.Params, error) {
-	p := limits.Params{Rate: r.rate, Window: fsm.Millis(math.Round(r.window * 1000)), Burst: r.burst}
-	var ok bool
-	if p.Algorithm, ok = limits.ParseAlgorithm(r.algorithm); !ok || p.Algorithm == limits.Concurrency {
-		return p, cli.UsageErrorf("--algorithm %q: use token_bucket, sliding_window, sliding_log, fixed_window or leaky_bucket", r.algorithm)
-	}
-	if p.Calendar, ok = limits.ParseCalendar(r.calendar); !ok {
-		return p, cli.UsageErrorf("--calendar %q: use minute, hour, day, week, month or year", r.calendar)
-	}
-	switch {
-	case p.Calendar != limits.None && r.window != 0:
-		return p, cli.UsageErrorf("use --window or --calendar, not both")
-	case p.Calendar != limits.None:
-		p.Window = p.Calendar.Window()
-	}
-	switch {
-	case p.Burst != 0 && !p.Algorithm.Bursts():
-		return p, cli.UsageErrorf("--burst is only for token_bucket and leaky_bucket, not for %s", p.Algorithm)
-	case p.Burst == 0:
-		p.Burst = p.Algorithm.DefaultBurst(p.Rate)
-	}
-	if err := p.Validate(); err != nil {
-		return p, cli.UsageErrorf("%w", err)
-	}
-	return p, nil
-}
-
-// request is a request from the log.
-type request struct {
-	at     fsm.Time
-	client string
-}
-
-// readRequests reads the log and sorts it by time. Lines are not in the order of the requests, because servers write
-// them after they have answered.
-func readRequests(c *cli.CLI, path, key string) ([]request, int, error) {
+// readRequests reads the log in a file, or standard input if the path is -.
+func readRequests(c *cli.CLI, path, key string) ([]replay.Request, int, error) {
 	var in io.Reader = os.Stdin
 	var size int64
 	if path != "-" {
@@ -125,85 +87,27 @@ func readRequests(c *cli.CLI, path, key string) ([]request, int, error) {
 	}
 	bar := c.Progress("reading", size)
 	defer bar.Done()
-	var list []request
-	skipped, err := readLog(in, func(l *logLine, bytes int) error {
-		list = append(list, request{fsm.Time(l.at.UnixMilli()), l.key(key)})
+	list, skipped, err := replay.Read(in, key, func(bytes int) error {
 		bar.Add(int64(bytes))
 		return nil
 	})
 	if err != nil {
-		return nil, skipped, err
+		return nil, 0, fmt.Errorf("%s: %w", path, err)
 	}
-	if len(list) == 0 && skipped > 0 {
-		return nil, skipped, fmt.Errorf("%s: none of %d lines could be parsed: %w", path, skipped, errLogLine)
-	}
-	slices.SortStableFunc(list, func(a, b request) int { return cmp.Compare(a.at, b.at) })
 	return list, skipped, nil
-}
-
-// denials counts the denied requests of a client.
-type denials struct {
-	Client string    `json:"client"`
-	Denied int       `json:"denied"`
-	First  time.Time `json:"first"`
-	Last   time.Time `json:"last"`
 }
 
 // verdict is the result of limit replay.
 type verdict struct {
-	Requests  int       `json:"requests"`
-	Clients   int       `json:"clients"`
-	Allowed   int       `json:"allowed"`
-	Denied    int       `json:"denied"`
-	TopDenied []denials `json:"top_denied"`
-	Skipped   int       `json:"skipped"`
+	replay.Result
 	// With --live:
 	Errors    int     `json:"errors,omitempty"`
 	Seconds   float64 `json:"seconds,omitempty"`
 	PerSecond float64 `json:"per_second,omitempty"`
-
-	clients map[string]*denials
 }
 
-func (v *verdict) count(q request, allowed bool) {
-	v.Requests++
-	d := v.clients[q.client]
-	if d == nil {
-		d = &denials{Client: q.client}
-		v.clients[q.client] = d
-	}
-	if allowed {
-		v.Allowed++
-		return
-	}
-	v.Denied++
-	at := time.UnixMilli(int64(q.at)).UTC()
-	if d.Denied == 0 || at.Before(d.First) {
-		d.First = at
-	}
-	if at.After(d.Last) {
-		d.Last = at
-	}
-	d.Denied++
-}
-
-// finish fills in TopDenied, the clients with the most denied requests.
-func (v *verdict) finish(top int) {
-	v.Clients = len(v.clients)
-	v.TopDenied = []denials{}
-	for _, d := range v.clients {
-		if d.Denied > 0 {
-			v.TopDenied = append(v.TopDenied, *d)
-		}
-	}
-	slices.SortFunc(v.TopDenied, func(a, b denials) int {
-		return cmp.Or(cmp.Compare(b.Denied, a.Denied), cmp.Compare(a.Client, b.Client))
-	})
-	v.TopDenied = v.TopDenied[:min(len(v.TopDenied), top)]
-}
-
-func runReplay(ctx context.Context, c *cli.CLI, r *replay, path string) error {
-	if !slices.Contains(logKeys, r.key) {
+func runReplay(ctx context.Context, c *cli.CLI, r *replayFlags, path string) error {
+	if !slices.Contains(replay.Keys(), r.key) {
 		return cli.UsageErrorf("--key %q: use ip, user, path or user-agent", r.key)
 	}
 	if r.policy != "" && !r.live {
@@ -221,46 +125,43 @@ func runReplay(ctx context.Context, c *cli.CLI, r *replay, path string) error {
 	if r.rate != 0 && r.policy != "" {
 		return cli.UsageErrorf("use --rate or --policy, not both: a policy has its own rate")
 	}
-	var params limits.Params
+	var limiter *replay.Limiter
 	if r.policy == "" {
 		var err error
-		if params, err = r.params(); err != nil {
-			return err
+		limiter, err = replay.NewLimiter(replay.Limit{Algorithm: r.algorithm, Calendar: r.calendar, Rate: r.rate, Burst: r.burst, Window: r.window}, "--")
+		if err != nil {
+			return cli.UsageErrorf("%w", err)
 		}
 	}
 	requests, skipped, err := readRequests(c, path, r.key)
 	if err != nil {
 		return err
 	}
-	v := &verdict{Skipped: skipped, clients: make(map[string]*denials)}
+	v := &verdict{Result: replay.Result{Skipped: skipped}}
 	if r.live {
 		err = replayLive(ctx, c, r, requests, v)
 	} else {
-		replayPast(c, params, requests, v)
+		replayPast(c, limiter, requests, v)
 	}
 	if err != nil {
 		return err
 	}
-	v.finish(r.top)
+	v.Finish(r.top)
 	return c.PrintValue(v, v.table())
 }
 
 // replayPast decides with the timestamps of the log.
-func replayPast(c *cli.CLI, params limits.Params, requests []request, v *verdict) {
+func replayPast(c *cli.CLI, limiter *replay.Limiter, requests []replay.Request, v *verdict) {
 	bar := c.Progress("deciding", int64(len(requests)))
 	defer bar.Done()
-	sim := limits.NewSimulator()
-	limit := []limits.Limit{{Policy: 1, Params: params}}
 	for _, q := range requests {
-		sum := sha256.Sum256([]byte(q.client))
-		copy(limit[0].Key[:], sum[:])
-		v.count(q, sim.Take(q.at, limit, 1).Allowed)
+		v.Count(q, limiter.Allow(q))
 		bar.Add(1)
 	}
 }
 
 // replayLive sends a check to the cluster for every request.
-func replayLive(ctx context.Context, c *cli.CLI, r *replay, requests []request, v *verdict) (err error) {
+func replayLive(ctx context.Context, c *cli.CLI, r *replayFlags, requests []replay.Request, v *verdict) (err error) {
 	cl, err := c.Dial(ctx)
 	if err != nil {
 		return err
@@ -268,7 +169,7 @@ func replayLive(ctx context.Context, c *cli.CLI, r *replay, requests []request, 
 	defer func() { err = cli.WithExitCode(errors.Join(err, cl.Close())) }()
 	policies := pb.NewPoliciesClient(cl.Conn())
 	name := r.policy
-	about := func(q request) client.Request { return client.Request{Client: q.client} }
+	about := func(q replay.Request) client.Request { return client.Request{Client: q.Client} }
 	if name != "" {
 		p, err := policies.GetPolicy(ctx, &pb.GetPolicyRequest{PolicyId: name})
 		if err != nil {
@@ -276,9 +177,9 @@ func replayLive(ctx context.Context, c *cli.CLI, r *replay, requests []request, 
 		}
 		switch {
 		case p.Scope == "ip" && r.key == "ip":
-			about = func(q request) client.Request { return client.Request{IP: q.client} }
+			about = func(q replay.Request) client.Request { return client.Request{IP: q.Client} }
 		case p.Scope == "resource" && r.key == "path":
-			about = func(q request) client.Request { return client.Request{Resource: q.client} }
+			about = func(q replay.Request) client.Request { return client.Request{Resource: q.Client} }
 		}
 	} else {
 		p, err := policies.CreatePolicy(ctx, &pb.CreatePolicyRequest{
@@ -296,7 +197,7 @@ func replayLive(ctx context.Context, c *cli.CLI, r *replay, requests []request, 
 	}
 	bar := c.Progress("checking", int64(len(requests)))
 	defer bar.Done()
-	next := make(chan request)
+	next := make(chan replay.Request)
 	var mu sync.Mutex
 	var failure error
 	var callers sync.WaitGroup
@@ -312,7 +213,7 @@ func replayLive(ctx context.Context, c *cli.CLI, r *replay, requests []request, 
 					v.Errors++
 					failure = err
 				} else {
-					v.count(q, d.Allowed)
+					v.Count(q, d.Allowed)
 				}
 				mu.Unlock()
 				bar.Add(1)
@@ -320,8 +221,8 @@ func replayLive(ctx context.Context, c *cli.CLI, r *replay, requests []request, 
 		})
 	}
 	for _, q := range requests {
-		if q.client == "" {
-			q.client = "-"
+		if q.Client == "" {
+			q.Client = "-"
 		}
 		select {
 		case next <- q:

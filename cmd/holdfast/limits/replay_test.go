@@ -14,29 +14,30 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/limits/replay"
 )
 
 // accessLog writes a log of n random requests. It returns the path of the log, and the requests sorted by time.
-func accessLog(t *testing.T, n int) (string, []request) {
+func accessLog(t *testing.T, n int) (string, []replay.Request) {
 	t.Helper()
 	random := rand.New(rand.NewPCG(7, 7))
 	begin := time.Date(2015, 5, 17, 10, 59, 50, 0, time.UTC)
 	var lines strings.Builder
-	var list []request
+	var list []replay.Request
 	at := begin
 	for range n {
 		at = at.Add(time.Duration(random.IntN(3)) * time.Second)
 		seen := at.Add(-time.Duration(random.IntN(3)) * time.Second) // lines are not in order
 		ip := fmt.Sprintf("192.0.2.%d", random.IntN(20)*random.IntN(3))
 		fmt.Fprintf(&lines, "%s - - [%s] \"GET /%d HTTP/1.1\" 200 12 \"-\" \"agent\"\n", ip, seen.Format("02/Jan/2006:15:04:05 -0700"), random.IntN(9))
-		list = append(list, request{client: ip, at: fsm.Time(seen.UnixMilli())})
+		list = append(list, replay.Request{Client: ip, At: fsm.Time(seen.UnixMilli())})
 	}
 	lines.WriteString("not a line\n")
 	path := filepath.Join(t.TempDir(), "access.log")
 	if err := os.WriteFile(path, []byte(lines.String()), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	slices.SortStableFunc(list, func(a, b request) int { return cmp.Compare(a.at, b.at) })
+	slices.SortStableFunc(list, func(a, b replay.Request) int { return cmp.Compare(a.At, b.At) })
 	return path, list
 }
 
@@ -49,20 +50,18 @@ func TestReplayMatchesAPlainCount(t *testing.T) {
 		number int64
 	}
 	used := make(map[window]int)
-	want := verdict{Requests: len(list), Skipped: 1, clients: make(map[string]*denials)}
+	want := verdict{Result: replay.Result{Skipped: 1}}
 	for _, q := range list {
-		w := window{q.client, int64(q.at) / windowMS}
+		w := window{q.Client, int64(q.At) / windowMS}
 		used[w]++
-		want.Requests-- // count adds it again
-		want.count(q, used[w] <= rate)
+		want.Count(q, used[w] <= rate)
 	}
-	want.finish(5)
+	want.Finish(5)
 	var got verdict
 	out := shell.Must(t, "limit", "replay", path, "--algorithm", "fixed_window", "--rate", "10", "--window", "60", "--key", "ip", "--top", "5", "-o", "json")
 	if err := json.Unmarshal([]byte(out), &got); err != nil {
 		t.Fatal(err)
 	}
-	want.clients = nil
 	if !reflect.DeepEqual(got, want) || got.Denied == 0 || got.Allowed == 0 {
 		t.Errorf("got  %+v\nwant %+v", got, want)
 	}
@@ -77,7 +76,7 @@ func TestReplayLive(t *testing.T) {
 	path, list := accessLog(t, 400)
 	requests := make(map[string]int)
 	for _, q := range list {
-		requests[q.client]++
+		requests[q.Client]++
 	}
 	allowed := 0
 	for _, n := range requests {
@@ -100,7 +99,7 @@ func TestReplayLiveWithAnIPPolicy(t *testing.T) {
 	path, list := accessLog(t, 60)
 	addresses := make(map[string]int)
 	for _, q := range list {
-		addresses[q.client]++
+		addresses[q.Client]++
 	}
 	allowed := 0
 	for _, n := range addresses {

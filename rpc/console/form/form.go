@@ -34,6 +34,10 @@ type Field struct {
 	Flag string
 	// Seconds makes a number a duration, and Long gives a text several lines.
 	Seconds, Long bool
+	// Choices lists the valid texts. It is optional.
+	Choices []string
+	// Required inputs must not be empty. An Argument has no flag in Fields.Command.
+	Required, Argument bool
 }
 
 // Fields is a form.
@@ -96,17 +100,23 @@ func Command(verb string, flags []string, args ...string) string {
 	return page.Command(slices.Concat(strings.Fields(verb), args, flags)...)
 }
 
+// input is the argument of the template.
+type input struct {
+	Field
+	Type, Value, SeenName, Seen string
+}
+
 // HTML returns the inputs for an action, with the values of a message or with what the user has entered.
 func (fields Fields) HTML(p *page.Page, action string, current proto.Message) (template.HTML, error) {
-	type input struct {
-		Field
-		Type, Value, SeenName, Seen string
-	}
 	list := make([]input, len(fields))
 	for i, f := range fields {
 		text := f.text(current)
 		list[i] = input{f, f.inputType(current), p.Input(action, f.Name, text), seen + f.Name, p.Input(action, seen+f.Name, digest(text))}
 	}
+	return draw(list)
+}
+
+func draw(list []input) (template.HTML, error) {
 	var b strings.Builder
 	err := inputs.Execute(&b, list)
 	return template.HTML(b.String()), err //nolint:gosec // the output of html/template

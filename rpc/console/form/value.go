@@ -54,10 +54,15 @@ func (f Field) values(top proto.Message, layout string) (texts []string) {
 	return texts
 }
 
+// Seconds formats a duration as in "1h30m".
+func Seconds(s float64) string {
+	d := time.Duration(math.Round(s*1000)) * time.Millisecond
+	return strings.NewReplacer("h0m0s", "h", "m0s", "m").Replace(d.String())
+}
+
 func (f Field) format(v protoreflect.Value, layout string) string {
 	if f.Seconds {
-		d := time.Duration(math.Round(v.Float()*1000)) * time.Millisecond
-		return strings.NewReplacer("h0m0s", "h", "m0s", "m").Replace(d.String())
+		return Seconds(v.Float())
 	}
 	m, ok := v.Interface().(protoreflect.Message)
 	if !ok {
@@ -120,6 +125,9 @@ func (f Field) parse(zero protoreflect.Value, text string) (protoreflect.Value, 
 	switch z := zero.Interface().(type) {
 	case bool:
 		return protoreflect.ValueOf(text == "true"), nil
+	case int32:
+		n, err := strconv.ParseInt(cmp.Or(text, "0"), 10, 32)
+		return protoreflect.ValueOf(int32(n)), f.check(err == nil, "a whole number")
 	case uint32:
 		n, err := strconv.ParseUint(cmp.Or(text, "0"), 10, 32)
 		return protoreflect.ValueOf(uint32(n)), f.check(err == nil, "a whole number, 0 or more")
@@ -133,6 +141,9 @@ func (f Field) parse(zero protoreflect.Value, text string) (protoreflect.Value, 
 	case protoreflect.Message:
 		if _, ok := z.Interface().(*timestamppb.Timestamp); ok {
 			t, err := time.Parse(inputTime, text)
+			if err != nil {
+				t, err = time.Parse(flagTime, text)
+			}
 			return protoreflect.ValueOf(timestamppb.New(t).ProtoReflect()), f.check(err == nil, "a time such as 2026-01-31T12:00")
 		}
 		return zero, f.check(setPairs(z, text), "lines of the form NAME=VALUE,NAME=VALUE with known names")

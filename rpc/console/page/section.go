@@ -33,7 +33,11 @@ type Section struct {
 }
 
 // Hit is a result of a search.
-type Hit struct{ Kind, Title, URL string }
+type Hit struct {
+	Kind, Title, URL string
+	// Guess means that the thing may not exist. Guesses come after other hits.
+	Guess bool
+}
 
 // Topic is a kind of change after which a page reads itself again.
 type Topic string

@@ -1,4 +1,4 @@
-package limits
+package replay
 
 import (
 	"bufio"
@@ -18,7 +18,7 @@ type logLine struct {
 	userAgent string
 }
 
-// key returns the part of the request that --key names.
+// key returns the part of the request that one of Keys names.
 func (l *logLine) key(name string) string {
 	switch name {
 	case "ip":
@@ -33,7 +33,8 @@ func (l *logLine) key(name string) string {
 	return ""
 }
 
-var logKeys = []string{"ip", "user", "path", "user-agent"}
+// Keys lists the parts of a request that can identify a client.
+func Keys() []string { return []string{"ip", "user", "path", "user-agent"} }
 
 const clfTime = "02/Jan/2006:15:04:05 -0700"
 
