@@ -56,12 +56,13 @@ func TestTwoClicksLeadFromTheQueuesToTheErrorOfATask(t *testing.T) {
 		c.get("queues").status(200).has("no queues yet")
 		id := c.enqueueCopies(3, &pb.NewTask{Queue: "mail", Type: "welcome", Payload: []byte(`{"user":9007199254740993}`)})[0].TaskId
 		leased := c.leaseTasks("mail", 3)
+		time.Sleep(time.Second)
 		c.get("queue-workers?queue=mail").status(200).has(`w1</td><td class="num">3<`)
 		for i, text := range []string{"smtp: timeout\nin send", "smtp: timeout\nin dial", "no such user"} {
 			c.failTask(leased[i], text)
 		}
 		dead := c.get("queues").clickOn("3 dead").has("no such user").lacks("9007199254740993")
-		task := dead.clickOn(id).golden("task", ` after [\d.]+ \S?s`).lacks("9007199254740993")
+		task := dead.clickOn(id).golden("task", ` after [\d.]+ \S?s`, `127[\d.:]+`).lacks("9007199254740993")
 		for range 60 { // as many reads as get a record each in a minute
 			c.get(task.url)
 		}
@@ -118,7 +119,7 @@ func TestTasksAndQueuesArePagedInTheChosenOrder(t *testing.T) {
 		for i := range 50 {
 			c.enqueue(&pb.NewTask{Queue: fmt.Sprint("a", i)})
 		}
-		c.get("queues").lacks(">z<").clickOn("Largest backlog").has(">z<", "top 50 of 51")
+		c.get("queues").lacks(">z<").clickOn("Largest backlog").has(">z<", "top 50 of 51").lacks("data-live")
 	})
 }
 

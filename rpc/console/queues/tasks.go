@@ -57,6 +57,7 @@ func listTasks(r *page.Request) (any, error) {
 			if len(list.Tasks) > 0 || q.PageToken == "" || time.Since(r.Now) > page.Patience/2 {
 				break
 			}
+			r.Live = "" // a refresh would repeat the long search
 		}
 		return nil
 	})
