@@ -80,7 +80,7 @@ var layers = []layer{
 	{"rpc/links/", append([]string{"client/clientip", "fsm/links", "fsm/message", "rpc/links/", "rpc/pb/links"}, typeService...), "data types must not depend on each other"},
 	{"rpc/flags/", append([]string{"fsm/flags/", "rpc/flags/", "rpc/pb/flags", "rpc/webhook"}, typeService...), "data types must not depend on each other"},
 	{"rpc/queues/", append([]string{"fsm/queues/", "fsm/message", "rpc/queues/", "rpc/pb/queues", "rpc/pb/queuestate"}, typeService...), "data types must not depend on each other"},
-	{"rpc/console", []string{"rpc/access", "rpc/console/", "fsm/catalog", "rpc/pb/monitor", "rpc/serve"}, "it knows data types only as sections"},
+	{"rpc/console", []string{"rpc/access", "rpc/audit", "rpc/console/", "fsm/catalog", "rpc/pb/monitor", "rpc/serve"}, "it knows data types only as sections"},
 	{"rpc/console/", []string{"rpc/access", "rpc/console/chart", "rpc/console/form", "rpc/console/graph", "rpc/console/page", "rpc/holdfastpb", "rpc/pb/", "rpc/serve"}, "sections use the API, so that roles and the audit log apply"},
 	{"rpc/console/login", []string{"client/clientip", "rpc/access", "rpc/console/page", "rpc/keys", "rpc/pb/keys", "rpc/serve"}, "the API must not be able to create a login"},
 	{"rpc/console/flags", []string{"rpc/access", "rpc/console/chart", "rpc/console/graph", "rpc/console/page", "rpc/flags/eval/", "rpc/pb/", "rpc/serve"}, "definitions are read as nodes read them"},

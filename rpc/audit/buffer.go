@@ -29,7 +29,8 @@ type buffer struct {
 	log  *slog.Logger
 	stop func()
 	// flushing is a lock, so that a flush also waits for the records that an earlier one has taken.
-	flushing chan struct{}
+	flushing  chan struct{}
+	refreshes refreshes
 
 	mu      sync.Mutex
 	queue   []*pb.AuditRecord

@@ -50,7 +50,7 @@ func (s *service) Denied(ctx context.Context, c *serve.Call, err error) {
 
 // note records a call in the background.
 func (s *service) note(ctx context.Context, kind string, c *serve.Call, err error) {
-	if s.records(ctx, c) && s.buffer.admit(sourceOf(ctx, kind, c)) {
+	if s.records(ctx, c) && s.buffer.admitCall(ctx, sourceOf(ctx, kind, c), c.Request, outcomeOf(err)) {
 		s.buffer.add(s.describe(ctx, kind, c, outcomeOf(err)))
 	}
 }

@@ -23,8 +23,8 @@ type conn struct {
 	serve.Local
 	origin  metadata.MD
 	audited map[string]bool
-	// recorded is set when a call goes into the audit log.
-	recorded atomic.Bool
+	// recorded is set when a call goes into the audit log, and denied when one is denied.
+	recorded, denied atomic.Bool
 	// once begins the idempotency keys of the calls. If it is empty, they have none.
 	once  string
 	mu    sync.Mutex
@@ -68,6 +68,9 @@ func (c *conn) Invoke(ctx context.Context, method string, q, r any, _ ...grpc.Ca
 		c.mu.Unlock()
 	}
 	err := c.Local.Invoke(metadata.NewOutgoingContext(ctx, md), method, q, r)
+	if serve.IsDenial(err) {
+		c.denied.Store(true)
+	}
 	if c.audited[method] || serve.IsDenial(err) {
 		c.recorded.Store(true)
 	}

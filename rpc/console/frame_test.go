@@ -19,6 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/console"
 	"github.com/holdfastdb/holdfast/rpc/console/page"
+	auditpb "github.com/holdfastdb/holdfast/rpc/pb/audit"
 	keyspb "github.com/holdfastdb/holdfast/rpc/pb/keys"
 	linkspb "github.com/holdfastdb/holdfast/rpc/pb/links"
 	"github.com/holdfastdb/holdfast/rpc/process"
@@ -189,8 +190,39 @@ func TestRefreshesAreSharedOnlyWhereThatIsSafe(t *testing.T) {
 				t.Errorf("%s: shared is %v, want %v", test.name, shared, test.shared)
 			}
 		}
-		ann.get("toy?call=audited").has(`data-pause="30000"`)
+		ann.get("toy?call=denied").has(`data-pause="30000"`)
 	}, withToy)
+}
+
+func TestIdenticalRefreshesShareAnAuditRecord(t *testing.T) {
+	run(t, func(t *testing.T, c *site) {
+		live, before := c.with("Holdfast-Live", "1"), 0
+		ann, bob := live.as("read"), live.as("read")
+		for _, test := range []struct {
+			name, path string
+			viewer     *site
+			after      time.Duration
+			want       int
+		}{
+			{"first refreshes", "links", ann, 0, 1},
+			{"later refreshes", "links", ann, 2 * time.Second, 0},
+			{"other request", "links?user_id=x", ann, 0, 1},
+			{"other viewer", "links", bob, 0, 1},
+			{"not refreshes", "links", ann.with("Holdfast-Live", ""), 0, 3},
+			{"next period", "links", ann, 5 * time.Minute, 1},
+		} {
+			time.Sleep(test.after)
+			for range 3 {
+				test.viewer.get(test.path).status(200).has(`data-pause="0"`)
+			}
+			time.Sleep(3 * time.Second) // reads are recorded in batches
+			all := len(must(auditpb.NewAuditClient(c.conn).ListRecords(t.Context(), &auditpb.ListRecordsRequest{Area: "links"})).Records)
+			if got := all - before; got != test.want {
+				t.Errorf("%s: got %d records, want %d", test.name, got, test.want)
+			}
+			before = all
+		}
+	})
 }
 
 func TestTheStreamReportsChangesUntilTheCredentialEnds(t *testing.T) {

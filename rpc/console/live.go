@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/rpc/access"
+	"github.com/holdfastdb/holdfast/rpc/audit"
 	"github.com/holdfastdb/holdfast/rpc/console/page"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -64,6 +65,7 @@ func (h *handler) stream(w http.ResponseWriter, r *http.Request) {
 
 // refresh answers a page that reads itself again. Only refreshes use the cache, so users always see their own changes.
 func (h *handler) refresh(w http.ResponseWriter, r *http.Request, v *view) *response {
+	r = r.WithContext(audit.WithRefresh(r.Context()))
 	load := func() *response { return h.show(w, r, v, r.URL.Query(), outcome{}) }
 	p := access.From(r.Context())
 	if p == nil || serve.CheckValid(r.Context()) != nil {

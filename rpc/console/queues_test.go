@@ -119,7 +119,7 @@ func TestTasksAndQueuesArePagedInTheChosenOrder(t *testing.T) {
 		for i := range 50 {
 			c.enqueue(&pb.NewTask{Queue: fmt.Sprint("a", i)})
 		}
-		c.get("queues").lacks(">z<").clickOn("Largest backlog").has(">z<", "top 50 of 51").lacks("data-live")
+		c.get("queues").lacks(">z<").clickOn("Largest backlog").has(">z<", "top 50 of 51", `data-pause="30000"`)
 	})
 }
 

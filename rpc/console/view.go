@@ -19,8 +19,8 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// auditedPause is the least time between refreshes of a page whose calls go into the audit log.
-const auditedPause = 30 * time.Second
+// costlyPause is the least time between refreshes of a costly page.
+const costlyPause = 30 * time.Second
 
 // outcome is what an action adds to a page.
 type outcome struct {
@@ -102,10 +102,12 @@ func (h *handler) show(w http.ResponseWriter, r *http.Request, v *view, query ur
 	if q.Live != "" && (len(q.Missing()) > 0 || statusOf(err) >= http.StatusTooManyRequests) {
 		q.Live = page.Numbers // try again, even if nothing changes
 	}
-	if calls.recorded.Load() {
-		f.Pause = auditedPause
+	if q.Costly || calls.denied.Load() { // each denial gets an audit record
+		f.Pause = costlyPause
 	}
-	return h.draw(f, v, statusOf(cmp.Or(o.err, err)))
+	answer := h.draw(f, v, statusOf(cmp.Or(o.err, err)))
+	answer.reusable = answer.status == http.StatusOK && q.Live != "" && !calls.recorded.Load()
+	return answer
 }
 
 // notAPage returns the response for a file or a redirect, and nil for other data.
@@ -135,9 +137,7 @@ func (h *handler) draw(f *frame, v *view, code int) *response {
 	if err := h.layout.ExecuteTemplate(&b, name, f); err != nil {
 		return textResponse(http.StatusInternalServerError, "text/plain", []byte(err.Error()))
 	}
-	answer := textResponse(code, "text/html", b.Bytes())
-	answer.reusable = code == http.StatusOK && f.Pause == 0 && f.Live != ""
-	return answer
+	return textResponse(code, "text/html", b.Bytes())
 }
 
 // refuse answers with a page that has only an error.

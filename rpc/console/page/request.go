@@ -41,6 +41,8 @@ type Request struct {
 	// Title and Live come from the view. Load may change them.
 	Title string
 	Live  Topic
+	// Costly is set by Load if the page is too much work for every second. It is then refreshed twice a minute.
+	Costly bool
 
 	calls   sync.WaitGroup
 	mu      sync.Mutex

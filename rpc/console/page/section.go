@@ -55,7 +55,7 @@ type View struct {
 	Template string
 	// Tab lists the view in the tabs of its section.
 	Tab bool
-	// Live is optional. Pages that make audited calls are refreshed at most twice a minute.
+	// Live is optional. Refreshes share audit records only if their requests are identical, so these must not contain the time.
 	Live Topic
 	// Shared lets viewers with the same grants share refreshes. The page must not depend on the viewer's name.
 	Shared bool

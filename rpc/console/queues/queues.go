@@ -44,9 +44,7 @@ func listQueues(r *page.Request) (any, error) {
 	}
 	slices.SortStableFunc(d.Queues, func(a, b *pb.Queue) int { return cmp.Compare(rank(b), rank(a)) })
 	d.Ranked, d.Queues = len(d.Queues), d.Queues[:min(len(d.Queues), pageSize)]
-	if d.Ranked > pageSize {
-		r.Live = "" // too much work for every second
-	}
+	r.Costly = d.Ranked > pageSize
 	return d, nil
 }
 

@@ -28,8 +28,8 @@ func showTask(r *page.Request) (any, error) {
 		return nil, err
 	}
 	d.Family = familyOf(r, d.Task)
-	if d.Revealed || len(d.Family.Parents.Next)+len(d.Family.Children.Next) > 0 {
-		r.Live = "" // each refresh would add several records to the audit log, or one about the payload
+	if d.Revealed {
+		r.Live = "" // a payload is read only when the user asks for it
 	}
 	return d, nil
 }

@@ -54,10 +54,10 @@ func listTasks(r *page.Request) (any, error) {
 				return err
 			}
 			d.ListTasksResponse, q.PageToken = list, list.NextPageToken
+			r.Costly = r.Costly || len(list.Tasks) < pageSize && q.PageToken != "" // the call examined all that it may
 			if len(list.Tasks) > 0 || q.PageToken == "" || time.Since(r.Now) > page.Patience/2 {
 				break
 			}
-			r.Live = "" // a refresh would repeat the long search
 		}
 		return nil
 	})
@@ -105,6 +105,7 @@ func showWorkers(r *page.Request) (any, error) {
 	needQueue(r, &d.Queue)
 	r.Need(func(ctx context.Context) error {
 		list, err := pb.NewQueuesClient(r.Conn).ListTasks(ctx, &pb.ListTasksRequest{Queue: r.Text("queue"), State: "running", PageSize: sampleSize, OmitPayload: true})
+		r.Costly = len(list.GetTasks()) > maxWorkers
 		all := workersOf(list.GetTasks())
 		d.Workers, d.Partial = all[:min(len(all), maxWorkers)], len(all) > maxWorkers || list.GetNextPageToken() != ""
 		return err

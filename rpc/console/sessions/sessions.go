@@ -1,6 +1,6 @@
 // Package sessions is the console's section for sessions.
 //
-// Reading sessions goes into the audit log. So the first page, which refreshes every second, has only counts and signs.
+// Reading sessions goes into the audit log. So the first page has only counts and signs.
 package sessions
 
 import (
@@ -37,7 +37,7 @@ func Section() page.Section {
 			{Path: "session-policies", Title: "Policies", Template: "session-policies", Tab: true, Live: page.Catalog, Shared: true, Load: policies},
 			{Path: "session-policy", Title: "Session policy", Template: "session-policy", Load: editor},
 			{Path: "session-user", Title: "User", Template: "session-user", Live: page.Numbers, Load: user},
-			{Path: "session", Title: "Session", Template: "session", Load: session},
+			{Path: "session", Title: "Session", Template: "session", Live: page.Numbers, Load: session},
 		},
 		Actions: []page.Action{
 			{Path: "session-end", Do: end}, {Path: "session-step-up", Do: requireStepUp}, {Path: "session-clear", Do: clearFlag},

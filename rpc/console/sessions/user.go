@@ -74,6 +74,7 @@ func user(r *page.Request) (any, error) {
 	})
 	d.addSigns(r)
 	err = r.Wait()
+	r.Costly = d.Total > pageSize // each page reads all sessions
 	slices.SortStableFunc(d.Sessions, func(a, b *pb.Session) int { return b.CreatedAt.AsTime().Compare(a.CreatedAt.AsTime()) })
 	slices.SortStableFunc(d.Ended, func(a, b *pb.Session) int { return b.EndedAt.AsTime().Compare(a.EndedAt.AsTime()) })
 	if d.Sessions = d.Sessions[min(skip, uint64(d.Total)):]; len(d.Sessions) > pageSize {
@@ -83,6 +84,9 @@ func user(r *page.Request) (any, error) {
 }
 
 func session(r *page.Request) (any, error) {
+	if r.Get("reveal") != "" {
+		r.Live = "" // attributes are shown only when the user asks for them
+	}
 	d := &listing{}
 	r.Need(func(ctx context.Context) error {
 		s, err := pb.NewSessionsClient(r.Conn).Get(ctx, &pb.GetSessionRequest{SessionId: r.Get("id")})
