@@ -3,8 +3,6 @@ package console
 import (
 	"cmp"
 	"crypto/sha256"
-	"encoding/base64"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"maps"
@@ -26,7 +24,6 @@ const (
 const (
 	maxForm       = 4 << 20
 	maxPublicForm = 32 << 10
-	maxMessage    = 2200 // before base64; proxies often allow only 4 KiB for all headers
 )
 
 func readForm(w http.ResponseWriter, r *http.Request, limit int64) error {
@@ -76,7 +73,7 @@ func (h *handler) act(w http.ResponseWriter, r *http.Request, a *action) {
 	case done.Secret != "":
 		h.answer(w, r, a, next, outcome{done: done})
 	default:
-		leaveMessage(w, r, done)
+		h.messages.leave(w, r, done)
 		redirect(w, page.Local(next))
 	}
 }
@@ -114,7 +111,9 @@ func (h *handler) confirmed(w http.ResponseWriter, r *http.Request, a *action) b
 		err = page.Invalidf("the name does not match: type %s to confirm", plan.Name)
 	}
 	values := maps.Clone(r.Form)
-	maps.Copy(values, plan.Values)
+	if err == nil { // after a wrong name, the form keeps the version of the first plan
+		maps.Copy(values, plan.Values)
+	}
 	values.Set(fieldConfirmed, "1")
 	values.Del(fieldName)
 	values.Del(page.FieldOnce)
@@ -122,45 +121,4 @@ func (h *handler) confirmed(w http.ResponseWriter, r *http.Request, a *action) b
 	v := page.View{Path: a.Path, Title: plan.Title, Template: "layout-plan", Load: func(*page.Request) (any, error) { return plan, nil }}
 	h.show(w, r, &view{v, a.section}, url.Values{page.FieldBack: {q.Back()}}, outcome{err: err}).send(w, r)
 	return false
-}
-
-// messageCookie carries the outcome of an action to the next page, which another node may serve. It is not in the URL,
-// because a link could then make the console show any command or button.
-func messageCookie(r *http.Request) *http.Cookie {
-	c := &http.Cookie{Name: "holdfast-done", Path: "/", MaxAge: 30, HttpOnly: true, SameSite: http.SameSiteStrictMode}
-	if r.TLS != nil || r.Header.Get("X-Forwarded-Proto") == "https" {
-		c.Name, c.Secure = "__Host-"+c.Name, true
-	}
-	return c
-}
-
-// leaveMessage stores as much of an outcome as fits into a cookie.
-func leaveMessage(w http.ResponseWriter, r *http.Request, d page.Done) {
-	if d.Message == "" {
-		return
-	}
-	for _, part := range []page.Done{d, {Message: d.Message, Undo: d.Undo}, {Message: fmt.Sprintf("%.300s", d.Message)}} {
-		if text, err := json.Marshal(part); err == nil && len(text) <= maxMessage {
-			c := messageCookie(r)
-			c.Value = base64.RawURLEncoding.EncodeToString(text)
-			http.SetCookie(w, c)
-			return
-		}
-	}
-}
-
-// takeMessage returns what leaveMessage has stored, once.
-func takeMessage(w http.ResponseWriter, r *http.Request) (d page.Done) {
-	c := messageCookie(r)
-	sent, err := r.Cookie(c.Name)
-	if err != nil {
-		return d
-	}
-	c.MaxAge = -1
-	http.SetCookie(w, c)
-	text, err := base64.RawURLEncoding.DecodeString(sent.Value)
-	if err != nil || json.Unmarshal(text, &d) != nil || d.Undo != nil && page.Local(d.Undo.Path) != d.Undo.Path {
-		return page.Done{}
-	}
-	return d
 }

@@ -59,6 +59,7 @@ type handler struct {
 	env      serve.ConsoleEnv
 	path     string
 	login    *login.Login
+	messages messages
 	layout   *template.Template
 	sections []*section
 	views    map[string]*view
@@ -76,6 +77,9 @@ type handler struct {
 func New(env serve.ConsoleEnv, o Options) (_ serve.Console, err error) {
 	h := &handler{env: env, path: o.Path, views: map[string]*view{}, actions: map[string]*action{}, audited: auditedMethods(env.Table)}
 	if h.login, err = login.New(env); err != nil {
+		return nil, err
+	}
+	if h.messages, err = newMessages(env.Node); err != nil {
 		return nil, err
 	}
 	if h.assets, err = loadAssets(); err != nil {

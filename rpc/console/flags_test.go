@@ -108,7 +108,13 @@ func TestFlagsAreEditedAndReverted(t *testing.T) {
 		for range 2 {
 			plan.submit("flag-save").has("Saved checkout as revision 2")
 		}
-		editor.submit("flag-save", "definition", booleanFlag(`,"description":"late"`)).submit("flag-save").status(409).has("Changed while you were editing", `"late"}</textarea>`)
+		late := booleanFlag(`,"description":"late"`)
+		for range 2 { // the form keeps its revision until the user accepts the new one
+			editor = editor.submit("flag-save", "definition", late).submit("flag-save").status(409).has("Replace revision 2", `"late"}</textarea>`)
+		}
+		editor.submit("flag-save", "definition", late, "revision", "2").has("--revision 2", `<del>-   "targeting"`)
+		c.post("flag-rule-add"+flagQuery, "_back", "flag"+flagQuery, "revision", "1").status(400).
+			submit("flag-rule-add", "op", "in", "value", "ann", "variant", "on").submit("flag-rule-add").status(409)
 
 		both := page.URL("flag", "project", "shop", "env", "prod", "key", "checkout", "user", "bob", "context", `{"org":9007199254740993,"email":"@example.com"}`)
 		c.get(both).has("gets <b>off</b>").submit("flag-rule-move", "to", "3").status(400)

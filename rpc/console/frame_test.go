@@ -3,6 +3,7 @@ package console_test
 import (
 	"bufio"
 	"context"
+	"encoding/base64"
 	"errors"
 	"fmt"
 	"io"
@@ -130,12 +131,29 @@ func TestOutcomesAreShownOnceOnThePageOfTheForm(t *testing.T) {
 	}, withToy)
 }
 
+func TestAnOutcomeIsValidOnAllNodesButOnlyForItsViewer(t *testing.T) {
+	runNodes(t, 3, func(_ *testing.T, c *site) {
+		ann, bob := c.as("read"), c.as("read")
+		ann.client.Jar, ann.client.CheckRedirect = nil, func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
+		cookie, _, _ := strings.Cut(ann.post("toy-drop", "_confirmed", "1").status(303).header.Get("Set-Cookie"), ";")
+		ann.with("Cookie", cookie).get("http://" + c.nodes[1].HTTPAddr() + "/console/toy").status(200).has("Dropped")
+		bob.with("Cookie", cookie).get("toy").status(200).lacks("Dropped")
+
+		forged := "holdfast-done=" + base64.RawURLEncoding.EncodeToString([]byte(`{"Message":"Forged"}`))
+		_, signature, _ := strings.Cut(cookie, ".")
+		for _, value := range []string{forged, forged + "." + signature} {
+			ann.with("Cookie", value).get("toy").status(200).lacks("Forged")
+		}
+	}, withToy)
+}
+
 func TestADangerousActionNeedsItsName(t *testing.T) {
 	run(t, func(_ *testing.T, c *site) {
 		plan := c.get("toy").submit("toy-drop").status(200).golden("plan")
 		c.post("toy-drop", "name", "x", "_confirmed", "1").status(400).lacks("Dropped")
 		plan.submit("toy-drop", "_name", "other").status(400).lacks("Dropped").
 			submit("toy-drop", "_name", "<b>/../%").status(200).has("Dropped version 7")
+		c.post("toy-drop", "name", "x", "version", "6", "_confirmed", "1").status(400).submit("toy-drop", "_name", "x").has("Dropped version 6")
 	}, withToy)
 }
 

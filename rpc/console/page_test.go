@@ -73,3 +73,9 @@ func TestChartsHaveTheirValuesAsText(t *testing.T) {
 		chart.Lines{Title: "Empty"}.HTML()+
 		chart.Bars{Title: "Bars", Bars: []chart.Bar{{Label: "<a>", URL: "a", Value: 4}, {Label: "b", Value: 1}, {Label: "c"}}}.HTML()))
 }
+
+func TestCommandsHaveNoControlCharacters(t *testing.T) {
+	if got, want := page.Command("a\x15id\r"), `holdfast 'a'$'\x15''id'$'\x0d'''`; got != want {
+		t.Errorf("got %q, want %q", got, want)
+	}
+}

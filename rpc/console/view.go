@@ -85,7 +85,7 @@ func (h *handler) show(w http.ResponseWriter, r *http.Request, v *view, query ur
 	case other != nil && err == nil:
 		return other
 	case !page.Background(r):
-		f.Done = takeMessage(w, r)
+		f.Done = h.messages.take(w, r)
 	}
 	if err == nil && other == nil && v.Template != "" {
 		var body bytes.Buffer

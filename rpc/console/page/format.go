@@ -160,16 +160,26 @@ func depth(text []byte) (deepest int) {
 	return deepest
 }
 
-var plainWord = regexp.MustCompile(`^[\w@%+:,./-][\w@%+=:,./-]*$`)
+var (
+	control   = regexp.MustCompile(`[\x00-\x09\x0b-\x1f\x7f]`) // not the line feed
+	plainWord = regexp.MustCompile(`^[\w@%+:,./-][\w@%+=:,./-]*$`)
+)
 
 // Command returns a command line of holdfast, quoted for POSIX shells.
 func Command(args ...string) string {
 	words := []string{"holdfast"}
 	for _, word := range args {
-		if !plainWord.MatchString(word) {
-			word = "'" + strings.ReplaceAll(word, "'", `'\''`) + "'"
-		}
-		words = append(words, word)
+		words = append(words, quote(word))
 	}
 	return strings.Join(words, " ")
+}
+
+// quote escapes control characters, because a terminal acts on them even between quotes when they are pasted.
+func quote(word string) string {
+	if plainWord.MatchString(word) {
+		return word
+	}
+	return control.ReplaceAllStringFunc("'"+strings.ReplaceAll(word, "'", `'\''`)+"'", func(c string) string {
+		return fmt.Sprintf(`'$'\x%02x''`, c)
+	})
 }
