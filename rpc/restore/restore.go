@@ -131,9 +131,6 @@ func (s *service) begin(ctx context.Context, q *pb.BeginRestoreRequest) (*pb.Res
 		}
 		last.Phase = fsm.Idle
 	}
-	if err := s.prepare(ctx, types); err != nil {
-		return nil, err
-	}
 	states, err := s.inShards(ctx, fsm.OpInspect, next)
 	if err != nil {
 		return nil, err
@@ -146,12 +143,11 @@ func (s *service) begin(ctx context.Context, q *pb.BeginRestoreRequest) (*pb.Res
 	case len(types) > 0 && unfinished(last) && !slices.Equal(last.Types, types):
 		return nil, serve.Errorf(serve.Conflict, "a restore of %s is unfinished: run it again, or undo it with holdfast backup abort", list(last.Types))
 	}
-	var occupied []uint8
-	for _, state := range append(states, last) {
-		occupied, next.Attempt = append(occupied, state.Occupied...), max(next.Attempt, state.Attempt+1)
+	if err := s.ensureEmpty(ctx, next, last.Occupied, occupiedIn(states)); err != nil {
+		return nil, err
 	}
-	if len(occupied) > 0 {
-		return nil, serve.Errorf(serve.Conflict, "the cluster already has data of %s: restore into a new cluster, or choose other types with --type", list(occupied))
+	for _, state := range append(states, last) {
+		next.Attempt = max(next.Attempt, state.Attempt+1)
 	}
 	if _, err := s.step(ctx, serve.CatalogGroup, fsm.OpBeginRestore, next); err != nil {
 		return nil, err
@@ -256,20 +252,4 @@ func (s *service) get(ctx context.Context, _ *pb.GetRestoreRequest) (*pb.Restore
 
 func statusOf(r fsm.Restore, err error) (*pb.RestoreStatus, error) {
 	return &pb.RestoreStatus{BackupId: r.Backup, Unfinished: r.Phase != fsm.Idle, FencedTypes: pb.TypeNames(r.Types), DeliveriesHeld: r.Held}, err
-}
-
-// preparer is the engine of a data type in which nodes store rows of their own. They must not count as data.
-type preparer interface {
-	BeforeRestore(ctx context.Context, types []uint8) error
-}
-
-func (s *service) prepare(ctx context.Context, types []uint8) error {
-	for _, other := range s.Table.Services() {
-		if p, ok := other.Engine.(preparer); ok {
-			if err := p.BeforeRestore(ctx, types); err != nil {
-				return err
-			}
-		}
-	}
-	return nil
 }

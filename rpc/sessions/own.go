@@ -58,14 +58,26 @@ func (s *service) EndOwn(ctx context.Context, h *pb.HeldSession) error {
 	return err
 }
 
-// BeforeRestore erases the nodes' own sessions if sessions are among the types, because a restore refuses a cluster with data.
-func (s *service) BeforeRestore(ctx context.Context, types []uint8) error {
-	if !slices.Contains(types, sessions.TypeID) {
-		return nil
+// HasOnlyOwn reports whether the type is sessions, and the shard of the nodes' own sessions has no other live ones.
+func (s *service) HasOnlyOwn(ctx context.Context, typeID uint8) (bool, error) {
+	if typeID != sessions.TypeID {
+		return false, nil
 	}
+	for at := (cursor{slot: uint32(ownUser.Slot())}); ; {
+		page, err := s.scanPage(ctx, &at)
+		switch {
+		case serve.CodeOf(err) == fsm.Restoring: // so the data is in another shard
+			return false, nil
+		case err != nil || slices.ContainsFunc(page.List, func(i sessions.Info) bool { return i.Session.User != ownUser }):
+			return false, err
+		case !page.More:
+			return true, nil
+		}
+	}
+}
+
+// EraseOwn erases the nodes' own sessions, because a restore refuses a cluster with data.
+func (s *service) EraseOwn(ctx context.Context) error {
 	_, err := s.do(ctx, ownUser.Slot(), call(sessions.OpPurgeUser, &sessions.PurgeUserRequest{User: ownUser}))
-	if serve.CodeOf(err) == fsm.Restoring { // an earlier attempt got further
-		return nil
-	}
 	return err
 }

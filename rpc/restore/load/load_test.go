@@ -404,18 +404,43 @@ func TestEveryDataTypeCanBeRestored(t *testing.T) {
 	}
 }
 
+func (c cluster) logIn() cluster {
+	key, err := keyspb.NewKeysClient(c.Conn).CreateKey(c.t.Context(), &keyspb.CreateKeyRequest{Name: "ann", Grants: []string{"read"}})
+	must(c.t, err)
+	logins, err := keys.LoginsOf(c.Conn.Table)
+	must(c.t, err)
+	_, err = logins.WithKey(c.t.Context(), key.Secret, keys.Browser{})
+	must(c.t, err)
+	return c
+}
+
 func TestLoginsOfTheConsoleDoNotPreventARestore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		old, c := start(t, nil).fill(), start(t, nil)
-		for _, one := range []cluster{old, c} {
-			key, err := keyspb.NewKeysClient(one.Conn).CreateKey(t.Context(), &keyspb.CreateKeyRequest{Name: "ann", Grants: []string{"read"}})
-			must(t, err)
-			logins, err := keys.LoginsOf(one.Conn.Table)
-			must(t, err)
-			_, err = logins.WithKey(t.Context(), key.Secret, keys.Browser{})
-			must(t, err)
-		}
+		old, c := start(t, nil).fill().logIn(), start(t, nil).logIn()
 		must(t, c.restore(old.backup(nil)))
 		c.rest("GET users/ann/sessions", `"user_id":"ann"`)
+	})
+}
+
+func TestARefusedRestoreKeepsTheLogins(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b := start(t, nil).fill().backup(nil)
+		obstacles, users := map[string]string{newFlag: "flags"}, map[uint32]string{}
+		for i, c := 0, start(t, nil); len(users) < len(c.Map.Shards); i++ {
+			shard, _ := c.ShardOf(fmt.Sprint(i))
+			users[shard] = fmt.Sprint(i)
+		}
+		for _, user := range users { // one of them is in the shard of the logins
+			obstacles[`POST sessions {"user_id":"`+user+`"}`] = "sessions"
+		}
+		for request, name := range obstacles {
+			c := start(t, nil).logIn()
+			c.rest(request, ok)
+			refused(t, c.restore(b), "has data of "+name+":")
+			list, err := keyspb.NewKeysClient(c.Conn).ListLogins(t.Context(), &keyspb.ListLoginsRequest{})
+			if len(list.GetLogins()) != 1 {
+				t.Errorf("after %s: got %v, %v, want one login", request, list, err)
+			}
+		}
 	})
 }

@@ -1,0 +1,67 @@
+package restore
+
+import (
+	"context"
+	"slices"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// owner is the engine of a data type in which the nodes store rows of their own, all in one shard.
+type owner interface {
+	// HasOnlyOwn reports whether the engine has the type, and finds no items of callers in that shard.
+	HasOnlyOwn(ctx context.Context, typeID uint8) (bool, error)
+	EraseOwn(context.Context) error
+}
+
+// occupiedIn lists a type once for each shard that has its data.
+func occupiedIn(states []fsm.Restore) (types []uint8) {
+	for _, state := range states {
+		types = append(types, state.Occupied...)
+	}
+	return types
+}
+
+// ensureEmpty fails if types of a restore have data. It erases the nodes' own rows if nothing else is in the way.
+func (s *service) ensureEmpty(ctx context.Context, next fsm.Restore, inCatalog, inShards []uint8) error {
+	var owners []owner
+	for _, other := range s.Table.Services() {
+		o, ok := other.Engine.(owner)
+		if !ok {
+			continue
+		}
+		for _, id := range next.Types {
+			i := slices.Index(inShards, id)
+			if i < 0 {
+				continue
+			}
+			if only, err := o.HasOnlyOwn(ctx, id); err != nil {
+				return err
+			} else if only {
+				owners, inShards = append(owners, o), slices.Delete(inShards, i, i+1)
+			}
+		}
+	}
+	if err := refuse(slices.Concat(inShards, inCatalog)); err != nil || len(owners) == 0 {
+		return err
+	}
+	for _, o := range owners {
+		if err := o.EraseOwn(ctx); err != nil {
+			return err
+		}
+	}
+	states, err := s.inShards(ctx, fsm.OpInspect, next)
+	if err != nil {
+		return err
+	}
+	return refuse(occupiedIn(states))
+}
+
+// refuse returns an error if there are occupied types.
+func refuse(occupied []uint8) error {
+	if len(occupied) == 0 {
+		return nil
+	}
+	return serve.Errorf(serve.Conflict, "the cluster already has data of %s: restore into a new cluster, or choose other types with --type", list(occupied))
+}
