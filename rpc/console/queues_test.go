@@ -179,7 +179,7 @@ func TestQueuesArePausedAndConfigured(t *testing.T) {
 		old.submit(action, "timeout", "soon").status(400).has(`value="soon"`)
 		old.submit(action, "retention", "").status(400)
 		old.submit(action, "dead_retention", "1h").has("cannot be undone", `name="_name"`)
-		old.submit(action, "max_attempts", "5", "max_running_by_type", "a=1\r\nb=2").has("+ max-attempts: 5").submit(action).status(200)
+		old.submit(action, "max_attempts", "5", "max_running_by_type", "a=1\r\nb=2").has("+ Attempts: 5").submit(action).status(200)
 		old.submit(action, "max_attempts", "6").status(409).submit(action, "max_attempts", "6").status(409)
 		fresh := old.submit(action, "max_attempts", "25", "backoff.max", "90s").submit(action).has("configure mail --backoff-max=1m30s<")
 		fresh.submit(action, "max_running_by_type", "b=2").submit(action).status(200)

@@ -1,13 +1,16 @@
 // Package form connects the inputs of a form with the fields of a request, and with the flags of the command that does
 // the same.
+//
+// Values turns a message into texts, and Inputs draws them. Changed selects what the user has entered, Fill puts it into a
+// request, and Flags describes that request. For messages without a revision, Editor and Edit detect conflicts by field.
 package form
 
 import (
 	"cmp"
-	"crypto/sha256"
 	_ "embed" // for form.html
 	"fmt"
 	"html/template"
+	"net/url"
 	"slices"
 	"strings"
 
@@ -15,71 +18,96 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/holdfastdb/holdfast/rpc/console/page"
-	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 //go:embed form.html
 var source string
 
-var inputs = template.Must(template.New("").Parse(source))
+var markup = template.Must(template.New("").Parse(source))
 
-// seen begins the name of the hidden input with the digest of the value that the user saw.
-const seen = "_seen."
-
-// Field is an input. Lists and maps have a line for each entry.
+// Field is an input. Lists and maps must be Long, and have a line for each entry.
 type Field struct {
 	// Name is also the path of the field in messages, such as "backoff.max".
 	Name, Label, Help string
 	// Flag defaults to the name, with hyphens.
 	Flag string
-	// Seconds makes a number a duration, and Long gives a text several lines.
-	Seconds, Long bool
+	// Seconds makes a number a duration. Long gives an input several lines, and Time a calendar.
+	Seconds, Long, Time bool
 	// Choices lists the valid texts. It is optional.
 	Choices []string
-	// Required inputs must not be empty. An Argument has no flag in Fields.Command.
-	Required, Argument bool
+	// Required inputs must not be empty.
+	Required bool
 }
 
 // Fields is a form.
 type Fields []Field
 
-// Read sets the fields of a request whose inputs are not empty.
-func (fields Fields) Read(r *page.Request, request proto.Message) error {
+// Switch returns the Choices of a bool.
+func Switch() []string { return []string{"false", "true"} }
+
+// Only returns the fields with the given names.
+func (fields Fields) Only(names ...string) Fields {
+	return slices.DeleteFunc(slices.Clone(fields), func(f Field) bool { return !slices.Contains(names, f.Name) })
+}
+
+// Values returns the texts of the fields of a message.
+func (fields Fields) Values(m proto.Message) url.Values {
+	values := url.Values{}
 	for _, f := range fields {
-		if text := tidy(r.Text(f.Name)); text != "" {
-			if err := f.set(request, text); err != nil {
-				return err
-			}
+		values.Set(f.Name, f.text(m))
+	}
+	return values
+}
+
+// Changed returns the input that differs from the old values. With nil, it returns the input that is not empty.
+func (fields Fields) Changed(old, input url.Values) url.Values {
+	changed := url.Values{}
+	for _, f := range fields {
+		if text := tidy(input.Get(f.Name)); input.Has(f.Name) && text != tidy(old.Get(f.Name)) {
+			changed.Set(f.Name, text)
+		}
+	}
+	return changed
+}
+
+// Fill sets the fields of a request that are in values. Only texts may be empty.
+func (fields Fields) Fill(request proto.Message, values url.Values) error {
+	for _, f := range fields {
+		if !values.Has(f.Name) {
+			continue
+		}
+		_, d := f.find(request, protoreflect.Message.Get)
+		text := values.Get(f.Name)
+		if err := cmp.Or(f.set(request, text), f.check(text != "" || d.Kind() == protoreflect.StringKind, "a value")); err != nil {
+			return err
 		}
 	}
 	return nil
 }
 
-// Edit sets the fields of a request that the user has changed, and returns the names of the inputs that were emptied.
-// It fails if another editor has changed one of the same fields in current since the form was shown.
-func (fields Fields) Edit(r *page.Request, current, request proto.Message) (emptied []string, err error) {
+// Read fills a request with the input that is not empty.
+func (fields Fields) Read(r *page.Request, request proto.Message) error {
+	return fields.Fill(request, fields.Changed(nil, r.Values))
+}
+
+// Text returns a line for each value that is not empty, for page.Diff. Later values replace earlier ones.
+func (fields Fields) Text(layers ...url.Values) string {
+	var b strings.Builder
 	for _, f := range fields {
-		text, now := tidy(r.Text(f.Name)), f.text(current)
-		saw := cmp.Or(r.Get(seen+f.Name), digest(now))
-		if !r.Values.Has(f.Name) || digest(text) == saw {
-			continue
+		text := ""
+		for _, values := range layers {
+			if values.Has(f.Name) {
+				text = values.Get(f.Name)
+			}
 		}
-		if err := f.set(request, text); err != nil {
-			return nil, err
-		}
-		if digest(now) != saw && f.text(request) != now {
-			return nil, serve.Errorf(serve.Conflict, "%s has been changed to %.200q meanwhile: open the page again", f.Label, now)
-		}
-		if text == "" {
-			emptied = append(emptied, f.Name)
+		if text != "" {
+			fmt.Fprintf(&b, "%s: %s\n", f.Label, text)
 		}
 	}
-	return emptied, nil
+	return b.String()
 }
 
 func tidy(text string) string { return strings.TrimSpace(strings.ReplaceAll(text, "\r\n", "\n")) }
-
-func digest(text string) string { return fmt.Sprintf("%.8x", sha256.Sum256([]byte(text))) }
 
 // Flags returns the flags that set the fields of a request.
 func (fields Fields) Flags(request proto.Message) (flags []string) {
@@ -103,33 +131,23 @@ func Command(verb string, flags []string, args ...string) string {
 // input is the argument of the template.
 type input struct {
 	Field
-	Type, Value, SeenName, Seen string
+	Value, SeenName, Seen string
 }
 
-// HTML returns the inputs for an action, with the values of a message or with what the user has entered.
-func (fields Fields) HTML(p *page.Page, action string, current proto.Message) (template.HTML, error) {
-	list := make([]input, len(fields))
-	for i, f := range fields {
-		text := f.text(current)
-		list[i] = input{f, f.inputType(current), p.Input(action, f.Name, text), seen + f.Name, p.Input(action, seen+f.Name, digest(text))}
+// Inputs draws the inputs for an action, with initial values or with what the user has entered.
+func (fields Fields) Inputs(p *page.Page, action string, values url.Values) (template.HTML, error) {
+	return draw(fields.inputs(p, action, values))
+}
+
+func (fields Fields) inputs(p *page.Page, action string, values url.Values) (list []input) {
+	for _, f := range fields {
+		list = append(list, input{Field: f, Value: p.Input(action, f.Name, values.Get(f.Name))})
 	}
-	return draw(list)
+	return list
 }
 
 func draw(list []input) (template.HTML, error) {
 	var b strings.Builder
-	err := inputs.Execute(&b, list)
+	err := markup.Execute(&b, list)
 	return template.HTML(b.String()), err //nolint:gosec // the output of html/template
-}
-
-func (f Field) inputType(m proto.Message) string {
-	switch _, d := f.find(m, protoreflect.Message.Get); {
-	case f.Long || d.Cardinality() == protoreflect.Repeated:
-		return "lines"
-	case d.Kind() == protoreflect.BoolKind:
-		return "choice"
-	case d.Message() != nil:
-		return "datetime-local"
-	}
-	return "text"
 }

@@ -34,7 +34,13 @@ func (f Field) find(top proto.Message, enter func(protoreflect.Message, protoref
 	return m, d
 }
 
-func (f Field) text(m proto.Message) string { return tidy(strings.Join(f.values(m, inputTime), "\n")) }
+// text returns the content of the input. It is empty for an optional field that is not set.
+func (f Field) text(top proto.Message) string {
+	if m, d := f.find(top, protoreflect.Message.Get); !d.HasPresence() && d.Cardinality() != protoreflect.Repeated {
+		return tidy(f.format(m.Get(d), inputTime))
+	}
+	return tidy(strings.Join(f.values(top, inputTime), "\n"))
+}
 
 // values returns a text for each value of the field, and none if it is not set.
 func (f Field) values(top proto.Message, layout string) (texts []string) {
@@ -63,6 +69,9 @@ func Seconds(s float64) string {
 func (f Field) format(v protoreflect.Value, layout string) string {
 	if f.Seconds {
 		return Seconds(v.Float())
+	}
+	if n, ok := v.Interface().(float64); ok {
+		return strconv.FormatFloat(n, 'f', -1, 64) // without an exponent
 	}
 	m, ok := v.Interface().(protoreflect.Message)
 	if !ok {

@@ -7,6 +7,8 @@ import (
 	"net/url"
 	"strings"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/holdfastdb/holdfast/rpc/console/form"
 	"github.com/holdfastdb/holdfast/rpc/console/page"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
@@ -23,7 +25,7 @@ var (
 		{Name: "effective_to", Flag: "to", Label: "Until"},
 	}
 	subjectFields = form.Fields{
-		{Name: "client_id", Label: "Client", Argument: true},
+		{Name: "client_id", Label: "Client"},
 		{Name: "resource", Label: "Resource"},
 		{Name: "ip", Label: "IP address"},
 		{Name: "region", Label: "Region"},
@@ -119,13 +121,20 @@ func client(r *page.Request) (any, error) {
 	return d, err
 }
 
-// withoutKey replaces an API key in values for a command, which may be stored in a cookie.
-func withoutKey(r *page.Request, fields form.Fields) url.Values {
-	values := fields.Changed(nil, r.Values)
-	if values.Has("api_key") {
-		values.Set("api_key", "KEY")
+// subjectCommand returns the command for a request. It leaves out the API key, because commands are stored in a cookie.
+func subjectCommand(verb string, fields form.Fields, q proto.Message) string {
+	var flags, args []string
+	for _, flag := range fields.Flags(q) {
+		switch name, value, _ := strings.Cut(flag, "="); name {
+		case "--client-id":
+			args = append(args, value)
+		case "--api-key":
+			flags = append(flags, name+"=KEY")
+		default:
+			flags = append(flags, flag)
+		}
 	}
-	return values
+	return form.Command(verb, flags, args...)
 }
 
 func checkForm(*page.Request) (any, error) { return requestFields, nil }
@@ -140,16 +149,16 @@ func try(r *page.Request) (page.Done, error) {
 		decide, command, message = limits.Check, "limit check", "Checked as a real request."
 	}
 	m, err := decide(r.Context(), q)
-	return page.Done{Message: message, Command: requestFields.Command(command, withoutKey(r, requestFields)), Show: &states{given, m.GetLimits(), m}}, err
+	return page.Done{Message: message, Command: subjectCommand(command, requestFields, q), Show: &states{given, m.GetLimits(), m}}, err
 }
 
 func reset(r *page.Request) (page.Done, error) {
 	q := &pb.LimitResetRequest{}
-	if err := resetFields.Fill(q, resetFields.Changed(nil, r.Values)); err != nil {
+	if err := resetFields.Read(r, q); err != nil {
 		return page.Done{}, err
 	}
 	m, err := pb.NewLimitsClient(r.Conn).Reset(r.Context(), q)
-	return page.Done{Message: fmt.Sprintf("Limits reset: %d.", m.GetReset_()), Command: resetFields.Command("limit reset", withoutKey(r, resetFields))}, err
+	return page.Done{Message: fmt.Sprintf("Limits reset: %d.", m.GetReset_()), Command: subjectCommand("limit reset", resetFields, q)}, err
 }
 
 type clientList = listing[*pb.Assignment]
@@ -181,7 +190,7 @@ func assign(r *page.Request) (page.Done, error) {
 	m, err := pb.NewPoliciesClient(r.Conn).AssignClients(r.Context(), q)
 	return page.Done{
 		Message: fmt.Sprintf("Assignments saved: %d.", m.GetAssigned()),
-		Command: assignFields.Command("policy assign", given, append([]string{q.PolicyId}, q.ClientIds...)...),
+		Command: form.Command("policy assign", assignFields.Flags(q), append([]string{q.PolicyId}, q.ClientIds...)...),
 	}, err
 }
 

@@ -121,7 +121,7 @@ func create(r *page.Request) (page.Done, error) {
 	if err != nil {
 		return page.Done{}, err
 	}
-	return page.Done{Message: "Created " + p.Name + ".", Command: policyFields.Command("policy create", given), To: policyURL(p)}, nil
+	return page.Done{Message: "Created " + p.Name + ".", Command: form.Command("policy create", policyFields.Flags(q)), To: policyURL(p)}, nil
 }
 
 // edit is a change of a policy. It has only the changed fields, so that a default burst keeps following the rate.
@@ -149,7 +149,7 @@ func readEdit(r *page.Request) (*edit, error) {
 }
 
 func (e *edit) command() string {
-	return policyFields.Command("policy update", e.changed, e.old.Get("name"))
+	return form.Command("policy update", policyFields.Flags(&e.request), e.old.Get("name"))
 }
 
 // undo returns nil for changes that the old values would not reverse, because the service derives fields from them.

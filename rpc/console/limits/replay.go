@@ -68,7 +68,8 @@ func (p *replayer) replay(r *page.Request) (page.Done, error) {
 	}
 	d.Finish(20)
 	d.Share = float64(d.Denied) / float64(max(d.Requests, 1))
-	return page.Done{Message: "Replayed the log. Nothing was stored.", Command: draftFields.Command("limit replay access.log", given), Show: d}, nil
+	command := form.Command("limit replay", append(ruleFields.Flags(q), "--key="+r.Get("key")), "access.log")
+	return page.Done{Message: "Replayed the log. Nothing was stored.", Command: command, Show: d}, nil
 }
 
 func readUpload(r *page.Request) ([]replay.Request, int, error) {

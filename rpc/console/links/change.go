@@ -16,23 +16,23 @@ var (
 	common = form.Fields{
 		{Name: "title", Label: "Title"},
 		{Name: "user_id", Flag: "user", Label: "Owner"},
-		{Name: "expires_at", Flag: "expires-in", Label: "Expires (UTC)", Help: "Never if empty."},
+		{Name: "expires_at", Flag: "expires-in", Label: "Expires (UTC)", Help: "Never if empty.", Time: true},
 		{Name: "max_clicks", Label: "Limit on clicks", Help: "None if empty."},
 	}
-	tags      = form.Fields{{Name: "tags", Flag: "tag", Label: "Tags", Help: "One on each line."}}
+	tags      = form.Fields{{Name: "tags", Flag: "tag", Label: "Tags", Help: "One on each line.", Long: true}}
 	creatable = slices.Concat(form.Fields{
 		{Name: "alias", Label: "Code", Help: "Random if empty."},
 		{Name: "domain", Label: "Domain", Help: "The default domain if empty."},
 	}, common, tags)
 	editable = slices.Concat(form.Fields{{Name: "long_url", Label: "Target", Long: true}}, common, form.Fields{
 		{Name: "redirect_status", Label: "Status of the redirect", Help: "301, 302, 307 or 308."},
-		{Name: "forward_query", Label: "Add the visitor's query to the target"},
+		{Name: "forward_query", Label: "Add the visitor's query to the target", Choices: form.Switch()},
 		{Name: "utm.source", Label: "UTM source"},
 		{Name: "utm.medium", Label: "UTM medium"},
 		{Name: "utm.campaign", Label: "UTM campaign"},
 		{Name: "utm.term", Label: "UTM term"},
 		{Name: "utm.content", Label: "UTM content"},
-		{Name: "rules", Flag: "rule", Label: "Rules", Help: "One on each line, such as device=ios,country=CH,language=de,long_url=https://example.com/ios. The first match applies."},
+		{Name: "rules", Flag: "rule", Label: "Rules", Help: "One on each line, such as device=ios,country=CH,language=de,long_url=https://example.com/ios. The first match applies.", Long: true},
 	}, tags)
 	// clearable has the fields that an update removes by name.
 	clearable = []string{"title", "user_id", "expires_at", "max_clicks", "tags", "rules"}

@@ -24,10 +24,7 @@ func Section() page.Section {
 	return page.Section{
 		Title: "Links", Area: access.Links, Templates: templates, Search: search,
 		Funcs: template.FuncMap{
-			"at": urlOf, "linkInputs": editable.HTML, "domainInputs": domainSettings.HTML,
-			"newInputs": func(p *page.Page) (template.HTML, error) {
-				return creatable.HTML(p, "link-create", &pb.CreateRequest{})
-			},
+			"at": urlOf, "newInputs": creatable.Inputs, "linkInputs": editable.Editor, "domainInputs": domainSettings.Editor,
 		},
 		Views: []page.View{
 			{Path: "links", Title: "Links", Template: "links", Tab: true, Live: page.Numbers, Load: list},

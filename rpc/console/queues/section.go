@@ -30,7 +30,7 @@ func Section() page.Section {
 		Title: "Queues", Area: access.Queues, Templates: templates, Search: search,
 		Funcs: template.FuncMap{
 			"seconds": graph.Seconds, "states": statesOf, "tone": toneOf, "can": can, "headline": headline, "payload": payloadText,
-			"words": strings.NewReplacer("_", " ").Replace, "settings": settings.HTML,
+			"words": strings.NewReplacer("_", " ").Replace, "settings": settings.Editor,
 			"rate": func(v float64) string { return page.Short(math.Round(100*v) / 100) },
 		},
 		Views: []page.View{

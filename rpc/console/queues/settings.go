@@ -3,7 +3,6 @@ package queues
 import (
 	"maps"
 	"slices"
-	"strings"
 
 	"google.golang.org/protobuf/proto"
 
@@ -23,7 +22,7 @@ var settings = form.Fields{
 	{Name: "dead_retention", Label: "Keep dead and failed tasks for", Help: "0s keeps them until they are discarded.", Seconds: true},
 	{Name: "rate_policy", Label: "Rate-limit policy", Help: "Each leased task takes one token."},
 	{Name: "max_running", Label: "Limit on running tasks", Help: "Of all workers together. 0 means none."},
-	{Name: "max_running_by_type", Label: "Limits by type", Help: "One on each line, such as welcome=5."},
+	{Name: "max_running_by_type", Label: "Limits by type", Help: "One on each line, such as welcome=5.", Long: true},
 }
 
 func showSettings(r *page.Request) (any, error) {
@@ -51,14 +50,6 @@ func editedSettings(r *page.Request) (current, change *pb.ConfigureRequest, err 
 	return queue.Settings, change, err
 }
 
-func settingsText(s *pb.ConfigureRequest) string {
-	lines := settings.Flags(s)
-	for i, flag := range lines {
-		lines[i] = strings.Replace(strings.TrimPrefix(flag, "--"), "=", ": ", 1)
-	}
-	return strings.Join(lines, "\n")
-}
-
 func planConfigure(r *page.Request) (page.Plan, error) {
 	current, change, err := editedSettings(r)
 	if err != nil {
@@ -67,7 +58,7 @@ func planConfigure(r *page.Request) (page.Plan, error) {
 	after := proto.CloneOf(current)
 	proto.Merge(after, change)
 	plan := page.Plan{
-		Title: "Change the settings of " + change.Queue, Before: settingsText(current), After: settingsText(after),
+		Title: "Change the settings of " + change.Queue, Before: settings.Text(settings.Values(current)), After: settings.Text(settings.Values(after)),
 		Command: form.Command("queue configure", settings.Flags(change), change.Queue), Button: "Save",
 	}
 	was, is := current.GetDeadRetention(), after.GetDeadRetention()

@@ -143,7 +143,7 @@ func planSweep(r *page.Request) (page.Plan, error) {
 	}
 	given.Set("counted", found)
 	return page.Plan{
-		Title: "End all sessions that match", Command: sweepFields.Command("session sweep", given), Button: "End sessions", Name: "end sessions",
+		Title: "End all sessions that match", Command: form.Command("session sweep", sweepFields.Flags(q)), Button: "End sessions", Name: "end sessions",
 		Steps:  []string{found, "Matching sessions that begin after this count can end too.", "Their users must log in again. This cannot be undone."},
 		Values: given,
 	}, nil
@@ -151,8 +151,7 @@ func planSweep(r *page.Request) (page.Plan, error) {
 
 func sweep(r *page.Request) (page.Done, error) {
 	q := &pb.RevokeMatchingRequest{Next: r.Get("next")}
-	given, err := readFilter(r, sweepFields, q)
-	if err != nil {
+	if _, err := readFilter(r, sweepFields, q); err != nil {
 		return page.Done{}, err
 	}
 	before, err := r.Uint("ended")
@@ -163,7 +162,7 @@ func sweep(r *page.Request) (page.Done, error) {
 	if err != nil && p.matched == 0 {
 		return page.Done{}, err
 	}
-	done := page.Done{Message: "Ended " + count(before+p.matched) + "." + p.skipped(), Command: sweepFields.Command("session sweep", given)}
+	done := page.Done{Message: "Ended " + count(before+p.matched) + "." + p.skipped(), Command: form.Command("session sweep", sweepFields.Flags(q))}
 	if err != nil {
 		done.Message += " Then a call failed: " + page.Message(err)
 	}

@@ -83,12 +83,13 @@ func readEdit(r *page.Request, q *pb.PutSessionPolicyRequest) (old policy, chang
 }
 
 func planPolicy(r *page.Request) (page.Plan, error) {
-	old, changed, err := readEdit(r, &pb.PutSessionPolicyRequest{})
+	q := &pb.PutSessionPolicyRequest{}
+	old, changed, err := readEdit(r, q)
 	if err != nil {
 		return page.Plan{}, err
 	}
 	return page.Plan{
-		Title: "Change the policy of " + old.Type + " sessions", Button: "Save", Command: policyFields.Command("session set-policy", changed, old.Type),
+		Title: "Change the policy of " + old.Type + " sessions", Button: "Save", Command: form.Command("session set-policy", policyFields.Flags(q), old.Type),
 		Steps:  []string{"Timeouts, limits and the binding apply to new sessions.", "Reactions to suspicious use, the burst and the grace apply to all sessions."},
 		Before: policyFields.Text(old.Values), After: policyFields.Text(old.Values, changed),
 	}, nil
