@@ -1,15 +1,21 @@
 package console_test
 
 import (
+	"context"
 	"fmt"
 	"net/url"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/structpb"
 
+	"github.com/holdfastdb/holdfast/rpc/console/page"
+	section "github.com/holdfastdb/holdfast/rpc/console/sessions"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
+	"github.com/holdfastdb/holdfast/rpc/process"
 )
 
 func TestASuspiciousSessionIsSeenOnAnyNodeAndEnded(t *testing.T) {
@@ -72,6 +78,56 @@ func TestSessionsAreCountedBeforeAFilterEndsThem(t *testing.T) {
 		plan.submit("session-end-matching", "_name", "end sessions").has("Ended 60 sessions.")
 		c.get("session-search").has("60 in total").lacks("10.0.1.1")
 	})
+}
+
+// slowScans makes a call of a sweep check one shard, and use up the time of its round.
+type slowScans struct{ grpc.ClientConnInterface }
+
+func (c slowScans) Invoke(ctx context.Context, method string, q, r any, _ ...grpc.CallOption) error {
+	defer time.Sleep(6 * time.Second)
+	return c.ClientConnInterface.Invoke(almostDue{ctx}, method, q, r)
+}
+
+type almostDue struct{ context.Context }
+
+func (almostDue) Deadline() (time.Time, bool) { return time.Now().Add(time.Nanosecond), true }
+
+func slowly[T any](f func(*page.Request) (T, error)) func(*page.Request) (T, error) {
+	return func(r *page.Request) (T, error) {
+		r.Conn = slowScans{r.Conn}
+		return f(r)
+	}
+}
+
+// withSlowSweep adds the action slow-sweep, which is session-end-matching with slowScans.
+func withSlowSweep(cfg *process.Config) {
+	actions := section.Section().Actions
+	a := actions[slices.IndexFunc(actions, func(a page.Action) bool { return a.Path == "session-end-matching" })]
+	cfg.Console.Extra = []page.Section{{Actions: []page.Action{{Path: "slow-sweep", Plan: slowly(a.Plan), Do: slowly(a.Do)}}}}
+	cfg.Node.Shards = 4
+}
+
+func TestALongSweepContinuesWithTheSameFilter(t *testing.T) {
+	run(t, func(t *testing.T, c *site) {
+		create := func(ip string) {
+			for i := range 20 {
+				must(pb.NewSessionsClient(c.conn).Create(t.Context(), &pb.CreateSessionRequest{UserId: fmt.Sprint("u", i), Ip: ip}))
+			}
+		}
+		create("10.0.0.1")
+		create("10.0.1.1")
+		time.Sleep(5 * time.Second)
+		create("10.0.1.2") // too young for the count, but not for an age that each round computes again
+		round := c.post("slow-sweep", "ip_range", "10.0.1.0/24", "created_before", "2s").has("in the first 25% of all sessions, so about").
+			submit("slow-sweep", "_name", "end sessions")
+		for _, percent := range []string{"25", "50", "75"} {
+			round.status(200).has("Not finished.</b> " + percent + "%")
+			round.body = strings.ReplaceAll(round.body, "session-end-matching", "slow-sweep")
+			round = round.submit("slow-sweep")
+		}
+		round.status(200).has("Ended 20 sessions.").lacks("Not finished")
+		c.get("session-search").has("40 in total").lacks("10.0.1.1")
+	}, withSlowSweep)
 }
 
 func TestTwoEditorsOfASessionPolicyDoNotOverwriteEachOther(t *testing.T) {
