@@ -4,6 +4,7 @@ package console
 
 import (
 	"cmp"
+	"crypto/rand"
 	"embed"
 	"fmt"
 	"html/template"
@@ -79,9 +80,7 @@ func New(env serve.ConsoleEnv, o Options) (_ serve.Console, err error) {
 	if h.login, err = login.New(env); err != nil {
 		return nil, err
 	}
-	if h.messages, err = newMessages(env.Node); err != nil {
-		return nil, err
-	}
+	h.messages = messages{env.Node, rand.Text()}
 	if h.assets, err = loadAssets(); err != nil {
 		return nil, err
 	}

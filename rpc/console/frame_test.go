@@ -144,7 +144,7 @@ func TestAnOutcomeIsValidOnAllNodesButOnlyForItsViewer(t *testing.T) {
 		for _, value := range []string{forged, forged + "." + signature} {
 			ann.with("Cookie", value).get("toy").status(200).lacks("Forged")
 		}
-	}, withToy)
+	}, withToy, func(cfg *process.Config) { cfg.Node.JoinSecret = "" }) // the nodes get it when they join
 }
 
 func TestADangerousActionNeedsItsName(t *testing.T) {

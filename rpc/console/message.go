@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"crypto/hkdf"
 	"crypto/hmac"
-	"crypto/rand"
 	"crypto/sha256"
 	"encoding/base64"
 	"encoding/json"
@@ -22,16 +21,19 @@ const maxMessage = 2200
 
 // messages carries the outcome of an action to the next page, which another node may serve. Any port of the host can set
 // the cookie, so it is signed for one viewer: a forged outcome could show any command, and put any action behind Undo.
-type messages struct{ key []byte }
+type messages struct {
+	node serve.Node
+	// fallback is a random secret. In a cluster without a join secret, each node shows only its own messages.
+	fallback string
+}
 
-// newMessages derives the key from the join secret. In a cluster without one, each node shows only its own messages.
-func newMessages(n serve.Node) (messages, error) {
+func (m messages) key() []byte {
 	var secret string
-	if member, ok := n.(interface{ JoinSecret() string }); ok {
-		secret = member.JoinSecret()
+	if n, ok := m.node.(interface{ JoinSecret() string }); ok && m.node.Topology() != nil { // joining may set the secret
+		secret = n.JoinSecret()
 	}
-	key, err := hkdf.Key(sha256.New, []byte(cmp.Or(secret, rand.Text())), nil, "holdfast console messages", sha256.Size)
-	return messages{key}, err
+	key, _ := hkdf.Key(sha256.New, []byte(cmp.Or(secret, m.fallback)), nil, "holdfast console messages", sha256.Size) // the sizes are valid
+	return key
 }
 
 func messageCookie(r *http.Request) *http.Cookie {
@@ -48,7 +50,7 @@ func (m messages) signed(r *http.Request, text []byte) string {
 	if p := access.From(r.Context()); p != nil {
 		viewer = p.Name
 	}
-	mac := hmac.New(sha256.New, m.key)
+	mac := hmac.New(sha256.New, m.key())
 	mac.Write(fmt.Appendf(nil, "%q%s", viewer, text))
 	return base64.RawURLEncoding.EncodeToString(text) + "." + base64.RawURLEncoding.EncodeToString(mac.Sum(nil))
 }
