@@ -114,14 +114,16 @@ type listData struct {
 	Top      *pb.LimitTopResponse
 	Charts   *graph.Charts
 	rates    map[string]map[string]float64 // by decision and policy
+	partial  bool                          // whether rates may lack policies that have traffic
 }
 
 // Rate returns the decisions of a policy per second, or NaN if they are unknown.
 func (d *listData) Rate(decision, policy string) float64 {
-	if d.rates[decision] == nil {
+	rate, found := d.rates[decision][policy]
+	if d.rates[decision] == nil || d.partial && !found {
 		return math.NaN()
 	}
-	return d.rates[decision][policy]
+	return rate
 }
 
 func (d *listData) loadRates(ctx context.Context, r *page.Request) error {
@@ -135,7 +137,7 @@ func (d *listData) loadRates(ctx context.Context, r *page.Request) error {
 		if result.Hidden {
 			continue
 		}
-		d.rates[names[i]] = map[string]float64{}
+		d.rates[names[i]], d.partial = map[string]float64{}, d.partial || result.Incomplete
 		for _, s := range result.Series {
 			d.rates[names[i]][s.Name] = s.Values[len(s.Values)-1]
 		}
@@ -151,6 +153,7 @@ func list(r *page.Request) (any, error) {
 	r.Go("the denied clients", loadTop(r, &pb.LimitTopRequest{PageSize: 5}, &d.Top))
 	r.Need(func(ctx context.Context) (err error) {
 		d.Policies, err = findPolicies(ctx, r, r.Get("q"), r.Get("cursor"))
+		r.Costly = r.Get("q") != "" && (d.Policies.Total > scanSize || r.Get("cursor") != "")
 		return err
 	})
 	return d, r.Wait()
