@@ -148,8 +148,8 @@ sim: ## test simulated clusters for SIM_HOURS (8) of virtual time and update doc
 		go test -cpu $${GOMAXPROCS:-1} -parallel $${GOMAXPROCS:-1} -count 1 -timeout 0 -v -run TestSimulation ./cluster-tests/sim
 
 .PHONY: scale
-scale: ## simulate clusters of SCALE_NODES ("5 10 25 100") nodes with ten shards per node, and update docs/scale.md (slow; needs several GB)
-	SCALE_NODES="$${SCALE_NODES:-5 10 25 100}" SCALE_OUT=$${SCALE_OUT-$(CURDIR)/docs/scale.md} GOGC=200 GOMEMLIMIT=6GiB \
+scale: ## simulate clusters of SCALE_NODES ("5 10 25 100") nodes with ten shards per node, and update docs/scale.md (slow; needs 12 GB)
+	SCALE_NODES="$${SCALE_NODES:-5 10 25 100}" SCALE_OUT=$${SCALE_OUT-$(CURDIR)/docs/scale.md} GOGC=200 GOMEMLIMIT=11GiB \
 		nice go test -cpu 1 -count 1 -timeout 0 -v -run TestCostBySize ./cluster-tests/sim
 
 .PHONY: sim-tasks chaos-tasks
