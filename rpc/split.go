@@ -18,6 +18,10 @@ func (s *cluster) SplitShard(ctx context.Context, q *pb.SplitShardRequest) (*pb.
 	if s.node.Topology() == nil {
 		return nil, serve.ErrNoTopology
 	}
+	// The caller expects that a retry is safe, but only last_slot makes it so.
+	if !q.DryRun && q.LastSlot == nil && serve.IdempotencyKey(ctx) != "" {
+		return nil, serve.Invalidf("an idempotency key does not keep a retry from splitting the shard again: also send last_slot, which dry_run returns")
+	}
 	shard, err := look(ctx, s.node).splittable(q)
 	if err != nil {
 		return nil, err

@@ -7,9 +7,12 @@ import (
 	"strings"
 	"testing"
 
+	"google.golang.org/grpc/metadata"
+
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 // SplitSlots begins a split that does not finish.
@@ -35,6 +38,22 @@ func TestRefusedSplitsSayWhy(t *testing.T) {
 		if !strings.Contains(fmt.Sprint(err), want) || len(c.changes) > 0 {
 			t.Errorf("got %v, %v, want %q and no change", err, c.changes, want)
 		}
+	}
+}
+
+func TestASplitWithAnIdempotencyKeyNeedsTheLastSlot(t *testing.T) {
+	ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs(serve.HeaderIdempotency, "k"))
+	c := newScene(3, 3)
+	s := &cluster{c}
+	if _, err := s.SplitShard(ctx, &pb.SplitShardRequest{Shard: 1}); !strings.Contains(fmt.Sprint(err), "send last_slot") || len(c.changes) > 0 {
+		t.Fatalf("got %v, %v, want a refusal and no change", err, c.changes)
+	}
+	r, err := s.SplitShard(ctx, &pb.SplitShardRequest{Shard: 1, DryRun: true})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if _, err := s.SplitShard(ctx, &pb.SplitShardRequest{Shard: 1, LastSlot: &r.LastSlot}); err != nil || len(c.changes) != 1 {
+		t.Errorf("got %v, %v, want one split", err, c.changes)
 	}
 }
 
