@@ -48,7 +48,7 @@ func TestTotalsStayExactWhileTheyAreCountedAgain(t *testing.T) {
 	c, live, random := messagetest.NewCluster(t, typ, 1), make(map[string]bool), rand.New(rand.NewPCG(1, 1))
 	for step := range 200 {
 		if step == 60 || step == 75 {
-			c = c.Halve()
+			c = c.Split()
 		}
 		code := fmt.Sprint(random.IntN(80))
 		s := c.At(message.SlotOf(code))
@@ -81,7 +81,7 @@ func TestPeriodsWithoutSlotSurviveSplits(t *testing.T) {
 		clickHours(t, c[0], RefOf(all[i]), 2, folded...)
 	}
 	c.SetLevel(fsm.Level)
-	c = c.Halve().Halve()
+	c = c.Split().Split()
 	for _, l := range all {
 		clickHours(t, c.At(homeOf(l)), RefOf(l), 1, folded...)
 	}

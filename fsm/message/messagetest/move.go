@@ -75,22 +75,16 @@ func (s *Shard) over(store *fsmtest.Memory) *Shard {
 	return next
 }
 
-// Split halves each shard. The upper halves get only rows that have a slot. Type.Check is no longer called, because
-// counts are now only right in sum.
+// Split applies a Split entry to each shard. The shards of c become the lower halves.
 func (c Cluster) Split() Cluster {
 	halves := make(Cluster, 2*len(c))
 	for i, s := range c {
-		lower, upper := s.Store(), fsmtest.NewMemory()
-		for key, value := range s.kept.Keys {
-			if slot, ok := s.slot(key); ok && halves.index(int(slot)) != 2*i {
-				upper.Keys[key] = value
-				delete(lower.Keys, key)
-			}
-		}
-		halves[2*i], halves[2*i+1] = s.over(lower), s.over(upper)
-	}
-	for _, s := range halves {
-		s.split = true
+		whole := fsm.Slots{First: uint16(c.first(i)), Last: uint16(c.first(i+1) - 1)}
+		s.apply(fsm.Entry{Kind: fsm.Split, Division: fsm.Division{Child: 1, Whole: whole, At: uint16(halves.first(2*i + 1))}})
+		s.machine = s.open(s.kept)
+		child := New(s.t, s.typ)
+		child.Now, child.kept, child.stored, child.machine = s.Now, s.kept.Child, s.stored.Child, child.open(s.kept.Child)
+		halves[2*i], halves[2*i+1] = s, child
 	}
 	return halves
 }

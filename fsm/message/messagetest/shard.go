@@ -36,7 +36,6 @@ type Shard struct {
 	registry     *fsm.Registry
 	machine      *fsm.Machine
 	kept, stored *fsmtest.Memory
-	split        bool // see Cluster.Split
 }
 
 // New returns an empty shard.
@@ -83,7 +82,7 @@ func (s *Shard) apply(e fsm.Entry) fsm.Outcome {
 	if !s.kept.Equal(s.stored) {
 		s.t.Fatalf("the state of %s depends on something that it does not store", s.typ.Name)
 	}
-	if s.typ.Check != nil && !s.split {
+	if s.typ.Check != nil {
 		if err := s.typ.Check(s.kept.View(), s.Now); err != nil {
 			s.t.Fatal(err)
 		}
