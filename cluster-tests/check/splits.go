@@ -68,12 +68,19 @@ func (r *replay) forwarded(op *history.Op, frame []models.Execution) (found []mo
 	for _, s := range r.shards {
 		for _, name := range names {
 			part := slices.DeleteFunc(slices.Clone(s.Done(name)), unmodeled)
-			if rank < len(part) && part[rank].Slots == own.Slots && part[rank].Executed() {
+			if rank < len(part) && sameSlots(part[rank], own) && part[rank].Executed() {
 				found = append(found, part[rank])
 			}
 		}
 	}
 	return found
+}
+
+// sameSlots reports whether two commands touch the same slots. A shard that has never split does not record them.
+func sameSlots(a, b models.Execution) bool { return a.Slots == b.Slots || sameCall(a.Call, b.Call) }
+
+func sameCall(a, b fsm.Call) bool {
+	return a.Type == b.Type && a.Op == b.Op && bytes.Equal(a.Body, b.Body)
 }
 
 // checkOnce checks that no other shard executed the command of an operation again. Only the steps of a models.Stepper
@@ -85,7 +92,7 @@ func (r *replay) checkOnce(op *history.Op, own models.Execution, steps []models.
 	all := append([]models.Execution{own}, steps...)
 	for i, a := range all {
 		for _, b := range all[:i] {
-			if a.Shard != b.Shard && a.Result.Code == fsm.OK && b.Result.Code == fsm.OK && a.Call.Op == b.Call.Op && bytes.Equal(a.Call.Body, b.Call.Body) {
+			if a.Shard != b.Shard && a.Result.Code == fsm.OK && b.Result.Code == fsm.OK && sameCall(a.Call, b.Call) {
 				r.add(KindInvariant, op, "executed in shard %d at entry %d, and again in shard %d at entry %d", b.Shard, b.Index, a.Shard, a.Index)
 			}
 		}

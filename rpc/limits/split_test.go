@@ -329,3 +329,31 @@ func TestLeaseIsReturnedAfterASplit(t *testing.T) {
 		})
 	}
 }
+
+func TestFrameForAFormerShardKeepsItsOrder(t *testing.T) {
+	withSplitRig(t, moved, func(r *splitRig) {
+		child := r.Split(1)
+		r.Publish()
+		body, err := proto.Marshal(r.q)
+		r.must(body, err)
+		for _, test := range []struct {
+			method uint32
+			want   []string
+		}{{methodCheck, []string{"3 3 3", "6 6 6"}}, {methodPeek, []string{"6 6 6", "6 6 6"}}} {
+			op := &pb.Op{Type: limits.TypeID, Method: test.method, Request: body}
+			a := r.Frames(&pb.PackedFrame{
+				Client: []byte("0123456789abcdef"), Shard: 1, Seq: 1, Query: test.method == methodPeek, Ops: servetest.Packed(op, op),
+			})[0]
+			if a.Error != nil {
+				r.t.Fatal(a.Error)
+			}
+			for i, want := range test.want {
+				got, at := &pb.CheckResponse{}, a.Results[i].Forwarded
+				r.must(got, proto.Unmarshal(a.Results[i].Response, got))
+				if usageOf(got.Limits) != "3 limits: "+want || at.GetShard() != child || int(at.Position) != i {
+					r.t.Errorf("method %d: got %s from %v, want %s from position %d in shard %d", test.method, usageOf(got.Limits), at, want, i, child)
+				}
+			}
+		}
+	})
+}

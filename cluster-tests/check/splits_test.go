@@ -1,0 +1,55 @@
+package check
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/holdfastdb/holdfast/cluster-tests/history"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/limits"
+	"github.com/holdfastdb/holdfast/fsm"
+	fsmlimits "github.com/holdfastdb/holdfast/fsm/limits"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+func TestReplayFindsACommandThatTwoShardsExecuted(t *testing.T) {
+	const other, child = 2, 3 // other has never split, so it accepts every slot
+	sdk := [16]byte{1}
+	forward, step := serve.ForwardClient(sdk, theShard, 1, 0), serve.OperationClient(sdk, theShard, 1, 0)
+	for name, test := range map[string]struct {
+		moved   bool                // the frame reaches the parent after the split
+		senders map[uint32][16]byte // of the command's copies, by shard
+		want    string
+	}{
+		"forwarded once":  {true, map[uint32][16]byte{child: forward}, ""},
+		"forwarded twice": {true, map[uint32][16]byte{child: forward, other: forward}, "executed in both"},
+		"in both halves":  {false, map[uint32][16]byte{child: step}, "and again in shard 3"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			w := newWorld(t)
+			q := fsmlimits.TakeRequest{Weight: 1, Limits: limitsOf("a")}
+			q.Limits[0].Home = fsmlimits.Home{Slot: 70, Known: true}
+			f := w.frame(fsm.Call{Type: fsmlimits.TypeID, Op: fsmlimits.OpTake, Body: q.Append(nil)})
+			if !test.moved {
+				w.entry(fsm.Entry{Frames: []fsm.Frame{f}})
+			}
+			w.entry(fsm.Entry{Kind: fsm.Split, Division: fsm.Division{Child: child, Whole: fsm.Slots{Last: 99}, At: 50}})
+			next := map[uint32]uint64{other: 1, child: uint64(len(w.log) + 1)}
+			w.entry(fsm.Entry{Frames: []fsm.Frame{f}})
+
+			logs := map[uint32][]Entry{theShard: w.log}
+			for shard, sender := range test.senders {
+				f.Client = sender
+				e := fsm.Entry{Time: w.now, Level: fsm.Level, Frames: []fsm.Frame{f}}
+				logs[shard] = []Entry{{Index: next[shard], Term: 2, Data: e.Append(nil)}}
+			}
+			op := w.begin(limits.KindCheck, "a")
+			op.Outcome, op.Trace.Shard, op.Trace.Client, op.Trace.Seq = history.Unknown, theShard, sdk, 1
+			got := Replay(all.Types(), logs, []history.Op{op}).Violations
+			if (len(got) == 0) != (test.want == "") || !strings.Contains(fmt.Sprint(got), test.want) {
+				t.Errorf("got %v, want %q", got, test.want)
+			}
+		})
+	}
+}
