@@ -85,7 +85,7 @@ func (n *Node) grow(t *catalog.Topology, s *catalog.Shard, h *growth.History) er
 }
 
 func (n *Node) mayGrow(s *catalog.Shard, size uint64) bool {
-	if free, ok := n.DiskFree(); ok && free < size+n.disk.reserve() || n.state.Shard(s.ID).Moving() {
+	if n.state.Shard(s.ID).Moving() {
 		return false
 	}
 	view := n.CatalogView()
@@ -94,7 +94,20 @@ func (n *Node) mayGrow(s *catalog.Shard, size uint64) bool {
 	return err == nil && restore.Phase == fsm.Idle && growth.Allowed(n.recorded.Load(), s, func(node string) bool {
 		alive, full := n.diskOf(node)
 		return alive && !full
-	})
+	}) && n.haveRoom(s, size)
+}
+
+// haveRoom reports whether all nodes of a shard answer and can store size more bytes.
+func (n *Node) haveRoom(s *catalog.Shard, size uint64) bool {
+	ctx, cancel := context.WithTimeout(n.ctx, changeTimeout)
+	defer cancel()
+	for _, r := range s.Replicas {
+		status, err := n.nodeStatus(ctx, r.Node, s.ID)
+		if err != nil || status.DiskSpare != nil && *status.DiskSpare < size {
+			return false
+		}
+	}
+	return true
 }
 
 // oversized adds up a shard's rows until they justify a split. It pauses most of the time.

@@ -6,6 +6,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/cockroachdb/pebble/v2/vfs"
+
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/node/growth"
@@ -52,5 +54,21 @@ func TestALeaderSamplesTheSlotsOfCalls(t *testing.T) {
 			c.increment(leader, 5)
 			return slices.Equal(g.TakeSamples(), []fsm.Slots{fsm.OneSlot(slotOfKey(5))})
 		})
+	})
+}
+
+func TestAnAutomaticSplitNeedsRoomOnEveryNode(t *testing.T) {
+	inVirtualCluster(t, longLog, func(t *testing.T, c *virtual) {
+		const size = 4 << 30
+		for _, m := range c.running() {
+			for _, spare := range []uint64{size - 1, size} {
+				m.disk.TestingSetDiskUsage(vfs.DiskUsage{TotalBytes: 1 << 40, AvailBytes: diskReserve + spare})
+				time.Sleep(10 * time.Second)
+				leader, _ := c.roles()
+				if got, want := leader.mayGrow(&leader.recorded.Load().Shards[0], size), spare == size; got != want {
+					t.Errorf("%s has %d spare bytes: got %t, want %t", m.ip, spare, got, want)
+				}
+			}
+		}
 	})
 }

@@ -198,6 +198,8 @@ type Status struct {
 	NodeID   string
 	DiskFull bool // the disk is nearly full
 	Groups   []shard.Status
+	// DiskSpare is how many bytes can be added until the disk is nearly full, or nil if that is unknown.
+	DiskSpare *uint64 `json:",omitempty"`
 	// CertificateExpiry is the result of Config.CertificateExpiry.
 	CertificateExpiry time.Time `json:",omitzero"`
 	Version           string    `json:",omitempty"`
@@ -213,7 +215,7 @@ func (n *Node) LocalStatus() Status {
 }
 
 func (n *Node) statusWithoutGroups() Status {
-	s := Status{NodeID: n.identity.NodeID, DiskFull: n.full.Load(), Version: n.cfg.Version}
+	s := Status{NodeID: n.identity.NodeID, DiskFull: n.full.Load(), DiskSpare: n.spare.Load(), Version: n.cfg.Version}
 	if n.cfg.CertificateExpiry != nil {
 		s.CertificateExpiry = n.cfg.CertificateExpiry()
 	}

@@ -30,7 +30,7 @@ func (l *groupLocks) ifFree(group uint32, f func() error) error {
 	}
 }
 
-// wait waits for all who have a lock now.
+// wait waits until the locks that are held now have been released.
 func (l *groupLocks) wait() {
 	for group := range l.byGroup.Range {
 		l.lock(group.(uint32))()

@@ -189,8 +189,9 @@ type Node struct {
 	level atomic.Int64
 
 	// full reports that the disk is nearly full; see space.go.
-	full atomic.Bool
-	disk diskSize // at the start
+	full  atomic.Bool
+	spare atomic.Pointer[uint64] // see Status.DiskSpare
+	disk  diskSize               // at the start
 
 	ctx  context.Context
 	stop context.CancelFunc

@@ -42,6 +42,15 @@ func (n *Node) measureDisk() diskSize {
 	return diskSize(u.TotalBytes)
 }
 
+// measureSpace returns the usage of the disk. It stores the spare space, so that a status never waits for the disk.
+func (n *Node) measureSpace() (vfs.DiskUsage, error) {
+	u, err := n.filesystem().GetDiskUsage(n.cfg.Dir)
+	if err == nil && u.TotalBytes > 0 {
+		n.spare.Store(new(u.AvailBytes - min(u.AvailBytes, diskSize(u.TotalBytes).reserve())))
+	}
+	return u, err
+}
+
 // spaceWatch reacts before the disk is full. It is separate from diskWatch, because asking for the free space may hang
 // with the disk.
 type spaceWatch struct {
@@ -84,7 +93,7 @@ func (w spaceWatch) look() time.Duration {
 
 func (n *Node) spaceWatch() spaceWatch {
 	return spaceWatch{
-		usage: func() (vfs.DiskUsage, error) { return n.filesystem().GetDiskUsage(n.cfg.Dir) },
+		usage: n.measureSpace,
 		full:  &n.full, log: n.log, handOver: n.beginHandOver,
 		tell: func() {
 			if err := n.gossip.SetMeta(n.meta()); err != nil {

@@ -82,6 +82,8 @@ type Outlook struct {
 type NodeStatus struct {
 	DiskFull bool // the disk is nearly full
 	Replicas []ReplicaStatus
+	// DiskSpare is how many bytes can be added until the disk is nearly full, or nil if that is unknown.
+	DiskSpare *uint64
 	// CertificateExpiry is zero without TLS.
 	CertificateExpiry time.Time
 	Version           string

@@ -63,6 +63,12 @@ func (s *survey) splittable(q *pb.SplitShardRequest) (*catalog.Shard, error) {
 			return nil, fsm.Errorf(fsm.Conflict, "the disk of %s is nearly full, and a split rewrites half of the shard: add disk space first", s.name(r.Node))
 		}
 	}
+	for _, r := range s.groups[i+1].replicas {
+		// All rows may be in the upper half, and their old copies remain until compactions remove them.
+		if spare := s.answers[r.node].DiskSpare; spare != nil && *spare < r.SizeBytes {
+			return nil, fsm.Errorf(fsm.Conflict, "the disk of %s has no room for a copy of shard %d: add at least %d MiB first", s.name(r.node), q.Shard, (r.SizeBytes-*spare)>>20+1)
+		}
+	}
 	return shard, shard.MaySplit()
 }
 

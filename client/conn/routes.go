@@ -29,7 +29,6 @@ type routes struct {
 	live    int               // number of live nodes
 	byNode  map[string]string // addresses by node id
 	leaders map[uint32]string // addresses by shard
-
 }
 
 // shardAt returns the shard of a slot.

@@ -48,7 +48,10 @@ func (a adapter) Pause(group uint32) (backup.Pause, error) {
 func (a adapter) Statuses(ctx context.Context) map[string]rpc.NodeStatus {
 	all := make(map[string]rpc.NodeStatus)
 	for id, s := range a.ClusterStatus(ctx) {
-		all[id] = rpc.NodeStatus{DiskFull: s.DiskFull, CertificateExpiry: s.CertificateExpiry, Version: s.Version, Replicas: replicaStatuses(s.Groups)}
+		all[id] = rpc.NodeStatus{
+			DiskFull: s.DiskFull, DiskSpare: s.DiskSpare, CertificateExpiry: s.CertificateExpiry, Version: s.Version,
+			Replicas: replicaStatuses(s.Groups),
+		}
 	}
 	return all
 }

@@ -143,6 +143,7 @@ type Step struct {
 	// needed.
 	Complete func(context.Context, Done) (proto.Message, error)
 	// Unfinished is optional. If it is set, it is called first, and decides alone whether Complete replaces Finish.
+	// If Call touches several slots, it must handle fsm.Moved: a split has then separated them.
 	Unfinished func(Done) bool
 }
 
