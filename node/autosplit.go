@@ -63,9 +63,15 @@ func (n *Node) grow(t *catalog.Topology, s *catalog.Shard, h *growth.History) er
 	}
 	reason := "its load is high in both halves"
 	if !overloaded {
-		if large, err := n.oversized(s); err != nil || !large {
-			h.Postpone()
+		w, err := n.weight(s)
+		if err != nil {
 			return err
+		}
+		if !w.Oversized(n.recorded.Load()) {
+			n.log.Info("a large shard stays whole: its rows are below the size limit, or mostly in one half",
+				"shard", s.ID, "disk_bytes", size, "lower_bytes", w.Lower, "upper_bytes", w.Upper)
+			h.Postpone(t, size)
+			return nil
 		}
 		if !n.mayGrow(s, size) { // weighing can take minutes
 			return nil
@@ -110,16 +116,15 @@ func (n *Node) haveRoom(s *catalog.Shard, size uint64) bool {
 	return true
 }
 
-// oversized adds up a shard's rows until they justify a split. It pauses most of the time.
-func (n *Node) oversized(s *catalog.Shard) (_ bool, err error) {
-	var w growth.Weight
+// weight adds up a shard's rows until they justify a split. It pauses most of the time.
+func (n *Node) weight(s *catalog.Shard) (w growth.Weight, err error) {
 	for from := []byte{}; from != nil && err == nil && !w.Oversized(n.recorded.Load()); {
 		begin := time.Now()
 		if from, err = n.weigh(s, from, &w); err == nil {
 			err = wait(n.ctx, max(3*time.Since(begin), time.Millisecond))
 		}
 	}
-	return w.Oversized(n.recorded.Load()), err
+	return w, err
 }
 
 // weigh adds some rows to w. It returns the next key, or nil at the end.

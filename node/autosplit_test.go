@@ -39,7 +39,7 @@ func TestALargeShardSplitsByItselfOnce(t *testing.T) {
 		}
 		time.Sleep(time.Second) // for the rows to move
 		c.must(n.grow(after, &after.Shards[0], &h))
-		if got := n.recorded.Load().Shards[0]; got.Epoch != after.Shards[0].Epoch || h.ShouldWeigh(after, 1<<40) {
+		if got := n.recorded.Load().Shards[0]; got.Epoch != after.Shards[0].Epoch || h.ShouldWeigh(after, counterKeys*rowBytes) {
 			t.Errorf("got %+v, %+v, want a half that was weighed and stays whole", got, h)
 		}
 	})
@@ -70,5 +70,22 @@ func TestAnAutomaticSplitNeedsRoomOnEveryNode(t *testing.T) {
 				}
 			}
 		}
+	})
+}
+
+func TestAFewLargeEntriesGiveEnoughSamples(t *testing.T) {
+	inVirtualCluster(t, longLog, func(t *testing.T, c *virtual) {
+		const entries, commands = 4, 128
+		eventually(t, "several samples of each entry", func() bool {
+			leader, _ := c.roles()
+			g, _ := leader.Group(1)
+			g.TakeSamples()
+			for range entries {
+				_, err := leader.Do(c.ctx, 1, slices.Repeat(counterCall(opIncrement, 5), commands))
+				c.must(err)
+				c.counts[5] += commands
+			}
+			return len(g.TakeSamples()) >= 4*entries
+		})
 	})
 }

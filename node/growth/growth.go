@@ -24,6 +24,8 @@ const (
 	// firstWeighing leaves time for compactions after a split, and weighEvery limits the cost of a shard that cannot split.
 	firstWeighing = 10 * time.Minute
 	weighEvery    = 6 * time.Hour
+	// regrowth is the factor by which a shard must grow on disk to be weighed again sooner.
+	regrowth = 1.25
 )
 
 // Allowed reports whether the cluster is in a state for an automatic split of s. fit reports whether a node is alive and
@@ -41,6 +43,8 @@ type History struct {
 	slots   fsm.Slots
 	busy    time.Duration // without an interruption, and in both halves
 	weighIn time.Duration
+	// limit and onDisk are the size limit and the shard's size when it was last weighed, or 0.
+	limit, onDisk uint64
 }
 
 // Observe adds a period, of which the state machine worked for busy. calls has the slots of some of its calls.
@@ -86,11 +90,14 @@ func (h *History) Overloaded(t *catalog.Topology, cores int) bool {
 // nothing: it includes deleted rows and, after a split, the rows of the other half.
 func (h *History) ShouldWeigh(t *catalog.Topology, onDisk uint64) bool {
 	limit := t.Cluster.AutoSplit.Size()
-	return limit > 0 && onDisk >= limit && h.weighIn <= 0
+	outdated := h.limit > 0 && (limit != h.limit || float64(onDisk) >= regrowth*float64(h.onDisk))
+	return limit > 0 && onDisk >= limit && (h.weighIn <= 0 || outdated)
 }
 
 // Postpone records that the shard was weighed and stays whole.
-func (h *History) Postpone() { h.weighIn = weighEvery }
+func (h *History) Postpone(t *catalog.Topology, onDisk uint64) {
+	h.weighIn, h.limit, h.onDisk = weighEvery, t.Cluster.AutoSplit.Size(), onDisk
+}
 
 // Weight has the bytes of the rows that a split would leave only in the lower half, and only in the upper half.
 type Weight struct{ Lower, Upper uint64 }

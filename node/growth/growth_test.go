@@ -81,13 +81,35 @@ func TestOnlyLargeShardsAreWeighedAndRarely(t *testing.T) {
 	c := cluster(3, 2)
 	h := observed(c, long, nil)
 	got := []bool{h.ShouldWeigh(c, 4<<30-1), h.ShouldWeigh(c, 4<<30)}
-	h.Postpone()
+	h.Postpone(c, 4<<30)
 	for range 2 {
 		h.Observe(&c.Shards[0], weighEvery/2, 0, nil)
 		got = append(got, h.ShouldWeigh(c, 4<<30))
 	}
 	if want := []bool{false, true, false, true}; !slices.Equal(got, want) {
 		t.Errorf("got %v, want %v", got, want)
+	}
+}
+
+func TestAShardIsWeighedAgainWhenItGrowsOrTheLimitChanges(t *testing.T) {
+	for name, tt := range map[string]struct {
+		limit  int64
+		onDisk uint64
+		want   bool
+	}{
+		"slightly larger":  {4 << 30, 5<<30 - 1, false},
+		"a quarter larger": {4 << 30, 5 << 30, true},
+		"lower limit":      {1 << 30, 4 << 30, true},
+		"higher limit":     {8 << 30, 5 << 30, false},
+		"no limit":         {-1, 5 << 30, false},
+	} {
+		c := cluster(3, 2)
+		h := observed(c, long, nil)
+		h.Postpone(c, 4<<30)
+		c.Cluster.AutoSplit.Bytes = tt.limit
+		if got := h.ShouldWeigh(c, tt.onDisk); got != tt.want {
+			t.Errorf("%s: got %v, want %v", name, got, tt.want)
+		}
 	}
 }
 

@@ -10,9 +10,11 @@ import (
 )
 
 const (
-	// sampleEvery is the average number of entries and queries for each call that is decoded to learn its slots.
+	// sampleEvery is the average number of commands and queries for each call that is decoded to learn its slots.
 	sampleEvery = 16
 	maxSamples  = 256
+	// maxDraws limits the cost of sampling a large entry.
+	maxDraws = 8 * sampleEvery
 )
 
 // meter measures the load of a replica.
@@ -25,6 +27,17 @@ type meter struct {
 }
 
 func (m *meter) worked(since time.Time) { m.busy.Add(int64(time.Since(since))) }
+
+// sampleEntry samples in proportion to the number of commands, because an overloaded shard has few, large entries.
+func (m *meter) sampleEntry(frames []fsm.Frame) {
+	commands := 0
+	for i := range frames {
+		commands += len(frames[i].Calls)
+	}
+	for range min(commands, maxDraws) {
+		m.sample(frames[rand.N(len(frames))].Calls)
+	}
+}
 
 // sample sometimes records the slots of one of the calls.
 func (m *meter) sample(calls []fsm.Call) {

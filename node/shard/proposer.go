@@ -2,7 +2,6 @@ package shard
 
 import (
 	"context"
-	"math/rand/v2"
 	"runtime"
 	"sync"
 	"sync/atomic"
@@ -165,7 +164,7 @@ func (p *proposer) propose(proposals []proposal) batch {
 		size += proposals[i].size
 		p.commands.Add(uint64(len(proposals[i].frame.Calls)))
 	}
-	p.g.machine.meter.sample(e.Frames[rand.N(len(e.Frames))].Calls)
+	p.g.machine.meter.sampleEntry(e.Frames)
 	p.entries.Add(1)
 	p.frames.Add(uint64(len(proposals)))
 	return batch{proposals, p.g.append(&e, size)}
