@@ -106,12 +106,12 @@ func withSplits(t *catalog.Topology, splits []fsm.Division) *catalog.Topology {
 
 // CatchUp waits until Topology shows every split that a shard had applied before the call.
 func (n *Node) CatchUp(ctx context.Context, shard uint32) error {
-	if n.level.Load() < fsm.SplitLevel {
-		return nil
-	}
 	results, _, err := n.router.query(ctx, shard, []fsm.Call{{Op: fsm.OpHalf}})
 	if err != nil {
 		return err
+	}
+	if results[0].Code == fsm.Invalid { // the leader runs a release without splits
+		return nil
 	}
 	if err := results[0].Err(); err != nil {
 		return err

@@ -49,21 +49,21 @@ func QueryShard(ctx context.Context, n Node, shard uint32, query fsm.Call) (answ
 	if !ok {
 		return nil, covered, ErrNoTopology
 	}
-	calls := []fsm.Call{query}
-	if AllHaveLevel(n, fsm.SplitLevel) {
-		calls = append(calls, fsm.Call{Op: fsm.OpHalf})
-	}
-	results, _, err := n.Query(ctx, shard, calls)
-	for i := 0; i < len(results) && err == nil; i++ {
-		err = results[i].Err()
+	// The feature level cannot rule out a split, because this node's catalog may be behind.
+	results, _, err := n.Query(ctx, shard, []fsm.Call{query, {Op: fsm.OpHalf}})
+	if err == nil {
+		err = results[0].Err()
 	}
 	if err != nil {
 		return nil, covered, err
 	}
-	var half fsm.Half
-	if len(results) > 1 {
-		half, err = fsm.DecodeHalf(results[1].Body)
+	if results[1].Code == fsm.Invalid { // the leader runs a release without splits
+		return results[0].Body, covered, nil
 	}
+	if err := results[1].Err(); err != nil {
+		return nil, covered, err
+	}
+	half, err := fsm.DecodeHalf(results[1].Body)
 	if err == nil && !half.Slots().Covers(covered) {
 		covered, err = half.Slots(), n.CatchUp(ctx, shard)
 	}
