@@ -297,10 +297,24 @@ func hasRole(s *catalog.Shard, role catalog.Role) bool {
 // move begins to move a replica of a shard if that improves the balance. A node with at most keep replicas gives one up
 // only for a better zone.
 func (p *planner) move(s *catalog.Shard, keep int) {
-	from := slices.MaxFunc(s.Replicas, p.spare(s)).Node
-	to, ok := p.target(s, from)
-	if !ok || p.incoming[to] >= nodeMoves {
+	first := slices.MaxFunc(s.Replicas, p.spare(s)).Node
+	if to, ok := p.target(s, first); !ok || p.moveIfBetter(s, first, to, keep) {
 		return
+	}
+	// The busiest node may be alone in its zone. Other zones are still balanced within themselves.
+	for _, r := range s.Replicas {
+		if zone := p.zone(r.Node); zone != p.zone(first) {
+			if to, _ := p.target(s, r.Node); p.zone(to) == zone && p.moveIfBetter(s, r.Node, to, keep) {
+				return
+			}
+		}
+	}
+}
+
+// moveIfBetter reports whether it has planned the move.
+func (p *planner) moveIfBetter(s *catalog.Shard, from, to string, keep int) bool {
+	if p.incoming[to] >= nodeMoves {
+		return false
 	}
 	switch old, next := p.inZone(s, p.zone(from), from), p.inZone(s, p.zone(to), from); {
 	case next < old:
@@ -308,8 +322,9 @@ func (p *planner) move(s *catalog.Shard, keep int) {
 	case next == old && p.load[from] > keep && p.load[from] >= p.load[to]+2:
 		p.add(s, to, "", "%s has %d replicas, %s has %d", p.name(from), p.load[from], p.name(to), p.load[to])
 	default:
-		return
+		return false
 	}
 	p.addLoad(from, -1)
 	p.moving++
+	return true
 }

@@ -103,6 +103,7 @@ func TestPlan(t *testing.T) {
 		"another zone is preferred":                         {nodes: nodes("a/x", "b/x", "c/y"), shards: shards("a"), want: "1+c"},
 		"the same zone is used if there is no other":        {nodes: nodes("a/x", "b/x"), shards: shards("a"), want: "1+b"},
 		"a zone counts more than a light load":              {nodes: nodes("a/x", "b/x", "c/y"), shards: shards("a", "c", "c"), want: "1+c 2+b 3+a"},
+		"a second node in one zone gets its share":          {nodes: nodes("a/x", "b/y", "c/z", "d/x"), shards: shards("a b c", "a b c"), want: "1+d"},
 		"a restart moves nothing":                           {nodes: nodes("a", "b", "c", "d"), shards: shards("a b c"), view: away("c", 4*time.Minute), want: ""},
 		"a lost node is replaced":                           {nodes: nodes("a", "b", "c", "d"), shards: shards("a b c"), view: away("c", long), want: "1+d(instead of c)"},
 		"a lost node is not replaced if repair is off":      {nodes: nodes("a", "b", "c", "d"), shards: shards("a b c"), view: away("c", long), repair: -time.Millisecond, want: ""},
