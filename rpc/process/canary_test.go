@@ -73,10 +73,10 @@ POST /api/v1/queues/mail/dead/redrive {"error_contains":"canary"}
 GET /api/v1/audit?subject=canary`
 
 // publicFields are the names and settings that records and metrics may show.
-var publicFields = strings.Fields(`action algorithm alias area audience calendar clear control cron domain env envs grants ip_binding issuer
+var publicFields = strings.Fields(`action algorithm alias area audience backup_id calendar clear control cron domain env envs grants ip_binding issuer
 	job_id key key_id kind metrics name node on_burst on_device_change on_limit on_network_change on_two_networks on_unavailable operation
 	outcome owner pattern policy_id project protocol queue rate_policy reason reasons scope service short_code split state task_id task_ids
-	time_zone to_env type variant who zone`)
+	time_zone to_env type types variant who zone`)
 
 // plant sets all texts of a message.
 func plant(m protoreflect.Message, depth int) {
