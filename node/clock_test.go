@@ -106,48 +106,50 @@ func TestAClockThatIsSetMayBeWrong(t *testing.T) {
 // The verdict about a clock is stored. If it were lost, a node with a wrong clock could lead after a restart when there
 // is only one other node to compare with. As soon as the node agrees with another one, the stored verdict is dropped.
 func TestAWrongClockIsWrongAfterARestart(t *testing.T) {
-	var skew atomic.Int64
-	dirs := []string{t.TempDir(), t.TempDir(), t.TempDir()}
-	join := ""
-	start := func(i int) *Node {
-		return startTestNode(t, fmt.Sprint("n", i+1), dirs[i], join, func(c *Config) {
-			if i == 2 {
-				c.Clock = func() time.Time { return time.Now().Add(time.Duration(skew.Load())) }
-			}
-		})
-	}
-	stop := func(nodes ...*Node) {
-		for _, n := range nodes {
-			if err := n.Close(); err != nil {
-				t.Error(err)
+	onLAN(t, func(t *testing.T, l *lan) {
+		var skew atomic.Int64
+		dirs := []string{t.TempDir(), t.TempDir(), t.TempDir()}
+		join := ""
+		start := func(i int) *Node {
+			return l.start(fmt.Sprint("n", i+1), dirs[i], join, func(c *Config) {
+				if i == 2 {
+					c.Clock = func() time.Time { return time.Now().Add(time.Duration(skew.Load())) }
+				}
+			})
+		}
+		stop := func(nodes ...*Node) {
+			for _, n := range nodes {
+				if err := n.Close(); err != nil {
+					t.Error(err)
+				}
 			}
 		}
-	}
-	skew.Store(int64(time.Hour))
-	nodes := []*Node{start(0)}
-	join = nodes[0].gossip.Addr()
-	nodes = append(nodes, start(1), start(2))
-	eventually(t, "three voters everywhere", func() bool { return allVoters(nodes...) })
-	kept := func() time.Duration {
-		ahead, err := keptClock(vfs.Default, dirs[2])
-		if err != nil {
-			t.Fatal(err)
+		skew.Store(int64(time.Hour))
+		nodes := []*Node{start(0)}
+		join = nodes[0].gossip.Addr()
+		nodes = append(nodes, start(1), start(2))
+		eventually(t, "three voters everywhere", func() bool { return allVoters(nodes...) })
+		kept := func() time.Duration {
+			ahead, err := keptClock(vfs.Default, dirs[2])
+			if err != nil {
+				t.Fatal(err)
+			}
+			return ahead
 		}
-		return ahead
-	}
-	eventually(t, "the verdict is stored", func() bool { return (kept() + time.Hour).Abs() < time.Second })
-	stop(nodes...)
+		eventually(t, "the verdict is stored", func() bool { return (kept() + time.Hour).Abs() < time.Second })
+		stop(nodes...)
 
-	wrong := start(2) // alone
-	if !wrong.clockWrong() {
-		t.Error("after the restart the node trusts its clock")
-	}
-	join = wrong.gossip.Addr() // the ports have changed
-	other := start(0)
-	skew.Store(0)
-	eventually(t, "the clock is found right after it was corrected", func() bool { return !wrong.clockWrong() })
-	eventually(t, "and that is stored", func() bool { return kept() == 0 })
-	stop(wrong, other)
+		wrong := start(2) // alone
+		if !wrong.clockWrong() {
+			t.Error("after the restart the node trusts its clock")
+		}
+		join = wrong.gossip.Addr() // the addresses have changed
+		other := start(0)
+		skew.Store(0)
+		eventually(t, "the clock is found right after it was corrected", func() bool { return !wrong.clockWrong() })
+		eventually(t, "and that is stored", func() bool { return kept() == 0 })
+		stop(wrong, other)
+	})
 }
 
 func TestAVerdictThatCannotBeReadIsReplaced(t *testing.T) {

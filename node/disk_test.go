@@ -119,31 +119,33 @@ func (d fullDisk) GetDiskUsage(string) (vfs.DiskUsage, error) {
 
 // A replica could fill the disk and end the node, so other nodes get it.
 func TestANodeWithAFullDiskGetsNoReplicas(t *testing.T) {
-	nodes := []*Node{startTestNode(t, "n1", t.TempDir(), "")}
-	defer func() {
-		for _, n := range nodes {
-			if err := n.Close(); err != nil {
-				t.Error(err)
+	onLAN(t, func(t *testing.T, l *lan) {
+		nodes := []*Node{l.start("n1", t.TempDir(), "")}
+		defer func() {
+			for _, n := range nodes {
+				if err := n.Close(); err != nil {
+					t.Error(err)
+				}
 			}
+		}()
+		var disk atomic.Bool
+		disk.Store(true)
+		full := l.start("n2", t.TempDir(), nodes[0].gossip.Addr(), func(c *Config) { c.FS = fullDisk{vfs.Default, &disk} })
+		nodes = append(nodes, full)
+		for _, name := range []string{"n3", "n4"} {
+			nodes = append(nodes, l.start(name, t.TempDir(), nodes[0].gossip.Addr()))
 		}
-	}()
-	var disk atomic.Bool
-	disk.Store(true)
-	full := startTestNode(t, "n2", t.TempDir(), nodes[0].gossip.Addr(), func(c *Config) { c.FS = fullDisk{vfs.Default, &disk} })
-	nodes = append(nodes, full)
-	for _, name := range []string{"n3", "n4"} {
-		nodes = append(nodes, startTestNode(t, name, t.TempDir(), nodes[0].gossip.Addr()))
-	}
-	replicas := func(n *Node) int { return placement.Replicas(nodes[0].Topology(), n.identity.NodeID) }
-	eventually(t, "all replicas are on the other nodes", func() bool {
-		shards := len(nodes[0].Topology().Shards)
-		return replicas(nodes[2]) == shards && replicas(nodes[3]) == shards
+		replicas := func(n *Node) int { return placement.Replicas(nodes[0].Topology(), n.identity.NodeID) }
+		eventually(t, "all replicas are on the other nodes", func() bool {
+			shards := len(nodes[0].Topology().Shards)
+			return replicas(nodes[2]) == shards && replicas(nodes[3]) == shards
+		})
+		if got := replicas(full); got != 0 {
+			t.Errorf("the node with the full disk got %d replicas", got)
+		}
+		disk.Store(false)
+		eventually(t, "the node gets its share when it has free space", func() bool { return replicas(full) > 0 })
 	})
-	if got := replicas(full); got != 0 {
-		t.Errorf("the node with the full disk got %d replicas", got)
-	}
-	disk.Store(false)
-	eventually(t, "the node gets its share when it has free space", func() bool { return replicas(full) > 0 })
 }
 
 // If any part of a node's data cannot be written, the node stops with the reason. The test does not close it, because a

@@ -22,13 +22,13 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/limits"
-	"github.com/holdfastdb/holdfast/node/shard"
 	"github.com/holdfastdb/holdfast/rpc/raftnet"
 )
 
 // startCluster starts nodes n1, n2 … and returns them with their directories when all replicas are in place. The nodes
 // are closed at the end of the test.
-func startCluster(t *testing.T, count int) (nodes []*Node, dirs []string) {
+func (l *lan) startCluster(count int) (nodes []*Node, dirs []string) {
+	t := l.t
 	t.Helper()
 	for i := range count {
 		join := ""
@@ -36,7 +36,7 @@ func startCluster(t *testing.T, count int) (nodes []*Node, dirs []string) {
 			join = nodes[0].gossip.Addr()
 		}
 		dirs = append(dirs, t.TempDir())
-		n := startTestNode(t, fmt.Sprint("n", i+1), dirs[i], join)
+		n := l.start(fmt.Sprint("n", i+1), dirs[i], join)
 		t.Cleanup(func() { _ = n.Close() })
 		nodes = append(nodes, n)
 	}
@@ -63,18 +63,16 @@ func (b *logBuffer) String() string {
 }
 
 // asking starts a node that may be refused. The returned functions report whether it has joined and what it has logged.
-func asking(t *testing.T, name, join string, change ...func(*Config)) (joined func() bool, said func() string) {
+func (l *lan) asking(name, join string, change ...func(*Config)) (joined func() bool, said func() string) {
+	t := l.t
 	t.Helper()
-	lis, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
 	log := &logBuffer{}
 	cfg := Config{
-		Name: name, Dir: t.TempDir(), Peer: lis, Gossip: "127.0.0.1:0", Join: []string{join}, Types: []fsm.Type{limits.Type()},
-		Timing: shard.Timing{Heartbeat: 300 * time.Millisecond}, Logger: slog.New(slog.NewTextHandler(log, nil)),
+		Name: name, Dir: t.TempDir(), Join: []string{join}, Types: []fsm.Type{limits.Type()},
+		Logger:  slog.New(slog.NewTextHandler(log, nil)),
 		OnFatal: func(err error) { t.Error(err) },
 	}
+	l.attach(&cfg)
 	for _, f := range change {
 		f(&cfg)
 	}
@@ -92,13 +90,14 @@ func asking(t *testing.T, name, join string, change ...func(*Config)) (joined fu
 		if n := opened.Load(); n != nil {
 			_ = n.Close()
 		}
-		_ = lis.Close()
+		_ = cfg.Peer.Close()
 	})
 	return func() bool { return opened.Load() != nil }, log.String
 }
 
 // stranger returns a network client that claims to be the node id but has a new key, and that key.
-func stranger(t *testing.T, id string, to *Node) (*raftnet.Net, string) {
+func (l *lan) stranger(id string, to *Node) (*raftnet.Net, string) {
+	t := l.t
 	t.Helper()
 	public, private, err := ed25519.GenerateKey(nil)
 	if err != nil {
@@ -106,7 +105,7 @@ func stranger(t *testing.T, id string, to *Node) (*raftnet.Net, string) {
 	}
 	s := raftnet.New(raftnet.Config{
 		NodeID: id, Key: private, KeyOf: func(string) (string, bool) { return to.identity.Key, true },
-		Resolve: func(string) (string, bool) { return to.cfg.PeerAddr, true },
+		Resolve: func(string) (string, bool) { return to.cfg.PeerAddr, true }, Dial: l.host().Dial,
 	})
 	t.Cleanup(s.Close)
 	return s, raftnet.KeyText(public)
@@ -126,51 +125,55 @@ func askAs(t *testing.T, s *raftnet.Net, q joinRequest, to *Node) error {
 
 // Forged requests must neither change what the cluster knows about a member nor add members.
 func TestForgedRequestsToJoinChangeNothing(t *testing.T) {
-	nodes, _ := startCluster(t, 2)
-	n, victim := nodes[0], nodes[1]
-	before, _ := n.Topology().Node(victim.ID())
-	forged := before
-	forged.GRPC, forged.Peer = "evil:1", "evil:2"
-	s, key := stranger(t, victim.ID(), n)
-	for name, key := range map[string]string{"with its key": before.Key, "with another key": key, "without a key": ""} {
-		forged.Key = key
-		if err := askAs(t, s, joinRequest{Node: forged}, n); err == nil {
-			t.Errorf("accepted %s", name)
+	onLAN(t, func(t *testing.T, l *lan) {
+		nodes, _ := l.startCluster(2)
+		n, victim := nodes[0], nodes[1]
+		before, _ := n.Topology().Node(victim.ID())
+		forged := before
+		forged.GRPC, forged.Peer = "evil:1", "evil:2"
+		s, key := l.stranger(victim.ID(), n)
+		for name, key := range map[string]string{"with its key": before.Key, "with another key": key, "without a key": ""} {
+			forged.Key = key
+			if err := askAs(t, s, joinRequest{Node: forged}, n); err == nil {
+				t.Errorf("accepted %s", name)
+			}
 		}
-	}
-	goroutines := runtime.NumGoroutine()
-	for i := range 60 {
-		id := newID()
-		s, key := stranger(t, id, n)
-		if err := askAs(t, s, joinRequest{Node: catalog.Node{ID: id, Name: id, Peer: "evil:3", Key: key, Level: fsm.Level}}, n); err == nil {
-			t.Fatalf("request %d was accepted", i)
+		goroutines := runtime.NumGoroutine()
+		for i := range 60 {
+			id := newID()
+			s, key := l.stranger(id, n)
+			if err := askAs(t, s, joinRequest{Node: catalog.Node{ID: id, Name: id, Peer: "evil:3", Key: key, Level: fsm.Level}}, n); err == nil {
+				t.Fatalf("request %d was accepted", i)
+			}
+			s.Close()
 		}
-		s.Close()
-	}
-	eventually(t, "their goroutines end", func() bool { return runtime.NumGoroutine() < goroutines+30 })
-	if after, _ := n.Topology().Node(victim.ID()); after != before {
-		t.Errorf("the member is now %+v, was %+v", after, before)
-	}
-	g, _ := n.Group(catalogGroup)
-	if t2 := n.Topology(); len(t2.Nodes) != 2 || len(g.Members()) != 2 {
-		t.Errorf("%d nodes, %d members of the catalog's group", len(t2.Nodes), len(g.Members()))
-	}
+		eventually(t, "their goroutines end", func() bool { return runtime.NumGoroutine() < goroutines+30 })
+		if after, _ := n.Topology().Node(victim.ID()); after != before {
+			t.Errorf("the member is now %+v, was %+v", after, before)
+		}
+		g, _ := n.Group(catalogGroup)
+		if t2 := n.Topology(); len(t2.Nodes) != 2 || len(g.Members()) != 2 {
+			t.Errorf("%d nodes, %d members of the catalog's group", len(t2.Nodes), len(g.Members()))
+		}
+	})
 }
 
 func TestTheNumberOfJoiningNodesIsLimited(t *testing.T) {
-	nodes, _ := startCluster(t, 1)
-	for i := range maxJoining {
-		id := newID()
-		record := catalog.Node{ID: id, Name: id, Peer: fmt.Sprint("127.0.0.1:", i+1), Key: id, Level: fsm.Level}
-		if _, err := nodes[0].command(t.Context(), catalog.Call(catalog.OpPutNode, record)); err != nil {
-			t.Fatal(err)
+	onLAN(t, func(t *testing.T, l *lan) {
+		nodes, _ := l.startCluster(1)
+		for i := range maxJoining {
+			id := newID()
+			record := catalog.Node{ID: id, Name: id, Peer: fmt.Sprint("127.0.0.1:", i+100), Key: id, Level: fsm.Level}
+			if _, err := nodes[0].command(t.Context(), catalog.Call(catalog.OpPutNode, record)); err != nil {
+				t.Fatal(err)
+			}
 		}
-	}
-	joined, said := asking(t, "late", nodes[0].gossip.Addr())
-	eventually(t, "a refusal", func() bool { return strings.Contains(said(), "16 nodes are joining") })
-	if joined() {
-		t.Error("the node joined")
-	}
+		joined, said := l.asking("late", nodes[0].gossip.Addr())
+		eventually(t, "a refusal", func() bool { return strings.Contains(said(), "16 nodes are joining") })
+		if joined() {
+			t.Error("the node joined")
+		}
+	})
 }
 
 func TestOtherMachinesNeedTheJoinSecret(t *testing.T) {
@@ -206,33 +209,35 @@ func TestOtherMachinesNeedTheJoinSecret(t *testing.T) {
 // Every node that joins stores the secret, whether it was started with it or not. A node with another secret is
 // refused, and does not learn why.
 func TestTheJoinSecretIsCheckedAndStored(t *testing.T) {
-	nodes, dirs := startCluster(t, 1)
-	secret := nodes[0].JoinSecret()
-	if err := checkSecret(secret); err != nil {
-		t.Fatal(err)
-	}
-	for name, given := range map[string]string{"without": "", "with": secret + "\n"} {
-		dir := t.TempDir()
-		n := startTestNode(t, name, dir, nodes[0].gossip.Addr(), func(cfg *Config) { cfg.JoinSecret = given })
-		defer n.Close()
-		dirs = append(dirs, dir)
-	}
-	for _, dir := range dirs {
-		path := filepath.Join(dir, secretFile)
-		text, err := os.ReadFile(path)
-		info, statErr := os.Stat(path)
-		if err != nil || statErr != nil || strings.TrimSpace(string(text)) != secret || info.Mode().Perm() != 0o600 {
-			t.Errorf("kept %q, %v, %v", text, err, info.Mode())
+	onLAN(t, func(t *testing.T, l *lan) {
+		nodes, dirs := l.startCluster(1)
+		secret := nodes[0].JoinSecret()
+		if err := checkSecret(secret); err != nil {
+			t.Fatal(err)
 		}
-	}
-	joined, said := asking(t, "wrong", nodes[0].gossip.Addr(), func(cfg *Config) { cfg.JoinSecret = newID() + newID() })
-	eventually(t, "a refusal", func() bool { return strings.Contains(said(), "refused") })
-	if joined() || strings.Contains(said(), "another join secret") {
-		t.Errorf("with a wrong secret: %s", said())
-	}
-	if err := askAs(t, first(stranger(t, newID(), nodes[0])), joinRequest{Proof: []byte("wrong")}, nodes[0]); !errors.Is(err, raftnet.ErrRefused) {
-		t.Errorf("a wrong proof: %v", err)
-	}
+		for name, given := range map[string]string{"without": "", "with": secret + "\n"} {
+			dir := t.TempDir()
+			n := l.start(name, dir, nodes[0].gossip.Addr(), func(cfg *Config) { cfg.JoinSecret = given })
+			defer n.Close()
+			dirs = append(dirs, dir)
+		}
+		for _, dir := range dirs {
+			path := filepath.Join(dir, secretFile)
+			text, err := os.ReadFile(path)
+			info, statErr := os.Stat(path)
+			if err != nil || statErr != nil || strings.TrimSpace(string(text)) != secret || info.Mode().Perm() != 0o600 {
+				t.Errorf("kept %q, %v, %v", text, err, info.Mode())
+			}
+		}
+		joined, said := l.asking("wrong", nodes[0].gossip.Addr(), func(cfg *Config) { cfg.JoinSecret = newID() + newID() })
+		eventually(t, "a refusal", func() bool { return strings.Contains(said(), "refused") })
+		if joined() || strings.Contains(said(), "another join secret") {
+			t.Errorf("with a wrong secret: %s", said())
+		}
+		if err := askAs(t, first(l.stranger(newID(), nodes[0])), joinRequest{Proof: []byte("wrong")}, nodes[0]); !errors.Is(err, raftnet.ErrRefused) {
+			t.Errorf("a wrong proof: %v", err)
+		}
+	})
 }
 
 func first[A, B any](a A, _ B) A { return a }
@@ -240,21 +245,23 @@ func first[A, B any](a A, _ B) A { return a }
 // A node that lost its data joins again under its old name and replaces the old member. The name of a live member
 // cannot be taken.
 func TestANewNodeReplacesItsDeadNamesake(t *testing.T) {
-	nodes, _ := startCluster(t, 3)
-	joined, said := asking(t, "n3", nodes[0].gossip.Addr())
-	eventually(t, "the reason is reported", func() bool { return strings.Contains(said(), "the name n3 belongs to node "+nodes[2].ID()) })
-	if joined() {
-		t.Fatal("two live nodes have one name")
-	}
-	if err := nodes[2].Close(); err != nil {
-		t.Fatal(err)
-	}
-	eventually(t, "the new node has joined", func() bool { return joined() })
-	eventually(t, "and has the replicas of the old one", func() bool {
-		topology := nodes[0].Topology()
-		old, _ := topology.Node(nodes[2].ID())
-		return old.State == catalog.Removed && !slices.ContainsFunc(topology.Shards, func(s catalog.Shard) bool {
-			return len(s.Replicas) != 3 || slices.ContainsFunc(s.Replicas, func(r catalog.Replica) bool { return r.Node == old.ID || r.Role != catalog.Voter })
+	onLAN(t, func(t *testing.T, l *lan) {
+		nodes, _ := l.startCluster(3)
+		joined, said := l.asking("n3", nodes[0].gossip.Addr())
+		eventually(t, "the reason is reported", func() bool { return strings.Contains(said(), "the name n3 belongs to node "+nodes[2].ID()) })
+		if joined() {
+			t.Fatal("two live nodes have one name")
+		}
+		if err := nodes[2].Close(); err != nil {
+			t.Fatal(err)
+		}
+		eventually(t, "the new node has joined", func() bool { return joined() })
+		eventually(t, "and has the replicas of the old one", func() bool {
+			topology := nodes[0].Topology()
+			old, _ := topology.Node(nodes[2].ID())
+			return old.State == catalog.Removed && !slices.ContainsFunc(topology.Shards, func(s catalog.Shard) bool {
+				return len(s.Replicas) != 3 || slices.ContainsFunc(s.Replicas, func(r catalog.Replica) bool { return r.Node == old.ID || r.Role != catalog.Voter })
+			})
 		})
 	})
 }
@@ -262,60 +269,64 @@ func TestANewNodeReplacesItsDeadNamesake(t *testing.T) {
 // A default name may belong to another node by chance. The new node must not replace that one while its machine
 // restarts.
 func TestANodeWithADefaultNameReplacesNobody(t *testing.T) {
-	nodes, _ := startCluster(t, 3)
-	joined, said := asking(t, "n3", nodes[0].gossip.Addr(), func(cfg *Config) { cfg.Unnamed = true })
-	if err := nodes[2].Close(); err != nil {
-		t.Fatal(err)
-	}
-	eventually(t, "a refusal that says how to replace it", func() bool { return joined() || strings.Contains(said(), "--name n3 to replace") })
-	if member, _ := nodes[0].Topology().Node(nodes[2].ID()); joined() || member.State != catalog.Active {
-		t.Errorf("joined: %v; the member that is down is %s", joined(), member.State)
-	}
+	onLAN(t, func(t *testing.T, l *lan) {
+		nodes, _ := l.startCluster(3)
+		joined, said := l.asking("n3", nodes[0].gossip.Addr(), func(cfg *Config) { cfg.Unnamed = true })
+		if err := nodes[2].Close(); err != nil {
+			t.Fatal(err)
+		}
+		eventually(t, "a refusal that says how to replace it", func() bool { return joined() || strings.Contains(said(), "--name n3 to replace") })
+		if member, _ := nodes[0].Topology().Node(nodes[2].ID()); joined() || member.State != catalog.Active {
+			t.Errorf("joined: %v; the member that is down is %s", joined(), member.State)
+		}
+	})
 }
 
 func TestAMemberDoesNotStartInAnotherCluster(t *testing.T) {
-	one, dirs := startCluster(t, 1)
-	other, _ := startCluster(t, 1)
-	if err := one[0].Close(); err != nil {
-		t.Fatal(err)
-	}
-	join := func(addr string) func(*Config) {
-		return func(cfg *Config) { cfg.Bootstrap, cfg.Join = false, []string{addr} }
-	}
-	why := refused(t, dirs[0], join(other[0].gossip.Addr()))
-	for _, id := range []string{one[0].ClusterID(), other[0].ClusterID(), "--join"} {
-		if !strings.Contains(why, id) {
-			t.Errorf("the refusal does not name %s: %s", id, why)
+	onLAN(t, func(t *testing.T, l *lan) {
+		one, dirs := l.startCluster(1)
+		other, _ := l.startCluster(1)
+		if err := one[0].Close(); err != nil {
+			t.Fatal(err)
 		}
-	}
-	begin := time.Now()
-	if err := startTestNode(t, "n1", dirs[0], "127.0.0.1:1").Close(); err != nil { // no node answers there
-		t.Error(err)
-	}
-	t.Logf("started in %v", time.Since(begin))
+		why := refused(t, dirs[0], func(cfg *Config) {
+			l.attach(cfg)
+			cfg.Bootstrap, cfg.Join = false, []string{other[0].gossip.Addr()}
+		})
+		for _, id := range []string{one[0].ClusterID(), other[0].ClusterID(), "--join"} {
+			if !strings.Contains(why, id) {
+				t.Errorf("the refusal does not name %s: %s", id, why)
+			}
+		}
+		if err := l.start("n1", dirs[0], "127.0.0.1:1").Close(); err != nil { // no node answers there
+			t.Error(err)
+		}
+	})
 }
 
 // With a copied data directory, two processes have the same identity.
 func TestACopyOfANodeStopsWhileTheOriginalLives(t *testing.T) {
-	nodes, dirs := startCluster(t, 3)
-	if err := nodes[2].Close(); err != nil {
-		t.Fatal(err)
-	}
-	copied := filepath.Join(t.TempDir(), "copy")
-	if err := os.CopyFS(copied, os.DirFS(dirs[2])); err != nil {
-		t.Fatal(err)
-	}
-	original := startTestNode(t, "n3", dirs[2], nodes[0].gossip.Addr())
-	eventually(t, "the original is back", func() bool { return allVoters(nodes[0], nodes[1], original) })
-	reasons := make(chan error, 100)
-	twin := startTestNode(t, "n3", copied, nodes[0].gossip.Addr(), func(cfg *Config) { cfg.OnFatal = func(err error) { reasons <- err } })
-	if reason := <-reasons; !strings.Contains(reason.Error(), original.cfg.PeerAddr) || !strings.Contains(reason.Error(), "copy") {
-		t.Errorf("the original is at %s, the copy stops with: %v", original.cfg.PeerAddr, reason)
-	}
-	if err := errors.Join(twin.Close(), original.Close()); err != nil {
-		t.Fatal(err)
-	}
-	again := startTestNode(t, "n3", copied, nodes[0].gossip.Addr())
-	defer again.Close()
-	eventually(t, "the copy serves when the original is gone", func() bool { return allVoters(nodes[0], nodes[1], again) })
+	onLAN(t, func(t *testing.T, l *lan) {
+		nodes, dirs := l.startCluster(3)
+		if err := nodes[2].Close(); err != nil {
+			t.Fatal(err)
+		}
+		copied := filepath.Join(t.TempDir(), "copy")
+		if err := os.CopyFS(copied, os.DirFS(dirs[2])); err != nil {
+			t.Fatal(err)
+		}
+		original := l.start("n3", dirs[2], nodes[0].gossip.Addr())
+		eventually(t, "the original is back", func() bool { return allVoters(nodes[0], nodes[1], original) })
+		reasons := make(chan error, 100)
+		twin := l.start("n3", copied, nodes[0].gossip.Addr(), func(cfg *Config) { cfg.OnFatal = func(err error) { reasons <- err } })
+		if reason := <-reasons; !strings.Contains(reason.Error(), original.cfg.PeerAddr) || !strings.Contains(reason.Error(), "copy") {
+			t.Errorf("the original is at %s, the copy stops with: %v", original.cfg.PeerAddr, reason)
+		}
+		if err := errors.Join(twin.Close(), original.Close()); err != nil {
+			t.Fatal(err)
+		}
+		again := l.start("n3", copied, nodes[0].gossip.Addr())
+		defer again.Close()
+		eventually(t, "the copy serves when the original is gone", func() bool { return allVoters(nodes[0], nodes[1], again) })
+	})
 }

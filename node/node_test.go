@@ -7,6 +7,7 @@ import (
 	"net"
 	"os"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -25,12 +26,8 @@ func testLogger(name string) *slog.Logger {
 // startTestNode starts a node on loopback in dir; join is the gossip address of another, empty for the first.
 func startTestNode(t testing.TB, name, dir, join string, change ...func(*Config)) *Node {
 	t.Helper()
-	lis, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
 	cfg := Config{
-		Name: name, Dir: dir, GRPC: name + ":grpc", HTTP: name + ":http", Peer: lis, Gossip: "127.0.0.1:0",
+		Name: name, Dir: dir, GRPC: name + ":grpc", HTTP: name + ":http", Gossip: "127.0.0.1:0",
 		Bootstrap: join == "", Shards: 4, Replicas: 3, Types: []fsm.Type{limits.Type()},
 		Timing: shard.Timing{Heartbeat: 300 * time.Millisecond, Commit: 50 * time.Millisecond},
 		Logger: testLogger(name), OnFatal: func(err error) { t.Error(err) },
@@ -40,6 +37,13 @@ func startTestNode(t testing.TB, name, dir, join string, change ...func(*Config)
 	}
 	for _, f := range change {
 		f(&cfg)
+	}
+	if cfg.Peer == nil {
+		lis, err := net.Listen("tcp", "127.0.0.1:0")
+		if err != nil {
+			t.Fatal(err)
+		}
+		cfg.Peer = lis
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
@@ -124,77 +128,86 @@ func TestOneNodeKeepsItsDataOverARestart(t *testing.T) {
 }
 
 func TestThreeNodesServeWhileAnyOneOfThemRestarts(t *testing.T) {
-	dirs := []string{t.TempDir(), t.TempDir(), t.TempDir()}
-	nodes := []*Node{startTestNode(t, "n1", dirs[0], "")}
-	defer func() {
-		for _, n := range nodes {
-			if err := n.Close(); err != nil {
-				t.Error(err)
-			}
-		}
-	}()
-	for i := 1; i < 3; i++ {
-		nodes = append(nodes, startTestNode(t, fmt.Sprint("n", i+1), dirs[i], nodes[0].gossip.Addr()))
-	}
-	eventually(t, "three voters everywhere", func() bool { return allVoters(nodes...) })
-	eventually(t, "leaders spread", func() bool {
-		leads := map[string]int{}
-		for _, s := range nodes[0].Topology().Shards {
-			id, _, _ := nodes[0].Leader(s.ID)
-			leads[id]++
-		}
-		return len(leads) == 3
-	})
-
-	// Writers continue while each node in turn stops and restarts. No acknowledged take may be lost or executed twice.
-	var mu sync.Mutex
-	acked := map[uint32]uint32{}
-	ctx, stop := context.WithCancel(t.Context())
-	var writers sync.WaitGroup
-	live := func(i int) *Node { mu.Lock(); defer mu.Unlock(); return nodes[i] }
-	for w := range 3 {
-		writers.Go(func() {
-			for i := 0; ctx.Err() == nil; i++ {
-				group := uint32(i%4 + 1)
-				try, cancel := context.WithTimeout(context.Background(), 20*time.Second)
-				_, err := live(w).Do(try, group, []fsm.Call{takeCall('k', 1)})
-				cancel()
-				if err == nil {
-					mu.Lock()
-					acked[group]++
-					mu.Unlock()
+	onLAN(t, func(t *testing.T, l *lan) {
+		dirs := []string{t.TempDir(), t.TempDir(), t.TempDir()}
+		nodes := []*Node{l.start("n1", dirs[0], "")}
+		defer func() {
+			for _, n := range nodes {
+				if err := n.Close(); err != nil {
+					t.Error(err)
 				}
 			}
+		}()
+		for i := 1; i < 3; i++ {
+			nodes = append(nodes, l.start(fmt.Sprint("n", i+1), dirs[i], nodes[0].gossip.Addr()))
+		}
+		eventually(t, "three voters everywhere", func() bool { return allVoters(nodes...) })
+		eventually(t, "leaders spread", func() bool {
+			leads := map[string]int{}
+			for _, s := range nodes[0].Topology().Shards {
+				id, _, _ := nodes[0].Leader(s.ID)
+				leads[id]++
+			}
+			return len(leads) == 3
 		})
-	}
-	total := func() (n uint32) {
-		mu.Lock()
-		defer mu.Unlock()
-		for _, c := range acked {
-			n += c
+
+		// Writers continue while each node in turn stops and restarts. No acknowledged take may be lost or executed twice.
+		var mu sync.Mutex
+		acked := map[uint32]uint32{}
+		ctx, stop := context.WithCancel(t.Context())
+		var writers sync.WaitGroup
+		var stopping atomic.Bool // writers do not pause, so that the stop interrupts their calls
+		live := func(i int) *Node { mu.Lock(); defer mu.Unlock(); return nodes[i] }
+		for w := range 3 {
+			writers.Go(func() {
+				for i := 0; ctx.Err() == nil; i++ {
+					group := uint32(i%4 + 1)
+					try, cancel := context.WithTimeout(context.Background(), 20*time.Second)
+					_, err := live(w).Do(try, group, []fsm.Call{takeCall('k', 1)})
+					cancel()
+					if err == nil {
+						mu.Lock()
+						acked[group]++
+						mu.Unlock()
+					}
+					if err != nil || !stopping.Load() {
+						time.Sleep(20 * time.Millisecond)
+					}
+				}
+			})
 		}
-		return n
-	}
-	for i := range nodes {
-		before := total()
-		gone := live(i)
-		if err := gone.Close(); err != nil {
-			t.Fatal(err)
+		total := func() (n uint32) {
+			mu.Lock()
+			defer mu.Unlock()
+			for _, c := range acked {
+				n += c
+			}
+			return n
 		}
-		eventually(t, "writes go on without the node", func() bool { return total() > before+50 })
-		back := startTestNode(t, fmt.Sprint("n", i+1), dirs[i], nodes[(i+1)%3].gossip.Addr())
-		mu.Lock()
-		nodes[i] = back
-		mu.Unlock()
-		eventually(t, "the node is back", func() bool { return allVoters(nodes...) })
-	}
-	stop()
-	writers.Wait()
-	for group, want := range acked {
-		// A take whose node stops before it answers may be executed but not acknowledged: at most one for each stop.
-		if got := used(t, nodes[0], group, 'k'); got < want || got > want+3 {
-			t.Errorf("shard %d: %d tokens used, %d acknowledged", group, got, want)
+		for i := range nodes {
+			stopping.Store(true)
+			time.Sleep(30 * time.Millisecond)
+			gone := live(i)
+			if err := gone.Close(); err != nil {
+				t.Fatal(err)
+			}
+			stopping.Store(false)
+			before := total()
+			eventually(t, "writes go on without the node", func() bool { return total() > before+50 })
+			back := l.start(fmt.Sprint("n", i+1), dirs[i], nodes[(i+1)%3].gossip.Addr())
+			mu.Lock()
+			nodes[i] = back
+			mu.Unlock()
+			eventually(t, "the node is back", func() bool { return allVoters(nodes...) })
 		}
-	}
-	t.Logf("%d takes acknowledged", total())
+		stop()
+		writers.Wait()
+		for group, want := range acked {
+			// A take whose node stops before it answers may be executed but not acknowledged: at most one for each stop.
+			if got := used(t, nodes[0], group, 'k'); got < want || got > want+3 {
+				t.Errorf("shard %d: %d tokens used, %d acknowledged", group, got, want)
+			}
+		}
+		t.Logf("%d takes acknowledged", total())
+	})
 }

@@ -73,63 +73,65 @@ func TestAnUnknownCommandIsRefusedBeforeItReachesTheLog(t *testing.T) {
 // The replicas of a drained node move to other nodes and its data is deleted. Then it can be removed, and its process
 // ends with the reason.
 func TestADrainedNodeIsEmptyAndCanBeRemoved(t *testing.T) {
-	first := startTestNode(t, "n1", t.TempDir(), "")
-	defer first.Close()
-	stopped := make(chan error, 1)
-	nodes := []*Node{first}
-	for _, name := range []string{"n2", "n3", "n4"} {
-		n := startTestNode(t, name, t.TempDir(), first.GossipAddr(), func(c *Config) {
-			c.OnFatal = func(err error) {
-				select {
-				case stopped <- err:
-				default:
+	onLAN(t, func(t *testing.T, l *lan) {
+		first := l.start("n1", t.TempDir(), "")
+		defer first.Close()
+		stopped := make(chan error, 1)
+		nodes := []*Node{first}
+		for _, name := range []string{"n2", "n3", "n4"} {
+			n := l.start(name, t.TempDir(), first.GossipAddr(), func(c *Config) {
+				c.OnFatal = func(err error) {
+					select {
+					case stopped <- err:
+					default:
+					}
+				}
+			})
+			defer n.Close()
+			nodes = append(nodes, n)
+		}
+		whole := func(without string) bool {
+			t := first.Topology()
+			for _, s := range t.Shards {
+				voters := 0
+				for _, r := range s.Replicas {
+					if r.Role == catalog.Voter && r.Node != without {
+						voters++
+					}
+				}
+				if voters != 3 || len(s.Replicas) != 3 {
+					return false
 				}
 			}
+			return true
+		}
+		eventually(t, "all replicas", func() bool { return whole("") })
+		leaver := nodes[3]
+		eventually(t, "a share for the new node", func() bool { return placement.Replicas(first.Topology(), leaver.ID()) > 0 })
+		if err := first.SetNode(t.Context(), leaver.ID(), catalog.Removed, true, "test"); err == nil {
+			t.Error("a live node was removed with its replicas")
+		}
+		if err := first.SetNode(t.Context(), leaver.ID(), catalog.Draining, false, "test"); err != nil {
+			t.Fatal(err)
+		}
+		eventually(t, "the replicas elsewhere", func() bool { return whole(leaver.ID()) })
+		eventually(t, "no replica on the drained node", func() bool { return len(leaver.members()) == 1 })
+		eventually(t, "no data on the drained node", func() bool {
+			for _, s := range first.Topology().Shards {
+				view := leaver.state.Shard(s.ID).View()
+				applied, err := fsm.ReadApplied(view)
+				_ = view.Close()
+				if err != nil || applied.Index != 0 {
+					return false
+				}
+			}
+			return true
 		})
-		defer n.Close()
-		nodes = append(nodes, n)
-	}
-	whole := func(without string) bool {
-		t := first.Topology()
-		for _, s := range t.Shards {
-			voters := 0
-			for _, r := range s.Replicas {
-				if r.Role == catalog.Voter && r.Node != without {
-					voters++
-				}
-			}
-			if voters != 3 || len(s.Replicas) != 3 {
-				return false
-			}
+		eventually(t, "the removal", func() bool { return first.SetNode(t.Context(), leaver.ID(), catalog.Removed, false, "test") == nil })
+		if err := <-stopped; !errors.Is(err, ErrRemoved) {
+			t.Errorf("the removed node stopped with %v, want ErrRemoved", err)
 		}
-		return true
-	}
-	eventually(t, "all replicas", func() bool { return whole("") })
-	leaver := nodes[3]
-	eventually(t, "a share for the new node", func() bool { return placement.Replicas(first.Topology(), leaver.ID()) > 0 })
-	if err := first.SetNode(t.Context(), leaver.ID(), catalog.Removed, true, "test"); err == nil {
-		t.Error("a live node was removed with its replicas")
-	}
-	if err := first.SetNode(t.Context(), leaver.ID(), catalog.Draining, false, "test"); err != nil {
-		t.Fatal(err)
-	}
-	eventually(t, "the replicas elsewhere", func() bool { return whole(leaver.ID()) })
-	eventually(t, "no replica on the drained node", func() bool { return len(leaver.members()) == 1 })
-	eventually(t, "no data on the drained node", func() bool {
-		for _, s := range first.Topology().Shards {
-			view := leaver.state.Shard(s.ID).View()
-			applied, err := fsm.ReadApplied(view)
-			_ = view.Close()
-			if err != nil || applied.Index != 0 {
-				return false
-			}
-		}
-		return true
 	})
-	eventually(t, "the removal", func() bool { return first.SetNode(t.Context(), leaver.ID(), catalog.Removed, false, "test") == nil })
-	if err := <-stopped; !errors.Is(err, ErrRemoved) {
-		t.Errorf("the removed node stopped with %v, want ErrRemoved", err)
-	}
 }
 
 // A node that was away is not asked to confirm the changes that it has missed.

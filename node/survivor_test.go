@@ -16,85 +16,87 @@ import (
 )
 
 func TestARecoveryCanBeRepeatedAfterAPowerCutAtAnySync(t *testing.T) {
-	must := func(err error) {
-		t.Helper()
-		if err != nil {
-			t.Fatal(err)
-		}
-	}
-	on := func(disk vfs.FS) func(*Config) { return func(c *Config) { c.FS, c.Shards = disk, 1 } }
-	config := func(disk vfs.FS) Config { return Config{Dir: "data", FS: disk, Types: []fsm.Type{limits.Type()}} }
-	later := vfs.NewCrashableMem()
-	a := startTestNode(t, "a", "data", "", on(later))
-	b := startTestNode(t, "b", "data", a.GossipAddr(), on(vfs.NewMem()))
-	eventually(t, "two voters", func() bool { return allVoters(a, b) })
-	_, err := a.Do(t.Context(), 1, []fsm.Call{takeCall('k', 7)})
-	must(err)
-	disk := later.CrashClone(vfs.CrashCloneCfg{})
-	_, err = a.Do(t.Context(), 1, []fsm.Call{takeCall('k', 1)})
-	must(errors.Join(err, b.Close(), a.Close()))
-
-	old, _, err := loadIdentity(disk, "data")
-	old.Level = 0 // as the previous release leaves it
-	must(errors.Join(err, old.save(disk, "data")))
-
-	before, err := Report(t.Context(), config(disk))
-	must(err)
-	plan, err := recovery.NewPlan([]recovery.Report{before})
-	must(err)
-	if err := Recover(t.Context(), config(later), plan); err == nil || !strings.Contains(err.Error(), "no current report") {
-		t.Errorf("a directory that changed after its report: got %v, want a refusal", err)
-	}
-
-	var mu sync.Mutex
-	var cuts []vfs.FS
-	must(Recover(t.Context(), config(errorfs.Wrap(disk, errorfs.InjectorFunc(func(op errorfs.Op) error {
-		if op.Kind == errorfs.OpFileSync || op.Kind == errorfs.OpFileSyncData || op.Kind == errorfs.OpFileWrite && strings.HasSuffix(op.Path, ".log") {
-			mu.Lock()
-			defer mu.Unlock()
-			cuts = append(cuts, disk.CrashClone(vfs.CrashCloneCfg{}))
-		}
-		return nil
-	}))), plan))
-	content := func(disk vfs.FS) (r recovery.Report, hashes [2]uint64) {
-		must(withSurvivor(t.Context(), config(disk), true, func(s survivor) (err error) {
-			for group := range hashes {
-				view := s.state.Shard(uint32(group)).View()
-				hashes[group], err = fsm.HashState(view, func(int) error { return nil })
-				must(errors.Join(err, view.Close()))
-			}
-			r, err = s.report(t.Context())
-			return err
-		}))
-		return r, hashes
-	}
-	want, wantHashes := content(disk)
-	var midway []vfs.FS
-	for i, cut := range append(cuts, disk.CrashClone(vfs.CrashCloneCfg{})) {
-		if r, _ := content(cut); r.Cluster != plan.Cluster && !reflect.DeepEqual(r, before) {
-			t.Fatalf("cut %d: got report %+v, want %+v", i, r, before)
-		}
-		if id, _, _ := loadIdentity(cut, "data"); id.Recovering != "" {
-			midway = append(midway, cut)
-			if id.Level != fsm.Level {
-				t.Fatalf("cut %d: the directory has level %d, so an older program would use it", i, id.Level)
-			}
-			if _, err := Open(t.Context(), Config{Dir: "data", FS: cut, PeerAddr: "a"}); err == nil || !strings.Contains(err.Error(), plan.Code) {
-				t.Fatalf("cut %d: the start returned %v, want advice to repeat the recovery", i, err)
+	onLAN(t, func(t *testing.T, l *lan) {
+		must := func(err error) {
+			t.Helper()
+			if err != nil {
+				t.Fatal(err)
 			}
 		}
-		must(Recover(t.Context(), config(cut), plan))
-		if got, hashes := content(cut); hashes != wantHashes || !reflect.DeepEqual(got, want) {
-			t.Fatalf("cut %d: got %+v with hashes %v, want %+v with %v", i, got, hashes, want, wantHashes)
+		on := func(disk vfs.FS) func(*Config) { return func(c *Config) { c.FS, c.Shards = disk, 1 } }
+		config := func(disk vfs.FS) Config { return Config{Dir: "data", FS: disk, Types: []fsm.Type{limits.Type()}} }
+		later := vfs.NewCrashableMem()
+		a := l.start("a", "data", "", on(later))
+		b := l.start("b", "data", a.GossipAddr(), on(vfs.NewMem()))
+		eventually(t, "two voters", func() bool { return allVoters(a, b) })
+		_, err := a.Do(t.Context(), 1, []fsm.Call{takeCall('k', 7)})
+		must(err)
+		disk := later.CrashClone(vfs.CrashCloneCfg{})
+		_, err = a.Do(t.Context(), 1, []fsm.Call{takeCall('k', 1)})
+		must(errors.Join(err, b.Close(), a.Close()))
+
+		old, _, err := loadIdentity(disk, "data")
+		old.Level = 0 // as the previous release leaves it
+		must(errors.Join(err, old.save(disk, "data")))
+
+		before, err := Report(t.Context(), config(disk))
+		must(err)
+		plan, err := recovery.NewPlan([]recovery.Report{before})
+		must(err)
+		if err := Recover(t.Context(), config(later), plan); err == nil || !strings.Contains(err.Error(), "no current report") {
+			t.Errorf("a directory that changed after its report: got %v, want a refusal", err)
 		}
-	}
-	if len(midway) < 4 {
-		t.Fatalf("%d cuts were in the middle of the recovery, want at least 4", len(midway))
-	}
-	a = startTestNode(t, "a", "data", "", on(midway[len(midway)/2]))
-	defer a.Close()
-	eventually(t, "ready", func() bool { return a.Ready() == nil })
-	if got := used(t, a, 1, 'k'); got != 7 {
-		t.Errorf("%d tokens used, want 7", got)
-	}
+
+		var mu sync.Mutex
+		var cuts []vfs.FS
+		must(Recover(t.Context(), config(errorfs.Wrap(disk, errorfs.InjectorFunc(func(op errorfs.Op) error {
+			if op.Kind == errorfs.OpFileSync || op.Kind == errorfs.OpFileSyncData || op.Kind == errorfs.OpFileWrite && strings.HasSuffix(op.Path, ".log") {
+				mu.Lock()
+				defer mu.Unlock()
+				cuts = append(cuts, disk.CrashClone(vfs.CrashCloneCfg{}))
+			}
+			return nil
+		}))), plan))
+		content := func(disk vfs.FS) (r recovery.Report, hashes [2]uint64) {
+			must(withSurvivor(t.Context(), config(disk), true, func(s survivor) (err error) {
+				for group := range hashes {
+					view := s.state.Shard(uint32(group)).View()
+					hashes[group], err = fsm.HashState(view, func(int) error { return nil })
+					must(errors.Join(err, view.Close()))
+				}
+				r, err = s.report(t.Context())
+				return err
+			}))
+			return r, hashes
+		}
+		want, wantHashes := content(disk)
+		var midway []vfs.FS
+		for i, cut := range append(cuts, disk.CrashClone(vfs.CrashCloneCfg{})) {
+			if r, _ := content(cut); r.Cluster != plan.Cluster && !reflect.DeepEqual(r, before) {
+				t.Fatalf("cut %d: got report %+v, want %+v", i, r, before)
+			}
+			if id, _, _ := loadIdentity(cut, "data"); id.Recovering != "" {
+				midway = append(midway, cut)
+				if id.Level != fsm.Level {
+					t.Fatalf("cut %d: the directory has level %d, so an older program would use it", i, id.Level)
+				}
+				if _, err := Open(t.Context(), Config{Dir: "data", FS: cut, PeerAddr: "a"}); err == nil || !strings.Contains(err.Error(), plan.Code) {
+					t.Fatalf("cut %d: the start returned %v, want advice to repeat the recovery", i, err)
+				}
+			}
+			must(Recover(t.Context(), config(cut), plan))
+			if got, hashes := content(cut); hashes != wantHashes || !reflect.DeepEqual(got, want) {
+				t.Fatalf("cut %d: got %+v with hashes %v, want %+v with %v", i, got, hashes, want, wantHashes)
+			}
+		}
+		if len(midway) < 4 {
+			t.Fatalf("%d cuts were in the middle of the recovery, want at least 4", len(midway))
+		}
+		a = l.start("a", "data", "", on(midway[len(midway)/2]))
+		defer a.Close()
+		eventually(t, "ready", func() bool { return a.Ready() == nil })
+		if got := used(t, a, 1, 'k'); got != 7 {
+			t.Errorf("%d tokens used, want 7", got)
+		}
+	})
 }
