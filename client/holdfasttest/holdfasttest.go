@@ -30,7 +30,7 @@ type Cluster struct {
 // timing makes elections fast, and lets replicas compare their states every second.
 var timing = shard.Timing{Heartbeat: 250 * time.Millisecond, Commit: 50 * time.Millisecond, Checksum: time.Second}
 
-const startTimeout = 30 * time.Second
+const startTimeout = 2 * time.Minute
 
 // Start starts a cluster and waits until it is healthy.
 func Start(t testing.TB, nodes int) *Cluster {

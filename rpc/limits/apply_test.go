@@ -103,17 +103,19 @@ func TestPoliciesCanBeAppliedOverREST(t *testing.T) {
 
 // Clients with the same settings are assigned by one command.
 func TestApplyAssignsManyClientsAtOnce(t *testing.T) {
-	s, n := newPolicies(t)
-	commands := 0
-	n.before = func() { commands++ }
-	var clients []*pb.Assignment
-	for i := range 2500 {
-		clients = append(clients, &pb.Assignment{ClientId: fmt.Sprint("client-", i), Blocked: i >= 1200})
-	}
-	applied(t, s, &pb.ApplyPoliciesRequest{Policies: []*pb.PolicySpec{spec("api", 10, clients...)}})
-	if commands != 5 { // the policy, 1000 and 200 clients, 1000 and 300 blocked ones
-		t.Errorf("%d commands", commands)
-	}
+	synctest.Test(t, func(t *testing.T) { // in real time, a slow machine would reach applyFor
+		s, n := newPolicies(t)
+		commands := 0
+		n.before = func() { commands++ }
+		var clients []*pb.Assignment
+		for i := range 2500 {
+			clients = append(clients, &pb.Assignment{ClientId: fmt.Sprint("client-", i), Blocked: i >= 1200})
+		}
+		applied(t, s, &pb.ApplyPoliciesRequest{Policies: []*pb.PolicySpec{spec("api", 10, clients...)}})
+		if commands != 5 { // the policy, 1000 and 200 clients, 1000 and 300 blocked ones
+			t.Errorf("%d commands", commands)
+		}
+	})
 }
 
 func TestApplyChangesNothingIfAnyPolicyIsInvalid(t *testing.T) {
