@@ -17,7 +17,14 @@ PREVIOUS := $(CURDIR)/bin/holdfast-previous
 TEST_PACKAGES ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 2)))
 # Packages that make test runs with the race detector. Slow ones come first, so that others can run while they wait.
 # Storage is covered through the tests of nodes: with the detector, Pebble also turns on expensive checks of its own.
-RACE := ./node/... ./rpc/process ./client/... ./rpc/...
+RACE := ./node/... ./rpc/raftnet ./client/... ./rpc/...
+# Exceptions, for which the detector costs too much. In RACE_PARTLY, the tests that match RACE_TESTS run again with it.
+RACE_PARTLY := ./node ./rpc/process ./rpc/limits ./rpc/links
+RACE_EXCEPT := $(RACE_PARTLY) ./rpc/links/redirect ./rpc/queues/cron ./rpc/restore/load
+RACE_TESTS := Gateway|Router|Relay|Confirm|ThreeNodesServe|ADrainedNode|WritesGoOnDuringASplit|ALeaderSamples
+RACE_TESTS := $(RACE_TESTS)|Concurrent|TwoNodesCan|StreamsEndWhen|ShutdownEnds|WaitingNode
+# The slowest packages without the detector, which also come first.
+SLOW := ./rpc/process ./node ./cmd/holdfast ./cluster-tests/sdk
 # Packages that test-packages leaves to other targets.
 SEPARATE := /cluster-tests/(sim|chaos|planted)$$
 GOLANGCI_LINT := github.com/golangci/golangci-lint/v2/cmd/golangci-lint@v2.15.0
@@ -69,12 +76,12 @@ vuln: ## check Go and the modules for known vulnerabilities; fails if it cannot 
 	go run $(GOVULNCHECK) ./...
 
 .PHONY: test
-test: test-packages ## run every test; those of client, node and rpc with the race detector
+test: test-packages ## run every test; most in client, node and rpc with the race detector
 	@$(MAKE) --no-print-directory -j 2 test-sim test-processes
 
 .PHONY: race
 race: ## run the tests of all packages with the race detector, except the simulation and those that start processes
-	@$(MAKE) --no-print-directory test-packages RACE=./...
+	@$(MAKE) --no-print-directory test-packages RACE=./... RACE_PARTLY= RACE_EXCEPT=
 
 .PHONY: test-packages
 test-packages: export GORACE ?= atexit_sleep_ms=0
@@ -83,9 +90,11 @@ test-packages:
 	if [ "$$(go env CGO_ENABLED)" != 1 ] || ! command -v "$$(go env CC | cut -d ' ' -f 1)" > /dev/null; then \
 		race=; echo "no C compiler for cgo: testing without the race detector"; \
 	fi; \
-	with=$$(go list $(RACE) | grep -Ev '$(SEPARATE)'); \
-	without=$$(go list ./... | grep -Ev '$(SEPARATE)' | { grep -Fxv "$$with" || true; }); \
+	except=$(if $(RACE_EXCEPT),$$(go list $(RACE_EXCEPT))); \
+	with=$$(go list $(RACE) | grep -Ev '$(SEPARATE)' | grep -Fxv "$$except"); \
+	without=$$(go list $(SLOW) ./... | grep -Ev '$(SEPARATE)' | { grep -Fxv "$$with" || true; }); \
 	go test $$race -p $(TEST_PACKAGES) $$with; \
+	if [ -n "$$race" ] && [ -n '$(RACE_PARTLY)' ]; then go test -race -run '$(RACE_TESTS)' $(RACE_PARTLY); fi; \
 	if [ -n "$$without" ]; then go test -p $(TEST_PACKAGES) $$without; fi
 
 # The simulation runs in virtual time, so it can use the CPU that the tests with real processes leave idle.
