@@ -63,9 +63,15 @@ func (n *Node) grow(t *catalog.Topology, s *catalog.Shard, h *growth.History) er
 	}
 	reason := "its load is high in both halves"
 	if !overloaded {
-		if large, err := n.oversized(s); err != nil || !large {
-			h.Postpone()
+		w, err := n.weight(s)
+		if err != nil {
 			return err
+		}
+		if !w.Oversized(n.recorded.Load()) {
+			n.log.Info("a large shard stays whole: its rows are below the size limit, or mostly in one half",
+				"shard", s.ID, "disk_bytes", size, "lower_bytes", w.Lower, "upper_bytes", w.Upper)
+			h.Postpone(t, size)
+			return nil
 		}
 		if !n.mayGrow(s, size) { // weighing can take minutes
 			return nil
@@ -85,7 +91,7 @@ func (n *Node) grow(t *catalog.Topology, s *catalog.Shard, h *growth.History) er
 }
 
 func (n *Node) mayGrow(s *catalog.Shard, size uint64) bool {
-	if free, ok := n.DiskFree(); ok && free < size+n.disk.reserve() || n.state.Shard(s.ID).Moving() {
+	if n.state.Shard(s.ID).Moving() {
 		return false
 	}
 	view := n.CatalogView()
@@ -94,19 +100,31 @@ func (n *Node) mayGrow(s *catalog.Shard, size uint64) bool {
 	return err == nil && restore.Phase == fsm.Idle && growth.Allowed(n.recorded.Load(), s, func(node string) bool {
 		alive, full := n.diskOf(node)
 		return alive && !full
-	})
+	}) && n.haveRoom(s, size)
 }
 
-// oversized adds up a shard's rows until they justify a split. It pauses most of the time.
-func (n *Node) oversized(s *catalog.Shard) (_ bool, err error) {
-	var w growth.Weight
+// haveRoom reports whether all nodes of a shard answer and can store size more bytes.
+func (n *Node) haveRoom(s *catalog.Shard, size uint64) bool {
+	ctx, cancel := context.WithTimeout(n.ctx, changeTimeout)
+	defer cancel()
+	for _, r := range s.Replicas {
+		status, err := n.nodeStatus(ctx, r.Node, s.ID)
+		if err != nil || status.DiskSpare != nil && *status.DiskSpare < size {
+			return false
+		}
+	}
+	return true
+}
+
+// weight adds up a shard's rows until they justify a split. It pauses most of the time.
+func (n *Node) weight(s *catalog.Shard) (w growth.Weight, err error) {
 	for from := []byte{}; from != nil && err == nil && !w.Oversized(n.recorded.Load()); {
 		begin := time.Now()
 		if from, err = n.weigh(s, from, &w); err == nil {
 			err = wait(n.ctx, max(3*time.Since(begin), time.Millisecond))
 		}
 	}
-	return w.Oversized(n.recorded.Load()), err
+	return w, err
 }
 
 // weigh adds some rows to w. It returns the next key, or nil at the end.

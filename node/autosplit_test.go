@@ -6,6 +6,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/cockroachdb/pebble/v2/vfs"
+
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/node/growth"
@@ -37,7 +39,7 @@ func TestALargeShardSplitsByItselfOnce(t *testing.T) {
 		}
 		time.Sleep(time.Second) // for the rows to move
 		c.must(n.grow(after, &after.Shards[0], &h))
-		if got := n.recorded.Load().Shards[0]; got.Epoch != after.Shards[0].Epoch || h.ShouldWeigh(after, 1<<40) {
+		if got := n.recorded.Load().Shards[0]; got.Epoch != after.Shards[0].Epoch || h.ShouldWeigh(after, counterKeys*rowBytes) {
 			t.Errorf("got %+v, %+v, want a half that was weighed and stays whole", got, h)
 		}
 	})
@@ -51,6 +53,39 @@ func TestALeaderSamplesTheSlotsOfCalls(t *testing.T) {
 			g.TakeSamples()
 			c.increment(leader, 5)
 			return slices.Equal(g.TakeSamples(), []fsm.Slots{fsm.OneSlot(slotOfKey(5))})
+		})
+	})
+}
+
+func TestAnAutomaticSplitNeedsRoomOnEveryNode(t *testing.T) {
+	inVirtualCluster(t, longLog, func(t *testing.T, c *virtual) {
+		const size = 4 << 30
+		for _, m := range c.running() {
+			for _, spare := range []uint64{size - 1, size} {
+				m.disk.TestingSetDiskUsage(vfs.DiskUsage{TotalBytes: 1 << 40, AvailBytes: diskReserve + spare})
+				time.Sleep(10 * time.Second)
+				leader, _ := c.roles()
+				if got, want := leader.mayGrow(&leader.recorded.Load().Shards[0], size), spare == size; got != want {
+					t.Errorf("%s has %d spare bytes: got %t, want %t", m.ip, spare, got, want)
+				}
+			}
+		}
+	})
+}
+
+func TestAFewLargeEntriesGiveEnoughSamples(t *testing.T) {
+	inVirtualCluster(t, longLog, func(t *testing.T, c *virtual) {
+		const entries, commands = 4, 128
+		eventually(t, "several samples of each entry", func() bool {
+			leader, _ := c.roles()
+			g, _ := leader.Group(1)
+			g.TakeSamples()
+			for range entries {
+				_, err := leader.Do(c.ctx, 1, slices.Repeat(counterCall(opIncrement, 5), commands))
+				c.must(err)
+				c.counts[5] += commands
+			}
+			return len(g.TakeSamples()) >= 4*entries
 		})
 	})
 }

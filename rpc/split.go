@@ -18,6 +18,10 @@ func (s *cluster) SplitShard(ctx context.Context, q *pb.SplitShardRequest) (*pb.
 	if s.node.Topology() == nil {
 		return nil, serve.ErrNoTopology
 	}
+	// The caller expects that a retry is safe, but only last_slot makes it so.
+	if !q.DryRun && q.LastSlot == nil && serve.IdempotencyKey(ctx) != "" {
+		return nil, serve.Invalidf("an idempotency key does not keep a retry from splitting the shard again: also send last_slot, which dry_run returns")
+	}
 	shard, err := look(ctx, s.node).splittable(q)
 	if err != nil {
 		return nil, err
@@ -57,6 +61,12 @@ func (s *survey) splittable(q *pb.SplitShardRequest) (*catalog.Shard, error) {
 	for _, r := range shard.Replicas {
 		if s.answers[r.Node].DiskFull {
 			return nil, fsm.Errorf(fsm.Conflict, "the disk of %s is nearly full, and a split rewrites half of the shard: add disk space first", s.name(r.Node))
+		}
+	}
+	for _, r := range s.groups[i+1].replicas {
+		// All rows may be in the upper half, and their old copies remain until compactions remove them.
+		if spare := s.answers[r.node].DiskSpare; spare != nil && *spare < r.SizeBytes {
+			return nil, fsm.Errorf(fsm.Conflict, "the disk of %s has no room for a copy of shard %d: add at least %d MiB first", s.name(r.node), q.Shard, (r.SizeBytes-*spare)>>20+1)
 		}
 	}
 	return shard, shard.MaySplit()

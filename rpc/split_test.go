@@ -7,9 +7,12 @@ import (
 	"strings"
 	"testing"
 
+	"google.golang.org/grpc/metadata"
+
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 // SplitSlots begins a split that does not finish.
@@ -28,6 +31,10 @@ func TestRefusedSplitsSayWhy(t *testing.T) {
 		"a restore is unfinished":     func(c *scene) { c.restore.Phase = fsm.Loading },
 		"disk of n2 is nearly full":   func(c *scene) { c.answers["id-n2"] = NodeStatus{DiskFull: true} },
 		"has no majority":             func(c *scene) { c.down("n2", 0); c.down("n3", 0) },
+		"disk of n3 has no room": func(c *scene) {
+			c.answers["id-n2"] = NodeStatus{DiskSpare: new(uint64(77)), Replicas: c.answers["id-n2"].Replicas} // just enough
+			c.answers["id-n3"] = NodeStatus{DiskSpare: new(uint64(76)), Replicas: c.answers["id-n3"].Replicas}
+		},
 	} {
 		c := newScene(3, 3)
 		change(c)
@@ -35,6 +42,22 @@ func TestRefusedSplitsSayWhy(t *testing.T) {
 		if !strings.Contains(fmt.Sprint(err), want) || len(c.changes) > 0 {
 			t.Errorf("got %v, %v, want %q and no change", err, c.changes, want)
 		}
+	}
+}
+
+func TestASplitWithAnIdempotencyKeyNeedsTheLastSlot(t *testing.T) {
+	ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs(serve.HeaderIdempotency, "k"))
+	c := newScene(3, 3)
+	s := &cluster{c}
+	if _, err := s.SplitShard(ctx, &pb.SplitShardRequest{Shard: 1}); !strings.Contains(fmt.Sprint(err), "send last_slot") || len(c.changes) > 0 {
+		t.Fatalf("got %v, %v, want a refusal and no change", err, c.changes)
+	}
+	r, err := s.SplitShard(ctx, &pb.SplitShardRequest{Shard: 1, DryRun: true})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if _, err := s.SplitShard(ctx, &pb.SplitShardRequest{Shard: 1, LastSlot: &r.LastSlot}); err != nil || len(c.changes) != 1 {
+		t.Errorf("got %v, %v, want one split", err, c.changes)
 	}
 }
 

@@ -2,7 +2,6 @@ package shard
 
 import (
 	"context"
-	"math/rand/v2"
 	"runtime"
 	"sync"
 	"sync/atomic"
@@ -175,7 +174,7 @@ func (p *proposer) propose(proposals []proposal) batch {
 		commands += len(proposals[i].frame.Calls)
 	}
 	p.commands.Add(uint64(commands))
-	p.g.machine.meter.sample(e.Frames[rand.N(len(e.Frames))].Calls)
+	p.g.machine.meter.sampleEntry(e.Frames)
 	p.entries.Add(1)
 	p.frames.Add(uint64(len(proposals)))
 	var begin time.Time
