@@ -299,3 +299,43 @@ func TestProfilesAreFilesOfTheRuntime(t *testing.T) {
 		}
 	}
 }
+
+func TestSlowSamplesLeaveNoGaps(t *testing.T) {
+	run(t, func(_ *testing.T, c *cluster, n1, n2 *node) {
+		const m = "holdfast_tasks"
+		n1.gauge(m).WithLabelValues().Set(1)
+		n2.registry.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: m}, func() float64 {
+			time.Sleep(3 * time.Second)
+			return 2
+		}))
+		time.Sleep(35 * time.Second) // n2 is taking a sample
+		c.want(&pb.MetricQuery{Metric: m, Seconds: 30}, "[3 3 3 3 3 3]")
+		c.want(&pb.MetricQuery{Metric: m, Seconds: 5}, "[3]")
+	})
+}
+
+func TestALongPauseIsAGap(t *testing.T) {
+	var h history.History
+	begin := time.Unix(1_800_000_000, 0)
+	for _, second := range []time.Duration{0, 5, 60} {
+		h.Add(begin.Add(second*time.Second), []*dto.MetricFamily{{Name: new("holdfast_tasks"), Metric: []*dto.Metric{{Gauge: &dto.Gauge{Value: new(1.0)}}}}})
+	}
+	now := begin.Add(102 * time.Second)
+	q := &history.Query{Metric: "holdfast_tasks", Window: history.NewWindow(now, 100*time.Second, 5)}
+	const want = "[1 NaN 1 NaN NaN]"
+	if lines, _ := h.Read(now, q, new(query).matches); len(lines) != 1 || fmt.Sprint(lines[0].Values) != want {
+		t.Errorf("got %v, want %s", lines, want)
+	}
+}
+
+func TestTasksOfQueuesWithoutASeriesStayInTheSum(t *testing.T) {
+	run(t, func(_ *testing.T, c *cluster, n1, _ *node) {
+		const m = "holdfast_queue_tasks"
+		tasks := n1.gauge(m, "queue", "state")
+		for i := range 1100 {
+			tasks.WithLabelValues(fmt.Sprint(i), "ready").Set(1)
+		}
+		time.Sleep(5 * time.Second)
+		c.want(&pb.MetricQuery{Metric: m, Seconds: 5, By: "state"}, "ready[1100] incomplete")
+	})
+}

@@ -44,18 +44,24 @@ func (e *Engine) observe(op uint8, r *state.Outcome, d serve.Done) {
 
 // collector reports the queues of the shards that this node leads, so the sum over all nodes counts each task once.
 type collector struct {
-	engine                               *Engine
-	tasks, oldest, paused, events, polls *prometheus.Desc
+	engine                                           *Engine
+	tasks, oldest, paused, events, nodeEvents, polls *prometheus.Desc
+
+	turn chan struct{}          // held during a scrape, so that the totals of a queue are seen in order
+	seen map[string]eventCounts // by queue, in the previous scrape
+	sum  eventCounts            // of the increases between scrapes
 }
 
 func newCollector(e *Engine) *collector {
 	return &collector{
-		engine: e,
-		tasks:  prometheus.NewDesc("holdfast_queue_tasks", "Tasks in the shards that this node leads.", []string{"queue", "state"}, nil),
-		oldest: prometheus.NewDesc("holdfast_queue_oldest_seconds", "How long the oldest ready task has waited.", []string{"queue"}, nil),
-		paused: prometheus.NewDesc("holdfast_queue_paused", "1 while the queue is paused.", []string{"queue"}, nil),
-		events: prometheus.NewDesc("holdfast_queue_events_total", "Events of tasks since the queue was created.", []string{"queue", "event"}, nil),
-		polls:  prometheus.NewDesc("holdfast_queue_long_polls", "Calls that wait for tasks at this node.", nil, nil),
+		engine:     e,
+		turn:       make(chan struct{}, 1),
+		nodeEvents: prometheus.NewDesc("holdfast_queue_node_events_total", "Events of tasks in all queues while this node led their shards.", []string{"event"}, nil),
+		tasks:      prometheus.NewDesc("holdfast_queue_tasks", "Tasks in the shards that this node leads.", []string{"queue", "state"}, nil),
+		oldest:     prometheus.NewDesc("holdfast_queue_oldest_seconds", "How long the oldest ready task has waited.", []string{"queue"}, nil),
+		paused:     prometheus.NewDesc("holdfast_queue_paused", "1 while the queue is paused.", []string{"queue"}, nil),
+		events:     prometheus.NewDesc("holdfast_queue_events_total", "Events of tasks since the queue was created.", []string{"queue", "event"}, nil),
+		polls:      prometheus.NewDesc("holdfast_queue_long_polls", "Calls that wait for tasks at this node.", nil, nil),
 	}
 }
 
@@ -65,7 +71,16 @@ func (c *collector) Describe(ch chan<- *prometheus.Desc) {
 	ch <- c.oldest
 	ch <- c.paused
 	ch <- c.events
+	ch <- c.nodeEvents
 	ch <- c.polls
+}
+
+var eventNames = [...]string{"enqueued", "leased", "completed", "failed", "lease_expired", "dead"}
+
+type eventCounts [len(eventNames)]uint64
+
+func eventCountsOf(e *state.Events) eventCounts {
+	return eventCounts{e.GetEnqueued(), e.GetLeased(), e.GetCompleted(), e.GetFailed(), e.GetLeasesExpired(), e.GetDead()}
 }
 
 // sample has the metrics of a queue.
@@ -74,16 +89,19 @@ type sample struct {
 	depth         [len(stateNames)]float64
 	total, oldest float64
 	paused        bool
-	events        *state.Events
+	events        eventCounts
 }
 
 // Collect implements prometheus.Collector.
 func (c *collector) Collect(ch chan<- prometheus.Metric) {
 	ch <- prometheus.MustNewConstMetric(c.polls, prometheus.GaugeValue, float64(c.engine.polls.Load()))
+	c.turn <- struct{}{}
+	defer func() { <-c.turn }()
 	var all []sample
 	for _, r := range c.engine.ledShards {
 		all = append(all, samplesOf(r)...)
 	}
+	c.reportNode(ch, all)
 	slices.SortFunc(all, func(a, b sample) int { return cmp.Or(cmp.Compare(b.total, a.total), cmp.Compare(a.queue, b.queue)) })
 	var rest sample
 	for i := range all {
@@ -103,6 +121,25 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 	}
 }
 
+// reportNode reports the events of all queues. A queue counts from its first scrape, because its past may belong to
+// another leader.
+func (c *collector) reportNode(ch chan<- prometheus.Metric, all []sample) {
+	seen := make(map[string]eventCounts, len(all))
+	for i := range all {
+		s := &all[i]
+		seen[s.queue] = s.events
+		if before, ok := c.seen[s.queue]; ok {
+			for j, n := range s.events {
+				c.sum[j] += n - min(n, before[j]) // the queue may have been removed and created again
+			}
+		}
+	}
+	c.seen = seen
+	for i, n := range c.sum {
+		ch <- prometheus.MustNewConstMetric(c.nodeEvents, prometheus.CounterValue, float64(n), eventNames[i])
+	}
+}
+
 func (c *collector) report(ch chan<- prometheus.Metric, s *sample) {
 	ch <- prometheus.MustNewConstMetric(c.oldest, prometheus.GaugeValue, s.oldest, s.queue)
 	for i := 1; i < len(stateNames); i++ {
@@ -117,11 +154,8 @@ func (c *collector) reportNamed(ch chan<- prometheus.Metric, s *sample) {
 		paused = 1
 	}
 	ch <- prometheus.MustNewConstMetric(c.paused, prometheus.GaugeValue, paused, s.queue)
-	for event, n := range map[string]uint64{
-		"enqueued": s.events.GetEnqueued(), "leased": s.events.GetLeased(), "completed": s.events.GetCompleted(),
-		"failed": s.events.GetFailed(), "lease_expired": s.events.GetLeasesExpired(), "dead": s.events.GetDead(),
-	} {
-		ch <- prometheus.MustNewConstMetric(c.events, prometheus.CounterValue, float64(n), s.queue, event)
+	for i, n := range s.events {
+		ch <- prometheus.MustNewConstMetric(c.events, prometheus.CounterValue, float64(n), s.queue, eventNames[i])
 	}
 }
 
@@ -132,7 +166,7 @@ func samplesOf(r serve.Replica) (all []sample) {
 			return nil // the replica is closing
 		}
 		for _, info := range page.Queues {
-			s := sample{queue: info.Queue.Name, oldest: oldestReady(info, int64(r.Now())), paused: info.Queue.Paused, events: info.Queue.Totals}
+			s := sample{queue: info.Queue.Name, oldest: oldestReady(info, int64(r.Now())), paused: info.Queue.Paused, events: eventCountsOf(info.Queue.Totals)}
 			for i, n := range info.Queue.Depth {
 				s.depth[i], s.total = float64(n), s.total+float64(n)
 			}

@@ -8,11 +8,18 @@ import (
 	"net/url"
 	"slices"
 
+	"github.com/holdfastdb/holdfast/rpc/access"
 	"github.com/holdfastdb/holdfast/rpc/console/chart"
 	"github.com/holdfastdb/holdfast/rpc/console/form"
 	"github.com/holdfastdb/holdfast/rpc/console/graph"
 	"github.com/holdfastdb/holdfast/rpc/console/page"
 	pb "github.com/holdfastdb/holdfast/rpc/pb/queues"
+)
+
+// The metrics of events.
+const (
+	queueEvents = "holdfast_queue_events_total" // only of the largest queues
+	allEvents   = "holdfast_queue_node_events_total"
 )
 
 // ranks has the figures by which queues can be sorted.
@@ -25,12 +32,17 @@ var ranks = map[string]func(*pb.Queue) float64{
 
 type queueList struct {
 	*pb.ListQueuesResponse
-	Ranked int // the number of queues that were compared
-	Charts *graph.Charts
+	Ranked  int // the number of queues that were compared
+	Charts  *graph.Charts
+	Partial bool // the charts have only the largest queues
 }
 
 func listQueues(r *page.Request) (any, error) {
-	d := &queueList{Charts: graph.Draw(r, charts()...)}
+	events := queueEvents
+	if r.Principal.MayAll(access.Read, access.Queues, "") {
+		events = allEvents
+	}
+	d := &queueList{Charts: graph.Draw(r, charts(events)...), Partial: events == queueEvents}
 	q, rank := &pb.ListQueuesRequest{Prefix: r.Get("q"), PageSize: pageSize, PageToken: r.Get("cursor")}, ranks[r.Get("sort")]
 	if rank != nil {
 		q.PageSize = sampleSize
@@ -48,12 +60,12 @@ func listQueues(r *page.Request) (any, error) {
 	return d, nil
 }
 
-func charts(where ...string) []graph.Chart {
+func charts(eventMetric string, where ...string) []graph.Chart {
 	states := []string{"state=waiting", "state=scheduled", "state=ready", "state=running", "state=retrying", "state=dead"}
 	events := []string{"event=enqueued", "event=completed", "event=failed", "event=lease_expired"}
 	return []graph.Chart{
 		{Title: "Tasks by state", Query: &graph.Query{Metric: "holdfast_queue_tasks", By: "state", Where: append(states, where...)}},
-		{Title: "Events per second", Query: &graph.Query{Metric: "holdfast_queue_events_total", By: "event", Where: append(events, where...)}},
+		{Title: "Events per second", Query: &graph.Query{Metric: eventMetric, By: "event", Where: append(events, where...)}},
 	}
 }
 
@@ -73,7 +85,7 @@ type queueView struct {
 
 func showQueue(r *page.Request) (any, error) {
 	own := "queue=" + r.Text("queue")
-	d := &queueView{Charts: graph.Draw(r, append(charts(own), graph.Chart{
+	d := &queueView{Charts: graph.Draw(r, append(charts(queueEvents, own), graph.Chart{
 		Title: "Wait of the oldest ready task", Format: graph.Seconds,
 		Query: &graph.Query{Metric: "holdfast_queue_oldest_seconds", Where: []string{own}, Max: true},
 	})...)}

@@ -19,6 +19,9 @@ const (
 	LongSpan  = 24 * time.Hour
 )
 
+// maxPause is the longest time that one sample stands for. A busy node takes its samples late, and skips some.
+const maxPause = 30 * time.Second
+
 // A ring has spare slots, because a query ends before the slot that is being filled.
 const (
 	shortSlots = int64(ShortSpan/Interval) + 4
@@ -91,6 +94,10 @@ func (h *History) Add(at time.Time, families []*dto.MetricFamily) {
 	if h.totals != nil {
 		s.seconds = at.Sub(h.last).Seconds()
 	}
+	first, last := h.last.Round(Interval).Add(Interval), at.Round(Interval)
+	if at.Sub(h.last) > maxPause || first.After(last) {
+		first = last
+	}
 	h.totals, h.last = make(map[string]float64, len(h.totals)), at
 	for _, m := range h.metrics {
 		for key, x := range m.series {
@@ -109,9 +116,9 @@ func (h *History) Add(at time.Time, families []*dto.MetricFamily) {
 			}
 		}
 	}
-	if s.seconds > 0 {
+	for t := first; s.seconds > 0 && !t.After(last); t = t.Add(Interval) {
 		for _, r := range rings() {
-			h.store(r, r.tick(at.Round(Interval)))
+			h.store(r, r.tick(t))
 		}
 	}
 }
@@ -184,12 +191,16 @@ func (s *sample) put(name string, labels []*dto.LabelPair, b Bucket, value float
 	}
 	labels = slices.DeleteFunc(slices.Clone(labels), func(l *dto.LabelPair) bool { return l.GetName() == "shard" })
 	key := keyOf(labels, b)
-	x := m.series[key]
-	if x == nil {
-		if n := len(m.series); n >= maxMetricSeries || n >= reservedSeries && s.size >= maxSeries {
-			m.dropped = s.at
+	if n := len(m.series); m.series[key] == nil && (n >= maxMetricSeries || n >= reservedSeries && s.size >= maxSeries) {
+		if m.dropped = s.at; name != "holdfast_queue_tasks" {
 			return
 		}
+		// The largest queues change all the time, and their names fill the history. The sum must stay right.
+		labels = []*dto.LabelPair{{Name: new("queue"), Value: new("other")}, {Name: new("state"), Value: new(valueOf(labels, "state"))}}
+		key = keyOf(labels, b)
+	}
+	x := m.series[key]
+	if x == nil {
 		x = &series{labels: labels, bucket: b}
 		m.series[key] = x
 		s.size++

@@ -62,6 +62,8 @@ func (h *History) Read(now time.Time, q *Query, match func(label func(name strin
 	r := ringFor(span)
 	each := int64(q.Step / r.step)
 	last := r.tick(now.Add(-q.Age).Round(r.step))
+	newest := r.tick(h.last.Round(Interval))
+	sampling := now.Sub(h.last) <= maxPause && h.slots[r.slot(newest)].tick == newest
 	values := make([]float64, q.Points)
 	fill := func(x *series) {
 		for p := range values {
@@ -70,6 +72,8 @@ func (h *History) Read(now time.Time, q *Query, match func(label func(name strin
 			for tick := end - each + 1; tick <= end; tick++ {
 				if i := r.slot(tick); h.slots[i].tick == tick {
 					sum, samples = sum+float64(x.sums[i]), samples+float64(h.slots[i].samples)
+				} else if sampling && tick > newest { // the sample is late; without a value, the sum of all nodes would dip
+					sum, samples = sum+x.latest, samples+1
 				}
 			}
 			values[p] = sum / samples // NaN without samples
@@ -81,7 +85,7 @@ func (h *History) Read(now time.Time, q *Query, match func(label func(name strin
 	}
 	groups := make(groups)
 	for _, x := range m.series {
-		if now.Sub(x.used) <= span+q.Age && match(func(name string) string { return valueOf(x.labels, name) }) {
+		if (now.Sub(x.used) <= span+q.Age || sampling && x.used.Equal(h.last)) && match(func(name string) string { return valueOf(x.labels, name) }) {
 			fill(x)
 			groups.add(q, Line{valueOf(x.labels, q.By), x.bucket, values, x.latest})
 		}
