@@ -69,7 +69,7 @@ type handler struct {
 	audited  map[string]bool // by gRPC method
 
 	cache     cache
-	streams   atomic.Int64
+	streams   streams
 	changes   atomic.Uint64 // of the catalog
 	stopWatch func()
 }

@@ -104,6 +104,7 @@ func TestAnUploadedLogIsReplayedWithinBounds(t *testing.T) {
 		upload(c, "a.log", strings.Repeat(line, 5)+"junk").status(200).has("3 <small>60%", imageTag).lacks("<img").golden("limit-replay")
 		upload(c, "a.gz", zipped(strings.Repeat(line, 1000), 101)).status(400).has("more than 100,000 requests")
 		upload(c, "a.gz", zipped(strings.Repeat("x", 1<<18)+"\n", 200)).status(400).has("more than 32 MiB")
+		upload(c, "a.gz", zipped(strings.Repeat("x\n", 1000), 201)).status(400).has("more than 200,000 lines")
 		upload(c, "a.log", "junk").status(400).has("Combined Log Format")
 		upload(c.as("read:links"), "a.log", line).status(403)
 	})

@@ -16,6 +16,8 @@ import (
 const (
 	streamPath = "live"
 	maxStreams = 1000
+	// maxOwnStreams is per principal, so that one of them cannot stop the updates of all others.
+	maxOwnStreams = 250
 	// checkInterval is how often a stream checks the viewer's login.
 	checkInterval = 250 * time.Millisecond
 	writeTimeout  = 15 * time.Second
@@ -23,6 +25,27 @@ const (
 	maxCachedPages = 128
 	maxCachedBytes = 256 << 10 // of a page
 )
+
+// streams counts the open streams.
+type streams struct {
+	mu  sync.Mutex
+	all int
+	own map[string]int // by principal
+}
+
+// add returns the new counts.
+func (s *streams) add(principal string, n int) (own, all int) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.own == nil {
+		s.own = make(map[string]int)
+	}
+	s.all += n
+	if s.own[principal] += n; s.own[principal] == 0 {
+		delete(s.own, principal)
+	}
+	return s.own[principal], s.all
+}
 
 // IsStream implements serve.Console.
 func (h *handler) IsStream(r *http.Request) bool {
@@ -32,9 +55,10 @@ func (h *handler) IsStream(r *http.Request) bool {
 // stream sends topics with their versions, and no data. All streams send at the beginning of a second, so that the
 // refreshes of their pages meet in the cache.
 func (h *handler) stream(w http.ResponseWriter, r *http.Request) {
-	defer h.streams.Add(-1)
-	if h.streams.Add(1) > maxStreams {
-		h.refuse(w, r, serve.Errorf(serve.Overloaded, "this node has %d viewers: use another one", maxStreams))
+	viewer := access.From(r.Context()).Name
+	defer h.streams.add(viewer, -1)
+	if own, all := h.streams.add(viewer, 1); own > maxOwnStreams || all > maxStreams {
+		h.refuse(w, r, serve.Errorf(serve.Overloaded, "a node serves %d viewers, and %d with the same credential: use another node", maxStreams, maxOwnStreams))
 		return
 	}
 	w.Header().Set("Content-Type", "text/event-stream")

@@ -76,7 +76,7 @@ type verdict struct {
 type finding struct{ Text, Node string }
 
 // Verdict combines the cluster's own advice with what the metrics show.
-func (s *state) Verdict() verdict {
+func (s *state) Verdict(r *page.Request) verdict {
 	var all []finding
 	for _, text := range s.Status.Health.Advice {
 		all = append(all, finding{Text: text})
@@ -96,6 +96,8 @@ func (s *state) Verdict() verdict {
 		v.Sentence = "All data is available, but replicas are missing."
 	case len(all) > 0:
 		v.Sentence = "All data is available, but the cluster needs attention."
+	case len(r.Missing()) > 0 || r.SilentNodes() != "":
+		v.Sentence = "No problem was found, but some answers are missing."
 	default:
 		v.Class, v.Sentence = "ok", "All is well."
 	}

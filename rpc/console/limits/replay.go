@@ -1,6 +1,7 @@
 package limits
 
 import (
+	"bytes"
 	"compress/gzip"
 	"fmt"
 	"io"
@@ -18,6 +19,7 @@ import (
 const (
 	maxLogBytes = 32 << 20 // after decompression
 	maxRequests = 100_000
+	maxLines    = 2 * maxRequests // unreadable lines take time too
 	tooLarge    = "use holdfast limit replay for larger logs"
 )
 
@@ -85,7 +87,7 @@ func readUpload(r *page.Request) ([]replay.Request, int, error) {
 		}
 	}
 	count := 0
-	requests, skipped, err := replay.Read(log, r.Get("key"), func(int) error {
+	requests, skipped, err := replay.Read(io.TeeReader(log, new(lineLimit)), r.Get("key"), func(int) error {
 		if count++; count > maxRequests {
 			return fmt.Errorf("more than %s requests: %s", page.Number(maxRequests), tooLarge)
 		}
@@ -95,4 +97,14 @@ func readUpload(r *page.Request) ([]replay.Request, int, error) {
 		err = fmt.Errorf("more than %s: %s", page.Bytes(maxLogBytes), tooLarge)
 	}
 	return requests, skipped, err
+}
+
+// lineLimit is a writer that fails after maxLines.
+type lineLimit struct{ lines int }
+
+func (l *lineLimit) Write(b []byte) (int, error) {
+	if l.lines += bytes.Count(b, []byte("\n")); l.lines > maxLines {
+		return 0, fmt.Errorf("more than %s lines: %s", page.Number(maxLines), tooLarge)
+	}
+	return len(b), nil
 }

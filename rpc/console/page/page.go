@@ -57,11 +57,14 @@ func join(path string, query url.Values) string {
 	return path + "?" + query.Encode()
 }
 
+// maxURL limits the URLs in forms, which a page repeats in each of its links and buttons.
+const maxURL = 16 << 10
+
 var local = regexp.MustCompile(`^(\./|[a-z][a-z0-9.-]*)([?#][!-~]*)?$`)
 
 // Local returns a URL from a request if it stays in the console, and the URL of the first page otherwise.
 func Local(target string) string {
-	if local.MatchString(target) {
+	if len(target) <= maxURL && local.MatchString(target) {
 		return target
 	}
 	return "./"
@@ -90,7 +93,7 @@ func (p *Page) May(role string, area access.Area, name ...string) (bool, error) 
 // Form returns the hidden fields that every form for an action needs.
 func (p *Page) Form() template.HTML {
 	const hidden = `<input type="hidden" name="%s" value="%s">`
-	return markup(hidden+hidden, FieldBack, p.Self(), FieldOnce, p.Once)
+	return markup(hidden+hidden, FieldBack, Local(p.Self()), FieldOnce, p.Once)
 }
 
 // markup formats HTML with escaped arguments.

@@ -146,6 +146,11 @@ func (r *Request) Missing() []string {
 	return slices.Sorted(slices.Values(r.missing))
 }
 
+// Lacks reports whether a part is missing. An empty list then does not mean that there is nothing.
+func (r *Request) Lacks(what string) bool {
+	return slices.ContainsFunc(r.Missing(), func(part string) bool { return strings.HasPrefix(part, what+": ") })
+}
+
 // Silent makes the page name nodes that do not answer.
 func (r *Request) Silent(nodes ...string) {
 	r.mu.Lock()
