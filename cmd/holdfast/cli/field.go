@@ -120,7 +120,7 @@ func (f *field) value(text string) (any, error) {
 		if _, err := strconv.ParseFloat(text, 64); err == nil && f.seconds {
 			text += "s"
 		}
-		d, err := parseDuration(text)
+		d, err := ParseDuration(text)
 		if err != nil || d < 0 {
 			return nil, errors.New("use a duration such as 500ms or 24h")
 		}
@@ -171,8 +171,8 @@ func pairs(text string, fields protoreflect.FieldDescriptors) (map[string]string
 	return m, nil
 }
 
-// parseDuration is like time.ParseDuration, but also accepts a number of days, such as 7d.
-func parseDuration(text string) (time.Duration, error) {
+// ParseDuration is like time.ParseDuration, but also accepts a number of days, such as 7d.
+func ParseDuration(text string) (time.Duration, error) {
 	if number, ok := strings.CutSuffix(text, "d"); ok {
 		days, err := strconv.ParseUint(number, 10, 16) // 16 bits cannot overflow a Duration
 		return time.Duration(days) * 24 * time.Hour, err
@@ -182,7 +182,7 @@ func parseDuration(text string) (time.Duration, error) {
 
 // parseTime parses a time in RFC 3339, a date in UTC, or a duration from now into the future or the past.
 func parseTime(text string, past bool) (time.Time, error) {
-	if d, err := parseDuration(text); err == nil && d > 0 {
+	if d, err := ParseDuration(text); err == nil && d > 0 {
 		if past {
 			d = -d
 		}

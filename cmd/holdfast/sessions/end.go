@@ -136,7 +136,7 @@ func momentArg(flag, text string) (*timestamppb.Timestamp, error) {
 	if text == "" {
 		return nil, nil
 	}
-	if age, err := time.ParseDuration(text); err == nil && age >= 0 {
+	if age, err := cli.ParseDuration(text); err == nil && age >= 0 {
 		return timestamppb.New(time.Now().Add(-age)), nil
 	}
 	at, err := time.Parse(time.RFC3339, text)

@@ -25,7 +25,7 @@ func TestSweepEndsOnlySessionsThatMeetAllConditions(t *testing.T) {
 	if s := count("--dry-run"); s.Matched != 2 || s.Revoked != 0 || s.Scanned < 2 {
 		t.Errorf("--dry-run: got %+v, want 2 matched and none ended", s)
 	}
-	if s := count("--created-before", "1h"); s.Matched != 0 {
+	if s := count("--created-before", "1d"); s.Matched != 0 {
 		t.Errorf("created more than an hour ago: got %+v, want none", s)
 	}
 	if s := count("--ip-range", "198.51.100.0/24", "--created-before", "0s"); s.Matched != 1 || s.Revoked != 1 {

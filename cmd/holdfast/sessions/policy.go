@@ -79,10 +79,10 @@ sessions, too.`,
 		},
 	}
 	f := cmd.Flags()
-	f.DurationVar(&idle, "idle-timeout", 0, "end a session that was not used for this long; 0 for never")
-	f.DurationVar(&absolute, "absolute-timeout", 0, "end a session this long after the login")
-	f.DurationVar(&refresh, "refresh-timeout", 0, "how long refresh tokens are valid")
-	f.DurationVar(&grace, "refresh-grace", 0, "how long an exchanged token stays valid for other browser tabs, 10s to 2m")
+	f.Var((*cli.Duration)(&idle), "idle-timeout", "end a session that was not used for this long; 0 for never")
+	f.Var((*cli.Duration)(&absolute), "absolute-timeout", "end a session this long after the login")
+	f.Var((*cli.Duration)(&refresh), "refresh-timeout", "how long refresh tokens are valid")
+	f.Var((*cli.Duration)(&grace), "refresh-grace", "how long an exchanged token stays valid for other browser tabs, 10s to 2m")
 	f.Uint32Var(&sessions, "max-sessions", 0, "maximum number of sessions per user; 0 for the built-in maximum")
 	f.Uint32Var(&devices, "max-devices", 0, "maximum number of devices per user; 0 for unlimited")
 	f.StringVar(&q.OnLimit, "on-limit", "", "what to do when a login exceeds a maximum: refuse or evict_oldest")

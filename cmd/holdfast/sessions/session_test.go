@@ -179,7 +179,7 @@ func TestSessionExitCodes(t *testing.T) {
 		"session create u --attribute =5":                    "NAME=VALUE",
 		"session create u --idle-timeout soon":               "--idle-timeout",
 		"session create u --absolute-timeout 0s":             "absolute_timeout",
-		"session create u --refresh-timeout 1h":              "remember_me",
+		"session create u --refresh-timeout 7d":              "remember_me",
 		"session create u --ip-binding exact":                "needs the ip",
 		"session create u --on-limit explode":                "evict_oldest",
 		"session validate x --ip nonsense":                   "is not an IP address",
