@@ -57,7 +57,7 @@ func TestASecondPersonApprovesAChange(t *testing.T) {
 		bob.post("approval-approve", "id", "1", "reason", "as agreed").has("Request 1 was applied", "holdfast approval approve 1 --reason 'as agreed'")
 		ann.get("audit?operation=PutPolicy&outcome=OK").has("approved by bob", "3000", "77")
 
-		list.submit("protection-remove").has("Nothing has changed yet")
+		list.submit("protection-remove").has("Nothing has changed yet").clickOn("Show pending requests").has("approval?id=2").lacks("approval?id=1")
 		ann.post("approval-approve", "id", "2").status(403)
 		ann.get("approval?id=2").lacks("approval-approve").submit("approval-reject").has("Request 2 was rejected")
 		ann.get("audit-retention").submit("audit-retain", "days", "30").submit("audit-retain", "_name", "audit").has("Records are kept for 30 days")

@@ -60,7 +60,7 @@ func (h *handler) act(w http.ResponseWriter, r *http.Request, a *action) {
 	}
 	done, err := a.Do(q)
 	if serve.KindOf(err) == serve.ApprovalRequired {
-		done, err = page.Done{Message: "Nothing has changed yet: " + page.Message(err)}, nil
+		done, err = page.Done{Message: "Nothing has changed yet: " + page.Message(err), Held: true}, nil
 	}
 	posted, next := page.Form{Path: a.Path, Values: r.Form}, cmp.Or(done.To, q.Back())
 	switch {

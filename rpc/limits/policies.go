@@ -211,9 +211,10 @@ func (s *policies) ListPolicies(ctx context.Context, q *pb.ListPoliciesRequest) 
 		return nil, err
 	}
 	r := &pb.ListPoliciesResponse{Total: total}
+	contains := strings.ToLower(q.Contains)
 	for i := range page.List {
 		p := policyMessage(&page.List[i])
-		if strings.Contains(p.Name, q.Contains) && (q.Scope == "" || p.Scope == scope) && (q.Algorithm == "" || p.Algorithm == q.Algorithm) {
+		if strings.Contains(strings.ToLower(p.Name), contains) && (q.Scope == "" || p.Scope == scope) && (q.Algorithm == "" || p.Algorithm == q.Algorithm) {
 			r.Policies = append(r.Policies, p)
 		}
 	}
@@ -462,8 +463,9 @@ func (s *policies) ListClients(ctx context.Context, q *pb.ListClientsRequest) (*
 			return nil, err
 		}
 	}
+	contains := strings.ToLower(q.Contains)
 	for _, a := range page.List {
-		if !strings.Contains(a.Client, q.Contains) || q.Blocked && !a.Blocked || q.Unlimited && !a.Unlimited {
+		if !strings.Contains(strings.ToLower(a.Client), contains) || q.Blocked && !a.Blocked || q.Unlimited && !a.Unlimited {
 			continue
 		}
 		r.Clients = append(r.Clients, assignmentMessage(a))

@@ -6,9 +6,7 @@ import (
 	"embed"
 	"html/template"
 	"path"
-	"strconv"
 	"strings"
-	"time"
 
 	"google.golang.org/grpc"
 
@@ -91,13 +89,4 @@ func only[Q, R any](r *page.Request, call func(context.Context, Q, ...grpc.CallO
 		return none, err
 	}
 	return answer, nil
-}
-
-// span is like Request.Duration. It also accepts days, as the command line does for times.
-func span(r *page.Request, name string) (time.Duration, error) {
-	number, inDays := strings.CutSuffix(r.Get(name), "d")
-	if days, err := strconv.ParseUint(number, 10, 16); inDays && err == nil {
-		return time.Duration(days) * 24 * time.Hour, nil
-	}
-	return r.Duration(name)
 }

@@ -21,7 +21,7 @@ func past(r *page.Request, name string) (*timestamppb.Timestamp, error) {
 	if at, err := time.Parse(time.RFC3339, r.Get(name)); err == nil {
 		return timestamppb.New(at), nil
 	}
-	d, err := span(r, name)
+	d, err := r.Duration(name)
 	if err != nil {
 		return nil, page.Invalidf("%s: use a duration such as 24h, or a time such as 2030-01-31T09:00:00Z", name)
 	}

@@ -109,7 +109,7 @@ func showKey(r *page.Request) (any, error) {
 
 // expiry returns the time in the field expires-in, or nil.
 func expiry(r *page.Request) (*timestamppb.Timestamp, error) {
-	d, err := span(r, "expires-in")
+	d, err := r.Duration("expires-in")
 	if err != nil || r.Get("expires-in") == "" {
 		return nil, err
 	}

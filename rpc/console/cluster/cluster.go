@@ -110,7 +110,7 @@ func listEvents(r *page.Request) (any, error) {
 	d.keepEvents(func(e *pb.ClusterEvent) bool {
 		shard := fmt.Sprint(e.Shard)
 		return (before == 0 || uint64(e.Number) < before) && cmp.Or(r.Get("node"), e.Node) == e.Node && cmp.Or(r.Get("shard"), shard) == shard &&
-			strings.Contains(strings.ToLower(e.What+" "+e.Reason), strings.ToLower(r.Get("q")))
+			r.Matches(e.What+" "+e.Reason)
 	})
 	if len(d.Events) > pageSize {
 		d.Events, d.Next = d.Events[:pageSize], fmt.Sprint(d.Events[pageSize-1].Number)

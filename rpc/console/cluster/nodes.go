@@ -68,7 +68,7 @@ func listNodes(r *page.Request) (any, error) {
 		return nil, err
 	}
 	d.Rows, d.Next = pageOf(r, slices.DeleteFunc(sorted(d.Nodes, r.Get("sort")), func(n *node) bool {
-		return !strings.Contains(strings.Join([]string{n.Name, n.Zone, n.State, n.Version}, " "), r.Get("q"))
+		return !r.Matches(strings.Join([]string{n.Name, n.Zone, n.State, n.Version}, " "))
 	}))
 	return &d, nil
 }

@@ -100,7 +100,7 @@ func (d *reports) Settings(text string) (rows []settingRow) {
 	for _, n := range d.chosen {
 		for _, s := range n.Settings {
 			key := setting{s.Name, s.Value, s.Origin}
-			if nodes[key] == nil && strings.Contains("--"+s.Name, text) {
+			if nodes[key] == nil && strings.Contains("--"+s.Name, strings.ToLower(text)) {
 				values[s.Name] = append(values[s.Name], key)
 			}
 			nodes[key] = append(nodes[key], n.Name)

@@ -142,8 +142,8 @@ func (f Field) parse(zero protoreflect.Value, text string) (protoreflect.Value, 
 		return protoreflect.ValueOf(uint32(n)), f.check(err == nil, "a whole number, 0 or more")
 	case float64:
 		if f.Seconds { // never empty, because a duration of 0 can delete data
-			d, err := time.ParseDuration(text)
-			return protoreflect.ValueOf(d.Seconds()), f.check(err == nil, "a duration such as 90s, 15m or 24h")
+			d, err := page.ParseDuration(text)
+			return protoreflect.ValueOf(d.Seconds()), f.check(err == nil, "a duration such as 90s, 15m, 24h or 7d")
 		}
 		n, err := strconv.ParseFloat(text, 64)
 		return protoreflect.ValueOf(n), f.check(err == nil, "a number")

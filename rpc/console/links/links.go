@@ -5,6 +5,9 @@ import (
 	"context"
 	"embed"
 	"html/template"
+	"net/url"
+	"path"
+	"slices"
 	"strings"
 
 	"github.com/holdfastdb/holdfast/rpc/access"
@@ -51,13 +54,34 @@ func Section() page.Section {
 }
 
 // urlOf returns the URL of a view of a link.
-func urlOf(path string, l *pb.Link, pairs ...any) string {
-	return page.URL(path, append(pairs, "code", l.GetShortCode(), "domain", l.GetDomain())...)
+func urlOf(view string, l *pb.Link, pairs ...any) string {
+	return page.URL(view, append(pairs, "code", l.GetShortCode(), "domain", l.GetDomain())...)
 }
 
 // nameOf returns the short URL without its scheme.
-func nameOf(l *pb.Link) string {
-	return strings.TrimPrefix(strings.TrimPrefix(l.ShortUrl, "https://"), "http://")
+func nameOf(l *pb.Link) string { return withoutScheme(l.ShortUrl) }
+
+func withoutScheme(address string) string {
+	return strings.TrimPrefix(strings.TrimPrefix(address, "https://"), "http://")
+}
+
+// byShortURL returns the link that has a short URL, or nil. The scheme and the host are optional.
+func byShortURL(ctx context.Context, r *page.Request, text string) (*pb.Link, error) {
+	u, _ := url.Parse("http://" + withoutScheme(text)) // most texts are not URLs
+	if u == nil || len(u.Path) < 2 {
+		return nil, nil
+	}
+	host := strings.ToLower(u.Host)
+	for _, domain := range slices.Compact([]string{strings.ToLower(u.Hostname()), ""}) {
+		l, err := pb.NewLinksClient(r.Conn).Resolve(ctx, &pb.ResolveRequest{ShortCode: path.Base(u.Path), Domain: domain})
+		if err == nil && slices.Contains([]string{nameOf(l), l.Domain + "/" + l.ShortCode, r.HTTP.Host + "/" + l.ShortCode}, host+u.Path) {
+			return l, nil
+		}
+		if err := page.UnlessAbsent(err); err != nil {
+			return nil, err
+		}
+	}
+	return nil, nil
 }
 
 var filter = form.Fields{{Name: "tag"}, {Name: "user_id"}, {Name: "domain"}}
@@ -78,7 +102,26 @@ func list(r *page.Request) (any, error) {
 		r.Costly = q.Text != "" || len(d.GetLinks()) < pageSize && d.GetNextPageToken() != "" // a scan
 		return err
 	})
-	return d, r.Wait()
+	var pasted *pb.Link
+	if q.PageToken == "" && len(filter.Flags(q)) == 0 {
+		r.Go("the link with this short URL", func(ctx context.Context) (err error) {
+			pasted, err = byShortURL(ctx, r, q.Text)
+			return err
+		})
+	}
+	err := r.Wait()
+	if d.SearchResponse != nil {
+		d.Links = withFirst(pasted, d.Links)
+	}
+	return d, err
+}
+
+// withFirst moves or adds a link to the front of a list, unless it is nil.
+func withFirst(first *pb.Link, links []*pb.Link) []*pb.Link {
+	if first == nil {
+		return links
+	}
+	return append([]*pb.Link{first}, slices.DeleteFunc(links, func(l *pb.Link) bool { return l.ShortUrl == first.ShortUrl })...)
 }
 
 func traffic(r *page.Request) (any, error) {
@@ -89,7 +132,7 @@ func traffic(r *page.Request) (any, error) {
 	return charts, r.Wait()
 }
 
-// search finds links by code, text or owner, and domains by a part of their names.
+// search finds links by code, short URL, text or owner, and domains by a part of their names.
 func search(r *page.Request, text string) (hits []page.Hit, err error) {
 	var (
 		exact        *pb.Link
@@ -98,6 +141,10 @@ func search(r *page.Request, text string) (hits []page.Hit, err error) {
 	)
 	client := pb.NewLinksClient(r.Conn)
 	r.Go("codes", func(ctx context.Context) (err error) { // a search by text may end before it reaches an old link
+		if strings.Contains(text, "/") {
+			exact, err = byShortURL(ctx, r, text)
+			return err
+		}
 		exact, err = client.Resolve(ctx, &pb.ResolveRequest{ShortCode: text})
 		return page.UnlessAbsent(err)
 	})
@@ -116,10 +163,8 @@ func search(r *page.Request, text string) (hits []page.Hit, err error) {
 		return page.UnlessAbsent(err)
 	})
 	err = r.Wait()
-	for _, l := range append([]*pb.Link{exact}, found.GetLinks()...) {
-		if l != nil && (l == exact || l.ShortUrl != exact.GetShortUrl()) {
-			hits = append(hits, page.Hit{Kind: "Link", Title: nameOf(l) + " → " + l.LongUrl, URL: urlOf("link", l)})
-		}
+	for _, l := range withFirst(exact, found.GetLinks()) {
+		hits = append(hits, page.Hit{Kind: "Link", Title: nameOf(l) + " → " + l.LongUrl, URL: urlOf("link", l)})
 	}
 	if len(owned.GetLinks()) > 0 {
 		hits = append(hits, page.Hit{Kind: "Links", Title: "Links of " + text, URL: page.URL("links", "user_id", text)})

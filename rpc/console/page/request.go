@@ -82,11 +82,25 @@ func (r *Request) Uint(name string) (uint64, error) {
 
 // Duration returns a value such as "90s" as a duration, or 0 if it is empty.
 func (r *Request) Duration(name string) (time.Duration, error) {
-	d, err := time.ParseDuration(cmp.Or(r.Get(name), "0"))
+	d, err := ParseDuration(cmp.Or(r.Get(name), "0"))
 	if err != nil || d < 0 {
-		return 0, Invalidf("%s must be a duration such as 90s, 15m or 24h", name)
+		return 0, Invalidf("%s must be a duration such as 90s, 15m, 24h or 7d", name)
 	}
 	return d, nil
+}
+
+// ParseDuration is like time.ParseDuration, but also accepts a number of days, such as 7d.
+func ParseDuration(text string) (time.Duration, error) {
+	if number, ok := strings.CutSuffix(text, "d"); ok {
+		days, err := strconv.ParseUint(number, 10, 16) // 16 bits cannot overflow a Duration
+		return time.Duration(days) * 24 * time.Hour, err
+	}
+	return time.ParseDuration(text)
+}
+
+// Matches reports whether a text contains the filter q, ignoring case.
+func (r *Request) Matches(text string) bool {
+	return strings.Contains(strings.ToLower(text), strings.ToLower(r.Get("q")))
 }
 
 // Back returns the URL of the page from which a form was sent.

@@ -108,6 +108,8 @@ type Done struct {
 	Command string
 	// Undo is optional.
 	Undo *Form
+	// Held means that the change waits for approval.
+	Held bool `json:",omitempty"`
 	// To is the next page. The default is the form's page.
 	To string `json:"-"`
 	// Secret is shown once, in the answer to the form, and is not stored in the browser.

@@ -36,7 +36,7 @@ var (
 func readFilter(r *page.Request, fields form.Fields, q proto.Message) (url.Values, error) {
 	given := fields.Changed(url.Values{"suspicious": {"false"}, "impersonated": {"false"}}, r.Values)
 	for _, name := range []string{"created_before", "created_after"} {
-		if age, err := time.ParseDuration(given.Get(name)); err == nil && age >= 0 {
+		if age, err := page.ParseDuration(given.Get(name)); err == nil && age >= 0 {
 			given.Set(name, r.Now.Add(-age).UTC().Format(time.RFC3339))
 		}
 	}
