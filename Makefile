@@ -107,6 +107,15 @@ test-processes:
 	@# These tests build the program themselves, so go cannot know when a cached result is out of date.
 	cd cluster-tests/peers && go test -count 1 ./...
 	go test -count 1 ./cluster-tests/chaos
+	cd cluster-tests/console && go test -count 1
+
+.PHONY: console-cases screenshots
+console-cases: ## test the console in Chromium with full sizes and time limits; needs an idle machine
+	cd cluster-tests/console && go test -count 1 -timeout 30m -v -run "TestConsole/$${RUN:-}" -full
+
+screenshots: ## replace bin/screenshots with all pages of the console: light and dark, 1280 and 390 pixels wide
+	rm -rf bin/screenshots
+	cd cluster-tests/console && go test -count 1 -timeout 30m -run TestScreenshots -screenshots "$(CURDIR)/bin/screenshots"
 
 .PHONY: fuzz
 fuzz: export GOFLAGS := $(GOFLAGS) -pgo=off # see vet
@@ -189,6 +198,10 @@ bench: ## compare Holdfast with etcd, Redis, flagd and NATS, and update docs/ben
 bench-splits: ## measure ten splits under load, and the default shards against one; update docs/benchmarks.md (8 minutes)
 	cd bench && go run . -out ../docs/benchmarks.md -work splits $(BENCH_FLAGS)
 	cd bench && go run . -out ../docs/benchmarks.md -work shards $(BENCH_FLAGS)
+
+.PHONY: bench-console
+bench-console: ## measure the console on nine nodes with a million sessions and tasks; update docs/benchmarks.md
+	cd bench && go run . -out ../docs/benchmarks.md -work console -shards 9 -flags 10000 $(BENCH_FLAGS)
 
 .PHONY: pgo
 pgo: build ## profile three nodes under load; the compiler uses the result, cmd/holdfast/default.pgo

@@ -154,7 +154,7 @@ var layers = []layer{
 	{"cluster-tests/sim", []string{"client", "rpc/access", "rpc/process", "node/", "fsm", "fsm/catalog", "storage/crypt", "cluster-tests/"}, "the tests know data types only through package models"},
 	{"cluster-tests/chaos", []string{"client", "rpc/holdfastpb", "fsm", "storage/plant", "cluster-tests/"}, "the tests know data types only through package models"},
 	{"examples/", []string{"client", "client/queues"}, "examples only use the public SDK"},
-	{"bench", []string{"client", "client/flags", "client/load", "client/queues", "rpc/holdfastpb", "rpc/pb/links", "fsm/", "storage"}, "it uses the SDK, and the packages that it measures by themselves"},
+	{"bench", []string{"client", "client/flags", "client/keys", "client/load", "client/queues", "rpc/holdfastpb", "rpc/pb/links", "fsm/", "storage"}, "it uses the SDK, and the packages that it measures by themselves"},
 }
 
 // testKits may only be imported by tests, by each other and by cluster-tests.

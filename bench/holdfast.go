@@ -18,10 +18,11 @@ import (
 	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 )
 
-// holdfastPeer is a running Holdfast cluster with three nodes, and a client.
+// holdfastPeer is a running Holdfast cluster and a client.
 type holdfastPeer struct {
 	nodes       []*process
 	client      *client.Client
+	config      client.Config
 	limits      *client.Limits
 	grpc        string   // of the first node
 	http        []string // of all nodes
@@ -32,11 +33,11 @@ type holdfastPeer struct {
 
 // startHoldfast builds the binary, starts three nodes, and waits until the cluster is ready for measurements.
 func startHoldfast(ctx context.Context, dir string, shards int) (*holdfastPeer, error) {
-	return startCluster(ctx, dir, shards, false)
+	return startCluster(ctx, dir, 3, shards, false)
 }
 
 // startCluster is like startHoldfast. A secured cluster needs TLS and an API key.
-func startCluster(ctx context.Context, dir string, shards int, secured bool) (_ *holdfastPeer, err error) {
+func startCluster(ctx context.Context, dir string, nodes, shards int, secured bool) (_ *holdfastPeer, err error) {
 	binary := filepath.Join(dir, "holdfast")
 	build := exec.CommandContext(ctx, "go", "build", "-o", binary, "./cmd/holdfast")
 	build.Dir, build.Stderr = "..", os.Stderr
@@ -59,11 +60,11 @@ func startCluster(ctx context.Context, dir string, shards int, secured bool) (_ 
 			p.close()
 		}
 	}()
-	addrs, err := freeAddrs(13)
+	addrs, err := freeAddrs(4*nodes + 1)
 	if err != nil {
 		return nil, err
 	}
-	for i := range 3 {
+	for i := range nodes {
 		a := addrs[i*4:]
 		args := []string{
 			"start", "--name", "n" + strconv.Itoa(i+1), "--data", filepath.Join(dir, "holdfast-"+strconv.Itoa(i+1)),
@@ -71,7 +72,7 @@ func startCluster(ctx context.Context, dir string, shards int, secured bool) (_ 
 		}
 		p.http = append(p.http, a[1])
 		if i == 0 {
-			p.grpc, p.redirect = a[0], addrs[12]
+			p.grpc, p.redirect = a[0], addrs[4*nodes]
 			args = append(args, "--bootstrap", "--redirect", p.redirect)
 		} else {
 			args = append(args, "--join", addrs[3])
@@ -82,7 +83,7 @@ func startCluster(ctx context.Context, dir string, shards int, secured bool) (_ 
 		}
 		p.nodes = append(p.nodes, n)
 	}
-	begin, cancel := context.WithTimeout(ctx, time.Minute)
+	begin, cancel := context.WithTimeout(ctx, time.Duration(nodes)*20*time.Second)
 	defer cancel()
 	cfg.Addrs = addrs[:1]
 	for p.client, err = client.Dial(begin, cfg); errors.Is(err, client.ErrUnauthenticated); p.client, err = client.Dial(begin, cfg) {
@@ -91,7 +92,7 @@ func startCluster(ctx context.Context, dir string, shards int, secured bool) (_ 
 	if err != nil {
 		return nil, err
 	}
-	p.limits = p.client.Limits()
+	p.config, p.limits = cfg, p.client.Limits()
 	if err := p.settle(begin); err != nil {
 		return nil, err
 	}
@@ -102,12 +103,12 @@ func startCluster(ctx context.Context, dir string, shards int, secured bool) (_ 
 func (p *holdfastPeer) settle(ctx context.Context) error {
 	for {
 		r, err := pb.NewClusterClient(p.client.Conn()).Status(ctx, &pb.ClusterStatusRequest{})
-		if err == nil && r.Healthy && len(r.Nodes) == 3 {
+		if err == nil && r.Healthy && len(r.Nodes) == len(p.nodes) {
 			leads := map[string]int{}
 			for _, s := range r.Shards[1:] { // without the catalog
 				leads[s.Info.Leader]++
 			}
-			if len(leads) == min(3, len(r.Shards)-1) {
+			if len(leads) == min(len(p.nodes), len(r.Shards)-1) {
 				return nil
 			}
 		}

@@ -36,6 +36,8 @@ type settings struct {
 	shards, links    int
 	flags, sdks      int
 	backlog, burst   int
+	nodes, queues    int
+	sessions, views  int
 	workload         string
 	clients          int
 }
@@ -51,15 +53,19 @@ func run(ctx context.Context, args []string) error {
 	flags.IntVar(&s.rounds, "rounds", 3, "number of measurements of each system; the result is the median")
 	flags.IntVar(&s.shards, "shards", defaultShards, "number of shards of the Holdfast cluster")
 	flags.IntVar(&s.links, "links", manyKeys, "with -work links: number of links to visit")
-	flags.IntVar(&s.flags, "flags", 100_000, "with -work flags: number of flags whose memory is measured")
+	flags.IntVar(&s.flags, "flags", 100_000, "with -work flags: number of flags whose memory is measured; with -work console: number of flags")
 	flags.IntVar(&s.sdks, "sdks", 200, "with -work flags: number of SDKs that a change must reach")
-	flags.IntVar(&s.backlog, "backlog", 1_000_000, "with -work queues: number of tasks in the long queue")
+	flags.IntVar(&s.backlog, "backlog", 1_000_000, "with -work queues: number of tasks in the long queue; with -work console: in all queues")
 	flags.IntVar(&s.burst, "burst", 100_000, "with -work queues: number of tasks that are due at once")
 	flags.StringVar(&s.workload, "workload", "limit-check", "with -work shards or splits: workload of holdfast bench")
 	flags.IntVar(&s.clients, "clients", manyCallers, "with -work shards or splits: callers of holdfast bench")
+	flags.IntVar(&s.nodes, "nodes", 9, "with -work console: number of nodes")
+	flags.IntVar(&s.queues, "queues", 1000, "with -work console: number of queues")
+	flags.IntVar(&s.sessions, "sessions", manyKeys, "with -work console: number of sessions")
+	flags.IntVar(&s.views, "views", 200, "with -work console: requests for each page")
 	natsFile := flags.String("serve-nats", "", "internal: run a NATS server with the configuration in `FILE`")
 	bare := flags.String("serve-302", "", "internal: answer all HTTP requests to `ADDR` with a redirect")
-	work := flags.String("work", "limits", "what to measure: limits, sessions, links, flags, queues, tls, shards or splits")
+	work := flags.String("work", "limits", "what to measure: limits, sessions, links, flags, queues, tls, console, shards or splits")
 	systems := flags.String("systems", "holdfast,etcd,redis", "systems to measure, in this order; only for limits and sessions")
 	if err := flags.Parse(args); err != nil {
 		return err
@@ -95,12 +101,14 @@ func run(ctx context.Context, args []string) error {
 		return s.measureQueues(ctx)
 	case "tls":
 		return s.measureTLS(ctx)
+	case "console":
+		return s.measureConsole(ctx)
 	case "shards":
 		return s.measureShards(ctx)
 	case "splits":
 		return s.measureSplits(ctx)
 	}
-	return fmt.Errorf("unknown work %q: use limits, sessions, links, flags, queues, tls, shards or splits", *work)
+	return fmt.Errorf("unknown work %q: use limits, sessions, links, flags, queues, tls, console, shards or splits", *work)
 }
 
 // manyKeys is the number of clients or sessions in the measurements.

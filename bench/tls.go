@@ -40,7 +40,7 @@ const tlsKeys = 10_000
 func (s *settings) measureTLS(ctx context.Context) error {
 	systems := []*system{{name: "plain"}, {name: "TLS and API key"}}
 	for i, sys := range systems {
-		h, err := startCluster(ctx, filepath.Join(s.dir, fmt.Sprint("cluster-", i)), s.shards, i == 1)
+		h, err := startCluster(ctx, filepath.Join(s.dir, fmt.Sprint("cluster-", i)), 3, s.shards, i == 1)
 		if err != nil {
 			return err
 		}

@@ -1,0 +1,165 @@
+package main
+
+import (
+	"bufio"
+	"bytes"
+	"compress/gzip"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"html"
+	"io"
+	"maps"
+	"net/http"
+	"net/http/cookiejar"
+	"net/url"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"time"
+)
+
+var (
+	linkTag    = regexp.MustCompile(`<a [^>]*?href="([^"#:]+)["#]`)
+	assetTag   = regexp.MustCompile(`<(?:link|script|img) [^>]*?(?:href|src)="([^":]+)"`)
+	sectionNav = regexp.MustCompile(`(?s)<nav aria-label="Sections">.*?</nav>`)
+	liveTag    = regexp.MustCompile(`data-live="(\w+)" data-version="\d+" data-pause="(\d+)"`)
+)
+
+// viewer is a browser without a screen. It has its own connections and login.
+type viewer struct {
+	client *http.Client
+	base   string
+}
+
+// newViewer logs in to the console of the first node of a secured cluster.
+func (p *holdfastPeer) newViewer(ctx context.Context, key string) (*viewer, error) {
+	ca, err := os.ReadFile(p.config.TLSFiles.CA)
+	if err != nil {
+		return nil, err
+	}
+	roots := x509.NewCertPool()
+	roots.AppendCertsFromPEM(ca)
+	jar, _ := cookiejar.New(nil) // never fails
+	transport := &http.Transport{ForceAttemptHTTP2: true, TLSClientConfig: &tls.Config{RootCAs: roots, MinVersion: tls.VersionTLS13}}
+	v := &viewer{&http.Client{Jar: jar, Transport: transport}, "https://" + p.http[0] + "/console/"}
+	r, err := v.send(ctx, http.MethodPost, "login", url.Values{"key": {key}, "next": {"search"}}, false)
+	if err != nil {
+		return nil, err
+	}
+	defer r.Body.Close()
+	if r.StatusCode != http.StatusOK {
+		return nil, fmt.Errorf("log in: %s", r.Status)
+	}
+	return v, nil
+}
+
+func (v *viewer) send(ctx context.Context, method, at string, form url.Values, live bool) (*http.Response, error) {
+	q, err := http.NewRequestWithContext(ctx, method, v.base+strings.TrimPrefix(at, "./"), strings.NewReader(form.Encode()))
+	if err != nil {
+		return nil, err
+	}
+	q.Header.Set("Accept-Encoding", "gzip")
+	q.Header.Set("Content-Type", "application/x-www-form-urlencoded")
+	if live {
+		q.Header.Set("Holdfast-Live", "1")
+	}
+	return v.client.Do(q)
+}
+
+// shown is an answer of the console.
+type shown struct {
+	body     []byte
+	size     int // of the compressed body
+	took     time.Duration
+	isPage   bool
+	complete bool // it has no error, and no part is missing
+}
+
+// get loads a page. Only live requests can be answered from the node's cache.
+func (v *viewer) get(ctx context.Context, at string, live bool) (s shown, _ error) {
+	begin := time.Now()
+	r, err := v.send(ctx, http.MethodGet, at, nil, live)
+	if err != nil {
+		return s, err
+	}
+	defer r.Body.Close()
+	s.body, err = io.ReadAll(r.Body)
+	s.took, s.size = time.Since(begin), len(s.body)
+	if err == nil && r.Header.Get("Content-Encoding") == "gzip" {
+		var z *gzip.Reader
+		if z, err = gzip.NewReader(bytes.NewReader(s.body)); err == nil {
+			s.body, err = io.ReadAll(z)
+		}
+	}
+	s.isPage = strings.HasPrefix(r.Header.Get("Content-Type"), "text/html")
+	s.complete = r.StatusCode == http.StatusOK && bytes.Contains(s.body, []byte(`<div id="problems"></div>`))
+	return s, err
+}
+
+func urlsIn(text []byte, tag *regexp.Regexp) (urls []string) {
+	for _, m := range tag.FindAllSubmatch(text, -1) {
+		urls = append(urls, html.UnescapeString(string(m[1])))
+	}
+	return urls
+}
+
+// crawl follows links. It returns the URLs of pages by their path, one for each set of parameters.
+func (v *viewer) crawl(ctx context.Context, todo ...string) (map[string][]string, error) {
+	pages, seen := map[string][]string{}, map[string]bool{}
+	for ; len(todo) > 0; todo = todo[1:] {
+		u, err := url.Parse(todo[0])
+		if err != nil {
+			return nil, err
+		}
+		shape := fmt.Sprint(u.Path, slices.Sorted(maps.Keys(u.Query())))
+		if seen[shape] {
+			continue
+		}
+		seen[shape] = true
+		s, err := v.get(ctx, todo[0], false)
+		if err != nil {
+			return nil, err
+		}
+		if s.isPage {
+			pages[u.Path], todo = append(pages[u.Path], todo[0]), append(todo, urlsIn(s.body, linkTag)...)
+		}
+	}
+	return pages, nil
+}
+
+// watch refreshes a page by the rules of console.js, until ctx ends or something fails.
+func (v *viewer) watch(ctx context.Context, at string, refreshes *atomic.Int64) error {
+	page, err := v.get(ctx, at, true)
+	if err != nil {
+		return err
+	}
+	stream, err := v.send(ctx, http.MethodGet, "live", nil, true)
+	if err != nil {
+		return err
+	}
+	defer stream.Body.Close()
+	var version int64
+	loaded, lines := time.Now(), bufio.NewScanner(stream.Body)
+	for lines.Scan() {
+		var event map[string]int64
+		live := liveTag.FindSubmatch(page.body)
+		if live == nil || json.Unmarshal(bytes.TrimPrefix(lines.Bytes(), []byte("data: ")), &event) != nil {
+			continue
+		}
+		pause, _ := time.ParseDuration(string(live[2]) + "ms") // the pattern allows only digits
+		if next, age := event[string(live[1])], time.Since(loaded); age >= pause && (next != version || age > 30*time.Second) {
+			if page, err = v.get(ctx, at, true); err != nil {
+				return err
+			}
+			version, loaded = next, time.Now()
+			refreshes.Add(1)
+		}
+	}
+	return errors.Join(fmt.Errorf("the event stream has ended: %s", stream.Status), lines.Err())
+}

@@ -1,0 +1,258 @@
+package console
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os/exec"
+	"strings"
+	"sync"
+	"testing"
+
+	"github.com/chromedp/cdproto/cdp"
+	"github.com/chromedp/cdproto/emulation"
+	"github.com/chromedp/cdproto/input"
+	"github.com/chromedp/cdproto/log"
+	"github.com/chromedp/cdproto/page"
+	"github.com/chromedp/cdproto/runtime"
+	"github.com/chromedp/chromedp"
+	"github.com/chromedp/chromedp/kb"
+)
+
+// Widths of the window in pixels.
+const wide, narrow = 1280, 390
+
+func startChromium(t *testing.T) context.Context {
+	for _, name := range []string{"chromium-headless-shell", "chrome-headless-shell", "chromium", "google-chrome"} {
+		path, err := exec.LookPath(name)
+		if err != nil {
+			continue
+		}
+		ctx, stop := chromedp.NewExecAllocator(context.Background(), append(chromedp.DefaultExecAllocatorOptions[:],
+			chromedp.ExecPath(path), chromedp.NoSandbox, chromedp.DisableGPU, chromedp.StartTimeout(timeout),
+			chromedp.Flag("no-proxy-server", true), chromedp.Flag("host-resolver-rules", "MAP evil.example 127.0.0.1"))...)
+		t.Cleanup(stop)
+		ctx, stop = chromedp.NewContext(ctx)
+		t.Cleanup(stop)
+		check(t, chromedp.Do(ctx))
+		return ctx
+	}
+	const missing = "Chromium is not installed: the console is not tested in a browser (Debian: apt install chromium-headless-shell)"
+	if *full || *screenshots != "" {
+		t.Fatal(missing)
+	}
+	fmt.Println(missing)
+	t.SkipNow()
+	return nil
+}
+
+// tab is a tab of the browser. Its test fails if a script throws or the content policy blocks something.
+type tab struct {
+	t    *testing.T
+	ctx  context.Context
+	base string // the URL of the console
+	// degraded accepts pages with missing parts.
+	degraded bool
+
+	mu      sync.Mutex
+	reports []string
+}
+
+func newTab(parent context.Context, t *testing.T, base string, options ...chromedp.ContextOption) *tab {
+	b := &tab{t: t, base: base}
+	ctx, stop := chromedp.NewContext(parent, append(options, chromedp.WithListener(b.note))...)
+	b.ctx = ctx
+	t.Cleanup(func() {
+		stop()
+		for _, report := range b.takeReports() {
+			t.Errorf("the browser reports: %s", report)
+		}
+	})
+	check(t, chromedp.Do(ctx)) // the tab lives as long as the context of its first action
+	b.do(command(emulation.SetFocusEmulationEnabled, emulation.SetFocusEmulationEnabledParams{Enabled: true}))
+	b.emulate("light", wide)
+	return b
+}
+
+// sibling opens a tab with the same cookies, connections and shared worker.
+func (b *tab) sibling() *tab { return newTab(b.ctx, b.t, b.base) }
+
+func (b *tab) note(event any) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	switch e := event.(type) {
+	case *runtime.EventExceptionThrown:
+		b.reports = append(b.reports, withJSON("%s", []any{e.ExceptionDetails}))
+	case *log.EventEntryAdded:
+		if e.Entry.Level == "error" && e.Entry.Source != "network" { // tests check statuses themselves
+			b.reports = append(b.reports, e.Entry.URL+": "+e.Entry.Text)
+		}
+	}
+}
+
+func (b *tab) takeReports() (reports []string) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	reports, b.reports = b.reports, nil
+	return reports
+}
+
+func command[P, R any](c cdp.Command[P, R], params P) chromedp.Action[chromedp.Void] {
+	return chromedp.Func(func(ctx context.Context, _ *chromedp.Target) error {
+		_, err := chromedp.Call(ctx, c, params)
+		return err
+	})
+}
+
+func attempt[T any](b *tab, action chromedp.Action[T]) (T, error) {
+	ctx, cancel := context.WithTimeout(b.ctx, timeout)
+	defer cancel()
+	return chromedp.Run(ctx, action)
+}
+
+func (b *tab) do(steps ...chromedp.Action[chromedp.Void]) {
+	b.t.Helper()
+	_, err := attempt(b, chromedp.Steps(steps...))
+	check(b.t, err)
+}
+
+// script evaluates JavaScript, which can use $ and $$. The values are put in as JSON, at each %s.
+func script[T any](code string, values []any) chromedp.Action[T] {
+	const helpers = `const $ = (s) => document.querySelector(s), $$ = (s) => [...document.querySelectorAll(s)];`
+	return chromedp.Evaluate[T]("{"+helpers+withJSON(code, values)+"}", chromedp.EvalAwaitPromise)
+}
+
+func eval[T any](b *tab, code string, values ...any) T {
+	b.t.Helper()
+	v, err := attempt(b, script[T](code, values))
+	if err != nil {
+		b.t.Fatalf("%s: %v\n%s", withJSON(code, values), err, b)
+	}
+	return v
+}
+
+func (b *tab) run(code string, values ...any) {
+	b.t.Helper()
+	eval[bool](b, code+"; true", values...)
+}
+
+// String returns the URL and the text of the page.
+func (b *tab) String() string {
+	text, err := attempt(b, script[string](`location.href + '\n' + ($('main') ?? document.body).innerText.slice(0, 1500)`, nil))
+	if err != nil {
+		return err.Error()
+	}
+	return text
+}
+
+// await waits until a condition is true, in this page or in a later one.
+func (b *tab) await(condition string, values ...any) {
+	b.t.Helper()
+	eventually(b.t, "wait for "+withJSON(condition, values), func() error {
+		ok, err := attempt(b, script[bool]("Boolean("+condition+")", values))
+		return errors.Join(err, expect(ok, "at %s", b))
+	})
+}
+
+func (b *tab) awaitText(text string) {
+	b.t.Helper()
+	b.await(`$('main').textContent.includes(%s)`, text)
+}
+
+func (b *tab) emulate(scheme string, width int64) {
+	b.do(chromedp.EmulateViewport(width, 800), command(emulation.SetEmulatedMedia, emulation.SetEmulatedMediaParams{
+		Features: []*emulation.MediaFeature{{Name: "prefers-color-scheme", Value: scheme}, {Name: "prefers-reduced-motion", Value: "reduce"}},
+	}))
+}
+
+const navigation = `performance.getEntriesByType('navigation')[0]`
+
+func (b *tab) status() int { return eval[int](b, navigation+`.responseStatus`) }
+
+// navigate calls leave and waits for the next page, whatever it shows.
+func (b *tab) navigate(leave func()) {
+	b.t.Helper()
+	b.run(`window.previous = true`)
+	leave()
+	b.await(`!window.previous && document.readyState === 'complete'`)
+}
+
+func (b *tab) goTo(url string) {
+	b.t.Helper()
+	b.navigate(func() { b.do(command(page.Navigate, page.NavigateParams{URL: url})) })
+}
+
+// settle loads the page again until it is complete: on a busy machine, a page leaves out the parts that are late.
+// That can send a form again, which acts only once.
+func (b *tab) settle() {
+	b.t.Helper()
+	eventually(b.t, "wait for a complete page", func() error {
+		err := expect(!temporary(b.status()) && (b.degraded || eval[bool](b, `!$('#problems .warn')`)), "at %s", b)
+		if err != nil {
+			b.navigate(func() { b.do(command(page.Reload, page.ReloadParams{})) })
+		}
+		return err
+	})
+}
+
+// open shows a page of the console.
+func (b *tab) open(url string) {
+	b.t.Helper()
+	b.goTo(b.base + url)
+	b.settle()
+}
+
+// press types keys. Unlike chromedp.KeyEvent, it sends the text with the key, so that a page can suppress it.
+func (b *tab) press(keys string, modifiers ...chromedp.Modifier) {
+	b.t.Helper()
+	for _, key := range keys {
+		events := kb.Encode(key)
+		down, up := events[0], events[len(events)-1]
+		if len(modifiers) == 0 {
+			down.Text = events[1].Text
+		}
+		chromedp.KeyModifiers(modifiers...)(down)
+		b.do(command(input.DispatchKeyEvent, *down), command(input.DispatchKeyEvent, *up))
+	}
+}
+
+// enter presses Enter and waits for the next page.
+func (b *tab) enter() {
+	b.t.Helper()
+	b.navigate(func() { b.press(kb.Enter) })
+	b.settle()
+}
+
+// submit fills in the first form with an action, and presses its button. fields has names and values in turn.
+func (b *tab) submit(action string, fields ...string) {
+	b.t.Helper()
+	form := fmt.Sprintf("form[action=%q]", action)
+	b.await(`$(%s)`, form)
+	// One script does all of it, so that no live update comes between the steps.
+	b.navigate(func() {
+		b.run(`const form = $(%s), fields = %s ?? [];
+			while (fields.length) form.elements[fields.shift()].value = fields.shift();
+			form.querySelector('button').click()`, form, fields)
+	})
+	b.settle()
+}
+
+// logIn asks for a page, and gets there through the login.
+func (b *tab) logIn(key, url string) *tab {
+	b.t.Helper()
+	b.open(url)
+	b.submit("login", "key", key)
+	if at := eval[string](b, `location.href`); !strings.HasPrefix(at, b.base+url) {
+		b.t.Fatalf("the login leads to %s\nwant %s", b, url)
+	}
+	return b
+}
+
+// follow waits for a link with a text, and clicks it.
+func (b *tab) follow(text string) {
+	b.t.Helper()
+	const link = `$$('a').find((a) => a.textContent.trim() === %s)`
+	b.await(link, text)
+	b.navigate(func() { b.run(link+`.click()`, text) })
+	b.settle()
+}

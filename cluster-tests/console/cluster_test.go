@@ -1,0 +1,228 @@
+package console
+
+import (
+	"bytes"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+)
+
+const (
+	anyPort   = "127.0.0.1:0"
+	proxyPath = "/ops/holdfast/"
+	// timeout ends a wait for something that will not happen. It is long enough for a very busy machine.
+	timeout = 2 * time.Minute
+)
+
+func check(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+func eventually(t *testing.T, what string, try func() error) {
+	t.Helper()
+	begin := time.Now()
+	for err := try(); err != nil; err = try() {
+		if time.Since(begin) > timeout {
+			t.Fatalf("%s: %v", what, err)
+		}
+		time.Sleep(10*time.Millisecond + time.Since(begin)/20)
+	}
+}
+
+// expect returns an error unless ok is true.
+func expect(ok bool, format string, args ...any) error {
+	if ok {
+		return nil
+	}
+	return fmt.Errorf(format, args...)
+}
+
+// temporary reports whether a busy machine can cause an HTTP status.
+func temporary(status int) bool {
+	return status == http.StatusTooManyRequests || status > http.StatusNotImplemented
+}
+
+func run(t *testing.T, dir, program string, args ...string) {
+	t.Helper()
+	cmd := exec.CommandContext(t.Context(), program, args...)
+	cmd.Dir = dir
+	if out, err := cmd.CombinedOutput(); err != nil {
+		t.Fatalf("%s %v: %v\n%s", program, args, err, out)
+	}
+}
+
+// node is a process, with the addresses from its log.
+type node struct {
+	HTTP, Gossip string
+	process      *os.Process
+}
+
+// cluster has three nodes that need credentials. Tests call n1, put a proxy before n2, and stop or kill n3.
+type cluster struct {
+	n1, n2, n3 *node
+	key        string // of the admin
+}
+
+func startCluster(t *testing.T) *cluster {
+	dir := t.TempDir()
+	program, keyFile := filepath.Join(dir, "holdfast"), filepath.Join(dir, "admin.key")
+	run(t, "../..", "go", "build", "-pgo=off", "-ldflags=-s", "-o", program, "./cmd/holdfast")
+	secret := make([]byte, 32)
+	_, _ = rand.Read(secret) // never fails
+	c := &cluster{key: fmt.Sprintf("hfk_%x", secret)}
+	check(t, os.WriteFile(keyFile, []byte(c.key), 0o600))
+	check(t, os.WriteFile(filepath.Join(dir, "join.secret"), fmt.Appendf(nil, "%x", secret), 0o600))
+	c.n1 = startNode(t, program, "n1", "--zone", "eu-a", "--bootstrap", "--admin-key-file", keyFile)
+	c.n2 = startNode(t, program, "n2", "--zone", "eu-b", "--join", c.n1.Gossip, "--console-path", proxyPath)
+	c.n3 = startNode(t, program, "n3", "--zone", "eu-c", "--join", c.n1.Gossip)
+	c.awaitHealth(t)
+	return c
+}
+
+func startNode(t *testing.T, program, name string, flags ...string) *node {
+	dir := t.TempDir()
+	log, err := os.Create(filepath.Join(dir, "log"))
+	check(t, err)
+	defer log.Close()
+	cmd := exec.CommandContext(t.Context(), program, append([]string{
+		"start", "--name", name, "--data", filepath.Join(dir, "data"), "--log-format", "json", "--auth",
+		"--grpc", anyPort, "--http", anyPort, "--peer", anyPort, "--gossip", anyPort,
+		"--join-secret-file", filepath.Join(filepath.Dir(program), "join.secret"),
+	}, flags...)...)
+	cmd.Stderr = log
+	check(t, cmd.Start())
+	t.Cleanup(func() { _ = cmd.Wait() }) // the context has killed it
+	n := &node{process: cmd.Process}
+	eventually(t, "start "+name, func() error {
+		text, err := os.ReadFile(log.Name())
+		for line := range bytes.Lines(text) {
+			if json.Unmarshal(line, n) == nil && n.HTTP != "" && n.Gossip != "" {
+				return nil
+			}
+		}
+		return errors.Join(err, fmt.Errorf("no addresses in the log:\n%s", text))
+	})
+	return n
+}
+
+// awaitHealth waits until the cluster can lose a node.
+func (c *cluster) awaitHealth(t *testing.T) {
+	eventually(t, "wait for a healthy cluster", func() error {
+		var status struct {
+			Healthy bool
+			Nodes   []any
+		}
+		r, err := c.send("GET", "/api/v1/cluster", "")
+		return errors.Join(err, expect(json.Unmarshal(r.body, &status) == nil && status.Healthy && len(status.Nodes) == 3, "got %s", r.body))
+	})
+}
+
+func (c *cluster) console() string { return "http://" + c.n1.HTTP + "/console/" }
+
+type reply struct {
+	status int
+	header http.Header
+	body   []byte
+}
+
+// send sends one request to n1 as the admin, and follows no redirect. header has names and values in turn.
+func (c *cluster) send(method, path, body string, header ...string) (reply, error) {
+	q, err := http.NewRequest(method, "http://"+c.n1.HTTP+path, strings.NewReader(body))
+	if err != nil {
+		return reply{}, err
+	}
+	q.Header.Set("Authorization", "Bearer "+c.key)
+	for i := 0; i < len(header); i += 2 {
+		q.Header.Set(header[i], header[i+1])
+	}
+	client := http.Client{Timeout: timeout, CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }}
+	r, err := client.Do(q)
+	if err != nil {
+		return reply{}, err
+	}
+	defer r.Body.Close()
+	text, err := io.ReadAll(r.Body)
+	return reply{r.StatusCode, r.Header, text}, err
+}
+
+// try makes a REST call such as "GET queues/mail" until it has a final answer.
+func (c *cluster) try(t *testing.T, route, body string) (r reply, repeated bool) {
+	t.Helper()
+	method, path, _ := strings.Cut(route, " ")
+	once, attempts := rand.Text(), 0
+	eventually(t, route, func() (err error) {
+		attempts++
+		r, err = c.send(method, "/api/v1/"+path, body, "Idempotency-Key", once)
+		return errors.Join(err, expect(!temporary(r.status), "status %d: %s", r.status, r.body))
+	})
+	return r, attempts > 1
+}
+
+// call makes a REST call that must succeed. The arguments are put into the body as JSON, at each %s.
+func (c *cluster) call(t *testing.T, route, body string, values ...any) []byte {
+	t.Helper()
+	r, repeated := c.try(t, route, withJSON(body, values))
+	// After a lost answer, the first attempt may have created or deleted the target.
+	if done := repeated && (r.status == http.StatusConflict || r.status == http.StatusNotFound); r.status >= 300 && !done {
+		t.Fatalf("%s: status %d: %s", route, r.status, r.body)
+	}
+	return r.body
+}
+
+func withJSON(format string, values []any) string {
+	texts := make([]any, len(values))
+	for i, v := range values {
+		texts[i], _ = json.Marshal(v) // tests pass plain values
+	}
+	return fmt.Sprintf(format, texts...)
+}
+
+func decode[T any](t *testing.T, text []byte) (v T) {
+	t.Helper()
+	check(t, json.Unmarshal(text, &v))
+	return v
+}
+
+// newKey creates an API key and returns its secret.
+func (c *cluster) newKey(t *testing.T, name, owner string, grants ...string) string {
+	t.Helper()
+	type key struct{ Secret string }
+	k := decode[key](t, c.call(t, "POST keys", `{"name": %s, "owner": %s, "grants": %s}`, name, owner, grants))
+	if k.Secret == "" { // the first answer was lost
+		k = decode[key](t, c.call(t, "POST keys/"+name+"/rotate", `{}`))
+	}
+	c.awaitKey(t, k.Secret)
+	return k.Secret
+}
+
+// awaitKey waits until all nodes accept a key.
+func (c *cluster) awaitKey(t *testing.T, key string) {
+	for _, n := range []*node{c.n1, c.n2, c.n3} {
+		eventually(t, "use a new key", func() error {
+			r, err := (&cluster{n1: n, key: key}).send("GET", "/api/v1/whoami", "")
+			return errors.Join(err, expect(r.status == http.StatusOK, "status %d: %s", r.status, r.body))
+		})
+	}
+}
+
+type queue struct {
+	Paused bool
+	Depth  struct{ Ready, Dead int }
+}
+
+func (c *cluster) queue(t *testing.T, name string) queue {
+	t.Helper()
+	return decode[queue](t, c.call(t, "GET queues/"+name, ""))
+}

@@ -1,0 +1,223 @@
+package console
+
+import (
+	"cmp"
+	"context"
+	"flag"
+	"fmt"
+	"net/url"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/chromedp/cdproto/network"
+	"github.com/chromedp/chromedp"
+	"github.com/chromedp/chromedp/kb"
+
+	"github.com/holdfastdb/holdfast/rpc/console"
+)
+
+var (
+	full        = flag.Bool("full", false, "use the full sizes and check the time limits; needs an idle machine")
+	screenshots = flag.String("screenshots", "", "`folder` to which TestScreenshots writes")
+)
+
+// starts are the first page, and the pages to which only a form leads.
+var starts = []string{
+	"", "login", "search?q=a", "search?q=ann", "search?q=" + url.QueryEscape(hostile),
+	"flag?project=shop&key=checkout&user=carol", "flag-test-all?project=shop&user=carol", "session-search?type=web",
+}
+
+// site is a cluster with data, the pages of its console, and a browser.
+type site struct {
+	*cluster
+	chromium context.Context
+	pages    []*document
+	paths    map[string]bool
+}
+
+func newSite(t *testing.T) *site {
+	s := &site{chromium: startChromium(t), cluster: startCluster(t)}
+	s.seed(t)
+	job := decode[map[string]any](t, s.call(t, "POST queues/mail/jobs", `{"action": "cancel", "type": "welcome"}`))
+	s.pages, s.paths = s.crawl(t, append(starts, fmt.Sprint("job?queue=mail&id=", job["job_id"]))...)
+	return s
+}
+
+// stranger returns a tab that shares nothing with other tabs.
+func (s *site) stranger(t *testing.T) *tab {
+	return newTab(s.chromium, t, s.console(), chromedp.WithNewBrowserContext())
+}
+
+func (s *site) admin(t *testing.T, url string) *tab { return s.stranger(t).logIn(s.key, url) }
+
+// size returns large with -full.
+func size(small, large int) int {
+	if *full {
+		return large
+	}
+	return small
+}
+
+// within checks a time limit with -full.
+func within(t *testing.T, what string, took, limit time.Duration) {
+	t.Helper()
+	if !*full {
+		return
+	}
+	t.Logf("%s: %v", what, took.Round(time.Millisecond))
+	if took > limit {
+		t.Errorf("%s took %v, want at most %v", what, took, limit)
+	}
+}
+
+// TestConsole runs all cases on one cluster. Each can also run alone. The last one kills a node.
+func TestConsole(t *testing.T) {
+	s := newSite(t)
+	t.Run("links lead to every view", s.everyView)
+	t.Run("every page is accessible", s.accessible)
+	t.Run("the first view is small", s.firstView)
+	t.Run("markup in data stays text", s.markupStaysText)
+	t.Run("other sites are refused", s.otherSites)
+	t.Run("a reader can send no form", s.readerSendsForms)
+	t.Run("the keyboard is enough", s.keyboardAlone)
+	t.Run("forms work without JavaScript", s.withoutJavaScript)
+	t.Run("it works behind a proxy", s.behindProxy)
+	t.Run("ten tabs stay live", s.tenTabs)
+	t.Run("updates keep text, focus and scroll position", s.typing)
+	t.Run("all tabs notice the end of a login", s.endOfLogin)
+	t.Run("many flags come in pages", s.manyFlags)
+	t.Run("pages name a stopped node", s.stoppedNode)
+	t.Run("a job survives a killed node", s.retryAll)
+}
+
+func (s *site) everyView(t *testing.T) {
+	for _, section := range console.Sections() {
+		for _, v := range section.Views {
+			if !s.paths[v.Path] && !v.Public { // the steps of a login by OIDC look like the login
+				t.Errorf("no link leads to the view %q: add data to seed, or a URL to starts", v.Path)
+			}
+		}
+	}
+}
+
+// eachPage shows up to n pages of each view, and some answers to forms. Live updates are paused.
+func (s *site) eachPage(b *tab, n int, visit func(name string)) {
+	b.run(`sessionStorage.paused = 'yes'`)
+	for _, d := range examples(s.pages, n) {
+		b.open(d.url)
+		visit(cmp.Or(d.path(), "overview"))
+	}
+	b.open("node?name=n3")
+	b.submit("node-drain")
+	visit("plan")
+	b.open("flag-history?project=shop&key=checkout")
+	b.submit("flag-revert")
+	visit("plan-with-difference")
+	b.open("limit-check")
+	b.submit("limit-try", "client_id", "crawler-7")
+	visit("limit-check-result")
+	b.open("nothing")
+	visit("error")
+	b.press("k", kb.ModifierCtrl)
+	b.await(`$('#palette a')`)
+	visit("palette")
+}
+
+// installAxe returns the script of axe-core, or "" without npm.
+func installAxe(t *testing.T) string {
+	if _, err := exec.LookPath("npm"); err != nil {
+		fmt.Println("npm is not installed: the console is not checked with axe-core")
+		return ""
+	}
+	dir := t.TempDir()
+	check(t, os.CopyFS(dir, os.DirFS("testdata")))
+	run(t, dir, "npm", "ci", "--prefer-offline", "--no-audit", "--no-fund", "--ignore-scripts")
+	text, err := os.ReadFile(filepath.Join(dir, "node_modules/axe-core/axe.min.js"))
+	check(t, err)
+	return string(text)
+}
+
+// thinOut removes the rows that have the same elements as two earlier ones. They would take most of axe's time.
+const thinOut = `for (const list of $$('tbody, ol')) {
+	const kinds = Map.groupBy(list.children, (row) => [row, ...row.querySelectorAll('*')].map((e) => e.tagName + e.classList).join());
+	for (const rows of kinds.values()) for (const row of rows.slice(2)) row.remove();
+}`
+
+// inspect returns the problems of the page in a narrow, dark window and in a wide, light one.
+func (b *tab) inspect(axe string) (problems []string) {
+	audit := func(scheme string, width int64, only ...string) {
+		where := fmt.Sprint(width, " pixels, ", scheme)
+		if b.emulate(scheme, width); eval[bool](b, `document.documentElement.scrollWidth > innerWidth`) {
+			problems = append(problems, where+": overflow: the page is wider than the window")
+		}
+		if b.run(thinOut); axe != "" {
+			problems = append(problems, eval[[]string](b, `axe.run({runOnly: %s, preload: false, selectors: false, resultTypes: ['violations']}).then((r) =>
+				r.violations.map((v) => [%s, v.id, v.nodes[0].html.slice(0, 200), v.nodes[0].failureSummary].join(': ')))`, only, where)...)
+		}
+	}
+	_, err := attempt(b, chromedp.Evaluate[bool](axe+";true"))
+	check(b.t, err)
+	b.run(`for (const d of $$('details')) d.open = true`)
+	audit("dark", narrow, "color-contrast", "link-in-text-block", "scrollable-region-focusable", "target-size") // the rules on colors and sizes
+	audit("light", wide, "wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa", "best-practice")
+	return problems
+}
+
+func (s *site) accessible(t *testing.T) {
+	axe, b := installAxe(t), s.admin(t, "search")
+	b.run(`Object.assign($('h1').style, {color: '#222', width: '500px'}); $('h1').after(document.createElement('input'))`)
+	got := strings.Join(b.inspect(axe), "\n")
+	if !strings.Contains(got, "overflow") || axe != "" && (!strings.Contains(got, "dark: color-contrast") || !strings.Contains(got, "light: label")) {
+		t.Errorf("a spoiled page has the problems %q, want overflow, color-contrast and label", got)
+	}
+	s.eachPage(b, size(1, 4), func(name string) {
+		for _, problem := range b.inspect(axe) {
+			t.Errorf("%s%s, %s", name, eval[string](b, `location.search`), problem)
+		}
+	})
+}
+
+func (s *site) firstView(t *testing.T) {
+	b := s.admin(t, "search")
+	b.do(command(network.SetCacheDisabled, network.SetCacheDisabledParams{CacheDisabled: true}))
+	b.run(`sessionStorage.paused = 'yes'`)
+	b.open("")
+	// The shared worker is the script again, which browsers take from their cache.
+	sizes := eval[map[string]int](b, `Object.fromEntries(performance.getEntries().filter((e) => e.transferSize).map((e) => [e.name, e.transferSize]))`)
+	total := 0
+	for _, bytes := range sizes {
+		total += bytes
+	}
+	if len(sizes) != 3 || total > 60_000 {
+		t.Errorf("the overview loads %v, want three files with at most 60 KB", sizes)
+	}
+}
+
+func TestScreenshots(t *testing.T) {
+	if *screenshots == "" {
+		t.Skip("use make screenshots")
+	}
+	s := newSite(t)
+	check(t, os.MkdirAll(*screenshots, 0o750))
+	for round := range 100 { // charts need a past
+		s.traffic(t, round)
+		time.Sleep(300 * time.Millisecond)
+	}
+	b := s.admin(t, "")
+	s.eachPage(b, 1, func(name string) {
+		s.traffic(t, 0)
+		b.run(`for (const d of $$('details.panel')) d.open = true`)
+		for _, width := range []int64{narrow, wide} {
+			for _, scheme := range []string{"dark", "light"} {
+				b.emulate(scheme, width)
+				png, err := attempt(b, chromedp.FullScreenshot(100))
+				check(t, err)
+				check(t, os.WriteFile(filepath.Join(*screenshots, fmt.Sprintf("%s.%s.%d.png", name, scheme, width)), png, 0o600))
+			}
+		}
+	})
+}

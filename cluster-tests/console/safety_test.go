@@ -1,0 +1,161 @@
+package console
+
+import (
+	"fmt"
+	"maps"
+	"net/http"
+	"net/http/httptest"
+	"net/url"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/holdfastdb/holdfast/rpc/console"
+)
+
+// The crawler has checked the markup of all pages. This shows the hostile text to the browser, also in live updates.
+func (s *site) markupStaysText(t *testing.T) {
+	b := s.admin(t, "search")
+	b.run(`$('h1').setAttribute('style', 'color: red')`)
+	eventually(t, "break the policy", func() error { return expect(len(b.takeReports()) > 0, "no report") })
+
+	shows := func() {
+		t.Helper()
+		b.awaitText(hostile)
+		if eval[bool](b, `!!$('[onerror], img[src=x]')`) {
+			t.Errorf("the text has become markup at %s", b)
+		}
+	}
+	pages := examples(slices.DeleteFunc(slices.Clone(s.pages), func(d *document) bool { return !strings.Contains(d.text, hostile) }), 1)
+	for _, path := range []string{"session-user", "session", "flag", "task", "link"} {
+		i := slices.IndexFunc(pages, func(d *document) bool { return d.path() == path })
+		if i < 0 {
+			t.Errorf("no page %q shows the text", path)
+			continue
+		}
+		b.open(pages[i].url)
+		shows()
+	}
+	b.open("limit?policy=" + longName) // other policies show the text only for minutes after a denial
+	shows()
+	b.open("flag?project=shop&key=dark-mode")
+	s.call(t, "PUT flags/shop/dark-mode", plainFlag, "on", hostile)
+	shows()
+}
+
+func (s *site) otherSites(t *testing.T) {
+	b := s.admin(t, "search")
+	targets := []string{s.console() + "queue-pause?queue=mail", "http://" + s.n1.HTTP + "/api/v1/queues/mail/pause"}
+	attacker := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		for _, target := range targets {
+			fmt.Fprintf(w, `<!doctype html><form method="post" action="%s"><button>Win a prize</button></form>`, target)
+		}
+	}))
+	defer attacker.Close()
+	evil := strings.NewReplacer("127.0.0.1", "evil.example")
+	// From another port of the same host, the browser even sends the cookie.
+	for _, origin := range []string{evil.Replace(attacker.URL), attacker.URL} {
+		for _, target := range targets {
+			b.goTo(origin)
+			if b.submit(target); b.status() != http.StatusForbidden {
+				t.Errorf("a form of %s gets status %d, want 403; at %s", origin, b.status(), b)
+			}
+		}
+	}
+	if s.queue(t, "mail").Paused {
+		t.Error("another site has paused a queue")
+	}
+	if b.goTo(evil.Replace(s.console())); b.status() != http.StatusMisdirectedRequest {
+		t.Errorf("a foreign host gets status %d, want 421; at %s", b.status(), b)
+	}
+}
+
+// harmless are the actions that change nothing, and that readers may use.
+var harmless = []string{"limit-try", "limit-replay"}
+
+// typed has what a user would type into the form of an action.
+var typed = map[string]string{
+	"key-create":           "name=mine&grants=read",
+	"limit-create":         "name=mine&rate_limit=1&time_window=1",
+	"limit-save":           "rate_limit=77",
+	"limit-assign":         "clients=me",
+	"session-end-matching": "type=web",
+	"session-policy-save":  "max_sessions=77",
+	"flag-create":          "project=shop&key=mine",
+	"flag-save":            "project=shop&key=mine&kind=&revision=0&definition=" + url.QueryEscape(withJSON(plainFlag, []any{"on", ""})),
+	"flag-rule-add":        "attribute=plan&value=pro",
+	"job-stop":             "queue=mail&id=1",
+	"link-create":          "url=https://example.com/",
+	"link-update":          "title=mine",
+	"link-takedown":        "reason=spam",
+	"domain-add":           "name=mine.example.com",
+	"domain-update":        "code_length=9",
+}
+
+// filledForm returns the values of an admin's form for an action.
+func (s *site) filledForm(t *testing.T, action string) url.Values {
+	values, err := url.ParseQuery(typed[action])
+	check(t, err)
+	for _, d := range s.pages {
+		if i := slices.IndexFunc(d.forms, func(f form) bool { return f.action == action }); i >= 0 {
+			shown := maps.Clone(d.forms[i].values)
+			maps.Copy(shown, values)
+			return shown
+		}
+	}
+	return values
+}
+
+// post sends a form by hand, with the cookies of the tab.
+func (b *tab) post(action string, values url.Values) (status int, d *document) {
+	type answer struct {
+		Status int
+		Text   string
+	}
+	var a answer
+	eventually(b.t, "send "+action, func() error {
+		a = eval[answer](b, `fetch(%s, {method: 'POST', body: new URLSearchParams(%s)}).then(async (r) => ({Status: r.status, Text: await r.text()}))`,
+			action, values.Encode())
+		return expect(!temporary(a.Status), "status %d", a.Status)
+	})
+	return a.Status, parse(b.t, action, []byte(a.Text))
+}
+
+// Each form is sent by another person, so that the audit log shows which one was denied.
+func (s *site) readerSendsForms(t *testing.T) {
+	b := s.stranger(t)
+	b.open("login")
+	var denied []string
+	for _, section := range console.Sections() {
+		for _, a := range section.Actions {
+			if slices.Contains(harmless, a.Path) {
+				continue
+			}
+			b.post("login", url.Values{"key": {s.newKey(t, "reader-"+a.Path, a.Path, "read")}, "next": {"search"}})
+			values := s.filledForm(t, a.Path)
+			values.Del("_once")
+			values.Set("_back", "search") // another page could be denied too
+			status, d := b.post(a.Path, values)
+			if i := slices.IndexFunc(d.forms, func(f form) bool { return f.values.Has("_confirmed") }); i >= 0 {
+				if name := nameToConfirm.FindStringSubmatch(d.text); name != nil {
+					d.forms[i].values.Set("_name", name[1])
+				}
+				status, d = b.post(a.Path, d.forms[i].values)
+			}
+			if status != http.StatusForbidden {
+				t.Errorf("%s with %v: status %d, want 403 (see typed and harmless): %.130s", a.Path, values.Encode(), status, strings.Join(strings.Fields(d.text), " "))
+				continue
+			}
+			denied = append(denied, a.Path)
+		}
+	}
+	eventually(t, "read the audit log", func() error {
+		for _, r := range decode[struct{ Records []struct{ Person string } }](t, s.call(t, "GET audit?kind=denial&page_size=1000", "")).Records {
+			denied = slices.DeleteFunc(denied, func(action string) bool { return action == r.Person })
+		}
+		return expect(len(denied) == 0, "it has no denial for %v", denied)
+	})
+}
+
+var nameToConfirm = regexp.MustCompile(`Type (.+) to confirm`)

@@ -1,0 +1,169 @@
+package console
+
+import (
+	"fmt"
+	"net/url"
+	"slices"
+	"testing"
+	"time"
+)
+
+const (
+	// hostile is stored wherever the API accepts it.
+	hostile = `<img src=x onerror=alert(1)>`
+	// longName has no place for a line break.
+	longName = "quarterly_revenue_recognition_export_for_all_subsidiaries_v2"
+
+	plainFlag = `{"state": "ENABLED", "variants": {"on": true, "off": false}, "defaultVariant": %s, "description": %s}`
+)
+
+// seed stores the data of a small shop.
+func (c *cluster) seed(t *testing.T) {
+	c.seedLimits(t)
+	c.seedSessions(t)
+	c.seedFlags(t)
+	c.seedQueues(t)
+	c.seedLinks(t)
+	c.seedAccess(t)
+	for round := range 4 {
+		c.traffic(t, round)
+	}
+}
+
+func (c *cluster) seedLimits(t *testing.T) {
+	for _, p := range []struct{ name, settings, client string }{
+		{"api-free", `"algorithm": "token_bucket", "rate_limit": 20, "time_window": 60, "description": "The free plan"`, "*"},
+		{"api-pro", `"algorithm": "token_bucket", "rate_limit": 6000, "time_window": 60, "priority": 10`, "acme"},
+		{"login", `"algorithm": "fixed_window", "rate_limit": 5, "time_window": 300, "resource": "/login"`, "*"},
+		{longName, `"algorithm": "token_bucket", "rate_limit": 2, "time_window": 3600, "shadow": true, "description": "` + hostile + `"`, hostile},
+	} {
+		c.call(t, "POST policies", `{"name": %s, `+p.settings+`}`, p.name)
+		c.call(t, "PUT policies/"+p.name+"/clients", `{"client_ids": [%s]}`, p.client)
+	}
+	c.call(t, "PATCH policies/api-free", `{"rate_limit": 30}`)
+}
+
+func (c *cluster) seedSessions(t *testing.T) {
+	c.call(t, "PUT session-policies/web", `{"max_sessions": 10, "idle_timeout": 7200, "on_network_change": "flag", "on_device_change": "flag"}`)
+	c.call(t, "PUT logout-receivers/chat", `{"url": "http://127.0.0.1:1/logout"}`)
+	for i, s := range []struct{ user, kind, device string }{
+		{"ann", "web", "Firefox on Linux"},
+		{"ann", "mobile", "Pixel 9"},
+		{"ann", "web", "Safari on macOS"},
+		{"bob", "web", "Edge on Windows"},
+		{hostile, "web", hostile},
+	} {
+		token := decode[struct{ Token string }](t, c.call(t, "POST sessions",
+			`{"user_id": %s, "type": %s, "ip": "192.0.2.7", "device": {"fingerprint": %[3]s, "name": %[3]s}, "attributes": {"plan": "pro", "note": %s}}`,
+			s.user, s.kind, s.device, hostile)).Token
+		switch i {
+		case 0, 4:
+			c.call(t, "POST sessions/validate", `{"token": %s, "ip": "203.0.113.9", "device": {"fingerprint": "another"}}`, token)
+		case 2:
+			c.call(t, "POST sessions/logout", `{"token": %s}`, token)
+		}
+	}
+}
+
+func (c *cluster) seedFlags(t *testing.T) {
+	for _, keys := range [][]string{{"ann"}, {"ann", "bob", hostile}} {
+		c.call(t, "PUT segments/shop/testers", `{"keys": %s}`, keys)
+	}
+	for _, variant := range []string{"off", "on"} {
+		c.call(t, "PUT flags/shop/dark-mode", plainFlag, variant, "A dark theme for the shop")
+	}
+	c.call(t, "PUT flags/shop/dark-mode?env=staging", plainFlag, "on", "A dark theme for the shop")
+	for _, share := range []int{10, 50} {
+		c.call(t, "PUT flags/shop/checkout", `{"reason": "more users", "state": "ENABLED", "variants": {"on": true, "off": false}, "defaultVariant": "off",
+			"description": "Checkout on one page", "owners": ["payments"], "targeting": {"if": [
+				{"$ref": "testers"}, "on", {"in": [{"var": "country"}, ["CH", "NO"]]}, "off", {"fractional": [["on", %s], ["off", %s]]}]}}`, share, 100-share)
+	}
+	c.call(t, "PUT flags/shop/instant-search", `{"state": "ENABLED", "variants": {"on": true, "off": false}, "defaultVariant": "off",
+		"prerequisites": [{"flag": "dark-mode", "variant": "on"}],
+		"rollout": {"variant": "on", "mode": "linear", "steps": [{"at": %s, "percent": 1}, {"at": %s, "percent": 100}]}}`,
+		time.Now().AddDate(0, 0, -2).Truncate(time.Hour), time.Now().AddDate(0, 0, 5).Truncate(time.Hour))
+	c.call(t, "PUT flags/shop/"+longName, `{"reason": %[1]s, "state": "ENABLED", "variants": {"a": %[1]s, "off": ""},
+		"defaultVariant": "a", "description": %[1]s, "targeting": {"if": [{"==": [{"var": "name"}, %[1]s]}, "off"]}}`, hostile)
+	c.call(t, "PUT flags/shop/"+url.PathEscape(hostile), plainFlag, "off", "")
+	c.call(t, "PUT flags/shop/recommendations", plainFlag, "on", "Products that others bought")
+	c.call(t, "POST flags/shop/recommendations/kill", `{"reason": "the model is slow"}`)
+	c.call(t, "PUT flag-webhooks/shop/chat", `{"url": "http://127.0.0.1:1/flags"}`)
+	c.call(t, "PUT experiments/shop/checkout", `{"control": "off", "metrics": ["paid"]}`)
+	for i := range 12 {
+		unit := fmt.Sprint("user-", i)
+		c.call(t, "POST experiments/shop/checkout/exposures", `{"unit": %s, "variant": %s}`, unit, []string{"on", "off"}[i%2])
+		if i%4 != 1 {
+			c.call(t, "POST experiments/shop/checkout/conversions", `{"unit": %s, "metric": "paid"}`, unit)
+		}
+	}
+}
+
+func (c *cluster) seedQueues(t *testing.T) {
+	c.work(t, "mail", "fail", `, "error": "550 mailbox unavailable: `+hostile+`", "permanent": true`)
+	c.work(t, "mail", "fail", `, "error": "dial tcp 192.0.2.25:587: i/o timeout", "retry_after": 3600`)
+	c.work(t, "mail", "complete", `, "result": {"message_id": 9007199254740993}`)
+	c.work(t, "mail", "extend", `, "lease_seconds": 3600`)
+	c.call(t, "POST queues/mail/tasks:batch", `{"tasks": [{"type": "receipt", "priority": 1}, {"type": "welcome"}, {"type": "digest", "delay": 7200}]}`)
+	c.call(t, "POST queues/"+longName+"/tasks", `{"type": "export"}`)
+	c.call(t, "POST queues/"+longName+"/pause", `{}`)
+	c.call(t, "POST workflows", `{"workflow_id": "order-17", "tasks": [{"name": "charge", "queue": "billing", "payload": {"cents": 1999}},
+		{"name": "pack", "queue": "warehouse"}, {"name": "ship", "queue": "warehouse", "depends_on": ["charge", "pack"]}]}`)
+	for _, name := range []string{"nightly-report", "cleanup"} {
+		c.call(t, "PUT schedules/"+name, `{"cron": "30 2 * * *", "zone": "Europe/Berlin", "queue": "reports", "payload": %s}`, hostile)
+	}
+	c.call(t, "POST schedules/cleanup/pause", `{}`)
+}
+
+// work adds a task to a queue that has no ready tasks, leases it, and calls a verb with more fields.
+func (c *cluster) work(t *testing.T, queue, verb, fields string) {
+	c.call(t, "POST queues/"+queue+"/tasks", `{"type": "send", "payload": {"order": 9007199254740993, "name": %s}}`, hostile)
+	leased := c.call(t, "POST queues/"+queue+"/lease", `{"worker_id": "worker-1", "lease_seconds": 3600}`)
+	for _, task := range decode[struct{ Tasks []map[string]any }](t, leased).Tasks {
+		c.call(t, fmt.Sprintf("POST tasks/%s/%s", task["task_id"], verb), `{"lease_token": %s`+fields+`}`, task["lease_token"])
+	}
+}
+
+// addDeadTasks lets the only attempt of n tasks expire. n is a multiple of 500.
+func (c *cluster) addDeadTasks(t *testing.T, queue, taskType string, n int) {
+	const batch = 500
+	for range n / batch {
+		c.call(t, "POST queues/"+queue+"/tasks:batch", `{"tasks": %s}`, slices.Repeat([]map[string]any{{"type": taskType, "max_attempts": 1}}, batch))
+	}
+	for c.queue(t, queue).Depth.Ready > 0 {
+		c.call(t, "POST queues/"+queue+"/lease", `{"max": %s, "lease_seconds": 1}`, batch)
+	}
+}
+
+func (c *cluster) seedLinks(t *testing.T) {
+	c.call(t, "POST links", `{"alias": "sale", "long_url": "https://shop.example.com/sale", "title": "Spring sale", "tags": ["spring"], "user_id": "ann"}`)
+	c.call(t, "POST links", `{"alias": "report", "long_url": %s, "title": %[2]s, "user_id": %[2]s}`, "https://example.com/"+longName+"?q="+hostile, hostile)
+	c.call(t, "POST links", `{"alias": "winter", "long_url": "https://shop.example.com/winter", "active": false, "max_clicks": 1000}`)
+	c.call(t, "POST links", `{"alias": "prize", "long_url": "https://prize.example.net/"}`)
+	c.call(t, "POST links/prize/takedown", `{"reason": "phishing"}`)
+	c.call(t, "POST link-domains", `{"name": "go.example.com"}`)
+}
+
+func (c *cluster) seedAccess(t *testing.T) {
+	c.newKey(t, "storefront", "", "write:sessions", "read:flags:shop/*")
+	bob := &cluster{n1: c.n1, key: c.newKey(t, "bob-laptop", "bob", "admin")}
+	c.call(t, "POST protections", `{"kind": "policy", "pattern": "login"}`)
+	bob.try(t, "PATCH policies/login", `{"rate_limit": 50}`) // waits for approval
+}
+
+// traffic makes some calls of each data type, for charts and rankings.
+func (c *cluster) traffic(t *testing.T, round int) {
+	for _, client := range []string{"acme", "crawler-7", "crawler-7", hostile} {
+		c.try(t, "POST ratelimit/check", withJSON(`{"client_id": %s, "weight": 20}`, []any{client}))
+	}
+	c.call(t, "POST sessions", `{"user_id": %s, "type": "mobile"}`, fmt.Sprint("user-", round%5))
+	c.call(t, "POST flag-sets/shop/usage", `{"served": [{"key": "checkout", "variant": "on", "count": 120}, {"key": "checkout", "variant": "off", "count": 95}]}`)
+	c.work(t, "thumbnails", "complete", "")
+	agents := []string{
+		"Mozilla/5.0 (X11; Linux x86_64; rv:140.0) Gecko/20100101 Firefox/140.0",
+		"Mozilla/5.0 (iPhone; CPU iPhone OS 18_0 like Mac OS X) AppleWebKit/605.1.15 (KHTML, like Gecko) Version/18.0 Mobile/15E148 Safari/604.1",
+	}
+	for i, referrer := range []string{"https://news.example.org/today", hostile, "https://mail.example.net/" + hostile} {
+		_, err := c.send("GET", "/sale", "", "Referer", referrer, "User-Agent", agents[i%2])
+		check(t, err)
+	}
+}
