@@ -19,12 +19,12 @@ TEST_PACKAGES ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 2)))
 # Storage is covered through the tests of nodes: with the detector, Pebble also turns on expensive checks of its own.
 RACE := ./node/... ./rpc/raftnet ./client/... ./rpc/...
 # Exceptions, for which the detector costs too much. In RACE_PARTLY, the tests that match RACE_TESTS run again with it.
-RACE_PARTLY := ./node ./rpc/process ./rpc/limits ./rpc/links
+RACE_PARTLY := ./node ./rpc/process ./rpc/limits ./rpc/links ./rpc/console
 RACE_EXCEPT := $(RACE_PARTLY) ./rpc/links/redirect ./rpc/queues/cron ./rpc/restore/load
 RACE_TESTS := Gateway|Router|Relay|Confirm|ThreeNodesServe|ADrainedNode|WritesGoOnDuringASplit|ALeaderSamples
-RACE_TESTS := $(RACE_TESTS)|Concurrent|TwoNodesCan|StreamsEndWhen|ShutdownEnds|WaitingNode
+RACE_TESTS := $(RACE_TESTS)|Concurrent|TwoNodesCan|StreamsEndWhen|ShutdownEnds|WaitingNode|Stream|Refresh
 # The slowest packages without the detector, which also come first.
-SLOW := ./rpc/process ./node ./cmd/holdfast ./cluster-tests/sdk
+SLOW := ./rpc/process ./rpc/console ./node ./cmd/holdfast ./cluster-tests/sdk
 # Packages that test-packages leaves to other targets.
 SEPARATE := /cluster-tests/(sim|chaos|planted)$$
 GOLANGCI_LINT := github.com/golangci/golangci-lint/v2/cmd/golangci-lint@v2.15.0

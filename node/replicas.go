@@ -51,7 +51,7 @@ func (n *Node) openGroup(group uint32, gen uint32, bootstrap bool) error {
 	leaving := n.withoutData[group]
 	n.mu.RUnlock()
 	if open || leaving || n.ctx.Err() != nil {
-		return nil
+		return nil //nolint:nilerr // a stopping node needs no replica
 	}
 	shards := n.shards()
 	provider, registry := n.logs, n.shardReg.WithBudget(n.budget(shards))

@@ -76,7 +76,7 @@ func (s *Sessions) Validate(ctx context.Context, token string, options ...Valida
 	if o.stale <= 0 {
 		t, err := parse(token, sessiontoken.Access)
 		if err != nil {
-			return Validation{Reason: ReasonMalformed}, nil
+			return Validation{Reason: ReasonMalformed}, nil //nolint:nilerr // a malformed token is an answer
 		}
 		v, err := s.ask(ctx, s.c.ShardAt(t.Session.Slot()), token, &o)
 		return v.Validation, err
@@ -96,7 +96,7 @@ func (s *Sessions) Validate(ctx context.Context, token string, options ...Valida
 func (s *Sessions) learn(ctx context.Context, token string, o ValidateOption, key cacheKey) (Validation, error) {
 	t, err := parse(token, sessiontoken.Access)
 	if err != nil {
-		return Validation{Reason: ReasonMalformed}, nil
+		return Validation{Reason: ReasonMalformed}, nil //nolint:nilerr // a malformed token is an answer
 	}
 	shard := s.c.ShardAt(t.Session.Slot())
 	e := s.cache.begin(key, t.Session, shard, &o)

@@ -139,7 +139,7 @@ func TestAnEndedLoginEndsTheStreamsOfAllNodesWithinASecond(t *testing.T) {
 			tab.get("roles").has("key:" + name)
 			q := must(http.NewRequestWithContext(t.Context(), http.MethodGet, tab.base+"live", http.NoBody))
 			q.Header = tab.header
-			stream, began := must(tab.client.Do(q)), time.Now()
+			stream, began := must(tab.client.Do(q)), time.Now() //nolint:bodyclose // read to its end, or closed by the timer
 			timeout := time.AfterFunc(time.Second, func() { _ = stream.Body.Close() })
 			end(own)
 			if events, err := io.ReadAll(stream.Body); !timeout.Stop() || !strings.Contains(string(events), "event: ended") {

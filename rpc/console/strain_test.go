@@ -34,7 +34,7 @@ func TestOneKeyCannotTakeAllStreams(t *testing.T) {
 			t.Helper()
 			q := must(http.NewRequestWithContext(t.Context(), http.MethodGet, c.base+"live", nil))
 			q.Header = viewer.header
-			r, err := c.client.Do(q)
+			r, err := c.client.Do(q) //nolint:bodyclose // the caller closes it
 			if err != nil {
 				t.Fatal(err)
 			}

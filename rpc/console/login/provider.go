@@ -60,6 +60,7 @@ func (l *Login) fromProvider(r *page.Request) (any, error) {
 	var a attempt
 	text, err := base64.RawURLEncoding.DecodeString(flowCookie.read(r.HTTP))
 	if err != nil || json.Unmarshal(text, &a) != nil || subtle.ConstantTimeCompare([]byte(a.State()), []byte(r.Get("state"))) != 1 {
+		//nolint:nilerr // the form shows the error
 		return l.form(r, "", false, page.Invalidf("the login took too long, or was begun in another browser or tab: try again")), nil
 	}
 	flowCookie.remove(r.Header, r.HTTP)

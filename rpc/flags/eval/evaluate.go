@@ -169,7 +169,8 @@ type decision struct{ variant, reason string }
 
 // fixed returns the decision of a flag, if it is the same for all contexts and times.
 func (it *Item) fixed(trace *logic.Trace) (d decision, ok bool) {
-	why, cause := "", "default"
+	var why string
+	cause := "default"
 	switch f := it.flag; {
 	case it.Killed != "":
 		d, why, cause = decision{it.Killed, ReasonStatic}, "is killed", "kill"

@@ -137,9 +137,3 @@ func (s *service) shards() (ids []uint32) {
 	}
 	return ids
 }
-
-// leads reports whether this node leads a shard.
-func (s *service) leads(shard uint32) bool {
-	replica, here := s.Node.Replica(shard)
-	return here && replica.IsLeader()
-}
