@@ -21,7 +21,7 @@ var settings = form.Fields{
 	{Name: "retention", Label: "Keep finished tasks for", Seconds: true},
 	{Name: "dead_retention", Label: "Keep dead and failed tasks for", Help: "0s keeps them until they are discarded.", Seconds: true},
 	{Name: "rate_policy", Label: "Rate-limit policy", Help: "Each leased task takes one token."},
-	{Name: "max_running", Label: "Limit on running tasks", Help: "Of all workers together. 0 means none."},
+	{Name: "max_running", Label: "Limit on running tasks", Help: "Of all workers together. 0 for no limit."},
 	{Name: "max_running_by_type", Label: "Limits by type", Help: "One on each line, such as welcome=5.", Long: true},
 }
 

@@ -19,7 +19,7 @@ var (
 		{Name: "refresh_timeout", Label: "Refresh timeout", Seconds: true},
 		{Name: "max_sessions", Label: "Sessions per user", Help: "0 for the built-in maximum."},
 		{Name: "max_devices", Label: "Devices per user", Help: "0 for no limit."},
-		{Name: "on_limit", Label: "On too many", Choices: []string{"refuse", "evict_oldest"}},
+		{Name: "on_limit", Label: "On reaching a limit", Choices: []string{"refuse", "evict_oldest"}},
 		{Name: "on_network_change", Label: "On another network", Choices: reactions},
 		{Name: "on_two_networks", Label: "On two networks at once", Choices: reactions},
 		{Name: "on_device_change", Label: "On another device", Choices: reactions},
