@@ -25,7 +25,7 @@ func listSets(r *page.Request, _ place) (any, error) {
 		r.Live = page.Numbers
 		d.Charts = graph.Draw(r,
 			graph.Chart{Title: "Evaluations per second", Query: &graph.Query{Metric: "holdfast_flag_evaluations_total", By: "source"}},
-			graph.Chart{Title: "Watching SDKs", Query: &graph.Query{Metric: "holdfast_flag_watchers", By: "node"}})
+			graph.Chart{Title: "Connected SDKs", Query: &graph.Query{Metric: "holdfast_flag_watchers", By: "node"}})
 	}
 	return &d, r.Wait()
 }

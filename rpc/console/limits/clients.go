@@ -16,7 +16,7 @@ import (
 
 var (
 	assignFields = form.Fields{
-		{Name: "override_rate_limit", Flag: "rate", Label: "Own rate", Help: "Empty for the policy's."},
+		{Name: "override_rate_limit", Flag: "rate", Label: "Own rate", Help: "If empty, the policy's rate applies."},
 		{Name: "override_burst_capacity", Flag: "burst", Label: "Own burst"},
 		{Name: "priority", Label: "Own priority"},
 		{Name: "blocked", Flag: "block", Label: "Blocked", Choices: form.Switch()},

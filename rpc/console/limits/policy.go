@@ -18,7 +18,7 @@ import (
 var policyFields = form.Fields{
 	{Name: "name", Label: "Name", Required: true},
 	{Name: "rate_limit", Flag: "rate", Label: "Rate", Help: "Tokens per window.", Required: true},
-	{Name: "time_window", Flag: "window", Label: "Window in seconds", Help: "Empty with a calendar."},
+	{Name: "time_window", Flag: "window", Label: "Window in seconds", Help: "Leave empty if you choose a calendar."},
 	{Name: "algorithm", Label: "Algorithm", Choices: []string{"token_bucket", "sliding_window", "sliding_log", "fixed_window", "leaky_bucket", "concurrency"}},
 	{Name: "burst_capacity", Flag: "burst", Label: "Burst", Help: "For buckets. Empty for the default."},
 	{Name: "calendar", Label: "Calendar", Help: "For fixed_window.", Choices: []string{"", "minute", "hour", "day", "week", "month", "year"}},
@@ -28,8 +28,8 @@ var policyFields = form.Fields{
 	{Name: "active", Label: "Active", Choices: form.Switch()},
 	{Name: "shadow", Label: "Shadow", Help: "Count, but never deny.", Choices: form.Switch()},
 	{Name: "rollout_percent", Flag: "rollout", Label: "Rollout in percent"},
-	{Name: "priority", Label: "Priority", Help: "The highest of a scope applies."},
-	{Name: "on_unavailable", Label: "SDKs without a cluster", Choices: []string{"local", "allow", "deny"}},
+	{Name: "priority", Label: "Priority", Help: "In each scope, the highest priority applies."},
+	{Name: "on_unavailable", Label: "SDK fallback", Help: "Applies while the cluster is unreachable.", Choices: []string{"local", "allow", "deny"}},
 	{Name: "description", Label: "Description", Long: true},
 }
 

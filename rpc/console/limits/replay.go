@@ -25,7 +25,7 @@ const (
 
 var (
 	ruleFields  = policyFields.Only("rate_limit", "time_window", "algorithm", "burst_capacity", "calendar")
-	draftFields = slices.Concat(ruleFields, form.Fields{{Name: "key", Label: "Clients differ by", Choices: replay.Keys()}})
+	draftFields = slices.Concat(ruleFields, form.Fields{{Name: "key", Label: "Identify clients by", Choices: replay.Keys()}})
 )
 
 // replayer runs one replay at a time, because replays take memory and CPU from a node that serves requests.
