@@ -91,7 +91,6 @@ func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, nodes int, logge
 		pc := cfg.process(logger)
 		pc.Node.Name, pc.Node.Unnamed, pc.Nodes = fmt.Sprintf("n%d", i+1), false, nodes
 		pc.Node.Timing, pc.Keys = devTiming, keys
-		pc.Node.OnFatal = exitDev(logger.With("node", pc.Node.Name))
 		pc.Node.Memory /= nodes
 		pc.Links = cfg.links.options(pc.Node.Memory)
 		if nodes > 1 {
@@ -154,17 +153,6 @@ Data: %[3]s. Stop with Ctrl-C.
 	<-ctx.Done()
 	fmt.Fprintln(c.Stdout, "holdfast: stopping")
 	return nil
-}
-
-// exitDev handles the fatal errors of a node. Its removal is an error too, because the other nodes end with the process.
-func exitDev(logger *slog.Logger) func(error) {
-	return func(err error) {
-		if errors.Is(err, node.ErrRemoved) {
-			err = errors.New("it was removed, and dev needs all its nodes: choose another --data, and use holdfast start to try removals")
-		}
-		logger.Error("the node failed, stopping the process", "error", err)
-		os.Exit(1)
-	}
 }
 
 func readyLine(p *process.Process) string {

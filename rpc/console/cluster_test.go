@@ -242,3 +242,13 @@ func TestThePagesOfALargeClusterStaySmallAndShowProblemsFirst(t *testing.T) {
 		}
 	}, m.mount)
 }
+
+func TestNodesThatShareAProcessCannotBeRemoved(t *testing.T) {
+	runNodes(t, 2, func(t *testing.T, c *site) {
+		c.awaitText("./", "All is well.")
+		_, err := holdfastpb.NewClusterClient(c.conn).RemoveNode(t.Context(), &holdfastpb.RemoveNodeRequest{Node: "n2", Force: true})
+		if err == nil || !strings.Contains(err.Error(), "share one process") {
+			t.Errorf("got error %v, want a refusal", err)
+		}
+	}, func(cfg *process.Config) { cfg.Nodes = 2 })
+}

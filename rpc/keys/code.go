@@ -24,7 +24,7 @@ type Flow struct {
 	Verifier string
 	// Callback is the URL to which the provider sends the browser.
 	Callback string
-	// Again asks the provider to authenticate a person who is already logged in there.
+	// Again asks the provider to authenticate the person even if they are logged in there.
 	Again bool
 }
 

@@ -13,7 +13,18 @@ import (
 )
 
 // adapter makes a node.Node implement rpc.Node.
-type adapter struct{ *node.Node }
+type adapter struct {
+	*node.Node
+	shared bool // other nodes run in this process
+}
+
+// MayRemove implements rpc.Node. A removed node ends its process, now and at every later start.
+func (a adapter) MayRemove(id string, force bool) error {
+	if a.shared {
+		return fsm.Errorf(fsm.Conflict, "the nodes of holdfast dev share one process and cannot be removed: use holdfast start to try removals")
+	}
+	return a.Node.MayRemove(id, force)
+}
 
 // Replica implements rpc.Node.
 func (a adapter) Replica(group uint32) (serve.Replica, bool) { return a.Group(group) }

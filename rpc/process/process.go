@@ -77,7 +77,7 @@ type Config struct {
 	Hosts []string
 	// Origins lists the origins of web pages that may evaluate feature flags. "*" allows all.
 	Origins []string
-	// Nodes is the number of nodes in this process, which share its file descriptors. 0 means 1.
+	// Nodes is the number of nodes in this process. Several share its file descriptors, and cannot be removed. 0 means 1.
 	Nodes int
 }
 
@@ -199,7 +199,7 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 	}
 	if p.Node, err = node.Open(ctx, cfg.Node); err == nil {
 		metrics.Register(newEncryptionMetrics(p.Node))
-		err = p.server.Open(adapter{p.Node})
+		err = p.server.Open(adapter{Node: p.Node, shared: cfg.Nodes > 1})
 	}
 	if err == nil && beanstalkLis != nil {
 		lent := p.beanstalkPrincipal(&cfg, beanstalkLis)
@@ -279,7 +279,7 @@ func (p *Process) serveBeanstalk(l net.Listener, o beanstalk.Options) error {
 	if err != nil {
 		return err
 	}
-	p.beanstalk = beanstalk.Start(l, adapter{p.Node}, local, p.log, o)
+	p.beanstalk = beanstalk.Start(l, adapter{Node: p.Node}, local, p.log, o)
 	return nil
 }
 

@@ -121,7 +121,7 @@ func (p place) commandWith(verb string, args []string, options ...string) string
 	return page.Command(slices.Concat(words, args, named)...)
 }
 
-// get returns the item as it was at a revision or, for 0, as it is.
+// get returns the item at a revision; 0 means the newest.
 func (p place) get(ctx context.Context, r *page.Request, revision uint32) (*pb.Item, error) {
 	c := pb.NewFlagsClient(r.Conn)
 	return choose(p, c.Get, c.GetSegment)(ctx, &pb.GetRequest{Project: p.Project, Env: p.Env, Key: p.Key, AtRevision: revision})
