@@ -111,8 +111,9 @@ func (s *site) eachPage(b *tab, n int, visit func(name string)) {
 		b.open(d.url)
 		visit(cmp.Or(d.path(), "overview"))
 	}
-	b.open("node?name=n3")
-	b.submit("node-drain")
+	b.open("shard?id=1")
+	b.submit("shard-split")
+	b.await(`$('[name=_name]')`)
 	visit("plan")
 	b.open("flag-history?project=shop&key=checkout")
 	b.submit("flag-revert")

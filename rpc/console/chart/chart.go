@@ -124,8 +124,9 @@ func (s Series) at(t time.Time) float64 {
 	return math.NaN()
 }
 
+// newest returns the current value. It skips a short gap, because the last sample may not have arrived yet.
 func (s Series) newest() float64 {
-	for _, p := range slices.Backward(s.Points) {
+	for _, p := range slices.Backward(s.Points[max(0, len(s.Points)-3):]) {
 		if finite(p.Value) {
 			return p.Value
 		}
