@@ -302,7 +302,9 @@ func (r *replay) judge(op *history.Op) {
 	r.checkOnce(op, own, steps)
 	done := r.carriedOut(op, own, steps)
 	for _, x := range done {
-		r.positions = append(r.positions, position{op, x.Shard, x.Index, x.Place})
+		if marker, ok := m.(models.Marker); !ok || !marker.IsMark(&x) {
+			r.positions = append(r.positions, position{op, x.Shard, x.Index, x.Place})
+		}
 	}
 	switch op.Outcome {
 	case history.Unknown:

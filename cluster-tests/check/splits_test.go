@@ -53,3 +53,29 @@ func TestReplayFindsACommandThatTwoShardsExecuted(t *testing.T) {
 		})
 	}
 }
+
+func TestOnlyAMarkMayFollowTheAnswer(t *testing.T) {
+	for hold, wantViolation := range map[uint64]bool{0: false, 7: true} {
+		w := newWorld(t)
+		op := w.begin(limits.KindCheck, "a")
+		f := w.frame(fsm.Noop())
+		out := w.entry(fsm.Entry{Frames: []fsm.Frame{f}}).Frames[0]
+		op.Trace = trace(out.Index, out.Time)
+		op.Trace.Seq = f.Seq
+		step := func(seq uint64, call fsm.Call) fsm.FrameOutcome {
+			sender := serve.OperationClient(op.Trace.Client, theShard, f.Seq, 0)
+			return w.entry(fsm.Entry{Frames: []fsm.Frame{{Client: sender, Seq: seq, Deadline: w.now + 10_000, Calls: []fsm.Call{call}}}}).Frames[0]
+		}
+		done := step(1, takeCall("a", 1))
+		op.Output = w.decision(done.Results[0], done.Time)
+		w.ops = append(w.ops, op)
+		w.check("b")
+		late := fsmlimits.SettleRequest{ID: hold, Mode: fsmlimits.Confirm, Keys: []fsmlimits.Key{limitsOf("a")[0].Key}}
+		step(2, fsm.Call{Type: fsmlimits.TypeID, Op: fsmlimits.OpSettle, Body: late.Append(nil)})
+		if got := w.replay().Violations; wantViolation {
+			finds(t, got, KindOrder)
+		} else if len(got) > 0 {
+			t.Errorf("got %v, want no violation", got)
+		}
+	}
+}

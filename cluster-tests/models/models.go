@@ -49,7 +49,7 @@ func Pick(types []Type, seed uint64) []Type {
 }
 
 // Model is the reference model of one data type in one shard. It only gets commands and operations of its type. Types
-// that need more also implement Divider, Sweeper, Observer, Stepper, AnswerChecker, LocalJudge or InvariantChecker.
+// that need more also implement Divider, Sweeper, Observer, Stepper, Marker, AnswerChecker, LocalJudge or InvariantChecker.
 type Model interface {
 	// Apply executes a command.
 	Apply(m *Moment, call fsm.Call) (fsm.Result, error)
@@ -78,6 +78,13 @@ type Observer interface {
 type Stepper interface {
 	// Decisive returns the commands that decide the outcome of an operation. Model.Compare gets only these.
 	Decisive(op *history.Op, steps []Execution) []Execution
+}
+
+// Marker is for types with commands that only use up the number of a step. An abandoned attempt may send one after a
+// retry has been answered, so their order does not matter.
+type Marker interface {
+	// IsMark reports whether x is such a command, and had no effect.
+	IsMark(x *Execution) bool
 }
 
 // AnswerChecker is for types with answers that are wrong in any state.

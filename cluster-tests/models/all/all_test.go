@@ -15,6 +15,7 @@ func TestOptionalInterfacesAreImplementedCompletely(t *testing.T) {
 		reflect.TypeFor[models.Refuser](), reflect.TypeFor[models.Presser](), reflect.TypeFor[models.Finisher](),
 		reflect.TypeFor[models.Judge](), reflect.TypeFor[models.Excuser](), reflect.TypeFor[models.Sequencer](),
 		reflect.TypeFor[models.Stepper](),
+		reflect.TypeFor[models.Marker](),
 	}
 	check := func(of string, v any) {
 		implementation := reflect.TypeOf(v)

@@ -42,6 +42,12 @@ func (l *model) IsLocal(op *history.Op) bool {
 	return in.Kind == KindLease || d.Fallback || !in.Limited
 }
 
+// IsMark implements models.Marker. A repeated reservation is kept by confirming hold 0, which never exists.
+func (*model) IsMark(x *models.Execution) bool {
+	var q limits.SettleRequest
+	return x.Call.Op == limits.OpSettle && x.Result.Code == fsm.NotFound && q.Decode(x.Call.Body) == nil && q.ID == 0
+}
+
 // Compare implements models.Model.
 func (l *model) Compare(op *history.Op, done []models.Execution) error {
 	in := op.Input.(Op)
