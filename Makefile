@@ -17,14 +17,14 @@ PREVIOUS := $(CURDIR)/bin/holdfast-previous
 TEST_PACKAGES ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 2)))
 # Packages that make test runs with the race detector. Slow ones come first, so that others can run while they wait.
 # Storage is covered through the tests of nodes: with the detector, Pebble also turns on expensive checks of its own.
-RACE := ./node/... ./rpc/raftnet ./client/... ./rpc/...
+RACE := ./node/... ./node/raftnet ./client/... ./rpc/...
 # Exceptions, for which the detector costs too much. In RACE_PARTLY, the tests that match RACE_TESTS run again with it.
-RACE_PARTLY := ./node ./rpc/process ./rpc/limits ./rpc/links ./rpc/console
-RACE_EXCEPT := $(RACE_PARTLY) ./rpc/links/redirect ./rpc/queues/cron ./rpc/restore/load
+RACE_PARTLY := ./node ./node/process ./rpc/types/limits ./rpc/types/links ./console
+RACE_EXCEPT := $(RACE_PARTLY) ./rpc/types/links/redirect ./rpc/types/queues/cron ./rpc/operations/restore/load
 RACE_TESTS := Gateway|Router|Relay|Confirm|ThreeNodesServe|ADrainedNode|WritesGoOnDuringASplit|ALeaderSamples
 RACE_TESTS := $(RACE_TESTS)|Concurrent|TwoNodesCan|StreamsEndWhen|ShutdownEnds|WaitingNode|Stream|Refresh
 # The slowest packages without the detector, which also come first.
-SLOW := ./rpc/process ./rpc/console ./node ./cmd/holdfast ./cluster-tests/sdk
+SLOW := ./node/process ./console ./node ./cmd/holdfast ./cluster-tests/sdk
 # Packages that test-packages leaves to other targets.
 SEPARATE := /cluster-tests/(sim|chaos|planted)$$
 GOLANGCI_LINT := github.com/golangci/golangci-lint/v2/cmd/golangci-lint@v2.15.0
@@ -65,7 +65,7 @@ vet: ## check the format and run go vet
 	@unformatted=$$(git ls-files '*.go' | xargs -r gofmt -l); \
 	if [ -n "$$unformatted" ]; then echo "not formatted, run gofmt -w on:"; echo "$$unformatted"; exit 1; fi
 	go vet ./...
-	go vet -tags planted ./storage/plant
+	go vet -tags planted ./internal/plant
 
 .PHONY: lint
 lint: ## run golangci-lint with .golangci.yml (the first run builds it: a few minutes)
@@ -186,22 +186,22 @@ chaos-splits: ## split the shards of real processes under faults until OPS (1000
 
 .PHONY: bench
 bench: ## compare Holdfast with etcd, Redis, flagd and NATS, and update docs/benchmarks.md (25 minutes; needs redis-server)
-	cd bench && go build -o ../bin/holdfast-bench .
-	cd bench && ../bin/holdfast-bench -out ../docs/benchmarks.md $(BENCH_FLAGS)
-	cd bench && ../bin/holdfast-bench -out ../docs/benchmarks.md -work sessions $(BENCH_FLAGS)
-	cd bench && ../bin/holdfast-bench -out ../docs/benchmarks.md -work links $(BENCH_FLAGS)
-	cd bench && ../bin/holdfast-bench -out ../docs/benchmarks.md -work flags $(BENCH_FLAGS)
-	cd bench && ../bin/holdfast-bench -out ../docs/benchmarks.md -work queues $(BENCH_FLAGS)
-	cd bench && ../bin/holdfast-bench -out ../docs/benchmarks.md -work tls $(BENCH_FLAGS)
+	cd cluster-tests/bench && go build -o ../../bin/holdfast-bench .
+	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/benchmarks.md $(BENCH_FLAGS)
+	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/benchmarks.md -work sessions $(BENCH_FLAGS)
+	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/benchmarks.md -work links $(BENCH_FLAGS)
+	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/benchmarks.md -work flags $(BENCH_FLAGS)
+	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/benchmarks.md -work queues $(BENCH_FLAGS)
+	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/benchmarks.md -work tls $(BENCH_FLAGS)
 
 .PHONY: bench-splits
 bench-splits: ## measure ten splits under load, and the default shards against one; update docs/benchmarks.md (8 minutes)
-	cd bench && go run . -out ../docs/benchmarks.md -work splits $(BENCH_FLAGS)
-	cd bench && go run . -out ../docs/benchmarks.md -work shards $(BENCH_FLAGS)
+	cd cluster-tests/bench && go run . -out ../../docs/benchmarks.md -work splits $(BENCH_FLAGS)
+	cd cluster-tests/bench && go run . -out ../../docs/benchmarks.md -work shards $(BENCH_FLAGS)
 
 .PHONY: bench-console
 bench-console: ## measure the console on nine nodes with a million sessions and tasks; update docs/benchmarks.md
-	cd bench && go run . -out ../docs/benchmarks.md -work console -shards 9 -flags 10000 $(BENCH_FLAGS)
+	cd cluster-tests/bench && go run . -out ../../docs/benchmarks.md -work console -shards 9 -flags 10000 $(BENCH_FLAGS)
 
 .PHONY: pgo
 pgo: build ## profile three nodes under load; the compiler uses the result, cmd/holdfast/default.pgo
@@ -221,31 +221,31 @@ bench-log: ## compare the Raft log on Pebble with BoltDB, by number of shards
 	go test -run '^$$' -bench . -benchtime 2s ./storage/raftlog/...
 
 .PHONY: proto
-proto: ## generate rpc/holdfastpb and rpc/pb (needs protoc, from the Debian package protobuf-compiler)
+proto: ## generate api/pb/holdfastpb and rpc/pb (needs protoc, from the Debian package protobuf-compiler)
 	go build -o bin/protoc-gen-go google.golang.org/protobuf/cmd/protoc-gen-go
 	GOBIN=$(CURDIR)/bin go install google.golang.org/grpc/cmd/protoc-gen-go-grpc@v1.6.2
 	go build -o bin/protoc-gen-grpc-gateway github.com/grpc-ecosystem/grpc-gateway/v2/protoc-gen-grpc-gateway
 	GOBIN=$(CURDIR)/bin go install github.com/grpc-ecosystem/grpc-gateway/v2/protoc-gen-openapiv2@v2.33.0
 	GOBIN=$(CURDIR)/bin go install github.com/planetscale/vtprotobuf/cmd/protoc-gen-go-vtproto@v0.6.1-0.20240319094008-0393e58bdf10
-	go run ./rpc/proto/googleapi bin/googleapi.binpb
-	PATH=$(CURDIR)/bin:$$PATH protoc -I rpc/proto --descriptor_set_in=bin/googleapi.binpb \
+	go run ./api/proto/googleapi bin/googleapi.binpb
+	PATH=$(CURDIR)/bin:$$PATH protoc -I api/proto --descriptor_set_in=bin/googleapi.binpb \
 		--go_out=. --go_opt=module=github.com/holdfastdb/holdfast \
 		--go-grpc_out=. --go-grpc_opt=module=github.com/holdfastdb/holdfast \
 		--grpc-gateway_out=. --grpc-gateway_opt=module=github.com/holdfastdb/holdfast \
-		--openapiv2_out=rpc/openapi --openapiv2_opt=allow_merge=true,merge_file_name=holdfast,json_names_for_fields=false \
-		$$(cd rpc/proto && ls holdfast/v1/*.proto holdfast/*/v1/*.proto)
-	PATH=$(CURDIR)/bin:$$PATH protoc -I rpc/proto --descriptor_set_in=bin/googleapi.binpb \
+		--openapiv2_out=api/openapi --openapiv2_opt=allow_merge=true,merge_file_name=holdfast,json_names_for_fields=false \
+		$$(cd api/proto && ls holdfast/v1/*.proto holdfast/*/v1/*.proto)
+	PATH=$(CURDIR)/bin:$$PATH protoc -I api/proto --descriptor_set_in=bin/googleapi.binpb \
 		--go-vtproto_out=. --go-vtproto_opt=module=github.com/holdfastdb/holdfast \
 		--go-vtproto_opt=features=marshal+size+unmarshal_unsafe+pool \
-		$(foreach m,CheckResponse LimitState HeldValidation HeldSession SessionProfile,--go-vtproto_opt=pool=github.com/holdfastdb/holdfast/rpc/holdfastpb.$(m)) \
+		$(foreach m,CheckResponse LimitState HeldValidation HeldSession SessionProfile,--go-vtproto_opt=pool=github.com/holdfastdb/holdfast/api/pb/holdfastpb.$(m)) \
 		holdfast/v1/data.proto holdfast/v1/limit.proto holdfast/v1/packedframe.proto holdfast/v1/sessionframe.proto
 	# No unmarshal: requests can have nested values, and only the protobuf library limits their depth.
-	PATH=$(CURDIR)/bin:$$PATH protoc -I rpc/proto --descriptor_set_in=bin/googleapi.binpb \
+	PATH=$(CURDIR)/bin:$$PATH protoc -I api/proto --descriptor_set_in=bin/googleapi.binpb \
 		--go-vtproto_out=. --go-vtproto_opt=module=github.com/holdfastdb/holdfast \
 		--go-vtproto_opt=features=marshal+size \
 		holdfast/v1/session.proto
 	# Data types whose messages are stored by state machines; see fsm/message.
-	PATH=$(CURDIR)/bin:$$PATH protoc -I rpc/proto --descriptor_set_in=bin/googleapi.binpb \
+	PATH=$(CURDIR)/bin:$$PATH protoc -I api/proto --descriptor_set_in=bin/googleapi.binpb \
 		--go-vtproto_out=. --go-vtproto_opt=module=github.com/holdfastdb/holdfast \
 		--go-vtproto_opt=features=marshal+size+unmarshal \
-		$$(cd rpc/proto && ls holdfast/*/v1/*.proto)
+		$$(cd api/proto && ls holdfast/*/v1/*.proto)

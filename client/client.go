@@ -27,15 +27,15 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 
-	"github.com/holdfastdb/holdfast/client/approvals"
-	"github.com/holdfastdb/holdfast/client/audit"
-	"github.com/holdfastdb/holdfast/client/conn"
+	"github.com/holdfastdb/holdfast/client/admin/approvals"
+	"github.com/holdfastdb/holdfast/client/admin/audit"
+	"github.com/holdfastdb/holdfast/client/admin/keys"
 	"github.com/holdfastdb/holdfast/client/flags"
-	"github.com/holdfastdb/holdfast/client/keys"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/client/links"
 	"github.com/holdfastdb/holdfast/client/queues"
 	"github.com/holdfastdb/holdfast/client/sessions"
+	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 // Config configures a Client. Only Addrs is required.

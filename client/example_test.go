@@ -7,9 +7,9 @@ import (
 	"log"
 	"time"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/limits"
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 )
 
 // Connect once, and check the limit before you handle a request.

@@ -4,9 +4,9 @@ import (
 	"context"
 	"time"
 
-	"github.com/holdfastdb/holdfast/client/conn"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/client/sessions"
+	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 // The names in this file have moved to the packages limits, sessions and conn. They remain here so that existing

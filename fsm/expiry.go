@@ -3,8 +3,8 @@ package fsm
 import (
 	"fmt"
 
+	"github.com/holdfastdb/holdfast/internal/plant"
 	"github.com/holdfastdb/holdfast/storage/kv"
-	"github.com/holdfastdb/holdfast/storage/plant"
 )
 
 // MaxSweep is the maximum number of rows that one Sweep entry looks at. It keeps sweeps short, because commands wait

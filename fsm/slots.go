@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"math"
 
-	"github.com/holdfastdb/holdfast/storage/plant"
+	"github.com/holdfastdb/holdfast/internal/plant"
 )
 
 // Slots is a range of hash slots that includes First and Last.

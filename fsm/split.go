@@ -6,8 +6,8 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/holdfastdb/holdfast/internal/plant"
 	"github.com/holdfastdb/holdfast/storage/kv"
-	"github.com/holdfastdb/holdfast/storage/plant"
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 

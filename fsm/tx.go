@@ -4,8 +4,8 @@ import (
 	"encoding/binary"
 	"errors"
 
+	"github.com/holdfastdb/holdfast/internal/plant"
 	"github.com/holdfastdb/holdfast/storage/kv"
-	"github.com/holdfastdb/holdfast/storage/plant"
 )
 
 // Row is a decoded row that the machine keeps in memory between entries. A row that is used often is decoded once, and

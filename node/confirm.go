@@ -7,8 +7,8 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/node/raftnet"
 	"github.com/holdfastdb/holdfast/node/shard"
-	"github.com/holdfastdb/holdfast/rpc/raftnet"
 )
 
 // confirmer asks the other nodes whether they know a newer term, for the reads of all groups. It sends each node one

@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/node/raftnet"
 	"github.com/holdfastdb/holdfast/node/shard"
-	"github.com/holdfastdb/holdfast/rpc/raftnet"
 )
 
 // peers answers questions with the term of each replica in terms, and with an error for other replicas.

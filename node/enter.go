@@ -11,7 +11,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
-	"github.com/holdfastdb/holdfast/rpc/clusterid"
+	"github.com/holdfastdb/holdfast/internal/protocol/clusterid"
 )
 
 // enter makes the node a member of a cluster: of the one that its directory belongs to, of a new one, or of the one

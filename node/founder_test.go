@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"github.com/holdfastdb/holdfast/node/gossip"
-	"github.com/holdfastdb/holdfast/rpc/raftnet"
+	"github.com/holdfastdb/holdfast/node/raftnet"
 )
 
 func gossiper(t *testing.T, clusterID string) *gossip.Gossip {

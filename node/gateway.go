@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/rpc/tracing"
+	"github.com/holdfastdb/holdfast/internal/tracing"
 )
 
 // gateway sends the commands of callers without a client id of their own (REST, plain gRPC, other protocols) under this

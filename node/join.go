@@ -12,9 +12,9 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/protocol/clusterid"
 	"github.com/holdfastdb/holdfast/node/gossip"
-	"github.com/holdfastdb/holdfast/rpc/clusterid"
-	"github.com/holdfastdb/holdfast/rpc/raftnet"
+	"github.com/holdfastdb/holdfast/node/raftnet"
 )
 
 // callJoin asks a member to add a node to the cluster.

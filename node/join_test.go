@@ -21,8 +21,8 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
-	"github.com/holdfastdb/holdfast/fsm/limits"
-	"github.com/holdfastdb/holdfast/rpc/raftnet"
+	"github.com/holdfastdb/holdfast/fsm/types/limits"
+	"github.com/holdfastdb/holdfast/node/raftnet"
 )
 
 // startCluster starts nodes n1, n2 … and returns them with their directories when all replicas are in place. The nodes

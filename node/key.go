@@ -12,7 +12,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/holdfastdb/holdfast/fsm/catalog"
-	"github.com/holdfastdb/holdfast/rpc/raftnet"
+	"github.com/holdfastdb/holdfast/node/raftnet"
 )
 
 // keyFile contains the private key that identifies this node to the others. It is created with the data directory and

@@ -20,10 +20,10 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/tracing"
 	"github.com/holdfastdb/holdfast/node/gossip"
+	"github.com/holdfastdb/holdfast/node/raftnet"
 	"github.com/holdfastdb/holdfast/node/shard"
-	"github.com/holdfastdb/holdfast/rpc/raftnet"
-	"github.com/holdfastdb/holdfast/rpc/tracing"
 	"github.com/holdfastdb/holdfast/storage"
 	"github.com/holdfastdb/holdfast/storage/crypt"
 	"github.com/holdfastdb/holdfast/storage/raftlog"

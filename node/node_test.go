@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/fsm/limits"
+	"github.com/holdfastdb/holdfast/fsm/types/limits"
 	"github.com/holdfastdb/holdfast/node/shard"
 )
 

@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/rpc/tracing"
+	"github.com/holdfastdb/holdfast/internal/tracing"
 )
 
 // replica is what the router needs from a Raft group on this node.

@@ -20,9 +20,9 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/test/bufconn"
 
-	"github.com/holdfastdb/holdfast/rpc/access"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/strangers"
 	"github.com/holdfastdb/holdfast/rpc/serve"
-	"github.com/holdfastdb/holdfast/rpc/strangers"
 )
 
 func withStrangers(l net.Listener) net.Listener {

@@ -16,10 +16,10 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/rpc/exact"
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
-	"github.com/holdfastdb/holdfast/rpc/jsonerror"
+	"github.com/holdfastdb/holdfast/internal/protocol/exact"
+	"github.com/holdfastdb/holdfast/internal/protocol/jsonerror"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 

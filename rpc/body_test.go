@@ -10,7 +10,7 @@ import (
 
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
 
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
 )
 
 func TestTotalSizeOfLargeBodiesIsLimited(t *testing.T) {

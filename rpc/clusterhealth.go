@@ -7,10 +7,10 @@ import (
 	"strings"
 	"time"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
-	"github.com/holdfastdb/holdfast/rpc/certs"
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
+	"github.com/holdfastdb/holdfast/internal/certs"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 

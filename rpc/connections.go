@@ -16,9 +16,9 @@ import (
 	"google.golang.org/grpc/peer"
 
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/rpc/access"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/strangers"
 	"github.com/holdfastdb/holdfast/rpc/serve"
-	"github.com/holdfastdb/holdfast/rpc/strangers"
 )
 
 // HandshakeTimeout is the maximum time between connecting and the first request of a client.

@@ -14,8 +14,8 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/status"
 
+	"github.com/holdfastdb/holdfast/internal/tracing"
 	"github.com/holdfastdb/holdfast/rpc/frames"
-	"github.com/holdfastdb/holdfast/rpc/tracing"
 )
 
 // Metrics has the Prometheus metrics of a node. They are documented in docs/monitoring.md.

@@ -7,10 +7,10 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/grpc"
 
-	"github.com/holdfastdb/holdfast/rpc/access"
+	"github.com/holdfastdb/holdfast/internal/tracing"
 	"github.com/holdfastdb/holdfast/rpc/frames"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
-	"github.com/holdfastdb/holdfast/rpc/tracing"
 )
 
 // requestMetrics measure the requests of clients by area, whatever protocol they came by.

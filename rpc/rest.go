@@ -2,10 +2,10 @@ package rpc
 
 import (
 	"context"
-	_ "embed"
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"net/http"
 	"net/http/pprof"
 	"strings"
@@ -17,14 +17,12 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/protojson"
 
-	"github.com/holdfastdb/holdfast/rpc/access"
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
-	"github.com/holdfastdb/holdfast/rpc/limitheader"
+	"github.com/holdfastdb/holdfast/api/openapi"
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/internal/protocol/limits/limitheader"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
-
-//go:embed openapi/holdfast.swagger.json
-var openAPI []byte
 
 // newREST returns the HTTP handler of an open node. It serves the REST API, which is generated from the protobuf
 // services, and its OpenAPI description.
@@ -78,7 +76,7 @@ func (s *Server) newREST(table *serve.Table) (http.Handler, error) {
 	}
 	s.segments.handle(mux, "GET /openapi.json", func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("Content-Type", "application/json")
-		_, _ = w.Write(openAPI)
+		_, _ = io.WriteString(w, openapi.Description)
 	})
 	for pattern, handle := range map[string]http.HandlerFunc{
 		"GET /debug/pprof/":        pprof.Index,

@@ -17,7 +17,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 

@@ -21,11 +21,11 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/holdfastdb/holdfast/storage/crypt"
-	"github.com/holdfastdb/holdfast/storage/fatal"
+	"github.com/holdfastdb/holdfast/storage/internal/fatal"
+	"github.com/holdfastdb/holdfast/storage/internal/opening"
+	"github.com/holdfastdb/holdfast/storage/internal/pace"
 	"github.com/holdfastdb/holdfast/storage/kv"
 	"github.com/holdfastdb/holdfast/storage/manifest"
-	"github.com/holdfastdb/holdfast/storage/opening"
-	"github.com/holdfastdb/holdfast/storage/pace"
 )
 
 // Options says where and how the state is stored.

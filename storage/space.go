@@ -15,7 +15,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/objstorage"
 	"github.com/cockroachdb/pebble/v2/sstable"
 
-	"github.com/holdfastdb/holdfast/storage/reclaim"
+	"github.com/holdfastdb/holdfast/storage/internal/reclaim"
 )
 
 // ErrNoSpace is returned, wrapped, for a received stream that would fill the disk.

@@ -7,7 +7,7 @@ import (
 	"math"
 	"time"
 
-	"github.com/holdfastdb/holdfast/rpc/flags/eval"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
 )
 
 // Context describes for whom a flag is evaluated. Percentage splits use the attribute "targetingKey". It may be nil.

@@ -4,8 +4,8 @@ import (
 	"context"
 	"iter"
 
-	"github.com/holdfastdb/holdfast/client/conn"
-	pb "github.com/holdfastdb/holdfast/rpc/pb/flags"
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 // The requests and responses of experiments. usage.proto describes their fields.

@@ -9,7 +9,7 @@ import (
 	"path/filepath"
 	"time"
 
-	"github.com/holdfastdb/holdfast/rpc/flags/eval"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
 )
 
 // fallBack ends the wait for the first rules. If none have arrived, it reads them from a file, if there is one.

@@ -17,9 +17,9 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/holdfastdb/holdfast/client/conn"
-	"github.com/holdfastdb/holdfast/rpc/flags/tally"
-	pb "github.com/holdfastdb/holdfast/rpc/pb/flags"
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/internal/conn"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/tally"
 )
 
 // Option is an option of client.Client.Flags. Except for Env, options have no effect once the watch has started.

@@ -11,8 +11,8 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
-	"github.com/holdfastdb/holdfast/client/conn"
-	pb "github.com/holdfastdb/holdfast/rpc/pb/flags"
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 // The requests and responses. flags.proto describes their fields. Project and Env of a request are ignored: those of

@@ -6,10 +6,10 @@ import (
 	"slices"
 	"time"
 
-	"github.com/holdfastdb/holdfast/client/conn"
-	"github.com/holdfastdb/holdfast/rpc/clusterid"
-	"github.com/holdfastdb/holdfast/rpc/flags/eval"
-	pb "github.com/holdfastdb/holdfast/rpc/pb/flags"
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/internal/conn"
+	"github.com/holdfastdb/holdfast/internal/protocol/clusterid"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
 )
 
 var errNoRules = fmt.Errorf("%w: no node has sent the flags yet", conn.ErrUnavailable)

@@ -6,8 +6,8 @@ import (
 	"iter"
 	"sync"
 
-	"github.com/holdfastdb/holdfast/client/conn"
-	pb "github.com/holdfastdb/holdfast/rpc/pb/flags"
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 // The responses about usage. usage.proto describes their fields.
@@ -16,7 +16,7 @@ type (
 	StaleFlag = pb.StaleFlag
 )
 
-// The numbers of the operations in frames, as in package fsm/flags/usage.
+// The numbers of the operations in frames, as in package fsm/types/flags/usage.
 var (
 	opReport  = conn.Op{Type: 7, Number: 1}
 	opExpose  = conn.Op{Type: 7, Number: 2}

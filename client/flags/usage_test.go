@@ -4,8 +4,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/holdfastdb/holdfast/client/internal/fake"
-	"github.com/holdfastdb/holdfast/rpc/holdfastpb"
+	"github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
 
 func TestUsageIsReportedAgainOnlyIfItWasNotCounted(t *testing.T) {

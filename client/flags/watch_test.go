@@ -13,11 +13,11 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/flags"
-	"github.com/holdfastdb/holdfast/client/internal/fake"
 	"github.com/holdfastdb/holdfast/client/limits"
-	pb "github.com/holdfastdb/holdfast/rpc/pb/flags"
+	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
 
 // cluster hands each watch to the test, which plays the node.

@@ -3,8 +3,8 @@ package flags
 import (
 	"context"
 
-	"github.com/holdfastdb/holdfast/client/conn"
-	pb "github.com/holdfastdb/holdfast/rpc/pb/flags"
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 // The requests and responses of webhooks. webhooks.proto describes their fields.

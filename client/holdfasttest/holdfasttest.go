@@ -14,8 +14,8 @@ import (
 
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/node"
+	"github.com/holdfastdb/holdfast/node/process"
 	"github.com/holdfastdb/holdfast/node/shard"
-	"github.com/holdfastdb/holdfast/rpc/process"
 )
 
 // Cluster is a running cluster. It stops when the test ends.

@@ -3,8 +3,8 @@ package holdfasttest
 import (
 	"context"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
 	"github.com/holdfastdb/holdfast/client"
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 )
 
 // Quota creates a policy with the given name and scope that allows n tokens per calendar year, so no tokens come back

@@ -6,9 +6,9 @@ import (
 	"log"
 	"time"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/limits"
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 )
 
 // A request can take more than one token. The decision contains the state of each limit that applied.

@@ -4,8 +4,8 @@ import (
 	"context"
 	"time"
 
-	"github.com/holdfastdb/holdfast/client/conn"
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 // TopQuery selects the denials that Top lists. All fields are optional.

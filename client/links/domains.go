@@ -4,8 +4,8 @@ import (
 	"context"
 	"iter"
 
-	"github.com/holdfastdb/holdfast/client/conn"
-	pb "github.com/holdfastdb/holdfast/rpc/pb/links"
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 // A domain and its settings. domains.proto describes their fields.

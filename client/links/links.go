@@ -7,8 +7,8 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/holdfastdb/holdfast/client/conn"
-	pb "github.com/holdfastdb/holdfast/rpc/pb/links"
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 // The requests and responses. links.proto describes their fields.
@@ -27,7 +27,7 @@ type (
 	Imported        = pb.Imported
 )
 
-// The numbers of the operations in frames, as in package rpc/links.
+// The numbers of the operations in frames, as in package rpc/types/links.
 var (
 	opCreate   = conn.Op{Type: 6, Number: 1}
 	opUpdate   = conn.Op{Type: 6, Number: 2}

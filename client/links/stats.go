@@ -3,8 +3,8 @@ package links
 import (
 	"context"
 
-	"github.com/holdfastdb/holdfast/client/conn"
-	pb "github.com/holdfastdb/holdfast/rpc/pb/links"
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 // The requests and responses for statistics. stats.proto describes their fields.

@@ -12,8 +12,8 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/holdfastdb/holdfast/client/conn"
-	pb "github.com/holdfastdb/holdfast/rpc/pb/queues"
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 // Errors are wrapped, so compare them with errors.Is. These two are also a client.ErrConflict.

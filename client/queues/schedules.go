@@ -6,8 +6,8 @@ import (
 	"iter"
 	"time"
 
-	"github.com/holdfastdb/holdfast/client/conn"
-	pb "github.com/holdfastdb/holdfast/rpc/pb/queues"
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 // Schedule is a stored schedule. schedules.proto describes its fields.

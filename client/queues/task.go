@@ -6,7 +6,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
-	pb "github.com/holdfastdb/holdfast/rpc/pb/queues"
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 )
 
 // NewTask describes a task to enqueue. Only Queue is required.

@@ -14,7 +14,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/holdfastdb/holdfast/client/conn"
+	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 // Handler runs a task. If it returns nil, the task is completed with t.Result and t.FollowUps. An error or a panic uses

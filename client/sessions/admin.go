@@ -8,8 +8,8 @@ import (
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
-	"github.com/holdfastdb/holdfast/client/conn"
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 // Filter selects sessions for RevokeMatching. A session matches if it meets all conditions. At least one condition is

@@ -9,7 +9,7 @@ import (
 	vtstruct "github.com/planetscale/vtprotobuf/types/known/structpb"
 	"google.golang.org/protobuf/types/known/structpb"
 
-	"github.com/holdfastdb/holdfast/client/conn"
+	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 // Limits on the data of a session. The nodes have the same limits. The SDK checks them first, so that a large value

@@ -9,9 +9,9 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/client"
-	"github.com/holdfastdb/holdfast/client/internal/fake"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/client/sessions"
+	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
 
 // A large request would delay the operations of other callers, which share its frame.

@@ -9,8 +9,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/holdfastdb/holdfast/client/conn"
-	"github.com/holdfastdb/holdfast/rpc/sessions/sessiontoken"
+	"github.com/holdfastdb/holdfast/internal/conn"
+	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
 )
 
 // cache stores valid tokens for callers that use MaxStale. It guarantees that a token that it reports as valid was

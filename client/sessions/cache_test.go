@@ -8,10 +8,10 @@ import (
 	"testing/synctest"
 	"time"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
 	"github.com/holdfastdb/holdfast/client"
-	"github.com/holdfastdb/holdfast/client/internal/fake"
 	"github.com/holdfastdb/holdfast/client/sessions"
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
+	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
 
 func TestValidateWithoutMaxStaleAsksTheCluster(t *testing.T) {

@@ -10,8 +10,8 @@ import (
 
 	"google.golang.org/grpc"
 
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
-	"github.com/holdfastdb/holdfast/rpc/sessions/sessiontoken"
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
 )
 
 // feed follows the session events of one shard while callers use MaxStale.

@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/holdfastdb/holdfast/rpc/sessions/sessiontoken"
+	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
 )
 
 // offline returns a cache without a connection. The feed of its only shard counts as running.

@@ -10,8 +10,8 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/types/known/structpb"
 
-	"github.com/holdfastdb/holdfast/client/conn"
-	"github.com/holdfastdb/holdfast/rpc/exact"
+	"github.com/holdfastdb/holdfast/internal/conn"
+	"github.com/holdfastdb/holdfast/internal/protocol/exact"
 )
 
 // object converts JSON values to a message. It returns an error for integers that would lose precision.

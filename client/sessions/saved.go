@@ -11,8 +11,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/holdfastdb/holdfast/client/conn"
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 // Saved stores sessions for frameworks that create their own tokens. Packages scsstore and gorillastore use it.

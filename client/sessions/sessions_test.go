@@ -9,11 +9,11 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
 	"github.com/holdfastdb/holdfast/client"
-	"github.com/holdfastdb/holdfast/client/internal/fake"
 	"github.com/holdfastdb/holdfast/client/sessions"
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
-	"github.com/holdfastdb/holdfast/rpc/sessions/sessiontoken"
+	"github.com/holdfastdb/holdfast/internal/conn/fake"
+	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
 )
 
 // foreignToken converts a token to one of another cluster.

@@ -3,8 +3,8 @@ package sessions
 import (
 	"context"
 
-	"github.com/holdfastdb/holdfast/client/conn"
-	pb "github.com/holdfastdb/holdfast/rpc/pb/sessions"
+	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
+	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 // SignList has signs of suspicious use. suspicion.proto describes its fields.

@@ -3,7 +3,7 @@ package sessions
 import (
 	"slices"
 
-	"github.com/holdfastdb/holdfast/client/conn"
+	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 // span is a shard with the slots from first to end-1. A shard keeps its first slot when it splits.

@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/client"
-	"github.com/holdfastdb/holdfast/client/internal/fake"
 	"github.com/holdfastdb/holdfast/client/sessions"
+	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
 
 // watched runs Watch until the test ends. next returns the next event, or false if there is none within a minute.

@@ -6,9 +6,9 @@ import (
 	"fmt"
 	"time"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
 	"github.com/holdfastdb/holdfast/client"
-	"github.com/holdfastdb/holdfast/cluster-tests/models/limits"
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/types/limits"
 )
 
 // benchKeys is how many clients holdfast bench simulates, and benched is the resource that it uses.

@@ -18,9 +18,9 @@ import (
 	"testing"
 	"time"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
 	"github.com/holdfastdb/holdfast/client"
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
-	"github.com/holdfastdb/holdfast/storage/plant"
+	"github.com/holdfastdb/holdfast/internal/plant"
 )
 
 // binary builds the program once for all tests of this process. plantedBinary builds it with support for planted bugs.

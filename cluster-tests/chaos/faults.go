@@ -9,7 +9,7 @@ import (
 	"strings"
 	"time"
 
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
 )
 
 // nemesis is one kind of fault.

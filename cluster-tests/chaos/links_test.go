@@ -12,9 +12,9 @@ import (
 	"testing"
 	"time"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/links"
-	pb "github.com/holdfastdb/holdfast/rpc/pb/links"
 )
 
 // The visitors use the nodes that survive. A node that dies between counting a click and answering uses up that click.

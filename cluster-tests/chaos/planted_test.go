@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/cluster-tests/results"
-	"github.com/holdfastdb/holdfast/storage/plant"
+	"github.com/holdfastdb/holdfast/internal/plant"
 )
 
 // oracle is a check, identified by a text in its violations.

@@ -11,8 +11,8 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
-	"github.com/holdfastdb/holdfast/cluster-tests/models/limits"
-	"github.com/holdfastdb/holdfast/cluster-tests/models/queues"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/types/limits"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/types/queues"
 )
 
 // The nodes restart in turn for as long as the benchmark runs, which is CHAOS_SECONDS in make chaos.

@@ -7,7 +7,7 @@ import (
 	"slices"
 	"time"
 
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
 )
 
 // The kinds of histories in which shards split.

@@ -13,15 +13,15 @@ import (
 
 	"github.com/alexedwards/scs/v2"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
 	"github.com/holdfastdb/holdfast/client"
-	"github.com/holdfastdb/holdfast/client/gorillastore"
-	"github.com/holdfastdb/holdfast/client/httplimit"
-	"github.com/holdfastdb/holdfast/client/httpsession"
 	"github.com/holdfastdb/holdfast/client/limits"
-	"github.com/holdfastdb/holdfast/client/scsstore"
+	"github.com/holdfastdb/holdfast/client/limits/httplimit"
 	"github.com/holdfastdb/holdfast/client/sessions"
+	"github.com/holdfastdb/holdfast/client/sessions/gorillastore"
+	"github.com/holdfastdb/holdfast/client/sessions/httpsession"
+	"github.com/holdfastdb/holdfast/client/sessions/scsstore"
 	"github.com/holdfastdb/holdfast/cluster-tests/chaos"
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 )
 
 // webApps returns three applications. /APP/login?user=… and /APP/logout change the user, /APP/me prints it.

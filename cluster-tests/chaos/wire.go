@@ -12,8 +12,8 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/protobuf/proto"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
 	"github.com/holdfastdb/holdfast/client"
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 )
 
 // wire generates load without the restraint of SDKs: it speaks their protocol, but sends whatever is due, regardless of

@@ -12,14 +12,14 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
-	"github.com/holdfastdb/holdfast/cluster-tests/models/limits"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/types/limits"
 	"github.com/holdfastdb/holdfast/node"
+	"github.com/holdfastdb/holdfast/node/process"
 	"github.com/holdfastdb/holdfast/node/shard"
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
-	"github.com/holdfastdb/holdfast/rpc/process"
 	"github.com/holdfastdb/holdfast/storage/raftlog"
 )
 

@@ -7,8 +7,8 @@ import (
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
-	"github.com/holdfastdb/holdfast/cluster-tests/models/limits"
-	fsmlimits "github.com/holdfastdb/holdfast/fsm/limits"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/types/limits"
+	fsmlimits "github.com/holdfastdb/holdfast/fsm/types/limits"
 )
 
 // A holder may spend the tokens that it was lent until the lease ends, except those that it returns.

@@ -16,8 +16,8 @@ import (
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
-	"github.com/holdfastdb/holdfast/cluster-tests/models/limits"
-	fsmlimits "github.com/holdfastdb/holdfast/fsm/limits"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/types/limits"
+	fsmlimits "github.com/holdfastdb/holdfast/fsm/types/limits"
 )
 
 // byClient samples the counters of single clients.

@@ -5,10 +5,10 @@ import (
 	"testing"
 	"time"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/holdfasttest"
 	"github.com/holdfastdb/holdfast/fsm"
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 )
 
 // The replicas of a real cluster compare their states through the real network, and agree.

@@ -11,10 +11,10 @@ import (
 
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
-	"github.com/holdfastdb/holdfast/cluster-tests/models/sessions"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/types/sessions"
 	"github.com/holdfastdb/holdfast/fsm"
-	fsmsessions "github.com/holdfastdb/holdfast/fsm/sessions"
-	"github.com/holdfastdb/holdfast/rpc/sessions/sessiontoken"
+	fsmsessions "github.com/holdfastdb/holdfast/fsm/types/sessions"
+	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
 )
 
 // visits makes a history of sessions: few users, whose callers use any of the tokens that they got.

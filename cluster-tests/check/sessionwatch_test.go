@@ -8,9 +8,9 @@ import (
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
-	"github.com/holdfastdb/holdfast/cluster-tests/models/sessions"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/types/sessions"
 	"github.com/holdfastdb/holdfast/fsm"
-	fsmsessions "github.com/holdfastdb/holdfast/fsm/sessions"
+	fsmsessions "github.com/holdfastdb/holdfast/fsm/types/sessions"
 )
 
 var eventKinds = map[fsmsessions.EventKind]client.SessionEventKind{

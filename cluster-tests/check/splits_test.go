@@ -7,9 +7,9 @@ import (
 
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
-	"github.com/holdfastdb/holdfast/cluster-tests/models/limits"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/types/limits"
 	"github.com/holdfastdb/holdfast/fsm"
-	fsmlimits "github.com/holdfastdb/holdfast/fsm/limits"
+	fsmlimits "github.com/holdfastdb/holdfast/fsm/types/limits"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 

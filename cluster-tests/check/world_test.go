@@ -7,11 +7,11 @@ import (
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
-	"github.com/holdfastdb/holdfast/cluster-tests/models/limits"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/types/limits"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/fsmtest"
-	fsmlimits "github.com/holdfastdb/holdfast/fsm/limits"
+	fsmlimits "github.com/holdfastdb/holdfast/fsm/types/limits"
 )
 
 // world makes the log of one shard and the history of its clients, as in a cluster without faults. The real state

@@ -17,7 +17,7 @@ import (
 	"github.com/chromedp/chromedp"
 	"github.com/chromedp/chromedp/kb"
 
-	"github.com/holdfastdb/holdfast/rpc/console"
+	"github.com/holdfastdb/holdfast/console"
 )
 
 var (

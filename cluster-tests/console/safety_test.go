@@ -11,7 +11,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/holdfastdb/holdfast/rpc/console"
+	"github.com/holdfastdb/holdfast/console"
 )
 
 // The crawler has checked the markup of all pages. This shows the hostile text to the browser, also in live updates.

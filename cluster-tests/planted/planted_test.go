@@ -17,10 +17,10 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/check"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
-	"github.com/holdfastdb/holdfast/cluster-tests/models/limits"
-	"github.com/holdfastdb/holdfast/cluster-tests/models/queues"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/types/limits"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/types/queues"
 	"github.com/holdfastdb/holdfast/cluster-tests/sim"
-	"github.com/holdfastdb/holdfast/storage/plant"
+	"github.com/holdfastdb/holdfast/internal/plant"
 )
 
 // trouble is a mix of faults under which certain bugs show. It has few others, so that runs can be short.

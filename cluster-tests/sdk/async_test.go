@@ -8,9 +8,9 @@ import (
 	"testing"
 	"time"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/limits"
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 )
 
 func TestAllHoldersOfLeasesTogetherNeverExceedTheLimit(t *testing.T) {

@@ -19,7 +19,7 @@ func TestExamplesPrintWhatTheirCommentsSay(t *testing.T) {
 	overlay.Replace = make(map[string]string)
 	examples := 0
 	var packages []string
-	for _, pattern := range []string{"../../client/example*_test.go", "../../client/*/example*_test.go"} {
+	for _, pattern := range []string{"../../client/example*_test.go", "../../client/*/example*_test.go", "../../client/*/*/example*_test.go"} {
 		files, err := filepath.Glob(pattern)
 		if err != nil {
 			t.Fatal(err)

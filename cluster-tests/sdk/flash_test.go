@@ -5,7 +5,7 @@ import (
 	"net/http/httptest"
 	"testing"
 
-	"github.com/holdfastdb/holdfast/client/gorillastore"
+	"github.com/holdfastdb/holdfast/client/sessions/gorillastore"
 )
 
 // The flash is gone even if the browser keeps its first cookie (gorilla/sessions#243).

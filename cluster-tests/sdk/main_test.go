@@ -10,10 +10,10 @@ import (
 	"testing"
 	"time"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/holdfasttest"
 	"github.com/holdfastdb/holdfast/client/limits"
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 )
 
 // cluster is one real cluster for all tests and examples of the package. Each test uses clients and policies of its

@@ -27,7 +27,7 @@ func program(t *testing.T) string {
 }
 
 // server matches the packages of a node.
-var server = regexp.MustCompile(`^github.com/(hashicorp/raft|cockroachdb/pebble|holdfastdb/holdfast/(node|fsm|storage|rpc/process))(/|$)`)
+var server = regexp.MustCompile(`^github.com/(hashicorp/raft|cockroachdb/pebble|holdfastdb/holdfast/(node|console|rpc|fsm|storage))(/|$)`)
 
 // plant is allowed: it only has constants, which are false in normal builds.
 const plant = module + "/storage/plant"
@@ -44,12 +44,12 @@ func TestTheSDKDoesNotAddTheServerToItsUsersModules(t *testing.T) {
 		"every adapter": `package main
 
 import (
-	_ "github.com/holdfastdb/holdfast/client/gorillastore"
-	_ "github.com/holdfastdb/holdfast/client/grpclimit"
-	_ "github.com/holdfastdb/holdfast/client/httplimit"
-	_ "github.com/holdfastdb/holdfast/client/httpsession"
-	_ "github.com/holdfastdb/holdfast/client/load"
-	_ "github.com/holdfastdb/holdfast/client/scsstore"
+	_ "github.com/holdfastdb/holdfast/client/sessions/gorillastore"
+	_ "github.com/holdfastdb/holdfast/client/limits/grpclimit"
+	_ "github.com/holdfastdb/holdfast/client/limits/httplimit"
+	_ "github.com/holdfastdb/holdfast/client/sessions/httpsession"
+	_ "github.com/holdfastdb/holdfast/internal/load"
+	_ "github.com/holdfastdb/holdfast/client/sessions/scsstore"
 )
 
 func main() {}

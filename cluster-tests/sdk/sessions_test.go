@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/client"
-	"github.com/holdfastdb/holdfast/client/conn"
 	"github.com/holdfastdb/holdfast/client/sessions"
+	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 // validate validates a token.

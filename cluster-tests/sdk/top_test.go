@@ -7,9 +7,9 @@ import (
 	"testing"
 	"time"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
 	"github.com/holdfastdb/holdfast/client/holdfasttest"
 	"github.com/holdfastdb/holdfast/client/limits"
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 )
 
 func TestTopAddsUpAllNodesAndNamesMissingOnes(t *testing.T) {

@@ -4,7 +4,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/holdfastdb/holdfast/client/conn"
+	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 func TestATraceSaysWhereAnOperationWasExecuted(t *testing.T) {

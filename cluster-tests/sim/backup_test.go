@@ -14,11 +14,11 @@ import (
 	"testing/synctest"
 	"time"
 
+	restorepb "github.com/holdfastdb/holdfast/api/pb/admin/restore"
 	"github.com/holdfastdb/holdfast/client"
-	"github.com/holdfastdb/holdfast/client/backup"
+	"github.com/holdfastdb/holdfast/client/admin/backup"
 	"github.com/holdfastdb/holdfast/client/links"
 	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
-	restorepb "github.com/holdfastdb/holdfast/rpc/pb/restore"
 	format "github.com/holdfastdb/holdfast/storage/backup"
 )
 

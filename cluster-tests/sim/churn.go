@@ -9,7 +9,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/node"
-	"github.com/holdfastdb/holdfast/rpc/process"
+	"github.com/holdfastdb/holdfast/node/process"
 )
 
 // churn makes nodes join, drain, leave and be replaced all the time, and kills others meanwhile. At most one server is

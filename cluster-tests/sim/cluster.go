@@ -22,7 +22,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/sim/disk"
 	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
-	"github.com/holdfastdb/holdfast/rpc/process"
+	"github.com/holdfastdb/holdfast/node/process"
 )
 
 // Options describe a simulation.

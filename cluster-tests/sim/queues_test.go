@@ -13,8 +13,8 @@ import (
 
 	"github.com/holdfastdb/holdfast/client/queues"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
-	"github.com/holdfastdb/holdfast/cluster-tests/models/limits"
-	tasks "github.com/holdfastdb/holdfast/cluster-tests/models/queues"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/types/limits"
+	tasks "github.com/holdfastdb/holdfast/cluster-tests/models/types/queues"
 )
 
 // This runs one seed after another, from SIM_SEED on, until TASKS tasks have been checked.

@@ -13,18 +13,18 @@ import (
 	"testing/synctest"
 	"time"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
 	"github.com/holdfastdb/holdfast/client"
-	"github.com/holdfastdb/holdfast/client/backup"
+	"github.com/holdfastdb/holdfast/client/admin/backup"
 	"github.com/holdfastdb/holdfast/client/flags"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/client/links"
 	"github.com/holdfastdb/holdfast/client/queues"
 	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
-	linkrows "github.com/holdfastdb/holdfast/fsm/links"
-	queuerows "github.com/holdfastdb/holdfast/fsm/queues"
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
-	restore "github.com/holdfastdb/holdfast/rpc/restore/load"
+	linkrows "github.com/holdfastdb/holdfast/fsm/types/links"
+	queuerows "github.com/holdfastdb/holdfast/fsm/types/queues"
+	restore "github.com/holdfastdb/holdfast/rpc/operations/restore/load"
 	stored "github.com/holdfastdb/holdfast/storage/backup"
 )
 

@@ -10,14 +10,14 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
-	"github.com/holdfastdb/holdfast/fsm/flags/usage"
 	"github.com/holdfastdb/holdfast/fsm/fsmtest"
-	"github.com/holdfastdb/holdfast/fsm/limits"
-	"github.com/holdfastdb/holdfast/fsm/links"
-	"github.com/holdfastdb/holdfast/fsm/queues"
-	"github.com/holdfastdb/holdfast/fsm/sessions"
+	"github.com/holdfastdb/holdfast/fsm/types/flags/usage"
+	"github.com/holdfastdb/holdfast/fsm/types/limits"
+	"github.com/holdfastdb/holdfast/fsm/types/links"
+	"github.com/holdfastdb/holdfast/fsm/types/queues"
+	"github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 	"github.com/holdfastdb/holdfast/rpc/all"
-	"github.com/holdfastdb/holdfast/rpc/pb/queuestate"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 

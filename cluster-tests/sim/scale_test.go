@@ -12,9 +12,9 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 )
 
 // A quantity is something that a cluster uses up.

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/fsm/limits"
+	"github.com/holdfastdb/holdfast/fsm/types/limits"
 )
 
 // underLoad runs a test in virtual time, on a healthy cluster of three nodes and one shard, under load.

@@ -7,9 +7,9 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/holdfastdb/holdfast/client/backup"
+	"github.com/holdfastdb/holdfast/client/admin/backup"
 	"github.com/holdfastdb/holdfast/client/flags"
-	restore "github.com/holdfastdb/holdfast/rpc/restore/load"
+	restore "github.com/holdfastdb/holdfast/rpc/operations/restore/load"
 	stored "github.com/holdfastdb/holdfast/storage/backup"
 )
 

@@ -16,9 +16,9 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/client"
-	"github.com/holdfastdb/holdfast/client/conn"
 	"github.com/holdfastdb/holdfast/client/queues"
 	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
+	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 // workerScene is a cluster with a producer and a worker on different hosts.

@@ -9,7 +9,7 @@ import (
 	"syscall"
 
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
-	"github.com/holdfastdb/holdfast/rpc/process"
+	"github.com/holdfastdb/holdfast/node/process"
 )
 
 type address struct{ flag, addr string }

@@ -15,10 +15,10 @@ import (
 
 	"github.com/spf13/cobra"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
 	"github.com/holdfastdb/holdfast/client"
-	"github.com/holdfastdb/holdfast/client/load"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
+	"github.com/holdfastdb/holdfast/internal/load"
 )
 
 // benchRun contains the flags of bench and the state of its run.

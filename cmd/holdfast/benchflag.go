@@ -8,7 +8,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/flags"
-	"github.com/holdfastdb/holdfast/client/load"
+	"github.com/holdfastdb/holdfast/internal/load"
 )
 
 // benchProject is the same for all runs, because a flag set stays after its last flag is deleted.

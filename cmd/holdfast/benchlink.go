@@ -6,10 +6,10 @@ import (
 	"fmt"
 	"strconv"
 
+	"github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/client"
-	"github.com/holdfastdb/holdfast/client/load"
-	"github.com/holdfastdb/holdfast/rpc/holdfastpb"
-	pb "github.com/holdfastdb/holdfast/rpc/pb/links"
+	"github.com/holdfastdb/holdfast/internal/load"
 )
 
 func benchLink(user string, key int) *pb.CreateRequest {

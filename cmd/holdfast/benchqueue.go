@@ -14,11 +14,11 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/client"
-	"github.com/holdfastdb/holdfast/client/load"
 	"github.com/holdfastdb/holdfast/client/queues"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
-	pb "github.com/holdfastdb/holdfast/rpc/pb/queues"
+	"github.com/holdfastdb/holdfast/internal/load"
 )
 
 const (

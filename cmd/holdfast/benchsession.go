@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/client"
-	"github.com/holdfastdb/holdfast/client/load"
+	"github.com/holdfastdb/holdfast/internal/load"
 )
 
 // userNames returns names that no other run uses, so that the cleanup deletes only the data of this run.

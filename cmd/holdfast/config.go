@@ -16,13 +16,13 @@ import (
 	"github.com/spf13/pflag"
 	"go.yaml.in/yaml/v3"
 
-	"github.com/holdfastdb/holdfast/cmd/holdfast/backup"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/operations/backup"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
-	"github.com/holdfastdb/holdfast/rpc/monitor"
-	"github.com/holdfastdb/holdfast/rpc/queues/beanstalk"
-	"github.com/holdfastdb/holdfast/rpc/seal"
-	"github.com/holdfastdb/holdfast/rpc/seal/keyring"
+	"github.com/holdfastdb/holdfast/rpc/operations/monitor"
+	"github.com/holdfastdb/holdfast/rpc/security/seal"
+	"github.com/holdfastdb/holdfast/rpc/security/seal/keyring"
+	"github.com/holdfastdb/holdfast/rpc/types/queues/beanstalk"
 )
 
 // envPrefix starts the environment variable of every flag: --raft-log is HOLDFAST_RAFT_LOG.

@@ -6,7 +6,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
-	"github.com/holdfastdb/holdfast/rpc/console"
+	"github.com/holdfastdb/holdfast/console"
 )
 
 // consoleFlags configures the web console.

@@ -9,8 +9,8 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
-	"github.com/holdfastdb/holdfast/rpc/keys"
-	"github.com/holdfastdb/holdfast/rpc/process"
+	"github.com/holdfastdb/holdfast/node/process"
+	"github.com/holdfastdb/holdfast/rpc/security/keys"
 )
 
 // credentialFlags are the settings of a node for the credentials that it accepts.

@@ -7,7 +7,7 @@ import (
 	"testing"
 
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
-	"github.com/holdfastdb/holdfast/rpc/keys"
+	"github.com/holdfastdb/holdfast/rpc/security/keys"
 )
 
 func TestThePrintedAdminKeyManagesKeysAndCanBeReplaced(t *testing.T) {

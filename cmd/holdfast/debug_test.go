@@ -8,7 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/node"
-	"github.com/holdfastdb/holdfast/rpc/process"
+	"github.com/holdfastdb/holdfast/node/process"
 )
 
 // stoppedNode starts a node, calls check when it is ready, stops the node, and returns its data directory.

@@ -10,7 +10,7 @@ import (
 
 	"github.com/spf13/pflag"
 
-	pb "github.com/holdfastdb/holdfast/rpc/pb/monitor"
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/monitor"
 )
 
 // origins says where each setting came from, by the name of its flag.

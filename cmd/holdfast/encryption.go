@@ -11,9 +11,9 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
-	"github.com/holdfastdb/holdfast/cmd/holdfast/keyfile"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/security/keyfile"
 	"github.com/holdfastdb/holdfast/node"
-	"github.com/holdfastdb/holdfast/rpc/seal/keyring"
+	"github.com/holdfastdb/holdfast/rpc/security/seal/keyring"
 	"github.com/holdfastdb/holdfast/storage/crypt"
 )
 

@@ -3,7 +3,7 @@ package main
 import (
 	"strings"
 
-	"github.com/holdfastdb/holdfast/rpc/access"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
 // grantList is a flag with grants, separated by commas.

@@ -4,8 +4,8 @@ import (
 	"maps"
 	"testing"
 
-	"github.com/holdfastdb/holdfast/fsm/limits"
-	"github.com/holdfastdb/holdfast/fsm/sessions"
+	"github.com/holdfastdb/holdfast/fsm/types/limits"
+	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 )
 
 func TestMemorySharesNameDataTypesWithWeights(t *testing.T) {

@@ -9,11 +9,11 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
-	"github.com/holdfastdb/holdfast/cmd/holdfast/cluster"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/operations/cluster"
+	"github.com/holdfastdb/holdfast/internal/protocol/clusterid"
 	"github.com/holdfastdb/holdfast/node"
 	"github.com/holdfastdb/holdfast/node/recovery"
 	"github.com/holdfastdb/holdfast/rpc/all"
-	"github.com/holdfastdb/holdfast/rpc/clusterid"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 

@@ -22,7 +22,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/node"
-	"github.com/holdfastdb/holdfast/rpc/process"
+	"github.com/holdfastdb/holdfast/node/process"
 )
 
 // samples are the commands that fill the data directory of a release, and that read it. $name differs between two

@@ -5,16 +5,16 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/holdfastdb/holdfast/cmd/holdfast/audit"
-	"github.com/holdfastdb/holdfast/cmd/holdfast/backup"
-	"github.com/holdfastdb/holdfast/cmd/holdfast/cert"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
-	"github.com/holdfastdb/holdfast/cmd/holdfast/flags"
-	"github.com/holdfastdb/holdfast/cmd/holdfast/keys"
-	"github.com/holdfastdb/holdfast/cmd/holdfast/limits"
-	"github.com/holdfastdb/holdfast/cmd/holdfast/links"
-	"github.com/holdfastdb/holdfast/cmd/holdfast/queues"
-	"github.com/holdfastdb/holdfast/cmd/holdfast/sessions"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/operations/backup"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/security/audit"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/security/cert"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/security/keys"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/flags"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/limits"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/links"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/queues"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/sessions"
 )
 
 // newRoot lists the commands.

@@ -16,11 +16,11 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/tracing/otlp"
 	"github.com/holdfastdb/holdfast/node"
+	"github.com/holdfastdb/holdfast/node/process"
 	"github.com/holdfastdb/holdfast/node/shard"
-	"github.com/holdfastdb/holdfast/rpc/backup"
-	"github.com/holdfastdb/holdfast/rpc/process"
-	"github.com/holdfastdb/holdfast/rpc/tracing/otlp"
+	"github.com/holdfastdb/holdfast/rpc/operations/backup"
 )
 
 // devTiming makes elections fast. It needs the low latency between processes on one machine.

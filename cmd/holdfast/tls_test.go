@@ -18,12 +18,12 @@ import (
 	"testing"
 	"time"
 
+	keyspb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
-	"github.com/holdfastdb/holdfast/rpc/certs"
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
-	keyspb "github.com/holdfastdb/holdfast/rpc/pb/keys"
+	"github.com/holdfastdb/holdfast/internal/certs"
 )
 
 // tlsCluster is a cluster with certificates from holdfast cert. In its command lines, DIR is their directory.

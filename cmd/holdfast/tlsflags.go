@@ -11,11 +11,11 @@ import (
 
 	"github.com/spf13/pflag"
 
-	"github.com/holdfastdb/holdfast/cmd/holdfast/cert"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
-	"github.com/holdfastdb/holdfast/rpc/process"
-	"github.com/holdfastdb/holdfast/rpc/servertls"
-	"github.com/holdfastdb/holdfast/rpc/strangers"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/security/cert"
+	"github.com/holdfastdb/holdfast/node/process"
+	"github.com/holdfastdb/holdfast/rpc/security/servertls"
+	"github.com/holdfastdb/holdfast/rpc/security/strangers"
 )
 
 // Lower limits would refuse ordinary clients.

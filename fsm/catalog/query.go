@@ -6,8 +6,8 @@ import (
 	"slices"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/plant"
 	"github.com/holdfastdb/holdfast/storage/kv"
-	"github.com/holdfastdb/holdfast/storage/plant"
 )
 
 // errBehind is returned when the requested changes are no longer in the ring.

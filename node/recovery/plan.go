@@ -17,7 +17,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
-	"github.com/holdfastdb/holdfast/rpc/clusterid"
+	"github.com/holdfastdb/holdfast/internal/protocol/clusterid"
 )
 
 // Report describes the data directory of a survivor. It contains no secrets and no user data.

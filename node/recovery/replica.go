@@ -9,7 +9,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
-	"github.com/holdfastdb/holdfast/rpc/clusterid"
+	"github.com/holdfastdb/holdfast/internal/protocol/clusterid"
 )
 
 // tail calls f with the entries that continue a state. A log from before a received snapshot may have none.

@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/storage/plant"
+	"github.com/holdfastdb/holdfast/internal/plant"
 )
 
 // clock provides the time of entries. After an election it follows the monotonic clock, so setting the wall clock does

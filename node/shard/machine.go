@@ -12,8 +12,8 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/plant"
 	"github.com/holdfastdb/holdfast/storage"
-	"github.com/holdfastdb/holdfast/storage/plant"
 )
 
 // machine connects Raft with the state machine. Raft calls it from one goroutine.

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/rpc/tracing"
+	"github.com/holdfastdb/holdfast/internal/tracing"
 )
 
 // proposer packs waiting frames into entries. It never waits for more frames: while entries are under way, other frames

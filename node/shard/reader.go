@@ -8,8 +8,8 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/plant"
 	"github.com/holdfastdb/holdfast/storage/kv"
-	"github.com/holdfastdb/holdfast/storage/plant"
 )
 
 // Linearizable reads without clocks. A read takes the term and the commit index, asks the nodes of the voters whether

@@ -12,9 +12,9 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/plant"
 	"github.com/holdfastdb/holdfast/storage"
 	"github.com/holdfastdb/holdfast/storage/kv"
-	"github.com/holdfastdb/holdfast/storage/plant"
 )
 
 // snapshotStore presents the state itself to Raft as the only snapshot. The state is persistent and contains its own

@@ -2,17 +2,17 @@
 package all
 
 import (
-	"github.com/holdfastdb/holdfast/rpc/approvals"
-	"github.com/holdfastdb/holdfast/rpc/audit"
-	"github.com/holdfastdb/holdfast/rpc/backup"
-	"github.com/holdfastdb/holdfast/rpc/flags"
-	"github.com/holdfastdb/holdfast/rpc/keys"
-	"github.com/holdfastdb/holdfast/rpc/limits"
-	"github.com/holdfastdb/holdfast/rpc/links"
-	"github.com/holdfastdb/holdfast/rpc/queues"
-	"github.com/holdfastdb/holdfast/rpc/restore"
+	"github.com/holdfastdb/holdfast/rpc/operations/backup"
+	"github.com/holdfastdb/holdfast/rpc/operations/restore"
+	"github.com/holdfastdb/holdfast/rpc/security/approvals"
+	"github.com/holdfastdb/holdfast/rpc/security/audit"
+	"github.com/holdfastdb/holdfast/rpc/security/keys"
 	"github.com/holdfastdb/holdfast/rpc/serve"
-	"github.com/holdfastdb/holdfast/rpc/sessions"
+	"github.com/holdfastdb/holdfast/rpc/types/flags"
+	"github.com/holdfastdb/holdfast/rpc/types/limits"
+	"github.com/holdfastdb/holdfast/rpc/types/links"
+	"github.com/holdfastdb/holdfast/rpc/types/queues"
+	"github.com/holdfastdb/holdfast/rpc/types/sessions"
 )
 
 // Types lists the data types.

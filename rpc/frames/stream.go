@@ -16,12 +16,12 @@ import (
 	"github.com/zeebo/xxh3"
 	"google.golang.org/grpc"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/rpc/access"
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
+	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/tracing"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
-	"github.com/holdfastdb/holdfast/rpc/tracing"
-	"github.com/holdfastdb/holdfast/storage/plant"
 )
 
 // Server serves the streams of a node.

@@ -8,11 +8,11 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/rpc/access"
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
+	"github.com/holdfastdb/holdfast/internal/tracing"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
-	"github.com/holdfastdb/holdfast/rpc/tracing"
 )
 
 // The data type of these tests has a command for the shard, and a query for another shard that has no leader.

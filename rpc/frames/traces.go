@@ -6,8 +6,8 @@ import (
 
 	"google.golang.org/grpc/codes"
 
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
-	"github.com/holdfastdb/holdfast/rpc/tracing"
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/internal/tracing"
 )
 
 // startSpan starts the span of an authorized operation, unless its frame has too many.

@@ -8,9 +8,9 @@ import (
 	sdktrace "go.opentelemetry.io/otel/sdk/trace"
 	"go.opentelemetry.io/otel/sdk/trace/tracetest"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
 	"github.com/holdfastdb/holdfast/fsm"
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
-	"github.com/holdfastdb/holdfast/rpc/tracing"
+	"github.com/holdfastdb/holdfast/internal/tracing"
 )
 
 func TestTheSpansOfAFrameAreLimitedAndAlwaysEnd(t *testing.T) {

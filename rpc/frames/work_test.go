@@ -3,8 +3,8 @@ package frames
 import (
 	"testing"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
 	"github.com/holdfastdb/holdfast/fsm"
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
 )
 
 // Memory that is reused must not contain data of earlier frames, which may belong to other clients.

@@ -12,8 +12,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/message"
-	"github.com/holdfastdb/holdfast/rpc/access"
-	"github.com/holdfastdb/holdfast/rpc/codec"
+	"github.com/holdfastdb/holdfast/internal/protocol/codec"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
 // Address returns the address of the caller's connection, or "". Headers have no influence on it.

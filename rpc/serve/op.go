@@ -9,8 +9,8 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/message"
-	"github.com/holdfastdb/holdfast/rpc/access"
-	"github.com/holdfastdb/holdfast/rpc/codec"
+	"github.com/holdfastdb/holdfast/internal/protocol/codec"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
 // FirstQuery is the lowest number of a query. Commands have lower numbers.

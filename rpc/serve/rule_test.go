@@ -11,12 +11,12 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/rpc/access"
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
-	"github.com/holdfastdb/holdfast/rpc/limits"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
-	"github.com/holdfastdb/holdfast/rpc/servetest"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+	"github.com/holdfastdb/holdfast/rpc/types/limits"
 )
 
 // The operations of the type in withRules. Each counts its executions.

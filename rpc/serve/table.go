@@ -16,9 +16,9 @@ import (
 	"google.golang.org/protobuf/reflect/protoregistry"
 
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/rpc/access"
-	"github.com/holdfastdb/holdfast/rpc/codec"
-	"github.com/holdfastdb/holdfast/rpc/tracing"
+	"github.com/holdfastdb/holdfast/internal/protocol/codec"
+	"github.com/holdfastdb/holdfast/internal/tracing"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
 // Table holds the operations of all data types on a node and executes them.

@@ -12,9 +12,9 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/rpc/access"
-	"github.com/holdfastdb/holdfast/rpc/seal"
-	"github.com/holdfastdb/holdfast/rpc/tracing"
+	"github.com/holdfastdb/holdfast/internal/tracing"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/seal"
 )
 
 // Type declares a data type. Package rpc/all lists all of them.

@@ -11,11 +11,11 @@ import (
 	"github.com/zeebo/xxh3"
 	"google.golang.org/grpc/metadata"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/rpc/access"
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
-	"github.com/holdfastdb/holdfast/rpc/servetest"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
 // forge returns a frame whose first operation has the client id fsm.OneShot(hash). It runs XXH3 for 32 bytes backwards.

@@ -10,7 +10,7 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/hashicorp/raft"
 
-	"github.com/holdfastdb/holdfast/storage/plant"
+	"github.com/holdfastdb/holdfast/internal/plant"
 )
 
 // A key is the group's number (4 bytes, big-endian), a kind, and the name of a value or the index of an entry (8 bytes,

@@ -18,11 +18,11 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/holdfastdb/holdfast/storage/crypt"
-	"github.com/holdfastdb/holdfast/storage/fatal"
+	"github.com/holdfastdb/holdfast/storage/internal/fatal"
+	"github.com/holdfastdb/holdfast/storage/internal/opening"
+	"github.com/holdfastdb/holdfast/storage/internal/pace"
+	"github.com/holdfastdb/holdfast/storage/internal/reclaim"
 	"github.com/holdfastdb/holdfast/storage/manifest"
-	"github.com/holdfastdb/holdfast/storage/opening"
-	"github.com/holdfastdb/holdfast/storage/pace"
-	"github.com/holdfastdb/holdfast/storage/reclaim"
 )
 
 // Log is the log and the stable store of one group. It allows gaps between entries, because a received snapshot leaves

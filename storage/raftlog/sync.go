@@ -8,7 +8,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 
-	"github.com/holdfastdb/holdfast/storage/plant"
+	"github.com/holdfastdb/holdfast/internal/plant"
 )
 
 // syncer makes the writes of all groups durable. Groups write their batches to the write-ahead log without waiting. One

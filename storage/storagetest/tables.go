@@ -5,7 +5,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
-	"github.com/holdfastdb/holdfast/storage/pace"
+	"github.com/holdfastdb/holdfast/storage/internal/pace"
 )
 
 // Tables is a file system that counts the memtables that are being written to tables.

@@ -17,9 +17,9 @@ import (
 	"testing"
 	"time"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/client/flags"
-	"github.com/holdfastdb/holdfast/rpc/flags/eval"
-	pb "github.com/holdfastdb/holdfast/rpc/pb/flags"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
 )
 
 // Double is a flag set that a test controls. Changes take effect at once. It is safe for concurrent use.

@@ -12,8 +12,8 @@ import (
 
 	"github.com/open-feature/go-sdk/openfeature"
 
-	"github.com/holdfastdb/holdfast/client/conn"
 	"github.com/holdfastdb/holdfast/client/flags"
+	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
 const name = "Holdfast"

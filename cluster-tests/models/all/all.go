@@ -3,11 +3,11 @@ package all
 
 import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
-	"github.com/holdfastdb/holdfast/cluster-tests/models/flags"
-	"github.com/holdfastdb/holdfast/cluster-tests/models/limits"
-	"github.com/holdfastdb/holdfast/cluster-tests/models/links"
-	"github.com/holdfastdb/holdfast/cluster-tests/models/queues"
-	"github.com/holdfastdb/holdfast/cluster-tests/models/sessions"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/types/flags"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/types/limits"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/types/links"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/types/queues"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/types/sessions"
 )
 
 // Types returns all data types.

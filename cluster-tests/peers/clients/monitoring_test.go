@@ -22,13 +22,13 @@ import (
 	"github.com/prometheus/common/model"
 	"gopkg.in/yaml.v3"
 
+	flagspb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/api/pb/holdfastpb"
 	sdk "github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/client/links"
 	"github.com/holdfastdb/holdfast/client/queues"
 	"github.com/holdfastdb/holdfast/client/sessions"
-	"github.com/holdfastdb/holdfast/rpc/holdfastpb"
-	flagspb "github.com/holdfastdb/holdfast/rpc/pb/flags"
 )
 
 const repository = "../../../"

@@ -13,7 +13,7 @@ import (
 	"github.com/open-feature/go-sdk-contrib/providers/ofrep"
 	"github.com/open-feature/go-sdk/openfeature"
 
-	_ "github.com/holdfastdb/holdfast/rpc/flags/flagd" // a program must be able to link both the server and the provider
+	_ "github.com/holdfastdb/holdfast/rpc/types/flags/flagd" // a program must be able to link both the server and the provider
 )
 
 const selector = "flagSetId=shop/prod"

@@ -17,7 +17,7 @@ import (
 	"github.com/open-feature/flagd/core/pkg/store"
 	"github.com/open-feature/flagd/core/pkg/sync"
 
-	"github.com/holdfastdb/holdfast/rpc/flags/eval"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
 )
 
 func check(t testing.TB, err error) {

@@ -11,8 +11,8 @@ import (
 
 	"github.com/twmb/murmur3"
 
-	"github.com/holdfastdb/holdfast/rpc/flags/eval/jsonvalue"
-	"github.com/holdfastdb/holdfast/rpc/flags/eval/logic"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval/jsonvalue"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval/logic"
 )
 
 func TestJsonLogicVectors(t *testing.T) {

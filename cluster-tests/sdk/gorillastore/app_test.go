@@ -9,7 +9,7 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/holdfastdb/holdfast/client/gorillastore"
+	"github.com/holdfastdb/holdfast/client/sessions/gorillastore"
 )
 
 // app is a web application with logins. It answers errors of its store with status 500. A request to /slow loads its

@@ -4,8 +4,8 @@ import (
 	"net/http"
 	"testing"
 
-	"github.com/holdfastdb/holdfast/client/gorillastore"
 	"github.com/holdfastdb/holdfast/client/sessions"
+	"github.com/holdfastdb/holdfast/client/sessions/gorillastore"
 )
 
 func TestAUserIsLoggedOutEverywhere(t *testing.T) {

@@ -19,8 +19,8 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/test/bufconn"
 
-	"github.com/holdfastdb/holdfast/client/grpclimit"
 	"github.com/holdfastdb/holdfast/client/limits"
+	"github.com/holdfastdb/holdfast/client/limits/grpclimit"
 )
 
 // service is the limited service: gRPC's own health service, which has a unary and a streaming method.

@@ -17,8 +17,8 @@ import (
 	"testing"
 
 	"github.com/holdfastdb/holdfast/client"
-	"github.com/holdfastdb/holdfast/client/httplimit"
 	"github.com/holdfastdb/holdfast/client/limits"
+	"github.com/holdfastdb/holdfast/client/limits/httplimit"
 )
 
 // served is a handler that counts its requests.

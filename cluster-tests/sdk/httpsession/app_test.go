@@ -11,8 +11,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/holdfastdb/holdfast/client/httpsession"
 	"github.com/holdfastdb/holdfast/client/sessions"
+	"github.com/holdfastdb/holdfast/client/sessions/httpsession"
 )
 
 // newApp starts a web application with logins.

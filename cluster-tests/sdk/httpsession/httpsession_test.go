@@ -5,8 +5,8 @@ import (
 	"net/http"
 	"testing"
 
-	"github.com/holdfastdb/holdfast/client/httpsession"
 	"github.com/holdfastdb/holdfast/client/sessions"
+	"github.com/holdfastdb/holdfast/client/sessions/httpsession"
 )
 
 // whoami answers with the name of the user.

@@ -6,8 +6,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/holdfastdb/holdfast/client/httpsession"
 	"github.com/holdfastdb/holdfast/client/sessions"
+	"github.com/holdfastdb/holdfast/client/sessions/httpsession"
 )
 
 func fromHeaders(sessions httpsession.Sessions) *httpsession.Guard {

@@ -16,7 +16,7 @@ import (
 
 	"github.com/alexedwards/scs/v2"
 
-	"github.com/holdfastdb/holdfast/client/scsstore"
+	"github.com/holdfastdb/holdfast/client/sessions/scsstore"
 )
 
 // app is a web application with logins. A request to /slow stays in its handler until the test sends to goOn.

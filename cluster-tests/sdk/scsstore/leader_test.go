@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/client/holdfasttest"
-	"github.com/holdfastdb/holdfast/client/scsstore"
 	"github.com/holdfastdb/holdfast/client/sessions"
+	"github.com/holdfastdb/holdfast/client/sessions/scsstore"
 )
 
 // A web application runs in two processes on a real cluster while the leader of the session's shard stops. All users

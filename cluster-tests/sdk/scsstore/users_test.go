@@ -8,8 +8,8 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/holdfastdb/holdfast/client/scsstore"
 	"github.com/holdfastdb/holdfast/client/sessions"
+	"github.com/holdfastdb/holdfast/client/sessions/scsstore"
 )
 
 // A user with two browsers is logged out everywhere, while a page of one of them loads.

@@ -9,7 +9,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/holdfastdb/holdfast/client"
-	"github.com/holdfastdb/holdfast/rpc/certs"
+	"github.com/holdfastdb/holdfast/internal/certs"
 )
 
 // credentials has the flags that secure the connection to a cluster. The key itself is not a flag, because other users

@@ -5,7 +5,7 @@ import (
 	"testing"
 	"unicode/utf8"
 
-	pb "github.com/holdfastdb/holdfast/rpc/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
 )
 
 func TestNumbersArePrintedWithoutAnExponent(t *testing.T) {

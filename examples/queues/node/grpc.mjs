@@ -6,7 +6,7 @@ import grpc from "@grpc/grpc-js";
 import loader from "@grpc/proto-loader";
 
 // protobufjs, which the loader installs, has google/api/annotations.proto.
-const includeDirs = ["../../../rpc/proto", "node_modules/protobufjs"].map((dir) => fileURLToPath(new URL(dir, import.meta.url)));
+const includeDirs = ["../../../api/proto", "node_modules/protobufjs"].map((dir) => fileURLToPath(new URL(dir, import.meta.url)));
 const definition = loader.loadSync("holdfast/queues/v1/tasks.proto", { includeDirs, keepCase: true, defaults: true });
 const { Tasks } = grpc.loadPackageDefinition(definition).holdfast.queues.v1;
 const client = new Tasks(process.env.HOLDFAST_ADDR ?? "127.0.0.1:7400", grpc.credentials.createInsecure());

@@ -9,7 +9,7 @@ import time
 import grpc
 
 # grpc compiles the .proto files that it finds in sys.path. An application would generate the code in its build.
-sys.path.append(str(pathlib.Path(__file__).resolve().parents[3] / "rpc/proto"))
+sys.path.append(str(pathlib.Path(__file__).resolve().parents[3] / "api/proto"))
 NewTask = grpc.protos("holdfast/queues/v1/task.proto").NewTask
 pb, services = grpc.protos_and_services("holdfast/queues/v1/tasks.proto")
 tasks = services.TasksStub(grpc.insecure_channel(os.environ.get("HOLDFAST_ADDR", "127.0.0.1:7400")))

@@ -1,0 +1,49 @@
+// Package audit reads the audit log of a cluster.
+package audit
+
+import (
+	"context"
+	"iter"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/audit"
+	"github.com/holdfastdb/holdfast/internal/conn"
+)
+
+// The requests and responses. audit.proto describes their fields.
+type (
+	Record    = pb.AuditRecord
+	Filter    = pb.ListRecordsRequest
+	Retention = pb.Retention
+)
+
+// Log is the API of the audit log.
+type Log struct {
+	c   *conn.Conn
+	api pb.AuditClient
+}
+
+// New is called by Client.Audit.
+func New(c *conn.Conn) *Log { return &Log{c, pb.NewAuditClient(c)} }
+
+// Records yields the records that match a filter, newest first. The filter may be nil.
+func (l *Log) Records(ctx context.Context, f *Filter) iter.Seq2[*Record, error] {
+	return conn.Pages(f.GetPageToken(), func(token string) ([]*Record, string, error) {
+		q := &Filter{}
+		proto.Merge(q, f)
+		q.PageToken = token
+		r, err := conn.Call(ctx, l.c, conn.ReadOnly, l.api.ListRecords, q)
+		return r.GetRecords(), r.GetNextPageToken(), err
+	})
+}
+
+// Retention returns how long records are kept, and how full the log is.
+func (l *Log) Retention(ctx context.Context) (*Retention, error) {
+	return conn.Call(ctx, l.c, conn.ReadOnly, l.api.GetRetention, &pb.GetRetentionRequest{})
+}
+
+// SetRetention sets how long records are kept, including existing ones.
+func (l *Log) SetRetention(ctx context.Context, days uint32) (*Retention, error) {
+	return conn.Call(ctx, l.c, conn.Idempotent, l.api.SetRetention, &pb.SetRetentionRequest{Days: days})
+}

@@ -1,0 +1,71 @@
+// Package keys manages API keys and the names of client certificates. To use it, call client.Client.Keys.
+package keys
+
+import (
+	"context"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
+	"github.com/holdfastdb/holdfast/internal/conn"
+)
+
+// The requests and responses. keys.proto describes their fields.
+type (
+	Key           = pb.Key
+	CreateRequest = pb.CreateKeyRequest
+	RotateRequest = pb.RotateKeyRequest
+	RevokeRequest = pb.RevokeKeyRequest
+	Identity      = pb.Identity
+	Login         = pb.Login
+)
+
+// Keys manages the keys of a cluster. It is safe for concurrent use.
+type Keys struct{ api pb.KeysClient }
+
+// New is for package client. Programs call client.Client.Keys.
+func New(c *conn.Conn) *Keys { return &Keys{pb.NewKeysClient(c)} }
+
+// Create creates a key and returns it with its secret. If the response is lost, Rotate gets another secret.
+func (k *Keys) Create(ctx context.Context, q *CreateRequest) (*Key, error) {
+	return k.api.CreateKey(ctx, q)
+}
+
+// Rotate returns a key with a new secret. Earlier secrets stay valid during the overlap.
+func (k *Keys) Rotate(ctx context.Context, q *RotateRequest) (*Key, error) {
+	return k.api.RotateKey(ctx, q)
+}
+
+// Revoke ends a key.
+func (k *Keys) Revoke(ctx context.Context, q *RevokeRequest) (*Key, error) {
+	return k.api.RevokeKey(ctx, q)
+}
+
+// List returns all keys that the caller may see, without secrets.
+func (k *Keys) List(ctx context.Context) ([]*Key, error) {
+	var list []*Key
+	for q := new(pb.ListKeysRequest); ; {
+		page, err := k.api.ListKeys(ctx, q)
+		if err != nil {
+			return nil, err
+		}
+		list, q.PageToken = append(list, page.Keys...), page.NextPageToken
+		if q.PageToken == "" {
+			return list, nil
+		}
+	}
+}
+
+// WhoAmI returns the name and grants of the client's credential.
+func (k *Keys) WhoAmI(ctx context.Context) (*Identity, error) {
+	return k.api.WhoAmI(ctx, &pb.WhoAmIRequest{})
+}
+
+// Logins returns the logins of the console that the caller may see, newest first.
+func (k *Keys) Logins(ctx context.Context) ([]*Login, error) {
+	list, err := k.api.ListLogins(ctx, &pb.ListLoginsRequest{})
+	return list.GetLogins(), err
+}
+
+// EndLogin ends a login of the console. Its credential stays valid.
+func (k *Keys) EndLogin(ctx context.Context, id string) (*Login, error) {
+	return k.api.EndLogin(ctx, &pb.EndLoginRequest{Id: id})
+}

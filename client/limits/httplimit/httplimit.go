@@ -1,0 +1,152 @@
+// Package httplimit is a middleware that rate-limits the requests of a net/http server.
+//
+//	limited := httplimit.New(c.Limits(), httplimit.ByIP).Wrap(handler)
+//
+// A denied request gets status 429 with a Retry-After header and a problem document (RFC 9457). Responses also have the
+// headers RateLimit and RateLimit-Policy of draft-ietf-httpapi-ratelimit-headers.
+package httplimit
+
+import (
+	"encoding/json"
+	"errors"
+	"log/slog"
+	"net/http"
+	"time"
+
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/clientip"
+	"github.com/holdfastdb/holdfast/client/limits"
+	"github.com/holdfastdb/holdfast/internal/protocol/limits/limitheader"
+)
+
+// Key returns the request to check for an HTTP request. If it returns false, the HTTP request is not limited.
+type Key func(r *http.Request) (limits.Request, bool)
+
+// ByNetwork returns a Key that identifies IPv4 clients by their address, and IPv6 clients by the first 64 bits of it,
+// because a client can use all addresses that begin with these. ip returns the client's address: clientip.Connection, or
+// behind proxies clientip.XForwardedFor or clientip.Forwarded. Requests for which it returns "" are not limited.
+//
+// For IPv6 networks of another size, write a Key that calls clientip.Network.
+func ByNetwork(ip func(*http.Request) string) Key {
+	return func(r *http.Request) (limits.Request, bool) {
+		network := clientip.Network(ip(r), 64)
+		return limits.Request{IP: network, Resource: r.URL.Path}, network != ""
+	}
+}
+
+// ByIP is ByNetwork for the address of the connection. Do not use it behind a proxy, because it would limit the address of
+// the proxy, or on a Unix socket.
+func ByIP(r *http.Request) (limits.Request, bool) { return byConnection(r) }
+
+var byConnection = ByNetwork(clientip.Connection)
+
+// ByHeader returns a Key that identifies clients by the value of a header, such as an API key. Requests without the
+// header are not limited.
+func ByHeader(name string) Key {
+	return func(r *http.Request) (limits.Request, bool) {
+		v := r.Header.Get(name)
+		return limits.Request{Client: v, Resource: r.URL.Path}, v != ""
+	}
+}
+
+// Limiter is a middleware. Change its fields before the first request.
+type Limiter struct {
+	Limits *limits.Limits
+	Key    Key
+	// Leased uses leased tokens, which saves most round trips; see limits.Limits.Async. While the cluster is
+	// unavailable, the on_unavailable setting of a policy then decides.
+	Leased bool
+	// OnError handles a request whose limit cannot be checked, because the cluster is unavailable. If it is nil, such
+	// requests are allowed, so that the service does not depend on the limiter. Requests with invalid values get status
+	// 400 instead.
+	OnError func(w http.ResponseWriter, r *http.Request, err error, next http.Handler)
+	// Logger logs requests that could not be checked. By default nothing is logged.
+	Logger *slog.Logger
+}
+
+// New returns a middleware with the default settings.
+func New(l *limits.Limits, key Key) *Limiter {
+	return &Limiter{Limits: l, Key: key, Logger: slog.New(slog.DiscardHandler)}
+}
+
+// Wrap returns a handler that checks the limit of each request before it calls next.
+func (l *Limiter) Wrap(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		q, limited := l.Key(r)
+		if !limited {
+			next.ServeHTTP(w, r)
+			return
+		}
+		decide := l.Limits.Check
+		if l.Leased {
+			decide = l.Limits.Async
+		}
+		d, err := decide(r.Context(), q)
+		switch {
+		case err != nil && r.Context().Err() != nil: // clients must not bypass the limit by disconnecting early
+			w.WriteHeader(http.StatusServiceUnavailable)
+			return
+		case errors.Is(err, client.ErrInvalid): // or by sending invalid values
+			l.Logger.Info("request refused: its values are invalid for a rate limit", "error", err)
+			problem(w, http.StatusBadRequest, map[string]any{"detail": "the request cannot be rate limited: " + err.Error()})
+			return
+		case err != nil && l.OnError != nil:
+			l.OnError(w, r, err, next)
+			return
+		case err != nil:
+			l.Logger.Warn("cannot check the rate limit, request allowed", "error", err)
+			next.ServeHTTP(w, r)
+			return
+		}
+		SetHeaders(w.Header(), &d)
+		if !d.Allowed {
+			deny(w, &d)
+			return
+		}
+		next.ServeHTTP(w, r)
+	})
+}
+
+// SetHeaders sets the headers RateLimit, RateLimit-Policy and Retry-After for a decision.
+func SetHeaders(h http.Header, d *limits.Decision) {
+	var limits []limitheader.Limit
+	for _, s := range d.Limits {
+		if s.Shadow {
+			continue
+		}
+		wait := time.Until(s.ResetAt)
+		if s.Denied && s.RetryAfter >= 0 {
+			wait = s.RetryAfter
+		}
+		limits = append(limits, limitheader.Limit{
+			Name: s.PolicyName, Quota: s.Limit, Remaining: s.Remaining, Window: s.Window, Calendar: s.Calendar, Concurrency: s.Concurrency,
+			Wait: wait,
+		})
+	}
+	limitheader.Set(h, limits)
+	if !d.Allowed && d.RetryAfter >= 0 {
+		h.Set("Retry-After", limitheader.RetryAfter(d.RetryAfter))
+	}
+}
+
+// deny responds with status 429 and the problem type that IANA has registered for it.
+func deny(w http.ResponseWriter, d *limits.Decision) {
+	var violated []string
+	for _, s := range d.Limits {
+		if s.Denied && !s.Shadow {
+			violated = append(violated, s.PolicyName)
+		}
+	}
+	problem(w, http.StatusTooManyRequests, map[string]any{
+		"type":   "https://iana.org/assignments/http-problem-types#quota-exceeded",
+		"detail": "rate limit exceeded", "violated-policies": violated,
+	})
+}
+
+// problem responds with a problem document.
+func problem(w http.ResponseWriter, status int, members map[string]any) {
+	members["status"], members["title"] = status, http.StatusText(status)
+	w.Header().Set("Content-Type", "application/problem+json")
+	w.WriteHeader(status)
+	_ = json.NewEncoder(w).Encode(members)
+}

@@ -1,0 +1,347 @@
+package gorillastore_test
+
+import (
+	"context"
+	"errors"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/gorilla/sessions"
+
+	"github.com/holdfastdb/holdfast/client"
+	holdfast "github.com/holdfastdb/holdfast/client/sessions"
+	"github.com/holdfastdb/holdfast/client/sessions/gorillastore"
+)
+
+// memory is an in-memory implementation of gorillastore.Sessions.
+type memory struct {
+	mu      sync.Mutex
+	rows    map[holdfast.SavedKey][]byte
+	expires map[holdfast.SavedKey]time.Time
+	dead    map[holdfast.SavedKey]bool
+	down    bool // Find fails
+}
+
+func newMemory() *memory {
+	return &memory{
+		rows: make(map[holdfast.SavedKey][]byte), expires: make(map[holdfast.SavedKey]time.Time),
+		dead: make(map[holdfast.SavedKey]bool),
+	}
+}
+
+func (m *memory) Save(_ context.Context, key holdfast.SavedKey, data []byte, expires time.Time) error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if until, found := m.expires[key]; m.dead[key] || found && !time.Now().Before(until) {
+		return client.ErrConflict
+	}
+	m.rows[key], m.expires[key] = data, expires
+	return nil
+}
+
+func (m *memory) Find(_ context.Context, token string) ([]byte, bool, error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.down {
+		return nil, false, client.ErrUnavailable
+	}
+	k := holdfast.KeyOf(token)
+	data, found := m.rows[k]
+	return data, found && time.Now().Before(m.expires[k]), nil
+}
+
+func (m *memory) Drop(_ context.Context, key holdfast.SavedKey) (bool, error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	_, found := m.rows[key]
+	delete(m.rows, key)
+	m.dead[key] = m.dead[key] || found
+	return found, nil
+}
+
+var key = []byte("a key of 32 bytes to sign cookies")
+
+// request returns a request with the cookies of a response.
+func request(answer *httptest.ResponseRecorder) *http.Request {
+	r := httptest.NewRequest(http.MethodGet, "/", nil)
+	if answer != nil {
+		for _, c := range answer.Result().Cookies() {
+			if c.MaxAge >= 0 {
+				r.AddCookie(c)
+			}
+		}
+	}
+	return r
+}
+
+func open(t *testing.T, s sessions.Store, r *http.Request) *sessions.Session {
+	t.Helper()
+	session, err := s.Get(r, "session")
+	if err != nil {
+		t.Fatal(err)
+	}
+	return session
+}
+
+func save(t *testing.T, r *http.Request, session *sessions.Session) *httptest.ResponseRecorder {
+	t.Helper()
+	w := httptest.NewRecorder()
+	if err := session.Save(r, w); err != nil {
+		t.Fatal(err)
+	}
+	return w
+}
+
+// login saves a session with a user, and returns the response with its cookie.
+func login(t *testing.T, s sessions.Store, user string) *httptest.ResponseRecorder {
+	t.Helper()
+	r := request(nil)
+	session := open(t, s, r)
+	session.Values["user"] = user
+	return save(t, r, session)
+}
+
+func TestSavedSessionsCanBeLoaded(t *testing.T) {
+	s := gorillastore.New(newMemory(), key)
+	answer := login(t, s, "alice")
+	session := open(t, s, request(answer))
+	if session.IsNew || session.Values["user"] != "alice" {
+		t.Errorf("new: %v, values %v", session.IsNew, session.Values)
+	}
+	c := answer.Result().Cookies()[0]
+	if !c.Secure || !c.HttpOnly || c.SameSite != http.SameSiteLaxMode || c.Path != "/" {
+		t.Errorf("got cookie %v, want one with Secure, HttpOnly, SameSite=Lax and Path=/", c)
+	}
+	session.Values["user"] = "alice again"
+	save(t, request(answer), session)
+	if again := open(t, s, request(answer)); again.Values["user"] != "alice again" || again.ID != session.ID {
+		t.Errorf("after the second save: %v", again.Values)
+	}
+}
+
+func TestSessionIsNewWithoutACookie(t *testing.T) {
+	s := gorillastore.New(newMemory(), key)
+	if session := open(t, s, request(nil)); !session.IsNew || session.ID != "" {
+		t.Errorf("%+v", session)
+	}
+}
+
+// Applications treat an error of the store as an outage. A browser sends its cookie with every request, so an invalid
+// cookie must not cause an error.
+func TestInvalidCookiesResultInNewSessions(t *testing.T) {
+	s := gorillastore.New(newMemory(), key)
+	foreign := login(t, gorillastore.New(newMemory(), []byte("another key, which is not the right one")), "alice")
+	for name, value := range map[string]string{
+		"signed with another key": foreign.Result().Cookies()[0].Value, "nothing": "", "a text": "hello",
+		"a long text": strings.Repeat("x", 10_000), "bytes that are no text": "\xef\x00",
+	} {
+		r := httptest.NewRequest(http.MethodGet, "/", nil)
+		r.Header.Set("Cookie", "session="+value)
+		session, err := s.Get(r, "session")
+		if err != nil || !session.IsNew || session.ID != "" {
+			t.Errorf("%s: %+v, %v", name, session, err)
+		}
+	}
+}
+
+func TestStoreWithoutKeysReturnsAnError(t *testing.T) {
+	r := request(login(t, gorillastore.New(newMemory(), key), "alice"))
+	if _, err := gorillastore.New(newMemory()).Get(r, "session"); err == nil {
+		t.Error("got no error")
+	}
+}
+
+// Otherwise an attacker could plant the cookie of an ended session and then know the id of the next one.
+func TestNewSessionAfterLogoutHasANewID(t *testing.T) {
+	s := gorillastore.New(newMemory(), key)
+	answer := login(t, s, "alice")
+	before := open(t, s, request(answer)).ID
+	logout(t, s, answer)
+	r := request(answer)
+	session := open(t, s, r)
+	if !session.IsNew || len(session.Values) != 0 {
+		t.Fatalf("after the logout: %v", session.Values)
+	}
+	if save(t, r, session); session.ID == before || session.ID == "" {
+		t.Errorf("the new session has the old id %q", session.ID)
+	}
+}
+
+func logout(t *testing.T, s sessions.Store, answer *httptest.ResponseRecorder) {
+	t.Helper()
+	r := request(answer)
+	session := open(t, s, r)
+	session.Options.MaxAge = -1
+	w := save(t, r, session)
+	if c := w.Result().Cookies()[0]; c.MaxAge >= 0 {
+		t.Errorf("the cookie was not deleted: %v", c)
+	}
+}
+
+// Applications often ignore the error of Get.
+func TestLogoutEndsASessionThatCouldNotBeLoaded(t *testing.T) {
+	m := newMemory()
+	s := gorillastore.New(m, key)
+	answer := login(t, s, "alice")
+	r := request(answer)
+	m.down = true
+	session, err := s.Get(r, "session")
+	if err == nil {
+		t.Fatal("got no error from a cluster that is down")
+	}
+	m.down = false
+	session.Options.MaxAge = -1
+	save(t, r, session)
+	if again := open(t, s, request(answer)); !again.IsNew {
+		t.Errorf("after the logout, the cookie opens %v", again.Values)
+	}
+}
+
+// An attacker may have planted the cookie of a session before the user logged in.
+func TestRenewKeepsTheValuesUnderANewID(t *testing.T) {
+	s := gorillastore.New(newMemory(), key)
+	visitor := login(t, s, "visitor")
+	r, w := request(visitor), httptest.NewRecorder()
+	session := open(t, s, r)
+	before := session.ID
+	session.Values["page"] = "cart"
+	if err := s.Renew(r, w, session); err != nil || session.ID == before || session.ID == "" {
+		t.Fatalf("the id changed from %q to %q, %v", before, session.ID, err)
+	}
+	if now := open(t, s, request(w)); now.Values["user"] != "visitor" || now.Values["page"] != "cart" {
+		t.Errorf("the new cookie opens %v", now.Values)
+	}
+	if old := open(t, s, request(visitor)); !old.IsNew {
+		t.Errorf("the old cookie opens %v", old.Values)
+	}
+}
+
+func TestSessionsExpireAfterMaxAge(t *testing.T) {
+	m := newMemory()
+	s := gorillastore.New(m, key)
+	s.Options.MaxAge = 60
+	login(t, s, "alice")
+	for _, until := range m.expires {
+		if left := time.Until(until); left > time.Minute || left < 50*time.Second {
+			t.Errorf("the session expires in %v, want about a minute", left)
+		}
+	}
+}
+
+func TestSessionsWithDifferentNamesAreSeparate(t *testing.T) {
+	s := gorillastore.New(newMemory(), key)
+	answer := login(t, s, "alice")
+	c := answer.Result().Cookies()[0]
+	r := httptest.NewRequest(http.MethodGet, "/", nil)
+	r.AddCookie(&http.Cookie{Name: "other", Value: c.Value})
+	if session, err := s.Get(r, "other"); err != nil || !session.IsNew {
+		t.Errorf("the cookie of one session opens another: %+v, %v", session, err)
+	}
+}
+
+// Request 1 loads the session, request 2 logs out, and request 1 saves the session. Many stores restore the session then.
+func TestALateSaveDoesNotUndoALogout(t *testing.T) {
+	for name, report := range map[string]bool{"by default": false, "as an error": true} {
+		t.Run(name, func(t *testing.T) {
+			s := gorillastore.New(newMemory(), key)
+			if report {
+				s.IgnoreLateSaves = false
+			}
+			answer := login(t, s, "alice")
+			first := request(answer)
+			session := open(t, s, first)
+			logout(t, s, answer)
+			session.Values["page"] = "late"
+			w := httptest.NewRecorder()
+			err := session.Save(first, w)
+			switch {
+			case report && !errors.Is(err, client.ErrConflict):
+				t.Errorf("got %v, want a conflict", err)
+			case !report && err != nil:
+				t.Errorf("got %v, want no error", err)
+			}
+			if cookies := w.Result().Cookies(); len(cookies) != 0 { // the browser may have logged in again
+				t.Errorf("the late response sets the cookies %v", cookies)
+			}
+			if again := open(t, s, request(answer)); !again.IsNew {
+				t.Errorf("the session was restored: %v", again.Values)
+			}
+		})
+	}
+}
+
+func TestCookieWithoutMaxAgeLastsUntilTheBrowserCloses(t *testing.T) {
+	m := newMemory()
+	s := gorillastore.New(m, key)
+	s.Options.MaxAge = 0
+	answer := login(t, s, "alice")
+	if c := answer.Result().Cookies()[0]; c.Value == "" || c.MaxAge != 0 || !c.Expires.IsZero() {
+		t.Errorf("got cookie %v, want one without Max-Age and Expires", c)
+	}
+	if session := open(t, s, request(answer)); session.Values["user"] != "alice" {
+		t.Errorf("the session has the values %v", session.Values)
+	}
+	for _, until := range m.expires {
+		if left := time.Until(until); left > 24*time.Hour || left < 23*time.Hour {
+			t.Errorf("the session expires in %v, want a day", left)
+		}
+	}
+}
+
+// This is how applications change the id of a session at a login.
+func TestSessionEndedAndSavedInOneRequestGetsANewID(t *testing.T) {
+	s := gorillastore.New(newMemory(), key)
+	answer := login(t, s, "nobody")
+	r := request(answer)
+	session := open(t, s, r)
+	before := session.ID
+	session.Options.MaxAge = -1
+	save(t, r, session)
+	session.Options.MaxAge, session.Values["user"] = 60, "alice"
+	answer = save(t, r, session)
+	if again := open(t, s, request(answer)); again.Values["user"] != "alice" || again.ID == before {
+		t.Errorf("saved again: %v under the id %q, which was %q", again.Values, again.ID, before)
+	}
+}
+
+func TestResponsesWithACookieAreNotCached(t *testing.T) {
+	answer := login(t, gorillastore.New(newMemory(), key), "alice")
+	if got := answer.Header().Get("Cache-Control"); got != "no-store" {
+		t.Errorf("Cache-Control is %q, want no-store", got)
+	}
+}
+
+func TestNamespacesSeparateApplicationsWithTheSameKey(t *testing.T) {
+	m := newMemory()
+	shop, blog, plain := gorillastore.New(m, key), gorillastore.New(m, key), gorillastore.New(m, key)
+	shop.Namespace, blog.Namespace = "shop", "blog"
+	for name, app := range map[string]*gorillastore.Store{"shop": shop, "blog": blog, "none": plain} {
+		answer := login(t, app, name)
+		for other, store := range map[string]*gorillastore.Store{"shop": shop, "blog": blog, "none": plain} {
+			if session := open(t, store, request(answer)); session.IsNew == (other == name) {
+				t.Errorf("application %s opens a session of %s with the values %v", other, name, session.Values)
+			}
+		}
+	}
+}
+
+// Older versions save sessions without a mark.
+func TestSessionsWithoutAMarkAreValid(t *testing.T) {
+	m := newMemory()
+	s := gorillastore.New(m, key)
+	answer := login(t, s, "alice")
+	data, err := s.Serializer.Serialize(map[any]any{"user": "bob"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	for k := range m.rows {
+		m.rows[k] = data
+	}
+	if session := open(t, s, request(answer)); session.Values["user"] != "bob" {
+		t.Errorf("the session has the values %v", session.Values)
+	}
+}

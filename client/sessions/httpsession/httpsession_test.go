@@ -1,0 +1,247 @@
+package httpsession_test
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/sessions"
+	"github.com/holdfastdb/holdfast/client/sessions/httpsession"
+)
+
+// answers is a fake of httpsession.Sessions with a result for each token. Other tokens cause an ErrUnavailable.
+type answers map[string]sessions.Validation
+
+func (a answers) Validate(_ context.Context, token string, _ ...sessions.ValidateOption) (sessions.Validation, error) {
+	v, known := a[token]
+	if !known {
+		return sessions.Validation{}, client.ErrUnavailable
+	}
+	return v, nil
+}
+
+func (a answers) Refresh(context.Context, string) (sessions.Tokens, error) {
+	return sessions.Tokens{}, client.ErrUnavailable
+}
+
+func (a answers) Logout(_ context.Context, token string, _ ...sessions.LogoutScope) (int, error) {
+	v, known := a[token]
+	switch {
+	case !known:
+		return 0, client.ErrUnavailable
+	case !v.Valid:
+		return 0, client.ErrToken
+	}
+	delete(a, token)
+	return 1, nil
+}
+
+var known = answers{
+	"good":  {Valid: true, Session: &sessions.Session{UserID: "alice"}},
+	"ended": {Reason: sessions.ReasonEnded},
+}
+
+// whoami responds with the user of the request's session.
+var whoami = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	if s, ok := httpsession.FromContext(r.Context()); ok {
+		_, _ = io.WriteString(w, s.UserID)
+	} else {
+		_, _ = io.WriteString(w, "nobody")
+	}
+})
+
+func TestRequestsNeedAValidSession(t *testing.T) {
+	for name, tc := range map[string]struct {
+		bearer, cookie string
+		optional       bool
+		code           int
+		body, reason   string
+	}{
+		"cookie":                           {cookie: "good", code: 200, body: "alice"},
+		"bearer token":                     {bearer: "Bearer good", code: 200, body: "alice"},
+		"lower-case scheme":                {bearer: "bearer good", code: 200, body: "alice"},
+		"header takes precedence":          {bearer: "Bearer ended", cookie: "good", code: 401, reason: "ended"},
+		"other scheme and cookie":          {bearer: "Basic good", cookie: "good", code: 200, body: "alice"},
+		"no token":                         {code: 401},
+		"ended session":                    {cookie: "ended", code: 401, reason: "ended"},
+		"no token, optional":               {optional: true, code: 200, body: "nobody"},
+		"ended session, optional":          {cookie: "ended", optional: true, code: 200, body: "nobody"},
+		"cluster is unavailable":           {cookie: "?", code: 503},
+		"cluster is unavailable, optional": {cookie: "?", optional: true, code: 503},
+	} {
+		t.Run(name, func(t *testing.T) {
+			guard := httpsession.New(known)
+			guard.Optional = tc.optional
+			r := httptest.NewRequest(http.MethodGet, "/", nil)
+			if tc.bearer != "" {
+				r.Header.Set("Authorization", tc.bearer)
+			}
+			if tc.cookie != "" {
+				r.AddCookie(&http.Cookie{Name: "session", Value: tc.cookie})
+			}
+			w := httptest.NewRecorder()
+			guard.Wrap(whoami).ServeHTTP(w, r)
+			if w.Code != tc.code {
+				t.Fatalf("status %d, want %d", w.Code, tc.code)
+			}
+			if tc.code == http.StatusOK {
+				if w.Body.String() != tc.body {
+					t.Errorf("got user %q, want %q", w.Body, tc.body)
+				}
+				return
+			}
+			var problem struct {
+				Status int
+				Reason string
+			}
+			if err := json.Unmarshal(w.Body.Bytes(), &problem); err != nil || w.Header().Get("Content-Type") != "application/problem+json" {
+				t.Fatalf("%v, %s", err, w.Header().Get("Content-Type"))
+			}
+			if problem.Status != tc.code || problem.Reason != tc.reason {
+				t.Errorf("got problem %+v", problem)
+			}
+			if challenge := w.Header().Get("WWW-Authenticate"); (challenge != "") != (tc.code == http.StatusUnauthorized) {
+				t.Errorf("got WWW-Authenticate %q", challenge)
+			}
+		})
+	}
+}
+
+// asked records the options of the last validation.
+type asked struct {
+	answers
+	options []sessions.ValidateOption
+}
+
+func (a *asked) Validate(_ context.Context, _ string, options ...sessions.ValidateOption) (sessions.Validation, error) {
+	a.options = options
+	return known["good"], nil
+}
+
+func TestWrapPassesTheAddressToValidate(t *testing.T) {
+	var a asked
+	guard := httpsession.New(&a)
+	guard.MaxStale = time.Second
+	r := httptest.NewRequest(http.MethodGet, "/", nil)
+	r.RemoteAddr = "10.0.0.1:1234"
+	r.AddCookie(&http.Cookie{Name: "session", Value: "good"})
+	guard.Wrap(whoami).ServeHTTP(httptest.NewRecorder(), r)
+	if len(a.options) != 2 || !equal(a.options[0], sessions.MaxStale(time.Second)) || !equal(a.options[1], sessions.FromIP("10.0.0.1")) {
+		t.Errorf("got options %+v", a.options)
+	}
+}
+
+func equal(a, b sessions.ValidateOption) bool {
+	return fmt.Sprint(a) == fmt.Sprint(b)
+}
+
+func TestCookiesHaveAMaxAgeOnlyWithRememberMe(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		access, refresh := time.Now().Add(time.Hour), time.Now().Add(time.Hour*24)
+		for name, tc := range map[string]struct {
+			tokens sessions.Tokens
+			want   []string
+		}{
+			"not remembered": {
+				sessions.Tokens{Token: "a", ExpiresAt: access},
+				[]string{"session=a", "session_refresh=; Max-Age=0"},
+			},
+			"remembered": {
+				sessions.Tokens{Token: "a", ExpiresAt: access, RefreshToken: "r", RefreshExpiresAt: refresh},
+				[]string{"session=a; Max-Age=3600", "session_refresh=r; Max-Age=86400"},
+			},
+			"remembered, and rotated": {
+				sessions.Tokens{Token: "a", ExpiresAt: access, RefreshExpiresAt: refresh},
+				[]string{"session=a; Max-Age=3600"},
+			},
+		} {
+			w := httptest.NewRecorder()
+			guard := httpsession.New(known)
+			guard.Path, guard.SameSite, guard.Secure, guard.HttpOnly = "", 0, false, false
+			guard.SetCookie(w, tc.tokens)
+			if got := w.Header()["Set-Cookie"]; !slices.Equal(got, tc.want) {
+				t.Errorf("%s: got %q, want %q", name, got, tc.want)
+			}
+			if got := w.Header().Get("Cache-Control"); got != "no-store" {
+				t.Errorf("%s: Cache-Control is %q, want no-store", name, got)
+			}
+		}
+	})
+}
+
+func TestCookieAttributes(t *testing.T) {
+	guard := httpsession.New(known)
+	w := httptest.NewRecorder()
+	guard.SetCookie(w, sessions.Tokens{Token: "good"})
+	if got, want := w.Header().Get("Set-Cookie"), "session=good; Path=/; HttpOnly; Secure; SameSite=Lax"; got != want {
+		t.Errorf("default: got %q, want %q", got, want)
+	}
+	guard.Domain, guard.Path, guard.SameSite, guard.Secure, guard.HttpOnly = "example.com", "/app", http.SameSiteStrictMode, false, false
+	w = httptest.NewRecorder()
+	guard.SetCookie(w, sessions.Tokens{Token: "good"})
+	if got, want := w.Header().Get("Set-Cookie"), "session=good; Path=/app; Domain=example.com; SameSite=Strict"; got != want {
+		t.Errorf("got %q, want %q", got, want)
+	}
+	w = httptest.NewRecorder()
+	guard.ClearCookie(w)
+	if got, want := w.Header().Get("Set-Cookie"), "session=; Path=/app; Domain=example.com; Max-Age=0; SameSite=Strict"; got != want {
+		t.Errorf("ClearCookie: got %q, want %q", got, want)
+	}
+}
+
+// After a change of the cookie's domain, browsers send both the old and the new cookie.
+func TestAllCookiesWithTheSameNameAreTried(t *testing.T) {
+	guard := httpsession.New(known)
+	r := httptest.NewRequest(http.MethodGet, "/", nil)
+	r.Header.Set("Cookie", "session=; session=ended; session=good")
+	w := httptest.NewRecorder()
+	guard.Wrap(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		_, _ = io.WriteString(w, guard.Token(r))
+	})).ServeHTTP(w, r)
+	if w.Code != http.StatusOK || w.Body.String() != "good" {
+		t.Errorf("got status %d and token %q, want 200 and good", w.Code, w.Body)
+	}
+}
+
+// A request can have several cookies. The logout must end the session that the browser really uses.
+func TestLogoutEndsAllSessionsOfTheRequest(t *testing.T) {
+	for name, tc := range map[string]struct {
+		cookies string
+		left    int // sessions
+		cleared bool
+	}{
+		"an old cookie and two sessions": {"session=ended; session=one; session=two", 1, true},
+		"no cookie":                      {"", 3, true},
+		"the cluster cannot be reached":  {"session=?", 3, false},
+	} {
+		sessions := answers{"ended": known["ended"], "one": known["good"], "two": known["good"]}
+		r, w := httptest.NewRequest(http.MethodPost, "/logout", nil), httptest.NewRecorder()
+		r.Header.Set("Cookie", tc.cookies)
+		err := httpsession.New(sessions).Logout(w, r)
+		if len(sessions) != tc.left || (err == nil) != tc.cleared || (len(w.Result().Cookies()) == 2) != tc.cleared {
+			t.Errorf("%s: remaining sessions %v, error %v, cookies %v", name, sessions, err, w.Result().Cookies())
+		}
+	}
+}
+
+func TestSessionsOfOtherServicesAreRefused(t *testing.T) {
+	guard := httpsession.New(answers{
+		"shop": {Valid: true, Session: &sessions.Session{Service: "shop"}}, "blog": {Valid: true, Session: &sessions.Session{Service: "blog"}},
+	})
+	guard.Service = "shop"
+	for token, want := range map[string]int{"shop": http.StatusOK, "blog": http.StatusUnauthorized} {
+		r, w := httptest.NewRequest(http.MethodGet, "/", nil), httptest.NewRecorder()
+		r.Header.Set("Authorization", "Bearer "+token)
+		if guard.Wrap(whoami).ServeHTTP(w, r); w.Code != want {
+			t.Errorf("session of service %s: got status %d, want %d", token, w.Code, want)
+		}
+	}
+}

@@ -1,0 +1,196 @@
+package httpsession_test
+
+import (
+	"context"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"slices"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/sessions"
+	"github.com/holdfastdb/holdfast/client/sessions/httpsession"
+)
+
+// remembered is a fake of httpsession.Sessions in which the refresh token "refresh" can be exchanged for "good" and "next".
+type remembered struct {
+	answers
+	takes time.Duration // duration of a refresh
+	err   error
+
+	mu        sync.Mutex
+	refreshes int
+}
+
+func (f *remembered) Refresh(ctx context.Context, token string) (sessions.Tokens, error) {
+	f.mu.Lock()
+	f.refreshes++
+	f.mu.Unlock()
+	time.Sleep(f.takes)
+	switch {
+	case ctx.Err() != nil:
+		return sessions.Tokens{}, ctx.Err()
+	case f.err != nil:
+		return sessions.Tokens{}, f.err
+	case token != "refresh":
+		return sessions.Tokens{}, client.ErrToken
+	}
+	end := time.Now().Add(time.Hour)
+	return sessions.Tokens{Token: "good", RefreshToken: "next", ExpiresAt: end, RefreshExpiresAt: end}, nil
+}
+
+func refused(reason sessions.Reason) sessions.Validation {
+	return sessions.Validation{Reason: reason, Session: &sessions.Session{UserID: "alice"}}
+}
+
+// serve returns the response to a request with these cookies.
+func serve(guard *httpsession.Guard, cookies string, change ...func(*http.Request)) *httptest.ResponseRecorder {
+	r, w := httptest.NewRequest(http.MethodGet, "/", nil), httptest.NewRecorder()
+	r.Header.Set("Cookie", cookies)
+	for _, f := range change {
+		f(r)
+	}
+	guard.Wrap(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		whoami(w, r)
+		_, _ = io.WriteString(w, " "+guard.Token(r))
+	})).ServeHTTP(w, r)
+	return w
+}
+
+// cookiesOf returns the names and values of the cookies that a response sets.
+func cookiesOf(w *httptest.ResponseRecorder) (list []string) {
+	for _, c := range w.Result().Cookies() {
+		list = append(list, c.Name+"="+c.Value)
+	}
+	return list
+}
+
+func TestExpiredAccessTokensAreRefreshed(t *testing.T) {
+	for name, cookies := range map[string]string{
+		"the browser has deleted the access token": "session_refresh=refresh",
+		"expired":                        "session=expired; session_refresh=refresh",
+		"idle":                           "session=idle; session_refresh=refresh",
+		"rotated by another request":     "session=rotated; session_refresh=refresh",
+		"an older refresh token as well": "session=expired; session_refresh=old; session_refresh=refresh",
+	} {
+		t.Run(name, func(t *testing.T) {
+			f := &remembered{answers: answers{
+				"good": known["good"], "expired": refused(sessions.ReasonExpired), "idle": refused(sessions.ReasonIdle),
+				"rotated": refused(sessions.ReasonRotated),
+			}}
+			w := serve(httpsession.New(f), cookies)
+			if w.Code != http.StatusOK || w.Body.String() != "alice good" {
+				t.Errorf("got status %d and %q, want 200 and alice with the new token", w.Code, w.Body)
+			}
+			if got := cookiesOf(w); !slices.Equal(got, []string{"session=good", "session_refresh=next"}) {
+				t.Errorf("got cookies %q, want both new tokens", got)
+			}
+			if got := w.Header().Get("Cache-Control"); got != "no-store" {
+				t.Errorf("Cache-Control is %q, want no-store", got)
+			}
+			if f.refreshes != 1 { // using an old refresh token would end its session
+				t.Errorf("%d refresh tokens were used, want 1", f.refreshes)
+			}
+		})
+	}
+}
+
+func TestTokensAreNotRefreshedIfThatCannotHelp(t *testing.T) {
+	websocket := func(r *http.Request) { r.Header.Set("Upgrade", "websocket") }
+	bearer := func(r *http.Request) { r.Header.Set("Authorization", "Bearer expired") }
+	for name, tc := range map[string]struct {
+		cookies string
+		change  func(*http.Request)
+		code    int
+	}{
+		"valid":            {"session=good", nil, 200},
+		"step-up required": {"session=step-up", nil, 401},
+		"other address":    {"session=address", nil, 401},
+		"other device":     {"session=device", nil, 401},
+		"other service":    {"session=foreign", nil, 401},
+		// Its response cannot set cookies.
+		"WebSocket handshake": {"session=expired", websocket, 401},
+		"bearer token":        {"", bearer, 401},
+	} {
+		f := &remembered{answers: answers{
+			"good": known["good"], "step-up": refused(sessions.ReasonStepUp), "address": refused(sessions.ReasonIP),
+			"device": refused(sessions.ReasonDevice), "foreign": refused(sessions.ReasonForeign), "expired": refused(sessions.ReasonExpired),
+		}}
+		if tc.change == nil {
+			tc.change = func(*http.Request) {}
+		}
+		w := serve(httpsession.New(f), tc.cookies+"; session_refresh=refresh", tc.change)
+		if w.Code != tc.code || f.refreshes != 0 || len(cookiesOf(w)) != 0 {
+			t.Errorf("%s: got status %d, %d refreshes and cookies %q; want %d and none", name, w.Code, f.refreshes, cookiesOf(w), tc.code)
+		}
+	}
+}
+
+// The cookie with the access token stays. The user may have logged in again while this request was under way.
+func TestARefusedRefreshTokenIsDeleted(t *testing.T) {
+	for optional, want := range map[bool]int{false: http.StatusUnauthorized, true: http.StatusOK} {
+		guard := httpsession.New(&remembered{answers: answers{"expired": refused(sessions.ReasonExpired)}})
+		guard.Optional = optional
+		w := serve(guard, "session=expired; session_refresh=old")
+		if got := cookiesOf(w); w.Code != want || !slices.Equal(got, []string{"session_refresh="}) {
+			t.Errorf("optional %v: got status %d and cookies %q, want %d and the refresh token deleted", optional, w.Code, got, want)
+		}
+	}
+}
+
+func TestCookiesSurviveAnOutage(t *testing.T) {
+	for name, tc := range map[string]struct {
+		sessions *remembered
+		want     []string
+	}{
+		"of the refresh": {&remembered{answers: answers{"good": known["good"]}, err: client.ErrUnavailable}, nil},
+		// The old tokens have been exchanged, so the browser needs the new ones.
+		"of the validation after a refresh": {&remembered{}, []string{"session=good", "session_refresh=next"}},
+	} {
+		w := serve(httpsession.New(tc.sessions), "session_refresh=refresh")
+		if got := cookiesOf(w); w.Code != http.StatusServiceUnavailable || !slices.Equal(got, tc.want) {
+			t.Errorf("%s: got status %d and cookies %q, want 503 and %q", name, w.Code, got, tc.want)
+		}
+	}
+}
+
+// A page sends many requests at once. If the browser cancels the first one, the others still get an answer.
+func TestConcurrentRequestsShareOneRefresh(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := &remembered{answers: answers{"good": known["good"]}, takes: time.Second}
+		guard := httpsession.New(f)
+		first, cancel := context.WithCancel(t.Context())
+		go serve(guard, "session_refresh=refresh", func(r *http.Request) { *r = *r.WithContext(first) })
+		synctest.Wait()
+		var page sync.WaitGroup
+		for range 100 {
+			page.Go(func() {
+				if w := serve(guard, "session_refresh=refresh"); w.Code != http.StatusOK || len(cookiesOf(w)) != 2 {
+					t.Errorf("got status %d and cookies %q, want 200 and both tokens", w.Code, cookiesOf(w))
+				}
+			})
+		}
+		synctest.Wait()
+		cancel()
+		page.Wait()
+		if f.refreshes != 1 {
+			t.Errorf("%d refreshes, want 1", f.refreshes)
+		}
+	})
+}
+
+func TestLogoutWorksWithTheRefreshTokenAlone(t *testing.T) {
+	left := answers{"refresh": known["good"]}
+	r, w := httptest.NewRequest(http.MethodPost, "/logout", nil), httptest.NewRecorder()
+	r.Header.Set("Cookie", "session_refresh=refresh")
+	if err := httpsession.New(left).Logout(w, r); err != nil || len(left) != 0 {
+		t.Errorf("remaining sessions %v, %v", left, err)
+	}
+	if got := cookiesOf(w); !slices.Equal(got, []string{"session=", "session_refresh="}) {
+		t.Errorf("got cookies %q, want both deleted", got)
+	}
+}

@@ -1,0 +1,236 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/client"
+)
+
+// holdfastPeer is a running Holdfast cluster and a client.
+type holdfastPeer struct {
+	nodes       []*process
+	client      *client.Client
+	config      client.Config
+	limits      *client.Limits
+	grpc        string   // of the first node
+	http        []string // of all nodes
+	redirect    string   // the public address of the first node
+	names       []string
+	tokens, ids []string // of the sessions that fill has created
+}
+
+// startHoldfast builds the binary, starts three nodes, and waits until the cluster is ready for measurements.
+func startHoldfast(ctx context.Context, dir string, shards int) (*holdfastPeer, error) {
+	return startCluster(ctx, dir, 3, shards, false)
+}
+
+// startCluster is like startHoldfast. A secured cluster needs TLS and an API key.
+func startCluster(ctx context.Context, dir string, nodes, shards int, secured bool) (_ *holdfastPeer, err error) {
+	binary := filepath.Join(dir, "holdfast")
+	build := exec.CommandContext(ctx, "go", "build", "-o", binary, "./cmd/holdfast")
+	build.Dir, build.Stderr = "../..", os.Stderr
+	if err := build.Run(); err != nil {
+		return nil, fmt.Errorf("build holdfast: %w", err)
+	}
+	var flags []string
+	var cfg client.Config
+	if secured {
+		if flags, cfg, err = secure(ctx, binary, dir); err != nil {
+			return nil, err
+		}
+	}
+	if shards != defaultShards {
+		flags = append(flags, "--shards", strconv.Itoa(shards))
+	}
+	p := &holdfastPeer{names: keyNames(manyKeys)}
+	defer func() {
+		if err != nil {
+			p.close()
+		}
+	}()
+	addrs, err := freeAddrs(4*nodes + 1)
+	if err != nil {
+		return nil, err
+	}
+	for i := range nodes {
+		a := addrs[i*4:]
+		args := []string{
+			"start", "--name", "n" + strconv.Itoa(i+1), "--data", filepath.Join(dir, "holdfast-"+strconv.Itoa(i+1)),
+			"--grpc", a[0], "--http", a[1], "--peer", a[2], "--gossip", a[3], "--log-level", "warn", "--pprof",
+		}
+		p.http = append(p.http, a[1])
+		if i == 0 {
+			p.grpc, p.redirect = a[0], addrs[4*nodes]
+			args = append(args, "--bootstrap", "--redirect", p.redirect)
+		} else {
+			args = append(args, "--join", addrs[3])
+		}
+		n, err := startProcessTo(ctx, nil, binary, append(args, flags...)...)
+		if err != nil {
+			return nil, err
+		}
+		p.nodes = append(p.nodes, n)
+	}
+	begin, cancel := context.WithTimeout(ctx, time.Duration(nodes)*20*time.Second)
+	defer cancel()
+	cfg.Addrs = addrs[:1]
+	for p.client, err = client.Dial(begin, cfg); errors.Is(err, client.ErrUnauthenticated); p.client, err = client.Dial(begin, cfg) {
+		time.Sleep(time.Second) // the node has not stored the admin key yet
+	}
+	if err != nil {
+		return nil, err
+	}
+	p.config, p.limits = cfg, p.client.Limits()
+	if err := p.settle(begin); err != nil {
+		return nil, err
+	}
+	return p, p.prepare(begin)
+}
+
+// settle waits until the cluster is healthy and its leaders are spread. In a large cluster, some nodes may lead nothing.
+func (p *holdfastPeer) settle(ctx context.Context) error {
+	for {
+		r, err := pb.NewClusterClient(p.client.Conn()).Status(ctx, &pb.ClusterStatusRequest{})
+		if err == nil && r.Healthy && len(r.Nodes) == len(p.nodes) {
+			leads := map[string]int{}
+			for _, s := range r.Shards[1:] { // without the catalog
+				leads[s.Info.Leader]++
+			}
+			if most := min(len(p.nodes), len(r.Shards)-1); len(leads) >= most-most/4 {
+				return nil
+			}
+		}
+		select {
+		case <-time.After(100 * time.Millisecond):
+		case <-ctx.Done():
+			return fmt.Errorf("the cluster did not become ready: %w", errors.Join(err, ctx.Err()))
+		}
+	}
+}
+
+// prepare creates a policy that never denies a check.
+func (p *holdfastPeer) prepare(ctx context.Context) error {
+	policies := pb.NewPoliciesClient(p.client.Conn())
+	policy, err := policies.CreatePolicy(ctx, &pb.CreatePolicyRequest{Name: "bench", Algorithm: "token_bucket", RateLimit: 1_000_000_000, TimeWindow: 3600})
+	if err != nil {
+		return err
+	}
+	_, err = policies.AssignClients(ctx, &pb.AssignClientsRequest{PolicyId: policy.PolicyId, ClientIds: []string{"*"}})
+	return err
+}
+
+func (p *holdfastPeer) check(ctx context.Context, _, key int) error {
+	d, err := p.limits.Check(ctx, client.Request{Client: p.names[key]})
+	if err == nil && (!d.Allowed || d.Policy == "") {
+		return fmt.Errorf("check was denied or no policy applied: %+v", d)
+	}
+	return err
+}
+
+func (p *holdfastPeer) lease(ctx context.Context, _, key int) error {
+	d, err := p.limits.Async(ctx, client.Request{Client: p.names[key]})
+	if err == nil && (!d.Allowed || d.Fallback) {
+		return fmt.Errorf("check was denied or decided without a lease: %+v", d)
+	}
+	return err
+}
+
+// usage returns the CPU time of all nodes together, and the resident memory of the largest one in bytes.
+func (p *holdfastPeer) usage() (cpu time.Duration, largest int64, err error) {
+	for _, n := range p.nodes {
+		stat, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", n.cmd.Process.Pid))
+		if err != nil {
+			return 0, 0, err
+		}
+		// The process name in parentheses may contain spaces, so skip it; see proc(5).
+		_, rest, _ := strings.Cut(string(stat), ") ")
+		fields := strings.Fields(rest)
+		user, _ := strconv.Atoi(fields[11])
+		system, _ := strconv.Atoi(fields[12])
+		pages, _ := strconv.ParseInt(fields[21], 10, 64)
+		const ticksPerSecond = 100
+		cpu += time.Duration(user+system) * time.Second / ticksPerSecond
+		largest = max(largest, pages*int64(os.Getpagesize()))
+	}
+	return cpu, largest, nil
+}
+
+// memory describes the largest resident memory and the largest live heap of a node.
+func (p *holdfastPeer) memory(ctx context.Context) (string, error) {
+	_, resident, err := p.usage()
+	if err != nil {
+		return "", err
+	}
+	var largest int64
+	for _, addr := range p.http {
+		heap, err := liveHeap(ctx, addr)
+		if err != nil {
+			return "", fmt.Errorf("read the heap profile of %s: %w", addr, err)
+		}
+		largest = max(largest, heap)
+	}
+	return fmt.Sprintf("%d MB resident and %d MB of live heap", resident/1e6, largest/1e6), nil
+}
+
+// liveHeap returns the bytes on the heap of a node after a garbage collection.
+func liveHeap(ctx context.Context, addr string) (bytes int64, err error) {
+	q, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+addr+"/debug/pprof/heap?gc=1&debug=1", nil)
+	if err != nil {
+		return 0, err
+	}
+	r, err := http.DefaultClient.Do(q)
+	if err != nil {
+		return 0, err
+	}
+	defer r.Body.Close()
+	profile, err := io.ReadAll(r.Body)
+	if err != nil {
+		return 0, err
+	}
+	_, value, _ := strings.Cut(string(profile), "# HeapAlloc = ")
+	_, err = fmt.Sscan(value, &bytes)
+	return bytes, err
+}
+
+func (p *holdfastPeer) close() {
+	if p.client != nil {
+		_ = p.client.Close()
+	}
+	for _, n := range p.nodes {
+		n.stop()
+	}
+}
+
+func keyNames(n int) []string {
+	names := make([]string, n)
+	for i := range names {
+		names[i] = "client-" + strconv.Itoa(i)
+	}
+	return names
+}
+
+// freeAddrs returns n free addresses on loopback.
+func freeAddrs(n int) ([]string, error) {
+	var addrs []string
+	for range n {
+		l, err := (&net.ListenConfig{}).Listen(context.Background(), "tcp", "127.0.0.1:0")
+		if err != nil {
+			return nil, err
+		}
+		defer l.Close()
+		addrs = append(addrs, l.Addr().String())
+	}
+	return addrs, nil
+}

@@ -1,0 +1,184 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/http"
+	"os"
+	"runtime"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/internal/load"
+)
+
+const (
+	manyCallers = 256
+	// maxFirstVisits is how long links may be visited one after another before redirects are measured.
+	maxFirstVisits = time.Minute
+	// maxStoredLinks is the number of links whose size is measured.
+	maxStoredLinks = 200_000
+)
+
+func longURL(i int) string { return "https://example.com/articles/" + strconv.Itoa(i) }
+
+// trial is one row of the results.
+type trial struct {
+	what, system string
+	keys         int
+	work         load.Work
+}
+
+// measureLinks compares creating links with etcd's put, and redirects with a handler that does nothing else.
+func (s *settings) measureLinks(ctx context.Context) error {
+	if s.links < 1 {
+		return errors.New("-links must be at least 1")
+	}
+	stored := min(s.links, maxStoredLinks)
+	size, err := bytesPerLink(ctx, s.dir, stored)
+	if err != nil {
+		return err
+	}
+	fmt.Printf("holdfast  %.0f bytes for a link\n", size)
+	h, err := startHoldfast(ctx, s.dir, s.shards)
+	if err != nil {
+		return err
+	}
+	defer h.close()
+	var b strings.Builder
+	fmt.Fprintf(&b, "| work, %d callers | system | ops/s | p50 | p99 | errors | Holdfast compared |\n|%s\n", manyCallers, strings.Repeat(" --- |", 7))
+	codes, err := s.compareCreating(ctx, h, &b)
+	if err != nil {
+		return err
+	}
+	if err := s.compareRedirects(ctx, h, codes, &b); err != nil {
+		return err
+	}
+	fmt.Fprintf(&b, "\nOne of %d links takes %.0f bytes on disk after compaction, with its owner, its index entries and a URL of %d bytes.\n",
+		stored, size, len(longURL(stored)))
+	fmt.Fprintf(&b, "\n%d CPUs, %s, %s; %d rounds of %v each, medians; Holdfast with %d shards.\n",
+		runtime.NumCPU(), runtime.Version(), time.Now().UTC().Format("2006-01-02"), s.rounds, s.duration, s.shards)
+	fmt.Print("\n", b.String())
+	if s.out != "" {
+		return writeSection(s.out, "links", b.String())
+	}
+	return nil
+}
+
+// compareCreating returns the codes of s.links links. It creates those that are missing after the measurement.
+func (s *settings) compareCreating(ctx context.Context, h *holdfastPeer, table *strings.Builder) ([]string, error) {
+	etcd, err := startEtcd(ctx, s.dir)
+	if err != nil {
+		return nil, err
+	}
+	codes := make([]string, s.links)
+	var created, puts atomic.Int64
+	create := func(ctx context.Context, _, key int) error {
+		l, err := h.client.Links().Create(ctx, &pb.CreateRequest{LongUrl: longURL(key)})
+		if err != nil {
+			return err
+		}
+		if i := int(created.Add(1)) - 1; i < len(codes) {
+			codes[i] = l.ShortCode
+		}
+		return nil
+	}
+	put := func(ctx context.Context, _, key int) error {
+		_, err := etcd.client.Put(ctx, codeOf(int(puts.Add(1))), longURL(key))
+		return err
+	}
+	if err = put(ctx, 0, 0); err == nil { // waits until etcd has a leader
+		err = s.compare(ctx, table, trial{"put", "etcd", manyKeys, put}, trial{"create", "holdfast", manyKeys, create})
+	}
+	etcd.close()
+	if err != nil {
+		return nil, err
+	}
+	missing := max(0, len(codes)-int(created.Load()))
+	fmt.Printf("holdfast  creating %d more links\n", missing)
+	return codes, inParallel(missing, func(i int) error { return create(ctx, 0, i) })
+}
+
+func (s *settings) compareRedirects(ctx context.Context, h *holdfastPeer, codes []string, table *strings.Builder) error {
+	addrs, err := freeAddrs(1)
+	if err != nil {
+		return err
+	}
+	server, err := startProcess(ctx, os.Args[0], "-serve-302", addrs[0])
+	if err != nil {
+		return err
+	}
+	defer server.stop()
+	bare, stopBare := load.Redirects(addrs, codes, manyCallers)
+	defer stopBare()
+	for begin := time.Now(); bare(ctx, 0, 0) != nil; time.Sleep(50 * time.Millisecond) {
+		if time.Since(begin) > 10*time.Second {
+			return errors.New("the bare HTTP server did not start")
+		}
+	}
+	visit, stop := load.Redirects([]string{h.redirect}, codes, manyCallers)
+	defer stop()
+	constant := trial{"constant 302", "net/http", 1, bare}
+	if err := s.compare(ctx, table, constant, trial{"redirect, one link", "holdfast", 1, visit}); err != nil {
+		return err
+	}
+	fmt.Println("holdfast  visiting each link once")
+	var visited atomic.Int64
+	begin := time.Now()
+	err = inParallel(manyCallers, func(caller int) (err error) {
+		for key := caller; key < len(codes) && err == nil && ctx.Err() == nil && time.Since(begin) < maxFirstVisits; key += manyCallers {
+			err = visit(ctx, caller, key)
+			visited.Add(1)
+		}
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	what := fmt.Sprintf("redirect, %d links, %d visited before", len(codes), visited.Load())
+	return s.compare(ctx, table, constant, trial{what, "holdfast", len(codes), visit})
+}
+
+// compare measures a peer and Holdfast in turns, and adds their rows to the table.
+func (s *settings) compare(ctx context.Context, table *strings.Builder, peer, own trial) error {
+	trials := []trial{own, peer}
+	var results [2][]load.Result
+	var failed [2]uint64
+	for round := range s.rounds {
+		for i, t := range trials {
+			l := load.Load{Callers: manyCallers, Keys: t.keys, Warmup: s.warmup, Duration: s.duration}
+			r := l.Run(ctx, t.work)
+			if ctx.Err() != nil {
+				return ctx.Err()
+			}
+			results[i], failed[i] = append(results[i], r), failed[i]+r.Errors
+			fmt.Printf("round %d  %-8s  %-20.20s %s\n", round+1, t.system, t.what, describe(r))
+		}
+	}
+	ratios := []string{"", fmt.Sprintf("%.2f×", medianOf(results[0], perSecond)/medianOf(results[1], perSecond))}
+	for i, r := range results {
+		fmt.Fprintf(table, "| %s | %s | %.0f | %s | %s | %d | %s |\n", trials[i].what, trials[i].system, medianOf(r, perSecond),
+			short(time.Duration(medianOf(r, p50))), short(time.Duration(medianOf(r, p99))), failed[i], ratios[i])
+	}
+	return nil
+}
+
+// serve302 answers every request with the same redirect until ctx ends.
+func serve302(ctx context.Context, addr string) error {
+	l, err := (&net.ListenConfig{}).Listen(ctx, "tcp", addr)
+	if err != nil {
+		return err
+	}
+	defer context.AfterFunc(ctx, func() { _ = l.Close() })()
+	location := []string{longURL(0)}
+	err = http.Serve(l, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		w.Header()["Location"] = location
+		w.WriteHeader(http.StatusFound)
+	}))
+	return errors.Join(err, ctx.Err())
+}

@@ -1,0 +1,232 @@
+// Command bench compares Holdfast with etcd, Redis, flagd and NATS. It runs the same work on each system in turn, on the
+// same machine, and prints a table.
+package main
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"os"
+	"os/signal"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/holdfastdb/holdfast/internal/load"
+)
+
+func main() {
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	err := run(ctx, os.Args[1:])
+	stop()
+	if err != nil && !errors.Is(err, context.Canceled) {
+		fmt.Fprintln(os.Stderr, "bench:", err)
+		os.Exit(1)
+	}
+}
+
+// settings contains the values of the flags.
+type settings struct {
+	dir, out         string
+	duration, warmup time.Duration
+	rounds           int
+	systems          []string
+	shards, links    int
+	flags, sdks      int
+	backlog, burst   int
+	nodes, queues    int
+	sessions, views  int
+	workload         string
+	clients          int
+}
+
+func run(ctx context.Context, args []string) error {
+	var s settings
+	flags := flag.NewFlagSet("bench", flag.ContinueOnError)
+	serve := flags.Int("serve-etcd", -1, "internal: run etcd node `N` in this process")
+	flags.StringVar(&s.dir, "dir", "", "data directory of all servers (default: a temporary directory)")
+	flags.StringVar(&s.out, "out", "", "Markdown `file` in which to replace the results for the same settings")
+	flags.DurationVar(&s.duration, "duration", 10*time.Second, "length of each measurement")
+	flags.DurationVar(&s.warmup, "warmup", 2*time.Second, "how long to run before each measurement")
+	flags.IntVar(&s.rounds, "rounds", 3, "number of measurements of each system; the result is the median")
+	flags.IntVar(&s.shards, "shards", defaultShards, "number of shards of the Holdfast cluster")
+	flags.IntVar(&s.links, "links", manyKeys, "with -work links: number of links to visit")
+	flags.IntVar(&s.flags, "flags", 100_000, "with -work flags: number of flags whose memory is measured; with -work console: number of flags")
+	flags.IntVar(&s.sdks, "sdks", 200, "with -work flags: number of SDKs that a change must reach")
+	flags.IntVar(&s.backlog, "backlog", 1_000_000, "with -work queues: number of tasks in the long queue; with -work console: in all queues")
+	flags.IntVar(&s.burst, "burst", 100_000, "with -work queues: number of tasks that are due at once")
+	flags.StringVar(&s.workload, "workload", "limit-check", "with -work shards or splits: workload of holdfast bench")
+	flags.IntVar(&s.clients, "clients", manyCallers, "with -work shards or splits: callers of holdfast bench")
+	flags.IntVar(&s.nodes, "nodes", 9, "with -work console: number of nodes")
+	flags.IntVar(&s.queues, "queues", 1000, "with -work console: number of queues")
+	flags.IntVar(&s.sessions, "sessions", manyKeys, "with -work console: number of sessions")
+	flags.IntVar(&s.views, "views", 200, "with -work console: requests for each page")
+	natsFile := flags.String("serve-nats", "", "internal: run a NATS server with the configuration in `FILE`")
+	bare := flags.String("serve-302", "", "internal: answer all HTTP requests to `ADDR` with a redirect")
+	work := flags.String("work", "limits", "what to measure: limits, sessions, links, flags, queues, tls, console, shards or splits")
+	systems := flags.String("systems", "holdfast,etcd,redis", "systems to measure, in this order; only for limits and sessions")
+	if err := flags.Parse(args); err != nil {
+		return err
+	}
+	if *serve >= 0 {
+		return serveEtcd(ctx, *serve, 3, s.dir)
+	}
+	if *natsFile != "" {
+		return serveNATS(ctx, *natsFile)
+	}
+	if *bare != "" {
+		return serve302(ctx, *bare)
+	}
+	s.systems = strings.Split(*systems, ",")
+	if s.dir == "" {
+		temporary, err := os.MkdirTemp("", "holdfast-bench-*")
+		if err != nil {
+			return err
+		}
+		defer func() { _ = os.RemoveAll(temporary) }()
+		s.dir = temporary
+	}
+	switch *work {
+	case "limits":
+		return s.measure(ctx)
+	case "sessions":
+		return s.measureSessions(ctx)
+	case "links":
+		return s.measureLinks(ctx)
+	case "flags":
+		return s.measureFlags(ctx)
+	case "queues":
+		return s.measureQueues(ctx)
+	case "tls":
+		return s.measureTLS(ctx)
+	case "console":
+		return s.measureConsole(ctx)
+	case "shards":
+		return s.measureShards(ctx)
+	case "splits":
+		return s.measureSplits(ctx)
+	}
+	return fmt.Errorf("unknown work %q: use limits, sessions, links, flags, queues, tls, console, shards or splits", *work)
+}
+
+// manyKeys is the number of clients or sessions in the measurements.
+const manyKeys = 1_000_000
+
+// system is a system to measure.
+type system struct {
+	name   string
+	check  load.Work // an exact, durable rate-limit decision
+	single load.Work // the fastest durable write of the system, for measurements with one caller
+	// sessions sets the functions that use the system as a session store.
+	sessions func(*store)
+	close    func()
+	many     []load.Result // results with many callers, by round
+	one      []load.Result // results with one caller, by round
+}
+
+// start starts the systems. h is nil if Holdfast is not among them. On an error, it returns the systems that are
+// already running.
+func (s *settings) start(ctx context.Context) (systems []*system, h *holdfastPeer, err error) {
+	for _, name := range s.systems {
+		switch name {
+		case "holdfast":
+			if h, err = startHoldfast(ctx, s.dir, s.shards); err != nil {
+				return systems, nil, err
+			}
+			systems = append(systems, &system{name: name, check: h.check, single: h.check, sessions: h.sessions, close: h.close})
+		case "etcd":
+			p, err := startEtcd(ctx, s.dir)
+			if err != nil {
+				return systems, h, err
+			}
+			systems = append(systems, &system{name: name, check: p.increment, single: p.put, sessions: p.sessions, close: p.close})
+		case "redis":
+			p, err := startRedis(ctx, s.dir)
+			if err != nil {
+				return systems, h, err
+			}
+			systems = append(systems, &system{name: name, check: p.check, single: p.check, sessions: p.sessions, close: p.close})
+		default:
+			return systems, h, fmt.Errorf("unknown system %q: use holdfast, etcd or redis", name)
+		}
+	}
+	return systems, h, nil
+}
+
+// measure compares rate-limit checks.
+func (s *settings) measure(ctx context.Context) error {
+	systems, h, err := s.start(ctx)
+	stop := func(which func(*system) bool) {
+		for _, sys := range systems {
+			if which(sys) && sys.close != nil {
+				sys.close()
+				sys.close = nil
+			}
+		}
+	}
+	defer stop(func(*system) bool { return true })
+	if err != nil {
+		return err
+	}
+	if h != nil {
+		fmt.Println("holdfast  creating 1,000,000 counters")
+		if err := inParallel(manyKeys, func(i int) error { return h.check(ctx, 0, i) }); err != nil {
+			return err
+		}
+	}
+	many := load.Load{Callers: 256, Keys: manyKeys, Warmup: s.warmup, Duration: s.duration}
+	one := load.Load{Callers: 1, Keys: manyKeys, Warmup: s.warmup, Duration: s.duration}
+	for round := range s.rounds {
+		for _, sys := range systems {
+			sys.many = append(sys.many, many.Run(ctx, sys.check))
+			fmt.Printf("round %d  %-8s  check, 256 callers  %s\n", round+1, sys.name, describe(sys.many[round]))
+			sys.one = append(sys.one, one.Run(ctx, sys.single))
+			fmt.Printf("round %d  %-8s  one caller          %s\n", round+1, sys.name, describe(sys.one[round]))
+			if ctx.Err() != nil {
+				return ctx.Err()
+			}
+		}
+	}
+	t := &report{settings: s, systems: systems}
+	if h != nil {
+		stop(func(sys *system) bool { return sys.name != "holdfast" }) // even idle servers use CPU time
+		if err := t.alone(ctx, h); err != nil {
+			return err
+		}
+	}
+	text := t.markdown()
+	fmt.Print("\n", text)
+	if s.out != "" {
+		return writeSection(s.out, "limits", text)
+	}
+	return nil
+}
+
+func describe(r load.Result) string {
+	text := fmt.Sprintf("%9.0f/s  p50 %8v  p99 %8v  max %8v", r.PerSecond,
+		r.P50.Round(time.Microsecond), r.P99.Round(time.Microsecond), r.Max.Round(time.Microsecond))
+	if r.Errors+r.Unknown > 0 {
+		text += fmt.Sprintf("  %d errors, for example: %v", r.Errors+r.Unknown, r.SampleError)
+	}
+	return text
+}
+
+func perSecond(r load.Result) float64 { return r.PerSecond }
+func p50(r load.Result) float64       { return float64(r.P50) }
+func p99(r load.Result) float64       { return float64(r.P99) }
+
+// medianOf returns the median of a value over all rounds.
+func medianOf(rounds []load.Result, value func(load.Result) float64) float64 {
+	values := make([]float64, len(rounds))
+	for i, r := range rounds {
+		values[i] = value(r)
+	}
+	return median(values)
+}
+
+func median(values []float64) float64 {
+	slices.Sort(values)
+	return values[len(values)/2]
+}

@@ -1,0 +1,155 @@
+package main
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"runtime"
+	"slices"
+	"strings"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/holdfastdb/holdfast/internal/load"
+)
+
+// defaultShards is the default of holdfast start --shards.
+const defaultShards = 2
+
+// probes is the number of callers that measure the write gap. Each soon calls every shard, so it waits for any gap.
+const probes = 8
+
+// benchResult is the output of holdfast bench.
+type benchResult struct {
+	Ops, Errors, Unknown uint64
+	PerSecond            float64 `json:"ops_per_s"`
+	P99                  float64 `json:"p99_us"`
+}
+
+// command runs the holdfast program against the cluster and decodes its output.
+func (p *holdfastPeer) command(ctx context.Context, result any, args ...string) error {
+	var out bytes.Buffer
+	cmd := exec.CommandContext(ctx, p.nodes[0].cmd.Path, append(args, "--addr", p.grpc, "-o", "json")...)
+	cmd.Stdout, cmd.Stderr = &out, os.Stderr
+	if err := cmd.Run(); err != nil {
+		return fmt.Errorf("holdfast %s: %w", strings.Join(args, " "), err)
+	}
+	return json.Unmarshal(out.Bytes(), result)
+}
+
+// bench runs holdfast bench with the policy that prepare has created.
+func (s *settings) bench(ctx context.Context, h *holdfastPeer, warmup, length time.Duration) (r benchResult, err error) {
+	err = h.command(ctx, &r, "bench", s.workload, "--resource", "bench", "--clients", fmt.Sprint(s.clients),
+		"--warmup", warmup.String(), "--duration", length.String())
+	return r, err
+}
+
+// measureSplits splits shards ten times under holdfast bench, in a new cluster for each round.
+func (s *settings) measureSplits(ctx context.Context) error {
+	var b strings.Builder
+	fmt.Fprintf(&b, "| round | splits | calls | failed | p99 of calls | write gap, median | longest | without a split |\n|%s\n", strings.Repeat(" --- |", 8))
+	var failure error
+	for round := range s.rounds {
+		r, gaps, err := s.splitTenTimes(ctx, filepath.Join(s.dir, fmt.Sprint("cluster-", round)))
+		if err != nil {
+			return err
+		}
+		sorted := slices.Sorted(slices.Values(gaps[1:]))
+		fmt.Fprintf(&b, "| %d | %d | %d | %d | %s | %s | %s | %s |\n", round+1, len(sorted), r.Ops, r.Errors+r.Unknown,
+			short(time.Duration(r.P99)*time.Microsecond), short(sorted[len(sorted)/2]), short(slices.Max(sorted)), short(gaps[0]))
+		if r.Errors+r.Unknown > 0 {
+			failure = errors.New("calls have failed")
+		}
+	}
+	return errors.Join(failure, s.publish("splits", b.String(), fmt.Sprintf("a split every %v", s.duration)))
+}
+
+// splitTenTimes returns the longest write of the probes in each period. The first period has no split.
+func (s *settings) splitTenTimes(ctx context.Context, dir string) (r benchResult, gaps []time.Duration, _ error) {
+	h, err := startHoldfast(ctx, dir, defaultShards)
+	if err != nil {
+		return r, nil, err
+	}
+	defer h.close()
+	order := []string{"none", "1", "2", "1", "2", "3", "4", "1", "2", "3", "4"} // always one of the widest shards
+	length := time.Duration(len(order)+1) * s.duration
+	var failed uint64
+	g, ctx := errgroup.WithContext(ctx)
+	g.Go(func() (err error) {
+		r, err = s.bench(ctx, h, 0, length)
+		return err
+	})
+	g.Go(func() error {
+		begin := time.Now()
+		for i, shard := range order {
+			probed := make(chan load.Result, 1)
+			go func() { probed <- load.Load{Callers: probes, Keys: tlsKeys, Duration: s.duration}.Run(ctx, h.check) }()
+			var err error
+			if i > 0 {
+				err = h.command(ctx, new(any), "cluster", "split", shard)
+			}
+			if len(probed) > 0 || time.Since(begin) > length {
+				err = errors.Join(err, errors.New("the load ended before the split: use a longer -duration"))
+			}
+			p := <-probed
+			if err != nil {
+				return err
+			}
+			fmt.Printf("split %-4s  longest write %-9s  %s\n", shard, short(p.Max), describe(p))
+			gaps, failed = append(gaps, p.Max), failed+p.Errors+p.Unknown
+		}
+		return nil
+	})
+	err = g.Wait()
+	r.Errors += failed
+	return r, gaps, err
+}
+
+// measureShards compares the default number of shards with one shard. Two clusters take turns.
+func (s *settings) measureShards(ctx context.Context) (err error) {
+	names := [2]string{"`--shards 1`", "default"}
+	var clusters [2]*holdfastPeer
+	var results [2][]load.Result
+	for i, shards := range []int{1, defaultShards} {
+		if clusters[i], err = startHoldfast(ctx, filepath.Join(s.dir, fmt.Sprint("cluster-", i)), shards); err != nil {
+			return err
+		}
+		defer clusters[i].close()
+	}
+	for turn := range 2 * s.rounds {
+		i := (turn + turn/2) % 2
+		r, err := s.bench(ctx, clusters[i], s.warmup, s.duration)
+		if err != nil {
+			return err
+		}
+		if r.Errors+r.Unknown > 0 {
+			return fmt.Errorf("%s: calls have failed", names[i])
+		}
+		fmt.Printf("round %d  %-12s  %.0f/s\n", turn/2+1, names[i], r.PerSecond)
+		results[i] = append(results[i], load.Result{PerSecond: r.PerSecond, P99: time.Duration(r.P99) * time.Microsecond})
+	}
+	var b strings.Builder
+	fmt.Fprintf(&b, "| flags | ops/s | p99 | compared with one shard |\n|%s\n", strings.Repeat(" --- |", 4))
+	for i, r := range results {
+		fmt.Fprintf(&b, "| %s | %.0f | %s | %.2f× |\n", names[i], medianOf(r, perSecond), short(time.Duration(medianOf(r, p99))),
+			medianOf(r, perSecond)/medianOf(results[0], perSecond))
+	}
+	return s.publish("shards", b.String(), fmt.Sprintf("%d rounds of %v each, medians", s.rounds, s.duration))
+}
+
+// publish prints a table of results of holdfast bench, and writes it to the file of -out.
+func (s *settings) publish(section, table, method string) error {
+	text := fmt.Sprintf("%s\n%d CPUs, %s, %s; %s; `holdfast bench %s --clients %d` against three processes.\n", table,
+		runtime.NumCPU(), runtime.Version(), time.Now().UTC().Format(time.DateOnly), method, s.workload, s.clients)
+	fmt.Print("\n", text)
+	if s.out == "" {
+		return nil
+	}
+	return writeSection(s.out, section, text)
+}

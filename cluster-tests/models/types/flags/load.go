@@ -1,0 +1,212 @@
+package flags
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"iter"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/flags"
+	"github.com/holdfastdb/holdfast/cluster-tests/history"
+	"github.com/holdfastdb/holdfast/cluster-tests/models"
+	"github.com/holdfastdb/holdfast/fsm"
+)
+
+const (
+	project = "load"
+	// catchUpTime is how long an SDK or a node may take to get a revision.
+	catchUpTime = 30 * time.Second
+	// minNodes is the size of the smallest cluster at the end of a history.
+	minNodes = 3
+)
+
+// load is what test clients do. All of them change and watch one small flag set.
+type load struct {
+	ids          atomic.Int64
+	acknowledged atomic.Uint32 // the revision of a recent write
+	sdks         sync.Map      // the name of each *flags.Flags
+
+	mu    sync.Mutex
+	views []view // not in the history, where they would count as operations that succeeded
+}
+
+func newLoad() models.Load { return &load{} }
+
+// Callers implements models.Load.
+func (l *load) Callers() []models.Caller {
+	return []models.Caller{{Step: l.change}, {Step: l.change}, {Step: l.wait, Reads: true}, {Step: l.askAnyNode, Reads: true}}
+}
+
+func (l *load) record(v view) uint32 {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.views = append(l.views, v)
+	return v.revision
+}
+
+// sdk returns the flags of a caller's SDK. From the first call on, all their updates are recorded.
+func (l *load) sdk(by *models.Process) *flags.Flags {
+	f, who := by.Client.Flags(project), "the SDK of "+by.Name
+	if _, known := l.sdks.LoadOrStore(f, who); !known {
+		f.OnUpdate(func(flags.Update) { l.record(evaluate(context.Background(), f, who)) })
+	}
+	return f
+}
+
+// evaluate evaluates all flags at one revision.
+func evaluate(ctx context.Context, f *flags.Flags, who string) view {
+	for {
+		v := view{by: who, revision: f.Revision()}
+		for flag := range v.state {
+			v.state[flag] = f.Int(ctx, strconv.Itoa(flag), 0, nil)
+		}
+		if f.Revision() == v.revision {
+			return v
+		}
+	}
+}
+
+func (l *load) change(by *models.Process) error {
+	actions := []action{put, put, put, apply, apply, prune, remove, kill, lift}
+	w := write{actions[by.Rand.IntN(len(actions))], by.Rand.Perm(len(state{}))[:3], l.ids.Add(1)}
+	if w.Action != apply && w.Action != prune {
+		w.Flags = w.Flags[:1]
+	}
+	return by.Do(w, func(ctx context.Context) (any, error) {
+		r, err := w.send(ctx, l.sdk(by))
+		if errors.Is(err, client.ErrNotFound) {
+			return models.Refusal{Code: fsm.NotFound}, nil
+		}
+		if err == nil {
+			l.acknowledged.Store(r.GetRevision())
+		}
+		return r.GetRevision(), err
+	})
+}
+
+func (w write) send(ctx context.Context, f *flags.Flags) (interface{ GetRevision() uint32 }, error) {
+	key := strconv.Itoa(w.Flags[0])
+	definition := fmt.Sprintf(`{"state": "ENABLED", "variants": {"on": %d, "off": %d}, "defaultVariant": "on"}`, w.ID, -w.ID)
+	switch w.Action {
+	case put:
+		return f.Put(ctx, &pb.PutRequest{Key: key, Definition: definition})
+	case remove:
+		return f.Delete(ctx, &pb.DeleteRequest{Key: key})
+	case kill, lift:
+		return f.Kill(ctx, &pb.KillRequest{Key: key, Lift: w.Action == lift})
+	}
+	var members []string
+	for _, flag := range w.Flags {
+		members = append(members, fmt.Sprintf(`"%d": %s`, flag, definition))
+	}
+	return f.Apply(ctx, &pb.ApplyRequest{Document: `{"flags": {` + strings.Join(members, ",") + `}}`, Prune: w.Action == prune})
+}
+
+func (l *load) wait(by *models.Process) error {
+	in := wait{l.acknowledged.Load()}
+	return by.Do(in, func(ctx context.Context) (any, error) {
+		ctx, cancel := context.WithTimeout(ctx, catchUpTime)
+		defer cancel()
+		if err := l.sdk(by).WaitFor(ctx, in.Revision); err != nil {
+			return nil, err
+		}
+		return l.record(evaluate(ctx, l.sdk(by), by.Name)), nil
+	})
+}
+
+// nodes yields the nodes that an SDK knows, in random order. Some may have left the cluster.
+func nodes(c *client.Client) iter.Seq[grpc.ClientConnInterface] {
+	return c.Conn().(interface {
+		Nodes() iter.Seq[grpc.ClientConnInterface]
+	}).Nodes()
+}
+
+func (l *load) askAnyNode(by *models.Process) (err error) {
+	for node := range nodes(by.Client) {
+		if _, err = l.ask(context.Background(), node); err == nil {
+			break
+		}
+	}
+	return err
+}
+
+// ask records a node's own copy, and returns its revision. Calls must not overlap.
+func (l *load) ask(ctx context.Context, node grpc.ClientConnInterface) (uint32, error) {
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	stream, err := pb.NewFlagsClient(node).Watch(ctx, &pb.WatchRequest{Project: project})
+	if err != nil {
+		return 0, err
+	}
+	u, err := stream.Recv()
+	if err != nil {
+		return 0, err
+	}
+	v := view{by: "the node at " + node.(*grpc.ClientConn).Target(), revision: u.Revision}
+	for _, item := range u.Items {
+		var d struct{ Variants struct{ On int64 } }
+		// A flag that cannot be read is missing from the view, which the judge reports.
+		if flag, err := strconv.Atoi(item.Key); err == nil && json.Unmarshal([]byte(item.Definition), &d) == nil {
+			if v.state[flag] = d.Variants.On; item.KilledVariant != "" {
+				v.state[flag] *= -1
+			}
+		}
+	}
+	return l.record(v), nil
+}
+
+// Finish implements models.Finisher. All SDKs and nodes must reach the leader's revision.
+func (l *load) Finish(ctx context.Context, by *models.Process) (j models.Judged) {
+	for begin := time.Now(); ; time.Sleep(100 * time.Millisecond) {
+		err := l.converged(ctx, by)
+		if err == nil {
+			return j
+		}
+		if time.Since(begin) > catchUpTime {
+			j.Violations = append(j.Violations, models.Violationf(models.BrokenFlag, "the flags do not converge: %v", err))
+			return j
+		}
+	}
+}
+
+func (l *load) converged(ctx context.Context, by *models.Process) error {
+	last, err := l.sdk(by).Export(ctx, nil)
+	if err != nil {
+		return err
+	}
+	want := max(last.Revision, l.acknowledged.Load())
+	for f, who := range l.sdks.Range {
+		if got := f.(*flags.Flags).Revision(); got != want {
+			return fmt.Errorf("%s has revision %d, want %d", who, got, want)
+		}
+	}
+	answered := 0
+	for node := range nodes(by.Client) {
+		if got, err := l.ask(ctx, node); err == nil {
+			if answered++; got != want {
+				return fmt.Errorf("a node has revision %d, want %d", got, want)
+			}
+		}
+	}
+	if answered < minNodes {
+		return fmt.Errorf("only %d nodes answer", answered)
+	}
+	return nil
+}
+
+// Judge implements models.Judge.
+func (l *load) Judge(ops []history.Op, _ models.ShardTimes) models.Judged {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return judge(ops, l.views)
+}

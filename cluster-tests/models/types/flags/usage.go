@@ -1,0 +1,54 @@
+package flags
+
+import (
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/cluster-tests/history"
+	"github.com/holdfastdb/holdfast/cluster-tests/models"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/flags/usage"
+)
+
+// Usage returns the part of the data type that is in shards. It has no load: SDKs that evaluate flags report by
+// themselves.
+func Usage() models.Type { return models.Type{Name: "flag usage", ID: usage.TypeID, Model: newReports} }
+
+// reports models only that each reported flag has a row. No history is long enough for one to expire.
+type reports struct {
+	models.Messages
+	flags map[[2]string]bool
+}
+
+func newReports() models.Model {
+	r := &reports{flags: make(map[[2]string]bool)}
+	r.Messages = models.Messages{usage.OpReport: models.On(r.report)}
+	return r
+}
+
+func (r *reports) report(_ *models.Moment, q *pb.UsageReport) (*pb.Acknowledged, error) {
+	for _, s := range q.Served {
+		r.flags[[2]string{q.RoutingKey(), s.Key}] = true
+	}
+	return &pb.Acknowledged{}, nil
+}
+
+// Rows implements models.Model.
+func (r *reports) Rows() int { return len(r.flags) }
+
+// Divide implements models.Divider.
+func (r *reports) Divide(at uint16) (models.Model, func(string) bool) {
+	child := newReports().(*reports)
+	child.flags = models.Extract(r.flags, func(key [2]string, _ bool) bool { return models.SlotOf(key[0]) >= at })
+	return child, func(string) bool { return false }
+}
+
+// CommandSlots implements models.Divider.
+func (*reports) CommandSlots(call fsm.Call) []uint16 {
+	var q pb.UsageReport
+	_ = proto.Unmarshal(call.Body, &q) // Apply reports unreadable commands
+	return []uint16{models.SlotOf(q.RoutingKey())}
+}
+
+// QuerySlots implements models.Divider. Histories have no queries of usage.
+func (*reports) QuerySlots(*history.Op) []uint16 { return nil }

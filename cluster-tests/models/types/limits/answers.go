@@ -1,0 +1,130 @@
+package limits
+
+import (
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/cluster-tests/history"
+	"github.com/holdfastdb/holdfast/cluster-tests/models"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/fsm/types/limits"
+)
+
+// CheckAnswer implements models.AnswerChecker: if limits apply to a request, the answer must list them.
+func (l *model) CheckAnswer(op *history.Op) error {
+	in := op.Input.(Op)
+	if !in.Limited || op.Outcome != history.Definite {
+		return nil
+	}
+	switch in.Kind {
+	case KindCheck, KindPeek, KindStatus, KindReserve, KindRecord:
+	case KindLease:
+		if op.Trace.Shard == 0 {
+			return nil // see JudgeLocal
+		}
+	default:
+		return nil
+	}
+	if len(rowsOf(op.Output)) == 0 {
+		return errors.New("a limit applies to the request, but the answer has none")
+	}
+	return nil
+}
+
+// IsLocal implements models.LocalJudge: clients decide by themselves from leases, by a policy's fallback, and if no
+// limit applies.
+func (l *model) IsLocal(op *history.Op) bool {
+	in := op.Input.(Op)
+	d, _ := op.Output.(client.Decision)
+	return in.Kind == KindLease || d.Fallback || !in.Limited
+}
+
+// IsMark implements models.Marker. A repeated reservation is kept by confirming hold 0, which never exists.
+func (*model) IsMark(x *models.Execution) bool {
+	var q limits.SettleRequest
+	return x.Call.Op == limits.OpSettle && x.Result.Code == fsm.NotFound && q.Decode(x.Call.Body) == nil && q.ID == 0
+}
+
+// Compare implements models.Model.
+func (l *model) Compare(op *history.Op, done []models.Execution) error {
+	in := op.Input.(Op)
+	if len(done) == 0 && (in.Kind == KindCommit || in.Kind == KindRefund || in.Kind == KindRelease || len(rowsOf(op.Output)) > 0) {
+		return fmt.Errorf("acknowledged, but no log has a command for it")
+	}
+	switch o := op.Output.(type) {
+	case client.Decision:
+		return compareDecision(&o, done)
+	case []client.LimitState:
+		t, err := limits.DecodeTakeResult(done[0].Result.Body)
+		if err != nil {
+			return err
+		}
+		return compareRows(o, t.Limits, done[0].Time)
+	case int:
+		n := 0
+		for _, x := range done {
+			r, err := limits.DecodeResetResult(x.Result.Body)
+			if err != nil {
+				return err
+			}
+			n += int(r.Reset)
+		}
+		if o != n {
+			return fmt.Errorf("%d counters were reset, the model says %d", o, n)
+		}
+	}
+	return nil
+}
+
+func compareDecision(o *client.Decision, done []models.Execution) error {
+	allowed, decided := true, 0
+	var last limits.TakeResult
+	for _, x := range done {
+		if x.Call.Op == limits.OpSettle {
+			continue
+		}
+		if x.Result.Code != fsm.OK {
+			return fmt.Errorf("the command has an answer, but the model refuses it: %s", x.Result.Code)
+		}
+		var err error
+		if last, err = limits.DecodeTakeResult(x.Result.Body); err != nil {
+			return err
+		}
+		decided++
+		allowed = allowed && last.Allowed
+	}
+	if o.Allowed != allowed {
+		return fmt.Errorf("allowed is %v, the model says %v", o.Allowed, allowed)
+	}
+	if decided != 1 { // several shards: their rows are merged
+		return nil
+	}
+	return compareRows(o.Limits, last.Limits, done[0].Time)
+}
+
+func compareRows(rows []client.LimitState, results []limits.LimitResult, now fsm.Time) error {
+	if len(rows) != len(results) {
+		return fmt.Errorf("%d limits in the answer, the model has %d", len(rows), len(results))
+	}
+	for i, r := range results {
+		want := client.LimitState{
+			PolicyID: catalog.PolicyID(r.Policy), Remaining: r.Remaining, Used: r.Used, Denied: r.Denied, Shadow: r.Shadow,
+			ResetAt: time.UnixMilli(int64(now) + r.ResetIn),
+		}
+		switch {
+		case r.Denied && r.RetryIn < 0:
+			want.RetryAfter = -time.Second
+		case r.Denied:
+			want.RetryAfter = time.Duration(r.RetryIn) * time.Millisecond
+		}
+		got := rows[i]
+		if got.PolicyID != want.PolicyID || got.Remaining != want.Remaining || got.Used != want.Used || got.Denied != want.Denied ||
+			got.Shadow != want.Shadow || !got.ResetAt.Equal(want.ResetAt) || (got.RetryAfter-want.RetryAfter).Abs() > time.Microsecond {
+			return fmt.Errorf("limit %s: the answer is %+v, the model says %+v", want.PolicyID, got, want)
+		}
+	}
+	return nil
+}

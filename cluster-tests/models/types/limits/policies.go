@@ -1,0 +1,89 @@
+package limits
+
+import (
+	"context"
+	"fmt"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/cluster-tests/history"
+	"github.com/holdfastdb/holdfast/cluster-tests/models"
+)
+
+// policiesName is the data type of operations on policies. Their log is that of the catalog, which no model replays.
+// Instead, changes are compared with the policy's history in the catalog.
+const policiesName = "policies"
+
+// Policies describes policies. They have no load of their own: the load of rate limits changes them.
+func Policies() models.Type { return models.Type{Name: policiesName} }
+
+// PolicyOp is the Input of a change of a policy. The Output is a *pb.Policy.
+type PolicyOp struct {
+	PolicyID string `json:"policy"`
+	Rate     uint32 `json:"rate"`
+}
+
+// DataType implements history.Input.
+func (PolicyOp) DataType() string { return policiesName }
+
+// Describe implements history.Input.
+func (p PolicyOp) Describe() string { return "change of policy " + p.PolicyID }
+
+// MakePolicy creates a policy for one resource and assigns it to all clients. The resource is named after the policy
+// unless the request has one.
+func MakePolicy(ctx context.Context, cl *client.Client, q *pb.CreatePolicyRequest) (*pb.Policy, error) {
+	if q.Resource == "" {
+		q.Resource = q.Name
+	}
+	api := pb.NewPoliciesClient(cl.Conn())
+	p, err := api.CreatePolicy(ctx, q)
+	if err != nil {
+		return nil, fmt.Errorf("create policy %s: %w", q.Name, err)
+	}
+	if _, err := api.AssignClients(ctx, &pb.AssignClientsRequest{PolicyId: p.PolicyId, ClientIds: []string{"*"}}); err != nil {
+		return nil, fmt.Errorf("assign policy %s: %w", q.Name, err)
+	}
+	return p, nil
+}
+
+// rememberedPolicies compares the changes of a policy with its history in the catalog. Every acknowledged change must
+// be there with its revision, and every change must have been requested.
+func rememberedPolicies(ctx context.Context, cl *client.Client, policyID string, ops []history.Op) []models.Violation {
+	h, err := pb.NewPoliciesClient(cl.Conn()).PolicyHistory(ctx, &pb.PolicyHistoryRequest{PolicyId: policyID})
+	if err != nil {
+		return []models.Violation{models.Violationf(models.BrokenPolicy, "read the history of the policy: %v", err)}
+	}
+	return judgePolicies(ops, h.Changes)
+}
+
+func judgePolicies(ops []history.Op, changes []*pb.PolicyChange) (broken []models.Violation) {
+	rates := make(map[uint32]uint32) // by revision
+	var updates int
+	for _, c := range changes {
+		if c.Action == "update" {
+			updates++
+			rates[c.Revision] = c.Policy.RateLimit
+		}
+	}
+	asked, acknowledged := 0, 0
+	for _, op := range ops {
+		in, ok := op.Input.(PolicyOp)
+		if !ok {
+			continue
+		}
+		asked++
+		if op.Outcome != history.Definite {
+			continue
+		}
+		acknowledged++
+		p := op.Output.(*pb.Policy)
+		if rate, found := rates[p.Revision]; !found || rate != in.Rate || p.RateLimit != in.Rate {
+			broken = append(broken, models.Violationf(models.BrokenPolicy, "revision %d was acknowledged at %v with rate %d, but %d was requested and the catalog has %d",
+				p.Revision, op.Return, p.RateLimit, in.Rate, rate))
+		}
+	}
+	if updates < acknowledged || updates > asked {
+		broken = append(broken, models.Violationf(models.BrokenPolicy, "the catalog has %d changes of the policy, but %d were acknowledged and %d requested", updates, acknowledged, asked))
+	}
+	return broken
+}

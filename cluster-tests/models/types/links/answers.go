@@ -1,0 +1,109 @@
+package links
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/cluster-tests/history"
+	"github.com/holdfastdb/holdfast/cluster-tests/models"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/links"
+)
+
+func outcomeOf(x models.Execution) *pb.Outcome {
+	out := new(pb.Outcome)
+	_ = proto.Unmarshal(x.Result.Body, out) // the model has encoded it
+	return out
+}
+
+// Decisive implements models.Stepper. A command decides if it is refused, or if it does what the caller asked for. A
+// request for a code also ends, with a conflict, if a pointer is in its way twice.
+func (*model) Decisive(op *history.Op, steps []models.Execution) (decisive []models.Execution) {
+	var blocked []models.Execution
+	for _, x := range steps {
+		switch out := outcomeOf(x); {
+		case x.Result.Code != fsm.OK, out.Link != nil && x.Call.Op == op.Input.(models.Request).Op:
+			decisive = append(decisive, x)
+		case out.Pointer != nil && (x.Call.Op == links.OpInsert || x.Call.Op == links.OpClaim):
+			x.Result = fsm.Result{Code: fsm.Conflict}
+			blocked = append(blocked, x)
+		}
+	}
+	if len(decisive) == 0 && len(blocked) >= 2 {
+		return blocked[len(blocked)-1:]
+	}
+	return decisive
+}
+
+// Compare implements models.Model. Answers that a node has read from another shard have no position in a log. For those,
+// see load.Judge.
+func (*model) Compare(op *history.Op, done []models.Execution) error {
+	got, _ := op.Output.(*pb.Link)
+	if q, _ := requestOf(op).(*pb.CreateRequest); q.GetReuse() && got != nil && len(done) == 0 {
+		return nil
+	}
+	if len(done) != 1 {
+		return fmt.Errorf("acknowledged, but the logs have %d commands that decide it, want 1", len(done))
+	}
+	out := outcomeOf(done[0])
+	if out.Pointer != nil { // a lookup of a renamed link
+		return nil
+	}
+	if refusal, _ := op.Output.(models.Refusal); refusal.Code != done[0].Result.Code {
+		return fmt.Errorf("the answer is %s, the model says %s", refusal.Code, done[0].Result.Code)
+	}
+	if got == nil {
+		return nil
+	}
+	want := out.Link
+	if strings.HasSuffix(got.ShortUrl, "/"+want.ShortCode) { // the host is that of some node
+		want.ShortUrl = got.ShortUrl
+	}
+	want.HasPassword, want.Private = want.Private.PasswordHash != "", nil
+	want.Active, want.RedirectStatus = cmp.Or(want.Active, new(true)), cmp.Or(want.RedirectStatus, 302)
+	if !proto.Equal(got, want) {
+		return fmt.Errorf("the answer is {%v}, the model says {%v}", got, want)
+	}
+	return nil
+}
+
+// CheckAnswer implements models.AnswerChecker. The model sees only commands, so this checks that the node has put the
+// whole request into them.
+func (*model) CheckAnswer(op *history.Op) error {
+	got, ok := op.Output.(*pb.Link)
+	if !ok {
+		return nil
+	}
+	want := proto.CloneOf(got)
+	assign(want, requestOf(op))
+	switch q := requestOf(op).(type) {
+	case *pb.CreateRequest:
+		want.ShortCode = cmp.Or(q.Alias, got.ShortCode)
+		if q.Alias == "" && len(got.ShortCode) != int(cmp.Or(q.CodeLength, 7)) {
+			return errors.New("the drawn code has the wrong length")
+		}
+	case *pb.UpdateRequest:
+		want.ShortCode = cmp.Or(q.GetAlias(), q.ShortCode)
+	case *pb.TakeDownRequest:
+		want.TakedownReason = q.Reason
+	case *pb.Address:
+		want.ShortCode = q.Code
+	}
+	if !proto.Equal(got, want) {
+		return fmt.Errorf("the answer is {%v}, the request asks for {%v}", got, want)
+	}
+	return nil
+}
+
+// requestOf returns the request of an operation, or nil if it belongs to another data type.
+func requestOf(op *history.Op) proto.Message {
+	if in, ok := op.Input.(models.Request); ok && in.Type == name {
+		return in.Message
+	}
+	return nil
+}

@@ -1,0 +1,353 @@
+// Package links has the reference model and the load of short links.
+//
+// The model executes the commands of one shard. It leaves out statistics, searches and feature level 1. Promises that
+// span shards are checked from the history, in promises.go.
+package links
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strconv"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/cluster-tests/models"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/links"
+)
+
+const name = "links"
+
+// Type describes short links.
+func Type() models.Type {
+	newLoad := func() models.Load { return new(load) }
+	return models.Type{Name: name, ID: links.TypeID, Model: newModel, Sim: newLoad, Chaos: newLoad}
+}
+
+// remembered is how long a link can be read after it expired, or after its last change if that was later, in
+// milliseconds.
+const remembered = 30 * 24 * 3600 * 1000
+
+type address struct{ domain, code string }
+
+type model struct {
+	models.Messages
+	links    map[uint64]*pb.Link  // by id
+	original map[address]*pb.Link // the links that were never renamed
+	pointers map[address]*pb.Pointer
+
+	lastID, revision uint64
+	// elsewhere has the lists of the links in the other halves of splits. Their stored lengths never reach zero.
+	elsewhere []string
+}
+
+func newModel() models.Model {
+	m := &model{links: make(map[uint64]*pb.Link), original: make(map[address]*pb.Link), pointers: make(map[address]*pb.Pointer)}
+	m.Messages = models.Messages{
+		links.OpInsert: models.On(m.insert), links.OpEdit: models.On(m.edit), links.OpRemove: models.On(m.remove),
+		links.OpAdmit: models.On(m.admit), links.OpLocate: models.On(m.locate), links.OpClaim: models.On(m.claim),
+		links.OpFence: models.On(m.fence), links.OpRelease: models.On(m.release), links.OpLookup: models.On(m.lookup),
+	}
+	return m
+}
+
+var (
+	errNone     = fsm.Errorf(fsm.NotFound, "no link")
+	errConflict = fsm.Errorf(fsm.Conflict, "conflict")
+)
+
+func millis(t *timestamppb.Timestamp) fsm.Time { return fsm.Time(t.AsTime().UnixMilli()) }
+
+func stamp(t fsm.Time) *timestamppb.Timestamp {
+	return &timestamppb.Timestamp{Seconds: int64(t / 1000), Nanos: int32(t%1000) * 1_000_000}
+}
+
+func keptUntil(l *pb.Link) fsm.Time {
+	return max(millis(l.ExpiresAt), millis(l.UpdatedAt)) + remembered
+}
+
+// exists reports whether l is a link that can still be read.
+func exists(at *models.Moment, l *pb.Link) bool {
+	return l != nil && (l.ExpiresAt == nil || at.Now < keptUntil(l))
+}
+
+func expired(at *models.Moment, l *pb.Link) bool {
+	return l.ExpiresAt != nil && millis(l.ExpiresAt) <= at.Now || l.MaxClicks != nil && l.Clicks >= *l.MaxClicks
+}
+
+func active(l *pb.Link) bool { return (l.Active == nil || *l.Active) && l.TakedownReason == "" }
+
+func firstCode(l *pb.Link) string { return cmp.Or(l.Private.FirstCode, l.ShortCode) }
+
+func reusable(l *pb.Link) bool {
+	return active(l) && l.MaxClicks == nil && l.Private.GetPasswordHash() == ""
+}
+
+// alike reports whether one link may be returned in place of the other.
+func alike(a, b *pb.Link) bool {
+	return a.LongUrl == b.LongUrl && a.Domain == b.Domain && a.UserId == b.UserId && reusable(a) && reusable(b) &&
+		a.ForwardQuery == b.ForwardQuery && cmp.Or(a.RedirectStatus, 302) == cmp.Or(b.RedirectStatus, 302) &&
+		proto.Equal(a.ExpiresAt, b.ExpiresAt) && proto.Equal(cmp.Or(a.Utm, &pb.UTM{}), cmp.Or(b.Utm, &pb.UTM{})) &&
+		slices.EqualFunc(a.Rules, b.Rules, func(x, y *pb.Rule) bool { return proto.Equal(x, y) })
+}
+
+func outcome(at *models.Moment, l *pb.Link) *pb.Outcome {
+	seen := proto.CloneOf(l)
+	seen.Expired = expired(at, l)
+	return &pb.Outcome{Link: seen}
+}
+
+// touch records that a link was created or edited.
+func touch(at *models.Moment, l *pb.Link) *pb.Outcome {
+	l.UpdatedAt = stamp(at.Now)
+	if l.ExpiresAt != nil {
+		at.Expire(fmt.Sprint(l.Private.Id), keptUntil(l))
+	}
+	return outcome(at, l)
+}
+
+func (m *model) byRef(ref *pb.Ref) *pb.Link {
+	if l := m.links[ref.Id]; l != nil && l.Domain == ref.Domain && firstCode(l) == ref.FirstCode {
+		return l
+	}
+	return nil
+}
+
+// find returns the link at an address. If there is none, it returns the answer to the operation.
+func (m *model) find(at *models.Moment, a *pb.Address) (*pb.Link, *pb.Outcome, error) {
+	l := m.original[address{a.Domain, a.Code}]
+	if a.Ref != nil {
+		l = m.byRef(a.Ref)
+	} else if p := m.pointers[address{a.Domain, a.Code}]; p != nil {
+		return nil, &pb.Outcome{Pointer: p}, nil
+	}
+	if !exists(at, l) || l.ShortCode != a.Code {
+		return nil, nil, errNone
+	}
+	return l, nil, nil
+}
+
+// drop deletes a link unless it is nil.
+func (m *model) drop(l *pb.Link) {
+	if l != nil {
+		m.leaveFirstCode(l)
+		delete(m.links, l.Private.Id)
+		m.revision++
+	}
+}
+
+func (m *model) leaveFirstCode(l *pb.Link) {
+	if a := (address{l.Domain, l.ShortCode}); m.original[a] == l {
+		delete(m.original, a)
+	}
+}
+
+func (m *model) insert(at *models.Moment, q *pb.Insert) (*pb.Outcome, error) {
+	if q.Found != nil {
+		return &pb.Outcome{Link: q.Found}, nil
+	}
+	l := q.Link
+	if l.ShortCode != "" {
+		switch old, pointer, _ := m.find(at, &pb.Address{Domain: l.Domain, Code: l.ShortCode}); {
+		case pointer != nil:
+			return pointer, nil
+		case old == nil:
+			return m.add(at, l, l.ShortCode), nil
+		case q.Reuse && alike(old, l):
+			return outcome(at, old), nil
+		}
+		return nil, errConflict
+	}
+	if q.Reuse {
+		if old := m.newestLike(l); exists(at, old) {
+			return outcome(at, old), nil
+		}
+	}
+	for _, code := range q.Drawn {
+		if a := (address{l.Domain, code}); m.pointers[a] == nil && !exists(at, m.original[a]) {
+			return m.add(at, l, code), nil
+		}
+	}
+	return &pb.Outcome{}, nil
+}
+
+func (m *model) newestLike(l *pb.Link) (newest *pb.Link) {
+	for _, old := range m.links {
+		if alike(old, l) && (newest == nil || slices.Compare(links.Position(old), links.Position(newest)) < 0) {
+			newest = old
+		}
+	}
+	return newest
+}
+
+func (m *model) add(at *models.Moment, l *pb.Link, code string) *pb.Outcome {
+	a := address{l.Domain, code}
+	m.drop(m.original[a])
+	m.lastID++
+	l.ShortCode, l.CreatedAt = code, cmp.Or(l.CreatedAt, stamp(at.Now))
+	l.Private = &pb.Private{Id: m.lastID, PasswordHash: l.Private.GetPasswordHash()}
+	m.links[m.lastID], m.original[a] = l, l
+	return touch(at, l)
+}
+
+func (m *model) locate(at *models.Moment, a *pb.Address) (*pb.Outcome, error) {
+	l, out, err := m.find(at, a)
+	if l == nil {
+		return out, err
+	}
+	return outcome(at, l), nil
+}
+
+func (m *model) lookup(at *models.Moment, a *pb.Address) (*pb.Outcome, error) {
+	out, err := m.locate(at, a)
+	if out.GetLink() != nil {
+		out.Revision = m.revision
+	}
+	return out, err
+}
+
+func (m *model) edit(at *models.Moment, q *pb.Edit) (*pb.Outcome, error) {
+	l, out, err := m.find(at, q.Address)
+	if l == nil {
+		return out, err
+	}
+	if alias := q.Update.GetAlias(); alias != "" {
+		if q.Epoch != l.Private.Epoch || l.TakedownReason != "" {
+			return nil, errConflict
+		}
+		m.leaveFirstCode(l)
+		l.Private.FirstCode = firstCode(l)
+		l.ShortCode = alias
+		l.Private.Epoch++
+	}
+	assign(l, q.Update)
+	if q.PasswordHash != nil || slices.Contains(q.Update.GetClear(), "password") {
+		l.Private.PasswordHash = q.GetPasswordHash()
+	}
+	if q.TakedownReason != nil {
+		l.TakedownReason = *q.TakedownReason
+	}
+	m.revision++
+	return touch(at, l), nil
+}
+
+// assign changes the fields of l that a request sets or clears. They have the same names in both.
+func assign(l *pb.Link, q proto.Message) {
+	to := l.ProtoReflect()
+	fields := to.Descriptor().Fields()
+	if u, ok := q.(*pb.UpdateRequest); ok {
+		for _, cleared := range u.GetClear() {
+			if f := fields.ByTextName(cleared); f != nil {
+				to.Clear(f)
+			}
+		}
+		if u.GetPermanent() {
+			l.ExpiresAt = nil
+		}
+	}
+	q.ProtoReflect().Range(func(from protoreflect.FieldDescriptor, v protoreflect.Value) bool {
+		if f := fields.ByName(from.Name()); f != nil {
+			to.Set(f, v)
+		}
+		return true
+	})
+}
+
+func (m *model) remove(at *models.Moment, a *pb.Address) (*pb.Outcome, error) {
+	l, out, err := m.find(at, a)
+	if l == nil {
+		return out, err
+	}
+	m.drop(l)
+	return outcome(at, l), nil
+}
+
+func (m *model) admit(at *models.Moment, q *pb.Admit) (*pb.Outcome, error) {
+	l, out, err := m.find(at, q.Address)
+	if l == nil {
+		return out, err
+	}
+	counted := active(l) && !expired(at, l) && q.PasswordHash == l.Private.PasswordHash
+	if counted {
+		l.Clicks++
+	}
+	return &pb.Outcome{Link: outcome(at, l).Link, Counted: counted}, nil
+}
+
+func (m *model) claim(at *models.Moment, q *pb.Claim) (*pb.Outcome, error) {
+	a := address{q.Pointer.Ref.Domain, q.Code}
+	if exists(at, m.original[a]) {
+		return nil, errConflict
+	}
+	if p := m.pointers[a]; p != nil && !proto.Equal(p, q.Pointer) {
+		return &pb.Outcome{Pointer: p}, nil
+	}
+	m.drop(m.original[a])
+	m.pointers[a] = q.Pointer
+	return &pb.Outcome{}, nil
+}
+
+func (m *model) fence(at *models.Moment, q *pb.Claim) (*pb.Outcome, error) {
+	switch l := m.byRef(q.Pointer.Ref); {
+	case !exists(at, l):
+	case l.ShortCode == q.Code:
+		return outcome(at, l), nil
+	case l.Private.Epoch == q.Pointer.Epoch:
+		l.Private.Epoch++
+		m.revision++
+	}
+	return &pb.Outcome{}, nil
+}
+
+func (m *model) release(_ *models.Moment, q *pb.Claim) (*pb.Outcome, error) {
+	if a := (address{q.Pointer.Ref.Domain, q.Code}); proto.Equal(m.pointers[a], q.Pointer) {
+		delete(m.pointers, a)
+	}
+	return &pb.Outcome{}, nil
+}
+
+// byKey returns the link for a key that touch passed to Expire, or nil.
+func (m *model) byKey(key string) *pb.Link {
+	id, _ := strconv.ParseUint(key, 10, 64)
+	return m.links[id]
+}
+
+// Sweep implements models.Sweeper.
+func (m *model) Sweep(at *models.Moment, key string) {
+	if l := m.byKey(key); !exists(at, l) {
+		m.drop(l)
+	}
+}
+
+// Rows implements models.Model. Besides links and pointers, a shard stores a head, its latest changes, an index entry
+// for each way to find a link, and the length of each list that can be searched.
+func (m *model) Rows() int {
+	rows := len(m.links) + len(m.pointers) + int(min(m.lastID, 1)+min(m.revision, links.ChangesKept))
+	for _, l := range m.links {
+		if reusable(l) {
+			rows++
+		}
+	}
+	lists := m.lists()
+	counted := slices.Concat(lists, m.elsewhere)
+	slices.Sort(counted)
+	return rows + len(lists) + len(slices.Compact(counted))
+}
+
+// lists returns the name of each list once for each link in it.
+func (m *model) lists() (lists []string) {
+	for _, l := range m.links {
+		lists = append(lists, "all", "domain "+l.Domain)
+		if l.UserId != "" {
+			lists = append(lists, "user "+l.UserId)
+		}
+		for _, tag := range l.Tags {
+			lists = append(lists, "tag "+tag)
+		}
+	}
+	return lists
+}

@@ -1,0 +1,114 @@
+package links
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/cluster-tests/history"
+	"github.com/holdfastdb/holdfast/cluster-tests/models"
+)
+
+// Judge implements models.Judge. No answer may show a link older than an answer that was given before the call.
+func (*load) Judge(ops []history.Op, _ models.ShardTimes) (j models.Judged) {
+	earlier := make(map[string][]*history.Op) // by title
+	for i := range ops {
+		op := &ops[i]
+		l, ok := op.Output.(*pb.Link)
+		if !ok {
+			continue
+		}
+		if slices.ContainsFunc(earlier[l.Title], func(before *history.Op) bool {
+			return before.Return < op.Call && millis(before.Output.(*pb.Link).UpdatedAt) > millis(l.UpdatedAt)
+		}) {
+			j.Violations = append(j.Violations, models.Violation{Kind: models.BrokenLink, Op: op, Detail: "an earlier answer had a newer version of the link"})
+		}
+		earlier[l.Title] = append(earlier[l.Title], op)
+	}
+	return j
+}
+
+// Finish implements models.Finisher.
+func (*load) Finish(ctx context.Context, by *models.Process) models.Judged {
+	listed, reached, err := readAll(ctx, by.Client)
+	if err != nil {
+		return models.Judged{Violations: []models.Violation{models.Violationf(models.BrokenLink, "%v", err)}}
+	}
+	return judgeEnd(by.History.Ops(), listed, reached)
+}
+
+// readAll returns the links that a search lists, and the title that each alias leads to. That is empty for a free alias.
+func readAll(ctx context.Context, cl *client.Client) (listed []*pb.Link, reached map[string]string, err error) {
+	for q := (&pb.SearchRequest{PageSize: 1000}); ; {
+		page, err := pb.NewLinksClient(cl.Conn()).Search(ctx, q)
+		if err != nil {
+			return nil, nil, fmt.Errorf("list the links: %w", err)
+		}
+		if listed, q.PageToken = append(listed, page.Links...), page.NextPageToken; q.PageToken == "" {
+			break
+		}
+	}
+	reached = make(map[string]string)
+	for i := range poolSize {
+		for _, code := range []string{shared.code(i), moving.code(i)} {
+			l, err := cl.Links().Resolve(ctx, &pb.ResolveRequest{ShortCode: code})
+			if err != nil && !errors.Is(err, client.ErrNotFound) {
+				return nil, nil, fmt.Errorf("resolve %s: %w", code, err)
+			}
+			reached[code] = l.GetTitle()
+		}
+	}
+	return listed, reached, nil
+}
+
+// judgeEnd checks that each link has exactly one code and each code at most one link, and that no link is lost.
+func judgeEnd(ops []history.Op, listed []*pb.Link, reached map[string]string) (j models.Judged) {
+	broken := func(format string, args ...any) {
+		j.Violations = append(j.Violations, models.Violationf(models.BrokenLink, format, args...))
+	}
+	codes, titles := make(map[string]string), make(map[string]string) // by title, by code
+	for _, l := range listed {
+		if other, ok := codes[l.Title]; ok {
+			broken("link %q has the codes %s and %s", l.Title, other, l.ShortCode)
+		}
+		if other, ok := titles[l.ShortCode]; ok {
+			broken("code %s belongs to the links %q and %q", l.ShortCode, other, l.Title)
+		}
+		codes[l.Title], titles[l.ShortCode] = l.ShortCode, l.Title
+	}
+	for code, title := range reached {
+		if title != titles[code] {
+			broken("code %s leads to link %q, but the list has %q for it", code, title, titles[code])
+		}
+	}
+	for i := range movingLinks {
+		if title := moving.code(i); codes[title] == "" {
+			broken("link %q was only renamed, but is lost", title)
+		}
+	}
+	drawn, renames := 0, 0
+	for i := range ops {
+		l, ok := ops[i].Output.(*pb.Link)
+		if !ok {
+			continue
+		}
+		switch q := requestOf(&ops[i]).(type) {
+		case *pb.CreateRequest:
+			if q.Alias != "" {
+				continue
+			}
+			if drawn++; titles[l.ShortCode] != q.Title {
+				broken("code %s was drawn for link %q, but belongs to %q", l.ShortCode, q.Title, titles[l.ShortCode])
+			}
+		case *pb.UpdateRequest:
+			if q.ShortCode != l.ShortCode {
+				renames++
+			}
+		}
+	}
+	j.Looked = map[string]int{"drawn codes that must be unique": drawn, "renames of links that must have one code": renames}
+	return j
+}

@@ -1,0 +1,73 @@
+package links
+
+import (
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/cluster-tests/history"
+	"github.com/holdfastdb/holdfast/cluster-tests/models"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/links"
+)
+
+// Divide implements models.Divider. A link is in the slot of its first code.
+func (m *model) Divide(at uint16) (models.Model, func(string) bool) {
+	child := newModel().(*model)
+	child.lastID, child.revision = m.lastID, m.revision
+	child.links = models.Extract(m.links, func(_ uint64, l *pb.Link) bool { return models.SlotOf(firstCode(l)) >= at })
+	child.original = models.Extract(m.original, func(a address, _ *pb.Link) bool { return models.SlotOf(a.code) >= at })
+	child.pointers = models.Extract(m.pointers, func(a address, _ *pb.Pointer) bool { return models.SlotOf(a.code) >= at })
+	m.elsewhere, child.elsewhere = slices.Concat(m.elsewhere, child.lists()), slices.Concat(m.elsewhere, m.lists())
+	return child, func(key string) bool { return child.byKey(key) != nil }
+}
+
+// CommandSlots implements models.Divider.
+func (*model) CommandSlots(call fsm.Call) []uint16 {
+	switch call.Op {
+	case links.OpInsert:
+		q := decoded[pb.Insert](call)
+		if alias := q.Link.GetShortCode(); alias != "" {
+			return slotsOf(alias)
+		}
+		if q.Slots != nil {
+			return []uint16{uint16(q.Slots.First), uint16(q.Slots.Last)}
+		}
+		return slotsOf(q.Drawn...)
+	case links.OpEdit:
+		return slotsAt(decoded[pb.Edit](call).Address)
+	case links.OpAdmit:
+		return slotsAt(decoded[pb.Admit](call).Address)
+	case links.OpRemove, links.OpLocate:
+		return slotsAt(decoded[pb.Address](call))
+	case links.OpClaim, links.OpRelease:
+		return slotsOf(decoded[pb.Claim](call).Code)
+	case links.OpFence:
+		return slotsOf(decoded[pb.Claim](call).Pointer.GetRef().GetFirstCode())
+	}
+	return nil
+}
+
+// QuerySlots implements models.Divider.
+func (*model) QuerySlots(op *history.Op) []uint16 { return slotsAt(requestOf(op).(*pb.Address)) }
+
+func decoded[Q any, P models.Message[Q]](call fsm.Call) P {
+	q := P(new(Q))
+	_ = proto.Unmarshal(call.Body, q) // Apply reports unreadable commands
+	return q
+}
+
+func slotsAt(a *pb.Address) []uint16 {
+	if a.GetRef() != nil {
+		return slotsOf(a.Ref.FirstCode)
+	}
+	return slotsOf(a.GetCode())
+}
+
+func slotsOf(codes ...string) (slots []uint16) {
+	for _, code := range codes {
+		slots = append(slots, models.SlotOf(code))
+	}
+	return slots
+}

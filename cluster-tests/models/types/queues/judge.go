@@ -1,0 +1,259 @@
+package queues
+
+import (
+	"bytes"
+	"cmp"
+	"slices"
+	"sort"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/cluster-tests/history"
+	"github.com/holdfastdb/holdfast/cluster-tests/models"
+)
+
+// The kinds of violations.
+const (
+	Lost     = "task lost"  // a task or its completion is missing, or it ended without a cause or not at all
+	Twice    = "task twice" // a task was enqueued or completed twice, or shares its unique key
+	Early    = "task early" // a task was leased before its time, before its dependencies ended or during another lease
+	Disorder = "task order" // a lease passed over a task, or broke the order of a group
+	Fencing  = "task token" // a stale lease token was accepted, or a valid one refused
+)
+
+const (
+	lookedLeases = "leases of tasks"
+	lookedOrder  = "leases that had to prefer other tasks to a ready one"
+)
+
+// judge checks a history. final has all tasks of all queues, after workers have emptied them.
+func judge(ops []history.Op, final []*pb.Task) models.Judged {
+	g := newLedger(ops, final)
+	for _, t := range g.tasks {
+		g.checkExistence(t)
+	}
+	for _, t := range g.stored {
+		g.checkEnd(t)
+		g.checkLeases(t)
+	}
+	g.checkBatches()
+	g.checkGroups()
+	g.checkKeys()
+	return g.Judged
+}
+
+// checkExistence checks that a task exists if and only if the call that had it took effect.
+func (g *ledger) checkExistence(t *task) {
+	must, may := t.answer.GetTaskId() != "", t.origin.Outcome == history.Unknown
+	if q, ok := request(t.origin).(*pb.CompleteRequest); ok {
+		parent := g.byID[q.TaskId]
+		must, may = parent != nil && bytes.Equal(parent.final.Result, q.Result), false
+		g.Looked["follow-ups of tasks"]++
+	}
+	switch {
+	case must && (t.final == nil || t.answer != nil && t.answer.TaskId != t.final.TaskId):
+		g.violate(Lost, t, "an acknowledged task is missing")
+	case !must && !may && t.final != nil:
+		g.violate(Twice, t, "the task exists although the call had no effect")
+	case !must && t.answer != nil:
+		g.Looked["tasks refused for their unique key"]++
+		h, now := g.byID[t.answer.DuplicateOf], timeOf(t.origin)
+		if h == nil || h.UniqueKey != t.UniqueKey || now < millis(h.final.CreatedAt) || now > h.keyFree() {
+			g.violate(Lost, t, "refused at %d although its key was free: {%v}", now, t.answer)
+		}
+	}
+}
+
+// checkEnd checks that the final state of a task has a cause, and agrees with all acknowledged ones.
+func (g *ledger) checkEnd(t *task) {
+	f := t.final
+	causes := map[string]bool{"cancelled": slices.ContainsFunc(t.cancels, possible)}
+	if slices.ContainsFunc(t.cancels, succeeded) && f.State != "cancelled" {
+		g.violate(Lost, t, "an acknowledged cancellation is missing")
+	}
+	for _, id := range t.DependsOn {
+		if d := g.byID[id]; d != nil && d.final.State != "completed" {
+			causes[afterFailure(t.NewTask)] = true
+		}
+	}
+	attempts, completions := f.Fence, 0
+	for _, l := range t.leases {
+		for _, op := range l.uses {
+			switch q := request(op).(type) {
+			case *pb.ReleaseRequest:
+				if succeeded(op) {
+					attempts--
+				}
+			case *pb.FailRequest:
+				causes["dead"] = causes["dead"] || q.Permanent && possible(op)
+			case *pb.CompleteRequest:
+				r, answered := op.Output.(*pb.Outcome)
+				stored := bytes.Equal(q.Result, f.Result)
+				causes["completed"] = causes["completed"] || stored && possible(op) && !r.GetRepeated()
+				if answered && !r.Repeated {
+					completions++
+				}
+				if answered && (f.State != "completed" || f.Fence != l.Fence || stored == r.Repeated) {
+					g.violate(Lost, t, "the completion {%v} with fence %d and result %s did not last", r, l.Fence, q.Result)
+				}
+			}
+		}
+	}
+	if completions > 1 {
+		g.violate(Twice, t, "%d completions were accepted", completions)
+	}
+	if causes["dead"] = causes["dead"] || attempts >= t.MaxAttempts; !causes[f.State] {
+		g.violate(Lost, t, "nothing explains the final state")
+	}
+}
+
+// checkLeases checks that each lease of a task came neither too early nor too late.
+func (g *ledger) checkLeases(t *task) {
+	c := comeback{index: t.origin.Trace.Index, earliest: t.due(), latest: t.due(), sure: t.placed && t.Group == ""}
+	var fence uint32
+	for _, l := range t.leases {
+		g.Looked[lookedLeases]++
+		if now := timeOf(l.granted); now < c.earliest {
+			g.violate(Early, t, "lease %d came %d ms early", l.Fence, c.earliest-now)
+		}
+		if l.Fence <= fence || l.Attempt > t.MaxAttempts || t.final.FinishedAt != nil && timeOf(l.granted) > millis(t.final.FinishedAt) {
+			g.violate(Twice, t, "one lease too many: {%v}", l.Task)
+		}
+		if c.sure && l.Fence == fence+1 { // no lease came in between whose answer was lost
+			g.checkPassedOver(t, c, l.granted)
+		}
+		g.checkDependencies(t, l)
+		g.checkToken(t, l)
+		c, fence = l.comeback(), l.Fence
+	}
+}
+
+// checkToken checks that a token was accepted exactly while its lease lasted.
+func (g *ledger) checkToken(t *task, l *lease) {
+	until := millis(l.LeaseExpiresAt)
+	for _, op := range l.uses {
+		if op.Outcome == history.Unknown {
+			return
+		}
+		outcome, ends := op.Output.(*pb.Outcome)
+		switch valid := timeOf(op) < until; {
+		case refused(op) && !valid:
+			g.Looked["stale lease tokens that were refused"]++
+		case refused(op) && t.final.State != "cancelled", succeeded(op) && !valid && !outcome.GetRepeated():
+			g.violate(Fencing, t, "%s got {%v} at %d, and the lease ended at %d", op.Input.Describe(), op.Output, timeOf(op), until)
+		}
+		if r, ok := op.Output.(*pb.ExtendResponse); ok && !r.Cancelled {
+			until = millis(r.LeaseExpiresAt)
+		} else if ends {
+			until = timeOf(op)
+		}
+	}
+}
+
+// checkDependencies checks that a worker got the outcomes of a task's dependencies. Results are unique and no task is
+// revived, so they cannot have been known before the dependencies ended.
+func (g *ledger) checkDependencies(t *task, l *lease) {
+	for _, id := range t.DependsOn {
+		g.Looked["dependencies of leased tasks"]++
+		d := g.byID[id]
+		if d == nil {
+			continue // reported as lost
+		}
+		same := func(got *pb.Dependency) bool {
+			return got.TaskId == id && got.State == d.final.State && (got.ResultOmitted || bytes.Equal(got.Result, d.final.Result))
+		}
+		if !slices.ContainsFunc(l.Dependencies, same) || d.final.State != "completed" && afterFailure(t.NewTask) != "" {
+			g.violate(Early, t, "leased with the dependencies %v, but one ended as {%v}", l.Dependencies, d.final)
+		}
+	}
+}
+
+// urgency compares tasks in the order in which they must be leased.
+func urgency(a, b *pb.Task) int {
+	return cmp.Or(cmp.Compare(a.Priority, b.Priority), cmp.Compare(len(a.TaskId), len(b.TaskId)), cmp.Compare(a.TaskId, b.TaskId))
+}
+
+// checkPassedOver checks the calls of Lease that left a ready task behind. They must be full of more urgent tasks.
+func (g *ledger) checkPassedOver(t *task, ready comeback, leased *history.Op) {
+	polls := g.polls[t.Queue]
+	first := sort.Search(len(polls), func(i int) bool { return polls[i].Trace.Index > ready.index && timeOf(polls[i]) >= ready.latest })
+	for _, op := range polls[first:] {
+		if byIndex(op, leased) >= 0 {
+			return
+		}
+		q, got := request(op).(*pb.LeaseRequest), op.Output.(*pb.LeaseResponse).Tasks
+		if !suits(t.NewTask, q) {
+			continue
+		}
+		g.Looked[lookedOrder]++
+		prompt := op.Return-op.Call < 400*time.Millisecond // a late answer leaves out the leases that have ended
+		if prompt && len(got) < int(q.Max) || len(got) > 0 && urgency(t.final, got[len(got)-1]) < 0 {
+			g.violate(Disorder, t, "ready since %d, but {%v} got %d other tasks at %d", ready.latest, q, len(got), timeOf(op))
+			return
+		}
+	}
+}
+
+// checkBatches checks the order within the answers of Lease, and that priorities and ids, on which urgency relies, are
+// as the producers chose.
+func (g *ledger) checkBatches() {
+	for _, polls := range g.polls {
+		for _, op := range polls {
+			if got := op.Output.(*pb.LeaseResponse).Tasks; !slices.IsSortedFunc(got, urgency) {
+				g.Violations = append(g.Violations, models.Violationf(Disorder, "the %d tasks of %s at entry %d are not sorted", len(got), op.Input.Describe(), op.Trace.Index))
+			}
+		}
+	}
+	var last *task
+	for _, t := range g.stored {
+		if t.final.Priority != *t.Priority {
+			g.violate(Disorder, t, "the priority changed")
+		}
+		if !t.placed {
+			continue
+		}
+		if last != nil && last.Queue == t.Queue && (byIndex(t.origin, last.origin) < 0 || t.origin == last.origin && bytes.Compare(t.Payload, last.Payload) < 0) {
+			g.violate(Disorder, t, "it counts as younger than task %s, which was enqueued later", last.final.TaskId)
+		}
+		last = t
+	}
+}
+
+// checkGroups checks that a task was not leased until the earlier tasks of its group had ended and left their workers.
+func (g *ledger) checkGroups() {
+	free := make(map[[2]string]int64)
+	for _, t := range g.stored {
+		if t.Group == "" {
+			continue
+		}
+		g.Looked["tasks in groups"]++
+		group := [2]string{t.Queue, t.Group}
+		for _, l := range t.leases {
+			if now := timeOf(l.granted); now < free[group] {
+				g.violate(Disorder, t, "leased at %d, but its group was busy until %d", now, free[group])
+			}
+			free[group] = max(free[group], l.comeback().free)
+		}
+		free[group] = max(free[group], millis(t.final.FinishedAt))
+	}
+}
+
+// keyFree returns when a task gave up its unique key.
+func (t *task) keyFree() int64 {
+	if t.final.State == "completed" {
+		return max(millis(t.final.FinishedAt), after(millis(t.final.CreatedAt), t.UniqueWindow))
+	}
+	return millis(t.final.FinishedAt)
+}
+
+// checkKeys checks that no two tasks held a unique key at the same time.
+func (g *ledger) checkKeys() {
+	free := make(map[[2]string]int64)
+	for _, t := range g.stored {
+		key := [2]string{t.Queue, t.UniqueKey}
+		if t.UniqueKey != "" && millis(t.final.CreatedAt) < free[key] {
+			g.violate(Twice, t, "its unique key was taken until %d", free[key])
+		}
+		free[key] = t.keyFree()
+	}
+}

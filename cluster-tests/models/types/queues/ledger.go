@@ -1,0 +1,171 @@
+package queues
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/cluster-tests/history"
+	"github.com/holdfastdb/holdfast/cluster-tests/models"
+)
+
+// ledger is a history, sorted by task. Times are shard times in milliseconds.
+type ledger struct {
+	models.Judged
+	tasks  []*task                  // that clients tried to enqueue
+	stored []*task                  // that exist at the end: queue by queue, oldest first
+	byID   map[string]*task         // of stored
+	polls  map[string][]*history.Op // the answered calls of Lease by queue, in the order of the log
+}
+
+// task is all that is known about one task. Its payload identifies it, because its id may never reach the producer.
+type task struct {
+	*pb.NewTask
+	origin  *history.Op       // the EnqueueBatch or Complete that had it
+	answer  *pb.EnqueueResult // nil for follow-ups, and if the answer was lost
+	leases  []*lease          // that workers received, in the order of the log
+	cancels []*history.Op
+	final   *pb.Task // nil if it does not exist at the end
+	// placed is set if the trace of origin says where the task was enqueued. Nodes execute batches with dependencies outside
+	// of the client's frame.
+	placed bool
+}
+
+// lease is a lease that a worker received.
+type lease struct {
+	*pb.Task
+	granted *history.Op
+	uses    []*history.Op // calls with its token, one after the other
+}
+
+func request(op *history.Op) any { return op.Input.(models.Request).Message }
+
+func timeOf(op *history.Op) int64 { return op.Trace.Time.UnixMilli() }
+
+func millis(t *timestamppb.Timestamp) int64 { return t.AsTime().UnixMilli() }
+
+func after(t int64, seconds float64) int64 { return t + int64(seconds*1000) }
+
+func byIndex(a, b *history.Op) int { return cmp.Compare(a.Trace.Index, b.Trace.Index) }
+
+func refused(op *history.Op) bool {
+	_, is := op.Output.(models.Refusal)
+	return is
+}
+
+// succeeded reports whether an operation surely had its effect, and possible whether it may have had it.
+func succeeded(op *history.Op) bool { return op.Outcome == history.Definite && !refused(op) }
+func possible(op *history.Op) bool  { return op.Outcome == history.Unknown || succeeded(op) }
+
+func newLedger(ops []history.Op, final []*pb.Task) *ledger {
+	g := &ledger{byID: make(map[string]*task), polls: make(map[string][]*history.Op)}
+	g.Looked = map[string]int{Followed: len(final), lookedLeases: 0, lookedOrder: 0}
+	byPayload := make(map[string]*task)
+	uses := make(map[string][]*history.Op) // by token
+	cancels := make(map[string][]*history.Op)
+	add := func(op *history.Op, tasks []*pb.NewTask) {
+		inFrame := !slices.ContainsFunc(tasks, func(q *pb.NewTask) bool { return q.DependsOn != nil })
+		for i, q := range tasks {
+			t := &task{NewTask: q, origin: op}
+			if r, ok := op.Output.(*pb.EnqueueBatchResponse); ok {
+				t.answer, t.placed = r.Results[i], inFrame
+			}
+			g.tasks, byPayload[string(q.Payload)] = append(g.tasks, t), t
+		}
+	}
+	for i := range ops {
+		op := &ops[i]
+		if op.Input.DataType() != name {
+			continue
+		}
+		switch q := request(op).(type) {
+		case *pb.EnqueueBatchRequest:
+			add(op, q.Tasks)
+		case *pb.CompleteRequest:
+			add(op, q.FollowUps)
+		case *pb.TaskRequest:
+			cancels[q.TaskId] = append(cancels[q.TaskId], op)
+		case *pb.LeaseRequest:
+			if succeeded(op) {
+				g.polls[q.Queue] = append(g.polls[q.Queue], op)
+			}
+		}
+		if q, ok := request(op).(interface{ GetLeaseToken() string }); ok {
+			uses[q.GetLeaseToken()] = append(uses[q.GetLeaseToken()], op)
+		}
+	}
+	for _, f := range final {
+		t := byPayload[string(f.Payload)]
+		if t == nil || t.final != nil || g.byID[f.TaskId] != nil || t.Queue != f.Queue {
+			g.Violations = append(g.Violations, models.Violationf(Twice, "this task exists twice, or was never enqueued: {%v}", f))
+			continue
+		}
+		t.final, t.cancels = f, cancels[f.TaskId]
+		g.stored, g.byID[f.TaskId] = append(g.stored, t), t
+	}
+	for _, polls := range g.polls {
+		slices.SortFunc(polls, byIndex)
+		for _, op := range polls {
+			for _, got := range op.Output.(*pb.LeaseResponse).Tasks {
+				if t := g.byID[got.TaskId]; t != nil && t == byPayload[string(got.Payload)] {
+					t.leases = append(t.leases, &lease{got, op, uses[got.LeaseToken]})
+				} else {
+					g.Violations = append(g.Violations, models.Violationf(Lost, "this task was leased, but does not exist at the end: {%v}", got))
+				}
+			}
+		}
+	}
+	return g
+}
+
+func (g *ledger) violate(kind string, t *task, format string, args ...any) {
+	g.Violations = append(g.Violations, models.Violationf(kind, "%s; enqueued as {%v}; at the end {%v}", fmt.Sprintf(format, args...), t.NewTask, t.final))
+}
+
+// due returns the time before which a task must not be leased at all.
+func (t *task) due() int64 {
+	if t.placed {
+		return after(timeOf(t.origin), t.Delay)
+	}
+	return after(millis(t.final.CreatedAt), t.Delay)
+}
+
+// comeback is how a lease ended, if it did not end the task.
+type comeback struct {
+	index    uint64 // the entry of the last call that had an effect
+	free     int64  // when the worker no longer had the task
+	earliest int64  // the task was due again between earliest and latest
+	latest   int64
+	sure     bool // no answer was lost; otherwise only free and earliest hold, as lower bounds
+}
+
+func (l *lease) comeback() comeback {
+	until := after(timeOf(l.granted), request(l.granted).(*pb.LeaseRequest).LeaseSeconds)
+	c := comeback{l.granted.Trace.Index, until, until, until, true}
+	for _, op := range l.uses {
+		if op.Outcome == history.Unknown {
+			return comeback{free: timeOf(l.granted), earliest: timeOf(l.granted)}
+		}
+		if !succeeded(op) {
+			continue
+		}
+		index, now := op.Trace.Index, timeOf(op)
+		switch q := request(op).(type) {
+		case *pb.ExtendRequest:
+			if until := after(now, q.LeaseSeconds); !op.Output.(*pb.ExtendResponse).Cancelled {
+				c = comeback{index, until, until, until, true}
+			}
+		case *pb.FailRequest:
+			delay := backoff * float64(int(1)<<(l.Attempt-1))
+			return comeback{index, now, after(now, delay), after(now, delay*(1+jitter)), true}
+		case *pb.ReleaseRequest:
+			return comeback{index, now, after(now, q.Delay), after(now, q.Delay), true}
+		case *pb.CompleteRequest:
+			return comeback{free: now, earliest: now}
+		}
+	}
+	return c
+}

@@ -1,0 +1,256 @@
+// Package backup implements the command holdfast backup.
+package backup
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	sdk "github.com/holdfastdb/holdfast/client/admin/backup"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/storage/backup"
+)
+
+// New returns the command holdfast backup.
+func New(c *cli.CLI) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "backup",
+		Short: "Manage backups of a cluster",
+		Long: `A backup is a consistent copy of all data of a running cluster, in a directory on this machine. A directory holds many
+backups of one cluster, and stores what they have in common only once. Nodes make backups by themselves with
+holdfast start --backup-dir.`,
+		Example: "  holdfast backup create ./backups\n  holdfast backup verify ./backups",
+	}
+	cmd.AddCommand(newCreate(c), newVerify(c), newList(c), newPrune(c))
+	cmd.AddCommand(restoreCommands(c)...)
+	return cmd
+}
+
+// summary is what the commands print about a backup.
+type summary struct {
+	ID        string    `json:"id"`
+	Created   time.Time `json:"created"`
+	ClusterID string    `json:"clusterId"`
+	Version   string    `json:"version"`
+	Shards    int       `json:"shards"`
+	Rows      int64     `json:"rows"`
+	Bytes     int64     `json:"bytes"`
+	Encrypted bool      `json:"encrypted"`
+	Key       uint32    `json:"key,omitempty"`
+}
+
+func summarize(m *backup.Manifest) summary {
+	s := summary{ID: m.ID, Created: m.Created, ClusterID: m.ClusterID, Version: m.Version, Shards: len(m.Shards) - 1}
+	s.Rows, s.Bytes = m.Size()
+	if m.Encryption != nil {
+		s.Encrypted, s.Key = true, m.Encryption.Key
+	}
+	return s
+}
+
+func summaryTable(more ...string) *cli.Table {
+	return &cli.Table{Header: append([]string{"id", "shards", "rows", "size", "encryption"}, more...)}
+}
+
+func (s summary) addTo(t *cli.Table, more ...string) {
+	key := "none"
+	if s.Encrypted {
+		key = fmt.Sprint("key ", s.Key)
+	}
+	t.Add(append([]string{s.ID, fmt.Sprint(s.Shards), fmt.Sprint(s.Rows), sizeText(s.Bytes), key}, more...)...)
+}
+
+func sizeText(n int64) string {
+	if n == 0 {
+		return "0 B"
+	}
+	return cli.BytesText(float64(n))
+}
+
+func rateText(bytes int64, d time.Duration) string {
+	return cli.BytesText(float64(bytes)/max(d, time.Millisecond).Seconds()) + "/s"
+}
+
+func newCreate(c *cli.CLI) *cobra.Command {
+	var to target
+	cmd := &cobra.Command{
+		Use:   "create DIR",
+		Short: "Add a backup of the running cluster to a directory",
+		Long: `create copies all shards and the catalog as they were at one moment. The cluster goes on serving requests. It needs the
+grant admin:*. If create is interrupted, earlier backups stay intact.`,
+		Example: "  holdfast backup create ./backups\n  holdfast backup create ./encrypted --keys backup-keys.json --rate 8MiB",
+		Args:    cobra.ExactArgs(1),
+		RunE:    func(cmd *cobra.Command, args []string) error { return to.create(cmd.Context(), c, args[0]) },
+	}
+	to.add(cmd.Flags(), "")
+	return cmd
+}
+
+var errTooOld = errors.New("the cluster is too old for backups, which need feature level 4 on all nodes: " +
+	"to save its data before the upgrade, stop all nodes and copy their data directories")
+
+func (t *target) create(ctx context.Context, c *cli.CLI, dir string) error {
+	if dir == "" {
+		return cli.UsageErrorf("DIR is empty: choose a directory for the backups")
+	}
+	ring, err := t.load(ctx)
+	if err := cmp.Or(t.check(), err); err != nil {
+		return err
+	}
+	cluster, err := c.Dial(ctx)
+	if err != nil {
+		return err
+	}
+	defer cluster.Close()
+	bar, begin := c.Progress("backing up", 0), time.Now()
+	r, err := sdk.Create(ctx, cluster.Conn(), dir, sdk.Options{
+		Ring: ring, Plain: t.plain, Rate: int64(t.rate),
+		Progress: func(shard, shards int, bytes int64) {
+			bar.Say(fmt.Sprintf("shard %d of %d, %s, %s", shard, shards, sizeText(bytes), rateText(bytes, time.Since(begin))))
+		},
+	})
+	bar.Done()
+	if status.Code(err) == codes.Unimplemented {
+		return errTooOld
+	}
+	if err != nil {
+		return cli.WithExitCode(err)
+	}
+	s, took, table := summarize(r.Manifest), time.Since(begin), summaryTable("written", "took", "rate")
+	s.addTo(table, sizeText(r.Written), took.Round(time.Millisecond).String(), rateText(s.Bytes, took))
+	return c.PrintValue(struct {
+		summary
+		WrittenBytes int64   `json:"writtenBytes"`
+		Seconds      float64 `json:"seconds"`
+	}{s, r.Written, took.Seconds()}, table)
+}
+
+func newVerify(c *cli.CLI) *cobra.Command {
+	var from source
+	cmd := &cobra.Command{
+		Use:   "verify DIR",
+		Short: "Read backups completely and check them",
+		Long: `verify reads every row of every backup in the directory, or of the one given with --id, and checks all checksums. It needs
+no cluster and writes nothing. The exit code is 1 unless all backups are intact.`,
+		Example: "  holdfast backup verify ./backups\n  holdfast backup verify ./encrypted --keys backup-keys.json",
+		Args:    cobra.ExactArgs(1),
+		RunE:    func(cmd *cobra.Command, args []string) error { return from.verifyAll(cmd.Context(), c, args[0]) },
+	}
+	from.add(cmd)
+	cmd.Flags().Lookup("id").Usage = "id of the only backup to check, from holdfast backup list"
+	return cmd
+}
+
+// verdict is the result of verifying a backup.
+type verdict struct {
+	ID     string `json:"id"`
+	Intact bool   `json:"intact"`
+	Rows   int64  `json:"rows"`
+	Bytes  int64  `json:"bytes"`
+	Error  string `json:"error,omitempty"`
+}
+
+func (s *source) verifyAll(ctx context.Context, c *cli.CLI, dir string) (failed error) {
+	ids, err := backup.IDs(dir)
+	if err != nil {
+		return err
+	}
+	if s.id != "" {
+		ids = []string{s.id}
+	}
+	var verdicts []verdict
+	t := &cli.Table{Header: []string{"id", "state", "rows", "size", "rate"}}
+	for _, id := range ids {
+		v, state, begin := verdict{ID: id, Intact: true}, "intact", time.Now()
+		switch err := v.verify(ctx, c, dir, &source{id, s.keys}); {
+		case ctx.Err() != nil:
+			return ctx.Err()
+		case errors.Is(err, backup.ErrNotFound) && id != ids[len(ids)-1]: // pruned in the meantime
+			continue
+		case err != nil:
+			v.Intact, v.Error, state = false, err.Error(), "failed"
+			failed = errors.Join(failed, fmt.Errorf("%s: %w", id, err))
+		}
+		verdicts = append(verdicts, v)
+		t.Add(id, state, fmt.Sprint(v.Rows), sizeText(v.Bytes), rateText(v.Bytes, time.Since(begin)))
+	}
+	return errors.Join(c.PrintValue(map[string]any{"backups": verdicts}, t), failed)
+}
+
+func (v *verdict) verify(ctx context.Context, c *cli.CLI, dir string, from *source) error {
+	b, err := from.open(ctx, dir)
+	if err != nil {
+		return err
+	}
+	defer b.Close()
+	_, total := b.Size()
+	bar := c.Progress(b.ID, total)
+	defer bar.Done()
+	return b.Verify(ctx, func(bytes int) {
+		v.Rows, v.Bytes = v.Rows+1, v.Bytes+int64(bytes)
+		bar.Add(int64(bytes))
+	})
+}
+
+func newList(c *cli.CLI) *cobra.Command {
+	return &cobra.Command{
+		Use:     "list DIR",
+		Short:   "List the backups in a directory, oldest first",
+		Example: "  holdfast backup list ./backups -o json",
+		Args:    cobra.ExactArgs(1),
+		RunE: func(_ *cobra.Command, args []string) error {
+			list, err := backup.List(args[0])
+			if len(list) == 0 {
+				return err
+			}
+			all, t := make([]summary, len(list)), summaryTable("version")
+			for i, m := range list {
+				all[i] = summarize(m)
+				all[i].addTo(t, m.Version)
+			}
+			return errors.Join(c.PrintValue(map[string]any{"backups": all}, t), err)
+		},
+	}
+}
+
+func newPrune(c *cli.CLI) *cobra.Command {
+	var keep backup.Retention
+	var dryRun bool
+	cmd := &cobra.Command{
+		Use:     "prune DIR",
+		Short:   "Delete old backups",
+		Long:    "prune deletes the backups that no rule keeps, and the leftovers of interrupted ones. It needs no cluster and no keys.",
+		Example: "  holdfast backup prune ./backups --keep 24 --keep-daily 7 --dry-run",
+		Args:    cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if err := checkRetention("", keep); err != nil {
+				return err
+			}
+			p, err := backup.Prune(cmd.Context(), args[0], keep, dryRun)
+			if err != nil {
+				return err
+			}
+			t, removed, freed := &cli.Table{}, "removed", "freed"
+			if dryRun {
+				removed, freed = "would remove", "would free"
+			}
+			for _, id := range p.Kept {
+				t.Add("kept", id)
+			}
+			for _, id := range p.Removed {
+				t.Add(removed, id)
+			}
+			t.Add(freed, sizeText(p.FreedBytes))
+			return c.PrintValue(p, t)
+		},
+	}
+	addRetention(cmd.Flags(), "", &keep)
+	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "only show what would be deleted")
+	return cmd
+}

@@ -1,0 +1,144 @@
+package backup
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	service "github.com/holdfastdb/holdfast/rpc/operations/backup"
+	"github.com/holdfastdb/holdfast/rpc/security/seal/keyring"
+	"github.com/holdfastdb/holdfast/storage/backup"
+)
+
+// keys says where the key ring comes from. It is never the ring of the data directory by default, because old keys are
+// removed from that one after a rotation.
+type keys struct{ prefix, file, command string }
+
+func (k *keys) add(f *pflag.FlagSet, prefix string) {
+	k.prefix = prefix
+	f.StringVar(&k.file, prefix+"keys", "", "file with the key ring that encrypts backups; make one with holdfast encryption create")
+	f.StringVar(&k.command, prefix+"keys-command", "", "shell command that prints the key ring of backups, for example from a KMS")
+}
+
+func (k *keys) given() bool { return k.file != "" || k.command != "" }
+
+// load returns nil if no ring was given.
+func (k *keys) load(ctx context.Context) (backup.Ring, error) {
+	switch {
+	case !k.given():
+		return nil, nil
+	case k.file == "":
+		return keyring.Run(ctx, k.command)
+	case k.command != "":
+		return nil, cli.UsageErrorf("use only one of --%[1]skeys and --%[1]skeys-command", k.prefix)
+	}
+	ring, err := keyring.Read(k.file)
+	if err != nil {
+		return nil, cli.UsageErrorf("--%skeys: %w", k.prefix, err)
+	}
+	return ring, nil
+}
+
+// source has the flags of commands that read a backup.
+type source struct {
+	id   string
+	keys keys
+}
+
+func (s *source) add(cmd *cobra.Command) {
+	cmd.Flags().StringVar(&s.id, "id", "", "id of the backup, from holdfast backup list; the default is the newest")
+	s.keys.add(cmd.Flags(), "")
+}
+
+func (s *source) open(ctx context.Context, dir string) (*backup.Backup, error) {
+	ring, err := s.keys.load(ctx)
+	if err != nil {
+		return nil, err
+	}
+	b, err := backup.Open(ctx, dir, s.id, ring)
+	if errors.Is(err, backup.ErrKey) {
+		err = fmt.Errorf("--keys: %w", err)
+	}
+	return b, err
+}
+
+// target has the flags for writing a backup.
+type target struct {
+	keys
+	plain bool
+	rate  cli.ByteSize
+}
+
+func (t *target) add(f *pflag.FlagSet, prefix string) {
+	t.keys.add(f, prefix)
+	f.BoolVar(&t.plain, prefix+"plain", false, "allow unencrypted backups of a cluster that is encrypted at rest")
+	t.rate = service.DefaultRate
+	f.Var(&t.rate, prefix+"rate", "bytes per second that a backup reads at most")
+}
+
+func (t *target) check() error {
+	switch {
+	case t.plain && t.given():
+		return cli.UsageErrorf("use either --%splain or keys", t.prefix)
+	case t.rate < service.MinRate:
+		return cli.UsageErrorf("--%srate must be at least %dKiB", t.prefix, service.MinRate>>10)
+	}
+	return nil
+}
+
+func addRetention(f *pflag.FlagSet, prefix string, r *backup.Retention) {
+	f.IntVar(&r.Last, prefix+"keep", r.Last, "keep this many of the newest backups")
+	f.IntVar(&r.Daily, prefix+"keep-daily", r.Daily, "also keep the last backup of this many days (UTC)")
+}
+
+func checkRetention(prefix string, r backup.Retention) error {
+	if min(r.Last, r.Daily) < 0 || max(r.Last, r.Daily) == 0 {
+		return cli.UsageErrorf("say which backups to keep: --%[1]skeep or --%[1]skeep-daily must be at least 1, and neither may be negative", prefix)
+	}
+	return nil
+}
+
+// ScheduleFlags are the flags of holdfast start for scheduled backups.
+type ScheduleFlags struct {
+	flags  *pflag.FlagSet
+	dir    string
+	every  time.Duration
+	keep   backup.Retention
+	target target
+}
+
+// Add adds the flags.
+func (s *ScheduleFlags) Add(f *pflag.FlagSet) {
+	s.flags, s.keep = f, backup.Retention{Last: 24, Daily: 7}
+	f.StringVar(&s.dir, "backup-dir", "", "directory to which this node writes backups of the whole cluster; see holdfast backup")
+	f.DurationVar(&s.every, "backup-every", time.Hour, "time between two backups to --backup-dir")
+	addRetention(f, "backup-", &s.keep)
+	s.target.add(f, "backup-")
+}
+
+// Schedule checks the flags of a node, which may be encrypted at rest.
+func (s *ScheduleFlags) Schedule(ctx context.Context, encrypted bool) (none service.Schedule, _ error) {
+	t := &s.target
+	switch {
+	case s.dir == "" && (t.given() || s.flags != nil && s.flags.Changed("backup-every")):
+		return none, cli.UsageErrorf("scheduled backups need --backup-dir")
+	case s.dir == "":
+		return none, nil
+	case s.every < time.Minute:
+		return none, cli.UsageErrorf("--backup-every must be at least 1m")
+	case encrypted && !t.given() && !t.plain:
+		return none, cli.UsageErrorf("the node is encrypted at rest, but its backups would not be: add --backup-keys, or --backup-plain")
+	}
+	if t.file != "" { // a command is not tried: a KMS that is down must not keep the node from starting
+		if _, err := t.load(ctx); err != nil {
+			return none, err
+		}
+	}
+	return service.Schedule{Dir: s.dir, Every: s.every, Keep: s.keep, Ring: t.load, Plain: t.plain, Rate: int64(t.rate)},
+		errors.Join(t.check(), checkRetention("backup-", s.keep))
+}

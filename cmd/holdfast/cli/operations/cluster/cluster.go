@@ -1,0 +1,78 @@
+// Package cluster contains the commands for nodes, shards and replicas.
+package cluster
+
+import (
+	"context"
+	"strconv"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+// New returns the cluster command.
+func New(c *cli.CLI) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "cluster",
+		Short: "Inspect and manage the cluster: health, nodes, replicas",
+		Example: `  holdfast cluster status
+  holdfast cluster health --wait 60s
+  holdfast cluster drain n4 --dry-run`,
+	}
+	cmd.AddCommand(
+		newStatus(c), newHealth(c), newNodes(c), newShards(c), newEvents(c),
+		newDrain(c), newUndrain(c), newRemove(c), newRebalance(c), newReplicas(c), newRepairAfter(c), newTransfer(c),
+		newSplit(c), newAutoSplit(c), newMetric(c), newDiagnostics(c), newProfile(c),
+	)
+	return cmd
+}
+
+func newTransfer(c *cli.CLI) *cobra.Command {
+	return &cobra.Command{
+		Use: "transfer SHARD NODE", Short: "Make a node the leader of a shard; shard 0 is the catalog",
+		Example: "  holdfast cluster transfer 2 n2", Args: cobra.ExactArgs(2), ValidArgsFunction: completeNode(c, 1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			shard, err := strconv.ParseUint(args[0], 10, 32)
+			if err != nil {
+				return cli.UsageErrorf("SHARD %q is not a number", args[0])
+			}
+			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+				r, err := pb.NewClusterClient(cl.Conn()).TransferLeader(ctx, &pb.TransferLeaderRequest{Shard: uint32(shard), Node: args[1]})
+				if err != nil {
+					return err
+				}
+				t := &cli.Table{}
+				t.Add("shard " + args[0] + " is led by " + args[1])
+				return c.Print(r, t)
+			})
+		},
+	}
+}
+
+// completeTimeout bounds how long shell completion waits for the cluster.
+const completeTimeout = 2 * time.Second
+
+// completeNode returns a shell completion that suggests node names for the positional argument at the given index.
+func completeNode(c *cli.CLI, position int) cobra.CompletionFunc {
+	return func(cmd *cobra.Command, args []string, _ string) (names []string, _ cobra.ShellCompDirective) {
+		if len(args) != position {
+			return nil, cobra.ShellCompDirectiveNoFileComp
+		}
+		ctx, cancel := context.WithTimeout(cmd.Context(), completeTimeout)
+		defer cancel()
+		err := c.With(ctx, func(ctx context.Context, cl *client.Client) error {
+			r, err := pb.NewDataClient(cl.Conn()).ClusterMap(ctx, &pb.ClusterMapRequest{})
+			for _, n := range r.GetNodes() {
+				names = append(names, n.Name)
+			}
+			return err
+		})
+		if err != nil {
+			return nil, cobra.ShellCompDirectiveError
+		}
+		return names, cobra.ShellCompDirectiveNoFileComp
+	}
+}

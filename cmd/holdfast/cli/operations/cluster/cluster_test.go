@@ -1,0 +1,123 @@
+package cluster
+
+import (
+	"context"
+	"encoding/json"
+	"strings"
+	"testing"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/client/holdfasttest"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+// The cluster has four nodes and three replicas per shard. One node is drained, put back into use and removed. Another
+// one stops and starts.
+func TestCommandsThatMoveReplicas(t *testing.T) {
+	c := holdfasttest.Start(t, 4)
+	for _, step := range []struct {
+		line string
+		code int
+		says string
+	}{
+		{"cluster health --wait 60s", cli.ExitDone, "healthy: 1 more node may fail"},
+		{"cluster rebalance", cli.ExitDone, "the cluster is balanced"},
+		{"cluster drain n4 --dry-run", cli.ExitDone, "n4 is draining"},
+		{"cluster drain n4", cli.ExitDone, "n4 is empty"},
+		{"cluster status", cli.ExitDone, "draining"},
+		{"cluster replicas 4", cli.ExitRefused, "add nodes first"},
+		{"cluster drain n3", cli.ExitRefused, "no other node has room"},
+		{"cluster undrain n4", cli.ExitDone, "n4 takes replicas"},
+		{"cluster repair-after off", cli.ExitDone, "not replaced"},
+		{"cluster repair-after 10m", cli.ExitDone, "replaced after 10m\n"},
+		{"cluster remove n4", cli.ExitDone, "n4 is removed"},
+		{"cluster remove n4", cli.ExitRefused, "it was removed"},
+		{"cluster events", cli.ExitDone, "node removed"},
+		{"cluster replicas 1", cli.ExitDone, "replicas of each shard: 1"},
+		{"cluster replicas 3", cli.ExitDone, "replicas of each shard: 3"},
+		{"stop", cli.ExitDone, ""},
+		{"cluster status", cli.ExitRefused, "n3 does not answer"},
+		{"cluster remove n3", cli.ExitRefused, "--force"},
+		{"start", cli.ExitDone, ""},
+		{"cluster health --wait 60s", cli.ExitDone, "healthy"},
+	} {
+		switch step.line {
+		case "stop":
+			c.StopNode(2)
+			continue
+		case "start":
+			c.StartNode(2)
+			continue
+		}
+		out, errs, code := on(t.Context(), c, step.line)
+		// Status fails while a shard changes its leader, which goes on after replicas have moved.
+		for end := time.Now().Add(time.Minute); step.line == "cluster status" && code != step.code && time.Now().Before(end); {
+			time.Sleep(100 * time.Millisecond)
+			out, errs, code = on(t.Context(), c, step.line)
+		}
+		if code != step.code || !strings.Contains(out+errs, step.says) {
+			t.Fatalf("holdfast %s: exit code %d, want %d and %q\n%s%s", step.line, code, step.code, step.says, out, errs)
+		}
+	}
+}
+
+func on(ctx context.Context, c *holdfasttest.Cluster, line string) (stdout, stderr string, code int) {
+	return shell.RunAt(ctx, strings.Join(c.Addrs(), ","), strings.Fields(line)...)
+}
+
+func TestInterruptedCommandSaysWhatTheClusterDoesNext(t *testing.T) {
+	c := holdfasttest.Start(t, 2)
+	c.StopNode(1)                                  // without a quorum, the command has to wait
+	ctx, cancel := context.WithCancel(t.Context()) // not a deadline: the server would see it and answer first
+	defer time.AfterFunc(2*time.Second, cancel).Stop()
+	_, errs, code := on(ctx, c, "cluster replicas 1")
+	if code != cli.ExitRefused || !strings.Contains(errs, "interrupted: ") {
+		t.Errorf("exit code %d, want %d and a message about the interruption\n%s", code, cli.ExitRefused, errs)
+	}
+}
+
+func TestClusterExitCodes(t *testing.T) {
+	shell.CheckExit(t, cli.ExitDone, map[string]string{
+		"cluster status":    "",
+		"cluster health":    "",
+		"cluster rebalance": "",
+	})
+	shell.CheckExit(t, cli.ExitRefused, map[string]string{
+		"cluster transfer 99 n1":  "no shard 99",
+		"cluster transfer 1 nope": "no node",
+		"cluster drain n1":        "no other node has room",
+		"cluster drain nope":      "no node",
+		"cluster remove n1":       "no other node has room",
+		"cluster replicas 3":      "add nodes first",
+	})
+	shell.CheckExit(t, cli.ExitUsage, map[string]string{
+		"cluster transfer one n1":     "not a number",
+		"cluster health --wait -1s":   "--wait",
+		"cluster replicas 0":          "use 1 to 9",
+		"cluster replicas many":       "1 to 9",
+		"cluster repair-after 5":      "90s",
+		"cluster events --limit 1001": "at most 1000",
+	})
+}
+
+func TestClusterCommandsPrintAllFormats(t *testing.T) {
+	shell.CheckFormats(t, "cluster status", "cluster health", "cluster nodes", "cluster shards", "cluster events", "cluster rebalance --dry-run")
+}
+
+func TestNodesAndShardsPrintOnlyOneField(t *testing.T) {
+	for _, field := range []string{"nodes", "shards"} {
+		var answer map[string][]any
+		text := shell.Must(t, "cluster", field, "-o", "json")
+		if err := json.Unmarshal([]byte(text), &answer); err != nil || len(answer) != 1 || len(answer[field]) == 0 {
+			t.Errorf("cluster %s: %v\n%s", field, err, text)
+		}
+	}
+}
+
+func TestRebalanceWaitsForJoiningNodes(t *testing.T) {
+	s := &pb.ClusterStatusResponse{Nodes: []*pb.NodeInfo{{State: "up"}, {State: "joining"}, {State: "down"}}}
+	if got := planLeft(s, &pb.PlacementPlan{}); got != 1 {
+		t.Errorf("got %d steps, want 1", got)
+	}
+}

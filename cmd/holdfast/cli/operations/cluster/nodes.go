@@ -1,0 +1,169 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+func newDrain(c *cli.CLI) *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "drain NODE", Short: "Move all replicas and votes of a node to other nodes, and wait until it is empty",
+		Long: `drain moves everything off a node, for maintenance or before you remove the node. It fails at once if the other
+nodes cannot take the replicas. You do not need it to restart a node. To put the node back into use, run
+holdfast cluster undrain.`,
+		Example: "  holdfast cluster drain n4 --dry-run\n  holdfast cluster drain n4", Args: cobra.ExactArgs(1), ValidArgsFunction: completeNode(c, 0),
+	}
+	dryRun := dryRunFlag(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		return operate(c, cmd, func(ctx context.Context, o *operation) error {
+			plan, err := call(ctx, o.cluster.Drain, &pb.DrainRequest{Node: args[0], DryRun: *dryRun})
+			if err != nil || *dryRun {
+				return o.printPlan(plan, err)
+			}
+			if err := o.empty(ctx, args[0]); err != nil {
+				return err
+			}
+			return o.finish(ctx, plan, fmt.Sprintf("%[1]s is empty: stop it, or remove it with holdfast cluster remove %[1]s; to use it again, run holdfast cluster undrain %[1]s", args[0]))
+		})
+	}
+	return cmd
+}
+
+// lateNode is how long a node may still return an old status after another node has confirmed a change.
+const lateNode = 2 * time.Second
+
+// empty waits until a draining node has no replicas.
+func (o *operation) empty(ctx context.Context, node string) error {
+	o.interruptedHint = fmt.Sprintf("the cluster keeps draining %[1]s; to stop that, run holdfast cluster undrain %[1]s", node)
+	begun, undrained := time.Now(), false
+	err := o.settle(ctx, "drain "+node, func(r *pb.ClusterStatusResponse, _ *pb.PlacementPlan) int {
+		n := find(r, node)
+		if n == nil {
+			return 0 // the node was removed in the meantime
+		}
+		if undrained = n.State == "up" && time.Since(begun) > lateNode; undrained {
+			return 0
+		}
+		return replicasOn(r, n.NodeId, false)
+	})
+	if err == nil && undrained {
+		return &cli.ExitError{Code: cli.ExitRefused, Err: fmt.Errorf("%s is no longer draining: another user ran holdfast cluster undrain", node)}
+	}
+	return err
+}
+
+func newUndrain(c *cli.CLI) *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "undrain NODE", Short: "Let a drained node take replicas again, and wait until the cluster is balanced",
+		Example: "  holdfast cluster undrain n4", Args: cobra.ExactArgs(1), ValidArgsFunction: completeNode(c, 0),
+	}
+	dryRun := dryRunFlag(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		return operate(c, cmd, func(ctx context.Context, o *operation) error {
+			plan, err := call(ctx, o.cluster.Undrain, &pb.UndrainRequest{Node: args[0], DryRun: *dryRun})
+			if err != nil || *dryRun {
+				return o.printPlan(plan, err)
+			}
+			o.interruptedHint = replicasGoOn
+			if err := o.settle(ctx, "undrain "+args[0], planLeft); err != nil {
+				return err
+			}
+			return o.finish(ctx, plan, args[0]+" takes replicas again")
+		})
+	}
+	return cmd
+}
+
+func newRemove(c *cli.CLI) *cobra.Command {
+	var force bool
+	cmd := &cobra.Command{
+		Use: "remove NODE", Short: "Remove a node permanently; a node that is up is drained first",
+		Long: `remove takes a node out of the cluster. A node that is up is drained first, and its process stops when it is removed.
+If the machine is lost, use --force: the other nodes then replace its replicas. The command fails if a shard or the
+catalog would lose its majority. A removed node cannot rejoin. To use the machine again, start a node with an empty data
+directory and --join.`,
+		Example: "  holdfast cluster remove n4\n  holdfast cluster remove n4 --force     the machine is lost", Args: cobra.ExactArgs(1), ValidArgsFunction: completeNode(c, 0),
+	}
+	dryRun := dryRunFlag(cmd)
+	cmd.Flags().BoolVar(&force, "force", false, "the machine is lost: replace its replicas without draining it")
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		return operate(c, cmd, func(ctx context.Context, o *operation) error { return o.remove(ctx, args[0], force, *dryRun) })
+	}
+	return cmd
+}
+
+func (o *operation) remove(ctx context.Context, node string, force, dryRun bool) error {
+	status, err := call(ctx, o.cluster.Status, &pb.ClusterStatusRequest{})
+	if err != nil {
+		return err
+	}
+	n := find(status, node)
+	var drained *pb.PlacementPlan
+	if n != nil && !force && replicasOn(status, n.NodeId, false) > 0 {
+		if n.State == "down" {
+			return &cli.ExitError{Code: cli.ExitRefused, Err: fmt.Errorf("%[1]s is down and still has replicas: start it again or, if the machine is lost, run holdfast cluster remove %[1]s --force", node)}
+		}
+		drained, err = call(ctx, o.cluster.Drain, &pb.DrainRequest{Node: node, DryRun: dryRun})
+		if err != nil || dryRun {
+			return o.printPlan(drained, err)
+		}
+		if err := o.empty(ctx, node); err != nil {
+			return err
+		}
+	}
+	request := &pb.RemoveNodeRequest{Node: node, Force: force, DryRun: dryRun}
+	if n != nil {
+		request.Node = n.NodeId // the id still identifies a removed node
+	}
+	plan, err := call(ctx, o.cluster.RemoveNode, request)
+	if errors.Is(err, client.ErrOutcomeUnknown) { // the removed node itself may have taken the call and stopped
+		plan, err = call(ctx, o.cluster.RemoveNode, request)
+	}
+	if err != nil || dryRun {
+		return o.printPlan(plan, err)
+	}
+	o.interruptedHint = node + " is removed, and the cluster keeps replacing its replicas"
+	if n != nil {
+		err = o.settle(ctx, "remove "+node, func(r *pb.ClusterStatusResponse, _ *pb.PlacementPlan) int { return replicasOn(r, n.NodeId, true) })
+	}
+	if err != nil {
+		return err
+	}
+	if drained != nil {
+		plan = drained
+	}
+	return o.finish(ctx, plan, node+" is removed")
+}
+
+// replicasOn returns the number of shard replicas on a node, plus one if the node is a voter in the catalog. If gone is
+// set, the catalog replica also counts without a vote.
+func replicasOn(r *pb.ClusterStatusResponse, nodeID string, gone bool) int {
+	count := 0
+	for _, s := range r.Shards {
+		if slices.ContainsFunc(s.Replicas, func(x *pb.ReplicaStatus) bool {
+			return x.NodeId == nodeID && (s.Info.Shard != 0 || gone || x.Role == "voter")
+		}) {
+			count++
+		}
+	}
+	return count
+}
+
+// find returns the node with a name or id, or nil.
+func find(r *pb.ClusterStatusResponse, nameOrID string) *pb.NodeInfo {
+	for _, n := range r.Nodes {
+		if n.Name == nameOrID || n.NodeId == nameOrID {
+			return n
+		}
+	}
+	return nil
+}

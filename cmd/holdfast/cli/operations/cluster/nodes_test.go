@@ -1,0 +1,40 @@
+package cluster
+
+import (
+	"context"
+	"io"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+// undrained is a cluster in which node n3 is up and not draining.
+type undrained struct{ pb.ClusterClient }
+
+func (undrained) Status(context.Context, *pb.ClusterStatusRequest, ...grpc.CallOption) (*pb.ClusterStatusResponse, error) {
+	return &pb.ClusterStatusResponse{
+		Nodes:  []*pb.NodeInfo{{NodeId: "id-n3", Name: "n3", State: "up"}},
+		Shards: []*pb.ShardStatus{{Info: &pb.ShardInfo{Shard: 1}, Replicas: []*pb.ReplicaStatus{{NodeId: "id-n3", Role: "voter"}}}},
+	}, nil
+}
+
+func (undrained) Plan(context.Context, *pb.PlanRequest, ...grpc.CallOption) (*pb.PlacementPlan, error) {
+	return &pb.PlacementPlan{}, nil
+}
+
+func TestDrainFailsSoonAfterAnUndrain(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		o := &operation{CLI: &cli.CLI{Stdout: io.Discard, Stderr: io.Discard}, cluster: undrained{}}
+		begin := time.Now()
+		err := o.empty(t.Context(), "n3")
+		if took := time.Since(begin); err == nil || !strings.Contains(err.Error(), "no longer draining") || took > 2*lateNode {
+			t.Errorf("got %v after %v, want an error about undrain within %v", err, took, 2*lateNode)
+		}
+	})
+}

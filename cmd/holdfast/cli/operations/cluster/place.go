@@ -1,0 +1,246 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strconv"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+// Commands that move replicas store the desired placement in the catalog and then wait until the cluster has reached it.
+// If the command is interrupted, the cluster continues.
+
+const (
+	settleEvery = 300 * time.Millisecond
+	// settlePatience is how long a command waits without progress or without a response.
+	settlePatience = 30 * time.Second
+)
+
+// operation is a command that waits for the cluster.
+type operation struct {
+	*cli.CLI
+	cluster pb.ClusterClient
+	// interruptedHint is printed if the command is interrupted. It says what the cluster does next.
+	interruptedHint string
+}
+
+const replicasGoOn = "the cluster keeps moving replicas"
+
+// operate connects and calls do, without a time limit.
+func operate(c *cli.CLI, cmd *cobra.Command, do func(context.Context, *operation) error) error {
+	ctx := cmd.Context()
+	cl, err := c.Dial(ctx)
+	if err != nil {
+		return err
+	}
+	o := &operation{CLI: c, cluster: pb.NewClusterClient(cl.Conn()), interruptedHint: "run holdfast cluster status to see what has changed"}
+	err = cli.WithExitCode(errors.Join(do(ctx, o), cl.Close()))
+	if err != nil && ctx.Err() != nil {
+		return &cli.ExitError{Code: cli.ExitRefused, Err: fmt.Errorf("interrupted: %s", o.interruptedHint)}
+	}
+	return err
+}
+
+// call makes one call of an operation, with a time limit.
+func call[Q, R any](ctx context.Context, f func(context.Context, Q, ...grpc.CallOption) (R, error), q Q) (R, error) {
+	ctx, cancel := context.WithTimeout(ctx, cli.CallTimeout)
+	defer cancel()
+	return f(ctx, q)
+}
+
+// settle polls the cluster until left, the number of remaining steps, is 0. what names the operation in messages.
+func (o *operation) settle(ctx context.Context, what string, left func(*pb.ClusterStatusResponse, *pb.PlacementPlan) int) error {
+	bar := o.Progress(what, 0)
+	defer bar.Done()
+	most, last, moved := 0, -1, time.Now()
+	for {
+		status, err := call(ctx, o.cluster.Status, &pb.ClusterStatusRequest{})
+		var plan *pb.PlacementPlan
+		if err == nil {
+			plan, err = call(ctx, o.cluster.Plan, &pb.PlanRequest{})
+		}
+		if err == nil {
+			n := left(status, plan)
+			if n == 0 {
+				return nil
+			}
+			if n != last || plan.UnderWay > 0 {
+				last, moved = n, time.Now()
+			}
+			most = max(most, n)
+			bar.Set(int64(most-n), int64(most))
+		}
+		if time.Since(moved) > settlePatience {
+			if err != nil {
+				return err
+			}
+			return stuck(what, status.Health)
+		}
+		if err := cli.Sleep(ctx, settleEvery); err != nil {
+			return err
+		}
+	}
+}
+
+// stuck returns the error for an operation without progress.
+func stuck(what string, h *pb.ClusterHealth) error {
+	err := fmt.Errorf("%s: no progress for %v; the cluster continues when it can", what, settlePatience)
+	for _, line := range h.Advice {
+		err = fmt.Errorf("%w\n%s", err, line)
+	}
+	return &cli.ExitError{Code: cli.ExitRefused, Err: err}
+}
+
+// planLeft returns the number of steps that are planned or under way. A joining node counts as one, because the plan does
+// not include it yet.
+func planLeft(s *pb.ClusterStatusResponse, p *pb.PlacementPlan) int {
+	left := len(p.Steps) + int(p.UnderWay)
+	for _, n := range s.Nodes {
+		if n.State == "joining" {
+			left++
+		}
+	}
+	return left
+}
+
+// planTable lists the steps of a plan.
+func planTable(p *pb.PlacementPlan) *cli.Table {
+	t := &cli.Table{Header: []string{"shard", "step", "node", "reason"}}
+	for _, s := range p.Steps {
+		t.Add(strconv.Itoa(int(s.Shard)), s.Action, s.Node, s.Reason)
+	}
+	if len(p.Steps) == 0 {
+		return lines("no replica needs to move")
+	}
+	return t
+}
+
+// lines returns a table with one cell in each row.
+func lines(text ...string) *cli.Table {
+	t := &cli.Table{}
+	for _, line := range text {
+		t.Add(line)
+	}
+	return t
+}
+
+func dryRunFlag(cmd *cobra.Command) *bool {
+	return cmd.Flags().Bool("dry-run", false, "only list the replicas that would move, and why")
+}
+
+func newRebalance(c *cli.CLI) *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "rebalance", Short: "Wait until replicas are spread evenly over the nodes",
+		Long: `While all nodes are up, the cluster automatically balances replicas over nodes and zones, two at a time.
+rebalance waits until no replica needs to move.`,
+		Example: "  holdfast cluster rebalance\n  holdfast cluster rebalance --dry-run", Args: cobra.NoArgs,
+	}
+	dryRun := dryRunFlag(cmd)
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		return operate(c, cmd, func(ctx context.Context, o *operation) error {
+			plan, err := call(ctx, o.cluster.Plan, &pb.PlanRequest{})
+			if err != nil || *dryRun {
+				return o.printPlan(plan, err)
+			}
+			o.interruptedHint = replicasGoOn
+			if err := o.settle(ctx, "rebalance", planLeft); err != nil {
+				return err
+			}
+			return o.finish(ctx, plan, "the cluster is balanced")
+		})
+	}
+	return cmd
+}
+
+// printPlan prints the plan of a dry run, or returns err.
+func (o *operation) printPlan(plan *pb.PlacementPlan, err error) error {
+	if err != nil {
+		return err
+	}
+	return o.Print(plan, planTable(plan))
+}
+
+// finish prints text, plus advice if the cluster is not healthy. With -o json or yaml it prints the plan instead.
+func (o *operation) finish(ctx context.Context, plan *pb.PlacementPlan, text string) error {
+	t := lines(text)
+	if h, err := call(ctx, o.cluster.Health, &pb.ClusterHealthRequest{}); err == nil && !h.Healthy {
+		addHealth(t, "the cluster is ", h)
+	}
+	return o.Print(plan, t)
+}
+
+func newReplicas(c *cli.CLI) *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "replicas N", Short: "Set the number of voters per shard, and wait until all shards have them",
+		Long: `replicas sets the number of voters in each shard. With 3 voters the cluster tolerates one failed node, with 5 it
+tolerates two. The cluster needs at least that many nodes.`,
+		Example: `  holdfast cluster replicas 5 --dry-run
+  holdfast cluster replicas 5`, Args: cobra.ExactArgs(1),
+	}
+	dryRun := dryRunFlag(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		n, err := strconv.ParseUint(args[0], 10, 8)
+		if err != nil {
+			return cli.UsageErrorf("N is %q: use a number from 1 to 9", args[0])
+		}
+		return operate(c, cmd, func(ctx context.Context, o *operation) error {
+			plan, err := call(ctx, o.cluster.Configure, &pb.ConfigureRequest{Replicas: new(uint32(n)), DryRun: *dryRun})
+			if err != nil || *dryRun {
+				return o.printPlan(plan, err)
+			}
+			o.interruptedHint = replicasGoOn
+			err = o.settle(ctx, "replicas", func(s *pb.ClusterStatusResponse, p *pb.PlacementPlan) int {
+				left := planLeft(s, p)
+				if left == 0 && !s.Healthy {
+					return 1
+				}
+				return left
+			})
+			if err != nil {
+				return err
+			}
+			return o.finish(ctx, plan, "replicas of each shard: "+args[0])
+		})
+	}
+	return cmd
+}
+
+func newRepairAfter(c *cli.CLI) *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "repair-after TIME|off", Short: "Set how long a node may be down before its replicas are replaced",
+		Example: "  holdfast cluster repair-after 10m\n  holdfast cluster repair-after off", Args: cobra.ExactArgs(1),
+	}
+	dryRun := dryRunFlag(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		var after time.Duration
+		if args[0] != "off" {
+			var err error
+			if after, err = time.ParseDuration(args[0]); err != nil || after < time.Second {
+				return cli.UsageErrorf("TIME is %q: use a duration such as 90s, 10m or 2h, or off", args[0])
+			}
+		}
+		return operate(c, cmd, func(ctx context.Context, o *operation) error {
+			o.interruptedHint = "the setting may or may not have changed"
+			plan, err := call(ctx, o.cluster.Configure, &pb.ConfigureRequest{RepairAfter: new(after.Seconds()), DryRun: *dryRun})
+			if err != nil || *dryRun {
+				return o.printPlan(plan, err)
+			}
+			text := "the replicas of a node that is down are replaced after " + cli.DurationText(after)
+			switch {
+			case after == 0:
+				text = "the replicas of a node that is down are not replaced"
+			case after < time.Minute:
+				text += "; this includes a node that takes longer to restart"
+			}
+			return o.Print(plan, lines(text))
+		})
+	}
+	return cmd
+}

@@ -1,0 +1,126 @@
+package cluster
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+func newSplit(c *cli.CLI) *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "split SHARD", Short: "Split a shard in two while it serves, and wait until that has finished",
+		Long: `split moves the upper half of a shard's slots to a new shard with the same replicas. The cluster then spreads both
+over its nodes. Shards never merge, and more shards only add throughput if there are idle cores or nodes for them.`,
+		Example: "  holdfast cluster split 2 --dry-run\n  holdfast cluster split 2", Args: cobra.ExactArgs(1),
+	}
+	dryRun := cmd.Flags().Bool("dry-run", false, "only check that the shard can split, and show its halves")
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		shard, err := strconv.ParseUint(args[0], 10, 32)
+		if err != nil {
+			return cli.UsageErrorf("SHARD %q is not a number", args[0])
+		}
+		return operate(c, cmd, func(ctx context.Context, o *operation) error { return o.split(ctx, uint32(shard), *dryRun) })
+	}
+	return cmd
+}
+
+func (o *operation) split(ctx context.Context, shard uint32, dryRun bool) error {
+	r, err := call(ctx, o.cluster.SplitShard, &pb.SplitShardRequest{Shard: shard, DryRun: true})
+	if err != nil {
+		return err
+	}
+	lower, upper := fmt.Sprintf("slots %d-%d", r.FirstSlot, r.SplitSlot-1), fmt.Sprintf("slots %d-%d", r.SplitSlot, r.LastSlot)
+	if dryRun {
+		return o.Print(r, lines(fmt.Sprintf("shard %d would keep %s, and a new shard would get %s", shard, lower, upper)))
+	}
+	o.interruptedHint = "a split that has begun continues; see holdfast cluster shards"
+	if r, err = call(ctx, o.cluster.SplitShard, &pb.SplitShardRequest{Shard: shard, LastSlot: &r.LastSlot}); err != nil {
+		return err
+	}
+	err = o.settle(ctx, "split", func(s *pb.ClusterStatusResponse, _ *pb.PlacementPlan) int {
+		if slices.ContainsFunc(s.Shards, func(x *pb.ShardStatus) bool { return x.Info.Shard == r.NewShard && !x.Splitting }) {
+			return 0
+		}
+		return 1
+	})
+	if err != nil {
+		return err
+	}
+	r.Finished = true
+	return o.Print(r, lines(fmt.Sprintf("shard %d keeps %s, and the new shard %d has %s", shard, lower, r.NewShard, upper)))
+}
+
+func splitText(s *pb.ShardStatus) string {
+	switch {
+	case s.Splitting:
+		return "under way"
+	case s.Parent != 0:
+		return fmt.Sprintf("from %d", s.Parent)
+	}
+	return ""
+}
+
+func newAutoSplit(c *cli.CLI) *cobra.Command {
+	var size cli.ByteSize
+	var busy time.Duration
+	cmd := &cobra.Command{
+		Use: "auto-split [off]", Short: "Show or set when shards split automatically",
+		Long: `A shard splits when it is large, or when it has been busy for a long time and the cluster has cores for another shard.
+It stays whole if nearly all of its data or load would end up in one half. New clusters use --size 4GiB --busy 10m.`,
+		Example:   "  holdfast cluster auto-split\n  holdfast cluster auto-split --size 16GiB --busy 0\n  holdfast cluster auto-split off",
+		ValidArgs: []string{"off"}, Args: cobra.MaximumNArgs(1),
+	}
+	cmd.Flags().Var(&size, "size", "split shards of this size: at least 64MiB, or 0 for never")
+	cmd.Flags().DurationVar(&busy, "busy", 0, "split shards that are busy for this long: at least 1m, or 0 for never")
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		q, off := &pb.ConfigureRequest{}, len(args) > 0
+		if off && args[0] != "off" {
+			return cli.UsageErrorf("unknown argument %q: use off, or turn splits on with --size 4GiB --busy 10m", args[0])
+		}
+		if off && (size != 0 || busy != 0) {
+			return cli.UsageErrorf("off cannot be combined with --size or --busy")
+		}
+		if off || cmd.Flags().Changed("size") {
+			q.SplitBytes = new(float64(size))
+		}
+		if off || cmd.Flags().Changed("busy") {
+			q.SplitAfter = new(busy.Seconds())
+		}
+		return operate(c, cmd, func(ctx context.Context, o *operation) error { return o.autoSplit(ctx, q) })
+	}
+	return cmd
+}
+
+func (o *operation) autoSplit(ctx context.Context, q *pb.ConfigureRequest) error {
+	if q.SplitBytes != nil || q.SplitAfter != nil {
+		if _, err := call(ctx, o.cluster.Configure, q); err != nil {
+			return err
+		}
+	}
+	status, err := call(ctx, o.cluster.Status, &pb.ClusterStatusRequest{})
+	if err != nil {
+		return err
+	}
+	s := status.Settings
+	if q.SplitBytes != nil { // another node may have answered, which can be behind
+		s.SplitBytes = *q.SplitBytes
+	}
+	if q.SplitAfter != nil {
+		s.SplitAfter = *q.SplitAfter
+	}
+	bySize, byLoad := "off", "off"
+	if size := cli.ByteSize(s.SplitBytes); size > 0 {
+		bySize = "at " + size.String()
+	}
+	if s.SplitAfter > 0 {
+		byLoad = "when busy for " + cli.DurationText(time.Duration(s.SplitAfter)*time.Second)
+	}
+	return o.Print(s, lines("splits by size: "+bySize, "splits by load: "+byLoad))
+}

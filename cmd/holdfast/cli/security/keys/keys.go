@@ -1,0 +1,166 @@
+// Package keys has the commands for API keys.
+package keys
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+// New returns the command key.
+func New(c *cli.CLI) *cobra.Command {
+	const service = "holdfast.keys.v1.Keys/"
+	cmd := c.Parent("key", "API keys and the grants of certificates: create, list, rotate, revoke, whoami",
+		cli.Verb{
+			Use: "revoke NAME", Short: "End an API key, or all client certificates with a name",
+			Example: "  holdfast key revoke shop\n  holdfast key revoke billing --certificate",
+			Method:  service + "RevokeKey", Args: []string{"name"},
+			Flags: map[string]string{
+				"certificate": "NAME is the common name of client certificates; it can never be used again",
+				"force":       "allow revoking the last admin key",
+			},
+		},
+		cli.Verb{
+			Use: "whoami", Short: "Show the name and grants of your credential", Example: "  holdfast key whoami",
+			Method: service + "WhoAmI", Columns: []string{"name", "person", "grants"}, Vertical: true,
+		},
+		cli.Verb{
+			Use: "logins", Short: "List the logins of the console", Example: "  holdfast key logins",
+			Method: service + "ListLogins", Columns: []string{"id", "principal", "person", "address", "created_at", "last_used_at"},
+		},
+		cli.Verb{
+			Use: "logout ID", Short: "End a login of the console", Example: "  holdfast key logout 5f0c2a9d41e7b386",
+			Method: service + "EndLogin", Args: []string{"id"}, Columns: []string{"id", "principal", "person"},
+		},
+	)
+	cmd.Example = "  holdfast key create shop --grant 'write:*:shop/*'\n  holdfast key list\n" + cmd.Example
+	cmd.AddCommand(newCreate(c), newRotate(c), newList(c))
+	return cmd
+}
+
+func newCreate(c *cli.CLI) *cobra.Command {
+	q := new(pb.CreateKeyRequest)
+	var role string
+	var scopes []string
+	cmd := &cobra.Command{
+		Use: "create NAME", Short: "Create an API key and print its secret, which is shown only once",
+		Long: `create prints the secret of a new API key. The cluster stores only its hash.
+
+A grant is ROLE, ROLE:AREA or ROLE:AREA:PATTERN.
+  ROLE      read, write or admin
+  AREA      limits, sessions, links, flags, queues, cluster, keys, audit or *
+  PATTERN   a name, or a prefix followed by *`,
+		Example: `  holdfast key create shop --grant 'write:queues:shop/*' --grant 'read:flags:shop/prod' > shop.key
+  holdfast key create ann --role write --scope 'flags:shop/*' --owner ann@example.com --expires-in 90d
+  holdfast key create billing.example.com --certificate --grant write:limits`,
+		Args: cobra.ExactArgs(1), ValidArgsFunction: cobra.NoFileCompletions,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			switch {
+			case role == "" && len(scopes) > 0:
+				return cli.UsageErrorf("--scope needs --role")
+			case role == "" && len(q.Grants) == 0:
+				return cli.UsageErrorf("say what the key may do, with --grant or --role")
+			case role != "" && len(scopes) == 0 && len(q.Grants) > 0:
+				return cli.UsageErrorf("--role without --scope applies to everything, and --grant does not narrow it: use one of them")
+			case role != "" && len(scopes) == 0:
+				scopes = []string{"*"}
+			}
+			for _, scope := range scopes {
+				q.Grants = append(q.Grants, role+":"+scope)
+			}
+			q.Name = args[0]
+			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+				key, err := cl.Keys().Create(ctx, q)
+				if err != nil {
+					return err
+				}
+				return printSecret(c, key)
+			})
+		},
+	}
+	cli.AddFlags(cmd, q, map[string]string{
+		"grants as grant": "what the key may do, as `ROLE:AREA:PATTERN`; repeatable",
+		"owner":           "the person who is responsible for the key (default: you)",
+		"expires_at":      "when the key ends, such as 90d (default: when your own does)",
+		"certificate":     "create no secret, and set the grants of client certificates with the common name NAME",
+	})
+	cmd.Flags().StringVar(&role, "role", "", "read, write or admin, for each --scope")
+	cmd.Flags().StringArrayVar(&scopes, "scope", nil, "`AREA:PATTERN` for --role; repeatable (default: everything)")
+	return cmd
+}
+
+func newRotate(c *cli.CLI) *cobra.Command {
+	q := new(pb.RotateKeyRequest)
+	cmd := &cobra.Command{
+		Use: "rotate NAME", Short: "Print a new secret for an API key; the old one stays valid for a while",
+		Example: "  holdfast key rotate shop --overlap 1h > shop.key.new\n  holdfast key rotate shop --overlap 0     after a leak",
+		Args:    cobra.ExactArgs(1), ValidArgsFunction: cobra.NoFileCompletions,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			q.Name = args[0]
+			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+				key, err := cl.Keys().Rotate(ctx, q)
+				if err != nil {
+					return err
+				}
+				fmt.Fprintf(c.Stderr, "The previous secret ends at %s.\n", cli.TimeText(key.OverlapEndsAt))
+				return printSecret(c, key)
+			})
+		},
+	}
+	cli.AddFlags(cmd, q, map[string]string{
+		"overlap in seconds": "how long earlier secrets stay valid (default 24h)",
+		"expires_at":         "when the key ends, such as 90d (default: unchanged)",
+	})
+	return cmd
+}
+
+// printSecret prints a table with nothing but the secret, so that it can be redirected to a file.
+func printSecret(c *cli.CLI, key *pb.Key) error {
+	if key.Certificate {
+		return c.Print(key, table(key))
+	}
+	fmt.Fprintln(c.Stderr, "Save the secret now. It cannot be shown again.")
+	return c.Print(key, &cli.Table{Rows: [][]string{{key.Secret}}})
+}
+
+func newList(c *cli.CLI) *cobra.Command {
+	return &cobra.Command{
+		Use: "list", Short: "List API keys and the names of certificates", Example: "  holdfast key list\n  holdfast key list -o json", Args: cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+				list, err := cl.Keys().List(ctx)
+				if err != nil {
+					return err
+				}
+				return c.Print(&pb.ListKeysResponse{Keys: list}, table(list...))
+			})
+		},
+	}
+}
+
+func table(list ...*pb.Key) *cli.Table {
+	t := &cli.Table{Header: []string{"name", "kind", "state", "grants", "owner", "expires", "last used"}}
+	for _, key := range list {
+		kind, state := "key", "valid"
+		if key.Certificate {
+			kind = "certificate"
+		}
+		switch {
+		case key.RevokedAt != nil:
+			state = "revoked"
+		case key.ExpiresAt != nil && key.ExpiresAt.AsTime().Before(time.Now()):
+			state = "expired"
+		case key.OverlapEndsAt.AsTime().After(time.Now()):
+			state = "rotating"
+		}
+		t.Add(key.Name, kind, state, strings.Join(key.Grants, " "), key.Owner, cli.TimeText(key.ExpiresAt), cli.TimeText(key.LastUsedAt))
+	}
+	return t
+}

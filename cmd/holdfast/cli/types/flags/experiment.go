@@ -1,0 +1,76 @@
+package flags
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/spf13/cobra"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+func (s *scope) experiment() *cobra.Command {
+	const service, example = "holdfast.flags.v1.Experiments/", "  holdfast flag experiment "
+	columns := []string{"key", "control", "metrics", "started_at", "stopped_at"}
+	set := map[string]*string{"project": &s.project, "env": &s.env}
+	cmd := s.Parent("experiment", "Compare the conversion rates of a flag's variants",
+		cli.Verb{
+			Use: "start KEY", Short: "Start an experiment, or resume a stopped one", Example: example + "start new-checkout --control off --metric paid",
+			Method: service + "StartExperiment", Inherited: set, Args: []string{"key"}, Columns: columns,
+			Flags: help{"control": "the variant to compare with", "metrics as metric": "name of a goal, repeatable", "restart": "discard all exposures and conversions"},
+		},
+		cli.Verb{
+			Use: "stop KEY", Short: "Stop counting and keep the results", Example: example + "stop new-checkout",
+			Method: service + "StopExperiment", Inherited: set, Args: []string{"key"}, Columns: columns,
+		},
+		cli.Verb{
+			Use: "delete KEY", Short: "Delete an experiment with its results", Example: example + "delete new-checkout",
+			Method: service + "DeleteExperiment", Inherited: set, Args: []string{"key"},
+		},
+		cli.Verb{
+			Use: "list", Short: "List the experiments", Example: example + "list",
+			Method: service + "ListExperiments", Inherited: set, Flags: pageHelp, Columns: columns,
+		},
+		cli.Verb{
+			Use: "expose KEY UNIT VARIANT", Short: "Record that a unit saw a variant", Example: example + "expose new-checkout ann on",
+			Method: service + "Expose", Inherited: set, Args: []string{"key", "unit", "variant"}, Columns: []string{"counted"},
+		},
+		cli.Verb{
+			Use: "convert KEY UNIT METRIC", Short: "Record that a unit reached a goal", Example: example + "convert new-checkout ann paid",
+			Method: service + "Convert", Inherited: set, Args: []string{"key", "unit", "metric"}, Columns: []string{"counted"},
+		},
+	)
+	q := &pb.ResultsRequest{}
+	results := s.command("results KEY", "Compare each variant with the control", example+"results new-checkout --confidence 0.99", func(ctx context.Context, c call) error {
+		q.Key = c.args[0]
+		r, err := c.flags.Results(ctx, q)
+		if err != nil {
+			return err
+		}
+		return s.Print(r, resultsTable(r))
+	})
+	results.Flags().Float64Var(&q.Confidence, "confidence", 0.95, "confidence level of intervals and verdicts")
+	cmd.AddCommand(results)
+	return cmd
+}
+
+func resultsTable(r *pb.ExperimentResults) *cli.Table {
+	percent := func(format string, e *pb.Estimate) string {
+		return fmt.Sprintf(format, 100*e.Value, 100*e.Low, 100*e.High)
+	}
+	t := &cli.Table{Header: []string{"metric", "variant", "exposures", "conversions", "rate", "difference", "p", "verdict"}}
+	for _, v := range r.Results {
+		var difference, p, verdict string
+		if c := v.Comparison; c != nil {
+			difference, p, verdict = percent("%+.2f points (%+.2f to %+.2f)", c.Difference), fmt.Sprintf("%.2g", c.PValue), c.Verdict
+		} else if v.Variant == r.Experiment.Control {
+			verdict = "control"
+		}
+		t.Add(v.Metric, v.Variant, fmt.Sprint(v.Exposures), fmt.Sprint(v.Conversions), percent("%.2f%% (%.2f to %.2f)", v.Rate), difference, p, verdict)
+	}
+	if r.Crossovers > 0 {
+		t.Add(fmt.Sprintf("crossovers: %d", r.Crossovers))
+	}
+	return t
+}

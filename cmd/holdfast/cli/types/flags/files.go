@@ -1,0 +1,160 @@
+package flags
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"unicode/utf8"
+
+	"github.com/spf13/cobra"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/flags/yamljson"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
+)
+
+const (
+	dryRunHelp = "only print what would change"
+	pruneHelp  = "also delete the flags and segments that the file does not have"
+	fileHelp   = `.
+
+The file has flagd's format, in JSON or YAML; - is standard input. A file of up to 4 MB is written in one revision, a
+larger one in parts.
+
+Exit codes: 0 done; 1 refused, or diff found differences; 2 invalid file or usage; 3 the cluster did not answer.`
+)
+
+// source returns the document that a command names, as JSON.
+type source func(context.Context, call) (string, error)
+
+func asWritten(_ context.Context, c call) (string, error) { return readFile(c.args[0]) }
+
+func (s *scope) apply() *cobra.Command {
+	return s.writeCommand("apply FILE", "Create and replace the flags and segments of a file",
+		"  holdfast flag apply flags.yaml --project shop --prune --dry-run\n  holdfast flag apply flags.yaml --project shop --prune --reason release-42",
+		&pb.ApplyRequest{}, asWritten)
+}
+
+func (s *scope) writeCommand(use, short, example string, q *pb.ApplyRequest, read source) *cobra.Command {
+	cmd := s.command(use, short, example, func(ctx context.Context, c call) error {
+		_, err := s.applyFile(ctx, c, q, read)
+		return err
+	})
+	cmd.Long = short + fileHelp
+	return bind(cmd, q, help{"reason": reasonHelp, "revision": "write only if the set has this revision", "prune": pruneHelp, "dry_run": dryRunHelp})
+}
+
+func (s *scope) diff() *cobra.Command {
+	q := &pb.ApplyRequest{DryRun: true}
+	cmd := s.command("diff FILE", "Show what apply would change", "  holdfast flag diff flags.yaml --project shop --prune", func(ctx context.Context, c call) error {
+		changes, err := s.applyFile(ctx, c, q, asWritten)
+		if err == nil && changes > 0 {
+			return cli.ErrDenied
+		}
+		return err
+	})
+	cmd.Long = cmd.Short + fileHelp
+	return bind(cmd, q, help{"prune": "also show the flags and segments that the file does not have"})
+}
+
+// applyFile applies the file that the command names, prints the changes and returns their number.
+func (s *scope) applyFile(ctx context.Context, c call, q *pb.ApplyRequest, read source) (changes uint32, err error) {
+	if q.Document, err = read(ctx, c); err != nil {
+		return 0, err
+	}
+	var r *pb.WriteResponse
+	if len(q.Document) <= maxDocument {
+		r, err = c.flags.Apply(ctx, q)
+	} else {
+		r, err = s.applyInParts(ctx, c.flags, q)
+	}
+	if err != nil {
+		return 0, inFile(c.args[0], err)
+	}
+	return r.Total, s.printChanges(r, q.DryRun)
+}
+
+func (s *scope) export() *cobra.Command {
+	q := &pb.ExportRequest{}
+	return bind(s.command("export [FILE]", "Write the flags and segments to a file or standard output, as JSON or YAML",
+		"  holdfast flag export flags.yaml --project shop\n  holdfast flag export --project shop --flagd",
+		func(ctx context.Context, c call) error {
+			r, err := c.flags.Export(ctx, q)
+			if err != nil {
+				return err
+			}
+			for _, flag := range r.LeftOut {
+				fmt.Fprintln(s.Stderr, "left out:", flag)
+			}
+			path := append(c.args, "-")[0]
+			var text []byte
+			if s.Format == "yaml" || isYAML(path) {
+				text, err = yamljson.ToYAML([]byte(r.Document))
+			} else {
+				text, err = indented(r.Document)
+			}
+			if err != nil {
+				return err
+			}
+			if path != "-" {
+				return os.WriteFile(path, text, 0o666)
+			}
+			_, err = s.Stdout.Write(text)
+			return err
+		}), q, help{"flagd": "inline kills, prerequisites, rollouts and segments, so that flagd can read the file"})
+}
+
+func isYAML(path string) bool {
+	ext := strings.ToLower(filepath.Ext(path))
+	return ext == ".yaml" || ext == ".yml"
+}
+
+// readFile returns a JSON or YAML file as JSON with the same lines.
+func readFile(path string) (_ string, err error) {
+	var text []byte
+	if path == "-" {
+		text, err = io.ReadAll(os.Stdin)
+	} else {
+		text, err = os.ReadFile(path)
+	}
+	if err != nil {
+		return "", cli.UsageErrorf("%w", err)
+	}
+	if text = bytes.TrimPrefix(text, []byte("\uFEFF")); !utf8.Valid(text) {
+		return "", cli.UsageErrorf("%s is not in UTF-8", path)
+	}
+	if isYAML(path) || filepath.Ext(path) != ".json" && !bytes.HasPrefix(bytes.TrimSpace(text), []byte("{")) {
+		if text, err = yamljson.ToJSON(text); err != nil {
+			return "", fileError(path, err)
+		}
+	}
+	return string(text), nil
+}
+
+// position matches the position in the errors of nodes, of package eval and of the YAML parser.
+var position = regexp.MustCompile(`\bline (\d+)(, column \d+)?: `)
+
+// inFile converts an error that is about the content of a file with fileError, and returns others unchanged.
+func inFile(path string, err error) error {
+	if _, local := errors.AsType[*eval.Error](err); local || errors.Is(err, client.ErrInvalid) && position.MatchString(err.Error()) {
+		return fileError(path, err)
+	}
+	return err
+}
+
+// fileError returns a usage error that starts with FILE:LINE, or with FILE if the line is not known.
+func fileError(path string, err error) error {
+	message := strings.TrimPrefix(err.Error(), client.ErrInvalid.Error()+": ")
+	if m := position.FindStringSubmatch(message); m != nil {
+		path, message = path+":"+m[1], strings.Replace(message, m[0], "", 1)
+	}
+	return cli.UsageErrorf("%s: %s", path, message)
+}

@@ -1,0 +1,114 @@
+// Package flags contains the commands for feature flags.
+package flags
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"os"
+	"os/user"
+	"strconv"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/flags"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+// scope is the environment of the commands: the CLI, and the flag set that --project and --env name.
+type scope struct {
+	*cli.CLI
+	project, env string
+}
+
+// New returns the command "flag".
+func New(c *cli.CLI) *cobra.Command {
+	s := &scope{CLI: c}
+	cmd := &cobra.Command{
+		Use: "flag", Short: "Feature flags and their segments",
+		Example: `  holdfast flag create new-checkout
+  holdfast flag on new-checkout
+  holdfast flag import flags.json --project shop --env production
+  holdfast flag explain new-checkout --context '{"targetingKey":"ann"}'
+  holdfast flag kill new-checkout --reason outage`,
+	}
+	cmd.PersistentFlags().StringVar(&s.project, "project", "default", "project of the flags")
+	cmd.PersistentFlags().StringVar(&s.env, "env", "default", "environment of the project")
+	segment := &cobra.Command{Use: "segment", Short: "Lists of keys and rules that flags refer to with $ref", Example: "  holdfast flag segment list"}
+	segment.AddCommand(s.itemCommands(segmentKind())...)
+	cmd.AddCommand(s.itemCommands(flagKind())...)
+	cmd.AddCommand(s.switchCommands()...)
+	cmd.AddCommand(segment, s.create(), s.kill(), s.promote(), s.explain(), s.explainAll(), s.copies(), s.sets(), s.split())
+	cmd.AddCommand(s.importFile(), s.apply(), s.diff(), s.export())
+	cmd.AddCommand(s.usage(), s.stale(), s.experiment(), s.webhook())
+	return cmd
+}
+
+// call is what a command works with.
+type call struct {
+	args   []string
+	client *client.Client
+	flags  *flags.Flags
+	api    pb.FlagsClient // for reads that the SDK does not have in this form
+}
+
+// command returns a command that connects to the cluster and calls run. It takes the arguments that use names; one in
+// brackets is optional. Commands without a file have a deadline. The others may make any number of calls.
+func (s *scope) command(use, short, example string, run func(context.Context, call) error) *cobra.Command {
+	n, hasFile := strings.Count(use, " "), strings.Contains(use, "FILE")
+	cmd := &cobra.Command{Use: use, Short: short, Example: example, Args: cobra.ExactArgs(n)}
+	if strings.Contains(use, "[") {
+		cmd.Args = cobra.RangeArgs(n-1, n)
+	}
+	if !hasFile {
+		cmd.ValidArgsFunction = cobra.NoFileCompletions
+	}
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		return s.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+			if hasFile {
+				ctx = cmd.Context()
+			}
+			err := run(flags.WithActor(ctx, actor()), call{args, cl, cl.Flags(s.project, flags.Env(s.env)), pb.NewFlagsClient(cl.Conn())})
+			if errors.Is(err, client.ErrInvalid) {
+				return cli.UsageErrorf("%w", err)
+			}
+			return err
+		})
+	}
+	return cmd
+}
+
+// actor returns the user's name for the history, in the characters that a header can carry.
+func actor() string {
+	name := cmp.Or(os.Getenv("HOLDFAST_ACTOR"), os.Getenv("USER"))
+	if name == "" { // as in most containers
+		if u, err := user.Current(); err == nil {
+			name = u.Username
+		}
+	}
+	quoted := strconv.QuoteToASCII(name)
+	return quoted[1 : len(quoted)-1]
+}
+
+// help maps request fields to help texts, see cli.Verb.
+type help = map[string]string
+
+const reasonHelp = "why the change is made, for the history"
+
+// Groups of options that several commands have.
+var (
+	writeHelp = help{"reason": reasonHelp, "revision": "write only if this is the current revision; 0 means that there must be none"}
+	pageHelp  = help{"page_size": "rows to show", "page_token": "continue an earlier list"}
+)
+
+// bind adds options to a command that set the fields of a request.
+func bind(cmd *cobra.Command, request proto.Message, groups ...help) *cobra.Command {
+	for _, group := range groups {
+		cli.AddFlags(cmd, request, group)
+	}
+	return cmd
+}

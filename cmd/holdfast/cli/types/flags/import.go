@@ -1,0 +1,57 @@
+package flags
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/spf13/cobra"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/flags/flagdfile"
+)
+
+func (s *scope) importFile() *cobra.Command {
+	var o flagdfile.Options
+	q := &pb.ApplyRequest{}
+	cmd := s.writeCommand("import FILE", "Import a flagd file: like apply, but what flagd ignores is only a warning",
+		`  holdfast flag import flags.json --project shop --env production
+  holdfast flag import flags.json --project payments --flag-set payments
+  holdfast flag import flags.json --skip-invalid --dry-run`,
+		q, func(ctx context.Context, c call) (string, error) { return s.readFlagd(ctx, c, o) })
+	cmd.Flags().StringVar(&o.FlagSet, "flag-set", "", "only the flags with this flagSetId in their own or the file's metadata")
+	cmd.Flags().BoolVar(&o.SkipInvalid, "skip-invalid", false, "name the invalid flags, and import the others")
+	cmd.PreRunE = func(*cobra.Command, []string) error {
+		if q.Prune && o.SkipInvalid {
+			return cli.UsageErrorf("--prune would delete the flags that --skip-invalid skips; use only one of them")
+		}
+		return nil
+	}
+	return cmd
+}
+
+// readFlagd reads and adapts the file that the command names, and prints the warnings.
+func (s *scope) readFlagd(ctx context.Context, c call, o flagdfile.Options) (string, error) {
+	path := c.args[0]
+	text, err := readFile(path)
+	if err == nil && o.SkipInvalid {
+		o.Existing, err = fetch(ctx, c.flags)
+	}
+	if err != nil {
+		return "", err
+	}
+	f := flagdfile.Adapt([]byte(text), o)
+	if o.FlagSet != "" && len(f.FlagSets) == 0 {
+		return "", cli.UsageErrorf("%s: found no flag with the flagSetId %q", path, o.FlagSet)
+	}
+	for _, w := range f.Warnings {
+		fmt.Fprintf(s.Stderr, "%s:%d: warning: %s\n", path, w.Line, w.Message)
+	}
+	target := s.project + "/" + s.env
+	for _, set := range f.FlagSets {
+		if set != target && set+"/default" != target {
+			fmt.Fprintf(s.Stderr, "%s: warning: providers that select flagSetId=%s will not find flags in %s; see --project and --flag-set\n", path, set, target)
+		}
+	}
+	return string(f.Text), nil
+}

@@ -1,0 +1,246 @@
+package flags
+
+import (
+	"context"
+	"fmt"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/client/flags"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+// kind contains what differs between the commands for flags and those for segments.
+type kind struct {
+	name                  string
+	path, key, definition string // for examples
+	filters               help
+
+	put     func(*flags.Flags, context.Context, *pb.PutRequest) (*pb.Item, error)
+	get     func(*flags.Flags, context.Context, string) (*pb.Item, error)
+	delete  func(*flags.Flags, context.Context, *pb.DeleteRequest) (*pb.WriteResponse, error)
+	revert  func(*flags.Flags, context.Context, *pb.RevertRequest) (*pb.Item, error)
+	list    func(pb.FlagsClient, context.Context, *pb.ListRequest, ...grpc.CallOption) (*pb.ListResponse, error)
+	history func(pb.FlagsClient, context.Context, *pb.HistoryRequest, ...grpc.CallOption) (*pb.HistoryResponse, error)
+}
+
+func flagKind() kind {
+	return kind{
+		name: "flag", path: "flag", key: "banner", definition: `{"state":"ENABLED","variants":{"red":"#f00","off":""},"defaultVariant":"red"}`,
+		filters: help{"text": "only flags with this text in their key or description", "owner": "only flags of this owner", "state": "enabled, disabled or killed"},
+		put:     (*flags.Flags).Put, get: (*flags.Flags).Get, delete: (*flags.Flags).Delete, revert: (*flags.Flags).Revert,
+		list: pb.FlagsClient.List, history: pb.FlagsClient.History,
+	}
+}
+
+func segmentKind() kind {
+	return kind{
+		name: "segment", path: "flag segment", key: "testers", definition: `{"keys":["ann","bob"]}`,
+		filters: help{"text": "only segments with this text in their key"},
+		put:     (*flags.Flags).PutSegment, get: (*flags.Flags).GetSegment, delete: (*flags.Flags).DeleteSegment, revert: (*flags.Flags).RevertSegment,
+		list: pb.FlagsClient.ListSegments, history: pb.FlagsClient.SegmentHistory,
+	}
+}
+
+func (k kind) examples(lines ...string) string {
+	prefix := "  holdfast " + k.path + " "
+	return strings.ReplaceAll(prefix+strings.Join(lines, "\n"+prefix), "KEY", k.key)
+}
+
+func (s *scope) itemCommands(k kind) []*cobra.Command {
+	return []*cobra.Command{s.put(k), s.get(k), s.list(k), s.delete(k), s.history(k), s.revert(k)}
+}
+
+func (s *scope) put(k kind) *cobra.Command {
+	q := &pb.PutRequest{}
+	return bind(s.command("put KEY JSON|FILE", "Create or replace a "+k.name+"; a file has JSON or YAML, and - is standard input",
+		k.examples("put KEY '"+k.definition+"'", "put KEY KEY.yaml --revision 7 --reason launch"),
+		func(ctx context.Context, c call) (err error) {
+			q.Key, q.Definition = c.args[0], c.args[1]
+			if strings.HasPrefix(strings.TrimSpace(q.Definition), "{") {
+				return s.printItem(k.put(c.flags, ctx, q))
+			}
+			if q.Definition, err = readFile(c.args[1]); err != nil {
+				return err
+			}
+			item, err := k.put(c.flags, ctx, q)
+			return s.printItem(item, inFile(c.args[1], err))
+		}), q, writeHelp)
+}
+
+func (s *scope) get(k kind) *cobra.Command {
+	return s.command("get KEY", "Show a "+k.name+" and its definition", k.examples("get KEY"), func(ctx context.Context, c call) error {
+		item, err := k.get(c.flags, ctx, c.args[0])
+		if err := s.printItem(item, err); err != nil || s.Format != "table" {
+			return err
+		}
+		text, err := indented(item.Definition)
+		if err == nil {
+			_, err = fmt.Fprintf(s.Stdout, "\n%s", text)
+		}
+		return err
+	})
+}
+
+func (s *scope) list(k kind) *cobra.Command {
+	q := &pb.ListRequest{}
+	return bind(s.command("list", "List "+k.name+"s by key", k.examples("list", "list --project shop --text KEY"), func(ctx context.Context, c call) error {
+		q.Project, q.Env = s.project, s.env
+		r, err := k.list(c.api, ctx, q)
+		if err != nil {
+			return err
+		}
+		return s.Print(r, paged(itemTable(k.name, r.Items...), r.NextPageToken))
+	}), q, k.filters, pageHelp)
+}
+
+func (s *scope) delete(k kind) *cobra.Command {
+	q := &pb.DeleteRequest{}
+	return bind(s.command("delete KEY", "Delete a "+k.name+"; revert brings it back", k.examples("delete KEY"), func(ctx context.Context, c call) error {
+		q.Key = c.args[0]
+		r, err := k.delete(c.flags, ctx, q)
+		if err != nil {
+			return err
+		}
+		return s.printChanges(r, false)
+	}), q, writeHelp)
+}
+
+func (s *scope) history(k kind) *cobra.Command {
+	q := &pb.HistoryRequest{}
+	return bind(s.command("history KEY", "Show who changed a "+k.name+", when, why and how", k.examples("history KEY"), func(ctx context.Context, c call) error {
+		q.Project, q.Env, q.Key = s.project, s.env, c.args[0]
+		r, err := k.history(c.api, ctx, q)
+		if err != nil {
+			return err
+		}
+		t := &cli.Table{Header: []string{"revision", "at", "action", "actor", "reason", "difference"}}
+		for _, change := range r.Changes {
+			addChange(t, change, fmt.Sprint(change.Revision), cli.TimeText(change.At), change.Action, change.Actor, change.Reason)
+		}
+		return s.Print(r, paged(t, r.NextPageToken))
+	}), q, pageHelp)
+}
+
+func (s *scope) revert(k kind) *cobra.Command {
+	q := &pb.RevertRequest{}
+	return bind(s.command("revert KEY", "Write an earlier definition of a "+k.name+" again", k.examples("revert KEY", "revert KEY --to-revision 3"),
+		func(ctx context.Context, c call) error {
+			q.Key = c.args[0]
+			return s.printItem(k.revert(c.flags, ctx, q))
+		}), q, writeHelp, help{"to_revision": "revision to go back to (default: the previous definition)"})
+}
+
+func (s *scope) promote() *cobra.Command {
+	q := &pb.PromoteRequest{}
+	cmd := bind(s.command("promote KEY", "Copy a flag to another environment", "  holdfast flag promote banner --env staging --to-env production --dry-run",
+		func(ctx context.Context, c call) error {
+			q.Key = c.args[0]
+			r, err := c.flags.Promote(ctx, q)
+			if err != nil {
+				return err
+			}
+			return s.printChanges(r, q.DryRun)
+		}), q, writeHelp, help{"to_env": "environment to copy to", "dry_run": dryRunHelp})
+	_ = cmd.MarkFlagRequired("to-env") // fails only for an unknown name
+	return cmd
+}
+
+func (s *scope) explain() *cobra.Command {
+	q := &pb.ExplainRequest{}
+	return bind(s.command("explain KEY", "Evaluate a flag and show the steps; the exit code is 1 if the evaluation fails",
+		`  holdfast flag explain banner --context '{"targetingKey":"ann","plan":"pro"}'
+  holdfast flag explain banner --context '{"targetingKey":"ann"}' --at 48h`,
+		func(ctx context.Context, c call) error {
+			q.Project, q.Env, q.Key = s.project, s.env, c.args[0]
+			r, err := c.api.Explain(ctx, q)
+			if err != nil {
+				return err
+			}
+			t := &cli.Table{Header: []string{"variant", "value", "reason", "revision"}}
+			t.Add(r.Variant, r.Value, strings.TrimSpace(r.Reason+" "+r.ErrorCode), fmt.Sprint(r.Revision))
+			t.Add()
+			for _, step := range r.Steps {
+				t.Add(step)
+			}
+			if err := s.Print(r, t); err != nil || r.ErrorCode == "" {
+				return err
+			}
+			return cli.ErrDenied
+		}), q, explainHelp)
+}
+
+var explainHelp = help{"context": "attributes, as a JSON object", "at": "evaluate at another time: a duration from now, or RFC 3339"}
+
+func (s *scope) explainAll() *cobra.Command {
+	q := &pb.ExplainAllRequest{}
+	return bind(s.command("explain-all", "Evaluate all flags and show what decided each", `  holdfast flag explain-all --context '{"targetingKey":"ann"}'`,
+		func(ctx context.Context, c call) error {
+			q.Project, q.Env = s.project, s.env
+			r, err := c.api.ExplainAll(ctx, q)
+			if err != nil {
+				return err
+			}
+			t := &cli.Table{Header: []string{"flag", "variant", "value", "reason", "decided by"}}
+			for _, x := range r.Results {
+				t.Add(x.Key, x.Variant, x.Value, strings.TrimSpace(x.Reason+" "+x.ErrorCode), strings.TrimSuffix(fmt.Sprint(x.DecidedBy, " ", x.Position), " 0"))
+			}
+			return s.Print(r, paged(t, r.NextPageToken))
+		}), q, explainHelp, pageHelp, help{"text": flagKind().filters["text"]})
+}
+
+func (s *scope) copies() *cobra.Command {
+	return s.command("copies", "Show which revision each node has, and has sent to SDKs", "  holdfast flag copies --project shop", func(ctx context.Context, c call) error {
+		r, err := c.flags.Copies(ctx)
+		if err != nil {
+			return err
+		}
+		t := &cli.Table{Header: []string{"node", "watcher", "revision", "note"}}
+		for _, n := range r.Nodes {
+			note := fmt.Sprint(n.Watching, " watching")
+			if n.Isolated {
+				note += ", no leader"
+			}
+			t.Add(n.Node, "", fmt.Sprint(n.Revision), note)
+			for _, w := range n.Watchers {
+				if note = "since " + cli.TimeText(w.StartedAt); w.EndedAt != nil {
+					note = "ended " + cli.TimeText(w.EndedAt)
+				}
+				t.Add(n.Node, strings.TrimSpace(w.Protocol+" "+w.Client+" "+w.Address), fmt.Sprint(w.Revision), note)
+			}
+		}
+		for _, name := range r.Silent {
+			t.Add(name, "", "", "no answer")
+		}
+		return s.Print(r, t)
+	})
+}
+
+func (s *scope) sets() (cmd *cobra.Command) {
+	q := &pb.ListSetsRequest{}
+	return bind(s.command("sets", "List the environments of all projects, or of --project", "  holdfast flag sets", func(ctx context.Context, c call) error {
+		if cmd.Flags().Changed("project") {
+			q.Project = s.project
+		}
+		return s.printSets(c.api.ListSets(ctx, q))
+	}), q, pageHelp)
+}
+
+func (s *scope) split() *cobra.Command {
+	q := &pb.SetSplitRequest{}
+	return bind(s.command("split flagd-0.19|flagd-0.15", "Choose the percentage split of a project; a change moves people between variants",
+		"  holdfast flag split flagd-0.15 --project shop",
+		func(ctx context.Context, c call) error {
+			q.Split = c.args[0]
+			r, err := c.flags.SetSplit(ctx, q)
+			if err != nil || len(r.Sets) > 0 {
+				return s.printSets(r, err)
+			}
+			t := &cli.Table{}
+			t.Add(fmt.Sprintf("project %s has no flags yet; they will use %s", s.project, q.Split))
+			return s.Print(r, t)
+		}), q, help{"reason": reasonHelp})
+}

@@ -1,0 +1,210 @@
+package flags
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/flags"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
+)
+
+const (
+	// maxDocument leaves room for the other fields in a request, of which nodes accept 4 MiB.
+	maxDocument = 4<<20 - 16<<10
+	// partBytes is the size at which a part ends. Small parts do not hold up other writers.
+	partBytes = 512 << 10
+	maxListed = 100
+)
+
+// plan contains the writes for a document, in an order in which no reference is ever missing.
+type plan struct {
+	base        *eval.Set
+	settings    *eval.Item // may be nil
+	put, remove []*eval.Item
+}
+
+// applyInParts does what Apply does for a document that does not fit into a request.
+func (s *scope) applyInParts(ctx context.Context, f *flags.Flags, q *pb.ApplyRequest) (*pb.WriteResponse, error) {
+	base, err := fetch(ctx, f)
+	if err != nil {
+		return nil, err
+	}
+	if q.Revision != nil && *q.Revision != base.Revision() {
+		return nil, fmt.Errorf("%w: the set has revision %d, not %d", client.ErrConflict, base.Revision(), *q.Revision)
+	}
+	p, err := newPlan(base, []byte(q.Document), q.Prune)
+	if err != nil {
+		return nil, err
+	}
+	w := &partWriter{f, q, &pb.WriteResponse{Revision: base.Revision()}}
+	if p.settings != nil { // the node merges settings, so only it knows whether they differ
+		if err := w.put(ctx, p.settings); err != nil {
+			return nil, err
+		}
+	}
+	if q.DryRun {
+		w.add(p.changes())
+		return w.sum, nil
+	}
+	progress := s.Progress("writing", int64(len(p.put)+len(p.remove)))
+	defer progress.Done()
+	switch err := w.write(ctx, p, progress.Add); {
+	case errors.Is(err, client.ErrInvalid): // not wrapped, because its line is not one of the file
+		return nil, fmt.Errorf("a part was refused after %d changes: %s", w.sum.Total, position.ReplaceAllString(err.Error(), ""))
+	case err != nil:
+		return nil, fmt.Errorf("%w (%d changes were written; run the command again for the others)", err, w.sum.Total)
+	}
+	return w.sum, nil
+}
+
+// fetch returns the cluster's current set.
+func fetch(ctx context.Context, f *flags.Flags) (*eval.Set, error) {
+	r, err := f.Export(ctx, nil)
+	if errors.Is(err, client.ErrNotFound) {
+		return setOf(0, nil), nil
+	}
+	if err != nil {
+		return nil, err
+	}
+	items, err := eval.ParseDocument([]byte(r.Document))
+	if err != nil { // not wrapped, because it is not about the user's file
+		return nil, errors.New("cannot read the cluster's flags; use the version of its nodes: " + err.Error())
+	}
+	return setOf(r.Revision, items), nil
+}
+
+func setOf(revision uint32, items []*eval.Item) *eval.Set {
+	return (*eval.Set)(nil).With(revision, items, nil)
+}
+
+// newPlan compares a document with a set, and checks the set that would result.
+func newPlan(base *eval.Set, document []byte, prune bool) (*plan, error) {
+	items, err := eval.ParseDocument(document)
+	if err != nil {
+		return nil, err
+	}
+	p, named := &plan{base: base}, make(map[eval.Name]bool)
+	var written, removed []eval.Name
+	for _, item := range items {
+		named[item.Name] = true
+		old := base.Get(item.Name)
+		if old != nil {
+			item.Killed = old.Killed
+		}
+		if item.Kind == eval.Settings {
+			p.settings = item
+		} else if old == nil || old.JSON != item.JSON {
+			written = append(written, item.Name)
+		}
+	}
+	for _, kind := range []eval.Kind{eval.Segment, eval.Flag} {
+		for item := range base.All(kind, "") {
+			if prune && !named[item.Name] {
+				removed = append(removed, item.Name)
+			}
+		}
+	}
+	result := base.With(0, items, removed)
+	if err := result.Check(slices.Concat(written, removed)); err != nil {
+		if e, ok := errors.AsType[*eval.Error](err); ok {
+			e.LocateInDocument(document)
+		}
+		return nil, err
+	}
+	p.put, p.remove = usedFirst(result, written), usedFirst(base, removed)
+	slices.Reverse(p.remove)
+	return p, nil
+}
+
+// usedFirst returns the named items so that each comes after those that it uses.
+func usedFirst(set *eval.Set, names []eval.Name) (sorted []*eval.Item) {
+	wanted, seen := make(map[eval.Name]bool), make(map[eval.Name]bool)
+	for _, name := range names {
+		wanted[name] = true
+	}
+	var visit func([]eval.Name)
+	visit = func(names []eval.Name) {
+		for _, name := range names {
+			if item := set.Get(name); item != nil && !seen[name] {
+				seen[name] = true
+				visit(item.Uses())
+				if wanted[name] {
+					sorted = append(sorted, item)
+				}
+			}
+		}
+	}
+	visit(names)
+	return sorted
+}
+
+// changes returns the result of a dry run.
+func (p *plan) changes() *pb.WriteResponse {
+	r := &pb.WriteResponse{Revision: p.base.Revision(), Total: uint32(len(p.put) + len(p.remove))}
+	for i, item := range slices.Concat(p.remove, p.put) {
+		action := "update"
+		if i < len(p.remove) {
+			action = "delete"
+		} else if p.base.Get(item.Name) == nil {
+			action = "create"
+		}
+		r.Changes = append(r.Changes, &pb.Change{Kind: string(item.Kind), Key: item.Key, Action: action})
+	}
+	return r
+}
+
+// partWriter makes the writes for one request, and adds up their results.
+type partWriter struct {
+	flags *flags.Flags
+	q     *pb.ApplyRequest
+	sum   *pb.WriteResponse
+}
+
+func (w *partWriter) write(ctx context.Context, p *plan, done func(int64)) error {
+	for rest := p.put; len(rest) > 0; {
+		n := 0
+		for size := 0; n < len(rest) && size < partBytes; n++ {
+			size += len(rest[n].Key) + len(rest[n].JSON)
+		}
+		if err := w.put(ctx, rest[:n]...); err != nil {
+			return err
+		}
+		rest = rest[n:]
+		done(int64(n))
+	}
+	for _, item := range p.remove {
+		remove := w.flags.Delete
+		if item.Kind == eval.Segment {
+			remove = w.flags.DeleteSegment
+		}
+		r, err := remove(ctx, &pb.DeleteRequest{Key: item.Key, Reason: w.q.Reason})
+		if err != nil {
+			return err
+		}
+		w.add(r)
+		done(1)
+	}
+	return nil
+}
+
+func (w *partWriter) put(ctx context.Context, items ...*eval.Item) error {
+	q := &pb.ApplyRequest{Document: string(setOf(0, items).Document()), Reason: w.q.Reason, DryRun: w.q.DryRun}
+	if w.q.Revision != nil {
+		q.Revision = &w.sum.Revision
+	}
+	r, err := w.flags.Apply(ctx, q)
+	if err == nil {
+		w.add(r)
+	}
+	return err
+}
+
+func (w *partWriter) add(r *pb.WriteResponse) {
+	w.sum.Revision = r.Revision
+	w.sum.Total += r.Total
+	w.sum.Changes = append(w.sum.Changes, r.Changes[:min(len(r.Changes), maxListed-len(w.sum.Changes))]...)
+}

@@ -1,0 +1,129 @@
+package flags
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/json"
+	"fmt"
+	"strings"
+
+	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/rpc/types/flags/restjson"
+)
+
+// Print is like CLI.Print, but definitions and values are JSON, as over REST, and not strings.
+func (s *scope) Print(m proto.Message, t *cli.Table) error {
+	text, err := protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true}.Marshal(m)
+	if err == nil {
+		text, err = restjson.Codec{}.Rewrite(m, text)
+	}
+	if err != nil {
+		return fmt.Errorf("encode the response: %w", err)
+	}
+	return s.PrintValue(json.RawMessage(text), t)
+}
+
+// printItem prints the result of a call, or returns its error.
+func (s *scope) printItem(item *pb.Item, err error) error {
+	if err != nil {
+		return err
+	}
+	return s.Print(item, itemTable(item.Kind, item))
+}
+
+func itemTable(kind string, items ...*pb.Item) *cli.Table {
+	t := &cli.Table{Header: []string{"key", "state", "serves", "revision", "updated at", "owners"}}
+	if kind == "segment" {
+		t.Header = []string{"key", "keys", "revision", "updated at", "rule"}
+	}
+	for _, item := range items {
+		var d struct {
+			State, DefaultVariant string
+			Owners                []string
+			Keys, Prerequisites   []any
+			Targeting, Rollout    map[string]any
+			Rule                  json.RawMessage
+		}
+		_ = json.Unmarshal([]byte(item.Definition), &d) // a field of another shape only leaves its cell empty
+		revision, at := fmt.Sprint(item.Revision), cli.TimeText(item.UpdatedAt)
+		state, serves := strings.ToLower(d.State), cmp.Or(d.DefaultVariant, "code default")
+		switch {
+		case kind == "segment":
+			t.Add(item.Key, fmt.Sprint(len(d.Keys)), revision, at, shortened(string(d.Rule)))
+			continue
+		case item.KilledVariant != "":
+			state, serves = "killed", item.KilledVariant
+		case state == "disabled":
+			serves = "code default"
+		case len(d.Targeting)+len(d.Rollout)+len(d.Prerequisites) > 0:
+			serves = "by rules, else " + serves
+		}
+		t.Add(item.Key, state, serves, revision, at, strings.Join(d.Owners, ","))
+	}
+	return t
+}
+
+// printSets prints the result of a call, or returns its error.
+func (s *scope) printSets(r *pb.ListSetsResponse, err error) error {
+	if err != nil {
+		return err
+	}
+	t := &cli.Table{Header: []string{"project", "env", "flags", "segments", "revision", "split"}}
+	for _, set := range r.Sets {
+		t.Add(set.Project, set.Env, fmt.Sprint(set.Flags), fmt.Sprint(set.Segments), fmt.Sprint(set.Revision), set.Split)
+	}
+	return s.Print(r, paged(t, r.NextPageToken))
+}
+
+func (s *scope) printChanges(r *pb.WriteResponse, dryRun bool) error {
+	t := &cli.Table{}
+	for _, change := range r.Changes {
+		addChange(t, change, change.Action, change.Kind, change.Key)
+	}
+	if more := int(r.Total) - len(r.Changes); more > 0 {
+		t.Add(fmt.Sprintf("and %d more", more))
+	}
+	if dryRun {
+		t.Add(fmt.Sprintf("%d to change; nothing was written", r.Total))
+	} else {
+		t.Add(fmt.Sprintf("%d changed; revision %d", r.Total, r.Revision))
+	}
+	return s.Print(r, t)
+}
+
+// addChange adds a row for each difference of a change. The first row starts with the given cells.
+func addChange(t *cli.Table, change *pb.Change, cells ...string) {
+	if len(change.Differences) == 0 || change.Action == "create" || change.Action == "delete" {
+		t.Add(append(cells, "")...)
+		return
+	}
+	for _, d := range change.Differences {
+		t.Add(append(cells, fmt.Sprintf("%s: %s -> %s", cmp.Or(d.Path, "/"), shortened(d.Before), shortened(d.After)))...)
+		cells = make([]string, len(cells))
+	}
+}
+
+// shortened fits a JSON value into a cell.
+func shortened(value string) string {
+	if cut := fmt.Sprintf("%.80s", value); cut != value {
+		return cut + "…"
+	}
+	return cmp.Or(value, "none")
+}
+
+func paged(t *cli.Table, next string) *cli.Table {
+	if next != "" {
+		t.Add("more: --page-token " + next)
+	}
+	return t
+}
+
+func indented(text string) ([]byte, error) {
+	var b bytes.Buffer
+	err := json.Indent(&b, []byte(strings.TrimSpace(text)+"\n"), "", "  ")
+	return b.Bytes(), err
+}

@@ -1,0 +1,128 @@
+package flags
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/client"
+)
+
+func (s *scope) create() *cobra.Command {
+	q := &pb.PutRequest{Revision: new(uint32)}
+	var on bool
+	var description string
+	var owners []string
+	cmd := s.command("create KEY", "Create a boolean flag that is off; use put for other flags",
+		"  holdfast flag create new-checkout\n  holdfast flag create dark-mode --on --owner web-team",
+		func(ctx context.Context, c call) error {
+			d := map[string]any{"state": "ENABLED", "variants": map[string]bool{"on": true, "off": false}, "defaultVariant": "off"}
+			if on {
+				d["defaultVariant"] = "on"
+			}
+			if description != "" {
+				d["description"] = description
+			}
+			if len(owners) > 0 {
+				d["owners"] = owners
+			}
+			err := s.write(ctx, c, q, d)
+			if errors.Is(err, client.ErrConflict) {
+				return fmt.Errorf("flag %q exists already; change it with on, off or put", q.Key)
+			}
+			return err
+		})
+	cmd.Flags().BoolVar(&on, "on", false, "switch the flag on at once")
+	cmd.Flags().StringVar(&description, "description", "", "what the flag is for")
+	cmd.Flags().StringSliceVar(&owners, "owner", nil, "people or teams that own the flag")
+	return bind(cmd, q, help{"reason": reasonHelp})
+}
+
+func (s *scope) write(ctx context.Context, c call, q *pb.PutRequest, definition map[string]any) error {
+	text, err := json.Marshal(definition)
+	if err != nil {
+		return err
+	}
+	q.Key, q.Definition = c.args[0], string(text)
+	return s.printItem(c.flags.Put(ctx, q))
+}
+
+// An edit changes the decoded definition of a flag.
+type edit func(item *pb.Item, definition map[string]any) error
+
+func (s *scope) switchCommands() []*cobra.Command {
+	return []*cobra.Command{
+		s.editCommand("on", "Make a boolean flag without targeting serve true", serve(true)),
+		s.editCommand("off", "Make a boolean flag without targeting serve false", serve(false)),
+		s.editCommand("enable", "Undo disable", setState("ENABLED")),
+		s.editCommand("disable", "Make callers use the default in their code", setState("DISABLED")),
+	}
+}
+
+// editCommand returns a command that reads a flag, changes it, and writes it unless it has been written in between.
+func (s *scope) editCommand(name, short string, change edit) *cobra.Command {
+	q := &pb.PutRequest{}
+	return bind(s.command(name+" KEY", short, "  holdfast flag "+name+" new-checkout", func(ctx context.Context, c call) error {
+		item, err := c.flags.Get(ctx, c.args[0])
+		if err != nil {
+			return err
+		}
+		var definition map[string]any
+		d := json.NewDecoder(strings.NewReader(item.Definition))
+		d.UseNumber()
+		if err := d.Decode(&definition); err != nil {
+			return err
+		}
+		if err := change(item, definition); err != nil {
+			return err
+		}
+		if q.Revision == nil {
+			q.Revision = &item.Revision
+		}
+		return s.write(ctx, c, q, definition)
+	}), q, writeHelp)
+}
+
+func setState(state string) edit {
+	return func(_ *pb.Item, d map[string]any) error {
+		d["state"] = state
+		return nil
+	}
+}
+
+// serve changes the default variant. It refuses flags for which that would not have the effect that the user expects.
+func serve(value bool) edit {
+	return func(item *pb.Item, d map[string]any) error {
+		variants, _ := d["variants"].(map[string]any)
+		if item.KilledVariant != "" && variants[item.KilledVariant] != value {
+			return fmt.Errorf("flag %q is killed; end that with kill --lift", item.Key)
+		}
+		if targeting, _ := d["targeting"].(map[string]any); len(targeting) > 0 || d["rollout"] != nil {
+			return fmt.Errorf("flag %q has targeting or a rollout; change it with put, or switch it off for all callers with kill", item.Key)
+		}
+		for _, name := range slices.Sorted(maps.Keys(variants)) {
+			if variants[name] == value {
+				d["state"], d["defaultVariant"] = "ENABLED", name
+				return nil
+			}
+		}
+		return fmt.Errorf("flag %q has no variant that is %t; change it with put", item.Key, value)
+	}
+}
+
+func (s *scope) kill() *cobra.Command {
+	q := &pb.KillRequest{}
+	return bind(s.command("kill KEY", "Serve the off variant to all callers, whatever the definition says",
+		"  holdfast flag kill new-checkout --reason outage\n  holdfast flag kill new-checkout --lift",
+		func(ctx context.Context, c call) error {
+			q.Key = c.args[0]
+			return s.printItem(c.flags.Kill(ctx, q))
+		}), q, writeHelp, help{"variant": "variant to serve (default: the off variant)", "lift": "end the kill"})
+}

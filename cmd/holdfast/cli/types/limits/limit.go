@@ -1,0 +1,262 @@
+// Package limits contains the commands for rate limits and their policies.
+package limits
+
+import (
+	"context"
+	"fmt"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+// New returns the limit command.
+func New(c *cli.CLI) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "limit",
+		Short: "Rate limits: check, status, top, record, reset, replay",
+		Example: `  holdfast limit check alice
+  holdfast limit check alice --resource /api/orders --weight 3
+  holdfast limit status alice
+  holdfast limit top
+  holdfast limit replay access.log --algorithm token_bucket --rate 60 --window 60 --key ip`,
+	}
+	cmd.AddCommand(newCheck(c), newStatus(c), newTop(c), newRecord(c), newReset(c), newReplay(c))
+	return cmd
+}
+
+// requestFlags adds the flags that describe a request. The client is an argument.
+func requestFlags(cmd *cobra.Command, q *client.Request) {
+	f := cmd.Flags()
+	f.StringVar(&q.APIKey, "api-key", "", "API key of the request")
+	f.StringVar(&q.Resource, "resource", "", "requested resource, for example a path")
+	f.StringVar(&q.IP, "ip", "", "IP address of the caller")
+	f.StringVar(&q.Region, "region", "", "region of the caller")
+	f.StringSliceVar(&q.Policies, "policy", nil, "ids or names of policies to apply instead of the matching ones")
+}
+
+// policyArg returns the value of --policy for commands that accept at most one.
+func policyArg(q *client.Request) (string, error) {
+	switch len(q.Policies) {
+	case 0:
+		return "", nil
+	case 1:
+		return q.Policies[0], nil
+	}
+	return "", cli.UsageErrorf("--policy %s: name one policy", strings.Join(q.Policies, ","))
+}
+
+// clientArg sets the client of a request and checks that the request has a subject.
+func clientArg(q *client.Request, args []string) error {
+	if len(args) > 0 {
+		q.Client = args[0]
+	}
+	if q.Client == "" && q.APIKey == "" && q.Resource == "" && q.IP == "" && q.Region == "" {
+		return cli.UsageErrorf("name a client, or use --api-key, --resource, --ip or --region")
+	}
+	return nil
+}
+
+func newCheck(c *cli.CLI) *cobra.Command {
+	var q client.Request
+	var peek, lease bool
+	cmd := &cobra.Command{
+		Use:   "check [CLIENT]",
+		Short: "Check a request against its rate limits; exit code 1 if denied",
+		Example: `  holdfast limit check alice
+  holdfast limit check alice --weight 5 -o json
+  holdfast limit check alice --peek         check without taking tokens`,
+		Args: cobra.MaximumNArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if err := clientArg(&q, args); err != nil {
+				return err
+			}
+			m := &pb.CheckRequest{
+				ClientId: q.Client, ApiKey: q.APIKey, Resource: q.Resource, Ip: q.IP, Region: q.Region,
+				Weight: &q.Weight, Policies: q.Policies, Async: lease,
+			}
+			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+				limits := pb.NewLimitsClient(cl.Conn())
+				decide := limits.Check
+				if peek {
+					decide = limits.Peek
+				}
+				r, err := decide(ctx, m)
+				if err != nil {
+					return err
+				}
+				return printDecision(c, r)
+			})
+		},
+	}
+	requestFlags(cmd, &q)
+	cmd.Flags().Uint32Var(&q.Weight, "weight", 1, "tokens to take")
+	cmd.Flags().BoolVar(&peek, "peek", false, "check without taking tokens")
+	cmd.Flags().BoolVar(&lease, "async", false, "answer from tokens that the node has leased, if it has any")
+	return cmd
+}
+
+func printDecision(c *cli.CLI, r *pb.CheckResponse) error {
+	t := &cli.Table{Header: []string{"decision", "policy", "scope", "remaining", "limit", "reset in", "retry after"}}
+	word := func(denied, shadow bool) string {
+		switch {
+		case denied && shadow:
+			return "would deny"
+		case denied:
+			return "denied"
+		}
+		return "allowed"
+	}
+	for _, l := range r.Limits {
+		t.Add(word(l.Denied, l.Shadow), l.PolicyName, l.Scope, strconv.Itoa(int(l.RemainingQuota)), limitText(l.Limit, l.Window, l.Calendar, l.Concurrency),
+			cli.UntilText(l.ResetTime), secondsText(l.RetryAfter))
+	}
+	if len(r.Limits) == 0 {
+		remaining := "unlimited"
+		if r.RemainingQuota != client.Unlimited {
+			remaining = strconv.Itoa(int(r.RemainingQuota))
+		}
+		policy := r.PolicyApplied
+		if policy == "" {
+			policy = "(none applies)"
+		}
+		t.Add(word(!r.Allowed, false), policy, "", remaining, "", "", secondsText(r.RetryAfter))
+	}
+	if err := c.Print(r, t); err != nil {
+		return err
+	}
+	if !r.Allowed {
+		return cli.ErrDenied
+	}
+	return nil
+}
+
+// limitText formats a limit, such as 5 per 1m.
+func limitText(quota uint32, window float64, calendar string, concurrency bool) string {
+	switch {
+	case quota == 0:
+		return "blocked"
+	case concurrency:
+		return fmt.Sprintf("%d at once", quota)
+	case calendar != "":
+		return fmt.Sprintf("%d per calendar %s", quota, calendar)
+	}
+	return fmt.Sprintf("%d per %s", quota, cli.DurationText(time.Duration(window*float64(time.Second))))
+}
+
+func secondsText(s float64) string {
+	switch {
+	case s < 0:
+		return "never"
+	case s == 0:
+		return ""
+	}
+	return time.Duration(s * float64(time.Second)).Round(time.Millisecond).String()
+}
+
+func newStatus(c *cli.CLI) *cobra.Command {
+	var q client.Request
+	cmd := &cobra.Command{
+		Use:     "status [CLIENT]",
+		Short:   "Show the used and the remaining quota of a client",
+		Example: "  holdfast limit status alice\n  holdfast limit status alice --policy api -o json",
+		Args:    cobra.MaximumNArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if err := clientArg(&q, args); err != nil {
+				return err
+			}
+			policy, err := policyArg(&q)
+			if err != nil {
+				return err
+			}
+			m := &pb.LimitStatusRequest{ClientId: q.Client, ApiKey: q.APIKey, Resource: q.Resource, Ip: q.IP, Region: q.Region, PolicyId: policy}
+			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+				r, err := pb.NewLimitsClient(cl.Conn()).Status(ctx, m)
+				if err != nil {
+					return err
+				}
+				return c.Print(r, statesTable(r.Policies))
+			})
+		},
+	}
+	requestFlags(cmd, &q)
+	return cmd
+}
+
+func statesTable(list []*pb.LimitState) *cli.Table {
+	t := &cli.Table{Header: []string{"policy", "id", "scope", "used", "remaining", "limit", "reset in"}}
+	for _, l := range list {
+		t.Add(l.PolicyName, l.PolicyId, l.Scope, strconv.Itoa(int(l.CurrentUsage)), strconv.Itoa(int(l.RemainingQuota)),
+			limitText(l.Limit, l.Window, l.Calendar, l.Concurrency), cli.UntilText(l.ResetTime))
+	}
+	return t
+}
+
+func newRecord(c *cli.CLI) *cobra.Command {
+	var q client.Request
+	var tokens int32
+	cmd := &cobra.Command{
+		Use:   "record [CLIENT] --tokens N",
+		Short: "Charge tokens that were used without a check, even beyond the limit",
+		Example: `  holdfast limit record alice --tokens 250
+  holdfast limit record alice --tokens -50     # return tokens`,
+		Args: cobra.MaximumNArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if err := clientArg(&q, args); err != nil {
+				return err
+			}
+			if tokens == 0 {
+				return cli.UsageErrorf("--tokens: give the number of tokens to charge")
+			}
+			m := &pb.RecordRequest{
+				ClientId: q.Client, ApiKey: q.APIKey, Resource: q.Resource, Ip: q.IP, Region: q.Region, Policies: q.Policies, Tokens: tokens,
+			}
+			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+				r, err := pb.NewLimitsClient(cl.Conn()).Record(ctx, m)
+				if err != nil {
+					return err
+				}
+				return c.Print(r, statesTable(r.Limits))
+			})
+		},
+	}
+	requestFlags(cmd, &q)
+	cmd.Flags().Int32Var(&tokens, "tokens", 0, "tokens to charge; a negative number returns tokens")
+	return cmd
+}
+
+func newReset(c *cli.CLI) *cobra.Command {
+	var q client.Request
+	cmd := &cobra.Command{
+		Use:     "reset [CLIENT]",
+		Short:   "Restore the full quota of a client",
+		Example: "  holdfast limit reset alice\n  holdfast limit reset alice --policy api",
+		Args:    cobra.MaximumNArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if err := clientArg(&q, args); err != nil {
+				return err
+			}
+			policy, err := policyArg(&q)
+			if err != nil {
+				return err
+			}
+			m := &pb.LimitResetRequest{ClientId: q.Client, ApiKey: q.APIKey, Resource: q.Resource, Ip: q.IP, Region: q.Region, PolicyId: policy}
+			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+				r, err := pb.NewLimitsClient(cl.Conn()).Reset(ctx, m)
+				if err != nil {
+					return err
+				}
+				t := &cli.Table{Header: []string{"limits reset"}}
+				t.Add(strconv.Itoa(int(r.Reset_)))
+				return c.Print(r, t)
+			})
+		},
+	}
+	requestFlags(cmd, &q)
+	return cmd
+}

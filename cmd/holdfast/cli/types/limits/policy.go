@@ -1,0 +1,381 @@
+package limits
+
+import (
+	"context"
+	"fmt"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/fsm/types/limits"
+)
+
+// NewPolicy returns the policy command.
+func NewPolicy(c *cli.CLI) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "policy",
+		Short: "Rate-limit policies: create, get, list, update, delete, assign, apply, import",
+		Example: `  holdfast policy create --name api --rate 100 --window 60
+  holdfast policy assign api alice bob
+  holdfast policy assign api '*'                  every client
+  holdfast policy update api --rate 200
+  holdfast policy apply -f policies.yaml
+  holdfast policy history api`,
+	}
+	cmd.AddCommand(newPolicyCreate(c), newPolicyGet(c), newPolicyList(c), newPolicyUpdate(c), newPolicyDelete(c),
+		newPolicyAssign(c), newPolicyUnassign(c), newPolicyClients(c), newPolicyHistory(c), newPolicyApply(c), newPolicyExport(c), newPolicyImport(c), newPolicyDomains(c), newPolicyDeleteDomain(c))
+	return cmd
+}
+
+// withPolicies connects and calls f with the client of the Policies service.
+func withPolicies(c *cli.CLI, cmd *cobra.Command, f func(context.Context, pb.PoliciesClient) error) error {
+	return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+		return f(ctx, pb.NewPoliciesClient(cl.Conn()))
+	})
+}
+
+// policyFlags contains the flags that set the fields of a policy.
+type policyFlags struct {
+	name, algorithm, scope, resource, calendar, timeZone, onUnavailable, description string
+	rate, burst, rollout                                                             uint32
+	window                                                                           float64
+	priority                                                                         int32
+	active, shadow                                                                   bool
+}
+
+func (p *policyFlags) add(cmd *cobra.Command) {
+	f := cmd.Flags()
+	f.StringVar(&p.name, "name", "", "unique name")
+	f.StringVar(&p.algorithm, "algorithm", "token_bucket", strings.Join(limits.Algorithms(), ", "))
+	f.Uint32Var(&p.rate, "rate", 0, "tokens per window; for concurrency, the number of concurrent requests")
+	f.Float64Var(&p.window, "window", 0, "length of the window in seconds; for concurrency, the time after which an unreleased slot becomes free")
+	f.Uint32Var(&p.burst, "burst", 0, "tokens that can be taken at once, for token_bucket (default: the rate) and leaky_bucket (default: 1)")
+	f.StringVar(&p.scope, "scope", "", "what has its own quota: client (default), api_key, ip, region, resource, or several joined with +")
+	f.StringVar(&p.resource, "resource", "", `resource that the policy applies to: an exact name, or a prefix followed by "*" (default: all)`)
+	f.StringVar(&p.calendar, "calendar", "", "for fixed_window, instead of --window: minute, hour, day, week, month or year")
+	f.StringVar(&p.timeZone, "time-zone", "", "time zone of --calendar, such as Europe/Zurich (default UTC)")
+	f.StringVar(&p.onUnavailable, "on-unavailable", "", "how SDKs answer lease-based checks while the cluster is unreachable: allow, deny or local (default local)")
+	f.StringVar(&p.description, "description", "", "free text")
+	f.Uint32Var(&p.rollout, "rollout", 100, "percentage of clients that the policy applies to")
+	f.Int32Var(&p.priority, "priority", 0, "of several policies with the same scope, those with the highest priority apply")
+	f.BoolVar(&p.active, "active", true, "apply the policy")
+	f.BoolVar(&p.shadow, "shadow", false, "count and report requests, but never deny them")
+	_ = cmd.RegisterFlagCompletionFunc("algorithm", cobra.FixedCompletions(limits.Algorithms(), cobra.ShellCompDirectiveNoFileComp))
+}
+
+func newPolicyCreate(c *cli.CLI) *cobra.Command {
+	var p policyFlags
+	cmd := &cobra.Command{
+		Use:   "create --name NAME --rate N --window SECONDS",
+		Short: "Create a policy",
+		Example: `  holdfast policy create --name api --rate 100 --window 60
+  holdfast policy create --name login --algorithm sliding_log --rate 5 --window 300 --scope ip
+  holdfast policy create --name quota --algorithm fixed_window --rate 100000 --calendar month`,
+		Args: cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
+				r, err := s.CreatePolicy(ctx, &pb.CreatePolicyRequest{
+					Name: p.name, Algorithm: p.algorithm, RateLimit: p.rate, TimeWindow: p.window, BurstCapacity: p.burst,
+					Active: &p.active, Shadow: p.shadow, RolloutPercent: &p.rollout, Priority: p.priority, Scope: p.scope,
+					Resource: p.resource, Calendar: p.calendar, TimeZone: p.timeZone, OnUnavailable: p.onUnavailable, Description: p.description,
+				})
+				if err != nil {
+					return err
+				}
+				return c.Print(r, policyTable([]*pb.Policy{r}))
+			})
+		},
+	}
+	p.add(cmd)
+	_ = cmd.MarkFlagRequired("name")
+	_ = cmd.MarkFlagRequired("rate")
+	return cmd
+}
+
+func policyTable(list []*pb.Policy) *cli.Table {
+	t := &cli.Table{Header: []string{"id", "name", "algorithm", "limit", "burst", "scope", "resource", "state", "revision"}}
+	for _, p := range list {
+		limit := limitText(p.RateLimit, p.TimeWindow, p.Calendar, p.Algorithm == "concurrency")
+		state := "active"
+		switch {
+		case !p.Active:
+			state = "off"
+		case p.Shadow:
+			state = "shadow"
+		case p.RolloutPercent < 100:
+			state = strconv.Itoa(int(p.RolloutPercent)) + " %"
+		}
+		burst := ""
+		if p.BurstCapacity > 0 {
+			burst = strconv.Itoa(int(p.BurstCapacity))
+		}
+		t.Add(p.PolicyId, p.Name, p.Algorithm, limit, burst, p.Scope, p.Resource, state, strconv.Itoa(int(p.Revision)))
+	}
+	return t
+}
+
+func newPolicyGet(c *cli.CLI) *cobra.Command {
+	return &cobra.Command{
+		Use: "get POLICY", Short: "Show a policy, by id or name", Example: "  holdfast policy get api -o yaml", Args: cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
+				r, err := s.GetPolicy(ctx, &pb.GetPolicyRequest{PolicyId: args[0]})
+				if err != nil {
+					return err
+				}
+				return c.Print(r, policyTable([]*pb.Policy{r}))
+			})
+		},
+	}
+}
+
+func newPolicyList(c *cli.CLI) *cobra.Command {
+	q := &pb.ListPoliciesRequest{}
+	cmd := &cobra.Command{
+		Use: "list", Short: "List all policies", Example: "  holdfast policy list", Args: cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
+				list, err := allPolicies(ctx, s, q)
+				if err != nil {
+					return err
+				}
+				return c.Print(&pb.ListPoliciesResponse{Policies: list}, policyTable(list))
+			})
+		},
+	}
+	cmd.Flags().StringVar(&q.Contains, "contains", "", "only policies whose name contains this text")
+	cmd.Flags().StringVar(&q.Scope, "scope", "", "only policies with this scope")
+	cmd.Flags().StringVar(&q.Algorithm, "algorithm", "", "only policies with this algorithm")
+	return cmd
+}
+
+func allPolicies(ctx context.Context, s pb.PoliciesClient, q *pb.ListPoliciesRequest) (list []*pb.Policy, err error) {
+	for token := ""; ; {
+		q.PageSize, q.PageToken = maxPage, token
+		r, err := s.ListPolicies(ctx, q)
+		if err != nil {
+			return nil, err
+		}
+		list = append(list, r.Policies...)
+		if token = r.NextPageToken; token == "" {
+			return list, nil
+		}
+	}
+}
+
+func newPolicyUpdate(c *cli.CLI) *cobra.Command {
+	var p policyFlags
+	var revision uint32
+	cmd := &cobra.Command{
+		Use: "update POLICY", Short: "Change a policy; fields without a flag stay as they are",
+		Example: "  holdfast policy update api --rate 200\n  holdfast policy update api --active=false", Args: cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			q := &pb.UpdatePolicyRequest{PolicyId: args[0], ExpectedRevision: revision}
+			given := func(name string) bool { return cmd.Flags().Changed(name) }
+			if given("expected-revision") && revision == 0 {
+				return cli.UsageErrorf("--expected-revision must be at least 1, the revision of a new policy")
+			}
+			take(given("name"), &q.Name, &p.name)
+			take(given("algorithm"), &q.Algorithm, &p.algorithm)
+			take(given("rate"), &q.RateLimit, &p.rate)
+			take(given("window"), &q.TimeWindow, &p.window)
+			take(given("burst"), &q.BurstCapacity, &p.burst)
+			take(given("scope"), &q.Scope, &p.scope)
+			take(given("resource"), &q.Resource, &p.resource)
+			take(given("calendar"), &q.Calendar, &p.calendar)
+			take(given("time-zone"), &q.TimeZone, &p.timeZone)
+			take(given("on-unavailable"), &q.OnUnavailable, &p.onUnavailable)
+			take(given("description"), &q.Description, &p.description)
+			take(given("rollout"), &q.RolloutPercent, &p.rollout)
+			take(given("priority"), &q.Priority, &p.priority)
+			take(given("active"), &q.Active, &p.active)
+			take(given("shadow"), &q.Shadow, &p.shadow)
+			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
+				r, err := s.UpdatePolicy(ctx, q)
+				if err != nil {
+					return err
+				}
+				return c.Print(r, policyTable([]*pb.Policy{r}))
+			})
+		},
+	}
+	p.add(cmd)
+	cmd.Flags().Uint32Var(&revision, "expected-revision", 0, "fail if the policy has another revision")
+	return cmd
+}
+
+// take sets the field of an update if its flag was given.
+func take[T any](given bool, field **T, value *T) {
+	if given {
+		*field = value
+	}
+}
+
+func newPolicyDelete(c *cli.CLI) *cobra.Command {
+	return &cobra.Command{
+		Use: "delete POLICY", Short: "Delete a policy and its assignments", Example: "  holdfast policy delete api", Args: cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
+				r, err := s.DeletePolicy(ctx, &pb.DeletePolicyRequest{PolicyId: args[0]})
+				if err != nil {
+					return err
+				}
+				t := &cli.Table{}
+				t.Add("deleted " + args[0])
+				return c.Print(r, t)
+			})
+		},
+	}
+}
+
+func newPolicyAssign(c *cli.CLI) *cobra.Command {
+	var rate, burst uint32
+	var priority int32
+	var from, to string
+	var block, unlimited bool
+	cmd := &cobra.Command{
+		Use: "assign POLICY CLIENT...", Short: `Assign clients to a policy; "*" stands for all clients`,
+		Example: `  holdfast policy assign api '*'
+  holdfast policy assign api alice bob --rate 500 --burst 50
+  holdfast policy assign api mallory --block`, Args: cobra.MinimumNArgs(2),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			q := &pb.AssignClientsRequest{PolicyId: args[0], ClientIds: args[1:], Blocked: block, Unlimited: unlimited}
+			take(cmd.Flags().Changed("rate"), &q.OverrideRateLimit, &rate)
+			take(cmd.Flags().Changed("burst"), &q.OverrideBurstCapacity, &burst)
+			take(cmd.Flags().Changed("priority"), &q.Priority, &priority)
+			var err error
+			if q.EffectiveFrom, err = timeFlag("from", from); err != nil {
+				return err
+			}
+			if q.EffectiveTo, err = timeFlag("to", to); err != nil {
+				return err
+			}
+			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
+				r, err := s.AssignClients(ctx, q)
+				if err != nil {
+					return err
+				}
+				t := &cli.Table{}
+				t.Add("assigned " + strconv.Itoa(int(r.Assigned)) + " to " + args[0])
+				return c.Print(r, t)
+			})
+		},
+	}
+	cmd.Flags().Uint32Var(&rate, "rate", 0, "rate for these clients (default: the policy's)")
+	cmd.Flags().Uint32Var(&burst, "burst", 0, "burst for these clients (default: the policy's)")
+	cmd.Flags().BoolVar(&block, "block", false, "deny every request of these clients to which the policy applies")
+	cmd.Flags().BoolVar(&unlimited, "unlimited", false, "do not apply this policy's limit to these clients")
+	cmd.Flags().Int32Var(&priority, "priority", 0, "priority for these clients (default: the policy's)")
+	cmd.Flags().StringVar(&from, "from", "", "start of the assignment, such as 2026-01-31T00:00:00Z (default: now)")
+	cmd.Flags().StringVar(&to, "to", "", "end of the assignment (default: never)")
+	return cmd
+}
+
+func timeFlag(name, value string) (*timestamppb.Timestamp, error) {
+	if value == "" {
+		return nil, nil
+	}
+	t, err := time.Parse(time.RFC3339, value)
+	if err != nil {
+		return nil, cli.UsageErrorf("--%s %q: use a time such as 2026-01-31T00:00:00Z", name, value)
+	}
+	return timestamppb.New(t), nil
+}
+
+func newPolicyUnassign(c *cli.CLI) *cobra.Command {
+	return &cobra.Command{
+		Use: "unassign POLICY CLIENT...", Short: "Remove clients from a policy", Example: "  holdfast policy unassign api alice", Args: cobra.MinimumNArgs(2),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
+				r, err := s.UnassignClients(ctx, &pb.UnassignClientsRequest{PolicyId: args[0], ClientIds: args[1:]})
+				if err != nil {
+					return err
+				}
+				t := &cli.Table{}
+				t.Add("unassigned " + strconv.Itoa(int(r.Unassigned)) + " from " + args[0])
+				return c.Print(r, t)
+			})
+		},
+	}
+}
+
+// maxPage is the largest page that a node returns.
+const maxPage = 1000
+
+func newPolicyClients(c *cli.CLI) *cobra.Command {
+	var size uint32
+	var after, contains string
+	var blocked, unlimited bool
+	cmd := &cobra.Command{
+		Use: "clients POLICY", Short: "List the clients assigned to a policy", Example: "  holdfast policy clients api --size 1000", Args: cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if size < 1 || size > maxPage {
+				return cli.UsageErrorf("--size must be 1 to %d", maxPage)
+			}
+			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
+				r, err := s.ListClients(ctx, &pb.ListClientsRequest{
+					PolicyId: args[0], PageSize: size, PageToken: after, Contains: contains, Blocked: blocked, Unlimited: unlimited,
+				})
+				if err != nil {
+					return err
+				}
+				t := &cli.Table{Header: []string{"client", "rate", "burst", "priority", "from", "to"}}
+				for _, a := range r.Clients {
+					rate := optional(a.OverrideRateLimit)
+					switch {
+					case a.Blocked:
+						rate = "blocked"
+					case a.Unlimited:
+						rate = "unlimited"
+					}
+					t.Add(a.ClientId, rate, optional(a.OverrideBurstCapacity), optional(a.Priority), cli.TimeText(a.EffectiveFrom), cli.TimeText(a.EffectiveTo))
+				}
+				if r.NextPageToken != "" {
+					t.Add("more: --after " + r.NextPageToken)
+					if r.Total != nil {
+						t.Add(fmt.Sprintf("%d clients in total", *r.Total))
+					}
+				}
+				return c.Print(r, t)
+			})
+		},
+	}
+	cmd.Flags().Uint32Var(&size, "size", 100, "number of clients to read before filters apply, up to 1000")
+	cmd.Flags().StringVar(&contains, "contains", "", "only clients whose id contains this text")
+	cmd.Flags().BoolVar(&blocked, "blocked", false, "only blocked clients")
+	cmd.Flags().BoolVar(&unlimited, "unlimited", false, "only unlimited clients")
+	cmd.Flags().StringVar(&after, "after", "", "continue after this client, the last one of the previous list")
+	return cmd
+}
+
+func optional[T uint32 | int32](v *T) string {
+	if v == nil {
+		return ""
+	}
+	return strconv.Itoa(int(*v))
+}
+
+func newPolicyHistory(c *cli.CLI) *cobra.Command {
+	return &cobra.Command{
+		Use: "history POLICY", Short: "Show who changed a policy, and when", Example: "  holdfast policy history api", Args: cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
+				r, err := s.PolicyHistory(ctx, &pb.PolicyHistoryRequest{PolicyId: args[0]})
+				if err != nil {
+					return err
+				}
+				t := &cli.Table{Header: []string{"at", "action", "revision", "actor", "detail"}}
+				for _, h := range r.Changes {
+					t.Add(cli.TimeText(h.At), h.Action, strconv.Itoa(int(h.Revision)), h.Actor, h.Detail)
+				}
+				return c.Print(r, t)
+			})
+		},
+	}
+}

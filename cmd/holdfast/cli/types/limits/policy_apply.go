@@ -1,0 +1,182 @@
+package limits
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"regexp"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"go.yaml.in/yaml/v3"
+	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/fsm/types/limits"
+)
+
+func newPolicyApply(c *cli.CLI) *cobra.Command {
+	var file string
+	q := &pb.ApplyPoliciesRequest{}
+	cmd := &cobra.Command{
+		Use:   "apply -f FILE",
+		Short: "Create and change policies to match a YAML file",
+		Long: `apply reads policies and their clients from a YAML file, which you can keep under version control. It creates missing
+policies, updates those that differ, and prints each change. A second run changes nothing. If FILE is -, the command
+reads standard input.
+
+Fields have the names and defaults of the REST API. Policies and clients that are not in the file stay as they are,
+unless you use --prune. Policies without clients in the file keep all their clients even then.`,
+		Example: `  holdfast policy apply -f policies.yaml --dry-run
+  holdfast policy apply -f policies.yaml`,
+		Args: cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			text, err := readFile(file)
+			if err != nil {
+				return err
+			}
+			if q.Policies, err = parsePolicies(text); err != nil {
+				return cli.UsageErrorf("%s: %w", file, err)
+			}
+			if q.Prune && len(q.Policies) == 0 {
+				return cli.UsageErrorf("%s has no policies: with --prune, this would delete all policies of the cluster", file)
+			}
+			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
+				all := &pb.ApplyPoliciesResponse{}
+				for more := true; more; {
+					r, err := s.ApplyPolicies(ctx, q)
+					if err != nil {
+						return err
+					}
+					all.Changes, more = append(all.Changes, r.Changes...), r.Incomplete
+				}
+				t := &cli.Table{Header: []string{"change", "policy", "detail"}}
+				for _, one := range all.Changes {
+					t.Add(one.Action, one.Policy, one.Detail)
+				}
+				if len(all.Changes) == 0 {
+					t = &cli.Table{}
+					t.Add("no changes")
+				}
+				return c.Print(all, t)
+			})
+		},
+	}
+	cmd.Flags().StringVarP(&file, "file", "f", "", "YAML file with policies, or - for standard input")
+	cmd.Flags().BoolVar(&q.DryRun, "dry-run", false, "only print what would change")
+	cmd.Flags().BoolVar(&q.Prune, "prune", false, "also delete policies and unassign clients that are not in the file")
+	_ = cmd.MarkFlagRequired("file")
+	return cmd
+}
+
+// jsonPlace matches the beginning of an error of protojson, with the line and column. They are those of the JSON that
+// parsePolicies makes from the YAML, which users do not see. protojson sometimes writes no-break spaces, so that programs
+// do not depend on its messages.
+var jsonPlace = regexp.MustCompile(`^proto:[\s\x{a0}]*(syntax error[\s\x{a0}]*)?(\(line \d+:\d+\):[\s\x{a0}]*)?`)
+
+// parsePolicies reads a file of policies. Unknown fields are an error.
+func parsePolicies(text []byte) ([]*pb.PolicySpec, error) {
+	var file struct{ Policies []map[string]any }
+	d := yaml.NewDecoder(strings.NewReader(string(text)))
+	d.KnownFields(true)
+	if err := d.Decode(&file); err != nil {
+		return nil, fmt.Errorf("not a list of policies: %w", err)
+	}
+	if err := d.Decode(new(yaml.Node)); !errors.Is(err, io.EOF) { // with --prune, policies that are not read would be deleted
+		return nil, fmt.Errorf("the file has several YAML documents: put all policies into one list, without lines of ---")
+	}
+	list := make([]*pb.PolicySpec, len(file.Policies))
+	for i, fields := range file.Policies {
+		list[i] = &pb.PolicySpec{}
+		b, err := json.Marshal(fields)
+		if err == nil {
+			err = protojson.Unmarshal(b, list[i])
+		}
+		if err != nil {
+			return nil, fmt.Errorf("policy %v: %s", fields["name"], jsonPlace.ReplaceAllString(err.Error(), ""))
+		}
+	}
+	return list, nil
+}
+
+func newPolicyExport(c *cli.CLI) *cobra.Command {
+	return &cobra.Command{
+		Use: "export", Short: "Print all policies and their clients as a file for apply", Example: "  holdfast policy export > policies.yaml", Args: cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
+				policies, err := allPolicies(ctx, s, &pb.ListPoliciesRequest{})
+				if err != nil {
+					return err
+				}
+				q := &pb.ApplyPoliciesRequest{}
+				for _, p := range policies {
+					one := specOf(p)
+					for token := ""; ; {
+						r, err := s.ListClients(ctx, &pb.ListClientsRequest{PolicyId: p.PolicyId, PageSize: maxPage, PageToken: token})
+						if err != nil {
+							return err
+						}
+						one.Clients = append(one.Clients, r.Clients...)
+						if token = r.NextPageToken; token == "" {
+							break
+						}
+					}
+					q.Policies = append(q.Policies, one)
+				}
+				return writeYAML(c, q)
+			})
+		},
+	}
+}
+
+// specOf returns the entry of a policy in a file for apply. It omits fields with default values.
+func specOf(p *pb.Policy) *pb.PolicySpec {
+	s := &pb.PolicySpec{
+		Name: p.Name, Algorithm: p.Algorithm, RateLimit: p.RateLimit, TimeWindow: p.TimeWindow, BurstCapacity: p.BurstCapacity, Shadow: p.Shadow,
+		Priority: p.Priority, Scope: p.Scope, Resource: p.Resource, Calendar: p.Calendar, TimeZone: p.TimeZone, OnUnavailable: p.OnUnavailable, Description: p.Description,
+	}
+	if algorithm, _ := limits.ParseAlgorithm(p.Algorithm); p.BurstCapacity == algorithm.DefaultBurst(p.RateLimit) {
+		s.BurstCapacity = 0
+	}
+	if p.Calendar != "" {
+		s.TimeWindow = 0
+	}
+	if !p.Active {
+		s.Active = &p.Active
+	}
+	if p.RolloutPercent < 100 {
+		s.RolloutPercent = &p.RolloutPercent
+	}
+	if p.OnUnavailable == "local" {
+		s.OnUnavailable = ""
+	}
+	return s
+}
+
+// writeYAML prints a message as YAML, with the fields in the order of the message.
+func writeYAML(c *cli.CLI, m proto.Message) error {
+	b, err := protojson.MarshalOptions{UseProtoNames: true}.Marshal(m)
+	if err != nil {
+		return fmt.Errorf("encode the policies: %w", err)
+	}
+	var node yaml.Node // JSON is YAML in another style
+	if err := yaml.Unmarshal(b, &node); err != nil {
+		return fmt.Errorf("encode the policies: %w", err)
+	}
+	plain(&node)
+	enc := yaml.NewEncoder(c.Stdout)
+	enc.SetIndent(2)
+	return errors.Join(enc.Encode(&node), enc.Close())
+}
+
+// plain removes the style of JSON from a node, so that it is written like other YAML.
+func plain(n *yaml.Node) {
+	n.Style = 0
+	for _, child := range n.Content {
+		plain(child)
+	}
+}

@@ -1,0 +1,99 @@
+package limits
+
+import (
+	"context"
+	"io"
+	"os"
+	"strconv"
+
+	"github.com/spf13/cobra"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+// readFile reads a file, or standard input if the path is -.
+func readFile(path string) ([]byte, error) {
+	read := func() ([]byte, error) { return os.ReadFile(path) }
+	if path == "-" {
+		read = func() ([]byte, error) { return io.ReadAll(os.Stdin) }
+	}
+	text, err := read()
+	if err != nil {
+		return nil, cli.UsageErrorf("%w", err)
+	}
+	return text, nil
+}
+
+func newPolicyImport(c *cli.CLI) *cobra.Command {
+	var dryRun bool
+	cmd := &cobra.Command{
+		Use:   "import FILE",
+		Short: "Import rate limits for Envoy from a YAML file",
+		Long: `import reads the configuration of one domain, in the YAML format of Envoy's reference rate limit service, and replaces
+the cluster's limits for that domain. Envoy's rate_limit filter can then use the gRPC address of any node. If FILE is -,
+the command reads standard input.`,
+		Example: `  holdfast policy import edge.yaml --dry-run       only check the file
+  holdfast policy import edge.yaml`,
+		Args: cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			text, err := readFile(args[0])
+			if err != nil {
+				return err
+			}
+			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
+				r, err := s.ImportEnvoy(ctx, &pb.ImportEnvoyRequest{Yaml: string(text), DryRun: dryRun})
+				if err != nil {
+					return err
+				}
+				t := &cli.Table{Header: []string{"domain", "rules", "imported"}}
+				t.Add(r.Domain, strconv.Itoa(int(r.Rules)), strconv.FormatBool(!dryRun))
+				return c.Print(r, t)
+			})
+		},
+	}
+	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "only check the file")
+	return cmd
+}
+
+func newPolicyDomains(c *cli.CLI) *cobra.Command {
+	return &cobra.Command{
+		Use: "domains", Short: "List the domains imported for Envoy", Example: "  holdfast policy domains\n  holdfast policy domains -o yaml", Args: cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
+				r := &pb.ListEnvoyResponse{}
+				for more := true; more; more = r.NextPageToken != "" {
+					page, err := s.ListEnvoy(ctx, &pb.ListEnvoyRequest{PageToken: r.NextPageToken})
+					if err != nil {
+						return err
+					}
+					r.Domains, r.NextPageToken = append(r.Domains, page.Domains...), page.NextPageToken
+				}
+				total := uint32(len(r.Domains))
+				r.Total = &total
+				t := &cli.Table{Header: []string{"domain", "size", "imported", "by"}}
+				for _, d := range r.Domains {
+					t.Add(d.Domain, cli.BytesText(float64(len(d.Yaml))), cli.TimeText(d.UpdatedAt), d.Actor)
+				}
+				return c.Print(r, t)
+			})
+		},
+	}
+}
+
+func newPolicyDeleteDomain(c *cli.CLI) *cobra.Command {
+	return &cobra.Command{
+		Use: "delete-domain DOMAIN", Short: "Delete the limits of a domain imported for Envoy", Example: "  holdfast policy delete-domain edge", Args: cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return withPolicies(c, cmd, func(ctx context.Context, s pb.PoliciesClient) error {
+				r, err := s.DeleteEnvoy(ctx, &pb.DeleteEnvoyRequest{Domain: args[0]})
+				if err != nil {
+					return err
+				}
+				t := &cli.Table{}
+				t.Add("deleted " + args[0])
+				return c.Print(r, t)
+			})
+		},
+	}
+}

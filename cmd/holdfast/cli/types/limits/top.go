@@ -1,0 +1,66 @@
+package limits
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+func newTop(c *cli.CLI) *cobra.Command {
+	var q pb.LimitTopRequest
+	cmd := &cobra.Command{
+		Use:   "top",
+		Short: "List the clients that were denied most often, in the whole cluster",
+		Example: `  holdfast limit top
+  holdfast limit top --policy api --minutes 60
+  holdfast limit top --domain edge --prefix remote_address=10. -o json`,
+		Args: cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+				r, err := pb.NewLimitsClient(cl.Conn()).Top(ctx, &q)
+				if err != nil {
+					return err
+				}
+				return printTop(c, r)
+			})
+		},
+	}
+	f := cmd.Flags()
+	f.Uint32Var(&q.Minutes, "minutes", 5, "whole minutes to include in addition to the current one, at most 60")
+	f.StringVar(&q.Policy, "policy", "", "only this policy, by id or name")
+	f.StringVar(&q.Domain, "domain", "", "only the limits of this Envoy domain")
+	f.StringVar(&q.ClientPrefix, "prefix", "", "only clients that start with this text")
+	f.Uint32Var(&q.PageSize, "page-size", 20, "number of rows, at most 1000")
+	f.StringVar(&q.PageToken, "page-token", "", "next_page_token from the JSON output of the previous page")
+	return cmd
+}
+
+func printTop(c *cli.CLI, r *pb.LimitTopResponse) error {
+	t := &cli.Table{Header: []string{"client", "policy", "denied", "would deny"}}
+	for _, row := range r.Clients {
+		t.Add(row.Client, row.Policy, fmt.Sprintf("%.0f", row.Denied), fmt.Sprintf("%.0f", row.ShadowDenied))
+	}
+	if err := c.Print(r, t); err != nil || c.Format != "table" {
+		return err
+	}
+	notes := fmt.Sprintf("\nAll clients since %s: %.0f denied, %.0f would have been denied.\n",
+		r.Since.AsTime().Local().Format(time.TimeOnly), r.TotalDenied, r.TotalShadowDenied)
+	if r.MaxError > 0 {
+		notes += fmt.Sprintf("The counts of a client may be up to %.0f too low.\n", r.MaxError)
+	}
+	if r.NextPageToken != "" {
+		notes += "There are more clients: raise --page-size or use a filter.\n"
+	}
+	if len(r.MissingNodes) > 0 {
+		notes += fmt.Sprintf("The counts are incomplete: no answer from %s.\n", strings.Join(r.MissingNodes, ", "))
+	}
+	_, err := fmt.Fprint(c.Stderr, notes)
+	return err
+}

@@ -1,0 +1,77 @@
+package links
+
+import (
+	"cmp"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+
+	"github.com/spf13/cobra"
+
+	"github.com/holdfastdb/holdfast/client/links"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/links/linkfile"
+)
+
+func newExport(c *cli.CLI) *cobra.Command {
+	q := &links.SearchRequest{PageSize: 1000}
+	var format string
+	cmd := &cobra.Command{
+		Use: "export [FILE]", Short: "Write links as CSV or JSON, with all settings and the hashes of passwords",
+		Example: "  holdfast link export links.csv\n  holdfast link export --user ann --format json",
+		Args:    cobra.MaximumNArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			file, write := fileOf(args), linkfile.WriteCSV
+			switch format := cmp.Or(format, extension(file), c.Format); format {
+			case "csv", "table":
+			case "json":
+				write = linkfile.WriteJSON
+			default:
+				return cli.UsageErrorf("cannot export as %q: use --format csv or --format json", format)
+			}
+			cl, err := c.Dial(cmd.Context())
+			if err != nil {
+				return err
+			}
+			defer cl.Close()
+			all := cl.Links().Export(cmd.Context(), q)
+			if file == "" {
+				return cli.WithExitCode(write(c.Stdout, all))
+			}
+			n, progress := 0, c.Progress("exporting", 0)
+			counted := func(yield func(*links.CreateRequest, error) bool) {
+				all(func(l *links.CreateRequest, err error) bool {
+					n++
+					progress.Add(1)
+					return yield(l, err)
+				})
+			}
+			err = replaceFile(file, func(w io.Writer) error { return write(w, counted) })
+			progress.Done()
+			if err != nil {
+				return cli.WithExitCode(err)
+			}
+			return c.PrintValue(map[string]int{"exported": n}, &cli.Table{Rows: [][]string{{fmt.Sprintf("exported %d to %s", n, file)}}})
+		},
+	}
+	cmd.Flags().StringVar(&format, "format", "", "csv or json (default: the extension of FILE, or csv)")
+	cli.AddFlags(cmd, q, filterFlags)
+	return cmd
+}
+
+// replaceFile writes a file that only its owner can read. If write fails, an existing file stays as it is.
+func replaceFile(name string, write func(io.Writer) error) error {
+	if info, err := os.Lstat(name); err == nil && !info.Mode().IsRegular() {
+		return cli.UsageErrorf("%s is not a regular file: leave it out to write to standard output", name)
+	}
+	f, err := os.CreateTemp(filepath.Dir(name), filepath.Base(name)+".*")
+	if err != nil {
+		return err
+	}
+	defer func() { _ = os.Remove(f.Name()) }()
+	if err := cmp.Or(write(f), f.Sync(), f.Close()); err != nil {
+		return err
+	}
+	return os.Rename(f.Name(), name)
+}

@@ -1,0 +1,92 @@
+package links
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/spf13/cobra"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+// shownValues is the number of values of a breakdown in the table.
+const shownValues = 10
+
+func newStats(c *cli.CLI) *cobra.Command {
+	q := new(pb.StatsRequest)
+	var asCSV bool
+	cmd := &cobra.Command{
+		Use: "stats CODE", Short: "Show the clicks of a short link", Args: cobra.ExactArgs(1),
+		Example: `  holdfast link stats home
+  holdfast link stats home --from 2026-03-01 --to 2026-03-31 --time-zone Europe/Zurich --exclude-bots
+  holdfast link stats home --interval hour --csv > clicks.csv`,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			q.ShortCode = args[0]
+			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+				api := pb.NewStatisticsClient(cl.Conn())
+				if asCSV {
+					file, err := api.StatsCSV(ctx, q)
+					if err == nil {
+						_, err = c.Stdout.Write(file.Data)
+					}
+					return err
+				}
+				r, err := api.Stats(ctx, q)
+				if err != nil {
+					return err
+				}
+				return c.Print(r, statsTable(r))
+			})
+		},
+	}
+	cli.AddFlags(cmd, q, map[string]string{
+		"domain":       "domain of the link",
+		"from":         "first day, such as 2026-03-01, or a time such as 2026-03-01T12:00:00Z (default: all time)",
+		"to":           "last day, or the time at which the range ends",
+		"interval":     "hour, day or month (default: day)",
+		"time_zone":    "time zone such as Europe/Zurich (default: UTC)",
+		"exclude_bots": "count only the clicks of people",
+	})
+	cmd.Flags().BoolVar(&asCSV, "csv", false, "print CSV, whatever --output says")
+	return cmd
+}
+
+func statsTable(r *pb.StatsResponse) *cli.Table {
+	t := &cli.Table{Header: []string{"GROUP", "VALUE", "CLICKS", "VISITORS"}}
+	note := ""
+	if r.Approximate {
+		note = "(boundaries are approximate)"
+	}
+	t.Add("total", note, fmt.Sprint(r.Clicks), fmt.Sprint(r.UniqueVisitors))
+	t.Add("bots", "", fmt.Sprint(r.BotClicks), "")
+	if r.LinkClicks != r.Clicks {
+		t.Add("counter", "(all time, with imports)", fmt.Sprint(r.LinkClicks), "")
+	}
+	for _, p := range r.Series {
+		t.Add(r.Interval, p.Start, fmt.Sprint(p.Clicks), fmt.Sprint(p.UniqueVisitors))
+	}
+	for name, values := range r.Breakdowns {
+		var rest uint64
+		for i, v := range values {
+			if i < shownValues {
+				t.Add(name, v.Value, fmt.Sprint(v.Clicks), "")
+			} else {
+				rest += uint64(v.Clicks)
+			}
+		}
+		if rest > 0 {
+			t.Add(name, fmt.Sprintf("(%d more)", len(values)-shownValues), fmt.Sprint(rest), "")
+		}
+	}
+	return t
+}
+
+func deleteStatsVerb() cli.Verb {
+	return cli.Verb{
+		Use: "delete-stats CODE", Short: "Delete the statistics of a short link", Example: "  holdfast link delete-stats home",
+		Method: "holdfast.links.v1.Statistics/DeleteStats", Args: []string{"short_code"},
+		Flags: map[string]string{"domain": "domain of the link"},
+	}
+}

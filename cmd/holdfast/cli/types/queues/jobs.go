@@ -1,0 +1,116 @@
+package queues
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+const jobPoll = 200 * time.Millisecond
+
+func newJob(c *cli.CLI) *cobra.Command {
+	job := []string{"queue", "job_id"}
+	cmd := parent(c, "job", "Retry, cancel or delete all tasks that match",
+		cli.Verb{
+			Use: "get QUEUE JOB", Short: "Show the progress of a job", Example: "  holdfast queue job get mail 3",
+			Method: "Queues/GetJob", Args: job, Table: tableOf(jobTable),
+		},
+		cli.Verb{
+			Use: "stop QUEUE JOB", Short: "End a job early", Example: "  holdfast queue job stop mail 3",
+			Method: "Queues/StopJob", Args: job, Table: tableOf(jobTable),
+		},
+	)
+	var request pb.JobRequest
+	var all bool
+	start := startsJob(c, &request, &cobra.Command{
+		Use: "start QUEUE retry|cancel|delete", Short: "Apply an action to all matching tasks that exist now", Args: cobra.ExactArgs(2),
+		Example: "  holdfast queue job start mail cancel --type newsletter\n  holdfast queue job start mail delete --all",
+		PreRunE: func(_ *cobra.Command, args []string) error {
+			if !all && proto.Size(&request) == 0 {
+				return cli.UsageErrorf("select tasks with a filter such as --state or --type, or use --all")
+			}
+			request.Action = args[1]
+			return nil
+		},
+	})
+	cli.AddFlags(start, &request, stateFlag)
+	start.Flags().BoolVar(&all, "all", false, "allow a job without a filter")
+	cmd.AddCommand(start)
+	cmd.Example = start.Example + "\n" + cmd.Example
+	return cmd
+}
+
+func newRedrive(c *cli.CLI) *cobra.Command {
+	return startsJob(c, &pb.JobRequest{Action: "retry", State: "dead"}, &cobra.Command{
+		Use: "redrive QUEUE", Short: "Retry dead letters", Args: cobra.ExactArgs(1),
+		Example: "  holdfast queue redrive mail --error-contains timeout --limit 100",
+	})
+}
+
+func newDiscard(c *cli.CLI) *cobra.Command {
+	return startsJob(c, &pb.JobRequest{Action: "delete", State: "dead"}, &cobra.Command{
+		Use: "discard QUEUE", Short: "Delete dead letters", Args: cobra.ExactArgs(1),
+		Example: "  holdfast queue discard mail --created-before 30d",
+	})
+}
+
+// startsJob makes cmd start a job in the queue of its first argument, and wait for it.
+func startsJob(c *cli.CLI, request *pb.JobRequest, cmd *cobra.Command) *cobra.Command {
+	cli.AddFlags(cmd, request, joined(filterFlags, flags{
+		"task_ids as task": "only the task with this id; repeat the flag for more",
+		"limit":            "change at most this many tasks",
+	}))
+	detach := cmd.Flags().Bool("no-wait", false, "return when the job has started")
+	cmd.ValidArgsFunction = cobra.NoFileCompletions
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		if err := checkSelection(cmd, request); err != nil {
+			return err
+		}
+		request.Queue = args[0]
+		return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+			job, err := pb.NewQueuesClient(cl.Conn()).StartJob(ctx, request)
+			if err != nil {
+				return err
+			}
+			if !*detach {
+				job, err = follow(cmd.Context(), c, cl, job) // without the deadline of a single call
+			}
+			return errors.Join(err, c.Print(job, jobTable(job)))
+		})
+	}
+	return cmd
+}
+
+// checkSelection refuses empty filters, such as those from an unset shell variable. They would select all tasks.
+func checkSelection(cmd *cobra.Command, r *pb.JobRequest) error {
+	for flag, value := range map[string]string{"state": r.State, "type": r.Type, "group": r.Group, "error-contains": r.ErrorContains} {
+		if value == "" && cmd.Flags().Changed(flag) {
+			return cli.UsageErrorf("--%s is empty: give it a value, or leave it out", flag)
+		}
+	}
+	return nil
+}
+
+// follow shows the progress of a job until it is done. It returns the last known state, also with an error.
+func follow(ctx context.Context, c *cli.CLI, cl *client.Client, job *pb.Job) (*pb.Job, error) {
+	bar := c.Progress(job.Action, int64(job.Total))
+	defer bar.Done()
+	for !job.Done {
+		bar.Set(int64(job.Examined), int64(job.Total))
+		_ = cli.Sleep(ctx, jobPoll) // if ctx has ended, the next call fails
+		next, err := cl.Queues().Job(ctx, job.Queue, job.JobId)
+		if err != nil {
+			return job, fmt.Errorf("%w; the job goes on, see holdfast queue job get %s %s", err, job.Queue, job.JobId)
+		}
+		job = next
+	}
+	return job, nil
+}

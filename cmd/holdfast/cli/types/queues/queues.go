@@ -1,0 +1,123 @@
+// Package queues contains the commands for task queues.
+package queues
+
+import (
+	"maps"
+
+	"github.com/spf13/cobra"
+
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/rpc/types/queues/restjson"
+)
+
+// flags maps request fields to help texts, see cli.Verb.
+type flags = map[string]string
+
+// Groups of flags that several commands have.
+var (
+	retryFlags = flags{
+		"max_attempts":               "failures and expired leases after which a task is dead (default 25, or as configured)",
+		"timeout in seconds":         "longest time of one attempt, 1s to 24h",
+		"backoff.initial in seconds": "delay after the first failure",
+		"backoff.multiplier":         "factor by which the delay grows with each failure",
+		"backoff.max in seconds":     "longest delay after a failure",
+		"backoff.jitter":             "largest random share that is added to the delay, 0 to 1",
+	}
+	taskFlags = joined(retryFlags, flags{
+		"type":                     "type of the task, which selects the worker's handler",
+		"payload":                  "input of the task, usually JSON; @FILE reads a file and @- standard input",
+		"priority":                 "1, the most urgent, to 10 (default 5)",
+		"group":                    "tasks with the same group run one at a time, in order",
+		"unique_key":               "refuse other tasks with this key while this one is unfinished",
+		"unique_window in seconds": "keep the key after completion, until this long after the enqueue",
+		"requires":                 "label that the worker must have; repeat the flag for more",
+		"expires_in in seconds":    "start no attempt later than this after the enqueue",
+	})
+	filterFlags = flags{
+		"type":           "only tasks of this type",
+		"group":          "only tasks of this group",
+		"error_contains": "only tasks with this text in their last error",
+		"created_after":  "only newer tasks: an age such as 24h or 7d, a date in UTC, or a time such as 2026-01-31T00:00:00Z",
+		"created_before": "only older tasks: an age, a date or a time",
+	}
+	stateFlag  = flags{"state": "only tasks that are waiting, scheduled, ready, running, retrying, completed, dead, cancelled, expired, failed or skipped"}
+	listFlags  = flags{"newest_first": "begin with the newest task", "omit_payload": "leave out payloads and results"}
+	prefixFlag = flags{"prefix": "only names that begin with this text"}
+	pageFlags  = flags{"page_size": "rows to show", "page_token": "continue an earlier list"}
+)
+
+func joined(groups ...flags) flags {
+	all := flags{}
+	for _, g := range groups {
+		maps.Copy(all, g)
+	}
+	return all
+}
+
+// parent is like cli.CLI.Parent for the services of queues. Payloads are printed as in the REST API.
+func parent(c *cli.CLI, use, short string, verbs ...cli.Verb) *cobra.Command {
+	for i := range verbs {
+		verbs[i].Method, verbs[i].Rewrite = "holdfast.queues.v1."+verbs[i].Method, restjson.Form{}.Rewrite
+	}
+	return c.Parent(use, short, verbs...)
+}
+
+// New returns the command "queue".
+func New(c *cli.CLI) *cobra.Command {
+	cmd := parent(c, "queue", "Task queues, dead letters, workflows and recurring tasks", append(taskVerbs(), queueVerbs()...)...)
+	cmd.AddCommand(newBatch(c), newComplete(c), newRedrive(c), newDiscard(c), newJob(c), newWorkflow(c), newCron(c), newSchedule(c))
+	cmd.Example = `  holdfast queue enqueue mail --type welcome --payload '{"to":"ann"}'
+  holdfast queue lease mail
+  holdfast queue complete ID TOKEN
+  holdfast queue get mail`
+	return cmd
+}
+
+func queueVerbs() []cli.Verb {
+	queue, details := []string{"queue"}, tableOf(queueTable)
+	oneType := flags{"type": "only this type of tasks"}
+	return []cli.Verb{
+		{
+			Use: "list", Short: "List queues", Example: "  holdfast queue list --prefix shop/",
+			Method: "Queues/ListQueues", Flags: joined(prefixFlag, pageFlags), Table: tableOf(queuesTable),
+		},
+		{
+			Use: "get QUEUE", Short: "Show the statistics and settings of a queue", Example: "  holdfast queue get mail",
+			Method: "Queues/GetQueue", Args: queue, Table: details,
+		},
+		{
+			Use: "configure QUEUE", Short: "Change the limits of a queue, and its defaults for new tasks",
+			Example: "  holdfast queue configure mail --max-running 20 --max-attempts 5 --retention 7d",
+			Method:  "Queues/Configure", Args: queue, Table: details,
+			Flags: joined(retryFlags, flags{
+				"max_running":               "limit on running tasks, of all workers together; 0 for none",
+				"max_running_by_type":       "the same for one type, such as welcome=5; repeat the flag for more",
+				"rate_policy":               "rate-limit policy from which each leased task takes a token; empty for none",
+				"retention in seconds":      "how long to keep finished tasks, except dead and failed ones",
+				"dead_retention in seconds": "how long to keep dead and failed tasks; 0 keeps them until they are deleted",
+			}),
+		},
+		{
+			Use: "pause QUEUE", Short: "Stop leases from a queue", Example: "  holdfast queue pause mail --type newsletter",
+			Method: "Queues/Pause", Args: queue, Flags: oneType, Table: details,
+		},
+		{
+			Use: "resume QUEUE", Short: "End a pause", Example: "  holdfast queue resume mail --type newsletter",
+			Method: "Queues/Resume", Args: queue, Flags: oneType, Table: details,
+		},
+		{
+			Use: "remove QUEUE", Short: "Delete the settings and statistics of a queue without tasks", Example: "  holdfast queue remove mail",
+			Method: "Queues/DeleteQueue", Args: queue,
+		},
+		{
+			Use: "tasks QUEUE", Short: "List tasks, oldest first", Example: "  holdfast queue tasks mail --state retrying --created-after 1h",
+			Method: "Queues/ListTasks", Args: queue, Flags: joined(stateFlag, filterFlags, listFlags, pageFlags),
+			Columns: []string{"task_id", "type", "state", "priority", "attempt", "created_at", "error"},
+		},
+		{
+			Use: "dead QUEUE", Short: "List dead letters", Example: "  holdfast queue dead mail --error-contains timeout",
+			Method: "Queues/ListDead", Args: queue, Flags: joined(filterFlags, listFlags, pageFlags),
+			Columns: []string{"task_id", "type", "attempt", "finished_at", "error"},
+		},
+	}
+}

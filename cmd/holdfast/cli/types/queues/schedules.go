@@ -1,0 +1,125 @@
+package queues
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/rpc/types/queues/cron"
+)
+
+const maxNext = 1000
+
+func newSchedule(c *cli.CLI) *cobra.Command {
+	name := []string{"name"}
+	one := tableOf(func(s *pb.Schedule) *cli.Table {
+		return schedulesTable(&pb.ListSchedulesResponse{Schedules: []*pb.Schedule{s}})
+	})
+	return parent(c, "schedule", "Inspect and control the recurring tasks that cron has created",
+		cli.Verb{
+			Use: "list", Short: "List schedules", Example: "  holdfast queue schedule list",
+			Method: "Schedules/ListSchedules", Flags: joined(prefixFlag, pageFlags), Table: tableOf(schedulesTable),
+		},
+		cli.Verb{
+			Use: "get NAME", Short: "Show a schedule", Example: "  holdfast queue schedule get report -o yaml",
+			Method: "Schedules/GetSchedule", Args: name, Table: one,
+		},
+		cli.Verb{
+			Use: "pause NAME", Short: "Stop a schedule", Example: "  holdfast queue schedule pause report",
+			Method: "Schedules/PauseSchedule", Args: name, Table: one,
+		},
+		cli.Verb{
+			Use: "resume NAME", Short: "Continue a schedule with its next time", Example: "  holdfast queue schedule resume report",
+			Method: "Schedules/ResumeSchedule", Args: name, Table: one,
+		},
+		cli.Verb{
+			Use: "delete NAME", Short: "Delete a schedule; its tasks stay", Example: "  holdfast queue schedule delete report",
+			Method: "Schedules/DeleteSchedule", Args: name,
+		},
+	)
+}
+
+// cronRun contains the flags of cron.
+type cronRun struct {
+	request pb.PutScheduleRequest
+	next    int
+	after   string
+	dryRun  bool
+}
+
+func newCron(c *cli.CLI) *cobra.Command {
+	r := &cronRun{request: pb.PutScheduleRequest{Task: &pb.NewTask{}}}
+	cmd := &cobra.Command{
+		Use: "cron NAME", Short: "Create or replace a recurring task, and show its next times",
+		Long: `cron creates or replaces a recurring task, and prints its next times. The type of the task defaults to NAME.
+
+A run in the hour that a clock change skips comes right after that hour. A run in the repeated hour comes once.
+Hourly tasks run in every real hour. To list, pause or delete recurring tasks, see holdfast queue schedule.`,
+		Example: `  holdfast queue cron report --schedule "30 2 * * *" --zone Europe/Berlin --queue reports
+  holdfast queue cron report --schedule "0 9 * * mon-fri" --next 10 --dry-run
+  holdfast queue cron ping --schedule "@every 90s" --unique-key ping`,
+		Args: cobra.ExactArgs(1), ValidArgsFunction: cobra.NoFileCompletions,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			r.request.Name = args[0]
+			return r.run(cmd.Context(), c)
+		},
+	}
+	cli.AddFlags(cmd, r.request.Task, joined(taskFlags, flags{"queue": `queue of the tasks (default "default")`}))
+	cli.AddFlags(cmd, &r.request, flags{
+		"cron as schedule": `five fields as in crontab, a name such as @daily, or an interval such as "@every 90s"`,
+		"zone":             "IANA time zone (default UTC)",
+		"catch_up":         "how many of the runs that the cluster missed while it was down still get a task (default 1)",
+	})
+	_ = cmd.MarkFlagRequired("schedule") // fails only for an unknown flag
+	cmd.Flags().IntVar(&r.next, "next", 5, "number of times to print")
+	cmd.Flags().BoolVar(&r.dryRun, "dry-run", false, "only print the times; needs no cluster")
+	cmd.Flags().StringVar(&r.after, "after", "", "with --dry-run: start after this `time`, such as 2026-01-31T00:00:00Z (default now)")
+	return cmd
+}
+
+func (r *cronRun) run(ctx context.Context, c *cli.CLI) error {
+	schedule, err := cron.Parse(r.request.Cron, r.request.Zone)
+	if err != nil {
+		return cli.UsageErrorf("%w", err)
+	}
+	if r.next < 1 || r.next > maxNext {
+		return cli.UsageErrorf("--next must be from 1 to %d", maxNext)
+	}
+	after := time.Now()
+	if r.after != "" {
+		if after, err = time.Parse(time.RFC3339, r.after); err != nil || !r.dryRun {
+			return cli.UsageErrorf("--after needs --dry-run, and a time such as 2026-01-31T00:00:00Z")
+		}
+	}
+	first := schedule.Next(after)
+	if r.dryRun {
+		return r.printTimes(c, schedule, first)
+	}
+	return c.With(ctx, func(ctx context.Context, cl *client.Client) error {
+		stored, err := pb.NewSchedulesClient(cl.Conn()).PutSchedule(ctx, &r.request)
+		if err != nil {
+			return err
+		}
+		if stored.Paused {
+			fmt.Fprintln(c.Stderr, "the schedule is still paused; continue it with holdfast queue schedule resume", stored.Name)
+		} else {
+			first = stored.NextRunAt.AsTime().In(first.Location())
+		}
+		return r.printTimes(c, schedule, first)
+	})
+}
+
+func (r *cronRun) printTimes(c *cli.CLI, schedule *cron.Schedule, at time.Time) error {
+	times, t := make([]string, r.next), &cli.Table{Header: []string{"next run", "day"}}
+	for i := range times {
+		times[i] = at.Format(time.RFC3339)
+		t.Add(times[i], at.Weekday().String())
+		at = schedule.Next(at)
+	}
+	return c.PrintValue(times, t)
+}

@@ -1,0 +1,155 @@
+package queues
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+// tableOf adapts a function for one type of response to cli.Verb.Table.
+func tableOf[M proto.Message](table func(M) *cli.Table) func(proto.Message) *cli.Table {
+	return func(m proto.Message) *cli.Table { return table(m.(M)) }
+}
+
+func addRow(t *cli.Table, values ...any) {
+	cells := make([]string, len(values))
+	for i, v := range values {
+		cells[i] = fmt.Sprint(v)
+	}
+	t.Add(cells...)
+}
+
+func withMore(t *cli.Table, pageToken string) *cli.Table {
+	if pageToken != "" {
+		t.Add("more: --page-token " + pageToken)
+	}
+	return t
+}
+
+func queuesTable(r *pb.ListQueuesResponse) *cli.Table {
+	t := &cli.Table{Header: []string{"queue", "ready", "running", "scheduled", "waiting", "retrying", "dead", "oldest ready", "paused"}}
+	for _, q := range r.Queues {
+		d := q.Depth
+		addRow(t, q.Queue, d.GetReady(), d.GetRunning(), d.GetScheduled(), d.GetWaiting(), d.GetRetrying(), d.GetDead(), secondsText(q.OldestReadySeconds), q.Paused)
+	}
+	return withMore(t, r.NextPageToken)
+}
+
+func queueTable(q *pb.Queue) *cli.Table {
+	t := &cli.Table{}
+	t.Add("queue", q.Queue)
+	addRow(t, "paused", q.Paused)
+	t.Add("tasks", countsText(q.Depth))
+	for _, s := range q.Types {
+		text := countsText(s.Depth)
+		if s.Paused {
+			text += " (paused)"
+		}
+		t.Add(fmt.Sprintf("  of type %q", s.Type), text)
+	}
+	t.Add("ready by priority", mapText(q.ReadyByPriority))
+	t.Add("oldest ready", secondsText(q.OldestReadySeconds))
+	t.Add("total", eventsText(q.Totals, 0))
+	t.Add("per second", eventsText(q.Rates, 2))
+	t.Add("wait time", latencyText(q.WaitSeconds))
+	t.Add("run time", latencyText(q.RunSeconds))
+	s := q.Settings
+	addRow(t, "max attempts", s.GetMaxAttempts())
+	if b := s.GetBackoff(); b != nil {
+		t.Add("backoff", fmt.Sprintf("%s to %s, multiplier %g, jitter %g", secondsText(b.GetInitial()), secondsText(b.GetMax()), b.GetMultiplier(), b.GetJitter()))
+	}
+	t.Add("timeout", secondsText(s.GetTimeout()))
+	if n := s.GetMaxRunning(); n > 0 {
+		addRow(t, "max running", n)
+	}
+	t.Add("max running by type", mapText(s.GetMaxRunningByType()))
+	t.Add("rate policy", s.GetRatePolicy())
+	t.Add("retention", secondsText(s.GetRetention()))
+	if d := s.GetDeadRetention(); d > 0 {
+		t.Add("dead retention", secondsText(d))
+	}
+	t.Rows = slices.DeleteFunc(t.Rows, func(row []string) bool { return row[1] == "" })
+	return t
+}
+
+func secondsText(s float64) string {
+	return cli.DurationText(time.Duration(s * float64(time.Second)).Round(time.Millisecond))
+}
+
+// countsText lists the states that have tasks.
+func countsText(counts *pb.Counts) string {
+	var parts []string
+	m := counts.ProtoReflect()
+	states := m.Descriptor().Fields()
+	for i := range states.Len() {
+		if state := states.Get(i); m.Has(state) {
+			parts = append(parts, fmt.Sprintf("%v %s", m.Get(state), state.Name()))
+		}
+	}
+	if parts == nil {
+		return "none"
+	}
+	return strings.Join(parts, ", ")
+}
+
+func eventsText(e *pb.Events, digits int) string {
+	return fmt.Sprintf("%.*f enqueued, %.*f completed, %.*f failed attempts, %.*f expired leases",
+		digits, e.GetEnqueued(), digits, e.GetCompleted(), digits, e.GetFailed(), digits, e.GetLeasesExpired())
+}
+
+func latencyText(l *pb.Latency) string {
+	if l.GetP99() == 0 {
+		return ""
+	}
+	return fmt.Sprintf("p50 %s, p95 %s, p99 %s", secondsText(l.P50), secondsText(l.P95), secondsText(l.P99))
+}
+
+func mapText[K string | uint32](counts map[K]uint32) string {
+	var parts []string
+	for _, key := range slices.Sorted(maps.Keys(counts)) {
+		if counts[key] > 0 {
+			parts = append(parts, fmt.Sprintf("%v=%d", key, counts[key]))
+		}
+	}
+	return strings.Join(parts, ", ")
+}
+
+func jobTable(j *pb.Job) *cli.Table {
+	state := "running"
+	if j.Stopped {
+		state = "stopped"
+	} else if j.Done {
+		state = "done"
+	}
+	t := &cli.Table{Header: []string{"job id", "action", "state", "total", "examined", "changed", "refused"}}
+	addRow(t, j.JobId, j.Action, state, j.Total, j.Examined, j.Changed, j.Refused)
+	return t
+}
+
+func workflowTable(w *pb.Workflow) *cli.Table {
+	t := &cli.Table{Header: []string{"name", "task id", "queue", "state", "depends on"}}
+	for _, task := range w.Tasks {
+		t.Add(task.Name, task.TaskId, task.Queue, task.State, strings.Join(task.DependsOn, ", "))
+	}
+	summary := "workflow " + w.WorkflowId + ": " + w.State
+	if w.Existed {
+		summary += "; it already existed"
+	}
+	t.Add(summary)
+	return t
+}
+
+func schedulesTable(r *pb.ListSchedulesResponse) *cli.Table {
+	t := &cli.Table{Header: []string{"name", "schedule", "zone", "queue", "type", "paused", "last run", "next run"}}
+	for _, s := range r.Schedules {
+		addRow(t, s.Name, s.Cron, s.Zone, s.Task.GetQueue(), s.Task.GetType(), s.Paused, cli.TimeText(s.LastRunAt), cli.TimeText(s.NextRunAt))
+	}
+	return withMore(t, r.NextPageToken)
+}

@@ -1,0 +1,200 @@
+package sessions
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strconv"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+// endSessions makes a call that ends sessions and prints how many it ended.
+func endSessions(c *cli.CLI, cmd *cobra.Command, f func(context.Context, pb.SessionsClient) (*pb.RevokedSessions, error)) error {
+	return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
+		r, err := f(ctx, s)
+		if err != nil {
+			return err
+		}
+		t := &cli.Table{Header: []string{"sessions ended"}}
+		t.Add(count(r.Revoked))
+		return c.Print(r, t)
+	})
+}
+
+func count[T uint32 | uint64](n T) string { return strconv.FormatUint(uint64(n), 10) }
+
+func newRevoke(c *cli.CLI) *cobra.Command {
+	return &cobra.Command{
+		Use: "revoke SESSION", Short: "End a session", Example: "  holdfast session revoke ses_oTYZ4Rl2yr5Ojd3HkxCyVAAAAAAAAFAB", Args: cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return endSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) (*pb.RevokedSessions, error) {
+				return s.Revoke(ctx, &pb.RevokeSessionRequest{SessionId: args[0]})
+			})
+		},
+	}
+}
+
+func newClearFlag(c *cli.CLI) *cobra.Command {
+	return &cobra.Command{
+		Use: "clear-flag SESSION", Short: "Clear the flag of a session that was marked as suspicious",
+		Example: "  holdfast session clear-flag ses_oTYZ4Rl2yr5Ojd3HkxCyVAAAAAAAAFAB", Args: cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
+				r, err := s.ClearFlag(ctx, &pb.ClearSessionFlagRequest{SessionId: args[0]})
+				if err != nil {
+					return err
+				}
+				t := &cli.Table{}
+				t.Add("flag cleared")
+				return c.Print(r, t)
+			})
+		},
+	}
+}
+
+func newRevokeUser(c *cli.CLI) *cobra.Command {
+	q := &pb.RevokeUserRequest{}
+	cmd := &cobra.Command{
+		Use: "revoke-user USER", Short: "End the sessions of a user: all, all but one, or those of one login",
+		Example: `  holdfast session revoke-user ann
+  holdfast session revoke-user ann --except ses_oTYZ4Rl2yr5Ojd3HkxCyVAAAAAAAAFAB
+  holdfast session revoke-user ann --login sso-7`,
+		Args: cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			q.UserId = args[0]
+			return endSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) (*pb.RevokedSessions, error) {
+				return s.RevokeUser(ctx, q)
+			})
+		},
+	}
+	cmd.Flags().StringVar(&q.Except, "except", "", "id of a session to keep")
+	cmd.Flags().StringVar(&q.Login, "login", "", "end only the sessions of this login")
+	return cmd
+}
+
+func newEraseUser(c *cli.CLI) *cobra.Command {
+	return &cobra.Command{
+		Use: "erase-user USER", Short: "End a user's sessions and delete all their data, including the history",
+		Example: "  holdfast session erase-user ann", Args: cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return endSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) (*pb.RevokedSessions, error) {
+				return s.EraseUser(ctx, &pb.EraseUserRequest{UserId: args[0]})
+			})
+		},
+	}
+}
+
+// sweep is the result of session sweep.
+type sweep struct {
+	Scanned uint64 `json:"scanned"`
+	Matched uint64 `json:"matched"`
+	Revoked uint64 `json:"revoked"`
+	// Unreadable is the number of sessions whose encryption key is missing. They do not match.
+	Unreadable uint64  `json:"unreadable"`
+	Percent    float64 `json:"percent"`
+	// Next is the position from which --next continues. It is empty at the end.
+	Next string `json:"next"`
+}
+
+func newSweep(c *cli.CLI) *cobra.Command {
+	q := &pb.RevokeMatchingRequest{}
+	var before string
+	cmd := &cobra.Command{
+		Use:   "sweep",
+		Short: "End or count all sessions that meet the given conditions",
+		Long: `sweep scans all sessions of the cluster in steps and ends those that meet all conditions. If it is interrupted, it
+prints the value of --next from which you can continue. It may miss sessions that are created during the scan.`,
+		Example: `  holdfast session sweep --type web --created-before 24h --dry-run
+  holdfast session sweep --created-before 2026-11-24T08:00:00Z
+  holdfast session sweep --ip-range 198.51.100.0/24 --device android`,
+		Args: cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) (err error) {
+			if q.CreatedBefore, err = momentArg("created-before", before); err != nil {
+				return err
+			}
+			return sweepAll(cmd.Context(), c, q)
+		},
+	}
+	f := cmd.Flags()
+	f.StringVar(&q.Type, "type", "", "web, mobile or api")
+	f.StringVar(&q.Device, "device", "", "text that occurs in the description of the device, such as android")
+	f.StringVar(&before, "created-before", "", "a time such as 2026-11-24T08:00:00Z, or an age such as 24h")
+	f.StringVar(&q.IpRange, "ip-range", "", "an IP address, or a prefix such as 198.51.100.0/24")
+	f.StringVar(&q.Next, "next", "", "continue an interrupted sweep with the same conditions")
+	f.BoolVar(&q.DryRun, "dry-run", false, "only count the sessions")
+	return cmd
+}
+
+// momentArg parses a time or an age.
+func momentArg(flag, text string) (*timestamppb.Timestamp, error) {
+	if text == "" {
+		return nil, nil
+	}
+	if age, err := cli.ParseDuration(text); err == nil && age >= 0 {
+		return timestamppb.New(time.Now().Add(-age)), nil
+	}
+	at, err := time.Parse(time.RFC3339, text)
+	if err != nil {
+		return nil, cli.UsageErrorf("--%s %q: use a time such as 2026-11-24T08:00:00Z, or an age such as 24h", flag, text)
+	}
+	return timestamppb.New(at), nil
+}
+
+// percentScale converts a percentage to the integer unit of the progress bar.
+const percentScale = 100
+
+func sweepAll(ctx context.Context, c *cli.CLI, q *pb.RevokeMatchingRequest) (err error) {
+	cl, err := c.Dial(ctx)
+	if err != nil {
+		return err
+	}
+	defer func() { err = cli.WithExitCode(errors.Join(err, cl.Close())) }()
+	service := pb.NewSessionsClient(cl.Conn())
+	return sweepBy(c, q, func(q *pb.RevokeMatchingRequest) (*pb.RevokeMatchingResponse, error) {
+		ctx, cancel := context.WithTimeout(ctx, cli.CallTimeout)
+		defer cancel()
+		return service.RevokeMatching(ctx, q)
+	})
+}
+
+// sweepBy calls step until it has covered all sessions.
+func sweepBy(c *cli.CLI, q *pb.RevokeMatchingRequest, step func(*pb.RevokeMatchingRequest) (*pb.RevokeMatchingResponse, error)) error {
+	what := "ending sessions"
+	if q.DryRun {
+		what = "counting sessions"
+	}
+	bar := c.Progress(what, 100*percentScale)
+	done := sweep{Next: q.Next}
+	for more := true; more; more = done.Next != "" {
+		q.Next = done.Next
+		r, err := step(q)
+		if err != nil {
+			bar.Done()
+			if done.Next != "" {
+				fmt.Fprintf(c.Stderr, "Stopped at %.1f %%: %d of %d sessions matched. To continue, use the same conditions and --next %s\n",
+					done.Percent, done.Matched, done.Scanned, done.Next)
+			}
+			return err
+		}
+		bar.Add(int64((r.Percent - done.Percent) * percentScale))
+		done.Scanned, done.Matched = done.Scanned+uint64(r.Scanned), done.Matched+uint64(r.Revoked)
+		done.Unreadable += uint64(r.Unreadable)
+		done.Percent, done.Next = r.Percent, r.Next
+	}
+	bar.Done()
+	if done.Unreadable > 0 {
+		fmt.Fprintf(c.Stderr, "%d sessions were skipped because their encryption key is missing\n", done.Unreadable)
+	}
+	if !q.DryRun {
+		done.Revoked = done.Matched
+	}
+	t := &cli.Table{Header: []string{"scanned", "matched", "ended"}}
+	t.Add(count(done.Scanned), count(done.Matched), count(done.Revoked))
+	return c.PrintValue(done, t)
+}

@@ -1,0 +1,97 @@
+package sessions
+
+import (
+	"context"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+func newPolicies(c *cli.CLI) *cobra.Command {
+	return &cobra.Command{
+		Use: "policies", Short: "List the policies of all session types", Example: "  holdfast session policies\n  holdfast session policies -o yaml", Args: cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
+				r, err := s.ListPolicies(ctx, &pb.ListSessionPoliciesRequest{})
+				if err != nil {
+					return err
+				}
+				return c.Print(r, policyTable(r.Policies))
+			})
+		},
+	}
+}
+
+func policyTable(list []*pb.SessionPolicy) *cli.Table {
+	t := &cli.Table{Header: []string{"type", "idle", "absolute", "refresh", "grace", "sessions", "devices", "on limit", "ip binding", "new network", "two networks", "new device", "burst", "on burst", "revision"}}
+	span := func(seconds float64) string {
+		if seconds == 0 {
+			return "never"
+		}
+		return cli.DurationText(time.Duration(seconds * float64(time.Second)))
+	}
+	bound := func(n uint32) string {
+		if n == 0 {
+			return "any"
+		}
+		return count(n)
+	}
+	for _, p := range list {
+		t.Add(p.Type, span(p.IdleTimeout), span(p.AbsoluteTimeout), span(p.RefreshTimeout), span(p.RefreshGrace), bound(p.MaxSessions), bound(p.MaxDevices), p.OnLimit,
+			p.IpBinding, p.OnNetworkChange, p.OnTwoNetworks, p.OnDeviceChange, count(p.Burst), p.OnBurst, count(p.Revision))
+	}
+	return t
+}
+
+func newSetPolicy(c *cli.CLI) *cobra.Command {
+	q := &pb.PutSessionPolicyRequest{}
+	var idle, absolute, refresh, grace time.Duration
+	var sessions, devices, burst uint32
+	cmd := &cobra.Command{
+		Use:   "set-policy TYPE",
+		Short: "Change the policy of a session type: web, mobile or api",
+		Long: `set-policy changes the settings that are given as flags. Timeouts, limits and IP binding apply to new sessions, unless the
+login sets its own. The refresh grace and the rules for suspicious behavior (--on-... and --burst) apply to existing
+sessions, too.`,
+		Example: `  holdfast session set-policy web --idle-timeout 15m --max-sessions 5 --on-limit evict_oldest
+  holdfast session set-policy mobile --on-device-change revoke
+  holdfast session set-policy api --ip-binding exact --expected-revision 2`,
+		Args: cobra.ExactArgs(1), ValidArgs: []string{"web", "mobile", "api"},
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if cmd.Flags().Changed("expected-revision") && q.ExpectedRevision == 0 {
+				return cli.UsageErrorf("--expected-revision must be at least 1")
+			}
+			q.Type = args[0]
+			q.IdleTimeout, q.AbsoluteTimeout = timeout(cmd, "idle-timeout", idle), timeout(cmd, "absolute-timeout", absolute)
+			q.RefreshTimeout, q.RefreshGrace = timeout(cmd, "refresh-timeout", refresh), timeout(cmd, "refresh-grace", grace)
+			q.MaxSessions, q.MaxDevices = given(cmd, "max-sessions", &sessions), given(cmd, "max-devices", &devices)
+			q.Burst = given(cmd, "burst", &burst)
+			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
+				r, err := s.PutPolicy(ctx, q)
+				if err != nil {
+					return err
+				}
+				return c.Print(r, policyTable([]*pb.SessionPolicy{r}))
+			})
+		},
+	}
+	f := cmd.Flags()
+	f.Var((*cli.Duration)(&idle), "idle-timeout", "end a session that was not used for this long; 0 for never")
+	f.Var((*cli.Duration)(&absolute), "absolute-timeout", "end a session this long after the login")
+	f.Var((*cli.Duration)(&refresh), "refresh-timeout", "how long refresh tokens are valid")
+	f.Var((*cli.Duration)(&grace), "refresh-grace", "how long an exchanged token stays valid for other browser tabs, 10s to 2m")
+	f.Uint32Var(&sessions, "max-sessions", 0, "maximum number of sessions per user; 0 for the built-in maximum")
+	f.Uint32Var(&devices, "max-devices", 0, "maximum number of devices per user; 0 for unlimited")
+	f.StringVar(&q.OnLimit, "on-limit", "", "what to do when a login exceeds a maximum: refuse or evict_oldest")
+	f.StringVar(&q.IpBinding, "ip-binding", "", "bind sessions to the IP address of their login: off, subnet or exact")
+	f.StringVar(&q.OnNetworkChange, "on-network-change", "", "what to do when a session is used from another network: ignore, flag, step_up or revoke")
+	f.StringVar(&q.OnTwoNetworks, "on-two-networks", "", "what to do when a session alternates between two networks within ten seconds: ignore, flag, step_up or revoke")
+	f.StringVar(&q.OnDeviceChange, "on-device-change", "", "what to do when a session is used on another device: ignore, flag, step_up or revoke")
+	f.StringVar(&q.OnBurst, "on-burst", "", "what to do when --burst is exceeded: ignore, flag, step_up or revoke")
+	f.Uint32Var(&burst, "burst", 0, "maximum number of validations of a session in ten seconds")
+	f.Uint32Var(&q.ExpectedRevision, "expected-revision", 0, "fail if the policy has another revision")
+	return cmd
+}

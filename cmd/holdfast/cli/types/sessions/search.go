@@ -1,0 +1,61 @@
+package sessions
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/spf13/cobra"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+func newSearch(c *cli.CLI) *cobra.Command {
+	q := &pb.SearchSessionsRequest{}
+	var before, after string
+	cmd := &cobra.Command{
+		Use: "search", Short: "List the active sessions of all users that meet the given conditions", Args: cobra.NoArgs,
+		Example: "  holdfast session search --suspicious --created-after 1h\n  holdfast session search --ip-range 198.51.100.0/24 -o json",
+		RunE: func(cmd *cobra.Command, _ []string) (err error) {
+			if q.CreatedBefore, err = momentArg("created-before", before); err != nil {
+				return err
+			}
+			if q.CreatedAfter, err = momentArg("created-after", after); err != nil {
+				return err
+			}
+			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
+				r, err := s.Search(ctx, q)
+				if err != nil {
+					return err
+				}
+				t := &cli.Table{Header: []string{"session", "user", "type", "state", "device", "ip", "created"}}
+				for _, x := range r.Sessions {
+					t.Add(x.SessionId, x.UserId, x.Type, stateText(x), structText(x.Device), x.Ip, cli.TimeText(x.CreatedAt))
+				}
+				if r.NextPageToken != "" {
+					t.Add("more: --page-token " + r.NextPageToken)
+					if r.Total != nil {
+						t.Add(fmt.Sprintf("%.0f sessions in total", *r.Total))
+					}
+				}
+				if r.Unreadable > 0 {
+					fmt.Fprintf(c.Stderr, "%d sessions were skipped because their encryption key is missing\n", r.Unreadable)
+				}
+				return c.Print(r, t)
+			})
+		},
+	}
+	f := cmd.Flags()
+	f.StringVar(&q.Type, "type", "", "web, mobile or api")
+	f.StringVar(&q.Device, "device", "", "text that occurs in the description of the device, such as android")
+	f.StringVar(&before, "created-before", "", "a time such as 2026-11-24T08:00:00Z, or an age such as 24h")
+	f.StringVar(&q.IpRange, "ip-range", "", "an IP address, or a prefix such as 198.51.100.0/24")
+	f.StringVar(&after, "created-after", "", "a time or an age, as for --created-before")
+	f.StringVar(&q.UserId, "user", "", "id of a user")
+	f.StringVar(&q.Service, "service", "", "name of a service")
+	f.BoolVar(&q.Suspicious, "suspicious", false, "only sessions that are flagged or require a step-up")
+	f.BoolVar(&q.Impersonated, "impersonated", false, "only sessions with an impersonator")
+	f.Uint32Var(&q.PageSize, "page-size", 100, "number of sessions to list, up to 500")
+	f.StringVar(&q.PageToken, "page-token", "", "continue a search with the same conditions")
+	return cmd
+}

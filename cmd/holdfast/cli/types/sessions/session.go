@@ -1,0 +1,308 @@
+// Package sessions contains the commands for sessions.
+package sessions
+
+import (
+	"context"
+	"encoding/json"
+	"io"
+	"os"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/types/known/structpb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/internal/protocol/exact"
+)
+
+// New returns the session command.
+func New(c *cli.CLI) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "session",
+		Short: "Sessions: create, validate, refresh, logout, list, revoke, watch",
+		Long: `session manages the sessions of logged-in users. create, refresh and rotate print new tokens; a token cannot be shown
+again later. Commands with a token argument read the token from standard input if the argument is -. This keeps it out of
+the shell history and the process list.`,
+		Example: `  holdfast session create ann --device os=iOS --ip 192.0.2.7 --remember-me
+  holdfast session validate -                 read the token from standard input
+  holdfast session list ann
+  holdfast session revoke-user ann
+  holdfast session sweep --type web --created-before 24h --dry-run`,
+	}
+	cmd.AddCommand(newCreate(c), newValidate(c), newRefresh(c), newRotate(c), newLogout(c),
+		newGet(c), newList(c), newHistory(c), newAttributes(c), newRevoke(c),
+		newRevokeUser(c), newEraseUser(c), newClearFlag(c), newSearch(c), newSweep(c), newStats(c), newPolicies(c), newSetPolicy(c), newWatch(c),
+		newSigns(c), newRequireStepUp(c), newKeys(c), newReceiver(c))
+	return cmd
+}
+
+// withSessions connects and calls f with the client of the Sessions service.
+func withSessions(c *cli.CLI, cmd *cobra.Command, f func(context.Context, pb.SessionsClient) error) error {
+	return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+		return f(ctx, pb.NewSessionsClient(cl.Conn()))
+	})
+}
+
+// maxToken is longer than any token.
+const maxToken = 4 << 10
+
+// tokenArg returns the token in an argument, or from standard input if the argument is -.
+func tokenArg(arg string) (string, error) {
+	if arg != "-" {
+		return arg, nil
+	}
+	text, err := io.ReadAll(io.LimitReader(os.Stdin, maxToken))
+	if err != nil {
+		return "", cli.UsageErrorf("read the token from standard input: %w", err)
+	}
+	token := strings.TrimSpace(string(text))
+	if token == "" {
+		return "", cli.UsageErrorf("no token on standard input")
+	}
+	return token, nil
+}
+
+// pairs parses NAME=VALUE arguments. If typed is set, it decodes values that are valid JSON.
+func pairs(flag string, list []string, typed bool) (*structpb.Struct, error) {
+	if len(list) == 0 {
+		return nil, nil
+	}
+	all := make(map[string]any, len(list))
+	for _, one := range list {
+		name, value, ok := strings.Cut(one, "=")
+		if !ok || name == "" {
+			return nil, cli.UsageErrorf("--%s %q: use NAME=VALUE", flag, one)
+		}
+		all[name] = value
+		if typed {
+			all[name] = typedValue(value)
+		}
+	}
+	s, err := structpb.NewStruct(all)
+	if err == nil {
+		err = exact.Check(all)
+	}
+	if err != nil {
+		return nil, cli.UsageErrorf("--%s: %w", flag, err)
+	}
+	return s, nil
+}
+
+// typedValue decodes JSON. Other text is returned as it is.
+func typedValue(text string) any {
+	d := json.NewDecoder(strings.NewReader(text))
+	d.UseNumber()
+	var v any
+	if err := d.Decode(&v); err != nil || d.InputOffset() != int64(len(text)) {
+		return text
+	}
+	return v
+}
+
+// timeout returns the value of a duration flag in seconds, or nil if it was not given.
+func timeout(cmd *cobra.Command, flag string, d time.Duration) *float64 {
+	if !cmd.Flags().Changed(flag) {
+		return nil
+	}
+	s := d.Seconds()
+	return &s
+}
+
+// given returns the value of a flag, or nil if it was not given.
+func given(cmd *cobra.Command, flag string, n *uint32) *uint32 {
+	if !cmd.Flags().Changed(flag) {
+		return nil
+	}
+	return n
+}
+
+func newCreate(c *cli.CLI) *cobra.Command {
+	q := &pb.CreateSessionRequest{}
+	var device, attributes []string
+	var idle, absolute, refresh time.Duration
+	var sessions, devices uint32
+	cmd := &cobra.Command{
+		Use:   "create USER",
+		Short: "Create a session and print its tokens",
+		Example: `  holdfast session create ann --device os=iOS --ip 192.0.2.7
+  holdfast session create ann --type mobile --remember-me --attribute plan=pro --attribute seats=5
+  holdfast session create ann --max-sessions 3 --on-limit evict_oldest
+  holdfast session create ann --idle-timeout 5m --absolute-timeout 1h -o json`,
+		Args: cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) (err error) {
+			q.UserId = args[0]
+			q.IdleTimeout, q.AbsoluteTimeout = timeout(cmd, "idle-timeout", idle), timeout(cmd, "absolute-timeout", absolute)
+			q.RefreshTimeout = timeout(cmd, "refresh-timeout", refresh)
+			q.MaxSessions, q.MaxDevices = given(cmd, "max-sessions", &sessions), given(cmd, "max-devices", &devices)
+			if q.Device, err = pairs("device", device, false); err != nil {
+				return err
+			}
+			if q.Attributes, err = pairs("attribute", attributes, true); err != nil {
+				return err
+			}
+			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
+				r, err := s.Create(ctx, q)
+				if err != nil {
+					return err
+				}
+				return printTokens(c, r)
+			})
+		},
+	}
+	f := cmd.Flags()
+	f.StringVar(&q.Type, "type", "web", "web, mobile or api; each type has defaults, see holdfast session policies")
+	f.StringArrayVar(&device, "device", nil, "NAME=VALUE that describes the device; fingerprint or id identifies it")
+	f.StringVar(&q.Ip, "ip", "", "IP address of the login")
+	f.BoolVar(&q.RememberMe, "remember-me", false, "also create a refresh token")
+	f.Var((*cli.Duration)(&idle), "idle-timeout", "end the session if it was not used for this long; 0 for never (default: the type's)")
+	f.Var((*cli.Duration)(&absolute), "absolute-timeout", "end the session after this time, even if it is in use (default: the type's)")
+	f.Var((*cli.Duration)(&refresh), "refresh-timeout", "how long the refresh token is valid (default: the type's)")
+	f.StringArrayVar(&attributes, "attribute", nil, "NAME=VALUE to store with the session; a value that is not JSON is stored as text")
+	f.StringVar(&q.IpBinding, "ip-binding", "", "bind the session to --ip: off, subnet or exact (default: the type's)")
+	f.BoolVar(&q.DeviceBinding, "device-binding", false, "the session is only valid on its device")
+	f.StringVar(&q.Login, "login", "", "name of the login, shared by its sessions at several services (single sign-on)")
+	f.StringVar(&q.Service, "service", "", "service that this session belongs to")
+	f.StringVar(&q.Impersonator, "impersonator", "", "name of the employee who acts as the user")
+	f.Uint32Var(&sessions, "max-sessions", 0, "maximum number of sessions of the user, including this one; 0 for the built-in maximum (default: the type's)")
+	f.Uint32Var(&devices, "max-devices", 0, "maximum number of devices of the user, including this one; 0 for unlimited (default: the type's)")
+	f.StringVar(&q.OnLimit, "on-limit", "", "what to do when the login exceeds a maximum: refuse or evict_oldest (default: the type's)")
+	return cmd
+}
+
+// printTokens prints new tokens. Nothing else may print tokens.
+func printTokens(c *cli.CLI, r *pb.SessionTokens) error {
+	t := &cli.Table{}
+	t.Add("session", r.SessionId)
+	t.Add("token", r.Token)
+	t.Add("expires", cli.TimeText(r.ExpiresAt))
+	if r.RefreshToken != nil {
+		t.Add("refresh token", r.GetRefreshToken())
+		t.Add("refresh expires", cli.TimeText(r.RefreshExpiresAt))
+	}
+	if r.Evicted > 0 {
+		t.Add("evicted sessions", count(r.Evicted))
+	}
+	return c.Print(r, t)
+}
+
+func newValidate(c *cli.CLI) *cobra.Command {
+	q := &pb.ValidateSessionRequest{}
+	var device []string
+	cmd := &cobra.Command{
+		Use:   "validate TOKEN",
+		Short: "Check an access token and show its session; exit code 1 if it is not valid",
+		Example: `  holdfast session validate - < token.txt
+  holdfast session validate - --ip 192.0.2.7 --device os=iOS -o json`,
+		Args: cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) (err error) {
+			if q.Token, err = tokenArg(args[0]); err != nil {
+				return err
+			}
+			if q.Device, err = pairs("device", device, false); err != nil {
+				return err
+			}
+			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
+				r, err := s.Validate(ctx, q)
+				if err != nil {
+					return err
+				}
+				return printValidation(c, r)
+			})
+		},
+	}
+	cmd.Flags().StringVar(&q.Ip, "ip", "", "IP address from which the token was presented")
+	cmd.Flags().StringArrayVar(&device, "device", nil, "NAME=VALUE of the device on which it was presented")
+	return cmd
+}
+
+func printValidation(c *cli.CLI, r *pb.ValidateSessionResponse) error {
+	t := &cli.Table{Header: []string{"verdict", "user", "type", "session", "last seen", "expires in"}}
+	verdict := "valid"
+	if !r.Valid {
+		verdict = "refused: " + r.Reason
+	}
+	if s := r.Session; s != nil {
+		if s.Ended != "" {
+			verdict += ", " + s.Ended
+		}
+		t.Add(verdict, s.UserId, s.Type, s.SessionId, cli.TimeText(s.LastSeenAt), cli.UntilText(s.ExpiresAt))
+	} else {
+		t.Add(verdict)
+	}
+	if err := c.Print(r, t); err != nil {
+		return err
+	}
+	if !r.Valid {
+		return cli.ErrDenied
+	}
+	return nil
+}
+
+func newRefresh(c *cli.CLI) *cobra.Command {
+	return &cobra.Command{
+		Use: "refresh REFRESH_TOKEN", Short: "Exchange a refresh token for a new pair of tokens",
+		Long: `refresh exchanges a refresh token for new tokens. The old refresh token stays valid for the refresh grace of the session's
+type (10 seconds by default), because other browser tabs may still use it. If it is used after that, it was probably
+stolen, and the session ends.`,
+		Example: "  holdfast session refresh - < refresh-token.txt", Args: cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			token, err := tokenArg(args[0])
+			if err != nil {
+				return err
+			}
+			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
+				r, err := s.Refresh(ctx, &pb.RefreshSessionRequest{RefreshToken: token})
+				if err != nil {
+					return err
+				}
+				return printTokens(c, r)
+			})
+		},
+	}
+}
+
+func newRotate(c *cli.CLI) *cobra.Command {
+	q := &pb.RotateSessionRequest{}
+	cmd := &cobra.Command{
+		Use: "rotate TOKEN", Short: "Replace an access token and invalidate the old one at once, for example when privileges change",
+		Example: `  holdfast session rotate - < token.txt
+  holdfast session rotate - --step-up-done`,
+		Args: cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) (err error) {
+			if q.Token, err = tokenArg(args[0]); err != nil {
+				return err
+			}
+			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
+				r, err := s.Rotate(ctx, q)
+				if err != nil {
+					return err
+				}
+				return printTokens(c, r)
+			})
+		},
+	}
+	cmd.Flags().BoolVar(&q.StepUpDone, "step-up-done", false, "the user has authenticated again: clear the session's flag")
+	return cmd
+}
+
+func newLogout(c *cli.CLI) *cobra.Command {
+	q := &pb.LogoutRequest{}
+	cmd := &cobra.Command{
+		Use: "logout TOKEN", Short: "End the session of an access or refresh token, even if the token has expired",
+		Example: `  holdfast session logout - < token.txt
+  holdfast session logout - --everywhere`,
+		Args: cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) (err error) {
+			if q.Token, err = tokenArg(args[0]); err != nil {
+				return err
+			}
+			return endSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) (*pb.RevokedSessions, error) { return s.Logout(ctx, q) })
+		},
+	}
+	cmd.Flags().BoolVar(&q.WholeLogin, "whole-login", false, "also end the sessions of the same login at other services")
+	cmd.Flags().BoolVar(&q.Everywhere, "everywhere", false, "also end all other sessions of the user")
+	return cmd
+}

@@ -1,0 +1,220 @@
+package sessions
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/types/known/structpb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+func newGet(c *cli.CLI) *cobra.Command {
+	return &cobra.Command{
+		Use: "get SESSION", Short: "Show a session, or one that ended recently",
+		Example: "  holdfast session get ses_oTYZ4Rl2yr5Ojd3HkxCyVAAAAAAAAFAB -o yaml", Args: cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
+				r, err := s.Get(ctx, &pb.GetSessionRequest{SessionId: args[0]})
+				if err != nil {
+					return err
+				}
+				return c.Print(r, sheet(r))
+			})
+		},
+	}
+}
+
+// sheet lists the known fields of a session.
+func sheet(s *pb.Session) *cli.Table {
+	t := &cli.Table{}
+	row := func(name, value string) {
+		if value != "" {
+			t.Add(name, value)
+		}
+	}
+	row("session", s.SessionId)
+	row("user", s.UserId)
+	row("type", s.Type)
+	row("state", stateText(s))
+	row("created", cli.TimeText(s.CreatedAt))
+	row("last seen", cli.TimeText(s.LastSeenAt))
+	row("expires", cli.TimeText(s.ExpiresAt))
+	row("refresh expires", cli.TimeText(s.RefreshExpiresAt))
+	row("ended", cli.TimeText(s.EndedAt))
+	if s.IdleTimeout > 0 {
+		row("idle timeout", cli.DurationText(time.Duration(s.IdleTimeout*float64(time.Second))))
+	}
+	row("device", structText(s.Device))
+	row("ip", s.Ip)
+	row("other ip", s.OtherIp)
+	row("ip binding", s.IpBinding)
+	if s.DeviceBinding {
+		row("device binding", "on")
+	}
+	row("login", s.Login)
+	row("service", s.Service)
+	row("impersonator", s.Impersonator)
+	if s.AttributesVersion > 0 {
+		row("attributes", fmt.Sprintf("%s (version %d)", structText(s.Attributes), s.AttributesVersion))
+	}
+	return t
+}
+
+// stateText returns the state of a session. For an ended session, this includes the reason.
+func stateText(s *pb.Session) string {
+	switch {
+	case s.Ended != "":
+		return "ended: " + s.Ended
+	case s.StepUpRequired:
+		return "step-up required"
+	case s.Flagged:
+		return "flagged"
+	}
+	return "active"
+}
+
+// structText formats an object in one line: name=value name=value.
+func structText(s *structpb.Struct) string {
+	var parts []string
+	for _, name := range slices.Sorted(maps.Keys(s.GetFields())) {
+		value := s.Fields[name]
+		text := value.GetStringValue()
+		if _, isText := value.Kind.(*structpb.Value_StringValue); !isText {
+			text = protojson.MarshalOptions{}.Format(value)
+		}
+		parts = append(parts, name+"="+text)
+	}
+	return strings.Join(parts, " ")
+}
+
+func newList(c *cli.CLI) *cobra.Command {
+	return &cobra.Command{
+		Use: "list USER", Short: "List the active sessions of a user", Example: "  holdfast session list ann", Args: cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
+				r, err := s.List(ctx, &pb.ListSessionsRequest{UserId: args[0]})
+				if err != nil {
+					return err
+				}
+				t := &cli.Table{Header: []string{"session", "type", "state", "device", "ip", "created", "last seen", "expires in"}}
+				for _, x := range r.Sessions {
+					t.Add(x.SessionId, x.Type, stateText(x), structText(x.Device), x.Ip, cli.TimeText(x.CreatedAt), cli.TimeText(x.LastSeenAt), cli.UntilText(x.ExpiresAt))
+				}
+				return c.Print(r, t)
+			})
+		},
+	}
+}
+
+func newHistory(c *cli.CLI) *cobra.Command {
+	return &cobra.Command{
+		Use: "history USER", Short: "List the ended sessions of a user and the reasons, up to 100 from the last 30 days",
+		Example: "  holdfast session history ann", Args: cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
+				r, err := s.History(ctx, &pb.ListSessionsRequest{UserId: args[0]})
+				if err != nil {
+					return err
+				}
+				t := &cli.Table{Header: []string{"session", "type", "ended", "why", "device", "ip", "created", "last seen"}}
+				for _, x := range r.Sessions {
+					t.Add(x.SessionId, x.Type, cli.TimeText(x.EndedAt), x.Ended, structText(x.Device), x.Ip, cli.TimeText(x.CreatedAt), cli.TimeText(x.LastSeenAt))
+				}
+				return c.Print(r, t)
+			})
+		},
+	}
+}
+
+func newAttributes(c *cli.CLI) *cobra.Command {
+	q := &pb.SetAttributesRequest{}
+	var set []string
+	var version uint32
+	cmd := &cobra.Command{
+		Use:   "attributes SESSION",
+		Short: "Show or change the attributes of a session",
+		Long: `Without --set and --remove, attributes shows the attributes of a session. With them, it changes only the named attributes.
+With --version, the change fails if the attributes have changed since that version.`,
+		Example: `  holdfast session attributes ses_oTYZ4Rl2yr5Ojd3HkxCyVAAAAAAAAFAB
+  holdfast session attributes ses_oTYZ4Rl2yr5Ojd3HkxCyVAAAAAAAAFAB --set plan=pro --set seats=5 --remove trial
+  holdfast session attributes ses_oTYZ4Rl2yr5Ojd3HkxCyVAAAAAAAAFAB --set 'tags=["a","b"]' --version 3`,
+		Args: cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) (err error) {
+			q.SessionId = args[0]
+			if q.Set, err = pairs("set", set, true); err != nil {
+				return err
+			}
+			if cmd.Flags().Changed("version") {
+				q.Version = &version
+			}
+			show := len(set)+len(q.Remove) == 0
+			if show && q.Version != nil {
+				return cli.UsageErrorf("--version needs --set or --remove")
+			}
+			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
+				var r *pb.SetAttributesResponse
+				if show {
+					x, err := s.Get(ctx, &pb.GetSessionRequest{SessionId: args[0]})
+					if err != nil {
+						return err
+					}
+					r = &pb.SetAttributesResponse{Version: x.AttributesVersion, Attributes: x.Attributes}
+				} else if r, err = s.SetAttributes(ctx, q); err != nil {
+					return err
+				}
+				return c.Print(r, attributesTable(r))
+			})
+		},
+	}
+	f := cmd.Flags()
+	f.StringArrayVar(&set, "set", nil, "NAME=VALUE to store; a value that is not JSON is stored as text")
+	f.StringSliceVar(&q.Remove, "remove", nil, "names of attributes to remove")
+	f.Uint32Var(&version, "version", 0, "fail if the attributes no longer have this version")
+	return cmd
+}
+
+func attributesTable(r *pb.SetAttributesResponse) *cli.Table {
+	t := &cli.Table{Header: []string{"attribute", "value"}}
+	fields := r.Attributes.GetFields()
+	for _, name := range slices.Sorted(maps.Keys(fields)) {
+		t.Add(name, protojson.MarshalOptions{}.Format(fields[name]))
+	}
+	t.Add()
+	t.Add("version " + count(r.Version))
+	return t
+}
+
+func newStats(c *cli.CLI) *cobra.Command {
+	return &cobra.Command{
+		Use: "stats", Short: "Count active sessions by type and ended sessions by reason",
+		Example: "  holdfast session stats\n  holdfast session stats -o json", Args: cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
+				r, err := s.Stats(ctx, &pb.SessionStatsRequest{})
+				if err != nil {
+					return err
+				}
+				t := &cli.Table{Header: []string{"type", "active", "created"}}
+				for _, kind := range slices.Sorted(maps.Keys(r.Active)) {
+					t.Add(kind, wholeText(r.Active[kind]), wholeText(r.Created[kind]))
+				}
+				t.Add()
+				t.Add("ENDED", "SESSIONS")
+				for _, reason := range slices.Sorted(maps.Keys(r.Ended)) {
+					t.Add(reason, wholeText(r.Ended[reason]))
+				}
+				return c.Print(r, t)
+			})
+		},
+	}
+}
+
+func wholeText(n float64) string { return fmt.Sprintf("%.0f", n) }

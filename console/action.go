@@ -1,0 +1,124 @@
+package console
+
+import (
+	"cmp"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"maps"
+	"net/http"
+	"net/url"
+	"strings"
+
+	"github.com/holdfastdb/holdfast/console/ui/page"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// The fields of the form that confirms a plan.
+const (
+	fieldConfirmed = "_confirmed"
+	fieldName      = "_name"
+)
+
+// Sizes in bytes.
+const (
+	maxForm       = 4 << 20
+	maxPublicForm = 32 << 10
+)
+
+func readForm(w http.ResponseWriter, r *http.Request, limit int64) error {
+	r.Body = http.MaxBytesReader(w, r.Body, limit)
+	err := r.ParseForm()
+	if err == nil {
+		err = r.ParseMultipartForm(limit) // files stay in memory
+	}
+	if err != nil && !errors.Is(err, http.ErrNotMultipart) {
+		return page.Invalidf("cannot read the form: %v", err)
+	}
+	return checkText(r.Form)
+}
+
+// act answers a form.
+func (h *handler) act(w http.ResponseWriter, r *http.Request, a *action) {
+	limit := int64(maxForm)
+	if a.Public {
+		limit = maxPublicForm
+	}
+	if err := readForm(w, r, limit); err != nil {
+		h.refuse(w, r, err)
+		return
+	}
+	if !r.Form.Has(page.FieldBack) {
+		r.Form.Set(page.FieldBack, a.section.url())
+	}
+	if a.Plan != nil && !h.confirmed(w, r, a) {
+		return
+	}
+	q, calls := h.request(w, r, r.Form)
+	if q.Get(page.FieldOnce) != "" && !a.Public {
+		calls.once = fmt.Sprintf("%x", sha256.Sum256([]byte(a.Path+"?"+r.Form.Encode())))
+	}
+	done, err := a.Do(q)
+	if serve.KindOf(err) == serve.ApprovalRequired {
+		done, err = page.Done{Message: "Nothing has changed yet: " + page.Message(err), Held: true}, nil
+	}
+	posted, next := page.Form{Path: a.Path, Values: r.Form}, cmp.Or(done.To, q.Back())
+	switch {
+	case err != nil:
+		h.answer(w, r, a, q.Back(), outcome{err: err, posted: posted})
+	case notAPage(done.Show) != nil:
+		notAPage(done.Show).send(w, r)
+	case done.Show != nil:
+		h.answer(w, r, a, next, outcome{done: done, posted: posted})
+	case done.Secret != "":
+		h.answer(w, r, a, next, outcome{done: done})
+	default:
+		h.messages.leave(w, r, done)
+		redirect(w, page.Local(next))
+	}
+}
+
+// answer shows the page at a URL with the outcome of an action.
+func (h *handler) answer(w http.ResponseWriter, r *http.Request, a *action, at string, o outcome) {
+	at, _, _ = strings.Cut(at, "#")
+	path, query, _ := strings.Cut(strings.TrimPrefix(at, "./"), "?")
+	values, _ := url.ParseQuery(query) // it keeps the valid parameters
+	v := h.views[path]
+	if v == nil || a.Public && !v.Public {
+		v = &view{page.View{Title: cmp.Or(a.section.Title, "Holdfast")}, a.section}
+	}
+	h.show(w, r, v, values, o).send(w, r)
+}
+
+// confirmed reports whether the user has confirmed the plan of an action. Otherwise it answers the request.
+func (h *handler) confirmed(w http.ResponseWriter, r *http.Request, a *action) bool {
+	q, _ := h.request(w, r, r.Form)
+	plan, err := a.Plan(q)
+	if err != nil {
+		h.answer(w, r, a, q.Back(), outcome{err: err, posted: page.Form{Path: a.Path, Values: r.Form}})
+		return false
+	}
+	if plan.Name != "" {
+		if to := h.login.StepUp(q); to != "" {
+			redirect(w, to)
+			return false
+		}
+	}
+	if q.Get(fieldConfirmed) != "" {
+		if plan.Name == "" || q.Get(fieldName) == strings.TrimSpace(plan.Name) {
+			return true
+		}
+		err = page.Invalidf("the name does not match: type %s to confirm", plan.Name)
+	}
+	values := maps.Clone(r.Form)
+	if err == nil { // after a wrong name, the form keeps the version of the first plan
+		maps.Copy(values, plan.Values)
+	}
+	values.Set(fieldConfirmed, "1")
+	values.Del(fieldName)
+	values.Del(page.FieldOnce)
+	plan.Values = values
+	v := page.View{Path: a.Path, Title: plan.Title, Template: "layout-plan", Load: func(*page.Request) (any, error) { return plan, nil }}
+	h.show(w, r, &view{v, a.section}, url.Values{page.FieldBack: {q.Back()}}, outcome{err: err}).send(w, r)
+	return false
+}

@@ -1,0 +1,78 @@
+package console
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"net/http"
+	"net/url"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+
+	"github.com/holdfastdb/holdfast/console/ui/page"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// conn makes the calls of one request.
+type conn struct {
+	serve.Local
+	origin  metadata.MD
+	audited map[string]bool
+	// recorded is set when a call goes into the audit log, and denied when one is denied.
+	recorded, denied atomic.Bool
+	// once begins the idempotency keys of the calls. If it is empty, they have none.
+	once  string
+	mu    sync.Mutex
+	calls map[string]int // by method
+}
+
+func auditedMethods(t *serve.Table) map[string]bool {
+	audited := make(map[string]bool)
+	for _, s := range t.Services() {
+		if s.Hook != nil {
+			for _, op := range t.Operations() {
+				audited[op.Method] = s.Hook.Watches(op)
+			}
+		}
+	}
+	return audited
+}
+
+// originOf returns the headers from which services build URLs.
+func originOf(r *http.Request) metadata.MD {
+	scheme := r.Header.Get("X-Forwarded-Proto")
+	if r.TLS != nil {
+		scheme = "https"
+	}
+	return metadata.Pairs("x-forwarded-host", cmp.Or(r.Header.Get("X-Forwarded-Host"), r.Host), "x-forwarded-proto", scheme)
+}
+
+func (h *handler) request(w http.ResponseWriter, r *http.Request, values url.Values) (*page.Request, *conn) {
+	c := &conn{Local: serve.Local{Table: h.env.Table}, origin: originOf(r), audited: h.audited, calls: map[string]int{}}
+	return &page.Request{HTTP: r, Header: w.Header(), Conn: c, Principal: access.From(r.Context()), Now: time.Now(), Values: values}, c
+}
+
+// Invoke implements grpc.ClientConnInterface.
+func (c *conn) Invoke(ctx context.Context, method string, q, r any, _ ...grpc.CallOption) error {
+	own, _ := metadata.FromOutgoingContext(ctx)
+	md := metadata.Join(own, c.origin)
+	if c.once != "" {
+		c.mu.Lock()
+		c.calls[method]++
+		md.Append(serve.HeaderIdempotency, fmt.Sprint(c.once, method, c.calls[method]))
+		c.mu.Unlock()
+	}
+	err := c.Local.Invoke(metadata.NewOutgoingContext(ctx, md), method, q, r)
+	if serve.IsDenial(err) {
+		c.denied.Store(true)
+	}
+	if c.audited[method] || serve.IsDenial(err) {
+		c.recorded.Store(true)
+	}
+	return err
+}

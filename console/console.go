@@ -1,0 +1,202 @@
+// Package console serves the web console. It routes requests to the views and actions of its sections, and draws the
+// layout around them. Sections call the same services as REST, as the viewer, so roles and the audit log apply.
+package console
+
+import (
+	"cmp"
+	"crypto/rand"
+	"embed"
+	"fmt"
+	"html/template"
+	"net/http"
+	"path"
+	"regexp"
+	"strings"
+	"sync/atomic"
+
+	"github.com/holdfastdb/holdfast/console/security/login"
+	"github.com/holdfastdb/holdfast/console/ui/page"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+//go:embed *.html assets
+var files embed.FS
+
+// DefaultPath is the usual value of Options.Path.
+const DefaultPath = "/console/"
+
+const contentPolicy = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; " +
+	"form-action 'self'; base-uri 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types page worker"
+
+// Options configures the console.
+type Options struct {
+	// Path is where the console is served; see ValidPath. If it is empty, there is no console.
+	Path string
+	// Extra adds to Sections. It is for tests.
+	Extra []page.Section
+}
+
+var validPath = regexp.MustCompile(`^(/[\w-][\w.-]*)+/$`)
+
+// ValidPath reports whether a path has the form /a/ or /a/b/, without characters that need escaping.
+func ValidPath(path string) bool { return validPath.MatchString(path) }
+
+type section struct {
+	page.Section
+	templates *template.Template
+}
+
+type view struct {
+	page.View
+	section *section
+}
+
+type action struct {
+	page.Action
+	section *section
+}
+
+type handler struct {
+	env      serve.ConsoleEnv
+	path     string
+	login    *login.Login
+	messages messages
+	layout   *template.Template
+	sections []*section
+	views    map[string]*view
+	actions  map[string]*action
+	assets   map[string]asset
+	audited  map[string]bool // by gRPC method
+
+	cache     cache
+	streams   streams
+	changes   atomic.Uint64 // of the catalog
+	stopWatch func()
+}
+
+// New returns the console of a node.
+func New(env serve.ConsoleEnv, o Options) (_ serve.Console, err error) {
+	h := &handler{env: env, path: o.Path, views: map[string]*view{}, actions: map[string]*action{}, audited: auditedMethods(env.Table)}
+	if h.login, err = login.New(env); err != nil {
+		return nil, err
+	}
+	h.messages = messages{env.Node, rand.Text()}
+	if h.assets, err = loadAssets(); err != nil {
+		return nil, err
+	}
+	if h.layout, err = template.New("").Funcs(page.Funcs()).ParseFS(files, "*.html"); err != nil {
+		return nil, err
+	}
+	sections := append(Sections(), h.searchSection(), h.login.Section())
+	for _, s := range append(sections, o.Extra...) {
+		if err := h.add(&section{Section: s}); err != nil {
+			return nil, fmt.Errorf("console section %q: %w", s.Title, err)
+		}
+	}
+	h.stopWatch = env.Node.WatchCatalog(func() { h.changes.Add(1) })
+	return h, nil
+}
+
+func (h *handler) add(s *section) (err error) {
+	if s.templates, err = h.layout.Clone(); err == nil && s.Templates != nil {
+		_, err = s.templates.Funcs(s.Funcs).ParseFS(s.Templates, "*.html")
+	}
+	if err != nil {
+		return err
+	}
+	for _, v := range s.Views {
+		if h.views[v.Path] != nil || v.Path == streamPath || page.Local(v.Path) != page.URL(v.Path) {
+			return fmt.Errorf("the path of the view %q is taken or invalid", v.Path)
+		}
+		h.views[v.Path] = &view{v, s}
+	}
+	for _, a := range s.Actions {
+		if h.actions[a.Path] != nil || page.Local(a.Path) != a.Path {
+			return fmt.Errorf("the path of the action %q is taken or invalid", a.Path)
+		}
+		h.actions[a.Path] = &action{a, s}
+	}
+	h.sections = append(h.sections, s)
+	return nil
+}
+
+// Close implements serve.Console.
+func (h *handler) Close() {
+	h.stopWatch()
+}
+
+func (h *handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	w.Header().Set("Content-Security-Policy", contentPolicy)
+	w.Header().Set("X-Content-Type-Options", "nosniff")
+	w.Header().Set("Referrer-Policy", "same-origin")
+	w.Header().Set("Cross-Origin-Resource-Policy", "same-origin")
+	name, below := strings.CutPrefix(r.URL.Path, h.path)
+	switch a := h.actions[name]; {
+	case !below:
+		redirect(w, path.Base(h.path)+"/")
+	case strings.Contains(name, "/"): // the layout's links would not work here
+		http.NotFound(w, r)
+	case r.Method == http.MethodPost && a != nil:
+		if r, ok := h.identify(w, r, a.Public); ok {
+			h.act(w, r, a)
+		}
+	case r.Method == http.MethodGet || r.Method == http.MethodHead:
+		h.get(w, r, name)
+	default:
+		w.Header().Set("Allow", "GET, HEAD")
+		http.Error(w, "This address takes no such request.", http.StatusMethodNotAllowed)
+	}
+}
+
+func (h *handler) get(w http.ResponseWriter, r *http.Request, name string) {
+	if a, ok := h.assets[name]; ok {
+		a.serve(w, r)
+		return
+	}
+	v := h.views[name]
+	r, ok := h.identify(w, r, v != nil && v.Public)
+	if !ok {
+		return
+	}
+	switch first := h.firstSection(r); {
+	case h.IsStream(r):
+		h.stream(w, r)
+	case name == "" && first != nil && (v == nil || v.section != first):
+		redirect(w, first.url())
+	case v != nil && page.Background(r):
+		h.refresh(w, r, v).send(w, r)
+	case v != nil:
+		h.show(w, r, v, r.URL.Query(), outcome{}).send(w, r)
+	case h.actions[name] != nil: // the address of a form's answer was opened again
+		redirect(w, h.actions[name].section.url())
+	default:
+		h.refuse(w, r, serve.Errorf(serve.NotFound, "the console has no such page"))
+	}
+}
+
+// identify adds the viewer to a request, or answers it and reports false.
+func (h *handler) identify(w http.ResponseWriter, r *http.Request, public bool) (*http.Request, bool) {
+	if public {
+		return r, true
+	}
+	known, err := h.login.Identify(w, r)
+	switch {
+	case err == nil:
+		return known, true
+	case statusOf(err) != http.StatusUnauthorized || page.Background(r):
+		h.refuse(w, r, err)
+	case r.Method == http.MethodPost:
+		_ = readForm(w, r, maxPublicForm) // without the form, the login leads to the first page
+		redirect(w, page.URL("login", "next", page.Local(r.PostForm.Get(page.FieldBack))))
+	default:
+		next := cmp.Or(strings.TrimPrefix(r.URL.Path, h.path), "./") + "?" + r.URL.RawQuery
+		redirect(w, page.URL("login", "next", page.Local(strings.TrimSuffix(next, "?"))))
+	}
+	return nil, false
+}
+
+// redirect keeps the URL relative, unlike http.Redirect: a proxy may have changed the path.
+func redirect(w http.ResponseWriter, to string) {
+	w.Header().Set("Location", to)
+	w.WriteHeader(http.StatusSeeOther)
+}

@@ -1,0 +1,144 @@
+package cluster
+
+import (
+	"cmp"
+	"fmt"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/holdfastdb/holdfast/console/ui/graph"
+	"github.com/holdfastdb/holdfast/console/ui/page"
+)
+
+// A disk is slow if its p99 exceeds slowSync, as in the alert rules, or if its median exceeds notableSync and is
+// outlierFactor times the median of a typical node. Times are in seconds.
+const (
+	slowSync      = 0.1
+	notableSync   = 0.01
+	outlierFactor = 4
+	maxClockError = 0.5
+)
+
+func overview(r *page.Request) (any, error) {
+	var d struct {
+		nodeList
+		Up, ShardCount int
+		Requests       float64
+	}
+	d.Charts = graph.Draw(r, trafficCharts()...)
+	d.loadMetrics(r)
+	d.loadEvents(r, 6)
+	if err := d.load(r); err != nil {
+		return nil, err
+	}
+	for _, n := range d.Nodes {
+		if !n.Down() {
+			d.Up++
+		}
+		if n.Requests > 0 {
+			d.Requests += n.Requests
+		}
+	}
+	d.ShardCount, d.Rows = len(d.Shards)-1, first(sorted(d.Nodes, r.Get("sort")), summarySize)
+	return &d, nil
+}
+
+func trafficCharts(where ...string) []graph.Chart {
+	where = append([]string{"area=limits", "area=sessions", "area=links", "area=flags", "area=queues"}, where...)
+	return []graph.Chart{
+		{Title: "Requests per second", Query: &graph.Query{Metric: metricRequests, By: "area", Where: where}},
+		{Title: "Latency, p99", Format: graph.Seconds, Query: &graph.Query{Metric: metricLatency, By: "area", Where: where, Quantile: 0.99}},
+	}
+}
+
+func (s *state) findSlowDisks() {
+	var medians []float64
+	for _, n := range s.Nodes {
+		if n.MedianSync > 0 {
+			medians = append(medians, n.MedianSync)
+		}
+	}
+	slices.Sort(medians)
+	for _, n := range s.Nodes {
+		n.SlowDisk = n.Sync > slowSync || n.MedianSync > notableSync && n.MedianSync > outlierFactor*medians[(len(medians)-1)/2]
+	}
+}
+
+// verdict says whether all is well, and what to do otherwise.
+type verdict struct {
+	Class, Sentence string
+	Findings        []finding
+	More            int // findings that are not listed
+}
+
+// finding is a piece of advice. Node is optional.
+type finding struct{ Text, Node string }
+
+// Verdict combines the cluster's own advice with what the metrics show.
+func (s *state) Verdict(r *page.Request) verdict {
+	var all []finding
+	for _, text := range s.Status.Health.Advice {
+		all = append(all, finding{Text: text})
+	}
+	for _, n := range sorted(s.Nodes, "sync") {
+		for _, text := range n.Findings() {
+			all = append(all, finding{text, n.Name})
+		}
+	}
+	v := verdict{Class: "warn", Findings: first(all, summarySize), More: max(len(all)-summarySize, 0)}
+	switch h := s.Status.Health; {
+	case h.State == "unavailable":
+		v.Class, v.Sentence = "bad", "Some data is unavailable."
+	case slices.ContainsFunc(s.Nodes, func(n *node) bool { return n.Diverged > 0 }):
+		v.Class, v.Sentence = "bad", "The replicas of a shard differed within the last day. Keep the data directories, and read the logs of the nodes."
+	case !h.Healthy:
+		v.Sentence = "All data is available, but replicas are missing."
+	case len(all) > 0:
+		v.Sentence = "All data is available, but the cluster needs attention."
+	case len(r.Missing()) > 0 || r.SilentNodes() != "":
+		v.Sentence = "No problem was found, but some answers are missing."
+	default:
+		v.Class, v.Sentence = "ok", "All is well."
+	}
+	return v
+}
+
+// Findings returns advice that follows from the node's metrics.
+func (n *node) Findings() (list []string) {
+	if n.SlowDisk {
+		took := graph.Seconds(n.Sync) + " at p99"
+		if n.MedianSync > 0 {
+			took += " and " + graph.Seconds(n.MedianSync) + " at the median"
+		}
+		list = append(list, fmt.Sprintf("the disk of %s is slow, with syncs of %s: check what else uses it, or drain the node", n.Name, took))
+	}
+	if n.Overloaded > 0 {
+		list = append(list, n.Name+" is overloaded and refuses requests: check its disk and CPU, or add nodes")
+	}
+	if off := math.Abs(n.Clock); off > maxClockError {
+		list = append(list, fmt.Sprintf("the clock of %s is off by %s: check its time synchronization", n.Name, graph.Seconds(off)))
+	}
+	if n.BackupFailure > n.Backup {
+		list = append(list, fmt.Sprintf("the last backup on %s failed: its log has the reason", n.Name))
+	}
+	return list
+}
+
+// backup is the newest scheduled backup. At is zero before the first one.
+type backup struct {
+	Node string
+	At   time.Time
+}
+
+// Backup returns nil if no node that answered has a schedule.
+func (s *state) Backup() *backup {
+	n := slices.MaxFunc(s.Nodes, func(a, b *node) int { return cmp.Compare(a.Backup, b.Backup) }) // NaN is the least
+	switch {
+	case math.IsNaN(n.Backup):
+		return nil
+	case n.Backup == 0:
+		return &backup{Node: n.Name}
+	}
+	return &backup{n.Name, time.Unix(int64(n.Backup), 0)}
+}

@@ -1,0 +1,125 @@
+package cluster
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/console/ui/page"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// maxColumns is the most nodes that get a column each. A wider grid would be nearly empty, so its rows list their
+// replicas instead.
+const maxColumns = 9
+
+func listShards(r *page.Request) (any, error) {
+	var d struct {
+		state
+		Rows              []*shard
+		Columns           []*node
+		Matches, Troubled int
+		Next              string
+	}
+	if err := d.load(r); err != nil {
+		return nil, err
+	}
+	if len(d.Nodes) <= maxColumns {
+		d.Columns = d.Nodes
+	}
+	for _, x := range d.Shards {
+		if node := r.Get("node"); node == "" || x.On(node) != nil {
+			d.Rows = append(d.Rows, x)
+			if d.Matches++; x.Problem != "" {
+				d.Troubled++
+			}
+		}
+	}
+	order := r.Get("sort")
+	rank := func(x *shard) float64 {
+		switch order {
+		case "size":
+			return x.Size
+		case "lag":
+			return x.Lag
+		}
+		return float64(slices.Index([]string{"info", "warn", "bad"}, x.Class))
+	}
+	slices.SortStableFunc(d.Rows, func(a, b *shard) int { return cmp.Compare(rank(b), rank(a)) })
+	d.Rows, d.Next = pageOf(r, d.Rows)
+	return &d, nil
+}
+
+func showShard(r *page.Request) (_ any, err error) {
+	var d struct {
+		state
+		Shard    *shard
+		Children []uint32
+	}
+	d.loadEvents(r, maxEvents)
+	if err := d.load(r); err != nil {
+		return nil, err
+	}
+	if d.Shard, err = d.shard(r.Get("id")); err != nil {
+		return nil, err
+	}
+	if d.Shard.ID == serve.CatalogGroup {
+		r.Title = "Catalog"
+		return &d, nil
+	}
+	for _, x := range d.Shards {
+		if x.Parent == d.Shard.ID {
+			d.Children = append(d.Children, x.ID)
+		}
+	}
+	d.keepEvents(func(e *pb.ClusterEvent) bool { return e.Shard == d.Shard.ID })
+	r.Title, d.Events = fmt.Sprint("Shard ", d.Shard.ID), first(d.Events, summarySize)
+	return &d, nil
+}
+
+// move is a change of a shard that has begun.
+type move struct {
+	Shard   *shard
+	Replica *replica         // nil for a split
+	Event   *pb.ClusterEvent // the last one with a reason, or nil
+}
+
+func listMoves(r *page.Request) (any, error) {
+	var d struct {
+		state
+		Moves []move
+		Plan  *pb.PlacementPlan
+		Steps []*pb.PlacementStep
+		Next  string
+	}
+	d.loadEvents(r, maxEvents)
+	r.Need(func(ctx context.Context) (err error) {
+		d.Plan, err = pb.NewClusterClient(r.Conn).Plan(ctx, &pb.PlanRequest{})
+		return err
+	})
+	if err := d.load(r); err != nil {
+		return nil, err
+	}
+	add := func(x *shard, c *replica, nodeID string) {
+		m := move{Shard: x, Replica: c}
+		if i := slices.IndexFunc(d.Events, func(e *pb.ClusterEvent) bool { return e.Shard == x.ID && e.NodeId == nodeID && e.Reason != "" }); i >= 0 {
+			m.Event = d.Events[i]
+		}
+		d.Moves = append(d.Moves, m)
+	}
+	for _, x := range d.Shards[1:] { // most nodes are learners of the catalog for good
+		if x.Splitting {
+			add(x, nil, "")
+		}
+		for _, c := range x.Replicas {
+			if c.Role != "voter" {
+				add(x, c, c.NodeId)
+			}
+		}
+	}
+	d.Moves = first(d.Moves, pageSize)
+	d.Steps, d.Next = pageOf(r, d.Plan.Steps)
+	return &d, nil
+}

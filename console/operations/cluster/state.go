@@ -1,0 +1,237 @@
+package cluster
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"math"
+	"slices"
+	"time"
+
+	monitorpb "github.com/holdfastdb/holdfast/api/pb/admin/monitor"
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/console/ui/graph"
+	"github.com/holdfastdb/holdfast/console/ui/page"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+const (
+	// patience is how long a page waits for the status of other nodes.
+	patience = page.Patience - 100*time.Millisecond
+	// maxLag is the number of entries above which a voter no longer counts for the cluster's health.
+	maxLag = 1000
+)
+
+// state is the cluster as one request sees it.
+type state struct {
+	Status *pb.ClusterStatusResponse
+	Nodes  []*node
+	Shards []*shard // the catalog first
+	Events []*pb.ClusterEvent
+	Charts *graph.Charts
+
+	metrics []*monitorpb.MetricResult // one for each of measures
+}
+
+type node struct {
+	*pb.NodeInfo
+	Replicas, Leads int // without the catalog
+	Size, Lag       float64
+	SlowDisk        bool
+
+	// These are NaN if they were not measured.
+	Sync, MedianSync, Requests, CPU, Memory, Free, Clock, Overloaded, Diverged, Backup, BackupFailure float64
+}
+
+// Down reports whether the node did not answer.
+func (n *node) Down() bool { return n.State == "down" }
+
+type shard struct {
+	*pb.ShardStatus
+	ID        uint32
+	Replicas  []*replica
+	Leader    *replica // nil without one
+	Size, Lag float64  // the largest of its replicas
+	// Problem is empty if the shard needs no attention. Class is its color.
+	Problem, Class string
+}
+
+type replica struct {
+	*pb.ReplicaStatus
+	Node string
+	// Label sums up role and state, and Class is its color.
+	Label, Class string
+}
+
+func shardName(id uint32) string {
+	if id == serve.CatalogGroup {
+		return "the catalog"
+	}
+	return fmt.Sprint("shard ", id)
+}
+
+// load asks for the status, and waits for all parts of the page.
+func (s *state) load(r *page.Request) error {
+	r.Need(func(ctx context.Context) (err error) {
+		ctx, cancel := context.WithTimeout(ctx, patience)
+		defer cancel()
+		s.Status, err = pb.NewClusterClient(r.Conn).Status(ctx, &pb.ClusterStatusRequest{})
+		return err
+	})
+	if err := r.Wait(); err != nil {
+		return err
+	}
+	byID := make(map[string]*node)
+	for _, info := range s.Status.Nodes {
+		n := &node{NodeInfo: info}
+		s.Nodes, byID[n.NodeId] = append(s.Nodes, n), n
+		if n.Down() {
+			r.Silent(n.Name)
+		}
+	}
+	slices.SortStableFunc(s.Nodes, func(a, b *node) int { return cmp.Compare(len(a.Name), len(b.Name)) }) // n2 before n10
+	for _, status := range s.Status.Shards {
+		s.addShard(status, byID)
+	}
+	slices.SortFunc(s.Shards, func(a, b *shard) int { return cmp.Compare(a.ID, b.ID) })
+	s.applyMetrics()
+	s.findSlowDisks()
+	return nil
+}
+
+func (s *state) addShard(status *pb.ShardStatus, nodes map[string]*node) {
+	x := &shard{ShardStatus: status, ID: status.Info.Shard}
+	var voters, live uint32
+	for _, r := range status.Replicas {
+		n := nodes[r.NodeId]
+		if n == nil { // it was removed
+			n = &node{NodeInfo: &pb.NodeInfo{Name: r.NodeId}}
+		}
+		c := &replica{ReplicaStatus: r, Node: n.Name, Label: r.State}
+		switch {
+		case r.NodeId == status.Info.Leader:
+			x.Leader, c.Class = c, "info"
+		case r.Role != "voter":
+			c.Label = r.Role
+		case r.State == "unreachable":
+			c.Label, c.Class = "silent", "bad"
+		case r.State != "follower" || r.GetLag() > maxLag:
+			c.Class = "warn"
+		}
+		if r.Role == "voter" {
+			voters++
+			if c == x.Leader || c.Class == "" {
+				live++
+			}
+		}
+		x.Replicas, x.Size, x.Lag = append(x.Replicas, c), max(x.Size, r.GetSizeBytes()), max(x.Lag, r.GetLag())
+		n.Size, n.Lag = n.Size+r.GetSizeBytes(), max(n.Lag, r.GetLag())
+		if x.ID != serve.CatalogGroup {
+			n.Replicas++
+			if c == x.Leader {
+				n.Leads++
+			}
+		}
+	}
+	want := voters
+	if x.ID != serve.CatalogGroup {
+		want = max(voters, s.Status.Settings.GetReplicas())
+	}
+	switch {
+	case x.Leader == nil:
+		x.Problem, x.Class = "no leader", "bad"
+	case live < want:
+		x.Problem, x.Class = fmt.Sprintf("%d of %d voters", live, want), "warn"
+	case x.Splitting:
+		x.Problem, x.Class = "splitting", "info"
+	case x.ID != serve.CatalogGroup && int(voters) < len(x.Replicas):
+		x.Problem, x.Class = "moving", "info"
+	}
+	s.Shards = append(s.Shards, x)
+}
+
+func (s *state) node(nameOrID string) (*node, error) {
+	if i := slices.IndexFunc(s.Nodes, func(n *node) bool { return n.Name == nameOrID || n.NodeId == nameOrID }); i >= 0 {
+		return s.Nodes[i], nil
+	}
+	return nil, serve.Errorf(serve.NotFound, "no node %.80q", nameOrID)
+}
+
+func (s *state) shard(id string) (*shard, error) {
+	if i := slices.IndexFunc(s.Shards, func(x *shard) bool { return fmt.Sprint(x.ID) == id }); i >= 0 {
+		return s.Shards[i], nil
+	}
+	return nil, serve.Errorf(serve.NotFound, "no shard %.80q", id)
+}
+
+// On returns the shard's replica on a node, or nil.
+func (x *shard) On(node string) *replica {
+	if i := slices.IndexFunc(x.Replicas, func(r *replica) bool { return r.Node == node }); i >= 0 {
+		return x.Replicas[i]
+	}
+	return nil
+}
+
+// Metrics that several pages use.
+const (
+	metricSync     = "holdfast_raft_log_sync_seconds"
+	metricRequests = "holdfast_requests_total"
+	metricLatency  = "holdfast_request_seconds"
+	metricCPU      = "process_cpu_seconds_total"
+	metricMemory   = "process_resident_memory_bytes"
+	metricFree     = "holdfast_disk_free_bytes"
+)
+
+// measures are the numbers of a node. Each is taken over some seconds, or without them, is the newest sample.
+var measures = []struct {
+	metric   string
+	where    []string
+	quantile float64
+	seconds  uint32
+	field    func(*node) *float64
+}{
+	{metricSync, nil, 0.99, 60, func(n *node) *float64 { return &n.Sync }},
+	{metricSync, nil, 0.5, 15, func(n *node) *float64 { return &n.MedianSync }},
+	{metricRequests, nil, 0, 15, func(n *node) *float64 { return &n.Requests }},
+	{metricCPU, nil, 0, 15, func(n *node) *float64 { return &n.CPU }},
+	{metricMemory, nil, 0, 0, func(n *node) *float64 { return &n.Memory }},
+	{metricFree, nil, 0, 0, func(n *node) *float64 { return &n.Free }},
+	{"holdfast_clock_offset_seconds", nil, 0, 0, func(n *node) *float64 { return &n.Clock }},
+	{"holdfast_frames_refused_total", []string{"reason=REASON_OVERLOADED"}, 0, 60, func(n *node) *float64 { return &n.Overloaded }},
+	{"holdfast_shard_diverged_total", nil, 0, 24 * 3600, func(n *node) *float64 { return &n.Diverged }},
+	{"holdfast_backup_last_success_timestamp_seconds", nil, 0, 0, func(n *node) *float64 { return &n.Backup }},
+	{"holdfast_backup_last_failure_timestamp_seconds", nil, 0, 0, func(n *node) *float64 { return &n.BackupFailure }},
+}
+
+// loadMetrics loads the measures of all nodes in the background.
+func (s *state) loadMetrics(r *page.Request) {
+	queries := make([]*graph.Query, len(measures))
+	for i, m := range measures {
+		queries[i] = &graph.Query{Metric: m.metric, Where: m.where, Quantile: m.quantile, Seconds: cmp.Or(m.seconds, 15), By: "node", Points: 1, Limit: 1000}
+	}
+	r.Go("the metrics of the nodes", func(ctx context.Context) (err error) {
+		s.metrics, err = graph.Load(ctx, r, queries...)
+		return err
+	})
+}
+
+func (s *state) applyMetrics() {
+	byName := make(map[string]*node)
+	for _, n := range s.Nodes {
+		byName[n.Name] = n
+		for _, m := range measures {
+			*m.field(n) = math.NaN()
+		}
+	}
+	for i, result := range s.metrics {
+		for _, series := range result.Series {
+			value := series.Latest
+			if measures[i].seconds > 0 {
+				value = series.Values[0]
+			}
+			if n := byName[series.Name]; n != nil {
+				*measures[i].field(n) = value
+			}
+		}
+	}
+}

@@ -1,0 +1,146 @@
+// Package diagnostics has the console's pages for slow calls, settings, versions and profiles. Their calls are audited,
+// so they do not refresh themselves.
+package diagnostics
+
+import (
+	"cmp"
+	"context"
+	"embed"
+	"fmt"
+	"html/template"
+	"slices"
+	"strings"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/monitor"
+	"github.com/holdfastdb/holdfast/console/ui/graph"
+	"github.com/holdfastdb/holdfast/console/ui/page"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+)
+
+//go:embed *.html
+var templates embed.FS
+
+const (
+	maxCalls = 100
+	// maxListed limits the values of a setting, and the nodes of a value.
+	maxListed = 5
+)
+
+// Section returns the section.
+func Section() page.Section {
+	return page.Section{
+		Title: "Diagnostics", Area: access.Cluster, Role: access.Admin, Templates: templates,
+		Funcs: template.FuncMap{"seconds": graph.Seconds, "unix": func(s float64) time.Time { return time.Unix(int64(s), 0) }},
+		Views: []page.View{
+			{Path: "diagnostics", Title: "Slow calls", Template: "slow", Tab: true, Load: load},
+			{Path: "node-settings", Title: "Settings", Template: "settings", Tab: true, Load: load},
+			{Path: "versions", Title: "Versions", Template: "versions", Tab: true, Load: load},
+			{Path: "profiles", Title: "Profiles", Template: "profiles", Tab: true, Load: load},
+		},
+		Actions: []page.Action{{Path: "profile", Do: download}},
+	}
+}
+
+type reports struct {
+	All    []*pb.NodeReport
+	chosen []*pb.NodeReport // by the parameter "node"
+}
+
+func load(r *page.Request) (any, error) {
+	d := &reports{}
+	r.Need(func(ctx context.Context) error {
+		answer, err := pb.NewMonitorClient(r.Conn).Inspect(ctx, &pb.InspectRequest{})
+		r.Silent(answer.GetSilent()...)
+		d.All = answer.GetNodes()
+		d.chosen = slices.DeleteFunc(slices.Clone(d.All), func(n *pb.NodeReport) bool { return cmp.Or(r.Get("node"), n.Name) != n.Name })
+		return err
+	})
+	return d, r.Wait()
+}
+
+type call struct {
+	*pb.SlowCall
+	Node string
+}
+
+// Calls returns the newest or the slowest calls of the operations that contain text.
+func (d *reports) Calls(text, order string) (calls []call) {
+	for _, n := range d.chosen {
+		for _, c := range n.SlowCalls {
+			if strings.Contains(strings.ToLower(c.Area+" "+c.Operation), strings.ToLower(text)) {
+				calls = append(calls, call{c, n.Name})
+			}
+		}
+	}
+	slices.SortStableFunc(calls, func(a, b call) int {
+		if order == "slowest" {
+			return cmp.Compare(b.Seconds, a.Seconds)
+		}
+		return cmp.Compare(b.At, a.At)
+	})
+	return calls[:min(len(calls), maxCalls)]
+}
+
+// setting is a value that some nodes have from the same origin.
+type setting struct {
+	Name, Value, Origin string
+}
+
+type settingRow struct {
+	setting
+	Nodes string
+	More  int // values of the setting that are not listed; only in its last row
+}
+
+// Settings returns the settings whose names contain text. Settings that any node was given come first.
+func (d *reports) Settings(text string) (rows []settingRow) {
+	nodes, values := make(map[setting][]string), make(map[string][]setting)
+	given := make(map[string]int)
+	for _, n := range d.chosen {
+		for _, s := range n.Settings {
+			key := setting{s.Name, s.Value, s.Origin}
+			if nodes[key] == nil && strings.Contains("--"+s.Name, strings.ToLower(text)) {
+				values[s.Name] = append(values[s.Name], key)
+			}
+			nodes[key] = append(nodes[key], n.Name)
+			if s.Origin != "default" {
+				given[s.Name] = 1
+			}
+		}
+	}
+	for _, list := range values {
+		for _, s := range list[:min(len(list), maxListed)] {
+			rows = append(rows, settingRow{setting: s, Nodes: d.listed(nodes[s])})
+		}
+		rows[len(rows)-1].More = max(len(list)-maxListed, 0)
+	}
+	slices.SortStableFunc(rows, func(a, b settingRow) int { return cmp.Or(given[b.Name]-given[a.Name], cmp.Compare(a.Name, b.Name)) })
+	return rows
+}
+
+func (d *reports) listed(nodes []string) string {
+	switch {
+	case len(nodes) == len(d.All):
+		return "all"
+	case len(nodes) > maxListed:
+		return fmt.Sprintf("%s and %d more", strings.Join(nodes[:maxListed], ", "), len(nodes)-maxListed)
+	}
+	return strings.Join(nodes, ", ")
+}
+
+// Mixed reports whether the nodes run different versions.
+func (d *reports) Mixed() bool {
+	return slices.ContainsFunc(d.All, func(n *pb.NodeReport) bool { return n.Version != d.All[0].Version })
+}
+
+// download is an action, so that a link on another site cannot start a recording.
+func download(r *page.Request) (page.Done, error) {
+	node, kind, ending := r.Get("node"), r.Get("kind"), "pprof"
+	if kind == "trace" || kind == "flight" {
+		ending = "trace"
+	}
+	p, err := pb.NewMonitorClient(r.Conn).Profile(r.Context(), &pb.ProfileRequest{Node: node, Kind: kind})
+	name := fmt.Sprintf("holdfast-%s-%s-%s.%s", node, kind, r.Now.UTC().Format("20060102-150405"), ending)
+	return page.Done{Show: page.File{Name: name, Data: p.GetData()}}, err
+}

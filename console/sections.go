@@ -1,0 +1,28 @@
+package console
+
+import (
+	"github.com/holdfastdb/holdfast/console/operations/cluster"
+	"github.com/holdfastdb/holdfast/console/operations/diagnostics"
+	"github.com/holdfastdb/holdfast/console/security/access"
+	"github.com/holdfastdb/holdfast/console/types/flags"
+	"github.com/holdfastdb/holdfast/console/types/limits"
+	"github.com/holdfastdb/holdfast/console/types/links"
+	"github.com/holdfastdb/holdfast/console/types/queues"
+	"github.com/holdfastdb/holdfast/console/types/sessions"
+	"github.com/holdfastdb/holdfast/console/ui/page"
+)
+
+// Sections lists the sections in the order of the navigation.
+func Sections() []page.Section {
+	return []page.Section{
+		cluster.Overview(),
+		cluster.Section(),
+		limits.Section(),
+		sessions.Section(),
+		flags.Section(),
+		queues.Section(),
+		links.Section(),
+		access.Section(),
+		diagnostics.Section(),
+	}
+}

@@ -1,0 +1,92 @@
+// Package access is the console's section for keys, logins, roles, the audit log and approvals.
+package access
+
+import (
+	"context"
+	"embed"
+	"html/template"
+	"path"
+	"strings"
+
+	"google.golang.org/grpc"
+
+	"github.com/holdfastdb/holdfast/console/ui/page"
+)
+
+//go:embed *.html
+var templates embed.FS
+
+// Section returns the section. It has no area, because all callers have roles and logins, and may have to approve changes.
+func Section() page.Section {
+	return page.Section{
+		Title: "Access", Templates: templates, Search: searchKeys,
+		Funcs: template.FuncMap{"keyState": keyState, "keyURL": keyURL, "tone": tone, "base": path.Base, "words": strings.Fields},
+		Views: []page.View{
+			{Path: "keys", Title: "Keys", Template: "keys", Tab: true, Live: page.Catalog, Load: listKeys},
+			{Path: "key", Title: "Key", Template: "key", Live: page.Catalog, Load: showKey},
+			{Path: "logins", Title: "Logins", Template: "logins", Tab: true, Live: page.Numbers, Load: listLogins},
+			{Path: "roles", Title: "Roles", Template: "roles", Tab: true, Load: showRoles},
+			{Path: "audit", Title: "Audit log", Template: "audit", Tab: true, Load: listRecords},
+			{Path: "audit-retention", Title: "Retention of the audit log", Template: "retention", Load: showRetention},
+			{Path: "approvals", Title: "Approvals", Template: "approvals", Tab: true, Live: page.Numbers, Load: listApprovals},
+			{Path: "approval", Title: "Request", Template: "approval", Live: page.Numbers, Load: showApproval},
+			{Path: "protections", Title: "Protections", Template: "protections", Tab: true, Live: page.Numbers, Load: listProtections},
+		},
+		Actions: []page.Action{
+			{Path: "key-create", Plan: planCreate, Do: createKey},
+			{Path: "key-rotate", Plan: planRotate, Do: rotateKey},
+			{Path: "key-revoke", Plan: planRevoke, Do: revokeKey},
+			{Path: "login-end", Do: endLogin},
+			{Path: "audit-retain", Plan: planRetention, Do: setRetention},
+			{Path: "approval-approve", Do: approve},
+			{Path: "approval-reject", Do: reject},
+			{Path: "protection-add", Plan: planProtect, Do: protect},
+			{Path: "protection-remove", Do: unprotect},
+		},
+	}
+}
+
+// tone returns the class of the badge for the state of a key or request, or for the outcome of a call.
+func tone(state string) string {
+	switch state {
+	case "valid", "applied", "OK":
+		return "ok"
+	case "rotating", "applying", "STARTED", "APPROVAL_REQUIRED":
+		return "info"
+	case "expires soon", "pending", "unknown", "PARTIAL":
+		return "warn"
+	case "revoked", "expired", "rejected":
+		return ""
+	}
+	return "bad"
+}
+
+// flags returns a flag of the command line for each of the fields that is not empty. A checkbox has the value "true".
+func flags(r *page.Request, fields ...string) (args []string) {
+	for _, name := range fields {
+		if value := r.Get(name); value == "true" {
+			args = append(args, "--"+name+"=true")
+		} else if value != "" {
+			args = append(args, "--"+name, value)
+		}
+	}
+	return args
+}
+
+// command returns a command with the flags for some fields.
+func command(r *page.Request, words []string, fields ...string) string {
+	return page.Command(append(words, flags(r, fields...)...)...)
+}
+
+// only makes the one call of a page.
+func only[Q, R any](r *page.Request, call func(context.Context, Q, ...grpc.CallOption) (R, error), q Q) (none R, _ error) {
+	var answer R
+	r.Need(func(ctx context.Context) (err error) {
+		answer, err = call(ctx, q)
+		return err
+	})
+	if err := r.Wait(); err != nil {
+		return none, err
+	}
+	return answer, nil
+}

@@ -1,0 +1,242 @@
+package access
+
+import (
+	"cmp"
+	"context"
+	"net/url"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
+	"github.com/holdfastdb/holdfast/console/ui/page"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+const (
+	// usesWait is how long other nodes have to report the last uses of keys.
+	usesWait = 400 * time.Millisecond
+	soon     = 7 * 24 * time.Hour
+	maxHits  = 5
+)
+
+func keyState(k *pb.Key, now time.Time) string {
+	switch {
+	case k.RevokedAt != nil:
+		return "revoked"
+	case k.ExpiresAt != nil && !k.ExpiresAt.AsTime().After(now):
+		return "expired"
+	case k.OverlapEndsAt.AsTime().After(now):
+		return "rotating"
+	case k.ExpiresAt != nil && k.ExpiresAt.AsTime().Before(now.Add(soon)):
+		return "expires soon"
+	}
+	return "valid"
+}
+
+func keyURL(k *pb.Key) string {
+	if k.Certificate {
+		return page.URL("key", "name", k.Name, "certificate", "true")
+	}
+	return page.URL("key", "name", k.Name)
+}
+
+func isCertificate(r *page.Request) bool { return r.Get("certificate") == "true" }
+
+func readsKeys(r *page.Request) bool { return r.Principal.MayAll(access.Read, access.Keys, "") }
+
+func keysWith(r *page.Request, prefix, cursor string) (*pb.ListKeysResponse, error) {
+	ctx, cancel := context.WithTimeout(r.Context(), usesWait)
+	defer cancel()
+	return pb.NewKeysClient(r.Conn).ListKeys(ctx, &pb.ListKeysRequest{Prefix: prefix, PageToken: cursor})
+}
+
+func listKeys(r *page.Request) (any, error) {
+	if !readsKeys(r) { // the navigation leads all callers here
+		return nil, nil
+	}
+	return keysWith(r, r.Get("q"), r.Get("cursor"))
+}
+
+func searchKeys(r *page.Request, text string) (hits []page.Hit, _ error) {
+	if !readsKeys(r) {
+		return nil, nil
+	}
+	list, err := keysWith(r, strings.TrimPrefix(text, "key:"), "")
+	for _, k := range list.GetKeys()[:min(len(list.GetKeys()), maxHits)] {
+		hits = append(hits, page.Hit{Kind: "Key", Title: k.Name, URL: keyURL(k)})
+	}
+	return hits, err
+}
+
+// findKey returns the key that a request names.
+func findKey(r *page.Request) (*pb.Key, error) {
+	for name, cursor := r.Get("name"), ""; ; {
+		list, err := keysWith(r, name, cursor)
+		if err != nil {
+			return nil, err
+		}
+		if i := slices.IndexFunc(list.Keys, func(k *pb.Key) bool { return k.Name == name && k.Certificate == isCertificate(r) }); i >= 0 {
+			return list.Keys[i], nil
+		}
+		// Certificates come first, and a name comes before all that it is a prefix of.
+		if cursor = list.NextPageToken; cursor == "" || !list.Keys[len(list.Keys)-1].Certificate {
+			return nil, serve.Errorf(serve.NotFound, "there is no such key, or it was revoked")
+		}
+	}
+}
+
+func showKey(r *page.Request) (any, error) {
+	key, err := findKey(r)
+	if err != nil {
+		return nil, err
+	}
+	roles, err := rolesOf(key.Grants)
+	principal := "key:" + key.Name
+	if key.Certificate {
+		principal = "cert:" + key.Name
+	}
+	r.Title = principal
+	return struct {
+		*pb.Key
+		Principal string
+		Roles     []areaRoles
+	}{key, principal, roles}, err
+}
+
+// expiry returns the time in the field expires-in, or nil.
+func expiry(r *page.Request) (*timestamppb.Timestamp, error) {
+	d, err := r.Duration("expires-in")
+	if err != nil || r.Get("expires-in") == "" {
+		return nil, err
+	}
+	return timestamppb.New(r.Now.Add(d)), nil
+}
+
+func newKey(r *page.Request) (q *pb.CreateKeyRequest, line string, err error) {
+	q = &pb.CreateKeyRequest{Name: r.Get("name"), Owner: r.Get("owner"), Certificate: isCertificate(r)}
+	words := []string{"key", "create", q.Name}
+	for grant := range strings.Lines(r.Text("grants")) {
+		if grant = strings.TrimSpace(grant); grant != "" {
+			q.Grants, words = append(q.Grants, grant), append(words, "--grant", grant)
+		}
+	}
+	q.ExpiresAt, err = expiry(r)
+	return q, command(r, words, "owner", "expires-in", "certificate"), err
+}
+
+// planCreate treats a new key as dangerous, because it outlasts the login that creates it.
+func planCreate(r *page.Request) (page.Plan, error) {
+	q, line, err := newKey(r)
+	if err != nil {
+		return page.Plan{}, err
+	}
+	if q.Name == "" || len(q.Grants) == 0 {
+		return page.Plan{}, page.Invalidf("a key needs a name and at least one grant")
+	}
+	steps := []string{"Its secret is shown once.", "It expires with your own key, or never if that has no expiry."}
+	if q.Certificate {
+		steps[0] = "Client certificates with this name lose the grants that they have now."
+	}
+	if q.ExpiresAt != nil {
+		steps[1] = "It expires in " + r.Get("expires-in") + "."
+	}
+	for _, text := range q.Grants {
+		g, err := access.ParseGrant(text)
+		if err != nil {
+			return page.Plan{}, page.Invalidf("%v", err)
+		}
+		steps = append(steps, "It gets the grant "+g.String())
+	}
+	return page.Plan{Title: "Create the key " + q.Name, Steps: steps, Command: line, Button: "Create key", Name: q.Name}, nil
+}
+
+func createKey(r *page.Request) (page.Done, error) {
+	q, line, err := newKey(r)
+	if err != nil {
+		return page.Done{}, err
+	}
+	key, err := pb.NewKeysClient(r.Conn).CreateKey(r.Context(), q)
+	if err != nil {
+		return page.Done{}, err
+	}
+	return page.Done{Message: "Created the key " + key.Name + ".", Command: line, Secret: key.Secret, To: keyURL(key)}, nil
+}
+
+// secretVersion changes whenever a key gets a new secret.
+func secretVersion(k *pb.Key) string {
+	return cmp.Or(k.RotatedAt, k.CreatedAt).AsTime().Format(time.RFC3339Nano)
+}
+
+func rotation(r *page.Request) (q *pb.RotateKeyRequest, line string, err error) {
+	q = &pb.RotateKeyRequest{Name: r.Get("name")}
+	overlap, invalid := r.Duration("overlap")
+	if r.Get("overlap") != "" {
+		q.Overlap = new(overlap.Seconds())
+	}
+	q.ExpiresAt, err = expiry(r)
+	return q, command(r, []string{"key", "rotate", q.Name}, "overlap", "expires-in"), cmp.Or(invalid, err)
+}
+
+func planRotate(r *page.Request) (page.Plan, error) {
+	key, err := findKey(r)
+	q, line, invalid := rotation(r)
+	if err := cmp.Or(err, invalid); err != nil {
+		return page.Plan{}, err
+	}
+	when := "in " + cmp.Or(r.Get("overlap"), "24h")
+	if q.Overlap != nil && *q.Overlap == 0 {
+		when = "at once"
+	}
+	return page.Plan{
+		Title: "Rotate the key " + key.Name, Command: line, Button: "Rotate key", Name: key.Name, Values: url.Values{"version": {secretVersion(key)}},
+		Steps: withUse(r, key, "The key gets a new secret, which is shown once.", "Earlier secrets and their logins end "+when+"."),
+	}, nil
+}
+
+func rotateKey(r *page.Request) (page.Done, error) {
+	key, err := findKey(r)
+	q, line, invalid := rotation(r)
+	if err := cmp.Or(err, invalid); err != nil {
+		return page.Done{}, err
+	}
+	if seen := r.Get("version"); seen != "" && seen != secretVersion(key) { // RotateKey ignores idempotency keys
+		return page.Done{}, serve.Errorf(serve.Conflict, "the key was rotated in the meantime: if that secret is lost, rotate it again")
+	}
+	key, err = pb.NewKeysClient(r.Conn).RotateKey(r.Context(), q)
+	return page.Done{Message: "Rotated the key " + q.Name + ".", Command: line, Secret: key.GetSecret()}, err
+}
+
+// withUse adds to the steps of a plan whether a key is in use.
+func withUse(r *page.Request, k *pb.Key, steps ...string) []string {
+	switch {
+	case !k.Certificate && r.Principal.Name == "key:"+k.Name:
+		return append(steps, "You are logged in with this key.")
+	case k.LastUsedAt == nil:
+		return append(steps, "No use of the key is known.")
+	}
+	return append(steps, "The key was last used "+page.Duration(max(r.Now.Sub(k.LastUsedAt.AsTime()), time.Second).Round(time.Second))+" ago.")
+}
+
+func revokeCommand(r *page.Request) string {
+	return command(r, []string{"key", "revoke", r.Get("name")}, "certificate")
+}
+
+func planRevoke(r *page.Request) (page.Plan, error) {
+	key, err := findKey(r)
+	if err != nil {
+		return page.Plan{}, err
+	}
+	return page.Plan{
+		Title: "Revoke the key " + key.Name, Command: revokeCommand(r), Button: "Revoke key", Name: key.Name,
+		Steps: withUse(r, key, "All nodes refuse it at once, and its logins end. This cannot be undone.", "Keys that it has created stay valid."),
+	}, nil
+}
+
+func revokeKey(r *page.Request) (page.Done, error) {
+	key, err := pb.NewKeysClient(r.Conn).RevokeKey(r.Context(), &pb.RevokeKeyRequest{Name: r.Get("name"), Certificate: isCertificate(r)})
+	return page.Done{Message: "Revoked the key " + key.GetName() + ".", Command: revokeCommand(r), To: "keys"}, err
+}

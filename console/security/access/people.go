@@ -1,0 +1,66 @@
+package access
+
+import (
+	"slices"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
+	"github.com/holdfastdb/holdfast/console/ui/page"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+)
+
+func listLogins(r *page.Request) (any, error) {
+	return only(r, pb.NewKeysClient(r.Conn).ListLogins, &pb.ListLoginsRequest{})
+}
+
+func endLogin(r *page.Request) (page.Done, error) {
+	ended, err := pb.NewKeysClient(r.Conn).EndLogin(r.Context(), &pb.EndLoginRequest{Id: r.Get("id")})
+	return page.Done{
+		Message: "Ended a login of " + ended.GetPerson() + ". The credential stays valid.", Command: page.Command("key", "logout", r.Get("id")),
+	}, err
+}
+
+// areaRoles has the patterns of names for which a principal may read, write and administer an area.
+type areaRoles struct {
+	Area     access.Area
+	Patterns [][]string
+}
+
+func rolesOf(grants []string) (table []areaRoles, _ error) {
+	p := new(access.Principal)
+	for _, text := range grants {
+		g, err := access.ParseGrant(text)
+		if err != nil {
+			return nil, err
+		}
+		p.Grants = append(p.Grants, g)
+	}
+	for _, area := range []access.Area{access.Limits, access.Sessions, access.Links, access.Flags, access.Queues, access.Cluster, access.Keys, access.Audit} {
+		table = append(table, areaRoles{area, [][]string{patterns(p, access.Read, area), patterns(p, access.Write, area), patterns(p, access.Admin, area)}})
+	}
+	return table, nil
+}
+
+func patterns(p *access.Principal, role access.Role, area access.Area) (list []string) {
+	if p.MayAll(role, area, "") {
+		return []string{"*"}
+	}
+	for _, g := range p.Grants {
+		g.Role, g.Area = role, area
+		if _, err := access.ParseGrant(g.String()); err == nil && p.Covers(g) && !slices.Contains(list, g.Pattern) { // some areas have no names
+			list = append(list, g.Pattern)
+		}
+	}
+	return list
+}
+
+func showRoles(r *page.Request) (any, error) {
+	me, err := only(r, pb.NewKeysClient(r.Conn).WhoAmI, &pb.WhoAmIRequest{})
+	if err != nil {
+		return nil, err
+	}
+	roles, err := rolesOf(me.Grants)
+	return struct {
+		*pb.Identity
+		Roles []areaRoles
+	}{me, roles}, err
+}

@@ -1,0 +1,167 @@
+// Package login identifies the viewers of the console, and has the pages at which they log in and out. Package keys checks
+// credentials and stores logins. Only the console reads the cookie: it is no credential for REST.
+package login
+
+import (
+	"context"
+	"embed"
+	"net/http"
+	"net/url"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
+	"github.com/holdfastdb/holdfast/client/clientip"
+	"github.com/holdfastdb/holdfast/console/ui/page"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/keys"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+//go:embed *.html
+var templates embed.FS
+
+// recent is how long after an authentication dangerous actions need no other one.
+const recent = 10 * time.Minute
+
+// Login identifies viewers.
+type Login struct {
+	env     serve.ConsoleEnv
+	logins  *keys.Logins
+	address func(*http.Request) string
+}
+
+// New returns the login of a node.
+func New(env serve.ConsoleEnv) (*Login, error) {
+	logins, err := keys.LoginsOf(env.Table)
+	return &Login{env, logins, clientip.XForwardedFor(env.Links.TrustedProxies...)}, err
+}
+
+// Section returns the pages.
+func (l *Login) Section() page.Section {
+	return page.Section{
+		Templates: templates,
+		Views: []page.View{
+			{Path: "login", Title: "Log in", Template: "login", Public: true, Load: l.show},
+			{Path: "login-provider", Title: "Log in", Template: "login", Public: true, Load: l.toProvider},
+			{Path: callbackPath, Title: "Log in", Template: "login", Public: true, Load: l.fromProvider},
+		},
+		Actions: []page.Action{{Path: "login", Public: true, Do: l.withKey}, {Path: "logout", Public: true, Do: l.logOut}},
+	}
+}
+
+type viewerKey struct{}
+
+// Identify adds the principal to a request. Without a cookie, it identifies a request as REST does.
+func (l *Login) Identify(w http.ResponseWriter, r *http.Request) (*http.Request, error) {
+	token, use := loginCookie.read(r), keys.View
+	switch {
+	case token == "":
+		return l.env.IdentifyRequest(r)
+	case r.Method == http.MethodPost:
+		use = keys.Change
+	case page.Background(r):
+		use = keys.Refresh
+	}
+	v, err := l.logins.Check(r.Context(), token, use)
+	if err == nil {
+		l.env.Trust(r.Context(), v.Principal)
+		return r.WithContext(access.With(context.WithValue(r.Context(), viewerKey{}, v), v.Principal)), nil
+	}
+	if use != keys.View { // a form or an open page must not continue as another principal
+		return r, err
+	}
+	known, refusal := l.env.IdentifyRequest(r)
+	if refusal != nil { // the cookie stays, because a step-up in another tab may just have replaced it
+		return r, err
+	}
+	if serve.IsDenial(err) {
+		loginCookie.remove(w.Header(), r)
+	}
+	return known, nil
+}
+
+// StepUp returns the URL at which the viewer must log in again before a dangerous action, or "".
+// Viewers without a login present their credential with each request, or need none.
+func (*Login) StepUp(r *page.Request) string {
+	if v, ok := r.Context().Value(viewerKey{}).(*keys.Viewer); ok && r.Now.Sub(v.Authenticated) > recent {
+		return page.URL("login", "again", "1", "next", r.Back())
+	}
+	return ""
+}
+
+// form is the data of the template.
+type form struct {
+	Next     string
+	Again    bool
+	Provider string // its host
+	Exposed  bool   // the network can read what is sent
+	Problem  string
+}
+
+func (l *Login) form(r *page.Request, next string, again bool, problem error) form {
+	f := form{Next: page.Local(next), Again: again, Exposed: !isSecure(r.HTTP) && !isLoopback(r.HTTP), Problem: page.Message(problem)}
+	if issuer, err := url.Parse(l.logins.Issuer()); err == nil {
+		f.Provider = issuer.Host
+	}
+	if again {
+		r.Title = "Log in again"
+	}
+	return f
+}
+
+func (l *Login) show(r *page.Request) (any, error) {
+	token, next, again := loginCookie.read(r.HTTP), r.Get("next"), r.Get("again") != ""
+	if token != "" && next != "" && !again && r.HTTP.Method == http.MethodGet {
+		if _, err := l.logins.Check(r.Context(), token, keys.Refresh); err == nil { // another tab has logged in
+			return page.Redirect(page.Local(next)), nil
+		}
+	}
+	return l.form(r, next, again, nil), nil
+}
+
+func (l *Login) browser(r *page.Request) keys.Browser {
+	addr, _ := clientip.Parse(l.address(r.HTTP)) // other networks than TCP have no address
+	return keys.Browser{Addr: addr, UserAgent: r.HTTP.UserAgent()}
+}
+
+func (l *Login) withKey(r *page.Request) (page.Done, error) {
+	token, err := l.logins.WithKey(r.Context(), r.Get("key"), l.browser(r))
+	if err != nil {
+		return page.Done{}, err
+	}
+	l.replace(r, token, isSecure(r.HTTP))
+	return page.Done{To: page.Local(r.Get("next"))}, nil
+}
+
+// replace gives the browser a new login. So a step-up does not benefit the thief of its previous cookie.
+func (l *Login) replace(r *page.Request, token string, secure bool) {
+	_ = l.end(r) // if this fails, the previous login ends by its timeout
+	loginCookie.set(r.Header, token, secure, 0)
+}
+
+// end ends the browser's login, if it has one.
+func (l *Login) end(r *page.Request) error {
+	token := loginCookie.read(r.HTTP)
+	if token == "" {
+		return nil
+	}
+	v, err := l.logins.Check(r.Context(), token, keys.Refresh)
+	if err == nil {
+		_, err = pb.NewKeysClient(r.Conn).EndLogin(access.With(r.Context(), v.Principal), &pb.EndLoginRequest{Id: v.Login})
+	}
+	if serve.IsDenial(err) || serve.KindOf(err) == serve.NotFound {
+		return nil
+	}
+	return err
+}
+
+func (l *Login) logOut(r *page.Request) (page.Done, error) {
+	if loginCookie.read(r.HTTP) == "" {
+		return page.Done{To: "login", Message: "This browser has no login. A client certificate or a proxy's credential stays in effect."}, nil
+	}
+	loginCookie.remove(r.Header, r.HTTP)
+	if err := l.end(r); err != nil {
+		return page.Done{}, serve.Errorf(serve.Unavailable, "this browser has deleted its cookie, but the login did not end: %s", page.Message(err))
+	}
+	return page.Done{To: "login", Message: "You have logged out."}, nil
+}

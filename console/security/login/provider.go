@@ -1,0 +1,76 @@
+package login
+
+import (
+	"crypto/subtle"
+	"encoding/base64"
+	"encoding/json"
+	"net/http"
+	"net/url"
+	"strings"
+	"time"
+
+	"github.com/holdfastdb/holdfast/console/ui/page"
+	"github.com/holdfastdb/holdfast/rpc/security/keys"
+)
+
+const (
+	callbackPath = "login-callback"
+	flowLife     = 10 * time.Minute
+	maxCookie    = 2 << 10 // bytes
+)
+
+// attempt is the content of flowCookie. It needs no signature: changing it does not get a code from the provider.
+type attempt struct {
+	keys.Flow
+	Next string
+}
+
+func (a attempt) encode() string {
+	text, _ := json.Marshal(a) // cannot fail with these fields
+	return base64.RawURLEncoding.EncodeToString(text)
+}
+
+// callbackURL returns the URL of the callback as the browser sees it. The provider accepts only registered ones.
+func callbackURL(r *http.Request) string {
+	base := &url.URL{Scheme: "http", Host: r.Host, Path: r.URL.Path}
+	if isSecure(r) {
+		base.Scheme = "https"
+	}
+	if from, err := url.Parse(r.Referer()); err == nil && from.Host == r.Host { // a proxy may have changed the path
+		base.Path = from.Path
+	}
+	return base.ResolveReference(&url.URL{Path: callbackPath}).String()
+}
+
+// toProvider answers a link, because the content policy does not let forms lead to another site.
+func (l *Login) toProvider(r *page.Request) (any, error) {
+	a := attempt{keys.NewFlow(callbackURL(r.HTTP), r.Get("again") != ""), page.Local(r.Get("next"))}
+	to, err := l.logins.ProviderURL(r.Context(), a.Flow)
+	if err != nil {
+		return l.form(r, a.Next, a.Again, err), nil
+	}
+	if len(a.encode()) > maxCookie {
+		a.Next = ""
+	}
+	flowCookie.set(r.Header, a.encode(), isSecure(r.HTTP), flowLife)
+	return page.Redirect(to), nil
+}
+
+func (l *Login) fromProvider(r *page.Request) (any, error) {
+	var a attempt
+	text, err := base64.RawURLEncoding.DecodeString(flowCookie.read(r.HTTP))
+	if err != nil || json.Unmarshal(text, &a) != nil || subtle.ConstantTimeCompare([]byte(a.State()), []byte(r.Get("state"))) != 1 {
+		//nolint:nilerr // the form shows the error
+		return l.form(r, "", false, page.Invalidf("the login took too long, or was begun in another browser or tab: try again")), nil
+	}
+	flowCookie.remove(r.Header, r.HTTP)
+	if r.Get("code") == "" {
+		return l.form(r, a.Next, a.Again, page.Invalidf("the provider refused the login with %.40q", r.Get("error"))), nil
+	}
+	token, err := l.logins.WithCode(r.Context(), a.Flow, r.Get("code"), l.browser(r))
+	if err != nil {
+		return l.form(r, a.Next, a.Again, err), nil
+	}
+	l.replace(r, token, isSecure(r.HTTP) || strings.HasPrefix(a.Callback, "https:"))
+	return page.Redirect(page.Local(a.Next)), nil
+}

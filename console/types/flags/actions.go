@@ -1,0 +1,81 @@
+package flags
+
+import (
+	"cmp"
+	"fmt"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/console/ui/page"
+)
+
+// kill has no plan and no revision: in an incident it must work at once, whatever was changed meanwhile.
+func kill(r *page.Request, p place) (page.Done, error) {
+	q := &pb.KillRequest{Project: p.Project, Env: p.Env, Key: p.Key, Variant: r.Text("variant"), Reason: r.Get("reason")}
+	it, err := pb.NewFlagsClient(r.Conn).Kill(r.Context(), q)
+	return page.Done{
+		Message: fmt.Sprintf("Killed %s in %s.", p.Key, p.Set()), Command: p.Command("kill", "variant", q.Variant, "reason", q.Reason),
+		Undo: &page.Form{Path: "flag-lift", Values: p.Fields("revision", it.GetRevision())},
+	}, err
+}
+
+func planLift(_ *page.Request, p place) (page.Plan, error) {
+	return page.Plan{
+		Title: fmt.Sprintf("Lift the kill of %s in %s", p.Key, p.Set()), Steps: []string{"The definition of the flag decides again."},
+		Command: p.Command("kill --lift"), Button: "Lift the kill",
+	}, nil
+}
+
+func lift(r *page.Request, p place) (page.Done, error) {
+	revision, err := number(r, "revision")
+	if err == nil {
+		_, err = pb.NewFlagsClient(r.Conn).Kill(r.Context(), &pb.KillRequest{Project: p.Project, Env: p.Env, Key: p.Key, Lift: true, Revision: &revision})
+	}
+	return page.Done{Message: "Lifted the kill of " + p.Key + ".", Command: p.Command("kill --lift")}, err
+}
+
+func planRevert(r *page.Request, p place) (page.Plan, error) {
+	to, err := number(r, "to")
+	if to == 0 {
+		return page.Plan{}, cmp.Or(err, page.Invalidf("the revision to go back to is missing"))
+	}
+	current, err := p.get(r.Context(), r, 0)
+	earlier, lost := p.get(r.Context(), r, to)
+	return page.Plan{
+		Title: fmt.Sprintf("Revert %s in %s to revision %d", p.Key, p.Set(), to), Steps: effect(current), Button: "Revert",
+		Before: pretty(current.GetDefinition()), After: pretty(earlier.GetDefinition()),
+		Command: p.Command("revert", "to-revision", fmt.Sprint(to)), Values: p.Fields("revision", current.GetRevision()),
+	}, cmp.Or(unlessNotFound(err), lost)
+}
+
+func revert(r *page.Request, p place) (page.Done, error) {
+	to, badTo := number(r, "to")
+	revision, err := number(r, "revision")
+	if err := cmp.Or(badTo, err); err != nil {
+		return page.Done{}, err
+	}
+	c := pb.NewFlagsClient(r.Conn)
+	it, err := choose(p, c.Revert, c.RevertSegment)(r.Context(), &pb.RevertRequest{Project: p.Project, Env: p.Env, Key: p.Key, ToRevision: to, Revision: &revision})
+	return written(p, "Reverted", revision, it.GetRevision(), p.Command("revert", "to-revision", fmt.Sprint(to))), err
+}
+
+func planRemove(_ *page.Request, p place) (page.Plan, error) {
+	return page.Plan{
+		Title: fmt.Sprintf("Delete %s in %s", p.Key, p.Set()), Command: p.Command("delete"), Button: "Delete", Name: p.Key,
+		Steps: []string{
+			choose(p, "Callers get the default in their own code, which may switch the feature on.", "This fails if a rule still uses the segment."),
+			"You can bring it back from its history.",
+		},
+	}, nil
+}
+
+func remove(r *page.Request, p place) (page.Done, error) {
+	c := pb.NewFlagsClient(r.Conn)
+	revision, err := number(r, "revision")
+	if err == nil {
+		_, err = choose(p, c.Delete, c.DeleteSegment)(r.Context(), &pb.DeleteRequest{Project: p.Project, Env: p.Env, Key: p.Key, Revision: &revision})
+	}
+	return page.Done{
+		Message: "Deleted " + p.Key + ".", Command: p.Command("delete"), To: p.URL("flag-set", "key", ""),
+		Undo: &page.Form{Path: "flag-revert", Values: p.Fields("to", revision)},
+	}, err
+}

@@ -1,0 +1,198 @@
+package flags
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval/jsonvalue"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval/logic"
+)
+
+// maxRules is the number of targeting rules that are shown as sentences.
+const maxRules = 100
+
+type object = map[string]any
+
+// as returns v as a T, or the zero value if it is something else.
+func as[T any](v any) T {
+	t, _ := v.(T)
+	return t
+}
+
+// parse reads a valid definition. It returns nil for an empty one.
+func parse(definition string) object {
+	v, _ := jsonvalue.Parse([]byte(definition), len(definition))
+	return as[object](v)
+}
+
+// item is a flag or segment with the fields of its definition.
+type item struct {
+	*pb.Item
+	Def object
+}
+
+func decode(it *pb.Item) *item { return &item{it, parse(it.Definition)} }
+
+// JSON returns the definition for people to read.
+func (it *item) JSON() string { return pretty(it.Definition) }
+
+// Compiled returns the item as nodes evaluate it.
+func (it *item) Compiled() (*eval.Item, error) {
+	return eval.Parse(eval.Name{Kind: eval.Kind(it.Kind), Key: it.Key}, []byte(it.Definition))
+}
+
+// Default returns the default variant, if any.
+func (it *item) Default() string { return as[string](it.Def["defaultVariant"]) }
+
+// Disabled reports whether callers use their own default, unless the flag is killed.
+func (it *item) Disabled() bool { return it.Def["state"] == "DISABLED" }
+
+// Variants returns the values as JSON, by name.
+func (it *item) Variants() map[string]string {
+	values := map[string]string{}
+	for name, v := range as[object](it.Def["variants"]) {
+		values[name] = jsonvalue.Format(v)
+	}
+	return values
+}
+
+// Type returns the type that all variants have.
+func (it *item) Type() (name string) {
+	for _, v := range as[object](it.Def["variants"]) {
+		_, name, _ = strings.Cut(logic.TypeOf(v), " ") // without the article
+	}
+	return name
+}
+
+// Summary says in a few words what a flag serves, or what a segment contains.
+func (it *item) Summary() string {
+	var parts []string
+	count := func(n int, noun string) {
+		if n == 1 {
+			parts = append(parts, "1 "+noun)
+		} else if n > 1 {
+			parts = append(parts, fmt.Sprint(n, " ", noun, "s"))
+		}
+	}
+	switch {
+	case it.Kind == string(eval.Segment):
+		if count(len(as[[]any](it.Def["keys"])), "key"); it.Def["rule"] != nil {
+			parts = append(parts, condition(it.Def["rule"]))
+		}
+		return cmp.Or(strings.Join(parts, ", or "), "no keys")
+	case it.KilledVariant != "":
+		return it.KilledVariant
+	case it.Disabled():
+		return callersDefault
+	}
+	count(len(as[[]any](it.Def["prerequisites"])), "prerequisite")
+	if count((len(branches(it.Def))+1)/2, "rule"); it.Def["rollout"] != nil {
+		parts = append(parts, "a rollout")
+	}
+	if len(parts) == 0 {
+		return cmp.Or(it.Default(), callersDefault)
+	}
+	return "by " + strings.Join(parts, ", ")
+}
+
+// branches returns a flag's targeting as the arguments of an if: pairs of condition and result, and maybe an else.
+func branches(flag object) []any {
+	op, argument, ok := logic.Operation(flag["targeting"])
+	if args, isList := argument.([]any); isList && (op == "if" || op == "?:") {
+		if len(args)%2 == 1 && args[len(args)-1] == nil {
+			return args[:len(args)-1]
+		}
+		return args
+	} else if ok {
+		return []any{flag["targeting"]}
+	}
+	return nil
+}
+
+// setBranches is the inverse of branches.
+func setBranches(flag object, args []any) {
+	switch {
+	case len(args) == 0:
+		delete(flag, "targeting")
+	case len(args) > 1:
+		flag["targeting"] = object{"if": args}
+	case len(as[object](args[0])) > 0:
+		flag["targeting"] = args[0]
+	default: // targeting cannot be a constant
+		flag["targeting"] = object{"if": []any{true, args[0]}}
+	}
+}
+
+// rule is a step of an evaluation. Kind and Position are as in ExplainResponse.
+type rule struct {
+	Kind     string
+	Position int
+	When     string
+	Serve    string
+	Up, Down int // the positions to which it can move, or 0
+}
+
+// Rules returns the steps of a flag in their order.
+func (it *item) Rules() (rules []rule) {
+	for i, p := range as[[]any](it.Def["prerequisites"]) {
+		when := fmt.Sprintf("Unless flag %s serves %s", as[object](p)["flag"], as[object](p)["variant"])
+		rules = append(rules, rule{Kind: "prerequisite", Position: i + 1, When: when, Serve: "the off variant"})
+	}
+	rest := func() string {
+		if len(rules) == 0 {
+			return "For all callers"
+		}
+		return "Otherwise"
+	}
+	args, position := branches(it.Def), 0
+	for pair := range slices.Chunk(args, 2) {
+		if position++; position > maxRules {
+			rules = append(rules, rule{Kind: "more", When: "If a later rule applies", Serve: "its variant: see the JSON"})
+			break
+		}
+		r := rule{Kind: "rule", Position: position, When: rest(), Serve: result(pair[len(pair)-1])}
+		if len(pair) == 2 {
+			r.When, r.Up = "If "+condition(pair[0]), position-1
+		}
+		if position < len(args)/2 {
+			r.Down = position + 1
+		}
+		rules = append(rules, r)
+	}
+	if rollout := as[object](it.Def["rollout"]); rollout != nil {
+		rules = append(rules, rule{Kind: "rollout", When: schedule(rollout), Serve: as[string](rollout["variant"]) + ", else the default"})
+	}
+	return append(rules, rule{Kind: "default", When: rest(), Serve: cmp.Or(it.Default(), callersDefault)})
+}
+
+// pretty indents a definition, but keeps short values on one line, so that a rule is read and compared as a whole.
+func pretty(definition string) string {
+	if definition == "" {
+		return ""
+	}
+	return indent(parse(definition), "\n")
+}
+
+func indent(v any, newline string) string {
+	const width, deepest = 52, 16
+	flat, inner := jsonvalue.Format(v), newline+"  "
+	if len(flat) <= width && newline != "\n" || len(newline) > deepest {
+		return flat
+	}
+	var parts []string
+	for _, key := range slices.Sorted(maps.Keys(as[object](v))) {
+		parts = append(parts, jsonvalue.Format(key)+": "+indent(as[object](v)[key], inner))
+	}
+	for _, element := range as[[]any](v) {
+		parts = append(parts, indent(element, inner))
+	}
+	if parts == nil {
+		return flat
+	}
+	return flat[:1] + inner + strings.Join(parts, ","+inner) + newline + flat[len(flat)-1:]
+}

@@ -1,0 +1,165 @@
+package flags
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/console/ui/page"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval/jsonvalue"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval/logic"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// trial is the input of the form that tests flags.
+type trial struct {
+	Context string // empty if the form was not sent
+	Time    string // RFC 3339, or empty for now
+	Problem string
+	at      *timestamppb.Timestamp
+}
+
+func readTrial(r *page.Request) (t trial) {
+	if !r.Values.Has("user") && !r.Values.Has("context") {
+		return t
+	}
+	attributes, err := eval.ParseContext([]byte(r.Text("context")))
+	if err != nil {
+		return trial{Problem: "Attributes: " + err.Error()}
+	}
+	if user := r.Get("user"); user != "" {
+		attributes[logic.TargetingKey] = user
+	}
+	if text := r.Get("at"); text != "" {
+		at, err := time.Parse("2006-01-02T15:04", text)
+		if err != nil {
+			return trial{Problem: "The time must have the form 2030-01-31T09:00."}
+		}
+		t.at, t.Time = timestamppb.New(at), at.Format(time.RFC3339)
+	}
+	t.Context = jsonvalue.Format(attributes)
+	return t
+}
+
+// cause returns what decided an evaluation, in words.
+func cause(x *pb.ExplainResponse) string {
+	switch x.DecidedBy {
+	case "kill":
+		return "the flag is killed"
+	case "state":
+		return "the flag is disabled"
+	case "prerequisite":
+		return fmt.Sprintf("prerequisite %d is not met", x.Position)
+	case "rule":
+		return fmt.Sprintf("rule %d applies", x.Position)
+	case "rollout":
+		return "the rollout decides"
+	case "default":
+		return "no rule applies"
+	}
+	return "the evaluation fails with " + x.ErrorCode
+}
+
+// outcome is the result of a test in one environment.
+type outcome struct {
+	Env      string
+	Result   *pb.ExplainResponse
+	Absent   bool
+	Delivery *delivery
+}
+
+type itemPage struct {
+	header
+	Item     *item
+	Trial    trial
+	Here     outcome
+	Outcomes []*outcome // of all environments
+}
+
+func showItem(r *page.Request, p place) (any, error) {
+	d := &itemPage{Here: outcome{Env: p.Env}}
+	if !p.Segment {
+		d.Trial = readTrial(r)
+		d.Here.load(r, p, d.Trial)
+	}
+	d.load(r, p, func(env string) {
+		if d.Trial.Context == "" {
+			return
+		}
+		o := &d.Here
+		if env != p.Env {
+			o = &outcome{Env: env}
+			o.load(r, p, d.Trial)
+		}
+		d.Outcomes = append(d.Outcomes, o)
+	})
+	r.Need(func(ctx context.Context) error {
+		found, err := p.get(ctx, r, 0)
+		if err == nil {
+			d.Item = decode(found)
+		}
+		return unlessNotFound(err)
+	})
+	err := r.Wait()
+	if d.Here.Delivery != nil && len(d.Here.Delivery.Problems) > 0 {
+		r.Live = page.Numbers // catching up is not a change of the catalog
+	}
+	return d, err
+}
+
+func unlessNotFound(err error) error {
+	if serve.KindOf(err) == serve.NotFound {
+		return nil
+	}
+	return err
+}
+
+func (o *outcome) load(r *page.Request, p place, t trial) {
+	p.Env = o.Env
+	r.Go("the nodes and SDKs of "+p.Env, func(ctx context.Context) (err error) {
+		o.Delivery, err = loadDelivery(ctx, r, p)
+		return err
+	})
+	if t.Context != "" {
+		r.Go("the test in "+p.Env, func(ctx context.Context) (err error) {
+			o.Result, err = pb.NewFlagsClient(r.Conn).Explain(ctx, &pb.ExplainRequest{Project: p.Project, Env: p.Env, Key: p.Key, Context: t.Context, At: t.at})
+			o.Absent = serve.KindOf(err) == serve.NotFound
+			return unlessNotFound(err)
+		})
+	}
+}
+
+// Decided reports whether a rule decided the test.
+func (d *itemPage) Decided(r rule) bool {
+	x := d.Here.Result
+	return x.GetDecidedBy() == r.Kind && int(x.GetPosition()) == r.Position
+}
+
+func testAll(r *page.Request, p place) (any, error) {
+	var d struct {
+		header
+		Trial trial
+		Found *pb.ExplainAllResponse
+	}
+	d.load(r, p, nil)
+	if d.Trial = readTrial(r); d.Trial.Context != "" {
+		r.Need(func(ctx context.Context) (err error) {
+			d.Found, err = pb.NewFlagsClient(r.Conn).ExplainAll(ctx, &pb.ExplainAllRequest{
+				Project: p.Project, Env: p.Env, Context: d.Trial.Context, At: d.Trial.at, Text: r.Get("q"), PageSize: 2 * pageSize, PageToken: r.Get("cursor"),
+			})
+			return err
+		})
+	}
+	return &d, r.Wait()
+}
+
+func showHistory(r *page.Request, p place) (any, error) {
+	return loadListing(r, p, func(ctx context.Context) (*pb.HistoryResponse, error) {
+		c := pb.NewFlagsClient(r.Conn)
+		return choose(p, c.History, c.SegmentHistory)(ctx, &pb.HistoryRequest{Project: p.Project, Env: p.Env, Key: p.Key, PageSize: 20, PageToken: r.Get("cursor")})
+	})
+}

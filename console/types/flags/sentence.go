@@ -1,0 +1,164 @@
+package flags
+
+import (
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval/jsonvalue"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval/logic"
+)
+
+// The functions in this file put JsonLogic into words. What they have no exact words for stays JSON.
+
+const callersDefault = "the caller's default"
+
+type comparison struct{ Op, Words string }
+
+var comparisons = []comparison{
+	{"in", "is one of"}, {"==", "is"}, {"!=", "is not"}, {"starts_with", "starts with"}, {"ends_with", "ends with"},
+	{"<", "is less than"}, {"<=", "is at most"}, {">", "is greater than"}, {">=", "is at least"},
+	{"===", "is exactly"}, {"!==", "is not exactly"},
+}
+
+// wordsFor returns "" if op is not a comparison.
+func wordsFor(op string) string {
+	if i := slices.IndexFunc(comparisons, func(c comparison) bool { return c.Op == op }); i >= 0 {
+		return comparisons[i].Words
+	}
+	return ""
+}
+
+func abridge(text string) string {
+	if short := fmt.Sprintf("%.500s", text); short != text {
+		return short + "…"
+	}
+	return text
+}
+
+// operation returns an empty op for a constant.
+func operation(v any) (op string, args []any) {
+	op, argument, ok := logic.Operation(v)
+	if !ok {
+		return "", nil
+	}
+	if args, ok = argument.([]any); !ok {
+		args = []any{argument}
+	}
+	return op, args
+}
+
+func join(values []any, separator string, words func(any) string) string {
+	const most = 12
+	var parts []string
+	for _, v := range values[:min(len(values), most)] {
+		parts = append(parts, words(v))
+	}
+	if len(values) > most {
+		parts = append(parts, fmt.Sprint(len(values)-most, " more"))
+	}
+	return abridge(strings.Join(parts, separator))
+}
+
+func operand(v any) string {
+	if op, args := operation(v); op == "var" && len(args) == 1 && as[string](args[0]) != "" {
+		return abridge(as[string](args[0]))
+	}
+	return abridge(jsonvalue.Format(v))
+}
+
+func condition(v any) string {
+	switch op, args := operation(v); {
+	case len(args) == 0:
+	case op == "and" || op == "or":
+		return join(args, " "+op+" ", func(part any) string {
+			if inner, _ := operation(part); inner == "and" || inner == "or" {
+				return "(" + condition(part) + ")"
+			}
+			return condition(part)
+		})
+	case op == "!":
+		return "not (" + condition(args[0]) + ")"
+	case op == "$ref":
+		return "the caller is in segment " + as[string](args[0])
+	case op == "var":
+		return operand(v) + " counts as true"
+	case op == "sem_ver" && len(args) == 3:
+		return fmt.Sprintf("version %s %s %s", operand(args[0]), strings.Trim(operand(args[1]), `"`), operand(args[2]))
+	case len(args) != 2:
+	case op == "in" && len(as[[]any](args[1])) > 0:
+		return operand(args[0]) + " is one of " + join(as[[]any](args[1]), ", ", operand)
+	case op == "in":
+		return operand(args[1]) + " contains " + operand(args[0])
+	case wordsFor(op) != "":
+		return operand(args[0]) + " " + wordsFor(op) + " " + operand(args[1])
+	}
+	return operand(v)
+}
+
+func result(v any) string {
+	if name, ok := logic.Name(v); ok {
+		return name
+	}
+	switch op, args := operation(v); {
+	case v == nil:
+		return "what the rollout or the default says"
+	case op == "fractional" && len(args) > 0:
+		if text, ok := split(args); ok {
+			return text
+		}
+	case op == "if" && len(args) == 2:
+		return abridge(fmt.Sprintf("(%s if %s)", result(args[1]), condition(args[0])))
+	case op == "if" && len(args) == 3:
+		return abridge(fmt.Sprintf("(%s if %s, else %s)", result(args[1]), condition(args[0]), result(args[2])))
+	}
+	return "the result of " + operand(v)
+}
+
+// split describes the arguments of fractional. ok is false unless all weights are constants.
+func split(shares []any) (text string, ok bool) {
+	by := logic.TargetingKey
+	if _, isShare := shares[0].([]any); !isShare {
+		by, shares = operand(shares[0]), shares[1:]
+	}
+	var total float64
+	for _, share := range shares {
+		if weight(share) < 0 {
+			return "", false
+		}
+		total += weight(share)
+	}
+	return join(shares, ", ", func(share any) string {
+		return result(as[[]any](share)[0]) + " to " + strconv.FormatFloat(100*weight(share)/total, 'g', 5, 64) + "%"
+	}) + ", split by " + by, total > 0
+}
+
+// weight returns a negative number unless a share has a constant weight.
+func weight(share any) float64 {
+	switch parts := as[[]any](share); len(parts) {
+	case 1:
+		return 1
+	case 2:
+		if n, ok := parts[1].(int64); ok {
+			return float64(n)
+		}
+	}
+	return -1
+}
+
+func schedule(rollout object) string {
+	by, how := logic.TargetingKey, "in steps"
+	if v := rollout["bucketBy"]; v != nil && v != "" {
+		by = strings.Trim(operand(v), `"`)
+	}
+	if rollout["mode"] == "linear" {
+		how = "evenly"
+	}
+	steps := join(as[[]any](rollout["steps"]), ", ", func(step any) string {
+		at, _ := time.Parse(time.RFC3339, as[string](as[object](step)["at"])) // the service has checked it
+		return fmt.Sprintf("%v%% at %s", as[object](step)["percent"], at.UTC().Format("2006-01-02 15:04 UTC"))
+	})
+	return fmt.Sprintf("If %s is in a share that changes %s (%s)", by, how, steps)
+}

@@ -1,0 +1,189 @@
+// Package limits is the console's section for rate limits.
+package limits
+
+import (
+	"context"
+	"embed"
+	"html/template"
+	"math"
+	"strings"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/console/ui/form"
+	"github.com/holdfastdb/holdfast/console/ui/graph"
+	"github.com/holdfastdb/holdfast/console/ui/page"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+)
+
+//go:embed *.html
+var templates embed.FS
+
+const (
+	pageSize = 50
+	// A filtered list reads at most maxScans times scanSize entries for one page.
+	scanSize = 1000
+	maxScans = 5
+
+	decisions = "holdfast_limit_decisions_total"
+)
+
+// Section returns the section.
+func Section() page.Section {
+	return page.Section{
+		Title: "Rate limits", Area: access.Limits, Templates: templates, Search: search,
+		Funcs: template.FuncMap{
+			"policyFields": policyFields.Inputs, "assignFields": assignFields.Inputs,
+			"clientFields": clientFields.Inputs, "draftFields": draftFields.Inputs,
+			"quota": quota, "seconds": form.Seconds, "hasPrefix": strings.HasPrefix,
+		},
+		Views: []page.View{
+			{Path: "limits", Title: "Policies", Template: "limits", Tab: true, Live: page.Numbers, Shared: true, Load: list},
+			{Path: "limit-denied", Title: "Denied clients", Template: "limit-denied", Tab: true, Live: page.Numbers, Shared: true, Load: denied},
+			{Path: "limit-client", Title: "A client's limits", Template: "limit-client", Tab: true, Live: page.Numbers, Shared: true, Load: client},
+			{Path: "limit-check", Title: "Try a check", Template: "limit-check", Tab: true, Load: checkForm},
+			{Path: "limit-draft", Title: "Replay a log", Template: "limit-draft", Tab: true, Load: editor},
+			{Path: "limit", Title: "Policy", Template: "limit", Live: page.Numbers, Shared: true, Load: policy},
+			{Path: "limit-clients", Title: "Clients", Template: "limit-clients", Live: page.Catalog, Shared: true, Load: assignments},
+			{Path: "limit-history", Title: "History", Template: "limit-history", Live: page.Catalog, Shared: true, Load: history},
+			// Not live: a refresh would combine a new revision with old input.
+			{Path: "limit-edit", Title: "New policy", Template: "limit-edit", Load: editor},
+			{Path: "limit-subject", Title: "Client", Load: subject},
+		},
+		Actions: []page.Action{
+			{Path: "limit-create", Do: create}, {Path: "limit-save", Plan: planUpdate, Do: update}, {Path: "limit-set", Do: update},
+			{Path: "limit-delete", Plan: planRemove, Do: remove}, {Path: "limit-assign", Do: assign}, {Path: "limit-unassign", Do: unassign},
+			{Path: "limit-reset", Do: reset}, {Path: "limit-try", Do: try}, {Path: "limit-replay", Do: new(replayer).replay},
+		},
+	}
+}
+
+// quota formats a limit as in "100 per 1m".
+func quota(tokens uint32, window float64, calendar string, concurrency bool) string {
+	switch {
+	case tokens == 0:
+		return "blocked"
+	case concurrency:
+		return page.Number(tokens) + " at once"
+	case calendar != "":
+		return page.Number(tokens) + " per calendar " + calendar
+	}
+	return page.Number(tokens) + " per " + form.Seconds(window)
+}
+
+// listing is a page of a list.
+type listing[T any] struct {
+	Rows  []T
+	Next  string
+	Total uint32 // only on the first page
+}
+
+// fill reads from a service that applies filters to each of its pages, until the listing is full.
+func (l *listing[T]) fill(filtered bool, tokenAfter func(T) string, read func(size uint32) (listing[T], error)) error {
+	size := uint32(pageSize)
+	if filtered {
+		size = scanSize
+	}
+	for range maxScans {
+		part, err := read(size)
+		if err != nil {
+			return err
+		}
+		l.Rows, l.Next, l.Total = append(l.Rows, part.Rows...), part.Next, max(l.Total, part.Total)
+		if l.Next == "" || len(l.Rows) >= pageSize {
+			break
+		}
+	}
+	if len(l.Rows) > pageSize {
+		l.Rows, l.Next = l.Rows[:pageSize], tokenAfter(l.Rows[pageSize-1])
+	}
+	return nil
+}
+
+type policyList = listing[*pb.Policy]
+
+func findPolicies(ctx context.Context, r *page.Request, text, cursor string) (*policyList, error) {
+	l := &policyList{Next: cursor}
+	return l, l.fill(text != "", (*pb.Policy).GetPolicyId, func(size uint32) (policyList, error) {
+		m, err := pb.NewPoliciesClient(r.Conn).ListPolicies(ctx, &pb.ListPoliciesRequest{Contains: text, PageSize: size, PageToken: l.Next})
+		return policyList{m.GetPolicies(), m.GetNextPageToken(), m.GetTotal()}, err
+	})
+}
+
+type listData struct {
+	Policies *policyList
+	Top      *pb.LimitTopResponse
+	Charts   *graph.Charts
+	rates    map[string]map[string]float64 // by decision and policy
+	partial  bool                          // whether rates may lack policies that have traffic
+}
+
+// Rate returns the decisions of a policy per second, or NaN if they are unknown.
+func (d *listData) Rate(decision, policy string) float64 {
+	rate, found := d.rates[decision][policy]
+	if d.rates[decision] == nil || d.partial && !found {
+		return math.NaN()
+	}
+	return rate
+}
+
+func (d *listData) loadRates(ctx context.Context, r *page.Request) error {
+	names := []string{"allowed", "denied", "shadow_denied"}
+	var queries []*graph.Query
+	for _, name := range names {
+		queries = append(queries, &graph.Query{Metric: decisions, Where: []string{"decision=" + name}, By: "policy", Seconds: 30, Points: 1, Limit: 1000})
+	}
+	results, err := graph.Load(ctx, r, queries...)
+	for i, result := range results {
+		if result.Hidden {
+			continue
+		}
+		d.rates[names[i]], d.partial = map[string]float64{}, d.partial || result.Incomplete
+		for _, s := range result.Series {
+			d.rates[names[i]][s.Name] = s.Values[len(s.Values)-1]
+		}
+	}
+	return err
+}
+
+func list(r *page.Request) (any, error) {
+	r.Title = "Rate limits"
+	d := &listData{rates: map[string]map[string]float64{}}
+	d.Charts = graph.Draw(r, graph.Chart{Title: "Decisions per second", Query: &graph.Query{Metric: decisions, By: "decision"}})
+	r.Go("the rates", func(ctx context.Context) error { return d.loadRates(ctx, r) })
+	r.Go("the denied clients", loadTop(r, &pb.LimitTopRequest{PageSize: 5}, &d.Top))
+	r.Need(func(ctx context.Context) (err error) {
+		d.Policies, err = findPolicies(ctx, r, r.Get("q"), r.Get("cursor"))
+		r.Costly = r.Get("q") != "" && (d.Policies.Total > scanSize || r.Get("cursor") != "")
+		return err
+	})
+	return d, r.Wait()
+}
+
+func search(r *page.Request, text string) (hits []page.Hit, _ error) {
+	if r.Principal.May(access.Read, access.Limits, text) { // a refusal would go into the audit log
+		hits = exactHits(r, text)
+	}
+	found, err := findPolicies(r.Context(), r, text, "")
+	for _, p := range found.Rows {
+		if p.Name != text {
+			hits = append(hits, page.Hit{Kind: "Rate limit", Title: p.Name, URL: policyURL(p)})
+		}
+	}
+	return hits, err
+}
+
+// exactHits finds a policy by its name or id, and a client that has used some of its quota.
+func exactHits(r *page.Request, text string) (hits []page.Hit) {
+	if p, err := getPolicy(r.Context(), r, text); err == nil {
+		hits = append(hits, page.Hit{Kind: "Rate limit", Title: p.Name, URL: policyURL(p)})
+	}
+	q := &pb.LimitStatusRequest{ClientId: text}
+	m, _ := pb.NewLimitsClient(r.Conn).Status(r.Context(), q) // most texts are not clients
+	for _, l := range m.GetPolicies() {
+		if l.CurrentUsage > 0 || l.Denied {
+			hits = append(hits, page.Hit{Kind: "Client of rate limits", Title: text, URL: page.URL("limit-client", "client_id", text)})
+			break
+		}
+	}
+	return hits
+}

@@ -1,0 +1,265 @@
+package limits
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"net/url"
+	"slices"
+	"strconv"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/console/ui/form"
+	"github.com/holdfastdb/holdfast/console/ui/graph"
+	"github.com/holdfastdb/holdfast/console/ui/page"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+var policyFields = form.Fields{
+	{Name: "name", Label: "Name", Required: true},
+	{Name: "rate_limit", Flag: "rate", Label: "Rate", Help: "Tokens per window.", Required: true},
+	{Name: "time_window", Flag: "window", Label: "Window in seconds", Help: "Leave empty if you choose a calendar."},
+	{Name: "algorithm", Label: "Algorithm", Choices: []string{"token_bucket", "sliding_window", "sliding_log", "fixed_window", "leaky_bucket", "concurrency"}},
+	{Name: "burst_capacity", Flag: "burst", Label: "Burst", Help: "For buckets. Empty for the default."},
+	{Name: "calendar", Label: "Calendar", Help: "For fixed_window.", Choices: []string{"", "minute", "hour", "day", "week", "month", "year"}},
+	{Name: "scope", Label: "Scope", Help: "client, api_key, ip, region or resource. Join several with +."},
+	{Name: "resource", Label: "Resource", Help: "A name, or a prefix and *. Empty for all."},
+	{Name: "time_zone", Label: "Time zone", Help: "Of the calendar. Empty for UTC."},
+	{Name: "active", Label: "Active", Choices: form.Switch()},
+	{Name: "shadow", Label: "Shadow", Help: "Count, but never deny.", Choices: form.Switch()},
+	{Name: "rollout_percent", Flag: "rollout", Label: "Rollout in percent"},
+	{Name: "priority", Label: "Priority", Help: "In each scope, the highest priority applies."},
+	{Name: "on_unavailable", Label: "SDK fallback", Help: "Applies while the cluster is unreachable.", Choices: []string{"local", "allow", "deny"}},
+	{Name: "description", Label: "Description", Long: true},
+}
+
+// defaults returns what a new policy has unless its request says otherwise.
+func defaults() url.Values {
+	return url.Values{
+		"algorithm": {"token_bucket"}, "scope": {"client"}, "active": {"true"}, "shadow": {"false"}, "rollout_percent": {"100"},
+		"priority": {"0"}, "on_unavailable": {"local"},
+	}
+}
+
+func valuesOf(p *pb.Policy) url.Values {
+	values := policyFields.Values(p)
+	if p.Calendar != "" {
+		values.Del("time_window")
+	}
+	if p.BurstCapacity == 0 {
+		values.Del("burst_capacity")
+	}
+	return values
+}
+
+func policyURL(p *pb.Policy) string { return page.URL("limit", "policy", p.Name) }
+
+func getPolicy(ctx context.Context, r *page.Request, idOrName string) (*pb.Policy, error) {
+	return pb.NewPoliciesClient(r.Conn).GetPolicy(ctx, &pb.GetPolicyRequest{PolicyId: idOrName})
+}
+
+// policyData is for the pages of one policy. Each sets the fields that it shows.
+type policyData struct {
+	Policy     *pb.Policy
+	Unassigned bool
+	Top        *pb.LimitTopResponse
+	Charts     *graph.Charts
+	Clients    clientList
+	Changes    listing[change]
+	Values     url.Values
+}
+
+// load reads the policy in the URL, and waits for all calls of the page.
+func (d *policyData) load(r *page.Request) error {
+	r.Need(func(ctx context.Context) (err error) {
+		d.Policy, err = getPolicy(ctx, r, r.Get("policy"))
+		return err
+	})
+	if err := r.Wait(); err != nil {
+		return err
+	}
+	r.Title = d.Policy.Name
+	return nil
+}
+
+func policy(r *page.Request) (any, error) {
+	d, name := &policyData{}, r.Get("policy")
+	d.Charts = graph.Draw(r, graph.Chart{Title: "Decisions per second", Query: &graph.Query{Metric: decisions, Where: []string{"policy=" + name}, By: "decision"}})
+	r.Go("the denied clients", loadTop(r, &pb.LimitTopRequest{Policy: name, PageSize: 5}, &d.Top))
+	r.Go("the clients", func(ctx context.Context) error {
+		// The token is before all ids. Without one, the service would count the clients.
+		m, err := pb.NewPoliciesClient(r.Conn).ListClients(ctx, &pb.ListClientsRequest{PolicyId: name, PageSize: 1, PageToken: "\x00"})
+		d.Unassigned = err == nil && len(m.Clients) == 0
+		return err
+	})
+	err := d.load(r)
+	if err == nil && d.Policy.Name != name { // metrics have names, not ids
+		return page.Redirect(policyURL(d.Policy)), nil
+	}
+	return d, err
+}
+
+// editor returns the values of a policy or of a new one. The URL can replace them.
+func editor(r *page.Request) (any, error) {
+	d := &policyData{Values: defaults()}
+	if r.Get("policy") != "" {
+		if err := d.load(r); err != nil {
+			return nil, err
+		}
+		d.Values = valuesOf(d.Policy)
+	}
+	maps.Copy(d.Values, policyFields.Changed(d.Values, r.Values))
+	return d, nil
+}
+
+func create(r *page.Request) (page.Done, error) {
+	q, given := &pb.CreatePolicyRequest{}, policyFields.Changed(defaults(), policyFields.Changed(nil, r.Values))
+	if err := policyFields.Fill(q, given); err != nil {
+		return page.Done{}, err
+	}
+	p, err := pb.NewPoliciesClient(r.Conn).CreatePolicy(r.Context(), q)
+	if err != nil {
+		return page.Done{}, err
+	}
+	return page.Done{Message: "Created " + p.Name + ".", Command: form.Command("policy create", policyFields.Flags(q)), To: policyURL(p)}, nil
+}
+
+// edit is a change of a policy. It has only the changed fields, so that a default burst keeps following the rate.
+type edit struct {
+	old, changed url.Values
+	request      pb.UpdatePolicyRequest
+}
+
+func readEdit(r *page.Request) (*edit, error) {
+	p, err := getPolicy(r.Context(), r, r.Get("policy"))
+	if err != nil {
+		return nil, err
+	}
+	if seen := r.Get("revision"); seen != "" && seen != fmt.Sprint(p.Revision) {
+		return nil, serve.Errorf(serve.Conflict, "%s has changed since you opened it: open it again to see revision %d", p.Name, p.Revision)
+	}
+	e := &edit{old: valuesOf(p), request: pb.UpdatePolicyRequest{PolicyId: p.PolicyId, ExpectedRevision: p.Revision}}
+	e.changed = policyFields.Changed(e.old, r.Values)
+	for _, name := range []string{"burst_capacity", "time_window"} {
+		if e.changed.Has(name) && e.changed.Get(name) == "" {
+			e.changed.Set(name, "0")
+		}
+	}
+	return e, policyFields.Fill(&e.request, e.changed)
+}
+
+func (e *edit) command() string {
+	return form.Command("policy update", policyFields.Flags(&e.request), e.old.Get("name"))
+}
+
+// undo returns nil for changes that the old values would not reverse, because the service derives fields from them.
+func (e *edit) undo(now *pb.Policy) *page.Form {
+	if slices.ContainsFunc([]string{"algorithm", "calendar", "burst_capacity"}, e.changed.Has) {
+		return nil
+	}
+	values := url.Values{"policy": {now.PolicyId}, "revision": {fmt.Sprint(now.Revision)}}
+	for name := range e.changed {
+		values.Set(name, e.old.Get(name))
+	}
+	return &page.Form{Path: "limit-set", Values: values}
+}
+
+func planUpdate(r *page.Request) (page.Plan, error) {
+	e, err := readEdit(r)
+	if err != nil {
+		return page.Plan{}, err
+	}
+	steps := []string{"The change applies on all nodes at once."}
+	if e.old.Has("burst_capacity") && !e.changed.Has("burst_capacity") && (e.changed.Has("rate_limit") || e.changed.Has("algorithm")) {
+		steps = append(steps, "The burst may change too: a default burst follows the rate, and a new algorithm starts with its default.")
+	}
+	return page.Plan{
+		Title: "Change " + e.old.Get("name"), Steps: steps, Before: policyFields.Text(e.old), After: policyFields.Text(e.old, e.changed),
+		Command: e.command(), Button: "Save",
+	}, nil
+}
+
+func update(r *page.Request) (page.Done, error) {
+	e, err := readEdit(r)
+	if err != nil {
+		return page.Done{}, err
+	}
+	p, err := pb.NewPoliciesClient(r.Conn).UpdatePolicy(r.Context(), &e.request)
+	if err != nil {
+		return page.Done{}, err
+	}
+	if p.Revision == e.request.ExpectedRevision {
+		return page.Done{Message: "Nothing has changed.", To: policyURL(p)}, nil
+	}
+	return page.Done{Message: fmt.Sprintf("Saved revision %d of %s.", p.Revision, p.Name), Command: e.command(), Undo: e.undo(p), To: policyURL(p)}, nil
+}
+
+func planRemove(r *page.Request) (page.Plan, error) {
+	p, err := getPolicy(r.Context(), r, r.Get("policy"))
+	if err != nil {
+		return page.Plan{}, err
+	}
+	return page.Plan{
+		Title: "Delete the policy " + p.Name, Command: form.Command("policy delete", nil, p.Name), Button: "Delete", Name: p.Name,
+		Steps:  []string{"The policy and its assignments are deleted. To keep them, switch the policy off instead."},
+		Before: policyFields.Text(valuesOf(p)),
+	}, nil
+}
+
+func remove(r *page.Request) (page.Done, error) {
+	_, err := pb.NewPoliciesClient(r.Conn).DeletePolicy(r.Context(), &pb.DeletePolicyRequest{PolicyId: r.Get("policy")})
+	return page.Done{Message: "Deleted the policy.", To: "limits"}, err
+}
+
+// change is an entry in the history of a policy.
+type change struct {
+	*pb.PolicyChange
+	Diff []page.Line
+	// Restore is the URL of the editor with the values of this revision.
+	Restore string
+}
+
+func history(r *page.Request) (any, error) {
+	skip, err := r.Uint("cursor")
+	if err != nil {
+		return nil, err
+	}
+	var all []*pb.PolicyChange
+	r.Need(func(ctx context.Context) error {
+		m, err := pb.NewPoliciesClient(r.Conn).PolicyHistory(ctx, &pb.PolicyHistoryRequest{PolicyId: r.Get("policy")})
+		all = m.GetChanges()
+		return err
+	})
+	d := &policyData{}
+	if err := d.load(r); err != nil {
+		return nil, err
+	}
+	if all = all[min(skip, uint64(len(all))):]; len(all) > pageSize {
+		d.Changes.Next = strconv.FormatUint(skip+pageSize, 10)
+	}
+	for i, c := range all[:min(len(all), pageSize)] {
+		d.Changes.Rows = append(d.Changes.Rows, describe(c, all[i+1:], d.Policy))
+	}
+	return d, nil
+}
+
+func describe(c *pb.PolicyChange, older []*pb.PolicyChange, current *pb.Policy) change {
+	if c.Policy == nil {
+		return change{PolicyChange: c}
+	}
+	before, values := "", valuesOf(c.Policy)
+	if i := slices.IndexFunc(older, func(c *pb.PolicyChange) bool { return c.Policy != nil }); i >= 0 {
+		before = policyFields.Text(valuesOf(older[i].Policy))
+	}
+	diff := slices.DeleteFunc(page.Diff(before, policyFields.Text(values)), func(l page.Line) bool { return l.Sign != "+" && l.Sign != "-" })
+	return change{c, diff, editorURL(current.Name, policyFields, values)}
+}
+
+// editorURL returns the URL of the editor with values for some fields. policy is empty for a new one.
+func editorURL(policy string, fields form.Fields, values url.Values) string {
+	query := url.Values{"policy": {policy}}
+	for _, f := range fields {
+		query.Set(f.Name, values.Get(f.Name))
+	}
+	return "limit-edit?" + query.Encode()
+}

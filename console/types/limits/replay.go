@@ -1,0 +1,110 @@
+package limits
+
+import (
+	"bytes"
+	"compress/gzip"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"sync/atomic"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/console/ui/form"
+	"github.com/holdfastdb/holdfast/console/ui/page"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/limits/replay"
+)
+
+const (
+	maxLogBytes = 32 << 20 // after decompression
+	maxRequests = 100_000
+	maxLines    = 2 * maxRequests // unreadable lines take time too
+	tooLarge    = "use holdfast limit replay for larger logs"
+)
+
+var (
+	ruleFields  = policyFields.Only("rate_limit", "time_window", "algorithm", "burst_capacity", "calendar")
+	draftFields = slices.Concat(ruleFields, form.Fields{{Name: "key", Label: "Identify clients by", Choices: replay.Keys()}})
+)
+
+// replayer runs one replay at a time, because replays take memory and CPU from a node that serves requests.
+type replayer struct{ busy atomic.Bool }
+
+type replayed struct {
+	replay.Result
+	Share  float64 // of denied requests
+	Editor string  // the URL that turns the draft into a policy
+}
+
+func (p *replayer) replay(r *page.Request) (page.Done, error) {
+	// No service takes part in a replay. This call refuses viewers without a role for limits.
+	if _, err := pb.NewPoliciesClient(r.Conn).ListPolicies(r.Context(), &pb.ListPoliciesRequest{PageSize: 1}); err != nil {
+		return page.Done{}, err
+	}
+	q, given := &pb.CreatePolicyRequest{}, draftFields.Changed(nil, r.Values)
+	if err := ruleFields.Fill(q, given); err != nil {
+		return page.Done{}, err
+	}
+	limiter, err := replay.NewLimiter(replay.Limit{Algorithm: q.Algorithm, Calendar: q.Calendar, Rate: q.RateLimit, Burst: q.BurstCapacity, Window: q.TimeWindow}, "")
+	if err != nil {
+		return page.Done{}, page.Invalidf("%v", err)
+	}
+	if !slices.Contains(replay.Keys(), r.Get("key")) {
+		return page.Done{}, page.Invalidf("key: use one of %s", strings.Join(replay.Keys(), ", "))
+	}
+	if p.busy.Swap(true) {
+		return page.Done{}, serve.Errorf(serve.Overloaded, "this node is replaying another log: try again in a few seconds")
+	}
+	defer p.busy.Store(false)
+	requests, skipped, err := readUpload(r)
+	if err != nil {
+		return page.Done{}, page.Invalidf("access log: %v", err)
+	}
+	d := &replayed{Result: replay.Result{Skipped: skipped}, Editor: editorURL(r.Get("policy"), ruleFields, given)}
+	for _, q := range requests {
+		if r.Context().Err() != nil {
+			return page.Done{}, page.Invalidf("the replay took too long: %s", tooLarge)
+		}
+		d.Count(q, limiter.Allow(q))
+	}
+	d.Finish(20)
+	d.Share = float64(d.Denied) / float64(max(d.Requests, 1))
+	command := form.Command("limit replay", append(ruleFields.Flags(q), "--key="+r.Get("key")), "access.log")
+	return page.Done{Message: "Replayed the log. Nothing was stored.", Command: command, Show: d}, nil
+}
+
+func readUpload(r *page.Request) ([]replay.Request, int, error) {
+	file, header, err := r.HTTP.FormFile("log")
+	if err != nil {
+		return nil, 0, page.Invalidf("choose a file")
+	}
+	defer file.Close()
+	log := &io.LimitedReader{R: file, N: maxLogBytes + 1}
+	if strings.HasSuffix(header.Filename, ".gz") {
+		if log.R, err = gzip.NewReader(file); err != nil {
+			return nil, 0, err
+		}
+	}
+	count := 0
+	requests, skipped, err := replay.Read(io.TeeReader(log, new(lineLimit)), r.Get("key"), func(int) error {
+		if count++; count > maxRequests {
+			return fmt.Errorf("more than %s requests: %s", page.Number(maxRequests), tooLarge)
+		}
+		return r.Context().Err()
+	})
+	if log.N == 0 {
+		err = fmt.Errorf("more than %s: %s", page.Bytes(maxLogBytes), tooLarge)
+	}
+	return requests, skipped, err
+}
+
+// lineLimit is a writer that fails after maxLines.
+type lineLimit struct{ lines int }
+
+func (l *lineLimit) Write(b []byte) (int, error) {
+	if l.lines += bytes.Count(b, []byte("\n")); l.lines > maxLines {
+		return 0, fmt.Errorf("more than %s lines: %s", page.Number(maxLines), tooLarge)
+	}
+	return len(b), nil
+}

@@ -1,0 +1,159 @@
+package links
+
+import (
+	"net/url"
+	"slices"
+	"strconv"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/console/ui/form"
+	"github.com/holdfastdb/holdfast/console/ui/page"
+)
+
+var (
+	common = form.Fields{
+		{Name: "title", Label: "Title"},
+		{Name: "user_id", Flag: "user", Label: "Owner"},
+		{Name: "expires_at", Flag: "expires-in", Label: "Expires (UTC)", Help: "Never if empty.", Time: true},
+		{Name: "max_clicks", Label: "Limit on clicks", Help: "None if empty."},
+	}
+	tags      = form.Fields{{Name: "tags", Flag: "tag", Label: "Tags", Help: "One on each line.", Long: true}}
+	creatable = slices.Concat(form.Fields{
+		{Name: "alias", Label: "Code", Help: "Random if empty."},
+		{Name: "domain", Label: "Domain", Help: "The default domain if empty."},
+	}, common, tags)
+	editable = slices.Concat(form.Fields{{Name: "long_url", Label: "Target", Long: true}}, common, form.Fields{
+		{Name: "redirect_status", Label: "Status of the redirect", Help: "301, 302, 307 or 308."},
+		{Name: "forward_query", Label: "Add the visitor's query to the target", Choices: form.Switch()},
+		{Name: "utm.source", Label: "UTM source"},
+		{Name: "utm.medium", Label: "UTM medium"},
+		{Name: "utm.campaign", Label: "UTM campaign"},
+		{Name: "utm.term", Label: "UTM term"},
+		{Name: "utm.content", Label: "UTM content"},
+		{Name: "rules", Flag: "rule", Label: "Rules", Help: "One on each line, such as device=ios,country=CH,language=de,long_url=https://example.com/ios. The first match applies.", Long: true},
+	}, tags)
+	// clearable has the fields that an update removes by name.
+	clearable = []string{"title", "user_id", "expires_at", "max_clicks", "tags", "rules"}
+)
+
+// passwordFlag keeps the password out of the command that is shown.
+const passwordFlag = "--password=PASSWORD" //nolint:gosec // a placeholder
+
+// command returns the command line for the link of a form.
+func command(r *page.Request, verb string, flags ...string) string {
+	if domain := r.Get("domain"); domain != "" {
+		flags = append(flags, "--domain="+domain)
+	}
+	return form.Command("link "+verb, flags, r.Text("code"))
+}
+
+func create(r *page.Request) (page.Done, error) {
+	q := &pb.CreateRequest{LongUrl: r.Get("url"), Password: r.Text("password")}
+	if err := creatable.Read(r, q); err != nil {
+		return page.Done{}, err
+	}
+	flags := creatable.Flags(q)
+	if q.Password != "" {
+		flags = append(flags, passwordFlag)
+	}
+	l, err := pb.NewLinksClient(r.Conn).Create(r.Context(), q)
+	return page.Done{Message: "Created " + l.GetShortUrl(), Command: form.Command("link create", flags, l.GetLongUrl()), To: urlOf("link", l)}, err
+}
+
+func showSettings(r *page.Request) (any, error) { return new(linkView).load(r) }
+
+// edited returns the request with the user's changes of a link.
+func edited(r *page.Request, l *pb.Link) (*pb.UpdateRequest, error) {
+	q := &pb.UpdateRequest{ShortCode: l.ShortCode, Domain: l.Domain, Utm: proto.CloneOf(l.Utm)} // Utm is replaced as a whole
+	emptied, err := editable.Edit(r, l, q)
+	for _, name := range emptied {
+		if m := q.ProtoReflect(); slices.Contains(clearable, name) {
+			m.Clear(m.Descriptor().Fields().ByTextName(name))
+			q.Clear = append(q.Clear, name)
+		}
+	}
+	if proto.Equal(q.Utm, l.Utm) {
+		q.Utm = nil
+	} else if proto.Size(q.Utm) == 0 {
+		q.Utm, q.Clear = nil, append(q.Clear, "utm")
+	}
+	if alias := r.Get("alias"); alias != "" && alias != r.Get("code") {
+		q.Alias = &alias
+	}
+	if password := r.Text("password"); password != "" {
+		q.Password = &password
+	}
+	if r.Get("no_password") != "" {
+		q.Clear = append(q.Clear, "password")
+	}
+	return q, err
+}
+
+func update(r *page.Request) (page.Done, error) {
+	l, err := resolve(r.Context(), r)
+	if err != nil {
+		return page.Done{}, err
+	}
+	q, err := edited(r, l)
+	if err != nil {
+		return page.Done{}, err
+	}
+	flags := append(editable.Flags(q), form.Fields{{Name: "alias"}, {Name: "clear"}}.Flags(q)...)
+	if q.Password != nil {
+		flags = append(flags, passwordFlag)
+	}
+	if len(flags) == 0 {
+		return page.Done{}, page.Invalidf("the form has no changes")
+	}
+	l, err = pb.NewLinksClient(r.Conn).Update(r.Context(), q)
+	return page.Done{Message: "Saved " + l.GetShortCode(), Command: command(r, "update", flags...), To: urlOf("link", l)}, err
+}
+
+func setActive(r *page.Request) (page.Done, error) {
+	active, message := r.Get("active") == "true", "Switched off "
+	if active {
+		message = "Switched on "
+	}
+	q := &pb.UpdateRequest{ShortCode: r.Text("code"), Domain: r.Get("domain"), Active: &active}
+	_, err := pb.NewLinksClient(r.Conn).Update(r.Context(), q)
+	return page.Done{
+		Message: message + q.ShortCode, Command: command(r, "update", "--active="+strconv.FormatBool(active)),
+		Undo: &page.Form{Path: "link-switch", Values: url.Values{"code": {q.ShortCode}, "domain": {q.Domain}, "active": {strconv.FormatBool(!active)}}},
+	}, err
+}
+
+func planTakeDown(r *page.Request) (page.Plan, error) {
+	if r.Get("lift") != "" {
+		return page.Plan{
+			Title: "Lift the takedown of " + r.Text("code"), Steps: []string{"The link works again, unless it is switched off or has expired."},
+			Command: command(r, "takedown", "--lift"), Button: "Lift the takedown",
+		}, nil
+	}
+	return page.Plan{
+		Title: "Take down " + r.Text("code"), Steps: []string{"The link stops working, and its code stays taken.", "Only an administrator can lift the takedown."},
+		Command: command(r, "takedown", "--reason="+r.Get("reason")), Button: "Take down",
+	}, nil
+}
+
+func takeDown(r *page.Request) (page.Done, error) {
+	q, message := &pb.TakeDownRequest{ShortCode: r.Text("code"), Domain: r.Get("domain"), Reason: r.Get("reason"), Lift: r.Get("lift") != ""}, "Took down "
+	if q.Lift {
+		message = "Lifted the takedown of "
+	}
+	_, err := pb.NewLinksClient(r.Conn).TakeDown(r.Context(), q)
+	return page.Done{Message: message + q.ShortCode}, err
+}
+
+func planRemove(r *page.Request) (page.Plan, error) {
+	return page.Plan{
+		Title: "Delete the link " + r.Text("code"), Steps: []string{"The link stops working, and its code can be used again.", "Its statistics are deleted."},
+		Command: command(r, "delete"), Button: "Delete", Name: r.Text("code"),
+	}, nil
+}
+
+func remove(r *page.Request) (page.Done, error) {
+	_, err := pb.NewLinksClient(r.Conn).Delete(r.Context(), &pb.DeleteRequest{ShortCode: r.Text("code"), Domain: r.Get("domain")})
+	return page.Done{Message: "Deleted " + r.Text("code"), To: "links"}, err
+}

@@ -1,0 +1,90 @@
+package queues
+
+import (
+	"context"
+	"fmt"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/console/ui/form"
+	"github.com/holdfastdb/holdfast/console/ui/page"
+)
+
+// actions describes what can be done to tasks, by the names of the API.
+var actions = map[string]struct{ verb, effect string }{
+	"retry":  {"Retry", "A retried task is due now, even if it was scheduled for later. A finished one gets all its attempts again."},
+	"cancel": {"Cancel", "A cancelled task does not start, and cannot be completed if it is running. Tasks that depend on it can fail."},
+	"delete": {"Discard", "A discarded task is deleted with its payload and timeline. This cannot be undone."},
+}
+
+func jobRequest(r *page.Request) (*pb.JobRequest, error) {
+	q := &pb.JobRequest{Queue: r.Text("queue"), Action: r.Get("do")}
+	if _, ok := actions[q.Action]; !ok {
+		return nil, page.Invalidf("the action must be retry, cancel or delete")
+	}
+	return q, filter.Read(r, q)
+}
+
+func jobCommand(q *pb.JobRequest) string {
+	flags := filter.Flags(q)
+	if len(flags) == 0 {
+		flags = []string{"--all"}
+	}
+	return form.Command("queue job start", flags, q.Queue, q.Action)
+}
+
+func planJob(r *page.Request) (page.Plan, error) {
+	q, err := jobRequest(r)
+	if err != nil {
+		return page.Plan{}, err
+	}
+	// Queues count their tasks only by state and type.
+	list, err := pb.NewQueuesClient(r.Conn).ListTasks(r.Context(), &pb.ListTasksRequest{Queue: q.Queue, State: q.State, Type: q.Type, PageSize: 1, OmitPayload: true})
+	if err != nil {
+		return page.Plan{}, err
+	}
+	count, action := page.Number(list.GetTotal()), actions[q.Action]
+	if q.Group != "" || q.ErrorContains != "" || q.CreatedAfter != nil || q.CreatedBefore != nil {
+		count = "at most " + count
+	}
+	plan := page.Plan{Title: fmt.Sprintf("%s all matching tasks of %s", action.verb, q.Queue), Command: jobCommand(q), Button: action.verb + " the tasks"}
+	for _, f := range filter {
+		if value := r.Get(f.Name); value != "" {
+			plan.Steps = append(plan.Steps, f.Label+": "+value)
+		}
+	}
+	plan.Steps = append(plan.Steps, "Tasks that match now: "+count, action.effect, "The cluster does this as one job, which goes on if you close the page or a node fails.")
+	if q.Action != "retry" || q.State == "" || q.State == "scheduled" {
+		plan.Name = q.Queue
+	}
+	return plan, nil
+}
+
+func startJob(r *page.Request) (page.Done, error) {
+	q, err := jobRequest(r)
+	if err != nil {
+		return page.Done{}, err
+	}
+	job, err := pb.NewQueuesClient(r.Conn).StartJob(r.Context(), q)
+	return page.Done{Message: "Started job " + job.GetJobId(), Command: jobCommand(q), To: page.URL("job", "queue", q.Queue, "id", job.GetJobId())}, err
+}
+
+func showJob(r *page.Request) (any, error) {
+	var job *pb.Job
+	r.Need(func(ctx context.Context) (err error) {
+		job, err = pb.NewQueuesClient(r.Conn).GetJob(ctx, &pb.GetJobRequest{Queue: r.Text("queue"), JobId: r.Get("id")})
+		return err
+	})
+	if err := r.Wait(); err != nil {
+		return nil, err
+	}
+	if r.Title = fmt.Sprintf("Job %s: %s tasks of %s", job.JobId, actions[job.Action].verb, job.Queue); job.Done {
+		r.Live = ""
+	}
+	return job, nil
+}
+
+func stopJob(r *page.Request) (page.Done, error) {
+	q := &pb.GetJobRequest{Queue: r.Text("queue"), JobId: r.Get("id")}
+	_, err := pb.NewQueuesClient(r.Conn).StopJob(r.Context(), q)
+	return page.Done{Message: "Job " + q.JobId + " has ended. Its changes stay.", Command: form.Command("queue job stop", nil, q.Queue, q.JobId)}, err
+}

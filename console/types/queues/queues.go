@@ -1,0 +1,125 @@
+package queues
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"net/url"
+	"slices"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/console/ui/chart"
+	"github.com/holdfastdb/holdfast/console/ui/form"
+	"github.com/holdfastdb/holdfast/console/ui/graph"
+	"github.com/holdfastdb/holdfast/console/ui/page"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+)
+
+// The metrics of events.
+const (
+	queueEvents = "holdfast_queue_events_total" // only of the largest queues
+	allEvents   = "holdfast_queue_node_events_total"
+)
+
+// ranks has the figures by which queues can be sorted.
+var ranks = map[string]func(*pb.Queue) float64{
+	"backlog": func(q *pb.Queue) float64 { return float64(q.Backlog) },
+	"oldest":  (*pb.Queue).GetOldestReadySeconds,
+	"failing": func(q *pb.Queue) float64 { return q.Rates.Failed },
+	"dead":    func(q *pb.Queue) float64 { return float64(q.Depth.Dead) },
+}
+
+type queueList struct {
+	*pb.ListQueuesResponse
+	Ranked  int // the number of queues that were compared
+	Charts  *graph.Charts
+	Partial bool // the charts have only the largest queues
+}
+
+func listQueues(r *page.Request) (any, error) {
+	events := queueEvents
+	if r.Principal.MayAll(access.Read, access.Queues, "") {
+		events = allEvents
+	}
+	d := &queueList{Charts: graph.Draw(r, charts(events)...), Partial: events == queueEvents}
+	q, rank := &pb.ListQueuesRequest{Prefix: r.Get("q"), PageSize: pageSize, PageToken: r.Get("cursor")}, ranks[r.Get("sort")]
+	if rank != nil {
+		q.PageSize = sampleSize
+	}
+	r.Need(func(ctx context.Context) (err error) {
+		d.ListQueuesResponse, err = pb.NewQueuesClient(r.Conn).ListQueues(ctx, q)
+		return err
+	})
+	if err := r.Wait(); err != nil || rank == nil {
+		return d, err
+	}
+	slices.SortStableFunc(d.Queues, func(a, b *pb.Queue) int { return cmp.Compare(rank(b), rank(a)) })
+	d.Ranked, d.Queues = len(d.Queues), d.Queues[:min(len(d.Queues), pageSize)]
+	r.Costly = d.Ranked > pageSize
+	return d, nil
+}
+
+func charts(eventMetric string, where ...string) []graph.Chart {
+	states := []string{"state=waiting", "state=scheduled", "state=ready", "state=running", "state=retrying", "state=dead"}
+	events := []string{"event=enqueued", "event=completed", "event=failed", "event=lease_expired"}
+	return []graph.Chart{
+		{Title: "Tasks by state", Query: &graph.Query{Metric: "holdfast_queue_tasks", By: "state", Where: append(states, where...)}},
+		{Title: "Events per second", Query: &graph.Query{Metric: eventMetric, By: "event", Where: append(events, where...)}},
+	}
+}
+
+// needQueue loads the queue that a view is about.
+func needQueue(r *page.Request, to **pb.Queue) {
+	r.Title = cmp.Or(r.Text("queue"), r.Title)
+	r.Need(func(ctx context.Context) (err error) {
+		*to, err = pb.NewQueuesClient(r.Conn).GetQueue(ctx, &pb.QueueRequest{Queue: r.Text("queue")})
+		return err
+	})
+}
+
+type queueView struct {
+	Queue  *pb.Queue
+	Charts *graph.Charts
+}
+
+func showQueue(r *page.Request) (any, error) {
+	own := "queue=" + r.Text("queue")
+	d := &queueView{Charts: graph.Draw(r, append(charts(queueEvents, own), graph.Chart{
+		Title: "Wait of the oldest ready task", Format: graph.Seconds,
+		Query: &graph.Query{Metric: "holdfast_queue_oldest_seconds", Where: []string{own}, Max: true},
+	})...)}
+	needQueue(r, &d.Queue)
+	return d, r.Wait()
+}
+
+// Priorities returns the chart of the ready tasks.
+func (d *queueView) Priorities() chart.Bars {
+	c := chart.Bars{Title: "Ready tasks by priority, most urgent first"}
+	for _, p := range slices.Sorted(maps.Keys(d.Queue.ReadyByPriority)) {
+		c.Bars = append(c.Bars, chart.Bar{Label: fmt.Sprint("Priority ", p), Value: float64(d.Queue.ReadyByPriority[p])})
+	}
+	return c
+}
+
+func pause(r *page.Request) (page.Done, error) {
+	q := &pb.PauseRequest{Queue: r.Text("queue"), Type: r.Text("type")}
+	_, err := pb.NewQueuesClient(r.Conn).Pause(r.Context(), q)
+	return switched(q, "Paused ", "pause", "resume"), err
+}
+
+func resume(r *page.Request) (page.Done, error) {
+	q := &pb.PauseRequest{Queue: r.Text("queue"), Type: r.Text("type")}
+	_, err := pb.NewQueuesClient(r.Conn).Resume(r.Context(), q)
+	return switched(q, "Resumed ", "resume", "pause"), err
+}
+
+func switched(q *pb.PauseRequest, message, verb, opposite string) page.Done {
+	if q.Type != "" {
+		message += "the type " + q.Type + " in "
+	}
+	return page.Done{
+		Message: message + q.Queue, Command: form.Command("queue "+verb, form.Fields{{Name: "type"}}.Flags(q), q.Queue),
+		Undo: &page.Form{Path: "queue-" + opposite, Values: url.Values{"queue": {q.Queue}, "type": {q.Type}}},
+	}
+}

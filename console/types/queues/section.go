@@ -1,0 +1,104 @@
+// Package queues is the console's section for queues, tasks, workflows and recurring tasks.
+package queues
+
+import (
+	"context"
+	"embed"
+	"html/template"
+	"math"
+	"strings"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/console/ui/graph"
+	"github.com/holdfastdb/holdfast/console/ui/page"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+)
+
+//go:embed *.html
+var templates embed.FS
+
+const (
+	pageSize = 50
+	// sampleSize is the number of queues that are ranked, and of tasks that are grouped by worker.
+	sampleSize = 1000
+	hitsOfKind = 5
+)
+
+// Section returns the section.
+func Section() page.Section {
+	return page.Section{
+		Title: "Queues", Area: access.Queues, Templates: templates, Search: search,
+		Funcs: template.FuncMap{
+			"seconds": graph.Seconds, "states": statesOf, "tone": toneOf, "can": can, "headline": headline, "payload": payloadText,
+			"words": strings.NewReplacer("_", " ").Replace, "settings": settings.Editor,
+			"rate": func(v float64) string { return page.Short(math.Round(100*v) / 100) },
+		},
+		Views: []page.View{
+			{Path: "queues", Title: "Queues", Template: "queues", Tab: true, Live: page.Numbers, Shared: true, Load: listQueues},
+			{Path: "schedules", Title: "Recurring tasks", Template: "schedules", Tab: true, Live: page.Numbers, Load: listSchedules},
+			{Path: "schedule", Title: "Recurring task", Template: "schedule", Live: page.Numbers, Load: showSchedule},
+			{Path: "queue", Title: "Queue", Template: "queue", Live: page.Numbers, Shared: true, Load: showQueue},
+			{Path: "queue-workers", Title: "Workers", Template: "workers", Live: page.Numbers, Load: showWorkers},
+			{Path: "queue-settings", Title: "Settings", Template: "settings", Load: showSettings},
+			{Path: "tasks", Title: "Tasks", Template: "tasks", Live: page.Numbers, Load: listTasks},
+			{Path: "task", Title: "Task", Template: "task", Live: page.Numbers, Load: showTask},
+			{Path: "job", Title: "Job", Template: "job", Live: page.Numbers, Shared: true, Load: showJob},
+			{Path: "workflow", Title: "Workflow", Template: "workflow", Live: page.Numbers, Shared: true, Load: showWorkflow},
+		},
+		Actions: []page.Action{
+			{Path: "queue-pause", Do: pause},
+			{Path: "queue-resume", Do: resume},
+			{Path: "queue-configure", Plan: planConfigure, Do: configure},
+			{Path: "queue-remove", Plan: planRemoveQueue, Do: removeQueue},
+			{Path: "task-retry", Do: retryTask},
+			{Path: "task-cancel", Plan: planCancelTask, Do: cancelTask},
+			{Path: "task-delete", Plan: planDeleteTask, Do: deleteTask},
+			{Path: "job-start", Plan: planJob, Do: startJob},
+			{Path: "job-stop", Do: stopJob},
+			{Path: "workflow-cancel", Plan: planCancelWorkflow, Do: cancelWorkflow},
+			{Path: "schedule-pause", Do: pauseSchedule},
+			{Path: "schedule-resume", Do: resumeSchedule},
+			{Path: "schedule-delete", Plan: planDeleteSchedule, Do: deleteSchedule},
+		},
+	}
+}
+
+// search finds tasks and workflows by id, and queues and recurring tasks by the beginning of their names.
+func search(r *page.Request, text string) ([]page.Hit, error) {
+	var (
+		task      *pb.Task
+		workflow  *pb.Workflow
+		queues    *pb.ListQueuesResponse
+		schedules *pb.ListSchedulesResponse
+		hits      []page.Hit
+	)
+	if _, ok := pb.ParseID(text); ok {
+		r.Go("tasks", func(ctx context.Context) (err error) {
+			task, err = pb.NewTasksClient(r.Conn).GetTask(ctx, &pb.TaskRequest{TaskId: text, OmitPayload: true})
+			return page.UnlessAbsent(err)
+		})
+	}
+	loadWorkflow(r, text, &workflow)
+	r.Go("queues", func(ctx context.Context) (err error) {
+		queues, err = pb.NewQueuesClient(r.Conn).ListQueues(ctx, &pb.ListQueuesRequest{Prefix: text, PageSize: hitsOfKind})
+		return page.UnlessAbsent(err)
+	})
+	r.Go("recurring tasks", func(ctx context.Context) (err error) {
+		schedules, err = pb.NewSchedulesClient(r.Conn).ListSchedules(ctx, &pb.ListSchedulesRequest{Prefix: text, PageSize: hitsOfKind})
+		return page.UnlessAbsent(err)
+	})
+	err := r.Wait()
+	if task != nil {
+		hits = append(hits, page.Hit{Kind: "Task", Title: text + " in " + task.Queue + ", " + task.State, URL: page.URL("task", "id", text)})
+	}
+	if workflow != nil {
+		hits = append(hits, page.Hit{Kind: "Workflow", Title: text, URL: page.URL("workflow", "id", text)})
+	}
+	for _, q := range queues.GetQueues() {
+		hits = append(hits, page.Hit{Kind: "Queue", Title: q.Queue, URL: page.URL("queue", "queue", q.Queue)})
+	}
+	for _, s := range schedules.GetSchedules() {
+		hits = append(hits, page.Hit{Kind: "Recurring task", Title: s.Name, URL: page.URL("schedule", "name", s.Name)})
+	}
+	return hits, err
+}

@@ -1,0 +1,46 @@
+package queues
+
+import (
+	"slices"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+)
+
+type stateCount struct {
+	Name  string
+	Tasks uint32
+}
+
+func statesOf(c *pb.Counts) []stateCount {
+	return []stateCount{
+		{"waiting", c.Waiting}, {"scheduled", c.Scheduled}, {"ready", c.Ready}, {"running", c.Running}, {"retrying", c.Retrying},
+		{"dead", c.Dead}, {"failed", c.Failed}, {"completed", c.Completed}, {"cancelled", c.Cancelled}, {"expired", c.Expired},
+		{"skipped", c.Skipped},
+	}
+}
+
+// toneOf returns the CSS class of a state.
+func toneOf(state string) string {
+	switch state {
+	case "completed":
+		return "ok"
+	case "running":
+		return "info"
+	case "retrying", "expired":
+		return "warn"
+	case "dead", "failed":
+		return "bad"
+	}
+	return ""
+}
+
+// can reports whether an action changes tasks in a state. An empty state stands for all.
+func can(action, state string) bool {
+	switch action {
+	case "retry":
+		return !slices.Contains([]string{"waiting", "ready", "running", "completed"}, state)
+	case "cancel":
+		return slices.Contains([]string{"", "waiting", "scheduled", "ready", "running", "retrying"}, state)
+	}
+	return state != "running"
+}

@@ -1,0 +1,86 @@
+package queues
+
+import (
+	"context"
+	"encoding/base64"
+	"slices"
+	"time"
+	"unicode/utf8"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/console/ui/page"
+)
+
+type taskView struct {
+	Task     *pb.Task
+	Revealed bool
+	Family   *family
+}
+
+func showTask(r *page.Request) (any, error) {
+	d := &taskView{Revealed: r.Get("payload") == "show"}
+	r.Title = "Task " + r.Get("id")
+	r.Need(func(ctx context.Context) (err error) {
+		d.Task, err = pb.NewTasksClient(r.Conn).GetTask(ctx, &pb.TaskRequest{TaskId: r.Get("id"), OmitPayload: !d.Revealed})
+		return err
+	})
+	if err := r.Wait(); err != nil {
+		return nil, err
+	}
+	d.Family = familyOf(r, d.Task)
+	if d.Revealed {
+		r.Live = "" // a payload is read only when the user asks for it
+	}
+	return d, nil
+}
+
+// event is a transition. If it ended an attempt, Ran is the length of the attempt.
+type event struct {
+	*pb.Transition
+	Ran time.Duration
+}
+
+// Events returns the timeline, newest first.
+func (d *taskView) Events() []event {
+	events := make([]event, len(d.Task.Timeline))
+	for i, x := range d.Task.Timeline {
+		if events[i].Transition = x; i > 0 && events[i-1].Event == "leased" {
+			events[i].Ran = x.At.AsTime().Sub(events[i-1].At.AsTime())
+		}
+	}
+	slices.Reverse(events)
+	return events
+}
+
+func payloadText(b []byte) string {
+	if !utf8.Valid(b) || slices.Contains(b, 0) {
+		return "base64: " + base64.StdEncoding.EncodeToString(b)
+	}
+	return page.JSON(b)
+}
+
+func retryTask(r *page.Request) (page.Done, error) {
+	id := r.Get("id")
+	outcome, err := pb.NewTasksClient(r.Conn).Retry(r.Context(), &pb.TaskRequest{TaskId: id})
+	return page.Done{Message: "Task " + id + " is " + outcome.GetState(), Command: page.Command("queue", "retry", id)}, err
+}
+
+func planCancelTask(r *page.Request) (page.Plan, error) {
+	id := r.Get("id")
+	return page.Plan{Title: "Cancel task " + id, Steps: []string{actions["cancel"].effect}, Command: page.Command("queue", "cancel", id), Button: "Cancel the task"}, nil
+}
+
+func cancelTask(r *page.Request) (page.Done, error) {
+	_, err := pb.NewTasksClient(r.Conn).Cancel(r.Context(), &pb.TaskRequest{TaskId: r.Get("id")})
+	return page.Done{Message: "Cancelled task " + r.Get("id")}, err
+}
+
+func planDeleteTask(r *page.Request) (page.Plan, error) {
+	id := r.Get("id")
+	return page.Plan{Title: "Discard task " + id, Steps: []string{actions["delete"].effect}, Command: page.Command("queue", "delete", id), Button: "Discard"}, nil
+}
+
+func deleteTask(r *page.Request) (page.Done, error) {
+	_, err := pb.NewTasksClient(r.Conn).DeleteTask(r.Context(), &pb.TaskRequest{TaskId: r.Get("id")})
+	return page.Done{Message: "Discarded task " + r.Get("id"), To: page.URL("tasks", "queue", r.Text("queue"), "state", r.Get("state"))}, err
+}

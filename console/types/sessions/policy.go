@@ -1,0 +1,110 @@
+package sessions
+
+import (
+	"context"
+	"fmt"
+	"net/url"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/console/ui/form"
+	"github.com/holdfastdb/holdfast/console/ui/page"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+var (
+	reactions    = []string{"ignore", "flag", "step_up", "revoke"}
+	policyFields = form.Fields{
+		{Name: "idle_timeout", Label: "Idle timeout", Help: "Such as 30m. 0 for never.", Seconds: true},
+		{Name: "absolute_timeout", Label: "Absolute timeout", Seconds: true},
+		{Name: "refresh_timeout", Label: "Refresh timeout", Seconds: true},
+		{Name: "max_sessions", Label: "Sessions per user", Help: "0 for the built-in maximum."},
+		{Name: "max_devices", Label: "Devices per user", Help: "0 for no limit."},
+		{Name: "on_limit", Label: "On reaching a limit", Choices: []string{"refuse", "evict_oldest"}},
+		{Name: "on_network_change", Label: "On another network", Choices: reactions},
+		{Name: "on_two_networks", Label: "On two networks at once", Choices: reactions},
+		{Name: "on_device_change", Label: "On another device", Choices: reactions},
+		{Name: "on_burst", Label: "On a burst", Choices: reactions},
+		{Name: "burst", Label: "Burst", Help: "Validations in 10 seconds."},
+		{Name: "ip_binding", Label: "Binding to the address", Choices: []string{"off", "subnet", "exact"}},
+		{Name: "refresh_grace", Label: "Grace after a refresh", Help: "10s to 2m.", Seconds: true},
+	}
+)
+
+// policy is a session policy as a form shows it.
+type policy struct {
+	*pb.SessionPolicy
+	Fields form.Fields
+	Values url.Values
+}
+
+func listPolicies(r *page.Request) (list []policy, err error) {
+	r.Need(func(ctx context.Context) error {
+		m, err := pb.NewSessionsClient(r.Conn).ListPolicies(ctx, &pb.ListSessionPoliciesRequest{})
+		for _, p := range m.GetPolicies() {
+			list = append(list, policy{p, policyFields, policyFields.Values(p)})
+		}
+		return err
+	})
+	err = r.Wait()
+	return list, err
+}
+
+func getPolicy(r *page.Request) (policy, error) {
+	list, err := listPolicies(r)
+	if err != nil {
+		return policy{}, err
+	}
+	for _, p := range list {
+		if p.Type == r.Get("type") {
+			return p, nil
+		}
+	}
+	return policy{}, page.Invalidf("type: use web, mobile or api")
+}
+
+func policies(r *page.Request) (any, error) { return listPolicies(r) }
+
+func editor(r *page.Request) (any, error) {
+	r.Title = "Policy of " + r.Get("type") + " sessions"
+	return getPolicy(r)
+}
+
+// readEdit puts the changed fields into q.
+func readEdit(r *page.Request, q *pb.PutSessionPolicyRequest) (old policy, changed url.Values, err error) {
+	if old, err = getPolicy(r); err != nil {
+		return old, nil, err
+	}
+	// The service cannot check this for a policy that has never been changed, whose revision is 0.
+	if seen := r.Get("revision"); seen != "" && seen != fmt.Sprint(old.Revision) {
+		return old, nil, serve.Errorf(serve.Conflict, "the policy has changed since you opened it: open it again to see revision %d", old.Revision)
+	}
+	q.Type, q.ExpectedRevision, changed = old.Type, old.Revision, policyFields.Changed(old.Values, r.Values)
+	return old, changed, policyFields.Fill(q, changed)
+}
+
+func planPolicy(r *page.Request) (page.Plan, error) {
+	q := &pb.PutSessionPolicyRequest{}
+	old, changed, err := readEdit(r, q)
+	if err != nil {
+		return page.Plan{}, err
+	}
+	return page.Plan{
+		Title: "Change the policy of " + old.Type + " sessions", Button: "Save", Command: form.Command("session set-policy", policyFields.Flags(q), old.Type),
+		Steps:  []string{"Timeouts, limits and the binding apply to new sessions.", "Reactions to suspicious use, the burst and the grace apply to all sessions."},
+		Before: policyFields.Text(old.Values), After: policyFields.Text(old.Values, changed),
+	}, nil
+}
+
+func savePolicy(r *page.Request) (page.Done, error) {
+	q := &pb.PutSessionPolicyRequest{}
+	old, changed, err := readEdit(r, q)
+	if err != nil {
+		return page.Done{}, err
+	}
+	p, err := pb.NewSessionsClient(r.Conn).PutPolicy(r.Context(), q)
+	undo := url.Values{"type": {q.Type}, "revision": {fmt.Sprint(p.GetRevision())}}
+	for name := range changed {
+		undo[name] = old.Values[name]
+	}
+	return page.Done{Message: "Saved the policy of " + q.Type + " sessions.", Undo: &page.Form{Path: "session-policy-save", Values: undo}, To: "session-policies"}, err
+}

@@ -1,0 +1,100 @@
+// Package sessions is the console's section for sessions.
+//
+// Reading sessions goes into the audit log. So the first page has only counts and signs.
+package sessions
+
+import (
+	"context"
+	"embed"
+	"html/template"
+	"strings"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	signpb "github.com/holdfastdb/holdfast/api/pb/sessions"
+	"github.com/holdfastdb/holdfast/console/ui/form"
+	"github.com/holdfastdb/holdfast/console/ui/graph"
+	"github.com/holdfastdb/holdfast/console/ui/page"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+)
+
+//go:embed *.html
+var templates embed.FS
+
+const pageSize = 50
+
+// Section returns the section.
+func Section() page.Section {
+	return page.Section{
+		Title: "Sessions", Area: access.Sessions, Templates: templates, Search: search,
+		Funcs: template.FuncMap{
+			"searchFields": searchFields.Inputs, "device": device, "seconds": form.Seconds,
+			"words": strings.NewReplacer("step_up", "step-up", "_", " ").Replace,
+		},
+		Views: []page.View{
+			{Path: "sessions", Title: "Overview", Template: "sessions", Tab: true, Live: page.Numbers, Shared: true, Load: overview},
+			{Path: "session-search", Title: "Find by filter", Template: "session-search", Tab: true, Load: find},
+			{Path: "session-sweep", Title: "End by filter", Template: "session-sweep", Tab: true, Load: sweepForm},
+			{Path: "session-policies", Title: "Policies", Template: "session-policies", Tab: true, Live: page.Catalog, Shared: true, Load: policies},
+			{Path: "session-policy", Title: "Session policy", Template: "session-policy", Load: editor},
+			{Path: "session-user", Title: "User", Template: "session-user", Live: page.Numbers, Load: user},
+			{Path: "session", Title: "Session", Template: "session", Live: page.Numbers, Load: session},
+		},
+		Actions: []page.Action{
+			{Path: "session-end", Do: end}, {Path: "session-step-up", Do: requireStepUp}, {Path: "session-clear", Do: clearFlag},
+			{Path: "session-end-user", Plan: planEndUser, Do: endUser}, {Path: "session-end-matching", Plan: planSweep, Do: sweep},
+			{Path: "session-policy-save", Plan: planPolicy, Do: savePolicy},
+		},
+	}
+}
+
+type overviewData struct {
+	Stats  *pb.SessionStats
+	Total  float64
+	Signs  *signpb.ListSignsResponse
+	Charts *graph.Charts
+}
+
+func overview(r *page.Request) (any, error) {
+	r.Title = "Sessions"
+	d := &overviewData{}
+	if !r.Principal.MayAll(access.Read, access.Sessions, "") { // tenants can only look up their users
+		r.Live = ""
+		_, err := policies(r) // refuses viewers without any role
+		return d, err
+	}
+	d.Charts = graph.Draw(r,
+		graph.Chart{Title: "Active sessions", Query: &graph.Query{Metric: "holdfast_sessions_active", By: "type"}},
+		graph.Chart{Title: "Ended per second", Query: &graph.Query{Metric: "holdfast_sessions_ended_total", By: "reason"}},
+	)
+	r.Go("the counts", func(ctx context.Context) (err error) {
+		d.Stats, err = pb.NewSessionsClient(r.Conn).Stats(ctx, &pb.SessionStatsRequest{})
+		for _, n := range d.Stats.GetActive() {
+			d.Total += n
+		}
+		return err
+	})
+	r.Go("the suspicious events", loadSigns(r, &d.Signs))
+	return d, r.Wait()
+}
+
+func loadSigns(r *page.Request, into **signpb.ListSignsResponse) func(context.Context) error {
+	return func(ctx context.Context) error {
+		ctx, cancel := context.WithTimeout(ctx, page.Patience*4/5) // the service then returns the answers that it has
+		defer cancel()
+		m, err := signpb.NewSuspiciousSessionsClient(r.Conn).ListSigns(ctx, &signpb.ListSignsRequest{})
+		r.Silent(m.GetMissingNodes()...)
+		*into = m
+		return err
+	}
+}
+
+// search makes no call, because each key that the viewer presses would go into the audit log.
+func search(r *page.Request, text string) (hits []page.Hit, _ error) {
+	if strings.HasPrefix(text, "ses_") {
+		return []page.Hit{{Kind: "Look up session", Title: text, URL: page.URL("session", "id", text)}}, nil
+	}
+	if r.Principal.May(access.Read, access.Sessions, text) {
+		hits = append(hits, page.Hit{Kind: "Look up sessions of user", Title: text, URL: page.URL("session-user", "user", text), Guess: true})
+	}
+	return hits, nil
+}

@@ -1,0 +1,132 @@
+package sessions
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	signpb "github.com/holdfastdb/holdfast/api/pb/sessions"
+	"github.com/holdfastdb/holdfast/console/ui/form"
+	"github.com/holdfastdb/holdfast/console/ui/page"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+)
+
+// device describes the device of a session in a few words, without the fields that identify it.
+func device(s *pb.Session) string {
+	var words []string
+	fields := s.Device.GetFields()
+	for _, name := range slices.Sorted(maps.Keys(fields)) {
+		if text := fields[name].GetStringValue(); text != "" && name != "id" && name != "fingerprint" {
+			words = append(words, text)
+		}
+	}
+	return fmt.Sprintf("%.120s", cmp.Or(strings.Join(words, " · "), "Unnamed device"))
+}
+
+// listing is for the pages that show sessions. Each sets the fields that it shows.
+type listing struct {
+	Sessions, Ended []*pb.Session
+	Next            string
+	Total           int
+	Unreadable      uint32
+	Sweep           string // the URL that ends the sessions of a search, if its filter allows that
+	Refusal         string // why a search has failed
+	signs           *signpb.ListSignsResponse
+}
+
+func (d *listing) addSigns(r *page.Request) {
+	if r.Principal.MayAll(access.Read, access.Sessions, "") {
+		r.Go("the suspicious events", loadSigns(r, &d.signs))
+	}
+}
+
+// Signs returns the recent signs of a session.
+func (d *listing) Signs(id string) (list []*signpb.SessionSign) {
+	for _, s := range d.signs.GetSigns() {
+		if s.SessionId == id {
+			list = append(list, s)
+		}
+	}
+	return list
+}
+
+func user(r *page.Request) (any, error) {
+	skip, err := r.Uint("cursor")
+	if err != nil {
+		return nil, err
+	}
+	d, q, sessions := &listing{}, &pb.ListSessionsRequest{UserId: r.Text("user")}, pb.NewSessionsClient(r.Conn)
+	r.Title = "Sessions of " + q.UserId
+	r.Need(func(ctx context.Context) error {
+		m, err := sessions.List(ctx, q)
+		d.Sessions, d.Total = m.GetSessions(), len(m.GetSessions())
+		return err
+	})
+	r.Go("the ended sessions", func(ctx context.Context) error {
+		m, err := sessions.History(ctx, q)
+		d.Ended = m.GetSessions()
+		return err
+	})
+	d.addSigns(r)
+	err = r.Wait()
+	r.Costly = d.Total > pageSize // each page reads all sessions
+	slices.SortStableFunc(d.Sessions, func(a, b *pb.Session) int { return b.CreatedAt.AsTime().Compare(a.CreatedAt.AsTime()) })
+	slices.SortStableFunc(d.Ended, func(a, b *pb.Session) int { return b.EndedAt.AsTime().Compare(a.EndedAt.AsTime()) })
+	if d.Sessions = d.Sessions[min(skip, uint64(d.Total)):]; len(d.Sessions) > pageSize {
+		d.Sessions, d.Next = d.Sessions[:pageSize], strconv.FormatUint(skip+pageSize, 10)
+	}
+	return d, err
+}
+
+func session(r *page.Request) (any, error) {
+	if r.Get("reveal") != "" {
+		r.Live = "" // attributes are shown only when the user asks for them
+	}
+	d := &listing{}
+	r.Need(func(ctx context.Context) error {
+		s, err := pb.NewSessionsClient(r.Conn).Get(ctx, &pb.GetSessionRequest{SessionId: r.Get("id")})
+		d.Sessions = []*pb.Session{s}
+		return err
+	})
+	d.addSigns(r)
+	return d, r.Wait()
+}
+
+func count(n uint64) string {
+	if n == 1 {
+		return "1 session"
+	}
+	return page.Number(n) + " sessions"
+}
+
+func end(r *page.Request) (page.Done, error) {
+	m, err := pb.NewSessionsClient(r.Conn).Revoke(r.Context(), &pb.RevokeSessionRequest{SessionId: r.Get("id")})
+	return page.Done{Message: "Ended " + count(uint64(m.GetRevoked())) + ".", Command: form.Command("session revoke", nil, r.Get("id"))}, err
+}
+
+func requireStepUp(r *page.Request) (page.Done, error) {
+	_, err := signpb.NewSuspiciousSessionsClient(r.Conn).RequireStepUp(r.Context(), &signpb.RequireStepUpRequest{SessionId: r.Get("id")})
+	return page.Done{Message: "The session is invalid until its user authenticates again.", Command: form.Command("session require-step-up", nil, r.Get("id"))}, err
+}
+
+func clearFlag(r *page.Request) (page.Done, error) {
+	_, err := pb.NewSessionsClient(r.Conn).ClearFlag(r.Context(), &pb.ClearSessionFlagRequest{SessionId: r.Get("id")})
+	return page.Done{Message: "Cleared the flag.", Command: form.Command("session clear-flag", nil, r.Get("id"))}, err
+}
+
+func planEndUser(r *page.Request) (page.Plan, error) {
+	return page.Plan{
+		Title: "End all sessions of " + r.Text("user"), Command: form.Command("session revoke-user", nil, r.Text("user")), Button: "End all sessions",
+		Steps: []string{"All access and refresh tokens of the user become invalid at once.", "The user can log in again."},
+	}, nil
+}
+
+func endUser(r *page.Request) (page.Done, error) {
+	m, err := pb.NewSessionsClient(r.Conn).RevokeUser(r.Context(), &pb.RevokeUserRequest{UserId: r.Text("user")})
+	return page.Done{Message: "Ended " + count(uint64(m.GetRevoked())) + "."}, err
+}

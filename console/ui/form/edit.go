@@ -1,0 +1,50 @@
+package form
+
+import (
+	"cmp"
+	"crypto/sha256"
+	"fmt"
+	"html/template"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/holdfastdb/holdfast/console/ui/page"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// seen begins the name of the hidden input with the digest of the value that the user saw.
+const seen = "_seen."
+
+func digest(text string) string { return fmt.Sprintf("%.8x", sha256.Sum256([]byte(text))) }
+
+// Editor returns the Inputs for a message, with the hidden inputs that Edit needs.
+func (fields Fields) Editor(p *page.Page, action string, current proto.Message) (template.HTML, error) {
+	values := fields.Values(current)
+	list := fields.inputs(p, action, values)
+	for i, f := range fields {
+		list[i].SeenName, list[i].Seen = seen+f.Name, p.Input(action, seen+f.Name, digest(values.Get(f.Name)))
+	}
+	return draw(list)
+}
+
+// Edit sets the fields of a request that the user has changed, and returns the names of the inputs that were emptied.
+// It fails if another editor has changed one of the same fields in current since the form was shown.
+func (fields Fields) Edit(r *page.Request, current, request proto.Message) (emptied []string, err error) {
+	for _, f := range fields {
+		text, now := tidy(r.Text(f.Name)), f.text(current)
+		saw := cmp.Or(r.Get(seen+f.Name), digest(now))
+		if !r.Values.Has(f.Name) || digest(text) == saw {
+			continue
+		}
+		if err := f.set(request, text); err != nil {
+			return nil, err
+		}
+		if digest(now) != saw && f.text(request) != now {
+			return nil, serve.Errorf(serve.Conflict, "%s has been changed to %.200q meanwhile: open the page again", f.Label, now)
+		}
+		if text == "" {
+			emptied = append(emptied, f.Name)
+		}
+	}
+	return emptied, nil
+}

@@ -1,0 +1,129 @@
+// Package graph draws the recent metrics of the cluster. A view calls Draw, and its template has {{.Data.Charts.HTML $}}.
+package graph
+
+import (
+	"context"
+	"html/template"
+	"math"
+	"slices"
+	"strings"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/monitor"
+	"github.com/holdfastdb/holdfast/console/ui/chart"
+	"github.com/holdfastdb/holdfast/console/ui/page"
+)
+
+const (
+	// maxLines is the number of lines that a reader can tell apart.
+	maxLines  = 6
+	minPoints = 12
+)
+
+// Query selects the series of a metric.
+type Query = pb.MetricQuery
+
+// Chart is a chart of the largest series of a query. Draw sets the query's Seconds and Limit.
+type Chart struct {
+	Title string
+	// Format is optional.
+	Format func(float64) string
+	Query  *Query
+}
+
+// Seconds is the format for durations.
+func Seconds(v float64) string {
+	if math.IsNaN(v) {
+		return page.Short(v)
+	}
+	return page.Duration(time.Duration(v * float64(time.Second)))
+}
+
+// Bytes is the format for sizes.
+func Bytes(v float64) string { return page.Bytes(v) }
+
+type span struct {
+	Value, Title string
+	seconds      uint32
+}
+
+var spans = []span{{"", "15 min", 900}, {"1h", "1 hour", 3600}, {"6h", "6 hours", 6 * 3600}, {"24h", "24 hours", 24 * 3600}}
+
+// Charts is the result of Draw. It is complete after Request.Wait.
+type Charts struct {
+	span  span
+	drawn []template.HTML
+}
+
+// Draw loads charts in the background, for the period in the parameter "range". It omits metrics that the viewer may
+// not see.
+func Draw(r *page.Request, charts ...Chart) *Charts {
+	c := &Charts{span: spans[max(slices.IndexFunc(spans, func(s span) bool { return s.Value == r.Get("range") }), 0)]}
+	queries := make([]*Query, len(charts))
+	for i, x := range charts {
+		x.Query.Seconds, x.Query.Limit = c.span.seconds, maxLines
+		queries[i] = x.Query
+	}
+	r.Go("the charts", func(ctx context.Context) error {
+		results, err := Load(ctx, r, queries...)
+		trim(results)
+		for i, result := range results {
+			if !result.Hidden {
+				c.drawn = append(c.drawn, charts[i].lines(result).HTML())
+			}
+		}
+		return err
+	})
+	return c
+}
+
+// trim removes the time before the first value, so that the lines of a young cluster fill their charts.
+func trim(results []*pb.MetricResult) {
+	var all []*pb.MetricSeries
+	for _, r := range results {
+		all = append(all, r.Series...)
+	}
+	keep := minPoints
+	for _, s := range all {
+		if i := slices.IndexFunc(s.Values, func(v float64) bool { return !math.IsNaN(v) }); i >= 0 {
+			keep = max(keep, len(s.Values)-i)
+		}
+	}
+	for _, s := range all {
+		s.Values = s.Values[max(len(s.Values)-keep, 0):]
+	}
+}
+
+// Load returns a result for each query, and makes the page name the silent nodes.
+func Load(ctx context.Context, r *page.Request, queries ...*Query) ([]*pb.MetricResult, error) {
+	answer, err := pb.NewMonitorClient(r.Conn).QueryMetrics(ctx, &pb.QueryMetricsRequest{Queries: queries})
+	r.Silent(answer.GetSilent()...)
+	return answer.GetResults(), err
+}
+
+func (c Chart) lines(r *pb.MetricResult) chart.Lines {
+	lines := chart.Lines{Title: c.Title, Format: c.Format}
+	if r.Incomplete {
+		lines.Title += " (some series are left out)"
+	}
+	for _, s := range r.Series {
+		points := make([]chart.Point, len(s.Values))
+		for i, v := range s.Values {
+			points[i] = chart.Point{At: time.Unix(int64(r.End)-int64(len(points)-1-i)*int64(r.Step), 0), Value: v}
+		}
+		lines.Series = append(lines.Series, chart.Series{Name: s.Name, Points: points})
+	}
+	slices.SortFunc(lines.Series, func(a, b chart.Series) int { return strings.Compare(a.Name, b.Name) }) // so that colors stay
+	return lines
+}
+
+var layout = template.Must(template.New("").Parse(`{{if .Charts}}<nav class="choice" aria-label="Period of the charts">
+{{- range .Spans}}<a href="{{$.Page.With "range" .Value}}"{{if eq .Value $.Current}} aria-current="true"{{end}}>{{.Title}}</a>{{end}}</nav>
+<div class="columns">{{range .Charts}}{{.}}{{end}}</div>{{end}}`))
+
+// HTML returns the charts below links that choose their period.
+func (c *Charts) HTML(p *page.Page) (template.HTML, error) {
+	var b strings.Builder
+	err := layout.Execute(&b, map[string]any{"Page": p, "Spans": spans, "Current": c.span.Value, "Charts": c.drawn})
+	return template.HTML(b.String()), err //nolint:gosec // the output of html/template
+}

@@ -1,0 +1,186 @@
+package page
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"net/url"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/status"
+
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+const (
+	// Patience is how long a page waits for its calls.
+	Patience = 500 * time.Millisecond
+	// grace is the least time of a call. It is for calls that had to wait for the results of others.
+	grace = 80 * time.Millisecond
+)
+
+// Request is a request for a view or an action.
+type Request struct {
+	HTTP *http.Request
+	// Header is the header of the response.
+	Header http.Header
+	// Conn is for generated gRPC clients. Calls are made as Principal.
+	Conn      grpc.ClientConnInterface
+	Principal *access.Principal
+	Now       time.Time
+	// Values has the query of a view, or the form of an action.
+	Values url.Values
+	// Title and Live come from the view. Load may change them.
+	Title string
+	Live  Topic
+	// Costly is set by Load if the page is too much work for every second. It is then refreshed twice a minute.
+	Costly bool
+
+	calls   sync.WaitGroup
+	mu      sync.Mutex
+	failed  error
+	missing []string
+	silent  []string
+}
+
+// Context returns the context for calls.
+func (r *Request) Context() context.Context { return r.HTTP.Context() }
+
+// Get returns a value without surrounding spaces.
+func (r *Request) Get(name string) string { return strings.TrimSpace(r.Values.Get(name)) }
+
+// Text returns a value with its spaces, and with \n for the line breaks of browsers.
+func (r *Request) Text(name string) string {
+	return strings.ReplaceAll(r.Values.Get(name), "\r\n", "\n")
+}
+
+// Int returns a value as a number, or 0 if it is empty.
+func (r *Request) Int(name string) (int64, error) {
+	n, err := strconv.ParseInt(cmp.Or(r.Get(name), "0"), 10, 64)
+	if err != nil {
+		return 0, Invalidf("%s must be a whole number", name)
+	}
+	return n, nil
+}
+
+// Uint is like Int, for numbers that cannot be negative.
+func (r *Request) Uint(name string) (uint64, error) {
+	n, err := strconv.ParseUint(cmp.Or(r.Get(name), "0"), 10, 64)
+	if err != nil {
+		return 0, Invalidf("%s must be a whole number, 0 or more", name)
+	}
+	return n, nil
+}
+
+// Duration returns a value such as "90s" as a duration, or 0 if it is empty.
+func (r *Request) Duration(name string) (time.Duration, error) {
+	d, err := ParseDuration(cmp.Or(r.Get(name), "0"))
+	if err != nil || d < 0 {
+		return 0, Invalidf("%s must be a duration such as 90s, 15m, 24h or 7d", name)
+	}
+	return d, nil
+}
+
+// ParseDuration is like time.ParseDuration, but also accepts a number of days, such as 7d.
+func ParseDuration(text string) (time.Duration, error) {
+	if number, ok := strings.CutSuffix(text, "d"); ok {
+		days, err := strconv.ParseUint(number, 10, 16) // 16 bits cannot overflow a Duration
+		return time.Duration(days) * 24 * time.Hour, err
+	}
+	return time.ParseDuration(text)
+}
+
+// Matches reports whether a text contains the filter q, ignoring case.
+func (r *Request) Matches(text string) bool {
+	return strings.Contains(strings.ToLower(text), strings.ToLower(r.Get("q")))
+}
+
+// Back returns the URL of the page from which a form was sent.
+func (r *Request) Back() string { return Local(r.Get(FieldBack)) }
+
+// Go loads a part of the page in parallel with others. If it fails, the page says that it is missing. The caller must
+// call Wait.
+func (r *Request) Go(what string, load func(context.Context) error) {
+	r.calls.Go(func() {
+		if err := r.patiently(load); err != nil {
+			r.Miss(what, Message(err))
+		}
+	})
+}
+
+// Need is like Go, for a part without which there is no page.
+func (r *Request) Need(load func(context.Context) error) {
+	r.calls.Go(func() {
+		err := r.patiently(load)
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		r.failed = cmp.Or(r.failed, err)
+	})
+}
+
+func (r *Request) patiently(load func(context.Context) error) (err error) {
+	ctx, cancel := context.WithTimeout(r.Context(), max(Patience-time.Since(r.Now), grace))
+	defer cancel()
+	defer func() {
+		if p := recover(); p != nil { // net/http only protects its own goroutines
+			err = fmt.Errorf("internal error: %v", p)
+		}
+	}()
+	if err = load(ctx); err != nil && errors.Is(ctx.Err(), context.DeadlineExceeded) {
+		return serve.Errorf(serve.Unavailable, "no answer within %v", Patience)
+	}
+	return err
+}
+
+// Wait waits for the calls of Go and Need, and returns the first error of Need.
+func (r *Request) Wait() error {
+	r.calls.Wait()
+	return r.failed
+}
+
+// Miss makes the page say that a part is missing.
+func (r *Request) Miss(what, why string) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.missing = append(r.missing, what+": "+why)
+}
+
+// Missing lists the missing parts with their reasons.
+func (r *Request) Missing() []string {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return slices.Sorted(slices.Values(r.missing))
+}
+
+// Lacks reports whether a part is missing. An empty list then does not mean that there is nothing.
+func (r *Request) Lacks(what string) bool {
+	return slices.ContainsFunc(r.Missing(), func(part string) bool { return strings.HasPrefix(part, what+": ") })
+}
+
+// Silent makes the page name nodes that do not answer.
+func (r *Request) Silent(nodes ...string) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.silent = append(r.silent, nodes...)
+}
+
+// SilentNodes lists the nodes that were passed to Silent.
+func (r *Request) SilentNodes() string {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return strings.Join(slices.Compact(slices.Sorted(slices.Values(r.silent))), ", ")
+}
+
+// Invalidf returns the error for bad input.
+func Invalidf(format string, args ...any) error { return serve.Invalidf(format, args...) }
+
+// Message returns the text of an error for users.
+func Message(err error) string { return status.Convert(err).Message() }

@@ -1,0 +1,185 @@
+package console
+
+import (
+	"bytes"
+	"cmp"
+	"crypto/rand"
+	"html/template"
+	"mime"
+	"net/http"
+	"net/url"
+	"time"
+	"unicode/utf8"
+
+	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
+	"google.golang.org/grpc/status"
+
+	"github.com/holdfastdb/holdfast/console/ui/page"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// costlyPause is the least time between refreshes of a costly page.
+const costlyPause = 30 * time.Second
+
+// outcome is what an action adds to a page.
+type outcome struct {
+	done   page.Done
+	err    error
+	posted page.Form
+}
+
+// frame is the value with which the layout is executed.
+type frame struct {
+	*page.Page
+	Body        template.HTML
+	Nav, Tabs   []link
+	Parent      *link
+	Done        page.Done
+	Refusal     string // the error of an action
+	Failure     string // the error of the view
+	Pause       time.Duration
+	Changes     uint64 // of the catalog, before the page was loaded
+	CSS, JS     string // versions
+	OffersLogin bool
+}
+
+type link struct {
+	Title, URL string
+	Current    bool
+}
+
+func statusOf(err error) int { return runtime.HTTPStatusFromCode(status.Code(serve.StatusOf(err))) }
+
+func checkText(values url.Values) error {
+	for _, list := range values {
+		for _, text := range list {
+			if !utf8.ValidString(text) {
+				return page.Invalidf("the request has text that is not UTF-8")
+			}
+		}
+	}
+	return nil
+}
+
+// show loads a view and draws it.
+func (h *handler) show(w http.ResponseWriter, r *http.Request, v *view, query url.Values, o outcome) *response {
+	q, calls := h.request(w, r, query)
+	q.Title, q.Live = v.Title, v.Live
+	f := &frame{Done: o.done, Changes: h.changes.Load(), Refusal: page.Message(o.err)}
+	f.Page = &page.Page{Request: q, Path: v.Path, Result: o.done.Show, Posted: o.posted, Once: rand.Text()}
+	if serve.KindOf(o.err) == serve.OutcomeUnknown { // sending the form again must not act twice
+		f.Once = o.posted.Values.Get(page.FieldOnce)
+	}
+	err := checkText(query)
+	if err == nil && v.Load != nil {
+		stop := h.findSilent(q)
+		f.Data, err = v.Load(q)
+		_ = q.Wait() // Load may have returned early
+		stop()
+	}
+	other := notAPage(f.Data)
+	switch {
+	case r.Method == http.MethodPost:
+		q.Live = "" // a refresh would lose the outcome
+	case other != nil && err == nil:
+		return other
+	case !page.Background(r):
+		f.Done = h.messages.take(w, r)
+	}
+	if err == nil && other == nil && v.Template != "" {
+		var body bytes.Buffer
+		if err = v.section.templates.ExecuteTemplate(&body, v.Template, f.Page); err == nil {
+			f.Body = template.HTML(body.String()) // the output of html/template
+		}
+	}
+	if statusOf(err) == http.StatusInternalServerError {
+		h.env.Log.Error("a page of the console failed", "page", v.Path) // the error may quote user data; the page shows it
+	}
+	if text := page.Message(err); text != f.Refusal {
+		f.Failure = text
+	}
+	if q.Live != "" && (len(q.Missing()) > 0 || statusOf(err) >= http.StatusTooManyRequests) {
+		q.Live = page.Numbers // try again, even if nothing changes
+	}
+	if q.Costly || calls.denied.Load() { // each denial gets an audit record
+		f.Pause = costlyPause
+	}
+	answer := h.draw(f, v, statusOf(cmp.Or(o.err, err)))
+	answer.reusable = answer.status == http.StatusOK && q.Live != "" && !calls.recorded.Load()
+	return answer
+}
+
+// notAPage returns the response for a file or a redirect, and nil for other data.
+func notAPage(data any) *response {
+	switch d := data.(type) {
+	case page.Redirect:
+		return &response{status: http.StatusSeeOther, header: map[string]string{"Location": string(d)}}
+	case page.File:
+		header := map[string]string{"Content-Type": cmp.Or(d.Type, "application/octet-stream")}
+		if d.Name != "" {
+			header["Content-Disposition"] = mime.FormatMediaType("attachment", map[string]string{"filename": d.Name})
+		}
+		return &response{status: http.StatusOK, header: header, body: d.Data}
+	}
+	return nil
+}
+
+// draw puts the layout around a page. Refreshes get only the main part, which does not name the viewer.
+func (h *handler) draw(f *frame, v *view, code int) *response {
+	h.navigate(f, v)
+	f.CSS, f.JS, f.OffersLogin = h.assets["console.css"].version, h.assets["console.js"].version, f.Principal != nil && f.Principal.Name == access.AnonymousName
+	name := "layout"
+	if page.Background(f.HTTP) {
+		name = "layout-main"
+	}
+	var b bytes.Buffer
+	if err := h.layout.ExecuteTemplate(&b, name, f); err != nil {
+		return textResponse(http.StatusInternalServerError, "text/plain", []byte(err.Error()))
+	}
+	return textResponse(code, "text/html", b.Bytes())
+}
+
+// refuse answers with a page that has only an error.
+func (h *handler) refuse(w http.ResponseWriter, r *http.Request, err error) {
+	v := &view{page.View{Title: http.StatusText(statusOf(err))}, &section{}}
+	h.show(w, r, v, nil, outcome{err: err}).send(w, r)
+}
+
+func (s *section) url() string {
+	if len(s.Views) == 0 {
+		return page.URL("")
+	}
+	return page.URL(s.Views[0].Path)
+}
+
+func (s *section) listedFor(p *access.Principal) bool {
+	return p != nil && s.Title != "" && (s.Area == "" || p.MaySome(max(s.Role, access.Read), s.Area))
+}
+
+// firstSection returns the first entry of the viewer's navigation, or nil.
+func (h *handler) firstSection(r *http.Request) *section {
+	for _, s := range h.sections {
+		if s.listedFor(access.From(r.Context())) {
+			return s
+		}
+	}
+	return nil
+}
+
+// navigate adds the links to other pages.
+func (h *handler) navigate(f *frame, v *view) {
+	for _, s := range h.sections {
+		if s.listedFor(f.Principal) {
+			f.Nav = append(f.Nav, link{s.Title, s.url(), s == v.section})
+		}
+	}
+	for _, other := range v.section.Views {
+		if v.Tab && other.Tab {
+			f.Tabs = append(f.Tabs, link{other.Title, page.URL(other.Path), other.Path == v.Path})
+		}
+	}
+	if s := v.section; !v.Tab && s.listedFor(f.Principal) && s.url() != page.URL(v.Path) {
+		f.Parent = &link{Title: s.Title, URL: s.url()}
+	}
+}

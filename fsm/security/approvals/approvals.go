@@ -1,0 +1,261 @@
+// Package approvals is the state machine of protections and of requests for approval. It runs in the catalog's Raft group.
+package approvals
+
+import (
+	"bytes"
+	"encoding/binary"
+	"slices"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/approvals"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+)
+
+// TypeID is the number of the data type.
+const TypeID = 9
+
+// Level is the feature level that added approvals.
+const Level = 3
+
+// Numbers of the operations.
+const (
+	OpProtect     = 1
+	OpUnprotect   = 2
+	OpRequest     = 3
+	OpDecide      = 4
+	OpFinish      = 5
+	OpProtections = 64
+	OpGet         = 65
+	OpList        = 66
+)
+
+// The states of a request.
+const (
+	Pending  = "pending"
+	Applying = "applying"
+	Applied  = "applied"
+	Rejected = "rejected"
+	Expired  = "expired"
+	Failed   = "failed"
+	Unknown  = "unknown"
+)
+
+// Changing any of these needs a new feature level. Times are in seconds.
+const (
+	maxProtections = 1000
+	maxRequests    = 500
+	maxPending     = 50 // of one person
+	pendingTime    = 7 * 24 * 3600
+	keepTime       = 30 * 24 * 3600
+	applyTime      = 60 // longer than the commands of a request can wait
+)
+
+var (
+	protections = message.Table[pb.Protections, *pb.Protections]{Prefix: 'p'} // one row
+	lastID      = message.Table[pb.ApprovalRef, *pb.ApprovalRef]{Prefix: 'l'} // one row
+	requests    = message.Table[pb.Approval, *pb.Approval]{Prefix: 'r'}
+	changes     = message.Table[pb.HeldChange, *pb.HeldChange]{Prefix: 'c'}
+)
+
+// keyOf orders requests newest first.
+func keyOf(id uint64) string { return string(binary.BigEndian.AppendUint64(nil, ^id)) }
+
+// Type returns the state machine.
+func Type() fsm.Type {
+	return fsm.Type{ID: TypeID, Name: "approvals", Sweep: sweep, Load: load, Ops: []fsm.Op{
+		message.Command(OpProtect, "protect", protect).Since(Level),
+		message.Command(OpUnprotect, "unprotect", unprotect).Since(Level),
+		message.Command(OpRequest, "request", request).Since(Level),
+		message.Command(OpDecide, "decide", decide).Since(Level),
+		message.Command(OpFinish, "finish", finish).Since(Level),
+		message.Query(OpProtections, "protections", func(v *fsm.View, _ *pb.ListProtectionsRequest) (*pb.Protections, error) {
+			return Protections(v)
+		}),
+		message.Query(OpGet, "get", get),
+		message.Scan(OpList, "list", func(v *fsm.View, _ *pb.ListApprovalsRequest) (*pb.ApprovalList, error) {
+			list, err := all(v)
+			return &pb.ApprovalList{Approvals: list}, err
+		}),
+	}}
+}
+
+// Protections returns all protections.
+func Protections(r message.Reader) (*pb.Protections, error) { return protections.Get(r, "") }
+
+// others returns all protections but q.
+func others(tx *fsm.Tx, q *pb.Protection) ([]*pb.Protection, error) {
+	row, err := protections.Get(tx, "")
+	return slices.DeleteFunc(row.GetProtections(), func(p *pb.Protection) bool { return p.Kind == q.Kind && p.Pattern == q.Pattern }), err
+}
+
+func protect(tx *fsm.Tx, q *pb.Protection) (*pb.Protection, error) {
+	list, err := others(tx, q)
+	if err != nil {
+		return nil, err
+	}
+	if len(list) >= maxProtections {
+		return nil, fsm.Errorf(fsm.Exhausted, "there are already %d protections: replace some by a pattern", maxProtections)
+	}
+	protections.Keep(tx, "", &pb.Protections{Protections: append(list, q)})
+	return q, nil
+}
+
+func unprotect(tx *fsm.Tx, q *pb.Protection) (*pb.Protection, error) {
+	list, err := others(tx, q)
+	switch {
+	case err != nil:
+	case len(list) == 0:
+		protections.Delete(tx, "")
+	default:
+		protections.Keep(tx, "", &pb.Protections{Protections: list})
+	}
+	return q, err
+}
+
+func seconds(r message.Reader) int64 { return int64(r.Now() / 1000) }
+
+// aged sets the states that a request reaches by time alone.
+func aged(r message.Reader, a *pb.Approval) *pb.Approval {
+	switch {
+	case a.State == Pending && a.ExpiresAt.Seconds <= seconds(r):
+		a.State = Expired
+	case a.State == Applying && a.DecidedAt.Seconds+applyTime <= seconds(r):
+		a.State = Unknown
+	}
+	return a
+}
+
+// Find returns a request without its change.
+func Find(r message.Reader, id uint64) (*pb.Approval, error) {
+	a, err := requests.Get(r, keyOf(id))
+	if err != nil {
+		return nil, err
+	}
+	if a == nil {
+		return nil, fsm.Errorf(fsm.NotFound, "no request for approval %d", id)
+	}
+	return aged(r, a), nil
+}
+
+func all(r message.Reader) (list []*pb.Approval, err error) {
+	err = requests.Each(r, "", func(_ string, a *pb.Approval) bool {
+		list = append(list, aged(r, a))
+		return true
+	})
+	return list, err
+}
+
+func get(v *fsm.View, q *pb.ApprovalRef) (*pb.StoredApproval, error) {
+	a, err := Find(v, q.Id)
+	if err != nil {
+		return nil, err
+	}
+	change, err := changes.Get(v, keyOf(q.Id))
+	return &pb.StoredApproval{Approval: a, Change: change}, err
+}
+
+// request stores a request, unless its author already has the same one pending.
+func request(tx *fsm.Tx, q *pb.StoredApproval) (*pb.ApprovalRef, error) {
+	list, err := all(tx)
+	if err != nil {
+		return nil, err
+	}
+	last, err := lastID.Get(tx, "")
+	if err != nil {
+		return nil, err
+	}
+	a, pending, oldestClosed := q.Approval, 0, uint64(0)
+	for _, old := range list {
+		switch {
+		case old.State != Pending && old.State != Applying:
+			oldestClosed = old.Id
+		case old.Person != a.Person:
+		case bytes.Equal(old.Digest, a.Digest):
+			return &pb.ApprovalRef{Id: old.Id}, nil
+		default:
+			pending++
+		}
+	}
+	if pending >= maxPending || len(list) >= maxRequests && oldestClosed == 0 {
+		return nil, fsm.Errorf(fsm.Exhausted, "too many requests wait for approval: approve or reject some first")
+	}
+	if len(list) >= maxRequests {
+		forget(tx, keyOf(oldestClosed))
+	}
+	const stride = 1_000_000 // an approver may still have the id of a lost request
+	a.Id, a.State = max(last.GetId(), tx.Recoveries()*stride)+1, Pending
+	a.CreatedAt, a.ExpiresAt = &timestamppb.Timestamp{Seconds: seconds(tx)}, &timestamppb.Timestamp{Seconds: seconds(tx) + pendingTime}
+	ref := &pb.ApprovalRef{Id: a.Id}
+	lastID.Keep(tx, "", ref)
+	requests.Keep(tx, keyOf(a.Id), a)
+	changes.Keep(tx, keyOf(a.Id), q.Change)
+	tx.ExpireAt(append([]byte{requests.Prefix}, keyOf(a.Id)...), tx.Now()+keepTime*1000)
+	return ref, nil
+}
+
+func forget(tx *fsm.Tx, key string) {
+	requests.Delete(tx, key)
+	changes.Delete(tx, key)
+}
+
+func sweep(tx *fsm.Tx, key []byte) error {
+	forget(tx, string(key[1:]))
+	return nil
+}
+
+// decide moves a pending request to Applying or Rejected. Only one request is applied at a time, so a protected target
+// cannot change between the check of its digest and the write.
+func decide(tx *fsm.Tx, q *pb.ApprovalStep) (*pb.Approval, error) {
+	list, err := all(tx)
+	if err != nil {
+		return nil, err
+	}
+	a, err := Find(tx, q.Id)
+	switch {
+	case err != nil:
+		return nil, err
+	case a.State != Pending:
+		return nil, fsm.Errorf(fsm.Conflict, "request %d is not pending: its state is %s", a.Id, a.State)
+	case q.State == Applying && slices.ContainsFunc(list, func(other *pb.Approval) bool { return other.State == Applying }):
+		return nil, fsm.Errorf(fsm.Exhausted, "another request is being applied: try again")
+	}
+	a.State, a.DecidedBy, a.DecidedAt, a.Reason = q.State, q.Person, &timestamppb.Timestamp{Seconds: seconds(tx)}, q.Reason
+	requests.Keep(tx, keyOf(a.Id), a)
+	return a, nil
+}
+
+// finish stores the outcome of applying a request.
+func finish(tx *fsm.Tx, q *pb.ApprovalStep) (*pb.Approval, error) {
+	a, err := Find(tx, q.Id)
+	if err != nil || a.State != Applying {
+		return a, err
+	}
+	if a.State, a.Reason = q.State, q.Reason; a.State == Pending {
+		a.DecidedBy, a.DecidedAt = "", nil
+	}
+	requests.Keep(tx, keyOf(a.Id), a)
+	return a, nil
+}
+
+// load checks and stores a row of a backup.
+func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
+	err := fsm.ErrCorrupt
+	switch key[0] {
+	case protections.Prefix:
+		_, err = protections.Decode(value)
+	case lastID.Prefix:
+		_, err = lastID.Decode(value)
+	case requests.Prefix:
+		if a, bad := requests.Decode(value); bad == nil && a.ExpiresAt != nil && (a.State != Applying || a.DecidedAt != nil) {
+			err = nil
+		}
+	case changes.Prefix:
+		_, err = changes.Decode(value)
+	}
+	if err == nil {
+		tx.Set(key, value)
+	}
+	return err
+}

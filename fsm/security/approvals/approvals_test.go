@@ -1,0 +1,74 @@
+package approvals
+
+import (
+	"testing"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/approvals"
+	"github.com/holdfastdb/holdfast/fsm/message/messagetest"
+)
+
+func ask(s *messagetest.Shard, person string, digest byte) error {
+	_, err := messagetest.Do[pb.ApprovalRef](s, OpRequest, &pb.StoredApproval{
+		Approval: &pb.Approval{Person: person, Digest: []byte{digest}}, Change: &pb.HeldChange{Request: []byte{1}},
+	})
+	return err
+}
+
+func withRequests(t *testing.T, n byte) *messagetest.Shard {
+	s := messagetest.New(t, Type())
+	for i := range n {
+		if err := ask(s, "ann", i); err != nil {
+			t.Fatal(err)
+		}
+	}
+	return s
+}
+
+func begins(s *messagetest.Shard, id uint64) bool {
+	_, err := messagetest.Do[pb.Approval](s, OpDecide, &pb.ApprovalStep{Id: id, State: Applying})
+	return err == nil
+}
+
+func TestARequestExpiresAndIsDeleted(t *testing.T) {
+	s := withRequests(t, 1)
+	if s.Now += pendingTime * 1000; begins(s, 1) {
+		t.Error("an expired request was approved")
+	}
+	s.Now += keepTime * 1000
+	if s.Sweep(); s.Rows() != 1 {
+		t.Errorf("got %d rows, want only the last id", s.Rows())
+	}
+}
+
+func TestALostOutcomeDelaysOthersAndIsNeverAppliedAgain(t *testing.T) {
+	s := withRequests(t, 2)
+	if first, second := begins(s, 1), begins(s, 2); !first || second {
+		t.Errorf("got %t and %t, want only the first to begin", first, second)
+	}
+	s.Now += applyTime * 1000
+	if first, second := begins(s, 1), begins(s, 2); first || !second {
+		t.Errorf("got %t and %t, want only the second to begin", first, second)
+	}
+}
+
+func TestOnePersonCannotTakeAllRoom(t *testing.T) {
+	s := withRequests(t, maxPending)
+	if own, other := ask(s, "ann", maxPending), ask(s, "bob", 0); own == nil || other != nil {
+		t.Errorf("got %v and %v, want an error only for the first", own, other)
+	}
+}
+
+func TestEncodingsDoNotChange(t *testing.T) {
+	at := func(s int64) *timestamppb.Timestamp { return &timestamppb.Timestamp{Seconds: s} }
+	messagetest.Golden(t, "request", &pb.StoredApproval{
+		Approval: &pb.Approval{
+			Id: 1, State: Applied, Method: "a", Target: "b", Principal: "key:c", Person: "ann", CreatedAt: at(2), ExpiresAt: at(3),
+			Needs: []string{"write"}, DecidedBy: "bob", DecidedAt: at(4), Reason: "d", Incomplete: true, Digest: []byte{5},
+		},
+		Change: &pb.HeldChange{Request: []byte{6}, Grants: []string{"admin"}, Differences: []*pb.ApprovalDifference{{Target: "e", Path: "/f", Before: "7", After: "8"}}},
+	})
+	messagetest.Golden(t, "step", &pb.ApprovalStep{Id: 1, State: Rejected, Person: "bob", Reason: "a"})
+	messagetest.Golden(t, "protections", &pb.Protections{Protections: []*pb.Protection{{Kind: "flag", Pattern: "*"}}})
+}

@@ -1,0 +1,295 @@
+// Package audit is the state machine of the audit log. It runs in the catalog's Raft group.
+//
+// The log has a partition for each kind and area. A full partition deletes the oldest records of the principal that
+// uses most of it, so a write is never refused, and a flood costs its author's records first.
+package audit
+
+import (
+	"encoding/binary"
+	"slices"
+	"strconv"
+	"strings"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/audit"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+)
+
+// TypeID is the number of the data type.
+const TypeID = 8
+
+// Level is the feature level that added the audit log.
+const Level = 3
+
+// Numbers of the operations.
+const (
+	OpWrite        = 1
+	OpSetRetention = 2
+	OpList         = 64
+	OpRetention    = 65
+)
+
+// The kinds of records.
+const (
+	Config = "config"
+	Data   = "data"
+	Read   = "read"
+	Denial = "denial"
+	// Eviction says that records of a principal were deleted early. Only the state machine writes it.
+	Eviction = "eviction"
+)
+
+// Started is the outcome of a change until the real one is stored.
+const Started = "STARTED"
+
+// Changing any of these needs a new feature level. Times are in milliseconds.
+const (
+	refused       = "refused" // the kind of the partitions for changes without effect
+	defaultDays   = 365
+	day           = 24 * 3600 * 1000
+	sweepInterval = 3600 * 1000
+	maxTrimmed    = 1000 // records of a partition in one step
+)
+
+var (
+	maxBytes = map[string]uint32{Config: 32 << 20, Data: 16 << 20, Read: 8 << 20, Denial: 1 << 20, Eviction: 1 << 20, refused: 1 << 20}
+	refusals = []string{"INVALID", "NOT_FOUND", "CONFLICT", "PERMISSION_DENIED", "UNAUTHENTICATED"}
+
+	heads   = message.Table[pb.LogHead, *pb.LogHead]{Prefix: 'h'} // one row
+	records = message.Table[pb.AuditRecord, *pb.AuditRecord]{Prefix: 'r'}
+)
+
+// recordKey orders records newest first.
+func recordKey(id uint64) string { return string(binary.BigEndian.AppendUint64(nil, ^id)) }
+
+// indexKey orders the ids of a partition oldest first.
+func indexKey(p *pb.Partition, id uint64) []byte {
+	return binary.BigEndian.AppendUint64([]byte("i"+p.Kind+"/"+p.Area+"\x00"), id)
+}
+
+// Type returns the state machine.
+func Type() fsm.Type {
+	return fsm.Type{ID: TypeID, Name: "audit", Quiet: true, Sweep: sweep, Load: load, Shared: &fsm.Shared{}, Ops: []fsm.Op{
+		message.Command(OpWrite, "write", write).Since(Level),
+		message.Command(OpSetRetention, "set_retention", setRetention).Since(Level),
+		message.Scan(OpList, "list", list),
+		message.Query(OpRetention, "retention", retention),
+	}}
+}
+
+func readHead(r message.Reader) (*pb.LogHead, error) {
+	h, err := heads.Get(r, "")
+	if h == nil {
+		h = &pb.LogHead{Retention: &pb.Retention{Days: defaultDays}}
+	}
+	return h, err
+}
+
+func millis(t *timestamppb.Timestamp) int64 { return t.GetSeconds()*1000 + int64(t.GetNanos())/1e6 }
+
+func expired(h *pb.LogHead, r *pb.AuditRecord, now fsm.Time) bool {
+	return millis(r.At)+int64(h.Retention.Days)*day <= int64(now)
+}
+
+// partitionOf returns the partition for a record, and adds it if it is new.
+func partitionOf(h *pb.LogHead, r *pb.AuditRecord) *pb.Partition {
+	kind := r.Kind
+	if (kind == Config || kind == Data) && len(r.Differences) == 0 && slices.Contains(refusals, r.Outcome) {
+		kind = refused
+	}
+	for _, p := range h.Retention.Partitions {
+		if p.Kind == kind && p.Area == r.Area {
+			return p
+		}
+	}
+	p := &pb.Partition{Kind: kind, Area: r.Area, MaxBytes: maxBytes[kind]}
+	h.Retention.Partitions = append(h.Retention.Partitions, p)
+	return p
+}
+
+func write(tx *fsm.Tx, q *pb.LogWrite) (*pb.LogWritten, error) {
+	h, err := readHead(tx)
+	if err != nil {
+		return nil, err
+	}
+	const stride = 1_000_000_000 // readers that have seen lost records continue after their ids
+	h.LastId = max(h.LastId, tx.Recoveries()*stride)
+	written := &pb.LogWritten{}
+	for _, r := range q.Records {
+		if r.Id == 0 {
+			written.LastId = h.LastId + 1
+		}
+		if err := put(tx, h, r); err != nil {
+			return nil, err
+		}
+	}
+	if !h.SweepScheduled {
+		h.SweepScheduled = true
+		tx.ExpireAt([]byte{heads.Prefix}, tx.Now()+sweepInterval)
+	}
+	heads.Keep(tx, "", h)
+	return written, nil
+}
+
+func put(tx *fsm.Tx, h *pb.LogHead, r *pb.AuditRecord) error {
+	if r.Id == 0 {
+		h.LastId++
+		r.Id, r.At = h.LastId, &timestamppb.Timestamp{Seconds: int64(tx.Now() / 1000), Nanos: int32(tx.Now()%1000) * 1e6}
+	} else {
+		old, err := records.Borrow(tx, recordKey(r.Id))
+		if err != nil || old.GetOutcome() != Started {
+			return err
+		}
+		r.At = old.At
+		if err := remove(tx, partitionOf(h, old), old); err != nil {
+			return err
+		}
+	}
+	p := partitionOf(h, r)
+	if err := insert(tx, p, r); err != nil {
+		return err
+	}
+	limit := p.MaxBytes
+	if r.Outcome == Started { // the change may still be refused, and must then not have evicted anything
+		limit += limit / 4
+	}
+	for n := 0; n < maxTrimmed && p.Bytes > limit; n++ {
+		if err := evict(tx, h, p); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func insert(tx *fsm.Tx, p *pb.Partition, r *pb.AuditRecord) error {
+	p.Records, p.Bytes, p.FirstId = p.Records+1, p.Bytes+uint32(r.SizeVT()), min(p.FirstId, r.Id)
+	records.Keep(tx, recordKey(r.Id), r)
+	tx.Set(indexKey(p, r.Id), []byte{0})
+	return addToShare(tx, p, r)
+}
+
+func remove(tx *fsm.Tx, p *pb.Partition, r *pb.AuditRecord) error {
+	p.Records, p.Bytes = p.Records-1, p.Bytes-uint32(r.SizeVT())
+	records.Delete(tx, recordKey(r.Id))
+	tx.Delete(indexKey(p, r.Id))
+	return removeFromShare(tx, p, r)
+}
+
+// trim deletes expired records of a partition, and returns their number.
+func trim(tx *fsm.Tx, h *pb.LogHead, p *pb.Partition) (n int, _ error) {
+	for ; n < maxTrimmed && p.Records > 0; n++ {
+		r, err := first(tx, indexKey(p, p.FirstId), indexKey(p, ^uint64(0)))
+		if err != nil || r == nil {
+			return n, err
+		}
+		if p.FirstId = r.Id; !expired(h, r, tx.Now()) {
+			break
+		}
+		if err := remove(tx, p, r); err != nil {
+			return n, err
+		}
+	}
+	return n, nil
+}
+
+// first returns the first record in a range of an index whose keys end with ids, or nil.
+func first(tx *fsm.Tx, lower, upper []byte) (*pb.AuditRecord, error) {
+	key, err := firstKey(tx, lower, upper)
+	if key == nil {
+		return nil, err
+	}
+	return records.Borrow(tx, recordKey(binary.BigEndian.Uint64(key[len(key)-8:])))
+}
+
+func firstKey(tx *fsm.Tx, lower, upper []byte) ([]byte, error) {
+	it, err := tx.Iter(lower, upper)
+	if err != nil {
+		return nil, err
+	}
+	defer it.Close()
+	if !it.Next() {
+		return nil, it.Err()
+	}
+	return slices.Clone(it.Key()), nil
+}
+
+func sweep(tx *fsm.Tx, key []byte) error {
+	h, err := readHead(tx)
+	if err != nil {
+		return err
+	}
+	next := tx.Now() + sweepInterval
+	h.SweepScheduled = false
+	for _, p := range h.Retention.Partitions {
+		n, err := trim(tx, h, p)
+		if err != nil {
+			return err
+		}
+		if n == maxTrimmed {
+			next = tx.Now() + 1000
+		}
+		h.SweepScheduled = h.SweepScheduled || p.Records > 0
+	}
+	if h.SweepScheduled {
+		tx.ExpireAt(key, next)
+	}
+	heads.Keep(tx, "", h)
+	return nil
+}
+
+func setRetention(tx *fsm.Tx, q *pb.SetRetentionRequest) (*pb.Retention, error) {
+	h, err := readHead(tx)
+	if err != nil {
+		return nil, err
+	}
+	h.Retention.Days = q.Days
+	heads.Keep(tx, "", h)
+	return h.Retention, nil
+}
+
+func retention(v *fsm.View, _ *pb.GetRetentionRequest) (*pb.Retention, error) {
+	h, err := readHead(v)
+	return h.Retention, err
+}
+
+// list returns a page of records. The subject of the request is a pseudonym.
+func list(v *fsm.View, q *pb.ListRecordsRequest) (*pb.ListRecordsResponse, error) {
+	const maxExamined, maxPageBytes = 20_000, 1 << 20
+	h, err := readHead(v)
+	if err != nil {
+		return nil, err
+	}
+	before := h.LastId + 1
+	if q.PageToken != "" {
+		if before, err = strconv.ParseUint(q.PageToken, 10, 64); err != nil {
+			return nil, fsm.Errorf(fsm.Invalid, "page_token is not a next_page_token of an earlier response")
+		}
+	}
+	page, examined, size := &pb.ListRecordsResponse{}, 0, 0
+	return page, records.Each(v, recordKey(before), func(_ string, r *pb.AuditRecord) bool {
+		if r.Id <= q.AfterId || expired(h, r, v.Now()) || millis(r.At) < millis(q.RecordedAfter) {
+			return false
+		}
+		if examined++; examined > maxExamined || size > maxPageBytes || len(page.Records) == int(q.PageSize) {
+			page.NextPageToken = strconv.FormatUint(r.Id+1, 10)
+			return false
+		}
+		if matches(q, r) {
+			page.Records, size = append(page.Records, r), size+r.SizeVT()
+		}
+		return true
+	})
+}
+
+func matches(q *pb.ListRecordsRequest, r *pb.AuditRecord) bool {
+	is := func(want, got string) bool { return want == "" || want == got }
+	names := func(part string) bool {
+		return strings.Contains(r.Target, part) ||
+			slices.ContainsFunc(r.Differences, func(d *pb.AuditDifference) bool { return strings.Contains(d.Target, part) })
+	}
+	return is(q.Kind, r.Kind) && is(q.Area, r.Area) && is(q.Operation, r.Operation) && is(q.Outcome, r.Outcome) &&
+		(is(q.Who, r.Principal) || q.Who == r.Person) && (q.RecordedBefore == nil || millis(r.At) < millis(q.RecordedBefore)) &&
+		names(q.Target) && (names(q.Subject) || strings.Contains(r.Request, q.Subject))
+}

@@ -1,0 +1,85 @@
+package audit
+
+import (
+	"bytes"
+	"errors"
+	"math"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/audit"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/storage/kv"
+)
+
+const (
+	// keyRestored has the head of the log that was last restored.
+	keyRestored = "b"
+	// maxMoved is the most records that a log may have when another one is restored into it.
+	maxMoved = 10_000
+)
+
+// load merges a restored log into this one, which stays in use. Indexes and totals are computed again.
+func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
+	if key[0] == heads.Prefix {
+		return makeRoom(tx, value)
+	}
+	if key[0] != records.Prefix {
+		return nil
+	}
+	r, err := records.Decode(value)
+	if err != nil {
+		return err
+	}
+	h, err := readHead(tx)
+	if err != nil {
+		return err
+	}
+	if r.Id == 0 || r.Id > h.LastId || string(key[1:]) != recordKey(r.Id) || maxBytes[r.Kind] == 0 {
+		return fsm.ErrCorrupt
+	}
+	if old, err := records.Borrow(tx, recordKey(r.Id)); old != nil || err != nil { // from an earlier attempt
+		return err
+	}
+	heads.Keep(tx, "", h)
+	return insert(tx, partitionOf(h, r), r)
+}
+
+// makeRoom gives the existing records ids after the restored ones, because lists rely on the order of ids.
+func makeRoom(tx *fsm.Tx, head []byte) error {
+	source, err := heads.Decode(head)
+	if err != nil || source.Retention.GetDays() == 0 || source.LastId > math.MaxInt64/2 {
+		return fsm.ErrCorrupt
+	}
+	if last, err := tx.Get([]byte(keyRestored)); bytes.Equal(last, head) || err != nil && !errors.Is(err, kv.ErrNotFound) {
+		return err
+	}
+	h, err := readHead(tx)
+	if err != nil {
+		return err
+	}
+	var own []*pb.AuditRecord
+	if err := records.Each(tx, "", func(_ string, r *pb.AuditRecord) bool {
+		own = append(own, r)
+		return len(own) <= maxMoved
+	}); err != nil {
+		return err
+	}
+	if len(own) > maxMoved {
+		return fsm.Errorf(fsm.Conflict, "the audit log already has more than %d records: restore the other types with --type", maxMoved)
+	}
+	for _, r := range own { // newest first, so the new id is free
+		p := partitionOf(h, r)
+		if err := remove(tx, p, r); err != nil {
+			return err
+		}
+		r.Id += source.LastId
+		if err := insert(tx, p, r); err != nil {
+			return err
+		}
+	}
+	if h.LastId += source.LastId; h.Retention.Days == defaultDays {
+		h.Retention.Days = source.Retention.Days
+	}
+	heads.Keep(tx, "", h)
+	tx.Set([]byte(keyRestored), head)
+	return nil
+}

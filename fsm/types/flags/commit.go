@@ -1,0 +1,221 @@
+package flags
+
+import (
+	"cmp"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/fsm"
+)
+
+// pending is a commit with the rows that it has read.
+type pending struct {
+	*pb.Commit
+	tx     *fsm.Tx
+	all    *pb.CatalogRow
+	set    *pb.SetRow
+	before []*pb.Version // for each edit; nil for a new item
+}
+
+func commit(tx *fsm.Tx, q *pb.Commit) (*pb.Receipt, error) {
+	p := &pending{Commit: q, tx: tx}
+	if err := p.read(); err != nil {
+		return nil, err
+	}
+	receipt, err := p.execute()
+	if err != nil {
+		return nil, err
+	}
+	for i := range q.Chunks {
+		chunks.Delete(tx, chunkKey(q.Upload, i))
+	}
+	if p.set.Revision > 0 {
+		sets.Keep(tx, q.Set, p.set)
+	}
+	totals.Keep(tx, "", p.all)
+	return receipt, nil
+}
+
+func (p *pending) read() (err error) {
+	if p.all, err = Totals(p.tx); err != nil {
+		return err
+	}
+	if p.set, err = Set(p.tx, p.Set); err != nil {
+		return err
+	}
+	if p.Chunks > 0 {
+		if err := p.assemble(); err != nil {
+			return err
+		}
+	}
+	p.before = make([]*pb.Version, len(p.Edits))
+	for i, e := range p.Edits {
+		if p.before[i], err = VersionAt(p.tx, p.Set, e.Item, Latest); err != nil {
+			return err
+		}
+		if p.Isolation == pb.Isolation_ISOLATION_KILL {
+			e.Definition = p.before[i].GetDefinition()
+		}
+	}
+	return nil
+}
+
+// assemble reads the edits from staged chunks.
+func (p *pending) assemble() error {
+	var data []byte
+	for i := range p.Chunks {
+		c, err := chunks.Borrow(p.tx, chunkKey(p.Upload, i))
+		if err != nil {
+			return err
+		}
+		if c == nil {
+			return fsm.Errorf(fsm.Expired, "the change took too long and had no effect: try again")
+		}
+		data = append(data, c.Data...)
+	}
+	var staged pb.Commit
+	if staged.UnmarshalVT(data) != nil {
+		return fsm.Errorf(fsm.Invalid, "the staged change is malformed")
+	}
+	p.Edits = staged.Edits
+	p.all.StagedBytes -= int64(len(data))
+	return nil
+}
+
+func (p *pending) execute() (*pb.Receipt, error) {
+	if first, err := receipts.Get(p.tx, keyIn(p.Set, p.Request)); err != nil || first != nil {
+		p.endTurn()
+		return first, err
+	}
+	parent, err := Set(p.tx, p.Parent)
+	if err != nil {
+		return nil, err
+	}
+	now := int64(p.tx.Now())
+	receipt := &pb.Receipt{Revision: p.Base, Edits: uint32(len(p.Edits)), Refusal: p.Refusal}
+	switch {
+	case len(p.Edits) == 0:
+	case p.set.WriterUntil > now && p.set.Writer != p.Writer && p.Isolation != pb.Isolation_ISOLATION_KILL:
+		return &pb.Receipt{Stale: true}, nil
+	case p.stale() || parent.Revision != p.ParentRevision:
+		if p.Writer != 0 { // without turns, a slow writer would lose against fast ones for ever
+			p.set.Writer, p.set.WriterUntil = p.Writer, now+turnTime
+		}
+		return &pb.Receipt{Stale: true}, nil
+	default:
+		if err := p.reserve(); err != nil {
+			return nil, err
+		}
+		if err := p.write(); err != nil {
+			return nil, err
+		}
+		receipt.Revision = p.set.Revision
+	}
+	p.endTurn()
+	receipt.Sequence = p.all.Sequence
+	if p.Request != "" {
+		receipt.Until = now + fsm.MaxRetain
+		receipts.Put(p.tx, keyIn(p.Set, p.Request), receipt)
+	}
+	return receipt, nil
+}
+
+func (p *pending) endTurn() {
+	if p.set.Writer == p.Writer {
+		p.set.Writer, p.set.WriterUntil = 0, 0
+	}
+}
+
+// stale reports whether something that the node's validation depends on has changed since.
+func (p *pending) stale() bool {
+	newest := p.set.Forgotten
+	switch p.Isolation {
+	case pb.Isolation_ISOLATION_SET:
+		newest = p.set.Revision
+	case pb.Isolation_ISOLATION_ITEMS:
+		newest = max(newest, p.set.Barrier)
+	}
+	for _, v := range p.before {
+		newest = max(newest, v.GetRevision())
+	}
+	return newest > p.Base
+}
+
+// reserve adds the commit to the totals. Only growth is refused, so kills and deletions work in a full cluster.
+func (p *pending) reserve() error {
+	var count, bytes int64
+	for i, e := range p.Edits {
+		before, after := len(p.before[i].GetDefinition()), len(e.Definition)
+		count += int64(min(after, 1) - min(before, 1))
+		bytes += int64(after - before)
+	}
+	used, most := p.all.Used, p.Capacity
+	switch {
+	case p.set.Revision == Latest-1:
+		return fsm.Errorf(fsm.Exhausted, "the flag set has used all its revisions: move its flags to another environment")
+	case p.set.Revision == 0 && used.Sets >= most.GetSets():
+		return fsm.Errorf(fsm.Exhausted, "the cluster has %d flag sets, which is the maximum: use an existing project and environment", used.Sets)
+	case count > 0 && used.Items+count > most.GetItems():
+		return fsm.Errorf(fsm.Exhausted, "the cluster would have more than %d flags and segments: delete some", most.GetItems())
+	case bytes > 0 && used.Bytes+bytes > most.GetBytes():
+		return fsm.Errorf(fsm.Exhausted, "the flags and segments of the cluster would have more than %d bytes: delete some", most.GetBytes())
+	case used.HistoryBytes > most.GetHistoryBytes() && p.grows():
+		return fsm.Errorf(fsm.Exhausted, "the history of flags and segments has more than %d bytes: wait until deleted ones are forgotten, after 90 days", most.GetHistoryBytes())
+	}
+	if p.set.Revision == 0 {
+		used.Sets++
+	}
+	used.Items += count
+	used.Bytes += bytes
+	return nil
+}
+
+// grows reports whether any item gets larger.
+func (p *pending) grows() bool {
+	for i, e := range p.Edits {
+		if len(e.Definition) > len(p.before[i].GetDefinition()) {
+			return true
+		}
+	}
+	return false
+}
+
+func (p *pending) write() error {
+	p.tx.Delete(sequenceKey(p.set.Sequence))
+	p.all.Sequence++
+	p.set.Sequence = p.all.Sequence
+	p.tx.Set(sequenceKey(p.set.Sequence), []byte(p.Set))
+	p.set.Revision++
+	if p.Isolation == pb.Isolation_ISOLATION_SET {
+		p.set.Barrier = p.set.Revision
+	}
+	keep := maxVersions
+	if p.all.Used.HistoryBytes > p.Capacity.GetHistoryBytes()/2 {
+		keep = minVersions // old versions give way long before writes are refused
+	}
+	now := int64(p.tx.Now())
+	for i, e := range p.Edits {
+		key := keyIn(p.Set, e.Item)
+		row, err := items.Borrow(p.tx, key)
+		if err != nil {
+			return err
+		}
+		row = cmp.Or(row, &pb.ItemRow{})
+		v := &pb.Version{
+			Revision: p.set.Revision, Definition: e.Definition, KilledVariant: e.KilledVariant,
+			Action: e.Action, Actor: p.Actor, Reason: p.Reason, Created: now, Updated: now,
+		}
+		if p.before[i].GetDefinition() != "" {
+			v.Created = p.before[i].Created
+		}
+		size := len(key) + v.SizeVT()
+		row.Revisions, row.Sizes, row.Until = append(row.Revisions, v.Revision), append(row.Sizes, uint32(size)), 0
+		if e.Definition == "" {
+			row.Until = now + keepDeleted
+			p.tx.ExpireAt(fullKey(items.Prefix, key), fsm.Time(row.Until))
+		}
+		p.all.Used.HistoryBytes += int64(size) - trim(p.tx, p.Set, e.Item, row, keep)
+		versions.Keep(p.tx, versionKey(p.Set, v.Revision, e.Item), v)
+		items.Keep(p.tx, key, row)
+	}
+	return nil
+}

@@ -1,0 +1,162 @@
+// Package flags is the state machine for the definitions of feature flags. It runs in the catalog's Raft group, so every
+// node has all definitions.
+//
+// It stores sets of named items and does not interpret them: nodes validate definitions, and a commit only checks that
+// what the node has seen is still current. Each write stores a version under its set, revision and item. The versions
+// are both the history of the items and the log from which copies of a set are brought up to date.
+package flags
+
+import (
+	"encoding/binary"
+	"strings"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+)
+
+// TypeID is the number of the data type.
+const TypeID = 7
+
+// Level is the feature level that added flags.
+const Level = 2
+
+// Numbers of the operations.
+const (
+	OpCommit = 1
+	OpStage  = 2
+	OpHead   = 64
+)
+
+// Changing any of these needs a new feature level. Times are in milliseconds.
+const (
+	maxVersions = 100 // of an item
+	minVersions = 2   // of an item that is written while the history is full
+	keepDeleted = 90 * 24 * 3600 * 1000
+	keepChunk   = 60_000
+	maxStaged   = 64 << 20
+	turnTime    = 3000
+)
+
+// Names of sets and items contain no NUL, which separates the parts of keys.
+var (
+	totals   = message.Table[pb.CatalogRow, *pb.CatalogRow]{Prefix: 't'} // one row
+	sets     = message.Table[pb.SetRow, *pb.SetRow]{Prefix: 's'}
+	items    = message.Table[pb.ItemRow, *pb.ItemRow]{Prefix: 'i'} // by set and item
+	versions = message.Table[pb.Version, *pb.Version]{Prefix: 'v'} // by set, revision and item
+	chunks   = message.Table[pb.Chunk, *pb.Chunk]{Prefix: 'c'}     // by upload and index
+	receipts = message.Table[pb.Receipt, *pb.Receipt]{Prefix: 'r', Until: func(r *pb.Receipt) fsm.Time { return fsm.Time(r.Until) }}
+)
+
+// prefixSequence begins the keys of an index that has the name of each set under the sequence number of its last commit.
+const prefixSequence = 'q'
+
+func sequenceKey(n uint64) []byte { return binary.BigEndian.AppendUint64([]byte{prefixSequence}, n) }
+
+func keyIn(set, name string) string { return set + "\x00" + name }
+
+func versionKey(set string, revision uint32, item string) string {
+	return keyIn(set, string(binary.BigEndian.AppendUint32(nil, revision))+item)
+}
+
+func chunkKey(upload uint64, index uint32) string {
+	return string(binary.BigEndian.AppendUint32(binary.BigEndian.AppendUint64(nil, upload), index))
+}
+
+func fullKey(prefix byte, key string) []byte { return append([]byte{prefix}, key...) }
+
+// Definitions returns the state machine.
+func Definitions() fsm.Type {
+	return fsm.Type{ID: TypeID, Name: "flags", Sweep: sweep, Load: load, Ops: []fsm.Op{
+		message.Command(OpCommit, "commit", commit).Since(Level),
+		message.Command(OpStage, "stage", stage).Since(Level),
+		message.Query(OpHead, "head", head),
+	}}
+}
+
+func head(v *fsm.View, q *pb.HeadQuery) (*pb.Head, error) {
+	all, err := Totals(v)
+	if err != nil {
+		return nil, err
+	}
+	receipt, err := receipts.Get(v, keyIn(q.Set, q.Request))
+	return &pb.Head{Sequence: all.Sequence, Receipt: receipt}, err
+}
+
+func stage(tx *fsm.Tx, c *pb.Chunk) (*pb.Receipt, error) {
+	all, err := Totals(tx)
+	if err != nil {
+		return nil, err
+	}
+	key := chunkKey(c.Upload, c.Index)
+	old, err := chunks.Borrow(tx, key)
+	if err != nil {
+		return nil, err
+	}
+	if all.StagedBytes += int64(len(c.Data) - len(old.GetData())); all.StagedBytes > maxStaged {
+		return nil, fsm.Errorf(fsm.Exhausted, "too many large changes of flags are under way: try again in a minute")
+	}
+	c.Until = int64(tx.Now()) + keepChunk
+	chunks.Keep(tx, key, c)
+	tx.ExpireAt(fullKey(chunks.Prefix, key), fsm.Time(c.Until))
+	totals.Keep(tx, "", all)
+	return &pb.Receipt{}, nil
+}
+
+func sweep(tx *fsm.Tx, key []byte) error {
+	switch key[0] {
+	case chunks.Prefix:
+		return sweepChunk(tx, string(key[1:]))
+	case items.Prefix:
+		return forget(tx, string(key[1:]))
+	}
+	return receipts.Sweep(tx, key)
+}
+
+func sweepChunk(tx *fsm.Tx, key string) error {
+	c, err := chunks.Borrow(tx, key)
+	if err != nil || c == nil || fsm.Time(c.Until) > tx.Now() {
+		return err
+	}
+	all, err := Totals(tx)
+	if err != nil {
+		return err
+	}
+	all.StagedBytes -= int64(len(c.Data))
+	chunks.Delete(tx, key)
+	totals.Keep(tx, "", all)
+	return nil
+}
+
+// forget removes a deleted item with its history. Each deletion has its own entry in the expiry index.
+func forget(tx *fsm.Tx, key string) error {
+	row, err := items.Get(tx, key)
+	if err != nil || row.GetUntil() == 0 || fsm.Time(row.Until) > tx.Now() {
+		return err
+	}
+	name, item, _ := strings.Cut(key, "\x00")
+	all, err := Totals(tx)
+	if err != nil {
+		return err
+	}
+	set, err := Set(tx, name)
+	if err != nil {
+		return err
+	}
+	set.Forgotten = max(set.Forgotten, row.Revisions[len(row.Revisions)-1])
+	all.Used.HistoryBytes -= trim(tx, name, item, row, 0)
+	items.Delete(tx, key)
+	sets.Keep(tx, name, set)
+	totals.Keep(tx, "", all)
+	return nil
+}
+
+// trim deletes all but the newest versions of an item, and returns the number of bytes that this frees.
+func trim(tx *fsm.Tx, set, item string, row *pb.ItemRow, keep int) (freed int64) {
+	for len(row.Revisions) > keep {
+		versions.Delete(tx, versionKey(set, row.Revisions[0], item))
+		freed += int64(row.Sizes[0])
+		row.Revisions, row.Sizes = row.Revisions[1:], row.Sizes[1:]
+	}
+	return freed
+}

@@ -1,0 +1,234 @@
+package flags
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"testing"
+
+	"google.golang.org/protobuf/proto"
+	"pgregory.net/rapid"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog/catalogtest"
+	"github.com/holdfastdb/holdfast/fsm/fsmtest"
+	"github.com/holdfastdb/holdfast/fsm/message/messagetest"
+)
+
+const wholeSet, kill = pb.Isolation_ISOLATION_SET, pb.Isolation_ISOLATION_KILL
+
+func must[T any](v T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return v
+}
+
+// group is a catalog with the set "s".
+type group struct {
+	*catalogtest.Shard
+	capacity *pb.Capacity
+}
+
+func newGroup(t catalogtest.Failer) group {
+	return group{catalogtest.New(t, Definitions()), &pb.Capacity{Sets: 1, Items: 100, Bytes: 1000, HistoryBytes: 1 << 20}}
+}
+
+func (g group) rows() *fsm.View { return fsm.NewView(g.View(), TypeID) }
+
+func (g group) do(op uint8, q proto.Message) string {
+	result := g.Do(fsm.Call{Type: TypeID, Op: op, Body: must(proto.Marshal(q))})
+	var r pb.Receipt
+	switch {
+	case result.Code != fsm.OK || r.UnmarshalVT(result.Body) != nil:
+		return result.Code.String()
+	case r.Stale:
+		return "stale"
+	}
+	return fmt.Sprint(r.Revision)
+}
+
+// want commits, and expects a revision, "stale" or an error code.
+func (g group) want(want any, c *pb.Commit) {
+	g.T.Helper()
+	c.Set, c.Capacity = "s"+c.Set, g.capacity
+	if got := g.do(OpCommit, c); got != fmt.Sprint(want) {
+		g.T.Fatalf("%v: got %s, want %v", c, got, want)
+	}
+}
+
+func (g group) stage(c *pb.Commit) *pb.Commit {
+	for part := range slices.Chunk(must((&pb.Commit{Edits: c.Edits}).MarshalVT()), 5) {
+		g.do(OpStage, &pb.Chunk{Index: c.Chunks, Data: part})
+		c.Chunks++
+	}
+	c.Edits = nil
+	return c
+}
+
+func (g group) wait(d fsm.Time) {
+	g.Now += d
+	g.Sweep()
+}
+
+func edit(item, definition string) []*pb.Edit {
+	return []*pb.Edit{{Item: item, Definition: definition}}
+}
+
+// model keeps the versions of each item in a list.
+type model struct {
+	revision, barrier uint32
+	history           map[string][]*pb.Version
+}
+
+func (m *model) commit(c *pb.Commit, now fsm.Time) any {
+	stale := c.Base < m.barrier || c.Isolation == wholeSet && c.Base < m.revision
+	for _, e := range c.Edits {
+		stale = stale || slices.ContainsFunc(m.history[e.Item], func(v *pb.Version) bool { return v.Revision > c.Base })
+	}
+	if stale {
+		return "stale"
+	}
+	if m.revision++; c.Isolation == wholeSet {
+		m.barrier = m.revision
+	}
+	for _, e := range c.Edits {
+		v := &pb.Version{Revision: m.revision, Definition: e.Definition, Created: int64(now), Updated: int64(now)}
+		if h := m.history[e.Item]; h != nil && h[len(h)-1].Definition != "" {
+			v.Created = h[len(h)-1].Created
+		}
+		m.history[e.Item] = append(m.history[e.Item], v)
+	}
+	return m.revision
+}
+
+func (m *model) compare(t *rapid.T, rows *fsm.View) {
+	got := make(map[string][]*pb.Version)
+	err := Log(rows, "s", 0, func(revision uint32, item string) bool {
+		got[item] = append(got[item], must(VersionAt(rows, "s", item, revision)))
+		return true
+	})
+	if err != nil || fmt.Sprint(got) != fmt.Sprint(m.history) {
+		t.Fatalf("got the history %v, error %v; want %v", got, err, m.history)
+	}
+	used := &pb.Capacity{Sets: int64(min(m.revision, 1))}
+	for item, h := range m.history {
+		size := int64(len(h[len(h)-1].Definition))
+		used.Items, used.Bytes = used.Items+min(size, 1), used.Bytes+size
+		for _, v := range h {
+			used.HistoryBytes += int64(len(keyIn("s", item)) + v.SizeVT())
+		}
+	}
+	if got, want := must(Totals(rows)), (&pb.CatalogRow{Sequence: uint64(m.revision), Used: used}); !proto.Equal(got, want) {
+		t.Fatalf("got the totals %v, want %v", got, want)
+	}
+}
+
+func TestCommitsAgreeWithAModel(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		g, m := newGroup(t), &model{history: make(map[string][]*pb.Version)}
+		for range 40 {
+			c := &pb.Commit{Base: m.revision - rapid.Uint32Max(m.revision).Draw(t, "lag"), Isolation: pb.Isolation(rapid.IntRange(0, 1).Draw(t, "isolation"))}
+			for _, item := range rapid.SliceOfNDistinct(rapid.SampledFrom([]string{"a", "ab", "b", "c"}), 1, 2, rapid.ID).Draw(t, "items") {
+				c.Edits = append(c.Edits, edit(item, rapid.SampledFrom([]string{"", "x", "yy"}).Draw(t, "definition"))...)
+			}
+			want := m.commit(c, g.Now)
+			if rapid.Bool().Draw(t, "staged") {
+				g.stage(c)
+			}
+			g.want(want, c)
+			g.wait(rapid.SampledFrom([]fsm.Time{0, 1, keepDeleted / 2}).Draw(t, "pause"))
+			maps.DeleteFunc(m.history, func(_ string, h []*pb.Version) bool {
+				last := h[len(h)-1]
+				if last.Definition != "" || last.Updated+keepDeleted > int64(g.Now) {
+					return false
+				}
+				m.barrier = max(m.barrier, last.Revision)
+				return true
+			})
+		}
+		m.compare(t, g.rows())
+	})
+}
+
+func TestAWriterThatLostGetsATurnButKillsDoNotWait(t *testing.T) {
+	g := newGroup(t)
+	g.want(1, &pb.Commit{Edits: edit("a", "x")})
+	g.want(2, &pb.Commit{Base: 1, Edits: edit("b", "x"), Isolation: wholeSet})
+	g.want("stale", &pb.Commit{Writer: 7, Edits: edit("b", "y")})
+	g.want("stale", &pb.Commit{Base: 2, Writer: 8, Edits: edit("c", "x")})
+	g.want(3, &pb.Commit{Base: 1, Isolation: kill, Edits: edit("a", "")})
+	g.want(4, &pb.Commit{Base: 2, Writer: 7, Edits: edit("b", "y")})
+	g.want(5, &pb.Commit{Base: 2, Edits: edit("c", "x")})
+
+	g.want("stale", &pb.Commit{Writer: 9, Edits: edit("b", "z")}) // and never comes back
+	g.wait(turnTime)
+	g.want(6, &pb.Commit{Base: 5, Edits: edit("c", "y")})
+}
+
+func TestACommitIsStaleIfItsParentHasChanged(t *testing.T) {
+	g := newGroup(t)
+	g.capacity.Sets = 2
+	g.want(1, &pb.Commit{Edits: edit("a", "x")})
+	g.want("stale", &pb.Commit{Set: "2", Parent: "s", Edits: edit("a", "x")})
+	g.want(1, &pb.Commit{Set: "2", Parent: "s", ParentRevision: 1, Edits: edit("a", "x")})
+}
+
+func TestAFullClusterOnlyRefusesGrowth(t *testing.T) {
+	g := newGroup(t)
+	g.capacity.Items, g.capacity.Bytes = 1, 3
+	g.want(1, &pb.Commit{Edits: edit("a", "x")})
+	g.want(fsm.Exhausted, &pb.Commit{Set: "2", Edits: edit("a", "")})
+	g.want(fsm.Exhausted, &pb.Commit{Edits: edit("b", "x")})
+	g.want(fsm.Exhausted, &pb.Commit{Base: 1, Edits: edit("a", "xxxx")})
+	g.capacity.HistoryBytes = 1
+	g.want(fsm.Exhausted, &pb.Commit{Base: 1, Edits: edit("a", "xx")})
+	g.capacity.Reset()
+	g.want(2, &pb.Commit{Base: 1, Isolation: kill, Edits: edit("a", "")})
+	g.want(3, &pb.Commit{Base: 2, Edits: edit("a", "")})
+}
+
+func TestTheHistoryOfAnItemIsBounded(t *testing.T) {
+	g := newGroup(t)
+	for base := range uint32(maxVersions + 1) {
+		g.want(base+1, &pb.Commit{Base: base, Edits: edit("a", "x")})
+	}
+	if first, second := must(VersionAt(g.rows(), "s", "a", 1)), must(VersionAt(g.rows(), "s", "a", 2)); first != nil || second == nil {
+		t.Errorf("got the versions %v and %v, want only the second", first, second)
+	}
+}
+
+func TestChunksAndReceiptsExpire(t *testing.T) {
+	g := newGroup(t)
+	g.want(1, &pb.Commit{Request: "r", Edits: edit("a", "x")})
+	g.want(1, &pb.Commit{Request: "r", Base: 1, Edits: edit("a", "y")})
+	late := g.stage(&pb.Commit{Edits: edit("b", "x")})
+	g.wait(fsm.MaxRetain)
+	g.want(fsm.Expired, late)
+	if got := must(Totals(g.rows())).StagedBytes; got != 0 {
+		t.Errorf("got %d staged bytes, want 0", got)
+	}
+	g.want(2, &pb.Commit{Request: "r", Base: 1, Edits: edit("a", "y")})
+}
+
+func TestEncodingsDoNotChange(t *testing.T) {
+	g := newGroup(t)
+	c := &pb.Commit{
+		Isolation: wholeSet, Actor: "ann", Reason: "why", Request: "r",
+		Edits: append(edit("gone", ""), &pb.Edit{Item: "flag/a", Definition: "{}", KilledVariant: "off", Action: "create"}),
+	}
+	g.want(1, c)
+	g.want("stale", &pb.Commit{Writer: 7, Edits: edit("b", "x")})
+	g.do(OpStage, &pb.Chunk{Upload: 1, Index: 2, Data: []byte("x")})
+	c.Base, c.Upload, c.Chunks, c.Writer, c.Parent, c.ParentRevision = 1, 2, 3, 4, "p", 5
+	messagetest.Golden(t, "commit", c)
+	var rows strings.Builder
+	it := must(g.rows().Iter(nil, nil))
+	defer it.Close()
+	for it.Next() {
+		fmt.Fprintf(&rows, "%q %x\n", it.Key(), it.Value())
+	}
+	fsmtest.GoldenFile(t, "rows.txt", rows.String())
+}

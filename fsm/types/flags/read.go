@@ -1,0 +1,94 @@
+package flags
+
+import (
+	"cmp"
+	"encoding/binary"
+	"math"
+	"slices"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/fsm/message"
+)
+
+// Latest is greater than all revisions.
+const Latest = math.MaxUint32
+
+// Totals returns the row that describes all sets.
+func Totals(r message.Reader) (*pb.CatalogRow, error) {
+	row, err := totals.Get(r, "")
+	return cmp.Or(row, &pb.CatalogRow{Used: &pb.Capacity{}}), err
+}
+
+// Set returns the row of a set. A set that does not exist has revision 0.
+func Set(r message.Reader, set string) (*pb.SetRow, error) {
+	row, err := sets.Get(r, set)
+	return cmp.Or(row, &pb.SetRow{}), err
+}
+
+// ChangedSets returns the names of the sets that were written after a sequence number.
+func ChangedSets(r message.Reader, after uint64) ([]string, error) {
+	it, err := r.Iter(sequenceKey(after+1), []byte{prefixSequence + 1})
+	if err != nil {
+		return nil, err
+	}
+	defer it.Close()
+	var names []string
+	for it.Next() {
+		names = append(names, string(it.Value()))
+	}
+	return names, it.Err()
+}
+
+// VersionAt returns the version that an item had at a revision of its set, or nil if none is stored.
+func VersionAt(r message.Reader, set, item string, revision uint32) (*pb.Version, error) {
+	row, err := items.Get(r, keyIn(set, item))
+	for _, written := range slices.Backward(row.GetRevisions()) {
+		if written <= revision {
+			return versions.Get(r, versionKey(set, written, item))
+		}
+	}
+	return nil, err
+}
+
+// Log calls f for the stored versions of a set after a revision, by revision and item, until f returns false. It names
+// every item that was written since, unless after is less than SetRow.Forgotten.
+func Log(r message.Reader, set string, after uint32, f func(revision uint32, item string) bool) error {
+	return scan(r, set, after, func(revision uint32, item string, _ []byte) bool { return f(revision, item) })
+}
+
+// Newest calls f with the newest version of each item that Log names. For many items, it is much faster than VersionAt.
+func Newest(r message.Reader, set string, after uint32, f func(item string, v *pb.Version)) error {
+	newest := make(map[string]uint32)
+	if err := Log(r, set, after, func(revision uint32, item string) bool {
+		newest[item] = revision
+		return true
+	}); err != nil {
+		return err
+	}
+	var malformed error
+	err := scan(r, set, after, func(revision uint32, item string, value []byte) bool {
+		if revision == newest[item] {
+			v := new(pb.Version)
+			if malformed = v.UnmarshalVT(value); malformed == nil {
+				f(item, v)
+			}
+		}
+		return malformed == nil
+	})
+	return cmp.Or(err, malformed)
+}
+
+func scan(r message.Reader, set string, after uint32, f func(revision uint32, item string, value []byte) bool) error {
+	first := fullKey(versions.Prefix, versionKey(set, min(after, Latest-1)+1, ""))
+	it, err := r.Iter(first, fullKey(versions.Prefix, set+"\x01"))
+	if err != nil {
+		return err
+	}
+	defer it.Close()
+	for it.Next() {
+		if key := it.Key(); !f(binary.BigEndian.Uint32(key[len(first)-4:]), string(key[len(first):]), it.Value()) {
+			break
+		}
+	}
+	return it.Err()
+}

@@ -1,0 +1,156 @@
+package usage
+
+import (
+	"cmp"
+	"encoding/binary"
+	"slices"
+	"strings"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+)
+
+const (
+	// MaxMetrics is the maximum number of metrics of an experiment: the bits of UnitRow.Converted.
+	MaxMetrics = 32
+	// sweepUnits is how many units of a dropped run one sweep deletes.
+	sweepUnits = 256
+)
+
+var (
+	runs  = message.Table[pb.RunRow, *pb.RunRow]{Prefix: 'r'}
+	units = message.Table[pb.UnitRow, *pb.UnitRow]{Prefix: 'u'}
+)
+
+func runKey(run uint64) string { return string(binary.BigEndian.AppendUint64(nil, run)) }
+
+func unitKey(q *pb.UnitEvent) string { return runKey(q.Run) + string(q.Unit) }
+
+// borrow returns the rows of an event. unit is nil if the unit was not exposed.
+func borrow(tx *fsm.Tx, q *pb.UnitEvent) (run *pb.RunRow, unit *pb.UnitRow, err error) {
+	if q.Slot == nil && tx.Slots() != (fsm.Half{}).Slots() { // the unit may be in the other half
+		return nil, nil, fsm.Errorf(fsm.Moved, "the shard has split, and the call does not name its slot")
+	}
+	run, runErr := runs.Borrow(tx, runKey(q.Run))
+	if run == nil {
+		run = &pb.RunRow{}
+	}
+	unit, err = units.Borrow(tx, unitKey(q))
+	return run, unit, cmp.Or(runErr, err)
+}
+
+// keep stores the rows of an event.
+func keep(tx *fsm.Tx, q *pb.UnitEvent, run *pb.RunRow, unit *pb.UnitRow) {
+	if q.Slot != nil {
+		unit.Variant = new(variantOf(run, unit))
+		unit.Slot, unit.Arm = q.Slot, 0
+	}
+	runs.Keep(tx, runKey(q.Run), run)
+	units.Keep(tx, unitKey(q), unit)
+}
+
+func variantOf(run *pb.RunRow, unit *pb.UnitRow) string {
+	if unit.Variant == nil && int(unit.Arm) < len(run.Arms) {
+		return run.Arms[unit.Arm].Variant
+	}
+	return unit.GetVariant()
+}
+
+func armIndex(run *pb.RunRow, variant string) int {
+	return slices.IndexFunc(run.Arms, func(a *pb.Arm) bool { return a.Variant == variant })
+}
+
+// ensureArm returns the arm of a variant, and adds it first if necessary.
+func ensureArm(run *pb.RunRow, variant string) *pb.Arm {
+	if i := armIndex(run, variant); i >= 0 {
+		return run.Arms[i]
+	}
+	run.Arms = append(run.Arms, &pb.Arm{Variant: variant})
+	return run.Arms[len(run.Arms)-1]
+}
+
+func addConversions(arm *pb.Arm, metric int, n uint32) {
+	for len(arm.Conversions) <= metric {
+		arm.Conversions = append(arm.Conversions, 0)
+	}
+	arm.Conversions[metric] += n
+}
+
+func expose(tx *fsm.Tx, q *pb.UnitEvent) (*pb.Recorded, error) {
+	run, unit, err := borrow(tx, q)
+	if err != nil || run.DroppedMs != 0 {
+		return &pb.Recorded{}, err
+	}
+	first := unit == nil
+	switch {
+	case first:
+		if len(run.Arms) >= MaxVariants && armIndex(run, q.Variant) < 0 {
+			return nil, fsm.Errorf(fsm.Conflict, "the experiment has the maximum of %d variants: restart it with fewer", MaxVariants)
+		}
+		ensureArm(run, q.Variant).Exposures++
+		unit = &pb.UnitRow{Arm: uint32(armIndex(run, q.Variant))}
+	case variantOf(run, unit) != q.Variant && !unit.Crossed:
+		unit.Crossed = true
+		run.Crossovers++
+	default:
+		return &pb.Recorded{}, nil
+	}
+	keep(tx, q, run, unit)
+	return &pb.Recorded{Counted: first}, nil
+}
+
+func convert(tx *fsm.Tx, q *pb.UnitEvent) (*pb.Recorded, error) {
+	run, unit, err := borrow(tx, q)
+	if err != nil || run.DroppedMs != 0 || unit == nil || unit.Converted&(1<<q.Metric) != 0 {
+		return &pb.Recorded{}, err
+	}
+	unit.Converted |= 1 << q.Metric
+	addConversions(ensureArm(run, variantOf(run, unit)), int(q.Metric), 1)
+	keep(tx, q, run, unit)
+	return &pb.Recorded{Counted: true}, nil
+}
+
+func totals(v *fsm.View, q *pb.ExperimentRun) (*pb.RunRow, error) { return runs.Get(v, runKey(q.Run)) }
+
+// drop ends a run, and leaves the deletion of its units to sweeps.
+func drop(tx *fsm.Tx, q *pb.ExperimentRun) (*pb.Acknowledged, error) {
+	key := runKey(q.Run)
+	runs.Keep(tx, key, &pb.RunRow{DroppedMs: int64(tx.Now())})
+	tx.ExpireAt(append([]byte{runs.Prefix}, key...), tx.Now())
+	return &pb.Acknowledged{}, nil
+}
+
+// sweepRun deletes some units of a dropped run. The run's own row stays for a day, so that late exposures are ignored.
+func sweepRun(tx *fsm.Tx, key []byte) error {
+	id := string(key[1:])
+	run, err := runs.Get(tx, id)
+	if err != nil || run.GetDroppedMs() == 0 {
+		return err
+	}
+	var keys []string
+	err = units.Each(tx, max(id, string(run.Swept)), func(k string, _ *pb.UnitRow) bool {
+		if !strings.HasPrefix(k, id) {
+			return false
+		}
+		keys = append(keys, k)
+		return len(keys) < sweepUnits
+	})
+	if err != nil {
+		return err
+	}
+	for _, k := range keys {
+		units.Delete(tx, k)
+	}
+	switch end := fsm.Time(run.DroppedMs + Day); {
+	case len(keys) == sweepUnits:
+		run.Swept = []byte(keys[len(keys)-1])
+		runs.Keep(tx, id, run)
+		tx.ExpireAt(key, tx.Now()+1)
+	case tx.Now() < end:
+		tx.ExpireAt(key, end)
+	default:
+		runs.Delete(tx, id)
+	}
+	return nil
+}

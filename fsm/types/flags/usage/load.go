@@ -1,0 +1,102 @@
+package usage
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+)
+
+const runKeyBytes = 8
+
+// rowSlot implements fsm.Type.Slot.
+func rowSlot(key, value []byte) (uint16, bool) {
+	if len(key) == 0 {
+		return 0, false
+	}
+	switch key[0] {
+	case served.Prefix:
+		project, rest, _ := strings.Cut(string(key[1:]), "/")
+		env, _, ok := strings.Cut(rest, "/")
+		return message.SlotOf(project + "/" + env), ok
+	case units.Prefix:
+		unit, err := units.Decode(value)
+		return uint16(unit.GetSlot()), err == nil && unit.Slot != nil
+	}
+	return 0, false
+}
+
+// loadRow implements fsm.Type.Load.
+func loadRow(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
+	switch {
+	case len(key) > 1 && key[0] == served.Prefix:
+		row, err := served.Decode(value)
+		uneven := func(v *pb.VariantDays) bool { return len(v.Days) != len(v.Counts) }
+		if err != nil || len(row.Variants) == 0 || slices.ContainsFunc(row.Variants, uneven) {
+			return cmp.Or(err, fmt.Errorf("%w: usage of a flag", fsm.ErrCorrupt))
+		}
+		served.Keep(tx, string(key[1:]), row)
+		return nil
+	case len(key) == 1+runKeyBytes && key[0] == runs.Prefix:
+		return loadRun(tx, from, string(key[1:]), value)
+	case len(key) > 1+runKeyBytes && key[0] == units.Prefix:
+		return loadUnit(tx, string(key[1:]), value)
+	}
+	return message.ErrKey
+}
+
+func loadRun(tx *fsm.Tx, from fsm.Origin, key string, value []byte) error {
+	source, sourceErr := runs.Decode(value)
+	run, err := runs.Get(tx, key)
+	if err := cmp.Or(sourceErr, err); err != nil {
+		return err
+	}
+	if dropped := max(source.DroppedMs, run.GetDroppedMs()); dropped != 0 {
+		runs.Keep(tx, key, &pb.RunRow{DroppedMs: dropped})
+		return nil
+	}
+	run = cmp.Or(run, &pb.RunRow{})
+	run.SourceVariants = nil
+	for _, a := range source.Arms {
+		if len(a.Conversions) > MaxMetrics {
+			return fmt.Errorf("%w: totals of an experiment", fsm.ErrCorrupt)
+		}
+		run.SourceVariants = append(run.SourceVariants, a.Variant)
+		if arm := ensureArm(run, a.Variant); from.Heir {
+			arm.Exposures += a.Exposures
+			for metric, n := range a.Conversions {
+				addConversions(arm, metric, n)
+			}
+		}
+	}
+	if from.Heir {
+		run.Crossovers += source.Crossovers
+	}
+	runs.Keep(tx, key, run)
+	return nil
+}
+
+func loadUnit(tx *fsm.Tx, key string, value []byte) error {
+	unit, unitErr := units.Decode(value)
+	run, err := runs.Borrow(tx, key[:runKeyBytes])
+	if err := cmp.Or(unitErr, err); err != nil || run.GetDroppedMs() != 0 {
+		return err
+	}
+	if unit.Variant == nil {
+		if int(unit.Arm) >= len(run.GetSourceVariants()) {
+			return fmt.Errorf("%w: a unit of an experiment has no variant", fsm.ErrCorrupt)
+		}
+		unit.Variant, unit.Arm = new(run.SourceVariants[unit.Arm]), 0
+	}
+	if unit.Slot == nil { // it may be an unused copy from an earlier restore, so it replaces no other
+		if other, err := units.Borrow(tx, key); err != nil || other != nil {
+			return err
+		}
+	}
+	units.Keep(tx, key, unit)
+	return nil
+}

@@ -1,0 +1,36 @@
+package usage
+
+import (
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+)
+
+// touches implements fsm.Type.Touches.
+func touches(_ uint8, request any) (fsm.Slots, bool) {
+	switch q := request.(type) {
+	case *pb.UnitEvent:
+		return fsm.OneSlot(uint16(q.GetSlot())), q.Slot != nil
+	case interface{ RoutingKey() string }:
+		return fsm.OneSlot(message.SlotOf(q.RoutingKey())), true
+	}
+	return fsm.Slots{}, false
+}
+
+// inherit implements fsm.Type.Inherit. The totals of a run stay with the parent. The child gets empty arms in the same
+// order, because units from before feature level 4 refer to them by index.
+func inherit(key, value []byte) ([]byte, bool) {
+	if key[0] != runs.Prefix {
+		return value, true
+	}
+	run, err := runs.Decode(value)
+	if err != nil {
+		return value, true // the next read reports the damage
+	}
+	run.Crossovers = 0
+	for _, arm := range run.Arms {
+		arm.Exposures, arm.Conversions = 0, nil
+	}
+	inherited, err := run.MarshalVT()
+	return inherited, err == nil
+}

@@ -1,0 +1,119 @@
+// Package usage is the state of feature flags in shards: how often each variant was served, and the units and totals of
+// experiments.
+package usage
+
+import (
+	"math"
+	"slices"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+)
+
+// TypeID is the number of the data type.
+const TypeID = 7
+
+// The numbers of the operations. They are stored and must not change.
+const (
+	OpReport  = 1
+	OpExpose  = 2
+	OpConvert = 3
+	OpDrop    = 4
+	OpUsage   = 64
+	OpTotals  = 65
+)
+
+const (
+	// Day is the length of a day in shard time.
+	Day = 24 * 3600 * 1000
+	// RetentionDays is how long usage is kept.
+	RetentionDays = 90
+	// MaxVariants is the maximum number of variants in the usage of a flag, and in an experiment.
+	MaxVariants = 100
+)
+
+// Type returns the data type.
+func Type() fsm.Type {
+	return fsm.Type{
+		ID: TypeID, Name: "flags", Slot: rowSlot, Load: loadRow, Touches: touches, Inherit: inherit,
+		Ops: []fsm.Op{
+			message.Command(OpReport, "report_usage", report).Since(2),
+			message.Command(OpExpose, "expose", expose).Since(2),
+			message.Command(OpConvert, "convert", convert).Since(2),
+			message.Command(OpDrop, "drop_run", drop).Since(2).Essential(),
+			message.Query(OpUsage, "usage", read).Since(2),
+			message.Query(OpTotals, "totals", totals).Since(2),
+		},
+		Sweep: func(tx *fsm.Tx, key []byte) error {
+			if key[0] == runs.Prefix {
+				return sweepRun(tx, key)
+			}
+			return served.Sweep(tx, key)
+		},
+	}
+}
+
+// served has a row for each flag. A row has at least one variant.
+var served = message.Table[pb.UsageRow, *pb.UsageRow]{Prefix: 's', Until: func(row *pb.UsageRow) fsm.Time {
+	return fsm.Time(row.Variants[len(row.Variants)-1].LastMs + RetentionDays*Day)
+}}
+
+func report(tx *fsm.Tx, q *pb.UsageReport) (*pb.Acknowledged, error) {
+	for _, s := range q.Served {
+		key := q.RoutingKey() + "/" + s.Key
+		row, err := served.Borrow(tx, key)
+		if err != nil {
+			return nil, err
+		}
+		save := served.Keep
+		if row == nil {
+			row, save = &pb.UsageRow{}, served.Put
+		}
+		add(row, s, int64(tx.Now()))
+		save(tx, key, row)
+	}
+	return &pb.Acknowledged{}, nil
+}
+
+// add adds a count to a row, and removes old days and variants.
+func add(row *pb.UsageRow, s *pb.Served, now int64) {
+	v := &pb.VariantDays{Variant: s.Variant}
+	if i := slices.IndexFunc(row.Variants, func(v *pb.VariantDays) bool { return v.Variant == s.Variant }); i >= 0 {
+		v = row.Variants[i]
+		row.Variants = slices.Delete(row.Variants, i, i+1)
+	}
+	v.LastMs = now
+	row.Variants = append(row.Variants, v)
+	for len(row.Variants) > MaxVariants || row.Variants[0].LastMs+RetentionDays*Day <= now {
+		row.Variants = row.Variants[1:]
+	}
+	today := uint32(now / Day)
+	if len(v.Days) == 0 || v.Days[len(v.Days)-1] != today {
+		v.Days, v.Counts = append(v.Days, today), append(v.Counts, 0)
+	}
+	for v.Days[0]+RetentionDays <= today {
+		v.Days, v.Counts = v.Days[1:], v.Counts[1:]
+	}
+	count := &v.Counts[len(v.Counts)-1]
+	*count += min(s.Count, math.MaxUint64-*count)
+}
+
+func read(v *fsm.View, q *pb.UsageQuery) (*pb.UsageRows, error) {
+	r := &pb.UsageRows{NowMs: int64(v.Now())}
+	for _, key := range q.Keys {
+		row, err := served.Get(v, q.RoutingKey()+"/"+key)
+		if err != nil {
+			return nil, err
+		}
+		variants := row.GetVariants()
+		if q.Brief {
+			variants = variants[max(0, len(variants)-2):]
+			for _, variant := range variants {
+				variant.Days, variant.Counts = nil, nil
+			}
+		}
+		r.Rows = append(r.Rows, &pb.UsageRow{Variants: variants})
+	}
+	return r, nil
+}

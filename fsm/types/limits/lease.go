@@ -1,0 +1,179 @@
+package limits
+
+import (
+	"encoding/binary"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/storage/wire"
+)
+
+// LeaseRequest takes many tokens at once for a holder that then decides on requests by itself until the lease ends. The
+// tokens are deducted at once. The holder may return what it did not use.
+type LeaseRequest struct {
+	Want uint32
+	// TTL is the requested duration of the lease, 1 to MaxLease milliseconds. The lease may be shorter if a window ends
+	// earlier.
+	TTL fsm.Millis
+	// Returns lists earlier leases of the same limits, which end now.
+	Returns []LeaseReturn
+	Limits  []Limit
+}
+
+// LeaseReturn returns a lease of which Unused tokens were not used. The holder must not use it any more.
+type LeaseReturn struct {
+	ID     uint64
+	Unused uint32
+}
+
+// Limits for leases.
+const (
+	MaxLease      = 60_000 // milliseconds
+	MaxReturns    = 64
+	minReturnSize = 9
+)
+
+// Append appends the encoding.
+func (q *LeaseRequest) Append(dst []byte) []byte {
+	dst = binary.AppendUvarint(dst, uint64(q.Want))
+	dst = binary.AppendUvarint(dst, uint64(q.TTL))
+	dst = binary.AppendUvarint(dst, uint64(len(q.Returns)))
+	for _, r := range q.Returns {
+		dst = binary.LittleEndian.AppendUint64(dst, r.ID)
+		dst = binary.AppendUvarint(dst, uint64(r.Unused))
+	}
+	return appendLimits(dst, q.Limits)
+}
+
+// Decode decodes what Append encoded.
+func (q *LeaseRequest) Decode(b []byte) error {
+	d := wire.NewDecoder(b)
+	q.Want = d.Uint32()
+	ttl := d.Uvarint()
+	n := d.Count(minReturnSize)
+	if ttl < 1 || ttl > MaxLease || n > MaxReturns {
+		d.Fail()
+		n = 0
+	}
+	q.TTL = fsm.Millis(ttl)
+	q.Returns = make([]LeaseReturn, n)
+	for i := range q.Returns {
+		q.Returns[i] = LeaseReturn{ID: d.Uint64(), Unused: d.Uint32()}
+	}
+	q.Limits = decodeLimits(&d, nil)
+	return d.End("lease")
+}
+
+// LeaseResult is the result of a lease request: a lease of 0 to Want tokens.
+type LeaseResult struct {
+	// Leasable is false if one of the limits cannot be leased.
+	Leasable bool
+	ID       uint64
+	Granted  uint32
+	// TTL is the duration of the lease from the time of the decision. The holder counts it from when it sent the
+	// request, which is earlier, so it stops in time.
+	TTL   fsm.Millis
+	State TakeResult
+}
+
+// Append appends the encoding.
+func (g *LeaseResult) Append(dst []byte) []byte {
+	leasable := byte(0)
+	if g.Leasable {
+		leasable = 1
+	}
+	dst = append(dst, leasable)
+	dst = binary.AppendUvarint(dst, g.ID)
+	dst = binary.AppendUvarint(dst, uint64(g.Granted))
+	dst = binary.AppendUvarint(dst, uint64(g.TTL))
+	return g.State.Append(dst)
+}
+
+// DecodeLeaseResult decodes a LeaseResult.
+func DecodeLeaseResult(b []byte) (LeaseResult, error) {
+	d := wire.NewDecoder(b)
+	g := LeaseResult{Leasable: d.Byte() == 1, ID: d.Uvarint(), Granted: d.Uint32(), TTL: fsm.Millis(d.Uvarint())}
+	g.State = decodeTake(&d, nil)
+	return g, d.End("lease result")
+}
+
+// grantLease ends the returned leases and grants a new one. It grants at most half of the free tokens, so that one
+// holder does not leave nothing for the others.
+func grantLease(tx *fsm.Tx, q *LeaseRequest) (*LeaseResult, error) {
+	var d decision
+	if err := d.load(tx, q.Limits); err != nil {
+		return nil, err
+	}
+	if err := d.room(1); err != nil {
+		return nil, err
+	}
+	d.weigh(0)
+	d.takeBack(q.Returns)
+	g := &LeaseResult{}
+	end, leasable := d.leaseEnd(d.now + fsm.Time(q.TTL))
+	if g.Leasable = leasable; leasable && end > d.now {
+		g.Granted = d.share(q.Want)
+	}
+	if g.Granted > 0 {
+		g.ID, g.TTL = holdID(tx), int64(end-d.now)
+		d.lease(g, end)
+	}
+	g.State = TakeResult{Allowed: g.Granted > 0, Limits: d.results(1, nil)}
+	d.store(tx, g.Granted > 0)
+	return g, nil
+}
+
+func (d *decision) takeBack(returns []LeaseReturn) {
+	for i := range d.limits {
+		r := d.rows[i]
+		for _, back := range returns {
+			if at := r.find(back.ID, true); at >= 0 {
+				h := r.holds[at]
+				r.drop(at)
+				r.st.give(h.at, int64(min(back.Unused, h.n)))
+			}
+		}
+		r.pass(&d.limits[i].Params, d.now, r.out())
+	}
+}
+
+// leaseEnd returns the latest end of a lease that all algorithms allow, at most end. ok is false if one of them cannot
+// be leased.
+func (d *decision) leaseEnd(end fsm.Time) (fsm.Time, bool) {
+	for i := range d.limits {
+		e, _, ok := d.rows[i].st.lease(&d.limits[i].Params, d.now, end)
+		if !ok {
+			return 0, false
+		}
+		end = e
+	}
+	return end, true
+}
+
+// share returns how many tokens can be granted, and marks the limits that have none.
+func (d *decision) share(want uint32) uint32 {
+	granted := int64(want)
+	for i := range d.limits {
+		l, r := &d.limits[i], d.rows[i]
+		free := r.st.free(&l.Params)
+		if d.short[i] = free < 1; !l.Shadow {
+			granted = min(granted, (free+1)/2)
+		}
+	}
+	return clamp(granted)
+}
+
+func (d *decision) lease(g *LeaseResult, end fsm.Time) {
+	for i := range d.limits {
+		l, r := &d.limits[i], d.rows[i]
+		if r.st.free(&l.Params) < int64(g.Granted) {
+			d.short[i] = true // only shadow limits, which never deny
+			continue
+		}
+		_, at, _ := r.st.lease(&l.Params, d.now, end)
+		if !plant.On(plant.FreeLease) {
+			r.st.take(at, int64(g.Granted))
+		}
+		r.add(hold{kind: leased, id: g.ID, n: g.Granted, at: at, until: end})
+	}
+}

@@ -1,0 +1,256 @@
+package links
+
+import (
+	"cmp"
+	"encoding/binary"
+	"fmt"
+	"math"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+)
+
+// A click changes the row of its link anyway, so its description is appended to that row. When these recent visits grow
+// large or old, they are folded into periods: a row for each hour, one for each day, and one for all time. So most
+// clicks read and write a single row.
+const (
+	maxRecentBytes = 512
+	hourlyDays     = 92 // how long hours are kept at most
+	maxPurge       = 64 // periods that one sweep deletes for a link
+
+	hourMillis = 60 * 60 * 1000
+)
+
+// Values of Period.Hours.
+const (
+	allTime = 0
+	oneHour = 1
+	oneDay  = 24
+)
+
+var periods = message.Table[pb.Period, *pb.Period]{Prefix: prefixPeriod}
+
+// periodKey returns the key of the period of a length that contains an hour.
+func periodKey(statsID uint64, length, hour uint32) string {
+	key := binary.BigEndian.AppendUint64(make([]byte, 0, 13), statsID)
+	return string(binary.BigEndian.AppendUint32(append(key, byte(length)), firstHour(length, hour)))
+}
+
+func firstHour(length, hour uint32) uint32 {
+	if length == allTime {
+		return 0
+	}
+	return hour - hour%length
+}
+
+func prefixed(prefix byte, key string) []byte { return append([]byte{prefix}, key...) }
+
+// keptHours returns how long periods of a length are kept after their day has ended.
+func keptHours(h *pb.Head, length uint32) int64 {
+	days := h.GetRetentionDays()
+	if length == oneHour {
+		days = min(days, hourlyDays)
+	}
+	return int64(days) * oneDay
+}
+
+// expiryOf returns when the period of a length that contains an hour is deleted.
+func expiryOf(h *pb.Head, length, hour uint32) fsm.Time {
+	return fsm.Time((int64(firstHour(oneDay, hour)) + oneDay + keptHours(h, length)) * hourMillis)
+}
+
+// keptFrom returns the first hour whose period of a length has not expired.
+func keptFrom(h *pb.Head, length uint32, now fsm.Time) uint32 {
+	if h.GetRetentionDays() == 0 { // unknown until the next click
+		h = &pb.Head{RetentionDays: math.MaxUint32}
+	}
+	return firstHour(oneDay, uint32(max(0, int64(now)/hourMillis-keptHours(h, length))))
+}
+
+func record(tx *fsm.Tx, q *pb.RecordClicks) (*pb.Outcome, error) {
+	head, err := changeHead(tx, func(h *pb.Head) { h.RetentionDays = q.RetentionDays })
+	if err != nil {
+		return nil, err
+	}
+	for _, c := range q.Links {
+		err := changeByRef(tx, c.Ref, func(l *pb.Link) error {
+			l.Clicks = Sum(l.Clicks, c.Uncounted)
+			p := l.Private
+			if p.RecentVisits = append(p.RecentVisits, c.Visits...); len(p.RecentVisits) > maxRecentBytes {
+				return fold(tx, head, l)
+			}
+			if !p.FoldScheduled {
+				p.FoldScheduled = true
+				tx.ExpireAt(prefixed(prefixFold, refKey(c.Ref)), tx.Now()+fsm.Time(keptHours(head, oneHour)*hourMillis))
+			}
+			return nil
+		})
+		if err != nil {
+			return nil, err
+		}
+	}
+	return &pb.Outcome{}, nil
+}
+
+// changeByRef changes the clicks of a link in place, if it exists. The link that change gets has a private part.
+func changeByRef(tx *fsm.Tx, ref *pb.Ref, change func(*pb.Link) error) error {
+	key := codeKey(ref.Domain, ref.FirstCode)
+	l, err := rows.Borrow(tx, key)
+	if err == nil && (l == nil || pointerOf(l) != nil || l.Private.GetId() != ref.Id) {
+		key = refKey(ref)
+		l, err = rows.Borrow(tx, key)
+	}
+	if err != nil || l == nil {
+		return err
+	}
+	if l.Private == nil {
+		l = editable(l)
+		if err := reindex(tx, nil, l); err != nil {
+			return err
+		}
+	}
+	rows.Keep(tx, key, l)
+	return change(l)
+}
+
+func recentVisits(p *pb.Private) ([]*pb.Visit, error) {
+	var recent pb.Visits
+	if err := recent.UnmarshalVT(p.GetRecentVisits()); err != nil {
+		return nil, fmt.Errorf("%w: visits of a link: %w", fsm.ErrCorrupt, err)
+	}
+	return recent.Visits, nil
+}
+
+// fold moves the recent visits of a link into its periods.
+func fold(tx *fsm.Tx, head *pb.Head, l *pb.Link) error {
+	p := l.Private
+	visits, err := recentVisits(p)
+	if err != nil || len(visits) == 0 {
+		return err
+	}
+	p.RecentVisits = nil
+	if p.StatsId == 0 {
+		if p.StatsId, err = newStatsID(tx, l); err != nil {
+			return err
+		}
+	}
+	for _, length := range []uint32{allTime, oneDay, oneHour} {
+		var period *pb.Period
+		for _, v := range visits {
+			if period == nil || period.FirstHour != firstHour(length, v.Hour) {
+				if period, err = openPeriod(tx, head, p.StatsId, length, v.Hour); err != nil {
+					return err
+				}
+			}
+			addVisit(period, v)
+		}
+	}
+	return nil
+}
+
+// newStatsID returns an unused stats id for a link.
+func newStatsID(tx *fsm.Tx, l *pb.Link) (uint64, error) {
+	for {
+		head, err := changeHead(tx, func(h *pb.Head) { h.LastId++ })
+		if err != nil || tx.Level() < 4 {
+			return head.GetLastId(), err
+		}
+		id := statsIDIn(homeOf(l), head.LastId) // drops the high bits, so it may be in use
+		if used, err := periods.Borrow(tx, periodKey(id, allTime, 0)); used == nil {
+			return id, err
+		}
+	}
+}
+
+// openPeriod returns a stored period that the operation may change in place. It creates the period if necessary.
+func openPeriod(tx *fsm.Tx, head *pb.Head, statsID uint64, length, hour uint32) (*pb.Period, error) {
+	key := periodKey(statsID, length, hour)
+	p, err := periods.Borrow(tx, key)
+	if err != nil {
+		return nil, err
+	}
+	if p == nil {
+		p = &pb.Period{FirstHour: firstHour(length, hour), Hours: length}
+		if length != allTime {
+			tx.ExpireAt(prefixed(prefixPeriod, key), expiryOf(head, length, hour))
+		}
+	}
+	periods.Keep(tx, key, p)
+	return p, nil
+}
+
+func deleteStats(tx *fsm.Tx, a *pb.Address) (*pb.Outcome, error) {
+	return withLink(tx, a, func(l *pb.Link) (*pb.Outcome, error) {
+		dropPeriods(tx, l)
+		if l.Private != nil {
+			l.Private.StatsId, l.Private.RecentVisits = 0, nil
+		}
+		if l.MaxClicks == nil {
+			l.Clicks = 0
+		}
+		links.Put(tx, rowKey(l), l)
+		return outcome(l, tx.Now()), nil
+	})
+}
+
+// dropPeriods makes the next sweeps delete the periods of a link.
+func dropPeriods(tx *fsm.Tx, l *pb.Link) {
+	if id := l.Private.GetStatsId(); id != 0 {
+		tx.ExpireAt(prefixed(prefixPurge, periodKey(id, allTime, 0)), tx.Now())
+	}
+}
+
+// purge deletes some periods of a link, beginning at a key, and schedules the deletion of the rest.
+func purge(tx *fsm.Tx, from string) error {
+	end := periodKey(binary.BigEndian.Uint64([]byte(from))+1, allTime, 0)
+	it, err := tx.Iter(prefixed(prefixPeriod, from), prefixed(prefixPeriod, end))
+	if err != nil {
+		return err
+	}
+	var keys []string
+	for len(keys) < maxPurge && it.Next() {
+		keys = append(keys, string(it.Key()[1:]))
+	}
+	err = it.Err()
+	_ = it.Close()
+	for _, key := range keys {
+		periods.Delete(tx, key)
+	}
+	if len(keys) == maxPurge {
+		tx.ExpireAt(prefixed(prefixPurge, keys[maxPurge-1]), tx.Now())
+	}
+	return err
+}
+
+// sweepPeriod deletes a period, unless the retention has become longer.
+func sweepPeriod(tx *fsm.Tx, key string) error {
+	head, headErr := heads.Get(tx, "")
+	p, err := periods.Borrow(tx, key)
+	if err := cmp.Or(headErr, err); err != nil || p == nil {
+		return err
+	}
+	at := expiryOf(head, p.Hours, p.FirstHour)
+	if head.GetRetentionDays() == 0 && tx.Level() >= 4 { // unknown until the next click
+		at = tx.Now() + oneDay*hourMillis
+	}
+	if at > tx.Now() {
+		tx.ExpireAt(prefixed(prefixPeriod, key), at)
+	} else {
+		periods.Delete(tx, key)
+	}
+	return nil
+}
+
+// sweepRecent folds the recent visits of a link, so that they do not outlast the retention.
+func sweepRecent(tx *fsm.Tx, key string) error {
+	head, headErr := heads.Get(tx, "")
+	ref, err := parseRefKey(key)
+	if err := cmp.Or(headErr, err); err != nil {
+		return err
+	}
+	return changeByRef(tx, ref, func(l *pb.Link) error {
+		l.Private.FoldScheduled = false
+		return fold(tx, head, l)
+	})
+}

@@ -1,0 +1,93 @@
+package links
+
+import (
+	"bytes"
+	"math"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+)
+
+// counts has the number of links of each term. After a split, both halves have the count of the whole, which is an upper
+// bound. A term is counted again when a search needs its total: by the scan if it has few links, otherwise by backfills.
+var counts = message.Table[pb.Count, *pb.Count]{Prefix: prefixCount}
+
+// The number of index entries that one operation counts.
+const (
+	maxCountedInScan     = 1000
+	maxCountedInBackfill = 20_000
+)
+
+// foreignSlots returns the number of slots outside of s. It is 0 for a shard that has never split.
+func foreignSlots(s fsm.Slots) uint32 { return math.MaxUint16 - uint32(s.Last-s.First) }
+
+// exact reports whether a count, which may be nil, is right for a shard with the given slots.
+func exact(c *pb.Count, s fsm.Slots) bool {
+	return c == nil || c.ForeignSlots == foreignSlots(s) && len(c.CountedTo) == 0
+}
+
+// count records that a term has gained or lost the link at a position.
+func count(tx *fsm.Tx, term string, position []byte, delta int32) error {
+	if term[:1] == reuseKind {
+		return nil
+	}
+	c, err := counts.Borrow(tx, term)
+	if err != nil {
+		return err
+	}
+	if c == nil {
+		c = &pb.Count{ForeignSlots: foreignSlots(tx.Slots())}
+	}
+	c.Links += uint32(delta)
+	if bytes.Compare(position, c.CountedTo) <= 0 {
+		c.Counted += uint32(delta)
+	}
+	storeCount(tx, term, c)
+	return nil
+}
+
+func storeCount(tx *fsm.Tx, term string, c *pb.Count) {
+	if c.Links == 0 {
+		counts.Delete(tx, term)
+	} else {
+		counts.Keep(tx, term, c)
+	}
+}
+
+// recount counts up to limit further links of a term in c, unless c is exact.
+func recount(r message.Reader, s fsm.Slots, term string, c *pb.Count, limit int) error {
+	if exact(c, s) {
+		return nil
+	}
+	if c.ForeignSlots != foreignSlots(s) {
+		c.ForeignSlots, c.Counted, c.CountedTo = foreignSlots(s), 0, nil
+	}
+	it, err := entriesAfter(r, term, c.CountedTo)
+	if err != nil {
+		return err
+	}
+	defer it.Close()
+	for it.Next() {
+		c.Counted++
+		if limit--; limit == 0 {
+			c.CountedTo = bytes.Clone(positionIn(it.Key(), term))
+			return nil
+		}
+	}
+	c.Links, c.Counted, c.CountedTo = c.Counted, 0, nil
+	return it.Err()
+}
+
+// repairCount continues to count the links of a term, and stores the progress.
+func repairCount(tx *fsm.Tx, term string, limit int) error {
+	c, err := counts.Get(tx, term)
+	if err != nil || c == nil {
+		return err
+	}
+	if err := recount(tx, tx.Slots(), term, c, limit); err != nil {
+		return err
+	}
+	storeCount(tx, term, c)
+	return nil
+}

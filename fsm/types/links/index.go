@@ -1,0 +1,251 @@
+package links
+
+import (
+	"bytes"
+	"cmp"
+	"crypto/sha256"
+	"encoding/binary"
+	"fmt"
+	"slices"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/storage/kv"
+)
+
+// The index lists the links of the shard by term, newest first. A term is something that links have in common. Its first
+// byte is its kind.
+const (
+	allTerm   = "a"
+	reuseKind = "r"
+	// reuseBytes is the size of the hash after reuseKind. Only these terms can contain a NUL.
+	reuseBytes = 16
+)
+
+func userTerm(id string) string     { return "u" + id }
+func tagTerm(tag string) string     { return "t" + tag }
+func domainTerm(name string) string { return "d" + name }
+
+// ReuseTerm returns a text that is equal for links of one owner that visitors cannot tell apart. It returns "" for
+// links that are never reused.
+func ReuseTerm(l *pb.Link) string {
+	if Off(l) || l.MaxClicks != nil || l.Private.GetPasswordHash() != "" {
+		return ""
+	}
+	behavior := pb.Link{
+		Domain: l.Domain, UserId: l.UserId, LongUrl: l.LongUrl, ExpiresAt: l.ExpiresAt, Rules: l.Rules,
+		RedirectStatus: cmp.Or(l.RedirectStatus, 302), ForwardQuery: l.ForwardQuery,
+	}
+	if l.Utm.SizeVT() > 0 {
+		behavior.Utm = l.Utm
+	}
+	b, _ := behavior.MarshalVT() // never fails
+	sum := sha256.Sum256(b)
+	return reuseKind + string(sum[:reuseBytes])
+}
+
+// Interchangeable reports whether a request for link b may reuse link a.
+func Interchangeable(a, b *pb.Link) bool {
+	term := ReuseTerm(a)
+	return term != "" && term == ReuseTerm(b)
+}
+
+// terms returns the terms of a row, which may be nil. Pointers and links without a private part have none.
+func terms(l *pb.Link) []string {
+	if l.GetPrivate() == nil || pointerOf(l) != nil {
+		return nil
+	}
+	list := []string{allTerm, domainTerm(l.Domain)}
+	if l.UserId != "" {
+		list = append(list, userTerm(l.UserId))
+	}
+	for _, tag := range l.Tags {
+		list = append(list, tagTerm(tag))
+	}
+	if term := ReuseTerm(l); term != "" {
+		list = append(list, term)
+	}
+	return list
+}
+
+// timeBytes is the size of the time in a position. It is enough until the year 10,000.
+const timeBytes = 6
+
+// Position returns the key by which links are listed: newest first, in the same order in all shards. It never changes
+// for a link.
+func Position(l *pb.Link) []byte {
+	return append(timePosition(timeOf(l.CreatedAt)), refKey(RefOf(l))...)
+}
+
+// IsPosition reports whether b has the form of a Position.
+func IsPosition(b []byte) bool {
+	_, err := parseRefKey(string(b[min(len(b), timeBytes):]))
+	return err == nil
+}
+
+// Rewind returns the position before all links that were created at the time of a position. It names no link.
+func Rewind(position []byte) []byte {
+	return append(position[:timeBytes:timeBytes], refKey(&pb.Ref{})...)
+}
+
+func timePosition(t fsm.Time) []byte {
+	return binary.BigEndian.AppendUint64(nil, ^uint64(t))[8-timeBytes:]
+}
+
+func indexKey(term string, position []byte) []byte {
+	return slices.Concat([]byte{prefixIndex}, []byte(term), []byte{0}, position)
+}
+
+// reindex updates the index when old becomes l. One of them may be nil.
+func reindex(tx *fsm.Tx, old, l *pb.Link) error {
+	before, after, position := terms(old), terms(l), Position(cmp.Or(old, l))
+	for _, term := range before {
+		if !slices.Contains(after, term) {
+			tx.Delete(indexKey(term, position))
+			if err := count(tx, term, position, -1); err != nil {
+				return err
+			}
+		}
+	}
+	for _, term := range after {
+		if !slices.Contains(before, term) {
+			tx.Set(indexKey(term, position), nil)
+			if err := count(tx, term, position, 1); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// entriesAfter iterates over the index entries of a term after a position.
+func entriesAfter(r message.Reader, term string, after []byte) (kv.Iterator, error) {
+	end := indexKey(term, nil)
+	end[len(end)-1]++
+	return r.Iter(append(indexKey(term, after), 0), end)
+}
+
+// positionIn returns the position in an indexKey of a term.
+func positionIn(key []byte, term string) []byte { return key[1+len(term)+1:] }
+
+// eachLink calls f for the links of a term after a position, until f returns false. It includes links that are gone.
+func eachLink(r message.Reader, term string, after []byte, f func(*pb.Link) bool) error {
+	it, err := entriesAfter(r, term, after)
+	if err != nil {
+		return err
+	}
+	defer it.Close()
+	for it.Next() {
+		ref, err := parseRefKey(string(positionIn(it.Key(), term)[timeBytes:]))
+		if err != nil {
+			return fmt.Errorf("%w: index of links: %w", fsm.ErrCorrupt, err)
+		}
+		l, err := byRef(r, ref)
+		if err != nil {
+			return err
+		}
+		if l == nil {
+			return fmt.Errorf("%w: the index has link %d, which does not exist", fsm.ErrCorrupt, ref.Id)
+		}
+		if !f(l) {
+			break
+		}
+	}
+	return it.Err()
+}
+
+// findReusables is findReusable for many terms. It leaves out those without a link.
+func findReusables(v *fsm.View, q *pb.Terms) (*pb.Terms, error) {
+	terms, err := indexed(v, q.Terms)
+	if err != nil {
+		return nil, err
+	}
+	found := new(pb.Terms)
+	for _, term := range terms {
+		err := eachLink(v, string(term), nil, func(l *pb.Link) bool {
+			if !gone(l, v.Now()) {
+				found.Terms = append(found.Terms, term)
+				found.Links = append(found.Links, &pb.Link{ShortCode: l.ShortCode, Domain: l.Domain, CreatedAt: l.CreatedAt, Private: l.Private})
+			}
+			return false
+		})
+		if err != nil {
+			return nil, err
+		}
+	}
+	return found, nil
+}
+
+// maxSkipped is the number of index keys after which a new iterator is cheaper than further steps.
+const maxSkipped = 32
+
+// indexed returns the given terms for reuse that the index has.
+func indexed(v *fsm.View, sorted [][]byte) (found [][]byte, err error) {
+	for rest := sorted; len(rest) > 0; {
+		it, err := v.Iter(indexKey(string(rest[0]), nil), []byte{prefixIndex, reuseKind[0] + 1})
+		if err != nil {
+			return nil, err
+		}
+		for skipped := 0; len(rest) > 0 && skipped < maxSkipped; skipped++ {
+			if !it.Next() {
+				rest = nil
+			}
+			for ; len(rest) > 0 && bytes.Compare(rest[0], it.Key()[1:]) <= 0; rest, skipped = rest[1:], 0 {
+				if bytes.HasPrefix(it.Key()[1:], rest[0]) {
+					found = append(found, rest[0])
+				}
+			}
+		}
+		if err := cmp.Or(it.Err(), it.Close()); err != nil {
+			return nil, err
+		}
+	}
+	return found, nil
+}
+
+// check implements fsm.Type.Check: the index and its counts must describe exactly the stored links.
+func check(r kv.Reader, now fsm.Time) error {
+	v := fsm.ViewOf(r, TypeID, now)
+	var want, got []string
+	sizes := make(map[string]uint32)
+	err := rows.Each(v, "", func(_ string, l *pb.Link) bool {
+		for _, term := range terms(l) {
+			want = append(want, string(indexKey(term, Position(l))))
+			if term[:1] != reuseKind {
+				sizes[term]++
+			}
+		}
+		return true
+	})
+	if err != nil {
+		return err
+	}
+	it, err := v.Iter([]byte{prefixIndex}, []byte{prefixIndex + 1})
+	if err != nil {
+		return err
+	}
+	defer it.Close()
+	for it.Next() {
+		got = append(got, string(it.Key()))
+	}
+	if slices.Sort(want); !slices.Equal(got, want) {
+		return cmp.Or(it.Err(), fmt.Errorf("links: the %d entries of the index are not the %d that the links need", len(got), len(want)))
+	}
+	applied, err := fsm.ReadApplied(r)
+	if err != nil {
+		return err
+	}
+	wrong := 0
+	err = counts.Each(v, "", func(term string, c *pb.Count) bool {
+		if c.Links < sizes[term] || c.Links > sizes[term] && exact(c, applied.Half.Slots()) {
+			wrong++
+		}
+		delete(sizes, term)
+		return true
+	})
+	if err == nil && wrong+len(sizes) > 0 {
+		err = fmt.Errorf("links: %d counts are wrong and %d are missing", wrong, len(sizes))
+	}
+	return err
+}

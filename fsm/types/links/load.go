@@ -1,0 +1,149 @@
+package links
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/binary"
+	"errors"
+	"fmt"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/storage/kv"
+)
+
+// From feature level 4, a stats id consists of a set bit, the slot of its link, and a number. Older ids are only a
+// number, which other shards use too. They are converted when they are loaded.
+const (
+	statsHasSlot    = 1 << 63
+	statsNumberBits = 47
+	periodKeyBytes  = 1 + 8 + 1 + 4
+)
+
+func statsIDIn(slot uint16, number uint64) uint64 {
+	return statsHasSlot | uint64(slot)<<statsNumberBits | number&(1<<statsNumberBits-1)
+}
+
+// homeOf returns the slot in which a link is stored.
+func homeOf(l *pb.Link) uint16 { return message.SlotOf(RefOf(l).FirstCode) }
+
+// movedKey returns the key of a temporary row that has the new stats id for an old one. Links are loaded before periods,
+// so a period without such a row belongs to another shard, or to a deleted link.
+func movedKey(from fsm.Origin, old uint64) []byte {
+	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint16([]byte{prefixMoved}, from.First), old)
+}
+
+// indexedRef returns the refKey in a key of the index.
+func indexedRef(key []byte) (ref []byte, ok bool) {
+	end := bytes.IndexByte(key, 0)
+	if len(key) > 1 && key[1] == reuseKind[0] {
+		end = 2 + reuseBytes
+	}
+	if end < 2 || len(key) <= end+1+timeBytes {
+		return nil, false
+	}
+	return key[end+1+timeBytes:], true
+}
+
+// codeSlot returns the slot for a codeKey or a refKey.
+func codeSlot(key []byte) uint16 {
+	code, _, _ := bytes.Cut(key, []byte{0})
+	return message.SlotOf(string(code))
+}
+
+// rowSlot implements fsm.Type.Slot.
+func rowSlot(key, _ []byte) (uint16, bool) {
+	if len(key) == 0 {
+		return 0, false
+	}
+	switch key[0] {
+	case prefixLink, prefixFold:
+		return codeSlot(key[1:]), true
+	case prefixIndex:
+		ref, ok := indexedRef(key)
+		return codeSlot(ref), ok
+	case prefixPeriod, prefixPurge:
+		if len(key) == periodKeyBytes {
+			id := binary.BigEndian.Uint64(key[1:])
+			return uint16(id >> statsNumberBits), id&statsHasSlot != 0
+		}
+	}
+	return 0, false
+}
+
+// loadRow implements fsm.Type.Load. The index and its counts are built again from the links.
+func loadRow(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
+	if len(key) == 0 {
+		return message.ErrKey
+	}
+	switch key[0] {
+	case prefixChange, prefixIndex, prefixCount, prefixMoved:
+		return nil
+	case prefixHead:
+		source, err := heads.Decode(value)
+		if err != nil {
+			return err
+		}
+		_, err = changeHead(tx, func(h *pb.Head) {
+			h.LastId, h.RetentionDays = max(h.LastId, source.LastId), max(h.RetentionDays, source.RetentionDays)
+		})
+		return err
+	case prefixLink:
+		return loadLink(tx, from, string(key[1:]), value)
+	case prefixPeriod:
+		return loadPeriod(tx, from, key, value)
+	}
+	return message.ErrKey
+}
+
+func loadLink(tx *fsm.Tx, from fsm.Origin, key string, value []byte) error {
+	l, err := rows.Decode(value)
+	if err != nil {
+		return err
+	}
+	if pointerOf(l).GetRef() != nil {
+		rows.Keep(tx, key, l)
+		return nil
+	}
+	if _, err := recentVisits(l.Private); err != nil || pointerOf(l) != nil || l.CreatedAt == nil || l.UpdatedAt == nil || rowKey(l) != key {
+		return fmt.Errorf("%w: link", fsm.ErrCorrupt)
+	}
+	if l.Private == nil {
+		l = editable(l)
+	}
+	if old := l.Private.StatsId; old != 0 && old&statsHasSlot == 0 {
+		l.Private.StatsId = statsIDIn(homeOf(l), old)
+		tx.Set(movedKey(from, old), binary.BigEndian.AppendUint64(nil, l.Private.StatsId))
+		tx.ExpireAt(movedKey(from, old), tx.Now()+kept)
+	}
+	rows.Keep(tx, key, l)
+	return reindex(tx, nil, l)
+}
+
+func loadPeriod(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
+	if len(key) != periodKeyBytes {
+		return message.ErrKey
+	}
+	id := binary.BigEndian.Uint64(key[1:])
+	if id&statsHasSlot != 0 {
+		return periods.Load(tx, key, value)
+	}
+	head, headErr := heads.Get(tx, "")
+	p, err := periods.Decode(value)
+	if err := cmp.Or(headErr, err); err != nil {
+		return err
+	}
+	moved, err := tx.Get(movedKey(from, id))
+	if errors.Is(err, kv.ErrNotFound) {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	k := periodKey(binary.BigEndian.Uint64(moved), p.Hours, p.FirstHour)
+	if periods.Keep(tx, k, p); p.Hours != allTime {
+		tx.ExpireAt(prefixed(prefixPeriod, k), expiryOf(head, p.Hours, p.FirstHour))
+	}
+	return nil
+}

@@ -1,0 +1,87 @@
+package links
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"strings"
+	"testing"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/message/messagetest"
+)
+
+// scanAll returns the number of links that a search finds, and the total that it reports.
+func scanAll(t *testing.T, c messagetest.Cluster, user string) (found int, total uint32) {
+	t.Helper()
+	for _, s := range c {
+		must[pb.Head](t, s, OpBackfill, &pb.Backfill{})
+		r := must[pb.Scanned](t, s, OpScan, &pb.Scan{UserId: user, Limit: 100})
+		found, total = found+len(r.Links), total+r.Total
+	}
+	return found, total
+}
+
+func TestMovedLinksKeepTheirClicksAndIndex(t *testing.T) {
+	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
+		random := rand.New(rand.NewPCG(1, 1))
+		live, used := make(map[string]*pb.Link), make(map[string]bool)
+		return func(c messagetest.Cluster) {
+			for _, l := range live {
+				wantSums(t, c.At(homeOf(l)), RefOf(l), clickSums{Link: l.Clicks, AllTime: l.Clicks, InHours: l.Clicks})
+			}
+			for range 50 {
+				code := fmt.Sprint("c", random.IntN(16))
+				switch s, l, action := c.At(message.SlotOf(code)), live[code], random.IntN(4); {
+				case l == nil:
+					l = mustInsert(t, s, &pb.Link{ShortCode: code, UserId: fmt.Sprint(action % 2), Domain: strings.Repeat("d", action)})
+					if used[refKey(RefOf(l))] {
+						t.Fatalf("%v is used again", RefOf(l))
+					}
+					live[code], used[refKey(RefOf(l))] = l, true
+				case action == 0:
+					must[pb.Outcome](t, s, OpRemove, &pb.Address{Code: l.ShortCode, Ref: RefOf(l)})
+					delete(live, code)
+				case action == 1:
+					live[code] = must[pb.Outcome](t, s, OpEdit, &pb.Edit{
+						Address: &pb.Address{Code: l.ShortCode, Ref: RefOf(l)}, Epoch: l.Private.Epoch, Update: &pb.UpdateRequest{Alias: new(l.ShortCode + "x")},
+					}).Link
+				default:
+					clickHours(t, s, RefOf(l), 3, make([]uint32, maxRecentBytes/2)...) // large enough to be folded
+					l.Clicks += 3
+				}
+			}
+			want := map[string]int{"": len(live)}
+			for _, l := range live {
+				want[l.UserId]++
+			}
+			for user, n := range want {
+				if found, total := scanAll(t, c, user); found != n || int(total) != n {
+					t.Errorf("user %q: found %d of %d links, want %d", user, found, total, n)
+				}
+			}
+			later := c.Restore(3)
+			later.Pass(200 * dayMillis)
+			left := 0
+			for _, s := range later {
+				left += strings.Count(s.Dump(), "\n\"s") + strings.Count(s.Dump(), "\n\"m")
+			}
+			for _, l := range live {
+				left -= int(min(l.Clicks, 1))
+			}
+			if left != 0 {
+				t.Errorf("got %d rows of clicks besides the totals after the retention, want 0", left)
+			}
+		}
+	})
+}
+
+func TestLoadedLinksOfLevel1AreIndexed(t *testing.T) {
+	s := shardAtLevel1(t)
+	for i := range 10 {
+		mustCreate(t, s, &pb.CreateRequest{Alias: fmt.Sprint(i), LongUrl: target})
+	}
+	if found, total := scanAll(t, messagetest.Cluster{s}.Restore(3), ""); found != 10 || total != 10 {
+		t.Errorf("found %d of %d links, want 10", found, total)
+	}
+}

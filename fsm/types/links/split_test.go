@@ -1,0 +1,93 @@
+package links
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"strings"
+	"testing"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/message/messagetest"
+)
+
+func TestEveryOperationNamesItsSlots(t *testing.T) {
+	ref := &pb.Ref{FirstCode: "a"}
+	renamed := &pb.Address{Code: "b", Ref: ref}
+	claim := &pb.Claim{Code: "a", Pointer: &pb.Pointer{Ref: &pb.Ref{FirstCode: "b"}}}
+	inSlot := map[uint8]any{
+		OpCreate: &pb.CreateRequest{Alias: "a"}, OpUpdate: &pb.UpdateRequest{ShortCode: "a"},
+		OpDelete: &pb.DeleteRequest{ShortCode: "a"}, OpResolve: &pb.ResolveRequest{ShortCode: "a"},
+		OpInsert: &pb.Insert{Link: &pb.Link{ShortCode: "a"}}, OpEdit: &pb.Edit{Address: renamed}, OpAdmit: &pb.Admit{Address: renamed},
+		OpRemove: renamed, OpLocate: renamed, OpDeleteStats: renamed, OpLookup: &pb.Address{Code: "a"},
+		OpClaim: claim, OpRelease: claim, OpFence: &pb.Claim{Code: "b", Pointer: &pb.Pointer{Ref: ref}},
+		OpRecord: &pb.RecordClicks{Links: []*pb.LinkClicks{{Ref: ref}}}, OpPeriods: &pb.PeriodsQuery{Ref: ref},
+	}
+	inShard := map[uint8]any{
+		OpErase: &pb.Erase{}, OpBackfill: &pb.Backfill{}, OpChanges: &pb.ChangesQuery{}, OpScan: &pb.Scan{},
+		OpReusable: &pb.Link{}, OpReusables: &pb.Terms{},
+	}
+	for _, op := range Type().Ops {
+		if q := inShard[op.Number]; q != nil {
+			if got, ok := touches(op.Number, q); ok {
+				t.Errorf("%s touches %v, want the whole shard", op.Name, got)
+			}
+		} else if got, ok := touches(op.Number, inSlot[op.Number]); !ok || got != fsm.OneSlot(message.SlotOf("a")) {
+			t.Errorf("%s touches %v, want slot %d", op.Name, got, message.SlotOf("a"))
+		}
+	}
+}
+
+func TestTotalsStayExactWhileTheyAreCountedAgain(t *testing.T) {
+	const opSmallStep = 63
+	typ := Type()
+	typ.Ops = append(typ.Ops, message.Command(opSmallStep, "small_step", func(tx *fsm.Tx, q *pb.Backfill) (*pb.Backfill, error) {
+		return q, repairCount(tx, allTerm, 2)
+	}))
+	c, live, random := messagetest.NewCluster(t, typ, 1), make(map[string]bool), rand.New(rand.NewPCG(1, 1))
+	for step := range 200 {
+		if step == 60 || step == 75 {
+			c = c.Split()
+		}
+		code := fmt.Sprint(random.IntN(80))
+		s := c.At(message.SlotOf(code))
+		if live[code] {
+			must[pb.Outcome](t, s, OpRemove, &pb.Address{Code: code})
+			delete(live, code)
+		} else {
+			mustInsert(t, s, &pb.Link{ShortCode: code, UserId: "alice"})
+			live[code] = true
+		}
+		must[pb.Backfill](t, s, opSmallStep, &pb.Backfill{})
+		if r := must[pb.Scanned](t, s, OpScan, &pb.Scan{Limit: 100}); int(r.Total) != len(r.Links) || r.Backfill {
+			t.Fatalf("step %d: got a total of %d, want %d", step, r.Total, len(r.Links))
+		}
+	}
+	for _, s := range c {
+		if must[pb.Erased](t, s, OpErase, &pb.Erase{UserId: "alice"}); strings.Contains(s.Dump(), "alice") {
+			t.Errorf("an erased user is still stored:\n%s", s.Dump())
+		}
+	}
+}
+
+func TestPeriodsWithoutSlotSurviveSplits(t *testing.T) {
+	c := messagetest.NewCluster(t, Type(), 1)
+	c.SetLevel(3)
+	folded := make([]uint32, maxRecentBytes)
+	var all []*pb.Link
+	for i := range 8 {
+		all = append(all, mustInsert(t, c[0], &pb.Link{ShortCode: fmt.Sprint(i)}))
+		clickHours(t, c[0], RefOf(all[i]), 2, folded...)
+	}
+	c.SetLevel(fsm.Level)
+	c = c.Split().Split()
+	for _, l := range all {
+		clickHours(t, c.At(homeOf(l)), RefOf(l), 1, folded...)
+	}
+	for _, cluster := range []messagetest.Cluster{c, c.Restore(1)} {
+		for _, l := range all {
+			wantSums(t, cluster.At(homeOf(l)), RefOf(l), clickSums{Link: 3, AllTime: 3, InHours: 3})
+		}
+	}
+}

@@ -1,0 +1,309 @@
+package queues
+
+import (
+	"cmp"
+	"errors"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/types/queues/ordered"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+)
+
+// The operations of the beanstalk protocol. Unless noted, they are BeanstalkChange → BeanstalkResult.
+const (
+	OpBeanstalkPut        = 50 // BeanstalkPut → BeanstalkResult
+	OpBeanstalkReserveJob = 51
+	OpBeanstalkDelete     = 52
+	OpBeanstalkRelease    = 53
+	OpBeanstalkBury       = 54
+	OpBeanstalkTouch      = 55
+	OpBeanstalkAbandon    = 56
+	OpBeanstalkKickJob    = 57
+	OpBeanstalkKick       = 58 // BeanstalkKick → BeanstalkKicked
+	OpBeanstalkPause      = 59 // BeanstalkPause → Empty
+
+	OpBeanstalkPeek = 90 // BeanstalkPeek → BeanstalkView
+	OpBeanstalkList = 91 // BeanstalkList → BeanstalkTubes
+)
+
+// byBeanstalk is the actor in timelines, for commands that need no lease.
+const byBeanstalk = "beanstalk"
+
+func beanstalkOps() []fsm.Op {
+	return []fsm.Op{
+		message.Command(OpBeanstalkPut, "beanstalk_put", beanstalkPut),
+		message.Command(OpBeanstalkReserveJob, "beanstalk_reserve_job", beanstalkCommand(beanstalkReserve)).Essential(),
+		message.Command(OpBeanstalkDelete, "beanstalk_delete", beanstalkCommand(beanstalkDelete)).Essential(),
+		message.Command(OpBeanstalkRelease, "beanstalk_release", beanstalkCommand(beanstalkRelease)).Essential(),
+		message.Command(OpBeanstalkBury, "beanstalk_bury", beanstalkCommand(beanstalkBury)).Essential(),
+		message.Command(OpBeanstalkTouch, "beanstalk_touch", beanstalkCommand(beanstalkTouch)).Essential(),
+		message.Command(OpBeanstalkAbandon, "beanstalk_abandon", beanstalkCommand(beanstalkAbandon)).Essential(),
+		message.Command(OpBeanstalkKickJob, "beanstalk_kick_job", beanstalkCommand(beanstalkKickJob)),
+		message.Command(OpBeanstalkKick, "beanstalk_kick", beanstalkKick),
+		message.Command(OpBeanstalkPause, "beanstalk_pause", beanstalkPause).Essential(),
+		message.Query(OpBeanstalkPeek, "beanstalk_peek", beanstalkPeek),
+		message.Scan(OpBeanstalkList, "beanstalk_list", beanstalkList),
+	}
+}
+
+func beanstalkPut(tx *fsm.Tx, c *state.BeanstalkPut) (*state.BeanstalkResult, error) {
+	task := &state.NewTask{Payload: c.Body, Priority: c.Priority, DelayMs: c.Delay, TtrMs: c.Ttr}
+	r, err := enqueue(tx, &state.Enqueue{Queue: c.Tube, Tasks: []*state.NewTask{task}, By: byBeanstalk})
+	return &state.BeanstalkResult{Id: r.GetId()}, err
+}
+
+// beanstalkCommand returns the command that applies f to one task.
+func beanstalkCommand(f func(*queue, *state.Task, *state.BeanstalkChange) error) func(*fsm.Tx, *state.BeanstalkChange) (*state.BeanstalkResult, error) {
+	return func(tx *fsm.Tx, c *state.BeanstalkChange) (*state.BeanstalkResult, error) {
+		q, t, err := openTask(tx, c.Id, c.Tube)
+		if err != nil {
+			return nil, err
+		}
+		if err := f(q, t, c); err != nil {
+			return nil, err
+		}
+		if !q.held(t) {
+			return &state.BeanstalkResult{}, nil
+		}
+		return &state.BeanstalkResult{Id: t.Id, Fence: t.Fence, Expires: t.Lease.ExpiresAt}, nil
+	}
+}
+
+// wrongState is the refusal of all commands for one task. The protocol cannot give a reason.
+func wrongState() error { return fsm.Errorf(fsm.NotFound, "the command does not apply to the job") }
+
+// wasPut reports whether a task came by the beanstalk protocol. It then has no group, unique key, labels or dependencies.
+func wasPut(t *state.Task) bool { return t.TtrMs > 0 }
+
+func (q *queue) reservedBy(t *state.Task, c *state.BeanstalkChange) bool {
+	return t.State == state.State_RUNNING && t.Fence == c.Fence && q.held(t)
+}
+
+func tokenFor(t *state.Task) *state.Token {
+	return &state.Token{Id: t.Id, Fence: t.Fence, Secret: t.Lease.Secret}
+}
+
+func kickable(t *state.Task) bool {
+	s := beanstalkState(t)
+	return s == state.BeanstalkJob_BURIED || s == state.BeanstalkJob_DELAYED
+}
+
+func beanstalkReserve(q *queue, t *state.Task, c *state.BeanstalkChange) error {
+	ready := t.State == state.State_READY && len(t.Requires) == 0 && (t.ExpiresAt == 0 || q.now < t.ExpiresAt)
+	eligible := ready || wasPut(t) && kickable(t)
+	if typ := q.findType(t.Type); !eligible || room(q.Settings.GetMaxRunning(), q.Leases) == 0 || room(typ.MaxRunning, typ.Leases) == 0 {
+		return wrongState()
+	}
+	_, err := q.grant(t, c.Worker, c.Secret, 0)
+	return err
+}
+
+// beanstalkDelete completes a reserved task, so that tasks that depend on it can run.
+func beanstalkDelete(q *queue, t *state.Task, c *state.BeanstalkChange) error {
+	switch {
+	case q.reservedBy(t, c):
+		if _, err := complete(q.tx, &state.Complete{Token: tokenFor(t)}); err != nil || !wasPut(t) {
+			return err
+		}
+	case q.held(t), beanstalkState(t) == state.BeanstalkJob_NONE:
+		return wrongState()
+	case c.Fence != 0 && !wasPut(t): // a late completion must not discard the task
+		return wrongState()
+	}
+	return q.delete(t, byBeanstalk)
+}
+
+func beanstalkRelease(q *queue, t *state.Task, c *state.BeanstalkChange) error {
+	if !q.reservedBy(t, c) {
+		return wrongState()
+	}
+	_, err := release(q.tx, &state.Release{Token: tokenFor(t), DelayMs: c.Delay, Priority: &c.Priority})
+	return err
+}
+
+func beanstalkBury(q *queue, t *state.Task, c *state.BeanstalkChange) error {
+	if !q.reservedBy(t, c) {
+		return wrongState()
+	}
+	return q.useAttempt(t, true, 0, change{event: state.Transition_BURIED, by: t.Lease.Worker, edit: func() { t.Priority = c.Priority }})
+}
+
+func beanstalkTouch(q *queue, t *state.Task, c *state.BeanstalkChange) error {
+	if !q.reservedBy(t, c) {
+		return wrongState()
+	}
+	_, err := extend(q.tx, &state.Extend{Token: tokenFor(t)})
+	return err
+}
+
+// beanstalkAbandon ends the lease of a closed connection. Unlike a release, it is not counted.
+func beanstalkAbandon(q *queue, t *state.Task, c *state.BeanstalkChange) error {
+	switch {
+	case t.Fence != c.Fence || !q.held(t):
+		return wrongState()
+	case t.State == state.State_CANCELLED:
+		return q.endCancelled(t)
+	}
+	return q.place(t, change{event: state.Transition_RELEASED, by: t.Lease.Worker, edit: func() { t.RunAt = q.now }})
+}
+
+func beanstalkKickJob(q *queue, t *state.Task, _ *state.BeanstalkChange) error {
+	if !kickable(t) {
+		return wrongState()
+	}
+	err := q.retry(t, byBeanstalk)
+	if errors.As(err, new(*fsm.Error)) {
+		return wrongState()
+	}
+	return err
+}
+
+// beanstalkKick examines up to maxSteps tasks. It skips those whose unique key is taken.
+func beanstalkKick(tx *fsm.Tx, c *state.BeanstalkKick) (*state.BeanstalkKicked, error) {
+	q, err := openQueue(tx, c.Tube)
+	if err != nil {
+		return nil, err
+	}
+	if err := q.advance(); err != nil {
+		return nil, err
+	}
+	r, set := &state.BeanstalkKicked{State: state.BeanstalkJob_DELAYED, Left: q.delayedJobs()}, setDelayed
+	if dead := q.Depth[state.State_DEAD]; c.State == state.BeanstalkJob_BURIED || c.State == state.BeanstalkJob_NONE && dead > 0 {
+		r.State, r.Left, set = state.BeanstalkJob_BURIED, dead, setDead
+	}
+	keys, err := q.set(set).From(q.r, ordered.Key{}, maxSteps)
+	if err != nil {
+		return nil, err
+	}
+	for i := 0; i < len(keys) && r.Kicked < c.Bound; i++ {
+		t, err := q.task(keys[i].ID)
+		if err == nil {
+			err = q.retry(t, byBeanstalk)
+		}
+		if err == nil {
+			r.Kicked++
+			r.Left--
+		} else if !errors.As(err, new(*fsm.Error)) {
+			return nil, err
+		}
+	}
+	return r, nil
+}
+
+// beanstalkPause counts a pause of length 0 too, which resumes the queue.
+func beanstalkPause(tx *fsm.Tx, c *state.BeanstalkPause) (*state.Empty, error) {
+	r, err := pause(tx, &state.Pause{Queue: c.Tube, Paused: true, LengthMs: c.Delay})
+	if err != nil || c.Delay > 0 {
+		return r, err
+	}
+	return pause(tx, &state.Pause{Queue: c.Tube})
+}
+
+func beanstalkState(t *state.Task) state.BeanstalkJob_State {
+	switch t.GetState() {
+	case state.State_READY:
+		return state.BeanstalkJob_READY
+	case state.State_SCHEDULED, state.State_RETRYING:
+		return state.BeanstalkJob_DELAYED
+	case state.State_RUNNING:
+		return state.BeanstalkJob_RESERVED
+	case state.State_DEAD:
+		return state.BeanstalkJob_BURIED
+	}
+	return state.BeanstalkJob_NONE
+}
+
+func (q *queue) delayedJobs() uint32 {
+	return q.Depth[state.State_SCHEDULED] + q.Depth[state.State_RETRYING]
+}
+
+func (q *queue) tube() *state.BeanstalkTube {
+	tube := &state.BeanstalkTube{
+		Name: q.Name, Urgent: uint64(q.Urgent), Ready: uint64(q.Depth[state.State_READY]), Delayed: uint64(q.delayedJobs()),
+		Reserved: uint64(q.Depth[state.State_RUNNING]), Buried: uint64(q.Depth[state.State_DEAD]),
+		Total: q.Totals.Enqueued, Deletes: q.Totals.Deleted, Timeouts: q.Totals.LeasesExpired, Pauses: q.Totals.Paused,
+	}
+	if q.now < q.PausedUntil {
+		tube.Pause, tube.PauseLeft = q.PauseMs, q.PausedUntil-q.now
+	}
+	return tube
+}
+
+// firstIn returns the first task in a state, or nil. It ignores pauses and limits.
+func (q *queue) firstIn(s state.BeanstalkJob_State) (*state.Task, error) {
+	var sets []ordered.Set
+	switch s {
+	case state.BeanstalkJob_DELAYED:
+		sets = append(sets, q.set(setDelayed))
+	case state.BeanstalkJob_BURIED:
+		sets = append(sets, q.set(setDead))
+	case state.BeanstalkJob_READY:
+		for _, typ := range q.Types {
+			if lane := findLane(typ, nil); lane.GetReady() > 0 {
+				sets = append(sets, q.laneSet(typ, lane))
+			}
+		}
+	}
+	var first ordered.Key
+	for _, set := range sets {
+		k, ok, err := set.First(q.r)
+		if err != nil {
+			return nil, err
+		}
+		if ok && (first.ID == 0 || k.Compare(first) < 0) {
+			first = k
+		}
+	}
+	if first.ID == 0 {
+		return nil, nil
+	}
+	return q.task(first.ID)
+}
+
+func beanstalkPeek(v *fsm.View, c *state.BeanstalkPeek) (_ *state.BeanstalkView, err error) {
+	var q *queue
+	var t *state.Task
+	if c.Tube == "" {
+		q, t, err = openTask(v, c.Id, "")
+	} else if q, err = openQueue(v, c.Tube); err == nil {
+		t, err = q.firstIn(c.State)
+	}
+	if err != nil {
+		return nil, err
+	}
+	due, err := q.nextDue()
+	r := &state.BeanstalkView{Tube: q.tube(), Overdue: due != 0 && due <= q.now}
+	if err != nil || beanstalkState(t) == state.BeanstalkJob_NONE {
+		return r, err
+	}
+	r.Job = &state.BeanstalkJob{
+		Id: t.Id, State: beanstalkState(t), Priority: t.Priority, Created: t.CreatedAt, Age: q.now - t.CreatedAt,
+		Delay: t.DelayMs, Ttr: cmp.Or(t.TtrMs, DefaultLeaseMs),
+		Reserves: t.Fence % fenceStride, Timeouts: t.Timeouts, Releases: t.Releases, Buries: t.Buries, Kicks: t.Kicks,
+	}
+	if t.State != state.State_DEAD {
+		r.Job.TimeLeft = max(cmp.Or(t.Lease.GetExpiresAt(), t.RunAt)-q.now, 0)
+	}
+	if !c.WithBody {
+		return r, nil
+	}
+	body, err := bodyOf(v, t)
+	r.Job.Body = body.GetPayload()
+	return r, err
+}
+
+// tubesPerPage is the length of a page of beanstalkList.
+const tubesPerPage = 256
+
+func beanstalkList(v *fsm.View, c *state.BeanstalkList) (*state.BeanstalkTubes, error) {
+	r := &state.BeanstalkTubes{}
+	err := queueRows.Each(v, string(c.After), func(key string, row *state.Queue) bool {
+		q := queue{Queue: row, now: int64(v.Now())}
+		if r.Tubes = append(r.Tubes, q.tube()); len(r.Tubes) == tubesPerPage {
+			r.Next = []byte(key)
+		}
+		return r.Next == nil
+	})
+	return r, err
+}

@@ -1,0 +1,208 @@
+package queues
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"math"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/types/queues/ordered"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/storage/kv"
+)
+
+// checker computes the counts and ordered sets of a shard from its tasks, to compare them with the stored ones.
+type checker struct {
+	v       *fsm.View
+	stored  []*queue
+	counted map[string]*queue
+	sets    map[ordered.Set][]ordered.Key
+	rows    map[byte]int // expected rows by table; unique keys count only for unfinished tasks
+}
+
+// check implements fsm.Type.Check.
+func check(r kv.Reader, now fsm.Time) error {
+	c := &checker{
+		v: fsm.ViewOf(r, TypeID, now), counted: make(map[string]*queue),
+		sets: make(map[ordered.Set][]ordered.Key), rows: make(map[byte]int),
+	}
+	if err := checkEach(c.v, queueRows, c.addQueue); err != nil {
+		return err
+	}
+	if err := checkEach(c.v, tasks, c.addTask); err != nil {
+		return err
+	}
+	for _, q := range c.stored {
+		if err := c.checkQueue(q); err != nil {
+			return fmt.Errorf("queue %q: %w", q.Name, err)
+		}
+	}
+	return cmp.Or(c.checkSets(), c.checkOrphans())
+}
+
+func checkEach[T any, P message.Of[T]](v *fsm.View, table message.Table[T, P], f func(P) error) (broken error) {
+	err := table.Each(v, "", func(_ string, row P) bool {
+		if err := f(row); err != nil {
+			broken = fmt.Errorf("row {%v}: %w", row, err)
+		}
+		return broken == nil
+	})
+	return cmp.Or(broken, err)
+}
+
+// addQueue remembers a queue, and a copy of it with all counts at zero.
+func (c *checker) addQueue(row *state.Queue) error {
+	q, err := openQueue(c.v, row.Name)
+	if err != nil {
+		return err
+	}
+	clear(row.Depth)
+	clear(row.ReadyByPriority)
+	row.Leases, row.Urgent = 0, 0
+	for _, typ := range row.Types {
+		clear(typ.Depth)
+		typ.Leases = 0
+		for _, lane := range typ.Lanes {
+			lane.Tasks, lane.Ready = 0, 0
+		}
+	}
+	blank := *q
+	blank.Queue = row
+	c.stored, c.counted[row.Name] = append(c.stored, q), &blank
+	return nil
+}
+
+func (c *checker) addTask(t *state.Task) error {
+	q := c.counted[t.Queue]
+	if q == nil {
+		return errors.New("the queue does not exist")
+	}
+	typ, hadNoRoom := q.typeOf(t), t.Lane == noLane && t.State == state.State_DEAD
+	if lane := findLane(typ, t.Requires); !hadNoRoom && (lane == nil || lane.Number != t.Lane) {
+		return errors.New("wrong lane")
+	}
+	q.count(typ, t, +1)
+	for _, e := range entriesOf(t) {
+		if e.kind != 0 {
+			c.expect(q.subset(e.kind, e.subsetName(t)), e.rank, t)
+		}
+	}
+	c.rows[bodies.Prefix] += int(min(t.BodyBytes, 1))
+	c.rows[results.Prefix] += int(min(t.ResultBytes, 1))
+	if t.UniqueKey != "" && unfinished(t.State) {
+		c.rows[uniques.Prefix]++
+		if u, err := uniques.Borrow(c.v, q.scope+t.UniqueKey); u.GetHolder() != t.Id {
+			return cmp.Or(err, errors.New("unfinished without its unique key"))
+		}
+	}
+	first := true
+	if t.Group != "" && (unfinished(t.State) || leased(t)) {
+		group := q.subset(setGroup, t.Group)
+		c.expect(group, t.GroupPosition, t)
+		k, _, err := group.First(c.v)
+		if err != nil {
+			return err
+		}
+		first = k.ID == t.Id
+	}
+	if (t.State == state.State_WAITING) != (!first || t.Blocked && unfinished(t.State)) {
+		return errors.New("a task must wait if and only if its group or its dependencies hold it back")
+	}
+	return q.checkTask(t)
+}
+
+func (c *checker) expect(set ordered.Set, rank uint64, t *state.Task) {
+	c.sets[set] = append(c.sets[set], ordered.Key{Rank: rank, ID: t.Id})
+}
+
+func (q *queue) checkTask(t *state.Task) error {
+	last, err := counters.Borrow(q.r, slotKey(q.slot))
+	if err != nil {
+		return err
+	}
+	info, err := taskInfo(q.r, t)
+	switch {
+	case err != nil:
+		return err
+	case uint16(t.Id) != q.slot || t.Id > taskID(last.GetTask(), q.slot):
+		return errors.New("the queue's slot has not given out this id")
+	case info.Body.SizeVT() != int(t.BodyBytes) || len(info.Result) != int(t.ResultBytes):
+		return errors.New("the body or the result has another size")
+	case t.State != state.State_CANCELLED && leased(t) != (t.State == state.State_RUNNING):
+		return errors.New("the lease contradicts the state")
+	case t.State == state.State_NONE || finished(t.State) != (t.FinishedAt != 0):
+		return errors.New("the time of the end contradicts the state")
+	case t.State == state.State_READY && t.RunAt > q.now:
+		return errors.New("ready before it is due")
+	}
+	return nil
+}
+
+func (c *checker) checkQueue(q *queue) error {
+	want := c.counted[q.Name]
+	for _, typ := range slices.Clone(want.Types) {
+		want.prune(typ)
+	}
+	if !proto.Equal(q.Queue, want.Queue) {
+		return fmt.Errorf("the row is {%v}, but the tasks add up to {%v}", q.Queue, want.Queue)
+	}
+	for _, id := range q.Jobs {
+		if j, err := q.job(id); err != nil || j.FinishedAt != 0 {
+			return cmp.Or(err, fmt.Errorf("job %d is in line after its end", id))
+		}
+	}
+	at, err := q.nextSweep()
+	if at != 0 && (q.SweepAt == 0 || q.SweepAt >= max(at, q.now)+sweepEveryMs) {
+		return fmt.Errorf("it has work at %d, but its sweep is at %d", at, q.SweepAt)
+	}
+	return err
+}
+
+func (c *checker) checkSets() error {
+	it, err := c.v.Iter([]byte(setPrefix), []byte{setPrefix[0] + 1})
+	if err != nil {
+		return err
+	}
+	defer it.Close()
+	seen := make(map[ordered.Set]bool)
+	for it.Next() {
+		set := ordered.SetOf(it.Key())
+		if seen[set] {
+			continue
+		}
+		seen[set] = true
+		want := c.sets[set]
+		slices.SortFunc(want, ordered.Key.Compare)
+		if got, err := set.From(c.v, ordered.Key{}, math.MaxInt); len(got) == 0 || !slices.Equal(got, want) {
+			return cmp.Or(err, fmt.Errorf("ordered set %q: its %d keys differ from those of its %d tasks", set, len(got), len(want)))
+		}
+	}
+	if len(seen) != len(c.sets) {
+		return cmp.Or(it.Err(), fmt.Errorf("%d ordered sets are missing", len(c.sets)-len(seen)))
+	}
+	return it.Err()
+}
+
+func (c *checker) checkOrphans() error {
+	found := func(table byte) error {
+		if c.rows[table]--; c.rows[table] < 0 {
+			return fmt.Errorf("table %c has more rows than the tasks need", table)
+		}
+		return nil
+	}
+	return cmp.Or(
+		checkEach(c.v, bodies, func(*state.Body) error { return found(bodies.Prefix) }),
+		checkEach(c.v, results, func(*state.Result) error { return found(results.Prefix) }),
+		checkEach(c.v, uniques, func(u *state.Unique) error {
+			if u.HeldUntil != 0 {
+				return nil
+			}
+			return found(uniques.Prefix)
+		}),
+	)
+}

@@ -1,0 +1,36 @@
+package queues
+
+import (
+	"strconv"
+	"testing"
+
+	"github.com/holdfastdb/holdfast/fsm/types/queues/outbox"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+)
+
+func TestPromisedTasksBeyondTheLimitOfLanesAreDeadUntilThereIsRoom(t *testing.T) {
+	q := newTestQueue(t)
+	var limits []*state.Configure_TypeLimit
+	for i := range MaxLanes - 1 {
+		limits = append(limits, &state.Configure_TypeLimit{Type: strconv.Itoa(i), MaxRunning: 1})
+	}
+	q.configure(nil, limits...)
+	first := q.add(&state.NewTask{})
+	followUps := []*state.NewTask{{Type: "a", Group: "g", UniqueKey: "k"}, {Type: "b"}}
+	accepted[state.Outcome](q, OpComplete, &state.Complete{Token: q.lease(first), FollowUps: followUps})
+	member := &state.NewTask{Queue: "q", Type: "c", Origin: &state.Origin{WorkflowId: "w"}, Dependencies: &state.Dependencies{Held: true}}
+	accepted[state.Cursor](q, outbox.OpDeliver, &state.Delivery{
+		After:    &state.Cursor{Target: uint32(slotOf("q"))},
+		Messages: []*state.Message{{Kind: &state.Message_Create{Create: &state.CreateMember{Task: member}}}},
+	})
+	q.equal("types", len(q.info().Queue.Types), MaxLanes)
+	dead := accepted[state.TaskList](q, OpListTasks, &state.ListTasks{Queue: "q", Filter: &state.Filter{State: state.State_DEAD}}).Tasks
+	q.equal("dead tasks", len(dead), 3)
+
+	a, b := dead[0].Task.Id, dead[1].Task.Id
+	q.act(OpDeleteTask, b)
+	refusedWith(q, "combinations", OpRetry, &state.TaskRef{Id: a})
+	q.act(OpDeleteTask, first)
+	q.act(OpRetry, a)
+	q.complete(q.leaseWith(leaseOf(&state.Selector{Types: []string{"a"}}), a))
+}

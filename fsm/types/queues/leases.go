@@ -1,0 +1,189 @@
+package queues
+
+import (
+	"cmp"
+	"crypto/subtle"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/security/pattern"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/internal/plant"
+)
+
+func lease(tx *fsm.Tx, c *state.LeaseTasks) (*state.Leased, error) {
+	q, err := openQueue(tx, c.Selector.GetQueue())
+	if err != nil {
+		return nil, err
+	}
+	if err := q.advance(); err != nil {
+		return nil, err
+	}
+	r := &state.Leased{Secret: c.Secret}
+	if policy := q.Settings.GetRatePolicy(); policy == "" || policy == c.RatePolicy {
+		if r.Grants, err = q.lease(c); err != nil {
+			return nil, err
+		}
+	}
+	r.Available, err = q.available(c.Selector)
+	return r, err
+}
+
+func (q *queue) lease(c *state.LeaseTasks) (grants []*state.Grant, err error) {
+	heads, maxBytes := q.heads(c.Selector), int(min(cmp.Or(c.MaxBytes, MaxBytes), MaxBytes))
+	for size := 0; len(grants) < int(min(c.Max, MaxTasks)) && size < maxBytes; {
+		t, err := q.nextReady(heads)
+		// A ready task can have expired if more timers are due than one command fires. The next commands catch up.
+		if t == nil || t.ExpiresAt != 0 && t.ExpiresAt <= q.now {
+			return grants, err
+		}
+		g, err := q.grant(t, c.Worker, c.Secret, c.LeaseMs)
+		if err != nil {
+			return nil, err
+		}
+		grants = append(grants, g)
+		size += t.SizeVT() + int(t.BodyBytes+t.DependencyBytes)
+	}
+	return grants, nil
+}
+
+// grant leases a task to a worker; see LeaseTasks.
+func (q *queue) grant(t *state.Task, worker string, secret []byte, leaseMs int64) (*state.Grant, error) {
+	err := q.move(t, state.State_RUNNING, change{event: state.Transition_LEASED, by: worker, edit: func() {
+		t.Fence = max(t.Fence, uint32(q.tx.Recoveries())*fenceStride) + 1
+		t.Lease = &state.Lease{Secret: secret, Worker: worker, StartedAt: q.now, LengthMs: cmp.Or(leaseMs, t.TtrMs, DefaultLeaseMs)}
+		q.renew(t, t.Lease.LengthMs)
+	}})
+	return &state.Grant{Id: t.Id, Fence: t.Fence, ExpiresAt: t.Lease.ExpiresAt, Attempt: Attempt(t)}, err
+}
+
+func (q *queue) renew(t *state.Task, leaseMs int64) {
+	t.Lease.ExpiresAt = q.now + leaseMs
+	if t.TimeoutMs > 0 {
+		t.Lease.ExpiresAt = min(t.Lease.ExpiresAt, t.Lease.StartedAt+t.TimeoutMs)
+	}
+}
+
+// held reports whether t has a valid lease. That depends on the time alone, not on whether a timer has fired.
+func (q *queue) held(t *state.Task) bool { return q.now < t.Lease.GetExpiresAt() }
+
+// openToken returns the task whose latest lease has this token. The lease may have ended.
+func openToken(tx *fsm.Tx, token *state.Token) (*queue, *state.Task, error) {
+	t, err := tasks.Borrow(tx, idKey(token.GetId()))
+	switch {
+	case err != nil:
+		return nil, nil, err
+	case !pattern.Allows(token.GetWithin(), t.GetQueue()):
+		return nil, nil, LeaseLost(token.GetId())
+	case t != nil && token.Queue != "" && token.Queue != t.Queue:
+		return nil, nil, fsm.Errorf(fsm.NotFound, "task %d not found", t.Id)
+	case plant.On(plant.StaleToken) && t != nil && leased(t):
+	case t.GetLease() == nil || t.Fence != token.Fence || subtle.ConstantTimeCompare(t.Lease.Secret, token.Secret) == 0:
+		return nil, nil, LeaseLost(token.GetId())
+	}
+	q, err := openQueue(tx, t.Queue)
+	return q, t, err
+}
+
+// openLease returns the task whose valid lease has this token. The task is running or cancelled.
+func openLease(tx *fsm.Tx, token *state.Token) (*queue, *state.Task, error) {
+	q, t, err := openToken(tx, token)
+	if err == nil && !q.held(t) {
+		return nil, nil, LeaseLost(t.Id)
+	}
+	return q, t, err
+}
+
+func complete(tx *fsm.Tx, c *state.Complete) (*state.Outcome, error) {
+	q, t, err := openToken(tx, c.Token)
+	switch {
+	case err != nil:
+		return nil, err
+	case t.State == state.State_COMPLETED:
+		return &state.Outcome{Id: t.Id, State: t.State, Repeated: !plant.On(plant.CompleteTwice)}, nil
+	case t.State == state.State_CANCELLED:
+		return nil, fsm.Errorf(fsm.Conflict, "%s: task %d was cancelled", leaseLostPrefix, t.Id)
+	case !q.held(t):
+		return nil, LeaseLost(t.Id)
+	}
+	if t.ResultBytes = uint32(len(c.Result)); t.ResultBytes > 0 {
+		results.Keep(tx, idKey(t.Id), &state.Result{Result: c.Result})
+	}
+	if err := q.move(t, state.State_COMPLETED, change{event: state.Transition_COMPLETED, by: t.Lease.Worker}); err != nil {
+		return nil, err
+	}
+	return outcome(t, q.followUp(c.FollowUps))
+}
+
+func fail(tx *fsm.Tx, c *state.Fail) (*state.Outcome, error) {
+	q, t, err := openLease(tx, c.Token)
+	if err != nil {
+		return nil, err
+	}
+	if t.State == state.State_CANCELLED {
+		return outcome(t, q.endCancelled(t))
+	}
+	delay := backoffDelay(t.Backoff, Attempt(t), c.Random)
+	if c.RetryAfterMs != nil {
+		delay = *c.RetryAfterMs
+	}
+	t.Error = c.Error // also if it is empty
+	return outcome(t, q.useAttempt(t, c.Permanent, delay, change{event: state.Transition_FAILED, by: t.Lease.Worker, err: c.Error}))
+}
+
+// useAttempt ends the attempt of a running task. The task is due again after delayMs, or dead.
+func (q *queue) useAttempt(t *state.Task, last bool, delayMs int64, c change) error {
+	t.Attempts++
+	if last || t.MaxAttempts > 0 && t.Attempts >= t.MaxAttempts {
+		return q.move(t, state.State_DEAD, c)
+	}
+	c.edit = func() { t.RunAt = q.now + delayMs }
+	return q.place(t, c)
+}
+
+// expireLease ends an overdue lease.
+func (q *queue) expireLease(t *state.Task) error {
+	c := change{event: state.Transition_LEASE_EXPIRED}
+	switch {
+	case t.State == state.State_CANCELLED:
+		return q.move(t, t.State, c)
+	case t.Lease.ExpiresAt == t.Lease.StartedAt+t.TimeoutMs:
+		c.err = "the attempt reached its timeout"
+	default:
+		c.err = "the lease expired"
+	}
+	t.Timeouts++
+	return q.useAttempt(t, false, 0, c)
+}
+
+// endCancelled ends the lease of a cancelled task that its worker gives back.
+func (q *queue) endCancelled(t *state.Task) error {
+	return q.move(t, t.State, change{event: state.Transition_RELEASED, by: t.Lease.Worker})
+}
+
+func extend(tx *fsm.Tx, c *state.Extend) (*state.Extended, error) {
+	q, t, err := openLease(tx, c.Token)
+	if err != nil {
+		return nil, err
+	}
+	if t.State == state.State_RUNNING {
+		before := entriesOf(t)
+		q.renew(t, cmp.Or(c.LeaseMs, t.Lease.LengthMs))
+		err = q.store(t, before)
+	}
+	return &state.Extended{ExpiresAt: t.Lease.ExpiresAt, Cancelled: t.State == state.State_CANCELLED, Now: q.now}, err
+}
+
+func release(tx *fsm.Tx, c *state.Release) (*state.Outcome, error) {
+	q, t, err := openLease(tx, c.Token)
+	if err != nil {
+		return nil, err
+	}
+	if t.State == state.State_CANCELLED {
+		return outcome(t, q.endCancelled(t))
+	}
+	return outcome(t, q.place(t, change{event: state.Transition_RELEASED, by: t.Lease.Worker, edit: func() {
+		t.RunAt, t.DelayMs = q.now+c.DelayMs, c.DelayMs
+		t.Priority = *cmp.Or(c.Priority, &t.Priority)
+		t.Releases++
+	}}))
+}

@@ -1,0 +1,191 @@
+package queues
+
+import (
+	"fmt"
+	"math"
+	"strings"
+	"testing"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+)
+
+func TestLeasesGoByPriorityThenAgeAcrossLanes(t *testing.T) {
+	q := newTestQueue(t)
+	a, b := q.add(&state.NewTask{Type: "y", Priority: 5}), q.add(&state.NewTask{Type: "x", Priority: 5})
+	c, d := q.add(&state.NewTask{Type: "y", Priority: math.MaxUint32}), q.add(&state.NewTask{Type: "x", Priority: 1})
+	q.lease(d, a, b, c)
+	newer := q.add(&state.NewTask{Priority: 5})
+	q.Now += 1000
+	q.lease(d, a, b, newer, c)
+}
+
+func TestWorkersGetOnlyTheirTypesAndLabels(t *testing.T) {
+	q := newTestQueue(t)
+	gpu := []*state.Pair{{Key: "gpu", Value: "yes"}}
+	special, plain, other := q.add(&state.NewTask{Type: "a", Requires: gpu}), q.add(&state.NewTask{Type: "a"}), q.add(&state.NewTask{Type: "b"})
+	q.leaseWith(leaseOf(&state.Selector{Types: []string{"a"}, Labels: []*state.Pair{{Key: "gpu", Value: "no"}}}), plain)
+	q.leaseWith(leaseOf(&state.Selector{Labels: gpu}), special, other)
+}
+
+func TestLeaseEndsAtMaxBytes(t *testing.T) {
+	q := newTestQueue(t)
+	var ids []uint64
+	for range 12 {
+		ids = append(ids, q.add(&state.NewTask{Payload: make([]byte, 200_000)}))
+	}
+	q.lease(ids[:11]...)
+}
+
+func TestDelayedTaskIsDueToTheMillisecond(t *testing.T) {
+	q := newTestQueue(t)
+	id := q.add(&state.NewTask{DelayMs: 7001})
+	q.pass(7000)
+	q.lease()
+	q.Now++
+	q.lease(id)
+}
+
+func TestOnlyTheValidTokenCompletesAndOnlyOnce(t *testing.T) {
+	q := newTestQueue(t)
+	id := q.add(&state.NewTask{})
+	stale := q.lease(id)
+	q.Now += 1000
+	refusedWith(q, "lease was lost", OpComplete, &state.Complete{Token: stale}) // no timer has fired yet
+	refusedWith(q, "lease was lost", OpExtend, &state.Extend{Token: stale})
+	valid := q.lease(id)
+	for _, token := range []*state.Token{stale, {Id: id, Fence: valid.Fence, Secret: []byte("guess")}, {Id: id + 1}} {
+		refusedWith(q, "lease was lost", OpComplete, &state.Complete{Token: token})
+	}
+	q.Now += 999
+	for i, result := range []string{"first", "second"} {
+		q.equal("repeated", accepted[state.Outcome](q, OpComplete, &state.Complete{Token: valid, Result: []byte(result)}).Repeated, i > 0)
+		refusedWith(q, "lease was lost", OpFail, &state.Fail{Token: valid})
+		q.pass(5000)
+	}
+	q.equal("result", string(q.get(id).Result), "first")
+	q.equal("attempt", Attempt(q.get(id).Task), 2)
+	refusedWith(q, "completed", OpRetry, &state.TaskRef{Id: id})
+	q.lease()
+}
+
+func TestHeartbeatsEndAtTheTimeout(t *testing.T) {
+	q := newTestQueue(t)
+	start := q.Now
+	token := q.lease(q.add(&state.NewTask{TimeoutMs: 2000, MaxAttempts: 1}))
+	for _, want := range []fsm.Time{1900, 2000} {
+		q.pass(900)
+		q.equal("expiry", accepted[state.Extended](q, OpExtend, &state.Extend{Token: token}).ExpiresAt, start+want)
+	}
+	q.pass(200)
+	task := q.get(token.Id).Task
+	q.equal("state, error", []any{task.State, task.Error}, "[DEAD the attempt reached its timeout]")
+}
+
+func TestFailuresBackOffUntilTheTaskIsDead(t *testing.T) {
+	q := newTestQueue(t)
+	id := q.add(&state.NewTask{MaxAttempts: 3})
+	for range 2 { // a retry restores all attempts
+		for _, delay := range []fsm.Time{1000, 2000} {
+			o := q.fail(&state.Fail{Token: q.lease(id)})
+			q.Now += delay
+			q.equal("state, due", []any{o.State, o.RunAt}, []any{"RETRYING", q.Now})
+		}
+		q.equal("state", q.fail(&state.Fail{Token: q.lease(id)}).State, "DEAD")
+		q.act(OpRetry, id)
+	}
+	q.equal("state with retry_after 0", q.fail(&state.Fail{Token: q.lease(id), RetryAfterMs: new(int64(0))}).State, "READY")
+}
+
+func TestBackoffDelay(t *testing.T) {
+	for _, c := range []struct {
+		backoff         *state.Backoff
+		attempt, random uint32
+		want            int64
+	}{
+		{nil, 6, 0, 32_000},
+		{nil, 1, 1 << 31, 1100},
+		{nil, math.MaxUint32, 0, 3_600_000},
+		{&state.Backoff{InitialMs: new(int64(0))}, math.MaxUint32, 1, 0},
+		{&state.Backoff{InitialMs: new(int64(day))}, 2, 0, day},
+		{&state.Backoff{Multiplier: new(1.5), Jitter: new(0.0)}, 4, 1 << 31, 3375},
+	} {
+		if got := backoffDelay(c.backoff, c.attempt, c.random); got != c.want {
+			t.Errorf("%+v: got %d", c, got)
+		}
+	}
+}
+
+func TestReleasesUseNoAttemptAndTheTimelineIsBounded(t *testing.T) {
+	q := newTestQueue(t)
+	id := q.add(&state.NewTask{})
+	for range maxTimeline {
+		accepted[state.Outcome](q, OpRelease, &state.Release{Token: q.lease(id)})
+	}
+	q.fail(&state.Fail{Token: q.lease(id), Error: strings.Repeat("€", 100)})
+	task := q.get(id).Task
+	q.equal("attempts", task.Attempts, 1)
+	q.equal("transitions", len(task.Timeline), maxTimeline)
+	q.equal("first event", task.Timeline[0].Event, "ENQUEUED")
+	q.equal("last error", task.Timeline[maxTimeline-1].Error, strings.Repeat("€", 85))
+}
+
+func TestExpiredTasksAreNotLeasedWhileTimersAreBehind(t *testing.T) {
+	q := newTestQueue(t)
+	q.addMany(maxSteps+1, &state.NewTask{ExpiresInMs: 10})
+	id := q.add(&state.NewTask{ExpiresInMs: 11})
+	q.Now += 10
+	q.lease()
+	token := q.lease(id)
+	q.pass(999)
+	q.equal("an attempt that started in time", q.complete(token).State, "COMPLETED")
+}
+
+func TestGroupIsHeldThroughRetriesAndRejoinedAtItsEnd(t *testing.T) {
+	q := newTestQueue(t)
+	a, b, c := q.add(&state.NewTask{Group: "g", Priority: 9}), q.add(&state.NewTask{Group: "g"}), q.add(&state.NewTask{Group: "g"})
+	q.fail(&state.Fail{Token: q.lease(a)})
+	q.lease()
+	q.Now += 1000
+	q.fail(&state.Fail{Token: q.lease(a), Permanent: true})
+	q.equal("state after the redrive", q.act(OpRetry, a), "WAITING")
+	for _, id := range []uint64{b, c, a} {
+		q.complete(q.lease(id))
+	}
+}
+
+func TestCancelledTaskHoldsItsGroupUntilItsLeaseEnds(t *testing.T) {
+	for name, end := range map[string]func(testQueue, *state.Token){
+		"release": func(q testQueue, token *state.Token) {
+			accepted[state.Outcome](q, OpRelease, &state.Release{Token: token})
+		},
+		"fail":   func(q testQueue, token *state.Token) { q.fail(&state.Fail{Token: token}) },
+		"expiry": func(q testQueue, _ *state.Token) { q.Now += 1000 },
+	} {
+		t.Run(name, func(t *testing.T) {
+			q, n := newTestQueue(t), &state.NewTask{Group: "g", UniqueKey: "k"}
+			token := q.lease(q.add(n))
+			q.act(OpCancel, token.Id)
+			next := q.add(n)
+			q.equal("cancelled", accepted[state.Extended](q, OpExtend, &state.Extend{Token: token, LeaseMs: day}).Cancelled, true)
+			refusedWith(q, "lease was lost", OpComplete, &state.Complete{Token: token})
+			refusedWith(q, "still running", OpDeleteTask, &state.TaskRef{Id: token.Id})
+			q.lease()
+			end(q, token)
+			q.lease(next)
+		})
+	}
+}
+
+func TestUniqueWindowOutlastsRetentionButNotDeletion(t *testing.T) {
+	q, n := newTestQueue(t), &state.NewTask{UniqueKey: "k", UniqueWindowMs: 2 * day}
+	r := accepted[state.EnqueueResults](q, OpEnqueueBatch, enqueueOf(n, n)).Results
+	holder, _ := DuplicateOf(r[1].Error)
+	q.complete(q.lease(holder))
+	q.pass(2*day - 1)
+	refusedWith(q, "not found", OpGetTask, &state.TaskRef{Id: holder})
+	refusedWith(q, fmt.Sprint(holder), OpEnqueue, enqueueOf(n))
+	q.Now++
+	q.act(OpDeleteTask, q.complete(q.lease(q.add(n))).Id)
+	q.add(n)
+}

@@ -1,0 +1,78 @@
+package queues
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/types/queues/dedup"
+	"github.com/holdfastdb/holdfast/fsm/types/queues/ordered"
+	"github.com/holdfastdb/holdfast/fsm/types/queues/outbox"
+	"github.com/holdfastdb/holdfast/fsm/types/queues/schedules"
+	"github.com/holdfastdb/holdfast/fsm/types/queues/workflows"
+)
+
+// rowSlot implements fsm.Type.Slot.
+func rowSlot(key, _ []byte) (uint16, bool) {
+	if len(key) < keyHeader {
+		return 0, false
+	}
+	return binary.BigEndian.Uint16(key[1:]), true
+}
+
+// loadRow implements fsm.Type.Load.
+func loadRow(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
+	if len(key) < keyHeader {
+		return message.ErrKey
+	}
+	switch key[0] {
+	case queueRows.Prefix:
+		return loadQueue(tx, string(key[1:]), value)
+	case setPrefix[0]:
+		return ordered.Load(tx, key, value)
+	case counters.Prefix:
+		return counters.Load(tx, key, value)
+	case tasks.Prefix:
+		return tasks.Load(tx, key, value)
+	case bodies.Prefix:
+		return bodies.Load(tx, key, value)
+	case results.Prefix:
+		return results.Load(tx, key, value)
+	case uniques.Prefix:
+		return uniques.Load(tx, key, value)
+	case jobs.Prefix:
+		return jobs.Load(tx, key, value)
+	case dependencies.Prefix:
+		return dependencies.Load(tx, key, value)
+	case outputs.Prefix:
+		return outputs.Load(tx, key, value)
+	case subscribers.Prefix:
+		return subscribers.Load(tx, key, value)
+	case workflows.Prefix:
+		return workflows.Load(tx, key, value)
+	}
+	for _, load := range []func(*fsm.Tx, []byte, []byte) error{outbox.Load, dedup.Load, schedules.Load} {
+		if err := load(tx, key, value); !errors.Is(err, message.ErrKey) {
+			return err
+		}
+	}
+	return message.ErrKey
+}
+
+// loadQueue pauses a queue, because its tasks may have run since the backup.
+func loadQueue(tx *fsm.Tx, key string, value []byte) error {
+	q, err := queueRows.Decode(value)
+	if err != nil {
+		return err
+	}
+	if key != slotKey(slotOf(q.Name))+q.Name || q.Settings == nil || q.Totals == nil || len(q.Depth) != numStates || len(q.ReadyByPriority) != numPriorities {
+		return fmt.Errorf("%w: queue", fsm.ErrCorrupt)
+	}
+	if !q.Paused || q.PausedUntil != 0 {
+		q.Paused, q.Restored, q.PausedUntil, q.PauseMs = true, true, 0, 0
+	}
+	queueRows.Keep(tx, key, q)
+	return nil
+}

@@ -1,0 +1,330 @@
+package queues
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+	"unicode/utf8"
+
+	"github.com/holdfastdb/holdfast/fsm/types/queues/ordered"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/internal/plant"
+)
+
+const (
+	// inLine is a target of move that stands for waiting, scheduled, retrying or ready, whichever applies to the task.
+	inLine state.State = -1
+
+	maxTimeline      = 32
+	maxTimelineError = 256 // bytes
+	urgentBelow      = 1024
+	deadPositionBits = 16 // see Task.DeadPosition
+)
+
+func finished(s state.State) bool { return s >= state.State_COMPLETED }
+
+func unfinished(s state.State) bool { return s != state.State_NONE && !finished(s) }
+
+func stateName(s state.State) string { return strings.ToLower(s.String()) }
+
+// leased reports whether t has a lease that was not ended yet. It may be overdue.
+func leased(t *state.Task) bool { return t.Lease.GetExpiresAt() != 0 }
+
+// change describes the cause of a transition.
+type change struct {
+	event state.Transition_Event
+	by    string
+	err   string // replaces the task's error, unless it is empty
+	// edit changes the task. Fields by which tasks are ordered or counted must not be changed anywhere else.
+	edit func()
+}
+
+// place moves a task to the state that its dependencies, its group and its RunAt call for.
+func (q *queue) place(t *state.Task, c change) error { return q.move(t, inLine, c) }
+
+// move changes the state of a task. A move from NONE stores a new task, and a move to NONE deletes it. move never
+// refuses: before a task becomes unfinished, the caller checks that its unique key is free. If the queue has no room for
+// its lane, the task becomes dead instead.
+func (q *queue) move(t *state.Task, to state.State, c change) error {
+	from, before := t.State, entriesOf(t)
+	typ := q.typeOf(t)
+	q.count(typ, t, -1)
+	if t.Lane == noLane && to != state.State_NONE {
+		if full := q.checkLane(t.Type, t.Requires); full != nil {
+			to, c.err = state.State_DEAD, full.Error()
+		} else {
+			typ = q.ensureType(t.Type)
+			t.Lane = ensureLane(typ, t.Requires).Number
+		}
+	}
+	if c.edit != nil {
+		c.edit()
+	}
+	if unfinished(to) {
+		first, err := q.joinGroup(t)
+		if err != nil {
+			return err
+		}
+		if to == inLine {
+			to = q.stateInLine(t, first, c.event)
+		}
+	}
+	q.enter(typ, t, to, c.event)
+	q.count(typ, t, +1)
+	q.note(t, c)
+	q.record(t, c.event)
+	if to == state.State_READY && laneOf(typ, t).Ready == 1 {
+		q.wake()
+	}
+	if to == state.State_NONE && typ != nil {
+		q.prune(typ)
+	}
+	if err := q.store(t, before); err != nil {
+		return err
+	}
+	if err := q.updateUnique(t, from, c.event); err != nil {
+		return err
+	}
+	if err := q.updateLinks(t, from); err != nil {
+		return err
+	}
+	return q.leaveGroup(t)
+}
+
+func (q *queue) stateInLine(t *state.Task, firstOfGroup bool, event state.Transition_Event) state.State {
+	switch {
+	case t.Blocked && !plant.On(plant.SkipParents), !firstOfGroup && !plant.On(plant.SkipGroup):
+		return state.State_WAITING
+	case t.RunAt <= q.now, plant.On(plant.SkipDelay):
+		return state.State_READY
+	case event == state.Transition_FAILED:
+		return state.State_RETRYING
+	}
+	return state.State_SCHEDULED
+}
+
+// enter sets the state of a task and the fields that follow from it.
+func (q *queue) enter(typ *state.TaskType, t *state.Task, to state.State, event state.Transition_Event) {
+	// The worker of a cancelled task may still be at work, so the task keeps its lease, and with it its group.
+	keepsLease := to == state.State_RUNNING || to == state.State_CANCELLED && t.State == state.State_RUNNING
+	if leased(t) && !keepsLease {
+		t.Lease.ExpiresAt = 0
+		if room(q.Settings.GetMaxRunning(), q.Leases) == 1 || room(typ.MaxRunning, typ.Leases) == 1 {
+			q.wake()
+		}
+	}
+	if to == state.State_READY && event != state.Transition_DUE {
+		t.RunAt = q.now
+	}
+	if to == t.State {
+		return
+	}
+	t.State, t.FinishedAt, t.DeadPosition = to, 0, 0
+	if finished(to) {
+		t.FinishedAt = q.now
+	}
+	if to == state.State_DEAD {
+		q.LastDeadPosition = max(q.LastDeadPosition+1, uint64(q.now)<<deadPositionBits)
+		t.DeadPosition = q.LastDeadPosition
+		t.Buries++
+	}
+}
+
+// count adds a task to the counts of the queue, or subtracts it if sign is -1.
+func (q *queue) count(typ *state.TaskType, t *state.Task, sign int) {
+	if t.State == state.State_NONE {
+		return
+	}
+	n := uint32(sign)
+	q.Depth[t.State] += n
+	if t.Lane == noLane {
+		return
+	}
+	lane := laneOf(typ, t)
+	typ.Depth[t.State] += n
+	lane.Tasks += n
+	if leased(t) {
+		q.Leases += n
+		typ.Leases += n
+	}
+	if t.State == state.State_READY {
+		lane.Ready += n
+		q.ReadyByPriority[min(max(t.Priority, 1), numPriorities)-1] += n
+		if t.Priority < urgentBelow {
+			q.Urgent += n
+		}
+	}
+}
+
+// note adds a transition to the timeline.
+func (q *queue) note(t *state.Task, c change) {
+	t.Error = cmp.Or(c.err, t.Error)
+	if len(c.err) > maxTimelineError {
+		end := maxTimelineError
+		for end > 0 && !utf8.RuneStart(c.err[end]) {
+			end--
+		}
+		c.err = strings.Clone(c.err[:end])
+	}
+	if len(t.Timeline) == maxTimeline {
+		t.Timeline = slices.Delete(t.Timeline, 1, 2)
+	}
+	t.Timeline = append(t.Timeline, &state.Transition{At: q.now, Event: c.event, State: t.State, By: c.by, Attempt: Attempt(t), Error: c.err})
+}
+
+// Attempt returns the number of the running or completed attempt, and otherwise the number of attempts that are used up.
+func Attempt(t *state.Task) uint32 {
+	if t.State == state.State_RUNNING || t.State == state.State_COMPLETED {
+		return t.Attempts + 1
+	}
+	return t.Attempts
+}
+
+// entry is the place of a task in an ordered set. The zero value means none.
+type entry struct {
+	kind setKind
+	rank uint64
+}
+
+// entries are the places of a task by state, by time, by priority and by expiry.
+type entries [4]entry
+
+func entriesOf(t *state.Task) (e entries) {
+	e[0].kind = setKind(t.State)
+	switch {
+	case leased(t):
+		e[1] = entry{setLeased, uint64(t.Lease.ExpiresAt)}
+	case t.State == state.State_READY:
+		e[1], e[2] = entry{setReady, uint64(t.RunAt)}, entry{setLane, uint64(t.Priority)}
+	case t.State == state.State_SCHEDULED, t.State == state.State_RETRYING:
+		e[1] = entry{setDelayed, uint64(t.RunAt)}
+	case t.State == state.State_DEAD:
+		e[1] = entry{setDead, t.DeadPosition}
+	case t.State == state.State_FAILED:
+		e[1] = entry{setFailed, uint64(t.FinishedAt)}
+	case finished(t.State):
+		e[1] = entry{setFinished, uint64(t.FinishedAt)}
+	}
+	if t.ExpiresAt != 0 && unfinished(t.State) && !leased(t) {
+		e[3] = entry{setExpiring, uint64(t.ExpiresAt)}
+	}
+	return e
+}
+
+// subsetName returns the name of the subset to which an entry of t belongs.
+func (e entry) subsetName(t *state.Task) string {
+	if e.kind == setLane {
+		return laneName(t.Type, t.Lane)
+	}
+	return ""
+}
+
+// store writes or deletes the rows of a changed task, and moves it from its places before the change to its new ones.
+func (q *queue) store(t *state.Task, before entries) error {
+	q.save()
+	if key := idKey(t.Id); t.State != state.State_NONE {
+		tasks.Keep(q.tx, key, t)
+	} else {
+		tasks.Delete(q.tx, key)
+		if t.BodyBytes > 0 {
+			bodies.Delete(q.tx, key)
+		}
+		if t.ResultBytes > 0 {
+			results.Delete(q.tx, key)
+		}
+	}
+	for i, e := range entriesOf(t) {
+		old := before[i]
+		if e == old {
+			continue
+		}
+		if e.kind != 0 {
+			if err := q.announce(e); err != nil {
+				return err
+			}
+			if err := q.subset(e.kind, e.subsetName(t)).Insert(q.tx, ordered.Key{Rank: e.rank, ID: t.Id}); err != nil {
+				return err
+			}
+		}
+		if old.kind != 0 {
+			if err := q.subset(old.kind, old.subsetName(t)).Delete(q.tx, ordered.Key{Rank: old.rank, ID: t.Id}); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// joinGroup puts a task at the end of its group, unless it is in it. It reports whether no task is ahead of it.
+func (q *queue) joinGroup(t *state.Task) (first bool, err error) {
+	if t.Group == "" {
+		return true, nil
+	}
+	group := q.subset(setGroup, t.Group)
+	if t.GroupPosition == 0 {
+		q.LastGroupPosition++
+		t.GroupPosition = q.LastGroupPosition
+		if err := group.Insert(q.tx, ordered.Key{Rank: t.GroupPosition, ID: t.Id}); err != nil {
+			return false, err
+		}
+	}
+	k, _, err := group.First(q.r)
+	return k.ID == t.Id, err
+}
+
+// leaveGroup removes a task from its group once it is neither unfinished nor leased, and lets the next one go ahead.
+// That task stays unfinished even if it has expired, so there is no cascade.
+func (q *queue) leaveGroup(t *state.Task) error {
+	if t.GroupPosition == 0 || unfinished(t.State) || leased(t) {
+		return nil
+	}
+	group := q.subset(setGroup, t.Group)
+	if err := group.Delete(q.tx, ordered.Key{Rank: t.GroupPosition, ID: t.Id}); err != nil {
+		return err
+	}
+	t.GroupPosition = 0
+	k, ok, err := group.First(q.r)
+	if !ok {
+		return err
+	}
+	next, err := q.task(k.ID)
+	if err != nil || next.State != state.State_WAITING || next.Blocked {
+		return err
+	}
+	return q.place(next, change{event: state.Transition_UNBLOCKED})
+}
+
+// checkUnique returns an error if a unique key is taken. The empty key never is.
+func (q *queue) checkUnique(key string) error {
+	if key == "" || plant.On(plant.ShareKey) {
+		return nil
+	}
+	u, err := uniques.Borrow(q.r, q.scope+key)
+	if u != nil && (u.HeldUntil == 0 || q.now < u.HeldUntil) {
+		return duplicate(u.Holder)
+	}
+	return err
+}
+
+// updateUnique takes or frees the unique key of a task that has moved. A window outlasts the retention of its task.
+func (q *queue) updateUnique(t *state.Task, from state.State, event state.Transition_Event) error {
+	if t.UniqueKey == "" || event == state.Transition_PURGED {
+		return nil
+	}
+	key := q.scope + t.UniqueKey
+	if unfinished(t.State) {
+		if !unfinished(from) {
+			uniques.Keep(q.tx, key, &state.Unique{Holder: t.Id})
+		}
+		return nil
+	}
+	u, err := uniques.Borrow(q.r, key)
+	switch {
+	case u.GetHolder() != t.Id:
+	case t.State == state.State_COMPLETED && q.now < t.UniqueUntil:
+		uniques.Put(q.tx, key, &state.Unique{Holder: t.Id, HeldUntil: t.UniqueUntil})
+	default:
+		uniques.Delete(q.tx, key)
+	}
+	return err
+}

@@ -1,0 +1,48 @@
+package queues
+
+import (
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/types/queues/ordered"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+)
+
+const (
+	// maxAhead is the number of tasks that are read together when the head of a long queue is not in memory.
+	maxAhead = 128
+	// Rows are read together if their counters are at most this far apart. Bodies can be too large to skip any.
+	taskGap, bodyGap = 16, 1
+)
+
+// firstTask returns the first task of a set. If it is not in memory, the first n tasks are read together.
+func (q *queue) firstTask(set ordered.Set, id uint64, n int) (*state.Task, error) {
+	if q.tx != nil && !tasks.Cached(q.tx, idKey(id)) {
+		keys, err := set.From(q.r, ordered.Key{}, min(n, maxAhead))
+		if err != nil {
+			return nil, err
+		}
+		ids := make([]uint64, len(keys))
+		for i, k := range keys {
+			ids[i] = k.ID
+		}
+		if err := preload(q.r, tasks, ids, taskGap); err != nil {
+			return nil, err
+		}
+	}
+	return q.task(id)
+}
+
+// preload reads the rows of each run of ascending ids together.
+func preload[T any, P message.Of[T]](r message.Reader, table message.Table[T, P], ids []uint64, gap uint64) error {
+	run := make([]string, 0, len(ids))
+	for i, id := range ids {
+		run = append(run, idKey(id))
+		if i+1 < len(ids) && uint16(ids[i+1]) == uint16(id) && id < ids[i+1] && ids[i+1] <= id+taskID(gap, 0) {
+			continue
+		}
+		if err := table.Preload(r, run); err != nil {
+			return err
+		}
+		run = run[:0]
+	}
+	return nil
+}

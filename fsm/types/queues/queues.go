@@ -1,0 +1,132 @@
+// Package queues is the state machine of task queues.
+//
+// The key of every row begins with a table byte and a hash slot, and a command touches the rows of one slot only. Every
+// change of a task's state goes through queue.move, which keeps the ordered sets, the counts and the timeline in step.
+package queues
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/types/queues/outbox"
+	"github.com/holdfastdb/holdfast/fsm/types/queues/schedules"
+	"github.com/holdfastdb/holdfast/fsm/types/queues/workflows"
+)
+
+// TypeID is the number of the data type.
+const TypeID = 4
+
+// The numbers of the operations, with their messages in package queuestate. They are stored and must not change.
+// The packages outbox, workflows and schedules have more, from 30 to 49 and from 80 to 89.
+const (
+	OpEnqueue      = 1  // Enqueue with one task → Enqueued; a refusal is an error
+	OpEnqueueBatch = 2  // Enqueue → EnqueueResults
+	OpLease        = 3  // LeaseTasks → Leased
+	OpComplete     = 4  // Complete → Outcome
+	OpFail         = 5  // Fail → Outcome
+	OpExtend       = 6  // Extend → Extended
+	OpRelease      = 7  // Release → Outcome
+	OpCancel       = 8  // TaskRef → Outcome
+	OpRetry        = 9  // TaskRef → Outcome
+	OpDeleteTask   = 10 // TaskRef → Outcome
+	OpAdvance      = 11 // QueueRef → Available, for a worker without labels
+	OpConfigure    = 12 // Configure → Empty
+	OpPause        = 13 // Pause → Empty
+	OpDeleteQueue  = 14 // QueueRef → Empty
+	OpStartJob     = 15 // StartJob → Job
+	OpStopJob      = 16 // JobRef → Job
+
+	OpGetTask    = 64 // TaskRef → TaskInfo
+	OpGetLeased  = 65 // TaskIDs → TaskList, without results and without the tasks that are gone
+	OpAvailable  = 66 // Selector → Available
+	OpGetQueue   = 67 // QueueRef → QueueInfo
+	OpListQueues = 68 // ListQueues → QueueList
+	OpListTasks  = 69 // ListTasks → TaskList
+	OpGetJob     = 70 // JobRef → Job
+	OpGetParent  = 82 // ParentRef → Parent
+	OpGetStates  = 83 // TaskIDs → TaskStates
+)
+
+// Defaults and limits. Replicas must agree on them, so a change needs a new feature level.
+const (
+	DefaultMaxAttempts = 25
+	DefaultLeaseMs     = 30_000
+	DefaultTimeoutMs   = day
+	DefaultRetentionMs = day
+
+	// MaxLanes limits the combinations of type and required labels in a queue.
+	MaxLanes = 1000
+	// MaxJobs limits the jobs of a queue that are not done.
+	MaxJobs = 16
+	// MaxTasks limits the tasks of a lease and of a page.
+	MaxTasks = 1000
+	// MaxBytes is the size of tasks at which a lease or a page ends.
+	MaxBytes = 2 << 20
+
+	day = 24 * 3600 * 1000
+)
+
+// Type returns the data type.
+func Type() fsm.Type {
+	ops := []fsm.Op{
+		message.Command(OpEnqueue, "enqueue", enqueue),
+		message.Command(OpEnqueueBatch, "enqueue_batch", enqueueBatch),
+		message.Command(OpLease, "lease", lease).Essential(),
+		message.Command(OpComplete, "complete", complete).Essential(),
+		message.Command(OpFail, "fail", fail).Essential(),
+		message.Command(OpExtend, "extend", extend).Essential(),
+		message.Command(OpRelease, "release", release).Essential(),
+		message.Command(OpCancel, "cancel", onTask((*queue).cancel)).Essential(),
+		message.Command(OpRetry, "retry", onTask((*queue).retry)),
+		message.Command(OpDeleteTask, "delete_task", onTask((*queue).delete)).Essential(),
+		message.Command(OpAdvance, "advance", advance).Essential(),
+		message.Command(OpConfigure, "configure", configure).Essential(),
+		message.Command(OpPause, "pause", pause).Essential(),
+		message.Command(OpDeleteQueue, "delete_queue", deleteQueue).Essential(),
+		message.Command(OpStartJob, "start_job", startJob).Essential(),
+		message.Command(OpStopJob, "stop_job", stopJob).Essential(),
+		message.Query(OpGetTask, "get_task", getTask),
+		message.Query(OpGetLeased, "get_leased", getLeased),
+		message.Query(OpAvailable, "available", getAvailable),
+		message.Query(OpGetQueue, "get_queue", getQueue),
+		message.Scan(OpListQueues, "list_queues", listQueues),
+		message.Scan(OpListTasks, "list_tasks", listTasks), // as a point query, it would hold up commands
+		message.Query(OpGetJob, "get_job", getJob),
+		message.Query(OpGetParent, "get_parent", getParent),
+		message.Query(OpGetStates, "get_states", getStates),
+	}
+	ops = append(ops, beanstalkOps()...)
+	for i := range ops {
+		ops[i] = ops[i].Since(3)
+	}
+	ops = slices.Concat(ops, outbox.Ops(outbox.Receiver{Apply: receive, Cost: receiveCost}), workflows.Ops(), schedules.Ops())
+	return fsm.Type{ID: TypeID, Name: "queues", Ops: ops, Sweep: sweep, Sweeps: sweeps, Slot: rowSlot, Load: loadRow, Touches: touches, Check: check}
+}
+
+// keyHeader is the length of the table byte and the slot.
+const keyHeader = 3
+
+func sweep(tx *fsm.Tx, key []byte) error {
+	switch key[0] {
+	case queueRows.Prefix:
+		return sweepQueue(tx, string(key[keyHeader:]))
+	case uniques.Prefix:
+		return uniques.Sweep(tx, key)
+	case workflows.Prefix:
+		return workflows.Sweep(tx, key)
+	case jobs.Prefix:
+		return jobs.Sweep(tx, key)
+	}
+	return fmt.Errorf("%w: table %d in the expiry index", fsm.ErrCorrupt, key[0])
+}
+
+// sweeps reports whether sweep knows the form of a key.
+func sweeps(key []byte) bool {
+	switch key[0] {
+	case queueRows.Prefix, uniques.Prefix, workflows.Prefix, jobs.Prefix:
+		return len(key) >= keyHeader
+	}
+	return false
+}

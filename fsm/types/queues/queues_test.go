@@ -1,0 +1,279 @@
+package queues
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/message/messagetest"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+)
+
+// testQueue is the queue "q" in a shard that checks all invariants after each command.
+type testQueue struct {
+	*messagetest.Shard
+	t *testing.T
+}
+
+func newTestQueue(t *testing.T) testQueue { return testQueue{messagetest.New(t, Type()), t} }
+
+// accepted executes an operation that must succeed.
+func accepted[R any, PR message.Of[R], Q any, PQ message.Of[Q]](q testQueue, op uint8, c PQ) PR {
+	q.t.Helper()
+	r, err := messagetest.Do[R, PR](q.Shard, op, c)
+	if err != nil {
+		q.t.Fatalf("operation %d {%v}: %v", op, c, err)
+	}
+	return r
+}
+
+// refusedWith executes an operation that must fail with text in its message.
+func refusedWith[Q any, PQ message.Of[Q]](q testQueue, text string, op uint8, c PQ) {
+	q.t.Helper()
+	if _, err := messagetest.Do[state.Empty](q.Shard, op, c); err == nil || !strings.Contains(err.Error(), text) {
+		q.t.Fatalf("operation %d {%v}: got error %v, want %q", op, c, err, text)
+	}
+}
+
+// equal compares the printed forms, so that want can be an untyped constant or a string.
+func (q testQueue) equal(what string, got, want any) {
+	q.t.Helper()
+	if fmt.Sprint(got) != fmt.Sprint(want) {
+		q.t.Fatalf("%s: got %v, want %v", what, got, want)
+	}
+}
+
+func enqueueOf(tasks ...*state.NewTask) *state.Enqueue {
+	return &state.Enqueue{Queue: "q", Tasks: tasks}
+}
+
+func (q testQueue) add(n *state.NewTask) uint64 {
+	q.t.Helper()
+	return accepted[state.Enqueued](q, OpEnqueue, enqueueOf(n)).Id
+}
+
+func (q testQueue) addMany(count int, n *state.NewTask) {
+	q.t.Helper()
+	accepted[state.EnqueueResults](q, OpEnqueueBatch, enqueueOf(slices.Repeat([]*state.NewTask{n}, count)...))
+}
+
+// leaseOf asks for all tasks, for one second.
+func leaseOf(s *state.Selector) *state.LeaseTasks {
+	s.Queue = "q"
+	return &state.LeaseTasks{Selector: s, Worker: "w", Max: MaxTasks, LeaseMs: 1000, Secret: []byte("secret")}
+}
+
+// lease expects to get exactly these tasks, and returns the token of the first.
+func (q testQueue) lease(want ...uint64) *state.Token {
+	q.t.Helper()
+	return q.leaseWith(leaseOf(&state.Selector{}), want...)
+}
+
+func (q testQueue) leaseWith(c *state.LeaseTasks, want ...uint64) (first *state.Token) {
+	q.t.Helper()
+	var got []uint64
+	for _, g := range accepted[state.Leased](q, OpLease, c).Grants {
+		got = append(got, g.Id)
+		first = cmp.Or(first, &state.Token{Id: g.Id, Fence: g.Fence, Secret: c.Secret})
+	}
+	q.equal("leased tasks", got, want)
+	return first
+}
+
+func (q testQueue) complete(token *state.Token) *state.Outcome {
+	q.t.Helper()
+	return accepted[state.Outcome](q, OpComplete, &state.Complete{Token: token})
+}
+
+func (q testQueue) fail(c *state.Fail) *state.Outcome {
+	q.t.Helper()
+	return accepted[state.Outcome](q, OpFail, c)
+}
+
+func (q testQueue) act(op uint8, id uint64) state.State {
+	q.t.Helper()
+	return accepted[state.Outcome](q, op, &state.TaskRef{Id: id}).State
+}
+
+func (q testQueue) get(id uint64) *state.TaskInfo {
+	q.t.Helper()
+	return accepted[state.TaskInfo](q, OpGetTask, &state.TaskRef{Id: id})
+}
+
+func (q testQueue) info() *state.QueueInfo {
+	q.t.Helper()
+	return accepted[state.QueueInfo](q, OpGetQueue, &state.QueueRef{Queue: "q"})
+}
+
+func (q testQueue) configure(s *state.Settings, limits ...*state.Configure_TypeLimit) {
+	q.t.Helper()
+	accepted[state.Empty](q, OpConfigure, &state.Configure{Queue: "q", Settings: s, TypeLimits: limits})
+}
+
+// pass lets time pass and sweeps.
+func (q testQueue) pass(ms fsm.Time) {
+	q.t.Helper()
+	q.Now += ms
+	q.Sweep()
+}
+
+func TestPausesStopLeases(t *testing.T) {
+	q := newTestQueue(t)
+	accepted[state.Empty](q, OpPause, &state.Pause{Queue: "q", Type: "a", Paused: true})
+	accepted[state.Empty](q, OpPause, &state.Pause{Queue: "q", Paused: true, LengthMs: 500})
+	a, b := q.add(&state.NewTask{Type: "a"}), q.add(&state.NewTask{Type: "b"})
+	q.lease()
+	q.Now += 500
+	q.equal("next timer", q.info().NextDueAt, q.Now)
+	q.lease(b)
+	accepted[state.Empty](q, OpPause, &state.Pause{Queue: "q", Type: "a"})
+	q.lease(a)
+}
+
+func TestRunningTasksAreLimitedByQueueAndType(t *testing.T) {
+	q := newTestQueue(t)
+	q.configure(&state.Settings{MaxRunning: new(uint32(2))}, &state.Configure_TypeLimit{Type: "a", MaxRunning: 1})
+	a1, a2, b := q.add(&state.NewTask{Type: "a"}), q.add(&state.NewTask{Type: "a"}), q.add(&state.NewTask{Type: "b"})
+	q.add(&state.NewTask{Type: "b"})
+	q.complete(q.lease(a1, b))
+	q.lease(a2)
+}
+
+func TestLeaseMustNameTheRatePolicy(t *testing.T) {
+	q := newTestQueue(t)
+	q.configure(&state.Settings{RatePolicy: new("slow")})
+	id := q.add(&state.NewTask{})
+	c := leaseOf(&state.Selector{})
+	c.RatePolicy = accepted[state.Leased](q, OpLease, c).Available.RatePolicy
+	q.leaseWith(c, id)
+}
+
+func TestChangedDefaultsApplyToNewTasks(t *testing.T) {
+	q := newTestQueue(t)
+	old := q.add(&state.NewTask{})
+	q.configure(&state.Settings{MaxAttempts: new(uint32(3)), Backoff: &state.Backoff{MaxMs: new(int64(9))}})
+	q.configure(&state.Settings{TimeoutMs: new(int64(5000))})
+	task := q.get(q.add(&state.NewTask{Backoff: &state.Backoff{InitialMs: new(int64(7))}})).Task
+	q.equal("settings", []any{task.MaxAttempts, task.TimeoutMs, *task.Backoff.InitialMs, *task.Backoff.MaxMs}, "[3 5000 7 9]")
+	q.equal("attempts of the older task", q.get(old).Task.MaxAttempts, DefaultMaxAttempts)
+}
+
+func TestLanesAreLimited(t *testing.T) {
+	q := newTestQueue(t)
+	var limits []*state.Configure_TypeLimit
+	for i := range MaxLanes - 1 {
+		limits = append(limits, &state.Configure_TypeLimit{Type: strconv.Itoa(i), MaxRunning: 1})
+	}
+	q.configure(nil, limits...)
+	id := q.add(&state.NewTask{Type: "last"})
+	q.add(&state.NewTask{Type: "1"})
+	refusedWith(q, "combinations", OpEnqueue, enqueueOf(&state.NewTask{Type: "new"}))
+	refusedWith(q, "combinations", OpEnqueue, enqueueOf(&state.NewTask{Type: "1", Requires: []*state.Pair{{Key: "gpu"}}}))
+	refusedWith(q, "combinations", OpPause, &state.Pause{Queue: "q", Type: "new", Paused: true})
+	q.act(OpDeleteTask, id)
+	q.add(&state.NewTask{Type: "new"})
+}
+
+func TestDeadTasksHaveTheirOwnRetention(t *testing.T) {
+	q := newTestQueue(t)
+	q.complete(q.lease(q.add(&state.NewTask{})))
+	q.fail(&state.Fail{Token: q.lease(q.add(&state.NewTask{})), Permanent: true})
+	q.pass(day - 1)
+	q.equal("tasks before a day has passed", sum(q.info().Queue.Depth), 2)
+	q.pass(1)
+	refusedWith(q, "it has 1 tasks", OpDeleteQueue, &state.QueueRef{Queue: "q"})
+	q.configure(&state.Settings{DeadRetentionMs: new(int64(day))})
+	q.Sweep()
+	q.equal("tasks", sum(q.info().Queue.Depth), 0)
+}
+
+func TestStatisticsCoverTheLastMinutes(t *testing.T) {
+	q := newTestQueue(t)
+	id := q.add(&state.NewTask{Priority: 3})
+	q.equal("oldest ready task", q.info().OldestReadyAt, q.Now)
+	q.equal("ready with priority 3", q.info().Queue.ReadyByPriority[2], 1)
+	q.Now += 72
+	token := q.lease(id)
+	q.Now += 5
+	q.complete(token)
+	for _, want := range []string{"[1 1 72 5]", "[1 0 72 5]", "[1 0 0 0]"} {
+		i := q.info()
+		q.equal("total, recent, wait, run", []any{i.Queue.Totals.Completed, i.Recent.Completed, i.Wait.P50Ms, i.Run.P99Ms}, want)
+		q.Now += 100_000
+	}
+}
+
+func TestHistogramIsOffByAtMostAnEighth(t *testing.T) {
+	for ms := int64(0); ms < 1000*day; ms += 1 + ms/50 {
+		if got := middleOf(bucketOf(ms)); max(got-ms, ms-got) > ms/8 {
+			t.Fatalf("%d ms are reported as %d", ms, got)
+		}
+	}
+}
+
+func TestPagesListMatchingTasksOldestFirst(t *testing.T) {
+	q := newTestQueue(t)
+	var want, got []uint64
+	for i := range int64(5) {
+		want = append(want, q.add(&state.NewTask{Type: "a", DelayMs: i % 2}))
+		q.add(&state.NewTask{Type: "b"})
+	}
+	c := &state.ListTasks{Queue: "q", Filter: &state.Filter{Type: "a"}, Limit: 2}
+	for range 3 {
+		page := accepted[state.TaskList](q, OpListTasks, c)
+		q.equal("total", page.GetTotal(), 5)
+		for _, info := range page.Tasks {
+			got = append(got, info.Task.Id)
+		}
+		c.After = page.Next
+	}
+	q.equal("tasks", got, want)
+	q.equal("cursor after the last page", c.After, 0)
+}
+
+func TestQueuesAreListedByName(t *testing.T) {
+	q := newTestQueue(t)
+	for _, name := range []string{"a/4", "b", "a/2", "a/1", "a/3"} {
+		accepted[state.Empty](q, OpConfigure, &state.Configure{Queue: name})
+	}
+	for after, want := range map[string]string{"": "[true a/1 a/2]", "a/2": "[false a/3 a/4]"} {
+		page := accepted[state.QueueList](q, OpListQueues, &state.ListQueues{Prefix: "a/", After: after, Limit: 2})
+		got := []any{page.More}
+		for _, info := range page.Queues {
+			got = append(got, info.Queue.Name)
+		}
+		q.equal("more, names", got, want)
+	}
+}
+
+func TestSweepsFinishAJobOnTheTasksThatExistedAtItsStart(t *testing.T) {
+	q := newTestQueue(t)
+	q.addMany(maxSteps+5, &state.NewTask{})
+	stopped := accepted[state.Job](q, OpStartJob, &state.StartJob{Queue: "q", Action: state.Job_CANCEL})
+	accepted[state.Job](q, OpStopJob, &state.JobRef{Queue: "q", Id: stopped.Id})
+	q.Sweep()
+	q.equal("tasks that the stopped job left", q.info().Queue.Depth[state.State_READY], 5)
+	j := accepted[state.Job](q, OpStartJob, &state.StartJob{Queue: "q", Action: state.Job_DELETE})
+	later := q.add(&state.NewTask{})
+	q.Sweep()
+	j = accepted[state.Job](q, OpGetJob, &state.JobRef{Queue: "q", Id: j.Id})
+	q.equal("total, changed, end", []any{j.Total, j.Changed, j.FinishedAt}, []any{maxSteps + 5, maxSteps + 5, q.Now})
+	q.lease(later)
+}
+
+func TestJobObeysItsFilterAndLimit(t *testing.T) {
+	q := newTestQueue(t)
+	var ids []uint64
+	for _, reason := range []string{"disk 1", "network", "disk 2", "disk 3"} {
+		ids = append(ids, q.fail(&state.Fail{Token: q.lease(q.add(&state.NewTask{UniqueKey: reason})), Error: reason, Permanent: true}).Id)
+	}
+	holder := q.add(&state.NewTask{UniqueKey: "disk 1"})
+	j := accepted[state.Job](q, OpStartJob, &state.StartJob{Queue: "q", Ids: ids, Filter: &state.Filter{ErrorContains: "disk"}, Limit: 1})
+	q.equal("examined, changed, refused", []any{j.Examined, j.Changed, j.Refused}, "[3 1 1]")
+	q.lease(ids[2], holder)
+}

@@ -1,0 +1,107 @@
+package queues
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"testing"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/message/messagetest"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+)
+
+// randomUser sends commands from a fixed seed, valid or not.
+type randomUser struct {
+	testQueue
+	random *rand.PCG
+	tokens []*state.Token
+	ids    []uint64
+}
+
+func newRandomUser(t *testing.T, seed uint64) *randomUser {
+	return &randomUser{newTestQueue(t), rand.NewPCG(seed, 0), []*state.Token{{}}, []uint64{0}}
+}
+
+func oneOf[T any](u *randomUser, values ...T) T { return values[u.random.Uint64()%uint64(len(values))] }
+
+// attemptCommand executes a command, and checks that a refusal changes nothing.
+func attemptCommand[R any, PR message.Of[R], Q any, PQ message.Of[Q]](u *randomUser, op uint8, c PQ) PR {
+	before := u.Dump()
+	r, err := messagetest.Do[R, PR](u.Shard, op, c)
+	if err != nil && u.Dump() != before {
+		u.t.Fatalf("operation %d {%v} changed the state and failed with: %v", op, c, err)
+	}
+	return r
+}
+
+func (u *randomUser) step() {
+	token, id := oneOf(u, u.tokens[max(0, len(u.tokens)-3):]...), oneOf(u, u.ids[max(0, len(u.ids)-8):]...)
+	typ, labels := oneOf(u, "", "a"), oneOf(u, nil, []*state.Pair{{Key: "gpu"}})
+	ms := func() int64 { return oneOf[int64](u, 0, 0, 0, 300, 2500) }
+	rarely := oneOf(u, true, false, false, false)
+	switch op := oneOf[uint8](u, 0, 0, OpEnqueue, OpEnqueue, OpEnqueue, OpLease, OpLease, OpLease, OpComplete, OpFail, OpExtend,
+		OpRelease, OpCancel, OpRetry, OpDeleteTask, OpConfigure, OpPause, OpStartJob); op {
+	case OpEnqueue:
+		u.ids = append(u.ids, attemptCommand[state.Enqueued](u, op, enqueueOf(&state.NewTask{
+			Type: typ, Requires: labels, Payload: []byte(typ), Priority: oneOf[uint32](u, 1, 5000), DelayMs: ms(), ExpiresInMs: ms(),
+			MaxAttempts: 2, Group: oneOf(u, "", "g"), UniqueKey: oneOf(u, "", "", "k"), UniqueWindowMs: ms(),
+		})).GetId())
+	case OpLease:
+		c := leaseOf(&state.Selector{Labels: labels})
+		before := accepted[state.Available](u.testQueue, OpAvailable, c.Selector)
+		grants := attemptCommand[state.Leased](u, op, c).Grants
+		if before.NextDueAt == 0 || before.NextDueAt > before.Now {
+			u.equal("leased, compared with available", len(grants), before.Count)
+		}
+		for _, g := range grants {
+			u.tokens = append(u.tokens, &state.Token{Id: g.Id, Fence: g.Fence, Secret: c.Secret})
+		}
+	case OpComplete:
+		attemptCommand[state.Outcome](u, op, &state.Complete{Token: token, Result: []byte(typ)})
+	case OpFail:
+		attemptCommand[state.Outcome](u, op, &state.Fail{Token: token, Permanent: rarely, Error: "e", Random: 1 << 30})
+	case OpExtend:
+		attemptCommand[state.Extended](u, op, &state.Extend{Token: token, LeaseMs: ms()})
+	case OpRelease:
+		attemptCommand[state.Outcome](u, op, &state.Release{Token: token, DelayMs: ms(), Priority: oneOf(u, nil, new(uint32(7)))})
+	case OpCancel, OpRetry, OpDeleteTask:
+		attemptCommand[state.Outcome](u, op, &state.TaskRef{Id: id})
+	case OpConfigure:
+		u.configure(&state.Settings{MaxRunning: new(oneOf[uint32](u, 0, 1, 3)), RetentionMs: new(ms()), DeadRetentionMs: new(ms())},
+			&state.Configure_TypeLimit{Type: typ, MaxRunning: oneOf[uint32](u, 0, 1)})
+	case OpPause:
+		attemptCommand[state.Empty](u, op, &state.Pause{Queue: "q", Type: typ, Paused: rarely, LengthMs: ms()})
+	case OpStartJob:
+		attemptCommand[state.Job](u, op, &state.StartJob{Queue: "q", Action: oneOf[state.Job_Action](u, 0, 1, 2), Limit: 2})
+	default:
+		if u.Now += oneOf[fsm.Time](u, 1, 300, 1000); rarely {
+			u.Sweep()
+		}
+	}
+}
+
+func TestRandomCommandsKeepInvariantsWakeWorkersAndLeaveNoRows(t *testing.T) {
+	for seed := range uint64(12) {
+		t.Run(fmt.Sprint(seed), func(t *testing.T) {
+			u := newRandomUser(t, seed)
+			worker, before := &state.Selector{Queue: "q", Types: oneOf(u, nil, []string{"a"})}, &state.Available{}
+			for range 150 {
+				u.Events = nil
+				u.step()
+				after := accepted[state.Available](u.testQueue, OpAvailable, worker)
+				asleep := before.Count == 0 && (before.NextDueAt == 0 || before.NextDueAt > after.Now) && len(u.Events) == 0
+				if asleep && (after.Count > 0 || earlier(after.NextDueAt, before.NextDueAt) != before.NextDueAt) {
+					t.Fatalf("no event between {%v} and {%v}", before, after)
+				}
+				before = after
+			}
+			u.pass(day)
+			accepted[state.Job](u.testQueue, OpStartJob, &state.StartJob{Queue: "q", Action: state.Job_DELETE})
+			accepted[state.Empty](u.testQueue, OpDeleteQueue, &state.QueueRef{Queue: "q"})
+			u.pass(2 * day)
+			u.equal("rows besides the counters", u.Rows()-1, 0)
+			u.equal("entries of the expiry index", u.Expiries(), 0)
+		})
+	}
+}

@@ -1,0 +1,234 @@
+package queues
+
+import (
+	"cmp"
+	"math"
+	"slices"
+	"strings"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/security/pattern"
+	"github.com/holdfastdb/holdfast/fsm/types/queues/ordered"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+)
+
+// maxExamined bounds the tasks that are read for one page of a list.
+const maxExamined = 5000
+
+// taskInfo returns a task with its parents, body and result.
+func taskInfo(r message.Reader, t *state.Task) (info *state.TaskInfo, err error) {
+	info = &state.TaskInfo{Task: t}
+	if info.Parents, err = parentsOf(r, t); err != nil {
+		return nil, err
+	}
+	if info.Body, err = bodyOf(r, t); err != nil || t.ResultBytes == 0 {
+		return info, err
+	}
+	result, err := results.Borrow(r, idKey(t.Id))
+	info.Result = result.GetResult()
+	return info, err
+}
+
+func bodyOf(r message.Reader, t *state.Task) (*state.Body, error) {
+	if t.BodyBytes == 0 {
+		return &state.Body{}, nil
+	}
+	return bodies.Borrow(r, idKey(t.Id))
+}
+
+func getTask(v *fsm.View, c *state.TaskRef) (*state.TaskInfo, error) {
+	q, t, err := openTask(v, c.Id, c.Queue, c.Within...)
+	if err != nil {
+		return nil, err
+	}
+	info, err := taskInfo(v, t)
+	if err != nil {
+		return nil, err
+	}
+	info.Now = q.now
+	for _, e := range entriesOf(t) {
+		if slices.Contains(timerSets[:], e.kind) {
+			info.NextDueAt = earlier(info.NextDueAt, q.dueAt(e))
+		}
+	}
+	info.Children, err = childrenOf(v, t)
+	return info, err
+}
+
+func getLeased(v *fsm.View, c *state.TaskIDs) (*state.TaskList, error) {
+	if err := preload(v, bodies, c.Ids, bodyGap); err != nil {
+		return nil, err
+	}
+	r := &state.TaskList{Now: int64(v.Now())}
+	for _, id := range c.Ids {
+		t, err := tasks.Borrow(v, idKey(id))
+		if err != nil {
+			return nil, err
+		}
+		if t == nil {
+			continue
+		}
+		body, err := bodyOf(v, t)
+		if err != nil {
+			return nil, err
+		}
+		parents, err := parentsOf(v, t)
+		if err != nil {
+			return nil, err
+		}
+		r.Tasks = append(r.Tasks, &state.TaskInfo{Task: t, Body: body, Parents: parents})
+	}
+	return r, nil
+}
+
+func getAvailable(v *fsm.View, s *state.Selector) (*state.Available, error) {
+	q, err := openQueue(v, s.Queue)
+	if err != nil {
+		return nil, err
+	}
+	return q.available(s)
+}
+
+func getQueue(v *fsm.View, c *state.QueueRef) (*state.QueueInfo, error) {
+	q, err := openQueue(v, c.Queue)
+	if err != nil {
+		return nil, err
+	}
+	return q.info()
+}
+
+func pageSize(limit uint32) int { return int(min(cmp.Or(limit, MaxTasks), MaxTasks)) }
+
+// listQueues reads the names of all queues in the shard, because their rows are sorted by slot.
+func listQueues(v *fsm.View, c *state.ListQueues) (*state.QueueList, error) {
+	it, err := v.Iter([]byte{queueRows.Prefix}, []byte{queueRows.Prefix + 1})
+	if err != nil {
+		return nil, err
+	}
+	defer it.Close()
+	r, limit := &state.QueueList{}, pageSize(c.Limit)
+	var names []string
+	for it.Next() {
+		if name := string(it.Key()[keyHeader:]); name > c.After && strings.HasPrefix(name, c.Prefix) && pattern.Allows(c.Within, name) {
+			i, _ := slices.BinarySearch(names, name)
+			if names = slices.Insert(names, i, name); len(names) > limit {
+				names, r.More = names[:limit], true
+			}
+		}
+	}
+	for _, name := range names {
+		info, err := getQueue(v, &state.QueueRef{Queue: name})
+		if err != nil {
+			return nil, err
+		}
+		info.Queue.Types = nil
+		r.Queues = append(r.Queues, info)
+	}
+	return r, it.Err()
+}
+
+// checkFilter returns f, or an empty filter for nil.
+func checkFilter(f *state.Filter) (*state.Filter, error) {
+	if s := int(f.GetState()); s < 0 || s >= numStates {
+		return nil, fsm.Errorf(fsm.Invalid, "unknown state %d", s)
+	}
+	return cmp.Or(f, &state.Filter{}), nil
+}
+
+func matches(f *state.Filter, t *state.Task) bool {
+	return (f.State == state.State_NONE || f.State == t.State) &&
+		(f.Type == "" || f.Type == t.Type) &&
+		(f.Group == "" || f.Group == t.Group) &&
+		strings.Contains(t.Error, f.ErrorContains) &&
+		t.CreatedAt > f.CreatedAfter && (f.CreatedBefore == 0 || t.CreatedAt < f.CreatedBefore)
+}
+
+// idsAfter returns the next ids of the tasks in a state, or in any state for NONE.
+func (q *queue) idsAfter(in state.State, after uint64, limit int) ([]uint64, error) {
+	ids, err := q.sortedIDs(in, func(s ordered.Set) ([]ordered.Key, error) { return s.From(q.r, ordered.Key{ID: after + 1}, limit) })
+	return ids[:min(len(ids), limit)], err
+}
+
+// idsBefore is like idsAfter, in descending order. With 0, it begins at the newest task.
+func (q *queue) idsBefore(in state.State, before uint64, limit int) ([]uint64, error) {
+	end := ordered.Key{ID: cmp.Or(before, math.MaxUint64)}
+	ids, err := q.sortedIDs(in, func(s ordered.Set) ([]ordered.Key, error) { return s.Before(q.r, end, limit) })
+	slices.Reverse(ids)
+	return ids[:min(len(ids), limit)], err
+}
+
+// sortedIDs merges what read returns for the set of a state, or for the sets of all states.
+func (q *queue) sortedIDs(in state.State, read func(ordered.Set) ([]ordered.Key, error)) (ids []uint64, err error) {
+	for s, n := range q.Depth {
+		if n == 0 || in != state.State_NONE && int(in) != s {
+			continue
+		}
+		keys, err := read(q.set(setKind(s)))
+		if err != nil {
+			return nil, err
+		}
+		for _, k := range keys {
+			ids = append(ids, k.ID)
+		}
+	}
+	slices.Sort(ids)
+	return ids, nil
+}
+
+func listTasks(v *fsm.View, c *state.ListTasks) (*state.TaskList, error) {
+	f, err := checkFilter(c.Filter)
+	if err != nil {
+		return nil, err
+	}
+	q, err := openQueue(v, c.Queue)
+	if err != nil {
+		return nil, err
+	}
+	next := q.idsAfter
+	if c.NewestFirst {
+		next = q.idsBefore
+	}
+	ids, err := next(f.State, c.After, maxExamined+1)
+	if err != nil {
+		return nil, err
+	}
+	r, size := &state.TaskList{Now: q.now, Total: q.countMatches(f)}, 0
+	for i, id := range ids {
+		if i == maxExamined || len(r.Tasks) == pageSize(c.Limit) || size >= MaxBytes {
+			r.Next = ids[i-1]
+			break
+		}
+		t, err := q.task(id)
+		if err != nil {
+			return nil, err
+		}
+		if !matches(f, t) {
+			continue
+		}
+		info := &state.TaskInfo{Task: t}
+		if c.OmitBodies {
+			info.Parents, err = parentsOf(v, t)
+		} else {
+			info, err = taskInfo(v, t)
+		}
+		if err != nil {
+			return nil, err
+		}
+		r.Tasks = append(r.Tasks, info)
+		size += info.SizeVT()
+	}
+	r.NextDueAt, err = q.nextDue()
+	return r, err
+}
+
+// countMatches returns the number of matching tasks, or nil if it would have to read them.
+func (q *queue) countMatches(f *state.Filter) *uint32 {
+	switch {
+	case f.Group != "" || f.ErrorContains != "" || f.CreatedAfter != 0 || f.CreatedBefore != 0:
+		return nil
+	case f.Type != "":
+		return new(total(q.findType(f.Type).GetDepth(), f.State))
+	}
+	return new(total(q.Depth, f.State))
+}

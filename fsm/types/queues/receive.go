@@ -1,0 +1,158 @@
+package queues
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/queues/outbox"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/fsm/types/queues/workflows"
+	"github.com/holdfastdb/holdfast/internal/plant"
+)
+
+// workflowCancelled is the error of the tasks of a cancelled workflow. Their children recognize it, so it must not change.
+const workflowCancelled = "the workflow was cancelled"
+
+// receive applies a message of the outbox.
+func receive(tx *fsm.Tx, slot uint16, m *state.Message) error {
+	switch m := m.Kind.(type) {
+	case *state.Message_Enqueue:
+		q, err := openQueue(tx, m.Enqueue.Queue)
+		if err != nil {
+			return err
+		}
+		return q.accept(m.Enqueue)
+	case *state.Message_Subscribe:
+		return subscribeLate(tx, m.Subscribe)
+	case *state.Message_Notice:
+		if m.Notice.To.Workflow != "" {
+			return workflows.Notice(tx, slot, m.Notice)
+		}
+		return notice(tx, m.Notice)
+	case *state.Message_FanOut:
+		return fanOut(tx, m.FanOut)
+	case *state.Message_Create:
+		return createMember(tx, m.Create)
+	case *state.Message_Created:
+		return workflows.Created(tx, slot, m.Created)
+	case *state.Message_Start:
+		return startMember(tx, m.Start)
+	case *state.Message_Cancel:
+		q, t, err := openTask(tx, m.Cancel, "")
+		if err != nil {
+			return unlessRefused(err)
+		}
+		return q.cancelMember(t)
+	}
+	return fmt.Errorf("%w: empty message in the outbox", fsm.ErrCorrupt)
+}
+
+// receiveCost estimates the bytes of results and errors that receive copies for a message.
+func receiveCost(tx *fsm.Tx, slot uint16, m *state.Message) (cost int, err error) {
+	if f := m.GetFanOut(); f != nil {
+		return fanOutNotices * f.SizeVT(), nil
+	}
+	if s := m.GetSubscribe(); s != nil {
+		return outputBytes(tx, s.Parent)
+	}
+	for _, p := range cmp.Or(m.GetEnqueue(), m.GetCreate().GetTask()).GetDependencies().GetParents() {
+		if uint16(p.Id) != slot {
+			continue
+		}
+		n, err := outputBytes(tx, p.Id)
+		if err != nil {
+			return 0, err
+		}
+		cost += n
+	}
+	return min(cost, inlineBytes), nil
+}
+
+// unlessRefused returns nil for an error that is meant for a caller. Messages have none.
+func unlessRefused(err error) error {
+	if _, refused := errors.AsType[*fsm.Error](err); refused {
+		return nil
+	}
+	return err
+}
+
+// accept adds a task that was already promised, so it cannot refuse. It drops a task whose unique key is taken.
+func (q *queue) accept(n *state.NewTask) error {
+	if err := q.checkUnique(n.UniqueKey); err != nil || plant.On(plant.DropFollowUp) {
+		return unlessRefused(err)
+	}
+	_, err := q.add(n, "")
+	return err
+}
+
+// followUp enqueues the follow-ups of a task of this queue.
+func (q *queue) followUp(list []*state.NewTask) (err error) {
+	for _, n := range list {
+		if n.Queue == "" || n.Queue == q.Name {
+			err = q.accept(n)
+		} else {
+			err = outbox.Send(q.tx, q.slot, slotOf(n.Queue), &state.Message{Kind: &state.Message_Enqueue{Enqueue: n}})
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// createMember adds a held task of a workflow. If its unique key is taken, it is cancelled from the start.
+func createMember(tx *fsm.Tx, c *state.CreateMember) error {
+	q, err := openQueue(tx, c.Task.Queue)
+	if err != nil {
+		return err
+	}
+	to, first := inLine, change{event: state.Transition_ENQUEUED}
+	err = q.checkUnique(c.Task.UniqueKey)
+	if refusal, ok := errors.AsType[*fsm.Error](err); ok {
+		to, first.err = state.State_CANCELLED, refusal.Message
+	} else if err != nil {
+		return err
+	}
+	t, err := q.newTask(c.Task)
+	if err != nil {
+		return err
+	}
+	if err := q.move(t, to, first); err != nil {
+		return err
+	}
+	created := &state.MemberCreated{Workflow: t.Origin.WorkflowId, Index: c.Index, Id: t.Id}
+	return outbox.Send(tx, q.slot, slotOf(created.Workflow), &state.Message{Kind: &state.Message_Created{Created: created}})
+}
+
+func startMember(tx *fsm.Tx, c *state.StartMember) error {
+	for _, s := range c.Subscribers {
+		if err := subscribe(tx, c.Id, s, deletedParent(c.Id)); err != nil {
+			return err
+		}
+	}
+	q, t, d, err := openDependent(tx, c.Id)
+	if err != nil || d == nil || len(c.Parents) > len(d.Parents) { // after a recovery, it can belong to a lost workflow
+		return err
+	}
+	for i, id := range c.Parents {
+		d.Parents[i].Id = id
+	}
+	d.Held = false
+	// A retried parent has gone to the end of its group. Its descendants get behind it by failing and being revived.
+	if end, _ := obstacle(d); end == state.State_NONE && d.FailedWhileHeld && unfinished(t.State) {
+		if err := q.move(t, state.State_FAILED, change{event: state.Transition_DEPENDENCY_FAILED}); err != nil {
+			return err
+		}
+	}
+	return q.settle(t, d)
+}
+
+func (q *queue) cancelMember(t *state.Task) error {
+	if finished(t.State) {
+		return nil
+	}
+	t.Error = workflowCancelled
+	return q.cancel(t, "")
+}

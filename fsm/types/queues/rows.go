@@ -1,0 +1,182 @@
+package queues
+
+import (
+	"encoding/binary"
+	"fmt"
+	"math/bits"
+	"strconv"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/security/pattern"
+	"github.com/holdfastdb/holdfast/fsm/types/queues/ordered"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+)
+
+var (
+	counters  = message.Table[state.Counters, *state.Counters]{Prefix: 'c'} // by slotKey
+	queueRows = message.Table[state.Queue, *state.Queue]{Prefix: 'q'}       // by slot and name
+	tasks     = message.Table[state.Task, *state.Task]{Prefix: 't'}         // by idKey
+	bodies    = message.Table[state.Body, *state.Body]{Prefix: 'b'}         // by idKey
+	results   = message.Table[state.Result, *state.Result]{Prefix: 'r'}     // by idKey
+
+	uniques = message.Table[state.Unique, *state.Unique]{Prefix: 'u', Until: func(u *state.Unique) fsm.Time {
+		return fsm.Time(u.HeldUntil)
+	}}
+	jobs = message.Table[state.Job, *state.Job]{Prefix: 'j', Until: func(j *state.Job) fsm.Time {
+		if j.FinishedAt == 0 {
+			return 0
+		}
+		return fsm.Time(j.FinishedAt + day)
+	}}
+)
+
+// setPrefix is the table byte of the ordered sets of queues.
+const setPrefix = "o"
+
+// setKind names one of a queue's ordered sets. The ID of their keys is a task. The values are stored.
+type setKind byte
+
+// The ordered sets, with the rank of their keys. Besides these, setKind(s) has the tasks in the state s with rank 0.
+const (
+	setLane     setKind = 'l' // ready tasks of one lane: priority
+	setGroup    setKind = 'g' // tasks of one group that are unfinished or leased: position
+	setReady    setKind = 'r' // ready tasks: since when
+	setDelayed  setKind = 's' // scheduled and retrying tasks: when they are due
+	setLeased   setKind = 'w' // leased tasks: expiry of the lease
+	setExpiring setKind = 'x' // unfinished tasks that are not running: their expiry, if any
+	setDead     setKind = 'd' // dead tasks: position
+	setFailed   setKind = 'f' // failed tasks: when they finished
+	setFinished setKind = 'e' // other finished tasks without a lease: when they finished
+)
+
+func slotOf(name string) uint16 { return message.SlotOf(name) }
+
+func slotKey(slot uint16) string { return string([]byte{byte(slot >> 8), byte(slot)}) }
+
+// idKey returns the slot of a task, followed by its counter.
+func idKey(id uint64) string {
+	var b [8]byte
+	binary.BigEndian.PutUint64(b[:], bits.RotateLeft64(id, -16))
+	return string(b[:])
+}
+
+func taskID(counter uint64, slot uint16) uint64 { return counter<<16 | uint64(slot) }
+
+// After each recovery, counters and fences continue at the next multiple of these, above the values of lost entries.
+const counterStride, fenceStride = 1 << 36, 1 << 20
+
+// editCounters returns the counters of a slot, for the caller to change.
+func editCounters(tx *fsm.Tx, slot uint16) (*state.Counters, error) {
+	c, err := counters.Borrow(tx, slotKey(slot))
+	if err != nil {
+		return nil, err
+	}
+	if c == nil {
+		c = &state.Counters{}
+	}
+	floor := tx.Recoveries() * counterStride
+	c.Task, c.Job = max(c.Task, floor), max(c.Job, floor)
+	counters.Keep(tx, slotKey(slot), c)
+	return c, nil
+}
+
+func nextID(tx *fsm.Tx, slot uint16) (uint64, error) {
+	c, err := editCounters(tx, slot)
+	if err != nil {
+		return 0, err
+	}
+	c.Task++
+	return taskID(c.Task, slot), nil
+}
+
+const (
+	numStates     = int(state.State_SKIPPED) + 1
+	numPriorities = 10
+)
+
+// queue is a queue during one operation. Its rows are those in the machine's cache, not copies: a command must check
+// everything before it changes them, and a query must not change them.
+type queue struct {
+	*state.Queue
+	r      message.Reader
+	tx     *fsm.Tx // nil in queries
+	now    int64
+	slot   uint16
+	scope  string // slot, name and a zero byte: the start of the keys of sets, unique keys and jobs
+	exists bool
+	woken  bool
+	copied int // bytes of the outputs of parents
+}
+
+// openQueue returns a queue. If it does not exist, it is empty, and save creates it.
+func openQueue(r message.Reader, name string) (*queue, error) {
+	q := &queue{r: r, now: int64(r.Now()), slot: slotOf(name)}
+	q.scope = slotKey(q.slot) + name + "\x00"
+	q.tx, _ = r.(*fsm.Tx)
+	var err error
+	if q.Queue, err = queueRows.Borrow(r, q.key()); err != nil {
+		return nil, err
+	}
+	if q.exists = q.Queue != nil; !q.exists {
+		q.Queue = emptyQueue(name)
+	}
+	return q, nil
+}
+
+func emptyQueue(name string) *state.Queue {
+	return &state.Queue{
+		Name: name, Settings: &state.Settings{}, Totals: &state.Events{},
+		Depth: make([]uint32, numStates), ReadyByPriority: make([]uint32, numPriorities),
+	}
+}
+
+func (q *queue) key() string { return q.scope[:len(q.scope)-1] }
+
+// save stores the queue's row, including later changes by the same command.
+func (q *queue) save() {
+	q.exists = true
+	queueRows.Keep(q.tx, q.key(), q.Queue)
+}
+
+// wake emits the queue's name, so that waiting workers look at the queue again.
+func (q *queue) wake() {
+	if !q.woken {
+		q.woken = true
+		q.tx.Emit([]byte(q.Name))
+	}
+}
+
+func (q *queue) set(kind setKind) ordered.Set { return q.subset(kind, "") }
+
+func (q *queue) subset(kind setKind, name string) ordered.Set {
+	return ordered.Set(setPrefix + q.scope + string([]byte{byte(kind)}) + name)
+}
+
+func (q *queue) laneSet(typ *state.TaskType, lane *state.Lane) ordered.Set {
+	return q.subset(setLane, laneName(typ.Name, lane.Number))
+}
+
+func laneName(typ string, number uint32) string { return strconv.Itoa(int(number)) + " " + typ }
+
+// task returns a task that one of the queue's sets names.
+func (q *queue) task(id uint64) (*state.Task, error) {
+	t, err := tasks.Borrow(q.r, idKey(id))
+	if t == nil && err == nil {
+		err = fmt.Errorf("%w: task %d is in an ordered set but has no row", fsm.ErrCorrupt, id)
+	}
+	return t, err
+}
+
+// openTask returns a task and its queue. If name is not empty, tasks of other queues are not found.
+func openTask(r message.Reader, id uint64, name string, within ...string) (*queue, *state.Task, error) {
+	t, err := tasks.Borrow(r, idKey(id))
+	if err != nil {
+		return nil, nil, err
+	}
+	if t == nil || name != "" && name != t.Queue || !pattern.Allows(within, t.Queue) {
+		return nil, nil, fsm.Errorf(fsm.NotFound, "task %d not found", id)
+	}
+	q, err := openQueue(r, t.Queue)
+	return q, t, err
+}

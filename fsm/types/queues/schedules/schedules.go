@@ -1,0 +1,173 @@
+// Package schedules stores recurring tasks. It knows no calendar: leaders compute the times, and a compare-and-set on the
+// next time ensures that each of them gets one task.
+package schedules
+
+import (
+	"encoding/binary"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/types/queues/outbox"
+	pb "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+)
+
+// Numbers of the operations. They never change.
+const (
+	OpPut    = 40
+	OpDelete = 41
+	OpPause  = 42
+	OpResume = 43
+	OpFire   = 44
+	OpGet    = 86
+	OpKeys   = 87
+)
+
+// Event begins the event about a schedule whose next time was set. Its key follows.
+const Event = "\x00s"
+
+const pageSize = 5000
+
+var table = message.Table[pb.Schedule, *pb.Schedule]{Prefix: 0xE4}
+
+func key(slot uint32, name string) string {
+	return string(binary.BigEndian.AppendUint16(nil, uint16(slot))) + name
+}
+
+// RefOf returns the schedule for a key from an event or from OpKeys.
+func RefOf(key string) *pb.ScheduleRef {
+	return &pb.ScheduleRef{Slot: uint32(binary.BigEndian.Uint16([]byte(key))), Name: key[2:]}
+}
+
+// Ops returns the operations on schedules.
+func Ops() []fsm.Op {
+	return []fsm.Op{
+		message.Command(OpPut, "put_schedule", put).Since(3),
+		message.Command(OpDelete, "delete_schedule", remove).Since(3).Essential(),
+		message.Command(OpPause, "pause_schedule", pause).Since(3).Essential(),
+		message.Command(OpResume, "resume_schedule", resume).Since(3),
+		message.Command(OpFire, "fire_schedule", fire).Since(3),
+		message.Query(OpGet, "get_schedule", func(v *fsm.View, q *pb.ScheduleRef) (*pb.Schedule, error) { return get(v, q) }).Since(3),
+		message.Scan(OpKeys, "schedule_keys", keys).Since(3),
+	}
+}
+
+func get(r message.Reader, q *pb.ScheduleRef) (*pb.Schedule, error) {
+	s, err := table.Get(r, key(q.Slot, q.Name))
+	if err == nil && s == nil {
+		err = fsm.Errorf(fsm.NotFound, "no schedule %s", q.Name)
+	}
+	return s, err
+}
+
+func store(tx *fsm.Tx, s *pb.Schedule) *pb.Schedule {
+	k := key(s.Slot, s.Name)
+	table.Keep(tx, k, s)
+	tx.Emit([]byte(Event + k))
+	return s
+}
+
+func put(tx *fsm.Tx, s *pb.Schedule) (*pb.Schedule, error) {
+	old, err := table.Borrow(tx, key(s.Slot, s.Name))
+	if err != nil {
+		return nil, err
+	}
+	s.Paused, s.Restored, s.Last, s.Updated = old.GetPaused(), old.GetRestored(), old.GetLast(), int64(tx.Now())
+	if old != nil && (old.Paused || old.Cron == s.Cron && old.Zone == s.Zone) {
+		s.Next = old.Next
+	}
+	return store(tx, s), nil
+}
+
+func remove(tx *fsm.Tx, q *pb.ScheduleRef) (*pb.ScheduleRef, error) {
+	if _, err := get(tx, q); err != nil {
+		return nil, err
+	}
+	k := key(q.Slot, q.Name)
+	table.Delete(tx, k)
+	tx.Emit([]byte(Event + k))
+	return q, nil
+}
+
+func pause(tx *fsm.Tx, q *pb.ScheduleRef) (*pb.Schedule, error) {
+	s, err := get(tx, q)
+	if err != nil || s.Paused && !s.Restored {
+		return s, err
+	}
+	s.Paused, s.Restored, s.Next, s.Updated = true, false, 0, int64(tx.Now())
+	return store(tx, s), nil
+}
+
+func resume(tx *fsm.Tx, q *pb.MoveSchedule) (*pb.Schedule, error) {
+	s, err := get(tx, q.Schedule)
+	if err != nil || !s.Paused {
+		return s, err
+	}
+	if err := compare(s, q); err != nil {
+		return nil, err
+	}
+	s.Paused, s.Restored, s.Next, s.Updated = false, false, q.Next, int64(tx.Now())
+	return store(tx, s), nil
+}
+
+func compare(s *pb.Schedule, q *pb.MoveSchedule) error {
+	if s.Cron != q.Cron || s.Zone != q.Zone || s.Next != q.From {
+		return fsm.Errorf(fsm.Conflict, "schedule %s was changed meanwhile: try again", s.Name)
+	}
+	return nil
+}
+
+func fire(tx *fsm.Tx, q *pb.MoveSchedule) (*pb.ScheduleRef, error) {
+	s, err := get(tx, q.Schedule)
+	if err != nil {
+		return nil, err
+	}
+	if err := compare(s, q); err != nil {
+		return nil, err
+	}
+	if n := len(q.Times); n > 0 && q.Times[n-1] > int64(tx.Now()) {
+		return nil, fsm.Errorf(fsm.Conflict, "schedule %s is not due yet", s.Name)
+	}
+	for _, at := range q.Times {
+		if at <= s.Last { // a node with a slow clock has set the next time
+			continue
+		}
+		s.Last = at
+		m := proto.CloneOf(s.Task)
+		m.Origin = &pb.Origin{Schedule: s.Name, OccurrenceAt: at}
+		if err := outbox.Send(tx, uint16(s.Slot), uint16(s.QueueSlot), &pb.Message{Kind: &pb.Message_Enqueue{Enqueue: m}}); err != nil {
+			return nil, err
+		}
+	}
+	s.Next = q.Next
+	store(tx, s)
+	return q.Schedule, nil
+}
+
+func keys(v *fsm.View, q *pb.KeyPage) (*pb.KeyPage, error) {
+	page := &pb.KeyPage{}
+	err := table.Each(v, string(q.After), func(k string, _ *pb.Schedule) bool {
+		if page.Keys = append(page.Keys, []byte(k)); len(page.Keys) == pageSize {
+			page.After = []byte(k)
+		}
+		return page.After == nil
+	})
+	return page, err
+}
+
+// Load stores a schedule of another shard, paused. It returns message.ErrKey for rows of other packages.
+func Load(tx *fsm.Tx, key, value []byte) error {
+	if key[0] != table.Prefix {
+		return message.ErrKey
+	}
+	s, err := table.Decode(value)
+	if err != nil {
+		return err
+	}
+	if !s.Paused {
+		s.Paused, s.Restored, s.Next = true, true, 0
+	}
+	table.Keep(tx, string(key[1:]), s)
+	return nil
+}

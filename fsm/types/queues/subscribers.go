@@ -1,0 +1,145 @@
+package queues
+
+import (
+	"encoding/binary"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/types/queues/outbox"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+)
+
+// fanOutNotices is the number of notices in a step of a fan-out. It is fixed, so fan-outs never overtake each other.
+const fanOutNotices = 32
+
+var subscribers = message.Table[state.Subscriber, *state.Subscriber]{Prefix: 0xE7} // by task and number
+
+func itemKey(id uint64, i uint32) string {
+	return string(binary.BigEndian.AppendUint32([]byte(idKey(id)), i))
+}
+
+// maxChildren bounds the subscribers that childrenOf reads.
+const maxChildren = 100
+
+// childrenOf returns the first tasks that have subscribed to a task.
+func childrenOf(r message.Reader, t *state.Task) (ids []uint64, err error) {
+	for i := range min(t.Subscribers, maxChildren) {
+		s, err := subscribers.Borrow(r, itemKey(t.Id, i))
+		if err != nil {
+			return nil, err
+		}
+		if s.GetTask() != 0 {
+			ids = append(ids, s.Task)
+		}
+	}
+	return ids, nil
+}
+
+// subscribe sends s a notice now if the task is finished, and whenever it finishes or is retried. If the task does not
+// exist, s gets the notice missing.
+func subscribe(tx *fsm.Tx, id uint64, s *state.Subscriber, missing *state.Parent) error {
+	t, err := tasks.Borrow(tx, idKey(id))
+	if err != nil {
+		return err
+	}
+	if t == nil {
+		return notify(tx, s, missing)
+	}
+	if t.State != state.State_COMPLETED {
+		subscribers.Keep(tx, itemKey(id, t.Subscribers), s)
+		t.Subscribers++
+		tasks.Keep(tx, idKey(id), t)
+	}
+	if !finished(t.State) {
+		return nil
+	}
+	p, err := asParent(tx, t)
+	if err != nil {
+		return err
+	}
+	return notify(tx, s, p)
+}
+
+// subscribeLate applies a subscription from the outbox. If the task has ended and was retried meanwhile, the subscriber
+// gets both notices. The task is now last in its group, and without them its descendants would stay ahead of it for ever.
+func subscribeLate(tx *fsm.Tx, s *state.Subscribe) error {
+	t, err := tasks.Borrow(tx, idKey(s.Parent))
+	if err != nil {
+		return err
+	}
+	if unfinished(t.GetState()) && t.Revivals != s.Revivals {
+		for _, missed := range []*state.Parent{{Id: t.Id, State: t.RevivedFrom, Output: &state.Output{Error: t.Error}}, {Id: t.Id}} {
+			if err := notify(tx, s.Subscriber, missed); err != nil {
+				return err
+			}
+		}
+	}
+	return subscribe(tx, s.Parent, s.Subscriber, unknownParent(s.Parent))
+}
+
+// asParent describes a task to its subscribers.
+func asParent(tx *fsm.Tx, t *state.Task) (*state.Parent, error) {
+	switch {
+	case !finished(t.State):
+		return &state.Parent{Id: t.Id}, nil
+	case t.State != state.State_COMPLETED:
+		return &state.Parent{Id: t.Id, State: t.State, Output: &state.Output{Error: t.Error}}, nil
+	}
+	r, err := results.Borrow(tx, idKey(t.Id))
+	output := &state.Output{Result: r.GetResult()}
+	return &state.Parent{Id: t.Id, State: t.State, Output: output, OutputBytes: uint32(output.SizeVT())}, err
+}
+
+func deletedParent(id uint64) *state.Parent {
+	return &state.Parent{Id: id, State: state.State_CANCELLED, Output: &state.Output{Error: "the task was deleted"}}
+}
+
+// notify uses the outbox even within a slot, so that a cascade of any length takes many small commands.
+func notify(tx *fsm.Tx, s *state.Subscriber, p *state.Parent) error {
+	target := uint16(s.Task)
+	if s.Workflow != "" {
+		target, p = slotOf(s.Workflow), &state.Parent{Id: p.Id, State: p.State}
+	}
+	return outbox.Send(tx, uint16(p.Id), target, &state.Message{Kind: &state.Message_Notice{Notice: &state.Notice{To: s, Parent: p}}})
+}
+
+// publish informs the subscribers of a task that has left the state from.
+func publish(tx *fsm.Tx, t *state.Task, from state.State) (err error) {
+	deleted := t.State == state.State_NONE
+	if t.Subscribers == 0 || !deleted && finished(from) == finished(t.State) {
+		return nil
+	}
+	f := &state.FanOut{Task: t.Id, To: t.Subscribers, Last: deleted || t.State == state.State_COMPLETED}
+	if !deleted {
+		if f.Parent, err = asParent(tx, t); err != nil {
+			return err
+		}
+	} else if !finished(from) {
+		f.Parent = deletedParent(t.Id)
+	}
+	if f.Last {
+		t.Subscribers = 0
+	}
+	return fanOut(tx, f)
+}
+
+// fanOut takes one step, and sends the rest of the work to its own slot.
+func fanOut(tx *fsm.Tx, f *state.FanOut) error {
+	for end := min(f.To, f.From+fanOutNotices); f.From < end; f.From++ {
+		k := itemKey(f.Task, f.From)
+		s, err := subscribers.Borrow(tx, k)
+		if err == nil && s != nil && f.Parent != nil {
+			err = notify(tx, s, f.Parent)
+		}
+		if err != nil {
+			return err
+		}
+		if f.Last {
+			subscribers.Delete(tx, k)
+		}
+	}
+	if f.From == f.To {
+		return nil
+	}
+	return outbox.Send(tx, uint16(f.Task), uint16(f.Task), &state.Message{Kind: &state.Message_FanOut{FanOut: f}})
+}

@@ -1,0 +1,192 @@
+package queues
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+)
+
+const (
+	// maxSteps bounds the timers that one command fires, and the tasks that a job examines in one.
+	maxSteps = 1000
+	// One Sweep entry can name fsm.MaxSweep queues. Only the first fullSweeps get maxSteps, and the others shortSteps.
+	fullSweeps = 4
+	shortSteps = 32
+	// sweepEveryMs is the grid of the times of sweeps. Leases and reads do not wait for them.
+	sweepEveryMs = 1000
+)
+
+// The sets whose first task needs attention at some time; see dueAt.
+var (
+	timerSets     = [3]setKind{setLeased, setExpiring, setDelayed}
+	retentionSets = [3]setKind{setFinished, setDead, setFailed}
+)
+
+// dueAt returns when an entry's timer fires or its retention ends, or 0.
+func (q *queue) dueAt(e entry) int64 {
+	switch keepDead := q.Settings.GetDeadRetentionMs(); {
+	case slices.Contains(timerSets[:], e.kind):
+		return int64(e.rank)
+	case e.kind == setFinished:
+		return int64(e.rank) + q.retention()
+	case e.kind == setFailed && keepDead > 0:
+		return int64(e.rank) + keepDead
+	case e.kind == setDead && keepDead > 0:
+		return int64(e.rank>>deadPositionBits) + keepDead
+	}
+	return 0
+}
+
+// earlier returns the earlier of two times, where 0 means never.
+func earlier(a, b int64) int64 { return min(cmp.Or(a, b), cmp.Or(b, a)) }
+
+type timer struct {
+	at   int64 // 0 if there is none
+	kind setKind
+	id   uint64
+}
+
+func (q *queue) firstTimer(kinds ...setKind) (first timer, err error) {
+	for _, kind := range kinds {
+		k, ok, err := q.set(kind).First(q.r)
+		if err != nil {
+			return timer{}, err
+		}
+		if at := q.dueAt(entry{kind, k.Rank}); ok && earlier(at, first.at) != first.at {
+			first = timer{at, kind, k.ID}
+		}
+	}
+	return first, nil
+}
+
+// nextDue returns the time from which advance has work to do, or 0.
+func (q *queue) nextDue() (int64, error) {
+	first, err := q.firstTimer(timerSets[:]...)
+	return earlier(first.at, q.PausedUntil), err
+}
+
+// announce is called before an entry is inserted. It schedules a sweep, and wakes workers who would sleep past its timer.
+func (q *queue) announce(e entry) error {
+	at := q.dueAt(e)
+	q.sweepBy(at)
+	if q.woken || !slices.Contains(timerSets[:], e.kind) {
+		return nil
+	}
+	first, err := q.firstTimer(e.kind)
+	if first.at == 0 || at < first.at {
+		q.wake()
+	}
+	return err
+}
+
+// sweepBy makes sure that the queue is swept soon after at, unless that is 0. The caller saves the queue.
+func (q *queue) sweepBy(at int64) {
+	if at > q.now {
+		at = (at + sweepEveryMs - 1) / sweepEveryMs * sweepEveryMs
+	} else if at != 0 {
+		at = q.now
+	}
+	if earlier(at, q.SweepAt) != q.SweepAt {
+		q.SweepAt = at
+		q.tx.ExpireAt(append([]byte{queueRows.Prefix}, q.key()...), fsm.Time(at))
+	}
+}
+
+func advance(tx *fsm.Tx, c *state.QueueRef) (*state.Available, error) {
+	q, err := openQueue(tx, c.Queue)
+	if err != nil {
+		return nil, err
+	}
+	if err := q.advance(); err != nil {
+		return nil, err
+	}
+	return q.available(nil)
+}
+
+// advance fires up to maxSteps timers that are due, earliest first.
+func (q *queue) advance() error {
+	q.endPause()
+	return q.fire(timerSets[:], maxSteps)
+}
+
+func (q *queue) endPause() {
+	if q.Paused && !q.paused() {
+		q.Paused, q.PausedUntil, q.PauseMs = false, 0, 0
+		q.save()
+		q.wake()
+	}
+}
+
+func (q *queue) fire(kinds []setKind, steps int) error {
+	for range steps {
+		first, err := q.firstTimer(kinds...)
+		if first.at == 0 || first.at > q.now {
+			return err
+		}
+		t, err := q.firstTask(q.set(first.kind), first.id, steps)
+		if err != nil {
+			return err
+		}
+		switch first.kind {
+		case setDelayed:
+			err = q.move(t, state.State_READY, change{event: state.Transition_DUE})
+		case setLeased:
+			err = q.expireLease(t)
+		case setExpiring:
+			err = q.move(t, state.State_EXPIRED, change{event: state.Transition_EXPIRED, err: "the task expired"})
+		default:
+			err = q.move(t, state.State_NONE, change{event: state.Transition_PURGED})
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// sweepQueue does the work for which no caller asks: timers of queues without workers, retention and jobs.
+func sweepQueue(tx *fsm.Tx, name string) error {
+	q, err := openQueue(tx, name)
+	if err != nil || q.SweepAt == 0 || q.SweepAt > q.now { // an earlier entry of the expiry index has replaced this one
+		return err
+	}
+	steps := maxSteps
+	if tx.Op() >= fullSweeps {
+		steps = shortSteps
+	}
+	q.endPause()
+	if err := q.fire(timerSets[:], steps); err != nil {
+		return err
+	}
+	if err := q.fire(retentionSets[:], steps); err != nil {
+		return err
+	}
+	if err := q.continueJob(steps); err != nil {
+		return err
+	}
+	q.SweepAt = 0
+	return q.planSweep()
+}
+
+// nextSweep returns the time from which sweepQueue has work to do, or 0.
+func (q *queue) nextSweep() (int64, error) {
+	if len(q.Jobs) > 0 {
+		return q.now, nil
+	}
+	due, err := q.nextDue()
+	if err != nil {
+		return 0, err
+	}
+	first, err := q.firstTimer(retentionSets[:]...)
+	return earlier(due, first.at), err
+}
+
+// planSweep schedules the next sweep and saves the queue.
+func (q *queue) planSweep() error {
+	at, err := q.nextSweep()
+	q.sweepBy(at)
+	q.save()
+	return err
+}

@@ -1,0 +1,189 @@
+// Package workflows coordinates sets of tasks that lie in different slots, through the outbox.
+//
+// A workflow first has all its tasks created in a held state, and collects their ids. Then it starts each task with the
+// list of its children. So no task runs before all exist, and no notice can miss its child, in whatever order the slots
+// get their messages and however soon they delete finished tasks.
+package workflows
+
+import (
+	"bytes"
+	"encoding/binary"
+	"slices"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/types/queues/outbox"
+	pb "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+)
+
+// Numbers of the operations. They never change.
+const (
+	OpSubmit = 35
+	OpCancel = 36
+	OpGet    = 84
+)
+
+// Prefix is the first byte of the keys that Sweep expects.
+const Prefix = 0xE8
+
+// retention is how long a workflow is kept after its last task has finished, in milliseconds.
+const retention = 7 * 24 * 3600 * 1000
+
+var table = message.Table[pb.Workflow, *pb.Workflow]{Prefix: Prefix, Until: func(w *pb.Workflow) fsm.Time { return fsm.Time(w.ExpiresAt) }}
+
+func key(slot uint16, id string) string { return string(binary.BigEndian.AppendUint16(nil, slot)) + id }
+
+func keyOf(ref *pb.WorkflowRef) string { return key(uint16(ref.Slot), ref.Id) }
+
+// Ops returns the operations on workflows.
+func Ops() []fsm.Op {
+	return []fsm.Op{
+		message.Command(OpSubmit, "submit_workflow", submit).Since(3),
+		message.Command(OpCancel, "cancel_workflow", cancel).Since(3).Essential(),
+		message.Query(OpGet, "get_workflow", func(v *fsm.View, q *pb.WorkflowRef) (*pb.Workflow, error) { return get(v, q) }).Since(3),
+	}
+}
+
+// Sweep deletes a workflow whose retention has ended.
+func Sweep(tx *fsm.Tx, key []byte) error { return table.Sweep(tx, key) }
+
+func get(r message.Reader, q *pb.WorkflowRef) (*pb.Workflow, error) {
+	w, err := table.Get(r, keyOf(q))
+	if err == nil && w == nil {
+		err = fsm.Errorf(fsm.NotFound, "no workflow %s", q.Id)
+	}
+	return w, err
+}
+
+func send(tx *fsm.Tx, w *pb.Workflow, to *pb.Member, m *pb.Message) error {
+	return outbox.Send(tx, uint16(w.Ref.Slot), uint16(to.Slot), m)
+}
+
+func submit(tx *fsm.Tx, w *pb.Workflow) (*pb.Submitted, error) {
+	switch old, err := table.Get(tx, keyOf(w.Ref)); {
+	case err != nil:
+		return nil, err
+	case old != nil && bytes.Equal(old.Hash, w.Hash):
+		return &pb.Submitted{Existed: true}, nil
+	case old != nil:
+		return nil, fsm.Errorf(fsm.Conflict, "workflow %s exists with other tasks: choose another workflow_id", w.Ref.Id)
+	}
+	w.CreatedAt = int64(tx.Now())
+	table.Keep(tx, keyOf(w.Ref), w)
+	return &pb.Submitted{}, create(tx, w, 0)
+}
+
+// create sends the tasks of a stage to their slots.
+func create(tx *fsm.Tx, w *pb.Workflow, stage uint32) error {
+	for i, m := range w.Members {
+		if m.Stage != stage {
+			continue
+		}
+		t := m.Task
+		m.Task = nil
+		t.Queue, t.Origin, t.Dependencies.Held = m.Queue, &pb.Origin{WorkflowId: w.Ref.Id, Name: m.Name}, true
+		for _, p := range m.Parents {
+			parent := p.Outside
+			if parent == nil {
+				parent = &pb.Parent{Name: w.Members[p.Member].Name}
+			}
+			t.Dependencies.Parents = append(t.Dependencies.Parents, parent)
+		}
+		if err := send(tx, w, m, &pb.Message{Kind: &pb.Message_Create{Create: &pb.CreateMember{Index: uint32(i), Task: t}}}); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// Created records the id of a task. After the last task of a stage, it begins the next stage or starts the workflow.
+func Created(tx *fsm.Tx, slot uint16, c *pb.MemberCreated) error {
+	w, err := table.Borrow(tx, key(slot, c.Workflow))
+	if err != nil || w == nil {
+		return err
+	}
+	if tx.Recoveries() > 0 && (int(c.Index) >= len(w.Members) || w.Members[c.Index].Id != 0 || w.Members[c.Index].Task != nil) {
+		return nil // the task was created twice, or the entry that asked for it is lost
+	}
+	w.Members[c.Index].Id = c.Id
+	table.Keep(tx, keyOf(w.Ref), w)
+	stage := w.Members[c.Index].Stage
+	switch {
+	case slices.ContainsFunc(w.Members, func(m *pb.Member) bool { return m.Id == 0 && m.Stage == stage }):
+		return nil
+	case slices.ContainsFunc(w.Members, func(m *pb.Member) bool { return m.Id == 0 }):
+		return create(tx, w, stage+1)
+	case w.Cancelled:
+		if err := cancelMembers(tx, w); err != nil {
+			return err
+		}
+	}
+	return start(tx, w)
+}
+
+func start(tx *fsm.Tx, w *pb.Workflow) error {
+	w.Started = true
+	starts := make([]*pb.StartMember, len(w.Members))
+	for i, m := range w.Members {
+		starts[i] = &pb.StartMember{Id: m.Id, Subscribers: []*pb.Subscriber{{Workflow: w.Ref.Id, Index: uint32(i)}}}
+		for j, p := range m.Parents {
+			id := p.Outside.GetId()
+			if p.Outside == nil {
+				parent := starts[p.Member]
+				id, parent.Subscribers = parent.Id, append(parent.Subscribers, &pb.Subscriber{Task: m.Id, Index: uint32(j)})
+			}
+			starts[i].Parents = append(starts[i].Parents, id)
+		}
+	}
+	for i, m := range w.Members {
+		if err := send(tx, w, m, &pb.Message{Kind: &pb.Message_Start{Start: starts[i]}}); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// Notice records the state of a task.
+func Notice(tx *fsm.Tx, slot uint16, n *pb.Notice) error {
+	k := key(slot, n.To.Workflow)
+	w, err := table.Borrow(tx, k)
+	if err != nil || int(n.To.Index) >= len(w.GetMembers()) || w.Members[n.To.Index].Id != n.Parent.Id {
+		return err // the task's workflow has expired, and another one may have its id
+	}
+	w.Members[n.To.Index].State, w.ExpiresAt = n.Parent.State, 0
+	if !slices.ContainsFunc(w.Members, func(m *pb.Member) bool { return m.State == pb.State_NONE }) {
+		w.ExpiresAt = int64(tx.Now()) + retention
+		tx.ExpireAt(append([]byte{Prefix}, k...), fsm.Time(w.ExpiresAt))
+	}
+	table.Keep(tx, k, w)
+	return nil
+}
+
+func cancel(tx *fsm.Tx, q *pb.WorkflowRef) (*pb.Empty, error) {
+	w, err := get(tx, q)
+	if err != nil {
+		return nil, err
+	}
+	if w.Started {
+		return &pb.Empty{}, cancelMembers(tx, w)
+	}
+	w.Cancelled = true
+	table.Keep(tx, keyOf(q), w)
+	return &pb.Empty{}, nil
+}
+
+// cancelMembers goes backwards, so that no task becomes the first of its group in between.
+func cancelMembers(tx *fsm.Tx, w *pb.Workflow) error {
+	for _, m := range slices.Backward(w.Members) {
+		if m.State == pb.State_COMPLETED { // any other finished task may have been retried just now
+			continue
+		}
+		if err := send(tx, w, m, &pb.Message{Kind: &pb.Message_Cancel{Cancel: m.Id}}); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// Load stores a workflow of another shard.
+func Load(tx *fsm.Tx, key, value []byte) error { return table.Load(tx, key, value) }

@@ -1,0 +1,190 @@
+package sessions
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/storage/kv"
+	"github.com/holdfastdb/holdfast/storage/wire"
+)
+
+// ended is what is kept of an ended session for its user's history. It is stored under the session's Key.
+type ended struct {
+	kind          Kind
+	reason        Reason
+	created, seen fsm.Time
+	at            fsm.Time
+	proof         proof // newest access token, whose holder may learn the reason
+	profile       []byte
+	others        []proof // other tokens; none if the session ended at feature level 0
+}
+
+// endedOthers is set in the first byte of an ended session, next to its kind, if proofs of other tokens follow.
+const endedOthers = 0x80
+
+// keepEnded is how long an ended session stays in its user's history, in milliseconds (30 days).
+const keepEnded fsm.Time = 30 * 24 * 3600 * 1000
+
+func (e *ended) append(dst []byte) []byte {
+	head := byte(e.kind)
+	if len(e.others) > 0 {
+		head |= endedOthers
+	}
+	dst = append(dst, head, byte(e.reason))
+	dst = binary.AppendVarint(dst, int64(e.created))
+	dst = appendTime(dst, e.seen, e.created)
+	dst = appendTime(dst, e.at, e.created)
+	dst = append(dst, e.proof[:]...)
+	dst = appendSealed(dst, e.profile)
+	if len(e.others) > 0 {
+		dst = appendProofs(dst, e.others)
+	}
+	return dst
+}
+
+func decodeEnded(b []byte) (e ended, err error) {
+	d := wire.NewDecoder(b)
+	head := d.Byte()
+	e.kind, e.reason = Kind(head&^endedOthers), Reason(d.Byte())
+	e.created = fsm.Time(d.Varint())
+	e.seen, e.at = decodeTime(&d, e.created), decodeTime(&d, e.created)
+	copy(e.proof[:], d.Bytes(len(e.proof)))
+	e.profile = decodeSealed(&d, MaxProfile)
+	if head&endedOthers != 0 {
+		if e.others = decodeProofs(&d); len(e.others) == 0 {
+			d.Fail()
+		}
+	}
+	if e.kind < Web || e.kind > kinds || e.reason < LoggedOut || e.reason > reasons {
+		d.Fail()
+	}
+	return e, d.End("ended session")
+}
+
+// finish ends a session: it deletes the session's rows and adds the session to the history. u is the user's record,
+// which the caller must store.
+func finish(tx *fsm.Tx, u *user, k Key, r *row, reason Reason) error {
+	tx.DeleteRow(k.under(prefixSession))
+	if r.attributes {
+		tx.DeleteRow(k.under(prefixAttributes))
+	}
+	u.removeLive(k.Number)
+	if err := changeCounts(tx, func(c *counts) {
+		c.active[r.kind]--
+		c.ended[reason]++
+	}); err != nil {
+		return err
+	}
+	r.emit(tx, Event{Kind: EventEnded, Session: k, Reason: reason})
+	if err := notify(tx, k, r, reason); err != nil {
+		return err
+	}
+	if reason == Erased {
+		return nil
+	}
+	e := ended{kind: r.kind, reason: reason, created: r.created, seen: r.seen, at: tx.Now(), profile: r.profile}
+	if reason == Evicted && plant.On(plant.WrongReason) {
+		e.reason = Revoked
+	}
+	if n := len(r.access.current); n > 0 {
+		e.proof = proofOf(&r.access.current[n-1].Hash)
+	}
+	if tx.Level() >= 1 {
+		r.divide()
+		e.others = r.proofs()
+	}
+	key := k.under(prefixEnded)
+	tx.Set(key, e.append(nil))
+	tx.ExpireAt(key, sweepAt(tx, tx.Now()+keepEnded))
+	if len(u.ended) >= maxEnded {
+		tx.Delete(Key{k.User, u.ended[0]}.under(prefixEnded))
+		u.ended = u.ended[1:]
+	}
+	u.ended = append(u.ended, k.Number)
+	return nil
+}
+
+// maxSweepDelay is the maximum time in milliseconds until a row is swept. Deleting a row does not remove its entry from
+// the expiry index, so with later entries frequent logins and logouts would fill the index.
+const maxSweepDelay fsm.Time = 24 * 3600 * 1000
+
+// sweepAt returns when to sweep a row that expires at end.
+func sweepAt(tx *fsm.Tx, end fsm.Time) fsm.Time { return min(end, tx.Now()+maxSweepDelay) }
+
+// sweep ends expired sessions and deletes old ones from the history; see fsm.Type.
+func sweep(tx *fsm.Tx, key []byte) error {
+	switch {
+	case len(key) == 1+KeyBytes && key[0] == prefixSession:
+		return sweepSession(tx, DecodeKey(key[1:]))
+	case len(key) == 1+KeyBytes && key[0] == prefixEnded:
+		return sweepEnded(tx, key)
+	case len(key) == 1+len(Hash{}) && key[0] == prefixSaved:
+		return sweepSaved(tx, key)
+	case len(key) == 1+8 && key[0] == prefixClosed:
+		return sweepClosed(tx, key)
+	}
+	return fmt.Errorf("%w: session key %x in the expiry index", fsm.ErrCorrupt, key)
+}
+
+// sweeps reports whether sweep knows the form of a key.
+func sweeps(key []byte) bool {
+	switch key[0] {
+	case prefixSession, prefixEnded:
+		return len(key) == 1+KeyBytes
+	case prefixSaved:
+		return len(key) == 1+len(Hash{})
+	}
+	return key[0] == prefixClosed && len(key) == 1+8
+}
+
+func sweepSession(tx *fsm.Tx, k Key) error {
+	stored, err := tx.Row(k.under(prefixSession), decodeRow)
+	if err != nil || stored == nil {
+		return err
+	}
+	r := stored.(*row)
+	reason := r.over(tx.Now())
+	if reason == 0 {
+		tx.ExpireAt(k.under(prefixSession), sweepAt(tx, r.end()))
+		return nil
+	}
+	u, err := loadUser(tx, k.User)
+	if err != nil {
+		return err
+	}
+	if err := finish(tx, u, k, r, reason); err != nil {
+		return err
+	}
+	u.put(tx, k.User)
+	return nil
+}
+
+func sweepEnded(tx *fsm.Tx, key []byte) error {
+	b, err := tx.Get(key)
+	if errors.Is(err, kv.ErrNotFound) {
+		return nil // displaced by newer ones, or purged
+	}
+	if err != nil {
+		return err
+	}
+	e, err := decodeEnded(b)
+	if err != nil {
+		return err
+	}
+	if end := e.at + keepEnded; end > tx.Now() {
+		tx.ExpireAt(key, sweepAt(tx, end))
+		return nil
+	}
+	k := DecodeKey(key[1:])
+	tx.Delete(key)
+	u, err := loadUser(tx, k.User)
+	if err != nil {
+		return err
+	}
+	u.removeEnded(k.Number)
+	u.put(tx, k.User)
+	return nil
+}

@@ -1,0 +1,96 @@
+package sessions
+
+import (
+	"fmt"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/storage/wire"
+)
+
+// LogoutRequest ends the session of a token. The command itself checks the token, so that a retry whose first answer
+// was lost gets the same answer.
+type LogoutRequest struct {
+	Session Key
+	Token   Hash // hash of an access token, or of the secret that all refresh tokens of the session share
+	Scope   Scope
+}
+
+// Scope determines which other sessions a logout ends. The values are stored and must not change.
+type Scope uint8
+
+// Scopes.
+const (
+	ThisSession Scope = 0
+	WholeLogin  Scope = 1 // also the sessions of the same login
+	Everywhere  Scope = 2 // also all other sessions of the user
+)
+
+// Append appends the encoding.
+func (q *LogoutRequest) Append(dst []byte) []byte {
+	return append(append(q.Session.Append(dst), q.Token[:]...), byte(q.Scope))
+}
+
+// Decode decodes what Append encoded.
+func (q *LogoutRequest) Decode(b []byte) error {
+	d := wire.NewDecoder(b)
+	q.Session, q.Token, q.Scope = decodeKey(&d), decodeHash(&d), Scope(d.Byte())
+	if q.Scope > Everywhere {
+		d.Fail()
+	}
+	return d.End("log out")
+}
+
+// LogoutResult contains the verdict on the token and the number of sessions that ended.
+type LogoutResult struct {
+	Verdict Verdict
+	Ended   Count
+}
+
+// Append appends the encoding.
+func (r *LogoutResult) Append(dst []byte) []byte {
+	return r.Ended.Append(append(dst, byte(r.Verdict)))
+}
+
+// Decode decodes what Append encoded.
+func (r *LogoutResult) Decode(b []byte) error {
+	d := wire.NewDecoder(b)
+	r.Verdict, r.Ended.N = Verdict(d.Byte()), d.Uint32()
+	return d.End("logged out")
+}
+
+// logout ends sessions for the holder of a token, even if the token is no longer valid for anything else.
+func logout(tx *fsm.Tx, q *LogoutRequest) (*LogoutResult, error) {
+	stored, err := tx.Row(q.Session.under(prefixSession), decodeRow)
+	if err != nil {
+		return nil, fmt.Errorf("read session: %w", err)
+	}
+	if stored == nil {
+		i, err := past(tx, &ValidateRequest{Session: q.Session, Token: q.Token})
+		if err != nil {
+			return nil, err
+		}
+		return &LogoutResult{Verdict: i.Verdict}, nil
+	}
+	r := stored.(*row)
+	result := &LogoutResult{Verdict: r.judge(&q.Token, tx.Now())}
+	if tx.Level() >= 1 && (result.Verdict == RotatedAway || r.refreshUntil != 0 && same(&r.family, &q.Token)) {
+		result.Verdict = Valid // any token that the session has issued may end it
+	}
+	var ended *Count
+	switch {
+	case result.Verdict == UnknownToken || result.Verdict == RotatedAway:
+		return result, nil
+	case q.Scope == Everywhere:
+		ended, err = revokeUser(tx, &RevokeUserRequest{User: q.Session.User, Reason: LoggedOut})
+	case q.Scope == WholeLogin && r.login != 0 && !plant.On(plant.LoginApart):
+		ended, err = revokeUser(tx, &RevokeUserRequest{User: q.Session.User, Reason: LoggedOut, Login: r.login})
+	default:
+		ended, err = revoke(tx, &RevokeRequest{Reason: LoggedOut, Sessions: []Key{q.Session}})
+	}
+	if err != nil {
+		return nil, err
+	}
+	result.Ended = *ended
+	return result, nil
+}

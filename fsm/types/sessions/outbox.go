@@ -1,0 +1,213 @@
+package sessions
+
+import (
+	"encoding/binary"
+	"fmt"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+)
+
+// A shard has an outbox for each receiver of logout notices. The command that ends a session also adds its notice, so
+// no crash can separate the two. An outbox has two queues: a notice that fails moves to the end of the second one, so
+// notices that a receiver always refuses do not delay new ones.
+var (
+	outboxes       = message.Table[pb.Outboxes, *pb.Outboxes]{Prefix: prefixOutboxes}
+	closedOutboxes = message.Table[pb.Outbox, *pb.Outbox]{Prefix: prefixClosed}
+	notices        = message.Table[pb.Notice, *pb.Notice]{Prefix: prefixNotice}
+)
+
+const (
+	// retryNotices is the age in milliseconds from which a notice that fails is dropped (3 days).
+	retryNotices fsm.Time = 3 * 24 * 3600 * 1000
+	noticeBatch           = 32
+	// The notices of a deleted receiver are deleted in steps of clearBatch, every clearPause milliseconds.
+	clearBatch          = 256
+	clearPause fsm.Time = 50
+)
+
+// Backlog returns the number of notices in an outbox.
+func Backlog(o *pb.Outbox) uint64 {
+	return o.Fresh.Tail - o.Fresh.Head + o.Retries.Tail - o.Retries.Head
+}
+
+// OutboxOf returns the outbox of a receiver, or nil.
+func OutboxOf(all *pb.Outboxes, receiver uint64) *pb.Outbox {
+	for _, o := range all.GetList() {
+		if o.Subscription.Receiver == receiver {
+			return o
+		}
+	}
+	return nil
+}
+
+// queue is a queue of an outbox. Callers that change it must store the outbox.
+type queue struct {
+	*pb.NoticeQueue
+	prefix string
+}
+
+func outboxKey(o *pb.Outbox) string {
+	return string(binary.BigEndian.AppendUint64(nil, o.Subscription.Receiver))
+}
+
+func queueOf(o *pb.Outbox, retries bool) queue {
+	if retries {
+		return queue{o.Retries, outboxKey(o) + "r"}
+	}
+	return queue{o.Fresh, outboxKey(o) + "f"}
+}
+
+func (q queue) key(position uint64) string {
+	return string(binary.BigEndian.AppendUint64([]byte(q.prefix), position))
+}
+
+func (q queue) at(r message.Reader, position uint64) (*pb.Notice, error) {
+	n, err := notices.Get(r, q.key(position))
+	if err == nil && n == nil {
+		err = fmt.Errorf("%w: logout notice %x is missing", fsm.ErrCorrupt, q.key(position))
+	}
+	return n, err
+}
+
+func (q queue) push(tx *fsm.Tx, n *pb.Notice) {
+	notices.Put(tx, q.key(q.Tail), n)
+	q.Tail++
+}
+
+func (q queue) pop(tx *fsm.Tx) {
+	notices.Delete(tx, q.key(q.Head))
+	q.Head++
+}
+
+// dropNotice deletes a notice from an outbox that is not empty. It prefers notices that have failed before.
+func dropNotice(tx *fsm.Tx, o *pb.Outbox) {
+	queueOf(o, o.Retries.Head < o.Retries.Tail).pop(tx)
+	o.Dropped++
+}
+
+// notify adds the end of a session to the outboxes that want it. Outboxes only exist from feature level 2.
+func notify(tx *fsm.Tx, k Key, r *row, reason Reason) error {
+	all, err := outboxes.Get(tx, "")
+	if err != nil || len(all.GetList()) == 0 {
+		return err
+	}
+	n := &pb.Notice{Session: k.Append(nil), Kind: uint32(r.kind), Reason: uint32(reason), AtMs: int64(tx.Now()), SealedProfile: r.profile}
+	for _, o := range all.List {
+		if o.Subscription.Reasons&(1<<reason) == 0 {
+			continue
+		}
+		queueOf(o, false).push(tx, n)
+		if Backlog(o) > uint64(o.Subscription.MaxBacklog) {
+			dropNotice(tx, o)
+		}
+	}
+	outboxes.Put(tx, "", all)
+	return nil
+}
+
+// subscribe opens and closes outboxes to match a list of receivers, unless the shard has seen a newer list.
+func subscribe(tx *fsm.Tx, q *pb.Subscriptions) (*pb.None, error) {
+	old, err := outboxes.Get(tx, "")
+	if err != nil || q.Version <= old.GetVersion() {
+		return &pb.None{}, err
+	}
+	all := &pb.Outboxes{Version: q.Version}
+	for _, s := range q.List {
+		o := OutboxOf(old, s.Receiver)
+		if o == nil {
+			o = &pb.Outbox{Fresh: &pb.NoticeQueue{}, Retries: &pb.NoticeQueue{}}
+		}
+		o.Subscription = s
+		all.List = append(all.List, o)
+	}
+	for _, o := range old.GetList() {
+		if OutboxOf(all, o.Subscription.Receiver) == nil {
+			clearOutbox(tx, o)
+		}
+	}
+	outboxes.Put(tx, "", all)
+	return &pb.None{}, nil
+}
+
+// clearOutbox deletes some notices of a closed outbox, and leaves the others to the sweep.
+func clearOutbox(tx *fsm.Tx, o *pb.Outbox) {
+	for range min(Backlog(o), clearBatch) {
+		dropNotice(tx, o)
+	}
+	if Backlog(o) == 0 {
+		closedOutboxes.Delete(tx, outboxKey(o))
+		return
+	}
+	closedOutboxes.Put(tx, outboxKey(o), o)
+	tx.ExpireAt(append([]byte{prefixClosed}, outboxKey(o)...), tx.Now()+clearPause)
+}
+
+func sweepClosed(tx *fsm.Tx, key []byte) error {
+	o, err := closedOutboxes.Get(tx, string(key[1:]))
+	if o != nil {
+		clearOutbox(tx, o)
+	}
+	return err
+}
+
+// recordAttempts removes notices from the head of a queue, and queues the failed ones again. It ignores notices that
+// are no longer there, so a former leader can report the same batch without harm.
+func recordAttempts(tx *fsm.Tx, a *pb.Attempts) (*pb.None, error) {
+	all, err := outboxes.Get(tx, "")
+	o := OutboxOf(all, a.Queue.GetReceiver())
+	if o == nil {
+		return &pb.None{}, err
+	}
+	q := queueOf(o, a.Queue.GetRetries())
+	for i, outcome := range a.Outcomes {
+		if a.First+uint64(i) != q.Head || q.Head == q.Tail {
+			continue
+		}
+		n, err := q.at(tx, q.Head)
+		if err != nil {
+			return nil, err
+		}
+		q.pop(tx)
+		switch outcome {
+		case pb.Attempts_FILTERED:
+		case pb.Attempts_DELIVERED:
+			o.Delivered++
+			if Backlog(o) == 0 {
+				o.LastError, o.LastErrorAtMs = "", 0
+			}
+		case pb.Attempts_FAILED:
+			o.Failures++
+			o.LastError, o.LastErrorAtMs = a.Error, int64(tx.Now())
+			if tx.Now() < fsm.Time(n.AtMs)+retryNotices {
+				queueOf(o, true).push(tx, n)
+			} else {
+				o.Dropped++
+			}
+		}
+	}
+	outboxes.Put(tx, "", all)
+	return &pb.None{}, nil
+}
+
+func readOutboxes(v *fsm.View, _ *pb.None) (*pb.Outboxes, error) { return outboxes.Get(v, "") }
+
+// nextNotices returns the first notices of a queue.
+func nextNotices(v *fsm.View, name *pb.QueueName) (*pb.NoticeBatch, error) {
+	all, err := outboxes.Get(v, "")
+	o := OutboxOf(all, name.Receiver)
+	if o == nil {
+		return &pb.NoticeBatch{}, err
+	}
+	q := queueOf(o, name.Retries)
+	batch := &pb.NoticeBatch{First: q.Head}
+	for i := range min(q.Tail-q.Head, noticeBatch) {
+		n, err := q.at(v, q.Head+i)
+		if err != nil {
+			return nil, err
+		}
+		batch.Notices = append(batch.Notices, n)
+	}
+	return batch, nil
+}

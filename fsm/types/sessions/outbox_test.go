@@ -1,0 +1,96 @@
+package sessions
+
+import (
+	"testing"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message/messagetest"
+)
+
+// protoRequest is a protobuf message as a request.
+type protoRequest struct{ proto.Message }
+
+func (q protoRequest) Append(dst []byte) []byte {
+	dst, _ = proto.MarshalOptions{}.MarshalAppend(dst, q.Message)
+	return dst
+}
+
+// withBacklog returns a shard with receiver 1, in which n sessions have ended.
+func withBacklog(t *testing.T, n int, most uint32) *shard {
+	s := newShard(t)
+	s.do(OpSubscribe, protoRequest{&pb.Subscriptions{Version: 2, List: []*pb.Subscription{{Receiver: 1, Reasons: 1 << Revoked, MaxBacklog: most}}}})
+	for range n {
+		s.revoke(Revoked, s.create("ann", nil))
+	}
+	return s
+}
+
+func (s *shard) hasNotices(backlog, dropped uint64) {
+	s.t.Helper()
+	all := &pb.Outboxes{}
+	if err := proto.Unmarshal(s.query(OpOutboxes, protoRequest{&pb.None{}}).Body, all); err != nil {
+		s.t.Fatalf("decode: %v", err)
+	}
+	s.sync()
+	if o, rows := OutboxOf(all, 1), s.keys()[prefixNotice]; Backlog(o) != backlog || o.Dropped != dropped || rows != int(backlog) {
+		s.t.Fatalf("got %v and %d rows, want a backlog of %d and %d dropped", o, rows, backlog, dropped)
+	}
+}
+
+func TestAFullOutboxDropsNotices(t *testing.T) { withBacklog(t, 5, 3).hasNotices(3, 2) }
+
+func TestAnOlderListOfReceiversIsIgnored(t *testing.T) {
+	s := withBacklog(t, 1, 10)
+	s.do(OpSubscribe, protoRequest{&pb.Subscriptions{Version: 1}})
+	s.hasNotices(1, 0)
+}
+
+func TestAttemptsAreRecordedOnce(t *testing.T) {
+	s := withBacklog(t, 4, 10)
+	for range 2 {
+		s.do(OpAttempts, protoRequest{&pb.Attempts{Queue: &pb.QueueName{Receiver: 1}, Outcomes: []pb.Attempts_Outcome{pb.Attempts_FAILED, pb.Attempts_DELIVERED}}})
+		s.hasNotices(3, 0)
+	}
+}
+
+func TestAnOldNoticeIsDroppedWhenItFails(t *testing.T) {
+	s := withBacklog(t, 1, 10)
+	failed := []pb.Attempts_Outcome{pb.Attempts_FAILED}
+	s.now += fsm.Time(3*day - 1)
+	s.do(OpAttempts, protoRequest{&pb.Attempts{Queue: &pb.QueueName{Receiver: 1}, Outcomes: failed}})
+	s.hasNotices(1, 0)
+	s.now++
+	s.do(OpAttempts, protoRequest{&pb.Attempts{Queue: &pb.QueueName{Receiver: 1, Retries: true}, Outcomes: failed}})
+	s.hasNotices(0, 1)
+}
+
+func TestADeletedReceiverLeavesNoNotices(t *testing.T) {
+	s := withBacklog(t, 2*clearBatch+1, 1000)
+	s.do(OpSubscribe, protoRequest{&pb.Subscriptions{Version: 3}})
+	s.revoke(Revoked, s.create("ann", nil))
+	for range 2 {
+		s.now += clearPause
+		s.sweep()
+	}
+	s.sync()
+	if keys := s.keys(); keys[prefixNotice] != 0 || keys[prefixClosed] != 0 {
+		t.Errorf("got %d notices and %d closed outboxes, want none", keys[prefixNotice], keys[prefixClosed])
+	}
+}
+
+func TestOutboxEncodings(t *testing.T) {
+	sub := &pb.Subscription{Receiver: 1, Reasons: 2, MaxBacklog: 3}
+	messagetest.Golden(t, "subscriptions", &pb.Subscriptions{Version: 4, List: []*pb.Subscription{sub}})
+	messagetest.Golden(t, "outboxes", &pb.Outboxes{Version: 4, List: []*pb.Outbox{{
+		Subscription: sub, Fresh: &pb.NoticeQueue{Head: 5, Tail: 6}, Retries: &pb.NoticeQueue{},
+		Delivered: 7, Failures: 8, Dropped: 9, LastError: "e", LastErrorAtMs: 10,
+	}}})
+	messagetest.Golden(t, "notice", &pb.Notice{Session: sampleKey.Append(nil), Kind: 1, Reason: 2, AtMs: 3, SealedProfile: []byte("p")})
+	messagetest.Golden(t, "attempts", &pb.Attempts{
+		Queue: &pb.QueueName{Receiver: 1, Retries: true}, First: 2, Error: "e",
+		Outcomes: []pb.Attempts_Outcome{pb.Attempts_FAILED, pb.Attempts_DELIVERED, pb.Attempts_FILTERED},
+	})
+}

@@ -1,0 +1,292 @@
+package sessions
+
+import (
+	"cmp"
+	"encoding/binary"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/storage/wire"
+)
+
+// RefreshRequest exchanges a refresh token for a new refresh token and a new access token. A refresh token has two
+// secrets: one that all refresh tokens of the session share (the family), which proves that the session issued the
+// token, and one of its own. So an old token can be distinguished from a forged one, and only an old one ends
+// the session (RFC 9700, section 4.14.2).
+type RefreshRequest struct {
+	Session       Key
+	Family, Token Hash // presented by the caller
+	Access, Next  Hash // the new tokens
+	// Grace is how long the exchanged tokens stay valid, for each kind of session, because only the shard knows the
+	// session's kind. 0 means the default, the constant Grace.
+	Grace [kinds]fsm.Millis
+	// Again is when the same refresh was first executed, if its answer was lost together with the tokens. Otherwise it
+	// is 0.
+	Again fsm.Time
+}
+
+// Append appends the encoding.
+func (q *RefreshRequest) Append(dst []byte) []byte {
+	dst = q.Session.Append(dst)
+	for _, h := range [...]*Hash{&q.Family, &q.Token, &q.Access, &q.Next} {
+		dst = append(dst, h[:]...)
+	}
+	if !q.more() {
+		return dst
+	}
+	for _, grace := range q.Grace {
+		dst = appendMillis(dst, grace)
+	}
+	return binary.AppendVarint(dst, int64(q.Again))
+}
+
+// more reports whether the request has fields that members of feature level 0 cannot read.
+func (q *RefreshRequest) more() bool { return q.Grace != [kinds]fsm.Millis{} || q.Again != 0 }
+
+// Decode decodes what Append encoded.
+func (q *RefreshRequest) Decode(b []byte) error {
+	d := wire.NewDecoder(b)
+	q.Session = decodeKey(&d)
+	q.Family, q.Token, q.Access, q.Next = decodeHash(&d), decodeHash(&d), decodeHash(&d), decodeHash(&d)
+	if len(d.Rest()) > 0 {
+		for i := range q.Grace {
+			if q.Grace[i] = decodeMillis(&d); q.Grace[i] > MaxGrace {
+				d.Fail()
+			}
+		}
+		if q.Again = fsm.Time(d.Varint()); !q.more() {
+			d.Fail()
+		}
+	}
+	return d.End("refresh session")
+}
+
+// Verdict is the result of checking a token. The values are stored in results and must not change.
+type Verdict uint8
+
+// Verdicts.
+const (
+	Valid         Verdict = 1
+	UnknownToken  Verdict = 2 // forged, replaced long ago, or of a session that ended long ago
+	Ended         Verdict = 3 // for Reason
+	IdleTooLong   Verdict = 4
+	TimeOver      Verdict = 5
+	RotatedAway   Verdict = 6
+	StepUp        Verdict = 7 // the user must authenticate again
+	ReusedToken   Verdict = 8 // the session was ended because of it
+	TooManyAtOnce Verdict = 9 // too many requests with this refresh token; only at feature level 0
+)
+
+// RefreshResult is the result of a refresh or of a rotation.
+type RefreshResult struct {
+	Verdict      Verdict
+	Reason       Reason // if the session has ended
+	Until        fsm.Time
+	RefreshUntil fsm.Time
+}
+
+// Append appends the encoding.
+func (r *RefreshResult) Append(dst []byte) []byte {
+	dst = append(dst, byte(r.Verdict), byte(r.Reason))
+	return binary.AppendVarint(binary.AppendVarint(dst, int64(r.Until)), int64(r.RefreshUntil))
+}
+
+// Decode decodes what Append encoded.
+func (r *RefreshResult) Decode(b []byte) error {
+	d := wire.NewDecoder(b)
+	r.Verdict, r.Reason = Verdict(d.Byte()), Reason(d.Byte())
+	r.Until, r.RefreshUntil = fsm.Time(d.Varint()), fsm.Time(d.Varint())
+	return d.End("refreshed session")
+}
+
+// refusal returns why refresh tokens of a family are not accepted at time t, or 0 if they are. r is nil for an ended
+// session.
+func (r *row) refusal(family *Hash, t fsm.Time) Verdict {
+	switch {
+	case r == nil || r.refreshUntil == 0 || !same(&r.family, family):
+		return UnknownToken
+	case t >= r.refreshUntil:
+		return TimeOver
+	}
+	return 0
+}
+
+func refresh(tx *fsm.Tx, q *RefreshRequest) (*RefreshResult, error) {
+	r, err := load(tx, q.Session)
+	if err != nil {
+		return nil, err
+	}
+	now := tx.Now()
+	if refusal := r.refusal(&q.Family, now); refusal != 0 {
+		return &RefreshResult{Verdict: refusal}, nil
+	}
+	if r.lines == 0 && tx.Level() < 1 {
+		return refreshLevel0(tx, q, r)
+	}
+	if find(r.refresh.current, &q.Token) == nil && !r.refresh.graceful(&q.Token, now) && !plant.On(plant.ForgiveReuse) {
+		switch {
+		case q.Again == 0 && r.refresh.crowded(now):
+			return &RefreshResult{Verdict: RotatedAway}, nil
+		case q.Again == 0:
+			return reused(tx, q.Session, r)
+		case q.Again < r.issued:
+			return nil, errExchanged
+		}
+	}
+	r.divide()
+	for i := range r.access.current { // they keep their expiry when the session's is extended for the new token
+		if r.access.current[i].end == 0 {
+			r.access.current[i].end = r.until
+		}
+	}
+	end := now + fsm.Time(cmp.Or(q.Grace[r.kind-1], Grace))
+	// If the token was exchanged before, by a faster request or one whose answer was lost, start a new line: both callers
+	// can then go on.
+	line := r.lines + 1
+	if current := find(r.refresh.current, &q.Token); current != nil {
+		line = current.line
+		r.endLine(line, now, end)
+		r.issued = now
+	}
+	r.lines = max(r.lines, line)
+	r.refresh.give(q.Next, line)
+	r.access.give(q.Access, line)
+	if len(r.refresh.current) > maxLines {
+		r.endLine(r.refresh.current[0].line, now, end)
+	}
+	r.refresh.forget(now)
+	r.access.forget(now)
+	return r.exchanged(tx, q.Session), nil
+}
+
+// endLine retires the current tokens of a line, which stay valid until end, and access tokens that have expired.
+func (r *row) endLine(line uint32, now, end fsm.Time) {
+	r.refresh.retire(end, func(t *token) bool { return t.line == line })
+	r.retireAccess(end, func(t *token) bool { return t.line == line || t.end != 0 && t.end <= now })
+}
+
+// retireAccess retires access tokens and keeps proofs of them, so that their holders can still log out.
+func (r *row) retireAccess(end fsm.Time, which func(*token) bool) {
+	for _, t := range r.access.retire(end, which) {
+		r.replaced = append(r.replaced, proofOf(&t.Hash))
+	}
+	r.replaced = r.replaced[max(0, len(r.replaced)-maxProofs):]
+}
+
+// proofs returns proofs of the tokens whose holders may learn why the session ended, except the newest access token.
+func (r *row) proofs() (list []proof) {
+	if r.refreshUntil != 0 {
+		list = append(list, proofOf(&r.family))
+	}
+	for i := len(r.access.current) - 2; i >= 0 && len(list) < maxProofs; i-- {
+		list = append(list, proofOf(&r.access.current[i].Hash))
+	}
+	for i := len(r.replaced) - 1; i >= 0 && len(list) < maxProofs; i-- {
+		list = append(list, r.replaced[i])
+	}
+	return list
+}
+
+// exchanged stores the session after one of its refresh tokens was exchanged.
+func (r *row) exchanged(tx *fsm.Tx, k Key) *RefreshResult {
+	r.seen = tx.Now()
+	// Never make until earlier, because the entry in the expiry index would be too late.
+	r.until = max(r.until, min(tx.Now()+fsm.Time(r.life), r.refreshUntil))
+	r.put(tx, k)
+	r.emit(tx, Event{Kind: EventChanged, Session: k})
+	return &RefreshResult{Verdict: Valid, Until: r.until, RefreshUntil: r.refreshUntil}
+}
+
+// reused ends a session because a refresh token was used again after its grace period, so it was probably stolen.
+func reused(tx *fsm.Tx, k Key, r *row) (*RefreshResult, error) {
+	if err := end(tx, k, r, Reused); err != nil {
+		return nil, err
+	}
+	return &RefreshResult{Verdict: ReusedToken}, nil
+}
+
+// ReissueRequest issues new tokens to the caller of a create, refresh or rotate whose answer was lost together with the
+// tokens. The lost tokens stay valid, because they may have arrived after all.
+type ReissueRequest struct {
+	Session Key
+	// At is when the command was executed. If its tokens have been exchanged since, no new ones are issued.
+	At      fsm.Time
+	Access  Hash
+	Refresh Hash // new refresh token of the same family, or zero for none
+}
+
+// Append appends the encoding.
+func (q *ReissueRequest) Append(dst []byte) []byte {
+	dst = binary.AppendVarint(q.Session.Append(dst), int64(q.At))
+	return append(append(dst, q.Access[:]...), q.Refresh[:]...)
+}
+
+// Decode decodes what Append encoded.
+func (q *ReissueRequest) Decode(b []byte) error {
+	d := wire.NewDecoder(b)
+	q.Session, q.At, q.Access, q.Refresh = decodeKey(&d), fsm.Time(d.Varint()), decodeHash(&d), decodeHash(&d)
+	return d.End("reissue tokens")
+}
+
+// Done is the result of commands that change one session. Found is false if there is no such session.
+type Done struct{ Found bool }
+
+// Append appends the encoding.
+func (r *Done) Append(dst []byte) []byte { return append(dst, bit(r.Found, 1)) }
+
+// Decode decodes what Append encoded.
+func (r *Done) Decode(b []byte) error {
+	d := wire.NewDecoder(b)
+	r.Found = d.Byte() == 1
+	return d.End("changed session")
+}
+
+func bit(set bool, b byte) byte {
+	if set {
+		return b
+	}
+	return 0
+}
+
+func reissue(tx *fsm.Tx, q *ReissueRequest) (*Done, error) {
+	r, err := load(tx, q.Session)
+	if err != nil || r == nil {
+		return &Done{}, err
+	}
+	withRefresh := q.Refresh != Hash{}
+	if withRefresh && r.refreshUntil == 0 {
+		return nil, fsm.Errorf(fsm.Conflict, "the session has no refresh tokens")
+	}
+	if q.At < r.issued {
+		return nil, errExchanged
+	}
+	if find(r.access.current, &q.Access) != nil { // a retry of the same command
+		return &Done{true}, nil
+	}
+	most := maxTokens
+	if r.lines > 0 || tx.Level() >= 1 {
+		most = maxLines
+	}
+	if len(r.access.current) >= most || withRefresh && len(r.refresh.current) >= most {
+		return nil, fsm.Errorf(fsm.Exhausted, "the answer was asked for %d times: begin another session", most)
+	}
+	if tx.Level() >= 1 {
+		r.divide()
+	}
+	line := uint32(0)
+	if n := len(r.access.current); n > 0 {
+		line = r.access.current[n-1].line
+	}
+	if withRefresh {
+		if r.lines > 0 {
+			r.lines++
+			line = r.lines
+		}
+		r.refresh.give(q.Refresh, line)
+	}
+	r.access.give(q.Access, line)
+	r.put(tx, q.Session)
+	return &Done{true}, nil
+}
+
+var errExchanged = fsm.Errorf(fsm.Conflict, "the tokens were exchanged since")

@@ -1,0 +1,426 @@
+// Package fake is an in-memory cluster for tests of the SDK. Each test defines how the nodes respond to requests.
+// Unlike package holdfasttest, it does not depend on the server.
+package fake
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/keepalive"
+	"google.golang.org/grpc/status"
+	"google.golang.org/grpc/test/bufconn"
+	"google.golang.org/protobuf/proto"
+
+	flagspb "github.com/holdfastdb/holdfast/api/pb/flags"
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/client"
+)
+
+// Cluster is a fake cluster. Its only state is a window with the results of executed frames. The address of a node is
+// its name.
+type Cluster struct {
+	T testing.TB
+
+	Mu       sync.Mutex
+	Nodes    map[string]*Node
+	members  []string                     // names of the nodes in the cluster map
+	Leaders  map[uint32]string            // names of the leaders by shard, in the cluster map
+	mapCalls int                          // number of requests for the cluster map
+	Answers  map[string]*pb.FrameResponse // the window: responses to executed frames
+	executed int                          // number of executed commands
+	frames   []Frame                      // all frames that nodes have received
+	changed  chan struct{}                // closed when a field above changes
+}
+
+// Frame is a frame that a node has received.
+type Frame struct {
+	Node string
+	*pb.FrameRequest
+}
+
+// Node is a node of a fake cluster.
+type Node struct {
+	pb.UnimplementedDataServer
+	pb.UnimplementedPoliciesServer
+	f      *Cluster
+	name   string
+	lis    *bufconn.Listener
+	server *grpc.Server
+
+	// Guarded by Cluster.Mu.
+	Serve  func(q *pb.FrameRequest) Reaction
+	NoMap  bool                         // the node does not know the cluster map
+	Stale  func(*pb.ClusterMapResponse) // changes the cluster map that the node returns
+	Slow   time.Duration                // delay before the node returns the cluster map
+	Create func(*pb.CreatePolicyRequest) (*pb.Policy, error)
+	Sweep  func(*pb.RevokeMatchingRequest) (*pb.RevokeMatchingResponse, error)
+	Put    func(*pb.PutSessionPolicyRequest) (*pb.SessionPolicy, error)
+	Flags  flagspb.FlagsServer // only Watch and Put are called
+	Follow func(grpc.BidiStreamingServer[pb.FollowRequest, pb.FollowResponse]) error
+}
+
+// Reaction is a node's reaction to a frame.
+type Reaction struct {
+	Answers []*pb.FrameResponse // sent in this order
+	cut     bool                // afterwards the stream is closed
+	dies    bool                // afterwards the node stops
+}
+
+// Silence sends no answer.
+var Silence = Reaction{}
+
+// Cut closes the stream without an answer.
+var Cut = Reaction{cut: true}
+
+// Death stops the node without an answer.
+var Death = Reaction{dies: true}
+
+// New starts a cluster with two shards: shard 1 has the lower half of the slots, shard 2 the upper half. The first node
+// leads both. By default, every node executes the frames that it receives.
+func New(t testing.TB, names ...string) *Cluster {
+	t.Helper()
+	f := &Cluster{
+		T: t, Nodes: make(map[string]*Node), Leaders: map[uint32]string{1: names[0], 2: names[0]},
+		Answers: make(map[string]*pb.FrameResponse), changed: make(chan struct{}),
+	}
+	for _, name := range names {
+		f.Add(name)
+	}
+	t.Cleanup(func() {
+		for _, n := range f.All() {
+			n.Stop()
+		}
+	})
+	return f
+}
+
+// Add starts a node and adds it to the cluster map. It can replace a stopped node.
+func (f *Cluster) Add(name string, options ...grpc.ServerOption) *Node {
+	n := &Node{f: f, name: name, lis: bufconn.Listen(1 << 16)}
+	n.server = grpc.NewServer(append(options, grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 5 * time.Second}))...)
+	n.Serve = f.Execute
+	pb.RegisterDataServer(n.server, n)
+	pb.RegisterPoliciesServer(n.server, n)
+	pb.RegisterSessionsServer(n.server, sessionsServer{n: n})
+	flagspb.RegisterFlagsServer(n.server, flagsServer{n: n})
+	go func() { _ = n.server.Serve(n.lis) }()
+	f.Mu.Lock()
+	defer f.Mu.Unlock()
+	f.Nodes[name] = n
+	if !slices.Contains(f.members, name) {
+		f.members = append(f.members, name)
+	}
+	return n
+}
+
+// All returns all nodes.
+func (f *Cluster) All() []*Node {
+	f.Mu.Lock()
+	defer f.Mu.Unlock()
+	var list []*Node
+	for _, n := range f.Nodes {
+		list = append(list, n)
+	}
+	return list
+}
+
+// Stop stops the node and closes its connections.
+func (n *Node) Stop() { n.server.Stop() }
+
+// Dial connects to a node by its name. It is for client.Config.Dial.
+func (f *Cluster) Dial(ctx context.Context, addr string) (net.Conn, error) {
+	f.Mu.Lock()
+	n := f.Nodes[addr]
+	f.Mu.Unlock()
+	if n == nil {
+		return nil, fmt.Errorf("no route to %q", addr)
+	}
+	return n.lis.DialContext(ctx)
+}
+
+// Client returns a client that is configured with the address of the first node.
+func (f *Cluster) Client(timeout time.Duration) *client.Client {
+	f.T.Helper()
+	return f.ClientOf(timeout, f.members[0])
+}
+
+// ClientOf returns a client that is configured with the given addresses.
+func (f *Cluster) ClientOf(timeout time.Duration, addrs ...string) *client.Client {
+	f.T.Helper()
+	c, err := client.Dial(f.T.Context(), client.Config{Addrs: addrs, Timeout: timeout, Dial: f.Dial})
+	if err != nil {
+		f.T.Fatal(err)
+	}
+	f.T.Cleanup(func() { _ = c.Close() })
+	return c
+}
+
+// On sets the reaction of a node to frames.
+func (f *Cluster) On(name string, serve func(*pb.FrameRequest) Reaction) {
+	f.Mu.Lock()
+	defer f.Mu.Unlock()
+	f.Nodes[name].Serve = serve
+}
+
+// Lead sets the leader of a shard in the cluster map.
+func (f *Cluster) Lead(shard uint32, name string) {
+	f.Mu.Lock()
+	defer f.Mu.Unlock()
+	f.Leaders[shard] = name
+}
+
+// ClusterMap implements the Data service. The map includes stopped nodes.
+func (n *Node) ClusterMap(context.Context, *pb.ClusterMapRequest) (*pb.ClusterMapResponse, error) {
+	f := n.f
+	f.Mu.Lock()
+	slow := n.Slow
+	f.Mu.Unlock()
+	time.Sleep(slow)
+	f.Mu.Lock()
+	defer f.Mu.Unlock()
+	f.mapCalls++
+	f.notify()
+	if n.NoMap {
+		return nil, status.Error(codes.Unavailable, "the node does not know the cluster yet")
+	}
+	m := &pb.ClusterMapResponse{ClusterId: "fake", Shards: []*pb.ShardInfo{
+		{Shard: 2, FirstSlot: 1 << 15, LastSlot: 1<<16 - 1, Leader: f.Leaders[2]},
+		{Shard: 1, FirstSlot: 0, LastSlot: 1<<15 - 1, Leader: f.Leaders[1]},
+	}}
+	for _, name := range f.members {
+		m.Nodes = append(m.Nodes, &pb.NodeInfo{NodeId: name, Name: name, GrpcAddr: name, State: "up"})
+	}
+	if n.Stale != nil {
+		n.Stale(m)
+	}
+	return m, nil
+}
+
+// Frames implements the Data service.
+func (n *Node) Frames(st grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameResponse]) error {
+	for {
+		q, err := st.Recv()
+		if err != nil {
+			if errors.Is(err, io.EOF) {
+				return nil
+			}
+			return err
+		}
+		r := n.f.got(n, q)
+		for _, a := range r.Answers {
+			if a.Id == 0 {
+				a.Id = q.Id
+			}
+			if err := st.Send(a); err != nil {
+				return err
+			}
+		}
+		switch {
+		case r.dies:
+			go n.Stop() // Stop waits for this handler
+			<-st.Context().Done()
+			return st.Context().Err()
+		case r.cut:
+			return status.Error(codes.Unavailable, "the stream is cut")
+		}
+	}
+}
+
+// CreatePolicy implements the Policies service.
+func (n *Node) CreatePolicy(_ context.Context, q *pb.CreatePolicyRequest) (*pb.Policy, error) {
+	n.f.Mu.Lock()
+	create := n.Create
+	n.f.Mu.Unlock()
+	return create(q)
+}
+
+// sessionsServer implements the methods of the Sessions service that the SDK calls outside of frames.
+type sessionsServer struct {
+	pb.UnimplementedSessionsServer
+	n *Node
+}
+
+// Follow implements the Sessions service.
+func (s sessionsServer) Follow(st grpc.BidiStreamingServer[pb.FollowRequest, pb.FollowResponse]) error {
+	s.n.f.Mu.Lock()
+	follow := s.n.Follow
+	s.n.f.Mu.Unlock()
+	if follow == nil {
+		return status.Error(codes.Unavailable, "the node has no event stream")
+	}
+	return follow(st)
+}
+
+// RevokeMatching implements the Sessions service.
+func (s sessionsServer) RevokeMatching(_ context.Context, q *pb.RevokeMatchingRequest) (*pb.RevokeMatchingResponse, error) {
+	return s.n.Sweep(q)
+}
+
+// PutPolicy implements the Sessions service.
+func (s sessionsServer) PutPolicy(_ context.Context, q *pb.PutSessionPolicyRequest) (*pb.SessionPolicy, error) {
+	return s.n.Put(q)
+}
+
+// got records a frame and returns the node's reaction.
+func (f *Cluster) got(n *Node, q *pb.FrameRequest) Reaction {
+	f.Mu.Lock()
+	f.frames = append(f.frames, Frame{n.name, proto.Clone(q).(*pb.FrameRequest)})
+	serve := n.Serve
+	f.notify()
+	f.Mu.Unlock()
+	return serve(q)
+}
+
+// notify wakes Await. Called with Mu held.
+func (f *Cluster) notify() {
+	close(f.changed)
+	f.changed = make(chan struct{})
+}
+
+// Execute executes a frame as a shard does. The results of a frame that was executed before come from the window.
+func (f *Cluster) Execute(q *pb.FrameRequest) Reaction {
+	f.Mu.Lock()
+	defer f.Mu.Unlock()
+	key := fmt.Sprintf("%x/%d/%d", q.Client, q.Shard, q.Seq)
+	if a := f.Answers[key]; a != nil && !q.Query {
+		return Reaction{Answers: []*pb.FrameResponse{proto.Clone(a).(*pb.FrameResponse)}}
+	}
+	a := &pb.FrameResponse{}
+	for range q.Ops {
+		if !q.Query {
+			f.executed++
+		}
+		a.Results = append(a.Results, Checked(f.T, uint32(f.executed)))
+	}
+	f.Answers[key] = proto.Clone(a).(*pb.FrameResponse)
+	return Reaction{Answers: []*pb.FrameResponse{a}}
+}
+
+// Checked returns the result of an allowed check. Its remaining quota is number, so that tests can distinguish results.
+func Checked(t testing.TB, number uint32) *pb.OpResult {
+	b, err := proto.Marshal(&pb.CheckResponse{Allowed: true, RemainingQuota: number})
+	if err != nil {
+		t.Error(err)
+	}
+	return &pb.OpResult{Response: b}
+}
+
+// Refusal answers a frame with an error.
+func Refusal(reason pb.FrameError_Reason, hint string) Reaction {
+	e := &pb.FrameError{Reason: reason, Message: "because", LeaderHint: hint}
+	return Reaction{Answers: []*pb.FrameResponse{{Error: e}}}
+}
+
+// CallError returns the error with which a node refuses a call outside of frames.
+func CallError(t testing.TB, code codes.Code, reason string) error {
+	t.Helper()
+	s, err := status.New(code, "because").WithDetails(&errdetails.ErrorInfo{Reason: reason, Domain: "holdfast"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return s.Err()
+}
+
+// First returns a function that uses one reaction for each of the first frames, and executes all later frames.
+func (f *Cluster) First(reactions ...func(*pb.FrameRequest) Reaction) func(*pb.FrameRequest) Reaction {
+	var mu sync.Mutex
+	return func(q *pb.FrameRequest) Reaction {
+		mu.Lock()
+		react := f.Execute
+		if len(reactions) > 0 {
+			react, reactions = reactions[0], reactions[1:]
+		}
+		mu.Unlock()
+		return react(q)
+	}
+}
+
+// Always returns a function that has the same reaction to every frame.
+func Always(r Reaction) func(*pb.FrameRequest) Reaction {
+	return func(*pb.FrameRequest) Reaction { return r }
+}
+
+// Refuse returns a function that answers every frame with an error.
+func Refuse(reason pb.FrameError_Reason, hint string) func(*pb.FrameRequest) Reaction {
+	return func(*pb.FrameRequest) Reaction { return Refusal(reason, hint) }
+}
+
+// Log returns all frames that the nodes have received.
+func (f *Cluster) Log() []Frame {
+	f.Mu.Lock()
+	defer f.Mu.Unlock()
+	return slices.Clone(f.frames)
+}
+
+// Asked returns how often clients have requested the cluster map.
+func (f *Cluster) Asked() int {
+	f.Mu.Lock()
+	defer f.Mu.Unlock()
+	return f.mapCalls
+}
+
+// Effects returns the number of executed commands. Retries that were answered from the window do not count.
+func (f *Cluster) Effects() int {
+	f.Mu.Lock()
+	defer f.Mu.Unlock()
+	return f.executed
+}
+
+// Await waits until ok returns true. It calls ok again after every frame and every request for the cluster map.
+func (f *Cluster) Await(what string, ok func() bool) {
+	f.T.Helper()
+	late := time.After(time.Minute)
+	for {
+		f.Mu.Lock()
+		changed := f.changed
+		f.Mu.Unlock()
+		if ok() {
+			return
+		}
+		select {
+		case <-changed:
+		case <-late:
+			f.T.Fatalf("timed out waiting for: %s; frames:\n%s", what, f.Describe())
+		}
+	}
+}
+
+// Describe lists all received frames, for error messages.
+func (f *Cluster) Describe() string {
+	var b strings.Builder
+	for _, q := range f.Log() {
+		fmt.Fprintf(&b, "%s: shard %d seq %d of %d operations, query %v\n", q.Node, q.Shard, q.Seq, len(q.Ops), q.Query)
+	}
+	return b.String()
+}
+
+// flagsServer passes calls on to Node.Flags, which tests set after the node has started.
+type flagsServer struct {
+	flagspb.UnimplementedFlagsServer
+	n *Node
+}
+
+func (s flagsServer) current() flagspb.FlagsServer {
+	s.n.f.Mu.Lock()
+	defer s.n.f.Mu.Unlock()
+	return s.n.Flags
+}
+
+func (s flagsServer) Watch(q *flagspb.WatchRequest, st flagspb.Flags_WatchServer) error {
+	return s.current().Watch(q, st)
+}
+
+func (s flagsServer) Put(ctx context.Context, q *flagspb.PutRequest) (*flagspb.Item, error) {
+	return s.current().Put(ctx, q)
+}

@@ -1,0 +1,257 @@
+package conn_test
+
+import (
+	"context"
+	"errors"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/limits"
+	"github.com/holdfastdb/holdfast/internal/conn/fake"
+)
+
+func TestCallsToASilentNodeEndAfterTheTimeout(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := fake.New(t, "n1")
+		f.On("n1", fake.Always(fake.Silence))
+		c := f.Client(300 * time.Millisecond)
+		for name, tt := range map[string]struct {
+			do   func(context.Context, limits.Request) (limits.Decision, error)
+			want error
+		}{
+			"command": {c.Limits().Check, client.ErrOutcomeUnknown},
+			"query":   {c.Limits().Peek, client.ErrUnavailable},
+		} {
+			_, err := start(func() (limits.Decision, error) { return tt.do(context.Background(), subject(1)) }).wait(t)
+			if !errors.Is(err, tt.want) {
+				t.Errorf("%s: %v, want %v", name, err, tt.want)
+			}
+		}
+		// The lane continues, and acknowledges the first frame, because no caller waits for it any more.
+		f.On("n1", f.Execute)
+		if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
+			t.Fatal(err)
+		}
+		if log := f.Log(); log[len(log)-1].Seq != 2 || log[len(log)-1].AckUpTo != 1 {
+			t.Errorf("frames:\n%s", f.Describe())
+		}
+	})
+}
+
+// An operation can wait for another shard for seconds. It must not delay later calls.
+func TestALateAnswerDoesNotBlockLaterCalls(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := fake.New(t, "n1")
+		f.On("n1", f.First(fake.Always(fake.Silence)))
+		c := f.Client(0)
+		late := startCheck(t.Context(), c, subject(1))
+		f.Await("the first frame", func() bool { return len(f.Log()) == 1 })
+		began := time.Now()
+		for range 3 {
+			if _, err := startCheck(t.Context(), c, subject(1)).wait(t); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if took := time.Since(began); took > 8*time.Second {
+			t.Errorf("three calls took %v", took)
+		}
+		select {
+		case <-late.done:
+			t.Errorf("the first call has an answer: %v", late.err)
+		default:
+		}
+	})
+}
+
+func TestRetriesRespectRetryAfter(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := fake.New(t, "n1")
+		f.On("n1", f.First(func(*pb.FrameRequest) fake.Reaction {
+			r := fake.Refusal(pb.FrameError_REASON_OVERLOADED, "")
+			r.Answers[0].Error.RetryAfterMs = 400
+			return r
+		}))
+		began := time.Now()
+		if _, err := f.Client(0).Limits().Check(t.Context(), subject(1)); err != nil {
+			t.Fatal(err)
+		}
+		if took := time.Since(began); took < 400*time.Millisecond {
+			t.Errorf("retried after %v, want at least 400ms", took)
+		}
+	})
+}
+
+// After the last caller's deadline, the shard need not execute a frame, and the client does not retry it.
+func TestFramesHaveTheLastDeadlineOfTheirCallers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := fake.New(t, "n1")
+		const timeout = 10 * time.Second
+		c := f.Client(timeout)
+		for _, tt := range []struct {
+			name     string
+			patience time.Duration
+			want     time.Duration // of the frame
+		}{{"no deadline", 0, timeout}, {"a deadline of a second", time.Second, time.Second}, {"a deadline after the timeout", time.Minute, timeout}} {
+			ctx := t.Context()
+			if tt.patience > 0 {
+				var cancel context.CancelFunc
+				ctx, cancel = context.WithTimeout(ctx, tt.patience)
+				defer cancel()
+			}
+			if _, err := c.Limits().Check(ctx, subject(1)); err != nil {
+				t.Fatal(err)
+			}
+			log := f.Log()
+			if got := time.Duration(log[len(log)-1].TimeoutMs) * time.Millisecond; got > tt.want || got < tt.want*3/4 {
+				t.Errorf("%s: the frame has a timeout of %v, want %v", tt.name, got, tt.want)
+			}
+		}
+		f.On("n1", fake.Always(fake.Refusal(pb.FrameError_REASON_OVERLOADED, "")))
+		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
+		defer cancel()
+		if _, err := c.Limits().Check(ctx, subject(1)); !errors.Is(err, context.DeadlineExceeded) {
+			t.Error(err)
+		}
+		time.Sleep(time.Second) // the last attempt may still arrive
+		sent := len(f.Log())
+		time.Sleep(time.Second) // the pause between retries is at most 250 ms
+		if n := len(f.Log()); n != sent {
+			t.Errorf("%d retries after the caller's deadline", n-sent)
+		}
+	})
+}
+
+// The connection to a node stays open when the node is suspended, hangs or disappears. The client must not wait until
+// it breaks.
+func TestFramesGoToTheNewLeaderIfTheOldOneIsSilent(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		for _, query := range []bool{false, true} {
+			f := fake.New(t, "n1", "n2")
+			f.On("n1", fake.Always(fake.Silence))
+			c := f.Client(0)
+			begin := time.Now()
+			call := start(func() (limits.Decision, error) {
+				if query {
+					return c.Limits().Peek(t.Context(), subject(1))
+				}
+				return c.Limits().Check(t.Context(), subject(1))
+			})
+			f.Await("a frame at the old leader", func() bool { return len(f.Log()) == 1 })
+			asked := f.Asked()
+			f.Await("a request for the cluster map", func() bool { return f.Asked() > asked })
+			if n := len(f.Log()); n != 1 {
+				t.Errorf("without a new leader, the frame was sent %d times, want once", n)
+			}
+			f.Lead(1, "n2")
+			f.Lead(2, "n2")
+			if _, err := call.wait(t); err != nil {
+				t.Fatal(err)
+			}
+			log := f.Log()
+			if len(log) != 2 || log[1].Node != "n2" || sameFrame(log[0], log[1]) != nil {
+				t.Errorf("want the same frame at the new leader:\n%s", f.Describe())
+			}
+			if took := time.Since(begin); took > 5*time.Second {
+				t.Errorf("it took %v", took)
+			}
+		}
+	})
+}
+
+// These callers give up before the client looks for a new leader. The client must do so anyway.
+func TestCallersWithShortDeadlinesReachTheNewLeader(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := fake.New(t, "n1", "n2")
+		f.On("n1", fake.Always(fake.Silence))
+		c := f.Client(0)
+		try := func() error {
+			ctx, cancel := context.WithTimeout(t.Context(), 200*time.Millisecond)
+			defer cancel()
+			_, err := c.Limits().Check(ctx, subject(1))
+			return err
+		}
+		if err := try(); !errors.Is(err, client.ErrOutcomeUnknown) {
+			t.Fatalf("silent leader: got %v, want ErrOutcomeUnknown", err)
+		}
+		f.Lead(1, "n2")
+		f.Lead(2, "n2")
+		for begin := time.Now(); try() != nil; {
+			if time.Since(begin) > 5*time.Second {
+				t.Fatal("no call reached the new leader within 5s")
+			}
+		}
+	})
+}
+
+// The time that a frame needs to find the leader must not count as the normal duration of a frame. Otherwise the lane
+// would drop later operations.
+func TestAnElectionDoesNotCauseLaterCallsToBeDropped(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := fake.New(t, "n1")
+		c := f.Client(0)
+		begin := time.Now()
+		f.On("n1", func(q *pb.FrameRequest) fake.Reaction {
+			if time.Since(begin) < 3*time.Second {
+				return fake.Refusal(pb.FrameError_REASON_NOT_LEADER, "")
+			}
+			return f.Execute(q)
+		})
+		if _, err := startCheck(t.Context(), c, subject(1)).wait(t); err != nil {
+			t.Fatal(err)
+		}
+		f.On("n1", f.First(func(q *pb.FrameRequest) fake.Reaction {
+			time.Sleep(400 * time.Millisecond)
+			return f.Execute(q)
+		}))
+		before := len(f.Log())
+		one := startCheck(t.Context(), c, subject(1))
+		f.Await("the slow frame", func() bool { return len(f.Log()) > before })
+		ctx, cancel := context.WithTimeout(t.Context(), 700*time.Millisecond)
+		defer cancel()
+		if _, err := startCheck(ctx, c, subject(1)).wait(t); err != nil { // sent after 250 ms, because the previous answer is late
+			t.Errorf("call with 0.45 s left: %v", err)
+		}
+		if _, err := one.wait(t); err != nil {
+			t.Error(err)
+		}
+	})
+}
+
+func TestALateAnswerOfTheOldLeaderIsIgnored(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := fake.New(t, "n1", "n2")
+		late := make(chan struct{})
+		f.On("n1", func(*pb.FrameRequest) fake.Reaction {
+			<-late
+			return fake.Refusal(pb.FrameError_REASON_INVALID, "")
+		})
+		f.On("n2", func(q *pb.FrameRequest) fake.Reaction {
+			close(late)
+			time.Sleep(50 * time.Millisecond) // so that the answer of n1 arrives first
+			return f.Execute(q)
+		})
+		c := f.Client(0)
+		call := startCheck(t.Context(), c, subject(1))
+		f.Await("a frame at the old leader", func() bool { return len(f.Log()) == 1 })
+		f.Lead(1, "n2")
+		f.Lead(2, "n2")
+		if d, err := call.wait(t); err != nil || !d.Allowed {
+			t.Errorf("%+v, %v", d, err)
+		}
+	})
+}
+
+func TestCallsEndAfterTheTimeoutWithoutANewLeader(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := fake.New(t, "n1")
+		f.On("n1", fake.Always(fake.Silence))
+		begin := time.Now()
+		_, err := f.Client(time.Second).Limits().Check(t.Context(), subject(1))
+		if !errors.Is(err, client.ErrOutcomeUnknown) || time.Since(begin) > 4*time.Second {
+			t.Errorf("%v after %v", err, time.Since(begin))
+		}
+	})
+}

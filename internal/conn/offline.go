@@ -1,0 +1,35 @@
+package conn
+
+import (
+	"context"
+	"fmt"
+	"math"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+)
+
+// noShard has all slots until the cluster map is known. Its operations fail.
+const noShard = math.MaxUint32
+
+var errOffline = fmt.Errorf("%w: no node has answered since the client was created", ErrUnavailable)
+
+func offlineRoutes() *routes { return &routes{shards: []*pb.ShardInfo{{Shard: noShard}}} }
+
+// Offline returns an ErrUnavailable if no node has answered yet, which is only possible with Config.AllowOffline.
+func (c *Conn) Offline() error {
+	if c.routes.Load().shards[0].Shard == noShard {
+		return errOffline
+	}
+	return nil
+}
+
+// WaitOnline waits until Offline returns nil. It returns false if ctx ends or c is closed first.
+func (c *Conn) WaitOnline(ctx context.Context) bool {
+	select {
+	case <-c.online:
+		return true
+	case <-ctx.Done():
+	case <-c.Done():
+	}
+	return false
+}

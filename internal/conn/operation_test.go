@@ -1,0 +1,77 @@
+package conn_test
+
+import (
+	"errors"
+	"testing"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/internal/conn"
+	"github.com/holdfastdb/holdfast/internal/conn/fake"
+)
+
+// routed is a request for a data type without a package in the SDK.
+type routed struct{ *pb.CheckRequest }
+
+func (q routed) RoutingKey() string { return "client:" + q.ClientId }
+
+// dial returns a Conn without using package client.
+func dial(t *testing.T, f *fake.Cluster) *conn.Conn {
+	t.Helper()
+	c, err := conn.Dial(t.Context(), conn.Config{Addrs: []string{"n1"}, Dial: f.Dial})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = c.Close() })
+	return c
+}
+
+func TestDoSendsTheRequestToTheShardOfItsRoutingKey(t *testing.T) {
+	f := fake.New(t, "n1")
+	c := dial(t, f)
+	for shard := uint32(1); shard <= 2; shard++ {
+		q := routed{&pb.CheckRequest{ClientId: subject(shard).Client}}
+		for _, op := range []conn.Op{{Type: 9, Number: 1}, {Type: 9, Number: 63}, {Type: 9, Number: 64}} {
+			r, err := conn.Do[pb.CheckResponse](t.Context(), c, op, q)
+			if err != nil || !r.Allowed {
+				t.Fatalf("%+v: %v, %v", op, r, err)
+			}
+			log := f.Log()
+			frame := log[len(log)-1]
+			if frame.Shard != shard || len(frame.Ops) != 1 || frame.Ops[0].Type != op.Type || frame.Ops[0].Method != op.Number {
+				t.Errorf("%+v on shard %d: the node received %v", op, shard, frame.FrameRequest)
+			}
+			if frame.Query != (op.Number >= 64) {
+				t.Errorf("%+v was sent in a frame with query=%v", op, frame.Query)
+			}
+			var sent pb.CheckRequest
+			if err := proto.Unmarshal(frame.Ops[0].Request, &sent); err != nil || sent.ClientId != q.ClientId {
+				t.Errorf("the request arrived as %v, %v", &sent, err)
+			}
+		}
+	}
+}
+
+func TestDoExecutesACommandOnceIfTheAnswerIsLost(t *testing.T) {
+	f := fake.New(t, "n1")
+	f.On("n1", f.First(func(q *pb.FrameRequest) fake.Reaction {
+		f.Execute(q)
+		return fake.Cut
+	}))
+	q := routed{&pb.CheckRequest{ClientId: subject(1).Client}}
+	r, err := conn.Do[pb.CheckResponse](t.Context(), dial(t, f), conn.Op{Type: 9, Number: 1}, q)
+	if err != nil || r.RemainingQuota != 1 || f.Effects() != 1 {
+		t.Errorf("got %v, %v after %d executions, want the result of a single one", r, err, f.Effects())
+	}
+}
+
+func TestDoReturnsTheErrorOfTheOperation(t *testing.T) {
+	f := fake.New(t, "n1")
+	f.On("n1", fake.Always(fake.Reaction{Answers: []*pb.FrameResponse{{Results: []*pb.OpResult{{Code: uint32(codes.Aborted), Message: "taken"}}}}}))
+	r, err := conn.Do[pb.CheckResponse](t.Context(), dial(t, f), conn.Op{Type: 9, Number: 1}, routed{&pb.CheckRequest{}})
+	if r != nil || !errors.Is(err, conn.ErrConflict) {
+		t.Errorf("got %v, %v, want an ErrConflict", r, err)
+	}
+}

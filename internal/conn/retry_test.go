@@ -1,0 +1,380 @@
+package conn_test
+
+import (
+	"context"
+	"errors"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/limits"
+	"github.com/holdfastdb/holdfast/internal/conn/fake"
+)
+
+func TestAFrameIsExecutedOnceIfItsAnswerIsLost(t *testing.T) {
+	f := fake.New(t, "n1")
+	executeAndCut := func(q *pb.FrameRequest) fake.Reaction {
+		f.Execute(q)
+		return fake.Cut
+	}
+	f.On("n1", f.First(executeAndCut, executeAndCut))
+	c := f.Client(0)
+	d, err := c.Limits().Check(t.Context(), subject(1))
+	if err != nil || !d.Allowed || d.Remaining != 1 {
+		t.Fatalf("got %+v, %v, want the result of the first attempt", d, err)
+	}
+	if f.Effects() != 1 {
+		t.Errorf("executed %d times, want once", f.Effects())
+	}
+	log := f.Log()
+	if len(log) != 3 {
+		t.Fatalf("want three attempts:\n%s", f.Describe())
+	}
+	for _, q := range log[1:] {
+		if err := sameFrame(log[0], q); err != nil {
+			t.Error(err)
+		}
+	}
+	// The next frame has a new number.
+	if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
+		t.Fatal(err)
+	}
+	if q := f.Log()[3]; q.Seq != 2 || q.AckUpTo != 1 {
+		t.Errorf("the next frame has number %d and acknowledges %d", q.Seq, q.AckUpTo)
+	}
+}
+
+func TestEveryCallerOfARetriedFrameGetsItsOwnResult(t *testing.T) {
+	f := fake.New(t, "n1")
+	c := f.Client(0)
+	release := held(f)
+	defer release()
+	var calls []*started
+	for range 50 {
+		calls = append(calls, startCheck(t.Context(), c, subject(1)))
+	}
+	f.Await("a frame", func() bool { return len(f.Log()) > 0 })
+	f.On("n1", f.First(func(q *pb.FrameRequest) fake.Reaction {
+		f.Execute(q)
+		return fake.Cut
+	}))
+	release()
+	got := make(map[uint32]bool)
+	for _, s := range calls {
+		d, err := s.wait(t)
+		if err != nil || got[d.Remaining] {
+			t.Fatalf("got %+v, %v, want a result that no other call got", d, err)
+		}
+		got[d.Remaining] = true
+	}
+	if f.Effects() != 50 {
+		t.Errorf("%d operations were executed, want 50", f.Effects())
+	}
+}
+
+// The first node sets the deadline. With a later deadline in a retry, the shard could forget the frame before the
+// client stops retrying.
+func TestRetriesKeepTheDeadlineFromTheFirstNode(t *testing.T) {
+	f := fake.New(t, "n1")
+	f.On("n1", f.First(func(*pb.FrameRequest) fake.Reaction {
+		r := fake.Refusal(pb.FrameError_REASON_UNKNOWN_OUTCOME, "")
+		r.Answers[0].DeadlineMs = 123_456
+		return r
+	}, fake.Always(fake.Cut)))
+	if _, err := f.Client(4*time.Second).Limits().Check(t.Context(), subject(1)); err != nil {
+		t.Fatal(err)
+	}
+	log := f.Log()
+	if len(log) != 3 || log[0].DeadlineMs != 0 || log[1].DeadlineMs != 123_456 || log[2].DeadlineMs != 123_456 {
+		t.Errorf("deadlines of %d attempts: %v", len(log), log)
+	}
+	if log[0].TimeoutMs != 4000 {
+		t.Errorf("got a timeout of %d ms, want 4000", log[0].TimeoutMs)
+	}
+}
+
+func TestTemporaryErrorsAreRetriedWithTheSameNumber(t *testing.T) {
+	for _, reason := range []pb.FrameError_Reason{
+		pb.FrameError_REASON_NOT_LEADER, pb.FrameError_REASON_OVERLOADED, pb.FrameError_REASON_UNKNOWN_OUTCOME,
+		pb.FrameError_REASON_WINDOW_FULL, pb.FrameError_REASON_UNAVAILABLE,
+	} {
+		t.Run(reason.String(), func(t *testing.T) {
+			f := fake.New(t, "n1")
+			f.On("n1", f.First(fake.Refuse(reason, ""), fake.Refuse(reason, "")))
+			d, err := f.Client(0).Limits().Check(t.Context(), subject(1))
+			if err != nil || d.Remaining != 1 {
+				t.Fatalf("%+v, %v", d, err)
+			}
+			log := f.Log()
+			if len(log) != 3 {
+				t.Fatalf("want three attempts:\n%s", f.Describe())
+			}
+			for _, q := range log[1:] {
+				if err := sameFrame(log[0], q); err != nil {
+					t.Error(err)
+				}
+			}
+		})
+	}
+}
+
+func TestPermanentErrorsAreNotRetried(t *testing.T) {
+	for reason, want := range map[pb.FrameError_Reason]error{
+		pb.FrameError_REASON_INVALID: client.ErrInvalid,
+		pb.FrameError_REASON_EXPIRED: client.ErrUnavailable,    // not executed, and never will be
+		pb.FrameError_REASON_STALE:   client.ErrOutcomeUnknown, // perhaps executed, but the result is gone
+	} {
+		t.Run(reason.String(), func(t *testing.T) {
+			f := fake.New(t, "n1")
+			f.On("n1", fake.Refuse(reason, ""))
+			_, err := f.Client(0).Limits().Check(t.Context(), subject(1))
+			if !errors.Is(err, want) {
+				t.Errorf("got %v, want %v", err, want)
+			}
+			if n := len(f.Log()); n != 1 {
+				t.Errorf("sent %d times, want once", n)
+			}
+		})
+	}
+}
+
+func TestOverloadEndsInErrUnavailableAfterTheTimeout(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := fake.New(t, "n1")
+		f.On("n1", fake.Refuse(pb.FrameError_REASON_OVERLOADED, ""))
+		began := time.Now()
+		_, err := f.Client(300*time.Millisecond).Limits().Check(t.Context(), subject(1))
+		if !errors.Is(err, client.ErrUnavailable) || errors.Is(err, client.ErrOutcomeUnknown) {
+			t.Errorf("got %v", err)
+		}
+		if took := time.Since(began); took < 300*time.Millisecond {
+			t.Errorf("gave up after %v", took)
+		}
+		if n := len(f.Log()); n < 2 || n > 100 {
+			t.Errorf("%d attempts in 300 ms, want 2 to 100", n)
+		}
+	})
+}
+
+func TestLeaderHintsAreUsedForLaterFrames(t *testing.T) {
+	f := fake.New(t, "n1", "n2")
+	f.On("n1", fake.Refuse(pb.FrameError_REASON_NOT_LEADER, "n2"))
+	c := f.Client(0)
+	for range 3 {
+		if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	log := f.Log()
+	if len(log) != 4 || log[0].Node != "n1" || log[1].Node != "n2" || log[2].Node != "n2" || log[3].Node != "n2" {
+		t.Fatalf("want one frame to n1 and then all to n2:\n%s", f.Describe())
+	}
+	if err := sameFrame(log[0], log[1]); err != nil {
+		t.Error(err)
+	}
+	// The hint is only for shard 1.
+	if _, err := c.Limits().Check(t.Context(), subject(2)); err != nil {
+		t.Fatal(err)
+	}
+	if q := f.Log()[4]; q.Node != "n1" || q.Shard != 2 {
+		t.Errorf("the first frame for shard %d went to %s", q.Shard, q.Node)
+	}
+}
+
+func TestLeaderHintsMayNameNodesOutsideTheMap(t *testing.T) {
+	f := fake.New(t, "n1")
+	c := f.Client(0)
+	f.Add("n2")
+	f.On("n1", fake.Refuse(pb.FrameError_REASON_NOT_LEADER, "n2"))
+	if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
+		t.Fatal(err)
+	}
+	if log := f.Log(); len(log) != 2 || log[1].Node != "n2" {
+		t.Errorf("frames:\n%s", f.Describe())
+	}
+}
+
+func TestNotLeaderWithoutAHintRefreshesTheMap(t *testing.T) {
+	f := fake.New(t, "n1")
+	c := f.Client(0)
+	if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
+		t.Fatal(err)
+	}
+	f.Add("n2") // joins after the client has connected
+	f.Lead(1, "n2")
+	f.On("n1", fake.Refuse(pb.FrameError_REASON_NOT_LEADER, ""))
+	for range 2 {
+		if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	log := f.Log()
+	if len(log) != 4 || log[1].Node != "n1" || log[2].Node != "n2" || log[3].Node != "n2" {
+		t.Fatalf("want one frame to n1 after the change and then all to n2:\n%s", f.Describe())
+	}
+	if err := sameFrame(log[1], log[2]); err != nil {
+		t.Error(err)
+	}
+}
+
+func TestCallsWaitForALeader(t *testing.T) {
+	f := fake.New(t, "n1")
+	f.Lead(1, "")
+	c := f.Client(0)
+	s := startCheck(t.Context(), c, subject(1))
+	f.Await("the client looks for a leader", func() bool { return f.Asked() >= 3 })
+	if n := len(f.Log()); n != 0 {
+		t.Errorf("%d frames were sent without a leader", n)
+	}
+	f.Lead(1, "n1")
+	if _, err := s.wait(t); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func TestAFrameIsExecutedOnceIfTheLeaderDies(t *testing.T) {
+	f := fake.New(t, "n1", "n2")
+	c := f.Client(0)
+	f.On("n1", func(q *pb.FrameRequest) fake.Reaction {
+		f.Execute(q) // replicated before the node dies, so the new leader has the result
+		f.Lead(1, "n2")
+		return fake.Death
+	})
+	d, err := c.Limits().Check(t.Context(), subject(1))
+	if err != nil || d.Remaining != 1 || f.Effects() != 1 {
+		t.Fatalf("%+v, %v, %d effects", d, err, f.Effects())
+	}
+	log := f.Log()
+	if len(log) != 2 || log[1].Node != "n2" {
+		t.Fatalf("frames:\n%s", f.Describe())
+	}
+	if err := sameFrame(log[0], log[1]); err != nil {
+		t.Error(err)
+	}
+}
+
+func TestACommandSentToADyingNodeHasAnUnknownOutcome(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := fake.New(t, "n1")
+		f.On("n1", fake.Always(fake.Death))
+		c := f.Client(500 * time.Millisecond)
+		_, err := start(func() (limits.Decision, error) { return c.Limits().Check(t.Context(), subject(1)) }).wait(t)
+		if !errors.Is(err, client.ErrOutcomeUnknown) || errors.Is(err, client.ErrUnavailable) {
+			t.Errorf("got %v", err)
+		}
+		if n := len(f.Log()); n != 1 {
+			t.Errorf("%d frames", n)
+		}
+	})
+}
+
+func TestACommandThatWasNeverSentIsUnavailable(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := fake.New(t, "n1")
+		c := f.Client(500 * time.Millisecond)
+		f.Nodes["n1"].Stop()
+		synctest.Wait() // the client must have noticed: a frame written to a closing connection might arrive
+		_, err := c.Limits().Check(t.Context(), subject(1))
+		if !errors.Is(err, client.ErrUnavailable) || errors.Is(err, client.ErrOutcomeUnknown) {
+			t.Errorf("got %v", err)
+		}
+		if n := len(f.Log()); n != 0 {
+			t.Errorf("%d frames", n)
+		}
+	})
+}
+
+// A query has no effect, so callers do not need to know whether it was executed.
+func TestQueriesNeverHaveAnUnknownOutcome(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := fake.New(t, "n1")
+		f.On("n1", fake.Always(fake.Death))
+		c := f.Client(500 * time.Millisecond)
+		_, err := start(func() (limits.Decision, error) { return c.Limits().Peek(t.Context(), subject(1)) }).wait(t)
+		if !errors.Is(err, client.ErrUnavailable) || errors.Is(err, client.ErrOutcomeUnknown) {
+			t.Errorf("got %v", err)
+		}
+	})
+}
+
+// ending is a context that ends when the test closes done. Its error is then err.
+type ending struct {
+	context.Context
+	done chan struct{}
+	err  error
+}
+
+// Done implements context.Context.
+func (e *ending) Done() <-chan struct{} { return e.done }
+
+// Err implements context.Context.
+func (e *ending) Err() error {
+	select {
+	case <-e.done:
+		return e.err
+	default:
+		return nil
+	}
+}
+
+func TestCallsEndWithTheirContext(t *testing.T) {
+	for name, ended := range map[string]error{"cancelled": context.Canceled, "deadline": context.DeadlineExceeded} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				f := fake.New(t, "n1")
+				f.On("n1", fake.Always(fake.Silence))
+				c := f.Client(0)
+				// The first command is sent and may be executed. The second one waits in the queue. The query has no effect
+				// anyway.
+				ctx := &ending{Context: t.Context(), done: make(chan struct{}), err: ended}
+				first := startCheck(ctx, c, subject(1))
+				f.Await("the first frame", func() bool { return len(f.Log()) == 1 })
+				second := startCheck(ctx, c, subject(1))
+				query := start(func() (limits.Decision, error) { return c.Limits().Peek(ctx, subject(1)) })
+				f.Await("the query", func() bool { return len(f.Log()) == 2 })
+				close(ctx.done)
+				began := time.Now()
+				for i, s := range []*started{first, second, query} {
+					_, err := s.wait(t)
+					want, not := client.ErrOutcomeUnknown, client.ErrUnavailable
+					if i >= 1 {
+						want, not = not, want
+					}
+					if !errors.Is(err, ended) || !errors.Is(err, want) || errors.Is(err, not) {
+						t.Errorf("call %d: got %v, want %v", i, err, want)
+					}
+				}
+				if took := time.Since(began); took > 3*time.Second { // the client's own timeout is 10 seconds
+					t.Errorf("the calls returned after %v", took)
+				}
+			})
+		})
+	}
+}
+
+func TestCanceledCallsInTheQueueAreNotSent(t *testing.T) {
+	f := fake.New(t, "n1")
+	c := f.Client(0)
+	release := held(f)
+	defer release()
+	calls := []*started{startCheck(t.Context(), c, subject(1))}
+	f.Await("the first frame", func() bool { return len(f.Log()) == 1 })
+	ctx, leave := context.WithCancel(t.Context())
+	left := startCheck(ctx, c, limits.Request{Client: subject(1).Client, Resource: "left"})
+	calls = append(calls, startCheck(t.Context(), c, subject(1)))
+	leave()
+	if _, err := left.wait(t); !errors.Is(err, client.ErrUnavailable) {
+		t.Errorf("canceled call: got %v, want ErrUnavailable", err)
+	}
+	release()
+	for _, s := range calls {
+		if _, err := s.wait(t); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if f.Effects() != 2 {
+		t.Errorf("%d operations were executed, want 2:\n%s", f.Effects(), f.Describe())
+	}
+}

@@ -1,0 +1,373 @@
+package conn
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"iter"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/zeebo/xxh3"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/internal/protocol/clusterid"
+)
+
+// routes contains the nodes and shards of the cluster. It is immutable; learn and hint replace it.
+type routes struct {
+	cluster string            // cluster id
+	shards  []*pb.ShardInfo   // sorted by first slot
+	addrs   []string          // addresses of all nodes, live ones first
+	live    int               // number of live nodes
+	byNode  map[string]string // addresses by node id
+	leaders map[uint32]string // addresses by shard
+}
+
+// shardAt returns the shard of a slot.
+func (r *routes) shardAt(slot uint16) uint32 {
+	i, found := slices.BinarySearchFunc(r.shards, slot, func(s *pb.ShardInfo, slot uint16) int { return int(s.FirstSlot) - int(slot) })
+	if !found {
+		i--
+	}
+	return r.shards[i].Shard
+}
+
+// ClusterID returns the id of the cluster.
+func (c *Conn) ClusterID() string { return c.routes.Load().cluster }
+
+// Shards returns the shards of the cluster in the order of their slots.
+func (c *Conn) Shards() []uint32 {
+	var list []uint32
+	for _, s := range c.routes.Load().shards {
+		list = append(list, s.Shard)
+	}
+	return list
+}
+
+// ShardOf returns the shard of a routing key.
+func (c *Conn) ShardOf(routingKey string) uint32 {
+	return c.ShardAt(uint16(xxh3.HashString(routingKey) >> 48))
+}
+
+// ShardAt returns the shard of a slot.
+func (c *Conn) ShardAt(slot uint16) uint32 { return c.routes.Load().shardAt(slot) }
+
+// refreshPause is the minimum time between two fetches of the cluster map, so that clients do not overload a cluster in
+// trouble.
+const refreshPause = 50 * time.Millisecond
+
+const (
+	// mostAsked is the maximum number of nodes that are asked for the map at the same time.
+	mostAsked  = 5
+	mapTimeout = 2 * time.Second
+	// mapGrace is how long to wait for other nodes after the first answer.
+	mapGrace = 50 * time.Millisecond
+)
+
+// refresh fetches the cluster map. Concurrent callers share one fetch.
+func (c *Conn) refresh(ctx context.Context) error {
+	asked := time.Now()
+	select {
+	case c.refreshing <- struct{}{}:
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+	defer func() { <-c.refreshing }()
+	c.mu.Lock()
+	fresh := c.refreshed.After(asked)
+	since := time.Since(c.refreshed)
+	c.mu.Unlock()
+	if fresh {
+		return nil
+	}
+	if since < refreshPause {
+		if err := sleep(ctx, refreshPause-since); err != nil {
+			return err
+		}
+	}
+	maps, err := c.askForMap(ctx)
+	if len(maps) == 0 {
+		return err
+	}
+	c.learn(maps)
+	return nil
+}
+
+// mapAge is the age at which the cluster map is fetched again. Otherwise a client that makes few calls, or only calls
+// one node, would not learn about new nodes, and could lose the cluster when that node goes away.
+const mapAge = 15 * time.Second
+
+// keepMap refreshes the cluster map when it is older than mapAge or lacks a shard, until the Conn is closed.
+func (c *Conn) keepMap(ctx context.Context) {
+	for c.Offline() != nil && c.reach(ctx, -1) != nil {
+		if sleep(ctx, mapAge) != nil { // the credential was refused, but it may be replaced
+			return
+		}
+	}
+	for {
+		c.mu.Lock()
+		age := time.Since(c.refreshed)
+		c.mu.Unlock()
+		if age >= mapAge {
+			_ = c.refresh(ctx) // on an error, the next round tries again
+			age = 0
+		}
+		select {
+		case <-ctx.Done():
+			return
+		case <-c.outdated:
+			_ = c.refresh(ctx) // on an error, the next response asks for it again
+		case <-time.After(mapAge - age + rand.N(mapAge/4)): // random, so that clients do not ask at the same time
+		}
+	}
+}
+
+// askForMap asks several nodes for the cluster map. A single node might be cut off from the others and have an old map.
+func (c *Conn) askForMap(ctx context.Context) (maps []*pb.ClusterMapResponse, failed error) {
+	type answer struct {
+		m   *pb.ClusterMapResponse
+		err error
+	}
+	var asking sync.WaitGroup
+	defer asking.Wait()
+	ctx, cancel := context.WithTimeout(ctx, mapTimeout)
+	defer cancel()
+	addrs := c.candidates(c.routes.Load().addrs)
+	addrs = addrs[:min(len(addrs), mostAsked)]
+	answers := make(chan answer, len(addrs))
+	for _, addr := range addrs {
+		asking.Go(func() {
+			m, err := c.mapOf(ctx, addr)
+			if denial := Denial(err); denial != nil {
+				err = denial
+			} else if err != nil {
+				err = fmt.Errorf("%s: %w", addr, c.explain(err))
+			}
+			answers <- answer{m, err}
+		})
+	}
+	failed = errors.New("fetch the cluster map")
+	var grace <-chan time.Time
+	for range addrs {
+		select {
+		case a := <-answers:
+			if a.err != nil {
+				if Denied(a.err) {
+					failed = a.err
+				} else if !Denied(failed) {
+					failed = fmt.Errorf("%w; %w", failed, a.err)
+				}
+				continue
+			}
+			maps = append(maps, a.m)
+			if grace == nil {
+				t := time.NewTimer(mapGrace)
+				defer t.Stop()
+				grace = t.C
+			}
+		case <-grace:
+			return maps, failed
+		}
+	}
+	return maps, failed
+}
+
+func (c *Conn) mapOf(ctx context.Context, addr string) (*pb.ClusterMapResponse, error) {
+	conn, err := c.node(addr)
+	if err != nil {
+		return nil, err
+	}
+	m, err := pb.NewDataClient(conn).ClusterMap(ctx, &pb.ClusterMapRequest{})
+	if err == nil && len(m.Shards) == 0 {
+		err = errors.New("the node has no shard map yet")
+	}
+	if err == nil && clusterid.Replaces(c.ClusterID(), m.ClusterId) {
+		c.lost.Store(addr, true)
+		err = errors.New("the cluster was recovered without this node")
+	} else if err == nil {
+		c.lost.Delete(addr)
+	}
+	return m, err
+}
+
+// known returns the candidates without lost nodes, which would serve old data.
+func (c *Conn) known() []string {
+	members := c.routes.Load().addrs
+	return slices.DeleteFunc(c.candidates(members), func(addr string) bool {
+		_, lost := c.lost.Load(addr)
+		return lost && len(members) > 0 && !slices.Contains(members, addr)
+	})
+}
+
+// candidates returns the addresses of all nodes in the order in which to try them: those in the cluster map, then the
+// configured ones. The last address that did not answer is at the end.
+func (c *Conn) candidates(members []string) []string {
+	addrs := slices.Clone(members)
+	for _, a := range c.cfg.Addrs {
+		if !slices.Contains(addrs, a) {
+			addrs = append(addrs, a)
+		}
+	}
+	if silent := c.silent.Load(); silent != nil {
+		if i := slices.Index(addrs, *silent); i >= 0 {
+			addrs = append(slices.Delete(addrs, i, i+1), *silent)
+		}
+	}
+	return addrs
+}
+
+// Nodes yields a connection to each node. Live nodes come first, in random order, which spreads streams over them.
+func (c *Conn) Nodes() iter.Seq[grpc.ClientConnInterface] {
+	return func(yield func(grpc.ClientConnInterface) bool) {
+		addrs := c.known()
+		rand.Shuffle(min(c.routes.Load().live, len(addrs)), func(i, j int) { addrs[i], addrs[j] = addrs[j], addrs[i] })
+		for _, addr := range addrs {
+			if node, err := c.node(addr); err == nil && !yield(node) {
+				return
+			}
+		}
+	}
+}
+
+// learn replaces the routes. It takes the nodes from the map with the highest epoch or, if there are several, from the
+// one with the most live nodes. It takes the leader of a shard from the map with the highest term for that shard. It
+// never forgets a split.
+func (c *Conn) learn(maps []*pb.ClusterMapResponse) {
+	m := slices.MaxFunc(maps, func(a, b *pb.ClusterMapResponse) int {
+		return cmp.Or(cmp.Compare(a.Epoch, b.Epoch), cmp.Compare(nodesUp(a), nodesUp(b)))
+	})
+	r := &routes{cluster: m.ClusterId, byNode: make(map[string]string), leaders: make(map[uint32]string)}
+	var down []string
+	for _, n := range m.Nodes {
+		r.byNode[n.NodeId] = n.GrpcAddr
+		if n.State == stateUp {
+			r.addrs = append(r.addrs, n.GrpcAddr)
+		} else {
+			down = append(down, n.GrpcAddr)
+		}
+	}
+	r.live = len(r.addrs)
+	r.addrs = append(r.addrs, down...)
+	old := c.routes.Load()
+	r.learnShards(maps, old)
+	c.routes.Store(r)
+	if clusterid.Replaces(r.cluster, old.cluster) {
+		for _, addr := range old.addrs {
+			c.lost.Store(addr, true) // known keeps the survivors, because they are in the map
+		}
+	}
+	c.mu.Lock()
+	if c.refreshed.IsZero() {
+		close(c.online)
+	}
+	c.refreshed = time.Now()
+	c.mu.Unlock()
+}
+
+// learnShards sets the shards and their leaders.
+func (r *routes) learnShards(maps []*pb.ClusterMapResponse, old *routes) {
+	var reported []*pb.ShardInfo
+	for _, m := range maps {
+		if m.ClusterId == r.cluster {
+			reported = append(reported, m.Shards...)
+		}
+	}
+	terms, listed := make(map[uint32]uint64), make(map[uint32]bool)
+	for _, s := range reported {
+		listed[s.Shard] = true
+		if addr := r.byNode[s.Leader]; addr != "" && s.Term >= terms[s.Shard] {
+			r.leaders[s.Shard], terms[s.Shard] = addr, s.Term
+		}
+	}
+	if old.cluster != r.cluster {
+		r.shards = mergeShards(reported)
+		return
+	}
+	r.shards = mergeShards(slices.Concat(old.shards, reported))
+	for _, s := range r.shards {
+		// A new shard usually elects the leader of its parent. A shard that these nodes do not know keeps its leader.
+		if before := old.shardAt(uint16(s.FirstSlot)); r.leaders[s.Shard] == "" && (before != s.Shard || !listed[s.Shard]) {
+			r.leaders[s.Shard] = old.leaders[before]
+		}
+	}
+}
+
+const stateUp = "up"
+
+func nodesUp(m *pb.ClusterMapResponse) (n int) {
+	for _, node := range m.Nodes {
+		if node.State == stateUp {
+			n++
+		}
+	}
+	return n
+}
+
+// hint sets the leader of a shard, as reported by another node.
+func (c *Conn) hint(shard uint32, addr string) {
+	for {
+		old := c.routes.Load()
+		if old.leaders[shard] == addr {
+			return
+		}
+		r := *old
+		r.leaders = make(map[uint32]string, len(old.leaders))
+		for s, a := range old.leaders {
+			r.leaders[s] = a
+		}
+		r.leaders[shard] = addr
+		if c.routes.CompareAndSwap(old, &r) {
+			return
+		}
+	}
+}
+
+// Invoke implements grpc.ClientConnInterface, for calls outside of frames. It sends the call to the first node that can
+// be reached. Once a call was sent, it is not sent again: if the connection is lost, the error is an ErrOutcomeUnknown.
+func (c *Conn) Invoke(ctx context.Context, method string, q, r any, opts ...grpc.CallOption) error {
+	var err error
+	for _, addr := range c.known() {
+		var conn *grpc.ClientConn
+		if conn, err = c.node(addr); err != nil {
+			return err
+		}
+		var sentTo peer.Peer // set if there was a connection
+		err = conn.Invoke(ctx, method, q, r, append(slices.Clip(opts), grpc.Peer(&sentTo))...)
+		s := status.Convert(err)
+		if s.Code() == codes.Unavailable {
+			c.silent.Store(&addr) // the next call tries another node first
+		}
+		switch {
+		case s.Code() != codes.Unavailable || len(s.Details()) > 0: // only errors from a node have details
+			return err
+		case sentTo.Addr != nil:
+			return fmt.Errorf("%w: %w", ErrOutcomeUnknown, err)
+		}
+	}
+	return err
+}
+
+// NewStream implements grpc.ClientConnInterface. The stream goes to the first node that can be reached.
+func (c *Conn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption) (grpc.ClientStream, error) {
+	var err error
+	for _, addr := range c.known() {
+		var conn *grpc.ClientConn
+		if conn, err = c.node(addr); err != nil {
+			return nil, err
+		}
+		var stream grpc.ClientStream
+		if stream, err = conn.NewStream(ctx, desc, method, opts...); status.Code(err) != codes.Unavailable {
+			return stream, err
+		}
+		c.silent.Store(&addr)
+	}
+	return nil, err
+}

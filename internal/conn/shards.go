@@ -1,0 +1,49 @@
+package conn
+
+import (
+	"maps"
+	"math"
+	"slices"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+)
+
+// mergeShards returns the shards of several maps of one cluster, sorted by slot. Nodes learn of splits in different
+// orders, but a shard never goes away and never loses its first slot, so the result has every split that any map has.
+func mergeShards(all []*pb.ShardInfo) (merged []*pb.ShardInfo) {
+	ids := make(map[uint32]uint32) // by first slot
+	for _, s := range all {
+		ids[s.FirstSlot] = s.Shard
+	}
+	for i, first := range slices.Sorted(maps.Keys(ids)) {
+		if i > 0 {
+			merged[i-1].LastSlot = first - 1
+		}
+		merged = append(merged, &pb.ShardInfo{Shard: ids[first], FirstSlot: first, LastSlot: math.MaxUint16})
+	}
+	return merged
+}
+
+// SlotsOf returns the first and the last slot of a shard. The last one decreases when the shard splits.
+func (c *Conn) SlotsOf(shard uint32) (first, last uint16, ok bool) {
+	return c.routes.Load().slotsOf(shard)
+}
+
+func (r *routes) slotsOf(shard uint32) (first, last uint16, ok bool) {
+	for _, s := range r.shards {
+		if s.Shard == shard {
+			return uint16(s.FirstSlot), uint16(s.LastSlot), true
+		}
+	}
+	return 0, 0, false
+}
+
+// sawShards makes keepMap fetch the cluster map if a node knows more shards. Until then, nodes forward operations.
+func (c *Conn) sawShards(n uint32) {
+	if int(n) > len(c.routes.Load().shards) {
+		select {
+		case c.outdated <- struct{}{}:
+		default:
+		}
+	}
+}

@@ -1,0 +1,172 @@
+package codec_test
+
+import (
+	"bytes"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc/mem"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/internal/protocol/codec"
+)
+
+// messages returns messages with and without generated functions.
+func messages() map[string]proto.Message {
+	weight := uint32(3)
+	return map[string]proto.Message{
+		"check":  &pb.CheckRequest{ClientId: "c", Resource: "/r", Weight: &weight, Policies: []string{"a", "b"}},
+		"empty":  &pb.CheckRequest{},
+		"answer": &pb.CheckResponse{Allowed: true, RemainingQuota: 7, ResetTime: &timestamppb.Timestamp{Seconds: 5, Nanos: 6}, Limits: []*pb.LimitState{{PolicyId: "p1", Limit: 9, Window: 0.5}, {}}},
+		"frame":  &pb.FrameRequest{Client: make([]byte, 16), Shard: 1, Seq: 2, Ops: []*pb.Op{{Type: 1, Method: 2, Request: []byte("x")}}},
+		"packed": &pb.PackedFrame{Client: make([]byte, 16), Shard: 1, Seq: 2, Ops: [][]byte{{8, 1}, {}}},
+		"plain":  &pb.CreatePolicyRequest{Name: "n", RateLimit: 5},
+	}
+}
+
+func TestEncodingEqualsThatOfTheProtobufLibrary(t *testing.T) {
+	for name, m := range messages() {
+		t.Run(name, func(t *testing.T) {
+			own, err := codec.Marshal(m)
+			if err != nil {
+				t.Fatal(err)
+			}
+			again := m.ProtoReflect().New().Interface()
+			if err := proto.Unmarshal(own, again); err != nil || !proto.Equal(m, again) {
+				t.Errorf("the protobuf library decodes %v, %v", again, err)
+			}
+			theirs, err := proto.Marshal(m)
+			if err != nil {
+				t.Fatal(err)
+			}
+			again = m.ProtoReflect().New().Interface()
+			if err := codec.Unmarshal(theirs, again); err != nil || !proto.Equal(m, again) {
+				t.Errorf("Unmarshal decodes %v, %v", again, err)
+			}
+			appended, err := codec.Append([]byte("before"), m)
+			if err != nil || !bytes.Equal(appended, append([]byte("before"), own...)) {
+				t.Errorf("Append returns %q, %v", appended, err)
+			}
+			slices, err := codec.GRPC{}.Marshal(m)
+			if err != nil || !bytes.Equal(slices.Materialize(), own) {
+				t.Errorf("GRPC.Marshal returns %q, %v", slices.Materialize(), err)
+			}
+			again = m.ProtoReflect().New().Interface()
+			if err := (codec.GRPC{}).Unmarshal(mem.BufferSlice{mem.SliceBuffer(theirs)}, again); err != nil || !proto.Equal(m, again) {
+				t.Errorf("GRPC.Unmarshal decodes %v, %v", again, err)
+			}
+		})
+	}
+}
+
+// gRPC reuses buffers, so old content must not appear in messages of any size.
+func TestReusedBuffersOfGRPCAreOverwritten(t *testing.T) {
+	for _, size := range []int{1, 300, 2 << 10, 30 << 10, 40 << 10, 2 << 20} {
+		for fill := range byte(3) {
+			m := &pb.FrameRequest{Client: make([]byte, 16), Shard: 1, Ops: []*pb.Op{{Request: bytes.Repeat([]byte{fill}, size)}}}
+			want, err := codec.Marshal(m)
+			if err != nil {
+				t.Fatal(err)
+			}
+			slices, err := codec.GRPC{}.Marshal(m)
+			if err != nil || !bytes.Equal(slices.Materialize(), want) {
+				t.Errorf("%d bytes with value %d: GRPC.Marshal and Marshal differ, or error %v", size, fill, err)
+			}
+			slices.Free()
+		}
+	}
+}
+
+func TestAppendDoesNotAllocateIfThereIsRoom(t *testing.T) {
+	buf := make([]byte, 0, 1024)
+	got, err := codec.Append(buf, messages()["answer"])
+	if err != nil || &got[0] != &buf[:1][0] {
+		t.Errorf("Append allocated a new buffer, or error %v", err)
+	}
+}
+
+// known returns m without unknown fields, because the generated functions drop those of timestamps.
+func known(t *testing.T, m proto.Message) proto.Message {
+	b, err := proto.Marshal(m)
+	if err != nil {
+		t.Fatalf("a message that both decoders accepted cannot be encoded: %v", err)
+	}
+	again := m.ProtoReflect().New().Interface()
+	if err := (proto.UnmarshalOptions{DiscardUnknown: true}).Unmarshal(b, again); err != nil {
+		t.Fatal(err)
+	}
+	return again
+}
+
+func FuzzUnmarshal(f *testing.F) {
+	for _, m := range messages() {
+		b, err := proto.Marshal(m)
+		if err != nil {
+			f.Fatal(err)
+		}
+		f.Add(b)
+	}
+	f.Fuzz(func(t *testing.T, b []byte) {
+		// If both decoders accept the input, they must decode the same message.
+		for _, empty := range []proto.Message{&pb.FrameRequest{}, &pb.PackedFrame{}, &pb.FrameResponse{}, &pb.CheckRequest{}, &pb.CheckResponse{}, &pb.LeaseRequest{}} {
+			theirs, own := empty.ProtoReflect().New().Interface(), empty.ProtoReflect().New().Interface()
+			if codec.Unmarshal(b, own) != nil || proto.Unmarshal(b, theirs) != nil {
+				// The generated functions return an error for known fields with another type, which the protobuf
+				// library treats as unknown fields. And they accept strings that are not UTF-8, which the services
+				// refuse.
+				continue
+			}
+			if !proto.Equal(known(t, theirs), known(t, own)) {
+				t.Fatalf("%T: %v, want %v", empty, own, theirs)
+			}
+		}
+	})
+}
+
+// Messages from a pool must not contain data of their earlier use.
+func TestPooledMessagesAreEmpty(t *testing.T) {
+	many := &pb.CheckResponse{Allowed: true, PolicyApplied: "p", ResetTime: timestamppb.New(time.Unix(9, 9)), ReleaseToken: "token"}
+	for range 3 {
+		many.Limits = append(many.Limits, &pb.LimitState{PolicyId: "p", Scope: "client", Denied: true, Shadow: true, CurrentUsage: 7})
+	}
+	few := &pb.CheckResponse{Limits: []*pb.LimitState{{Limit: 5}}}
+	for _, want := range []*pb.CheckResponse{many, few, many, {}} {
+		m := pb.CheckResponseFromVTPool()
+		decodeInto(t, m, want)
+		m.ReturnToVTPool()
+	}
+	held := &pb.HeldValidation{Valid: true, Session: &pb.HeldSession{SessionId: []byte("id"), Profile: []byte("profile"), Flagged: true}}
+	for _, want := range []*pb.HeldValidation{held, {Reason: "unknown"}, held, {Session: &pb.HeldSession{Type: "web"}}} {
+		m := pb.HeldValidationFromVTPool()
+		decodeInto(t, m, want)
+		m.ReturnToVTPool()
+	}
+}
+
+func decodeInto(t *testing.T, m, want proto.Message) {
+	t.Helper()
+	b, err := proto.Marshal(want)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := codec.Unmarshal(b, m); err != nil || !proto.Equal(m, want) {
+		t.Errorf("got %v, want %v (%v)", m, want, err)
+	}
+}
+
+func TestRequestsWithTooManyItemsAreNotDecoded(t *testing.T) {
+	item, err := proto.Marshal(&pb.FrameRequest{Ops: []*pb.Op{{Type: 1}}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	for items, want := range map[int]int{1 << 17: 1 << 17, 1<<17 + 1: 0} {
+		var q pb.FrameRequest
+		target := &codec.Target{Message: &q}
+		err := codec.GRPC{}.Unmarshal(mem.BufferSlice{mem.SliceBuffer(bytes.Repeat(item, items))}, target)
+		if err != nil || len(q.Ops) != want || (target.Err != nil) != (want == 0) {
+			t.Errorf("%d items: got %d and errors %v, %v; want %d", items, len(q.Ops), err, target.Err, want)
+		}
+	}
+}

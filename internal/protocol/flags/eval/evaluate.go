@@ -1,0 +1,323 @@
+package eval
+
+import (
+	"errors"
+	"fmt"
+	"iter"
+	"maps"
+	"sync"
+	"time"
+
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval/logic"
+)
+
+// Reasons, as OpenFeature names them.
+const (
+	ReasonStatic         = "STATIC"          // the flag has no rules, or is killed
+	ReasonTargetingMatch = "TARGETING_MATCH" // targeting, a rollout or an unmet prerequisite decided
+	ReasonDefault        = "DEFAULT"         // nothing decided
+	ReasonDisabled       = "DISABLED"
+	ReasonError          = "ERROR"
+)
+
+// Error codes, as OpenFeature names them.
+const (
+	CodeFlagNotFound   = "FLAG_NOT_FOUND"
+	CodeParseError     = "PARSE_ERROR" // flagd's code for a rule that fails, as on an operand of the wrong type
+	CodeInvalidContext = "INVALID_CONTEXT"
+	CodeGeneral        = "GENERAL"
+)
+
+// Result is the outcome of an evaluation. Without a Variant, callers use their own default. Value and Metadata are
+// shared and must not be changed.
+type Result struct {
+	Variant      string
+	Value        any    // bool, string, map[string]any, or the first of int64, uint64 and float64 that fits
+	JSON         string // of Value
+	Reason       string
+	ErrorCode    string
+	ErrorDetails string
+	Metadata     map[string]any // the set's metadata, overridden by the flag's
+}
+
+// Evaluate returns the variant of a flag for a context at a time. Values in the context count as their JSON would.
+func (s *Set) Evaluate(key string, context map[string]any, now time.Time) Result {
+	return s.evaluate(key, context, now, nil, nil)
+}
+
+// The budget of EvaluateAll starts at bulkSteps and grows with each flag, so expensive flags cannot make cheap ones fail.
+const bulkSteps, bulkStepsPerFlag = 25_000_000, 500
+
+// EvaluateAll yields the results of all flags, by key. The flags share a budget of steps. One that needs more than is left
+// fails.
+func (s *Set) EvaluateAll(context map[string]any, now time.Time) iter.Seq2[string, Result] {
+	return func(yield func(string, Result) bool) {
+		budget := bulkSteps
+		for item := range s.All(Flag, "") {
+			budget += bulkStepsPerFlag
+			if !yield(item.Key, s.evaluate(item.Key, context, now, nil, &budget)) {
+				return
+			}
+		}
+	}
+}
+
+// Explain is like Evaluate, and also returns the steps that led to the result, for people to read.
+func (s *Set) Explain(key string, context map[string]any, now time.Time) (Result, []string) {
+	r, trace := s.Trace(key, context, now)
+	return r, trace.Lines
+}
+
+// Trace is like Explain, and also returns which part of the flag decided.
+func (s *Set) Trace(key string, context map[string]any, now time.Time) (Result, logic.Trace) {
+	var trace logic.Trace
+	r := s.evaluate(key, context, now, &trace, nil)
+	last := fmt.Sprintf("result: variant %q (%s)", r.Variant, r.Reason)
+	if r.ErrorCode != "" {
+		trace.Decide("", 0)
+		last = fmt.Sprintf("result: the caller's default (%s: %s)", r.ErrorCode, r.ErrorDetails)
+	} else if r.Variant == "" {
+		last = fmt.Sprintf("result: the caller's default (%s)", r.Reason)
+	}
+	trace.Lines = append(trace.Lines, last)
+	return r, trace
+}
+
+var evaluations = sync.Pool{New: func() any { return new(evaluation) }}
+
+func (s *Set) evaluate(key string, context map[string]any, now time.Time, trace *logic.Trace, budget *int) Result {
+	item := s.Get(Name{Flag, key})
+	if item == nil {
+		return failure(CodeFlagNotFound, fmt.Sprintf("%s does not exist", Name{Flag, key}), s.Metadata())
+	}
+	metadata := s.metadataOf(item)
+	d, ok := item.fixed(trace)
+	if !ok {
+		e, _ := evaluations.Get().(*evaluation)
+		e.set, e.Library, e.Context, e.Now, e.OldSplit, e.Trace = s, e, context, now.Unix(), s.oldSplit(), trace
+		d = e.decideWithin(item.flag, budget)
+		err := e.Err()
+		*e = evaluation{}
+		evaluations.Put(e)
+		if err != nil {
+			return failure(codeOf(err), err.Error(), metadata)
+		}
+	}
+	if v := item.flag.variant(d.variant); v != nil {
+		return Result{Variant: v.name, Value: v.value, JSON: v.json, Reason: d.reason, Metadata: metadata}
+	}
+	if d.reason == ReasonDefault || d.reason == ReasonDisabled {
+		return Result{Reason: d.reason, Metadata: metadata}
+	}
+	if d.variant == "" {
+		return failure(CodeGeneral, "the result of the targeting rule is not the name of a variant", metadata)
+	}
+	return failure(CodeGeneral, fmt.Sprintf("%s has no variant %.64q", item.Name, d.variant), metadata)
+}
+
+func failure(code, details string, metadata map[string]any) Result {
+	return Result{Reason: ReasonError, ErrorCode: code, ErrorDetails: details, Metadata: metadata}
+}
+
+func codeOf(err error) string {
+	switch {
+	case errors.Is(err, logic.ErrLimit):
+		return CodeGeneral
+	case errors.Is(err, logic.ErrContext):
+		return CodeInvalidContext
+	}
+	return CodeParseError
+}
+
+// Metadata returns the metadata of the settings. It must not be changed.
+func (s *Set) Metadata() map[string]any {
+	if settings := s.Get(Name{Kind: Settings}); settings != nil {
+		return settings.metadata
+	}
+	return nil
+}
+
+// mergedMetadata caches the metadata of a flag's results for as long as the settings stay the same.
+type mergedMetadata struct {
+	settings *Item
+	values   map[string]any
+}
+
+// maxCachedMetadata keeps large settings from being stored once for every flag.
+const maxCachedMetadata = 8
+
+func (s *Set) metadataOf(item *Item) map[string]any {
+	settings := s.Get(Name{Kind: Settings})
+	switch {
+	case settings == nil || settings.metadata == nil:
+		return item.metadata
+	case item.metadata == nil:
+		return settings.metadata
+	}
+	if merged := item.flag.merged.Load(); merged != nil && merged.settings == settings {
+		return merged.values
+	}
+	values := maps.Clone(settings.metadata)
+	maps.Copy(values, item.metadata)
+	if len(settings.metadata) <= maxCachedMetadata {
+		item.flag.merged.Store(&mergedMetadata{settings, values})
+	}
+	return values
+}
+
+type decision struct{ variant, reason string }
+
+// fixed returns the decision of a flag, if it is the same for all contexts and times.
+func (it *Item) fixed(trace *logic.Trace) (d decision, ok bool) {
+	var why string
+	cause := "default"
+	switch f := it.flag; {
+	case it.Killed != "":
+		d, why, cause = decision{it.Killed, ReasonStatic}, "is killed", "kill"
+	case !f.enabled:
+		d, why, cause = decision{"", ReasonDisabled}, "is disabled", "state"
+	case f.targeting != nil || f.rollout != nil || len(f.prerequisites) > 0:
+		return d, false
+	case f.fallback == "":
+		d, why = decision{"", ReasonDefault}, "has no rules and no default variant"
+	default:
+		d, why = decision{f.fallback, ReasonStatic}, "has no rules and serves its default variant"
+	}
+	if trace != nil {
+		trace.Addf("%s %s", it.Name, why)
+		trace.Decide(cause, 0)
+	}
+	return d, true
+}
+
+// evaluation is the state of one call of Evaluate.
+type evaluation struct {
+	logic.Machine
+	set    *Set
+	served map[string]string // the variants of prerequisites, so that each is evaluated once
+	depth  int
+}
+
+// Rule implements logic.Library.
+func (e *evaluation) Rule(name string) *logic.Rule {
+	if segment := e.set.Get(Name{Segment, name}); segment != nil {
+		return segment.rule
+	}
+	return nil
+}
+
+// decideWithin is like decide, but takes its steps from a budget, unless that is nil.
+func (e *evaluation) decideWithin(f *flag, budget *int) decision {
+	if budget == nil {
+		return e.decide(f)
+	}
+	allowed := min(*budget, e.Left())
+	e.Spend(e.Left() - allowed)
+	d := e.decide(f)
+	*budget -= allowed - e.Left()
+	return d
+}
+
+func (e *evaluation) decide(f *flag) decision {
+	for i, p := range f.prerequisites {
+		if !e.meets(p) {
+			e.Trace.Decide("prerequisite", i+1)
+			return decision{f.off, ReasonTargetingMatch}
+		}
+	}
+	if f.targeting != nil {
+		if result := e.Run(f.targeting, f.key); result != nil {
+			if e.tracing() {
+				e.Trace.Addf("targeting chooses %s", logic.Describe(result))
+				e.Trace.Decide("rule", e.Trace.Branch(f.targeting))
+			}
+			name, _ := logic.Name(result)
+			return decision{name, ReasonTargetingMatch}
+		}
+		if e.tracing() {
+			e.Trace.Addf("targeting chooses no variant")
+		}
+	}
+	if f.rollout != nil {
+		if name := e.rollOut(f); name != "" {
+			e.Trace.Decide("rollout", 0)
+			return decision{name, ReasonTargetingMatch}
+		}
+	}
+	e.Trace.Decide("default", 0)
+	return decision{f.fallback, ReasonDefault}
+}
+
+func (e *evaluation) tracing() bool { return e.Trace != nil && e.Err() == nil }
+
+func (e *evaluation) meets(p prerequisite) bool {
+	if !e.tracing() {
+		return e.variantOf(p.flag) == p.variant
+	}
+	e.Trace.Addf("prerequisite: flag %q must serve %q", p.flag, p.variant)
+	e.Trace.Indent++
+	got := e.variantOf(p.flag)
+	switch {
+	case e.Err() != nil:
+		e.Trace.Addf("flag %q fails", p.flag)
+	case got == p.variant:
+		e.Trace.Addf("met: flag %q serves %q", p.flag, got)
+	case got == "":
+		e.Trace.Addf("not met: flag %q serves no variant", p.flag)
+	default:
+		e.Trace.Addf("not met: flag %q serves %.64q", p.flag, got)
+	}
+	e.Trace.Indent--
+	return got == p.variant
+}
+
+// variantOf evaluates a prerequisite. It does not rely on Check, because a set may come from a file.
+func (e *evaluation) variantOf(key string) string {
+	if e.depth == maxChain {
+		e.Fail(logic.ErrLimit)
+	}
+	item := e.set.Get(Name{Flag, key})
+	if !e.Spend(1) || item == nil {
+		return ""
+	}
+	if d, ok := item.fixed(e.Trace); ok {
+		return d.variant
+	}
+	name, ok := e.served[key]
+	if !ok {
+		e.depth++
+		name = e.decide(item.flag).variant
+		e.depth--
+		if e.served == nil {
+			e.served = map[string]string{}
+		}
+		e.served[key] = name
+	}
+	return name
+}
+
+// rollOut returns the variant that a flag's rollout chooses, if any.
+func (e *evaluation) rollOut(f *flag) string {
+	r := f.rollout
+	buckets := r.buckets(e.Now)
+	if e.tracing() {
+		e.Trace.Addf("the rollout of %q is at %g%%", r.variant, float64(buckets)/bucketsPerPercent)
+	}
+	if buckets == rolloutBuckets {
+		return r.variant
+	}
+	bucket, ok := e.Bucket(r.by, f.key, rolloutBuckets)
+	if !ok {
+		if e.tracing() {
+			e.Trace.Addf("the context has no value to bucket by, so it is included only at 100%%")
+		}
+		return ""
+	}
+	if e.tracing() {
+		e.Trace.Addf("the context is included from %g%%", float64(bucket+1)/bucketsPerPercent)
+	}
+	if bucket < buckets {
+		return r.variant
+	}
+	return f.fallback
+}

@@ -1,0 +1,137 @@
+// Package eval validates, compiles and evaluates feature flags. The SDK and the server share it, so both give the same
+// answers. docs/flag-rules.md describes the definitions.
+package eval
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval/jsonvalue"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval/logic"
+)
+
+// Kind is the kind of an item.
+type Kind string
+
+// The kinds of items.
+const (
+	Flag     Kind = "flag"
+	Segment  Kind = "segment"
+	Settings Kind = "settings"
+)
+
+// Name identifies an item in a set. The key of the settings is empty.
+type Name struct {
+	Kind Kind
+	Key  string
+}
+
+func (n Name) String() string {
+	if n.Key == "" {
+		return string(n.Kind)
+	}
+	return fmt.Sprintf("%s %.*q", n.Kind, maxKeyBytes, n.Key)
+}
+
+// Error is a mistake in a definition, a document or a context.
+type Error struct {
+	Name         Name   // zero if the mistake is not in one item
+	Line, Column int    // from 1; 0 if the text is not known
+	Pointer      string // JSON pointer into the text that was parsed; from Check, into the item's definition
+	Message      string
+}
+
+func (e *Error) Error() string {
+	parts := []string{e.Name.String(), "", fmt.Sprintf("%.1024s", e.Pointer), e.Message}
+	if e.Line > 0 {
+		parts[1] = fmt.Sprintf("line %d, column %d", e.Line, e.Column)
+	}
+	return strings.Join(slices.DeleteFunc(parts, func(s string) bool { return s == "" }), ": ")
+}
+
+// located converts a mistake in text to an *Error with a line.
+func located(name Name, text []byte, err error) error {
+	e := &Error{Name: name, Message: err.Error()}
+	if at, ok := errors.AsType[*jsonvalue.Error](err); ok {
+		e.Pointer, e.Line, e.Column = at.Pointer, at.Line, at.Column
+	}
+	if e.Line == 0 {
+		e.Line, e.Column = jsonvalue.Locate(text, e.Pointer)
+	}
+	return e
+}
+
+// Item is a compiled definition, made by Parse or ParseDocument. It must not change once it is in a Set; to set
+// another Revision or Killed, copy the struct.
+type Item struct {
+	Name
+	JSON     string // canonical: compact, with sorted keys and flagd's field names
+	Revision uint32
+	Killed   string // the variant that the kill switch serves, if it is on
+
+	notes    *notes // nil if empty
+	metadata map[string]any
+	uses     []use
+	memory   int // see Set.Memory
+
+	flag     *flag       // of a flag
+	rule     *logic.Rule // of a segment
+	oldSplit bool        // of the settings
+	timed    bool        // whether it reads the time
+}
+
+type notes struct {
+	description string
+	owners      []string
+}
+
+// use is a reference to another item.
+type use struct {
+	Name
+	pointer string
+}
+
+// Uses returns the segments and prerequisites that the item refers to directly.
+func (it *Item) Uses() (names []Name) {
+	for _, u := range it.uses {
+		names = append(names, u.Name)
+	}
+	return names
+}
+
+// OffVariant returns the variant for kills and unmet prerequisites, or "" if there is none.
+func (it *Item) OffVariant() string {
+	if it.flag == nil {
+		return ""
+	}
+	return it.flag.off
+}
+
+// Variants returns the sorted names of a flag's variants.
+func (it *Item) Variants() (names []string) {
+	if it.flag != nil {
+		for _, v := range it.flag.variants {
+			names = append(names, v.name)
+		}
+	}
+	return names
+}
+
+// Owners returns the people or teams that are responsible for the item.
+func (it *Item) Owners() []string { return slices.Clone(cmp.Or(it.notes, &notes{}).owners) }
+
+// Description returns the item's description.
+func (it *Item) Description() string { return cmp.Or(it.notes, &notes{}).description }
+
+// Enabled reports whether the item is a flag in the state ENABLED, killed or not.
+func (it *Item) Enabled() bool { return it.flag != nil && it.flag.enabled }
+
+// definition returns a new copy of the item's fields.
+func (it *Item) definition() map[string]any {
+	v, _ := jsonvalue.Parse([]byte(it.JSON), maxNesting) // it has been parsed before
+	fields, _ := v.(map[string]any)
+	return fields
+}

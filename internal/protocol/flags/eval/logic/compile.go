@@ -1,0 +1,255 @@
+// Package logic compiles and runs JsonLogic rules with flagd's additional operators. Where implementations of
+// JsonLogic differ, it follows the one in flagd for Go; docs/flag-rules.md lists the exceptions.
+//
+// Rules and results are values as package jsonvalue defines them.
+package logic
+
+import (
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval/jsonvalue"
+)
+
+// Rule is a compiled rule. It is immutable.
+type Rule struct {
+	root  node
+	Refs  []Ref // the first use of each shared rule
+	Timed bool  // whether it may read the time itself, apart from its Refs
+}
+
+// Ref is a use of a shared rule.
+type Ref struct{ Name, Pointer string }
+
+// node is a constant if op is nil, and an operation otherwise.
+type node struct {
+	op    *operator
+	value any // the constant, or what the compiler prepared for op
+	args  []node
+	bare  bool // the only argument was written without brackets
+}
+
+// operator has either lazy, which evaluates the arguments that it needs, or eager, which gets their values.
+type operator struct {
+	name  string
+	lazy  func(*Machine, *node) any
+	eager func(*Machine, *node, []any) any
+	min   int  // number of arguments
+	list  bool // an argument without brackets is ignored unless it is a list
+	test  bool // explanations show the outcome
+}
+
+var (
+	listOperator = &operator{eager: func(_ *Machine, _ *node, args []any) any { return slices.Clone(args) }}
+	refOperator  = &operator{name: "$ref", lazy: (*Machine).ref}
+	keysOperator = &operator{lazy: (*Machine).inKeys}
+)
+
+var operators = named(map[string]*operator{
+	"var":           {lazy: (*Machine).variable},
+	"missing":       {eager: (*Machine).missing, test: true},
+	"missing_some":  {eager: (*Machine).missingSome, min: 2, test: true},
+	"if":            {lazy: (*Machine).choose},
+	"?:":            {lazy: (*Machine).choose},
+	"and":           {lazy: firstThatIs(false)},
+	"or":            {lazy: firstThatIs(true)},
+	"!":             {eager: is(false), test: true},
+	"!!":            {eager: is(true), test: true},
+	"==":            {eager: equality((*Machine).equal, true), test: true},
+	"!=":            {eager: equality((*Machine).equal, false), test: true},
+	"===":           {eager: equality((*Machine).identical, true), test: true},
+	"!==":           {eager: equality((*Machine).identical, false), test: true},
+	"<":             {eager: ordering((*Machine).less), test: true},
+	"<=":            {eager: ordering(func(m *Machine, a, b any) bool { return m.less(a, b) || m.equal(a, b) }), test: true},
+	">":             {eager: ordering(func(m *Machine, a, b any) bool { return m.less(b, a) }), test: true},
+	">=":            {eager: ordering(func(m *Machine, a, b any) bool { return m.less(b, a) || m.equal(a, b) }), test: true},
+	"+":             {eager: (*Machine).arithmetic},
+	"-":             {eager: (*Machine).arithmetic, list: true},
+	"*":             {eager: (*Machine).arithmetic, list: true},
+	"/":             {eager: (*Machine).arithmetic, list: true},
+	"%":             {eager: (*Machine).arithmetic, min: 2},
+	"abs":           {eager: (*Machine).abs},
+	"min":           {eager: extreme(number.less), list: true},
+	"max":           {eager: extreme(func(a, b number) bool { return b.less(a) }), list: true},
+	"cat":           {eager: func(m *Machine, _ *node, args []any) any { return string(m.join(args)) }},
+	"substr":        {eager: (*Machine).substr, min: 2},
+	"starts_with":   {eager: affix(strings.HasPrefix), min: 2, test: true},
+	"ends_with":     {eager: affix(strings.HasSuffix), min: 2, test: true},
+	"sem_ver":       {eager: (*Machine).semVer, min: 3, test: true},
+	"in":            {eager: (*Machine).in, min: 1, test: true},
+	"contains_all":  {eager: (*Machine).contains, test: true},
+	"contains_any":  {eager: (*Machine).contains, test: true},
+	"contains_none": {eager: (*Machine).contains, test: true},
+	"merge":         {eager: (*Machine).merge},
+	"set":           {eager: (*Machine).set, list: true},
+	"map":           {lazy: (*Machine).collect},
+	"filter":        {lazy: (*Machine).collect},
+	"reduce":        {lazy: (*Machine).reduce},
+	"all":           {lazy: (*Machine).quantify, min: 2},
+	"some":          {lazy: (*Machine).quantify, min: 2},
+	"none":          {lazy: (*Machine).quantify, min: 2},
+	"fractional":    {lazy: (*Machine).fractional, min: 1},
+})
+
+func named(table map[string]*operator) map[string]*operator {
+	for name, op := range table {
+		op.name = name
+	}
+	return table
+}
+
+// Operation splits a rule of the form {name: argument}.
+func Operation(rule any) (name string, argument any, ok bool) {
+	if object, _ := rule.(map[string]any); len(object) == 1 {
+		for name, argument = range object {
+			ok = true
+		}
+	}
+	return name, argument, ok
+}
+
+// AlwaysNull reports whether a rule is a sem_ver, starts_with or ends_with for which flagd gives null in any context,
+// because of its constants or the number of its arguments.
+func AlwaysNull(rule any) bool {
+	name, argument, _ := Operation(rule)
+	list, isList := argument.([]any)
+	if !isList || name != "sem_ver" && name != "starts_with" && name != "ends_with" {
+		return false
+	}
+	c := compiler{seen: map[string]bool{}}
+	args, err := c.each(list, "")
+	if err != nil {
+		return false
+	}
+	if name == "sem_ver" {
+		return checkSemVer(args, "") != nil
+	}
+	return len(args) != 2 || slices.ContainsFunc(args, func(n node) bool {
+		_, isString := n.value.(string)
+		return n.op == nil && !isString
+	})
+}
+
+// Compile compiles the rule found at a JSON pointer. Its errors are of type *jsonvalue.Error.
+func Compile(rule any, pointer string) (*Rule, error) {
+	c := compiler{seen: map[string]bool{}}
+	root, err := c.compile(rule, pointer)
+	if err != nil {
+		return nil, err
+	}
+	return &Rule{root: root, Refs: c.refs, Timed: c.timed}, nil
+}
+
+// Keys returns a rule that is true if an attribute is one of the keys, and else gives the result of otherwise, if any.
+func Keys(attribute string, keys []any, otherwise *Rule) *Rule {
+	variable := node{op: operators["var"], args: []node{{value: attribute}}, bare: true}
+	rule := &Rule{root: node{op: keysOperator, value: setOf(keys), args: []node{variable}}, Timed: ReadsBuiltins(attribute)}
+	if otherwise != nil {
+		rule.root = node{op: operators["or"], args: []node{rule.root, otherwise.root}}
+		rule.Refs, rule.Timed = otherwise.Refs, rule.Timed || otherwise.Timed
+	}
+	return rule
+}
+
+type compiler struct {
+	refs  []Ref
+	seen  map[string]bool
+	timed bool
+}
+
+func (c *compiler) compile(rule any, pointer string) (node, error) {
+	if name, argument, ok := Operation(rule); ok {
+		return c.operation(name, argument, jsonvalue.Member(pointer, name))
+	}
+	switch rule := rule.(type) {
+	case []any:
+		args, err := c.each(rule, pointer)
+		if err != nil || slices.ContainsFunc(args, func(n node) bool { return n.op != nil }) {
+			return node{op: listOperator, args: args}, err
+		}
+	case map[string]any:
+		for _, key := range slices.Sorted(maps.Keys(rule)) {
+			if operators[key] != nil || key == refOperator.name {
+				return node{}, jsonvalue.Errorf(pointer, `the operator %q must be alone in its object; combine rules with "and" or "or"`, key)
+			}
+		}
+	}
+	return node{value: rule}, nil
+}
+
+func (c *compiler) each(rules []any, pointer string) (nodes []node, err error) {
+	nodes = make([]node, len(rules))
+	for i, rule := range rules {
+		if nodes[i], err = c.compile(rule, jsonvalue.Element(pointer, i)); err != nil {
+			return nil, err
+		}
+	}
+	return nodes, nil
+}
+
+func (c *compiler) operation(name string, argument any, pointer string) (n node, err error) {
+	if name == refOperator.name {
+		return c.ref(argument, pointer)
+	}
+	list, isList := argument.([]any)
+	_, _, computed := Operation(argument)
+	n = node{op: operators[name], bare: !isList}
+	switch {
+	case n.op == nil:
+		return n, jsonvalue.Errorf(pointer, "unknown operator %.64q", name)
+	case n.bare && n.op.lazy != nil && name != "var" && name != "fractional":
+		return n, jsonvalue.Errorf(pointer, "%q needs a list of arguments", name)
+	case !computed && len(list) < n.op.min:
+		return n, jsonvalue.Errorf(pointer, "%q needs a list of arguments, at least %d", name, n.op.min)
+	case isList:
+		n.args, err = c.each(list, pointer)
+	default:
+		n.args = make([]node, 1)
+		n.args[0], err = c.compile(argument, pointer)
+	}
+	if err != nil {
+		return n, err
+	}
+	switch {
+	case name == "var":
+		c.timed = c.timed || argument != FlagKey && ReadsBuiltins(argument)
+	case name == "in" && len(list) == 2:
+		const worthASet = 8
+		if elements, _ := list[1].([]any); len(elements) >= worthASet {
+			n.value = setOf(elements)
+		}
+	case name == "sem_ver" && isList:
+		err = checkSemVer(n.args, pointer)
+	case name == "fractional" && isList:
+		err = checkShares(n.args, pointer)
+	}
+	return n, err
+}
+
+func (c *compiler) ref(argument any, pointer string) (node, error) {
+	name, _ := argument.(string)
+	if name == "" {
+		return node{}, jsonvalue.Errorf(pointer, "$ref needs the name of a segment")
+	}
+	if !c.seen[name] {
+		c.seen[name] = true
+		c.refs = append(c.refs, Ref{name, pointer})
+	}
+	return node{op: refOperator, value: argument}, nil
+}
+
+type stringSet map[string]struct{}
+
+// setOf returns nil unless all elements are strings.
+func setOf(elements []any) stringSet {
+	set := make(stringSet, len(elements))
+	for _, element := range elements {
+		s, ok := element.(string)
+		if !ok {
+			return nil
+		}
+		set[s] = struct{}{}
+	}
+	return set
+}

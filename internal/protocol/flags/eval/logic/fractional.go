@@ -1,0 +1,144 @@
+package logic
+
+import (
+	"math"
+
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval/jsonvalue"
+)
+
+const maxTotalWeight = math.MaxInt32
+
+// Bucket returns the bucket, below total, in which fractional puts the value of by, or the targeting key if by is nil.
+// It reports false if there is nothing to hash.
+func (m *Machine) Bucket(by *Rule, flagKey any, total int64) (bucket int64, ok bool) {
+	m.start(flagKey)
+	var hash uint32
+	switch {
+	case by == nil:
+		hash, ok = m.hashTargetingKey()
+	case by.root.isCat():
+		hash, ok = m.hashCat(&by.root), true
+	default:
+		hash, ok = m.hashValue(m.eval(&by.root))
+	}
+	return scale(hash, total), ok
+}
+
+func scale(hash uint32, total int64) int64 { return int64(hash) * total >> 32 }
+
+func (n *node) isCat() bool { return n.op != nil && n.op.name == "cat" }
+
+func (m *Machine) fractional(n *node) any {
+	hash, shares, ok := m.splitArguments(n)
+	if _, isObject := m.data.(map[string]any); !ok || !isObject && !m.atTop() {
+		if m.tracing() {
+			m.Trace.Addf("fractional has no bucketing value or targetingKey to split by")
+		}
+		return nil
+	}
+	var total int64
+	for _, share := range shares {
+		_, weight, ok := m.share(share)
+		if total += weight; !ok || total > maxTotalWeight {
+			if m.tracing() {
+				m.Trace.Addf("fractional cannot use the share %s", Describe(share))
+			}
+			return nil
+		}
+	}
+	bucket, end := scale(hash, total), int64(0)
+	for _, share := range shares {
+		variant, weight, _ := m.share(share)
+		if end += weight; bucket < end {
+			if m.tracing() {
+				m.Trace.Addf("fractional puts the context in bucket %d of %d; %s has buckets %d to %d", bucket, total, Describe(variant), end-weight, end-1)
+			}
+			return variant
+		}
+	}
+	return nil
+}
+
+// splitArguments hashes the bucketing value of a fractional and returns the remaining arguments.
+func (m *Machine) splitArguments(n *node) (hash uint32, shares []any, ok bool) {
+	if n.args[0].isCat() {
+		return m.hashCat(&n.args[0]), m.push(n.args[1:]), true
+	}
+	args := m.arguments(n)
+	if len(args) == 0 {
+		return 0, nil, false
+	}
+	if _, isShare := args[0].([]any); isShare {
+		hash, ok = m.hashTargetingKey()
+		return hash, args, ok
+	}
+	hash, ok = m.hashValue(args[0])
+	return hash, args[1:], ok
+}
+
+// share reads [variant, weight]. A missing weight is 1, and a negative one is 0.
+func (m *Machine) share(v any) (variant any, weight int64, ok bool) {
+	pair, _ := v.([]any)
+	if len(pair) == 0 {
+		return nil, 0, false
+	}
+	variant = m.read(pair[0])
+	if len(pair) == 1 || pair[1] == nil {
+		return variant, 1, scalar(variant)
+	}
+	n, isNumber := asNumber(m.read(pair[1]))
+	if _, whole := n.magnitude(); !isNumber || !whole || n.f > maxTotalWeight {
+		return nil, 0, false
+	}
+	return variant, int64(max(n.f, 0)), scalar(variant)
+}
+
+// checkShares refuses constant arguments with which fractional can never choose.
+func checkShares(args []node, pointer string) error {
+	var m Machine
+	var total int64
+	for i, arg := range args {
+		if _, isShare := arg.value.([]any); arg.op != nil || i == 0 && !isShare {
+			continue
+		}
+		_, weight, ok := m.share(arg.value)
+		if total += weight; !ok || total > maxTotalWeight {
+			return jsonvalue.Errorf(jsonvalue.Element(pointer, i), "must be [variant, weight]; weights are whole numbers that add up to at most %d", maxTotalWeight)
+		}
+	}
+	return nil
+}
+
+func (m *Machine) hashTargetingKey() (uint32, bool) {
+	key, _ := m.lookup(TargetingKey).(string)
+	flag, _ := m.lookup(FlagKey).(string)
+	b := m.hashRoom[:0]
+	if m.OldSplit {
+		b = append(append(b, flag...), key...)
+	} else {
+		b = appendString(appendString(appendHead(b, cborList, 2), flag), key)
+	}
+	return murmur3(b), key != ""
+}
+
+// hashCat hashes the result of a cat without allocating a string for it.
+func (m *Machine) hashCat(cat *node) uint32 {
+	b := m.join(m.arguments(cat))
+	if !m.OldSplit {
+		b = appendString(m.hashRoom[:0], b)
+	}
+	return murmur3(b)
+}
+
+func (m *Machine) hashValue(v any) (uint32, bool) {
+	switch _, isList := v.([]any); {
+	case m.OldSplit && v == nil:
+		return m.hashTargetingKey()
+	case m.OldSplit:
+		s, ok := v.(string)
+		return murmur3(append(m.hashRoom[:0], s...)), ok
+	case v == nil || isList:
+		return 0, false
+	}
+	return murmur3(m.appendCBOR(m.hashRoom[:0], v)), true
+}

@@ -1,0 +1,45 @@
+package eval
+
+import "github.com/holdfastdb/holdfast/internal/protocol/flags/eval/logic"
+
+// The approximate bytes of a small Go map, and of a member, an element or a node of a rule.
+const objectMemory, elementMemory = 320, 64
+
+// Memory estimates the bytes that the items occupy. The size of their JSON says little about that: five bytes make a map.
+func (s *Set) Memory() int64 {
+	if s == nil {
+		return 0
+	}
+	return s.memory
+}
+
+// valueMemory estimates the bytes of a parsed value, without the text of its strings.
+func valueMemory(v any) (bytes int) {
+	switch v := v.(type) {
+	case []any:
+		for _, element := range v {
+			bytes += elementMemory + valueMemory(element)
+		}
+	case map[string]any:
+		bytes = objectMemory
+		for _, member := range v {
+			bytes += elementMemory + valueMemory(member)
+		}
+	}
+	return bytes
+}
+
+// ruleMemory is like valueMemory for a rule, whose operations are not kept as maps.
+func ruleMemory(rule any) (bytes int) {
+	if _, argument, ok := logic.Operation(rule); ok {
+		return elementMemory + ruleMemory(argument)
+	}
+	list, ok := rule.([]any)
+	if !ok {
+		return valueMemory(rule)
+	}
+	for _, element := range list {
+		bytes += elementMemory + ruleMemory(element)
+	}
+	return bytes
+}

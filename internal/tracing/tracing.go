@@ -1,0 +1,131 @@
+// Package tracing records the OpenTelemetry spans of a node. docs/tracing.md lists them.
+//
+// Frames and log entries serve many requests at once. So a context does not have one current span, but a list of
+// callers, and each step of the work is recorded once for each of them.
+//
+// Spans have only fixed names and numbers. In particular, they have no error messages, which may quote user data.
+package tracing
+
+import (
+	"context"
+	"time"
+
+	"go.opentelemetry.io/otel/attribute"
+	"go.opentelemetry.io/otel/codes"
+	"go.opentelemetry.io/otel/trace"
+)
+
+// MaxCallers limits the callers of a context, and the links of an entry.
+const MaxCallers = 128
+
+const (
+	keyShard    = attribute.Key("holdfast.shard")
+	keyProtocol = attribute.Key("holdfast.protocol")
+	keyCode     = attribute.Key("holdfast.code")
+	keyIndex    = attribute.Key("holdfast.entry.index")
+	keyCommands = attribute.Key("holdfast.entry.commands")
+)
+
+// Tracer records spans. A nil Tracer records nothing.
+type Tracer struct{ requests, steps trace.Tracer }
+
+// New returns a tracer. The sampler of requests decides which requests are traced. steps records the work for these
+// requests, and must sample everything.
+func New(requests, steps trace.TracerProvider) *Tracer {
+	const scope = "github.com/holdfastdb/holdfast/internal/tracing"
+	return &Tracer{requests.Tracer(scope), steps.Tracer(scope)}
+}
+
+// Callers are the sampled spans for which work is done.
+type Callers []trace.SpanContext
+
+type callersKey struct{}
+
+// Context returns a context for work on behalf of the callers. Without callers, it returns ctx.
+func (c Callers) Context(ctx context.Context) context.Context {
+	if len(c) == 0 {
+		return ctx
+	}
+	return context.WithValue(ctx, callersKey{}, c[:min(len(c), MaxCallers)])
+}
+
+// Callers returns the callers of a context. They must not be changed.
+func (t *Tracer) Callers(ctx context.Context) Callers {
+	if t == nil {
+		return nil
+	}
+	c, _ := ctx.Value(callersKey{}).(Callers)
+	return c
+}
+
+// Step is a part of the work, with a span for each caller. It is nil if there are no callers.
+type Step []trace.Span
+
+// Step starts a step in a shard.
+func (t *Tracer) Step(ctx context.Context, name string, shard uint32) Step {
+	var s Step
+	for _, caller := range t.Callers(ctx) {
+		_, span := t.steps.Start(under(caller), name, trace.WithAttributes(keyShard.Int64(int64(shard))))
+		s = append(s, span)
+	}
+	return s
+}
+
+func under(parent trace.SpanContext) context.Context {
+	return trace.ContextWithSpanContext(context.Background(), parent)
+}
+
+// Context returns a context whose steps are children of this one.
+func (s Step) Context(ctx context.Context) context.Context {
+	var c Callers
+	for _, span := range s {
+		c = append(c, span.SpanContext())
+	}
+	return c.Context(ctx)
+}
+
+// End ends the step. It only records whether err is nil.
+func (s Step) End(err error) {
+	for _, span := range s {
+		end(span, err != nil)
+	}
+}
+
+func end(span trace.Span, failed bool) {
+	if failed {
+		span.SetStatus(codes.Error, "")
+	}
+	span.End()
+}
+
+// Entry describes a log entry on its leader. If the entry was not applied, Index, Committed and Applied are zero.
+type Entry struct {
+	Shard                        uint32
+	Index                        uint64
+	Commands                     int
+	Proposed, Committed, Applied time.Time
+}
+
+// Entry records a log entry as a trace of its own. The entry and the spans that wait for it link to each other.
+func (t *Tracer) Entry(e Entry, waiting Step) {
+	if len(waiting) == 0 {
+		return
+	}
+	links := make([]trace.Link, min(len(waiting), MaxCallers))
+	for i := range links {
+		links[i].SpanContext = waiting[i].SpanContext()
+	}
+	ctx, entry := t.steps.Start(context.Background(), "entry", trace.WithTimestamp(e.Proposed), trace.WithLinks(links...),
+		trace.WithAttributes(keyShard.Int64(int64(e.Shard)), keyCommands.Int(e.Commands)))
+	for _, span := range waiting {
+		span.AddLink(trace.Link{SpanContext: entry.SpanContext()})
+	}
+	if e.Index != 0 {
+		entry.SetAttributes(keyIndex.Int64(int64(e.Index)))
+		_, replicate := t.steps.Start(ctx, "replicate", trace.WithTimestamp(e.Proposed))
+		replicate.End(trace.WithTimestamp(e.Committed))
+		_, apply := t.steps.Start(ctx, "apply", trace.WithTimestamp(e.Committed))
+		apply.End(trace.WithTimestamp(e.Applied))
+	}
+	end(entry, e.Index == 0)
+}

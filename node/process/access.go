@@ -1,0 +1,106 @@
+package process
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/netip"
+	"os"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"github.com/holdfastdb/holdfast/rpc"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// needsCredentials reports whether the callers of a listener need credentials. Their own address does not matter, because
+// it may be that of a proxy.
+func (c *Config) needsCredentials(l net.Listener) bool {
+	at, err := netip.ParseAddrPort(l.Addr().String())
+	return c.Auth || err != nil || !at.Addr().IsLoopback()
+}
+
+// auth returns which callers need credentials. beanstalk may be nil.
+func (c *Config) auth(grpc, http, beanstalk net.Listener) (rpc.Auth, error) {
+	if beanstalk != nil && c.needsCredentials(beanstalk) && c.BeanstalkKeyFile == "" && len(c.Anonymous) == 0 {
+		return rpc.Auth{}, errors.New("clients of beanstalkd cannot send credentials: pass an API key for them with --beanstalk-key-file")
+	}
+	if len(c.Anonymous) > 0 {
+		c.Node.Logger.Warn("callers without a credential have the grants of --anonymous", "grants", fmt.Sprint(c.Anonymous))
+	}
+	return rpc.Auth{GRPC: c.needsCredentials(grpc), HTTP: c.needsCredentials(http), Anonymous: c.Anonymous}, nil
+}
+
+// NeedsCredentials reports whether callers of the gRPC or HTTP listener need credentials.
+func (p *Process) NeedsCredentials() bool { return p.auth.GRPC || p.auth.HTTP }
+
+// beanstalkPrincipal returns the function that finds the principal of the beanstalk listener l.
+func (p *Process) beanstalkPrincipal(cfg *Config, l net.Listener) func(context.Context) (*access.Principal, error) {
+	if cfg.BeanstalkKeyFile != "" {
+		return (&keyFile{path: cfg.BeanstalkKeyFile, server: p.server, log: p.log}).principal
+	}
+	required := cfg.needsCredentials(l)
+	return func(ctx context.Context) (*access.Principal, error) {
+		return p.server.Identify(ctx, access.Credential{}, required)
+	}
+}
+
+// keyFileInterval is how long the contents of a key file are used before it is read again.
+const keyFileInterval = time.Second
+
+// keyFile is a file with an API key. It may be missing at the start, because keys are created in a running cluster.
+type keyFile struct {
+	path    string
+	server  *rpc.Server
+	log     *slog.Logger
+	last    atomic.Pointer[keyReading]
+	failing atomic.Bool
+}
+
+type keyReading struct {
+	key string
+	err error
+	at  time.Time
+}
+
+func (f *keyFile) read() *keyReading {
+	if r := f.last.Load(); r != nil && time.Since(r.at) < keyFileInterval {
+		return r
+	}
+	text, err := os.ReadFile(f.path)
+	r := &keyReading{key: strings.TrimSpace(string(text)), at: time.Now()}
+	if err != nil {
+		r.err = serve.Errorf(serve.Unauthenticated, "%v", err)
+	} else if r.key == "" {
+		r.err = serve.Errorf(serve.Unauthenticated, "the file is empty")
+	}
+	f.last.Store(r)
+	return r
+}
+
+// principal returns the principal of the key. It is valid only while the file has that key.
+func (f *keyFile) principal(ctx context.Context) (_ *access.Principal, err error) {
+	defer func() {
+		if !f.failing.Swap(err != nil) && err != nil {
+			f.log.Warn("beanstalk commands are refused: check --beanstalk-key-file", "error", err)
+		}
+	}()
+	r := f.read()
+	if r.err != nil {
+		return nil, r.err
+	}
+	p, err := f.server.Identify(ctx, access.Credential{Token: r.key}, true)
+	if serve.KindOf(err) == serve.Exhausted { // the key has failed many times
+		err = serve.Errorf(serve.Unauthenticated, "%v", err)
+	}
+	if err != nil {
+		return nil, err
+	}
+	bound := *p
+	bound.Valid = func() bool { return f.read().key == r.key && (p.Valid == nil || p.Valid()) }
+	return &bound, nil
+}

@@ -1,0 +1,239 @@
+package process_test
+
+import (
+	"cmp"
+	"crypto/rand"
+	"encoding/base64"
+	"encoding/hex"
+	"fmt"
+	"io"
+	"log/slog"
+	"net/http"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/types/known/emptypb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/admin/audit"
+	"github.com/holdfastdb/holdfast/node/process"
+	"github.com/holdfastdb/holdfast/rpc/security/keys"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// Every planted secret and personal value contains one of these.
+const canary, canaryIP, canaryNumber = "canary", "203.0.113.77", "770077007700"
+
+// planted are requests: method, path, body, and the beginning of the status if it is an error. $NAME is the last value of
+// that field in a response.
+const planted = `POST /api/v1/flags/shop/none/guard {"message":"canary"} 404
+PUT /api/v1/flag-webhooks/shop/chat {"url":"http://127.0.0.1:1/canary?token=canary","secret":"whsec_canarycanarycanarycanarycanaryAA"}
+PUT /api/v1/logout-receivers/chat {"url":"http://127.0.0.1:1/canary?token=canary"}
+POST /api/v1/keys {"name":"ci","grants":["read"]}
+POST /api/v1/keys/ci/rotate {}
+POST /api/v1/policies {"name":"api","rate_limit":1,"time_window":60,"description":"canary"}
+PUT /api/v1/policies/api/clients {"client_ids":["canary"]}
+POST /api/v1/ratelimit/check {"client_id":"canary","api_key":"canary","ip":"203.0.113.77","resource":"/canary"}
+POST /api/v1/ratelimit/check {"client_id":"canary"}
+POST /api/v1/ratelimit/reset {"client_id":"canary","api_key":"canary","ip":"203.0.113.77"}
+POST /api/v1/policies:importEnvoy {"yaml":"domain: edge\ndescriptors:\n- key: user\n  rate_limit: {unit: day, requests_per_unit: 9}\n- key: ip\n  value: 203.0.113.77"}
+POST /json {"domain":"edge","descriptors":[{"entries":[{"key":"user","value":"canary"}]}]}
+POST /api/v1/sessions {"user_id":"canary","ip":"203.0.113.77","remember_me":true,"device":{"name":"canary"},"attributes":{"canary":"canary"}}
+POST /api/v1/sessions/validate {"token":"$token","ip":"198.51.100.1"}
+POST /api/v1/sessions/refresh {"refresh_token":"$refresh_token"}
+GET /api/v1/sessions/$session_id
+GET /api/v1/policies/$token  404
+DELETE /api/v1/keys/$secret  4
+DELETE /api/v1/logins/hfc_canarycanarycanary  404
+GET /api/v1/sessions?user_id=canary&ip_range=203.0.113.77/32
+DELETE /api/v1/sessions/$session_id
+POST /api/v1/links {"alias":"sale","long_url":"https://a.example/canary","user_id":"canary","title":"canary","password":"canary-canary"}
+PATCH /api/v1/links/sale {"long_url":"https://a.example/?canary","password":"canary-again","tags":["canary"],"utm":{"term":"canary"}}
+GET /api/v1/links:export?text=canary
+POST /sale?canary password=canary 4
+GET /canary  404
+DELETE /api/v1/links/sale
+PUT /api/v1/segments/shop/beta {"keys":["canary"],"rule":{"==":[{"var":"id"},770077007700]}}
+PUT /api/v1/flags/shop/cart {"state":"ENABLED","variants":{"on":{"canary":"canary"}},"defaultVariant":"on"}
+PUT /api/v1/flags/shop/cart {"state":"ENABLED","variants":{"on":{"state":"canary"}},"defaultVariant":"on","targeting":{"if":[{"in":[{"var":"email"},["canary"]]},"on",null]}}
+POST /ofrep/v1/evaluate/flags/cart {"context":{"targetingKey":"canary","email":"canary"}}
+POST /ofrep/v1/evaluate/flags/cart {"context":canary} 400
+POST /api/v1/protections {"kind":"flag","pattern":"*"}
+PUT /api/v1/flags/shop/cart {"state":"ENABLED","variants":{"on":"canary"},"defaultVariant":"on"} 409
+PUT /api/v1/schedules/daily {"cron":"0 3 * * *","task":{"queue":"mail","type":"send","payload":"canary","requires":{"name":"canary"}}}
+POST /api/v1/queues/mail/tasks {"type":"send","payload":{"to":"canary"},"unique_key":"canary","group":"canary"}
+POST /api/v1/lease {"queues":["mail"],"worker_id":"canary"}
+POST /api/v1/tasks/$task_id/fail {"lease_token":"$lease_token","error":"canary","permanent":true}
+GET /api/v1/tasks/$task_id
+POST /api/v1/queues/mail/dead/redrive {"error_contains":"canary"}
+GET /api/v1/audit?subject=canary`
+
+// publicFields are the names and settings that records and metrics may show.
+var publicFields = strings.Fields(`action algorithm alias area audience backup_id calendar clear control cron domain env envs grants id ip_binding issuer
+	job_id key key_id kind metrics name node on_burst on_device_change on_limit on_network_change on_two_networks on_unavailable operation
+	outcome owner pattern policy_id project protocol queue rate_policy reason reasons scope service short_code split state task_id task_ids
+	time_zone to_env type types variant who zone`)
+
+// plant sets all texts of a message.
+func plant(m protoreflect.Message, depth int) {
+	for i := range m.Descriptor().Fields().Len() {
+		f := m.Descriptor().Fields().Get(i)
+		v := protoreflect.ValueOfString(canary)
+		switch {
+		case f.IsMap() || f.Message() != nil && depth == 0:
+			continue
+		case f.Message() != nil:
+			if v = m.NewField(f); f.IsList() {
+				v = v.List().NewElement()
+			}
+			plant(v.Message(), depth-1)
+		case f.Kind() == protoreflect.BytesKind:
+			v = protoreflect.ValueOfBytes([]byte(canary))
+		case f.Kind() != protoreflect.StringKind:
+			continue
+		case slices.Contains(publicFields, string(f.Name())):
+			v = protoreflect.ValueOfString("public")
+		}
+		if f.IsList() {
+			m.Mutable(f).List().Append(v)
+		} else {
+			m.Set(f, v)
+		}
+	}
+}
+
+func (g *guarded) withCanaries(method, path, body, key string) (status int, answer string) {
+	q, err := http.NewRequestWithContext(g.t.Context(), method, "http://"+g.HTTPAddr()+path, strings.NewReader(body))
+	if err != nil {
+		g.t.Fatal(err)
+	}
+	q.Header = http.Header{
+		"X-Api-Key": {key}, "Cookie": {canary}, "User-Agent": {canary}, "Referer": {canary}, "X-Forwarded-For": {canaryIP},
+		"Idempotency-Key": {canary + rand.Text()}, "Flagd-Selector": {"flagSetId=shop"},
+		"Traceparent": {newTraceparent()}, "Tracestate": {"user=" + canary}, "Baggage": {"user=" + canary},
+	}
+	r, err := http.DefaultClient.Do(q)
+	if err != nil {
+		g.t.Fatal(err)
+	}
+	defer r.Body.Close()
+	text, _ := io.ReadAll(r.Body)
+	return r.StatusCode, string(text)
+}
+
+// plantOverHTTP sends the planted requests, also malformed and without the grant. It returns the secrets in the answers.
+func (g *guarded) plantOverHTTP(admin, tenant string) (secrets []string) {
+	form := regexp.MustCompile(`^(\S+) (\S+) ?(.*?)(?: (4\d*))?$`)
+	fields, values := regexp.MustCompile(`"(token|refresh_token|lease_token|secret|session_id|task_id)": ?"([^"]+)"`), []string(nil)
+	for line := range strings.SplitSeq(planted, "\n") {
+		q := form.FindStringSubmatch(strings.NewReplacer(values...).Replace(line))
+		status, answer := g.withCanaries(q[1], q[2], q[3], admin)
+		if want := cmp.Or(q[4], "2"); !strings.HasPrefix(fmt.Sprint(status), want) {
+			g.t.Errorf("%s: got %d %.300s, want a status that begins with %s", line, status, answer, want)
+		}
+		for _, f := range fields.FindAllStringSubmatch(answer, -1) {
+			if values = slices.Insert(values, 0, "$"+f[1], f[2]); f[1] != "task_id" {
+				secrets = append(secrets, f[2])
+			}
+		}
+		g.withCanaries(q[1], q[2], q[3], tenant)
+		g.withCanaries(q[1], q[2], canary+q[3], admin)
+	}
+	return secrets
+}
+
+// plantOverGRPC calls every unary method, also in a frame if it can be in one. Most of the requests are invalid.
+func (g *guarded) plantOverGRPC(key string) {
+	for _, op := range g.local.Operations() {
+		q, _, err := g.local.Request(op.Method)
+		if err != nil {
+			continue
+		}
+		plant(q.ProtoReflect(), 2)
+		g.overGRPC(op.Method, key, q, new(emptypb.Empty))
+		if request, _ := proto.Marshal(q); op.Number != 0 {
+			g.overGRPC(pb.Data_Frames_FullMethodName, key, &pb.FrameRequest{
+				Client: []byte(rand.Text()[:16]), Shard: 1, Seq: 1, Query: op.Number >= serve.FirstQuery,
+				Ops: []*pb.Op{{Type: uint32(op.Type), Method: uint32(op.Number), Request: request, Traceparent: canary}},
+			}, new(emptypb.Empty))
+		}
+	}
+}
+
+func (g *guarded) auditExport(key string) string {
+	cl, err := client.Dial(g.t.Context(), client.Config{Addrs: []string{g.GRPCAddr()}, APIKey: key})
+	if err != nil {
+		g.t.Fatal(err)
+	}
+	defer cl.Close()
+	var b strings.Builder
+	for r, err := range cl.Audit().Records(g.t.Context(), &audit.Filter{}) {
+		if err != nil {
+			g.t.Fatal(err)
+		}
+		fmt.Fprintln(&b, r.Operation, r.Target, r.Outcome, r)
+	}
+	return b.String()
+}
+
+func TestSecretsAndPersonalValuesReachNoLogMetricSpanOrAuditRecord(t *testing.T) {
+	var log journal
+	spans := newCollector(t)
+	g := startGuarded(t, func(c *process.Config) {
+		c.Auth, c.Beanstalk = false, "127.0.0.1:0"
+		c.Node.Tracer = spans.Tracer("n1", "")
+		c.Node.Logger = slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelDebug}))
+	})
+	admin, tenant, wrong := g.key("admin"), g.key("admin:*:other/*"), keys.Generate()
+	secrets := append(g.plantOverHTTP(admin, tenant), admin, tenant, wrong, canary, canaryIP, canaryNumber,
+		hex.EncodeToString([]byte(canary)), base64.StdEncoding.EncodeToString([]byte(canary)), base64.StdEncoding.EncodeToString([]byte(`"canar`)))
+	for _, command := range []string{"put 0 0 9 6\r\ncanary", "peek-ready", "pause-tube default 1", "put 0 0 9 2\r\ncanary", canary} {
+		firstLine(t, g.BeanstalkAddr(), command+"\r\n")
+	}
+	g.plantOverGRPC(admin)
+	g.plantOverGRPC(tenant)
+	g.want("401", "GET /metrics", wrong)
+	g.want("401", "GET /metrics", "hfk_"+canary)
+	for _, addr := range []string{g.HTTPAddr(), g.GRPCAddr()} {
+		firstLine(t, addr, strings.Repeat(canary, 9)+"\r\n\r\n")
+	}
+	_, metrics := g.withCanaries("GET", "/metrics", "", admin)
+	records := g.auditExport(admin)
+	if err := g.Close(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	all := log.text.String() + metrics + records + spans.text()
+	for _, part := range []string{
+		"level=INFO", `queue="mail"`, "Update sale OK", "Pause default OK", "GetTask default/", "PERMISSION_DENIED",
+		`"limits.Check"`, `"OFREP"`, `"frame"`, `"grpc"`, `"apply"`,
+	} {
+		if !strings.Contains(all, part) {
+			t.Errorf("the output lacks %q", part)
+		}
+	}
+	for line := range strings.Lines(all) {
+		if i := slices.IndexFunc(secrets, func(s string) bool { return strings.Contains(line, s) }); i >= 0 {
+			t.Errorf("%s is in: %s", secrets[i], line)
+		}
+	}
+}
+
+func TestInstalledKeysAndDenialsOfOFREPAreRecorded(t *testing.T) {
+	admin := keys.Generate()
+	g := startGuarded(t, func(c *process.Config) { c.Credentials.AdminKey = admin })
+	if _, err := keys.FirstAdminKey(t.Context(), g.local); err != nil { // waits until the key is stored
+		t.Fatal(err)
+	}
+	for _, grant := range []string{"read:links", "read:flags:other/*"} {
+		g.withCanaries("POST", "/ofrep/v1/evaluate/flags", "{}", g.key(grant))
+	}
+	want := regexp.MustCompile(`(?s)OFREP shop/default PERMISSION_DENIED.*OFREP  PERMISSION_DENIED.*InstallKey admin-\w+ OK`)
+	if got := g.auditExport(admin); !want.MatchString(got) || strings.Contains(got, admin) {
+		t.Errorf("got %s, want a match of %s and no secret", got, want)
+	}
+}

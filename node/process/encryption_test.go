@@ -1,0 +1,156 @@
+package process_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/node"
+	"github.com/holdfastdb/holdfast/node/process"
+	"github.com/holdfastdb/holdfast/node/shard"
+	"github.com/holdfastdb/holdfast/storage/crypt"
+	"github.com/holdfastdb/holdfast/storage/storagetest"
+)
+
+const plantedValue = "planted-Hf9rT1xNe5"
+
+// encryptedNode is a node that is restarted with different key rings.
+type encryptedNode struct {
+	t     *testing.T
+	dir   string
+	bolt  bool
+	ring  atomic.Pointer[storagetest.Ring]
+	saved atomic.Int64 // number of acknowledged values
+}
+
+// run starts the node, checks all acknowledged values, calls f while more are written, and stops the node. It returns
+// the error of the start.
+func (n *encryptedNode) run(ring storagetest.Ring, f func(*process.Process)) error {
+	t := n.t
+	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
+	defer cancel()
+	cfg := process.Config{GRPC: "127.0.0.1:0", HTTP: "127.0.0.1:0", Peer: "127.0.0.1:0", Node: node.Config{
+		Name: "n1", Zone: plantedValue, Dir: n.dir, Gossip: "127.0.0.1:0", Shards: 1, Replicas: 1, Bootstrap: true, BoltLog: n.bolt,
+		LogBytes: 64 << 10, Timing: shard.Timing{Heartbeat: 100 * time.Millisecond, Commit: 50 * time.Millisecond},
+	}}
+	if ring != nil {
+		n.ring.Store(&ring)
+		cfg.Node.Encryption = node.Encryption{Reload: 10 * time.Millisecond, Ring: func(context.Context) (crypt.Ring, error) { return n.ring.Load(), nil }}
+	}
+	p, err := process.Start(ctx, cfg)
+	if err != nil {
+		return err
+	}
+	defer func() {
+		if err := p.Close(ctx); err != nil {
+			t.Error(err)
+		}
+	}()
+	if err := p.WaitReady(ctx); err != nil {
+		t.Fatal(err)
+	}
+	cl, err := client.Dial(ctx, client.Config{Addrs: []string{p.GRPCAddr()}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = cl.Close() }()
+	store, value := cl.Sessions().Saved(), strings.Repeat(plantedValue, 200)
+	for i := range n.saved.Load() {
+		if got, _, err := store.Find(ctx, fmt.Sprint(i)); err != nil || string(got) != value {
+			t.Fatalf("value %d: got %d bytes, %v; want %d bytes", i, len(got), err, len(value))
+		}
+	}
+	var stop atomic.Bool
+	stopped := make(chan struct{})
+	go func() {
+		defer close(stopped)
+		for i := 0; i < 20 || !stop.Load(); i++ {
+			if err := store.Save(ctx, client.KeyOf(fmt.Sprint(n.saved.Load())), []byte(value), time.Now().Add(time.Hour)); err != nil {
+				t.Errorf("a write failed: %v", err)
+				return
+			}
+			n.saved.Add(1)
+		}
+	}()
+	defer func() { stop.Store(true); <-stopped }()
+	if f != nil {
+		f(p)
+	}
+	return nil
+}
+
+// reload changes the ring, and waits until the metrics have a line and more values were written.
+func (n *encryptedNode) reload(p *process.Process, ring storagetest.Ring, line string) {
+	n.t.Helper()
+	n.ring.Store(&ring)
+	enough := n.saved.Load() + 20
+	for end := time.Now().Add(time.Minute); time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
+		q, _ := http.NewRequestWithContext(n.t.Context(), http.MethodGet, "http://"+p.HTTPAddr()+"/metrics", nil)
+		a, err := http.DefaultClient.Do(q)
+		if err != nil {
+			n.t.Fatal(err)
+		}
+		text, _ := io.ReadAll(a.Body)
+		_ = a.Body.Close()
+		if strings.Contains(string(text), "\n"+line+"\n") && n.saved.Load() >= enough {
+			return
+		}
+	}
+	n.t.Fatalf("with the ring %v, writes stopped or the metrics never had %s", ring, line)
+}
+
+func TestADataDirectoryIsEncryptedAndRotatedUnderLoad(t *testing.T) {
+	for name, bolt := range map[string]bool{"pebble": false, "boltdb": true} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			n := &encryptedNode{t: t, dir: t.TempDir(), bolt: bolt}
+			planted := map[string]string{"state": plantedValue, "raft": plantedValue, "catalog": plantedValue, "node-key.pem": "PRIVATE KEY"}
+			err := n.run(nil, func(p *process.Process) {
+				planted["join-secret"] = p.Node.JoinSecret()
+				err := n.run(storagetest.Ring{1}, nil)
+				if _, missing := os.Stat(filepath.Join(n.dir, crypt.KeysFile)); err == nil || missing == nil {
+					t.Fatalf("a second node began to encrypt a directory that is in use: %v", err)
+				}
+			})
+			if err != nil {
+				t.Fatal(err)
+			}
+			for part, text := range planted {
+				if holders(t, filepath.Join(n.dir, part), []byte(text)) == nil {
+					t.Errorf("without encryption, the search finds nothing in %s", part)
+				}
+			}
+			err = n.run(storagetest.Ring{1}, func(p *process.Process) {
+				n.reload(p, storagetest.Ring{2}, "holdfast_encryption_reload_failed 1")
+				n.reload(p, storagetest.Ring{1, 2}, "holdfast_encryption_reload_failed 0")
+				n.reload(p, storagetest.Ring{2, 1}, `holdfast_encryption_key{key="2"} 1`)
+				n.reload(p, storagetest.Ring{3, 2}, `holdfast_encryption_key{key="3"} 1`)
+			})
+			if err != nil {
+				t.Fatal(err)
+			}
+			for _, text := range planted {
+				if files := holders(t, n.dir, []byte(text)); files != nil {
+					t.Errorf("%q is in %v", text, files)
+				}
+			}
+			for _, ring := range []storagetest.Ring{nil, {2, 1}} {
+				if err := n.run(ring, nil); !errors.Is(err, crypt.ErrMissingKey) || !strings.Contains(err.Error(), "with key 3") {
+					t.Errorf("start with the ring %v: got %v, want an error that names key 3", ring, err)
+				}
+			}
+			if err := n.run(storagetest.Ring{3}, nil); err != nil {
+				t.Error(err)
+			}
+		})
+	}
+}

@@ -1,0 +1,146 @@
+package process_test
+
+import (
+	"testing"
+
+	ratelimit "github.com/envoyproxy/go-control-plane/envoy/extensions/common/ratelimit/v3"
+	rls "github.com/envoyproxy/go-control-plane/envoy/service/ratelimit/v3"
+	typev3 "github.com/envoyproxy/go-control-plane/envoy/type/v3"
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/client/holdfasttest"
+)
+
+const (
+	envoyOK   = rls.RateLimitResponse_OK
+	envoyOver = rls.RateLimitResponse_OVER_LIMIT
+)
+
+// envoy is a client of the Envoy service, with the domain api.
+type envoy struct {
+	*testing.T
+	conn *grpc.ClientConn
+}
+
+func startEnvoy(t *testing.T, yaml string) envoy {
+	e := envoy{t, dial(t, holdfasttest.Start(t, 1))}
+	if _, err := pb.NewPoliciesClient(e.conn).ImportEnvoy(t.Context(), &pb.ImportEnvoyRequest{Yaml: yaml}); err != nil {
+		t.Fatal(err)
+	}
+	return e
+}
+
+func entry(key, value string) *ratelimit.RateLimitDescriptor {
+	return &ratelimit.RateLimitDescriptor{Entries: []*ratelimit.RateLimitDescriptor_Entry{{Key: key, Value: value}}}
+}
+
+func with(d *ratelimit.RateLimitDescriptor, hits uint64) *ratelimit.RateLimitDescriptor {
+	d.HitsAddend = wrapperspb.UInt64(hits)
+	return d
+}
+
+func (e envoy) ask(ds ...*ratelimit.RateLimitDescriptor) *rls.RateLimitResponse {
+	e.Helper()
+	r, err := rls.NewRateLimitServiceClient(e.conn).ShouldRateLimit(e.Context(), &rls.RateLimitRequest{Domain: "api", Descriptors: ds})
+	if err != nil {
+		e.Fatal(err)
+	}
+	return r
+}
+
+const users = `
+domain: api
+descriptors:
+  - {key: tokens, rate_limit: {unit: year, requests_per_unit: 1000}}
+  - {key: user, rate_limit: {unit: year, requests_per_unit: 10}}
+  - {key: once, rate_limit: {unit: year, requests_per_unit: 1}}
+`
+
+// A proxy may know the cost of a request only afterwards. It first asks with 0 hits, and reports the cost later.
+func TestEnvoyCanReportCostAfterRequest(t *testing.T) {
+	e := startEnvoy(t, users)
+	for i, want := range []rls.RateLimitResponse_Code{envoyOK, envoyOK, envoyOver, envoyOver} {
+		if r := e.ask(with(entry("tokens", "a"), 0)); r.OverallCode != want {
+			t.Errorf("request %d: got %v, want %v", i, r, want)
+		}
+		e.ask(with(entry("tokens", "a"), 700), with(entry("user", "a"), 1))
+	}
+	if r := e.ask(with(entry("user", "a"), 0)); r.Statuses[0].LimitRemaining != 9 {
+		t.Errorf("got %v, want 9 left because denied requests take nothing", r)
+	}
+}
+
+func TestEnvoyCanReturnHits(t *testing.T) {
+	e := startEnvoy(t, users)
+	e.ask(with(entry("user", "a"), 5))
+	back := with(entry("user", "a"), 5)
+	back.IsNegativeHits = true
+	if r := e.ask(back); r.OverallCode != envoyOK || r.Statuses[0].LimitRemaining != 10 {
+		t.Errorf("after returning all hits: got %v, want 10 left", r)
+	}
+	e.ask(with(entry("user", "a"), 100))
+	if r := e.ask(back); r.OverallCode != envoyOK || r.Statuses[0].LimitRemaining != 0 {
+		t.Errorf("after returning hits beyond the limit: got %v, want 0 left", r)
+	}
+}
+
+func TestUnusualEnvoyRequestsAreLimited(t *testing.T) {
+	e := startEnvoy(t, users)
+	own := func(limit *ratelimit.RateLimitDescriptor_RateLimitOverride) *ratelimit.RateLimitDescriptor {
+		d := entry("own", "x")
+		d.Limit = limit
+		return d
+	}
+	many := make([]*ratelimit.RateLimitDescriptor, 17)
+	for i := range many {
+		many[i] = entry("other", string(rune('a'+i)))
+	}
+	many[16] = entry("once", "many")
+	counted := make([]*ratelimit.RateLimitDescriptor, 40)
+	for i := range counted {
+		counted[i] = entry("once", string(rune('A'+i)))
+	}
+	for name, ds := range map[string][]*ratelimit.RateLimitDescriptor{
+		"a limit without a unit":        {own(&ratelimit.RateLimitDescriptor_RateLimitOverride{RequestsPerUnit: 1})},
+		"a limit for several units":     {own(&ratelimit.RateLimitDescriptor_RateLimitOverride{RequestsPerUnit: 1, Unit: typev3.RateLimitUnit_DAY, UnitMultiplier: wrapperspb.UInt32(300)})},
+		"a limit for too many units":    {own(&ratelimit.RateLimitDescriptor_RateLimitOverride{RequestsPerUnit: 1, Unit: typev3.RateLimitUnit_MONTH, UnitMultiplier: wrapperspb.UInt32(1<<32 - 1)})},
+		"seventeen descriptors":         many,
+		"forty descriptors with limits": counted,
+	} {
+		for i, want := range []rls.RateLimitResponse_Code{envoyOK, envoyOver} {
+			if r := e.ask(ds...); r.OverallCode != want || len(r.Statuses) != len(ds) {
+				t.Errorf("%s, request %d: got %v, want %v", name, i, r, want)
+			}
+		}
+	}
+	if r := e.ask(make([]*ratelimit.RateLimitDescriptor, 1000)...); r.OverallCode != envoyOver {
+		t.Errorf("1000 descriptors: got %v, want OVER_LIMIT", r)
+	}
+}
+
+// Envoy copies the bytes of headers without checking them.
+func TestEnvoyRequestsWithoutUTF8AreLimited(t *testing.T) {
+	e := startEnvoy(t, users)
+	valid, err := proto.Marshal(&rls.RateLimitRequest{Domain: "api", Descriptors: []*ratelimit.RateLimitDescriptor{entry("once", "ab")}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	at := len(valid) - 1
+	for i, last := range []byte{0xff, 0xff, 0xfe} {
+		valid[at] = last
+		var answer []byte
+		if err := e.conn.Invoke(t.Context(), "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit", valid, &answer, grpc.ForceCodec(rawBytes{})); err != nil {
+			t.Fatal(err)
+		}
+		var r rls.RateLimitResponse
+		if err := proto.Unmarshal(answer, &r); err != nil {
+			t.Fatal(err)
+		}
+		if want := []rls.RateLimitResponse_Code{envoyOK, envoyOver, envoyOK}[i]; r.OverallCode != want {
+			t.Errorf("request %d: got %v, want %v", i, &r, want)
+		}
+	}
+}

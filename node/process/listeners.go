@@ -1,0 +1,173 @@
+package process
+
+import (
+	"context"
+	"crypto/tls"
+	"fmt"
+	"net"
+	"net/netip"
+	"slices"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/holdfastdb/holdfast/rpc"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/servertls"
+	"github.com/holdfastdb/holdfast/rpc/security/strangers"
+)
+
+// TLS says which listeners use TLS. With the zero value, none does.
+type TLS struct {
+	servertls.Config
+	// Optional also accepts gRPC and HTTP without TLS.
+	Optional bool
+	// Plaintext names listeners that stay without TLS, as in ListenError.
+	Plaintext []string
+	// BeanstalkCertificates requires client certificates on the beanstalk listener, if it has TLS.
+	BeanstalkCertificates bool
+}
+
+// Secures reports whether a listener for clients uses TLS.
+func (t *TLS) Secures(listener string) bool {
+	return !slices.Contains(t.Plaintext, listener) && (t.Node.Cert != "" || listener == "redirect" && t.HasPublic())
+}
+
+// The maximum number of connections of strangers on the public listener, and on each other one.
+const maxVisitors, maxStrangers = 4096, 1024
+
+const useHTTPS = "HTTP/1.0 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: 42\r\n\r\nThis port uses TLS: connect with https://\n"
+
+// useTLS is an empty GOAWAY frame of HTTP/2 with the error INADEQUATE_SECURITY. The SDK recognizes it.
+const useTLS = "\x00\x00\x08\x07\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x0c"
+
+// guard puts limits and TLS in front of the servers.
+type guard struct {
+	cfg      *Config
+	certs    *servertls.Certificates
+	refusals *prometheus.CounterVec
+}
+
+// newGuard reads the certificates, and adds to cfg what follows from them.
+func newGuard(cfg *Config) (*guard, error) {
+	certs, err := servertls.Load(cfg.TLS.Config, cfg.Node.Logger)
+	if err != nil {
+		return nil, err
+	}
+	if leaf := certs.Leaf(); leaf != nil {
+		cfg.Hosts = slices.Concat(cfg.Hosts, leaf.DNSNames)
+	}
+	cfg.Node.CertificateExpiry, cfg.Links.TLS, cfg.Limits.Proxies = certs.Expiry, cfg.TLS.Secures("http"), cfg.Links.TrustedProxies
+	return &guard{cfg: cfg, certs: certs, refusals: prometheus.NewCounterVec(prometheus.CounterOpts{
+		Name: "holdfast_listener_refusals_total", Help: "Connections and requests that a limit or a failed TLS handshake has ended.",
+	}, []string{"listener", "reason"})}, nil
+}
+
+// watch reloads the certificates until Close.
+func (p *Process) watch(g *guard, metrics *rpc.Metrics) {
+	for _, c := range append(g.certs.Metrics(), g.refusals) {
+		metrics.Register(c)
+	}
+	host, _, _ := net.SplitHostPort(g.cfg.Node.GRPC)
+	if leaf := g.certs.Leaf(); leaf != nil && leaf.VerifyHostname(host) != nil {
+		p.log.Warn("SDKs will refuse the node's certificate, which lacks the advertised host: issue another, or change --advertise", "host", host)
+	}
+	ctx, stop := context.WithCancel(context.Background())
+	p.stopReload = stop
+	p.work.Go(func() { g.certs.Run(ctx) })
+}
+
+// protect returns the listener for a gRPC or HTTP server that may use the given number of files.
+func (g *guard) protect(name string, l net.Listener, files int) net.Listener {
+	port := servertls.Port{Optional: g.cfg.TLS.Optional, Refusal: useHTTPS}
+	places := min(max(files/4, 1), maxStrangers)
+	switch name {
+	case "peer": // package raftnet has its own TLS and its own limits for strangers
+		places = 0
+	case "grpc":
+		port.Config, port.Refusal = g.certs.Private(tls.VerifyClientCertIfGiven, "h2"), useTLS
+	case "http":
+		port.Config = g.certs.Private(tls.VerifyClientCertIfGiven, "http/1.1")
+	case "redirect":
+		port.Config, port.Optional, places = g.certs.Public(), false, min(files, maxVisitors)
+	}
+	if g.cfg.needsCredentials(l) {
+		l, files = g.limit(name, l, places), max(files-places, 1)
+	}
+	l = rpc.Bound(l, files)
+	if port.Config == nil || !g.cfg.TLS.Secures(name) {
+		return l
+	}
+	return g.secure(name, l, port)
+}
+
+func (g *guard) limit(name string, l net.Listener, places int) net.Listener {
+	return strangers.Listen(l, places, g.cfg.Limits, func(reason string) { g.refusals.WithLabelValues(name, reason).Inc() })
+}
+
+func (g *guard) secure(name string, l net.Listener, port servertls.Port) net.Listener {
+	port.Failed = g.refusals.WithLabelValues(name, "handshake").Inc
+	return g.certs.Listen(l, port)
+}
+
+// protectBeanstalk returns the listener for the beanstalk server, whose callers act as lent. They are strangers only
+// during the handshake.
+func (g *guard) protectBeanstalk(l net.Listener, files int, server *rpc.Server, lent func(context.Context) (*access.Principal, error)) net.Listener {
+	const name = "beanstalk"
+	l = g.limit(name, l, min(max(files/8, 1), maxStrangers))
+	if !g.cfg.TLS.Secures(name) {
+		return trusting{l}
+	}
+	auth := tls.NoClientCert
+	if g.cfg.TLS.BeanstalkCertificates {
+		auth = tls.RequireAndVerifyClientCert
+	}
+	admit := func(ctx context.Context, raw net.Conn, state tls.ConnectionState) (valid func() bool, _ error) {
+		if auth != tls.NoClientCert {
+			from, _ := netip.ParseAddrPort(raw.RemoteAddr().String()) // other networks than TCP have no address
+			caller, err := server.Identify(ctx, access.Credential{Certificate: state.VerifiedChains[0][0], Addr: from.Addr().Unmap()}, true)
+			if err == nil {
+				err = mayBorrow(ctx, caller, lent)
+			}
+			if err != nil {
+				return nil, err
+			}
+			valid = caller.Valid
+		}
+		trust(raw)
+		return valid, nil
+	}
+	return g.secure(name, l, servertls.Port{Config: g.certs.Private(auth), Admit: admit})
+}
+
+// mayBorrow returns an error if a caller would gain rights for queues by acting as lent.
+func mayBorrow(ctx context.Context, caller *access.Principal, lent func(context.Context) (*access.Principal, error)) error {
+	key, err := lent(ctx)
+	if err != nil {
+		return err
+	}
+	for _, g := range key.Grants {
+		if g.Area != access.Queues && g.Area != access.Everything {
+			continue
+		}
+		if g.Area = access.Queues; !caller.Covers(g) {
+			return fmt.Errorf("the client certificate lacks the grant %v of the beanstalk key", g)
+		}
+	}
+	return nil
+}
+
+// trusting is a listener whose callers need no credential.
+type trusting struct{ net.Listener }
+
+// Accept implements net.Listener.
+func (l trusting) Accept() (net.Conn, error) {
+	c, err := l.Listener.Accept()
+	trust(c)
+	return c, err
+}
+
+func trust(c net.Conn) {
+	if stranger, ok := c.(*strangers.Conn); ok {
+		stranger.Trust()
+	}
+}

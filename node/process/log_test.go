@@ -1,0 +1,64 @@
+package process_test
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"net"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/holdfastdb/holdfast/node"
+	"github.com/holdfastdb/holdfast/node/process"
+)
+
+// failing is a listener that fails once, as if there were no file descriptors.
+type failing struct {
+	net.Listener
+	failed bool
+}
+
+func (l *failing) Accept() (net.Conn, error) {
+	if !l.failed {
+		l.failed = true
+		return nil, syscall.EMFILE
+	}
+	return l.Listener.Accept()
+}
+
+// lines is a log writer that calls found when a JSON line contains words.
+type lines struct {
+	words string
+	found context.CancelFunc
+}
+
+func (l lines) Write(b []byte) (int, error) {
+	if strings.HasPrefix(string(b), "{") && strings.Contains(string(b), l.words) {
+		l.found()
+	}
+	return len(b), nil
+}
+
+func TestHTTPServerUsesLoggerOfNode(t *testing.T) {
+	ctx, found := context.WithTimeout(t.Context(), 20*time.Second)
+	defer found()
+	_, err := process.Start(ctx, process.Config{
+		GRPC: "127.0.0.1:0", HTTP: "localhost:0", Peer: "127.0.0.1:0",
+		Listen: func(ctx context.Context, addr string) (net.Listener, error) {
+			l, err := (&net.ListenConfig{}).Listen(ctx, "tcp", addr)
+			if addr == "localhost:0" {
+				l = &failing{Listener: l}
+			}
+			return l, err
+		},
+		Node: node.Config{
+			Name: "n2", Dir: t.TempDir(), Gossip: "127.0.0.1:0", Join: []string{"127.0.0.1:1"},
+			Logger: slog.New(slog.NewJSONHandler(lines{"http: Accept error", found}, nil)),
+		},
+	})
+	if !errors.Is(ctx.Err(), context.Canceled) { // the node cannot join, so only the log line ends the start
+		t.Errorf("got no log line; Start returned %v", err)
+	}
+}

@@ -1,0 +1,379 @@
+// Package process runs a node together with its gRPC and HTTP servers. It connects the packages node and rpc, which do
+// not know each other.
+package process
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/http"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/holdfastdb/holdfast/console"
+	"github.com/holdfastdb/holdfast/node"
+	"github.com/holdfastdb/holdfast/rpc"
+	"github.com/holdfastdb/holdfast/rpc/all"
+	"github.com/holdfastdb/holdfast/rpc/operations/backup"
+	"github.com/holdfastdb/holdfast/rpc/operations/monitor"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/keys"
+	"github.com/holdfastdb/holdfast/rpc/security/seal"
+	"github.com/holdfastdb/holdfast/rpc/security/servertls"
+	"github.com/holdfastdb/holdfast/rpc/security/strangers"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/queues/beanstalk"
+)
+
+// Config configures a Process.
+type Config struct {
+	// Node configures the node. Start sets its addresses, data types and callbacks.
+	Node node.Config
+	// GRPC, HTTP and Peer are the addresses on which to listen. Port 0 means any free port.
+	GRPC, HTTP, Peer string
+	// Redirect is the address of a listener that serves only the visitors of short links. It is optional.
+	Redirect string
+	// Beanstalk is the address of a listener for the beanstalk protocol. It is optional.
+	Beanstalk string
+	// BeanstalkJobSize limits the jobs that are put there, in bytes. 0 selects the default.
+	BeanstalkJobSize int
+	// BeanstalkKeyFile has the API key as which clients of that listener act.
+	BeanstalkKeyFile string
+	// Auth makes loopback listeners need credentials. All others always do.
+	Auth bool
+	// Anonymous are the grants of callers without a credential on listeners that need one.
+	Anonymous []access.Grant
+	// TLS secures the listeners for clients.
+	TLS TLS
+	// Limits apply to each address that connects. Start sets its Proxies.
+	Limits strangers.Limits
+	// Links configures short links. Start sets its Listeners.
+	Links serve.LinkOptions
+	// Advertise is the host at which others reach this node. Default: that of each address.
+	Advertise string
+	// PeerAdvertise replaces Advertise for traffic between nodes.
+	PeerAdvertise string
+	// Listen opens a listener. Default: TCP.
+	Listen func(ctx context.Context, addr string) (net.Listener, error)
+	// Profiles serves net/http/pprof.
+	Profiles bool
+	// Keys encrypts session data. If it is nil, session data is stored unencrypted.
+	Keys seal.AEAD
+	// Credentials configures the admin key and OIDC.
+	Credentials keys.Options
+	// Console configures the web console.
+	Console console.Options
+	// Monitor configures the history of metrics, and diagnostics.
+	Monitor monitor.Options
+	// Backup configures backups.
+	Backup backup.Options
+	// Hosts lists the host names to accept in HTTP requests, in addition to localhost, IP addresses and Advertise.
+	Hosts []string
+	// Origins lists the origins of web pages that may evaluate feature flags. "*" allows all.
+	Origins []string
+	// Nodes is the number of nodes in this process. Several share its file descriptors, and cannot be removed. 0 means 1.
+	Nodes int
+}
+
+// readTimeout is the maximum time for reading a request. It is longer than the timeout of calls, because net/http
+// cancels a call that is still running then.
+const readTimeout = 15 * time.Second
+
+// reasonInterval is how often WaitReady logs why the node is not ready yet.
+const reasonInterval = 10 * time.Second
+
+// Process is a running node with its services.
+type Process struct {
+	Node       *node.Node
+	log        *slog.Logger
+	server     *rpc.Server
+	auth       rpc.Auth
+	http       []*http.Server
+	grpcAt     net.Addr
+	httpAt     net.Addr
+	redirectAt string
+	beanstalk  *beanstalk.Server // nil without Config.Beanstalk
+	stopReload context.CancelFunc
+	work       sync.WaitGroup
+	once       sync.Once
+	err        error
+}
+
+// Start starts a node and its servers. It returns when the node has joined its cluster. Until then, only health checks
+// and metrics work. ctx is only for the start, not for the running process.
+func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
+	var open []net.Listener
+	defer func() {
+		if err != nil {
+			for _, l := range open {
+				_ = l.Close()
+			}
+		}
+	}()
+	if cfg.Listen == nil {
+		cfg.Listen = func(ctx context.Context, addr string) (net.Listener, error) {
+			return (&net.ListenConfig{}).Listen(ctx, "tcp", addr)
+		}
+	}
+	if cfg.Node.Logger == nil {
+		cfg.Node.Logger = slog.New(slog.DiscardHandler)
+	}
+	guard, err := newGuard(&cfg)
+	if err != nil {
+		return nil, err
+	}
+	if err := checkFiles(fileLimit(), max(cfg.Nodes, 1), cfg.Node.Logger); err != nil {
+		return nil, err
+	}
+	files := divide(fileLimit() / max(cfg.Nodes, 1))
+	listen := func(name, addr string, working int) (net.Listener, error) {
+		l, err := cfg.Listen(ctx, addr)
+		if err != nil {
+			return nil, &ListenError{Name: name, Addr: addr, Err: err}
+		}
+		bounded := guard.protect(name, l, working)
+		open = append(open, bounded)
+		return bounded, nil
+	}
+	grpcLis, err := listen("grpc", cfg.GRPC, files.grpc)
+	if err != nil {
+		return nil, err
+	}
+	httpLis, err := listen("http", cfg.HTTP, files.http)
+	if err != nil {
+		return nil, err
+	}
+	if cfg.Node.Peer, err = listen("peer", cfg.Peer, files.peer); err != nil {
+		return nil, err
+	}
+	cfg.Links.Listeners = addresses(httpLis, cfg)
+	var redirectLis net.Listener
+	if cfg.Redirect != "" {
+		if redirectLis, err = listen("redirect", cfg.Redirect, files.http); err != nil {
+			return nil, err
+		}
+		cfg.Links.Listeners = append(cfg.Links.Listeners, addresses(redirectLis, cfg)...)
+	}
+	var beanstalkLis net.Listener
+	if cfg.Beanstalk != "" { // its server limits connections itself
+		if beanstalkLis, err = cfg.Listen(ctx, cfg.Beanstalk); err != nil {
+			return nil, &ListenError{Name: "beanstalk", Addr: cfg.Beanstalk, Err: err}
+		}
+		open = append(open, beanstalkLis)
+	}
+	metrics := rpc.NewMetrics()
+	cfg.Node.GRPC, cfg.Node.HTTP = advertised(grpcLis, cfg.Advertise), advertised(httpLis, cfg.Advertise)
+	cfg.Node.Advertise = cmp.Or(cfg.PeerAdvertise, cfg.Advertise)
+	cfg.Node.PeerAddr = advertised(cfg.Node.Peer, cfg.Node.Advertise)
+	cfg.Node.PeerOptions = []grpc.ServerOption{grpc.ChainStreamInterceptor(rpc.BusyStream), grpc.ConnectionTimeout(rpc.HandshakeTimeout)}
+	cfg.Node.Types, cfg.Node.CatalogTypes = serve.States(all.Types)
+	cfg.Node.OnSync = metrics.ObserveSync
+	cfg.Node.OpenFiles = files.tables
+	p := &Process{log: cfg.Node.Logger, grpcAt: grpcLis.Addr(), httpAt: httpLis.Addr()}
+	if p.auth, err = cfg.auth(grpcLis, httpLis, beanstalkLis); err != nil {
+		return nil, err
+	}
+	cfg.Node.DistrustLoopback = p.auth.GRPC && p.auth.HTTP // a member may do everything
+	sources := monitor.Sources{Version: cfg.Node.Version, Metrics: metrics.Gatherer(), Slow: &monitor.SlowCalls{}}
+	metrics.SetObserver(sources.Slow.Observe)
+	types := append(all.With(cfg.Credentials, cfg.Backup), monitor.Type(cfg.Monitor, sources))
+	p.server = rpc.New(rpc.Options{Types: types, Origins: cfg.Origins, Auth: p.auth, Creds: servertls.GRPC(),
+		Metrics: metrics, Tracer: cfg.Node.Tracer, Profiles: cfg.Profiles, Log: cfg.Node.Logger, Keys: cfg.Keys, Hosts: hosts(cfg), Links: cfg.Links,
+		ConsolePath: cfg.Console.Path, Console: func(env serve.ConsoleEnv) (serve.Console, error) { return console.New(env, cfg.Console) },
+	})
+	cfg.Node.OnWaiting = func(reason error) {
+		p.server.Starting(fmt.Sprintf("it is waiting to join the cluster: %v", reason))
+	}
+	p.watch(guard, metrics)
+	p.serveGRPC(grpcLis)
+	p.serveHTTP(httpLis, p.server.HTTP)
+	if redirectLis != nil {
+		p.redirectAt = redirectLis.Addr().String()
+		p.serveHTTP(redirectLis, p.server.Public)
+	}
+	if p.Node, err = node.Open(ctx, cfg.Node); err == nil {
+		metrics.Register(newEncryptionMetrics(p.Node))
+		err = p.server.Open(adapter{Node: p.Node, shared: cfg.Nodes > 1})
+	}
+	if err == nil && beanstalkLis != nil {
+		lent := p.beanstalkPrincipal(&cfg, beanstalkLis)
+		beanstalkLis = guard.protectBeanstalk(beanstalkLis, files.beanstalk, p.server, lent)
+		open = append(open, beanstalkLis)
+		err = p.serveBeanstalk(beanstalkLis, beanstalk.Options{
+			MaxJobSize: cfg.BeanstalkJobSize, Connections: files.beanstalk, Principal: lent,
+		})
+	}
+	if err != nil {
+		stopped, cancel := context.WithCancel(context.Background())
+		cancel() // there are no requests to wait for
+		return nil, errors.Join(err, p.Close(stopped))
+	}
+	return p, nil
+}
+
+// ListenError means that the process cannot listen on an address.
+type ListenError struct {
+	Name string // grpc, http, peer, redirect or beanstalk
+	Addr string
+	Err  error
+}
+
+func (e *ListenError) Error() string {
+	return fmt.Sprintf("listen for %s on %s: %v", e.Name, e.Addr, e.Err)
+}
+func (e *ListenError) Unwrap() error { return e.Err }
+
+// hosts returns the host names to accept in HTTP requests. They include all names that the node itself publishes.
+func hosts(cfg Config) []string {
+	names := append([]string{cfg.Advertise}, cfg.Hosts...)
+	if host, _, err := net.SplitHostPort(cfg.HTTP); err == nil {
+		names = append(names, host)
+	}
+	return names
+}
+
+// addresses returns the address of a listener, and its port with each name of the node.
+func addresses(l net.Listener, cfg Config) []string {
+	list := []string{l.Addr().String()}
+	for _, name := range hosts(cfg) {
+		list = append(list, advertised(l, name))
+	}
+	slices.Sort(list)
+	return slices.Compact(list)
+}
+
+// serveGRPC starts the gRPC server. Close stops it.
+func (p *Process) serveGRPC(l net.Listener) {
+	p.work.Go(func() {
+		if err := p.server.GRPC.Serve(l); err != nil && !errors.Is(err, grpc.ErrServerStopped) {
+			p.log.Error("gRPC server failed", "error", err)
+		}
+	})
+}
+
+// serveHTTP starts an HTTP server. Close stops it.
+func (p *Process) serveHTTP(l net.Listener, h http.Handler) {
+	server := &http.Server{
+		Handler: h, ReadHeaderTimeout: rpc.HandshakeTimeout, ReadTimeout: readTimeout, WriteTimeout: time.Minute,
+		IdleTimeout: 2 * time.Minute, MaxHeaderBytes: rpc.MaxHeaderBytes, ConnContext: rpc.WithConnection, DisableGeneralOptionsHandler: true,
+		ErrorLog: slog.NewLogLogger(p.log.Handler(), slog.LevelInfo),
+	}
+	server.RegisterOnShutdown(p.server.EndHTTPStreams)
+	p.http = append(p.http, server)
+	p.work.Go(func() {
+		if err := server.Serve(l); err != nil && !errors.Is(err, http.ErrServerClosed) {
+			p.log.Error("HTTP server failed", "error", err)
+		}
+	})
+}
+
+// serveBeanstalk starts the server for the beanstalk protocol. Close stops it.
+func (p *Process) serveBeanstalk(l net.Listener, o beanstalk.Options) error {
+	local, err := p.server.Local()
+	if err != nil {
+		return err
+	}
+	p.beanstalk = beanstalk.Start(l, adapter{Node: p.Node}, local, p.log, o)
+	return nil
+}
+
+// advertised returns the address at which others reach a listener.
+func advertised(l net.Listener, host string) string {
+	if host == "" {
+		return l.Addr().String()
+	}
+	_, port, err := net.SplitHostPort(l.Addr().String())
+	if err != nil {
+		return l.Addr().String()
+	}
+	return net.JoinHostPort(host, port)
+}
+
+// GRPCAddr returns the address of the gRPC server.
+func (p *Process) GRPCAddr() string { return p.grpcAt.String() }
+
+// HTTPAddr returns the address of the HTTP server.
+func (p *Process) HTTPAddr() string { return p.httpAt.String() }
+
+// RedirectAddr returns the address of the public listener for short links, or "" if there is none.
+func (p *Process) RedirectAddr() string { return p.redirectAt }
+
+// BeanstalkAddr returns the address of the listener for the beanstalk protocol, or "" if there is none.
+func (p *Process) BeanstalkAddr() string {
+	if p.beanstalk == nil {
+		return ""
+	}
+	return p.beanstalk.Addr().String()
+}
+
+// WaitReady waits until the node can serve requests.
+func (p *Process) WaitReady(ctx context.Context) error {
+	every := time.NewTicker(10 * time.Millisecond)
+	defer every.Stop()
+	report := time.NewTicker(reasonInterval)
+	defer report.Stop()
+	for {
+		err := p.Node.Ready()
+		if err == nil {
+			return nil
+		}
+		select {
+		case <-report.C:
+			p.log.Warn("the node is not ready yet", "reason", err)
+		case <-every.C:
+		case <-ctx.Done():
+			return fmt.Errorf("not ready: %w", errors.Join(err, ctx.Err()))
+		}
+	}
+}
+
+// FirstAdminKey creates an admin key and returns it, or returns "" if the cluster ever had one. It waits until the
+// cluster can store keys.
+func (p *Process) FirstAdminKey(ctx context.Context) (string, error) {
+	local, err := p.server.Local()
+	if err != nil {
+		return "", err
+	}
+	return keys.FirstAdminKey(ctx, local)
+}
+
+// CloseBeanstalk closes the connections of the beanstalk protocol and releases their jobs. It is the first step of Close.
+func (p *Process) CloseBeanstalk(ctx context.Context) {
+	if p.beanstalk != nil {
+		ctx, cancel := context.WithTimeout(ctx, 4*time.Second)
+		defer cancel()
+		p.beanstalk.Close(ctx)
+	}
+}
+
+// Close shuts down: it accepts no more requests, hands leadership over, waits for requests in progress until ctx ends,
+// and stops the node.
+func (p *Process) Close(ctx context.Context) error {
+	p.once.Do(func() {
+		p.CloseBeanstalk(ctx)
+		grace, cancel := context.WithTimeout(ctx, 2*time.Second)
+		defer cancel()
+		for _, server := range p.http {
+			if err := server.Shutdown(grace); err != nil {
+				p.err = errors.Join(p.err, server.Close())
+			}
+		}
+		// Hand leadership over before closing the streams of SDKs, so that they move to the new leaders.
+		if p.Node != nil {
+			p.Node.HandOver(grace)
+		}
+		p.server.Close(grace)
+		p.stopReload()
+		p.work.Wait()
+		if p.Node != nil {
+			p.err = errors.Join(p.err, p.Node.Close())
+		}
+	})
+	return p.err
+}

@@ -1,0 +1,455 @@
+package process_test
+
+import (
+	"bufio"
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"flag"
+	"fmt"
+	"io"
+	"maps"
+	"net"
+	"net/http"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/genproto/googleapis/api/annotations"
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/reflect/protoregistry"
+	"google.golang.org/protobuf/types/known/emptypb"
+
+	keyspb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/console"
+	"github.com/holdfastdb/holdfast/node"
+	"github.com/holdfastdb/holdfast/node/process"
+	"github.com/holdfastdb/holdfast/node/shard"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/keys"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+var update = flag.Bool("update", false, "write the golden files")
+
+// guarded is a node that needs credentials.
+type guarded struct {
+	*process.Process
+	t     testing.TB
+	conn  *grpc.ClientConn
+	local serve.Local
+	keys  map[string]string // by their grants
+}
+
+func startGuarded(t testing.TB, change func(*process.Config)) *guarded {
+	t.Helper()
+	cfg := process.Config{
+		GRPC: "127.0.0.1:0", HTTP: "127.0.0.1:0", Peer: "127.0.0.1:0", Auth: true, Profiles: true, Origins: []string{"*"},
+		Console: console.Options{Path: console.DefaultPath},
+		Node: node.Config{
+			Name: "n1", Dir: t.TempDir(), Gossip: "127.0.0.1:0", Bootstrap: true, Shards: 1, Replicas: 1,
+			Timing: shard.Timing{Heartbeat: 100 * time.Millisecond},
+		},
+	}
+	if change != nil {
+		change(&cfg)
+	}
+	p, err := process.Start(t.Context(), cfg)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		http.DefaultClient.CloseIdleConnections()
+		_ = p.Close(context.Background())
+	})
+	local, err := p.Server().Local()
+	if err := cmp.Or(err, p.WaitReady(t.Context())); err != nil {
+		t.Fatal(err)
+	}
+	local.Default = access.Unrestricted(access.LocalName)
+	return &guarded{p, t, connectTo(t, p.GRPCAddr(), insecure.NewCredentials()), local, make(map[string]string)}
+}
+
+func onLoopback(addr string) string { return "127.0.0.1" + addr[strings.LastIndex(addr, ":"):] }
+
+func connectTo(t testing.TB, addr string, creds credentials.TransportCredentials) *grpc.ClientConn {
+	conn, err := grpc.NewClient(onLoopback(addr), grpc.WithTransportCredentials(creds))
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = conn.Close() })
+	return conn
+}
+
+// key returns an API key with the grants. The first one has the name k0.
+func (g *guarded) key(grants ...string) string {
+	id := fmt.Sprint(grants)
+	if g.keys[id] == "" {
+		r, err := keyspb.NewKeysClient(g.local).CreateKey(g.t.Context(), &keyspb.CreateKeyRequest{Name: fmt.Sprint("k", len(g.keys)), Grants: grants})
+		if err != nil {
+			g.t.Fatal(err)
+		}
+		g.keys[id] = r.Secret
+	}
+	return g.keys[id]
+}
+
+// firstAnswer sends one message to a method of any kind, and receives one.
+func firstAnswer(ctx context.Context, conn *grpc.ClientConn, method string, q, r proto.Message, header ...string) error {
+	ctx, cancel := context.WithTimeout(metadata.AppendToOutgoingContext(ctx, header...), time.Minute)
+	defer cancel()
+	st, err := conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, method)
+	if err != nil {
+		return err
+	}
+	if q != nil {
+		_ = st.SendMsg(q) // RecvMsg returns the error
+		if method != pb.Data_Frames_FullMethodName {
+			_ = st.CloseSend()
+		}
+	}
+	return st.RecvMsg(r)
+}
+
+// admitted is the verdict for all answers but 401 and 403, because the requests are empty.
+const admitted = "yes"
+
+func verdictOf(reason string) string {
+	return cmp.Or(map[string]string{"UNAUTHENTICATED": "401", "PERMISSION_DENIED": "403"}[reason], admitted)
+}
+
+func (g *guarded) overGRPC(method, key string, q, r proto.Message) string {
+	err := firstAnswer(g.t.Context(), g.conn, method, q, r, "authorization", "Bearer "+key)
+	if err == nil || errors.Is(err, io.EOF) {
+		return admitted
+	}
+	for _, d := range status.Convert(err).Details() {
+		if info, ok := d.(*errdetails.ErrorInfo); ok {
+			return verdictOf(info.Reason)
+		}
+	}
+	return verdictOf(strings.ToUpper(strings.Replace(status.Code(err).String(), "Denied", "_Denied", 1)))
+}
+
+func (g *guarded) inFrame(op serve.Info, key string) string {
+	q := &pb.FrameRequest{
+		Client: []byte(rand.Text()[:16]), Shard: 1, Seq: 1, Query: op.Number >= serve.FirstQuery,
+		Ops: []*pb.Op{{Type: uint32(op.Type), Method: uint32(op.Number)}},
+	}
+	var r pb.FrameResponse
+	if v := g.overGRPC(pb.Data_Frames_FullMethodName, key, q, &r); v != admitted {
+		return v
+	}
+	if len(r.Results) != 1 {
+		g.t.Fatalf("%s: got %v, want a result", op.Name, &r)
+	}
+	return verdictOf(r.Results[0].Reason)
+}
+
+func (g *guarded) send(route string, header ...string) *http.Response {
+	method, path, _ := strings.Cut(route, " ")
+	q, err := http.NewRequestWithContext(g.t.Context(), method, "http://"+onLoopback(g.HTTPAddr())+path, nil)
+	if err != nil {
+		g.t.Fatal(err)
+	}
+	for pair := range slices.Chunk(header, 2) {
+		q.Header.Add(pair[0], pair[1])
+	}
+	r, err := http.DefaultClient.Do(q)
+	if err != nil {
+		g.t.Fatal(err)
+	}
+	return r
+}
+
+func (g *guarded) overHTTP(route, key string, header ...string) string {
+	r := g.send(route, append(header, "X-API-Key", key)...)
+	defer r.Body.Close()
+	if r.StatusCode < http.StatusBadRequest {
+		return admitted
+	}
+	body, _ := io.ReadAll(r.Body)
+	if strings.Contains(string(body), "no method") || strings.Contains(route, "/ofrep/") && !strings.Contains(string(body), `"errorCode"`) {
+		g.t.Errorf("%s: unexpected error %s", route, body)
+	}
+	if r.StatusCode == http.StatusForbidden || r.StatusCode == http.StatusUnauthorized && !strings.Contains(string(body), serve.TokenRefused.Reason) {
+		return fmt.Sprint(r.StatusCode)
+	}
+	return admitted
+}
+
+// operations returns those of the table, and the routes and services that are not in it.
+func (g *guarded) operations() []serve.Info {
+	ops := g.local.Operations()
+	for area, routes := range map[access.Area][]string{
+		access.Cluster: {"GET /healthz", "GET /readyz", "GET /metrics", "GET /openapi.json", "GET /debug/pprof/", "GET /debug/pprof/trace?seconds=0.001"},
+		access.Flags:   {"POST /ofrep/v1/evaluate/flags", "POST /ofrep/v1/evaluate/flags/{key}", "GET /ofrep/v1/sse"},
+	} {
+		for _, route := range routes {
+			ops = append(ops, serve.Info{Rule: serve.Rule{Area: area}, Name: route, HTTP: true})
+		}
+	}
+	for name, service := range g.Server().GRPC.GetServiceInfo() {
+		for _, m := range service.Methods {
+			if method := "/" + name + "/" + m.Name; !slices.ContainsFunc(ops, func(o serve.Info) bool { return o.Method == method }) {
+				ops = append(ops, serve.Info{Rule: serve.Rule{Area: access.Cluster}, Method: method})
+			}
+		}
+	}
+	return ops
+}
+
+var wildcard = regexp.MustCompile(`\{[^}]*\}`)
+
+// routesOf returns a request such as "GET /a/1" for each HTTP route of an operation.
+func routesOf(op serve.Info) (routes []string) {
+	if op.HTTP {
+		return []string{wildcard.ReplaceAllString(op.Name, "1")}
+	}
+	d, err := protoregistry.GlobalFiles.FindDescriptorByName(protoreflect.FullName(strings.ReplaceAll(strings.TrimPrefix(op.Method, "/"), "/", ".")))
+	if err != nil {
+		return nil // only in frames
+	}
+	first, _ := proto.GetExtension(d.Options(), annotations.E_Http).(*annotations.HttpRule)
+	for _, r := range append([]*annotations.HttpRule{first}, first.GetAdditionalBindings()...) {
+		for method, path := range map[string]string{"GET": r.GetGet(), "POST": r.GetPost(), "PUT": r.GetPut(), "PATCH": r.GetPatch(), "DELETE": r.GetDelete()} {
+			if path != "" {
+				routes = append(routes, method+" "+wildcard.ReplaceAllString(path, "1"))
+			}
+		}
+	}
+	return routes
+}
+
+// verdicts tries each way to an operation with each key. It returns the ways by their answers.
+func (g *guarded) verdicts(op serve.Info, keys ...string) map[string][]string {
+	ways := make(map[string][]string)
+	try := func(way string, call func(key string) string) {
+		row := ""
+		for _, key := range keys {
+			row += fmt.Sprintf("%-6s", call(key))
+		}
+		ways[row] = slices.Compact(append(ways[row], way))
+	}
+	if op.Method != "" {
+		try("grpc", func(key string) string { return g.overGRPC(op.Method, key, new(emptypb.Empty), new(emptypb.Empty)) })
+	}
+	for _, route := range routesOf(op) {
+		try("http", func(key string) string { return g.overHTTP(route, key) })
+	}
+	if op.Number != 0 {
+		try("frame", func(key string) string { return g.inFrame(op, key) })
+	}
+	return ways
+}
+
+const rolesHeader = `# Who may call what? Written by: go test ./node/process -run TestEveryOperation -update
+# none has no credential. other is an admin of all other areas. read, write and admin have that role for the area.
+none  other read  write admin area     ways in         operation
+`
+
+func TestEveryOperationAnswersEveryRoleAsListed(t *testing.T) {
+	g := startGuarded(t, nil)
+	rows := make(map[string]string)
+	for _, op := range g.operations() {
+		area, name := string(op.Area), cmp.Or(op.Method, op.Name)
+		var others []string
+		for other := range strings.FieldsSeq("limits sessions links flags queues cluster keys audit") {
+			if other != area {
+				others = append(others, "admin:"+other)
+			}
+		}
+		for row, ways := range g.verdicts(op, "", g.key(others...), g.key("read:"+area), g.key("write:"+area), g.key("admin:"+area)) {
+			rows[area+name+" "+row] = fmt.Sprintf("%s%-9s%-16s%s\n", row, area, strings.Join(ways, ","), name)
+		}
+		if op.Role != 0 && op.Scope == serve.WholeArea {
+			if got := g.verdicts(op, g.key("admin:*:shop/*")); len(got) != 1 || got["403   "] == nil {
+				t.Errorf("%s needs the whole area, but a tenant got %v", name, got)
+			}
+		}
+		if op.Role == serve.Read && op.Number != 0 && op.Number < serve.FirstQuery && op.Name != "ReportUsage" {
+			t.Errorf("%s is a command, but needs only the role read", name)
+		}
+	}
+	got := rolesHeader
+	for _, key := range slices.Sorted(maps.Keys(rows)) {
+		got += rows[key]
+	}
+	const golden = "testdata/roles.txt"
+	if *update {
+		if err := os.WriteFile(golden, []byte(got), 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	want, err := os.ReadFile(golden)
+	if err != nil || len(got) != len(want) {
+		t.Errorf("%s has %d bytes (error %v), the answers have %d: run with -update and review the difference", golden, len(want), err, len(got))
+	}
+	for line := range strings.Lines(got) {
+		if !strings.Contains(string(want), line) {
+			t.Errorf("not in %s: %s", golden, line)
+		}
+	}
+}
+
+func (g *guarded) want(verdict, route, key string, header ...string) {
+	g.t.Helper()
+	if got := g.overHTTP(route, key, header...); got != verdict {
+		g.t.Errorf("%s %q: got %s, want %s", route, header, got, verdict)
+	}
+}
+
+func TestAKeyCountsWhereNoneIsNeeded(t *testing.T) {
+	g := startGuarded(t, func(c *process.Config) { c.Auth = false })
+	g.want(admitted, "POST /api/v1/policies", "")
+	g.want(admitted, "POST /api/v1/policies", "meant for a proxy")
+	g.want("401", "POST /api/v1/policies", g.key("read"), "X-API-Key", "another")
+	g.want("403", "POST /api/v1/policies", g.key("read"))
+	g.want("401", "POST /api/v1/policies", keys.Generate())
+}
+
+func TestAnonymousCallersHaveOnlyTheirGrants(t *testing.T) {
+	g := startGuarded(t, func(c *process.Config) {
+		c.Anonymous = []access.Grant{{Role: access.Read, Area: access.Flags, Pattern: "web/*"}}
+	})
+	g.want(admitted, "POST /ofrep/v1/evaluate/flags", "", "Flagd-Selector", "flagSetId=web")
+	g.want("401", "POST /ofrep/v1/evaluate/flags", "wrong", "Flagd-Selector", "flagSetId=web")
+	g.want("401", "POST /ofrep/v1/evaluate/flags", "", "Flagd-Selector", "flagSetId=bank")
+	g.want("401", "GET /metrics", "")
+}
+
+func TestOFREPAndTheGuardCheckTheFlagSet(t *testing.T) {
+	g := startGuarded(t, nil)
+	key := g.key("write:flags:shop/test")
+	for env, verdict := range map[string]string{"test": admitted, "prod": "403"} {
+		g.want(verdict, "POST /ofrep/v1/evaluate/flags/f", key, "Flagd-Selector", "flagSetId=shop/"+env)
+		g.want(verdict, "GET /ofrep/v1/sse?selector=flagSetId%3Dshop/"+env, key)
+		g.want(verdict, "POST /api/v1/flags/shop/f/guard?env="+env, key)
+	}
+	for method, want := range map[string]int{"OPTIONS": http.StatusNoContent, "POST": http.StatusUnauthorized} {
+		r := g.send(method+" /ofrep/v1/evaluate/flags", "Origin", "https://app.example")
+		if _ = r.Body.Close(); r.StatusCode != want || r.Header.Get("Access-Control-Allow-Origin") == "" {
+			t.Errorf("%s of a web page without a key: got %d %v, want %d with CORS", method, r.StatusCode, r.Header, want)
+		}
+	}
+}
+
+func TestStreamsEndWhenTheirKeyIsRevoked(t *testing.T) {
+	g := startGuarded(t, nil)
+	key := g.key("read")
+	events := g.send("GET /ofrep/v1/sse", "X-API-Key", key)
+	defer events.Body.Close()
+	ctx, cancel := context.WithTimeout(metadata.AppendToOutgoingContext(t.Context(), "x-api-key", key), time.Minute)
+	defer cancel()
+	context.AfterFunc(ctx, func() { _ = events.Body.Close() })
+	streams := make(map[string]grpc.ClientStream)
+	for method, q := range map[string]proto.Message{
+		pb.Data_Frames_FullMethodName: &pb.FrameRequest{}, pb.Sessions_Follow_FullMethodName: &pb.FollowRequest{Shard: 1, Ping: 1},
+		"/flagd.sync.v1.FlagSyncService/SyncFlags": nil, "/flagd.evaluation.v2.Service/EventStream": nil,
+	} {
+		st, err := g.conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: q != nil, ServerStreams: true}, method)
+		if err == nil {
+			err = cmp.Or(st.SendMsg(cmp.Or[proto.Message](q, new(emptypb.Empty))), st.RecvMsg(new(emptypb.Empty)))
+		}
+		if err != nil {
+			t.Fatal(method, err)
+		}
+		streams[method] = st
+	}
+	g.want(admitted, "DELETE /api/v1/keys/k0", g.key("admin"))
+	for method, st := range streams {
+		var err error
+		for err == nil {
+			err = st.RecvMsg(new(emptypb.Empty))
+		}
+		if !strings.Contains(err.Error(), "revoked") {
+			t.Errorf("%s: got %v, want the end of the credential", method, err)
+		}
+	}
+	if _, err := io.ReadAll(events.Body); err != nil || events.StatusCode != http.StatusOK {
+		t.Errorf("OFREP's events: got %d, %v, want a stream that ends", events.StatusCode, err)
+	}
+}
+
+// firstLine sends text on a new connection and returns the first line of the answer.
+func firstLine(t testing.TB, addr, text string) string {
+	c, err := new(net.Dialer).DialContext(t.Context(), "tcp", onLoopback(addr))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer c.Close()
+	_ = c.SetDeadline(time.Now().Add(time.Minute))
+	_, _ = io.WriteString(c, text)
+	line, _ := bufio.NewReader(c).ReadString('\n')
+	return strings.TrimSpace(line)
+}
+
+func TestBeanstalkFollowsItsKeyFile(t *testing.T) {
+	file := filepath.Join(t.TempDir(), "key")
+	g := startGuarded(t, func(c *process.Config) { c.Auth, c.Beanstalk, c.BeanstalkKeyFile = false, "127.0.0.1:0", file })
+	for _, step := range [][2]string{{g.key("write:queues"), "INSERTED"}, {"", "PERMISSION_DENIED"}} {
+		if err := os.WriteFile(file, []byte(step[0]+"\n"), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		for end := time.Now().Add(time.Minute); !strings.HasPrefix(firstLine(t, g.BeanstalkAddr(), "put 0 0 1 1\r\nx\r\n"), step[1]); time.Sleep(100 * time.Millisecond) {
+			if time.Now().After(end) {
+				t.Fatalf("put was never answered with %s", step[1])
+			}
+		}
+	}
+	_, err := process.Start(t.Context(), process.Config{GRPC: "127.0.0.1:0", HTTP: "127.0.0.1:0", Peer: "127.0.0.1:0", Beanstalk: "0.0.0.0:0"})
+	if err == nil || !strings.Contains(err.Error(), "--beanstalk-key-file") {
+		t.Errorf("beyond loopback without a key file: got %v, want advice", err)
+	}
+}
+
+func TestARequestThatIsHeldBackDoesNotOutliveItsKey(t *testing.T) {
+	g := startGuarded(t, nil)
+	key := g.key("write")
+	type held struct {
+		net.Conn
+		answers *bufio.Reader
+	}
+	requests := make(map[string]held)
+	for _, path := range []string{"/api/v1/queues/q/tasks", "/api/v1/flags/shop/f/guard", "/ofrep/v1/evaluate/flags"} {
+		c, err := new(net.Dialer).DialContext(t.Context(), "tcp", g.HTTPAddr())
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer c.Close()
+		requests[path] = held{c, bufio.NewReader(c)}
+		_, _ = fmt.Fprintf(c, "POST %s HTTP/1.1\r\nHost: localhost\r\nX-API-Key: %s\r\nExpect: 100-continue\r\nConnection: close\r\nContent-Length: 2\r\n\r\n", path, key)
+		if line, err := requests[path].answers.ReadString('\n'); !strings.Contains(line, "100 Continue") {
+			t.Fatalf("%s: got %q, %v, want a request for the body", path, line, err)
+		}
+	}
+	ctx := metadata.AppendToOutgoingContext(t.Context(), "x-api-key", key)
+	st, err := g.conn.NewStream(ctx, &grpc.StreamDesc{}, pb.Policies_ListPolicies_FullMethodName)
+	if err != nil {
+		t.Fatal(err)
+	}
+	g.want(admitted, "DELETE /api/v1/keys/k0", g.key("admin"))
+	for path, c := range requests {
+		_, _ = io.WriteString(c, "{}")
+		if answer, _ := io.ReadAll(c.answers); !strings.Contains(string(answer), "revoked") {
+			t.Errorf("%s: got %s, want the end of the credential", path, answer)
+		}
+	}
+	_ = st.SendMsg(new(emptypb.Empty)) // RecvMsg returns the error
+	if err := st.RecvMsg(new(emptypb.Empty)); !strings.Contains(fmt.Sprint(err), "revoked") {
+		t.Errorf("gRPC: got %v, want the end of the credential", err)
+	}
+}

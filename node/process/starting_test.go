@@ -1,0 +1,116 @@
+package process_test
+
+import (
+	"context"
+	"io"
+	"log/slog"
+	"net"
+	"net/http"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/status"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/node"
+	"github.com/holdfastdb/holdfast/node/process"
+)
+
+// The node cannot join its cluster. It answers health checks and metrics, and refuses all other requests with the
+// reason.
+func TestWaitingNodeAnswersHealthChecks(t *testing.T) {
+	ctx, stop := context.WithCancel(t.Context())
+	listening := make(chan string, 3)
+	ended := make(chan error, 1)
+	go func() {
+		_, err := process.Start(ctx, process.Config{
+			GRPC: "127.0.0.1:0", HTTP: "127.0.0.1:0", Peer: "127.0.0.1:0", Hosts: []string{"db.example"}, Advertise: "localhost",
+			Listen: func(ctx context.Context, addr string) (net.Listener, error) {
+				l, err := (&net.ListenConfig{}).Listen(ctx, "tcp", addr)
+				if err == nil {
+					listening <- l.Addr().String()
+				}
+				return l, err
+			},
+			Node: node.Config{Name: "n2", Dir: t.TempDir(), Gossip: "127.0.0.1:0", Join: []string{"127.0.0.1:1"}, Logger: slog.New(slog.DiscardHandler)},
+		})
+		ended <- err
+	}()
+	grpcAddr, httpAddr := <-listening, <-listening
+	get := func(path string) (int, string) {
+		r, err := http.Get("http://" + httpAddr + path)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer r.Body.Close()
+		text, err := io.ReadAll(r.Body)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return r.StatusCode, string(text)
+	}
+	for _, path := range []string{"/healthz", "/metrics"} {
+		if code, text := get(path); code != http.StatusOK {
+			t.Errorf("%s: got %d %s, want 200", path, code, text)
+		}
+	}
+	for host, code := range map[string]int{"db.example": http.StatusOK, "evil.example": http.StatusMisdirectedRequest} {
+		q, err := http.NewRequest(http.MethodGet, "http://"+httpAddr+"/healthz", nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		q.Host = host
+		r, err := http.DefaultClient.Do(q)
+		if err != nil {
+			t.Fatal(err)
+		}
+		_ = r.Body.Close()
+		if r.StatusCode != code {
+			t.Errorf("request with host %s: got %d, want %d", host, r.StatusCode, code)
+		}
+	}
+	for begin := time.Now(); ; time.Sleep(10 * time.Millisecond) {
+		code, text := get("/readyz")
+		if code != http.StatusServiceUnavailable {
+			t.Fatalf("/readyz: got %d %s, want 503", code, text)
+		}
+		if strings.Contains(text, "127.0.0.1:1") {
+			break
+		}
+		if time.Since(begin) > 20*time.Second {
+			t.Fatalf("/readyz: got %s, want the address to which the node tries to connect", text)
+		}
+	}
+	code, h, problem := rest{t, "http://" + httpAddr}.do("POST", "/api/v1/ratelimit/check", `{"client_id":"a"}`)
+	if code != http.StatusServiceUnavailable || h.Get("Content-Type") != "application/problem+json" || problem["retryable"] != true || problem["reason"] != "UNAVAILABLE" {
+		t.Errorf("check over REST: got %d %v, want UNAVAILABLE", code, problem)
+	}
+	conn, err := grpc.NewClient(grpcAddr, grpc.WithTransportCredentials(insecure.NewCredentials()))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close()
+	if _, err := pb.NewLimitsClient(conn).Check(t.Context(), &pb.CheckRequest{ClientId: "a"}); status.Code(err) != codes.Unavailable {
+		t.Errorf("check over gRPC: got error %v, want UNAVAILABLE", err)
+	}
+	frames, err := pb.NewDataClient(conn).Frames(t.Context())
+	if err == nil {
+		_, err = frames.Recv()
+	}
+	if status.Code(err) != codes.Unavailable {
+		t.Errorf("stream of an SDK: got error %v, want UNAVAILABLE", err)
+	}
+	health, err := grpc_health_v1.NewHealthClient(conn).Check(t.Context(), &grpc_health_v1.HealthCheckRequest{})
+	if err != nil || health.Status != grpc_health_v1.HealthCheckResponse_NOT_SERVING {
+		t.Errorf("health over gRPC: got %v, error %v; want NOT_SERVING", health, err)
+	}
+	stop()
+	if err := <-ended; err == nil || !strings.Contains(err.Error(), "127.0.0.1:1") {
+		t.Errorf("Start returned %v, want an error with the address", err)
+	}
+}

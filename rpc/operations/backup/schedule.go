@@ -1,0 +1,126 @@
+package backup
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"time"
+
+	"github.com/gofrs/flock"
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	format "github.com/holdfastdb/holdfast/storage/backup"
+	"github.com/holdfastdb/holdfast/storage/backup/save"
+)
+
+// Schedule makes a node write backups of the whole cluster. Its only state is the directory, so a restart changes
+// nothing, and nodes that share the directory stand in for each other.
+type Schedule struct {
+	// Dir is empty if the node makes no backups.
+	Dir   string
+	Every time.Duration
+	Keep  format.Retention
+	// Ring loads the keys before each backup. It returns nil for plain backups.
+	Ring func(context.Context) (format.Ring, error)
+	// Plain and Rate are described in save.Options.
+	Plain bool
+	Rate  int64
+}
+
+const (
+	// firstCheck gives a node that has just started time to find the leaders.
+	firstCheck = 10 * time.Second
+	// recheck is the longest time between two looks at the directory, and between attempts that fail.
+	recheck = 5 * time.Minute
+)
+
+type job struct {
+	Schedule
+	log                        *slog.Logger
+	topology                   func() *catalog.Topology
+	source                     save.Source
+	success, failure, duration prometheus.Gauge
+}
+
+func newJob(s Schedule, log *slog.Logger, topology func() *catalog.Topology, source save.Source) *job {
+	gauge := func(name, help string) prometheus.Gauge {
+		return prometheus.NewGauge(prometheus.GaugeOpts{Name: name, Help: help})
+	}
+	return &job{
+		Schedule: s, log: log, topology: topology, source: source,
+		success:  gauge("holdfast_backup_last_success_timestamp_seconds", "Time of the newest backup of this cluster in the backup directory, or 0."),
+		failure:  gauge("holdfast_backup_last_failure_timestamp_seconds", "When this process last failed to make or prune backups, or 0."),
+		duration: gauge("holdfast_backup_last_duration_seconds", "How long the last scheduled backup of this process took."),
+	}
+}
+
+func (j *job) metrics() []prometheus.Collector {
+	return []prometheus.Collector{j.success, j.failure, j.duration}
+}
+
+func (j *job) run(ctx context.Context) {
+	j.untilDue()
+	for wait := firstCheck; ; {
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(min(wait, recheck)):
+		}
+		if err := j.backUpIfDue(ctx); err != nil && ctx.Err() == nil {
+			j.failure.SetToCurrentTime()
+			j.log.Error("scheduled backup failed", "dir", j.Dir, "error", err)
+		}
+		if wait = j.untilDue(); wait <= 0 {
+			wait = j.Every
+		}
+	}
+}
+
+func (j *job) ours(m *format.Manifest) bool {
+	t := j.topology()
+	return t != nil && m != nil && m.ClusterID == t.Cluster.ID
+}
+
+// untilDue returns the time until the next backup, and updates the metric of the last one.
+func (j *job) untilDue() time.Duration {
+	m := format.Newest(j.Dir)
+	if !j.ours(m) || time.Until(m.Created) > format.MaxSkew {
+		j.success.Set(0)
+		return 0
+	}
+	j.success.Set(float64(m.Created.Unix()))
+	return time.Until(m.Created.Add(j.Every))
+}
+
+func (j *job) backUpIfDue(ctx context.Context) error {
+	if err := os.MkdirAll(j.Dir, 0o700); err != nil {
+		return err
+	}
+	turn := flock.New(filepath.Join(j.Dir, "schedule.lock"), flock.SetFlag(os.O_RDWR|os.O_CREATE))
+	defer turn.Close()
+	if mine, err := turn.TryLock(); !mine || j.untilDue() > 0 {
+		return err
+	}
+	ring, err := j.Ring(ctx)
+	if err != nil {
+		return err
+	}
+	begin := time.Now()
+	r, err := save.To(ctx, j.Dir, j.source, save.Options{Ring: ring, Plain: j.Plain, Rate: j.Rate})
+	if err == nil {
+		j.duration.Set(time.Since(begin).Seconds())
+		j.log.Info("scheduled backup complete", "id", r.ID, "written", r.Written, "took", time.Since(begin))
+	}
+	// Also after a failure, whose chunks would otherwise fill the disk.
+	if m := format.Newest(j.Dir); !errors.Is(err, format.ErrMixed) && (m == nil || j.ours(m)) {
+		_, failed := format.Prune(ctx, j.Dir, j.Keep, false)
+		if err == nil && failed != nil && !errors.Is(failed, format.ErrBusy) {
+			err = fmt.Errorf("prune: %w", failed)
+		}
+	}
+	return err
+}

@@ -1,0 +1,131 @@
+package backup
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/backup"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	format "github.com/holdfastdb/holdfast/storage/backup"
+)
+
+// hourly is a cluster whose backups take a minute.
+type hourly struct {
+	id, dir string
+	keep    int
+	broken  atomic.Bool
+	started atomic.Int32
+}
+
+func (c *hourly) source(_ context.Context, _ *pb.BackupRequest, send func(*pb.BackupPart) error) error {
+	c.started.Add(1)
+	shards := []*pb.BackupShard{{}, {Id: 1, LastSlot: catalog.Slots - 1}}
+	err := send(&pb.BackupPart{Header: &pb.BackupHeader{ClusterId: c.id, Created: timestamppb.Now(), Shards: shards}})
+	time.Sleep(time.Minute)
+	if c.broken.Load() {
+		return errors.New("broken")
+	}
+	return err
+}
+
+// run runs the schedule on some nodes for a time, and returns the job of one.
+func (c *hourly) run(t *testing.T, nodes int, d time.Duration) (j *job) {
+	ctx, cancel := context.WithTimeout(t.Context(), d)
+	defer cancel()
+	s := Schedule{Dir: c.dir, Every: time.Hour, Keep: format.Retention{Last: c.keep}, Ring: func(context.Context) (format.Ring, error) { return nil, nil }}
+	var all sync.WaitGroup
+	for range nodes {
+		one := newJob(s, slog.New(slog.DiscardHandler), func() *catalog.Topology { return &catalog.Topology{Cluster: catalog.Cluster{ID: c.id}} }, c.source)
+		all.Go(func() { one.run(ctx) })
+		j = one
+	}
+	all.Wait()
+	return j
+}
+
+func (c *hourly) check(t *testing.T, started, stored int) {
+	t.Helper()
+	if ids, _ := format.IDs(c.dir); int(c.started.Load()) != started || len(ids) != stored {
+		t.Errorf("%d backups were started and %d are stored, want %d and %d", c.started.Load(), len(ids), started, stored)
+	}
+}
+
+func age(t *testing.T, g prometheus.Gauge) time.Duration {
+	r := prometheus.NewRegistry()
+	r.MustRegister(g)
+	families, err := r.Gather()
+	if err != nil {
+		t.Fatal(err)
+	}
+	return time.Since(time.Unix(int64(families[0].Metric[0].Gauge.GetValue()), 0))
+}
+
+func TestNodesThatShareADirectoryMakeOneBackupPerInterval(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := &hourly{id: "c", dir: t.TempDir(), keep: 2}
+		c.run(t, 3, 210*time.Minute)
+		c.check(t, 4, 2)
+		restarted := c.run(t, 1, time.Minute)
+		c.check(t, 4, 2)
+		if got := age(t, restarted.success); got > time.Hour {
+			t.Errorf("after a restart, the last success is %v old", got)
+		}
+	})
+}
+
+// leaderless is a node that finds no leaders.
+type leaderless struct{ Node }
+
+func (leaderless) Topology() *catalog.Topology {
+	return &catalog.Topology{Nodes: []catalog.Node{{State: catalog.Active, Level: level}}}
+}
+
+func (leaderless) AskLeader(context.Context, uint32, string, []byte, bool) ([]byte, error) {
+	return nil, errors.New("no leader")
+}
+
+func (leaderless) Broadcast(context.Context, string, []byte) bool { return true }
+
+func TestStalledCallersDoNotKeepAScheduledBackupFromStarting(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := &service{node: leaderless{}, running: make(chan struct{})} // no room for callers
+		if err := s.copy(t.Context(), &pb.BackupRequest{}, nil); err == nil || !strings.Contains(err.Error(), "no leader") {
+			t.Errorf("got %v, want the error of an attempt to find the leaders", err)
+		}
+	})
+}
+
+func TestAFailedBackupIsReportedAndRepeated(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := &hourly{id: "c", dir: t.TempDir(), keep: 2}
+		c.broken.Store(true)
+		time.AfterFunc(3*time.Minute, func() { c.broken.Store(false) })
+		j := c.run(t, 1, 10*time.Minute)
+		c.check(t, 2, 1)
+		if failure, success := age(t, j.failure), age(t, j.success); failure > time.Hour || success >= failure {
+			t.Errorf("the last failure is %v old and the last success %v, want a failure and then a success", failure, success)
+		}
+	})
+}
+
+func TestAScheduleLeavesTheBackupsOfAnotherClusterAlone(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		lost := &hourly{id: "lost", dir: t.TempDir(), keep: 2}
+		lost.run(t, 1, 90*time.Minute)
+		j := (&hourly{id: "new", dir: lost.dir, keep: 1}).run(t, 1, 3*time.Minute)
+		lost.check(t, 2, 2)
+		if failure, success := age(t, j.failure), age(t, j.success); failure > time.Hour || success < 24*time.Hour {
+			t.Errorf("the last failure is %v old and the last success %v, want only a failure", failure, success)
+		}
+	})
+}

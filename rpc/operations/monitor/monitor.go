@@ -1,0 +1,128 @@
+// Package monitor serves what the nodes keep in memory about themselves: recent metrics, slow calls, settings and
+// profiles. None of it needs a leader, so it works while the cluster does not.
+package monitor
+
+import (
+	"context"
+	"runtime/trace"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/monitor"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/operations/monitor/history"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// patience is how long a call waits for other nodes. It leaves time to answer within 500 ms.
+const patience = 400 * time.Millisecond
+
+// Topics of the calls between nodes.
+const (
+	topicMetrics = "monitor/metrics"
+	topicInspect = "monitor/inspect"
+	topicProfile = "monitor/profile"
+)
+
+// Options configures the service.
+type Options struct {
+	// History makes the node sample its metrics. Without it, the service has no goroutine.
+	History bool
+	// Settings are the settings of the process. They must not contain secrets.
+	Settings []*pb.NodeSetting
+	// Recorder is optional. The caller starts and stops it.
+	Recorder *trace.FlightRecorder
+}
+
+// Sources are the parts of a node that the service reports on.
+type Sources struct {
+	Version string
+	Metrics prometheus.Gatherer
+	Slow    *SlowCalls
+}
+
+// Type declares the service.
+func Type(o Options, from Sources) serve.Type {
+	return serve.Type{
+		Area:     access.Cluster,
+		Services: []protoreflect.FullName{"holdfast.monitor.v1.Monitor"},
+		REST:     []serve.Gateway{serve.REST(pb.RegisterMonitorHandlerClient, pb.NewMonitorClient)},
+		Open:     func(env serve.Env) (*serve.Service, error) { return open(env, o, from), nil },
+	}
+}
+
+type service struct {
+	node      serve.Node
+	options   Options
+	from      Sources
+	started   time.Time
+	draining  <-chan struct{}
+	history   history.History
+	profiling atomic.Bool
+}
+
+func open(env serve.Env, o Options, from Sources) *serve.Service {
+	s := &service{node: env.Node, options: o, from: from, started: time.Now(), draining: env.Draining}
+	s.node.HandleGather(topicMetrics, s.answerMetrics)
+	s.node.HandleGather(topicInspect, s.answerInspect)
+	s.node.HandleGather(topicProfile, s.answerProfile)
+	ctx, cancel := context.WithCancel(context.Background())
+	var work sync.WaitGroup
+	if o.History {
+		work.Go(func() { s.sample(ctx) })
+	}
+	stop := func() {
+		cancel()
+		work.Wait()
+	}
+	return &serve.Service{
+		Ops: []serve.Op{
+			serve.Handled("QueryMetrics", 0, serve.Read, s.QueryMetrics).InAnyArea(),
+			serve.Handled("Inspect", 0, serve.Admin, s.Inspect),
+			serve.Handled("Profile", 0, serve.Admin, s.Profile),
+		},
+		Leave: func(context.Context) { stop() }, // before the services that it samples are closed
+		Close: stop,
+	}
+}
+
+// sample fills the history. All nodes sample at the same times, so that their values can be added up.
+func (s *service) sample(ctx context.Context) {
+	for {
+		next := time.Now().Round(history.Interval).Add(history.Interval)
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(time.Until(next)):
+		}
+		at := time.Now()
+		families, _ := s.from.Metrics.Gather() // after an error, it still returns what it could collect
+		s.history.Add(at, families)
+	}
+}
+
+// gather asks all members, and calls take with each answer. It returns the names of members without a usable answer.
+func (s *service) gather(ctx context.Context, topic string, request []byte, take func(node string, answer []byte) error) (silent []string, err error) {
+	t := s.node.Topology()
+	if t == nil {
+		return nil, serve.ErrNoTopology
+	}
+	ctx, cancel := context.WithTimeout(ctx, patience)
+	defer cancel()
+	answers := s.node.Gather(ctx, topic, request)
+	for i := range t.Nodes {
+		if n := &t.Nodes[i]; n.State != catalog.Removed {
+			if answer, ok := answers[n.ID]; !ok || take(n.Name, answer) != nil {
+				silent = append(silent, n.Name)
+			}
+		}
+	}
+	slices.Sort(silent)
+	return silent, nil
+}

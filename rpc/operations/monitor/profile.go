@@ -1,0 +1,128 @@
+package monitor
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"runtime/pprof"
+	"runtime/trace"
+	"slices"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/monitor"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+const (
+	maxProfileSeconds = 5
+	// maxProfileBytes must fit into a message between nodes.
+	maxProfileBytes = 24 << 20
+)
+
+// asker is a node that can call a single member.
+type asker interface {
+	Ask(ctx context.Context, nodeID, topic string, request []byte) ([]byte, error)
+}
+
+// profile is the answer of a node, sent as gob.
+type profile struct {
+	Data    []byte
+	Refusal string
+}
+
+// Write implements io.Writer. It keeps its error, because the runtime's recorders ignore it.
+func (p *profile) Write(b []byte) (int, error) {
+	if len(p.Data)+len(b) > maxProfileBytes {
+		p.Refusal = fmt.Sprintf("it is larger than %d MiB: record fewer seconds", maxProfileBytes>>20)
+		return 0, errors.New(p.Refusal)
+	}
+	p.Data = append(p.Data, b...)
+	return len(b), nil
+}
+
+// Profile implements the service.
+func (s *service) Profile(ctx context.Context, q *pb.ProfileRequest) (*pb.ProfileResponse, error) {
+	t := s.node.Topology()
+	peers, ok := s.node.(asker)
+	switch {
+	case !slices.Contains([]string{"heap", "allocs", "goroutine", "cpu", "trace", "flight"}, q.Kind):
+		return nil, serve.Invalidf("unknown kind %.80q: use heap, allocs, goroutine, cpu, trace or flight", q.Kind)
+	case q.Seconds > maxProfileSeconds:
+		return nil, serve.Invalidf("seconds is %d: use at most %d", q.Seconds, maxProfileSeconds)
+	case t == nil || !ok:
+		return nil, serve.ErrNoTopology
+	}
+	i := slices.IndexFunc(t.Nodes, func(n catalog.Node) bool { return n.State != catalog.Removed && (n.Name == q.Node || n.ID == q.Node) })
+	if i < 0 {
+		return nil, serve.Errorf(serve.NotFound, "no node %.80q", q.Node)
+	}
+	request, err := q.MarshalVT()
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
+	defer cancel()
+	answer, err := peers.Ask(ctx, t.Nodes[i].ID, topicProfile, request)
+	if err != nil {
+		return nil, serve.Errorf(serve.Unavailable, "%s does not answer: %v", q.Node, err)
+	}
+	var p profile
+	if err := decode(answer, &p); err != nil {
+		return nil, err
+	}
+	if p.Refusal != "" {
+		return nil, serve.Errorf(serve.Conflict, "%s cannot make the profile: %s", q.Node, p.Refusal)
+	}
+	return &pb.ProfileResponse{ContentType: "application/octet-stream", Data: p.Data}, nil
+}
+
+func (s *service) answerProfile(request []byte) ([]byte, error) {
+	var q pb.ProfileRequest
+	if err := q.UnmarshalVT(request); err != nil {
+		return nil, err
+	}
+	var p profile
+	if err := s.writeProfile(&p, &q); err != nil {
+		p.Refusal = err.Error()
+	}
+	if p.Refusal != "" {
+		p.Data = nil
+	}
+	return encode(p)
+}
+
+func (s *service) writeProfile(w io.Writer, q *pb.ProfileRequest) error {
+	if !s.profiling.CompareAndSwap(false, true) {
+		return errors.New("it is making another one: try again in a few seconds")
+	}
+	defer s.profiling.Store(false)
+	record := func(start func(io.Writer) error, stop func()) error {
+		if err := start(w); err != nil {
+			return err
+		}
+		defer stop()
+		select {
+		case <-time.After(time.Duration(cmp.Or(q.Seconds, maxProfileSeconds)) * time.Second):
+		case <-s.draining:
+		}
+		return nil
+	}
+	switch q.Kind {
+	case "heap", "allocs", "goroutine":
+		return pprof.Lookup(q.Kind).WriteTo(w, 0)
+	case "cpu":
+		return record(pprof.StartCPUProfile, pprof.StopCPUProfile)
+	case "trace":
+		return record(trace.Start, trace.Stop)
+	case "flight":
+		if s.options.Recorder == nil {
+			return errors.New("it runs without --flight-recorder: record a trace of the next seconds instead")
+		}
+		_, err := s.options.Recorder.WriteTo(w)
+		return err
+	}
+	return errors.New("its version does not know the kind")
+}

@@ -1,0 +1,201 @@
+package monitor
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/gob"
+	"slices"
+	"strings"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/monitor"
+	"github.com/holdfastdb/holdfast/fsm/security/pattern"
+	"github.com/holdfastdb/holdfast/rpc/operations/monitor/history"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/tenant"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// Limits of a request.
+const (
+	maxQueries    = 16
+	maxQueryBytes = 64 << 10
+	maxConditions = 200
+	maxPoints     = 180
+	maxLimit      = 1000
+	defaultLimit  = 10
+)
+
+// nodeLabel is the label that the asking node adds to all series.
+const nodeLabel = "node"
+
+// query is what nodes are asked. It is sent as gob, like part, so the names of fields must not change.
+type query struct {
+	history.Query
+	Where map[string][]string
+	// Owner is the label whose value must match Patterns. It is empty if the caller may see all series.
+	Owner    string
+	Patterns []string
+}
+
+// part is the answer of a node to a query.
+type part struct {
+	Lines      []history.Line
+	Incomplete bool
+}
+
+// QueryMetrics implements the service.
+func (s *service) QueryMetrics(ctx context.Context, q *pb.QueryMetricsRequest) (*pb.QueryMetricsResponse, error) {
+	if len(q.Queries) > maxQueries || q.SizeVT() > maxQueryBytes {
+		return nil, serve.Invalidf("the request is too large: send at most %d queries and %d bytes", maxQueries, maxQueryBytes)
+	}
+	now, r := time.Now(), &pb.QueryMetricsResponse{}
+	queries := make([]query, len(q.Queries))
+	for i, m := range q.Queries {
+		x := &queries[i]
+		if err := x.parse(now, m); err != nil {
+			return nil, err
+		}
+		hidden := !x.restrict(access.From(ctx))
+		if hidden {
+			x.Metric = ""
+		}
+		r.Results = append(r.Results, &pb.MetricResult{End: float64(now.Add(-x.Age).Unix()), Step: uint32(x.Step.Seconds()), Hidden: hidden})
+	}
+	request, err := encode(queries)
+	if err != nil {
+		return nil, err
+	}
+	lines := make([][]history.Line, len(queries))
+	r.Silent, err = s.gather(ctx, topicMetrics, request, func(node string, answer []byte) error {
+		var parts []part
+		if err := decode(answer, &parts); err != nil {
+			return err
+		}
+		for i, p := range parts[:min(len(parts), len(queries))] {
+			if nodes := queries[i].Where[nodeLabel]; nodes != nil && !slices.Contains(nodes, node) {
+				continue
+			}
+			r.Results[i].Incomplete = r.Results[i].Incomplete || p.Incomplete
+			for _, l := range p.Lines {
+				if queries[i].By == nodeLabel {
+					l.Name = node
+				}
+				lines[i] = append(lines[i], l)
+			}
+		}
+		return nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	for i, result := range r.Results {
+		merged := history.Merge(&queries[i].Query, lines[i])
+		if limit := int(cmp.Or(q.Queries[i].Limit, defaultLimit)); len(merged) > limit {
+			merged, result.Incomplete = merged[:limit], true
+		}
+		for _, l := range merged {
+			result.Series = append(result.Series, &pb.MetricSeries{Name: l.Name, Values: l.Values, Latest: l.Latest})
+		}
+	}
+	return r, nil
+}
+
+func (q *query) parse(now time.Time, m *pb.MetricQuery) error {
+	span := cmp.Or(time.Duration(m.GetSeconds())*time.Second, history.ShortSpan)
+	switch {
+	case m.GetMetric() == "":
+		return serve.Invalidf("metric is empty: use a name from /metrics")
+	case span > history.LongSpan:
+		return serve.Invalidf("seconds is %d: use at most %.0f", m.Seconds, history.LongSpan.Seconds())
+	case m.Points > maxPoints:
+		return serve.Invalidf("points is %d: use at most %d", m.Points, maxPoints)
+	case m.Limit > maxLimit:
+		return serve.Invalidf("limit is %d: use at most %d", m.Limit, maxLimit)
+	case len(m.Where) > maxConditions:
+		return serve.Invalidf("where has %d conditions: use at most %d", len(m.Where), maxConditions)
+	case !(m.Quantile >= 0 && m.Quantile <= 1):
+		return serve.Invalidf("quantile is %v: use 0 to 1", m.Quantile)
+	case m.Quantile > 0 && m.Max:
+		return serve.Invalidf("both quantile and max are set: use one of them")
+	}
+	q.Window = history.NewWindow(now, span, int(cmp.Or(m.Points, maxPoints)))
+	q.Metric, q.By, q.Quantile, q.Max, q.Where = m.Metric, m.By, m.Quantile, m.Max, make(map[string][]string)
+	for _, condition := range m.Where {
+		label, value, ok := strings.Cut(condition, "=")
+		if !ok {
+			return serve.Invalidf("invalid condition %.80q: use LABEL=VALUE", condition)
+		}
+		q.Where[label] = append(q.Where[label], value)
+	}
+	return nil
+}
+
+// restrict limits the query to the series that p may see. It returns false if there can be none.
+func (q *query) restrict(p *access.Principal) bool {
+	area, label := ownerOf(q.Metric)
+	names := tenant.Of(p, access.Read, area)
+	if names.All() || p.MayAll(access.Read, access.Cluster, "") { // the latter may read /metrics
+		return true
+	}
+	q.Owner, q.Patterns = label, names.Patterns()
+	return label != "" && p.MaySome(access.Read, area)
+}
+
+// ownerOf returns the area of a metric, and the label that has names of that area, if any.
+func ownerOf(metric string) (area access.Area, label string) {
+	subject, _, _ := strings.Cut(strings.TrimPrefix(metric, "holdfast_"), "_")
+	switch subject {
+	case "limit":
+		return access.Limits, "policy"
+	case "envoy":
+		return access.Limits, ""
+	case "sessions", "logout":
+		return access.Sessions, ""
+	case "flag":
+		return access.Flags, ""
+	case "link":
+		return access.Links, ""
+	case "queue":
+		return access.Queues, "queue"
+	}
+	return access.Cluster, ""
+}
+
+func (q *query) matches(label func(string) string) bool {
+	for name, values := range q.Where {
+		if name != nodeLabel && !slices.Contains(values, label(name)) {
+			return false
+		}
+	}
+	return q.Owner == "" || isName(q.Owner, label(q.Owner)) && pattern.Allows(q.Patterns, label(q.Owner))
+}
+
+// isName reports whether the value of a label is a name in grants. The others stand for many names, or for Envoy's rules.
+func isName(label, value string) bool {
+	if label == "queue" {
+		return value != "" && value != "other"
+	}
+	return value != "" && value != "(others)" && !strings.HasPrefix(value, "envoy:")
+}
+
+func (s *service) answerMetrics(request []byte) ([]byte, error) {
+	var queries []query
+	if err := decode(request, &queries); err != nil {
+		return nil, err
+	}
+	now, parts := time.Now(), make([]part, len(queries))
+	for i := range queries {
+		parts[i].Lines, parts[i].Incomplete = s.history.Read(now, &queries[i].Query, queries[i].matches)
+	}
+	return encode(parts)
+}
+
+func encode(v any) ([]byte, error) {
+	var b bytes.Buffer
+	err := gob.NewEncoder(&b).Encode(v)
+	return b.Bytes(), err
+}
+
+func decode(b []byte, v any) error { return gob.NewDecoder(bytes.NewReader(b)).Decode(v) }

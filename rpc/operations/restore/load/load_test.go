@@ -1,0 +1,446 @@
+package load
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	keyspb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/restore"
+	flagspb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/fsm/fsmtest"
+	"github.com/holdfastdb/holdfast/rpc/all"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/keys"
+	"github.com/holdfastdb/holdfast/rpc/security/seal"
+	"github.com/holdfastdb/holdfast/rpc/security/seal/keyring"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+	"github.com/holdfastdb/holdfast/storage/backup"
+	"github.com/holdfastdb/holdfast/storage/kv"
+)
+
+type cluster struct {
+	*servetest.Cluster
+	t *testing.T
+}
+
+// catalogLeader also leads the catalog, so that it calls webhooks.
+type catalogLeader struct{ serve.Node }
+
+func (n catalogLeader) Replica(group uint32) (serve.Replica, bool) {
+	return n.Node.Replica(max(group, 1))
+}
+
+func start(t *testing.T, keys seal.AEAD) cluster {
+	types := slices.Clone(all.Types)
+	for i, typ := range all.Types {
+		if typ.Area == access.Flags {
+			types[i].Open = func(env serve.Env) (*serve.Service, error) {
+				env.Node = catalogLeader{env.Node}
+				return typ.Open(env)
+			}
+		}
+	}
+	c := servetest.New(t, keys, types...)
+	t.Cleanup(c.Close)
+	return cluster{c, t}
+}
+
+func must(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+func refused(t *testing.T, err error, want string) {
+	t.Helper()
+	if err == nil || !strings.Contains(err.Error(), want) {
+		t.Fatalf("got error %v, want %q", err, want)
+	}
+}
+
+// rest sends "METHOD PATH BODY", and checks that the status and body of the answer contain want.
+func (c cluster) rest(request, want string) string {
+	c.t.Helper()
+	synctest.Wait()
+	parts := append(strings.SplitN(request, " ", 3), "")
+	code, answer := c.REST(parts[0], "/api/v1/"+parts[1], parts[2])
+	body, _ := json.Marshal(answer)
+	got := fmt.Sprintf("status %d %s", code, body)
+	if !strings.Contains(got, want) {
+		c.t.Fatalf("%s: got %s, want %s", request, got, want)
+	}
+	return got
+}
+
+const (
+	ok         = "status 20"
+	newSession = `POST sessions {"user_id":"ann"}`
+	newFlag    = `PUT flags/shop/sale {"definition":{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"on"}}`
+)
+
+func newPolicy(name string) string {
+	return `POST policies {"name":"` + name + `","rate_limit":5,"time_window":3600}`
+}
+
+func (c cluster) fill() cluster {
+	for _, request := range []string{
+		newSession, newFlag, newPolicy("api"), `PUT policies/api/clients {"client_ids":["ann"]}`,
+		`POST links {"long_url":"https://example.org/a"}`, `POST keys {"name":"shop","grants":["read"]}`,
+	} {
+		c.rest(request, ok)
+	}
+	admin := access.Unrestricted("key:ann")
+	admin.Person = "ann"
+	if code, answer := c.As(admin).REST("POST", "/api/v1/protections", `{"kind":"flag","pattern":"bank/*"}`); code >= 300 {
+		c.t.Fatal(answer)
+	}
+	return c
+}
+
+// backup writes the cluster's rows, after edit has seen them unless it is nil.
+func (c cluster) backup(edit func(key, value []byte) []byte) *backup.Backup {
+	t, dir := c.t, c.t.TempDir()
+	synctest.Wait()
+	m, views := backup.Manifest{Created: time.Now(), ClusterID: "old", Level: fsm.Level, Shards: []backup.Shard{{}}}, []kv.View{c.CatalogView()}
+	for _, s := range c.Map.Shards {
+		shard := c.Shards[s.ID]
+		must(t, shard.Machine.Flush())
+		m.Shards = append(m.Shards, backup.Shard{ID: s.ID, First: s.First, Last: s.Last, Index: shard.Machine.Applied().Index})
+		views = append(views, shard.Store.View())
+	}
+	w, err := backup.Create(t.Context(), dir, m, nil)
+	must(t, err)
+	defer w.Close()
+	for i, view := range views {
+		it, err := view.Iter(nil, nil)
+		must(t, err)
+		for it.Next() {
+			value := it.Value()
+			if edit != nil {
+				value = edit(it.Key(), value)
+			}
+			must(t, w.Add(m.Shards[i].ID, it.Key(), value))
+		}
+	}
+	_, err = w.Commit(nil)
+	must(t, err)
+	b, err := backup.Open(t.Context(), dir, "", nil)
+	must(t, err)
+	t.Cleanup(func() { _ = b.Close() })
+	return b
+}
+
+func (c cluster) restore(b *backup.Backup, types ...string) error {
+	_, err := Run(c.t.Context(), c.Conn, b, Options{Types: types})
+	return err
+}
+
+func (c cluster) equals(old cluster) {
+	c.t.Helper()
+	for _, path := range []string{"policies", "policies/api/clients", "flags/shop/sale", "links", "keys", "protections", "audit?area=limits&outcome=OK"} {
+		c.rest("GET "+path, old.rest("GET "+path, ok))
+	}
+}
+
+// faulty replaces the answer to one call.
+type faulty struct {
+	grpc.ClientConnInterface
+	at    int32
+	err   error
+	calls atomic.Int32
+}
+
+func (f *faulty) Invoke(ctx context.Context, method string, q, r any, _ ...grpc.CallOption) error {
+	if err := f.ClientConnInterface.Invoke(ctx, method, q, r); f.calls.Add(1) != f.at {
+		return err
+	}
+	return f.err
+}
+
+func TestARestoreSurvivesAFaultAtEveryStep(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		old := start(t, nil).fill()
+		b, counter := old.backup(nil), &faulty{ClientConnInterface: start(t, nil).Conn}
+		_, err := Run(t.Context(), counter, b, Options{})
+		must(t, err)
+		for step := int32(1); step <= counter.calls.Load(); step++ {
+			c := start(t, nil)
+			if step < counter.calls.Load() {
+				_, err = Run(t.Context(), &faulty{ClientConnInterface: c.Conn, at: step, err: errors.New("killed")}, b, Options{})
+				refused(t, err, "killed")
+				for _, request := range []string{newSession, newFlag, newPolicy("early"), "GET links", "GET flags/shop/sale"} {
+					c.rest(request, "status 503")
+				}
+				refused(t, c.restore(b, "links"), "is unfinished")
+			}
+			_, err = Run(t.Context(), &faulty{ClientConnInterface: c.Conn, at: step, err: status.Error(codes.Unavailable, "lost")}, b, Options{})
+			must(t, err)
+			c.equals(old)
+			c.rest(newPolicy("next"), `"p2"`)
+		}
+	})
+}
+
+func TestARestoreThatTheCatalogHasCommittedOnlyFinishes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		old, c := start(t, nil).fill(), start(t, nil)
+		src, api := &source{Backup: old.backup(nil)}, pb.NewRestoreClient(c.Conn)
+		must(t, src.verify(t.Context()))
+		attempt, err := api.BeginRestore(t.Context(), &src.begin)
+		must(t, err)
+		must(t, clearAll(t.Context(), api, attempt))
+		must(t, sendAll(t.Context(), api, attempt, src))
+		refused(t, start(t, nil).restore(c.backup(nil)), "made during a restore")
+		_, err = c.Catalog(t.Context(), fsm.Call{Op: fsm.OpCommitRestore, Body: fsm.Restore{Attempt: attempt.Attempt, Phase: fsm.Committed}.Append(nil)})
+		must(t, err)
+		must(t, c.restore(src.Backup))
+		c.equals(old)
+	})
+}
+
+func TestAnInterruptedRestoreSaysWhatToDo(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		old, c := start(t, nil).fill(), start(t, nil)
+		b := old.backup(nil)
+		_, err := Run(t.Context(), &faulty{ClientConnInterface: c.Conn, at: 1, err: status.Error(codes.Canceled, "interrupted")}, b, Options{})
+		refused(t, err, "the restore is unfinished")
+		overtaken := false
+		_, err = Run(t.Context(), c.Conn, b, Options{Progress: func(step string, _, _ int64) {
+			if step == "restore" && !overtaken {
+				overtaken = true
+				must(t, c.restore(b))
+			}
+		}})
+		refused(t, err, "has taken over: see holdfast backup status")
+		c.equals(old)
+	})
+}
+
+func TestTypesAreRestoredOneByOneAndKeepWhatTheClusterHas(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b, c := start(t, nil).fill().backup(nil), start(t, nil)
+		c.rest(newPolicy("own"), ok)
+		c.rest(`POST keys {"name":"shop","grants":["admin"]}`, ok)
+		policies, keys := c.rest("GET policies", ok), c.rest("GET keys", ok)
+		refused(t, c.restore(b), "already has data of limits:")
+		must(t, c.restore(b, "links", "keys", "audit"))
+		c.rest("GET flags/shop/sale", "status 404")
+		must(t, c.restore(b, "flags"))
+		refused(t, c.restore(b, "links", "flags"), "already has data of links, flags:")
+		_, err := Abort(t.Context(), c.Conn)
+		refused(t, err, "nothing to undo")
+		c.rest("GET flags/shop/sale", ok)
+		c.rest("GET links", "example.org/a")
+		c.rest("GET policies", policies)
+		c.rest("GET keys", keys)
+		if log := c.rest("GET audit?operation=CreatePolicy", ok); strings.Count(log, `"CreatePolicy"`) != 2 {
+			t.Errorf("got %s, want the records of both clusters", log)
+		}
+	})
+}
+
+func TestAMalformedBackupCanBeUndone(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		old, c := start(t, nil).fill(), start(t, nil)
+		for _, prefix := range []string{"\x02p", "\x03", "\x06", "\x07", "\x08r", "\x09"} {
+			refused(t, c.restore(old.backup(func(key, value []byte) []byte {
+				if strings.HasPrefix(string(key), prefix) {
+					return []byte{0xff}
+				}
+				return value
+			})), "malformed row")
+			_, err := Abort(t.Context(), c.Conn)
+			must(t, err)
+			c.rest("GET policies", `"policies":[]`)
+		}
+		must(t, c.restore(old.backup(nil)))
+		c.equals(old)
+	})
+}
+
+func TestAbortFreesAShardThatHasLostTheEndOfARestore(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := start(t, nil)
+		c.rest(newPolicy("kept"), ok)
+		types, err := pb.TypeIDs([]string{"limits", "links"})
+		must(t, err)
+		begin := fsm.Call{Op: fsm.OpBeginRestore, Body: fsm.Restore{Attempt: 1, Types: types}.Append(nil)}
+		_, err = c.Do(t.Context(), c.Map.Shards[0].ID, []fsm.Call{begin})
+		must(t, err)
+		c.rest("GET links", "status 503")
+		_, err = Abort(t.Context(), c.Conn)
+		must(t, err)
+		c.rest("GET links", ok)
+		c.rest("GET policies", "kept")
+	})
+}
+
+func TestARowMayBeLargerThanAFrame(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := start(t, nil)
+		var key, large []byte
+		must(t, c.restore(start(t, nil).fill().backup(func(k, value []byte) []byte {
+			if !strings.HasPrefix(string(k), "\x07v") {
+				return value
+			}
+			var v flagspb.Version
+			must(t, v.UnmarshalVT(value))
+			v.Definition += strings.Repeat(" ", 3*fsm.MaxFrameBytes)
+			key = []byte(string(k))
+			large, _ = v.MarshalVT()
+			return large
+		})))
+		if got, err := c.CatalogView().Get(key); err != nil || string(got) != string(large) {
+			t.Errorf("got %d bytes and error %v, want the %d bytes of the backup", len(got), err, len(large))
+		}
+	})
+}
+
+func TestNewSessionsFollowRestoredOnesOverSeveralRestores(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := start(t, nil)
+		for _, logins := range []int{9, 1, 1} {
+			for range logins {
+				c.rest(newSession, ok)
+			}
+			b := c.backup(nil)
+			for _, typ := range all.Types {
+				if typ.State.Check != nil {
+					must(t, typ.State.Check(c.Of("ann").Store.View(), servetest.Now()))
+				}
+			}
+			c = start(t, nil)
+			must(t, c.restore(b))
+		}
+	})
+}
+
+func TestABackupThatTheClusterCannotUseChangesNothing(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ring, err := keyring.New()
+		must(t, err)
+		b, c := start(t, ring).fill().backup(nil), start(t, nil)
+		must(t, start(t, ring).restore(b))
+		refused(t, c.restore(b), "a key that this cluster lacks")
+		b.Shards[1].Time = time.Now().Add(time.Hour).UnixMilli()
+		refused(t, c.restore(b, "links"), "ahead of this cluster's time")
+		b.Level++
+		refused(t, c.restore(b), "feature level")
+		_, err = pb.NewRestoreClient(c.Conn).BeginRestore(t.Context(), &pb.BeginRestoreRequest{Level: fsm.Level + 1})
+		refused(t, err, "upgrade all nodes")
+		c.rest("GET restore", `"unfinished":false`)
+	})
+}
+
+// The target cannot decrypt the secrets, so each attempt to deliver leaves an error without using the network.
+func TestDeliveriesWaitForResume(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ring, err := keyring.New()
+		must(t, err)
+		old, c := start(t, ring), start(t, nil)
+		old.rest(`PUT flag-webhooks/shop/chat {"url":"https://example.org/hook"}`, ok)
+		old.rest(`PUT logout-receivers/app {"url":"https://example.org/hook"}`, ok)
+		must(t, c.restore(old.backup(nil)))
+		c.rest(newFlag, ok)
+		_, session := c.REST("POST", "/api/v1/sessions", `{"user_id":"ann"}`)
+		c.rest(fmt.Sprintf(`POST sessions/logout {"token":%q}`, session["token"]), ok)
+		for _, want := range []string{`error":""`, "read the secret"} {
+			time.Sleep(10 * time.Second)
+			c.rest("GET flag-webhooks/shop", want)
+			c.rest("GET logout-receivers", want)
+			must(t, ResumeDeliveries(t.Context(), c.Conn))
+		}
+	})
+}
+
+func TestNoKeyInABackupStopsAReplica(t *testing.T) {
+	inShards, inCatalog := serve.States(all.Types)
+	for _, typ := range slices.Concat(inShards, inCatalog) {
+		registry, err := fsm.New(typ)
+		must(t, err)
+		step := fsm.Restore{Attempt: 1, Types: []uint8{typ.ID}}.Append(nil)
+		for _, index := range []string{"", "\x00x\x00\x00\x00\x00\x00\x01"} {
+			for table := 'A'; table <= 'z'; table++ {
+				for _, size := range []int{0, 1, 2, 8, 15, 24, 32} {
+					key := fmt.Appendf(nil, "%s%c%c%s", index, typ.ID, table, strings.Repeat("k", size))
+					l := fsm.Load{Attempt: 1, Number: 1, From: fsm.Origin{Heir: true}, Rows: fsm.AppendRow(nil, key, nil)}
+					restore := fsm.Entry{Time: 1, Level: fsm.Level, Frames: []fsm.Frame{{Calls: []fsm.Call{
+						{Op: fsm.OpBeginRestore, Body: step}, {Op: fsm.OpClear, Body: step}, l.Call(), {Op: fsm.OpCommitRestore, Body: step},
+					}}}}
+					sweep := fsm.Entry{Kind: fsm.Sweep, Time: 2, Level: fsm.Level}
+					m, err := fsm.Open(registry, fsmtest.NewMemory())
+					must(t, err)
+					if _, err := m.Apply([]fsm.LogEntry{{Index: 1, Data: restore.Append(nil)}, {Index: 2, Data: sweep.Append(nil)}}); err != nil {
+						t.Fatalf("key %q: %v", key, err)
+					}
+				}
+			}
+		}
+	}
+}
+
+func TestEveryDataTypeCanBeRestored(t *testing.T) {
+	inShards, inCatalog := serve.States(all.Types)
+	for i, typ := range append(append(inShards, inCatalog...), catalog.Type()) {
+		if len(pb.TypeNames([]uint8{typ.ID})) == 0 || typ.Load == nil || i < len(inShards) && typ.Slot == nil {
+			t.Errorf("%s needs a name in DataTypes, Load and, in shards, Slot", typ.Name)
+		}
+	}
+}
+
+func (c cluster) logIn() cluster {
+	key, err := keyspb.NewKeysClient(c.Conn).CreateKey(c.t.Context(), &keyspb.CreateKeyRequest{Name: "ann", Grants: []string{"read"}})
+	must(c.t, err)
+	logins, err := keys.LoginsOf(c.Conn.Table)
+	must(c.t, err)
+	_, err = logins.WithKey(c.t.Context(), key.Secret, keys.Browser{})
+	must(c.t, err)
+	return c
+}
+
+func TestLoginsOfTheConsoleDoNotPreventARestore(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		old, c := start(t, nil).fill().logIn(), start(t, nil).logIn()
+		must(t, c.restore(old.backup(nil)))
+		c.rest("GET users/ann/sessions", `"user_id":"ann"`)
+	})
+}
+
+func TestARefusedRestoreKeepsTheLogins(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b := start(t, nil).fill().backup(nil)
+		obstacles, users := map[string]string{newFlag: "flags"}, map[uint32]string{}
+		for i, c := 0, start(t, nil); len(users) < len(c.Map.Shards); i++ {
+			shard, _ := c.ShardOf(fmt.Sprint(i))
+			users[shard] = fmt.Sprint(i)
+		}
+		for _, user := range users { // one of them is in the shard of the logins
+			obstacles[`POST sessions {"user_id":"`+user+`"}`] = "sessions"
+		}
+		for request, name := range obstacles {
+			c := start(t, nil).logIn()
+			c.rest(request, ok)
+			refused(t, c.restore(b), "has data of "+name+":")
+			list, err := keyspb.NewKeysClient(c.Conn).ListLogins(t.Context(), &keyspb.ListLoginsRequest{})
+			if len(list.GetLogins()) != 1 {
+				t.Errorf("after %s: got %v, %v, want one login", request, list, err)
+			}
+		}
+	})
+}

@@ -1,0 +1,128 @@
+package load
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"sort"
+
+	"golang.org/x/sync/errgroup"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/restore"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/fsm/security/audit"
+	"github.com/holdfastdb/holdfast/rpc/all"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/storage/backup"
+)
+
+// lane collects the rows for one group, and sends them in order.
+type lane struct {
+	group  uint32
+	rows   []byte
+	number uint64        // of the last request
+	sent   chan struct{} // closed when the last request has succeeded; nil before the first
+}
+
+// sender sends the rows of one attempt.
+type sender struct {
+	api      pb.RestoreClient
+	attempt  *pb.RestoreAttempt
+	requests *errgroup.Group
+	slots    map[uint8]func(key, value []byte) (uint16, bool)
+	lanes    []lane // one for each shard of the attempt, and then one for the catalog
+}
+
+func sendAll(ctx context.Context, api pb.RestoreClient, attempt *pb.RestoreAttempt, src *source) (err error) {
+	s := &sender{api: api, attempt: attempt, slots: make(map[uint8]func(key, value []byte) (uint16, bool))}
+	s.requests, ctx = errgroup.WithContext(ctx)
+	s.requests.SetLimit(parallel)
+	states, _ := serve.States(all.Types)
+	for _, t := range states {
+		s.slots[t.ID] = t.Slot
+	}
+	for _, shard := range attempt.Shards {
+		s.lanes = append(s.lanes, lane{group: shard.Id})
+	}
+	s.lanes = append(s.lanes, lane{group: serve.CatalogGroup})
+	src.start("restore")
+	for i := 0; i < len(src.Shards) && err == nil; i++ {
+		err = s.sendShard(ctx, src, &src.Shards[i])
+	}
+	return cmp.Or(s.requests.Wait(), err)
+}
+
+func (s *sender) sendShard(ctx context.Context, src *source, from *backup.Shard) error {
+	err := src.each(ctx, from, func(stored, value []byte) error {
+		typeID, key, expiry := ownerOf(stored)
+		chosen := slices.Contains(src.types, typeID) || string(stored) == catalog.ClusterKey
+		if !chosen || expiry && typeID == audit.TypeID { // the audit log schedules its own sweeps
+			return nil
+		}
+		if expiry {
+			value = nil
+		}
+		lanes, err := s.lanesFor(from, typeID, key, value)
+		for i := range lanes {
+			l := &lanes[i]
+			const lengths = 10
+			if len(l.rows)+len(stored)+len(value)+lengths > fsm.MaxLoad {
+				s.flush(ctx, l, from)
+			}
+			l.rows = fsm.AppendRow(l.rows, stored, value)
+		}
+		return cmp.Or(err, ctx.Err())
+	})
+	for i := 0; i < len(s.lanes) && err == nil; i++ {
+		s.flush(ctx, &s.lanes[i], from)
+	}
+	return err
+}
+
+// lanesFor returns the groups that get a row; see fsm.Type.Slot.
+func (s *sender) lanesFor(from *backup.Shard, typeID uint8, key, value []byte) ([]lane, error) {
+	shards := s.attempt.Shards
+	if from.ID == serve.CatalogGroup {
+		return s.lanes[len(shards):], nil
+	}
+	if s.slots[typeID] == nil {
+		return nil, fmt.Errorf("shard %d has rows of data type %d, which cannot be restored into shards", from.ID, typeID)
+	}
+	first, last := from.First, from.Last
+	if slot, ok := s.slots[typeID](key, value); ok {
+		first, last = slot, slot
+	}
+	at := func(slot uint16) int {
+		return sort.Search(len(shards)-1, func(i int) bool { return shards[i].LastSlot >= uint32(slot) })
+	}
+	return s.lanes[at(first) : at(max(first, last))+1], nil
+}
+
+// flush starts to send the rows of a lane. A failure ends ctx.
+func (s *sender) flush(ctx context.Context, l *lane, from *backup.Shard) {
+	rest := len(l.rows)
+	for piece := range slices.Chunk(l.rows, fsm.MaxLoad) {
+		rest -= len(piece)
+		l.number++
+		q := &pb.LoadRowsRequest{Attempt: s.attempt.Attempt, Group: l.group, Number: l.number, Rows: piece, More: rest > 0, SourceSlot: uint32(from.First)}
+		previous, sent := l.sent, make(chan struct{})
+		l.sent = sent
+		s.requests.Go(func() error {
+			if previous != nil {
+				select {
+				case <-previous:
+				case <-ctx.Done():
+					return ctx.Err()
+				}
+			}
+			_, err := insist(ctx, s.api.LoadRows, q)
+			if err == nil {
+				close(sent)
+			}
+			return err
+		})
+	}
+	l.rows = nil
+}

@@ -1,0 +1,255 @@
+// Package restore serves holdfast.restore.v1.Restore. The catalog begins an attempt first and commits it first, so its
+// state says whether an interrupted restore must start again or only finish. Package load is the client.
+package restore
+
+import (
+	"context"
+	"math"
+	"slices"
+	"strings"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/restore"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+const (
+	// maxSkew is how long a restore waits for the cluster's time to reach the time of the backup.
+	maxSkew     = 3 * time.Second
+	catchUpTime = 4 * time.Second
+	parallel    = 32
+)
+
+// Type declares the service.
+var Type = serve.Type{
+	Area:     access.Everything,
+	Services: []protoreflect.FullName{"holdfast.restore.v1.Restore"},
+	REST:     []serve.Gateway{serve.REST(pb.RegisterRestoreHandlerClient, pb.NewRestoreClient)},
+	Open: func(env serve.Env) (*serve.Service, error) {
+		s := &service{env}
+		return &serve.Service{Ops: []serve.Op{
+			serve.Handled("BeginRestore", 0, serve.Admin, s.begin).Since(fsm.RestoreLevel),
+			serve.Handled("ClearGroup", 0, serve.Admin, s.clear).Since(fsm.RestoreLevel),
+			serve.Handled("LoadRows", 0, serve.Admin, s.load).Since(fsm.RestoreLevel),
+			serve.Handled("FinishRestore", 0, serve.Admin, s.finish).Since(fsm.RestoreLevel),
+			serve.Handled("ResumeDeliveries", 0, serve.Admin, s.resume).Since(fsm.RestoreLevel),
+			serve.Handled("GetRestore", 0, serve.Admin, s.get).Since(fsm.RestoreLevel),
+		}}, nil
+	},
+}
+
+type service struct{ serve.Env }
+
+// step runs an operation of the machine. A command in the catalog returns when all live nodes have applied it.
+func (s *service) step(ctx context.Context, group uint32, op uint8, q fsm.Restore) (r fsm.Restore, err error) {
+	call := fsm.Call{Op: op, Body: q.Append(nil)}
+	out := fsm.FrameOutcome{Results: make([]fsm.Result, 1)}
+	switch {
+	case op == fsm.OpInspect:
+		out.Results, _, err = s.Node.Query(ctx, group, []fsm.Call{call})
+	case group == serve.CatalogGroup:
+		out.Results[0].Body, err = s.Node.Catalog(ctx, call)
+	default:
+		out, err = s.Node.Do(ctx, group, []fsm.Call{call})
+	}
+	if err != nil {
+		return r, err
+	}
+	body, err := serve.Only(out)
+	if err == nil {
+		err = r.Decode(body)
+	}
+	return r, err
+}
+
+// inShards runs an operation in all shards. None can split once the catalog has begun the restore.
+func (s *service) inShards(ctx context.Context, op uint8, q fsm.Restore) ([]fsm.Restore, error) {
+	if err := s.awaitTopology(ctx, lacksShards); err != nil {
+		return nil, err
+	}
+	shards := s.Node.Topology().Shards
+	states := make([]fsm.Restore, len(shards))
+	var g errgroup.Group
+	g.SetLimit(parallel)
+	for i := range shards {
+		g.Go(func() (err error) {
+			states[i], err = s.step(ctx, shards[i].ID, op, q)
+			return err
+		})
+	}
+	return states, g.Wait()
+}
+
+// checkBackup returns an error if this cluster cannot use the backup.
+func (s *service) checkBackup(ctx context.Context, q *pb.BeginRestoreRequest) error {
+	if level := s.Node.Topology().Level(); int64(q.Level) > int64(level) {
+		return serve.Invalidf("the backup has feature level %d and the cluster has %d: upgrade all nodes first", q.Level, level)
+	}
+	for _, sample := range q.Samples {
+		if _, err := s.Seal.Open(sample.Sealed, sample.Place); err != nil {
+			return serve.Invalidf("sessions in the backup are encrypted with a key that this cluster lacks: " +
+				"start all nodes with the session keys of the old cluster, or restore the other types with --type")
+		}
+	}
+	ahead := time.UnixMilli(q.TimeMs).Sub(time.UnixMilli(int64(s.Node.Now(serve.CatalogGroup))))
+	if ahead > maxSkew {
+		return serve.Invalidf("the backup is %v ahead of this cluster's time: correct the clocks, or wait", ahead.Round(time.Second))
+	}
+	if err := serve.CheckText("backup_id", q.BackupId); err != nil || ahead <= 0 {
+		return err
+	}
+	return serve.Sleep(ctx, ahead)
+}
+
+func list(types []uint8) string { return strings.Join(pb.TypeNames(types), ", ") }
+
+func (s *service) begin(ctx context.Context, q *pb.BeginRestoreRequest) (*pb.RestoreAttempt, error) {
+	types, err := pb.TypeIDs(q.Types)
+	if err != nil {
+		return nil, serve.Invalidf("%v", err)
+	}
+	if err := s.checkBackup(ctx, q); err != nil {
+		return nil, err
+	}
+	next := fsm.Restore{Backup: q.BackupId, Types: types, Base: q.Index}
+	last, err := s.step(ctx, serve.CatalogGroup, fsm.OpInspect, next)
+	if err != nil {
+		return nil, err
+	}
+	if last.Phase == fsm.Committed {
+		if _, err := s.finish(ctx, &pb.FinishRestoreRequest{Attempt: last.Attempt}); err != nil {
+			return nil, err
+		}
+		if last.Backup == q.BackupId && (q.BackupId == "" || slices.Equal(last.Types, types)) {
+			return &pb.RestoreAttempt{Attempt: last.Attempt, Finished: true}, nil
+		}
+		last.Phase = fsm.Idle
+	}
+	states, err := s.inShards(ctx, fsm.OpInspect, next)
+	if err != nil {
+		return nil, err
+	}
+	// A recovery can take a shard back into a restore that the catalog has finished.
+	unfinished := func(r fsm.Restore) bool { return r.Phase != fsm.Idle }
+	switch {
+	case len(types) == 0 && !unfinished(last) && !slices.ContainsFunc(states, unfinished):
+		return nil, serve.Errorf(serve.NotFound, "there is nothing to undo: the last restore, if any, has finished")
+	case len(types) > 0 && unfinished(last) && !slices.Equal(last.Types, types):
+		return nil, serve.Errorf(serve.Conflict, "a restore of %s is unfinished: run it again, or undo it with holdfast backup abort", list(last.Types))
+	}
+	if err := s.ensureEmpty(ctx, next, last.Occupied, occupiedIn(states)); err != nil {
+		return nil, err
+	}
+	for _, state := range append(states, last) {
+		next.Attempt = max(next.Attempt, state.Attempt+1)
+	}
+	if _, err := s.step(ctx, serve.CatalogGroup, fsm.OpBeginRestore, next); err != nil {
+		return nil, err
+	}
+	if _, err := s.inShards(ctx, fsm.OpBeginRestore, next); err != nil {
+		return nil, err
+	}
+	r := &pb.RestoreAttempt{Attempt: next.Attempt}
+	for _, shard := range s.Node.Topology().Shards {
+		r.Shards = append(r.Shards, &pb.RestoreShard{Id: shard.ID, FirstSlot: uint32(shard.First), LastSlot: uint32(shard.Last)})
+	}
+	slices.SortFunc(r.Shards, func(a, b *pb.RestoreShard) int { return int(a.FirstSlot) - int(b.FirstSlot) })
+	return r, nil
+}
+
+func (s *service) checkGroup(ctx context.Context, group uint32) error {
+	if group == serve.CatalogGroup || serve.HasShard(s.Node.Topology(), group) {
+		return nil
+	}
+	if err := s.awaitTopology(ctx, lacksShards); err != nil {
+		return err
+	}
+	if !serve.HasShard(s.Node.Topology(), group) {
+		return serve.Invalidf("no shard %d", group)
+	}
+	return nil
+}
+
+func (s *service) clear(ctx context.Context, q *pb.ClearGroupRequest) (*pb.ClearGroupResponse, error) {
+	if err := s.checkGroup(ctx, q.Group); err != nil {
+		return nil, err
+	}
+	state, err := s.step(ctx, q.Group, fsm.OpClear, fsm.Restore{Attempt: q.Attempt})
+	return &pb.ClearGroupResponse{Done: state.Phase == fsm.Loading}, err
+}
+
+func (s *service) load(ctx context.Context, q *pb.LoadRowsRequest) (*pb.LoadRowsResponse, error) {
+	if err := s.checkGroup(ctx, q.Group); err != nil {
+		return nil, err
+	}
+	if len(q.Rows) > fsm.MaxLoad || q.SourceSlot > math.MaxUint16 {
+		return nil, serve.Invalidf("rows may have %d bytes, and the last slot is %d", fsm.MaxLoad, math.MaxUint16)
+	}
+	heir, err := serve.ShardAt(s.Node, uint16(q.SourceSlot))
+	if err != nil {
+		return nil, err
+	}
+	l := fsm.Load{Attempt: q.Attempt, Number: q.Number, More: q.More, Rows: q.Rows, From: fsm.Origin{First: uint16(q.SourceSlot), Heir: heir == q.Group}}
+	out, err := s.Node.Do(ctx, q.Group, []fsm.Call{l.Call()})
+	if err == nil {
+		_, err = serve.Only(out)
+	}
+	return &pb.LoadRowsResponse{}, err
+}
+
+func (s *service) finish(ctx context.Context, q *pb.FinishRestoreRequest) (*pb.RestoreStatus, error) {
+	attempt := fsm.Restore{Attempt: q.Attempt}
+	states, err := s.inShards(ctx, fsm.OpInspect, attempt)
+	if err != nil {
+		return nil, err
+	}
+	for i := range states { // after the catalog's commit, there is no way back
+		if err := states[i].Expect(q.Attempt, fsm.Loading, fsm.Idle); err != nil {
+			return nil, err
+		}
+	}
+	// Without the restored catalog.Cluster, this node refuses old session tokens. That is no reason to fail.
+	_ = s.awaitTopology(ctx, func(own, latest *catalog.Topology) bool { return own.Cluster.Epoch < latest.Cluster.Epoch })
+	commit := fsm.Restore{Attempt: q.Attempt, Phase: fsm.Committed, Held: q.HoldDeliveries}
+	if _, err := s.step(ctx, serve.CatalogGroup, fsm.OpCommitRestore, commit); err != nil {
+		return nil, err
+	}
+	if _, err := s.inShards(ctx, fsm.OpCommitRestore, attempt); err != nil {
+		return nil, err
+	}
+	return statusOf(s.step(ctx, serve.CatalogGroup, fsm.OpEndRestore, attempt))
+}
+
+func lacksShards(own, latest *catalog.Topology) bool { return len(own.Shards) < len(latest.Shards) }
+
+// awaitTopology waits while this node's topology is behind the catalog's.
+func (s *service) awaitTopology(ctx context.Context, behind func(own, latest *catalog.Topology) bool) error {
+	ctx, cancel := context.WithTimeout(ctx, catchUpTime)
+	defer cancel()
+	latest, err := serve.AskCatalog[catalog.Topology](ctx, s.Node, catalog.Call(catalog.OpTopology, catalog.Nothing{}))
+	for err == nil && behind(s.Node.Topology(), &latest) {
+		err = serve.Sleep(ctx, catchUpTime/100)
+	}
+	if err != nil {
+		return serve.Errorf(serve.Unavailable, "this node could not read the current shard map: %v", err)
+	}
+	return nil
+}
+
+func (s *service) resume(ctx context.Context, _ *pb.ResumeDeliveriesRequest) (*pb.RestoreStatus, error) {
+	return statusOf(s.step(ctx, serve.CatalogGroup, fsm.OpResume, fsm.Restore{}))
+}
+
+func (s *service) get(ctx context.Context, _ *pb.GetRestoreRequest) (*pb.RestoreStatus, error) {
+	return statusOf(s.step(ctx, serve.CatalogGroup, fsm.OpInspect, fsm.Restore{}))
+}
+
+func statusOf(r fsm.Restore, err error) (*pb.RestoreStatus, error) {
+	return &pb.RestoreStatus{BackupId: r.Backup, Unfinished: r.Phase != fsm.Idle, FencedTypes: pb.TypeNames(r.Types), DeliveriesHeld: r.Held}, err
+}

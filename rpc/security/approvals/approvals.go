@@ -1,0 +1,187 @@
+// Package approvals makes changes of protected flags and policies wait for a second person.
+//
+// A held request is stored with a digest of its plan. Approving executes the request again, and lets it write only if it
+// announces the same plan.
+package approvals
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/approvals"
+	"github.com/holdfastdb/holdfast/fsm"
+	state "github.com/holdfastdb/holdfast/fsm/security/approvals"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/change"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// Type declares the service. The hook of package audit calls Review.
+var Type = serve.Type{
+	Area:     access.Audit,
+	Catalog:  state.Type(),
+	Services: []protoreflect.FullName{"holdfast.approvals.v1.Approvals"},
+	REST:     []serve.Gateway{serve.REST(pb.RegisterApprovalsHandlerClient, pb.NewApprovalsClient)},
+	Open:     open,
+}
+
+type service struct {
+	*serve.Env
+	protecting chan struct{} // held from counting protections to adding one, so a race adds at most one for each node
+}
+
+func open(env serve.Env) (*serve.Service, error) {
+	s := service{&env, make(chan struct{}, 1)}
+	ops := []serve.Op{
+		serve.Handled("Protect", 0, serve.Admin, s.protect),
+		serve.Handled("Unprotect", 0, serve.Admin, s.unprotect),
+		serve.Handled("ListProtections", 0, serve.Read, s.listProtections),
+		serve.Handled("ListApprovals", 0, serve.Read, s.list),
+		serve.Handled("GetApproval", 0, serve.Read, s.get),
+		serve.Handled("Approve", 0, serve.Write, s.approve),
+		serve.Handled("Reject", 0, serve.Write, s.reject),
+	}
+	for i := range ops { // the area depends on the target, so the functions check the grants
+		ops[i] = ops[i].InAnyArea().Since(state.Level)
+	}
+	return &serve.Service{Ops: ops}, nil
+}
+
+// allow returns an error unless the caller has the grants that a request needs, with their roles lowered to most.
+func allow(ctx context.Context, a *pb.Approval, most access.Role) error {
+	for _, text := range a.Needs {
+		g, err := access.ParseGrant(text)
+		if err != nil {
+			return err
+		}
+		if g.Role = min(g.Role, most); !access.From(ctx).Covers(g) {
+			return serve.Deny(access.From(ctx), g.Role, g.Area, g.Pattern)
+		}
+	}
+	return nil
+}
+
+func (s service) list(ctx context.Context, q *pb.ListApprovalsRequest) (*pb.ApprovalList, error) {
+	states := []string{state.Pending, state.Applying, state.Applied, state.Rejected, state.Expired, state.Failed, state.Unknown}
+	if q.State != "" && !slices.Contains(states, q.State) {
+		return nil, serve.Invalidf("state %.40q: use one of %s", q.State, strings.Join(states, ", "))
+	}
+	r, err := serve.InCatalog[pb.ApprovalList](ctx, s.Node, state.TypeID, state.OpList, q)
+	return &pb.ApprovalList{Approvals: slices.DeleteFunc(r.GetApprovals(), func(a *pb.Approval) bool {
+		return q.State != "" && a.State != q.State || allow(ctx, a, access.Read) != nil
+	})}, err
+}
+
+// find returns a request that the caller may read.
+func (s service) find(ctx context.Context, id uint64) (*pb.StoredApproval, error) {
+	stored, err := serve.InCatalog[pb.StoredApproval](ctx, s.Node, state.TypeID, state.OpGet, &pb.ApprovalRef{Id: id})
+	if err == nil && allow(ctx, stored.Approval, access.Read) != nil { // a denial would show the names of another tenant
+		return nil, fsm.Errorf(fsm.NotFound, "no request for approval %d", id)
+	}
+	return stored, err
+}
+
+func (s service) get(ctx context.Context, q *pb.ApprovalRef) (*pb.Approval, error) {
+	stored, err := s.find(ctx, q.Id)
+	if err != nil {
+		return nil, err
+	}
+	request, err := s.unpack(stored)
+	if err != nil {
+		return nil, err
+	}
+	stored.Approval.Request, stored.Approval.Differences = change.JSON(request), stored.Change.Differences
+	return stored.Approval, nil
+}
+
+// decide checks the caller, and moves a pending request to another state.
+func (s service) decide(ctx context.Context, q *pb.Decision, to string) (*pb.StoredApproval, error) {
+	stored, err := s.find(ctx, q.Id)
+	if err != nil {
+		return nil, err
+	}
+	caller := access.From(ctx)
+	if err := cmp.Or(allow(ctx, stored.Approval, access.Admin), checkPerson(caller), serve.CheckText("reason", q.Reason)); err != nil {
+		return nil, err
+	}
+	if to == state.Applying && (strings.EqualFold(caller.Person, stored.Approval.Person) || caller.Name == stored.Approval.Principal) {
+		return nil, serve.Errorf(serve.PermissionDenied, "%s made request %d: another person must approve it", stored.Approval.Person, q.Id)
+	}
+	step := &pb.ApprovalStep{Id: q.Id, State: to, Person: caller.Person, Reason: q.Reason}
+	stored.Approval, err = serve.InCatalog[pb.Approval](ctx, s.Node, state.TypeID, state.OpDecide, step)
+	return stored, err
+}
+
+func (s service) reject(ctx context.Context, q *pb.Decision) (*pb.Approval, error) {
+	stored, err := s.decide(ctx, q, state.Rejected)
+	return stored.GetApproval(), err
+}
+
+func (s service) approve(ctx context.Context, q *pb.Decision) (*pb.Approval, error) {
+	// A caller who leaves must not leave the request half applied.
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), serve.RequestTimeout)
+	defer cancel()
+	stored, err := s.decide(ctx, q, state.Applying)
+	if err != nil {
+		return nil, err
+	}
+	a := &application{Approval: stored.Approval}
+	failure := s.apply(context.WithValue(ctx, applicationKey{}, a), stored)
+	if failure == nil && !a.matched { // there was nothing left to change
+		failure = errChanged
+	}
+	step := &pb.ApprovalStep{Id: q.Id, State: state.Applied, Reason: q.Reason}
+	if failure != nil {
+		step.State, step.Reason = state.Failed, strings.ToValidUTF8(fmt.Sprintf("%.256s", failure), "?")
+		if k := serve.KindOf(failure); k == serve.OutcomeUnknown {
+			step.State = state.Unknown
+		} else if k.Retryable { // if a part was written, the digest no longer matches
+			step.State = state.Pending
+		}
+	}
+	ctx, cancel = context.WithTimeout(context.WithoutCancel(ctx), serve.RequestTimeout)
+	defer cancel()
+	if _, err := serve.InCatalog[pb.Approval](ctx, s.Node, state.TypeID, state.OpFinish, step); err != nil {
+		s.Log.Warn("cannot store the outcome of an approved request", "request", q.Id, "error", err)
+	}
+	a.State = step.State
+	return a.Approval, failure
+}
+
+// apply executes a request as its author, because a plan can depend on the names that the caller sees.
+func (s service) apply(ctx context.Context, stored *pb.StoredApproval) error {
+	q, err := s.unpack(stored)
+	if err != nil {
+		return err
+	}
+	a := stored.Approval
+	author := &access.Principal{Name: a.Principal, Person: a.Person, Grants: make([]access.Grant, len(stored.Change.Grants))}
+	for i, text := range stored.Change.Grants {
+		if author.Grants[i], err = access.ParseGrant(text); err != nil {
+			return err
+		}
+	}
+	for !s.hasDecision(a.Id) { // plans are made from this node's copy of the catalog
+		if err := serve.Sleep(ctx, 5*time.Millisecond); err != nil {
+			return err
+		}
+	}
+	r, err := s.Table.CallAs(ctx, author, a.Method, q)
+	if part, ok := r.(interface{ GetIncomplete() bool }); ok && part.GetIncomplete() {
+		return fsm.Errorf(fsm.Conflict, "only a part of the change was applied in time: request it again for the rest")
+	}
+	return err
+}
+
+func (s service) hasDecision(id uint64) bool {
+	view := s.Node.CatalogView()
+	defer view.Close()
+	a, _ := state.Find(fsm.ViewOf(view, state.TypeID, 0), id)
+	return a.GetState() == state.Applying
+}

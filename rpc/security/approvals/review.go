@@ -1,0 +1,200 @@
+package approvals
+
+import (
+	"bytes"
+	"cmp"
+	"compress/flate"
+	"context"
+	"crypto/sha256"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/approvals"
+	"github.com/holdfastdb/holdfast/fsm"
+	state "github.com/holdfastdb/holdfast/fsm/security/approvals"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/change"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// Sizes in bytes. Together they fit into a frame.
+const (
+	maxRequest     = 160 << 10 // compressed
+	maxDifferences = 48 << 10
+	maxNeeds       = 2 << 10
+)
+
+// application is an approved request while it is executed.
+type application struct {
+	*pb.Approval
+	matched bool // its plan was announced, and was the approved one
+}
+
+type applicationKey struct{}
+
+// Applying returns the request that a call applies, or nil.
+func Applying(ctx context.Context) *pb.Approval {
+	if a, ok := ctx.Value(applicationKey{}).(*application); ok {
+		return a.Approval
+	}
+	return nil
+}
+
+var errChanged = fsm.Errorf(fsm.Conflict, "the target has changed since the approval was requested: request the change again")
+
+// Review returns an error unless a call may execute its plan now. If the plan affects a protected name, Review stores the
+// call as a request and also returns its id.
+func Review(ctx context.Context, n serve.Node, c *serve.Call, p *change.Plan) (id uint64, _ error) {
+	if a, ok := ctx.Value(applicationKey{}).(*application); ok {
+		if !bytes.Equal(a.Digest, digest(p)) {
+			return 0, errChanged
+		}
+		a.matched = true
+		return 0, nil
+	}
+	if p.Affects == nil {
+		return 0, nil
+	}
+	list, err := protectionsOf(ctx, n, p.Kind)
+	if err != nil || len(list) == 0 {
+		return 0, err
+	}
+	protected := func(name string) bool {
+		return slices.ContainsFunc(list, func(x *pb.Protection) bool { return matches(x.Pattern, name) })
+	}
+	var displaced []string
+	if p.Displaces != nil {
+		if displaced, err = p.Displaces(protected); err != nil {
+			return 0, err
+		}
+	}
+	for _, name := range slices.Concat(p.Affects(), displaced) {
+		if protected(name) {
+			return hold(ctx, n, c, p, p.Kind+" "+name, displaced)
+		}
+	}
+	return 0, nil
+}
+
+func protectionsOf(ctx context.Context, n serve.Node, kind string) (_ []*pb.Protection, err error) {
+	var r *pb.Protections
+	if serve.AllHaveLevel(n, state.Level) {
+		r, err = serve.InCatalog[pb.Protections](ctx, n, state.TypeID, state.OpProtections, &pb.ListProtectionsRequest{})
+	} else { // the leader may not know the query, but an older member must not switch protections off
+		view := n.CatalogView()
+		defer view.Close()
+		r, err = state.Protections(fsm.ViewOf(view, state.TypeID, 0))
+	}
+	return slices.DeleteFunc(r.GetProtections(), func(p *pb.Protection) bool { return p.Kind != kind }), err
+}
+
+func matches(pattern, name string) bool {
+	prefix, wild := strings.CutSuffix(pattern, "*")
+	return name == pattern || wild && strings.HasPrefix(name, prefix)
+}
+
+func digest(p *change.Plan) []byte {
+	h := sha256.New()
+	for _, e := range p.Edits {
+		_, _ = fmt.Fprintf(h, "%+q %d\n", []string{p.Kind, e.Noun, e.Name, e.Client, e.Before, e.After}, e.Revision)
+	}
+	if p.Basis != nil {
+		_, _ = io.WriteString(h, p.Basis())
+	}
+	return h.Sum(nil)
+}
+
+// hold stores a call as a request. It always returns an error.
+func hold(ctx context.Context, n serve.Node, c *serve.Call, p *change.Plan, target string, displaced []string) (uint64, error) {
+	if c.Request == nil { // the guard of flags, which then kills instead
+		return 0, serve.Invalidf("%s is protected, and this operation cannot wait for approval", target)
+	}
+	if !serve.AllHaveLevel(n, state.Level) {
+		return 0, fmt.Errorf("%s is protected: %w", target, fsm.ErrTooNew)
+	}
+	caller := access.From(ctx)
+	if err := checkPerson(caller); err != nil {
+		return 0, fmt.Errorf("%s is protected: %w", target, err)
+	}
+	packed, err := pack(c.Request)
+	if err != nil {
+		return 0, err
+	}
+	if len(packed) > maxRequest {
+		return 0, serve.Invalidf("%s is protected, and the request is too large to wait for approval (%d bytes compressed, at most %d): split it", target, len(packed), maxRequest)
+	}
+	a := &pb.Approval{Method: c.Method, Target: target, Principal: caller.Name, Person: caller.Person, Needs: needs(c, p, displaced), Digest: digest(p)}
+	held := &pb.HeldChange{Request: packed}
+	for _, g := range caller.Grants {
+		held.Grants = append(held.Grants, g.String())
+	}
+	held.Differences, a.Incomplete = differences(p, displaced)
+	ref, err := serve.InCatalog[pb.ApprovalRef](ctx, n, state.TypeID, state.OpRequest, &pb.StoredApproval{Approval: a, Change: held})
+	if err != nil {
+		return 0, err
+	}
+	return ref.Id, serve.Errorf(serve.ApprovalRequired, "request %d waits for approval, because %s is protected: another person must run holdfast approval approve %[1]d", ref.Id, target)
+}
+
+// needs returns the grants for all names in a request and its plan. If they are many, it returns one for their common
+// prefix.
+func needs(c *serve.Call, p *change.Plan, displaced []string) (grants []string) {
+	for _, name := range slices.Concat(c.Names, displaced) {
+		grants = append(grants, grantFor(c.Role, p.Kind, name).String())
+	}
+	for _, e := range p.Edits {
+		grants = append(grants, grantFor(c.Role, p.Kind, e.Name).String())
+	}
+	slices.Sort(grants)
+	if grants = slices.Compact(grants); len(strings.Join(grants, "")) <= maxNeeds {
+		return grants
+	}
+	prefix := grants[0]
+	for !strings.HasPrefix(grants[len(grants)-1], prefix) {
+		prefix = prefix[:len(prefix)-1]
+	}
+	return []string{strings.ToValidUTF8(strings.TrimSuffix(prefix, "*"), "") + "*"}
+}
+
+func differences(p *change.Plan, displaced []string) (list []*pb.ApprovalDifference, incomplete bool) {
+	var edits []change.Edit
+	for _, name := range displaced {
+		edits = append(edits, change.Edit{Noun: p.Kind, Name: name, Before: "{}", After: `{"may_be_displaced":true}`})
+	}
+	size := 0
+	for _, e := range append(edits, p.Edits...) {
+		for _, d := range change.Diff(e.Before, e.After) {
+			next := &pb.ApprovalDifference{Target: strings.TrimSpace(e.Noun + " " + e.Name + " " + e.Client), Path: d.Path, Before: d.Before, After: d.After}
+			if size += next.SizeVT(); size > maxDifferences {
+				return list, true
+			}
+			list = append(list, next)
+		}
+	}
+	return list, false
+}
+
+func pack(q proto.Message) ([]byte, error) {
+	plain, err := proto.Marshal(q)
+	if err != nil {
+		return nil, serve.Invalidf("the request: %v", err)
+	}
+	var b bytes.Buffer
+	w, _ := flate.NewWriter(&b, flate.DefaultCompression) // the level is valid
+	_, err = w.Write(plain)
+	err = cmp.Or(err, w.Close())
+	return b.Bytes(), err
+}
+
+func (s service) unpack(stored *pb.StoredApproval) (proto.Message, error) {
+	q, _, err := s.Table.Request(stored.Approval.Method)
+	if err != nil {
+		return nil, err
+	}
+	plain, err := io.ReadAll(flate.NewReader(bytes.NewReader(stored.Change.Request)))
+	return q, cmp.Or(err, proto.Unmarshal(plain, q))
+}

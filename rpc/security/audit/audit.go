@@ -1,0 +1,81 @@
+// Package audit records who changed or read what. It is the serve.Hook of a node, and the service that lists records.
+package audit
+
+import (
+	"cmp"
+	"context"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/audit"
+	state "github.com/holdfastdb/holdfast/fsm/security/audit"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// Type declares the service. It needs approvals.Type.
+var Type = serve.Type{
+	Area:     access.Audit,
+	Catalog:  state.Type(),
+	Services: []protoreflect.FullName{"holdfast.audit.v1.Audit"},
+	REST:     []serve.Gateway{serve.REST(pb.RegisterAuditHandlerClient, pb.NewAuditClient)},
+	Open:     open,
+}
+
+// The shortest retention keeps an administrator from erasing recent records.
+const minDays, maxDays = 7, 3650
+
+type service struct {
+	serve.Env
+	buffer *buffer
+}
+
+func open(env serve.Env) (*serve.Service, error) {
+	s := &service{Env: env, buffer: startBuffer(env.Node, env.Log)}
+	return &serve.Service{
+		Ops: []serve.Op{
+			serve.Handled("ListRecords", 0, serve.Read, s.list).Since(state.Level),
+			serve.Handled("GetRetention", 0, serve.Read, s.retention).Since(state.Level),
+			serve.Handled("SetRetention", 0, serve.Admin, s.setRetention).Since(state.Level),
+		},
+		Hook:  s,
+		Leave: func(ctx context.Context) { s.buffer.flush(ctx, true) },
+		Close: s.buffer.stop,
+	}, nil
+}
+
+func (s *service) list(ctx context.Context, q *pb.ListRecordsRequest) (*pb.ListRecordsResponse, error) {
+	size, err := serve.PageSize(q.PageSize)
+	if err := cmp.Or(err, serve.CheckText("target", q.Target)); err != nil {
+		return nil, err
+	}
+	if !slices.Contains([]string{"", state.Config, state.Data, state.Read, state.Denial, state.Eviction}, q.Kind) {
+		return nil, serve.Invalidf("kind %.40q: use config, data, read, denial or eviction", q.Kind)
+	}
+	if _, err := access.ParseGrant("read:" + cmp.Or(q.Area, "*")); err != nil {
+		return nil, serve.Invalidf("%.200v", err)
+	}
+	q = proto.CloneOf(q)
+	q.PageSize, q.Subject = uint32(size), s.redactor().pseudonym(q.Subject)
+	s.buffer.flush(ctx, false)
+	return serve.InCatalog[pb.ListRecordsResponse](ctx, s.Node, state.TypeID, state.OpList, q)
+}
+
+func (s *service) retention(ctx context.Context, q *pb.GetRetentionRequest) (*pb.Retention, error) {
+	return serve.InCatalog[pb.Retention](ctx, s.Node, state.TypeID, state.OpRetention, q)
+}
+
+func (s *service) setRetention(ctx context.Context, q *pb.SetRetentionRequest) (*pb.Retention, error) {
+	if q.Days < minDays || q.Days > maxDays {
+		return nil, serve.Invalidf("days must be %d to %d", minDays, maxDays)
+	}
+	return serve.InCatalog[pb.Retention](ctx, s.Node, state.TypeID, state.OpSetRetention, q)
+}
+
+// write stores records and returns the id of the last new one.
+func write(ctx context.Context, n serve.Node, records ...*pb.AuditRecord) (uint64, error) {
+	r, err := serve.InCatalog[pb.LogWritten](ctx, n, state.TypeID, state.OpWrite, &pb.LogWrite{Records: records})
+	return r.GetLastId(), err
+}

@@ -1,0 +1,220 @@
+package audit_test
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/audit"
+	"github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/fsm/types/sessions"
+	"github.com/holdfastdb/holdfast/internal/protocol/clusterid"
+	"github.com/holdfastdb/holdfast/rpc/security/audit"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+)
+
+func TestEveryOperationIsClassified(t *testing.T) {
+	run(t, func(t *testing.T, w *world) {
+		classified := audit.Classified()
+		for _, op := range w.Conn.Operations() {
+			name := string(op.Area) + "." + op.Name
+			getter, ok := classified[name]
+			if !ok {
+				t.Errorf("%s is not classified: add it to operations.go", name)
+			}
+			if _, _, err := w.Conn.Request(getter); getter != "" && err != nil {
+				t.Errorf("the getter of %s: %v", name, err)
+			}
+			if op.Number != 0 && op.Role != serve.Admin && audit.KindOf(op) == "config" {
+				t.Errorf("%s would make the frames of applications wait for the catalog", name)
+			}
+			delete(classified, name)
+		}
+		if len(classified) > 0 {
+			t.Errorf("classified operations do not exist: %v", classified)
+		}
+	})
+}
+
+func TestChangesAreRecordedWithTheirDifference(t *testing.T) {
+	run(t, func(t *testing.T, w *world) {
+		for _, c := range [][2]string{
+			{createPolicy, `"rate_limit":10`},
+			{`PATCH policies/p1 {"rate_limit":20}`, "policy api /rate_limit: 10 > 20"},
+			{`PUT policies/api/clients {"client_ids":["*"],"override_rate_limit":5}`, `"client_id":"*"`},
+			{`PUT policies/api/clients {"client_ids":["*"],"override_rate_limit":6}`, "policy api * /override_rate_limit: 5 > 6"},
+			{importEnvoy, "requests_per_unit: 5"},
+			{`PUT session-policies/web {"max_sessions":3}`, "session-policy web /max_sessions"},
+			{"PUT flags/shop/cart " + flag("off"), `"defaultVariant":"off"`},
+			{"PUT flags/shop/cart " + flag("on"), `flag shop/default/cart /defaultVariant: "off" > "on"`},
+			{"POST flags/shop/cart/kill {}", `/killed_variant:  > "off"`},
+			{`PUT flag-webhooks/blog/chat {"url":"https://chat.example/in"}`, "https://chat.example/(hidden)"},
+			{`PUT logout-receivers/chat {"url":"https://chat.example/in"}`, "https://chat.example/(hidden)"},
+			{`PATCH queues/mail {"max_attempts":3}`, "max_attempts"},
+			{"POST queues/mail/pause {}", "mail /paused:  > true"},
+			{`PUT schedules/daily {"cron":"0 3 * * *","queue":"mail","type":"send"}`, "0 3 * * *"},
+			{`POST link-domains {"name":"go.example"}`, `"name":"go.example"`},
+			{`POST keys {"name":"ci","grants":["read"]}`, `"grants":["read:*:*"]`},
+			{"DELETE keys/ci", "/revoked_at"},
+			{`PUT audit/retention {"days":30}`, "/days: 365 > 30"},
+		} {
+			w.do(c[0])
+			r, got := w.records(&pb.ListRecordsRequest{Who: "ann", PageSize: 7})[0], ""
+			for _, d := range r.Differences {
+				got += fmt.Sprintf("%s %s: %s > %s\n", d.Target, d.Path, d.Before, d.After)
+			}
+			if !strings.Contains(got, c[1]) || r.Outcome != "OK" || r.Principal != "key:ann" || r.Address == "" || r.Incomplete || !r.At.AsTime().Equal(time.Now()) {
+				t.Errorf("%s: got %v, want a complete record with %s", c[0], r, c[1])
+			}
+		}
+		if got := len(w.records(&pb.ListRecordsRequest{Who: "ann", PageSize: 7})); got != 18 {
+			t.Errorf("got %d records, want 18", got)
+		}
+	})
+}
+
+func TestRecordsAboutAUserAreFoundAfterARecovery(t *testing.T) {
+	run(t, func(t *testing.T, w *world) {
+		w.do("GET users/zoe/sessions")
+		synctest.Wait()
+		w.Map.Cluster.ID = clusterid.Recovered(w.Map.Cluster.ID, "plan")
+		if got := w.records(&pb.ListRecordsRequest{Subject: "zoe"}); len(got) != 1 {
+			t.Errorf("got %v, want the record from before the recovery", got)
+		}
+	})
+}
+
+func TestTrafficIsNotRecordedButSensitiveReadsAre(t *testing.T) {
+	run(t, func(t *testing.T, w *world) {
+		w.do(`POST sessions {"user_id":"zoe"}`, `POST ratelimit/check {"client_id":"zoe"}`, `POST queues/mail/tasks {"type":"send"}`,
+			`POST policies:apply {"dry_run":true}`, "GET users/zoe/sessions", "GET users/max/sessions")
+		if got := w.records(&pb.ListRecordsRequest{}); len(got) != 2 {
+			t.Errorf("got %v, want two reads", got)
+		}
+		if got := w.records(&pb.ListRecordsRequest{Subject: "zoe"}); len(got) != 1 || got[0].Operation != "List" {
+			t.Errorf("got %v, want one List", got)
+		}
+		if got := w.records(&pb.ListRecordsRequest{Area: "audit"}); len(got) != 2 {
+			t.Errorf("got %v, want two reads of the log", got)
+		}
+	})
+}
+
+func TestAFloodOfDenialsIsCounted(t *testing.T) {
+	run(t, func(t *testing.T, w *world) {
+		for range 200 {
+			w.expect(w.as("eve", "read"), "PERMISSION_DENIED", createPolicy)
+		}
+		time.Sleep(61 * time.Second)
+		if got := w.records(&pb.ListRecordsRequest{Kind: "denial", Who: "eve"}); len(got) != 61 || got[0].Count != 140 {
+			t.Errorf("got %d records, want 60 and one that counts 140: %v", len(got), got)
+		}
+	})
+}
+
+func TestNoChangeOfConfigurationTakesEffectWithoutARecord(t *testing.T) {
+	run(t, func(t *testing.T, w *world) {
+		w.writes.Store(0)
+		w.expect(w.ann, "UNAVAILABLE", createPolicy)
+		w.expect(w.ann, "NOT_FOUND", "GET policies/api")
+		w.writes.Store(1) // the outcome is lost
+		w.do(createPolicy)
+		for _, want := range []string{"STARTED", "OK"} {
+			if got := w.records(&pb.ListRecordsRequest{Who: "ann"}); len(got) != 1 || got[0].Outcome != want {
+				t.Errorf("got %v, want one record with %s", got, want)
+			}
+			w.writes.Store(unlimited)
+		}
+	})
+}
+
+func TestManyChangesOfDataShareFewWrites(t *testing.T) {
+	run(t, func(t *testing.T, w *world) {
+		for range 700 {
+			w.do("DELETE users/zoe/sessions")
+		}
+		time.Sleep(61 * time.Second)
+		if got := unlimited - w.writes.Load(); got != 2 {
+			t.Errorf("got %d writes to the catalog, want one for the records and one for the count", got)
+		}
+		if got := w.records(&pb.ListRecordsRequest{Kind: "data"}); len(got) != 601 || got[0].Count != 100 {
+			t.Errorf("got %d records, want 600 and one that counts 100", len(got))
+		}
+	})
+}
+
+func TestALogoutNeedsNoCatalogAndIsRecordedLater(t *testing.T) {
+	const revokeUser = 7
+	for way, revoke := range map[string]func(*world) bool{
+		"REST": func(w *world) bool {
+			status, _ := w.ann.REST("DELETE", "/api/v1/users/zoe/sessions", "")
+			return status == 200
+		},
+		"frame": func(w *world) bool {
+			request, _ := proto.Marshal(&holdfastpb.RevokeUserRequest{UserId: "zoe"})
+			ops := servetest.Packed(&holdfastpb.Op{Type: sessions.TypeID, Method: revokeUser, Request: request})
+			return w.ann.Frames(&holdfastpb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: w.Of("zoe").ID, Seq: 1, Ops: ops})[0].Results[0].Code == 0
+		},
+	} {
+		run(t, func(t *testing.T, w *world) {
+			validate := fmt.Sprintf(`POST sessions/validate {"token":%q}`, w.do(`POST sessions {"user_id":"zoe"}`)["token"])
+			w.writes.Store(0)
+			if begin := time.Now(); !revoke(w) || w.do(validate)["valid"] == true || time.Since(begin) > 0 || w.writes.Load() != 0 {
+				t.Fatalf("%s: the session was not revoked at once and without the catalog", way)
+			}
+			time.Sleep(5500 * time.Millisecond)
+			w.writes.Store(unlimited)
+			if got := w.records(&pb.ListRecordsRequest{Subject: "zoe"}); len(got) != 1 || got[0].Outcome != "OK" {
+				t.Errorf("%s: got %v, want one record with OK", way, got)
+			}
+		})
+	}
+}
+
+func TestEmergenciesNeedNoDataShard(t *testing.T) {
+	run(t, func(t *testing.T, w *world) {
+		w.do("PUT flags/shop/cart "+flag("on"), `POST keys {"name":"ci","grants":["read"]}`)
+		for _, s := range w.Shards {
+			s.Silent.Store(true)
+		}
+		begin := time.Now()
+		w.do("POST flags/shop/cart/kill {}", "DELETE keys/ci")
+		if got := len(w.records(&pb.ListRecordsRequest{Outcome: "OK"})); got != 4 || time.Since(begin) > 0 {
+			t.Errorf("got %d records after %v, want 4 at once", got, time.Since(begin))
+		}
+	})
+}
+
+func TestAKillWithAnIdempotencyKeyTakesEffectOnceWithoutItsShard(t *testing.T) {
+	run(t, func(t *testing.T, w *world) {
+		w.do("PUT flags/shop/cart " + flag("on"))
+		for _, lost := range []bool{true, false} {
+			for _, s := range w.Shards {
+				s.Silent.Store(lost)
+			}
+			if status, got := w.ann.REST("POST", "/api/v1/flags/shop/cart/kill", "{}", "Idempotency-Key", "k"); status != 200 || got["revision"] != 2.0 {
+				t.Errorf("shards lost: %t: got %d %v, want the kill at revision 2", lost, status, got)
+			}
+			w.do(`POST flags/shop/cart/kill {"lift":true}`)
+		}
+	})
+}
+
+func TestNothingIsWrittenBelowLevel3(t *testing.T) {
+	run(t, func(t *testing.T, w *world) {
+		synctest.Wait()
+		w.Map.Nodes[0].Level = 2
+		w.do(createPolicy, "PUT flags/shop/cart "+flag("on"), "GET users/zoe/sessions")
+		w.expect(w.as("eve", "read"), "PERMISSION_DENIED", createPolicy)
+		w.expect(w.ann, "UNAVAILABLE", `POST protections {"kind":"policy","pattern":"*"}`)
+		time.Sleep(2 * time.Second)
+		if got := unlimited - w.writes.Load(); got != 0 {
+			t.Errorf("got %d commands, want none", got)
+		}
+	})
+}

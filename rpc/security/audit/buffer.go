@@ -1,0 +1,149 @@
+package audit
+
+import (
+	"context"
+	"log/slog"
+	"sync"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/audit"
+	state "github.com/holdfastdb/holdfast/fsm/security/audit"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+const (
+	flushInterval = time.Second
+	// In each window, a source gets maxDetailed records, and one more that counts its other calls.
+	window          = time.Minute
+	maxDetailed     = 60
+	maxDetailedData = 600
+	maxSources      = 1000
+	// maxQueued is the length of the queue from which calls are only counted. Outcomes of changes may double it.
+	maxQueued  = 2000
+	batchBytes = 128 << 10
+)
+
+// buffer collects records for which no caller waits: changes of data, reads, denials, and late outcomes.
+type buffer struct {
+	node serve.Node
+	log  *slog.Logger
+	stop func()
+	// flushing is a lock, so that a flush also waits for the records that an earlier one has taken.
+	flushing  chan struct{}
+	refreshes refreshes
+
+	mu      sync.Mutex
+	queue   []*pb.AuditRecord
+	unsent  int // the records in the queue, and those that a flush has taken
+	sources map[source]tally
+}
+
+type source struct {
+	kind, principal, person, area, operation string
+	// noPayload keeps reads without payloads from using up the records of reads with them.
+	noPayload bool
+}
+
+type tally struct{ detailed, counted uint32 }
+
+func startBuffer(n serve.Node, log *slog.Logger) *buffer {
+	ctx, cancel := context.WithCancel(context.Background())
+	var running sync.WaitGroup
+	b := &buffer{node: n, log: log, flushing: make(chan struct{}, 1), sources: make(map[source]tally), stop: func() {
+		cancel()
+		running.Wait()
+	}}
+	running.Go(func() {
+		for age := flushInterval; serve.Sleep(ctx, flushInterval) == nil; age += flushInterval {
+			b.flush(ctx, age%window == 0)
+		}
+	})
+	return b
+}
+
+// admit reports whether a call gets a record of its own. Otherwise it counts the call.
+func (b *buffer) admit(s source) bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if _, known := b.sources[s]; !known && len(b.sources) >= maxSources {
+		s.principal, s.person = "(others)", ""
+	}
+	t, most := b.sources[s], uint32(maxDetailed)
+	if s.kind == state.Data {
+		most = maxDetailedData
+	}
+	detailed := t.detailed < most && b.unsent < maxQueued
+	if detailed {
+		t.detailed++
+	} else {
+		t.counted++
+	}
+	b.sources[s] = t
+	return detailed
+}
+
+func (b *buffer) add(r *pb.AuditRecord) {
+	b.mu.Lock()
+	full := b.unsent >= 2*maxQueued
+	if !full {
+		b.queue, b.unsent = append(b.queue, r), b.unsent+1
+	}
+	b.mu.Unlock()
+	if full {
+		b.log.Error("an audit record was lost because the catalog is unavailable")
+	}
+}
+
+// settle ends a flush, and puts the records that it could not store back at the front.
+func (b *buffer) settle(stored int, rest []*pb.AuditRecord) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.queue, b.unsent = append(rest, b.queue...), b.unsent-stored
+}
+
+func (b *buffer) take(endWindow bool) (records []*pb.AuditRecord) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	records, b.queue = b.queue, nil
+	if !endWindow || b.unsent >= maxQueued { // counts need no room while they wait
+		return records
+	}
+	for s, t := range b.sources {
+		if t.counted > 0 {
+			r := s.record()
+			r.Count = t.counted
+			records, b.unsent = append(records, r), b.unsent+1
+		}
+	}
+	clear(b.sources)
+	return records
+}
+
+func (s source) record() *pb.AuditRecord {
+	return &pb.AuditRecord{Kind: s.kind, Principal: clean(s.principal), Person: clean(s.person), Area: s.area, Operation: s.operation}
+}
+
+// flush stores the queued records. It keeps those whose write fails, so a record may be stored twice.
+func (b *buffer) flush(ctx context.Context, endWindow bool) {
+	select {
+	case b.flushing <- struct{}{}:
+		defer func() { <-b.flushing }()
+	case <-ctx.Done():
+		return
+	}
+	records, stored := b.take(endWindow), 0
+	for len(records) > 0 {
+		n := 0
+		for size := 0; n < len(records) && size < batchBytes; n++ {
+			size += records[n].SizeVT()
+		}
+		ctx, cancel := context.WithTimeout(ctx, shortWait)
+		_, err := write(ctx, b.node, records[:n]...)
+		cancel()
+		if err != nil {
+			break
+		}
+		records, stored = records[n:], stored+n
+	}
+	b.settle(stored, records)
+}

@@ -1,0 +1,113 @@
+package audit_test
+
+import (
+	"context"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/audit"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/all"
+	"github.com/holdfastdb/holdfast/rpc/operations/monitor"
+	"github.com/holdfastdb/holdfast/rpc/security/audit"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+)
+
+// world is a cluster with all data types and two administrators.
+type world struct {
+	*servetest.Cluster
+	t        *testing.T
+	ann, bob servetest.Caller
+	// writes is how many more commands of the audit service succeed.
+	writes atomic.Int64
+	// meanwhile is called once, after the next query of the audit service.
+	meanwhile func()
+}
+
+const unlimited = 1 << 40
+
+type faultyNode struct {
+	serve.Node
+	w *world
+}
+
+func (n faultyNode) Query(ctx context.Context, group uint32, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
+	if f := n.w.meanwhile; f != nil {
+		n.w.meanwhile = nil
+		defer f()
+	}
+	return n.Node.Query(ctx, group, calls)
+}
+
+func (n faultyNode) Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.FrameOutcome, error) {
+	if n.w.writes.Add(-1) < 0 {
+		return fsm.FrameOutcome{}, fsm.ErrNotLeader
+	}
+	return n.Node.Do(ctx, group, calls)
+}
+
+func run(t *testing.T, test func(*testing.T, *world)) {
+	synctest.Test(t, func(t *testing.T) {
+		w, types := &world{t: t}, append(slices.Clone(all.Types), monitor.Type(monitor.Options{}, monitor.Sources{}))
+		w.writes.Store(unlimited)
+		i := slices.IndexFunc(types, func(x serve.Type) bool { return x.Catalog.ID == audit.Type.Catalog.ID })
+		types[i].Open = func(env serve.Env) (*serve.Service, error) {
+			env.Node = faultyNode{env.Node, w}
+			return audit.Type.Open(env)
+		}
+		w.Cluster = servetest.New(t, nil, types...)
+		defer w.Close()
+		w.ann, w.bob = w.as("ann", "admin"), w.as("bob", "admin")
+		test(t, w)
+	})
+}
+
+func (w *world) as(name string, grants ...string) servetest.Caller {
+	return w.As(servetest.Principal(w.t, name, grants...))
+}
+
+// expect sends "METHOD PATH [BODY]" and checks the reason of its error, which is empty for success.
+func (w *world) expect(c servetest.Caller, reason, line string) map[string]any {
+	w.t.Helper()
+	parts := append(strings.SplitN(line, " ", 3), "")
+	status, answer := c.REST(parts[0], "/api/v1/"+parts[1], parts[2])
+	if failed := status >= 400; failed != (reason != "") || failed && answer["reason"] != reason {
+		w.t.Fatalf("%s: got %d %v, want the reason %q", line, status, answer, reason)
+	}
+	return answer
+}
+
+func (w *world) do(lines ...string) (last map[string]any) {
+	w.t.Helper()
+	for _, line := range lines {
+		last = w.expect(w.ann, "", line)
+	}
+	return last
+}
+
+func (w *world) records(q *pb.ListRecordsRequest) (list []*pb.AuditRecord) {
+	w.t.Helper()
+	for {
+		page, err := pb.NewAuditClient(w.Conn).ListRecords(w.t.Context(), q)
+		if err != nil {
+			w.t.Fatal(err)
+		}
+		if list, q.PageToken = append(list, page.Records...), page.NextPageToken; q.PageToken == "" {
+			return list
+		}
+	}
+}
+
+// flag returns a definition with a default variant and further fields.
+func flag(variant string, fields ...string) string {
+	return `{"state":"ENABLED","variants":{"on":true,"off":false},"offVariant":"off",` + strings.Join(append(fields, `"defaultVariant":"`+variant+`"}`), ",")
+}
+
+const (
+	createPolicy = `POST policies {"name":"api","rate_limit":10,"time_window":60}`
+	importEnvoy  = `POST policies:importEnvoy {"yaml":"domain: edge\ndescriptors:\n- key: a\n  rate_limit:\n    unit: second\n    requests_per_unit: 5\n"}`
+)

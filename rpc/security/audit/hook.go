@@ -1,0 +1,186 @@
+package audit
+
+import (
+	"context"
+	"errors"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/audit"
+	"github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/fsm"
+	state "github.com/holdfastdb/holdfast/fsm/security/audit"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/approvals"
+	"github.com/holdfastdb/holdfast/rpc/security/change"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+const (
+	// shortWait limits the steps without which a call can go on.
+	shortWait = time.Second
+	// Sizes of the parts of a record, in bytes.
+	maxRequest     = 2 << 10
+	maxDifferences = 16 << 10
+)
+
+// intent is a change whose record is stored, and whose outcome is not known yet.
+type intent struct {
+	record *pb.AuditRecord
+	before proto.Message // the snapshot of the target
+	plan   *change.Plan  // the last one that was accepted
+}
+
+// Watches implements serve.Hook.
+func (s *service) Watches(op serve.Info) bool { return kindOf(op) != traffic }
+
+// records reports whether the calls of a caller are recorded. Most of the node's own are steps of other calls.
+func (s *service) records(ctx context.Context, c *serve.Call) bool {
+	return serve.AllHaveLevel(s.Node, state.Level) && (c.Own || access.From(ctx).Name != access.NodeName)
+}
+
+// Denied implements serve.Hook.
+func (s *service) Denied(ctx context.Context, c *serve.Call, err error) {
+	if access.From(ctx).HasCredential() {
+		s.note(ctx, state.Denial, c, err)
+	}
+}
+
+// note records a call in the background.
+func (s *service) note(ctx context.Context, kind string, c *serve.Call, err error) {
+	if s.records(ctx, c) && s.buffer.admitCall(ctx, sourceOf(ctx, kind, c), c.Request, outcomeOf(err)) {
+		s.buffer.add(s.describe(ctx, kind, c, outcomeOf(err)))
+	}
+}
+
+func sourceOf(ctx context.Context, kind string, c *serve.Call) source {
+	p := access.From(ctx)
+	q, ok := c.Request.(interface{ GetOmitPayload() bool })
+	return source{kind, p.Name, p.Person, string(c.Area), c.Name, ok && kind == state.Read && q.GetOmitPayload()}
+}
+
+// outcomeOf leaves out the message of an error, which may quote the request.
+func outcomeOf(err error) string {
+	if err == nil {
+		return "OK"
+	}
+	return serve.KindOf(err).Reason
+}
+
+func (s *service) describe(ctx context.Context, kind string, c *serve.Call, outcome string) *pb.AuditRecord {
+	r, hide := sourceOf(ctx, kind, c).record(), s.redactor()
+	r.Address, r.Outcome, r.Target = clean(serve.Address(ctx)), outcome, hide.target(c)
+	if c.Request != nil && kind != state.Denial {
+		if r.Request = hide.json("", change.JSON(c.Request)); r.Request == "" || len(r.Request) > maxRequest {
+			r.Request, r.Incomplete = "", true
+		}
+	}
+	a := approvals.Applying(ctx)
+	r.ApprovalId, r.ApprovedBy = a.GetId(), a.GetDecidedBy()
+	return r
+}
+
+// begin stores the record of a change of configuration, so that none takes effect without one.
+func (s *service) begin(ctx context.Context, c *serve.Call) (*intent, error) {
+	in := &intent{record: s.describe(ctx, state.Config, c, state.Started)}
+	wait, optional := serve.RequestTimeout, nameOf(c.Info) == withoutCatalog
+	if optional {
+		wait = shortWait
+	}
+	if err := s.store(ctx, in.record, wait); err != nil && !optional && !errors.Is(err, fsm.ErrTooNew) {
+		kind := serve.KindOf(err)
+		if c.Replayed { // an earlier attempt may have got further
+			kind = serve.OutcomeUnknown
+		} else if !kind.Retryable {
+			kind = serve.Unavailable
+		}
+		return nil, serve.Errorf(kind, "the change was not started, because the catalog did not confirm its audit record: %v", err)
+	}
+	var err error
+	if in.before, err = s.snapshot(ctx, c); err != nil {
+		in.record.Incomplete = true
+	}
+	return in, nil
+}
+
+// store writes a record, and sets its id if it is new.
+func (s *service) store(ctx context.Context, r *pb.AuditRecord, wait time.Duration) error {
+	ctx, cancel := context.WithTimeout(ctx, wait)
+	defer cancel()
+	id, err := write(ctx, s.Node, r)
+	if r.Id == 0 {
+		r.Id = id
+	}
+	return err
+}
+
+// Around implements serve.Hook.
+func (s *service) Around(ctx context.Context, c *serve.Call, next func(context.Context) (proto.Message, error)) (proto.Message, error) {
+	if kind := kindOf(c.Info); kind != state.Config || c.Executed {
+		return s.afterwards(ctx, kind, c, next)
+	}
+	if q, ok := c.Request.(interface{ GetDryRun() bool }); ok && q.GetDryRun() || !s.records(ctx, c) {
+		return next(change.WithReview(ctx, func(ctx context.Context, p *change.Plan) error {
+			_, err := approvals.Review(ctx, s.Node, c, p)
+			return err
+		}))
+	}
+	in, err := s.begin(ctx, c)
+	if err != nil {
+		return nil, err
+	}
+	response, err := next(change.WithReview(ctx, func(ctx context.Context, p *change.Plan) error {
+		id, err := approvals.Review(ctx, s.Node, c, p)
+		if in.plan = p; id != 0 {
+			in.record.ApprovalId = id
+		} else if err != nil {
+			in.plan = nil
+		}
+		return err
+	}))
+	ctx = context.WithoutCancel(ctx)
+	in.record.Outcome = outcomeOf(err)
+	if r, ok := response.(*holdfastpb.ApplyPoliciesResponse); ok && r.Incomplete {
+		in.record.Outcome = "PARTIAL"
+	}
+	if in.plan != nil { // also after an error, because a part may have been written
+		s.addDifferences(in.record, in.plan.Edits...)
+	} else if err == nil {
+		s.compare(ctx, c, in, response)
+	}
+	if s.store(ctx, in.record, shortWait) != nil {
+		s.buffer.add(in.record)
+	}
+	return response, err
+}
+
+// afterwards executes a call that neither waits for its record nor needs the catalog.
+func (s *service) afterwards(ctx context.Context, kind string, c *serve.Call, next func(context.Context) (proto.Message, error)) (proto.Message, error) {
+	if c.Stream { // it may never end
+		s.note(ctx, kind, c, nil)
+		return next(ctx)
+	}
+	response, err := next(ctx)
+	if !serve.IsDenial(err) {
+		s.note(ctx, kind, c, err)
+	}
+	return response, err
+}
+
+func (s *service) addDifferences(r *pb.AuditRecord, edits ...change.Edit) {
+	hide, size := s.redactor(), 0
+	for _, e := range edits {
+		hide.rules = r.Area == string(access.Flags) && e.Noun != ""
+		target := clean(strings.TrimSpace(e.Noun + " " + e.Name + " " + hide.pseudonym(e.Client)))
+		for _, d := range change.Diff(e.Before, e.After) {
+			next := &pb.AuditDifference{Target: target, Path: hide.path(d.Path), Before: hide.json(d.Path, d.Before), After: hide.json(d.Path, d.After)}
+			if size += next.SizeVT(); size > maxDifferences {
+				r.Incomplete = true
+				return
+			}
+			r.Differences = append(r.Differences, next)
+		}
+	}
+}

@@ -1,0 +1,122 @@
+package audit
+
+import (
+	"context"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	"github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/change"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// getter reads the target of changes that announce no plan.
+type getter struct {
+	// method gets the fields of its request from the change's fields with the same names.
+	method string
+	// list is the field of the response in which the target is, if the method returns many.
+	list protoreflect.Name
+}
+
+// identifiers are the fields that select a target.
+var identifiers = []protoreflect.Name{"project", "env", "key", "name", "certificate", "queue", "domain", "short_code"}
+
+// statistics are fields that change by themselves.
+var statistics = []protoreflect.Name{
+	"updated_at", "last_used_at", "clicks", "depth", "backlog", "ready_by_priority", "oldest_ready_seconds", "types", "totals", "rates",
+	"wait_seconds", "run_seconds", "next_run_at", "last_run_at", "delivered", "dropped", "error", "last_error", "last_error_at",
+	"missing_shards", "partitions",
+}
+
+// snapshot returns the target of a call. It returns nil if the target does not exist or has no getter.
+func (s *service) snapshot(ctx context.Context, c *serve.Call) (proto.Message, error) {
+	if nameOf(c.Info) == "cluster.Configure" { // its getter would wait for all shards
+		t := s.Node.Topology()
+		return &holdfastpb.ClusterSettings{Replicas: uint32(t.Cluster.Replicas), RepairAfter: serve.Seconds(t.Cluster.RepairAfter)}, nil
+	}
+	g := operations[nameOf(c.Info)].getter
+	if g.method == "" {
+		return nil, nil
+	}
+	request, _, err := s.Table.Request(g.method)
+	if err != nil {
+		return nil, err
+	}
+	q := request.ProtoReflect()
+	eachIdentifier(q, c.Request.ProtoReflect(), q.Set)
+	ctx, cancel := context.WithTimeout(ctx, shortWait)
+	defer cancel()
+	for {
+		response, err := s.Table.CallAs(ctx, access.Unrestricted(access.NodeName), g.method, request)
+		if k := serve.KindOf(err); k == serve.NotFound || k == serve.Invalid {
+			return nil, nil
+		}
+		if err != nil || g.list == "" {
+			return response, err
+		}
+		page := response.ProtoReflect()
+		found, next := find(page.Get(fieldOf(page, g.list)).List(), c.Request.ProtoReflect()), textOf(page, "next_page_token")
+		if found != nil || next == "" {
+			return found, nil
+		}
+		q.Set(fieldOf(q, "page_token"), protoreflect.ValueOfString(next))
+	}
+}
+
+func fieldOf(m protoreflect.Message, name protoreflect.Name) protoreflect.FieldDescriptor {
+	return m.Descriptor().Fields().ByName(name)
+}
+
+func textOf(m protoreflect.Message, name protoreflect.Name) string {
+	if f := fieldOf(m, name); f != nil && m.Has(f) {
+		return m.Get(f).String()
+	}
+	return ""
+}
+
+// eachIdentifier calls f for the identifiers of m that the request has too, with their values in the request.
+func eachIdentifier(m, request protoreflect.Message, f func(protoreflect.FieldDescriptor, protoreflect.Value)) {
+	for _, name := range identifiers {
+		if own, given := fieldOf(m, name), fieldOf(request, name); own != nil && given != nil {
+			f(own, request.Get(given))
+		}
+	}
+}
+
+func find(list protoreflect.List, request protoreflect.Message) proto.Message {
+	for i := range list.Len() {
+		m, same := list.Get(i).Message(), true
+		eachIdentifier(m, request, func(f protoreflect.FieldDescriptor, v protoreflect.Value) { same = same && m.Get(f).Equal(v) })
+		if same {
+			return m.Interface()
+		}
+	}
+	return nil
+}
+
+// compare records how the target of a successful call differs from its snapshot.
+func (s *service) compare(ctx context.Context, c *serve.Call, in *intent, after proto.Message) {
+	if in.before == nil || proto.MessageName(after) != proto.MessageName(in.before) {
+		var err error
+		if after, err = s.snapshot(ctx, c); err != nil {
+			in.record.Incomplete = true
+			return
+		}
+	}
+	s.addDifferences(in.record, change.Edit{Name: in.record.Target, Before: settingsOf(in.before), After: settingsOf(after)})
+}
+
+func settingsOf(snapshot proto.Message) string {
+	if snapshot == nil {
+		return ""
+	}
+	m := proto.Clone(snapshot).ProtoReflect()
+	for _, name := range statistics {
+		if f := fieldOf(m, name); f != nil {
+			m.Clear(f)
+		}
+	}
+	return change.JSON(m.Interface())
+}

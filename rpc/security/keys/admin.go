@@ -1,0 +1,118 @@
+package keys
+
+import (
+	"context"
+	"crypto/sha256"
+	"encoding/hex"
+	"errors"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// everything is the grant admin.
+var everything = access.Grant{Role: access.Admin, Area: access.Everything, Pattern: "*"}
+
+const retryPause = 250 * time.Millisecond
+
+// admin reports whether r is an admin key: an API key with the grant admin and no expiry. It may be revoked.
+func (r *record) admin() bool {
+	return !r.Key.Certificate && r.Key.ExpiresAt == nil && slices.Contains(r.grants, everything)
+}
+
+// lastAdmin reports whether r is the only valid admin key.
+func (v *version) lastAdmin(r *record) bool {
+	return r.admin() && !slices.ContainsFunc(v.list, func(other *record) bool {
+		return other != r && other.admin() && other.Key.RevokedAt == nil
+	})
+}
+
+// FirstAdminKey creates an admin key and returns it, or returns "" if the cluster ever had one. It waits until the
+// cluster can store keys.
+func FirstAdminKey(ctx context.Context, local serve.Local) (string, error) {
+	if s, found := engine[*service](local.Table); found {
+		return s.firstAdminKey(ctx)
+	}
+	return "", errors.New("the node has no service for keys")
+}
+
+func (s *service) firstAdminKey(ctx context.Context) (string, error) {
+	select {
+	case <-s.installed:
+	case <-ctx.Done():
+		return "", ctx.Err()
+	}
+	text := Generate()
+	hash := digest(sha256.Sum256([]byte(text)))
+	var ours bool
+	err := s.insist(ctx, func(v *version) (edit, error) {
+		if slices.ContainsFunc(v.list, (*record).admin) {
+			ours = v.find(hash) != nil // after an attempt whose outcome was unknown
+			return edit{}, nil
+		}
+		ours = true
+		if v.records[idOf("admin", false)] != nil {
+			return s.adminKey(nameFor(hash), hash), nil
+		}
+		return s.adminKey("admin", hash), nil
+	})
+	if err != nil || !ours {
+		return "", err
+	}
+	return text, nil
+}
+
+// install stores Options.AdminKey. Its record outlives a rotation or revocation, so a restart does not undo them.
+func (s *service) install(ctx context.Context) {
+	name := nameFor(s.supplied)
+	err := s.insist(ctx, func(v *version) (edit, error) {
+		id := idOf(name, false)
+		switch known, recorded := v.find(s.supplied) != nil, v.records[id] != nil; {
+		case known && recorded:
+		case known: // under another name; without a record, it would come back after its revocation
+			return edit{id, &pb.StoredKey{Key: &pb.Key{Name: name, CreatedBy: access.NodeName, RevokedAt: timestamppb.New(s.store.now())}}}, nil
+		case recorded:
+			s.log.Warn("the key in --admin-key-file was revoked or rotated and has no effect", "key", name)
+		default:
+			s.log.Warn("storing the key in --admin-key-file as an admin key", "key", name)
+			return s.adminKey(name, s.supplied), nil
+		}
+		return edit{}, nil
+	})
+	if err == nil {
+		close(s.installed)
+	}
+}
+
+func nameFor(hash digest) string { return "admin-" + hex.EncodeToString(hash[:4]) }
+
+func (s *service) adminKey(name string, hash digest) edit {
+	return edit{idOf(name, false), &pb.StoredKey{
+		Key:     &pb.Key{Name: name, Grants: []string{everything.String()}, Owner: "admin", CreatedBy: access.NodeName, CreatedAt: timestamppb.New(s.store.now())},
+		Secrets: []*pb.StoredSecret{{Sha256: hash[:]}},
+	}}
+}
+
+// insist repeats a change until it succeeds or ctx ends.
+func (s *service) insist(ctx context.Context, plan func(*version) (edit, error)) error {
+	for {
+		err := s.store.change(ctx, plan)
+		if err == nil {
+			return nil
+		}
+		pause := retryPause
+		if serve.KindOf(err) != serve.Unavailable && !errors.Is(err, fsm.ErrOutcomeUnknown) {
+			s.log.Error("cannot store the admin key; trying again", "error", err)
+			pause = serve.RequestTimeout
+		}
+		if err := serve.Sleep(ctx, pause); err != nil {
+			return err
+		}
+	}
+}

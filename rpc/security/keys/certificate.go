@@ -1,0 +1,71 @@
+package keys
+
+import (
+	"cmp"
+	"context"
+	"crypto/x509"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+)
+
+// checkCertificate is check for a certificate that TLS has verified. A record for its name replaces its own grants.
+func (s *service) checkCertificate(ctx context.Context, c *x509.Certificate) (*access.Principal, *job, error) {
+	if !isLabel(c.Subject.CommonName) {
+		return nil, nil, refusal("the certificate has no valid common name")
+	}
+	v, err := s.store.trusted(ctx)
+	if err != nil {
+		return nil, nil, err
+	}
+	p := &access.Principal{Name: idOf(c.Subject.CommonName, true)}
+	bound := v.records[p.Name]
+	if bound != nil {
+		p.Grants, p.Person = bound.grants, bound.Key.Owner
+	} else if p.Grants, p.Person, err = carried(c); err != nil {
+		return nil, nil, refusal("the certificate has an invalid grant: " + err.Error())
+	}
+	expires := timestamppb.New(c.NotAfter)
+	p.Valid = func() bool {
+		r := s.store.current.Load().records[p.Name]
+		switch {
+		case s.store.passed(expires):
+			return false
+		case r == nil:
+			return bound == nil
+		case r.Key.RevokedAt != nil, s.store.passed(r.Key.ExpiresAt), !slices.Equal(r.grants, p.Grants), r.Key.Owner != p.Person:
+			return false
+		}
+		r.touch()
+		return true
+	}
+	switch {
+	case !p.Valid():
+		return nil, s.store.leader, refusal("the certificate has expired or was revoked")
+	case len(p.Grants) == 0:
+		return nil, s.store.leader, refusal("the certificate has no grants: see holdfast key create --certificate")
+	}
+	return p, nil, nil
+}
+
+// carried returns the grants and the owner that holdfast cert client has written into a certificate. Other authorities
+// may let requesters choose their subject, so their certificates carry none. Neither do node certificates.
+func carried(c *x509.Certificate) (grants []access.Grant, owner string, err error) {
+	if !slices.Contains(c.Issuer.Organization, "Holdfast") || !slices.Equal(c.ExtKeyUsage, []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}) {
+		return nil, "", nil
+	}
+	var list []string
+	for _, unit := range c.Subject.OrganizationalUnit {
+		switch label, value, _ := strings.Cut(unit, ":"); label {
+		case "holdfast":
+			list = append(list, value)
+		case "holdfast-owner":
+			owner = value
+		}
+	}
+	grants, err = parseGrants(list)
+	return grants, cmp.Or(owner, c.Subject.CommonName), err
+}

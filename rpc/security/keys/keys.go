@@ -1,0 +1,155 @@
+// Package keys authenticates callers by API keys, client certificates and the tokens of an OpenID Connect provider, and
+// keeps the logins of the console. It serves holdfast.keys.v1.Keys.
+package keys
+
+import (
+	"context"
+	"crypto/sha256"
+	"log/slog"
+	"strings"
+	"sync"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// level is the feature level that is needed to store keys.
+const level = 3
+
+// Options configures the credentials that a node accepts.
+type Options struct {
+	// AdminKey is stored as a key with the grant admin, unless that was done before. It is optional.
+	AdminKey string
+	OIDC     OIDC
+}
+
+// Type returns the declaration of the service.
+func Type(o Options) serve.Type {
+	return serve.Type{
+		Area:     access.Keys,
+		Services: []protoreflect.FullName{"holdfast.keys.v1.Keys"},
+		REST:     []serve.Gateway{serve.REST(pb.RegisterKeysHandlerClient, pb.NewKeysClient)},
+		Open:     func(env serve.Env) (*serve.Service, error) { return open(env, o) },
+	}
+}
+
+type service struct {
+	log      *slog.Logger
+	store    *store
+	provider *provider // nil without OIDC
+	failures *failures
+	refused  prometheus.Counter
+
+	logins *Logins
+	// codeFailures is apart from failures, because it also blocks valid authorization codes.
+	codeFailures *failures
+
+	supplied  digest        // of Options.AdminKey
+	installed chan struct{} // closed when Options.AdminKey is stored
+}
+
+func open(env serve.Env, o Options) (*serve.Service, error) {
+	s := &service{
+		log: env.Log, failures: newFailures(), codeFailures: newFailures(), installed: make(chan struct{}),
+		refused: prometheus.NewCounter(prometheus.CounterOpts{Name: "holdfast_failed_logins_total", Help: "Credentials that this node did not accept."}),
+	}
+	var err error
+	if o.AdminKey != "" {
+		if err = CheckSecret(o.AdminKey); err != nil {
+			return nil, err
+		}
+		s.supplied = sha256.Sum256([]byte(o.AdminKey))
+	}
+	if o.OIDC.Issuer != "" {
+		if s.provider, err = newProvider(o.OIDC, env.Log); err != nil {
+			return nil, err
+		}
+	}
+	if s.store, err = openStore(env); err != nil {
+		return nil, err
+	}
+	s.logins = newLogins(s)
+	ctx, stop := context.WithCancel(context.Background())
+	var running sync.WaitGroup
+	running.Go(func() { s.store.leader.run(ctx) })
+	running.Go(func() { s.store.disk.run(ctx) })
+	running.Go(func() { s.store.saveUses(ctx) })
+	running.Go(func() { s.logins.reader.run(ctx) })
+	if s.provider != nil {
+		running.Go(func() { s.provider.run(ctx) })
+	}
+	if o.AdminKey != "" {
+		running.Go(func() { s.install(ctx) })
+	} else {
+		close(s.installed)
+	}
+	return &serve.Service{
+		Ops: []serve.Op{
+			serve.Handled("CreateKey", 0, serve.Admin, s.CreateKey).Since(level),
+			serve.Handled("ListKeys", 0, serve.Read, s.ListKeys),
+			serve.Handled("RotateKey", 0, serve.Admin, s.RotateKey).Since(level),
+			serve.Handled("RevokeKey", 0, serve.Admin, s.RevokeKey).Since(level),
+			serve.Handled("WhoAmI", 0, serve.Read, whoAmI).ForAnyCaller(),
+			serve.Handled("ListLogins", 0, serve.Read, s.logins.list).ForAnyCaller(),
+			serve.Handled("EndLogin", 0, serve.Read, s.logins.end).ForAnyCaller(),
+		},
+		Authenticate: s.authenticate,
+		Engine:       s,
+		Metrics:      []prometheus.Collector{s.refused},
+		Close: func() {
+			s.store.unwatch()
+			stop()
+			running.Wait()
+		},
+	}, nil
+}
+
+// authenticate implements access.Authenticate. An address with many failures still has its credentials checked, because
+// other callers may share it. But the node no longer waits for a leader or a provider on its behalf.
+func (s *service) authenticate(ctx context.Context, c access.Credential) (*access.Principal, error) {
+	p, source, err := s.check(ctx, c)
+	if err == nil || serve.KindOf(err) != serve.Unauthenticated {
+		return p, err
+	}
+	if s.failures.exceeded(c.Addr) {
+		if source != nil {
+			source.request()
+		}
+		s.refused.Inc()
+		return nil, serve.Errorf(serve.Exhausted, "too many failed logins from this address; %v", err)
+	}
+	if source != nil {
+		// Clients do not retry a refusal, so a credential that is newer than the node's copy must not get one.
+		if source.refresh(ctx) {
+			p, _, err = s.check(ctx, c)
+		} else {
+			err = serve.Errorf(serve.Unavailable, "this node does not know the credential, and cannot find out now whether it is new: try again")
+		}
+	}
+	if err != nil {
+		s.failures.add(c.Addr)
+		s.refused.Inc()
+	}
+	return p, err
+}
+
+// check verifies a credential against the node's copies. If a newer copy might accept it, source is the job that gets one.
+func (s *service) check(ctx context.Context, c access.Credential) (p *access.Principal, source *job, err error) {
+	switch {
+	case strings.HasPrefix(c.Token, prefix):
+		return s.checkKey(ctx, c.Token)
+	case c.Token != "" && s.provider != nil:
+		return s.provider.check(ctx, c.Token)
+	case c.Token == "" && c.Certificate != nil:
+		return s.checkCertificate(ctx, c.Certificate)
+	}
+	return nil, nil, refusal("an API key begins with " + prefix)
+}
+
+func refusal(reason string) error {
+	return serve.Errorf(serve.Unauthenticated, "credential not accepted: %s", reason)
+}

@@ -1,0 +1,247 @@
+package keys
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"net/http"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/go-jose/go-jose/v4"
+	"github.com/go-jose/go-jose/v4/jwt"
+
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// OIDC configures the tokens of an OpenID Connect provider. The zero value accepts none.
+type OIDC struct {
+	// Issuer and Audience must match the claims iss and aud.
+	Issuer, Audience string
+	// JWKS is the URL of the provider's signing keys. By default, it is discovered from Issuer.
+	JWKS string
+	// Claim is the claim whose values Grants refers to, by default "groups". Dots select nested claims.
+	Claim string
+	// Grants has rules of the form VALUE=GRANT.
+	Grants []string
+	// PersonClaim is the claim that names the person, by default "sub".
+	PersonClaim string
+	// ClientID lets people log in to the console. ClientSecret is empty for a public client.
+	ClientID, ClientSecret string
+	// Scopes are requested for such logins, in addition to openid.
+	Scopes []string
+	// Transport reaches the provider. It is optional.
+	Transport http.RoundTripper
+}
+
+const (
+	maxToken  = 16 << 10
+	maxCached = 10_000
+	// leeway is how far the provider's clock may differ from the node's.
+	leeway = 30 * time.Second
+)
+
+// algorithms has no HMAC, with which a public key could be used to sign.
+var algorithms = []jose.SignatureAlgorithm{
+	jose.RS256, jose.RS384, jose.RS512, jose.PS256, jose.PS384, jose.PS512, jose.ES256, jose.ES384, jose.ES512, jose.EdDSA,
+}
+
+// rulePattern allows "=" on both sides, as in the names of LDAP groups.
+var rulePattern = regexp.MustCompile(`^(.+?)=((?:read|write|admin)(?::.*)?)$`)
+
+// rule gives a grant to tokens whose claim has a value.
+type rule struct {
+	value string
+	grant access.Grant
+}
+
+// Check returns an error if the configuration is incomplete or invalid.
+func (o *OIDC) Check() error {
+	if o.Issuer == "" && o.Audience == "" && o.JWKS == "" && o.ClientID == "" && len(o.Grants) == 0 {
+		return nil
+	}
+	_, err := o.parse()
+	return err
+}
+
+func (o *OIDC) parse() (rules []rule, err error) {
+	if o.Issuer == "" || o.Audience == "" || len(o.Grants) == 0 {
+		return nil, errors.New("an issuer, an audience and at least one grant are needed")
+	}
+	for _, text := range o.Grants {
+		parts := rulePattern.FindStringSubmatch(text)
+		if parts == nil {
+			return nil, fmt.Errorf("invalid grant %q: use VALUE=GRANT, such as developers=write:flags", text)
+		}
+		g, err := access.ParseGrant(parts[2])
+		if err != nil {
+			return nil, err
+		}
+		rules = append(rules, rule{parts[1], g})
+	}
+	return rules, checkURL(cmp.Or(o.JWKS, o.Issuer))
+}
+
+// check is service.check for a JWT.
+func (p *provider) check(ctx context.Context, text string) (*access.Principal, *job, error) {
+	if len(text) > maxToken {
+		return nil, nil, refusal("the token is larger than 16 KiB")
+	}
+	hash := digest(sha256.Sum256([]byte(text)))
+	if known := p.cached(hash); known != nil && known.Valid() {
+		return known, nil, nil
+	}
+	principal, _, source, err := p.verify(ctx, text, p.Audience)
+	if err == nil {
+		p.remember(hash, principal)
+	}
+	return principal, source, err
+}
+
+// verify is like check, for any audience. It also returns the claims.
+func (p *provider) verify(ctx context.Context, text, audience string) (*access.Principal, map[string]any, *job, error) {
+	token, err := jwt.ParseSigned(text, algorithms)
+	var claims jwt.Claims
+	if err != nil || token.UnsafeClaimsWithoutVerification(&claims) != nil {
+		return nil, nil, nil, refusal("it is neither an API key nor a JWT that is signed with RSA, ECDSA or Ed25519")
+	}
+	// Before the signature, so that tokens for others cause no requests to the provider.
+	if err := p.checkClaims(&token.Headers[0], &claims, audience); err != nil {
+		return nil, nil, nil, err
+	}
+	if p.keys.Load() == nil && !p.fetch.first.wait(ctx) && !p.fetch.request().wait(ctx) {
+		return nil, nil, nil, serve.Errorf(serve.Unavailable, "this node cannot get the signing keys of the OIDC provider: try again")
+	}
+	source, header := p.fetch, &token.Headers[0]
+	for thumbprint, key := range *p.keys.Load() {
+		if header.KeyID != "" {
+			if header.KeyID != key.KeyID {
+				continue
+			}
+			source = nil // the key is known, so a newer set would not help
+		}
+		var all map[string]any
+		if key.Algorithm != "" && key.Algorithm != header.Algorithm || token.Claims(key.Key, &all) != nil {
+			continue
+		}
+		principal, err := p.principal(claims.Subject, all)
+		if err != nil {
+			return nil, nil, nil, err
+		}
+		ends := claims.Expiry.Time().Add(leeway)
+		principal.Valid = func() bool { return !time.Now().After(ends) && (*p.keys.Load())[thumbprint] != nil }
+		return principal, all, nil, nil
+	}
+	return nil, nil, source, refusal("the token was not signed by the OIDC provider")
+}
+
+func (p *provider) checkClaims(header *jose.Header, c *jwt.Claims, audience string) error {
+	typ, _ := header.ExtraHeaders[jose.HeaderType].(string)
+	if !slices.Contains([]string{"", "jwt", "at+jwt"}, strings.TrimPrefix(strings.ToLower(typ), "application/")) {
+		return refusal("the token is neither an access token nor an ID token")
+	}
+	if c.Expiry == nil || !isLabel(c.Subject) {
+		return refusal("the token needs the claims exp and sub")
+	}
+	switch err := c.ValidateWithLeeway(jwt.Expected{Issuer: p.Issuer, AnyAudience: jwt.Audience{audience}, Time: time.Now()}, leeway); {
+	case errors.Is(err, jwt.ErrInvalidIssuer):
+		return refusal(fmt.Sprintf("the token is from the issuer %.200q, which must equal --oidc-issuer", c.Issuer))
+	case errors.Is(err, jwt.ErrInvalidAudience):
+		return refusal(fmt.Sprintf("the token is for the audience %.200q, which must include --oidc-audience", strings.Join(c.Audience, ", ")))
+	case errors.Is(err, jwt.ErrExpired):
+		return refusal("the token has expired")
+	case err != nil:
+		return refusal("the token is not valid yet")
+	}
+	return nil
+}
+
+// principal returns the principal for verified claims.
+func (p *provider) principal(subject string, claims map[string]any) (*access.Principal, error) {
+	if _, found := claims["events"]; found { // logout tokens need not have a type
+		return nil, refusal("the token reports a logout or another event")
+	}
+	person, _ := claim(claims, p.PersonClaim).(string)
+	if !isLabel(person) {
+		return nil, refusal("the token needs the claim " + p.PersonClaim)
+	}
+	if verified, found := claims["email_verified"]; found && verified != true && verified != "true" && (p.PersonClaim == "email" || p.Claim == "email") {
+		return nil, refusal("the token's email address is not verified")
+	}
+	principal := &access.Principal{Name: "oidc:" + subject, Person: person, Grants: p.grants(p.values(claims))}
+	if len(principal.Grants) == 0 {
+		return nil, refusal("no value of the token's claim " + p.Claim + " has a grant")
+	}
+	return principal, nil
+}
+
+// values returns the values of the configured claim that have a grant.
+func (p *provider) values(claims map[string]any) (values []string) {
+	for _, r := range p.rules {
+		if p.hasValue(claims, r.value) && !slices.Contains(values, r.value) {
+			values = append(values, r.value)
+		}
+	}
+	return values
+}
+
+func (p *provider) grants(values []string) (grants []access.Grant) {
+	for _, r := range p.rules {
+		if slices.Contains(values, r.value) {
+			grants = append(grants, r.grant)
+		}
+	}
+	return grants
+}
+
+func (p *provider) hasValue(claims map[string]any, value string) bool {
+	switch c := claim(claims, p.Claim).(type) {
+	case []any:
+		return slices.Contains(c, any(value))
+	case string:
+		return c == value || (p.Claim == "scope" || p.Claim == "scp") && slices.Contains(strings.Split(c, " "), value)
+	}
+	return false
+}
+
+// claim returns the claim with a name, or else the nested claim at that path, or nil. A path through a list of objects
+// returns the list of their values.
+func claim(claims map[string]any, path string) any {
+	first, rest, nested := strings.Cut(path, ".")
+	if value, found := claims[path]; found || !nested {
+		return value
+	}
+	if list, ok := claims[first].([]any); ok {
+		values := make([]any, len(list))
+		for i, item := range list {
+			inner, _ := item.(map[string]any)
+			values[i] = claim(inner, rest)
+		}
+		return values
+	}
+	inner, _ := claims[first].(map[string]any)
+	return claim(inner, rest)
+}
+
+func (p *provider) cached(hash digest) *access.Principal {
+	p.mu.RLock()
+	defer p.mu.RUnlock()
+	return p.verified[hash]
+}
+
+func (p *provider) remember(hash digest, principal *access.Principal) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for other := range p.verified { // a random one
+		if len(p.verified) < maxCached {
+			break
+		}
+		delete(p.verified, other)
+	}
+	p.verified[hash] = principal
+}

@@ -1,0 +1,300 @@
+package keys
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+	"unicode"
+	"unicode/utf8"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+const (
+	maxGrants      = 32
+	maxSecrets     = 5 // that are valid at the same time for one key
+	maxLabel       = 255
+	pageSize       = 200
+	defaultOverlap = 24 * time.Hour
+	maxOverlap     = 90 * 24 * time.Hour
+)
+
+var keyName = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._@-]{0,127}$`)
+
+// secretForm finds an API key in a text that would be stored, listed or quoted in an error.
+var secretForm = regexp.MustCompile(prefix + `[0-9A-Fa-f]{64}`)
+
+// CreateKey implements the method of that name.
+func (s *service) CreateKey(ctx context.Context, q *pb.CreateKeyRequest) (*pb.Key, error) {
+	caller, id := access.From(ctx), idOf(q.Name, q.Certificate)
+	grants, err := parseGrants(q.Grants)
+	switch {
+	case secretForm.MatchString(q.Owner), slices.ContainsFunc(q.Grants, secretForm.MatchString):
+		return nil, serve.Invalidf("the owner or a grant contains the secret of an API key: remove it")
+	case err != nil:
+		return nil, serve.Invalidf("%v", err)
+	case len(grants) == 0 || len(grants) > maxGrants:
+		return nil, serve.Invalidf("a key needs 1 to %d grants, such as write:flags:shop/*", maxGrants)
+	case q.Owner != "" && !isLabel(q.Owner):
+		return nil, serve.Invalidf("the owner must have at most %d bytes and no control characters", maxLabel)
+	}
+	key := &pb.Key{
+		Name: q.Name, Certificate: q.Certificate, Grants: texts(grants), Owner: cmp.Or(q.Owner, personOf(caller)),
+		CreatedBy: caller.Name, CreatedAt: timestamppb.New(s.store.now()),
+	}
+	if err := cmp.Or(checkName(caller, q.Name, q.Certificate), covers(caller, grants), actsFor(caller, key.Owner)); err != nil {
+		return nil, err
+	}
+	stored := &pb.StoredKey{Key: key}
+	var text string
+	if !q.Certificate {
+		text = addSecret(stored)
+	}
+	err = s.store.change(ctx, func(v *version) (edit, error) {
+		switch old := v.records[id]; {
+		case old != nil && old.Key.RevokedAt != nil:
+			return edit{}, serve.Errorf(serve.Conflict, "the name %q was revoked and cannot be used again", q.Name)
+		case old != nil && !q.Certificate:
+			return edit{}, serve.Errorf(serve.Conflict, "the key %q already exists: rotate it to get a new secret", q.Name)
+		}
+		key.ExpiresAt = cmp.Or(q.ExpiresAt, v.expiryOf(caller))
+		return edit{id, stored}, s.checkExpiry(key.ExpiresAt, v.expiryOf(caller))
+	})
+	return withSecret(key, text, err)
+}
+
+// RotateKey implements the method of that name.
+func (s *service) RotateKey(ctx context.Context, q *pb.RotateKeyRequest) (*pb.Key, error) {
+	caller, overlap := access.From(ctx), defaultOverlap
+	if err := checkName(caller, q.Name, false); err != nil {
+		return nil, err
+	}
+	if q.Overlap != nil {
+		if valid := *q.Overlap >= 0 && *q.Overlap <= maxOverlap.Seconds(); !valid {
+			return nil, serve.Invalidf("the overlap must be 0 to 90 days")
+		}
+		overlap = time.Duration(*q.Overlap * float64(time.Second))
+	}
+	var next *pb.StoredKey
+	var text string
+	err := s.store.change(ctx, func(v *version) (edit, error) {
+		old := v.records[idOf(q.Name, false)]
+		if old == nil || old.Key.RevokedAt != nil {
+			return edit{}, noKey(q.Name)
+		}
+		next = proto.CloneOf(old.StoredKey)
+		key, now := next.Key, s.store.now()
+		key.ExpiresAt, key.RotatedAt = cmp.Or(q.ExpiresAt, key.ExpiresAt), timestamppb.New(now)
+		if err := cmp.Or(covers(caller, old.grants), actsFor(caller, key.Owner), s.checkExpiry(key.ExpiresAt, v.expiryOf(caller))); err != nil {
+			return edit{}, err
+		}
+		if key.ExpiresAt != nil && v.lastAdmin(old) {
+			return edit{}, serve.Errorf(serve.Conflict, "%q is the last admin key without an expiry: create another one first", q.Name)
+		}
+		// A later expiry is only for the new secret.
+		key.OverlapEndsAt = earlier(timestamppb.New(now.Add(overlap)), old.Key.ExpiresAt)
+		for _, x := range next.Secrets {
+			x.EndsAt = earlier(key.OverlapEndsAt, x.EndsAt)
+		}
+		next.Secrets = slices.DeleteFunc(next.Secrets, func(x *pb.StoredSecret) bool { return !x.EndsAt.AsTime().After(now) })
+		if len(next.Secrets) >= maxSecrets {
+			return edit{}, serve.Errorf(serve.Conflict, "the key %q has %d valid secrets: wait until an overlap ends, or rotate with an overlap of 0", q.Name, maxSecrets)
+		}
+		text = addSecret(next)
+		return edit{old.id, next}, nil
+	})
+	return withSecret(next.GetKey(), text, err)
+}
+
+// RevokeKey implements the method of that name.
+func (s *service) RevokeKey(ctx context.Context, q *pb.RevokeKeyRequest) (*pb.Key, error) {
+	caller, id := access.From(ctx), idOf(q.Name, q.Certificate)
+	if err := checkName(caller, q.Name, q.Certificate); err != nil {
+		return nil, err
+	}
+	var key *pb.Key
+	err := s.store.change(ctx, func(v *version) (edit, error) {
+		old := v.records[id]
+		if old == nil && !q.Certificate {
+			return edit{}, noKey(q.Name)
+		}
+		if old == nil { // certificates that carry their grants
+			old = &record{StoredKey: &pb.StoredKey{Key: &pb.Key{Name: q.Name, Certificate: true}}}
+		}
+		key = proto.CloneOf(old.Key)
+		if err := covers(caller, old.grants); err != nil || key.RevokedAt != nil {
+			return edit{}, err
+		}
+		if v.lastAdmin(old) && !q.Force {
+			return edit{}, serve.Errorf(serve.Conflict, "%q is the last admin key without an expiry: create another one first, or use force", q.Name)
+		}
+		key.RevokedAt = timestamppb.New(s.store.now())
+		if key.Certificate || old.admin() || key.CreatedBy == access.NodeName { // they would come back without a record
+			return edit{id, &pb.StoredKey{Key: key}}, nil
+		}
+		return edit{id: id}, nil
+	})
+	return key, err
+}
+
+// ListKeys implements the method of that name.
+func (s *service) ListKeys(ctx context.Context, q *pb.ListKeysRequest) (*pb.ListKeysResponse, error) {
+	v, err := s.store.trusted(ctx)
+	if err != nil {
+		return nil, err
+	}
+	caller, answer := access.From(ctx), new(pb.ListKeysResponse)
+	hidden := hiddenFrom(caller)
+	var page []*record
+	for _, r := range v.list {
+		if r.id <= q.PageToken || !strings.HasPrefix(r.Key.Name, q.Prefix) ||
+			slices.ContainsFunc(r.grants, hidden) || len(r.grants) == 0 && hidden(everything) {
+			continue
+		}
+		if len(page) == pageSize {
+			answer.NextPageToken = page[pageSize-1].id
+			break
+		}
+		page = append(page, r)
+	}
+	uses, err := s.store.lastUses(ctx, page)
+	if err != nil {
+		return nil, err
+	}
+	for _, r := range page {
+		key := proto.CloneOf(r.Key)
+		if at := uses[r.id]; at != 0 {
+			key.LastUsedAt = &timestamppb.Timestamp{Seconds: at}
+		}
+		answer.Keys = append(answer.Keys, key)
+	}
+	return answer, nil
+}
+
+// hiddenFrom returns a function that reports whether a grant is for data that a caller cannot read.
+func hiddenFrom(caller *access.Principal) func(access.Grant) bool {
+	return func(g access.Grant) bool {
+		g.Role = access.Read
+		return !caller.Covers(g)
+	}
+}
+
+func whoAmI(ctx context.Context, _ *pb.WhoAmIRequest) (*pb.Identity, error) {
+	p := access.From(ctx)
+	return &pb.Identity{Name: p.Name, Person: p.Person, Grants: texts(p.Grants)}, nil
+}
+
+func noKey(name string) error { return serve.Errorf(serve.NotFound, "no API key %q", name) }
+
+// addSecret returns a new secret, and adds its hash to a key.
+func addSecret(key *pb.StoredKey) string {
+	text := Generate()
+	hash := sha256.Sum256([]byte(text))
+	key.Secrets = append(key.Secrets, &pb.StoredSecret{Sha256: hash[:]})
+	return text
+}
+
+// withSecret returns the answer for a key, once it has been stored without the secret.
+func withSecret(key *pb.Key, text string, err error) (*pb.Key, error) {
+	if err != nil {
+		return nil, err
+	}
+	key.Secret = text
+	return key, nil
+}
+
+// checkName returns an error if a name is invalid. The names of certificates need the grant admin, because the cluster
+// does not know which grants the certificates carry.
+func checkName(caller *access.Principal, name string, certificate bool) error {
+	switch {
+	case strings.HasPrefix(name, prefix), secretForm.MatchString(name): // it would be repeated in errors and lists
+		return serve.Invalidf("a name cannot begin with %s or contain a secret: give the name of the key, not its secret", prefix)
+	case certificate && !isLabel(name):
+		return serve.Invalidf("the name of a certificate must have 1 to %d bytes and no control characters", maxLabel)
+	case certificate:
+		return covers(caller, []access.Grant{everything})
+	case !keyName.MatchString(name):
+		return serve.Invalidf("the name of a key must have 1 to 128 letters, digits and characters of ._@-, and begin with a letter or digit")
+	}
+	return nil
+}
+
+// isLabel reports whether a text can name a person or a principal.
+func isLabel(text string) bool {
+	return text != "" && len(text) <= maxLabel && utf8.ValidString(text) && !strings.ContainsFunc(text, unicode.IsControl)
+}
+
+func covers(caller *access.Principal, grants []access.Grant) error {
+	for _, g := range grants {
+		if !caller.Covers(g) {
+			return serve.Errorf(serve.PermissionDenied, "%s needs the grant %s to manage this key", caller.Name, g)
+		}
+	}
+	return nil
+}
+
+// actsFor returns an error if the caller must not get the secret of a person's key. With it, the caller could approve
+// its own changes.
+func actsFor(caller *access.Principal, owner string) error {
+	if owner != personOf(caller) && !caller.Covers(everything) {
+		return serve.Errorf(serve.PermissionDenied, "%s needs the grant %s for a key of another owner", caller.Name, everything)
+	}
+	return nil
+}
+
+func personOf(p *access.Principal) string { return cmp.Or(p.Person, p.Name) }
+
+// expiryOf returns the expiry of a caller's record, or nil.
+func (v *version) expiryOf(caller *access.Principal) *timestamppb.Timestamp {
+	if r := v.records[caller.Name]; r != nil {
+		return r.Key.ExpiresAt
+	}
+	return nil
+}
+
+// checkExpiry returns an error unless an expiry is in the future and not after the caller's own. nil means never.
+func (s *service) checkExpiry(at, own *timestamppb.Timestamp) error {
+	switch {
+	case at != nil && (!at.IsValid() || s.store.passed(at)):
+		return serve.Invalidf("the key needs an expiry in the future")
+	case own != nil && (at == nil || at.AsTime().After(own.AsTime())):
+		return serve.Errorf(serve.PermissionDenied, "the key must not outlive the caller's, which expires at %s", own.AsTime().Format(time.RFC3339))
+	}
+	return nil
+}
+
+// earlier returns the earlier of two times. b may be nil.
+func earlier(a, b *timestamppb.Timestamp) *timestamppb.Timestamp {
+	if b != nil && b.AsTime().Before(a.AsTime()) {
+		return b
+	}
+	return a
+}
+
+func parseGrants(list []string) (grants []access.Grant, err error) {
+	for _, text := range list {
+		g, err := access.ParseGrant(text)
+		if err != nil {
+			return nil, err
+		}
+		grants = append(grants, g)
+	}
+	return grants, nil
+}
+
+func texts(grants []access.Grant) []string {
+	list := make([]string, len(grants))
+	for i, g := range grants {
+		list[i] = g.String()
+	}
+	return list
+}

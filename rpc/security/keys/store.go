@@ -1,0 +1,313 @@
+package keys
+
+import (
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// kind is the kind of the settings in the catalog. It is stored and must not change.
+const kind = "key"
+
+const (
+	topicRevision = "keys/revision"
+	topicSync     = "keys/sync"
+	topicUses     = "keys/uses"
+)
+
+const (
+	// leaderInterval is how often a node with callers compares its copy with that of the catalog's leader.
+	leaderInterval = time.Second
+	leaderTimeout  = time.Second
+	// leaderPause limits the comparisons that unknown credentials cause.
+	leaderPause = 20 * time.Millisecond
+)
+
+// store is the node's copy of the keys in the catalog.
+type store struct {
+	table   *serve.Table
+	node    serve.Node
+	unwatch func()
+	leader  *job // sets latest
+	disk    *job // syncs the catalog, so that a crash does not bring a revoked key back
+	writing chan struct{}
+	loading sync.Mutex
+
+	current  atomic.Pointer[version]
+	latest   atomic.Uint64 // the newest revision that is known to exist
+	complete atomic.Bool   // the copy has what was written before the node joined
+}
+
+// version is the set of keys at one revision. It is immutable.
+type version struct {
+	revision uint64
+	list     []*record // ordered by id
+	records  map[string]*record
+	secrets  map[selector]*secret
+	replaced chan struct{}
+}
+
+// record is an API key or the name of certificates.
+type record struct {
+	*pb.StoredKey
+	id       string
+	revision uint64
+	grants   []access.Grant
+	used     *atomic.Int64 // the last use on this node in Unix seconds, shared by the versions of the record
+}
+
+// idOf returns the name of a record's setting and of its principal.
+func idOf(name string, certificate bool) string {
+	if certificate {
+		return "cert:" + name
+	}
+	return "key:" + name
+}
+
+// secret is one of the secrets of an API key.
+type secret struct {
+	of        *record
+	hash      digest
+	ends      *timestamppb.Timestamp
+	principal *access.Principal
+}
+
+func (v *version) find(hash digest) *secret {
+	if s := v.secrets[hash.selector()]; s != nil && s.hash.equal(hash) {
+		return s
+	}
+	return nil
+}
+
+func openStore(env serve.Env) (*store, error) {
+	s := &store{table: env.Table, node: env.Node, writing: make(chan struct{}, 1)}
+	s.current.Store(&version{replaced: make(chan struct{})})
+	s.leader = newJob(leaderPause, s.askLeader)
+	s.disk = newJob(0, func(context.Context) error { return s.node.SyncCatalog() })
+	s.unwatch = s.node.WatchCatalog(func() {
+		if err := s.load(); err != nil {
+			env.Log.Error("cannot read the keys; callers with API keys or certificates cannot use this node", "error", err)
+		}
+	})
+	if err := s.load(); err != nil {
+		s.unwatch()
+		return nil, err
+	}
+	s.node.HandleLeader(topicRevision, func(context.Context, uint32, []byte) ([]byte, error) {
+		return binary.AppendUvarint(nil, s.current.Load().revision), nil
+	})
+	s.node.HandleGather(topicSync, func([]byte) ([]byte, error) {
+		if !s.disk.request().wait(context.Background()) {
+			return nil, errors.New("the keys are not on disk")
+		}
+		return nil, nil
+	})
+	s.node.HandleGather(topicUses, s.localUses)
+	return s, nil
+}
+
+// load brings the copy up to date with the node's catalog.
+func (s *store) load() error {
+	s.loading.Lock()
+	defer s.loading.Unlock()
+	view := s.node.CatalogView()
+	defer view.Close()
+	old := s.current.Load()
+	revision, err := catalog.SettingsRevision(catalog.View(view), kind)
+	if err != nil || revision == old.revision {
+		return err
+	}
+	s.learn(revision)
+	settings, err := catalog.Settings(catalog.View(view), kind)
+	if err != nil {
+		return err
+	}
+	v := &version{revision: revision, records: make(map[string]*record), secrets: make(map[selector]*secret), replaced: make(chan struct{})}
+	for i := range settings {
+		r, err := decode(&settings[i], old.records[settings[i].Name])
+		if err != nil {
+			return fmt.Errorf("decode a key: %w", err)
+		}
+		v.list, v.records[r.id] = append(v.list, r), r
+		for _, stored := range r.Secrets {
+			var hash digest
+			copy(hash[:], stored.Sha256)
+			if other := v.find(hash); other != nil && other.of.Key.Name == nameFor(hash) {
+				continue // a restored key must not hide the admin key with the same secret
+			}
+			v.secrets[hash.selector()] = &secret{r, hash, stored.EndsAt, &access.Principal{
+				Name: r.id, Person: r.Key.Owner, Grants: r.grants,
+				Valid: func() bool { return s.use(s.current.Load().secrets[hash.selector()]) },
+			}}
+		}
+	}
+	s.current.Store(v)
+	close(old.replaced)
+	s.disk.request()
+	return nil
+}
+
+// decode returns the record of a setting. old is the previous record with its name, or nil.
+func decode(setting *catalog.Setting, old *record) (r *record, err error) {
+	if old != nil && old.revision == setting.Revision {
+		return old, nil
+	}
+	r = &record{StoredKey: new(pb.StoredKey), id: setting.Name, revision: setting.Revision, used: new(atomic.Int64)}
+	if err := proto.Unmarshal(setting.Value, r.StoredKey); err != nil {
+		return nil, err
+	}
+	if old != nil && proto.Equal(old.Key.CreatedAt, r.Key.CreatedAt) {
+		r.used = old.used
+	}
+	r.grants, err = parseGrants(r.Key.Grants)
+	return r, err
+}
+
+func (s *store) now() time.Time { return time.UnixMilli(int64(s.node.Now(serve.CatalogGroup))) }
+
+// passed reports whether a time is set and has been reached.
+func (s *store) passed(t *timestamppb.Timestamp) bool { return t != nil && !s.now().Before(t.AsTime()) }
+
+func (s *store) valid(x *secret) bool {
+	return x != nil && !s.passed(x.ends) && !s.passed(x.of.Key.ExpiresAt)
+}
+
+// use reports whether a secret exists and is valid, and notes its use.
+func (s *store) use(x *secret) bool {
+	if !s.valid(x) {
+		return false
+	}
+	x.of.touch()
+	return true
+}
+
+// learn notes that a revision exists.
+func (s *store) learn(revision uint64) {
+	for {
+		if old := s.latest.Load(); revision <= old || s.latest.CompareAndSwap(old, revision) {
+			return
+		}
+	}
+}
+
+func (s *store) askLeader(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, leaderTimeout)
+	defer cancel()
+	answer, err := s.node.AskLeader(ctx, serve.CatalogGroup, topicRevision, nil, false)
+	if err != nil {
+		return err
+	}
+	revision, _ := binary.Uvarint(answer)
+	s.learn(revision)
+	return nil
+}
+
+var errBehind = serve.Errorf(serve.Unavailable, "this node has no current copy of the keys yet: try again")
+
+// trusted returns the copy, unless it is known to be outdated. After a start, it first tries to ask the leader. If there
+// is none, the copy is all that the node can go by.
+func (s *store) trusted(ctx context.Context) (*version, error) {
+	if !s.complete.Load() {
+		if complete, _ := s.node.CatalogStatus(); !complete || s.load() != nil {
+			return nil, errBehind
+		}
+		s.complete.Store(true)
+	}
+	s.leader.repeat(leaderInterval)
+	if !await(ctx, s.leader.first.done) {
+		return nil, errBehind
+	}
+	return s.reach(ctx, s.latest.Load())
+}
+
+// reach waits until the copy has a revision.
+func (s *store) reach(ctx context.Context, revision uint64) (*version, error) {
+	for {
+		v := s.current.Load()
+		if v.revision >= revision {
+			return v, nil
+		}
+		if !await(ctx, v.replaced) {
+			return nil, errBehind
+		}
+	}
+}
+
+// edit replaces a record, or deletes it if value is nil. The zero edit does nothing.
+type edit struct {
+	id    string
+	value *pb.StoredKey
+}
+
+// change commits the edit that plan returns, if no key has changed since the version that plan was given. Otherwise it
+// calls plan again. So rules that involve several keys hold for concurrent changes on different nodes.
+func (s *store) change(ctx context.Context, plan func(*version) (edit, error)) error {
+	if !serve.AllHaveLevel(s.node, level) {
+		return fsm.ErrTooNew
+	}
+	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
+	defer cancel()
+	select {
+	case s.writing <- struct{}{}:
+		defer func() { <-s.writing }()
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+	for {
+		v, err := s.trusted(ctx)
+		if err != nil {
+			return err
+		}
+		if p := access.From(ctx); p != nil && p.Valid != nil && !p.Valid() {
+			return refusal("it has just ended")
+		}
+		e, err := plan(v)
+		if err != nil || e.id == "" {
+			return err
+		}
+		if err := s.commitAudited(ctx, e, v); serve.CodeOf(err) != fsm.Conflict {
+			return err
+		}
+		s.learn(v.revision + 1)
+		if err := serve.Sleep(ctx, rand.N(10*time.Millisecond)); err != nil {
+			return err
+		}
+	}
+}
+
+// commitAudited adds an audit record for a new key that the node stores without a caller.
+func (s *store) commitAudited(ctx context.Context, e edit, v *version) error {
+	if access.From(ctx) != nil || v.records[e.id] != nil || len(e.value.GetSecrets()) == 0 {
+		return s.commit(ctx, e, v.revision)
+	}
+	q := &pb.CreateKeyRequest{Name: e.value.Key.Name, Grants: e.value.Key.Grants, Owner: e.value.Key.Owner}
+	return s.table.ObserveOwn(ctx, access.Keys, "InstallKey", q, func() error { return s.commit(ctx, e, v.revision) })
+}
+
+func (s *store) commit(ctx context.Context, e edit, base uint64) error {
+	value, err := proto.Marshal(e.value)
+	if err != nil {
+		return err
+	}
+	call := catalog.Call(catalog.OpEditSetting, catalog.SettingEdit{Kind: kind, Name: e.id, Value: value, Delete: e.value == nil, ExpectedKind: &base})
+	if _, err := s.node.Catalog(ctx, call); err != nil {
+		return err
+	}
+	s.learn(base + 1)
+	s.node.Broadcast(ctx, topicSync, nil) // nodes that miss it sync when they get the change
+	return nil
+}

@@ -1,0 +1,191 @@
+// Package servertls ends TLS 1.3 for the clients of a node, with certificates that can be replaced while it runs.
+package servertls
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"fmt"
+	"log/slog"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/holdfastdb/holdfast/internal/certs"
+)
+
+// Pair names the PEM files of a certificate and its key.
+type Pair struct{ Cert, Key string }
+
+// Config says where the certificates are. All fields are optional.
+type Config struct {
+	Node Pair
+	// ClientCA is a file with the authorities of client certificates.
+	ClientCA string
+	// Public and ACME replace Node on the public listener.
+	Public []Pair
+	ACME   ACME
+}
+
+// HasPublic reports whether the public listener has certificates of its own.
+func (c *Config) HasPublic() bool { return len(c.Public) > 0 || len(c.ACME.Domains) > 0 }
+
+// Certificates has the certificates of a node.
+type Certificates struct {
+	log      *slog.Logger
+	node     *certs.Files[certs.Pair]   // may be nil
+	clientCA *certs.Files[certs.Bundle] // may be nil
+	public   []*certs.Files[certs.Pair]
+	acme     *acmeSource // may be nil
+	files    []*file
+
+	expiry, failing *prometheus.GaugeVec
+
+	mu      sync.Mutex
+	clients map[*conn]*client // the open connections with a client certificate
+}
+
+// file is a pair or a bundle that Run reloads.
+type file struct {
+	path     string
+	reload   func() (bool, error)
+	expiry   func() time.Time
+	failures int       // in a row
+	warned   time.Time // about the expiry
+}
+
+// Load reads the files.
+func Load(cfg Config, log *slog.Logger) (_ *Certificates, err error) {
+	c := &Certificates{
+		log: log, clients: make(map[*conn]*client),
+		expiry: prometheus.NewGaugeVec(prometheus.GaugeOpts{
+			Name: "holdfast_certificate_expiry_timestamp_seconds", Help: "When the first certificate of a file expires.",
+		}, []string{"file"}),
+		failing: prometheus.NewGaugeVec(prometheus.GaugeOpts{
+			Name: "holdfast_certificate_reload_failing", Help: "1 while a file is invalid and its previous contents stay in use.",
+		}, []string{"file"}),
+	}
+	if cfg.Node != (Pair{}) {
+		if c.node, err = c.loadPair(cfg.Node); err != nil {
+			return nil, fmt.Errorf("read the node's certificate: %w", err)
+		}
+	}
+	if cfg.ClientCA != "" {
+		if c.clientCA, err = certs.LoadBundle(cfg.ClientCA); err != nil {
+			return nil, fmt.Errorf("read the CA of client certificates: %w", err)
+		}
+		c.add(&file{path: cfg.ClientCA, reload: c.clientCA.Reload, expiry: func() time.Time { return c.clientCA.Current().Expiry }})
+	}
+	for _, p := range cfg.Public {
+		pair, err := c.loadPair(p)
+		if err != nil {
+			return nil, fmt.Errorf("read a certificate of the public listener: %w", err)
+		}
+		c.public = append(c.public, pair)
+	}
+	if len(cfg.ACME.Domains) > 0 {
+		c.acme = newACME(cfg.ACME, c.expiry, log)
+	}
+	return c, nil
+}
+
+func (c *Certificates) loadPair(p Pair) (*certs.Files[certs.Pair], error) {
+	pair, err := certs.LoadPair(p.Cert, p.Key, x509.ExtKeyUsageServerAuth)
+	if err == nil {
+		c.add(&file{path: p.Cert, reload: pair.Reload, expiry: func() time.Time { return pair.Current().Expiry }})
+	}
+	return pair, err
+}
+
+func (c *Certificates) add(f *file) {
+	c.files = append(c.files, f)
+	c.report(f)
+}
+
+// Leaf returns the node's current certificate, or nil if it has none.
+func (c *Certificates) Leaf() *x509.Certificate {
+	if c.node == nil {
+		return nil
+	}
+	return c.node.Current().Leaf
+}
+
+// Expiry returns when the first certificate in any file expires, or the zero time if there are no files.
+func (c *Certificates) Expiry() time.Time {
+	if len(c.files) == 0 {
+		return time.Time{}
+	}
+	return slices.MinFunc(c.files, func(a, b *file) int { return a.expiry().Compare(b.expiry()) }).expiry()
+}
+
+// Metrics returns the metrics of the certificates.
+func (c *Certificates) Metrics() []prometheus.Collector {
+	return []prometheus.Collector{c.expiry, c.failing}
+}
+
+// Run reloads the files and closes connections whose client certificate is no longer valid, until ctx ends.
+func (c *Certificates) Run(ctx context.Context) {
+	for len(c.files) > 0 {
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(certs.ReloadInterval):
+		}
+		for _, f := range c.files {
+			c.reload(f)
+			c.report(f)
+		}
+		c.checkClients()
+	}
+}
+
+// patience is the number of failed reloads after which an error is logged. Fewer are normal while a pair is being replaced.
+const patience = 5
+
+func (c *Certificates) reload(f *file) {
+	changed, err := f.reload()
+	if err != nil {
+		if f.failures++; f.failures == patience {
+			c.log.Error("cannot reload a certificate: the previous one stays in use", "file", f.path, "error", err)
+		}
+		return
+	}
+	f.failures = 0
+	if changed {
+		c.log.Info("reloaded a certificate", "file", f.path, "expires", f.expiry())
+	}
+}
+
+func (c *Certificates) report(f *file) {
+	expiry := f.expiry()
+	c.expiry.WithLabelValues(f.path).Set(float64(expiry.Unix()))
+	c.failing.WithLabelValues(f.path).Set(float64(min(f.failures/patience, 1)))
+	switch left, due := time.Until(expiry), time.Since(f.warned) >= 24*time.Hour; {
+	case left < 0 && (due || !f.warned.After(expiry)):
+		c.log.Error("a certificate has expired: replace the file", "file", f.path, "expired", expiry)
+	case left < certs.ExpiryWarning && due:
+		c.log.Warn("a certificate expires soon: replace the file", "file", f.path, "expires", expiry)
+	default:
+		return
+	}
+	f.warned = time.Now()
+}
+
+// Private returns the configuration for a listener with the node's certificate. Clients are only asked for theirs if
+// there is a ClientCA, or if auth requires one.
+func (c *Certificates) Private(auth tls.ClientAuthType, protocols ...string) *tls.Config {
+	return &tls.Config{MinVersion: tls.VersionTLS13, GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) {
+		config := &tls.Config{
+			MinVersion: tls.VersionTLS13, NextProtos: protocols, Certificates: []tls.Certificate{c.node.Current().Certificate},
+			ClientAuth: auth, ClientCAs: x509.NewCertPool(), // nil would trust the CAs of the system
+		}
+		if c.clientCA != nil {
+			config.ClientCAs = c.clientCA.Current().Pool
+		} else if auth == tls.VerifyClientCertIfGiven {
+			config.ClientAuth = tls.NoClientCert
+		}
+		return config, nil
+	}}
+}

@@ -1,0 +1,280 @@
+package servertls
+
+import (
+	"bytes"
+	"crypto"
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
+	"crypto/rsa"
+	"crypto/tls"
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"encoding/pem"
+	"io"
+	"log/slog"
+	"net"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc/test/bufconn"
+
+	"github.com/holdfastdb/holdfast/internal/certs"
+	"github.com/holdfastdb/holdfast/internal/certs/authority"
+)
+
+const year = 365 * 24 * time.Hour
+
+func must[T any](v T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return v
+}
+
+// site is an echo server with certificates in a directory.
+type site struct {
+	t     *testing.T
+	dir   string
+	ca    *authority.Authority
+	roots *x509.CertPool
+	cfg   Config
+	certs *Certificates
+	lis   *bufconn.Listener
+}
+
+func newSite(t *testing.T) *site {
+	s := &site{t: t, dir: t.TempDir(), ca: must(authority.New(year)), roots: x509.NewCertPool(), lis: bufconn.Listen(1 << 16)}
+	s.roots.AppendCertsFromPEM(s.ca.Cert)
+	s.cfg = Config{Node: s.writePair("node", s.issue("first", "node")), ClientCA: s.write("ca.crt", s.ca.Cert)}
+	return s
+}
+
+func (s *site) issue(name, host string) authority.Issued {
+	return must(s.ca.Node(name, []string{host}, year))
+}
+
+func (s *site) write(name string, text ...[]byte) string {
+	path := filepath.Join(s.dir, name)
+	must(0, os.MkdirAll(filepath.Dir(path), 0o700))
+	return must(path, os.WriteFile(path, slices.Concat(text...), 0o600))
+}
+
+func (s *site) writePair(name string, c authority.Issued) Pair {
+	return Pair{s.write(name+".crt", c.Cert), s.write(name+".key", c.Key)}
+}
+
+func (s *site) start(port Port) {
+	s.certs = must(Load(s.cfg, slog.New(slog.NewTextHandler(must(os.Create(s.write("log"))), nil))))
+	if port.Config, port.Failed = s.certs.Private(tls.VerifyClientCertIfGiven), func() {}; s.cfg.HasPublic() {
+		port.Config = s.certs.Public()
+	}
+	l := s.certs.Listen(s.lis, port)
+	s.t.Cleanup(func() { _ = l.Close() })
+	go s.certs.Run(s.t.Context())
+	go func() {
+		for c, err := l.Accept(); err == nil; c, err = l.Accept() {
+			go func() { _, _ = io.Copy(c, c); _ = c.Close() }()
+		}
+	}()
+}
+
+func (s *site) logged(text string) int {
+	return bytes.Count(must(os.ReadFile(filepath.Join(s.dir, "log"))), []byte(text))
+}
+
+func (s *site) dial() net.Conn {
+	c := must(s.lis.Dial())
+	s.t.Cleanup(func() { _ = c.Close() })
+	return c
+}
+
+// shown returns the common name of the verified certificate for a host, or the error.
+func (s *site) shown(host string) string {
+	c := tls.Client(s.dial(), &tls.Config{RootCAs: s.roots, ServerName: host})
+	if err := c.Handshake(); err != nil {
+		return err.Error()
+	}
+	return c.ConnectionState().PeerCertificates[0].Subject.CommonName
+}
+
+func (s *site) expect(when, want string) {
+	s.t.Helper()
+	time.Sleep(3 * certs.ReloadInterval)
+	if got := s.shown("node"); got != want {
+		s.t.Errorf("%s: got certificate %q, want %q", when, got, want)
+	}
+}
+
+func echoes(c net.Conn) bool {
+	_, _ = c.Write([]byte("x"))
+	b := []byte{0}
+	_, _ = c.Read(b)
+	return b[0] == 'x'
+}
+
+func TestOnlyCompleteAndValidPairsAreUsed(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newSite(t)
+		s.start(Port{})
+		next := s.issue("second", "node")
+		s.write("node.crt", next.Cert)
+		s.expect("with the old key", "first")
+		must(0, os.Remove(s.cfg.Node.Key))
+		s.expect("without a key", "first")
+		s.write("node.key", next.Key)
+		s.write("node.crt", next.Cert, s.ca.Cert[:100])
+		s.expect("with half a chain", "first")
+		s.writePair("node", must(s.ca.Node("expired", []string{"node"}, -time.Minute)))
+		s.expect("expired", "first")
+		s.writePair("node", must(s.ca.Client(pkix.Name{CommonName: "client"}, year)))
+		s.expect("with a client certificate", "first")
+		s.writePair("node", next)
+		s.expect("complete", "second")
+		if got := s.logged("cannot reload"); got != 1 {
+			t.Errorf("got %d errors in the log, want 1", got)
+		}
+	})
+}
+
+// rsaChain returns an RSA certificate with its intermediate and a key in PKCS #1, as cert-manager writes them.
+func rsaChain(roots *x509.CertPool) (c authority.Issued) {
+	leafKey := must(rsa.GenerateKey(rand.Reader, 2048))
+	var parent *x509.Certificate
+	var signer crypto.Signer
+	for _, name := range []string{"root", "intermediate", "rsa"} {
+		var key crypto.Signer = must(ecdsa.GenerateKey(elliptic.P256(), rand.Reader))
+		next := &x509.Certificate{Subject: pkix.Name{CommonName: name}, NotBefore: time.Now(), NotAfter: time.Now().Add(year), IsCA: true, BasicConstraintsValid: true}
+		switch name {
+		case "root":
+			parent, signer = next, key
+		case "rsa":
+			key, next.IsCA, next.DNSNames = leafKey, false, []string{"node"}
+		}
+		parent, signer = must(x509.ParseCertificate(must(x509.CreateCertificate(rand.Reader, next, parent, key.Public(), signer)))), key
+		if name == "root" {
+			roots.AddCert(parent)
+		} else {
+			c.Cert = append(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: parent.Raw}), c.Cert...)
+		}
+	}
+	c.Key = pem.EncodeToMemory(&pem.Block{Type: "RSA PRIVATE KEY", Bytes: x509.MarshalPKCS1PrivateKey(leafKey)})
+	return c
+}
+
+func TestAKubernetesSecretIsReloaded(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newSite(t)
+		link := func(target, name string) string {
+			temp, path := filepath.Join(s.dir, "temp"), filepath.Join(s.dir, name)
+			must(0, os.Symlink(target, temp))
+			return must(path, os.Rename(temp, path))
+		}
+		s.writePair("..1/tls", s.issue("first", "node"))
+		s.writePair("..2/tls", rsaChain(s.roots))
+		link("..1", "..data")
+		s.cfg.Node = Pair{link("..data/tls.crt", "tls.crt"), link("..data/tls.key", "tls.key")}
+		s.start(Port{})
+		s.expect("before the swap", "first")
+		link("..2", "..data")
+		s.expect("after the swap", "rsa")
+	})
+}
+
+func TestConnectionsEndWithTheirClientCertificate(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, other := newSite(t), must(authority.New(year))
+		s.start(Port{})
+		client := func(ca *authority.Authority, lifetime time.Duration) func() net.Conn {
+			c := must(ca.Client(pkix.Name{CommonName: "ann"}, lifetime))
+			config := &tls.Config{
+				RootCAs: s.roots, ServerName: "node", ClientSessionCache: tls.NewLRUClientSessionCache(1),
+				GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+					return new(must(tls.X509KeyPair(c.Cert, c.Key))), nil
+				},
+			}
+			return func() net.Conn { return tls.Client(s.dial(), config) }
+		}
+		if echoes(client(other, year)()) {
+			t.Error("a certificate of an unknown CA was accepted")
+		}
+		s.write("ca.crt", s.ca.Cert, other.Cert)
+		resume := client(s.ca, year)
+		time.Sleep(3500 * time.Millisecond)
+		short, old, current := client(other, time.Minute)(), resume(), client(other, year)()
+		check := func(when string, want ...bool) {
+			if got := []bool{echoes(short), echoes(old), echoes(resume()), echoes(current)}; !slices.Equal(got, want) {
+				t.Errorf("%s: got short-lived, old CA, resumed, new CA %v, want %v", when, got, want)
+			}
+		}
+		check("with both CAs", true, true, true, true)
+		s.write("ca.crt", other.Cert) // half written during one reload
+		time.Sleep(certs.ReloadInterval)
+		s.write("ca.crt", other.Cert, s.ca.Cert)
+		time.Sleep(62 * time.Second)
+		check("after a minute", false, true, true, true)
+		s.write("ca.crt", other.Cert)
+		time.Sleep(3 * time.Second)
+		check("without the old CA", false, false, false, true)
+	})
+}
+
+func TestThePublicListenerSelectsByName(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newSite(t)
+		s.cfg.Public = []Pair{s.writePair("a", s.issue("a", "a.example")), s.writePair("b", s.issue("b", "*.b.example"))}
+		cached := s.issue("acme", "c.example")
+		s.cfg.ACME = ACME{Domains: []string{"c.example"}, Cache: filepath.Dir(s.write("acme/c.example", cached.Key, cached.Cert)), Directory: "unused:"}
+		s.start(Port{})
+		for host, want := range map[string]string{"a.example": "a", "go.b.example": "b", "c.example": "acme"} {
+			if got := s.shown(host); got != want {
+				t.Errorf("%s: got certificate %q, want %q", host, got, want)
+			}
+		}
+		if got := s.shown("node"); !strings.Contains(got, "valid for a.example") {
+			t.Errorf("another name: got %q, want the first public certificate", got)
+		}
+	})
+}
+
+func TestWhoIsAccepted(t *testing.T) {
+	for _, optional := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			s := newSite(t)
+			s.start(Port{Optional: optional})
+			slow, began := s.dial(), time.Now()
+			_, _ = slow.Write([]byte{handshakeRecord})
+			if got := echoes(s.dial()); got != optional {
+				t.Errorf("optional %v: got plain text accepted %v", optional, got)
+			}
+			for version, want := range map[uint16]bool{tls.VersionTLS12: false, tls.VersionTLS13: true} {
+				if got := echoes(tls.Client(s.dial(), &tls.Config{RootCAs: s.roots, ServerName: "node", MaxVersion: version})); got != want {
+					t.Errorf("%s: got accepted %v, want %v", tls.VersionName(version), got, want)
+				}
+			}
+			if _, _ = io.Copy(io.Discard, slow); time.Since(began) != handshakeTimeout {
+				t.Errorf("a slow handshake ended after %v, want %v", time.Since(began), handshakeTimeout)
+			}
+		})
+	}
+}
+
+func TestTheLogWarnsOfExpiry(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newSite(t)
+		c := must(s.ca.Node("first", []string{"node"}, certs.ExpiryWarning+15*time.Second))
+		s.writePair("node", c)
+		s.start(Port{})
+		for _, want := range []int{0, 1, 1} {
+			time.Sleep(10 * time.Second)
+			if got := s.logged("expires soon"); got != want || !s.certs.Expiry().Equal(c.Expiry) {
+				t.Errorf("got %d warnings and expiry %v, want %d and %v", got, s.certs.Expiry(), want, c.Expiry)
+			}
+		}
+	})
+}

@@ -1,0 +1,78 @@
+package tenant_test
+
+import (
+	"testing"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	queuespb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/queues"
+	"github.com/holdfastdb/holdfast/fsm/types/sessions"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+)
+
+const frameCreate, frameRevoke = 1, 5 // of sessions
+
+func opOf(typeID, method uint32, q proto.Message) *pb.Op {
+	request, _ := proto.Marshal(q)
+	return &pb.Op{Type: typeID, Method: method, Request: request}
+}
+
+// frame returns a frame for the shard of a name. Its number is that of the data type.
+func (c caller) frame(name string, op *pb.Op) *pb.PackedFrame {
+	return &pb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: c.cluster.Of(name).ID, Seq: uint64(op.Type), Ops: servetest.Packed(op)}
+}
+
+func (c caller) send(name string, op *pb.Op) *pb.OpResult {
+	return c.cluster.As(c.principal).Frames(c.frame(name, op))[0].Results[0]
+}
+
+func TestARetryWithMoreGrantsGetsTheFirstResult(t *testing.T) {
+	withTenants(t, func(shop, _, root caller) {
+		parent := shop.field("task_id", `POST queues/shop%2Fa/tasks {"type":"t"}`)
+		session := shop.field("session_id", `POST sessions {"user_id":"shop/a"}`)
+		for _, op := range []*pb.Op{
+			opOf(queues.TypeID, queuespb.FrameEnqueue, &queuespb.NewTask{Queue: "shop/a", Type: "t", DependsOn: []string{parent}}),
+			opOf(sessions.TypeID, frameRevoke, &pb.RevokeSessionRequest{SessionId: session}),
+		} {
+			if first, again := shop.send("shop/a", op), root.send("shop/a", op); first.Code != 0 || !proto.Equal(first, again) {
+				shop.t.Errorf("got %v and then %v, want the same success", first, again)
+			}
+		}
+	})
+}
+
+// Callers can make fingerprints collide, and so have the result of one request read as that of another.
+func TestAStoredResultGivesNoAccessToOtherNames(t *testing.T) {
+	withTenants(t, func(shop, bank, _ caller) {
+		c, t, own := shop.cluster, shop.t, "shop/a"
+		for c.Of(own) != c.Of("bank/a") {
+			own += "a"
+		}
+		bank.want(200, `POST queues/bank%2Fa/tasks {"type":"t"}`)
+		for _, opFor := range []func(string) *pb.Op{
+			func(name string) *pb.Op {
+				return opOf(queues.TypeID, queuespb.FrameLease, &queuespb.LeaseRequest{Queue: name})
+			},
+			func(name string) *pb.Op {
+				return opOf(sessions.TypeID, frameCreate, &pb.CreateSessionRequest{UserId: name})
+			},
+		} {
+			op := opFor("bank/a")
+			q := bank.frame(own, op)
+			call, err := c.Conn.Type(op.Type).Begin(1).Prepare(0, op.Method, op.Request, serve.Who{Frame: q, Principal: bank.principal})
+			if err == nil {
+				_, err = c.Propose(t.Context(), q.Shard, &fsm.Frame{Client: [16]byte(q.Client), Seq: q.Seq, Deadline: servetest.Now(), Calls: []fsm.Call{call}})
+			}
+			if err != nil {
+				t.Fatal(err)
+			}
+			if r := shop.send(own, opFor(own)); len(r.Response) > 0 {
+				t.Errorf("got %q, want no task or token", r.Response)
+			}
+		}
+	})
+}

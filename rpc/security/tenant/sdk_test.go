@@ -1,0 +1,131 @@
+package tenant_test
+
+import (
+	"context"
+	"errors"
+	"testing"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/admin/keys"
+	"github.com/holdfastdb/holdfast/client/flags"
+	"github.com/holdfastdb/holdfast/client/holdfasttest"
+	"github.com/holdfastdb/holdfast/client/limits"
+	"github.com/holdfastdb/holdfast/client/links"
+	"github.com/holdfastdb/holdfast/client/queues"
+	"github.com/holdfastdb/holdfast/client/sessions"
+)
+
+func wantError(t *testing.T, got, want error) {
+	t.Helper()
+	if !errors.Is(got, want) {
+		t.Fatalf("got error %v, want %v", got, want)
+	}
+}
+
+func second[T any](_ T, err error) error { return err }
+
+func eventually(t *testing.T, what string, happened func() bool) {
+	t.Helper()
+	for begin := time.Now(); !happened(); time.Sleep(10 * time.Millisecond) {
+		if time.Since(begin) > time.Minute {
+			t.Fatalf("waited in vain for %s", what)
+		}
+	}
+}
+
+func TestTenantsUseTheSDK(t *testing.T) {
+	cluster := holdfasttest.Start(t, 1)
+	dial := func(name string) *client.Client {
+		key, err := cluster.Client().Keys().Create(t.Context(), &keys.CreateRequest{Name: name, Owner: name, Grants: []string{"admin:*:" + name + "/*"}})
+		wantError(t, err, nil)
+		c, err := client.Dial(t.Context(), client.Config{Addrs: cluster.Addrs(), APIKey: key.Secret, AllowPlaintextKey: true})
+		wantError(t, err, nil)
+		t.Cleanup(func() { _ = c.Close() })
+		return c
+	}
+	shop, bank := dial("shop"), dial("bank")
+	t.Run("limits", func(t *testing.T) { useLimits(t, shop, bank) })
+	t.Run("sessions", func(t *testing.T) { useSessions(t, shop.Sessions(), bank.Sessions()) })
+	t.Run("links", func(t *testing.T) { useLinks(t, shop.Links(), bank.Links()) })
+	t.Run("flags", func(t *testing.T) {
+		useFlags(t, shop.Flags("shop"), bank.Flags("shop", flags.StartWait(100*time.Millisecond)))
+	})
+	t.Run("queues", func(t *testing.T) { useQueues(t, shop.Queues(), bank.Queues()) })
+}
+
+func useLimits(t *testing.T, shop, bank *client.Client) {
+	ctx, policies := t.Context(), pb.NewPoliciesClient(shop.Conn())
+	_, err := policies.ApplyPolicies(ctx, &pb.ApplyPoliciesRequest{Policies: []*pb.PolicySpec{
+		{Name: "shop/rate", RateLimit: 1000, TimeWindow: 3600, Clients: []*pb.Assignment{{ClientId: "shop/a"}}},
+		{Name: "shop/slots", RateLimit: 1, TimeWindow: 3600, Algorithm: "concurrency"},
+	}})
+	wantError(t, err, nil)
+	q := limits.Request{Client: "shop/a"}
+	if d, err := shop.Limits().Async(ctx, q); err != nil || !d.Allowed {
+		t.Errorf("got %+v, %v, want an allowed request", d, err)
+	}
+	wantError(t, second(bank.Limits().Async(ctx, q)), client.ErrPermission)
+	wantError(t, second(bank.Limits().Check(ctx, q)), client.ErrPermission)
+
+	q.Policies = []string{"shop/slots"}
+	d, err := shop.Limits().Check(ctx, q)
+	wantError(t, err, nil)
+	wantError(t, bank.Limits().Release(ctx, q, d.ReleaseToken), client.ErrPermission)
+	wantError(t, shop.Limits().Release(ctx, q, d.ReleaseToken), nil)
+}
+
+func useSessions(t *testing.T, shop, bank *sessions.Sessions) {
+	ctx := t.Context()
+	login, err := shop.Create(ctx, sessions.Login{UserID: "shop/a"})
+	wantError(t, err, nil)
+	validate := func(s *sessions.Sessions) sessions.Validation {
+		v, err := s.Validate(ctx, login.Token, sessions.MaxStale(time.Hour))
+		wantError(t, err, nil)
+		return v
+	}
+	if ended, err := bank.Revoke(ctx, login.SessionID); ended || err != nil || validate(bank).Valid {
+		t.Errorf("another tenant has found the session: ended %t, error %v", ended, err)
+	}
+	wantError(t, second(bank.Saved().Drop(ctx, sessions.KeyOf("token"))), client.ErrPermission)
+	eventually(t, "a cached validation", func() bool { return validate(shop).Age > 0 })
+	wantError(t, second(shop.Logout(ctx, login.Token)), nil)
+	eventually(t, "the end of the session", func() bool { return !validate(shop).Valid })
+}
+
+func useLinks(t *testing.T, shop, bank *links.Links) {
+	ctx, q := t.Context(), &links.CreateRequest{LongUrl: "https://example.org/", UserId: "shop/a", Alias: "sale"}
+	wantError(t, second(bank.Create(ctx, q)), client.ErrPermission)
+	wantError(t, second(shop.Create(ctx, q)), nil)
+	wantError(t, second(bank.Resolve(ctx, &links.ResolveRequest{ShortCode: "sale"})), client.ErrNotFound)
+	wantError(t, second(bank.Delete(ctx, &links.DeleteRequest{ShortCode: "sale"})), client.ErrNotFound)
+	wantError(t, second(shop.Delete(ctx, &links.DeleteRequest{ShortCode: "sale"})), nil)
+}
+
+func useFlags(t *testing.T, shop, bank *flags.Flags) {
+	wantError(t, second(shop.Put(t.Context(), &flags.PutRequest{Key: "f", Definition: flag})), nil)
+	eventually(t, "the flag", func() bool { return shop.Bool(t.Context(), "f", false, flags.Context{}) })
+	if bank.Bool(t.Context(), "f", false, flags.Context{}) {
+		t.Error("another tenant has got the flag")
+	}
+}
+
+func useQueues(t *testing.T, shop, bank *queues.Queues) {
+	ctx, stop := context.WithTimeout(t.Context(), time.Minute)
+	defer stop()
+	first, err := shop.Enqueue(ctx, queues.NewTask{Queue: "shop/q", Type: "first"})
+	wantError(t, err, nil)
+	wantError(t, second(bank.Enqueue(ctx, queues.NewTask{Queue: "shop/q"})), client.ErrPermission)
+	wantError(t, second(bank.Cancel(ctx, first)), client.ErrNotFound)
+	wantError(t, second(shop.Enqueue(ctx, queues.NewTask{Queue: "shop/q", Type: "last", DependsOn: []string{first}})), nil)
+
+	w := shop.NewWorker(queues.WorkerConfig{Queues: []string{"shop/q"}})
+	w.Handle("first", func(context.Context, *queues.Task) error { return nil })
+	w.Handle("last", func(context.Context, *queues.Task) error {
+		stop()
+		return nil
+	})
+	wantError(t, w.Run(ctx), nil)
+	wantError(t, ctx.Err(), context.Canceled)
+}

@@ -1,0 +1,63 @@
+// Package tenant helps data types serve tenants: callers whose grants cover only some names of an area.
+package tenant
+
+import (
+	"context"
+	"slices"
+
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// Names are the names of an area for which a caller has a role. The zero value has none.
+type Names struct {
+	caller *access.Principal
+	role   access.Role
+	area   access.Area
+}
+
+// Of returns the names of a caller.
+func Of(p *access.Principal, role access.Role, area access.Area) Names { return Names{p, role, area} }
+
+// From returns the names of the caller of a request.
+func From(ctx context.Context, role access.Role, area access.Area) Names {
+	return Of(access.From(ctx), role, area)
+}
+
+// All reports whether n is the whole area.
+func (n Names) All() bool { return n.Covers("") }
+
+// Covers reports whether n has all names that begin with prefix.
+func (n Names) Covers(prefix string) bool { return n.caller.MayAll(n.role, n.area, prefix) }
+
+// Has reports whether n has a name.
+func (n Names) Has(name string) bool { return n.caller.May(n.role, n.area, name) }
+
+// Allow returns a denial unless n has the name. Only the whole area has the name "*".
+func (n Names) Allow(name string) error {
+	if n.Has(name) {
+		return nil
+	}
+	return serve.Deny(n.caller, n.role, n.area, name)
+}
+
+// Patterns returns n in the form of package fsm/security/pattern. It is nil only for the whole area.
+func (n Names) Patterns() (patterns []string) {
+	if n.All() {
+		return nil
+	}
+	if !n.caller.MaySome(n.role, n.area) {
+		return []string{"\x00"} // names contain no NUL
+	}
+	for _, g := range n.caller.Grants {
+		if g.Role >= n.role && (g.Area == n.area || g.Area == access.Everything) && !slices.Contains(patterns, g.Pattern) {
+			patterns = append(patterns, g.Pattern)
+		}
+	}
+	return patterns
+}
+
+// Given removes the empty names, for serve.OnAll.
+func Given(names ...string) []string {
+	return slices.DeleteFunc(names, func(name string) bool { return name == "" })
+}

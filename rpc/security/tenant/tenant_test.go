@@ -1,0 +1,98 @@
+package tenant_test
+
+import (
+	"encoding/json"
+	"fmt"
+	"strings"
+	"testing"
+	"testing/synctest"
+
+	"github.com/holdfastdb/holdfast/fsm/security/pattern"
+	"github.com/holdfastdb/holdfast/rpc/all"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/tenant"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+)
+
+// caller sends REST requests. No response may contain the name other, unless its request does.
+type caller struct {
+	t         *testing.T
+	cluster   *servetest.Cluster
+	principal *access.Principal
+	other     string
+}
+
+// withTenants runs a test with the admins of shop/* and bank/*, and the admin of everything.
+func withTenants(t *testing.T, test func(shop, bank, root caller)) {
+	synctest.Test(t, func(t *testing.T) {
+		c := servetest.New(t, nil, all.Types...)
+		defer c.Close()
+		synctest.Wait()
+		test(caller{t, c, servetest.Principal(t, "shop", "admin:*:shop/*"), "bank"},
+			caller{t, c, servetest.Principal(t, "bank", "admin:*:bank/*"), "shop"},
+			caller{t, c, servetest.Principal(t, "root", "admin"), ""})
+	})
+}
+
+func (c caller) with(grants ...string) caller {
+	c.principal = servetest.Principal(c.t, c.principal.Person, grants...)
+	return c
+}
+
+// want sends a request such as "GET queues {}", and checks the status and that the compact response contains the parts.
+func (c caller) want(status int, request string, parts ...string) map[string]any {
+	c.t.Helper()
+	method, rest, _ := strings.Cut(request, " ")
+	path, body, _ := strings.Cut(rest, " ")
+	if path[0] != '/' {
+		path = "/api/v1/" + path
+	}
+	got, answer := c.cluster.As(c.principal).REST(method, path, body)
+	text, _ := json.Marshal(answer)
+	if got != status {
+		c.t.Errorf("%s: got %d %s, want %d", request, got, text, status)
+	}
+	if strings.Contains(string(text), c.other) && !strings.Contains(request, c.other) {
+		c.t.Errorf("%s: got %s, want nothing about %s", request, text, c.other)
+	}
+	for _, part := range parts {
+		if !strings.Contains(string(text), part) {
+			c.t.Errorf("%s: got %s, want %s in it", request, text, part)
+		}
+	}
+	return answer
+}
+
+// field returns a field of the response to a request that must succeed.
+func (c caller) field(name, request string) string {
+	c.t.Helper()
+	return fmt.Sprint(c.want(200, request)[name])
+}
+
+// each checks the status of several requests.
+func (c caller) each(status int, requests ...string) {
+	c.t.Helper()
+	for _, request := range requests {
+		c.want(status, request)
+	}
+}
+
+// own checks that requests succeed with shop in place of @, and are denied with bank.
+func (c caller) own(requests ...string) {
+	c.t.Helper()
+	for _, request := range requests {
+		c.want(403, strings.ReplaceAll(request, "@", "bank"))
+		c.want(200, strings.ReplaceAll(request, "@", "shop"))
+	}
+}
+
+func TestPatternsAllowWhatGrantsDo(t *testing.T) {
+	for _, grants := range []string{"", "read", "admin", "write:flags", "write:links:ann admin:*:shop/* read:links:bank/*"} {
+		own := tenant.Of(servetest.Principal(t, "x", strings.Fields(grants)...), access.Write, access.Links)
+		for _, name := range []string{"", "*", "ann", "anna", "shop", "shop/", "shop/a", "bank/a"} {
+			if got, want := pattern.Allows(own.Patterns(), name), own.Has(name); got != want {
+				t.Errorf("%q with %q: got %t, want %t", name, grants, got, want)
+			}
+		}
+	}
+}

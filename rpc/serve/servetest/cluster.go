@@ -1,0 +1,431 @@
+// Package servetest runs data types in an in-memory cluster with one node, for tests.
+package servetest
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/fsm/catalog/catalogtest"
+	"github.com/holdfastdb/holdfast/rpc"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/seal"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/storage/kv"
+)
+
+// Cluster is an in-memory node with its services. Each shard is a state machine without Raft. The clock is that of the
+// test.
+type Cluster struct {
+	rpc.Node
+	Server  *rpc.Server
+	Metrics *rpc.Metrics
+	Conn    serve.Local  // connection to the services
+	Logs    bytes.Buffer // log output of the services
+	Shards  map[uint32]*Shard
+	Map     *catalog.Topology // topology at the start
+
+	Asked atomic.Int64 // number of queries to all shards
+
+	t      testing.TB
+	types  []serve.Type
+	topics sync.Map // functions of HandleGather and HandleLeader
+
+	shards   sync.Map // copy of Shards
+	topology atomic.Pointer[catalog.Topology]
+	hook     atomic.Pointer[stepHook]
+
+	mu      sync.Mutex
+	catalog *catalogtest.Shard
+	changed map[*func()]bool // callbacks of WatchCatalog
+}
+
+// Shard is a shard of a Cluster. The cluster's mutex protects its fields.
+type Shard struct {
+	*Cluster
+	ID       uint32
+	parent   uint32
+	slots    fsm.Slots
+	registry *fsm.Registry
+	Store    *catalogtest.Memory
+	Machine  *fsm.Machine
+	watchers map[*func(uint64, fsm.Time, []fsm.Event)]bool
+	// Fault is how the next command fails.
+	Fault Fault
+	// Follower means that the node is not the leader of the shard.
+	Follower bool
+	// Silent means that the shard has no leader. Commands wait until their contexts end.
+	Silent atomic.Bool
+	// Entries is the number of log entries.
+	Entries int
+	did     map[uint8]int // number of commands, by operation
+}
+
+// FailNext sets Fault while other goroutines may send commands.
+func (s *Shard) FailNext(f Fault) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.Fault = f
+}
+
+// Fault is the way in which a command fails.
+type Fault int
+
+// Faults.
+const (
+	None     Fault = iota
+	Refused        // not executed; the caller gets ErrOverloaded
+	Lost           // not executed; the caller gets ErrOutcomeUnknown
+	Answered       // executed; the caller gets ErrOutcomeUnknown
+	DiskFull       // not executed; the caller gets ErrDiskFull
+)
+
+// Shards is the number of shards of a cluster.
+const Shards = 3
+
+// New starts a cluster with the given data types. The test must call Close.
+func New(t testing.TB, keys seal.AEAD, types ...serve.Type) *Cluster {
+	t.Helper()
+	states, inCatalog := serve.States(types)
+	c := &Cluster{t: t, types: types, catalog: catalogtest.New(t, append(inCatalog, catalog.Type())...), changed: make(map[*func()]bool), Shards: make(map[uint32]*Shard)}
+	c.catalog.OpenOnce, c.catalog.Now = true, Now()
+	if r := c.catalog.Do(catalog.Call(catalog.OpBootstrap, catalog.Bootstrap{ClusterID: "small", Shards: Shards, Replicas: 1, Node: catalog.Node{ID: "n1", Level: fsm.Level}})); r.Err() != nil {
+		t.Fatal(r.Err())
+	}
+	view := c.catalog.View()
+	topology, found, err := catalog.ReadTopology(catalog.View(view), nil)
+	if err != nil || !found {
+		t.Fatal(found, err)
+	}
+	c.Map = &topology
+	registry, err := fsm.New(states...)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, s := range topology.Shards {
+		c.addShard(s.ID, fsm.Slots{First: s.First, Last: s.Last}, registry, new(catalogtest.Memory))
+	}
+	log := slog.New(slog.NewTextHandler(&c.Logs, &slog.HandlerOptions{Level: slog.LevelDebug}))
+	c.Metrics = rpc.NewMetrics()
+	c.Server = rpc.New(rpc.Options{Types: types, Metrics: c.Metrics, Keys: keys, Log: log, Hosts: []string{"example.com"}}) // httptest uses this host
+	if err = c.Server.Open(c); err != nil {
+		t.Fatal(err)
+	}
+	if c.Conn, err = c.Server.Local(); err != nil {
+		t.Fatal(err)
+	}
+	c.Conn.Default = access.Unrestricted(access.LocalName)
+	return c
+}
+
+func (c *Cluster) addShard(id uint32, slots fsm.Slots, registry *fsm.Registry, store *catalogtest.Memory) {
+	machine, err := fsm.Open(registry, store)
+	if err != nil {
+		c.t.Fatal(err)
+	}
+	c.Shards[id] = &Shard{
+		Cluster: c, ID: id, slots: slots, registry: registry, Store: store, Machine: machine,
+		did: make(map[uint8]int), watchers: make(map[*func(uint64, fsm.Time, []fsm.Event)]bool),
+	}
+	c.shards.Store(id, c.Shards[id])
+}
+
+// Close stops the services.
+func (c *Cluster) Close() { c.Server.Close(context.Background()) }
+
+func (c *Cluster) Ready() error { return nil }
+
+func (c *Cluster) Leader(uint32) (string, uint64, bool) { return "n1", 1, true }
+
+func (c *Cluster) Alive(string) bool { return true }
+
+func (c *Cluster) LocalReplicas() []rpc.ReplicaStatus { return nil }
+
+func (c *Cluster) Outlook() rpc.Outlook { return rpc.Outlook{} }
+
+func (c *Cluster) DiskFree() (uint64, bool) { return 0, false }
+
+func (c *Cluster) ClockOffset() (time.Duration, bool) { return 0, false }
+
+func (c *Cluster) HandleGather(topic string, answer func([]byte) ([]byte, error)) {
+	c.topics.Store(topic, answer)
+}
+
+func (c *Cluster) Gather(_ context.Context, topic string, request []byte) map[string][]byte {
+	if f, ok := c.topics.Load(topic); ok {
+		if answer, err := f.(func([]byte) ([]byte, error))(request); err == nil {
+			return map[string][]byte{"n1": answer}
+		}
+	}
+	return nil
+}
+
+func (c *Cluster) Broadcast(ctx context.Context, topic string, request []byte) bool {
+	return len(c.Gather(ctx, topic, request)) == 1
+}
+
+func (c *Cluster) AskAny(context.Context, string, []byte) ([]byte, bool) { return nil, false }
+
+func (c *Cluster) HandleLeader(topic string, answer func(context.Context, uint32, []byte) ([]byte, error)) {
+	c.topics.Store(topic, answer)
+}
+
+func (c *Cluster) AskLeader(ctx context.Context, group uint32, topic string, request []byte, _ bool) ([]byte, error) {
+	f, _ := c.topics.Load(topic)
+	for {
+		if group == serve.CatalogGroup || !c.Shard(group).Silent.Load() {
+			answer, err := f.(func(context.Context, uint32, []byte) ([]byte, error))(ctx, group, request)
+			if !errors.Is(err, fsm.ErrNotLeader) {
+				return answer, err
+			}
+		}
+		if serve.Sleep(ctx, 10*time.Millisecond) != nil {
+			return nil, fmt.Errorf("shard %d: %w", group, fsm.ErrNotLeader)
+		}
+	}
+}
+
+func (c *Cluster) ShardOf(key string) (uint32, bool) {
+	group, err := serve.ShardAt(c, serve.SlotOf(key))
+	return group, err == nil
+}
+
+func (c *Cluster) Now(uint32) fsm.Time { return Now() }
+
+// Now returns the time of all shards.
+func Now() fsm.Time { return fsm.Time(time.Now().UnixMilli()) }
+
+func (c *Cluster) CatalogView() kv.View { return c.catalog.View() }
+
+func (c *Cluster) SyncCatalog() error { return nil }
+
+func (c *Cluster) CatalogStatus() (complete, led bool) { return true, true }
+
+func (c *Cluster) WatchCatalog(f func()) (stop func()) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.changed[&f] = true
+	return func() {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		delete(c.changed, &f)
+	}
+}
+
+func (c *Cluster) Catalog(_ context.Context, call fsm.Call) ([]byte, error) {
+	r := c.changeCatalog(call)
+	return r.Body, r.Err()
+}
+
+func (c *Cluster) changeCatalog(call fsm.Call) fsm.Result {
+	c.mu.Lock()
+	c.catalog.Now = Now()
+	c.catalog.Sweep()
+	r := c.catalog.Do(call)
+	c.mu.Unlock()
+	c.notify()
+	return r
+}
+
+// notify calls the watchers of the catalog.
+func (c *Cluster) notify() {
+	c.mu.Lock()
+	var told []func()
+	for f := range c.changed {
+		told = append(told, *f)
+	}
+	c.mu.Unlock()
+	for _, f := range told {
+		f()
+	}
+}
+
+func (c groups) Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.FrameOutcome, error) {
+	if group == serve.CatalogGroup {
+		return fsm.FrameOutcome{Results: []fsm.Result{c.changeCatalog(calls[0])}}, nil
+	}
+	return c.Propose(ctx, group, &fsm.Frame{Calls: calls})
+}
+
+func (c groups) Propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.FrameOutcome, error) {
+	s := c.Shard(group)
+	if s.Silent.Load() {
+		<-ctx.Done()
+		return fsm.FrameOutcome{}, fmt.Errorf("shard %d: %w", group, fsm.ErrNotLeader)
+	}
+	return s.propose(f)
+}
+
+func (c groups) Query(_ context.Context, group uint32, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
+	if group == serve.CatalogGroup {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		return []fsm.Result{c.catalog.Query(calls[0])}, fsm.Applied{}, nil
+	}
+	c.Asked.Add(1)
+	return c.Shard(group).query(calls)
+}
+
+func (c *Cluster) Replica(group uint32) (serve.Replica, bool) {
+	s := c.Shard(group)
+	return replica{s}, s != nil
+}
+
+// replica is the node's replica of a shard.
+type replica struct{ s *Shard }
+
+func (r replica) IsLeader() bool {
+	r.s.mu.Lock()
+	defer r.s.mu.Unlock()
+	return !r.s.Follower
+}
+
+func (r replica) Applied() fsm.Applied { return r.s.Machine.Applied() }
+
+func (r replica) Now() fsm.Time { return Now() }
+
+func (r replica) Overloaded() bool { return false }
+
+func (r replica) ProposeAsync(_ context.Context, f *fsm.Frame, done func(fsm.FrameOutcome, error)) error {
+	done(r.s.propose(f))
+	return nil
+}
+
+func (r replica) Watch(f func(uint64, fsm.Time, []fsm.Event)) (stop func()) {
+	r.s.mu.Lock()
+	defer r.s.mu.Unlock()
+	r.s.watchers[&f] = true
+	return func() {
+		r.s.mu.Lock()
+		defer r.s.mu.Unlock()
+		delete(r.s.watchers, &f)
+	}
+}
+
+func (r replica) Query(ctx context.Context, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
+	if !r.IsLeader() {
+		return nil, fsm.Applied{}, fsm.ErrNotLeader
+	}
+	if r.s.Silent.Load() {
+		<-ctx.Done()
+	}
+	if ctx.Err() != nil {
+		return nil, fsm.Applied{}, ctx.Err()
+	}
+	return r.s.query(calls)
+}
+
+func (r replica) ReadLocal(calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
+	r.s.mu.Lock()
+	defer r.s.mu.Unlock()
+	return r.s.read(calls)
+}
+
+func (s *Shard) propose(f *fsm.Frame) (fsm.FrameOutcome, error) {
+	s.step()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	what := s.Fault
+	s.Fault = None
+	switch what {
+	case Refused:
+		return fsm.FrameOutcome{}, fmt.Errorf("shard %d: %w", s.ID, fsm.ErrOverloaded)
+	case DiskFull:
+		return fsm.FrameOutcome{}, fmt.Errorf("shard %d: %w", s.ID, fsm.ErrDiskFull)
+	case Lost:
+		return fsm.FrameOutcome{}, fmt.Errorf("shard %d: %w", s.ID, fsm.ErrOutcomeUnknown)
+	}
+	for _, call := range f.Calls {
+		s.did[call.Op]++
+	}
+	s.Entries++
+	out := s.apply(&fsm.Entry{Time: Now(), Level: fsm.Level, Frames: []fsm.Frame{*f}})
+	if len(out.Frames) == 0 {
+		return fsm.FrameOutcome{}, fsm.ErrClosed
+	}
+	if what == Answered {
+		return fsm.FrameOutcome{}, fmt.Errorf("shard %d: %w", s.ID, fsm.ErrOutcomeUnknown)
+	}
+	return out.Frames[0], nil
+}
+
+// apply executes an entry. Before that, it sweeps expired rows. The caller holds the cluster's mutex.
+func (s *Shard) apply(e *fsm.Entry) fsm.Outcome {
+	for next := s.Machine.NextExpiry(); next != 0 && next <= e.Time && e.Kind != fsm.Sweep; next = s.Machine.NextExpiry() {
+		s.apply(&fsm.Entry{Kind: fsm.Sweep, Time: e.Time, Level: fsm.Level})
+	}
+	out, err := s.Machine.Apply([]fsm.LogEntry{{Index: s.Machine.Applied().Index + 1, Term: 1, Data: e.Append(nil)}})
+	if err != nil {
+		s.t.Errorf("shard %d failed: %v", s.ID, err)
+		return fsm.Outcome{}
+	}
+	if len(out[0].Events) > 0 {
+		for f := range s.watchers {
+			(*f)(out[0].Index, out[0].Time, out[0].Events)
+		}
+	}
+	return out[0]
+}
+
+func (s *Shard) query(calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
+	s.step()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.apply(&fsm.Entry{Kind: fsm.Nudge, Time: Now()})
+	return s.read(calls)
+}
+
+// read answers queries. The caller holds the cluster's mutex.
+func (s *Shard) read(calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
+	if s.registry.Point(calls) {
+		return s.Machine.Query(calls)
+	}
+	if err := s.Machine.Flush(); err != nil {
+		return nil, fsm.Applied{}, err
+	}
+	return s.registry.Query(s.Store.View(), calls)
+}
+
+// Of returns the shard of a routing key.
+func (c *Cluster) Of(user string) *Shard {
+	group, _ := c.ShardOf(user)
+	return c.Shard(group)
+}
+
+// Watchers returns the number of active calls of Replica.Watch.
+func (s *Shard) Watchers() int {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return len(s.watchers)
+}
+
+// Gap reports to all watchers that they have missed events.
+func (s *Shard) Gap() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for f := range s.watchers {
+		(*f)(7, 0, nil)
+	}
+}
+
+// Depose makes the node a follower of the shard.
+func (s *Shard) Depose() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.Follower = true
+}
+
+// Done returns the number of executed commands of an operation.
+func (s *Shard) Done(op uint8) int {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.did[op]
+}

@@ -1,0 +1,102 @@
+package servetest
+
+import (
+	"context"
+	"encoding/json"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+)
+
+// Frames sends frames on a stream and returns the answers.
+func (c *Cluster) Frames(frames ...*pb.PackedFrame) []*pb.FrameResponse {
+	c.t.Helper()
+	return c.frames(c.t.Context(), frames)
+}
+
+func (c *Cluster) frames(ctx context.Context, frames []*pb.PackedFrame) []*pb.FrameResponse {
+	c.t.Helper()
+	st := &exchange{ctx: ctx, frames: frames, answered: make(chan struct{})}
+	if err := c.Conn.Stream("/holdfast.v1.Data/Frames", st); err != nil {
+		c.t.Fatal(err)
+	}
+	return st.answers
+}
+
+// exchange is the stream of an SDK that sends frames and closes the stream when all are answered.
+type exchange struct {
+	grpc.ServerStream
+	ctx      context.Context
+	frames   []*pb.PackedFrame
+	sent     int
+	answers  []*pb.FrameResponse
+	answered chan struct{}
+}
+
+func (e *exchange) Context() context.Context { return e.ctx }
+
+func (*exchange) SendHeader(metadata.MD) error { return nil }
+
+func (e *exchange) RecvMsg(m any) error {
+	if e.sent == len(e.frames) {
+		<-e.answered
+		return io.EOF
+	}
+	proto.Merge(m.(*pb.PackedFrame), e.frames[e.sent])
+	e.sent++
+	return nil
+}
+
+func (e *exchange) SendMsg(r any) error {
+	if e.answers = append(e.answers, proto.Clone(r.(*pb.FrameResponse)).(*pb.FrameResponse)); len(e.answers) == len(e.frames) {
+		close(e.answered)
+	}
+	return nil
+}
+
+// Packed returns encoded operations for a PackedFrame.
+func Packed(ops ...*pb.Op) (list [][]byte) {
+	for _, o := range ops {
+		b, err := proto.Marshal(o)
+		if err != nil {
+			panic(err) // impossible: only strings can be invalid, and an Op has none
+		}
+		list = append(list, b)
+	}
+	return list
+}
+
+// REST sends a REST request. It returns the status and the decoded JSON of the response.
+func (c *Cluster) REST(method, path, body string, headers ...string) (int, map[string]any) {
+	c.t.Helper()
+	return c.rest(c.t.Context(), method, path, body, headers)
+}
+
+func (c *Cluster) rest(ctx context.Context, method, path, body string, headers []string) (int, map[string]any) {
+	c.t.Helper()
+	var r io.Reader
+	if body != "" {
+		r = strings.NewReader(body)
+	}
+	q := httptest.NewRequestWithContext(ctx, method, path, r)
+	for i := 0; i < len(headers); i += 2 {
+		q.Header.Set(headers[i], headers[i+1])
+	}
+	w := httptest.NewRecorder()
+	c.Server.HTTP.ServeHTTP(w, q)
+	answer := make(map[string]any)
+	if err := json.Unmarshal(w.Body.Bytes(), &answer); err != nil {
+		c.t.Fatalf("%s %s: %q: %v", method, path, w.Body, err)
+	}
+	if kind := w.Header().Get("Content-Type"); (w.Code >= http.StatusBadRequest) != (kind == "application/problem+json") {
+		c.t.Errorf("%s %s: got status %d with content type %s", method, path, w.Code, kind)
+	}
+	return w.Code, answer
+}

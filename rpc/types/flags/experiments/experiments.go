@@ -1,0 +1,204 @@
+// Package experiments counts exposures and conversions, and compares the variants of a flag. The catalog has the list
+// of experiments. Each shard has some of their units, and the totals of these units.
+package experiments
+
+import (
+	"cmp"
+	"context"
+	"math/rand/v2"
+	"regexp"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/fsm"
+	state "github.com/holdfastdb/holdfast/fsm/types/flags/usage"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/flags/store"
+)
+
+var metricName = regexp.MustCompile(`^[A-Za-z0-9_.-]{1,64}$`)
+
+type setting = serve.Setting[*pb.StoredExperiment]
+
+// Service implements holdfast.flags.v1.Experiments.
+type Service struct {
+	node     serve.Node
+	flags    *store.Store
+	settings *serve.Settings[pb.StoredExperiment, *pb.StoredExperiment]
+}
+
+// Open starts the service. The caller must close it.
+func Open(env serve.Env, flags *store.Store) (*Service, error) {
+	settings, err := serve.OpenSettings[pb.StoredExperiment](env, "flag experiment")
+	if err != nil {
+		return nil, err
+	}
+	return &Service{node: env.Node, flags: flags, settings: settings}, nil
+}
+
+// Close stops following the catalog.
+func (s *Service) Close() { s.settings.Close() }
+
+// Ops returns the operations.
+func (s *Service) Ops() []serve.Op {
+	return []serve.Op{
+		store.On[pb.StartExperimentRequest](serve.Handled("StartExperiment", 0, serve.Write, s.start).Since(2)),
+		store.On[pb.ExperimentRequest](serve.Handled("StopExperiment", 0, serve.Write, s.stop).Since(2)),
+		store.On[pb.ExperimentRequest](serve.Handled("DeleteExperiment", 0, serve.Write, s.delete).Since(2)),
+		store.On[pb.ListExperimentsRequest](serve.Handled("ListExperiments", 0, serve.Read, s.list)),
+		store.On[pb.ResultsRequest](serve.Handled("GetResults", 0, serve.Read, s.results).Since(2)),
+		store.On[pb.ExposeRequest](serve.Planned("Expose", state.OpExpose, serve.Write, s.expose).Since(2)),
+		store.On[pb.ConvertRequest](serve.Planned("Convert", state.OpConvert, serve.Write, s.convert).Since(2)),
+	}
+}
+
+func nameOf(id store.ID, key string) string { return id.String() + "/" + key }
+
+// find returns an experiment and its flag set.
+func (s *Service) find(project, env, key string) (setting, *eval.Set, error) {
+	id, set, err := s.flags.Lookup(project, env)
+	if err != nil {
+		return setting{}, nil, err
+	}
+	e, found := s.settings.Get(nameOf(id, key))
+	if !found {
+		return e, nil, fsm.Errorf(fsm.NotFound, "no experiment for the flag %.256q in %s: start one first", key, id)
+	}
+	return e, set, nil
+}
+
+func checkVariant(set *eval.Set, key, field, variant string) error {
+	flag := set.Get(eval.Name{Kind: eval.Flag, Key: key})
+	if flag == nil {
+		return fsm.Errorf(fsm.NotFound, "no flag %.256q", key)
+	}
+	if !slices.Contains(flag.Variants(), variant) {
+		return serve.Invalidf("%s %.64q: use one of %.256s", field, variant, strings.Join(flag.Variants(), ", "))
+	}
+	return nil
+}
+
+func checkMetrics(metrics []string) error {
+	if len(metrics) == 0 || len(metrics) > state.MaxMetrics {
+		return serve.Invalidf("the experiment has %d metrics: name 1 to %d", len(metrics), state.MaxMetrics)
+	}
+	for _, m := range metrics {
+		if !metricName.MatchString(m) {
+			return serve.Invalidf("metric %.64q: use 1 to 64 letters, digits, dots, _ and -", m)
+		}
+	}
+	return nil
+}
+
+func (s *Service) start(ctx context.Context, q *pb.StartExperimentRequest) (*pb.Experiment, error) {
+	id, set, err := s.flags.Lookup(q.Project, q.Env)
+	if err != nil {
+		return nil, err
+	}
+	if err := cmp.Or(checkVariant(set, q.Key, "control", q.Control), checkMetrics(q.Metrics)); err != nil {
+		return nil, err
+	}
+	e := &pb.Experiment{Key: q.Key, Control: q.Control, Metrics: slices.Compact(slices.Sorted(slices.Values(q.Metrics))), StartedAt: timestamppb.New(s.flags.Now())}
+	run := rand.Uint64()
+	old, found := s.settings.Get(nameOf(id, q.Key))
+	switch {
+	case !found:
+	case q.Restart || old.Value.Discarded:
+		if old, err = s.discard(ctx, old); err != nil {
+			return nil, err
+		}
+	case !slices.Equal(old.Value.Experiment.Metrics, e.Metrics):
+		return nil, fsm.Errorf(fsm.Conflict, "the experiment has the metrics %s: restart it to change them", strings.Join(old.Value.Experiment.Metrics, ", "))
+	default:
+		run, e.StartedAt = old.Value.Run, old.Value.Experiment.StartedAt
+	}
+	_, err = s.settings.Put(ctx, nameOf(id, q.Key), &pb.StoredExperiment{Experiment: e, Run: run}, old.Revision)
+	return e, err
+}
+
+// stopped returns a stopped copy of an experiment.
+func (s *Service) stopped(e setting) *pb.StoredExperiment {
+	next := proto.CloneOf(e.Value)
+	next.Experiment.StoppedAt = cmp.Or(next.Experiment.StoppedAt, timestamppb.New(s.flags.Now()))
+	return next
+}
+
+func (s *Service) stop(ctx context.Context, q *pb.ExperimentRequest) (*pb.Experiment, error) {
+	e, _, err := s.find(q.Project, q.Env, q.Key)
+	if err != nil {
+		return nil, err
+	}
+	e, err = s.settings.Put(ctx, e.Name, s.stopped(e), e.Revision)
+	return e.Value.GetExperiment(), err
+}
+
+func (s *Service) delete(ctx context.Context, q *pb.ExperimentRequest) (*pb.Acknowledged, error) {
+	e, _, err := s.find(q.Project, q.Env, q.Key)
+	if err != nil {
+		return nil, err
+	}
+	if _, err := s.discard(ctx, e); err != nil {
+		return nil, err
+	}
+	return &pb.Acknowledged{}, s.settings.Delete(ctx, e.Name)
+}
+
+// discard drops the current run in all shards. It marks the experiment first, so that a failure leaves neither partial
+// results nor rows that no experiment refers to.
+func (s *Service) discard(ctx context.Context, e setting) (setting, error) {
+	if s.node.Topology() == nil {
+		return e, serve.ErrNoTopology
+	}
+	next := s.stopped(e)
+	next.Discarded = true
+	drop, err := call(state.OpDrop, &pb.ExperimentRun{Run: next.Run})
+	if err != nil {
+		return e, err
+	}
+	if e, err = s.settings.Put(ctx, e.Name, next, e.Revision); err != nil {
+		return e, err
+	}
+	err = serve.AllShards(ctx, s.node, func(ctx context.Context, shard uint32) error {
+		out, err := s.node.Do(ctx, shard, []fsm.Call{drop})
+		if err == nil {
+			_, err = serve.Only(out)
+		}
+		return err
+	})
+	if err != nil {
+		return e, serve.Errorf(serve.OutcomeUnknown, "the experiment is stopped, but not all shards have discarded it (%v): repeat the request", err)
+	}
+	return e, nil
+}
+
+func call(op uint8, q proto.Message) (fsm.Call, error) {
+	body, err := proto.Marshal(q)
+	return fsm.Call{Type: state.TypeID, Op: op, Body: body}, err
+}
+
+func (s *Service) list(_ context.Context, q *pb.ListExperimentsRequest) (*pb.ListExperimentsResponse, error) {
+	size, badSize := serve.PageSize(q.PageSize)
+	id, _, err := s.flags.Lookup(q.Project, q.Env)
+	if err := cmp.Or(badSize, err); err != nil {
+		return nil, err
+	}
+	r, prefix := &pb.ListExperimentsResponse{}, nameOf(id, "")
+	for _, e := range s.settings.All() {
+		key, ours := strings.CutPrefix(e.Name, prefix)
+		if !ours {
+			continue
+		}
+		r.Total++
+		if len(r.Experiments) == size {
+			r.NextPageToken = r.Experiments[size-1].Key
+		} else if key > q.PageToken {
+			r.Experiments = append(r.Experiments, e.Value.Experiment)
+		}
+	}
+	return r, nil
+}

@@ -1,0 +1,146 @@
+package experiments_test
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	state "github.com/holdfastdb/holdfast/fsm/types/flags/usage"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+	"github.com/holdfastdb/holdfast/rpc/types/flags"
+)
+
+const definition = `{"control":"off","metrics":["paid","clicked"]}`
+
+type cluster struct {
+	*servetest.Cluster
+	t *testing.T
+}
+
+func start(t *testing.T) cluster {
+	c := cluster{servetest.New(t, nil, flags.Type), t}
+	t.Cleanup(c.Close)
+	q := &pb.PutRequest{Project: "p", Key: "f", Definition: `{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"off"}`}
+	if _, err := pb.NewFlagsClient(c.Conn).Put(t.Context(), q); err != nil {
+		t.Fatal(err)
+	}
+	c.want(200, "PUT", "/f", definition)
+	return c
+}
+
+func (c cluster) want(status int, method, path, body string) map[string]any {
+	c.t.Helper()
+	got, r := c.REST(method, "/api/v1/experiments/p"+path, body)
+	if got != status {
+		c.t.Fatalf("%s %s %s: got %d %v, want %d", method, path, body, got, r, status)
+	}
+	return r
+}
+
+func (c cluster) expose(unit, variant string, want bool) {
+	c.t.Helper()
+	if r := c.want(200, "POST", "/f/exposures", fmt.Sprintf(`{"unit":%q,"variant":%q}`, unit, variant)); r["counted"] != want {
+		c.t.Errorf("%s: got %v, want counted %v", unit, r, want)
+	}
+}
+
+func TestResultsAddUpAllShards(t *testing.T) {
+	c := start(t)
+	for variant, n := range map[string][2]int{"on": {70, 56}, "off": {80, 48}} {
+		for i := range n[0] {
+			c.expose(fmt.Sprint(variant, i), variant, true)
+		}
+		c.expose(variant+"0", "on", false)
+		for i := range 2 * n[1] {
+			c.want(200, "POST", "/f/conversions", fmt.Sprintf(`{"unit":"%s%d","metric":"paid"}`, variant, i/2))
+		}
+	}
+	for id, s := range c.Shards {
+		if s.Done(state.OpExpose) == 0 {
+			t.Errorf("shard %d has no units", id)
+		}
+	}
+	for confidence, verdict := range map[float64]string{0: "higher", 0.999: "inconclusive"} {
+		r, err := pb.NewExperimentsClient(c.Conn).GetResults(t.Context(), &pb.ResultsRequest{Project: "p", Key: "f", Confidence: confidence})
+		var got []string
+		for _, v := range r.GetResults() {
+			got = append(got, fmt.Sprintf("%s %s %d/%d %s", v.Metric, v.Variant, v.Conversions, v.Exposures, v.Comparison.GetVerdict()))
+		}
+		want := []string{"clicked off 0/80 ", "clicked on 0/70 too_few_units", "paid off 48/80 ", "paid on 56/70 " + verdict}
+		if !slices.Equal(got, want) || r.Crossovers != 1 {
+			t.Errorf("got %v, %v, want %q and one crossover", r, err, want)
+		}
+	}
+}
+
+func TestAStopKeepsUnitsAndARestartForgetsThem(t *testing.T) {
+	c := start(t)
+	c.expose("ann", "on", true)
+	c.want(200, "POST", "/f/stop", "{}")
+	c.expose("bob", "on", false)
+	c.want(200, "PUT", "/f", definition)
+	c.expose("ann", "on", false)
+	c.expose("bob", "on", true)
+	c.want(409, "PUT", "/f", `{"control":"off","metrics":["other"]}`)
+	c.want(200, "PUT", "/f", `{"control":"off","metrics":["other"],"restart":true}`)
+	c.expose("ann", "on", true)
+	if n := c.Of("ann").Done(state.OpDrop); n != 1 {
+		t.Errorf("got %d drops, want 1", n)
+	}
+}
+
+func TestAnInterruptedDeletionShowsNoPartialResults(t *testing.T) {
+	c := start(t)
+	c.Of("ann").Fault = servetest.Lost
+	c.want(504, "DELETE", "/f", "")
+	c.want(409, "GET", "/f", "")
+	c.expose("ann", "on", false)
+	c.want(200, "DELETE", "/f", "")
+	c.want(404, "GET", "/f", "")
+}
+
+func TestInvalidRequestsAreRefused(t *testing.T) {
+	c := start(t)
+	c.want(404, "PUT", "/g", definition)
+	c.want(400, "PUT", "/f", `{"control":"blue","metrics":["paid"]}`)
+	c.want(400, "PUT", "/f", `{"control":"off"}`)
+	c.want(400, "POST", "/f/exposures", `{"variant":"on"}`)
+	c.want(400, "POST", "/f/exposures", `{"unit":"ann","variant":"blue"}`)
+	c.want(404, "POST", "/f/exposures", `{"env":"other","unit":"ann","variant":"on"}`)
+	c.want(400, "POST", "/f/conversions", `{"unit":"ann","metric":"payed"}`)
+	c.want(400, "GET", "/f?confidence=95", "")
+	c.want(400, "GET", "/f?confidence=NaN", "")
+}
+
+func TestSplitsNeitherLoseNorDoubleUnits(t *testing.T) {
+	c := start(t)
+	variants := []string{"off", "on"}
+	for i := range 40 {
+		c.Map.Nodes[0].Level = 3 + i/20 // half of the units are stored without their slot
+		c.expose(fmt.Sprint(i), variants[i%2], true)
+	}
+	c.expose("0", "on", false)
+	c.SplitAll()
+	for i := range 40 {
+		c.expose(fmt.Sprint(i), variants[i%2], false)
+		c.want(200, "POST", "/f/conversions", fmt.Sprintf(`{"unit":"%d","metric":"paid"}`, i))
+	}
+	c.SplitBefore(2)
+	r, err := pb.NewExperimentsClient(c.Conn).GetResults(t.Context(), &pb.ResultsRequest{Project: "p", Key: "f"})
+	if err != nil || len(r.Results) != 4 || r.Crossovers != 1 {
+		t.Fatalf("got %v, %v; want 4 results and one crossover", r, err)
+	}
+	for _, v := range r.Results[2:] {
+		if v.Exposures != 20 || v.Conversions != 20 {
+			t.Errorf("got %v, want 20 exposures and conversions", v)
+		}
+	}
+	c.SplitAll()
+	c.want(200, "DELETE", "/f", "")
+	for id, s := range c.Shards {
+		if s.Done(state.OpDrop) == 0 {
+			t.Errorf("shard %d has not dropped the run", id)
+		}
+	}
+}

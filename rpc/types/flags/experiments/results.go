@@ -1,0 +1,102 @@
+package experiments
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"math"
+	"slices"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/fsm"
+	state "github.com/holdfastdb/holdfast/fsm/types/flags/usage"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/flags/abtest"
+)
+
+// arm has the totals of a variant in all shards.
+type arm struct {
+	exposures   uint32
+	conversions [state.MaxMetrics]uint32
+}
+
+func (a *arm) sample(metric int) abtest.Sample {
+	return abtest.Sample{Units: float64(a.exposures), Converted: float64(a.conversions[metric])}
+}
+
+func (s *Service) results(ctx context.Context, q *pb.ResultsRequest) (*pb.ExperimentResults, error) {
+	confidence := cmp.Or(q.Confidence, 0.95)
+	if math.IsNaN(confidence) || confidence < 0.5 || confidence > 0.9999 {
+		return nil, serve.Invalidf("confidence is %v: use 0.5 to 0.9999", confidence)
+	}
+	e, _, err := s.find(q.Project, q.Env, q.Key)
+	if err != nil {
+		return nil, err
+	}
+	arms, crossovers, err := s.totals(ctx, e.Value)
+	if err != nil {
+		return nil, err
+	}
+	r := &pb.ExperimentResults{Experiment: e.Value.Experiment, Confidence: confidence, Crossovers: crossovers}
+	control := arms[r.Experiment.Control]
+	for i, metric := range r.Experiment.Metrics {
+		for _, variant := range slices.Sorted(maps.Keys(arms)) {
+			a := arms[variant]
+			v := &pb.VariantResult{Metric: metric, Variant: variant, Exposures: a.exposures, Conversions: a.conversions[i], Rate: estimate(abtest.Rate(a.sample(i), confidence))}
+			if control != nil && a != control {
+				v.Comparison = compare(a.sample(i), control.sample(i), confidence)
+			}
+			r.Results = append(r.Results, v)
+		}
+	}
+	return r, nil
+}
+
+// totals adds up the totals of all shards.
+func (s *Service) totals(ctx context.Context, e *pb.StoredExperiment) (arms map[string]*arm, crossovers uint32, err error) {
+	query, err := call(state.OpTotals, &pb.ExperimentRun{Run: e.Run})
+	if err != nil {
+		return nil, 0, err
+	}
+	arms = make(map[string]*arm)
+	err = serve.EachShard(ctx, s.node, query, func(_ uint32, answer []byte) error {
+		var row pb.RunRow
+		if err := row.UnmarshalVT(answer); err != nil {
+			return err
+		}
+		if e.Discarded || row.DroppedMs != 0 {
+			return fsm.Errorf(fsm.Conflict, "the results are being discarded: start the experiment again, or delete it")
+		}
+		crossovers += row.Crossovers
+		for _, part := range row.Arms {
+			a := cmp.Or(arms[part.Variant], &arm{})
+			arms[part.Variant] = a
+			a.exposures += part.Exposures
+			for i, n := range part.Conversions {
+				a.conversions[i] += n
+			}
+		}
+		return nil
+	})
+	return arms, crossovers, err
+}
+
+func compare(variant, control abtest.Sample, confidence float64) *pb.Comparison {
+	z, p, valid := abtest.ZTest(variant, control)
+	c := &pb.Comparison{Difference: estimate(abtest.Difference(variant, control, confidence)), Z: z, PValue: p}
+	switch {
+	case !valid:
+		c.Verdict = "too_few_units"
+	case p >= 1-confidence:
+		c.Verdict = "inconclusive"
+	case z > 0:
+		c.Verdict = "higher"
+	default:
+		c.Verdict = "lower"
+	}
+	return c
+}
+
+func estimate(e abtest.Estimate) *pb.Estimate {
+	return &pb.Estimate{Value: e.Value, Low: e.Low, High: e.High}
+}

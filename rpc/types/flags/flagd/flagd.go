@@ -1,0 +1,72 @@
+// Package flagd serves the gRPC protocols of flagd from the node's copy of the flags: flagd.evaluation.v2 for providers
+// that ask for each value, and flagd.sync.v1 for providers that evaluate in their own process.
+//
+// The messages come from the module that flagd's provider for Go uses. With a copy of our own, a program that links both
+// would panic at its start, because protobuf names are global.
+package flagd
+
+import (
+	"context"
+
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/flags/store"
+)
+
+// Names of the gRPC services.
+const (
+	EvaluationService protoreflect.FullName = "flagd.evaluation.v2.Service"
+	SyncService       protoreflect.FullName = "flagd.sync.v1.FlagSyncService"
+)
+
+// Providers retry after UNAVAILABLE. The one for Node.js does not reconnect if a stream ends without an error.
+var (
+	errNoCopy   = serve.Errorf(serve.Unavailable, "the node has no copy of the flags yet")
+	errStopping = serve.Errorf(serve.Unavailable, "the node is stopping")
+)
+
+type service struct {
+	count     func(id store.ID, key, variant string)
+	sets      *store.Store
+	closing   <-chan struct{}
+	journal   journal
+	documents documents
+}
+
+// Ops returns the operations of both services. They call count for each variant that they serve.
+func Ops(env serve.Env, sets *store.Store, count func(id store.ID, key, variant string)) []serve.Op {
+	s := &service{count: count, sets: sets, closing: env.Closing, journal: journal{sets: sets}, documents: documents{log: env.Log}}
+	return []serve.Op{
+		serve.Handled("ResolveBoolean", 0, serve.Read, s.resolveBoolean).Filtered(),
+		serve.Handled("ResolveString", 0, serve.Read, s.resolveString).Filtered(),
+		serve.Handled("ResolveInt", 0, serve.Read, s.resolveInt).Filtered(),
+		serve.Handled("ResolveFloat", 0, serve.Read, s.resolveFloat).Filtered(),
+		serve.Handled("ResolveObject", 0, serve.Read, s.resolveObject).Filtered(),
+		serve.Stream("EventStream", serve.Read, s.eventStream).Filtered(),
+		serve.Stream("SyncFlags", serve.Read, s.syncFlags).Filtered(),
+		serve.Handled("FetchAllFlags", 0, serve.Read, s.fetchAllFlags).Filtered(),
+		serve.Handled("GetMetadata", 0, serve.Read, getMetadata).Filtered(),
+	}
+}
+
+// selectorOf returns the selector in the headers of a call, or "".
+func selectorOf(ctx context.Context) string {
+	if values := metadata.ValueFromIncomingContext(ctx, store.SelectorHeader); len(values) > 0 {
+		return values[0]
+	}
+	return ""
+}
+
+// selected returns the set that a selector names, or an error if the node cannot serve it to the caller.
+func (s *service) selected(ctx context.Context, selector string) (store.ID, error) {
+	id, err := store.ParseSelector(store.SelectorOf(ctx, selector))
+	if err == nil {
+		err = serve.Allow(ctx, id.String())
+	}
+	if err == nil && !s.sets.Ready() {
+		err = errNoCopy
+	}
+	return id, err
+}

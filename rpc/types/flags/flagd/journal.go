@@ -1,0 +1,168 @@
+package flagd
+
+import (
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/types/known/structpb"
+
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/flags/store"
+)
+
+const (
+	// journalTime is how long changes are kept. It is much longer than providers wait before they reconnect.
+	journalTime = time.Minute
+	// journalKeys limits the flag keys in the journal, not counting the newest changes.
+	journalKeys = 200_000
+	// eventKeys is the maximum number of flag keys in an event. Clients limit the size of messages.
+	eventKeys = 1000
+)
+
+var errBehind = serve.Errorf(serve.Unavailable, "the stream has missed changes because it was read too slowly: connect again")
+
+// journal has the recent changes of all sets as events, which all streams share. Its readers bring it up to date, so it
+// costs nothing on a node without streams. For the first reader, all flags are new.
+type journal struct {
+	sets *store.Store
+
+	mu      sync.Mutex
+	seen    map[store.ID]*eval.Set
+	changed <-chan struct{} // closed when seen is out of date
+	entries []entry
+	dropped uint64 // number of entries before entries[0]
+	keys    int    // in all entries
+}
+
+type entry struct {
+	id    store.ID
+	at    time.Time
+	keys  int
+	event *event
+}
+
+// read returns the entries from number *next on, and advances it. Numbers start at 1; 0 means the oldest entry that is
+// kept. changed is closed when there may be more.
+func (j *journal) read(next *uint64) (entries []entry, changed <-chan struct{}, err error) {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	for len(j.entries) > 0 && time.Since(j.entries[0].at) > journalTime {
+		j.dropOldest()
+	}
+	select {
+	case <-j.changed:
+		j.update()
+	default:
+		if j.seen == nil {
+			j.update()
+		}
+	}
+	first := j.dropped + 1
+	if *next != 0 && *next < first {
+		return nil, nil, errBehind
+	}
+	entries = slices.Clone(j.entries[max(*next, first)-first:])
+	*next = first + uint64(len(j.entries))
+	return entries, j.changed, nil
+}
+
+func (j *journal) dropOldest() {
+	j.keys -= j.entries[0].keys
+	j.entries[0] = entry{}
+	j.entries = j.entries[1:]
+	j.dropped++
+}
+
+func (j *journal) update() {
+	for j.keys > journalKeys {
+		j.dropOldest()
+	}
+	if j.seen == nil {
+		j.seen = make(map[store.ID]*eval.Set)
+	}
+	j.changed = j.sets.Changed() // first, so that no change is missed
+	for _, id := range j.sets.IDs() {
+		set, _ := j.sets.Set(id)
+		if set.Revision() != j.seen[id].Revision() {
+			j.add(id, changedFlags(j.seen[id], set))
+		}
+		j.seen[id] = set
+	}
+}
+
+func (j *journal) add(id store.ID, changes map[string]*structpb.Value) {
+	for keys := range slices.Chunk(slices.Collect(maps.Keys(changes)), eventKeys) {
+		flags := &structpb.Struct{Fields: make(map[string]*structpb.Value, len(keys))}
+		for _, key := range keys {
+			flags.Fields[key] = changes[key]
+		}
+		e := &event{Type: eventChange, Data: object("flags", structpb.NewStructValue(flags))}
+		j.entries = append(j.entries, entry{id: id, at: time.Now(), keys: len(keys), event: e})
+		j.keys += len(keys)
+	}
+}
+
+func object(name string, value *structpb.Value) *structpb.Struct {
+	return &structpb.Struct{Fields: map[string]*structpb.Value{name: value}}
+}
+
+func changeOfType(name string) *structpb.Value {
+	return structpb.NewStructValue(object("type", structpb.NewStringValue(name)))
+}
+
+// changedFlags returns the type of change for each flag that may evaluate differently in the later set. That includes
+// flags whose segments, prerequisites or settings have changed.
+func changedFlags(before, after *eval.Set) map[string]*structpb.Value {
+	created, updated, deleted := changeOfType("write"), changeOfType("update"), changeOfType("delete")
+	changes := make(map[string]*structpb.Value)
+	kept := after.Len(eval.Flag)
+	for name := range affected(before, after) {
+		switch {
+		case name.Kind != eval.Flag:
+		case before.Get(name) == nil:
+			changes[name.Key] = created
+			kept--
+		default:
+			changes[name.Key] = updated
+		}
+	}
+	if kept < before.Len(eval.Flag) {
+		for flag := range before.All(eval.Flag, "") {
+			if after.Get(flag.Name) == nil {
+				changes[flag.Key] = deleted
+			}
+		}
+	}
+	return changes
+}
+
+// affected returns the items that were written after the earlier set, and all that use them, directly or not.
+func affected(before, after *eval.Set) map[eval.Name]bool {
+	all := settingsOf(before) != settingsOf(after)
+	var queue []eval.Name
+	for _, kind := range []eval.Kind{eval.Flag, eval.Segment} {
+		for item := range after.All(kind, "") {
+			if all || item.Revision > before.Revision() {
+				queue = append(queue, item.Name)
+			}
+		}
+	}
+	found := make(map[eval.Name]bool)
+	for i := 0; i < len(queue); i++ {
+		if name := queue[i]; !found[name] {
+			found[name] = true
+			queue = append(queue, after.Users(name)...)
+		}
+	}
+	return found
+}
+
+func settingsOf(set *eval.Set) string {
+	if item := set.Get(eval.Name{Kind: eval.Settings}); item != nil {
+		return item.JSON
+	}
+	return ""
+}

@@ -1,0 +1,113 @@
+package flagd
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"math"
+	"strconv"
+
+	evaluationpb "buf.build/gen/go/open-feature/flagd/protocolbuffers/go/flagd/evaluation/v2"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/structpb"
+
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// maxRequest is the maximum size of a request in bytes, as over OFREP.
+const maxRequest = 64 << 10
+
+type resolveRequest interface {
+	proto.Message
+	GetFlagKey() string
+	GetContext() *structpb.Struct
+}
+
+// resolution has the fields of all responses. Without value and variant, the caller uses its own default.
+type resolution[T any] struct {
+	value    *T
+	variant  *string
+	reason   string
+	metadata *structpb.Struct
+}
+
+// resolve evaluates a flag whose value must be a T. Errors have the status codes that flagd uses.
+func resolve[T any](ctx context.Context, s *service, q resolveRequest, typeName string) (r resolution[T], err error) {
+	id, err := s.selected(ctx, selectorOf(ctx))
+	if err != nil {
+		return r, err
+	}
+	if size := proto.Size(q); size > maxRequest {
+		return r, serve.Invalidf("the request has %d bytes, the maximum is %d", size, maxRequest)
+	}
+	set, _ := s.sets.Set(id)
+	result := set.Evaluate(q.GetFlagKey(), q.GetContext().AsMap(), s.sets.Now())
+	if result.ErrorCode != eval.CodeFlagNotFound {
+		s.count(id, q.GetFlagKey(), result.Variant)
+	}
+	switch result.ErrorCode {
+	case "":
+	case eval.CodeFlagNotFound:
+		return r, serve.Errorf(serve.NotFound, "no flag %.200q in %s; the selector chooses the flag set", q.GetFlagKey(), id)
+	case eval.CodeParseError:
+		return r, status.Error(codes.DataLoss, result.ErrorDetails)
+	default:
+		return r, status.Error(codes.Unknown, result.ErrorDetails)
+	}
+	r.reason = result.Reason
+	if r.metadata, err = structpb.NewStruct(result.Metadata); err != nil {
+		return r, fmt.Errorf("encode the metadata of the flag: %w", err)
+	}
+	if result.JSON == "" {
+		return r, nil
+	}
+	r.value, r.variant = new(T), &result.Variant
+	if json.Unmarshal([]byte(result.JSON), r.value) != nil {
+		return r, serve.Invalidf("the value of flag %q is not %s", q.GetFlagKey(), typeName)
+	}
+	return r, nil
+}
+
+// integer is an int64 that can also be written as 1.0 or 1e3.
+type integer int64
+
+func (i *integer) UnmarshalJSON(text []byte) error {
+	n, err := strconv.ParseInt(string(text), 10, 64)
+	if err != nil {
+		f, floatErr := strconv.ParseFloat(string(text), 64)
+		if floatErr != nil || f != math.Trunc(f) || math.Abs(f) >= 1<<63 {
+			return err
+		}
+		n = int64(f)
+	}
+	*i = integer(n)
+	return nil
+}
+
+func (s *service) resolveBoolean(ctx context.Context, q *evaluationpb.ResolveBooleanRequest) (*evaluationpb.ResolveBooleanResponse, error) {
+	r, err := resolve[bool](ctx, s, q, "a boolean")
+	return &evaluationpb.ResolveBooleanResponse{Value: r.value, Variant: r.variant, Reason: r.reason, Metadata: r.metadata}, err
+}
+
+func (s *service) resolveString(ctx context.Context, q *evaluationpb.ResolveStringRequest) (*evaluationpb.ResolveStringResponse, error) {
+	r, err := resolve[string](ctx, s, q, "a string")
+	return &evaluationpb.ResolveStringResponse{Value: r.value, Variant: r.variant, Reason: r.reason, Metadata: r.metadata}, err
+}
+
+func (s *service) resolveInt(ctx context.Context, q *evaluationpb.ResolveIntRequest) (*evaluationpb.ResolveIntResponse, error) {
+	r, err := resolve[integer](ctx, s, q, "an integer")
+	return &evaluationpb.ResolveIntResponse{Value: (*int64)(r.value), Variant: r.variant, Reason: r.reason, Metadata: r.metadata}, err
+}
+
+func (s *service) resolveFloat(ctx context.Context, q *evaluationpb.ResolveFloatRequest) (*evaluationpb.ResolveFloatResponse, error) {
+	r, err := resolve[float64](ctx, s, q, "a number")
+	return &evaluationpb.ResolveFloatResponse{Value: r.value, Variant: r.variant, Reason: r.reason, Metadata: r.metadata}, err
+}
+
+func (s *service) resolveObject(ctx context.Context, q *evaluationpb.ResolveObjectRequest) (*evaluationpb.ResolveObjectResponse, error) {
+	r, err := resolve[structpb.Struct](ctx, s, q, "an object")
+	return &evaluationpb.ResolveObjectResponse{Value: r.value, Variant: r.variant, Reason: r.reason, Metadata: r.metadata}, err
+}

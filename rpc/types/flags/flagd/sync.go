@@ -1,0 +1,110 @@
+package flagd
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"log/slog"
+	"sync"
+
+	syncpb "buf.build/gen/go/open-feature/flagd/protocolbuffers/go/flagd/sync/v1"
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/types/known/structpb"
+
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
+	"github.com/holdfastdb/holdfast/rpc/types/flags/store"
+)
+
+// syncSelector returns the selector of a call. Older providers send it in the request instead of a header.
+func syncSelector(ctx context.Context, q interface{ GetSelector() string }) string {
+	return cmp.Or(selectorOf(ctx), q.GetSelector())
+}
+
+// syncFlags sends the whole set at once and after each change. A slow client skips revisions.
+func (s *service) syncFlags(st grpc.BidiStreamingServer[syncpb.SyncFlagsRequest, syncpb.SyncFlagsResponse]) error {
+	q, err := st.Recv()
+	if err != nil {
+		return err
+	}
+	id, err := s.selected(st.Context(), syncSelector(st.Context(), q))
+	if err != nil {
+		return err
+	}
+	reached, end := s.sets.Track(st.Context(), id, "flagd")
+	defer end()
+	sent := ""
+	for {
+		set, changed := s.sets.Set(id)
+		if text := s.documents.of(id, set); text != sent {
+			if err := st.Send(&syncpb.SyncFlagsResponse{FlagConfiguration: text, SyncContext: &structpb.Struct{}}); err != nil {
+				return err
+			}
+			sent = text
+		}
+		reached(set.Revision())
+		select {
+		case <-changed:
+		case <-s.closing:
+			return errStopping
+		case <-st.Context().Done():
+			return st.Context().Err()
+		}
+	}
+}
+
+func (s *service) fetchAllFlags(ctx context.Context, q *syncpb.FetchAllFlagsRequest) (*syncpb.FetchAllFlagsResponse, error) {
+	id, err := s.selected(ctx, syncSelector(ctx, q))
+	if err != nil {
+		return nil, err
+	}
+	set, _ := s.sets.Set(id)
+	return &syncpb.FetchAllFlagsResponse{FlagConfiguration: s.documents.of(id, set)}, nil
+}
+
+// getMetadata returns the attributes that providers add to all evaluation contexts. There are none.
+//
+//nolint:staticcheck // deprecated, but older providers call it
+func getMetadata(context.Context, *syncpb.GetMetadataRequest) (*syncpb.GetMetadataResponse, error) {
+	return &syncpb.GetMetadataResponse{Metadata: &structpb.Struct{}}, nil
+}
+
+// documents keeps the newest document of each set that was asked for, so that all its streams share one.
+type documents struct {
+	log    *slog.Logger
+	newest sync.Map // of *document, by store.ID
+}
+
+type document struct {
+	mu       sync.Mutex
+	revision uint32
+	text     string
+}
+
+// of returns the document of a set, or that of a later revision.
+func (d *documents) of(id store.ID, set *eval.Set) string {
+	if set.Revision() == 0 { // sets that do not exist must not use memory
+		return d.render(set)
+	}
+	value, _ := d.newest.LoadOrStore(id, new(document))
+	doc := value.(*document)
+	doc.mu.Lock()
+	defer doc.mu.Unlock()
+	if doc.revision < set.Revision() {
+		doc.revision, doc.text = set.Revision(), d.render(set)
+	}
+	return doc.text
+}
+
+// render returns a set in flagd's format. The member $leftOut, which providers ignore, names the flags that are missing.
+// It is not in the metadata, because providers copy that into every result.
+func (d *documents) render(set *eval.Set) string {
+	text, leftOut := set.Flagd()
+	if len(leftOut) == 0 {
+		return string(text)
+	}
+	d.log.Warn("flags are left out for flagd's providers; see $leftOut in the synced document", "flags", len(leftOut), "revision", set.Revision())
+	names, _ := json.Marshal(leftOut) // cannot fail for strings
+	_, members, _ := bytes.Cut(text, []byte("{"))
+	return `{"$leftOut":` + string(names) + "," + string(members)
+}

@@ -1,0 +1,131 @@
+// Package flags is the service for feature flags.
+package flags
+
+import (
+	"context"
+	"slices"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/fsm/types/flags"
+	state "github.com/holdfastdb/holdfast/fsm/types/flags/usage"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/tenant"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/flags/experiments"
+	"github.com/holdfastdb/holdfast/rpc/types/flags/flagd"
+	"github.com/holdfastdb/holdfast/rpc/types/flags/guard"
+	"github.com/holdfastdb/holdfast/rpc/types/flags/hooks"
+	"github.com/holdfastdb/holdfast/rpc/types/flags/ofrep"
+	"github.com/holdfastdb/holdfast/rpc/types/flags/restjson"
+	"github.com/holdfastdb/holdfast/rpc/types/flags/store"
+	"github.com/holdfastdb/holdfast/rpc/types/flags/usage"
+)
+
+// Type declares the data type.
+var Type = serve.Type{
+	Area:    access.Flags,
+	State:   state.Type(),
+	Catalog: flags.Definitions(),
+	Services: []protoreflect.FullName{
+		"holdfast.flags.v1.Flags", "holdfast.flags.v1.FlagUsage", "holdfast.flags.v1.Experiments", "holdfast.flags.v1.FlagWebhooks",
+		flagd.EvaluationService, flagd.SyncService,
+	},
+	REST: []serve.Gateway{
+		serve.REST(pb.RegisterFlagsHandlerClient, pb.NewFlagsClient),
+		serve.REST(pb.RegisterFlagUsageHandlerClient, pb.NewFlagUsageClient),
+		serve.REST(pb.RegisterExperimentsHandlerClient, pb.NewExperimentsClient),
+		serve.REST(pb.RegisterFlagWebhooksHandlerClient, pb.NewFlagWebhooksClient),
+	},
+	JSON:     restjson.Codec{},
+	Protocol: ofrep.Protocol,
+	Open:     open,
+}
+
+func open(env serve.Env) (*serve.Service, error) {
+	s, err := store.Open(env)
+	if err != nil {
+		return nil, err
+	}
+	trials, err := experiments.Open(env, s)
+	if err != nil {
+		s.Close()
+		return nil, err
+	}
+	webhooks, err := hooks.Open(env, s, nil)
+	if err != nil {
+		trials.Close()
+		s.Close()
+		return nil, err
+	}
+	served := usage.Open(env.Node, s)
+	return &serve.Service{
+		Ops:      slices.Concat(definitionOps(s), served.Ops(), trials.Ops(), webhooks.Ops(), guard.New(s).Ops(), flagd.Ops(env, s, served.Count)),
+		Protocol: ofrep.New(env.Node, s, served.Count),
+		Metrics:  append(s.Metrics(), served.Metrics()),
+		Leave:    served.Leave,
+		Close: func() {
+			served.Close()
+			webhooks.Close()
+			trials.Close()
+			s.Close()
+		},
+	}, nil
+}
+
+// definitionOps returns the operations of the gRPC service Flags. The store checks the feature level.
+func definitionOps(s *store.Store) []serve.Op {
+	expensive := newTurns()
+	revert := func(ctx context.Context, q *pb.RevertRequest, kind eval.Kind) (*pb.Item, error) {
+		return s.Revert(ctx, q, kind, "")
+	}
+	promote := func(ctx context.Context, q *pb.PromoteRequest) (*pb.WriteResponse, error) {
+		if err := tenant.From(ctx, access.Read, access.Flags).Allow(store.NameOf(q.Project, q.Env)); err != nil {
+			return nil, err
+		}
+		return s.Promote(ctx, q)
+	}
+	return []serve.Op{
+		store.On[pb.PutRequest](serve.Handled("Put", 0, serve.Write, with(s.Put, eval.Flag))),
+		store.On[pb.GetRequest](serve.Handled("Get", 0, serve.Read, with(s.Get, eval.Flag))),
+		store.On[pb.DeleteRequest](serve.Handled("Delete", 0, serve.Write, with(s.Delete, eval.Flag))),
+		store.On[pb.ListRequest](serve.Handled("List", 0, serve.Read, with(s.List, eval.Flag))),
+		store.On[pb.KillRequest](serve.Handled("Kill", 0, serve.Write, with(s.Kill, ""))),
+		store.On[pb.HistoryRequest](serve.Handled("History", 0, serve.Read, inTurn(expensive, with(s.History, eval.Flag)))),
+		store.On[pb.RevertRequest](serve.Handled("Revert", 0, serve.Write, with(revert, eval.Flag))),
+		serve.On(serve.Handled("Promote", 0, serve.Write, promote), promoteTarget),
+		store.On[pb.ExplainRequest](serve.Handled("Explain", 0, serve.Read, inTurn(expensive, s.Explain))),
+		store.On[pb.PutRequest](serve.Handled("PutSegment", 0, serve.Write, with(s.Put, eval.Segment))),
+		store.On[pb.GetRequest](serve.Handled("GetSegment", 0, serve.Read, with(s.Get, eval.Segment))),
+		store.On[pb.DeleteRequest](serve.Handled("DeleteSegment", 0, serve.Write, with(s.Delete, eval.Segment))),
+		store.On[pb.ListRequest](serve.Handled("ListSegments", 0, serve.Read, with(s.List, eval.Segment))),
+		store.On[pb.HistoryRequest](serve.Handled("SegmentHistory", 0, serve.Read, inTurn(expensive, with(s.History, eval.Segment)))),
+		store.On[pb.RevertRequest](serve.Handled("RevertSegment", 0, serve.Write, with(revert, eval.Segment))),
+		store.On[pb.ApplyRequest](serve.Handled("Apply", 0, serve.Write, inTurn(expensive, s.Apply))),
+		store.On[pb.ExportRequest](serve.Handled("Export", 0, serve.Read, inTurn(expensive, s.Export))),
+		store.On[pb.ExplainAllRequest](serve.Handled("ExplainAll", 0, serve.Read, inTurn(expensive, s.ExplainAll))),
+		store.On[pb.ListCopiesRequest](serve.Handled("ListCopies", 0, serve.Read, s.ListCopies)),
+		serve.Handled("ListSets", 0, serve.Read, s.ListSets).Filtered(),
+		serve.On(serve.Handled("SetSplit", 0, serve.Admin, s.SetSplit), wholeProject),
+		store.On[pb.WatchRequest](serve.Stream("Watch", serve.Read, func(stream grpc.BidiStreamingServer[pb.WatchRequest, pb.Update]) error {
+			q, err := stream.Recv()
+			if err != nil {
+				return err
+			}
+			return s.Watch(stream.Context(), q, stream.Send)
+		})),
+	}
+}
+
+// with binds the last argument of f.
+func with[Q, A, R any](f func(context.Context, Q, A) (R, error), last A) func(context.Context, Q) (R, error) {
+	return func(ctx context.Context, q Q) (R, error) { return f(ctx, q, last) }
+}
+
+func promoteTarget(q *pb.PromoteRequest) string { return store.NameOf(q.Project, q.ToEnv) }
+
+// wholeProject returns a name that only patterns for all environments of the project match.
+func wholeProject(q *pb.SetSplitRequest) string { return store.NameOf(q.Project, "*") }

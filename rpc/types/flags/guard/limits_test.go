@@ -1,0 +1,53 @@
+package guard
+
+import (
+	"bytes"
+	"context"
+	"log/slog"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/flags"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+	"github.com/holdfastdb/holdfast/rpc/types/flags/store"
+)
+
+// fullNode has no room for definitions that the guard writes.
+type fullNode struct{ serve.Node }
+
+func (n fullNode) Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.FrameOutcome, error) {
+	if body := calls[0].Body; bytes.Contains(body, []byte(action)) && bytes.Contains(body, []byte("variants")) {
+		return fsm.FrameOutcome{}, fsm.Errorf(fsm.Exhausted, "full")
+	}
+	return n.Node.Do(ctx, group, calls)
+}
+
+func TestTheGuardReadsLittleHistoryAndKillsIfTheClusterIsFull(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := servetest.New(t, nil, serve.Type{Catalog: flags.Definitions(), Open: func(serve.Env) (*serve.Service, error) { return &serve.Service{}, nil }})
+		defer c.Close()
+		s, err := store.Open(serve.Env{Node: fullNode{c}, Log: slog.New(slog.DiscardHandler)})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer s.Close()
+		for _, value := range []string{"1", "2", "3"} {
+			q := &pb.PutRequest{Project: "p", Key: "f", Definition: `{"state":"ENABLED","variants":{"off":` + value + `}}`}
+			if _, err := s.Put(t.Context(), q, eval.Flag); err != nil {
+				t.Fatal(err)
+			}
+		}
+		g, q := New(s), &pb.GetRequest{Project: "p", Key: "f"}
+		if changes, err := g.history(t.Context(), q, time.Time{}); len(changes) != 1 {
+			t.Errorf("got %v, %v, want the last change", changes, err)
+		}
+		if o, err := g.handle(t.Context(), q, alert{firing: true}, false); err != nil || o.Action != "kill" {
+			t.Errorf("got %v, %v, want a kill", o, err)
+		}
+	})
+}

@@ -1,0 +1,169 @@
+package hooks
+
+import (
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/encoding/protojson"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/fsm/types/flags"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/flags/store"
+)
+
+const (
+	// poll is how often a node checks whether it has something to deliver.
+	poll       = time.Second
+	maxBackoff = 5 * time.Minute
+	// batch is about how many changes are delivered before the position is stored.
+	batch = 64
+	// eventBytes is the encoded size from which an event gets no more changes.
+	eventBytes = 32 << 10
+)
+
+var errDeleted = errors.New("the webhook was deleted")
+
+// supervise runs a goroutine for each webhook while this node leads the catalog.
+func (s *Service) supervise(ctx context.Context) {
+	workers := make(map[uint64]context.CancelFunc)
+	for serve.Sleep(ctx, poll) == nil {
+		all := s.settings.All()
+		if len(all) > 0 && !s.leads() {
+			all = nil
+		}
+		for id, stop := range workers {
+			if !slices.ContainsFunc(all, func(w serve.Setting[*pb.StoredWebhook]) bool { return w.Value.Id == id }) {
+				stop()
+				delete(workers, id)
+			}
+		}
+		for _, w := range all {
+			if workers[w.Value.Id] == nil {
+				ctx, stop := context.WithCancel(ctx)
+				workers[w.Value.Id] = stop
+				s.running.Go(func() { s.work(ctx, w.Name, w.Value.Id) })
+			}
+		}
+	}
+}
+
+func (s *Service) leads() bool {
+	replica, here := s.env.Node.Replica(serve.CatalogGroup)
+	return here && replica.IsLeader() && s.flags.Ready()
+}
+
+// work delivers to one webhook until ctx ends or the webhook is deleted.
+func (s *Service) work(ctx context.Context, name string, id uint64) {
+	if serve.AwaitDeliveries(ctx, s.env.Node, flags.TypeID) != nil {
+		return
+	}
+	var retryAt time.Time
+	for backoff := poll; ; {
+		stored, found := s.settings.Get(name)
+		if !found || stored.Value.Id != id {
+			return
+		}
+		// Replacing a webhook clears its error, and so ends the wait.
+		if stored.Value.Webhook.Error == "" || !time.Now().Before(retryAt) {
+			if s.round(ctx, name, stored.Value) {
+				backoff = poll
+			} else {
+				retryAt, backoff = time.Now().Add(backoff), min(2*backoff, maxBackoff)
+			}
+		}
+		if serve.Sleep(ctx, poll) != nil {
+			return
+		}
+	}
+}
+
+// round delivers a batch of each environment, stores the outcome, and reports whether all of that succeeded.
+func (s *Service) round(ctx context.Context, name string, w *pb.StoredWebhook) bool {
+	var moved []backlog
+	var failure string
+	for _, b := range s.backlogs(w) {
+		before := b.delivered
+		err := s.deliver(ctx, w, &b)
+		if b.delivered > before {
+			moved = append(moved, b)
+		}
+		if err != nil {
+			failure = strings.ToValidUTF8(fmt.Sprintf("%.256s", err), "?")
+			break
+		}
+	}
+	if ctx.Err() != nil || len(moved) == 0 && (failure == "") == (w.Webhook.Error == "") { // a dead receiver causes one write
+		return failure == ""
+	}
+	if failure != "" {
+		s.env.Log.Warn("cannot deliver to a flag webhook; retrying", "webhook", name, "error", failure)
+	}
+	err := s.change(ctx, name, func(current *pb.StoredWebhook) error {
+		if current.Id != w.Id {
+			return errDeleted
+		}
+		for _, b := range moved {
+			advance(current, b.id.Env, b.delivered)
+		}
+		if current.Webhook.Url == w.Webhook.Url {
+			current.Webhook.Error = failure
+		}
+		return nil
+	})
+	return err == nil && failure == ""
+}
+
+// deliver sends a batch of a backlog, and advances b.delivered past each revision that has arrived completely.
+func (s *Service) deliver(ctx context.Context, w *pb.StoredWebhook, b *backlog) error {
+	key, err := s.env.Seal.Open(w.SealedSecret, secretPlace(w))
+	if err != nil {
+		return fmt.Errorf("read the secret: %w", err)
+	}
+	changes, err := s.flags.Changes(b.id, b.delivered, batch)
+	if err != nil {
+		return fmt.Errorf("read the history: %w", err)
+	}
+	if len(changes) == 0 { // the history no longer has them
+		b.delivered = b.latest
+	}
+	for len(changes) > 0 {
+		event := nextEvent(b.id, changes)
+		body, err := protojson.MarshalOptions{UseProtoNames: true, EmitDefaultValues: true}.Marshal(event)
+		if err != nil {
+			return err
+		}
+		first := changes[0]
+		id := sha256.Sum256(fmt.Appendln(nil, w.Id, b.id.Env, first.Revision, first.Kind, first.Key))
+		if err := s.client.Send(ctx, w.Webhook.Url, key, fmt.Sprintf("msg_%x", id[:16]), body); err != nil {
+			return err
+		}
+		if !event.Data.More {
+			b.delivered = first.Revision
+		}
+		changes = changes[len(event.Data.Changes):]
+	}
+	return nil
+}
+
+// nextEvent returns an event with the first revision of changes, or with the first part of it.
+func nextEvent(id store.ID, changes []*pb.Change) *pb.WebhookEvent {
+	data := &pb.ChangedFlags{Project: id.Project, Env: id.Env, Revision: changes[0].Revision}
+	size := 0
+	for _, c := range changes {
+		if c.Revision != data.Revision {
+			break
+		}
+		if data.More = size >= eventBytes; data.More {
+			break
+		}
+		data.Changes = append(data.Changes, c)
+		size += c.SizeVT()
+	}
+	return &pb.WebhookEvent{Type: "flags.changed", Timestamp: changes[0].At, Data: data}
+}

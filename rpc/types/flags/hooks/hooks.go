@@ -1,0 +1,203 @@
+// Package hooks tells other services about changes of flags. The catalog's leader reads the changes from the history,
+// and stores in each webhook's record how far it has come.
+package hooks
+
+import (
+	"cmp"
+	"context"
+	"math/rand/v2"
+	"regexp"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
+	"github.com/holdfastdb/holdfast/rpc/types/flags/store"
+)
+
+const (
+	maxWebhooks = 256
+	maxEnvs     = 32
+)
+
+var validName = regexp.MustCompile(`^[A-Za-z0-9_-]{1,64}$`)
+
+// Service implements holdfast.flags.v1.FlagWebhooks, and delivers changes.
+type Service struct {
+	env      serve.Env
+	flags    *store.Store
+	settings *serve.Settings[pb.StoredWebhook, *pb.StoredWebhook]
+	client   *webhook.Client
+	stop     context.CancelFunc
+	running  sync.WaitGroup
+}
+
+// Open starts the service. The caller must close it. dial is nil except in tests.
+func Open(env serve.Env, flags *store.Store, dial webhook.Dialer) (*Service, error) {
+	settings, err := serve.OpenSettings[pb.StoredWebhook](env, "flag webhook")
+	if err != nil {
+		return nil, err
+	}
+	ctx, stop := context.WithCancel(context.Background())
+	s := &Service{env: env, flags: flags, settings: settings, client: webhook.NewClient(dial), stop: stop}
+	s.running.Go(func() { s.supervise(ctx) })
+	return s, nil
+}
+
+// Close stops all deliveries.
+func (s *Service) Close() {
+	s.stop()
+	s.running.Wait()
+	s.client.Close()
+	s.settings.Close()
+}
+
+// Ops returns the operations.
+func (s *Service) Ops() []serve.Op {
+	return []serve.Op{
+		serve.Handled("PutWebhook", 0, serve.Admin, s.put).Since(2),
+		serve.Handled("ListWebhooks", 0, serve.Admin, s.list),
+		serve.Handled("DeleteWebhook", 0, serve.Admin, s.delete).Since(2),
+	}
+}
+
+// secretPlace is the place of a webhook's secret for package seal. It must not change.
+func secretPlace(w *pb.StoredWebhook) []byte {
+	return []byte("flag webhook " + w.Project + "/" + w.Webhook.Name)
+}
+
+// change edits the record of a webhook, which is empty if there is none. After a concurrent change, it calls edit again.
+func (s *Service) change(ctx context.Context, name string, edit func(*pb.StoredWebhook) error) error {
+	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
+	defer cancel()
+	for {
+		stored, _ := s.settings.Get(name)
+		w := cmp.Or(proto.CloneOf(stored.Value), &pb.StoredWebhook{})
+		if err := edit(w); err != nil {
+			return err
+		}
+		_, err := s.settings.Put(ctx, name, w, stored.Revision)
+		if serve.CodeOf(err) != fsm.Conflict || serve.Sleep(ctx, 20*time.Millisecond) != nil {
+			return err
+		}
+	}
+}
+
+func (s *Service) check(q *pb.PutWebhookRequest) error {
+	if !validName.MatchString(q.Name) {
+		return serve.Invalidf("name %.64q: use 1 to 64 letters, digits, _ and -", q.Name)
+	}
+	if len(q.Envs) > maxEnvs || slices.Contains(q.Envs, "") {
+		return serve.Invalidf("envs: name up to %d environments, or none for all", maxEnvs)
+	}
+	if err := webhook.CheckURL(q.Url); err != nil {
+		return serve.Invalidf("%v", err)
+	}
+	for _, env := range append([]string{""}, q.Envs...) {
+		if _, _, err := s.flags.Lookup(q.Project, env); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (s *Service) put(ctx context.Context, q *pb.PutWebhookRequest) (*pb.PutWebhookResponse, error) {
+	if err := s.check(q); err != nil {
+		return nil, err
+	}
+	r := &pb.PutWebhookResponse{Name: q.Name}
+	return r, s.change(ctx, q.Project+"/"+q.Name, func(w *pb.StoredWebhook) error {
+		old := w.Webhook
+		w.Project, w.Webhook, r.Secret = q.Project, &pb.Webhook{Name: q.Name, Url: q.Url, Envs: q.Envs}, ""
+		if old == nil {
+			if len(s.settings.All()) >= maxWebhooks {
+				return fsm.Errorf(fsm.Exhausted, "cannot add a webhook: the maximum is %d; delete one first", maxWebhooks)
+			}
+			w.Id = rand.Uint64()
+		}
+		for _, b := range s.backlogs(w) {
+			if old == nil || !follows(old, b.id.Env) {
+				advance(w, b.id.Env, b.latest)
+			}
+		}
+		if q.Secret == "" {
+			if old != nil {
+				return nil
+			}
+			r.Secret = webhook.NewSecret()
+		}
+		key, err := webhook.ParseSecret(cmp.Or(q.Secret, r.Secret))
+		if err != nil {
+			return serve.Invalidf("%v", err)
+		}
+		w.SealedSecret, err = s.env.Seal.Seal(key, secretPlace(w))
+		return err
+	})
+}
+
+func (s *Service) list(_ context.Context, q *pb.ListWebhooksRequest) (*pb.ListWebhooksResponse, error) {
+	if _, _, err := s.flags.Lookup(q.Project, ""); err != nil {
+		return nil, err
+	}
+	r := &pb.ListWebhooksResponse{}
+	for _, stored := range s.settings.All() {
+		if stored.Value.Project != q.Project {
+			continue
+		}
+		w := proto.CloneOf(stored.Value.Webhook)
+		for _, b := range s.backlogs(stored.Value) {
+			w.Backlog += b.latest - b.delivered
+		}
+		r.Webhooks = append(r.Webhooks, w)
+	}
+	return r, nil
+}
+
+func (s *Service) delete(ctx context.Context, q *pb.DeleteWebhookRequest) (*pb.Acknowledged, error) {
+	return &pb.Acknowledged{}, s.settings.Delete(ctx, q.Project+"/"+q.Name)
+}
+
+func follows(w *pb.Webhook, env string) bool { return len(w.Envs) == 0 || slices.Contains(w.Envs, env) }
+
+// backlog is the range of revisions of a set that a webhook has not received.
+type backlog struct {
+	id                store.ID
+	delivered, latest uint32
+}
+
+// backlogs returns the backlogs that are not empty.
+func (s *Service) backlogs(w *pb.StoredWebhook) (list []backlog) {
+	for _, id := range s.flags.IDs() {
+		if id.Project != w.Project || !follows(w.Webhook, id.Env) {
+			continue
+		}
+		set, _ := s.flags.Set(id)
+		if b := (backlog{id, position(w, id.Env).GetRevision(), set.Revision()}); b.delivered < b.latest {
+			list = append(list, b)
+		}
+	}
+	return list
+}
+
+// position returns nil for an environment of which nothing was delivered.
+func position(w *pb.StoredWebhook, env string) *pb.WebhookPosition {
+	for _, p := range w.Positions {
+		if p.Env == env {
+			return p
+		}
+	}
+	return nil
+}
+
+func advance(w *pb.StoredWebhook, env string, revision uint32) {
+	if p := position(w, env); p != nil {
+		p.Revision = max(p.Revision, revision)
+	} else {
+		w.Positions = append(w.Positions, &pb.WebhookPosition{Env: env, Revision: revision})
+	}
+}

@@ -1,0 +1,228 @@
+package hooks
+
+import (
+	"bufio"
+	"context"
+	"crypto/hmac"
+	"crypto/sha256"
+	"encoding/base64"
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"net"
+	"net/http"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/protobuf/encoding/protojson"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/flags"
+	state "github.com/holdfastdb/holdfast/fsm/types/flags/usage"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+	"github.com/holdfastdb/holdfast/rpc/types/flags/store"
+)
+
+// member is a node that may lead the catalog.
+type member struct {
+	serve.Node
+	leads  atomic.Bool
+	writes atomic.Int32
+}
+
+type replica struct {
+	serve.Replica
+	leads bool
+}
+
+func (r replica) IsLeader() bool { return r.leads }
+
+func (m *member) Replica(uint32) (serve.Replica, bool) { return replica{leads: m.leads.Load()}, true }
+
+func (m *member) Catalog(ctx context.Context, call fsm.Call) ([]byte, error) {
+	m.writes.Add(1)
+	return m.Node.Catalog(ctx, call)
+}
+
+// masking stands in for encryption.
+type masking struct{}
+
+func (masking) Encrypt(b, _ []byte) ([]byte, error) {
+	return base64.StdEncoding.AppendEncode(nil, b), nil
+}
+func (masking) Decrypt(b, _ []byte) ([]byte, error) { return base64.StdEncoding.AppendDecode(nil, b) }
+
+const key = "0123456789abcdef0123456789abcdef"
+
+// scene has two nodes with one catalog, and the receivers.
+type scene struct {
+	*Service
+	t     *testing.T
+	nodes [2]member
+	down  atomic.Bool // the receiver "flaky" does not answer
+
+	mu     sync.Mutex
+	events map[string][]*pb.ChangedFlags
+	ids    map[string]bool
+}
+
+func run(t *testing.T, test func(*scene)) {
+	synctest.Test(t, func(t *testing.T) {
+		var env serve.Env
+		c := servetest.New(t, masking{}, serve.Type{Area: access.Flags, State: state.Type(), Catalog: flags.Definitions(), Open: func(e serve.Env) (*serve.Service, error) {
+			env = e
+			return &serve.Service{}, nil
+		}})
+		defer c.Close()
+		sets, err := store.Open(env)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer sets.Close()
+		s := &scene{t: t, events: make(map[string][]*pb.ChangedFlags), ids: make(map[string]bool)}
+		for i := range s.nodes {
+			s.nodes[i].Node, env.Node = c, &s.nodes[i]
+			if s.Service, err = Open(env, sets, s.dial); err != nil {
+				t.Fatal(err)
+			}
+			t.Cleanup(s.Close)
+		}
+		s.nodes[0].leads.Store(true)
+		test(s)
+	})
+}
+
+func (s *scene) dial(context.Context, string, string) (net.Conn, error) {
+	near, far := net.Pipe()
+	go func() {
+		defer far.Close()
+		if r, err := http.ReadRequest(bufio.NewReader(far)); err == nil && s.receive(r) {
+			_, _ = io.WriteString(far, "HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n")
+		}
+		_, _ = io.Copy(io.Discard, far)
+	}()
+	return near, nil
+}
+
+func (s *scene) receive(r *http.Request) bool {
+	body, _ := io.ReadAll(r.Body)
+	mac, id := hmac.New(sha256.New, []byte(key)), r.Header.Get("Webhook-Id")
+	_, _ = fmt.Fprintf(mac, "%s.%s.%s", id, r.Header.Get("Webhook-Timestamp"), body)
+	var event pb.WebhookEvent
+	if err := protojson.Unmarshal(body, &event); err != nil || r.Header.Get("Webhook-Signature") != "v1,"+base64.StdEncoding.EncodeToString(mac.Sum(nil)) {
+		s.t.Errorf("got %v and %v, want a signed event", err, r.Header)
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.ids[id] = true
+	if r.Host == "flaky" && s.down.Load() {
+		return false
+	}
+	s.events[r.Host] = append(s.events[r.Host], event.Data)
+	return true
+}
+
+func (s *scene) add(name string, envs ...string) {
+	s.t.Helper()
+	q := &pb.PutWebhookRequest{Project: "p", Name: name, Url: "http://" + name, Envs: envs, Secret: "whsec_" + base64.StdEncoding.EncodeToString([]byte(key))}
+	if _, err := s.put(s.t.Context(), q); err != nil {
+		s.t.Fatal(err)
+	}
+}
+
+// write creates n flags in one revision.
+func (s *scene) write(project, env string, n int) {
+	s.t.Helper()
+	list := make([]string, n)
+	for i := range list {
+		list[i] = fmt.Sprintf(`"f%020d":{"state":"ENABLED","variants":{"on":true},"defaultVariant":"on"}`, rand.Uint64())
+	}
+	if _, err := s.flags.Apply(s.t.Context(), &pb.ApplyRequest{Project: project, Env: env, Document: `{"flags":{` + strings.Join(list, ",") + `}}`}); err != nil {
+		s.t.Fatal(err)
+	}
+}
+
+// want checks the environments and revisions that a receiver has after three seconds.
+func (s *scene) want(name string, want ...string) []*pb.ChangedFlags {
+	s.t.Helper()
+	time.Sleep(3 * poll)
+	synctest.Wait()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	var got []string
+	for _, e := range s.events[name] {
+		got = append(got, fmt.Sprint(e.Env, e.Revision))
+	}
+	if !slices.Equal(got, want) {
+		s.t.Fatalf("%s: got %v, want %v", name, got, want)
+	}
+	return s.events[name]
+}
+
+func TestAWebhookGetsLaterChangesOfItsEnvironments(t *testing.T) {
+	run(t, func(s *scene) {
+		s.write("p", "a", 1)
+		s.add("all")
+		s.add("some", "b")
+		s.write("p", "a", 2)
+		s.write("p", "b", 1)
+		s.write("other", "a", 1)
+		s.want("some", "b1")
+		s.add("some", "a", "b")
+		if _, err := s.delete(s.t.Context(), &pb.DeleteWebhookRequest{Project: "p", Name: "all"}); err != nil {
+			s.t.Fatal(err)
+		}
+		s.write("p", "a", 1)
+		s.want("some", "b1", "a3")
+		s.want("all", "a2", "b1")
+		if strings.Contains(s.settings.All()[0].Value.String(), key) {
+			s.t.Error("the secret is stored unencrypted")
+		}
+	})
+}
+
+func TestADeadReceiverDelaysNoOtherAndCatchesUpUnderANewLeader(t *testing.T) {
+	run(t, func(s *scene) {
+		s.add("flaky")
+		s.add("good")
+		s.write("p", "a", 1)
+		s.want("flaky", "a1")
+		s.down.Store(true)
+		s.write("p", "a", 1)
+		s.write("p", "a", 1)
+		s.want("good", "a1", "a2", "a3")
+		before := s.nodes[0].writes.Load()
+		time.Sleep(time.Hour)
+		r, err := s.list(s.t.Context(), &pb.ListWebhooksRequest{Project: "p"})
+		if writes := s.nodes[0].writes.Load() - before; err != nil || r.Webhooks[0].Backlog != 2 || r.Webhooks[0].Error == "" || writes != 1 {
+			s.t.Errorf("got %v, %v and %d writes, want a backlog of 2, an error and one write", r, err, writes)
+		}
+		s.nodes[0].leads.Store(false)
+		s.want("flaky", "a1")
+		s.down.Store(false)
+		s.nodes[1].leads.Store(true)
+		s.want("flaky", "a1", "a2", "a3")
+		s.want("good", "a1", "a2", "a3")
+		if len(s.ids) != 6 {
+			s.t.Errorf("got %d ids, want one for each of the 6 events", len(s.ids))
+		}
+	})
+}
+
+func TestALargeRevisionArrivesInParts(t *testing.T) {
+	run(t, func(s *scene) {
+		s.add("good")
+		s.write("p", "a", 400)
+		if e := s.want("good", "a1", "a1"); !e[0].More || e[1].More || len(e[0].Changes)+len(e[1].Changes) != 400 {
+			s.t.Errorf("got %d and %d changes, more %v and %v, want 400 in all", len(e[0].Changes), len(e[1].Changes), e[0].More, e[1].More)
+		}
+	})
+}

@@ -1,0 +1,140 @@
+package ofrep
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"iter"
+	"net/http"
+	"net/url"
+	"strings"
+
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
+	"github.com/holdfastdb/holdfast/rpc/types/flags/store"
+)
+
+// evaluation is the result for one flag, or an error. Without a value, the caller uses its own default.
+type evaluation struct {
+	Key          string          `json:"key,omitempty"`
+	Value        json.RawMessage `json:"value,omitempty"`
+	Variant      string          `json:"variant,omitempty"`
+	Reason       string          `json:"reason,omitempty"`
+	ErrorCode    string          `json:"errorCode,omitempty"`
+	ErrorDetails string          `json:"errorDetails,omitempty"`
+	Metadata     map[string]any  `json:"metadata,omitempty"`
+}
+
+func evaluationOf(key string, r eval.Result) evaluation {
+	if r.ErrorCode != "" {
+		return evaluation{Key: key, ErrorCode: r.ErrorCode, ErrorDetails: r.ErrorDetails, Metadata: r.Metadata}
+	}
+	return evaluation{Key: key, Value: json.RawMessage(r.JSON), Variant: r.Variant, Reason: r.Reason, Metadata: r.Metadata}
+}
+
+func write(w http.ResponseWriter, status int, e evaluation) {
+	w.Header().Set("Content-Type", "application/json")
+	w.WriteHeader(status)
+	_ = json.NewEncoder(w).Encode(e) // an error means that the client has left
+}
+
+func fail(w http.ResponseWriter, status int, key, code, details string) {
+	write(w, status, evaluation{Key: key, ErrorCode: code, ErrorDetails: details})
+}
+
+// parseBody returns the evaluation context in a body. Like flagd, it accepts an empty body.
+func parseBody(body []byte) (map[string]any, error) {
+	var fields struct {
+		Context json.RawMessage `json:"context"`
+	}
+	if len(bytes.TrimSpace(body)) > 0 && json.Unmarshal(body, &fields) != nil {
+		return nil, errors.New(`the body is not a JSON object: send {"context": {...}}`)
+	}
+	return eval.ParseContext(fields.Context)
+}
+
+// answer answers a request from the node's own copy.
+func (h *Handler) answer(ctx context.Context, w http.ResponseWriter, q *request) {
+	id, err := store.ParseSelector(q.Selector)
+	if err != nil {
+		fail(w, http.StatusBadRequest, q.Key, eval.CodeGeneral, err.Error())
+		return
+	}
+	attributes, err := parseBody(q.Body)
+	if err != nil {
+		fail(w, http.StatusBadRequest, q.Key, eval.CodeInvalidContext, err.Error())
+		return
+	}
+	set := h.setAt(ctx, id, q.Revision)
+	if q.Key == "" {
+		h.answerBulk(ctx, w, id, set, attributes, q.IfNoneMatch)
+		return
+	}
+	result := set.Evaluate(q.Key, attributes, h.sets.Now())
+	if result.ErrorCode != eval.CodeFlagNotFound {
+		h.count(id, q.Key, result.Variant)
+	}
+	switch e := evaluationOf(q.Key, result); e.ErrorCode {
+	case "":
+		write(w, http.StatusOK, e)
+	case eval.CodeFlagNotFound:
+		e.ErrorDetails = fmt.Sprintf("no such flag in %s; the header %s chooses the flag set", id, store.SelectorHeader)
+		write(w, http.StatusNotFound, e)
+	default:
+		write(w, http.StatusBadRequest, e)
+	}
+}
+
+// answerBulk writes each result as it is computed, so that a slow client of a large set holds no memory.
+func (h *Handler) answerBulk(ctx context.Context, w http.ResponseWriter, id store.ID, set *eval.Set, attributes map[string]any, ifNoneMatch string) {
+	now := h.sets.Now()
+	results := func(yield func(string, eval.Result) bool) {
+		for key, r := range set.EvaluateAll(attributes, now) {
+			if ctx.Err() != nil || !yield(key, r) {
+				return
+			}
+		}
+	}
+	tag := h.etag(id, set, attributes, results)
+	w.Header().Set("ETag", `"`+tag+`"`)
+	if strings.Contains(ifNoneMatch, tag) { // also in a list, or as changed by a proxy that compresses
+		w.WriteHeader(http.StatusNotModified)
+		return
+	}
+	w.Header().Set("Content-Type", "application/json")
+	_, _ = io.WriteString(w, `{"flags":[`)
+	encoder, separator := json.NewEncoder(w), ""
+	for key, r := range results {
+		_, _ = io.WriteString(w, separator)
+		if encoder.Encode(evaluationOf(key, r)) != nil {
+			return
+		}
+		h.count(id, key, r.Variant)
+		separator = ","
+	}
+	if ctx.Err() != nil {
+		return // an incomplete list must not be valid JSON
+	}
+	_, _ = fmt.Fprintf(w, `],"metadata":{"flagSetId":%q,"revision":%d},"eventStreams":[{"type":"sse","endpoint":{"requestUri":%q}}]}`+"\n",
+		id, set.Revision(), eventsPath+"?selector="+url.QueryEscape(id.Selector()))
+}
+
+// etag hashes everything that determines the results, in the same way on all nodes. If flags depend on time, it hashes
+// the results too, so that the tag changes only when one of them does.
+func (h *Handler) etag(id store.ID, set *eval.Set, attributes map[string]any, results iter.Seq2[string, eval.Result]) string {
+	hash := sha256.New()
+	if t := h.node.Topology(); t != nil { // a new cluster uses the same revisions again
+		_, _ = io.WriteString(hash, t.Cluster.ID)
+	}
+	_, _ = fmt.Fprintln(hash, id.Selector(), set.Revision())
+	_ = json.NewEncoder(hash).Encode(attributes) // sorts keys; cannot fail for values from JSON
+	if set.DependsOnTime() {
+		for _, r := range results {
+			_, _ = fmt.Fprintf(hash, "%q %s %s", r.Variant, r.Reason, r.ErrorCode)
+		}
+	}
+	return fmt.Sprintf("%d-%x", set.Revision(), hash.Sum(nil)[:16])
+}

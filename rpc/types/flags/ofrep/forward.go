@@ -1,0 +1,90 @@
+package ofrep
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"maps"
+	"net/http"
+	"time"
+
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
+)
+
+const (
+	forwardTopic = "flags/ofrep"
+	// forwardTimeout is how long a node without a copy tries to get an answer, and forwardRetry the pause between attempts.
+	forwardTimeout = 5 * time.Second
+	forwardRetry   = 100 * time.Millisecond
+	// maxForwarded is the maximum size of a forwarded answer in bytes. In base64, it must fit into a message between nodes.
+	maxForwarded = 16 << 20
+)
+
+var (
+	errNoCopy   = errors.New("the node has no copy of the flags yet")
+	errTooLarge = errors.New("the node has no copy of the flags yet, and the answer is too large to get from another node: try again")
+)
+
+// response is an http.ResponseWriter that records an answer for another node.
+type response struct {
+	Status  int
+	Headers http.Header
+	Body    []byte
+}
+
+func (r *response) Header() http.Header    { return r.Headers }
+func (r *response) WriteHeader(status int) { r.Status = status }
+
+func (r *response) Write(p []byte) (int, error) {
+	if len(r.Body) > maxForwarded {
+		return 0, errTooLarge
+	}
+	r.Body = append(r.Body, p...)
+	return len(p), nil
+}
+
+// forward passes a request on until another node answers it, or this node has a copy.
+func (h *Handler) forward(ctx context.Context, w http.ResponseWriter, q *request) {
+	attempts, cancel := context.WithTimeout(ctx, forwardTimeout)
+	defer cancel()
+	encoded, _ := json.Marshal(q) // cannot fail for this type
+	for !h.sets.Ready() {
+		var r response
+		if answer, ok := h.node.AskAny(attempts, forwardTopic, encoded); ok && json.Unmarshal(answer, &r) == nil {
+			maps.Copy(w.Header(), r.Headers)
+			w.WriteHeader(r.Status)
+			_, _ = w.Write(r.Body)
+			return
+		}
+		select {
+		case <-time.After(forwardRetry):
+		case <-attempts.Done():
+			fail(w, http.StatusBadRequest, q.Key, eval.CodeGeneral, errNoCopy.Error()+", and reaches no node that has one: try again")
+			return
+		}
+	}
+	h.answer(ctx, w, q)
+}
+
+// serveForwarded answers the request of another node. It does not pass it on again.
+func (h *Handler) serveForwarded(encoded []byte) ([]byte, error) {
+	if !h.sets.Ready() {
+		return nil, errNoCopy
+	}
+	var q request
+	if err := json.Unmarshal(encoded, &q); err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), forwardTimeout)
+	defer cancel()
+	r := &response{Status: http.StatusOK, Headers: make(http.Header)}
+	h.answer(ctx, r, &q)
+	if err := ctx.Err(); err != nil {
+		return nil, err
+	}
+	if len(r.Body) > maxForwarded {
+		r = &response{Headers: make(http.Header)}
+		fail(r, http.StatusBadRequest, q.Key, eval.CodeGeneral, errTooLarge.Error())
+	}
+	return json.Marshal(r)
+}

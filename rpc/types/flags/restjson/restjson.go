@@ -1,0 +1,223 @@
+// Package restjson defines the JSON form of the messages for feature flags, for REST and the command line.
+package restjson
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+
+	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+)
+
+// Codec gives REST real JSON where the messages have JSON in strings. It copies that JSON as text, so that integers
+// stay exact and errors have the lines of the body.
+type Codec struct{}
+
+// Decoder implements serve.JSON.
+func (Codec) Decoder(m proto.Message) func([]byte) error {
+	switch q := m.(type) {
+	case *pb.PutRequest:
+		return envelope{q, "definition", &q.Definition, true, []string{"kind", "killed_variant", "created_at", "updated_at", "updated_by"}}.decode
+	case *pb.ApplyRequest:
+		return envelope{q, "document", &q.Document, true, []string{"left_out"}}.decode
+	case *pb.ExplainAllRequest:
+		return envelope{q, "context", &q.Context, false, nil}.decode
+	case *pb.ExplainRequest:
+		return envelope{q, "context", &q.Context, false, nil}.decode
+	}
+	return nil
+}
+
+// envelope is a request with one field that holds JSON.
+type envelope struct {
+	request proto.Message
+	field   string
+	content *string
+	bare    bool     // the members of the content may stand beside the request's own fields
+	ignored []string // fields of a response that is sent back
+}
+
+func (e envelope) decode(body []byte) error {
+	if len(bytes.TrimSpace(body)) == 0 {
+		body = []byte("{}")
+	}
+	all, err := members(body)
+	if err != nil {
+		return err
+	}
+	fields := e.request.ProtoReflect().Descriptor().Fields()
+	wrapped := slices.IndexFunc(all, func(m member) bool { return m.name == e.field })
+	var own, content []member
+	for i, m := range all {
+		switch {
+		case slices.Contains(e.ignored, m.name):
+		case i == wrapped && m.value[0] == '{':
+		case wrapped >= 0 || !e.bare || cmp.Or(fields.ByTextName(m.name), fields.ByJSONName(m.name)) != nil:
+			own = append(own, m)
+		default:
+			content = append(content, m)
+		}
+	}
+	if err := protojson.Unmarshal(only(body, own), e.request); err != nil {
+		return err
+	}
+	if wrapped < 0 {
+		*e.content = string(only(body, content))
+	} else if m := all[wrapped]; m.value[0] == '{' {
+		*e.content = string(blank(body[:m.end-len(m.value)])) + string(m.value)
+	}
+	return nil
+}
+
+// member is a name and a value of a JSON object. Its text lies between start and end, with the comma before it.
+type member struct {
+	name       string
+	value      json.RawMessage
+	start, end int
+}
+
+// members splits a JSON object.
+func members(text []byte) ([]member, error) {
+	const most = 100 // no message or definition has as many fields
+	var syntax *json.SyntaxError
+	if err := json.Unmarshal(text, new(struct{})); errors.As(err, &syntax) {
+		before := text[:max(syntax.Offset-1, 0)]
+		line, column := 1+bytes.Count(before, []byte("\n")), len(before)-bytes.LastIndexByte(before, '\n')
+		return nil, fmt.Errorf("the body is not JSON: line %d, column %d: %w", line, column, err)
+	}
+	d := json.NewDecoder(bytes.NewReader(text))
+	if t, _ := d.Token(); t != json.Delim('{') {
+		return nil, errors.New("the body must be a JSON object")
+	}
+	var all []member
+	for d.More() {
+		m := member{start: int(d.InputOffset())}
+		name, err := d.Token()
+		if err := cmp.Or(err, d.Decode(&m.value)); err != nil {
+			return nil, err
+		}
+		m.name, _ = name.(string)
+		m.end = int(d.InputOffset())
+		if all = append(all, m); len(all) > most {
+			return nil, fmt.Errorf("the body has more than %d fields", most)
+		}
+	}
+	return all, nil
+}
+
+// only returns an object with some of its members, each in its original line and column.
+func only(object []byte, keep []member) []byte {
+	text := blank(object)
+	text[bytes.IndexByte(object, '{')], text[bytes.LastIndexByte(object, '}')] = '{', '}'
+	for i, m := range keep {
+		if i == 0 { // without the comma
+			m.start += bytes.IndexByte(object[m.start:], '"')
+		}
+		copy(text[m.start:], object[m.start:m.end])
+	}
+	return text
+}
+
+// blank returns a copy of text with spaces for everything but line breaks.
+func blank(text []byte) []byte {
+	spaces := bytes.Clone(text)
+	for i, c := range spaces {
+		if c != '\n' {
+			spaces[i] = ' '
+		}
+	}
+	return spaces
+}
+
+// Rewrite implements serve.JSON.
+func (Codec) Rewrite(m proto.Message, text []byte) ([]byte, error) {
+	return rewrite(m.ProtoReflect().Descriptor(), text)
+}
+
+func rewrite(d protoreflect.MessageDescriptor, text []byte) ([]byte, error) {
+	if d == nil || d.FullName().Parent() != "holdfast.flags.v1" || string(text) == "null" {
+		return text, nil
+	}
+	if text[0] == '[' {
+		return rewriteList(d, text)
+	}
+	all, err := members(text)
+	if err != nil {
+		return nil, err
+	}
+	var out []member
+	for _, m := range all {
+		more, err := rewriteField(d.Fields().ByTextName(m.name), m)
+		if err != nil {
+			return nil, err
+		}
+		out = append(out, more...)
+	}
+	return object(out), nil
+}
+
+func rewriteList(d protoreflect.MessageDescriptor, text []byte) ([]byte, error) {
+	var list []json.RawMessage
+	err := json.Unmarshal(text, &list)
+	parts := make([][]byte, len(list))
+	for i := 0; i < len(list) && err == nil; i++ {
+		parts[i], err = rewrite(d, list[i])
+	}
+	return fmt.Appendf(nil, "[%s]", bytes.Join(parts, []byte(","))), err
+}
+
+// rewriteField returns the members that stand for a field. Empty JSON is left out, because null is a value.
+func rewriteField(f protoreflect.FieldDescriptor, m member) (_ []member, err error) {
+	switch f.Parent().Name() + "." + f.Name() {
+	case "Item.definition", "ExportResponse.document", "ExplainResponse.value", "Difference.before", "Difference.after":
+		var text string
+		if err := json.Unmarshal(m.value, &text); err != nil || text == "" {
+			return nil, err
+		}
+		if m.value = []byte(text); m.name == "definition" {
+			return snakeCase(m.value)
+		}
+	default:
+		m.value, err = rewrite(f.Message(), m.value)
+	}
+	return []member{m}, err
+}
+
+// snakeCase returns the fields of a definition with the names that REST uses.
+func snakeCase(definition []byte) ([]member, error) {
+	all, err := members(definition)
+	for i := range all {
+		switch m := &all[i]; m.name {
+		case "defaultVariant":
+			m.name = "default_variant"
+		case "offVariant":
+			m.name = "off_variant"
+		case "bucketBy":
+			m.name = "bucket_by"
+		case "rollout":
+			if inner, err := snakeCase(m.value); err == nil {
+				m.value = object(inner)
+			}
+		}
+	}
+	return all, err
+}
+
+// object encodes members whose names need no escapes.
+func object(all []member) []byte {
+	text := []byte{'{'}
+	for i, m := range all {
+		if i > 0 {
+			text = append(text, ',')
+		}
+		text = fmt.Appendf(text, `"%s":%s`, m.name, m.value)
+	}
+	return append(text, '}')
+}

@@ -1,0 +1,117 @@
+package store
+
+import (
+	"context"
+	"fmt"
+	"strings"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
+	"github.com/holdfastdb/holdfast/rpc/security/change"
+)
+
+// describe returns the draft as a plan for the audit log and for approvals.
+func (d *draft) describe() (*change.Plan, error) {
+	p := &change.Plan{Kind: change.Flag, Affects: d.affected, Basis: d.basis}
+	for _, e := range d.commit.Edits {
+		name := nameOf(e.Item)
+		old := d.base.Get(name)
+		if old == nil {
+			old = &eval.Item{}
+		}
+		add := func(before, after string) {
+			p.Edits = append(p.Edits, change.Edit{
+				Noun: string(name.Kind), Name: d.commit.Set + "/" + name.Key, Revision: uint64(old.Revision), Before: before, After: after,
+			})
+		}
+		if d.commit.Isolation != pb.Isolation_ISOLATION_KILL {
+			add(old.JSON, e.Definition)
+		} else if switchesOff(old, e.KilledVariant) {
+			p.Affects = nil
+		}
+		if old.Killed != e.KilledVariant {
+			add(killState(old.Killed), killState(e.KilledVariant))
+		}
+	}
+	return p, nil
+}
+
+// switchesOff reports whether serving a variant to everyone is a real kill. With another variant, the kill switch could
+// release a feature.
+func switchesOff(flag *eval.Item, variant string) bool {
+	return variant != "" && (variant == flag.OffVariant() || flag.OffVariant() == "" && flag.Killed == "")
+}
+
+func killState(variant string) string { return change.JSON(&pb.Item{KilledVariant: variant}) }
+
+// affected returns the edited flags, and those that depend on an edited item.
+func (d *draft) affected() (flags []string) {
+	var edited []eval.Name
+	for _, e := range d.commit.Edits {
+		edited = append(edited, nameOf(e.Item))
+	}
+	for _, name := range reachable(edited, d.base.Users) {
+		switch name.Kind {
+		case eval.Flag:
+			flags = append(flags, d.commit.Set+"/"+name.Key)
+		case eval.Settings:
+			flags = appendFlags(flags, d.commit.Set, d.base)
+		}
+	}
+	return flags
+}
+
+// basis lists the revisions of the items that the new definitions use. These items may not be protected yet.
+func (d *draft) basis() string {
+	var used []eval.Name
+	for _, item := range d.written {
+		used = append(used, item.Uses()...)
+	}
+	var b strings.Builder
+	reachable(used, func(name eval.Name) []eval.Name {
+		item := d.base.Get(name)
+		if item == nil {
+			return nil
+		}
+		fmt.Fprintln(&b, storedName(name), item.Revision)
+		return item.Uses()
+	})
+	return b.String()
+}
+
+// reachable returns the names in queue and all that next leads to, each once.
+func reachable(queue []eval.Name, next func(eval.Name) []eval.Name) (found []eval.Name) {
+	for seen := make(map[eval.Name]bool); len(queue) > 0; queue = queue[1:] {
+		if name := queue[0]; !seen[name] {
+			seen[name], found, queue = true, append(found, name), append(queue, next(name)...)
+		}
+	}
+	return found
+}
+
+func appendFlags(names []string, id string, set *eval.Set) []string {
+	for flag := range set.All(eval.Flag, "") {
+		names = append(names, id+"/"+flag.Key)
+	}
+	return names
+}
+
+// describeSplit returns one plan for all the commits of SetSplit.
+func (s *Store) describeSplit(ctx context.Context, q *pb.SetSplitRequest) (*change.Plan, error) {
+	template := ID{Project: q.Project}
+	if _, err := s.Current(ctx, template); err != nil {
+		return nil, err
+	}
+	var flags []string
+	p := &change.Plan{Kind: change.Flag, Affects: func() []string { return flags }}
+	for _, id := range append([]ID{template}, s.IDs()...) {
+		if set := s.replica(id).set; id.Project == q.Project && splitOf(set) != q.Split {
+			flags = appendFlags(flags, id.String(), set)
+			p.Edits = append(p.Edits, change.Edit{
+				Noun: string(eval.Settings), Name: id.String(),
+				Before: change.JSON(settings{Split: splitOf(set)}), After: change.JSON(settings{Split: q.Split}),
+			})
+		}
+	}
+	return p, nil
+}

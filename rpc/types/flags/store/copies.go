@@ -1,0 +1,130 @@
+package store
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc/peer"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/tenant"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+const (
+	// topicCopy asks a node for the NodeCopy of a set.
+	topicCopy    = "flags/copy"
+	copyPatience = 400 * time.Millisecond
+
+	// A node lists this many watches of a set.
+	listedOpen, listedEnded = 20, 10
+	// It remembers ended watches, because an SDK that cannot connect again keeps its last rules.
+	keptEnded = 1024
+	endedAge  = 24 * time.Hour
+)
+
+// watches are the streams of all sets on a node.
+type watches struct {
+	mu    sync.Mutex
+	open  map[*watch]bool
+	ended []*watch // oldest first
+}
+
+type watch struct {
+	id                        ID
+	client, address, protocol string
+	started, ended            *timestamppb.Timestamp
+	revision                  atomic.Uint32
+}
+
+// Track makes ListCopies list a stream. The caller calls sent with each revision that it has sent, and at last end.
+func (s *Store) Track(ctx context.Context, id ID, protocol string) (sent func(revision uint32), end func()) {
+	w, all := &watch{id: id, protocol: protocol, started: timestamppb.Now()}, &s.watches
+	if p := access.From(ctx); p != nil {
+		w.client = p.Name
+	}
+	if p, ok := peer.FromContext(ctx); ok && p.Addr != nil {
+		w.address = p.Addr.String()
+	}
+	all.mu.Lock()
+	defer all.mu.Unlock()
+	all.open[w] = true
+	return w.revision.Store, func() {
+		all.mu.Lock()
+		defer all.mu.Unlock()
+		delete(all.open, w)
+		w.ended = timestamppb.Now()
+		all.ended = append(all.ended[max(len(all.ended)+1-keptEnded, 0):], w)
+	}
+}
+
+func (w *watch) describe() *pb.Watcher {
+	return &pb.Watcher{Client: w.client, Address: w.address, Protocol: w.protocol, Revision: w.revision.Load(), StartedAt: w.started, EndedAt: w.ended}
+}
+
+func (all *watches) of(id ID) (open, ended []*pb.Watcher) {
+	all.mu.Lock()
+	defer all.mu.Unlock()
+	for w := range all.open {
+		if w.id == id {
+			open = append(open, w.describe())
+		}
+	}
+	for _, w := range slices.Backward(all.ended) {
+		if w.id == id && len(ended) < listedEnded && time.Since(w.ended.AsTime()) < endedAge {
+			ended = append(ended, w.describe())
+		}
+	}
+	return open, ended
+}
+
+func (s *Store) describeCopy(set []byte) ([]byte, error) {
+	id := idOf(string(set))
+	open, ended := s.watches.of(id)
+	slices.SortFunc(open, func(a, b *pb.Watcher) int {
+		return cmp.Or(cmp.Compare(a.Revision, b.Revision), b.StartedAt.AsTime().Compare(a.StartedAt.AsTime()), cmp.Compare(a.Address, b.Address))
+	})
+	_, led := s.node.CatalogStatus()
+	c := &pb.NodeCopy{Revision: s.replica(id).set.Revision(), Isolated: !led, Watching: uint32(len(open))}
+	c.Watchers = slices.Concat(open[:min(len(open), listedOpen)], ended)
+	return c.MarshalVT()
+}
+
+// ListCopies asks all nodes for their revision of a set and for its watchers. It needs no leader.
+func (s *Store) ListCopies(ctx context.Context, q *pb.ListCopiesRequest) (*pb.ListCopiesResponse, error) {
+	id, err := ParseID(q.Project, q.Env)
+	if err != nil {
+		return nil, err
+	}
+	t := s.node.Topology()
+	if t == nil {
+		return nil, serve.ErrNoTopology
+	}
+	ctx, cancel := context.WithTimeout(ctx, copyPatience)
+	defer cancel()
+	answers, r := s.node.Gather(ctx, topicCopy, []byte(id.String())), &pb.ListCopiesResponse{}
+	for i := range t.Nodes {
+		n := &t.Nodes[i]
+		c := &pb.NodeCopy{Node: n.Name}
+		if answer, ok := answers[n.ID]; ok && c.UnmarshalVT(answer) == nil {
+			r.Nodes, r.Revision = append(r.Nodes, c), max(r.Revision, c.Revision)
+		} else if n.State != catalog.Removed {
+			r.Silent = append(r.Silent, n.Name)
+		}
+		if !tenant.From(ctx, access.Write, access.Flags).Has(id.String()) { // keys that only read are often shipped in apps
+			for _, w := range c.Watchers {
+				w.Client, w.Address = "", ""
+			}
+		}
+	}
+	slices.SortFunc(r.Nodes, func(a, b *pb.NodeCopy) int { return cmp.Compare(a.Node, b.Node) })
+	slices.Sort(r.Silent)
+	return r, nil
+}

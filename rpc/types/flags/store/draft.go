@@ -1,0 +1,141 @@
+package store
+
+import (
+	"cmp"
+	"errors"
+	"slices"
+	"strings"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// draft collects the edits of a write against one revision of a set. Each item may be edited once.
+type draft struct {
+	base *eval.Set
+	// settings belong to the set; a new set gets them from its project. They may be nil.
+	settings *eval.Item
+	commit   *pb.Commit
+	written  []*eval.Item
+	removed  []eval.Name
+}
+
+// prepare plans and validates a write against the node's copy.
+func (s *Store) prepare(w write) (*draft, error) {
+	base, settings := s.replica(w.id).set, eval.Name{Kind: eval.Settings}
+	c := &pb.Commit{Set: w.id.String(), Base: base.Revision()}
+	d := &draft{base: base, settings: base.Get(settings), commit: c}
+	if c.Base == 0 {
+		template := s.replica(w.id.template()).set
+		d.settings, c.Parent, c.ParentRevision = template.Get(settings), w.id.template().String(), template.Revision()
+	}
+	if err := w.plan(d); err != nil {
+		return nil, err
+	}
+	if c.Isolation == pb.Isolation_ISOLATION_KILL {
+		return d, nil
+	}
+	if d.settings != nil && len(c.Edits) > 0 && !slices.ContainsFunc(d.written, func(i *eval.Item) bool { return i.Name == settings }) {
+		d.put(d.settings, "", "")
+	}
+	slices.SortFunc(c.Edits, func(a, b *pb.Edit) int { return strings.Compare(a.Item, b.Item) })
+	changed := make([]eval.Name, len(c.Edits))
+	for i, e := range c.Edits {
+		changed[i] = nameOf(e.Item)
+	}
+	next := base.With(c.Base+1, d.written, d.removed)
+	if err := s.checkMemory(next.Memory() - base.Memory()); err != nil {
+		return nil, err
+	}
+	err := next.Check(changed)
+	if e, ok := errors.AsType[*eval.Error](err); ok {
+		w.locate(e)
+	}
+	return d, invalid(err)
+}
+
+// checkMemory refuses growth that could leave all nodes without the memory to start. It uses the node's copy, so
+// concurrent writes can exceed the limit by their own size.
+func (s *Store) checkMemory(growth int64) error {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	if growth > 0 && s.memory+growth > maxMemory {
+		return fsm.Errorf(fsm.Exhausted, "the flags and segments of the cluster would need more than %d bytes of memory: delete or simplify some", maxMemory)
+	}
+	return nil
+}
+
+// locate gives an error its line, if it is in the text of the request.
+func (w write) locate(e *eval.Error) {
+	switch q := w.request.(type) {
+	case *pb.ApplyRequest:
+		e.LocateInDocument([]byte(q.Document))
+	case *pb.PutRequest:
+		if e.Name == w.name {
+			e.Locate([]byte(q.Definition))
+		}
+	}
+}
+
+// invalid turns an error of package eval into one of the API.
+func invalid(err error) error {
+	if err == nil {
+		return nil
+	}
+	return serve.Invalidf("%v", err)
+}
+
+// expect checks the condition of a compare-and-set, if there is one.
+func (d *draft) expect(name eval.Name, want *uint32) error {
+	item := d.base.Get(name)
+	switch {
+	case want == nil, item == nil && *want == 0, item != nil && item.Revision == *want:
+		return nil
+	case item == nil:
+		return fsm.Errorf(fsm.Conflict, "%s %q does not exist in %s, but revision %d was expected", name.Kind, name.Key, d.commit.Set, *want)
+	}
+	return fsm.Errorf(fsm.Conflict, "%s %q has revision %d, not %d: read it again", name.Kind, name.Key, item.Revision, *want)
+}
+
+// existing returns an item that must exist, and checks its revision.
+func (d *draft) existing(name eval.Name, want *uint32) (*eval.Item, error) {
+	item := d.base.Get(name)
+	if item == nil {
+		return nil, notFound(idOf(d.commit.Set), name)
+	}
+	return item, d.expect(name, want)
+}
+
+// put writes a definition, unless the item has it already. The default action is create or update. An existing item
+// keeps its kill: the argument killed only applies to a new one.
+func (d *draft) put(definition *eval.Item, action, killed string) {
+	if old := d.base.Get(definition.Name); old != nil {
+		if old.JSON == definition.JSON {
+			return
+		}
+		action, killed = cmp.Or(action, "update"), old.Killed
+		d.touch(old)
+	}
+	item := *definition
+	item.Revision, item.Killed = d.base.Revision()+1, killed
+	d.touch(&item)
+	d.written = append(d.written, &item)
+	d.commit.Edits = append(d.commit.Edits, &pb.Edit{
+		Item: storedName(item.Name), Definition: item.JSON, KilledVariant: killed, Action: cmp.Or(action, "create"),
+	})
+}
+
+func (d *draft) remove(item *eval.Item) {
+	d.touch(item)
+	d.removed = append(d.removed, item.Name)
+	d.commit.Edits = append(d.commit.Edits, &pb.Edit{Item: storedName(item.Name), Action: "delete"})
+}
+
+// touch makes the commit depend on the whole set if an item has references or is referred to.
+func (d *draft) touch(item *eval.Item) {
+	if d.commit.Isolation != pb.Isolation_ISOLATION_SET && (len(item.Uses()) > 0 || len(d.base.Users(item.Name)) > 0) {
+		d.commit.Isolation = pb.Isolation_ISOLATION_SET
+	}
+}

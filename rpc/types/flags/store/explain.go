@@ -1,0 +1,92 @@
+package store
+
+import (
+	"cmp"
+	"context"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// maxExplained limits the work for a page of ExplainAll to the steps that a bulk evaluation may take.
+const maxExplained = 100
+
+// trial is a set with a context and a time.
+type trial struct {
+	set        *eval.Set
+	attributes map[string]any
+	at         time.Time
+}
+
+func (s *Store) newTrial(ctx context.Context, id ID, attributes string, at *timestamppb.Timestamp) (t trial, err error) {
+	if t.attributes, err = eval.ParseContext([]byte(attributes)); err != nil {
+		return t, serve.Invalidf("context: %v", err)
+	}
+	if t.at = s.Now(); at != nil {
+		if !at.IsValid() {
+			return t, serve.Invalidf("at is not a time between the years 1 and 9999")
+		}
+		t.at = at.AsTime()
+	}
+	t.set, err = s.Current(ctx, id)
+	return t, err
+}
+
+func (t trial) explain(key string) *pb.ExplainResponse {
+	r, trace := t.set.Trace(key, t.attributes, t.at)
+	return &pb.ExplainResponse{
+		Key: key, Variant: r.Variant, Value: r.JSON, Reason: r.Reason, ErrorCode: r.ErrorCode, Revision: t.set.Revision(),
+		Steps: trace.Lines, DecidedBy: trace.Cause, Position: uint32(trace.Position),
+	}
+}
+
+// Explain evaluates a flag and lists the steps that led to the result.
+func (s *Store) Explain(ctx context.Context, q *pb.ExplainRequest) (*pb.ExplainResponse, error) {
+	id, name, err := address(q, eval.Flag)
+	if err != nil {
+		return nil, err
+	}
+	t, err := s.newTrial(ctx, id, q.Context, q.At)
+	if err != nil {
+		return nil, err
+	}
+	if t.set.Get(name) == nil {
+		return nil, notFound(id, name)
+	}
+	return t.explain(name.Key), nil
+}
+
+// ExplainAll evaluates a page of flags.
+func (s *Store) ExplainAll(ctx context.Context, q *pb.ExplainAllRequest) (*pb.ExplainAllResponse, error) {
+	id, idErr := ParseID(q.Project, q.Env)
+	size, after, pageErr := parsePage(q.PageSize, q.PageToken)
+	matches, filterErr := filter(&pb.ListRequest{Text: q.Text}, eval.Flag)
+	if err := cmp.Or(idErr, pageErr, filterErr); err != nil {
+		return nil, err
+	}
+	t, err := s.newTrial(ctx, id, q.Context, q.At)
+	if err != nil {
+		return nil, err
+	}
+	r, bytes := &pb.ExplainAllResponse{}, 0
+	for flag := range t.set.All(eval.Flag, after) {
+		if !matches(flag) {
+			continue
+		}
+		if err := ctx.Err(); err != nil {
+			return nil, err
+		}
+		if n := len(r.Results); n == min(size, maxExplained) || bytes > serve.MaxPageBytes {
+			r.NextPageToken = pageToken(r.Results[n-1].Key)
+			break
+		}
+		result := t.explain(flag.Key)
+		result.Steps = nil
+		r.Results, bytes = append(r.Results, result), bytes+result.SizeVT()
+	}
+	return r, nil
+}

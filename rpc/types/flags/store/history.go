@@ -1,0 +1,136 @@
+package store
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"strconv"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/flags"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
+	"github.com/holdfastdb/holdfast/rpc/security/change"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// History lists the changes of a flag or segment, newest first.
+func (s *Store) History(ctx context.Context, q *pb.HistoryRequest, kind eval.Kind) (*pb.HistoryResponse, error) {
+	id, name, err := address(q, kind)
+	size, position, pageErr := parsePage(q.PageSize, q.PageToken)
+	if err := cmp.Or(err, pageErr); err != nil {
+		return nil, err
+	}
+	from, err := strconv.ParseUint(cmp.Or(position, "0"), 10, 32)
+	if err != nil {
+		return nil, errPageToken
+	}
+	set, err := s.Current(ctx, id)
+	if err != nil {
+		return nil, err
+	}
+	rows, done := s.view()
+	defer done()
+	v, err := flags.VersionAt(rows, id.String(), storedName(name), cmp.Or(uint32(from), set.Revision()))
+	if err != nil || v == nil && from == 0 {
+		return nil, cmp.Or(err, notFound(id, name))
+	}
+	var list changeList
+	for room := true; v != nil && room && len(list.changes) < size; {
+		before, err := flags.VersionAt(rows, id.String(), storedName(name), v.Revision-1)
+		if err := cmp.Or(err, ctx.Err()); err != nil {
+			return nil, err
+		}
+		room, v = list.add(describe(name, before, v)), before
+	}
+	r := &pb.HistoryResponse{Changes: list.changes}
+	if v != nil {
+		r.NextPageToken = pageToken(strconv.FormatUint(uint64(v.Revision), 10))
+	}
+	return r, nil
+}
+
+// Changes returns the changes of a set after a revision, oldest first, as far as the history has them. It stops at the
+// end of the revision in which it reaches limit changes.
+func (s *Store) Changes(id ID, after uint32, limit int) (changes []*pb.Change, err error) {
+	last := s.replica(id).set.Revision()
+	if after >= last {
+		return nil, nil
+	}
+	rows, done := s.view()
+	defer done()
+	err = eachChange(rows, id, after, last, func(c *pb.Change) bool {
+		if n := len(changes); n >= max(limit, 1) && changes[n-1].Revision != c.Revision {
+			return false
+		}
+		changes = append(changes, c)
+		return true
+	})
+	return changes, err
+}
+
+// LastRevisionBefore returns the highest revision among the items that were written before a time, or 0. It reads few
+// rows, because times grow with revisions.
+func (s *Store) LastRevisionBefore(id ID, items []*eval.Item, t time.Time) (revision uint32, _ error) {
+	items = slices.SortedFunc(slices.Values(items), func(a, b *eval.Item) int { return cmp.Compare(a.Revision, b.Revision) })
+	rows, done := s.view()
+	defer done()
+	for len(items) > 0 {
+		i := len(items) / 2
+		switch v, err := flags.VersionAt(rows, id.String(), storedName(items[i].Name), items[i].Revision); {
+		case err != nil:
+			return 0, err
+		case v != nil && v.Updated < t.UnixMilli():
+			revision, items = items[i].Revision, items[i+1:]
+		default:
+			items = items[:i]
+		}
+	}
+	return revision, nil
+}
+
+// eachChange calls f for the changes in the revisions from after+1 to last, until f returns false.
+func eachChange(rows *fsm.View, id ID, after, last uint32, f func(*pb.Change) bool) error {
+	var failed error
+	err := flags.Log(rows, id.String(), after, func(revision uint32, item string) bool {
+		if revision > last {
+			return false
+		}
+		v, err := flags.VersionAt(rows, id.String(), item, revision)
+		before, beforeErr := flags.VersionAt(rows, id.String(), item, revision-1)
+		failed = cmp.Or(err, beforeErr)
+		return failed == nil && f(describe(nameOf(item), before, v))
+	})
+	return cmp.Or(err, failed)
+}
+
+// describe returns the change between two versions. before is nil for the oldest one in the history.
+func describe(name eval.Name, before, v *pb.Version) *pb.Change {
+	found := change.Diff(before.GetDefinition(), v.Definition)
+	if old := before.GetKilledVariant(); old != v.KilledVariant {
+		found = append(found, change.Diff(killState(old), killState(v.KilledVariant))...)
+	}
+	var d []*pb.Difference
+	for _, x := range found {
+		d = append(d, &pb.Difference{Path: x.Path, Before: x.Before, After: x.After})
+	}
+	return &pb.Change{
+		Kind: string(name.Kind), Key: name.Key, Revision: v.Revision, Action: v.Action, Actor: v.Actor, Reason: v.Reason,
+		At: serve.Timestamp(fsm.Time(v.Updated)), Differences: d,
+	}
+}
+
+// changeList collects the changes for one response.
+type changeList struct {
+	changes []*pb.Change
+	bytes   int
+}
+
+// add appends a change and reports whether there is room for more.
+func (l *changeList) add(c *pb.Change) bool {
+	const most = 1000
+	l.changes = append(l.changes, c)
+	l.bytes += c.SizeVT()
+	return len(l.changes) < most && l.bytes < serve.MaxPageBytes
+}

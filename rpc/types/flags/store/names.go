@@ -1,0 +1,38 @@
+package store
+
+import (
+	"cmp"
+	"context"
+	"strings"
+
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/tenant"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// setRequest is a request for one set.
+type setRequest[Q any] interface {
+	*Q
+	GetProject() string
+	GetEnv() string
+}
+
+// On returns an operation that needs its role only for the set of the request.
+func On[Q any, P setRequest[Q]](o serve.Op) serve.Op {
+	return serve.On(o, func(q *Q) string { return NameOf(P(q).GetProject(), P(q).GetEnv()) })
+}
+
+// NameOf returns the name of a set in grants. It does not validate its arguments.
+func NameOf(project, env string) string { return ID{project, cmp.Or(env, "default")}.String() }
+
+// SelectorOf returns the given selector. If that is empty and the caller may read exactly one set, it selects that set.
+func SelectorOf(ctx context.Context, given string) string {
+	if given != "" {
+		return given
+	}
+	own := tenant.From(ctx, access.Read, access.Flags).Patterns()
+	if len(own) != 1 || strings.HasSuffix(own[0], "*") {
+		return ""
+	}
+	return idOf(own[0]).Selector()
+}

@@ -1,0 +1,208 @@
+package store
+
+import (
+	"cmp"
+	"context"
+	"encoding/base64"
+	"slices"
+	"strings"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/flags"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/tenant"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// Item returns an item of the node's copy, or a NotFound error.
+func (s *Store) Item(id ID, name eval.Name) (*pb.Item, error) {
+	item := s.replica(id).set.Get(name)
+	if item == nil {
+		return nil, notFound(id, name)
+	}
+	rows, done := s.view()
+	defer done()
+	return withTimes(rows, id, item)
+}
+
+func withTimes(rows *fsm.View, id ID, item *eval.Item) (*pb.Item, error) {
+	v, err := flags.VersionAt(rows, id.String(), storedName(item.Name), item.Revision)
+	if err != nil {
+		return nil, err
+	}
+	r := withoutTimes(item)
+	r.CreatedAt, r.UpdatedAt = serve.Timestamp(fsm.Time(v.GetCreated())), serve.Timestamp(fsm.Time(v.GetUpdated()))
+	r.UpdatedBy = v.GetActor()
+	return r, nil
+}
+
+// Get returns a flag or segment.
+func (s *Store) Get(ctx context.Context, q *pb.GetRequest, kind eval.Kind) (*pb.Item, error) {
+	id, name, err := address(q, kind)
+	if err != nil {
+		return nil, err
+	}
+	if _, err := s.Current(ctx, id); err != nil {
+		return nil, err
+	}
+	if q.AtRevision == 0 {
+		return s.Item(id, name)
+	}
+	rows, done := s.view()
+	defer done()
+	v, err := flags.VersionAt(rows, id.String(), storedName(name), q.AtRevision)
+	if err != nil || v.GetDefinition() == "" {
+		return nil, cmp.Or(err, notInHistory(name, q.AtRevision))
+	}
+	return itemOf(name, v), nil
+}
+
+func notInHistory(name eval.Name, revision uint32) error {
+	return fsm.Errorf(fsm.NotFound, "the history of %s %q has no definition at revision %d", name.Kind, name.Key, revision)
+}
+
+func itemOf(name eval.Name, v *pb.Version) *pb.Item {
+	return &pb.Item{
+		Kind: string(name.Kind), Key: name.Key, Definition: v.Definition, Revision: v.Revision, KilledVariant: v.KilledVariant,
+		CreatedAt: serve.Timestamp(fsm.Time(v.Created)), UpdatedAt: serve.Timestamp(fsm.Time(v.Updated)), UpdatedBy: v.Actor,
+	}
+}
+
+var errPageToken = serve.Invalidf("page_token is not valid: use next_page_token of the previous page")
+
+func pageToken(position string) string { return base64.RawURLEncoding.EncodeToString([]byte(position)) }
+
+func parsePage(asked uint32, token string) (size int, position string, err error) {
+	text, err := base64.RawURLEncoding.DecodeString(token)
+	if err != nil {
+		return 0, "", errPageToken
+	}
+	size, err = serve.PageSize(asked)
+	return size, string(text), err
+}
+
+// List lists flags or segments by key.
+func (s *Store) List(ctx context.Context, q *pb.ListRequest, kind eval.Kind) (*pb.ListResponse, error) {
+	id, idErr := ParseID(q.Project, q.Env)
+	size, after, pageErr := parsePage(q.PageSize, q.PageToken)
+	matches, filterErr := filter(q, kind)
+	if err := cmp.Or(idErr, pageErr, filterErr); err != nil {
+		return nil, err
+	}
+	set, err := s.Current(ctx, id)
+	if err != nil {
+		return nil, err
+	}
+	r := &pb.ListResponse{Revision: set.Revision()}
+	if q.Text == "" && q.Owner == "" && q.State == "" && q.Segment == "" {
+		r.Total = new(uint32(set.Len(kind)))
+	}
+	rows, done := s.view()
+	defer done()
+	bytes := 0
+	for item := range set.All(kind, after) {
+		if !matches(item) {
+			continue
+		}
+		if bytes += len(item.JSON); len(r.Items) == size || bytes > serve.MaxPageBytes && len(r.Items) > 0 {
+			r.NextPageToken = pageToken(r.Items[len(r.Items)-1].Key)
+			break
+		}
+		shown, err := withTimes(rows, id, item)
+		if err != nil {
+			return nil, err
+		}
+		r.Items = append(r.Items, shown)
+	}
+	return r, nil
+}
+
+func filter(q *pb.ListRequest, kind eval.Kind) (func(*eval.Item) bool, error) {
+	text, state := strings.ToLower(q.Text), strings.ToLower(q.State)
+	if state != "" && (kind != eval.Flag || !slices.Contains([]string{"enabled", "disabled", "killed"}, state)) {
+		return nil, serve.Invalidf("state %.40q: flags are enabled, disabled or killed, and segments have no state", q.State)
+	}
+	return func(i *eval.Item) bool {
+		return (state == "" || state == stateOf(i)) && (q.Owner == "" || slices.Contains(i.Owners(), q.Owner)) &&
+			(q.Segment == "" || slices.Contains(i.Uses(), eval.Name{Kind: eval.Segment, Key: q.Segment})) &&
+			(strings.Contains(strings.ToLower(i.Key), text) || strings.Contains(strings.ToLower(i.Description()), text))
+	}, cmp.Or(serve.CheckText("text", q.Text), serve.CheckText("owner", q.Owner))
+}
+
+func stateOf(flag *eval.Item) string {
+	switch {
+	case flag.Killed != "":
+		return "killed"
+	case flag.Enabled():
+		return "enabled"
+	}
+	return "disabled"
+}
+
+// ListSets lists sets by project and environment.
+func (s *Store) ListSets(ctx context.Context, q *pb.ListSetsRequest) (*pb.ListSetsResponse, error) {
+	size, after, err := parsePage(q.PageSize, q.PageToken)
+	if err == nil && q.Project != "" {
+		err = checkName("project", q.Project)
+	}
+	if err := cmp.Or(err, serve.CheckText("text", q.Text)); err != nil {
+		return nil, err
+	}
+	if _, err := s.catchUp(ctx, &pb.HeadQuery{}); err != nil {
+		return nil, err
+	}
+	return s.listSets(ctx, q.Project, strings.ToLower(q.Text), idOf(after), size), nil
+}
+
+// mentions reports whether the name of a set, or one of its keys, contains a text in lower case.
+func (s *Store) mentions(id ID, text string) bool {
+	if strings.Contains(strings.ToLower(id.String()), text) {
+		return true
+	}
+	for _, kind := range []eval.Kind{eval.Flag, eval.Segment} {
+		for item := range s.replica(id).set.All(kind, "") {
+			if strings.Contains(strings.ToLower(item.Key), text) {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+func (s *Store) listSets(ctx context.Context, project, text string, after ID, size int) *pb.ListSetsResponse {
+	own := tenant.From(ctx, access.Read, access.Flags)
+	ids := slices.DeleteFunc(s.IDs(), func(id ID) bool {
+		return project != "" && id.Project != project || !own.Has(id.String()) || !s.mentions(id, text)
+	})
+	r := &pb.ListSetsResponse{Total: uint32(len(ids))}
+	if ids = slices.DeleteFunc(ids, func(id ID) bool { return id.compare(after) <= 0 }); len(ids) > size {
+		ids, r.NextPageToken = ids[:size], pageToken(ids[size-1].String())
+	}
+	for _, id := range ids {
+		set := s.replica(id).set
+		r.Sets = append(r.Sets, &pb.FlagSet{
+			Project: id.Project, Env: id.Env, Revision: set.Revision(), Split: splitOf(set),
+			Flags: uint32(set.Len(eval.Flag)), Segments: uint32(set.Len(eval.Segment)),
+		})
+	}
+	return r
+}
+
+// Export returns a set as a document.
+func (s *Store) Export(ctx context.Context, q *pb.ExportRequest) (*pb.ExportResponse, error) {
+	id, err := ParseID(q.Project, q.Env)
+	if err != nil {
+		return nil, err
+	}
+	set, err := s.Current(ctx, id)
+	if err != nil {
+		return nil, err
+	}
+	if !q.Flagd {
+		return &pb.ExportResponse{Document: string(set.Document()), Revision: set.Revision()}, nil
+	}
+	document, leftOut := set.Flagd()
+	return &pb.ExportResponse{Document: string(document), Revision: set.Revision(), LeftOut: leftOut}, nil
+}

@@ -1,0 +1,91 @@
+package store
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
+	"github.com/holdfastdb/holdfast/rpc/security/change"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+const (
+	defaultSplit = "flagd-0.19"
+	olderSplit   = "flagd-0.15"
+)
+
+// settings is the definition of the item of kind eval.Settings.
+type settings struct {
+	Split    string          `json:"split,omitempty"`
+	Metadata json.RawMessage `json:"metadata,omitempty"`
+}
+
+func settingsOf(item *eval.Item) (s settings) {
+	if item != nil {
+		_ = json.Unmarshal([]byte(item.JSON), &s) // package eval has validated it
+	}
+	return s
+}
+
+// configure changes the settings that next has. Even prune keeps the split, because a change of it moves most users to
+// another variant.
+func (d *draft) configure(next settings, prune bool) error {
+	old := settingsOf(d.settings)
+	next.Split = cmp.Or(next.Split, old.Split)
+	if next.Metadata == nil && !prune {
+		next.Metadata = old.Metadata
+	}
+	if cmp.Or(next.Split, defaultSplit) == cmp.Or(old.Split, defaultSplit) && bytes.Equal(next.Metadata, old.Metadata) {
+		return nil
+	}
+	text, err := json.Marshal(next)
+	if err != nil {
+		return err
+	}
+	item, err := eval.Parse(eval.Name{Kind: eval.Settings}, text)
+	if err == nil {
+		d.put(item, "", "")
+	}
+	return invalid(err)
+}
+
+// SetSplit chooses the split of a project. Its environments change one by one, so a call that fails has to be repeated.
+func (s *Store) SetSplit(ctx context.Context, q *pb.SetSplitRequest) (*pb.ListSetsResponse, error) {
+	if err := checkName("project", q.Project); err != nil {
+		return nil, err
+	}
+	if q.Split != defaultSplit && q.Split != olderSplit {
+		return nil, serve.Invalidf("split %.40q: use %s or %s", q.Split, defaultSplit, olderSplit)
+	}
+	if err := change.Announce(ctx, func() (*change.Plan, error) { return s.describeSplit(ctx, q) }); err != nil {
+		return nil, err
+	}
+	ctx = change.WithReview(ctx, nil)
+	// The template comes first. From then on, no environment is created with the previous split.
+	template := ID{Project: q.Project}
+	w := write{id: template, request: q, plan: func(d *draft) error { return d.configure(settings{Split: q.Split}, false) }}
+	if _, err := execute(ctx, s, w, changesAnswer); err != nil {
+		return nil, err
+	}
+	w.plan = func(d *draft) error { // follows the template, so that concurrent calls agree
+		set := s.replica(template).set
+		d.commit.Parent, d.commit.ParentRevision = template.String(), set.Revision()
+		return d.configure(settings{Split: splitOf(set)}, false)
+	}
+	for _, w.id = range s.IDs() {
+		if w.id.Project != q.Project {
+			continue
+		}
+		if _, err := execute(ctx, s, w, changesAnswer); err != nil {
+			return nil, serve.Errorf(serve.OutcomeUnknown, "the split of %s may be unchanged: repeat the request: %v", w.id, err)
+		}
+	}
+	return s.listSets(ctx, q.Project, "", ID{}, maxSets), nil
+}
+
+func splitOf(set *eval.Set) string {
+	return cmp.Or(settingsOf(set.Get(eval.Name{Kind: eval.Settings})).Split, defaultSplit)
+}

@@ -1,0 +1,318 @@
+// Package store keeps a node's compiled copy of all flag sets, and reads and writes them.
+//
+// Methods with a context are linearizable and need the catalog's leader. The others only use the node's copy.
+package store
+
+import (
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/flags"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+const (
+	// topicAwait asks a node to answer when its copy has a sequence number.
+	topicAwait = "flags/await"
+	// catchUpTime is how long writers and watchers wait for a node that is behind.
+	catchUpTime = 2 * time.Second
+	// joinPoll is how often a joining node checks whether it has the whole catalog.
+	joinPoll = 20 * time.Millisecond
+	// maxJitter is the largest step back of the node's time, in milliseconds, that is not taken for a correction.
+	maxJitter = 1000
+)
+
+// Store has the flag sets of a node. It is safe for concurrent use.
+type Store struct {
+	node    serve.Node
+	log     *slog.Logger
+	closing <-chan struct{}
+	stop    func()
+	metrics metrics
+	watches watches
+	now     atomic.Int64
+	ready   atomic.Bool
+	// retrying has locks, by the hash of a set, with which writers that lost a race queue up.
+	retrying [64]chan struct{}
+
+	mu       sync.RWMutex
+	sets     map[ID]*replica
+	missing  *replica // stands for all sets that do not exist
+	memory   int64    // of all sets
+	totals   *pb.CatalogRow
+	advanced chan struct{} // closed when totals is replaced
+}
+
+// replica is one revision of a set. It is immutable.
+type replica struct {
+	set     *eval.Set
+	changed chan struct{} // closed when the replica is replaced
+	// delta has the changes since revision from, for all watchers that are up to date. from is 0 if there is no delta.
+	delta []*pb.Item
+	from  uint32
+}
+
+// Open loads the node's copy, and keeps it current until Close is called.
+func Open(env serve.Env) (*Store, error) {
+	s := &Store{
+		node: env.Node, log: env.Log, closing: env.Closing, metrics: newMetrics(), sets: make(map[ID]*replica),
+		missing: &replica{changed: make(chan struct{})}, advanced: make(chan struct{}), watches: watches{open: make(map[*watch]bool)},
+	}
+	for i := range s.retrying {
+		s.retrying[i] = make(chan struct{}, 1)
+	}
+	news := make(chan struct{}, 1)
+	unwatch := s.node.WatchCatalog(func() {
+		select {
+		case news <- struct{}{}:
+		default:
+		}
+	})
+	if err := s.refresh(); err != nil {
+		unwatch()
+		return nil, fmt.Errorf("load the feature flags: %w", err)
+	}
+	ctx, cancel := context.WithCancel(context.Background())
+	var work sync.WaitGroup
+	work.Go(func() { s.follow(ctx, news) })
+	s.stop = func() {
+		unwatch()
+		cancel()
+		work.Wait()
+	}
+	s.node.HandleGather(topicCopy, s.describeCopy)
+	s.node.HandleGather(topicAwait, func(request []byte) ([]byte, error) {
+		sequence, n := binary.Uvarint(request)
+		if n <= 0 {
+			return nil, errors.New("malformed sequence number")
+		}
+		ctx, cancel := context.WithTimeout(ctx, catchUpTime)
+		defer cancel()
+		return nil, s.await(ctx, sequence)
+	})
+	return s, nil
+}
+
+// Close stops following the catalog.
+func (s *Store) Close() { s.stop() }
+
+// Set returns the node's copy of a set, and a channel that is closed at its next change. A set that does not exist is
+// nil, which is empty. Its channel is closed when any set is created.
+func (s *Store) Set(id ID) (set *eval.Set, changed <-chan struct{}) {
+	r := s.replica(id)
+	return r.set, r.changed
+}
+
+// Lookup checks the names of a set and returns the node's copy. It fails while the store is not Ready.
+func (s *Store) Lookup(project, env string) (ID, *eval.Set, error) {
+	id, err := ParseID(project, env)
+	if err == nil && !s.Ready() {
+		err = serve.Errorf(serve.Unavailable, "this node has no copy of the flags yet: try again")
+	}
+	return id, s.replica(id).set, err
+}
+
+func (s *Store) replica(id ID) *replica {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	if r := s.sets[id]; r != nil {
+		return r
+	}
+	return s.missing
+}
+
+// Ready reports whether the copy has at least everything that was written before the node joined its cluster. It is
+// false while flags are being restored.
+func (s *Store) Ready() bool { return s.ready.Load() }
+
+// Now returns the catalog's shard time. Between entries, it runs on with the time that most nodes agree on. It goes back
+// only when the node learns that its clock was ahead, and never to before the last entry.
+func (s *Store) Now() time.Time {
+	for {
+		last := s.now.Load() // first, so that a delayed caller cannot store an old time
+		now := int64(s.node.Now(serve.CatalogGroup))
+		if now <= last && last-now <= maxJitter {
+			return time.UnixMilli(last)
+		}
+		if s.now.CompareAndSwap(last, now) {
+			return time.UnixMilli(now)
+		}
+	}
+}
+
+// IDs lists the sets by project and environment.
+func (s *Store) IDs() []ID {
+	var ids []ID
+	s.mu.RLock()
+	for id := range s.sets {
+		if id != id.template() {
+			ids = append(ids, id)
+		}
+	}
+	s.mu.RUnlock()
+	slices.SortFunc(ids, ID.compare)
+	return ids
+}
+
+// Changed returns a channel that is closed at the next change of any set.
+func (s *Store) Changed() <-chan struct{} {
+	_, advanced := s.position()
+	return advanced
+}
+
+// position returns the totals of the copy, and a channel that is closed when they change.
+func (s *Store) position() (*pb.CatalogRow, <-chan struct{}) {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	return s.totals, s.advanced
+}
+
+// await waits until the copy has a sequence number.
+func (s *Store) await(ctx context.Context, sequence uint64) error {
+	for {
+		totals, advanced := s.position()
+		if totals.GetSequence() >= sequence {
+			return nil
+		}
+		select {
+		case <-advanced:
+		case <-ctx.Done():
+			return fmt.Errorf("wait for this node's copy of the flags: %w", ctx.Err())
+		}
+	}
+}
+
+// view returns the rows of the node's catalog, which may be ahead of the copy. The caller must call done.
+func (s *Store) view() (rows *fsm.View, done func()) {
+	v := s.node.CatalogView()
+	return fsm.NewView(v, flags.TypeID), func() { _ = v.Close() }
+}
+
+func (s *Store) follow(ctx context.Context, news <-chan struct{}) {
+	var err error
+	for {
+		var again <-chan time.Time
+		if err != nil {
+			again = time.After(time.Second)
+		} else if !s.Ready() {
+			again = time.After(joinPoll)
+		}
+		select {
+		case <-ctx.Done():
+			return
+		case <-news:
+		case <-again:
+		}
+		if err = s.refresh(); err != nil {
+			s.log.Error("cannot read the feature flags; the previous ones stay in use", "error", err)
+		}
+	}
+}
+
+// refresh brings the copy up to date with the node's catalog.
+func (s *Store) refresh() error {
+	complete, _ := s.node.CatalogStatus() // before the view, so that it is true of the view
+	view := s.node.CatalogView()
+	defer view.Close()
+	restore, err := fsm.ReadRestore(view)
+	if err != nil {
+		return err
+	}
+	if restore.Fences(flags.TypeID) {
+		s.ready.Store(false)
+		return nil
+	}
+	rows := fsm.NewView(view, flags.TypeID)
+	totals, err := flags.Totals(rows)
+	if err != nil {
+		return err
+	}
+	if old, _ := s.position(); totals.Sequence > old.GetSequence() {
+		names, err := flags.ChangedSets(rows, old.GetSequence())
+		if err != nil {
+			return err
+		}
+		loaded := make(map[ID]*replica, len(names))
+		for _, name := range names {
+			if loaded[idOf(name)], err = s.load(rows, idOf(name)); err != nil {
+				return err
+			}
+		}
+		// What the node has served must survive a crash: without a leader, it cannot apply its log again.
+		if err := s.node.SyncCatalog(); err != nil {
+			return err
+		}
+		s.publish(loaded, totals)
+	}
+	if complete {
+		s.ready.Store(true)
+	}
+	return nil
+}
+
+// load compiles the items of a set that have changed.
+func (s *Store) load(rows *fsm.View, id ID) (*replica, error) {
+	row, err := flags.Set(rows, id.String())
+	if err != nil {
+		return nil, err
+	}
+	old := s.replica(id).set
+	if old.Revision() < row.Forgotten {
+		old = nil
+	}
+	var put []*eval.Item
+	var names, remove []eval.Name
+	err = flags.Newest(rows, id.String(), old.Revision(), func(stored string, v *pb.Version) {
+		name := nameOf(stored)
+		names = append(names, name)
+		if v.Definition == "" {
+			remove = append(remove, name)
+			return
+		}
+		item, err := eval.Parse(name, []byte(v.Definition))
+		if err != nil { // one item must not stop the changes of all others, nor its own kill
+			s.log.Error("cannot compile a stored flag or segment; upgrade this node", "revision", v.Revision)
+			previous := s.replica(id).set.Get(name)
+			if previous == nil {
+				return
+			}
+			item = new(*previous)
+		}
+		item.Revision, item.Killed = v.Revision, v.KilledVariant
+		put = append(put, item)
+	})
+	if err != nil {
+		return nil, err
+	}
+	r := &replica{set: old.With(row.Revision, put, remove), changed: make(chan struct{}), from: old.Revision()}
+	if r.from > 0 {
+		r.delta = delta(r.set, r.from, names)
+	}
+	return r, nil
+}
+
+func (s *Store) publish(loaded map[ID]*replica, totals *pb.CatalogRow) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for id, r := range loaded {
+		old := s.sets[id]
+		if old == nil {
+			old, s.missing = s.missing, &replica{changed: make(chan struct{})}
+		}
+		s.sets[id] = r
+		s.memory += r.set.Memory() - old.set.Memory()
+		close(old.changed)
+	}
+	close(s.advanced)
+	s.totals, s.advanced = totals, make(chan struct{})
+}

@@ -1,0 +1,271 @@
+package store
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/flags"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// Put creates or replaces a flag or segment.
+func (s *Store) Put(ctx context.Context, q *pb.PutRequest, kind eval.Kind) (*pb.Item, error) {
+	id, name, err := address(q, kind)
+	if err != nil {
+		return nil, err
+	}
+	item, err := eval.Parse(name, []byte(q.Definition))
+	if err != nil {
+		return nil, invalid(err)
+	}
+	return execute(ctx, s, write{id, name, q, func(d *draft) error {
+		d.put(item, "", "")
+		return d.expect(name, q.Revision)
+	}}, itemAnswer)
+}
+
+// Delete deletes a flag or segment that is not in use.
+func (s *Store) Delete(ctx context.Context, q *pb.DeleteRequest, kind eval.Kind) (*pb.WriteResponse, error) {
+	id, name, err := address(q, kind)
+	if err != nil {
+		return nil, err
+	}
+	return execute(ctx, s, write{id, name, q, func(d *draft) error {
+		item, err := d.existing(name, q.Revision)
+		if err != nil {
+			return err
+		}
+		if users := d.base.Users(name); len(users) > 0 {
+			return fsm.Errorf(fsm.Conflict, "%s %q is used by %s: remove the references first", kind, name.Key, enumerate(users))
+		}
+		d.remove(item)
+		return nil
+	}}, changesAnswer)
+}
+
+// enumerate lists some names for an error message.
+func enumerate(names []eval.Name) string {
+	const most = 20
+	var parts []string
+	for _, n := range names[:min(len(names), most)] {
+		parts = append(parts, n.String())
+	}
+	if len(names) > most {
+		parts = append(parts, fmt.Sprintf("and %d more", len(names)-most))
+	}
+	return strings.Join(parts, ", ")
+}
+
+// Kill kills a flag or lifts its kill. action is recorded in the history; the default is kill or lift.
+func (s *Store) Kill(ctx context.Context, q *pb.KillRequest, action string) (*pb.Item, error) {
+	id, name, err := address(q, eval.Flag)
+	if err != nil {
+		return nil, err
+	}
+	if q.Lift && q.Variant != "" {
+		return nil, serve.Invalidf("lift and variant exclude each other: remove one of them")
+	}
+	return execute(ctx, s, write{id, name, q, func(d *draft) error {
+		item, err := d.existing(name, q.Revision)
+		if err != nil {
+			return err
+		}
+		edit := &pb.Edit{Item: storedName(name), Action: cmp.Or(action, "lift")}
+		if !q.Lift {
+			edit.KilledVariant, edit.Action = cmp.Or(q.Variant, item.OffVariant(), item.Killed), cmp.Or(action, "kill")
+			variants := strings.Join(item.Variants(), ", ")
+			if edit.KilledVariant == "" {
+				return serve.Invalidf("flag %q has no off variant: name the variant to serve, one of %.500s", name.Key, variants)
+			}
+			if !slices.Contains(item.Variants(), edit.KilledVariant) {
+				return serve.Invalidf("flag %q has no variant %.100q: use one of %.500s", name.Key, q.Variant, variants)
+			}
+		}
+		d.commit.Isolation = pb.Isolation_ISOLATION_KILL
+		if edit.KilledVariant != item.Killed {
+			d.commit.Edits = []*pb.Edit{edit}
+		}
+		return nil
+	}}, itemAnswer)
+}
+
+// Revert writes an earlier definition again. action is recorded in the history; the default is revert.
+func (s *Store) Revert(ctx context.Context, q *pb.RevertRequest, kind eval.Kind, action string) (*pb.Item, error) {
+	id, name, err := address(q, kind)
+	if err != nil {
+		return nil, err
+	}
+	return execute(ctx, s, write{id, name, q, func(d *draft) error {
+		if err := d.expect(name, q.Revision); err != nil {
+			return err
+		}
+		definition, killed, err := s.earlier(id, d.base, name, q.ToRevision)
+		if err != nil {
+			return err
+		}
+		item, err := eval.Parse(name, []byte(definition))
+		if err == nil {
+			d.put(item, cmp.Or(action, "revert"), killed)
+		}
+		return invalid(err)
+	}}, itemAnswer)
+}
+
+// earlier returns the definition that an item had at a revision or, for 0, its previous definition. killed is the last
+// kill state of the item, with which a deleted flag comes back.
+func (s *Store) earlier(id ID, set *eval.Set, name eval.Name, to uint32) (definition, killed string, err error) {
+	if to > set.Revision() {
+		return "", "", fsm.Errorf(fsm.NotFound, "%s has no revision %d: its newest is %d", id, to, set.Revision())
+	}
+	rows, done := s.view()
+	defer done()
+	at := func(revision uint32) (*pb.Version, error) {
+		return flags.VersionAt(rows, id.String(), storedName(name), revision)
+	}
+	current, err := at(set.Revision())
+	if err != nil || current == nil {
+		return "", "", cmp.Or(err, notFound(id, name))
+	}
+	v := current
+	for v != nil && (v.Definition == "" || v.Definition == current.Definition) {
+		if v, err = at(v.Revision - 1); err != nil {
+			return "", "", err
+		}
+	}
+	if current.Definition == "" {
+		killed = v.GetKilledVariant()
+	}
+	if to != 0 {
+		if v, err = at(to); err == nil && v.GetDefinition() == "" {
+			err = notInHistory(name, to)
+		}
+	} else if v == nil {
+		err = fsm.Errorf(fsm.NotFound, "the history of %s %q has no earlier definition", name.Kind, name.Key)
+	}
+	return v.GetDefinition(), killed, err
+}
+
+// Promote copies the definition of a flag to another environment.
+func (s *Store) Promote(ctx context.Context, q *pb.PromoteRequest) (*pb.WriteResponse, error) {
+	from, name, err := address(q, eval.Flag)
+	if err := cmp.Or(err, checkName("to_env", q.ToEnv)); err != nil {
+		return nil, err
+	}
+	to := ID{from.Project, q.ToEnv}
+	if to == from {
+		return nil, serve.Invalidf("env and to_env are both %q: name another environment", to.Env)
+	}
+	return s.change(ctx, q.DryRun, write{to, name, q, func(d *draft) error {
+		source := s.replica(from).set
+		item := source.Get(name)
+		if item == nil {
+			return notFound(from, name)
+		}
+		if missing := lacking(d.base, source, item); len(missing) > 0 {
+			return serve.Invalidf("%s lacks %s, which flag %q needs: first put the segments there, and promote the flags", to, enumerate(missing), name.Key)
+		}
+		d.put(item, "promote", "")
+		return d.expect(name, q.Revision)
+	}})
+}
+
+// lacking returns what has to be copied from source to target before an item can be.
+func lacking(target, source *eval.Set, item *eval.Item) (missing []eval.Name) {
+	seen := make(map[eval.Name]bool)
+	for queue := slices.Clone(item.Uses()); len(queue) > 0; queue = queue[1:] {
+		if name := queue[0]; !seen[name] && target.Get(name) == nil {
+			seen[name], missing = true, append(missing, name)
+			if used := source.Get(name); used != nil {
+				queue = append(queue, used.Uses()...)
+			}
+		}
+	}
+	return missing
+}
+
+// Apply writes the items of a document, all or none.
+func (s *Store) Apply(ctx context.Context, q *pb.ApplyRequest) (*pb.WriteResponse, error) {
+	id, err := ParseID(q.Project, q.Env)
+	if err != nil {
+		return nil, err
+	}
+	items, err := eval.ParseDocument([]byte(q.Document))
+	if err != nil {
+		return nil, invalid(err)
+	}
+	named := make(map[eval.Name]*eval.Item, len(items))
+	for _, item := range items {
+		named[item.Name] = item
+	}
+	return s.change(ctx, q.DryRun, write{id: id, request: q, plan: func(d *draft) error {
+		if q.Revision != nil && *q.Revision != d.base.Revision() {
+			return fsm.Errorf(fsm.Conflict, "%s has revision %d, not %d: read it again", id, d.base.Revision(), *q.Revision)
+		}
+		d.commit.Isolation = pb.Isolation_ISOLATION_SET // the result also depends on the items that need no edit
+		for _, item := range items {
+			if item.Kind != eval.Settings {
+				d.put(item, "", item.Killed)
+			}
+		}
+		if q.Prune {
+			for _, kind := range []eval.Kind{eval.Flag, eval.Segment} {
+				for item := range d.base.All(kind, "") {
+					if named[item.Name] == nil {
+						d.remove(item)
+					}
+				}
+			}
+		}
+		return d.configure(settingsOf(named[eval.Name{Kind: eval.Settings}]), q.Prune)
+	}})
+}
+
+// change executes a write, or only lists its changes.
+func (s *Store) change(ctx context.Context, dryRun bool, w write) (*pb.WriteResponse, error) {
+	if !dryRun {
+		return execute(ctx, s, w, changesAnswer)
+	}
+	if _, err := s.Current(ctx, w.id); err != nil {
+		return nil, err
+	}
+	d, err := s.prepare(w)
+	if err != nil {
+		return nil, err
+	}
+	var list changeList
+	for _, e := range d.commit.Edits {
+		name, before := nameOf(e.Item), &pb.Version{}
+		if old := d.base.Get(name); old != nil {
+			before.Definition, before.KilledVariant = old.JSON, old.Killed
+		}
+		if !list.add(describe(name, before, &pb.Version{Definition: e.Definition, KilledVariant: e.KilledVariant, Action: e.Action})) {
+			break
+		}
+	}
+	return &pb.WriteResponse{Revision: d.commit.Base, Changes: list.changes, Total: uint32(len(d.commit.Edits))}, nil
+}
+
+func itemAnswer(rows *fsm.View, w write, r *pb.Receipt) (*pb.Item, error) {
+	v, err := flags.VersionAt(rows, w.id.String(), storedName(w.name), r.Revision)
+	if err != nil {
+		return nil, err
+	}
+	v = cmp.Or(v, &pb.Version{Revision: r.Revision}) // the version may have left the history before a repetition
+	return itemOf(w.name, v), nil
+}
+
+func changesAnswer(rows *fsm.View, w write, r *pb.Receipt) (*pb.WriteResponse, error) {
+	var list changeList
+	if r.Edits > 0 {
+		if err := eachChange(rows, w.id, r.Revision-1, r.Revision, list.add); err != nil {
+			return nil, err
+		}
+	}
+	return &pb.WriteResponse{Revision: r.Revision, Changes: list.changes, Total: r.Edits}, nil
+}

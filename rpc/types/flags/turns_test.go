@@ -1,0 +1,39 @@
+package flags
+
+import (
+	"context"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+func TestOneCallerCannotTakeAllTurns(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := inTurn(newTurns(), func(ctx context.Context, d time.Duration) (*int, error) { return nil, serve.Sleep(ctx, d) })
+		try := func(name string, d time.Duration) error {
+			_, err := f(access.With(t.Context(), access.Unrestricted(name)), d)
+			return err
+		}
+		flood := func(name string) {
+			for range maxTurns {
+				go func() { _ = try(name, time.Minute) }()
+			}
+			synctest.Wait()
+		}
+		flood("bank")
+		if err := try("shop", 0); err != nil {
+			t.Errorf("got %v while one caller is busy, want a turn", err)
+		}
+		flood("mail")
+		if err := try("shop", 0); err == nil || serve.KindOf(err) != serve.Overloaded {
+			t.Errorf("got %v while all turns are taken, want OVERLOADED", err)
+		}
+		time.Sleep(time.Minute)
+		if err := try("bank", 0); err != nil {
+			t.Errorf("got %v afterwards, want a turn", err)
+		}
+	})
+}

@@ -1,0 +1,159 @@
+// Package usage records how often the variants of flags are served, and finds the flags that can be deleted.
+package usage
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/fsm"
+	state "github.com/holdfastdb/holdfast/fsm/types/flags/usage"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/tally"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/flags/store"
+)
+
+const (
+	defaultDays = 30
+	// leaveTimeout is how long the last report may delay the shutdown of a node.
+	leaveTimeout = time.Second
+)
+
+// Service implements holdfast.flags.v1.FlagUsage, and reports the evaluations of its node.
+type Service struct {
+	node    serve.Node
+	flags   *store.Store
+	counter *tally.Counter
+	stop    context.CancelFunc
+	running sync.WaitGroup
+
+	evaluations   *prometheus.CounterVec
+	byNode, bySDK prometheus.Counter
+}
+
+// Open starts the service. The caller must close it.
+func Open(node serve.Node, flags *store.Store) *Service {
+	ctx, stop := context.WithCancel(context.Background())
+	s := &Service{node: node, flags: flags, counter: tally.New(), stop: stop}
+	s.evaluations = prometheus.NewCounterVec(prometheus.CounterOpts{
+		Name: "holdfast_flag_evaluations_total", Help: "Evaluations of flags that this node made, or that SDKs reported to it.",
+	}, []string{"source"})
+	s.byNode, s.bySDK = s.evaluations.WithLabelValues("node"), s.evaluations.WithLabelValues("sdk")
+	s.running.Go(func() {
+		for serve.Sleep(ctx, tally.Interval) == nil {
+			s.flush(ctx, tally.Interval)
+		}
+	})
+	return s
+}
+
+// Metrics returns the metrics of the service.
+func (s *Service) Metrics() prometheus.Collector { return s.evaluations }
+
+// Ops returns the operations.
+func (s *Service) Ops() []serve.Op {
+	return []serve.Op{
+		store.On[pb.UsageReport](serve.Direct("ReportUsage", state.OpReport, serve.Read, s.prepare).Since(2)),
+		store.On[pb.UsageRequest](serve.Handled("GetUsage", 0, serve.Read, s.getUsage).Since(2)),
+		store.On[pb.ListStaleRequest](serve.Handled("ListStale", 0, serve.Read, s.listStale).Since(2)),
+	}
+}
+
+// Count counts an evaluation by this node. The flag must exist.
+func (s *Service) Count(id store.ID, key, variant string) {
+	s.counter.Add(id.Project, id.Env, key, variant, 1)
+	s.byNode.Inc()
+}
+
+// Leave reports the remaining evaluations before the node shuts down.
+func (s *Service) Leave(ctx context.Context) { s.flush(ctx, leaveTimeout) }
+
+// Close stops the reports.
+func (s *Service) Close() {
+	s.stop()
+	s.running.Wait()
+}
+
+func (s *Service) flush(ctx context.Context, timeout time.Duration) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	s.counter.Flush(func(q *pb.UsageReport) (keep bool) {
+		if ctx.Err() != nil {
+			return true
+		}
+		_, err := serve.Ask[pb.Acknowledged](ctx, s.node, state.TypeID, state.OpReport, q)
+		return err != nil && fsm.Safe(err)
+	})
+}
+
+// prepare checks a report, and removes the flags and variants that do not exist. Callers need only the role read, so they
+// must not be able to create rows or to displace the counts of real variants.
+func (s *Service) prepare(q *pb.UsageReport) error {
+	_, set, err := s.flags.Lookup(q.Project, q.Env)
+	if err != nil {
+		return err
+	}
+	if len(q.Served) > pb.MaxServed {
+		return serve.Invalidf("the report has %d counts, the maximum is %d: split it", len(q.Served), pb.MaxServed)
+	}
+	for _, c := range q.Served {
+		if err := serve.CheckText("variant", c.GetVariant()); err != nil {
+			return err
+		}
+	}
+	q.Served = slices.DeleteFunc(q.Served, func(c *pb.Served) bool {
+		flag := set.Get(eval.Name{Kind: eval.Flag, Key: c.GetKey()})
+		return c.GetCount() == 0 || flag == nil || c.Variant != "" && !slices.Contains(flag.Variants(), c.Variant)
+	})
+	for _, c := range q.Served {
+		s.bySDK.Add(float64(c.Count))
+	}
+	return nil
+}
+
+func checkDays(asked uint32) (int64, error) {
+	if asked > state.RetentionDays {
+		return 0, serve.Invalidf("days is %d, but usage is kept for %d days", asked, state.RetentionDays)
+	}
+	return int64(cmp.Or(asked, defaultDays)), nil
+}
+
+func (s *Service) getUsage(ctx context.Context, q *pb.UsageRequest) (*pb.Usage, error) {
+	days, err := checkDays(q.Days)
+	if err != nil {
+		return nil, err
+	}
+	id, _, err := s.flags.Lookup(q.Project, q.Env)
+	if err != nil {
+		return nil, err
+	}
+	if _, err := s.flags.Item(id, eval.Name{Kind: eval.Flag, Key: q.Key}); err != nil {
+		return nil, err
+	}
+	rows, err := serve.Ask[pb.UsageRows](ctx, s.node, state.TypeID, state.OpUsage, &pb.UsageQuery{Project: id.Project, Env: id.Env, Keys: []string{q.Key}})
+	if err != nil {
+		return nil, err
+	}
+	r := &pb.Usage{}
+	for _, v := range rows.Rows[0].Variants {
+		u := &pb.VariantUsage{Variant: v.Variant, LastReportedAt: serve.Timestamp(fsm.Time(v.LastMs))}
+		for i, day := range v.Days {
+			if int64(day) > rows.NowMs/state.Day-days {
+				date := time.UnixMilli(int64(day) * state.Day).UTC().Format(time.DateOnly)
+				u.Days = append(u.Days, &pb.DayUsage{Date: date, Count: float64(v.Counts[i])})
+				u.Count += float64(v.Counts[i])
+			}
+		}
+		if u.Count > 0 {
+			r.Variants = append(r.Variants, u)
+		}
+	}
+	slices.SortFunc(r.Variants, func(a, b *pb.VariantUsage) int { return cmp.Compare(a.Variant, b.Variant) })
+	return r, nil
+}

@@ -1,0 +1,248 @@
+package limits
+
+import (
+	"context"
+	"fmt"
+	"reflect"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/tenant"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/limits/policy"
+	"github.com/holdfastdb/holdfast/storage/kv"
+)
+
+// applyFor is the time after which ApplyPolicies starts no more changes and returns an incomplete response. Many changes
+// can take longer than a request may, because each of them waits until all live nodes have it.
+const applyFor = serve.RequestTimeout / 2
+
+// step is a change of the catalog that ApplyPolicies makes.
+type step struct {
+	change *pb.AppliedChange
+	call   fsm.Call
+}
+
+// ApplyPolicies implements the service. It checks the whole request before it changes anything.
+func (s *policies) ApplyPolicies(ctx context.Context, q *pb.ApplyPoliciesRequest) (*pb.ApplyPoliciesResponse, error) {
+	steps, err := s.planApply(namesOf(ctx, access.Admin), q, serve.Actor(ctx))
+	if err != nil {
+		return nil, err
+	}
+	if !q.DryRun {
+		if err := s.announce(ctx, steps); err != nil {
+			return nil, err
+		}
+	}
+	r := &pb.ApplyPoliciesResponse{}
+	begin := time.Now()
+	for _, step := range steps {
+		if !q.DryRun {
+			if r.Incomplete = time.Since(begin) > applyFor; r.Incomplete {
+				break
+			}
+			if _, err := s.node.Catalog(ctx, step.call); err != nil {
+				return nil, fmt.Errorf("%s %s, after %d other changes: %w", step.change.Action, step.change.Policy, len(r.Changes), err)
+			}
+		}
+		r.Changes = append(r.Changes, step.change)
+	}
+	return r, nil
+}
+
+// applier plans the changes of a request.
+type applier struct {
+	*policies
+	view  kv.Reader // this node's copy of the catalog
+	actor string
+	steps []step
+	// assigned caches the assignments of clients, by client and policy number.
+	assigned map[string]map[uint32]catalog.Assignment
+}
+
+// planApply compares a request with the catalog, and returns the changes to make.
+func (s *policies) planApply(own tenant.Names, q *pb.ApplyPoliciesRequest, actor string) ([]step, error) {
+	view := s.node.CatalogView()
+	defer view.Close()
+	a := &applier{policies: s, view: catalog.View(view), actor: actor, assigned: make(map[string]map[uint32]catalog.Assignment)}
+	all, err := catalog.AllPolicies(a.view)
+	if err != nil {
+		return nil, err
+	}
+	all = slices.DeleteFunc(all, func(p catalog.Policy) bool { return !own.Has(p.Name) })
+	known := make(map[string]*catalog.Policy, len(all))
+	for i := range all {
+		known[all[i].Name] = &all[i]
+	}
+	listed := make(map[string]bool, len(q.Policies))
+	for i, spec := range q.Policies {
+		if listed[spec.Name] {
+			return nil, serve.Invalidf("policy %q is listed twice", spec.Name)
+		}
+		listed[spec.Name] = true
+		if err := a.policy(spec, known[spec.Name], q.Prune); err != nil {
+			return nil, fmt.Errorf("policy %q, number %d in the list: %w", spec.Name, i+1, err)
+		}
+	}
+	for i := range all {
+		if p := &all[i]; q.Prune && !listed[p.Name] {
+			a.add("delete", p.Name, "", catalog.Call(catalog.OpDeletePolicy, catalog.PolicyRef{Policy: p.ID(), Actor: actor}))
+		}
+	}
+	for _, step := range a.steps {
+		if p := known[step.change.Policy]; p != nil {
+			if err := s.allowExclusive(own, p); err != nil {
+				return nil, err
+			}
+		}
+	}
+	return a.steps, nil
+}
+
+func (a *applier) add(action, name, detail string, call fsm.Call) {
+	a.steps = append(a.steps, step{&pb.AppliedChange{Action: action, Policy: name, Detail: detail}, call})
+}
+
+// policy adds the changes of one policy. old is nil if it does not exist.
+func (a *applier) policy(spec *pb.PolicySpec, old *catalog.Policy, prune bool) error {
+	want, err := newPolicy(&pb.CreatePolicyRequest{
+		Name: spec.Name, Algorithm: spec.Algorithm, RateLimit: spec.RateLimit, TimeWindow: spec.TimeWindow,
+		BurstCapacity: spec.BurstCapacity, Active: spec.Active, Shadow: spec.Shadow, RolloutPercent: spec.RolloutPercent,
+		Priority: spec.Priority, Scope: spec.Scope, Resource: spec.Resource, Calendar: spec.Calendar,
+		TimeZone: spec.TimeZone, OnUnavailable: spec.OnUnavailable, Description: spec.Description,
+	})
+	if err == nil {
+		err = a.known(&want)
+	}
+	if err != nil {
+		return err
+	}
+	edit := catalog.PolicyEdit{Policy: want, Actor: a.actor}
+	if old == nil {
+		a.add("create", want.Name, "", catalog.Call(catalog.OpCreatePolicy, edit))
+	} else {
+		want.Number, want.Created, want.Updated, want.Revision = old.Number, old.Created, old.Updated, old.Revision
+		edit.Policy, edit.Expected = want, old.Revision
+		changed := differences(policyMessage(old), policyMessage(&want))
+		// The burst can be the same now, but differ for clients that have a rate of their own.
+		if changed == "" && policy.DefaultBurst(old) != policy.DefaultBurst(&want) {
+			changed = fmt.Sprintf("burst_capacity: follows the rate: %t → %t", policy.DefaultBurst(old), policy.DefaultBurst(&want))
+		}
+		if changed != "" {
+			a.add("update", want.Name, changed, catalog.Call(catalog.OpUpdatePolicy, edit))
+		}
+	}
+	return a.clients(want, spec.Clients, prune)
+}
+
+// differences lists the fields that differ, with their old and new values.
+func differences(old, now proto.Message) string {
+	var list []string
+	fields := old.ProtoReflect().Descriptor().Fields()
+	for i := range fields.Len() {
+		f := fields.Get(i)
+		if before, after := old.ProtoReflect().Get(f), now.ProtoReflect().Get(f); f.Kind() != protoreflect.MessageKind && !before.Equal(after) {
+			list = append(list, fmt.Sprintf("%s: %s → %s", f.Name(), text(before), text(after)))
+		}
+	}
+	return strings.Join(list, ", ")
+}
+
+// text formats a value. It quotes strings, so that an empty one is visible.
+func text(v protoreflect.Value) string {
+	if s, ok := v.Interface().(string); ok {
+		return strconv.Quote(s)
+	}
+	return v.String()
+}
+
+// clients adds the changes of a policy's assignments. Neighbors in the list with the same settings share a step.
+func (a *applier) clients(p catalog.Policy, list []*pb.Assignment, prune bool) error {
+	var commands []catalog.Assign
+	listed := make(map[string]bool, len(list))
+	for _, c := range list {
+		q := &pb.AssignClientsRequest{
+			PolicyId: p.Name, ClientIds: []string{c.ClientId}, OverrideRateLimit: c.OverrideRateLimit, OverrideBurstCapacity: c.OverrideBurstCapacity,
+			Priority: c.Priority, EffectiveFrom: c.EffectiveFrom, EffectiveTo: c.EffectiveTo, Blocked: c.Blocked, Unlimited: c.Unlimited,
+		}
+		if err := checkClients(q.PolicyId, q.ClientIds); err != nil {
+			return err
+		}
+		if listed[c.ClientId] {
+			return serve.Invalidf("client %q is listed twice", c.ClientId)
+		}
+		listed[c.ClientId] = true
+		want, err := a.newAssign(p, q)
+		if err != nil {
+			return fmt.Errorf("client %q: %w", c.ClientId, err)
+		}
+		want.Actor = a.actor
+		old, found, err := a.assignment(c.ClientId, p.Number)
+		switch {
+		case err != nil:
+			return err
+		case found && reflect.DeepEqual(old, want.Of(p.Number, c.ClientId)):
+			continue
+		}
+		if n := len(commands); n > 0 && len(commands[n-1].Clients) < catalog.MaxAssign &&
+			reflect.DeepEqual(want.Of(0, ""), commands[n-1].Of(0, "")) {
+			commands[n-1].Clients = append(commands[n-1].Clients, c.ClientId)
+			continue
+		}
+		commands = append(commands, want)
+	}
+	for i := range commands {
+		a.add("assign", p.Name, some(commands[i].Clients), catalog.Call(catalog.OpAssign, commands[i]))
+	}
+	if !prune || len(list) == 0 || p.Number == 0 {
+		return nil
+	}
+	for from, more := "", true; more; {
+		var clients []string
+		var err error
+		if clients, more, err = catalog.ClientsOf(a.view, p.Number, from, catalog.MaxAssign); err != nil {
+			return err
+		}
+		if more {
+			from = clients[len(clients)-1]
+		}
+		if gone := slices.DeleteFunc(clients, func(c string) bool { return listed[c] }); len(gone) > 0 {
+			a.add("unassign", p.Name, some(gone), catalog.Call(catalog.OpUnassign, catalog.Assign{Policy: p.Name, Clients: gone, Actor: a.actor}))
+		}
+	}
+	return nil
+}
+
+// assignment returns a client's assignment to a policy. ok is false if there is none.
+func (a *applier) assignment(client string, number uint32) (found catalog.Assignment, ok bool, err error) {
+	if a.assigned[client] == nil {
+		list, err := catalog.AssignmentsOf(a.view, client)
+		if err != nil {
+			return found, false, err
+		}
+		a.assigned[client] = make(map[uint32]catalog.Assignment, len(list))
+		for _, one := range list {
+			a.assigned[client][one.Policy] = one
+		}
+	}
+	found, ok = a.assigned[client][number]
+	return found, ok, nil
+}
+
+// some lists the first clients, and says how many others there are.
+func some(clients []string) string {
+	const most = 5
+	if len(clients) <= most {
+		return strings.Join(clients, ", ")
+	}
+	return fmt.Sprintf("%s and %d more", strings.Join(clients[:most], ", "), len(clients)-most)
+}

@@ -1,0 +1,161 @@
+package limits
+
+import (
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+)
+
+// applied applies a request and returns the changes as lines.
+func applied(t *testing.T, s *policies, q *pb.ApplyPoliciesRequest) string {
+	t.Helper()
+	r, err := s.ApplyPolicies(servetest.Context(t), q)
+	if err != nil {
+		t.Fatal(err)
+	}
+	var lines []string
+	for _, c := range r.Changes {
+		lines = append(lines, strings.TrimSpace(c.Action+" "+c.Policy+" "+c.Detail))
+	}
+	return strings.Join(lines, "\n")
+}
+
+func spec(name string, rate uint32, clients ...*pb.Assignment) *pb.PolicySpec {
+	return &pb.PolicySpec{Name: name, RateLimit: rate, TimeWindow: 60, Clients: clients}
+}
+
+func TestApplyMakesExactlyTheChangesThatAreNeeded(t *testing.T) {
+	s, n := newPolicies(t)
+	n.shard.OpenOnce = true
+	create(t, s, "other")
+	if _, err := s.AssignClients(servetest.Context(t), &pb.AssignClientsRequest{PolicyId: "other", ClientIds: []string{"zoe"}}); err != nil {
+		t.Fatal(err)
+	}
+	everyone, alice := &pb.Assignment{ClientId: "*"}, &pb.Assignment{ClientId: "alice", OverrideRateLimit: proto.Uint32(500)}
+	rich := &pb.PolicySpec{
+		Name: "rich", Algorithm: "fixed_window", RateLimit: 7, Calendar: "day", Scope: "resource+client", Resource: "/a/*", Active: proto.Bool(false),
+		RolloutPercent: proto.Uint32(50), Priority: -3, OnUnavailable: "deny", Description: "é", Shadow: true,
+	}
+	for _, step := range []struct {
+		name string
+		q    *pb.ApplyPoliciesRequest
+		want string
+	}{
+		{"new policies", &pb.ApplyPoliciesRequest{Policies: []*pb.PolicySpec{spec("api", 10, everyone, alice), rich}}, "create api\nassign api *\nassign api alice\ncreate rich"},
+		{"the same again", &pb.ApplyPoliciesRequest{Policies: []*pb.PolicySpec{spec("api", 10, everyone, alice), rich}}, ""},
+		{
+			"another rate and another client",
+			&pb.ApplyPoliciesRequest{Policies: []*pb.PolicySpec{spec("api", 20, everyone, &pb.Assignment{ClientId: "bob"})}},
+			"update api rate_limit: 10 → 20, burst_capacity: 10 → 20\nassign api bob",
+		},
+		{
+			"a client's setting that is gone",
+			&pb.ApplyPoliciesRequest{Policies: []*pb.PolicySpec{spec("api", 20, &pb.Assignment{ClientId: "alice"})}},
+			"assign api alice",
+		},
+		{"a policy without clients", &pb.ApplyPoliciesRequest{Policies: []*pb.PolicySpec{spec("api", 20), spec("other", 5), rich}, Prune: true}, ""},
+		{
+			"prune", &pb.ApplyPoliciesRequest{Policies: []*pb.PolicySpec{spec("api", 20, everyone)}, Prune: true},
+			"unassign api alice, bob\ndelete other\ndelete rich",
+		},
+	} {
+		step.q.DryRun = true
+		for range 2 { // a dry run changes nothing, so the second one reports the same changes
+			if got := applied(t, s, step.q); got != step.want {
+				t.Errorf("%s, dry run: changes %q, want %q", step.name, got, step.want)
+			}
+		}
+		step.q.DryRun = false
+		if got := applied(t, s, step.q); got != step.want {
+			t.Errorf("%s: changes %q, want %q", step.name, got, step.want)
+		}
+		if got := applied(t, s, step.q); got != "" {
+			t.Errorf("%s, again: changes %q", step.name, got)
+		}
+	}
+	list, err := s.ListPolicies(servetest.Context(t), &pb.ListPoliciesRequest{})
+	if err != nil || len(list.Policies) != 1 || list.Policies[0].RateLimit != 20 {
+		t.Errorf("policies: %v, %v", list, err)
+	}
+}
+
+func TestPoliciesCanBeAppliedOverREST(t *testing.T) {
+	c := servetest.New(t, nil, Type)
+	defer c.Close()
+	const body = `{"policies":[{"name":"api","rate_limit":10,"time_window":1,"clients":[{"client_id":"*"}]}]}`
+	for _, want := range []int{2, 0} {
+		code, answer := c.REST(http.MethodPost, "/api/v1/policies:apply", body)
+		if list, _ := answer["changes"].([]any); code != http.StatusOK || len(list) != want {
+			t.Errorf("status %d, %v; want %d changes", code, answer, want)
+		}
+	}
+}
+
+// Clients with the same settings are assigned by one command.
+func TestApplyAssignsManyClientsAtOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) { // in real time, a slow machine would reach applyFor
+		s, n := newPolicies(t)
+		commands := 0
+		n.before = func() { commands++ }
+		var clients []*pb.Assignment
+		for i := range 2500 {
+			clients = append(clients, &pb.Assignment{ClientId: fmt.Sprint("client-", i), Blocked: i >= 1200})
+		}
+		applied(t, s, &pb.ApplyPoliciesRequest{Policies: []*pb.PolicySpec{spec("api", 10, clients...)}})
+		if commands != 5 { // the policy, 1000 and 200 clients, 1000 and 300 blocked ones
+			t.Errorf("%d commands", commands)
+		}
+	})
+}
+
+func TestApplyChangesNothingIfAnyPolicyIsInvalid(t *testing.T) {
+	s, n := newPolicies(t)
+	n.before = func() { t.Error("a command was executed") }
+	good := spec("good", 10)
+	for text, bad := range map[string][]*pb.PolicySpec{
+		`policy "bad", number 2 in the list`: {good, spec("bad", 0)},
+		`policy "good" is listed twice`:      {good, good},
+		`client "a" is listed twice`:         {good, spec("bad", 1, &pb.Assignment{ClientId: "a"}, &pb.Assignment{ClientId: "a"})},
+		`client "a": use only one of`:        {good, spec("bad", 1, &pb.Assignment{ClientId: "a", Blocked: true, Unlimited: true})},
+		"empty id":                           {good, spec("bad", 1, &pb.Assignment{})},
+		"name must have":                     {good, {}},
+	} {
+		_, err := s.ApplyPolicies(servetest.Context(t), &pb.ApplyPoliciesRequest{Policies: bad})
+		if serve.KindOf(err) != serve.Invalid || !strings.Contains(err.Error(), text) {
+			t.Errorf("%v; want %q", err, text)
+		}
+	}
+}
+
+// A request stops making changes before its deadline. The next request makes the remaining ones.
+func TestALongApplyIsContinuedByTheNextRequest(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, n := newPolicies(t)
+		n.before = func() { time.Sleep(2 * time.Second) }
+		q := &pb.ApplyPoliciesRequest{}
+		for i := range 7 {
+			q.Policies = append(q.Policies, spec(fmt.Sprint("policy-", i), 10))
+		}
+		var made []int
+		for more := true; more; {
+			r, err := s.ApplyPolicies(servetest.Context(t), q)
+			if err != nil {
+				t.Fatal(err)
+			}
+			made, more = append(made, len(r.Changes)), r.Incomplete
+		}
+		if !slices.Equal(made, []int{3, 3, 1}) {
+			t.Errorf("changes of each request: %v", made)
+		}
+	})
+}

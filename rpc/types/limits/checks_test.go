@@ -1,0 +1,91 @@
+package limits
+
+import (
+	"testing"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/fsm/types/limits"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+)
+
+// usual is the batch for operations other than checks.
+type usual struct{ serve.Batch }
+
+func (usual) End() {}
+
+// Otherwise, the plan of one check could be applied to another.
+func TestReusedChecksAreEmpty(t *testing.T) {
+	l := &service{}
+	for _, n := range []int{3, 1, 200, 2} {
+		b := l.batch(n, usual{}).(*checks)
+		if len(b.of) != n || len(b.plans) != 0 || len(b.bodies) != 0 {
+			t.Errorf("batch for %d operations: got %d operations, %d plans and %d bytes; want %d, 0 and 0", n, len(b.of), len(b.plans), len(b.bodies), n)
+		}
+		for i := range b.of {
+			if b.of[i].plan != nil {
+				t.Errorf("operation %d of %d already has a plan", i, n)
+			}
+			b.of[i].plan = b.plan()
+			b.of[i].plan.weight = uint32(i + 1)
+		}
+		of, plans := b.of, b.plans
+		for i := range of {
+			if of[i].plan.weight != uint32(i+1) { // plans must not move when others are added
+				t.Fatalf("plan %d of %d: got weight %d, want %d", i+1, n, of[i].plan.weight, i+1)
+			}
+		}
+		b.End()
+		for i := range of {
+			if of[i].plan != nil || plans[i].weight != 0 {
+				t.Errorf("operation %d of %d is not cleared", i, n)
+			}
+		}
+	}
+}
+
+// Otherwise, small frames would keep the memory of large ones, which is not counted for them.
+func TestLargeBuffersAreNotReused(t *testing.T) {
+	b := (&service{}).batch(1, usual{}).(*checks)
+	b.bodies = make([]byte, maxKept+1)
+	b.End()
+	if b.bodies != nil {
+		t.Errorf("a buffer of %d bytes is kept", cap(b.bodies))
+	}
+}
+
+func TestExecutedCheckKeepsItsResultAfterPolicyIsDeleted(t *testing.T) {
+	c := servetest.New(t, nil, Type)
+	defer c.Close()
+	policies := pb.NewPoliciesClient(c.Conn)
+	p, err := policies.CreatePolicy(t.Context(), &pb.CreatePolicyRequest{Name: "p", RateLimit: 5, TimeWindow: 60})
+	if err != nil {
+		t.Fatal(err)
+	}
+	check, err := proto.Marshal(&pb.CheckRequest{ClientId: "a", Policies: []string{p.PolicyId}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	shard := c.Of("client:a").ID
+	send := func(seq uint64) *pb.OpResult {
+		q := &pb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: shard, Seq: seq, Ops: servetest.Packed(&pb.Op{Type: limits.TypeID, Method: methodCheck, Request: check})}
+		r := c.Frames(q)[0]
+		if r.Error != nil {
+			t.Fatal(r.Error)
+		}
+		return r.Results[0]
+	}
+	first := send(1)
+	if _, err := policies.DeletePolicy(t.Context(), &pb.DeletePolicyRequest{PolicyId: p.PolicyId}); err != nil {
+		t.Fatal(err)
+	}
+	if again := send(1); again.Code != 0 {
+		t.Errorf("retry: got %v, want %v", again, first)
+	}
+	if other := send(2); codes.Code(other.Code) != codes.NotFound {
+		t.Errorf("new check: got %v, want NOT_FOUND", other)
+	}
+}

@@ -1,0 +1,117 @@
+package limits
+
+import (
+	"maps"
+	"sync"
+	"sync/atomic"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/internal/protocol/limits/subject"
+	"github.com/holdfastdb/holdfast/rpc/types/limits/envoyrls"
+	"github.com/holdfastdb/holdfast/rpc/types/limits/top"
+)
+
+// decisions counts the decisions of each policy, for the node's metrics.
+type decisions struct {
+	total *prometheus.CounterVec
+	known atomic.Pointer[map[string]*outcomes] // by policy; the map is replaced, so that reading it needs no lock
+	mu    sync.Mutex                           // for replacing it
+}
+
+type outcomes struct{ allowed, denied, shadowDenied prometheus.Counter }
+
+const (
+	// maxCounted is the maximum number of policies with counters of their own. The others are counted together, because
+	// every label value costs memory here and in Prometheus.
+	maxCounted = 1000
+	// others is their label. No policy can have this name.
+	others = "(others)"
+)
+
+func newDecisions() *decisions {
+	d := &decisions{total: prometheus.NewCounterVec(prometheus.CounterOpts{
+		Name: "holdfast_limit_decisions_total", Help: "Decisions on rate limit checks that this node answered, by policy.",
+	}, []string{"policy", "decision"})}
+	d.known.Store(&map[string]*outcomes{})
+	return d
+}
+
+// count counts the decision of a policy.
+func (d *decisions) count(policy string, denied, shadow bool) {
+	known := *d.known.Load()
+	c := known[policy]
+	if c == nil {
+		c = known[others] // exists when the maximum is reached
+	}
+	if c == nil {
+		c = d.add(policy)
+	}
+	c.count(denied, shadow)
+}
+
+// newOutcomes returns the counters for the given labels. The last label of total must be the decision.
+func newOutcomes(total *prometheus.CounterVec, labels ...string) *outcomes {
+	counter := func(decision string) prometheus.Counter { return total.WithLabelValues(append(labels, decision)...) }
+	return &outcomes{counter("allowed"), counter("denied"), counter("shadow_denied")}
+}
+
+func (c *outcomes) count(denied, shadow bool) {
+	switch {
+	case !denied:
+		c.allowed.Inc()
+	case shadow:
+		c.shadowDenied.Inc()
+	default:
+		c.denied.Inc()
+	}
+}
+
+// add returns the counters of a new policy.
+func (d *decisions) add(policy string) *outcomes {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	known := *d.known.Load()
+	if len(known) >= maxCounted {
+		policy = others
+	}
+	if c := known[policy]; c != nil {
+		return c
+	}
+	c := newOutcomes(d.total, subject.Fit(policy)) // names in Envoy's files can be long or invalid
+	known = maps.Clone(known)
+	known[policy] = c
+	d.known.Store(&known)
+	return c
+}
+
+// countAnswer counts the decision of each policy that applied to a check.
+func (l *service) countAnswer(p *plan, r *pb.CheckResponse) {
+	for _, s := range r.Limits {
+		if s.PolicyName != "" { // otherwise, the policy was deleted in the meantime
+			l.count(p, s.PolicyName, s.Scope, s.Denied, s.Shadow)
+		}
+	}
+}
+
+// count counts the decision of a policy for the metrics, and a denial also for Top.
+func (l *service) count(p *plan, policy, scope string, denied, shadow bool) {
+	l.decisions.count(policy, denied, shadow)
+	if denied {
+		l.denials.Add(l.minute(), top.Limit{Policy: policy}, subject.Fit(p.request.Describe(scope)), shadow)
+	}
+}
+
+// Decided implements envoyrls.Counters.
+func (l envoyCounters) Decided(d envoyrls.Decision) {
+	name := "envoy:" + d.Domain
+	if d.Name != "" {
+		name += "/" + d.Name
+	}
+	l.decisions.count(name, d.Denied, d.Shadow)
+	l.rules.of(d.Domain, d.Path, d.Detail).count(d.Denied, d.Shadow)
+	if d.Denied {
+		l.denials.Add(l.minute(), top.Limit{Policy: subject.Fit(name), Domain: d.Domain}, subject.Fit(d.Client), d.Shadow)
+	}
+}

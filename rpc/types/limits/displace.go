@@ -1,0 +1,82 @@
+package limits
+
+import (
+	"cmp"
+	"context"
+	"slices"
+
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/types/limits/policy"
+	"github.com/holdfastdb/holdfast/storage/kv"
+)
+
+// rival is a policy as a request leaves it. Its stored assignments count even if the request replaces them, because
+// a request can stop midway.
+type rival struct {
+	catalog.Policy
+	added      []catalog.Assignment
+	allClients bool // the change also affects clients that the request does not name
+}
+
+// displaced returns the protected policies that a changed policy outranks for some client.
+func (d *description) displaced(ctx context.Context, protected func(string) bool) (names []string, _ error) {
+	all, err := catalog.AllPolicies(d.view)
+	s := assignmentSearch{view: d.view, err: err}
+	for i := range all {
+		p := &all[i]
+		if !protected(p.Name) {
+			continue
+		}
+		for _, r := range d.rivals {
+			if r.Number != p.Number && r.Active && policy.Compete(&r.Policy, p) && s.outranks(ctx, r, p) {
+				names = append(names, p.Name)
+				break
+			}
+		}
+	}
+	return names, s.err
+}
+
+// assignmentSearch finds assignments, and keeps the first error.
+type assignmentSearch struct {
+	view kv.Reader
+	err  error
+}
+
+func (s *assignmentSearch) outranks(ctx context.Context, r *rival, p *catalog.Policy) bool {
+	everyone := s.of(p, catalog.Everyone)
+	wins := func(a catalog.Assignment) bool {
+		loses := func(b catalog.Assignment) bool { return policy.Outranks(&r.Policy, &a, p, &b) }
+		if a.Client == catalog.Everyone {
+			return s.contains(ctx, p, loses)
+		}
+		return slices.ContainsFunc(append(s.of(p, a.Client), everyone...), loses)
+	}
+	if r.allClients {
+		return slices.ContainsFunc(r.added, wins) || s.contains(ctx, &r.Policy, wins)
+	}
+	// A client whose assignment ends gets that of everyone.
+	return slices.ContainsFunc(append(s.of(&r.Policy, catalog.Everyone), r.added...), wins)
+}
+
+// of returns the assignment of a client to a policy, if there is one.
+func (s *assignmentSearch) of(p *catalog.Policy, client string) []catalog.Assignment {
+	list, err := catalog.AssignmentsOf(s.view, client)
+	s.err = cmp.Or(s.err, err)
+	return slices.DeleteFunc(list, func(a catalog.Assignment) bool { return a.Policy != p.Number })
+}
+
+// contains reports whether f is true for an assignment of a policy.
+func (s *assignmentSearch) contains(ctx context.Context, p *catalog.Policy, f func(catalog.Assignment) bool) bool {
+	for after := ""; ; {
+		clients, more, err := catalog.ClientsOf(s.view, p.Number, after, catalog.MaxPage)
+		for _, after = range clients {
+			if slices.ContainsFunc(s.of(p, after), f) {
+				return true
+			}
+		}
+		if s.err = cmp.Or(s.err, err, ctx.Err()); s.err != nil || !more {
+			return false
+		}
+	}
+}

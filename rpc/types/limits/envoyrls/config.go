@@ -1,0 +1,272 @@
+// Package envoyrls implements Envoy's rate limit service, envoy.service.ratelimit.v3.RateLimitService. Its limits have
+// the YAML format of the reference implementation, github.com/envoyproxy/ratelimit.
+//
+// There is one intended difference: if one descriptor denies a request, the request takes nothing from the others.
+// Otherwise, it behaves like the reference, including the windows and the order of matching.
+package envoyrls
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+
+	"go.yaml.in/yaml/v3"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/limits"
+)
+
+// Domain is the compiled configuration of one domain.
+type Domain struct {
+	Name string
+	root *level
+	// Rules is the number of rate limits.
+	Rules int
+	// InnerWildcards is set if a value has a * before its end. Nodes below feature level 2 ignore such a domain.
+	InnerWildcards bool
+}
+
+// level has the descriptors that are nested in a descriptor, or those of the domain.
+type level struct {
+	exact     map[string]*descriptor // by "key_value", or "key" for any value
+	wildcards []*descriptor          // in the order of the file
+}
+
+type descriptor struct {
+	key, value string
+	rule       *rule
+	below      *level
+	shared     bool // all values that a wildcard matches share one counter
+}
+
+// rule is a rate limit.
+type rule struct {
+	name      string
+	perUnit   uint32
+	unit      string
+	units     uint32 // length of the window in units; 0 means 1
+	unlimited bool
+	shadow    bool
+	quota     bool
+	replaces  []string
+	label     label
+}
+
+// The YAML format.
+type (
+	yamlDomain struct {
+		Domain      string           `yaml:"domain"`
+		Descriptors []yamlDescriptor `yaml:"descriptors"`
+	}
+	yamlDescriptor struct {
+		Key            string           `yaml:"key"`
+		Value          string           `yaml:"value"`
+		RateLimit      *yamlLimit       `yaml:"rate_limit"`
+		Descriptors    []yamlDescriptor `yaml:"descriptors"`
+		Shadow         bool             `yaml:"shadow_mode"`
+		Quota          bool             `yaml:"quota_mode"`
+		DetailedMetric bool             `yaml:"detailed_metric"`
+		ValueToMetric  bool             `yaml:"value_to_metric"`
+		ShareThreshold bool             `yaml:"share_threshold"`
+		Metadata       map[string]any   `yaml:"metadata"`
+	}
+	yamlLimit struct {
+		Name            string     `yaml:"name"`
+		Unit            string     `yaml:"unit"`
+		RequestsPerUnit uint32     `yaml:"requests_per_unit"`
+		Unlimited       bool       `yaml:"unlimited"`
+		Replaces        []yamlName `yaml:"replaces"`
+	}
+	yamlName struct {
+		Name string `yaml:"name"`
+	}
+)
+
+// windows has the lengths of the units in milliseconds, as in the reference.
+var windows = map[string]fsm.Millis{
+	"second": 1000, "minute": 60_000, "hour": 3_600_000, "day": 86_400_000, "week": 7 * 86_400_000,
+	"month": 30 * 86_400_000, "year": 365 * 86_400_000,
+}
+
+const (
+	maxYAML  = 1 << 20
+	maxDepth = 16
+)
+
+// Parse compiles a YAML file.
+func Parse(text string) (*Domain, error) {
+	if len(text) > maxYAML {
+		return nil, fmt.Errorf("the file has %d bytes, at most %d are allowed", len(text), maxYAML)
+	}
+	d := yaml.NewDecoder(bytes.NewReader([]byte(text)))
+	d.KnownFields(true)
+	var file yamlDomain
+	if err := d.Decode(&file); err != nil {
+		return nil, fmt.Errorf("invalid configuration: %w", err)
+	}
+	if err := d.Decode(&yamlDomain{}); !errors.Is(err, io.EOF) {
+		return nil, errors.New("a file must have only one domain")
+	}
+	if file.Domain == "" {
+		return nil, errors.New("domain is missing")
+	}
+	domain := &Domain{Name: file.Domain}
+	var err error
+	domain.root, err = domain.compile(file.Descriptors, file.Domain, nil)
+	return domain, err
+}
+
+// compile compiles the descriptors that are nested in the last of parents.
+func (d *Domain) compile(list []yamlDescriptor, path string, parents []*yamlDescriptor) (*level, error) {
+	if len(parents) >= maxDepth {
+		return nil, fmt.Errorf("%s: nested more than %d levels deep", path, maxDepth)
+	}
+	l := &level{exact: make(map[string]*descriptor)}
+	for i := range list {
+		y := &list[i]
+		if y.Key == "" {
+			return nil, fmt.Errorf("%s: a descriptor has no key", path)
+		}
+		name := y.Key
+		if y.Value != "" {
+			name += "_" + y.Value
+		}
+		where := path + "." + name
+		if l.exact[name] != nil {
+			return nil, fmt.Errorf("%s: duplicate descriptor", where)
+		}
+		x := &descriptor{key: y.Key, value: y.Value, shared: y.ShareThreshold}
+		wildcard := strings.Contains(y.Value, "*")
+		if y.ShareThreshold && !wildcard {
+			return nil, fmt.Errorf("%s: share_threshold needs a value with a *", where)
+		}
+		if strings.Contains(strings.TrimSuffix(y.Value, "*"), "*") {
+			d.InnerWildcards = true
+		}
+		var err error
+		if x.rule, err = compileRule(y, where); err != nil {
+			return nil, err
+		}
+		chain := append(slices.Clip(parents), y)
+		if x.rule != nil {
+			x.rule.label = labelOf(chain)
+			d.Rules++
+		}
+		if len(y.Descriptors) > 0 {
+			if x.below, err = d.compile(y.Descriptors, where, chain); err != nil {
+				return nil, err
+			}
+		}
+		if wildcard {
+			l.wildcards = append(l.wildcards, x)
+		}
+		l.exact[name] = x
+	}
+	return l, nil
+}
+
+func compileRule(y *yamlDescriptor, where string) (*rule, error) {
+	if y.RateLimit == nil {
+		return nil, nil
+	}
+	r := &rule{
+		name: y.RateLimit.Name, perUnit: y.RateLimit.RequestsPerUnit, unit: strings.ToLower(y.RateLimit.Unit),
+		unlimited: y.RateLimit.Unlimited, shadow: y.Shadow, quota: y.Quota,
+	}
+	_, known := windows[r.unit]
+	switch {
+	case r.unlimited && r.unit != "":
+		return nil, fmt.Errorf("%s: unlimited cannot have a unit", where)
+	case !r.unlimited && !known:
+		return nil, fmt.Errorf("%s: unit %q: use second, minute, hour, day, week, month or year", where, y.RateLimit.Unit)
+	case !r.unlimited:
+		params := r.params()
+		if err := params.Validate(); err != nil {
+			return nil, fmt.Errorf("%s: requests_per_unit %d in a %s: %w", where, r.perUnit, r.unit, err)
+		}
+	}
+	for _, other := range y.RateLimit.Replaces {
+		if other.Name == "" || other.Name == r.name {
+			return nil, fmt.Errorf("%s: replaces needs the name of another rule", where)
+		}
+		r.replaces = append(r.replaces, other.Name)
+	}
+	return r, nil
+}
+
+// params returns the parameters of the limit. As in the reference, windows are fixed and start at multiples of their
+// length since 1970.
+func (r *rule) params() limits.Params {
+	return limits.Params{Algorithm: limits.FixedWindow, Rate: max(r.perUnit, 1), Window: r.window()}
+}
+
+func (r *rule) window() fsm.Millis {
+	units := min(max(r.units, 1), limits.MaxWindow/1000) // so that the product below cannot overflow
+	return min(windows[r.unit]*fsm.Millis(units), limits.MaxWindow)
+}
+
+// entry is an entry of a request's descriptor.
+type entry struct{ key, value string }
+
+// find returns the rule for a descriptor, and the parts of its counter's name. The rule is nil if none matches. As in
+// the reference, exact values come before wildcards, and wildcards before descriptors without a value. The rule must
+// have the same depth as the descriptor.
+func (d *Domain) find(entries []entry) (*rule, []string) {
+	l := d.root
+	var name []string
+	for i, e := range entries {
+		if l == nil {
+			return nil, nil
+		}
+		x := l.match(e)
+		if x == nil {
+			return nil, nil
+		}
+		value := e.value
+		if x.shared {
+			value = x.value
+		}
+		name = append(name, e.key, value)
+		if i == len(entries)-1 {
+			return x.rule, name
+		}
+		l = x.below
+	}
+	return nil, nil
+}
+
+func (l *level) match(e entry) *descriptor {
+	if e.value != "" && !strings.Contains(e.value, "*") {
+		if x := l.exact[e.key+"_"+e.value]; x != nil && x.key == e.key {
+			return x
+		}
+	}
+	for _, x := range l.wildcards {
+		if x.key == e.key && matchWildcard(x.value, e.value) {
+			return x
+		}
+	}
+	if x := l.exact[e.key]; x != nil && x.value == "" {
+		return x
+	}
+	return nil
+}
+
+// matchWildcard reports whether a value matches a pattern with at least one *. Each * stands for any text, including
+// slashes and the empty text.
+func matchWildcard(pattern, value string) bool {
+	prefix, pattern, _ := strings.Cut(pattern, "*")
+	value, ok := strings.CutPrefix(value, prefix)
+	for ok {
+		part, rest, more := strings.Cut(pattern, "*")
+		if !more {
+			return strings.HasSuffix(value, part)
+		}
+		_, value, ok = strings.Cut(value, part)
+		pattern = rest
+	}
+	return false
+}

@@ -1,0 +1,84 @@
+package envoyrls
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/holdfastdb/holdfast/internal/protocol/limits/subject"
+)
+
+// Decision is the decision of a rule on one descriptor.
+type Decision struct {
+	Domain string
+	// Name is the name of the rule. It may be empty.
+	Name string
+	// Path is the place of the rule in its file, such as "plan_free.user".
+	Path string
+	// Detail is Path with values from the request, such as "plan_free.user_ann". It is empty unless the file asks for
+	// them with detailed_metric or value_to_metric.
+	Detail string
+	// Client names the counter, such as "plan=free user=ann". It is only set if Denied is.
+	Client         string
+	Denied, Shadow bool
+}
+
+// overridePath is the path of limits that are part of a request.
+const overridePath = "(override)"
+
+// label describes how a rule appears in metrics. The slices have an element for each level.
+type label struct {
+	path    string
+	values  []string // in the file
+	dynamic []bool   // the value of the request replaces the one in the file
+}
+
+// labelOf returns the label for the rule of the last descriptor in a chain of nested ones. As in the reference,
+// detailed_metric applies to all levels but only next to the limit, and value_to_metric applies to its own level.
+func labelOf(chain []*yamlDescriptor) label {
+	var l label
+	var pairs []string
+	for _, y := range chain {
+		pairs = append(pairs, y.Key, y.Value)
+		l.values = append(l.values, y.Value)
+		l.dynamic = append(l.dynamic, y.ValueToMetric || chain[len(chain)-1].DetailedMetric)
+	}
+	l.path = subject.Fit(joinPairs(pairs, '_', '.'))
+	return l
+}
+
+// detail returns Decision.Detail for the name of a counter. With share_threshold, that name already has the pattern.
+func (l *label) detail(name []string) string {
+	if !slices.Contains(l.dynamic, true) {
+		return ""
+	}
+	pairs := slices.Clone(name)
+	for i, dynamic := range l.dynamic {
+		if !dynamic {
+			pairs[2*i+1] = l.values[i]
+		}
+	}
+	return joinPairs(pairs, '_', '.')
+}
+
+// joinPairs joins alternating keys and values. It omits empty values.
+func joinPairs(pairs []string, within, between byte) string {
+	var b strings.Builder
+	for i, s := range pairs {
+		switch {
+		case i%2 == 0 && i > 0:
+			b.WriteByte(between)
+		case i%2 == 1 && s != "":
+			b.WriteByte(within)
+		}
+		b.WriteString(s)
+	}
+	return b.String()
+}
+
+func (f *found) decision(domain string, denied, shadow bool) Decision {
+	d := Decision{Domain: domain, Name: f.rule.name, Path: f.rule.label.path, Detail: f.rule.label.detail(f.name), Denied: denied, Shadow: shadow}
+	if denied {
+		d.Client = joinPairs(f.name, '=', ' ')
+	}
+	return d
+}

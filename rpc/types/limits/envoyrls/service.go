@@ -1,0 +1,334 @@
+package envoyrls
+
+import (
+	"context"
+	"crypto/sha256"
+	"encoding/binary"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	ratelimit "github.com/envoyproxy/go-control-plane/envoy/extensions/common/ratelimit/v3"
+	rls "github.com/envoyproxy/go-control-plane/envoy/service/ratelimit/v3"
+	typev3 "github.com/envoyproxy/go-control-plane/envoy/type/v3"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/durationpb"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/fsm/types/limits"
+	"github.com/holdfastdb/holdfast/rpc/types/limits/policy"
+)
+
+// Counters counts requests. Both methods return a result for each limit, in the same order.
+type Counters interface {
+	// Take takes weights[i] tokens from each limit, or nothing from any of them. A limit that denies counts the tokens
+	// nevertheless.
+	Take(ctx context.Context, weights []uint32, all []policy.Match) ([]limits.LimitResult, error)
+	// Credit returns weights[i] tokens to each limit.
+	Credit(ctx context.Context, weights []uint32, all []policy.Match) ([]limits.LimitResult, error)
+	// Decided counts the decision of a rule for the node's statistics.
+	Decided(Decision)
+}
+
+// Service implements envoy.service.ratelimit.v3.RateLimitService.
+type Service struct {
+	rls.UnimplementedRateLimitServiceServer
+	counters Counters
+	source   policy.Source
+	now      func() time.Time
+	stop     func()
+
+	domains atomic.Pointer[map[string]*Domain]
+	mu      sync.Mutex // one refresh at a time
+	seen    uint64     // revision of the catalog
+}
+
+// New returns a service. It follows changes of the domains in the catalog until Close is called.
+func New(source policy.Source, counters Counters) (*Service, error) {
+	s := &Service{counters: counters, source: source, now: time.Now}
+	s.domains.Store(&map[string]*Domain{})
+	s.stop = source.WatchCatalog(func() { _ = s.refresh() }) // the node itself stops if its catalog is unreadable
+	if err := s.refresh(); err != nil {                      // after WatchCatalog, so that no change is missed
+		s.stop()
+		return nil, err
+	}
+	return s, nil
+}
+
+// Close stops following the catalog.
+func (s *Service) Close() { s.stop() }
+
+func (s *Service) refresh() error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	view := s.source.CatalogView()
+	defer view.Close()
+	reader := catalog.View(view)
+	changes, revision, err := catalog.Changes(reader, s.seen)
+	if err != nil && !catalog.IsBehind(err) {
+		return err
+	}
+	if err == nil && !slices.ContainsFunc(changes, func(c catalog.Change) bool { return c.Domain != "" }) {
+		s.seen = revision
+		return nil
+	}
+	list, err := catalog.AllDomains(reader)
+	if err != nil {
+		return err
+	}
+	domains := make(map[string]*Domain, len(list))
+	for _, d := range list {
+		if parsed, err := Parse(d.YAML); err == nil { // always succeeds, because it was validated before it was stored
+			domains[d.Name] = parsed
+		}
+	}
+	s.domains.Store(&domains)
+	s.seen = revision
+	return nil
+}
+
+// found is the rule for a descriptor. Its fields are empty if none matches.
+type found struct {
+	rule   *rule
+	name   []string // of the counter: key and value of each entry
+	match  policy.Match
+	weight uint32
+	credit bool // return the weight instead of taking it
+}
+
+// maxDescriptors is the maximum number of descriptors. Requests with more are denied. After an error, Envoy would allow
+// them.
+const maxDescriptors = 256
+
+// ShouldRateLimit implements the service.
+func (s *Service) ShouldRateLimit(ctx context.Context, q *rls.RateLimitRequest) (*rls.RateLimitResponse, error) {
+	switch {
+	case q.Domain == "":
+		return nil, status.Error(codes.InvalidArgument, "rate limit domain must not be empty")
+	case len(q.Descriptors) == 0:
+		return nil, status.Error(codes.InvalidArgument, "rate limit descriptor list must not be empty")
+	case len(q.Descriptors) > maxDescriptors:
+		return &rls.RateLimitResponse{OverallCode: rls.RateLimitResponse_OVER_LIMIT}, nil
+	}
+	rules := s.match(q)
+	results, err := s.count(ctx, rules)
+	if err != nil {
+		return nil, err
+	}
+	r := s.answer(rules, results)
+	for i := range rules {
+		if f := &rules[i]; f.rule != nil && !f.credit {
+			shadow := f.rule.shadow || f.rule.quota && r.OverallCode == rls.RateLimitResponse_OK
+			s.counters.Decided(f.decision(q.Domain, f.over(&results[i]), shadow))
+		}
+	}
+	return r, nil
+}
+
+// match returns the rules for all descriptors, without those that another rule replaces.
+func (s *Service) match(q *rls.RateLimitRequest) []found {
+	rules := make([]found, len(q.Descriptors))
+	domain := (*s.domains.Load())[q.Domain]
+	if domain == nil {
+		return rules
+	}
+	var replaced []string
+	for i, d := range q.Descriptors {
+		f := &rules[i]
+		f.credit = d.IsNegativeHits
+		f.weight = min(max(q.HitsAddend, 1), limits.MaxRate)
+		if d.HitsAddend != nil {
+			f.weight = uint32(min(d.HitsAddend.Value, limits.MaxRate))
+		}
+		entries := make([]entry, len(d.Entries))
+		for j, e := range d.Entries {
+			entries[j] = entry{e.Key, e.Value}
+		}
+		var name []string
+		if d.Limit == nil || d.Limit.Unit == typev3.RateLimitUnit_UNKNOWN {
+			f.rule, name = domain.find(entries)
+		}
+		if d.Limit != nil && f.rule == nil {
+			f.rule, name = override(d.Limit, entries)
+		}
+		if f.rule == nil {
+			continue
+		}
+		replaced = append(replaced, f.rule.replaces...)
+		f.name, f.match = name, limitOf(q.Domain, f.rule, name)
+	}
+	for i := range rules {
+		if r := rules[i].rule; r != nil && r.name != "" && slices.Contains(replaced, r.name) {
+			rules[i].rule = nil
+		}
+	}
+	return rules
+}
+
+// override returns the rule for a limit that is part of the request. Values that are too large are reduced to the
+// maximum, and the default unit is a day.
+func override(l *ratelimit.RateLimitDescriptor_RateLimitOverride, entries []entry) (*rule, []string) {
+	r := &rule{perUnit: min(l.RequestsPerUnit, limits.MaxRate), unit: strings.ToLower(l.Unit.String()), units: l.UnitMultiplier.GetValue()}
+	r.label.path = overridePath
+	if _, known := windows[r.unit]; !known {
+		r.unit = "day"
+	}
+	var name []string
+	for _, e := range entries {
+		name = append(name, e.key, e.value)
+	}
+	return r, name
+}
+
+// limitOf returns the limit of a rule. In quota mode, the limit only counts, because the decision depends on all quotas
+// of the request.
+func limitOf(domain string, r *rule, name []string) policy.Match {
+	b := []byte("envoy")
+	unit := r.unit
+	if r.units > 1 {
+		unit = fmt.Sprint(r.units, r.unit)
+	}
+	for _, part := range append([]string{domain, unit}, name...) {
+		b = append(binary.AppendUvarint(b, uint64(len(part))), part...)
+	}
+	sum := sha256.Sum256(b)
+	m := policy.Match{
+		RoutingKey: string(b),
+		Limit:      limits.Limit{Shadow: r.shadow || r.quota, CountDenied: true, Params: r.params()},
+	}
+	copy(m.Limit.Key[:], sum[:])
+	return m
+}
+
+// counted reports whether a rule needs a counter. Rules that always allow or always deny need none.
+func (f *found) counted() bool { return f.rule != nil && !f.rule.unlimited && f.rule.perUnit > 0 }
+
+// over reports whether the rule's limit is exceeded. r is the result of its counter.
+func (f *found) over(r *limits.LimitResult) bool {
+	return f.counted() && r.Denied || !f.rule.unlimited && f.rule.perUnit == 0
+}
+
+// batch has the limits for one call of Counters.
+type batch struct {
+	limits  []policy.Match
+	weights []uint32
+	places  []int // index in limits for each rule, or -1 if the rule is not in the batch
+}
+
+// collect returns a batch with the rules for which belongs is true. If several descriptors have the same counter, their
+// weights are added, as in the reference.
+func collect(rules []found, belongs func(*found) bool) *batch {
+	b := &batch{places: make([]int, len(rules))}
+	for i := range rules {
+		f := &rules[i]
+		b.places[i] = -1
+		if !f.counted() || !belongs(f) {
+			continue
+		}
+		at := slices.IndexFunc(b.limits, func(m policy.Match) bool { return m.Limit.Key == f.match.Limit.Key })
+		if at < 0 {
+			at = len(b.limits)
+			b.limits, b.weights = append(b.limits, f.match), append(b.weights, 0)
+		}
+		b.places[i], b.weights[at] = at, min(b.weights[at]+f.weight, limits.MaxRate)
+	}
+	return b
+}
+
+// ask executes a batch and stores the result for each rule.
+func (b *batch) ask(ctx context.Context, results []limits.LimitResult,
+	do func(context.Context, []uint32, []policy.Match) ([]limits.LimitResult, error)) error {
+	if len(b.limits) == 0 {
+		return nil
+	}
+	got, err := do(ctx, b.weights, b.limits)
+	if err != nil {
+		return err
+	}
+	for i, at := range b.places {
+		if at >= 0 {
+			results[i] = got[at]
+		}
+	}
+	return nil
+}
+
+// count updates the counters: first for all rules that take tokens, then for those that return some. If a rule without
+// a counter denies the request, it takes nothing.
+func (s *Service) count(ctx context.Context, rules []found) ([]limits.LimitResult, error) {
+	barred := slices.ContainsFunc(rules, func(f found) bool {
+		return f.rule != nil && !f.rule.unlimited && f.rule.perUnit == 0 && !f.rule.shadow && !f.rule.quota && !f.credit
+	})
+	takes := collect(rules, func(f *found) bool { return !f.credit })
+	if barred {
+		clear(takes.weights)
+	}
+	results := make([]limits.LimitResult, len(rules))
+	if err := takes.ask(ctx, results, s.counters.Take); err != nil {
+		return nil, err
+	}
+	return results, collect(rules, func(f *found) bool { return f.credit }).ask(ctx, results, s.counters.Credit)
+}
+
+var units = map[string]rls.RateLimitResponse_RateLimit_Unit{
+	"second": rls.RateLimitResponse_RateLimit_SECOND, "minute": rls.RateLimitResponse_RateLimit_MINUTE,
+	"hour": rls.RateLimitResponse_RateLimit_HOUR, "day": rls.RateLimitResponse_RateLimit_DAY,
+	"week": rls.RateLimitResponse_RateLimit_WEEK, "month": rls.RateLimitResponse_RateLimit_MONTH,
+	"year": rls.RateLimitResponse_RateLimit_YEAR,
+}
+
+const unlimited = 1<<32 - 1
+
+// answer returns the response. The request is over the limit if any normal rule is, or if all rules in quota mode are.
+func (s *Service) answer(rules []found, results []limits.LimitResult) *rls.RateLimitResponse {
+	r := &rls.RateLimitResponse{OverallCode: rls.RateLimitResponse_OK}
+	quotas, quotasOver := 0, 0
+	for i := range rules {
+		st := s.status(&rules[i], &results[i])
+		r.Statuses = append(r.Statuses, st)
+		over := st.Code == rls.RateLimitResponse_OVER_LIMIT
+		if rules[i].rule != nil && rules[i].rule.quota {
+			quotas++
+			if over {
+				quotasOver++
+			}
+		} else if over {
+			r.OverallCode = rls.RateLimitResponse_OVER_LIMIT
+		}
+	}
+	if quotas > 0 && quotas == quotasOver {
+		r.OverallCode = rls.RateLimitResponse_OVER_LIMIT
+	}
+	return r
+}
+
+func (s *Service) status(f *found, r *limits.LimitResult) *rls.RateLimitResponse_DescriptorStatus {
+	st := &rls.RateLimitResponse_DescriptorStatus{Code: rls.RateLimitResponse_OK}
+	switch {
+	case f.rule == nil:
+		return st
+	case f.rule.unlimited:
+		st.LimitRemaining = unlimited
+		return st
+	}
+	st.CurrentLimit = &rls.RateLimitResponse_RateLimit{RequestsPerUnit: f.rule.perUnit, Unit: units[f.rule.unit], Name: f.rule.name}
+	if f.rule.units > 1 {
+		st.CurrentLimit.UnitMultiplier = wrapperspb.UInt32(f.rule.units)
+	}
+	window := f.rule.window()
+	until := window - s.now().UnixMilli()%window
+	over := f.over(r)
+	if f.counted() && !over {
+		st.LimitRemaining = r.Remaining
+	}
+	st.DurationUntilReset = durationpb.New(time.Duration(until) * time.Millisecond)
+	if over && !f.rule.shadow && !f.credit { // returning tokens is always allowed
+		st.Code = rls.RateLimitResponse_OVER_LIMIT
+	}
+	return st
+}

@@ -1,0 +1,512 @@
+package limits
+
+import (
+	"context"
+	"math"
+	"strings"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/fsm/types/limits"
+	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/limits/policy"
+)
+
+// policies implements holdfast.v1.Policies.
+type policies struct {
+	node serve.Node
+}
+
+const (
+	maxName        = 128
+	maxDescription = 1024
+)
+
+// checkPolicy sets defaults and returns an error if the policy is invalid.
+func checkPolicy(p *catalog.Policy) error {
+	if p.Name == "" || len(p.Name) > maxName {
+		return serve.Invalidf("name must have 1 to %d characters", maxName)
+	}
+	for _, c := range p.Name {
+		if !strings.ContainsRune("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789._-:/", c) {
+			return serve.Invalidf("name %q: use letters, digits and . _ - : /", p.Name)
+		}
+	}
+	if _, isID := catalog.ParsePolicyID(p.Name); isID {
+		return serve.Invalidf("name %q looks like a policy id", p.Name)
+	}
+	if err := serve.CheckLongText("description", p.Description, maxDescription); err != nil {
+		return err
+	}
+	if p.Scope == "" {
+		p.Scope = "client"
+	}
+	scope, err := policy.ParseScope(p.Scope)
+	if err != nil {
+		return serve.Invalidf("%v", err)
+	}
+	p.Scope = scope
+	if err := serve.CheckText("resource", p.Resource); err != nil {
+		return err
+	}
+	if strings.Contains(strings.TrimSuffix(p.Resource, "*"), "*") {
+		return serve.Invalidf("resource %q: * is only allowed at the end", p.Resource)
+	}
+	if p.Rollout > 100 {
+		return serve.Invalidf("rollout_percent must be 0 to 100")
+	}
+	if p.OnUnavailable == "" {
+		p.OnUnavailable = "local"
+	}
+	if _, ok := onUnavailable[p.OnUnavailable]; !ok {
+		return serve.Invalidf("on_unavailable %q: use allow, deny or local", p.OnUnavailable)
+	}
+	return checkRules(p)
+}
+
+// checkRules validates the algorithm, rate, window and burst, and sets the window of a calendar.
+func checkRules(p *catalog.Policy) error {
+	algorithm, _ := limits.ParseAlgorithm(p.Algorithm)
+	if p.Burst != 0 && algorithm != 0 && !algorithm.Bursts() {
+		return serve.Invalidf("burst_capacity is for token_bucket and leaky_bucket: %s has none", algorithm)
+	}
+	if c, ok := limits.ParseCalendar(p.Calendar); ok && c != limits.None {
+		if p.WindowMS != 0 && p.WindowMS != c.Window() {
+			return serve.Invalidf("time_window cannot be combined with calendar %s: to use time_window, set calendar to \"\" as well", c)
+		}
+		p.WindowMS = c.Window()
+	}
+	if p.TimeZone == "UTC" {
+		p.TimeZone = ""
+	}
+	if _, err := policy.Location(p); err != nil {
+		return serve.Invalidf("%v", err)
+	}
+	if _, err := policy.Params(p); err != nil {
+		return serve.Invalidf("%v", err)
+	}
+	return nil
+}
+
+// milliseconds converts a window from seconds. It does not round, because that would change the rate.
+func milliseconds(window float64) (fsm.Millis, error) {
+	ms := math.Round(window * 1000)
+	if math.IsNaN(ms) || ms < 0 || ms > limits.MaxWindow {
+		return 0, serve.Invalidf("time_window must be 0.001 to %d seconds", limits.MaxWindow/1000)
+	}
+	if math.Abs(window*1000-ms) > 1e-3 { // more than the rounding error of a float64
+		return 0, serve.Invalidf("time_window is %v seconds: use whole milliseconds", window)
+	}
+	return fsm.Millis(ms), nil
+}
+
+// newPolicy returns the policy that a request describes, completed with defaults.
+func newPolicy(q *pb.CreatePolicyRequest) (p catalog.Policy, err error) {
+	p = catalog.Policy{
+		Name: q.Name, Algorithm: q.Algorithm, Rate: q.RateLimit, Burst: q.BurstCapacity, BurstGiven: q.BurstCapacity != 0, Active: true, Shadow: q.Shadow,
+		Rollout: 100, Priority: q.Priority, Scope: q.Scope, Resource: q.Resource, Calendar: q.Calendar,
+		TimeZone: q.TimeZone, OnUnavailable: q.OnUnavailable, Description: q.Description,
+	}
+	if p.Algorithm == "" {
+		p.Algorithm = limits.TokenBucket.String()
+	}
+	if q.Active != nil {
+		p.Active = *q.Active
+	}
+	if q.RolloutPercent != nil {
+		p.Rollout = *q.RolloutPercent
+	}
+	if p.WindowMS, err = milliseconds(q.TimeWindow); err != nil {
+		return p, err
+	}
+	return p, checkPolicy(&p)
+}
+
+// known returns an error if older members of the cluster could not read the policy.
+func (s *policies) known(p *catalog.Policy) error {
+	if p.TimeZone != "" && !serve.AllHaveLevel(s.node, 1) {
+		return fsm.ErrTooNew
+	}
+	return nil
+}
+
+// CreatePolicy implements the service.
+func (s *policies) CreatePolicy(ctx context.Context, q *pb.CreatePolicyRequest) (*pb.Policy, error) {
+	p, err := newPolicy(q)
+	if err == nil {
+		err = s.known(&p)
+	}
+	if err != nil {
+		return nil, err
+	}
+	p, err = commit[catalog.Policy](ctx, s, catalog.Call(catalog.OpCreatePolicy, catalog.PolicyEdit{Policy: p, Actor: serve.Actor(ctx)}))
+	if err != nil {
+		return nil, err
+	}
+	return policyMessage(&p), nil
+}
+
+func policyMessage(p *catalog.Policy) *pb.Policy {
+	burst := p.Burst
+	if algorithm, _ := limits.ParseAlgorithm(p.Algorithm); burst == 0 {
+		burst = algorithm.DefaultBurst(p.Rate)
+	}
+	return &pb.Policy{
+		PolicyId: p.ID(), Name: p.Name, Algorithm: p.Algorithm, RateLimit: p.Rate, TimeWindow: serve.Seconds(p.WindowMS),
+		BurstCapacity: burst, Active: p.Active, Shadow: p.Shadow, RolloutPercent: p.Rollout, Priority: p.Priority,
+		Scope: p.Scope, Resource: p.Resource, Calendar: p.Calendar, TimeZone: p.TimeZone, OnUnavailable: p.OnUnavailable,
+		CreatedAt: serve.Timestamp(p.Created), UpdatedAt: serve.Timestamp(p.Updated), Revision: p.Revision, Description: p.Description,
+	}
+}
+
+// get returns a policy that the caller may read.
+func (s *policies) get(ctx context.Context, idOrName string) (catalog.Policy, error) {
+	if idOrName == "" {
+		return catalog.Policy{}, serve.Invalidf("policy_id is missing")
+	}
+	p, err := serve.AskCatalog[catalog.Policy](ctx, s.node, catalog.Call(catalog.OpGetPolicy, catalog.PolicyRef{Policy: idOrName}))
+	if err == nil && !namesOf(ctx, access.Read).Has(p.Name) {
+		return catalog.Policy{}, errNoPolicy(idOrName)
+	}
+	return p, err
+}
+
+// GetPolicy implements the service.
+func (s *policies) GetPolicy(ctx context.Context, q *pb.GetPolicyRequest) (*pb.Policy, error) {
+	p, err := s.get(ctx, q.PolicyId)
+	if err != nil {
+		return nil, err
+	}
+	return policyMessage(&p), nil
+}
+
+const defaultPage = 100
+
+func pageSize(n uint32) int {
+	if n == 0 {
+		return defaultPage
+	}
+	return int(min(n, catalog.MaxPage))
+}
+
+// ListPolicies implements the service.
+func (s *policies) ListPolicies(ctx context.Context, q *pb.ListPoliciesRequest) (*pb.ListPoliciesResponse, error) {
+	if _, ok := catalog.ParsePolicyID(q.PageToken); q.PageToken != "" && !ok {
+		return nil, serve.Invalidf("page_token is not a next_page_token of an earlier response")
+	}
+	scope, err := policy.ParseScope(q.Scope)
+	if q.Scope != "" && err != nil {
+		return nil, serve.Invalidf("%v", err)
+	}
+	if _, ok := limits.ParseAlgorithm(q.Algorithm); q.Algorithm != "" && !ok {
+		return nil, serve.Invalidf("algorithm %.64q: use one of %s", q.Algorithm, strings.Join(limits.Algorithms(), ", "))
+	}
+	page, total, err := s.page(ctx, catalog.Page{After: q.PageToken, Size: pageSize(q.PageSize)})
+	if err != nil {
+		return nil, err
+	}
+	r := &pb.ListPoliciesResponse{Total: total}
+	contains := strings.ToLower(q.Contains)
+	for i := range page.List {
+		p := policyMessage(&page.List[i])
+		if strings.Contains(strings.ToLower(p.Name), contains) && (q.Scope == "" || p.Scope == scope) && (q.Algorithm == "" || p.Algorithm == q.Algorithm) {
+			r.Policies = append(r.Policies, p)
+		}
+	}
+	if page.More {
+		r.NextPageToken = page.List[len(page.List)-1].ID()
+	}
+	return r, nil
+}
+
+// UpdatePolicy implements the service. The state machine refuses the change if the policy has got a new revision since
+// it was read. Then UpdatePolicy tries again with the new revision, so that concurrent changes of different fields are
+// all kept. If the caller gave the revision, it gets the error instead.
+func (s *policies) UpdatePolicy(ctx context.Context, q *pb.UpdatePolicyRequest) (*pb.Policy, error) {
+	p, err := s.get(ctx, q.PolicyId)
+	for err == nil {
+		var updated catalog.Policy
+		if updated, err = s.update(ctx, p, q); err == nil {
+			return policyMessage(&updated), nil
+		}
+		if serve.CodeOf(err) != fsm.Conflict || q.ExpectedRevision != 0 {
+			break
+		}
+		newer, getErr := s.get(ctx, p.ID())
+		if getErr != nil || newer.Revision == p.Revision {
+			break // the conflict has another cause
+		}
+		p, err = newer, nil
+	}
+	return nil, err
+}
+
+func (s *policies) update(ctx context.Context, p catalog.Policy, q *pb.UpdatePolicyRequest) (catalog.Policy, error) {
+	if err := s.allowExclusive(namesOf(ctx, access.Admin), &p); err != nil {
+		return p, err
+	}
+	old, from := p, p.Revision
+	if q.ExpectedRevision != 0 {
+		from = q.ExpectedRevision
+	}
+	if err := merge(&p, q); err != nil {
+		return p, err
+	}
+	if err := checkPolicy(&p); err != nil {
+		return p, err
+	}
+	if err := s.known(&p); err != nil {
+		return p, err
+	}
+	if p == old && from == old.Revision {
+		return p, nil // nothing changes
+	}
+	if plant.On(plant.ForgetPolicy) {
+		return p, nil
+	}
+	return commit[catalog.Policy](ctx, s, catalog.Call(catalog.OpUpdatePolicy, catalog.PolicyEdit{Policy: p, Expected: from, Actor: serve.Actor(ctx)}))
+}
+
+// merge sets the fields of a policy that are set in the request.
+func merge(p *catalog.Policy, q *pb.UpdatePolicyRequest) (err error) {
+	old := *p
+	set(&p.Name, q.Name)
+	set(&p.Algorithm, q.Algorithm)
+	set(&p.Rate, q.RateLimit)
+	set(&p.Active, q.Active)
+	set(&p.Shadow, q.Shadow)
+	set(&p.Rollout, q.RolloutPercent)
+	set(&p.Priority, q.Priority)
+	set(&p.Scope, q.Scope)
+	set(&p.Resource, q.Resource)
+	set(&p.Calendar, q.Calendar)
+	if p.Calendar == "" {
+		p.TimeZone = "" // it belongs to the calendar
+	}
+	set(&p.TimeZone, q.TimeZone)
+	set(&p.OnUnavailable, q.OnUnavailable)
+	set(&p.Description, q.Description)
+	switch {
+	case q.BurstCapacity != nil:
+		p.Burst, p.BurstGiven = *q.BurstCapacity, *q.BurstCapacity != 0
+	case policy.DefaultBurst(&old) || p.Algorithm != old.Algorithm:
+		p.Burst, p.BurstGiven = 0, false
+	default: // earlier builds accepted a burst for algorithms without one
+		if a, _ := limits.ParseAlgorithm(p.Algorithm); !a.Bursts() {
+			p.Burst, p.BurstGiven = 0, false
+		}
+	}
+	switch {
+	case q.TimeWindow != nil:
+		p.WindowMS, err = milliseconds(*q.TimeWindow)
+	case p.Calendar != old.Calendar && p.Calendar != "":
+		p.WindowMS = 0 // checkRules sets that of the calendar
+	case p.Calendar != old.Calendar:
+		err = serve.Invalidf("time_window is missing: a policy without a calendar needs one")
+	}
+	return err
+}
+
+func set[T any](to *T, from *T) {
+	if from != nil {
+		*to = *from
+	}
+}
+
+// DeletePolicy implements the service.
+func (s *policies) DeletePolicy(ctx context.Context, q *pb.DeletePolicyRequest) (*pb.DeletePolicyResponse, error) {
+	if q.PolicyId == "" {
+		return nil, serve.Invalidf("policy_id is missing")
+	}
+	ref, err := s.exclusive(ctx, access.Admin, q.PolicyId)
+	if err != nil {
+		return nil, err
+	}
+	_, err = commit[catalog.Nothing](ctx, s, catalog.Call(catalog.OpDeletePolicy, catalog.PolicyRef{Policy: ref, Actor: serve.Actor(ctx)}))
+	if err != nil {
+		return nil, err
+	}
+	return &pb.DeletePolicyResponse{}, nil
+}
+
+func checkClients(policyID string, clients []string) error {
+	if policyID == "" {
+		return serve.Invalidf("policy_id is missing")
+	}
+	if len(clients) < 1 || len(clients) > catalog.MaxAssign {
+		return serve.Invalidf("client_ids must have 1 to %d entries", catalog.MaxAssign)
+	}
+	for _, c := range clients {
+		if c == "" {
+			return serve.Invalidf("client_ids contains an empty id")
+		}
+		if err := serve.CheckText("client_ids", c); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// fromTimestamp converts a Timestamp to a shard time, and nil to 0.
+func fromTimestamp(name string, t *timestamppb.Timestamp) (fsm.Time, error) {
+	if t == nil {
+		return 0, nil
+	}
+	if err := t.CheckValid(); err != nil {
+		return 0, serve.Invalidf("%s: %v", name, err)
+	}
+	return fsm.Time(t.AsTime().UnixMilli()), nil
+}
+
+// AssignClients implements the service.
+func (s *policies) AssignClients(ctx context.Context, q *pb.AssignClientsRequest) (*pb.AssignClientsResponse, error) {
+	if err := checkClients(q.PolicyId, q.ClientIds); err != nil {
+		return nil, err
+	}
+	p, err := s.get(ctx, q.PolicyId)
+	if err != nil {
+		return nil, err
+	}
+	a, err := s.newAssign(p, q)
+	if err != nil {
+		return nil, err
+	}
+	if a.Policy, err = s.exclusive(ctx, access.Admin, q.PolicyId); err != nil {
+		return nil, err
+	}
+	a.Actor = serve.Actor(ctx)
+	n, err := commit[uint32](ctx, s, catalog.Call(catalog.OpAssign, a))
+	if err != nil {
+		return nil, err
+	}
+	return &pb.AssignClientsResponse{Assigned: n}, nil
+}
+
+// newAssign returns the command for a request. It returns an error if the overrides are not valid for the policy.
+func (s *policies) newAssign(p catalog.Policy, q *pb.AssignClientsRequest) (a catalog.Assign, err error) {
+	a = catalog.Assign{Policy: q.PolicyId, Clients: q.ClientIds, Priority: q.Priority, Blocked: q.Blocked, Unlimited: q.Unlimited}
+	override := q.OverrideRateLimit != nil || q.OverrideBurstCapacity != nil
+	if a.Blocked && a.Unlimited || override && (a.Blocked || a.Unlimited) {
+		return a, serve.Invalidf("use only one of blocked, unlimited, and an override of rate or burst")
+	}
+	if q.OverrideRateLimit != nil {
+		if policy.DefaultBurst(&p) {
+			p.Burst = 0
+		}
+		a.Rate, p.Rate = *q.OverrideRateLimit, *q.OverrideRateLimit
+		if err := checkRules(&p); err != nil {
+			return a, serve.Invalidf("override_rate_limit: %v", err)
+		}
+	}
+	if q.OverrideBurstCapacity != nil {
+		a.Burst, p.Burst = *q.OverrideBurstCapacity, *q.OverrideBurstCapacity
+		if a.Burst == 0 {
+			return a, serve.Invalidf("override_burst_capacity must be at least 1")
+		}
+		if err := checkRules(&p); err != nil {
+			return a, serve.Invalidf("override_burst_capacity: %v", err)
+		}
+	}
+	if (a.Burst != 0 || a.Blocked || a.Unlimited) && !serve.AllHaveLevel(s.node, 1) {
+		return a, fsm.ErrTooNew // older members would stop when they read it
+	}
+	if a.From, err = fromTimestamp("effective_from", q.EffectiveFrom); err != nil {
+		return a, err
+	}
+	if a.To, err = fromTimestamp("effective_to", q.EffectiveTo); err != nil {
+		return a, err
+	}
+	if q.EffectiveTo != nil && a.To <= a.From {
+		return a, serve.Invalidf("effective_to must be after effective_from")
+	}
+	return a, nil
+}
+
+// UnassignClients implements the service.
+func (s *policies) UnassignClients(ctx context.Context, q *pb.UnassignClientsRequest) (*pb.UnassignClientsResponse, error) {
+	if err := checkClients(q.PolicyId, q.ClientIds); err != nil {
+		return nil, err
+	}
+	ref, err := s.exclusive(ctx, access.Admin, q.PolicyId)
+	if err != nil {
+		return nil, err
+	}
+	n, err := commit[uint32](ctx, s, catalog.Call(catalog.OpUnassign, catalog.Assign{Policy: ref, Clients: q.ClientIds, Actor: serve.Actor(ctx)}))
+	if err != nil {
+		return nil, err
+	}
+	return &pb.UnassignClientsResponse{Unassigned: n}, nil
+}
+
+// ListClients implements the service.
+func (s *policies) ListClients(ctx context.Context, q *pb.ListClientsRequest) (*pb.ListClientsResponse, error) {
+	ref, err := s.exclusive(ctx, access.Read, q.PolicyId)
+	if err != nil {
+		return nil, err
+	}
+	page, err := serve.AskCatalog[catalog.Clients](ctx, s.node, catalog.Call(catalog.OpListClients, catalog.Page{Policy: ref, After: q.PageToken, Size: pageSize(q.PageSize)}))
+	if err != nil {
+		return nil, err
+	}
+	r := &pb.ListClientsResponse{}
+	if q.PageToken == "" {
+		p, err := s.get(ctx, q.PolicyId)
+		if err != nil {
+			return nil, err
+		}
+		if r.Total, err = s.total(ctx, catalog.List{ClientsOf: p.Number}); err != nil {
+			return nil, err
+		}
+	}
+	contains := strings.ToLower(q.Contains)
+	for _, a := range page.List {
+		if !strings.Contains(strings.ToLower(a.Client), contains) || q.Blocked && !a.Blocked || q.Unlimited && !a.Unlimited {
+			continue
+		}
+		r.Clients = append(r.Clients, assignmentMessage(a))
+	}
+	if page.More {
+		r.NextPageToken = page.List[len(page.List)-1].Client
+	}
+	return r, nil
+}
+
+func assignmentMessage(a catalog.Assignment) *pb.Assignment {
+	m := &pb.Assignment{ClientId: a.Client, Priority: a.Priority, EffectiveFrom: serve.Timestamp(a.From), EffectiveTo: serve.Timestamp(a.To), Blocked: a.Blocked, Unlimited: a.Unlimited}
+	if a.Rate != 0 {
+		m.OverrideRateLimit = &a.Rate
+	}
+	if a.Burst != 0 {
+		m.OverrideBurstCapacity = &a.Burst
+	}
+	return m
+}
+
+// PolicyHistory implements the service.
+func (s *policies) PolicyHistory(ctx context.Context, q *pb.PolicyHistoryRequest) (*pb.PolicyHistoryResponse, error) {
+	ref, err := s.exclusive(ctx, access.Read, q.PolicyId)
+	if err != nil {
+		return nil, err
+	}
+	list, err := serve.AskCatalog[[]catalog.Audit](ctx, s.node, catalog.Call(catalog.OpHistory, catalog.PolicyRef{Policy: ref}))
+	if err != nil {
+		return nil, err
+	}
+	r := &pb.PolicyHistoryResponse{}
+	for _, a := range list {
+		if hidden(namesOf(ctx, access.Read), &a) {
+			continue
+		}
+		c := &pb.PolicyChange{At: serve.Timestamp(a.At), Actor: a.Actor, Action: a.Action, Revision: a.Revision, Detail: a.Detail}
+		if a.Policy != nil {
+			c.Policy = policyMessage(a.Policy)
+		}
+		r.Changes = append(r.Changes, c)
+	}
+	return r, nil
+}

@@ -1,0 +1,44 @@
+package policy
+
+import (
+	"crypto/sha256"
+	"encoding/binary"
+	"strings"
+
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/fsm/types/limits"
+)
+
+// appendCounter appends the name of a counter. Its hash is the stored key, so the format must not change.
+func (q *Request) appendCounter(b []byte, policy uint32, scope int) []byte {
+	b = binary.BigEndian.AppendUint32(b, policy)
+	for i, v := range q.values() {
+		if scope&(1<<i) != 0 {
+			b = append(binary.AppendUvarint(append(b, byte(i)), uint64(len(v))), v...)
+		}
+	}
+	return b
+}
+
+// Counter returns the name of the counter that a policy has for the request.
+func (q *Request) Counter(p *catalog.Policy) []byte {
+	scope, _ := scopeBits(p.Scope) // the scope of a policy is valid
+	return q.appendCounter(nil, p.Number, scope)
+}
+
+// ParseCounter returns the key for the name of a counter, with its policy and client if it has them. It accepts any bytes.
+func ParseCounter(name []byte) (key limits.Key, policy uint32, client string) {
+	sum := sha256.Sum256(name)
+	copy(key[:], sum[:])
+	if len(name) < 5 {
+		return key, 0, ""
+	}
+	policy, field, rest := binary.BigEndian.Uint32(name), name[4], name[5:]
+	if size, n := binary.Uvarint(rest); field == 0 && n > 0 && size <= uint64(len(rest)-n) {
+		client = string(rest[n:][:size])
+	}
+	return key, policy, client
+}
+
+// CountsClients reports whether each counter of a policy belongs to one client.
+func CountsClients(p *catalog.Policy) bool { return strings.HasPrefix(p.Scope, dimNames[0]) }

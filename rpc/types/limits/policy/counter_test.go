@@ -1,0 +1,83 @@
+package policy_test
+
+import (
+	"maps"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/fsm/types/limits"
+	"github.com/holdfastdb/holdfast/rpc/types/limits/policy"
+)
+
+// Also, all limits whose scope includes the subject must be in its shard.
+func TestEachSubjectHasItsOwnCounter(t *testing.T) {
+	s := newSource(t)
+	for _, scope := range []string{"client", "ip", "client+ip"} {
+		name := "by-" + strings.ReplaceAll(scope, "+", "-")
+		s.put(name, func(p *catalog.Policy) { p.Scope = scope })
+		s.assign(catalog.Assign{Policy: name, Clients: []string{"*"}})
+	}
+	r := resolver(t, s)
+	type place struct {
+		routing string
+		key     limits.Key
+	}
+	places := make(map[string]place) // by policy and values
+	for _, q := range []policy.Request{{Client: "a", IP: "1"}, {Client: "a", IP: "2"}, {Client: "b", IP: "1"}, {Client: "a1"}, {IP: "1"}, {Client: "a", IP: "1"}} {
+		matches, err := r.Resolve(nil, &q, atStart)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, m := range matches {
+			what := m.Policy.Name
+			if strings.Contains(m.Policy.Scope, "client") {
+				what += " client=" + q.Client
+			}
+			if strings.Contains(m.Policy.Scope, "ip") {
+				what += " ip=" + q.IP
+			}
+			is := place{m.RoutingKey, m.Limit.Key}
+			if was, seen := places[what]; seen && was != is {
+				t.Errorf("%s: got place %v, want %v as before", what, is, was)
+			}
+			places[what] = is
+			if strings.Contains(m.Policy.Scope, "client") && m.RoutingKey != "client:"+q.Client {
+				t.Errorf("%s: got routing key %q, want that of the client", what, m.RoutingKey)
+			}
+		}
+	}
+	keys := make(map[limits.Key]string)
+	for what, at := range places {
+		if other, taken := keys[at.key]; taken {
+			t.Errorf("%s and %s share a counter", what, other)
+		}
+		keys[at.key] = what
+	}
+	if len(keys) != 8 { // clients a, b, a1; addresses 1, 2; pairs a-1, a-2, b-1
+		t.Errorf("got %d counters, want 8: %v", len(keys), slices.Sorted(maps.Values(keys)))
+	}
+}
+
+// Otherwise a client could use its quota once with and once without a client id.
+func TestOtherFieldsOfARequestDoNotChangeTheShardOfACounter(t *testing.T) {
+	s := newSource(t)
+	s.put("p", func(p *catalog.Policy) { p.Scope = "ip+resource" })
+	s.assign(catalog.Assign{Policy: "p", Clients: []string{"*"}})
+	r := resolver(t, s)
+	route := func(client string) string {
+		matches, err := r.Resolve(nil, &policy.Request{Client: client, IP: "192.0.2.1", Resource: "/login"}, atStart)
+		if err != nil || len(matches) != 1 {
+			t.Fatalf("%d limits, %v", len(matches), err)
+		}
+		return matches[0].RoutingKey
+	}
+	if with, without := route("a"), route(""); with != without {
+		t.Errorf("got routing key %q with a client and %q without", with, without)
+	}
+	s.older = true
+	if got, want := route("a"), "ip+resource:192.0.2.1\x00/login"; got != want {
+		t.Errorf("beside an older member: got routing key %q, want %q", got, want)
+	}
+}

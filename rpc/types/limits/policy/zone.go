@@ -1,0 +1,58 @@
+package policy
+
+import (
+	"fmt"
+	"time"
+	_ "time/tzdata" // for machines without a time zone database
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/fsm/types/limits"
+)
+
+// Location returns the time zone of a policy's calendar, or nil for UTC.
+func Location(p *catalog.Policy) (*time.Location, error) {
+	if p.TimeZone == "" {
+		return nil, nil
+	}
+	switch calendar, _ := limits.ParseCalendar(p.Calendar); calendar {
+	case limits.Day, limits.Week, limits.Month, limits.Year:
+	default:
+		return nil, fmt.Errorf("time_zone is only for calendar day, week, month and year")
+	}
+	zone, err := time.LoadLocation(p.TimeZone)
+	// Names that begin with a lower-case letter are other files of the database. One of them, localtime, is the machine's own
+	// time zone, which can differ between nodes.
+	if err != nil || zone == time.Local || p.TimeZone[0] >= 'a' {
+		return nil, fmt.Errorf("time_zone %q: use a name such as Europe/Zurich", p.TimeZone)
+	}
+	return zone, nil
+}
+
+// inZone returns the rules with the times of the calendar window that contains now, in a time zone.
+func inZone(p limits.Params, zone *time.Location, now fsm.Time) limits.Params {
+	t := time.UnixMilli(int64(now)).In(zone)
+	year, month, day := t.Date()
+	var years, months, days int // the length of the window
+	switch p.Calendar {
+	case limits.Week:
+		day -= (int(t.Weekday()) + 6) % 7 // to Monday
+		days = 7
+	case limits.Month:
+		day, months = 1, 1
+	case limits.Year:
+		month, day, years = time.January, 1, 1
+	default:
+		days = 1
+	}
+	// start returns the start of the n-th window after the current one.
+	start := func(n int) int64 {
+		return time.Date(year+n*years, month+time.Month(n*months), day+n*days, 0, 0, 0, 0, zone).UnixMilli()
+	}
+	// Clocks that are put back can make a leap year longer than MaxWindow, and a place that moves across the date line can
+	// skip a day.
+	length := func(from, to int64) fsm.Millis { return min(max(to-from, 1), limits.MaxWindow) }
+	p.Calendar, p.Begin = limits.Zoned, fsm.Time(start(0))
+	p.Window, p.Before = length(start(0), start(1)), length(start(-1), start(0))
+	return p
+}

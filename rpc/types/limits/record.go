@@ -1,0 +1,52 @@
+package limits
+
+import (
+	"context"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/limits"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// Record implements the service.
+func (l *service) Record(ctx context.Context, q *pb.RecordRequest) (*pb.RecordResponse, error) {
+	if q.Tokens == 0 || q.Tokens > limits.MaxRate || q.Tokens < -limits.MaxRate {
+		return nil, serve.Invalidf("tokens must be 1 to %d, or negative to return tokens", limits.MaxRate)
+	}
+	weight, sign := uint32(q.Tokens), int64(1)
+	if q.Tokens < 0 {
+		weight, sign = uint32(-q.Tokens), -1
+	}
+	p, err := l.planFor(namesOf(ctx, access.Write), &pb.CheckRequest{
+		ClientId: q.ClientId, ApiKey: q.ApiKey, Resource: q.Resource, Ip: q.Ip, Region: q.Region, Policies: q.Policies, Weight: &weight,
+	}, l.planIn)
+	if err != nil {
+		return nil, err
+	}
+	c, err := serve.CallerOf(ctx, l.node, q)
+	if err != nil {
+		return nil, err
+	}
+	d, err := record(ctx, p, sign, c)
+	if err != nil {
+		return nil, err
+	}
+	return &pb.RecordResponse{Limits: l.answer(p, true, d.results, d.now).Limits}, nil
+}
+
+// record charges the weights of a plan, or returns them if sign is -1. After an error, some groups may have done so.
+func record(ctx context.Context, p *plan, sign int64, c serve.Caller) (decision, error) {
+	err := p.each(func(x *part) error {
+		q := limits.RecordRequest{Tokens: sign * int64(x.weight), Limits: x.limits}
+		body, out, err := p.propose(ctx, c, x, serve.CallID{Number: 1}, fsm.Call{Type: limits.TypeID, Op: limits.OpRecord, Body: q.Append(nil)})
+		if err != nil {
+			return err
+		}
+		x.time = out.Time
+		x.result, err = limits.DecodeTakeResult(body)
+		return err
+	})
+	return p.merge(), err
+}

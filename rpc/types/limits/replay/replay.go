@@ -1,0 +1,155 @@
+// Package replay decides which requests in an access log a limit would have denied. It needs no cluster.
+package replay
+
+import (
+	"cmp"
+	"crypto/sha256"
+	"fmt"
+	"io"
+	"math"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/limits"
+)
+
+// Request is a request from the log.
+type Request struct {
+	At     fsm.Time
+	Client string
+}
+
+// Read returns the requests of a log and the number of unreadable lines. It sorts them by time, because servers write
+// lines after they have answered. progress gets the size of each request's line, and stops Read with an error.
+func Read(log io.Reader, key string, progress func(bytes int) error) (list []Request, skipped int, err error) {
+	skipped, err = readLog(log, func(l *logLine, bytes int) error {
+		list = append(list, Request{fsm.Time(l.at.UnixMilli()), strings.Clone(l.key(key))}) // not the whole line
+		return progress(bytes)
+	})
+	if err != nil {
+		return nil, skipped, err
+	}
+	if len(list) == 0 && skipped > 0 {
+		return nil, skipped, fmt.Errorf("none of %d lines could be parsed: %w", skipped, errLogLine)
+	}
+	slices.SortStableFunc(list, func(a, b Request) int { return cmp.Compare(a.At, b.At) })
+	return list, skipped, nil
+}
+
+// Limit has the fields of a policy that a replay uses.
+type Limit struct {
+	Algorithm, Calendar string
+	Rate, Burst         uint32
+	Window              float64 // seconds
+}
+
+// params returns the parameters of the limit.
+func (l Limit) params(prefix string) (limits.Params, error) {
+	p := limits.Params{Rate: l.Rate, Window: fsm.Millis(math.Round(l.Window * 1000)), Burst: l.Burst}
+	var ok bool
+	if p.Algorithm, ok = limits.ParseAlgorithm(l.Algorithm); !ok || p.Algorithm == limits.Concurrency {
+		return p, fmt.Errorf("%salgorithm %q: use token_bucket, sliding_window, sliding_log, fixed_window or leaky_bucket", prefix, l.Algorithm)
+	}
+	if p.Calendar, ok = limits.ParseCalendar(l.Calendar); !ok {
+		return p, fmt.Errorf("%scalendar %q: use minute, hour, day, week, month or year", prefix, l.Calendar)
+	}
+	switch {
+	case p.Calendar != limits.None && l.Window != 0:
+		return p, fmt.Errorf("use %swindow or %[1]scalendar, not both", prefix)
+	case p.Calendar != limits.None:
+		p.Window = p.Calendar.Window()
+	}
+	switch {
+	case p.Burst != 0 && !p.Algorithm.Bursts():
+		return p, fmt.Errorf("%sburst is only for token_bucket and leaky_bucket, not for %s", prefix, p.Algorithm)
+	case p.Burst == 0:
+		p.Burst = p.Algorithm.DefaultBurst(p.Rate)
+	}
+	return p, p.Validate()
+}
+
+// Limiter applies a limit to each client, with the code that shards run.
+type Limiter struct {
+	sim   *limits.Simulator
+	limit [1]limits.Limit
+}
+
+// NewLimiter returns an error if the limit is not valid. Its message puts prefix, such as "--", before the names of fields.
+func NewLimiter(l Limit, prefix string) (*Limiter, error) {
+	p, err := l.params(prefix)
+	if err != nil {
+		return nil, err
+	}
+	return &Limiter{limits.NewSimulator(), [1]limits.Limit{{Policy: 1, Params: p}}}, nil
+}
+
+// Allow decides on a request, which must not be older than the previous one.
+func (l *Limiter) Allow(q Request) bool {
+	sum := sha256.Sum256([]byte(q.Client))
+	copy(l.limit[0].Key[:], sum[:])
+	return l.sim.Take(q.At, l.limit[:], 1).Allowed
+}
+
+// Denials counts the denied requests of a client.
+type Denials struct {
+	Client string    `json:"client"`
+	Denied int       `json:"denied"`
+	First  time.Time `json:"first"`
+	Last   time.Time `json:"last"`
+}
+
+// Result counts the decisions of a replay.
+type Result struct {
+	Requests  int       `json:"requests"`
+	Clients   int       `json:"clients"`
+	Allowed   int       `json:"allowed"`
+	Denied    int       `json:"denied"`
+	TopDenied []Denials `json:"top_denied"`
+	Skipped   int       `json:"skipped"`
+
+	clients map[string]*Denials
+}
+
+// Count adds a decision.
+func (v *Result) Count(q Request, allowed bool) {
+	if v.clients == nil {
+		v.clients = make(map[string]*Denials)
+	}
+	v.Requests++
+	d := v.clients[q.Client]
+	if d == nil {
+		d = &Denials{Client: q.Client}
+		v.clients[q.Client] = d
+	}
+	if allowed {
+		v.Allowed++
+		return
+	}
+	v.Denied++
+	at := time.UnixMilli(int64(q.At)).UTC()
+	if d.Denied == 0 || at.Before(d.First) {
+		d.First = at
+	}
+	if at.After(d.Last) {
+		d.Last = at
+	}
+	d.Denied++
+}
+
+// Finish fills in TopDenied, the clients with the most denied requests. Call it once, after the last Count.
+func (v *Result) Finish(top int) {
+	v.Clients = len(v.clients)
+	v.TopDenied = []Denials{}
+	for _, d := range v.clients {
+		if d.Denied > 0 {
+			v.TopDenied = append(v.TopDenied, *d)
+		}
+	}
+	slices.SortFunc(v.TopDenied, func(a, b Denials) int {
+		return cmp.Or(cmp.Compare(b.Denied, a.Denied), cmp.Compare(a.Client, b.Client))
+	})
+	v.TopDenied = v.TopDenied[:min(len(v.TopDenied), top)]
+	v.clients = nil
+}

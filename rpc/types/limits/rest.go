@@ -1,0 +1,81 @@
+package limits
+
+import (
+	"context"
+	"io"
+	"net/http"
+	"time"
+
+	rls "github.com/envoyproxy/go-control-plane/envoy/service/ratelimit/v3"
+	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/internal/protocol/limits/limitheader"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// limitHeaders adds the rate limit headers to the response to a check. It sets status 429 for a denied check if the
+// caller wants that.
+func limitHeaders(ctx context.Context, w http.ResponseWriter, m proto.Message) error {
+	r, ok := m.(*pb.CheckResponse)
+	if !ok {
+		return nil
+	}
+	var limits []limitheader.Limit
+	for _, l := range r.Limits {
+		if !l.Shadow {
+			limits = append(limits, limitheader.Limit{
+				Name: l.PolicyName, Quota: l.Limit, Remaining: l.RemainingQuota, Window: duration(l.Window), Calendar: l.Calendar,
+				Concurrency: l.Concurrency, Wait: untilMore(l),
+			})
+		}
+	}
+	limitheader.Set(w.Header(), limits)
+	if serve.WantsDenialStatus(ctx) && !r.Allowed {
+		if r.RetryAfter >= 0 {
+			w.Header().Set("Retry-After", limitheader.RetryAfter(duration(r.RetryAfter)))
+		}
+		w.WriteHeader(http.StatusTooManyRequests)
+	}
+	return nil
+}
+
+// untilMore returns the time until more quota is available.
+func untilMore(l *pb.LimitState) time.Duration {
+	if l.Denied && l.RetryAfter >= 0 {
+		return duration(l.RetryAfter)
+	}
+	return time.Until(l.ResetTime.AsTime())
+}
+
+func duration(seconds float64) time.Duration { return time.Duration(seconds * float64(time.Second)) }
+
+// envoyJSON returns the HTTP handler for Envoy's rate limit service. As in the reference service, the status is 429 if
+// the request is over the limit.
+func envoyJSON(table *serve.Table) serve.Handler {
+	return func(w http.ResponseWriter, r *http.Request) error {
+		var q rls.RateLimitRequest
+		body, err := io.ReadAll(r.Body)
+		if err == nil {
+			err = protojson.Unmarshal(serve.ReadableJSON(body), &q)
+		}
+		if err != nil {
+			return serve.Invalidf("malformed request: %v", err)
+		}
+		answer, err := table.Call(r.Context(), rls.RateLimitService_ShouldRateLimit_FullMethodName, &q)
+		if err != nil {
+			return err
+		}
+		text, err := protojson.Marshal(answer)
+		if err != nil {
+			return err
+		}
+		w.Header().Set("Content-Type", "application/json")
+		if answer.(*rls.RateLimitResponse).OverallCode == rls.RateLimitResponse_OVER_LIMIT {
+			w.WriteHeader(http.StatusTooManyRequests)
+		}
+		_, _ = w.Write(text)
+		return nil
+	}
+}

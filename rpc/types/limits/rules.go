@@ -1,0 +1,66 @@
+package limits
+
+import (
+	"strings"
+	"sync"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/holdfastdb/holdfast/internal/protocol/limits/subject"
+)
+
+// Maximum numbers of labels with values from requests. Clients choose these values, so they have bounds of their own and
+// cannot displace the labels of rules.
+const (
+	maxDetailsPerRule = 500
+	maxDetails        = 5000
+)
+
+// ruleDecisions counts the decisions of each Envoy rule, for the node's metrics.
+type ruleDecisions struct {
+	total *prometheus.CounterVec
+
+	mu      sync.Mutex
+	rules   map[ruleKey]*ruleOutcomes
+	details int // of all rules
+}
+
+type ruleKey struct{ domain, path string }
+
+type ruleOutcomes struct {
+	plain   *outcomes
+	details map[string]*outcomes
+}
+
+func newRuleDecisions() *ruleDecisions {
+	return &ruleDecisions{rules: make(map[ruleKey]*ruleOutcomes), total: prometheus.NewCounterVec(prometheus.CounterOpts{
+		Name: "holdfast_envoy_decisions_total", Help: "Decisions on descriptors of Envoy that this node answered, by rule.",
+	}, []string{"domain", "rule", "decision"})}
+}
+
+// of returns the counters with the label detail. If detail is empty or there are too many, it returns those for path.
+func (d *ruleDecisions) of(domain, path, detail string) *outcomes {
+	key := ruleKey{subject.Fit(domain), subject.Fit(path)}
+	detail = subject.Fit(detail)
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if len(d.rules) >= maxCounted && d.rules[key] == nil {
+		key, detail = ruleKey{others, others}, ""
+	}
+	r := d.rules[key]
+	if r == nil {
+		key.domain = strings.Clone(key.domain) // a part of the request would keep all of it in memory
+		r = &ruleOutcomes{newOutcomes(d.total, key.domain, key.path), make(map[string]*outcomes)}
+		d.rules[key] = r
+	}
+	if c := r.details[detail]; c != nil {
+		return c
+	}
+	if detail == "" || len(r.details) >= maxDetailsPerRule || d.details >= maxDetails {
+		return r.plain
+	}
+	c := newOutcomes(d.total, strings.Clone(key.domain), detail)
+	r.details[detail] = c
+	d.details++
+	return c
+}

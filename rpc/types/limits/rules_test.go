@@ -1,0 +1,101 @@
+package limits
+
+import (
+	"errors"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"testing"
+
+	ratelimit "github.com/envoyproxy/go-control-plane/envoy/extensions/common/ratelimit/v3"
+	rls "github.com/envoyproxy/go-control-plane/envoy/service/ratelimit/v3"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+)
+
+func importEdge(t *testing.T, c *servetest.Cluster, descriptors string) {
+	t.Helper()
+	if _, err := pb.NewPoliciesClient(c.Conn).ImportEnvoy(t.Context(), &pb.ImportEnvoyRequest{Yaml: "domain: edge\ndescriptors: " + descriptors}); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// askEdge sends one descriptor, given as "key=value key=value".
+func askEdge(t *testing.T, c *servetest.Cluster, entries string) {
+	t.Helper()
+	d := &ratelimit.RateLimitDescriptor{}
+	for e := range strings.FieldsSeq(entries) {
+		key, value, _ := strings.Cut(e, "=")
+		d.Entries = append(d.Entries, &ratelimit.RateLimitDescriptor_Entry{Key: key, Value: value})
+	}
+	q := &rls.RateLimitRequest{Domain: "edge", Descriptors: []*ratelimit.RateLimitDescriptor{d}}
+	if _, err := rls.NewRateLimitServiceClient(c.Conn).ShouldRateLimit(t.Context(), q); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func TestTheFileChoosesTheValuesInTheLabelOfARule(t *testing.T) {
+	for _, test := range []struct{ outer, inner, want string }{
+		{"", "", "tenant.user"},
+		{"value: acme,", "", "tenant_acme.user"},
+		{"value: ac*,", "", "tenant_ac*.user"},
+		{"value_to_metric: true,", "", "tenant_acme.user"},
+		{"value: ac*, value_to_metric: true,", "", "tenant_acme.user"},
+		{"value: ac*,", "value_to_metric: true,", "tenant_ac*.user_ann"},
+		{"", "detailed_metric: true,", "tenant_acme.user_ann"},
+		{"detailed_metric: true,", "", "tenant.user"},
+		{"value: ac*, share_threshold: true,", "detailed_metric: true,", "tenant_ac*.user_ann"},
+	} {
+		c := servetest.New(t, nil, Type)
+		file := fmt.Sprintf("[{key: tenant, %s descriptors: [{key: user, %s rate_limit: {unit: day, requests_per_unit: 0}}]}]", test.outer, test.inner)
+		importEdge(t, c, file)
+		askEdge(t, c, "tenant=acme user=ann")
+		w := httptest.NewRecorder()
+		c.Metrics.Handler().ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/metrics", nil))
+		got := ""
+		for line := range strings.Lines(w.Body.String()) {
+			if rest, ok := strings.CutPrefix(line, "holdfast_envoy_decisions_total"); ok && !strings.HasSuffix(line, " 0\n") {
+				got += rest
+			}
+		}
+		if want := `{decision="denied",domain="edge",rule="` + test.want + "\"} 1\n"; got != want {
+			t.Errorf("%s: got %s, want %s", file, got, want)
+		}
+		c.Close()
+	}
+}
+
+func TestLabelsOfRulesAreBounded(t *testing.T) {
+	d := newRuleDecisions()
+	for i := range maxDetailsPerRule {
+		d.of("edge", "user", fmt.Sprint("user_\xff", i)) // Prometheus would refuse this label
+	}
+	if d.of("edge", "user", "user_late") != d.of("edge", "user", "") {
+		t.Error("a value beyond the maximum is not counted under the path of its rule")
+	}
+	distinct := make(map[*outcomes]bool)
+	d = newRuleDecisions()
+	for i := range 2 * maxCounted {
+		distinct[d.of("edge", fmt.Sprint(i), "")] = true
+		for j := range 10 {
+			distinct[d.of("edge", fmt.Sprint(i), fmt.Sprint(i, "_", j))] = true
+		}
+	}
+	if want := maxCounted + 1 + maxDetails; len(distinct) != want {
+		t.Errorf("got %d labels, want %d", len(distinct), want)
+	}
+}
+
+func TestInnerWildcardsAreRefusedWhileTheClusterHasAnOlderMember(t *testing.T) {
+	s, n := newPolicies(t)
+	s.node = olderMember{n}
+	for value, want := range map[string]error{"a*": nil, "*a": fsm.ErrTooNew} {
+		q := &pb.ImportEnvoyRequest{DryRun: true, Yaml: fmt.Sprintf("{domain: a, descriptors: [{key: k, value: %q}]}", value)}
+		if _, err := s.ImportEnvoy(servetest.Context(t), q); !errors.Is(err, want) {
+			t.Errorf("%s: got %v, want %v", value, err, want)
+		}
+	}
+}

@@ -1,0 +1,119 @@
+package limits
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/limits"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// settle ends the reservation or frees the slots that a token names, in all groups. It continues after an error, so
+// that repeating the request settles the remaining groups.
+func (l *service) settle(ctx context.Context, q proto.Message, kind tokenKind, token string, actual uint32) (all limits.SettleResult, err error) {
+	holds, err := l.holdsOf(namesOf(ctx, access.Write), kind, token)
+	if err != nil {
+		return all, err
+	}
+	plans := make([]*plan, len(holds))
+	for i := range holds {
+		if plans[i], err = l.planHold(&holds[i]); err != nil {
+			return all, err
+		}
+	}
+	c, err := serve.CallerOf(ctx, l.node, q)
+	if err != nil {
+		return all, err
+	}
+	var s settlement
+	for i, p := range plans {
+		send := func(x *part) error {
+			body, _, err := p.propose(ctx, c, x, serve.CallID{Number: uint64(i + 1)}, x.hold(holds[i].id).settle(limits.Charge, actual))
+			return s.add(body, err)
+		}
+		if p.parts[0].limits[0].Home.Known {
+			err = errors.Join(err, p.each(send))
+		} else {
+			err = errors.Join(err, l.withDescendants(ctx, p.parts[0], send))
+		}
+	}
+	switch {
+	case err != nil || s.found:
+		return s.result, err
+	case kind == slots:
+		return all, errReleased
+	}
+	return all, s.missing
+}
+
+// planHold divides a hold of a token among the shards that have its counters now.
+func (l *service) planHold(h *hold) (*plan, error) {
+	t := l.node.Topology()
+	if t == nil {
+		return nil, serve.ErrNoTopology
+	}
+	whole := part{group: h.group}
+	for i, key := range h.keys {
+		whole.limits, whole.at = append(whole.limits, limits.Limit{Key: key}), append(whole.at, i)
+	}
+	if h.homes == nil || !l.usesHomes(t) {
+		if !serve.HasShard(t, h.group) {
+			return nil, errToken
+		}
+		return &plan{node: l.node, parts: []part{whole}}, nil
+	}
+	for i, home := range h.homes {
+		whole.limits[i].Home.Slot = home
+	}
+	parts, err := whole.divide(t)
+	return &plan{node: l.node, parts: parts}, err
+}
+
+// withDescendants sends a part to its group and to all shards that were split off from it. Tokens from before feature
+// level 4 do not say which of them has a counter.
+func (l *service) withDescendants(ctx context.Context, x part, send func(*part) error) error {
+	parent, err := x.group, send(&x)
+	if err != nil {
+		return err
+	}
+	if err := l.node.CatchUp(ctx, parent); err != nil {
+		return fmt.Errorf("%w: look for splits: %s", fsm.ErrOutcomeUnknown, err.Error())
+	}
+	for _, s := range l.node.Topology().Shards {
+		if s.Parent == parent {
+			x.group = s.ID
+			err = errors.Join(err, l.withDescendants(ctx, x, send))
+		}
+	}
+	return err
+}
+
+// settlement combines the answers of shards. Adding an answer twice changes nothing.
+type settlement struct {
+	mu      sync.Mutex
+	result  limits.SettleResult
+	found   bool
+	missing error // from a state machine, whose text is about reservations
+}
+
+func (s *settlement) add(body []byte, err error) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if serve.CodeOf(err) == fsm.NotFound {
+		s.missing = err
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	r, err := limits.DecodeSettleResult(body)
+	s.found = true
+	s.result.Refunded, s.result.Charged = max(s.result.Refunded, r.Refunded), max(s.result.Charged, r.Charged)
+	return err
+}

@@ -1,0 +1,73 @@
+package limits
+
+import (
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/fsm/types/limits"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+)
+
+// The other groups are settled even if one fails, and a retry settles the rest.
+func TestSettleContinuesAfterFailedGroup(t *testing.T) {
+	g := newGroups(t, 1, 2, 3)
+	l := &service{node: g}
+	d, err := coordinate(servetest.Context(t), planOf(weight, limitIn(1), limitIn(2), limitIn(3)), time.Minute, serve.Anonymous(l.node))
+	if err != nil {
+		t.Fatal(err)
+	}
+	token := encodeToken(reservation, d.holds)
+	g.fault = func(_ int, group uint32) fault { return map[bool]fault{true: refused}[group == 2] }
+	if _, err := l.Commit(servetest.Context(t), &pb.CommitRequest{ReservationId: token, Actual: proto.Uint32(1)}); serve.KindOf(err) != serve.Overloaded {
+		t.Errorf("with a failed group: got error %v, want OVERLOADED", err)
+	}
+	g.fault = func(int, uint32) fault { return fine }
+	if _, err := l.Commit(servetest.Context(t), &pb.CommitRequest{ReservationId: token, Actual: proto.Uint32(1)}); err != nil {
+		t.Errorf("retry: %v", err)
+	}
+	for id := uint32(1); id <= 3; id++ {
+		if used := g.used(id, limitIn(id)); used != 1 {
+			t.Errorf("group %d: got %d tokens in use, want 1", id, used)
+		}
+	}
+	if _, err := l.Commit(servetest.Context(t), &pb.CommitRequest{ReservationId: token, Actual: proto.Uint32(1)}); serve.KindOf(err) != serve.NotFound {
+		t.Errorf("third attempt: got error %v, want NOT_FOUND", err)
+	}
+}
+
+func TestTokenForUnknownShardIsInvalid(t *testing.T) {
+	g := newGroups(t, 1)
+	token := encodeToken(reservation, []hold{{group: 77, id: 1, keys: []limits.Key{{1}}}})
+	if _, err := (&service{node: g}).Refund(servetest.Context(t), &pb.RefundRequest{ReservationId: token}); serve.KindOf(err) != serve.Invalid || g.calls != 0 {
+		t.Errorf("got error %v after %d calls, want INVALID after 0", err, g.calls)
+	}
+}
+
+func TestReservationExpiresWithItsFirstPart(t *testing.T) {
+	slots := slotsIn(2)
+	for name, tt := range map[string]struct {
+		limits []limits.Limit
+		window time.Duration // of the slots
+		want   time.Duration
+	}{
+		"tokens":                                  {[]limits.Limit{limitIn(1)}, 0, time.Minute},
+		"slots with a longer window":              {[]limits.Limit{slots}, time.Hour, time.Hour},
+		"slots with a shorter window":             {[]limits.Limit{slots}, time.Second, time.Second},
+		"tokens, and slots with a longer window":  {[]limits.Limit{limitIn(1), slots}, time.Hour, time.Minute},
+		"tokens, and slots with a shorter window": {[]limits.Limit{limitIn(1), slots}, time.Second, time.Second},
+	} {
+		p := planOf(1, tt.limits...)
+		for i := range p.matches {
+			if l := &p.matches[i].Limit; l.Algorithm == limits.Concurrency {
+				l.Window = tt.window.Milliseconds()
+			}
+		}
+		if got := p.holdsFor(time.Minute); got != tt.want.Milliseconds() {
+			t.Errorf("%s: got %d ms, want %v", name, got, tt.want)
+		}
+	}
+}

@@ -1,0 +1,136 @@
+package limits
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	fsmlimits "github.com/holdfastdb/holdfast/fsm/types/limits"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+)
+
+// yearly creates policies that apply to every client, each with a quota for a year.
+func yearly(t *testing.T, c *servetest.Cluster, rates ...uint32) (ids []string) {
+	t.Helper()
+	api := pb.NewPoliciesClient(c.Conn)
+	for i, rate := range rates {
+		p, err := api.CreatePolicy(t.Context(), &pb.CreatePolicyRequest{
+			Name: fmt.Sprint("limit-", i), Algorithm: "fixed_window", RateLimit: rate, Calendar: "year",
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if _, err := api.AssignClients(t.Context(), &pb.AssignClientsRequest{PolicyId: p.PolicyId, ClientIds: []string{"*"}}); err != nil {
+			t.Fatal(err)
+		}
+		ids = append(ids, p.PolicyId)
+	}
+	return ids
+}
+
+// used returns a client's usage of each of its limits, as Status reports it.
+func used(t *testing.T, c *servetest.Cluster, client string) string {
+	t.Helper()
+	r, err := pb.NewLimitsClient(c.Conn).Status(t.Context(), &pb.LimitStatusRequest{ClientId: client})
+	if err != nil {
+		t.Fatal(err)
+	}
+	var list []string
+	for _, p := range r.Policies {
+		list = append(list, fmt.Sprintf("%s %d/%d", p.PolicyName, p.CurrentUsage, p.Limit))
+	}
+	return strings.Join(list, ", ")
+}
+
+func TestACheckTakesFromAllPoliciesOfAScopeOrFromNone(t *testing.T) {
+	c := servetest.New(t, nil, Type)
+	defer c.Close()
+	ids := yearly(t, c, 10, 3)
+	api := pb.NewLimitsClient(c.Conn)
+	check := func(weight uint32) *pb.CheckResponse {
+		t.Helper()
+		q := &pb.CheckRequest{ClientId: "a", Weight: &weight}
+		peek, err := api.Peek(t.Context(), q)
+		if err != nil {
+			t.Fatal(err)
+		}
+		r, err := api.Check(t.Context(), q)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if peek.Allowed != r.Allowed || peek.PolicyApplied != r.PolicyApplied || len(peek.Limits) != len(r.Limits) {
+			t.Errorf("Peek returned %v, but Check returned %v", peek, r)
+		}
+		return r
+	}
+	if r := check(2); !r.Allowed || r.RemainingQuota != 1 || r.PolicyApplied != ids[1] || len(r.Limits) != 2 {
+		t.Errorf("the first check: %v", r)
+	}
+	if r := check(2); r.Allowed || r.PolicyApplied != ids[1] || r.RetryAfter <= 0 {
+		t.Errorf("beyond one limit: %v", r)
+	}
+	if got, want := used(t, c, "a"), "limit-0 2/10, limit-1 2/3"; got != want {
+		t.Errorf("used: %s, want %s", got, want)
+	}
+	// Both policies deny. The first one would allow it later, the second one never.
+	if r := check(9); r.Allowed || r.PolicyApplied != ids[1] || r.RetryAfter != -1 {
+		t.Errorf("more than a limit ever allows: %v", r)
+	}
+	if r, err := api.Reset(t.Context(), &pb.LimitResetRequest{ClientId: "a"}); err != nil || r.Reset_ != 2 {
+		t.Errorf("reset: %v, %v", r, err)
+	}
+	if got, want := used(t, c, "a"), "limit-0 0/10, limit-1 0/3"; got != want {
+		t.Errorf("used after the reset: %s, want %s", got, want)
+	}
+}
+
+func TestALeaseTakesFromAllPoliciesOfAScope(t *testing.T) {
+	c := servetest.New(t, nil, Type)
+	defer c.Close()
+	yearly(t, c, 100, 40)
+	lease, err := proto.Marshal(&pb.LeaseRequest{Check: &pb.CheckRequest{ClientId: "a"}, Want: 1000, TtlMs: 1000})
+	if err != nil {
+		t.Fatal(err)
+	}
+	r := c.Frames(&pb.PackedFrame{
+		Client: []byte("0123456789abcdef"), Shard: c.Of("client:a").ID, Seq: 1,
+		Ops: servetest.Packed(&pb.Op{Type: fsmlimits.TypeID, Method: methodLease, Request: lease}),
+	})[0]
+	if r.Error != nil {
+		t.Fatal(r.Error)
+	}
+	var g pb.LeaseResponse
+	if err := proto.Unmarshal(r.Results[0].Response, &g); err != nil || !g.Leasable || g.Granted != 20 {
+		t.Errorf("%v, %v; want half of the smaller quota", &g, err)
+	}
+	if got, want := used(t, c, "a"), "limit-0 20/100, limit-1 20/40"; got != want {
+		t.Errorf("used: %s, want %s", got, want)
+	}
+}
+
+func TestTooManyLimitsForACheckAreAConflict(t *testing.T) {
+	c := servetest.New(t, nil, Type)
+	defer c.Close()
+	rates := make([]uint32, fsmlimits.MaxLimits+1)
+	for i := range rates {
+		rates[i] = 5
+	}
+	ids := yearly(t, c, rates...)
+	check := func() error {
+		_, err := pb.NewLimitsClient(c.Conn).Check(t.Context(), &pb.CheckRequest{ClientId: "a"})
+		return err
+	}
+	if err := check(); serve.KindOf(err) != serve.Conflict || !strings.Contains(err.Error(), "priority") {
+		t.Errorf("%d limits: %v", len(ids), err)
+	}
+	if _, err := pb.NewPoliciesClient(c.Conn).DeletePolicy(t.Context(), &pb.DeletePolicyRequest{PolicyId: ids[0]}); err != nil {
+		t.Fatal(err)
+	}
+	if err := check(); err != nil {
+		t.Errorf("%d limits: %v", len(ids)-1, err)
+	}
+}

@@ -1,0 +1,166 @@
+// Package blocklist reads a file with the hosts to which no short link may lead, and reloads it when it changes.
+package blocklist
+
+import (
+	"bufio"
+	"fmt"
+	"io"
+	"log/slog"
+	"net/netip"
+	"os"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/holdfastdb/holdfast/rpc/types/links/target"
+)
+
+const (
+	pollInterval = time.Second
+	maxBytes     = 64 << 20
+)
+
+// List is a block list. It is safe for concurrent use.
+type List struct {
+	path    string
+	seen    os.FileInfo // the version of the file that was read last
+	entries atomic.Pointer[entries]
+	failed  atomic.Bool
+	stop    chan struct{}
+	work    sync.WaitGroup
+}
+
+// Open reads a file and follows it until Close is called. If path is empty, the list blocks nothing.
+func Open(path string, log *slog.Logger) (*List, error) {
+	l := &List{path: path, stop: make(chan struct{})}
+	if path == "" {
+		return l, nil
+	}
+	if err := l.read(); err != nil {
+		return nil, fmt.Errorf("read the block list %s: %w", path, err)
+	}
+	l.work.Go(func() { l.follow(log) })
+	return l, nil
+}
+
+// Close stops following the file.
+func (l *List) Close() {
+	close(l.stop)
+	l.work.Wait()
+}
+
+// Failed reports whether an older version is in use because the file cannot be read.
+func (l *List) Failed() bool { return l.failed.Load() }
+
+func (l *List) follow(log *slog.Logger) {
+	for every := time.Tick(pollInterval); ; {
+		select {
+		case <-l.stop:
+			return
+		case <-every:
+		}
+		now, err := os.Stat(l.path)
+		if err == nil && os.SameFile(now, l.seen) && now.Size() == l.seen.Size() && now.ModTime().Equal(l.seen.ModTime()) {
+			continue
+		}
+		err = l.read()
+		if known := l.failed.Swap(err != nil); err == nil {
+			log.Info("block list reloaded", "file", l.path)
+		} else if !known {
+			log.Error("cannot reload the block list: the previous one stays in use", "file", l.path, "error", err)
+		}
+	}
+}
+
+func (l *List) read() error {
+	l.seen = nil
+	f, err := os.Open(l.path)
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+	if l.seen, err = f.Stat(); err != nil {
+		return err
+	}
+	if l.seen.Size() > maxBytes {
+		return fmt.Errorf("it has more than %d bytes", maxBytes)
+	}
+	e, err := parse(io.LimitReader(f, maxBytes))
+	if err == nil {
+		l.entries.Store(e)
+	}
+	return err
+}
+
+// Blocks reports whether a host in the form of target.SplitHost is on the list.
+func (l *List) Blocks(host string) bool {
+	e := l.entries.Load()
+	if e == nil {
+		return false
+	}
+	if ip, ok := target.IP(host); ok {
+		return slices.ContainsFunc(e.lengths, func(bits int) bool {
+			p, err := ip.Prefix(bits)
+			return err == nil && e.networks[p]
+		})
+	}
+	for ; host != ""; _, host, _ = strings.Cut(host, ".") {
+		if e.names[host] {
+			return true
+		}
+	}
+	return false
+}
+
+type entries struct {
+	names    map[string]bool
+	networks map[netip.Prefix]bool
+	lengths  []int // of the networks' prefixes
+}
+
+func parse(r io.Reader) (*entries, error) {
+	e := &entries{names: make(map[string]bool), networks: make(map[netip.Prefix]bool)}
+	lines := bufio.NewScanner(r)
+	for n := 1; lines.Scan(); n++ {
+		line, _, _ := strings.Cut(strings.TrimPrefix(lines.Text(), "\ufeff"), "#")
+		fields := strings.Fields(line)
+		if len(fields) > 1 {
+			if _, ok := target.IP(fields[0]); ok { // a line of a hosts file
+				fields = fields[1:]
+			}
+		}
+		for _, field := range fields {
+			if !e.add(field) {
+				return nil, fmt.Errorf("line %d: use a host name, an IP address or a network such as 10.0.0.0/8", n)
+			}
+		}
+	}
+	return e, lines.Err()
+}
+
+// add reports whether text is a valid entry.
+func (e *entries) add(text string) bool {
+	if name, err := target.HostName(strings.TrimPrefix(text, "*.")); err == nil {
+		if _, ok := target.IP(name); !ok {
+			e.names[name] = true
+			return true
+		}
+		text = name
+	}
+	p, err := netip.ParsePrefix(text)
+	if ip, ok := target.IP(strings.Trim(text, "[]")); ok {
+		p = netip.PrefixFrom(ip, ip.BitLen())
+	} else if err != nil {
+		return false
+	}
+	if p = p.Masked(); p.Addr().Is4In6() {
+		p = netip.PrefixFrom(p.Addr().Unmap(), p.Bits()-96)
+	}
+	e.networks[p] = true
+	if !slices.Contains(e.lengths, p.Bits()) {
+		e.lengths = append(e.lengths, p.Bits())
+	}
+	return true
+}

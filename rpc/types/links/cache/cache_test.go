@@ -1,0 +1,231 @@
+package cache_test
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/links"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+	service "github.com/holdfastdb/holdfast/rpc/types/links"
+	"github.com/holdfastdb/holdfast/rpc/types/links/cache"
+)
+
+const (
+	staleness      = time.Second
+	maxBytes       = 32 << 10
+	oldURL, newURL = "https://old.example/", "https://new.example/"
+)
+
+var docs = cache.Key{Code: "docs"}
+
+// node has a cache that is not told about changes.
+type node struct {
+	*servetest.Cluster
+	t      *testing.T
+	cache  *cache.Cache
+	delays sync.Map // of answers, by operation
+}
+
+func (n *node) Query(ctx context.Context, shard uint32, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
+	if d, ok := n.delays.Load(int(calls[0].Op)); ok {
+		defer time.Sleep(d.(time.Duration))
+	}
+	return n.Cluster.Query(ctx, shard, calls)
+}
+
+// run calls f with a node that has a copy of docs, which is not confirmed yet.
+func run(t *testing.T, f func(*testing.T, *node)) {
+	synctest.Test(t, func(t *testing.T) {
+		n := &node{Cluster: servetest.New(t, nil, service.Type), t: t}
+		defer n.Close()
+		n.cache = cache.New(n, staleness, maxBytes)
+		defer n.cache.Close()
+		n.create("docs")
+		n.load(docs)
+		f(t, n)
+	})
+}
+
+func (n *node) create(code string) {
+	if _, err := pb.NewLinksClient(n.Conn).Create(n.t.Context(), &pb.CreateRequest{Alias: code, LongUrl: oldURL}); err != nil {
+		n.t.Fatal(err)
+	}
+}
+
+func (n *node) change() {
+	if _, err := pb.NewLinksClient(n.Conn).Update(n.t.Context(), &pb.UpdateRequest{ShortCode: "docs", LongUrl: new(newURL)}); err != nil {
+		n.t.Fatal(err)
+	}
+}
+
+func (n *node) load(k cache.Key) string {
+	l, err := n.cache.Load(n.t.Context(), k)
+	if err != nil {
+		n.t.Error(err)
+		return ""
+	}
+	return l.Location[0]
+}
+
+// hit reports whether docs is answered from memory, and lets a refresh run.
+func (n *node) hit() bool {
+	defer synctest.Wait()
+	return n.cache.Get(docs, time.Now()) != nil
+}
+
+func TestTrafficKeepsCopiesConfirmedAndIdlenessCostsNothing(t *testing.T) {
+	run(t, func(t *testing.T, n *node) {
+		n.hit()
+		for i := range 50 {
+			if time.Sleep(staleness / 10); !n.hit() {
+				t.Fatalf("visit %d had to ask the shard", i)
+			}
+		}
+		if got := n.Asked.Swap(0); got > 12 {
+			t.Errorf("got %d queries, want at most 12", got)
+		}
+		if time.Sleep(time.Hour); n.Asked.Load() != 0 || n.hit() {
+			t.Error("an idle cache sent queries or used an old copy")
+		}
+	})
+}
+
+func TestRefreshDropsChangedLinks(t *testing.T) {
+	for _, changes := range []int{1, links.ChangesKept + 1} {
+		run(t, func(t *testing.T, n *node) {
+			for range changes {
+				n.change()
+			}
+			if n.hit(); n.hit() {
+				t.Errorf("the copy survived %d changes", changes)
+			}
+			if n.load(docs); !n.hit() {
+				t.Errorf("no new copy after %d changes", changes)
+			}
+		})
+	}
+}
+
+func TestAgeCountsFromWhenTheQueryWasSent(t *testing.T) {
+	run(t, func(t *testing.T, n *node) {
+		n.delays.Store(links.OpChanges, staleness/2)
+		n.hit()
+		if time.Sleep(staleness); n.hit() {
+			t.Error("a late answer extended the life of the copy")
+		}
+	})
+}
+
+func TestEarlierRefreshDoesNotUndoInvalidation(t *testing.T) {
+	run(t, func(t *testing.T, n *node) {
+		n.delays.Store(links.OpChanges, staleness/10)
+		n.hit()
+		n.change()
+		n.cache.Invalidate(fsm.OneSlot(serve.SlotOf("docs")))
+		if time.Sleep(staleness / 5); n.hit() {
+			t.Error("the old copy is in use")
+		}
+	})
+}
+
+func TestLookupThatARefreshOvertookIsNotKept(t *testing.T) {
+	run(t, func(t *testing.T, n *node) {
+		n.delays.Store(links.OpLookup, staleness/10)
+		go n.load(docs)
+		synctest.Wait()
+		n.change()
+		n.hit()
+		if time.Sleep(staleness / 5); n.hit() {
+			t.Error("the old copy is in use")
+		}
+	})
+}
+
+func TestVisitorsShareOnlyLookupsThatBeganAfterThem(t *testing.T) {
+	run(t, func(t *testing.T, n *node) {
+		n.delays.Store(links.OpLookup, staleness/10)
+		go n.load(docs)
+		synctest.Wait()
+		n.change()
+		before := n.cache.Lookups()
+		var visitors sync.WaitGroup
+		for range 50 {
+			visitors.Go(func() {
+				if got := n.load(docs); got != newURL {
+					t.Errorf("got %s, want %s", got, newURL)
+				}
+			})
+		}
+		visitors.Wait()
+		if got := n.cache.Lookups() - before; got != 1 {
+			t.Errorf("got %d lookups, want 1", got)
+		}
+	})
+}
+
+func TestMemoryIsBounded(t *testing.T) {
+	run(t, func(t *testing.T, n *node) {
+		for i := range 400 {
+			k := cache.Key{Code: fmt.Sprint("code", i)}
+			n.create(k.Code)
+			n.load(k)
+		}
+		if got := n.cache.Bytes(); got > maxBytes || got < maxBytes/2 {
+			t.Errorf("got %d bytes, want a little less than %d", got, maxBytes)
+		}
+	})
+}
+
+func TestTargetsOfLevel1AreMadeCanonical(t *testing.T) {
+	for raw, want := range map[string]string{"HTTP://A.example:80/ü": "http://a.example/%C3%BC", "http://a@b.example/": ""} {
+		if l := cache.Compact(&pb.Link{LongUrl: raw}); l.Location[0] != want || l.Gone != (want == "") {
+			t.Errorf("%s: got %q, gone %t; want %q", raw, l.Location[0], l.Gone, want)
+		}
+	}
+}
+
+func TestParentDoesNotConfirmLinksOfItsChild(t *testing.T) {
+	for _, told := range []bool{false, true} {
+		run(t, func(t *testing.T, n *node) {
+			n.hit()
+			slot := serve.SlotOf("docs")
+			n.SplitAt(n.Of("docs").ID, slot)
+			n.change()
+			n.SetTopology(n.Map)
+			if told {
+				n.cache.Invalidate(fsm.OneSlot(slot))
+			} else {
+				time.Sleep(staleness)
+			}
+			if before, after := n.hit(), n.hit(); before || after {
+				t.Errorf("told %t: the old copy was used before the refresh: %t, after it: %t", told, before, after)
+			}
+			got := n.load(docs)
+			if n.hit(); !n.hit() || got != newURL {
+				t.Errorf("told %t: got %q, want a confirmed copy of %q", told, got, newURL)
+			}
+		})
+	}
+}
+
+func TestChildDropsALateCopyFromItsParent(t *testing.T) {
+	run(t, func(t *testing.T, n *node) {
+		n.delays.Store(links.OpLookup, staleness)
+		var late sync.WaitGroup
+		late.Go(func() { n.load(docs) })
+		synctest.Wait()
+		n.SplitAt(n.Of("docs").ID, serve.SlotOf("docs"))
+		n.change()
+		late.Wait()
+		if n.hit(); n.hit() {
+			t.Error("the copy survived a change in the child")
+		}
+	})
+}

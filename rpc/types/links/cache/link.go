@@ -1,0 +1,97 @@
+package cache
+
+import (
+	"cmp"
+	"net/http"
+	"sync/atomic"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/fsm/types/links"
+	"github.com/holdfastdb/holdfast/rpc/types/links/target"
+)
+
+// Link has what a redirect needs of a stored link. It is shared and must not be changed.
+type Link struct {
+	Ref pb.Ref
+	// Location is the target with its UTM parameters. It is an array so that it can be a header without an allocation.
+	Location [1]string
+	// Conditions is nil if all visitors get the same redirect at all times.
+	Conditions   *Conditions
+	Status       uint16
+	ForwardQuery bool
+	// Gone is true if the link leads nowhere until it is changed.
+	Gone bool
+
+	dropped    atomic.Bool // no longer in the cache
+	visited    atomic.Bool // since the last attempt to evict it
+	generation uint32      // of the shard's copy
+	shard      *shard
+	until      time.Duration // if not 0, the time at which this copy expires
+}
+
+// Conditions decide whether a visitor is redirected, and where to.
+type Conditions struct {
+	ExpiresAt    time.Time // zero for never
+	Limited      bool      // by a number of clicks
+	PasswordHash string
+	Rules        []*pb.Rule // their targets have the UTM parameters
+}
+
+// Compact converts a stored link, which must not be used afterwards.
+func Compact(stored *pb.Link) *Link {
+	ref := links.RefOf(stored)
+	l := &Link{
+		Ref:    pb.Ref{Domain: ref.Domain, FirstCode: ref.FirstCode, Id: ref.Id},
+		Status: uint16(cmp.Or(stored.RedirectStatus, http.StatusFound)), ForwardQuery: stored.ForwardQuery,
+		Gone: links.Off(stored) || stored.Expired,
+	}
+	if stored.Private == nil || stored.Private.RawUrl {
+		var err error
+		if stored.LongUrl, err = target.Canonical(stored.LongUrl); err != nil {
+			l.Gone = true
+		}
+	}
+	utm := target.UTMQuery(stored.Utm)
+	l.Location[0] = target.WithQuery(stored.LongUrl, utm)
+	for _, r := range stored.Rules {
+		r.LongUrl = target.WithQuery(r.LongUrl, utm)
+	}
+	if hash := stored.Private.GetPasswordHash(); hash != "" || stored.MaxClicks != nil || stored.ExpiresAt != nil || len(stored.Rules) > 0 {
+		l.Conditions = &Conditions{Limited: stored.MaxClicks != nil, PasswordHash: hash, Rules: stored.Rules}
+		if stored.ExpiresAt != nil {
+			l.Conditions.ExpiresAt = stored.ExpiresAt.AsTime()
+		}
+	}
+	return l
+}
+
+// Open reports whether the link is switched on and has not expired.
+func (l *Link) Open(now time.Time) bool {
+	return !l.Gone && (l.Conditions == nil || l.Conditions.ExpiresAt.IsZero() || now.Before(l.Conditions.ExpiresAt))
+}
+
+// Limited reports whether the link has a limit of clicks.
+func (l *Link) Limited() bool { return l.Conditions != nil && l.Conditions.Limited }
+
+// PasswordHash returns "" if the link has no password.
+func (l *Link) PasswordHash() string {
+	if l.Conditions == nil {
+		return ""
+	}
+	return l.Conditions.PasswordHash
+}
+
+// Estimated sizes in memory without strings, in bytes. That of a link includes its slot in a map.
+const linkBytes, conditionsBytes, ruleBytes = 240, 80, 128
+
+func (l *Link) size(k Key) int {
+	n := linkBytes + len(k.Code) + len(l.Ref.Domain) + len(l.Ref.FirstCode) + len(l.Location[0])
+	if c := l.Conditions; c != nil {
+		n += conditionsBytes + len(c.PasswordHash)
+		for _, r := range c.Rules {
+			n += ruleBytes + r.SizeVT()
+		}
+	}
+	return n
+}

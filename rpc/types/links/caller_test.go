@@ -1,0 +1,47 @@
+package links
+
+import (
+	"context"
+	"testing"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// fingerprints is a node that only collects the fingerprints of frames.
+type fingerprints struct {
+	serve.Node
+	seen map[uint64]bool
+}
+
+func (fingerprints) ShardOf(string) (uint32, bool) { return 1, true }
+func (fingerprints) Now(uint32) fsm.Time           { return 0 }
+func (fingerprints) Topology() *catalog.Topology   { return nil }
+
+func (n fingerprints) Propose(_ context.Context, _ uint32, f *fsm.Frame) (fsm.FrameOutcome, error) {
+	n.seen[f.Fingerprint] = true
+	return fsm.FrameOutcome{}, nil
+}
+
+func TestTheFingerprintOfAPasswordDependsOnTheIdempotencyKey(t *testing.T) {
+	n := fingerprints{seen: make(map[uint64]bool)}
+	s := &service{node: n}
+	for _, password := range []string{"x", "y"} {
+		create := &pb.CreateRequest{Password: password}
+		for _, q := range []proto.Message{create, &pb.UpdateRequest{Password: &password}, &pb.CreateBatchRequest{Links: []*pb.CreateRequest{create}}} {
+			before := len(n.seen)
+			for _, key := range []string{"a", "b", "a"} {
+				if _, err := s.callerOf(withKey(t.Context(), key), q); err != nil {
+					t.Fatal(err)
+				}
+			}
+			if got := len(n.seen) - before; got != 2 {
+				t.Errorf("%T with password %s: got %d new fingerprints for two keys, want 2", q, password, got)
+			}
+		}
+	}
+}

@@ -1,0 +1,311 @@
+// Package clicks collects the clicks that a node has answered and sends them to the shards of their links.
+//
+// Record only queues a click. Several times a second, the queue is aggregated into batches for each shard. Each shard
+// has its own sender, so a slow shard delays no other. Goroutines run only while there are clicks.
+package clicks
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"math"
+	"net/netip"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/links"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/links/shards"
+	"github.com/holdfastdb/holdfast/rpc/types/links/visitor"
+)
+
+// DefaultRetention is how long daily totals are kept by default.
+const DefaultRetention = 730 * day
+
+const (
+	day = 24 * time.Hour
+
+	interval      = 200 * time.Millisecond // how long clicks stay in the queue
+	maxQueueBytes = 32 << 20
+	clickBytes    = 112 // size of a Click without its texts
+	maxBatches    = 64  // for each shard
+	keyTime       = time.Second
+	stopTime      = 2 * time.Second
+)
+
+// Click is a request that was redirected.
+type Click struct {
+	Link *pb.Ref // shared, never changed
+	At   time.Time
+	Addr netip.Addr
+
+	UserAgent, Referrer, AcceptLanguage string
+	// Admitted means that links.OpAdmit has already added the click to Link.Clicks.
+	Admitted bool
+}
+
+// Recorder counts each click at most once. It is safe for concurrent use.
+type Recorder struct {
+	node          serve.Node
+	visitors      *visitor.Reader
+	keys          *serve.Settings[pb.VisitorKey, *pb.VisitorKey]
+	retentionDays uint32
+	recorded      prometheus.Counter
+	dropped       *prometheus.CounterVec
+
+	ctx  context.Context
+	stop context.CancelFunc
+	work sync.WaitGroup
+
+	queueMu    sync.Mutex
+	queue      []Click
+	queueBytes int
+	scheduled  bool // a goroutine will aggregate the queue
+	closed     bool
+
+	mu    sync.Mutex             // locked before queueMu
+	lanes map[fsm.Slots][]*batch // by the slots that the shard had; a sender works on the first batch of each lane
+}
+
+// Open returns a Recorder. The retention is rounded up to whole days; 0 means DefaultRetention.
+func Open(env serve.Env, visitors *visitor.Reader, retention time.Duration) (*Recorder, error) {
+	keys, err := serve.OpenSettings[pb.VisitorKey](env, "link visitor key")
+	if err != nil {
+		return nil, err
+	}
+	r := &Recorder{
+		node: env.Node, visitors: visitors, keys: keys, lanes: make(map[fsm.Slots][]*batch),
+		retentionDays: uint32((cmp.Or(retention, DefaultRetention)-1)/day + 1),
+		recorded: prometheus.NewCounter(prometheus.CounterOpts{
+			Name: "holdfast_link_clicks_recorded_total", Help: "Clicks that this node has committed to their shards.",
+		}),
+		dropped: prometheus.NewCounterVec(prometheus.CounterOpts{
+			Name: "holdfast_link_clicks_dropped_total", Help: "Clicks that may be missing in the statistics, by reason.",
+		}, []string{"reason"}),
+	}
+	for _, reason := range []string{"full", "unconfirmed", "unavailable"} {
+		r.dropped.WithLabelValues(reason)
+	}
+	r.ctx, r.stop = context.WithCancel(context.Background())
+	return r, nil
+}
+
+// Metrics returns the metrics of the recorder.
+func (r *Recorder) Metrics() []prometheus.Collector {
+	return []prometheus.Collector{r.recorded, r.dropped, prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+		Name: "holdfast_link_clicks_waiting", Help: "Clicks that this node has not committed to their shards yet.",
+	}, func() float64 { return float64(r.waiting()) })}
+}
+
+// waiting returns the number of clicks in the queue and in unfinished batches.
+func (r *Recorder) waiting() int {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.queueMu.Lock()
+	n := len(r.queue)
+	r.queueMu.Unlock()
+	for _, lane := range r.lanes {
+		for _, b := range lane {
+			n += b.clicks
+		}
+	}
+	return n
+}
+
+func (r *Recorder) drop(reason string, clicks int) {
+	r.dropped.WithLabelValues(reason).Add(float64(clicks))
+}
+
+// Record queues a click, or drops it if the queue is full. It does not wait.
+func (r *Recorder) Record(c Click) {
+	size := clickBytes + len(c.UserAgent) + len(c.Referrer) + len(c.AcceptLanguage)
+	r.queueMu.Lock()
+	defer r.queueMu.Unlock()
+	switch {
+	case r.closed:
+		r.drop("unavailable", 1)
+	case r.queueBytes+size > maxQueueBytes:
+		r.drop("full", 1)
+	default:
+		r.queue, r.queueBytes = append(r.queue, c), r.queueBytes+size
+		if !r.scheduled {
+			r.scheduled = true
+			r.work.Go(r.run)
+		}
+	}
+}
+
+// run aggregates the queue at intervals until it finds it empty.
+func (r *Recorder) run() {
+	for serve.Sleep(r.ctx, interval) == nil {
+		r.queueMu.Lock()
+		if len(r.queue) == 0 {
+			r.queue, r.scheduled = nil, false
+			r.queueMu.Unlock()
+			return
+		}
+		r.queueMu.Unlock()
+		r.aggregate(r.ctx)
+	}
+}
+
+// aggregate moves the queued clicks to the lanes of their shards. It returns a copy of the lanes, taken before a sender
+// can finish one of the new batches.
+func (r *Recorder) aggregate(ctx context.Context) map[fsm.Slots][]*batch {
+	r.queueMu.Lock()
+	n := len(r.queue)
+	r.queueMu.Unlock()
+	if n == 0 {
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		return r.copyLanes()
+	}
+	ready := serve.AllHaveLevel(r.node, shards.Level)
+	var key []byte
+	if ready {
+		key = r.visitorKey(ctx)
+	}
+	queue := make([]Click, 0, n+n/8)
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.queueMu.Lock()
+	queue, r.queue, r.queueBytes = r.queue, queue, 0
+	r.queueMu.Unlock()
+	for i := range queue {
+		c := &queue[i]
+		if shard, err := shards.Owner(r.node.Topology(), serve.SlotOf(c.Link.FirstCode)); err != nil || !ready {
+			r.drop("unavailable", 1)
+		} else if b := r.openBatch(shard.Slots()); b == nil {
+			r.drop("full", 1)
+		} else {
+			b.add(c, r.visitors, key)
+		}
+	}
+	return r.copyLanes()
+}
+
+// copyLanes returns the unfinished batches. The caller holds mu.
+func (r *Recorder) copyLanes() map[fsm.Slots][]*batch {
+	lanes := make(map[fsm.Slots][]*batch)
+	for slots, lane := range r.lanes {
+		lanes[slots] = slices.Clone(lane)
+	}
+	return lanes
+}
+
+// visitorKey returns the cluster's key for hashing visitors, and creates it first if necessary. It returns nil if that
+// fails. Clicks are then counted without their visitors.
+func (r *Recorder) visitorKey(ctx context.Context) []byte {
+	const name = "default"
+	s, ok := r.keys.Get(name)
+	if !ok {
+		ctx, cancel := context.WithTimeout(ctx, keyTime)
+		defer cancel()
+		_, _ = r.keys.Put(ctx, name, &pb.VisitorKey{Key: []byte(rand.Text())}, 0) // fails if another node was first
+		for s, ok = r.keys.Get(name); !ok && serve.Sleep(ctx, keyTime/50) == nil; {
+			s, ok = r.keys.Get(name)
+		}
+	}
+	return s.Value.GetKey()
+}
+
+// openBatch returns a batch with room for a click, or nil if the lane is full. The caller holds mu.
+func (r *Recorder) openBatch(slots fsm.Slots) *batch {
+	lane := r.lanes[slots]
+	switch n := len(lane); {
+	case n == 0:
+		r.work.Go(func() { r.send(slots) })
+	case lane[n-1].hasRoom():
+		return lane[n-1]
+	case n == maxBatches:
+		return nil
+	}
+	b := newBatch()
+	r.lanes[slots] = append(lane, b)
+	return b
+}
+
+// send commits the batches of a lane until it is empty.
+func (r *Recorder) send(slots fsm.Slots) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for len(r.lanes[slots]) > 0 {
+		b := r.lanes[slots][0]
+		b.sealed = true
+		r.mu.Unlock()
+		b.err = r.deliver(b)
+		r.mu.Lock()
+		close(b.done)
+		r.lanes[slots] = slices.Delete(r.lanes[slots], 0, 1)
+	}
+	delete(r.lanes, slots)
+}
+
+// deliver commits a batch in the shards that now have its links, and counts its clicks as recorded or dropped.
+func (r *Recorder) deliver(b *batch) error {
+	var recorded atomic.Uint32
+	err := serve.BySlot(r.ctx, r.node, b.groups, (*group).slot, func(ctx context.Context, shard uint32, part []*group) error {
+		if err := r.commit(ctx, shard, command(part, r.retentionDays)); err != nil {
+			return err
+		}
+		for _, g := range part {
+			recorded.Add(g.clicks)
+		}
+		return nil
+	})
+	r.recorded.Add(float64(recorded.Load()))
+	r.drop("unconfirmed", b.clicks-int(recorded.Load()))
+	return err
+}
+
+// commit executes a command. It sends the command again only if it is certain that it had no effect.
+func (r *Recorder) commit(ctx context.Context, shard uint32, q *pb.RecordClicks) error {
+	for ctx.Err() == nil {
+		err := shards.Once(r.node).Do(ctx, shard, links.OpRecord, q, new(pb.Outcome))
+		if err == nil || serve.CodeOf(err) == fsm.Moved || !serve.KindOf(err).Retryable || serve.Sleep(ctx, interval) != nil {
+			return err
+		}
+	}
+	return ctx.Err()
+}
+
+// Flush returns when the clicks in a range of slots that are waiting now have been committed.
+func (r *Recorder) Flush(ctx context.Context, slots fsm.Slots) (err error) {
+	for of, lane := range r.aggregate(ctx) {
+		if shards.Overlap(of, slots) {
+			err = cmp.Or(err, await(ctx, lane))
+		}
+	}
+	return err
+}
+
+func await(ctx context.Context, batches []*batch) (err error) {
+	for _, b := range batches {
+		select {
+		case <-b.done:
+			err = cmp.Or(err, b.err)
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+	return err
+}
+
+// Close tries to commit the waiting clicks, and stops the recorder.
+func (r *Recorder) Close() {
+	r.queueMu.Lock()
+	r.closed = true
+	r.queueMu.Unlock()
+	ctx, cancel := context.WithTimeout(r.ctx, stopTime)
+	defer cancel()
+	_ = r.Flush(ctx, fsm.Slots{Last: math.MaxUint16}) // the senders count what is lost
+	r.stop()
+	r.work.Wait()
+	r.keys.Close()
+}

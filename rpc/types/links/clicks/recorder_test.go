@@ -1,0 +1,194 @@
+package clicks
+
+import (
+	"fmt"
+	"log/slog"
+	"net/netip"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/links"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+	"github.com/holdfastdb/holdfast/rpc/types/links/shards"
+	"github.com/holdfastdb/holdfast/rpc/types/links/visitor"
+)
+
+type fixture struct {
+	*testing.T
+	*Recorder
+	cluster *servetest.Cluster
+}
+
+func withRecorder(t *testing.T, test func(fixture)) {
+	t.Helper()
+	synctest.Test(t, func(t *testing.T) {
+		c := servetest.New(t, nil, serve.Type{State: links.Type(), Open: func(serve.Env) (*serve.Service, error) { return &serve.Service{}, nil }})
+		defer c.Close()
+		r, err := Open(serve.Env{Node: c, Log: slog.Default()}, new(visitor.Reader), 0)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer func() {
+			if r.ctx.Err() == nil {
+				r.Close()
+			}
+		}()
+		test(fixture{t, r, c})
+	})
+}
+
+// link creates a link and returns a click on it.
+func (f fixture) link(code string) Click {
+	f.Helper()
+	out, err := shards.Once(f.node).By(f.Context(), code, links.OpInsert, &pb.Insert{Link: &pb.Link{ShortCode: code}})
+	if err != nil {
+		f.Fatal(err)
+	}
+	return Click{Link: links.RefOf(out.Link), At: time.Now()}
+}
+
+func (f fixture) want(code string, clicks uint32, dropped float64) {
+	f.Helper()
+	synctest.Wait()
+	registry := prometheus.NewRegistry()
+	registry.MustRegister(f.dropped)
+	families, _ := registry.Gather()
+	var sum float64
+	for _, m := range families[0].Metric {
+		sum += m.Counter.GetValue()
+	}
+	out, err := shards.Lookup(f.Context(), f.node, &pb.Address{Code: code})
+	if got := out.GetLink().GetClicks(); err != nil || got != clicks || sum != dropped {
+		f.Errorf("got %d clicks, %v dropped and error %v, want %d and %v", got, sum, err, clicks, dropped)
+	}
+}
+
+func TestClicksAreSentTogetherAndThenNothingRuns(t *testing.T) {
+	withRecorder(t, func(f fixture) {
+		c := f.link("a")
+		for i := range 1000 {
+			c.Admitted = i < 10
+			f.Record(c)
+		}
+		before := f.waiting()
+		time.Sleep(time.Second / 4)
+		f.want("a", 990, 0)
+		if after := f.waiting(); before != 1000 || after != 0 {
+			f.Errorf("got %d and then %d waiting clicks, want 1000 and 0", before, after)
+		}
+		f.work.Wait()
+		if n := f.cluster.Of("a").Done(links.OpRecord); n != 1 {
+			f.Errorf("got %d commands, want 1", n)
+		}
+	})
+}
+
+func TestOnlyRefusedClicksAreSentAgain(t *testing.T) {
+	for fault, want := range map[servetest.Fault]struct {
+		clicks  uint32
+		dropped float64
+	}{servetest.Refused: {1, 0}, servetest.Lost: {0, 1}, servetest.Answered: {1, 1}} {
+		withRecorder(t, func(f fixture) {
+			c := f.link("a")
+			f.cluster.Of("a").Fault = fault
+			f.Record(c)
+			if err := f.Flush(f.Context(), fsm.OneSlot(serve.SlotOf("a"))); (err != nil) != (want.dropped > 0) {
+				f.Errorf("fault %d: Flush returned %v with %v dropped clicks", fault, err, want.dropped)
+			}
+			time.Sleep(time.Minute)
+			f.want("a", want.clicks, want.dropped)
+		})
+	}
+}
+
+func TestASilentShardDelaysNoOtherAndHasABoundedLane(t *testing.T) {
+	withRecorder(t, func(f fixture) {
+		code := "b"
+		for f.cluster.Of(code) == f.cluster.Of("a") {
+			code += "b"
+		}
+		fast, slow := f.link("a"), f.link(code)
+		f.cluster.Of(code).Silent.Store(true)
+		const n = 40_000
+		for i := range n {
+			slow.Referrer = fmt.Sprintf("https://%0100d", i)
+			f.Record(slow)
+		}
+		time.Sleep(time.Second / 4)
+		f.Record(fast)
+		time.Sleep(time.Second / 4)
+		waiting := 0
+		f.mu.Lock()
+		slots, _ := serve.SlotsOf(f.node, f.cluster.Of(code).ID)
+		for _, b := range f.lanes[slots] {
+			waiting += b.clicks
+			if size := command(b.groups, 1).SizeVT(); size > fsm.MaxFrameBytes/2 {
+				f.Errorf("a command has %d bytes, want at most half a frame", size)
+			}
+		}
+		f.mu.Unlock()
+		if waiting == n {
+			f.Errorf("all %d clicks wait, want some dropped", n)
+		}
+		f.want("a", 1, float64(n-waiting))
+		f.Close()
+		f.want("a", 1, n)
+	})
+}
+
+func TestCloseCommitsWhatFitsIntoTheQueue(t *testing.T) {
+	withRecorder(t, func(f fixture) {
+		c := f.link("a")
+		c.UserAgent = strings.Repeat("x", maxQueueBytes/32-clickBytes)
+		for range 40 {
+			f.Record(c)
+		}
+		f.Close()
+		f.want("a", 32, 8)
+	})
+}
+
+func TestAMarkDependsOnKeyLinkAddressAndAgent(t *testing.T) {
+	link, key := &pb.Ref{Id: 1}, []byte("key")
+	base := mark(&Click{Link: link}, key)
+	for name, got := range map[string]uint32{
+		"key":     mark(&Click{Link: link}, []byte("other")),
+		"link":    mark(&Click{Link: &pb.Ref{Id: 2}}, key),
+		"address": mark(&Click{Link: link, Addr: netip.IPv6Loopback()}, key),
+		"agent":   mark(&Click{Link: link, UserAgent: "x"}, key),
+	} {
+		if got == base || got >= 1<<18 {
+			t.Errorf("other %s: got mark %d, want 18 bits other than %d", name, got, base)
+		}
+	}
+}
+
+func TestFlushWaitsForABatchFromBeforeASplit(t *testing.T) {
+	withRecorder(t, func(f fixture) {
+		code := "b"
+		for f.cluster.Of(code) != f.cluster.Of("a") {
+			code += "b"
+		}
+		f.Record(f.link("a"))
+		f.Record(f.link(code))
+		at := max(serve.SlotOf("a"), serve.SlotOf(code))
+		f.cluster.BeforeStep(1, func(shard uint32) {
+			f.cluster.SplitAt(shard, at)
+			f.cluster.Publish()
+			time.Sleep(time.Minute)
+		})
+		time.Sleep(time.Second)
+		if err := f.Flush(f.Context(), fsm.OneSlot(at)); err != nil {
+			f.Fatal(err)
+		}
+		f.want("a", 1, 0)
+		f.want(code, 1, 0)
+	})
+}

@@ -1,0 +1,85 @@
+package links
+
+import (
+	"crypto/rand"
+	mathrand "math/rand/v2"
+	"strings"
+	"unicode"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/links/domains"
+)
+
+// letters are the characters of random codes. Characters that look alike are left out.
+const letters = "23456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
+
+// maxDraws bounds the search for codes of a shard. If codes are very short, a small shard may have none.
+const maxDraws = 1 << 16
+
+// drawFor gives a command up to n random codes for the shard with the given slots. If that shard has split, the command
+// is refused instead of following its codes to a half where a repeated request would not look for its result.
+func (s *service) drawFor(c *pb.Insert, slots fsm.Slots, length uint32, n int) {
+	c.Drawn = s.draw(slots, length, n)
+	if serve.AllHaveLevel(s.node, fsm.SplitLevel) {
+		c.Slots = &pb.SlotRange{First: uint32(slots.First), Last: uint32(slots.Last)}
+	}
+}
+
+// draw returns up to n random codes in a range of slots. They cannot be predicted.
+func (s *service) draw(slots fsm.Slots, length uint32, n int) []string {
+	var seed [32]byte
+	_, _ = rand.Read(seed[:]) // never fails: crypto/rand stops the process instead
+	random := mathrand.New(mathrand.NewChaCha8(seed))
+	var codes []string
+	b := make([]byte, length)
+	for range maxDraws {
+		for i := range b {
+			b[i] = letters[random.IntN(len(letters))]
+		}
+		if slots.Has(serve.SlotOf(string(b))) && !s.reserved(string(b)) {
+			if codes = append(codes, string(b)); len(codes) == n {
+				break
+			}
+		}
+	}
+	return codes
+}
+
+// checkAlias returns an error if a domain does not allow an alias.
+func (s *service) checkAlias(alias string, d *pb.Domain) error {
+	for _, r := range alias {
+		if r > unicode.MaxASCII || !unicode.IsLetter(r) && !unicode.IsDigit(r) && r != '_' && r != '-' {
+			return serve.Invalidf("alias %.64q has the character %q: use letters, digits, _ and -", alias, r)
+		}
+	}
+	if n := uint32(len(alias)); n < d.MinAliasLength || n > d.MaxAliasLength {
+		return serve.Invalidf("alias %.64q: use %d to %d characters", alias, d.MinAliasLength, d.MaxAliasLength)
+	}
+	return s.checkReachable(alias)
+}
+
+// checkReachable returns an error if visitors could not reach a link with an alias.
+func (s *service) checkReachable(alias string) error {
+	if err := serve.CheckLongText("alias", alias, domains.MaxAlias); err != nil {
+		return err
+	}
+	for _, r := range alias {
+		if unicode.IsControl(r) || strings.ContainsRune(`?#%\`, r) {
+			return serve.Invalidf("alias %.64q has the character %q, which a path cannot have", alias, r)
+		}
+	}
+	if strings.HasSuffix(alias, "+") {
+		return serve.Invalidf("alias %.64q ends with +, which asks for a preview", alias)
+	}
+	for i, segment := range strings.Split(alias, "/") {
+		if segment == "" || segment == "." || segment == ".." {
+			return serve.Invalidf("alias %.64q has the path segment %q, which browsers or proxies remove", alias, segment)
+		}
+		if i == 0 && s.reserved(segment) {
+			return serve.Invalidf("alias %.64q is reserved, because /%s is a path of the server: choose another one", alias, segment)
+		}
+	}
+	return nil
+}

@@ -1,0 +1,296 @@
+package links
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"slices"
+	"time"
+
+	"github.com/zeebo/xxh3"
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/fsm/types/links"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/links/domains"
+	"github.com/holdfastdb/holdfast/rpc/types/links/shards"
+)
+
+// linkOf returns the link that a checked request asks for, without the hash of a new password.
+func linkOf(q *pb.CreateRequest, d *pb.Domain) *pb.Link {
+	past := q.Imported
+	return &pb.Link{
+		ShortCode: q.Alias, Domain: domains.Stored(d), LongUrl: q.LongUrl, ExpiresAt: q.ExpiresAt, UserId: q.UserId,
+		Title: q.Title, Tags: q.Tags, RedirectStatus: q.RedirectStatus, MaxClicks: q.MaxClicks, Active: q.Active,
+		Rules: q.Rules, ForwardQuery: q.ForwardQuery, Utm: q.Utm,
+		CreatedAt: past.GetCreatedAt(), Clicks: past.GetClicks(), TakedownReason: past.GetTakedownReason(),
+		Private: &pb.Private{PasswordHash: past.GetPasswordHash()},
+	}
+}
+
+// planCreate creates the usual link within the SDK's frame. It draws only codes that belong to the frame's shard.
+func (s *service) planCreate(q *pb.CreateRequest, w serve.Who) (serve.Step, error) {
+	slow := handled(w, q, s.create)
+	if q.Password != "" || q.Reuse {
+		return slow, nil
+	}
+	d, err := s.checkCreate(q, origin{})
+	if err != nil {
+		return serve.Step{}, err
+	}
+	c, slot := &pb.Insert{Link: linkOf(q, d)}, serve.SlotOf(q.Alias)
+	if q.Alias == "" {
+		slots, ok := serve.SlotsOf(s.node, w.Frame.Shard)
+		if !ok {
+			return serve.Step{}, serve.ErrNoTopology
+		}
+		slot = slots.First
+		s.drawFor(c, slots, cmp.Or(q.CodeLength, d.CodeLength), 1)
+	}
+	if !s.upgrading() { // even without a code: an earlier attempt may have found one
+		return s.shortcut(slot, shards.Call(links.OpInsert, c), slow), nil
+	}
+	if code := cmp.Or(q.Alias, cmp.Or(c.Drawn...)); code != "" {
+		return s.createLevel1(q, code, origin{})
+	}
+	return slow, nil
+}
+
+func (s *service) create(ctx context.Context, q *pb.CreateRequest) (*pb.Link, error) {
+	d, err := s.checkCreate(q, originOf(ctx))
+	if err != nil {
+		return nil, err
+	}
+	r, err := s.begin(ctx, q)
+	if err != nil {
+		return nil, err
+	}
+	if s.upgrading() {
+		return runLevel1(ctx, s.node, q, func(q *pb.CreateRequest, o origin) (serve.Step, error) {
+			shard, err := shards.Owner(s.node.Topology(), uint16(r.ID)) // as in insert, which may get the repetition
+			if err != nil {
+				return serve.Step{}, err
+			}
+			return s.createLevel1(q, cmp.Or(q.Alias, cmp.Or(s.draw(shard.Slots(), d.CodeLength, 1)...)), o)
+		})
+	}
+	l, err := s.insert(ctx, r, q, d, s.singleFinder())
+	if err != nil {
+		return nil, err
+	}
+	return s.show(l, originOf(ctx)), nil
+}
+
+// insert executes a checked request, and returns the stored link.
+func (s *service) insert(ctx context.Context, r *shards.Request, q *pb.CreateRequest, d *pb.Domain, f finder) (*pb.Link, error) {
+	l := linkOf(q, d)
+	hash, err := s.passwords.Hash(ctx, q.Password)
+	if err != nil {
+		return nil, err
+	}
+	l.Private.PasswordHash = cmp.Or(hash, l.Private.PasswordHash)
+	c := &pb.Insert{Link: l, Reuse: q.Reuse && links.ReuseTerm(l) != ""}
+	if q.Alias != "" {
+		out, holder, err := r.Take(ctx, q.Alias, links.OpInsert, c)
+		if holder != nil && c.Reuse && links.Interchangeable(holder, l) {
+			return holder, nil
+		}
+		return out.GetLink(), err
+	}
+	return s.insertDrawn(ctx, r, c, cmp.Or(q.CodeLength, d.CodeLength), f)
+}
+
+// finder looks for links to reuse.
+type finder struct {
+	// before is the topology from before any shard was asked.
+	before *catalog.Topology
+	// find returns the newest link of any shard that can be used in place of l, or nil.
+	find func(ctx context.Context, l *pb.Link) (*pb.Link, error)
+}
+
+// singleFinder returns a finder that asks all shards for each link.
+func (s *service) singleFinder() finder { return finder{s.node.Topology(), s.findReusable} }
+
+// termsPerQuery bounds the work of one query in a shard.
+const termsPerQuery = 2048
+
+// batchFinder returns a finder for links with the given terms. It looks them up in advance, because asking all shards
+// for each link would take too long. The links that it finds have an address, but no settings.
+func (s *service) batchFinder(ctx context.Context, terms [][]byte) (finder, error) {
+	slices.SortFunc(terms, bytes.Compare)
+	before, newest := s.node.Topology(), make(map[string]*pb.Link)
+	for some := range slices.Chunk(slices.CompactFunc(terms, bytes.Equal), termsPerQuery) {
+		err := serve.EachShard(ctx, s.node, shards.Call(links.OpReusables, &pb.Terms{Terms: some}), func(_ uint32, answer []byte) error {
+			var found pb.Terms
+			err := found.UnmarshalVT(answer)
+			for i, l := range found.Links {
+				term := string(found.Terms[i])
+				if other := newest[term]; other == nil || bytes.Compare(links.Position(l), links.Position(other)) < 0 {
+					newest[term] = l
+				}
+			}
+			return err
+		})
+		if err != nil {
+			return finder{}, err
+		}
+	}
+	return finder{before, func(_ context.Context, l *pb.Link) (*pb.Link, error) {
+		return proto.CloneOf(newest[links.ReuseTerm(l)]), nil
+	}}, nil
+}
+
+func (s *service) findReusable(ctx context.Context, l *pb.Link) (found *pb.Link, err error) {
+	err = serve.EachShard(ctx, s.node, shards.Call(links.OpReusable, l), func(_ uint32, answer []byte) error {
+		var out pb.Outcome
+		err := out.UnmarshalVT(answer)
+		if out.Link != nil && (found == nil || bytes.Compare(links.Position(out.Link), links.Position(found)) < 0) {
+			found = out.Link
+		}
+		return err
+	})
+	return found, err
+}
+
+const (
+	// maxAttempts is the number of commands with which a request looks for a free code.
+	maxAttempts = fsm.MaxWindow - 1
+	// manyCodes is the number of codes in each attempt after the first.
+	manyCodes = 128
+)
+
+// insertDrawn creates a link with a random code. It tries the shard of a slot twice, and then other shards. A repeated
+// request draws other codes, but asks the shards of the same slots, which return their first results.
+//
+// Concurrent requests to reuse the same link meet in one shard, which looks again before it creates one. If that shard
+// has split since the search began, the link may be in the other half, so the search is repeated.
+func (s *service) insertDrawn(ctx context.Context, r *shards.Request, c *pb.Insert, length uint32, f finder) (*pb.Link, error) {
+	slot, search := uint16(r.ID), c.Reuse
+	if c.Reuse {
+		slot = uint16(xxh3.HashString(links.ReuseTerm(c.Link)))
+	}
+	for attempt, n := 0, 1; attempt < maxAttempts; {
+		shard, err := shards.Owner(f.before, slot)
+		if err != nil {
+			return nil, err
+		}
+		if search {
+			// With an idempotency key, the answer must come from a command: a repeated request may find another link.
+			if c.Found, err = f.find(ctx, c.Link); err != nil || c.Found != nil && serve.IdempotencyKey(ctx) == "" {
+				return c.Found, err
+			}
+		}
+		s.drawFor(c, shard.Slots(), length, n)
+		var out pb.Outcome
+		switch err := r.Do(ctx, shard.ID, links.OpInsert, c, &out); {
+		case serve.CodeOf(err) == fsm.Moved && len(s.node.Topology().Shards) > len(f.before.Shards):
+			f, search = s.singleFinder(), c.Reuse
+			continue
+		case err != nil || out.Link != nil:
+			return out.Link, err
+		case attempt > 0:
+			slot = nextSlot(f.before, slot)
+		}
+		attempt, n, search = attempt+1, manyCodes, false
+	}
+	return nil, fsm.Errorf(fsm.Conflict, "almost all codes of %d characters are taken: use a greater code_length", length)
+}
+
+// nextSlot returns a slot in the next of the shards with which the cluster began. It does not depend on splits.
+func nextSlot(t *catalog.Topology, slot uint16) uint16 {
+	next := shards.Original(t, shards.Original(t, slot).Last+1)
+	return next.First + uint16(xxh3.HashSeed(nil, uint64(slot))%(uint64(next.Last-next.First)+1))
+}
+
+const (
+	maxBatch = 10_000
+	// parallelLinks is the number of links of a batch that are created at a time.
+	parallelLinks = 256
+)
+
+func (s *service) createBatch(ctx context.Context, q *pb.CreateBatchRequest) (*pb.CreateBatchResponse, error) {
+	if len(q.Links) == 0 || len(q.Links) > maxBatch {
+		return nil, serve.Invalidf("the batch has %d links: send 1 to %d", len(q.Links), maxBatch)
+	}
+	caller, err := s.callerOf(ctx, q)
+	if err != nil {
+		return nil, err
+	}
+	// The results must reach the caller in time. So links are only begun in the first three quarters of the time.
+	left := serve.RequestTimeout
+	if end, ok := ctx.Deadline(); ok {
+		left = time.Until(end) * 9 / 10
+	}
+	ctx, cancel := context.WithTimeout(ctx, left)
+	defer cancel()
+	lastStart, o := time.Now().Add(left*3/4), originOf(ctx)
+
+	r := &pb.CreateBatchResponse{Results: make([]*pb.CreateResult, len(q.Links))}
+	valid := make([]*pb.Domain, len(q.Links)) // nil for links that are refused
+	var terms [][]byte
+	aliases := make(map[[2]string]bool) // by domain and alias
+	for i, one := range q.Links {
+		var d *pb.Domain
+		err := errNoTime
+		if time.Now().Before(lastStart) {
+			d, err = s.checkCreate(one, o)
+		}
+		key := [2]string{d.GetName(), one.Alias}
+		if err == nil && one.Alias != "" && aliases[key] { // the first link with an alias gets it
+			err = links.ErrTaken(one.Alias)
+		}
+		if err != nil {
+			r.Results[i] = s.result(nil, err, o)
+			continue
+		}
+		aliases[key], valid[i] = true, d
+		if one.Reuse && one.Alias == "" {
+			if term := links.ReuseTerm(linkOf(one, d)); term != "" {
+				terms = append(terms, []byte(term))
+			}
+		}
+	}
+	find, err := s.batchFinder(ctx, terms)
+	if err != nil {
+		return nil, err
+	}
+	var work errgroup.Group
+	work.SetLimit(parallelLinks)
+	for i, d := range valid {
+		if d == nil || time.Now().After(lastStart) {
+			r.Results[i] = cmp.Or(r.Results[i], s.result(nil, errNoTime, o))
+			continue
+		}
+		work.Go(func() error {
+			l, err := s.insert(ctx, shards.Begin(s.node, caller.Part(s.node, i)), q.Links[i], d, find)
+			r.Results[i] = s.result(l, err, o)
+			return nil
+		})
+	}
+	_ = work.Wait() // errors are in the results
+	for _, one := range r.Results {
+		if one.Error == nil {
+			r.Succeeded++
+		} else {
+			r.Failed++
+			if caller.Named && one.Error.Retryable { // an earlier attempt may have created the link
+				one.Error.Detail += "; repeat the whole batch with the same idempotency key"
+			}
+		}
+	}
+	return r, nil
+}
+
+var errNoTime = serve.Errorf(serve.Unavailable, "the batch ran out of time before this link")
+
+func (s *service) result(l *pb.Link, err error, o origin) *pb.CreateResult {
+	if err != nil {
+		kind := serve.KindOf(err)
+		return &pb.CreateResult{Error: &pb.Problem{Reason: kind.Reason, Detail: err.Error(), Retryable: kind.Retryable}}
+	}
+	return &pb.CreateResult{ShortCode: l.ShortCode, ShortUrl: s.show(l, o).ShortUrl}
+}

@@ -1,0 +1,236 @@
+package links
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/proto"
+
+	frames "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+)
+
+// inCluster runs a test with a new cluster in virtual time.
+func inCluster(t *testing.T, test func(*testing.T, *servetest.Cluster, pb.LinksClient)) {
+	t.Helper()
+	synctest.Test(t, func(t *testing.T) {
+		c, client := start(t)
+		defer c.Close()
+		test(t, c, client)
+	})
+}
+
+// mustCreate creates a link, by default to longURL.
+func mustCreate(t *testing.T, client pb.LinksClient, q *pb.CreateRequest) *pb.Link {
+	t.Helper()
+	if q.LongUrl == "" {
+		q.LongUrl = longURL
+	}
+	l, err := client.Create(t.Context(), q)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return l
+}
+
+func withKey(ctx context.Context, key string) context.Context {
+	return metadata.NewIncomingContext(ctx, metadata.Pairs(serve.HeaderIdempotency, key))
+}
+
+func totalLinks(t *testing.T, client pb.LinksClient) int {
+	t.Helper()
+	r, err := client.Search(t.Context(), &pb.SearchRequest{PageSize: 1})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return int(r.GetTotal())
+}
+
+func TestTakenCodesAreDrawnAgainAlsoInRepeatedFrames(t *testing.T) {
+	inCluster(t, func(t *testing.T, c *servetest.Cluster, client pb.LinksClient) {
+		const n = 200 // of about 1,100 codes in the shard, so that many draws collide
+		body, _ := proto.Marshal(&pb.CreateRequest{LongUrl: longURL, CodeLength: 2})
+		f := &frames.PackedFrame{Client: []byte("0123456789abcdef"), Shard: 1, Seq: 1}
+		for range n {
+			f.Ops = append(f.Ops, servetest.Packed(&frames.Op{Type: 6, Method: frameCreate, Request: body})...)
+		}
+		first, second := c.Frames(f)[0], c.Frames(f)[0]
+		codes := make(map[string]bool)
+		for i, r := range first.Results {
+			var l pb.Link
+			if err := proto.Unmarshal(r.Response, &l); err != nil || len(l.ShortCode) != 2 || !proto.Equal(r, second.Results[i]) {
+				t.Fatalf("link %d: got %v and then %v, want the same link twice", i, r, second.Results[i])
+			}
+			codes[l.ShortCode] = true
+		}
+		if total := totalLinks(t, client); len(codes) != n || total != n {
+			t.Errorf("got %d codes and %d links, want %d", len(codes), total, n)
+		}
+	})
+}
+
+func TestReuseReturnsOnlyALinkThatBehavesTheSame(t *testing.T) {
+	inCluster(t, func(t *testing.T, _ *servetest.Cluster, client pb.LinksClient) {
+		mustCreate(t, client, &pb.CreateRequest{Alias: "first", UserId: "ann"})
+		for name, tt := range map[string]struct {
+			q    *pb.CreateRequest
+			same bool
+		}{
+			"another title":  {&pb.CreateRequest{UserId: "ann", Title: "x", RedirectStatus: 302}, true},
+			"the same alias": {&pb.CreateRequest{UserId: "ann", Alias: "first"}, true},
+			"another owner":  {&pb.CreateRequest{UserId: "bob"}, false},
+			"a password":     {&pb.CreateRequest{UserId: "ann", Password: "x"}, false},
+			"a click limit":  {&pb.CreateRequest{UserId: "ann", MaxClicks: new(uint32(1))}, false},
+			"a campaign":     {&pb.CreateRequest{UserId: "ann", Utm: &pb.UTM{Source: "x"}}, false},
+		} {
+			tt.q.Reuse = true
+			if l := mustCreate(t, client, tt.q); (l.ShortCode == "first") != tt.same {
+				t.Errorf("%s: got code %s, want the first link: %v", name, l.ShortCode, tt.same)
+			}
+		}
+		c := &pb.UpdateRequest{ShortCode: "first", LongUrl: new("https://example.org/")}
+		if _, err := client.Update(t.Context(), c); err != nil {
+			t.Fatal(err)
+		}
+		if l := mustCreate(t, client, &pb.CreateRequest{UserId: "ann", Reuse: true}); l.LongUrl != longURL {
+			t.Errorf("after the first link was changed: got target %s, want %s", l.LongUrl, longURL)
+		}
+	})
+}
+
+func TestConcurrentRequestsWithReuseCreateOneLink(t *testing.T) {
+	inCluster(t, func(t *testing.T, _ *servetest.Cluster, client pb.LinksClient) {
+		var all sync.WaitGroup
+		for range 50 {
+			all.Go(func() {
+				if _, err := client.Create(t.Context(), &pb.CreateRequest{LongUrl: longURL, Reuse: true}); err != nil {
+					t.Error(err)
+				}
+			})
+		}
+		all.Wait()
+		if n := totalLinks(t, client); n != 1 {
+			t.Errorf("got %d links, want 1", n)
+		}
+	})
+}
+
+func TestABatchReportsEachResultAndCanBeRepeated(t *testing.T) {
+	inCluster(t, func(t *testing.T, _ *servetest.Cluster, client pb.LinksClient) {
+		q := &pb.CreateBatchRequest{Links: []*pb.CreateRequest{
+			{LongUrl: longURL}, {LongUrl: "ftp://x"}, {LongUrl: longURL, Alias: "twice"}, {LongUrl: longURL, Alias: "twice"},
+			{LongUrl: longURL, Alias: "é/1", Imported: &pb.Imported{}}, {LongUrl: longURL, Alias: "api/1", Imported: &pb.Imported{}},
+		}}
+		first, err := client.CreateBatch(withKey(t.Context(), "k"), proto.CloneOf(q))
+		if err != nil {
+			t.Fatal(err)
+		}
+		for i, want := range []string{"", "INVALID", "", "CONFLICT", "", "INVALID"} {
+			if r := first.Results[i]; r.Error.GetReason() != want || (r.ShortCode == "") == (want == "") {
+				t.Errorf("link %d: got %v, want error %q", i, r, want)
+			}
+		}
+		second, err := client.CreateBatch(withKey(t.Context(), "k"), q)
+		if n := totalLinks(t, client); !proto.Equal(first, second) || n != 3 {
+			t.Errorf("repeated: got %v, error %v and %d links; want %v and 3 links", second, err, n, first)
+		}
+	})
+}
+
+func TestABatchReusesTheLinksOfAllShards(t *testing.T) {
+	inCluster(t, func(t *testing.T, _ *servetest.Cluster, client pb.LinksClient) {
+		var old []*pb.Link
+		for i := range 600 {
+			old = append(old, mustCreate(t, client, &pb.CreateRequest{UserId: fmt.Sprint(i)}))
+		}
+		for _, step := range []int{1, 150} { // terms are close together in the index, or far apart
+			q := new(pb.CreateBatchRequest)
+			for i := 0; i <= len(old); i += step { // the last link is new
+				q.Links = append(q.Links, &pb.CreateRequest{LongUrl: old[0].LongUrl, UserId: fmt.Sprint(i), Reuse: true})
+			}
+			r, err := client.CreateBatch(t.Context(), q)
+			if n := totalLinks(t, client); err != nil || r.Failed > 0 || n != 601 {
+				t.Fatalf("got error %v, %d failures and %d links, want 601 links", err, r.GetFailed(), n)
+			}
+			for i := 0; i < len(old); i += step {
+				if got := r.Results[i/step].ShortCode; got != old[i].ShortCode {
+					t.Errorf("link %d: got %s, want %s", i, got, old[i].ShortCode)
+				}
+			}
+		}
+	})
+}
+
+func TestOnlyAnExportHasTheHashOfAPassword(t *testing.T) {
+	inCluster(t, func(t *testing.T, c *servetest.Cluster, client pb.LinksClient) {
+		l := mustCreate(t, client, &pb.CreateRequest{Alias: "docs", Password: "secret", UserId: "ann"})
+		if !l.HasPassword || l.Private != nil {
+			t.Errorf("got %v, want has_password and nothing private", l)
+		}
+		for path, want := range map[string]bool{"links/docs": false, "links": false, "users/ann/links": false, "links:export": true} {
+			code, answer := c.REST("GET", "/api/v1/"+path, "")
+			if text := fmt.Sprint(answer); code != http.StatusOK || strings.Contains(text, "$2a$") != want || strings.Contains(text, "secret") {
+				t.Errorf("%s: got %d %s, want a hash: %v", path, code, text, want)
+			}
+		}
+	})
+}
+
+func TestPlainLinksWorkDuringAnUpgrade(t *testing.T) {
+	inCluster(t, func(t *testing.T, c *servetest.Cluster, _ pb.LinksClient) {
+		c.Map.Nodes[0].Level = 1
+		for _, tt := range []struct {
+			method, path, body string
+			want               int
+		}{
+			{"POST", "", `{"long_url": "https://a.example"}`, 200},
+			{"POST", "", `{"long_url": "https://a.example", "alias": "docs"}`, 200},
+			{"POST", "", `{"long_url": "https://a.example", "password": "x"}`, 503},
+			{"PATCH", "/docs", `{"long_url": "https://b.example"}`, 200},
+			{"PATCH", "/docs", `{"title": "x"}`, 503},
+			{"GET", "/docs", "", 200},
+			{"GET", "", "", 503},
+			{"DELETE", "/docs", "", 200},
+		} {
+			if code, answer := c.REST(tt.method, "/api/v1/links"+tt.path, tt.body); code != tt.want {
+				t.Errorf("%s %s %s: got %d %v, want %d", tt.method, tt.path, tt.body, code, answer, tt.want)
+			}
+		}
+		for _, shard := range c.Shards {
+			for _, op := range Type.State.Ops {
+				if op.Level > 1 && shard.Done(op.Number) > 0 {
+					t.Errorf("the command %s entered the log, and would stop an older node", op.Name)
+				}
+			}
+		}
+	})
+}
+
+func TestARepeatedRequestReusesTheSameLink(t *testing.T) {
+	inCluster(t, func(t *testing.T, _ *servetest.Cluster, client pb.LinksClient) {
+		for _, key := range []string{"creates", "finds"} {
+			first, err := client.Create(withKey(t.Context(), key), &pb.CreateRequest{LongUrl: longURL, Reuse: true})
+			if err != nil {
+				t.Fatal(err)
+			}
+			time.Sleep(time.Second)
+			mustCreate(t, client, &pb.CreateRequest{}) // a newer link to the same target
+			again, err := client.Create(withKey(t.Context(), key), &pb.CreateRequest{LongUrl: longURL, Reuse: true})
+			if again.GetShortCode() != first.ShortCode {
+				t.Errorf("key %s: got %q and error %v, want %q", key, again.GetShortCode(), err, first.ShortCode)
+			}
+		}
+		if got := totalLinks(t, client); got != 3 {
+			t.Errorf("got %d links, want 3", got)
+		}
+	})
+}

@@ -1,0 +1,136 @@
+// Package domains manages the domains of short links.
+//
+// Links that were created without a domain belong to the default domain. They are stored with an empty domain, so the
+// default domain can get a name later, or another one.
+package domains
+
+import (
+	"cmp"
+	"context"
+	"net"
+	"sync/atomic"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/links/target"
+)
+
+// Lengths of codes, in bytes.
+const (
+	MinCode, defaultCode, MaxCode    = 2, 7, 20
+	defaultMinAlias, defaultMaxAlias = 3, 20
+	MaxAlias                         = 255
+)
+
+// Domains has the domains of a cluster. The domains that it returns are shared and must not be changed.
+type Domains struct {
+	// LookupTXT returns the TXT records of a name.
+	LookupTXT func(ctx context.Context, name string) ([]string, error)
+
+	node     serve.Node
+	settings *serve.Settings[pb.Domain, *pb.Domain]
+	unnamed  *pb.Domain
+	found    atomic.Pointer[foundDefault]
+}
+
+// foundDefault remembers the default domain of a version of the settings.
+type foundDefault struct {
+	version *serve.Setting[*pb.Domain] // the first element of the list; each change makes a new list
+	domain  *pb.Domain
+}
+
+// Open follows the domains until Close is called.
+func Open(env serve.Env) (*Domains, error) {
+	settings, err := serve.OpenSettings[pb.Domain](env, "link domain")
+	if err != nil {
+		return nil, err
+	}
+	unnamed := &pb.Domain{Default: true, Verified: true}
+	setDefaults(unnamed)
+	return &Domains{LookupTXT: net.DefaultResolver.LookupTXT, node: env.Node, settings: settings, unnamed: unnamed}, nil
+}
+
+// Close stops following the domains.
+func (ds *Domains) Close() { ds.settings.Close() }
+
+func setDefaults(d *pb.Domain) {
+	if d.Name != "" {
+		d.BaseUrl = cmp.Or(d.BaseUrl, "https://"+d.Name)
+	}
+	d.CodeLength = cmp.Or(d.CodeLength, defaultCode)
+	d.MinAliasLength = cmp.Or(d.MinAliasLength, defaultMinAlias)
+	d.MaxAliasLength = cmp.Or(d.MaxAliasLength, defaultMaxAlias)
+}
+
+// Default returns the default domain. Its name may be empty.
+func (ds *Domains) Default() *pb.Domain {
+	all := ds.settings.All()
+	if len(all) == 0 {
+		return ds.unnamed
+	}
+	if f := ds.found.Load(); f != nil && f.version == &all[0] {
+		return f.domain
+	}
+	f := &foundDefault{&all[0], ds.unnamed}
+	for _, s := range all {
+		if s.Value.Default {
+			f.domain = s.Value
+		}
+	}
+	ds.found.Store(f)
+	return f.domain
+}
+
+// Own returns the verified domain with a name in the form of target.SplitHost, or nil.
+func (ds *Domains) Own(host string) *pb.Domain {
+	if s, _ := ds.settings.Get(host); s.Value.GetVerified() {
+		return s.Value
+	}
+	return nil
+}
+
+// Named returns the domain that a request or a stored link names. A domain that is unknown or only claimed is returned
+// with default settings, and is not Verified.
+func (ds *Domains) Named(name string) (*pb.Domain, error) {
+	if name == "" {
+		return ds.Default(), nil
+	}
+	if d := ds.Own(name); d != nil {
+		return d, nil
+	}
+	name, err := hostName(name)
+	if err != nil {
+		return nil, err
+	}
+	unknown := &pb.Domain{Name: name}
+	setDefaults(unknown)
+	return cmp.Or(ds.Own(name), unknown), nil
+}
+
+// Address returns the address of the link that a request names.
+func (ds *Domains) Address(domain, code string) (*pb.Address, error) {
+	if err := serve.CheckText("short_code", code); err != nil {
+		return nil, err
+	}
+	d, err := ds.Named(domain)
+	if err != nil {
+		return nil, err
+	}
+	return &pb.Address{Domain: Stored(d), Code: code}, nil
+}
+
+// Stored returns the name under which the links of a domain are stored.
+func Stored(d *pb.Domain) string {
+	if d.Default {
+		return ""
+	}
+	return d.Name
+}
+
+func hostName(text string) (string, error) {
+	name, err := target.HostName(text)
+	if err != nil {
+		return "", serve.Invalidf("domain %.64q: %v", text, err)
+	}
+	return name, nil
+}

@@ -1,0 +1,206 @@
+package domains
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"net"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/tenant"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/links/shards"
+	"github.com/holdfastdb/holdfast/rpc/types/links/target"
+)
+
+// Ops returns the operations of the gRPC service Domains.
+func (ds *Domains) Ops() []serve.Op {
+	return []serve.Op{
+		serve.Handled("AddDomain", 0, serve.Admin, ds.add),
+		serve.OnAll(serve.Handled("ClaimDomain", 0, serve.Write, ds.claim), ds.names),
+		serve.OnAll(serve.Handled("VerifyDomain", 0, serve.Write, ds.verify), ds.names),
+		serve.Handled("UpdateDomain", 0, serve.Admin, ds.update),
+		serve.OnAll(serve.Handled("GetDomain", 0, serve.Read, ds.get), ds.names).Filtered(),
+		serve.Handled("ListDomains", 0, serve.Read, ds.list).Filtered(),
+		serve.Handled("DeleteDomain", 0, serve.Admin, ds.remove),
+	}
+}
+
+// find returns a copy of a domain, and its revision.
+func (ds *Domains) find(name string) (*pb.Domain, uint64, error) {
+	name, err := hostName(name)
+	if err != nil {
+		return nil, 0, err
+	}
+	s, found := ds.settings.Get(name)
+	if !found {
+		return nil, 0, fsm.Errorf(fsm.NotFound, "no domain %s", name)
+	}
+	return proto.CloneOf(s.Value), s.Revision, nil
+}
+
+func (ds *Domains) put(ctx context.Context, d *pb.Domain, revision uint64) (*pb.Domain, error) {
+	s, err := ds.settings.Put(ctx, d.Name, d, revision)
+	return s.Value, err
+}
+
+func (ds *Domains) add(ctx context.Context, q *pb.DomainRequest) (*pb.Domain, error) {
+	name, err := hostName(q.Name)
+	if err != nil {
+		return nil, err
+	}
+	old, _ := ds.settings.Get(name)
+	if old.Value.GetVerified() {
+		return nil, fsm.Errorf(fsm.Conflict, "the domain %s already exists: update it instead", name)
+	}
+	if other := ds.Default().Name; q.Default && other != "" {
+		return nil, fsm.Errorf(fsm.Conflict, "the default domain is %s: delete that name first; its links are kept", other)
+	}
+	d := &pb.Domain{Name: name, Default: q.Default, Verified: true}
+	if err := ds.configure(d, q); err != nil {
+		return nil, err
+	}
+	return ds.put(ctx, d, old.Revision)
+}
+
+func (ds *Domains) update(ctx context.Context, q *pb.DomainRequest) (*pb.Domain, error) {
+	d, revision, err := ds.find(q.Name)
+	if err != nil {
+		return nil, err
+	}
+	if q.Default && !d.Default {
+		return nil, serve.Invalidf("%s has its own codes and cannot become the default domain: delete it and add it again", d.Name)
+	}
+	if err := ds.configure(d, q); err != nil {
+		return nil, err
+	}
+	return ds.put(ctx, d, revision)
+}
+
+const maxPageBytes = 32 << 10
+
+// configure checks the settings of a request and copies them to d.
+func (ds *Domains) configure(d *pb.Domain, q *pb.DomainRequest) error {
+	err := cmp.Or(
+		ds.setURL(d, "base_url", &d.BaseUrl, q.BaseUrl),
+		ds.setURL(d, "root_url", &d.RootUrl, q.RootUrl),
+		ds.setURL(d, "not_found_url", &d.NotFoundUrl, q.NotFoundUrl),
+		serve.CheckLongText("not_found_page", q.GetNotFoundPage(), maxPageBytes),
+	)
+	d.BaseUrl = strings.TrimRight(d.BaseUrl, "/")
+	d.NotFoundPage = *cmp.Or(q.NotFoundPage, &d.NotFoundPage)
+	d.CodeLength = *cmp.Or(q.CodeLength, &d.CodeLength)
+	d.MinAliasLength = *cmp.Or(q.MinAliasLength, &d.MinAliasLength)
+	d.MaxAliasLength = *cmp.Or(q.MaxAliasLength, &d.MaxAliasLength)
+	setDefaults(d)
+	switch {
+	case err != nil:
+		return err
+	case d.CodeLength < MinCode || d.CodeLength > MaxCode:
+		return serve.Invalidf("code_length %d: use %d to %d", d.CodeLength, MinCode, MaxCode)
+	case d.MinAliasLength > d.MaxAliasLength || d.MaxAliasLength > MaxAlias:
+		return serve.Invalidf("aliases of %d to %d characters: use a range within 1 to %d", d.MinAliasLength, d.MaxAliasLength, MaxAlias)
+	}
+	return nil
+}
+
+// setURL sets a field of d if value is not nil. Only the base URL may lead to the service, and it must.
+func (ds *Domains) setURL(d *pb.Domain, name string, field, value *string) error {
+	if value == nil || *value == "" {
+		*field = *cmp.Or(value, field)
+		return nil
+	}
+	text, err := target.Canonical(*value)
+	if err != nil {
+		return serve.Invalidf("%s: %v", name, err)
+	}
+	host, _ := target.Host(text)
+	switch base := field == &d.BaseUrl; {
+	case base && (host != d.Name || strings.ContainsAny(text, "?#") || len(text) > serve.MaxField):
+		return serve.Invalidf("base_url: use a short URL of this domain without a query, such as http://%s:8080", d.Name)
+	case !base && (host == d.Name || ds.Own(host) != nil):
+		return serve.Invalidf("%s leads back to %s, a domain of this service: use another host", name, host)
+	}
+	*field = text
+	return nil
+}
+
+func (ds *Domains) claim(ctx context.Context, q *pb.DomainName) (*pb.Domain, error) {
+	name, err := hostName(q.Name)
+	if err != nil {
+		return nil, err
+	}
+	if old, found := ds.settings.Get(name); found {
+		return old.Value, nil
+	}
+	d := &pb.Domain{Name: name, TxtName: "_holdfast." + name, TxtValue: "holdfast-verification=" + rand.Text()}
+	setDefaults(d)
+	return ds.put(ctx, d, 0)
+}
+
+func (ds *Domains) verify(ctx context.Context, q *pb.DomainName) (*pb.Domain, error) {
+	d, revision, err := ds.find(q.Name)
+	if err != nil || d.Verified {
+		return d, err
+	}
+	records, err := ds.LookupTXT(ctx, d.TxtName+".") // the dot keeps the resolver from trying its search domains
+	if dns, ok := errors.AsType[*net.DNSError](err); err != nil && (!ok || !dns.IsNotFound) {
+		return nil, serve.Errorf(serve.Unavailable, "cannot read the TXT record %s: %v", d.TxtName, err)
+	}
+	if !slices.Contains(records, d.TxtValue) {
+		return nil, fsm.Errorf(fsm.Conflict, "%s has no TXT record %q: add it, wait until the DNS has it, and verify again", d.TxtName, d.TxtValue)
+	}
+	d.Verified, d.TxtName, d.TxtValue = true, "", ""
+	return ds.put(ctx, d, revision)
+}
+
+func (ds *Domains) get(_ context.Context, q *pb.DomainName) (*pb.Domain, error) {
+	d, _, err := ds.find(q.Name)
+	return d, err
+}
+
+func (ds *Domains) list(ctx context.Context, q *pb.ListDomainsRequest) (*pb.ListDomainsResponse, error) {
+	most, err := serve.PageSize(q.PageSize)
+	if err != nil {
+		return nil, err
+	}
+	r, size, text := new(pb.ListDomainsResponse), 0, strings.ToLower(q.Text)
+	own := tenant.From(ctx, access.Read, access.Links)
+	for _, s := range ds.settings.All() {
+		if !strings.Contains(s.Name, text) || !s.Value.Default && !own.Has(s.Name) {
+			continue
+		}
+		switch r.Total++; {
+		case s.Name <= q.PageToken:
+		case len(r.Domains) < most && size < serve.MaxPageBytes:
+			r.Domains, size = append(r.Domains, s.Value), size+s.Value.SizeVT()
+		default:
+			r.NextPageToken = r.Domains[len(r.Domains)-1].Name
+		}
+	}
+	return r, nil
+}
+
+func (ds *Domains) remove(ctx context.Context, q *pb.DomainName) (*pb.DeleteDomainResponse, error) {
+	d, _, err := ds.find(q.Name)
+	if err != nil {
+		return nil, err
+	}
+	if !d.Default {
+		_, total, err := shards.ScanAll(ctx, ds.node, &pb.Scan{Domain: &d.Name, Limit: 1})
+		if err != nil {
+			return nil, err
+		}
+		if total > 0 {
+			return nil, fsm.Errorf(fsm.Conflict, "the domain %s still has links (%d): delete them first", d.Name, total)
+		}
+	}
+	return &pb.DeleteDomainResponse{}, ds.settings.Delete(ctx, d.Name)
+}

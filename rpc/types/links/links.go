@@ -1,0 +1,236 @@
+// Package links implements the service for short links.
+package links
+
+import (
+	"cmp"
+	"context"
+	"net/http"
+	"net/url"
+	"strings"
+
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/fsm/types/links"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/links/clicks"
+	"github.com/holdfastdb/holdfast/rpc/types/links/domains"
+	"github.com/holdfastdb/holdfast/rpc/types/links/password"
+	"github.com/holdfastdb/holdfast/rpc/types/links/redirect"
+	"github.com/holdfastdb/holdfast/rpc/types/links/shards"
+	"github.com/holdfastdb/holdfast/rpc/types/links/stats"
+	"github.com/holdfastdb/holdfast/rpc/types/links/visitor"
+)
+
+// Type is the data type of short links.
+var Type = serve.Type{
+	Area:     access.Links,
+	State:    links.Type(),
+	Services: []protoreflect.FullName{"holdfast.links.v1.Links", "holdfast.links.v1.Domains", "holdfast.links.v1.Statistics"},
+	REST: []serve.Gateway{
+		serve.REST(pb.RegisterLinksHandlerClient, pb.NewLinksClient),
+		serve.REST(pb.RegisterDomainsHandlerClient, pb.NewDomainsClient),
+		serve.REST(pb.RegisterStatisticsHandlerClient, pb.NewStatisticsClient),
+	},
+	Open: open,
+}
+
+// Numbers of the operations in the frames of SDKs.
+const (
+	frameCreate   = 1
+	frameUpdate   = 2
+	frameDelete   = 3
+	frameTakeDown = 4
+	frameResolve  = 64
+)
+
+type service struct {
+	tls       bool // of the HTTP listener
+	node      serve.Node
+	domains   *domains.Domains
+	passwords *password.Hasher
+	visitors  *visitor.Reader
+	clicks    *clicks.Recorder
+	site      *redirect.Site
+	reserved  func(segment string) bool
+}
+
+func (s *service) openParts(env serve.Env) (err error) {
+	if s.domains, err = domains.Open(env); err != nil {
+		return err
+	}
+	if s.visitors, err = visitor.Open(env.Links.GeoIP); err != nil {
+		return err
+	}
+	if s.clicks, err = clicks.Open(env, s.visitors, env.Links.ClickRetention); err != nil {
+		return err
+	}
+	s.site, err = redirect.Open(env, redirect.Parts{Domains: s.domains, Passwords: s.passwords, Visitors: s.visitors, Clicks: s.clicks})
+	return err
+}
+
+// close closes the parts that are open.
+func (s *service) close() {
+	if s.site != nil {
+		s.site.Close()
+	}
+	if s.clicks != nil {
+		s.clicks.Close()
+	}
+	if s.visitors != nil {
+		s.visitors.Close()
+	}
+	if s.domains != nil {
+		s.domains.Close()
+	}
+}
+
+func open(env serve.Env) (*serve.Service, error) {
+	s := &service{node: env.Node, passwords: password.New(), reserved: env.Reserved, tls: env.Links.TLS}
+	if err := s.openParts(env); err != nil {
+		s.close()
+		return nil, err
+	}
+	return &serve.Service{
+		Ops: append(append(s.domains.Ops(), stats.Ops(s.node, s.domains, s.clicks)...),
+			serve.OnAll(serve.InFrames(serve.Handled("Create", 0, serve.Write, s.create), frameCreate, s.planCreate), s.createNames),
+			serve.InFrames(serve.Handled("Resolve", 0, serve.Read, s.resolve), frameResolve, s.planResolve).Filtered(),
+			serve.OnAll(serve.Planned("Update", frameUpdate, serve.Write, s.planUpdate), s.updateNames).Filtered(),
+			serve.Planned("Delete", frameDelete, serve.Write, s.planDelete).Filtered(),
+			serve.Handled("TakeDown", frameTakeDown, serve.Admin, s.takeDown).Since(shards.Level),
+			serve.OnAll(serve.Handled("CreateBatch", 0, serve.Write, s.createBatch).Since(shards.Level), s.batchNames),
+			serve.Handled("QRCode", 0, serve.Read, s.qrCode).Filtered(),
+			serve.OnAll(serve.Handled("Search", 0, serve.Read, s.search).Since(shards.Level), searchNames).Filtered(),
+			serve.OnAll(serve.Handled("ListUser", 0, serve.Read, s.listUser).Since(shards.Level), searchNames),
+			serve.OnAll(serve.Handled("Export", 0, serve.Admin, s.export).Since(shards.Level), searchNames).Filtered(),
+			serve.On(serve.Handled("EraseUser", 0, serve.Write, s.eraseUser).Since(shards.Level), (*pb.EraseUserRequest).GetUserId),
+		),
+		Site:    s.site,
+		Metrics: append(s.site.Metrics(), s.clicks.Metrics()...),
+		Close:   s.close,
+	}, nil
+}
+
+// begin starts the commands of a request.
+func (s *service) begin(ctx context.Context, q proto.Message) (*shards.Request, error) {
+	c, err := s.callerOf(ctx, q)
+	return shards.Begin(s.node, c), err
+}
+
+// handled returns a step in which f does all the work.
+func handled[Q any, R proto.Message](w serve.Who, q Q, f func(context.Context, Q) (R, error)) serve.Step {
+	return serve.Step{Complete: func(ctx context.Context, _ serve.Done) (proto.Message, error) {
+		if w.Frame != nil {
+			ctx = serve.WithWho(ctx, w)
+		}
+		return f(ctx, q)
+	}}
+}
+
+// shortcut returns a step that first tries a single call within the frame. slow takes over if the call finds no link,
+// or if a split has divided its slots.
+func (s *service) shortcut(slot uint16, call fsm.Call, slow serve.Step) serve.Step {
+	out := new(pb.Outcome)
+	var failed error
+	slow.Slot, slow.Call = slot, call
+	slow.Unfinished = func(d serve.Done) bool {
+		if failed = d.Err(); failed == nil {
+			failed = shards.DecodeOutcome(d.Body, out)
+		}
+		return d.Code == fsm.Moved || failed == nil && out.Link == nil
+	}
+	slow.Finish = func(serve.Done) (proto.Message, error) {
+		if failed != nil {
+			return nil, failed
+		}
+		return s.show(out.Link, origin{}), nil
+	}
+	return slow
+}
+
+func (s *service) planResolve(q *pb.ResolveRequest, w serve.Who) (serve.Step, error) {
+	a, err := s.domains.AddressFor(w.Principal, access.Read, q.Domain, q.ShortCode)
+	switch {
+	case err != nil:
+		return serve.Step{}, err
+	case s.upgrading():
+		return s.resolveLevel1(q, origin{})
+	}
+	return s.shortcut(serve.SlotOf(a.Code), shards.Call(links.OpLookup, a), handled(w, q, s.resolve)), nil
+}
+
+func (s *service) resolve(ctx context.Context, q *pb.ResolveRequest) (*pb.Link, error) {
+	a, err := s.domains.AddressFor(access.From(ctx), access.Read, q.Domain, q.ShortCode)
+	switch {
+	case err != nil:
+		return nil, err
+	case s.upgrading():
+		return runLevel1(ctx, s.node, q, s.resolveLevel1)
+	}
+	out, err := shards.Lookup(ctx, s.node, a)
+	if err != nil {
+		return nil, err
+	}
+	return s.show(out.Link, originOf(ctx)), nil
+}
+
+// show turns a stored link into a response.
+func (s *service) show(l *pb.Link, o origin) *pb.Link {
+	l.HasPassword, l.Private = l.Private.GetPasswordHash() != "", nil
+	l.RedirectStatus = cmp.Or(l.RedirectStatus, http.StatusFound)
+	l.Active = cmp.Or(l.Active, new(true))
+	d, _ := s.domains.Named(l.Domain) // stored names are valid
+	l.Domain = d.GetName()
+	base := d.GetBaseUrl()
+	if base == "" && o.host == "" {
+		o = s.memberOrigin()
+	}
+	if base == "" && o.host != "" {
+		base = (&url.URL{Scheme: o.scheme, Host: o.host}).String()
+	}
+	if base != "" {
+		l.ShortUrl = base + (&url.URL{Path: "/" + l.ShortCode}).EscapedPath()
+	}
+	return l
+}
+
+// origin is the address to which a REST request was sent. Other requests have no host.
+type origin struct{ scheme, host string }
+
+// memberOrigin returns the HTTP address of the first active member, so that all nodes show the same short URL.
+func (s *service) memberOrigin() origin {
+	scheme := "http"
+	if s.tls {
+		scheme = "https"
+	}
+	if t := s.node.Topology(); t != nil {
+		for _, n := range t.Nodes {
+			if n.State == catalog.Active {
+				return origin{scheme, n.HTTP}
+			}
+		}
+	}
+	return origin{}
+}
+
+func originOf(ctx context.Context) origin {
+	o := origin{"http", forwarded(ctx, "x-forwarded-host")}
+	if strings.EqualFold(forwarded(ctx, "x-forwarded-proto"), "https") {
+		o.scheme = "https"
+	}
+	if serve.CheckText("host", o.host) != nil {
+		o.host = ""
+	}
+	return o
+}
+
+// forwarded returns the value that the proxy nearest to the caller gave a header. Each proxy may append its own.
+func forwarded(ctx context.Context, header string) string {
+	value, _, _ := strings.Cut(strings.Join(metadata.ValueFromIncomingContext(ctx, header), ","), ",")
+	return strings.TrimSpace(value)
+}

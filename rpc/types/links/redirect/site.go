@@ -1,0 +1,155 @@
+// Package redirect serves the visitors of short links: redirects, previews, the password form and error pages.
+package redirect
+
+import (
+	"cmp"
+	"context"
+	"encoding/binary"
+	"errors"
+	"math"
+	"net/http"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/holdfastdb/holdfast/client/clientip"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/links/blocklist"
+	"github.com/holdfastdb/holdfast/rpc/types/links/cache"
+	"github.com/holdfastdb/holdfast/rpc/types/links/clicks"
+	"github.com/holdfastdb/holdfast/rpc/types/links/domains"
+	"github.com/holdfastdb/holdfast/rpc/types/links/password"
+	"github.com/holdfastdb/holdfast/rpc/types/links/target"
+	"github.com/holdfastdb/holdfast/rpc/types/links/visitor"
+)
+
+// Parts are what a Site shares with the rest of the service. The caller closes them after the Site.
+type Parts struct {
+	Domains   *domains.Domains
+	Passwords *password.Hasher
+	Visitors  *visitor.Reader
+	Clicks    *clicks.Recorder
+}
+
+// Site implements serve.Site.
+type Site struct {
+	parts     Parts
+	node      serve.Node
+	staleness time.Duration
+	cache     *cache.Cache
+	blocked   *blocklist.List
+	listeners []endpoint
+	forwarded func(*http.Request) string // nil without trusted proxies
+	misses    *limiter                   // nil without a limit
+	guesses   *limiter
+	visits    *prometheus.CounterVec
+	redirects prometheus.Counter // the most frequent label of visits
+}
+
+// Open returns the site of a node. Close must be called to stop it.
+func Open(env serve.Env, parts Parts) (*Site, error) {
+	o := env.Links
+	blocked, err := blocklist.Open(o.BlockList, env.Log)
+	if err != nil {
+		return nil, err
+	}
+	s := &Site{
+		parts: parts, node: env.Node, staleness: cmp.Or(o.Staleness, serve.DefaultLinkStaleness), blocked: blocked,
+		guesses: newLimiter(maxGuesses, guessInterval),
+		visits: prometheus.NewCounterVec(prometheus.CounterOpts{
+			Name: "holdfast_link_visits_total", Help: "Requests from visitors of short links, by result.",
+		}, []string{"result"}),
+	}
+	s.redirects = s.visits.WithLabelValues("redirect")
+	s.cache = cache.New(env.Node, s.staleness, cmp.Or(o.CacheBytes, serve.DefaultLinkCache))
+	if n := cmp.Or(o.Misses, serve.DefaultLinkMisses); n > 0 {
+		s.misses = newLimiter(n, time.Minute/time.Duration(n))
+	}
+	if len(o.TrustedProxies) > 0 {
+		s.forwarded = clientip.XForwardedFor(o.TrustedProxies...)
+	}
+	for _, addr := range o.Listeners {
+		s.listeners = append(s.listeners, endpointOf(addr))
+	}
+	env.Node.HandleGather(topicChanged, s.changed)
+	return s, nil
+}
+
+// Close stops the work in the background.
+func (s *Site) Close() {
+	s.cache.Close()
+	s.blocked.Close()
+}
+
+// HasHost implements serve.Site.
+func (s *Site) HasHost(host string) bool {
+	name, _ := target.SplitHost(host)
+	return s.parts.Domains.Own(name) != nil
+}
+
+// Metrics returns the metrics of the site.
+func (s *Site) Metrics() []prometheus.Collector {
+	return []prometheus.Collector{
+		s.visits,
+		prometheus.NewCounterFunc(prometheus.CounterOpts{
+			Name: "holdfast_link_lookups_total", Help: "Links that were read from their shard for visitors.",
+		}, func() float64 { return float64(s.cache.Lookups()) }),
+		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+			Name: "holdfast_link_cache_bytes", Help: "Estimated size of the links in memory.",
+		}, func() float64 { return float64(s.cache.Bytes()) }),
+		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+			Name: "holdfast_link_block_list_failed", Help: "1 while the block list cannot be reloaded.",
+		}, func() float64 {
+			if s.blocked.Failed() {
+				return 1
+			}
+			return 0
+		}),
+	}
+}
+
+const (
+	// topicChanged announces a change. The request is the number of the shard. From feature level 4, the first and the
+	// last slot of the change follow, because nodes learn of a split at different times.
+	topicChanged = "links/changed"
+	// confirmTimeout is how long a node may take to confirm a change.
+	confirmTimeout = time.Second
+)
+
+// Spread must be called after a change in some slots of a shard. It returns when no live node uses an older copy of a link.
+// If a node does not confirm that, Spread waits until the node's copies have expired. It does so even if ctx ends, because
+// the caller is about to report success.
+func (s *Site) Spread(ctx context.Context, slots fsm.Slots) {
+	expired := time.Now().Add(s.staleness)
+	ctx = context.WithoutCancel(ctx)
+	confirm, cancel := context.WithTimeout(ctx, confirmTimeout)
+	defer cancel()
+	shard, err := serve.ShardAt(s.node, slots.First)
+	request := binary.BigEndian.AppendUint32(nil, shard)
+	if serve.AllHaveLevel(s.node, fsm.SplitLevel) {
+		request = binary.BigEndian.AppendUint16(binary.BigEndian.AppendUint16(request, slots.First), slots.Last)
+	}
+	if err != nil || !s.node.Broadcast(confirm, topicChanged, request) {
+		_ = serve.Sleep(ctx, time.Until(expired)) // ctx never ends
+	}
+}
+
+// changed answers Spread. It commits pending clicks, because they count towards a limit that the change may have set.
+func (s *Site) changed(request []byte) ([]byte, error) {
+	slots := fsm.Slots{Last: math.MaxUint16}
+	switch len(request) {
+	case 4:
+		if known, ok := serve.SlotsOf(s.node, binary.BigEndian.Uint32(request)); ok {
+			slots = known
+		}
+	case 8:
+		slots = fsm.Slots{First: binary.BigEndian.Uint16(request[4:]), Last: binary.BigEndian.Uint16(request[6:])}
+	default:
+		return nil, errors.New("the request names neither a shard nor slots")
+	}
+	s.cache.Invalidate(slots)
+	ctx, cancel := context.WithTimeout(context.Background(), confirmTimeout)
+	defer cancel()
+	return nil, s.parts.Clicks.Flush(ctx, slots)
+}

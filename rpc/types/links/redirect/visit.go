@@ -1,0 +1,251 @@
+package redirect
+
+import (
+	"context"
+	"net/http"
+	"net/netip"
+	"strings"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/client/clientip"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/links"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/links/cache"
+	"github.com/holdfastdb/holdfast/rpc/types/links/clicks"
+	"github.com/holdfastdb/holdfast/rpc/types/links/domains"
+	"github.com/holdfastdb/holdfast/rpc/types/links/shards"
+)
+
+const (
+	// A client may enter maxGuesses wrong passwords for a link, and then one in each guessInterval.
+	maxGuesses    = 10
+	guessInterval = time.Minute
+	maxFormBytes  = 4 << 10
+)
+
+// visit is one request.
+type visit struct {
+	*Site
+	w        http.ResponseWriter
+	r        *http.Request
+	now      time.Time
+	addr     netip.Addr
+	host     endpoint
+	domain   *pb.Domain
+	key      cache.Key
+	password string // from a submitted form
+	unlocked string // the hash that the password has matched
+	preview  bool
+	metered  bool // the limit on misses applies
+	level1   bool // the cluster cannot count clicks yet
+}
+
+// Serve implements serve.Site.
+func (s *Site) Serve(w http.ResponseWriter, r *http.Request, public bool) {
+	v := visit{Site: s, w: w, r: r, addr: s.clientAddr(r), host: endpointOf(r.Host)}
+	if r.Method != http.MethodGet && r.Method != http.MethodHead && r.Method != http.MethodPost {
+		w.Header().Set("Allow", "GET, HEAD, POST")
+		v.show(pageMethod)
+		return
+	}
+	if r.Method == http.MethodPost { // before the link is read, so that a slow body cannot outlast a takedown
+		r.Body = http.MaxBytesReader(w, r.Body, maxFormBytes)
+		v.password = r.PostFormValue("password")
+	}
+	v.now = time.Now()
+	// Local callers of the API can list all links anyway. Other clients over the limit are refused existing links too,
+	// or they could still tell which codes exist.
+	if v.metered = s.misses != nil && (public || !v.addr.IsLoopback()); v.metered {
+		if wait := s.misses.wait(clientOf(v.addr, ""), v.now); wait > 0 {
+			v.retryAfter(wait, pageMisses)
+			return
+		}
+	}
+	if v.domain = s.parts.Domains.Own(v.host.host); v.domain == nil {
+		v.domain = s.parts.Domains.Default()
+	}
+	v.key.Domain = domains.Stored(v.domain)
+	path := strings.TrimSuffix(strings.TrimPrefix(r.URL.Path, "/"), "/") // some programs add a slash
+	v.key.Code, v.preview = strings.CutSuffix(path, "+")
+	if path == "" && v.leave(v.domain.RootUrl, "root") {
+		return
+	}
+	v.answer()
+}
+
+// answer reads the link and follows it.
+func (v *visit) answer() {
+	if l, err := v.find(); err != nil {
+		v.fail(err)
+	} else {
+		v.follow(l)
+	}
+}
+
+func (s *Site) clientAddr(r *http.Request) netip.Addr {
+	if s.forwarded != nil {
+		addr, _ := netip.ParseAddr(s.forwarded(r))
+		return addr
+	}
+	addr, _ := clientip.Parse(r.RemoteAddr)
+	return addr
+}
+
+// header returns a header of the request by its canonical name.
+func (v *visit) header(name string) string {
+	if values := v.r.Header[name]; len(values) > 0 {
+		return values[0]
+	}
+	return ""
+}
+
+// looksOnly reports whether the request is no click.
+func (v *visit) looksOnly() bool { return v.preview || v.r.Method == http.MethodHead }
+
+var errNoLink = fsm.Errorf(fsm.NotFound, "no link can have this address")
+
+func (v *visit) find() (*cache.Link, error) {
+	// A copy does not know whether clicks are left. That does not matter if admit is the next step.
+	if l := v.cache.Get(v.key, v.now); l != nil && (!l.Limited() || !v.looksOnly() && l.PasswordHash() == v.unlocked) {
+		return l, nil
+	}
+	if v.key.Code == "" || serve.CheckLongText("code", v.key.Code, domains.MaxAlias) != nil {
+		return nil, errNoLink
+	}
+	if v.level1 = !serve.AllHaveLevel(v.node, shards.Level); v.level1 {
+		return v.findLevel1()
+	}
+	return v.cache.Load(v.r.Context(), v.key)
+}
+
+func (v *visit) findLevel1() (*cache.Link, error) {
+	if v.key.Domain != "" {
+		return nil, fsm.ErrTooNew
+	}
+	shard, err := shards.Of(v.node, v.key.Code)
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithTimeout(v.r.Context(), serve.RequestTimeout)
+	defer cancel()
+	stored := new(pb.Link)
+	if err := shards.Once(v.node).Do(ctx, shard, links.OpResolve, &pb.ResolveRequest{ShortCode: v.key.Code}, stored); err != nil {
+		return nil, err
+	}
+	return cache.Compact(stored), nil
+}
+
+// fail answers a request whose link is unknown or cannot be read.
+func (v *visit) fail(err error) {
+	if serve.KindOf(err) != serve.NotFound {
+		v.retryAfter(time.Second, pageUnavailable)
+		return
+	}
+	if v.metered {
+		v.misses.charge(clientOf(v.addr, ""), v.key, v.now)
+	}
+	v.notFound()
+}
+
+// follow checks switch, time, click limit, password and rules, in this order.
+func (v *visit) follow(l *cache.Link) {
+	switch {
+	case !l.Open(v.now):
+		v.show(pageGone)
+		return
+	case v.preview && (l.Limited() || l.PasswordHash() != ""):
+		v.showPreview("")
+		return
+	case l.PasswordHash() != "" && l.PasswordHash() != v.unlocked:
+		if v.unlock(l.PasswordHash()) { // this can take seconds, in which the link may expire or be taken down
+			v.unlocked, v.now = l.PasswordHash(), time.Now()
+			v.answer()
+		}
+		return
+	}
+	switch to := v.location(l); {
+	case to == nil:
+	case v.preview:
+		v.showPreview(to[0])
+	case !l.Limited():
+		v.pass(l, to, false)
+	case v.looksOnly():
+		v.showPreview("")
+	default:
+		v.admit(l.PasswordHash())
+	}
+}
+
+// unlock reports whether the visitor has sent the right password. If not, it answers the request.
+func (v *visit) unlock(hash string) bool {
+	if v.r.Method != http.MethodPost {
+		v.show(pagePassword)
+		return false
+	}
+	// The token is taken first, so that parallel guesses cannot exceed the limit.
+	c := clientOf(v.addr, hash)
+	if wait := v.guesses.take(c, v.now); wait > 0 {
+		v.retryAfter(wait, pageGuesses)
+		return false
+	}
+	ctx, cancel := context.WithTimeout(v.r.Context(), serve.RequestTimeout)
+	defer cancel()
+	right, err := v.parts.Passwords.Verify(ctx, hash, v.password)
+	if err == nil && !right {
+		v.show(pageWrongPassword)
+		return false
+	}
+	v.guesses.refund(c)
+	if err != nil {
+		v.fail(err)
+	}
+	return right
+}
+
+// admit redirects only if the shard confirms that it has counted the click. It uses the link that the shard returns.
+func (v *visit) admit(hash string) {
+	ctx, cancel := context.WithTimeout(v.r.Context(), serve.RequestTimeout)
+	defer cancel()
+	a := &pb.Address{Domain: v.key.Domain, Code: v.key.Code}
+	out, err := shards.Once(v.node).At(ctx, a, links.OpAdmit, &pb.Admit{Address: a, PasswordHash: hash})
+	if err != nil {
+		v.fail(err)
+		return
+	}
+	l := cache.Compact(out.Link)
+	if l.Gone || !out.Counted {
+		v.cache.Forget(v.key) // the next copy refuses visitors without a write in the shard
+	}
+	switch {
+	case out.Counted:
+		if to := v.location(l); to != nil {
+			v.pass(l, to, true)
+		}
+	case l.Gone:
+		v.show(pageGone)
+	default: // the password has just changed
+		v.show(pagePassword)
+	}
+}
+
+// pass redirects the visitor and records the click.
+func (v *visit) pass(l *cache.Link, to []string, admitted bool) {
+	status, caching, referrer := int(l.Status), noStore, originOnly
+	switch {
+	case l.PasswordHash() != "" || v.password != "":
+		// After 307 or 308, the browser would send the password to the target, even one that the link no longer has.
+		status, referrer = http.StatusSeeOther, noReferrer
+	case l.Conditions == nil && (status == http.StatusMovedPermanently || status == http.StatusPermanentRedirect):
+		caching = briefly
+	}
+	if !v.looksOnly() && !v.level1 {
+		v.parts.Clicks.Record(clicks.Click{
+			Link: &l.Ref, At: v.now, Addr: v.addr, Admitted: admitted,
+			UserAgent: v.header("User-Agent"), Referrer: v.header("Referer"), AcceptLanguage: v.header("Accept-Language"),
+		})
+	}
+	v.redirects.Inc()
+	v.redirect(status, to, caching, referrer)
+}

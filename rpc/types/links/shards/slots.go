@@ -1,0 +1,53 @@
+package shards
+
+import (
+	"slices"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/fsm/types/links"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// Home returns the slot in which a link is stored.
+func Home(l *pb.Link) uint16 { return serve.SlotOf(links.RefOf(l).FirstCode) }
+
+// Overlap reports whether two ranges share a slot.
+func Overlap(a, b fsm.Slots) bool { return a.First <= b.Last && b.First <= a.Last }
+
+// Owner returns the shard that has a slot in a topology, which may be nil.
+func Owner(t *catalog.Topology, slot uint16) (*catalog.Shard, error) {
+	for i := 0; t != nil && i < len(t.Shards); i++ {
+		if t.Shards[i].Slots().Has(slot) {
+			return &t.Shards[i], nil
+		}
+	}
+	return nil, serve.ErrNoTopology
+}
+
+// root returns the ancestor of a shard with which the cluster began.
+func root(t *catalog.Topology, shard uint32) uint32 {
+	for t != nil {
+		i := slices.IndexFunc(t.Shards, func(s catalog.Shard) bool { return s.ID == shard })
+		if i < 0 || t.Shards[i].Parent == 0 {
+			break
+		}
+		shard = t.Shards[i].Parent
+	}
+	return shard
+}
+
+// Original returns the slots that shared a shard with a slot when the cluster began. Splits do not change them.
+func Original(t *catalog.Topology, slot uint16) fsm.Slots {
+	all := fsm.OneSlot(slot)
+	if owner, err := Owner(t, slot); err == nil {
+		ancestor := root(t, owner.ID)
+		for _, s := range t.Shards {
+			if root(t, s.ID) == ancestor {
+				all = all.With(s.First).With(s.Last)
+			}
+		}
+	}
+	return all
+}

@@ -1,0 +1,104 @@
+package stats
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+	"time"
+	_ "time/tzdata" // for machines without a time zone database
+
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// calendar is the range of a request and its division into intervals.
+type calendar struct {
+	from, to time.Time // to is exclusive
+	allTime  bool
+	interval string
+	zone     *time.Location
+}
+
+func calendarOf(q *pb.StatsRequest) (c calendar, err error) {
+	c = calendar{from: timeOf(0), to: time.UnixMilli(serve.LastMoment + 1), allTime: q.From+q.To == "", interval: cmp.Or(q.Interval, "day")}
+	if !slices.Contains([]string{"hour", "day", "month"}, c.interval) {
+		return c, serve.Invalidf("interval %.64q: use hour, day or month", q.Interval)
+	}
+	name := cmp.Or(q.TimeZone, "UTC")
+	// Local and localtime are the zone of the machine, which can differ between nodes.
+	if c.zone, err = time.LoadLocation(name); err != nil || c.zone == time.Local || name[0] < 'A' || name[0] > 'Z' {
+		return c, serve.Invalidf("time_zone %.64q: use a name such as Europe/Zurich", name)
+	}
+	err = cmp.Or(c.parse(&c.from, "from", q.From, 0), c.parse(&c.to, "to", q.To, 1))
+	if err == nil && !c.from.Before(c.to) {
+		err = serve.Invalidf("the range is empty: from must be before to")
+	}
+	return c, err
+}
+
+// parse sets t unless text is empty. A date means the start of the day that is the given number of days later.
+func (c calendar) parse(t *time.Time, name, text string, days int) error {
+	if text == "" {
+		return nil
+	}
+	if date, err := time.Parse(time.DateOnly, text); err == nil {
+		*t = c.startOfDay(date.AddDate(0, 0, days).Date())
+		return nil
+	}
+	parsed, err := time.Parse(time.RFC3339, strings.Replace(text, " ", "+", 1)) // a query turns + into a space
+	if err != nil {
+		return serve.Invalidf("%s %.64q: use a date such as 2026-03-01, or a time such as 2026-03-01T12:00:00Z", name, text)
+	}
+	*t = parsed
+	return nil
+}
+
+func (c calendar) startOfDay(year int, month time.Month, day int) time.Time {
+	t := time.Date(year, month, day, 0, 0, 0, 0, c.zone)
+	if t.Hour() == 23 { // clocks skip midnight
+		_, t = t.ZoneBounds()
+	} else if earlier := t.Add(-time.Hour); earlier.Day() == day { // clocks repeat midnight
+		t = earlier
+	}
+	return t
+}
+
+// start returns the start of the interval that contains t. Hours are in UTC, as clicks are stored.
+func (c calendar) start(t time.Time) time.Time {
+	year, month, day := t.In(c.zone).Date()
+	switch c.interval {
+	case "hour":
+		return t.Truncate(time.Hour)
+	case "month":
+		day = 1
+	}
+	return c.startOfDay(year, month, day)
+}
+
+// place returns the start of the interval in which a period is counted, and whether all of the period is in that
+// interval and in the range.
+func (c calendar) place(p *pb.Period) (start time.Time, exact bool) {
+	first, last := timeOf(p.FirstHour), timeOf(p.FirstHour+p.Hours).Add(-1)
+	exact = c.start(first).Equal(c.start(last)) && !first.Before(c.from) && last.Before(c.to)
+	if c.interval == "hour" {
+		return first, exact
+	}
+	middle := first.Add(last.Sub(first) / 2)
+	if middle.Before(c.from) {
+		middle = c.from
+	} else if !middle.Before(c.to) {
+		middle = c.to.Add(-1)
+	}
+	return c.start(middle), exact
+}
+
+func (c calendar) query(link *pb.Ref) *pb.PeriodsQuery {
+	q := &pb.PeriodsQuery{Ref: link, FromHour: hourOf(c.from), ToHour: hourOf(c.to.Add(time.Hour - 1)), AllTime: c.allTime}
+	q.Hourly = c.interval == "hour" || c.zone != time.UTC || q.FromHour%24 != 0 || q.ToHour%24 != 0
+	return q
+}
+
+func (c calendar) format(t time.Time) string { return t.In(c.zone).Format(time.RFC3339) }
+
+func timeOf(hour uint32) time.Time { return time.Unix(int64(hour)*3600, 0) }
+func hourOf(t time.Time) uint32    { return uint32(max(t.Unix(), 0) / 3600) }

@@ -1,0 +1,157 @@
+package stats
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/csv"
+	"fmt"
+	"slices"
+	"strings"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/fsm/types/links"
+)
+
+const (
+	maxValues = 10_000 // in a breakdown of a response
+
+	unknownValue = "unknown"
+	otherValue   = "other"
+)
+
+// report adds up periods, oldest first.
+type report struct {
+	calendar
+	excludeBots bool
+
+	answer        *pb.StatsResponse
+	breakdowns    [links.Dimensions]map[string]uint32
+	visitors      links.Registers
+	point         *pb.StatsPoint // the end of the series, not yet in answer
+	pointVisitors links.Registers
+}
+
+func newReport(c calendar, excludeBots bool) *report {
+	r := &report{calendar: c, excludeBots: excludeBots, answer: &pb.StatsResponse{Interval: c.interval, TimeZone: c.zone.String()}}
+	for i := range r.breakdowns {
+		r.breakdowns[i] = make(map[string]uint32)
+	}
+	return r
+}
+
+func (r *report) addPage(page *pb.Periods) {
+	r.addTotals(page.AllTime)
+	for _, p := range page.Periods {
+		r.addToSeries(p)
+		if !r.allTime {
+			r.addTotals(p)
+		}
+	}
+}
+
+// tallies returns the parts of a period that the request selects.
+func (r *report) tallies(p *pb.Period) (list []*pb.Tally) {
+	if p.GetPeople() != nil {
+		list = append(list, p.People)
+	}
+	if p.GetBots() != nil && !r.excludeBots {
+		list = append(list, p.Bots)
+	}
+	return list
+}
+
+func (r *report) addTotals(p *pb.Period) {
+	for _, t := range r.tallies(p) {
+		r.answer.Clicks = links.Sum(r.answer.Clicks, t.Clicks)
+		if t == p.Bots {
+			r.answer.BotClicks = links.Sum(r.answer.BotClicks, t.Clicks)
+		}
+		r.visitors.Merge(t.Visitors)
+		for i, b := range t.Breakdowns {
+			for j, value := range b.Values {
+				addValue(r.breakdowns[i], cmp.Or(value, unknownValue), b.Clicks[j])
+			}
+			if b.Other > 0 {
+				addValue(r.breakdowns[i], otherValue, b.Other)
+			}
+		}
+	}
+}
+
+func addValue(breakdown map[string]uint32, value string, clicks uint32) {
+	if len(breakdown) >= maxValues && breakdown[value] == 0 {
+		value = otherValue
+	}
+	breakdown[value] = links.Sum(breakdown[value], clicks)
+}
+
+func (r *report) addToSeries(p *pb.Period) {
+	start, exact := r.place(p)
+	for _, t := range r.tallies(p) {
+		if text := r.format(start); text != r.point.GetStart() {
+			r.endPoint()
+			r.point = &pb.StatsPoint{Start: text}
+		}
+		r.point.Clicks = links.Sum(r.point.Clicks, t.Clicks)
+		r.pointVisitors.Merge(t.Visitors)
+		r.answer.Approximate = r.answer.Approximate || !exact
+	}
+}
+
+func (r *report) endPoint() {
+	if r.point != nil {
+		r.point.UniqueVisitors = estimate(&r.pointVisitors, r.point.Clicks)
+		r.answer.Series = append(r.answer.Series, r.point)
+		clear(r.pointVisitors[:])
+	}
+}
+
+func (r *report) finish() *pb.StatsResponse {
+	r.endPoint()
+	a := r.answer
+	a.UniqueVisitors = estimate(&r.visitors, a.Clicks)
+	a.Countries, a.Devices, a.Browsers = r.ranked(links.Country), r.ranked(links.Device), r.ranked(links.Browser)
+	a.Systems, a.Referrers, a.Languages = r.ranked(links.System), r.ranked(links.Referrer), r.ranked(links.Language)
+	return a
+}
+
+func (r *report) ranked(dimension int) (list []*pb.StatsValue) {
+	for value, clicks := range r.breakdowns[dimension] {
+		list = append(list, &pb.StatsValue{Value: value, Clicks: clicks})
+	}
+	slices.SortFunc(list, func(a, b *pb.StatsValue) int {
+		return cmp.Or(cmp.Compare(b.Clicks, a.Clicks), cmp.Compare(a.Value, b.Value))
+	})
+	return list
+}
+
+func csvOf(r *pb.StatsResponse) []byte {
+	total := "exact"
+	if r.Approximate {
+		total = "approximate"
+	}
+	rows := [][]string{
+		{"group", "value", "clicks", "unique_visitors"},
+		{"total", total, fmt.Sprint(r.Clicks), fmt.Sprint(r.UniqueVisitors)},
+		{"bots", "", fmt.Sprint(r.BotClicks), ""},
+	}
+	for _, p := range r.Series {
+		rows = append(rows, []string{r.Interval, p.Start, fmt.Sprint(p.Clicks), fmt.Sprint(p.UniqueVisitors)})
+	}
+	for name, values := range r.Breakdowns {
+		for _, v := range values {
+			rows = append(rows, []string{name, plainText(v.Value), fmt.Sprint(v.Clicks), ""})
+		}
+	}
+	var b bytes.Buffer
+	_ = csv.NewWriter(&b).WriteAll(rows) // a buffer does not fail
+	return b.Bytes()
+}
+
+// plainText keeps spreadsheets from running a value that a visitor chose as a formula.
+func plainText(value string) string {
+	if strings.IndexAny(value, "=+-@\t\r") == 0 {
+		return "'" + value
+	}
+	return value
+}

@@ -1,0 +1,107 @@
+// Package stats implements the service that reports the clicks of short links. Shards store hours and days of UTC. This
+// package adds them up for the range and the time zone of a request.
+package stats
+
+import (
+	"context"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/links"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/links/clicks"
+	"github.com/holdfastdb/holdfast/rpc/types/links/domains"
+	"github.com/holdfastdb/holdfast/rpc/types/links/shards"
+)
+
+// flushTime is how long a request waits for the clicks that this node has not committed yet.
+const flushTime = time.Second
+
+type service struct {
+	node     serve.Node
+	domains  *domains.Domains
+	recorder *clicks.Recorder
+}
+
+// Ops returns the operations of the service.
+func Ops(n serve.Node, ds *domains.Domains, r *clicks.Recorder) []serve.Op {
+	s := &service{n, ds, r}
+	return []serve.Op{
+		serve.Handled("Stats", 0, serve.Read, s.stats).Since(shards.Level).Filtered(),
+		serve.Handled("StatsCSV", 0, serve.Read, s.statsCSV).Since(shards.Level).Filtered(),
+		serve.Handled("DeleteStats", 0, serve.Write, s.deleteStats).Since(shards.Level).Filtered(),
+	}
+}
+
+// find returns a link and its shard, after the clicks that wait on this node have reached the shard.
+func (s *service) find(ctx context.Context, role access.Role, domain, code string) (*pb.Link, uint32, error) {
+	a, err := s.domains.AddressFor(access.From(ctx), role, domain, code)
+	if err != nil {
+		return nil, 0, err
+	}
+	out, err := shards.Lookup(ctx, s.node, a)
+	if err != nil {
+		return nil, 0, err
+	}
+	home := shards.Home(out.Link)
+	shard, err := serve.ShardAt(s.node, home)
+	ctx, cancel := context.WithTimeout(ctx, flushTime)
+	defer cancel()
+	_ = s.recorder.Flush(ctx, fsm.OneSlot(home)) // statistics may lag
+	return out.Link, shard, err
+}
+
+func (s *service) stats(ctx context.Context, q *pb.StatsRequest) (*pb.StatsResponse, error) {
+	c, err := calendarOf(q)
+	if err != nil {
+		return nil, err
+	}
+	l, shard, err := s.find(ctx, access.Read, q.Domain, q.ShortCode)
+	if err != nil {
+		return nil, err
+	}
+	r := newReport(c, q.ExcludeBots)
+	for query := c.query(links.RefOf(l)); ; {
+		page := new(pb.Periods)
+		if err := shards.Once(s.node).Do(ctx, shard, links.OpPeriods, query, page); err != nil {
+			return nil, err
+		}
+		r.addPage(page)
+		if query.FromHour, query.AllTime = page.NextHour, false; page.NextHour != 0 {
+			continue
+		}
+		answer := r.finish()
+		answer.LinkClicks = page.LinkClicks
+		if kept := timeOf(page.KeptFrom); kept.After(l.CreatedAt.AsTime()) {
+			answer.KeptFrom = c.format(kept)
+		}
+		return answer, nil
+	}
+}
+
+func (s *service) statsCSV(ctx context.Context, q *pb.StatsRequest) (*pb.StatsFile, error) {
+	r, err := s.stats(ctx, q)
+	if err != nil {
+		return nil, err
+	}
+	return &pb.StatsFile{ContentType: "text/csv; charset=utf-8", Data: csvOf(r)}, nil
+}
+
+func (s *service) deleteStats(ctx context.Context, q *pb.DeleteStatsRequest) (*pb.DeleteStatsResponse, error) {
+	l, _, err := s.find(ctx, access.Write, q.Domain, q.ShortCode)
+	if err != nil {
+		return nil, err
+	}
+	caller, err := serve.CallerOf(ctx, s.node, q)
+	if err != nil {
+		return nil, err
+	}
+	a := &pb.Address{Domain: l.Domain, Code: l.ShortCode, Ref: links.RefOf(l)}
+	if a.Owners, err = shards.Owners(s.node, access.From(ctx), access.Write); err != nil {
+		return nil, err
+	}
+	_, err = shards.Begin(s.node, caller).At(ctx, a, links.OpDeleteStats, a)
+	return &pb.DeleteStatsResponse{}, err
+}

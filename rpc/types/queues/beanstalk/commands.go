@@ -1,0 +1,223 @@
+package beanstalk
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	machine "github.com/holdfastdb/holdfast/fsm/types/queues"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// second is the protocol's unit of time, in milliseconds.
+const second = 1000
+
+func (c *conn) execute(ctx context.Context, q request) error {
+	switch q.command {
+	case "put":
+		return c.put(ctx, q)
+	case "reserve", "reserve-with-timeout":
+		return c.reserve(ctx, q.timeout)
+	case "reserve-job":
+		return c.reserveJob(ctx, q.id)
+	case "delete":
+		return c.changeAny(ctx, machine.OpBeanstalkDelete, q, "DELETED")
+	case "kick-job":
+		return c.changeAny(ctx, machine.OpBeanstalkKickJob, q, "KICKED")
+	case "release":
+		return c.changeReserved(ctx, machine.OpBeanstalkRelease, q, "RELEASED")
+	case "bury":
+		return c.changeReserved(ctx, machine.OpBeanstalkBury, q, "BURIED")
+	case "touch":
+		return c.changeReserved(ctx, machine.OpBeanstalkTouch, q, "TOUCHED")
+	case "kick":
+		return c.kick(ctx, q.bound)
+	case "pause-tube":
+		return c.pause(ctx, q)
+	case "use":
+		return c.use(q.tube)
+	case "watch":
+		return c.watch(q.tube)
+	case "ignore":
+		return c.ignore(q.tube)
+	case "quit":
+		return errHangUp
+	}
+	return c.inspect(ctx, q)
+}
+
+// inspect executes the commands that change nothing.
+func (c *conn) inspect(ctx context.Context, q request) error {
+	switch q.command {
+	case "peek":
+		return c.peek(ctx, &state.BeanstalkPeek{Id: q.id})
+	case "peek-ready":
+		return c.peek(ctx, &state.BeanstalkPeek{Tube: c.used, State: state.BeanstalkJob_READY})
+	case "peek-delayed":
+		return c.peek(ctx, &state.BeanstalkPeek{Tube: c.used, State: state.BeanstalkJob_DELAYED})
+	case "peek-buried":
+		return c.peek(ctx, &state.BeanstalkPeek{Tube: c.used, State: state.BeanstalkJob_BURIED})
+	case "stats":
+		return c.stats(ctx)
+	case "stats-job":
+		return c.statsJob(ctx, q.id)
+	case "stats-tube":
+		return c.statsTube(ctx, q.tube)
+	case "list-tubes":
+		return c.listTubes(ctx)
+	case "list-tubes-watched":
+		return c.replyList(c.watched)
+	case "list-tube-used":
+		return c.reply("USING %s", c.used)
+	}
+	return errUnknown
+}
+
+func (c *conn) put(ctx context.Context, q request) error {
+	body, free, err := c.readBody(q.size)
+	if err != nil {
+		return err
+	}
+	defer free()
+	put := &state.BeanstalkPut{Tube: c.used, Priority: q.priority, Delay: int64(q.delay) * second, Ttr: int64(max(q.ttr, 1)) * second, Body: body}
+	var r state.BeanstalkResult
+	if err := c.tubes.write(ctx, machine.OpBeanstalkPut, put, &r); err != nil {
+		return err
+	}
+	return c.reply("INSERTED %d", r.Id)
+}
+
+// changeAny executes a command that needs no reservation.
+func (c *conn) changeAny(ctx context.Context, op uint8, q request, reply string) error {
+	if _, ok := c.reserved[q.id]; ok {
+		return c.changeReserved(ctx, op, q, reply)
+	}
+	v, err := c.find(ctx, &state.BeanstalkPeek{Id: q.id})
+	if err != nil {
+		return err
+	}
+	if err := c.tubes.write(ctx, op, &state.BeanstalkChange{Tube: v.Tube.Name, Id: q.id}, new(state.BeanstalkResult)); err != nil {
+		return err
+	}
+	return c.reply("%s", reply)
+}
+
+// changeReserved executes a command for a job that the connection has reserved. The shard decides whether the
+// reservation is still valid.
+func (c *conn) changeReserved(ctx context.Context, op uint8, q request, reply string) error {
+	held, ok := c.reserved[q.id]
+	if !ok {
+		return errNotFound
+	}
+	change := &state.BeanstalkChange{Tube: held.tube, Id: q.id, Fence: held.fence, Priority: q.priority, Delay: int64(q.delay) * second}
+	var r state.BeanstalkResult
+	if err := c.tubes.write(ctx, op, change, &r); err != nil {
+		if serve.KindOf(err) == serve.NotFound && op != machine.OpBeanstalkKickJob {
+			// If the task was cancelled, its lease still blocks its group. After a failure, the lease expires.
+			_ = c.abandon(ctx, q.id)
+			delete(c.reserved, q.id)
+		}
+		return err
+	}
+	delete(c.reserved, q.id)
+	if r.Fence != 0 {
+		c.hold(held.tube, &r)
+	}
+	return c.reply("%s", reply)
+}
+
+// kick takes several commands if there are many jobs. Jobs that are buried in the meantime do not prolong it.
+func (c *conn) kick(ctx context.Context, bound uint32) error {
+	var total uint32
+	for q := (&state.BeanstalkKick{Tube: c.used, Bound: bound}); q.Bound > 0 && c.server.serving.Err() == nil; {
+		var r state.BeanstalkKicked
+		if err := c.tubes.write(ctx, machine.OpBeanstalkKick, q, &r); err != nil && (total == 0 || !serve.KindOf(err).Retryable) {
+			return err
+		}
+		if r.Kicked == 0 {
+			break
+		}
+		total += r.Kicked
+		q.State, q.Bound = r.State, min(q.Bound-r.Kicked, r.Left)
+	}
+	return c.reply("KICKED %d", total)
+}
+
+func (c *conn) pause(ctx context.Context, q request) error {
+	if _, err := c.findTube(ctx, q.tube); err != nil {
+		return err
+	}
+	pause := &state.BeanstalkPause{Tube: q.tube, Delay: int64(q.delay) * second}
+	if err := c.tubes.write(ctx, machine.OpBeanstalkPause, pause, new(state.Empty)); err != nil {
+		return err
+	}
+	return c.reply("PAUSED")
+}
+
+func (c *conn) peek(ctx context.Context, q *state.BeanstalkPeek) error {
+	q.WithBody = true
+	v, err := c.find(ctx, q)
+	if err == nil {
+		err = c.tubes.inspected(ctx, v)
+	}
+	if err != nil {
+		return err
+	}
+	return c.replyWithBody(fmt.Sprint("FOUND ", v.Job.Id), v.Job.Body)
+}
+
+// find returns a job with its tube, or errNotFound.
+func (c *conn) find(ctx context.Context, q *state.BeanstalkPeek) (*state.BeanstalkView, error) {
+	v, err := c.tubes.read(ctx, q)
+	if err == nil && v.Job == nil {
+		return nil, errNotFound
+	}
+	return v, err
+}
+
+// findTube returns a tube, or errNotFound if it is vacant and no connection of this node refers to it.
+func (c *conn) findTube(ctx context.Context, name string) (*state.BeanstalkTube, error) {
+	v, err := c.tubes.read(ctx, &state.BeanstalkPeek{Tube: name})
+	if err != nil {
+		return nil, err
+	}
+	if vacant(v.Tube) && name != defaultTube && c.server.usage.of(name) == (users{}) {
+		return nil, errNotFound
+	}
+	return v.Tube, nil
+}
+
+func vacant(t *state.BeanstalkTube) bool {
+	return t.Ready+t.Reserved+t.Delayed+t.Buried == 0 && t.PauseLeft == 0
+}
+
+func (c *conn) use(tube string) error {
+	c.server.usage.add(users{using: 1}, tube)
+	c.server.usage.add(users{using: -1}, c.used)
+	c.used = tube
+	return c.reply("USING %s", tube)
+}
+
+func (c *conn) watch(tube string) error {
+	if !slices.Contains(c.watched, tube) {
+		if len(c.watched) == maxWatched {
+			return errOutOfMemory
+		}
+		c.watched = append(c.watched, tube)
+		c.server.usage.add(users{watching: 1}, tube)
+	}
+	return c.reply("WATCHING %d", len(c.watched))
+}
+
+func (c *conn) ignore(tube string) error {
+	if i, last := slices.Index(c.watched, tube), len(c.watched)-1; i >= 0 {
+		if last == 0 {
+			return errNotIgnored
+		}
+		c.watched[i] = c.watched[last] // gives list-tubes-watched the same order as in beanstalkd
+		c.watched = c.watched[:last]
+		c.server.usage.add(users{watching: -1}, tube)
+	}
+	return c.reply("WATCHING %d", len(c.watched))
+}

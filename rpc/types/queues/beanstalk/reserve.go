@@ -1,0 +1,225 @@
+package beanstalk
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	machine "github.com/holdfastdb/holdfast/fsm/types/queues"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/queues"
+)
+
+const (
+	// safetyMargin is the last part of a time to run. During it, reserve does not wait.
+	safetyMargin = time.Second
+	// rankTimeout is how long a shard that does not answer delays jobs from other shards.
+	rankTimeout = time.Second
+	// maxPoll is the longest wait that the engine accepts.
+	maxPoll = time.Minute
+	// parallelReleases is how many jobs a closed connection releases at a time.
+	parallelReleases = 64
+)
+
+// reservation is the lease of a job.
+type reservation struct {
+	tube    string
+	fence   uint32
+	expires time.Time // by this node's clock
+}
+
+func (c *conn) reserve(ctx context.Context, timeout int64) error {
+	_, watched, err := c.tubes.allowed(ctx, access.Write, c.watched...) // many clients never ignore the default tube
+	if err != nil {
+		return err
+	}
+	c.becomeWorker()
+	if c.full() {
+		return errOutOfMemory
+	}
+	until, reason := c.waitLimit(timeout)
+	task, err := c.tubes.lease(ctx, c.rank(ctx, watched), 0)
+	if task == nil && transient(err) && time.Now().Before(until) {
+		task, err = c.await(until)
+	}
+	if err != nil {
+		return err
+	}
+	if task == nil {
+		return reason
+	}
+	id, _ := pb.ParseID(task.TaskId)
+	lease := &state.BeanstalkResult{Id: uint64(id), Fence: task.Fence, Expires: task.LeaseExpiresAt.AsTime().UnixMilli()}
+	return c.deliver(ctx, task.Queue, lease, task.Payload)
+}
+
+// transient reports whether a reserve that found no job should go on waiting.
+func transient(err error) bool {
+	return err == nil || serve.KindOf(err).Retryable || serve.KindOf(err) == serve.OutcomeUnknown
+}
+
+// waitLimit returns until when a reserve may wait, and its reply after that.
+func (c *conn) waitLimit(timeout int64) (time.Time, refusal) {
+	if timeout < 0 {
+		timeout = math.MaxUint32
+	}
+	now := time.Now()
+	until, reason := now.Add(time.Duration(timeout)*time.Second), errTimedOut
+	for _, held := range c.reserved {
+		if soon := held.expires.Add(-safetyMargin); held.expires.After(now) && !soon.After(until) {
+			until, reason = soon, errDeadlineSoon
+		}
+	}
+	return until, reason
+}
+
+// rank returns the watched tubes that may have a ready job, the one with the most urgent job first.
+func (c *conn) rank(ctx context.Context, watched []string) []string {
+	if len(watched) == 1 {
+		return watched
+	}
+	ctx, cancel := context.WithTimeout(ctx, rankTimeout)
+	defer cancel()
+	type head struct {
+		tube string
+		job  *state.BeanstalkJob
+	}
+	heads := make([]head, len(watched))
+	var reads sync.WaitGroup
+	for i, tube := range watched {
+		reads.Go(func() {
+			v, err := c.tubes.read(ctx, &state.BeanstalkPeek{Tube: tube, State: state.BeanstalkJob_READY})
+			heads[i] = head{tube, v.GetJob()}
+			if err != nil { // try it last
+				heads[i].job = &state.BeanstalkJob{Priority: math.MaxUint32, Created: math.MaxInt64}
+			}
+		})
+	}
+	reads.Wait()
+	heads = slices.DeleteFunc(heads, func(h head) bool { return h.job == nil })
+	slices.SortStableFunc(heads, func(a, b head) int {
+		return cmp.Or(cmp.Compare(a.job.Priority, b.job.Priority), cmp.Compare(a.job.Created, b.job.Created))
+	})
+	names := make([]string, len(heads))
+	for i, h := range heads {
+		names[i] = h.tube
+	}
+	return names
+}
+
+// await waits for a job, also while shards have no leader. It returns nil if there is none in time.
+func (c *conn) await(until time.Time) (*pb.Task, error) {
+	u := &c.server.usage
+	u.waiting.Add(1)
+	defer u.waiting.Add(-1)
+	u.add(users{waiting: 1}, c.watched...)
+	defer u.add(users{waiting: -1}, c.watched...)
+	ctx, stop := c.untilHangUp()
+	defer stop()
+	for left := time.Until(until); left > 0; left = time.Until(until) {
+		again := time.Now().Add(min(left, retryInterval))
+		task, err := c.tubes.lease(ctx, c.watched, min(left, maxPoll))
+		switch {
+		case task != nil:
+			return task, nil
+		case c.server.serving.Err() != nil:
+			return nil, errHangUp
+		case ctx.Err() != nil:
+			return nil, errTimedOut
+		case !transient(err):
+			return nil, err
+		}
+		sleep(ctx, time.Until(again))
+	}
+	return nil, nil
+}
+
+func (c *conn) reserveJob(ctx context.Context, id uint64) error {
+	if c.full() {
+		return errOutOfMemory
+	}
+	v, err := c.find(ctx, &state.BeanstalkPeek{Id: id, WithBody: true})
+	if err != nil {
+		return err
+	}
+	q := &state.BeanstalkChange{Tube: v.Tube.Name, Id: id, Secret: queues.Secret(), Worker: c.tubes.worker}
+	var lease state.BeanstalkResult
+	if err := c.tubes.write(ctx, machine.OpBeanstalkReserveJob, q, &lease); err != nil {
+		return err
+	}
+	c.becomeWorker()
+	return c.deliver(ctx, q.Tube, &lease, v.Job.Body)
+}
+
+func (c *conn) deliver(ctx context.Context, tube string, lease *state.BeanstalkResult, body []byte) error {
+	c.hold(tube, lease)
+	err := c.replyWithBody(fmt.Sprint("RESERVED ", lease.Id), body)
+	if errors.Is(err, errOutOfMemory) && c.abandon(ctx, lease.Id) == nil {
+		delete(c.reserved, lease.Id)
+	}
+	return err
+}
+
+func (c *conn) hold(tube string, lease *state.BeanstalkResult) {
+	shard, _ := c.server.node.ShardOf(tube) // known, because it has answered
+	left := time.Duration(lease.Expires-int64(c.server.node.Now(shard))) * time.Millisecond
+	c.reserved[lease.Id] = reservation{tube, lease.Fence, time.Now().Add(left)}
+}
+
+// full reports whether the connection may reserve no more jobs.
+func (c *conn) full() bool {
+	if len(c.reserved) >= maxReserved {
+		maps.DeleteFunc(c.reserved, func(_ uint64, held reservation) bool { return time.Since(held.expires) > 0 })
+	}
+	return len(c.reserved) >= maxReserved
+}
+
+func (c *conn) becomeWorker() {
+	if !c.worker {
+		c.worker = true
+		c.server.usage.workers.Add(1)
+	}
+}
+
+// abandon makes a reserved job ready without using an attempt. Repeating it is safe, because it names the lease.
+func (c *conn) abandon(ctx context.Context, id uint64) error {
+	held := c.reserved[id]
+	q := &state.BeanstalkChange{Tube: held.tube, Id: id, Fence: held.fence}
+	err := c.tubes.write(ctx, machine.OpBeanstalkAbandon, q, new(state.BeanstalkResult))
+	if serve.KindOf(err) == serve.NotFound { // the lease has already ended
+		return nil
+	}
+	return err
+}
+
+func (c *conn) abandonAll(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	var releases errgroup.Group
+	releases.SetLimit(parallelReleases)
+	for id := range c.reserved {
+		releases.Go(func() error {
+			for {
+				err := c.abandon(ctx, id)
+				if err == nil || !transient(err) || ctx.Err() != nil {
+					return err
+				}
+				sleep(ctx, retryInterval)
+			}
+		})
+	}
+	if err := releases.Wait(); err != nil {
+		c.server.log.Warn("jobs of a closed beanstalk connection stay reserved until their time to run is over", "error", err)
+	}
+}

@@ -1,0 +1,144 @@
+// Package beanstalk serves task queues over the protocol of beanstalkd. A tube is a queue, a job is a task, and a
+// reservation is a lease that the node holds for a connection.
+package beanstalk
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"math/rand/v2"
+	"net"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/semaphore"
+
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/queues"
+)
+
+// The default and the highest value of Options.MaxJobSize.
+const (
+	DefaultJobSize = 65_535
+	MaxJobSize     = 200_000
+)
+
+const (
+	maxConnections = 10_000
+	// maxSurveys is how many connections may list all tubes at a time.
+	maxSurveys = 4
+	// Limits of one connection.
+	maxWatched, maxReserved = 100, 1000
+	// bufferSize is the size of a connection's input buffer. Larger bodies share transferMemory.
+	bufferSize     = 4096
+	transferMemory = 64 << 20
+	// transferTimeout is how long a client may take to send a body or to accept a reply. When the server stops, it is
+	// stopTimeout, so that there is time left to release jobs.
+	transferTimeout, stopTimeout = 30 * time.Second, 500 * time.Millisecond
+	// retryInterval is the pause after a failure that may go away.
+	retryInterval = 100 * time.Millisecond
+)
+
+// Options configures a Server.
+type Options struct {
+	// MaxJobSize limits the body of put, in bytes. 0 means DefaultJobSize.
+	MaxJobSize int
+	// Connections limits open connections. 0 means the highest value, 10,000.
+	Connections int
+	// Principal returns the principal of all connections, because the protocol has no credentials. It is called for each command.
+	Principal func(context.Context) (*access.Principal, error)
+}
+
+// Server serves the connections of one listener.
+type Server struct {
+	options  Options
+	listener net.Listener
+	node     serve.Node
+	engine   *queues.Engine
+	log      *slog.Logger
+	id       string
+	started  time.Time
+	memory   *semaphore.Weighted
+	surveys  *semaphore.Weighted
+	usage    usage
+
+	serving context.Context    // ends when connections must stop waiting for commands and jobs
+	stop    context.CancelFunc // ends serving
+	abort   context.CancelFunc // also ends commands in progress
+	work    sync.WaitGroup
+}
+
+// Start serves the connections of l until Close is called. local has the services of the node.
+func Start(l net.Listener, n serve.Node, local serve.Local, log *slog.Logger, o Options) *Server {
+	o.MaxJobSize = min(cmp.Or(o.MaxJobSize, DefaultJobSize), MaxJobSize)
+	o.Connections = min(cmp.Or(o.Connections, maxConnections), maxConnections)
+	s := &Server{
+		options: o, listener: l, node: n, engine: queues.EngineOf(local), log: log,
+		id: fmt.Sprintf("%016x", rand.Uint64()), started: time.Now(), memory: semaphore.NewWeighted(transferMemory),
+		surveys: semaphore.NewWeighted(maxSurveys),
+		usage:   usage{commands: make(map[string]uint64), tubes: make(map[string]users)},
+	}
+	ctx, abort := context.WithCancel(context.Background())
+	s.abort = abort
+	s.serving, s.stop = context.WithCancel(ctx)
+	s.work.Go(func() { s.accept(ctx) })
+	return s
+}
+
+// Addr returns the address of the listener.
+func (s *Server) Addr() net.Addr { return s.listener.Addr() }
+
+func (s *Server) accept(ctx context.Context) {
+	var warned time.Time
+	warn := func(reason any) {
+		if time.Since(warned) > time.Minute {
+			warned = time.Now()
+			s.log.Warn("cannot accept a beanstalk connection", "reason", reason, "limit", s.options.Connections)
+		}
+	}
+	for s.serving.Err() == nil {
+		socket, err := s.listener.Accept()
+		switch {
+		case errors.Is(err, net.ErrClosed):
+			return
+		case err != nil:
+			warn(err)
+			sleep(s.serving, retryInterval)
+		case s.usage.connections.Load() >= int64(s.options.Connections):
+			// An idle connection cannot make room as on the other ports: it may belong to a busy worker.
+			warn("too many connections")
+			_ = socket.Close()
+		default:
+			c := s.open(socket)
+			s.work.Go(func() { c.serve(ctx) })
+		}
+	}
+}
+
+// Close answers the commands in progress, releases all reserved jobs and closes the connections. If ctx ends first, the
+// remaining jobs stay reserved until their time to run is over.
+func (s *Server) Close(ctx context.Context) {
+	defer s.abort()
+	defer context.AfterFunc(ctx, s.abort)()
+	s.stop()
+	_ = s.listener.Close()
+	s.work.Wait()
+}
+
+// claim takes memory for a body from the budget of all connections.
+func (s *Server) claim(size int) (free func(), ok bool) {
+	if size <= bufferSize {
+		return func() {}, true
+	}
+	return func() { s.memory.Release(int64(size)) }, s.memory.TryAcquire(int64(size))
+}
+
+func sleep(ctx context.Context, d time.Duration) {
+	select {
+	case <-time.After(d):
+	case <-ctx.Done():
+	}
+}

@@ -1,0 +1,153 @@
+package beanstalk
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+)
+
+func TestTheEndOfAConnectionReleasesJobsWithoutUsingAnAttempt(t *testing.T) {
+	run(t, func(t *testing.T, w *world) {
+		id := w.enqueue(&pb.NewTask{})
+		for _, end := range []func(*client){
+			func(c *client) { _ = c.Close() },
+			func(c *client) { c.do("quit", "EOF") },
+			func(c *client) { c.send("put 1 0 1 100"); _ = c.Close() },
+			func(c *client) { c.send("reserve"); _ = c.Close() },
+			func(c *client) {
+				c.send("reserve\r\nlist-tube-used")
+				_ = c.out.Close()
+				c.expect("TIMED_OUT")
+				c.expect("USING default")
+				c.expect("EOF")
+			},
+			func(c *client) { c.send("reserve"); w.server.Close(t.Context()); c.expect("EOF") },
+		} {
+			c := w.dial()
+			c.do("reserve", reserved(id))
+			end(c)
+			w.wantState(id, "ready")
+		}
+		if task, err := w.tasks.GetTask(t.Context(), &pb.TaskRequest{TaskId: id}); err != nil || task.Attempt != 0 {
+			t.Errorf("got %v, %v; want no used attempt", task, err)
+		}
+	})
+}
+
+func TestAClosedConnectionDoesNotReleaseTheLeaseOfAnother(t *testing.T) {
+	run(t, func(_ *testing.T, w *world) {
+		first, second := w.dial(), w.dial()
+		id := first.put(1, 0, 5)
+		first.do("reserve", reserved(id))
+		time.Sleep(5 * time.Second)
+		second.do("reserve", reserved(id))
+		first.do("quit", "EOF")
+		second.do("touch "+id, "TOUCHED")
+	})
+}
+
+func TestAFailedReleaseIsRepeated(t *testing.T) {
+	run(t, func(_ *testing.T, w *world) {
+		c := w.dial()
+		id := c.put(1, 0, 60)
+		c.do("reserve", reserved(id))
+		w.cluster.Of(defaultTube).FailNext(servetest.Lost)
+		c.do("quit", "EOF")
+		w.wantState(id, "ready")
+	})
+}
+
+func TestCloseDoesNotWaitForClientsOrShardsThatHang(t *testing.T) {
+	run(t, func(t *testing.T, w *world) {
+		c := w.dial()
+		c.put(1, 0, 60)
+		c.send("reserve") // the reply is never read
+		w.cluster.Of(defaultTube).Silent.Store(true)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		start := time.Now()
+		w.server.Close(ctx)
+		if took := time.Since(start); took > time.Second {
+			t.Errorf("Close took %v, want at most 1s", took)
+		}
+	})
+}
+
+func TestRepliesSayWhetherAFailedCommandMayHaveHadAnEffect(t *testing.T) {
+	run(t, func(_ *testing.T, w *world) {
+		c := w.dial()
+		w.cluster.Of(defaultTube).FailNext(servetest.Refused)
+		c.do("put 1 0 1 1\r\nx", "OUT_OF_MEMORY")
+		w.cluster.Of(defaultTube).FailNext(servetest.Answered)
+		c.do("put 1 0 1 1\r\nx", "INTERNAL_ERROR")
+		c.has("stats-tube default", "total-jobs: 1")
+	})
+}
+
+func TestReserveWaitsThroughAnOutage(t *testing.T) {
+	run(t, func(_ *testing.T, w *world) {
+		c := w.dial()
+		id := c.put(1, 0, 600)
+		w.cluster.Of(defaultTube).Silent.Store(true)
+		c.send("reserve")
+		c.silent(time.Minute)
+		w.cluster.Of(defaultTube).Silent.Store(false)
+		time.Sleep(25 * time.Second)
+		c.expect(reserved(id))
+	})
+}
+
+func TestMalformedInputLeavesTheConnectionUsable(t *testing.T) {
+	run(t, func(_ *testing.T, w *world) {
+		c := w.dial()
+		c.do(strings.Repeat("x", 100_000), "BAD_FORMAT")
+		c.do("put 1 0 1 65536\r\n"+strings.Repeat("x", 65536), "JOB_TOO_BIG")
+		c.do("put 1 0 1 1\r\nxyz", "EXPECTED_CRLF")
+		c.expect("UNKNOWN_COMMAND")
+		c.do("use -x", "BAD_FORMAT")
+		c.do("peek 18446744073709551615", "NOT_FOUND")
+		c.do("peek 0", "NOT_FOUND")
+		c.do("ignore default", "NOT_IGNORED")
+	})
+}
+
+func TestConnectionsWatchesAndReservationsAreLimited(t *testing.T) {
+	run(t, func(_ *testing.T, w *world) {
+		c := w.dial()
+		for range testConnections - 1 {
+			w.dial()
+		}
+		w.dial().expect("EOF")
+		for range maxReserved {
+			c.do("reserve", reserved(c.put(1, 0, 60)))
+		}
+		c.do("reserve", "OUT_OF_MEMORY")
+		for n := 2; n <= maxWatched; n++ {
+			c.do(fmt.Sprint("watch t", n), fmt.Sprint("WATCHING ", n))
+		}
+		c.do("watch more", "OUT_OF_MEMORY")
+		c.do("quit", "EOF")
+		w.dial().has("stats", "current-jobs-ready: 1000", "current-workers: 0")
+	})
+}
+
+func TestLargeBodiesShareMemoryForALimitedTime(t *testing.T) {
+	run(t, func(_ *testing.T, w *world) {
+		free, _ := w.server.claim(transferMemory - 6000)
+		defer free()
+		c, slow, body := w.dial(), w.dial(), strings.Repeat("x", 5000)
+		c.send("put 1 0 600 5000\r\n" + body)
+		id := strings.TrimPrefix(c.read(), "INSERTED ")
+		slow.send("put 1 0 600 5000")
+		c.do("put 1 0 600 5000\r\n"+body, "OUT_OF_MEMORY")
+		c.do("reserve", "OUT_OF_MEMORY")
+		time.Sleep(transferTimeout)
+		slow.expect("EOF")
+		c.do("reserve", "RESERVED "+id+" 5000\r\n"+body)
+	})
+}

@@ -1,0 +1,182 @@
+package beanstalk
+
+import (
+	"context"
+	"net"
+	"slices"
+	"time"
+
+	"google.golang.org/grpc/peer"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	machine "github.com/holdfastdb/holdfast/fsm/types/queues"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/queues"
+)
+
+const (
+	// callTimeout is longer than the deadline of commands, so that their outcome is known by then.
+	callTimeout = serve.RequestTimeout + 2*time.Second
+	// maxAdvances is how often a read fires timers. In a busy tube, there are always new ones due.
+	maxAdvances = 3
+)
+
+// tubes is a connection's only access to stored data. write and lease change tubes; read and each read them. They
+// check the grants.
+type tubes struct {
+	node   serve.Node
+	engine *queues.Engine
+	addr   net.Addr
+	worker string // the connection's name in the timelines of tasks
+
+	principal func(context.Context) (*access.Principal, error)
+}
+
+// errDenied is not a reply of beanstalkd, which has no access control.
+const errDenied refusal = "PERMISSION_DENIED"
+
+// as returns a context in which serve.Allow checks a role. It fails if the principal has that role for no tube.
+func (t tubes) as(ctx context.Context, role access.Role) (context.Context, error) {
+	p, err := t.principal(ctx)
+	if err != nil {
+		return nil, err
+	}
+	rule := &serve.Rule{Area: access.Queues, Role: role, Scope: serve.Filtered}
+	return serve.WithRule(access.With(ctx, p), rule), rule.Admit(p)
+}
+
+// allowed returns the tubes for which the principal has a role. It fails if there is none.
+func (t tubes) allowed(ctx context.Context, role access.Role, names ...string) (context.Context, []string, error) {
+	ctx, err := t.as(ctx, role)
+	if err != nil {
+		return nil, nil, err
+	}
+	names = slices.DeleteFunc(slices.Clone(names), func(name string) bool { return serve.Allow(ctx, name) != nil })
+	if len(names) == 0 {
+		return nil, nil, errDenied
+	}
+	return ctx, names, nil
+}
+
+// audited runs a command as its counterpart in the API: with the same role, and with the same record in the audit log.
+func (t tubes) audited(ctx context.Context, method, tube string, q proto.Message, run func() error) error {
+	p, err := t.principal(ctx)
+	if err != nil {
+		return err
+	}
+	return t.engine.Table.Observe(peer.NewContext(access.With(ctx, p), &peer.Peer{Addr: t.addr}), method, tube, q, run)
+}
+
+// command is a request that affects only the tube that it names.
+type command interface {
+	proto.Message
+	GetTube() string
+}
+
+func (t tubes) write(ctx context.Context, op uint8, q command, r proto.Message) error {
+	tube := q.GetTube()
+	run := func() error {
+		ctx, cancel := context.WithTimeout(ctx, callTimeout)
+		defer cancel()
+		return t.engine.Do(ctx, serve.SlotOf(tube), op, q, r)
+	}
+	switch op {
+	case machine.OpBeanstalkAbandon: // the node gives back its own lease
+		return run()
+	case machine.OpBeanstalkPause:
+		return t.audited(ctx, pb.Queues_Pause_FullMethodName, tube, &pb.PauseRequest{Queue: tube}, run)
+	case machine.OpBeanstalkKick:
+		return t.audited(ctx, pb.Queues_Redrive_FullMethodName, tube, &pb.JobRequest{Queue: tube}, run)
+	}
+	if c, ok := q.(*state.BeanstalkChange); ok && c.Fence == 0 { // the job is not reserved by this connection
+		task := &pb.TaskRequest{Queue: tube, TaskId: pb.ID(c.Id).String()}
+		switch op {
+		case machine.OpBeanstalkKickJob:
+			return t.audited(ctx, pb.Tasks_Retry_FullMethodName, tube, task, run)
+		case machine.OpBeanstalkDelete:
+			return t.audited(ctx, pb.Tasks_DeleteTask_FullMethodName, tube, task, run)
+		}
+	}
+	if _, _, err := t.allowed(ctx, access.Write, tube); err != nil {
+		return err
+	}
+	return run()
+}
+
+// inspected records that a client has peeked at a job.
+func (t tubes) inspected(ctx context.Context, v *state.BeanstalkView) error {
+	task := &pb.TaskRequest{Queue: v.Tube.Name, TaskId: pb.ID(v.Job.Id).String()}
+	return t.audited(ctx, pb.Tasks_GetTask_FullMethodName, task.Queue, task, func() error { return nil })
+}
+
+// lease leases a job from the first of the tubes that has one. It returns nil if there is none.
+func (t tubes) lease(ctx context.Context, names []string, wait time.Duration) (*pb.Task, error) {
+	if len(names) == 0 {
+		return nil, nil
+	}
+	ctx, names, err := t.allowed(ctx, access.Write, names...)
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, wait+callTimeout)
+	defer cancel()
+	r, err := t.engine.Lease(ctx, &pb.LeaseRequest{Queues: names, StrictOrder: true, Max: 1, WorkerId: t.worker, WaitSeconds: wait.Seconds()})
+	if err != nil || len(r.Tasks) == 0 {
+		return nil, err
+	}
+	return r.Tasks[0], nil
+}
+
+// read returns a tube and maybe one of its jobs. If the request has only an id, the result names the tube.
+func (t tubes) read(ctx context.Context, q *state.BeanstalkPeek) (*state.BeanstalkView, error) {
+	ctx, err := t.as(ctx, access.Read)
+	if err == nil && q.Tube != "" {
+		err = serve.Allow(ctx, q.Tube)
+	}
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	slot := pb.ID(q.Id).Slot()
+	if q.Tube != "" {
+		slot = serve.SlotOf(q.Tube)
+	}
+	for advances := 0; ; advances++ {
+		v := new(state.BeanstalkView)
+		if err := t.engine.Do(ctx, slot, machine.OpBeanstalkPeek, q, v); err != nil {
+			return nil, err
+		}
+		if !validName(v.Tube.GetName()) || serve.Allow(ctx, v.Tube.Name) != nil {
+			return nil, errNotFound
+		}
+		if !v.Overdue || advances == maxAdvances {
+			return v, nil
+		}
+		if err := t.engine.Do(ctx, slot, machine.OpAdvance, &state.QueueRef{Queue: v.Tube.Name}, new(state.Available)); err != nil {
+			return nil, err
+		}
+	}
+}
+
+// each calls f for each queue that the principal may read and whose name is valid for a tube.
+func (t tubes) each(ctx context.Context, f func(*state.BeanstalkTube)) error {
+	ctx, err := t.as(ctx, access.Read)
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	request := func(after []byte) proto.Message { return &state.BeanstalkList{After: after} }
+	return queues.EachPage(ctx, t.node, machine.OpBeanstalkList, request, func(page *state.BeanstalkTubes) []byte {
+		for _, tube := range page.Tubes {
+			if validName(tube.Name) && serve.Allow(ctx, tube.Name) == nil {
+				f(tube)
+			}
+		}
+		return page.Next
+	})
+}

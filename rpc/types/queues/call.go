@@ -1,0 +1,172 @@
+package queues
+
+import (
+	"context"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/types/queues"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/internal/protocol/codec"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// maxCommand is the maximum size of a command in bytes. It must fit into a frame.
+const maxCommand = fsm.MaxFrameBytes - 4<<10
+
+// step returns the step for a command or query of the state machine.
+func step(slot uint16, op uint8, q proto.Message) (serve.Step, error) {
+	body, err := codec.Marshal(q)
+	if err == nil && len(body) > maxCommand {
+		err = serve.Invalidf("the request needs %d bytes, the maximum is %d", len(body), maxCommand)
+	}
+	return serve.Step{Slot: slot, Call: fsm.Call{Type: queues.TypeID, Op: op, Body: body}}, err
+}
+
+// stepTo is like step, with a function that converts the result to the answer.
+func stepTo[R any, P message.Of[R]](slot uint16, op uint8, q proto.Message, answer func(P, serve.Done) proto.Message) (serve.Step, error) {
+	s, err := step(slot, op, q)
+	s.Finish = func(d serve.Done) (proto.Message, error) {
+		r := P(new(R))
+		if err := decode(d, r); err != nil {
+			return nil, err
+		}
+		return answer(r, d), nil
+	}
+	return s, err
+}
+
+// decode decodes a result into r, which then shares its memory.
+func decode(d serve.Done, r proto.Message) error {
+	if err := d.Err(); err != nil {
+		return classify(err)
+	}
+	return codec.Unmarshal(d.Body, r)
+}
+
+// classify gives lost leases and duplicates their own reasons.
+func classify(err error) error {
+	if serve.CodeOf(err) != fsm.Conflict {
+		return err
+	}
+	if holder, ok := queues.DuplicateOf(err.Error()); ok {
+		return serve.DuplicateOf(pb.ID(holder).String(), err.Error())
+	}
+	if queues.IsLeaseLost(err.Error()) {
+		return serve.Errorf(serve.LeaseLost, "%v", err)
+	}
+	return err
+}
+
+// Do executes a command or query of the state machine in the shard of a slot, and decodes the result into r.
+func (e *Engine) Do(ctx context.Context, slot uint16, op uint8, q, r proto.Message) error {
+	return e.call(ctx, serve.Anonymous(e.node), 1, slot, op, q, r)
+}
+
+// call is like Do, for the command with the given number among those of a request.
+func (e *Engine) call(ctx context.Context, c serve.Caller, number uint64, slot uint16, op uint8, q, r proto.Message) error {
+	_, err := e.execute(ctx, c, serve.CallID{Number: number}, slot, op, q, r)
+	return err
+}
+
+// change is like Do, for the only command of a request.
+func (e *Engine) change(ctx context.Context, request proto.Message, queue string, op uint8, q, r proto.Message) error {
+	c, err := serve.CallerOf(ctx, e.node, request)
+	if err != nil {
+		return err
+	}
+	return e.call(ctx, c, 1, serve.SlotOf(queue), op, q, r)
+}
+
+func (e *Engine) execute(ctx context.Context, c serve.Caller, id serve.CallID, slot uint16, op uint8, q, r proto.Message) (out fsm.FrameOutcome, err error) {
+	s, err := step(slot, op, q)
+	if err != nil {
+		return out, err
+	}
+	shard, err := serve.ShardAt(e.node, slot)
+	switch {
+	case err != nil:
+	case !serve.AllHaveLevel(e.node, level): // the shard would also refuse the commands of others in the same frame
+		err = fsm.ErrTooNew
+	case op >= serve.FirstQuery:
+		out.Results, _, err = e.node.Query(ctx, shard, []fsm.Call{s.Call})
+	default:
+		out, err = c.Propose(ctx, shard, id, s.Call)
+	}
+	if err != nil {
+		return out, err
+	}
+	body, err := serve.Only(out)
+	if err != nil {
+		return out, classify(err)
+	}
+	proto.Reset(r)
+	return out, codec.Unmarshal(body, r)
+}
+
+// readLocal answers a query from a replica without asking other nodes.
+func readLocal(replica serve.Replica, op uint8, q, r proto.Message) error {
+	s, err := step(0, op, q)
+	if err != nil {
+		return err
+	}
+	results, _, err := replica.ReadLocal([]fsm.Call{s.Call})
+	if err != nil {
+		return err
+	}
+	return decode(serve.Done{Result: results[0]}, r)
+}
+
+// EachPage reads all pages of a query from all shards. request returns the query for the rows after a key. add gets
+// one page at a time, and returns the key after which its shard continues, or nothing.
+func EachPage[R any, P message.Of[R]](ctx context.Context, n serve.Node, op uint8, request func(after []byte) proto.Message, add func(P) (after []byte)) error {
+	first, err := step(0, op, request(nil))
+	switch {
+	case err != nil:
+		return err
+	case n.Topology() != nil && !serve.AllHaveLevel(n, level):
+		return fsm.ErrTooNew
+	}
+	return serve.EachPage(ctx, n, first, func(s serve.Step) fsm.Call { return s.Call }, func(_ uint32, answer []byte) (next serve.Step, more bool, err error) {
+		page := P(new(R))
+		if err := page.UnmarshalVT(answer); err != nil {
+			return next, false, err
+		}
+		after := add(page)
+		next, err = step(0, op, request(after))
+		return next, len(after) > 0, err
+	})
+}
+
+// timed is the result of a query that reports the next timer.
+type timed interface {
+	proto.Message
+	GetNextDueAt() int64
+}
+
+// overdue reports whether a timer of the queue should have changed the result.
+func (e *Engine) overdue(queue string, r timed) bool {
+	shard, _ := e.node.ShardOf(queue)
+	return r.GetNextDueAt() != 0 && r.GetNextDueAt() <= int64(e.node.Now(shard))
+}
+
+// advance fires some of the due timers of a queue.
+func (e *Engine) advance(ctx context.Context, queue string) error {
+	return e.Do(ctx, serve.SlotOf(queue), queues.OpAdvance, &state.QueueRef{Queue: queue}, &state.Available{})
+}
+
+// maxAdvances limits the commands for one read. A busy queue always has timers that are due.
+const maxAdvances = 4
+
+// read answers a query about a queue after its due timers have fired. It also works if the shard refuses commands.
+func (e *Engine) read(ctx context.Context, queue string, op uint8, q proto.Message, r timed) error {
+	for i := 0; ; i++ {
+		err := e.Do(ctx, serve.SlotOf(queue), op, q, r)
+		if err != nil || i == maxAdvances || !e.overdue(queue, r) || e.advance(ctx, queue) != nil {
+			return err
+		}
+	}
+}

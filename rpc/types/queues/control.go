@@ -1,0 +1,234 @@
+package queues
+
+import (
+	"cmp"
+	"context"
+	"encoding/base64"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/queues"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+func (e *Engine) queueOps() []serve.Op {
+	return []serve.Op{
+		onQueue[pb.QueueRequest](serve.Handled("GetQueue", 0, serve.Read, e.getQueue)),
+		serve.Handled("ListQueues", 0, serve.Read, e.listQueues).Filtered(),
+		onQueue[pb.ConfigureRequest](serve.Handled("Configure", 0, serve.Admin, e.configure)),
+		onQueue[pb.QueueRequest](serve.Handled("DeleteQueue", 0, serve.Admin, e.deleteQueue)),
+		onQueue[pb.PauseRequest](serve.Handled("Pause", 0, serve.Admin, e.setPaused(true))),
+		onQueue[pb.PauseRequest](serve.Handled("Resume", 0, serve.Admin, e.setPaused(false))),
+		onQueue[pb.ListTasksRequest](serve.Handled("ListTasks", 0, serve.Read, e.listTasks(""))),
+		onQueue[pb.ListTasksRequest](serve.Handled("ListDead", 0, serve.Read, e.listTasks("dead"))),
+		onQueue[pb.JobRequest](serve.Handled("StartJob", 0, serve.Admin, e.startJob("", ""))),
+		onQueue[pb.JobRequest](serve.Handled("Redrive", 0, serve.Admin, e.startJob("retry", "dead"))),
+		onQueue[pb.JobRequest](serve.Handled("Discard", 0, serve.Admin, e.startJob("delete", "dead"))),
+		onQueue[pb.GetJobRequest](serve.Planned("GetJob", 0, serve.Read, planJob(queues.OpGetJob))),
+		onQueue[pb.GetJobRequest](serve.Planned("StopJob", 0, serve.Admin, planJob(queues.OpStopJob))),
+	}
+}
+
+func (e *Engine) getQueue(ctx context.Context, q *pb.QueueRequest) (*pb.Queue, error) {
+	if err := CheckName("queue", q.Queue); err != nil {
+		return nil, err
+	}
+	info := &state.QueueInfo{}
+	if err := e.read(ctx, q.Queue, queues.OpGetQueue, &state.QueueRef{Queue: q.Queue}, info); err != nil {
+		return nil, err
+	}
+	return queueOf(info), nil
+}
+
+func (e *Engine) listQueues(ctx context.Context, q *pb.ListQueuesRequest) (*pb.ListQueuesResponse, error) {
+	after, err := base64.RawURLEncoding.DecodeString(q.PageToken)
+	if err != nil || serve.CheckText("", string(after)) != nil {
+		return nil, serve.Invalidf("page_token is not the next_page_token of an earlier page")
+	}
+	size, err := serve.PageSize(q.PageSize)
+	if err = cmp.Or(err, serve.CheckText("prefix", q.Prefix)); err != nil {
+		return nil, err
+	}
+	s, err := step(0, queues.OpListQueues, &state.ListQueues{
+		Prefix: q.Prefix, After: string(after), Limit: uint32(size), Within: within(access.From(ctx), serve.Read),
+	})
+	if err != nil {
+		return nil, err
+	}
+	all := &state.QueueList{}
+	// Decoding merges the answers: it appends to the list, and keeps More once it is set.
+	if err := serve.EachShard(ctx, e.node, s.Call, func(_ uint32, answer []byte) error { return all.UnmarshalVT(answer) }); err != nil {
+		return nil, err
+	}
+	slices.SortFunc(all.Queues, func(a, b *state.QueueInfo) int { return strings.Compare(a.Queue.Name, b.Queue.Name) })
+	r := &pb.ListQueuesResponse{}
+	for _, info := range all.Queues[:min(size, len(all.Queues))] {
+		r.Queues = append(r.Queues, queueOf(info))
+	}
+	if all.More || len(all.Queues) > size {
+		r.NextPageToken = base64.RawURLEncoding.EncodeToString([]byte(r.Queues[len(r.Queues)-1].Queue))
+	}
+	return r, nil
+}
+
+func (e *Engine) configure(ctx context.Context, q *pb.ConfigureRequest) (*pb.Queue, error) {
+	var c checker
+	if q.MaxAttempts != nil && *q.MaxAttempts == 0 {
+		c.failf("max_attempts must be at least 1")
+	}
+	if q.Timeout != nil {
+		c.between("timeout", *q.Timeout, 1, day)
+	}
+	command := &state.Configure{Queue: c.queue(q.Queue), Settings: &state.Settings{
+		MaxAttempts: q.MaxAttempts, Backoff: c.backoff(q.Backoff), TimeoutMs: c.optionalMillis("timeout", q.Timeout),
+		MaxRunning: q.MaxRunning, RatePolicy: q.RatePolicy,
+		RetentionMs: c.optionalMillis("retention", q.Retention), DeadRetentionMs: c.optionalMillis("dead_retention", q.DeadRetention),
+	}}
+	c.atMost("max_running_by_type", len(q.MaxRunningByType), queues.MaxLanes, "entries")
+	for _, name := range slices.Sorted(maps.Keys(q.MaxRunningByType)) {
+		command.TypeLimits = append(command.TypeLimits, &state.Configure_TypeLimit{Type: c.name("type", name), MaxRunning: q.MaxRunningByType[name]})
+	}
+	if policy := c.text("rate_policy", q.GetRatePolicy()); policy != "" && c.err == nil {
+		c.add(e.checkPolicy(ctx, q.Queue, policy))
+	}
+	if c.err != nil {
+		return nil, c.err
+	}
+	return e.changeQueue(ctx, q.Queue, queues.OpConfigure, command)
+}
+
+func (e *Engine) setPaused(paused bool) func(context.Context, *pb.PauseRequest) (*pb.Queue, error) {
+	return func(ctx context.Context, q *pb.PauseRequest) (*pb.Queue, error) {
+		var c checker
+		command := &state.Pause{Queue: c.queue(q.Queue), Type: c.name("type", q.Type), Paused: paused}
+		if c.err != nil {
+			return nil, c.err
+		}
+		return e.changeQueue(ctx, q.Queue, queues.OpPause, command)
+	}
+}
+
+// changeQueue executes a command and returns the queue.
+func (e *Engine) changeQueue(ctx context.Context, queue string, op uint8, command proto.Message) (*pb.Queue, error) {
+	if err := e.change(ctx, command, queue, op, command, &state.Empty{}); err != nil {
+		return nil, err
+	}
+	r, err := e.getQueue(ctx, &pb.QueueRequest{Queue: queue})
+	if err != nil { // other reasons would promise that nothing was done
+		return nil, serve.Errorf(serve.OutcomeUnknown, "the queue was changed, but cannot be read: %v", err)
+	}
+	return r, nil
+}
+
+func (e *Engine) deleteQueue(ctx context.Context, q *pb.QueueRequest) (*pb.Deleted, error) {
+	if err := CheckName("queue", q.Queue); err != nil {
+		return nil, err
+	}
+	return &pb.Deleted{}, e.change(ctx, q, q.Queue, queues.OpDeleteQueue, &state.QueueRef{Queue: q.Queue}, &state.Empty{})
+}
+
+// filtered is a request that selects tasks.
+type filtered interface {
+	GetState() string
+	GetType() string
+	GetGroup() string
+	GetErrorContains() string
+	GetCreatedAfter() *timestamppb.Timestamp
+	GetCreatedBefore() *timestamppb.Timestamp
+}
+
+// implied returns the value of a field. If the method implies one, the request must not have another.
+func (c *checker) implied(what, given, implied string) string {
+	if implied != "" && given != "" && given != implied {
+		c.failf("%s is always %s for this method: leave it out", what, implied)
+	}
+	return cmp.Or(implied, given)
+}
+
+func (c *checker) filter(q filtered, impliedState string) *state.Filter {
+	name := c.implied("state", q.GetState(), impliedState)
+	s := state.State(slices.Index(stateNames[1:], name) + 1)
+	if name != "" && s == state.State_NONE {
+		c.failf("state %.40q: use one of %s", name, strings.Join(stateNames[1:], ", "))
+	}
+	return &state.Filter{
+		State: s, Type: c.name("type", q.GetType()), Group: c.text("group", q.GetGroup()), ErrorContains: c.text("error_contains", q.GetErrorContains()),
+		CreatedAfter: c.time("created_after", q.GetCreatedAfter()), CreatedBefore: c.timeUp("created_before", q.GetCreatedBefore()),
+	}
+}
+
+// listLevel is the feature level from which shards list tasks in reverse, and without their bodies.
+const listLevel = 4
+
+func (e *Engine) listTasks(impliedState string) func(context.Context, *pb.ListTasksRequest) (*pb.ListTasksResponse, error) {
+	return func(ctx context.Context, q *pb.ListTasksRequest) (*pb.ListTasksResponse, error) {
+		size, err := serve.PageSize(q.PageSize)
+		c := checker{err}
+		query := &state.ListTasks{Queue: c.queue(q.Queue), Filter: c.filter(q, impliedState), After: c.id("page_token", cmp.Or(q.PageToken, "0")), Limit: uint32(size)}
+		if c.err != nil {
+			return nil, c.err
+		}
+		if serve.AllHaveLevel(e.node, listLevel) {
+			query.NewestFirst, query.OmitBodies = q.NewestFirst, q.OmitPayload
+		} else if q.NewestFirst {
+			return nil, fmt.Errorf("%w: newest_first needs feature level %d; list the oldest tasks first", fsm.ErrTooNew, listLevel)
+		}
+		list := &state.TaskList{}
+		if err := e.read(ctx, q.Queue, queues.OpListTasks, query, list); err != nil {
+			return nil, err
+		}
+		r := &pb.ListTasksResponse{Total: list.Total}
+		for _, info := range list.Tasks {
+			r.Tasks = append(r.Tasks, inspected(info, list.Now, q.OmitPayload))
+		}
+		if list.Next != 0 {
+			r.NextPageToken = pb.ID(list.Next).String()
+		}
+		return r, nil
+	}
+}
+
+func (e *Engine) startJob(impliedAction, impliedState string) func(context.Context, *pb.JobRequest) (*pb.Job, error) {
+	return func(ctx context.Context, q *pb.JobRequest) (*pb.Job, error) {
+		var c checker
+		action, ok := state.Job_Action_value[strings.ToUpper(c.implied("action", q.Action, impliedAction))]
+		if !ok {
+			c.failf("action %.40q: use retry, cancel or delete", q.Action)
+		}
+		command := &state.StartJob{Queue: c.queue(q.Queue), Action: state.Job_Action(action), Filter: c.filter(q, impliedState), Limit: q.Limit}
+		if c.atMost("task_ids", len(q.TaskIds), queues.MaxTasks, "ids"); c.err == nil {
+			for _, id := range q.TaskIds {
+				command.Ids = append(command.Ids, c.id("task_ids", id))
+			}
+		}
+		if c.err != nil {
+			return nil, c.err
+		}
+		request, job := proto.Clone(command), &state.Job{} // a retry may come from another address
+		command.By = actor(ctx)
+		if err := e.change(ctx, request, q.Queue, queues.OpStartJob, command, job); err != nil {
+			return nil, err
+		}
+		return jobOf(job), nil
+	}
+}
+
+func planJob(op uint8) func(*pb.GetJobRequest, serve.Who) (serve.Step, error) {
+	return func(q *pb.GetJobRequest, _ serve.Who) (serve.Step, error) {
+		var c checker
+		ref := &state.JobRef{Queue: c.queue(q.Queue), Id: c.id("job_id", q.JobId)}
+		if c.err != nil {
+			return serve.Step{}, c.err
+		}
+		return stepTo(serve.SlotOf(q.Queue), op, ref, func(j *state.Job, _ serve.Done) proto.Message { return jobOf(j) })
+	}
+}

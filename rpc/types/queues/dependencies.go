@@ -1,0 +1,201 @@
+package queues
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/queues"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/tenant"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+const maxParents, maxFollowUps = 1000, 1000
+
+func (c *checker) policy(what, name string) state.Dependencies_Policy {
+	switch name {
+	case "", "fail":
+	case "skip":
+		return state.Dependencies_SKIP
+	case "continue":
+		return state.Dependencies_CONTINUE
+	default:
+		c.failf("%s is %.40q: use fail, skip or continue", what, name)
+	}
+	return state.Dependencies_FAIL
+}
+
+// policies returns the dependencies of a task without its parents.
+func (c *checker) policies(q *pb.NewTask) *state.Dependencies {
+	c.atMost("depends_on", len(q.DependsOn), maxParents, "tasks")
+	return &state.Dependencies{OnFailure: c.policy("on_failure", q.OnFailure), OnUnknown: c.policy("on_unknown", q.OnUnknown)}
+}
+
+// dependencies returns the dependencies of a task outside of a workflow, or nil.
+func (c *checker) dependencies(q *pb.NewTask) *state.Dependencies {
+	if q.Name != "" {
+		c.failf("name is only for the tasks of a workflow")
+	}
+	if len(q.DependsOn) == 0 {
+		c.policy("on_failure", q.OnFailure)
+		c.policy("on_unknown", q.OnUnknown)
+		return nil
+	}
+	d := c.policies(q)
+	if c.err == nil {
+		for _, id := range distinct(q.DependsOn) {
+			d.Parents = append(d.Parents, &state.Parent{Id: c.id("depends_on", id)})
+		}
+	}
+	return d
+}
+
+// distinct returns a list without repetitions, in its order.
+func distinct(list []string) (first []string) {
+	seen := make(map[string]bool, len(list))
+	for _, s := range list {
+		if !seen[s] {
+			first, seen[s] = append(first, s), true
+		}
+	}
+	return first
+}
+
+func (c *checker) followUps(q *pb.CompleteRequest) (list []*state.NewTask) {
+	c.atMost("follow_ups", len(q.FollowUps), maxFollowUps, "tasks")
+	size := len(q.Result)
+	for i := 0; i < len(q.FollowUps) && c.err == nil; i++ {
+		t, err := newTask(q.FollowUps[i])
+		if err != nil {
+			c.failf("follow_ups[%d]: %v", i, err)
+		}
+		list, size = append(list, t), size+q.FollowUps[i].SizeVT()
+	}
+	c.atMost("the result with the follow-ups", size, maxPayload, "bytes")
+	return list
+}
+
+// parentsToCheck returns the parents that are not in the slots of their children, or all if the caller is a tenant. Tasks
+// without a queue are in slot home.
+func parentsToCheck(caller *access.Principal, home uint16, tasks []*state.NewTask) (parents []*state.Parent) {
+	for _, t := range tasks {
+		for _, p := range t.Dependencies.GetParents() {
+			slot := home
+			if t.Queue != "" {
+				slot = serve.SlotOf(t.Queue)
+			}
+			if pb.ID(p.Id).Slot() != slot || !caller.MayAll(access.Read, access.Queues, "") {
+				parents = append(parents, p)
+			}
+		}
+	}
+	return parents
+}
+
+// markUnknown marks the parents whose ids have not been given out. So a task can only wait for older ones, which rules
+// out cycles. It also marks those that the caller may not read, because a task gets the results of its parents.
+// repeated means that an earlier attempt of the request may have been executed.
+func (e *Engine) markUnknown(ctx context.Context, parents []*state.Parent, repeated bool) error {
+	ids := make([]uint64, len(parents))
+	for i, p := range parents {
+		ids[i] = p.Id
+	}
+	states, err := e.statesOf(ctx, ids)
+	if err != nil && repeated {
+		return fmt.Errorf("%w: %w", fsm.ErrOutcomeUnknown, err)
+	}
+	own := tenant.From(ctx, access.Read, access.Queues)
+	for _, p := range parents {
+		s := states[p.Id]
+		p.Unknown, p.Revivals = !s.GetIssued() || !own.Has(s.GetQueue()), s.GetRevivals()
+	}
+	return err
+}
+
+// checkParentsFirst changes the step for a command with new tasks, if they have parents to check. The command
+// then leaves the caller's frame, and is executed after markUnknown. A retry goes the way of its first attempt, which may
+// have had other grants.
+func (e *Engine) checkParentsFirst(s serve.Step, w serve.Who, request, command proto.Message, tasks []*state.NewTask) serve.Step {
+	if !slices.ContainsFunc(tasks, func(t *state.NewTask) bool { return len(t.Dependencies.GetParents()) > 0 }) {
+		return s
+	}
+	parents := parentsToCheck(w.Principal, s.Slot, tasks)
+	slot, op, finish := s.Slot, s.Call.Op, s.Finish
+	if len(parents) > 0 {
+		s = serve.Step{}
+	}
+	s.Complete = func(ctx context.Context, d serve.Done) (proto.Message, error) {
+		if d.Executed() { // an earlier attempt stayed in its frame
+			return finish(d)
+		}
+		if w.Frame != nil {
+			ctx = serve.WithWho(ctx, w)
+		}
+		if err := e.markUnknown(ctx, parents, w.Frame != nil || serve.IdempotencyKey(ctx) != ""); err != nil {
+			return nil, err
+		}
+		marked, err := step(slot, op, command)
+		if err != nil {
+			return nil, err
+		}
+		marked.Finish = finish
+		return serve.Run(ctx, e.node, request, marked, queues.TypeID)
+	}
+	return s
+}
+
+type taskStates map[uint64]*state.TaskStates_Entry
+
+// statesOf asks the shards of tasks for their states.
+func (e *Engine) statesOf(ctx context.Context, ids []uint64) (taskStates, error) {
+	var mu sync.Mutex
+	states := make(taskStates)
+	slot := func(id uint64) uint16 { return pb.ID(id).Slot() }
+	ids = slices.Compact(slices.Sorted(slices.Values(ids)))
+	return states, serve.BySlot(ctx, e.node, ids, slot, func(ctx context.Context, _ uint32, part []uint64) error {
+		for ids := range slices.Chunk(part, queues.MaxTasks) {
+			r := &state.TaskStates{}
+			if err := e.Do(ctx, slot(ids[0]), queues.OpGetStates, &state.TaskIDs{Ids: ids}, r); err != nil {
+				return err
+			}
+			mu.Lock()
+			for i, entry := range r.Entries {
+				states[ids[i]] = entry
+			}
+			mu.Unlock()
+		}
+		return nil
+	})
+}
+
+func (e *Engine) getDependency(ctx context.Context, q *pb.DependencyRequest) (*pb.Dependency, error) {
+	var c checker
+	ref := &state.ParentRef{Task: c.id("task_id", q.TaskId), Queue: c.name("queue", q.Queue), Parent: c.id("dependency_id", q.DependencyId)}
+	if c.err != nil {
+		return nil, c.err
+	}
+	ref.Within = within(access.From(ctx), serve.Read)
+	p := &state.Parent{}
+	err := e.Do(ctx, pb.ID(ref.Task).Slot(), queues.OpGetParent, ref, p)
+	return dependencyOf(p), err
+}
+
+func dependencyOf(p *state.Parent) *pb.Dependency {
+	d := &pb.Dependency{
+		TaskId: pb.ID(p.Id).String(), Name: p.Name, Result: p.Output.GetResult(), Error: p.Output.GetError(),
+		ResultOmitted: p.OutputBytes > 0 && p.Output == nil,
+	}
+	if p.Unknown {
+		d.State = "unknown"
+	} else if p.State != state.State_NONE {
+		d.State = stateName(p.State)
+	}
+	return d
+}

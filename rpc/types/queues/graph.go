@@ -1,0 +1,139 @@
+package queues
+
+import (
+	"cmp"
+	"crypto/sha256"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/encoding/protodelim"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+const maxMembers, maxWorkflowBytes = 1000, 200_000
+
+// graph sorts the tasks of a workflow so that each follows those that it waits for.
+type graph struct {
+	vertices map[string]*vertex
+	path     []string // names of the vertices that are being visited
+	sorted   []*state.Member
+	// staged is set if a task has a group. Then each task is created after all that it waits for. Otherwise two workflows
+	// could enter two groups in opposite orders and wait for each other.
+	staged bool
+}
+
+type vertex struct {
+	*state.Member
+	dependsOn []string
+	ahead     *vertex // the previous task of its group
+	index     int     // in graph.sorted, or -1
+}
+
+// newWorkflow checks a request and converts it.
+func newWorkflow(q *pb.SubmitRequest) (*state.Workflow, error) {
+	if n := len(q.Tasks); n == 0 || n > maxMembers {
+		return nil, serve.Invalidf("the workflow has %d tasks: it needs 1 to %d", n, maxMembers)
+	}
+	if n := q.SizeVT(); n > maxWorkflowBytes {
+		return nil, serve.Invalidf("the workflow has %d bytes, the maximum is %d", n, maxWorkflowBytes)
+	}
+	g := &graph{vertices: make(map[string]*vertex)}
+	last := make(map[[2]string]*vertex) // by queue and group
+	for i, t := range q.Tasks {
+		m, err := newMember(t)
+		if err != nil {
+			return nil, serve.Invalidf("tasks[%d]: %v", i, err)
+		}
+		if g.vertices[m.Name] != nil {
+			return nil, serve.Invalidf("two tasks have the name %q", m.Name)
+		}
+		m.Position = uint32(i)
+		group := [2]string{t.Queue, t.Group}
+		g.vertices[m.Name] = &vertex{Member: m, dependsOn: t.DependsOn, ahead: last[group], index: -1}
+		if t.Group != "" {
+			last[group], g.staged = g.vertices[m.Name], true
+		}
+	}
+	for _, t := range q.Tasks {
+		if err := g.visit(g.vertices[t.Name]); err != nil {
+			return nil, err
+		}
+	}
+	hash, err := hashTasks(q.Tasks)
+	return &state.Workflow{Ref: workflowRef(q.WorkflowId), Hash: hash, Members: g.sorted}, err
+}
+
+func newMember(t *pb.NewTask) (*state.Member, error) {
+	if err := cmp.Or(CheckName("name", t.GetName()), CheckName("queue", t.GetQueue())); err != nil {
+		return nil, err
+	}
+	alone := proto.CloneOf(t)
+	alone.Name, alone.DependsOn = "", nil
+	n, err := newTask(alone)
+	if err != nil {
+		return nil, err
+	}
+	var c checker
+	n.Queue, n.Dependencies = "", c.policies(t)
+	return &state.Member{Name: t.Name, Queue: t.Queue, Slot: uint32(serve.SlotOf(t.Queue)), Task: n}, c.err
+}
+
+// visit appends v to the sorted tasks, after those that it waits for.
+func (g *graph) visit(v *vertex) error {
+	if v.index >= 0 {
+		return nil
+	}
+	if i := slices.Index(g.path, v.Name); i >= 0 {
+		return serve.Invalidf("tasks would wait for each other in a cycle, by depends_on or by the order of a group: %.500s -> %s",
+			strings.Join(g.path[i:], " -> "), v.Name)
+	}
+	g.path = append(g.path, v.Name)
+	if v.ahead != nil {
+		if err := g.follow(v, v.ahead); err != nil {
+			return err
+		}
+	}
+	for _, name := range distinct(v.dependsOn) {
+		if parent := g.vertices[name]; parent != nil {
+			if err := g.follow(v, parent); err != nil {
+				return err
+			}
+			v.Parents = append(v.Parents, &state.MemberParent{Member: uint32(parent.index)})
+		} else if id, ok := pb.ParseID(name); ok {
+			v.Parents = append(v.Parents, &state.MemberParent{Outside: &state.Parent{Id: uint64(id)}})
+		} else {
+			return serve.Invalidf("task %q depends on %.200q, which is neither a name in the workflow nor a task id", v.Name, name)
+		}
+	}
+	g.path = g.path[:len(g.path)-1]
+	v.index, g.sorted = len(g.sorted), append(g.sorted, v.Member)
+	return nil
+}
+
+// follow places v after first. Within a slot, the order of the outbox is enough.
+func (g *graph) follow(v, first *vertex) error {
+	err := g.visit(first)
+	v.Stage = max(v.Stage, first.Stage)
+	if g.staged && v.Slot != first.Slot {
+		v.Stage = max(v.Stage, first.Stage+1)
+	}
+	return err
+}
+
+// hashTasks ignores the order of the tasks and their trace contexts, which may differ when a caller repeats a request.
+func hashTasks(tasks []*pb.NewTask) ([]byte, error) {
+	h := sha256.New()
+	encoding := protodelim.MarshalOptions{MarshalOptions: proto.MarshalOptions{Deterministic: true}}
+	for _, t := range slices.SortedFunc(slices.Values(tasks), func(a, b *pb.NewTask) int { return cmp.Compare(a.Name, b.Name) }) {
+		t = proto.CloneOf(t)
+		t.TraceContext = nil
+		if _, err := encoding.MarshalTo(h, t); err != nil {
+			return nil, err
+		}
+	}
+	return h.Sum(nil), nil
+}

@@ -1,0 +1,73 @@
+package leader
+
+import (
+	"context"
+	"time"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/fsm/types/queues/schedules"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/queues/cron"
+)
+
+const (
+	// grace is how late a time may be without counting as missed, in milliseconds.
+	grace = 60_000
+	// One command skips at most maxSteps times, and enqueues at most maxTimes tasks or maxBytes.
+	maxSteps, maxTimes, maxBytes = 100_000, 100, 1 << 20
+)
+
+// fire enqueues the due tasks of a schedule, or returns how long to wait for them.
+func (t *term) fire(ctx context.Context, key string) (time.Duration, error) {
+	ref, s := schedules.RefOf(key), &state.Schedule{}
+	err := t.Do(ctx, uint16(ref.Slot), schedules.OpGet, ref, s)
+	if serve.CodeOf(err) == fsm.NotFound {
+		return done, nil
+	}
+	if err != nil || s.Next == 0 {
+		return done, err
+	}
+	now := int64(t.replica.Now())
+	if now < s.Next {
+		return sleepFor(s.Next - now), nil
+	}
+	times, err := cron.Parse(s.Cron, s.Zone)
+	if err != nil {
+		t.Log.Error("cannot compute the times of a schedule; update this node's time zone database", "shard", t.shard, "slot", ref.Slot)
+		return time.Minute, nil //nolint:nilerr // a quick retry does not help
+	}
+	move := &state.MoveSchedule{Schedule: ref, Cron: s.Cron, Zone: s.Zone, From: s.Next}
+	move.Times, move.Next = due(times, s, now)
+	return done, t.Do(ctx, uint16(ref.Slot), schedules.OpFire, move, &state.ScheduleRef{}) // its event adds the key again
+}
+
+// sleepFor returns how long to sleep for a time that is ms away. Timers do not follow corrections of the clock, so a long
+// sleep ends a minute early.
+func sleepFor(ms int64) time.Duration {
+	d := time.Duration(min(ms, 24*time.Hour.Milliseconds())) * time.Millisecond
+	if d > 2*time.Minute {
+		d -= time.Minute
+	}
+	return d
+}
+
+// due returns the times up to now that get a task in the next command, and the time with which to continue.
+func due(c *cron.Schedule, s *state.Schedule, now int64) (times []int64, next int64) {
+	most := min(maxTimes, maxBytes/s.SizeVT())
+	next = s.Next
+	for steps := 0; next <= now; steps++ {
+		if steps == maxSteps { // later times may still displace the ones found so far
+			most = 0
+			break
+		}
+		times, next = append(times, next), c.Next(time.UnixMilli(next)).UnixMilli()
+		if len(times) > int(s.CatchUp) && now-times[0] >= grace {
+			times = times[1:]
+		}
+	}
+	if len(times) > most {
+		return times[:most], times[most]
+	}
+	return times, next
+}

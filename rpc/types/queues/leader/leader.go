@@ -1,0 +1,162 @@
+// Package leader does the background work of a shard's leader: it delivers the outbox and fires schedules. Events and
+// timers drive it, so an idle shard costs nothing. Every step is safe if a deposed leader takes it, too.
+package leader
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"log/slog"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/semaphore"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/queues/outbox"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/fsm/types/queues/schedules"
+	"github.com/holdfastdb/holdfast/internal/protocol/codec"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// maxInFlight limits the bytes of deliveries on their way to one shard, whose other commands wait behind them.
+const maxInFlight = fsm.MaxFrameBytes
+
+// Config is what the work needs from its node.
+type Config struct {
+	Node serve.Node
+	Log  *slog.Logger
+	// Do executes a command or query in the shard of a slot.
+	Do func(ctx context.Context, slot uint16, op uint8, q, r proto.Message) error
+}
+
+// term is the work for one shard while its leader and its slots stay the same.
+type term struct {
+	Config
+	ctx       context.Context
+	shard     uint32
+	replica   serve.Replica
+	schedules *workQueue
+
+	mu       sync.Mutex
+	channels map[uint32]*workQueue // by target shard, so that a shard without a leader delays no other
+}
+
+// Run works for a shard until ctx ends.
+func (c Config) Run(ctx context.Context, shard uint32, r serve.Replica) {
+	for ctx.Err() == nil {
+		c.runTerm(ctx, shard, r)
+	}
+}
+
+// runTerm works until ctx ends or events are missed. A split counts as missed events, so the next term has none of the
+// channels and timers that went to the new shard.
+func (c Config) runTerm(ctx context.Context, shard uint32, r serve.Replica) {
+	ctx, missed := context.WithCancel(ctx)
+	defer missed()
+	t := &term{Config: c, ctx: ctx, shard: shard, replica: r, channels: make(map[uint32]*workQueue)}
+	t.schedules = newWorkQueue(ctx, t.fire)
+	scans := newWorkQueue(ctx, t.scan)
+	stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
+		if len(events) == 0 {
+			missed()
+		}
+		for _, e := range events {
+			if e.Type != pb.TypeID {
+				continue
+			}
+			if key, ok := bytes.CutPrefix(e.Body, []byte(outbox.Event)); ok {
+				t.addChannel(string(key))
+			} else if key, ok := bytes.CutPrefix(e.Body, []byte(schedules.Event)); ok {
+				t.schedules.add(string(key))
+			}
+		}
+	})
+	scans.add("")
+	scans.wait()
+	stop()
+	t.schedules.wait()
+	t.mu.Lock()
+	channels := t.channels
+	t.channels = nil
+	t.mu.Unlock()
+	for _, q := range channels {
+		q.wait()
+	}
+}
+
+// scan finds the work for which this node has seen no event.
+func (t *term) scan(ctx context.Context, _ string) (time.Duration, error) {
+	return done, errors.Join(
+		t.eachKey(ctx, outbox.OpPending, t.addChannel),
+		t.eachKey(ctx, schedules.OpKeys, t.schedules.add))
+}
+
+// eachKey calls f for the keys on all pages of a query.
+func (t *term) eachKey(ctx context.Context, op uint8, f func(key string)) error {
+	for after := []byte(nil); ; {
+		body, err := codec.Marshal(&state.KeyPage{After: after})
+		if err != nil {
+			return err
+		}
+		answer, _, err := serve.QueryShard(ctx, t.Node, t.shard, fsm.Call{Type: pb.TypeID, Op: op, Body: body})
+		if err != nil {
+			return err
+		}
+		var page state.KeyPage
+		if err := page.UnmarshalVT(answer); err != nil {
+			return err
+		}
+		for _, key := range page.Keys {
+			f(string(key))
+		}
+		if after = page.After; len(after) == 0 {
+			return nil
+		}
+	}
+}
+
+func (t *term) addChannel(key string) {
+	target, _ := serve.ShardAt(t.Node, uint16(outbox.ChannelOf(key).Target)) // any queue can deliver to any shard
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.ctx.Err() != nil {
+		return
+	}
+	if t.channels[target] == nil {
+		t.channels[target] = t.newDeliveries()
+	}
+	t.channels[target].add(key)
+}
+
+// newDeliveries returns the work queue for the channels to one shard.
+func (t *term) newDeliveries() *workQueue {
+	inFlight := semaphore.NewWeighted(maxInFlight)
+	return newWorkQueue(t.ctx, func(ctx context.Context, key string) (time.Duration, error) { return t.deliver(ctx, key, inFlight) })
+}
+
+// deliver moves the oldest messages of a channel to their target.
+func (t *term) deliver(ctx context.Context, key string, inFlight *semaphore.Weighted) (time.Duration, error) {
+	c := outbox.ChannelOf(key)
+	delivery, received, left := &state.Delivery{}, &state.Cursor{}, &state.Channel{}
+	if err := t.Do(ctx, uint16(c.Source), outbox.OpRead, c, delivery); err != nil || len(delivery.Messages) == 0 {
+		return done, err
+	}
+	size := int64(delivery.SizeVT())
+	if err := inFlight.Acquire(ctx, size); err != nil {
+		return done, err
+	}
+	err := t.Do(ctx, uint16(c.Target), outbox.OpDeliver, delivery, received)
+	inFlight.Release(size)
+	if err != nil {
+		t.Log.Debug("cannot deliver queue messages; will retry", "shard", t.shard, "target_slot", c.Target, "error", err)
+		return done, err
+	}
+	if err := t.Do(ctx, uint16(c.Source), outbox.OpAcknowledge, received, left); err != nil || left.Acknowledged == left.Sent {
+		return done, err
+	}
+	return 0, nil
+}

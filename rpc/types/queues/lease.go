@@ -1,0 +1,215 @@
+package queues
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/queues"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// Limits of a LeaseRequest.
+const (
+	maxQueues      = 100
+	maxWait        = 60 // seconds
+	maxFilterBytes = 32 << 10
+)
+
+// demand is a valid LeaseRequest.
+type demand struct {
+	queues  []string
+	filter  *state.Selector // without a queue
+	worker  string
+	max     uint32
+	leaseMs int64
+	wait    time.Duration
+	strict  bool
+}
+
+func demandOf(q *pb.LeaseRequest) (*demand, error) {
+	var c checker
+	c.atMost("queues", len(q.Queues), maxQueues, "names")
+	if c.atMost("types", len(q.Types), queues.MaxLanes, "names"); c.err != nil {
+		return nil, c.err
+	}
+	d := &demand{
+		filter: &state.Selector{Types: slices.Compact(slices.Sorted(slices.Values(q.Types))), Labels: c.pairs("labels", q.Labels, maxLabels)},
+		worker: c.name("worker_id", q.WorkerId), max: cmp.Or(q.Max, 1), strict: q.StrictOrder,
+		leaseMs: c.millis("lease_seconds", q.LeaseSeconds, 1, day),
+		wait:    time.Duration(c.millis("wait_seconds", q.WaitSeconds, 0, maxWait)) * time.Millisecond,
+	}
+	c.between("max", float64(d.max), 1, queues.MaxTasks)
+	c.atMost("types", d.filter.SizeVT(), maxFilterBytes, "bytes")
+	for _, name := range q.Types {
+		c.name("type", name)
+	}
+	if q.Queue != "" || len(q.Queues) == 0 {
+		d.queues = []string{c.queue(q.Queue)}
+	}
+	for _, name := range q.Queues {
+		if !slices.Contains(d.queues, c.queue(name)) {
+			d.queues = append(d.queues, name)
+		}
+	}
+	if q.Queue != "" && len(d.queues) > 1 {
+		c.failf("set either queue or queues, not both")
+	}
+	return d, c.err
+}
+
+func (d *demand) command(queue string) *state.LeaseTasks {
+	return &state.LeaseTasks{
+		Selector: &state.Selector{Queue: queue, Types: d.filter.Types, Labels: d.filter.Labels},
+		Worker:   d.worker, Max: d.max, LeaseMs: d.leaseMs, Secret: Secret(),
+	}
+}
+
+// leasing is a call of Lease in progress. Queues that fail are removed from its demand.
+type leasing struct {
+	*Engine
+	*demand
+	sources map[string]*source
+	tasks   []*pb.Task
+	bytes   int
+	failure error
+}
+
+// Lease leases tasks from several queues, and waits if there are none. If ctx ends first, it releases them.
+func (e *Engine) Lease(ctx context.Context, q *pb.LeaseRequest) (*pb.LeaseResponse, error) {
+	d, err := demandOf(q)
+	if err != nil {
+		return nil, err
+	}
+	caller, err := serve.CallerOf(ctx, e.node, q)
+	if err != nil {
+		return nil, err
+	}
+	l := &leasing{Engine: e, demand: d, sources: make(map[string]*source, len(d.queues))}
+	for i, queue := range d.queues {
+		l.sources[queue] = &source{Engine: e, command: d.command(queue), caller: caller.Part(e.node, i), keep: caller.Named}
+	}
+	if caller.Repeated {
+		if found, err := l.recall(ctx); found || err != nil {
+			return &pb.LeaseResponse{Tasks: l.tasks}, err
+		}
+	}
+	ctx, done, err := e.beginPoll(ctx, d.wait)
+	if err != nil {
+		return nil, err
+	}
+	defer done()
+	if err := cmp.Or(l.run(ctx), ctx.Err()); err != nil {
+		for _, s := range l.sources {
+			s.abandon()
+		}
+		return nil, err
+	}
+	return &pb.LeaseResponse{Tasks: l.tasks}, nil
+}
+
+// recall fetches the tasks of an earlier attempt with the same idempotency key. It reports whether that had leased any.
+func (l *leasing) recall(ctx context.Context) (found bool, err error) {
+	for _, queue := range l.queues {
+		s := l.sources[queue]
+		if err := s.recall(ctx); err != nil {
+			return false, err
+		}
+		tasks, err := s.tasks(ctx)
+		if err != nil {
+			return false, err
+		}
+		l.tasks, found = append(l.tasks, tasks...), found || len(s.leased.GetGrants()) > 0
+	}
+	return found, nil
+}
+
+func (l *leasing) run(ctx context.Context) (err error) {
+	const pause = 5 * time.Millisecond // after other workers were faster
+	end, ready := time.Now().Add(l.wait), slices.Clone(l.queues)
+	if len(ready) > 1 || l.wait > 0 {
+		ready, err = l.ready(ctx, l.demand, end)
+	}
+	for err == nil && len(ready) > 0 {
+		if l.round(ctx, ready); len(l.tasks) > 0 {
+			return nil
+		}
+		if len(l.queues) == 0 || time.Until(end) <= pause || serve.Sleep(ctx, pause) != nil {
+			break
+		}
+		ready, err = l.ready(ctx, l.demand, end)
+	}
+	return cmp.Or(l.failure, err)
+}
+
+// round leases from one ready queue after another until the response is full.
+func (l *leasing) round(ctx context.Context, ready []string) {
+	if !l.strict {
+		rand.Shuffle(len(ready), func(i, j int) { ready[i], ready[j] = ready[j], ready[i] })
+	}
+	for i, queue := range ready {
+		if len(l.tasks) == int(l.max) || l.bytes >= queues.MaxBytes || ctx.Err() != nil {
+			return
+		}
+		s := l.sources[queue]
+		if s.spent() {
+			l.drop(queue)
+			continue
+		}
+		s.command.Max, s.command.MaxBytes = l.max-uint32(len(l.tasks)), uint32(queues.MaxBytes-l.bytes)
+		tasks, err := s.takeOrLeave(ctx, !s.keep && (len(l.tasks) > 0 || i < len(ready)-1))
+		if err != nil {
+			l.failure = cmp.Or(l.failure, err)
+			l.drop(queue)
+			continue
+		}
+		for _, t := range tasks {
+			l.tasks, l.bytes = append(l.tasks, t), l.bytes+t.SizeVT()
+		}
+		if a := s.leased.Available; len(tasks) > 0 && a.GetCount() > 0 && a.RatePolicy == "" { // no more tasks fit
+			return
+		}
+	}
+}
+
+func (l *leasing) drop(queue string) {
+	delete(l.sources, queue)
+	l.queues = slices.DeleteFunc(l.queues, func(name string) bool { return name == queue })
+}
+
+// takeOrLeave is like take, but returns when ctx ends, or if the shard is slow and the caller is in a hurry. The lease then
+// goes on in the background, so that its tasks can be released. After an error, s must not be used.
+func (s *source) takeOrLeave(ctx context.Context, hurry bool) ([]*pb.Task, error) {
+	type result struct {
+		tasks []*pb.Task
+		err   error
+	}
+	if hurry {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, longPatience)
+		defer cancel()
+	}
+	taken := make(chan result)
+	s.work.Go(func() {
+		own, cancel := context.WithTimeout(s.ctx, serve.RequestTimeout+time.Second)
+		defer cancel()
+		tasks, err := s.take(own)
+		select {
+		case taken <- result{tasks, err}:
+		case <-ctx.Done():
+			s.abandon()
+		}
+	})
+	select {
+	case r := <-taken:
+		return r.tasks, r.err
+	case <-ctx.Done():
+		return nil, fmt.Errorf("%w: lease tasks: %w", fsm.ErrOutcomeUnknown, ctx.Err())
+	}
+}

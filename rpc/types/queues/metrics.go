@@ -1,0 +1,178 @@
+package queues
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/holdfastdb/holdfast/fsm/types/queues"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+const (
+	// namedQueues is the number of queues with a label of their own. The smaller ones share otherQueues.
+	namedQueues = 100
+	otherQueues = "other"
+	// scrapedQueues limits the queues of a shard that a scrape reads.
+	scrapedQueues = 10_000
+)
+
+func newRunTimes() *prometheus.HistogramVec {
+	return prometheus.NewHistogramVec(prometheus.HistogramOpts{
+		Name: "holdfast_queue_task_seconds", Help: "Time from the lease of a task until its worker reported to this node.",
+		Buckets: prometheus.ExponentialBuckets(0.004, 4, 12),
+	}, []string{"outcome"})
+}
+
+// observe records the run time if a command has ended an attempt.
+func (e *Engine) observe(op uint8, r *state.Outcome, d serve.Done) {
+	var outcome string
+	switch op {
+	case queues.OpComplete:
+		outcome = "completed"
+	case queues.OpFail:
+		outcome = "failed"
+	case queues.OpRelease:
+		outcome = "released"
+	}
+	if outcome != "" && r.LeasedAt != 0 && !d.Replayed && !r.Repeated {
+		e.runTimes.WithLabelValues(outcome).Observe(seconds(int64(d.At) - r.LeasedAt))
+	}
+}
+
+// collector reports the queues of the shards that this node leads, so the sum over all nodes counts each task once.
+type collector struct {
+	engine                                           *Engine
+	tasks, oldest, paused, events, nodeEvents, polls *prometheus.Desc
+
+	turn chan struct{}          // held during a scrape, so that the totals of a queue are seen in order
+	seen map[string]eventCounts // by queue, in the previous scrape
+	sum  eventCounts            // of the increases between scrapes
+}
+
+func newCollector(e *Engine) *collector {
+	return &collector{
+		engine:     e,
+		turn:       make(chan struct{}, 1),
+		nodeEvents: prometheus.NewDesc("holdfast_queue_node_events_total", "Events of tasks in all queues while this node led their shards.", []string{"event"}, nil),
+		tasks:      prometheus.NewDesc("holdfast_queue_tasks", "Tasks in the shards that this node leads.", []string{"queue", "state"}, nil),
+		oldest:     prometheus.NewDesc("holdfast_queue_oldest_seconds", "How long the oldest ready task has waited.", []string{"queue"}, nil),
+		paused:     prometheus.NewDesc("holdfast_queue_paused", "1 while the queue is paused.", []string{"queue"}, nil),
+		events:     prometheus.NewDesc("holdfast_queue_events_total", "Events of tasks since the queue was created.", []string{"queue", "event"}, nil),
+		polls:      prometheus.NewDesc("holdfast_queue_long_polls", "Calls that wait for tasks at this node.", nil, nil),
+	}
+}
+
+// Describe implements prometheus.Collector.
+func (c *collector) Describe(ch chan<- *prometheus.Desc) {
+	ch <- c.tasks
+	ch <- c.oldest
+	ch <- c.paused
+	ch <- c.events
+	ch <- c.nodeEvents
+	ch <- c.polls
+}
+
+var eventNames = [...]string{"enqueued", "leased", "completed", "failed", "lease_expired", "dead"}
+
+type eventCounts [len(eventNames)]uint64
+
+func eventCountsOf(e *state.Events) eventCounts {
+	return eventCounts{e.GetEnqueued(), e.GetLeased(), e.GetCompleted(), e.GetFailed(), e.GetLeasesExpired(), e.GetDead()}
+}
+
+// sample has the metrics of a queue.
+type sample struct {
+	queue         string
+	depth         [len(stateNames)]float64
+	total, oldest float64
+	paused        bool
+	events        eventCounts
+}
+
+// Collect implements prometheus.Collector.
+func (c *collector) Collect(ch chan<- prometheus.Metric) {
+	ch <- prometheus.MustNewConstMetric(c.polls, prometheus.GaugeValue, float64(c.engine.polls.Load()))
+	c.turn <- struct{}{}
+	defer func() { <-c.turn }()
+	var all []sample
+	for _, r := range c.engine.ledShards {
+		all = append(all, samplesOf(r)...)
+	}
+	c.reportNode(ch, all)
+	slices.SortFunc(all, func(a, b sample) int { return cmp.Or(cmp.Compare(b.total, a.total), cmp.Compare(a.queue, b.queue)) })
+	var rest sample
+	for i := range all {
+		s := &all[i]
+		if i < namedQueues && s.queue != otherQueues {
+			c.report(ch, s)
+			c.reportNamed(ch, s)
+			continue
+		}
+		rest.queue, rest.oldest = otherQueues, max(rest.oldest, s.oldest)
+		for j, n := range s.depth {
+			rest.depth[j] += n
+		}
+	}
+	if rest.queue != "" {
+		c.report(ch, &rest)
+	}
+}
+
+// reportNode reports the events of all queues. A queue counts from its first scrape, because its past may belong to
+// another leader.
+func (c *collector) reportNode(ch chan<- prometheus.Metric, all []sample) {
+	seen := make(map[string]eventCounts, len(all))
+	for i := range all {
+		s := &all[i]
+		seen[s.queue] = s.events
+		if before, ok := c.seen[s.queue]; ok {
+			for j, n := range s.events {
+				c.sum[j] += n - min(n, before[j]) // the queue may have been removed and created again
+			}
+		}
+	}
+	c.seen = seen
+	for i, n := range c.sum {
+		ch <- prometheus.MustNewConstMetric(c.nodeEvents, prometheus.CounterValue, float64(n), eventNames[i])
+	}
+}
+
+func (c *collector) report(ch chan<- prometheus.Metric, s *sample) {
+	ch <- prometheus.MustNewConstMetric(c.oldest, prometheus.GaugeValue, s.oldest, s.queue)
+	for i := 1; i < len(stateNames); i++ {
+		ch <- prometheus.MustNewConstMetric(c.tasks, prometheus.GaugeValue, s.depth[i], s.queue, stateNames[i])
+	}
+}
+
+// reportNamed reports the metrics that otherQueues lacks. A sum of its counters would jump whenever its members change.
+func (c *collector) reportNamed(ch chan<- prometheus.Metric, s *sample) {
+	paused := 0.0
+	if s.paused {
+		paused = 1
+	}
+	ch <- prometheus.MustNewConstMetric(c.paused, prometheus.GaugeValue, paused, s.queue)
+	for i, n := range s.events {
+		ch <- prometheus.MustNewConstMetric(c.events, prometheus.CounterValue, float64(n), s.queue, eventNames[i])
+	}
+}
+
+func samplesOf(r serve.Replica) (all []sample) {
+	for query, more := (&state.ListQueues{Limit: 1000}), true; more && len(all) < scrapedQueues; {
+		var page state.QueueList
+		if err := readLocal(r, queues.OpListQueues, query, &page); err != nil {
+			return nil // the replica is closing
+		}
+		for _, info := range page.Queues {
+			s := sample{queue: info.Queue.Name, oldest: oldestReady(info, int64(r.Now())), paused: info.Queue.Paused, events: eventCountsOf(info.Queue.Totals)}
+			for i, n := range info.Queue.Depth {
+				s.depth[i], s.total = float64(n), s.total+float64(n)
+			}
+			all, query.After = append(all, s), s.queue
+		}
+		more = page.More
+	}
+	return all
+}

@@ -1,0 +1,94 @@
+// Package queues serves task queues. It validates requests, converts them to the commands of package fsm/types/queues, and lets
+// workers wait for tasks.
+package queues
+
+import (
+	"context"
+	"log/slog"
+	"slices"
+	"sync"
+	"sync/atomic"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	"github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/fsm/types/queues"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/queues/leader"
+	"github.com/holdfastdb/holdfast/rpc/types/queues/restjson"
+)
+
+// Type declares the data type.
+var Type = serve.Type{
+	Area:  access.Queues,
+	State: queues.Type(),
+	Services: []protoreflect.FullName{
+		"holdfast.queues.v1.Tasks",
+		"holdfast.queues.v1.Queues",
+		"holdfast.queues.v1.Workflows",
+		"holdfast.queues.v1.Schedules",
+	},
+	REST: []serve.Gateway{
+		serve.REST(pb.RegisterTasksHandlerClient, pb.NewTasksClient),
+		serve.REST(pb.RegisterQueuesHandlerClient, pb.NewQueuesClient),
+		serve.REST(pb.RegisterWorkflowsHandlerClient, pb.NewWorkflowsClient),
+		serve.REST(pb.RegisterSchedulesHandlerClient, pb.NewSchedulesClient),
+	},
+	JSON: restjson.Form{},
+	Open: open,
+}
+
+// level is the feature level of task queues.
+const level = 3
+
+// Engine is the service of task queues on a node.
+type Engine struct {
+	// Table has the operations of the node.
+	Table *serve.Table
+
+	node     serve.Node
+	log      *slog.Logger
+	limits   holdfastpb.LimitsClient
+	draining <-chan struct{}
+	runTimes *prometheus.HistogramVec
+
+	ctx     context.Context // ends when the service is closed
+	work    sync.WaitGroup
+	duties  []duty
+	elected chan struct{} // asks for an early check of leadership
+	rooms   sync.Map      // of *waiters.Room, by the shards that this node leads
+	polls   atomic.Int64
+}
+
+// EngineOf returns the engine of a node, or nil if the node does not serve task queues.
+func EngineOf(local serve.Local) *Engine {
+	for _, s := range local.Services() {
+		if e, ok := s.Engine.(*Engine); ok {
+			return e
+		}
+	}
+	return nil
+}
+
+func open(env serve.Env) (*serve.Service, error) {
+	ctx, cancel := context.WithCancel(context.Background())
+	e := &Engine{
+		node: env.Node, log: env.Log, limits: holdfastpb.NewLimitsClient(env.API), draining: env.Draining,
+		Table: env.Table, runTimes: newRunTimes(), ctx: ctx, elected: make(chan struct{}, 1),
+	}
+	ops := slices.Concat(e.taskOps(), e.queueOps(), e.workflowOps(), e.scheduleOps())
+	for i := range ops {
+		ops[i] = ops[i].Since(level)
+	}
+	e.node.HandleLeader(topicReady, e.serveReady)
+	e.lead(e.keepRoom)
+	e.lead(leader.Config{Node: e.node, Log: e.log, Do: e.Do}.Run)
+	e.work.Go(e.followLeadership)
+	return &serve.Service{Ops: ops, Engine: e, Metrics: []prometheus.Collector{e.runTimes, newCollector(e)}, Close: func() {
+		cancel()
+		e.work.Wait()
+	}}, nil
+}

@@ -1,0 +1,181 @@
+// Package restjson is the JSON form of the messages of task queues. It differs from protobuf's in the fields of type bytes:
+// payloads and results are JSON values, copied byte by byte so that numbers keep all their digits. Bytes that are not JSON
+// are in a field with the suffix _base64.
+package restjson
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"strings"
+	"unicode/utf8"
+
+	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/internal/protocol/jsonerror"
+)
+
+const suffix = "_base64"
+
+// maxDepth is the deepest nesting of a value that is returned as JSON. Parsers limit nesting, Ruby's to 100 levels, and
+// one task must not make the others in a response unreadable.
+const maxDepth = 90
+
+// Form implements serve.JSON.
+type Form struct{}
+
+// Decoder implements serve.JSON.
+func (Form) Decoder(request proto.Message) func([]byte) error {
+	if job, ok := request.(*pb.JobRequest); ok {
+		return func(body []byte) error { return unmarshalJob(body, job) }
+	}
+	if request == nil || !hasBytes(request.ProtoReflect().Descriptor()) {
+		return nil
+	}
+	return func(body []byte) error { return Unmarshal(body, request) }
+}
+
+// Rewrite implements serve.JSON.
+func (Form) Rewrite(response proto.Message, usual []byte) ([]byte, error) {
+	return convert(usual, response.ProtoReflect().Descriptor(), fromBase64)
+}
+
+// Unmarshal decodes a message.
+func Unmarshal(text []byte, m proto.Message) error {
+	if text = bytes.TrimSpace(text); len(text) == 0 {
+		return nil
+	}
+	if !utf8.Valid(text) {
+		return errors.New("the JSON is not UTF-8")
+	}
+	if err := json.Unmarshal(text, new(json.RawMessage)); err != nil {
+		return fmt.Errorf("invalid JSON: %w", err)
+	}
+	usual, err := convert(text, m.ProtoReflect().Descriptor(), toBase64)
+	if err != nil {
+		return err
+	}
+	return jsonerror.Explain(protojson.Unmarshal(usual, m), usual, m)
+}
+
+// hasBytes reports whether d is a message of task queues with bytes in it. None of these messages contains itself.
+func hasBytes(d protoreflect.MessageDescriptor) bool {
+	if d == nil || d.ParentFile().Package() != "holdfast.queues.v1" {
+		return false
+	}
+	for i := range d.Fields().Len() {
+		if f := d.Fields().Get(i); f.Kind() == protoreflect.BytesKind || hasBytes(f.Message()) {
+			return true
+		}
+	}
+	return false
+}
+
+// converter returns the new name and value of a field of type bytes.
+type converter func(name string, value []byte) (string, []byte, error)
+
+func toBase64(name string, value []byte) (string, []byte, error) {
+	if plain, encoded := strings.CutSuffix(name, suffix); encoded || string(value) == "null" {
+		return plain, value, nil
+	}
+	value, err := json.Marshal(value)
+	return name, value, err
+}
+
+func fromBase64(name string, value []byte) (string, []byte, error) {
+	var raw []byte
+	switch err := json.Unmarshal(value, &raw); {
+	case len(raw) == 0:
+		return name, []byte("null"), err
+	case utf8.Valid(raw) && json.Valid(raw) && depth(raw) <= maxDepth:
+		return name, raw, nil
+	}
+	return name + suffix, value, nil
+}
+
+// depth returns how deeply the arrays and objects of valid JSON are nested.
+func depth(text []byte) (deepest int) {
+	open, quoted := 0, false
+	for i := 0; i < len(text); i++ {
+		switch c := text[i]; {
+		case c == '\\':
+			i++
+		case c == '"':
+			quoted = !quoted
+		case quoted:
+		case c == '[' || c == '{':
+			open++
+			deepest = max(deepest, open)
+		case c == ']' || c == '}':
+			open--
+		}
+	}
+	return deepest
+}
+
+// convert applies change to the valid JSON of a message. Values of the wrong type stay, for protojson to report.
+func convert(text []byte, d protoreflect.MessageDescriptor, change converter) ([]byte, error) {
+	if !hasBytes(d) || text[0] != '{' {
+		return text, nil
+	}
+	in := json.NewDecoder(bytes.NewReader(text))
+	if _, err := in.Token(); err != nil {
+		return nil, err
+	}
+	out := append(make([]byte, 0, len(text)), '{')
+	for in.More() {
+		key, err := in.Token()
+		var value json.RawMessage
+		if err = cmp.Or(err, in.Decode(&value)); err != nil {
+			return nil, err
+		}
+		name, _ := key.(string)
+		switch f := cmp.Or(d.Fields().ByTextName(strings.TrimSuffix(name, suffix)), d.Fields().ByJSONName(name)); {
+		case f == nil:
+			err = jsonerror.UnknownField(name, d)
+		case f.Kind() == protoreflect.BytesKind:
+			name, value, err = change(name, value)
+		case f.IsList():
+			value, err = convertList(value, f.Message(), change)
+		default:
+			value, err = convert(value, f.Message(), change)
+		}
+		if err != nil {
+			return nil, err
+		}
+		out = fmt.Appendf(out, `"%s":%s,`, name, value)
+	}
+	return append(bytes.TrimSuffix(out, []byte(",")), '}'), nil
+}
+
+func convertList(text []byte, d protoreflect.MessageDescriptor, change converter) ([]byte, error) {
+	const most = 10_000 // the longest list of the API; a decoded message is far larger than its shortest JSON
+	if !hasBytes(d) || text[0] != '[' {
+		return text, nil
+	}
+	in := json.NewDecoder(bytes.NewReader(text))
+	if _, err := in.Token(); err != nil {
+		return nil, err
+	}
+	out := append(make([]byte, 0, len(text)), '[')
+	for n := 0; in.More(); n++ {
+		if n == most {
+			return nil, fmt.Errorf("a list has more than %d items", most)
+		}
+		var item json.RawMessage
+		if err := in.Decode(&item); err != nil {
+			return nil, err
+		}
+		item, err := convert(item, d, change)
+		if err != nil {
+			return nil, err
+		}
+		out = append(append(out, item...), ',')
+	}
+	return append(bytes.TrimSuffix(out, []byte(",")), ']'), nil
+}

@@ -1,0 +1,180 @@
+package queues
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/queues"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/queues/waiters"
+)
+
+// topicReady asks the leader of a shard which queues have tasks: state.Poll → pb.WaitResponse.
+const topicReady = "queues/ready"
+
+// keepRoom is the duty to wake the workers that wait for tasks of a shard.
+func (e *Engine) keepRoom(ctx context.Context, shard uint32, r serve.Replica) {
+	for ctx.Err() == nil {
+		room := waiters.New(func(ctx context.Context, queue, filter string) (int, time.Duration) {
+			ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
+			defer cancel()
+			n, again, err := e.look(ctx, r, queue, filter, true)
+			if err != nil {
+				return 0, shortPatience
+			}
+			return n, again
+		})
+		complete, missed := context.WithCancel(ctx)
+		stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
+			if len(events) == 0 {
+				missed()
+			}
+			for _, event := range events {
+				if event.Type == queues.TypeID {
+					room.Changed(string(event.Body))
+				}
+			}
+		})
+		e.rooms.Store(shard, room)
+		<-complete.Done()
+		e.rooms.CompareAndDelete(shard, room)
+		stop()
+		room.Close() // the waiters ask again
+	}
+}
+
+// look implements waiters.Look. It reads the replica's memory, because a linearizable read of an idle shard writes to the log.
+// If it is patient, it waits for a token that is due soon.
+func (e *Engine) look(ctx context.Context, r serve.Replica, queue, filter string, patient bool) (tasks int, again time.Duration, err error) {
+	selector := &state.Selector{Queue: queue}
+	if err := selector.UnmarshalVT([]byte(filter)); err != nil {
+		return 0, 0, err
+	}
+	for i := 0; ; i++ {
+		var a state.Available
+		if err := readLocal(r, queues.OpAvailable, selector, &a); err != nil {
+			return 0, 0, err
+		}
+		left := a.NextDueAt - int64(r.Now())
+		switch {
+		case a.Count > 0 && a.RatePolicy != "":
+			n, again, err := e.tokens(ctx, queue, a.RatePolicy)
+			if errors.Is(err, errPolicy) { // Lease reports it to the worker
+				return 1, 0, nil
+			}
+			if patient && again > 0 && again <= peekLag {
+				return 1, 0, serve.Sleep(ctx, again)
+			}
+			return int(min(n, a.Count)), again, err
+		case a.Count > 0 || a.NextDueAt == 0:
+			return int(a.Count), 0, nil
+		case left > 0 || i == maxAdvances:
+			return 0, time.Duration(min(max(left, 1), maxWait*1000)) * time.Millisecond, nil
+		}
+		if err := e.advance(ctx, queue); err != nil {
+			return 0, 0, err
+		}
+	}
+}
+
+// serveReady answers topicReady.
+func (e *Engine) serveReady(ctx context.Context, shard uint32, request []byte) ([]byte, error) {
+	q := &state.Poll{}
+	if err := q.UnmarshalVT(request); err != nil {
+		return nil, err
+	}
+	filter, err := q.Filter.MarshalVT()
+	if err != nil {
+		return nil, err
+	}
+	find := e.readyNow
+	if q.Block {
+		find = e.readyLater
+	}
+	ready, err := find(ctx, shard, q, string(filter))
+	if serve.CodeOf(err) == fsm.Moved {
+		ready, err = e.forwardPoll(ctx, shard, q)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return (&pb.WaitResponse{Queues: ready}).MarshalVT()
+}
+
+// forwardPoll divides a poll among the present shards of its queues, after a split that its sender did not know of.
+func (e *Engine) forwardPoll(ctx context.Context, shard uint32, q *state.Poll) ([]string, error) {
+	if known, _ := serve.SlotsOf(e.node, shard); hasQueues(known, q) && e.node.CatchUp(ctx, shard) != nil {
+		return nil, fsm.ErrNotLeader
+	}
+	ready, err := e.askLeaders(ctx, q, maxWait*time.Second)
+	if q.Block && ctx.Err() != nil { // the normal end of a long poll
+		err = nil
+	}
+	return ready, err
+}
+
+// hasQueues reports whether all queues of a poll are in a range of slots.
+func hasQueues(slots fsm.Slots, q *state.Poll) bool {
+	return !slices.ContainsFunc(q.Queues, func(name string) bool { return !slots.Has(serve.SlotOf(name)) })
+}
+
+func (e *Engine) readyNow(ctx context.Context, shard uint32, q *state.Poll, filter string) (ready []string, failure error) {
+	r, here := e.node.Replica(shard)
+	if !here {
+		return nil, fsm.ErrNotLeader
+	}
+	if q.Linearizable { // after an empty query, the replica has everything that was acknowledged
+		if _, _, err := r.Query(ctx, nil); err != nil {
+			return nil, fsm.ErrNotLeader
+		}
+	}
+	for _, queue := range q.Queues {
+		brief, cancel := context.WithTimeout(ctx, shortPatience/2)
+		n, _, err := e.look(brief, r, queue, filter, false)
+		// The shard of a rate policy may be down. That must not hide the other queues, so Lease has to find out.
+		if n > 0 || err != nil && brief.Err() != nil {
+			ready = append(ready, queue)
+		}
+		cancel()
+		if serve.CodeOf(err) == fsm.Moved {
+			return nil, err
+		}
+		failure = cmp.Or(failure, err)
+	}
+	if len(ready) > 0 {
+		return ready, nil
+	}
+	return nil, failure
+}
+
+func (e *Engine) readyLater(ctx context.Context, shard uint32, q *state.Poll, filter string) ([]string, error) {
+	room, ok := e.rooms.Load(shard)
+	r, here := e.node.Replica(shard)
+	if !ok || !here {
+		select {
+		case e.elected <- struct{}{}:
+		default:
+		}
+		return nil, fsm.ErrNotLeader
+	}
+	if !hasQueues(r.Applied().Half.Slots(), q) { // a split after this check closes the room
+		return nil, fsm.Errorf(fsm.Moved, "shard %d has split", shard)
+	}
+	switch queue, err := room.(*waiters.Room).Wait(ctx, q.Queues, filter, int(q.Max)); {
+	case errors.Is(err, waiters.ErrFull):
+		return nil, fmt.Errorf("%w: %w", fsm.ErrOverloaded, err)
+	case err != nil:
+		return nil, fsm.ErrNotLeader
+	case queue == "":
+		return nil, nil
+	default:
+		return []string{queue}, nil
+	}
+}

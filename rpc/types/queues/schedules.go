@@ -1,0 +1,224 @@
+package queues
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/fsm"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/fsm/types/queues/schedules"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/tenant"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/queues/cron"
+)
+
+const maxCatchUp, maxPreview = 1000, 1000
+
+// defaultQueue gets the tasks of schedules that name no queue.
+const defaultQueue = "default"
+
+func (e *Engine) scheduleOps() []serve.Op {
+	return []serve.Op{
+		serve.OnAll(serve.Handled("PutSchedule", 0, serve.Write, e.putSchedule), scheduleNames),
+		serve.On(serve.Handled("GetSchedule", 0, serve.Read, e.getSchedule), (*pb.ScheduleRequest).GetName),
+		serve.On(serve.Handled("DeleteSchedule", 0, serve.Write, e.deleteSchedule), (*pb.ScheduleRequest).GetName),
+		serve.On(serve.Handled("PauseSchedule", 0, serve.Write, e.pauseSchedule), (*pb.ScheduleRequest).GetName),
+		serve.On(serve.Handled("ResumeSchedule", 0, serve.Write, e.resumeSchedule), (*pb.ScheduleRequest).GetName),
+		serve.Handled("ListSchedules", 0, serve.Read, e.listSchedules).Filtered(),
+		serve.Handled("Preview", 0, serve.Read, preview).Filtered(),
+	}
+}
+
+// doNamed executes an operation in the slot of a schedule's or workflow's name. A command is the only one of the request.
+func (e *Engine) doNamed(ctx context.Context, request proto.Message, field, name string, op uint8, q, r proto.Message) error {
+	if err := CheckName(field, name); err != nil {
+		return err
+	}
+	if op >= serve.FirstQuery {
+		return e.Do(ctx, serve.SlotOf(name), op, q, r)
+	}
+	return e.change(ctx, request, name, op, q, r)
+}
+
+// onSchedule executes an operation that returns a schedule.
+func (e *Engine) onSchedule(ctx context.Context, request proto.Message, name string, op uint8, q proto.Message) (*pb.Schedule, error) {
+	s, task := &state.Schedule{}, &pb.NewTask{}
+	if err := e.doNamed(ctx, request, "name", name, op, q, s); err != nil {
+		return nil, err
+	}
+	if err := task.UnmarshalVT(s.Written); err != nil {
+		return nil, err
+	}
+	task.Payload = s.Task.GetPayload()
+	return &pb.Schedule{
+		Name: s.Name, Cron: s.Cron, Zone: s.Zone, Task: task, CatchUp: s.CatchUp, Paused: s.Paused, Restored: s.Restored,
+		NextRunAt: serve.Timestamp(fsm.Time(s.Next)), LastRunAt: serve.Timestamp(fsm.Time(s.Last)), UpdatedAt: serve.Timestamp(fsm.Time(s.Updated)),
+	}, nil
+}
+
+func scheduleRef(name string) *state.ScheduleRef {
+	return &state.ScheduleRef{Slot: uint32(serve.SlotOf(name)), Name: name}
+}
+
+func parseCron(expr, zone string) (*cron.Schedule, error) {
+	if err := cmp.Or(serve.CheckText("cron", expr), serve.CheckText("zone", zone)); err != nil {
+		return nil, err
+	}
+	c, err := cron.Parse(expr, zone)
+	if err != nil {
+		return nil, serve.Invalidf("%v", err)
+	}
+	return c, nil
+}
+
+// firstTime returns the first time of a schedule from now on.
+func (e *Engine) firstTime(name, expr, zone string) (int64, error) {
+	c, err := parseCron(expr, zone)
+	if err != nil {
+		return 0, err
+	}
+	shard, err := serve.ShardAt(e.node, serve.SlotOf(name))
+	if err != nil {
+		return 0, err
+	}
+	return c.Next(time.UnixMilli(int64(e.node.Now(shard)))).UnixMilli(), nil
+}
+
+// scheduledTask returns the task of a request with its short fields and defaults.
+func scheduledTask(q *pb.PutScheduleRequest) (*pb.NewTask, error) {
+	t := proto.CloneOf(cmp.Or(q.Task, &pb.NewTask{}))
+	switch {
+	case q.Queue != "" && t.Queue != "", q.Type != "" && t.Type != "", len(q.Payload) > 0 && len(t.Payload) > 0:
+		return nil, serve.Invalidf("set queue, type and payload either in the task or next to it")
+	case t.RunAt != nil || t.ExpiresAt != nil:
+		return nil, serve.Invalidf("a recurring task cannot have run_at or expires_at: use delay or expires_in")
+	case len(t.DependsOn) > 0:
+		return nil, serve.Invalidf("a recurring task cannot have depends_on")
+	}
+	t.Queue, t.Type, t.Payload = cmp.Or(t.Queue, q.Queue, defaultQueue), cmp.Or(t.Type, q.Type, q.Name), append(t.Payload, q.Payload...)
+	return t, cmp.Or(CheckName("name", q.Name), CheckName("queue", t.Queue))
+}
+
+func (e *Engine) putSchedule(ctx context.Context, q *pb.PutScheduleRequest) (*pb.Schedule, error) {
+	t, err := scheduledTask(q)
+	if err != nil {
+		return nil, err
+	}
+	s := &state.Schedule{
+		Slot: uint32(serve.SlotOf(q.Name)), Name: q.Name, Cron: q.Cron, Zone: cmp.Or(q.Zone, "UTC"),
+		QueueSlot: uint32(serve.SlotOf(t.Queue)), CatchUp: *cmp.Or(q.CatchUp, new(uint32(1))),
+	}
+	if s.CatchUp > maxCatchUp {
+		return nil, serve.Invalidf("catch_up is %d, the maximum is %d", s.CatchUp, maxCatchUp)
+	}
+	if s.Next, err = e.firstTime(s.Name, s.Cron, s.Zone); err != nil {
+		return nil, err
+	}
+	if s.Task, err = newTask(t); err != nil {
+		return nil, err
+	}
+	t.Payload = nil
+	if s.Written, err = t.MarshalVT(); err != nil {
+		return nil, err
+	}
+	return e.onSchedule(ctx, q, q.Name, schedules.OpPut, s)
+}
+
+func (e *Engine) getSchedule(ctx context.Context, q *pb.ScheduleRequest) (*pb.Schedule, error) {
+	return e.onSchedule(ctx, q, q.Name, schedules.OpGet, scheduleRef(q.Name))
+}
+
+func (e *Engine) deleteSchedule(ctx context.Context, q *pb.ScheduleRequest) (*pb.Deleted, error) {
+	return &pb.Deleted{}, e.doNamed(ctx, q, "name", q.Name, schedules.OpDelete, scheduleRef(q.Name), &state.ScheduleRef{})
+}
+
+func (e *Engine) pauseSchedule(ctx context.Context, q *pb.ScheduleRequest) (*pb.Schedule, error) {
+	return e.onSchedule(ctx, q, q.Name, schedules.OpPause, scheduleRef(q.Name))
+}
+
+func (e *Engine) resumeSchedule(ctx context.Context, q *pb.ScheduleRequest) (*pb.Schedule, error) {
+	s, err := e.getSchedule(ctx, q)
+	if err != nil {
+		return nil, err
+	}
+	move := &state.MoveSchedule{Schedule: scheduleRef(q.Name), Cron: s.Cron, Zone: s.Zone}
+	if move.Next, err = e.firstTime(s.Name, s.Cron, s.Zone); err != nil {
+		return nil, err
+	}
+	return e.onSchedule(ctx, q, q.Name, schedules.OpResume, move)
+}
+
+func (e *Engine) listSchedules(ctx context.Context, q *pb.ListSchedulesRequest) (*pb.ListSchedulesResponse, error) {
+	size, err := serve.PageSize(q.PageSize)
+	if err != nil {
+		return nil, err
+	}
+	names, err := e.scheduleNames(ctx, q.Prefix, q.PageToken)
+	if err != nil {
+		return nil, err
+	}
+	own := tenant.From(ctx, access.Read, access.Queues)
+	names = slices.DeleteFunc(names, func(name string) bool { return !own.Has(name) })
+	page, bytes := &pb.ListSchedulesResponse{}, 0
+	for i, name := range names {
+		if i == size || bytes >= serve.MaxPageBytes {
+			page.NextPageToken = names[i-1]
+			break
+		}
+		s, err := e.getSchedule(ctx, &pb.ScheduleRequest{Name: name})
+		if serve.CodeOf(err) == fsm.NotFound { // deleted meanwhile
+			continue
+		}
+		if err != nil {
+			return nil, err
+		}
+		page.Schedules, bytes = append(page.Schedules, s), bytes+s.SizeVT()
+	}
+	return page, nil
+}
+
+// scheduleNames returns the sorted names of the schedules in all shards that have the prefix and follow after.
+func (e *Engine) scheduleNames(ctx context.Context, prefix, after string) ([]string, error) {
+	var names []string
+	request := func(key []byte) proto.Message { return &state.KeyPage{After: key} }
+	err := EachPage(ctx, e.node, schedules.OpKeys, request, func(page *state.KeyPage) []byte {
+		for _, key := range page.Keys {
+			if name := schedules.RefOf(string(key)).Name; name > after && strings.HasPrefix(name, prefix) {
+				names = append(names, name)
+			}
+		}
+		return page.After
+	})
+	slices.Sort(names)
+	return names, err
+}
+
+func preview(_ context.Context, q *pb.PreviewRequest) (*pb.PreviewResponse, error) {
+	c, err := parseCron(q.Cron, q.Zone)
+	at := time.Now()
+	switch {
+	case err != nil:
+		return nil, err
+	case q.Next > maxPreview:
+		return nil, serve.Invalidf("next is %d, the maximum is %d", q.Next, maxPreview)
+	case q.After.IsValid():
+		at = q.After.AsTime()
+	case q.After != nil:
+		return nil, serve.Invalidf("after is not a valid time")
+	}
+	r := &pb.PreviewResponse{}
+	for range cmp.Or(q.Next, 5) {
+		if at = c.Next(at); at.Year() > 9999 { // the end of RFC 3339
+			break
+		}
+		r.Times = append(r.Times, at.Format("2006-01-02T15:04:05.999Z07:00"))
+	}
+	return r, nil
+}

@@ -1,0 +1,132 @@
+package queues_test
+
+import (
+	"fmt"
+	"net/http"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+)
+
+// occurrences leases the tasks of f.b, and expects them to be for the given minutes since the start of the test.
+func (f *flow) occurrences(minutes ...int) {
+	f.t.Helper()
+	for i, t := range f.take(f.b, len(minutes)) {
+		f.equal("occurrence", t.Occurrence.AsTime(), time.Date(2000, 1, 1, 0, minutes[i], 0, 0, time.UTC))
+	}
+}
+
+func TestAScheduleFiresOnTimeWithoutPolling(t *testing.T) {
+	withFlow(t, func(f *flow) {
+		f.ok(f.PutSchedule(f.t.Context(), &pb.PutScheduleRequest{Name: f.a, Cron: "10 * * * *", Queue: f.b, Payload: []byte("p")}))
+		asked := f.Asked.Load()
+		time.Sleep(8 * time.Minute)
+		f.equal("queries while idle", f.Asked.Load()-asked, 0)
+		f.Of(f.a).FailNext(servetest.Answered)
+		time.Sleep(3 * time.Minute)
+		got := f.take(f.b, 1)[0]
+		f.equal("task", []string{got.Schedule, got.Type, string(got.Payload)}, []string{f.a, f.a, "p"})
+		f.equal("created", got.CreatedAt.AsTime(), got.Occurrence.AsTime())
+	})
+}
+
+func TestARecurringTaskGoesOnAfterARunWentToTheDeadLetters(t *testing.T) {
+	withFlow(t, func(f *flow) {
+		f.ok(f.PutSchedule(f.t.Context(), &pb.PutScheduleRequest{Name: "sync", Cron: "* * * * *", Task: &pb.NewTask{Queue: f.b, UniqueKey: "sync", MaxAttempts: 1}}))
+		time.Sleep(2 * time.Minute) // the second run finds the key taken
+		first := f.take(f.b, 1)[0]
+		f.kill(first)
+		time.Sleep(time.Minute)
+		f.occurrences(3)
+		f.equal("first run", f.get(first.TaskId).State, "dead")
+	})
+}
+
+func TestAScheduleCatchesUpWithTheLatestTimes(t *testing.T) {
+	for catchUp, want := range [][]int{{}, {9}, {6, 9}} {
+		withFlow(t, func(f *flow) {
+			f.ok(f.PutSchedule(f.t.Context(), &pb.PutScheduleRequest{Name: f.a, Cron: "*/3 * * * *", Queue: f.b, CatchUp: new(uint32(catchUp))}))
+			f.Of(f.a).Silent.Store(true)
+			time.Sleep(10 * time.Minute)
+			f.Of(f.a).Silent.Store(false)
+			time.Sleep(time.Minute)
+			f.occurrences(want...)
+			time.Sleep(time.Minute)
+			f.occurrences(12)
+		})
+	}
+}
+
+func TestPausedAndDeletedSchedulesEnqueueNothing(t *testing.T) {
+	withFlow(t, func(f *flow) {
+		ctx, ref := f.t.Context(), &pb.ScheduleRequest{Name: f.a}
+		f.ok(f.PutSchedule(ctx, &pb.PutScheduleRequest{Name: f.a, Cron: "@daily", Queue: f.b}))
+		f.ok(f.PauseSchedule(ctx, ref))
+		f.ok(f.PutSchedule(ctx, &pb.PutScheduleRequest{Name: f.a, Cron: "* * * * *", Queue: f.b}))
+		time.Sleep(2 * time.Minute)
+		f.ok(f.ResumeSchedule(ctx, ref))
+		time.Sleep(time.Minute)
+		f.ok(f.DeleteSchedule(ctx, ref))
+		time.Sleep(2 * time.Minute)
+		f.occurrences(3)
+	})
+}
+
+func TestRegisteringAScheduleAgainKeepsItsNextTime(t *testing.T) {
+	withFlow(t, func(f *flow) {
+		for range 4 {
+			f.ok(f.PutSchedule(f.t.Context(), &pb.PutScheduleRequest{Name: f.a, Cron: "@every 90s", Queue: f.b}))
+			time.Sleep(time.Minute)
+		}
+		f.take(f.b, 2)
+	})
+}
+
+func TestSchedulesAreListedByName(t *testing.T) {
+	withFlow(t, func(f *flow) {
+		for _, name := range []string{"shop%2Fc", "other", "shop%2Fa", "shop%2Fb"} {
+			status, s := f.REST("PUT", "/api/v1/schedules/"+name, `{"cron": "@daily", "payload": {"n": 1}}`)
+			f.equal("status", status, http.StatusOK)
+			f.mentions(s["task"], "payload:map[n:1]")
+		}
+		q := &pb.ListSchedulesRequest{Prefix: "shop/", PageSize: 2}
+		for _, want := range []string{"[shop/a shop/b]", "[shop/c]"} {
+			page, err := f.ListSchedules(f.t.Context(), q)
+			f.ok(page, err)
+			var names []string
+			for _, s := range page.Schedules {
+				names = append(names, s.Name)
+			}
+			f.equal("page", names, want)
+			q.PageToken = page.NextPageToken
+		}
+		f.equal("last token", q.PageToken, "")
+	})
+}
+
+func TestPreviewShowsTimesInTheirZone(t *testing.T) {
+	withFlow(t, func(f *flow) {
+		_, got := f.REST("POST", "/api/v1/schedules:preview", `{"cron": "30 2 * * *", "zone": "Europe/Berlin", "after": "2026-10-24T12:00:00+02:00", "next": 2}`)
+		f.equal("times", got["times"], "[2026-10-25T02:30:00+02:00 2026-10-26T02:30:00+01:00]")
+	})
+}
+
+func TestBadSchedulesAreRefused(t *testing.T) {
+	withFlow(t, func(f *flow) {
+		for want, q := range map[string]*pb.PutScheduleRequest{
+			"never":      {Cron: "0 0 30 2 *"},
+			"Mars":       {Cron: "@daily", Zone: "Mars"},
+			"catch_up":   {Cron: "@daily", CatchUp: new(uint32(1001))},
+			"run_at":     {Cron: "@daily", Task: &pb.NewTask{RunAt: timestamppb.Now()}},
+			"depends_on": {Cron: "@daily", Task: &pb.NewTask{DependsOn: []string{fmt.Sprint(1 << 16)}}},
+		} {
+			q.Name = "s"
+			_, err := f.PutSchedule(f.t.Context(), q)
+			f.mentions(err, want)
+		}
+	})
+}

@@ -1,0 +1,337 @@
+package queues
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/base64"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+	"github.com/holdfastdb/holdfast/rpc/types/limits"
+	"github.com/holdfastdb/holdfast/rpc/types/queues/restjson"
+)
+
+// testNode is a node in virtual time.
+type testNode struct {
+	*servetest.Cluster
+	pb.TasksClient
+	t *testing.T
+}
+
+func withNode(t *testing.T, test func(*testing.T, testNode)) {
+	synctest.Test(t, func(t *testing.T) {
+		c := servetest.New(t, nil, limits.Type, Type)
+		defer c.Close()
+		synctest.Wait()
+		test(t, testNode{c, pb.NewTasksClient(c.Conn), t})
+	})
+}
+
+func same[T comparable](t *testing.T, what string, got, want T) {
+	t.Helper()
+	if got != want {
+		t.Fatalf("%s: got %v, want %v", what, got, want)
+	}
+}
+
+// send sends a REST request such as "GET queues/q", and checks the status.
+func (n testNode) send(status int, request, body string, headers ...string) map[string]any {
+	n.t.Helper()
+	method, path, _ := strings.Cut(request, " ")
+	got, answer := n.REST(method, "/api/v1/"+path, body, headers...)
+	if got != status {
+		n.t.Fatalf("%s %.100s: got %d %v, want %d", request, body, got, answer, status)
+	}
+	return answer
+}
+
+func (n testNode) get(path string) string {
+	w := httptest.NewRecorder()
+	n.Server.HTTP.ServeHTTP(w, httptest.NewRequestWithContext(n.t.Context(), http.MethodGet, path, http.NoBody))
+	return w.Body.String()
+}
+
+func (n testNode) put(queue, task string) string {
+	n.t.Helper()
+	return n.send(200, "POST queues/"+queue+"/tasks", task)["task_id"].(string)
+}
+
+func (n testNode) lease(q *pb.LeaseRequest, headers ...string) []*pb.Task {
+	n.t.Helper()
+	r, err := n.Lease(metadata.AppendToOutgoingContext(n.t.Context(), headers...), q)
+	if err != nil {
+		n.t.Errorf("lease %v: %v", q, err)
+	}
+	return r.GetTasks()
+}
+
+// expect leases all tasks of queue q and checks their ids.
+func (n testNode) expect(ids ...string) []*pb.Task {
+	n.t.Helper()
+	tasks := n.lease(&pb.LeaseRequest{Queue: "q", Max: 10})
+	var got []string
+	for _, t := range tasks {
+		got = append(got, t.TaskId)
+	}
+	same(n.t, "leased tasks", fmt.Sprint(got), fmt.Sprint(ids))
+	return tasks
+}
+
+func (n testNode) report(status int, verb string, t *pb.Task) map[string]any {
+	n.t.Helper()
+	return n.send(status, "POST tasks/"+t.TaskId+"/"+verb, fmt.Sprintf(`{"lease_token":%q}`, t.LeaseToken))
+}
+
+// frame sends a frame with the same request several times to the shard of queue q.
+func (n testNode) frame(seq uint64, method uint32, q proto.Message, times int) []*holdfastpb.OpResult {
+	n.t.Helper()
+	return n.frameTo(n.Of("q").ID, seq, method, q, times)
+}
+
+func (n testNode) frameTo(shard uint32, seq uint64, method uint32, q proto.Message, times int) []*holdfastpb.OpResult {
+	n.t.Helper()
+	request, _ := proto.Marshal(q)
+	ops := servetest.Packed(&holdfastpb.Op{Type: pb.TypeID, Method: method, Request: request})
+	r := n.Frames(&holdfastpb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: shard, Seq: seq, Ops: slices.Repeat(ops, times)})[0]
+	same(n.t, "error of the frame", r.Error, nil)
+	return r.Results
+}
+
+func TestADeletedOrCancelledTaskFreesItsUniqueKeyAtOnce(t *testing.T) {
+	for _, end := range []string{"POST tasks/%s/cancel", "DELETE tasks/%s"} {
+		withNode(t, func(t *testing.T, n testNode) {
+			const task = `{"unique_key":"k","unique_window":120,"delay":3600}`
+			first := n.put("q", task)
+			problem := n.send(409, "POST queues/q/tasks", task)
+			same(t, "problem", fmt.Sprint(problem["reason"], problem["task_id"]), "DUPLICATE"+first)
+			r := n.frame(1, pb.FrameEnqueue, &pb.NewTask{Queue: "q", UniqueKey: "k"}, 1)[0]
+			same(t, "refusal in a frame", r.Reason+r.Holder, "DUPLICATE"+first)
+			n.send(200, fmt.Sprintf(end, first), "")
+			same(t, "the id is used again", n.put("q", task) == first, false)
+		})
+	}
+}
+
+func TestADelayLongerThanAnyLeaseIsDeliveredOnce(t *testing.T) {
+	withNode(t, func(t *testing.T, n testNode) {
+		begin, deliveries := time.Now(), make(chan string, 4)
+		var workers sync.WaitGroup
+		for range 4 {
+			workers.Go(func() {
+				for _, task := range n.lease(&pb.LeaseRequest{Queue: "q", LeaseSeconds: 2, WaitSeconds: 20}) {
+					deliveries <- fmt.Sprint(time.Since(begin), task.Attempt)
+					n.report(200, "complete", task)
+				}
+			})
+		}
+		synctest.Wait()
+		n.put("q", `{"delay":7}`)
+		workers.Wait()
+		same(t, "deliveries", len(deliveries), 1)
+		same(t, "time and attempt", <-deliveries, "7s 1")
+	})
+}
+
+func TestOneTaskOfAGroupAtATimeAlsoWithinOneCall(t *testing.T) {
+	withNode(t, func(_ *testing.T, n testNode) {
+		const a = `{"group":"A"}`
+		a1, a2 := n.put("q", a), n.put("q", a)
+		n.put("q", a)
+		first := n.expect(a1, n.put("q", `{"group":"B"}`))
+		n.put("q", a)
+		n.expect()
+		n.report(200, "complete", first[0])
+		n.expect(a2)
+	})
+}
+
+func TestADeadTaskNoLongerHoldsUpItsGroup(t *testing.T) {
+	withNode(t, func(t *testing.T, n testNode) {
+		n.send(200, "PUT queues/q", `{"max_attempts":2,"backoff":{"initial":0}}`)
+		a1, a2 := n.put("q", `{"group":"A"}`), n.put("q", `{"group":"A"}`)
+		n.report(200, "fail", n.expect(a1)[0])
+		n.report(200, "fail", n.expect(a1)[0])
+		same(t, "dead tasks", n.send(200, "GET queues/q/dead", "")["total"], 1.0)
+		second := n.expect(a2)[0]
+		same(t, "attempt", second.Attempt, 1)
+		job := n.send(200, "POST queues/q/dead/redrive", "")["job_id"].(string)
+		same(t, "redriven tasks", n.send(200, "GET queues/q/jobs/"+job, "")["changed"], 1.0)
+		n.expect()
+		n.report(200, "complete", second)
+		n.expect(a1)
+	})
+}
+
+func TestAWorkerThatDiesCostsOneDeliveryNotTheTask(t *testing.T) {
+	withNode(t, func(t *testing.T, n testNode) {
+		id := n.put("q", `{"max_attempts":3}`)
+		first := n.lease(&pb.LeaseRequest{Queue: "q", LeaseSeconds: 1})[0]
+		time.Sleep(1200 * time.Millisecond)
+		same(t, "state", n.send(200, "GET tasks/"+id, "")["state"], "ready")
+		second := n.expect(id)[0]
+		same(t, "attempt", second.Attempt, 2)
+		p := n.report(409, "complete", first)
+		if p["reason"] != "LEASE_LOST" || p["retryable"] != false || !strings.Contains(p["detail"].(string), "lease was lost") {
+			t.Errorf("got %v, want a lost lease", p)
+		}
+		same(t, "repeated", n.report(200, "complete", second)["repeated"], false)
+		same(t, "repeated", n.report(200, "complete", second)["repeated"], true)
+	})
+}
+
+func TestATokenIsNotValidForAnotherTaskOfItsLease(t *testing.T) {
+	withNode(t, func(t *testing.T, n testNode) {
+		tasks := n.expect(n.put("q", ""), n.put("q", ""))
+		tasks[0].LeaseToken = tasks[1].LeaseToken
+		same(t, "reason", n.report(409, "complete", tasks[0])["reason"], "LEASE_LOST")
+	})
+}
+
+func TestRESTKeepsPayloadsByteForByte(t *testing.T) {
+	withNode(t, func(t *testing.T, n testNode) {
+		for field, stored := range map[string]string{
+			`"payload":{"z": 12345678901234567890123,"a":"<é>"}`: `{"z": 12345678901234567890123,"a":"<é>"}`,
+			`"payload":"YQ=="`:        `"YQ=="`,
+			`"payload":null`:          "",
+			`"payload_base64":"/wA="`: "\xff\x00",
+		} {
+			n.send(200, "POST queues/shop%2Fq/tasks:batch", `{"tasks":[ {`+field+`} ]}`)
+			task := n.lease(&pb.LeaseRequest{Queue: "shop/q"})[0]
+			same(t, "payload", string(task.Payload), stored)
+			result := strings.Replace(field, "payload", "result", 1)
+			n.send(200, "POST tasks/"+task.TaskId+"/complete", fmt.Sprintf(`{"lease_token":%q,%s}`, task.LeaseToken, result))
+			if got := n.get("/api/v1/queues/shop%2Fq/tasks"); !strings.Contains(got, field) || !strings.Contains(got, result) {
+				t.Errorf("got %s, want %s and %s in it", got, field, result)
+			}
+		}
+	})
+}
+
+func TestDeeplyNestedPayloadsAreReturnedInBase64(t *testing.T) {
+	withNode(t, func(t *testing.T, n testNode) {
+		nested := func(depth int) string { return strings.Repeat("[", depth) + `"\"["` + strings.Repeat("]", depth) }
+		for depth, field := range map[int]string{90: "payload", 91: "payload_base64", 9999: "payload_base64"} {
+			n.put("q", `{"payload":`+nested(depth)+`}`)
+			task := n.send(200, "POST queues/q/lease", `{}`)["tasks"].([]any)[0].(map[string]any)
+			same(t, fmt.Sprint("has ", field, " at depth ", depth), task[field] != nil, true)
+		}
+	})
+}
+
+func FuzzRESTForm(f *testing.F) {
+	f.Add([]byte(`{"result":[1e400],"follow_ups":[{"payload_base64":"/w=="},{"requires":{"payload":"x"}}]}`))
+	f.Fuzz(func(t *testing.T, text []byte) {
+		_ = restjson.Unmarshal(text, &pb.CompleteRequest{}) // must not panic
+		usual := fmt.Appendf(nil, `{"payload":%q}`, base64.StdEncoding.EncodeToString(text))
+		task := &pb.Task{}
+		form, err := restjson.Form{}.Rewrite(task, usual)
+		same(t, "error", cmp.Or(err, restjson.Unmarshal(form, task)), nil)
+		if want := string(bytes.TrimSpace(text)); want != "null" {
+			same(t, "payload", string(bytes.TrimSpace(task.Payload)), want)
+		}
+	})
+}
+
+func TestInvalidRequestsNeverReachTheLog(t *testing.T) {
+	withNode(t, func(t *testing.T, n testNode) {
+		for request, bodies := range map[string][]string{
+			"POST queues/q/tasks": {
+				`{"priority":0}`, `{"priority":11}`, `{"delay":-1}`, `{"delay":"NaN"}`, `{"delay":1e300}`, `{"timeout":0.5}`, `{"queue":"r"}`,
+				`{"delay":1,"run_at":"2030-01-01T00:00:00Z"}`, `{"unique_window":1}`, `{"backoff":{"jitter":2}}`, `{"requires":{"":"x"}}`,
+				`{"group":"\u0000"}`, `{"paylod":1}`, `{"payload":1,"payload_base64":"YQ=="}`, `{} {}`, `[]`, `{"type_base64":""}`,
+				`{"payload":` + strings.Repeat("1", maxPayload+1) + `}`,
+			},
+			"POST queues/q/tasks:batch":  {`{"tasks":[null]}`, `{"tasks":[{}` + strings.Repeat(",{}", maxBatch) + `]}`},
+			"POST lease":                 {`{}`, `{"queues":[""]}`},
+			"POST queues/q/lease":        {`{"queues":["r"]}`, `{"max":1001}`, `{"wait_seconds":61}`, `{"lease_seconds":0.1}`},
+			"PATCH queues/q":             {`{"max_attempts":0}`, `{"timeout":0}`, `{"retention":-1}`, `{"rate_policy":"unknown"}`},
+			"POST queues/q/jobs":         {`{}`, `{"action":"delete","state":"deleted"}`, `{"action":"delete","task_ids":["x"]}`},
+			"POST queues/q/dead/discard": {`{"state":"ready"}`},
+			"POST tasks/1/complete":      {`{}`},
+			"GET tasks/x":                {""},
+			"GET queues?page_token=!":    {""},
+		} {
+			for _, body := range bodies {
+				same(t, "reason", n.send(400, request, body)["reason"], "INVALID")
+			}
+		}
+		same(t, "log entries", n.Of("q").Entries, 0)
+	})
+}
+
+func TestARepeatedBatchEnqueuesEachTaskOnce(t *testing.T) {
+	withNode(t, func(t *testing.T, n testNode) {
+		large := `,{"payload":` + strings.Repeat("1", maxPayload) + `}`
+		body := `{"tasks":[{"unique_key":"k"},{"priority":11},{"unique_key":"k"}` + large + large + strings.Repeat(",{}", 600) + `]}`
+		first := n.send(200, "POST queues/q/tasks:batch", body, "Idempotency-Key", "a")
+		result := func(i int) map[string]any { return first["results"].([]any)[i].(map[string]any) }
+		same(t, "enqueued and failed", fmt.Sprint(first["enqueued"], first["failed"]), "603 2")
+		same(t, "reason", result(1)["reason"], "INVALID")
+		same(t, "holder", result(2)["duplicate_of"], result(0)["task_id"])
+		same(t, "second answer", fmt.Sprint(n.send(200, "POST queues/q/tasks:batch", body, "Idempotency-Key", "a")), fmt.Sprint(first))
+		same(t, "backlog", n.send(200, "GET queues/q", "")["backlog"], 603.0)
+	})
+}
+
+func TestQueuesAreListedByNameAcrossShards(t *testing.T) {
+	withNode(t, func(t *testing.T, n testNode) {
+		for _, name := range "gcaebfd" {
+			n.put(string(name), "")
+		}
+		got := ""
+		for token := ""; got == "" || token != ""; got += " " {
+			page := n.send(200, "GET queues?page_size=3&page_token="+token, "")
+			for _, q := range page["queues"].([]any) {
+				got += q.(map[string]any)["queue"].(string)
+			}
+			token = page["next_page_token"].(string)
+		}
+		same(t, "pages", got, "abc def g ")
+	})
+}
+
+func TestMetricsNameOnlyTheLargestQueues(t *testing.T) {
+	withNode(t, func(t *testing.T, n testNode) {
+		for i := range namedQueues + 4 {
+			n.put(fmt.Sprint("a", i), "")
+		}
+		task := n.expect(n.put("q", ""))[0]
+		n.put("q", "")
+		time.Sleep(3 * time.Second)
+		n.report(200, "complete", task)
+		got := n.get("/metrics")
+		same(t, "queues", strings.Count(got, "holdfast_queue_oldest_seconds{"), namedQueues+1)
+		same(t, "queues with counters", strings.Count(got, `holdfast_queue_events_total{event="dead"`), namedQueues)
+		for _, want := range []string{
+			`events_total{event="enqueued",queue="q"} 2`, `events_total{event="completed",queue="q"} 1`, `paused{queue="q"} 0`,
+			`tasks{queue="other",state="ready"} 5`, `oldest_seconds{queue="q"} 3`, `task_seconds_sum{outcome="completed"} 3`,
+		} {
+			same(t, want, strings.Contains(got, "holdfast_queue_"+want+"\n"), true)
+		}
+	})
+}
+
+func TestASmallFrameCannotAskForManyLargeTasks(t *testing.T) {
+	withNode(t, func(t *testing.T, n testNode) {
+		request, _ := proto.Marshal(&pb.TaskRequest{TaskId: n.put("q", `{"payload":`+strings.Repeat("1", maxPayload)+`}`)})
+		ops := servetest.Packed(&holdfastpb.Op{Type: pb.TypeID, Method: serve.FirstQuery, Request: request})
+		r := n.Frames(&holdfastpb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: n.Of("q").ID, Query: true, Ops: slices.Repeat(ops, 512)})[0]
+		if size := r.SizeVT(); size > frameLeaseBytes {
+			t.Errorf("got an answer of %d bytes, want at most %d", size, frameLeaseBytes)
+		}
+	})
+}

@@ -1,0 +1,193 @@
+package queues
+
+import (
+	"context"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/queues"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// source leases tasks from one queue for one request.
+type source struct {
+	*Engine
+	command *state.LeaseTasks
+	caller  serve.Caller
+	number  uint64 // of the latest command
+	// keep means that the caller can fetch its tasks with an idempotency key, so they stay leased if it leaves.
+	keep bool
+
+	// The result of the latest command.
+	leased   *state.Leased
+	replayed bool
+}
+
+// frameLeaseBytes is the size of tasks that the leases in one frame share. Each can still get one task.
+const frameLeaseBytes = 16 << 20
+
+func (e *Engine) planLease(q *pb.LeaseRequest, who serve.Who) (serve.Step, error) {
+	d, err := demandOf(q)
+	if err != nil {
+		return serve.Step{}, err
+	}
+	if len(d.queues) > 1 || d.wait > 0 {
+		return serve.Step{}, serve.Invalidf("a lease in a frame must have one queue and no wait_seconds")
+	}
+	s := &source{Engine: e, command: d.command(d.queues[0]), leased: &state.Leased{}}
+	s.command.MaxBytes = uint32(frameLeaseBytes / len(who.Frame.Ops))
+	plan, err := step(s.slot(), queues.OpLease, s.command)
+	plan.Unfinished = func(d serve.Done) bool {
+		return d.Code == fsm.OK && s.leased.UnmarshalVT(d.Body) == nil && (len(s.leased.Grants) > 0 || s.needsTokens())
+	}
+	plan.Finish = func(d serve.Done) (proto.Message, error) { return &pb.LeaseResponse{}, d.Err() }
+	plan.Complete = func(ctx context.Context, d serve.Done) (proto.Message, error) {
+		s.caller, s.replayed = serve.Framed(e.node, who), d.Replayed
+		if d.Replayed && s.needsTokens() {
+			if err := s.recall(ctx); err != nil {
+				return nil, err
+			}
+		}
+		tasks, err := s.finish(ctx)
+		return &pb.LeaseResponse{Tasks: tasks}, err
+	}
+	return plan, err
+}
+
+func (s *source) slot() uint16 { return serve.SlotOf(s.command.Selector.Queue) }
+
+// spent reports whether the shard could not remember the result of another command.
+func (s *source) spent() bool { return s.caller.Named && s.number == fsm.MaxWindow }
+
+// needsTokens reports whether only the rate policy kept the latest command from leasing.
+func (s *source) needsTokens() bool {
+	a := s.leased.GetAvailable()
+	return len(s.leased.GetGrants()) == 0 && a.GetCount() > 0 && a.RatePolicy != ""
+}
+
+func (s *source) propose(ctx context.Context, recall bool) error {
+	r := &state.Leased{}
+	out, err := s.execute(ctx, s.caller, serve.CallID{Number: s.number + 1, Recall: recall}, s.slot(), queues.OpLease, s.command, r)
+	if err == nil {
+		s.number++
+		s.leased, s.replayed = r, out.Replayed
+	}
+	return err
+}
+
+// recall continues where an earlier attempt of the request ended. It leases nothing.
+func (s *source) recall(ctx context.Context) error {
+	for len(s.leased.GetGrants()) == 0 && !s.spent() {
+		if err := s.propose(ctx, true); serve.CodeOf(err) == fsm.Expired {
+			break
+		} else if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (s *source) take(ctx context.Context) ([]*pb.Task, error) {
+	s.command.RatePolicy = ""
+	if err := s.propose(ctx, false); err != nil {
+		return nil, err
+	}
+	return s.finish(ctx)
+}
+
+// finish returns the tasks of the latest command. If that needed tokens, finish repeats it with them.
+func (s *source) finish(ctx context.Context) ([]*pb.Task, error) {
+	if a := s.leased.Available; s.needsTokens() && !s.spent() {
+		err := s.Metered(ctx, s.command.Selector.Queue, a.RatePolicy, min(a.Count, s.command.Max), func(paid uint32) (uint32, error) {
+			s.command.RatePolicy, s.command.Max = a.RatePolicy, paid
+			err := s.propose(ctx, false)
+			return uint32(len(s.leased.Grants)), err
+		})
+		if err != nil {
+			s.release()
+			return nil, err
+		}
+	}
+	tasks, err := s.tasks(ctx)
+	if err != nil {
+		s.abandon()
+		return nil, serve.Errorf(serve.OutcomeUnknown, "tasks were leased, but cannot be read: %v", err)
+	}
+	return tasks, nil
+}
+
+// tasks returns the tasks of the latest command, except those whose lease has ended since.
+func (s *source) tasks(ctx context.Context) ([]*pb.Task, error) {
+	grants := s.leased.GetGrants()
+	if len(grants) == 0 {
+		return nil, nil
+	}
+	list, err := s.readGranted(ctx)
+	if err != nil {
+		return nil, err
+	}
+	now := s.leased.Available.GetNow()
+	if s.replayed {
+		now = list.Now
+	}
+	tasks, found := make([]*pb.Task, 0, len(grants)), list.Tasks
+	for _, g := range grants {
+		if len(found) == 0 || found[0].Task.Id != g.Id {
+			continue
+		}
+		// With a forged fingerprint, the stored result could be that of another request, and name any task.
+		if info := found[0]; info.Task.Queue == s.command.Selector.Queue && info.Task.Fence == g.Fence && info.Task.Lease.GetExpiresAt() > list.Now {
+			info.Task.Timeline = nil
+			t := taskOf(info, now)
+			t.LeaseToken, t.Attempt = tokenOf(g, s.leased.Secret), g.Attempt
+			tasks = append(tasks, t)
+		}
+		found = found[1:]
+	}
+	return tasks, nil
+}
+
+// readGranted reads the leased tasks. Any replica that has applied the lease can answer without a quorum. The fences
+// show whether it has: a log index would not, because the lease may have been forwarded to another shard.
+func (s *source) readGranted(ctx context.Context) (*state.TaskList, error) {
+	ids, list := &state.TaskIDs{Ids: make([]uint64, len(s.leased.Grants))}, &state.TaskList{}
+	for i, g := range s.leased.Grants {
+		ids.Ids[i] = g.Id
+	}
+	shard, _ := s.node.ShardOf(s.command.Selector.Queue)
+	if replica, here := s.node.Replica(shard); here && !s.replayed && readLocal(replica, queues.OpGetLeased, ids, list) == nil {
+		if slices.EqualFunc(list.Tasks, s.leased.Grants, func(t *state.TaskInfo, g *state.Grant) bool { return t.Task.Fence >= g.Fence }) {
+			return list, nil
+		}
+	}
+	return list, s.Do(ctx, s.slot(), queues.OpGetLeased, ids, list)
+}
+
+// abandon is called if the caller does not get the tasks.
+func (s *source) abandon() {
+	if !s.keep {
+		s.release()
+	}
+}
+
+// release gives the tasks of the latest command back. If that fails, their leases expire.
+func (s *source) release() {
+	ctx, cancel := context.WithTimeout(s.ctx, serve.RequestTimeout)
+	defer cancel()
+	shard, _ := s.node.ShardOf(s.command.Selector.Queue)
+	for grants := range slices.Chunk(s.leased.GetGrants(), fsm.MaxOps) {
+		calls := make([]fsm.Call, len(grants))
+		for i, g := range grants {
+			release, _ := step(0, queues.OpRelease, &state.Release{Token: &state.Token{Id: g.Id, Fence: g.Fence, Secret: s.leased.Secret}})
+			calls[i] = release.Call
+		}
+		if _, err := s.node.Do(ctx, shard, calls); err != nil {
+			s.log.Warn("cannot release tasks that no worker received; their leases will expire", "shard", shard, "error", err)
+		}
+	}
+	s.leased = nil
+}

@@ -1,0 +1,154 @@
+package queues
+
+import (
+	"cmp"
+	"context"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/types/queues"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/tenant"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+func (e *Engine) taskOps() []serve.Op {
+	return []serve.Op{
+		onQueue[pb.NewTask](attributed[pb.EnqueueResponse](e, "Enqueue", pb.FrameEnqueue, e.planEnqueue)),
+		onQueue[pb.EnqueueBatchRequest](serve.InFrames(serve.Handled("EnqueueBatch", 0, serve.Write, e.enqueueBatch), pb.FrameEnqueueBatch, e.planBatch)),
+		serve.OnAll(serve.InFrames(serve.Handled("Lease", 0, serve.Write, e.Lease), pb.FrameLease, e.planLease), leaseNames),
+		serve.OnAll(serve.Handled("Wait", 0, serve.Read, e.Wait), leaseNames),
+		serve.OnAll(serve.Planned("Complete", pb.FrameComplete, serve.Write, e.planComplete), completeNames).Filtered(),
+		onTask[pb.FailRequest](serve.Planned("Fail", pb.FrameFail, serve.Write, e.planFail)),
+		onTask[pb.ExtendRequest](serve.Planned("Extend", pb.FrameExtend, serve.Write, planExtend)),
+		onTask[pb.ReleaseRequest](serve.Planned("Release", pb.FrameRelease, serve.Write, e.planRelease)),
+		onTask[pb.TaskRequest](attributed[pb.Outcome](e, "Cancel", pb.FrameCancel, e.planAction(queues.OpCancel))),
+		onTask[pb.TaskRequest](attributed[pb.Outcome](e, "Retry", pb.FrameRetry, e.planAction(queues.OpRetry))),
+		onTask[pb.TaskRequest](attributed[pb.Outcome](e, "DeleteTask", pb.FrameDeleteTask, e.planAction(queues.OpDeleteTask))),
+		onTask[pb.TaskRequest](serve.Planned("GetTask", 0, serve.Read, e.planGetTask)), // the answer to a frame of these could be huge
+	}
+}
+
+// unnamed stands in timelines for callers without a name or an address, such as those in frames.
+const unnamed = "client"
+
+func actor(ctx context.Context) string {
+	return cmp.Or(strings.ToValidUTF8(serve.Actor(ctx), ""), unnamed)
+}
+
+// attributed is like serve.Planned, for a command that records its caller in the timeline.
+func attributed[R, Q any, PR message.Of[R], PQ message.Of[Q]](e *Engine, method string, number uint8, plan func(q PQ, w serve.Who, by string) (serve.Step, error)) serve.Op {
+	plain := serve.Handled(method, 0, serve.Write, func(ctx context.Context, q PQ) (PR, error) {
+		s, err := plan(q, serve.WhoOf(ctx), actor(ctx))
+		if err != nil {
+			return nil, err
+		}
+		m, err := serve.Run(ctx, e.node, q, s, queues.TypeID)
+		r, _ := m.(PR)
+		return r, err
+	})
+	return serve.InFrames(plain, number, func(q PQ, w serve.Who) (serve.Step, error) { return plan(q, w, unnamed) })
+}
+
+func (e *Engine) planComplete(q *pb.CompleteRequest, w serve.Who) (serve.Step, error) {
+	var c checker
+	c.atMost("result", len(q.Result), maxPayload, "bytes")
+	command := &state.Complete{Result: q.Result, FollowUps: c.followUps(q), Token: c.token(w, q.TaskId, q.Queue, q.LeaseToken)}
+	if c.err != nil {
+		return serve.Step{}, c.err
+	}
+	s, err := e.outcomeStep(command.Token.Id, queues.OpComplete, command)
+	return e.checkParentsFirst(s, w, q, command, command.FollowUps), err
+}
+
+func (e *Engine) planFail(q *pb.FailRequest, w serve.Who) (serve.Step, error) {
+	var c checker
+	command := &state.Fail{
+		Error: strings.ToValidUTF8(q.Error[:min(len(q.Error), maxError)], ""), Permanent: q.Permanent, Random: rand.Uint32(),
+		RetryAfterMs: c.optionalMillis("retry_after", q.RetryAfter), Token: c.token(w, q.TaskId, q.Queue, q.LeaseToken),
+	}
+	if c.err != nil {
+		return serve.Step{}, c.err
+	}
+	return e.outcomeStep(command.Token.Id, queues.OpFail, command)
+}
+
+func (e *Engine) planRelease(q *pb.ReleaseRequest, w serve.Who) (serve.Step, error) {
+	var c checker
+	command := &state.Release{DelayMs: c.millis("delay", q.Delay, 0, century), Token: c.token(w, q.TaskId, q.Queue, q.LeaseToken)}
+	if c.err != nil {
+		return serve.Step{}, c.err
+	}
+	return e.outcomeStep(command.Token.Id, queues.OpRelease, command)
+}
+
+func planExtend(q *pb.ExtendRequest, w serve.Who) (serve.Step, error) {
+	var c checker
+	command := &state.Extend{LeaseMs: c.millis("lease_seconds", q.LeaseSeconds, 1, day), Token: c.token(w, q.TaskId, q.Queue, q.LeaseToken)}
+	if c.err != nil {
+		return serve.Step{}, c.err
+	}
+	return stepTo(pb.ID(command.Token.Id).Slot(), queues.OpExtend, command, func(r *state.Extended, _ serve.Done) proto.Message {
+		return &pb.ExtendResponse{LeaseExpiresAt: timestamp(r.ExpiresAt), LeaseSeconds: seconds(r.ExpiresAt - r.Now), Cancelled: r.Cancelled}
+	})
+}
+
+func taskRef(q *pb.TaskRequest, by string, within []string) (*state.TaskRef, error) {
+	var c checker
+	ref := &state.TaskRef{Id: c.id("task_id", q.TaskId), Queue: c.name("queue", q.Queue), By: by, Within: within}
+	return ref, c.err
+}
+
+// planAction returns the plan for a command that needs no lease.
+func (e *Engine) planAction(op uint8) func(*pb.TaskRequest, serve.Who, string) (serve.Step, error) {
+	return func(q *pb.TaskRequest, w serve.Who, by string) (serve.Step, error) {
+		ref, err := taskRef(q, by, within(w.Principal, serve.Write))
+		if err != nil {
+			return serve.Step{}, err
+		}
+		return e.outcomeStep(ref.Id, op, ref)
+	}
+}
+
+func (e *Engine) outcomeStep(id uint64, op uint8, command proto.Message) (serve.Step, error) {
+	return stepTo(pb.ID(id).Slot(), op, command, func(r *state.Outcome, d serve.Done) proto.Message {
+		e.observe(op, r, d)
+		return &pb.Outcome{TaskId: pb.ID(id).String(), State: stateName(r.State), RunAt: timestamp(r.RunAt), Repeated: r.Repeated}
+	})
+}
+
+// childrenTimeout is how long GetTask waits for the shards of other tasks.
+const childrenTimeout = 300 * time.Millisecond
+
+func (e *Engine) planGetTask(q *pb.TaskRequest, w serve.Who) (serve.Step, error) {
+	ref, err := taskRef(q, "", within(w.Principal, serve.Read))
+	if err != nil {
+		return serve.Step{}, err
+	}
+	s, err := stepTo(pb.ID(ref.Id).Slot(), queues.OpGetTask, ref, func(r *state.TaskInfo, _ serve.Done) proto.Message { return inspected(r, r.Now, q.OmitPayload) })
+	info := &state.TaskInfo{}
+	s.Unfinished = func(d serve.Done) bool {
+		return decode(d, info) == nil && (e.overdue(info.Task.Queue, info) || len(ref.Within) > 0 && len(info.Children) > 0)
+	}
+	s.Complete = func(ctx context.Context, _ serve.Done) (proto.Message, error) {
+		if err := e.read(ctx, info.Task.Queue, queues.OpGetTask, ref, info); err != nil {
+			return nil, err
+		}
+		if len(ref.Within) > 0 { // a tenant sees only its own children, and none whose shard does not answer
+			ctx, cancel := context.WithTimeout(ctx, childrenTimeout)
+			defer cancel()
+			states, _ := e.statesOf(ctx, info.Children)
+			own := tenant.Of(w.Principal, access.Read, access.Queues)
+			info.Children = slices.DeleteFunc(info.Children, func(id uint64) bool { return !own.Has(states[id].GetQueue()) })
+		}
+		return inspected(info, info.Now, q.OmitPayload), nil
+	}
+	return s, err
+}

@@ -1,0 +1,43 @@
+package queues
+
+import (
+	"crypto/rand"
+	"encoding/base64"
+	"encoding/binary"
+
+	"github.com/holdfastdb/holdfast/fsm/types/queues"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// A lease token is the task's id, the fence and the secret of the lease, in base64.
+const (
+	secretBytes = 16
+	tokenBytes  = 8 + 4 + secretBytes
+)
+
+// Secret returns a new secret for a lease.
+func Secret() []byte {
+	secret := make([]byte, secretBytes)
+	_, _ = rand.Read(secret) // never fails
+	return secret
+}
+
+func tokenOf(g *state.Grant, secret []byte) string {
+	b := binary.BigEndian.AppendUint64(make([]byte, 0, tokenBytes), g.Id)
+	b = binary.BigEndian.AppendUint32(b, g.Fence)
+	return base64.RawURLEncoding.EncodeToString(append(b, secret...))
+}
+
+func (c *checker) token(w serve.Who, taskID, queue, text string) *state.Token {
+	t := &state.Token{Id: c.id("task_id", taskID), Queue: c.name("queue", queue), Within: within(w.Principal, serve.Write)}
+	switch b, err := base64.RawURLEncoding.Strict().DecodeString(text); {
+	case text == "":
+		c.failf("lease_token is required")
+	case err != nil || len(b) != tokenBytes || binary.BigEndian.Uint64(b) != t.Id:
+		c.add(classify(queues.LeaseLost(t.Id)))
+	default:
+		t.Fence, t.Secret = binary.BigEndian.Uint32(b[8:]), b[12:]
+	}
+	return t
+}

@@ -1,0 +1,148 @@
+package queues
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/fsm"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+const (
+	// maxPolls limits the long polls of a node.
+	maxPolls = 10_000
+	// Once a shard has answered, the others get shortPatience, or longPatience if the call would end without a task.
+	shortPatience = 200 * time.Millisecond
+	longPatience  = time.Second
+)
+
+// Wait returns the queues in which Lease would find a task, as soon as there is one.
+func (e *Engine) Wait(ctx context.Context, q *pb.LeaseRequest) (*pb.WaitResponse, error) {
+	d, err := demandOf(q)
+	if err != nil {
+		return nil, err
+	}
+	ctx, done, err := e.beginPoll(ctx, d.wait)
+	if err != nil {
+		return nil, err
+	}
+	defer done()
+	ready, err := e.ready(ctx, d, time.Now().Add(d.wait))
+	return &pb.WaitResponse{Queues: ready}, err
+}
+
+// beginPoll returns the context for a call that may wait.
+func (e *Engine) beginPoll(ctx context.Context, wait time.Duration) (_ context.Context, done func(), _ error) {
+	if wait == 0 {
+		return ctx, func() {}, nil
+	}
+	select {
+	case <-e.draining:
+		return nil, nil, serve.Errorf(serve.Unavailable, "the node is shutting down: use another one")
+	default:
+	}
+	if e.polls.Add(1) > maxPolls {
+		e.polls.Add(-1)
+		return nil, nil, serve.Errorf(serve.Overloaded, "%d workers are waiting at this node, the maximum", maxPolls)
+	}
+	ctx, cancel := serve.LongPoll(ctx, wait)
+	return ctx, func() {
+		cancel()
+		e.polls.Add(-1)
+	}, nil
+}
+
+// ready returns the queues that have a task for the demand, in its order. If there is none, it waits until end.
+func (e *Engine) ready(ctx context.Context, d *demand, end time.Time) ([]string, error) {
+	ready, err := e.askLeaders(ctx, d.poll(false), serve.RequestTimeout)
+	if left := time.Until(end); err == nil && len(ready) == 0 && left > 0 {
+		if ready, err = e.askLeaders(ctx, d.poll(true), left); !time.Now().Before(end) {
+			err = nil
+		}
+	}
+	if err = cmp.Or(ctx.Err(), err); err != nil {
+		return nil, err
+	}
+	return slices.DeleteFunc(slices.Clone(d.queues), func(name string) bool { return !slices.Contains(ready, name) }), nil
+}
+
+func (d *demand) poll(block bool) *state.Poll {
+	return &state.Poll{Queues: d.queues, Filter: d.filter, Max: d.max, Block: block, Linearizable: d.wait == 0}
+}
+
+// askLeaders asks the leaders of all queues at the same time. It fails only if all of them fail.
+func (e *Engine) askLeaders(ctx context.Context, q *state.Poll, timeout time.Duration) (ready []string, err error) {
+	byShard := make(map[uint32][]string)
+	for _, queue := range q.Queues {
+		shard, ok := e.node.ShardOf(queue)
+		if !ok {
+			return nil, serve.ErrNoTopology
+		}
+		byShard[shard] = append(byShard[shard], queue)
+	}
+	var asking sync.WaitGroup
+	defer asking.Wait()
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	answers, failures := make(chan []string, len(byShard)), make(chan error, len(byShard))
+	for shard, names := range byShard {
+		asking.Go(func() {
+			if names, err := e.askLeader(ctx, shard, &state.Poll{Queues: names, Filter: q.Filter, Max: q.Max, Block: q.Block, Linearizable: q.Linearizable}); err != nil {
+				failures <- err
+			} else {
+				answers <- names
+			}
+		})
+	}
+	longPoll := !q.Linearizable
+	var draining <-chan struct{}
+	if longPoll {
+		draining = e.draining
+	}
+	var patience <-chan time.Time
+	for range byShard {
+		select {
+		case names := <-answers:
+			switch ready = append(ready, names...); {
+			case q.Block:
+				return ready, nil
+			case len(ready) > 0 || longPoll:
+				patience = time.After(shortPatience)
+			default:
+				patience = time.After(longPatience)
+			}
+		case err = <-failures:
+		case <-patience:
+			return ready, nil
+		case <-draining:
+			return nil, nil
+		}
+	}
+	if patience != nil { // a leader has answered
+		err = nil
+	}
+	return ready, err
+}
+
+func (e *Engine) askLeader(ctx context.Context, shard uint32, q *state.Poll) ([]string, error) {
+	request, err := q.MarshalVT()
+	if err != nil {
+		return nil, err
+	}
+	answer, err := e.node.AskLeader(ctx, shard, topicReady, request, q.Block)
+	if errors.Is(err, fsm.ErrOutcomeUnknown) { // a poll has no effect
+		err = serve.Errorf(serve.Unavailable, "shard %d cannot look for tasks", shard)
+	}
+	if err != nil {
+		return nil, err
+	}
+	var r pb.WaitResponse
+	err = r.UnmarshalVT(answer)
+	return r.Queues, err
+}

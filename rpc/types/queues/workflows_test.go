@@ -1,0 +1,363 @@
+package queues_test
+
+import (
+	"bytes"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/fsm/types/queues/outbox"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+	"github.com/holdfastdb/holdfast/rpc/types/queues"
+)
+
+// flow is a cluster for tests of work that spans shards. Its helpers return when all messages are delivered.
+type flow struct {
+	*servetest.Cluster
+	pb.TasksClient
+	pb.WorkflowsClient
+	pb.SchedulesClient
+	t *testing.T
+	// a, b and c are names in three different shards.
+	a, b, c string
+}
+
+func withFlow(t *testing.T, test func(f *flow)) {
+	synctest.Test(t, func(t *testing.T) {
+		c := servetest.New(t, nil, queues.Type)
+		defer c.Close()
+		names := map[uint32]string{}
+		for i := 0; len(names) < 3; i++ {
+			names[c.Of(fmt.Sprint("q", i)).ID] = fmt.Sprint("q", i)
+		}
+		time.Sleep(2 * time.Second) // until the node has noticed that it leads
+		test(&flow{c, pb.NewTasksClient(c.Conn), pb.NewWorkflowsClient(c.Conn), pb.NewSchedulesClient(c.Conn), t, names[1], names[2], names[3]})
+	})
+}
+
+func (f *flow) ok(_ any, err error) {
+	f.t.Helper()
+	if err != nil {
+		f.t.Fatal(err)
+	}
+	synctest.Wait()
+}
+
+func (f *flow) equal(what string, got, want any) {
+	f.t.Helper()
+	if fmt.Sprint(got) != fmt.Sprint(want) {
+		f.t.Fatalf("%s: got %.500v, want %.500v", what, fmt.Sprint(got), fmt.Sprint(want))
+	}
+}
+
+func (f *flow) mentions(got any, want string) {
+	f.t.Helper()
+	if !strings.Contains(fmt.Sprint(got), want) {
+		f.t.Errorf("got %v, want a text with %q", got, want)
+	}
+}
+
+func (f *flow) add(t *pb.NewTask) string {
+	f.t.Helper()
+	r, err := f.Enqueue(f.t.Context(), t)
+	f.ok(r, err)
+	return r.TaskId
+}
+
+func (f *flow) get(id string) *pb.Task {
+	f.t.Helper()
+	r, err := f.GetTask(f.t.Context(), &pb.TaskRequest{TaskId: id})
+	f.ok(r, err)
+	return r
+}
+
+// take leases all ready tasks of a queue, and expects n.
+func (f *flow) take(queue string, n int) []*pb.Task {
+	f.t.Helper()
+	r, err := f.Lease(f.t.Context(), &pb.LeaseRequest{Queue: queue, Max: 1000, LeaseSeconds: 86400})
+	f.ok(r, err)
+	f.equal("ready tasks in "+queue, len(r.Tasks), n)
+	return r.Tasks
+}
+
+func (f *flow) complete(t *pb.Task, result string, followUps ...*pb.NewTask) {
+	f.t.Helper()
+	f.ok(f.Complete(f.t.Context(), &pb.CompleteRequest{TaskId: t.TaskId, LeaseToken: t.LeaseToken, Result: []byte(result), FollowUps: followUps}))
+}
+
+func (f *flow) kill(t *pb.Task) {
+	f.t.Helper()
+	f.ok(f.Fail(f.t.Context(), &pb.FailRequest{TaskId: t.TaskId, LeaseToken: t.LeaseToken, Error: "boom", Permanent: true}))
+}
+
+func member(name, queue string, parents ...string) *pb.NewTask {
+	return &pb.NewTask{Name: name, Queue: queue, DependsOn: parents}
+}
+
+func inGroup(t *pb.NewTask) *pb.NewTask {
+	t.Group = "g"
+	return t
+}
+
+// submit submits a workflow with the id f.a.
+func (f *flow) submit(tasks ...*pb.NewTask) *pb.Workflow {
+	f.t.Helper()
+	w, err := f.Submit(f.t.Context(), &pb.SubmitRequest{WorkflowId: f.a, Tasks: tasks})
+	f.ok(w, err)
+	return w
+}
+
+func (f *flow) states(want string) {
+	f.t.Helper()
+	w, err := f.GetWorkflow(f.t.Context(), &pb.WorkflowRequest{WorkflowId: f.a})
+	f.ok(w, err)
+	got := w.State + ":"
+	for _, t := range w.Tasks {
+		got += " " + t.State
+	}
+	f.equal("workflow", got, want)
+}
+
+func TestATaskDoesNotWaitForOneThatCanNoLongerSucceed(t *testing.T) {
+	for policy, want := range map[string]string{"fail": "failed", "skip": "skipped", "continue": "ready"} {
+		withFlow(t, func(f *flow) {
+			p := member("P", f.c, "C1", "C2")
+			p.OnFailure = policy
+			id := f.submit(p, member("C1", f.a), member("C2", f.b)).Tasks[0].TaskId
+			f.kill(f.take(f.a, 1)[0])
+			f.complete(f.take(f.b, 1)[0], "two")
+			f.equal(policy, f.get(id).State, want)
+			if policy != "continue" {
+				f.mentions(f.get(id).Error, "C1")
+				return
+			}
+			d := f.take(f.c, 1)[0].Dependencies
+			f.equal("dependencies", []string{d[0].Name, d[0].State, d[0].Error, string(d[1].Result)}, "[C1 dead boom two]")
+		})
+	}
+}
+
+func TestARedriveRevivesAllTasksThatFailedBecauseOfIt(t *testing.T) {
+	withFlow(t, func(f *flow) {
+		w := f.submit(inGroup(member("1", f.a)), member("2", f.b, "1"), inGroup(member("3", f.a, "2")))
+		f.kill(f.take(f.a, 1)[0])
+		f.states("failed: dead failed failed")
+		_, err := f.Retry(f.t.Context(), &pb.TaskRequest{TaskId: w.Tasks[1].TaskId})
+		f.mentions(err, w.Tasks[0].TaskId)
+		f.ok(f.Retry(f.t.Context(), &pb.TaskRequest{TaskId: w.Tasks[0].TaskId}))
+		f.states("running: ready waiting waiting")
+		for _, queue := range []string{f.a, f.b, f.a} {
+			f.complete(f.take(queue, 1)[0], "")
+		}
+		f.states("completed: completed completed completed")
+	})
+}
+
+func TestAWorkflowSentTwiceIsOne(t *testing.T) {
+	withFlow(t, func(f *flow) {
+		x, y := member("x", f.b), member("y", f.c, "x")
+		first := f.submit(x, y)
+		x.TraceContext = map[string]string{"traceparent": "other"}
+		second := f.submit(y, x)
+		f.equal("existed", []bool{first.Existed, second.Existed}, "[false true]")
+		f.equal("id", second.Tasks[0].TaskId, f.take(f.b, 1)[0].TaskId)
+		_, err := f.Submit(f.t.Context(), &pb.SubmitRequest{WorkflowId: f.a, Tasks: []*pb.NewTask{x}})
+		f.mentions(err, "exists with other tasks")
+	})
+}
+
+func TestWorkflowsThatCannotFinishAreRefused(t *testing.T) {
+	withFlow(t, func(f *flow) {
+		for want, tasks := range map[string][]*pb.NewTask{
+			"0 tasks":          nil,
+			"x -> x":           {member("x", "q", "x")},
+			"x -> y -> x":      {member("x", "q", "y"), member("y", "r", "x")},
+			"x -> y -> z -> x": {inGroup(member("x", "q", "y")), member("y", "r", "z"), inGroup(member("z", "q"))},
+			"neither a name":   {member("x", "q", "y")},
+			"two tasks":        {member("x", "q"), member("x", "r")},
+			"on_failure":       {{Name: "x", Queue: "q", OnFailure: "ignore"}},
+		} {
+			_, err := f.Submit(f.t.Context(), &pb.SubmitRequest{WorkflowId: "w", Tasks: tasks})
+			f.mentions(err, want)
+		}
+		f.take("q", 0)
+	})
+}
+
+func TestNoTaskOfAWorkflowRunsBeforeAllExist(t *testing.T) {
+	withFlow(t, func(f *flow) {
+		for _, queue := range []string{f.b, f.c} {
+			f.ok(pb.NewQueuesClient(f.Conn).Configure(f.t.Context(), &pb.ConfigureRequest{Queue: queue, Retention: new(0.0)}))
+		}
+		f.Of(f.c).Silent.Store(true)
+		_, err := f.Submit(f.t.Context(), &pb.SubmitRequest{WorkflowId: f.a, Tasks: []*pb.NewTask{member("x", f.b), member("y", f.c, "x")}})
+		f.mentions(err, "repeat it")
+		f.take(f.b, 0)
+		f.Of(f.c).Silent.Store(false)
+		time.Sleep(time.Minute)
+		f.complete(f.take(f.b, 1)[0], "kept")
+		time.Sleep(time.Minute)
+		y := f.take(f.c, 1)[0]
+		f.equal("result of a deleted parent", string(y.Dependencies[0].Result), "kept")
+		f.complete(y, "")
+		time.Sleep(time.Minute)
+		f.states("completed: completed completed")
+	})
+}
+
+func TestTwoWorkflowsDoNotBlockEachOthersGroups(t *testing.T) {
+	withFlow(t, func(f *flow) {
+		f.Of(f.b).Silent.Store(true)
+		_, err := f.Submit(f.t.Context(), &pb.SubmitRequest{WorkflowId: f.c, Tasks: []*pb.NewTask{inGroup(member("x", f.b)), inGroup(member("y", f.c, "x"))}})
+		f.mentions(err, "repeat it")
+		time.Sleep(time.Second) // the next attempt to deliver x hangs, so the second workflow overtakes it
+		f.Of(f.b).Silent.Store(false)
+		f.submit(inGroup(member("x", f.c)), inGroup(member("y", f.b, "x")))
+		time.Sleep(time.Minute)
+		for _, queue := range []string{f.c, f.b, f.b, f.c} {
+			f.complete(f.take(queue, 1)[0], "")
+		}
+	})
+}
+
+func TestCancellingAWorkflowStartsNoTask(t *testing.T) {
+	withFlow(t, func(f *flow) {
+		cleanup := member("z", f.c, "y")
+		cleanup.OnFailure = "continue"
+		f.submit(member("x", f.a), member("y", f.b, "x"), cleanup)
+		f.complete(f.take(f.a, 1)[0], "")
+		f.take(f.b, 1)
+		f.Of(f.c).FailNext(servetest.Refused) // the notice about y overtakes the cancellation of z
+		f.ok(f.CancelWorkflow(f.t.Context(), &pb.WorkflowRequest{WorkflowId: f.a}))
+		f.states("failed: completed cancelled cancelled")
+		z := f.get(f.submit(member("x", f.a), member("y", f.b, "x"), cleanup).Tasks[2].TaskId)
+		f.equal("z was ready", slices.ContainsFunc(z.Timeline, func(e *pb.Transition) bool { return e.State == "ready" }), false)
+	})
+}
+
+func TestAWorkflowTaskWhoseUniqueKeyIsTakenIsCancelled(t *testing.T) {
+	withFlow(t, func(f *flow) {
+		holder := f.add(&pb.NewTask{Queue: f.b, UniqueKey: "k"})
+		id := f.submit(&pb.NewTask{Name: "x", Queue: f.b, UniqueKey: "k"}, member("y", f.c, "x")).Tasks[0].TaskId
+		f.states("failed: cancelled failed")
+		f.mentions(f.get(id).Error, holder)
+		_, err := f.Retry(f.t.Context(), &pb.TaskRequest{TaskId: id})
+		f.mentions(err, holder)
+		f.complete(f.take(f.b, 1)[0], "")
+		f.ok(f.Retry(f.t.Context(), &pb.TaskRequest{TaskId: id}))
+		f.states("running: ready waiting")
+	})
+}
+
+func TestDeletedAndUnknownDependenciesFollowTheirPolicies(t *testing.T) {
+	withFlow(t, func(f *flow) {
+		for _, queue := range []string{f.a, f.b} {
+			parent := f.add(&pb.NewTask{Queue: f.a})
+			child := f.add(&pb.NewTask{Queue: queue, DependsOn: []string{parent}, OnFailure: "skip"})
+			f.ok(f.DeleteTask(f.t.Context(), &pb.TaskRequest{TaskId: parent}))
+			f.equal("child of a task that was deleted later", f.get(child).State, "skipped")
+			for policy, want := range map[string]string{"": "failed", "skip": "skipped", "continue": "ready"} {
+				got := f.get(f.add(&pb.NewTask{Queue: queue, DependsOn: []string{parent}, OnUnknown: policy}))
+				f.equal("on_unknown "+policy, got.State+" "+got.Dependencies[0].State, want+" unknown")
+			}
+		}
+	})
+}
+
+func TestGuessingFutureIDsMakesNoCycle(t *testing.T) {
+	withFlow(t, func(f *flow) {
+		next := func(queue string) string {
+			id, _ := pb.ParseID(f.add(&pb.NewTask{Queue: queue}))
+			return (id + 1<<16).String()
+		}
+		f.equal("task that depends on itself", f.get(f.add(member("", f.a, next(f.a)))).State, "failed")
+		guess := next(f.b)
+		f.Of(f.b).Silent.Store(true) // a subscription would arrive after the task
+		x := f.add(member("", f.a, guess))
+		f.Of(f.b).Silent.Store(false)
+		f.equal("guessed id", f.add(member("", f.b, x)), guess)
+		time.Sleep(time.Minute)
+		f.equal("states", f.get(x).State+" "+f.get(guess).State, "failed failed")
+	})
+}
+
+func TestARepeatedFrameEnqueuesADependentTaskOnce(t *testing.T) {
+	withFlow(t, func(f *flow) {
+		request, err := member("", f.b, f.add(&pb.NewTask{Queue: f.a})).MarshalVT()
+		f.ok(request, err)
+		for range 2 {
+			answers := f.Frames(&holdfastpb.PackedFrame{
+				Client: []byte("0123456789abcdef"), Shard: f.Of(f.b).ID, Seq: 1, DeadlineMs: int64(servetest.Now()) + 5000,
+				Ops: servetest.Packed(&holdfastpb.Op{Type: pb.TypeID, Method: pb.FrameEnqueue, Request: request}),
+			})
+			f.mentions(answers, "waiting")
+		}
+		f.complete(f.take(f.a, 1)[0], "")
+		f.take(f.b, 1)
+	})
+}
+
+func TestFanOutAndFanInPassLargeResults(t *testing.T) {
+	withFlow(t, func(f *flow) {
+		const n = 70
+		large := strings.Repeat("x", 200_000)
+		tasks := []*pb.NewTask{member("join", f.c), member("split", f.a)}
+		for i := range n {
+			tasks = append(tasks, member(fmt.Sprint("part", i), f.b, "split"))
+			tasks[0].DependsOn = append(tasks[0].DependsOn, fmt.Sprint("part", i))
+		}
+		f.submit(tasks...)
+		f.complete(f.take(f.a, 1)[0], "")
+		for i, part := range f.take(f.b, n) {
+			f.take(f.c, 0)
+			f.complete(part, large[:len(large)>>i])
+		}
+		join := f.take(f.c, 1)[0]
+		f.equal("omitted", []bool{join.Dependencies[0].ResultOmitted, join.Dependencies[1].ResultOmitted}, "[false true]")
+		d, err := f.GetDependency(f.t.Context(), &pb.DependencyRequest{TaskId: join.TaskId, DependencyId: join.Dependencies[1].TaskId})
+		f.ok(d, err)
+		f.equal("bytes of the omitted result", bytes.Count(d.Result, []byte("x")), 100_000)
+	})
+}
+
+func TestFollowUpsAreEnqueuedOnceAndInOrder(t *testing.T) {
+	for _, fault := range []servetest.Fault{servetest.Refused, servetest.Lost, servetest.Answered} {
+		withFlow(t, func(f *flow) {
+			id := f.add(&pb.NewTask{Queue: f.a, UniqueKey: "k"})
+			followUps := []*pb.NewTask{{UniqueKey: "k", DependsOn: []string{id}}, {UniqueKey: "k"}}
+			for i := range 200 {
+				followUps = append(followUps, &pb.NewTask{Queue: f.b, Payload: fmt.Append(nil, i)})
+			}
+			task := f.take(f.a, 1)[0]
+			f.Of(f.b).FailNext(fault)
+			f.complete(task, "done", followUps...)
+			f.complete(task, "done", followUps...)
+			time.Sleep(time.Second)
+			f.equal("result", string(f.take(f.a, 1)[0].Dependencies[0].Result), "done")
+			for i, got := range f.take(f.b, 200) {
+				f.equal("payload", string(got.Payload), i)
+			}
+		})
+	}
+}
+
+func TestAShardWithoutALeaderDelaysNoMessageToOthers(t *testing.T) {
+	withFlow(t, func(f *flow) {
+		var followUps []*pb.NewTask
+		for i := 0; len(followUps) < 200; i++ {
+			if queue := fmt.Sprint("down", i); f.Of(queue) == f.Of(f.b) {
+				followUps = append(followUps, &pb.NewTask{Queue: queue})
+			}
+		}
+		f.add(&pb.NewTask{Queue: f.a})
+		f.Of(f.b).Silent.Store(true)
+		f.complete(f.take(f.a, 1)[0], "", append(followUps, &pb.NewTask{Queue: f.c})...)
+		f.equal("deliveries to the shard without a leader", f.Of(f.b).Done(outbox.OpDeliver), 0)
+		f.take(f.c, 1)
+	})
+}

@@ -1,0 +1,138 @@
+package sessions
+
+import (
+	"context"
+	"fmt"
+	"testing"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/fsm/types/sessions"
+	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
+	"github.com/holdfastdb/holdfast/rpc/security/seal"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+)
+
+// small is an in-memory cluster, with access to the service for sessions.
+type small struct {
+	*servetest.Cluster
+	pb.SessionsClient
+	sessions *service
+	t        testing.TB
+}
+
+// newSmall starts a cluster.
+func newSmall(t testing.TB, keys seal.AEAD) *small {
+	t.Helper()
+	c := &small{t: t}
+	own := Type
+	own.Open = func(env serve.Env) (_ *serve.Service, err error) {
+		if c.sessions, err = open(env); err != nil {
+			return nil, err
+		}
+		return c.sessions.withNotices(env, nil)
+	}
+	c.Cluster = servetest.New(t, keys, own)
+	c.SessionsClient = pb.NewSessionsClient(c.Conn)
+	return c
+}
+
+// users returns the names of n users, who are distributed over all shards.
+func users(n int) (list []string) {
+	for i := range n {
+		list = append(list, fmt.Sprintf("user-%d", i))
+	}
+	return list
+}
+
+// login creates a session. edit can change the request.
+func (c *small) login(user string, edit ...func(*pb.CreateSessionRequest)) *pb.SessionTokens {
+	c.t.Helper()
+	q := &pb.CreateSessionRequest{UserId: user}
+	for _, f := range edit {
+		f(q)
+	}
+	m, err := c.Create(context.Background(), q)
+	if err != nil {
+		c.t.Fatalf("login of %s: %v", user, err)
+	}
+	return m
+}
+
+// reason validates a token and returns the reason why it is not valid, or "".
+func (c *small) reason(token string, edit ...func(*pb.ValidateSessionRequest)) string {
+	c.t.Helper()
+	q := &pb.ValidateSessionRequest{Token: token}
+	for _, f := range edit {
+		f(q)
+	}
+	m, err := c.Validate(context.Background(), q)
+	if err != nil {
+		c.t.Fatalf("validate: %v", err)
+	}
+	if m.Valid != (m.Reason == "") {
+		c.t.Fatalf("got %v, want a reason only if the token is not valid", m)
+	}
+	return m.Reason
+}
+
+func (c *small) get(id string) *pb.Session {
+	c.t.Helper()
+	m, err := c.Get(context.Background(), &pb.GetSessionRequest{SessionId: id})
+	if err != nil {
+		c.t.Fatalf("get: %v", err)
+	}
+	return m
+}
+
+// clientID is the client id in frames.
+var clientID = []byte("0123456789abcdef")
+
+// Numbers of operations in frames. They are part of the protocol and must not change.
+const (
+	methodCreateSession  = 1
+	methodRefreshSession = 2
+	methodRotateSession  = 3
+	methodLogout         = 4
+	methodSetAttributes  = 6
+	methodSave           = 9
+	methodDrop           = 10
+	methodValidate       = 64
+	methodFindSaved      = 68
+	methodScanSaved      = 69
+)
+
+// frame sends a frame with one operation and waits for its result. It acknowledges all but the last 8 frames.
+func (c *small) frame(shard uint32, seq uint64, method uint32, q proto.Message, answer proto.Message) *pb.OpResult {
+	c.t.Helper()
+	body, err := proto.Marshal(q)
+	if err != nil {
+		c.t.Fatal(err)
+	}
+	f := &pb.PackedFrame{
+		Client: clientID, Shard: shard, Seq: seq, AckUpTo: seq - min(seq, 8), DeadlineMs: int64(servetest.Now()) + 10_000, Query: method >= serve.FirstQuery,
+		Ops: servetest.Packed(&pb.Op{Type: sessions.TypeID, Method: method, Request: body}),
+	}
+	answers := c.Frames(f)
+	if answers[0].Error != nil {
+		c.t.Fatalf("frame %d: %v", seq, answers[0].Error)
+	}
+	r := answers[0].Results[0]
+	if r.Code == 0 {
+		if err := proto.Unmarshal(r.Response, answer); err != nil {
+			c.t.Fatal(err)
+		}
+	}
+	return r
+}
+
+func keyOfText(t testing.TB, id string) sessions.Key {
+	t.Helper()
+	parsed, err := sessiontoken.ParseID(id)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return keyOf(parsed)
+}

@@ -1,0 +1,353 @@
+package sessions
+
+import (
+	"context"
+	"crypto/rand"
+	"crypto/sha256"
+	"encoding/binary"
+	"errors"
+	"math"
+	"net/netip"
+	"unicode/utf8"
+
+	vtstruct "github.com/planetscale/vtprotobuf/types/known/structpb"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/structpb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/sessions"
+	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// sessionCallBytes is the expected size of a query about a session. Larger ones only cost an allocation.
+const sessionCallBytes = 64
+
+func call(op uint8, q interface{ Append([]byte) []byte }) fsm.Call {
+	return fsm.Call{Type: sessions.TypeID, Op: op, Body: q.Append(make([]byte, 0, sessionCallBytes))}
+}
+
+func userKey(user string) sessions.UserKey { return sessions.NewUserKey(serve.SlotOf(user), user) }
+
+// keyOf returns the key for an id from a caller, who must not reach the nodes' own sessions.
+func keyOf(id sessiontoken.ID) sessions.Key {
+	k := sessions.DecodeKey(id[:])
+	if k.User == ownUser {
+		return absent(k)
+	}
+	return k
+}
+
+func idOf(k sessions.Key) (id sessiontoken.ID) {
+	copy(id[:], k.Append(nil))
+	return id
+}
+
+// secret returns a random secret for a token.
+func secret() (s sessiontoken.Secret) {
+	_, _ = rand.Read(s[:]) // never fails: crypto/rand stops the process instead
+	return s
+}
+
+// Limits for the data in a login.
+const (
+	maxUserBytes   = 512
+	maxDeviceBytes = 2 << 10
+	maxAttributes  = 16 << 10
+	maxNames       = 64
+)
+
+// planCreate validates a login and plans its command.
+func (s *service) planCreate(q *pb.CreateSessionRequest, w serve.Who) (serve.Step, error) {
+	kind := sessions.Web
+	if q.Type != "" {
+		if kind = kindNamed(q.Type); kind == 0 {
+			return serve.Step{}, errKindName(q.Type)
+		}
+	}
+	policy := s.policies.of(kind)
+	if err := checkUser(q.UserId); err != nil {
+		return serve.Step{}, err
+	}
+	c := sessions.CreateRequest{
+		User: userKey(q.UserId), Kind: kind, Sessions: policy.Sessions, Devices: policy.Devices,
+		Device: deviceHash(q.Device), Login: nameHash(q.Login), Evict: policy.OnLimit == onLimitEvict,
+	}
+	var err error
+	if c.Idle, err = timeoutMillis("idle_timeout", q.IdleTimeout, policy.Idle, true); err != nil {
+		return serve.Step{}, err
+	}
+	if c.Life, err = timeoutMillis("absolute_timeout", q.AbsoluteTimeout, policy.Absolute, false); err != nil {
+		return serve.Step{}, err
+	}
+	if q.OnLimit != "" {
+		if err := checkOnLimit(q.OnLimit); err != nil {
+			return serve.Step{}, serve.Invalidf("on_limit %v", err)
+		}
+		c.Evict = q.OnLimit == onLimitEvict
+	}
+	if q.MaxSessions != nil {
+		c.Sessions = *q.MaxSessions
+	}
+	if c.Sessions > sessions.MaxSessions {
+		return serve.Step{}, errMaxSessions
+	}
+	if q.MaxDevices != nil {
+		c.Devices = *q.MaxDevices
+	}
+	if c.Devices > 0 && c.Device == 0 {
+		return serve.Step{}, serve.Invalidf("the device is missing: it is required because users of %s sessions can have at most %d devices", policy.Type, c.Devices)
+	}
+	profile, err := profileOf(q, policy)
+	if err != nil {
+		return serve.Step{}, err
+	}
+	if c.Profile, err = s.seal(profile, c.User, profilePart); err != nil {
+		return serve.Step{}, err
+	}
+	if len(c.Profile) > sessions.MaxProfile {
+		return serve.Step{}, serve.Invalidf("the data about the user, the device and the login has %d bytes, at most %d are allowed", len(c.Profile), sessions.MaxProfile)
+	}
+	if len(q.Attributes.GetFields()) > 0 {
+		if err := checkAttributes(q.Attributes); err != nil {
+			return serve.Step{}, err
+		}
+		if c.Attributes, err = s.seal(q.Attributes, c.User, attributesPart); err != nil {
+			return serve.Step{}, err
+		}
+	}
+	t := tokens{cluster: s.cluster(), access: secret()}
+	c.Access = t.access.Hash()
+	if q.RememberMe {
+		if c.RefreshLife, err = timeoutMillis("refresh_timeout", q.RefreshTimeout, policy.Refresh, false); err != nil {
+			return serve.Step{}, err
+		}
+		t.refresh, t.family, t.both = secret(), familyOf(w), true
+		c.Refresh, c.Family = t.refresh.Hash(), t.family.Hash()
+	} else if q.RefreshTimeout != nil {
+		return serve.Step{}, serve.Invalidf("refresh_timeout is only for sessions with remember_me")
+	}
+	finish := func(r serve.Done, t tokens) (proto.Message, error) {
+		if err := r.Err(); err != nil {
+			return nil, err
+		}
+		var made sessions.CreateResult
+		if err := made.Decode(r.Body); err != nil {
+			return nil, err
+		}
+		m := t.message(made.Session, made.Until, made.RefreshUntil)
+		m.Evicted = made.Evicted
+		return m, nil
+	}
+	return serve.Step{
+		Slot: c.User.Slot(), Call: call(sessions.OpCreate, &c),
+		Finish: func(r serve.Done) (proto.Message, error) { return finish(r, t) },
+		Complete: func(ctx context.Context, r serve.Done) (proto.Message, error) {
+			var made sessions.CreateResult
+			if r.Code == fsm.OK {
+				if err := made.Decode(r.Body); err != nil {
+					return nil, err
+				}
+				if made.Session.User != c.User { // fingerprints can be forged
+					return nil, fsm.Errorf(fsm.Conflict, "the stored result is that of a different request")
+				}
+				if err := s.replace(ctx, made.Session, t.reissue(made.Session, r.At)); err != nil {
+					return nil, err
+				}
+			}
+			return finish(r, t)
+		},
+	}, nil
+}
+
+func checkUser(user string) error {
+	if user == "" {
+		return serve.Invalidf("user_id is missing")
+	}
+	return serve.CheckLongText("user_id", user, maxUserBytes)
+}
+
+// timeoutMillis converts a timeout to milliseconds, or returns the default if it is not set. If never is true, 0 is
+// allowed and means no timeout.
+func timeoutMillis(name string, seconds *float64, or fsm.Millis, never bool) (fsm.Millis, error) {
+	if seconds == nil {
+		return or, nil
+	}
+	if *seconds == 0 && never {
+		return 0, nil
+	}
+	ms := math.Round(*seconds * 1000)
+	if !(ms >= 1000 && ms <= float64(sessions.MaxLife)) {
+		return 0, serve.Invalidf("%s must be 1 to %d seconds", name, sessions.MaxLife/1000)
+	}
+	return fsm.Millis(ms), nil
+}
+
+// profileOf returns the data about the user, device and login that is stored encrypted.
+func profileOf(q *pb.CreateSessionRequest, policy *policy) (*pb.SessionProfile, error) {
+	if err := checkDevice(q.Device); err != nil {
+		return nil, err
+	}
+	device, err := encoded(q.Device)
+	if err != nil {
+		return nil, err
+	}
+	p := &pb.SessionProfile{
+		UserId: q.UserId, Device: device, DeviceHash: deviceHash(q.Device), Ip: q.Ip, IpBinding: q.IpBinding, DeviceBinding: q.DeviceBinding,
+		Login: q.Login, Service: q.Service, Impersonator: q.Impersonator,
+	}
+	for _, f := range [...]struct{ name, value string }{
+		{"login", q.Login}, {"service", q.Service}, {"impersonator", q.Impersonator},
+	} {
+		if err := serve.CheckText(f.name, f.value); err != nil {
+			return nil, err
+		}
+	}
+	if q.Ip != "" {
+		if _, err := parseIP(q.Ip); err != nil {
+			return nil, err
+		}
+	}
+	if p.IpBinding == "" {
+		p.IpBinding = policy.IPBinding
+	}
+	if err := checkBinding(p.IpBinding); err != nil {
+		return nil, serve.Invalidf("ip_binding %v", err)
+	}
+	switch {
+	case p.IpBinding != bindingOff && q.Ip == "":
+		return nil, serve.Invalidf("ip_binding %s needs the ip", p.IpBinding)
+	case q.DeviceBinding && p.DeviceHash == 0:
+		return nil, serve.Invalidf("device_binding needs the device")
+	}
+	return p, nil
+}
+
+// encoded returns the encoding of a device, or nil if it has no fields.
+func encoded(d *structpb.Struct) ([]byte, error) {
+	if len(d.GetFields()) == 0 {
+		return nil, nil
+	}
+	b, err := (*vtstruct.Struct)(d).MarshalVT()
+	if err != nil {
+		return nil, serve.Invalidf("device: %v", err)
+	}
+	return b, nil
+}
+
+func checkDevice(d *structpb.Struct) error {
+	if size := proto.Size(d); size > maxDeviceBytes {
+		return serve.Invalidf("device has %d bytes, at most %d are allowed", size, maxDeviceBytes)
+	}
+	for _, name := range deviceNames {
+		switch d.GetFields()[name].GetKind().(type) {
+		case nil, *structpb.Value_StringValue, *structpb.Value_NullValue:
+		default:
+			return serve.Invalidf("device: %s must be a string", name)
+		}
+	}
+	return checkStruct("device", d)
+}
+
+// deviceNames lists the fields that identify a device. The first one that is set counts.
+var deviceNames = [...]string{"fingerprint", "id"}
+
+func parseIP(text string) (netip.Addr, error) {
+	a, err := netip.ParseAddr(text)
+	if err != nil || a.Zone() != "" {
+		return a, serve.Invalidf("ip %q is not an IP address", text[:min(len(text), 64)])
+	}
+	return a.Unmap(), nil
+}
+
+func checkAttributes(a *structpb.Struct) error {
+	switch {
+	case len(a.Fields) > maxNames:
+		return serve.Invalidf("there are %d attributes, at most %d are allowed", len(a.Fields), maxNames)
+	case proto.Size(a) > maxAttributes:
+		return serve.Invalidf("the attributes have %d bytes, at most %d are allowed", proto.Size(a), maxAttributes)
+	}
+	return checkStruct("attributes", a)
+}
+
+// maxDepth is the maximum depth of nested values.
+const maxDepth = 16
+
+var errNotUTF8 = errors.New("is not UTF-8")
+
+// checkStruct returns an error if a value could be stored but not be returned as JSON: NaN, a value without a type, or
+// text that is not UTF-8.
+func checkStruct(name string, s *structpb.Struct) error {
+	for field, v := range s.GetFields() {
+		err := checkValue(v, maxDepth)
+		if !utf8.ValidString(field) {
+			err = errNotUTF8
+		}
+		if err != nil {
+			return serve.Invalidf("%s: %q %v", name, field[:min(len(field), 64)], err)
+		}
+	}
+	return nil
+}
+
+func checkValue(v *structpb.Value, depth int) error {
+	if depth == 0 {
+		return errors.New("is nested too deeply")
+	}
+	switch v := v.GetKind().(type) {
+	case nil:
+		return errors.New("has no value")
+	case *structpb.Value_NumberValue:
+		if math.IsNaN(v.NumberValue) || math.IsInf(v.NumberValue, 0) {
+			return errors.New("is not a number")
+		}
+	case *structpb.Value_StringValue:
+		if !utf8.ValidString(v.StringValue) {
+			return errNotUTF8
+		}
+	case *structpb.Value_ListValue:
+		for _, one := range v.ListValue.GetValues() {
+			if err := checkValue(one, depth-1); err != nil {
+				return err
+			}
+		}
+	case *structpb.Value_StructValue:
+		for name, one := range v.StructValue.GetFields() {
+			if !utf8.ValidString(name) {
+				return errNotUTF8
+			}
+			if err := checkValue(one, depth-1); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// deviceHash returns a hash that identifies a device: of its fingerprint, or else its id, or else all fields. It is 0
+// if there is no device.
+func deviceHash(d *structpb.Struct) uint64 {
+	if len(d.GetFields()) == 0 {
+		return 0
+	}
+	for _, name := range deviceNames {
+		if text := d.Fields[name].GetStringValue(); text != "" {
+			return nameHash(text)
+		}
+	}
+	text, err := proto.MarshalOptions{Deterministic: true}.Marshal(d)
+	if err != nil {
+		return 0
+	}
+	return nameHash(string(text))
+}
+
+// nameHash returns a hash of a text, which shards can compare without knowing the text. It is 0 for an empty text.
+func nameHash(text string) uint64 {
+	if text == "" {
+		return 0
+	}
+	sum := sha256.Sum256([]byte(text))
+	return max(binary.BigEndian.Uint64(sum[:]), 1)
+}

@@ -1,0 +1,229 @@
+package sessions
+
+import (
+	"context"
+	"fmt"
+	"sync"
+
+	"google.golang.org/grpc"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/sessions"
+	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/tenant"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// maxEvents is the maximum number of events that wait for a follower. If it is exceeded, the stream ends and the
+// follower must start again.
+const maxEvents = 16 << 10
+
+// Follow implements the service. It sends the events that the shard's leader applies, in order. With pings, the
+// follower can check that it is up to date: the answer to a ping comes after the events of all changes that were
+// acknowledged before the ping was sent.
+func (s *service) Follow(st grpc.BidiStreamingServer[pb.FollowRequest, pb.FollowResponse]) error {
+	first, err := st.Recv()
+	if err != nil {
+		return err
+	}
+	replica, here := s.node.Replica(first.Shard)
+	if !here || !replica.IsLeader() {
+		return fsm.ErrNotLeader
+	}
+	ctx, cancel := context.WithCancel(st.Context())
+	defer cancel()
+	f := &follower{wake: make(chan struct{}, 1), pings: make(chan uint64, 1)}
+	if own := tenant.From(ctx, access.Read, access.Sessions); !own.All() {
+		f.userID, f.sees = s.userID, own.Has
+	} else if first.WithUserIds {
+		f.userID = s.userID
+	}
+	stop := replica.Watch(f.applied)
+	defer stop()
+	if !first.WithUserIds {
+		defer s.caches.add(first.Shard, f)()
+	}
+	confirm, err := s.confirmer(ctx, replica, first)
+	if err != nil {
+		return err
+	}
+	f.pings <- first.Ping
+	ended := make(chan struct{})
+	s.streams.Go(func() { // Recv ends at the latest when this function returns
+		defer close(ended)
+		for {
+			q, err := st.Recv()
+			if err != nil {
+				return
+			}
+			select {
+			case f.pings <- q.Ping:
+			case <-ctx.Done():
+				return
+			}
+		}
+	})
+	for {
+		select {
+		case <-s.closing:
+			return fsm.ErrClosed
+		case <-ended:
+			return nil
+		case <-ctx.Done():
+			return nil
+		case <-f.wake:
+			if err := f.send(st, 0); err != nil {
+				return err
+			}
+		case ping := <-f.pings:
+			err := confirm()
+			if err == nil {
+				err = f.send(st, ping)
+			}
+			if err != nil {
+				return err
+			}
+		}
+	}
+}
+
+var errSplit = fmt.Errorf("%w: the shard has split: fetch the cluster map and follow both parts", fsm.ErrClosed)
+
+// confirmer returns a function that waits until the replica has reported the events of all acknowledged changes. The
+// function fails once the shard's slots or its term have changed.
+func (s *service) confirmer(ctx context.Context, replica serve.Replica, q *pb.FollowRequest) (func() error, error) {
+	_, term, _ := s.node.Leader(q.Shard)
+	half := replica.Applied().Half
+	if known, ok := serve.SlotsOf(s.node, q.Shard); !ok || !half.Slots().Covers(known) { // uncacheMoved relies on the topology
+		ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
+		defer cancel()
+		if err := s.node.CatchUp(ctx, q.Shard); err != nil {
+			return nil, err
+		}
+	}
+	if q.EndSlot > uint32(half.Slots().Last)+1 {
+		return nil, errSplit
+	}
+	return func() error {
+		ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
+		defer cancel()
+		_, applied, err := replica.Query(ctx, []fsm.Call{call(sessions.OpCounts, &sessions.CountsRequest{})})
+		switch _, now, _ := s.node.Leader(q.Shard); {
+		case err != nil:
+			return err
+		case applied.Half != half:
+			return errSplit
+		case now != term:
+			return errBehind
+		}
+		return nil
+	}, nil
+}
+
+// follower has the events that are not sent yet.
+type follower struct {
+	mu     sync.Mutex
+	events []shardEvent
+	behind bool
+	wake   chan struct{}
+	pings  chan uint64
+	userID func(sessions.Event) string // nil if the follower needs no user ids
+	sees   func(user string) bool      // nil if it may see all users
+}
+
+// userID returns the user of an event, or "" if this node cannot decrypt the profile.
+func (s *service) userID(e sessions.Event) string {
+	var profile pb.SessionProfile
+	if s.openAs([]byte(e.Profile), e.Session.User, profilePart, &profile) != nil {
+		return ""
+	}
+	return profile.UserId
+}
+
+// shardEvent is an event from the shard.
+type shardEvent struct {
+	body  []byte
+	index uint64
+	at    fsm.Time
+}
+
+var errBehind = fmt.Errorf("%w: some events were missed: follow again", fsm.ErrClosed)
+
+// applied is the callback for Replica.Watch. A call without events means that some were missed.
+func (f *follower) applied(index uint64, at fsm.Time, events []fsm.Event) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	for _, e := range events {
+		if plant.On(plant.MissEnds) && e.Body[0] == byte(sessions.EventEnded) {
+			continue
+		}
+		if plant.On(plant.MissBegins) && e.Body[0] == byte(sessions.EventCreated) && index%8 == 0 {
+			continue
+		}
+		if e.Type == sessions.TypeID && len(f.events) <= maxEvents {
+			f.events = append(f.events, shardEvent{e.Body, index, at})
+		}
+	}
+	f.behind = f.behind || len(events) == 0 || len(f.events) > maxEvents
+	select {
+	case f.wake <- struct{}{}:
+	default:
+	}
+}
+
+var eventNames = [...]string{
+	sessions.EventCreated: "created", sessions.EventEnded: "ended", sessions.EventChanged: "changed", sessions.EventMarked: "suspicious",
+}
+
+var signNames = [...]string{
+	sessions.NetworkChanged: "network_changed", sessions.DeviceChanged: "device_changed", sessions.Burst: "validation_burst",
+	sessions.TwoNetworks: "two_networks",
+}
+
+// message returns nil for the nodes' own sessions.
+func (f *follower) message(body []byte, index uint64, at fsm.Time) (*pb.SessionEvent, error) {
+	e, err := sessions.DecodeEvent(body)
+	if err != nil || e.Session.User == ownUser {
+		return nil, err
+	}
+	m := &pb.SessionEvent{SessionId: idOf(e.Session).String(), Event: eventNames[e.Kind], Index: index, At: serve.Timestamp(at)}
+	if f.userID != nil {
+		m.UserId = f.userID(e)
+	}
+	switch e.Kind {
+	case sessions.EventEnded:
+		m.Reason = e.Reason.String()
+	case sessions.EventMarked:
+		m.Reason = signNames[e.Mark]
+	}
+	return m, nil
+}
+
+// send sends the waiting events, and the answer to a ping if pong is not 0.
+func (f *follower) send(st grpc.BidiStreamingServer[pb.FollowRequest, pb.FollowResponse], pong uint64) error {
+	f.mu.Lock()
+	events, behind := f.events, f.behind
+	f.events = nil
+	f.mu.Unlock()
+	if behind {
+		return errBehind
+	}
+	m := &pb.FollowResponse{Events: make([]*pb.SessionEvent, 0, len(events)), Pong: pong}
+	for _, e := range events {
+		switch event, err := f.message(e.body, e.index, e.at); {
+		case err != nil:
+			return err
+		case event == nil:
+		case f.sees == nil || f.sees(event.UserId):
+			m.Events = append(m.Events, event)
+		case event.UserId == "": // it may be about a session that the follower has cached
+			return errBehind
+		}
+	}
+	if len(m.Events) == 0 && pong == 0 {
+		return nil
+	}
+	return st.Send(m)
+}

@@ -1,0 +1,41 @@
+package sessions
+
+import (
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	noticepb "github.com/holdfastdb/holdfast/api/pb/sessions"
+	"github.com/holdfastdb/holdfast/fsm/types/sessions"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
+	"github.com/holdfastdb/holdfast/rpc/types/sessions/notices"
+)
+
+// withNotices returns the operations of sessions and of logout notices. dial is nil except in tests.
+func (s *service) withNotices(env serve.Env, dial webhook.Dialer) (*serve.Service, error) {
+	own := s.service()
+	n, err := notices.Open(env, s.describeNotice, dial)
+	if err != nil {
+		own.Close()
+		return nil, err
+	}
+	both := *own
+	both.Ops, both.Metrics = append(both.Ops, n.Ops...), append(both.Metrics, n.Metrics...)
+	both.Close = func() {
+		n.Close()
+		own.Close()
+	}
+	return &both, nil
+}
+
+// describeNotice decrypts a notice. It returns the zero value for the nodes' own sessions.
+func (s *service) describeNotice(n *noticepb.Notice) (notices.Ended, error) {
+	k := sessions.DecodeKey(n.Session)
+	if k.User == ownUser {
+		return notices.Ended{}, nil
+	}
+	var p pb.SessionProfile
+	err := s.openAs(n.SealedProfile, k.User, profilePart, &p)
+	return notices.Ended{
+		SessionID: idOf(k).String(), UserID: p.UserId, Type: kinds[n.Kind].name, Reason: sessions.Reason(n.Reason).String(),
+		Login: p.Login, Service: p.Service,
+	}, err
+}

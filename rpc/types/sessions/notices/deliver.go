@@ -1,0 +1,234 @@
+package notices
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/fsm/types/sessions"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+const (
+	// checkEvery is how often a node looks for changes of leaders and settings.
+	checkEvery = time.Second
+	// Pauses between retries double from minPause to maxPause.
+	minPause = time.Second
+	maxPause = time.Minute
+	// parallel is the maximum number of requests under way for one queue.
+	parallel = 8
+)
+
+// signal wakes a goroutine. It has a capacity of 1.
+type signal chan struct{}
+
+func (s signal) notify() {
+	select {
+	case s <- struct{}{}:
+	default:
+	}
+}
+
+// supervise runs lead for the shards that this node leads, and restarts it when the term or the settings change.
+func (s *service) supervise(ctx context.Context) {
+	s.awaitSettings(ctx)
+	type run struct {
+		term, version uint64
+		stop          context.CancelFunc
+	}
+	runs := make(map[uint32]run)
+	var running sync.WaitGroup
+	defer running.Wait()
+	for serve.Sleep(ctx, checkEvery) == nil {
+		all := s.current()
+		for _, shard := range s.shards() {
+			_, term, _ := s.Node.Leader(shard)
+			replica, here := s.Node.Replica(shard)
+			leads := here && replica.IsLeader()
+			if r, ok := runs[shard]; ok {
+				if leads && r.term == term && r.version == all.GetVersion() {
+					continue
+				}
+				r.stop()
+				delete(runs, shard)
+			}
+			if leads && all != nil {
+				leading, stop := context.WithCancel(ctx)
+				runs[shard] = run{term, all.Version, stop}
+				running.Go(func() { s.lead(leading, shard, replica, all) })
+			}
+		}
+	}
+}
+
+// awaitSettings waits until the catalog has settings, so that a cluster that never had a receiver does not poll. It
+// reads the catalog itself, because s.settings may learn of a change later.
+func (s *service) awaitSettings(ctx context.Context) {
+	changed := make(signal, 1)
+	defer s.Node.WatchCatalog(changed.notify)()
+	for {
+		view := s.Node.CatalogView()
+		revision, err := catalog.SettingsRevision(catalog.View(view), settingsKind)
+		_ = view.Close()
+		if err != nil || revision != 0 {
+			return
+		}
+		select {
+		case <-changed:
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+// lead delivers the notices of a shard until ctx ends.
+func (s *service) lead(ctx context.Context, shard uint32, replica serve.Replica, all *pb.NoticeSettings) {
+	for s.subscribe(ctx, shard, all) != nil {
+		if serve.Sleep(ctx, minPause) != nil {
+			return
+		}
+	}
+	if serve.AwaitDeliveries(ctx, s.Node, sessions.TypeID) != nil {
+		return
+	}
+	var running sync.WaitGroup
+	for _, r := range all.Receivers {
+		c := &courier{service: s, shard: shard, version: all.Version, to: r, failed: make(signal, 1)}
+		if c.send = s.webhookSender(r); r.Receiver.Protocol == protocolOIDC {
+			c.send = s.tokenSender(r.Receiver, all.SealedKey)
+		}
+		running.Go(func() { c.deliverFresh(ctx, replica) })
+		running.Go(func() { c.deliverRetries(ctx) })
+	}
+	running.Wait()
+}
+
+// sender sends a notice in the protocol of its receiver.
+type sender func(ctx context.Context, id string, at time.Time, e Ended) error
+
+func (s *service) webhookSender(r *pb.StoredReceiver) sender {
+	return func(ctx context.Context, id string, at time.Time, e Ended) error {
+		key, err := s.Seal.Open(r.SealedSecret, secretPlace(r.Receiver.Name))
+		if err != nil {
+			return fmt.Errorf("read the secret: %w", err)
+		}
+		body, err := json.Marshal(map[string]any{"type": "session.ended", "timestamp": at, "data": e})
+		if err != nil {
+			return err
+		}
+		return s.client.Send(ctx, r.Receiver.Url, key, id, body)
+	}
+}
+
+// courier delivers the notices of one outbox.
+type courier struct {
+	*service
+	shard   uint32
+	version uint64 // of the settings
+	to      *pb.StoredReceiver
+	send    sender
+	failed  signal // there is something to retry
+}
+
+// deliverFresh makes the first attempt for each notice.
+func (c *courier) deliverFresh(ctx context.Context, replica serve.Replica) {
+	ended := make(signal, 1)
+	defer replica.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
+		if len(events) == 0 || slices.ContainsFunc(events, sessions.IsEnd) {
+			ended.notify()
+		}
+	})()
+	for ctx.Err() == nil {
+		switch a, err := c.attempt(ctx, false); {
+		case err != nil:
+			wait(ctx, nil, minPause)
+		case len(a.Outcomes) == 0:
+			wait(ctx, ended, maxPause)
+		case a.Error != "":
+			c.failed.notify()
+		}
+	}
+}
+
+// deliverRetries repeats failed notices. It slows down while none of them succeeds.
+func (c *courier) deliverRetries(ctx context.Context) {
+	for pause := minPause; serve.Sleep(ctx, pause) == nil; {
+		switch a, err := c.attempt(ctx, true); {
+		case err != nil:
+			pause = max(pause, minPause)
+		case len(a.Outcomes) == 0:
+			wait(ctx, c.failed, maxPause) // failures of a former leader are not signaled
+			pause = minPause
+		case a.Error == "" || slices.Contains(a.Outcomes, pb.Attempts_DELIVERED):
+			pause = 0
+		default:
+			if pause < maxPause && 2*pause >= maxPause { // once for each outage
+				c.Log.Warn("cannot deliver logout notices; see holdfast session receiver list", "receiver", c.to.Receiver.Name, "shard", c.shard)
+			}
+			pause = min(max(2*pause, minPause), maxPause)
+		}
+	}
+}
+
+func wait(ctx context.Context, wake signal, most time.Duration) {
+	select {
+	case <-wake:
+	case <-time.After(most):
+	case <-ctx.Done():
+	}
+}
+
+var errOutdated = errors.New("the receivers have changed")
+
+// attempt sends the first notices of a queue and records the outcomes in the shard. If that fails, they stay queued.
+func (c *courier) attempt(ctx context.Context, retries bool) (*pb.Attempts, error) {
+	a := &pb.Attempts{Queue: &pb.QueueName{Receiver: c.to.Id, Retries: retries}}
+	batch := &pb.NoticeBatch{}
+	if err := c.call(ctx, c.shard, sessions.OpNotices, a.Queue, batch); err != nil || len(batch.Notices) == 0 {
+		return a, err
+	}
+	if c.current().GetVersion() != c.version {
+		return nil, errOutdated
+	}
+	a.First, a.Outcomes = batch.First, make([]pb.Attempts_Outcome, len(batch.Notices))
+	var requests errgroup.Group
+	requests.SetLimit(parallel)
+	for i, n := range batch.Notices {
+		requests.Go(func() (err error) {
+			a.Outcomes[i], err = c.deliver(ctx, n)
+			return err
+		})
+	}
+	if err := requests.Wait(); err != nil {
+		a.Error = strings.ToValidUTF8(fmt.Sprintf("%.200s", err), "?")
+	}
+	if err := ctx.Err(); err != nil {
+		return nil, err // not the receiver's failure
+	}
+	return a, c.call(ctx, c.shard, sessions.OpAttempts, a, &pb.None{})
+}
+
+func (c *courier) deliver(ctx context.Context, n *pb.Notice) (pb.Attempts_Outcome, error) {
+	e, err := c.describe(n)
+	if err != nil {
+		return pb.Attempts_FAILED, fmt.Errorf("read the session: %w", err)
+	}
+	if only := c.to.Receiver.Service; e.SessionID == "" || only != "" && only != e.Service { // shards cannot read the service
+		return pb.Attempts_FILTERED, nil
+	}
+	// A session ends only once, so its id identifies the notice.
+	if err := c.send(ctx, "end_"+e.SessionID, time.UnixMilli(n.AtMs).UTC(), e); err != nil {
+		return pb.Attempts_FAILED, err
+	}
+	return pb.Attempts_DELIVERED, nil
+}

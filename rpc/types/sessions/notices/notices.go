@@ -1,0 +1,139 @@
+// Package notices tells other services that sessions have ended, by webhooks or OpenID Connect Back-Channel Logout.
+//
+// The catalog has the receivers, in one record with a version. Each shard has a copy of their list, and an outbox for
+// each of them (fsm/types/sessions/outbox.go). The shard's leader keeps that copy up to date and delivers the notices.
+package notices
+
+import (
+	"context"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/sessions"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
+)
+
+// ServiceName is the name of the gRPC service.
+const ServiceName = "holdfast.sessions.v1.LogoutNotices"
+
+// REST registers the service's REST handlers.
+var REST = serve.REST(pb.RegisterLogoutNoticesHandlerClient, pb.NewLogoutNoticesClient)
+
+// The kind and name of the record in the catalog. They are stored and must not change.
+const (
+	settingsKind = "list of logout receivers"
+	settingsName = "all"
+)
+
+// Ended describes a session that has ended. It is the field data of a webhook.
+type Ended struct {
+	SessionID string `json:"session_id"`
+	UserID    string `json:"user_id"`
+	Type      string `json:"type"`
+	Reason    string `json:"reason"`
+	Login     string `json:"login"`
+	Service   string `json:"service"`
+}
+
+// service implements holdfast.sessions.v1.LogoutNotices.
+type service struct {
+	serve.Env
+	settings *serve.Settings[pb.NoticeSettings, *pb.NoticeSettings]
+	client   *webhook.Client
+	describe func(*pb.Notice) (Ended, error)
+}
+
+// Open starts to deliver notices, and returns the operations. describe decrypts a notice. dial is nil except in tests.
+func Open(env serve.Env, describe func(*pb.Notice) (Ended, error), dial webhook.Dialer) (*serve.Service, error) {
+	settings, err := serve.OpenSettings[pb.NoticeSettings](env, settingsKind)
+	if err != nil {
+		return nil, err
+	}
+	s := &service{Env: env, settings: settings, client: webhook.NewClient(dial), describe: describe}
+	ctx, stop := context.WithCancel(context.Background())
+	var running sync.WaitGroup
+	running.Go(func() { s.supervise(ctx) })
+	return &serve.Service{
+		Ops: []serve.Op{
+			serve.Handled("PutReceiver", 0, serve.Admin, s.PutReceiver).Since(2),
+			serve.Handled("ListReceivers", 0, serve.Admin, s.ListReceivers),
+			serve.Handled("DeleteReceiver", 0, serve.Admin, s.DeleteReceiver).Since(2),
+			serve.Handled("SetLogoutKey", 0, serve.Admin, s.SetLogoutKey).Since(2),
+			serve.HTTP("GET /.well-known/jwks.json", serve.Read, s.serveKeys).Public(),
+		},
+		Metrics: []prometheus.Collector{newCollector(s)},
+		Close: func() {
+			stop()
+			running.Wait()
+			s.client.Close()
+			settings.Close()
+		},
+	}, nil
+}
+
+// current returns this node's copy of the settings, or nil. The caller must not change it.
+func (s *service) current() *pb.NoticeSettings {
+	stored, _ := s.settings.Get(settingsName)
+	return stored.Value
+}
+
+// change stores the next version of the settings. After a concurrent change, it calls edit again.
+func (s *service) change(ctx context.Context, edit func(*pb.NoticeSettings) error) (*pb.NoticeSettings, error) {
+	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
+	defer cancel()
+	for {
+		next := &pb.NoticeSettings{}
+		stored, found := s.settings.Get(settingsName)
+		if found {
+			next = proto.CloneOf(stored.Value)
+		}
+		next.Version++
+		if err := edit(next); err != nil {
+			return nil, err
+		}
+		_, err := s.settings.Put(ctx, settingsName, next, stored.Revision)
+		if serve.CodeOf(err) != fsm.Conflict || serve.Sleep(ctx, 20*time.Millisecond) != nil {
+			return next, err
+		}
+	}
+}
+
+// call runs a command or query in a shard.
+func (s *service) call(ctx context.Context, shard uint32, op uint8, q, answer proto.Message) error {
+	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
+	defer cancel()
+	body, err := proto.Marshal(q)
+	if err != nil {
+		return err
+	}
+	calls := []fsm.Call{{Type: sessions.TypeID, Op: op, Body: body}}
+	var out fsm.FrameOutcome
+	if op >= serve.FirstQuery {
+		out.Results, _, err = s.Node.Query(ctx, shard, calls)
+	} else {
+		out, err = s.Node.Do(ctx, shard, calls)
+	}
+	if err != nil {
+		return err
+	}
+	if body, err = serve.Only(out); err != nil {
+		return err
+	}
+	return proto.Unmarshal(body, answer)
+}
+
+// shards returns the ids of all shards.
+func (s *service) shards() (ids []uint32) {
+	if t := s.Node.Topology(); t != nil {
+		for i := range t.Shards {
+			ids = append(ids, t.Shards[i].ID)
+		}
+	}
+	return ids
+}

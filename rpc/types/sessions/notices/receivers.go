@@ -1,0 +1,180 @@
+package notices
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/sessions"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
+)
+
+const (
+	protocolWebhook = "webhook"
+	protocolOIDC    = "oidc"
+
+	maxReceivers   = 32
+	defaultBacklog = 100_000
+	maxBacklog     = 10_000_000
+)
+
+var receiverName = regexp.MustCompile(`^[A-Za-z0-9_-]{1,64}$`)
+
+// secretPlace is the place of a receiver's secret for package seal. It must not change.
+func secretPlace(name string) []byte { return []byte("logout receiver " + name) }
+
+// PutReceiver implements the service.
+func (s *service) PutReceiver(ctx context.Context, q *pb.PutReceiverRequest) (*pb.PutReceiverResponse, error) {
+	r := &pb.Receiver{
+		Name: q.Name, Url: q.Url, Protocol: cmp.Or(q.Protocol, protocolWebhook), Reasons: slices.Compact(slices.Sorted(slices.Values(q.Reasons))),
+		Service: q.Service, Issuer: q.Issuer, Audience: q.Audience, MaxBacklog: cmp.Or(q.MaxBacklog, defaultBacklog),
+	}
+	if err := checkReceiver(r, q.Secret); err != nil {
+		return nil, err
+	}
+	if len(s.shards()) == 0 {
+		return nil, serve.ErrNoTopology
+	}
+	answer := &pb.PutReceiverResponse{Name: q.Name}
+	stored, err := s.change(ctx, func(all *pb.NoticeSettings) (err error) {
+		i, found := find(all, q.Name)
+		if !found {
+			if len(all.Receivers) >= maxReceivers {
+				return fsm.Errorf(fsm.Exhausted, "cannot add a receiver: the maximum is %d; delete one first", maxReceivers)
+			}
+			all.Receivers = slices.Insert(all.Receivers, i, &pb.StoredReceiver{Id: all.Version})
+		}
+		all.Receivers[i].Receiver = r
+		if r.Protocol == protocolWebhook {
+			answer.Secret, err = s.setSecret(all.Receivers[i], q.Secret)
+			return err
+		}
+		all.Receivers[i].SealedSecret = nil
+		return s.ensureKey(all)
+	})
+	if err != nil {
+		return nil, err
+	}
+	answer.MissingShards = s.subscribeAll(ctx, stored)
+	if answer.MissingShards > 0 && answer.Secret == "" { // an error would lose a generated secret
+		return nil, fmt.Errorf("%w: the receiver is stored, but not all shards have confirmed it: repeat the request", fsm.ErrOutcomeUnknown)
+	}
+	return answer, nil
+}
+
+// subscribeAll gives all shards the list of receivers, and returns how many did not confirm it.
+func (s *service) subscribeAll(ctx context.Context, all *pb.NoticeSettings) uint32 {
+	most := serve.RequestTimeout
+	if end, ok := ctx.Deadline(); ok {
+		most = time.Until(end) / 2 // so that the caller gets the response before its deadline
+	}
+	ctx, cancel := context.WithTimeout(ctx, most)
+	defer cancel()
+	var missing atomic.Uint32
+	err := serve.AllShards(ctx, s.Node, func(ctx context.Context, shard uint32) error {
+		err := s.subscribe(ctx, shard, all)
+		if err != nil {
+			missing.Add(1)
+		}
+		return err
+	})
+	if err != nil { // even if all known shards have confirmed, one may have split before
+		missing.CompareAndSwap(0, 1)
+	}
+	return missing.Load()
+}
+
+// setSecret stores the given secret. If there is neither a given nor a stored one, it generates one.
+func (s *service) setSecret(r *pb.StoredReceiver, given string) (generated string, err error) {
+	if given == "" {
+		if len(r.SealedSecret) > 0 {
+			return "", nil
+		}
+		generated = webhook.NewSecret()
+	}
+	key, err := webhook.ParseSecret(cmp.Or(given, generated))
+	if err != nil {
+		return "", serve.Invalidf("%v", err)
+	}
+	r.SealedSecret, err = s.Seal.Seal(key, secretPlace(r.Receiver.Name))
+	return generated, err
+}
+
+func checkReceiver(r *pb.Receiver, secret string) error {
+	switch oidc := r.Protocol == protocolOIDC; {
+	case !receiverName.MatchString(r.Name):
+		return serve.Invalidf("name %.64q: use 1 to 64 letters, digits, _ and -", r.Name)
+	case !oidc && r.Protocol != protocolWebhook:
+		return serve.Invalidf("protocol %.64q: use webhook or oidc", r.Protocol)
+	case oidc && (r.Issuer == "" || r.Audience == ""):
+		return serve.Invalidf("the protocol oidc needs issuer and audience, as in the receiver's ID tokens")
+	case oidc && secret != "":
+		return serve.Invalidf("secret is only for the protocol webhook")
+	case !oidc && (r.Issuer != "" || r.Audience != ""):
+		return serve.Invalidf("issuer and audience are only for the protocol oidc")
+	case r.MaxBacklog > maxBacklog:
+		return serve.Invalidf("max_backlog is %d, the maximum is %d", r.MaxBacklog, maxBacklog)
+	}
+	if err := webhook.CheckURL(r.Url); err != nil {
+		return serve.Invalidf("%v", err)
+	}
+	_, err := reasonBits(r.Reasons)
+	return cmp.Or(err, serve.CheckText("service", r.Service), serve.CheckText("issuer", r.Issuer), serve.CheckText("audience", r.Audience))
+}
+
+// reasonBits converts the names of reasons to pb.Subscription.Reasons.
+func reasonBits(names []string) (bits uint32, err error) {
+	if len(names) == 0 {
+		return ^uint32(0), nil
+	}
+	var known []string
+	for r := sessions.LoggedOut; r <= sessions.Erased; r++ {
+		known = append(known, r.String())
+	}
+	for _, name := range names {
+		i := slices.Index(known, name)
+		if i < 0 {
+			return 0, serve.Invalidf("reason %.64q: use %s", name, strings.Join(known, ", "))
+		}
+		bits |= 1 << (int(sessions.LoggedOut) + i)
+	}
+	return bits, nil
+}
+
+func find(all *pb.NoticeSettings, name string) (int, bool) {
+	return slices.BinarySearchFunc(all.Receivers, name, func(r *pb.StoredReceiver, name string) int { return strings.Compare(r.Receiver.Name, name) })
+}
+
+// DeleteReceiver implements the service. The leaders of the shards close its outboxes when they see the change.
+func (s *service) DeleteReceiver(ctx context.Context, q *pb.DeleteReceiverRequest) (*pb.DeleteReceiverResponse, error) {
+	_, err := s.change(ctx, func(all *pb.NoticeSettings) error {
+		i, found := find(all, q.Name)
+		if !found {
+			return fsm.Errorf(fsm.NotFound, "no receiver %.64q", q.Name)
+		}
+		all.Receivers = slices.Delete(all.Receivers, i, i+1)
+		return nil
+	})
+	return &pb.DeleteReceiverResponse{}, err
+}
+
+// subscribe gives a shard the list of receivers.
+func (s *service) subscribe(ctx context.Context, shard uint32, all *pb.NoticeSettings) error {
+	q := &pb.Subscriptions{Version: all.Version}
+	for _, r := range all.Receivers {
+		reasons, err := reasonBits(r.Receiver.Reasons)
+		if err != nil {
+			return err
+		}
+		q.List = append(q.List, &pb.Subscription{Receiver: r.Id, Reasons: reasons, MaxBacklog: r.Receiver.MaxBacklog})
+	}
+	return s.call(ctx, shard, sessions.OpSubscribe, q, &pb.None{})
+}

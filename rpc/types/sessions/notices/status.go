@@ -1,0 +1,119 @@
+package notices
+
+import (
+	"context"
+	"strconv"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/sessions"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// statusTimeout is the maximum time to wait for the status of a shard.
+const statusTimeout = 2 * time.Second
+
+// eachOutbox calls f, one call at a time, with the outbox of receivers[i] in each of the shards that answers.
+func (s *service) eachOutbox(ctx context.Context, receivers []*pb.StoredReceiver, shards []uint32, f func(i int, o *pb.Outbox)) {
+	if len(receivers) == 0 {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
+	defer cancel()
+	var mu sync.Mutex
+	ask := func(shard uint32) {
+		all := &pb.Outboxes{}
+		if s.call(ctx, shard, sessions.OpOutboxes, &pb.None{}, all) != nil {
+			return // a partial status is better than none
+		}
+		mu.Lock()
+		defer mu.Unlock()
+		for i, r := range receivers {
+			if o := sessions.OutboxOf(all, r.Id); o != nil {
+				f(i, o)
+			}
+		}
+	}
+	var calls sync.WaitGroup
+	for _, shard := range shards {
+		calls.Go(func() { ask(shard) })
+	}
+	calls.Wait()
+}
+
+// ListReceivers implements the service.
+func (s *service) ListReceivers(ctx context.Context, _ *pb.ListReceiversRequest) (*pb.ListReceiversResponse, error) {
+	stored, shards := s.current().GetReceivers(), s.shards()
+	list := make([]*pb.Receiver, len(stored))
+	for i, r := range stored {
+		list[i] = proto.CloneOf(r.Receiver)
+		list[i].MissingShards = uint32(len(shards))
+	}
+	s.eachOutbox(ctx, stored, shards, func(i int, o *pb.Outbox) {
+		r := list[i]
+		r.MissingShards--
+		r.Backlog += sessions.Backlog(o)
+		r.Delivered += o.Delivered
+		r.Dropped += o.Dropped
+		if o.LastErrorAtMs > r.LastErrorAt.AsTime().UnixMilli() {
+			r.LastError, r.LastErrorAt = o.LastError, serve.Timestamp(fsm.Time(o.LastErrorAtMs))
+		}
+	})
+	return &pb.ListReceiversResponse{Receivers: list}, nil
+}
+
+// collector collects the metrics of the shards that this node leads.
+type collector struct {
+	s                 *service
+	backlog, outcomes *prometheus.Desc
+}
+
+func newCollector(s *service) *collector {
+	return &collector{
+		s:        s,
+		backlog:  prometheus.NewDesc("holdfast_logout_notices_backlog", "Logout notices that wait in the shards that this node leads.", []string{"shard", "receiver"}, nil),
+		outcomes: prometheus.NewDesc("holdfast_logout_notices_total", "Delivered and dropped logout notices, and failed attempts, in the shards that this node leads.", []string{"shard", "receiver", "outcome"}, nil),
+	}
+}
+
+// Describe implements prometheus.Collector.
+func (c *collector) Describe(ch chan<- *prometheus.Desc) {
+	ch <- c.backlog
+	ch <- c.outcomes
+}
+
+// Collect implements prometheus.Collector. It reads locally, because a linearizable read of an idle shard writes to its log.
+func (c *collector) Collect(ch chan<- prometheus.Metric) {
+	stored := c.s.current().GetReceivers()
+	if len(stored) == 0 {
+		return
+	}
+	for _, id := range c.s.shards() {
+		replica, here := c.s.Node.Replica(id)
+		if !here || !replica.IsLeader() {
+			continue
+		}
+		all := &pb.Outboxes{}
+		results, _, err := replica.ReadLocal([]fsm.Call{{Type: sessions.TypeID, Op: sessions.OpOutboxes}})
+		if err != nil || results[0].Err() != nil || proto.Unmarshal(results[0].Body, all) != nil {
+			continue // the replica is closing
+		}
+		for _, r := range stored {
+			if o := sessions.OutboxOf(all, r.Id); o != nil {
+				c.report(ch, strconv.Itoa(int(id)), r.Receiver.Name, o)
+			}
+		}
+	}
+}
+
+func (c *collector) report(ch chan<- prometheus.Metric, shard, receiver string, o *pb.Outbox) {
+	ch <- prometheus.MustNewConstMetric(c.backlog, prometheus.GaugeValue, float64(sessions.Backlog(o)), shard, receiver)
+	for outcome, n := range map[string]uint64{"delivered": o.Delivered, "failed": o.Failures, "dropped": o.Dropped} {
+		ch <- prometheus.MustNewConstMetric(c.outcomes, prometheus.CounterValue, float64(n), shard, receiver, outcome)
+	}
+}

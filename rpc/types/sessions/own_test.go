@@ -1,0 +1,71 @@
+package sessions
+
+import (
+	"fmt"
+	"net/http"
+	"strings"
+	"testing"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+	"github.com/holdfastdb/holdfast/rpc/types/sessions/notices"
+)
+
+func TestTheAPICannotReachTheOwnSessionsOfNodes(t *testing.T) {
+	withHooks(t, func(string, notices.Ended) int { return http.StatusOK }, func(t *testing.T, h *hooks) {
+		only := func() *pb.HeldSession {
+			t.Helper()
+			list, err := h.sessions.ListOwn(t.Context())
+			if err != nil || len(list) != 1 || string(list[0].Profile) != "secret" || list[0].AttributesVersion != 0 {
+				t.Fatalf("got %v and error %v, want the unchanged session", list, err)
+			}
+			return list[0]
+		}
+		shard, _ := serve.ShardAt(h.Cluster, ownUser.Slot())
+		w := h.follow(servetest.Context(t), shard)
+		w.until(1)
+		if err := h.sessions.CreateOwn(t.Context(), []byte("secret"), 2*time.Hour, time.Hour); err != nil {
+			t.Fatal(err)
+		}
+		w.pings <- &pb.FollowRequest{Ping: 2}
+		if events, _ := w.until(2); len(events) > 0 {
+			t.Errorf("got the events %v, want none", events)
+		}
+		close(w.pings)
+
+		if s := only(); s.ExpiresAtMs-s.CreatedAtMs != time.Hour.Milliseconds() {
+			t.Errorf("got %v, want the absolute timeout of an hour", s)
+		}
+		id := sessiontoken.ID(only().SessionId).String()
+		for _, c := range []struct {
+			method, path, body string
+			want               int
+		}{
+			{"POST", "sessions", `{"user_id":"holdfast console"}`, 200},
+			{"GET", "sessions", "", 200},
+			{"GET", "sessions/" + id, "", 404},
+			{"GET", "users/holdfast%20console/sessions", "", 200},
+			{"PATCH", "sessions/" + id + "/attributes", `{"set":{"role":"admin"}}`, 404},
+			{"DELETE", "sessions/" + id + "/flag", "", 404},
+			{"DELETE", "sessions/" + id, "", 200},
+			{"DELETE", "users/holdfast%20console", "", 200},
+			{"POST", "sessions:revoke", `{"type":"web"}`, 200},
+		} {
+			if code, answer := h.REST(c.method, "/api/v1/"+c.path, c.body); code != c.want || strings.Contains(fmt.Sprint(answer), id) {
+				t.Errorf("%s %s: got %d %v, want %d without the session", c.method, c.path, code, answer, c.want)
+			}
+			only()
+		}
+
+		h.put("wiki", "")
+		h.expect(time.Minute)
+		if err := h.sessions.EndOwn(t.Context(), only()); err != nil {
+			t.Fatal(err)
+		}
+		h.logInAndOut("ann")
+		h.expect(time.Minute, "wiki ann logged_out")
+	})
+}

@@ -1,0 +1,284 @@
+package sessions
+
+import (
+	"cmp"
+	"context"
+	"math"
+	"sync/atomic"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/fsm/types/sessions"
+	"github.com/holdfastdb/holdfast/rpc/security/change"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// kind is a type of sessions with its default policy. The timeouts comply with NIST SP 800-63B-4: at level 2 (web,
+// api), an idle session ends after at most an hour, and any session after at most a day. mobile is at level 1.
+type kind struct {
+	name     string
+	defaults catalog.SessionPolicy
+}
+
+var kinds = [...]kind{
+	sessions.Web: {"web", catalog.SessionPolicy{
+		Idle: millis(30 * time.Minute), Absolute: millis(12 * time.Hour), Refresh: millis(30 * day),
+		OnNetwork: "flag", OnTwoNetworks: "flag", OnDevice: "step_up", OnBurst: "flag", Burst: 3000,
+	}},
+	sessions.Mobile: {"mobile", catalog.SessionPolicy{
+		Idle: millis(day), Absolute: millis(7 * day), Refresh: millis(90 * day),
+		OnNetwork: "ignore", OnTwoNetworks: "ignore", OnDevice: "step_up", OnBurst: "flag", Burst: 3000,
+	}},
+	sessions.API: {"api", catalog.SessionPolicy{
+		Idle: millis(time.Hour), Absolute: millis(day), Refresh: millis(30 * day),
+		OnNetwork: "flag", OnTwoNetworks: "flag", OnDevice: "flag", OnBurst: "flag", Burst: 100_000,
+	}},
+}
+
+const day = 24 * time.Hour
+
+func millis(d time.Duration) fsm.Millis { return d.Milliseconds() }
+
+// kindNamed returns the kind with the given name, or 0.
+func kindNamed(name string) sessions.Kind {
+	for k := sessions.Web; int(k) < len(kinds); k++ {
+		if kinds[k].name == name {
+			return k
+		}
+	}
+	return 0
+}
+
+// Values of ip_binding.
+const (
+	bindingOff    = "off"
+	bindingSubnet = "subnet"
+	bindingExact  = "exact"
+)
+
+// Length of the network part of an address, in bits. It covers the addresses of a household or an office.
+const (
+	networkBits4 = 24
+	networkBits6 = 48
+)
+
+// acts has the reactions to suspicious signs, by their names in the API. 0 means no reaction.
+var acts = map[string]sessions.Act{"ignore": 0, "flag": sessions.Flag, "step_up": sessions.AskAgain, "revoke": sessions.EndSession}
+
+// policyTable has the policies by kind.
+type policyTable [len(kinds)]policy
+
+type policy struct {
+	catalog.SessionPolicy
+	onNetwork, onTwoNetworks, onDevice, onBurst sessions.Act
+}
+
+// policies has the session policies. It follows changes of the catalog.
+type policies struct {
+	node  serve.Node
+	table atomic.Pointer[policyTable]
+	stop  func()
+}
+
+func newPolicies(n serve.Node) (*policies, error) {
+	p := &policies{node: n}
+	// If this fails, the last policies stay in use. The node itself stops if its catalog is unreadable.
+	p.stop = n.WatchCatalog(func() { _ = p.refresh() })
+	if err := p.refresh(); err != nil {
+		p.stop()
+		return nil, err
+	}
+	return p, nil
+}
+
+func (p *policies) refresh() error {
+	view := p.node.CatalogView()
+	defer view.Close()
+	list, err := catalog.SessionPolicies(catalog.View(view))
+	if err != nil {
+		return err
+	}
+	t := new(policyTable)
+	for k := sessions.Web; int(k) < len(kinds); k++ {
+		own := kinds[k].defaults
+		own.Type, own.OnLimit, own.IPBinding = kinds[k].name, onLimitRefuse, bindingOff
+		for i := range list {
+			if list[i].Type == own.Type {
+				two := own.OnTwoNetworks // missing in older records
+				own = list[i]
+				own.OnTwoNetworks = cmp.Or(own.OnTwoNetworks, two)
+			}
+		}
+		t[k] = policy{own, acts[own.OnNetwork], acts[own.OnTwoNetworks], acts[own.OnDevice], acts[own.OnBurst]}
+	}
+	p.table.Store(t)
+	return nil
+}
+
+// of returns the policy of a kind.
+func (p *policies) of(k sessions.Kind) *policy { return &p.table.Load()[k] }
+
+// graces returns how long exchanged tokens stay valid, by kind.
+func (p *policies) graces() (g [len(kinds) - 1]fsm.Millis) {
+	for i := range g {
+		g[i] = p.of(sessions.Kind(i + 1)).Grace
+	}
+	return g
+}
+
+const (
+	onLimitRefuse = "refuse"
+	onLimitEvict  = "evict_oldest"
+)
+
+// ListPolicies implements the service.
+func (s *service) ListPolicies(context.Context, *pb.ListSessionPoliciesRequest) (*pb.ListSessionPoliciesResponse, error) {
+	m := &pb.ListSessionPoliciesResponse{}
+	for k := sessions.Web; int(k) < len(kinds); k++ {
+		m.Policies = append(m.Policies, policyMessage(&s.policies.of(k).SessionPolicy))
+	}
+	return m, nil
+}
+
+// PutPolicy implements the service.
+func (s *service) PutPolicy(ctx context.Context, q *pb.PutSessionPolicyRequest) (*pb.SessionPolicy, error) {
+	for {
+		m, from, err := s.putPolicy(ctx, q)
+		if serve.CodeOf(err) != fsm.Conflict || q.ExpectedRevision != 0 {
+			return m, err
+		}
+		if refreshErr := s.policies.refresh(); refreshErr != nil || s.policies.of(kindNamed(q.Type)).Revision == from {
+			return nil, err // this node does not know the new revision yet
+		}
+	}
+}
+
+// putPolicy changes a policy. It returns the revision on which the change is based, which is the last one that this
+// node knows.
+func (s *service) putPolicy(ctx context.Context, q *pb.PutSessionPolicyRequest) (m *pb.SessionPolicy, from uint32, err error) {
+	p, err := s.changedPolicy(q)
+	if err == nil && q.ExpectedRevision != 0 && q.ExpectedRevision != p.Revision {
+		err = fsm.Errorf(fsm.Conflict, "the policy of %s sessions has revision %d, not %d", q.Type, p.Revision, q.ExpectedRevision)
+	}
+	if err != nil {
+		return nil, 0, err
+	}
+	if err := change.Announce(ctx, func() (*change.Plan, error) {
+		old := s.policies.of(kindNamed(q.Type)).SessionPolicy
+		e := change.Edit{Noun: change.SessionPolicy, Name: p.Type, Before: change.JSON(policyMessage(&old)), After: change.JSON(policyMessage(&p))}
+		return &change.Plan{Kind: change.SessionPolicy, Edits: []change.Edit{e}, Affects: func() []string { return []string{p.Type} }}, nil
+	}); err != nil {
+		return nil, p.Revision, err
+	}
+	p.Actor = serve.Actor(ctx) // with the old revision, so that concurrent changes are detected
+	made, err := serve.ChangeCatalog[catalog.SessionPolicy](ctx, s.node, catalog.Call(catalog.OpPutSessionPolicy, p))
+	if err != nil {
+		return nil, p.Revision, err
+	}
+	return policyMessage(&made), p.Revision, nil
+}
+
+// changedPolicy returns the current policy of a type with the changes of the request.
+func (s *service) changedPolicy(q *pb.PutSessionPolicyRequest) (p catalog.SessionPolicy, err error) {
+	k := kindNamed(q.Type)
+	if k == 0 {
+		return p, errKindName(q.Type)
+	}
+	p = s.policies.of(k).SessionPolicy
+	for _, f := range [...]struct {
+		name  string
+		value *float64
+		to    *fsm.Millis
+		never bool
+	}{
+		{"idle_timeout", q.IdleTimeout, &p.Idle, true}, {"absolute_timeout", q.AbsoluteTimeout, &p.Absolute, false},
+		{"refresh_timeout", q.RefreshTimeout, &p.Refresh, false},
+	} {
+		if *f.to, err = timeoutMillis(f.name, f.value, *f.to, f.never); err != nil {
+			return p, err
+		}
+	}
+	if q.RefreshGrace != nil {
+		ms := math.Round(*q.RefreshGrace * 1000)
+		if !(ms >= float64(sessions.Grace) && ms <= float64(sessions.MaxGrace)) {
+			return p, serve.Invalidf("refresh_grace must be %d to %d seconds", sessions.Grace/1000, sessions.MaxGrace/1000)
+		}
+		if !serve.AllHaveLevel(s.node, 1) {
+			return p, fsm.ErrTooNew // older members would not store it
+		}
+		p.Grace = fsm.Millis(ms)
+	}
+	if q.MaxSessions != nil {
+		p.Sessions = *q.MaxSessions
+	}
+	if p.Sessions > sessions.MaxSessions {
+		return p, errMaxSessions
+	}
+	if q.MaxDevices != nil {
+		p.Devices = *q.MaxDevices
+	}
+	if q.Burst != nil {
+		p.Burst = *q.Burst
+	}
+	for _, f := range [...]struct {
+		name, value string
+		to          *string
+		check       func(string) error
+	}{
+		{"on_limit", q.OnLimit, &p.OnLimit, checkOnLimit}, {"ip_binding", q.IpBinding, &p.IPBinding, checkBinding},
+		{"on_network_change", q.OnNetworkChange, &p.OnNetwork, checkAct}, {"on_device_change", q.OnDeviceChange, &p.OnDevice, checkAct},
+		{"on_two_networks", q.OnTwoNetworks, &p.OnTwoNetworks, checkAct}, {"on_burst", q.OnBurst, &p.OnBurst, checkAct},
+	} {
+		if f.value == "" {
+			continue
+		}
+		if err := f.check(f.value); err != nil {
+			return p, serve.Invalidf("%s %v", f.name, err)
+		}
+		*f.to = f.value
+	}
+	return p, nil
+}
+
+func errKindName(name string) error {
+	return serve.Invalidf("type %.64q: use web, mobile or api", name)
+}
+
+var errMaxSessions = serve.Invalidf("max_sessions must be at most %d", sessions.MaxSessions)
+
+func checkOnLimit(value string) error {
+	if value != onLimitRefuse && value != onLimitEvict {
+		return serve.Invalidf("%.64q: use refuse or evict_oldest", value)
+	}
+	return nil
+}
+
+func checkBinding(value string) error {
+	if value != bindingOff && value != bindingSubnet && value != bindingExact {
+		return serve.Invalidf("%.64q: use off, subnet or exact", value)
+	}
+	return nil
+}
+
+func checkAct(value string) error {
+	if _, known := acts[value]; !known {
+		return serve.Invalidf("%.64q: use ignore, flag, step_up or revoke", value)
+	}
+	return nil
+}
+
+func policyMessage(p *catalog.SessionPolicy) *pb.SessionPolicy {
+	m := &pb.SessionPolicy{
+		Type: p.Type, IdleTimeout: serve.Seconds(p.Idle), AbsoluteTimeout: serve.Seconds(p.Absolute), RefreshTimeout: serve.Seconds(p.Refresh),
+		RefreshGrace: serve.Seconds(cmp.Or(p.Grace, sessions.Grace)),
+		MaxSessions:  p.Sessions, MaxDevices: p.Devices, OnLimit: p.OnLimit, IpBinding: p.IPBinding,
+		OnNetworkChange: p.OnNetwork, OnTwoNetworks: p.OnTwoNetworks, OnDeviceChange: p.OnDevice, OnBurst: p.OnBurst, Burst: p.Burst,
+		Revision: p.Revision,
+	}
+	if p.Revision > 0 {
+		m.UpdatedAt = serve.Timestamp(p.Updated)
+	}
+	return m
+}

@@ -1,0 +1,145 @@
+package sessions
+
+import (
+	"cmp"
+	"context"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/sessions"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// This file handles saved sessions: those of web frameworks that generate their own tokens. The first two bytes of a
+// token's hash are the slot.
+
+func savedHash(b []byte) (h sessions.Hash, slot uint16, err error) {
+	if len(b) != len(h) {
+		return h, 0, serve.Invalidf("token_hash has %d bytes, it must have %d", len(b), len(h))
+	}
+	copy(h[:], b)
+	return h, h.Slot(), nil
+}
+
+func savedPlace(h *sessions.Hash) []byte { return append(h[:len(h):len(h)], savedPart...) }
+
+func (s *service) planSave(q *pb.SavedSession, _ serve.Who) (serve.Step, error) {
+	h, slot, err := savedHash(q.TokenHash)
+	if err != nil {
+		return serve.Step{}, err
+	}
+	if len(q.Data) > sessions.MaxSaved-256 {
+		return serve.Step{}, serve.Invalidf("the session has %d bytes, at most %d are allowed", len(q.Data), sessions.MaxSaved-256)
+	}
+	if q.ExpiresAtMs <= 0 {
+		return serve.Step{}, serve.Invalidf("expires_at_ms is missing")
+	}
+	c := sessions.SaveRequest{Token: h, Until: fsm.Time(q.ExpiresAtMs)}
+	if c.Sealed, err = s.sealer.Seal(q.Data, savedPlace(&h)); err != nil {
+		return serve.Step{}, err
+	}
+	return serve.Step{Slot: slot, Call: call(sessions.OpSave, &c), Finish: savedDone}, nil
+}
+
+func planDrop(q *pb.SavedSession, _ serve.Who) (serve.Step, error) {
+	h, slot, err := savedHash(q.TokenHash)
+	if err != nil {
+		return serve.Step{}, err
+	}
+	return serve.Step{Slot: slot, Call: call(sessions.OpDrop, &sessions.DropRequest{Token: h}), Finish: savedDone}, nil
+}
+
+func savedDone(r serve.Done) (proto.Message, error) {
+	if err := r.Err(); err != nil {
+		return nil, err
+	}
+	var d sessions.Done
+	if err := d.Decode(r.Body); err != nil {
+		return nil, err
+	}
+	return &pb.SavedSession{Found: d.Found}, nil
+}
+
+func (s *service) planFindSaved(q *pb.SavedSession, _ serve.Who) (serve.Step, error) {
+	h, slot, err := savedHash(q.TokenHash)
+	if err != nil {
+		return serve.Step{}, err
+	}
+	return serve.Step{
+		Slot: slot, Call: call(sessions.OpFindSaved, &sessions.DropRequest{Token: h}),
+		Finish: func(r serve.Done) (proto.Message, error) {
+			if err := r.Err(); err != nil {
+				return nil, err
+			}
+			var found sessions.Saved
+			if err := found.Decode(r.Body); err != nil {
+				return nil, err
+			}
+			if !found.Found {
+				return &pb.SavedSession{}, nil
+			}
+			return s.savedMessage(&found)
+		},
+	}, nil
+}
+
+func (s *service) savedMessage(v *sessions.Saved) (*pb.SavedSession, error) {
+	data, err := s.sealer.Open(v.Sealed, savedPlace(&v.Token))
+	if err != nil {
+		return nil, err
+	}
+	return &pb.SavedSession{TokenHash: v.Token[:], ExpiresAtMs: int64(v.Until), Data: data, Found: true}, nil
+}
+
+// scanPage is the maximum number of saved sessions in a response.
+const scanPage = 500
+
+func (s *service) planScanSaved(q *pb.ScanSavedRequest, w serve.Who) (serve.Step, error) {
+	c := sessions.ScanSavedRequest{Limit: scanPage}
+	if len(q.After) > 0 {
+		var err error
+		if c.After, _, err = savedHash(q.After); err != nil {
+			return serve.Step{}, err
+		}
+	}
+	if q.EndSlot > slotCount {
+		return serve.Step{}, serve.Invalidf("end_slot is %d, the maximum is %d", q.EndSlot, slotCount)
+	}
+	own, ok := serve.SlotsOf(s.node, w.Frame.Shard)
+	if !ok {
+		return serve.Step{}, serve.ErrNoTopology
+	}
+	end := cmp.Or(q.EndSlot, uint32(own.Last)+1)
+	return serve.Step{Complete: func(ctx context.Context, _ serve.Done) (proto.Message, error) {
+		return s.scanSaved(ctx, &c, uint32(max(own.First, c.After.Slot())), end)
+	}}, nil
+}
+
+// scanSaved returns a page of the saved sessions from slot up to end, where a shard must end.
+func (s *service) scanSaved(ctx context.Context, q *sessions.ScanSavedRequest, slot, end uint32) (*pb.ScanSavedResponse, error) {
+	var list sessions.SavedList
+	for slot < end && len(list.List) == 0 && !list.More {
+		answer, next, err := s.scanAt(ctx, uint16(slot), call(sessions.OpScanSaved, q))
+		if err != nil {
+			return nil, err
+		}
+		if err := list.Decode(answer); err != nil {
+			return nil, err
+		}
+		slot = next
+	}
+	m := &pb.ScanSavedResponse{}
+	for i := range list.List {
+		one, err := s.savedMessage(&list.List[i])
+		if err != nil {
+			return nil, err
+		}
+		m.Sessions = append(m.Sessions, one)
+	}
+	if list.More || slot < end {
+		m.Next = list.Next[:]
+	}
+	return m, nil
+}

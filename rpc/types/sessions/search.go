@@ -1,0 +1,125 @@
+package sessions
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/sessions"
+	"github.com/holdfastdb/holdfast/rpc/security/seal"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+const (
+	defaultFound = 100
+	maxFound     = 500 // so that a page of the largest sessions fits into a gRPC message
+	maxScans     = 20  // pages that one call reads from shards
+)
+
+func parseSearch(q *pb.SearchSessionsRequest) (*filter, error) {
+	f, err := parseFilter(&pb.RevokeMatchingRequest{Type: q.Type, Device: q.Device, CreatedBefore: q.CreatedBefore, IpRange: q.IpRange})
+	if err != nil {
+		return nil, err
+	}
+	f.service, f.suspicious, f.impersonated = q.Service, q.Suspicious, q.Impersonated
+	if q.CreatedAfter != nil {
+		if err := q.CreatedAfter.CheckValid(); err != nil {
+			return nil, serve.Invalidf("created_after: %v", err)
+		}
+		f.since = fsm.Time(max(q.CreatedAfter.AsTime().UnixMilli(), 0))
+	}
+	if q.UserId != "" {
+		err = checkUser(q.UserId)
+	}
+	return f, err
+}
+
+// Search implements the service.
+func (s *service) Search(ctx context.Context, q *pb.SearchSessionsRequest) (*pb.SearchSessionsResponse, error) {
+	f, err := parseSearch(q)
+	if err != nil {
+		return nil, err
+	}
+	at, err := parseCursor(q.PageToken)
+	oneUser, user := q.UserId != "", userKey(q.UserId)
+	if oneUser && q.PageToken == "" { // the sessions of a user are adjacent
+		at = cursor{uint32(user.Slot()), sessions.Key{User: user}}
+	}
+	if err != nil || oneUser && at.after.User != user {
+		return nil, serve.Invalidf("page_token is not a next_page_token of the same search")
+	}
+	m, size := &pb.SearchSessionsResponse{}, int(min(cmp.Or(q.PageSize, defaultFound), maxFound))
+	if q.PageToken == "" && !oneUser && *f == (filter{kind: f.kind}) {
+		if m.Total, err = s.total(ctx, q.Type); err != nil {
+			return nil, err
+		}
+	}
+	end := time.Now().Add(callTime(ctx))
+	for range maxScans {
+		checked := at
+		page, err := s.scanPage(ctx, &at)
+		if err != nil {
+			return nil, err
+		}
+		for n := range page.List {
+			i := &page.List[n]
+			if oneUser && i.Session.User != user {
+				return m, nil
+			}
+			switch ok, err := s.selects(f, i); {
+			case err != nil:
+				m.Unreadable++
+			case ok && len(m.Sessions) == size:
+				m.NextPageToken = checked.String()
+				return m, nil
+			case ok:
+				found, err := s.foundSession(i)
+				if err != nil {
+					return nil, err
+				}
+				m.Sessions = append(m.Sessions, found)
+			}
+			checked.after = i.Session
+		}
+		if at.slot == slotCount || oneUser && at.after.User != user {
+			return m, nil
+		}
+		if !time.Now().Before(end) {
+			break
+		}
+	}
+	m.NextPageToken = at.String()
+	return m, nil
+}
+
+// total returns the number of active sessions of a type, or of all types if it is empty.
+func (s *service) total(ctx context.Context, typ string) (*float64, error) {
+	stats, err := s.Stats(ctx, &pb.SessionStatsRequest{})
+	if err != nil {
+		return nil, err
+	}
+	var sum float64
+	for name, n := range stats.Active {
+		if typ == "" || typ == name {
+			sum += n
+		}
+	}
+	return &sum, nil
+}
+
+// foundSession converts a session for the API. It leaves out data that cannot be decrypted, because a sweep would still
+// end the session.
+func (s *service) foundSession(i *sessions.Info) (*pb.Session, error) {
+	framed, err := s.framedSession(i)
+	if errors.Is(err, seal.ErrUnreadable) {
+		i.Profile = nil
+		framed, err = s.framedSession(i)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return apiSession(framed)
+}

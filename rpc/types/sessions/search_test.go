@@ -1,0 +1,85 @@
+package sessions
+
+import (
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+)
+
+func TestSearchHasATotalOnlyIfItNeedsNoScan(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newSmall(t, nil)
+		defer c.Close()
+		for i, user := range users(9) {
+			c.login(user, func(q *pb.CreateSessionRequest) { q.Type = []string{"web", "api"}[i%2] })
+		}
+		const none = -1
+		for q, want := range map[*pb.SearchSessionsRequest]float64{
+			{PageSize: 1}: 9, {Type: "api"}: 4, {Type: "mobile"}: 0, {UserId: "ann"}: none, {Type: "web", Suspicious: true}: none,
+		} {
+			m, err := c.Search(t.Context(), q)
+			if err != nil || (m.Total == nil) != (want == none) || m.GetTotal() != max(want, 0) {
+				t.Errorf("%v: got %v, %v; want the total %v", q, m, err, want)
+			}
+		}
+	})
+}
+
+func TestSearchFindsEachMatchingSessionOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newSmall(t, nil)
+		defer c.Close()
+		var old, anns []string
+		for _, user := range users(3 * matchPage) {
+			old = append(old, c.login(user).SessionId)
+		}
+		time.Sleep(time.Minute)
+		middle := timestamppb.Now()
+		for range 5 {
+			login := c.login("ann", func(q *pb.CreateSessionRequest) {
+				q.Login, q.Service, q.Impersonator, q.Ip = "sso", "shop", "bob", "192.0.2.1"
+			})
+			if anns = append(anns, login.SessionId); len(anns) == 1 {
+				c.reason(login.Token, func(q *pb.ValidateSessionRequest) { q.Ip = "198.51.100.1" })
+			}
+		}
+		time.Sleep(time.Minute)
+		check := func(q *pb.SearchSessionsRequest, want []string) {
+			t.Helper()
+			var got []string
+			for more := true; more; more = q.PageToken != "" {
+				m, err := c.Search(t.Context(), q)
+				if err != nil || len(m.Sessions) > int(q.PageSize) {
+					t.Fatalf("%v: got %d sessions, error %v", q, len(m.GetSessions()), err)
+				}
+				for _, s := range m.Sessions {
+					got = append(got, s.SessionId)
+				}
+				q.PageToken = m.NextPageToken
+			}
+			if slices.Sort(got); !slices.Equal(got, slices.Sorted(slices.Values(want))) {
+				t.Errorf("%v: got %d sessions, which differ from the %d wanted", q, len(got), len(want))
+			}
+		}
+		for _, pause := range []time.Duration{0, matchTime} {
+			c.sessions.node = &slow{small: c, pause: pause}
+			check(&pb.SearchSessionsRequest{PageSize: 100, CreatedBefore: middle}, old)
+			check(&pb.SearchSessionsRequest{PageSize: 2, CreatedAfter: middle}, anns)
+			check(&pb.SearchSessionsRequest{PageSize: 2, UserId: "ann"}, anns)
+			check(&pb.SearchSessionsRequest{PageSize: 2, UserId: "nobody"}, nil)
+			check(&pb.SearchSessionsRequest{PageSize: 1, Service: "shop"}, anns)
+			check(&pb.SearchSessionsRequest{PageSize: 5, Impersonated: true}, anns)
+			check(&pb.SearchSessionsRequest{PageSize: 5, Suspicious: true}, anns[:1])
+		}
+		c.sessions.node = &slow{small: c}
+		if _, err := c.RevokeMatching(t.Context(), &pb.RevokeMatchingRequest{CreatedBefore: middle}); err != nil {
+			t.Fatal(err)
+		}
+		check(&pb.SearchSessionsRequest{PageSize: 100}, anns)
+	})
+}

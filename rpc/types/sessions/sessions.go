@@ -1,0 +1,222 @@
+// Package sessions implements the service for sessions. It generates their tokens, encrypts their data, and detects
+// suspicious use.
+package sessions
+
+import (
+	"context"
+	"sync"
+	"sync/atomic"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	signpb "github.com/holdfastdb/holdfast/api/pb/sessions"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/sessions"
+	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/seal"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/sessions/notices"
+)
+
+// Type is the data type of sessions.
+var Type = serve.Type{
+	Area:     access.Sessions,
+	State:    sessions.Type(),
+	Services: []protoreflect.FullName{"holdfast.v1.Sessions", "holdfast.sessions.v1.SuspiciousSessions", notices.ServiceName},
+	REST: []serve.Gateway{
+		serve.REST(pb.RegisterSessionsHandlerClient, pb.NewSessionsClient), notices.REST,
+		serve.REST(signpb.RegisterSuspiciousSessionsHandlerClient, signpb.NewSuspiciousSessionsClient),
+	},
+	Open: func(env serve.Env) (*serve.Service, error) {
+		s, err := open(env)
+		if err != nil {
+			return nil, err
+		}
+		return s.withNotices(env, nil)
+	},
+}
+
+// service implements holdfast.v1.Sessions.
+type service struct {
+	node     serve.Node
+	sealer   *seal.Sealer
+	policies *policies
+	uses     *uses
+	changes  turns // serializes changes of attributes
+	caches   caches
+	mark     atomic.Pointer[clusterMark]
+	closing  <-chan struct{} // closed when streams must end
+	streams  sync.WaitGroup  // readers of Follow
+}
+
+func open(env serve.Env) (*service, error) {
+	policies, err := newPolicies(env.Node)
+	if err != nil {
+		return nil, err
+	}
+	return &service{node: env.Node, sealer: env.Seal, policies: policies, uses: newUses(env.Node, policies, env.Log), closing: env.Closing}, nil
+}
+
+// service returns the operations. Their numbers in frames differ from those in the log.
+func (s *service) service() *serve.Service {
+	return &serve.Service{
+		Ops: []serve.Op{
+			serve.On(serve.Planned("Create", 1, serve.Write, s.planCreate), (*pb.CreateSessionRequest).GetUserId),
+			serve.Planned("Refresh", 2, serve.Write, s.planRefresh).Filtered(),
+			serve.Planned("Rotate", 3, serve.Write, s.planRotate).Filtered(),
+			serve.Planned("Logout", 4, serve.Write, s.planLogout).Filtered(),
+			serve.Planned("Revoke", 5, serve.Write, s.planRevoke).Filtered(),
+			serve.Handled("SetAttributes", 6, serve.Write, s.SetAttributes).Filtered(),
+			serve.On(serve.Planned("RevokeUser", 7, serve.Write, planRevokeUser), (*pb.RevokeUserRequest).GetUserId),
+			serve.On(serve.Planned("EraseUser", 8, serve.Write, planErase), (*pb.EraseUserRequest).GetUserId),
+			serve.Planned("Save", 9, serve.Write, s.planSave),
+			serve.Planned("Drop", 10, serve.Write, planDrop),
+			serve.InFrames(serve.Handled("Validate", 0, serve.Read, s.Validate), 64, s.planValidate).Filtered(),
+			serve.InFrames(serve.Handled("Get", 0, serve.Read, s.Get), 65, s.planGet).Filtered(),
+			serve.On(serve.InFrames(serve.Handled("List", 0, serve.Read, s.List), 66, s.planList), (*pb.ListSessionsRequest).GetUserId),
+			serve.On(serve.InFrames(serve.Handled("History", 0, serve.Read, s.History), 67, s.planHistory), (*pb.ListSessionsRequest).GetUserId),
+			serve.Planned("FindSaved", 68, serve.Read, s.planFindSaved),
+			serve.Planned("ScanSaved", 69, serve.Read, s.planScanSaved),
+
+			serve.Planned("ClearFlag", 0, serve.Write, s.planClearFlag).Filtered(),
+			serve.Planned("RequireStepUp", 0, serve.Write, s.planRequireStepUp).Filtered().Since(4),
+			serve.Handled("ListSigns", 0, serve.Read, s.ListSigns),
+			serve.OnAll(serve.Handled("Search", 0, serve.Admin, s.Search), searchNames),
+			serve.Handled("RevokeMatching", 0, serve.Admin, s.RevokeMatching),
+			serve.Handled("Stats", 0, serve.Read, s.Stats),
+			serve.Handled("ListPolicies", 0, serve.Read, s.ListPolicies).Filtered(),
+			serve.Handled("PutPolicy", 0, serve.Admin, s.PutPolicy),
+			serve.Stream("Follow", serve.Read, s.Follow).Filtered(),
+		},
+		Engine:  s,
+		Metrics: []prometheus.Collector{newCollector(s.node), s.uses.signs},
+		Close: func() {
+			s.streams.Wait()
+			s.uses.close()
+			s.policies.stop()
+		},
+	}
+}
+
+// clusterMark caches the cluster's mark in tokens. Computing it needs a hash, and every token is compared with it.
+type clusterMark struct {
+	id   string
+	mark sessiontoken.Cluster
+}
+
+// accepted returns the mark that tokens must have, or zero if they may have any.
+func (s *service) accepted() sessiontoken.Cluster {
+	if t := s.node.Topology(); t != nil && t.Cluster.RestoredSessions {
+		return sessiontoken.Cluster{}
+	}
+	return s.cluster()
+}
+
+// cluster returns this cluster's mark in tokens.
+func (s *service) cluster() sessiontoken.Cluster {
+	t := s.node.Topology()
+	if t == nil {
+		return sessiontoken.Cluster{}
+	}
+	known := s.mark.Load()
+	if known == nil || known.id != t.Cluster.ID {
+		known = &clusterMark{t.Cluster.ID, sessiontoken.ClusterOf(t.Cluster.ID)}
+		s.mark.Store(known)
+	}
+	return known.mark
+}
+
+// do executes a command in the shard of a slot, and returns the body of its result.
+func (s *service) do(ctx context.Context, slot uint16, call fsm.Call) ([]byte, error) {
+	group, err := serve.ShardAt(s.node, slot)
+	if err != nil {
+		return nil, err
+	}
+	out, err := s.node.Do(ctx, group, []fsm.Call{call})
+	if err != nil {
+		return nil, err
+	}
+	return serve.Only(out)
+}
+
+// run executes a step for a plain call. It returns the message that frames contain, which the caller converts.
+func run[M proto.Message](ctx context.Context, s *service, q proto.Message, step serve.Step, err error) (M, error) {
+	var none M
+	if err != nil {
+		return none, err
+	}
+	m, err := serve.Run(ctx, s.node, q, step, sessions.TypeID)
+	if err != nil {
+		return none, err
+	}
+	return m.(M), nil
+}
+
+// Validate implements the service.
+func (s *service) Validate(ctx context.Context, q *pb.ValidateSessionRequest) (*pb.ValidateSessionResponse, error) {
+	device, err := encoded(q.Device)
+	if err != nil {
+		return nil, err
+	}
+	step, err := s.planValidate(&pb.PresentedToken{Token: q.Token, Ip: q.Ip, Device: device, WithoutAttributes: q.WithoutAttributes}, serve.WhoOf(ctx))
+	framed, err := run[*pb.HeldValidation](ctx, s, q, step, err)
+	if err != nil {
+		return nil, err
+	}
+	about, err := apiSession(framed.Session)
+	return &pb.ValidateSessionResponse{Valid: framed.Valid, Reason: framed.Reason, Session: about}, err
+}
+
+// Get implements the service.
+func (s *service) Get(ctx context.Context, q *pb.GetSessionRequest) (*pb.Session, error) {
+	step, err := s.planGet(q, serve.WhoOf(ctx))
+	framed, err := run[*pb.HeldSession](ctx, s, q, step, err)
+	if err != nil {
+		return nil, err
+	}
+	return apiSession(framed)
+}
+
+// List implements the service.
+func (s *service) List(ctx context.Context, q *pb.ListSessionsRequest) (*pb.ListSessionsResponse, error) {
+	step, err := s.planList(q, serve.WhoOf(ctx))
+	return s.shownList(ctx, q, step, err)
+}
+
+// History implements the service.
+func (s *service) History(ctx context.Context, q *pb.ListSessionsRequest) (*pb.ListSessionsResponse, error) {
+	step, err := s.planHistory(q, serve.WhoOf(ctx))
+	return s.shownList(ctx, q, step, err)
+}
+
+func (s *service) shownList(ctx context.Context, q proto.Message, step serve.Step, err error) (*pb.ListSessionsResponse, error) {
+	framed, err := run[*pb.HeldSessions](ctx, s, q, step, err)
+	if err != nil {
+		return nil, err
+	}
+	return apiSessions(framed)
+}
+
+// Stats implements the service.
+func (s *service) Stats(ctx context.Context, _ *pb.SessionStatsRequest) (*pb.SessionStats, error) {
+	m := &pb.SessionStats{Active: map[string]float64{}, Created: map[string]float64{}, Ended: map[string]float64{}}
+	err := serve.EachShard(ctx, s.node, call(sessions.OpCounts, &sessions.CountsRequest{}), func(_ uint32, answer []byte) error {
+		var c sessions.Counts
+		if err := c.Decode(answer); err != nil {
+			return err
+		}
+		for kind := sessions.Web; int(kind) < len(kinds); kind++ {
+			m.Active[kinds[kind].name] += float64(int64(c.Active[kind]))
+			m.Created[kinds[kind].name] += float64(c.Created[kind])
+		}
+		for reason, n := range c.Ended {
+			m.Ended[reason.String()] += float64(n)
+		}
+		return nil
+	})
+	return m, err
+}

@@ -1,0 +1,268 @@
+package sessions
+
+import (
+	"context"
+	"encoding/base64"
+	"encoding/binary"
+	"net/netip"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/structpb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/sessions"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// This file implements RevokeMatching. It checks all sessions, shard by shard. Each call processes a part of them and
+// returns a cursor, with which the next call continues. So a sweep can be interrupted at any time, and costs the shards
+// little.
+
+// cursor is the position of a sweep: after a session or, if there is none, at the shard that begins with a slot. It
+// stays valid when shards split.
+type cursor struct {
+	slot  uint32
+	after sessions.Key
+}
+
+func (c cursor) String() string {
+	b := binary.BigEndian.AppendUint32(nil, c.slot)
+	return base64.RawURLEncoding.EncodeToString(c.after.Append(b))
+}
+
+func parseCursor(text string) (c cursor, err error) {
+	if text == "" {
+		return c, nil
+	}
+	b, err := base64.RawURLEncoding.Strict().DecodeString(text)
+	if err != nil || len(b) != 4+sessions.KeyBytes || binary.BigEndian.Uint32(b) >= slotCount {
+		return c, serve.Invalidf("next is not from an earlier response")
+	}
+	return cursor{binary.BigEndian.Uint32(b), sessions.DecodeKey(b[4:])}, nil
+}
+
+const slotCount = 1 << 16
+
+// filter selects sessions for a sweep or a search.
+type filter struct {
+	kind   sessions.Kind // 0 means any
+	device string
+	before fsm.Time // 0 means any
+	from   netip.Prefix
+
+	// Only searches have these conditions.
+	since                    fsm.Time
+	service                  string
+	suspicious, impersonated bool
+}
+
+func parseFilter(q *pb.RevokeMatchingRequest) (*filter, error) {
+	f := &filter{device: strings.ToLower(q.Device)}
+	if q.Type != "" {
+		if f.kind = kindNamed(q.Type); f.kind == 0 {
+			return nil, errKindName(q.Type)
+		}
+	}
+	if q.CreatedBefore != nil {
+		if err := q.CreatedBefore.CheckValid(); err != nil {
+			return nil, serve.Invalidf("created_before: %v", err)
+		}
+		f.before = fsm.Time(max(q.CreatedBefore.AsTime().UnixMilli(), 1)) // 0 would match all sessions
+	}
+	if q.IpRange != "" {
+		prefix, err := netip.ParsePrefix(q.IpRange)
+		if err != nil {
+			one, oneErr := parseIP(q.IpRange)
+			if oneErr != nil {
+				return nil, serve.Invalidf("ip_range %.64q is neither an address nor a prefix such as 192.0.2.0/24", q.IpRange)
+			}
+			prefix = netip.PrefixFrom(one, one.BitLen())
+		}
+		if at := prefix.Addr(); at.Is4In6() && prefix.Bits() >= 96 { // sessions have such addresses as IPv4
+			prefix = netip.PrefixFrom(at.Unmap(), prefix.Bits()-96)
+		}
+		f.from = prefix.Masked()
+	}
+	return f, nil
+}
+
+func (f *filter) matches(i *sessions.Info, profile *pb.SessionProfile, device *structpb.Struct) bool {
+	if f.kind != 0 && i.Kind != f.kind || f.before != 0 && i.Created >= f.before {
+		return false
+	}
+	if i.Created < f.since || f.suspicious && !i.Flagged && !i.StepUp {
+		return false
+	}
+	if f.service != "" && profile.Service != f.service || f.impersonated && profile.Impersonator == "" {
+		return false
+	}
+	if f.from.IsValid() {
+		first, _ := parseIP(profile.Ip) // if there is none, no prefix contains the result
+		other, _ := parseIP(profile.OtherIp)
+		if !f.from.Contains(first) && !f.from.Contains(other) {
+			return false
+		}
+	}
+	return f.device == "" || says(structpb.NewStructValue(device), f.device)
+}
+
+// says reports whether the text occurs in v or in a nested value. It ignores case; text must be lower case.
+func says(v *structpb.Value, text string) bool {
+	switch v := v.GetKind().(type) {
+	case *structpb.Value_StringValue:
+		return strings.Contains(strings.ToLower(v.StringValue), text)
+	case *structpb.Value_StructValue:
+		for _, one := range v.StructValue.GetFields() {
+			if says(one, text) {
+				return true
+			}
+		}
+	case *structpb.Value_ListValue:
+		for _, one := range v.ListValue.GetValues() {
+			if says(one, text) {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+const (
+	matchPage = 500
+	// matchTime is the maximum duration of a call.
+	matchTime = 2 * time.Second
+)
+
+// RevokeMatching implements the service.
+func (s *service) RevokeMatching(ctx context.Context, q *pb.RevokeMatchingRequest) (*pb.RevokeMatchingResponse, error) {
+	if q.Type == "" && q.Device == "" && q.CreatedBefore == nil && q.IpRange == "" {
+		return nil, serve.Invalidf("at least one condition is required: type, device, created_before or ip_range")
+	}
+	f, err := parseFilter(q)
+	if err != nil {
+		return nil, err
+	}
+	at, err := parseCursor(q.Next)
+	if err != nil {
+		return nil, err
+	}
+	m := &pb.RevokeMatchingResponse{}
+	most := callTime(ctx)
+	for begin, first := time.Now(), true; first || time.Since(begin) < most; first = false {
+		more, err := s.sweepPage(ctx, f, &at, q.DryRun, m)
+		if err != nil {
+			return nil, err
+		}
+		if !more {
+			m.Percent = 100
+			return m, nil
+		}
+	}
+	m.Next, m.Percent = at.String(), 100*float64(at.slot)/slotCount
+	if at.after != (sessions.Key{}) {
+		m.Percent = 100 * float64(at.after.User.Slot()) / slotCount
+	}
+	return m, nil
+}
+
+// sweepPage processes a page of sessions and advances the cursor. It returns false when all sessions are processed.
+func (s *service) sweepPage(ctx context.Context, f *filter, at *cursor, dry bool, m *pb.RevokeMatchingResponse) (bool, error) {
+	page, err := s.scanPage(ctx, at)
+	if err != nil {
+		return false, err
+	}
+	var matches []sessions.Key
+	for i := range page.List {
+		m.Scanned++
+		if ok, err := s.selects(f, &page.List[i]); err != nil {
+			m.Unreadable++
+		} else if ok {
+			matches = append(matches, page.List[i].Session)
+		}
+	}
+	n := uint32(len(matches))
+	if !dry {
+		n, err = s.revokeAll(ctx, matches)
+	}
+	m.Revoked += n
+	return at.slot < slotCount, err
+}
+
+// revokeAll ends sessions in any shards, and returns how many were live.
+func (s *service) revokeAll(ctx context.Context, list []sessions.Key) (uint32, error) {
+	var revoked atomic.Uint32
+	err := serve.BySlot(ctx, s.node, list, sessions.Key.Slot, func(ctx context.Context, _ uint32, part []sessions.Key) error {
+		body, err := s.do(ctx, part[0].Slot(), call(sessions.OpRevoke, &sessions.RevokeRequest{Reason: sessions.Revoked, Sessions: part}))
+		if err != nil {
+			return err
+		}
+		var n sessions.Count
+		err = n.Decode(body)
+		revoked.Add(n.N)
+		return err
+	})
+	return revoked.Load(), err
+}
+
+// callTime returns how long a call may scan.
+func callTime(ctx context.Context) time.Duration {
+	most := matchTime
+	if end, ok := ctx.Deadline(); ok {
+		most = min(most, time.Until(end)/2) // so that the caller gets the response before its deadline
+	}
+	return most
+}
+
+// selects reports whether a session matches f. It fails if f needs data that cannot be decrypted.
+func (s *service) selects(f *filter, i *sessions.Info) (bool, error) {
+	if i.Session.User == ownUser {
+		return false, nil
+	}
+	profile, device := &pb.SessionProfile{}, &structpb.Struct{}
+	if f.device != "" || f.from.IsValid() || f.service != "" || f.impersonated {
+		if err := s.openAs(i.Profile, i.Session.User, profilePart, profile); err != nil {
+			return false, err
+		}
+		if err := proto.Unmarshal(profile.Device, device); err != nil {
+			return false, err
+		}
+	}
+	return f.matches(i, profile, device), nil
+}
+
+// scanPage returns the next page of sessions, and moves the cursor past them.
+func (s *service) scanPage(ctx context.Context, at *cursor) (*sessions.Infos, error) {
+	slot := max(uint16(at.slot), at.after.Slot())
+	answer, end, err := s.scanAt(ctx, slot, call(sessions.OpScan, &sessions.ScanRequest{After: at.after, Limit: matchPage}))
+	if err != nil {
+		return nil, err
+	}
+	var page sessions.Infos
+	if err := page.Decode(answer); err != nil {
+		return nil, err
+	}
+	if page.More {
+		at.after = page.Next
+	} else {
+		*at = cursor{slot: end}
+	}
+	return &page, nil
+}
+
+// scanAt sends a scan to the shard that has a slot. end is the first slot after that shard at the time of the answer.
+func (s *service) scanAt(ctx context.Context, slot uint16, scan fsm.Call) (answer []byte, end uint32, err error) {
+	for ctx.Err() == nil {
+		shard, err := serve.ShardAt(s.node, slot)
+		if err != nil {
+			return nil, 0, err
+		}
+		if answer, covered, err := serve.QueryShard(ctx, s.node, shard, scan); err != nil || covered.Has(slot) {
+			return answer, uint32(covered.Last) + 1, err
+		}
+	}
+	return nil, 0, ctx.Err()
+}

@@ -1,0 +1,190 @@
+package sessions
+
+import (
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/sessions"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+func idle(d time.Duration) func(*pb.CreateSessionRequest) {
+	return func(q *pb.CreateSessionRequest) { q.IdleTimeout = proto.Float64(d.Seconds()) }
+}
+
+// Sessions in constant use must cause few writes, but must not become idle.
+func TestUsesAreStoredRarely(t *testing.T) {
+	for _, timeout := range []time.Duration{time.Minute, 30 * time.Minute} {
+		synctest.Test(t, func(t *testing.T) {
+			c := newSmall(t, nil)
+			defer c.Close()
+			var tokens []string
+			for _, user := range users(50) {
+				tokens = append(tokens, c.login(user, idle(timeout)).Token)
+			}
+			before, validations := 0, 0
+			for _, s := range c.Shards {
+				before += s.Entries
+			}
+			for range 300 { // five minutes
+				for _, token := range tokens {
+					if reason := c.reason(token); reason != "" {
+						t.Fatalf("timeout %v, constant use: got reason %s, want none", timeout, reason)
+					}
+					validations++
+				}
+				time.Sleep(time.Second)
+			}
+			writes := -before
+			for _, s := range c.Shards {
+				writes += s.Entries
+			}
+			if writes > validations/50 || writes == 0 {
+				t.Errorf("timeout %v: got %d writes for %d validations, want 1 to %d", timeout, writes, validations, validations/50)
+			}
+		})
+	}
+}
+
+// A session can end early by the time for which a use may not be stored.
+func TestIdleSessionNeverEndsLate(t *testing.T) {
+	for _, timeout := range []time.Duration{time.Second, 3 * time.Second, time.Minute, 10 * time.Minute, 2 * time.Hour} {
+		due := time.Duration(useDue(millis(timeout))) * time.Millisecond
+		for _, last := range []time.Duration{0, due / 2, due, due * 3 / 2, due * 5 / 2} { // time of the last use, after constant use
+			synctest.Test(t, func(t *testing.T) {
+				c := newSmall(t, nil)
+				defer c.Close()
+				m := c.login("alice", idle(timeout))
+				begin := time.Now()
+				for time.Since(begin) < last {
+					time.Sleep(min(due/4, last-time.Since(begin)))
+					if reason := c.reason(m.Token); reason != "" {
+						t.Fatalf("timeout %v, constant use: got reason %s after %v, want none", timeout, reason, time.Since(begin))
+					}
+				}
+				time.Sleep(min(2*usePause, timeout/2))
+				end := c.get(m.SessionId).ExpiresAt.AsTime().Sub(begin)
+				if end > last+timeout || end < last+timeout-due {
+					t.Errorf("timeout %v, last use after %v: the session ends after %v, want %v to %v", timeout, last, end, last+timeout-due, last+timeout)
+				}
+				time.Sleep(end - time.Since(begin) - time.Millisecond)
+				if got := c.get(m.SessionId); got.Ended != "" {
+					t.Errorf("just before the end: got session %v, want it active", got)
+				}
+				time.Sleep(time.Millisecond)
+				if got := c.get(m.SessionId); got.Ended != "idle" {
+					t.Errorf("at the end: got session %v, want it ended because it is idle", got)
+				}
+			})
+		}
+	}
+}
+
+func TestShardWithoutLeaderDoesNotDelayOthers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newSmall(t, nil)
+		defer c.Close()
+		var tokens []string
+		for _, user := range users(30) {
+			tokens = append(tokens, c.login(user, idle(time.Minute)).Token)
+		}
+		c.Shards[1].Silent.Store(true)
+		time.Sleep(10 * time.Second)
+		for _, token := range tokens {
+			c.reason(token)
+		}
+		time.Sleep(time.Second)
+		for id, s := range c.Shards {
+			if n := s.Done(sessions.OpTouch); (n == 0) != (id == 1) {
+				t.Errorf("shard %d: got %d commands with uses while shard 1 has no leader", id, n)
+			}
+		}
+		c.Shards[1].Silent.Store(false)
+		time.Sleep(serve.RequestTimeout)
+		for _, token := range tokens { // records the lost uses again
+			c.reason(token)
+		}
+		time.Sleep(time.Second)
+		if n := c.Shards[1].Done(sessions.OpTouch); n == 0 {
+			t.Error("shard 1 got no uses after it has a leader again")
+		}
+	})
+}
+
+// The order of the signs does not matter.
+func TestStrongestReactionWins(t *testing.T) {
+	for _, order := range [][]sessions.Act{{sessions.Flag, sessions.EndSession}, {sessions.EndSession, sessions.Flag}, {sessions.EndSession, sessions.AskAgain, sessions.Flag}} {
+		synctest.Test(t, func(t *testing.T) {
+			c := newSmall(t, nil)
+			defer c.Close()
+			m := c.login("alice")
+			list, err := c.List(t.Context(), &pb.ListSessionsRequest{UserId: "alice"})
+			if err != nil || len(list.Sessions) != 1 {
+				t.Fatal(err)
+			}
+			k := keyOfText(t, m.SessionId)
+			for _, act := range order {
+				c.sessions.uses.mark(sessions.MarkRequest{Session: k, Sign: sessions.NetworkChanged, Act: act})
+			}
+			time.Sleep(time.Second)
+			if got := c.get(m.SessionId).Ended; got != "suspicious" || c.Of("alice").Done(sessions.OpMark) != 1 {
+				t.Errorf("%v: got end reason %q after %d marks, want suspicious after 1", order, got, c.Of("alice").Done(sessions.OpMark))
+			}
+		})
+	}
+}
+
+func TestBurstIsReportedOncePerWindow(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newSmall(t, nil)
+		defer c.Close()
+		c.policy(&pb.PutSessionPolicyRequest{Type: "web", Burst: proto.Uint32(100), OnBurst: "step_up"})
+		calm, m := c.login("bob"), c.login("alice")
+		for range 100 {
+			if c.reason(calm.Token) != "" || c.reason(m.Token) != "" {
+				t.Fatal("the session is refused before the limit is exceeded")
+			}
+		}
+		for range 300 {
+			c.reason(m.Token)
+		}
+		time.Sleep(time.Second)
+		if got := c.reason(m.Token); got != "step_up_required" || c.reason(calm.Token) != "step_up_required" && c.Of("alice").Done(sessions.OpMark) != 1 {
+			t.Errorf("got reason %q after %d marks, want step_up_required after 1", got, c.Of("alice").Done(sessions.OpMark))
+		}
+	})
+}
+
+func TestBatchesFitIntoFrames(t *testing.T) {
+	q := sessions.TouchRequest{Uses: make([]sessions.Use, sessions.MaxTouch)}
+	for i := range q.Uses {
+		q.Uses[i].At = 4_000_000_000_000
+	}
+	f := fsm.Frame{Calls: []fsm.Call{call(sessions.OpTouch, &q)}}
+	if size := len(f.Append(nil)); size > fsm.MaxFrameBytes {
+		t.Errorf("got a frame of %d bytes, want at most %d", size, fsm.MaxFrameBytes)
+	}
+}
+
+// A use waits for a shard that does not answer. If Close left a goroutine, synctest would fail.
+func TestCloseStopsSenders(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newSmall(t, nil)
+		token := c.login("alice", idle(time.Minute)).Token
+		c.Of("alice").Silent.Store(true)
+		time.Sleep(10 * time.Second)
+		c.reason(token)
+		time.Sleep(time.Second) // the sender waits for the shard
+		c.Close()
+		c.reason(token)
+		synctest.Wait()
+		if n := c.Of("alice").Done(sessions.OpTouch); n != 0 {
+			t.Errorf("got %d commands with uses, want 0", n)
+		}
+	})
+}

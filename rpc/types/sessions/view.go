@@ -1,0 +1,387 @@
+package sessions
+
+import (
+	"cmp"
+	"crypto/sha256"
+	"errors"
+	"net/netip"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/structpb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/sessions"
+	"github.com/holdfastdb/holdfast/internal/protocol/codec"
+	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/seal"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+var errSessionID = serve.Invalidf("session_id is not the id of a session")
+
+// planValidate plans the query for a validation. If a token cannot be valid in this cluster, an SDK gets the answer
+// without a query. A plain call still queries the shard, for a session that does not exist. So response times do not
+// reveal what is wrong with a token.
+func (s *service) planValidate(q *pb.PresentedToken, w serve.Who) (serve.Step, error) {
+	var p presentation
+	var err error
+	if q.Ip != "" {
+		if p.ip, err = parseIP(q.Ip); err != nil {
+			return serve.Step{}, err
+		}
+	}
+	if len(q.Device) > 0 { // validate it, because it may be stored in the session
+		device := &structpb.Struct{}
+		if err := (proto.UnmarshalOptions{DiscardUnknown: true}).Unmarshal(q.Device, device); err != nil {
+			return serve.Step{}, serve.Invalidf("device: %v", err)
+		}
+		if err := checkDevice(device); err != nil {
+			return serve.Step{}, err
+		}
+		if p.device, err = encoded(device); err != nil {
+			return serve.Step{}, err
+		}
+		p.hash = deviceHash(device)
+	}
+	var refusal *pb.HeldValidation
+	token, err := sessiontoken.Parse(q.Token, sessiontoken.Access, s.accepted())
+	if err != nil {
+		refusal = &pb.HeldValidation{Reason: tokenReason(err)}
+		if w.Frame != nil {
+			return serve.Step{Finish: func(serve.Done) (proto.Message, error) { return refusal, nil }}, nil
+		}
+		token = decoyToken(q.Token)
+	}
+	k := keyOf(token.Session)
+	if w.Frame != nil {
+		s.uncacheMoved(w.Frame.Shard, k)
+	}
+	c := sessions.ValidateRequest{Session: k, Token: token.Secret.Hash(), Attributes: !q.WithoutAttributes}
+	return serve.Step{
+		Slot: k.User.Slot(), Call: call(sessions.OpValidate, &c),
+		Finish: func(r serve.Done) (proto.Message, error) {
+			if err := r.Err(); err != nil {
+				return nil, err
+			}
+			if refusal != nil {
+				return refusal, nil
+			}
+			var i sessions.Info
+			if err := i.Decode(r.Body); err != nil {
+				return nil, err
+			}
+			if own, err := s.owns(w.Principal, access.Read, &i); !own && i.Verdict != sessions.RotatedAway { // that verdict has no profile
+				return &pb.HeldValidation{Reason: verdictReasons[sessions.UnknownToken]}, err
+			}
+			return s.judged(&i, &p, r.At)
+		},
+	}, nil
+}
+
+// decoyToken returns a token to look up instead of an invalid text. It is always the same for a text, and no session
+// has it: its user key is a hash, for which nobody can find a matching user.
+func decoyToken(text string) (t sessiontoken.Token) {
+	sum := sha256.Sum256([]byte(text[:min(len(text), sessiontoken.MaxText)]))
+	copy(t.Session[:], sum[:])
+	t.Secret = sum
+	return t
+}
+
+// presentation says from which address and on which device a token was used.
+type presentation struct {
+	ip     netip.Addr
+	device []byte // encoded
+	hash   uint64 // of the device, 0 for none
+}
+
+// judged returns the answer to a validation, from the shard's result and the address and device of the request.
+func (s *service) judged(i *sessions.Info, p *presentation, now fsm.Time) (*pb.HeldValidation, error) {
+	room := &struct { // one allocation for all three
+		answer  pb.HeldValidation
+		session pb.HeldSession
+		profile pb.SessionProfile
+	}{}
+	m, profile := &room.answer, &room.profile
+	if i.Verdict == sessions.UnknownToken || i.Verdict == sessions.RotatedAway {
+		m.Reason = verdictReasons[i.Verdict]
+		return m, nil // without a current token, the caller must not see the session
+	}
+	m.Session = &room.session
+	if err := s.fillFramed(m.Session, i); err != nil {
+		return nil, err
+	}
+	if i.Verdict != sessions.Valid {
+		m.Reason = verdictReasons[i.Verdict]
+		return m, nil
+	}
+	err := codec.Unmarshal(m.Session.Profile, profile)
+	if err != nil {
+		return nil, err
+	}
+	if m.Reason, err = s.suspicion(i, profile, p, now); err != nil {
+		return nil, err
+	}
+	if m.Valid = m.Reason == ""; m.Valid {
+		s.uses.note(i, now)
+	}
+	return m, nil
+}
+
+// framedSession returns a session in the form that frames contain.
+func (s *service) framedSession(i *sessions.Info) (*pb.HeldSession, error) {
+	m := &pb.HeldSession{}
+	return m, s.fillFramed(m, i)
+}
+
+// fillFramed sets the fields of a HeldSession.
+func (s *service) fillFramed(m *pb.HeldSession, i *sessions.Info) error {
+	m.SessionId = i.Session.Append(make([]byte, 0, sessions.KeyBytes))
+	m.Type, m.CreatedAtMs, m.LastSeenAtMs = kinds[i.Kind].name, int64(i.Created), int64(i.Seen)
+	m.ExpiresAtMs, m.RefreshExpiresAtMs, m.IdleTimeoutMs = int64(i.Until), int64(i.RefreshUntil), i.Idle
+	m.Flagged, m.StepUpRequired, m.AttributesVersion = i.Flagged, i.StepUp, uint32(i.Version)
+	if i.Verdict == sessions.Ended {
+		m.Ended, m.EndedAtMs, m.ExpiresAtMs = i.Reason.String(), int64(i.Until), 0
+	}
+	var err error
+	if m.Profile, err = s.open(i.Profile, i.Session.User, profilePart); err != nil {
+		return err
+	}
+	m.Attributes, err = s.open(i.Attributes, i.Session.User, attributesPart)
+	return err
+}
+
+// apiSession converts a session from the form in frames to that of the API.
+func apiSession(h *pb.HeldSession) (*pb.Session, error) {
+	if h == nil {
+		return nil, nil
+	}
+	var p pb.SessionProfile
+	if err := codec.Unmarshal(h.Profile, &p); err != nil {
+		return nil, err
+	}
+	id := sessiontoken.ID(h.SessionId)
+	m := &pb.Session{
+		SessionId: id.String(), UserId: p.UserId, Type: h.Type, CreatedAt: serve.Timestamp(fsm.Time(h.CreatedAtMs)),
+		LastSeenAt: serve.Timestamp(fsm.Time(h.LastSeenAtMs)), ExpiresAt: serve.Timestamp(fsm.Time(h.ExpiresAtMs)),
+		RefreshExpiresAt: serve.Timestamp(fsm.Time(h.RefreshExpiresAtMs)), Ip: p.Ip, OtherIp: p.OtherIp, IpBinding: p.IpBinding,
+		DeviceBinding: p.DeviceBinding, Login: p.Login, Service: p.Service, Impersonator: p.Impersonator, Flagged: h.Flagged,
+		StepUpRequired: h.StepUpRequired, AttributesVersion: h.AttributesVersion, IdleTimeout: float64(h.IdleTimeoutMs) / 1000,
+		Ended: h.Ended, EndedAt: serve.Timestamp(fsm.Time(h.EndedAtMs)),
+	}
+	for _, part := range [...]struct {
+		encoded []byte
+		to      **structpb.Struct
+	}{{p.Device, &m.Device}, {h.Attributes, &m.Attributes}} {
+		if len(part.encoded) == 0 {
+			continue
+		}
+		*part.to = &structpb.Struct{}
+		if err := proto.Unmarshal(part.encoded, *part.to); err != nil {
+			return nil, err
+		}
+	}
+	return m, nil
+}
+
+func apiSessions(h *pb.HeldSessions) (*pb.ListSessionsResponse, error) {
+	m := &pb.ListSessionsResponse{Sessions: make([]*pb.Session, len(h.Sessions))}
+	for i, one := range h.Sessions {
+		var err error
+		if m.Sessions[i], err = apiSession(one); err != nil {
+			return nil, err
+		}
+	}
+	return m, nil
+}
+
+// planGet plans the query for a session.
+func (s *service) planGet(q *pb.GetSessionRequest, w serve.Who) (serve.Step, error) {
+	id, err := sessiontoken.ParseID(q.SessionId)
+	if err != nil {
+		return serve.Step{}, errSessionID
+	}
+	return serve.Step{
+		Slot: id.Slot(), Call: call(sessions.OpGet, &sessions.GetRequest{Session: keyOf(id)}),
+		Finish: func(r serve.Done) (proto.Message, error) {
+			if err := r.Err(); err != nil {
+				return nil, err
+			}
+			var i sessions.Info
+			if err := i.Decode(r.Body); err != nil {
+				return nil, err
+			}
+			if own, err := s.owns(w.Principal, access.Read, &i); !own {
+				return nil, cmp.Or(err, errNoSession)
+			}
+			return s.framedSession(&i)
+		},
+	}, nil
+}
+
+// planList plans the query for the active sessions of a user.
+func (s *service) planList(q *pb.ListSessionsRequest, _ serve.Who) (serve.Step, error) {
+	return s.list(q, sessions.OpList)
+}
+
+// planHistory plans the query for the ended sessions of a user.
+func (s *service) planHistory(q *pb.ListSessionsRequest, _ serve.Who) (serve.Step, error) {
+	return s.list(q, sessions.OpHistory)
+}
+
+func (s *service) list(q *pb.ListSessionsRequest, op uint8) (serve.Step, error) {
+	if err := checkUser(q.UserId); err != nil {
+		return serve.Step{}, err
+	}
+	return s.listing(userKey(q.UserId), op), nil
+}
+
+func (s *service) listing(user sessions.UserKey, op uint8) serve.Step {
+	return serve.Step{
+		Slot: user.Slot(), Call: call(op, &sessions.ListRequest{User: user}),
+		Finish: func(r serve.Done) (proto.Message, error) {
+			if err := r.Err(); err != nil {
+				return nil, err
+			}
+			var list sessions.Infos
+			if err := list.Decode(r.Body); err != nil {
+				return nil, err
+			}
+			m := &pb.HeldSessions{Sessions: make([]*pb.HeldSession, len(list.List))}
+			for i := range list.List {
+				var err error
+				m.Sessions[i], err = s.framedSession(&list.List[i])
+				if errors.Is(err, seal.ErrUnreadable) { // return it without data, so that it can be revoked
+					list.List[i].Profile, list.List[i].Attributes = nil, nil
+					m.Sessions[i], err = s.framedSession(&list.List[i])
+				}
+				if err != nil {
+					return nil, err
+				}
+			}
+			return m, nil
+		},
+	}
+}
+
+// revoking returns a step for a command that ends sessions.
+func revoking(slot uint16, call fsm.Call) serve.Step {
+	return serve.Step{Slot: slot, Call: call, Finish: func(r serve.Done) (proto.Message, error) {
+		if err := r.Err(); err != nil {
+			return nil, err
+		}
+		var c sessions.Count
+		if err := c.Decode(r.Body); err != nil {
+			return nil, err
+		}
+		return &pb.RevokedSessions{Revoked: c.N}, nil
+	}}
+}
+
+func (s *service) planRevoke(q *pb.RevokeSessionRequest, w serve.Who) (serve.Step, error) {
+	id, err := sessiontoken.ParseID(q.SessionId)
+	if err != nil {
+		return serve.Step{}, errSessionID
+	}
+	return s.changing(q, w, keyOf(id), func(k sessions.Key) serve.Step {
+		c := sessions.RevokeRequest{Reason: sessions.Revoked, Sessions: []sessions.Key{k}}
+		return revoking(id.Slot(), call(sessions.OpRevoke, &c))
+	}), nil
+}
+
+func planRevokeUser(q *pb.RevokeUserRequest, _ serve.Who) (serve.Step, error) {
+	if err := checkUser(q.UserId); err != nil {
+		return serve.Step{}, err
+	}
+	c := sessions.RevokeUserRequest{User: userKey(q.UserId), Reason: sessions.Revoked, Login: nameHash(q.Login)}
+	if q.Except != "" {
+		id, err := sessiontoken.ParseID(q.Except)
+		if err != nil {
+			return serve.Step{}, errSessionID
+		}
+		k := keyOf(id)
+		if k.User != c.User {
+			return serve.Step{}, serve.Invalidf("except is a session of another user")
+		}
+		c.Except = k.Number
+	}
+	return revoking(c.User.Slot(), call(sessions.OpRevokeUser, &c)), nil
+}
+
+func planErase(q *pb.EraseUserRequest, _ serve.Who) (serve.Step, error) {
+	if err := checkUser(q.UserId); err != nil {
+		return serve.Step{}, err
+	}
+	user := userKey(q.UserId)
+	return revoking(user.Slot(), call(sessions.OpPurgeUser, &sessions.PurgeUserRequest{User: user})), nil
+}
+
+// planClearFlag plans the command that removes the flag of a session.
+func (s *service) planClearFlag(q *pb.ClearSessionFlagRequest, w serve.Who) (serve.Step, error) {
+	return s.changingLive(q, w, q.SessionId, &pb.ClearSessionFlagResponse{}, func(k sessions.Key) fsm.Call {
+		return call(sessions.OpAmend, &sessions.AmendRequest{Session: k, Unflag: true})
+	})
+}
+
+// changingLive plans a command that fails if its session has ended.
+func (s *service) changingLive(q proto.Message, w serve.Who, sessionID string, answer proto.Message, command func(sessions.Key) fsm.Call) (serve.Step, error) {
+	id, err := sessiontoken.ParseID(sessionID)
+	if err != nil {
+		return serve.Step{}, errSessionID
+	}
+	return s.changing(q, w, keyOf(id), func(k sessions.Key) serve.Step {
+		return serve.Step{Slot: id.Slot(), Call: command(k), Finish: func(r serve.Done) (proto.Message, error) {
+			if err := r.Err(); err != nil {
+				return nil, err
+			}
+			var done sessions.Done
+			if err := done.Decode(r.Body); err != nil {
+				return nil, err
+			}
+			if !done.Found {
+				return nil, errNoSession
+			}
+			return answer, nil
+		}}
+	}), nil
+}
+
+// planLogout plans the command that ends the session of a token.
+func (s *service) planLogout(q *pb.LogoutRequest, w serve.Who) (serve.Step, error) {
+	token, err := sessiontoken.ParseAny(cmp.Or(q.RefreshToken, q.Token), s.accepted())
+	if err != nil {
+		return serve.Step{}, refuse(tokenReason(err))
+	}
+	if q.Token != "" && q.RefreshToken != "" {
+		other, err := sessiontoken.ParseAny(q.Token, s.accepted())
+		if err != nil || other.Session != token.Session {
+			return serve.Step{}, serve.Invalidf("token and refresh_token belong to different sessions: send only one of them")
+		}
+	}
+	return s.changing(q, w, keyOf(token.Session), func(k sessions.Key) serve.Step {
+		c := sessions.LogoutRequest{Session: k, Token: token.Secret.Hash()}
+		if token.Kind == sessiontoken.Refresh {
+			c.Token = token.Family.Hash()
+		}
+		switch {
+		case q.Everywhere:
+			c.Scope = sessions.Everywhere
+		case q.WholeLogin:
+			c.Scope = sessions.WholeLogin
+		}
+		return serve.Step{Slot: token.Session.Slot(), Call: call(sessions.OpLogout, &c), Finish: func(r serve.Done) (proto.Message, error) {
+			if err := r.Err(); err != nil {
+				return nil, err
+			}
+			var done sessions.LogoutResult
+			if err := done.Decode(r.Body); err != nil {
+				return nil, err
+			}
+			if done.Verdict == sessions.UnknownToken || done.Verdict == sessions.RotatedAway {
+				return nil, refuse(verdictReasons[done.Verdict])
+			}
+			return &pb.RevokedSessions{Revoked: done.Ended.N}, nil
+		}}
+	}), nil
+}

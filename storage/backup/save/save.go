@@ -1,0 +1,88 @@
+// Package save writes the stream of a backup to a directory.
+package save
+
+import (
+	"context"
+	"errors"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/backup"
+	"github.com/holdfastdb/holdfast/storage/backup"
+)
+
+// Source calls receive for each part of a backup. It returns nil only if it has delivered all of them.
+type Source func(ctx context.Context, q *pb.BackupRequest, receive func(*pb.BackupPart) error) error
+
+// Options are the settings of one backup. All are optional.
+type Options struct {
+	// Ring encrypts the backup.
+	Ring backup.Ring
+	// Plain allows a backup without Ring although the cluster is encrypted at rest.
+	Plain bool
+	// Rate limits the bytes per second, before compression. The default is 64 MiB.
+	Rate int64
+	// Progress is called with the current shard, which is 0 for the catalog, and the bytes received so far.
+	Progress func(shard, shards int, bytes int64)
+}
+
+// Result describes a complete backup.
+type Result struct {
+	*backup.Manifest
+	// Written is the size of the chunks that the directory did not have yet.
+	Written int64
+}
+
+var errHeader = errors.New("the node did not send exactly one header before the rows")
+
+// To adds a backup to a directory.
+func To(ctx context.Context, dir string, source Source, o Options) (Result, error) {
+	var header *pb.BackupHeader
+	var w *backup.Writer
+	var shard int
+	var bytes int64
+	q := &pb.BackupRequest{BytesPerSecond: o.Rate, EncryptionDecided: o.Ring != nil || o.Plain}
+	err := source(ctx, q, func(p *pb.BackupPart) (err error) {
+		if (p.Header == nil) == (header == nil) {
+			return errHeader
+		}
+		if header == nil {
+			header = p.Header
+			w, err = backup.Create(ctx, dir, manifest(header), o.Ring)
+			return err
+		}
+		err = backup.EachRow(p.Rows, func(key, value []byte) error {
+			bytes += int64(len(key) + len(value))
+			return w.Add(p.Shard, key, value)
+		})
+		for shard < len(header.Shards) && header.Shards[shard].Id != p.Shard {
+			shard++
+		}
+		if o.Progress != nil {
+			o.Progress(shard, len(header.Shards)-1, bytes)
+		}
+		return err
+	})
+	if w != nil {
+		defer w.Close()
+	} else if err == nil {
+		err = errHeader
+	}
+	if err != nil {
+		return Result{}, err
+	}
+	names := make(map[uint8]string)
+	for id, name := range header.TypeNames {
+		names[uint8(id)] = name
+	}
+	m, err := w.Commit(names)
+	return Result{Manifest: m, Written: w.Written()}, err
+}
+
+func manifest(h *pb.BackupHeader) backup.Manifest {
+	m := backup.Manifest{Created: h.Created.AsTime(), ClusterID: h.ClusterId, Version: h.Version, Level: int(h.Level)}
+	for _, s := range h.Shards {
+		m.Shards = append(m.Shards, backup.Shard{
+			ID: s.Id, First: uint16(s.FirstSlot), Last: uint16(s.LastSlot), Index: s.Index, Term: s.Term, Time: s.Time,
+		})
+	}
+	return m
+}
