@@ -136,8 +136,8 @@ fuzz: ## run all fuzz targets for FUZZ_MINUTES (14) in total, builds included, a
 	done
 
 .PHONY: chaos
-chaos: ## test real processes under faults for CHAOS_MINUTES (30) and update docs/reliability.md, which explains more settings
-	CHAOS_MINUTES=$(CHAOS_MINUTES) CHAOS_DIR=$${CHAOS_DIR:-$(CURDIR)/bin/chaos} CHAOS_OUT=$${CHAOS_OUT-$(CURDIR)/docs/reliability.md} \
+chaos: ## test real processes under faults for CHAOS_MINUTES (30) and update docs/results/reliability.md, which explains more settings
+	CHAOS_MINUTES=$(CHAOS_MINUTES) CHAOS_DIR=$${CHAOS_DIR:-$(CURDIR)/bin/chaos} CHAOS_OUT=$${CHAOS_OUT-$(CURDIR)/docs/results/reliability.md} \
 		go test -count 1 -timeout 0 -v ./cluster-tests/chaos
 
 .PHONY: upgrade
@@ -161,13 +161,13 @@ planted: ## plant one bug after another and check that the simulation finds it; 
 	go test -tags planted -count 1 -timeout 30m -v -run "$${RUN:-.}" ./cluster-tests/planted
 
 .PHONY: sim
-sim: ## test simulated clusters for SIM_HOURS (8) of virtual time and update docs/reliability.md; SIM_SEED=N runs only that seed, without updating; SIM_DIR=DIR keeps the logs and histories of all seeds
-	SIM_HOURS=$(SIM_HOURS) SIM_SEED=$(SIM_SEED) SIM_DIR=$(SIM_DIR) SIM_OUT=$${SIM_OUT-$(if $(SIM_HOURS),$(CURDIR)/docs/reliability.md)} \
+sim: ## test simulated clusters for SIM_HOURS (8) of virtual time and update docs/results/reliability.md; SIM_SEED=N runs only that seed, without updating; SIM_DIR=DIR keeps the logs and histories of all seeds
+	SIM_HOURS=$(SIM_HOURS) SIM_SEED=$(SIM_SEED) SIM_DIR=$(SIM_DIR) SIM_OUT=$${SIM_OUT-$(if $(SIM_HOURS),$(CURDIR)/docs/results/reliability.md)} \
 		go test -cpu $${GOMAXPROCS:-1} -parallel $${GOMAXPROCS:-1} -count 1 -timeout 0 -v -run TestSimulation ./cluster-tests/sim
 
 .PHONY: scale
-scale: ## simulate clusters of SCALE_NODES ("5 10 25 100") nodes with ten shards per node, and update docs/scale.md (slow; needs 12 GB)
-	SCALE_NODES="$${SCALE_NODES:-5 10 25 100}" SCALE_OUT=$${SCALE_OUT-$(CURDIR)/docs/scale.md} GOGC=200 GOMEMLIMIT=11GiB \
+scale: ## simulate clusters of SCALE_NODES ("5 10 25 100") nodes with ten shards per node, and update docs/results/scale.md (slow; needs 12 GB)
+	SCALE_NODES="$${SCALE_NODES:-5 10 25 100}" SCALE_OUT=$${SCALE_OUT-$(CURDIR)/docs/results/scale.md} GOGC=200 GOMEMLIMIT=11GiB \
 		nice go test -cpu 1 -count 1 -timeout 0 -v -run TestCostBySize ./cluster-tests/sim
 
 .PHONY: sim-tasks chaos-tasks
@@ -185,23 +185,23 @@ chaos-splits: ## split the shards of real processes under faults until OPS (1000
 	OPS=$${OPS:-10000000} go test -count 1 -timeout 0 -v -run TestManySplits ./cluster-tests/chaos
 
 .PHONY: bench
-bench: ## compare Holdfast with etcd, Redis, flagd and NATS, and update docs/benchmarks.md (25 minutes; needs redis-server)
+bench: ## compare Holdfast with etcd, Redis, flagd and NATS, and update docs/results/benchmarks.md (25 minutes; needs redis-server)
 	cd cluster-tests/bench && go build -o ../../bin/holdfast-bench .
-	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/benchmarks.md $(BENCH_FLAGS)
-	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/benchmarks.md -work sessions $(BENCH_FLAGS)
-	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/benchmarks.md -work links $(BENCH_FLAGS)
-	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/benchmarks.md -work flags $(BENCH_FLAGS)
-	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/benchmarks.md -work queues $(BENCH_FLAGS)
-	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/benchmarks.md -work tls $(BENCH_FLAGS)
+	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/benchmarks.md $(BENCH_FLAGS)
+	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/benchmarks.md -work sessions $(BENCH_FLAGS)
+	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/benchmarks.md -work links $(BENCH_FLAGS)
+	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/benchmarks.md -work flags $(BENCH_FLAGS)
+	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/benchmarks.md -work queues $(BENCH_FLAGS)
+	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/benchmarks.md -work tls $(BENCH_FLAGS)
 
 .PHONY: bench-splits
-bench-splits: ## measure ten splits under load, and the default shards against one; update docs/benchmarks.md (8 minutes)
-	cd cluster-tests/bench && go run . -out ../../docs/benchmarks.md -work splits $(BENCH_FLAGS)
-	cd cluster-tests/bench && go run . -out ../../docs/benchmarks.md -work shards $(BENCH_FLAGS)
+bench-splits: ## measure ten splits under load, and the default shards against one; update docs/results/benchmarks.md (8 minutes)
+	cd cluster-tests/bench && go run . -out ../../docs/results/benchmarks.md -work splits $(BENCH_FLAGS)
+	cd cluster-tests/bench && go run . -out ../../docs/results/benchmarks.md -work shards $(BENCH_FLAGS)
 
 .PHONY: bench-console
-bench-console: ## measure the console on nine nodes with a million sessions and tasks; update docs/benchmarks.md
-	cd cluster-tests/bench && go run . -out ../../docs/benchmarks.md -work console -shards 9 -flags 10000 $(BENCH_FLAGS)
+bench-console: ## measure the console on nine nodes with a million sessions and tasks; update docs/results/benchmarks.md
+	cd cluster-tests/bench && go run . -out ../../docs/results/benchmarks.md -work console -shards 9 -flags 10000 $(BENCH_FLAGS)
 
 .PHONY: pgo
 pgo: build ## profile three nodes under load; the compiler uses the result, cmd/holdfast/default.pgo
@@ -221,31 +221,5 @@ bench-log: ## compare the Raft log on Pebble with BoltDB, by number of shards
 	go test -run '^$$' -bench . -benchtime 2s ./storage/raftlog/...
 
 .PHONY: proto
-proto: ## generate api/pb/holdfastpb and rpc/pb (needs protoc, from the Debian package protobuf-compiler)
-	go build -o bin/protoc-gen-go google.golang.org/protobuf/cmd/protoc-gen-go
-	GOBIN=$(CURDIR)/bin go install google.golang.org/grpc/cmd/protoc-gen-go-grpc@v1.6.2
-	go build -o bin/protoc-gen-grpc-gateway github.com/grpc-ecosystem/grpc-gateway/v2/protoc-gen-grpc-gateway
-	GOBIN=$(CURDIR)/bin go install github.com/grpc-ecosystem/grpc-gateway/v2/protoc-gen-openapiv2@v2.33.0
-	GOBIN=$(CURDIR)/bin go install github.com/planetscale/vtprotobuf/cmd/protoc-gen-go-vtproto@v0.6.1-0.20240319094008-0393e58bdf10
-	go run ./api/proto/googleapi bin/googleapi.binpb
-	PATH=$(CURDIR)/bin:$$PATH protoc -I api/proto --descriptor_set_in=bin/googleapi.binpb \
-		--go_out=. --go_opt=module=github.com/holdfastdb/holdfast \
-		--go-grpc_out=. --go-grpc_opt=module=github.com/holdfastdb/holdfast \
-		--grpc-gateway_out=. --grpc-gateway_opt=module=github.com/holdfastdb/holdfast \
-		--openapiv2_out=api/openapi --openapiv2_opt=allow_merge=true,merge_file_name=holdfast,json_names_for_fields=false \
-		$$(cd api/proto && ls holdfast/v1/*.proto holdfast/*/v1/*.proto)
-	PATH=$(CURDIR)/bin:$$PATH protoc -I api/proto --descriptor_set_in=bin/googleapi.binpb \
-		--go-vtproto_out=. --go-vtproto_opt=module=github.com/holdfastdb/holdfast \
-		--go-vtproto_opt=features=marshal+size+unmarshal_unsafe+pool \
-		$(foreach m,CheckResponse LimitState HeldValidation HeldSession SessionProfile,--go-vtproto_opt=pool=github.com/holdfastdb/holdfast/api/pb/holdfastpb.$(m)) \
-		holdfast/v1/data.proto holdfast/v1/limit.proto holdfast/v1/packedframe.proto holdfast/v1/sessionframe.proto
-	# No unmarshal: requests can have nested values, and only the protobuf library limits their depth.
-	PATH=$(CURDIR)/bin:$$PATH protoc -I api/proto --descriptor_set_in=bin/googleapi.binpb \
-		--go-vtproto_out=. --go-vtproto_opt=module=github.com/holdfastdb/holdfast \
-		--go-vtproto_opt=features=marshal+size \
-		holdfast/v1/session.proto
-	# Data types whose messages are stored by state machines; see fsm/message.
-	PATH=$(CURDIR)/bin:$$PATH protoc -I api/proto --descriptor_set_in=bin/googleapi.binpb \
-		--go-vtproto_out=. --go-vtproto_opt=module=github.com/holdfastdb/holdfast \
-		--go-vtproto_opt=features=marshal+size+unmarshal \
-		$$(cd api/proto && ls holdfast/*/v1/*.proto)
+proto: ## generate Go code and the OpenAPI description from api/proto (needs protoc)
+	api/proto/generate.sh .

@@ -6,6 +6,7 @@ import (
 	"go/parser"
 	"go/token"
 	"io/fs"
+	"maps"
 	"os"
 	"path"
 	"path/filepath"
@@ -17,227 +18,152 @@ import (
 
 const module = "github.com/holdfastdb/holdfast/"
 
-// layer says which packages of this module the packages of a folder may import, and why no others. A folder that ends
-// with / stands for everything below it. One that ends with /* stands for the folder of each data type, and a * in may
-// for the same data type. The longest matching folder applies.
-type layer struct {
-	folder string
-	may    []string
-	why    string
+// layers are the top-level folders. A package may import its own layer and those after it.
+var layers = []string{"cluster-tests", "examples", "cmd", "client", "node", "console", "rpc", "fsm", "storage", "internal", "api"}
+
+// sdkExceptions are the packages of the SDK that link parts of the server, and why.
+var sdkExceptions = map[string]string{
+	"client/holdfasttest": "it starts real nodes",
+	"client/admin/backup": "it writes the format of backups",
 }
 
-// typeService is what the service of any data type may import.
-var typeService = []string{"fsm", "fsm/catalog", "rpc/access", "rpc/change", "rpc/serve", "rpc/codec", "rpc/holdfastpb", "rpc/jsonerror", "rpc/seal", "rpc/tenant", "storage/wire", "storage/plant"}
+// listsOfTypes are the packages outside of data types that may import any data type, and why.
+var listsOfTypes = map[string]string{
+	"cmd/holdfast":                "it lists the commands",
+	"client":                      "it has a method for each data type",
+	"console":                     "it lists the sections",
+	"rpc/all":                     "it lists the services",
+	"rpc/operations/restore/load": "it checks the rows of a backup",
+	"internal/conn/fake":          "it stands in for nodes in the tests of the SDK",
+}
 
-var layers = []layer{
-	{"cmd/holdfast", []string{"rpc/console", "client/", "rpc/", "node/", "fsm/", "storage/crypt", "storage/raftlog", "cmd/"}, "the program wires everything together"},
-	{"cmd/holdfast/", []string{"client", "rpc/holdfastpb", "rpc/exact", "rpc/seal/keyring", "cmd/holdfast/cli", "cmd/holdfast/keyfile"}, "the commands of data types must not depend on each other"},
-	{"cmd/holdfast/cluster", []string{"client", "rpc/holdfastpb", "rpc/pb/monitor", "cmd/holdfast/cli"}, "the cluster is managed through the public API"},
-	{"cmd/holdfast/keys", []string{"client", "rpc/pb/keys", "cmd/holdfast/cli"}, "keys are managed through the public API"},
-	{"cmd/holdfast/audit", []string{"client", "client/audit", "client/approvals", "cmd/holdfast/cli"}, "it only uses the public SDK"},
-	{"cmd/holdfast/limits", []string{"client", "rpc/holdfastpb", "rpc/limits/replay", "fsm", "fsm/limits", "cmd/holdfast/cli"}, "a replay runs the state machine of limits"},
-	{"cmd/holdfast/links/", []string{"client", "client/links", "rpc/pb/links", "rpc/links/target", "cmd/holdfast/cli", "cmd/holdfast/links/"}, "an import compares targets as nodes do"},
-	{"cmd/holdfast/flags/", []string{"client", "client/flags", "rpc/pb/flags", "rpc/flags/eval/", "rpc/flags/restjson", "cmd/holdfast/cli", "cmd/holdfast/flags/"}, "files are checked, and JSON is printed, as nodes do it"},
-	{"cmd/holdfast/queues", []string{"client", "rpc/pb/queues", "rpc/queues/cron", "rpc/queues/restjson", "cmd/holdfast/cli"}, "times are computed, and JSON is printed, as nodes do it"},
-	{"cmd/holdfast/cli", []string{"client", "rpc/certs"}, "code shared by all commands must not depend on a data type"},
-	{"client", []string{"client/"}, "it has a method for each data type"},
-	{"client/conn", []string{"rpc/certs", "rpc/clusterid", "rpc/holdfastpb", "rpc/codec"}, "the transport must not depend on data types, nor on the server, because users link it"},
-	{"client/limits", []string{"client/conn", "rpc/holdfastpb", "rpc/limits/lease", "rpc/subject"}, "data types must not depend on each other"},
-	{"client/sessions", []string{"client/conn", "rpc/holdfastpb", "rpc/codec", "rpc/exact", "rpc/pb/sessions", "rpc/sessions/sessiontoken"}, "data types must not depend on each other"},
-	{"client/flags/", []string{"client/conn", "client/flags", "rpc/clusterid", "rpc/pb/flags", "rpc/flags/eval", "rpc/flags/tally"}, "the SDK evaluates flags as nodes do"},
-	{"client/*", []string{"client/conn", "rpc/pb/*"}, "data types must not depend on each other"},
-	{"client/clientip", nil, "a leaf, shared by adapters"},
-	{"client/httplimit", []string{"client", "client/clientip", "client/limits", "rpc/limitheader"}, "adapters only use the public SDK"},
-	{"client/otelholdfast", []string{"client/queues"}, "adapters only use the public SDK"},
-	{"client/grpclimit", []string{"client", "client/limits", "client/httplimit"}, "adapters only use the public SDK"},
-	{"client/httpsession", []string{"client", "client/clientip", "client/sessions"}, "adapters only use the public SDK"},
-	{"client/scsstore", []string{"client", "client/sessions", "client/internal/webstore"}, "adapters only use the public SDK"},
-	{"client/gorillastore", []string{"client", "client/sessions", "client/internal/webstore"}, "adapters only use the public SDK"},
-	{"client/internal/fake", []string{"client", "rpc/holdfastpb", "rpc/pb/flags"}, "the tests define what the fake nodes do"},
-	{"client/internal/webstore", []string{"client", "client/sessions"}, "the common part of the stores for frameworks"},
-	{"client/load", nil, "load generation must not depend on the system under test"},
-	{"client/holdfasttest", []string{"client", "node/", "rpc/process", "rpc/holdfastpb"}, "a real cluster for users' tests"},
-	{"rpc", []string{"rpc/tracing", "rpc/certs", "rpc/strangers", "rpc/access", "rpc/serve", "rpc/frames", "rpc/codec", "rpc/exact", "rpc/jsonerror", "rpc/holdfastpb", "rpc/limitheader", "rpc/seal", "fsm", "fsm/catalog"}, "the servers get the data types as a list"},
-	{"rpc/all", []string{"rpc/"}, "the list of data types"},
-	{"rpc/serve", []string{"rpc/tracing", "rpc/access", "fsm", "fsm/catalog", "fsm/message", "rpc/codec", "rpc/holdfastpb", "rpc/seal", "storage/kv"}, "code shared by all data types must not depend on one of them"},
-	{"rpc/tenant", []string{"rpc/access", "rpc/serve"}, "code shared by all data types must not depend on one of them"},
-	{"rpc/frames", []string{"rpc/tracing", "rpc/access", "rpc/serve", "rpc/codec", "rpc/holdfastpb", "fsm", "storage/plant"}, "frames carry operations of any data type"},
-	{"rpc/limits", append([]string{"fsm/limits", "rpc/limits/", "rpc/limitheader", "rpc/subject", "storage/kv"}, typeService...), "data types must not depend on each other"},
-	{"rpc/sessions", append([]string{"fsm/sessions", "rpc/pb/sessions", "rpc/sessions/", "rpc/webhook"}, typeService...), "data types must not depend on each other"},
-	{"rpc/sessions/notices", append([]string{"fsm/sessions", "rpc/pb/sessions", "rpc/webhook"}, typeService...), "data types must not depend on each other"},
-	{"rpc/access", nil, "a leaf: callers and what they may do"},
-	{"rpc/change", nil, "a leaf: what a request is about to change"},
-	{"rpc/audit", append([]string{"fsm/audit", "rpc/pb/audit", "rpc/approvals", "rpc/clusterid"}, typeService...), "it knows data types only by their messages"},
-	{"rpc/backup", append([]string{"rpc/backup/save", "rpc/pb/backup", "storage/backup", "storage/kv"}, typeService...), "it copies the rows of any data type"},
-	{"rpc/monitor", append([]string{"fsm/pattern", "rpc/monitor/history", "rpc/pb/monitor"}, typeService...), "it knows data types only by their metrics"},
-	{"rpc/monitor/history", nil, "a leaf: it only stores numbers"},
-	{"rpc/backup/save", []string{"rpc/pb/backup", "storage/backup"}, "shared by SDK and server"},
-	{"client/backup", []string{"rpc/backup/save", "rpc/pb/backup"}, "only programs that make backups link their format"},
-	{"cmd/holdfast/backup", []string{"client", "client/backup", "rpc/backup", "rpc/pb/restore", "rpc/restore/load", "rpc/seal/keyring", "storage/backup", "cmd/holdfast/cli"}, "backups are files on the caller's machine"},
-	{"rpc/tracing", nil, "a leaf: spans for the servers and the node"},
-	{"rpc/tracing/otlp", []string{"rpc/tracing"}, "only the program links the exporters"},
-	{"rpc/webhook", nil, "a leaf: signed requests to other services, for any data type"},
-	{"rpc/links/", append([]string{"client/clientip", "fsm/links", "fsm/message", "rpc/links/", "rpc/pb/links"}, typeService...), "data types must not depend on each other"},
-	{"rpc/flags/", append([]string{"fsm/flags/", "rpc/flags/", "rpc/pb/flags", "rpc/webhook"}, typeService...), "data types must not depend on each other"},
-	{"rpc/queues/", append([]string{"fsm/queues/", "fsm/message", "rpc/queues/", "rpc/pb/queues", "rpc/pb/queuestate"}, typeService...), "data types must not depend on each other"},
-	{"rpc/console", []string{"rpc/access", "rpc/audit", "rpc/console/", "fsm/catalog", "rpc/pb/monitor", "rpc/serve"}, "it knows data types only as sections"},
-	{"rpc/console/", []string{"rpc/access", "rpc/console/chart", "rpc/console/form", "rpc/console/graph", "rpc/console/page", "rpc/holdfastpb", "rpc/pb/", "rpc/serve"}, "sections use the API, so that roles and the audit log apply"},
-	{"rpc/console/login", []string{"client/clientip", "rpc/access", "rpc/console/page", "rpc/keys", "rpc/pb/keys", "rpc/serve"}, "the API must not be able to create a login"},
-	{"rpc/console/flags", []string{"rpc/access", "rpc/console/chart", "rpc/console/graph", "rpc/console/page", "rpc/flags/eval/", "rpc/pb/", "rpc/serve"}, "definitions are read as nodes read them"},
-	{"rpc/servetest", []string{"rpc/access", "rpc", "rpc/serve", "rpc/holdfastpb", "rpc/seal", "fsm/", "storage/kv"}, "a cluster in memory for the tests of any data type"},
-	{"rpc/*", append([]string{"fsm/*", "rpc/pb/*"}, typeService...), "data types must not depend on each other"},
-	{"rpc/restore/load", []string{"fsm/", "rpc/access", "rpc/all", "rpc/pb/", "rpc/seal", "rpc/serve", "rpc/sessions", "storage/backup"}, "it reads the rows of all data types, but reaches the cluster only through the API"},
-	{"rpc/pb/", nil, "a leaf: generated code, and routing keys for the SDK and the server"},
-	{"rpc/seal", nil, "a leaf: encryption before the log"},
-	{"rpc/seal/keyring", []string{"rpc/seal"}, "key files need a library that other packages must not link"},
-	{"rpc/process", []string{"rpc/access", "rpc", "rpc/all", "rpc/backup", "rpc/console", "fsm", "rpc/keys", "rpc/monitor", "rpc/queues/beanstalk", "rpc/seal", "rpc/serve", "rpc/servertls", "rpc/strangers", "node/", "fsm/catalog"}, "the only place that connects services with the node"},
-	{"rpc/limits/policy", []string{"fsm/", "storage/kv"}, "finding limits needs the catalog but not the network"},
-	{"rpc/limits/envoyrls", []string{"fsm/", "rpc/limits/policy", "rpc/subject"}, "a foreign protocol is only translated"},
-	{"rpc/limits/replay", []string{"fsm", "fsm/limits"}, "shared by the command line and the console"},
-	{"rpc/console/limits", []string{"rpc/access", "rpc/console/form", "rpc/console/graph", "rpc/console/page", "rpc/holdfastpb", "rpc/limits/replay", "rpc/serve"}, "it uses the API, except for replays, which need no cluster"},
-	{"rpc/console/sessions", []string{"rpc/access", "rpc/console/form", "rpc/console/graph", "rpc/console/page", "rpc/holdfastpb", "rpc/pb/sessions", "rpc/serve"}, "sections use the API, so that roles and the audit log apply"},
-	{"rpc/limits/top", nil, "a leaf: it only counts"},
-	{"rpc/queues/cron", nil, "a leaf, shared by the server and the command line"},
-	{"rpc/proto/", nil, "a build tool"},
-	{"rpc/holdfastpb", nil, "generated code is a leaf"},
-	{"rpc/servertls", []string{"rpc/certs"}, "TLS is below all protocols"},
-	{"rpc/strangers", nil, "a leaf: limits below all protocols"},
-	{"cmd/holdfast/cert", []string{"rpc/access", "rpc/certs/authority", "cmd/holdfast/cli"}, "it only writes files"},
-	{"rpc/certs", nil, "a leaf, shared by SDK and server"},
-	{"rpc/certs/authority", nil, "a leaf: it only issues certificates"},
-	{"rpc/codec", nil, "a leaf, shared by SDK and server"},
-	{"rpc/exact", nil, "a leaf, shared by SDK and server"},
-	{"rpc/jsonerror", nil, "a leaf, shared by CLI and server"},
-	{"rpc/limits/lease", []string{"storage/plant"}, "a leaf, shared by SDK and server"},
-	{"rpc/limitheader", nil, "a leaf, shared by SDK and server"},
-	{"rpc/subject", nil, "a leaf, shared by SDK and server"},
-	{"rpc/flags/tally", []string{"rpc/pb/flags"}, "shared by SDK and server"},
-	{"fsm/flags/usage", []string{"fsm", "fsm/message", "rpc/pb/flags"}, "shards cannot read the definitions, which are in the catalog"},
-	{"rpc/flags/eval/", []string{"rpc/flags/eval/"}, "a leaf, shared by SDK and server"},
-	{"rpc/clusterid", nil, "a leaf, shared by SDK and server"},
-	{"rpc/sessions/sessiontoken", []string{"rpc/clusterid"}, "shared by SDK and server"},
-	{"rpc/raftnet", []string{"storage/wire", "storage/plant"}, "the transport moves bytes and must not depend on the state"},
-	{"node", []string{"rpc/tracing", "node/", "rpc/clusterid", "rpc/raftnet", "storage/", "fsm", "fsm/catalog"}, "the node runs any data type and must not depend on one"},
-	{"node/shard", []string{"rpc/tracing", "fsm", "storage", "storage/kv", "storage/plant"}, "a Raft group can be tested without a node"},
-	{"node/placement", []string{"fsm/catalog"}, "the planner is a pure function of the catalog"},
-	{"node/growth", []string{"fsm", "fsm/catalog"}, "the decision to split is a pure function of measurements"},
-	{"node/recovery", []string{"fsm", "fsm/catalog", "rpc/clusterid", "storage/kv"}, "a recovery needs no running node"},
-	{"node/gossip", nil, "gossip only reports which nodes are alive"},
-	{"fsm", []string{"storage/kv", "storage/wire", "storage/plant"}, "state machines only compute; the node does everything else"},
-	{"fsm/catalog/catalogtest", []string{"fsm", "fsm/catalog", "storage/kv"}, "a catalog in memory, for tests"},
-	{"fsm/pattern", nil, "a leaf: it only matches names"},
-	{"fsm/queues/", []string{"fsm", "fsm/message", "fsm/pattern", "fsm/queues/", "rpc/pb/queuestate", "storage/kv", "storage/wire", "storage/plant"}, "data types must not depend on each other"},
-	{"fsm/message", []string{"fsm", "storage/kv"}, "protobuf messages in any state machine"},
-	{"fsm/message/messagetest", []string{"fsm", "fsm/message"}, "a shard in memory, for tests of types with protobuf messages"},
-	{"fsm/*", []string{"fsm", "fsm/message", "fsm/pattern", "rpc/pb/*", "storage/kv", "storage/wire", "storage/plant"}, "data types must not depend on each other"},
-	{"storage", []string{"storage/crypt", "storage/kv", "storage/opening", "storage/fatal", "storage/manifest", "storage/pace", "storage/reclaim"}, "storage only handles keys and values"},
-	{"storage/backup", []string{"storage/wire"}, "backups are read and written without a server"},
-	{"storage/opening", nil, "a leaf: when a database may compact"},
-	{"storage/reclaim", nil, "a leaf: how a database frees the space of deleted keys"},
-	{"storage/pace", nil, "a leaf: a file system that spreads writes over time"},
-	{"storage/fatal", nil, "a leaf: how a database ends the process"},
-	{"storage/manifest", nil, "a leaf: checksums for Pebble's manifests"},
-	{"storage/crypt", nil, "a leaf: a file system that encrypts"},
-	{"storage/kv", nil, "a leaf: interfaces"},
-	{"storage/wire", nil, "a leaf: primitives of encodings"},
-	{"storage/plant", nil, "a leaf: planted bugs, which are constants set to false in normal builds"},
-	{"storage/raftlog", []string{"storage/crypt", "storage/opening", "storage/fatal", "storage/manifest", "storage/pace", "storage/reclaim", "storage/plant"}, "the log stores entries and must not depend on their meaning"},
-	{"storage/storagetest", []string{"storage/raftlog", "storage/pace"}, "tests for every implementation of the log"},
-	{"storage/raftlog/bolt", []string{"storage/crypt", "storage/raftlog"}, "the second implementation of one interface"},
-	{"cluster-tests/", []string{"client/", "rpc/", "node/", "fsm/", "storage/", "cluster-tests/"}, "these tests may import everything"},
-	{"cluster-tests/history", []string{"client"}, "a history has operations of any data type"},
-	{"cluster-tests/models", []string{"client", "fsm", "cluster-tests/history"}, "code shared by all models must not depend on a data type"},
-	{"cluster-tests/models/*", []string{"client", "client/*", "rpc/holdfastpb", "rpc/pb/*", "rpc/sessions/sessiontoken", "fsm/", "cluster-tests/history", "cluster-tests/models"}, "data types must not depend on each other"},
-	{"cluster-tests/models/queues", []string{"client/conn", "rpc/pb/queues", "cluster-tests/history", "cluster-tests/models"}, "the checks of queues know only the API, not the state machine"},
-	{"cluster-tests/models/all", []string{"cluster-tests/models/"}, "the list of the data types"},
-	{"cluster-tests/check", []string{"rpc/all", "rpc/serve", "fsm", "fsm/catalog", "storage/kv", "cluster-tests/history", "cluster-tests/models"}, "the checks know data types only by their models"},
-	{"cluster-tests/sim", []string{"client", "rpc/access", "rpc/process", "node/", "fsm", "fsm/catalog", "storage/crypt", "cluster-tests/"}, "the tests know data types only through package models"},
-	{"cluster-tests/chaos", []string{"client", "rpc/holdfastpb", "fsm", "storage/plant", "cluster-tests/"}, "the tests know data types only through package models"},
-	{"examples/", []string{"client", "client/queues"}, "examples only use the public SDK"},
-	{"bench", []string{"client", "client/flags", "client/keys", "client/load", "client/queues", "rpc/holdfastpb", "rpc/pb/links", "fsm/", "storage"}, "it uses the SDK, and the packages that it measures by themselves"},
+// typeExceptions are the other imports of a data type from outside, by importing folder and data type, and why.
+var typeExceptions = map[[2]string]string{
+	{"client/holdfasttest", "limits"}: "it creates quotas for users' tests",
+	{"client/otelholdfast", "queues"}: "it traces the handlers of workers",
+	{"node/process", "queues"}:        "it opens the port for beanstalk",
+	{"rpc", "limits"}:                 "REST can answer a check with status 429 and its headers",
+	{"rpc/security/audit", "limits"}:  "it describes the changes of policies",
+	{"rpc/security/keys", "sessions"}: "logins of the console are stored as sessions",
+	{"rpc/types/queues", "limits"}:    "a queue with a rate policy takes tokens through the public API of limits",
 }
 
 // testKits may only be imported by tests, by each other and by cluster-tests.
-var testKits = []string{"fsm/message/messagetest", "rpc/servetest", "client/holdfasttest", "cmd/holdfast/cli/clitest", "client/internal/fake", "fsm/fsmtest", "fsm/catalog/catalogtest", "storage/storagetest"}
+var testKits = []string{
+	"cmd/holdfast/cli/clitest", "client/holdfasttest", "client/internal/fakeclient", "rpc/serve/servetest", "fsm/fsmtest",
+	"fsm/catalog/catalogtest", "fsm/message/messagetest", "storage/storagetest", "internal/conn/fake",
+}
 
 // file is a Go file that the rules check.
 type file struct {
-	path string // relative to the module's root, with /
-	test bool
-	code *ast.File
-	size int // lines
+	path   string // relative to the module's root, with /
+	test   bool
+	code   *ast.File
+	places *token.FileSet
+	size   int // lines
 }
 
 func (f *file) dir() string { return path.Dir(f.path) }
 
 func (f *file) generated() bool { return ast.IsGenerated(f.code) }
 
-// fits returns how well a pattern matches a package: an exact match is best, then the longest pattern. It returns -1 if
-// the pattern does not match.
-func fits(pattern, pkg string) int {
-	switch {
-	case pattern == pkg:
-		return 1000
-	case strings.HasSuffix(pattern, "/") && strings.HasPrefix(pkg+"/", pattern):
-		return len(pattern)
-	case strings.HasSuffix(pattern, "/*") && path.Dir(pattern) == path.Dir(pkg):
-		return len(pattern)
-	}
-	return -1
-}
-
-func layerOf(pkg string) (found *layer) {
-	best := -1
-	for i := range layers {
-		if n := fits(layers[i].folder, pkg); n > best {
-			found, best = &layers[i], n
-		}
-	}
-	return found
-}
-
-// ofSDK reports whether users of the SDK import a package, directly or indirectly.
-func ofSDK(pkg string) bool {
-	if pkg == "client/holdfasttest" {
-		return false
-	}
-	return fits("client/", pkg) >= 0 || slices.ContainsFunc(layers, func(l layer) bool {
-		return l.folder != "client/holdfasttest" && fits("client/", l.folder) >= 0 && slices.ContainsFunc(l.may, func(p string) bool { return fits(p, pkg) >= 0 })
-	})
-}
-
-// checkImports reports imports that the table does not allow.
-func checkImports(f *file) (problems []string) {
-	l := layerOf(f.dir())
-	if l == nil {
-		return []string{f.path + ": no rule for this folder: add one to the table, with its reason"}
-	}
+// imports returns the packages of this module that the file imports, relative to the module's root.
+func (f *file) imports() (packages []string) {
 	for _, spec := range f.code.Imports {
-		name, err := strconv.Unquote(spec.Path.Value)
-		if err != nil {
-			return []string{f.path + ": " + err.Error()}
+		if pkg, ours := strings.CutPrefix(strings.Trim(spec.Path.Value, `"`), module); ours {
+			packages = append(packages, pkg)
 		}
-		target, ours := strings.CutPrefix(name, module)
-		if ours && f.test && ofSDK(f.dir()) && !ofSDK(target) {
-			problems = append(problems, fmt.Sprintf("%s imports %s: go mod tidy would add that to the modules of the SDK's users; move the test to cluster-tests/sdk", f.path, target))
-			continue
+	}
+	return packages
+}
+
+// within reports whether a package is one of the folders, or below one.
+func within(pkg string, folders ...string) bool {
+	return slices.ContainsFunc(folders, func(folder string) bool { return strings.HasPrefix(pkg+"/", folder+"/") })
+}
+
+// layerOf returns the position of a package in layers, or -1.
+func layerOf(pkg string) int {
+	return slices.IndexFunc(layers, func(layer string) bool { return within(pkg, layer) })
+}
+
+// dataTypeOf returns the data type to which a package belongs, or "". Most layers have a folder called types. In the
+// others, import paths are kept short, and a folder belongs to a data type if fsm/types has one of the same name.
+func dataTypeOf(pkg string) string {
+	if _, rest, found := strings.Cut(pkg, "/types/"); found {
+		name, _, _ := strings.Cut(rest, "/")
+		return name
+	}
+	for _, parent := range []string{"client/", "api/pb/", "internal/protocol/"} {
+		if rest, found := strings.CutPrefix(pkg, parent); found {
+			name, _, _ := strings.Cut(rest, "/")
+			if _, err := os.Stat(filepath.Join("fsm", "types", name)); err == nil {
+				return name
+			}
 		}
-		if !ours || f.test && f.dir() != "fsm" && !strings.HasPrefix(f.dir(), "fsm/") {
-			continue // tests may import everything; only tests of state machines may not
-		}
-		kit := slices.Contains(testKits, target)
-		if kit && (f.test || slices.Contains(testKits, f.dir()) || strings.HasPrefix(f.dir(), "cluster-tests/")) {
-			continue
-		}
-		allowed := !kit && slices.ContainsFunc(l.may, func(p string) bool {
-			return fits(strings.Replace(p, "*", path.Base(f.dir()), 1), target) >= 0
-		})
-		if !allowed && !(f.test && target == f.dir()) {
-			problems = append(problems, fmt.Sprintf("%s imports %s: %s", f.path, target, l.why))
+	}
+	return ""
+}
+
+// inSDK reports whether users of the SDK may link a package without linking the server.
+func inSDK(pkg string) bool {
+	return within(pkg, "client", "api", "internal") && sdkExceptions[pkg] == ""
+}
+
+// forbidden returns why the package from must not import the package to, or "".
+func forbidden(from, to string) string {
+	fromType, toType := dataTypeOf(from), dataTypeOf(to)
+	// Tests of whole clusters and examples use any data type. The models of data types are no exception.
+	usesAnyType := fromType == "" && (within(from, "cluster-tests", "examples") || listsOfTypes[from] != "")
+	otherType := toType != "" && toType != fromType && !usesAnyType
+	switch {
+	case layerOf(to) < layerOf(from):
+		return "imports point down the list " + strings.Join(layers, ", ")
+	case within(from, "node") && from != "node/process" && within(to, "console", "rpc"):
+		return "in node, only process connects a node to its servers"
+	case inSDK(from) && !inSDK(to):
+		return "the SDK must not link the server"
+	case within(from, "examples") && !within(to, "client", "api"):
+		return "examples use only what is promised to users"
+	case within(from, "fsm") && !within(to, "fsm", "api/pb") && !slices.Contains(pureLeaves, to):
+		return "state machines only compute"
+	case otherType && typeExceptions[[2]string{from, toType}] == "":
+		return "a data type is used only by its own folders; move what others need into the core"
+	case slices.Contains(testKits, to) && !slices.Contains(testKits, from) && !within(from, "cluster-tests"):
+		return "only tests may import a test kit"
+	}
+	return ""
+}
+
+// forbiddenInTest is like forbidden, for a test in the package from.
+func forbiddenInTest(from, to string) string {
+	switch {
+	case inSDK(from) && !inSDK(to):
+		return "go mod tidy would add the server to the modules of the SDK's users; move the test to cluster-tests/sdk"
+	case within(from, "fsm") && !slices.Contains(testKits, to):
+		return forbidden(from, to)
+	}
+	return ""
+}
+
+func checkImports(f *file) (problems []string) {
+	if layerOf(f.dir()) < 0 {
+		return []string{f.path + ": this folder belongs to no layer"}
+	}
+	rule := forbidden
+	if f.test {
+		rule = forbiddenInTest
+	}
+	for _, pkg := range f.imports() {
+		if why := rule(f.dir(), pkg); why != "" {
+			problems = append(problems, fmt.Sprintf("%s imports %s: %s", f.path, pkg, why))
 		}
 	}
 	return problems
 }
+
+// pureLeaves are the packages outside of fsm and api/pb that state machines may import.
+var pureLeaves = []string{"storage/kv", "storage/wire", "internal/plant", "internal/protocol/routing"}
 
 // impure are packages that could make the state depend on something other than the log.
 var impure = []string{"time", "math/rand", "math/rand/v2", "crypto/rand", "net", "os", "log", "log/slog", "sync", "runtime", "context", "unsafe", "reflect"}
@@ -245,7 +171,7 @@ var impure = []string{"time", "math/rand", "math/rand/v2", "crypto/rand", "net",
 // checkPurity reports what a state machine must not do. It only looks at syntax: it finds a range over a map if the map
 // is created or declared in the same file.
 func checkPurity(f *file) (problems []string) {
-	if f.test || f.dir() != "fsm" && !strings.HasPrefix(f.dir(), "fsm/") || slices.Contains(testKits, f.dir()) {
+	if f.test || f.generated() || !within(f.dir(), "fsm") || slices.Contains(testKits, f.dir()) {
 		return nil
 	}
 	for _, spec := range f.code.Imports {
@@ -253,13 +179,13 @@ func checkPurity(f *file) (problems []string) {
 			problems = append(problems, fmt.Sprintf("%s imports %s: the same log must give the same state everywhere", f.path, name))
 		}
 	}
-	maps := mapNames(f.code)
+	isMap := mapNames(f.code)
 	ast.Inspect(f.code, func(n ast.Node) bool {
 		switch n := n.(type) {
 		case *ast.GoStmt, *ast.SelectStmt, *ast.SendStmt:
 			problems = append(problems, f.path+": a state machine has no goroutines")
 		case *ast.RangeStmt:
-			if name := lastName(n.X); maps[name] {
+			if name := lastName(n.X); isMap[name] {
 				problems = append(problems, fmt.Sprintf("%s: range over the map %s: its order differs from replica to replica", f.path, name))
 			}
 		}
@@ -289,7 +215,7 @@ func mapNames(code *ast.File) map[string]bool {
 			}
 		case *ast.ValueSpec:
 			for i, name := range n.Names {
-				names[name.Name] = names[name.Name] || n.Type != nil && isMap(n.Type) || i < len(n.Values) && isMap(n.Values[i])
+				names[name.Name] = names[name.Name] || (n.Type != nil && isMap(n.Type)) || (i < len(n.Values) && isMap(n.Values[i]))
 			}
 		case *ast.AssignStmt:
 			for i, left := range n.Lhs {
@@ -328,17 +254,65 @@ func checkShape(f *file) (problems []string) {
 	return problems
 }
 
-var rules = map[string]func(*file) []string{
-	"imports": checkImports, "purity": checkPurity, "shape": checkShape,
+// checkConditions reports conditions that rely on && binding more tightly than ||.
+func checkConditions(f *file) (problems []string) {
+	if f.generated() {
+		return nil
+	}
+	isAnd := func(e ast.Expr) bool {
+		b, ok := e.(*ast.BinaryExpr)
+		return ok && b.Op == token.LAND
+	}
+	ast.Inspect(f.code, func(n ast.Node) bool {
+		if b, ok := n.(*ast.BinaryExpr); ok && b.Op == token.LOR && (isAnd(b.X) || isAnd(b.Y)) {
+			problems = append(problems, fmt.Sprintf("%s mixes && and ||: name the parts, or add parentheses", f.places.Position(b.OpPos)))
+		}
+		return true
+	})
+	return problems
 }
 
-func TestArchitecture(t *testing.T) {
-	var files []*file
+// The most entries of a folder that people take in at a glance. Tests and generated files do not count.
+const maxSubfolders, maxFiles = 12, 30
+
+// checkFolders reports folders that have too many entries.
+func checkFolders(files []*file) (problems []string) {
+	sources := make(map[string]int)
+	folders := make(map[string]bool)
+	for _, f := range files {
+		if !f.test && !f.generated() {
+			sources[f.dir()]++
+		}
+		for dir := f.dir(); dir != "."; dir = path.Dir(dir) {
+			folders[dir] = true
+		}
+	}
+	subfolders := make(map[string]int)
+	for dir := range folders {
+		if dataTypeOf(dir) == "" || dataTypeOf(path.Dir(dir)) != "" { // each data type may have its folder
+			subfolders[path.Dir(dir)]++
+		}
+	}
+	for _, dir := range slices.Sorted(maps.Keys(folders)) {
+		if sources[dir] > maxFiles || subfolders[dir] > maxSubfolders {
+			problems = append(problems, fmt.Sprintf("%s has %d files and %d subfolders, at most %d and %d are allowed: group them",
+				dir, sources[dir], subfolders[dir], maxFiles, maxSubfolders))
+		}
+	}
+	return problems
+}
+
+var rules = map[string]func(*file) []string{
+	"imports": checkImports, "purity": checkPurity, "shape": checkShape, "conditions": checkConditions,
+}
+
+// sourceFiles returns all Go files below the root of the repository.
+func sourceFiles(t *testing.T) (files []*file) {
 	err := filepath.WalkDir(".", func(name string, d fs.DirEntry, err error) error {
 		switch {
 		case err != nil:
 			return err
-		case d.IsDir() && (d.Name() == "testdata" || d.Name() == "bin" || name != "." && strings.HasPrefix(d.Name(), ".")):
+		case d.IsDir() && (d.Name() == "testdata" || d.Name() == "bin" || (name != "." && strings.HasPrefix(d.Name(), "."))):
 			return fs.SkipDir
 		case d.IsDir() || !strings.HasSuffix(name, ".go") || !strings.ContainsRune(filepath.ToSlash(name), '/'):
 			return nil
@@ -357,6 +331,14 @@ func TestArchitecture(t *testing.T) {
 	if len(files) < 100 {
 		t.Fatalf("found only %d files: run this in the module's root", len(files))
 	}
+	return files
+}
+
+func TestArchitecture(t *testing.T) {
+	files := sourceFiles(t)
+	for _, problem := range checkFolders(files) {
+		t.Error(problem)
+	}
 	for name, rule := range rules {
 		t.Run(name, func(t *testing.T) {
 			for _, f := range files {
@@ -368,9 +350,81 @@ func TestArchitecture(t *testing.T) {
 	}
 }
 
+// An exception that is no longer needed would hide the next violation.
+func TestEveryExceptionIsUsed(t *testing.T) {
+	used := make(map[[2]string]bool)
+	for _, f := range sourceFiles(t) {
+		for _, pkg := range f.imports() {
+			if !f.test {
+				used[[2]string{f.dir(), dataTypeOf(pkg)}] = true
+			}
+		}
+	}
+	for exception := range typeExceptions {
+		if !used[exception] {
+			t.Errorf("%s no longer imports %s: remove the exception", exception[0], exception[1])
+		}
+	}
+}
+
+func TestAFolderWithTooManyEntriesIsReported(t *testing.T) {
+	for pattern, most := range map[string]int{"rpc/x%d.go": maxFiles, "rpc/x%d/x.go": maxSubfolders} {
+		var files []*file
+		for i := range most + 1 {
+			f, _ := parse(fmt.Sprintf(pattern, i), "package x")
+			files = append(files, f)
+		}
+		if full, over := checkFolders(files[:most]), checkFolders(files); len(full) != 0 || len(over) != 1 {
+			t.Errorf("%s: got %q for %d entries and %q for one more, want no problem and one", pattern, full, most, over)
+		}
+	}
+}
+
 func parse(name, text string) (*file, error) {
-	code, err := parser.ParseFile(token.NewFileSet(), name, text, parser.ParseComments)
-	return &file{path: name, test: strings.HasSuffix(name, "_test.go"), code: code, size: strings.Count(text, "\n")}, err
+	places := token.NewFileSet()
+	code, err := parser.ParseFile(places, name, text, parser.ParseComments)
+	return &file{path: name, test: strings.HasSuffix(name, "_test.go"), code: code, places: places, size: strings.Count(text, "\n")}, err
+}
+
+func TestTheRulesForImports(t *testing.T) {
+	for _, test := range []struct {
+		file, imports string
+		fails         bool
+	}{
+		{"node/x.go", "storage", false},
+		{"storage/x.go", "node", true},
+		{"storage/x_test.go", "node", false},
+		{"rpc/x.go", "client/clientip", true},
+		{"internal/conn/x.go", "client", true},
+		{"node/process/x.go", "rpc", false},
+		{"node/shard/x.go", "rpc/serve", true},
+		{"client/x.go", "rpc", true},
+		{"client/x.go", "client/holdfasttest", true},
+		{"client/x_test.go", "client/holdfasttest", true},
+		{"client/holdfasttest/x.go", "node", false},
+		{"internal/protocol/codec/x_test.go", "node", true},
+		{"examples/x.go", "internal/conn", true},
+		{"fsm/x.go", "storage", true},
+		{"fsm/x.go", "internal/sleep", true},
+		{"fsm/x.go", "fsm/fsmtest", true},
+		{"fsm/x_test.go", "fsm/fsmtest", false},
+		{"node/x.go", "fsm/types/limits", true},
+		{"internal/conn/x.go", "api/pb/limits", true},
+		{"rpc/all/x.go", "rpc/types/limits", false},
+		{"rpc/types/toy/x.go", "fsm/types/toy", false},
+		{"rpc/types/toy/x.go", "fsm/types/links", true},
+		{"rpc/types/toy/x.go", "api/pb/links", true},
+		{"client/limits/x.go", "client/sessions", true},
+		{"cluster-tests/models/types/toy/x.go", "cluster-tests/models/types/links", true},
+	} {
+		f, err := parse(test.file, fmt.Sprintf("package x; import _ %q", module+test.imports))
+		if err != nil {
+			t.Fatal(err)
+		}
+		if problems := checkImports(f); (len(problems) > 0) != test.fails {
+			t.Errorf("%s imports %s: got problems %q, want a problem: %v", test.file, test.imports, problems, test.fails)
+		}
+	}
 }
 
 // Each rule reports what it forbids, and nothing else.
@@ -380,24 +434,6 @@ func TestTheRulesFindViolations(t *testing.T) {
 		rule             func(*file) []string
 		fails            bool
 	}{
-		{"downwards", "node/x.go", `package node; import _ "github.com/holdfastdb/holdfast/storage"`, checkImports, false},
-		{"upwards", "storage/x.go", `package storage; import _ "github.com/holdfastdb/holdfast/node"`, checkImports, true},
-		{"to a data type", "node/x.go", `package node; import _ "github.com/holdfastdb/holdfast/fsm/limits"`, checkImports, true},
-		{"between data types", "fsm/limits/x.go", `package counter; import _ "github.com/holdfastdb/holdfast/fsm/catalog"`, checkImports, true},
-		{"between commands of data types", "cmd/holdfast/limits/x.go", `package limits; import _ "github.com/holdfastdb/holdfast/cmd/holdfast/sessions"`, checkImports, true},
-		{"from what commands share to a data type", "cmd/holdfast/cli/x.go", `package cli; import _ "github.com/holdfastdb/holdfast/cmd/holdfast/limits"`, checkImports, true},
-		{"between data types of the SDK", "client/limits/x.go", `package limits; import _ "github.com/holdfastdb/holdfast/client/sessions"`, checkImports, true},
-		{"a data type in the transport", "client/conn/x.go", `package conn; import _ "github.com/holdfastdb/holdfast/client/limits"`, checkImports, true},
-		{"between models of data types", "cluster-tests/models/limits/x.go", `package limits; import _ "github.com/holdfastdb/holdfast/cluster-tests/models/sessions"`, checkImports, true},
-		{"a server in the SDK", "client/x.go", `package client; import _ "github.com/holdfastdb/holdfast/rpc"`, checkImports, true},
-		{"a server in a test of the SDK", "client/x_test.go", `package client; import _ "github.com/holdfastdb/holdfast/client/holdfasttest"`, checkImports, true},
-		{"a server in a test of a leaf", "rpc/codec/x_test.go", `package codec; import _ "github.com/holdfastdb/holdfast/node"`, checkImports, true},
-		{"a leaf in a test of the SDK", "client/x_test.go", `package client; import _ "github.com/holdfastdb/holdfast/rpc/codec"`, checkImports, false},
-		{"a data type's own messages", "rpc/toy/x.go", `package toy; import _ "github.com/holdfastdb/holdfast/rpc/pb/toy"`, checkImports, false},
-		{"another data type's messages", "rpc/toy/x.go", `package toy; import _ "github.com/holdfastdb/holdfast/rpc/pb/links"`, checkImports, true},
-		{"another data type's state machine", "rpc/toy/x.go", `package toy; import _ "github.com/holdfastdb/holdfast/fsm/links"`, checkImports, true},
-		{"a test kit in a test", "fsm/x_test.go", `package fsm; import _ "github.com/holdfastdb/holdfast/fsm/fsmtest"`, checkImports, false},
-		{"a test kit in the product", "fsm/x.go", `package fsm; import _ "github.com/holdfastdb/holdfast/fsm/fsmtest"`, checkImports, true},
 		{"a folder without a rule", "extras/x.go", `package extras`, checkImports, true},
 		{"a clock", "fsm/x.go", `package fsm; import _ "time"`, checkPurity, true},
 		{"a clock elsewhere", "node/x.go", `package node; import _ "time"`, checkPurity, false},
@@ -409,6 +445,8 @@ func TestTheRulesFindViolations(t *testing.T) {
 		{"a slice's order", "fsm/x.go", `package fsm; func f(s []int) { for range s {} }`, checkPurity, false},
 		{"a long file", "rpc/x.go", "package rpc\n" + strings.Repeat("// line\n", maxLines+1), checkShape, true},
 		{"a long generated file", "rpc/x.go", "// Code generated by x. DO NOT EDIT.\n\npackage rpc\n" + strings.Repeat("// line\n", maxLines+1), checkShape, false},
+		{"&& beside ||", "rpc/x.go", "package rpc; var x = a || b && c", checkConditions, true},
+		{"&& in parentheses", "rpc/x.go", "package rpc; var x = a || (b && c)", checkConditions, false},
 		{"a vague name", "rpc/util/x.go", "package util", checkShape, true},
 	} {
 		t.Run(test.name, func(t *testing.T) {

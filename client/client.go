@@ -157,8 +157,8 @@ func (c *Client) Audit() *audit.Log { return audit.New(c.conn) }
 // Approvals returns the API of protections and of requests for approval.
 func (c *Client) Approvals() *approvals.Approvals { return approvals.New(c.conn) }
 
-// Conn returns a connection for gRPC calls that have no method in the SDK. Use it with the generated clients in package
-// holdfastpb. Calls go to any node that can be reached, and are not retried once they have been sent.
+// Conn returns a connection for gRPC calls that have no method in the SDK. Use it with the generated clients below
+// api/pb. Calls go to any node that can be reached, and are not retried once they have been sent.
 func (c *Client) Conn() grpc.ClientConnInterface { return c.conn }
 
 // Close returns unused leased tokens, reports the usage of flags and closes all connections. Pending operations fail.

@@ -7,7 +7,7 @@ import (
 	"log"
 	"time"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/limits"
 )
@@ -64,8 +64,8 @@ func ExampleClient_Conn() {
 	}
 	defer c.Close()
 
-	policies := pb.NewPoliciesClient(c.Conn())
-	p, err := policies.CreatePolicy(ctx, &pb.CreatePolicyRequest{
+	policies := limitspb.NewPoliciesClient(c.Conn())
+	p, err := policies.CreatePolicy(ctx, &limitspb.CreatePolicyRequest{
 		Name: "api", Algorithm: "token_bucket", RateLimit: 100, TimeWindow: 60, OnUnavailable: "allow",
 	})
 	if err != nil {
@@ -73,7 +73,7 @@ func ExampleClient_Conn() {
 	}
 	fmt.Println(p.Name, "gives", p.RateLimit, "tokens in", p.TimeWindow, "seconds")
 
-	_, err = policies.DeletePolicy(ctx, &pb.DeletePolicyRequest{PolicyId: p.PolicyId})
+	_, err = policies.DeletePolicy(ctx, &limitspb.DeletePolicyRequest{PolicyId: p.PolicyId})
 	if err != nil {
 		log.Fatal(err)
 	}

@@ -6,7 +6,7 @@ import (
 	"testing"
 
 	auditpb "github.com/holdfastdb/holdfast/api/pb/admin/audit"
-	"github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	sessionspb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/console/security/access"
 )
 
@@ -48,7 +48,7 @@ func TestASecondPersonApprovesAChange(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		ann, bob := c.loggedIn("ann", "admin"), c.loggedIn("bob", "admin:sessions")
 		list := ann.get("protections").has("is protected").submit("protection-add", "kind", "session-policy", "pattern", "web").submit("protection-add")
-		if _, err := holdfastpb.NewSessionsClient(c.conn).PutPolicy(t.Context(), &holdfastpb.PutSessionPolicyRequest{Type: "web", Burst: new(uint32(77))}); err == nil {
+		if _, err := sessionspb.NewSessionsClient(c.conn).PutPolicy(t.Context(), &sessionspb.PutSessionPolicyRequest{Type: "web", Burst: new(uint32(77))}); err == nil {
 			t.Fatal("the policy is not protected")
 		}
 		bob.get("keys").status(200).has("read:keys")

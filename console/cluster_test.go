@@ -14,7 +14,7 @@ import (
 
 	auditpb "github.com/holdfastdb/holdfast/api/pb/admin/audit"
 	monitorpb "github.com/holdfastdb/holdfast/api/pb/admin/monitor"
-	"github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
 	linkspb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
 	"github.com/holdfastdb/holdfast/console"
@@ -78,7 +78,7 @@ func TestSlowCallsAreListed(t *testing.T) {
 		c.awaitText("./", "All is well.")
 		c.get("diagnostics").has("No slow calls")
 		c.net.Cut(network.Link{From: "127.0.0.2", To: "127.0.0.1"})
-		must(holdfastpb.NewClusterClient(c.conn).Health(t.Context(), &holdfastpb.ClusterHealthRequest{})) // it waits for n2
+		must(corepb.NewClusterClient(c.conn).Health(t.Context(), &corepb.ClusterHealthRequest{})) // it waits for n2
 		c.net.HealAll()
 		c.get("diagnostics?node=n1&sort=slowest").has(">Health<")
 		c.get("diagnostics?q=links").lacks(">Health<")
@@ -164,19 +164,19 @@ type madeUpCluster struct {
 	calls         atomic.Int32
 }
 
-func (m *madeUpCluster) status() *holdfastpb.ClusterStatusResponse {
-	s := &holdfastpb.ClusterStatusResponse{Health: &holdfastpb.ClusterHealth{Healthy: true, MayFail: 1}, Settings: &holdfastpb.ClusterSettings{Replicas: 3}}
+func (m *madeUpCluster) status() *corepb.ClusterStatusResponse {
+	s := &corepb.ClusterStatusResponse{Health: &corepb.ClusterHealth{Healthy: true, MayFail: 1}, Settings: &corepb.ClusterSettings{Replicas: 3}}
 	name := func(i int) string { return fmt.Sprint("n", i%m.nodes+1) }
 	for i := range m.nodes {
-		s.Nodes = append(s.Nodes, &holdfastpb.NodeInfo{NodeId: name(i), Name: name(i), State: "up", Zone: "<a>"})
+		s.Nodes = append(s.Nodes, &corepb.NodeInfo{NodeId: name(i), Name: name(i), State: "up", Zone: "<a>"})
 	}
 	for i := range m.shards + 1 {
-		x := &holdfastpb.ShardStatus{Info: &holdfastpb.ShardInfo{Shard: uint32(i), Leader: name(i)}}
+		x := &corepb.ShardStatus{Info: &corepb.ShardInfo{Shard: uint32(i), Leader: name(i)}}
 		for j, state := range []string{"leader", "follower", "follower"} {
-			x.Replicas = append(x.Replicas, &holdfastpb.ReplicaStatus{NodeId: name(i + j), Role: "voter", State: state, Lag: new(float64(j)), SizeBytes: new(2048.0)})
+			x.Replicas = append(x.Replicas, &corepb.ReplicaStatus{NodeId: name(i + j), Role: "voter", State: state, Lag: new(float64(j)), SizeBytes: new(2048.0)})
 		}
 		if i == m.shards {
-			x.Replicas = append(x.Replicas, &holdfastpb.ReplicaStatus{NodeId: name(i + 3), Role: "learner", State: "follower", Term: new(uint32(1))})
+			x.Replicas = append(x.Replicas, &corepb.ReplicaStatus{NodeId: name(i + 3), Role: "learner", State: "follower", Term: new(uint32(1))})
 		}
 		s.Shards = append(s.Shards, x)
 	}
@@ -186,7 +186,7 @@ func (m *madeUpCluster) status() *holdfastpb.ClusterStatusResponse {
 func (m *madeUpCluster) Invoke(_ context.Context, _ string, q, r any, _ ...grpc.CallOption) error {
 	m.calls.Add(1)
 	switch r := r.(type) {
-	case *holdfastpb.ClusterStatusResponse:
+	case *corepb.ClusterStatusResponse:
 		proto.Merge(r, m.status())
 	case *monitorpb.QueryMetricsResponse:
 		for _, query := range q.(*monitorpb.QueryMetricsRequest).Queries {
@@ -246,7 +246,7 @@ func TestThePagesOfALargeClusterStaySmallAndShowProblemsFirst(t *testing.T) {
 func TestNodesThatShareAProcessCannotBeRemoved(t *testing.T) {
 	runNodes(t, 2, func(t *testing.T, c *site) {
 		c.awaitText("./", "All is well.")
-		_, err := holdfastpb.NewClusterClient(c.conn).RemoveNode(t.Context(), &holdfastpb.RemoveNodeRequest{Node: "n2", Force: true})
+		_, err := corepb.NewClusterClient(c.conn).RemoveNode(t.Context(), &corepb.RemoveNodeRequest{Node: "n2", Force: true})
 		if err == nil || !strings.Contains(err.Error(), "share one process") {
 			t.Errorf("got error %v, want a refusal", err)
 		}

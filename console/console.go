@@ -1,5 +1,3 @@
-// Package console serves the web console. It routes requests to the views and actions of its sections, and draws the
-// layout around them. Sections call the same services as REST, as the viewer, so roles and the audit log apply.
 package console
 
 import (

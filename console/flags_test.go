@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/proto"
 
 	approvalspb "github.com/holdfastdb/holdfast/api/pb/admin/approvals"
 	flagspb "github.com/holdfastdb/holdfast/api/pb/flags"
@@ -175,7 +176,7 @@ func TestFlagsNameNodesAndSDKsThatAreBehind(t *testing.T) {
 		time.Sleep(time.Second)
 		c.get("flag"+flagQuery).has("1 left with old rules", "Connected SDKs: 0")
 
-		c.nodes[1].Node.HandleGather("flags/copy", func([]byte) ([]byte, error) { return (&flagspb.NodeCopy{Revision: 2}).MarshalVT() })
+		c.nodes[1].Node.HandleGather("flags/copy", func([]byte) ([]byte, error) { return proto.Marshal(&flagspb.NodeCopy{Revision: 2}) })
 		c.get("flag" + flagQuery).has("Node n2 serves revision 2, not 5")
 
 		for _, other := range []string{"127.0.0.2", "127.0.0.3"} {

@@ -12,7 +12,7 @@ import (
 	"testing"
 	"time"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 )
 
 func TestALimitIsCreatedEditedAndDeleted(t *testing.T) {
@@ -25,7 +25,7 @@ func TestALimitIsCreatedEditedAndDeleted(t *testing.T) {
 
 		editor := c.get("limit-edit?policy=api").golden("limit-edit")
 		saved := editor.submit("limit-save", "rate_limit", "20", "burst_capacity", "10").has("- Rate: 10", "+ Rate: 20").submit("limit-save").status(200)
-		if p := must(pb.NewPoliciesClient(c.conn).GetPolicy(t.Context(), &pb.GetPolicyRequest{PolicyId: "api"})); p.BurstCapacity != 20 {
+		if p := must(limitspb.NewPoliciesClient(c.conn).GetPolicy(t.Context(), &limitspb.GetPolicyRequest{PolicyId: "api"})); p.BurstCapacity != 20 {
 			t.Errorf("got burst %d, want the new rate", p.BurstCapacity)
 		}
 		editor.submit("limit-save", "rate_limit", "30").status(409).has(`value="30"`).submit("limit-save", "rate_limit", "30").status(409)
@@ -53,7 +53,7 @@ func TestADeniedClientIsFoundAndReset(t *testing.T) {
 		request := []string{"client_id", imageTag, "resource", "/a/b"}
 		c.get("limit-check").submit("limit-try", request...).status(200).has(">Allowed<", "--peek")
 		for range 50 {
-			must(pb.NewLimitsClient(c.conn).Check(t.Context(), &pb.CheckRequest{ClientId: imageTag, Resource: "/a/b"}))
+			must(limitspb.NewLimitsClient(c.conn).Check(t.Context(), &limitspb.CheckRequest{ClientId: imageTag, Resource: "/a/b"}))
 			time.Sleep(time.Second)
 		}
 		list := c.get("limits").status(200).has(imageTag, ">49<").lacks("<img")

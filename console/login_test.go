@@ -21,7 +21,7 @@ import (
 	"golang.org/x/oauth2"
 
 	keyspb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
-	"github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	sessionspb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
 	"github.com/holdfastdb/holdfast/node/process"
 	"github.com/holdfastdb/holdfast/rpc/security/keys"
@@ -174,14 +174,14 @@ func TestALoginOutlastsTheQuorum(t *testing.T) {
 
 func TestTheAPIOfSessionsNeitherMakesNorEndsALogin(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
-		api, ann := holdfastpb.NewSessionsClient(c.conn), c.loggedIn("ann", "admin")
+		api, ann := sessionspb.NewSessionsClient(c.conn), c.loggedIn("ann", "admin")
 		for _, user := range []string{"holdfast console", "key:admin"} {
-			made := must(api.Create(t.Context(), &holdfastpb.CreateSessionRequest{UserId: user}))
+			made := must(api.Create(t.Context(), &sessionspb.CreateSessionRequest{UserId: user}))
 			c.stranger().with("Cookie", "holdfast="+made.Token).get("roles").leadsTo(loginForRoles)
 		}
-		must(api.PutPolicy(t.Context(), &holdfastpb.PutSessionPolicyRequest{Type: "web", MaxSessions: new(uint32(1)), OnLimit: "refuse"}))
+		must(api.PutPolicy(t.Context(), &sessionspb.PutSessionPolicyRequest{Type: "web", MaxSessions: new(uint32(1)), OnLimit: "refuse"}))
 		c.loggedIn("bob", "read")
-		must(api.RevokeMatching(t.Context(), &holdfastpb.RevokeMatchingRequest{Type: "web"}))
+		must(api.RevokeMatching(t.Context(), &sessionspb.RevokeMatchingRequest{Type: "web"}))
 		ann.get("logins").has("key:ann", "key:bob")
 	}, needLogin)
 }

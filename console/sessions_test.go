@@ -12,7 +12,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/structpb"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	sessionspb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	section "github.com/holdfastdb/holdfast/console/types/sessions"
 	"github.com/holdfastdb/holdfast/console/ui/page"
 	"github.com/holdfastdb/holdfast/node/process"
@@ -20,15 +20,15 @@ import (
 
 func TestASuspiciousSessionIsSeenOnAnyNodeAndEnded(t *testing.T) {
 	runNodes(t, 3, func(t *testing.T, c *site) {
-		sessions := pb.NewSessionsClient(c.conn)
-		q := &pb.CreateSessionRequest{
+		sessions := sessionspb.NewSessionsClient(c.conn)
+		q := &sessionspb.CreateSessionRequest{
 			UserId: imageTag, Ip: "192.0.2.7", Device: must(structpb.NewStruct(map[string]any{"os": imageTag, "fingerprint": "private-print"})),
 			Attributes: must(structpb.NewStruct(map[string]any{"mail": "private-mail"})),
 		}
 		s := must(sessions.Create(t.Context(), q))
 		validate := func(want string) {
 			t.Helper()
-			if got := must(sessions.Validate(t.Context(), &pb.ValidateSessionRequest{Token: s.Token, Ip: "203.0.113.9"})).Reason; got != want {
+			if got := must(sessions.Validate(t.Context(), &sessionspb.ValidateSessionRequest{Token: s.Token, Ip: "203.0.113.9"})).Reason; got != want {
 				t.Errorf("got reason %q, want %q", got, want)
 			}
 		}
@@ -53,7 +53,7 @@ func TestASuspiciousSessionIsSeenOnAnyNodeAndEnded(t *testing.T) {
 
 		c.get(sessionURL).lacks("private-").submit("session-clear").has(">active<").submit("session-step-up").has("step-up required")
 		validate("step_up_required")
-		s = must(sessions.Rotate(t.Context(), &pb.RotateSessionRequest{Token: s.Token, StepUpDone: true}))
+		s = must(sessions.Rotate(t.Context(), &sessionspb.RotateSessionRequest{Token: s.Token, StepUpDone: true}))
 		validate("")
 		c.get(sessionURL).submit("session-end").has("ended: revoked")
 		validate("ended")
@@ -66,7 +66,7 @@ func TestASuspiciousSessionIsSeenOnAnyNodeAndEnded(t *testing.T) {
 func TestSessionsAreCountedBeforeAFilterEndsThem(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		for i := range 120 {
-			must(pb.NewSessionsClient(c.conn).Create(t.Context(), &pb.CreateSessionRequest{UserId: fmt.Sprint("u", i), Ip: fmt.Sprintf("10.0.%d.1", i%2)}))
+			must(sessionspb.NewSessionsClient(c.conn).Create(t.Context(), &sessionspb.CreateSessionRequest{UserId: fmt.Sprint("u", i), Ip: fmt.Sprintf("10.0.%d.1", i%2)}))
 		}
 		c.get("session-search?ip_range=x").has("neither an address", `value="x"`)
 		c.get("session-search?created_before=1h").has("No active session")
@@ -111,7 +111,7 @@ func TestALongSweepContinuesWithTheSameFilter(t *testing.T) {
 	run(t, func(t *testing.T, c *site) {
 		create := func(ip string) {
 			for i := range 20 {
-				must(pb.NewSessionsClient(c.conn).Create(t.Context(), &pb.CreateSessionRequest{UserId: fmt.Sprint("u", i), Ip: ip}))
+				must(sessionspb.NewSessionsClient(c.conn).Create(t.Context(), &sessionspb.CreateSessionRequest{UserId: fmt.Sprint("u", i), Ip: ip}))
 			}
 		}
 		create("10.0.0.1")

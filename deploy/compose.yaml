@@ -1,4 +1,4 @@
-# Three nodes with TLS on one machine. docs/install.md says how to create certs, admin.key, data and .env.
+# Three nodes with TLS on one machine. docs/operations/install.md says how to create certs, admin.key, data and .env.
 name: holdfast
 
 x-node: &node

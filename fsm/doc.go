@@ -14,4 +14,6 @@
 //	I5  A client's record is kept until the deadlines of all its frames have passed, so that a late duplicate is either
 //	    found in the window or refused because of its deadline.
 //	I6  Every row that expires has an entry in the expiry index at or before the time when it expires.
+//
+// This package and its subfolders are not an API: they change without notice. Use package client.
 package fsm

@@ -8,6 +8,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/node/growth"
 )
 
@@ -27,7 +28,7 @@ type watched struct {
 // growthLoop measures the shards that this node leads, and splits them as package growth decides.
 func (n *Node) growthLoop() {
 	var before map[*member]watched
-	for wait(n.ctx, growthEvery) == nil {
+	for sleep.Jittered(n.ctx, growthEvery) == nil {
 		led := make(map[*member]watched)
 		for id, m := range n.members() {
 			t := n.recorded.Load()
@@ -121,7 +122,7 @@ func (n *Node) weight(s *catalog.Shard) (w growth.Weight, err error) {
 	for from := []byte{}; from != nil && err == nil && !w.Oversized(n.recorded.Load()); {
 		begin := time.Now()
 		if from, err = n.weigh(s, from, &w); err == nil {
-			err = wait(n.ctx, max(3*time.Since(begin), time.Millisecond))
+			err = sleep.Jittered(n.ctx, max(3*time.Since(begin), time.Millisecond))
 		}
 	}
 	return w, err

@@ -79,10 +79,10 @@ func (n *Node) readClocks() []time.Time {
 		return nil
 	}
 	// Each node begins with its successors by id, so that all are asked equally often, on the same connections.
-	self := slices.IndexFunc(t.Nodes, func(node catalog.Node) bool { return node.ID == n.identity.NodeID })
+	self := slices.IndexFunc(t.Nodes, func(node catalog.Node) bool { return node.ID == n.ID() })
 	var others []string
 	for i := range t.Nodes {
-		if id := t.Nodes[(self+1+i)%len(t.Nodes)].ID; id != n.identity.NodeID && n.alive(id) {
+		if id := t.Nodes[(self+1+i)%len(t.Nodes)].ID; id != n.ID() && n.alive(id) {
 			others = append(others, id)
 		}
 	}

@@ -8,8 +8,6 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
-
-	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
 func TestAClockIsWrongIfMostAgreeOnAnother(t *testing.T) {
@@ -130,7 +128,7 @@ func TestAWrongClockIsWrongAfterARestart(t *testing.T) {
 		nodes = append(nodes, start(1), start(2))
 		eventually(t, "three voters everywhere", func() bool { return allVoters(nodes...) })
 		kept := func() time.Duration {
-			ahead, err := keptClock(vfs.Default, dirs[2])
+			ahead, err := nodes[2].dir.KeptClock()
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -154,7 +152,7 @@ func TestAWrongClockIsWrongAfterARestart(t *testing.T) {
 
 func TestAVerdictThatCannotBeReadIsReplaced(t *testing.T) {
 	dir := t.TempDir()
-	if err := os.WriteFile(filepath.Join(dir, clockFile), []byte("{"), 0o600); err != nil {
+	if err := os.WriteFile(filepath.Join(dir, "clock.json"), []byte("{"), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	n := startTestNode(t, "n1", dir, "")
@@ -167,24 +165,9 @@ func TestAVerdictThatCannotBeReadIsReplaced(t *testing.T) {
 		t.Error("an unreadable verdict makes the clock wrong")
 	}
 	eventually(t, "a readable verdict replaces it", func() bool {
-		_, err := keptClock(vfs.Default, dir)
+		_, err := n.dir.KeptClock()
 		return err == nil
 	})
-}
-
-func TestAVerdictSurvivesAPowerCut(t *testing.T) {
-	disk := vfs.NewCrashableMem()
-	if err := makeDir(disk, "data"); err != nil {
-		t.Fatal(err)
-	}
-	for _, want := range []time.Duration{time.Hour, -16700 * time.Millisecond, 0} {
-		if err := keepClock(disk, "data", want); err != nil {
-			t.Fatal(err)
-		}
-		if got, err := keptClock(disk.CrashClone(vfs.CrashCloneCfg{}), "data"); got != want || err != nil {
-			t.Errorf("%v, %v, want %v", got, err, want)
-		}
-	}
 }
 
 func TestAllClocksAreReadOnlyIfTheSampleLeavesDoubt(t *testing.T) {

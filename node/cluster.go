@@ -11,9 +11,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/zeebo/xxh3"
-
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/node/raftnet"
 	"github.com/holdfastdb/holdfast/node/shard"
 	"github.com/holdfastdb/holdfast/storage/kv"
@@ -94,7 +93,7 @@ func (n *Node) SyncCatalog() error { return n.state.Sync() }
 // has a leader now.
 func (n *Node) CatalogStatus() (complete, led bool) {
 	if t := n.topology.Load(); t != nil {
-		_, complete = t.Node(n.identity.NodeID)
+		_, complete = t.Node(n.ID())
 	}
 	if g, ok := n.Group(catalogGroup); ok {
 		leader, _ := g.Leader()
@@ -109,7 +108,7 @@ func (n *Node) ShardOf(routingKey string) (uint32, bool) {
 	if t == nil {
 		return 0, false
 	}
-	slot := uint16(xxh3.HashString(routingKey) >> 48)
+	slot := routing.Slot(routingKey)
 	for i := range t.Shards {
 		if s := &t.Shards[i]; slot >= s.First && slot <= s.Last {
 			return s.ID, true
@@ -215,7 +214,7 @@ func (n *Node) LocalStatus() Status {
 }
 
 func (n *Node) statusWithoutGroups() Status {
-	s := Status{NodeID: n.identity.NodeID, DiskFull: n.full.Load(), DiskSpare: n.spare.Load(), Version: n.cfg.Version}
+	s := Status{NodeID: n.ID(), DiskFull: n.full.Load(), DiskSpare: n.spare.Load(), Version: n.cfg.Version}
 	if n.cfg.CertificateExpiry != nil {
 		s.CertificateExpiry = n.cfg.CertificateExpiry()
 	}
@@ -340,7 +339,7 @@ func (n *Node) Ready() error {
 	}
 	for i := range t.Shards {
 		for _, r := range t.Shards[i].Replicas {
-			if r.Node == n.identity.NodeID {
+			if r.Node == n.ID() {
 				if err := check(t.Shards[i].ID); err != nil {
 					return err
 				}

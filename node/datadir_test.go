@@ -2,7 +2,7 @@ package node
 
 import (
 	"context"
-	"errors"
+	"fmt"
 	"math/rand/v2"
 	"net"
 	"os"
@@ -10,9 +10,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/cockroachdb/pebble/v2"
-
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 )
 
@@ -48,7 +47,7 @@ func TestADataDirectoryWithAMissingPartIsRefused(t *testing.T) {
 		{"raft", false, "raft is missing"}, {"raft", true, "raft is missing"}, {"state", false, "state is missing"},
 		{"catalog", false, "catalog is missing"}, {"catalog/group-0.db", false, "catalog is missing"},
 		{"raft/marker.manifest.*", false, "raft is missing"}, {"raft/group-2.db", true, "log of group 2 is empty"},
-		{identityFile, false, "no identity"},
+		{"node.json", false, "no identity"},
 	} {
 		t.Run(strings.ReplaceAll(tt.missing, "/", "-"), func(t *testing.T) {
 			t.Parallel()
@@ -132,14 +131,68 @@ func TestADamagedDataDirectoryIsRefusedWithAdvice(t *testing.T) {
 	}
 }
 
-func TestDamageFoundWhileRunningIsReportedWithAdvice(t *testing.T) {
-	n := &Node{cfg: Config{Dir: "d"}}
-	found := errors.New(pebble.DataCorruptionInfo{Path: "1.sst", Details: errors.New("checksum mismatch")}.String())
-	if why := n.explained(found).Error(); !strings.Contains(why, "checksum mismatch") || !strings.Contains(why, "directory d is damaged") {
-		t.Errorf("damage: %s", why)
+// With another log format the node would not find its log, its term and its votes, and could vote twice.
+func TestAnotherLogFormatIsRefused(t *testing.T) {
+	dir := t.TempDir()
+	n := startTestNode(t, "n1", dir, "")
+	if err := n.Close(); err != nil {
+		t.Fatal(err)
 	}
-	full := errors.New("no space left on device")
-	if why := n.explained(full); why != full { //nolint:errorlint // the error must not be wrapped
-		t.Errorf("a full disk: %v", why)
+	lis, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer lis.Close()
+	n, err = Open(context.Background(), Config{
+		Name: "n1", Dir: dir, Peer: lis, Gossip: "127.0.0.1:0", Bootstrap: true, Shards: 4, Replicas: 3, BoltLog: true,
+		Types: []fsm.Type{limits.Type()},
+	})
+	if err == nil {
+		_ = n.Close()
+		t.Fatal("started with another log format")
+	}
+	if !strings.Contains(err.Error(), "--raft-log=pebble") {
+		t.Errorf("the error does not say what to do: %v", err)
+	}
+	if err := startTestNode(t, "n1", dir, "").Close(); err != nil {
+		t.Error(err)
+	}
+}
+
+func TestTheLevelOfAClusterIsStoredAndDoesNotFall(t *testing.T) {
+	dir := t.TempDir()
+	n := startTestNode(t, "n1", dir, "")
+	defer n.Close()
+	eventually(t, "the level of this build", func() bool { return n.level.Load() == fsm.Level })
+	if id, err := os.ReadFile(filepath.Join(dir, "node.json")); !strings.Contains(string(id), fmt.Sprintf(`"level": %d,`, fsm.Level)) {
+		t.Errorf("the identity is %s (%v), want level %d", id, err, fsm.Level)
+	}
+	for _, older := range []catalog.Node{n.record(), {ID: "new", Name: "new", Peer: "127.0.0.1:1"}} {
+		older.Level = fsm.Level - 1
+		_, err := n.command(t.Context(), catalog.Call(catalog.OpPutNode, older))
+		if err == nil || !strings.Contains(err.Error(), "install the version") {
+			t.Errorf("node %s: got error %v, want a refusal with advice", older.Name, err)
+		}
+	}
+}
+
+func TestAnExistingDataDirectoryIsClosedToOthers(t *testing.T) {
+	dir := t.TempDir()
+	if err := os.Chmod(dir, 0o755); err != nil {
+		t.Fatal(err)
+	}
+	for _, start := range []string{"first", "second"} { // the second start finds all files of a node, and fails if ownFiles is incomplete
+		n := startTestNode(t, "n1", dir, "")
+		eventually(t, "ready", func() bool { return n.Ready() == nil })
+		if err := n.Close(); err != nil {
+			t.Fatal(err)
+		}
+		info, err := os.Stat(dir)
+		if err != nil || info.Mode().Perm() != 0o700 {
+			t.Errorf("after the %s start: %v, %v", start, info.Mode(), err)
+		}
+		if err := os.Chmod(dir, 0o755); err != nil {
+			t.Fatal(err)
+		}
 	}
 }

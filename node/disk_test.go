@@ -135,7 +135,7 @@ func TestANodeWithAFullDiskGetsNoReplicas(t *testing.T) {
 		for _, name := range []string{"n3", "n4"} {
 			nodes = append(nodes, l.start(name, t.TempDir(), nodes[0].gossip.Addr()))
 		}
-		replicas := func(n *Node) int { return placement.Replicas(nodes[0].Topology(), n.identity.NodeID) }
+		replicas := func(n *Node) int { return placement.Replicas(nodes[0].Topology(), n.ID()) }
 		eventually(t, "all replicas are on the other nodes", func() bool {
 			shards := len(nodes[0].Topology().Shards)
 			return replicas(nodes[2]) == shards && replicas(nodes[3]) == shards
@@ -152,9 +152,9 @@ func TestANodeWithAFullDiskGetsNoReplicas(t *testing.T) {
 // real process would be gone.
 func TestADiskThatFailsEndsTheNode(t *testing.T) {
 	for part, write := range map[string]func(n *Node) error{
-		stateDir:   func(n *Node) error { return n.state.Sync() },
-		raftDir:    func(n *Node) error { return storeEntry(n.logs) },
-		catalogDir: func(n *Node) error { return storeEntry(n.catLogs) },
+		"state":   func(n *Node) error { return n.state.Sync() },
+		"raft":    func(n *Node) error { return storeEntry(n.logs) },
+		"catalog": func(n *Node) error { return storeEntry(n.catLogs) },
 	} {
 		t.Run(part, func(t *testing.T) {
 			breaks := &errorfs.Toggle{Injector: errorfs.InjectorFunc(func(op errorfs.Op) error {

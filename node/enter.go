@@ -7,11 +7,11 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/cockroachdb/pebble/v2/vfs"
-
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/internal/protocol/clusterid"
+	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/node/datadir"
 )
 
 // enter makes the node a member of a cluster: of the one that its directory belongs to, of a new one, or of the one
@@ -38,7 +38,7 @@ func (n *Node) enter(ctx context.Context) error {
 	default:
 		id, err := n.join(ctx)
 		if errors.Is(err, errAllNew) {
-			if err := n.keepSecret(cmp.Or(n.secret, newID()+newID())); err != nil {
+			if err := n.keepSecret(cmp.Or(n.secret, datadir.NewSecret())); err != nil {
 				return err
 			}
 			return n.bootstrap(ctx)
@@ -65,7 +65,7 @@ func (n *Node) bootstrap(ctx context.Context) error {
 	if err := n.openGroup(catalogGroup, 1, true); err != nil {
 		return err
 	}
-	if err := n.setIdentity(newID()); err != nil {
+	if err := n.setIdentity(datadir.NewID()); err != nil {
 		return err
 	}
 	if err := n.makeCluster(ctx); err != nil {
@@ -76,12 +76,7 @@ func (n *Node) bootstrap(ctx context.Context) error {
 }
 
 func (n *Node) setIdentity(clusterID string) error {
-	filesystem := n.cfg.FS
-	if filesystem == nil {
-		filesystem = vfs.Default
-	}
-	n.identity.ClusterID = clusterID
-	if err := n.identity.save(filesystem, n.cfg.Dir); err != nil {
+	if err := n.dir.SetClusterID(clusterID); err != nil {
 		return err
 	}
 	n.setCluster(clusterID)
@@ -95,9 +90,9 @@ func (n *Node) setIdentity(clusterID string) error {
 // record returns this node's entry in the catalog.
 func (n *Node) record() catalog.Node {
 	return catalog.Node{
-		ID: n.identity.NodeID, Name: n.cfg.Name, GRPC: n.cfg.GRPC, HTTP: n.cfg.HTTP, Peer: n.cfg.PeerAddr,
+		ID: n.ID(), Name: n.cfg.Name, GRPC: n.cfg.GRPC, HTTP: n.cfg.HTTP, Peer: n.cfg.PeerAddr,
 		Gossip: n.gossip.Addr(), Zone: n.cfg.Zone, State: catalog.Active, Level: fsm.Level,
-		Key: n.identity.Key,
+		Key: n.dir.PublicKey(),
 	}
 }
 
@@ -129,7 +124,7 @@ func (n *Node) command(ctx context.Context, call fsm.Call) ([]byte, error) {
 func (n *Node) register() {
 	for {
 		if t := n.topology.Load(); t != nil {
-			known, ok := t.Node(n.identity.NodeID)
+			known, ok := t.Node(n.ID())
 			mine := n.record()
 			mine.State, mine.Joined = known.State, known.Joined
 			if ok && known == mine {
@@ -143,7 +138,7 @@ func (n *Node) register() {
 			}
 			n.log.Info("could not update this node's addresses in the catalog, trying again", "error", err)
 		}
-		if wait(n.ctx, joinRetry) != nil {
+		if sleep.Jittered(n.ctx, joinRetry) != nil {
 			return
 		}
 	}

@@ -4,6 +4,7 @@ import (
 	"crypto/ed25519"
 	"testing"
 
+	"github.com/holdfastdb/holdfast/node/datadir"
 	"github.com/holdfastdb/holdfast/node/gossip"
 	"github.com/holdfastdb/holdfast/node/raftnet"
 )
@@ -15,7 +16,7 @@ func gossiper(t *testing.T, clusterID string) *gossip.Gossip {
 		t.Fatal(err)
 	}
 	g, err := gossip.Start(gossip.Config{
-		NodeID: newID(), Bind: "127.0.0.1:0", Identity: private, Meta: gossip.Meta{ClusterID: clusterID, Key: raftnet.KeyText(public)},
+		NodeID: datadir.NewID(), Bind: "127.0.0.1:0", Identity: private, Meta: gossip.Meta{ClusterID: clusterID, Key: raftnet.KeyText(public)},
 		KeyOf: func(string) (string, bool) { return "", false }, OnChange: func() {}, Logger: testLogger(t.Name()),
 	})
 	if err != nil {

@@ -48,7 +48,7 @@ func (n *Node) Broadcast(ctx context.Context, topic string, request []byte) bool
 // without a copy of the catalog.
 func (n *Node) AskAny(ctx context.Context, topic string, request []byte) (answer []byte, ok bool) {
 	for _, m := range n.gossip.Members() {
-		if !m.Alive || m.NodeID == n.identity.NodeID || m.Meta.ClusterID != n.ClusterID() {
+		if !m.Alive || m.NodeID == n.ID() || m.Meta.ClusterID != n.ClusterID() {
 			continue
 		}
 		attempt, cancel := context.WithTimeout(ctx, gatherTimeout)

@@ -13,6 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/internal/protocol/clusterid"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/node/gossip"
 	"github.com/holdfastdb/holdfast/node/raftnet"
 )
@@ -91,7 +92,7 @@ func (n *Node) join(ctx context.Context) (clusterID string, err error) {
 			n.log.Info("waiting to join the cluster", "join", n.cfg.Join, "error", err)
 			told = reason
 		}
-		if stop := wait(ctx, joinRetry); stop != nil {
+		if stop := sleep.Jittered(ctx, joinRetry); stop != nil {
 			return "", fmt.Errorf("join: %w", errors.Join(err, stop))
 		}
 	}
@@ -130,7 +131,7 @@ func (n *Node) askToJoin(ctx context.Context) (string, error) {
 	err := errors.New("no member of a cluster answers at these addresses")
 	reason := false
 	for _, m := range n.gossip.Members() {
-		if m.Meta.ClusterID == "" || m.NodeID == n.identity.NodeID || !m.Alive {
+		if m.Meta.ClusterID == "" || m.NodeID == n.ID() || !m.Alive {
 			continue
 		}
 		id, refused := n.askMember(ctx, m.NodeID)
@@ -150,7 +151,7 @@ func (n *Node) askMember(ctx context.Context, member string) (clusterID string, 
 	key, _ := n.keyOf(member)
 	q := joinRequest{Node: n.record(), Unnamed: n.cfg.Unnamed}
 	if n.secret != "" {
-		q.Proof = joinProof(n.secret, proofOfJoiner, n.identity.Key, key)
+		q.Proof = joinProof(n.secret, proofOfJoiner, n.dir.PublicKey(), key)
 	}
 	request, err := json.Marshal(q)
 	if err != nil {
@@ -169,7 +170,7 @@ func (n *Node) askMember(ctx context.Context, member string) (clusterID string, 
 		return "", fmt.Errorf("join: answer of node %s: %w", member, err)
 	case n.secret == "":
 		return a.Cluster.ID, n.keepSecret(a.Secret)
-	case !hmac.Equal(a.Proof, joinProof(n.secret, proofOfMember, n.identity.Key, key)):
+	case !hmac.Equal(a.Proof, joinProof(n.secret, proofOfMember, n.dir.PublicKey(), key)):
 		return "", fmt.Errorf("join: node %s does not know the join secret", member)
 	}
 	return a.Cluster.ID, n.keepSecret(n.secret)
@@ -216,7 +217,7 @@ func (n *Node) serveJoin(ctx context.Context, from raftnet.Caller, request []byt
 	if len(q.Proof) == 0 {
 		a.Secret = n.secret
 	} else {
-		a.Proof = joinProof(n.secret, proofOfMember, from.Key, n.identity.Key)
+		a.Proof = joinProof(n.secret, proofOfMember, from.Key, n.dir.PublicKey())
 	}
 	if g, ok := n.Group(catalogGroup); ok {
 		if err := g.WaitApplied(ctx, out.Index); err != nil {
@@ -237,7 +238,7 @@ func (n *Node) mayJoin(from raftnet.Caller, proof []byte) error {
 		return errors.New("the request has no proof of the join secret")
 	case n.secret == "":
 		return errors.New("the node has a join secret, but this cluster has none: start every member once with the same --join-secret-file")
-	case !hmac.Equal(proof, joinProof(n.secret, proofOfJoiner, from.Key, n.identity.Key)):
+	case !hmac.Equal(proof, joinProof(n.secret, proofOfJoiner, from.Key, n.dir.PublicKey())):
 		return errors.New("the node has another join secret")
 	}
 	return nil

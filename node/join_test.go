@@ -19,9 +19,12 @@ import (
 	"testing"
 	"time"
 
+	"github.com/cockroachdb/pebble/v2/vfs"
+
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
+	"github.com/holdfastdb/holdfast/node/datadir"
 	"github.com/holdfastdb/holdfast/node/raftnet"
 )
 
@@ -104,7 +107,7 @@ func (l *lan) stranger(id string, to *Node) (*raftnet.Net, string) {
 		t.Fatal(err)
 	}
 	s := raftnet.New(raftnet.Config{
-		NodeID: id, Key: private, KeyOf: func(string) (string, bool) { return to.identity.Key, true },
+		NodeID: id, Key: private, KeyOf: func(string) (string, bool) { return to.dir.PublicKey(), true },
 		Resolve: func(string) (string, bool) { return to.cfg.PeerAddr, true }, Dial: l.host().Dial,
 	})
 	t.Cleanup(s.Close)
@@ -140,7 +143,7 @@ func TestForgedRequestsToJoinChangeNothing(t *testing.T) {
 		}
 		goroutines := runtime.NumGoroutine()
 		for i := range 60 {
-			id := newID()
+			id := datadir.NewID()
 			s, key := l.stranger(id, n)
 			if err := askAs(t, s, joinRequest{Node: catalog.Node{ID: id, Name: id, Peer: "evil:3", Key: key, Level: fsm.Level}}, n); err == nil {
 				t.Fatalf("request %d was accepted", i)
@@ -162,7 +165,7 @@ func TestTheNumberOfJoiningNodesIsLimited(t *testing.T) {
 	onLAN(t, func(t *testing.T, l *lan) {
 		nodes, _ := l.startCluster(1)
 		for i := range maxJoining {
-			id := newID()
+			id := datadir.NewID()
 			record := catalog.Node{ID: id, Name: id, Peer: fmt.Sprint("127.0.0.1:", i+100), Key: id, Level: fsm.Level}
 			if _, err := nodes[0].command(t.Context(), catalog.Call(catalog.OpPutNode, record)); err != nil {
 				t.Fatal(err)
@@ -177,9 +180,13 @@ func TestTheNumberOfJoiningNodesIsLimited(t *testing.T) {
 }
 
 func TestOtherMachinesNeedTheJoinSecret(t *testing.T) {
-	n := &Node{secret: strings.Repeat("ab", 32), identity: identity{Key: "member"}}
+	dir, err := datadir.Open(t.Context(), datadir.Options{Path: "data", FS: vfs.NewMem(), MayBeNew: true})
+	if err != nil {
+		t.Fatal(err)
+	}
+	n, member := &Node{secret: datadir.NewSecret(), dir: dir}, dir.PublicKey()
 	local, remote := &net.TCPAddr{IP: net.IPv4(127, 0, 0, 2)}, &net.TCPAddr{IP: net.IPv4(192, 0, 2, 1)}
-	right := joinProof(n.secret, proofOfJoiner, "joiner", "member")
+	right := joinProof(n.secret, proofOfJoiner, "joiner", member)
 	for _, tt := range []struct {
 		name  string
 		addr  net.Addr
@@ -190,18 +197,18 @@ func TestOtherMachinesNeedTheJoinSecret(t *testing.T) {
 		{"loopback, wrong", local, []byte("x"), false},
 		{"remote without", remote, nil, false},
 		{"remote, right", remote, right, true},
-		{"of another node", remote, joinProof(n.secret, proofOfJoiner, "other", "member"), false},
+		{"of another node", remote, joinProof(n.secret, proofOfJoiner, "other", member), false},
 		{"for another member", remote, joinProof(n.secret, proofOfJoiner, "joiner", "other"), false},
-		{"an answer's", remote, joinProof(n.secret, proofOfMember, "joiner", "member"), false},
-		{"another secret", remote, joinProof("x", proofOfJoiner, "joiner", "member"), false},
+		{"an answer's", remote, joinProof(n.secret, proofOfMember, "joiner", member), false},
+		{"another secret", remote, joinProof("x", proofOfJoiner, "joiner", member), false},
 		{"an address that is none", nil, nil, false},
 	} {
 		if err := n.mayJoin(raftnet.Caller{Key: "joiner", Addr: tt.addr}, tt.proof); (err == nil) != tt.ok {
 			t.Errorf("%s: %v", tt.name, err)
 		}
 	}
-	old := &Node{identity: identity{Key: "member"}} // a member of a cluster without a secret
-	if old.mayJoin(raftnet.Caller{Key: "joiner", Addr: remote}, joinProof("", proofOfJoiner, "joiner", "member")) == nil {
+	old := &Node{dir: dir} // a member of a cluster without a secret
+	if old.mayJoin(raftnet.Caller{Key: "joiner", Addr: remote}, joinProof("", proofOfJoiner, "joiner", member)) == nil {
 		t.Error("a proof without a secret was accepted")
 	}
 }
@@ -212,8 +219,8 @@ func TestTheJoinSecretIsCheckedAndStored(t *testing.T) {
 	onLAN(t, func(t *testing.T, l *lan) {
 		nodes, dirs := l.startCluster(1)
 		secret := nodes[0].JoinSecret()
-		if err := checkSecret(secret); err != nil {
-			t.Fatal(err)
+		if len(secret) != 64 {
+			t.Fatalf("the secret is %q, want 64 digits", secret)
 		}
 		for name, given := range map[string]string{"without": "", "with": secret + "\n"} {
 			dir := t.TempDir()
@@ -222,19 +229,19 @@ func TestTheJoinSecretIsCheckedAndStored(t *testing.T) {
 			dirs = append(dirs, dir)
 		}
 		for _, dir := range dirs {
-			path := filepath.Join(dir, secretFile)
+			path := filepath.Join(dir, "join-secret")
 			text, err := os.ReadFile(path)
 			info, statErr := os.Stat(path)
 			if err != nil || statErr != nil || strings.TrimSpace(string(text)) != secret || info.Mode().Perm() != 0o600 {
 				t.Errorf("kept %q, %v, %v", text, err, info.Mode())
 			}
 		}
-		joined, said := l.asking("wrong", nodes[0].gossip.Addr(), func(cfg *Config) { cfg.JoinSecret = newID() + newID() })
+		joined, said := l.asking("wrong", nodes[0].gossip.Addr(), func(cfg *Config) { cfg.JoinSecret = datadir.NewSecret() })
 		eventually(t, "a refusal", func() bool { return strings.Contains(said(), "refused") })
 		if joined() || strings.Contains(said(), "another join secret") {
 			t.Errorf("with a wrong secret: %s", said())
 		}
-		if err := askAs(t, first(l.stranger(newID(), nodes[0])), joinRequest{Proof: []byte("wrong")}, nodes[0]); !errors.Is(err, raftnet.ErrRefused) {
+		if err := askAs(t, first(l.stranger(datadir.NewID(), nodes[0])), joinRequest{Proof: []byte("wrong")}, nodes[0]); !errors.Is(err, raftnet.ErrRefused) {
 			t.Errorf("a wrong proof: %v", err)
 		}
 	})

@@ -7,6 +7,7 @@ import (
 	"fmt"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // callLeader is the prefix of the calls for the topics of AskLeader.
@@ -46,7 +47,7 @@ func (n *Node) AskLeader(ctx context.Context, group uint32, topic string, reques
 			return nil, fmt.Errorf("shard %d: %w", group, err)
 		}
 		relay = !longPoll || errors.Is(err, errNoAnswer)
-		if stop := wait(ctx, pause); stop != nil {
+		if stop := sleep.Jittered(ctx, pause); stop != nil {
 			return nil, fmt.Errorf("shard %d: %w", group, errors.Join(err, stop))
 		}
 	}

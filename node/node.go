@@ -3,7 +3,6 @@ package node
 import (
 	"cmp"
 	"context"
-	"crypto/ed25519"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -21,11 +20,11 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/internal/tracing"
+	"github.com/holdfastdb/holdfast/node/datadir"
 	"github.com/holdfastdb/holdfast/node/gossip"
 	"github.com/holdfastdb/holdfast/node/raftnet"
 	"github.com/holdfastdb/holdfast/node/shard"
 	"github.com/holdfastdb/holdfast/storage"
-	"github.com/holdfastdb/holdfast/storage/crypt"
 	"github.com/holdfastdb/holdfast/storage/raftlog"
 	"github.com/holdfastdb/holdfast/storage/raftlog/bolt"
 )
@@ -47,7 +46,7 @@ type Config struct {
 	// FS is the file system; nil means the operating system's.
 	FS vfs.FS
 	// Encryption encrypts the data directory.
-	Encryption Encryption
+	Encryption datadir.Encryption
 	// GRPC and HTTP are the addresses at which others reach this node's services.
 	GRPC, HTTP string
 	// Peer accepts connections of other nodes. They use PeerAddr, which defaults to the listener's address.
@@ -64,7 +63,7 @@ type Config struct {
 	// Gossip is the address for gossip. GossipTransport replaces the network in tests.
 	Gossip          string
 	GossipTransport memberlist.Transport
-	// JoinSecret is the secret of the cluster to join or to create; see secret.go. Members do not need it, because they
+	// JoinSecret is the secret of the cluster to join or to create; see proof.go. Members do not need it, because they
 	// have stored it.
 	JoinSecret string
 	// DistrustLoopback makes nodes on this machine need the join secret too.
@@ -126,16 +125,12 @@ type Config struct {
 
 // Node is a running node. Its methods are safe for concurrent use.
 type Node struct {
-	cfg      Config
-	log      *slog.Logger
-	memory   memory
-	identity identity
-	key      ed25519.PrivateKey
-	secret   string        // the join secret; set before the node belongs to a cluster
-	joins    chan struct{} // semaphore: one node joins at a time
-
-	keys         *crypt.Keys // nil if the data directory is not encrypted
-	reloadFailed atomic.Bool
+	cfg    Config
+	log    *slog.Logger
+	memory memory
+	dir    *datadir.Dir
+	secret string        // the join secret; set before the node belongs to a cluster
+	joins  chan struct{} // semaphore: one node joins at a time
 
 	state    *storage.Engine
 	logs     raftlog.Provider // of the shards
@@ -252,9 +247,9 @@ func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 			err = errors.Join(err, n.Close())
 		}
 	}()
-	n.cfg.OnFatal = func(err error) { cfg.OnFatal(n.explained(err)) }
+	n.cfg.OnFatal = func(err error) { cfg.OnFatal(datadir.Explain(cfg.Dir, err)) }
 	if err := n.openStorage(ctx); err != nil {
-		return nil, n.explained(err)
+		return nil, datadir.Explain(cfg.Dir, err)
 	}
 	kept := n.recallClock() // before any replica can be elected
 	if err := n.openNetwork(); err != nil {
@@ -263,7 +258,7 @@ func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 	space := n.spaceWatch()
 	space.look() // before other nodes learn of this one
 	if err := n.enter(ctx); err != nil {
-		return nil, n.explained(err)
+		return nil, datadir.Explain(cfg.Dir, err)
 	}
 	n.loop.Go(n.reconcileLoop)
 	n.loop.Go(n.notifyLoop)
@@ -272,68 +267,25 @@ func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 	n.work.Go(n.watchDisk)
 	n.work.Go(n.reclaimLoop)
 	n.loop.Go(n.growthLoop)
-	n.work.Go(n.reloadKeys)
+	n.work.Go(func() { n.dir.FollowRing(n.ctx) })
 	n.work.Go(func() { space.run(n.ctx) })
 	return n, nil
 }
 
-func (n *Node) filesystem() vfs.FS {
-	if n.cfg.FS == nil {
-		return vfs.Default
+func (c *Config) dirOptions() datadir.Options {
+	return datadir.Options{
+		Path: c.Dir, FS: c.FS, Encryption: c.Encryption, BoltLog: c.BoltLog, Logger: c.Logger,
+		MayBeNew: c.Bootstrap || len(c.Join) > 0,
 	}
-	return n.cfg.FS
 }
 
 func (n *Node) openStorage(ctx context.Context) (err error) {
-	filesystem := n.filesystem()
-	if err := makeDir(filesystem, n.cfg.Dir); err != nil {
-		return fmt.Errorf("make the data directory: %w", err)
-	}
-	if n.cfg.FS == nil {
-		if err := n.protectDir(); err != nil {
-			return err
-		}
-	}
-	var found bool
-	if n.identity, found, err = loadIdentity(filesystem, n.cfg.Dir); err != nil {
+	if n.dir, err = datadir.Open(ctx, n.cfg.dirOptions()); err != nil {
 		return err
-	}
-	kind := logPebble
-	if n.cfg.BoltLog {
-		kind = logBolt
-		if n.cfg.FS != nil {
-			return errors.New("BoltDB needs the real file system: choose the other Raft log")
-		}
-	}
-	if err := n.identity.checkRecovered(); err != nil {
-		return err
-	}
-	changed, err := n.identity.useLog(kind)
-	if err != nil {
-		return err
-	}
-	if err := n.openKeys(ctx, filesystem); err != nil {
-		return err
-	}
-	if err := n.checkDir(filesystem, found); err != nil {
-		return err
-	}
-	if n.identity.ClusterID == "" && !n.cfg.Bootstrap && len(n.cfg.Join) == 0 {
-		return fmt.Errorf("data directory %s belongs to no cluster yet: start with --bootstrap to create a cluster, or with --join to join one", n.cfg.Dir)
-	}
-	key, made, err := n.identity.openKey(n.keys.FS(filesystem), n.cfg.Dir)
-	if err != nil {
-		return err
-	}
-	n.key = key
-	if changed || made {
-		if err := n.identity.save(filesystem, n.cfg.Dir); err != nil {
-			return err
-		}
 	}
 	n.log = n.log.With("node", n.cfg.Name)
-	n.setCluster(n.identity.ClusterID)
-	if err := n.openSecret(n.keys.FS(filesystem)); err != nil {
+	n.setCluster(n.dir.ClusterID())
+	if n.secret, err = n.dir.OpenSecret(n.cfg.JoinSecret, n.cfg.Bootstrap); err != nil {
 		return err
 	}
 	if n.catReg, err = fsm.New(append([]fsm.Type{catalog.Type()}, n.cfg.CatalogTypes...)...); err != nil {
@@ -347,30 +299,28 @@ func (n *Node) openStorage(ctx context.Context) (err error) {
 	}
 	n.disk = n.measureDisk()
 	n.state, err = storage.Open(storage.Options{
-		FS: n.cfg.FS, Dir: filesystem.PathJoin(n.cfg.Dir, stateDir), Logger: n.log, OnDiskSlow: slow, OnFatal: n.cfg.OnFatal,
-		OpenFiles: n.cfg.OpenFiles, CacheBytes: n.memory.blocks, Keys: n.keys, Divide: n.shardReg.Divide,
+		FS: n.cfg.FS, Dir: n.dir.State().Path, Logger: n.log, OnDiskSlow: slow, OnFatal: n.cfg.OnFatal,
+		OpenFiles: n.cfg.OpenFiles, CacheBytes: n.memory.blocks, Keys: n.dir.Keys(), Divide: n.shardReg.Divide,
 		MemTableBytes: min(n.memory.memtable, uint64(n.disk.logBytes())), KeepFree: n.disk.reserve() / 2,
 	})
 	if err != nil {
 		return err
 	}
-	parts := n.parts()
-	if n.logs, err = n.openLogs(filesystem, parts[1], slow); err != nil {
+	if n.logs, err = n.openLogs(n.dir.ShardLogs(), slow); err != nil {
 		return err
 	}
-	n.catLogs, err = n.openLogs(filesystem, parts[2], slow)
+	n.catLogs, err = n.openLogs(n.dir.CatalogLog(), slow)
 	return err
 }
 
-func (n *Node) openLogs(filesystem vfs.FS, where part, slow func(time.Duration, string)) (p raftlog.Provider, err error) {
-	dir := filesystem.PathJoin(n.cfg.Dir, where.name)
-	if where.bolt {
-		p, err = bolt.Open(bolt.Options{Dir: dir, Keys: n.keys, OnSync: n.cfg.OnSync, OnFatal: n.cfg.OnFatal})
+func (n *Node) openLogs(where datadir.Part, slow func(time.Duration, string)) (p raftlog.Provider, err error) {
+	if where.Bolt {
+		p, err = bolt.Open(bolt.Options{Dir: where.Path, Keys: n.dir.Keys(), OnSync: n.cfg.OnSync, OnFatal: n.cfg.OnFatal})
 	} else {
 		p, err = raftlog.Open(raftlog.Options{
-			FS: n.cfg.FS, Dir: dir, Logger: n.log, OnSync: n.cfg.OnSync, OnDiskSlow: slow, OnFatal: n.cfg.OnFatal,
+			FS: n.cfg.FS, Dir: where.Path, Logger: n.log, OnSync: n.cfg.OnSync, OnDiskSlow: slow, OnFatal: n.cfg.OnFatal,
 			LogBytes:   cmp.Or(n.cfg.LogBytes, n.disk.logBytes()),
-			BeforeSync: n.cfg.BeforeSync, OpenFiles: n.cfg.OpenFiles, CacheBytes: n.memory.entries, Keys: n.keys,
+			BeforeSync: n.cfg.BeforeSync, OpenFiles: n.cfg.OpenFiles, CacheBytes: n.memory.entries, Keys: n.dir.Keys(),
 		})
 	}
 	if err != nil {
@@ -384,18 +334,18 @@ func (n *Node) openLogs(filesystem vfs.FS, where part, slow func(time.Duration, 
 
 func (n *Node) openNetwork() (err error) {
 	n.net = raftnet.New(raftnet.Config{
-		NodeID: n.identity.NodeID, ClusterID: n.ClusterID, Resolve: n.resolvePeer, Dial: n.cfg.Dial,
-		Addr: n.cfg.PeerAddr, Key: n.key, KeyOf: n.keyOf, OnExpelled: n.expelled,
+		NodeID: n.ID(), ClusterID: n.ClusterID, Resolve: n.resolvePeer, Dial: n.cfg.Dial,
+		Addr: n.cfg.PeerAddr, Key: n.dir.PrivateKey(), KeyOf: n.keyOf, OnExpelled: n.expelled,
 		DiskStalled: func() bool { return n.diskPending() > diskStall },
 		Logger:      n.log, Heartbeat: n.cfg.Timing.Heartbeat, MaxAppendEntries: shard.MaxAppendEntries, SnapshotRate: n.cfg.SnapshotRate,
 		Tamper: n.cfg.Tamper, Clock: n.cfg.Clock,
 	})
 	n.router = &router{
-		nodeID: n.identity.NodeID, local: n.local, hint: n.gossipLeader, holders: n.holders, noSpace: n.noSpace, call: n.net.Call,
+		nodeID: n.ID(), local: n.local, hint: n.gossipLeader, holders: n.holders, noSpace: n.noSpace, call: n.net.Call,
 		log: n.log, tracer: n.cfg.Tracer,
 	}
 	n.gateway = newGateway(randomID(), n.cfg.Tracer, n.Now, n.router.propose)
-	n.confirmer = newConfirmer(n.identity.NodeID, n.net.ConfirmTerms)
+	n.confirmer = newConfirmer(n.ID(), n.net.ConfirmTerms)
 	n.net.Handle(callPropose, func(ctx context.Context, _ string, q []byte) ([]byte, error) { return n.router.servePropose(ctx, q) })
 	n.net.Handle(callQuery, func(ctx context.Context, _ string, q []byte) ([]byte, error) { return n.router.serveQuery(ctx, q) })
 	n.net.Handle(callRelay, func(ctx context.Context, _ string, q []byte) ([]byte, error) { return n.router.serveRelay(ctx, q) })
@@ -408,8 +358,8 @@ func (n *Node) openNetwork() (err error) {
 		return err
 	}
 	n.gossip, err = gossip.Start(gossip.Config{
-		NodeID: n.identity.NodeID, Bind: n.cfg.Gossip, Advertise: n.cfg.Advertise, Transport: n.cfg.GossipTransport, Key: key,
-		Join: n.cfg.Join, Identity: n.key, KeyOf: n.keyInCatalog, Meta: n.meta(), OnChange: n.wake, Logger: n.log,
+		NodeID: n.ID(), Bind: n.cfg.Gossip, Advertise: n.cfg.Advertise, Transport: n.cfg.GossipTransport, Key: key,
+		Join: n.cfg.Join, Identity: n.dir.PrivateKey(), KeyOf: n.keyInCatalog, Meta: n.meta(), OnChange: n.wake, Logger: n.log,
 	})
 	if err != nil {
 		return err
@@ -425,30 +375,19 @@ func (n *Node) openNetwork() (err error) {
 }
 
 func (n *Node) meta() gossip.Meta {
-	return gossip.Meta{ClusterID: n.ClusterID(), Peer: n.cfg.PeerAddr, Key: n.identity.Key, Full: n.full.Load()}
+	return gossip.Meta{ClusterID: n.ClusterID(), Peer: n.cfg.PeerAddr, Key: n.dir.PublicKey(), Full: n.full.Load()}
 }
 
+// DataDir returns the node's data directory.
+func (n *Node) DataDir() *datadir.Dir { return n.dir }
+
 // ID returns the node's id.
-func (n *Node) ID() string { return n.identity.NodeID }
+func (n *Node) ID() string { return n.dir.NodeID() }
 
 // ClusterID returns the id of the node's cluster, or "" if it belongs to none yet.
 func (n *Node) ClusterID() string { return *n.cluster.Load() }
 
 func (n *Node) setCluster(id string) { n.cluster.Store(&id) }
-
-// resolvePeer returns the address at which a node accepts requests of other nodes. Gossip has the newest address; the
-// catalog has the last one of nodes that are away.
-func (n *Node) resolvePeer(id string) (string, bool) {
-	if m, ok := n.gossip.Member(id); ok && m.Meta.Peer != "" {
-		return m.Meta.Peer, true
-	}
-	if t := n.topology.Load(); t != nil {
-		if node, ok := t.Node(id); ok {
-			return node.Peer, true
-		}
-	}
-	return "", false
-}
 
 func (n *Node) gossipLeader(group uint32) (string, bool) {
 	lead, ok := n.gossip.Leader(group)

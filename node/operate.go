@@ -80,6 +80,6 @@ func (n *Node) Outlook() Outlook {
 
 // DiskFree returns the free space in bytes for the data directory.
 func (n *Node) DiskFree() (uint64, bool) {
-	u, err := n.filesystem().GetDiskUsage(n.cfg.Dir)
+	u, err := n.dir.Usage()
 	return u.AvailBytes, err == nil
 }

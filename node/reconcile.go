@@ -11,6 +11,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/node/placement"
 	"github.com/holdfastdb/holdfast/node/shard"
 )
@@ -66,18 +67,18 @@ func (n *Node) reconcileLoop() {
 		if t == nil {
 			continue
 		}
-		if self, ok := t.Node(n.identity.NodeID); ok && self.State == catalog.Removed {
+		if self, ok := t.Node(n.ID()); ok && self.State == catalog.Removed {
 			n.HandOver(n.ctx)
 			n.cfg.OnFatal(ErrRemoved)
 			return
 		}
-		n.gossip.SetKnown(gossipAddrs(t, n.identity.NodeID))
+		n.gossip.SetKnown(gossipAddrs(t, n.ID()))
 		n.absences.look(t, n.alive)
 		n.removeUnassigned(t)
 		n.openAssigned(t)
 		n.prepareReplicas(t)
 		n.reconcileGroups(t, led)
-		if wait(n.ctx, time.Duration(len(t.Shards))*restPerShard) != nil {
+		if sleep.Jittered(n.ctx, time.Duration(len(t.Shards))*restPerShard) != nil {
 			return
 		}
 	}
@@ -86,7 +87,7 @@ func (n *Node) reconcileLoop() {
 // reconcileGroups takes the next step for each group that this node leads, and updates led.
 func (n *Node) reconcileGroups(t *catalog.Topology, led map[uint32]time.Time) {
 	defer n.recordAll()
-	leadership := placement.NewLeadership(t, n.identity.NodeID, n.router.leads)
+	leadership := placement.NewLeadership(t, n.ID(), n.router.leads)
 	clear(n.slow)
 	for group, m := range n.members() {
 		if !m.IsLeader() {
@@ -130,7 +131,7 @@ func shardOf(t *catalog.Topology, id uint32) (catalog.Shard, bool) {
 
 // alive reports whether a node is alive according to gossip.
 func (n *Node) alive(id string) bool {
-	if id == n.identity.NodeID {
+	if id == n.ID() {
 		return true
 	}
 	m, ok := n.gossip.Member(id)

@@ -2,6 +2,7 @@ package node
 
 import (
 	"errors"
+	"fmt"
 	"testing"
 	"time"
 
@@ -40,6 +41,33 @@ func TestANodeThatWasRemovedWhileItWasAwayEnds(t *testing.T) {
 			}
 		case <-time.After(30 * time.Second):
 			t.Error("the removed node still runs")
+		}
+	})
+}
+
+// The node's own copy of the catalog does not say that it was removed, so it must find out from the others.
+func TestANodeThatWasRemovedWhileItWasAwayStops(t *testing.T) {
+	onLAN(t, func(t *testing.T, l *lan) {
+		dirs := []string{t.TempDir(), t.TempDir(), t.TempDir()}
+		nodes := []*Node{l.start("n1", dirs[0], "")}
+		for i := 1; i < 3; i++ {
+			nodes = append(nodes, l.start(fmt.Sprint("n", i+1), dirs[i], nodes[0].gossip.Addr()))
+		}
+		eventually(t, "three voters everywhere", func() bool { return allVoters(nodes...) })
+		gone := nodes[2].ID()
+		if err := nodes[2].Close(); err != nil {
+			t.Fatal(err)
+		}
+		defer nodes[0].Close()
+		defer nodes[1].Close()
+		eventually(t, "it is removed", func() bool {
+			return nodes[0].SetNode(t.Context(), gone, catalog.Removed, true, "a test") == nil
+		})
+		reasons := make(chan error, 100)
+		back := l.start("n3", dirs[2], nodes[0].gossip.Addr(), func(cfg *Config) { cfg.OnFatal = func(err error) { reasons <- err } })
+		defer back.Close()
+		if reason := <-reasons; !errors.Is(reason, ErrRemoved) {
+			t.Errorf("stopped with %v, want ErrRemoved", reason)
 		}
 	})
 }

@@ -9,7 +9,9 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/node/datadir"
 	"github.com/holdfastdb/holdfast/node/shard"
+	"github.com/holdfastdb/holdfast/storage"
 	"github.com/holdfastdb/holdfast/storage/raftlog"
 )
 
@@ -37,7 +39,7 @@ func (n *Node) openAssigned(t *catalog.Topology) {
 
 func (n *Node) openShard(s *catalog.Shard) error {
 	for _, r := range s.Replicas {
-		if r.Node == n.identity.NodeID && !n.awaitsParent(s, r.ID()) {
+		if r.Node == n.ID() && !n.awaitsParent(s, r.ID()) {
 			return n.replicaLocks.ifFree(s.ID, func() error { return n.openGroup(s.ID, r.Gen, makesGroup(s)) })
 		}
 	}
@@ -65,7 +67,7 @@ func (n *Node) openGroup(group uint32, gen uint32, bootstrap bool) error {
 	if err != nil {
 		return err
 	}
-	id := catalog.ReplicaID(n.identity.NodeID, gen)
+	id := catalog.ReplicaID(n.ID(), gen)
 	if group != catalogGroup {
 		if log, err = n.claim(group, id, log); err != nil {
 			return err
@@ -131,7 +133,7 @@ func makesGroup(s *catalog.Shard) bool { return s.Parent == 0 && s.Epoch == 1 &&
 // mine returns the id of the replica that the catalog assigns to this node, or "".
 func (n *Node) mine(s *catalog.Shard) string {
 	for _, r := range s.Replicas {
-		if r.Node == n.identity.NodeID {
+		if r.Node == n.ID() {
 			return r.ID()
 		}
 	}
@@ -256,4 +258,26 @@ func (n *Node) claim(group uint32, id string, log raftlog.Log) (raftlog.Log, err
 		return log, fmt.Errorf("store the owner of the log of shard %d: %w", group, err)
 	}
 	return log, nil
+}
+
+// checkLog returns an error if the log of a group is empty although the group has a state. A log that was ever written
+// contains at least a term. The exception is a child that has only the state of its split: it gets the term of that entry.
+func checkLog(group uint32, log raftlog.Log, state *storage.Shard) error {
+	view := state.View()
+	applied, err := fsm.ReadApplied(view)
+	_ = view.Close()
+	if err != nil {
+		return fmt.Errorf("group %d: %w", group, err)
+	}
+	term, err := log.GetUint64([]byte("CurrentTerm")) // the key of the Raft library
+	if err != nil {
+		return fmt.Errorf("read the term of group %d: %w", group, err)
+	}
+	if applied.Half.Upper && applied.Index == applied.Half.Index && term < applied.Term {
+		return log.SetUint64([]byte("CurrentTerm"), applied.Term)
+	}
+	if term == 0 && applied.Index > 0 {
+		return fmt.Errorf("the Raft log of group %d is empty, but its state is at entry %d: %s", group, applied.Index, datadir.AdviceLost)
+	}
+	return nil
 }

@@ -6,12 +6,12 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"math/rand/v2"
 	"strings"
 	"sync"
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/internal/tracing"
 )
 
@@ -91,7 +91,7 @@ func (r *router) propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.F
 		var stop error
 		full := errors.Is(err, fsm.ErrDiskFull) && (time.Since(begun) > handOverTime || r.noSpace != nil && r.noSpace(group))
 		if !full && !errors.Is(err, fsm.ErrOverloaded) && !errors.Is(err, fsm.ErrTooNew) { // report these at once, or queues would grow everywhere
-			if stop = wait(ctx, pause); stop == nil {
+			if stop = sleep.Jittered(ctx, pause); stop == nil {
 				continue
 			}
 		}
@@ -137,7 +137,7 @@ func (r *router) query(ctx context.Context, group uint32, calls []fsm.Call) ([]f
 		if err == nil {
 			return results, applied, nil
 		}
-		if stop := wait(ctx, pause); stop != nil {
+		if stop := sleep.Jittered(ctx, pause); stop != nil {
 			return nil, fsm.Applied{}, fmt.Errorf("shard %d: %w", group, errors.Join(err, stop))
 		}
 	}
@@ -313,16 +313,4 @@ func (r *router) target(request []byte) (replica, *fsm.Frame, error) {
 		return nil, nil, &elsewhereError{leader: leader}
 	}
 	return nil, nil, errNoLeader
-}
-
-// wait pauses for about d. If ctx ends earlier, it returns ctx's error.
-func wait(ctx context.Context, d time.Duration) error {
-	t := time.NewTimer(d/2 + rand.N(d/2))
-	defer t.Stop()
-	select {
-	case <-t.C:
-		return nil
-	case <-ctx.Done():
-		return ctx.Err()
-	}
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/storage/raftlog"
 )
 
@@ -35,7 +36,7 @@ func (d diskSize) logBytes() int { return int(min(max(d/256, 256<<10), 32<<20)) 
 func (d diskSize) unstored() int { return int(d.reserve() / 4) }
 
 func (n *Node) measureDisk() diskSize {
-	u, err := n.filesystem().GetDiskUsage(n.cfg.Dir)
+	u, err := n.dir.Usage()
 	if err != nil || u.TotalBytes == 0 {
 		return 1 << 40
 	}
@@ -44,7 +45,7 @@ func (n *Node) measureDisk() diskSize {
 
 // measureSpace returns the usage of the disk. It stores the spare space, so that a status never waits for the disk.
 func (n *Node) measureSpace() (vfs.DiskUsage, error) {
-	u, err := n.filesystem().GetDiskUsage(n.cfg.Dir)
+	u, err := n.dir.Usage()
 	if err == nil && u.TotalBytes > 0 {
 		n.spare.Store(new(u.AvailBytes - min(u.AvailBytes, diskSize(u.TotalBytes).reserve())))
 	}
@@ -62,7 +63,7 @@ type spaceWatch struct {
 }
 
 func (w spaceWatch) run(ctx context.Context) {
-	for pause := w.look(); wait(ctx, pause) == nil; {
+	for pause := w.look(); sleep.Jittered(ctx, pause) == nil; {
 		pause = w.look()
 	}
 }
@@ -121,7 +122,7 @@ func (n *Node) noSpace(group uint32) bool {
 }
 
 func (n *Node) diskOf(nodeID string) (alive, full bool) {
-	if nodeID == n.identity.NodeID {
+	if nodeID == n.ID() {
 		return true, n.full.Load()
 	}
 	m, _ := n.gossip.Member(nodeID)
@@ -151,7 +152,7 @@ func lacksSpace(replicas []catalog.Replica, diskOf func(nodeID string) (alive, f
 // logs alone cause no refusals.
 func (n *Node) reclaimLoop() {
 	var before map[uint32]uint64 // applied indexes one pause ago; followers may still need later entries
-	for pause := reclaimEvery; wait(n.ctx, pause) == nil; {
+	for pause := reclaimEvery; sleep.Jittered(n.ctx, pause) == nil; {
 		begin := time.Now()
 		if free, ok := n.DiskFree(); n.full.Load() || ok && free < 2*n.disk.reserve() {
 			if err := n.reclaim(before); err != nil && n.ctx.Err() == nil {

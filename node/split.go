@@ -127,7 +127,7 @@ func (c children) Reserve(child uint32) (release func(), _ error) {
 	n := c.n
 	unlock := n.replicaLocks.lock(child)
 	s, recorded := shardOf(n.recorded.Load(), child)
-	if recorded && n.mine(&s) != catalog.ReplicaID(n.identity.NodeID, c.gen) {
+	if recorded && n.mine(&s) != catalog.ReplicaID(n.ID(), c.gen) {
 		unlock()
 		return nil, nil
 	}

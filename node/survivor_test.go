@@ -12,6 +12,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
+	"github.com/holdfastdb/holdfast/node/datadir"
 	"github.com/holdfastdb/holdfast/node/recovery"
 )
 
@@ -34,10 +35,6 @@ func TestARecoveryCanBeRepeatedAfterAPowerCutAtAnySync(t *testing.T) {
 		disk := later.CrashClone(vfs.CrashCloneCfg{})
 		_, err = a.Do(t.Context(), 1, []fsm.Call{takeCall('k', 1)})
 		must(errors.Join(err, b.Close(), a.Close()))
-
-		old, _, err := loadIdentity(disk, "data")
-		old.Level = 0 // as the previous release leaves it
-		must(errors.Join(err, old.save(disk, "data")))
 
 		before, err := Report(t.Context(), config(disk))
 		must(err)
@@ -75,11 +72,10 @@ func TestARecoveryCanBeRepeatedAfterAPowerCutAtAnySync(t *testing.T) {
 			if r, _ := content(cut); r.Cluster != plan.Cluster && !reflect.DeepEqual(r, before) {
 				t.Fatalf("cut %d: got report %+v, want %+v", i, r, before)
 			}
-			if id, _, _ := loadIdentity(cut, "data"); id.Recovering != "" {
+			dir, err := datadir.OpenStopped(t.Context(), datadir.Options{Path: "data", FS: cut})
+			must(err)
+			if dir.Recovering() != "" {
 				midway = append(midway, cut)
-				if id.Level != fsm.Level {
-					t.Fatalf("cut %d: the directory has level %d, so an older program would use it", i, id.Level)
-				}
 				if _, err := Open(t.Context(), Config{Dir: "data", FS: cut, PeerAddr: "a"}); err == nil || !strings.Contains(err.Error(), plan.Code) {
 					t.Fatalf("cut %d: the start returned %v, want advice to repeat the recovery", i, err)
 				}

@@ -9,6 +9,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // A node has two topologies. The recorded one is its copy of the catalog, and decides which replicas it keeps. Requests
@@ -40,7 +41,7 @@ func (n *Node) readTopology() bool {
 	if !found || old != nil && old.Cluster == t.Cluster {
 		return false
 	}
-	if err := n.keepLevel(t.Level()); err != nil {
+	if err := n.dir.KeepLevel(t.Level()); err != nil {
 		n.cfg.OnFatal(err)
 		return false
 	}
@@ -139,7 +140,7 @@ func (n *Node) awaitTopology(ctx context.Context, done func() bool) error {
 		}
 		if n.readTopology() {
 			n.catalogApplied(fsm.Applied{})
-		} else if err := wait(ctx, pause); err != nil {
+		} else if err := sleep.Jittered(ctx, pause); err != nil {
 			return err
 		}
 	}

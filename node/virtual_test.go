@@ -20,6 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
@@ -208,7 +209,7 @@ func (c *virtual) increment(via *machine, key byte) {
 func (c *virtual) settle() {
 	c.t.Helper()
 	for err := c.unsettled(); err != nil; err = c.unsettled() {
-		if wait(c.ctx, time.Second) != nil {
+		if sleep.Jittered(c.ctx, time.Second) != nil {
 			c.t.Fatal(err)
 		}
 	}

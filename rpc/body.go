@@ -16,7 +16,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/protocol/exact"
 	"github.com/holdfastdb/holdfast/internal/protocol/jsonerror"
@@ -142,7 +142,7 @@ func (j jsonBody) NewDecoder(r io.Reader) runtime.Decoder {
 			return explained(err)
 		}
 		switch m.(type) {
-		case *pb.CheckRequest, *pb.ReserveRequest:
+		case *limitspb.CheckRequest, *limitspb.ReserveRequest:
 			value = serve.ReadableJSON(value)
 		}
 		if err := j.UnmarshalOptions.Unmarshal(value, m); err != nil {

@@ -7,11 +7,12 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/holdfastdb/holdfast/rpc/operations/cluster"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 // ready is a node that is ready.
-type ready struct{ Node }
+type ready struct{ cluster.Node }
 
 func (ready) Ready() error { return nil }
 

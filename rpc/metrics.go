@@ -16,9 +16,10 @@ import (
 
 	"github.com/holdfastdb/holdfast/internal/tracing"
 	"github.com/holdfastdb/holdfast/rpc/frames"
+	"github.com/holdfastdb/holdfast/rpc/operations/cluster"
 )
 
-// Metrics has the Prometheus metrics of a node. They are documented in docs/monitoring.md.
+// Metrics has the Prometheus metrics of a node. They are documented in docs/operations/monitoring.md.
 type Metrics struct {
 	registry *prometheus.Registry
 	frames   *frames.Metrics
@@ -131,12 +132,12 @@ func (w *codeWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }
 
 // shardCollector collects metrics of the replicas on this node.
 type shardCollector struct {
-	node                                                       Node
+	node                                                       cluster.Node
 	leader, term, applied, commit, queued, entries, cmds, size *prometheus.Desc
 	checksum, diverged, cached, share, busy                    *prometheus.Desc
 }
 
-func newShardCollector(n Node) *shardCollector {
+func newShardCollector(n cluster.Node) *shardCollector {
 	desc := func(name, help string) *prometheus.Desc {
 		return prometheus.NewDesc("holdfast_shard_"+name, help, []string{"shard"}, nil)
 	}

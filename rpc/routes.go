@@ -17,7 +17,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -77,7 +77,7 @@ func (t routeTable) bind(m protoreflect.MethodDescriptor, rule *annotations.Http
 		return // only available over gRPC
 	}
 	path := cmp.Or(rule.GetGet(), rule.GetDelete(), rule.GetPost(), rule.GetPut(), rule.GetPatch())
-	r := route{status: m.Output() == (&pb.CheckResponse{}).ProtoReflect().Descriptor()}
+	r := route{status: m.Output() == (&limitspb.CheckResponse{}).ProtoReflect().Descriptor()}
 	r.method = "/" + string(m.Parent().FullName()) + "/" + string(m.Name())
 	for i := range m.Input().Fields().Len() {
 		f := m.Input().Fields().Get(i)

@@ -17,6 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
 	"github.com/holdfastdb/holdfast/internal/tracing"
 	"github.com/holdfastdb/holdfast/rpc/frames"
+	"github.com/holdfastdb/holdfast/rpc/operations/cluster"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/seal"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -70,7 +71,7 @@ type Server struct {
 
 // services has the services of an open node.
 type services struct {
-	node     Node
+	node     cluster.Node
 	rest     http.Handler
 	site     serve.Site
 	protocol http.Handler
@@ -124,7 +125,7 @@ func New(o Options) *Server {
 
 // serviceNames lists the gRPC services of the cluster and of all data types.
 func (s *Server) serviceNames() []protoreflect.FullName {
-	names := slices.Clone(clusterServices)
+	names := slices.Clone(cluster.Services)
 	for i := range s.options.Types {
 		names = append(names, s.options.Types[i].Services...)
 	}
@@ -132,7 +133,7 @@ func (s *Server) serviceNames() []protoreflect.FullName {
 }
 
 // Open starts to serve requests for a node. It must be called only once.
-func (s *Server) Open(n Node) error {
+func (s *Server) Open(n cluster.Node) error {
 	o := s.options
 	env := serve.Env{Node: n, Log: o.Log, Tracer: o.Tracer, Seal: seal.New(o.Keys), Closing: s.closing, Draining: s.httpStreams.Done(), Reserved: s.segments.reserved, Links: o.Links}
 	table, err := serve.Open(env, o.Types...)
@@ -140,13 +141,13 @@ func (s *Server) Open(n Node) error {
 		return err
 	}
 	open := &services{node: n, table: table, frames: frames.New(n, table, o.Metrics.frames, o.Tracer, s.closing)}
-	if err := table.Add(env, clusterType(n, open.frames)); err != nil {
+	if err := table.Add(env, cluster.Type(n, open.frames)); err != nil {
 		return err
 	}
 	if open.rest, err = s.newREST(table); err != nil {
 		return err
 	}
-	o.Metrics.registry.MustRegister(newShardCollector(n), newClusterCollector(n))
+	o.Metrics.registry.MustRegister(newShardCollector(n), cluster.NewCollector(n))
 	for i := range o.Types {
 		if area := o.Types[i].Area; area != "" {
 			o.Metrics.requests.expect(area)

@@ -6,11 +6,10 @@
 package clientip
 
 import (
-	"net"
 	"net/http"
 	"net/netip"
-	"slices"
-	"strings"
+
+	"github.com/holdfastdb/holdfast/internal/protocol/forwarded"
 )
 
 // Connection returns the IP address of a request's connection. Use it if no proxy is in front of the server. It returns
@@ -29,59 +28,13 @@ func Connection(r *http.Request) string {
 //
 // If a proxy appended something other than an address, the function returns the address of that proxy.
 func XForwardedFor(proxies ...netip.Prefix) func(*http.Request) string {
-	return behind(proxies, "X-Forwarded-For", Parse)
+	return forwarded.XForwardedFor(proxies...)
 }
 
 // Forwarded is like XForwardedFor, but reads the Forwarded header (RFC 7239). Use the header that your proxies write:
 // many pass on the other one unchanged, and clients could then choose their address.
 func Forwarded(proxies ...netip.Prefix) func(*http.Request) string {
-	return behind(proxies, "Forwarded", forwardedFor)
-}
-
-func behind(proxies []netip.Prefix, header string, parse func(string) (netip.Addr, bool)) func(*http.Request) string {
-	return func(r *http.Request) string {
-		client, ok := Parse(r.RemoteAddr)
-		if !ok {
-			return ""
-		}
-		for _, line := range slices.Backward(r.Header.Values(header)) {
-			for more := true; more; {
-				if !slices.ContainsFunc(proxies, func(p netip.Prefix) bool { return p.Contains(client) }) {
-					return client.String()
-				}
-				element := line
-				comma := strings.LastIndexByte(line, ',')
-				if more = comma >= 0; more {
-					line, element = line[:comma], line[comma+1:]
-				}
-				next, ok := parse(element)
-				if !ok {
-					return client.String()
-				}
-				client = next
-			}
-		}
-		return client.String()
-	}
-}
-
-// forwardedFor returns the address in an element of a Forwarded header, such as for="[2001:db8::1]:80";proto=https. The
-// header was split at all commas, also at those in quotes. So it refuses an element with an incomplete quoted value: it
-// can be a part of a value that the client chose, such as the host.
-func forwardedFor(element string) (client netip.Addr, ok bool) {
-	for pair := range strings.SplitSeq(element, ";") {
-		name, value, _ := strings.Cut(strings.TrimSpace(pair), "=")
-		if len(value) >= 2 && value[0] == '"' && value[len(value)-1] == '"' {
-			value = value[1 : len(value)-1]
-		}
-		if strings.ContainsAny(value, `"\`) {
-			return netip.Addr{}, false
-		}
-		if strings.EqualFold(name, "for") {
-			client, ok = Parse(value)
-		}
-	}
-	return client, ok
+	return forwarded.RFC7239(proxies...)
 }
 
 // Network returns the address of the network that an IPv6 address belongs to: its first bits, followed by zeros. Most
@@ -100,13 +53,4 @@ func Network(ip string, bits int) string {
 
 // Parse returns the IP address in the formats that servers and proxies use: with a port, in brackets, or with a zone. An
 // IPv4-mapped IPv6 address becomes the IPv4 address.
-func Parse(text string) (netip.Addr, bool) {
-	text = strings.TrimSpace(text)
-	if host, _, err := net.SplitHostPort(text); err == nil {
-		text = host
-	} else if inner, ok := strings.CutPrefix(text, "["); ok {
-		text = strings.TrimSuffix(inner, "]")
-	}
-	a, err := netip.ParseAddr(text)
-	return a.Unmap().WithZone(""), err == nil
-}
+func Parse(text string) (netip.Addr, bool) { return forwarded.Parse(text) }

@@ -39,29 +39,29 @@ func (f *Flags) record(ctx context.Context, op conn.Op, q conn.Routed) (bool, er
 
 // StartExperiment starts an experiment on a flag, or resumes a stopped one.
 func (f *Flags) StartExperiment(ctx context.Context, q *StartExperimentRequest) (*Experiment, error) {
-	return invoke(ctx, f, conn.NotIdempotent, pb.NewExperimentsClient(f.c).StartExperiment, q)
+	return conn.Call(ctx, f.c, conn.NotIdempotent, pb.NewExperimentsClient(f.c).StartExperiment, addressed(f, q))
 }
 
 // StopExperiment stops counting and keeps the results.
 func (f *Flags) StopExperiment(ctx context.Context, key string) (*Experiment, error) {
-	return invoke(ctx, f, conn.Idempotent, pb.NewExperimentsClient(f.c).StopExperiment, &pb.ExperimentRequest{Key: key})
+	return conn.Call(ctx, f.c, conn.Idempotent, pb.NewExperimentsClient(f.c).StopExperiment, addressed(f, &pb.ExperimentRequest{Key: key}))
 }
 
 // DeleteExperiment deletes an experiment with its results.
 func (f *Flags) DeleteExperiment(ctx context.Context, key string) error {
-	_, err := invoke(ctx, f, conn.NotIdempotent, pb.NewExperimentsClient(f.c).DeleteExperiment, &pb.ExperimentRequest{Key: key})
+	_, err := conn.Call(ctx, f.c, conn.NotIdempotent, pb.NewExperimentsClient(f.c).DeleteExperiment, addressed(f, &pb.ExperimentRequest{Key: key}))
 	return err
 }
 
 // Results compares each variant of an experiment with the control.
 func (f *Flags) Results(ctx context.Context, q *ResultsRequest) (*ExperimentResults, error) {
-	return invoke(ctx, f, conn.ReadOnly, pb.NewExperimentsClient(f.c).GetResults, q)
+	return conn.Call(ctx, f.c, conn.ReadOnly, pb.NewExperimentsClient(f.c).GetResults, addressed(f, q))
 }
 
 // Experiments yields the experiments, by key. It ends after the first error.
 func (f *Flags) Experiments(ctx context.Context) iter.Seq2[*Experiment, error] {
 	return conn.Pages("", func(token string) ([]*Experiment, string, error) {
-		r, err := invoke(ctx, f, conn.ReadOnly, pb.NewExperimentsClient(f.c).ListExperiments, &pb.ListExperimentsRequest{PageToken: token})
+		r, err := conn.Call(ctx, f.c, conn.ReadOnly, pb.NewExperimentsClient(f.c).ListExperiments, addressed(f, &pb.ListExperimentsRequest{PageToken: token}))
 		return r.GetExperiments(), r.GetNextPageToken(), err
 	})
 }

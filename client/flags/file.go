@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // fallBack ends the wait for the first rules. If none have arrived, it reads them from a file, if there is one.
@@ -75,7 +76,7 @@ func (f *Flags) keepFile(ctx context.Context, path string) {
 				slog.Warn("holdfast: cannot write the cache file of flags", "path", path, "err", err)
 			}
 			failing = err != nil
-			sleep(ctx, savePause)
+			_ = sleep.For(ctx, savePause)
 		}
 		if last {
 			return

@@ -20,6 +20,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/internal/conn"
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/tally"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // Option is an option of client.Client.Flags. Except for Env, options have no effect once the watch has started.
@@ -121,13 +122,13 @@ func (f *Flags) start() {
 		}
 		f.c.Go(func(ctx context.Context) { f.watch(ctx, o) })
 		f.c.Go(func(ctx context.Context) {
-			if sleep(ctx, wait) {
+			if sleep.For(ctx, wait) == nil {
 				f.useStandby()
 				f.fallBack(o, errNoRules)
 			}
 		})
 		f.c.Go(func(ctx context.Context) {
-			for sleep(ctx, tally.Interval) {
+			for sleep.For(ctx, tally.Interval) == nil {
 				f.report(ctx)
 			}
 		})

@@ -26,14 +26,14 @@ var (
 // Usage returns how often the variants of a flag were served in the last days. 0 means 30 days. Clients report their
 // evaluations once a minute, and when they are closed.
 func (f *Flags) Usage(ctx context.Context, key string, days uint32) (*Usage, error) {
-	return invoke(ctx, f, conn.ReadOnly, pb.NewFlagUsageClient(f.c).GetUsage, &pb.UsageRequest{Key: key, Days: days})
+	return conn.Call(ctx, f.c, conn.ReadOnly, pb.NewFlagUsageClient(f.c).GetUsage, addressed(f, &pb.UsageRequest{Key: key, Days: days}))
 }
 
 // Stale yields the flags that were unused or served only one variant in the last days. 0 means 30 days. It ends after
 // the first error.
 func (f *Flags) Stale(ctx context.Context, days uint32) iter.Seq2[*StaleFlag, error] {
 	return conn.Pages("", func(token string) ([]*StaleFlag, string, error) {
-		r, err := invoke(ctx, f, conn.ReadOnly, pb.NewFlagUsageClient(f.c).ListStale, &pb.ListStaleRequest{Days: days, PageToken: token})
+		r, err := conn.Call(ctx, f.c, conn.ReadOnly, pb.NewFlagUsageClient(f.c).ListStale, addressed(f, &pb.ListStaleRequest{Days: days, PageToken: token}))
 		return r.GetFlags(), r.GetNextPageToken(), err
 	})
 }

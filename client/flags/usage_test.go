@@ -4,7 +4,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
 
@@ -18,7 +18,7 @@ func TestUsageIsReportedAgainOnlyIfItWasNotCounted(t *testing.T) {
 					case "unknown":
 						c.On(name, fake.Always(fake.Silence))
 					case "refused":
-						c.On(name, fake.Refuse(holdfastpb.FrameError_REASON_NOT_LEADER, ""))
+						c.On(name, fake.Refuse(corepb.FrameError_REASON_NOT_LEADER, ""))
 					}
 				}
 				f.Bool(t.Context(), "f", false, nil)

@@ -14,6 +14,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/internal/conn"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 const (
@@ -49,7 +50,7 @@ func (f *Flags) watch(ctx context.Context, o Option) {
 			if worked && time.Since(began) > maxPause {
 				pause = minPause
 			}
-			if !sleep(ctx, jitter(minPause)) {
+			if sleep.For(ctx, jitter(minPause)) != nil {
 				return
 			}
 		}
@@ -57,7 +58,7 @@ func (f *Flags) watch(ctx context.Context, o Option) {
 			f.useStandby()
 			f.fail(o, cmp.Or(denial, fmt.Errorf("%w: cannot watch the flags: %w", conn.ErrUnavailable, err)))
 		}
-		if !sleep(ctx, jitter(pause)) {
+		if sleep.For(ctx, jitter(pause)) != nil {
 			return
 		}
 	}
@@ -133,13 +134,3 @@ func (f *Flags) fail(o Option, err error) {
 
 // jitter varies a pause, so that the clients of a failed node do not all move at the same time.
 func jitter(d time.Duration) time.Duration { return d/2 + rand.N(d) }
-
-// sleep waits for d. It returns false if ctx ends first.
-func sleep(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-time.After(d):
-		return true
-	case <-ctx.Done():
-		return false
-	}
-}

@@ -16,6 +16,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/flags"
+	"github.com/holdfastdb/holdfast/client/internal/fakeclient"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
@@ -82,7 +83,7 @@ func flag(key, variant string) []*pb.Item {
 
 // watching returns a set at revision 5, in which the flag f is on.
 func (c *cluster) watching() (*flags.Flags, watch) {
-	f := c.Client(0).Flags("shop")
+	f := fakeclient.Dial(c.Cluster, 0).Flags("shop")
 	f.Revision()
 	w := <-c.watches
 	w.send(&pb.Update{Snapshot: true, Revision: 5, Items: flag("f", "on")})
@@ -159,7 +160,7 @@ func TestClientsHaveOneWatchEachAndSpreadOverTheNodes(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *cluster) {
 		used := make(map[string]bool)
 		for range 60 { // the chance to miss a node is below 1e-10
-			cl := c.Client(0)
+			cl := fakeclient.Dial(c.Cluster, 0)
 			equal(t, cl.Flags("shop"), cl.Flags("shop", flags.Env("default")))
 			cl.Flags("shop").Revision()
 			used[(<-c.watches).node] = true
@@ -171,7 +172,7 @@ func TestClientsHaveOneWatchEachAndSpreadOverTheNodes(t *testing.T) {
 
 func TestEvaluationsOnlyWaitAtTheStart(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *cluster) {
-		cl, began := c.Client(0), time.Now()
+		cl, began := fakeclient.Dial(c.Cluster, 0), time.Now()
 		time.AfterFunc(time.Second, func() { (<-c.watches).stream.Send(&pb.Update{Snapshot: true, Revision: 1, Items: flag("base", "on")}) })
 		equal(t, cl.Flags("slow", flags.File("testdata/flags.json")).Bool(t.Context(), "base", false, nil), true)
 		for range 3 {
@@ -257,7 +258,7 @@ func TestAnOfflineClientUsesFilesUntilANodeAnswers(t *testing.T) {
 
 func TestRetriesOfAWriteShareAnIdempotencyKey(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *cluster) {
-		f := c.Client(0).Flags("shop", flags.Env("test"))
+		f := fakeclient.Dial(c.Cluster, 0).Flags("shop", flags.Env("test"))
 		for range 2 {
 			item, err := f.Put(t.Context(), nil)
 			equal(t, err, nil)
@@ -295,7 +296,7 @@ func TestTheFirstRulesComeFromAnIsolatedNodeOnlyIfThereIsNoOther(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			inCluster(t, func(t *testing.T, c *cluster) {
-				f, first := c.Client(0).Flags("shop"), make(chan flags.Status)
+				f, first := fakeclient.Dial(c.Cluster, 0).Flags("shop"), make(chan flags.Status)
 				go func() { first <- f.Status(t.Context()) }()
 				for _, u := range nodes {
 					(<-c.watches).send(u)

@@ -16,18 +16,18 @@ type (
 // PutWebhook creates or replaces a webhook, which is told about changes in the project. If it generates a secret, it
 // returns it.
 func (f *Flags) PutWebhook(ctx context.Context, q *PutWebhookRequest) (secret string, err error) {
-	r, err := invoke(ctx, f, conn.NotIdempotent, pb.NewFlagWebhooksClient(f.c).PutWebhook, q)
+	r, err := conn.Call(ctx, f.c, conn.NotIdempotent, pb.NewFlagWebhooksClient(f.c).PutWebhook, addressed(f, q))
 	return r.GetSecret(), err
 }
 
 // Webhooks returns the webhooks of the project.
 func (f *Flags) Webhooks(ctx context.Context) ([]*Webhook, error) {
-	r, err := invoke(ctx, f, conn.ReadOnly, pb.NewFlagWebhooksClient(f.c).ListWebhooks, &pb.ListWebhooksRequest{})
+	r, err := conn.Call(ctx, f.c, conn.ReadOnly, pb.NewFlagWebhooksClient(f.c).ListWebhooks, addressed(f, &pb.ListWebhooksRequest{}))
 	return r.GetWebhooks(), err
 }
 
 // DeleteWebhook deletes a webhook of the project.
 func (f *Flags) DeleteWebhook(ctx context.Context, name string) error {
-	_, err := invoke(ctx, f, conn.NotIdempotent, pb.NewFlagWebhooksClient(f.c).DeleteWebhook, &pb.DeleteWebhookRequest{Name: name})
+	_, err := conn.Call(ctx, f.c, conn.NotIdempotent, pb.NewFlagWebhooksClient(f.c).DeleteWebhook, addressed(f, &pb.DeleteWebhookRequest{Name: name}))
 	return err
 }

@@ -3,7 +3,7 @@ package holdfasttest
 import (
 	"context"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/client"
 )
 
@@ -19,15 +19,15 @@ func (c *Cluster) Quota(policy, scope, who string, n uint32) (remove func()) {
 	}
 	cl, err := client.Dial(ctx, client.Config{Addrs: c.Addrs()})
 	must(err)
-	policies := pb.NewPoliciesClient(cl.Conn())
-	_, err = policies.CreatePolicy(ctx, &pb.CreatePolicyRequest{
+	policies := limitspb.NewPoliciesClient(cl.Conn())
+	_, err = policies.CreatePolicy(ctx, &limitspb.CreatePolicyRequest{
 		Name: policy, Algorithm: "fixed_window", RateLimit: n, Calendar: "year", Scope: scope,
 	})
 	must(err)
-	_, err = policies.AssignClients(ctx, &pb.AssignClientsRequest{PolicyId: policy, ClientIds: []string{who}})
+	_, err = policies.AssignClients(ctx, &limitspb.AssignClientsRequest{PolicyId: policy, ClientIds: []string{who}})
 	must(err)
 	return func() {
-		_, err := policies.DeletePolicy(ctx, &pb.DeletePolicyRequest{PolicyId: policy})
+		_, err := policies.DeletePolicy(ctx, &limitspb.DeletePolicyRequest{PolicyId: policy})
 		must(err)
 		_ = cl.Close()
 	}

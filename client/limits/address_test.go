@@ -7,8 +7,9 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/internal/fakeclient"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
@@ -16,7 +17,7 @@ import (
 // The routing key contains the address, so the client must normalize it before it chooses the shard.
 func TestAddressesAreNormalizedBeforeRouting(t *testing.T) {
 	f := fake.New(t, "n1")
-	l := f.Client(0).Limits()
+	l := fakeclient.Dial(f, 0).Limits()
 	for _, ip := range []string{"2001:db8::1", "2001:DB8::1", "2001:db8:0::1", "2001:db8::1%eth0"} {
 		_, _ = l.Check(t.Context(), limits.Request{IP: ip}) // only the requests matter here
 	}

@@ -7,7 +7,9 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
+	pb "github.com/holdfastdb/holdfast/api/pb/limits"
+	"github.com/holdfastdb/holdfast/client/internal/fakeclient"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
@@ -19,8 +21,8 @@ func TestAsyncDecidesFromALeaseWithoutTheCluster(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		f.On("n1", fake.Always(fake.Reaction{Answers: []*pb.FrameResponse{{Results: []*pb.OpResult{{Response: lease}}}}}))
-		l := f.Client(0).Limits()
+		f.On("n1", fake.Always(fake.Reaction{Answers: []*corepb.FrameResponse{{Results: []*corepb.OpResult{{Response: lease}}}}}))
+		l := fakeclient.Dial(f, 0).Limits()
 		q := limits.Request{Client: "alice"}
 		if d, err := l.Async(t.Context(), q); err != nil || !d.Allowed || d.Remaining != 15 {
 			t.Fatalf("got %+v, %v; want 15 remaining", d, err)

@@ -4,7 +4,7 @@ import (
 	"context"
 	"time"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
@@ -50,12 +50,8 @@ type LimitedClient struct {
 // Top lists the clients that were denied most often in the last minutes, in the whole cluster. It does not include
 // decisions that Async made locally.
 func (l *Limits) Top(ctx context.Context, q TopQuery) (TopPage, error) {
-	var r *pb.LimitTopResponse
-	err := l.c.Unary(ctx, conn.ReadOnly, func(ctx context.Context) (err error) {
-		r, err = pb.NewLimitsClient(l.c).Top(ctx, &pb.LimitTopRequest{
-			Minutes: q.Minutes, Policy: q.Policy, Domain: q.Domain, ClientPrefix: q.ClientPrefix, PageSize: q.PageSize, PageToken: q.PageToken,
-		})
-		return err
+	r, err := conn.Call(ctx, l.c, conn.ReadOnly, pb.NewLimitsClient(l.c).Top, &pb.LimitTopRequest{
+		Minutes: q.Minutes, Policy: q.Policy, Domain: q.Domain, ClientPrefix: q.ClientPrefix, PageSize: q.PageSize, PageToken: q.PageToken,
 	})
 	if err != nil {
 		return TopPage{}, err

@@ -25,39 +25,39 @@ func (l *Links) Domains() *Domains { return &Domains{l.c, pb.NewDomainsClient(l.
 
 // Add adds a domain that can be used at once.
 func (d *Domains) Add(ctx context.Context, q *DomainRequest) (*Domain, error) {
-	return call(ctx, d.c, conn.NotIdempotent, d.api.AddDomain, q)
+	return conn.Call(ctx, d.c, conn.NotIdempotent, d.api.AddDomain, q)
 }
 
 // Claim adds a domain that can be used after Verify. The result has the TXT record to publish.
 func (d *Domains) Claim(ctx context.Context, name string) (*Domain, error) {
-	return call(ctx, d.c, conn.NotIdempotent, d.api.ClaimDomain, &pb.DomainName{Name: name})
+	return conn.Call(ctx, d.c, conn.NotIdempotent, d.api.ClaimDomain, &pb.DomainName{Name: name})
 }
 
 // Verify looks for the TXT record of a claimed domain.
 func (d *Domains) Verify(ctx context.Context, name string) (*Domain, error) {
-	return call(ctx, d.c, conn.Idempotent, d.api.VerifyDomain, &pb.DomainName{Name: name})
+	return conn.Call(ctx, d.c, conn.Idempotent, d.api.VerifyDomain, &pb.DomainName{Name: name})
 }
 
 // Update changes the fields of a domain that are set in q.
 func (d *Domains) Update(ctx context.Context, q *DomainRequest) (*Domain, error) {
-	return call(ctx, d.c, conn.NotIdempotent, d.api.UpdateDomain, q)
+	return conn.Call(ctx, d.c, conn.NotIdempotent, d.api.UpdateDomain, q)
 }
 
 // Get returns a domain. If there is none, the error is an ErrNotFound.
 func (d *Domains) Get(ctx context.Context, name string) (*Domain, error) {
-	return call(ctx, d.c, conn.ReadOnly, d.api.GetDomain, &pb.DomainName{Name: name})
+	return conn.Call(ctx, d.c, conn.ReadOnly, d.api.GetDomain, &pb.DomainName{Name: name})
 }
 
 // List yields all domains by name. It ends after the first error.
 func (d *Domains) List(ctx context.Context) iter.Seq2[*Domain, error] {
 	return conn.Pages("", func(token string) ([]*Domain, string, error) {
-		r, err := call(ctx, d.c, conn.ReadOnly, d.api.ListDomains, &pb.ListDomainsRequest{PageToken: token})
+		r, err := conn.Call(ctx, d.c, conn.ReadOnly, d.api.ListDomains, &pb.ListDomainsRequest{PageToken: token})
 		return r.GetDomains(), r.GetNextPageToken(), err
 	})
 }
 
 // Delete deletes a domain that has no links. The default domain only loses its name.
 func (d *Domains) Delete(ctx context.Context, name string) error {
-	_, err := call(ctx, d.c, conn.NotIdempotent, d.api.DeleteDomain, &pb.DomainName{Name: name})
+	_, err := conn.Call(ctx, d.c, conn.NotIdempotent, d.api.DeleteDomain, &pb.DomainName{Name: name})
 	return err
 }

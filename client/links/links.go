@@ -5,8 +5,6 @@ import (
 	"context"
 	"math/rand/v2"
 
-	"google.golang.org/grpc"
-
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/internal/conn"
 )
@@ -80,16 +78,7 @@ func (l *Links) TakeDown(ctx context.Context, q *TakeDownRequest) (*Link, error)
 
 // QRCode returns the short URL of a link as a QR code.
 func (l *Links) QRCode(ctx context.Context, q *QRCodeRequest) (*Image, error) {
-	return call(ctx, l.c, conn.ReadOnly, l.api().QRCode, q)
+	return conn.Call(ctx, l.c, conn.ReadOnly, l.api().QRCode, q)
 }
 
 func (l *Links) api() pb.LinksClient { return pb.NewLinksClient(l.c) }
-
-// call calls a gRPC method, with the retries and errors of the SDK.
-func call[Q, R any](ctx context.Context, c *conn.Conn, effect conn.Effect, method func(context.Context, Q, ...grpc.CallOption) (R, error), q Q) (r R, err error) {
-	err = c.Unary(ctx, effect, func(ctx context.Context) (err error) {
-		r, err = method(ctx, q)
-		return err
-	})
-	return r, err
-}

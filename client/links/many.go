@@ -24,12 +24,12 @@ type (
 // CreateBatch creates up to 10,000 links of at most 4 MiB together. Each succeeds or fails by itself, so check the
 // results. After an ErrOutcomeUnknown, some links may exist; those with an alias or Reuse are safe to send again.
 func (l *Links) CreateBatch(ctx context.Context, q *CreateBatchRequest) (*CreateBatchResponse, error) {
-	return call(ctx, l.c, conn.NotIdempotent, l.api().CreateBatch, q)
+	return conn.Call(ctx, l.c, conn.NotIdempotent, l.api().CreateBatch, q)
 }
 
 // SearchPage returns one page of the links that Search yields.
 func (l *Links) SearchPage(ctx context.Context, q *SearchRequest) (*SearchResponse, error) {
-	return call(ctx, l.c, conn.ReadOnly, l.api().Search, q)
+	return conn.Call(ctx, l.c, conn.ReadOnly, l.api().Search, q)
 }
 
 // Search yields all links that meet the conditions of q, newest first. q may be nil. It ends after the first error.
@@ -43,7 +43,7 @@ func (l *Links) Search(ctx context.Context, q *SearchRequest) iter.Seq2[*Link, e
 // Export is like Search, but yields requests that create the same links again. They contain the hashes of passwords.
 func (l *Links) Export(ctx context.Context, q *SearchRequest) iter.Seq2[*CreateRequest, error] {
 	return conn.Pages(q.GetPageToken(), func(token string) ([]*CreateRequest, string, error) {
-		r, err := call(ctx, l.c, conn.ReadOnly, l.api().Export, atPage(q, token))
+		r, err := conn.Call(ctx, l.c, conn.ReadOnly, l.api().Export, atPage(q, token))
 		return r.GetLinks(), r.GetNextPageToken(), err
 	})
 }
@@ -52,7 +52,7 @@ func (l *Links) Export(ctx context.Context, q *SearchRequest) iter.Seq2[*CreateR
 // error, call it again.
 func (l *Links) EraseUser(ctx context.Context, userID string) (deleted int, err error) {
 	for {
-		r, err := call(ctx, l.c, conn.Idempotent, l.api().EraseUser, &pb.EraseUserRequest{UserId: userID})
+		r, err := conn.Call(ctx, l.c, conn.Idempotent, l.api().EraseUser, &pb.EraseUserRequest{UserId: userID})
 		deleted += int(r.GetDeleted())
 		if err != nil || !r.More {
 			return deleted, err

@@ -19,16 +19,16 @@ type (
 
 // Stats returns the clicks of a link, by default for all time. The last second may be missing.
 func (l *Links) Stats(ctx context.Context, q *StatsRequest) (*StatsResponse, error) {
-	return call(ctx, l.c, conn.ReadOnly, pb.NewStatisticsClient(l.c).Stats, q)
+	return conn.Call(ctx, l.c, conn.ReadOnly, pb.NewStatisticsClient(l.c).Stats, q)
 }
 
 // StatsCSV is like Stats, but returns a CSV file.
 func (l *Links) StatsCSV(ctx context.Context, q *StatsRequest) ([]byte, error) {
-	file, err := call(ctx, l.c, conn.ReadOnly, pb.NewStatisticsClient(l.c).StatsCSV, q)
+	file, err := conn.Call(ctx, l.c, conn.ReadOnly, pb.NewStatisticsClient(l.c).StatsCSV, q)
 	return file.GetData(), err
 }
 
 // DeleteStats deletes the statistics of a link. It also resets Link.Clicks, unless the link has a click limit.
 func (l *Links) DeleteStats(ctx context.Context, q *DeleteStatsRequest) (*DeleteStatsResponse, error) {
-	return call(ctx, l.c, conn.Idempotent, pb.NewStatisticsClient(l.c).DeleteStats, q)
+	return conn.Call(ctx, l.c, conn.Idempotent, pb.NewStatisticsClient(l.c).DeleteStats, q)
 }

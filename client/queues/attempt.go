@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/internal/conn"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 const (
@@ -104,7 +105,7 @@ func (r *run) heartbeat(ctx context.Context, t *Task, expiry time.Time) error {
 		}
 		valid, cancel := context.WithDeadline(ctx, expiry)
 		var err error
-		if sleep(valid, max(time.Until(expiry)/3, minHeartbeat)) {
+		if sleep.For(valid, max(time.Until(expiry)/3, minHeartbeat)) == nil {
 			asked := time.Now()
 			var left time.Duration
 			if left, err = r.q.Extend(valid, t, 0); err == nil {
@@ -139,7 +140,7 @@ func (r *run) report(t *Task, outcome error) {
 			outcome = Permanent(fmt.Errorf("the handler succeeded, but its result or follow-ups were refused: %w", err))
 		case errors.Is(err, conn.ErrInvalid) && failures == 0:
 			outcome = fmt.Errorf("the handler's delay was refused: %w; it returned: %s", err, fmt.Sprint(outcome))
-		case hopeless(err) || time.Now().After(until) || !sleep(r.reporting, backoff(failures, maxErrorPause)):
+		case hopeless(err) || time.Now().After(until) || sleep.For(r.reporting, backoff(failures, maxErrorPause)) != nil:
 			r.cfg.Logger.Error("cannot report the outcome of a task; it may run again", "queue", t.Queue, "type", t.Type, "task", t.ID, "error", err)
 			return
 		}

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/internal/conn"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 const (
@@ -28,7 +29,7 @@ func (r *run) fetch(queue string, slots *share) {
 			err = r.q.Wait(r.leasing, request)
 		}
 		if errors.Is(err, conn.ErrExhausted) { // too many queues are waiting, so this one polls
-			sleep(r.leasing, time.Second+rand.N(time.Second))
+			_ = sleep.For(r.leasing, time.Second+rand.N(time.Second))
 			err = nil
 		}
 		if err == nil {
@@ -47,12 +48,12 @@ func (r *run) fetch(queue string, slots *share) {
 			if failures++; failures == 2 { // a single error is normal when the leader changes
 				r.cfg.Logger.Warn("cannot lease tasks, retrying", "queue", queue, "error", err)
 			}
-			sleep(r.leasing, backoff(failures, maxErrorPause))
+			_ = sleep.For(r.leasing, backoff(failures, maxErrorPause))
 			continue
 		case failures >= 2:
 			r.cfg.Logger.Info("queue is available again", "queue", queue)
 		case misses > 1: // other workers were faster
-			sleep(r.leasing, backoff(misses-2, maxEmptyPause))
+			_ = sleep.For(r.leasing, backoff(misses-2, maxEmptyPause))
 		}
 		failures = 0
 	}

@@ -11,6 +11,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/internal/conn"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // LeaseRequest asks for tasks of one queue. Only Queue is required.
@@ -66,7 +67,7 @@ func (q *Queues) Wait(ctx context.Context, l LeaseRequest) error {
 		if err != nil || len(r.Queues) > 0 {
 			return err
 		}
-		sleep(ctx, 250*time.Millisecond-time.Since(begun)) // a node that is shutting down answers at once
+		_ = sleep.For(ctx, 250*time.Millisecond-time.Since(begun)) // a node that is shutting down answers at once
 	}
 }
 
@@ -125,12 +126,3 @@ type failure struct {
 
 func (f *failure) Error() string { return fmt.Sprint(f.err) }
 func (f *failure) Unwrap() error { return f.err }
-
-// sleep waits for d. It returns false if ctx has ended.
-func sleep(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-time.After(d):
-	case <-ctx.Done():
-	}
-	return ctx.Err() == nil
-}

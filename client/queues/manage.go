@@ -20,13 +20,13 @@ func (q *Queues) api() pb.QueuesClient { return pb.NewQueuesClient(q.c) }
 
 // Queue returns the settings and statistics of a queue. A queue that was never used is empty.
 func (q *Queues) Queue(ctx context.Context, name string) (*Queue, error) {
-	return call(ctx, q.c, conn.ReadOnly, q.api().GetQueue, &pb.QueueRequest{Queue: name})
+	return conn.Call(ctx, q.c, conn.QuickRead, q.api().GetQueue, &pb.QueueRequest{Queue: name})
 }
 
 // List yields the queues whose names begin with prefix, by name. It ends after the first error.
 func (q *Queues) List(ctx context.Context, prefix string) iter.Seq2[*Queue, error] {
 	return conn.Pages("", func(token string) ([]*Queue, string, error) {
-		r, err := call(ctx, q.c, conn.ReadOnly, q.api().ListQueues, &pb.ListQueuesRequest{Prefix: prefix, PageToken: token})
+		r, err := conn.Call(ctx, q.c, conn.QuickRead, q.api().ListQueues, &pb.ListQueuesRequest{Prefix: prefix, PageToken: token})
 		return r.GetQueues(), r.GetNextPageToken(), err
 	})
 }
@@ -57,7 +57,7 @@ func (q *Queues) Configure(ctx context.Context, queue string, s Settings) (*Queu
 		byType[taskType] = count(n)
 	}
 	seconds := time.Duration.Seconds
-	return call(ctx, q.c, conn.Idempotent, q.api().Configure, &pb.ConfigureRequest{
+	return conn.Call(ctx, q.c, conn.Idempotent, q.api().Configure, &pb.ConfigureRequest{
 		Queue: queue, MaxAttempts: optional(s.MaxAttempts, count), Backoff: s.Backoff.proto(), Timeout: optional(s.Timeout, seconds),
 		MaxRunning: optional(s.MaxRunning, count), MaxRunningByType: byType, RatePolicy: s.RatePolicy,
 		Retention: optional(s.Retention, seconds), DeadRetention: optional(s.DeadRetention, seconds),
@@ -66,19 +66,19 @@ func (q *Queues) Configure(ctx context.Context, queue string, s Settings) (*Queu
 
 // DeleteQueue deletes the settings and statistics of a queue without tasks.
 func (q *Queues) DeleteQueue(ctx context.Context, name string) error {
-	_, err := call(ctx, q.c, conn.NotIdempotent, q.api().DeleteQueue, &pb.QueueRequest{Queue: name})
+	_, err := conn.Call(ctx, q.c, conn.NotIdempotent, q.api().DeleteQueue, &pb.QueueRequest{Queue: name})
 	return err
 }
 
 // Pause stops leases of one type, or of the whole queue if taskType is empty. Tasks can still be enqueued and completed.
 func (q *Queues) Pause(ctx context.Context, queue, taskType string) error {
-	_, err := call(ctx, q.c, conn.Idempotent, q.api().Pause, &pb.PauseRequest{Queue: queue, Type: taskType})
+	_, err := conn.Call(ctx, q.c, conn.Idempotent, q.api().Pause, &pb.PauseRequest{Queue: queue, Type: taskType})
 	return err
 }
 
 // Resume undoes Pause.
 func (q *Queues) Resume(ctx context.Context, queue, taskType string) error {
-	_, err := call(ctx, q.c, conn.Idempotent, q.api().Resume, &pb.PauseRequest{Queue: queue, Type: taskType})
+	_, err := conn.Call(ctx, q.c, conn.Idempotent, q.api().Resume, &pb.PauseRequest{Queue: queue, Type: taskType})
 	return err
 }
 
@@ -140,7 +140,7 @@ func (q *Queues) Count(ctx context.Context, f Filter) (int, error) {
 }
 
 func (q *Queues) listTasks(ctx context.Context, f Filter, token string, size uint32) (*pb.ListTasksResponse, error) {
-	return call(ctx, q.c, conn.ReadOnly, q.api().ListTasks, &pb.ListTasksRequest{
+	return conn.Call(ctx, q.c, conn.QuickRead, q.api().ListTasks, &pb.ListTasksRequest{
 		Queue: f.Queue, State: string(f.State), Type: f.Type, Group: f.Group, ErrorContains: f.ErrorContains,
 		CreatedAfter: timestamp(f.CreatedAfter), CreatedBefore: timestamp(f.CreatedBefore), PageToken: token, PageSize: size,
 	})
@@ -174,7 +174,7 @@ func (q *Queues) StartJobFor(ctx context.Context, a Action, f Filter, ids []stri
 }
 
 func (q *Queues) startJob(ctx context.Context, a Action, f Filter, limit int, ids []string) (*Job, error) {
-	return call(ctx, q.c, conn.NotIdempotent, q.api().StartJob, &pb.JobRequest{
+	return conn.Call(ctx, q.c, conn.NotIdempotent, q.api().StartJob, &pb.JobRequest{
 		Queue: f.Queue, State: string(f.State), Type: f.Type, Group: f.Group, ErrorContains: f.ErrorContains,
 		CreatedAfter: timestamp(f.CreatedAfter), CreatedBefore: timestamp(f.CreatedBefore), Action: string(a), Limit: count(limit),
 		TaskIds: ids,
@@ -195,10 +195,10 @@ func (q *Queues) Discard(ctx context.Context, f Filter) (*Job, error) {
 
 // Job returns the progress of a job, until a day after its end.
 func (q *Queues) Job(ctx context.Context, queue, id string) (*Job, error) {
-	return call(ctx, q.c, conn.ReadOnly, q.api().GetJob, &pb.GetJobRequest{Queue: queue, JobId: id})
+	return conn.Call(ctx, q.c, conn.QuickRead, q.api().GetJob, &pb.GetJobRequest{Queue: queue, JobId: id})
 }
 
 // StopJob ends a job early.
 func (q *Queues) StopJob(ctx context.Context, queue, id string) (*Job, error) {
-	return call(ctx, q.c, conn.Idempotent, q.api().StopJob, &pb.GetJobRequest{Queue: queue, JobId: id})
+	return conn.Call(ctx, q.c, conn.Idempotent, q.api().StopJob, &pb.GetJobRequest{Queue: queue, JobId: id})
 }

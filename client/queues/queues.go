@@ -9,7 +9,6 @@ import (
 	"fmt"
 	"time"
 
-	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
@@ -144,7 +143,7 @@ func batchError(r *pb.EnqueueResult) error {
 
 // Task returns a task with its timeline. If there is none, the error is a client.ErrNotFound.
 func (q *Queues) Task(ctx context.Context, id string) (*Task, error) {
-	r, err := call(ctx, q.c, conn.ReadOnly, pb.NewTasksClient(q.c).GetTask, &pb.TaskRequest{TaskId: id})
+	r, err := conn.Call(ctx, q.c, conn.QuickRead, pb.NewTasksClient(q.c).GetTask, &pb.TaskRequest{TaskId: id})
 	if err != nil {
 		return nil, err
 	}
@@ -197,20 +196,6 @@ func (q *Queues) onTask(ctx context.Context, op uint32, request taskRequest, res
 
 func (q *Queues) onShard(ctx context.Context, shard, op uint32, request, response proto.Message) error {
 	return typed(q.c.ExecuteInto(ctx, shard, conn.Op{Type: pb.TypeID, Number: op}, request, response))
-}
-
-// call calls a gRPC method, with the retries and errors of the SDK.
-func call[Q, R any](ctx context.Context, c *conn.Conn, effect conn.Effect, method func(context.Context, Q, ...grpc.CallOption) (R, error), q Q) (r R, err error) {
-	send := func(ctx context.Context) (R, error) { return method(ctx, q) }
-	err = c.Unary(ctx, effect, func(ctx context.Context) (err error) {
-		if effect == conn.ReadOnly {
-			r, err = conn.Hedge(ctx, c, send)
-		} else {
-			r, err = send(ctx)
-		}
-		return err
-	})
-	return r, err
 }
 
 // typed converts the refusals that have an error of their own in this package.

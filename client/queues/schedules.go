@@ -30,43 +30,43 @@ func (q *Queues) schedules() pb.SchedulesClient { return pb.NewSchedulesClient(q
 
 // PutSchedule creates or replaces a schedule. It keeps a pause, and the next time if Cron and Zone are unchanged.
 func (q *Queues) PutSchedule(ctx context.Context, s NewSchedule) (*Schedule, error) {
-	return call(ctx, q.c, conn.Idempotent, q.schedules().PutSchedule, &pb.PutScheduleRequest{
+	return conn.Call(ctx, q.c, conn.Idempotent, q.schedules().PutSchedule, &pb.PutScheduleRequest{
 		Name: s.Name, Cron: s.Cron, Zone: s.Zone, Task: s.Task.proto(), CatchUp: optional(s.CatchUp, count),
 	})
 }
 
 // Schedule returns a schedule.
 func (q *Queues) Schedule(ctx context.Context, name string) (*Schedule, error) {
-	return call(ctx, q.c, conn.ReadOnly, q.schedules().GetSchedule, &pb.ScheduleRequest{Name: name})
+	return conn.Call(ctx, q.c, conn.QuickRead, q.schedules().GetSchedule, &pb.ScheduleRequest{Name: name})
 }
 
 // DeleteSchedule deletes a schedule. Its tasks stay.
 func (q *Queues) DeleteSchedule(ctx context.Context, name string) error {
-	_, err := call(ctx, q.c, conn.NotIdempotent, q.schedules().DeleteSchedule, &pb.ScheduleRequest{Name: name})
+	_, err := conn.Call(ctx, q.c, conn.NotIdempotent, q.schedules().DeleteSchedule, &pb.ScheduleRequest{Name: name})
 	return err
 }
 
 // PauseSchedule stops a schedule.
 func (q *Queues) PauseSchedule(ctx context.Context, name string) (*Schedule, error) {
-	return call(ctx, q.c, conn.Idempotent, q.schedules().PauseSchedule, &pb.ScheduleRequest{Name: name})
+	return conn.Call(ctx, q.c, conn.Idempotent, q.schedules().PauseSchedule, &pb.ScheduleRequest{Name: name})
 }
 
 // ResumeSchedule continues a schedule with its next time. Times during the pause are left out.
 func (q *Queues) ResumeSchedule(ctx context.Context, name string) (*Schedule, error) {
-	return call(ctx, q.c, conn.Idempotent, q.schedules().ResumeSchedule, &pb.ScheduleRequest{Name: name})
+	return conn.Call(ctx, q.c, conn.Idempotent, q.schedules().ResumeSchedule, &pb.ScheduleRequest{Name: name})
 }
 
 // Schedules yields the schedules whose names begin with prefix, by name. It ends after the first error.
 func (q *Queues) Schedules(ctx context.Context, prefix string) iter.Seq2[*Schedule, error] {
 	return conn.Pages("", func(token string) ([]*Schedule, string, error) {
-		r, err := call(ctx, q.c, conn.ReadOnly, q.schedules().ListSchedules, &pb.ListSchedulesRequest{Prefix: prefix, PageToken: token})
+		r, err := conn.Call(ctx, q.c, conn.QuickRead, q.schedules().ListSchedules, &pb.ListSchedulesRequest{Prefix: prefix, PageToken: token})
 		return r.GetSchedules(), r.GetNextPageToken(), err
 	})
 }
 
 // Preview returns the next n times of a cron expression. If after is zero, they begin now.
 func (q *Queues) Preview(ctx context.Context, cron, zone string, after time.Time, n int) ([]time.Time, error) {
-	r, err := call(ctx, q.c, conn.ReadOnly, q.schedules().Preview, &pb.PreviewRequest{Cron: cron, Zone: zone, After: timestamp(after), Next: count(n)})
+	r, err := conn.Call(ctx, q.c, conn.QuickRead, q.schedules().Preview, &pb.PreviewRequest{Cron: cron, Zone: zone, After: timestamp(after), Next: count(n)})
 	if err != nil {
 		return nil, err
 	}

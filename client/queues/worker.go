@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/internal/conn"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // Handler runs a task. If it returns nil, the task is completed with t.Result and t.FollowUps. An error or a panic uses
@@ -226,6 +227,6 @@ func (r *run) putSchedule(s NewSchedule) {
 		case failures == 0:
 			r.cfg.Logger.Warn("cannot store a schedule, retrying", "schedule", s.Name, "error", err)
 		}
-		sleep(r.leasing, backoff(failures, maxErrorPause))
+		_ = sleep.For(r.leasing, backoff(failures, maxErrorPause))
 	}
 }

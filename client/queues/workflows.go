@@ -17,17 +17,17 @@ func (q *Queues) workflows() pb.WorkflowsClient { return pb.NewWorkflowsClient(q
 // same tasks exists, Submit returns it.
 func (q *Queues) Submit(ctx context.Context, id string, tasks []NewTask) (*Workflow, error) {
 	tasks = traced(tasks, q.traceContext(ctx))
-	return call(ctx, q.c, conn.Idempotent, q.workflows().Submit, &pb.SubmitRequest{WorkflowId: id, Tasks: protos(tasks)})
+	return conn.Call(ctx, q.c, conn.Idempotent, q.workflows().Submit, &pb.SubmitRequest{WorkflowId: id, Tasks: protos(tasks)})
 }
 
 // Workflow returns a workflow with the states of its tasks.
 func (q *Queues) Workflow(ctx context.Context, id string) (*Workflow, error) {
-	return call(ctx, q.c, conn.ReadOnly, q.workflows().GetWorkflow, &pb.WorkflowRequest{WorkflowId: id})
+	return conn.Call(ctx, q.c, conn.QuickRead, q.workflows().GetWorkflow, &pb.WorkflowRequest{WorkflowId: id})
 }
 
 // CancelWorkflow cancels the unfinished tasks of a workflow.
 func (q *Queues) CancelWorkflow(ctx context.Context, id string) (*Workflow, error) {
-	return call(ctx, q.c, conn.Idempotent, q.workflows().CancelWorkflow, &pb.WorkflowRequest{WorkflowId: id})
+	return conn.Call(ctx, q.c, conn.Idempotent, q.workflows().CancelWorkflow, &pb.WorkflowRequest{WorkflowId: id})
 }
 
 // Dependency returns a dependency of t with its result. It asks the cluster only if the result did not fit into t.
@@ -39,7 +39,7 @@ func (q *Queues) Dependency(ctx context.Context, t *Task, nameOrID string) (*Dep
 		if !d.ResultOmitted {
 			return d, nil
 		}
-		return call(ctx, q.c, conn.ReadOnly, q.workflows().GetDependency, &pb.DependencyRequest{TaskId: t.ID, DependencyId: d.TaskId})
+		return conn.Call(ctx, q.c, conn.QuickRead, q.workflows().GetDependency, &pb.DependencyRequest{TaskId: t.ID, DependencyId: d.TaskId})
 	}
 	return nil, fmt.Errorf("%w: task %s does not depend on %q", conn.ErrNotFound, t.ID, nameOrID)
 }

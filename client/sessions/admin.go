@@ -8,7 +8,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
@@ -89,11 +89,7 @@ func (s *Sessions) sweep(ctx context.Context, q *pb.RevokeMatchingRequest) (r *p
 		again = conn.Idempotent
 		defer s.cache.forgetUsers()
 	}
-	err = s.c.Unary(ctx, again, func(ctx context.Context) error {
-		r, err = s.admin().RevokeMatching(ctx, q)
-		return err
-	})
-	return r, err
+	return conn.Call(ctx, s.c, again, s.admin().RevokeMatching, q)
 }
 
 func (s *Sessions) admin() pb.SessionsClient { return pb.NewSessionsClient(s.c) }
@@ -108,11 +104,7 @@ type Stats struct {
 // Stats returns the numbers of sessions in the cluster. It asks each shard separately, so the numbers are not a
 // consistent snapshot.
 func (s *Sessions) Stats(ctx context.Context) (Stats, error) {
-	var r *pb.SessionStats
-	err := s.c.Unary(ctx, conn.ReadOnly, func(ctx context.Context) (err error) {
-		r, err = s.admin().Stats(ctx, &pb.SessionStatsRequest{})
-		return err
-	})
+	r, err := conn.Call(ctx, s.c, conn.ReadOnly, s.admin().Stats, &pb.SessionStatsRequest{})
 	if err != nil {
 		return Stats{}, err
 	}
@@ -165,11 +157,7 @@ type Policy struct {
 
 // Policies returns the policies of all session types.
 func (s *Sessions) Policies(ctx context.Context) ([]Policy, error) {
-	var r *pb.ListSessionPoliciesResponse
-	err := s.c.Unary(ctx, conn.ReadOnly, func(ctx context.Context) (err error) {
-		r, err = s.admin().ListPolicies(ctx, &pb.ListSessionPoliciesRequest{})
-		return err
-	})
+	r, err := conn.Call(ctx, s.c, conn.ReadOnly, s.admin().ListPolicies, &pb.ListSessionPoliciesRequest{})
 	if err != nil {
 		return nil, err
 	}
@@ -216,11 +204,7 @@ func (s *Sessions) PutPolicy(ctx context.Context, p Policy) (Policy, error) {
 	if err != nil {
 		return Policy{}, err
 	}
-	var r *pb.SessionPolicy
-	err = s.c.Unary(ctx, conn.NotIdempotent, func(ctx context.Context) (err error) {
-		r, err = s.admin().PutPolicy(ctx, q)
-		return err
-	})
+	r, err := conn.Call(ctx, s.c, conn.NotIdempotent, s.admin().PutPolicy, q)
 	if err != nil {
 		return Policy{}, err
 	}

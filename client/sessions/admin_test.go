@@ -11,8 +11,9 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/internal/fakeclient"
 	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
@@ -36,7 +37,7 @@ func TestRevokeMatchingAddsUpItsSteps(t *testing.T) {
 			{Scanned: 500, Revoked: 3, Unreadable: 1, Percent: 40, Next: "there"}, {Scanned: 20, Revoked: 4, Percent: 100},
 		}[try-1], nil
 	})
-	c := f.Client(0)
+	c := fakeclient.Dial(f, 0)
 	before := time.UnixMilli(1_700_000_000_000)
 	var got []sessions.Sweep
 	for at, err := range c.Sessions().RevokeMatching(t.Context(), sessions.Filter{
@@ -64,7 +65,7 @@ func TestRevokeMatchingAddsUpItsSteps(t *testing.T) {
 func TestRevokeMatchingStopsWithItsLoop(t *testing.T) {
 	f := fake.New(t, "n1")
 	asked := onSweep(f, func(int) (*pb.RevokeMatchingResponse, error) { return &pb.RevokeMatchingResponse{Next: "on"}, nil })
-	c := f.Client(0)
+	c := fakeclient.Dial(f, 0)
 	for range c.Sessions().RevokeMatching(t.Context(), sessions.Filter{Type: sessions.Web}) {
 		break
 	}
@@ -87,7 +88,7 @@ func TestRevokeMatchingRetriesFailedSteps(t *testing.T) {
 			}
 			return &pb.RevokeMatchingResponse{Revoked: 2, Percent: 100}, nil
 		})
-		c := f.Client(0)
+		c := fakeclient.Dial(f, 0)
 		for at, err := range c.Sessions().RevokeMatching(t.Context(), sessions.Filter{Type: sessions.Web}) {
 			if err != nil || at.Matched != 2 || len(*asked) != 4 {
 				t.Errorf("got %+v, %v after %d requests, want 2 matches after 4", at, err, len(*asked))
@@ -119,7 +120,7 @@ func TestRevokeMatchingReturnsItsPositionWithAnError(t *testing.T) {
 					}
 					return nil, fake.CallError(t, tt.code, tt.reason)
 				})
-				c := f.Client(3 * time.Second)
+				c := fakeclient.Dial(f, 3*time.Second)
 				begun, steps := time.Now(), 0
 				for at, err := range c.Sessions().RevokeMatching(t.Context(), sessions.Filter{Type: sessions.Web, DryRun: tt.dry}) {
 					if steps++; steps == 1 {
@@ -147,7 +148,7 @@ func TestRevokeMatchingClearsTheCache(t *testing.T) {
 			r.revoke(token)
 			return &pb.RevokeMatchingResponse{Revoked: 1}, nil
 		})
-		c := f.Client(0)
+		c := fakeclient.Dial(f, 0)
 		if v := validate(t, c, token, sessions.MaxStale(time.Hour)); !v.Valid {
 			t.Fatalf("%+v", v)
 		}
@@ -184,7 +185,7 @@ func TestPutPolicyIsNotRetriedAfterAnUnknownOutcome(t *testing.T) {
 					}
 					return &pb.SessionPolicy{Type: "web"}, nil
 				}
-				_, err := f.Client(0).Sessions().PutPolicy(t.Context(), sessions.Policy{Type: sessions.Web})
+				_, err := fakeclient.Dial(f, 0).Sessions().PutPolicy(t.Context(), sessions.Policy{Type: sessions.Web})
 				if !errors.Is(err, tt.want) || tries != tt.tries {
 					t.Errorf("got %v after %d attempts", err, tries)
 				}
@@ -201,7 +202,7 @@ func TestCanceledPutPolicyHasAnUnknownOutcome(t *testing.T) {
 		<-t.Context().Done()
 		return nil, errors.New("too late")
 	}
-	_, err := f.Client(0).Sessions().PutPolicy(ctx, sessions.Policy{Type: sessions.Web})
+	_, err := fakeclient.Dial(f, 0).Sessions().PutPolicy(ctx, sessions.Policy{Type: sessions.Web})
 	if !errors.Is(err, client.ErrOutcomeUnknown) {
 		t.Errorf("got %v", err)
 	}

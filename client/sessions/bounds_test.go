@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/internal/fakeclient"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
@@ -18,7 +19,7 @@ import (
 func TestTooLargeValuesAreRefusedByTheSDK(t *testing.T) {
 	f := fake.New(t, "n1")
 	token, id := newRegister(f).login("alice", nil)
-	c := f.Client(0)
+	c := fakeclient.Dial(f, 0)
 	s, ctx, large := c.Sessions(), t.Context(), strings.Repeat("x", 5<<20)
 	largeValue := map[string]any{"a": large}
 	create := func(l sessions.Login) func() error {

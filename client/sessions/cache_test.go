@@ -8,8 +8,9 @@ import (
 	"testing/synctest"
 	"time"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/internal/fakeclient"
 	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
@@ -18,7 +19,7 @@ func TestValidateWithoutMaxStaleAsksTheCluster(t *testing.T) {
 	f := fake.New(t, "n1")
 	r := newRegister(f)
 	token, _ := r.login("alice", nil)
-	c := f.Client(0)
+	c := fakeclient.Dial(f, 0)
 	for n := range 3 {
 		if v := validate(t, c, token); !v.Valid || v.Session.UserID != "alice" || v.Age != 0 {
 			t.Fatalf("%+v", v)
@@ -39,7 +40,7 @@ func TestWithoutAStreamCachedResultsExpireAfterMaxStale(t *testing.T) {
 		r := newRegister(f)
 		r.refuses = true
 		token, _ := r.login("alice", nil)
-		c := f.Client(0)
+		c := fakeclient.Dial(f, 0)
 		begun := time.Now()
 		for time.Since(begun) <= 500*time.Millisecond {
 			v := validate(t, c, token, sessions.MaxStale(500*time.Millisecond))
@@ -67,7 +68,7 @@ func TestPingsKeepCachedResultsFresh(t *testing.T) {
 		f := fake.New(t, "n1")
 		r := newRegister(f)
 		token, _ := r.login("alice", nil)
-		c := f.Client(0)
+		c := fakeclient.Dial(f, 0)
 		oldest := time.Duration(0)
 		for range 5500 { // less than a minute: after that, the cluster must record a use
 			v := validate(t, c, token, sessions.MaxStale(400*time.Millisecond))
@@ -90,7 +91,7 @@ func TestCacheRespectsShortIdleTimeouts(t *testing.T) {
 		f := fake.New(t, "n1")
 		r := newRegister(f)
 		token, _ := r.login("alice", func(s *pb.HeldSession) { s.IdleTimeoutMs = 1000 })
-		c := f.Client(0)
+		c := fakeclient.Dial(f, 0)
 		for range 100 {
 			validate(t, c, token, sessions.MaxStale(time.Minute))
 			time.Sleep(10 * time.Millisecond)
@@ -104,7 +105,7 @@ func TestCacheRespectsShortIdleTimeouts(t *testing.T) {
 // fresh returns a client that has the token in its cache, with a stream that keeps it fresh.
 func fresh(t *testing.T, f *fake.Cluster, token string, bound time.Duration) *client.Client {
 	t.Helper()
-	c := f.Client(0)
+	c := fakeclient.Dial(f, 0)
 	validate(t, c, token, sessions.MaxStale(bound))
 	for range 2 { // the first result is useless, because its validation started before the stream
 		time.Sleep(bound + 50*time.Millisecond)
@@ -262,7 +263,7 @@ func TestOwnChangesClearTheCacheWithoutEvents(t *testing.T) {
 			r := newRegister(f)
 			r.refuses = true
 			token, id := r.login("alice", nil)
-			c := f.Client(0)
+			c := fakeclient.Dial(f, 0)
 			validate(t, c, token, sessions.MaxStale(time.Hour))
 			if validate(t, c, token, sessions.MaxStale(time.Hour)); r.validations() != 1 {
 				t.Fatalf("%d validations", r.validations())
@@ -286,7 +287,7 @@ func TestCachedSessionsAreValidatedBeforeTheyBecomeIdle(t *testing.T) {
 				f := fake.New(t, "n1")
 				r := newRegister(f)
 				token, _ := r.login("alice", func(s *pb.HeldSession) { s.IdleTimeoutMs = tc.idle.Milliseconds() })
-				c := f.Client(0)
+				c := fakeclient.Dial(f, 0)
 				for n := 1; n <= 3; n++ {
 					validate(t, c, token, sessions.MaxStale(10*time.Hour))
 					time.Sleep(tc.every - time.Millisecond)
@@ -314,7 +315,7 @@ func TestCachedResultsExpireWithTheSession(t *testing.T) {
 		token, _ := r.login("alice", func(s *pb.HeldSession) {
 			s.ExpiresAtMs = time.Now().Add(90 * time.Second).UnixMilli()
 		})
-		c := f.Client(0)
+		c := fakeclient.Dial(f, 0)
 		validate(t, c, token, sessions.MaxStale(time.Hour))
 		time.Sleep(88 * time.Second)
 		if validate(t, c, token, sessions.MaxStale(time.Hour)); r.validations() != 1 {
@@ -349,7 +350,7 @@ func TestCachedResultsAreOnlyUsedForTheSameOptions(t *testing.T) {
 			f := fake.New(t, "n1")
 			r := newRegister(f)
 			token, _ := r.login("alice", nil)
-			c := f.Client(0)
+			c := fakeclient.Dial(f, 0)
 			validate(t, c, token, append(tc.first, sessions.MaxStale(time.Hour))...)
 			validate(t, c, token, append(tc.second, sessions.MaxStale(time.Hour))...)
 			if r.validations() != tc.asks {
@@ -364,7 +365,7 @@ func TestEventStreamsAreOnlyOpenWhileMaxStaleIsUsed(t *testing.T) {
 		f := fake.New(t, "n1")
 		r := newRegister(f)
 		token, _ := r.login("alice", nil)
-		c := f.Client(0)
+		c := fakeclient.Dial(f, 0)
 		open := func() int {
 			synctest.Wait()
 			r.mu.Lock()
@@ -401,7 +402,7 @@ func TestInvalidTokensAreRefusedWithoutTheCluster(t *testing.T) {
 	f := fake.New(t, "n1")
 	r := newRegister(f)
 	token, _ := r.login("alice", nil)
-	c := f.Client(0)
+	c := fakeclient.Dial(f, 0)
 	for text, want := range map[string]sessions.Reason{
 		"": sessions.ReasonMalformed, "hfs_": sessions.ReasonMalformed, token[:len(token)-1]: sessions.ReasonMalformed,
 		"hfr_" + token[4:]:       sessions.ReasonMalformed,
@@ -421,7 +422,7 @@ func TestInvalidTokensAreRefusedWithoutTheCluster(t *testing.T) {
 func TestCachedValidationsDoNotAllocate(t *testing.T) {
 	f := fake.New(t, "n1")
 	token, _ := newRegister(f).login("alice", nil)
-	c := f.Client(0)
+	c := fakeclient.Dial(f, 0)
 	ctx := context.Background()
 	validate(t, c, token, sessions.MaxStale(time.Hour))
 	n := testing.AllocsPerRun(100, func() {
@@ -441,7 +442,7 @@ func BenchmarkValidateFromMemory(b *testing.B) {
 	f := fake.New(b, "n1")
 	r := newRegister(f)
 	tokens := make([]string, users)
-	c := f.Client(0)
+	c := fakeclient.Dial(f, 0)
 	for i := range tokens {
 		tokens[i], _ = r.login("alice", nil)
 		if _, err := c.Sessions().Validate(b.Context(), tokens[i], sessions.MaxStale(time.Hour)); err != nil {

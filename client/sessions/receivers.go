@@ -24,13 +24,9 @@ func (s *Sessions) PutReceiver(ctx context.Context, q *PutReceiverRequest) (secr
 	if q.Protocol != "oidc" && q.Secret == "" {
 		effect = conn.NotIdempotent // a retry would succeed without returning the secret
 	}
-	var missing uint32
-	err = s.c.Unary(ctx, effect, func(ctx context.Context) error {
-		r, err := pb.NewLogoutNoticesClient(s.c).PutReceiver(ctx, q)
-		secret, missing = r.GetSecret(), r.GetMissingShards()
-		return err
-	})
-	if missing > 0 {
+	r, err := conn.Call(ctx, s.c, effect, pb.NewLogoutNoticesClient(s.c).PutReceiver, q)
+	secret = r.GetSecret()
+	if missing := r.GetMissingShards(); missing > 0 {
 		err = fmt.Errorf("%w: the receiver is stored, but %d shards have not confirmed it", conn.ErrOutcomeUnknown, missing)
 	}
 	return secret, err
@@ -38,27 +34,17 @@ func (s *Sessions) PutReceiver(ctx context.Context, q *PutReceiverRequest) (secr
 
 // Receivers returns all receivers with the status of their deliveries, sorted by name.
 func (s *Sessions) Receivers(ctx context.Context) (list []*Receiver, err error) {
-	err = s.c.Unary(ctx, conn.ReadOnly, func(ctx context.Context) error {
-		r, err := pb.NewLogoutNoticesClient(s.c).ListReceivers(ctx, &pb.ListReceiversRequest{})
-		list = r.GetReceivers()
-		return err
-	})
-	return list, err
+	r, err := conn.Call(ctx, s.c, conn.ReadOnly, pb.NewLogoutNoticesClient(s.c).ListReceivers, &pb.ListReceiversRequest{})
+	return r.GetReceivers(), err
 }
 
 // DeleteReceiver deletes a receiver and its backlog. If there is none, the error is an ErrNotFound.
 func (s *Sessions) DeleteReceiver(ctx context.Context, name string) error {
-	return s.c.Unary(ctx, conn.NotIdempotent, func(ctx context.Context) error {
-		_, err := pb.NewLogoutNoticesClient(s.c).DeleteReceiver(ctx, &pb.DeleteReceiverRequest{Name: name})
-		return err
-	})
+	_, err := conn.Call(ctx, s.c, conn.NotIdempotent, pb.NewLogoutNoticesClient(s.c).DeleteReceiver, &pb.DeleteReceiverRequest{Name: name})
+	return err
 }
 
 // SetLogoutKey replaces the key that signs the logout tokens of OpenID Connect.
 func (s *Sessions) SetLogoutKey(ctx context.Context, q *SetLogoutKeyRequest) (key *LogoutKey, err error) {
-	err = s.c.Unary(ctx, conn.NotIdempotent, func(ctx context.Context) (err error) {
-		key, err = pb.NewLogoutNoticesClient(s.c).SetLogoutKey(ctx, q)
-		return err
-	})
-	return key, err
+	return conn.Call(ctx, s.c, conn.NotIdempotent, pb.NewLogoutNoticesClient(s.c).SetLogoutKey, q)
 }

@@ -14,7 +14,8 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
+	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
@@ -128,8 +129,8 @@ func (r *register) validations() int {
 }
 
 // serve answers frames. It only executes validations. All other operations succeed without an effect.
-func (r *register) serve(q *pb.FrameRequest) fake.Reaction {
-	a := &pb.FrameResponse{ShardTimeMs: time.Now().UnixMilli(), Index: 1}
+func (r *register) serve(q *corepb.FrameRequest) fake.Reaction {
+	a := &corepb.FrameResponse{ShardTimeMs: time.Now().UnixMilli(), Index: 1}
 	var hold chan struct{}
 	for _, op := range q.Ops {
 		var m proto.Message = &pb.RevokedSessions{} // empty, so it is a valid response for any operation
@@ -144,12 +145,12 @@ func (r *register) serve(q *pb.FrameRequest) fake.Reaction {
 		if err != nil {
 			r.f.T.Error(err)
 		}
-		a.Results = append(a.Results, &pb.OpResult{Response: b})
+		a.Results = append(a.Results, &corepb.OpResult{Response: b})
 	}
 	if hold != nil {
 		<-hold
 	}
-	return fake.Reaction{Answers: []*pb.FrameResponse{a}}
+	return fake.Reaction{Answers: []*corepb.FrameResponse{a}}
 }
 
 func (r *register) validate(token string) (*pb.HeldValidation, chan struct{}) {

@@ -7,7 +7,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/internal/conn"
 )
 
@@ -58,11 +58,7 @@ func (s *Sessions) Search(ctx context.Context, query Query) (Page, error) {
 	if err != nil {
 		return Page{}, err
 	}
-	var r *pb.SearchSessionsResponse
-	err = s.c.Unary(ctx, conn.ReadOnly, func(ctx context.Context) (err error) {
-		r, err = s.admin().Search(ctx, q)
-		return err
-	})
+	r, err := conn.Call(ctx, s.c, conn.ReadOnly, s.admin().Search, q)
 	if err != nil {
 		return Page{}, fmt.Errorf("search sessions: %w", err)
 	}

@@ -8,11 +8,11 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/zeebo/xxh3"
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/internal/conn"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
 )
 
@@ -59,7 +59,7 @@ type UserKey [16]byte // common prefix of all session ids of the user
 func UserKeyOf(userID string) (k UserKey) {
 	// the slot of the user's id, followed by the beginning of the id's SHA-256
 	sum := sha256.Sum256([]byte(userID))
-	binary.BigEndian.PutUint16(k[:], uint16(xxh3.HashString(userID)>>48))
+	binary.BigEndian.PutUint16(k[:], routing.Slot(userID))
 	copy(k[2:], sum[:])
 	return k
 }
@@ -189,10 +189,8 @@ func (s *Sessions) ClearFlag(ctx context.Context, id string) error {
 		return err
 	}
 	defer s.cache.forgetUser(userOf(name))
-	return s.c.Unary(ctx, conn.Idempotent, func(ctx context.Context) error {
-		_, err := s.admin().ClearFlag(ctx, &pb.ClearSessionFlagRequest{SessionId: id})
-		return err
-	})
+	_, err = conn.Call(ctx, s.c, conn.Idempotent, s.admin().ClearFlag, &pb.ClearSessionFlagRequest{SessionId: id})
+	return err
 }
 
 // RevokeOption restricts which sessions RevokeUser ends.

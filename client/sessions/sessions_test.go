@@ -9,8 +9,10 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
+	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/internal/fakeclient"
 	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
 	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
@@ -28,16 +30,16 @@ func foreignToken(t *testing.T, token string) string {
 }
 
 // answer makes a node answer every operation with one message.
-func answer(t *testing.T, m proto.Message) func(*pb.FrameRequest) fake.Reaction {
+func answer(t *testing.T, m proto.Message) func(*corepb.FrameRequest) fake.Reaction {
 	b, err := proto.Marshal(m)
 	if err != nil {
 		t.Fatal(err)
 	}
-	return fake.Always(fake.Reaction{Answers: []*pb.FrameResponse{{Results: []*pb.OpResult{{Response: b}}}}})
+	return fake.Always(fake.Reaction{Answers: []*corepb.FrameResponse{{Results: []*corepb.OpResult{{Response: b}}}}})
 }
 
 // sent decodes the only operation that reached the cluster into m, and returns its frame.
-func sent(t *testing.T, f *fake.Cluster, m proto.Message) *pb.FrameRequest {
+func sent(t *testing.T, f *fake.Cluster, m proto.Message) *corepb.FrameRequest {
 	t.Helper()
 	log := f.Log()
 	if len(log) != 1 || len(log[0].Ops) != 1 || log[0].Ops[0].Type != 3 {
@@ -54,7 +56,7 @@ func TestAllOperationsOfAUserGoToOneShard(t *testing.T) {
 		f = fake.New(t, "n1")
 		r := newRegister(f)
 		token, id = r.login(user, nil)
-		return f, f.Client(0), token, id
+		return f, fakeclient.Dial(f, 0), token, id
 	}
 	shards := make(map[uint32]bool)
 	for _, user := range []string{"alice", "bob", "carol", "dave", "erin"} {
@@ -115,7 +117,7 @@ func TestCreateSendsAllFieldsOfTheLogin(t *testing.T) {
 	f.On("n1", answer(t, &pb.SessionTokens{
 		SessionId: "id", Token: "access", RefreshToken: &refresh, ExpiresAt: timestamppb.New(expires), Evicted: 2,
 	}))
-	got, err := f.Client(0).Sessions().Create(t.Context(), sessions.Login{
+	got, err := fakeclient.Dial(f, 0).Sessions().Create(t.Context(), sessions.Login{
 		UserID: "alice", Type: sessions.Mobile, Device: map[string]any{"id": "phone"}, IP: "10.0.0.1", RememberMe: true,
 		RefreshTimeout: time.Hour, IdleTimeout: sessions.NoIdleTimeout, Attributes: map[string]any{"cart": []any{1, "x"}},
 		IPBinding: sessions.BindSubnet, MaxSessions: 3, MaxDevices: sessions.NoLimit, OnLimit: sessions.EvictOldest,
@@ -144,10 +146,10 @@ func TestCreateSendsAllFieldsOfTheLogin(t *testing.T) {
 func TestSetAttributesWithAnotherVersionIsAConflict(t *testing.T) {
 	f := fake.New(t, "n1")
 	_, id := newRegister(f).login("alice", nil)
-	f.On("n1", fake.Always(fake.Reaction{Answers: []*pb.FrameResponse{{Results: []*pb.OpResult{
+	f.On("n1", fake.Always(fake.Reaction{Answers: []*corepb.FrameResponse{{Results: []*corepb.OpResult{
 		{Code: uint32(codes.Aborted), Message: "the attributes are at version 8, not 7"},
 	}}}}))
-	_, err := f.Client(0).Sessions().SetAttributes(t.Context(), id, sessions.AttributeChange{
+	_, err := fakeclient.Dial(f, 0).Sessions().SetAttributes(t.Context(), id, sessions.AttributeChange{
 		Set: map[string]any{"theme": "dark"}, Remove: []string{"cart"}, IfVersion: new(uint32(7)),
 	})
 	if !errors.Is(err, client.ErrConflict) {
@@ -163,7 +165,7 @@ func TestSetAttributesWithAnotherVersionIsAConflict(t *testing.T) {
 func TestInvalidTokensAndIDsAreRefusedByTheSDK(t *testing.T) {
 	f := fake.New(t, "n1")
 	token, _ := newRegister(f).login("alice", nil)
-	s := f.Client(0).Sessions()
+	s := fakeclient.Dial(f, 0).Sessions()
 	for name, call := range map[string]struct {
 		do   func() error
 		want error
@@ -192,7 +194,7 @@ func TestInvalidTokensAndIDsAreRefusedByTheSDK(t *testing.T) {
 func TestTheClusterDecidesWhetherATokenIsForeign(t *testing.T) {
 	f := fake.New(t, "n1")
 	token, _ := newRegister(f).login("alice", nil)
-	c := f.Client(0)
+	c := fakeclient.Dial(f, 0)
 	for _, want := range []*pb.HeldValidation{{Reason: "foreign"}, {Valid: true}} { // before and after a restore
 		f.On("n1", answer(t, want))
 		if v := validate(t, c, foreignToken(t, token)); v.Valid != want.Valid || string(v.Reason) != want.Reason {
@@ -204,10 +206,10 @@ func TestTheClusterDecidesWhetherATokenIsForeign(t *testing.T) {
 func TestRefusedTokenIsAnErrToken(t *testing.T) {
 	f := fake.New(t, "n1")
 	token, _ := newRegister(f).login("alice", nil)
-	f.On("n1", fake.Always(fake.Reaction{Answers: []*pb.FrameResponse{{Results: []*pb.OpResult{
+	f.On("n1", fake.Always(fake.Reaction{Answers: []*corepb.FrameResponse{{Results: []*corepb.OpResult{
 		{Code: uint32(codes.Unauthenticated), Message: "token not accepted: rotated"},
 	}}}}))
-	_, err := f.Client(0).Sessions().Rotate(t.Context(), token)
+	_, err := fakeclient.Dial(f, 0).Sessions().Rotate(t.Context(), token)
 	if !errors.Is(err, client.ErrToken) {
 		t.Errorf("got %v", err)
 	}

@@ -12,11 +12,7 @@ type SignList = pb.ListSignsResponse
 
 // Signs returns the last 100 signs of suspicious use in the cluster, newest first.
 func (s *Sessions) Signs(ctx context.Context) (list *SignList, err error) {
-	err = s.c.Unary(ctx, conn.ReadOnly, func(ctx context.Context) (err error) {
-		list, err = pb.NewSuspiciousSessionsClient(s.c).ListSigns(ctx, &pb.ListSignsRequest{})
-		return err
-	})
-	return list, err
+	return conn.Call(ctx, s.c, conn.ReadOnly, pb.NewSuspiciousSessionsClient(s.c).ListSigns, &pb.ListSignsRequest{})
 }
 
 // RequireStepUp makes a session invalid until its user has authenticated again. If it has ended, the error is an
@@ -27,8 +23,6 @@ func (s *Sessions) RequireStepUp(ctx context.Context, id string) error {
 		return err
 	}
 	defer s.cache.forgetUser(userOf(name))
-	return s.c.Unary(ctx, conn.Idempotent, func(ctx context.Context) error {
-		_, err := pb.NewSuspiciousSessionsClient(s.c).RequireStepUp(ctx, &pb.RequireStepUpRequest{SessionId: id})
-		return err
-	})
+	_, err = conn.Call(ctx, s.c, conn.Idempotent, pb.NewSuspiciousSessionsClient(s.c).RequireStepUp, &pb.RequireStepUpRequest{SessionId: id})
+	return err
 }

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/internal/fakeclient"
 	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
@@ -68,7 +69,7 @@ func TestWatchYieldsEventsAndReportsGaps(t *testing.T) {
 		f := fake.New(t, "n1")
 		r := newRegister(f)
 		token, id := r.login("alice", nil)
-		next := watched(t, f.Client(0))
+		next := watched(t, fakeclient.Dial(f, 0))
 		expect(t, next, "1 followed ", "2 followed ")
 		r.revoke(token) // the fake sends the event on the streams of both shards
 		expect(t, next, "1 ended "+id, "2 ended "+id)
@@ -96,7 +97,7 @@ func TestSlowLoopsDoNotLoseTheStream(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
 		newRegister(f)
-		c := f.Client(0)
+		c := fakeclient.Dial(f, 0)
 		ctx, stop := context.WithTimeout(t.Context(), 3*time.Minute)
 		defer stop()
 		for e := range c.Sessions().Watch(ctx) {
@@ -115,7 +116,7 @@ func TestWatchEndsWithTheLoopOrTheClient(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) { // fails if goroutines are left
 		f := fake.New(t, "n1")
 		newRegister(f)
-		c := f.Client(0)
+		c := fakeclient.Dial(f, 0)
 		for range c.Sessions().Watch(t.Context()) {
 			break
 		}

@@ -14,8 +14,10 @@ import (
 	"strings"
 	"time"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/limits"
 )
 
 // holdfastPeer is a running Holdfast cluster and a client.
@@ -23,7 +25,7 @@ type holdfastPeer struct {
 	nodes       []*process
 	client      *client.Client
 	config      client.Config
-	limits      *client.Limits
+	limits      *limits.Limits
 	grpc        string   // of the first node
 	http        []string // of all nodes
 	redirect    string   // the public address of the first node
@@ -102,7 +104,7 @@ func startCluster(ctx context.Context, dir string, nodes, shards int, secured bo
 // settle waits until the cluster is healthy and its leaders are spread. In a large cluster, some nodes may lead nothing.
 func (p *holdfastPeer) settle(ctx context.Context) error {
 	for {
-		r, err := pb.NewClusterClient(p.client.Conn()).Status(ctx, &pb.ClusterStatusRequest{})
+		r, err := corepb.NewClusterClient(p.client.Conn()).Status(ctx, &corepb.ClusterStatusRequest{})
 		if err == nil && r.Healthy && len(r.Nodes) == len(p.nodes) {
 			leads := map[string]int{}
 			for _, s := range r.Shards[1:] { // without the catalog
@@ -122,17 +124,17 @@ func (p *holdfastPeer) settle(ctx context.Context) error {
 
 // prepare creates a policy that never denies a check.
 func (p *holdfastPeer) prepare(ctx context.Context) error {
-	policies := pb.NewPoliciesClient(p.client.Conn())
-	policy, err := policies.CreatePolicy(ctx, &pb.CreatePolicyRequest{Name: "bench", Algorithm: "token_bucket", RateLimit: 1_000_000_000, TimeWindow: 3600})
+	policies := limitspb.NewPoliciesClient(p.client.Conn())
+	policy, err := policies.CreatePolicy(ctx, &limitspb.CreatePolicyRequest{Name: "bench", Algorithm: "token_bucket", RateLimit: 1_000_000_000, TimeWindow: 3600})
 	if err != nil {
 		return err
 	}
-	_, err = policies.AssignClients(ctx, &pb.AssignClientsRequest{PolicyId: policy.PolicyId, ClientIds: []string{"*"}})
+	_, err = policies.AssignClients(ctx, &limitspb.AssignClientsRequest{PolicyId: policy.PolicyId, ClientIds: []string{"*"}})
 	return err
 }
 
 func (p *holdfastPeer) check(ctx context.Context, _, key int) error {
-	d, err := p.limits.Check(ctx, client.Request{Client: p.names[key]})
+	d, err := p.limits.Check(ctx, limits.Request{Client: p.names[key]})
 	if err == nil && (!d.Allowed || d.Policy == "") {
 		return fmt.Errorf("check was denied or no policy applied: %+v", d)
 	}
@@ -140,7 +142,7 @@ func (p *holdfastPeer) check(ctx context.Context, _, key int) error {
 }
 
 func (p *holdfastPeer) lease(ctx context.Context, _, key int) error {
-	d, err := p.limits.Async(ctx, client.Request{Client: p.names[key]})
+	d, err := p.limits.Async(ctx, limits.Request{Client: p.names[key]})
 	if err == nil && (!d.Allowed || d.Fallback) {
 		return fmt.Errorf("check was denied or decided without a lease: %+v", d)
 	}

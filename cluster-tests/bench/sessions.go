@@ -9,7 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/internal/load"
 )
 
@@ -164,11 +164,11 @@ func (p *holdfastPeer) sessions(st *store) {
 	}
 }
 
-func (p *holdfastPeer) login(user string) client.Login {
-	return client.Login{UserID: user, IP: "192.0.2.7", Device: map[string]any{"fingerprint": "d-" + user, "name": "Firefox on Linux"}}
+func (p *holdfastPeer) login(user string) sessions.Login {
+	return sessions.Login{UserID: user, IP: "192.0.2.7", Device: map[string]any{"fingerprint": "d-" + user, "name": "Firefox on Linux"}}
 }
 
-func (p *holdfastPeer) validate(ctx context.Context, key int, options ...client.ValidateOption) error {
+func (p *holdfastPeer) validate(ctx context.Context, key int, options ...sessions.ValidateOption) error {
 	v, err := p.client.Sessions().Validate(ctx, p.tokens[key], options...)
 	if err == nil && !v.Valid {
 		return fmt.Errorf("not valid: %s", v.Reason)
@@ -177,7 +177,7 @@ func (p *holdfastPeer) validate(ctx context.Context, key int, options ...client.
 }
 
 func (p *holdfastPeer) validateCached(ctx context.Context, _, key int) error {
-	return p.validate(ctx, key, client.MaxStale(time.Second))
+	return p.validate(ctx, key, sessions.MaxStale(time.Second))
 }
 
 // busySessions is the number of sessions that touchShare uses.

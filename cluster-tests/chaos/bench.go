@@ -6,8 +6,9 @@ import (
 	"fmt"
 	"time"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/client"
+	sdklimits "github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/limits"
 )
 
@@ -21,7 +22,7 @@ const (
 func readyBench(cl *client.Client) error {
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
-	_, err := limits.MakePolicy(ctx, cl, &pb.CreatePolicyRequest{Name: benched, Algorithm: "fixed_window", RateLimit: 10_000_000, TimeWindow: 360 * 24 * 3600})
+	_, err := limits.MakePolicy(ctx, cl, &limitspb.CreatePolicyRequest{Name: benched, Algorithm: "fixed_window", RateLimit: 10_000_000, TimeWindow: 360 * 24 * 3600})
 	return err
 }
 
@@ -45,7 +46,7 @@ func (r *run) bench() {
 	defer cancel()
 	var counted uint64
 	for i := range benchKeys {
-		d, err := r.w.clients[0].Limits().Peek(ctx, client.Request{Client: fmt.Sprint("client-", i), Resource: benched})
+		d, err := r.w.clients[0].Limits().Peek(ctx, sdklimits.Request{Client: fmt.Sprint("client-", i), Resource: benched})
 		if err != nil || len(d.Limits) != 1 {
 			r.violate("count of client %d: %d limits, %v", i, len(d.Limits), err)
 			return

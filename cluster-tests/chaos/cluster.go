@@ -18,7 +18,7 @@ import (
 	"testing"
 	"time"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/internal/plant"
 )

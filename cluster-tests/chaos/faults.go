@@ -9,7 +9,7 @@ import (
 	"strings"
 	"time"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
 )
 
 // nemesis is one kind of fault.

@@ -7,7 +7,7 @@ import (
 	"slices"
 	"time"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
 )
 
 // The kinds of histories in which shards split.

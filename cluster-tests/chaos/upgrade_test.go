@@ -13,7 +13,7 @@ import (
 	"testing"
 	"time"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
 	"github.com/holdfastdb/holdfast/fsm"
@@ -43,7 +43,7 @@ func previous(t *testing.T) (Release, []models.Type) {
 	return Release{Path: path, Open: !mentions("--anonymous", "start", "--help")}, types
 }
 
-// install restarts the node with another program, as docs/upgrade.md says.
+// install restarts the node with another program, as docs/operations/upgrade.md says.
 func (n *Node) install(release Release) error {
 	if err := n.Stop(stopTime); err != nil {
 		return err

@@ -13,7 +13,7 @@ import (
 
 	"github.com/alexedwards/scs/v2"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/client/limits/httplimit"
@@ -96,11 +96,11 @@ func TestWebApplicationsSurviveAKilledNode(t *testing.T) {
 	c, err := nodes.Dial(time.Minute)
 	must(err)
 	defer c.Close()
-	policies := pb.NewPoliciesClient(c.Conn())
-	quota := &pb.CreatePolicyRequest{Name: "web", Algorithm: "token_bucket", RateLimit: 1, TimeWindow: 86400, BurstCapacity: rounds * requestsPerRound}
+	policies := limitspb.NewPoliciesClient(c.Conn())
+	quota := &limitspb.CreatePolicyRequest{Name: "web", Algorithm: "token_bucket", RateLimit: 1, TimeWindow: 86400, BurstCapacity: rounds * requestsPerRound}
 	_, err = policies.CreatePolicy(t.Context(), quota)
 	must(err)
-	_, err = policies.AssignClients(t.Context(), &pb.AssignClientsRequest{PolicyId: "web", ClientIds: []string{"*"}})
+	_, err = policies.AssignClients(t.Context(), &limitspb.AssignClientsRequest{PolicyId: "web", ClientIds: []string{"*"}})
 	must(err)
 	leaders, err := nodes.Leaders(t.Context())
 	must(err)

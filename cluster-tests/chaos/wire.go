@@ -12,8 +12,10 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/limits"
 )
 
 // wire generates load without the restraint of SDKs: it speaks their protocol, but sends whatever is due, regardless of
@@ -47,7 +49,7 @@ type wireShard struct {
 // sender is one client of the cluster, with at most one frame in flight.
 type sender struct {
 	service int
-	frame   *pb.PackedFrame // its operations are encoded only once
+	frame   *corepb.PackedFrame // its operations are encoded only once
 }
 
 const (
@@ -63,7 +65,7 @@ const (
 func newWire(ctx context.Context, cl *client.Client, resource string) (*wire, error) {
 	w := &wire{streams: make(map[wireEnd]*wireStream)}
 	w.ctx, w.stop = context.WithCancel(ctx)
-	m, err := pb.NewDataClient(cl.Conn()).ClusterMap(ctx, &pb.ClusterMapRequest{})
+	m, err := corepb.NewDataClient(cl.Conn()).ClusterMap(ctx, &corepb.ClusterMapRequest{})
 	if err != nil {
 		return nil, err
 	}
@@ -75,14 +77,14 @@ func newWire(ctx context.Context, cl *client.Client, resource string) (*wire, er
 	for key := 0; ; key++ {
 		name := fmt.Sprint("client-", key)
 		var at client.Trace
-		if _, err := cl.Limits().Check(client.WithTrace(ctx, &at), client.Request{Client: name, Resource: resource}); err != nil {
+		if _, err := cl.Limits().Check(client.WithTrace(ctx, &at), limits.Request{Client: name, Resource: resource}); err != nil {
 			return nil, err
 		}
-		request, err := proto.Marshal(&pb.CheckRequest{ClientId: name, Resource: resource})
+		request, err := proto.Marshal(&limitspb.CheckRequest{ClientId: name, Resource: resource})
 		if err != nil {
 			return nil, err
 		}
-		op, err := proto.Marshal(&pb.Op{Type: checkType, Method: checkMethod, Request: request})
+		op, err := proto.Marshal(&corepb.Op{Type: checkType, Method: checkMethod, Request: request})
 		if err != nil {
 			return nil, err
 		}
@@ -99,7 +101,7 @@ func newWire(ctx context.Context, cl *client.Client, resource string) (*wire, er
 		for i := range wireSenders {
 			var id [16]byte
 			_, _ = rand.Read(id[:]) // never fails
-			q := &pb.PackedFrame{Client: id[:], Shard: s.Shard, TimeoutMs: uint32(overloadPatient.Milliseconds())}
+			q := &corepb.PackedFrame{Client: id[:], Shard: s.Shard, TimeoutMs: uint32(overloadPatient.Milliseconds())}
 			for j := range frameOps {
 				q.Ops = append(q.Ops, ops[s.Shard][(i*frameOps+j)%len(ops[s.Shard])])
 			}
@@ -112,7 +114,7 @@ func newWire(ctx context.Context, cl *client.Client, resource string) (*wire, er
 
 // begin sends a frame and reports whether a sender was free. It calls done with the answer, or with nil if there is
 // none.
-func (l *wireShard) begin(done func(r *pb.FrameResponse, took time.Duration)) bool {
+func (l *wireShard) begin(done func(r *corepb.FrameResponse, took time.Duration)) bool {
 	var s *sender
 	select {
 	case s = <-l.free:
@@ -124,9 +126,9 @@ func (l *wireShard) begin(done func(r *pb.FrameResponse, took time.Duration)) bo
 	l.mu.Unlock()
 	old, begin := s.frame, time.Now()
 	// A frame must not change while it is being sent, so the next one is a new message.
-	s.frame = &pb.PackedFrame{Client: old.Client, Shard: old.Shard, TimeoutMs: old.TimeoutMs, Ops: old.Ops, Seq: old.Seq + 1, AckUpTo: old.Seq}
-	l.w.to(wireEnd{addr, s.service}).send(s.frame, func(r *pb.FrameResponse) {
-		if r.GetError().GetReason() == pb.FrameError_REASON_NOT_LEADER && r.Error.LeaderHint != "" {
+	s.frame = &corepb.PackedFrame{Client: old.Client, Shard: old.Shard, TimeoutMs: old.TimeoutMs, Ops: old.Ops, Seq: old.Seq + 1, AckUpTo: old.Seq}
+	l.w.to(wireEnd{addr, s.service}).send(s.frame, func(r *corepb.FrameResponse) {
+		if r.GetError().GetReason() == corepb.FrameError_REASON_NOT_LEADER && r.Error.LeaderHint != "" {
 			l.mu.Lock()
 			l.addr = r.Error.LeaderHint
 			l.mu.Unlock()
@@ -149,7 +151,7 @@ func (w *wire) to(end wireEnd) *wireStream {
 	defer w.mu.Unlock()
 	s := w.streams[end]
 	if s == nil {
-		s = &wireStream{queue: make(chan *pb.PackedFrame, 8*wireSenders), waiting: make(map[uint64]func(*pb.FrameResponse))}
+		s = &wireStream{queue: make(chan *corepb.PackedFrame, 8*wireSenders), waiting: make(map[uint64]func(*corepb.FrameResponse))}
 		w.streams[end] = s
 		w.work.Go(func() {
 			err := s.run(w.ctx, end.addr)
@@ -165,14 +167,14 @@ func (w *wire) to(end wireEnd) *wireStream {
 
 // wireStream is a stream to a node.
 type wireStream struct {
-	queue chan *pb.PackedFrame
+	queue chan *corepb.PackedFrame
 
 	mu      sync.Mutex
 	last    uint64
-	waiting map[uint64]func(*pb.FrameResponse) // nil when the stream has ended
+	waiting map[uint64]func(*corepb.FrameResponse) // nil when the stream has ended
 }
 
-func (s *wireStream) send(q *pb.PackedFrame, done func(*pb.FrameResponse)) {
+func (s *wireStream) send(q *corepb.PackedFrame, done func(*corepb.FrameResponse)) {
 	s.mu.Lock()
 	ended := s.waiting == nil
 	if !ended {
@@ -207,7 +209,7 @@ func (s *wireStream) run(ctx context.Context, addr string) error {
 	var writing sync.WaitGroup
 	defer writing.Wait()
 	defer cancel()
-	st, err := pb.NewDataClient(conn).Frames(ctx)
+	st, err := corepb.NewDataClient(conn).Frames(ctx)
 	if err != nil {
 		return err
 	}
@@ -247,12 +249,12 @@ type served struct {
 	length                        time.Duration   // until all had an answer
 }
 
-func (o *served) note(r *pb.FrameResponse, took time.Duration) {
+func (o *served) note(r *corepb.FrameResponse, took time.Duration) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	o.answered += frameOps
 	switch {
-	case r.GetError().GetReason() == pb.FrameError_REASON_OVERLOADED:
+	case r.GetError().GetReason() == corepb.FrameError_REASON_OVERLOADED:
 		o.refused += frameOps
 	case r == nil || r.Error != nil || len(r.Results) != frameOps || took > overloadPatient:
 		o.late += frameOps
@@ -280,7 +282,7 @@ func (w *wire) closed(depth int, length time.Duration) float64 {
 		for range depth {
 			running.Go(func() {
 				for answered := make(chan struct{}, 1); time.Since(begin) < length && w.ctx.Err() == nil; <-answered {
-					if !l.begin(func(r *pb.FrameResponse, took time.Duration) {
+					if !l.begin(func(r *corepb.FrameResponse, took time.Duration) {
 						o.note(r, took)
 						answered <- struct{}{}
 					}) {

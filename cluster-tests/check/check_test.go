@@ -7,6 +7,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/holdfastdb/holdfast/client"
+	sdklimits "github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/limits"
 	"github.com/holdfastdb/holdfast/fsm"
@@ -30,7 +31,7 @@ func mixed(t *testing.T) *world {
 	failed := gone
 	failed.Outcome, failed.Trace.Seq = history.Failed, 1001
 	local := w.begin(limits.KindCheck, "a")
-	local.Output = client.Decision{Allowed: true}
+	local.Output = sdklimits.Decision{Allowed: true}
 	w.ops = append(w.ops, gone, failed, local)
 	return w
 }
@@ -55,12 +56,12 @@ func TestReplayFindsViolations(t *testing.T) {
 		breaks     func(w *world)
 	}{
 		{"a check is allowed although no token is left", "result", func(w *world) {
-			d := w.ops[len(w.ops)-8].Output.(client.Decision)
+			d := w.ops[len(w.ops)-8].Output.(sdklimits.Decision)
 			d.Allowed = !d.Allowed
 			w.ops[len(w.ops)-8].Output = d
 		}},
 		{"an answer with a wrong number of remaining tokens", "result", func(w *world) {
-			w.ops[5].Output.(client.Decision).Limits[0].Remaining++
+			w.ops[5].Output.(sdklimits.Decision).Limits[0].Remaining++
 		}},
 		{"an acknowledged operation that is not in the log", "lost", func(w *world) { w.ops[4].Trace.Seq = 500 }},
 		{"a log without its end", "lost", func(w *world) { w.log = w.log[:len(w.log)-3] }},
@@ -93,13 +94,13 @@ func TestReplayFindsViolations(t *testing.T) {
 			w.ops = w.ops[:len(w.ops)-1]
 		}},
 		{"an answer without the limit that applies", "result", func(w *world) {
-			w.ops[5].Output = client.Decision{Allowed: true, Remaining: client.Unlimited}
+			w.ops[5].Output = sdklimits.Decision{Allowed: true, Remaining: sdklimits.Unlimited}
 			w.limited()
 		}},
 		{"an answer without a shard although a limit applies", "result", func(w *world) { w.limited() }},
 		{"a query answered without the limit that applies", "result", func(w *world) {
 			w.ops = w.ops[:len(w.ops)-1]
-			w.ops[3].Output = client.Decision{Allowed: true}
+			w.ops[3].Output = sdklimits.Decision{Allowed: true}
 			w.limited()
 		}},
 		{"a repeated frame that was executed again", "result", func(w *world) {

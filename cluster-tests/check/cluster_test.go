@@ -12,8 +12,9 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/client"
+	sdklimits "github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/limits"
@@ -25,7 +26,7 @@ import (
 
 // policies has one policy for each algorithm, with a resource of its own. The last one counts by address, so its
 // counters are often in a different shard from the counters of the client.
-var policies = []*pb.CreatePolicyRequest{
+var policies = []*limitspb.CreatePolicyRequest{
 	{Name: "token", Algorithm: "token_bucket", RateLimit: 50, TimeWindow: 1, BurstCapacity: 20},
 	{Name: "leaky", Algorithm: "leaky_bucket", RateLimit: 40, TimeWindow: 1, BurstCapacity: 10},
 	{Name: "log", Algorithm: "sliding_log", RateLimit: 30, TimeWindow: 0.5},
@@ -52,13 +53,13 @@ func runOne(t *testing.T, load func(ctx context.Context, c *client.Client)) map[
 	if err != nil {
 		t.Fatal(err)
 	}
-	admin := pb.NewPoliciesClient(c.Conn())
+	admin := limitspb.NewPoliciesClient(c.Conn())
 	for _, q := range policies {
 		q.Resource = q.Name
 		if _, err := admin.CreatePolicy(ctx, q); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := admin.AssignClients(ctx, &pb.AssignClientsRequest{PolicyId: q.Name, ClientIds: []string{"*"}}); err != nil {
+		if _, err := admin.AssignClients(ctx, &limitspb.AssignClientsRequest{PolicyId: q.Name, ClientIds: []string{"*"}}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -113,12 +114,12 @@ type caller struct {
 	c    *client.Client
 	name string
 	rng  *rand.Rand
-	open []*client.Reservation
+	open []*sdklimits.Reservation
 	held []heldSlot
 }
 
 type heldSlot struct {
-	request client.Request
+	request sdklimits.Request
 	token   string
 }
 
@@ -131,7 +132,7 @@ func (c *caller) do(ctx context.Context, in limits.Op, call func(ctx context.Con
 }
 
 func (c *caller) step(ctx context.Context) {
-	q := client.Request{
+	q := sdklimits.Request{
 		Client: fmt.Sprint("client-", c.rng.IntN(3)), Resource: policies[c.rng.IntN(len(policies))].Name,
 		IP: fmt.Sprint("10.0.0.", c.rng.IntN(4)), Weight: uint32(1 + c.rng.IntN(3)),
 	}

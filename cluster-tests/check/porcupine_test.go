@@ -14,6 +14,7 @@ import (
 	"github.com/anishathalye/porcupine"
 
 	"github.com/holdfastdb/holdfast/client"
+	sdklimits "github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/limits"
@@ -127,7 +128,7 @@ func TestOperationsThatAreLeftOutAreCounted(t *testing.T) {
 func TestPorcupineFindsAnAnswerWithoutALimit(t *testing.T) {
 	w := mixed(t)
 	w.ops = w.ops[:len(w.ops)-1]
-	w.ops[4].Output = client.Decision{Allowed: true}
+	w.ops[4].Output = sdklimits.Decision{Allowed: true}
 	if r := Porcupine(w.ops, byClient(rules)); r.Skipped != 1 || r.Left == 0 {
 		t.Errorf("the limit is not known yet: %+v", r)
 	}
@@ -199,7 +200,7 @@ func TestARealNodeIsLinearizable(t *testing.T) {
 			running.Go(func() {
 				w := &caller{h: h, c: c, name: fmt.Sprint("p", i), rng: rand.New(rand.NewPCG(2, uint64(i)))}
 				for range 250 {
-					q := client.Request{Client: fmt.Sprint("client-", w.rng.IntN(5)), Resource: []string{"token", "fixed"}[w.rng.IntN(2)]}
+					q := sdklimits.Request{Client: fmt.Sprint("client-", w.rng.IntN(5)), Resource: []string{"token", "fixed"}[w.rng.IntN(2)]}
 					in := limits.Op{Kind: limits.KindCheck, Request: q}
 					if w.rng.IntN(4) == 0 {
 						in.Kind = limits.KindPeek

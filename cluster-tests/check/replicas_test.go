@@ -5,9 +5,9 @@ import (
 	"testing"
 	"time"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
-	"github.com/holdfastdb/holdfast/client"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/client/holdfasttest"
+	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
@@ -15,15 +15,15 @@ import (
 func TestTheReplicasOfARealClusterAgree(t *testing.T) {
 	c := holdfasttest.Start(t, 3)
 	cl := c.Client()
-	policies := pb.NewPoliciesClient(cl.Conn())
-	if _, err := policies.CreatePolicy(t.Context(), &pb.CreatePolicyRequest{Name: "p", Algorithm: "token_bucket", RateLimit: 5, TimeWindow: 1, BurstCapacity: 5}); err != nil {
+	policies := limitspb.NewPoliciesClient(cl.Conn())
+	if _, err := policies.CreatePolicy(t.Context(), &limitspb.CreatePolicyRequest{Name: "p", Algorithm: "token_bucket", RateLimit: 5, TimeWindow: 1, BurstCapacity: 5}); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := policies.AssignClients(t.Context(), &pb.AssignClientsRequest{PolicyId: "p", ClientIds: []string{"*"}}); err != nil {
+	if _, err := policies.AssignClients(t.Context(), &limitspb.AssignClientsRequest{PolicyId: "p", ClientIds: []string{"*"}}); err != nil {
 		t.Fatal(err)
 	}
 	for i := range 200 {
-		if _, err := cl.Limits().Check(t.Context(), client.Request{Client: fmt.Sprint("client-", i)}); err != nil {
+		if _, err := cl.Limits().Check(t.Context(), limits.Request{Client: fmt.Sprint("client-", i)}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -59,7 +59,7 @@ func TestTheReplicasOfARealClusterAgree(t *testing.T) {
 // Every node sees every change of a policy, once and in order.
 func TestTheNodesOfARealClusterSeeEveryChange(t *testing.T) {
 	c := holdfasttest.Start(t, 3)
-	policies := pb.NewPoliciesClient(c.Client().Conn())
+	policies := limitspb.NewPoliciesClient(c.Client().Conn())
 	followers := make([]Follower, 3)
 	read := func() {
 		for i := range followers {
@@ -73,7 +73,7 @@ func TestTheNodesOfARealClusterSeeEveryChange(t *testing.T) {
 		}
 	}
 	for i := range uint32(10) {
-		q := &pb.CreatePolicyRequest{Name: fmt.Sprint("policy-", i), Algorithm: "fixed_window", RateLimit: i + 1, TimeWindow: 60}
+		q := &limitspb.CreatePolicyRequest{Name: fmt.Sprint("policy-", i), Algorithm: "fixed_window", RateLimit: i + 1, TimeWindow: 60}
 		if _, err := policies.CreatePolicy(t.Context(), q); err != nil {
 			t.Fatal(err)
 		}

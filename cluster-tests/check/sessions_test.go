@@ -7,13 +7,12 @@ import (
 	"testing"
 	"time"
 
-	"github.com/zeebo/xxh3"
-
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/sessions"
 	"github.com/holdfastdb/holdfast/fsm"
 	fsmsessions "github.com/holdfastdb/holdfast/fsm/types/sessions"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
 )
 
@@ -105,7 +104,7 @@ func of[T any](r *rand.Rand, list []T) T {
 func (v *visits) login() {
 	user := []string{"ann", "bob", "cid"}[v.rand.IntN(3)]
 	p := &visit{user: user, device: []string{"", "phone", "tablet", "desk"}[v.rand.IntN(4)], family: v.secret()}
-	p.key.User = fsmsessions.NewUserKey(uint16(xxh3.HashString(user)>>48), user)
+	p.key.User = fsmsessions.NewUserKey(routing.Slot(user), user)
 	access, refresh := v.secret(), v.secret()
 	q := &fsmsessions.CreateRequest{
 		User: p.key.User, Kind: fsmsessions.Web, Life: 60_000, Access: access.Hash(), Sessions: uint32(v.rand.IntN(4)), Devices: uint32(v.rand.IntN(3)),

@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/holdfastdb/holdfast/client"
+	sdksessions "github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/sessions"
@@ -13,16 +13,16 @@ import (
 	fsmsessions "github.com/holdfastdb/holdfast/fsm/types/sessions"
 )
 
-var eventKinds = map[fsmsessions.EventKind]client.SessionEventKind{
-	fsmsessions.EventCreated: client.EventCreated, fsmsessions.EventEnded: client.EventEnded, fsmsessions.EventChanged: client.EventChanged,
-	fsmsessions.EventMarked: client.EventSuspicious,
+var eventKinds = map[fsmsessions.EventKind]sdksessions.EventKind{
+	fsmsessions.EventCreated: sdksessions.EventCreated, fsmsessions.EventEnded: sdksessions.EventEnded, fsmsessions.EventChanged: sdksessions.EventChanged,
+	fsmsessions.EventMarked: sdksessions.EventSuspicious,
 }
 
 var signTexts = map[fsmsessions.Sign]string{fsmsessions.Burst: "validation_burst"}
 
 // followed returns a watch that received every event of the state machine.
 func (v *visits) followed() []sessions.WatchedEvent {
-	told := []sessions.WatchedEvent{{Shard: theShard, Event: sessions.Event{Kind: client.EventFollowed}}}
+	told := []sessions.WatchedEvent{{Shard: theShard, Event: sessions.Event{Kind: sdksessions.EventFollowed}}}
 	for _, out := range v.outcomes {
 		for _, emitted := range out.Events {
 			e, err := fsmsessions.DecodeEvent(emitted.Body)
@@ -52,7 +52,7 @@ func TestTheModelOfSessionsHasAllEvents(t *testing.T) {
 	for seed := range uint64(8) {
 		v := visited(t, seed, 500)
 		told := v.followed()
-		kinds := make(map[client.SessionEventKind]int)
+		kinds := make(map[sdksessions.EventKind]int)
 		for _, e := range told {
 			kinds[e.Kind]++
 		}
@@ -69,7 +69,7 @@ func TestWrongEventsOfAWatchAreFound(t *testing.T) {
 	v := visited(t, 1, 500)
 	told := v.followed()
 	// at returns the first event of a kind that is alone in its entry, as are the next four. It skips the first events.
-	at := func(kind client.SessionEventKind) int {
+	at := func(kind sdksessions.EventKind) int {
 		const after = 4
 		for i := 10; i < len(told)-after; i++ {
 			alone := true
@@ -83,9 +83,9 @@ func TestWrongEventsOfAWatchAreFound(t *testing.T) {
 		t.Fatalf("no entry has only the event %s", kind)
 		return 0
 	}
-	ended := at(client.EventEnded)
-	pair := slices.IndexFunc(told[1:], func(e sessions.WatchedEvent) bool { return e.Kind == client.EventSuspicious }) + 1 // the event after it is from the same entry
-	gap := func(kinds ...client.SessionEventKind) (list []sessions.WatchedEvent) {
+	ended := at(sdksessions.EventEnded)
+	pair := slices.IndexFunc(told[1:], func(e sessions.WatchedEvent) bool { return e.Kind == sdksessions.EventSuspicious }) + 1 // the event after it is from the same entry
+	gap := func(kinds ...sdksessions.EventKind) (list []sessions.WatchedEvent) {
 		for _, kind := range kinds {
 			list = append(list, sessions.WatchedEvent{Shard: theShard, Event: sessions.Event{Kind: kind}})
 		}
@@ -103,22 +103,22 @@ func TestWrongEventsOfAWatchAreFound(t *testing.T) {
 	}{
 		{"no events", told[:1], false},
 		{"all events", told, false},
-		{"from a later entry on", append(gap(client.EventFollowed), told[ended:]...), false},
+		{"from a later entry on", append(gap(sdksessions.EventFollowed), told[ended:]...), false},
 		{"up to an entry", told[:ended], false},
-		{"a gap", slices.Concat(told[:ended], gap(client.EventLost, client.EventFollowed), told[ended+3:]), false},
-		{"a gap with one event in it", slices.Concat(told[:ended], gap(client.EventLost), told[ended+1:ended+2], gap(client.EventFollowed), told[ended+4:]), false},
+		{"a gap", slices.Concat(told[:ended], gap(sdksessions.EventLost, sdksessions.EventFollowed), told[ended+3:]), false},
+		{"a gap with one event in it", slices.Concat(told[:ended], gap(sdksessions.EventLost), told[ended+1:ended+2], gap(sdksessions.EventFollowed), told[ended+4:]), false},
 		{"an event of another shard", changed(ended, func(e *sessions.WatchedEvent) { e.Shard++ }), true},
 		{"one is missing", slices.Delete(slices.Clone(told), ended, ended+1), true},
-		{"one is missing of the first entry", append(gap(client.EventFollowed), told[pair+1:]...), true},
-		{"one is missing of the last entry before a gap", slices.Concat(told[:pair+1], gap(client.EventLost)), true},
+		{"one is missing of the first entry", append(gap(sdksessions.EventFollowed), told[pair+1:]...), true},
+		{"one is missing of the last entry before a gap", slices.Concat(told[:pair+1], gap(sdksessions.EventLost)), true},
 		{"one comes twice", slices.Insert(slices.Clone(told), ended, told[ended]), true},
-		{"one comes again after a gap", slices.Concat(told[:ended+1], gap(client.EventLost, client.EventFollowed), told[ended:]), true},
+		{"one comes again after a gap", slices.Concat(told[:ended+1], gap(sdksessions.EventLost, sdksessions.EventFollowed), told[ended:]), true},
 		{"two have changed places", slices.Concat(told[:ended], told[ended+1:ended+2], told[ended:ended+1], told[ended+2:]), true},
 		{"another reason", changed(ended, func(e *sessions.WatchedEvent) { e.Reason = "x" }), true},
 		{"another time", changed(ended, func(e *sessions.WatchedEvent) { e.At++ }), true},
 		{"another session", changed(ended, func(e *sessions.WatchedEvent) { e.Session = "x" }), true},
 		{"another entry", changed(ended, func(e *sessions.WatchedEvent) { e.Index = fsm.MaxOps }), true},
-		{"another kind", changed(at(client.EventCreated), func(e *sessions.WatchedEvent) { e.Kind = client.EventChanged }), true},
+		{"another kind", changed(at(sdksessions.EventCreated), func(e *sessions.WatchedEvent) { e.Kind = sdksessions.EventChanged }), true},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			r := v.watch(test.told)

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/client"
+	sdklimits "github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/limits"
@@ -89,7 +90,7 @@ func (w *world) begin(kind, key string) history.Op {
 	w.clock += 2 * time.Millisecond
 	return history.Op{
 		Process: "p", Call: w.clock, Return: w.clock + time.Millisecond, Outcome: history.Definite,
-		Input: limits.Op{Kind: kind, Request: client.Request{Client: key}},
+		Input: limits.Op{Kind: kind, Request: sdklimits.Request{Client: key}},
 	}
 }
 
@@ -133,7 +134,7 @@ func (w *world) spend(key string, weight uint32, after time.Duration) {
 	op := w.begin(limits.KindLease, key)
 	in := op.Input.(limits.Op)
 	in.Request.Weight = weight
-	op.Input, op.Output = in, client.Decision{Allowed: true}
+	op.Input, op.Output = in, sdklimits.Decision{Allowed: true}
 	op.Call = time.Duration(w.now)*time.Millisecond + after
 	op.Return = op.Call
 	w.ops = append(w.ops, op)
@@ -160,19 +161,19 @@ func trace(index uint64, at fsm.Time) client.Trace {
 }
 
 // decision returns what the SDK makes of a result.
-func (w *world) decision(r fsm.Result, now fsm.Time) client.Decision {
+func (w *world) decision(r fsm.Result, now fsm.Time) sdklimits.Decision {
 	w.t.Helper()
 	t, err := fsmlimits.DecodeTakeResult(r.Body)
 	if err != nil {
 		w.t.Fatal(err)
 	}
 	l := t.Limits[0]
-	row := client.LimitState{
+	row := sdklimits.State{
 		PolicyID: catalog.PolicyID(l.Policy), Limit: rules.Rate, Window: time.Duration(rules.Window) * time.Millisecond,
 		Remaining: l.Remaining, Used: l.Used, Denied: l.Denied, ResetAt: time.UnixMilli(int64(now) + l.ResetIn),
 		RetryAfter: time.Duration(l.RetryIn) * time.Millisecond,
 	}
-	return client.Decision{Allowed: t.Allowed, Remaining: l.Remaining, Limits: []client.LimitState{row}}
+	return sdklimits.Decision{Allowed: t.Allowed, Remaining: l.Remaining, Limits: []sdklimits.State{row}}
 }
 
 func (w *world) replay() *Report {

@@ -198,10 +198,10 @@ func (c *container) cluster() string {
 	return status.ID
 }
 
-// prepare runs the first code block under a heading of docs/install.md in a new directory, which it returns.
+// prepare runs the first code block under a heading of docs/operations/install.md in a new directory, which it returns.
 func prepare(t *testing.T, heading string) string {
 	need(t, "openssl")
-	_, section, _ := strings.Cut(read(t, "../../docs/install.md"), "\n## "+heading+"\n")
+	_, section, _ := strings.Cut(read(t, "../../docs/operations/install.md"), "\n## "+heading+"\n")
 	dir := t.TempDir()
 	shell(t, dir, `PATH="$1:$PATH"`+strings.Split(section, "```")[1], filepath.Dir(program(t)))
 	return dir

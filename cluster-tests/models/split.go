@@ -7,8 +7,6 @@ import (
 	"math"
 	"slices"
 
-	"github.com/zeebo/xxh3"
-
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/fsm"
 )
@@ -23,9 +21,6 @@ type Divider interface {
 	// QuerySlots returns the slots that a shard must have to answer a query.
 	QuerySlots(op *history.Op) []uint16
 }
-
-// SlotOf returns the slot of a routing key.
-func SlotOf(key string) uint16 { return uint16(xxh3.HashString(key) >> 48) }
 
 // AllSlots returns the slots that a shard accepts before its first split.
 func AllSlots() fsm.Slots { return fsm.Slots{Last: math.MaxUint16} }

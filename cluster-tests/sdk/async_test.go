@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/limits"
 )
@@ -119,7 +119,7 @@ func TestTheFallbackAppliesToLimitsThatCannotBeLeased(t *testing.T) {
 	for mode, allowed := range map[string]bool{"allow": true, "deny": false} {
 		t.Run(mode, func(t *testing.T) {
 			c, n := dialCluster(t, 300*time.Millisecond)
-			q := limit(t, &pb.CreatePolicyRequest{Algorithm: "concurrency", RateLimit: 1000, TimeWindow: 600, OnUnavailable: mode})
+			q := limit(t, &limitspb.CreatePolicyRequest{Algorithm: "concurrency", RateLimit: 1000, TimeWindow: 600, OnUnavailable: mode})
 			decided(t, c, q)
 			n.cut()
 			if d, err := c.Limits().Async(t.Context(), q); err != nil || d.Allowed != allowed || !d.Fallback {
@@ -155,8 +155,8 @@ func lose(t *testing.T, c *client.Client, n *network, q limits.Request) {
 
 func TestTheFallbackOfThePolicyAppliesWhileTheClusterIsUnreachable(t *testing.T) {
 	const rate = 50 // per second
-	policy := func(mode string) *pb.CreatePolicyRequest {
-		return &pb.CreatePolicyRequest{Algorithm: "fixed_window", RateLimit: rate, TimeWindow: 1, OnUnavailable: mode}
+	policy := func(mode string) *limitspb.CreatePolicyRequest {
+		return &limitspb.CreatePolicyRequest{Algorithm: "fixed_window", RateLimit: rate, TimeWindow: 1, OnUnavailable: mode}
 	}
 	// decide counts decisions of the fallback until enough returns true.
 	decide := func(t *testing.T, c *client.Client, q limits.Request, enough func(allowed, denied int) bool) (allowed, denied int) {

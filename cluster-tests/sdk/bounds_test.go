@@ -13,7 +13,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/structpb"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	sessionspb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/sessions"
 )
@@ -21,7 +21,7 @@ import (
 // The SDK and the nodes enforce the same limits on sizes.
 func TestTheSDKAcceptsTheSameSizesAsTheNodes(t *testing.T) {
 	c, _ := dialCluster(t, 0)
-	service := pb.NewSessionsClient(c.Conn())
+	service := sessionspb.NewSessionsClient(c.Conn())
 	const around = 12 // overhead of a message with one text, in bytes
 	for name, tc := range map[string]struct {
 		most  int
@@ -41,7 +41,7 @@ func TestTheSDKAcceptsTheSameSizesAsTheNodes(t *testing.T) {
 			device, _ := structpb.NewStruct(login.Device)
 			attributes, _ := structpb.NewStruct(login.Attributes)
 			_, err := c.Sessions().Create(t.Context(), login)
-			_, plain := service.Create(t.Context(), &pb.CreateSessionRequest{UserId: login.UserID, Device: device, Attributes: attributes})
+			_, plain := service.Create(t.Context(), &sessionspb.CreateSessionRequest{UserId: login.UserID, Device: device, Attributes: attributes})
 			if errors.Is(err, client.ErrInvalid) != (more == 1) || (status.Code(plain) == codes.InvalidArgument) != (more == 1) {
 				t.Errorf("%s, %d bytes too many: the SDK says %v, a node %v", name, more, err, plain)
 			}

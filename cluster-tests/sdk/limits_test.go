@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/limits"
 )
@@ -67,7 +67,7 @@ func TestCheckTakesTokensUntilNoneAreLeft(t *testing.T) {
 func TestABlockedClientIsDeniedByEveryCheck(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	q := limit(t, yearly(5))
-	if _, err := pb.NewPoliciesClient(c.Conn()).AssignClients(t.Context(), &pb.AssignClientsRequest{PolicyId: t.Name(), ClientIds: []string{q.Client}, Blocked: true}); err != nil {
+	if _, err := limitspb.NewPoliciesClient(c.Conn()).AssignClients(t.Context(), &limitspb.AssignClientsRequest{PolicyId: t.Name(), ClientIds: []string{q.Client}, Blocked: true}); err != nil {
 		t.Fatal(err)
 	}
 	for name, decide := range map[string]func(context.Context, limits.Request) (limits.Decision, error){
@@ -120,7 +120,7 @@ func TestAClientWithoutAPolicyIsUnlimited(t *testing.T) {
 
 func TestEveryKindOfSubjectFindsItsOwnCounter(t *testing.T) {
 	c, _ := dialCluster(t, 0)
-	policies := pb.NewPoliciesClient(c.Conn())
+	policies := limitspb.NewPoliciesClient(c.Conn())
 	for scope, q := range map[string]limits.Request{
 		"api_key": {APIKey: "key-1"}, "ip": {IP: "192.0.2.1"}, "region": {Region: "eu"}, "resource": {Resource: "/only"},
 	} {
@@ -129,7 +129,7 @@ func TestEveryKindOfSubjectFindsItsOwnCounter(t *testing.T) {
 			p.Scope = scope
 			limit(t, p)
 			// Scopes other than client apply to assigned clients. Here, all clients are assigned.
-			if _, err := policies.AssignClients(t.Context(), &pb.AssignClientsRequest{PolicyId: p.Name, ClientIds: []string{"*"}}); err != nil {
+			if _, err := policies.AssignClients(t.Context(), &limitspb.AssignClientsRequest{PolicyId: p.Name, ClientIds: []string{"*"}}); err != nil {
 				t.Fatal(err)
 			}
 			for want := range 2 {
@@ -306,7 +306,7 @@ func TestAReservationThatIsNotSettledIsRefunded(t *testing.T) {
 func TestReleaseFreesASlot(t *testing.T) {
 	c, _ := dialCluster(t, 0)
 	l := c.Limits()
-	q := limit(t, &pb.CreatePolicyRequest{Algorithm: "concurrency", RateLimit: 1, TimeWindow: 600})
+	q := limit(t, &limitspb.CreatePolicyRequest{Algorithm: "concurrency", RateLimit: 1, TimeWindow: 600})
 	held, err := l.Check(t.Context(), q)
 	if err != nil || !held.Allowed || held.ReleaseToken == "" {
 		t.Fatalf("%+v, %v", held, err)
@@ -338,7 +338,7 @@ func everyone(t *testing.T, scope string, n uint32, shadow bool) {
 	p.Resource = t.Name()
 	limit(t, p)
 	c, _ := dialCluster(t, 0)
-	if _, err := pb.NewPoliciesClient(c.Conn()).AssignClients(t.Context(), &pb.AssignClientsRequest{PolicyId: p.Name, ClientIds: []string{"*"}}); err != nil {
+	if _, err := limitspb.NewPoliciesClient(c.Conn()).AssignClients(t.Context(), &limitspb.AssignClientsRequest{PolicyId: p.Name, ClientIds: []string{"*"}}); err != nil {
 		t.Fatal(err)
 	}
 }

@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/holdfasttest"
 	"github.com/holdfastdb/holdfast/client/limits"
@@ -42,22 +42,22 @@ func dialCluster(t *testing.T, timeout time.Duration) (*client.Client, *network)
 
 // limit creates a policy for one client, both named after the test, and returns a request of that client. It uses a
 // connection of its own, because tests may have cut theirs.
-func limit(t *testing.T, p *pb.CreatePolicyRequest) limits.Request {
+func limit(t *testing.T, p *limitspb.CreatePolicyRequest) limits.Request {
 	t.Helper()
 	if p.Name == "" {
 		p.Name = strings.NewReplacer("#", "-", "=", "-").Replace(t.Name())
 	}
 	c, _ := dialCluster(t, 0)
-	policies := pb.NewPoliciesClient(c.Conn())
+	policies := limitspb.NewPoliciesClient(c.Conn())
 	if _, err := policies.CreatePolicy(t.Context(), p); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := policies.AssignClients(t.Context(), &pb.AssignClientsRequest{PolicyId: p.Name, ClientIds: []string{p.Name}}); err != nil {
+	if _, err := policies.AssignClients(t.Context(), &limitspb.AssignClientsRequest{PolicyId: p.Name, ClientIds: []string{p.Name}}); err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() {
 		// The test's context has ended. If the test runs again, it creates the policy again.
-		if _, err := policies.DeletePolicy(context.Background(), &pb.DeletePolicyRequest{PolicyId: p.Name}); err != nil {
+		if _, err := policies.DeletePolicy(context.Background(), &limitspb.DeletePolicyRequest{PolicyId: p.Name}); err != nil {
 			t.Errorf("delete the policy: %v", err)
 		}
 	})
@@ -65,8 +65,8 @@ func limit(t *testing.T, p *pb.CreatePolicyRequest) limits.Request {
 }
 
 // yearly returns a policy of n tokens in a calendar year. No tokens come back while a test runs, except at New Year.
-func yearly(n uint32) *pb.CreatePolicyRequest {
-	return &pb.CreatePolicyRequest{Algorithm: "fixed_window", RateLimit: n, Calendar: "year"}
+func yearly(n uint32) *limitspb.CreatePolicyRequest {
+	return &limitspb.CreatePolicyRequest{Algorithm: "fixed_window", RateLimit: n, Calendar: "year"}
 }
 
 // network connects one SDK with the cluster and can be cut.

@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/client/holdfasttest"
 	"github.com/holdfastdb/holdfast/client/limits"
 )
@@ -16,7 +16,7 @@ func TestTopAddsUpAllNodesAndNamesMissingOnes(t *testing.T) {
 	nodes := holdfasttest.Start(t, 3)
 	c := nodes.Client()
 	file := "{domain: edge, descriptors: [{key: user, rate_limit: {unit: day, requests_per_unit: 0}}]}"
-	if _, err := pb.NewPoliciesClient(c.Conn()).ImportEnvoy(t.Context(), &pb.ImportEnvoyRequest{Yaml: file}); err != nil {
+	if _, err := limitspb.NewPoliciesClient(c.Conn()).ImportEnvoy(t.Context(), &limitspb.ImportEnvoyRequest{Yaml: file}); err != nil {
 		t.Fatal(err)
 	}
 	deadline := time.Now().Add(time.Minute)

@@ -9,6 +9,7 @@ import (
 	"github.com/zeebo/xxh3"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/node/shard"
 )
 
@@ -31,7 +32,7 @@ func (c *Cluster) checkAgreement(ctx context.Context) (map[uint32]*state, error)
 				agreed[group] = one
 				break
 			}
-			if stop := sleep(ctx, time.Second); !again || stop != nil {
+			if stop := sleep.For(ctx, time.Second); !again || stop != nil {
 				errs = append(errs, fmt.Errorf("replicas of group %d: %w", group, errors.Join(err, stop)))
 				break
 			}

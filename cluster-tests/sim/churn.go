@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/node"
 	"github.com/holdfastdb/holdfast/node/process"
 )
@@ -30,7 +31,7 @@ const changeTime = 5 * time.Minute
 func (c *Cluster) churn(ctx context.Context, n *nemesis) {
 	h := &churn{c: c, n: n, rng: rand.New(rand.NewPCG(c.opts.Seed, 4)), down: make(chan struct{}, 1)}
 	defer n.work.Wait()
-	for sleep(ctx, time.Duration(h.rng.Int64N(int64(5*time.Second)))) == nil {
+	for sleep.For(ctx, time.Duration(h.rng.Int64N(int64(5*time.Second)))) == nil {
 		what, change := "a node joins", h.join
 		switch servers := len(c.list()); {
 		case servers <= leastServers:
@@ -82,7 +83,7 @@ func (h *churn) until(ctx context.Context, but *server, f func(ctx context.Conte
 				return nil
 			}
 		}
-		if stop := sleep(ctx, 500*time.Millisecond); stop != nil {
+		if stop := sleep.For(ctx, 500*time.Millisecond); stop != nil {
 			return errors.Join(err, stop)
 		}
 	}
@@ -156,7 +157,7 @@ func (h *churn) drain(ctx context.Context) error {
 		return err
 	}
 	for s.up() {
-		if err := sleep(ctx, 100*time.Millisecond); err != nil {
+		if err := sleep.For(ctx, 100*time.Millisecond); err != nil {
 			return fmt.Errorf("%s was removed but is still running: %w", s.name, err)
 		}
 	}

@@ -22,6 +22,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/sim/disk"
 	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/node/process"
 )
 
@@ -201,7 +202,7 @@ func (c *Cluster) WaitHealthy(ctx context.Context) error {
 		if err == nil {
 			return nil
 		}
-		if stop := sleep(ctx, 100*time.Millisecond); stop != nil {
+		if stop := sleep.For(ctx, 100*time.Millisecond); stop != nil {
 			return fmt.Errorf("the cluster does not become healthy: %w", errors.Join(err, stop))
 		}
 	}
@@ -263,7 +264,7 @@ func (c *Cluster) grow(ctx context.Context, n *nemesis, at []time.Duration) {
 		c.addServer().start()
 		n.count("a node joins")
 	}
-	for sleep(ctx, time.Second) == nil {
+	for sleep.For(ctx, time.Second) == nil {
 		p := c.list()[0].running()
 		if p != nil && spread(p, c.opts.Nodes) == nil {
 			break
@@ -300,16 +301,4 @@ func (c *Cluster) Stop() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return errors.Join(append(errs, c.errs...)...)
-}
-
-// sleep waits for d or until ctx ends.
-func sleep(ctx context.Context, d time.Duration) error {
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-		return nil
-	case <-ctx.Done():
-		return ctx.Err()
-	}
 }

@@ -6,6 +6,8 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // nemesis applies one fault after another, sometimes two at a time, as the seed decides.
@@ -62,7 +64,7 @@ func (n *nemesis) run(ctx context.Context) {
 		sum += f.weight
 	}
 	for {
-		if sleep(ctx, n.between(longest/5, longest)) != nil {
+		if sleep.For(ctx, n.between(longest/5, longest)) != nil {
 			return
 		}
 		pick, chosen := n.rng.IntN(sum), 0
@@ -133,5 +135,5 @@ func (n *nemesis) shuffled() []*server {
 // hold waits for d, or until ctx ends. It reports whether it waited for all of d, or at least for a second.
 func hold(ctx context.Context, d time.Duration) bool {
 	begin := time.Now()
-	return sleep(ctx, d) == nil || time.Since(begin) >= time.Second
+	return sleep.For(ctx, d) == nil || time.Since(begin) >= time.Second
 }

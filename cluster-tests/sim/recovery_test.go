@@ -15,6 +15,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/queues"
 	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/node"
 	"github.com/holdfastdb/holdfast/node/recovery"
 	"github.com/holdfastdb/holdfast/rpc/all"
@@ -105,7 +106,7 @@ func (d *disaster) growBack() {
 // enqueue adds a task to a queue in the given shard.
 func (d *disaster) enqueue(shard uint32) (queue, id string) {
 	d.t.Helper()
-	for i := 0; queue == "" || 1+uint32(serve.SlotOf(queue))*d.opts.Shards>>16 != shard; i++ {
+	for i := 0; queue == "" || 1+uint32(routing.Slot(queue))*d.opts.Shards>>16 != shard; i++ {
 		queue = fmt.Sprint("q", i)
 	}
 	id, err := d.sdk.Queues().Enqueue(d.ctx, queues.NewTask{Queue: queue, Type: "t"})

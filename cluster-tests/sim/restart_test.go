@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/limits"
 )
 
 // Each node is stopped as soon as the previous one is ready again, although that one may still lack entries. When the
@@ -73,7 +73,7 @@ func steadyLoad(ctx context.Context, t *testing.T, c *Cluster, gap time.Duration
 		working.Go(func() {
 			for last := time.Now(); loaded.Err() == nil; time.Sleep(20 * time.Millisecond) {
 				call, cancel := context.WithTimeout(ctx, 10*time.Second)
-				_, err := cl.Limits().Check(call, client.Request{Client: fmt.Sprintf("steady-%d", i)})
+				_, err := cl.Limits().Check(call, limits.Request{Client: fmt.Sprintf("steady-%d", i)})
 				cancel()
 				now := time.Now()
 				if took := now.Sub(last); err != nil || took > gap {

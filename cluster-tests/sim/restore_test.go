@@ -13,7 +13,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/admin/backup"
 	"github.com/holdfastdb/holdfast/client/flags"
@@ -24,6 +24,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
 	linkrows "github.com/holdfastdb/holdfast/fsm/types/links"
 	queuerows "github.com/holdfastdb/holdfast/fsm/types/queues"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	restore "github.com/holdfastdb/holdfast/rpc/operations/restore/load"
 	stored "github.com/holdfastdb/holdfast/storage/backup"
 )
@@ -68,7 +69,7 @@ func withShop(ctx context.Context, t *testing.T, nodes int, shards uint32, scene
 type customer struct {
 	name, reservation string
 	login, ended      sessions.Tokens
-	request           client.Request
+	request           limits.Request
 }
 
 const (
@@ -79,7 +80,7 @@ const (
 func (s shop) open(ctx context.Context) (list []customer) {
 	t, f, q := s.t, s.sdk.Flags("restored"), s.sdk.Queues()
 	for _, scope := range []string{"client", "ip"} {
-		need(pb.NewPoliciesClient(s.sdk.Conn()).CreatePolicy(ctx, &pb.CreatePolicyRequest{
+		need(limitspb.NewPoliciesClient(s.sdk.Conn()).CreatePolicy(ctx, &limitspb.CreatePolicyRequest{
 			Name: "shop-" + scope, Scope: scope, Algorithm: "sliding_log", RateLimit: 10, TimeWindow: 3600,
 		}))(t)
 	}
@@ -90,7 +91,7 @@ func (s shop) open(ctx context.Context) (list []customer) {
 	need(q.Configure(ctx, "step0", queues.Settings{MaxAttempts: new(3)}))(t)
 	for i := range customers {
 		c := customer{name: fmt.Sprint("customer", i)}
-		c.request = client.Request{Client: c.name, IP: fmt.Sprint("192.0.2.", i), Weight: 5, Policies: []string{"shop-client", "shop-ip"}}
+		c.request = limits.Request{Client: c.name, IP: fmt.Sprint("192.0.2.", i), Weight: 5, Policies: []string{"shop-client", "shop-ip"}}
 		c.reservation = need(s.sdk.Limits().Reserve(ctx, c.request, time.Hour))(t).ID
 		login := sessions.Login{UserID: c.name, Attributes: map[string]any{"cart": i}}
 		c.login, c.ended = need(s.sdk.Sessions().Create(ctx, login))(t), need(s.sdk.Sessions().Create(ctx, login))(t)
@@ -125,14 +126,14 @@ func (s shop) click(ctx context.Context, list []customer) {
 // trade renames a link and submits workflows until ctx ends. Both span shards.
 func (s shop) trade(ctx context.Context, working *sync.WaitGroup, c customer) {
 	working.Go(func() {
-		for i, code := 0, c.name; sleep(ctx, time.Millisecond) == nil; i++ {
+		for i, code := 0, c.name; sleep.For(ctx, time.Millisecond) == nil; i++ {
 			if l, err := s.sdk.Links().Update(ctx, &links.UpdateRequest{ShortCode: code, Alias: new(fmt.Sprint(c.name, "-", i))}); err == nil {
 				code = l.ShortCode
 			}
 		}
 	})
 	working.Go(func() {
-		for i := 0; sleep(ctx, 20*time.Millisecond) == nil; i++ {
+		for i := 0; sleep.For(ctx, 20*time.Millisecond) == nil; i++ {
 			id := fmt.Sprint(c.name, "-", i)
 			var chain []queues.NewTask
 			var earlier []string
@@ -185,7 +186,7 @@ func (s shop) expect(what string, got, want any) {
 func (s shop) serve(ctx context.Context, c customer) {
 	t, logins, f := s.t, s.sdk.Sessions(), s.sdk.Flags("restored")
 	status := func(policy string) []limits.State {
-		return need(s.sdk.Limits().Status(ctx, client.Request{Client: c.name, IP: c.request.IP, Policies: []string{policy}}))(t)
+		return need(s.sdk.Limits().Status(ctx, limits.Request{Client: c.name, IP: c.request.IP, Policies: []string{policy}}))(t)
 	}
 	used := func() (n []uint32) {
 		for _, state := range slices.Concat(status("shop-client"), status("shop-ip")) {
@@ -196,7 +197,7 @@ func (s shop) serve(ctx context.Context, c customer) {
 		return n
 	}
 	s.expect("reserved tokens", used(), "[5 5]")
-	need(pb.NewLimitsClient(s.sdk.Conn()).Commit(ctx, &pb.CommitRequest{ReservationId: c.reservation, Actual: new(uint32(2))}))(t)
+	need(limitspb.NewLimitsClient(s.sdk.Conn()).Commit(ctx, &limitspb.CommitRequest{ReservationId: c.reservation, Actual: new(uint32(2))}))(t)
 	s.expect("committed tokens", used(), "[2 2]")
 
 	s.expect("a session is valid", need(logins.Validate(ctx, c.login.Token))(t).Valid, true)

@@ -17,6 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/sim/disk"
 	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
 	"github.com/holdfastdb/holdfast/node"
+	"github.com/holdfastdb/holdfast/node/datadir"
 	"github.com/holdfastdb/holdfast/node/process"
 	"github.com/holdfastdb/holdfast/node/shard"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
@@ -120,7 +121,7 @@ func (p *processRun) run(ctx context.Context) {
 	}
 	cfg.Node.Join, cfg.Node.Memory = s.join, s.c.opts.Memory
 	if s.c.opts.Encrypted {
-		cfg.Node.Encryption = node.Encryption{Ring: rotatingRing, Reload: 5 * time.Second}
+		cfg.Node.Encryption = datadir.Encryption{Ring: rotatingRing, Reload: 5 * time.Second}
 	}
 	for _, other := range s.c.list() {
 		if other != s && s.join == nil {

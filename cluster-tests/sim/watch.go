@@ -10,6 +10,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/cluster-tests/check"
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // checksumEvery is how often replicas compare their states by default. watchEvery is how often each node is observed.
@@ -51,7 +52,7 @@ func (p *processRun) follow(ctx context.Context) {
 	c.watch.runs = append(c.watch.runs, one)
 	c.watch.mu.Unlock()
 	compared := make(map[uint32]uint64) // last observed entry, by group
-	for sleep(ctx, watchEvery) == nil {
+	for sleep.For(ctx, watchEvery) == nil {
 		view := p.process.Node.CatalogView()
 		err := errors.Join(one.follower.Read(view), view.Close())
 		if err != nil && p.disk.Failures() == 0 && p.alive() {

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/client/queues"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // moveQueue splits the shard of the queue q. Its slot is so high that it goes to the new shard twice in a row.
@@ -28,9 +29,9 @@ func TestAWorkerKeepsItsLeasesAndRunsEachTaskOnceAcrossSplits(t *testing.T) {
 		var runs atomic.Int64
 		s.run(s.worker(queues.WorkerConfig{Lease: 6 * time.Second}, func(ctx context.Context, task *queues.Task) error {
 			if runs.Add(1); task.Type == "long" {
-				return sleep(ctx, 15*time.Second)
+				return sleep.For(ctx, 15*time.Second)
 			}
-			return sleep(ctx, 50*time.Millisecond)
+			return sleep.For(ctx, 50*time.Millisecond)
 		}))
 		long := s.enqueue(queues.NewTask{Queue: "q", Type: "long"})
 		time.Sleep(time.Second)

@@ -19,6 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/queues"
 	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
 	"github.com/holdfastdb/holdfast/internal/conn"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // workerScene is a cluster with a producer and a worker on different hosts.
@@ -122,7 +123,7 @@ func (s *workerScene) leaderOf(queue string) *server {
 }
 
 func sleepingHandler(d time.Duration) queues.Handler {
-	return func(ctx context.Context, _ *queues.Task) error { return sleep(ctx, d) }
+	return func(ctx context.Context, _ *queues.Task) error { return sleep.For(ctx, d) }
 }
 
 // blockingHandler returns a handler that waits for its context, and a function that checks why the context has ended.
@@ -242,7 +243,7 @@ func TestWorkerUsesItsConcurrencyAndNoMore(t *testing.T) {
 		var started atomic.Int32
 		s.run(s.worker(queues.WorkerConfig{Queues: []string{"empty", "a", "b"}, Concurrency: 7}, func(ctx context.Context, _ *queues.Task) error {
 			started.Add(1)
-			return sleep(ctx, 2*time.Second)
+			return sleep.For(ctx, 2*time.Second)
 		}))
 		for _, want := range []int32{7, 14, 21, 22} {
 			time.Sleep(time.Second)

@@ -11,7 +11,8 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/client/queues"
-	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // withTwoSDKs runs a test on three nodes with two shards.
@@ -44,7 +45,7 @@ func withTwoSDKs(t *testing.T, scene func(ctx context.Context, t *testing.T, c *
 // killLeaderOf kills the leader of the shard with a routing key, and starts it again after an election.
 func killLeaderOf(c *Cluster, key string) {
 	for ; ; time.Sleep(time.Millisecond) {
-		if s := c.leader(1 + uint32(serve.SlotOf(key))*c.opts.Shards>>16); s != nil {
+		if s := c.leader(1 + uint32(routing.Slot(key))*c.opts.Shards>>16); s != nil {
 			s.kill()
 			time.Sleep(5 * time.Second)
 			s.start()
@@ -95,7 +96,7 @@ func TestWorkflowsAndFollowUpsSurviveTheDeathOfLeaders(t *testing.T) {
 		}
 		var submitting sync.WaitGroup
 		submitting.Go(func() {
-			for sleep(ctx, time.Second) == nil {
+			for sleep.For(ctx, time.Second) == nil {
 				if _, err := sdk.Submit(ctx, "chain", chain); err == nil {
 					return
 				}

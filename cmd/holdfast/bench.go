@@ -15,8 +15,9 @@ import (
 
 	"github.com/spf13/cobra"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/internal/load"
 )
@@ -260,9 +261,9 @@ func benchPolicy(ctx context.Context, cl *client.Client, given string) (resource
 	if given != "" {
 		return given, func(context.Context) error { return nil }, nil
 	}
-	policies := pb.NewPoliciesClient(cl.Conn())
+	policies := limitspb.NewPoliciesClient(cl.Conn())
 	resource = "bench-" + strconv.FormatInt(time.Now().UnixNano(), 36)
-	p, err := policies.CreatePolicy(ctx, &pb.CreatePolicyRequest{
+	p, err := policies.CreatePolicy(ctx, &limitspb.CreatePolicyRequest{
 		Name: resource, Algorithm: "token_bucket", RateLimit: 1_000_000_000, TimeWindow: 1, Resource: resource,
 		Description: "created by holdfast bench",
 	})
@@ -270,10 +271,10 @@ func benchPolicy(ctx context.Context, cl *client.Client, given string) (resource
 		return "", nil, err
 	}
 	cleanup = func(ctx context.Context) error {
-		_, err := policies.DeletePolicy(ctx, &pb.DeletePolicyRequest{PolicyId: p.PolicyId})
+		_, err := policies.DeletePolicy(ctx, &limitspb.DeletePolicyRequest{PolicyId: p.PolicyId})
 		return err
 	}
-	if _, err := policies.AssignClients(ctx, &pb.AssignClientsRequest{PolicyId: p.PolicyId, ClientIds: []string{"*"}}); err != nil {
+	if _, err := policies.AssignClients(ctx, &limitspb.AssignClientsRequest{PolicyId: p.PolicyId, ClientIds: []string{"*"}}); err != nil {
 		return "", nil, errors.Join(err, cleanup(ctx))
 	}
 	return resource, cleanup, nil
@@ -293,9 +294,9 @@ func benchCheck(ctx context.Context, cl *client.Client, r *benchRun) (load.Work,
 	if err != nil {
 		return nil, nil, err
 	}
-	names, limits := keyNames(r.keys), cl.Limits()
+	names, api := keyNames(r.keys), cl.Limits()
 	return func(ctx context.Context, _, key int) error {
-		d, err := limits.Check(ctx, client.Request{Client: names[key], Resource: resource})
+		d, err := api.Check(ctx, limits.Request{Client: names[key], Resource: resource})
 		if err == nil && (!d.Allowed || d.Policy == "") {
 			return fmt.Errorf("check was denied or no policy applied: %+v", d)
 		}
@@ -308,9 +309,9 @@ func benchLease(ctx context.Context, cl *client.Client, r *benchRun) (load.Work,
 	if err != nil {
 		return nil, nil, err
 	}
-	names, limits := keyNames(r.keys), cl.Limits()
+	names, api := keyNames(r.keys), cl.Limits()
 	return func(ctx context.Context, _, key int) error {
-		d, err := limits.Async(ctx, client.Request{Client: names[key], Resource: resource})
+		d, err := api.Async(ctx, limits.Request{Client: names[key], Resource: resource})
 		if err == nil && (!d.Allowed || d.Fallback) {
 			return fmt.Errorf("check was denied or decided without a lease: %+v", d)
 		}

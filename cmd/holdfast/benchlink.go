@@ -6,7 +6,7 @@ import (
 	"fmt"
 	"strconv"
 
-	"github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/internal/load"
@@ -39,7 +39,7 @@ func benchLinkCreate(_ context.Context, cl *client.Client, _ *benchRun) (load.Wo
 
 // benchRedirect visits links that it creates first. The callers are spread over the HTTP ports of all nodes.
 func benchRedirect(ctx context.Context, cl *client.Client, r *benchRun) (load.Work, func(context.Context) error, error) {
-	status, err := holdfastpb.NewClusterClient(cl.Conn()).Status(ctx, &holdfastpb.ClusterStatusRequest{})
+	status, err := corepb.NewClusterClient(cl.Conn()).Status(ctx, &corepb.ClusterStatusRequest{})
 	if err != nil {
 		return nil, nil, err
 	}

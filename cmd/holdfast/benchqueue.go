@@ -19,6 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/queues"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/internal/load"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 const (
@@ -246,7 +247,7 @@ func (b *queueBench) delete(ctx context.Context, queue string) error {
 // retry calls try until it succeeds. If ctx ends first, it returns the last error.
 func retry(ctx context.Context, try func() error) error {
 	for {
-		if err := try(); err == nil || cli.Sleep(ctx, benchPoll) != nil {
+		if err := try(); err == nil || sleep.For(ctx, benchPoll) != nil {
 			return err
 		}
 	}

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/internal/load"
 )
 
@@ -45,21 +46,21 @@ func each(ctx context.Context, n int, do func(ctx context.Context, i int) error)
 }
 
 // benchLogin returns the login that the session workloads use.
-func benchLogin(user string) client.Login {
-	return client.Login{
-		UserID: user, IP: "192.0.2.1", OnLimit: client.EvictOldest,
+func benchLogin(user string) sessions.Login {
+	return sessions.Login{
+		UserID: user, IP: "192.0.2.1", OnLimit: sessions.EvictOldest,
 		Device: map[string]any{"fingerprint": "d-" + user, "name": "Firefox on Linux"},
 	}
 }
 
 // eraser returns a function that deletes the sessions of all users for which made returns true.
-func eraser(sessions *client.Sessions, users []string, made func(i int) bool) func(context.Context) error {
+func eraser(api *sessions.Sessions, users []string, made func(i int) bool) func(context.Context) error {
 	return func(ctx context.Context) error {
 		return each(ctx, len(users), func(ctx context.Context, i int) error {
 			if !made(i) {
 				return nil
 			}
-			if _, err := sessions.EraseUser(ctx, users[i]); err != nil {
+			if _, err := api.EraseUser(ctx, users[i]); err != nil {
 				return fmt.Errorf("delete the benchmark's sessions: %w", err)
 			}
 			return nil
@@ -69,10 +70,10 @@ func eraser(sessions *client.Sessions, users []string, made func(i int) bool) fu
 
 // benchValidate validates sessions that it creates first, one for each user.
 func benchValidate(ctx context.Context, cl *client.Client, r *benchRun) (load.Work, func(context.Context) error, error) {
-	users, tokens, sessions := userNames(r.keys), make([]string, r.keys), cl.Sessions()
-	cleanup := eraser(sessions, users, func(i int) bool { return tokens[i] != "" })
+	users, tokens, api := userNames(r.keys), make([]string, r.keys), cl.Sessions()
+	cleanup := eraser(api, users, func(i int) bool { return tokens[i] != "" })
 	err := each(ctx, r.keys, func(ctx context.Context, i int) error {
-		t, err := sessions.Create(ctx, benchLogin(users[i]))
+		t, err := api.Create(ctx, benchLogin(users[i]))
 		tokens[i] = t.Token
 		return err
 	})
@@ -80,12 +81,12 @@ func benchValidate(ctx context.Context, cl *client.Client, r *benchRun) (load.Wo
 		_ = cleanup(context.WithoutCancel(ctx)) // the first error is more useful
 		return nil, nil, fmt.Errorf("create the benchmark's sessions: %w", err)
 	}
-	var options []client.ValidateOption
+	var options []sessions.ValidateOption
 	if r.cached > 0 {
-		options = append(options, client.MaxStale(r.cached))
+		options = append(options, sessions.MaxStale(r.cached))
 	}
 	return func(ctx context.Context, _, key int) error {
-		v, err := sessions.Validate(ctx, tokens[key], options...)
+		v, err := api.Validate(ctx, tokens[key], options...)
 		if err == nil && !v.Valid {
 			return fmt.Errorf("session not valid: %s", v.Reason)
 		}
@@ -95,10 +96,10 @@ func benchValidate(ctx context.Context, cl *client.Client, r *benchRun) (load.Wo
 
 // benchCreate creates sessions. The keys of the workload are users.
 func benchCreate(_ context.Context, cl *client.Client, r *benchRun) (load.Work, func(context.Context) error, error) {
-	users, made, sessions := userNames(r.keys), make([]atomic.Bool, r.keys), cl.Sessions()
+	users, made, api := userNames(r.keys), make([]atomic.Bool, r.keys), cl.Sessions()
 	return func(ctx context.Context, _, key int) error {
 		made[key].Store(true)
-		_, err := sessions.Create(ctx, benchLogin(users[key]))
+		_, err := api.Create(ctx, benchLogin(users[key]))
 		return err
-	}, eraser(sessions, users, func(i int) bool { return made[i].Load() }), nil
+	}, eraser(api, users, func(i int) bool { return made[i].Load() }), nil
 }

@@ -13,7 +13,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/node"
+	"github.com/holdfastdb/holdfast/node/datadir"
 )
 
 func newDebug(c *cli.CLI) *cobra.Command {
@@ -49,7 +49,7 @@ noop or barrier) and data in base64.`,
 			if err != nil {
 				return err
 			}
-			log, err := node.OpenStoredLog(data, shard, ring)
+			log, err := datadir.OpenStoredLog(data, shard, ring)
 			if err != nil {
 				if strings.Contains(err.Error(), "resource temporarily unavailable") || strings.Contains(err.Error(), "lock held") {
 					return fmt.Errorf("data directory %s is in use: stop the node first: %w", data, err)
@@ -84,7 +84,7 @@ func newDebugJoinSecret(c *cli.CLI) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			secret, err := node.StoredJoinSecret(data, ring)
+			secret, err := datadir.StoredJoinSecret(data, ring)
 			if err != nil {
 				return err
 			}
@@ -121,7 +121,7 @@ var logTypes = map[raft.LogType]string{
 	raft.LogCommand: "command", raft.LogConfiguration: "configuration", raft.LogNoop: "noop", raft.LogBarrier: "barrier",
 }
 
-func logLines(c *cli.CLI, log *node.StoredLog) error {
+func logLines(c *cli.CLI, log *datadir.StoredLog) error {
 	out := json.NewEncoder(c.Stdout)
 	h := logHeader{Shard: log.Group, First: log.First, Last: log.Last}
 	h.Applied.Index, h.Applied.Term, h.Applied.Time = log.Applied.Index, log.Applied.Term, int64(log.Applied.Time)
@@ -136,7 +136,7 @@ func logLines(c *cli.CLI, log *node.StoredLog) error {
 	})
 }
 
-func logTable(c *cli.CLI, log *node.StoredLog) error {
+func logTable(c *cli.CLI, log *datadir.StoredLog) error {
 	t := &cli.Table{Header: []string{"index", "term", "type", "time", "frames", "calls", "bytes"}}
 	err := log.Entries(func(l *raft.Log) error {
 		kind, at, frames, calls := logTypes[l.Type], "", "", ""

@@ -12,7 +12,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/security/keyfile"
-	"github.com/holdfastdb/holdfast/node"
+	"github.com/holdfastdb/holdfast/node/datadir"
 	"github.com/holdfastdb/holdfast/rpc/security/seal/keyring"
 	"github.com/holdfastdb/holdfast/storage/crypt"
 )
@@ -68,7 +68,7 @@ func (s *ringSource) offline(ctx context.Context) (crypt.Ring, error) {
 }
 
 // encryption returns the encryption of the node's data directory.
-func (c *serverConfig) encryption() (e node.Encryption) {
+func (c *serverConfig) encryption() (e datadir.Encryption) {
 	switch {
 	case !c.ring.given():
 		return e
@@ -120,7 +120,7 @@ func newEncryptionStatus(c *cli.CLI) *cobra.Command {
 		Example: "  holdfast encryption status --data /var/lib/holdfast",
 		Args:    cobra.NoArgs,
 		RunE: func(*cobra.Command, []string) error {
-			s, err := node.StoredEncryption(data)
+			s, err := datadir.StoredEncryption(data)
 			if err != nil {
 				return err
 			}
@@ -163,7 +163,7 @@ machines, or copies of a directory from before the rotation. Never use it on the
 			}
 			return keyfile.Change(c, args[0], func(ring *keyring.Ring) (*keyring.Ring, error) {
 				for _, dir := range dirs {
-					switch s, err := node.StoredEncryption(dir); {
+					switch s, err := datadir.StoredEncryption(dir); {
 					case err != nil:
 						return nil, err
 					case !s.Encrypted || !ring.Has(s.RingKey):

@@ -39,7 +39,7 @@ Stop all survivors and copy their directories first. Without --confirm, recover 
 lose, and the code that confirms this plan. An interrupted recovery can be repeated.
 
 With several survivors, write a --report on each. Then run recover on each, with all reports and the same code.
-See docs/recovery.md.`,
+See docs/operations/recovery.md.`,
 		Example: `  holdfast cluster recover --data /var/lib/holdfast
   holdfast cluster recover --data /var/lib/holdfast --confirm 5f0c1e9a77b2
   holdfast cluster recover --data /var/lib/holdfast --report > n1.json

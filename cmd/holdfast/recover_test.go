@@ -13,7 +13,9 @@ import (
 
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/node"
+	"github.com/holdfastdb/holdfast/node/datadir"
 	"github.com/holdfastdb/holdfast/node/process"
 	"github.com/holdfastdb/holdfast/node/shard"
 )
@@ -34,10 +36,10 @@ func TestRecoverAnEncryptedDirectoryWithBoltLogs(t *testing.T) {
 		const addr = "127.0.0.1:0"
 		p, err := process.Start(ctx, process.Config{GRPC: addr, HTTP: addr, Peer: addr, Node: node.Config{
 			Name: name, Dir: filepath.Join(dir, name), Gossip: addr, Shards: 1, Replicas: 3, Bootstrap: join == nil, Join: join, BoltLog: true,
-			Timing: shard.Timing{Heartbeat: 300 * time.Millisecond}, Encryption: node.Encryption{Ring: ring.offline}, Logger: slog.New(slog.DiscardHandler),
+			Timing: shard.Timing{Heartbeat: 300 * time.Millisecond}, Encryption: datadir.Encryption{Ring: ring.offline}, Logger: slog.New(slog.DiscardHandler),
 		}})
 		must(err)
-		for ; ; must(cli.Sleep(ctx, 10*time.Millisecond)) {
+		for ; ; must(sleep.For(ctx, 10*time.Millisecond)) {
 			if p.Node.Ready() == nil {
 				if r := p.Node.Topology().Shards[0].Replicas; len(r) == voters && r[voters-1].Role == catalog.Voter {
 					return p

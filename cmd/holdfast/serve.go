@@ -16,6 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/internal/tracing/otlp"
 	"github.com/holdfastdb/holdfast/node"
 	"github.com/holdfastdb/holdfast/node/process"
@@ -174,7 +175,7 @@ func replicate(ctx context.Context, n *node.Node, nodes int) error {
 		if err != nil && !errors.Is(err, fsm.ErrTooNew) { // ErrTooNew: the catalog does not know yet that all nodes run this version
 			return err
 		}
-		if err := cli.Sleep(ctx, 50*time.Millisecond); err != nil {
+		if err := sleep.For(ctx, 50*time.Millisecond); err != nil {
 			return fmt.Errorf("set the number of replicas: %w", err)
 		}
 	}

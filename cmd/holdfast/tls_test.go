@@ -19,7 +19,7 @@ import (
 	"time"
 
 	keyspb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
@@ -170,7 +170,7 @@ func TestKeysAndCertificatesRotateUnderLoadWithoutAFailedCall(t *testing.T) {
 			for ; !stopped.Load(); time.Sleep(25 * time.Millisecond) {
 				d, err := cl.Limits().Check(ctx, limits.Request{Client: fmt.Sprint("caller", i)})
 				if err == nil && i < 2 {
-					_, err = pb.NewPoliciesClient(cl.Conn()).ListPolicies(ctx, &pb.ListPoliciesRequest{})
+					_, err = limitspb.NewPoliciesClient(cl.Conn()).ListPolicies(ctx, &limitspb.ListPoliciesRequest{})
 				}
 				if want := 10000 - calls[i].Add(1); err != nil || int64(d.Remaining) != want {
 					t.Errorf("caller %d: got %d remaining and error %v, want %d", i, d.Remaining, err, want)
@@ -306,7 +306,7 @@ func TestUnprotectedListenersNeedAFlag(t *testing.T) {
 }
 
 func TestTheStartsInTheDocumentationAreAccepted(t *testing.T) {
-	page, err := os.ReadFile("../../docs/tls.md")
+	page, err := os.ReadFile("../../docs/security/tls.md")
 	starts := regexp.MustCompile(`(?m)^holdfast start (--name .*)`).FindAllStringSubmatch(string(page), -1)
 	if len(starts) != 6 {
 		t.Fatalf("got %d commands and error %v, want 6", len(starts), err)

@@ -1,4 +1,4 @@
-# Alerts for Holdfast: see docs/monitoring.md. Each cluster needs a job of its own, with "holdfast" in its name.
+# Alerts for Holdfast: see docs/operations/monitoring.md. Each cluster needs a job of its own, with "holdfast" in its name.
 groups:
 - name: holdfast
   rules:
@@ -8,7 +8,7 @@ groups:
     labels: {severity: critical}
     annotations:
       summary: "Shard {{ $labels.shard }} has no leader, or more than one."
-      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastshardwithoutleader
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastshardwithoutleader
 
   - alert: HoldfastVotersMissing
     expr: max by (job, shard) (holdfast_shard_missing_voters) > 0
@@ -16,14 +16,14 @@ groups:
     labels: {severity: critical}
     annotations:
       summary: "Shard {{ $labels.shard }} lacks voters."
-      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastvotersmissing
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastvotersmissing
 
   - alert: HoldfastReplicasDiffer
     expr: max by (job, shard) (increase(holdfast_shard_diverged_total[1h])) > 0
     labels: {severity: critical}
     annotations:
       summary: "A replica of shard {{ $labels.shard }} differs from the others."
-      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastreplicasdiffer
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastreplicasdiffer
 
   - alert: HoldfastDiskNearlyFull
     expr: holdfast_disk_free_bytes < 5e9
@@ -31,7 +31,7 @@ groups:
     labels: {severity: critical}
     annotations:
       summary: "{{ $labels.instance }} has less than 5 GB of free disk space."
-      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastdisknearlyfull
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastdisknearlyfull
 
   - alert: HoldfastClusterUnreachable
     expr: max by (job) (up{job=~".*holdfast.*"}) == 0
@@ -39,7 +39,7 @@ groups:
     labels: {severity: critical}
     annotations:
       summary: "Prometheus reaches no node of {{ $labels.job }}."
-      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastclusterunreachable
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastclusterunreachable
 
   - alert: HoldfastScrapeFails
     expr: up{job=~".*holdfast.*"} == 0
@@ -47,7 +47,7 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: "Prometheus cannot scrape {{ $labels.instance }}."
-      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastscrapefails
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastscrapefails
 
   - alert: HoldfastNodeDown
     expr: max by (job) (holdfast_cluster_members) > max by (job) (holdfast_cluster_members_alive)
@@ -55,14 +55,14 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: "A node of {{ $labels.job }} is down."
-      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastnodedown
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastnodedown
 
   - alert: HoldfastFrequentElections
     expr: max by (job, shard) (changes(holdfast_shard_term[10m])) > 3
     labels: {severity: warning}
     annotations:
       summary: "Shard {{ $labels.shard }} had more than three elections in 10 minutes."
-      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastfrequentelections
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastfrequentelections
 
   - alert: HoldfastReplicaBehind
     expr: max by (job, shard) (holdfast_shard_commit_index) - on (job, shard) group_right () holdfast_shard_applied_index > 10000
@@ -70,7 +70,7 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: "{{ $labels.instance }} is more than 10,000 entries behind in shard {{ $labels.shard }}."
-      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastreplicabehind
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastreplicabehind
 
   - alert: HoldfastSlowDisk
     expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(holdfast_raft_log_sync_seconds_bucket[5m]))) > 0.1
@@ -78,7 +78,7 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: "More than 1% of the log syncs on {{ $labels.instance }} take over 100 ms."
-      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastslowdisk
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastslowdisk
 
   - alert: HoldfastOverloaded
     expr: sum by (job, instance) (rate(holdfast_frames_refused_total{reason="REASON_OVERLOADED"}[5m])) > 0
@@ -86,7 +86,7 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: "{{ $labels.instance }} refuses requests of SDKs because it is overloaded."
-      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastoverloaded
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastoverloaded
 
   - alert: HoldfastClockOff
     expr: abs(holdfast_clock_offset_seconds) > 0.25
@@ -94,7 +94,7 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: "The clock of {{ $labels.instance }} is more than 250 ms off."
-      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastclockoff
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastclockoff
 
   - alert: HoldfastMixedVersions
     expr: count by (job) (count by (job, version, commit) (holdfast_build_info)) > 1
@@ -102,14 +102,14 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: "The nodes of {{ $labels.job }} run different versions."
-      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastmixedversions
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastmixedversions
 
   - alert: HoldfastCertificateExpires
     expr: holdfast_certificate_expiry_timestamp_seconds < time() + 30 * 86400
     labels: {severity: warning}
     annotations:
       summary: "The certificate {{ $labels.file }} of {{ $labels.instance }} expires within 30 days."
-      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastcertificateexpires
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastcertificateexpires
 
   - alert: HoldfastCertificateReloadFails
     expr: holdfast_certificate_reload_failing == 1
@@ -117,7 +117,7 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: "{{ $labels.instance }} cannot reload {{ $labels.file }}."
-      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastcertificatereloadfails
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastcertificatereloadfails
 
   - alert: HoldfastKeyRingReloadFails
     expr: holdfast_encryption_reload_failed == 1
@@ -125,7 +125,7 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: "{{ $labels.instance }} cannot reload its key ring."
-      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastkeyringreloadfails
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastkeyringreloadfails
 
   - alert: HoldfastBackupTooOld
     expr: time() - max by (job) (holdfast_backup_last_success_timestamp_seconds) > 3 * 3600
@@ -133,7 +133,7 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: "{{ $labels.job }} has no backup from the last three hours."
-      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastbackuptooold
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastbackuptooold
 
   - alert: HoldfastBackupFails
     expr: holdfast_backup_last_failure_timestamp_seconds > holdfast_backup_last_success_timestamp_seconds
@@ -141,7 +141,7 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: "{{ $labels.instance }} fails to make or prune backups."
-      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastbackupfails
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastbackupfails
 
   - alert: HoldfastLogoutNoticesWait
     expr: sum by (job, receiver) (holdfast_logout_notices_backlog) > 100
@@ -149,14 +149,14 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: "More than 100 logout notices wait for {{ $labels.receiver }}."
-      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastlogoutnoticeswait
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastlogoutnoticeswait
 
   - alert: HoldfastLogoutNoticesDropped
     expr: max by (job, receiver) (increase(holdfast_logout_notices_total{outcome="dropped"}[15m])) > 0
     labels: {severity: warning}
     annotations:
       summary: "Logout notices for {{ $labels.receiver }} were dropped."
-      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastlogoutnoticesdropped
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastlogoutnoticesdropped
 
   - alert: HoldfastClicksDropped
     expr: sum by (job, reason) (increase(holdfast_link_clicks_dropped_total[5m])) > 0
@@ -164,7 +164,7 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: "Clicks on short links are missing in the statistics ({{ $labels.reason }})."
-      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastclicksdropped
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastclicksdropped
 
   - alert: HoldfastBlockListReloadFails
     expr: holdfast_link_block_list_failed == 1
@@ -172,7 +172,7 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: "{{ $labels.instance }} cannot reload the block list of short links."
-      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastblocklistreloadfails
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastblocklistreloadfails
 
   - alert: HoldfastFlagsNearlyFull
     expr: |
@@ -184,7 +184,7 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: "Feature flags use more than 80% of a limit in {{ $labels.job }}."
-      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastflagsnearlyfull
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastflagsnearlyfull
 
   - alert: HoldfastQueueBehind
     expr: max by (job, queue) (holdfast_queue_oldest_seconds) > 900 unless on (job, queue) holdfast_queue_paused == 1
@@ -192,11 +192,11 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: "A ready task in the queue {{ $labels.queue }} has waited for more than 15 minutes."
-      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastqueuebehind
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastqueuebehind
 
   - alert: HoldfastTasksDie
     expr: max by (job, queue) (increase(holdfast_queue_events_total{event="dead"}[15m])) > 0
     labels: {severity: warning}
     annotations:
       summary: "Tasks in the queue {{ $labels.queue }} have failed for good."
-      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfasttasksdie
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfasttasksdie

@@ -17,7 +17,7 @@ tests:
     - exp_labels: {severity: critical, job: holdfast, shard: 1}
       exp_annotations:
         summary: Shard 1 has no leader, or more than one.
-        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastshardwithoutleader
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastshardwithoutleader
 
 - interval: 1m
   input_series:
@@ -32,7 +32,7 @@ tests:
     - exp_labels: {severity: critical, job: holdfast, shard: 1}
       exp_annotations:
         summary: Shard 1 lacks voters.
-        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastvotersmissing
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastvotersmissing
 
 - interval: 1m
   input_series:
@@ -46,7 +46,7 @@ tests:
     - exp_labels: {severity: critical, job: holdfast, shard: 1}
       exp_annotations:
         summary: A replica of shard 1 differs from the others.
-        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastreplicasdiffer
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastreplicasdiffer
 
 - interval: 1m
   input_series:
@@ -60,7 +60,7 @@ tests:
     - exp_labels: {severity: critical, job: holdfast, instance: a}
       exp_annotations:
         summary: a has less than 5 GB of free disk space.
-        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastdisknearlyfull
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastdisknearlyfull
 
 - interval: 1m
   input_series:
@@ -76,7 +76,7 @@ tests:
     - exp_labels: {severity: critical, job: holdfast}
       exp_annotations:
         summary: Prometheus reaches no node of holdfast.
-        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastclusterunreachable
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastclusterunreachable
 
 - interval: 1m
   input_series:
@@ -90,7 +90,7 @@ tests:
     - exp_labels: {severity: warning, job: holdfast, instance: a}
       exp_annotations:
         summary: Prometheus cannot scrape a.
-        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastscrapefails
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastscrapefails
 
 - interval: 1m
   input_series:
@@ -106,7 +106,7 @@ tests:
     - exp_labels: {severity: warning, job: holdfast}
       exp_annotations:
         summary: A node of holdfast is down.
-        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastnodedown
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastnodedown
 
 - interval: 1m
   input_series:
@@ -120,7 +120,7 @@ tests:
     - exp_labels: {severity: warning, job: holdfast, shard: 1}
       exp_annotations:
         summary: Shard 1 had more than three elections in 10 minutes.
-        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastfrequentelections
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastfrequentelections
 
 - interval: 1m
   input_series:
@@ -137,7 +137,7 @@ tests:
     - exp_labels: {severity: warning, job: holdfast, instance: a, shard: 1}
       exp_annotations:
         summary: a is more than 10,000 entries behind in shard 1.
-        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastreplicabehind
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastreplicabehind
 
 - interval: 1m
   input_series:
@@ -155,7 +155,7 @@ tests:
     - exp_labels: {severity: warning, job: holdfast, instance: a}
       exp_annotations:
         summary: More than 1% of the log syncs on a take over 100 ms.
-        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastslowdisk
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastslowdisk
 
 - interval: 1m
   input_series:
@@ -170,7 +170,7 @@ tests:
     - exp_labels: {severity: warning, job: holdfast, instance: a}
       exp_annotations:
         summary: a refuses requests of SDKs because it is overloaded.
-        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastoverloaded
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastoverloaded
 
 - interval: 1m
   input_series:
@@ -184,7 +184,7 @@ tests:
     - exp_labels: {severity: warning, job: holdfast, instance: a}
       exp_annotations:
         summary: The clock of a is more than 250 ms off.
-        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastclockoff
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastclockoff
 
 - interval: 1m
   input_series:
@@ -200,7 +200,7 @@ tests:
     - exp_labels: {severity: warning, job: holdfast}
       exp_annotations:
         summary: The nodes of holdfast run different versions.
-        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastmixedversions
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastmixedversions
 
 - interval: 1m
   input_series:
@@ -214,7 +214,7 @@ tests:
     - exp_labels: {severity: warning, job: holdfast, instance: a, file: node.crt}
       exp_annotations:
         summary: The certificate node.crt of a expires within 30 days.
-        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastcertificateexpires
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastcertificateexpires
 
 - interval: 1m
   input_series:
@@ -228,7 +228,7 @@ tests:
     - exp_labels: {severity: warning, job: holdfast, instance: a, file: node.crt}
       exp_annotations:
         summary: a cannot reload node.crt.
-        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastcertificatereloadfails
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastcertificatereloadfails
 
 - interval: 1m
   input_series:
@@ -242,7 +242,7 @@ tests:
     - exp_labels: {severity: warning, job: holdfast, instance: a}
       exp_annotations:
         summary: a cannot reload its key ring.
-        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastkeyringreloadfails
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastkeyringreloadfails
 
 - interval: 1m
   input_series:
@@ -258,7 +258,7 @@ tests:
     - exp_labels: {severity: warning, job: holdfast}
       exp_annotations:
         summary: holdfast has no backup from the last three hours.
-        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastbackuptooold
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastbackuptooold
 
 - interval: 1m
   input_series:
@@ -274,7 +274,7 @@ tests:
     - exp_labels: {severity: warning, job: holdfast, instance: a}
       exp_annotations:
         summary: a fails to make or prune backups.
-        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastbackupfails
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastbackupfails
 
 - interval: 1m
   input_series:
@@ -289,7 +289,7 @@ tests:
     - exp_labels: {severity: warning, job: holdfast, receiver: chat}
       exp_annotations:
         summary: More than 100 logout notices wait for chat.
-        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastlogoutnoticeswait
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastlogoutnoticeswait
 
 - interval: 1m
   input_series:
@@ -303,7 +303,7 @@ tests:
     - exp_labels: {severity: warning, job: holdfast, receiver: chat}
       exp_annotations:
         summary: Logout notices for chat were dropped.
-        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastlogoutnoticesdropped
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastlogoutnoticesdropped
 
 - interval: 1m
   input_series:
@@ -317,7 +317,7 @@ tests:
     - exp_labels: {severity: warning, job: holdfast, reason: full}
       exp_annotations:
         summary: Clicks on short links are missing in the statistics (full).
-        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastclicksdropped
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastclicksdropped
 
 - interval: 1m
   input_series:
@@ -331,7 +331,7 @@ tests:
     - exp_labels: {severity: warning, job: holdfast, instance: a}
       exp_annotations:
         summary: a cannot reload the block list of short links.
-        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastblocklistreloadfails
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastblocklistreloadfails
 
 - interval: 1m
   input_series:
@@ -351,7 +351,7 @@ tests:
     - exp_labels: {severity: warning, job: holdfast}
       exp_annotations:
         summary: Feature flags use more than 80% of a limit in holdfast.
-        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastflagsnearlyfull
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastflagsnearlyfull
 
 - interval: 1m
   input_series:
@@ -367,7 +367,7 @@ tests:
     - exp_labels: {severity: warning, job: holdfast, queue: mail}
       exp_annotations:
         summary: A ready task in the queue mail has waited for more than 15 minutes.
-        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfastqueuebehind
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastqueuebehind
 
 - interval: 1m
   input_series:
@@ -382,4 +382,4 @@ tests:
     - exp_labels: {severity: warning, job: holdfast, queue: mail}
       exp_annotations:
         summary: Tasks in the queue mail have failed for good.
-        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations.md#holdfasttasksdie
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfasttasksdie

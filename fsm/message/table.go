@@ -3,7 +3,6 @@ package message
 import (
 	"fmt"
 
-	"github.com/zeebo/xxh3"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/holdfastdb/holdfast/fsm"
@@ -163,6 +162,3 @@ func LoadRow(tx *fsm.Tx, key, value []byte, decode func([]byte) (fsm.Row, error)
 
 // ErrKey is the error of fsm.Type.Load for a key that the data type never stores.
 var ErrKey = fmt.Errorf("%w: unknown form of key", fsm.ErrCorrupt)
-
-// SlotOf returns the hash slot of a routing key.
-func SlotOf(key string) uint16 { return uint16(xxh3.HashString(key) >> 48) }

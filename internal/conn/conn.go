@@ -21,6 +21,7 @@ import (
 	"google.golang.org/grpc/keepalive"
 
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // Config configures a Conn. client.Config describes the fields.
@@ -140,7 +141,7 @@ func (c *Conn) reach(ctx context.Context, limit time.Duration) error {
 		if reason == nil || ctx.Err() == nil {
 			reason = err
 		}
-		if sleep(ctx, pause) != nil {
+		if sleep.For(ctx, pause) != nil {
 			return fmt.Errorf("%w: no node answered within %v: %w (check that a cluster is running and that these are its gRPC addresses; "+
 				"`holdfast dev` starts one at 127.0.0.1:7400)", ErrUnavailable, time.Since(begun).Round(time.Millisecond), reason)
 		}
@@ -226,16 +227,4 @@ func (c *Conn) nodeLocked(addr string) (*grpc.ClientConn, error) {
 	}
 	c.conns[addr] = conn
 	return conn, nil
-}
-
-// sleep waits for d or until ctx ends.
-func sleep(ctx context.Context, d time.Duration) error {
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-		return nil
-	case <-ctx.Done():
-		return ctx.Err()
-	}
 }

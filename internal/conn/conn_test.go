@@ -15,7 +15,8 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
@@ -28,14 +29,14 @@ func TestDialNeedsAnAddress(t *testing.T) {
 
 func TestAnswersMayExceed4MiB(t *testing.T) {
 	f := fake.New(t, "n1")
-	f.On("n1", func(*pb.FrameRequest) fake.Reaction {
-		b, err := proto.Marshal(&pb.CheckResponse{Allowed: true, PolicyApplied: strings.Repeat("x", 5<<20)})
+	f.On("n1", func(*corepb.FrameRequest) fake.Reaction {
+		b, err := proto.Marshal(&limitspb.CheckResponse{Allowed: true, PolicyApplied: strings.Repeat("x", 5<<20)})
 		if err != nil {
 			t.Error(err)
 		}
-		return fake.Reaction{Answers: []*pb.FrameResponse{{Results: []*pb.OpResult{{Response: b}}}}}
+		return fake.Reaction{Answers: []*corepb.FrameResponse{{Results: []*corepb.OpResult{{Response: b}}}}}
 	})
-	if _, err := f.Client(5*time.Second).Limits().Check(t.Context(), subject(1)); err != nil {
+	if _, err := connect(f, 5*time.Second).Limits().Check(t.Context(), subject(1)); err != nil {
 		t.Error(err)
 	}
 }
@@ -189,7 +190,7 @@ func TestCloseEndsAllGoroutinesAndFailsPendingCalls(t *testing.T) {
 		f := fake.New(t, "n1", "n2")
 		f.Lead(2, "n2")
 		settled := goroutines(t)
-		c := f.Client(0)
+		c := connect(f, 0)
 		for shard := uint32(1); shard <= 2; shard++ {
 			if _, err := c.Limits().Check(t.Context(), subject(shard)); err != nil {
 				t.Fatal(err)
@@ -229,7 +230,7 @@ func TestCloseEndsTheSearchForALeader(t *testing.T) {
 	f := fake.New(t, "n1")
 	f.Lead(1, "")
 	settled := goroutines(t)
-	c := f.Client(0)
+	c := connect(f, 0)
 	s := startCheck(t.Context(), c, subject(1))
 	f.Await("the client looks for a leader", func() bool { return f.Asked() >= 2 })
 	if err := c.Close(); err != nil {
@@ -243,12 +244,12 @@ func TestCloseEndsTheSearchForALeader(t *testing.T) {
 
 func TestCallsAfterCloseFail(t *testing.T) {
 	f := fake.New(t, "n1")
-	reserved, err := proto.Marshal(&pb.ReserveResponse{Check: &pb.CheckResponse{Allowed: true}, ReservationId: "r"})
+	reserved, err := proto.Marshal(&limitspb.ReserveResponse{Check: &limitspb.CheckResponse{Allowed: true}, ReservationId: "r"})
 	if err != nil {
 		t.Fatal(err)
 	}
-	f.On("n1", fake.Always(fake.Reaction{Answers: []*pb.FrameResponse{{Results: []*pb.OpResult{{Response: reserved}}}}}))
-	c := f.Client(0)
+	f.On("n1", fake.Always(fake.Reaction{Answers: []*corepb.FrameResponse{{Results: []*corepb.OpResult{{Response: reserved}}}}}))
+	c := connect(f, 0)
 	r, err := c.Limits().Reserve(t.Context(), subject(1), 0)
 	if err != nil {
 		t.Fatal(err)
@@ -271,11 +272,11 @@ func TestCallsAfterCloseFail(t *testing.T) {
 		"refund":  func() error { return r.Refund(t.Context()) },
 		"release": func() error { return l.Release(t.Context(), q, "token") },
 		"conn": func() error {
-			_, err := pb.NewPoliciesClient(c.Conn()).CreatePolicy(t.Context(), &pb.CreatePolicyRequest{})
+			_, err := limitspb.NewPoliciesClient(c.Conn()).CreatePolicy(t.Context(), &limitspb.CreatePolicyRequest{})
 			return err
 		},
 		"stream": func() error {
-			_, err := pb.NewDataClient(c.Conn()).Frames(t.Context())
+			_, err := corepb.NewDataClient(c.Conn()).Frames(t.Context())
 			return err
 		},
 	} {
@@ -290,17 +291,17 @@ func TestCallsAfterCloseFail(t *testing.T) {
 
 func TestUnaryCallsTryTheNextNodeIfOneIsUnreachable(t *testing.T) {
 	f := fake.New(t, "n1", "n2")
-	c := f.Client(0)
+	c := connect(f, 0)
 	var served atomic.Int32
-	f.Nodes["n2"].Create = func(q *pb.CreatePolicyRequest) (*pb.Policy, error) {
+	f.Nodes["n2"].Create = func(q *limitspb.CreatePolicyRequest) (*limitspb.Policy, error) {
 		served.Add(1)
-		return &pb.Policy{Name: q.Name}, nil
+		return &limitspb.Policy{Name: q.Name}, nil
 	}
 	// A call that was sent just before the client noticed the broken connection has an unknown outcome. Later calls do
 	// not.
 	call := func() (err error) {
 		eventually(t, "the client notices the broken connection", func() bool {
-			_, err = pb.NewPoliciesClient(c.Conn()).CreatePolicy(t.Context(), &pb.CreatePolicyRequest{Name: "api"})
+			_, err = limitspb.NewPoliciesClient(c.Conn()).CreatePolicy(t.Context(), &limitspb.CreatePolicyRequest{Name: "api"})
 			return !errors.Is(err, client.ErrOutcomeUnknown)
 		})
 		return err
@@ -317,14 +318,14 @@ func TestUnaryCallsTryTheNextNodeIfOneIsUnreachable(t *testing.T) {
 
 func TestUnaryCallsReturnTheErrorOfTheNode(t *testing.T) {
 	f := fake.New(t, "n1", "n2")
-	f.Nodes["n1"].Create = func(*pb.CreatePolicyRequest) (*pb.Policy, error) {
+	f.Nodes["n1"].Create = func(*limitspb.CreatePolicyRequest) (*limitspb.Policy, error) {
 		return nil, status.Error(codes.Aborted, "the name is taken")
 	}
-	f.Nodes["n2"].Create = func(*pb.CreatePolicyRequest) (*pb.Policy, error) {
+	f.Nodes["n2"].Create = func(*limitspb.CreatePolicyRequest) (*limitspb.Policy, error) {
 		t.Error("the call was sent to a second node")
-		return &pb.Policy{}, nil
+		return &limitspb.Policy{}, nil
 	}
-	_, err := pb.NewPoliciesClient(f.Client(0).Conn()).CreatePolicy(t.Context(), &pb.CreatePolicyRequest{})
+	_, err := limitspb.NewPoliciesClient(connect(f, 0).Conn()).CreatePolicy(t.Context(), &limitspb.CreatePolicyRequest{})
 	if status.Code(err) != codes.Aborted || status.Convert(err).Message() != "the name is taken" {
 		t.Errorf("got %v", err)
 	}
@@ -333,17 +334,17 @@ func TestUnaryCallsReturnTheErrorOfTheNode(t *testing.T) {
 // A node that dies during a call may have executed it. Another node could execute it a second time.
 func TestUnaryCallsAreSentOnlyOnce(t *testing.T) {
 	f := fake.New(t, "n1", "n2")
-	c := f.Client(0)
-	f.Nodes["n1"].Create = func(*pb.CreatePolicyRequest) (*pb.Policy, error) {
+	c := connect(f, 0)
+	f.Nodes["n1"].Create = func(*limitspb.CreatePolicyRequest) (*limitspb.Policy, error) {
 		go f.Nodes["n1"].Stop() // Stop waits for this handler
 		<-t.Context().Done()
 		return nil, nil
 	}
-	f.Nodes["n2"].Create = func(*pb.CreatePolicyRequest) (*pb.Policy, error) {
+	f.Nodes["n2"].Create = func(*limitspb.CreatePolicyRequest) (*limitspb.Policy, error) {
 		t.Error("the call was sent to a second node")
-		return &pb.Policy{}, nil
+		return &limitspb.Policy{}, nil
 	}
-	_, err := pb.NewPoliciesClient(c.Conn()).CreatePolicy(t.Context(), &pb.CreatePolicyRequest{})
+	_, err := limitspb.NewPoliciesClient(c.Conn()).CreatePolicy(t.Context(), &limitspb.CreatePolicyRequest{})
 	if !errors.Is(err, client.ErrOutcomeUnknown) || status.Code(err) != codes.Unavailable {
 		t.Errorf("got %v", err)
 	}
@@ -357,4 +358,15 @@ func eventually(t *testing.T, what string, ok func() bool) {
 			t.Fatalf("timed out waiting for: %s", what)
 		}
 	}
+}
+
+// connect returns a client that is closed at the end of the test. Without addresses, it knows the first node.
+func connect(f *fake.Cluster, timeout time.Duration, addrs ...string) *client.Client {
+	f.T.Helper()
+	c, err := client.Dial(f.T.Context(), client.Config{Addrs: f.Seeds(addrs...), Timeout: timeout, Dial: f.Dial})
+	if err != nil {
+		f.T.Fatal(err)
+	}
+	f.T.Cleanup(func() { _ = c.Close() })
+	return c
 }

@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 const followPause, maxFollowPause = 50 * time.Millisecond, time.Second
@@ -24,7 +26,7 @@ func (c *Conn) Follow(ctx context.Context, shard uint32, listen func(ctx context
 		if time.Since(began) > maxFollowPause {
 			pause = followPause
 		}
-		if sleep(ctx, pause) != nil {
+		if sleep.For(ctx, pause) != nil {
 			return
 		}
 		_ = c.refresh(ctx) // on an error, try the previous leader again

@@ -8,7 +8,8 @@ import (
 	"sync"
 	"time"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // frame has operations for one shard. It is sent until a node answers it or it times out. Its operations and its number
@@ -228,7 +229,7 @@ func (f *frame) retry(err error, pause time.Duration) {
 	c.work.Go(func() {
 		if pause != atOnce {
 			d := min(retryMin<<min(f.tries-1, 10), retryMax)
-			if sleep(c.ctx, max(d/2+rand.N(d/2), pause)) != nil {
+			if sleep.For(c.ctx, max(d/2+rand.N(d/2), pause)) != nil {
 				f.giveUp()
 				return
 			}

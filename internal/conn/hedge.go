@@ -11,10 +11,10 @@ import (
 // hedgeDelay is longer than the two seconds for which a node waits for others to confirm a change.
 const hedgeDelay = 2500 * time.Millisecond
 
-// Hedge is one attempt of Unary, for calls on c that may run twice at the same time. If the answer is late, it also
+// hedge is one attempt of Call, for calls on c that may run twice at the same time. If the answer is late, it also
 // calls another node, because a node that has lost its power or its peers stays silent until the deadline. The first
 // call goes on, because it may just be slow.
-func Hedge[R any](ctx context.Context, c *Conn, call func(context.Context) (R, error)) (R, error) {
+func hedge[R any](ctx context.Context, c *Conn, call func(context.Context) (R, error)) (R, error) {
 	type answer struct {
 		r   R
 		err error

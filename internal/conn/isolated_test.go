@@ -9,7 +9,8 @@ import (
 
 	"google.golang.org/grpc/codes"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
+	sessionspb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
@@ -22,7 +23,7 @@ func isolated(t *testing.T, believes string, noticed bool) *fake.Cluster {
 	f.Mu.Lock()
 	defer f.Mu.Unlock()
 	for name, n := range f.Nodes {
-		n.Stale = func(m *pb.ClusterMapResponse) {
+		n.Stale = func(m *corepb.ClusterMapResponse) {
 			for _, s := range m.Shards {
 				s.Term = 2
 			}
@@ -49,11 +50,11 @@ func TestTheMapOfAnIsolatedNodeIsIgnored(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				f := isolated(t, believes, false)
-				f.On("n1", fake.Refuse(pb.FrameError_REASON_NOT_LEADER, ""))
+				f.On("n1", fake.Refuse(corepb.FrameError_REASON_NOT_LEADER, ""))
 				f.Mu.Lock()
 				f.Nodes["n1"].Slow = 10 * time.Millisecond // so its map arrives last
 				f.Mu.Unlock()
-				c := f.Client(0)
+				c := connect(f, 0)
 				ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 				defer cancel()
 				if _, err := c.Limits().Check(ctx, subject(1)); err != nil {
@@ -72,17 +73,17 @@ func TestUnaryCallsTryAnotherNodeIfOneIsIsolated(t *testing.T) {
 				f := isolated(t, "n1", noticed)
 				var asked atomic.Int32
 				f.Mu.Lock()
-				f.Nodes["n1"].Sweep = func(*pb.RevokeMatchingRequest) (*pb.RevokeMatchingResponse, error) {
+				f.Nodes["n1"].Sweep = func(*sessionspb.RevokeMatchingRequest) (*sessionspb.RevokeMatchingResponse, error) {
 					asked.Add(1)
 					return nil, fake.CallError(t, codes.Unavailable, "UNAVAILABLE")
 				}
 				for _, name := range []string{"n2", "n3"} {
-					f.Nodes[name].Sweep = func(*pb.RevokeMatchingRequest) (*pb.RevokeMatchingResponse, error) {
-						return &pb.RevokeMatchingResponse{Revoked: 1, Percent: 100}, nil
+					f.Nodes[name].Sweep = func(*sessionspb.RevokeMatchingRequest) (*sessionspb.RevokeMatchingResponse, error) {
+						return &sessionspb.RevokeMatchingResponse{Revoked: 1, Percent: 100}, nil
 					}
 				}
 				f.Mu.Unlock()
-				c := f.ClientOf(0, "n1", "n2", "n3")
+				c := connect(f, 0, "n1", "n2", "n3")
 				ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 				defer cancel()
 				for at, err := range c.Sessions().RevokeMatching(ctx, sessions.Filter{Device: "tv"}) {
@@ -102,7 +103,7 @@ func TestUnaryCallsTryAnotherNodeIfOneIsIsolated(t *testing.T) {
 func TestClientsDiscoverNewNodes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
-		c := f.Client(0)
+		c := connect(f, 0)
 		check := func() error {
 			ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 			defer cancel()

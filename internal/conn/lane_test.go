@@ -14,7 +14,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
@@ -101,7 +101,7 @@ func sameFrame(a, b fake.Frame) error {
 
 func TestFrameNumbersAreConsecutiveAndUnique(t *testing.T) {
 	f := fake.New(t, "n1")
-	c := f.Client(0)
+	c := connect(f, 0)
 	const callers, each = 20, 25
 	var running sync.WaitGroup
 	var mu sync.Mutex
@@ -141,7 +141,7 @@ func TestFrameNumbersAreConsecutiveAndUnique(t *testing.T) {
 
 func TestFramesAreNumberedPerShardExceptQueries(t *testing.T) {
 	f := fake.New(t, "n1")
-	c := f.Client(0)
+	c := connect(f, 0)
 	for range 3 {
 		for shard := uint32(1); shard <= 2; shard++ {
 			if _, err := c.Limits().Check(t.Context(), subject(shard)); err != nil {
@@ -171,7 +171,7 @@ func TestFramesAreNumberedPerShardExceptQueries(t *testing.T) {
 func TestClientsHaveDifferentIDs(t *testing.T) {
 	f := fake.New(t, "n1")
 	for range 2 {
-		if _, err := f.Client(0).Limits().Check(t.Context(), subject(1)); err != nil {
+		if _, err := connect(f, 0).Limits().Check(t.Context(), subject(1)); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -192,7 +192,7 @@ func held(f *fake.Cluster) (release func()) {
 
 func TestCallsDuringAFrameShareTheNextFrame(t *testing.T) {
 	f := fake.New(t, "n1")
-	c := f.Client(0)
+	c := connect(f, 0)
 	release := held(f)
 	defer release()
 	calls := []*started{startCheck(t.Context(), c, subject(1))}
@@ -226,7 +226,7 @@ func startLarge(t *testing.T, c *client.Client) []*started {
 
 func TestLargeFramesDoNotWaitForThePreviousFrame(t *testing.T) {
 	f := fake.New(t, "n1")
-	c := f.Client(0)
+	c := connect(f, 0)
 	f.On("n1", fake.Always(fake.Silence))
 	first := startCheck(t.Context(), c, subject(1))
 	f.Await("the first frame", func() bool { return len(f.Log()) == 1 })
@@ -258,7 +258,7 @@ func TestLargeFramesDoNotWaitForThePreviousFrame(t *testing.T) {
 func TestLargeFramesUseOnlyHalfOfTheWindow(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
-		c := f.Client(0)
+		c := connect(f, 0)
 		f.On("n1", func(q *pb.FrameRequest) fake.Reaction {
 			if q.Seq == 1 {
 				return fake.Silence
@@ -295,7 +295,7 @@ func TestLargeFramesUseOnlyHalfOfTheWindow(t *testing.T) {
 
 func TestAFrameHasAtMost512Operations(t *testing.T) {
 	f := fake.New(t, "n1")
-	c := f.Client(0)
+	c := connect(f, 0)
 	release := held(f)
 	defer release()
 	var calls []*started
@@ -318,7 +318,7 @@ func TestAFrameHasAtMost512Operations(t *testing.T) {
 // A shard refuses a frame that is too large, and all operations in it would fail.
 func TestLargeRequestsAreSplitIntoSeveralFrames(t *testing.T) {
 	f := fake.New(t, "n1")
-	c := f.Client(0)
+	c := connect(f, 0)
 	release := held(f)
 	defer release()
 	q := subject(1)
@@ -349,7 +349,7 @@ func TestErrorCodesBecomeErrorsOfTheSDK(t *testing.T) {
 		t.Run(code.String(), func(t *testing.T) {
 			f := fake.New(t, "n1")
 			f.On("n1", fake.Always(fake.Reaction{Answers: []*pb.FrameResponse{{Results: []*pb.OpResult{{Code: uint32(code), Message: "the reason"}}}}}))
-			_, err := f.Client(0).Limits().Check(t.Context(), subject(1))
+			_, err := connect(f, 0).Limits().Check(t.Context(), subject(1))
 			if err == nil || want != nil && !errors.Is(err, want) || !bytes.Contains([]byte(err.Error()), []byte("the reason")) {
 				t.Errorf("got %v, want %v", err, want)
 			}
@@ -369,7 +369,7 @@ func TestInvalidAnswersFailTheCall(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			f := fake.New(t, "n1")
 			f.On("n1", f.First(fake.Always(fake.Reaction{Answers: []*pb.FrameResponse{answer}})))
-			c := f.Client(0)
+			c := connect(f, 0)
 			if d, err := c.Limits().Check(t.Context(), subject(1)); err == nil {
 				t.Errorf("got %+v", d)
 			}
@@ -382,7 +382,7 @@ func TestInvalidAnswersFailTheCall(t *testing.T) {
 
 func TestAnswersMayArriveInAnyOrder(t *testing.T) {
 	f := fake.New(t, "n1")
-	c := f.Client(0)
+	c := connect(f, 0)
 	var one, two *pb.FrameResponse
 	// The node answers both frames after it has received the second one. It sends an answer with an unknown id, then
 	// the second answer, then the first answer twice.
@@ -425,7 +425,7 @@ func TestOperationsThatWouldMissTheirDeadlineAreNotSent(t *testing.T) {
 			time.Sleep(took)
 			return f.Execute(q)
 		})
-		c := f.Client(0)
+		c := connect(f, 0)
 		for range 30 { // so that the lane knows how long a frame takes
 			if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
 				t.Fatal(err)

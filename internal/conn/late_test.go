@@ -7,7 +7,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
@@ -17,7 +17,7 @@ func TestCallsToASilentNodeEndAfterTheTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
 		f.On("n1", fake.Always(fake.Silence))
-		c := f.Client(300 * time.Millisecond)
+		c := connect(f, 300*time.Millisecond)
 		for name, tt := range map[string]struct {
 			do   func(context.Context, limits.Request) (limits.Decision, error)
 			want error
@@ -46,7 +46,7 @@ func TestALateAnswerDoesNotBlockLaterCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
 		f.On("n1", f.First(fake.Always(fake.Silence)))
-		c := f.Client(0)
+		c := connect(f, 0)
 		late := startCheck(t.Context(), c, subject(1))
 		f.Await("the first frame", func() bool { return len(f.Log()) == 1 })
 		began := time.Now()
@@ -75,7 +75,7 @@ func TestRetriesRespectRetryAfter(t *testing.T) {
 			return r
 		}))
 		began := time.Now()
-		if _, err := f.Client(0).Limits().Check(t.Context(), subject(1)); err != nil {
+		if _, err := connect(f, 0).Limits().Check(t.Context(), subject(1)); err != nil {
 			t.Fatal(err)
 		}
 		if took := time.Since(began); took < 400*time.Millisecond {
@@ -89,7 +89,7 @@ func TestFramesHaveTheLastDeadlineOfTheirCallers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
 		const timeout = 10 * time.Second
-		c := f.Client(timeout)
+		c := connect(f, timeout)
 		for _, tt := range []struct {
 			name     string
 			patience time.Duration
@@ -131,7 +131,7 @@ func TestFramesGoToTheNewLeaderIfTheOldOneIsSilent(t *testing.T) {
 		for _, query := range []bool{false, true} {
 			f := fake.New(t, "n1", "n2")
 			f.On("n1", fake.Always(fake.Silence))
-			c := f.Client(0)
+			c := connect(f, 0)
 			begin := time.Now()
 			call := start(func() (limits.Decision, error) {
 				if query {
@@ -166,7 +166,7 @@ func TestCallersWithShortDeadlinesReachTheNewLeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1", "n2")
 		f.On("n1", fake.Always(fake.Silence))
-		c := f.Client(0)
+		c := connect(f, 0)
 		try := func() error {
 			ctx, cancel := context.WithTimeout(t.Context(), 200*time.Millisecond)
 			defer cancel()
@@ -191,7 +191,7 @@ func TestCallersWithShortDeadlinesReachTheNewLeader(t *testing.T) {
 func TestAnElectionDoesNotCauseLaterCallsToBeDropped(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
-		c := f.Client(0)
+		c := connect(f, 0)
 		begin := time.Now()
 		f.On("n1", func(q *pb.FrameRequest) fake.Reaction {
 			if time.Since(begin) < 3*time.Second {
@@ -233,7 +233,7 @@ func TestALateAnswerOfTheOldLeaderIsIgnored(t *testing.T) {
 			time.Sleep(50 * time.Millisecond) // so that the answer of n1 arrives first
 			return f.Execute(q)
 		})
-		c := f.Client(0)
+		c := connect(f, 0)
 		call := startCheck(t.Context(), c, subject(1))
 		f.Await("a frame at the old leader", func() bool { return len(f.Log()) == 1 })
 		f.Lead(1, "n2")
@@ -249,7 +249,7 @@ func TestCallsEndAfterTheTimeoutWithoutANewLeader(t *testing.T) {
 		f := fake.New(t, "n1")
 		f.On("n1", fake.Always(fake.Silence))
 		begin := time.Now()
-		_, err := f.Client(time.Second).Limits().Check(t.Context(), subject(1))
+		_, err := connect(f, time.Second).Limits().Check(t.Context(), subject(1))
 		if !errors.Is(err, client.ErrOutcomeUnknown) || time.Since(begin) > 4*time.Second {
 			t.Errorf("%v after %v", err, time.Since(begin))
 		}

@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // pollMapAge replaces mapAge during long polls. Only the cluster map shows the difference between a node that has
@@ -66,7 +68,7 @@ func (c *Conn) whileLeader(ctx context.Context, shard uint32, begun *routes) {
 		_, now, _ := r.slotsOf(shard)
 		return now == last && r.leaders[shard] == begun.leaders[shard]
 	}
-	for unchanged(c.routes.Load()) && sleep(ctx, time.Second) == nil {
+	for unchanged(c.routes.Load()) && sleep.For(ctx, time.Second) == nil {
 		c.mu.Lock()
 		age := time.Since(c.refreshed)
 		c.mu.Unlock()

@@ -7,13 +7,14 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/internal/conn"
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
 
 // routed is a request for a data type without a package in the SDK.
-type routed struct{ *pb.CheckRequest }
+type routed struct{ *limitspb.CheckRequest }
 
 func (q routed) RoutingKey() string { return "client:" + q.ClientId }
 
@@ -32,9 +33,9 @@ func TestDoSendsTheRequestToTheShardOfItsRoutingKey(t *testing.T) {
 	f := fake.New(t, "n1")
 	c := dial(t, f)
 	for shard := uint32(1); shard <= 2; shard++ {
-		q := routed{&pb.CheckRequest{ClientId: subject(shard).Client}}
+		q := routed{&limitspb.CheckRequest{ClientId: subject(shard).Client}}
 		for _, op := range []conn.Op{{Type: 9, Number: 1}, {Type: 9, Number: 63}, {Type: 9, Number: 64}} {
-			r, err := conn.Do[pb.CheckResponse](t.Context(), c, op, q)
+			r, err := conn.Do[limitspb.CheckResponse](t.Context(), c, op, q)
 			if err != nil || !r.Allowed {
 				t.Fatalf("%+v: %v, %v", op, r, err)
 			}
@@ -46,7 +47,7 @@ func TestDoSendsTheRequestToTheShardOfItsRoutingKey(t *testing.T) {
 			if frame.Query != (op.Number >= 64) {
 				t.Errorf("%+v was sent in a frame with query=%v", op, frame.Query)
 			}
-			var sent pb.CheckRequest
+			var sent limitspb.CheckRequest
 			if err := proto.Unmarshal(frame.Ops[0].Request, &sent); err != nil || sent.ClientId != q.ClientId {
 				t.Errorf("the request arrived as %v, %v", &sent, err)
 			}
@@ -56,12 +57,12 @@ func TestDoSendsTheRequestToTheShardOfItsRoutingKey(t *testing.T) {
 
 func TestDoExecutesACommandOnceIfTheAnswerIsLost(t *testing.T) {
 	f := fake.New(t, "n1")
-	f.On("n1", f.First(func(q *pb.FrameRequest) fake.Reaction {
+	f.On("n1", f.First(func(q *corepb.FrameRequest) fake.Reaction {
 		f.Execute(q)
 		return fake.Cut
 	}))
-	q := routed{&pb.CheckRequest{ClientId: subject(1).Client}}
-	r, err := conn.Do[pb.CheckResponse](t.Context(), dial(t, f), conn.Op{Type: 9, Number: 1}, q)
+	q := routed{&limitspb.CheckRequest{ClientId: subject(1).Client}}
+	r, err := conn.Do[limitspb.CheckResponse](t.Context(), dial(t, f), conn.Op{Type: 9, Number: 1}, q)
 	if err != nil || r.RemainingQuota != 1 || f.Effects() != 1 {
 		t.Errorf("got %v, %v after %d executions, want the result of a single one", r, err, f.Effects())
 	}
@@ -69,8 +70,8 @@ func TestDoExecutesACommandOnceIfTheAnswerIsLost(t *testing.T) {
 
 func TestDoReturnsTheErrorOfTheOperation(t *testing.T) {
 	f := fake.New(t, "n1")
-	f.On("n1", fake.Always(fake.Reaction{Answers: []*pb.FrameResponse{{Results: []*pb.OpResult{{Code: uint32(codes.Aborted), Message: "taken"}}}}}))
-	r, err := conn.Do[pb.CheckResponse](t.Context(), dial(t, f), conn.Op{Type: 9, Number: 1}, routed{&pb.CheckRequest{}})
+	f.On("n1", fake.Always(fake.Reaction{Answers: []*corepb.FrameResponse{{Results: []*corepb.OpResult{{Code: uint32(codes.Aborted), Message: "taken"}}}}}))
+	r, err := conn.Do[limitspb.CheckResponse](t.Context(), dial(t, f), conn.Op{Type: 9, Number: 1}, routed{&limitspb.CheckRequest{}})
 	if r != nil || !errors.Is(err, conn.ErrConflict) {
 		t.Errorf("got %v, %v, want an ErrConflict", r, err)
 	}

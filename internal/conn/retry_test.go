@@ -7,7 +7,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
@@ -20,7 +20,7 @@ func TestAFrameIsExecutedOnceIfItsAnswerIsLost(t *testing.T) {
 		return fake.Cut
 	}
 	f.On("n1", f.First(executeAndCut, executeAndCut))
-	c := f.Client(0)
+	c := connect(f, 0)
 	d, err := c.Limits().Check(t.Context(), subject(1))
 	if err != nil || !d.Allowed || d.Remaining != 1 {
 		t.Fatalf("got %+v, %v, want the result of the first attempt", d, err)
@@ -48,7 +48,7 @@ func TestAFrameIsExecutedOnceIfItsAnswerIsLost(t *testing.T) {
 
 func TestEveryCallerOfARetriedFrameGetsItsOwnResult(t *testing.T) {
 	f := fake.New(t, "n1")
-	c := f.Client(0)
+	c := connect(f, 0)
 	release := held(f)
 	defer release()
 	var calls []*started
@@ -83,7 +83,7 @@ func TestRetriesKeepTheDeadlineFromTheFirstNode(t *testing.T) {
 		r.Answers[0].DeadlineMs = 123_456
 		return r
 	}, fake.Always(fake.Cut)))
-	if _, err := f.Client(4*time.Second).Limits().Check(t.Context(), subject(1)); err != nil {
+	if _, err := connect(f, 4*time.Second).Limits().Check(t.Context(), subject(1)); err != nil {
 		t.Fatal(err)
 	}
 	log := f.Log()
@@ -103,7 +103,7 @@ func TestTemporaryErrorsAreRetriedWithTheSameNumber(t *testing.T) {
 		t.Run(reason.String(), func(t *testing.T) {
 			f := fake.New(t, "n1")
 			f.On("n1", f.First(fake.Refuse(reason, ""), fake.Refuse(reason, "")))
-			d, err := f.Client(0).Limits().Check(t.Context(), subject(1))
+			d, err := connect(f, 0).Limits().Check(t.Context(), subject(1))
 			if err != nil || d.Remaining != 1 {
 				t.Fatalf("%+v, %v", d, err)
 			}
@@ -129,7 +129,7 @@ func TestPermanentErrorsAreNotRetried(t *testing.T) {
 		t.Run(reason.String(), func(t *testing.T) {
 			f := fake.New(t, "n1")
 			f.On("n1", fake.Refuse(reason, ""))
-			_, err := f.Client(0).Limits().Check(t.Context(), subject(1))
+			_, err := connect(f, 0).Limits().Check(t.Context(), subject(1))
 			if !errors.Is(err, want) {
 				t.Errorf("got %v, want %v", err, want)
 			}
@@ -145,7 +145,7 @@ func TestOverloadEndsInErrUnavailableAfterTheTimeout(t *testing.T) {
 		f := fake.New(t, "n1")
 		f.On("n1", fake.Refuse(pb.FrameError_REASON_OVERLOADED, ""))
 		began := time.Now()
-		_, err := f.Client(300*time.Millisecond).Limits().Check(t.Context(), subject(1))
+		_, err := connect(f, 300*time.Millisecond).Limits().Check(t.Context(), subject(1))
 		if !errors.Is(err, client.ErrUnavailable) || errors.Is(err, client.ErrOutcomeUnknown) {
 			t.Errorf("got %v", err)
 		}
@@ -161,7 +161,7 @@ func TestOverloadEndsInErrUnavailableAfterTheTimeout(t *testing.T) {
 func TestLeaderHintsAreUsedForLaterFrames(t *testing.T) {
 	f := fake.New(t, "n1", "n2")
 	f.On("n1", fake.Refuse(pb.FrameError_REASON_NOT_LEADER, "n2"))
-	c := f.Client(0)
+	c := connect(f, 0)
 	for range 3 {
 		if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
 			t.Fatal(err)
@@ -185,7 +185,7 @@ func TestLeaderHintsAreUsedForLaterFrames(t *testing.T) {
 
 func TestLeaderHintsMayNameNodesOutsideTheMap(t *testing.T) {
 	f := fake.New(t, "n1")
-	c := f.Client(0)
+	c := connect(f, 0)
 	f.Add("n2")
 	f.On("n1", fake.Refuse(pb.FrameError_REASON_NOT_LEADER, "n2"))
 	if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
@@ -198,7 +198,7 @@ func TestLeaderHintsMayNameNodesOutsideTheMap(t *testing.T) {
 
 func TestNotLeaderWithoutAHintRefreshesTheMap(t *testing.T) {
 	f := fake.New(t, "n1")
-	c := f.Client(0)
+	c := connect(f, 0)
 	if _, err := c.Limits().Check(t.Context(), subject(1)); err != nil {
 		t.Fatal(err)
 	}
@@ -222,7 +222,7 @@ func TestNotLeaderWithoutAHintRefreshesTheMap(t *testing.T) {
 func TestCallsWaitForALeader(t *testing.T) {
 	f := fake.New(t, "n1")
 	f.Lead(1, "")
-	c := f.Client(0)
+	c := connect(f, 0)
 	s := startCheck(t.Context(), c, subject(1))
 	f.Await("the client looks for a leader", func() bool { return f.Asked() >= 3 })
 	if n := len(f.Log()); n != 0 {
@@ -236,7 +236,7 @@ func TestCallsWaitForALeader(t *testing.T) {
 
 func TestAFrameIsExecutedOnceIfTheLeaderDies(t *testing.T) {
 	f := fake.New(t, "n1", "n2")
-	c := f.Client(0)
+	c := connect(f, 0)
 	f.On("n1", func(q *pb.FrameRequest) fake.Reaction {
 		f.Execute(q) // replicated before the node dies, so the new leader has the result
 		f.Lead(1, "n2")
@@ -259,7 +259,7 @@ func TestACommandSentToADyingNodeHasAnUnknownOutcome(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
 		f.On("n1", fake.Always(fake.Death))
-		c := f.Client(500 * time.Millisecond)
+		c := connect(f, 500*time.Millisecond)
 		_, err := start(func() (limits.Decision, error) { return c.Limits().Check(t.Context(), subject(1)) }).wait(t)
 		if !errors.Is(err, client.ErrOutcomeUnknown) || errors.Is(err, client.ErrUnavailable) {
 			t.Errorf("got %v", err)
@@ -273,7 +273,7 @@ func TestACommandSentToADyingNodeHasAnUnknownOutcome(t *testing.T) {
 func TestACommandThatWasNeverSentIsUnavailable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
-		c := f.Client(500 * time.Millisecond)
+		c := connect(f, 500*time.Millisecond)
 		f.Nodes["n1"].Stop()
 		synctest.Wait() // the client must have noticed: a frame written to a closing connection might arrive
 		_, err := c.Limits().Check(t.Context(), subject(1))
@@ -291,7 +291,7 @@ func TestQueriesNeverHaveAnUnknownOutcome(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "n1")
 		f.On("n1", fake.Always(fake.Death))
-		c := f.Client(500 * time.Millisecond)
+		c := connect(f, 500*time.Millisecond)
 		_, err := start(func() (limits.Decision, error) { return c.Limits().Peek(t.Context(), subject(1)) }).wait(t)
 		if !errors.Is(err, client.ErrUnavailable) || errors.Is(err, client.ErrOutcomeUnknown) {
 			t.Errorf("got %v", err)
@@ -325,7 +325,7 @@ func TestCallsEndWithTheirContext(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				f := fake.New(t, "n1")
 				f.On("n1", fake.Always(fake.Silence))
-				c := f.Client(0)
+				c := connect(f, 0)
 				// The first command is sent and may be executed. The second one waits in the queue. The query has no effect
 				// anyway.
 				ctx := &ending{Context: t.Context(), done: make(chan struct{}), err: ended}
@@ -356,7 +356,7 @@ func TestCallsEndWithTheirContext(t *testing.T) {
 
 func TestCanceledCallsInTheQueueAreNotSent(t *testing.T) {
 	f := fake.New(t, "n1")
-	c := f.Client(0)
+	c := connect(f, 0)
 	release := held(f)
 	defer release()
 	calls := []*started{startCheck(t.Context(), c, subject(1))}

@@ -11,14 +11,15 @@ import (
 	"sync"
 	"time"
 
-	"github.com/zeebo/xxh3"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/internal/protocol/clusterid"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // routes contains the nodes and shards of the cluster. It is immutable; learn and hint replace it.
@@ -54,7 +55,7 @@ func (c *Conn) Shards() []uint32 {
 
 // ShardOf returns the shard of a routing key.
 func (c *Conn) ShardOf(routingKey string) uint32 {
-	return c.ShardAt(uint16(xxh3.HashString(routingKey) >> 48))
+	return c.ShardAt(routing.Slot(routingKey))
 }
 
 // ShardAt returns the shard of a slot.
@@ -89,7 +90,7 @@ func (c *Conn) refresh(ctx context.Context) error {
 		return nil
 	}
 	if since < refreshPause {
-		if err := sleep(ctx, refreshPause-since); err != nil {
+		if err := sleep.For(ctx, refreshPause-since); err != nil {
 			return err
 		}
 	}
@@ -108,7 +109,7 @@ const mapAge = 15 * time.Second
 // keepMap refreshes the cluster map when it is older than mapAge or lacks a shard, until the Conn is closed.
 func (c *Conn) keepMap(ctx context.Context) {
 	for c.Offline() != nil && c.reach(ctx, -1) != nil {
-		if sleep(ctx, mapAge) != nil { // the credential was refused, but it may be replaced
+		if sleep.For(ctx, mapAge) != nil { // the credential was refused, but it may be replaced
 			return
 		}
 	}

@@ -5,7 +5,7 @@ import (
 	"math"
 	"slices"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
 )
 
 // mergeShards returns the shards of several maps of one cluster, sorted by slot. Nodes learn of splits in different

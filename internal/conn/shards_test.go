@@ -11,7 +11,8 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/status"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/internal/conn"
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
 )
@@ -33,9 +34,9 @@ func withConn(t *testing.T, test func(*testing.T, *fake.Cluster, *conn.Conn)) {
 func showSplit(f *fake.Cluster, parent, child uint32) {
 	f.Mu.Lock()
 	defer f.Mu.Unlock()
-	f.Nodes["n1"].Stale = func(m *pb.ClusterMapResponse) {
-		s := m.Shards[slices.IndexFunc(m.Shards, func(s *pb.ShardInfo) bool { return s.Shard == parent })]
-		m.Shards = append(m.Shards, &pb.ShardInfo{Shard: child, FirstSlot: s.FirstSlot + 1<<14, LastSlot: s.LastSlot})
+	f.Nodes["n1"].Stale = func(m *corepb.ClusterMapResponse) {
+		s := m.Shards[slices.IndexFunc(m.Shards, func(s *corepb.ShardInfo) bool { return s.Shard == parent })]
+		m.Shards = append(m.Shards, &corepb.ShardInfo{Shard: child, FirstSlot: s.FirstSlot + 1<<14, LastSlot: s.LastSlot})
 		s.LastSlot -= 1 << 14
 	}
 }
@@ -43,13 +44,13 @@ func showSplit(f *fake.Cluster, parent, child uint32) {
 func TestForwardedAnswerLeadsToTheNewShard(t *testing.T) {
 	withConn(t, func(t *testing.T, f *fake.Cluster, c *conn.Conn) {
 		showSplit(f, 1, 3)
-		f.On("n1", func(*pb.FrameRequest) fake.Reaction {
-			result := &pb.OpResult{Forwarded: &pb.Forwarded{Shard: 3, Index: 9, ShardTimeMs: 90, Position: 2}}
-			return fake.Reaction{Answers: []*pb.FrameResponse{{Shards: 3, Index: 5, ShardTimeMs: 50, Results: []*pb.OpResult{result}}}}
+		f.On("n1", func(*corepb.FrameRequest) fake.Reaction {
+			result := &corepb.OpResult{Forwarded: &corepb.Forwarded{Shard: 3, Index: 9, ShardTimeMs: 90, Position: 2}}
+			return fake.Reaction{Answers: []*corepb.FrameResponse{{Shards: 3, Index: 5, ShardTimeMs: 50, Results: []*corepb.OpResult{result}}}}
 		})
 		for _, shard := range []uint32{1, 3} {
 			var got conn.Trace
-			a, err := c.Execute(conn.WithTrace(t.Context(), &got), c.ShardAt(1<<14), conn.Op{Type: 1, Number: 1}, &pb.CheckRequest{})
+			a, err := c.Execute(conn.WithTrace(t.Context(), &got), c.ShardAt(1<<14), conn.Op{Type: 1, Number: 1}, &limitspb.CheckRequest{})
 			want := conn.Trace{Shard: shard, Client: got.Client, Seq: 1, Index: 9, Time: time.UnixMilli(90), MovedTo: 3, MovedOp: 2}
 			if err != nil || got != want || !a.Time().Equal(want.Time) {
 				t.Errorf("got %+v, %v with %+v; want %+v", a, err, got, want)

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/holdfastdb/holdfast/internal/certs"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // TLSFiles is described by client.TLSFiles.
@@ -82,7 +83,7 @@ func (t *reloadingTLS) Clone() credentials.TransportCredentials { return t }
 // reloadTLS follows the TLSFiles until ctx ends. Invalid files are ignored: they may be half written.
 func (c *Conn) reloadTLS(ctx context.Context) {
 	t, ok := c.creds.(*reloadingTLS)
-	for ok && sleep(ctx, certs.ReloadInterval) == nil {
+	for ok && sleep.For(ctx, certs.ReloadInterval) == nil {
 		if t.roots != nil {
 			_, _ = t.roots.Reload()
 		}
@@ -105,7 +106,7 @@ func (c *Conn) reconnect() {
 	old := c.conns
 	c.conns, c.streams = make(map[string]*grpc.ClientConn), make(map[string]*stream)
 	c.work.Go(func() {
-		_ = sleep(c.ctx, maxTimeout)
+		_ = sleep.For(c.ctx, maxTimeout)
 		for _, conn := range old {
 			_ = conn.Close()
 		}

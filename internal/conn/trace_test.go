@@ -7,7 +7,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/internal/conn"
 	"github.com/holdfastdb/holdfast/internal/conn/fake"
@@ -17,7 +17,7 @@ import (
 func TestTraceOfAnUnknownOutcomeIdentifiesTheFrame(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "a")
-		c := f.Client(time.Second)
+		c := connect(f, time.Second)
 		f.On("a", fake.Always(fake.Silence))
 		ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 		defer cancel()
@@ -36,7 +36,7 @@ func TestTraceOfAnUnknownOutcomeIdentifiesTheFrame(t *testing.T) {
 func TestTraceOfAnUnsentOperationIsZero(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fake.New(t, "a")
-		c := f.Client(time.Second)
+		c := connect(f, time.Second)
 		f.On("a", func(*pb.FrameRequest) fake.Reaction { return fake.Silence })
 		blocked, stop := context.WithCancel(t.Context())
 		first := startCheck(blocked, c, subject(1)) // the next call waits for its answer

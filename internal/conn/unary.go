@@ -2,6 +2,7 @@ package conn
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"time"
@@ -9,7 +10,10 @@ import (
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
+
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // Effect says whether a call may be executed twice.
@@ -20,12 +24,49 @@ const (
 	NotIdempotent Effect = iota // a second execution may do harm
 	Idempotent                  // a second execution does no harm
 	ReadOnly                    // the call changes nothing
+	// QuickRead is like ReadOnly, for calls that cost a node little. If the answer is late, a second node is asked too.
+	QuickRead
+	// Keyed is for writes whose repetition nodes recognize by an idempotency key. Call draws the key. If the answer is
+	// late, a second node is asked too.
+	Keyed
 )
 
-// Unary makes a gRPC call outside of frames, for operations that do not belong to a single shard. Nodes do not
-// recognize retries of such calls. So Unary only retries a call if it had no effect or if a second execution does no
-// harm. It gives up after Config.Timeout.
-func (c *Conn) Unary(ctx context.Context, effect Effect, call func(context.Context) error) error {
+func (e Effect) writes() bool { return e != ReadOnly && e != QuickRead }
+
+// Call makes a gRPC call outside of frames, for operations that do not belong to a single shard. method is a method of
+// a generated client on c. Call only retries if the call had no effect or if a second execution does no harm. It gives
+// up after Config.Timeout.
+func Call[Q, R any](ctx context.Context, c *Conn, effect Effect, method func(context.Context, Q, ...grpc.CallOption) (R, error), q Q) (r R, err error) {
+	if c == nil {
+		return r, fmt.Errorf("%w: a test double has no cluster; use package holdfasttest", ErrUnavailable)
+	}
+	if effect == Keyed {
+		ctx = WithHeader(ctx, "idempotency-key", rand.Text())
+	}
+	send := func(ctx context.Context) (R, error) { return method(ctx, q) }
+	err = c.retry(ctx, effect, func(ctx context.Context) (err error) {
+		if effect == QuickRead || effect == Keyed {
+			r, err = hedge(ctx, c, send)
+		} else {
+			r, err = send(ctx)
+		}
+		return err
+	})
+	return r, err
+}
+
+// WithHeader returns a context whose calls have a header. It replaces earlier values of the header.
+func WithHeader(ctx context.Context, name, value string) context.Context {
+	md, ok := metadata.FromOutgoingContext(ctx)
+	if !ok {
+		md = metadata.MD{}
+	}
+	md.Set(name, value)
+	return metadata.NewOutgoingContext(ctx, md)
+}
+
+// retry repeats an attempt for as long as its effect allows.
+func (c *Conn) retry(ctx context.Context, effect Effect, call func(context.Context) error) error {
 	ctx, cancel := context.WithTimeout(ctx, c.cfg.Timeout)
 	defer cancel()
 	if err := ctx.Err(); err != nil {
@@ -34,7 +75,7 @@ func (c *Conn) Unary(ctx context.Context, effect Effect, call func(context.Conte
 	unsure := false // an earlier attempt may have had an effect
 	for pause := 10 * time.Millisecond; ; pause = min(2*pause, time.Second) {
 		err, said := unaryError(call(ctx))
-		if unsure && effect != ReadOnly && Denied(err) {
+		if unsure && effect.writes() && Denied(err) {
 			return fmt.Errorf("%w: %w", ErrOutcomeUnknown, err)
 		}
 		lost := errors.Is(err, ErrOutcomeUnknown)
@@ -42,12 +83,12 @@ func (c *Conn) Unary(ctx context.Context, effect Effect, call func(context.Conte
 			return err
 		}
 		unsure = unsure || lost
-		if sleep(ctx, pause) == nil {
+		if sleep.For(ctx, pause) == nil {
 			_ = c.refresh(ctx) // to try another node if this one is down
 			continue
 		}
 		kind := ErrUnavailable
-		if unsure && effect != ReadOnly {
+		if unsure && effect.writes() {
 			kind = ErrOutcomeUnknown
 		}
 		return fmt.Errorf("%w: %w: %s", kind, ctx.Err(), said)
@@ -81,13 +122,4 @@ func unaryError(err error) (_ error, said string) {
 		return errors.New("holdfast: " + said), said
 	}
 	return fmt.Errorf("%w: %s", kind, said), said
-}
-
-// Call is like Unary, for a method of a generated client.
-func Call[Q, R any](ctx context.Context, c *Conn, effect Effect, method func(context.Context, Q, ...grpc.CallOption) (R, error), q Q) (r R, err error) {
-	err = c.Unary(ctx, effect, func(ctx context.Context) (err error) {
-		r, err = method(ctx, q)
-		return err
-	})
-	return r, err
 }

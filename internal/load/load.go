@@ -8,6 +8,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // Work executes one operation. caller is from 0 to Load.Callers-1, and key from 0 to Load.Keys-1.
@@ -88,7 +90,7 @@ func (l Load) caller(ctx context.Context, begin time.Time, caller int, do Work, 
 		switch {
 		case l.PerSecond > 0:
 			start = begin.Add(time.Duration((float64(n*l.Callers) + float64(caller)) / l.PerSecond * float64(time.Second)))
-			if pause(ctx, time.Until(start)) != nil {
+			if sleep.For(ctx, time.Until(start)) != nil {
 				return t
 			}
 		case n%sample == 0:
@@ -132,20 +134,6 @@ func (l Load) keys(caller int) func() int {
 	return func() int {
 		key = (key + step) % keys
 		return key
-	}
-}
-
-func pause(ctx context.Context, d time.Duration) error {
-	if d <= 0 {
-		return nil
-	}
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-		return nil
-	case <-ctx.Done():
-		return ctx.Err()
 	}
 }
 

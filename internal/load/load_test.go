@@ -6,6 +6,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 func TestHistogramQuantilesAreAtMost4PercentTooHigh(t *testing.T) {
@@ -58,7 +60,7 @@ func TestInterruptedRunReturnsItsResults(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 		defer cancel()
 		l := Load{Callers: 1, Keys: 1, Warmup: time.Second, Duration: time.Hour}
-		r := l.Run(ctx, func(ctx context.Context, _, _ int) error { return pause(ctx, 400*time.Millisecond) })
+		r := l.Run(ctx, func(ctx context.Context, _, _ int) error { return sleep.For(ctx, 400*time.Millisecond) })
 		if r.Errors != 0 || r.Ops != 4 || r.PerSecond != 2 || r.Duration != 2*time.Second {
 			t.Errorf("got %+v, want 4 operations in 2s and no error", r)
 		}

@@ -1,4 +1,4 @@
-// Package tracing records the OpenTelemetry spans of a node. docs/tracing.md lists them.
+// Package tracing records the OpenTelemetry spans of a node. docs/operations/tracing.md lists them.
 //
 // Frames and log entries serve many requests at once. So a context does not have one current span, but a list of
 // callers, and each step of the work is recorded once for each of them.

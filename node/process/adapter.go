@@ -7,8 +7,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/node"
 	"github.com/holdfastdb/holdfast/node/shard"
-	"github.com/holdfastdb/holdfast/rpc"
 	"github.com/holdfastdb/holdfast/rpc/operations/backup"
+	"github.com/holdfastdb/holdfast/rpc/operations/cluster"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -18,7 +18,7 @@ type adapter struct {
 	shared bool // other nodes run in this process
 }
 
-// MayRemove implements rpc.Node. A removed node ends its process, now and at every later start.
+// MayRemove implements cluster.Node. A removed node ends its process, now and at every later start.
 func (a adapter) MayRemove(id string, force bool) error {
 	if a.shared {
 		return fsm.Errorf(fsm.Conflict, "the nodes of holdfast dev share one process and cannot be removed: use holdfast start to try removals")
@@ -26,25 +26,28 @@ func (a adapter) MayRemove(id string, force bool) error {
 	return a.Node.MayRemove(id, force)
 }
 
-// Replica implements rpc.Node.
+// Replica implements cluster.Node.
 func (a adapter) Replica(group uint32) (serve.Replica, bool) { return a.Group(group) }
 
-// Do implements rpc.Node.
+// Do implements cluster.Node.
 func (a adapter) Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.FrameOutcome, error) {
 	return serve.Router{Groups: a.Node}.Do(ctx, group, calls)
 }
 
-// Propose implements rpc.Node.
+// Propose implements cluster.Node.
 func (a adapter) Propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.FrameOutcome, error) {
 	return serve.Router{Groups: a.Node}.Propose(ctx, group, f)
 }
 
-// Query implements rpc.Node.
+// Query implements cluster.Node.
 func (a adapter) Query(ctx context.Context, group uint32, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 	return serve.Router{Groups: a.Node}.Query(ctx, group, calls)
 }
 
 var _ backup.Node = adapter{}
+
+// EncryptionKey implements backup.Node.
+func (a adapter) EncryptionKey() (id uint32, ok bool) { return a.DataDir().EncryptionKey() }
 
 // Pause implements backup.Node.
 func (a adapter) Pause(group uint32) (backup.Pause, error) {
@@ -55,11 +58,11 @@ func (a adapter) Pause(group uint32) (backup.Pause, error) {
 	return g.Pause()
 }
 
-// Statuses implements rpc.Node.
-func (a adapter) Statuses(ctx context.Context) map[string]rpc.NodeStatus {
-	all := make(map[string]rpc.NodeStatus)
+// Statuses implements cluster.Node.
+func (a adapter) Statuses(ctx context.Context) map[string]cluster.NodeStatus {
+	all := make(map[string]cluster.NodeStatus)
 	for id, s := range a.ClusterStatus(ctx) {
-		all[id] = rpc.NodeStatus{
+		all[id] = cluster.NodeStatus{
 			DiskFull: s.DiskFull, DiskSpare: s.DiskSpare, CertificateExpiry: s.CertificateExpiry, Version: s.Version,
 			Replicas: replicaStatuses(s.Groups),
 		}
@@ -67,32 +70,34 @@ func (a adapter) Statuses(ctx context.Context) map[string]rpc.NodeStatus {
 	return all
 }
 
-// LocalReplicas implements rpc.Node.
-func (a adapter) LocalReplicas() []rpc.ReplicaStatus { return replicaStatuses(a.LocalStatus().Groups) }
+// LocalReplicas implements cluster.Node.
+func (a adapter) LocalReplicas() []cluster.ReplicaStatus {
+	return replicaStatuses(a.LocalStatus().Groups)
+}
 
-func replicaStatuses(groups []shard.Status) []rpc.ReplicaStatus {
-	list := make([]rpc.ReplicaStatus, len(groups))
+func replicaStatuses(groups []shard.Status) []cluster.ReplicaStatus {
+	list := make([]cluster.ReplicaStatus, len(groups))
 	for i, s := range groups {
-		list[i] = rpc.ReplicaStatus{
+		list[i] = cluster.ReplicaStatus{
 			Group: s.Group, ReplicaID: s.ReplicaID, State: s.State, Term: s.Term, Commit: s.Commit, Applied: s.Applied,
 			SizeBytes: s.SizeBytes, Queued: s.Queued, Entries: s.Entries, Commands: s.Commands,
 			Checksum: s.Sum.Index, Diverged: s.Diverged, Caches: s.Caches, Busy: s.Busy,
 		}
 		for _, m := range s.Members {
-			list[i].Members = append(list[i].Members, rpc.Member(m))
+			list[i].Members = append(list[i].Members, cluster.Member(m))
 		}
 	}
 	return list
 }
 
 // Forecast implements rpc.Placement.
-func (a adapter) Forecast(change func(*catalog.Topology)) []rpc.Step {
-	var steps []rpc.Step
+func (a adapter) Forecast(change func(*catalog.Topology)) []cluster.Step {
+	var steps []cluster.Step
 	for _, s := range a.Node.Forecast(change) {
-		steps = append(steps, rpc.Step{Shard: s.Shard, Node: s.Node, Remove: s.Leaves, Instead: s.Instead, Reason: s.Reason})
+		steps = append(steps, cluster.Step{Shard: s.Shard, Node: s.Node, Remove: s.Leaves, Instead: s.Instead, Reason: s.Reason})
 	}
 	return steps
 }
 
 // Outlook implements rpc.Placement.
-func (a adapter) Outlook() rpc.Outlook { return rpc.Outlook(a.Node.Outlook()) }
+func (a adapter) Outlook() cluster.Outlook { return cluster.Outlook(a.Node.Outlook()) }

@@ -30,12 +30,12 @@ func (m encryptionMetrics) Describe(out chan<- *prometheus.Desc) {
 
 // Collect implements prometheus.Collector.
 func (m encryptionMetrics) Collect(out chan<- prometheus.Metric) {
-	id, ok := m.node.EncryptionKey()
+	id, ok := m.node.DataDir().EncryptionKey()
 	if !ok {
 		return
 	}
 	failed := 0.0
-	if m.node.KeyReloadFailed() {
+	if m.node.DataDir().KeyReloadFailed() {
 		failed = 1
 	}
 	out <- prometheus.MustNewConstMetric(m.key, prometheus.GaugeValue, 1, strconv.FormatUint(uint64(id), 10))

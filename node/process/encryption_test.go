@@ -14,7 +14,9 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/node"
+	"github.com/holdfastdb/holdfast/node/datadir"
 	"github.com/holdfastdb/holdfast/node/process"
 	"github.com/holdfastdb/holdfast/node/shard"
 	"github.com/holdfastdb/holdfast/storage/crypt"
@@ -44,7 +46,7 @@ func (n *encryptedNode) run(ring storagetest.Ring, f func(*process.Process)) err
 	}}
 	if ring != nil {
 		n.ring.Store(&ring)
-		cfg.Node.Encryption = node.Encryption{Reload: 10 * time.Millisecond, Ring: func(context.Context) (crypt.Ring, error) { return n.ring.Load(), nil }}
+		cfg.Node.Encryption = datadir.Encryption{Reload: 10 * time.Millisecond, Ring: func(context.Context) (crypt.Ring, error) { return n.ring.Load(), nil }}
 	}
 	p, err := process.Start(ctx, cfg)
 	if err != nil {
@@ -74,7 +76,7 @@ func (n *encryptedNode) run(ring storagetest.Ring, f func(*process.Process)) err
 	go func() {
 		defer close(stopped)
 		for i := 0; i < 20 || !stop.Load(); i++ {
-			if err := store.Save(ctx, client.KeyOf(fmt.Sprint(n.saved.Load())), []byte(value), time.Now().Add(time.Hour)); err != nil {
+			if err := store.Save(ctx, sessions.KeyOf(fmt.Sprint(n.saved.Load())), []byte(value), time.Now().Add(time.Hour)); err != nil {
 				t.Errorf("a write failed: %v", err)
 				return
 			}

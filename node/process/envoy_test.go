@@ -10,7 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/client/holdfasttest"
 )
 
@@ -27,7 +27,7 @@ type envoy struct {
 
 func startEnvoy(t *testing.T, yaml string) envoy {
 	e := envoy{t, dial(t, holdfasttest.Start(t, 1))}
-	if _, err := pb.NewPoliciesClient(e.conn).ImportEnvoy(t.Context(), &pb.ImportEnvoyRequest{Yaml: yaml}); err != nil {
+	if _, err := limitspb.NewPoliciesClient(e.conn).ImportEnvoy(t.Context(), &limitspb.ImportEnvoyRequest{Yaml: yaml}); err != nil {
 		t.Fatal(err)
 	}
 	return e

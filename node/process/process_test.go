@@ -21,7 +21,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/client/holdfasttest"
 )
 
@@ -178,9 +178,9 @@ func TestRetryWithIdempotencyKeyHasNoFurtherEffect(t *testing.T) {
 	if used() != before {
 		t.Fatalf("after the refused requests: got %v tokens in use, want %v", used(), before)
 	}
-	limits := pb.NewLimitsClient(dial(t, c))
+	limits := limitspb.NewLimitsClient(dial(t, c))
 	ctx := metadata.AppendToOutgoingContext(t.Context(), "idempotency-key", "k1")
-	got, err := limits.Check(ctx, &pb.CheckRequest{ClientId: "a"})
+	got, err := limits.Check(ctx, &limitspb.CheckRequest{ClientId: "a"})
 	if err != nil || got.RemainingQuota != 9 {
 		t.Fatalf("retry over gRPC: got %v, error %v; want 9 left", got, err)
 	}
@@ -315,7 +315,7 @@ descriptors:
 func TestEnvoyRateLimitService(t *testing.T) {
 	c := holdfasttest.Start(t, 1)
 	conn := dial(t, c)
-	got, err := pb.NewPoliciesClient(conn).ImportEnvoy(t.Context(), &pb.ImportEnvoyRequest{Yaml: envoyConfig})
+	got, err := limitspb.NewPoliciesClient(conn).ImportEnvoy(t.Context(), &limitspb.ImportEnvoyRequest{Yaml: envoyConfig})
 	if err != nil || got.Domain != "shop" || got.Rules != 6 {
 		t.Fatalf("import: got %v, error %v; want shop with 6 rules", got, err)
 	}

@@ -33,7 +33,9 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	keyspb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
+	sessionspb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/console"
 	"github.com/holdfastdb/holdfast/node"
 	"github.com/holdfastdb/holdfast/node/process"
@@ -117,7 +119,7 @@ func firstAnswer(ctx context.Context, conn *grpc.ClientConn, method string, q, r
 	}
 	if q != nil {
 		_ = st.SendMsg(q) // RecvMsg returns the error
-		if method != pb.Data_Frames_FullMethodName {
+		if method != corepb.Data_Frames_FullMethodName {
 			_ = st.CloseSend()
 		}
 	}
@@ -145,12 +147,12 @@ func (g *guarded) overGRPC(method, key string, q, r proto.Message) string {
 }
 
 func (g *guarded) inFrame(op serve.Info, key string) string {
-	q := &pb.FrameRequest{
+	q := &corepb.FrameRequest{
 		Client: []byte(rand.Text()[:16]), Shard: 1, Seq: 1, Query: op.Number >= serve.FirstQuery,
-		Ops: []*pb.Op{{Type: uint32(op.Type), Method: uint32(op.Number)}},
+		Ops: []*corepb.Op{{Type: uint32(op.Type), Method: uint32(op.Number)}},
 	}
-	var r pb.FrameResponse
-	if v := g.overGRPC(pb.Data_Frames_FullMethodName, key, q, &r); v != admitted {
+	var r corepb.FrameResponse
+	if v := g.overGRPC(corepb.Data_Frames_FullMethodName, key, q, &r); v != admitted {
 		return v
 	}
 	if len(r.Results) != 1 {
@@ -357,7 +359,7 @@ func TestStreamsEndWhenTheirKeyIsRevoked(t *testing.T) {
 	context.AfterFunc(ctx, func() { _ = events.Body.Close() })
 	streams := make(map[string]grpc.ClientStream)
 	for method, q := range map[string]proto.Message{
-		pb.Data_Frames_FullMethodName: &pb.FrameRequest{}, pb.Sessions_Follow_FullMethodName: &pb.FollowRequest{Shard: 1, Ping: 1},
+		corepb.Data_Frames_FullMethodName: &corepb.FrameRequest{}, sessionspb.Sessions_Follow_FullMethodName: &sessionspb.FollowRequest{Shard: 1, Ping: 1},
 		"/flagd.sync.v1.FlagSyncService/SyncFlags": nil, "/flagd.evaluation.v2.Service/EventStream": nil,
 	} {
 		st, err := g.conn.NewStream(ctx, &grpc.StreamDesc{ClientStreams: q != nil, ServerStreams: true}, method)
@@ -437,7 +439,7 @@ func TestARequestThatIsHeldBackDoesNotOutliveItsKey(t *testing.T) {
 		}
 	}
 	ctx := metadata.AppendToOutgoingContext(t.Context(), "x-api-key", key)
-	st, err := g.conn.NewStream(ctx, &grpc.StreamDesc{}, pb.Policies_ListPolicies_FullMethodName)
+	st, err := g.conn.NewStream(ctx, &grpc.StreamDesc{}, limitspb.Policies_ListPolicies_FullMethodName)
 	if err != nil {
 		t.Fatal(err)
 	}

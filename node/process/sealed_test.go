@@ -14,8 +14,9 @@ import (
 
 	"google.golang.org/grpc/status"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	sessionspb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
 	"github.com/holdfastdb/holdfast/node"
 	"github.com/holdfastdb/holdfast/node/process"
@@ -130,24 +131,24 @@ func TestSessionDataIsEncryptedOnDisk(t *testing.T) {
 			dir, j := t.TempDir(), &journal{}
 			secrets := make(map[string][]byte)
 			withNode(t, dir, tt.keys, j, func(ctx context.Context, cl *client.Client) {
-				sessions := cl.Sessions()
-				made, err := sessions.Create(ctx, client.Login{
-					UserID: canaries["user"], Type: client.APISession, IP: canaries["ip"], Device: map[string]any{"fingerprint": canaries["device"]},
+				api := cl.Sessions()
+				made, err := api.Create(ctx, sessions.Login{
+					UserID: canaries["user"], Type: sessions.API, IP: canaries["ip"], Device: map[string]any{"fingerprint": canaries["device"]},
 					Attributes: map[string]any{canaries["attribute's name"]: canaries["attribute"]}, RememberMe: true,
 					Login: canaries["login"], Service: canaries["service"], Impersonator: canaries["impersonator"],
 				})
 				if err != nil {
 					t.Fatal(err)
 				}
-				if _, err := sessions.SetAttributes(ctx, made.SessionID, client.AttributeChange{Set: map[string]any{"later": canaries["attribute later"]}}); err != nil {
+				if _, err := api.SetAttributes(ctx, made.SessionID, sessions.AttributeChange{Set: map[string]any{"later": canaries["attribute later"]}}); err != nil {
 					t.Fatal(err)
 				}
-				if err := sessions.Saved().Save(ctx, client.KeyOf("a token"), []byte(canaries["saved session"]), time.Now().Add(time.Hour)); err != nil {
+				if err := api.Saved().Save(ctx, sessions.KeyOf("a token"), []byte(canaries["saved session"]), time.Now().Add(time.Hour)); err != nil {
 					t.Fatal(err)
 				}
 				// A use on another device flags the session, which then also stores that device.
 				for flagged := false; !flagged; {
-					v, err := sessions.Validate(ctx, made.Token, client.OnDevice(map[string]any{"fingerprint": canaries["device later"]}))
+					v, err := api.Validate(ctx, made.Token, sessions.OnDevice(map[string]any{"fingerprint": canaries["device later"]}))
 					if err != nil || !v.Valid {
 						t.Fatal(v, err)
 					}
@@ -191,16 +192,16 @@ func TestMissingKeysAreReported(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	var made client.Tokens
+	var made sessions.Tokens
 	withNode(t, dir, keys, j, func(ctx context.Context, cl *client.Client) {
-		if made, err = cl.Sessions().Create(ctx, client.Login{UserID: "ann"}); err != nil {
+		if made, err = cl.Sessions().Create(ctx, sessions.Login{UserID: "ann"}); err != nil {
 			t.Fatal(err)
 		}
 	})
 	_, others := newKeys(t)
 	for name, wrong := range map[string]seal.AEAD{"other keys": others, "no keys": nil} {
 		withNode(t, dir, wrong, j, func(ctx context.Context, cl *client.Client) {
-			_, err := pb.NewSessionsClient(cl.Conn()).Validate(ctx, &pb.ValidateSessionRequest{Token: made.Token})
+			_, err := sessionspb.NewSessionsClient(cl.Conn()).Validate(ctx, &sessionspb.ValidateSessionRequest{Token: made.Token})
 			if !strings.Contains(status.Convert(err).Message(), "configure the same keys on all nodes") {
 				t.Errorf("with %s: got error %v, want one about the keys", name, err)
 			}
@@ -210,7 +211,7 @@ func TestMissingKeysAreReported(t *testing.T) {
 		if v, err := cl.Sessions().Validate(ctx, made.Token); err != nil || !v.Valid || v.Session.UserID != "ann" {
 			t.Errorf("after a rotation of keys: got %+v, error %v; want a valid session", v, err)
 		}
-		if _, err := cl.Sessions().Create(ctx, client.Login{UserID: "ann"}); err != nil {
+		if _, err := cl.Sessions().Create(ctx, sessions.Login{UserID: "ann"}); err != nil {
 			t.Error(err)
 		}
 	})

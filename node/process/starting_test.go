@@ -16,7 +16,8 @@ import (
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/node"
 	"github.com/holdfastdb/holdfast/node/process"
 )
@@ -95,10 +96,10 @@ func TestWaitingNodeAnswersHealthChecks(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer conn.Close()
-	if _, err := pb.NewLimitsClient(conn).Check(t.Context(), &pb.CheckRequest{ClientId: "a"}); status.Code(err) != codes.Unavailable {
+	if _, err := limitspb.NewLimitsClient(conn).Check(t.Context(), &limitspb.CheckRequest{ClientId: "a"}); status.Code(err) != codes.Unavailable {
 		t.Errorf("check over gRPC: got error %v, want UNAVAILABLE", err)
 	}
-	frames, err := pb.NewDataClient(conn).Frames(t.Context())
+	frames, err := corepb.NewDataClient(conn).Frames(t.Context())
 	if err == nil {
 		_, err = frames.Recv()
 	}

@@ -5,7 +5,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/internal/tracing"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -14,7 +14,7 @@ import (
 // Observer sees how long a frame or a call took. shard is 0 for a call.
 type Observer func(area access.Area, operation string, shard uint32, took time.Duration)
 
-// Metrics are the metrics for frames. docs/monitoring.md explains them.
+// Metrics are the metrics for frames. docs/operations/monitoring.md explains them.
 type Metrics struct {
 	// Observer is optional. It gets the first operation of each frame.
 	Observer Observer

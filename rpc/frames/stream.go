@@ -16,7 +16,7 @@ import (
 	"github.com/zeebo/xxh3"
 	"google.golang.org/grpc"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/plant"
 	"github.com/holdfastdb/holdfast/internal/tracing"

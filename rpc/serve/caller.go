@@ -13,9 +13,10 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
@@ -186,7 +187,7 @@ func recordKey(ctx context.Context, n Node, key string, fingerprint uint64) (fsm
 	if !ok {
 		return fsm.FrameOutcome{}, fsm.ErrNotLeader
 	}
-	propose, slot := named(n, key, xxh3.HashString128Seed(key, 1), fingerprint), SlotOf(key)
+	propose, slot := named(n, key, xxh3.HashString128Seed(key, 1), fingerprint), routing.Slot(key)
 	for {
 		out, err := propose(ctx, home, CallID{Number: 1}, fsm.Noop())
 		if err != nil || !AllHaveLevel(n, fsm.SplitLevel) || hadSlot(n, home, slot, out.Index) {

@@ -1,7 +1,6 @@
 package serve
 
 import (
-	"context"
 	"strings"
 	"time"
 	"unicode/utf8"
@@ -50,16 +49,4 @@ func Timestamp(t fsm.Time) *timestamppb.Timestamp {
 		return nil
 	}
 	return timestamppb.New(time.UnixMilli(int64(t)))
-}
-
-// Sleep waits for d or until ctx is done.
-func Sleep(ctx context.Context, d time.Duration) error {
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-		return nil
-	case <-ctx.Done():
-		return ctx.Err()
-	}
 }

@@ -6,8 +6,6 @@ import (
 	"context"
 	"slices"
 
-	"github.com/zeebo/xxh3"
-
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/storage/kv"
@@ -93,9 +91,6 @@ func AllHaveLevel(n Node, level int) bool {
 func HasShard(t *catalog.Topology, group uint32) bool {
 	return slices.ContainsFunc(t.Shards, func(s catalog.Shard) bool { return s.ID == group })
 }
-
-// SlotOf returns the hash slot of a routing key.
-func SlotOf(key string) uint16 { return uint16(xxh3.HashString(key) >> 48) }
 
 // ShardAt returns the shard of a hash slot.
 func ShardAt(n Groups, slot uint16) (group uint32, err error) { return shardAt(n.Topology(), slot) }

@@ -10,6 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/message"
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
@@ -90,7 +91,7 @@ func DirectStep[Q any, P Request[Q]](number uint8, q P) (Step, error) {
 	if len(body) > maxDirect {
 		return Step{}, Invalidf("the request has %d bytes, the maximum is %d", len(body), maxDirect)
 	}
-	return Step{Slot: SlotOf(key), Call: fsm.Call{Op: number, Body: body}}, nil
+	return Step{Slot: routing.Slot(key), Call: fsm.Call{Op: number, Body: body}}, nil
 }
 
 // Ask runs a direct operation of a data type from within the node.

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // AwaitDeliveries waits until a data type may call other services. After a restore, an operator has to allow that: the
@@ -17,7 +18,7 @@ func AwaitDeliveries(ctx context.Context, n Node, typeID uint8) error {
 		if err == nil && !state.Held && !state.Fences(typeID) {
 			return nil
 		}
-		if err := Sleep(ctx, time.Second); err != nil {
+		if err := sleep.For(ctx, time.Second); err != nil {
 			return err
 		}
 	}

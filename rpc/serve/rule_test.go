@@ -11,7 +11,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -29,14 +30,14 @@ const (
 func withRules(t *testing.T, test func(t *testing.T, c *servetest.Cluster, executed *atomic.Int32)) {
 	synctest.Test(t, func(t *testing.T) {
 		var executed atomic.Int32
-		count := func(_ context.Context, q *pb.CheckRequest) (*pb.CheckRequest, error) {
+		count := func(_ context.Context, q *limitspb.CheckRequest) (*limitspb.CheckRequest, error) {
 			executed.Add(1)
 			return q, nil
 		}
 		ops := []serve.Op{
 			serve.Handled("Whole", wholeOp, serve.Write, count),
-			serve.OnAll(serve.Handled("Named", namedOp, serve.Write, count), func(q *pb.CheckRequest) []string { return strings.Fields(q.ClientId) }),
-			serve.Handled("Filtered", filteredOp, serve.Write, func(ctx context.Context, q *pb.CheckRequest) (*pb.CheckRequest, error) {
+			serve.OnAll(serve.Handled("Named", namedOp, serve.Write, count), func(q *limitspb.CheckRequest) []string { return strings.Fields(q.ClientId) }),
+			serve.Handled("Filtered", filteredOp, serve.Write, func(ctx context.Context, q *limitspb.CheckRequest) (*limitspb.CheckRequest, error) {
 				if err := serve.Allow(ctx, q.ClientId); err != nil {
 					return nil, err
 				}
@@ -49,22 +50,22 @@ func withRules(t *testing.T, test func(t *testing.T, c *servetest.Cluster, execu
 		})
 		defer c.Close()
 		c.REST("POST", "/api/v1/policies", `{"name":"p","rate_limit":10,"time_window":60}`)
-		if _, err := pb.NewPoliciesClient(c.Conn).AssignClients(t.Context(), &pb.AssignClientsRequest{PolicyId: "p", ClientIds: []string{"a"}}); err != nil {
+		if _, err := limitspb.NewPoliciesClient(c.Conn).AssignClients(t.Context(), &limitspb.AssignClientsRequest{PolicyId: "p", ClientIds: []string{"a"}}); err != nil {
 			t.Fatal(err)
 		}
 		test(t, c, &executed)
 	})
 }
 
-func opOn(typeID, method uint32, name string) *pb.Op {
-	q, _ := proto.Marshal(&pb.CheckRequest{ClientId: name})
-	return &pb.Op{Type: typeID, Method: method, Request: q}
+func opOn(typeID, method uint32, name string) *corepb.Op {
+	q, _ := proto.Marshal(&limitspb.CheckRequest{ClientId: name})
+	return &corepb.Op{Type: typeID, Method: method, Request: q}
 }
 
 // wantReasons sends the first frame of a client.
-func wantReasons(t *testing.T, c *servetest.Cluster, p *access.Principal, ops []*pb.Op, want ...string) {
+func wantReasons(t *testing.T, c *servetest.Cluster, p *access.Principal, ops []*corepb.Op, want ...string) {
 	t.Helper()
-	r := c.As(p).Frames(&pb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: c.Of("a").ID, Seq: 1, Ops: servetest.Packed(ops...)})[0]
+	r := c.As(p).Frames(&corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: c.Of("a").ID, Seq: 1, Ops: servetest.Packed(ops...)})[0]
 	var got []string
 	for _, result := range r.Results {
 		got = append(got, result.Reason)
@@ -84,7 +85,7 @@ func wantRemaining(t *testing.T, c servetest.Caller, want float64, header ...str
 func TestEachOperationOfAFrameIsDeniedAlone(t *testing.T) {
 	withRules(t, func(t *testing.T, c *servetest.Cluster, executed *atomic.Int32) {
 		const no = "PERMISSION_DENIED"
-		wantReasons(t, c, servetest.Principal(t, "shop", "write:*:shop/*", "read"), []*pb.Op{
+		wantReasons(t, c, servetest.Principal(t, "shop", "write:*:shop/*", "read"), []*corepb.Op{
 			opOn(9, wholeOp, "shop/a"), opOn(9, namedOp, "shop/a shop/b"), opOn(9, namedOp, "shop/a bank/a"), opOn(9, namedOp, ""),
 			opOn(9, filteredOp, "shop/a"), opOn(9, filteredOp, "bank/a"), opOn(1, 1, "a"),
 		}, no, "", no, no, "", no, no)
@@ -98,7 +99,7 @@ func TestEachOperationOfAFrameIsDeniedAlone(t *testing.T) {
 func TestARetryWithAnotherKeyIsNeitherRepeatedNorDisowned(t *testing.T) {
 	withRules(t, func(t *testing.T, c *servetest.Cluster, _ *atomic.Int32) {
 		const unknown = "OUTCOME_UNKNOWN"
-		ops := []*pb.Op{opOn(1, 1, "a"), opOn(9, namedOp, "a"), opOn(9, filteredOp, "a")}
+		ops := []*corepb.Op{opOn(1, 1, "a"), opOn(9, namedOp, "a"), opOn(9, filteredOp, "a")}
 		wantReasons(t, c, servetest.Principal(t, "old", "write"), ops, "", "", "")
 		wantReasons(t, c, servetest.Principal(t, "new", "write"), ops, "", "", "")
 		wantReasons(t, c, servetest.Principal(t, "narrow", "write:*:b"), ops, "", unknown, unknown) // a check returns its stored result

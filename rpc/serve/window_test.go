@@ -11,7 +11,8 @@ import (
 	"github.com/zeebo/xxh3"
 	"google.golang.org/grpc/metadata"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -19,7 +20,7 @@ import (
 )
 
 // forge returns a frame whose first operation has the client id fsm.OneShot(hash). It runs XXH3 for 32 bytes backwards.
-func forge(hash xxh3.Uint128, shard uint32) *pb.PackedFrame {
+func forge(hash xxh3.Uint128, shard uint32) *corepb.PackedFrame {
 	var p1, p2, p4 uint64 = 0x9e3779b185ebca87, 0xc2b2ae3d27d4eb4f, 0x85ebca77c2b2ae63
 	const secret0, secret2, secret3 = 0xbe4ba423396cfeb8, 0xdb979083e96dd4de, 0x1f67b3b7a4a44072
 	divide := func(x, odd uint64) uint64 {
@@ -42,7 +43,7 @@ func forge(hash xxh3.Uint128, shard uint32) *pb.PackedFrame {
 		seq := (low ^ 32*p1) - group
 		hi, lo := bits.Mul64((seq>>32<<32|group)^secret2, seq<<32>>32^secret3)
 		client := binary.LittleEndian.AppendUint64(binary.LittleEndian.AppendUint64(nil, secret0), ((sum-low)^hi^lo)-secret0)
-		return &pb.PackedFrame{Client: client, Shard: shard, Seq: bits.ReverseBytes64(bits.RotateLeft64(seq, 32)), DeadlineMs: int64(servetest.Now())}
+		return &corepb.PackedFrame{Client: client, Shard: shard, Seq: bits.ReverseBytes64(bits.RotateLeft64(seq, 32)), DeadlineMs: int64(servetest.Now())}
 	}
 }
 
@@ -62,19 +63,19 @@ func TestAForgedFrameCannotReachTheResultOfAnIdempotencyKey(t *testing.T) {
 			t.Errorf("got %+v, %v, want no stored result", out, err)
 		}
 		id = serve.PrivateClient(id) // this frame would overwrite the result
-		c.Frames(&pb.PackedFrame{Client: id[:], Shard: shard, Seq: 1 + fsm.MaxWindow, AckUpTo: 1, Ops: servetest.Packed(opOn(9, wholeOp, ""))})
+		c.Frames(&corepb.PackedFrame{Client: id[:], Shard: shard, Seq: 1 + fsm.MaxWindow, AckUpTo: 1, Ops: servetest.Packed(opOn(9, wholeOp, ""))})
 		wantRemaining(t, c.As(bank), 9, "Idempotency-Key", "order-1")
 	})
 }
 
 func TestReadersCannotUseUpTheClientsOfAShard(t *testing.T) {
 	withRules(t, func(t *testing.T, c *servetest.Cluster, _ *atomic.Int32) {
-		reader, ops, sent := servetest.Principal(t, "reader", "read"), []*pb.Op{opOn(1, 1, "a")}, 0
+		reader, ops, sent := servetest.Principal(t, "reader", "read"), []*corepb.Op{opOn(1, 1, "a")}, 0
 		flood := func() (recorded int) {
 			for ; recorded < 2000; recorded++ {
 				sent++
-				q := &pb.PackedFrame{Client: fmt.Appendf(nil, "%16d", sent), Shard: c.Of("a").ID, Seq: 1, Ops: servetest.Packed(ops...)}
-				if c.As(reader).Frames(q)[0].Error.GetReason() == pb.FrameError_REASON_OVERLOADED {
+				q := &corepb.PackedFrame{Client: fmt.Appendf(nil, "%16d", sent), Shard: c.Of("a").ID, Seq: 1, Ops: servetest.Packed(ops...)}
+				if c.As(reader).Frames(q)[0].Error.GetReason() == corepb.FrameError_REASON_OVERLOADED {
 					break
 				}
 			}
@@ -89,7 +90,7 @@ func TestReadersCannotUseUpTheClientsOfAShard(t *testing.T) {
 		wantReasons(t, c, servetest.Principal(t, "writer", "write"), ops, "")
 
 		ctx := metadata.NewIncomingContext(access.With(t.Context(), reader), metadata.Pairs(serve.HeaderIdempotency, "k"))
-		if caller, err := serve.CallerOf(ctx, c, &pb.CheckRequest{}); err != nil || caller.Named {
+		if caller, err := serve.CallerOf(ctx, c, &limitspb.CheckRequest{}); err != nil || caller.Named {
 			t.Errorf("got named %t, %v, want no record of a reader's idempotency key", caller.Named, err)
 		}
 	})

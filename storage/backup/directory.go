@@ -113,11 +113,3 @@ func writeFile(dir, path string, content []byte) error {
 	}
 	return nil
 }
-
-func syncDir(path string) error {
-	d, err := os.Open(path)
-	if err != nil {
-		return err
-	}
-	return errors.Join(d.Sync(), d.Close())
-}

@@ -8,6 +8,8 @@ import (
 	"os"
 	"path/filepath"
 	"time"
+
+	"github.com/holdfastdb/holdfast/storage/durable"
 )
 
 // Retention says which backups to keep. A backup is kept if any rule wants it. The newest is always kept.
@@ -53,7 +55,7 @@ func Prune(ctx context.Context, dir string, keep Retention, dryRun bool) (Pruned
 		}
 	}
 	// After a power cut, no manifest may come back without its chunks.
-	if err := syncDir(filepath.Join(dir, manifestsDir)); err != nil {
+	if err := durable.SyncDir(os.Open, filepath.Join(dir, manifestsDir)); err != nil {
 		return Pruned{}, err
 	}
 	chunks, _ := fs.Glob(os.DirFS(dir), chunksDir+"/??/*") // fails only for an invalid pattern

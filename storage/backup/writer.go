@@ -13,6 +13,8 @@ import (
 	"time"
 
 	"github.com/gofrs/flock"
+
+	"github.com/holdfastdb/holdfast/storage/durable"
 )
 
 // MaxSkew is how much older than the newest backup of a directory a new one may be. Backups from the future would hide
@@ -172,7 +174,7 @@ func (w *Writer) Commit(names map[uint8]string) (*Manifest, error) {
 		return nil, err
 	}
 	for path := range w.folders {
-		if err := syncDir(path); err != nil {
+		if err := durable.SyncDir(os.Open, path); err != nil {
 			return nil, err
 		}
 	}
@@ -193,7 +195,7 @@ func (w *Writer) Commit(names map[uint8]string) (*Manifest, error) {
 	if err := writeFile(w.dir, manifestPath(w.dir, m.ID), text); err != nil {
 		return nil, err
 	}
-	return m, syncDir(filepath.Join(w.dir, manifestsDir))
+	return m, durable.SyncDir(os.Open, filepath.Join(w.dir, manifestsDir))
 }
 
 // Close releases the directory. Without Commit, the chunks stay for the next backup to use, or for Prune to delete.

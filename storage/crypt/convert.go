@@ -11,6 +11,8 @@ import (
 	"strings"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/holdfastdb/holdfast/storage/durable"
 )
 
 // stage says how far the conversion of a plain directory is. The stage and the name of a file say whether the file is
@@ -48,7 +50,7 @@ func Open(ctx context.Context, o Options) (*Keys, error) {
 		if err = o.walk(ctx, func(path string) error { return CheckPlain(o.FS, path) }); err == nil {
 			err = k.save(o.Ring, copying, random(keyBytes))
 		}
-	} else if err = syncDir(o.FS, o.Dir); err == nil { // the previous process may have ended before KeysFile was durable
+	} else if err = durable.SyncDir(o.FS.OpenDir, o.Dir); err == nil { // the previous process may have ended before KeysFile was durable
 		err = k.Use(o.Ring)
 	}
 	if err != nil {
@@ -99,7 +101,7 @@ func (o Options) replace(k *Keys, path string) error {
 	if err := o.Copy(k, path, path+copySuffix); err != nil {
 		return err
 	}
-	if err := syncDir(o.FS, o.FS.PathDir(path)); err != nil {
+	if err := durable.SyncDir(o.FS.OpenDir, o.FS.PathDir(path)); err != nil {
 		return err
 	}
 	return o.FS.Remove(path)
@@ -143,7 +145,7 @@ func (o Options) walkDir(ctx context.Context, dir string, names []string, visit 
 			return err
 		}
 	}
-	return syncDir(o.FS, dir)
+	return durable.SyncDir(o.FS.OpenDir, dir)
 }
 
 // Copy writes a synced copy of a plain file in the format of FS.
@@ -172,12 +174,4 @@ func writeFile(disk vfs.FS, path string, content io.Reader) error {
 		err = f.Sync()
 	}
 	return errors.Join(err, f.Close())
-}
-
-func syncDir(disk vfs.FS, dir string) error {
-	d, err := disk.OpenDir(dir)
-	if err != nil {
-		return err
-	}
-	return errors.Join(d.Sync(), d.Close())
 }

@@ -21,6 +21,8 @@ import (
 	"sync/atomic"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/holdfastdb/holdfast/storage/durable"
 )
 
 // KeysFile is the name of the file with the data keys. A directory is encrypted if it has this file.
@@ -185,7 +187,7 @@ func (k *Keys) save(ring Ring, at stage, keys []byte) (err error) {
 		err = k.disk.Rename(path+".new", path)
 	}
 	if err == nil {
-		err = syncDir(k.disk, k.dir)
+		err = durable.SyncDir(k.disk.OpenDir, k.dir)
 	}
 	if k.unsure = err != nil; k.unsure {
 		return fmt.Errorf("write %s: %w", path, err)

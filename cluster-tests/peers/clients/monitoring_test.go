@@ -23,7 +23,7 @@ import (
 	"gopkg.in/yaml.v3"
 
 	flagspb "github.com/holdfastdb/holdfast/api/pb/flags"
-	"github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	sdk "github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/client/links"
@@ -47,7 +47,7 @@ func TestMonitoring(t *testing.T) {
 	queries, documented := slices.Concat(alertQueries(t), dashboardQueries(t)), documentedMetrics(t)
 	const clockOffset = "holdfast_clock_offset_seconds" // needs a second node, which could take shards away
 	var s scrape
-	eventually(t, "find the metrics of docs/monitoring.md", func() (err error) {
+	eventually(t, "find the metrics of docs/operations/monitoring.md", func() (err error) {
 		s = n.scrape(t)
 		for name := range documented {
 			if s.families[name] == nil && name != clockOffset {
@@ -198,7 +198,7 @@ func checkCounts(t *testing.T, n *node, c *sdk.Client) {
 	n.post(t, "/api/v1/queues/empty/lease", `{}`)
 	n.post(t, "/api/v1/queues/empty/lease", `{"wait_seconds": 0.01}`)
 	n.post(t, "/ofrep/v1/evaluate/flags/beta", `{}`)
-	_, err := holdfastpb.NewPoliciesClient(c.Conn()).ListPolicies(t.Context(), &holdfastpb.ListPoliciesRequest{})
+	_, err := limitspb.NewPoliciesClient(c.Conn()).ListPolicies(t.Context(), &limitspb.ListPoliciesRequest{})
 	must(t, err)
 	after := n.scrape(t)
 	for _, tc := range []struct {
@@ -223,11 +223,11 @@ func checkCounts(t *testing.T, n *node, c *sdk.Client) {
 	}
 }
 
-// documentedMetrics returns the sorted labels of the metrics in the tables of docs/monitoring.md.
+// documentedMetrics returns the sorted labels of the metrics in the tables of docs/operations/monitoring.md.
 func documentedMetrics(t *testing.T) map[string][]string {
 	metric := regexp.MustCompile("`(holdfast_\\w+)(?:{([\\w,]+)})?`")
 	all := make(map[string][]string)
-	for line := range strings.Lines(string(readFile(t, repository+"docs/monitoring.md"))) {
+	for line := range strings.Lines(string(readFile(t, repository+"docs/operations/monitoring.md"))) {
 		if cells := strings.Split(line, "|"); len(cells) > 2 {
 			for _, m := range metric.FindAllStringSubmatch(cells[1], -1) {
 				all[m[1]] = slices.Sorted(strings.FieldsSeq(strings.ReplaceAll(m[2], ",", " ")))
@@ -259,7 +259,7 @@ func checkFamily(t *testing.T, f *dto.MetricFamily, documented map[string][]stri
 		labels = append(labels, l.GetName())
 	}
 	if want, ok := documented[name]; !ok || !slices.Equal(labels, want) {
-		t.Errorf("docs/monitoring.md has no row for %s with the labels %v", name, labels)
+		t.Errorf("docs/operations/monitoring.md has no row for %s with the labels %v", name, labels)
 	}
 }
 
@@ -288,13 +288,13 @@ func alerts(t *testing.T) (all []rule) {
 }
 
 func TestMonitoringAlertsHaveAdviceAndTests(t *testing.T) {
-	advice, tests := readFile(t, repository+"docs/operations.md"), readFile(t, repository+"deploy/prometheus/rules_test.yml")
+	advice, tests := readFile(t, repository+"docs/operations/operations.md"), readFile(t, repository+"deploy/prometheus/rules_test.yml")
 	for _, r := range alerts(t) {
-		if got, want := r.Annotations["runbook_url"], "/docs/operations.md#"+strings.ToLower(r.Alert); !strings.HasSuffix(got, want) {
+		if got, want := r.Annotations["runbook_url"], "/docs/operations/operations.md#"+strings.ToLower(r.Alert); !strings.HasSuffix(got, want) {
 			t.Errorf("%s links to %q, want %s", r.Alert, got, want)
 		}
 		if !bytes.Contains(advice, []byte("\n### "+r.Alert+"\n")) {
-			t.Errorf("%s has no heading in docs/operations.md", r.Alert)
+			t.Errorf("%s has no heading in docs/operations/operations.md", r.Alert)
 		}
 		if !bytes.Contains(tests, []byte("alertname: "+r.Alert+"\n")) {
 			t.Errorf("%s has no test in rules_test.yml", r.Alert)

@@ -8,7 +8,7 @@ import (
 )
 
 // grammar produces JSON. A capital letter after @ is replaced by one of its productions. Attributes usually have the
-// type that their name suggests, but may have any. The grammar avoids the differences that docs/flag-rules.md lists.
+// type that their name suggests, but may have any. The grammar avoids the differences that docs/types/flag-rules.md lists.
 var grammar = map[byte]struct{ leaves, rules []string }{
 	'T': {[]string{`{"if":[@B,@V,@V]}`}, []string{ // targeting
 		`{"if":[@B,@V,@V]}`, `{"if":[@B,"a",@B,"b"]}`, `{"?:":[@A,"a","b"]}`, `{"or":[@B]}`, `{"and":[@B,@V]}`,

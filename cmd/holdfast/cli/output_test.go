@@ -5,7 +5,7 @@ import (
 	"testing"
 	"unicode/utf8"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 )
 
 func TestNumbersArePrintedWithoutAnExponent(t *testing.T) {
@@ -15,7 +15,7 @@ func TestNumbersArePrintedWithoutAnExponent(t *testing.T) {
 	} {
 		var out strings.Builder
 		c := &CLI{Format: format, Stdout: &out}
-		if err := c.Print(&pb.Policy{RateLimit: 1_000_000_000, TimeWindow: 0.5, Priority: -1_000_000}, nil); err != nil {
+		if err := c.Print(&limitspb.Policy{RateLimit: 1_000_000_000, TimeWindow: 0.5, Priority: -1_000_000}, nil); err != nil {
 			t.Fatal(err)
 		}
 		for _, line := range want {

@@ -6,7 +6,7 @@ import (
 	"net/url"
 	"strconv"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/console/ui/page"
 )
 

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	monitorpb "github.com/holdfastdb/holdfast/api/pb/admin/monitor"
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/console/ui/graph"
 	"github.com/holdfastdb/holdfast/console/ui/page"
 	"github.com/holdfastdb/holdfast/rpc/serve"

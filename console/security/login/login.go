@@ -10,8 +10,8 @@ import (
 	"time"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
-	"github.com/holdfastdb/holdfast/client/clientip"
 	"github.com/holdfastdb/holdfast/console/ui/page"
+	"github.com/holdfastdb/holdfast/internal/protocol/forwarded"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/keys"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -33,7 +33,7 @@ type Login struct {
 // New returns the login of a node.
 func New(env serve.ConsoleEnv) (*Login, error) {
 	logins, err := keys.LoginsOf(env.Table)
-	return &Login{env, logins, clientip.XForwardedFor(env.Links.TrustedProxies...)}, err
+	return &Login{env, logins, forwarded.XForwardedFor(env.Links.TrustedProxies...)}, err
 }
 
 // Section returns the pages.
@@ -120,7 +120,7 @@ func (l *Login) show(r *page.Request) (any, error) {
 }
 
 func (l *Login) browser(r *page.Request) keys.Browser {
-	addr, _ := clientip.Parse(l.address(r.HTTP)) // other networks than TCP have no address
+	addr, _ := forwarded.Parse(l.address(r.HTTP)) // other networks than TCP have no address
 	return keys.Browser{Addr: addr, UserAgent: r.HTTP.UserAgent()}
 }
 

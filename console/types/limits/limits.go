@@ -8,7 +8,7 @@ import (
 	"math"
 	"strings"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/console/ui/form"
 	"github.com/holdfastdb/holdfast/console/ui/graph"
 	"github.com/holdfastdb/holdfast/console/ui/page"

@@ -9,8 +9,7 @@ import (
 	"html/template"
 	"strings"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
-	signpb "github.com/holdfastdb/holdfast/api/pb/sessions"
+	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/console/ui/form"
 	"github.com/holdfastdb/holdfast/console/ui/graph"
 	"github.com/holdfastdb/holdfast/console/ui/page"
@@ -50,7 +49,7 @@ func Section() page.Section {
 type overviewData struct {
 	Stats  *pb.SessionStats
 	Total  float64
-	Signs  *signpb.ListSignsResponse
+	Signs  *pb.ListSignsResponse
 	Charts *graph.Charts
 }
 
@@ -77,11 +76,11 @@ func overview(r *page.Request) (any, error) {
 	return d, r.Wait()
 }
 
-func loadSigns(r *page.Request, into **signpb.ListSignsResponse) func(context.Context) error {
+func loadSigns(r *page.Request, into **pb.ListSignsResponse) func(context.Context) error {
 	return func(ctx context.Context) error {
 		ctx, cancel := context.WithTimeout(ctx, page.Patience*4/5) // the service then returns the answers that it has
 		defer cancel()
-		m, err := signpb.NewSuspiciousSessionsClient(r.Conn).ListSigns(ctx, &signpb.ListSignsRequest{})
+		m, err := pb.NewSuspiciousSessionsClient(r.Conn).ListSigns(ctx, &pb.ListSignsRequest{})
 		r.Silent(m.GetMissingNodes()...)
 		*into = m
 		return err

@@ -9,8 +9,7 @@ import (
 	"strconv"
 	"strings"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
-	signpb "github.com/holdfastdb/holdfast/api/pb/sessions"
+	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/console/ui/form"
 	"github.com/holdfastdb/holdfast/console/ui/page"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
@@ -36,7 +35,7 @@ type listing struct {
 	Unreadable      uint32
 	Sweep           string // the URL that ends the sessions of a search, if its filter allows that
 	Refusal         string // why a search has failed
-	signs           *signpb.ListSignsResponse
+	signs           *pb.ListSignsResponse
 }
 
 func (d *listing) addSigns(r *page.Request) {
@@ -46,7 +45,7 @@ func (d *listing) addSigns(r *page.Request) {
 }
 
 // Signs returns the recent signs of a session.
-func (d *listing) Signs(id string) (list []*signpb.SessionSign) {
+func (d *listing) Signs(id string) (list []*pb.SessionSign) {
 	for _, s := range d.signs.GetSigns() {
 		if s.SessionId == id {
 			list = append(list, s)
@@ -110,7 +109,7 @@ func end(r *page.Request) (page.Done, error) {
 }
 
 func requireStepUp(r *page.Request) (page.Done, error) {
-	_, err := signpb.NewSuspiciousSessionsClient(r.Conn).RequireStepUp(r.Context(), &signpb.RequireStepUpRequest{SessionId: r.Get("id")})
+	_, err := pb.NewSuspiciousSessionsClient(r.Conn).RequireStepUp(r.Context(), &pb.RequireStepUpRequest{SessionId: r.Get("id")})
 	return page.Done{Message: "The session is invalid until its user authenticates again.", Command: form.Command("session require-step-up", nil, r.Get("id"))}, err
 }
 

@@ -1,4 +1,4 @@
-# Number of pods, at least 3. Before you lower it, remove the nodes from the cluster: see docs/install.md.
+# Number of pods, at least 3. Before you lower it, remove the nodes from the cluster: see docs/operations/install.md.
 nodes: 3
 
 image:

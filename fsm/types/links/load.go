@@ -10,6 +10,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
@@ -26,7 +27,7 @@ func statsIDIn(slot uint16, number uint64) uint64 {
 }
 
 // homeOf returns the slot in which a link is stored.
-func homeOf(l *pb.Link) uint16 { return message.SlotOf(RefOf(l).FirstCode) }
+func homeOf(l *pb.Link) uint16 { return routing.Slot(RefOf(l).FirstCode) }
 
 // movedKey returns the key of a temporary row that has the new stats id for an old one. Links are loaded before periods,
 // so a period without such a row belongs to another shard, or to a deleted link.
@@ -49,7 +50,7 @@ func indexedRef(key []byte) (ref []byte, ok bool) {
 // codeSlot returns the slot for a codeKey or a refKey.
 func codeSlot(key []byte) uint16 {
 	code, _, _ := bytes.Cut(key, []byte{0})
-	return message.SlotOf(string(code))
+	return routing.Slot(string(code))
 }
 
 // rowSlot implements fsm.Type.Slot.

@@ -7,8 +7,8 @@ import (
 	"testing"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
-	"github.com/holdfastdb/holdfast/fsm/message"
 	"github.com/holdfastdb/holdfast/fsm/message/messagetest"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
 // scanAll returns the number of links that a search finds, and the total that it reports.
@@ -32,7 +32,7 @@ func TestMovedLinksKeepTheirClicksAndIndex(t *testing.T) {
 			}
 			for range 50 {
 				code := fmt.Sprint("c", random.IntN(16))
-				switch s, l, action := c.At(message.SlotOf(code)), live[code], random.IntN(4); {
+				switch s, l, action := c.At(routing.Slot(code)), live[code], random.IntN(4); {
 				case l == nil:
 					l = mustInsert(t, s, &pb.Link{ShortCode: code, UserId: fmt.Sprint(action % 2), Domain: strings.Repeat("d", action)})
 					if used[refKey(RefOf(l))] {

@@ -3,7 +3,7 @@ package links
 import (
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
 // The child of a split gets a copy of all rows without a slot. With the head and the ring of changes, it continues the
@@ -47,9 +47,9 @@ func slotsOf(codes ...string) (fsm.Slots, bool) {
 	if len(codes) == 0 {
 		return fsm.Slots{}, false
 	}
-	s := fsm.OneSlot(message.SlotOf(codes[0]))
+	s := fsm.OneSlot(routing.Slot(codes[0]))
 	for _, code := range codes[1:] {
-		s = s.With(message.SlotOf(code))
+		s = s.With(routing.Slot(code))
 	}
 	return s, true
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/message"
 	"github.com/holdfastdb/holdfast/fsm/message/messagetest"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
 func TestEveryOperationNamesItsSlots(t *testing.T) {
@@ -33,8 +34,8 @@ func TestEveryOperationNamesItsSlots(t *testing.T) {
 			if got, ok := touches(op.Number, q); ok {
 				t.Errorf("%s touches %v, want the whole shard", op.Name, got)
 			}
-		} else if got, ok := touches(op.Number, inSlot[op.Number]); !ok || got != fsm.OneSlot(message.SlotOf("a")) {
-			t.Errorf("%s touches %v, want slot %d", op.Name, got, message.SlotOf("a"))
+		} else if got, ok := touches(op.Number, inSlot[op.Number]); !ok || got != fsm.OneSlot(routing.Slot("a")) {
+			t.Errorf("%s touches %v, want slot %d", op.Name, got, routing.Slot("a"))
 		}
 	}
 }
@@ -51,7 +52,7 @@ func TestTotalsStayExactWhileTheyAreCountedAgain(t *testing.T) {
 			c = c.Split()
 		}
 		code := fmt.Sprint(random.IntN(80))
-		s := c.At(message.SlotOf(code))
+		s := c.At(routing.Slot(code))
 		if live[code] {
 			must[pb.Outcome](t, s, OpRemove, &pb.Address{Code: code})
 			delete(live, code)

@@ -8,6 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/fsmtest"
 	"github.com/holdfastdb/holdfast/fsm/types/queues/outbox"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
 // childOfLargeResult completes a task with the largest result, and returns a new task that depends on it.
@@ -32,7 +33,7 @@ func TestADeliveryCopiesFewLargeResults(t *testing.T) {
 	const children = 20
 	q := newTestQueue(t)
 	q.addMany(children, q.childOfLargeResult())
-	channel := &state.Cursor{Source: uint32(slotOf("q")), Target: uint32(slotOf("q"))}
+	channel := &state.Cursor{Source: uint32(routing.Slot("q")), Target: uint32(routing.Slot("q"))}
 	for i := range 2 * children {
 		received := accepted[state.Cursor](q, outbox.OpDeliver, accepted[state.Delivery](q, outbox.OpRead, channel))
 		accepted[state.Channel](q, outbox.OpAcknowledge, received)
@@ -47,7 +48,7 @@ func TestADeliveryOfFollowUpsCopiesFewLargeResults(t *testing.T) {
 	q := newTestQueue(t)
 	m := &state.Message{Kind: &state.Message_Enqueue{Enqueue: q.childOfLargeResult()}}
 	accepted[state.Cursor](q, outbox.OpDeliver, &state.Delivery{
-		After: &state.Cursor{Target: uint32(slotOf("q"))}, Messages: slices.Repeat([]*state.Message{m}, 128),
+		After: &state.Cursor{Target: uint32(routing.Slot("q"))}, Messages: slices.Repeat([]*state.Message{m}, 128),
 	})
 	checkFewCopies(t, q.Store())
 }

@@ -6,6 +6,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm/types/queues/outbox"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
 func TestChildrenShareALargeResult(t *testing.T) {
@@ -26,7 +27,7 @@ func TestChildrenShareALargeResult(t *testing.T) {
 	q.equal("copies in the outbox", copies(), 1)
 
 	for range 2 { // the steps of the fan-out
-		d := accepted[state.Delivery](q, outbox.OpRead, &state.Cursor{Source: uint32(slotOf("q")), Target: uint32(slotOf("q"))})
+		d := accepted[state.Delivery](q, outbox.OpRead, &state.Cursor{Source: uint32(routing.Slot("q")), Target: uint32(routing.Slot("q"))})
 		// An earlier leader has delivered the message that carries the result.
 		accepted[state.Cursor](q, outbox.OpDeliver, &state.Delivery{After: d.After, Messages: d.Messages[:1]})
 		accepted[state.Channel](q, outbox.OpAcknowledge, accepted[state.Cursor](q, outbox.OpDeliver, d))
@@ -42,7 +43,7 @@ func TestChildrenShareALargeResult(t *testing.T) {
 
 func TestADeliveryEndsEarlyIfItCopiesManyDifferentResults(t *testing.T) {
 	q := newTestQueue(t)
-	d := &state.Delivery{After: &state.Cursor{Target: uint32(slotOf("q"))}}
+	d := &state.Delivery{After: &state.Cursor{Target: uint32(routing.Slot("q"))}}
 	for range 8 {
 		d.Messages = append(d.Messages, &state.Message{Kind: &state.Message_Enqueue{Enqueue: q.childOfLargeResult()}})
 	}

@@ -6,6 +6,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm/types/queues/outbox"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
 func TestPromisedTasksBeyondTheLimitOfLanesAreDeadUntilThereIsRoom(t *testing.T) {
@@ -20,7 +21,7 @@ func TestPromisedTasksBeyondTheLimitOfLanesAreDeadUntilThereIsRoom(t *testing.T)
 	accepted[state.Outcome](q, OpComplete, &state.Complete{Token: q.lease(first), FollowUps: followUps})
 	member := &state.NewTask{Queue: "q", Type: "c", Origin: &state.Origin{WorkflowId: "w"}, Dependencies: &state.Dependencies{Held: true}}
 	accepted[state.Cursor](q, outbox.OpDeliver, &state.Delivery{
-		After:    &state.Cursor{Target: uint32(slotOf("q"))},
+		After:    &state.Cursor{Target: uint32(routing.Slot("q"))},
 		Messages: []*state.Message{{Kind: &state.Message_Create{Create: &state.CreateMember{Task: member}}}},
 	})
 	q.equal("types", len(q.info().Queue.Types), MaxLanes)

@@ -12,6 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/queues/outbox"
 	"github.com/holdfastdb/holdfast/fsm/types/queues/schedules"
 	"github.com/holdfastdb/holdfast/fsm/types/queues/workflows"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
 // rowSlot implements fsm.Type.Slot.
@@ -67,7 +68,7 @@ func loadQueue(tx *fsm.Tx, key string, value []byte) error {
 	if err != nil {
 		return err
 	}
-	if key != slotKey(slotOf(q.Name))+q.Name || q.Settings == nil || q.Totals == nil || len(q.Depth) != numStates || len(q.ReadyByPriority) != numPriorities {
+	if key != slotKey(routing.Slot(q.Name))+q.Name || q.Settings == nil || q.Totals == nil || len(q.Depth) != numStates || len(q.ReadyByPriority) != numPriorities {
 		return fmt.Errorf("%w: queue", fsm.ErrCorrupt)
 	}
 	if !q.Paused || q.PausedUntil != 0 {

@@ -5,13 +5,14 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm/message/messagetest"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
 func TestAMovedQueueHasTheSameRows(t *testing.T) {
 	messagetest.Moves(t, Type(), func(t *testing.T) func(messagetest.Cluster) {
 		moved, still := newRandomUser(t, 1), newRandomUser(t, 1)
 		return func(c messagetest.Cluster) {
-			moved.Shard = c.At(slotOf("q"))
+			moved.Shard = c.At(routing.Slot("q"))
 			for _, u := range []*randomUser{moved, still} {
 				accepted[state.Empty](u.testQueue, OpPause, &state.Pause{Queue: "q"})
 				for range 60 {

@@ -10,6 +10,7 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/fsm/types/queues/workflows"
 	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
 // workflowCancelled is the error of the tasks of a cancelled workflow. Their children recognize it, so it must not change.
@@ -93,7 +94,7 @@ func (q *queue) followUp(list []*state.NewTask) (err error) {
 		if n.Queue == "" || n.Queue == q.Name {
 			err = q.accept(n)
 		} else {
-			err = outbox.Send(q.tx, q.slot, slotOf(n.Queue), &state.Message{Kind: &state.Message_Enqueue{Enqueue: n}})
+			err = outbox.Send(q.tx, q.slot, routing.Slot(n.Queue), &state.Message{Kind: &state.Message_Enqueue{Enqueue: n}})
 		}
 		if err != nil {
 			return err
@@ -123,7 +124,7 @@ func createMember(tx *fsm.Tx, c *state.CreateMember) error {
 		return err
 	}
 	created := &state.MemberCreated{Workflow: t.Origin.WorkflowId, Index: c.Index, Id: t.Id}
-	return outbox.Send(tx, q.slot, slotOf(created.Workflow), &state.Message{Kind: &state.Message_Created{Created: created}})
+	return outbox.Send(tx, q.slot, routing.Slot(created.Workflow), &state.Message{Kind: &state.Message_Created{Created: created}})
 }
 
 func startMember(tx *fsm.Tx, c *state.StartMember) error {

@@ -11,6 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/security/pattern"
 	"github.com/holdfastdb/holdfast/fsm/types/queues/ordered"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
 var (
@@ -49,8 +50,6 @@ const (
 	setFailed   setKind = 'f' // failed tasks: when they finished
 	setFinished setKind = 'e' // other finished tasks without a lease: when they finished
 )
-
-func slotOf(name string) uint16 { return message.SlotOf(name) }
 
 func slotKey(slot uint16) string { return string([]byte{byte(slot >> 8), byte(slot)}) }
 
@@ -111,7 +110,7 @@ type queue struct {
 
 // openQueue returns a queue. If it does not exist, it is empty, and save creates it.
 func openQueue(r message.Reader, name string) (*queue, error) {
-	q := &queue{r: r, now: int64(r.Now()), slot: slotOf(name)}
+	q := &queue{r: r, now: int64(r.Now()), slot: routing.Slot(name)}
 	q.scope = slotKey(q.slot) + name + "\x00"
 	q.tx, _ = r.(*fsm.Tx)
 	var err error

@@ -3,6 +3,7 @@ package queues
 import (
 	"github.com/holdfastdb/holdfast/fsm"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
 // touches implements fsm.Type.Touches. Every row has a slot, so the type needs no Inherit.
@@ -32,9 +33,9 @@ func requestSlot(request any) (slot uint16, ok bool) {
 		if q.Tube == "" {
 			return uint16(q.Id), true
 		}
-		return slotOf(q.Tube), true
+		return routing.Slot(q.Tube), true
 	case *state.LeaseTasks:
-		return slotOf(q.Selector.GetQueue()), true
+		return routing.Slot(q.Selector.GetQueue()), true
 	case *state.Delivery:
 		return uint16(q.After.GetTarget()), true
 	case *state.Cursor:
@@ -46,9 +47,9 @@ func requestSlot(request any) (slot uint16, ok bool) {
 	case interface{ GetToken() *state.Token }:
 		return uint16(q.GetToken().GetId()), true
 	case interface{ GetQueue() string }:
-		return slotOf(q.GetQueue()), true
+		return routing.Slot(q.GetQueue()), true
 	case interface{ GetTube() string }:
-		return slotOf(q.GetTube()), true
+		return routing.Slot(q.GetTube()), true
 	case interface{ GetSlot() uint32 }:
 		return uint16(q.GetSlot()), true
 	}

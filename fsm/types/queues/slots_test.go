@@ -7,6 +7,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
 func TestEveryOperationNamesItsSlots(t *testing.T) {
@@ -24,7 +25,7 @@ func TestEveryOperationNamesItsSlots(t *testing.T) {
 			}
 		}
 	}
-	slot := slotOf("q")
+	slot := routing.Slot("q")
 	own, other, id := uint32(slot), uint32(slot+1), taskID(7, slot)
 	token := &state.Token{Id: id, Queue: "other"}
 	for q, names := range map[proto.Message][]string{

@@ -7,6 +7,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/message"
 	"github.com/holdfastdb/holdfast/fsm/types/queues/outbox"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
 // fanOutNotices is the number of notices in a step of a fan-out. It is fixed, so fan-outs never overtake each other.
@@ -98,7 +99,7 @@ func deletedParent(id uint64) *state.Parent {
 func notify(tx *fsm.Tx, s *state.Subscriber, p *state.Parent) error {
 	target := uint16(s.Task)
 	if s.Workflow != "" {
-		target, p = slotOf(s.Workflow), &state.Parent{Id: p.Id, State: p.State}
+		target, p = routing.Slot(s.Workflow), &state.Parent{Id: p.Id, State: p.State}
 	}
 	return outbox.Send(tx, uint16(p.Id), target, &state.Message{Kind: &state.Message_Notice{Notice: &state.Notice{To: s, Parent: p}}})
 }

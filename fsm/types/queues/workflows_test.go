@@ -6,8 +6,6 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/zeebo/xxh3"
-
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/fsmtest"
 	"github.com/holdfastdb/holdfast/fsm/message"
@@ -17,6 +15,7 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/fsm/types/queues/schedules"
 	"github.com/holdfastdb/holdfast/fsm/types/queues/workflows"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
 // relay is a shard whose messages the test delivers. Its queues delete completed tasks at once.
@@ -30,7 +29,7 @@ type relay struct {
 
 var relayQueues = []string{"a", "b"}
 
-func slotFor(name string) uint32 { return uint32(xxh3.HashString(name) >> 48) }
+func slotFor(name string) uint32 { return uint32(routing.Slot(name)) }
 
 func relayed[R any, PR message.Of[R], Q any, PQ message.Of[Q]](r *relay, op uint8, q PQ) PR {
 	r.t.Helper()

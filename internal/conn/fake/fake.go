@@ -22,9 +22,10 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 	"google.golang.org/protobuf/proto"
 
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
 	flagspb "github.com/holdfastdb/holdfast/api/pb/flags"
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
-	"github.com/holdfastdb/holdfast/client"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
+	sessionspb "github.com/holdfastdb/holdfast/api/pb/sessions"
 )
 
 // Cluster is a fake cluster. Its only state is a window with the results of executed frames. The address of a node is
@@ -34,47 +35,47 @@ type Cluster struct {
 
 	Mu       sync.Mutex
 	Nodes    map[string]*Node
-	members  []string                     // names of the nodes in the cluster map
-	Leaders  map[uint32]string            // names of the leaders by shard, in the cluster map
-	mapCalls int                          // number of requests for the cluster map
-	Answers  map[string]*pb.FrameResponse // the window: responses to executed frames
-	executed int                          // number of executed commands
-	frames   []Frame                      // all frames that nodes have received
-	changed  chan struct{}                // closed when a field above changes
+	members  []string                         // names of the nodes in the cluster map
+	Leaders  map[uint32]string                // names of the leaders by shard, in the cluster map
+	mapCalls int                              // number of requests for the cluster map
+	Answers  map[string]*corepb.FrameResponse // the window: responses to executed frames
+	executed int                              // number of executed commands
+	frames   []Frame                          // all frames that nodes have received
+	changed  chan struct{}                    // closed when a field above changes
 }
 
 // Frame is a frame that a node has received.
 type Frame struct {
 	Node string
-	*pb.FrameRequest
+	*corepb.FrameRequest
 }
 
 // Node is a node of a fake cluster.
 type Node struct {
-	pb.UnimplementedDataServer
-	pb.UnimplementedPoliciesServer
+	corepb.UnimplementedDataServer
+	limitspb.UnimplementedPoliciesServer
 	f      *Cluster
 	name   string
 	lis    *bufconn.Listener
 	server *grpc.Server
 
 	// Guarded by Cluster.Mu.
-	Serve  func(q *pb.FrameRequest) Reaction
-	NoMap  bool                         // the node does not know the cluster map
-	Stale  func(*pb.ClusterMapResponse) // changes the cluster map that the node returns
-	Slow   time.Duration                // delay before the node returns the cluster map
-	Create func(*pb.CreatePolicyRequest) (*pb.Policy, error)
-	Sweep  func(*pb.RevokeMatchingRequest) (*pb.RevokeMatchingResponse, error)
-	Put    func(*pb.PutSessionPolicyRequest) (*pb.SessionPolicy, error)
+	Serve  func(q *corepb.FrameRequest) Reaction
+	NoMap  bool                             // the node does not know the cluster map
+	Stale  func(*corepb.ClusterMapResponse) // changes the cluster map that the node returns
+	Slow   time.Duration                    // delay before the node returns the cluster map
+	Create func(*limitspb.CreatePolicyRequest) (*limitspb.Policy, error)
+	Sweep  func(*sessionspb.RevokeMatchingRequest) (*sessionspb.RevokeMatchingResponse, error)
+	Put    func(*sessionspb.PutSessionPolicyRequest) (*sessionspb.SessionPolicy, error)
 	Flags  flagspb.FlagsServer // only Watch and Put are called
-	Follow func(grpc.BidiStreamingServer[pb.FollowRequest, pb.FollowResponse]) error
+	Follow func(grpc.BidiStreamingServer[sessionspb.FollowRequest, sessionspb.FollowResponse]) error
 }
 
 // Reaction is a node's reaction to a frame.
 type Reaction struct {
-	Answers []*pb.FrameResponse // sent in this order
-	cut     bool                // afterwards the stream is closed
-	dies    bool                // afterwards the node stops
+	Answers []*corepb.FrameResponse // sent in this order
+	cut     bool                    // afterwards the stream is closed
+	dies    bool                    // afterwards the node stops
 }
 
 // Silence sends no answer.
@@ -92,7 +93,7 @@ func New(t testing.TB, names ...string) *Cluster {
 	t.Helper()
 	f := &Cluster{
 		T: t, Nodes: make(map[string]*Node), Leaders: map[uint32]string{1: names[0], 2: names[0]},
-		Answers: make(map[string]*pb.FrameResponse), changed: make(chan struct{}),
+		Answers: make(map[string]*corepb.FrameResponse), changed: make(chan struct{}),
 	}
 	for _, name := range names {
 		f.Add(name)
@@ -110,9 +111,9 @@ func (f *Cluster) Add(name string, options ...grpc.ServerOption) *Node {
 	n := &Node{f: f, name: name, lis: bufconn.Listen(1 << 16)}
 	n.server = grpc.NewServer(append(options, grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 5 * time.Second}))...)
 	n.Serve = f.Execute
-	pb.RegisterDataServer(n.server, n)
-	pb.RegisterPoliciesServer(n.server, n)
-	pb.RegisterSessionsServer(n.server, sessionsServer{n: n})
+	corepb.RegisterDataServer(n.server, n)
+	limitspb.RegisterPoliciesServer(n.server, n)
+	sessionspb.RegisterSessionsServer(n.server, sessionsServer{n: n})
 	flagspb.RegisterFlagsServer(n.server, flagsServer{n: n})
 	go func() { _ = n.server.Serve(n.lis) }()
 	f.Mu.Lock()
@@ -149,25 +150,16 @@ func (f *Cluster) Dial(ctx context.Context, addr string) (net.Conn, error) {
 	return n.lis.DialContext(ctx)
 }
 
-// Client returns a client that is configured with the address of the first node.
-func (f *Cluster) Client(timeout time.Duration) *client.Client {
-	f.T.Helper()
-	return f.ClientOf(timeout, f.members[0])
-}
-
-// ClientOf returns a client that is configured with the given addresses.
-func (f *Cluster) ClientOf(timeout time.Duration, addrs ...string) *client.Client {
-	f.T.Helper()
-	c, err := client.Dial(f.T.Context(), client.Config{Addrs: addrs, Timeout: timeout, Dial: f.Dial})
-	if err != nil {
-		f.T.Fatal(err)
+// Seeds returns the addresses with which a client starts: the given ones, or else that of the first node.
+func (f *Cluster) Seeds(addrs ...string) []string {
+	if len(addrs) == 0 {
+		return f.members[:1:1]
 	}
-	f.T.Cleanup(func() { _ = c.Close() })
-	return c
+	return addrs
 }
 
 // On sets the reaction of a node to frames.
-func (f *Cluster) On(name string, serve func(*pb.FrameRequest) Reaction) {
+func (f *Cluster) On(name string, serve func(*corepb.FrameRequest) Reaction) {
 	f.Mu.Lock()
 	defer f.Mu.Unlock()
 	f.Nodes[name].Serve = serve
@@ -181,7 +173,7 @@ func (f *Cluster) Lead(shard uint32, name string) {
 }
 
 // ClusterMap implements the Data service. The map includes stopped nodes.
-func (n *Node) ClusterMap(context.Context, *pb.ClusterMapRequest) (*pb.ClusterMapResponse, error) {
+func (n *Node) ClusterMap(context.Context, *corepb.ClusterMapRequest) (*corepb.ClusterMapResponse, error) {
 	f := n.f
 	f.Mu.Lock()
 	slow := n.Slow
@@ -194,12 +186,12 @@ func (n *Node) ClusterMap(context.Context, *pb.ClusterMapRequest) (*pb.ClusterMa
 	if n.NoMap {
 		return nil, status.Error(codes.Unavailable, "the node does not know the cluster yet")
 	}
-	m := &pb.ClusterMapResponse{ClusterId: "fake", Shards: []*pb.ShardInfo{
+	m := &corepb.ClusterMapResponse{ClusterId: "fake", Shards: []*corepb.ShardInfo{
 		{Shard: 2, FirstSlot: 1 << 15, LastSlot: 1<<16 - 1, Leader: f.Leaders[2]},
 		{Shard: 1, FirstSlot: 0, LastSlot: 1<<15 - 1, Leader: f.Leaders[1]},
 	}}
 	for _, name := range f.members {
-		m.Nodes = append(m.Nodes, &pb.NodeInfo{NodeId: name, Name: name, GrpcAddr: name, State: "up"})
+		m.Nodes = append(m.Nodes, &corepb.NodeInfo{NodeId: name, Name: name, GrpcAddr: name, State: "up"})
 	}
 	if n.Stale != nil {
 		n.Stale(m)
@@ -208,7 +200,7 @@ func (n *Node) ClusterMap(context.Context, *pb.ClusterMapRequest) (*pb.ClusterMa
 }
 
 // Frames implements the Data service.
-func (n *Node) Frames(st grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameResponse]) error {
+func (n *Node) Frames(st grpc.BidiStreamingServer[corepb.FrameRequest, corepb.FrameResponse]) error {
 	for {
 		q, err := st.Recv()
 		if err != nil {
@@ -238,7 +230,7 @@ func (n *Node) Frames(st grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameRespo
 }
 
 // CreatePolicy implements the Policies service.
-func (n *Node) CreatePolicy(_ context.Context, q *pb.CreatePolicyRequest) (*pb.Policy, error) {
+func (n *Node) CreatePolicy(_ context.Context, q *limitspb.CreatePolicyRequest) (*limitspb.Policy, error) {
 	n.f.Mu.Lock()
 	create := n.Create
 	n.f.Mu.Unlock()
@@ -247,12 +239,12 @@ func (n *Node) CreatePolicy(_ context.Context, q *pb.CreatePolicyRequest) (*pb.P
 
 // sessionsServer implements the methods of the Sessions service that the SDK calls outside of frames.
 type sessionsServer struct {
-	pb.UnimplementedSessionsServer
+	sessionspb.UnimplementedSessionsServer
 	n *Node
 }
 
 // Follow implements the Sessions service.
-func (s sessionsServer) Follow(st grpc.BidiStreamingServer[pb.FollowRequest, pb.FollowResponse]) error {
+func (s sessionsServer) Follow(st grpc.BidiStreamingServer[sessionspb.FollowRequest, sessionspb.FollowResponse]) error {
 	s.n.f.Mu.Lock()
 	follow := s.n.Follow
 	s.n.f.Mu.Unlock()
@@ -263,19 +255,19 @@ func (s sessionsServer) Follow(st grpc.BidiStreamingServer[pb.FollowRequest, pb.
 }
 
 // RevokeMatching implements the Sessions service.
-func (s sessionsServer) RevokeMatching(_ context.Context, q *pb.RevokeMatchingRequest) (*pb.RevokeMatchingResponse, error) {
+func (s sessionsServer) RevokeMatching(_ context.Context, q *sessionspb.RevokeMatchingRequest) (*sessionspb.RevokeMatchingResponse, error) {
 	return s.n.Sweep(q)
 }
 
 // PutPolicy implements the Sessions service.
-func (s sessionsServer) PutPolicy(_ context.Context, q *pb.PutSessionPolicyRequest) (*pb.SessionPolicy, error) {
+func (s sessionsServer) PutPolicy(_ context.Context, q *sessionspb.PutSessionPolicyRequest) (*sessionspb.SessionPolicy, error) {
 	return s.n.Put(q)
 }
 
 // got records a frame and returns the node's reaction.
-func (f *Cluster) got(n *Node, q *pb.FrameRequest) Reaction {
+func (f *Cluster) got(n *Node, q *corepb.FrameRequest) Reaction {
 	f.Mu.Lock()
-	f.frames = append(f.frames, Frame{n.name, proto.Clone(q).(*pb.FrameRequest)})
+	f.frames = append(f.frames, Frame{n.name, proto.Clone(q).(*corepb.FrameRequest)})
 	serve := n.Serve
 	f.notify()
 	f.Mu.Unlock()
@@ -289,37 +281,37 @@ func (f *Cluster) notify() {
 }
 
 // Execute executes a frame as a shard does. The results of a frame that was executed before come from the window.
-func (f *Cluster) Execute(q *pb.FrameRequest) Reaction {
+func (f *Cluster) Execute(q *corepb.FrameRequest) Reaction {
 	f.Mu.Lock()
 	defer f.Mu.Unlock()
 	key := fmt.Sprintf("%x/%d/%d", q.Client, q.Shard, q.Seq)
 	if a := f.Answers[key]; a != nil && !q.Query {
-		return Reaction{Answers: []*pb.FrameResponse{proto.Clone(a).(*pb.FrameResponse)}}
+		return Reaction{Answers: []*corepb.FrameResponse{proto.Clone(a).(*corepb.FrameResponse)}}
 	}
-	a := &pb.FrameResponse{}
+	a := &corepb.FrameResponse{}
 	for range q.Ops {
 		if !q.Query {
 			f.executed++
 		}
 		a.Results = append(a.Results, Checked(f.T, uint32(f.executed)))
 	}
-	f.Answers[key] = proto.Clone(a).(*pb.FrameResponse)
-	return Reaction{Answers: []*pb.FrameResponse{a}}
+	f.Answers[key] = proto.Clone(a).(*corepb.FrameResponse)
+	return Reaction{Answers: []*corepb.FrameResponse{a}}
 }
 
 // Checked returns the result of an allowed check. Its remaining quota is number, so that tests can distinguish results.
-func Checked(t testing.TB, number uint32) *pb.OpResult {
-	b, err := proto.Marshal(&pb.CheckResponse{Allowed: true, RemainingQuota: number})
+func Checked(t testing.TB, number uint32) *corepb.OpResult {
+	b, err := proto.Marshal(&limitspb.CheckResponse{Allowed: true, RemainingQuota: number})
 	if err != nil {
 		t.Error(err)
 	}
-	return &pb.OpResult{Response: b}
+	return &corepb.OpResult{Response: b}
 }
 
 // Refusal answers a frame with an error.
-func Refusal(reason pb.FrameError_Reason, hint string) Reaction {
-	e := &pb.FrameError{Reason: reason, Message: "because", LeaderHint: hint}
-	return Reaction{Answers: []*pb.FrameResponse{{Error: e}}}
+func Refusal(reason corepb.FrameError_Reason, hint string) Reaction {
+	e := &corepb.FrameError{Reason: reason, Message: "because", LeaderHint: hint}
+	return Reaction{Answers: []*corepb.FrameResponse{{Error: e}}}
 }
 
 // CallError returns the error with which a node refuses a call outside of frames.
@@ -333,9 +325,9 @@ func CallError(t testing.TB, code codes.Code, reason string) error {
 }
 
 // First returns a function that uses one reaction for each of the first frames, and executes all later frames.
-func (f *Cluster) First(reactions ...func(*pb.FrameRequest) Reaction) func(*pb.FrameRequest) Reaction {
+func (f *Cluster) First(reactions ...func(*corepb.FrameRequest) Reaction) func(*corepb.FrameRequest) Reaction {
 	var mu sync.Mutex
-	return func(q *pb.FrameRequest) Reaction {
+	return func(q *corepb.FrameRequest) Reaction {
 		mu.Lock()
 		react := f.Execute
 		if len(reactions) > 0 {
@@ -347,13 +339,13 @@ func (f *Cluster) First(reactions ...func(*pb.FrameRequest) Reaction) func(*pb.F
 }
 
 // Always returns a function that has the same reaction to every frame.
-func Always(r Reaction) func(*pb.FrameRequest) Reaction {
-	return func(*pb.FrameRequest) Reaction { return r }
+func Always(r Reaction) func(*corepb.FrameRequest) Reaction {
+	return func(*corepb.FrameRequest) Reaction { return r }
 }
 
 // Refuse returns a function that answers every frame with an error.
-func Refuse(reason pb.FrameError_Reason, hint string) func(*pb.FrameRequest) Reaction {
-	return func(*pb.FrameRequest) Reaction { return Refusal(reason, hint) }
+func Refuse(reason corepb.FrameError_Reason, hint string) func(*corepb.FrameRequest) Reaction {
+	return func(*corepb.FrameRequest) Reaction { return Refusal(reason, hint) }
 }
 
 // Log returns all frames that the nodes have received.

@@ -9,7 +9,9 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
+	sessionspb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
 )
 
@@ -17,12 +19,12 @@ import (
 func messages() map[string]proto.Message {
 	weight := uint32(3)
 	return map[string]proto.Message{
-		"check":  &pb.CheckRequest{ClientId: "c", Resource: "/r", Weight: &weight, Policies: []string{"a", "b"}},
-		"empty":  &pb.CheckRequest{},
-		"answer": &pb.CheckResponse{Allowed: true, RemainingQuota: 7, ResetTime: &timestamppb.Timestamp{Seconds: 5, Nanos: 6}, Limits: []*pb.LimitState{{PolicyId: "p1", Limit: 9, Window: 0.5}, {}}},
-		"frame":  &pb.FrameRequest{Client: make([]byte, 16), Shard: 1, Seq: 2, Ops: []*pb.Op{{Type: 1, Method: 2, Request: []byte("x")}}},
-		"packed": &pb.PackedFrame{Client: make([]byte, 16), Shard: 1, Seq: 2, Ops: [][]byte{{8, 1}, {}}},
-		"plain":  &pb.CreatePolicyRequest{Name: "n", RateLimit: 5},
+		"check":  &limitspb.CheckRequest{ClientId: "c", Resource: "/r", Weight: &weight, Policies: []string{"a", "b"}},
+		"empty":  &limitspb.CheckRequest{},
+		"answer": &limitspb.CheckResponse{Allowed: true, RemainingQuota: 7, ResetTime: &timestamppb.Timestamp{Seconds: 5, Nanos: 6}, Limits: []*limitspb.LimitState{{PolicyId: "p1", Limit: 9, Window: 0.5}, {}}},
+		"frame":  &corepb.FrameRequest{Client: make([]byte, 16), Shard: 1, Seq: 2, Ops: []*corepb.Op{{Type: 1, Method: 2, Request: []byte("x")}}},
+		"packed": &corepb.PackedFrame{Client: make([]byte, 16), Shard: 1, Seq: 2, Ops: [][]byte{{8, 1}, {}}},
+		"plain":  &limitspb.CreatePolicyRequest{Name: "n", RateLimit: 5},
 	}
 }
 
@@ -65,7 +67,7 @@ func TestEncodingEqualsThatOfTheProtobufLibrary(t *testing.T) {
 func TestReusedBuffersOfGRPCAreOverwritten(t *testing.T) {
 	for _, size := range []int{1, 300, 2 << 10, 30 << 10, 40 << 10, 2 << 20} {
 		for fill := range byte(3) {
-			m := &pb.FrameRequest{Client: make([]byte, 16), Shard: 1, Ops: []*pb.Op{{Request: bytes.Repeat([]byte{fill}, size)}}}
+			m := &corepb.FrameRequest{Client: make([]byte, 16), Shard: 1, Ops: []*corepb.Op{{Request: bytes.Repeat([]byte{fill}, size)}}}
 			want, err := codec.Marshal(m)
 			if err != nil {
 				t.Fatal(err)
@@ -110,7 +112,7 @@ func FuzzUnmarshal(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
 		// If both decoders accept the input, they must decode the same message.
-		for _, empty := range []proto.Message{&pb.FrameRequest{}, &pb.PackedFrame{}, &pb.FrameResponse{}, &pb.CheckRequest{}, &pb.CheckResponse{}, &pb.LeaseRequest{}} {
+		for _, empty := range []proto.Message{&corepb.FrameRequest{}, &corepb.PackedFrame{}, &corepb.FrameResponse{}, &limitspb.CheckRequest{}, &limitspb.CheckResponse{}, &limitspb.LeaseRequest{}} {
 			theirs, own := empty.ProtoReflect().New().Interface(), empty.ProtoReflect().New().Interface()
 			if codec.Unmarshal(b, own) != nil || proto.Unmarshal(b, theirs) != nil {
 				// The generated functions return an error for known fields with another type, which the protobuf
@@ -127,19 +129,19 @@ func FuzzUnmarshal(f *testing.F) {
 
 // Messages from a pool must not contain data of their earlier use.
 func TestPooledMessagesAreEmpty(t *testing.T) {
-	many := &pb.CheckResponse{Allowed: true, PolicyApplied: "p", ResetTime: timestamppb.New(time.Unix(9, 9)), ReleaseToken: "token"}
+	many := &limitspb.CheckResponse{Allowed: true, PolicyApplied: "p", ResetTime: timestamppb.New(time.Unix(9, 9)), ReleaseToken: "token"}
 	for range 3 {
-		many.Limits = append(many.Limits, &pb.LimitState{PolicyId: "p", Scope: "client", Denied: true, Shadow: true, CurrentUsage: 7})
+		many.Limits = append(many.Limits, &limitspb.LimitState{PolicyId: "p", Scope: "client", Denied: true, Shadow: true, CurrentUsage: 7})
 	}
-	few := &pb.CheckResponse{Limits: []*pb.LimitState{{Limit: 5}}}
-	for _, want := range []*pb.CheckResponse{many, few, many, {}} {
-		m := pb.CheckResponseFromVTPool()
+	few := &limitspb.CheckResponse{Limits: []*limitspb.LimitState{{Limit: 5}}}
+	for _, want := range []*limitspb.CheckResponse{many, few, many, {}} {
+		m := limitspb.CheckResponseFromVTPool()
 		decodeInto(t, m, want)
 		m.ReturnToVTPool()
 	}
-	held := &pb.HeldValidation{Valid: true, Session: &pb.HeldSession{SessionId: []byte("id"), Profile: []byte("profile"), Flagged: true}}
-	for _, want := range []*pb.HeldValidation{held, {Reason: "unknown"}, held, {Session: &pb.HeldSession{Type: "web"}}} {
-		m := pb.HeldValidationFromVTPool()
+	held := &sessionspb.HeldValidation{Valid: true, Session: &sessionspb.HeldSession{SessionId: []byte("id"), Profile: []byte("profile"), Flagged: true}}
+	for _, want := range []*sessionspb.HeldValidation{held, {Reason: "unknown"}, held, {Session: &sessionspb.HeldSession{Type: "web"}}} {
+		m := sessionspb.HeldValidationFromVTPool()
 		decodeInto(t, m, want)
 		m.ReturnToVTPool()
 	}
@@ -157,12 +159,12 @@ func decodeInto(t *testing.T, m, want proto.Message) {
 }
 
 func TestRequestsWithTooManyItemsAreNotDecoded(t *testing.T) {
-	item, err := proto.Marshal(&pb.FrameRequest{Ops: []*pb.Op{{Type: 1}}})
+	item, err := proto.Marshal(&corepb.FrameRequest{Ops: []*corepb.Op{{Type: 1}}})
 	if err != nil {
 		t.Fatal(err)
 	}
 	for items, want := range map[int]int{1 << 17: 1 << 17, 1<<17 + 1: 0} {
-		var q pb.FrameRequest
+		var q corepb.FrameRequest
 		target := &codec.Target{Message: &q}
 		err := codec.GRPC{}.Unmarshal(mem.BufferSlice{mem.SliceBuffer(bytes.Repeat(item, items))}, target)
 		if err != nil || len(q.Ops) != want || (target.Err != nil) != (want == 0) {

@@ -20,7 +20,7 @@ func (s *service) Inspect(ctx context.Context, _ *pb.InspectRequest) (_ *pb.Insp
 	r := &pb.InspectResponse{}
 	r.Silent, err = s.gather(ctx, topicInspect, nil, func(node string, answer []byte) error {
 		report := &pb.NodeReport{Name: node}
-		if err := report.UnmarshalVT(answer); err != nil {
+		if err := proto.Unmarshal(answer, report); err != nil {
 			return err
 		}
 		r.Nodes = append(r.Nodes, report)
@@ -31,11 +31,11 @@ func (s *service) Inspect(ctx context.Context, _ *pb.InspectRequest) (_ *pb.Insp
 }
 
 func (s *service) answerInspect([]byte) ([]byte, error) {
-	return (&pb.NodeReport{
+	return proto.Marshal(&pb.NodeReport{
 		Version: s.from.Version, Level: fsm.Level, GoVersion: runtime.Version(), Platform: runtime.GOOS + "/" + runtime.GOARCH,
 		Cores: uint32(runtime.GOMAXPROCS(0)), Started: float64(s.started.Unix()), FlightRecorder: s.options.Recorder != nil,
 		Settings: s.options.Settings, SlowCalls: s.from.Slow.list(),
-	}).MarshalVT()
+	})
 }
 
 const (

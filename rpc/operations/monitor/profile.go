@@ -11,6 +11,8 @@ import (
 	"slices"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/monitor"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -59,7 +61,7 @@ func (s *service) Profile(ctx context.Context, q *pb.ProfileRequest) (*pb.Profil
 	if i < 0 {
 		return nil, serve.Errorf(serve.NotFound, "no node %.80q", q.Node)
 	}
-	request, err := q.MarshalVT()
+	request, err := proto.Marshal(q)
 	if err != nil {
 		return nil, err
 	}
@@ -81,7 +83,7 @@ func (s *service) Profile(ctx context.Context, q *pb.ProfileRequest) (*pb.Profil
 
 func (s *service) answerProfile(request []byte) ([]byte, error) {
 	var q pb.ProfileRequest
-	if err := q.UnmarshalVT(request); err != nil {
+	if err := proto.Unmarshal(request, &q); err != nil {
 		return nil, err
 	}
 	var p profile

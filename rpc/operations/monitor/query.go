@@ -9,6 +9,8 @@ import (
 	"strings"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/monitor"
 	"github.com/holdfastdb/holdfast/fsm/security/pattern"
 	"github.com/holdfastdb/holdfast/rpc/operations/monitor/history"
@@ -47,7 +49,7 @@ type part struct {
 
 // QueryMetrics implements the service.
 func (s *service) QueryMetrics(ctx context.Context, q *pb.QueryMetricsRequest) (*pb.QueryMetricsResponse, error) {
-	if len(q.Queries) > maxQueries || q.SizeVT() > maxQueryBytes {
+	if len(q.Queries) > maxQueries || proto.Size(q) > maxQueryBytes {
 		return nil, serve.Invalidf("the request is too large: send at most %d queries and %d bytes", maxQueries, maxQueryBytes)
 	}
 	now, r := time.Now(), &pb.QueryMetricsResponse{}

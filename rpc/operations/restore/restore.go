@@ -15,6 +15,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/restore"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -104,7 +105,7 @@ func (s *service) checkBackup(ctx context.Context, q *pb.BeginRestoreRequest) er
 	if err := serve.CheckText("backup_id", q.BackupId); err != nil || ahead <= 0 {
 		return err
 	}
-	return serve.Sleep(ctx, ahead)
+	return sleep.For(ctx, ahead)
 }
 
 func list(types []uint8) string { return strings.Join(pb.TypeNames(types), ", ") }
@@ -234,7 +235,7 @@ func (s *service) awaitTopology(ctx context.Context, behind func(own, latest *ca
 	defer cancel()
 	latest, err := serve.AskCatalog[catalog.Topology](ctx, s.Node, catalog.Call(catalog.OpTopology, catalog.Nothing{}))
 	for err == nil && behind(s.Node.Topology(), &latest) {
-		err = serve.Sleep(ctx, catchUpTime/100)
+		err = sleep.For(ctx, catchUpTime/100)
 	}
 	if err != nil {
 		return serve.Errorf(serve.Unavailable, "this node could not read the current shard map: %v", err)

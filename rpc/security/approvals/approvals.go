@@ -17,6 +17,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/approvals"
 	"github.com/holdfastdb/holdfast/fsm"
 	state "github.com/holdfastdb/holdfast/fsm/security/approvals"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/change"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -168,7 +169,7 @@ func (s service) apply(ctx context.Context, stored *pb.StoredApproval) error {
 		}
 	}
 	for !s.hasDecision(a.Id) { // plans are made from this node's copy of the catalog
-		if err := serve.Sleep(ctx, 5*time.Millisecond); err != nil {
+		if err := sleep.For(ctx, 5*time.Millisecond); err != nil {
 			return err
 		}
 	}

@@ -10,7 +10,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/audit"
-	"github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
+	sessionspb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 	"github.com/holdfastdb/holdfast/internal/protocol/clusterid"
 	"github.com/holdfastdb/holdfast/rpc/security/audit"
@@ -156,9 +157,9 @@ func TestALogoutNeedsNoCatalogAndIsRecordedLater(t *testing.T) {
 			return status == 200
 		},
 		"frame": func(w *world) bool {
-			request, _ := proto.Marshal(&holdfastpb.RevokeUserRequest{UserId: "zoe"})
-			ops := servetest.Packed(&holdfastpb.Op{Type: sessions.TypeID, Method: revokeUser, Request: request})
-			return w.ann.Frames(&holdfastpb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: w.Of("zoe").ID, Seq: 1, Ops: ops})[0].Results[0].Code == 0
+			request, _ := proto.Marshal(&sessionspb.RevokeUserRequest{UserId: "zoe"})
+			ops := servetest.Packed(&corepb.Op{Type: sessions.TypeID, Method: revokeUser, Request: request})
+			return w.ann.Frames(&corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: w.Of("zoe").ID, Seq: 1, Ops: ops})[0].Results[0].Code == 0
 		},
 	} {
 		run(t, func(t *testing.T, w *world) {

@@ -8,6 +8,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/audit"
 	state "github.com/holdfastdb/holdfast/fsm/security/audit"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -54,7 +55,7 @@ func startBuffer(n serve.Node, log *slog.Logger) *buffer {
 		running.Wait()
 	}}
 	running.Go(func() {
-		for age := flushInterval; serve.Sleep(ctx, flushInterval) == nil; age += flushInterval {
+		for age := flushInterval; sleep.For(ctx, flushInterval) == nil; age += flushInterval {
 			b.flush(ctx, age%window == 0)
 		}
 	})

@@ -9,7 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/audit"
-	"github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/fsm"
 	state "github.com/holdfastdb/holdfast/fsm/security/audit"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
@@ -142,7 +142,7 @@ func (s *service) Around(ctx context.Context, c *serve.Call, next func(context.C
 	}))
 	ctx = context.WithoutCancel(ctx)
 	in.record.Outcome = outcomeOf(err)
-	if r, ok := response.(*holdfastpb.ApplyPoliciesResponse); ok && r.Incomplete {
+	if r, ok := response.(*limitspb.ApplyPoliciesResponse); ok && r.Incomplete {
 		in.record.Outcome = "PARTIAL"
 	}
 	if in.plan != nil { // also after an error, because a part may have been written

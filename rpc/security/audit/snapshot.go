@@ -6,7 +6,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
-	"github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/change"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -34,7 +34,7 @@ var statistics = []protoreflect.Name{
 func (s *service) snapshot(ctx context.Context, c *serve.Call) (proto.Message, error) {
 	if nameOf(c.Info) == "cluster.Configure" { // its getter would wait for all shards
 		t := s.Node.Topology()
-		return &holdfastpb.ClusterSettings{Replicas: uint32(t.Cluster.Replicas), RepairAfter: serve.Seconds(t.Cluster.RepairAfter)}, nil
+		return &corepb.ClusterSettings{Replicas: uint32(t.Cluster.Replicas), RepairAfter: serve.Seconds(t.Cluster.RepairAfter)}, nil
 	}
 	g := operations[nameOf(c.Info)].getter
 	if g.method == "" {

@@ -12,6 +12,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -111,7 +112,7 @@ func (s *service) insist(ctx context.Context, plan func(*version) (edit, error))
 			s.log.Error("cannot store the admin key; trying again", "error", err)
 			pause = serve.RequestTimeout
 		}
-		if err := serve.Sleep(ctx, pause); err != nil {
+		if err := sleep.For(ctx, pause); err != nil {
 			return err
 		}
 	}

@@ -5,7 +5,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // maxWait is how long a request waits for one step of its authentication.
@@ -46,7 +46,7 @@ func (j *job) run(ctx context.Context) {
 		r := j.next.Swap(&round{done: make(chan struct{})})
 		r.err = j.do(ctx)
 		close(r.done)
-		if serve.Sleep(ctx, j.pause) != nil {
+		if sleep.For(ctx, j.pause) != nil {
 			return
 		}
 	}

@@ -17,7 +17,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
-	"github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	sessionspb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -46,9 +46,9 @@ const (
 // ownSessions is the engine of package sessions.
 type ownSessions interface {
 	CreateOwn(ctx context.Context, profile []byte, idle, life time.Duration) error
-	ListOwn(context.Context) ([]*holdfastpb.HeldSession, error)
-	TouchOwn(*holdfastpb.HeldSession)
-	EndOwn(context.Context, *holdfastpb.HeldSession) error
+	ListOwn(context.Context) ([]*sessionspb.HeldSession, error)
+	TouchOwn(*sessionspb.HeldSession)
+	EndOwn(context.Context, *sessionspb.HeldSession) error
 }
 
 // Logins keeps people logged in to the console. A login is a session that refers to a credential and has no grants of its
@@ -70,7 +70,7 @@ type loginSet struct {
 
 type login struct {
 	*pb.StoredLogin
-	session *holdfastpb.HeldSession
+	session *sessionspb.HeldSession
 }
 
 func (l *login) id() string { return hex.EncodeToString(l.TokenSha256[:8]) }

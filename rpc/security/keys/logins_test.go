@@ -12,7 +12,7 @@ import (
 	"time"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
-	"github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	sessionspb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -24,7 +24,7 @@ type shard struct {
 	down  atomic.Bool
 	reads atomic.Int64
 	mu    sync.Mutex
-	list  []*holdfastpb.HeldSession
+	list  []*sessionspb.HeldSession
 }
 
 func (s *shard) CreateOwn(_ context.Context, profile []byte, idle, life time.Duration) error {
@@ -33,11 +33,11 @@ func (s *shard) CreateOwn(_ context.Context, profile []byte, idle, life time.Dur
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.list = append(s.list, &holdfastpb.HeldSession{Profile: profile, CreatedAtMs: time.Now().UnixMilli(), ExpiresAtMs: time.Now().Add(idle).UnixMilli()})
+	s.list = append(s.list, &sessionspb.HeldSession{Profile: profile, CreatedAtMs: time.Now().UnixMilli(), ExpiresAtMs: time.Now().Add(idle).UnixMilli()})
 	return nil
 }
 
-func (s *shard) ListOwn(ctx context.Context) ([]*holdfastpb.HeldSession, error) {
+func (s *shard) ListOwn(ctx context.Context) ([]*sessionspb.HeldSession, error) {
 	if s.reads.Add(1); s.down.Load() {
 		<-ctx.Done()
 		return nil, fsm.ErrNotLeader
@@ -47,12 +47,12 @@ func (s *shard) ListOwn(ctx context.Context) ([]*holdfastpb.HeldSession, error) 
 	return slices.Clone(s.list), nil
 }
 
-func (*shard) TouchOwn(*holdfastpb.HeldSession) {}
+func (*shard) TouchOwn(*sessionspb.HeldSession) {}
 
-func (s *shard) EndOwn(_ context.Context, h *holdfastpb.HeldSession) error {
+func (s *shard) EndOwn(_ context.Context, h *sessionspb.HeldSession) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.list = slices.DeleteFunc(s.list, func(other *holdfastpb.HeldSession) bool { return other == h })
+	s.list = slices.DeleteFunc(s.list, func(other *sessionspb.HeldSession) bool { return other == h })
 	return nil
 }
 

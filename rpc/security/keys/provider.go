@@ -19,8 +19,8 @@ import (
 
 	"github.com/go-jose/go-jose/v4"
 
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
-	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 const (
@@ -80,7 +80,7 @@ func (p *provider) run(ctx context.Context) {
 	var running sync.WaitGroup
 	running.Go(func() { p.fetch.run(ctx) })
 	p.fetch.request()
-	for serve.Sleep(ctx, fetchInterval) == nil {
+	for sleep.For(ctx, fetchInterval) == nil {
 		p.fetch.request()
 	}
 	running.Wait()

@@ -16,6 +16,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -283,7 +284,7 @@ func (s *store) change(ctx context.Context, plan func(*version) (edit, error)) e
 			return err
 		}
 		s.learn(v.revision + 1)
-		if err := serve.Sleep(ctx, rand.N(10*time.Millisecond)); err != nil {
+		if err := sleep.For(ctx, rand.N(10*time.Millisecond)); err != nil {
 			return err
 		}
 	}

@@ -9,7 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
-	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // Nodes keep the last use of each key in memory. In each saveInterval, a node stores one that is at least saveLag newer
@@ -31,7 +31,7 @@ func (r *record) unsaved() bool {
 
 // saveUses runs until ctx ends.
 func (s *store) saveUses(ctx context.Context) {
-	for serve.Sleep(ctx, saveInterval) == nil {
+	for sleep.For(ctx, saveInterval) == nil {
 		if !slices.ContainsFunc(s.current.Load().list, (*record).unsaved) {
 			continue
 		}

@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
 func TestQueuesSchedulesAndWorkflowsHaveNames(t *testing.T) {
@@ -41,7 +41,7 @@ func TestTasksOfOthersDoNotExist(t *testing.T) {
 		bank.want(200, "POST"+task+"/complete"+token+`,"result":"bank secret","follow_ups":[{}]}`)
 
 		neighbor := 0 // a queue in the parent's slot
-		for serve.SlotOf(fmt.Sprint("shop/", neighbor)) != serve.SlotOf("bank/q") {
+		for routing.Slot(fmt.Sprint("shop/", neighbor)) != routing.Slot("bank/q") {
 			neighbor++
 		}
 		child := `/tasks {"depends_on":["` + id + `"]}`

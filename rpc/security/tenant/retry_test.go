@@ -5,8 +5,9 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
 	queuespb "github.com/holdfastdb/holdfast/api/pb/queues"
+	sessionspb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
@@ -16,17 +17,17 @@ import (
 
 const frameCreate, frameRevoke = 1, 5 // of sessions
 
-func opOf(typeID, method uint32, q proto.Message) *pb.Op {
+func opOf(typeID, method uint32, q proto.Message) *corepb.Op {
 	request, _ := proto.Marshal(q)
-	return &pb.Op{Type: typeID, Method: method, Request: request}
+	return &corepb.Op{Type: typeID, Method: method, Request: request}
 }
 
 // frame returns a frame for the shard of a name. Its number is that of the data type.
-func (c caller) frame(name string, op *pb.Op) *pb.PackedFrame {
-	return &pb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: c.cluster.Of(name).ID, Seq: uint64(op.Type), Ops: servetest.Packed(op)}
+func (c caller) frame(name string, op *corepb.Op) *corepb.PackedFrame {
+	return &corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: c.cluster.Of(name).ID, Seq: uint64(op.Type), Ops: servetest.Packed(op)}
 }
 
-func (c caller) send(name string, op *pb.Op) *pb.OpResult {
+func (c caller) send(name string, op *corepb.Op) *corepb.OpResult {
 	return c.cluster.As(c.principal).Frames(c.frame(name, op))[0].Results[0]
 }
 
@@ -34,9 +35,9 @@ func TestARetryWithMoreGrantsGetsTheFirstResult(t *testing.T) {
 	withTenants(t, func(shop, _, root caller) {
 		parent := shop.field("task_id", `POST queues/shop%2Fa/tasks {"type":"t"}`)
 		session := shop.field("session_id", `POST sessions {"user_id":"shop/a"}`)
-		for _, op := range []*pb.Op{
+		for _, op := range []*corepb.Op{
 			opOf(queues.TypeID, queuespb.FrameEnqueue, &queuespb.NewTask{Queue: "shop/a", Type: "t", DependsOn: []string{parent}}),
-			opOf(sessions.TypeID, frameRevoke, &pb.RevokeSessionRequest{SessionId: session}),
+			opOf(sessions.TypeID, frameRevoke, &sessionspb.RevokeSessionRequest{SessionId: session}),
 		} {
 			if first, again := shop.send("shop/a", op), root.send("shop/a", op); first.Code != 0 || !proto.Equal(first, again) {
 				shop.t.Errorf("got %v and then %v, want the same success", first, again)
@@ -53,12 +54,12 @@ func TestAStoredResultGivesNoAccessToOtherNames(t *testing.T) {
 			own += "a"
 		}
 		bank.want(200, `POST queues/bank%2Fa/tasks {"type":"t"}`)
-		for _, opFor := range []func(string) *pb.Op{
-			func(name string) *pb.Op {
+		for _, opFor := range []func(string) *corepb.Op{
+			func(name string) *corepb.Op {
 				return opOf(queues.TypeID, queuespb.FrameLease, &queuespb.LeaseRequest{Queue: name})
 			},
-			func(name string) *pb.Op {
-				return opOf(sessions.TypeID, frameCreate, &pb.CreateSessionRequest{UserId: name})
+			func(name string) *corepb.Op {
+				return opOf(sessions.TypeID, frameCreate, &sessionspb.CreateSessionRequest{UserId: name})
 			},
 		} {
 			op := opFor("bank/a")

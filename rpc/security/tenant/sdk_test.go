@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/admin/keys"
 	"github.com/holdfastdb/holdfast/client/flags"
@@ -56,9 +56,9 @@ func TestTenantsUseTheSDK(t *testing.T) {
 }
 
 func useLimits(t *testing.T, shop, bank *client.Client) {
-	ctx, policies := t.Context(), pb.NewPoliciesClient(shop.Conn())
-	_, err := policies.ApplyPolicies(ctx, &pb.ApplyPoliciesRequest{Policies: []*pb.PolicySpec{
-		{Name: "shop/rate", RateLimit: 1000, TimeWindow: 3600, Clients: []*pb.Assignment{{ClientId: "shop/a"}}},
+	ctx, policies := t.Context(), limitspb.NewPoliciesClient(shop.Conn())
+	_, err := policies.ApplyPolicies(ctx, &limitspb.ApplyPoliciesRequest{Policies: []*limitspb.PolicySpec{
+		{Name: "shop/rate", RateLimit: 1000, TimeWindow: 3600, Clients: []*limitspb.Assignment{{ClientId: "shop/a"}}},
 		{Name: "shop/slots", RateLimit: 1, TimeWindow: 3600, Algorithm: "concurrency"},
 	}})
 	wantError(t, err, nil)

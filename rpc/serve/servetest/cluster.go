@@ -15,7 +15,10 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/catalog/catalogtest"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc"
+	"github.com/holdfastdb/holdfast/rpc/operations/cluster"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/seal"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -25,7 +28,7 @@ import (
 // Cluster is an in-memory node with its services. Each shard is a state machine without Raft. The clock is that of the
 // test.
 type Cluster struct {
-	rpc.Node
+	cluster.Node
 	Server  *rpc.Server
 	Metrics *rpc.Metrics
 	Conn    serve.Local  // connection to the services
@@ -147,9 +150,9 @@ func (c *Cluster) Leader(uint32) (string, uint64, bool) { return "n1", 1, true }
 
 func (c *Cluster) Alive(string) bool { return true }
 
-func (c *Cluster) LocalReplicas() []rpc.ReplicaStatus { return nil }
+func (c *Cluster) LocalReplicas() []cluster.ReplicaStatus { return nil }
 
-func (c *Cluster) Outlook() rpc.Outlook { return rpc.Outlook{} }
+func (c *Cluster) Outlook() cluster.Outlook { return cluster.Outlook{} }
 
 func (c *Cluster) DiskFree() (uint64, bool) { return 0, false }
 
@@ -187,14 +190,14 @@ func (c *Cluster) AskLeader(ctx context.Context, group uint32, topic string, req
 				return answer, err
 			}
 		}
-		if serve.Sleep(ctx, 10*time.Millisecond) != nil {
+		if sleep.For(ctx, 10*time.Millisecond) != nil {
 			return nil, fmt.Errorf("shard %d: %w", group, fsm.ErrNotLeader)
 		}
 	}
 }
 
 func (c *Cluster) ShardOf(key string) (uint32, bool) {
-	group, err := serve.ShardAt(c, serve.SlotOf(key))
+	group, err := serve.ShardAt(c, routing.Slot(key))
 	return group, err == nil
 }
 

@@ -9,8 +9,9 @@ import (
 
 	"google.golang.org/grpc/metadata"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
@@ -108,7 +109,7 @@ func TestAllShardsVisitsShardsThatSplitOffMeanwhile(t *testing.T) {
 func TestIdempotencyKeyIsRecordedInItsCurrentShard(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {
 		ctx := metadata.NewIncomingContext(servetest.Context(t), metadata.Pairs(serve.HeaderIdempotency, "key"))
-		w.SplitAt(w.Of("key").ID, serve.SlotOf("key"))
+		w.SplitAt(w.Of("key").ID, routing.Slot("key"))
 		for _, want := range []bool{false, true} {
 			if c, err := serve.CallerOf(ctx, w, &pb.Op{}); err != nil || c.Repeated != want {
 				t.Errorf("got Repeated %v, %v; want %v", c.Repeated, err, want)

@@ -6,13 +6,14 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 func TestOneCallerCannotTakeAllTurns(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := inTurn(newTurns(), func(ctx context.Context, d time.Duration) (*int, error) { return nil, serve.Sleep(ctx, d) })
+		f := inTurn(newTurns(), func(ctx context.Context, d time.Duration) (*int, error) { return nil, sleep.For(ctx, d) })
 		try := func(name string, d time.Duration) error {
 			_, err := f(access.With(t.Context(), access.Unrestricted(name)), d)
 			return err

@@ -9,7 +9,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
+	pb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	fsmlimits "github.com/holdfastdb/holdfast/fsm/types/limits"
@@ -58,9 +59,9 @@ func TestABlockedClientIsDeniedAndTakesNoTokens(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		f := c.Frames(&pb.PackedFrame{
+		f := c.Frames(&corepb.PackedFrame{
 			Client: []byte("0123456789abcdef"), Shard: c.Of("client:a").ID, Seq: uint64(method),
-			Ops: servetest.Packed(&pb.Op{Type: fsmlimits.TypeID, Method: method, Request: body}),
+			Ops: servetest.Packed(&corepb.Op{Type: fsmlimits.TypeID, Method: method, Request: body}),
 		})[0]
 		if f.Error != nil {
 			t.Fatal(f.Error)

@@ -6,7 +6,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
+	pb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
@@ -70,8 +71,8 @@ func TestExecutedCheckKeepsItsResultAfterPolicyIsDeleted(t *testing.T) {
 		t.Fatal(err)
 	}
 	shard := c.Of("client:a").ID
-	send := func(seq uint64) *pb.OpResult {
-		q := &pb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: shard, Seq: seq, Ops: servetest.Packed(&pb.Op{Type: limits.TypeID, Method: methodCheck, Request: check})}
+	send := func(seq uint64) *corepb.OpResult {
+		q := &corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: shard, Seq: seq, Ops: servetest.Packed(&corepb.Op{Type: limits.TypeID, Method: methodCheck, Request: check})}
 		r := c.Frames(q)[0]
 		if r.Error != nil {
 			t.Fatal(r.Error)

@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/fsmtest"
@@ -145,7 +145,7 @@ func planOf(weight uint32, all ...limits.Limit) *plan {
 
 // requestOf returns the Caller for an operation of an SDK's frame.
 func (g *groups) requestOf(seq uint64) serve.Caller {
-	return serve.Framed(g, serve.Who{Frame: &pb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: 1, Seq: seq, DeadlineMs: int64(g.now) + 10_000}})
+	return serve.Framed(g, serve.Who{Frame: &corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: 1, Seq: seq, DeadlineMs: int64(g.now) + 10_000}})
 }
 
 const (

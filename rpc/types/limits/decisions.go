@@ -7,7 +7,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/internal/protocol/limits/subject"
 	"github.com/holdfastdb/holdfast/rpc/types/limits/envoyrls"
 	"github.com/holdfastdb/holdfast/rpc/types/limits/top"

@@ -12,7 +12,8 @@ import (
 	rls "github.com/envoyproxy/go-control-plane/envoy/service/ratelimit/v3"
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
+	pb "github.com/holdfastdb/holdfast/api/pb/limits"
 	fsmlimits "github.com/holdfastdb/holdfast/fsm/types/limits"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
@@ -54,9 +55,9 @@ func TestDecisionsOfAllProtocolsAreCountedByPolicy(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	f := c.Frames(&pb.PackedFrame{
+	f := c.Frames(&corepb.PackedFrame{
 		Client: []byte("0123456789abcdef"), Shard: c.Of("client:a").ID, Seq: 1,
-		Ops: servetest.Packed(&pb.Op{Type: fsmlimits.TypeID, Method: methodCheck, Request: body}),
+		Ops: servetest.Packed(&corepb.Op{Type: fsmlimits.TypeID, Method: methodCheck, Request: body}),
 	})[0]
 	if f.Error != nil {
 		t.Fatal(f.Error)

@@ -3,11 +3,12 @@ package limits
 import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 	"github.com/holdfastdb/holdfast/internal/protocol/limits/subject"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/limits/policy"
 )
@@ -161,7 +162,7 @@ func (l *service) assign(p *plan) error {
 		if p.weights != nil {
 			weight = p.weights[i]
 		}
-		m.Limit.Home = limits.Home{Slot: serve.SlotOf(m.RoutingKey), Known: homes}
+		m.Limit.Home = limits.Home{Slot: routing.Slot(m.RoutingKey), Known: homes}
 		group, err := shardAt(t, m.Limit.Home.Slot)
 		if err != nil {
 			return err
@@ -183,7 +184,7 @@ func (l *service) assign(p *plan) error {
 }
 
 // subjectSlot returns the slot to which SDKs send the request.
-func (p *plan) subjectSlot() uint16 { return serve.SlotOf(p.request.SubjectKey()) }
+func (p *plan) subjectSlot() uint16 { return routing.Slot(p.request.SubjectKey()) }
 
 // take returns the call for a check with one part.
 func (p *plan) take() fsm.Call {

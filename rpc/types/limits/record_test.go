@@ -7,7 +7,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
+	pb "github.com/holdfastdb/holdfast/api/pb/limits"
 	fsmlimits "github.com/holdfastdb/holdfast/fsm/types/limits"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
@@ -61,9 +62,9 @@ func TestRepeatedRecordsAreChargedOnce(t *testing.T) {
 		t.Fatal(err)
 	}
 	for range 2 {
-		f := c.Frames(&pb.PackedFrame{
+		f := c.Frames(&corepb.PackedFrame{
 			Client: []byte("0123456789abcdef"), Shard: c.Of("client:a").ID, Seq: 1,
-			Ops: servetest.Packed(&pb.Op{Type: fsmlimits.TypeID, Method: methodRecord, Request: body}),
+			Ops: servetest.Packed(&corepb.Op{Type: fsmlimits.TypeID, Method: methodRecord, Request: body}),
 		})[0]
 		if f.Error != nil || f.Results[0].Code != 0 {
 			t.Fatal(f)

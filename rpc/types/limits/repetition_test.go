@@ -7,7 +7,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
+	pb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
@@ -100,7 +101,7 @@ func TestRetriedFrameUnderOtherPoliciesTakesNothingMore(t *testing.T) {
 	// of limits in each response.
 	send := func(seq uint64, tries ...[]limits.Limit) (rows []int) {
 		for _, all := range tries {
-			w := serve.Who{Principal: access.Unrestricted(access.LocalName), Frame: &pb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: 1, Seq: seq, DeadlineMs: int64(g.now) + 10_000}}
+			w := serve.Who{Principal: access.Unrestricted(access.LocalName), Frame: &corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: 1, Seq: seq, DeadlineMs: int64(g.now) + 10_000}}
 			b := service.batch(1, usual{}).(*checks)
 			b.of[0] = check{plan: planOf(weight, all...), who: w}
 			call := fsm.Noop()

@@ -5,7 +5,7 @@ import (
 	"net/http/httptest"
 	"testing"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 

@@ -7,7 +7,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
+	pb "github.com/holdfastdb/holdfast/api/pb/limits"
 	fsmlimits "github.com/holdfastdb/holdfast/fsm/types/limits"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
@@ -96,9 +97,9 @@ func TestALeaseTakesFromAllPoliciesOfAScope(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	r := c.Frames(&pb.PackedFrame{
+	r := c.Frames(&corepb.PackedFrame{
 		Client: []byte("0123456789abcdef"), Shard: c.Of("client:a").ID, Seq: 1,
-		Ops: servetest.Packed(&pb.Op{Type: fsmlimits.TypeID, Method: methodLease, Request: lease}),
+		Ops: servetest.Packed(&corepb.Op{Type: fsmlimits.TypeID, Method: methodLease, Request: lease}),
 	})[0]
 	if r.Error != nil {
 		t.Fatal(r.Error)

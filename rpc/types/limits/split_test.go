@@ -11,8 +11,10 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
+	pb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 	"github.com/holdfastdb/holdfast/rpc/types/limits/policy"
@@ -37,7 +39,7 @@ type splitRig struct {
 
 func valueIn(scope string, half int) string {
 	for i := 0; ; i++ {
-		if v := fmt.Sprint("v", i); int(serve.SlotOf(scope+":"+v))*2*servetest.Shards>>16 == half {
+		if v := fmt.Sprint("v", i); int(routing.Slot(scope+":"+v))*2*servetest.Shards>>16 == half {
 			return v
 		}
 	}
@@ -98,9 +100,9 @@ func (r *splitRig) reserve() string {
 func (r *splitRig) frame(seq uint64, method uint32, q, answer proto.Message) error {
 	body, err := proto.Marshal(q)
 	r.must(body, err)
-	a := r.Frames(&pb.PackedFrame{
+	a := r.Frames(&corepb.PackedFrame{
 		Client: []byte("0123456789abcdef"), Shard: 1, Seq: seq, DeadlineMs: int64(servetest.Now()) + 10_000, Query: method >= serve.FirstQuery,
-		Ops: servetest.Packed(&pb.Op{Type: limits.TypeID, Method: method, Request: body}),
+		Ops: servetest.Packed(&corepb.Op{Type: limits.TypeID, Method: method, Request: body}),
 	})[0]
 	if a.Error != nil || a.Results[0].Code != 0 {
 		return fmt.Errorf("%v", a)
@@ -274,7 +276,7 @@ func TestNodeThatMissedTheUpgradeFindsMovedCounters(t *testing.T) {
 
 func TestFailedRetryAfterASplitDoesNotClaimThatNothingWasTaken(t *testing.T) {
 	withSplitRig(t, separated, func(r *splitRig) {
-		c := serve.Framed(r, serve.Who{Frame: &pb.PackedFrame{Client: make([]byte, 16), DeadlineMs: int64(servetest.Now()) + 1000}})
+		c := serve.Framed(r, serve.Who{Frame: &corepb.PackedFrame{Client: make([]byte, 16), DeadlineMs: int64(servetest.Now()) + 1000}})
 		check := func(ctx context.Context) (decision, error) {
 			p := &plan{weight: 1, matches: r.twoMatches()}
 			r.must(nil, (&service{node: r}).assign(p))
@@ -340,8 +342,8 @@ func TestFrameForAFormerShardKeepsItsOrder(t *testing.T) {
 			method uint32
 			want   []string
 		}{{methodCheck, []string{"3 3 3", "6 6 6"}}, {methodPeek, []string{"6 6 6", "6 6 6"}}} {
-			op := &pb.Op{Type: limits.TypeID, Method: test.method, Request: body}
-			a := r.Frames(&pb.PackedFrame{
+			op := &corepb.Op{Type: limits.TypeID, Method: test.method, Request: body}
+			a := r.Frames(&corepb.PackedFrame{
 				Client: []byte("0123456789abcdef"), Shard: 1, Seq: 1, Query: test.method == methodPeek, Ops: servetest.Packed(op, op),
 			})[0]
 			if a.Error != nil {

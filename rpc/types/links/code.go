@@ -8,6 +8,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/links/domains"
 )
@@ -38,7 +39,7 @@ func (s *service) draw(slots fsm.Slots, length uint32, n int) []string {
 		for i := range b {
 			b[i] = letters[random.IntN(len(letters))]
 		}
-		if slots.Has(serve.SlotOf(string(b))) && !s.reserved(string(b)) {
+		if slots.Has(routing.Slot(string(b))) && !s.reserved(string(b)) {
 			if codes = append(codes, string(b)); len(codes) == n {
 				break
 			}

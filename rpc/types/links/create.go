@@ -15,6 +15,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/types/links"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/links/domains"
 	"github.com/holdfastdb/holdfast/rpc/types/links/shards"
@@ -42,7 +43,7 @@ func (s *service) planCreate(q *pb.CreateRequest, w serve.Who) (serve.Step, erro
 	if err != nil {
 		return serve.Step{}, err
 	}
-	c, slot := &pb.Insert{Link: linkOf(q, d)}, serve.SlotOf(q.Alias)
+	c, slot := &pb.Insert{Link: linkOf(q, d)}, routing.Slot(q.Alias)
 	if q.Alias == "" {
 		slots, ok := serve.SlotsOf(s.node, w.Frame.Shard)
 		if !ok {

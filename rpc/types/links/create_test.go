@@ -13,7 +13,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
 
-	frames "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
@@ -59,9 +59,9 @@ func TestTakenCodesAreDrawnAgainAlsoInRepeatedFrames(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *servetest.Cluster, client pb.LinksClient) {
 		const n = 200 // of about 1,100 codes in the shard, so that many draws collide
 		body, _ := proto.Marshal(&pb.CreateRequest{LongUrl: longURL, CodeLength: 2})
-		f := &frames.PackedFrame{Client: []byte("0123456789abcdef"), Shard: 1, Seq: 1}
+		f := &corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: 1, Seq: 1}
 		for range n {
-			f.Ops = append(f.Ops, servetest.Packed(&frames.Op{Type: 6, Method: frameCreate, Request: body})...)
+			f.Ops = append(f.Ops, servetest.Packed(&corepb.Op{Type: 6, Method: frameCreate, Request: body})...)
 		}
 		first, second := c.Frames(f)[0], c.Frames(f)[0]
 		codes := make(map[string]bool)

@@ -16,6 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/types/links"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/links/clicks"
@@ -161,7 +162,7 @@ func (s *service) planResolve(q *pb.ResolveRequest, w serve.Who) (serve.Step, er
 	case s.upgrading():
 		return s.resolveLevel1(q, origin{})
 	}
-	return s.shortcut(serve.SlotOf(a.Code), shards.Call(links.OpLookup, a), handled(w, q, s.resolve)), nil
+	return s.shortcut(routing.Slot(a.Code), shards.Call(links.OpLookup, a), handled(w, q, s.resolve)), nil
 }
 
 func (s *service) resolve(ctx context.Context, q *pb.ResolveRequest) (*pb.Link, error) {

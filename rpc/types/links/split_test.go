@@ -9,11 +9,11 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	frames "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/links"
-	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 	"github.com/holdfastdb/holdfast/rpc/types/links/shards"
 )
@@ -73,7 +73,7 @@ func (s *splitting) wantLinks(t *testing.T, want int) {
 // codeNear returns a code in one of the 256 slots from first.
 func codeNear(first uint16) string {
 	for i := 0; ; i++ {
-		if code := fmt.Sprint("code", i); serve.SlotOf(code)-first < 256 {
+		if code := fmt.Sprint("code", i); routing.Slot(code)-first < 256 {
 			return code
 		}
 	}
@@ -96,10 +96,10 @@ func TestCreationTakesEffectOnceAcrossSplits(t *testing.T) {
 }
 
 func TestFramesCreateOnceAcrossSplits(t *testing.T) {
-	f := &frames.PackedFrame{Client: []byte("0123456789abcdef"), Shard: 1, Seq: 1}
+	f := &corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: 1, Seq: 1}
 	for _, alias := range []string{"", "", "", "", codeNear(lowerHalf), codeNear(upperHalf)} {
 		body, _ := proto.Marshal(&pb.CreateRequest{LongUrl: longURL, Alias: alias})
-		f.Ops = append(f.Ops, servetest.Packed(&frames.Op{Type: links.TypeID, Method: frameCreate, Request: body})...)
+		f.Ops = append(f.Ops, servetest.Packed(&corepb.Op{Type: links.TypeID, Method: frameCreate, Request: body})...)
 	}
 	atEachStep(t, func(t *testing.T, s *splitting) {
 		repeated(t, s, func(context.Context) (*pb.SearchResponse, error) {
@@ -217,9 +217,9 @@ func TestLargeTotalsAreCountedOnceAfterASplit(t *testing.T) {
 	inCluster(t, func(t *testing.T, c *servetest.Cluster, client pb.LinksClient) {
 		const n = 1200
 		body, _ := proto.Marshal(&pb.CreateRequest{LongUrl: longURL})
-		f := &frames.PackedFrame{Client: []byte("0123456789abcdef"), Shard: 1}
+		f := &corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: 1}
 		for range n / 4 {
-			f.Ops = append(f.Ops, servetest.Packed(&frames.Op{Type: links.TypeID, Method: frameCreate, Request: body})...)
+			f.Ops = append(f.Ops, servetest.Packed(&corepb.Op{Type: links.TypeID, Method: frameCreate, Request: body})...)
 		}
 		for f.Seq = 1; f.Seq <= 4; f.Seq++ {
 			c.Frames(f)

@@ -11,6 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -78,7 +79,7 @@ func (e *Engine) change(ctx context.Context, request proto.Message, queue string
 	if err != nil {
 		return err
 	}
-	return e.call(ctx, c, 1, serve.SlotOf(queue), op, q, r)
+	return e.call(ctx, c, 1, routing.Slot(queue), op, q, r)
 }
 
 func (e *Engine) execute(ctx context.Context, c serve.Caller, id serve.CallID, slot uint16, op uint8, q, r proto.Message) (out fsm.FrameOutcome, err error) {
@@ -155,7 +156,7 @@ func (e *Engine) overdue(queue string, r timed) bool {
 
 // advance fires some of the due timers of a queue.
 func (e *Engine) advance(ctx context.Context, queue string) error {
-	return e.Do(ctx, serve.SlotOf(queue), queues.OpAdvance, &state.QueueRef{Queue: queue}, &state.Available{})
+	return e.Do(ctx, routing.Slot(queue), queues.OpAdvance, &state.QueueRef{Queue: queue}, &state.Available{})
 }
 
 // maxAdvances limits the commands for one read. A busy queue always has timers that are due.
@@ -164,7 +165,7 @@ const maxAdvances = 4
 // read answers a query about a queue after its due timers have fired. It also works if the shard refuses commands.
 func (e *Engine) read(ctx context.Context, queue string, op uint8, q proto.Message, r timed) error {
 	for i := 0; ; i++ {
-		err := e.Do(ctx, serve.SlotOf(queue), op, q, r)
+		err := e.Do(ctx, routing.Slot(queue), op, q, r)
 		if err != nil || i == maxAdvances || !e.overdue(queue, r) || e.advance(ctx, queue) != nil {
 			return err
 		}

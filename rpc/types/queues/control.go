@@ -16,6 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -229,6 +230,6 @@ func planJob(op uint8) func(*pb.GetJobRequest, serve.Who) (serve.Step, error) {
 		if c.err != nil {
 			return serve.Step{}, c.err
 		}
-		return stepTo(serve.SlotOf(q.Queue), op, ref, func(j *state.Job, _ serve.Done) proto.Message { return jobOf(j) })
+		return stepTo(routing.Slot(q.Queue), op, ref, func(j *state.Job, _ serve.Done) proto.Message { return jobOf(j) })
 	}
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -89,7 +90,7 @@ func parentsToCheck(caller *access.Principal, home uint16, tasks []*state.NewTas
 		for _, p := range t.Dependencies.GetParents() {
 			slot := home
 			if t.Queue != "" {
-				slot = serve.SlotOf(t.Queue)
+				slot = routing.Slot(t.Queue)
 			}
 			if pb.ID(p.Id).Slot() != slot || !caller.MayAll(access.Read, access.Queues, "") {
 				parents = append(parents, p)

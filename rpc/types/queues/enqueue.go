@@ -11,6 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -41,7 +42,7 @@ func (e *Engine) planEnqueue(q *pb.NewTask, w serve.Who, by string) (serve.Step,
 		return serve.Step{}, err
 	}
 	command := &state.Enqueue{Queue: q.Queue, Tasks: []*state.NewTask{t}, By: by}
-	s, err := stepTo(serve.SlotOf(q.Queue), queues.OpEnqueue, command, func(r *state.Enqueued, _ serve.Done) proto.Message {
+	s, err := stepTo(routing.Slot(q.Queue), queues.OpEnqueue, command, func(r *state.Enqueued, _ serve.Done) proto.Message {
 		return &pb.EnqueueResponse{TaskId: pb.ID(r.Id).String(), State: stateName(r.State)}
 	})
 	return e.checkParentsFirst(s, w, q, command, command.Tasks), err
@@ -111,7 +112,7 @@ func (e *Engine) planBatch(q *pb.EnqueueBatchRequest, w serve.Who) (serve.Step, 
 		return serve.Step{}, err
 	}
 	command := &state.Enqueue{Queue: q.Queue, Tasks: b.tasks, By: unnamed}
-	s, err := stepTo(serve.SlotOf(q.Queue), queues.OpEnqueueBatch, command, func(r *state.EnqueueResults, _ serve.Done) proto.Message {
+	s, err := stepTo(routing.Slot(q.Queue), queues.OpEnqueueBatch, command, func(r *state.EnqueueResults, _ serve.Done) proto.Message {
 		b.record(r.Results)
 		return b.response
 	})
@@ -127,12 +128,12 @@ func (e *Engine) enqueueBatch(ctx context.Context, q *pb.EnqueueBatchRequest) (*
 	if err != nil {
 		return nil, err
 	}
-	if err := e.markUnknown(ctx, parentsToCheck(access.From(ctx), serve.SlotOf(q.Queue), b.tasks), c.Repeated); err != nil {
+	if err := e.markUnknown(ctx, parentsToCheck(access.From(ctx), routing.Slot(q.Queue), b.tasks), c.Repeated); err != nil {
 		return nil, err
 	}
 	for i := 0; len(b.tasks) > 0; i++ {
 		command, r := &state.Enqueue{Queue: q.Queue, Tasks: b.chunk(), By: actor(ctx)}, &state.EnqueueResults{}
-		if err := e.call(ctx, c.Part(e.node, i), 1, serve.SlotOf(q.Queue), queues.OpEnqueueBatch, command, r); err != nil {
+		if err := e.call(ctx, c.Part(e.node, i), 1, routing.Slot(q.Queue), queues.OpEnqueueBatch, command, r); err != nil {
 			if i == 0 {
 				return nil, err
 			}

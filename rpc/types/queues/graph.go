@@ -11,6 +11,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -38,7 +39,7 @@ func newWorkflow(q *pb.SubmitRequest) (*state.Workflow, error) {
 	if n := len(q.Tasks); n == 0 || n > maxMembers {
 		return nil, serve.Invalidf("the workflow has %d tasks: it needs 1 to %d", n, maxMembers)
 	}
-	if n := q.SizeVT(); n > maxWorkflowBytes {
+	if n := proto.Size(q); n > maxWorkflowBytes {
 		return nil, serve.Invalidf("the workflow has %d bytes, the maximum is %d", n, maxWorkflowBytes)
 	}
 	g := &graph{vertices: make(map[string]*vertex)}
@@ -79,7 +80,7 @@ func newMember(t *pb.NewTask) (*state.Member, error) {
 	}
 	var c checker
 	n.Queue, n.Dependencies = "", c.policies(t)
-	return &state.Member{Name: t.Name, Queue: t.Queue, Slot: uint32(serve.SlotOf(t.Queue)), Task: n}, c.err
+	return &state.Member{Name: t.Name, Queue: t.Queue, Slot: uint32(routing.Slot(t.Queue)), Task: n}, c.err
 }
 
 // visit appends v to the sorted tasks, after those that it waits for.

@@ -12,6 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -140,7 +141,7 @@ func (l *leasing) run(ctx context.Context) (err error) {
 		if l.round(ctx, ready); len(l.tasks) > 0 {
 			return nil
 		}
-		if len(l.queues) == 0 || time.Until(end) <= pause || serve.Sleep(ctx, pause) != nil {
+		if len(l.queues) == 0 || time.Until(end) <= pause || sleep.For(ctx, pause) != nil {
 			break
 		}
 		ready, err = l.ready(ctx, l.demand, end)

@@ -12,7 +12,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
-	"github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
@@ -51,7 +51,7 @@ type Engine struct {
 
 	node     serve.Node
 	log      *slog.Logger
-	limits   holdfastpb.LimitsClient
+	limits   limitspb.LimitsClient
 	draining <-chan struct{}
 	runTimes *prometheus.HistogramVec
 
@@ -76,7 +76,7 @@ func EngineOf(local serve.Local) *Engine {
 func open(env serve.Env) (*serve.Service, error) {
 	ctx, cancel := context.WithCancel(context.Background())
 	e := &Engine{
-		node: env.Node, log: env.Log, limits: holdfastpb.NewLimitsClient(env.API), draining: env.Draining,
+		node: env.Node, log: env.Log, limits: limitspb.NewLimitsClient(env.API), draining: env.Draining,
 		Table: env.Table, runTimes: newRunTimes(), ctx: ctx, elected: make(chan struct{}, 1),
 	}
 	ops := slices.Concat(e.taskOps(), e.queueOps(), e.workflowOps(), e.scheduleOps())

@@ -7,15 +7,15 @@ import (
 	"math"
 	"time"
 
-	"github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 // rateCheck returns the request for the tokens of a queue. A policy with the scope client counts each queue by itself, and
 // one with the scope resource counts all its queues together.
-func rateCheck(queue, policy string, weight uint32) *holdfastpb.CheckRequest {
-	return &holdfastpb.CheckRequest{ClientId: "queue:" + queue, Resource: "queues", Policies: []string{policy}, Weight: &weight}
+func rateCheck(queue, policy string, weight uint32) *limitspb.CheckRequest {
+	return &limitspb.CheckRequest{ClientId: "queue:" + queue, Resource: "queues", Policies: []string{policy}, Weight: &weight}
 }
 
 // errPolicy means that the rate policy of a queue was deleted, or changed so that it cannot limit a queue.
@@ -74,7 +74,7 @@ func (e *Engine) Metered(ctx context.Context, queue, policy string, want uint32,
 		if want = min(want, n); want == 0 {
 			return err
 		}
-		r, err := e.limits.Reserve(ctx, &holdfastpb.ReserveRequest{Check: rateCheck(queue, policy, want)})
+		r, err := e.limits.Reserve(ctx, &limitspb.ReserveRequest{Check: rateCheck(queue, policy, want)})
 		if err != nil {
 			return serve.Errorf(serve.Unavailable, "reserve tokens of the rate policy: %v", err)
 		}
@@ -90,7 +90,7 @@ func (e *Engine) Metered(ctx context.Context, queue, policy string, want uint32,
 			leased = want
 		}
 		paying, cancel := context.WithTimeout(context.WithoutCancel(ctx), serve.RequestTimeout)
-		_, unpaid := e.limits.Commit(paying, &holdfastpb.CommitRequest{ReservationId: r.ReservationId, Actual: &leased})
+		_, unpaid := e.limits.Commit(paying, &limitspb.CommitRequest{ReservationId: r.ReservationId, Actual: &leased})
 		cancel()
 		if err == nil && unpaid != nil && leased > 0 {
 			return serve.Errorf(serve.Unavailable, "take tokens of the rate policy: %v", unpaid)

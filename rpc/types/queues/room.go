@@ -12,6 +12,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/queues/waiters"
 )
@@ -70,7 +72,7 @@ func (e *Engine) look(ctx context.Context, r serve.Replica, queue, filter string
 				return 1, 0, nil
 			}
 			if patient && again > 0 && again <= peekLag {
-				return 1, 0, serve.Sleep(ctx, again)
+				return 1, 0, sleep.For(ctx, again)
 			}
 			return int(min(n, a.Count)), again, err
 		case a.Count > 0 || a.NextDueAt == 0:
@@ -122,7 +124,7 @@ func (e *Engine) forwardPoll(ctx context.Context, shard uint32, q *state.Poll) (
 
 // hasQueues reports whether all queues of a poll are in a range of slots.
 func hasQueues(slots fsm.Slots, q *state.Poll) bool {
-	return !slices.ContainsFunc(q.Queues, func(name string) bool { return !slots.Has(serve.SlotOf(name)) })
+	return !slices.ContainsFunc(q.Queues, func(name string) bool { return !slots.Has(routing.Slot(name)) })
 }
 
 func (e *Engine) readyNow(ctx context.Context, shard uint32, q *state.Poll, filter string) (ready []string, failure error) {

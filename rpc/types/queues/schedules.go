@@ -13,6 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/fsm/types/queues/schedules"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -42,7 +43,7 @@ func (e *Engine) doNamed(ctx context.Context, request proto.Message, field, name
 		return err
 	}
 	if op >= serve.FirstQuery {
-		return e.Do(ctx, serve.SlotOf(name), op, q, r)
+		return e.Do(ctx, routing.Slot(name), op, q, r)
 	}
 	return e.change(ctx, request, name, op, q, r)
 }
@@ -64,7 +65,7 @@ func (e *Engine) onSchedule(ctx context.Context, request proto.Message, name str
 }
 
 func scheduleRef(name string) *state.ScheduleRef {
-	return &state.ScheduleRef{Slot: uint32(serve.SlotOf(name)), Name: name}
+	return &state.ScheduleRef{Slot: uint32(routing.Slot(name)), Name: name}
 }
 
 func parseCron(expr, zone string) (*cron.Schedule, error) {
@@ -84,7 +85,7 @@ func (e *Engine) firstTime(name, expr, zone string) (int64, error) {
 	if err != nil {
 		return 0, err
 	}
-	shard, err := serve.ShardAt(e.node, serve.SlotOf(name))
+	shard, err := serve.ShardAt(e.node, routing.Slot(name))
 	if err != nil {
 		return 0, err
 	}
@@ -112,8 +113,8 @@ func (e *Engine) putSchedule(ctx context.Context, q *pb.PutScheduleRequest) (*pb
 		return nil, err
 	}
 	s := &state.Schedule{
-		Slot: uint32(serve.SlotOf(q.Name)), Name: q.Name, Cron: q.Cron, Zone: cmp.Or(q.Zone, "UTC"),
-		QueueSlot: uint32(serve.SlotOf(t.Queue)), CatchUp: *cmp.Or(q.CatchUp, new(uint32(1))),
+		Slot: uint32(routing.Slot(q.Name)), Name: q.Name, Cron: q.Cron, Zone: cmp.Or(q.Zone, "UTC"),
+		QueueSlot: uint32(routing.Slot(t.Queue)), CatchUp: *cmp.Or(q.CatchUp, new(uint32(1))),
 	}
 	if s.CatchUp > maxCatchUp {
 		return nil, serve.Invalidf("catch_up is %d, the maximum is %d", s.CatchUp, maxCatchUp)
@@ -179,7 +180,7 @@ func (e *Engine) listSchedules(ctx context.Context, q *pb.ListSchedulesRequest) 
 		if err != nil {
 			return nil, err
 		}
-		page.Schedules, bytes = append(page.Schedules, s), bytes+s.SizeVT()
+		page.Schedules, bytes = append(page.Schedules, s), bytes+proto.Size(s)
 	}
 	return page, nil
 }

@@ -17,7 +17,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
@@ -97,16 +97,16 @@ func (n testNode) report(status int, verb string, t *pb.Task) map[string]any {
 }
 
 // frame sends a frame with the same request several times to the shard of queue q.
-func (n testNode) frame(seq uint64, method uint32, q proto.Message, times int) []*holdfastpb.OpResult {
+func (n testNode) frame(seq uint64, method uint32, q proto.Message, times int) []*corepb.OpResult {
 	n.t.Helper()
 	return n.frameTo(n.Of("q").ID, seq, method, q, times)
 }
 
-func (n testNode) frameTo(shard uint32, seq uint64, method uint32, q proto.Message, times int) []*holdfastpb.OpResult {
+func (n testNode) frameTo(shard uint32, seq uint64, method uint32, q proto.Message, times int) []*corepb.OpResult {
 	n.t.Helper()
 	request, _ := proto.Marshal(q)
-	ops := servetest.Packed(&holdfastpb.Op{Type: pb.TypeID, Method: method, Request: request})
-	r := n.Frames(&holdfastpb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: shard, Seq: seq, Ops: slices.Repeat(ops, times)})[0]
+	ops := servetest.Packed(&corepb.Op{Type: pb.TypeID, Method: method, Request: request})
+	r := n.Frames(&corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: shard, Seq: seq, Ops: slices.Repeat(ops, times)})[0]
 	same(n.t, "error of the frame", r.Error, nil)
 	return r.Results
 }
@@ -328,8 +328,8 @@ func TestMetricsNameOnlyTheLargestQueues(t *testing.T) {
 func TestASmallFrameCannotAskForManyLargeTasks(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		request, _ := proto.Marshal(&pb.TaskRequest{TaskId: n.put("q", `{"payload":`+strings.Repeat("1", maxPayload)+`}`)})
-		ops := servetest.Packed(&holdfastpb.Op{Type: pb.TypeID, Method: serve.FirstQuery, Request: request})
-		r := n.Frames(&holdfastpb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: n.Of("q").ID, Query: true, Ops: slices.Repeat(ops, 512)})[0]
+		ops := servetest.Packed(&corepb.Op{Type: pb.TypeID, Method: serve.FirstQuery, Request: request})
+		r := n.Frames(&corepb.PackedFrame{Client: []byte("0123456789abcdef"), Shard: n.Of("q").ID, Query: true, Ops: slices.Repeat(ops, 512)})[0]
 		if size := r.SizeVT(); size > frameLeaseBytes {
 			t.Errorf("got an answer of %d bytes, want at most %d", size, frameLeaseBytes)
 		}

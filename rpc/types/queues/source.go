@@ -10,6 +10,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -58,7 +59,7 @@ func (e *Engine) planLease(q *pb.LeaseRequest, who serve.Who) (serve.Step, error
 	return plan, err
 }
 
-func (s *source) slot() uint16 { return serve.SlotOf(s.command.Selector.Queue) }
+func (s *source) slot() uint16 { return routing.Slot(s.command.Selector.Queue) }
 
 // spent reports whether the shard could not remember the result of another command.
 func (s *source) spent() bool { return s.caller.Named && s.number == fsm.MaxWindow }

@@ -12,16 +12,17 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/queues/schedules"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 // separate splits the shard of a name, which goes to the new shard.
-func (n testNode) separate(name string) uint32 { return n.SplitAt(n.Of(name).ID, serve.SlotOf(name)) }
+func (n testNode) separate(name string) uint32 { return n.SplitAt(n.Of(name).ID, routing.Slot(name)) }
 
 // neighbor returns a name in the shard of q that stays there when q is separated.
 func (n testNode) neighbor() string {
 	for i := 0; ; i++ {
-		if name := fmt.Sprint("r", i); n.Of(name) == n.Of("q") && serve.SlotOf(name) < serve.SlotOf("q") {
+		if name := fmt.Sprint("r", i); n.Of(name) == n.Of("q") && routing.Slot(name) < routing.Slot("q") {
 			return name
 		}
 	}

@@ -11,6 +11,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/fsm/types/queues/workflows"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -24,7 +26,7 @@ func (e *Engine) workflowOps() []serve.Op {
 }
 
 func workflowRef(id string) *state.WorkflowRef {
-	return &state.WorkflowRef{Slot: uint32(serve.SlotOf(id)), Id: id}
+	return &state.WorkflowRef{Slot: uint32(routing.Slot(id)), Id: id}
 }
 
 func (e *Engine) submit(ctx context.Context, q *pb.SubmitRequest) (*pb.Workflow, error) {
@@ -69,7 +71,7 @@ func (e *Engine) cancelWorkflow(ctx context.Context, q *pb.WorkflowRequest) (*pb
 func (e *Engine) awaitWorkflow(ctx context.Context, id string, reached func(*state.Member, *state.TaskStates_Entry) bool) (*pb.Workflow, error) {
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()
-	for delay := 2 * time.Millisecond; serve.Sleep(ctx, delay) == nil; delay = min(delay*3/2, 250*time.Millisecond) {
+	for delay := 2 * time.Millisecond; sleep.For(ctx, delay) == nil; delay = min(delay*3/2, 250*time.Millisecond) {
 		w, now, err := e.readWorkflow(ctx, id)
 		if err == nil && !slices.ContainsFunc(w.Members, func(m *state.Member) bool { return !reached(m, now[m.Id]) }) {
 			return workflowOf(w, now), nil

@@ -9,7 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/fsm/types/queues/outbox"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
@@ -291,9 +291,9 @@ func TestARepeatedFrameEnqueuesADependentTaskOnce(t *testing.T) {
 		request, err := member("", f.b, f.add(&pb.NewTask{Queue: f.a})).MarshalVT()
 		f.ok(request, err)
 		for range 2 {
-			answers := f.Frames(&holdfastpb.PackedFrame{
+			answers := f.Frames(&corepb.PackedFrame{
 				Client: []byte("0123456789abcdef"), Shard: f.Of(f.b).ID, Seq: 1, DeadlineMs: int64(servetest.Now()) + 5000,
-				Ops: servetest.Packed(&holdfastpb.Op{Type: pb.TypeID, Method: pb.FrameEnqueue, Request: request}),
+				Ops: servetest.Packed(&corepb.Op{Type: pb.TypeID, Method: pb.FrameEnqueue, Request: request}),
 			})
 			f.mentions(answers, "waiting")
 		}

@@ -7,7 +7,8 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/structpb"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
+	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -23,7 +24,7 @@ func TestRetriedFrameChangesAttributesOnce(t *testing.T) {
 		t.Fatal(err)
 	}
 	change := func(seq uint64, value string, version *uint32) (*pb.SetAttributesResponse, error) {
-		frame := &pb.PackedFrame{Client: make([]byte, 16), Shard: shard.ID, Seq: seq, DeadlineMs: int64(servetest.Now()) + 1000}
+		frame := &corepb.PackedFrame{Client: make([]byte, 16), Shard: shard.ID, Seq: seq, DeadlineMs: int64(servetest.Now()) + 1000}
 		set, err := structpb.NewStruct(map[string]any{"theme": value})
 		if err != nil {
 			t.Fatal(err)
@@ -141,7 +142,7 @@ func TestOperationsOfFrameKeepTheirRequests(t *testing.T) {
 	c := newSmall(t, nil)
 	defer c.Close()
 	themes := []string{"dark", "light", "blue"}
-	var ops []*pb.Op
+	var ops []*corepb.Op
 	var ids []string
 	for _, theme := range themes {
 		set, err := structpb.NewStruct(map[string]any{"theme": theme})
@@ -153,9 +154,9 @@ func TestOperationsOfFrameKeepTheirRequests(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		ids, ops = append(ids, id), append(ops, &pb.Op{Type: sessions.TypeID, Method: methodSetAttributes, Request: body})
+		ids, ops = append(ids, id), append(ops, &corepb.Op{Type: sessions.TypeID, Method: methodSetAttributes, Request: body})
 	}
-	answers := c.Frames(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, DeadlineMs: int64(servetest.Now()) + 10_000, Ops: servetest.Packed(ops...)})
+	answers := c.Frames(&corepb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, DeadlineMs: int64(servetest.Now()) + 10_000, Ops: servetest.Packed(ops...)})
 	for i, id := range ids {
 		if r := answers[0].Results[i]; r.Code != 0 {
 			t.Errorf("operation %d failed: %v", i, r)

@@ -7,7 +7,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
+	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
 	"github.com/holdfastdb/holdfast/rpc/security/seal"
@@ -105,15 +106,15 @@ const (
 )
 
 // frame sends a frame with one operation and waits for its result. It acknowledges all but the last 8 frames.
-func (c *small) frame(shard uint32, seq uint64, method uint32, q proto.Message, answer proto.Message) *pb.OpResult {
+func (c *small) frame(shard uint32, seq uint64, method uint32, q proto.Message, answer proto.Message) *corepb.OpResult {
 	c.t.Helper()
 	body, err := proto.Marshal(q)
 	if err != nil {
 		c.t.Fatal(err)
 	}
-	f := &pb.PackedFrame{
+	f := &corepb.PackedFrame{
 		Client: clientID, Shard: shard, Seq: seq, AckUpTo: seq - min(seq, 8), DeadlineMs: int64(servetest.Now()) + 10_000, Query: method >= serve.FirstQuery,
-		Ops: servetest.Packed(&pb.Op{Type: sessions.TypeID, Method: method, Request: body}),
+		Ops: servetest.Packed(&corepb.Op{Type: sessions.TypeID, Method: method, Request: body}),
 	}
 	answers := c.Frames(f)
 	if answers[0].Error != nil {

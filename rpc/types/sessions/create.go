@@ -14,9 +14,10 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/structpb"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -28,7 +29,7 @@ func call(op uint8, q interface{ Append([]byte) []byte }) fsm.Call {
 	return fsm.Call{Type: sessions.TypeID, Op: op, Body: q.Append(make([]byte, 0, sessionCallBytes))}
 }
 
-func userKey(user string) sessions.UserKey { return sessions.NewUserKey(serve.SlotOf(user), user) }
+func userKey(user string) sessions.UserKey { return sessions.NewUserKey(routing.Slot(user), user) }
 
 // keyOf returns the key for an id from a caller, who must not reach the nodes' own sessions.
 func keyOf(id sessiontoken.ID) sessions.Key {

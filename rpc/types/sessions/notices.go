@@ -1,8 +1,7 @@
 package sessions
 
 import (
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
-	noticepb "github.com/holdfastdb/holdfast/api/pb/sessions"
+	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
@@ -27,7 +26,7 @@ func (s *service) withNotices(env serve.Env, dial webhook.Dialer) (*serve.Servic
 }
 
 // describeNotice decrypts a notice. It returns the zero value for the nodes' own sessions.
-func (s *service) describeNotice(n *noticepb.Notice) (notices.Ended, error) {
+func (s *service) describeNotice(n *pb.Notice) (notices.Ended, error) {
 	k := sessions.DecodeKey(n.Session)
 	if k.User == ownUser {
 		return notices.Ended{}, nil

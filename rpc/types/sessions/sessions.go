@@ -11,8 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
-	signpb "github.com/holdfastdb/holdfast/api/pb/sessions"
+	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
@@ -29,7 +28,7 @@ var Type = serve.Type{
 	Services: []protoreflect.FullName{"holdfast.v1.Sessions", "holdfast.sessions.v1.SuspiciousSessions", notices.ServiceName},
 	REST: []serve.Gateway{
 		serve.REST(pb.RegisterSessionsHandlerClient, pb.NewSessionsClient), notices.REST,
-		serve.REST(signpb.RegisterSuspiciousSessionsHandlerClient, signpb.NewSuspiciousSessionsClient),
+		serve.REST(pb.RegisterSuspiciousSessionsHandlerClient, pb.NewSuspiciousSessionsClient),
 	},
 	Open: func(env serve.Env) (*serve.Service, error) {
 		s, err := open(env)

@@ -13,8 +13,9 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 	"github.com/holdfastdb/holdfast/rpc/types/sessions/notices"
@@ -36,7 +37,7 @@ func atEachStep(t *testing.T, split func(*small), prepare func(*testing.T, *smal
 }
 
 // moveAlice moves the user alice to a new shard.
-func (c *small) moveAlice() { c.SplitAt(c.Of("alice").ID, serve.SlotOf("alice")) }
+func (c *small) moveAlice() { c.SplitAt(c.Of("alice").ID, routing.Slot("alice")) }
 
 func TestSearchesAndSweepsCoverEachSessionOnceAcrossSplits(t *testing.T) {
 	const n = 30

@@ -11,6 +11,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -158,7 +159,7 @@ func (u *uses) wait(k sessions.Key, put func(*shardUses)) {
 // send sends the notes of a shard until none are left. Lost notes are recorded again with the next use of the session.
 func (u *uses) send(group uint32, w *shardUses) {
 	for {
-		if serve.Sleep(u.ctx, usePause) != nil {
+		if sleep.For(u.ctx, usePause) != nil {
 			return
 		}
 		u.mu.Lock()

@@ -12,13 +12,13 @@ import (
 	"sync"
 	"time"
 
+	"github.com/hashicorp/raft"
 	raftboltdb "github.com/hashicorp/raft-boltdb/v2"
 	"go.etcd.io/bbolt"
 	bolterrors "go.etcd.io/bbolt/errors"
 
-	"github.com/hashicorp/raft"
-
 	"github.com/holdfastdb/holdfast/storage/crypt"
+	"github.com/holdfastdb/holdfast/storage/durable"
 	"github.com/holdfastdb/holdfast/storage/raftlog"
 )
 
@@ -51,7 +51,7 @@ func Open(opts Options) (*Provider, error) {
 		if err := os.MkdirAll(opts.Dir, 0o700); err != nil {
 			return nil, fmt.Errorf("open Raft logs: %w", err)
 		}
-		if err := syncDir(filepath.Dir(opts.Dir)); err != nil {
+		if err := durable.SyncDir(os.Open, filepath.Dir(opts.Dir)); err != nil {
 			return nil, fmt.Errorf("open Raft logs: %w", err)
 		}
 	}
@@ -60,15 +60,6 @@ func Open(opts Options) (*Provider, error) {
 
 func newProvider(opts Options) *Provider {
 	return &Provider{opts: opts, pending: make(map[uint64]time.Time)}
-}
-
-// syncDir makes the entries of a directory durable. BoltDB does not do this, so a power cut could remove a new file.
-func syncDir(dir string) error {
-	d, err := os.Open(dir)
-	if err != nil {
-		return err
-	}
-	return errors.Join(d.Sync(), d.Close())
 }
 
 // SyncPending implements raftlog.Provider.
@@ -163,7 +154,7 @@ func (p *Provider) openFile(group uint32, path string) (_ *log, entries []uint64
 		return l.verify(entries)
 	})
 	if err == nil {
-		err = syncDir(filepath.Dir(path))
+		err = durable.SyncDir(os.Open, filepath.Dir(path))
 	}
 	if err != nil {
 		err = fmt.Errorf("open Raft log of group %d: %w", group, err)

@@ -8,6 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/flags/usage"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
 // Usage returns the part of the data type that is in shards. It has no load: SDKs that evaluate flags report by
@@ -39,7 +40,7 @@ func (r *reports) Rows() int { return len(r.flags) }
 // Divide implements models.Divider.
 func (r *reports) Divide(at uint16) (models.Model, func(string) bool) {
 	child := newReports().(*reports)
-	child.flags = models.Extract(r.flags, func(key [2]string, _ bool) bool { return models.SlotOf(key[0]) >= at })
+	child.flags = models.Extract(r.flags, func(key [2]string, _ bool) bool { return routing.Slot(key[0]) >= at })
 	return child, func(string) bool { return false }
 }
 
@@ -47,7 +48,7 @@ func (r *reports) Divide(at uint16) (models.Model, func(string) bool) {
 func (*reports) CommandSlots(call fsm.Call) []uint16 {
 	var q pb.UsageReport
 	_ = proto.Unmarshal(call.Body, &q) // Apply reports unreadable commands
-	return []uint16{models.SlotOf(q.RoutingKey())}
+	return []uint16{routing.Slot(q.RoutingKey())}
 }
 
 // QuerySlots implements models.Divider. Histories have no queries of usage.

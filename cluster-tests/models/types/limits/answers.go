@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/holdfastdb/holdfast/client"
+	sdklimits "github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/fsm"
@@ -38,7 +38,7 @@ func (l *model) CheckAnswer(op *history.Op) error {
 // limit applies.
 func (l *model) IsLocal(op *history.Op) bool {
 	in := op.Input.(Op)
-	d, _ := op.Output.(client.Decision)
+	d, _ := op.Output.(sdklimits.Decision)
 	return in.Kind == KindLease || d.Fallback || !in.Limited
 }
 
@@ -55,9 +55,9 @@ func (l *model) Compare(op *history.Op, done []models.Execution) error {
 		return fmt.Errorf("acknowledged, but no log has a command for it")
 	}
 	switch o := op.Output.(type) {
-	case client.Decision:
+	case sdklimits.Decision:
 		return compareDecision(&o, done)
-	case []client.LimitState:
+	case []sdklimits.State:
 		t, err := limits.DecodeTakeResult(done[0].Result.Body)
 		if err != nil {
 			return err
@@ -79,7 +79,7 @@ func (l *model) Compare(op *history.Op, done []models.Execution) error {
 	return nil
 }
 
-func compareDecision(o *client.Decision, done []models.Execution) error {
+func compareDecision(o *sdklimits.Decision, done []models.Execution) error {
 	allowed, decided := true, 0
 	var last limits.TakeResult
 	for _, x := range done {
@@ -105,12 +105,12 @@ func compareDecision(o *client.Decision, done []models.Execution) error {
 	return compareRows(o.Limits, last.Limits, done[0].Time)
 }
 
-func compareRows(rows []client.LimitState, results []limits.LimitResult, now fsm.Time) error {
+func compareRows(rows []sdklimits.State, results []limits.LimitResult, now fsm.Time) error {
 	if len(rows) != len(results) {
 		return fmt.Errorf("%d limits in the answer, the model has %d", len(rows), len(results))
 	}
 	for i, r := range results {
-		want := client.LimitState{
+		want := sdklimits.State{
 			PolicyID: catalog.PolicyID(r.Policy), Remaining: r.Remaining, Used: r.Used, Denied: r.Denied, Shadow: r.Shadow,
 			ResetAt: time.UnixMilli(int64(now) + r.ResetIn),
 		}

@@ -6,9 +6,10 @@ import (
 	"slices"
 	"time"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
-	"github.com/holdfastdb/holdfast/client"
+	pb "github.com/holdfastdb/holdfast/api/pb/limits"
+	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
 // Bursts returns an additional load for Type: size concurrent checks at a time, on counters all over the slots. The SDK
@@ -27,7 +28,7 @@ const (
 
 type burstLoad struct {
 	size           int
-	singles, pairs []client.Request
+	singles, pairs []limits.Request
 }
 
 // Prepare implements models.Preparer.
@@ -39,12 +40,12 @@ func (l *burstLoad) Prepare(ctx context.Context, by *models.Process) error {
 		}
 	}
 	for i := range burstClients {
-		l.singles = append(l.singles, client.Request{Client: fmt.Sprint("c", i), Resource: single})
+		l.singles = append(l.singles, limits.Request{Client: fmt.Sprint("c", i), Resource: single})
 	}
 	for i := 0; len(l.pairs) < burstPairs; i++ {
 		// The two slots have at least their first one to four bits in common.
-		q := client.Request{Client: fmt.Sprint("c", i), IP: fmt.Sprint("10.2.0.", len(l.pairs)), Resource: paired}
-		if (models.SlotOf("client:"+q.Client)^models.SlotOf("ip:"+q.IP))>>(15-len(l.pairs)%4) == 0 {
+		q := limits.Request{Client: fmt.Sprint("c", i), IP: fmt.Sprint("10.2.0.", len(l.pairs)), Resource: paired}
+		if (routing.Slot("client:"+q.Client)^routing.Slot("ip:"+q.IP))>>(15-len(l.pairs)%4) == 0 {
 			l.pairs = append(l.pairs, q)
 		}
 	}
@@ -83,7 +84,7 @@ func (l *burstLoad) Finish(ctx context.Context, by *models.Process) (j models.Ju
 		b := want[[2]string{q.Resource, q.Client}]
 		for ; ; time.Sleep(time.Second) {
 			d, err := by.Client.Limits().Peek(ctx, q)
-			if len(d.Limits) > 0 && !slices.ContainsFunc(d.Limits, func(s client.LimitState) bool { return !b.Allow(uint64(s.Used)) }) {
+			if len(d.Limits) > 0 && !slices.ContainsFunc(d.Limits, func(s limits.State) bool { return !b.Allow(uint64(s.Used)) }) {
 				break
 			}
 			if q.Resource == single || time.Now().After(deadline) { // only pairs reserve tokens

@@ -8,11 +8,14 @@ import (
 
 	"github.com/anishathalye/porcupine"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
+	pb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/client"
+	sdklimits "github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
 // Each shard has several callers. Writers and readers compete for the same keys, some callers reach the limits of every
@@ -82,7 +85,7 @@ func (l *chaosLoad) Prepare(ctx context.Context, by *models.Process) error {
 			return err
 		}
 	}
-	s, err := pb.NewClusterClient(by.Client.Conn()).Status(ctx, &pb.ClusterStatusRequest{})
+	s, err := corepb.NewClusterClient(by.Client.Conn()).Status(ctx, &corepb.ClusterStatusRequest{})
 	if err != nil {
 		return fmt.Errorf("read the list of shards: %w", err)
 	}
@@ -108,9 +111,9 @@ func (l *chaosLoad) Prepare(ctx context.Context, by *models.Process) error {
 }
 
 // shardOf returns the shard of a routing key.
-func shardOf(shards []*pb.ShardStatus, key string) uint32 {
-	slot := uint32(models.SlotOf(key))
-	i := slices.IndexFunc(shards, func(s *pb.ShardStatus) bool {
+func shardOf(shards []*corepb.ShardStatus, key string) uint32 {
+	slot := uint32(routing.Slot(key))
+	i := slices.IndexFunc(shards, func(s *corepb.ShardStatus) bool {
 		return s.Info.Shard != 0 && slot >= s.Info.FirstSlot && slot <= s.Info.LastSlot
 	})
 	return shards[i].Info.Shard
@@ -127,7 +130,7 @@ func (l *chaosLoad) Callers() (all []models.Caller) {
 		for slot := range keysPerShard {
 			ask := func(kind string) func(by *models.Process) error {
 				return func(by *models.Process) error {
-					_, err := decide(by, kind, client.Request{Client: l.key(shard, slot), Resource: counted})
+					_, err := decide(by, kind, sdklimits.Request{Client: l.key(shard, slot), Resource: counted})
 					return err
 				}
 			}
@@ -135,7 +138,7 @@ func (l *chaosLoad) Callers() (all []models.Caller) {
 			all = append(all, models.Caller{Reads: true, Step: ask(KindPeek)})
 		}
 		use := models.Caller{Step: func(by *models.Process) error {
-			q := client.Request{Client: l.key(shard, by.Rand.IntN(keysPerShard)), Resource: limited[by.Rand.IntN(len(limited))].Name}
+			q := sdklimits.Request{Client: l.key(shard, by.Rand.IntN(keysPerShard)), Resource: limited[by.Rand.IntN(len(limited))].Name}
 			d, err := decide(by, KindCheck, q)
 			if err == nil && d.ReleaseToken != "" {
 				err = release(by, q, d.ReleaseToken)
@@ -144,7 +147,7 @@ func (l *chaosLoad) Callers() (all []models.Caller) {
 		}}
 		all = append(all, slices.Repeat([]models.Caller{use}, usersPerShard)...)
 		all = append(all, models.Caller{Step: func(by *models.Process) error {
-			q := client.Request{Client: l.key(shard, by.Rand.IntN(keysPerShard)), IP: l.addresses[l.another(shard, by)], Resource: crossed}
+			q := sdklimits.Request{Client: l.key(shard, by.Rand.IntN(keysPerShard)), IP: l.addresses[l.another(shard, by)], Resource: crossed}
 			_, err := decide(by, KindCheck, q)
 			return err
 		}}, models.Caller{Step: func(by *models.Process) error {
@@ -152,7 +155,7 @@ func (l *chaosLoad) Callers() (all []models.Caller) {
 			if by.Rand.IntN(8) == 0 {
 				kind = KindCheck // competes with the leases, and shows the model which limits they belong to
 			}
-			_, err := decide(by, kind, client.Request{Client: l.key(shard, 0), Resource: leased.Name})
+			_, err := decide(by, kind, sdklimits.Request{Client: l.key(shard, 0), Resource: leased.Name})
 			return err
 		}})
 	}
@@ -167,7 +170,7 @@ func (l *chaosLoad) another(shard uint32, by *models.Process) uint32 {
 
 // Press implements models.Presser.
 func (l *chaosLoad) Press(ctx context.Context, cl *client.Client, shard uint32) {
-	_, _ = cl.Limits().Check(ctx, client.Request{Client: l.keys[shard][0], Resource: crowded})
+	_, _ = cl.Limits().Check(ctx, sdklimits.Request{Client: l.keys[shard][0], Resource: crowded})
 }
 
 // MayFail implements models.Refuser: the SDK waits only two seconds for a lease, and has no fallback before the first

@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 )
@@ -14,10 +14,10 @@ import (
 func counterOp(kind string, call, end int, outcome history.Outcome, count uint32) history.Op {
 	op := history.Op{
 		Call: time.Duration(call) * time.Millisecond, Return: time.Duration(end) * time.Millisecond, Outcome: outcome,
-		Input: Op{Kind: kind, Request: client.Request{Client: "k", Resource: counted}},
+		Input: Op{Kind: kind, Request: limits.Request{Client: "k", Resource: counted}},
 	}
 	if outcome == history.Definite {
-		op.Output = client.Decision{Allowed: true, Limits: []client.LimitState{{Used: count}}}
+		op.Output = limits.Decision{Allowed: true, Limits: []limits.State{{Used: count}}}
 	}
 	return op
 }
@@ -53,9 +53,9 @@ func TestWrongCountsAreFound(t *testing.T) {
 // A denied check over two shards takes no tokens, and one of unknown outcome may have taken some.
 func TestDeniedChecksOverTwoShardsTakeNothing(t *testing.T) {
 	check := func(outcome history.Outcome, allowed bool) history.Op {
-		op := history.Op{Outcome: outcome, Input: Op{Kind: KindCheck, Request: client.Request{Client: "k", IP: "10.1.0.1", Resource: crossed}}}
+		op := history.Op{Outcome: outcome, Input: Op{Kind: KindCheck, Request: limits.Request{Client: "k", IP: "10.1.0.1", Resource: crossed}}}
 		if outcome == history.Definite {
-			op.Output = client.Decision{Allowed: allowed}
+			op.Output = limits.Decision{Allowed: allowed}
 		}
 		return op
 	}
@@ -73,7 +73,7 @@ func TestDeniedChecksOverTwoShardsTakeNothing(t *testing.T) {
 func TestReadsBeforeTheFirstCheckAreEarly(t *testing.T) {
 	at := func(kind, key string, index uint64, outcome history.Outcome) history.Op {
 		op := counterOp(kind, 0, 1, outcome, 1)
-		op.Input = Op{Kind: kind, Request: client.Request{Client: key, Resource: counted}}
+		op.Input = Op{Kind: kind, Request: limits.Request{Client: key, Resource: counted}}
 		op.Trace.Index = index
 		return op
 	}

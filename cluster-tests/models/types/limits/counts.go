@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 )
@@ -46,7 +46,7 @@ func checkCounter(key string, ops []history.Op) (violations []models.Violation) 
 		if o.Outcome != history.Definite {
 			continue
 		}
-		d := o.Output.(client.Decision)
+		d := o.Output.(limits.Decision)
 		if len(d.Limits) != 1 {
 			violations = append(violations, models.Violationf(models.BrokenSum, "%s: asked at %v: the answer has %d limits, want 1", key, o.Call, len(d.Limits)))
 			continue

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 )
@@ -27,7 +28,7 @@ func (l *chaosLoad) Finish(ctx context.Context, by *models.Process) (j models.Ju
 		}
 	}
 	for key := range used {
-		if _, err := decide(by, KindPeek, client.Request{Client: key, Resource: counted}); err != nil {
+		if _, err := decide(by, KindPeek, limits.Request{Client: key, Resource: counted}); err != nil {
 			j.Violations = append(j.Violations, models.Violationf(models.BrokenSum, "the last read of %s: %v", key, err))
 		}
 	}
@@ -64,7 +65,7 @@ func (l *chaosLoad) countCrossed(ctx context.Context, by *models.Process) (j mod
 
 func (l *chaosLoad) compareCrossed(ctx context.Context, cl *client.Client, want map[string]models.Bounds) error {
 	for _, address := range l.addresses {
-		d, err := cl.Limits().Peek(ctx, client.Request{IP: address, Resource: crossed})
+		d, err := cl.Limits().Peek(ctx, limits.Request{IP: address, Resource: crossed})
 		if err != nil || len(d.Limits) != 1 {
 			return fmt.Errorf("count of %s: %d limits, %w", address, len(d.Limits), err)
 		}
@@ -84,7 +85,7 @@ func crossedChecks(ops []history.Op) map[string]models.Bounds {
 		if !ok || in.Kind != KindCheck || in.Request.Resource != crossed {
 			continue
 		}
-		if d, _ := op.Output.(client.Decision); op.Outcome == history.Unknown || d.Allowed {
+		if d, _ := op.Output.(limits.Decision); op.Outcome == history.Unknown || d.Allowed {
 			all[in.Request.IP] = all[in.Request.IP].With(1, op.Outcome)
 		}
 	}

@@ -6,7 +6,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/holdfastdb/holdfast/client"
+	sdklimits "github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/fsm"
@@ -431,7 +431,7 @@ func (l *model) Observe(op *history.Op, done []models.Execution) {
 	}
 }
 
-func subject(r client.Request) string {
+func subject(r sdklimits.Request) string {
 	return strings.Join(append([]string{r.Client, r.APIKey, r.Resource, r.IP, r.Region}, r.Policies...), "\x00")
 }
 
@@ -455,8 +455,8 @@ func (l *model) Query(now fsm.Time, op *history.Op) (fsm.Result, bool) {
 }
 
 // sameLimits reports whether the limits in an answer are still those that the model has learned.
-func sameLimits(rows []client.LimitState, all []limits.Limit) bool {
-	return slices.EqualFunc(rows, all, func(r client.LimitState, l limits.Limit) bool {
+func sameLimits(rows []sdklimits.State, all []limits.Limit) bool {
+	return slices.EqualFunc(rows, all, func(r sdklimits.State, l limits.Limit) bool {
 		return r.PolicyID == catalog.PolicyID(l.Policy) && r.Limit == l.Rate && r.Window == time.Duration(l.Window)*time.Millisecond
 	})
 }

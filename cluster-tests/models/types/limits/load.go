@@ -3,8 +3,8 @@ package limits
 import (
 	"context"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
-	"github.com/holdfastdb/holdfast/client"
+	pb "github.com/holdfastdb/holdfast/api/pb/limits"
+	sdklimits "github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
@@ -24,7 +24,7 @@ func rulesOf(policies ...*pb.CreatePolicyRequest) map[string]limits.Params {
 }
 
 // decide asks for a decision to which a limit applies.
-func decide(by *models.Process, kind string, q client.Request) (d client.Decision, err error) {
+func decide(by *models.Process, kind string, q sdklimits.Request) (d sdklimits.Decision, err error) {
 	err = by.Do(Op{Kind: kind, Request: q, Limited: true}, func(ctx context.Context) (any, error) {
 		var err error
 		switch l := by.Client.Limits(); kind {
@@ -41,7 +41,7 @@ func decide(by *models.Process, kind string, q client.Request) (d client.Decisio
 }
 
 // release frees a slot.
-func release(by *models.Process, q client.Request, token string) error {
+func release(by *models.Process, q sdklimits.Request, token string) error {
 	return by.Do(Op{Kind: KindRelease, Request: q, Limited: true}, func(ctx context.Context) (any, error) {
 		return nil, by.Client.Limits().Release(ctx, q, token)
 	})

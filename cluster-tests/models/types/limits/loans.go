@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/holdfastdb/holdfast/client"
+	sdklimits "github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/fsm"
@@ -42,7 +42,7 @@ func (l *model) JudgeLocal(_ uint32, ops []*history.Op, holder func(op *history.
 	spent := make(map[account][]step)
 	for _, op := range ops {
 		in := op.Input.(Op)
-		d, decided := op.Output.(client.Decision)
+		d, decided := op.Output.(sdklimits.Decision)
 		if in.Kind != KindLease || op.Outcome != history.Definite || !decided || d.Fallback {
 			continue
 		}

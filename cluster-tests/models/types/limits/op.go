@@ -3,18 +3,18 @@ package limits
 import (
 	"fmt"
 
-	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/limits"
 )
 
 // limitsName is the data type of operations on rate limits.
 const limitsName = "limits"
 
-// Op is the Input of an operation on rate limits. The Output is a client.Decision for a check, a peek and a
-// reservation, a []client.LimitState for a status and a record, and an int for a reset. The Output of other operations is not
+// Op is the Input of an operation on rate limits. The Output is a limits.Decision of the SDK for a check, a peek and a
+// reservation, a []limits.State for a status and a record, and an int for a reset. The Output of other operations is not
 // checked.
 type Op struct {
 	Kind    string         `json:"kind"`
-	Request client.Request `json:"request"`
+	Request limits.Request `json:"request"`
 	Actual  uint32         `json:"actual,omitempty"` // of a commit or a record
 	// Limited is set if a limit applies to the request. Then an answer without limits is wrong.
 	Limited bool `json:"limited,omitempty"`
@@ -44,11 +44,11 @@ const (
 )
 
 // rowsOf returns the limits in an answer.
-func rowsOf(output any) []client.LimitState {
+func rowsOf(output any) []limits.State {
 	switch o := output.(type) {
-	case client.Decision:
+	case limits.Decision:
 		return o.Limits
-	case []client.LimitState:
+	case []limits.State:
 		return o
 	}
 	return nil

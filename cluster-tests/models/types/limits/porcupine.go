@@ -7,7 +7,7 @@ import (
 
 	"github.com/anishathalye/porcupine"
 
-	"github.com/holdfastdb/holdfast/client"
+	sdklimits "github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
@@ -124,7 +124,7 @@ func (s sequence) step(rules limits.Params, op *history.Op) (bool, sequence) {
 	row := rowsOf(op.Output)[0]
 	ok := row.Denied == short && row.Remaining == tokens(m.free(now)) && row.Used == tokens(m.capacity()-m.free(now)) &&
 		!row.ResetAt.Before(time.UnixMilli(int64(now)))
-	if d, isDecision := op.Output.(client.Decision); isDecision {
+	if d, isDecision := op.Output.(sdklimits.Decision); isDecision {
 		ok = ok && d.Allowed == !short
 	}
 	if in.Kind != KindCheck {

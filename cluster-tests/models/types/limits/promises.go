@@ -4,7 +4,7 @@ import (
 	"cmp"
 	"slices"
 
-	"github.com/holdfastdb/holdfast/client"
+	sdklimits "github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/fsm"
@@ -75,7 +75,7 @@ func betweenResets(ops []*history.Op) (parts [][]*history.Op) {
 func (a *admissions) observe(ops []*history.Op, at models.ShardTimes) (judged int) {
 	for i, op := range ops {
 		in := op.Input.(Op)
-		d, ok := op.Output.(client.Decision)
+		d, ok := op.Output.(sdklimits.Decision)
 		if !ok || op.Outcome != history.Definite || !d.Allowed || d.Fallback {
 			continue
 		}

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/client"
+	sdklimits "github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
@@ -14,8 +15,8 @@ import (
 func told(resource, kind string, at fsm.Time, allowed bool) history.Op {
 	clock := time.Duration(at) * time.Millisecond
 	return history.Op{
-		Process: "p", Call: clock, Return: clock, Outcome: history.Definite, Output: client.Decision{Allowed: allowed},
-		Input: Op{Kind: kind, Request: client.Request{Client: "a", Resource: resource}},
+		Process: "p", Call: clock, Return: clock, Outcome: history.Definite, Output: sdklimits.Decision{Allowed: allowed},
+		Input: Op{Kind: kind, Request: sdklimits.Request{Client: "a", Resource: resource}},
 		Trace: client.Trace{Shard: 1, Index: 1, Time: time.UnixMilli(int64(at))},
 	}
 }

@@ -10,8 +10,9 @@ import (
 
 	"github.com/anishathalye/porcupine"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/client"
+	sdklimits "github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
@@ -76,7 +77,7 @@ func (l *simLoad) Prepare(ctx context.Context, by *models.Process) error {
 	}
 	for _, resource := range append(slices.Clone(simChecked), resourceSum) {
 		for _, subject := range simSubjects {
-			_, _ = decide(by, KindCheck, client.Request{Client: subject, Resource: resource, Weight: 1}) // the history records the outcome
+			_, _ = decide(by, KindCheck, sdklimits.Request{Client: subject, Resource: resource, Weight: 1}) // the history records the outcome
 		}
 	}
 	return nil
@@ -89,8 +90,8 @@ func (l *simLoad) Callers() []models.Caller {
 }
 
 // request returns a request for a random client and resource.
-func (l *simLoad) request(by *models.Process) client.Request {
-	return client.Request{
+func (l *simLoad) request(by *models.Process) sdklimits.Request {
+	return sdklimits.Request{
 		Client: simSubjects[by.Rand.IntN(len(simSubjects))], Weight: uint32(1 + by.Rand.IntN(3)), Resource: simChecked[by.Rand.IntN(len(simChecked))],
 	}
 }
@@ -104,7 +105,7 @@ func (l *simLoad) read(by *models.Process) error {
 	}
 }
 
-func (l *simLoad) status(by *models.Process, q client.Request) error {
+func (l *simLoad) status(by *models.Process, q sdklimits.Request) error {
 	return by.Do(Op{Kind: KindStatus, Request: q, Limited: true}, func(ctx context.Context) (any, error) { return by.Client.Limits().Status(ctx, q) })
 }
 
@@ -150,8 +151,8 @@ func (l *simLoad) step(by *models.Process) (err error) {
 	return err
 }
 
-func (l *simLoad) reserve(by *models.Process, q client.Request) error {
-	var r *client.Reservation
+func (l *simLoad) reserve(by *models.Process, q sdklimits.Request) error {
+	var r *sdklimits.Reservation
 	err := by.Do(Op{Kind: KindReserve, Request: q, Limited: true}, func(ctx context.Context) (any, error) {
 		var err error
 		if r, err = by.Client.Limits().Reserve(ctx, q, reserveTTL); err != nil {
@@ -174,13 +175,13 @@ func (l *simLoad) reserve(by *models.Process, q client.Request) error {
 	}
 }
 
-func (l *simLoad) record(by *models.Process, q client.Request) error {
+func (l *simLoad) record(by *models.Process, q sdklimits.Request) error {
 	return by.Do(Op{Kind: KindRecord, Request: q, Actual: q.Weight, Limited: true}, func(ctx context.Context) (any, error) {
 		return by.Client.Limits().Record(ctx, q, int32(q.Weight))
 	})
 }
 
-func (l *simLoad) slot(by *models.Process, q client.Request) error {
+func (l *simLoad) slot(by *models.Process, q sdklimits.Request) error {
 	d, err := decide(by, KindCheck, q)
 	if d.ReleaseToken == "" {
 		return err
@@ -191,7 +192,7 @@ func (l *simLoad) slot(by *models.Process, q client.Request) error {
 
 // Press implements models.Presser.
 func (l *simLoad) Press(ctx context.Context, cl *client.Client, _ uint32) {
-	_, _ = cl.Limits().Check(ctx, client.Request{Client: "all", Resource: resourceSum})
+	_, _ = cl.Limits().Check(ctx, sdklimits.Request{Client: "all", Resource: resourceSum})
 }
 
 // MayFail implements models.Refuser. The SDK waits only two seconds for a lease, and has no fallback before the first
@@ -213,7 +214,7 @@ func (l *simLoad) Finish(ctx context.Context, by *models.Process) (j models.Judg
 	want := simSums(ops)
 	for _, resource := range []string{resourceSum, resourceReserve} {
 		for _, subject := range simSubjects {
-			d, err := by.Client.Limits().Peek(ctx, client.Request{Client: subject, Resource: resource})
+			d, err := by.Client.Limits().Peek(ctx, sdklimits.Request{Client: subject, Resource: resource})
 			if err != nil || len(d.Limits) != 1 {
 				j.Violations = append(j.Violations, models.Violationf(models.BrokenSum, "read %s of %s: %d limits, %v", resource, subject, len(d.Limits), err))
 				continue

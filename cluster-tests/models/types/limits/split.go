@@ -7,6 +7,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
 // Divide implements models.Divider. Both halves remember all leases, whose tokens are counted by counter.
@@ -54,5 +55,5 @@ func decoded[Q any, P interface {
 
 // QuerySlots implements models.Divider. The queries of the loads are about limits that count by client.
 func (l *model) QuerySlots(op *history.Op) []uint16 {
-	return []uint16{models.SlotOf("client:" + op.Input.(Op).Request.Client)}
+	return []uint16{routing.Slot("client:" + op.Input.(Op).Request.Client)}
 }

@@ -10,15 +10,16 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/links"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
 // Divide implements models.Divider. A link is in the slot of its first code.
 func (m *model) Divide(at uint16) (models.Model, func(string) bool) {
 	child := newModel().(*model)
 	child.lastID, child.revision = m.lastID, m.revision
-	child.links = models.Extract(m.links, func(_ uint64, l *pb.Link) bool { return models.SlotOf(firstCode(l)) >= at })
-	child.original = models.Extract(m.original, func(a address, _ *pb.Link) bool { return models.SlotOf(a.code) >= at })
-	child.pointers = models.Extract(m.pointers, func(a address, _ *pb.Pointer) bool { return models.SlotOf(a.code) >= at })
+	child.links = models.Extract(m.links, func(_ uint64, l *pb.Link) bool { return routing.Slot(firstCode(l)) >= at })
+	child.original = models.Extract(m.original, func(a address, _ *pb.Link) bool { return routing.Slot(a.code) >= at })
+	child.pointers = models.Extract(m.pointers, func(a address, _ *pb.Pointer) bool { return routing.Slot(a.code) >= at })
 	m.elsewhere, child.elsewhere = slices.Concat(m.elsewhere, child.lists()), slices.Concat(m.elsewhere, m.lists())
 	return child, func(key string) bool { return child.byKey(key) != nil }
 }
@@ -67,7 +68,7 @@ func slotsAt(a *pb.Address) []uint16 {
 
 func slotsOf(codes ...string) (slots []uint16) {
 	for _, code := range codes {
-		slots = append(slots, models.SlotOf(code))
+		slots = append(slots, routing.Slot(code))
 	}
 	return slots
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
 )
 
@@ -35,7 +36,7 @@ func idOfSession(k sessions.Key) string {
 }
 
 func userKeyOf(user string) sessions.UserKey {
-	return sessions.NewUserKey(models.SlotOf(user), user)
+	return sessions.NewUserKey(routing.Slot(user), user)
 }
 
 // Observe implements models.Observer: the log has the contents of saved sessions encrypted, the request has them as

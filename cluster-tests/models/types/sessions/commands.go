@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/holdfastdb/holdfast/client"
+	sdksessions "github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
@@ -130,7 +130,7 @@ func (s *model) create(m *models.Moment, q *sessions.CreateRequest) (result, fsm
 	}
 	s.all[l.key], s.counted = l, true
 	u.live = append(u.live, l)
-	s.happened(m, client.EventCreated, l.key, "")
+	s.happened(m, sdksessions.EventCreated, l.key, "")
 	look(m, storedKey('s', l.key), l.end())
 	if n := len(alive) - len(leave) + 1; n > most {
 		s.violate("a user has %d sessions at entry %d, %d are allowed", n, m.Index, most)
@@ -237,7 +237,7 @@ func (s *model) exchange(m *models.Moment, q *sessions.RefreshRequest) (result, 
 		l.replace(end, func(t *sessionToken) bool { return t.line == line || t.end <= m.Now })
 		l.issued = m.Now
 	}
-	s.happened(m, client.EventChanged, l.key, "")
+	s.happened(m, sdksessions.EventChanged, l.key, "")
 	l.lines, l.seen, l.until = max(l.lines, line), m.Now, max(l.until, min(m.Now+fsm.Time(l.life), l.refreshUntil))
 	l.refresh.give(q.Next, line, 0)
 	l.access.give(q.Access, line, l.until)
@@ -264,7 +264,7 @@ func (s *model) rotate(m *models.Moment, q *sessions.RotateRequest) result {
 			l.replaced[h] = m.Told
 		}
 	}
-	s.happened(m, client.EventChanged, l.key, "")
+	s.happened(m, sdksessions.EventChanged, l.key, "")
 	end := presented.end
 	l.replace(m.Now, func(*sessionToken) bool { return true })
 	for _, t := range l.access.list { // including tokens in their grace
@@ -346,7 +346,7 @@ func (s *model) set(m *models.Moment, q *sessions.SetAttributesRequest) (result,
 	case l.version != q.Version:
 		return nil, fsm.Conflict
 	default:
-		s.happened(m, client.EventChanged, l.key, "")
+		s.happened(m, sdksessions.EventChanged, l.key, "")
 		l.version++
 		return &sessions.Version{V: l.version}, fsm.OK
 	}
@@ -357,11 +357,11 @@ func (s *model) mark(m *models.Moment, q *sessions.MarkRequest) result {
 	if l == nil {
 		return &sessions.Done{}
 	}
-	s.happened(m, client.EventSuspicious, l.key, signs[q.Sign])
+	s.happened(m, sdksessions.EventSuspicious, l.key, signs[q.Sign])
 	if q.Act == sessions.EndSession {
 		s.end(m, l, sessions.Suspicious)
 	} else {
-		s.happened(m, client.EventChanged, l.key, "")
+		s.happened(m, sdksessions.EventChanged, l.key, "")
 		l.flagged, l.stepUp = true, l.stepUp || q.Act == sessions.AskAgain
 	}
 	return &sessions.Done{Found: true}
@@ -372,7 +372,7 @@ func (s *model) amend(m *models.Moment, q *sessions.AmendRequest) result {
 	if l == nil {
 		return &sessions.Done{}
 	}
-	s.happened(m, client.EventChanged, l.key, "")
+	s.happened(m, sdksessions.EventChanged, l.key, "")
 	l.flagged = l.flagged && !q.Unflag
 	return &sessions.Done{Found: true}
 }
@@ -382,7 +382,7 @@ func (s *model) requireStepUp(m *models.Moment, q *sessions.GetRequest) result {
 	if l == nil {
 		return &sessions.Done{}
 	}
-	s.happened(m, client.EventChanged, l.key, "")
+	s.happened(m, sdksessions.EventChanged, l.key, "")
 	l.stepUp = true
 	return &sessions.Done{Found: true}
 }

@@ -8,8 +8,9 @@ import (
 	"sync"
 	"time"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 )
@@ -209,13 +210,13 @@ func answered(out Answer, err error) (Answer, error) {
 }
 
 // do executes an operation and learns from the answer.
-func (c *crowd) do(by *models.Process, in Op, call func(ctx context.Context, s *client.Sessions) (Answer, error)) error {
+func (c *crowd) do(by *models.Process, in Op, call func(ctx context.Context, s *sessions.Sessions) (Answer, error)) error {
 	_, err := c.ask(by, in, call)
 	return err
 }
 
 // ask is like do, and also returns the answer.
-func (c *crowd) ask(by *models.Process, in Op, call func(ctx context.Context, s *client.Sessions) (Answer, error)) (out Answer, err error) {
+func (c *crowd) ask(by *models.Process, in Op, call func(ctx context.Context, s *sessions.Sessions) (Answer, error)) (out Answer, err error) {
 	err = by.Do(in, func(ctx context.Context) (any, error) {
 		var err error
 		out, err = answered(call(ctx, by.Client.Sessions()))
@@ -227,7 +228,7 @@ func (c *crowd) ask(by *models.Process, in Op, call func(ctx context.Context, s 
 	return out, err
 }
 
-func given(t client.Tokens) Answer {
+func given(t sessions.Tokens) Answer {
 	return Answer{Session: t.SessionID, Token: t.Token, Refresh: t.RefreshToken, Until: t.ExpiresAt.UnixMilli(), N: t.Evicted}
 }
 
@@ -263,13 +264,13 @@ func (c *crowd) begin(by *models.Process, user string) (Answer, error) {
 func (c *crowd) beginAt(by *models.Process, user, login string) (Answer, error) {
 	role := c.role(user)
 	in := Op{Kind: KindLogin, User: user, Brief: role == briefUser}
-	q := client.Login{UserID: user, RememberMe: true, IdleTimeout: client.NoIdleTimeout, AbsoluteTimeout: lasting, RefreshTimeout: lasting}
+	q := sessions.Login{UserID: user, RememberMe: true, IdleTimeout: sessions.NoIdleTimeout, AbsoluteTimeout: lasting, RefreshTimeout: lasting}
 	switch role {
 	case evictUser:
 		in.Most, in.Evict = mostSessions, true
-		q.MaxSessions, q.OnLimit = mostSessions, client.EvictOldest
+		q.MaxSessions, q.OnLimit = mostSessions, sessions.EvictOldest
 	case refuseUser:
-		in.Most, q.MaxSessions, q.OnLimit = mostSessions, mostSessions, client.RefuseLogin
+		in.Most, q.MaxSessions, q.OnLimit = mostSessions, mostSessions, sessions.RefuseLogin
 	case briefUser:
 		q.IdleTimeout, q.AbsoluteTimeout, q.RefreshTimeout, q.RememberMe = briefIdle, briefLife, 2*briefLife, by.Rand.IntN(2) == 0
 		if !q.RememberMe {
@@ -281,14 +282,14 @@ func (c *crowd) beginAt(by *models.Process, user, login string) (Answer, error) 
 		q.Login, q.Service = in.Login, fmt.Sprint("service-", by.Rand.IntN(2))
 	case movingUser, settled:
 		in.Device, in.MostDevices, in.Evict = fmt.Sprint("device-", by.Rand.IntN(devices)), mostDevices, role == movingUser
-		q.Device, q.MaxDevices, q.OnLimit = map[string]any{"id": in.Device}, mostDevices, client.RefuseLogin
+		q.Device, q.MaxDevices, q.OnLimit = map[string]any{"id": in.Device}, mostDevices, sessions.RefuseLogin
 		if in.Evict {
-			q.OnLimit = client.EvictOldest
+			q.OnLimit = sessions.EvictOldest
 		}
 	default:
 		q.RememberMe, q.RefreshTimeout = false, 0
 	}
-	return c.ask(by, in, func(ctx context.Context, s *client.Sessions) (Answer, error) {
+	return c.ask(by, in, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
 		t, err := s.Create(ctx, q)
 		return given(t), err
 	})
@@ -296,12 +297,12 @@ func (c *crowd) beginAt(by *models.Process, user, login string) (Answer, error) 
 
 func (c *crowd) validate(by *models.Process, p *pass, token string, forged bool) error {
 	in := Op{Kind: KindValidate, User: p.user, Session: p.id, Token: token, Forged: forged}
-	var options []client.ValidateOption
+	var options []sessions.ValidateOption
 	if by.Rand.IntN(3) == 0 && !forged {
 		in.Stale = c.stale
-		options = append(options, client.MaxStale(c.stale))
+		options = append(options, sessions.MaxStale(c.stale))
 	}
-	return c.do(by, in, func(ctx context.Context, s *client.Sessions) (Answer, error) {
+	return c.do(by, in, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
 		v, err := s.Validate(ctx, token, options...)
 		out := Answer{Valid: v.Valid, Reason: string(v.Reason), Age: v.Age}
 		if v.Session != nil {
@@ -316,7 +317,7 @@ func (c *crowd) validate(by *models.Process, p *pass, token string, forged bool)
 }
 
 func (c *crowd) list(by *models.Process, user string) error {
-	return c.do(by, Op{Kind: KindList, User: user}, func(ctx context.Context, s *client.Sessions) (out Answer, err error) {
+	return c.do(by, Op{Kind: KindList, User: user}, func(ctx context.Context, s *sessions.Sessions) (out Answer, err error) {
 		list, err := s.List(ctx, user)
 		for _, one := range list {
 			out.List, out.Devices = append(out.List, one.ID), append(out.Devices, deviceOf(one))
@@ -326,7 +327,7 @@ func (c *crowd) list(by *models.Process, user string) error {
 }
 
 func (c *crowd) history(by *models.Process, user string) error {
-	return c.do(by, Op{Kind: KindHistory, User: user}, func(ctx context.Context, s *client.Sessions) (out Answer, err error) {
+	return c.do(by, Op{Kind: KindHistory, User: user}, func(ctx context.Context, s *sessions.Sessions) (out Answer, err error) {
 		list, err := s.History(ctx, user)
 		for _, one := range list {
 			out.List, out.Devices, out.Ends = append(out.List, one.ID), append(out.Devices, deviceOf(one)), append(out.Ends, string(one.Ended))
@@ -337,7 +338,7 @@ func (c *crowd) history(by *models.Process, user string) error {
 
 // get reads a session by its id. If there is none, that is an answer too.
 func (c *crowd) get(by *models.Process, p *pass) error {
-	return c.do(by, Op{Kind: KindGet, User: p.user, Session: p.id}, func(ctx context.Context, s *client.Sessions) (Answer, error) {
+	return c.do(by, Op{Kind: KindGet, User: p.user, Session: p.id}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
 		one, err := s.Get(ctx, p.id)
 		if errors.Is(err, client.ErrNotFound) {
 			return Answer{}, nil
@@ -354,7 +355,7 @@ func (c *crowd) get(by *models.Process, p *pass) error {
 	})
 }
 
-func deviceOf(s *client.Session) string {
+func deviceOf(s *sessions.Session) string {
 	id, _ := s.Device["id"].(string)
 	return id
 }
@@ -370,7 +371,7 @@ func forge(token string) (string, bool) {
 }
 
 func (c *crowd) find(by *models.Process, token string) error {
-	return c.do(by, Op{Kind: KindFind, Token: token}, func(ctx context.Context, s *client.Sessions) (out Answer, err error) {
+	return c.do(by, Op{Kind: KindFind, Token: token}, func(ctx context.Context, s *sessions.Sessions) (out Answer, err error) {
 		data, found, err := s.Saved().Find(ctx, token)
 		return Answer{Found: found, Value: string(data)}, err
 	})

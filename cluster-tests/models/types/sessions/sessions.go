@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/holdfastdb/holdfast/client"
+	sdksessions "github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
@@ -166,7 +166,7 @@ func (s *model) user(k sessions.UserKey) *holder {
 
 // end ends a session that has not been ended before.
 func (s *model) end(m *models.Moment, l *login, reason sessions.Reason) {
-	s.happened(m, client.EventEnded, l.key, reason.String())
+	s.happened(m, sdksessions.EventEnded, l.key, reason.String())
 	s.counted = true
 	u := s.user(l.key.User)
 	u.live = slices.DeleteFunc(u.live, func(other *login) bool { return other == l })

@@ -7,6 +7,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
 // slotOf returns the slot with which the key of a user or of a saved session begins.
@@ -74,5 +75,5 @@ func (s *model) QuerySlots(op *history.Op) []uint16 {
 		h := savedHash(in.Token)
 		return []uint16{slotOf(h[:])}
 	}
-	return []uint16{models.SlotOf(in.User)}
+	return []uint16{routing.Slot(in.User)}
 }

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 )
 
@@ -79,7 +79,7 @@ func (c *crowd) step(by *models.Process) error {
 func (c *crowd) erase(by *models.Process) error {
 	user := c.named(erasedUser)
 	p := c.pick(by, user)
-	err := c.do(by, Op{Kind: KindErase, User: user}, func(ctx context.Context, s *client.Sessions) (Answer, error) {
+	err := c.do(by, Op{Kind: KindErase, User: user}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
 		n, err := s.EraseUser(ctx, user)
 		return Answer{N: n}, err
 	})
@@ -109,7 +109,7 @@ func (c *crowd) leave(by *models.Process) error {
 	}
 	here, other := &pass{user: user, id: there[0].Session, login: login}, &pass{user: user, id: there[1].Session, login: login}
 	time.Sleep(time.Millisecond) // so that by the recorded times, the logins returned before the logout
-	if err := c.logoutOf(by, here, there[0].Token, client.WholeLogin); err != nil {
+	if err := c.logoutOf(by, here, there[0].Token, sessions.WholeLogin); err != nil {
 		return err
 	}
 	time.Sleep(time.Millisecond)
@@ -253,7 +253,7 @@ func (c *crowd) refresh(by *models.Process, p *pass) error {
 }
 
 func (c *crowd) exchange(by *models.Process, p *pass, token string) (Answer, error) {
-	return c.ask(by, Op{Kind: KindRefresh, User: p.user, Session: p.id, Token: token}, func(ctx context.Context, s *client.Sessions) (Answer, error) {
+	return c.ask(by, Op{Kind: KindRefresh, User: p.user, Session: p.id, Token: token}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
 		t, err := s.Refresh(ctx, token)
 		return given(t), err
 	})
@@ -261,7 +261,7 @@ func (c *crowd) exchange(by *models.Process, p *pass, token string) (Answer, err
 
 func (c *crowd) rotate(by *models.Process, p *pass) error {
 	token := one(by, p.tokens)
-	return c.do(by, Op{Kind: KindRotate, User: p.user, Session: p.id, Token: token}, func(ctx context.Context, s *client.Sessions) (Answer, error) {
+	return c.do(by, Op{Kind: KindRotate, User: p.user, Session: p.id, Token: token}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
 		t, err := s.Rotate(ctx, token)
 		return given(t), err
 	})
@@ -270,27 +270,27 @@ func (c *crowd) rotate(by *models.Process, p *pass) error {
 func (c *crowd) logout(by *models.Process, p *pass, token string, everywhere bool) error {
 	switch {
 	case everywhere:
-		return c.logoutOf(by, p, token, client.Everywhere)
+		return c.logoutOf(by, p, token, sessions.Everywhere)
 	case p.login != "" && by.Rand.IntN(3) > 0:
-		return c.logoutOf(by, p, token, client.WholeLogin)
+		return c.logoutOf(by, p, token, sessions.WholeLogin)
 	}
 	return c.logoutOf(by, p, token)
 }
 
 // logoutOf ends the session of a token, and others if also says so.
-func (c *crowd) logoutOf(by *models.Process, p *pass, token string, also ...client.LogoutScope) error {
-	in := Op{Kind: KindLogout, User: p.user, Session: p.id, Token: token, Everywhere: slices.Contains(also, client.Everywhere)}
-	if slices.Contains(also, client.WholeLogin) {
+func (c *crowd) logoutOf(by *models.Process, p *pass, token string, also ...sessions.LogoutScope) error {
+	in := Op{Kind: KindLogout, User: p.user, Session: p.id, Token: token, Everywhere: slices.Contains(also, sessions.Everywhere)}
+	if slices.Contains(also, sessions.WholeLogin) {
 		in.WholeLogin, in.Login = true, p.login
 	}
-	return c.do(by, in, func(ctx context.Context, s *client.Sessions) (Answer, error) {
+	return c.do(by, in, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
 		n, err := s.Logout(ctx, token, also...)
 		return Answer{N: n}, err
 	})
 }
 
 func (c *crowd) revoke(by *models.Process, p *pass) error {
-	return c.do(by, Op{Kind: KindRevoke, User: p.user, Session: p.id}, func(ctx context.Context, s *client.Sessions) (Answer, error) {
+	return c.do(by, Op{Kind: KindRevoke, User: p.user, Session: p.id}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
 		there, err := s.Revoke(ctx, p.id)
 		out := Answer{}
 		if there {
@@ -303,8 +303,8 @@ func (c *crowd) revoke(by *models.Process, p *pass) error {
 // revokeUser ends the sessions of a user: all of them, all except one, or those of one login.
 func (c *crowd) revokeUser(by *models.Process, p *pass, except, login string) error {
 	in := Op{Kind: KindRevokeUser, User: p.user, Except: except, Login: login}
-	options := []client.RevokeOption{client.Except(except), client.OfLogin(login)}
-	return c.do(by, in, func(ctx context.Context, s *client.Sessions) (Answer, error) {
+	options := []sessions.RevokeOption{sessions.Except(except), sessions.OfLogin(login)}
+	return c.do(by, in, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
 		n, err := s.RevokeUser(ctx, p.user, options...)
 		return Answer{N: n}, err
 	})
@@ -313,12 +313,12 @@ func (c *crowd) revokeUser(by *models.Process, p *pass, except, login string) er
 // set changes an attribute, mostly on condition that the version is still the one last seen.
 func (c *crowd) set(by *models.Process, p *pass) error {
 	in := Op{Kind: KindSet, User: p.user, Session: p.id, Value: c.unique("value", by)}
-	change := client.AttributeChange{Set: map[string]any{attribute: in.Value}}
+	change := sessions.AttributeChange{Set: map[string]any{attribute: in.Value}}
 	if by.Rand.IntN(3) > 0 {
 		in.Version = &p.version
 		change.IfVersion = &p.version
 	}
-	return c.do(by, in, func(ctx context.Context, s *client.Sessions) (Answer, error) {
+	return c.do(by, in, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
 		a, err := s.SetAttributes(ctx, p.id, change)
 		return Answer{Session: p.id, Version: a.Version, Value: in.Value}, err
 	})
@@ -326,8 +326,8 @@ func (c *crowd) set(by *models.Process, p *pass) error {
 
 func (c *crowd) save(by *models.Process, token string) error {
 	value := c.unique("data", by)
-	return c.do(by, Op{Kind: KindSave, Token: token, Value: value}, func(ctx context.Context, s *client.Sessions) (Answer, error) {
-		return Answer{}, s.Saved().Save(ctx, client.KeyOf(token), []byte(value), time.Now().Add(lasting))
+	return c.do(by, Op{Kind: KindSave, Token: token, Value: value}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
+		return Answer{}, s.Saved().Save(ctx, sessions.KeyOf(token), []byte(value), time.Now().Add(lasting))
 	})
 }
 
@@ -355,8 +355,8 @@ func (c *crowd) framework(by *models.Process) error {
 	case n < 8:
 		return c.save(by, token)
 	default:
-		return c.do(by, Op{Kind: KindDrop, Token: token}, func(ctx context.Context, s *client.Sessions) (Answer, error) {
-			there, err := s.Saved().Drop(ctx, client.KeyOf(token))
+		return c.do(by, Op{Kind: KindDrop, Token: token}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
+			there, err := s.Saved().Drop(ctx, sessions.KeyOf(token))
 			return Answer{Found: there}, err
 		})
 	}

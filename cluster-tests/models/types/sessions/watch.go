@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/client"
+	sdksessions "github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
@@ -15,11 +16,11 @@ import (
 
 // Event is something that happened to a session, according to the log.
 type Event struct {
-	Kind    client.SessionEventKind `json:"kind"`
-	Session string                  `json:"session,omitempty"`
-	Reason  string                  `json:"reason,omitempty"`
-	At      int64                   `json:"at,omitempty"` // in milliseconds
-	Index   uint64                  `json:"index,omitempty"`
+	Kind    sdksessions.EventKind `json:"kind"`
+	Session string                `json:"session,omitempty"`
+	Reason  string                `json:"reason,omitempty"`
+	At      int64                 `json:"at,omitempty"` // in milliseconds
+	Index   uint64                `json:"index,omitempty"`
 }
 
 func (e Event) String() string {
@@ -53,7 +54,7 @@ func startWatch(by *models.Process) *watch {
 	return w
 }
 
-func watched(seen time.Duration, e client.SessionEvent) WatchedEvent {
+func watched(seen time.Duration, e sdksessions.Event) WatchedEvent {
 	told := WatchedEvent{Seen: seen, Shard: e.Shard, Event: Event{Kind: e.Kind, Session: e.SessionID, Reason: e.Reason, Index: e.Index}}
 	if e.Index != 0 {
 		told.At = e.At.UnixMilli()
@@ -100,19 +101,19 @@ func (f *fates) judgeWatch(j *models.Judged, told []WatchedEvent, end time.Durat
 	}
 	followed := make(map[uint32][]span)
 	index := make(map[uint32]uint64)
-	kinds := make(map[string][]client.SessionEventKind) // by session
+	kinds := make(map[string][]sdksessions.EventKind) // by session
 	for _, e := range told {
 		spans, named := followed[e.Shard]
 		before := kinds[e.Session]
 		follows := len(spans) > 0 && spans[len(spans)-1].to == end
 		switch {
-		case e.Kind == client.EventFollowed && !follows:
+		case e.Kind == sdksessions.EventFollowed && !follows:
 			followed[e.Shard] = append(spans, span{e.Seen, end})
-		case e.Kind == client.EventLost && follows:
+		case e.Kind == sdksessions.EventLost && follows:
 			spans[len(spans)-1].to = e.Seen
-		case e.Kind == client.EventLost && !named && len(followed) > 0: // a split has created the shard
+		case e.Kind == sdksessions.EventLost && !named && len(followed) > 0: // a split has created the shard
 			followed[e.Shard] = nil
-		case e.Kind == client.EventFollowed || e.Kind == client.EventLost:
+		case e.Kind == sdksessions.EventFollowed || e.Kind == sdksessions.EventLost:
 			violate("shard %d is %s twice", e.Shard, e.Kind)
 		default:
 			if follows {
@@ -121,14 +122,14 @@ func (f *fates) judgeWatch(j *models.Judged, told []WatchedEvent, end time.Durat
 			if e.Index < index[e.Shard] {
 				violate("shard %d: %s arrives after entry %d", e.Shard, e.Event, index[e.Shard])
 			}
-			if slices.Contains(before, client.EventEnded) || e.Kind == client.EventCreated && len(before) > 0 {
+			if slices.Contains(before, sdksessions.EventEnded) || e.Kind == sdksessions.EventCreated && len(before) > 0 {
 				violate("shard %d: %s arrives after the events %s", e.Shard, e.Event, before)
 			}
 			index[e.Shard], kinds[e.Session] = e.Index, append(before, e.Kind)
 		}
 	}
 	for id, one := range f.of {
-		told := func(kind client.SessionEventKind, acknowledged time.Duration) {
+		told := func(kind sdksessions.EventKind, acknowledged time.Duration) {
 			told := slices.Contains(kinds[id], kind)
 			must := slices.ContainsFunc(followed[one.login.Shard()], func(s span) bool {
 				return s.from <= one.login.Call && acknowledged+mostSilence <= s.to
@@ -140,9 +141,9 @@ func (f *fates) judgeWatch(j *models.Judged, told []WatchedEvent, end time.Durat
 				violate("shard %d: no event says that session %s was %s, which was acknowledged at %s", one.login.Shard(), id, kind, acknowledged)
 			}
 		}
-		told(client.EventCreated, one.login.Return)
+		told(sdksessions.EventCreated, one.login.Return)
 		if one.over != never && !one.login.Input.(Op).Brief { // a brief session may have expired instead, and ends with the next sweep
-			told(client.EventEnded, one.over)
+			told(sdksessions.EventEnded, one.over)
 		}
 	}
 }
@@ -154,7 +155,7 @@ var signs = map[sessions.Sign]string{
 }
 
 // happened records an event.
-func (s *model) happened(m *models.Moment, kind client.SessionEventKind, k sessions.Key, reason string) {
+func (s *model) happened(m *models.Moment, kind sdksessions.EventKind, k sessions.Key, reason string) {
 	s.events = append(s.events, Event{Kind: kind, Session: idOfSession(k), Reason: reason, At: int64(m.Now), Index: m.Index})
 }
 
@@ -167,9 +168,9 @@ func (s *model) judgeWatch(shard uint32, told []WatchedEvent) (broken []models.V
 	for _, e := range told {
 		switch {
 		case e.Shard != shard:
-		case e.Kind == client.EventFollowed:
+		case e.Kind == sdksessions.EventFollowed:
 			followed, sure = true, false
-		case e.Kind == client.EventLost:
+		case e.Kind == sdksessions.EventLost:
 			if sure && s.together(next) {
 				broken = append(broken, models.Violationf(models.BrokenWatch, "%s is missing before the shard is lost", s.events[next]))
 			}

@@ -9,6 +9,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
 const runKeyBytes = 8
@@ -22,7 +23,7 @@ func rowSlot(key, value []byte) (uint16, bool) {
 	case served.Prefix:
 		project, rest, _ := strings.Cut(string(key[1:]), "/")
 		env, _, ok := strings.Cut(rest, "/")
-		return message.SlotOf(project + "/" + env), ok
+		return routing.Slot(project + "/" + env), ok
 	case units.Prefix:
 		unit, err := units.Decode(value)
 		return uint16(unit.GetSlot()), err == nil && unit.Slot != nil

@@ -7,8 +7,8 @@ import (
 	"testing"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
-	"github.com/holdfastdb/holdfast/fsm/message"
 	"github.com/holdfastdb/holdfast/fsm/message/messagetest"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
 func sumOfTotals(t *testing.T, c messagetest.Cluster) map[string]uint32 {
@@ -48,8 +48,8 @@ func TestMovedUnitsAreCountedOnceForTheirVariant(t *testing.T) {
 				}
 				both(uint16(n<<10), []uint8{OpExpose, OpConvert}[random.IntN(2)], q)
 				report := &pb.UsageReport{Project: fmt.Sprint(n % 8), Served: []*pb.Served{{Key: "a/b", Variant: q.Variant, Count: 1}}}
-				both(message.SlotOf(report.RoutingKey()), OpReport, report)
-				both(message.SlotOf(report.RoutingKey()), OpUsage, &pb.UsageQuery{Project: report.Project, Keys: []string{"a/b"}})
+				both(routing.Slot(report.RoutingKey()), OpReport, report)
+				both(routing.Slot(report.RoutingKey()), OpUsage, &pb.UsageQuery{Project: report.Project, Keys: []string{"a/b"}})
 			}
 			if got, want := sumOfTotals(t, c), sumOfTotals(t, still); !maps.Equal(got, want) {
 				t.Errorf("got totals %v, want %v", got, want)

@@ -3,7 +3,7 @@ package usage
 import (
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
 // touches implements fsm.Type.Touches.
@@ -12,7 +12,7 @@ func touches(_ uint8, request any) (fsm.Slots, bool) {
 	case *pb.UnitEvent:
 		return fsm.OneSlot(uint16(q.GetSlot())), q.Slot != nil
 	case interface{ RoutingKey() string }:
-		return fsm.OneSlot(message.SlotOf(q.RoutingKey())), true
+		return fsm.OneSlot(routing.Slot(q.RoutingKey())), true
 	}
 	return fsm.Slots{}, false
 }

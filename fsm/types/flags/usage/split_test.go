@@ -5,11 +5,11 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
 func TestEveryOperationNamesItsSlot(t *testing.T) {
-	slot := message.SlotOf("shop/default")
+	slot := routing.Slot("shop/default")
 	event := &pb.UnitEvent{Slot: new(uint32(slot))}
 	requests := map[uint8]any{
 		OpReport: &pb.UsageReport{Project: "shop"}, OpUsage: &pb.UsageQuery{Project: "shop"},

@@ -1,5 +1,5 @@
 // Package eval validates, compiles and evaluates feature flags. The SDK and the server share it, so both give the same
-// answers. docs/flag-rules.md describes the definitions.
+// answers. docs/types/flag-rules.md describes the definitions.
 package eval
 
 import (

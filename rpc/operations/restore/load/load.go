@@ -15,6 +15,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/restore"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/storage/backup"
 )
@@ -144,7 +145,7 @@ func insist[Q, R any](ctx context.Context, call func(context.Context, Q, ...grpc
 		once, cancel := context.WithTimeout(ctx, callTimeout)
 		r, err := call(once, q)
 		cancel()
-		if !temporary(err) || time.Since(start) > patience || serve.Sleep(ctx, retryPause) != nil {
+		if !temporary(err) || time.Since(start) > patience || sleep.For(ctx, retryPause) != nil {
 			return r, err
 		}
 	}

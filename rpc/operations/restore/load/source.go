@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"slices"
 
+	"google.golang.org/protobuf/proto"
+
 	keyspb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/restore"
 	flagspb "github.com/holdfastdb/holdfast/api/pb/flags"
@@ -134,8 +136,8 @@ func (s *source) sample(sealed, place []byte) {
 // validSetting checks the value of a setting, which the catalog does not interpret.
 func (s *source) validSetting(kind string, record []byte) bool {
 	setting, err := catalog.Decode[catalog.Setting](record)
-	is := func(m interface{ UnmarshalVT([]byte) error }) bool {
-		return err == nil && m.UnmarshalVT(setting.Value) == nil
+	is := func(m proto.Message) bool {
+		return err == nil && proto.Unmarshal(setting.Value, m) == nil
 	}
 	switch kind {
 	case "key":

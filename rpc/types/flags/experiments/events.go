@@ -11,6 +11,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/fsm"
 	state "github.com/holdfastdb/holdfast/fsm/types/flags/usage"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -46,7 +47,7 @@ func (s *Service) record(e *pb.StoredExperiment, op uint8, unit string, event *p
 	if err := serve.CheckText("unit", unit); err != nil {
 		return step, err
 	}
-	step.Slot = serve.SlotOf(unit)
+	step.Slot = routing.Slot(unit)
 	if e.Experiment.StoppedAt != nil {
 		step.Call = fsm.Noop()
 		step.Finish = func(serve.Done) (proto.Message, error) { return &pb.Recorded{}, nil }

@@ -10,9 +10,11 @@ import (
 	"time"
 
 	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/fsm/types/flags"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/flags/store"
 )
@@ -32,7 +34,7 @@ var errDeleted = errors.New("the webhook was deleted")
 // supervise runs a goroutine for each webhook while this node leads the catalog.
 func (s *Service) supervise(ctx context.Context) {
 	workers := make(map[uint64]context.CancelFunc)
-	for serve.Sleep(ctx, poll) == nil {
+	for sleep.For(ctx, poll) == nil {
 		all := s.settings.All()
 		if len(all) > 0 && !s.leads() {
 			all = nil
@@ -77,7 +79,7 @@ func (s *Service) work(ctx context.Context, name string, id uint64) {
 				retryAt, backoff = time.Now().Add(backoff), min(2*backoff, maxBackoff)
 			}
 		}
-		if serve.Sleep(ctx, poll) != nil {
+		if sleep.For(ctx, poll) != nil {
 			return
 		}
 	}
@@ -163,7 +165,7 @@ func nextEvent(id store.ID, changes []*pb.Change) *pb.WebhookEvent {
 			break
 		}
 		data.Changes = append(data.Changes, c)
-		size += c.SizeVT()
+		size += proto.Size(c)
 	}
 	return &pb.WebhookEvent{Type: "flags.changed", Timestamp: changes[0].At, Data: data}
 }

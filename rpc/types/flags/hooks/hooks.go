@@ -15,6 +15,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
 	"github.com/holdfastdb/holdfast/rpc/types/flags/store"
@@ -82,7 +83,7 @@ func (s *Service) change(ctx context.Context, name string, edit func(*pb.StoredW
 			return err
 		}
 		_, err := s.settings.Put(ctx, name, w, stored.Revision)
-		if serve.CodeOf(err) != fsm.Conflict || serve.Sleep(ctx, 20*time.Millisecond) != nil {
+		if serve.CodeOf(err) != fsm.Conflict || sleep.For(ctx, 20*time.Millisecond) != nil {
 			return err
 		}
 	}

@@ -21,6 +21,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/flags"
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/security/change"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -182,7 +183,7 @@ func (a *attempts) run(ctx context.Context) (*pb.Receipt, error) {
 		if receipt, err = a.try(ctx); err != nil || !receipt.Stale {
 			return receipt, err
 		}
-		if err := serve.Sleep(ctx, rand.N(retryPause)); err != nil {
+		if err := sleep.For(ctx, rand.N(retryPause)); err != nil {
 			return nil, fmt.Errorf("wait for other writes to %s: %w", a.id, err)
 		}
 	}

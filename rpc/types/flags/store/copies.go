@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc/peer"
+	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
@@ -94,7 +95,7 @@ func (s *Store) describeCopy(set []byte) ([]byte, error) {
 	_, led := s.node.CatalogStatus()
 	c := &pb.NodeCopy{Revision: s.replica(id).set.Revision(), Isolated: !led, Watching: uint32(len(open))}
 	c.Watchers = slices.Concat(open[:min(len(open), listedOpen)], ended)
-	return c.MarshalVT()
+	return proto.Marshal(c)
 }
 
 // ListCopies asks all nodes for their revision of a set and for its watchers. It needs no leader.
@@ -113,7 +114,7 @@ func (s *Store) ListCopies(ctx context.Context, q *pb.ListCopiesRequest) (*pb.Li
 	for i := range t.Nodes {
 		n := &t.Nodes[i]
 		c := &pb.NodeCopy{Node: n.Name}
-		if answer, ok := answers[n.ID]; ok && c.UnmarshalVT(answer) == nil {
+		if answer, ok := answers[n.ID]; ok && proto.Unmarshal(answer, c) == nil {
 			r.Nodes, r.Revision = append(r.Nodes, c), max(r.Revision, c.Revision)
 		} else if n.State != catalog.Removed {
 			r.Silent = append(r.Silent, n.Name)

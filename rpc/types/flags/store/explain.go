@@ -5,6 +5,7 @@ import (
 	"context"
 	"time"
 
+	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
@@ -86,7 +87,7 @@ func (s *Store) ExplainAll(ctx context.Context, q *pb.ExplainAllRequest) (*pb.Ex
 		}
 		result := t.explain(flag.Key)
 		result.Steps = nil
-		r.Results, bytes = append(r.Results, result), bytes+result.SizeVT()
+		r.Results, bytes = append(r.Results, result), bytes+proto.Size(result)
 	}
 	return r, nil
 }

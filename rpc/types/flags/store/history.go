@@ -7,6 +7,8 @@ import (
 	"strconv"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/flags"
@@ -131,6 +133,6 @@ type changeList struct {
 func (l *changeList) add(c *pb.Change) bool {
 	const most = 1000
 	l.changes = append(l.changes, c)
-	l.bytes += c.SizeVT()
+	l.bytes += proto.Size(c)
 	return len(l.changes) < most && l.bytes < serve.MaxPageBytes
 }

@@ -6,6 +6,8 @@ import (
 	"slices"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/fsm/types/flags"
 	"github.com/holdfastdb/holdfast/internal/plant"
@@ -102,11 +104,11 @@ func (w *watcher) update(r *replica, first bool) error {
 	var part []*pb.Item
 	size := 0
 	for item := range items {
-		if size += item.SizeVT(); size > updateBytes && len(part) > 0 {
+		if size += proto.Size(item); size > updateBytes && len(part) > 0 {
 			if err := w.send(&pb.Update{FromRevision: from, Snapshot: snapshot, Items: part, More: true}); err != nil {
 				return err
 			}
-			part, size = nil, item.SizeVT()
+			part, size = nil, proto.Size(item)
 		}
 		part = append(part, item)
 	}

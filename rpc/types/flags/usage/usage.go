@@ -15,6 +15,7 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/flags/usage"
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/tally"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/flags/store"
 )
@@ -46,7 +47,7 @@ func Open(node serve.Node, flags *store.Store) *Service {
 	}, []string{"source"})
 	s.byNode, s.bySDK = s.evaluations.WithLabelValues("node"), s.evaluations.WithLabelValues("sdk")
 	s.running.Go(func() {
-		for serve.Sleep(ctx, tally.Interval) == nil {
+		for sleep.For(ctx, tally.Interval) == nil {
 			s.flush(ctx, tally.Interval)
 		}
 	})

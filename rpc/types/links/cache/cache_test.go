@@ -11,7 +11,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/links"
-	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 	service "github.com/holdfastdb/holdfast/rpc/types/links"
 	"github.com/holdfastdb/holdfast/rpc/types/links/cache"
@@ -128,7 +128,7 @@ func TestEarlierRefreshDoesNotUndoInvalidation(t *testing.T) {
 		n.delays.Store(links.OpChanges, staleness/10)
 		n.hit()
 		n.change()
-		n.cache.Invalidate(fsm.OneSlot(serve.SlotOf("docs")))
+		n.cache.Invalidate(fsm.OneSlot(routing.Slot("docs")))
 		if time.Sleep(staleness / 5); n.hit() {
 			t.Error("the old copy is in use")
 		}
@@ -195,7 +195,7 @@ func TestParentDoesNotConfirmLinksOfItsChild(t *testing.T) {
 	for _, told := range []bool{false, true} {
 		run(t, func(t *testing.T, n *node) {
 			n.hit()
-			slot := serve.SlotOf("docs")
+			slot := routing.Slot("docs")
 			n.SplitAt(n.Of("docs").ID, slot)
 			n.change()
 			n.SetTopology(n.Map)
@@ -221,7 +221,7 @@ func TestChildDropsALateCopyFromItsParent(t *testing.T) {
 		var late sync.WaitGroup
 		late.Go(func() { n.load(docs) })
 		synctest.Wait()
-		n.SplitAt(n.Of("docs").ID, serve.SlotOf("docs"))
+		n.SplitAt(n.Of("docs").ID, routing.Slot("docs"))
 		n.change()
 		late.Wait()
 		if n.hit(); n.hit() {

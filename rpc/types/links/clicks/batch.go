@@ -9,7 +9,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/fsm/types/links"
-	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/types/links/visitor"
 )
 
@@ -94,7 +94,7 @@ func mark(c *Click, key []byte) uint32 {
 	return links.Mark(binary.BigEndian.Uint64(sum[:]))
 }
 
-func (g *group) slot() uint16 { return serve.SlotOf(g.code) }
+func (g *group) slot() uint16 { return routing.Slot(g.code) }
 
 func command(groups []*group, retentionDays uint32) *pb.RecordClicks {
 	q := &pb.RecordClicks{RetentionDays: retentionDays, Links: make([]*pb.LinkClicks, len(groups))}

@@ -20,6 +20,8 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/links"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/links/shards"
 	"github.com/holdfastdb/holdfast/rpc/types/links/visitor"
@@ -143,7 +145,7 @@ func (r *Recorder) Record(c Click) {
 
 // run aggregates the queue at intervals until it finds it empty.
 func (r *Recorder) run() {
-	for serve.Sleep(r.ctx, interval) == nil {
+	for sleep.For(r.ctx, interval) == nil {
 		r.queueMu.Lock()
 		if len(r.queue) == 0 {
 			r.queue, r.scheduled = nil, false
@@ -179,7 +181,7 @@ func (r *Recorder) aggregate(ctx context.Context) map[fsm.Slots][]*batch {
 	r.queueMu.Unlock()
 	for i := range queue {
 		c := &queue[i]
-		if shard, err := shards.Owner(r.node.Topology(), serve.SlotOf(c.Link.FirstCode)); err != nil || !ready {
+		if shard, err := shards.Owner(r.node.Topology(), routing.Slot(c.Link.FirstCode)); err != nil || !ready {
 			r.drop("unavailable", 1)
 		} else if b := r.openBatch(shard.Slots()); b == nil {
 			r.drop("full", 1)
@@ -208,7 +210,7 @@ func (r *Recorder) visitorKey(ctx context.Context) []byte {
 		ctx, cancel := context.WithTimeout(ctx, keyTime)
 		defer cancel()
 		_, _ = r.keys.Put(ctx, name, &pb.VisitorKey{Key: []byte(rand.Text())}, 0) // fails if another node was first
-		for s, ok = r.keys.Get(name); !ok && serve.Sleep(ctx, keyTime/50) == nil; {
+		for s, ok = r.keys.Get(name); !ok && sleep.For(ctx, keyTime/50) == nil; {
 			s, ok = r.keys.Get(name)
 		}
 	}
@@ -268,7 +270,7 @@ func (r *Recorder) deliver(b *batch) error {
 func (r *Recorder) commit(ctx context.Context, shard uint32, q *pb.RecordClicks) error {
 	for ctx.Err() == nil {
 		err := shards.Once(r.node).Do(ctx, shard, links.OpRecord, q, new(pb.Outcome))
-		if err == nil || serve.CodeOf(err) == fsm.Moved || !serve.KindOf(err).Retryable || serve.Sleep(ctx, interval) != nil {
+		if err == nil || serve.CodeOf(err) == fsm.Moved || !serve.KindOf(err).Retryable || sleep.For(ctx, interval) != nil {
 			return err
 		}
 	}

@@ -14,6 +14,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/links"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 	"github.com/holdfastdb/holdfast/rpc/types/links/shards"
@@ -99,7 +100,7 @@ func TestOnlyRefusedClicksAreSentAgain(t *testing.T) {
 			c := f.link("a")
 			f.cluster.Of("a").Fault = fault
 			f.Record(c)
-			if err := f.Flush(f.Context(), fsm.OneSlot(serve.SlotOf("a"))); (err != nil) != (want.dropped > 0) {
+			if err := f.Flush(f.Context(), fsm.OneSlot(routing.Slot("a"))); (err != nil) != (want.dropped > 0) {
 				f.Errorf("fault %d: Flush returned %v with %v dropped clicks", fault, err, want.dropped)
 			}
 			time.Sleep(time.Minute)
@@ -178,7 +179,7 @@ func TestFlushWaitsForABatchFromBeforeASplit(t *testing.T) {
 		}
 		f.Record(f.link("a"))
 		f.Record(f.link(code))
-		at := max(serve.SlotOf("a"), serve.SlotOf(code))
+		at := max(routing.Slot("a"), routing.Slot(code))
 		f.cluster.BeforeStep(1, func(shard uint32) {
 			f.cluster.SplitAt(shard, at)
 			f.cluster.Publish()

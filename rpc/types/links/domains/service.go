@@ -180,7 +180,7 @@ func (ds *Domains) list(ctx context.Context, q *pb.ListDomainsRequest) (*pb.List
 		switch r.Total++; {
 		case s.Name <= q.PageToken:
 		case len(r.Domains) < most && size < serve.MaxPageBytes:
-			r.Domains, size = append(r.Domains, s.Value), size+s.Value.SizeVT()
+			r.Domains, size = append(r.Domains, s.Value), size+proto.Size(s.Value)
 		default:
 			r.NextPageToken = r.Domains[len(r.Domains)-1].Name
 		}

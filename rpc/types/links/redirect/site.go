@@ -12,8 +12,9 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/holdfastdb/holdfast/client/clientip"
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/protocol/forwarded"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/links/blocklist"
 	"github.com/holdfastdb/holdfast/rpc/types/links/cache"
@@ -67,7 +68,7 @@ func Open(env serve.Env, parts Parts) (*Site, error) {
 		s.misses = newLimiter(n, time.Minute/time.Duration(n))
 	}
 	if len(o.TrustedProxies) > 0 {
-		s.forwarded = clientip.XForwardedFor(o.TrustedProxies...)
+		s.forwarded = forwarded.XForwardedFor(o.TrustedProxies...)
 	}
 	for _, addr := range o.Listeners {
 		s.listeners = append(s.listeners, endpointOf(addr))
@@ -131,7 +132,7 @@ func (s *Site) Spread(ctx context.Context, slots fsm.Slots) {
 		request = binary.BigEndian.AppendUint16(binary.BigEndian.AppendUint16(request, slots.First), slots.Last)
 	}
 	if err != nil || !s.node.Broadcast(confirm, topicChanged, request) {
-		_ = serve.Sleep(ctx, time.Until(expired)) // ctx never ends
+		_ = sleep.For(ctx, time.Until(expired)) // ctx never ends
 	}
 }
 

@@ -8,9 +8,9 @@ import (
 	"time"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
-	"github.com/holdfastdb/holdfast/client/clientip"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/links"
+	"github.com/holdfastdb/holdfast/internal/protocol/forwarded"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/links/cache"
 	"github.com/holdfastdb/holdfast/rpc/types/links/clicks"
@@ -89,7 +89,7 @@ func (s *Site) clientAddr(r *http.Request) netip.Addr {
 		addr, _ := netip.ParseAddr(s.forwarded(r))
 		return addr
 	}
-	addr, _ := clientip.Parse(r.RemoteAddr)
+	addr, _ := forwarded.Parse(r.RemoteAddr)
 	return addr
 }
 

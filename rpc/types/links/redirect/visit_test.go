@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 	"github.com/holdfastdb/holdfast/rpc/types/links"
@@ -133,7 +134,7 @@ func TestTakedownInTheChildOfASplitHoldsWhenItReturns(t *testing.T) {
 	run(t, serve.LinkOptions{}, func(_ *testing.T, s *site) {
 		s.create("docs")
 		s.warm("docs")
-		s.SplitAt(s.Of("docs").ID, serve.SlotOf("docs"))
+		s.SplitAt(s.Of("docs").ID, routing.Slot("docs"))
 		s.api("POST", "links/docs/takedown", "{}", 200)
 		s.SetTopology(s.Map)
 		s.expect("GET /docs", 410, "")

@@ -11,6 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/links"
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -27,7 +28,7 @@ func Call(op uint8, q Message) fsm.Call {
 }
 
 // Of returns the shard of a code.
-func Of(n serve.Node, code string) (uint32, error) { return serve.ShardAt(n, serve.SlotOf(code)) }
+func Of(n serve.Node, code string) (uint32, error) { return serve.ShardAt(n, routing.Slot(code)) }
 
 // Request sends the operations of one request. It numbers the commands, so a repeated request gets the first results if it
 // chooses its commands by those results alone. Shards with a common ancestor share one sequence, so that splits change no

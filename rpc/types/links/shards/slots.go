@@ -7,11 +7,12 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/types/links"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 // Home returns the slot in which a link is stored.
-func Home(l *pb.Link) uint16 { return serve.SlotOf(links.RefOf(l).FirstCode) }
+func Home(l *pb.Link) uint16 { return routing.Slot(links.RefOf(l).FirstCode) }
 
 // Overlap reports whether two ranges share a slot.
 func Overlap(a, b fsm.Slots) bool { return a.First <= b.Last && b.First <= a.Last }

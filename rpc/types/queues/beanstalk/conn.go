@@ -9,6 +9,7 @@ import (
 	"net"
 	"time"
 
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -183,7 +184,7 @@ func (c *conn) untilHangUp() (ctx context.Context, stop func()) {
 		defer close(done)
 		defer cancel()
 		if _, err := c.in.Peek(bufferSize); err == nil {
-			sleep(ctx, transferTimeout) // the buffer is full of further commands, so the end cannot be seen
+			_ = sleep.For(ctx, transferTimeout) // the buffer is full of further commands, so the end cannot be seen
 		}
 	}()
 	return ctx, func() {

@@ -16,6 +16,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	machine "github.com/holdfastdb/holdfast/fsm/types/queues"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/queues"
@@ -140,7 +141,7 @@ func (c *conn) await(until time.Time) (*pb.Task, error) {
 		case !transient(err):
 			return nil, err
 		}
-		sleep(ctx, time.Until(again))
+		_ = sleep.For(ctx, time.Until(again))
 	}
 	return nil, nil
 }
@@ -215,7 +216,7 @@ func (c *conn) abandonAll(ctx context.Context) {
 				if err == nil || !transient(err) || ctx.Err() != nil {
 					return err
 				}
-				sleep(ctx, retryInterval)
+				_ = sleep.For(ctx, retryInterval)
 			}
 		})
 	}

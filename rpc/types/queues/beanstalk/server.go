@@ -15,6 +15,7 @@ import (
 
 	"golang.org/x/sync/semaphore"
 
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/queues"
@@ -106,7 +107,7 @@ func (s *Server) accept(ctx context.Context) {
 			return
 		case err != nil:
 			warn(err)
-			sleep(s.serving, retryInterval)
+			_ = sleep.For(s.serving, retryInterval)
 		case s.usage.connections.Load() >= int64(s.options.Connections):
 			// An idle connection cannot make room as on the other ports: it may belong to a busy worker.
 			warn("too many connections")
@@ -134,11 +135,4 @@ func (s *Server) claim(size int) (free func(), ok bool) {
 		return func() {}, true
 	}
 	return func() { s.memory.Release(int64(size)) }, s.memory.TryAcquire(int64(size))
-}
-
-func sleep(ctx context.Context, d time.Duration) {
-	select {
-	case <-time.After(d):
-	case <-ctx.Done():
-	}
 }

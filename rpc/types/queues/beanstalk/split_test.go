@@ -3,13 +3,13 @@ package beanstalk
 import (
 	"testing"
 
-	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
 func TestIDsAndReservesSurviveASplit(t *testing.T) {
 	for step, reached := 1, true; reached; step++ {
 		run(t, func(_ *testing.T, w *world) {
-			fired := w.cluster.BeforeStep(step, func(uint32) { w.cluster.SplitAt(w.cluster.Of(defaultTube).ID, serve.SlotOf(defaultTube)) })
+			fired := w.cluster.BeforeStep(step, func(uint32) { w.cluster.SplitAt(w.cluster.Of(defaultTube).ID, routing.Slot(defaultTube)) })
 			producer, worker := w.dial(), w.dial()
 			worker.send("reserve")
 			id := producer.put(1, 0, 60)

@@ -12,6 +12,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	machine "github.com/holdfastdb/holdfast/fsm/types/queues"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/queues"
@@ -81,7 +82,7 @@ func (t tubes) write(ctx context.Context, op uint8, q command, r proto.Message) 
 	run := func() error {
 		ctx, cancel := context.WithTimeout(ctx, callTimeout)
 		defer cancel()
-		return t.engine.Do(ctx, serve.SlotOf(tube), op, q, r)
+		return t.engine.Do(ctx, routing.Slot(tube), op, q, r)
 	}
 	switch op {
 	case machine.OpBeanstalkAbandon: // the node gives back its own lease
@@ -143,7 +144,7 @@ func (t tubes) read(ctx context.Context, q *state.BeanstalkPeek) (*state.Beansta
 	defer cancel()
 	slot := pb.ID(q.Id).Slot()
 	if q.Tube != "" {
-		slot = serve.SlotOf(q.Tube)
+		slot = routing.Slot(q.Tube)
 	}
 	for advances := 0; ; advances++ {
 		v := new(state.BeanstalkView)

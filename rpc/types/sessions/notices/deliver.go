@@ -16,6 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -49,7 +50,7 @@ func (s *service) supervise(ctx context.Context) {
 	runs := make(map[uint32]run)
 	var running sync.WaitGroup
 	defer running.Wait()
-	for serve.Sleep(ctx, checkEvery) == nil {
+	for sleep.For(ctx, checkEvery) == nil {
 		all := s.current()
 		for _, shard := range s.shards() {
 			_, term, _ := s.Node.Leader(shard)
@@ -94,7 +95,7 @@ func (s *service) awaitSettings(ctx context.Context) {
 // lead delivers the notices of a shard until ctx ends.
 func (s *service) lead(ctx context.Context, shard uint32, replica serve.Replica, all *pb.NoticeSettings) {
 	for s.subscribe(ctx, shard, all) != nil {
-		if serve.Sleep(ctx, minPause) != nil {
+		if sleep.For(ctx, minPause) != nil {
 			return
 		}
 	}
@@ -162,7 +163,7 @@ func (c *courier) deliverFresh(ctx context.Context, replica serve.Replica) {
 
 // deliverRetries repeats failed notices. It slows down while none of them succeeds.
 func (c *courier) deliverRetries(ctx context.Context) {
-	for pause := minPause; serve.Sleep(ctx, pause) == nil; {
+	for pause := minPause; sleep.For(ctx, pause) == nil; {
 		switch a, err := c.attempt(ctx, true); {
 		case err != nil:
 			pause = max(pause, minPause)

@@ -15,6 +15,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
 )
@@ -98,7 +99,7 @@ func (s *service) change(ctx context.Context, edit func(*pb.NoticeSettings) erro
 			return nil, err
 		}
 		_, err := s.settings.Put(ctx, settingsName, next, stored.Revision)
-		if serve.CodeOf(err) != fsm.Conflict || serve.Sleep(ctx, 20*time.Millisecond) != nil {
+		if serve.CodeOf(err) != fsm.Conflict || sleep.For(ctx, 20*time.Millisecond) != nil {
 			return next, err
 		}
 	}

@@ -10,8 +10,9 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // Commands that move replicas store the desired placement in the catalog and then wait until the cluster has reached it.
@@ -83,7 +84,7 @@ func (o *operation) settle(ctx context.Context, what string, left func(*pb.Clust
 			}
 			return stuck(what, status.Health)
 		}
-		if err := cli.Sleep(ctx, settleEvery); err != nil {
+		if err := sleep.For(ctx, settleEvery); err != nil {
 			return err
 		}
 	}

@@ -12,9 +12,10 @@ import (
 
 	"github.com/spf13/cobra"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // showStatus prints the status of the cluster. With field set, JSON and YAML contain only that field.
@@ -108,7 +109,7 @@ func waitHealthy(ctx context.Context, c *cli.CLI, wait time.Duration) (h *pb.Clu
 			return h, err
 		}
 		bar.Say(lacking(h, err))
-		if cli.Sleep(ctx, healthEvery) != nil {
+		if sleep.For(ctx, healthEvery) != nil {
 			return h, err
 		}
 	}

@@ -10,8 +10,9 @@ import (
 
 	"github.com/spf13/cobra"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
@@ -31,7 +32,7 @@ func New(c *cli.CLI) *cobra.Command {
 }
 
 // requestFlags adds the flags that describe a request. The client is an argument.
-func requestFlags(cmd *cobra.Command, q *client.Request) {
+func requestFlags(cmd *cobra.Command, q *limits.Request) {
 	f := cmd.Flags()
 	f.StringVar(&q.APIKey, "api-key", "", "API key of the request")
 	f.StringVar(&q.Resource, "resource", "", "requested resource, for example a path")
@@ -41,7 +42,7 @@ func requestFlags(cmd *cobra.Command, q *client.Request) {
 }
 
 // policyArg returns the value of --policy for commands that accept at most one.
-func policyArg(q *client.Request) (string, error) {
+func policyArg(q *limits.Request) (string, error) {
 	switch len(q.Policies) {
 	case 0:
 		return "", nil
@@ -52,7 +53,7 @@ func policyArg(q *client.Request) (string, error) {
 }
 
 // clientArg sets the client of a request and checks that the request has a subject.
-func clientArg(q *client.Request, args []string) error {
+func clientArg(q *limits.Request, args []string) error {
 	if len(args) > 0 {
 		q.Client = args[0]
 	}
@@ -63,7 +64,7 @@ func clientArg(q *client.Request, args []string) error {
 }
 
 func newCheck(c *cli.CLI) *cobra.Command {
-	var q client.Request
+	var q limits.Request
 	var peek, lease bool
 	cmd := &cobra.Command{
 		Use:   "check [CLIENT]",
@@ -118,7 +119,7 @@ func printDecision(c *cli.CLI, r *pb.CheckResponse) error {
 	}
 	if len(r.Limits) == 0 {
 		remaining := "unlimited"
-		if r.RemainingQuota != client.Unlimited {
+		if r.RemainingQuota != limits.Unlimited {
 			remaining = strconv.Itoa(int(r.RemainingQuota))
 		}
 		policy := r.PolicyApplied
@@ -160,7 +161,7 @@ func secondsText(s float64) string {
 }
 
 func newStatus(c *cli.CLI) *cobra.Command {
-	var q client.Request
+	var q limits.Request
 	cmd := &cobra.Command{
 		Use:     "status [CLIENT]",
 		Short:   "Show the used and the remaining quota of a client",
@@ -198,7 +199,7 @@ func statesTable(list []*pb.LimitState) *cli.Table {
 }
 
 func newRecord(c *cli.CLI) *cobra.Command {
-	var q client.Request
+	var q limits.Request
 	var tokens int32
 	cmd := &cobra.Command{
 		Use:   "record [CLIENT] --tokens N",
@@ -231,7 +232,7 @@ func newRecord(c *cli.CLI) *cobra.Command {
 }
 
 func newReset(c *cli.CLI) *cobra.Command {
-	var q client.Request
+	var q limits.Request
 	cmd := &cobra.Command{
 		Use:     "reset [CLIENT]",
 		Short:   "Restore the full quota of a client",

@@ -8,7 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	pb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 

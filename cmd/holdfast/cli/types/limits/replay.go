@@ -14,8 +14,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
-	"github.com/holdfastdb/holdfast/client"
+	pb "github.com/holdfastdb/holdfast/api/pb/limits"
+	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/rpc/types/limits/replay"
 )
@@ -169,7 +169,7 @@ func replayLive(ctx context.Context, c *cli.CLI, r *replayFlags, requests []repl
 	defer func() { err = cli.WithExitCode(errors.Join(err, cl.Close())) }()
 	policies := pb.NewPoliciesClient(cl.Conn())
 	name := r.policy
-	about := func(q replay.Request) client.Request { return client.Request{Client: q.Client} }
+	about := func(q replay.Request) limits.Request { return limits.Request{Client: q.Client} }
 	if name != "" {
 		p, err := policies.GetPolicy(ctx, &pb.GetPolicyRequest{PolicyId: name})
 		if err != nil {
@@ -177,9 +177,9 @@ func replayLive(ctx context.Context, c *cli.CLI, r *replayFlags, requests []repl
 		}
 		switch {
 		case p.Scope == "ip" && r.key == "ip":
-			about = func(q replay.Request) client.Request { return client.Request{IP: q.Client} }
+			about = func(q replay.Request) limits.Request { return limits.Request{IP: q.Client} }
 		case p.Scope == "resource" && r.key == "path":
-			about = func(q replay.Request) client.Request { return client.Request{Resource: q.Client} }
+			about = func(q replay.Request) limits.Request { return limits.Request{Resource: q.Client} }
 		}
 	} else {
 		p, err := policies.CreatePolicy(ctx, &pb.CreatePolicyRequest{

@@ -16,6 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/links"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/links/linkfile"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/types/links/target"
 )
 
@@ -189,7 +190,7 @@ func (im *importer) create(ctx context.Context, batch []*item) error {
 		if len(open) == 0 {
 			return nil
 		}
-		if err := cli.Sleep(ctx, time.Duration(stalls)*time.Second); err != nil {
+		if err := sleep.For(ctx, time.Duration(stalls)*time.Second); err != nil {
 			return err
 		}
 		r, err := im.links.CreateBatch(ctx, q)

@@ -12,6 +12,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 const jobPoll = 200 * time.Millisecond
@@ -105,7 +106,7 @@ func follow(ctx context.Context, c *cli.CLI, cl *client.Client, job *pb.Job) (*p
 	defer bar.Done()
 	for !job.Done {
 		bar.Set(int64(job.Examined), int64(job.Total))
-		_ = cli.Sleep(ctx, jobPoll) // if ctx has ended, the next call fails
+		_ = sleep.For(ctx, jobPoll) // if ctx has ended, the next call fails
 		next, err := cl.Queues().Job(ctx, job.Queue, job.JobId)
 		if err != nil {
 			return job, fmt.Errorf("%w; the job goes on, see holdfast queue job get %s %s", err, job.Queue, job.JobId)

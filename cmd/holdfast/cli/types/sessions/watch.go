@@ -13,8 +13,10 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/holdfastpb"
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
+	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
@@ -39,7 +41,7 @@ func watch(ctx context.Context, c *cli.CLI) (err error) {
 		return err
 	}
 	defer func() { err = cli.WithExitCode(errors.Join(err, cl.Close())) }()
-	m, err := pb.NewDataClient(cl.Conn()).ClusterMap(ctx, &pb.ClusterMapRequest{})
+	m, err := corepb.NewDataClient(cl.Conn()).ClusterMap(ctx, &corepb.ClusterMapRequest{})
 	if err != nil {
 		return err
 	}
@@ -53,12 +55,12 @@ func watch(ctx context.Context, c *cli.CLI) (err error) {
 		switch {
 		case errors.Is(e.Err, client.ErrUnauthenticated), errors.Is(e.Err, client.ErrPermission):
 			return e.Err
-		case e.Kind == client.EventLost:
+		case e.Kind == sessions.EventLost:
 			lost[e.Shard] = true
 			fmt.Fprintf(c.Stderr, "shard %d: event stream interrupted: %v\n", e.Shard, cli.WithExitCode(e.Err))
-		case e.Kind == client.EventFollowed && lost[e.Shard]:
+		case e.Kind == sessions.EventFollowed && lost[e.Shard]:
 			fmt.Fprintf(c.Stderr, "shard %d: event stream restored; some events may be missing\n", e.Shard)
-		case e.Kind == client.EventFollowed:
+		case e.Kind == sessions.EventFollowed:
 			if followed[e.Shard] = true; len(followed) == len(m.Shards) {
 				fmt.Fprintf(c.Stderr, "watching %d shards\n", len(followed))
 			}
@@ -71,7 +73,7 @@ func watch(ctx context.Context, c *cli.CLI) (err error) {
 	return nil
 }
 
-func printEvent(c *cli.CLI, e *client.SessionEvent) error {
+func printEvent(c *cli.CLI, e *sessions.Event) error {
 	if c.Format == "table" {
 		at := e.At.UTC().Format("2006-01-02T15:04:05.000Z")
 		return eventLine(c.Stdout, at, string(e.Kind), e.Reason, e.SessionID, count(e.Shard), strconv.Quote(e.UserID))

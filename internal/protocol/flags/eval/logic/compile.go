@@ -1,5 +1,5 @@
 // Package logic compiles and runs JsonLogic rules with flagd's additional operators. Where implementations of
-// JsonLogic differ, it follows the one in flagd for Go; docs/flag-rules.md lists the exceptions.
+// JsonLogic differ, it follows the one in flagd for Go; docs/types/flag-rules.md lists the exceptions.
 //
 // Rules and results are values as package jsonvalue defines them.
 package logic

@@ -1,0 +1,144 @@
+package holdfast_test
+
+import (
+	"io/fs"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"unicode"
+)
+
+// pages returns the text of all Markdown files, by path.
+func pages(t *testing.T) map[string]string {
+	texts := make(map[string]string)
+	err := filepath.WalkDir(".", func(name string, d fs.DirEntry, err error) error {
+		switch {
+		case err != nil:
+			return err
+		case d.IsDir() && slices.Contains([]string{".git", "bin", "dist", "node_modules", "testdata"}, d.Name()):
+			return fs.SkipDir
+		case !strings.HasSuffix(name, ".md"):
+			return nil
+		}
+		text, err := os.ReadFile(name)
+		texts[name] = string(text)
+		return err
+	})
+	if err != nil || len(texts) < 30 {
+		t.Fatalf("found %d pages (%v): run this in the module's root", len(texts), err)
+	}
+	return texts
+}
+
+var (
+	codeBlock = regexp.MustCompile("(?ms)^ *```.*?^ *```")
+	link      = regexp.MustCompile(`\]\(([^)\s]+)\)`)
+	heading   = regexp.MustCompile(`(?m)^#+ +(.*)$`)
+)
+
+// anchors returns the names by which links can refer to the headings of a page, as GitHub derives them.
+func anchors(text string) (names []string) {
+	for _, m := range heading.FindAllStringSubmatch(codeBlock.ReplaceAllString(text, ""), -1) {
+		names = append(names, strings.Map(func(r rune) rune {
+			switch {
+			case r == ' ':
+				return '-'
+			case unicode.IsLetter(r) || unicode.IsDigit(r) || r == '-' || r == '_':
+				return unicode.ToLower(r)
+			}
+			return -1
+		}, m[1]))
+	}
+	return names
+}
+
+func TestLinksBetweenPagesLeadSomewhere(t *testing.T) {
+	texts := pages(t)
+	for page, text := range texts {
+		for _, m := range link.FindAllStringSubmatch(codeBlock.ReplaceAllString(text, ""), -1) {
+			if strings.Contains(m[1], "://") {
+				continue
+			}
+			name, anchor, _ := strings.Cut(m[1], "#")
+			target := page
+			if name != "" {
+				target = filepath.Join(filepath.Dir(page), name)
+			}
+			if readme := filepath.Join(target, "README.md"); texts[readme] != "" {
+				target = readme // a link to a folder shows its README
+			}
+			if _, err := os.Stat(target); err != nil {
+				t.Errorf("%s links to %s, which does not exist", page, m[1])
+			} else if anchor != "" && !slices.Contains(anchors(texts[target]), anchor) {
+				t.Errorf("%s links to %s, but that page has no such heading", page, m[1])
+			}
+		}
+	}
+}
+
+// projectPath matches a path that begins with a top-level folder. It ends before a name such as .Type in fsm/message.Type.
+var projectPath = regexp.MustCompile("(?m)(?:^|[\\s`(]|[\\s`]\\./|holdfastdb/holdfast/)((?:" + strings.Join(layers, "|") +
+	`|deploy|docs)(?:/[\w-]+)+(?:\.(?:go|md|proto|json|ya?ml|sh|txt)\b)?)`)
+
+// missingPaths returns the paths in a text that exist neither in the root nor in the folder dir.
+func missingPaths(dir, text string) (missing []string) {
+	for _, m := range projectPath.FindAllStringSubmatch(text, -1) {
+		name := m[1]
+		isPlaceholder := name != strings.ToLower(name) && !strings.HasSuffix(name, "README.md") // such as fsm/types/TYPE
+		isRoute := strings.HasPrefix(name, "api/v1")
+		if isPlaceholder || isRoute {
+			continue
+		}
+		exists := func(base string) bool {
+			found, _ := filepath.Glob(filepath.Join(base, name) + ".*") // a file with an unusual extension
+			_, err := os.Stat(filepath.Join(base, name))
+			return err == nil || len(found) > 0
+		}
+		if !exists(".") && !exists(dir) {
+			missing = append(missing, name)
+		}
+	}
+	return missing
+}
+
+func TestPathsInPagesAndCommentsExist(t *testing.T) {
+	texts := pages(t)
+	for _, f := range sourceFiles(t) {
+		for _, comment := range f.code.Comments {
+			texts[f.path] += comment.Text()
+		}
+	}
+	for name, text := range texts {
+		for _, missing := range missingPaths(filepath.Dir(name), text) {
+			t.Errorf("%s mentions %s, which does not exist", name, missing)
+		}
+	}
+}
+
+func TestAWrongPathIsFound(t *testing.T) {
+	got := missingPaths(".", "See `rpc/nothing.go`, fsm/message.Table and (node/shard/none). Run go test ./fsm/lost or ./node/shard.")
+	if want := []string{"rpc/nothing.go", "node/shard/none", "fsm/lost"}; !slices.Equal(got, want) {
+		t.Errorf("got %q, want %q", got, want)
+	}
+}
+
+func TestTheIndexListsEveryPage(t *testing.T) {
+	texts := pages(t)
+	index := texts[filepath.Join("docs", "README.md")]
+	for page := range texts {
+		name, inDocs := strings.CutPrefix(filepath.ToSlash(page), "docs/")
+		if inDocs && name != "README.md" && !strings.Contains(index, "]("+name+")") {
+			t.Errorf("docs/README.md does not list %s", name)
+		}
+	}
+}
+
+func TestTheArchitectureFitsOnAFewScreens(t *testing.T) {
+	const most = 200
+	if lines := strings.Count(pages(t)["ARCHITECTURE.md"], "\n"); lines > most {
+		t.Errorf("ARCHITECTURE.md has %d lines, want at most %d: move decisions to docs/design, or to the code that they explain", lines, most)
+	}
+}

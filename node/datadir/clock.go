@@ -1,0 +1,42 @@
+package datadir
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"time"
+)
+
+const clockFile = "clock.json"
+
+// clockVerdict is the content of the file: how far the right time was ahead of this node's clock.
+type clockVerdict struct {
+	AheadMillis int64 `json:"right_time_ahead_ms"`
+}
+
+// KeepClock stores how far the right time was ahead of the node's clock.
+func (d *Dir) KeepClock(ahead time.Duration) error {
+	b, err := json.Marshal(clockVerdict{AheadMillis: ahead.Milliseconds()})
+	if err != nil {
+		return err
+	}
+	return replaceFile(d.disk, d.options.Path, clockFile, append(b, '\n'))
+}
+
+// KeptClock returns what KeepClock has stored. It is 0 if the clock was right or if nothing is stored.
+func (d *Dir) KeptClock() (ahead time.Duration, err error) {
+	path := d.path(clockFile)
+	b, err := readFile(d.disk, path)
+	if errors.Is(err, fs.ErrNotExist) {
+		return 0, nil
+	}
+	if err != nil {
+		return 0, fmt.Errorf("read %s: %w", path, err)
+	}
+	var kept clockVerdict
+	if err := json.Unmarshal(b, &kept); err != nil {
+		return 0, fmt.Errorf("%s is damaged: %w", path, err)
+	}
+	return time.Duration(kept.AheadMillis) * time.Millisecond, nil
+}

@@ -1,0 +1,152 @@
+package datadir
+
+import (
+	"crypto/rand"
+	"encoding/hex"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"io/fs"
+	"strings"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/holdfastdb/holdfast/fsm"
+)
+
+// identity identifies the owner of a data directory. A node with a new directory has a new id. Ids are never reused,
+// because a node that has lost its votes could vote twice.
+type identity struct {
+	NodeID string `json:"node_id"`
+	// ClusterID is empty until the node belongs to a cluster.
+	ClusterID string `json:"cluster_id,omitempty"`
+	// Recovering is the code of the plan while a recovery changes the directory.
+	Recovering string `json:"recovering,omitempty"`
+	// RaftLog is the format of the shards' Raft logs. With another format the node would find neither its logs nor its
+	// votes.
+	RaftLog string `json:"raft_log,omitempty"`
+	// Key is the public key for the private key in keyFile.
+	Key string `json:"key,omitempty"`
+	// Level is the highest feature level at which this node has seen its cluster, or 0 below firstKeptLevel.
+	Level int `json:"level,omitempty"`
+}
+
+// The formats of Raft logs, as they are called in identity.RaftLog and on the command line.
+const (
+	logPebble = "pebble"
+	logBolt   = "boltdb"
+)
+
+// useLog returns an error if the directory has another log format. changed reports whether the identity must be saved,
+// because it did not have the format yet.
+func (id *identity) useLog(kind string) (changed bool, err error) {
+	switch id.RaftLog {
+	case kind:
+		return false, nil
+	case "":
+		id.RaftLog = kind
+		return true, nil
+	}
+	return false, fmt.Errorf("this data directory has Raft logs of the format %s, not %s: start with --raft-log=%s, or as a new node with an empty directory",
+		id.RaftLog, kind, id.RaftLog)
+}
+
+const identityFile = "node.json"
+
+// NewID returns 128 random bits in hexadecimal.
+func NewID() string {
+	var b [16]byte
+	_, _ = rand.Read(b[:]) // never fails: crypto/rand stops the process instead
+	return hex.EncodeToString(b[:])
+}
+
+// loadIdentity reads the identity of a data directory. If there is none, found is false and the identity has a new id.
+func loadIdentity(filesystem vfs.FS, dir string) (id identity, found bool, err error) {
+	path := filesystem.PathJoin(dir, identityFile)
+	b, err := readFile(filesystem, path)
+	if errors.Is(err, fs.ErrNotExist) {
+		return identity{NodeID: NewID()}, false, nil
+	}
+	if err != nil {
+		return identity{}, false, fmt.Errorf("read %s: %w", path, err)
+	}
+	if id, err = parseIdentity(b); err != nil {
+		return identity{}, false, fmt.Errorf("%s is damaged: %w: %s", path, err, AdviceLost)
+	}
+	if id.Level > fsm.Level {
+		return identity{}, false, fmt.Errorf("data directory %s has data of feature level %d, but this program has level %d: "+
+			"start the newer version again; to go back, restore a backup from before the upgrade into a new cluster", dir, id.Level, fsm.Level)
+	}
+	return id, true, nil
+}
+
+// sealed is the content of the identity file: the identity and its checksum. Without the checksum, a flipped bit could
+// turn the node into another one or move it to another cluster.
+type sealed struct {
+	identity
+	Checksum string `json:"checksum,omitempty"`
+}
+
+// checksumOf returns the CRC-32C of all fields except the checksum, as JSON without blanks and sorted by name. It
+// includes fields that only later versions know.
+func checksumOf(b []byte) (string, error) {
+	var fields map[string]any
+	if err := json.Unmarshal(b, &fields); err != nil {
+		return "", err
+	}
+	delete(fields, "checksum")
+	canonical, err := json.Marshal(fields)
+	if err != nil {
+		return "", err
+	}
+	return fmt.Sprintf("%08x", crc32.Checksum(canonical, crc32.MakeTable(crc32.Castagnoli))), nil
+}
+
+func parseIdentity(b []byte) (identity, error) {
+	var file sealed
+	if err := json.Unmarshal(b, &file); err != nil {
+		return identity{}, err
+	}
+	sum, err := checksumOf(b)
+	switch {
+	case err != nil:
+		return identity{}, err
+	case file.Checksum != "" && file.Checksum != sum: // files of the first versions have none
+		return identity{}, fmt.Errorf("checksum is %s, want %s", file.Checksum, sum)
+	case len(file.NodeID) != 32:
+		return identity{}, fmt.Errorf("node_id has %d digits, want 32", len(file.NodeID))
+	}
+	file.RaftLog = strings.TrimSuffix(file.RaftLog, newerMark)
+	return file.identity, nil
+}
+
+// save stores the identity. After a crash, the file has either the old or the new content.
+func (id identity) save(filesystem vfs.FS, dir string) error {
+	if id.Level >= firstKeptLevel {
+		id.RaftLog += newerMark
+	}
+	b, err := json.Marshal(id)
+	if err != nil {
+		return fmt.Errorf("encode the node's identity: %w", err)
+	}
+	file := sealed{identity: id}
+	if file.Checksum, err = checksumOf(b); err != nil {
+		return fmt.Errorf("encode the node's identity: %w", err)
+	}
+	if b, err = json.MarshalIndent(file, "", "  "); err != nil {
+		return fmt.Errorf("encode the node's identity: %w", err)
+	}
+	if err := replaceFile(filesystem, dir, identityFile, append(b, '\n')); err != nil {
+		return fmt.Errorf("write the node's identity: %w", err)
+	}
+	return nil
+}
+
+// checkRecovered returns an error if a recovery has begun but not ended.
+func (id *identity) checkRecovered() error {
+	if id.Recovering == "" {
+		return nil
+	}
+	return fmt.Errorf("the recovery of this data directory was interrupted: repeat holdfast cluster recover with the same reports and --confirm %s", id.Recovering)
+}

@@ -1,0 +1,113 @@
+package datadir
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"slices"
+	"strings"
+
+	"github.com/cockroachdb/pebble/v2"
+	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/holdfastdb/holdfast/storage"
+	"github.com/holdfastdb/holdfast/storage/crypt"
+	"github.com/holdfastdb/holdfast/storage/manifest"
+	"github.com/holdfastdb/holdfast/storage/raftlog"
+)
+
+// The parts of a data directory belong together: the logs hold the votes and entries that the node in the identity file
+// has promised to keep, and the state is computed from them. A missing part must not be created again under the same
+// identity. The node could vote twice in a term, and acknowledged entries could be lost although a majority of nodes is
+// up.
+
+// Part is a database inside the data directory.
+type Part struct {
+	Path string
+	// Bolt is true for a folder of BoltDB files, and false for a Pebble database.
+	Bolt bool
+}
+
+const stateDir, raftDir, catalogDir = "state", "raft", "catalog"
+
+// catalogGroup is the number of the catalog's Raft group.
+const catalogGroup = 0
+
+// State returns the place of the state of all groups.
+func (d *Dir) State() Part { return Part{Path: d.path(stateDir)} }
+
+// ShardLogs returns the place of the shards' Raft logs.
+func (d *Dir) ShardLogs() Part { return Part{Path: d.path(raftDir), Bolt: d.options.BoltLog} }
+
+// CatalogLog returns the place of the catalog's Raft log. BoltDB needs real files, so with another file system it has
+// the same format as the logs of the shards.
+func (d *Dir) CatalogLog() Part { return Part{Path: d.path(catalogDir), Bolt: d.options.FS == nil} }
+
+func boltFile(group uint32) string { return fmt.Sprintf("group-%d.db", group) }
+
+// AdviceLost ends errors about something that is missing from a data directory.
+const AdviceLost = "restore it; if it is lost, delete the whole data directory and start with --join, so that the node joins the cluster as a new one"
+
+// checkParts returns an error if a part of the data directory is missing. found says whether the directory has an
+// identity.
+func (d *Dir) checkParts(id identity, found bool) error {
+	dir := d.options.Path
+	for _, p := range []Part{d.State(), d.ShardLogs(), d.CatalogLog()} {
+		there, err := p.exists(d.disk)
+		switch {
+		case err != nil:
+			return fmt.Errorf("data directory %s: %w", dir, err)
+		case there && !found: // the identity is written before anything else
+			return fmt.Errorf("data directory %s has data in %s, but no identity: %s is missing: %s",
+				dir, d.disk.PathBase(p.Path), identityFile, AdviceLost)
+		case !there && id.ClusterID != "": // the cluster id is written after all parts exist
+			return fmt.Errorf("%s is missing or empty, but according to %s this node is a member of cluster %s and may have voted: %s",
+				p.Path, identityFile, id.ClusterID, AdviceLost)
+		}
+	}
+	return nil
+}
+
+func (p Part) exists(filesystem vfs.FS) (bool, error) {
+	path := p.Path
+	if p.Bolt {
+		if filesystem.PathBase(path) == catalogDir {
+			path = filesystem.PathJoin(path, boltFile(catalogGroup))
+		}
+		_, err := filesystem.Stat(path)
+		if errors.Is(err, fs.ErrNotExist) {
+			return false, nil
+		}
+		return err == nil, err
+	}
+	found, err := pebble.Peek(path, filesystem)
+	if errors.Is(err, fs.ErrNotExist) {
+		return false, nil
+	}
+	if err != nil {
+		return false, fmt.Errorf("look into %s: %w", path, err)
+	}
+	return found.Exists, nil
+}
+
+// Explain adds advice to an error that reports damaged data in the directory dir. It returns other errors unchanged.
+func Explain(dir string, err error) error {
+	if !damaged(err) {
+		return err
+	}
+	return fmt.Errorf("%w: the data directory %s is damaged: delete the whole directory and start with --join, so that "+
+		"the node joins the cluster as a new one and gets its data from the others", err, dir)
+}
+
+// damaged reports whether an error means that data on disk is not what was written.
+func damaged(err error) bool {
+	if errors.Is(err, pebble.ErrCorruption) || errors.Is(err, raftlog.ErrCorrupt) || errors.Is(err, storage.ErrCorrupt) || errors.Is(err, manifest.ErrCorrupt) ||
+		errors.Is(err, crypt.ErrCorrupt) {
+		return true
+	}
+	return err != nil && slices.ContainsFunc(damageWords, func(words string) bool { return strings.Contains(err.Error(), words) })
+}
+
+// damageWords identify damage for which Pebble has no error value. Pebble logs the first one when it finds damage
+// later, and returns the others when it opens a database.
+var damageWords = []string{"on-disk corruption", "malformed manifest", "object size mismatch", "unknown to the objstorage provider"}

@@ -1,0 +1,101 @@
+package datadir
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/storage/crypt"
+)
+
+// reportFile has the node's report from before its last recovery, so that a repetition arrives at the same plan.
+const reportFile = "recovery.json"
+
+// OpenStopped opens the directory of a stopped member of a cluster, and changes nothing. It checks that the directory
+// is complete and not in use. Of the options, it uses Path, FS and Encryption.
+func OpenStopped(ctx context.Context, o Options) (_ *Dir, err error) {
+	d := newDir(o)
+	id, _, err := loadIdentity(d.disk, o.Path)
+	if err != nil {
+		return nil, err
+	}
+	if id.ClusterID == "" {
+		return nil, fmt.Errorf("%s is not the data directory of a member of a cluster: check --data", o.Path)
+	}
+	if info, err := os.Stat(d.path(identityFile)); err == nil && o.FS == nil {
+		if uid, ok := ownerOf(info); ok && uid != os.Geteuid() {
+			return nil, fmt.Errorf("data directory %s belongs to user %d: run this as that user, or the node cannot read the new files", o.Path, uid)
+		}
+	}
+	d.options.BoltLog = id.RaftLog == logBolt
+	if err := d.checkParts(id, true); err != nil {
+		return nil, err
+	}
+	lock, err := d.disk.Lock(d.path(stateDir, "LOCK"))
+	if err != nil {
+		return nil, fmt.Errorf("cannot lock data directory %s: stop the node first: %w", o.Path, err)
+	}
+	defer func() { err = errors.Join(err, lock.Close()) }() // the state database takes it again
+	var ring crypt.Ring
+	if load := o.Encryption.Ring; load != nil {
+		if ring, err = load(ctx); err != nil {
+			return nil, err
+		}
+	}
+	if d.keys, err = readKeys(d.disk, o.Path, ring); err != nil {
+		return nil, err
+	}
+	d.identity.Store(&id)
+	return d, nil
+}
+
+// LacksLog reports whether a shard certainly has no Raft log here. Opening the log would create it.
+func (d *Dir) LacksLog(shard uint32) bool {
+	if !d.options.BoltLog {
+		return false // all shards share one database
+	}
+	_, err := d.disk.Stat(d.path(raftDir, boltFile(shard)))
+	return errors.Is(err, fs.ErrNotExist)
+}
+
+// Recovering returns the code of the plan whose recovery has begun but not ended, or "".
+func (d *Dir) Recovering() string { return d.identity.Load().Recovering }
+
+// CheckRecovered returns an error with advice if a recovery has begun but not ended.
+func (d *Dir) CheckRecovered() error { return d.identity.Load().checkRecovered() }
+
+// BeginRecovery stores the node's report as JSON and marks the directory, so that no node starts on it before EndRecovery.
+func (d *Dir) BeginRecovery(code string, report any) error {
+	text, err := json.Marshal(report)
+	if err == nil {
+		err = replaceFile(d.disk, d.options.Path, reportFile, text)
+	}
+	if err != nil {
+		return fmt.Errorf("store the report: %w", err)
+	}
+	return d.change(func(id *identity) {
+		id.Recovering = code
+		id.Level = fsm.Level // the recovery writes with the formats of this program
+	})
+}
+
+// ReadReport decodes the report that BeginRecovery has stored.
+func (d *Dir) ReadReport(report any) error {
+	f, err := d.disk.Open(d.path(reportFile))
+	if err != nil {
+		return err
+	}
+	return errors.Join(json.NewDecoder(f).Decode(report), f.Close())
+}
+
+// EndRecovery makes the node a member of the recovered cluster.
+func (d *Dir) EndRecovery(clusterID string) error {
+	return d.change(func(id *identity) {
+		id.ClusterID = clusterID
+		id.Recovering = ""
+	})
+}

@@ -1,0 +1,80 @@
+package datadir
+
+import (
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"io/fs"
+	"strings"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+)
+
+// secretFile has the cluster's join secret, as hexadecimal digits. Any machine that knows it may join the cluster.
+const secretFile = "join-secret"
+
+// secretDigits is the number of hexadecimal digits of 32 bytes.
+const secretDigits = 64
+
+func checkSecret(text string) error {
+	if b, err := hex.DecodeString(text); err != nil || 2*len(b) != secretDigits {
+		return fmt.Errorf("a join secret has %d hexadecimal digits: print the cluster's secret with holdfast debug join-secret on any member, or create one with openssl rand -hex 32", secretDigits)
+	}
+	return nil
+}
+
+// NewSecret returns a random join secret.
+func NewSecret() string { return NewID() + NewID() }
+
+// OpenSecret returns the join secret: the one that the node was given, the one in the directory, or a new one if the
+// node creates a cluster. It returns "" if a node that is about to join was given none.
+func (d *Dir) OpenSecret(given string, createsCluster bool) (string, error) {
+	given = strings.TrimSpace(given)
+	if given != "" {
+		if err := checkSecret(given); err != nil {
+			return "", err
+		}
+	}
+	isMember := d.ClusterID() != ""
+	if !isMember && !createsCluster {
+		return given, nil // stored when the cluster has accepted it
+	}
+	path := d.path(secretFile)
+	kept, err := readSecret(d.keys.FS(d.disk), path, d.keys != nil)
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return "", err
+	}
+	switch {
+	case kept != "" && (given == "" || given == kept):
+		return kept, nil
+	case kept != "" && isMember:
+		return "", fmt.Errorf("--join-secret-file does not have the cluster's join secret: omit the flag; to change the secret, stop all nodes, remove %s on each and start them with the new one", path)
+	case given == "" && isMember:
+		return "", nil // the cluster is older than join secrets
+	case given == "":
+		given = NewSecret()
+	}
+	return given, d.KeepSecret(given)
+}
+
+func readSecret(filesystem vfs.FS, path string, encrypted bool) (string, error) {
+	text, err := readFile(filesystem, path)
+	if err != nil {
+		return "", fmt.Errorf("read the join secret: %w", err)
+	}
+	if encrypted && len(text) == 0 { // a file that is shorter than the encryption header reads as empty
+		return "", fmt.Errorf("%s is truncated or not encrypted: move it out of the data directory and start with --join-secret-file", path)
+	}
+	return strings.TrimSpace(string(text)), nil
+}
+
+// KeepSecret stores the join secret, unless it is empty.
+func (d *Dir) KeepSecret(secret string) error {
+	if secret == "" {
+		return nil
+	}
+	if err := replaceFile(d.keys.FS(d.disk), d.options.Path, secretFile, []byte(secret+"\n")); err != nil {
+		return fmt.Errorf("write the join secret: %w", err)
+	}
+	return nil
+}

@@ -1,0 +1,174 @@
+// Package cluster is the service with which operators look at a cluster and change it: status, health, drains, removals
+// and splits. It also gives SDKs the cluster map. The interfaces in node.go describe what it needs from a node.
+package cluster
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/frames"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// service implements holdfast.v1.Cluster and the unary part of holdfast.v1.Data. The methods that change the cluster
+// are in operate.go.
+type service struct{ node Node }
+
+// Services lists the gRPC services that do not belong to a data type.
+var Services = []protoreflect.FullName{"holdfast.v1.Cluster", "holdfast.v1.Data"}
+
+// Type returns the operations of Services. Each operation in a frame has an access level of its own.
+func Type(n Node, f *frames.Server) *serve.Type {
+	s := &service{n}
+	return &serve.Type{Area: access.Cluster, Services: Services, Open: func(serve.Env) (*serve.Service, error) {
+		return &serve.Service{Ops: []serve.Op{
+			serve.Handled("Status", 0, serve.Read, s.Status),
+			serve.Handled("Health", 0, serve.Read, s.Health),
+			serve.Handled("Events", 0, serve.Read, s.Events),
+			serve.Handled("Plan", 0, serve.Read, s.Plan),
+			serve.Handled("Drain", 0, serve.Admin, s.Drain),
+			serve.Handled("Undrain", 0, serve.Admin, s.Undrain),
+			serve.Handled("RemoveNode", 0, serve.Admin, s.RemoveNode),
+			serve.Handled("Configure", 0, serve.Admin, s.Configure),
+			serve.Handled("TransferLeader", 0, serve.Admin, s.TransferLeader),
+			serve.Handled("SplitShard", 0, serve.Admin, s.SplitShard).Since(fsm.SplitLevel),
+			serve.Handled("ClusterMap", 0, serve.Read, s.ClusterMap).ForAnyCaller(),
+			serve.Stream("Frames", serve.Read, f.Frames).ForAnyCaller(),
+		}}, nil
+	}}
+}
+
+// Status implements the service.
+func (s *service) Status(ctx context.Context, _ *pb.ClusterStatusRequest) (*pb.ClusterStatusResponse, error) {
+	if s.node.Topology() == nil {
+		return nil, serve.ErrNoTopology
+	}
+	found := look(ctx, s.node)
+	t := found.t
+	r := &pb.ClusterStatusResponse{
+		ClusterId: t.Cluster.ID, Epoch: uint32(t.Cluster.Epoch), Health: found.health(),
+		Settings: &pb.ClusterSettings{
+			Replicas: uint32(t.Cluster.Replicas), RepairAfter: found.outlook.RepairAfter.Seconds(),
+			SplitBytes: float64(t.Cluster.AutoSplit.Size()), SplitAfter: float64(t.Cluster.AutoSplit.Busy()) / 1000,
+		},
+	}
+	r.Healthy = r.Health.Healthy
+	for i := range t.Nodes {
+		n := &t.Nodes[i]
+		if n.State == catalog.Removed {
+			continue
+		}
+		info := nodeInfo(s.node, n)
+		switch {
+		case !found.up(n.ID):
+			info.State = "down"
+		case info.State == "down": // it answers, but gossip has not noticed yet
+			info.State = "up"
+		}
+		info.Version = found.answers[n.ID].Version
+		if expiry := found.answers[n.ID].CertificateExpiry; !expiry.IsZero() {
+			info.CertificateExpiresAt = expiry.UTC().Format(time.RFC3339)
+		}
+		r.Nodes = append(r.Nodes, info)
+	}
+	slices.SortFunc(r.Nodes, func(a, b *pb.NodeInfo) int {
+		return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.NodeId, b.NodeId))
+	})
+	for i := range found.groups {
+		status := found.groups[i].status()
+		if i > 0 { // the catalog comes first
+			status.Info.FirstSlot, status.Info.LastSlot = uint32(t.Shards[i-1].First), uint32(t.Shards[i-1].Last)
+			status.Parent, status.Splitting = t.Shards[i-1].Parent, t.Shards[i-1].Split != nil
+		}
+		r.Shards = append(r.Shards, status)
+	}
+	return r, nil
+}
+
+// status returns the group's status for the API.
+func (g *groupSurvey) status() *pb.ShardStatus {
+	r := &pb.ShardStatus{Info: &pb.ShardInfo{Shard: g.id, Leader: g.leader, Term: g.term}}
+	for _, x := range g.replicas {
+		m := &pb.ReplicaStatus{NodeId: x.node, Role: x.role, State: "unreachable"}
+		if x.answered {
+			m.State, m.Term = x.State, new(uint32(x.Term))
+			m.CommitIndex, m.AppliedIndex, m.SizeBytes = new(float64(x.Commit)), new(float64(x.Applied)), new(float64(x.SizeBytes))
+			if g.leader != "" {
+				m.Lag = new(float64(x.lag))
+			}
+		}
+		r.Replicas = append(r.Replicas, m)
+		r.Info.Replicas = append(r.Info.Replicas, &pb.ReplicaInfo{NodeId: x.node, ReplicaId: x.id, Role: x.role})
+	}
+	return r
+}
+
+// Health implements the service.
+func (s *service) Health(ctx context.Context, _ *pb.ClusterHealthRequest) (*pb.ClusterHealth, error) {
+	if s.node.Topology() == nil {
+		return nil, serve.ErrNoTopology
+	}
+	return look(ctx, s.node).health(), nil
+}
+
+// eventsListed is the default number of events in a response.
+const eventsListed = 100
+
+// Events implements the service.
+func (s *service) Events(ctx context.Context, q *pb.ClusterEventsRequest) (*pb.ClusterEventsResponse, error) {
+	t := s.node.Topology()
+	if t == nil {
+		return nil, serve.ErrNoTopology
+	}
+	limit := int(q.Limit)
+	switch {
+	case limit == 0:
+		limit = eventsListed
+	case limit > catalog.MaxPage:
+		return nil, serve.Invalidf("limit is %d: use at most %d", limit, catalog.MaxPage)
+	}
+	list, err := serve.AskCatalog[[]catalog.Event](ctx, s.node, catalog.Call(catalog.OpEvents, catalog.Page{Size: limit}))
+	if err != nil {
+		return nil, err
+	}
+	r := &pb.ClusterEventsResponse{}
+	for _, e := range list {
+		x := &pb.ClusterEvent{Number: uint32(e.Number), At: serve.Timestamp(e.At), Shard: e.Shard, NodeId: e.Node, What: e.What, Reason: e.Reason}
+		if e.Node != "" {
+			x.Node = nodeName(t, e.Node)
+		}
+		r.Events = append(r.Events, x)
+	}
+	return r, nil
+}
+
+// TransferLeader implements the service.
+func (s *service) TransferLeader(ctx context.Context, q *pb.TransferLeaderRequest) (*pb.TransferLeaderResponse, error) {
+	t := s.node.Topology()
+	if t == nil {
+		return nil, serve.ErrNoTopology
+	}
+	if q.Shard != serve.CatalogGroup && !serve.HasShard(t, q.Shard) {
+		return nil, fsm.Errorf(fsm.NotFound, "no shard %d", q.Shard)
+	}
+	n, err := member(t, q.Node)
+	if err != nil {
+		return nil, err
+	}
+	err = s.node.Transfer(ctx, q.Shard, n.ID)
+	if err != nil && serve.KindOf(err) == serve.Internal { // the leader refused and says why
+		err = fsm.Errorf(fsm.Conflict, "%v", err)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return &pb.TransferLeaderResponse{Leader: n.ID}, nil
+}

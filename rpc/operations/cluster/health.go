@@ -1,0 +1,314 @@
+package cluster
+
+import (
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/certs"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// States of a cluster.
+const (
+	stateHealthy         = "healthy"
+	stateUnderReplicated = "under_replicated"
+	stateUnavailable     = "unavailable"
+)
+
+// health returns the cluster's health according to the survey.
+func (s *survey) health() *pb.ClusterHealth {
+	h := &pb.ClusterHealth{State: stateHealthy}
+	spare := len(s.t.Nodes)
+	for i := range s.groups {
+		g := &s.groups[i]
+		spare = min(spare, g.spare())
+		switch {
+		case g.leader == "" || g.spare() < 0:
+			h.State = stateUnavailable
+		case !g.healthy() && h.State == stateHealthy:
+			h.State = stateUnderReplicated
+		}
+	}
+	h.Healthy = h.State == stateHealthy
+	h.MayFail = uint32(max(spare, 0))
+	h.Advice = slices.Concat(s.lostMajorities(), s.elections(), s.downNodes(), s.unseenNodes(), s.tooFewNodes(), s.fullDisks(), s.behind())
+	if len(h.Advice) == 0 && !h.Healthy {
+		h.Advice = s.incomplete()
+	}
+	h.Advice = slices.Concat(h.Advice, s.unfinishedRestore(), unfinishedSplits(s.t), s.expiringCertificates(), s.olderNodes())
+	return h
+}
+
+// lostMajorities returns advice about groups that cannot elect a leader, with the nodes that they need.
+func (s *survey) lostMajorities() []string {
+	var groups []uint32
+	var missing []string
+	for i := range s.groups {
+		if silent := s.silent(&s.groups[i]); s.groups[i].lost(len(silent)) {
+			groups = append(groups, s.groups[i].id)
+			missing = append(missing, silent...)
+		}
+	}
+	if len(groups) == 0 {
+		return nil
+	}
+	slices.Sort(missing)
+	return []string{fmt.Sprintf("no majority of voters in %s: start %s again; if that is impossible, see holdfast cluster recover --help", groupNames(groups), listed(slices.Compact(missing)))}
+}
+
+// silent returns the names of nodes that have a voter of the group and do not answer.
+func (s *survey) silent(g *groupSurvey) (names []string) {
+	for _, r := range g.replicas {
+		if r.role == "voter" && !s.up(r.node) {
+			names = append(names, s.name(r.node))
+		}
+	}
+	return names
+}
+
+// lost reports whether the group has no majority if the given number of its voters do not answer.
+func (g *groupSurvey) lost(silent int) bool {
+	return g.voters > 0 && g.voters-silent < majority(g.voters)
+}
+
+// elections returns advice about groups that have a majority but no leader yet.
+func (s *survey) elections() []string {
+	var groups []uint32
+	for i := range s.groups {
+		if g := &s.groups[i]; g.leader == "" && !g.lost(len(s.silent(g))) {
+			groups = append(groups, g.id)
+		}
+	}
+	if len(groups) == 0 {
+		return nil
+	}
+	return []string{"no leader yet in " + groupNames(groups) + ": wait for the election"}
+}
+
+// downNodes returns advice about each node that does not answer.
+func (s *survey) downNodes() []string {
+	var list []string
+	for i := range s.t.Nodes {
+		n := &s.t.Nodes[i]
+		if n.State == catalog.Removed || s.up(n.ID) {
+			continue
+		}
+		away := s.outlook.Away[n.ID]
+		since := "does not answer"
+		if away >= time.Second {
+			since = "has been down for " + rounded(away)
+		}
+		list = append(list, fmt.Sprintf("%s %s: %s", n.Name, since, s.fate(n, away)))
+	}
+	return list
+}
+
+// fate says what will happen to the replicas of a node that is down, and what to do.
+func (s *survey) fate(n *catalog.Node, away time.Duration) string {
+	remove := "holdfast cluster remove " + n.Name
+	switch {
+	case !s.hasReplicas(n.ID):
+		return "the cluster does not need its data; start it again or remove it with " + remove
+	case s.neededForMajority(n.Name):
+		return "start it again with its data; a node with an empty data directory cannot restore a majority"
+	case s.takers() < s.t.Cluster.Replicas:
+		return "no other node can take its replicas; start it again. If its data is gone, start it with --join, its name and an empty data directory"
+	case n.State == catalog.Draining:
+		return "its replicas are being replaced"
+	case s.outlook.RepairAfter == 0:
+		return fmt.Sprintf("it is not replaced automatically; start it again or, if it is gone for good, use %s --force", remove)
+	case s.outlook.Partitioned:
+		return fmt.Sprintf("too many nodes are down to replace one automatically; start it again or, if it is gone for good, use %s --force", remove)
+	case s.outlook.RepairAfter-away >= time.Second:
+		return fmt.Sprintf("it is replaced in %s unless it comes back", rounded(s.outlook.RepairAfter-away))
+	}
+	return "its replicas are being replaced"
+}
+
+// neededForMajority reports whether the named node is a silent voter of a group that has lost its majority.
+func (s *survey) neededForMajority(name string) bool {
+	for i := range s.groups {
+		if silent := s.silent(&s.groups[i]); s.groups[i].lost(len(silent)) && slices.Contains(silent, name) {
+			return true
+		}
+	}
+	return false
+}
+
+// unseenNodes returns advice about nodes that answer although gossip considers them dead.
+func (s *survey) unseenNodes() []string {
+	var list []string
+	for i := range s.t.Nodes {
+		if n := &s.t.Nodes[i]; s.up(n.ID) && s.unseen[n.ID] {
+			list = append(list, n.Name+" answers, but gossip has not found it yet: wait a moment. If this does not change, check that UDP and TCP packets reach its --gossip address")
+		}
+	}
+	return list
+}
+
+// hasReplicas reports whether a node has a vote in any group, or a replica of a shard.
+func (s *survey) hasReplicas(node string) bool {
+	return slices.ContainsFunc(s.groups, func(g groupSurvey) bool {
+		return slices.ContainsFunc(g.replicas, func(r replicaSurvey) bool {
+			return r.node == node && (r.role == "voter" || g.id != serve.CatalogGroup)
+		})
+	})
+}
+
+// takers returns the number of nodes that answer and have replicas or can get some.
+func (s *survey) takers() int {
+	count := 0
+	for i := range s.t.Nodes {
+		if n := &s.t.Nodes[i]; n.State == catalog.Active && s.up(n.ID) && (!s.answers[n.ID].DiskFull || s.hasReplicas(n.ID)) {
+			count++
+		}
+	}
+	return count
+}
+
+func (s *survey) tooFewNodes() []string {
+	active, want := 0, s.t.Cluster.Replicas
+	for i := range s.t.Nodes {
+		if s.t.Nodes[i].State == catalog.Active {
+			active++
+		}
+	}
+	if active >= want {
+		return nil
+	}
+	return []string{fmt.Sprintf("every shard needs %d replicas, but only %s: add %s, or run holdfast cluster replicas %d",
+		want, plural(active, "node can have one", "nodes can have one"), plural(want-active, "node", "nodes"), max(active, 1))}
+}
+
+func (s *survey) fullDisks() []string {
+	var list []string
+	for i := range s.t.Nodes {
+		if n := &s.t.Nodes[i]; s.answers[n.ID].DiskFull {
+			list = append(list, fmt.Sprintf("the disk of %s is nearly full, so new data may be refused: delete data or add disk space", n.Name))
+		}
+	}
+	return list
+}
+
+// unfinishedRestore returns advice about a restore that may wait for an operator.
+func (s *survey) unfinishedRestore() []string {
+	switch {
+	case s.restore.Phase != fsm.Idle:
+		return []string{"a restore is unfinished, so its data types are unavailable: if it was interrupted, run it again or use holdfast backup abort"}
+	case s.restore.Held:
+		return []string{"webhooks and logout notices are paused after a restore: when the old cluster has stopped, run holdfast backup resume"}
+	}
+	return nil
+}
+
+func (s *survey) expiringCertificates() []string {
+	var list []string
+	for i := range s.t.Nodes {
+		n := &s.t.Nodes[i]
+		if expiry := s.answers[n.ID].CertificateExpiry; !expiry.IsZero() && time.Until(expiry) < certs.ExpiryWarning {
+			verb := "expires"
+			if time.Now().After(expiry) {
+				verb = "expired"
+			}
+			list = append(list, fmt.Sprintf("a certificate of %s %s at %s: replace the file that its log names", n.Name, verb, expiry.UTC().Format(time.RFC3339)))
+		}
+	}
+	return list
+}
+
+// behind returns advice about nodes whose voters have not applied enough of the log.
+func (s *survey) behind() []string {
+	lags := make(map[string][]uint64) // by node id
+	for _, g := range s.groups {
+		for _, r := range g.replicas {
+			if r.role == "voter" && r.lag > maxLag {
+				lags[r.node] = append(lags[r.node], r.lag)
+			}
+		}
+	}
+	var list []string
+	for _, n := range s.t.Nodes {
+		if lag := lags[n.ID]; len(lag) > 0 {
+			list = append(list, fmt.Sprintf("%s is up to %d entries behind in %s: it is catching up", n.Name, slices.Max(lag), plural(len(lag), "shard", "shards")))
+		}
+	}
+	return list
+}
+
+// olderNodes returns advice about nodes that keep the cluster at a lower feature level than others have.
+func (s *survey) olderNodes() []string {
+	members := slices.DeleteFunc(slices.Clone(s.t.Nodes), func(n catalog.Node) bool { return n.State == catalog.Removed })
+	newest := 0
+	for i := range members {
+		newest = max(newest, members[i].Level)
+	}
+	var names []string
+	for i := range members {
+		if members[i].Level < newest {
+			names = append(names, members[i].Name)
+		}
+	}
+	if len(names) == 0 {
+		return nil
+	}
+	return []string{"new features are off until all nodes have the new version: upgrade " + listed(names)}
+}
+
+// incomplete returns advice about groups that still get replicas.
+func (s *survey) incomplete() []string {
+	var groups []uint32
+	for i := range s.groups {
+		if !s.groups[i].healthy() {
+			groups = append(groups, s.groups[i].id)
+		}
+	}
+	return []string{"replicas are missing in " + groupNames(groups) + ": wait until they have been copied"}
+}
+
+// groupNames returns the names of groups for use in a sentence, such as "the catalog and shards 1, 2 and 3".
+func groupNames(ids []uint32) string {
+	var parts, shards []string
+	for _, id := range ids {
+		if id == serve.CatalogGroup {
+			parts = append(parts, "the catalog")
+		} else {
+			shards = append(shards, strconv.Itoa(int(id)))
+		}
+	}
+	switch len(shards) {
+	case 0:
+	case 1:
+		parts = append(parts, "shard "+shards[0])
+	default:
+		parts = append(parts, "shards "+listed(shards))
+	}
+	return strings.Join(parts, " and ")
+}
+
+// listed joins names for use in a sentence. If there are more than four, it returns three and the number of the others.
+func listed(names []string) string {
+	const most = 4
+	if len(names) > most {
+		names = append(slices.Clone(names[:most-1]), fmt.Sprintf("%d more", len(names)-most+1))
+	}
+	if len(names) == 1 {
+		return names[0]
+	}
+	return strings.Join(names[:len(names)-1], ", ") + " and " + names[len(names)-1]
+}
+
+func plural(n int, one, many string) string {
+	if n == 1 {
+		return "1 " + one
+	}
+	return fmt.Sprintf("%d %s", n, many)
+}
+
+// rounded formats a duration in whole seconds, such as 4m20s.
+func rounded(d time.Duration) string { return d.Round(time.Second).String() }

@@ -1,0 +1,212 @@
+package cluster
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/encoding/protojson"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/node/placement"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/storage/kv"
+)
+
+// scene is a healthy cluster as one of its nodes sees it, until a test changes it. It has two shards, whose replicas are
+// on the first nodes. The first node leads all groups.
+type scene struct {
+	Node
+	t       catalog.Topology
+	outlook Outlook
+	restore fsm.Restore
+	answers map[string]NodeStatus
+	changes []string // changes made by operators
+	// meanwhile is called just before the first change, to simulate another operator.
+	meanwhile func()
+}
+
+func newScene(nodes, replicas int) *scene {
+	c := &scene{answers: make(map[string]NodeStatus), outlook: Outlook{
+		Away: make(map[string]time.Duration), RepairAfter: 5 * time.Minute, CatalogVoters: placement.CatalogVoters(nodes, replicas),
+	}}
+	c.t.Cluster = catalog.Cluster{ID: "c", Shards: 2, Replicas: replicas}
+	for i := range nodes {
+		name := fmt.Sprintf("n%d", i+1)
+		c.t.Nodes = append(c.t.Nodes, catalog.Node{ID: "id-" + name, Name: name, State: catalog.Active})
+		c.answers["id-"+name] = NodeStatus{}
+	}
+	c.place(serve.CatalogGroup, c.outlook.CatalogVoters)
+	for id := range uint32(2) {
+		c.t.Shards = append(c.t.Shards, catalog.Shard{ID: id + 1, First: uint16(id * 1000), Last: uint16(id*1000 + 999)})
+		c.place(id+1, min(nodes, replicas))
+	}
+	return c
+}
+
+// place adds voters of a group on the first nodes.
+func (c *scene) place(group uint32, voters int) {
+	var members []Member
+	for i := range voters {
+		members = append(members, Member{ReplicaID: catalog.ReplicaID(c.t.Nodes[i].ID, 1), Voter: true})
+	}
+	for i := range voters {
+		id, state := c.t.Nodes[i].ID, "follower"
+		if i == 0 {
+			state = "leader"
+		}
+		if group != serve.CatalogGroup {
+			c.t.Shards[group-1].Replicas = append(c.t.Shards[group-1].Replicas, catalog.Replica{Node: id, Gen: 1, Role: catalog.Voter})
+		}
+		c.answers[id] = NodeStatus{Replicas: append(c.answers[id].Replicas, ReplicaStatus{
+			Group: group, ReplicaID: members[i].ReplicaID, Members: members, State: state, Term: 5, Commit: 9000, Applied: 9000, SizeBytes: 77,
+		})}
+	}
+}
+
+// down makes a node not answer. away is how long gossip has not seen it.
+func (c *scene) down(name string, away time.Duration) {
+	delete(c.answers, "id-"+name)
+	if away > 0 {
+		c.outlook.Away["id-"+name] = away
+	}
+}
+
+// replica returns the status that a node reports for its replica of a group.
+func (c *scene) replica(name string, group uint32) *ReplicaStatus {
+	list := c.answers["id-"+name].Replicas
+	return &list[slices.IndexFunc(list, func(r ReplicaStatus) bool { return r.Group == group })]
+}
+
+// members changes the Raft configuration that the leader of a group reports.
+func (c *scene) members(group uint32, change func([]Member) []Member) {
+	r := c.replica("n1", group)
+	r.Members = change(slices.Clone(r.Members))
+}
+
+func (c *scene) Topology() *catalog.Topology { return &c.t }
+
+func (c *scene) CatalogView() kv.View { return oneValue{value: c.restore.Append(nil)} }
+
+// oneValue is a view that has the same value for every key.
+type oneValue struct {
+	kv.View
+	value []byte
+}
+
+func (v oneValue) Get([]byte) ([]byte, error) { return v.value, nil }
+
+func (oneValue) Close() error { return nil }
+
+func (c *scene) Outlook() Outlook { return c.outlook }
+
+func (c *scene) Statuses(context.Context) map[string]NodeStatus { return c.answers }
+
+func (c *scene) Alive(id string) bool { return c.outlook.Away[id] == 0 }
+
+func TestHealth(t *testing.T) {
+	for name, tt := range map[string]struct {
+		nodes, replicas int
+		change          func(*scene)
+		state           string
+		mayFail         uint32
+		advice          string // part of the advice, or "" for none
+	}{
+		"three nodes":                        {3, 3, nil, stateHealthy, 1, ""},
+		"unfinished upgrade":                 {3, 3, func(c *scene) { c.t.Nodes[0].Level++ }, stateHealthy, 1, "upgrade n2 and n3"},
+		"unfinished restore":                 {3, 3, func(c *scene) { c.restore.Phase = fsm.Loading }, stateHealthy, 1, "a restore is unfinished"},
+		"restore without resume":             {3, 3, func(c *scene) { c.restore.Held = true }, stateHealthy, 1, "holdfast backup resume"},
+		"five replicas":                      {5, 5, nil, stateHealthy, 2, ""},
+		"one replica by choice":              {1, 1, nil, stateHealthy, 0, ""},
+		"one node for three replicas":        {1, 3, nil, stateUnderReplicated, 0, "only 1 node can have one: add 2 nodes, or run holdfast cluster replicas 1"},
+		"dead node without a replacement":    {3, 3, func(c *scene) { c.down("n3", 40*time.Second) }, stateUnderReplicated, 0, "n3 has been down for 40s: no other node can take its replicas"},
+		"node that just died":                {3, 3, func(c *scene) { c.down("n3", 0) }, stateUnderReplicated, 0, "n3 does not answer"},
+		"dead node with a replacement":       {4, 3, func(c *scene) { c.down("n3", 40*time.Second) }, stateUnderReplicated, 0, "n3 has been down for 40s: it is replaced in 4m20s"},
+		"node that died long ago":            {4, 3, func(c *scene) { c.down("n3", 6*time.Minute) }, stateUnderReplicated, 0, "its replicas are being replaced"},
+		"dead node without automatic repair": {4, 3, func(c *scene) { c.down("n3", time.Hour); c.outlook.RepairAfter = 0 }, stateUnderReplicated, 0, "holdfast cluster remove n3 --force"},
+		"dead node in a partition":           {4, 3, func(c *scene) { c.down("n3", time.Hour); c.outlook.Partitioned = true }, stateUnderReplicated, 0, "too many nodes are down"},
+		"dead node without replicas":         {4, 3, func(c *scene) { c.down("n4", time.Hour) }, stateHealthy, 1, "remove it with holdfast cluster remove n4"},
+		"no majority":                        {3, 3, func(c *scene) { c.down("n2", 0); c.down("n3", 0) }, stateUnavailable, 0, "no majority of voters in the catalog and shards 1 and 2: start n2 and n3 again; if that is impossible, see holdfast cluster recover --help"},
+		"dead node of a lost majority":       {3, 3, func(c *scene) { c.down("n2", 0); c.down("n3", 0) }, stateUnavailable, 0, "n3 does not answer: start it again with its data"},
+		"no leader yet":                      {3, 3, func(c *scene) { c.replica("n1", 2).State = "follower" }, stateUnavailable, 0, "no leader yet in shard 2"},
+		"voter that is slightly behind":      {3, 3, func(c *scene) { c.replica("n2", 1).Applied -= maxLag }, stateHealthy, 1, ""},
+		"voter that is far behind":           {3, 3, func(c *scene) { c.replica("n2", 1).Applied -= maxLag + 1 }, stateUnderReplicated, 0, "n2 is up to 1001 entries behind in 1 shard"},
+		"catalog replica that is far behind": {3, 3, func(c *scene) { c.replica("n2", serve.CatalogGroup).Applied = 1 }, stateUnderReplicated, 0, "n2 is up to 8999 entries behind"},
+		"follower of an earlier term":        {3, 3, func(c *scene) { c.replica("n2", 1).Term = 4 }, stateUnderReplicated, 0, "replicas are missing in shard 1"},
+		"candidate":                          {3, 3, func(c *scene) { c.replica("n2", 1).State = "candidate" }, stateUnderReplicated, 0, "replicas are missing in shard 1"},
+		"deposed leader":                     {3, 3, func(c *scene) { r := c.replica("n2", 1); r.State, r.Term = "leader", 4 }, stateUnderReplicated, 0, "replicas are missing in shard 1"},
+		"learner instead of a voter":         {3, 3, func(c *scene) { c.members(1, func(m []Member) []Member { m[2].Voter = false; return m }) }, stateUnderReplicated, 0, "replicas are missing in shard 1"},
+		"catalog with too few voters":        {3, 3, func(c *scene) { c.members(0, func(m []Member) []Member { return m[:2] }) }, stateUnderReplicated, 0, "replicas are missing in the catalog"},
+		"node without open replicas":         {3, 3, func(c *scene) { c.answers["id-n3"] = NodeStatus{} }, stateUnderReplicated, 0, "replicas are missing in the catalog and shards 1 and 2"},
+		"four voters with one dead": {4, 3, func(c *scene) { // the other three are alive, but none of them may fail
+			c.members(1, func(m []Member) []Member { return append(m, Member{"id-n4/2", true}) })
+			c.down("n4", 0)
+		}, stateUnderReplicated, 0, "n4 does not answer"},
+		"node that gossip considers dead": {3, 3, func(c *scene) { c.outlook.Away["id-n2"] = time.Second }, stateUnderReplicated, 0, "n2 answers, but gossip has not found it yet"},
+		"full disk": {3, 3, func(c *scene) {
+			c.answers["id-n2"] = NodeStatus{DiskFull: true, Replicas: c.answers["id-n2"].Replicas}
+		}, stateHealthy, 1, "the disk of n2 is nearly full"},
+		"dead node and only a full replacement": {4, 3, func(c *scene) {
+			c.down("n3", 40*time.Second)
+			c.answers["id-n4"] = NodeStatus{DiskFull: true}
+		}, stateUnderReplicated, 0, "no other node can take its replicas"},
+	} {
+		c := newScene(tt.nodes, tt.replicas)
+		if tt.change != nil {
+			tt.change(c)
+		}
+		h, err := (&service{node: c}).Health(t.Context(), &pb.ClusterHealthRequest{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		advice := strings.Join(h.Advice, "\n")
+		if h.State != tt.state || h.Healthy != (tt.state == stateHealthy) || h.MayFail != tt.mayFail || !strings.Contains(advice, tt.advice) || tt.advice == "" && advice != "" {
+			t.Errorf("%s: got %s, %d nodes may fail, advice %q; want %s, %d, %q", name, h.State, h.MayFail, advice, tt.state, tt.mayFail, tt.advice)
+		}
+	}
+}
+
+func TestStatusOmitsUnknownFigures(t *testing.T) {
+	c := newScene(3, 3)
+	c.down("n3", 0)
+	c.t.Nodes = append(c.t.Nodes, catalog.Node{ID: "id-old", Name: "old", State: catalog.Removed})
+	r, err := (&service{node: c}).Status(t.Context(), &pb.ClusterStatusRequest{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	states := ""
+	for _, n := range r.Nodes {
+		states += n.Name + " " + n.State + ", "
+	}
+	if want := "n1 up, n2 up, n3 down, "; states != want {
+		t.Errorf("got nodes %q, want %q", states, want)
+	}
+	if len(r.Shards) != 3 || r.Shards[0].Info.Shard != serve.CatalogGroup || r.Shards[0].Info.Leader != "id-n1" {
+		t.Fatalf("got shards %v, want the catalog first", r.Shards)
+	}
+	for i, want := range []string{"commit_index lag size_bytes", ""} {
+		text, err := protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true}.Marshal(r.Shards[1].Replicas[i+1])
+		if err != nil {
+			t.Fatal(err)
+		}
+		var fields map[string]any
+		if err := json.Unmarshal(text, &fields); err != nil {
+			t.Fatal(err)
+		}
+		var got []string
+		for _, name := range []string{"commit_index", "lag", "size_bytes"} {
+			if _, ok := fields[name]; ok {
+				got = append(got, name)
+			}
+		}
+		if strings.Join(got, " ") != want {
+			t.Errorf("replica %d: got figures %v, want %q", i+1, got, want)
+		}
+	}
+}

@@ -1,0 +1,109 @@
+package cluster
+
+import (
+	"context"
+	"time"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// Node is the node on which the services run. Group 0 is the catalog, and the others are shards.
+type Node interface {
+	serve.Node
+	// Ready returns nil if the node can serve requests.
+	Ready() error
+	Alive(nodeID string) bool
+	// Statuses asks all nodes for their status. Nodes that do not answer are missing in the result.
+	Statuses(ctx context.Context) map[string]NodeStatus
+	// LocalReplicas returns the status of the replicas on this node.
+	LocalReplicas() []ReplicaStatus
+	// Transfer makes a node the leader of a group.
+	Transfer(ctx context.Context, group uint32, nodeID string) error
+	Placement
+	Machine
+}
+
+// Placement changes where replicas are. The calls only record the intended state. The nodes then move the replicas.
+type Placement interface {
+	// SetNode changes the state of a node. Removing a node that still has replicas needs force.
+	SetNode(ctx context.Context, nodeID string, state catalog.NodeState, force bool, reason string) error
+	// MayRemove returns nil if SetNode would remove the node.
+	MayRemove(nodeID string, force bool) error
+	// Configure changes settings of the cluster.
+	Configure(ctx context.Context, settings catalog.SetCluster) error
+	// SplitSlots halves a shard, unless it no longer has the given slots. If it returns a child and an error, the split
+	// finishes later.
+	SplitSlots(ctx context.Context, shard uint32, slots fsm.Slots, reason string) (child uint32, err error)
+	// Forecast returns the steps that would follow from a change of the topology. It calls change with a copy of the
+	// topology. If change is nil, it returns the remaining steps.
+	Forecast(change func(*catalog.Topology)) []Step
+	Outlook() Outlook
+}
+
+// Machine reports the state of the machine on which the node runs.
+type Machine interface {
+	// DiskFree returns the free space on the disk of the data directory. ok is false if it is unknown.
+	DiskFree() (bytes uint64, ok bool)
+	// ClockOffset returns how far the node's clock is ahead of the other nodes' clocks. ok is false until they have
+	// been compared.
+	ClockOffset() (ahead time.Duration, ok bool)
+}
+
+// Step adds a replica of a shard to a node, or removes it.
+type Step struct {
+	Shard  uint32
+	Node   string // id
+	Remove bool
+	// Instead names the dead node whose replica this one replaces, if there is one.
+	Instead string
+	Reason  string
+}
+
+// Outlook says which nodes are down, and whether they will be replaced.
+type Outlook struct {
+	// Away is how long each dead node has not been seen, by node id. Nodes that are alive are missing.
+	Away map[string]time.Duration
+	// RepairAfter is how long a node may be down before its replicas are replaced. 0 means that they are never
+	// replaced.
+	RepairAfter time.Duration
+	// Partitioned is true if so many nodes are down that none is replaced, because the cause may be the network.
+	Partitioned bool
+	// CatalogVoters is the number of voters that the catalog should have.
+	CatalogVoters int
+}
+
+// NodeStatus is the status that a node reports about itself.
+type NodeStatus struct {
+	DiskFull bool // the disk is nearly full
+	Replicas []ReplicaStatus
+	// DiskSpare is how many bytes can be added until the disk is nearly full, or nil if that is unknown.
+	DiskSpare *uint64
+	// CertificateExpiry is zero without TLS.
+	CertificateExpiry time.Time
+	Version           string
+}
+
+// Member is a replica in the Raft configuration of its group.
+type Member struct {
+	ReplicaID string
+	Voter     bool
+}
+
+// ReplicaStatus is the status of a replica.
+type ReplicaStatus struct {
+	Group                 uint32
+	ReplicaID, State      string
+	Members               []Member // of the group, as this replica knows them
+	Term, Commit, Applied uint64
+	SizeBytes             uint64
+	Queued                int
+	Entries, Commands     uint64
+	// Checksum is the log entry at which the state was last hashed, and Diverged how often a replica's state differed from
+	// the others.
+	Checksum, Diverged uint64
+	// Caches and Busy are only known for the replicas of this node.
+	Caches []fsm.CacheUse
+	Busy   time.Duration
+}

@@ -1,0 +1,311 @@
+package cluster
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// This file has the operations with which operators change the cluster. A call returns when the change is stored in the
+// catalog, with the steps that will follow.
+
+// member finds a node by its id or name. Removed nodes are only found by id.
+func member(t *catalog.Topology, nameOrID string) (catalog.Node, error) {
+	var named []catalog.Node
+	removed := false
+	for _, n := range t.Nodes {
+		switch {
+		case n.ID == nameOrID:
+			return n, nil
+		case n.Name != nameOrID:
+		case n.State == catalog.Removed:
+			removed = true
+		default:
+			named = append(named, n)
+		}
+	}
+	switch {
+	case len(named) == 1:
+		return named[0], nil
+	case len(named) > 1:
+		return catalog.Node{}, fsm.Errorf(fsm.Conflict, "%d nodes are called %q: use the id of one, such as %s", len(named), nameOrID, named[0].ID)
+	case removed:
+		return catalog.Node{}, fsm.Errorf(fsm.NotFound, "no node %q: it was removed", nameOrID)
+	}
+	return catalog.Node{}, fsm.Errorf(fsm.NotFound, "no node %q", nameOrID)
+}
+
+// Drain implements the service.
+func (s *service) Drain(ctx context.Context, q *pb.DrainRequest) (*pb.PlacementPlan, error) {
+	if s.node.Topology() != nil { // a script may drain a node right after it was started, while it is still joining
+		s.waitForChange(ctx, func(t *catalog.Topology) bool {
+			n, err := member(t, q.Node)
+			return err != nil || n.State != catalog.Joining
+		})
+	}
+	return s.setNode(ctx, q.Node, catalog.Draining, q.DryRun, func(t *catalog.Topology, n catalog.Node, steps []Step) error {
+		if n.State == catalog.Joining { // the catalog's leader is about to make it active, which would undo this
+			return fsm.Errorf(fsm.Conflict, "%s is still joining: try again in a few seconds", n.Name)
+		}
+		left := 0
+		for i := range t.Shards {
+			if has(&t.Shards[i], n.ID) && !slices.ContainsFunc(steps, func(x Step) bool {
+				return x.Shard == t.Shards[i].ID && (x.Remove && x.Node == n.ID || x.Instead == n.ID)
+			}) {
+				left++
+			}
+		}
+		if left == 0 {
+			return nil
+		}
+		return fsm.Errorf(fsm.Conflict, "%s cannot be drained: no other node has room for %d of its replicas. Add a node first, or ask for fewer replicas with holdfast cluster replicas. A node that is only restarted needs no drain",
+			n.Name, left)
+	})
+}
+
+func has(s *catalog.Shard, node string) bool {
+	return slices.ContainsFunc(s.Replicas, func(r catalog.Replica) bool { return r.Node == node && r.Role != catalog.Leaving })
+}
+
+// Undrain implements the service.
+func (s *service) Undrain(ctx context.Context, q *pb.UndrainRequest) (*pb.PlacementPlan, error) {
+	return s.setNode(ctx, q.Node, catalog.Active, q.DryRun, func(_ *catalog.Topology, n catalog.Node, _ []Step) error {
+		if n.State == catalog.Joining {
+			return fsm.Errorf(fsm.Conflict, "%s is still joining: it can get replicas when it has the catalog", n.Name)
+		}
+		return nil
+	})
+}
+
+// RemoveNode implements the service.
+func (s *service) RemoveNode(ctx context.Context, q *pb.RemoveNodeRequest) (*pb.PlacementPlan, error) {
+	return s.change(ctx, q.DryRun, func(t *catalog.Topology) (operation, error) {
+		n, err := member(t, q.Node)
+		if err == nil {
+			err = s.node.MayRemove(n.ID, q.Force)
+		}
+		return s.nodeChange(n.ID, catalog.Removed, q.Force), err
+	}, nil)
+}
+
+// setNode changes the state of a node, unless check refuses the steps that would follow.
+func (s *service) setNode(ctx context.Context, node string, to catalog.NodeState, dryRun bool, check func(*catalog.Topology, catalog.Node, []Step) error) (*pb.PlacementPlan, error) {
+	var n catalog.Node
+	return s.change(ctx, dryRun, func(t *catalog.Topology) (_ operation, err error) {
+		if n, err = member(t, node); err == nil && n.State == catalog.Removed {
+			err = fsm.Errorf(fsm.NotFound, "no node %q: it was removed", node)
+		}
+		c := s.nodeChange(n.ID, to, false)
+		c.undo = func(ctx context.Context) error { return s.node.SetNode(ctx, n.ID, n.State, false, together) }
+		return c, err
+	}, func(t *catalog.Topology, steps []Step) error { return check(t, n, steps) })
+}
+
+// operation is a change of the cluster.
+type operation struct {
+	on   func(*catalog.Topology)      // makes the change in a copy of the topology
+	made func(*catalog.Topology) bool // reports whether a topology has the change
+	do   func(context.Context) error
+	undo func(context.Context) error
+}
+
+const together = "it conflicts with a change that another operator made at the same time"
+
+func (s *service) nodeChange(id string, to catalog.NodeState, force bool) operation {
+	return operation{
+		on: func(t *catalog.Topology) {
+			for i := range t.Nodes {
+				if t.Nodes[i].ID == id {
+					t.Nodes[i].State = to
+				}
+			}
+		},
+		made: func(t *catalog.Topology) bool {
+			n, ok := t.Node(id)
+			return ok && n.State == to
+		},
+		do: func(ctx context.Context) error {
+			return s.node.SetNode(ctx, id, to, force, "asked by "+serve.Actor(ctx))
+		},
+	}
+}
+
+// change makes a change, unless dryRun is true, and returns the steps that follow. check can refuse them. It is called
+// again after the change, because another operator may have made a conflicting change at the same time. Then at least
+// one of the two is undone.
+func (s *service) change(ctx context.Context, dryRun bool, prepare func(*catalog.Topology) (operation, error), check func(*catalog.Topology, []Step) error) (*pb.PlacementPlan, error) {
+	t := s.node.Topology()
+	if t == nil {
+		return nil, serve.ErrNoTopology
+	}
+	c, err := prepare(t)
+	if err != nil {
+		return nil, err
+	}
+	steps := s.node.Forecast(c.on)
+	if check != nil {
+		if err := check(t, steps); err != nil {
+			return nil, err
+		}
+	}
+	if !dryRun {
+		if err := c.do(ctx); err != nil {
+			return nil, err
+		}
+		s.waitForChange(ctx, c.made)
+		if check != nil {
+			if refused := check(s.node.Topology(), s.node.Forecast(nil)); refused != nil {
+				return nil, cmp.Or(c.undo(ctx), refused)
+			}
+		}
+	}
+	return placementPlan(t, steps), nil
+}
+
+// waitForChange checks the topology every changeInterval, for at most changeTimeout, because another operator may have
+// undone the change.
+const (
+	changeInterval = 10 * time.Millisecond
+	changeTimeout  = 5 * time.Second
+)
+
+// waitForChange waits until this node knows a change of the catalog, so that its next answers include it.
+func (s *service) waitForChange(ctx context.Context, made func(*catalog.Topology) bool) {
+	ctx, cancel := context.WithTimeout(ctx, changeTimeout)
+	defer cancel()
+	ticks := time.NewTicker(changeInterval)
+	defer ticks.Stop()
+	for !made(s.node.Topology()) {
+		select {
+		case <-ctx.Done():
+			return
+		case <-ticks.C:
+		}
+	}
+}
+
+// placementPlan returns the steps for the API.
+func placementPlan(t *catalog.Topology, steps []Step) *pb.PlacementPlan {
+	r := &pb.PlacementPlan{}
+	for i := range t.Shards {
+		for _, x := range t.Shards[i].Replicas {
+			if x.Role != catalog.Voter {
+				r.UnderWay++
+			}
+		}
+	}
+	for _, x := range steps {
+		action := "add"
+		if x.Remove {
+			action = "remove"
+		}
+		r.Steps = append(r.Steps, &pb.PlacementStep{Shard: x.Shard, Node: nodeName(t, x.Node), NodeId: x.Node, Action: action, Reason: x.Reason})
+	}
+	return r
+}
+
+// Plan implements the service.
+func (s *service) Plan(context.Context, *pb.PlanRequest) (*pb.PlacementPlan, error) {
+	t := s.node.Topology()
+	if t == nil {
+		return nil, serve.ErrNoTopology
+	}
+	return placementPlan(t, s.node.Forecast(nil)), nil
+}
+
+// maxRepairAfter is the maximum of repair_after: a leap year, in seconds.
+const maxRepairAfter = 366 * 24 * 60 * 60
+
+// Configure implements the service.
+func (s *service) Configure(ctx context.Context, q *pb.ConfigureRequest) (*pb.PlacementPlan, error) {
+	return s.change(ctx, q.DryRun, func(t *catalog.Topology) (operation, error) {
+		settings, err := settingsOf(t, q)
+		before := catalog.SetCluster{Replicas: t.Cluster.Replicas, RepairAfter: t.Cluster.RepairAfter, AutoSplit: t.Cluster.AutoSplit, Reason: together}
+		on := func(t *catalog.Topology) {
+			if settings.Replicas != 0 {
+				t.Cluster.Replicas = settings.Replicas
+			}
+			if settings.RepairAfter != 0 {
+				t.Cluster.RepairAfter = settings.RepairAfter
+			}
+			t.Cluster.AutoSplit = t.Cluster.AutoSplit.With(settings.AutoSplit)
+		}
+		return operation{
+			on: on,
+			made: func(t *catalog.Topology) bool {
+				next := *t
+				on(&next)
+				return next.Cluster == t.Cluster
+			},
+			do: func(ctx context.Context) error {
+				settings.Reason += ", asked by " + serve.Actor(ctx)
+				return s.node.Configure(ctx, settings)
+			},
+			undo: func(ctx context.Context) error { return s.node.Configure(ctx, before) },
+		}, err
+	}, func(t *catalog.Topology, _ []Step) error {
+		if q.Replicas == nil {
+			return nil
+		}
+		return roomFor(t, int(*q.Replicas))
+	})
+}
+
+// roomFor returns an error if there are fewer nodes than replicas.
+func roomFor(t *catalog.Topology, replicas int) error {
+	nodes := 0
+	for _, n := range t.Nodes {
+		if n.State == catalog.Active {
+			nodes++
+		}
+	}
+	if replicas > nodes {
+		return fsm.Errorf(fsm.Conflict, "%d replicas need as many nodes, but only %d can have replicas: add nodes first", replicas, nodes)
+	}
+	return nil
+}
+
+// settingsOf validates new settings and describes the change in their Reason.
+func settingsOf(t *catalog.Topology, q *pb.ConfigureRequest) (catalog.SetCluster, error) {
+	var c catalog.SetCluster
+	if q.Replicas != nil {
+		c.Replicas = int(*q.Replicas)
+		if c.Replicas < 1 || c.Replicas > catalog.MaxReplicas {
+			return c, serve.Invalidf("replicas is %d: use 1 to %d", c.Replicas, catalog.MaxReplicas)
+		}
+		c.Reason = fmt.Sprintf("%s instead of %d", plural(c.Replicas, "replica", "replicas"), t.Cluster.Replicas)
+	}
+	if q.RepairAfter != nil {
+		seconds := *q.RepairAfter
+		switch {
+		case !(seconds == 0 || seconds >= 1 && seconds <= maxRepairAfter): // NaN is neither
+			return c, serve.Invalidf("repair_after is %v: use 0 for never, or 1 to %d seconds", seconds, maxRepairAfter)
+		case seconds == 0:
+			c.RepairAfter = -1
+		default:
+			c.RepairAfter = fsm.Millis(seconds * 1000)
+		}
+		reason := "repairs after " + rounded(time.Duration(seconds*float64(time.Second)))
+		if seconds == 0 {
+			reason = "repairs off"
+		}
+		if c.Reason != "" {
+			c.Reason += ", "
+		}
+		c.Reason += reason
+	}
+	if err := addSplitSettings(&c, t, q); err != nil {
+		return c, err
+	}
+	if c.Reason == "" {
+		return c, serve.Invalidf("nothing to change: set replicas, repair_after, split_bytes or split_after")
+	}
+	return c, nil
+}

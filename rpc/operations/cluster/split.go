@@ -1,0 +1,120 @@
+package cluster
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// SplitShard implements the service.
+func (s *service) SplitShard(ctx context.Context, q *pb.SplitShardRequest) (*pb.SplitShardResponse, error) {
+	if s.node.Topology() == nil {
+		return nil, serve.ErrNoTopology
+	}
+	// The caller expects that a retry is safe, but only last_slot makes it so.
+	if !q.DryRun && q.LastSlot == nil && serve.IdempotencyKey(ctx) != "" {
+		return nil, serve.Invalidf("an idempotency key does not keep a retry from splitting the shard again: also send last_slot, which dry_run returns")
+	}
+	shard, err := look(ctx, s.node).splittable(q)
+	if err != nil {
+		return nil, err
+	}
+	r := &pb.SplitShardResponse{Shard: shard.ID, FirstSlot: uint32(shard.First), SplitSlot: uint32(shard.Middle()), LastSlot: uint32(shard.Last)}
+	if q.DryRun {
+		return r, nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, changeTimeout)
+	defer cancel()
+	if r.NewShard, err = s.node.SplitSlots(ctx, shard.ID, shard.Slots(), "asked by "+serve.Actor(ctx)); r.NewShard == 0 {
+		return nil, err
+	}
+	r.Finished = err == nil
+	return r, nil
+}
+
+// splittable returns the requested shard, or the reason why it cannot split now.
+func (s *survey) splittable(q *pb.SplitShardRequest) (*catalog.Shard, error) {
+	i := slices.IndexFunc(s.t.Shards, func(x catalog.Shard) bool { return x.ID == q.Shard })
+	switch {
+	case q.Shard == serve.CatalogGroup:
+		return nil, serve.Invalidf("shard 0 is the catalog, which cannot split")
+	case i < 0:
+		return nil, fsm.Errorf(fsm.NotFound, "no shard %d: see holdfast cluster shards", q.Shard)
+	case q.LastSlot != nil && *q.LastSlot != uint32(s.t.Shards[i].Last):
+		return nil, fsm.Errorf(fsm.Conflict, "the last slot of shard %d is %d, not %d: it may have been split already", q.Shard, s.t.Shards[i].Last, *q.LastSlot)
+	case len(s.t.Shards) >= catalog.MaxShards:
+		return nil, fsm.Errorf(fsm.Conflict, "a cluster has at most %d shards", catalog.MaxShards)
+	case s.restore.Phase != fsm.Idle:
+		return nil, fsm.Errorf(fsm.Conflict, "a restore is unfinished: wait for it, run it again, or undo it with holdfast backup abort")
+	}
+	if g := &s.groups[i+1]; g.lost(len(s.silent(g))) {
+		return nil, fsm.Errorf(fsm.Conflict, "shard %d has no majority: see holdfast cluster health", q.Shard)
+	}
+	shard := &s.t.Shards[i]
+	for _, r := range shard.Replicas {
+		if s.answers[r.Node].DiskFull {
+			return nil, fsm.Errorf(fsm.Conflict, "the disk of %s is nearly full, and a split rewrites half of the shard: add disk space first", s.name(r.Node))
+		}
+	}
+	for _, r := range s.groups[i+1].replicas {
+		// All rows may be in the upper half, and their old copies remain until compactions remove them.
+		if spare := s.answers[r.node].DiskSpare; spare != nil && *spare < r.SizeBytes {
+			return nil, fsm.Errorf(fsm.Conflict, "the disk of %s has no room for a copy of shard %d: add at least %d MiB first", s.name(r.node), q.Shard, (r.SizeBytes-*spare)>>20+1)
+		}
+	}
+	return shard, shard.MaySplit()
+}
+
+// unfinishedSplits returns advice about each split that has begun.
+func unfinishedSplits(t *catalog.Topology) (list []string) {
+	for i := range t.Shards {
+		if x := &t.Shards[i]; x.Split != nil && x.Split.Child != x.ID {
+			list = append(list, fmt.Sprintf("shard %d is being split into shards %d and %d: its replicas cannot move until that has finished", x.ID, x.ID, x.Split.Child))
+		}
+	}
+	return list
+}
+
+// Bounds of the settings for automatic splits. The minimums keep a forgotten unit from creating hundreds of shards.
+const (
+	minSplitBytes, maxSplitBytes = 64 << 20, 1 << 50
+	minSplitAfter, maxSplitAfter = 60, 24 * 60 * 60
+)
+
+// addSplitSettings validates the settings for automatic splits and adds them to c.
+func addSplitSettings(c *catalog.SetCluster, t *catalog.Topology, q *pb.ConfigureRequest) error {
+	if (q.SplitBytes != nil || q.SplitAfter != nil) && t.Level() < fsm.SplitLevel {
+		return fmt.Errorf("automatic splits: %w", fsm.ErrTooNew)
+	}
+	switch size := q.GetSplitBytes(); {
+	case q.SplitBytes == nil:
+	case size == 0:
+		c.AutoSplit.Bytes = -1
+		c.Reason += ", splits by size off"
+	case size >= minSplitBytes && size <= maxSplitBytes:
+		c.AutoSplit.Bytes = int64(size)
+		c.Reason += fmt.Sprintf(", splits at %d MiB", c.AutoSplit.Bytes>>20)
+	default:
+		return serve.Invalidf("split_bytes is %.0f: use 0 for never, or 64 MiB to 1 PiB", size)
+	}
+	switch seconds := q.GetSplitAfter(); {
+	case q.SplitAfter == nil:
+	case seconds == 0:
+		c.AutoSplit.After = -1
+		c.Reason += ", splits by load off"
+	case seconds >= minSplitAfter && seconds <= maxSplitAfter:
+		c.AutoSplit.After = fsm.Millis(seconds * 1000)
+		c.Reason += ", splits when busy for " + rounded(time.Duration(seconds)*time.Second)
+	default:
+		return serve.Invalidf("split_after is %v: use 0 for never, or %d to %d seconds", seconds, minSplitAfter, maxSplitAfter)
+	}
+	c.Reason = strings.TrimPrefix(c.Reason, ", ")
+	return nil
+}

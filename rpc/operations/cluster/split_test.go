@@ -1,0 +1,86 @@
+package cluster
+
+import (
+	"context"
+	"fmt"
+	"math"
+	"strings"
+	"testing"
+
+	"google.golang.org/grpc/metadata"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// SplitSlots begins a split that does not finish.
+func (c *scene) SplitSlots(_ context.Context, shard uint32, _ fsm.Slots, _ string) (uint32, error) {
+	c.changes = append(c.changes, "split")
+	c.t.Shards[shard-1].Split = &catalog.Split{Child: 3}
+	return 3, context.DeadlineExceeded
+}
+
+func TestRefusedSplitsSayWhy(t *testing.T) {
+	for want, change := range map[string]func(*scene){
+		"may have been split already": func(c *scene) { c.t.Shards[0].Last = 499 },
+		"is being split already":      func(c *scene) { c.t.Shards[0].Split = new(catalog.Split) },
+		"only one slot":               func(c *scene) { c.t.Shards[0].First = 999 },
+		"are changing":                func(c *scene) { c.t.Shards[0].Replicas[2].Role = catalog.Leaving },
+		"a restore is unfinished":     func(c *scene) { c.restore.Phase = fsm.Loading },
+		"disk of n2 is nearly full":   func(c *scene) { c.answers["id-n2"] = NodeStatus{DiskFull: true} },
+		"has no majority":             func(c *scene) { c.down("n2", 0); c.down("n3", 0) },
+		"disk of n3 has no room": func(c *scene) {
+			c.answers["id-n2"] = NodeStatus{DiskSpare: new(uint64(77)), Replicas: c.answers["id-n2"].Replicas} // just enough
+			c.answers["id-n3"] = NodeStatus{DiskSpare: new(uint64(76)), Replicas: c.answers["id-n3"].Replicas}
+		},
+	} {
+		c := newScene(3, 3)
+		change(c)
+		_, err := (&service{c}).SplitShard(t.Context(), &pb.SplitShardRequest{Shard: 1, LastSlot: new(uint32(999))})
+		if !strings.Contains(fmt.Sprint(err), want) || len(c.changes) > 0 {
+			t.Errorf("got %v, %v, want %q and no change", err, c.changes, want)
+		}
+	}
+}
+
+func TestASplitWithAnIdempotencyKeyNeedsTheLastSlot(t *testing.T) {
+	ctx := metadata.NewIncomingContext(t.Context(), metadata.Pairs(serve.HeaderIdempotency, "k"))
+	c := newScene(3, 3)
+	s := &service{c}
+	if _, err := s.SplitShard(ctx, &pb.SplitShardRequest{Shard: 1}); !strings.Contains(fmt.Sprint(err), "send last_slot") || len(c.changes) > 0 {
+		t.Fatalf("got %v, %v, want a refusal and no change", err, c.changes)
+	}
+	r, err := s.SplitShard(ctx, &pb.SplitShardRequest{Shard: 1, DryRun: true})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if _, err := s.SplitShard(ctx, &pb.SplitShardRequest{Shard: 1, LastSlot: &r.LastSlot}); err != nil || len(c.changes) != 1 {
+		t.Errorf("got %v, %v, want one split", err, c.changes)
+	}
+}
+
+func TestAnUnfinishedSplitIsShown(t *testing.T) {
+	s := &service{newScene(3, 3)}
+	r, err := s.SplitShard(t.Context(), &pb.SplitShardRequest{Shard: 2})
+	if err != nil || r.Finished || r.NewShard != 3 || r.SplitSlot != 1500 {
+		t.Fatalf("got %v, %v, want an unfinished split at slot 1500", r, err)
+	}
+	status, err := s.Status(t.Context(), nil)
+	if err != nil || !status.Shards[2].Splitting || !strings.Contains(fmt.Sprint(status.Health.Advice), "into shards 2 and 3") {
+		t.Errorf("got %v, %v, want the split of shard 2", status, err)
+	}
+}
+
+func TestBadSplitSettingsAreRefused(t *testing.T) {
+	c := newScene(1, 1)
+	c.t.Nodes[0].Level = fsm.SplitLevel
+	for _, bad := range []float64{-1, 4, math.NaN(), math.Inf(1)} {
+		for _, q := range []*pb.ConfigureRequest{{SplitBytes: &bad}, {SplitAfter: &bad}} {
+			if _, err := settingsOf(&c.t, q); !strings.Contains(fmt.Sprint(err), "use 0 for never") {
+				t.Errorf("%v: got %v, want the valid range", q, err)
+			}
+		}
+	}
+}

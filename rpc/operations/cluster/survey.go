@@ -1,0 +1,163 @@
+package cluster
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"strings"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// maxLag is the maximum number of entries that a live voter may be behind. The leader sends that many in a few
+// messages, so the voter can soon replace another one that is restarted.
+const maxLag = 1000
+
+// survey is the state of the whole cluster at one time, according to all nodes.
+type survey struct {
+	t       *catalog.Topology
+	outlook Outlook
+	restore fsm.Restore           // according to this node's catalog
+	answers map[string]NodeStatus // by node id
+	unseen  map[string]bool       // nodes that gossip considers dead, by node id
+	groups  []groupSurvey         // the catalog, then the shards
+}
+
+// groupSurvey is the state of a Raft group. Its members are those that the leader reports.
+type groupSurvey struct {
+	id       uint32
+	want     int    // intended number of voters
+	leader   string // node id, or "" without a leader
+	term     uint64
+	replicas []replicaSurvey
+	voters   int // in the Raft configuration
+	live     int // voters that are up to date, so that another one can fail
+}
+
+// replicaSurvey is the state of a replica. If its node did not answer, the embedded status is empty.
+type replicaSurvey struct {
+	ReplicaStatus
+	id, node string
+	role     string
+	answered bool
+	lag      uint64 // entries behind the leader's commit index; 0 without a leader
+}
+
+// look asks all nodes for their status. The node must know the topology.
+func look(ctx context.Context, n Node) *survey {
+	s := &survey{t: n.Topology(), outlook: n.Outlook(), answers: n.Statuses(ctx), unseen: make(map[string]bool)}
+	view := n.CatalogView()
+	s.restore, _ = fsm.ReadRestore(view) // the rest of the survey is useful without it
+	_ = view.Close()
+	reports := make(map[uint32][]ReplicaStatus) // by group
+	for i := range s.t.Nodes {
+		for _, r := range s.answers[s.t.Nodes[i].ID].Replicas {
+			reports[r.Group] = append(reports[r.Group], r)
+		}
+		s.unseen[s.t.Nodes[i].ID] = !n.Alive(s.t.Nodes[i].ID)
+	}
+	s.groups = append(s.groups, s.group(serve.CatalogGroup, s.outlook.CatalogVoters, nil, reports[serve.CatalogGroup]))
+	for i := range s.t.Shards {
+		c := &s.t.Shards[i]
+		s.groups = append(s.groups, s.group(c.ID, s.t.Cluster.Replicas, c.Replicas, reports[c.ID]))
+	}
+	return s
+}
+
+// group combines the status of a group's replicas with their places according to the catalog.
+func (s *survey) group(id uint32, want int, placed []catalog.Replica, reports []ReplicaStatus) groupSurvey {
+	g := groupSurvey{id: id, want: want}
+	said := make(map[string]ReplicaStatus) // by replica id
+	var lead, newest ReplicaStatus
+	for _, r := range reports {
+		said[r.ReplicaID] = r
+		if r.State == "leader" && r.Term >= lead.Term { // an earlier leader may not know yet that it was replaced
+			lead = r
+		}
+		if r.Commit >= newest.Commit {
+			newest = r
+		}
+	}
+	members := newest.Members
+	if lead.ReplicaID != "" {
+		g.leader, g.term, members = nodeOf(lead.ReplicaID), lead.Term, lead.Members
+	}
+	roles := make(map[string]string)
+	for _, m := range members {
+		roles[m.ReplicaID] = "learner"
+		if m.Voter {
+			roles[m.ReplicaID] = "voter"
+		}
+		r := g.add(m.ReplicaID, roles[m.ReplicaID], said, lead)
+		if !m.Voter {
+			continue
+		}
+		g.voters++
+		// A node that shuts down does not hand leadership over to a node that gossip considers dead.
+		follows := g.leader != "" && r.Term == g.term && (r.State == "follower" || r.State == "leader")
+		if r.answered && follows && r.lag <= maxLag && !s.unseen[r.node] {
+			g.live++
+		}
+	}
+	for _, r := range placed {
+		switch {
+		case roles[r.ID()] != "":
+		case len(members) == 0: // no replica answers, so the catalog is the only source
+			g.add(r.ID(), string(r.Role), said, lead)
+			if r.Role == catalog.Voter {
+				g.voters++
+			}
+		case r.Role == catalog.Leaving:
+			g.add(r.ID(), "leaving", said, lead)
+		default:
+			g.add(r.ID(), "joining", said, lead)
+		}
+	}
+	slices.SortFunc(g.replicas, func(a, b replicaSurvey) int { return cmp.Compare(s.name(a.node), s.name(b.node)) })
+	return g
+}
+
+// add adds a replica, with its status if its node answered.
+func (g *groupSurvey) add(replicaID, role string, said map[string]ReplicaStatus, lead ReplicaStatus) replicaSurvey {
+	r := replicaSurvey{id: replicaID, node: nodeOf(replicaID), role: role}
+	if r.ReplicaStatus, r.answered = said[replicaID]; r.answered && lead.Commit > r.Applied {
+		r.lag = lead.Commit - r.Applied
+	}
+	g.replicas = append(g.replicas, r)
+	return r
+}
+
+// spare returns how many more voters can fail without losing the majority. It is negative if there is no majority now.
+func (g *groupSurvey) spare() int { return g.live - majority(g.voters) }
+
+// healthy reports whether the group has a leader and the intended number of live voters, and tolerates as many failures
+// as intended. The last condition matters while a replica is being replaced: a group of four voters with one dead
+// cannot lose another.
+func (g *groupSurvey) healthy() bool {
+	return g.leader != "" && g.live >= g.want && g.spare() >= g.want-majority(g.want)
+}
+
+func majority(voters int) int { return voters/2 + 1 }
+
+// up reports whether a node answered.
+func (s *survey) up(node string) bool {
+	_, ok := s.answers[node]
+	return ok
+}
+
+// name returns the name of a node.
+func (s *survey) name(node string) string { return nodeName(s.t, node) }
+
+func nodeName(t *catalog.Topology, id string) string {
+	if n, ok := t.Node(id); ok && n.Name != "" {
+		return n.Name
+	}
+	return id
+}
+
+func nodeOf(replicaID string) string {
+	node, _, _ := strings.Cut(replicaID, "/")
+	return node
+}
