@@ -84,7 +84,7 @@ func (h *handler) answer(w http.ResponseWriter, r *http.Request, a *action, at s
 	path, query, _ := strings.Cut(strings.TrimPrefix(at, "./"), "?")
 	values, _ := url.ParseQuery(query) // it keeps the valid parameters
 	v := h.views[path]
-	if v == nil || a.Public && !v.Public {
+	if v == nil || (a.Public && !v.Public) {
 		v = &view{page.View{Title: cmp.Or(a.section.Title, "Holdfast")}, a.section}
 	}
 	h.show(w, r, v, values, o).send(w, r)

@@ -132,7 +132,7 @@ func DecodeEntry(b []byte) (Entry, error) {
 	e := Entry{Kind: EntryKind(d.Byte()), Time: Time(d.Varint())}
 	if b[0] == entryVersionLevel {
 		e.Level = int(d.Uint32())
-		if e.Level == 0 || e.Kind != Commands && e.Kind != Sweep {
+		if e.Level == 0 || (e.Kind != Commands && e.Kind != Sweep) {
 			d.Fail()
 		}
 	}
@@ -217,7 +217,7 @@ func DecodeFrame(b []byte) (Frame, []byte, error) {
 	if kind == frameOfKey {
 		retain := d.Uvarint()
 		f.Fingerprint = d.Uint64()
-		if retain > MaxRetain || retain == 0 && f.Fingerprint == 0 {
+		if retain > MaxRetain || (retain == 0 && f.Fingerprint == 0) {
 			d.Fail()
 		}
 		f.Retain = Millis(retain)

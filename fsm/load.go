@@ -124,12 +124,12 @@ func (m *Machine) loadRows(tx *Tx, q *Load) error {
 func (m *Machine) loadRow(tx *Tx, from Origin, stored, value []byte) error {
 	typeID, key, expiry := OwnerOf(stored)
 	t := m.reg.byID[typeID]
-	if t == nil || t.Shared == nil && !m.restore.Fences(typeID) {
+	if t == nil || (t.Shared == nil && !m.restore.Fences(typeID)) {
 		return Errorf(Invalid, "the backup has a row of data type %d, which is not being restored in this group", typeID)
 	}
 	var err error
 	switch tx.typeID = typeID; {
-	case len(key) == 0, expiry && (t.Sweep == nil || t.Shared != nil || t.Sweeps != nil && !t.Sweeps(key)):
+	case len(key) == 0, expiry && (t.Sweep == nil || t.Shared != nil || (t.Sweeps != nil && !t.Sweeps(key))):
 		err = ErrCorrupt
 	case expiry:
 		at, _, _, _ := splitExpiryKey(stored)

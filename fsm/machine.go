@@ -305,7 +305,7 @@ func (m *Machine) applyFrame(tx *Tx, f *Frame, out *FrameOutcome) error {
 		if c, err = m.loadClient(f.Client); err != nil {
 			return err
 		}
-		if refused := m.admit(c, f); refused != nil && !(refused.Replayed && (plant.On(plant.SkipDedup) || plant.On(plant.ApplyTwice) && refused.Index == m.applied.Index)) {
+		if refused := m.admit(c, f); refused != nil && !(refused.Replayed && (plant.On(plant.SkipDedup) || (plant.On(plant.ApplyTwice) && refused.Index == m.applied.Index))) {
 			*out = *refused
 			m.redirect(f, out)
 			return nil

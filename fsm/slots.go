@@ -117,7 +117,7 @@ func (f *Frame) Forwardable() bool { return len(f.Calls) == 1 && isOneShot(&f.Cl
 // redirect replaces the refusal of a forwardable frame with Moved if its call has moved. A refusal says that the frame
 // was never executed, which only the shard with its slots can know.
 func (m *Machine) redirect(f *Frame, out *FrameOutcome) {
-	if out.Code != Expired && out.Code != Exhausted || !f.Forwardable() || m.reg.byID[f.Calls[0].Type] == nil {
+	if (out.Code != Expired && out.Code != Exhausted) || !f.Forwardable() || m.reg.byID[f.Calls[0].Type] == nil {
 		return
 	}
 	own := m.applied.Half.Slots()

@@ -59,7 +59,7 @@ func (n *Node) grow(t *catalog.Topology, s *catalog.Shard, h *growth.History) er
 		return err
 	}
 	overloaded := h.Overloaded(t, runtime.GOMAXPROCS(0))
-	if !overloaded && !h.ShouldWeigh(t, size) || !n.mayGrow(s, size) {
+	if (!overloaded && !h.ShouldWeigh(t, size)) || !n.mayGrow(s, size) {
 		return nil
 	}
 	reason := "its load is high in both halves"
@@ -110,7 +110,7 @@ func (n *Node) haveRoom(s *catalog.Shard, size uint64) bool {
 	defer cancel()
 	for _, r := range s.Replicas {
 		status, err := n.nodeStatus(ctx, r.Node, s.ID)
-		if err != nil || status.DiskSpare != nil && *status.DiskSpare < size {
+		if err != nil || (status.DiskSpare != nil && *status.DiskSpare < size) {
 			return false
 		}
 	}

@@ -48,7 +48,7 @@ func (n *Node) clockLoop() {
 		}
 		ahead, known := clockError(offsets)
 		t := n.topology.Load()
-		if known || t != nil && len(t.Nodes) == 1 { // otherwise the previous result stays valid
+		if known || (t != nil && len(t.Nodes) == 1) { // otherwise the previous result stays valid
 			n.clockBase.Store(drift)
 			n.clockAhead.Store(int64(ahead))
 			select {
@@ -150,7 +150,7 @@ func clockError(others []time.Duration) (ahead time.Duration, known bool) {
 				agree++
 			}
 		}
-		if agree > most || agree == most && a.Abs() < ahead.Abs() {
+		if agree > most || (agree == most && a.Abs() < ahead.Abs()) {
 			ahead, most = a, agree
 		}
 	}

@@ -75,7 +75,7 @@ func TestATermIsConfirmedByAMajority(t *testing.T) {
 				p := &peers{terms: tt.terms, delay: time.Millisecond}
 				c := newConfirmer("a", p.ask)
 				err := c.confirm(t.Context(), tt.check)
-				if (err == nil) != (tt.says == "") || err != nil && !strings.Contains(err.Error(), tt.says) {
+				if (err == nil) != (tt.says == "") || (err != nil && !strings.Contains(err.Error(), tt.says)) {
 					t.Errorf("got %v, want %q", err, tt.says)
 				}
 			})

@@ -87,7 +87,7 @@ func (r *router) relays(nodeID string) bool {
 // serveRelay passes on a request to a leader.
 func (r *router) serveRelay(ctx context.Context, request []byte) ([]byte, error) {
 	parts := bytes.SplitN(request, []byte{0}, 3)
-	if len(parts) != 3 || string(parts[1]) != callPropose && string(parts[1]) != callQuery && !bytes.HasPrefix(parts[1], []byte(callLeader)) {
+	if len(parts) != 3 || (string(parts[1]) != callPropose && string(parts[1]) != callQuery && !bytes.HasPrefix(parts[1], []byte(callLeader))) {
 		return nil, errMalformed
 	}
 	return r.call(r.tracer.Send(r.tracer.Receive(ctx)), string(parts[0]), string(parts[1]), parts[2])

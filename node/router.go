@@ -89,7 +89,7 @@ func (r *router) propose(ctx context.Context, group uint32, f *fsm.Frame) (fsm.F
 			unknown = true
 		}
 		var stop error
-		full := errors.Is(err, fsm.ErrDiskFull) && (time.Since(begun) > handOverTime || r.noSpace != nil && r.noSpace(group))
+		full := errors.Is(err, fsm.ErrDiskFull) && (time.Since(begun) > handOverTime || (r.noSpace != nil && r.noSpace(group)))
 		if !full && !errors.Is(err, fsm.ErrOverloaded) && !errors.Is(err, fsm.ErrTooNew) { // report these at once, or queues would grow everywhere
 			if stop = sleep.Jittered(ctx, pause); stop == nil {
 				continue

@@ -189,7 +189,7 @@ func TestRouterWaitsForALeaderWithRoom(t *testing.T) {
 				}}, "")
 				a := nodes.add("a", &fakeReplica{leader: "b/1"}, "")
 				_, err := a.propose(t.Context(), 1, &fsm.Frame{Calls: []fsm.Call{{Type: 1, Op: 1}}})
-				if served := err == nil; served != (room < time.Minute) || !served && !errors.Is(err, fsm.ErrDiskFull) {
+				if served := err == nil; served != (room < time.Minute) || (!served && !errors.Is(err, fsm.ErrDiskFull)) {
 					t.Errorf("after %v: %v", time.Since(begin), err)
 				}
 				if took := time.Since(begin); took > 3*time.Second {

@@ -154,7 +154,7 @@ func (n *Node) reclaimLoop() {
 	var before map[uint32]uint64 // applied indexes one pause ago; followers may still need later entries
 	for pause := reclaimEvery; sleep.Jittered(n.ctx, pause) == nil; {
 		begin := time.Now()
-		if free, ok := n.DiskFree(); n.full.Load() || ok && free < 2*n.disk.reserve() {
+		if free, ok := n.DiskFree(); n.full.Load() || (ok && free < 2*n.disk.reserve()) {
 			if err := n.reclaim(before); err != nil && n.ctx.Err() == nil {
 				n.log.Warn("could not free disk space", "error", err)
 			}

@@ -120,7 +120,7 @@ func (c children) Saw(h fsm.Half) { c.n.sawSplit(h) }
 
 func (c children) Replicated(h fsm.Half) bool {
 	g, ok := c.n.Group(h.Child)
-	return ok && g.Applied().Index > h.Index || hasShard(c.n.recorded.Load(), h.Child)
+	return (ok && g.Applied().Index > h.Index) || hasShard(c.n.recorded.Load(), h.Child)
 }
 
 func (c children) Reserve(child uint32) (release func(), _ error) {

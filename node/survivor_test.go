@@ -47,7 +47,7 @@ func TestARecoveryCanBeRepeatedAfterAPowerCutAtAnySync(t *testing.T) {
 		var mu sync.Mutex
 		var cuts []vfs.FS
 		must(Recover(t.Context(), config(errorfs.Wrap(disk, errorfs.InjectorFunc(func(op errorfs.Op) error {
-			if op.Kind == errorfs.OpFileSync || op.Kind == errorfs.OpFileSyncData || op.Kind == errorfs.OpFileWrite && strings.HasSuffix(op.Path, ".log") {
+			if op.Kind == errorfs.OpFileSync || op.Kind == errorfs.OpFileSyncData || (op.Kind == errorfs.OpFileWrite && strings.HasSuffix(op.Path, ".log")) {
 				mu.Lock()
 				defer mu.Unlock()
 				cuts = append(cuts, disk.CrashClone(vfs.CrashCloneCfg{}))

@@ -38,7 +38,7 @@ func (n *Node) readTopology() bool {
 		n.cfg.OnFatal(fmt.Errorf("read the catalog: %w", err))
 		return false
 	}
-	if !found || old != nil && old.Cluster == t.Cluster {
+	if !found || (old != nil && old.Cluster == t.Cluster) {
 		return false
 	}
 	if err := n.dir.KeepLevel(t.Level()); err != nil {
@@ -124,7 +124,7 @@ func (n *Node) CatchUp(ctx context.Context, shard uint32) error {
 	n.sawSplit(half)
 	current := func() bool {
 		t := n.topology.Load()
-		return half.Index == 0 || t != nil && hasShard(t, half.Child)
+		return half.Index == 0 || (t != nil && hasShard(t, half.Child))
 	}
 	if err := n.awaitTopology(ctx, current); err != nil {
 		return fmt.Errorf("shard %d has split, and this node's catalog is behind: %w", shard, errors.Join(fsm.ErrNotLeader, err))

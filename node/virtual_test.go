@@ -255,7 +255,7 @@ func (c *virtual) checkShard(m *machine, s *catalog.Shard) error {
 			return err
 		}
 		r, has := results[0], s.Slots().Has(slotOfKey(key))
-		if has && string(r.Body) != fmt.Sprint(c.counts[key]) || !has && r.Code != fsm.Moved {
+		if (has && string(r.Body) != fmt.Sprint(c.counts[key])) || (!has && r.Code != fsm.Moved) {
 			return fmt.Errorf("counter %d: got %s, want %d", key, r.Body, c.counts[key])
 		}
 	}

@@ -105,7 +105,7 @@ func (b *body) clearNulls(value []byte, m protoreflect.Message) error {
 		switch {
 		case null && cleared == nil:
 			return fmt.Errorf("%s is null, which changes nothing: leave it out", name)
-		case cleared != nil && f != nil && f != cleared && (null || f.IsList() && !m.Has(f)):
+		case cleared != nil && f != nil && f != cleared && (null || (f.IsList() && !m.Has(f))):
 			m.Mutable(cleared).List().Append(protoreflect.ValueOfString(f.TextName()))
 		}
 	}

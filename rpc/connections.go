@@ -196,7 +196,7 @@ func begin(addr net.Addr) (*connection, error) {
 	c := remote.connection
 	c.all.mu.Lock()
 	defer c.all.mu.Unlock()
-	if c.gone || c.requests == 0 && c.all.busy >= c.all.working {
+	if c.gone || (c.requests == 0 && c.all.busy >= c.all.working) {
 		return nil, serve.StatusOf(errConnections)
 	}
 	c.served = true

@@ -36,7 +36,7 @@ func TestRequestsForUnknownHostsAreRefused(t *testing.T) {
 			q.Host = host
 			w := httptest.NewRecorder()
 			h.ServeHTTP(w, q)
-			if refused := w.Code == http.StatusMisdirectedRequest; refused == ours || refused && (w.Header().Get("Content-Type") != "application/problem+json" || !strings.Contains(w.Body.String(), `"INVALID"`)) {
+			if refused := w.Code == http.StatusMisdirectedRequest; refused == ours || (refused && (w.Header().Get("Content-Type") != "application/problem+json" || !strings.Contains(w.Body.String(), `"INVALID"`))) {
 				t.Errorf("%s with host %q: got %d %s, want accepted %v", path, host, w.Code, w.Body, ours)
 			}
 		}
@@ -66,7 +66,7 @@ func TestPagesOfOtherOriginsCannotChangeAnything(t *testing.T) {
 		}
 		w := httptest.NewRecorder()
 		h.ServeHTTP(w, q)
-		if allowed := w.Code == http.StatusNoContent; allowed != test.allowed || !allowed && (w.Code != http.StatusForbidden || !strings.Contains(w.Body.String(), `"INVALID"`)) {
+		if allowed := w.Code == http.StatusNoContent; allowed != test.allowed || (!allowed && (w.Code != http.StatusForbidden || !strings.Contains(w.Body.String(), `"INVALID"`))) {
 			t.Errorf("%s: got %d %s, want allowed %v", name, w.Code, w.Body, test.allowed)
 		}
 	}

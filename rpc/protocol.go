@@ -113,7 +113,7 @@ func allowOrigins(origins []string, next http.HandlerFunc) http.Handler {
 	all := slices.Contains(origins, "*")
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		origin := r.Header.Get("Origin")
-		if origin == "" || !all && !slices.Contains(origins, origin) {
+		if origin == "" || (!all && !slices.Contains(origins, origin)) {
 			others(w, r)
 			return
 		}

@@ -27,7 +27,7 @@ func TestRoutesHaveTheirQueryParameters(t *testing.T) {
 		"client_id=a": {false, false}, "http_status=true&x=1": {true, false},
 	} {
 		denied, err := check.check(query)
-		if (err == nil) != want.valid || want.valid && denied != want.denied {
+		if (err == nil) != want.valid || (want.valid && denied != want.denied) {
 			t.Errorf("%q: got %t, error %v; want %t, valid %t", query, denied, err, want.denied, want.valid)
 		}
 	}

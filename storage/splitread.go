@@ -90,7 +90,7 @@ func (m *move) iter(snap reader, half *Shard, lower, upper []byte) (kv.Iterator,
 	if err != nil {
 		return nil, err
 	}
-	if !moving || upper != nil && bytes.Compare(upper, cursor) <= 0 {
+	if !moving || (upper != nil && bytes.Compare(upper, cursor) <= 0) {
 		return half.iter(snap, lower, upper)
 	}
 	isParent, from := half.group == m.parent.group, lower
@@ -142,7 +142,7 @@ func (s *scanIter) Next() bool {
 	if s.marks.Valid() && bytes.Compare(s.marks.Key()[2*prefixBytes:], key) < 0 {
 		s.marks.SeekGE(s.m.mark(key))
 	}
-	s.settled = bytes.Compare(key, s.cursor) < 0 || s.marks.Valid() && bytes.Equal(s.marks.Key()[2*prefixBytes:], key)
+	s.settled = bytes.Compare(key, s.cursor) < 0 || (s.marks.Valid() && bytes.Equal(s.marks.Key()[2*prefixBytes:], key))
 	return s.marks.Error() == nil
 }
 
@@ -184,7 +184,7 @@ func (u *unionIter) Next() bool {
 		u.valid[u.at] = u.of[u.at].Next()
 	}
 	u.at = 0
-	if !u.valid[0] || u.valid[1] && bytes.Compare(u.of[1].Key(), u.of[0].Key()) < 0 {
+	if !u.valid[0] || (u.valid[1] && bytes.Compare(u.of[1].Key(), u.of[0].Key()) < 0) {
 		u.at = 1
 	}
 	return u.valid[u.at] && u.Err() == nil

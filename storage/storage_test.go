@@ -177,7 +177,7 @@ func TestABatchReadsUncommittedChangesOfThePreviousBatch(t *testing.T) {
 		t.Helper()
 		for _, key := range []string{"changed", "deleted", "both", "kept", "never"} {
 			got, err := b.Get([]byte(key))
-			if v, ok := expected[key]; ok != (err == nil) || string(got) != v || !ok && !errors.Is(err, kv.ErrNotFound) {
+			if v, ok := expected[key]; ok != (err == nil) || string(got) != v || (!ok && !errors.Is(err, kv.ErrNotFound)) {
 				t.Errorf("%s: %s is %q, %v; want %q", when, key, got, err, v)
 			}
 		}

@@ -55,7 +55,7 @@ func (f *Flags) apply(u *pb.Update) error {
 	if continues {
 		have = old.Revision
 	}
-	if u.Revision < have || !u.Snapshot && u.FromRevision != have {
+	if u.Revision < have || (!u.Snapshot && u.FromRevision != have) {
 		return fmt.Errorf("the node sent revisions %d to %d, but the client has %d", u.FromRevision, u.Revision, have)
 	}
 	r := &rules{
@@ -136,7 +136,7 @@ func (f *Flags) publish(r *rules, changed []eval.Name) {
 	f.changed = make(chan struct{})
 	observers := f.observers
 	f.mu.Unlock()
-	if len(observers) == 0 || r.set == old.set && (r.Err == nil) == (old.Err == nil) {
+	if len(observers) == 0 || (r.set == old.set && (r.Err == nil) == (old.Err == nil)) {
 		return
 	}
 	u := Update{Status: r.Status, Previous: old.Status, Flags: affected(r.set, changed)}

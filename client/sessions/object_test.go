@@ -64,7 +64,7 @@ func sameValues(a, b any) bool {
 	switch a := a.(type) {
 	case float64:
 		b, ok := b.(float64)
-		return ok && (a == b || a != a && b != b)
+		return ok && (a == b || (a != a && b != b))
 	case map[string]any:
 		m, ok := b.(map[string]any)
 		if !ok || len(a) != len(m) {

@@ -112,7 +112,7 @@ func (s *settings) measurePages(ctx context.Context, _ *holdfastPeer, v *viewer)
 	for _, path := range slices.Sorted(maps.Keys(pages)) {
 		var times []time.Duration
 		incomplete := 0
-		for begin := time.Now(); len(times) == 0 || len(times) < s.views && time.Since(begin) < pageBudget; {
+		for begin := time.Now(); len(times) == 0 || (len(times) < s.views && time.Since(begin) < pageBudget); {
 			page, err := v.get(ctx, pages[path][len(times)%len(pages[path])], false)
 			if err != nil {
 				return "", err

@@ -114,7 +114,7 @@ func (r *run) judge(res *Result, ops []history.Op, logs []*replicaLog, settled m
 		// While they stop, some replicas may apply more entries than others.
 		// The log of a child begins after its split, or after the state that the replica received.
 		child := int(l.shard) > r.plan.shards()
-		if whole := child || uint64(len(l.entries)) == l.applied; l.applied < settled[l.shard] || !whole && !r.plan.ShortLogs {
+		if whole := child || uint64(len(l.entries)) == l.applied; l.applied < settled[l.shard] || (!whole && !r.plan.ShortLogs) {
 			r.violate("shard %d: %s has applied %d entries, has %d of them in its log, and had applied %d before it stopped",
 				l.shard, l.node, l.applied, len(l.entries), settled[l.shard])
 		}

@@ -75,7 +75,7 @@ func (r *run) compareStates() {
 				if have > index && first[shard] == 0 {
 					first[shard], seen[shard] = have, time.Now()
 				}
-				if have < max(index+2, first[shard]) || have == first[shard] && time.Since(seen[shard]) < 3*checksumEvery {
+				if have < max(index+2, first[shard]) || (have == first[shard] && time.Since(seen[shard]) < 3*checksumEvery) {
 					pending = fmt.Errorf("shard %d: %s has last compared its state at entry %d, but an operation was executed at %d", shard, n.Name, have, index)
 				}
 			}

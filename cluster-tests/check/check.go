@@ -411,5 +411,5 @@ func (r *replay) checkRealTime() {
 }
 
 func (p *position) before(q *position) bool {
-	return p.index < q.index || p.index == q.index && p.at < q.at
+	return p.index < q.index || (p.index == q.index && p.at < q.at)
 }

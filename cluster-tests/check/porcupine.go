@@ -195,7 +195,7 @@ func (s *Sampling) check(key string, model porcupine.Model, ops []*history.Op, l
 // draw writes a page that shows the history, and returns a remark that says where.
 func (s *Sampling) draw(key string, model porcupine.Model, info porcupine.LinearizationInfo) string {
 	name := strings.Map(func(r rune) rune {
-		if r >= '0' && r <= '9' || r >= 'A' && r <= 'Z' || r >= 'a' && r <= 'z' || r == '-' {
+		if (r >= '0' && r <= '9') || (r >= 'A' && r <= 'Z') || (r >= 'a' && r <= 'z') || r == '-' {
 			return r
 		}
 		return '_'

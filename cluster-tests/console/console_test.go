@@ -172,7 +172,7 @@ func (s *site) accessible(t *testing.T) {
 	axe, b := installAxe(t), s.admin(t, "search")
 	b.run(`Object.assign($('h1').style, {color: '#222', width: '500px'}); $('h1').after(document.createElement('input'))`)
 	got := strings.Join(b.inspect(axe), "\n")
-	if !strings.Contains(got, "overflow") || axe != "" && (!strings.Contains(got, "dark: color-contrast") || !strings.Contains(got, "light: label")) {
+	if !strings.Contains(got, "overflow") || (axe != "" && (!strings.Contains(got, "dark: color-contrast") || !strings.Contains(got, "light: label"))) {
 		t.Errorf("a spoiled page has the problems %q, want overflow, color-contrast and label", got)
 	}
 	s.eachPage(b, size(1, 4), func(name string) {

@@ -106,7 +106,7 @@ func valuesOf(form *html.Node) url.Values {
 		case n.Data == "option" && list != "" && (has(n, "selected") || !values.Has(list)):
 			values.Set(list, value)
 		case (kind == "checkbox" || kind == "radio") && !has(n, "checked"):
-		case n.Data == "input" || n.Data == "textarea" || n.Data == "button" && has(n, "name") && !has(n, "disabled") && !values.Has(attribute(n, "name")):
+		case n.Data == "input" || n.Data == "textarea" || (n.Data == "button" && has(n, "name") && !has(n, "disabled") && !values.Has(attribute(n, "name"))):
 			values.Add(attribute(n, "name"), value)
 		}
 	}

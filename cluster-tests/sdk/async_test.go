@@ -56,7 +56,7 @@ func TestAllHoldersOfLeasesTogetherNeverExceedTheLimit(t *testing.T) {
 	}
 	// Only the tokens of leases that expired, which takes about a second, are lost.
 	took := time.Since(began)
-	if sum := passed + int(left(t, admin, q)); sum > 300 || sum < 300 && took < 800*time.Millisecond {
+	if sum := passed + int(left(t, admin, q)); sum > 300 || (sum < 300 && took < 800*time.Millisecond) {
 		t.Errorf("%d passed; together with the rest that is %d of 300, after %v", passed, sum, took)
 	}
 }

@@ -17,7 +17,7 @@ func TestLinksAreCreatedResolvedChangedAndDeleted(t *testing.T) {
 	for name, alias := range map[string]string{"an alias": "handbook", "a drawn code": ""} {
 		t.Run(name, func(t *testing.T) {
 			created, err := l.Create(ctx, &links.CreateRequest{Alias: alias, LongUrl: first})
-			if err != nil || created.ShortCode == "" || alias != "" && created.ShortCode != alias {
+			if err != nil || created.ShortCode == "" || (alias != "" && created.ShortCode != alias) {
 				t.Fatalf("create: %v, %v", created, err)
 			}
 			code := created.ShortCode

@@ -88,7 +88,7 @@ func judgeClocks(ops []history.Op, begin time.Time, leads []wrongLead) (judged, 
 			// Shard time that is ahead stands still until the true time has caught up. It is never further behind than
 			// the clock.
 			wrong := ahead <= lead.ahead && behind <= lead.behind
-			why = why || !lead.at.After(late) && wrong
+			why = why || (!lead.at.After(late) && wrong)
 		}
 		if why {
 			excused++

@@ -189,7 +189,7 @@ func TestARolloutOfFlagsStopsAtItsEnd(t *testing.T) {
 			now := w.enabled()
 			for who, got := range now {
 				lost := slices.ContainsFunc(before[who], func(user int) bool { return !slices.Contains(got, user) })
-				if lost || at < 0 && len(got) > 0 || at >= time.Minute && !slices.Equal(got, want) {
+				if lost || (at < 0 && len(got) > 0) || (at >= time.Minute && !slices.Equal(got, want)) {
 					w.t.Errorf("%s at %v: got %v after %v, want growth from none to %v within a minute", who, at, got, before[who], want)
 				}
 			}

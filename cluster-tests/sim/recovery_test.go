@@ -226,7 +226,7 @@ func TestEachShardContinuesFromItsBestSurvivor(t *testing.T) {
 					}
 				}
 				for id, want := range kept {
-					if _, err := d.sdk.Queues().Task(d.ctx, id); (err == nil) != want || !want && !strings.Contains(err.Error(), "not found") {
+					if _, err := d.sdk.Queues().Task(d.ctx, id); (err == nil) != want || (!want && !strings.Contains(err.Error(), "not found")) {
 						t.Errorf("task %s: got error %v, want it kept: %v", id, err, want)
 					}
 				}

@@ -58,7 +58,7 @@ func (c *serverConfig) checkAddresses() error {
 		return cli.UsageErrorf("--join %s is this node's own --gossip address: use the gossip address of another node", strings.Join(c.join, ","))
 	}
 	for _, name := range c.hosts {
-		if name == "" || strings.ContainsAny(name, ":/@* ") && net.ParseIP(name) == nil {
+		if name == "" || (strings.ContainsAny(name, ":/@* ") && net.ParseIP(name) == nil) {
 			return cli.UsageErrorf("--host %q: use a host name without scheme and port, for example db.example.com", name)
 		}
 	}

@@ -295,7 +295,7 @@ func (c *serverConfig) check() error {
 // checkReachable returns an error if the addresses that the node publishes cannot be reached by others.
 func (c *serverConfig) checkReachable() error {
 	for _, a := range []address{{"advertise", c.advertise}, {"peer-advertise", c.peerAdvertise}} {
-		if _, _, err := net.SplitHostPort(a.addr); err == nil || isWildcard(a.addr) && a.addr != "" {
+		if _, _, err := net.SplitHostPort(a.addr); err == nil || (isWildcard(a.addr) && a.addr != "") {
 			return cli.UsageErrorf("--%s %q: use a host name or an IP address, without a port", a.flag, a.addr)
 		}
 	}
@@ -310,5 +310,5 @@ func (c *serverConfig) checkReachable() error {
 // isWildcard reports whether a listener on host accepts connections on all interfaces.
 func isWildcard(host string) bool {
 	ip := net.ParseIP(host)
-	return host == "" || ip != nil && ip.IsUnspecified()
+	return host == "" || (ip != nil && ip.IsUnspecified())
 }

@@ -176,7 +176,7 @@ func TestSessionKeysComeFromOneSource(t *testing.T) {
 		if err == nil {
 			err = keysErr
 		}
-		if tt.says == "" && (err != nil || (keys != nil) != tt.keys) || tt.says != "" && (cli.ExitCode(err) != cli.ExitUsage || !strings.Contains(err.Error(), tt.says)) {
+		if (tt.says == "" && (err != nil || (keys != nil) != tt.keys)) || (tt.says != "" && (cli.ExitCode(err) != cli.ExitUsage || !strings.Contains(err.Error(), tt.says))) {
 			t.Errorf("%s: %v, %v", name, keys, err)
 		}
 	}

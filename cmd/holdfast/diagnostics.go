@@ -44,7 +44,7 @@ func (o origins) settings(flags *pflag.FlagSet) (list []*pb.NodeSetting) {
 func mayBeSecret(name, value string) bool {
 	last := name[strings.LastIndexByte(name, '-')+1:]
 	return slices.Contains([]string{"command", "secret", "token", "password", "salt"}, last) ||
-		strings.Contains(value, "://") && strings.ContainsAny(value, "@?")
+		(strings.Contains(value, "://") && strings.ContainsAny(value, "@?"))
 }
 
 // startRecorder starts the flight recorder if --flight-recorder is set. A process can have only one.

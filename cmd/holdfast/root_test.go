@@ -98,7 +98,7 @@ func TestExamplesInTheHelpAreValid(t *testing.T) {
 				}
 				examples++
 				found, rest, err := root.Find(strings.Fields(line)[1:])
-				if err != nil || found != cmd && found.Parent() != cmd {
+				if err != nil || (found != cmd && found.Parent() != cmd) {
 					t.Errorf("example %q of %s runs %v, %v", line, cmd.CommandPath(), found.CommandPath(), err)
 					continue
 				}

@@ -151,7 +151,7 @@ func (c *serverConfig) joinSecretOfTLSDir() string {
 	path := filepath.Join(c.tls.dir, cert.JoinSecretFile)
 	_, offered := os.Stat(path)
 	_, kept := os.Stat(filepath.Join(c.data, cert.JoinSecretFile))
-	if c.tls.dir == "" || os.IsNotExist(offered) || kept == nil || !c.bootstrap && len(c.join) == 0 {
+	if c.tls.dir == "" || os.IsNotExist(offered) || kept == nil || (!c.bootstrap && len(c.join) == 0) {
 		return ""
 	}
 	return path

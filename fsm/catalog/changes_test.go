@@ -29,7 +29,7 @@ func TestChangesReachBackExactlyChangesKept(t *testing.T) {
 		revision + 1: true, 1 << 63: true,
 	} {
 		list, newest, err := c.changes(since)
-		if IsBehind(err) != behind || !behind && err != nil {
+		if IsBehind(err) != behind || (!behind && err != nil) {
 			t.Fatalf("changes since %d of %d: %v", since, revision, err)
 		}
 		equal(t, "newest", newest, revision)

@@ -85,7 +85,7 @@ func (m *model) putNode(q Node, now fsm.Time) fsm.Code {
 		return fsm.Conflict
 	}
 	old, i := m.node(q.ID)
-	if old != nil && (old.State == Removed || old.Key != "" && old.Key != q.Key) {
+	if old != nil && (old.State == Removed || (old.Key != "" && old.Key != q.Key)) {
 		return fsm.Conflict
 	}
 	if q.Level > 0 && (old == nil || old.Name != q.Name) {
@@ -253,7 +253,7 @@ func (m *model) update(q PolicyEdit, now fsm.Time) fsm.Code {
 	if !found {
 		return fsm.NotFound
 	}
-	if other := m.find(p.Name); q.Expected != 0 && q.Expected != old.Revision || other != 0 && other != p.Number {
+	if other := m.find(p.Name); (q.Expected != 0 && q.Expected != old.Revision) || (other != 0 && other != p.Number) {
 		return fsm.Conflict
 	}
 	p.Revision, p.Created, p.Updated = old.Revision+1, old.Created, now
@@ -298,7 +298,7 @@ func (m *model) assign(q Assign, now fsm.Time, un bool) (fsm.Code, uint32) {
 	var touched []string
 	for i, client := range q.Clients {
 		_, there := m.assignments[pair{n, client}]
-		if slices.Contains(q.Clients[:i], client) || un && !there {
+		if slices.Contains(q.Clients[:i], client) || (un && !there) {
 			continue
 		}
 		touched = append(touched, client)

@@ -246,7 +246,7 @@ func TestPagesReturnEachRecordOnce(t *testing.T) {
 				gotNames, after = append(gotNames, p.Name), p.ID()
 			}
 			more = page.More
-			if len(page.List) > max(size, 1) || more && len(page.List) != max(size, 1) {
+			if len(page.List) > max(size, 1) || (more && len(page.List) != max(size, 1)) {
 				t.Fatalf("a page of size %d has %d policies", size, len(page.List))
 			}
 		}

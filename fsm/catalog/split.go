@@ -83,7 +83,7 @@ type FinishSplit struct{ Shard, Child uint32 }
 
 func finishSplit(tx *fsm.Tx, q *Body[FinishSplit]) (none Body[Shard], _ error) {
 	child, found, err := get[Shard](tx, numbered(prefixShard, q.V.Child))
-	if err != nil || found && child.Parent == q.V.Shard {
+	if err != nil || (found && child.Parent == q.V.Shard) {
 		return Body[Shard]{child}, err
 	}
 	s, _, err := get[Shard](tx, numbered(prefixShard, q.V.Shard))

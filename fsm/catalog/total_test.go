@@ -31,7 +31,7 @@ func TestTotalsAreRightAtEveryLevel(t *testing.T) {
 				done[any](c, step.op, step.body)
 				for j, l := range []List{{}, {ClientsOf: 1}, {Domains: true}} {
 					n, stored, err := Total(View(c.View()), l)
-					if err != nil || n != step.want[j] || i <= last && stored != (c.Level == 2 && n > 0) {
+					if err != nil || n != step.want[j] || (i <= last && stored != (c.Level == 2 && n > 0)) {
 						t.Errorf("levels %v, changed after step %d: step %d, %+v: got %d, stored %t, %v; want %d", levels, last, i, l, n, stored, err, step.want[j])
 					}
 				}

@@ -71,7 +71,7 @@ func denial(code codes.Code, reason, message string) error {
 }
 
 func resultError(r *pb.OpResult) error {
-	if code := codes.Code(r.Code); code == codes.PermissionDenied || code == codes.Unauthenticated && r.Reason == "UNAUTHENTICATED" {
+	if code := codes.Code(r.Code); code == codes.PermissionDenied || (code == codes.Unauthenticated && r.Reason == "UNAUTHENTICATED") {
 		return denial(code, r.Reason, r.Message)
 	}
 	if err := resultErrors[codes.Code(r.Code)]; err != nil {

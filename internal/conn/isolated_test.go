@@ -91,7 +91,7 @@ func TestUnaryCallsTryAnotherNodeIfOneIsIsolated(t *testing.T) {
 						t.Errorf("%+v, %v", at, err)
 					}
 				}
-				if n := asked.Load(); n > 1 || noticed && n > 0 {
+				if n := asked.Load(); n > 1 || (noticed && n > 0) {
 					t.Errorf("the isolated node got %d calls", n)
 				}
 			})

@@ -42,7 +42,7 @@ func (l *lane) room() bool {
 	}
 	unacked := l.seq - l.acked()
 	large := len(l.open) < laneFrames && len(l.waiting) >= largeFrame && unacked < window/2
-	return l.overdue && unacked < window-1 || large
+	return (l.overdue && unacked < window-1) || large
 }
 
 func (l *lane) run() {

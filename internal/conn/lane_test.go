@@ -350,7 +350,7 @@ func TestErrorCodesBecomeErrorsOfTheSDK(t *testing.T) {
 			f := fake.New(t, "n1")
 			f.On("n1", fake.Always(fake.Reaction{Answers: []*pb.FrameResponse{{Results: []*pb.OpResult{{Code: uint32(code), Message: "the reason"}}}}}))
 			_, err := connect(f, 0).Limits().Check(t.Context(), subject(1))
-			if err == nil || want != nil && !errors.Is(err, want) || !bytes.Contains([]byte(err.Error()), []byte("the reason")) {
+			if err == nil || (want != nil && !errors.Is(err, want)) || !bytes.Contains([]byte(err.Error()), []byte("the reason")) {
 				t.Errorf("got %v, want %v", err, want)
 			}
 			if n := len(f.Log()); n != 1 {

@@ -79,7 +79,7 @@ func (c *Conn) retry(ctx context.Context, effect Effect, call func(context.Conte
 			return fmt.Errorf("%w: %w", ErrOutcomeUnknown, err)
 		}
 		lost := errors.Is(err, ErrOutcomeUnknown)
-		if !lost && !errors.Is(err, ErrUnavailable) || lost && effect == NotIdempotent {
+		if (!lost && !errors.Is(err, ErrUnavailable)) || (lost && effect == NotIdempotent) {
 			return err
 		}
 		unsure = unsure || lost

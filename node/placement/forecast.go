@@ -48,7 +48,7 @@ func apply(t *catalog.Topology, step Step) {
 			continue
 		}
 		s.Replicas = slices.DeleteFunc(s.Replicas, func(r catalog.Replica) bool {
-			return step.Leaves && r.Node == step.Node || step.Instead != "" && r.Node == step.Instead
+			return (step.Leaves && r.Node == step.Node) || (step.Instead != "" && r.Node == step.Instead)
 		})
 		if !step.Leaves {
 			s.Gens++

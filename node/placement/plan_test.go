@@ -184,7 +184,7 @@ func TestRemovalIsRefusedWhereItWouldCostAMajority(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			tt.away.Catalog = votes
 			err := placement.MayRemove(topology, tt.away, tt.node, tt.force)
-			if (err == nil) != (tt.want == "") || err != nil && !strings.Contains(err.Error(), tt.want) {
+			if (err == nil) != (tt.want == "") || (err != nil && !strings.Contains(err.Error(), tt.want)) {
 				t.Errorf("got %v, want %q", err, tt.want)
 			}
 		})

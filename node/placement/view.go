@@ -57,7 +57,7 @@ func Partitioned(t *catalog.Topology, v View) bool {
 	all, away := 0, 0
 	for i := range t.Nodes {
 		n := &t.Nodes[i]
-		if n.State == catalog.Removed || !v.alive(n.ID) && !hasReplicas(t, v, n.ID) {
+		if n.State == catalog.Removed || (!v.alive(n.ID) && !hasReplicas(t, v, n.ID)) {
 			continue
 		}
 		all++

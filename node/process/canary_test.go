@@ -85,7 +85,7 @@ func plant(m protoreflect.Message, depth int) {
 		f := m.Descriptor().Fields().Get(i)
 		v := protoreflect.ValueOfString(canary)
 		switch {
-		case f.IsMap() || f.Message() != nil && depth == 0:
+		case f.IsMap() || (f.Message() != nil && depth == 0):
 			continue
 		case f.Message() != nil:
 			if v = m.NewField(f); f.IsList() {

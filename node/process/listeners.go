@@ -29,7 +29,7 @@ type TLS struct {
 
 // Secures reports whether a listener for clients uses TLS.
 func (t *TLS) Secures(listener string) bool {
-	return !slices.Contains(t.Plaintext, listener) && (t.Node.Cert != "" || listener == "redirect" && t.HasPublic())
+	return !slices.Contains(t.Plaintext, listener) && (t.Node.Cert != "" || (listener == "redirect" && t.HasPublic()))
 }
 
 // The maximum number of connections of strangers on the public listener, and on each other one.

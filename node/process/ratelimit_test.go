@@ -94,7 +94,7 @@ func TestRetryAfterIncludesReturnedLeases(t *testing.T) {
 	r.limited("hourly", `"algorithm":"token_bucket","rate_limit":5,"time_window":3600`)
 	r.check(`{"client_id":"a","async":true}`) // the node leases some tokens for about a second
 	got := r.check(`{"client_id":"a","weight":4}`)
-	if wait, err := got["retry_after"].(json.Number).Float64(); err != nil || got["allowed"] == false && wait > 5 {
+	if wait, err := got["retry_after"].(json.Number).Float64(); err != nil || (got["allowed"] == false && wait > 5) {
 		t.Errorf("while tokens are leased: got %v, want at most 5 seconds to wait", got)
 	}
 }

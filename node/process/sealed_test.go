@@ -169,7 +169,7 @@ func TestSessionDataIsEncryptedOnDisk(t *testing.T) {
 				found := strings.Join(holders(t, dir, []byte(text)), " ")
 				inLog, inState := strings.Contains(found, "/raft/"), strings.Contains(found, "/state/")
 				replaced := what == "device" || what == "attribute" // the old value may no longer be in the state
-				if tt.found && (!inLog || !inState && !replaced) || !tt.found && found != "" {
+				if (tt.found && (!inLog || (!inState && !replaced))) || (!tt.found && found != "") {
 					t.Errorf("got the %s in files %q, want found %v", what, found, tt.found)
 				}
 				if strings.Contains(j.text.String(), text) {

@@ -142,7 +142,7 @@ func (c *collector) want(traceparent string, chain ...string) span {
 }
 
 func (s span) follows(p span) bool {
-	return bytes.Equal(s.TraceId, p.TraceId) && bytes.Equal(s.ParentSpanId, p.SpanId) || s.linksTo(p) && p.linksTo(s)
+	return (bytes.Equal(s.TraceId, p.TraceId) && bytes.Equal(s.ParentSpanId, p.SpanId)) || (s.linksTo(p) && p.linksTo(s))
 }
 
 func (s span) linksTo(p span) bool {

@@ -61,7 +61,7 @@ func TestNodesCatchUpWithLargeEntriesAndSnapshots(t *testing.T) {
 		// Leadership can be transferred.
 		eventually(t, "the joining node leads", func() bool {
 			l = leader(t, a, c, late, joiner)
-			return l == joiner || l.raft.LeadershipTransferToServer("joiner/1", "joiner/1").Error() == nil && joiner.raft.State() == raft.Leader
+			return l == joiner || (l.raft.LeadershipTransferToServer("joiner/1", "joiner/1").Error() == nil && joiner.raft.State() == raft.Leader)
 		})
 	})
 }

@@ -234,7 +234,7 @@ func decodeRequest(k kind, b []byte) (any, error) {
 			LastLogIndex: d.Uvarint(), LastLogTerm: d.Uvarint(), Configuration: data(&d), ConfigurationIndex: d.Uvarint(), Peers: data(&d),
 		}
 		size := d.Uvarint()
-		if size > 1<<62 || q.SnapshotVersion > 0 && !readableConfiguration(q.Configuration) {
+		if size > 1<<62 || (q.SnapshotVersion > 0 && !readableConfiguration(q.Configuration)) {
 			d.Fail()
 		}
 		q.Size, q.Leader = int64(size), h.Addr

@@ -78,7 +78,7 @@ func (s *silences) heard(id raft.ServerID, term uint64) <-chan struct{} {
 // deposed reports whether this replica is not the leader of the given term, or no longer.
 func (g *GroupTransport) deposed(term uint64) bool {
 	state := g.state()
-	return !g.mayLead() || state != nil && state.CurrentTerm() > term
+	return !g.mayLead() || (state != nil && state.CurrentTerm() > term)
 }
 
 // awaitSign waits until a silent replica answers a heartbeat: beat, which it sends repeatedly, or one of Raft's. If the

@@ -64,7 +64,7 @@ func (g *Group) View() (kv.View, error) {
 func (g *Group) sync(ctx context.Context) error {
 	r := g.raft()
 	term, ok := g.leading(r)
-	if plant.On(plant.ReadUnconfirmed) && ok || plant.On(plant.FollowerReads) && !ok {
+	if (plant.On(plant.ReadUnconfirmed) && ok) || (plant.On(plant.FollowerReads) && !ok) {
 		return nil
 	}
 	if !ok {

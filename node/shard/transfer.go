@@ -95,7 +95,7 @@ func (g *Group) HandOver(ctx context.Context) (alreadyTried bool) {
 		if r.State() != raft.Leader || ctx.Err() != nil {
 			return false
 		}
-		if id == g.cfg.ReplicaID || g.cfg.Fit != nil && !g.cfg.Fit(ctx, id) {
+		if id == g.cfg.ReplicaID || (g.cfg.Fit != nil && !g.cfg.Fit(ctx, id)) {
 			continue
 		}
 		if g.tried.has(r.CurrentTerm(), id) {

@@ -236,12 +236,12 @@ func (x *stream) frame(q *pb.PackedFrame) {
 	begin := time.Now()
 	s := x.s
 	if len(q.Client) != 16 || q.Shard == 0 || len(q.Ops) == 0 || len(q.Ops) > fsm.MaxOps ||
-		!q.Query && ([16]byte(q.Client) == [16]byte{} || q.Seq == 0 || q.AckUpTo >= q.Seq) || q.TimeoutMs > maxFrameTimeout || tooLarge(q) {
+		(!q.Query && ([16]byte(q.Client) == [16]byte{} || q.Seq == 0 || q.AckUpTo >= q.Seq)) || q.TimeoutMs > maxFrameTimeout || tooLarge(q) {
 		x.refuse(q, pb.FrameError_REASON_INVALID, "malformed frame")
 		return
 	}
 	replica, here := s.node.Replica(q.Shard)
-	if !here || !replica.IsLeader() && !(q.Query && plant.On(plant.FollowerReads)) {
+	if !here || (!replica.IsLeader() && !(q.Query && plant.On(plant.FollowerReads))) {
 		x.refuse(q, pb.FrameError_REASON_NOT_LEADER, "this node does not lead the shard")
 		return
 	}

@@ -58,7 +58,7 @@ func TestStatusHasTheCodeReasonAndAdviceOfTheErrorTable(t *testing.T) {
 			if info == nil || info.Reason != tt.reason || info.Domain != "holdfast" || info.Metadata["retryable"] != fmt.Sprint(tt.retryable) {
 				t.Errorf("got details %v, want reason %s, retryable %v", info, tt.reason, tt.retryable)
 			}
-			if (retry != nil) != (tt.reason == "OVERLOADED") || retry != nil && retry.RetryDelay.AsDuration() != serve.RetryAfter {
+			if (retry != nil) != (tt.reason == "OVERLOADED") || (retry != nil && retry.RetryDelay.AsDuration() != serve.RetryAfter) {
 				t.Errorf("got retry info %v", retry)
 			}
 		})

@@ -94,7 +94,7 @@ func (o Op) In(area access.Area) Op {
 
 // Admit returns an error if the rule refuses all requests of p. It can be called before the request is read.
 func (r *Rule) Admit(p *access.Principal) error {
-	if r.allowsAll(p) || r.Scope != WholeArea && p.MaySome(r.Role, r.Area) {
+	if r.allowsAll(p) || (r.Scope != WholeArea && p.MaySome(r.Role, r.Area)) {
 		return nil
 	}
 	if r.Scope == AnyArea {
@@ -108,8 +108,8 @@ func (r *Rule) Admit(p *access.Principal) error {
 }
 
 func (r *Rule) allowsAll(p *access.Principal) bool {
-	return p.MayAll(r.Role, r.Area, "") || r.Scope == Public || r.Scope == AnyCaller && p != nil ||
-		r.Scope == AnyArea && p != nil && slices.ContainsFunc(p.Grants, func(g access.Grant) bool { return g.Role >= r.Role })
+	return p.MayAll(r.Role, r.Area, "") || r.Scope == Public || (r.Scope == AnyCaller && p != nil) ||
+		(r.Scope == AnyArea && p != nil && slices.ContainsFunc(p.Grants, func(g access.Grant) bool { return g.Role >= r.Role }))
 }
 
 func (r *Rule) allow(p *access.Principal, name string) error {

@@ -61,7 +61,7 @@ func TestOperationIsUnavailableUntilAllMembersKnowIt(t *testing.T) {
 			t.Fatal(err)
 		}
 		_, err = table.CallAs(t.Context(), access.Unrestricted(access.LocalName), "/holdfast.v1.Data/ClusterMap", &pb.ClusterMapRequest{})
-		if (err == nil) != want || err != nil && serve.KindOf(err) != serve.Unavailable {
+		if (err == nil) != want || (err != nil && serve.KindOf(err) != serve.Unavailable) {
 			t.Errorf("level %d: got error %v, want success: %v", level, err, want)
 		}
 	}
@@ -84,7 +84,7 @@ func TestUnknownCommandIsRefusedWithoutItsFrame(t *testing.T) {
 			t.Fatal(err)
 		}
 		call, err := table.Type(9).Begin(1).Prepare(0, 1, nil, serve.Who{Frame: &pb.PackedFrame{Shard: 1}})
-		if (err == nil) != want || (call.Op == 1) != want || err != nil && serve.KindOf(err) != serve.Unavailable {
+		if (err == nil) != want || (call.Op == 1) != want || (err != nil && serve.KindOf(err) != serve.Unavailable) {
 			t.Errorf("level %d: got call %v and error %v, want success: %v", level, call, err, want)
 		}
 	}

@@ -110,7 +110,7 @@ func (c *codec) name(rows []byte) string {
 // ends reports whether a chunk of the given size ends with a row. That depends on the row rather than on its position,
 // so an inserted or deleted row changes only the chunks around it.
 func (c *codec) ends(size int, key, value []byte) bool {
-	return size >= fullChunk || size >= minChunk && xxh3.HashSeed(key, c.seed)%usualChunk < uint64(len(key)+len(value))
+	return size >= fullChunk || (size >= minChunk && xxh3.HashSeed(key, c.seed)%usualChunk < uint64(len(key)+len(value)))
 }
 
 // aead returns the cipher of one chunk. Each has its own key, so there is no limit on the number of random nonces.

@@ -157,7 +157,7 @@ func (m *Manifest) check() error {
 			return fmt.Errorf("shard %d has an impossible log index", s.ID)
 		}
 		for i, t := range s.Types {
-			if i > 0 && t.ID <= s.Types[i-1].ID || !printable(t.Name) {
+			if (i > 0 && t.ID <= s.Types[i-1].ID) || !printable(t.Name) {
 				return fmt.Errorf("shard %d has an invalid list of data types", s.ID)
 			}
 			for _, name := range t.Chunks {

@@ -90,7 +90,7 @@ func (s *Seal) Close() error {
 // Check returns an error if the manifest has lost records since it was sealed.
 func Check(filesystem vfs.FS, dir string) error {
 	value, err := atomicfs.ReadMarker(filesystem, dir, sealMarker)
-	if errors.Is(err, fs.ErrNotExist) || err == nil && value == "" {
+	if errors.Is(err, fs.ErrNotExist) || (err == nil && value == "") {
 		return nil
 	}
 	if err != nil {

@@ -56,7 +56,7 @@ func eventsOf(before, now flags.Status, changed []string) (events []openfeature.
 		details.EventMetadata = map[string]any{"revision": int64(now.Revision)}
 		events = append(events, openfeature.Event{ProviderName: name, EventType: t, ProviderEventDetails: details})
 	}
-	if now.Ready && !before.Ready || now.Err == nil && before.Err != nil {
+	if (now.Ready && !before.Ready) || (now.Err == nil && before.Err != nil) {
 		add(openfeature.ProviderReady, openfeature.ProviderEventDetails{})
 	}
 	if len(changed) > 0 {

@@ -22,7 +22,7 @@ func TestByMetadataUsesTheFirstValueAndTheMethod(t *testing.T) {
 			ctx = metadata.NewIncomingContext(ctx, tt.md)
 		}
 		q, limited := key(ctx, "/shop.Orders/List")
-		if limited != (tt.client != "") || limited && (q.Client != tt.client || q.Resource != "/shop.Orders/List") {
+		if limited != (tt.client != "") || (limited && (q.Client != tt.client || q.Resource != "/shop.Orders/List")) {
 			t.Errorf("%s: %+v, %v", name, q, limited)
 		}
 	}

@@ -82,7 +82,7 @@ func TestSetHeaders(t *testing.T) {
 				if h.Get("RateLimit-Policy") != tt.policy || h.Get("RateLimit") != tt.limit || h.Get("Retry-After") != tt.retry {
 					t.Errorf("got %v", h)
 				}
-				if tt.policy == "" && h.Values("RateLimit-Policy") != nil || tt.retry == "" && h.Values("Retry-After") != nil {
+				if (tt.policy == "" && h.Values("RateLimit-Policy") != nil) || (tt.retry == "" && h.Values("Retry-After") != nil) {
 					t.Errorf("empty headers: %v", h)
 				}
 			})
@@ -124,7 +124,7 @@ func TestKeys(t *testing.T) {
 			r := httptest.NewRequest(http.MethodGet, "/orders?page=2", nil)
 			tt.prepare(r)
 			q, limited := tt.key(r)
-			if limited != tt.limited || limited && (q.Client != tt.want.Client || q.IP != tt.want.IP || q.Resource != tt.want.Resource) {
+			if limited != tt.limited || (limited && (q.Client != tt.want.Client || q.IP != tt.want.IP || q.Resource != tt.want.Resource)) {
 				t.Errorf("got %+v, %v", q, limited)
 			}
 		})

@@ -36,7 +36,7 @@ func newMemory() *memory {
 func (m *memory) Save(_ context.Context, key holdfast.SavedKey, data []byte, expires time.Time) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if until, found := m.expires[key]; m.dead[key] || found && !time.Now().Before(until) {
+	if until, found := m.expires[key]; m.dead[key] || (found && !time.Now().Before(until)) {
 		return client.ErrConflict
 	}
 	m.rows[key], m.expires[key] = data, expires

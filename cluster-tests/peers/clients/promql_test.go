@@ -101,7 +101,7 @@ func (x exported) selected(filters []metricsql.LabelFilter) ([]string, error) {
 		return nil, fmt.Errorf("no metric %s", name)
 	}
 	for _, f := range filters[1:] {
-		if values := x[name][f.Label]; values == nil || !f.IsRegexp && !slices.Contains(values, f.Value) {
+		if values := x[name][f.Label]; values == nil || (!f.IsRegexp && !slices.Contains(values, f.Value)) {
 			return nil, fmt.Errorf("no series of %s has %s", name, f.AppendString(nil))
 		}
 	}

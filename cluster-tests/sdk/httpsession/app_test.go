@@ -75,7 +75,7 @@ func TestNoRequestIsAcceptedAfterALogout(t *testing.T) {
 				var requests sync.WaitGroup
 				for range 8 {
 					requests.Go(func() {
-						if code, who := get(t, b, a.URL); code != want || code == http.StatusOK && who != user {
+						if code, who := get(t, b, a.URL); code != want || (code == http.StatusOK && who != user) {
 							t.Errorf("%s is answered with %d %s, want %d", user, code, who, want)
 						}
 					})

@@ -354,7 +354,7 @@ func (h *Host) tryDial(ip string, port int) (*conn, time.Duration, error) {
 	switch {
 	case h.down:
 		return nil, 0, errDown
-	case there.stops() || back.stops() || target == nil || target.down && target.silent:
+	case there.stops() || back.stops() || target == nil || (target.down && target.silent):
 		return nil, retransmit, nil
 	}
 	l := target.listeners[port]

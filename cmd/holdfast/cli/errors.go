@@ -38,7 +38,7 @@ var ErrDenied = &ExitError{Code: ExitRefused}
 // answered reports whether a node was reached. If not, Run also prints how to start one.
 func answered(err error) bool {
 	var exit *ExitError
-	return errors.As(err, &exit) && exit.answered || errors.Is(err, client.ErrOutcomeUnknown) || errors.Is(err, client.ErrHandshake)
+	return (errors.As(err, &exit) && exit.answered) || errors.Is(err, client.ErrOutcomeUnknown) || errors.Is(err, client.ErrHandshake)
 }
 
 // UsageErrorf returns an error for an invalid command line.

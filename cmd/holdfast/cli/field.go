@@ -65,7 +65,7 @@ func (f *field) Type() string {
 		return f.Kind().String() + "s"
 	case f.Kind() == protoreflect.EnumKind:
 		return strings.Join(enumNames(f.Enum()), "|")
-	case strings.HasSuffix(name, "_at_ms") || f.Message() != nil && f.Message().FullName() == "google.protobuf.Timestamp":
+	case strings.HasSuffix(name, "_at_ms") || (f.Message() != nil && f.Message().FullName() == "google.protobuf.Timestamp"):
 		return "time"
 	case f.seconds || strings.HasSuffix(name, "_ms"):
 		return "duration"

@@ -61,7 +61,7 @@ func (s *state) findSlowDisks() {
 	}
 	slices.Sort(medians)
 	for _, n := range s.Nodes {
-		n.SlowDisk = n.Sync > slowSync || n.MedianSync > notableSync && n.MedianSync > outlierFactor*medians[(len(medians)-1)/2]
+		n.SlowDisk = n.Sync > slowSync || (n.MedianSync > notableSync && n.MedianSync > outlierFactor*medians[(len(medians)-1)/2])
 	}
 }
 

@@ -30,7 +30,7 @@ func isSecure(r *http.Request) bool {
 func isLoopback(r *http.Request) bool {
 	host := (&url.URL{Host: r.Host}).Hostname()
 	addr, err := netip.ParseAddr(host)
-	return host == "localhost" || err == nil && addr.IsLoopback()
+	return host == "localhost" || (err == nil && addr.IsLoopback())
 }
 
 func (c cookie) read(r *http.Request) string {

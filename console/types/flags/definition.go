@@ -181,7 +181,7 @@ func pretty(definition string) string {
 func indent(v any, newline string) string {
 	const width, deepest = 52, 16
 	flat, inner := jsonvalue.Format(v), newline+"  "
-	if len(flat) <= width && newline != "\n" || len(newline) > deepest {
+	if (len(flat) <= width && newline != "\n") || len(newline) > deepest {
 		return flat
 	}
 	var parts []string

@@ -48,7 +48,7 @@ func (h *header) load(r *page.Request, p place, each func(env string)) {
 		found, err := approvalspb.NewApprovalsClient(r.Conn).ListApprovals(ctx, &approvalspb.ListApprovalsRequest{State: "pending"})
 		for _, a := range found.GetApprovals() {
 			switch key, ok := strings.CutPrefix(a.Target, "flag "+p.Set()+"/"); {
-			case ok && (p.Key == "" || key == p.Key && !p.Segment):
+			case ok && (p.Key == "" || (key == p.Key && !p.Segment)):
 				h.Pending = append(h.Pending, a)
 			case ok:
 				h.Nearby = append(h.Nearby, a)

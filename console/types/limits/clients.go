@@ -91,7 +91,7 @@ type states struct {
 
 func client(r *page.Request) (any, error) {
 	d := &states{Request: clientFields.Changed(nil, r.Values)}
-	if len(d.Request) == 0 || len(d.Request) == 1 && d.Request.Has("policy_id") {
+	if len(d.Request) == 0 || (len(d.Request) == 1 && d.Request.Has("policy_id")) {
 		r.Live = ""
 		return &states{}, nil
 	}

@@ -120,7 +120,7 @@ type listData struct {
 // Rate returns the decisions of a policy per second, or NaN if they are unknown.
 func (d *listData) Rate(decision, policy string) float64 {
 	rate, found := d.rates[decision][policy]
-	if d.rates[decision] == nil || d.partial && !found {
+	if d.rates[decision] == nil || (d.partial && !found) {
 		return math.NaN()
 	}
 	return rate

@@ -99,7 +99,7 @@ func list(r *page.Request) (any, error) {
 	d := &linkList{Filtered: q.Text != "" || q.PageToken != "" || len(filter.Flags(q)) > 0}
 	r.Go("the links", func(ctx context.Context) (err error) { // so that a bad filter can be corrected
 		d.SearchResponse, err = pb.NewLinksClient(r.Conn).Search(ctx, q)
-		r.Costly = q.Text != "" || len(d.GetLinks()) < pageSize && d.GetNextPageToken() != "" // a scan
+		r.Costly = q.Text != "" || (len(d.GetLinks()) < pageSize && d.GetNextPageToken() != "") // a scan
 		return err
 	})
 	var pasted *pb.Link

@@ -62,7 +62,7 @@ func planConfigure(r *page.Request) (page.Plan, error) {
 		Command: form.Command("queue configure", settings.Flags(change), change.Queue), Button: "Save",
 	}
 	was, is := current.GetDeadRetention(), after.GetDeadRetention()
-	if after.GetRetention() < current.GetRetention() || is > 0 && (was == 0 || is < was) {
+	if after.GetRetention() < current.GetRetention() || (is > 0 && (was == 0 || is < was)) {
 		plan.Steps, plan.Name = []string{"Finished tasks are deleted sooner. This cannot be undone."}, change.Queue
 	}
 	return plan, nil

@@ -54,7 +54,7 @@ func listTasks(r *page.Request) (any, error) {
 				return err
 			}
 			d.ListTasksResponse, q.PageToken = list, list.NextPageToken
-			r.Costly = r.Costly || len(list.Tasks) < pageSize && q.PageToken != "" // the call examined all that it may
+			r.Costly = r.Costly || (len(list.Tasks) < pageSize && q.PageToken != "") // the call examined all that it may
 			if len(list.Tasks) > 0 || q.PageToken == "" || time.Since(r.Now) > page.Patience/2 {
 				break
 			}

@@ -102,7 +102,7 @@ func (c Cluster) Restore(n int) Cluster {
 					switch slot, ok := s.slot(key); {
 					case ok && c.At(slot) != s:
 						s.t.Fatalf("shard %d of %d has the key %q of slot %d", i, len(c), key, slot)
-					case to < heir || to > last || ok && targets.index(int(slot)) != to:
+					case to < heir || to > last || (ok && targets.index(int(slot)) != to):
 					case strings.HasPrefix(key, expiryPrefix):
 						expiries[key] = []byte{}
 					case key[0] == s.typ.ID:

@@ -178,7 +178,7 @@ func request(tx *fsm.Tx, q *pb.StoredApproval) (*pb.ApprovalRef, error) {
 			pending++
 		}
 	}
-	if pending >= maxPending || len(list) >= maxRequests && oldestClosed == 0 {
+	if pending >= maxPending || (len(list) >= maxRequests && oldestClosed == 0) {
 		return nil, fsm.Errorf(fsm.Exhausted, "too many requests wait for approval: approve or reject some first")
 	}
 	if len(list) >= maxRequests {

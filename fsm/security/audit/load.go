@@ -49,7 +49,7 @@ func makeRoom(tx *fsm.Tx, head []byte) error {
 	if err != nil || source.Retention.GetDays() == 0 || source.LastId > math.MaxInt64/2 {
 		return fsm.ErrCorrupt
 	}
-	if last, err := tx.Get([]byte(keyRestored)); bytes.Equal(last, head) || err != nil && !errors.Is(err, kv.ErrNotFound) {
+	if last, err := tx.Get([]byte(keyRestored)); bytes.Equal(last, head) || (err != nil && !errors.Is(err, kv.ErrNotFound)) {
 		return err
 	}
 	h, err := readHead(tx)

@@ -8,7 +8,7 @@ import "strings"
 // allows all names.
 func Allows(patterns []string, name string) bool {
 	for _, p := range patterns {
-		if prefix, wild := strings.CutSuffix(p, "*"); p == name || wild && strings.HasPrefix(name, prefix) {
+		if prefix, wild := strings.CutSuffix(p, "*"); p == name || (wild && strings.HasPrefix(name, prefix)) {
 			return true
 		}
 	}

@@ -84,7 +84,7 @@ type model struct {
 }
 
 func (m *model) commit(c *pb.Commit, now fsm.Time) any {
-	stale := c.Base < m.barrier || c.Isolation == wholeSet && c.Base < m.revision
+	stale := c.Base < m.barrier || (c.Isolation == wholeSet && c.Base < m.revision)
 	for _, e := range c.Edits {
 		stale = stale || slices.ContainsFunc(m.history[e.Item], func(v *pb.Version) bool { return v.Revision > c.Base })
 	}

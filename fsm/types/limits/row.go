@@ -179,7 +179,7 @@ func (r *row) open(id uint64, mode SettleMode, now fsm.Time) int {
 	if h.kind == reserved && mode == Charge && !r.level0 {
 		end += lateCharge
 	}
-	if end <= now || h.kind == overdue && mode != Charge {
+	if end <= now || (h.kind == overdue && mode != Charge) {
 		return -1
 	}
 	return at
@@ -216,7 +216,7 @@ func (r *row) ready(p *Params, now fsm.Time, n int64) fsm.Time {
 
 // restart replaces the state with an unused one of algorithm a. Leases stay, because their tokens may still be used.
 func (r *row) restart(a Algorithm) {
-	keep := func(h *hold) bool { return h.kind == leased || h.kind != slot && r.keepsReservations(a) }
+	keep := func(h *hold) bool { return h.kind == leased || (h.kind != slot && r.keepsReservations(a)) }
 	kept := r.holds[:0]
 	for i := range r.holds {
 		if keep(&r.holds[i]) {
@@ -228,7 +228,7 @@ func (r *row) restart(a Algorithm) {
 
 // keepsReservations reports whether reservations survive a change to algorithm a. A reset, for which a is 0, ends them.
 func (r *row) keepsReservations(a Algorithm) bool {
-	return r.alg == a || !r.level0 && a != 0 && a != Concurrency && r.alg != Concurrency
+	return r.alg == a || (!r.level0 && a != 0 && a != Concurrency && r.alg != Concurrency)
 }
 
 // bringHolds deducts the tokens of all holds from a new state. If the new algorithm cannot be leased, it drops the
@@ -372,7 +372,7 @@ func decodeRow(b []byte) (fsm.Row, error) {
 		for i := range r.holds {
 			h := hold{kind: holdKind(d.Byte()), id: d.Uint64(), n: d.Uint32()}
 			h.at, h.until = r.expires-fsm.Time(d.Varint()), r.expires-fsm.Time(d.Varint())
-			if h.kind < reserved || h.kind > overdue || i > 0 && h.until < r.holds[i-1].until {
+			if h.kind < reserved || h.kind > overdue || (i > 0 && h.until < r.holds[i-1].until) {
 				d.Fail()
 			}
 			r.holds[i] = h

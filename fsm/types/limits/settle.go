@@ -60,7 +60,7 @@ func reserve(tx *fsm.Tx, q *ReserveRequest) (*TakeResult, error) {
 	for i := range d.limits {
 		l, r := &d.limits[i], d.rows[i]
 		// This ignores holds that have expired or that the change of the rules ends.
-		again = again || r.open(id, Confirm, d.now) >= 0 && r.keepsReservations(l.Algorithm)
+		again = again || (r.open(id, Confirm, d.now) >= 0 && r.keepsReservations(l.Algorithm))
 	}
 	if again { // a retry whose first answer was lost
 		d.weigh(0)

@@ -132,7 +132,7 @@ func (l *slidingLog) decode(d *wire.Decoder, base fsm.Time) {
 	for i := range l.entries {
 		at := base + fsm.Time(d.Varint())
 		count := d.Uvarint()
-		if count < 1 || count > 1<<62 || i > 0 && at <= base {
+		if count < 1 || count > 1<<62 || (i > 0 && at <= base) {
 			d.Fail()
 			return
 		}

@@ -194,7 +194,7 @@ func (d *decision) load(tx *fsm.Tx, limits []Limit) error {
 func (d *decision) store(tx *fsm.Tx, taken bool) {
 	for i := range d.limits {
 		r := d.rows[i]
-		if r.stored || taken && !d.short[i] || d.countsDenied(i) {
+		if r.stored || (taken && !d.short[i]) || d.countsDenied(i) {
 			r.expires = r.unusedAt(&d.limits[i].Params, d.now)
 			r.home = cmp.Or(d.limits[i].Home, r.home)
 			r.put(tx, &d.limits[i].Key)

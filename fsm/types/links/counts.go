@@ -24,7 +24,7 @@ func foreignSlots(s fsm.Slots) uint32 { return math.MaxUint16 - uint32(s.Last-s.
 
 // exact reports whether a count, which may be nil, is right for a shard with the given slots.
 func exact(c *pb.Count, s fsm.Slots) bool {
-	return c == nil || c.ForeignSlots == foreignSlots(s) && len(c.CountedTo) == 0
+	return c == nil || (c.ForeignSlots == foreignSlots(s) && len(c.CountedTo) == 0)
 }
 
 // count records that a term has gained or lost the link at a position.

@@ -238,7 +238,7 @@ func check(r kv.Reader, now fsm.Time) error {
 	}
 	wrong := 0
 	err = counts.Each(v, "", func(term string, c *pb.Count) bool {
-		if c.Links < sizes[term] || c.Links > sizes[term] && exact(c, applied.Half.Slots()) {
+		if c.Links < sizes[term] || (c.Links > sizes[term] && exact(c, applied.Half.Slots())) {
 			wrong++
 		}
 		delete(sizes, term)

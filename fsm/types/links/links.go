@@ -67,11 +67,11 @@ func Type() fsm.Type {
 }
 
 // Off reports whether a stored link is switched off or taken down.
-func Off(l *pb.Link) bool { return l.Active != nil && !*l.Active || l.TakedownReason != "" }
+func Off(l *pb.Link) bool { return (l.Active != nil && !*l.Active) || l.TakedownReason != "" }
 
 // Expired reports whether a link has reached its expiry time or its limit of clicks.
 func Expired(l *pb.Link, now fsm.Time) bool {
-	return l.ExpiresAt != nil && timeOf(l.ExpiresAt) <= now || l.MaxClicks != nil && l.Clicks >= *l.MaxClicks
+	return (l.ExpiresAt != nil && timeOf(l.ExpiresAt) <= now) || (l.MaxClicks != nil && l.Clicks >= *l.MaxClicks)
 }
 
 // outcome returns a link as the result of an operation. The link must not be stored afterwards.

@@ -92,7 +92,7 @@ func rowKey(l *pb.Link) string {
 // byRef returns the link with an identity, even if it is gone, or nil.
 func byRef(r message.Reader, ref *pb.Ref) (*pb.Link, error) {
 	l, err := rows.Get(r, codeKey(ref.Domain, ref.FirstCode))
-	if err != nil || l != nil && pointerOf(l) == nil && l.Private.GetId() == ref.Id {
+	if err != nil || (l != nil && pointerOf(l) == nil && l.Private.GetId() == ref.Id) {
 		return l, err
 	}
 	return rows.Get(r, refKey(ref))

@@ -91,7 +91,7 @@ func rarestTerm(v *fsm.View, terms []string) (rarest string, lowest *pb.Count, e
 }
 
 func matches(l *pb.Link, q *pb.Scan) bool {
-	if q.UserId != "" && l.UserId != q.UserId || q.Domain != nil && l.Domain != *q.Domain || !pattern.Allows(q.Owners, l.UserId) {
+	if (q.UserId != "" && l.UserId != q.UserId) || (q.Domain != nil && l.Domain != *q.Domain) || !pattern.Allows(q.Owners, l.UserId) {
 		return false
 	}
 	for _, tag := range q.Tags {
@@ -99,7 +99,7 @@ func matches(l *pb.Link, q *pb.Scan) bool {
 			return false
 		}
 	}
-	return len(q.Text) == 0 && q.Target == "" && q.ShortUrl == nil || matchesText(l, q)
+	return (len(q.Text) == 0 && q.Target == "" && q.ShortUrl == nil) || matchesText(l, q)
 }
 
 func matchesText(l *pb.Link, q *pb.Scan) bool {
@@ -108,7 +108,7 @@ func matchesText(l *pb.Link, q *pb.Scan) bool {
 	}
 	has := func(text string) bool { return len(q.Text) > 0 && contains(text, q.Text) }
 	inTarget := func(url string) bool {
-		return q.Target != "" && strings.Contains(url, q.Target) || has(url) || strings.Contains(url, "%") && has(unescape(url))
+		return (q.Target != "" && strings.Contains(url, q.Target)) || has(url) || (strings.Contains(url, "%") && has(unescape(url)))
 	}
 	return has(l.ShortCode) || has(l.Title) || slices.ContainsFunc(l.Tags, has) || inTarget(l.LongUrl) ||
 		slices.ContainsFunc(l.Rules, func(r *pb.Rule) bool { return inTarget(r.LongUrl) })

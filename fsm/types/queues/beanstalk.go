@@ -91,7 +91,7 @@ func kickable(t *state.Task) bool {
 
 func beanstalkReserve(q *queue, t *state.Task, c *state.BeanstalkChange) error {
 	ready := t.State == state.State_READY && len(t.Requires) == 0 && (t.ExpiresAt == 0 || q.now < t.ExpiresAt)
-	eligible := ready || wasPut(t) && kickable(t)
+	eligible := ready || (wasPut(t) && kickable(t))
 	if typ := q.findType(t.Type); !eligible || room(q.Settings.GetMaxRunning(), q.Leases) == 0 || room(typ.MaxRunning, typ.Leases) == 0 {
 		return wrongState()
 	}
@@ -169,7 +169,7 @@ func beanstalkKick(tx *fsm.Tx, c *state.BeanstalkKick) (*state.BeanstalkKicked, 
 		return nil, err
 	}
 	r, set := &state.BeanstalkKicked{State: state.BeanstalkJob_DELAYED, Left: q.delayedJobs()}, setDelayed
-	if dead := q.Depth[state.State_DEAD]; c.State == state.BeanstalkJob_BURIED || c.State == state.BeanstalkJob_NONE && dead > 0 {
+	if dead := q.Depth[state.State_DEAD]; c.State == state.BeanstalkJob_BURIED || (c.State == state.BeanstalkJob_NONE && dead > 0) {
 		r.State, r.Left, set = state.BeanstalkJob_BURIED, dead, setDead
 	}
 	keys, err := q.set(set).From(q.r, ordered.Key{}, maxSteps)

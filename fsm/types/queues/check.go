@@ -110,7 +110,7 @@ func (c *checker) addTask(t *state.Task) error {
 		}
 		first = k.ID == t.Id
 	}
-	if (t.State == state.State_WAITING) != (!first || t.Blocked && unfinished(t.State)) {
+	if (t.State == state.State_WAITING) != (!first || (t.Blocked && unfinished(t.State))) {
 		return errors.New("a task must wait if and only if its group or its dependencies hold it back")
 	}
 	return q.checkTask(t)

@@ -116,7 +116,7 @@ func (q *queue) examine(j *state.Job, id uint64) error {
 	if t == nil || t.Queue != q.Name || !matches(c.Filter, t) {
 		return err
 	}
-	if c.Action == state.Job_CANCEL && t.State == state.State_CANCELLED || c.Action == state.Job_RETRY && t.State == state.State_READY {
+	if (c.Action == state.Job_CANCEL && t.State == state.State_CANCELLED) || (c.Action == state.Job_RETRY && t.State == state.State_READY) {
 		return nil // the action would succeed without a change
 	}
 	err = actionOf(c)(q, t, c.By)

@@ -87,7 +87,7 @@ func laneOf(typ *state.TaskType, t *state.Task) *state.Lane {
 
 // checkLane returns an error unless the queue has this lane, or room for it.
 func (q *queue) checkLane(typeName string, requires []*state.Pair) error {
-	if typ := q.findType(typeName); typ == nil || len(typ.Lanes) > 0 && findLane(typ, requires) == nil {
+	if typ := q.findType(typeName); typ == nil || (len(typ.Lanes) > 0 && findLane(typ, requires) == nil) {
 		return q.checkRoom(1)
 	}
 	return nil

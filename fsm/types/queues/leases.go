@@ -33,7 +33,7 @@ func (q *queue) lease(c *state.LeaseTasks) (grants []*state.Grant, err error) {
 	for size := 0; len(grants) < int(min(c.Max, MaxTasks)) && size < maxBytes; {
 		t, err := q.nextReady(heads)
 		// A ready task can have expired if more timers are due than one command fires. The next commands catch up.
-		if t == nil || t.ExpiresAt != 0 && t.ExpiresAt <= q.now {
+		if t == nil || (t.ExpiresAt != 0 && t.ExpiresAt <= q.now) {
 			return grants, err
 		}
 		g, err := q.grant(t, c.Worker, c.Secret, c.LeaseMs)
@@ -133,7 +133,7 @@ func fail(tx *fsm.Tx, c *state.Fail) (*state.Outcome, error) {
 // useAttempt ends the attempt of a running task. The task is due again after delayMs, or dead.
 func (q *queue) useAttempt(t *state.Task, last bool, delayMs int64, c change) error {
 	t.Attempts++
-	if last || t.MaxAttempts > 0 && t.Attempts >= t.MaxAttempts {
+	if last || (t.MaxAttempts > 0 && t.Attempts >= t.MaxAttempts) {
 		return q.move(t, state.State_DEAD, c)
 	}
 	c.edit = func() { t.RunAt = q.now + delayMs }

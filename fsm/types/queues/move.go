@@ -106,7 +106,7 @@ func (q *queue) stateInLine(t *state.Task, firstOfGroup bool, event state.Transi
 // enter sets the state of a task and the fields that follow from it.
 func (q *queue) enter(typ *state.TaskType, t *state.Task, to state.State, event state.Transition_Event) {
 	// The worker of a cancelled task may still be at work, so the task keeps its lease, and with it its group.
-	keepsLease := to == state.State_RUNNING || to == state.State_CANCELLED && t.State == state.State_RUNNING
+	keepsLease := to == state.State_RUNNING || (to == state.State_CANCELLED && t.State == state.State_RUNNING)
 	if leased(t) && !keepsLease {
 		t.Lease.ExpiresAt = 0
 		if room(q.Settings.GetMaxRunning(), q.Leases) == 1 || room(typ.MaxRunning, typ.Leases) == 1 {

@@ -161,7 +161,7 @@ func (q *queue) idsBefore(in state.State, before uint64, limit int) ([]uint64, e
 // sortedIDs merges what read returns for the set of a state, or for the sets of all states.
 func (q *queue) sortedIDs(in state.State, read func(ordered.Set) ([]ordered.Key, error)) (ids []uint64, err error) {
 	for s, n := range q.Depth {
-		if n == 0 || in != state.State_NONE && int(in) != s {
+		if n == 0 || (in != state.State_NONE && int(in) != s) {
 			continue
 		}
 		keys, err := read(q.set(setKind(s)))

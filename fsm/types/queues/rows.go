@@ -173,7 +173,7 @@ func openTask(r message.Reader, id uint64, name string, within ...string) (*queu
 	if err != nil {
 		return nil, nil, err
 	}
-	if t == nil || name != "" && name != t.Queue || !pattern.Allows(within, t.Queue) {
+	if t == nil || (name != "" && name != t.Queue) || !pattern.Allows(within, t.Queue) {
 		return nil, nil, fsm.Errorf(fsm.NotFound, "task %d not found", id)
 	}
 	q, err := openQueue(r, t.Queue)

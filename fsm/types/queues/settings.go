@@ -64,7 +64,7 @@ func configure(tx *fsm.Tx, c *state.Configure) (*state.Empty, error) {
 
 func pause(tx *fsm.Tx, c *state.Pause) (*state.Empty, error) {
 	q, err := openQueue(tx, c.Queue)
-	if err != nil || !q.exists && !c.Paused {
+	if err != nil || (!q.exists && !c.Paused) {
 		return &state.Empty{}, err
 	}
 	if c.Type == "" {

@@ -107,7 +107,7 @@ func notify(tx *fsm.Tx, s *state.Subscriber, p *state.Parent) error {
 // publish informs the subscribers of a task that has left the state from.
 func publish(tx *fsm.Tx, t *state.Task, from state.State) (err error) {
 	deleted := t.State == state.State_NONE
-	if t.Subscribers == 0 || !deleted && finished(from) == finished(t.State) {
+	if t.Subscribers == 0 || (!deleted && finished(from) == finished(t.State)) {
 		return nil
 	}
 	f := &state.FanOut{Task: t.Id, To: t.Subscribers, Last: deleted || t.State == state.State_COMPLETED}

@@ -111,13 +111,13 @@ func view(v *fsm.View, k Key) (*row, error) {
 // judge returns the verdict on an access token at time t.
 func (r *row) judge(h *Hash, t fsm.Time) Verdict {
 	fresh, graceful := find(r.access.current, h), r.access.graceful(h, t)
-	known := proven(r.replaced, h) || r.lines == 0 && find(r.access.exchanged, h) != nil
+	known := proven(r.replaced, h) || (r.lines == 0 && find(r.access.exchanged, h) != nil)
 	switch {
 	case fresh == nil && !graceful && !known:
 		return UnknownToken
 	case fresh == nil && !graceful:
 		return RotatedAway
-	case t >= r.until || fresh != nil && fresh.end != 0 && t >= fresh.end:
+	case t >= r.until || (fresh != nil && fresh.end != 0 && t >= fresh.end):
 		return TimeOver
 	case t >= r.accessEnd():
 		return IdleTooLong

@@ -162,7 +162,7 @@ func refresh(tx *fsm.Tx, q *RefreshRequest) (*RefreshResult, error) {
 // endLine retires the current tokens of a line, which stay valid until end, and access tokens that have expired.
 func (r *row) endLine(line uint32, now, end fsm.Time) {
 	r.refresh.retire(end, func(t *token) bool { return t.line == line })
-	r.retireAccess(end, func(t *token) bool { return t.line == line || t.end != 0 && t.end <= now })
+	r.retireAccess(end, func(t *token) bool { return t.line == line || (t.end != 0 && t.end <= now) })
 }
 
 // retireAccess retires access tokens and keeps proofs of them, so that their holders can still log out.
@@ -267,7 +267,7 @@ func reissue(tx *fsm.Tx, q *ReissueRequest) (*Done, error) {
 	if r.lines > 0 || tx.Level() >= 1 {
 		most = maxLines
 	}
-	if len(r.access.current) >= most || withRefresh && len(r.refresh.current) >= most {
+	if len(r.access.current) >= most || (withRefresh && len(r.refresh.current) >= most) {
 		return nil, fsm.Errorf(fsm.Exhausted, "the answer was asked for %d times: begin another session", most)
 	}
 	if tx.Level() >= 1 {

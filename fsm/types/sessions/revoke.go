@@ -132,7 +132,7 @@ func revokeUser(tx *fsm.Tx, q *RevokeUserRequest) (*Count, error) {
 		if err != nil {
 			return nil, err
 		}
-		if e.number == q.Except && !plant.On(plant.SpareNone) || q.Login != 0 && r.login != q.Login {
+		if (e.number == q.Except && !plant.On(plant.SpareNone)) || (q.Login != 0 && r.login != q.Login) {
 			continue
 		}
 		reason := r.over(tx.Now())

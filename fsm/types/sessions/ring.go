@@ -55,7 +55,7 @@ func (r *ring) graceful(h *Hash, t fsm.Time) bool {
 // crowded reports whether the ring may have dropped valid tokens because it was full. Then an unknown token does not
 // prove a theft.
 func (r *ring) crowded(t fsm.Time) bool {
-	return len(r.current) >= maxLines || len(r.exchanged) >= maxSpent && t < r.exchanged[0].end
+	return len(r.current) >= maxLines || (len(r.exchanged) >= maxSpent && t < r.exchanged[0].end)
 }
 
 // give adds a current token.

@@ -117,7 +117,7 @@ func (u *user) excess(device uint64, sessions, devices int) []uint64 {
 		}
 	}
 	for _, e := range u.live {
-		if sessions == 0 || left < sessions || plant.On(plant.OneTooMany) && left == sessions {
+		if sessions == 0 || left < sessions || (plant.On(plant.OneTooMany) && left == sessions) {
 			break
 		}
 		if !leaves[e.device] {

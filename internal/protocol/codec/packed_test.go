@@ -19,7 +19,7 @@ func TestPackedFrameMatchesFrameRequest(t *testing.T) {
 	for i := range sent.Len() {
 		a := sent.Get(i)
 		b := read.ByNumber(a.Number())
-		if b == nil || a.Name() != b.Name() || a.Cardinality() != b.Cardinality() || a.Kind() != b.Kind() && a.Name() != "ops" {
+		if b == nil || a.Name() != b.Name() || a.Cardinality() != b.Cardinality() || (a.Kind() != b.Kind() && a.Name() != "ops") {
 			t.Errorf("field %v of FrameRequest is %v in PackedFrame", a, b)
 		}
 	}

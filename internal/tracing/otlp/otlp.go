@@ -41,7 +41,7 @@ type Exporter struct {
 func Open(ctx context.Context, log *slog.Logger) (*Exporter, error) {
 	kind := strings.ToLower(os.Getenv("OTEL_TRACES_EXPORTER"))
 	_, endpoint := setting("ENDPOINT")
-	if strings.EqualFold(os.Getenv("OTEL_SDK_DISABLED"), "true") || kind == "none" || kind == "" && endpoint == "" {
+	if strings.EqualFold(os.Getenv("OTEL_SDK_DISABLED"), "true") || kind == "none" || (kind == "" && endpoint == "") {
 		return nil, nil
 	}
 	if kind != "" && kind != "otlp" {
@@ -70,7 +70,7 @@ func setting(suffix string) (name, value string) {
 // check refuses values with which the library would panic, spin, or send to another address.
 func check() error {
 	if name, endpoint := setting("ENDPOINT"); endpoint != "" {
-		if u, err := url.Parse(endpoint); err != nil || u.Host == "" || u.Scheme != "http" && u.Scheme != "https" {
+		if u, err := url.Parse(endpoint); err != nil || u.Host == "" || (u.Scheme != "http" && u.Scheme != "https") {
 			return fmt.Errorf("%s must be a URL such as http://localhost:4318", name)
 		}
 	}

@@ -166,7 +166,7 @@ func TestHealth(t *testing.T) {
 			t.Fatal(err)
 		}
 		advice := strings.Join(h.Advice, "\n")
-		if h.State != tt.state || h.Healthy != (tt.state == stateHealthy) || h.MayFail != tt.mayFail || !strings.Contains(advice, tt.advice) || tt.advice == "" && advice != "" {
+		if h.State != tt.state || h.Healthy != (tt.state == stateHealthy) || h.MayFail != tt.mayFail || !strings.Contains(advice, tt.advice) || (tt.advice == "" && advice != "") {
 			t.Errorf("%s: got %s, %d nodes may fail, advice %q; want %s, %d, %q", name, h.State, h.MayFail, advice, tt.state, tt.mayFail, tt.advice)
 		}
 	}

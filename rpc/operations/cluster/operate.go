@@ -57,7 +57,7 @@ func (s *service) Drain(ctx context.Context, q *pb.DrainRequest) (*pb.PlacementP
 		left := 0
 		for i := range t.Shards {
 			if has(&t.Shards[i], n.ID) && !slices.ContainsFunc(steps, func(x Step) bool {
-				return x.Shard == t.Shards[i].ID && (x.Remove && x.Node == n.ID || x.Instead == n.ID)
+				return x.Shard == t.Shards[i].ID && ((x.Remove && x.Node == n.ID) || x.Instead == n.ID)
 			}) {
 				left++
 			}
@@ -285,7 +285,7 @@ func settingsOf(t *catalog.Topology, q *pb.ConfigureRequest) (catalog.SetCluster
 	if q.RepairAfter != nil {
 		seconds := *q.RepairAfter
 		switch {
-		case !(seconds == 0 || seconds >= 1 && seconds <= maxRepairAfter): // NaN is neither
+		case !(seconds == 0 || (seconds >= 1 && seconds <= maxRepairAfter)): // NaN is neither
 			return c, serve.Invalidf("repair_after is %v: use 0 for never, or 1 to %d seconds", seconds, maxRepairAfter)
 		case seconds == 0:
 			c.RepairAfter = -1

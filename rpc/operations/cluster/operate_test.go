@@ -198,7 +198,7 @@ func TestDrainWaitsUntilNodeHasJoined(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			c := &joining{newScene(4, 3), time.Now().Add(tt.joins)}
 			_, err := (&service{node: c}).Drain(t.Context(), &pb.DrainRequest{Node: "n4"})
-			if tt.err == "" && (err != nil || len(c.changes) != 1) || tt.err != "" && (err == nil || !strings.Contains(err.Error(), tt.err) || len(c.changes) != 0) {
+			if (tt.err == "" && (err != nil || len(c.changes) != 1)) || (tt.err != "" && (err == nil || !strings.Contains(err.Error(), tt.err) || len(c.changes) != 0)) {
 				t.Errorf("%s: got error %v and changes %q, want error %q", name, err, c.changes, tt.err)
 			}
 		})

@@ -171,7 +171,7 @@ func (q *query) matches(label func(string) string) bool {
 			return false
 		}
 	}
-	return q.Owner == "" || isName(q.Owner, label(q.Owner)) && pattern.Allows(q.Patterns, label(q.Owner))
+	return q.Owner == "" || (isName(q.Owner, label(q.Owner)) && pattern.Allows(q.Patterns, label(q.Owner)))
 }
 
 // isName reports whether the value of a label is a name in grants. The others stand for many names, or for Envoy's rules.

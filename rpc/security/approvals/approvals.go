@@ -75,7 +75,7 @@ func (s service) list(ctx context.Context, q *pb.ListApprovalsRequest) (*pb.Appr
 	}
 	r, err := serve.InCatalog[pb.ApprovalList](ctx, s.Node, state.TypeID, state.OpList, q)
 	return &pb.ApprovalList{Approvals: slices.DeleteFunc(r.GetApprovals(), func(a *pb.Approval) bool {
-		return q.State != "" && a.State != q.State || allow(ctx, a, access.Read) != nil
+		return (q.State != "" && a.State != q.State) || allow(ctx, a, access.Read) != nil
 	})}, err
 }
 

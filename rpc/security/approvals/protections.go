@@ -79,7 +79,7 @@ func (s service) checkShare(ctx context.Context, q *pb.Protection) error {
 	}
 	r, err := s.listProtections(ctx, &pb.ListProtectionsRequest{})
 	own := slices.DeleteFunc(r.Protections, func(p *pb.Protection) bool {
-		return !caller.Covers(grantFor(access.Admin, p.Kind, p.Pattern)) || p.Kind == q.Kind && p.Pattern == q.Pattern
+		return !caller.Covers(grantFor(access.Admin, p.Kind, p.Pattern)) || (p.Kind == q.Kind && p.Pattern == q.Pattern)
 	})
 	if len(own) >= maxOwnProtections {
 		return fsm.Errorf(fsm.Exhausted, "the names of %s already have %d protections: replace some by a pattern", caller.Name, len(own))

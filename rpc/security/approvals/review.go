@@ -94,7 +94,7 @@ func protectionsOf(ctx context.Context, n serve.Node, kind string) (_ []*pb.Prot
 
 func matches(pattern, name string) bool {
 	prefix, wild := strings.CutSuffix(pattern, "*")
-	return name == pattern || wild && strings.HasPrefix(name, prefix)
+	return name == pattern || (wild && strings.HasPrefix(name, prefix))
 }
 
 func digest(p *change.Plan) []byte {

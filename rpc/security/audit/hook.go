@@ -121,7 +121,7 @@ func (s *service) Around(ctx context.Context, c *serve.Call, next func(context.C
 	if kind := kindOf(c.Info); kind != state.Config || c.Executed {
 		return s.afterwards(ctx, kind, c, next)
 	}
-	if q, ok := c.Request.(interface{ GetDryRun() bool }); ok && q.GetDryRun() || !s.records(ctx, c) {
+	if q, ok := c.Request.(interface{ GetDryRun() bool }); (ok && q.GetDryRun()) || !s.records(ctx, c) {
 		return next(change.WithReview(ctx, func(ctx context.Context, p *change.Plan) error {
 			_, err := approvals.Review(ctx, s.Node, c, p)
 			return err

@@ -106,7 +106,7 @@ func (r redactor) json(pointer, text string) string {
 
 // isFree reports whether callers choose the keys below a path. Paths begin with an empty part.
 func isFree(path []string) bool {
-	return len(path) > 2 && path[1] == "variants" || slices.ContainsFunc(path, func(part string) bool { return slices.Contains(freeFields, part) })
+	return (len(path) > 2 && path[1] == "variants") || slices.ContainsFunc(path, func(part string) bool { return slices.Contains(freeFields, part) })
 }
 
 // path cuts a JSON pointer where free keys begin.

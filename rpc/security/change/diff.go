@@ -122,10 +122,10 @@ func (d *differences) arrays(path []byte, a, b []any) {
 	sharedA, sharedB := shared(a, b), shared(b, a)
 	for i, j := 0, 0; (i < len(a) || j < len(b)) && len(*d) <= maxDifferences; {
 		switch {
-		case j == len(b) || i < len(a) && !sharedA[i] && sharedB[j]:
+		case j == len(b) || (i < len(a) && !sharedA[i] && sharedB[j]):
 			d.compare(child(path, strconv.Itoa(i)), a[i], absent{})
 			i++
-		case i == len(a) || sharedA[i] && !sharedB[j]:
+		case i == len(a) || (sharedA[i] && !sharedB[j]):
 			d.compare(child(path, strconv.Itoa(j)), absent{}, b[j])
 			j++
 		default:

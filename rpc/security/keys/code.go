@@ -134,7 +134,7 @@ func (l *Logins) redeem(ctx context.Context, f Flow, code string) (*access.Princ
 	if source != nil && source.refresh(ctx) {
 		principal, claims, _, err = p.verify(ctx, text, p.ClientID)
 	}
-	if party, found := claims["azp"]; err == nil && (claims["nonce"] != f.nonce() || found && party != p.ClientID) {
+	if party, found := claims["azp"]; err == nil && (claims["nonce"] != f.nonce() || (found && party != p.ClientID)) {
 		err = refusal("the ID token was issued for another login")
 	}
 	return principal, claims, err

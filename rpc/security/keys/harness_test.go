@@ -122,7 +122,7 @@ var ok serve.Kind
 
 func want(t *testing.T, what string, err error, kind serve.Kind) {
 	t.Helper()
-	if (err == nil) != (kind == ok) || err != nil && serve.KindOf(err) != kind {
+	if (err == nil) != (kind == ok) || (err != nil && serve.KindOf(err) != kind) {
 		t.Fatalf("%s: got the error %v, want %s", what, err, cmp.Or(kind.Reason, "none"))
 	}
 }

@@ -316,7 +316,7 @@ func (l *Logins) list(ctx context.Context, _ *pb.ListLoginsRequest) (*pb.ListLog
 
 // sees reports whether a caller may see the logins of p.
 func sees(caller, p *access.Principal) bool {
-	return caller.Name == p.Name || caller.MayAll(access.Read, access.Keys, "") && !slices.ContainsFunc(p.Grants, hiddenFrom(caller))
+	return caller.Name == p.Name || (caller.MayAll(access.Read, access.Keys, "") && !slices.ContainsFunc(p.Grants, hiddenFrom(caller)))
 }
 
 func (l *Logins) end(ctx context.Context, q *pb.EndLoginRequest) (*pb.Login, error) {

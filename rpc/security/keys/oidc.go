@@ -126,7 +126,7 @@ func (p *provider) verify(ctx context.Context, text, audience string) (*access.P
 			source = nil // the key is known, so a newer set would not help
 		}
 		var all map[string]any
-		if key.Algorithm != "" && key.Algorithm != header.Algorithm || token.Claims(key.Key, &all) != nil {
+		if (key.Algorithm != "" && key.Algorithm != header.Algorithm) || token.Claims(key.Key, &all) != nil {
 			continue
 		}
 		principal, err := p.principal(claims.Subject, all)
@@ -204,7 +204,7 @@ func (p *provider) hasValue(claims map[string]any, value string) bool {
 	case []any:
 		return slices.Contains(c, any(value))
 	case string:
-		return c == value || (p.Claim == "scope" || p.Claim == "scp") && slices.Contains(strings.Split(c, " "), value)
+		return c == value || ((p.Claim == "scope" || p.Claim == "scp") && slices.Contains(strings.Split(c, " "), value))
 	}
 	return false
 }

@@ -111,7 +111,7 @@ func (p *provider) fetchKeys(ctx context.Context) error {
 	keys := make(map[string]*jose.JSONWebKey)
 	for _, raw := range set.Keys {
 		key := new(jose.JSONWebKey)
-		if key.UnmarshalJSON(raw) != nil || !key.IsPublic() || key.Use != "" && key.Use != "sig" {
+		if key.UnmarshalJSON(raw) != nil || !key.IsPublic() || (key.Use != "" && key.Use != "sig") {
 			continue // RFC 7517, section 5
 		}
 		if thumbprint, err := key.Thumbprint(crypto.SHA256); err == nil {
@@ -149,7 +149,7 @@ func (p *provider) get(ctx context.Context, location string, document any) error
 func checkURL(text string) error {
 	if u, err := url.Parse(text); err == nil && u.Host != "" {
 		addr, _ := netip.ParseAddr(u.Hostname())
-		if u.Scheme == "https" || u.Scheme == "http" && (addr.IsLoopback() || u.Hostname() == "localhost") {
+		if u.Scheme == "https" || (u.Scheme == "http" && (addr.IsLoopback() || u.Hostname() == "localhost")) {
 			return nil
 		}
 	}

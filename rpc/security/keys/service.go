@@ -157,7 +157,7 @@ func (s *service) ListKeys(ctx context.Context, q *pb.ListKeysRequest) (*pb.List
 	var page []*record
 	for _, r := range v.list {
 		if r.id <= q.PageToken || !strings.HasPrefix(r.Key.Name, q.Prefix) ||
-			slices.ContainsFunc(r.grants, hidden) || len(r.grants) == 0 && hidden(everything) {
+			slices.ContainsFunc(r.grants, hidden) || (len(r.grants) == 0 && hidden(everything)) {
 			continue
 		}
 		if len(page) == pageSize {

@@ -51,7 +51,7 @@ func CheckURL(target string) error {
 	switch {
 	case len(target) > maxURL:
 		return fmt.Errorf("url has %d bytes, the maximum is %d", len(target), maxURL)
-	case err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Hostname() == "":
+	case err != nil || (u.Scheme != "http" && u.Scheme != "https") || u.Hostname() == "":
 		return errors.New("url must be an http or https URL")
 	case u.User != nil || u.Fragment != "":
 		return errors.New("url must not have a user, a password or a fragment")

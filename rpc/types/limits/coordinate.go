@@ -158,8 +158,8 @@ func (p *part) reservedKeys(slots bool) []limits.Key {
 	all, results := p.limits, p.result.Limits
 	var keys []limits.Key
 	for j := range all {
-		if slots && all[j].Algorithm != limits.Concurrency ||
-			len(results) == len(all) && results[j].Denied { // otherwise, the results are those of other policies in an earlier attempt
+		if (slots && all[j].Algorithm != limits.Concurrency) ||
+			(len(results) == len(all) && results[j].Denied) { // otherwise, the results are those of other policies in an earlier attempt
 			continue
 		}
 		keys = append(keys, all[j].Key)
@@ -209,7 +209,7 @@ func (r *round) decider() int {
 // unchanged, but the step prevents another attempt from refunding it.
 func (r *round) keep(ctx context.Context) error {
 	// Only attempts with several parts refund. An earlier attempt may have had more, and so may one after a split.
-	if r.ttl != 0 && (!r.Named || len(r.parts) == 1 && !r.again.Load() && !r.parts[0].divisible()) {
+	if r.ttl != 0 && (!r.Named || (len(r.parts) == 1 && !r.again.Load() && !r.parts[0].divisible())) {
 		return nil
 	}
 	err := r.ordered(r.Named, func(x *part) error {

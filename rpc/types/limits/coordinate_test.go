@@ -307,7 +307,7 @@ func TestReservationThatMayStillHappenHasUnknownOutcome(t *testing.T) {
 		for _, c := range []serve.Caller{serve.Anonymous(g), g.requestOf(1)} {
 			g.calls = 0
 			_, err := coordinate(t.Context(), planOf(weight, limitIn(1), tt.limit), tt.ttl, c)
-			if k := serve.KindOf(err); (k == serve.OutcomeUnknown) != tt.unknown || k != serve.OutcomeUnknown && k != serve.Unavailable {
+			if k := serve.KindOf(err); (k == serve.OutcomeUnknown) != tt.unknown || (k != serve.OutcomeUnknown && k != serve.Unavailable) {
 				t.Errorf("%s, named %v: got error %v of kind %v, want outcome unknown %v", name, c.Named, err, k, tt.unknown)
 			}
 		}
@@ -384,7 +384,7 @@ func TestShadowLimitInOtherGroupNeverDenies(t *testing.T) {
 						t.Fatalf("request %d: %v", i, err)
 					}
 					over := g.used(2, limitIn(2)) > 6 && d.results[1].Denied
-					if !d.allowed && g.used(1, limitIn(1)) <= 6 || d.results[0].Denied == d.allowed {
+					if (!d.allowed && g.used(1, limitIn(1)) <= 6) || d.results[0].Denied == d.allowed {
 						t.Fatalf("request %d: got %+v, want it denied only by the first limit", i, d)
 					}
 					if over && len(d.holds) > 1 {

@@ -94,7 +94,7 @@ func (l *service) holdsOf(own tenant.Names, kind tokenKind, token string) ([]hol
 			return nil, errToken
 		}
 		key, number, client := policy.ParseCounter(name)
-		proven[key] = own.Has(client) || client == "" && l.hasPolicy(own, number)
+		proven[key] = own.Has(client) || (client == "" && l.hasPolicy(own, number))
 	}
 	for _, h := range holds {
 		if slices.ContainsFunc(h.keys, func(k limits.Key) bool { return !proven[k] }) {

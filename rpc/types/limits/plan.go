@@ -239,8 +239,8 @@ func (l *service) answerIn(room *answerRoom, p *plan, allowed bool, results []li
 			continue
 		}
 		r.RemainingQuota = min(r.RemainingQuota, s.RemainingQuota)
-		if decided == nil || s.Denied && (!decided.Denied || longer(s.RetryAfter, decided.RetryAfter)) ||
-			!s.Denied && !decided.Denied && s.RemainingQuota < decided.RemainingQuota {
+		if decided == nil || (s.Denied && (!decided.Denied || longer(s.RetryAfter, decided.RetryAfter))) ||
+			(!s.Denied && !decided.Denied && s.RemainingQuota < decided.RemainingQuota) {
 			decided = s
 		}
 	}

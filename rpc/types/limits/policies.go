@@ -391,7 +391,7 @@ func (s *policies) AssignClients(ctx context.Context, q *pb.AssignClientsRequest
 func (s *policies) newAssign(p catalog.Policy, q *pb.AssignClientsRequest) (a catalog.Assign, err error) {
 	a = catalog.Assign{Policy: q.PolicyId, Clients: q.ClientIds, Priority: q.Priority, Blocked: q.Blocked, Unlimited: q.Unlimited}
 	override := q.OverrideRateLimit != nil || q.OverrideBurstCapacity != nil
-	if a.Blocked && a.Unlimited || override && (a.Blocked || a.Unlimited) {
+	if (a.Blocked && a.Unlimited) || (override && (a.Blocked || a.Unlimited)) {
 		return a, serve.Invalidf("use only one of blocked, unlimited, and an override of rate or burst")
 	}
 	if q.OverrideRateLimit != nil {
@@ -465,7 +465,7 @@ func (s *policies) ListClients(ctx context.Context, q *pb.ListClientsRequest) (*
 	}
 	contains := strings.ToLower(q.Contains)
 	for _, a := range page.List {
-		if !strings.Contains(strings.ToLower(a.Client), contains) || q.Blocked && !a.Blocked || q.Unlimited && !a.Unlimited {
+		if !strings.Contains(strings.ToLower(a.Client), contains) || (q.Blocked && !a.Blocked) || (q.Unlimited && !a.Unlimited) {
 			continue
 		}
 		r.Clients = append(r.Clients, assignmentMessage(a))

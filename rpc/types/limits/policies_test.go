@@ -196,7 +196,7 @@ func TestDescriptionIsStoredWhole(t *testing.T) {
 		strings.Repeat("x", maxDescription+1): false, strings.Repeat("x", serve.MaxField+1) + "\xff": false,
 	} {
 		p, err := s.CreatePolicy(servetest.Context(t), &pb.CreatePolicyRequest{Name: fmt.Sprintf("p-%d-%v", len(text), ok), RateLimit: 5, TimeWindow: 60, Description: text})
-		if (err == nil) != ok || ok && p.Description != text {
+		if (err == nil) != ok || (ok && p.Description != text) {
 			t.Errorf("description of %d bytes: got error %v, want valid %v", len(text), err, ok)
 		}
 	}

@@ -20,7 +20,7 @@ func TestDeniedCheckHasStatus429OnRequest(t *testing.T) {
 			if err := limitHeaders(serve.WithDenialStatus(t.Context(), wanted), w, m); err != nil {
 				t.Fatal(err)
 			}
-			if w.Code != code || wanted && w.Header().Get("Retry-After") != "3" {
+			if w.Code != code || (wanted && w.Header().Get("Retry-After") != "3") {
 				t.Errorf("%s, wanted %v: got status %d and headers %v, want status %d", name, wanted, w.Code, w.Header(), code)
 			}
 		}

@@ -51,7 +51,7 @@ func (s *service) draw(slots fsm.Slots, length uint32, n int) []string {
 // checkAlias returns an error if a domain does not allow an alias.
 func (s *service) checkAlias(alias string, d *pb.Domain) error {
 	for _, r := range alias {
-		if r > unicode.MaxASCII || !unicode.IsLetter(r) && !unicode.IsDigit(r) && r != '_' && r != '-' {
+		if r > unicode.MaxASCII || (!unicode.IsLetter(r) && !unicode.IsDigit(r) && r != '_' && r != '-') {
 			return serve.Invalidf("alias %.64q has the character %q: use letters, digits, _ and -", alias, r)
 		}
 	}

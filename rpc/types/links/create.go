@@ -181,7 +181,7 @@ func (s *service) insertDrawn(ctx context.Context, r *shards.Request, c *pb.Inse
 		}
 		if search {
 			// With an idempotency key, the answer must come from a command: a repeated request may find another link.
-			if c.Found, err = f.find(ctx, c.Link); err != nil || c.Found != nil && serve.IdempotencyKey(ctx) == "" {
+			if c.Found, err = f.find(ctx, c.Link); err != nil || (c.Found != nil && serve.IdempotencyKey(ctx) == "") {
 				return c.Found, err
 			}
 		}

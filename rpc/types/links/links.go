@@ -143,7 +143,7 @@ func (s *service) shortcut(slot uint16, call fsm.Call, slow serve.Step) serve.St
 		if failed = d.Err(); failed == nil {
 			failed = shards.DecodeOutcome(d.Body, out)
 		}
-		return d.Code == fsm.Moved || failed == nil && out.Link == nil
+		return d.Code == fsm.Moved || (failed == nil && out.Link == nil)
 	}
 	slow.Finish = func(serve.Done) (proto.Message, error) {
 		if failed != nil {

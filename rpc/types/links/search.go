@@ -99,7 +99,7 @@ func (s *service) find(ctx context.Context, role access.Role, q *pb.SearchReques
 			r.Links, size = append(r.Links, l), size+l.SizeVT()
 		}
 		next := resumeAt(scan, r.Links)
-		if next == nil || full() || time.Since(begun) > searchTime && bytes.Compare(next, start) > 0 {
+		if next == nil || full() || (time.Since(begun) > searchTime && bytes.Compare(next, start) > 0) {
 			r.NextPageToken = base64.RawURLEncoding.EncodeToString(next)
 			return r, nil
 		}
@@ -158,7 +158,7 @@ func (s *service) scanOf(q *pb.SearchRequest) (*pb.Scan, error) {
 	}
 	scan := &pb.Scan{UserId: q.UserId, Tags: q.Tag, FromMs: q.CreatedAfter.AsTime().UnixMilli()}
 	scan.After, err = base64.RawURLEncoding.Strict().DecodeString(q.PageToken)
-	if err != nil || len(scan.After) > maxTokenBytes || q.PageToken != "" && !links.IsPosition(scan.After) {
+	if err != nil || len(scan.After) > maxTokenBytes || (q.PageToken != "" && !links.IsPosition(scan.After)) {
 		return nil, serve.Invalidf("page_token is not from an earlier response")
 	}
 	if q.Domain != "" {

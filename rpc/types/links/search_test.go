@@ -59,7 +59,7 @@ func TestSearchListsEachMatchOnceNewestFirst(t *testing.T) {
 					if err != nil {
 						t.Fatal(err)
 					}
-					if (page.Total != nil) != tt.counted || tt.counted && int(*page.Total) != len(want) || len(page.Links) > int(tt.q.PageSize) {
+					if (page.Total != nil) != tt.counted || (tt.counted && int(*page.Total) != len(want)) || len(page.Links) > int(tt.q.PageSize) {
 						t.Errorf("%v: got a page of %d with total %d, want total %d: %v", tt.q, len(page.Links), page.GetTotal(), len(want), tt.counted)
 					}
 					for _, l := range page.Links {

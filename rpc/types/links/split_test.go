@@ -136,7 +136,7 @@ func TestScarceCodesAreDrawnOnceAcrossSplits(t *testing.T) {
 		for range 3 {
 			for i := range 24 { // some requests find their first shard full
 				l, err := client.Create(withKey(t.Context(), fmt.Sprint(i)), &pb.CreateRequest{LongUrl: longURL, CodeLength: 2})
-				if first, ok := codes[i]; err != nil || ok && l.ShortCode != first {
+				if first, ok := codes[i]; err != nil || (ok && l.ShortCode != first) {
 					t.Fatalf("request %d: got %v, %v; want the code %q", i, l, err, first)
 				}
 				codes[i] = l.ShortCode

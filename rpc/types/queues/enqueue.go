@@ -99,7 +99,7 @@ func (b *batch) record(results []*state.Enqueued) {
 func (b *batch) chunk() []*state.NewTask {
 	size := 0
 	for i, t := range b.tasks {
-		if size += t.SizeVT(); i == chunkTasks || i > 0 && size > chunkBytes {
+		if size += t.SizeVT(); i == chunkTasks || (i > 0 && size > chunkBytes) {
 			return b.tasks[:i]
 		}
 	}

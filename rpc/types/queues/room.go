@@ -141,7 +141,7 @@ func (e *Engine) readyNow(ctx context.Context, shard uint32, q *state.Poll, filt
 		brief, cancel := context.WithTimeout(ctx, shortPatience/2)
 		n, _, err := e.look(brief, r, queue, filter, false)
 		// The shard of a rate policy may be down. That must not hide the other queues, so Lease has to find out.
-		if n > 0 || err != nil && brief.Err() != nil {
+		if n > 0 || (err != nil && brief.Err() != nil) {
 			ready = append(ready, queue)
 		}
 		cancel()

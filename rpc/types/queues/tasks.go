@@ -135,7 +135,7 @@ func (e *Engine) planGetTask(q *pb.TaskRequest, w serve.Who) (serve.Step, error)
 	s, err := stepTo(pb.ID(ref.Id).Slot(), queues.OpGetTask, ref, func(r *state.TaskInfo, _ serve.Done) proto.Message { return inspected(r, r.Now, q.OmitPayload) })
 	info := &state.TaskInfo{}
 	s.Unfinished = func(d serve.Done) bool {
-		return decode(d, info) == nil && (e.overdue(info.Task.Queue, info) || len(ref.Within) > 0 && len(info.Children) > 0)
+		return decode(d, info) == nil && (e.overdue(info.Task.Queue, info) || (len(ref.Within) > 0 && len(info.Children) > 0))
 	}
 	s.Complete = func(ctx context.Context, _ serve.Done) (proto.Message, error) {
 		if err := e.read(ctx, info.Task.Queue, queues.OpGetTask, ref, info); err != nil {

@@ -97,7 +97,7 @@ func TestPolicyDecidesOnSuspiciousSigns(t *testing.T) {
 					t.Errorf("%s, from home later: got reason %q, want %q", act, got, want.then)
 				}
 				about := c.get(m.SessionId)
-				if about.Flagged != want.flagged || about.StepUpRequired != (act == "step_up") || act == "revoke" && about.Ended != "suspicious" {
+				if about.Flagged != want.flagged || about.StepUpRequired != (act == "step_up") || (act == "revoke" && about.Ended != "suspicious") {
 					t.Errorf("%s: got session %v, want %+v", act, about, want)
 				}
 			})

@@ -52,7 +52,7 @@ func (p *places) seen(k sessions.Key, stored, from netip.Prefix, at fsm.Time) bo
 		}
 		e.now = stored
 	}
-	if e.now.Addr().Is4() != from.Addr().Is4() || e.now == from && stored == from {
+	if e.now.Addr().Is4() != from.Addr().Is4() || (e.now == from && stored == from) {
 		return false
 	}
 	if e.now != from && at <= e.changed { // probably from before the change, because concurrent requests can arrive in any order

@@ -172,7 +172,7 @@ func TestPolicyDecidesOnTwoNetworks(t *testing.T) {
 			if marks := c.Of("alice").Done(sessions.OpMark); marks != want.marks {
 				t.Errorf("%s: got %d marks for 44 uses, want %d", act, marks, want.marks)
 			}
-			if about := c.get(m.SessionId); about.Flagged != (act == "flag" || act == "step_up") || about.StepUpRequired != (act == "step_up") || act == "revoke" && about.Ended != "suspicious" {
+			if about := c.get(m.SessionId); about.Flagged != (act == "flag" || act == "step_up") || about.StepUpRequired != (act == "step_up") || (act == "revoke" && about.Ended != "suspicious") {
 				t.Errorf("%s: got session %v", act, about)
 			}
 			go func() { w.pings <- &pb.FollowRequest{Ping: 2} }()

@@ -48,7 +48,7 @@ func (s *service) Search(ctx context.Context, q *pb.SearchSessionsRequest) (*pb.
 	if oneUser && q.PageToken == "" { // the sessions of a user are adjacent
 		at = cursor{uint32(user.Slot()), sessions.Key{User: user}}
 	}
-	if err != nil || oneUser && at.after.User != user {
+	if err != nil || (oneUser && at.after.User != user) {
 		return nil, serve.Invalidf("page_token is not a next_page_token of the same search")
 	}
 	m, size := &pb.SearchSessionsResponse{}, int(min(cmp.Or(q.PageSize, defaultFound), maxFound))
@@ -84,7 +84,7 @@ func (s *service) Search(ctx context.Context, q *pb.SearchSessionsRequest) (*pb.
 			}
 			checked.after = i.Session
 		}
-		if at.slot == slotCount || oneUser && at.after.User != user {
+		if at.slot == slotCount || (oneUser && at.after.User != user) {
 			return m, nil
 		}
 		if !time.Now().Before(end) {

@@ -143,7 +143,7 @@ func TestSavedSessions(t *testing.T) {
 	} {
 		m = pb.SavedSession{}
 		r := c.frame(1, uint64(i+1), step.method, &pb.SavedSession{TokenHash: hash, ExpiresAtMs: until, Data: []byte(step.data)}, &m)
-		if (r.Code == 0) != step.code || m.Found != step.found || step.method == methodFindSaved && string(m.Data) != step.data {
+		if (r.Code == 0) != step.code || m.Found != step.found || (step.method == methodFindSaved && string(m.Data) != step.data) {
 			t.Errorf("step %d: got %v, %v; want %+v", i, r, &m, step)
 		}
 	}

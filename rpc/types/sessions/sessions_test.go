@@ -112,7 +112,7 @@ func TestDefaultTimeoutsOfTypes(t *testing.T) {
 				t.Errorf("%s: the refresh token expires after %v, want %v", kind, got, want.refresh)
 			}
 			about := c.get(m.SessionId)
-			if about.IdleTimeout != want.idle.Seconds() || about.ExpiresAt.AsTime().Sub(begin) != want.idle || kind != "" && about.Type != kind {
+			if about.IdleTimeout != want.idle.Seconds() || about.ExpiresAt.AsTime().Sub(begin) != want.idle || (kind != "" && about.Type != kind) {
 				t.Errorf("%s: got session %v, want idle timeout %v", kind, about, want.idle)
 			}
 			time.Sleep(want.idle - 2*time.Minute)

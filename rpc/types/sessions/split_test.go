@@ -51,7 +51,7 @@ func TestSearchesAndSweepsCoverEachSessionOnceAcrossSplits(t *testing.T) {
 			for q, more := (&pb.SearchSessionsRequest{PageSize: 4}), true; more; more = q.PageToken != "" {
 				c.SetTopology(c.Map)
 				page, err := c.Search(t.Context(), q)
-				if err != nil || q.PageToken == "" && page.GetTotal() != n {
+				if err != nil || (q.PageToken == "" && page.GetTotal() != n) {
 					t.Fatalf("got the total %v, %v, want %d", page.GetTotal(), err, n)
 				}
 				for _, s := range page.Sessions {

@@ -21,7 +21,7 @@ func (s *service) suspicion(i *sessions.Info, profile *pb.SessionProfile, p *pre
 		if err != nil {
 			return "", err
 		}
-		if !p.ip.IsValid() || bound != p.ip && (binding == bindingExact || network(bound) != network(p.ip)) {
+		if !p.ip.IsValid() || (bound != p.ip && (binding == bindingExact || network(bound) != network(p.ip))) {
 			return "ip_mismatch", nil // also if the request has no address
 		}
 	}

@@ -91,13 +91,13 @@ func parseFilter(q *pb.RevokeMatchingRequest) (*filter, error) {
 }
 
 func (f *filter) matches(i *sessions.Info, profile *pb.SessionProfile, device *structpb.Struct) bool {
-	if f.kind != 0 && i.Kind != f.kind || f.before != 0 && i.Created >= f.before {
+	if (f.kind != 0 && i.Kind != f.kind) || (f.before != 0 && i.Created >= f.before) {
 		return false
 	}
-	if i.Created < f.since || f.suspicious && !i.Flagged && !i.StepUp {
+	if i.Created < f.since || (f.suspicious && !i.Flagged && !i.StepUp) {
 		return false
 	}
-	if f.service != "" && profile.Service != f.service || f.impersonated && profile.Impersonator == "" {
+	if (f.service != "" && profile.Service != f.service) || (f.impersonated && profile.Impersonator == "") {
 		return false
 	}
 	if f.from.IsValid() {

@@ -118,7 +118,7 @@ func (u *uses) mark(q sessions.MarkRequest) {
 	u.recent.add(q, u.node.Now(serve.CatalogGroup))
 	u.wait(q.Session, func(w *shardUses) {
 		if old, waits := w.marks[q.Session]; len(w.marks) < maxUses &&
-			(!waits || q.Act > old.Act || q.Act == old.Act && q.Sign == sessions.TwoNetworks && old.Sign == sessions.NetworkChanged) {
+			(!waits || q.Act > old.Act || (q.Act == old.Act && q.Sign == sessions.TwoNetworks && old.Sign == sessions.NetworkChanged)) {
 			w.marks[q.Session] = q
 		}
 	})

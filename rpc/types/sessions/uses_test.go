@@ -154,7 +154,7 @@ func TestBurstIsReportedOncePerWindow(t *testing.T) {
 			c.reason(m.Token)
 		}
 		time.Sleep(time.Second)
-		if got := c.reason(m.Token); got != "step_up_required" || c.reason(calm.Token) != "step_up_required" && c.Of("alice").Done(sessions.OpMark) != 1 {
+		if got := c.reason(m.Token); got != "step_up_required" || (c.reason(calm.Token) != "step_up_required" && c.Of("alice").Done(sessions.OpMark) != 1) {
 			t.Errorf("got reason %q after %d marks, want step_up_required after 1", got, c.Of("alice").Done(sessions.OpMark))
 		}
 	})

@@ -84,7 +84,7 @@ func (l *log) check() (entries []uint64, old bool, err error) {
 	}
 	buckets := 0
 	err = p.walk(root, bounds{}, func(name, bucket []byte, kind uint32) error {
-		if kind != kindBucket || string(name) != logBucket && string(name) != confBucket {
+		if kind != kindBucket || (string(name) != logBucket && string(name) != confBucket) {
 			return l.corrupt("unexpected element %.16q of kind %d beside the buckets", name, kind)
 		}
 		buckets++
@@ -212,7 +212,7 @@ func (p *pages) bucket(value []byte, f visit) error {
 func (p *pages) elements(page []byte, within bounds, f visit) (end int, err error) {
 	kind, count := binary.NativeEndian.Uint16(page[8:]), int(binary.NativeEndian.Uint16(page[10:]))
 	end = pageHeader + count*elementBytes
-	if kind != kindBranch && kind != kindLeaf || end > len(page) || count == 0 && (kind == kindBranch || within.first != nil) {
+	if (kind != kindBranch && kind != kindLeaf) || end > len(page) || (count == 0 && (kind == kindBranch || within.first != nil)) {
 		return 0, p.l.corrupt("a page of kind %d with %d elements", kind, count)
 	}
 	// next returns the next key or value.
@@ -241,7 +241,7 @@ func (p *pages) elements(page []byte, within bounds, f visit) (end int, err erro
 		}
 		first := i == 0 && within.first != nil && !bytes.Equal(keys[i], within.first)
 		order := i > 0 && bytes.Compare(keys[i-1], keys[i]) >= 0
-		if size == 0 || first || order || within.next != nil && bytes.Compare(keys[i], within.next) >= 0 {
+		if size == 0 || first || order || (within.next != nil && bytes.Compare(keys[i], within.next) >= 0) {
 			return 0, p.l.corrupt("key %.16x is out of order", keys[i])
 		}
 		if kind == kindLeaf {

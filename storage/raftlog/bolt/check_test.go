@@ -141,7 +141,7 @@ func TestAFlippedBitInAPageIsFoundOrDoesNotMatter(t *testing.T) {
 	good, entries := written(t, whole)
 	page, flipped, refused := os.Getpagesize(), 0, 0
 	for at := 2 * page; at < len(good); at += page {
-		if kind := binary.NativeEndian.Uint16(good[at+8:]); kind != kindBranch && kind != kindLeaf || binary.NativeEndian.Uint64(good[at:]) != uint64(at/page) {
+		if kind := binary.NativeEndian.Uint16(good[at+8:]); (kind != kindBranch && kind != kindLeaf) || binary.NativeEndian.Uint64(good[at:]) != uint64(at/page) {
 			continue
 		}
 		count := int(binary.NativeEndian.Uint16(good[at+10:]))
@@ -234,7 +234,7 @@ func TestAWrongTreeOfPagesIsFound(t *testing.T) {
 		case kindLeaf:
 			p = b[binary.NativeEndian.Uint64(element(p, 2)[8:])*uint64(page):][:page]
 		}
-		if kind, count := binary.NativeEndian.Uint16(p[8:]), binary.NativeEndian.Uint16(p[10:]); test.kind != buckets && kind != test.kind || count < 2 {
+		if kind, count := binary.NativeEndian.Uint16(p[8:]), binary.NativeEndian.Uint16(p[10:]); (test.kind != buckets && kind != test.kind) || count < 2 {
 			t.Fatalf("a page of kind %d with %d elements", kind, count)
 		}
 		test.damage(p)

@@ -155,7 +155,7 @@ func (s *Store) saveOf(ctx context.Context, u *user, key sessions.SavedKey, data
 // returns true.
 func (s *Store) join(ctx context.Context, token string, data []byte, expires time.Time, login sessions.Login) (u *user, created bool, err error) {
 	u, found, err := s.current(ctx, token) // again, because another request may have changed it
-	if err != nil || u != nil && u.id == login.UserID {
+	if err != nil || (u != nil && u.id == login.UserID) {
 		return u, false, err
 	}
 	key := sessions.KeyOf(s.Space.Token(token))

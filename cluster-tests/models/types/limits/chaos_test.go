@@ -44,7 +44,7 @@ func TestWrongCountsAreFound(t *testing.T) {
 			told = append(told, v.Detail)
 		}
 		violations := strings.Join(told, "; ")
-		if !strings.Contains(violations, tt.wrong) || tt.wrong == "" && violations != "" {
+		if !strings.Contains(violations, tt.wrong) || (tt.wrong == "" && violations != "") {
 			t.Errorf("%s: got %q, want %q", tt.name, violations, tt.wrong)
 		}
 	}

@@ -73,7 +73,7 @@ func (d *deal) enough(n int64) bool {
 // keep stores the meters that existed before, and new ones from which tokens were taken.
 func (d *deal) keep(taken bool) {
 	for i, one := range d.on {
-		if one.stored || taken && !d.short[i] {
+		if one.stored || (taken && !d.short[i]) {
 			one.gone = one.whole(d.m.Now)
 			d.put(d.m, d.asked[i].Key, one)
 		}

@@ -154,7 +154,7 @@ func (m *meter) finish(i int) {
 
 // spent returns how many tokens were used under the current rules, for a change to another algorithm.
 func (m *meter) spent(now fsm.Time) int64 {
-	if m.rules.Window == 0 || m.rules.Algorithm == limits.Concurrency || m.rules.Algorithm == limits.FixedWindow && now >= m.gone {
+	if m.rules.Window == 0 || m.rules.Algorithm == limits.Concurrency || (m.rules.Algorithm == limits.FixedWindow && now >= m.gone) {
 		return 0
 	}
 	n := m.used
@@ -170,7 +170,7 @@ func (m *meter) spent(now fsm.Time) int64 {
 // its rules has not counted anything yet.
 func (m *meter) restart(a limits.Algorithm) {
 	keeps := m.keepsReservations(a)
-	held := slices.DeleteFunc(m.holds, func(h hold) bool { return h.kind == slot || h.kind != loan && !keeps })
+	held := slices.DeleteFunc(m.holds, func(h hold) bool { return h.kind == slot || (h.kind != loan && !keeps) })
 	*m = meter{rules: limits.Params{Algorithm: a}, stored: m.stored, gone: m.gone, holds: held}
 }
 
@@ -178,7 +178,7 @@ func (m *meter) restart(a limits.Algorithm) {
 // change from or to slots.
 func (m *meter) keepsReservations(a limits.Algorithm) bool {
 	slots := m.rules.Algorithm == limits.Concurrency || a == limits.Concurrency
-	return m.rules.Algorithm == a || a != 0 && !slots
+	return m.rules.Algorithm == a || (a != 0 && !slots)
 }
 
 // takeHoldsOver counts leased and reserved tokens in a meter that was restarted, including holds that have ended since.

@@ -76,7 +76,7 @@ func exists(at *models.Moment, l *pb.Link) bool {
 }
 
 func expired(at *models.Moment, l *pb.Link) bool {
-	return l.ExpiresAt != nil && millis(l.ExpiresAt) <= at.Now || l.MaxClicks != nil && l.Clicks >= *l.MaxClicks
+	return (l.ExpiresAt != nil && millis(l.ExpiresAt) <= at.Now) || (l.MaxClicks != nil && l.Clicks >= *l.MaxClicks)
 }
 
 func active(l *pb.Link) bool { return (l.Active == nil || *l.Active) && l.TakedownReason == "" }

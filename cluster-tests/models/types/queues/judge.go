@@ -51,7 +51,7 @@ func (g *ledger) checkExistence(t *task) {
 		g.Looked["follow-ups of tasks"]++
 	}
 	switch {
-	case must && (t.final == nil || t.answer != nil && t.answer.TaskId != t.final.TaskId):
+	case must && (t.final == nil || (t.answer != nil && t.answer.TaskId != t.final.TaskId)):
 		g.violate(Lost, t, "an acknowledged task is missing")
 	case !must && !may && t.final != nil:
 		g.violate(Twice, t, "the task exists although the call had no effect")
@@ -85,11 +85,11 @@ func (g *ledger) checkEnd(t *task) {
 					attempts--
 				}
 			case *pb.FailRequest:
-				causes["dead"] = causes["dead"] || q.Permanent && possible(op)
+				causes["dead"] = causes["dead"] || (q.Permanent && possible(op))
 			case *pb.CompleteRequest:
 				r, answered := op.Output.(*pb.Outcome)
 				stored := bytes.Equal(q.Result, f.Result)
-				causes["completed"] = causes["completed"] || stored && possible(op) && !r.GetRepeated()
+				causes["completed"] = causes["completed"] || (stored && possible(op) && !r.GetRepeated())
 				if answered && !r.Repeated {
 					completions++
 				}
@@ -116,7 +116,7 @@ func (g *ledger) checkLeases(t *task) {
 		if now := timeOf(l.granted); now < c.earliest {
 			g.violate(Early, t, "lease %d came %d ms early", l.Fence, c.earliest-now)
 		}
-		if l.Fence <= fence || l.Attempt > t.MaxAttempts || t.final.FinishedAt != nil && timeOf(l.granted) > millis(t.final.FinishedAt) {
+		if l.Fence <= fence || l.Attempt > t.MaxAttempts || (t.final.FinishedAt != nil && timeOf(l.granted) > millis(t.final.FinishedAt)) {
 			g.violate(Twice, t, "one lease too many: {%v}", l.Task)
 		}
 		if c.sure && l.Fence == fence+1 { // no lease came in between whose answer was lost
@@ -162,7 +162,7 @@ func (g *ledger) checkDependencies(t *task, l *lease) {
 		same := func(got *pb.Dependency) bool {
 			return got.TaskId == id && got.State == d.final.State && (got.ResultOmitted || bytes.Equal(got.Result, d.final.Result))
 		}
-		if !slices.ContainsFunc(l.Dependencies, same) || d.final.State != "completed" && afterFailure(t.NewTask) != "" {
+		if !slices.ContainsFunc(l.Dependencies, same) || (d.final.State != "completed" && afterFailure(t.NewTask) != "") {
 			g.violate(Early, t, "leased with the dependencies %v, but one ended as {%v}", l.Dependencies, d.final)
 		}
 	}
@@ -187,7 +187,7 @@ func (g *ledger) checkPassedOver(t *task, ready comeback, leased *history.Op) {
 		}
 		g.Looked[lookedOrder]++
 		prompt := op.Return-op.Call < 400*time.Millisecond // a late answer leaves out the leases that have ended
-		if prompt && len(got) < int(q.Max) || len(got) > 0 && urgency(t.final, got[len(got)-1]) < 0 {
+		if (prompt && len(got) < int(q.Max)) || (len(got) > 0 && urgency(t.final, got[len(got)-1]) < 0) {
 			g.violate(Disorder, t, "ready since %d, but {%v} got %d other tasks at %d", ready.latest, q, len(got), timeOf(op))
 			return
 		}
@@ -212,7 +212,7 @@ func (g *ledger) checkBatches() {
 		if !t.placed {
 			continue
 		}
-		if last != nil && last.Queue == t.Queue && (byIndex(t.origin, last.origin) < 0 || t.origin == last.origin && bytes.Compare(t.Payload, last.Payload) < 0) {
+		if last != nil && last.Queue == t.Queue && (byIndex(t.origin, last.origin) < 0 || (t.origin == last.origin && bytes.Compare(t.Payload, last.Payload) < 0)) {
 			g.violate(Disorder, t, "it counts as younger than task %s, which was enqueued later", last.final.TaskId)
 		}
 		last = t

@@ -203,7 +203,7 @@ func (l *load) Finish(ctx context.Context, by *models.Process) (j models.Judged)
 		if err = l.readAll(ctx, by); err != nil && late {
 			j.Violations = append(j.Violations, models.Violationf(Lost, "the tasks cannot be read: %v", err))
 		}
-		if late || err == nil && len(l.Judge(by.History.Ops(), nil).Violations) == 0 {
+		if late || (err == nil && len(l.Judge(by.History.Ops(), nil).Violations) == 0) {
 			return j
 		}
 		time.Sleep(pause) // follow-ups may still be on their way

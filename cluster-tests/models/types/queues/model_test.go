@@ -48,7 +48,7 @@ func (m *model) count(match func(*modelTask) bool) (n uint32) {
 
 func (m *model) state(t *modelTask) string {
 	ahead := func(o *modelTask) bool {
-		return o.Group == t.Group && (o.leased || o.ended == "" && o.arrival < t.arrival)
+		return o.Group == t.Group && (o.leased || (o.ended == "" && o.arrival < t.arrival))
 	}
 	switch {
 	case t.ended != "":
@@ -68,7 +68,7 @@ func (m *model) state(t *modelTask) string {
 // holder returns the task that holds a unique key, or nil.
 func (m *model) holder(key string) *modelTask {
 	for _, t := range m.tasks {
-		if key != "" && t.UniqueKey == key && (t.ended == "" || t.ended == "completed" && m.now < t.created+t.UniqueWindow) {
+		if key != "" && t.UniqueKey == key && (t.ended == "" || (t.ended == "completed" && m.now < t.created+t.UniqueWindow)) {
 			return t
 		}
 	}
@@ -176,7 +176,7 @@ func (m *model) cancel(t *modelTask) (ok bool) {
 }
 
 func (m *model) retry(t *modelTask) (ok bool) {
-	if t.leased || t.ended == "completed" || t.ended != "" && m.holder(t.UniqueKey) != nil {
+	if t.leased || t.ended == "completed" || (t.ended != "" && m.holder(t.UniqueKey) != nil) {
 		return false
 	}
 	if t.ended != "" {

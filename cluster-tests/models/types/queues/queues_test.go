@@ -163,7 +163,7 @@ func (p *pair) complete(t *rapid.T) {
 	}
 	repeated := k.task.ended == "completed" && k.task.fence == k.fence
 	r, err := p.tasks.Complete(t.Context(), q)
-	if accepted(t, err, repeated || k.valid() && k.task.ended == "") && !repeated {
+	if accepted(t, err, repeated || (k.valid() && k.task.ended == "")) && !repeated {
 		p.m.complete(k.task, q)
 	}
 	if r.GetRepeated() != repeated {
@@ -186,7 +186,7 @@ func (p *pair) extend(t *rapid.T) {
 		return
 	}
 	p.m.extend(k.task, seconds)
-	if left := k.task.until - p.m.now; r.Cancelled != (k.task.ended != "") || !r.Cancelled && r.LeaseSeconds != left {
+	if left := k.task.until - p.m.now; r.Cancelled != (k.task.ended != "") || (!r.Cancelled && r.LeaseSeconds != left) {
 		t.Fatalf("got {%v}, want %v s for a task that is %s", r, left, p.m.state(k.task))
 	}
 }
@@ -212,7 +212,7 @@ func (p *pair) manage(t *rapid.T) {
 	}
 	before := p.m.state(task)
 	r, err := call(t.Context(), &pb.TaskRequest{TaskId: task.id})
-	if ok := apply(task); ok != (err == nil) || ok && r.State != p.m.state(task) {
+	if ok := apply(task); ok != (err == nil) || (ok && r.State != p.m.state(task)) {
 		t.Fatalf("for a task that is %s: got {%v}, %v; want %s, success = %v", before, r, err, p.m.state(task), ok)
 	}
 }

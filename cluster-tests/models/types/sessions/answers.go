@@ -118,7 +118,7 @@ func (s *model) about(id string, now fsm.Time) (*sessions.Info, error) {
 	}
 	i := &sessions.Info{Session: sessions.DecodeKey(named[:]), Verdict: sessions.UnknownToken}
 	switch l := s.all[i.Session]; {
-	case l == nil || l.ended != 0 && !l.remembered:
+	case l == nil || (l.ended != 0 && !l.remembered):
 	case l.ended != 0:
 		i.Verdict, i.Reason, i.Until = sessions.Ended, l.ended, l.endedAt
 	case l.over(now) != 0:
@@ -307,7 +307,7 @@ func (s *model) CheckAnswer(op *history.Op) error {
 // arrive without a request.
 func (s *model) IsLocal(op *history.Op) bool {
 	in := op.Input.(Op)
-	return in.Kind == KindValidate && (in.Stale > 0 || in.Forged) || in.Kind == KindWatch
+	return (in.Kind == KindValidate && (in.Stale > 0 || in.Forged)) || in.Kind == KindWatch
 }
 
 // JudgeLocal implements models.LocalJudge: cached answers are no older than their callers allow, and events match the

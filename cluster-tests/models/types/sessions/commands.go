@@ -187,7 +187,7 @@ func (s *model) reissue(m *models.Moment, q *sessions.ReissueRequest) (result, f
 		return &sessions.Done{Found: true}, fsm.OK
 	}
 	current := l.access.current()
-	if len(current) >= mostTokens || both && len(l.refresh.current()) >= mostTokens {
+	if len(current) >= mostTokens || (both && len(l.refresh.current()) >= mostTokens) {
 		return nil, fsm.Exhausted
 	}
 	line := current[len(current)-1].line
@@ -281,7 +281,7 @@ func (s *model) rotate(m *models.Moment, q *sessions.RotateRequest) result {
 func (s *model) logout(m *models.Moment, q *sessions.LogoutRequest) result {
 	l := s.all[q.Session]
 	r := &sessions.LogoutResult{Verdict: l.told(q.Token, m.Now)}
-	if r.Verdict == sessions.RotatedAway || l != nil && l.ended == 0 && l.refreshUntil != 0 && q.Token == l.family {
+	if r.Verdict == sessions.RotatedAway || (l != nil && l.ended == 0 && l.refreshUntil != 0 && q.Token == l.family) {
 		r.Verdict = sessions.Valid // any token of a session ends it
 	}
 	switch {
@@ -310,7 +310,7 @@ func (s *model) revoke(m *models.Moment, keys []sessions.Key, reason sessions.Re
 func (s *model) revokeUser(m *models.Moment, q *sessions.RevokeUserRequest) *sessions.Count {
 	c := &sessions.Count{}
 	for _, l := range append([]*login(nil), s.user(q.User).live...) {
-		if l.key.Number == q.Except || q.Login != 0 && l.group != q.Login {
+		if l.key.Number == q.Except || (q.Login != 0 && l.group != q.Login) {
 			continue
 		}
 		reason := l.over(m.Now)

@@ -121,7 +121,7 @@ func (one *fate) after(op *history.Op) bool {
 func (f *fates) all(user, except, login string, op *history.Op, why sessions.Reason, sure bool) {
 	for _, id := range f.users[user] {
 		one := f.of[id]
-		if id == except || one.after(op) || login != "" && one.login.Input.(Op).Login != login {
+		if id == except || one.after(op) || (login != "" && one.login.Input.(Op).Login != login) {
 			continue
 		}
 		f.mayEnd(id, op, why)
@@ -178,7 +178,7 @@ func (f *fates) note(op *history.Op) {
 		if counted {
 			f.ended(in.Session, op)
 		}
-		if in.Everywhere || in.WholeLogin && in.Login != "" { // a logout of an ended session ends no others
+		if in.Everywhere || (in.WholeLogin && in.Login != "") { // a logout of an ended session ends no others
 			login := in.Login
 			if in.Everywhere {
 				login = ""

@@ -388,7 +388,7 @@ func (l *load) users() (names []string) {
 // the saved session was deleted.
 func (l *load) MayFail(op *history.Op) bool {
 	in, ok := op.Input.(Op)
-	return ok && (in.Kind == KindLogin && in.Most+in.MostDevices > 0 && !in.Evict || in.Kind == KindSet || in.Kind == KindSave)
+	return ok && ((in.Kind == KindLogin && in.Most+in.MostDevices > 0 && !in.Evict) || in.Kind == KindSet || in.Kind == KindSave)
 }
 
 // Finish implements models.Finisher: it compares the listed and counted sessions with the answers to callers.

@@ -210,7 +210,7 @@ func judgeVersions(j *models.Judged, ops []history.Op) {
 	}
 	for i := range ops {
 		in, out, ok := sessionOp(&ops[i])
-		if !ok || in.Kind != KindValidate && in.Kind != KindGet || !out.Valid && !out.lives() {
+		if !ok || (in.Kind != KindValidate && in.Kind != KindGet) || (!out.Valid && !out.lives()) {
 			continue
 		}
 		if op := made[version{in.Session, out.Version}]; op != nil && op.Input.(Op).Value != out.Value {
@@ -227,7 +227,7 @@ func judgeSaved(j *models.Judged, ops []history.Op) {
 	for i := range ops {
 		op := &ops[i]
 		in, ok := op.Input.(Op)
-		if !ok || op.Outcome == history.Failed || in.Kind != KindSave && in.Kind != KindDrop {
+		if !ok || op.Outcome == history.Failed || (in.Kind != KindSave && in.Kind != KindDrop) {
 			continue
 		}
 		k := of[in.Token]
@@ -250,7 +250,7 @@ func judgeSaved(j *models.Judged, ops []history.Op) {
 		op := &ops[i]
 		in, out, ok := sessionOp(op)
 		k := of[in.Token]
-		if !ok || k == nil || in.Kind != KindFind && in.Kind != KindSave {
+		if !ok || k == nil || (in.Kind != KindFind && in.Kind != KindSave) {
 			continue
 		}
 		if k.dropped < op.Call {

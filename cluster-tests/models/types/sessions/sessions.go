@@ -139,7 +139,7 @@ func (l *login) worth(h sessions.Hash, t fsm.Time) sessions.Verdict {
 // told returns the verdict for a caller that presents a token.
 func (l *login) told(h sessions.Hash, t fsm.Time) sessions.Verdict {
 	switch {
-	case l == nil || l.ended != 0 && !l.remembered:
+	case l == nil || (l.ended != 0 && !l.remembered):
 		return sessions.UnknownToken
 	case l.ended == 0:
 		return l.worth(h, t)

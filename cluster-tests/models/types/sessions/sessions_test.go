@@ -278,7 +278,7 @@ func (g *game) see(k sessions.Key, h sessions.Hash) {
 	l := g.model.all[k]
 	want := l.told(h, g.Now)
 	i := into[sessions.Info](g, g.Read(sessions.OpValidate, (&sessions.ValidateRequest{Session: k, Token: h}).Append(nil)))
-	if i.Verdict != want || want == sessions.Ended && i.Reason != l.ended {
+	if i.Verdict != want || (want == sessions.Ended && i.Reason != l.ended) {
 		g.t.Fatalf("verdict at %d: got %d, reason %v; want %d for %+v", g.Now, i.Verdict, i.Reason, want, l)
 	}
 }
@@ -368,7 +368,7 @@ func (g *game) all() {
 		got := into[sessions.Saved](g, g.Read(sessions.OpFindSaved, (&sessions.DropRequest{Token: h}).Append(nil)))
 		kept := g.model.saved[h]
 		want := kept != nil && !kept.dropped && kept.until > g.Now
-		if got.Found != want || want && !bytes.Equal(got.Sealed, kept.sealed) {
+		if got.Found != want || (want && !bytes.Equal(got.Sealed, kept.sealed)) {
 			g.t.Fatalf("saved session: got %+v, want %+v", got, kept)
 		}
 	}

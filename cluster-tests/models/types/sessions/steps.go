@@ -222,7 +222,7 @@ func (c *crowd) shared(by *models.Process, role string) error {
 		return c.refresh(by, p)
 	case n < 76:
 		return c.rotate(by, p)
-	case n < 80 || role == groupUser && n < 85:
+	case n < 80 || (role == groupUser && n < 85):
 		token := one(by, p.tokens)
 		if len(p.refresh) > 0 && by.Rand.IntN(3) == 0 {
 			token = one(by, p.refresh)

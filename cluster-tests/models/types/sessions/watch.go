@@ -122,7 +122,7 @@ func (f *fates) judgeWatch(j *models.Judged, told []WatchedEvent, end time.Durat
 			if e.Index < index[e.Shard] {
 				violate("shard %d: %s arrives after entry %d", e.Shard, e.Event, index[e.Shard])
 			}
-			if slices.Contains(before, sdksessions.EventEnded) || e.Kind == sdksessions.EventCreated && len(before) > 0 {
+			if slices.Contains(before, sdksessions.EventEnded) || (e.Kind == sdksessions.EventCreated && len(before) > 0) {
 				violate("shard %d: %s arrives after the events %s", e.Shard, e.Event, before)
 			}
 			index[e.Shard], kinds[e.Session] = e.Index, append(before, e.Kind)

@@ -87,7 +87,7 @@ func (s *Shell) CheckExit(t *testing.T, want int, errors map[string]string) {
 	t.Helper()
 	for line, says := range errors {
 		out, errs, code := s.Run(t, strings.Fields(line)...)
-		if code != want || !strings.Contains(errs, says) || code != cli.ExitDone && !strings.Contains("\n"+errs, "\nholdfast: ") {
+		if code != want || !strings.Contains(errs, says) || (code != cli.ExitDone && !strings.Contains("\n"+errs, "\nholdfast: ")) {
 			t.Errorf("holdfast %s: exit code %d, want %d and an error with %q\n%s%s", line, code, want, says, out, errs)
 		}
 	}

@@ -63,7 +63,7 @@ func TestSetBehavesLikeASortedSlice(t *testing.T) {
 					t.Fatalf("Before(%v, %d) differs from the model; error %v", from, limit, err)
 				}
 				got, ok, err := set.First(tx)
-				if ok != (len(model) > 0) || ok && got != model[0] {
+				if ok != (len(model) > 0) || (ok && got != model[0]) {
 					t.Fatalf("First returned %v, %v, want %v", got, ok, model[:min(1, len(model))])
 				}
 				return err

@@ -74,7 +74,7 @@ func put(tx *fsm.Tx, s *pb.Schedule) (*pb.Schedule, error) {
 		return nil, err
 	}
 	s.Paused, s.Restored, s.Last, s.Updated = old.GetPaused(), old.GetRestored(), old.GetLast(), int64(tx.Now())
-	if old != nil && (old.Paused || old.Cron == s.Cron && old.Zone == s.Zone) {
+	if old != nil && (old.Paused || (old.Cron == s.Cron && old.Zone == s.Zone)) {
 		s.Next = old.Next
 	}
 	return store(tx, s), nil
@@ -92,7 +92,7 @@ func remove(tx *fsm.Tx, q *pb.ScheduleRef) (*pb.ScheduleRef, error) {
 
 func pause(tx *fsm.Tx, q *pb.ScheduleRef) (*pb.Schedule, error) {
 	s, err := get(tx, q)
-	if err != nil || s.Paused && !s.Restored {
+	if err != nil || (s.Paused && !s.Restored) {
 		return s, err
 	}
 	s.Paused, s.Restored, s.Next, s.Updated = true, false, 0, int64(tx.Now())

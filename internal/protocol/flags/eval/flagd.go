@@ -254,7 +254,7 @@ func (t *translator) rule(owner *Item, rule any) any {
 			}
 		}
 	case "fractional":
-		t.failIf(t.set.oldSplit() || foreign && !hasBucketingValue(argument))
+		t.failIf(t.set.oldSplit() || (foreign && !hasBucketingValue(argument)))
 	}
 	return map[string]any{op: argument}
 }

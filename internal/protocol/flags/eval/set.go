@@ -109,7 +109,7 @@ func (s *Set) Len(kind Kind) int {
 func (s *Set) All(kind Kind, after string) iter.Seq[*Item] {
 	return func(yield func(*Item) bool) {
 		if tree := s.tree(kind); tree != nil {
-			tree.Ascend(after, func(key string, item *Item) bool { return after != "" && key == after || yield(item) })
+			tree.Ascend(after, func(key string, item *Item) bool { return (after != "" && key == after) || yield(item) })
 		}
 	}
 }

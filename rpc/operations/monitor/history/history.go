@@ -103,7 +103,7 @@ func (h *History) Add(at time.Time, families []*dto.MetricFamily) {
 		for key, x := range m.series {
 			x.latest = 0
 			idle := at.Sub(x.used)
-			if idle > LongSpan || idle > ShortSpan && at.Sub(m.dropped) < time.Minute {
+			if idle > LongSpan || (idle > ShortSpan && at.Sub(m.dropped) < time.Minute) {
 				delete(m.series, key)
 				h.size--
 			}
@@ -191,7 +191,7 @@ func (s *sample) put(name string, labels []*dto.LabelPair, b Bucket, value float
 	}
 	labels = slices.DeleteFunc(slices.Clone(labels), func(l *dto.LabelPair) bool { return l.GetName() == "shard" })
 	key := keyOf(labels, b)
-	if n := len(m.series); m.series[key] == nil && (n >= maxMetricSeries || n >= reservedSeries && s.size >= maxSeries) {
+	if n := len(m.series); m.series[key] == nil && (n >= maxMetricSeries || (n >= reservedSeries && s.size >= maxSeries)) {
 		if m.dropped = s.at; name != "holdfast_queue_tasks" {
 			return
 		}

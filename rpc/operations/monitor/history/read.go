@@ -85,7 +85,7 @@ func (h *History) Read(now time.Time, q *Query, match func(label func(name strin
 	}
 	groups := make(groups)
 	for _, x := range m.series {
-		if (now.Sub(x.used) <= span+q.Age || sampling && x.used.Equal(h.last)) && match(func(name string) string { return valueOf(x.labels, name) }) {
+		if (now.Sub(x.used) <= span+q.Age || (sampling && x.used.Equal(h.last))) && match(func(name string) string { return valueOf(x.labels, name) }) {
 			fill(x)
 			groups.add(q, Line{valueOf(x.labels, q.By), x.bucket, values, x.latest})
 		}

@@ -398,7 +398,7 @@ func TestNoKeyInABackupStopsAReplica(t *testing.T) {
 func TestEveryDataTypeCanBeRestored(t *testing.T) {
 	inShards, inCatalog := serve.States(all.Types)
 	for i, typ := range append(append(inShards, inCatalog...), catalog.Type()) {
-		if len(pb.TypeNames([]uint8{typ.ID})) == 0 || typ.Load == nil || i < len(inShards) && typ.Slot == nil {
+		if len(pb.TypeNames([]uint8{typ.ID})) == 0 || typ.Load == nil || (i < len(inShards) && typ.Slot == nil) {
 			t.Errorf("%s needs a name in DataTypes, Load and, in shards, Slot", typ.Name)
 		}
 	}

@@ -58,7 +58,7 @@ func (s *sender) sendShard(ctx context.Context, src *source, from *backup.Shard)
 	err := src.each(ctx, from, func(stored, value []byte) error {
 		typeID, key, expiry := ownerOf(stored)
 		chosen := slices.Contains(src.types, typeID) || string(stored) == catalog.ClusterKey
-		if !chosen || expiry && typeID == audit.TypeID { // the audit log schedules its own sweeps
+		if !chosen || (expiry && typeID == audit.TypeID) { // the audit log schedules its own sweeps
 			return nil
 		}
 		if expiry {

@@ -131,7 +131,7 @@ func (g Guard) history(ctx context.Context, q *pb.GetRequest, since time.Time) (
 			return nil, err
 		}
 		changes, next.PageToken = append(changes, page.Changes...), page.NextPageToken
-		if next.PageToken == "" || originOf(changes) != "create" && (since.IsZero() || changes[len(changes)-1].At.AsTime().Before(since)) {
+		if next.PageToken == "" || (originOf(changes) != "create" && (since.IsZero() || changes[len(changes)-1].At.AsTime().Before(since))) {
 			return changes, nil
 		}
 	}

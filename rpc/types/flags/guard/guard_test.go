@@ -52,7 +52,7 @@ func (c cluster) alert(query, body, action, version string) {
 	c.t.Helper()
 	r := c.post("/guard"+query, body)
 	flag, err := pb.NewFlagsClient(c.Conn).Get(c.t.Context(), &pb.GetRequest{Project: "p", Key: "f"})
-	if r["action"] != action || !strings.Contains(flag.GetDefinition(), version) || action == "kill" && flag.KilledVariant != "off" {
+	if r["action"] != action || !strings.Contains(flag.GetDefinition(), version) || (action == "kill" && flag.KilledVariant != "off") {
 		c.t.Errorf("%s: got %v and %v, %v, want %s and %s", body, r, flag, err, action, version)
 	}
 }

@@ -100,7 +100,7 @@ func (s *Service) round(ctx context.Context, name string, w *pb.StoredWebhook) b
 			break
 		}
 	}
-	if ctx.Err() != nil || len(moved) == 0 && (failure == "") == (w.Webhook.Error == "") { // a dead receiver causes one write
+	if ctx.Err() != nil || (len(moved) == 0 && (failure == "") == (w.Webhook.Error == "")) { // a dead receiver causes one write
 		return failure == ""
 	}
 	if failure != "" {

@@ -41,7 +41,7 @@ func (h *Handler) serveEvents(w http.ResponseWriter, r *http.Request) {
 		set, changed := h.sets.Set(id)
 		_ = control.SetWriteDeadline(time.Now().Add(heartbeat + writeTimeout))
 		switch revision := int64(set.Revision()); {
-		case revision != sent || beat && set.DependsOnTime():
+		case revision != sent || (beat && set.DependsOnTime()):
 			_, _ = fmt.Fprintf(w, "id: %d\nevent: message\ndata: {\"type\":\"refetchEvaluation\",\"etag\":\"%[1]d\"}\n\n", revision)
 			sent = revision
 		case beat:

@@ -39,7 +39,7 @@ func (d *draft) describe() (*change.Plan, error) {
 // switchesOff reports whether serving a variant to everyone is a real kill. With another variant, the kill switch could
 // release a feature.
 func switchesOff(flag *eval.Item, variant string) bool {
-	return variant != "" && (variant == flag.OffVariant() || flag.OffVariant() == "" && flag.Killed == "")
+	return variant != "" && (variant == flag.OffVariant() || (flag.OffVariant() == "" && flag.Killed == ""))
 }
 
 func killState(variant string) string { return change.JSON(&pb.Item{KilledVariant: variant}) }

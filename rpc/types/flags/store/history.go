@@ -35,7 +35,7 @@ func (s *Store) History(ctx context.Context, q *pb.HistoryRequest, kind eval.Kin
 	rows, done := s.view()
 	defer done()
 	v, err := flags.VersionAt(rows, id.String(), storedName(name), cmp.Or(uint32(from), set.Revision()))
-	if err != nil || v == nil && from == 0 {
+	if err != nil || (v == nil && from == 0) {
 		return nil, cmp.Or(err, notFound(id, name))
 	}
 	var list changeList

@@ -95,7 +95,7 @@ func (w *watcher) update(r *replica, first bool) error {
 		return err
 	}
 	items, from := slices.Values(missed), w.revision
-	snapshot := !ok || first && from == 0
+	snapshot := !ok || (first && from == 0)
 	if snapshot {
 		items, from = allItems(r.set), 0
 		w.metrics.snapshots.Inc()

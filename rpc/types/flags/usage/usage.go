@@ -110,7 +110,7 @@ func (s *Service) prepare(q *pb.UsageReport) error {
 	}
 	q.Served = slices.DeleteFunc(q.Served, func(c *pb.Served) bool {
 		flag := set.Get(eval.Name{Kind: eval.Flag, Key: c.GetKey()})
-		return c.GetCount() == 0 || flag == nil || c.Variant != "" && !slices.Contains(flag.Variants(), c.Variant)
+		return c.GetCount() == 0 || flag == nil || (c.Variant != "" && !slices.Contains(flag.Variants(), c.Variant))
 	})
 	for _, c := range q.Served {
 		s.bySDK.Add(float64(c.Count))

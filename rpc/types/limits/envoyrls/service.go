@@ -123,7 +123,7 @@ func (s *Service) ShouldRateLimit(ctx context.Context, q *rls.RateLimitRequest) 
 	r := s.answer(rules, results)
 	for i := range rules {
 		if f := &rules[i]; f.rule != nil && !f.credit {
-			shadow := f.rule.shadow || f.rule.quota && r.OverallCode == rls.RateLimitResponse_OK
+			shadow := f.rule.shadow || (f.rule.quota && r.OverallCode == rls.RateLimitResponse_OK)
 			s.counters.Decided(f.decision(q.Domain, f.over(&results[i]), shadow))
 		}
 	}
@@ -210,7 +210,7 @@ func (f *found) counted() bool { return f.rule != nil && !f.rule.unlimited && f.
 
 // over reports whether the rule's limit is exceeded. r is the result of its counter.
 func (f *found) over(r *limits.LimitResult) bool {
-	return f.counted() && r.Denied || !f.rule.unlimited && f.rule.perUnit == 0
+	return (f.counted() && r.Denied) || (!f.rule.unlimited && f.rule.perUnit == 0)
 }
 
 // batch has the limits for one call of Counters.

@@ -14,7 +14,7 @@ func Compete(p, q *catalog.Policy) bool {
 
 func includes(resource, other string) bool {
 	prefix, wild := strings.CutSuffix(resource, "*")
-	return resource == "" || resource == other || wild && strings.HasPrefix(other, prefix)
+	return resource == "" || resource == other || (wild && strings.HasPrefix(other, prefix))
 }
 
 // Outranks reports whether p, under the assignment a, may at some time keep a competing policy q from applying under b.

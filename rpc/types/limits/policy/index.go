@@ -136,7 +136,7 @@ func Params(p *catalog.Policy) (limits.Params, error) {
 // DefaultBurst reports whether a policy has the default burst, which changes with the rate. Earlier builds stored the
 // default of token buckets explicitly.
 func DefaultBurst(p *catalog.Policy) bool {
-	return p.Algorithm == limits.TokenBucket.String() && (p.Burst == 0 || !p.BurstGiven && p.Burst == p.Rate)
+	return p.Algorithm == limits.TokenBucket.String() && (p.Burst == 0 || (!p.BurstGiven && p.Burst == p.Rate))
 }
 
 // applies reports whether the rule applies to a request. given has the fields of the request as bits of a scope.
@@ -149,7 +149,7 @@ func (r *rule) applies(q *Request, given int) bool {
 		(!r.prefix || !strings.HasPrefix(q.Resource, p.Resource[:len(p.Resource)-1])) {
 		return false
 	}
-	return p.Rollout >= 100 || p.Rollout > 0 && rolloutBucket(p.Number, q.first(r.scope)) < p.Rollout
+	return p.Rollout >= 100 || (p.Rollout > 0 && rolloutBucket(p.Number, q.first(r.scope)) < p.Rollout)
 }
 
 // rolloutBucket returns the bucket of a client, or of another limited value: 0 to 99. It is different for each policy.
@@ -159,7 +159,7 @@ func rolloutBucket(policy uint32, limited string) uint32 {
 
 // paramsUnder returns the parameters of the policy's limit, with the overrides of an assignment, which may be nil.
 func (r *rule) paramsUnder(a *catalog.Assignment) limits.Params {
-	if a == nil || a.Rate == 0 && a.Burst == 0 {
+	if a == nil || (a.Rate == 0 && a.Burst == 0) {
 		return r.params
 	}
 	p := r.params

@@ -296,7 +296,7 @@ func offerFirst(found []candidate, list []entry, q *Request, own []catalog.Assig
 	class, priority, n := -1, int32(0), 0
 	for i := range list {
 		e := &list[i]
-		if e.class == class && (e.priority < priority || n > limits.MaxLimits) || !e.applies(q, given) || !effective(&e.assignment, at) ||
+		if (e.class == class && (e.priority < priority || n > limits.MaxLimits)) || !e.applies(q, given) || !effective(&e.assignment, at) ||
 			e.ownOf(own, at) != nil {
 			continue
 		}

@@ -54,7 +54,7 @@ func FuzzParseLogLine(f *testing.F) {
 	f.Add(`1.2.3.4 - - [17/May/2015:10:05:03 +0000] "GET / HTTP/1.1" 200 1 "-" "x"`)
 	f.Fuzz(func(t *testing.T, line string) {
 		l, err := parseLogLine(line)
-		if err == nil && (l.ip == "" || l.at.IsZero() && !strings.Contains(line, "0001")) {
+		if err == nil && (l.ip == "" || (l.at.IsZero() && !strings.Contains(line, "0001"))) {
 			t.Errorf("line accepted without an address or a time: %+v", l)
 		}
 	})

@@ -94,7 +94,7 @@ func (c *Cache) Get(k Key, now time.Time) *Link {
 		c.startRefresh(l.shard)
 	}
 	// A refresh drops links before it confirms the rest, so dropped and generation must be read after until.
-	if left <= 0 || l.dropped.Load() || l.generation != l.shard.generation.Load() || l.until != 0 && at >= l.until {
+	if left <= 0 || l.dropped.Load() || l.generation != l.shard.generation.Load() || (l.until != 0 && at >= l.until) {
 		return nil
 	}
 	return l
@@ -113,7 +113,7 @@ func (c *Cache) Load(ctx context.Context, k Key) (*Link, error) {
 			l, err := c.lookup(k)
 			return flight{number, l}, err
 		})
-		if f, _ := v.(flight); f.number > before || err != nil && serve.CodeOf(err) != fsm.NotFound {
+		if f, _ := v.(flight); f.number > before || (err != nil && serve.CodeOf(err) != fsm.NotFound) {
 			return f.link, err
 		}
 	}

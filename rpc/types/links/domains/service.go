@@ -174,7 +174,7 @@ func (ds *Domains) list(ctx context.Context, q *pb.ListDomainsRequest) (*pb.List
 	r, size, text := new(pb.ListDomainsResponse), 0, strings.ToLower(q.Text)
 	own := tenant.From(ctx, access.Read, access.Links)
 	for _, s := range ds.settings.All() {
-		if !strings.Contains(s.Name, text) || !s.Value.Default && !own.Has(s.Name) {
+		if !strings.Contains(s.Name, text) || (!s.Value.Default && !own.Has(s.Name)) {
 			continue
 		}
 		switch r.Total++; {

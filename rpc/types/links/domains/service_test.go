@@ -44,7 +44,7 @@ func TestAClaimedDomainIsVerifiedOnlyByItsRecord(t *testing.T) {
 			return tt.records, tt.err
 		}
 		_, err := client.VerifyDomain(t.Context(), name)
-		if usable := ds.Own("go.example") != nil; usable != (tt.want == serve.Kind{}) || !usable && serve.KindOf(err) != tt.want {
+		if usable := ds.Own("go.example") != nil; usable != (tt.want == serve.Kind{}) || (!usable && serve.KindOf(err) != tt.want) {
 			t.Errorf("records %q: got usable %v and error %v, want error %q", tt.records, usable, err, tt.want.Reason)
 		}
 	}

@@ -26,12 +26,12 @@ func newEndpoint(host, port string) endpoint {
 }
 
 func (e endpoint) same(other endpoint) bool {
-	return e.port == other.port && (e.host == other.host || e.local() && other.local())
+	return e.port == other.port && (e.host == other.host || (e.local() && other.local()))
 }
 
 func (e endpoint) local() bool {
 	ip, ok := target.IP(e.host)
-	return ok && (ip.IsLoopback() || ip.IsUnspecified()) || e.host == "localhost" || strings.HasSuffix(e.host, ".localhost")
+	return (ok && (ip.IsLoopback() || ip.IsUnspecified())) || e.host == "localhost" || strings.HasSuffix(e.host, ".localhost")
 }
 
 // CheckTarget returns an error if no link may lead to a canonical URL. requestHost is the Host header of the request, if
@@ -107,6 +107,6 @@ func acceptedLanguages(h http.Header) (tags []string) {
 func covers(language string, tags []string) bool {
 	n := len(language)
 	return slices.ContainsFunc(tags, func(tag string) bool {
-		return (len(tag) == n || len(tag) > n && tag[n] == '-') && strings.EqualFold(tag[:n], language)
+		return (len(tag) == n || (len(tag) > n && tag[n] == '-')) && strings.EqualFold(tag[:n], language)
 	})
 }

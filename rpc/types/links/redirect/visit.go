@@ -108,7 +108,7 @@ var errNoLink = fsm.Errorf(fsm.NotFound, "no link can have this address")
 
 func (v *visit) find() (*cache.Link, error) {
 	// A copy does not know whether clicks are left. That does not matter if admit is the next step.
-	if l := v.cache.Get(v.key, v.now); l != nil && (!l.Limited() || !v.looksOnly() && l.PasswordHash() == v.unlocked) {
+	if l := v.cache.Get(v.key, v.now); l != nil && (!l.Limited() || (!v.looksOnly() && l.PasswordHash() == v.unlocked)) {
 		return l, nil
 	}
 	if v.key.Code == "" || serve.CheckLongText("code", v.key.Code, domains.MaxAlias) != nil {

@@ -55,7 +55,7 @@ func Canonical(text string) (string, error) {
 		return "", errors.New("remove the control characters, such as line breaks")
 	}
 	u, err := parser.Parse(text)
-	if err != nil || u.Scheme() != "http" && u.Scheme() != "https" || !inDNS(u.Hostname()) {
+	if err != nil || (u.Scheme() != "http" && u.Scheme() != "https") || !inDNS(u.Hostname()) {
 		return "", errURL
 	}
 	if u.Username() != "" || u.Password() != "" {

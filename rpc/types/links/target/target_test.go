@@ -25,14 +25,14 @@ func TestURLsAreReadAsTheStandardSays(t *testing.T) {
 	accepted := 0
 	for _, raw := range vectors {
 		var v struct{ Input, Base, Href, Protocol, Username, Password, Hostname string }
-		if json.Unmarshal(raw, &v) != nil || v.Base != "" && !strings.Contains(v.Input, "://") {
+		if json.Unmarshal(raw, &v) != nil || (v.Base != "" && !strings.Contains(v.Input, "://")) {
 			continue // a comment, or a relative URL
 		}
 		if v.Base != "" && !strings.HasPrefix(v.Input, "http") {
 			continue
 		}
 		want := v.Href
-		if v.Protocol != "http:" && v.Protocol != "https:" || v.Username+v.Password != "" ||
+		if (v.Protocol != "http:" && v.Protocol != "https:") || v.Username+v.Password != "" ||
 			strings.Trim(v.Hostname, ".") == "" || strings.ContainsFunc(v.Input, unicode.IsControl) {
 			want = ""
 		}

@@ -149,7 +149,7 @@ func watchClock(s *Schedule, after time.Time) time.Time {
 		}
 		if s.hours == allHours {
 			minuteHandJumped := (now.Add(-time.Minute).Minute()+1)%60 != now.Minute()
-			due = allows(clock) || due && minuteHandJumped
+			due = allows(clock) || (due && minuteHandJumped)
 		}
 		if due && now.After(after) {
 			return now

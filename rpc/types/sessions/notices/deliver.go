@@ -224,7 +224,7 @@ func (c *courier) deliver(ctx context.Context, n *pb.Notice) (pb.Attempts_Outcom
 	if err != nil {
 		return pb.Attempts_FAILED, fmt.Errorf("read the session: %w", err)
 	}
-	if only := c.to.Receiver.Service; e.SessionID == "" || only != "" && only != e.Service { // shards cannot read the service
+	if only := c.to.Receiver.Service; e.SessionID == "" || (only != "" && only != e.Service) { // shards cannot read the service
 		return pb.Attempts_FILTERED, nil
 	}
 	// A session ends only once, so its id identifies the notice.

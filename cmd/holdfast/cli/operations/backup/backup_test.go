@@ -78,7 +78,7 @@ func TestScheduleFlagsOfAnEncryptedNode(t *testing.T) {
 		if err := f.Parse(strings.Fields(line)); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := s.Schedule(t.Context(), true); (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
+		if _, err := s.Schedule(t.Context(), true); (err == nil) != (want == "") || (err != nil && !strings.Contains(err.Error(), want)) {
 			t.Errorf("%q: got %v, want %q", line, err, want)
 		}
 	}

@@ -125,7 +125,7 @@ func (s *ScheduleFlags) Add(f *pflag.FlagSet) {
 func (s *ScheduleFlags) Schedule(ctx context.Context, encrypted bool) (none service.Schedule, _ error) {
 	t := &s.target
 	switch {
-	case s.dir == "" && (t.given() || s.flags != nil && s.flags.Changed("backup-every")):
+	case s.dir == "" && (t.given() || (s.flags != nil && s.flags.Changed("backup-every"))):
 		return none, cli.UsageErrorf("scheduled backups need --backup-dir")
 	case s.dir == "":
 		return none, nil

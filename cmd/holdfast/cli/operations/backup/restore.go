@@ -94,7 +94,7 @@ func printRestored(c *cli.CLI, r load.Result, took time.Duration) error {
 	paused := r.DeliveriesHeld
 	for _, size := range r.Types {
 		t.Add(size.Type, fmt.Sprint(size.Rows), sizeText(size.Bytes))
-		bytes, paused = bytes+size.Bytes, paused || size.Type == "queues" && size.Rows > 0
+		bytes, paused = bytes+size.Bytes, paused || (size.Type == "queues" && size.Rows > 0)
 	}
 	err := c.PrintValue(struct {
 		load.Result

@@ -105,7 +105,7 @@ func waitHealthy(ctx context.Context, c *cli.CLI, wait time.Duration) (h *pb.Clu
 			h, err = pb.NewClusterClient(cl.Conn()).Health(ctx, &pb.ClusterHealthRequest{})
 			return err
 		})
-		if err == nil && h.Healthy || err != nil && cli.ExitCode(err) != cli.ExitUnreachable || time.Until(end) < healthEvery {
+		if (err == nil && h.Healthy) || (err != nil && cli.ExitCode(err) != cli.ExitUnreachable) || time.Until(end) < healthEvery {
 			return h, err
 		}
 		bar.Say(lacking(h, err))

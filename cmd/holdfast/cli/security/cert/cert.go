@@ -217,7 +217,7 @@ func (x *commands) parseNode(arg string) (name string, hosts []string, err error
 		}
 	}
 	for _, host := range hosts {
-		if ip := net.ParseIP(host); ip.IsUnspecified() || ip == nil && !hostName.MatchString(host) {
+		if ip := net.ParseIP(host); ip.IsUnspecified() || (ip == nil && !hostName.MatchString(host)) {
 			return "", nil, cli.UsageErrorf("host %q of node %s: use a name or IP address at which clients reach it, without a port", host, name)
 		}
 	}

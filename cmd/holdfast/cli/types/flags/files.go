@@ -131,7 +131,7 @@ func readFile(path string) (_ string, err error) {
 	if text = bytes.TrimPrefix(text, []byte("\uFEFF")); !utf8.Valid(text) {
 		return "", cli.UsageErrorf("%s is not in UTF-8", path)
 	}
-	if isYAML(path) || filepath.Ext(path) != ".json" && !bytes.HasPrefix(bytes.TrimSpace(text), []byte("{")) {
+	if isYAML(path) || (filepath.Ext(path) != ".json" && !bytes.HasPrefix(bytes.TrimSpace(text), []byte("{"))) {
 		if text, err = yamljson.ToJSON(text); err != nil {
 			return "", fileError(path, err)
 		}
@@ -144,7 +144,7 @@ var position = regexp.MustCompile(`\bline (\d+)(, column \d+)?: `)
 
 // inFile converts an error that is about the content of a file with fileError, and returns others unchanged.
 func inFile(path string, err error) error {
-	if _, local := errors.AsType[*eval.Error](err); local || errors.Is(err, client.ErrInvalid) && position.MatchString(err.Error()) {
+	if _, local := errors.AsType[*eval.Error](err); local || (errors.Is(err, client.ErrInvalid) && position.MatchString(err.Error())) {
 		return fileError(path, err)
 	}
 	return err

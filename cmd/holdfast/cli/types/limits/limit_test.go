@@ -54,7 +54,7 @@ func TestABlockedClientIsDenied(t *testing.T) {
 	}
 	for _, verb := range []string{"check", "status"} {
 		out, _, code := shell.Run(t, "limit", verb, "mallory")
-		if !strings.Contains(out, "blocked") || verb == "check" && (code != cli.ExitRefused || !strings.Contains(out, "never")) {
+		if !strings.Contains(out, "blocked") || (verb == "check" && (code != cli.ExitRefused || !strings.Contains(out, "never"))) {
 			t.Errorf("limit %s: exit code %d\n%s", verb, code, out)
 		}
 	}

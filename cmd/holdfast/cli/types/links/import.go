@@ -133,7 +133,7 @@ func (im *importer) prepare(l *links.CreateRequest) error {
 		l.Domain = *im.domain
 	}
 	l.UserId, l.Reuse, l.Imported = cmp.Or(l.UserId, im.user), l.Alias == "", cmp.Or(l.Imported, new(links.Imported))
-	off := l.Active != nil && !*l.Active || l.Imported.TakedownReason != ""
+	off := (l.Active != nil && !*l.Active) || l.Imported.TakedownReason != ""
 	switch {
 	case l.SizeVT() > batchBytes:
 		return errors.New("the link is larger than 1 MiB")

@@ -165,7 +165,7 @@ func (r *reader) enter(pointer string) (start int, ok bool) {
 	c := r.token()[0]
 	for i := 0; opens(c) && !closes(r.peek()); i++ {
 		start = r.at
-		if c == '{' && Member("", unquote(r.token())) == pointer || c == '[' && Element("", i) == pointer {
+		if (c == '{' && Member("", unquote(r.token())) == pointer) || (c == '[' && Element("", i) == pointer) {
 			return start, true
 		}
 		r.skip()

@@ -114,7 +114,7 @@ func Operation(rule any) (name string, argument any, ok bool) {
 func AlwaysNull(rule any) bool {
 	name, argument, _ := Operation(rule)
 	list, isList := argument.([]any)
-	if !isList || name != "sem_ver" && name != "starts_with" && name != "ends_with" {
+	if !isList || (name != "sem_ver" && name != "starts_with" && name != "ends_with") {
 		return false
 	}
 	c := compiler{seen: map[string]bool{}}
@@ -213,7 +213,7 @@ func (c *compiler) operation(name string, argument any, pointer string) (n node,
 	}
 	switch {
 	case name == "var":
-		c.timed = c.timed || argument != FlagKey && ReadsBuiltins(argument)
+		c.timed = c.timed || (argument != FlagKey && ReadsBuiltins(argument))
 	case name == "in" && len(list) == 2:
 		const worthASet = 8
 		if elements, _ := list[1].([]any); len(elements) >= worthASet {

@@ -49,7 +49,7 @@ func (m *Machine) variable(n *node) (v any) {
 	}
 	data, outer := m.data, m.outer
 	m.outer = nil
-	if path := n.attribute(); !n.bare || n.args[0].value != "" && !strings.HasPrefix(path, ".") {
+	if path := n.attribute(); !n.bare || (n.args[0].value != "" && !strings.HasPrefix(path, ".")) {
 		for i := 0; i < len(outer) && v == nil; i++ {
 			m.data = outer[i]
 			v = m.resolve(n)

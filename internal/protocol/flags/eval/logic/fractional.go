@@ -30,7 +30,7 @@ func (n *node) isCat() bool { return n.op != nil && n.op.name == "cat" }
 
 func (m *Machine) fractional(n *node) any {
 	hash, shares, ok := m.splitArguments(n)
-	if _, isObject := m.data.(map[string]any); !ok || !isObject && !m.atTop() {
+	if _, isObject := m.data.(map[string]any); !ok || (!isObject && !m.atTop()) {
 		if m.tracing() {
 			m.Trace.Addf("fractional has no bucketing value or targetingKey to split by")
 		}
@@ -98,7 +98,7 @@ func checkShares(args []node, pointer string) error {
 	var m Machine
 	var total int64
 	for i, arg := range args {
-		if _, isShare := arg.value.([]any); arg.op != nil || i == 0 && !isShare {
+		if _, isShare := arg.value.([]any); arg.op != nil || (i == 0 && !isShare) {
 			continue
 		}
 		_, weight, ok := m.share(arg.value)

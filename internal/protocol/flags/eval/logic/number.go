@@ -84,7 +84,7 @@ func (m *Machine) parseNumber(s string) (number, bool) {
 func large(f float64) bool { return math.Abs(f) >= 0x1p53 }
 
 func (n number) negated() number    { return number{-n.f, -n.rest} }
-func (n number) less(o number) bool { return n.f < o.f || n.f == o.f && n.rest < o.rest }
+func (n number) less(o number) bool { return n.f < o.f || (n.f == o.f && n.rest < o.rest) }
 
 // magnitude returns the absolute value of n, if n fits in an int64 or a uint64.
 func (n number) magnitude() (uint64, bool) {

@@ -25,7 +25,7 @@ func parseVersion(value any) (v version, ok bool) {
 	}
 	s, build, hasBuild := strings.Cut(s, "+")
 	s, prerelease, hasPrerelease := strings.Cut(s, "-")
-	if hasBuild && !validIdentifiers(build, true) || hasPrerelease && !validIdentifiers(prerelease, false) {
+	if (hasBuild && !validIdentifiers(build, true)) || (hasPrerelease && !validIdentifiers(prerelease, false)) {
 		return v, false
 	}
 	v = version{[3]string{"0", "0", "0"}, prerelease}
@@ -37,7 +37,7 @@ func parseVersion(value any) (v version, ok bool) {
 		v.core[count] = part
 		count++
 	}
-	return v, count == len(v.core) || !hasBuild && !hasPrerelease
+	return v, count == len(v.core) || (!hasBuild && !hasPrerelease)
 }
 
 func numeric(s string) bool {
@@ -49,7 +49,7 @@ func padded(s string) bool { return len(s) > 1 && s[0] == '0' && numeric(s) }
 func validIdentifiers(s string, mayBePadded bool) bool {
 	const alphabet = "-0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
 	for part := range strings.SplitSeq(s, ".") {
-		if part == "" || strings.TrimLeft(part, alphabet) != "" || !mayBePadded && padded(part) {
+		if part == "" || strings.TrimLeft(part, alphabet) != "" || (!mayBePadded && padded(part)) {
 			return false
 		}
 	}

@@ -67,7 +67,7 @@ func Adapt(text []byte, o Options) File {
 	}
 	flags := root.get("flags")
 	for _, flag := range flags.children {
-		a.fields(flag, func(name string) bool { return eval.IsFlagField(name) || name == "key" && flags.isList() })
+		a.fields(flag, func(name string) bool { return eval.IsFlagField(name) || (name == "key" && flags.isList()) })
 		a.rule(flag.get("targeting"))
 	}
 	if o.SkipInvalid {

@@ -109,7 +109,7 @@ func FuzzRead(f *testing.F) {
 				t.Fatalf("got %+v after line %d", r, line)
 			}
 			// A link that cannot be encoded would fail its whole batch.
-			if _, err := proto.Marshal(r.Link); r.Err == nil && (r.Link == nil && r.Warning == "" || err != nil) {
+			if _, err := proto.Marshal(r.Link); r.Err == nil && ((r.Link == nil && r.Warning == "") || err != nil) {
 				t.Fatalf("got %+v, which cannot be sent: %v", r, err)
 			}
 			line = r.Line
