@@ -55,9 +55,9 @@ test-release: ## replace dist with a release for Linux and one for macOS, and te
 	@$(MAKE) --no-print-directory release PLATFORMS="linux_$$(go env GOHOSTARCH) darwin_arm64"
 	cd cluster-tests/install && HOLDFAST_DIST="$(CURDIR)/dist" go test -count 1 -parallel 8 -v . | grep -v '^=== '
 
-# With the profile of make pgo, go would compile all packages again. GOGC lets the compiler and the linker use more memory
+# GOGC lets the compiler and the linker use more memory
 # and less time.
-vet test-packages test-sim test-processes test-release: export GOFLAGS := $(GOFLAGS) -pgo=off -vet=off -timeout=40m
+vet test-packages test-sim test-processes test-release: export GOFLAGS := $(GOFLAGS) -vet=off -timeout=40m
 vet test-packages test-sim test-processes test-release: export GOGC ?= 300
 
 .PHONY: vet
@@ -118,7 +118,6 @@ screenshots: ## replace bin/screenshots with all pages of the console: light and
 	cd cluster-tests/console && go test -count 1 -timeout 30m -run TestScreenshots -screenshots "$(CURDIR)/bin/screenshots"
 
 .PHONY: fuzz
-fuzz: export GOFLAGS := $(GOFLAGS) -pgo=off # see vet
 fuzz: ## run all fuzz targets for FUZZ_MINUTES (14) in total, builds included, at least a second each
 	@bin=$$(mktemp -d); trap 'rm -r "$$bin"' EXIT; cache=$$(go env GOCACHE)/fuzz; targets=(); \
 	for package in $$(git grep -lE '^func Fuzz' -- '*_test.go' | xargs -n 1 dirname | sort -u); do \
@@ -146,7 +145,7 @@ upgrade: previous ## upgrade real clusters under load and faults; FROM is a git 
 
 .PHONY: golden-data
 golden-data: previous ## let the release FROM write a data directory, which make test then opens
-	UPGRADE_FROM=$(PREVIOUS) go test -pgo=off -count 1 -run 'TestRecordARelease|TestDataOfEveryRelease' ./cmd/holdfast
+	UPGRADE_FROM=$(PREVIOUS) go test -count 1 -run 'TestRecordARelease|TestDataOfEveryRelease' ./cmd/holdfast
 
 .PHONY: previous
 previous:
@@ -202,19 +201,6 @@ bench-splits: ## measure ten splits under load, and the default shards against o
 .PHONY: bench-console
 bench-console: ## measure the console on nine nodes with a million sessions and tasks; update docs/results/benchmarks.md
 	cd cluster-tests/bench && go run . -out ../../docs/results/benchmarks.md -work console -shards 9 -flags 10000 $(BENCH_FLAGS)
-
-.PHONY: pgo
-pgo: build ## profile three nodes under load; the compiler uses the result, cmd/holdfast/default.pgo
-	data=$$(mktemp -d); trap 'kill $$pid; wait; rm -rf $$data' EXIT; \
-	bin/holdfast dev --nodes 3 --shards 1 --data $$data --pprof --http 127.0.0.1:17480 --grpc 127.0.0.1:17400 & pid=$$!; \
-	until curl -sf http://127.0.0.1:17480/readyz; do sleep 1; done; \
-	bin/holdfast policy create --name all --rate 1000000000 --window 1 --addr 127.0.0.1:17400; \
-	bin/holdfast policy assign all '*' --addr 127.0.0.1:17400; \
-	for work in limit-check session-validate session-create; do \
-		bin/holdfast bench $$work --clients 256 --duration 25s --addr 127.0.0.1:17400 & \
-		sleep 4; curl -sf -o $$data/$$work.pb 'http://127.0.0.1:17480/debug/pprof/profile?seconds=20'; wait $$!; \
-	done; \
-	go tool pprof -proto $$data/*.pb > cmd/holdfast/default.pgo
 
 .PHONY: bench-log
 bench-log: ## compare the Raft log on Pebble with BoltDB, by number of shards

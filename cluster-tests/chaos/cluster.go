@@ -38,7 +38,7 @@ func build(name string, flags ...string) (string, error) {
 		return "", err
 	}
 	path := filepath.Join(dir, name)
-	args := slices.Concat([]string{"build", "-pgo=off", "-ldflags=-w", "-o", path}, flags, []string{"github.com/holdfastdb/holdfast/cmd/holdfast"})
+	args := slices.Concat([]string{"build", "-ldflags=-w", "-o", path}, flags, []string{"github.com/holdfastdb/holdfast/cmd/holdfast"})
 	if out, err := exec.Command("go", args...).CombinedOutput(); err != nil {
 		return "", fmt.Errorf("build holdfast: %w\n%s", err, out)
 	}

@@ -78,7 +78,7 @@ type cluster struct {
 func startCluster(t *testing.T) *cluster {
 	dir := t.TempDir()
 	program, keyFile := filepath.Join(dir, "holdfast"), filepath.Join(dir, "admin.key")
-	run(t, "../..", "go", "build", "-pgo=off", "-ldflags=-s", "-o", program, "./cmd/holdfast")
+	run(t, "../..", "go", "build", "-ldflags=-s", "-o", program, "./cmd/holdfast")
 	secret := make([]byte, 32)
 	_, _ = rand.Read(secret) // never fails
 	c := &cluster{key: fmt.Sprintf("hfk_%x", secret)}

@@ -64,7 +64,7 @@ func TestMain(m *testing.M) {
 
 func build(t *testing.T) (program string) {
 	program = filepath.Join(programDir, "holdfast")
-	run(t, "../../..", "go", "build", "-pgo=off", "-ldflags=-s", "-o", program, "./cmd/holdfast")
+	run(t, "../../..", "go", "build", "-ldflags=-s", "-o", program, "./cmd/holdfast")
 	return program
 }
 
