@@ -12,31 +12,45 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/clusterid"
 )
 
-// tail calls f with the entries that continue a state. A log from before a received snapshot may have none.
+// tail calls f with the entries that continue a state, in order.
 func tail(ctx context.Context, log raft.LogStore, state fsm.Applied, f func(*raft.Log) error) error {
-	for index := max(state.Index, 1); ctx.Err() == nil; index++ {
-		var l raft.Log
-		err := log.GetLog(index, &l)
-		missing := errors.Is(err, raft.ErrLogNotFound)
-		switch {
-		case err != nil && !missing:
+	last, found, err := entryAt(log, state.Index)
+	if err != nil {
+		return err
+	}
+	// A log from before a received snapshot can have another entry at the state's index. Its later entries then belong
+	// to a history that was overwritten.
+	if found && last.Term != state.Term {
+		return nil
+	}
+	for index := state.Index + 1; ctx.Err() == nil; index++ {
+		entry, found, err := entryAt(log, index)
+		if err != nil {
 			return err
-		case index == state.Index:
-			if !missing && l.Term != state.Term {
-				return nil
-			}
-		case missing:
+		}
+		if !found {
 			return nil
-		default:
-			if err := f(&l); err != nil {
-				return fmt.Errorf("entry %d: %w", index, err)
-			}
+		}
+		if err := f(entry); err != nil {
+			return fmt.Errorf("entry %d: %w", index, err)
 		}
 	}
 	return ctx.Err()
 }
 
-// Describe reads a stopped replica. It does not set Gen.
+func entryAt(log raft.LogStore, index uint64) (_ *raft.Log, found bool, _ error) {
+	if index == 0 { // the index of an empty state; logs begin at 1
+		return nil, false, nil
+	}
+	var entry raft.Log
+	err := log.GetLog(index, &entry)
+	if errors.Is(err, raft.ErrLogNotFound) {
+		return nil, false, nil
+	}
+	return &entry, err == nil, err
+}
+
+// Describe reads a stopped replica as it would be after its whole log was applied. It does not set Gen.
 func Describe(ctx context.Context, state fsm.Store, log raft.LogStore) (Replica, error) {
 	view := state.View()
 	defer view.Close()
@@ -44,33 +58,53 @@ func Describe(ctx context.Context, state fsm.Store, log raft.LogStore) (Replica,
 	if err != nil {
 		return Replica{}, err
 	}
-	r, configuration := Replica{Index: applied.Index, Term: applied.Term, Time: applied.Time}, applied.Configuration
-	if h := applied.Half; h.Index != 0 {
-		r.Splits, r.LastChild = []fsm.Division{h.Division}, h.Child
+	replica := Replica{Index: applied.Index, Term: applied.Term, Time: applied.Time}
+	if half := applied.Half; half.Index != 0 { // the state knows only its last split
+		replica.Splits = []fsm.Division{half.Division}
+		replica.LastChild = half.Child
 	}
-	err = tail(ctx, log, applied, func(l *raft.Log) error {
-		r.Index, r.Term = l.Index, l.Term
-		if l.Type == raft.LogConfiguration {
-			configuration = l.Data
+	configuration := applied.Configuration
+	err = tail(ctx, log, applied, func(entry *raft.Log) error {
+		replica.Index, replica.Term = entry.Index, entry.Term
+		switch entry.Type {
+		case raft.LogConfiguration: // in Raft, the newest one applies, committed or not
+			configuration = entry.Data
+		case raft.LogCommand:
+			return replica.addCommand(entry.Data)
 		}
-		if l.Type != raft.LogCommand {
-			return nil
-		}
-		e, err := fsm.DecodeEntry(l.Data)
-		r.Time = max(r.Time, e.Time)
-		if e.Kind == fsm.Split {
-			r.Splits = append(r.Splits, e.Division)
-		}
-		return err
+		return nil
 	})
-	if len(configuration) > 0 {
-		for _, s := range raft.DecodeConfiguration(configuration).Servers {
-			if s.Suffrage == raft.Voter {
-				r.Voters = append(r.Voters, string(s.ID))
-			}
+	if err != nil {
+		return Replica{}, err
+	}
+	replica.Voters = votersOf(configuration)
+	return replica, nil
+}
+
+// addCommand notes the time of an entry that the state does not include yet, and the split if it is one.
+func (r *Replica) addCommand(data []byte) error {
+	entry, err := fsm.DecodeEntry(data)
+	if err != nil {
+		return err
+	}
+	r.Time = max(r.Time, entry.Time)
+	if entry.Kind == fsm.Split {
+		r.Splits = append(r.Splits, entry.Division)
+	}
+	return nil
+}
+
+// votersOf returns the ids of the voters in an encoded Raft configuration.
+func votersOf(configuration []byte) (voters []string) {
+	if len(configuration) == 0 { // a replica that has received nothing yet; the library would panic
+		return nil
+	}
+	for _, server := range raft.DecodeConfiguration(configuration).Servers {
+		if server.Suffrage == raft.Voter {
+			voters = append(voters, string(server.ID))
 		}
 	}
-	return r, err
+	return voters
 }
 
 // Rewrite applies a replica's whole log, because any entry may have been acknowledged, and makes the replica the only
@@ -81,10 +115,11 @@ func (p *Plan) Rewrite(ctx context.Context, g *Group, types *fsm.Registry, state
 		return 0, err
 	}
 	defer func() { err = errors.Join(err, m.Close()) }()
-	err = tail(ctx, log, m.Applied(), func(l *raft.Log) (err error) {
-		if l.Type == raft.LogCommand {
-			_, err = m.Apply([]fsm.LogEntry{{Index: l.Index, Term: l.Term, Data: l.Data}})
+	err = tail(ctx, log, m.Applied(), func(entry *raft.Log) error {
+		if entry.Type != raft.LogCommand { // the old configurations are replaced below
+			return nil
 		}
+		_, err := m.Apply([]fsm.LogEntry{{Index: entry.Index, Term: entry.Term, Data: entry.Data}})
 		return err
 	})
 	if err != nil {
@@ -93,29 +128,49 @@ func (p *Plan) Rewrite(ctx context.Context, g *Group, types *fsm.Registry, state
 	if err := g.completeSplits(m); err != nil {
 		return 0, err
 	}
-	first := fsm.Entry{Kind: fsm.Nudge}
-	if g.ID == 0 {
-		first = fsm.Entry{Kind: fsm.Commands, Level: fsm.Level, Frames: []fsm.Frame{{Calls: []fsm.Call{p.catalogCall()}}}}
-	}
-	id := g.ReplicaID()
-	alone := raft.Configuration{Servers: []raft.Server{{Suffrage: raft.Voter, ID: raft.ServerID(id), Address: raft.ServerAddress(id)}}}
-	index := max(clusterid.Parse(p.Cluster).Recoveries, g.LastIndex/fsm.RecoveryStride+1) * fsm.RecoveryStride
-	_, err = m.Apply([]fsm.LogEntry{ // skipped in a repetition
-		{Index: index, Term: g.term, Data: first.Append(nil)},
-		{Index: index + 1, Term: g.term, Configuration: raft.EncodeConfiguration(alone)},
-	})
-	if err != nil {
+	// In a repetition the state already includes these indexes, so the machine skips both entries.
+	if _, err := m.Apply(p.firstEntries(g)); err != nil {
 		return 0, err
 	}
 	return g.term, m.Flush()
 }
 
+// firstEntries returns the two entries with which a group continues: one that moves the state to its new index, and the
+// configuration with a single voter.
+func (p *Plan) firstEntries(g *Group) []fsm.LogEntry {
+	first := fsm.Entry{Kind: fsm.Nudge}
+	if g.ID == 0 { // the catalog also records the new cluster and where its shards are
+		first = fsm.Entry{Kind: fsm.Commands, Level: fsm.Level, Frames: []fsm.Frame{{Calls: []fsm.Call{p.catalogCall()}}}}
+	}
+	id := g.ReplicaID()
+	alone := raft.Configuration{Servers: []raft.Server{{Suffrage: raft.Voter, ID: raft.ServerID(id), Address: raft.ServerAddress(id)}}}
+	index := p.firstIndex(g)
+	return []fsm.LogEntry{
+		{Index: index, Term: g.term, Data: first.Append(nil)},
+		{Index: index + 1, Term: g.term, Configuration: raft.EncodeConfiguration(alone)},
+	}
+}
+
+// firstIndex returns the log index at which a group continues.
+//
+// Lost replicas may have had entries beyond the survivor's last one, and callers may hold ids that were made of their
+// indexes. So the log is divided into strides of fsm.RecoveryStride, more than a group can fill, and the group continues
+// at the start of a stride that no replica can have reached.
+func (p *Plan) firstIndex(g *Group) uint64 {
+	// Usually, the cluster's nth recovery uses the nth stride. That holds even if this survivor has missed an earlier one.
+	byCluster := clusterid.Parse(p.Cluster).Recoveries
+	// In any case the index must grow, or the machine would skip the entries.
+	afterSurvivor := g.LastIndex/fsm.RecoveryStride + 1
+	return max(byCluster, afterSurvivor) * fsm.RecoveryStride
+}
+
+// catalogCall returns the command that tells the catalog the result of the recovery.
 func (p *Plan) catalogCall() fsm.Call {
 	q := catalog.Recover{ClusterID: p.Cluster}
 	for _, r := range p.reports {
 		q.Survivors = append(q.Survivors, r.Node)
 	}
-	for _, g := range p.Groups[1:] {
+	for _, g := range p.Groups[1:] { // the first group is the catalog itself
 		q.Shards = append(q.Shards, catalog.Shard{
 			ID: g.ID, Parent: g.parent, First: g.slots.First, Last: g.slots.Last, Gens: g.gen,
 			Replicas: []catalog.Replica{{Node: g.Node, Gen: g.gen, Role: catalog.Voter}},

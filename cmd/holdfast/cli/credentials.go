@@ -33,39 +33,63 @@ func (c *credentials) addFlags(to *pflag.FlagSet) {
 	to.AddFlagSet(f)
 }
 
-// config returns the settings of the flags and the environment.
-func (c *credentials) config(ctx context.Context) (cfg client.Config, err error) {
-	if c.flags != nil {
-		c.flags.VisitAll(func(f *pflag.Flag) {
-			name := "HOLDFAST_" + strings.ToUpper(strings.ReplaceAll(f.Name, "-", "_"))
-			if v := os.Getenv(name); v != "" && !f.Changed && f.Value.Set(v) != nil {
-				err = UsageErrorf("$%s: use true or false", name)
-			}
-		})
+// readEnvironment sets each flag that is not on the command line from its variable, such as $HOLDFAST_TLS_CA.
+func (c *credentials) readEnvironment() error {
+	if c.flags == nil { // the command has no such flags
+		return nil
 	}
-	cfg = client.Config{TLSFiles: c.files, AllowPlaintextKey: c.plaintext}
-	if c.tls || c.files.Cert != "" {
+	var all []*pflag.Flag
+	c.flags.VisitAll(func(f *pflag.Flag) { all = append(all, f) })
+	for _, flag := range all {
+		variable := "HOLDFAST_" + strings.ToUpper(strings.ReplaceAll(flag.Name, "-", "_"))
+		value := os.Getenv(variable)
+		if value == "" || flag.Changed {
+			continue
+		}
+		// Unlike FlagSet.Set, this leaves Changed false, so that config can tell the command line from the environment.
+		if err := flag.Value.Set(value); err != nil {
+			return UsageErrorf("$%s: use true or false", variable) // the other flags accept any text
+		}
+	}
+	return nil
+}
+
+// config returns the settings of the flags and the environment.
+func (c *credentials) config(ctx context.Context) (client.Config, error) {
+	if err := c.readEnvironment(); err != nil {
+		return client.Config{}, err
+	}
+	cfg := client.Config{TLSFiles: c.files, AllowPlaintextKey: c.plaintext}
+	hasCertificate := c.files.Cert != ""
+	if c.tls || hasCertificate {
 		cfg.TLS = &tls.Config{MinVersion: tls.VersionTLS13}
 	}
-	if c.files.Cert != "" && c.flags.Changed("tls-cert") && !c.flags.Changed("api-key-file") {
-		return cfg, err // nodes would prefer a key from the environment to the certificate that the user asked for
+	// Nodes prefer a key to a certificate. So a key from the environment is not sent if the command line asks for a
+	// certificate and for no key.
+	onlyCertificate := hasCertificate && c.flags.Changed("tls-cert") && !c.flags.Changed("api-key-file")
+	if onlyCertificate {
+		return cfg, nil
 	}
 	if c.keyFile == "" {
 		cfg.APIKey = os.Getenv("HOLDFAST_API_KEY")
-		return cfg, err
+		return cfg, nil
 	}
 	cfg.Token = client.TokenFile(c.keyFile)
+	// The SDK would retry a file that it cannot read until the timeout, so try it once now.
 	if _, err := cfg.Token(ctx); err != nil {
-		return cfg, UsageErrorf("--api-key-file: %w", err)
+		return client.Config{}, UsageErrorf("--api-key-file: %w", err)
 	}
-	return cfg, err
+	return cfg, nil
 }
 
 // VisitorTLS returns the configuration for HTTP requests without a credential, or nil if the flags do not ask for TLS.
 func (c *CLI) VisitorTLS(ctx context.Context) (*tls.Config, error) {
 	cfg, err := c.credentials.config(ctx)
-	if err != nil || cfg.TLSFiles.CA == "" {
-		return cfg.TLS, err
+	if err != nil {
+		return nil, err
+	}
+	if cfg.TLSFiles.CA == "" { // no TLS, or the CAs of the system
+		return cfg.TLS, nil
 	}
 	roots, err := certs.LoadBundle(cfg.TLSFiles.CA)
 	if err != nil {

@@ -5,15 +5,20 @@ import (
 	"slices"
 	"strconv"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/holdfastdb/holdfast/fsm"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 )
 
+// A job retries, cancels or deletes many tasks of a queue. It works in steps of at most maxSteps tasks, so that no
+// entry takes long. The jobs in progress of a queue take turns, in the order of queue.Jobs.
+
 func (q *queue) jobKey(id uint64) string { return q.scope + strconv.FormatUint(id, 10) }
 
-// actionOf returns the action of a job, or nil if it is unknown.
-func actionOf(c *state.StartJob) action {
-	switch c.Action {
+// actionOf returns what a job does to each task, or nil if the action is unknown.
+func actionOf(request *state.StartJob) action {
+	switch request.Action {
 	case state.Job_RETRY:
 		return (*queue).retry
 	case state.Job_CANCEL:
@@ -24,38 +29,58 @@ func actionOf(c *state.StartJob) action {
 	return nil
 }
 
+// checkJob returns an error if the queue cannot start a job.
+func (q *queue) checkJob(request *state.StartJob) error {
+	switch {
+	case actionOf(request) == nil:
+		return fsm.Errorf(fsm.Invalid, "unknown action %d", request.Action)
+	case len(request.Ids) > maxSteps: // named tasks are all examined in the first step
+		return fsm.Errorf(fsm.Invalid, "a job can name at most %d tasks", maxSteps)
+	case len(q.Jobs) >= MaxJobs:
+		return fsm.Errorf(fsm.Exhausted, "the queue has %d jobs in progress: wait for one or stop it", MaxJobs)
+	}
+	return nil
+}
+
 // startJob takes the first step of a job. Sweeps take the others, so they need no caller.
-func startJob(tx *fsm.Tx, c *state.StartJob) (*state.Job, error) {
-	q, err := openQueue(tx, c.Queue)
+func startJob(tx *fsm.Tx, request *state.StartJob) (*state.Job, error) {
+	q, err := openQueue(tx, request.Queue)
 	if err != nil {
 		return nil, err
 	}
-	switch c.Filter, err = checkFilter(c.Filter); {
-	case err != nil:
+	filter, err := checkFilter(request.Filter)
+	if err != nil {
 		return nil, err
-	case actionOf(c) == nil:
-		return nil, fsm.Errorf(fsm.Invalid, "unknown action %d", c.Action)
-	case len(c.Ids) > maxSteps:
-		return nil, fsm.Errorf(fsm.Invalid, "a job can name at most %d tasks", maxSteps)
-	case len(q.Jobs) >= MaxJobs:
-		return nil, fsm.Errorf(fsm.Exhausted, "the queue has %d jobs in progress: wait for one or stop it", MaxJobs)
 	}
+	if err := q.checkJob(request); err != nil {
+		return nil, err
+	}
+	// Overdue timers run first, so that the filter sees each task in the state that it has now.
 	if err := q.advance(); err != nil {
 		return nil, err
 	}
-	last, err := editCounters(tx, q.slot)
+	issued, err := editCounters(tx, q.slot)
 	if err != nil {
 		return nil, err
 	}
-	last.Job++
-	j := &state.Job{Id: last.Job, Request: c, Last: taskID(last.Task, q.slot), Total: total(q.Depth, c.Filter.State), StartedAt: q.now}
-	if len(c.Ids) == 0 {
-		return j, q.stepJob(j, maxSteps)
+	issued.Job++
+	stored := proto.CloneOf(request)
+	stored.Filter = filter
+	stored.Ids = nil // no later step needs them
+	job := &state.Job{
+		Id:      issued.Job,
+		Request: stored,
+		// The job ends at the newest task, so that it also ends in a queue that keeps growing.
+		Last:      taskID(issued.Task, q.slot),
+		Total:     total(q.Depth, filter.State),
+		StartedAt: q.now,
 	}
-	slices.Sort(c.Ids)
-	ids := slices.Compact(c.Ids)
-	j.Total, c.Ids = uint32(len(ids)), nil
-	return j, q.runJob(j, ids, false)
+	if len(request.Ids) == 0 {
+		return job, q.stepJob(job, maxSteps)
+	}
+	ids := slices.Compact(slices.Sorted(slices.Values(request.Ids)))
+	job.Total = uint32(len(ids))
+	return job, q.runJob(job, ids, false)
 }
 
 // continueJob takes a step of the job whose turn it is, if there is one.
@@ -63,100 +88,125 @@ func (q *queue) continueJob(steps int) error {
 	if len(q.Jobs) == 0 {
 		return nil
 	}
-	j, err := q.job(q.Jobs[0])
+	job, err := q.job(q.Jobs[0])
 	if err != nil {
 		return err
 	}
-	q.Jobs = q.Jobs[1:]
-	return q.stepJob(j, steps)
+	q.Jobs = q.Jobs[1:] // runJob appends the job again unless it ends
+	return q.stepJob(job, steps)
 }
 
-func (q *queue) stepJob(j *state.Job, steps int) error {
-	ids, err := q.idsAfter(j.Request.Filter.State, j.After, steps+1)
+// stepJob applies a job to its next tasks, at most steps of them.
+func (q *queue) stepJob(job *state.Job, steps int) error {
+	// One id more than the step takes shows whether another step is needed.
+	ids, err := q.idsAfter(job.Request.Filter.State, job.After, steps+1)
 	if err != nil {
 		return err
 	}
-	n, _ := slices.BinarySearch(ids, j.Last+1)
-	return q.runJob(j, ids[:min(n, steps)], n > steps)
+	// Tasks that were enqueued after the job started are left alone.
+	pending, _ := slices.BinarySearch(ids, job.Last+1)
+	more := pending > steps
+	return q.runJob(job, ids[:min(pending, steps)], more)
 }
 
 // runJob applies a job to tasks and stores it. If there are more tasks, the job gets in line for another step.
-func (q *queue) runJob(j *state.Job, ids []uint64, more bool) error {
+func (q *queue) runJob(job *state.Job, ids []uint64, more bool) error {
 	if err := preload(q.r, tasks, ids, taskGap); err != nil {
 		return err
 	}
+	limit := job.Request.Limit // 0 means none
 	for _, id := range ids {
-		if err := q.examine(j, id); err != nil {
+		if err := q.examine(job, id); err != nil {
 			return err
 		}
-		if j.Changed > 0 && j.Changed == j.Request.Limit {
+		if limit > 0 && job.Changed == limit {
 			more = false
 			break
 		}
 	}
 	if more {
-		q.Jobs = append(q.Jobs, j.Id)
-		q.sweepBy(q.now)
+		q.Jobs = append(q.Jobs, job.Id)
+		q.sweepBy(q.now) // the next sweep takes the next step
 		q.save()
 	} else {
-		j.FinishedAt = q.now
+		job.FinishedAt = q.now
 	}
-	jobs.Put(q.tx, q.jobKey(j.Id), j)
+	jobs.Put(q.tx, q.jobKey(job.Id), job)
 	return nil
 }
 
-func (q *queue) examine(j *state.Job, id uint64) error {
-	j.After = id
-	j.Examined++
+// examine applies a job's action to one task if it matches the filter, and counts the outcome.
+func (q *queue) examine(job *state.Job, id uint64) error {
+	job.After = id
+	job.Examined++
+	// Callers can name any id. The low 16 bits are its slot, and another slot may be in another shard.
 	if uint16(id) != q.slot {
 		return nil
 	}
-	c := j.Request
-	t, err := tasks.Borrow(q.r, idKey(id))
-	if t == nil || t.Queue != q.Name || !matches(c.Filter, t) {
+	task, err := tasks.Borrow(q.r, idKey(id))
+	if err != nil {
 		return err
 	}
-	if (c.Action == state.Job_CANCEL && t.State == state.State_CANCELLED) || (c.Action == state.Job_RETRY && t.State == state.State_READY) {
-		return nil // the action would succeed without a change
-	}
-	err = actionOf(c)(q, t, c.By)
-	if _, refused := errors.AsType[*fsm.Error](err); refused {
-		j.Refused++
+	request := job.Request
+	if task == nil || task.Queue != q.Name || !matches(request.Filter, task) {
 		return nil
 	}
-	j.Changed++
-	return err
+	// These actions would succeed without a change, and must not count as one.
+	alreadyCancelled := request.Action == state.Job_CANCEL && task.State == state.State_CANCELLED
+	alreadyReady := request.Action == state.Job_RETRY && task.State == state.State_READY
+	if alreadyCancelled || alreadyReady {
+		return nil
+	}
+	act := actionOf(request)
+	err = act(q, task, request.By)
+	// A task that refuses the action does not end the job. Any other error is a failure of the storage.
+	if _, refused := errors.AsType[*fsm.Error](err); refused {
+		job.Refused++
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	job.Changed++
+	return nil
 }
 
 // job returns a copy of a job.
 func (q *queue) job(id uint64) (*state.Job, error) {
-	j, err := jobs.Get(q.r, q.jobKey(id))
-	if j == nil && err == nil {
-		err = fsm.Errorf(fsm.NotFound, "job %d not found", id)
-	}
-	return j, err
-}
-
-func getJob(v *fsm.View, c *state.JobRef) (*state.Job, error) {
-	q, err := openQueue(v, c.Queue)
+	job, err := jobs.Get(q.r, q.jobKey(id))
 	if err != nil {
 		return nil, err
 	}
-	return q.job(c.Id)
+	if job == nil {
+		return nil, fsm.Errorf(fsm.NotFound, "job %d not found", id)
+	}
+	return job, nil
 }
 
-func stopJob(tx *fsm.Tx, c *state.JobRef) (*state.Job, error) {
-	q, err := openQueue(tx, c.Queue)
+func getJob(v *fsm.View, ref *state.JobRef) (*state.Job, error) {
+	q, err := openQueue(v, ref.Queue)
 	if err != nil {
 		return nil, err
 	}
-	j, err := q.job(c.Id)
-	if err != nil || j.FinishedAt != 0 {
-		return j, err
+	return q.job(ref.Id)
+}
+
+func stopJob(tx *fsm.Tx, ref *state.JobRef) (*state.Job, error) {
+	q, err := openQueue(tx, ref.Queue)
+	if err != nil {
+		return nil, err
 	}
-	j.FinishedAt, j.Stopped = q.now, true
-	jobs.Put(tx, q.jobKey(j.Id), j)
-	q.Jobs = slices.DeleteFunc(q.Jobs, func(id uint64) bool { return id == j.Id })
+	job, err := q.job(ref.Id)
+	if err != nil {
+		return nil, err
+	}
+	if job.FinishedAt != 0 { // stopping is idempotent, and does not change how a job ended
+		return job, nil
+	}
+	job.FinishedAt = q.now
+	job.Stopped = true
+	jobs.Put(tx, q.jobKey(job.Id), job)
+	q.Jobs = slices.DeleteFunc(q.Jobs, func(id uint64) bool { return id == job.Id })
 	q.save()
-	return j, nil
+	return job, nil
 }

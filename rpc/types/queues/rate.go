@@ -24,40 +24,46 @@ var errPolicy = serve.Errorf(serve.Conflict, "the rate policy of the queue canno
 // peekLag is how far the time of a query can be behind. A token that Peek expects within it may already be there.
 const peekLag = 250 * time.Millisecond
 
+// longestRateWait limits how long a worker waits for tokens before it asks again, because no event reports that a
+// policy has changed.
+const longestRateWait = 5 * time.Second
+
 // tokens returns the number of tasks that the policy allows now. If that is 0, it also returns when to ask again.
-func (e *Engine) tokens(ctx context.Context, queue, policy string) (n uint32, again time.Duration, err error) {
-	const longest = 5 // seconds; no event reports that a policy has changed
-	r, err := e.limits.Peek(ctx, rateCheck(queue, policy, 1))
-	if k := serve.KindOf(err); k == serve.NotFound || k == serve.Invalid {
+func (e *Engine) tokens(ctx context.Context, queue, policy string) (allowed uint32, again time.Duration, err error) {
+	decision, err := e.limits.Peek(ctx, rateCheck(queue, policy, 1))
+	if kind := serve.KindOf(err); kind == serve.NotFound || kind == serve.Invalid {
 		return 0, 0, fmt.Errorf("%w: %s; create a policy with the scope client or resource, or change the rate_policy of %q", errPolicy, err.Error(), queue)
 	}
 	if err != nil {
 		return 0, 0, fmt.Errorf("read the rate policy: %w", err)
 	}
-	n = math.MaxUint32
-	for _, l := range r.Limits {
-		if l.Concurrency {
+	allowed = math.MaxUint32 // a policy that is not active has no limits
+	for _, limit := range decision.Limits {
+		if limit.Concurrency {
 			return 0, 0, fmt.Errorf("%w: %q limits concurrency; use max_running for that", errPolicy, policy)
 		}
-		if !l.Shadow {
-			n = min(n, max(l.RemainingQuota, 1))
+		if limit.Shadow { // it only observes
+			continue
 		}
+		// This number is only used if one token is allowed, so it is at least 1.
+		allowed = min(allowed, max(limit.RemainingQuota, 1))
 	}
-	switch {
-	case r.Allowed:
-		return n, 0, nil
-	case r.RetryAfter <= 0 || r.RetryAfter > longest:
-		return 0, longest * time.Second, nil
+	if decision.Allowed {
+		return allowed, 0, nil
 	}
-	return 0, time.Duration(r.RetryAfter * float64(time.Second)), nil
+	if decision.RetryAfter <= 0 || decision.RetryAfter > longestRateWait.Seconds() {
+		return 0, longestRateWait, nil
+	}
+	return 0, time.Duration(decision.RetryAfter * float64(time.Second)), nil
 }
 
+// checkPolicy returns an error unless the caller may use the policy, and the policy can limit a queue.
 func (e *Engine) checkPolicy(ctx context.Context, queue, policy string) error {
 	if err := allowPolicy(ctx, policy); err != nil {
 		return err
 	}
 	_, _, err := e.tokens(ctx, queue, policy)
-	if errors.Is(err, errPolicy) {
+	if errors.Is(err, errPolicy) { // here the request is wrong, not the state of the queue
 		return serve.Invalidf("%v", err)
 	}
 	return err
@@ -66,35 +72,68 @@ func (e *Engine) checkPolicy(ctx context.Context, queue, policy string) error {
 // Metered reserves up to want tokens of a queue's rate policy and calls lease, unless there are none. It then pays for the
 // leased tasks and returns the other tokens. After an error, the tasks may be unpaid and the caller must release them.
 func (e *Engine) Metered(ctx context.Context, queue, policy string, want uint32, lease func(paid uint32) (leased uint32, err error)) error {
-	for {
-		n, again, err := e.tokens(ctx, queue, policy)
-		if again > 0 && again <= peekLag {
-			n = 1
-		}
-		if want = min(want, n); want == 0 {
-			return err
-		}
-		r, err := e.limits.Reserve(ctx, &limitspb.ReserveRequest{Check: rateCheck(queue, policy, want)})
-		if err != nil {
-			return serve.Errorf(serve.Unavailable, "reserve tokens of the rate policy: %v", err)
-		}
-		if !r.Check.Allowed {
-			want /= 2
-			continue
-		}
-		leased, err := lease(want)
-		if r.ReservationId == "" { // the policy is not active
-			return err
-		}
-		if errors.Is(err, fsm.ErrOutcomeUnknown) { // a retry may deliver the tasks
-			leased = want
-		}
-		paying, cancel := context.WithTimeout(context.WithoutCancel(ctx), serve.RequestTimeout)
-		_, unpaid := e.limits.Commit(paying, &limitspb.CommitRequest{ReservationId: r.ReservationId, Actual: &leased})
-		cancel()
-		if err == nil && unpaid != nil && leased > 0 {
-			return serve.Errorf(serve.Unavailable, "take tokens of the rate policy: %v", unpaid)
-		}
+	held, err := e.reserve(ctx, queue, policy, want)
+	if err != nil {
 		return err
 	}
+	if held.tokens == 0 {
+		return nil
+	}
+	leased, leaseErr := lease(held.tokens)
+	if held.id == "" { // the policy is not active, so there is nothing to pay
+		return leaseErr
+	}
+	if errors.Is(leaseErr, fsm.ErrOutcomeUnknown) { // a retry may deliver the tasks
+		leased = held.tokens
+	}
+	payErr := e.pay(ctx, held, leased)
+	if leaseErr != nil {
+		return leaseErr
+	}
+	// Without tasks, no worker gets anything unpaid.
+	if payErr != nil && leased > 0 {
+		return serve.Errorf(serve.Unavailable, "take tokens of the rate policy: %v", payErr)
+	}
+	return nil
+}
+
+// reservation is a number of tokens that a rate policy holds for one lease.
+type reservation struct {
+	id     string // empty if the policy is not active
+	tokens uint32
+}
+
+// reserve reserves as many tokens as the policy allows, at most want. The reservation is empty if it allows none.
+func (e *Engine) reserve(ctx context.Context, queue, policy string, want uint32) (reservation, error) {
+	for {
+		allowed, again, err := e.tokens(ctx, queue, policy)
+		if err != nil {
+			return reservation{}, err
+		}
+		if again > 0 && again <= peekLag { // the token may be there already, which only a command can find out
+			allowed = 1
+		}
+		want = min(want, allowed)
+		if want == 0 {
+			return reservation{}, nil
+		}
+		answer, err := e.limits.Reserve(ctx, &limitspb.ReserveRequest{Check: rateCheck(queue, policy, want)})
+		if err != nil {
+			return reservation{}, serve.Errorf(serve.Unavailable, "reserve tokens of the rate policy: %v", err)
+		}
+		if answer.Check.Allowed {
+			return reservation{id: answer.ReservationId, tokens: want}, nil
+		}
+		// Other workers took tokens since the peek. Halving reaches 0 after a few rounds, which ends the loop.
+		want /= 2
+	}
+}
+
+// pay takes the used tokens of a reservation and returns the others.
+func (e *Engine) pay(ctx context.Context, held reservation, used uint32) error {
+	// The tasks are leased, so they must be paid for even if the worker has hung up.
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), serve.RequestTimeout)
+	defer cancel()
+	_, err := e.limits.Commit(ctx, &limitspb.CommitRequest{ReservationId: held.id, Actual: &used})
+	return err
 }
