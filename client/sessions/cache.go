@@ -144,7 +144,9 @@ func sameDevice(stored, presented map[string]any) bool {
 // the response.
 func (k *cache) begin(key cacheKey, id sessiontoken.ID, shard uint32, o *ValidateOption) *cached {
 	f := k.feed(shard, id.Slot())
+	// In this order: a feed that starts without a MaxStale sends its second ping only after maxPing.
 	f.noteMaxStale(o.stale)
+	f.follow()
 	e := &cached{key: key, id: id, feed: f, ip: o.ip, bare: o.bare}
 	f.add(e)
 	return e
@@ -252,7 +254,7 @@ func (k *cache) bury(dead []*cached) {
 	}
 }
 
-// feed returns the feed of a shard for an entry in a slot, and starts it if it is not running.
+// feed returns the feed of a shard for an entry in a slot.
 func (k *cache) feed(shard uint32, slot uint16) *feed {
 	k.mu.Lock()
 	f := k.feeds[shard]
@@ -262,7 +264,6 @@ func (k *cache) feed(shard uint32, slot uint16) *feed {
 	}
 	f.lowest, f.highest = min(f.lowest, slot), max(f.highest, slot)
 	k.mu.Unlock()
-	f.follow()
 	return f
 }
 
