@@ -289,6 +289,13 @@ func TestCallsAfterCloseFail(t *testing.T) {
 	}
 }
 
+func TestARequestThatCannotBeEncodedIsInvalid(t *testing.T) {
+	c := connect(fake.New(t, "n1"), 0)
+	if _, err := c.Queues().Schedule(t.Context(), "\xff"); !errors.Is(err, client.ErrInvalid) {
+		t.Errorf("got %v, want ErrInvalid", err)
+	}
+}
+
 func TestUnaryCallsTryTheNextNodeIfOneIsUnreachable(t *testing.T) {
 	f := fake.New(t, "n1", "n2")
 	c := connect(f, 0)

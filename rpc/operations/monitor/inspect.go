@@ -19,10 +19,11 @@ import (
 func (s *service) Inspect(ctx context.Context, _ *pb.InspectRequest) (_ *pb.InspectResponse, err error) {
 	r := &pb.InspectResponse{}
 	r.Silent, err = s.gather(ctx, topicInspect, nil, func(node string, answer []byte) error {
-		report := &pb.NodeReport{Name: node}
+		report := &pb.NodeReport{}
 		if err := proto.Unmarshal(answer, report); err != nil {
 			return err
 		}
+		report.Name = node
 		r.Nodes = append(r.Nodes, report)
 		return nil
 	})

@@ -113,8 +113,9 @@ func (s *Store) ListCopies(ctx context.Context, q *pb.ListCopiesRequest) (*pb.Li
 	answers, r := s.node.Gather(ctx, topicCopy, []byte(id.String())), &pb.ListCopiesResponse{}
 	for i := range t.Nodes {
 		n := &t.Nodes[i]
-		c := &pb.NodeCopy{Node: n.Name}
+		c := &pb.NodeCopy{}
 		if answer, ok := answers[n.ID]; ok && proto.Unmarshal(answer, c) == nil {
+			c.Node = n.Name
 			r.Nodes, r.Revision = append(r.Nodes, c), max(r.Revision, c.Revision)
 		} else if n.State != catalog.Removed {
 			r.Silent = append(r.Silent, n.Name)

@@ -1,0 +1,49 @@
+package sleep
+
+import (
+	"context"
+	"errors"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+func TestForEndsAfterItsTimeOrWithItsContext(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
+		defer cancel()
+		for _, step := range []struct {
+			asked, slept time.Duration
+			err          error
+		}{
+			{-time.Second, 0, nil},
+			{time.Second, time.Second, nil},
+			{time.Hour, 2 * time.Second, context.DeadlineExceeded},
+			{0, 0, context.DeadlineExceeded},
+		} {
+			begun := time.Now()
+			err := For(ctx, step.asked)
+			if slept := time.Since(begun); slept != step.slept || !errors.Is(err, step.err) {
+				t.Errorf("For(%v) took %v and returned %v, want %v and %v", step.asked, slept, err, step.slept, step.err)
+			}
+		}
+	})
+}
+
+func TestJitteredWaitsBetweenHalfAndAllOfItsTime(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		times := make(map[time.Duration]bool)
+		for range 100 {
+			begun := time.Now()
+			err := Jittered(t.Context(), time.Second)
+			slept := time.Since(begun)
+			if err != nil || slept < time.Second/2 || slept > time.Second {
+				t.Fatalf("slept %v with error %v, want 0.5 to 1 s", slept, err)
+			}
+			times[slept] = true
+		}
+		if len(times) < 50 {
+			t.Errorf("100 calls slept for only %d different times", len(times))
+		}
+	})
+}
