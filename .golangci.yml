@@ -35,10 +35,6 @@ linters:
       # Deferred calls of Close are only used for files that were read. Written files are synced and closed explicitly.
       - source: '^\s*defer \w+\.Close\(\)'
         linters: [errcheck]
-      # The old names in client/moved.go are still supported. Some packages that use them may only import client
-      # (arch_test.go), so they cannot use the new ones.
-      - text: '^inline: .*\bclient\.\w+ should be inlined'
-        linters: [govet]
       # Processes and connections of these tests end with their cluster.
       - path: cluster-tests/chaos/
         linters: [noctx]

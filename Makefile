@@ -11,28 +11,26 @@ SIM_DIR ?=
 BENCH_FLAGS ?=
 PLATFORMS ?= linux_amd64 linux_arm64 darwin_amd64 darwin_arm64
 # The previous release, and where its program is put.
-FROM ?= 22ba8c39
+FROM ?= b01553cd
 PREVIOUS := $(CURDIR)/bin/holdfast-previous
-# Packages that are tested at a time. Tests with real nodes mostly wait for elections.
-TEST_PACKAGES ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 2)))
-# Packages that make test runs with the race detector. Slow ones come first, so that others can run while they wait.
-# Storage is covered through the tests of nodes: with the detector, Pebble also turns on expensive checks of its own.
-RACE := ./node/... ./node/raftnet ./client/... ./rpc/...
-# Exceptions, for which the detector costs too much. In RACE_PARTLY, the tests that match RACE_TESTS run again with it.
-RACE_PARTLY := ./node ./node/process ./rpc/types/limits ./rpc/types/links ./console
-RACE_EXCEPT := $(RACE_PARTLY) ./rpc/types/links/redirect ./rpc/types/queues/cron ./rpc/operations/restore/load
-RACE_TESTS := Gateway|Router|Relay|Confirm|ThreeNodesServe|ADrainedNode|WritesGoOnDuringASplit|ALeaderSamples
-RACE_TESTS := $(RACE_TESTS)|Concurrent|TwoNodesCan|StreamsEndWhen|ShutdownEnds|WaitingNode|Stream|Refresh
-# The slowest packages without the detector, which also come first.
-SLOW := ./node/process ./console ./node ./cmd/holdfast ./cluster-tests/sdk
-# Packages that test-packages leaves to other targets.
-SEPARATE := /cluster-tests/(sim|chaos|planted)$$
+# Modules with heavy dependencies, which the main module must not have.
+MODULES := cluster-tests/bench cluster-tests/console cluster-tests/install cluster-tests/peers examples/queues/outbox
 GOLANGCI_LINT := github.com/golangci/golangci-lint/v2/cmd/golangci-lint@v2.15.0
 GOVULNCHECK := golang.org/x/vuln/cmd/govulncheck@v1.11.0
 
+# Packages that are tested at a time. Tests with real nodes mostly wait for elections.
+TEST_PACKAGES ?= $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 2)))
+# Packages whose tests wait longest. They start first, so that the others can run meanwhile.
+FIRST := ./node/process ./node ./cmd/holdfast ./cluster-tests/sdk
+# make vet runs all of go vet, so go test need not run a part of it again.
+GO_TEST := go test -vet=off -timeout 30m -p $(TEST_PACKAGES)
+
+# With this GOGC, the compiler and the linker use more memory and less time.
+vet lint test test-type race test-slow test-clients test-console test-release: export GOGC ?= 300
+
 .PHONY: help
 help: ## list the targets
-	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  %-12s %s\n", $$1, $$2}'
+	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  %-16s %s\n", $$1, $$2}'
 
 .PHONY: deps
 deps: ## download the modules
@@ -50,22 +48,23 @@ release: ## replace dist with archives, packages and checksums for PLATFORMS (Li
 	done
 	deploy/package.sh dist
 
-.PHONY: test-release
-test-release: ## replace dist with a release for Linux and one for macOS, and test its packages, the Compose file and the chart
-	@$(MAKE) --no-print-directory release PLATFORMS="linux_$$(go env GOHOSTARCH) darwin_arm64"
-	cd cluster-tests/install && HOLDFAST_DIST="$(CURDIR)/dist" go test -count 1 -parallel 8 -v . | grep -v '^=== '
+.PHONY: proto proto-check
+proto: ## generate Go code and the OpenAPI description from api/proto (needs protoc)
+	api/proto/generate.sh .
 
-# GOGC lets the compiler and the linker use more memory
-# and less time.
-vet test-packages test-sim test-processes test-release: export GOFLAGS := $(GOFLAGS) -vet=off -timeout=40m
-vet test-packages test-sim test-processes test-release: export GOGC ?= 300
+proto-check: ## check that the generated code is current (needs protoc)
+	@fresh=$$(mktemp -d); trap 'rm -r "$$fresh"' EXIT; \
+	api/proto/generate.sh "$$fresh"; \
+	sums() { find . \( -name '*.pb.go' -o -name '*.pb.gw.go' -o -name '*.swagger.json' \) -not -path './bin/*' | sort | xargs cksum; }; \
+	diff <(sums) <(cd "$$fresh" && sums) || { echo "the generated code is not current: run make proto"; exit 1; }
 
 .PHONY: vet
-vet: ## check the format and run go vet
+vet: ## check the format and run go vet, in all modules
 	@unformatted=$$(git ls-files '*.go' | xargs -r gofmt -l); \
 	if [ -n "$$unformatted" ]; then echo "not formatted, run gofmt -w on:"; echo "$$unformatted"; exit 1; fi
 	go vet ./...
 	go vet -tags planted ./internal/plant
+	for module in $(MODULES); do go vet -C $$module ./...; done
 
 .PHONY: lint
 lint: ## run golangci-lint with .golangci.yml (the first run builds it: a few minutes)
@@ -75,39 +74,47 @@ lint: ## run golangci-lint with .golangci.yml (the first run builds it: a few mi
 vuln: ## check Go and the modules for known vulnerabilities; fails if it cannot download their database
 	go run $(GOVULNCHECK) ./...
 
+# The cache of go test does not see the program that the tests with real processes build, hence -count 1.
 .PHONY: test
-test: test-packages ## run every test; most in client, node and rpc with the race detector
-	@$(MAKE) --no-print-directory -j 2 test-sim test-processes
+test: ## unit tests, three processes through a kill -9, and a short simulation; needs only Go (5 minutes)
+	$(GO_TEST) -short -count 1 $(FIRST) ./...
+
+.PHONY: test-type
+test-type: ## test one data type in all layers, as in T=queues (a minute)
+	@GO_TEST='$(GO_TEST) -short' cluster-tests/type.sh '$(T)'
+
+.PHONY: test-full
+test-full: race test-slow test-clients test-console test-release ## what make test leaves out: the five targets below
 
 .PHONY: race
-race: ## run the tests of all packages with the race detector, except the simulation and those that start processes
-	@$(MAKE) --no-print-directory test-packages RACE=./... RACE_PARTLY= RACE_EXCEPT=
-
-.PHONY: test-packages
-test-packages: export GORACE ?= atexit_sleep_ms=0
-test-packages:
-	@race=-race; \
-	if [ "$$(go env CGO_ENABLED)" != 1 ] || ! command -v "$$(go env CC | cut -d ' ' -f 1)" > /dev/null; then \
-		race=; echo "no C compiler for cgo: testing without the race detector"; \
-	fi; \
-	except=$(if $(RACE_EXCEPT),$$(go list $(RACE_EXCEPT))); \
-	with=$$(go list $(RACE) | grep -Ev '$(SEPARATE)' | grep -Fxv "$$except"); \
-	without=$$(go list $(SLOW) ./... | grep -Ev '$(SEPARATE)' | { grep -Fxv "$$with" || true; }); \
-	go test $$race -p $(TEST_PACKAGES) $$with; \
-	if [ -n "$$race" ] && [ -n '$(RACE_PARTLY)' ]; then go test -race -run '$(RACE_TESTS)' $(RACE_PARTLY); fi; \
-	if [ -n "$$without" ]; then go test -p $(TEST_PACKAGES) $$without; fi
+race: export GORACE ?= atexit_sleep_ms=0
+race: ## the unit tests of the packages with goroutines, with the race detector (needs a C compiler)
+	$(GO_TEST) -short -race $(FIRST) ./client/... ./node/... ./console/... ./rpc/... ./internal/... ./storage/...
 
 # The simulation runs in virtual time, so it can use the CPU that the tests with real processes leave idle.
-.PHONY: test-sim
-test-sim:
-	nice go test ./cluster-tests/sim
+.PHONY: test-slow
+test-slow: ## the tests that call testenv.Slow: more simulation, more chaos, the examples of the SDK
+	@packages=$$(grep -rl --include '*_test.go' 'testenv\.Slow(' . | xargs -n 1 dirname | sort -u | grep -vx ./cluster-tests/sim); \
+	nice $(GO_TEST) -count 1 ./cluster-tests/sim & simulation=$$!; \
+	failed=0; \
+	$(GO_TEST) -p 1 -count 1 $$packages || failed=1; \
+	wait $$simulation || failed=1; \
+	exit $$failed
 
-.PHONY: test-processes
-test-processes:
-	@# These tests build the program themselves, so go cannot know when a cached result is out of date.
-	cd cluster-tests/peers && go test -count 1 ./...
-	go test -count 1 ./cluster-tests/chaos
-	cd cluster-tests/console && go test -count 1
+.PHONY: test-clients test-console test-release
+test-clients: ## the real clients of OpenFeature, beanstalkd and Prometheus against real processes
+	cd cluster-tests/peers && $(GO_TEST) -count 1 ./...
+
+test-console: ## the console in Chromium
+	cd cluster-tests/console && $(GO_TEST) -count 1
+
+test-release: ## replace dist with a release for Linux and one for macOS, and test its packages, the Compose file and the chart
+	@$(MAKE) --no-print-directory release PLATFORMS="linux_$$(go env GOHOSTARCH) darwin_arm64"
+	cd cluster-tests/install && HOLDFAST_DIST="$(CURDIR)/dist" go test -vet=off -count 1 -parallel 8 -v . | grep -v '^=== '
+
+.PHONY: proof
+proof: ## planted bugs, fuzzing, long simulation, chaos and upgrade, with one table of results (an hour); PARTS='fuzz sim' selects
+	@MAKE='$(MAKE)' cluster-tests/proof.sh $(PARTS)
 
 .PHONY: console-cases screenshots
 console-cases: ## test the console in Chromium with full sizes and time limits; needs an idle machine
@@ -130,7 +137,7 @@ fuzz: ## run all fuzz targets for FUZZ_MINUTES (14) in total, builds included, a
 		read -r package target <<< "$$one"; \
 		seconds=$$(((60 * $(FUZZ_MINUTES) - SECONDS) / left)); left=$$((left - 1)); \
 		echo "== $$package $$target"; \
-		(cd "$$package" && "$$bin/$$package/test" -test.run '^$$' -test.fuzz "^$$target\$$" \
+		(cd "$$package" && "$$bin/$$package/test" -test.v -test.run '^$$' -test.fuzz "^$$target\$$" \
 			-test.fuzztime "$$((seconds > 1 ? seconds : 1))s" -test.fuzzcachedir "$$cache/$$package"); \
 	done
 
@@ -205,7 +212,3 @@ bench-console: ## measure the console on nine nodes with a million sessions and 
 .PHONY: bench-log
 bench-log: ## compare the Raft log on Pebble with BoltDB, by number of shards
 	go test -run '^$$' -bench . -benchtime 2s ./storage/raftlog/...
-
-.PHONY: proto
-proto: ## generate Go code and the OpenAPI description from api/proto (needs protoc)
-	api/proto/generate.sh .

@@ -51,7 +51,7 @@ var typeExceptions = map[[2]string]string{
 // testKits may only be imported by tests, by each other and by cluster-tests.
 var testKits = []string{
 	"cmd/holdfast/cli/clitest", "client/holdfasttest", "client/internal/fakeclient", "rpc/serve/servetest", "fsm/fsmtest",
-	"fsm/catalog/catalogtest", "fsm/message/messagetest", "storage/storagetest", "internal/conn/fake",
+	"fsm/catalog/catalogtest", "fsm/message/messagetest", "storage/storagetest", "internal/conn/fake", "internal/testenv",
 }
 
 // file is a Go file that the rules check.

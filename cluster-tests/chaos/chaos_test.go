@@ -10,6 +10,9 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
+	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
 // settings are the settings of make chaos, read from the environment.
@@ -111,9 +114,21 @@ func (p *Plan) missing() error {
 	return nil
 }
 
+// This is the history of make test.
+func TestThreeProcessesServeAllDataTypesThroughAKill(t *testing.T) {
+	s := readSettings(t)
+	thoroughly(t, "kill", func(t *testing.T, tail int) *Result {
+		return Run(t, Plan{
+			Name: "kill", Kinds: []string{"kill-leader"}, Each: true, Types: all.Types(),
+			Nodes: 3, Seed: s.seed, Dir: artefacts(t, s.dir, "kill"), Tail: tail,
+		})
+	})
+}
+
 // Whatever happens to processes, networks and disks: no acknowledged operation is lost or executed twice, reads are
 // never stale, and the cluster recovers by itself.
 func TestChaos(t *testing.T) {
+	testenv.Slow(t)
 	s := readSettings(t)
 	if s.minutes == 0 {
 		thoroughly(t, "short", func(t *testing.T, tail int) *Result {

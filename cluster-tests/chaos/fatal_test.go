@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
+	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
 // A history that cannot begin still has a result, with a violation.
@@ -25,6 +26,7 @@ func TestAHistoryThatDoesNotBeginHasAResult(t *testing.T) {
 
 // A history that breaks off is checked as far as it went.
 func TestAHistoryThatBreaksOffIsChecked(t *testing.T) {
+	testenv.Slow(t)
 	r := &run{t: t, plan: Plan{Name: "broken off", Nodes: 3, Heartbeat: lanTiming, Length: time.Second}, rng: rand.New(rand.NewPCG(1, 0)), types: all.Types()}
 	if err := r.begin(); err != nil {
 		t.Fatal(err)

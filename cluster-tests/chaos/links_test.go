@@ -15,10 +15,12 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/links"
+	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
 // The visitors use the nodes that survive. A node that dies between counting a click and answering uses up that click.
 func TestAClickLimitIsExactWhenTheLeaderIsKilled(t *testing.T) {
+	testenv.Slow(t)
 	const limit, visitors, early = 100, 200, 90
 	c, err := Start(t, Options{Nodes: 3, Shards: 1, Heartbeat: lanTiming})
 	if err != nil {
@@ -92,6 +94,7 @@ func TestAClickLimitIsExactWhenTheLeaderIsKilled(t *testing.T) {
 }
 
 func TestCodesStayUniqueWhileASmallSpaceFillsUpAndNodesAreKilled(t *testing.T) {
+	testenv.Slow(t)
 	const wanted, callers, killEvery = 3100, 32, 1000 // there are 3,249 codes of two characters
 	c, err := Start(t, Options{Nodes: 3, Shards: 2, Heartbeat: lanTiming})
 	if err != nil {

@@ -13,10 +13,12 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/limits"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/queues"
+	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
 // The nodes restart in turn for as long as the benchmark runs, which is CHAOS_SECONDS in make chaos.
 func TestBenchQueueLosesNoTaskInARollingRestart(t *testing.T) {
+	testenv.Slow(t)
 	length := 4 * time.Second
 	if s := readSettings(t); s.minutes > 0 && s.wants("rolling-restart") {
 		length = s.length

@@ -22,6 +22,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions/httpsession"
 	"github.com/holdfastdb/holdfast/client/sessions/scsstore"
 	"github.com/holdfastdb/holdfast/cluster-tests/chaos"
+	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
 // webApps returns three applications. /APP/login?user=… and /APP/logout change the user, /APP/me prints it.
@@ -84,6 +85,7 @@ func webApps(t *testing.T, c *client.Client) http.Handler {
 // Browsers log in and out in parallel while the node that leads most shards gets SIGKILL. No request fails, copies of
 // cookies are worthless after a logout, and the rate limit counts every request once.
 func TestWebApplicationsSurviveAKilledNode(t *testing.T) {
+	testenv.Slow(t)
 	const rounds, requestsPerRound = 6, 4
 	must := func(err error) {
 		t.Helper()

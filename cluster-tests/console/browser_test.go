@@ -17,6 +17,8 @@ import (
 	"github.com/chromedp/cdproto/runtime"
 	"github.com/chromedp/chromedp"
 	"github.com/chromedp/chromedp/kb"
+
+	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
 // Widths of the window in pixels.
@@ -37,12 +39,11 @@ func startChromium(t *testing.T) context.Context {
 		check(t, chromedp.Do(ctx))
 		return ctx
 	}
-	const missing = "Chromium is not installed: the console is not tested in a browser (Debian: apt install chromium-headless-shell)"
+	const missing = "Chromium (Debian: chromium-headless-shell)"
 	if *full || *screenshots != "" {
-		t.Fatal(missing)
+		t.Fatal(missing, "is not installed")
 	}
-	fmt.Println(missing)
-	t.SkipNow()
+	testenv.Missing(t, missing)
 	return nil
 }
 

@@ -29,9 +29,18 @@ func need(t *testing.T, tools ...string) {
 	t.Helper()
 	for _, tool := range tools {
 		if _, err := exec.LookPath(tool); err != nil {
-			t.Skipf("%s is not installed", tool)
+			missing(t, tool+" is not installed")
 		}
 	}
+}
+
+// missing is like testenv.Missing. This module does not depend on the main one, because it tests only what was released.
+func missing(t *testing.T, why string) {
+	t.Helper()
+	if os.Getenv("HOLDFAST_REQUIRE_TOOLS") != "" {
+		t.Fatal(why + ", and HOLDFAST_REQUIRE_TOOLS is set")
+	}
+	t.Skip(why)
 }
 
 func check(t *testing.T, err error) {

@@ -7,11 +7,14 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
 // Examples of the SDK connect to a node on the user's machine, and a comment beginning with "Prints:" says what they
 // print. This test runs them against a real cluster and compares the output.
 func TestExamplesPrintWhatTheirCommentsSay(t *testing.T) {
+	testenv.Slow(t)
 	for who, quota := range map[string]uint32{"alice": 2, "bob": 10, "carol": 1000, "dave": 1000, "erin": 1000, "key-1": 1, "key-2": 1} {
 		defer cluster.Quota("of-"+who, "client", who, quota)()
 	}

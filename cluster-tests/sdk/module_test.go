@@ -7,6 +7,8 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+
+	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
 const module = "github.com/holdfastdb/holdfast"
@@ -29,12 +31,10 @@ func program(t *testing.T) string {
 // server matches the packages of a node.
 var server = regexp.MustCompile(`^github.com/(hashicorp/raft|cockroachdb/pebble|holdfastdb/holdfast/(node|console|rpc|fsm|storage))(/|$)`)
 
-// plant is allowed: it only has constants, which are false in normal builds.
-const plant = module + "/storage/plant"
-
 // go mod tidy also considers the tests of all packages that a program imports, and ignores the replacements in our
 // go.mod.
 func TestTheSDKDoesNotAddTheServerToItsUsersModules(t *testing.T) {
+	testenv.Slow(t)
 	root, err := filepath.Abs("../..")
 	if err != nil {
 		t.Fatal(err)
@@ -48,7 +48,7 @@ import (
 	_ "github.com/holdfastdb/holdfast/client/limits/grpclimit"
 	_ "github.com/holdfastdb/holdfast/client/limits/httplimit"
 	_ "github.com/holdfastdb/holdfast/client/sessions/httpsession"
-	_ "github.com/holdfastdb/holdfast/internal/load"
+	_ "github.com/holdfastdb/holdfast/client/otelholdfast"
 	_ "github.com/holdfastdb/holdfast/client/sessions/scsstore"
 )
 
@@ -76,7 +76,7 @@ func main() {}
 			run("mod", "tidy")
 			run("build", "-o", os.DevNull)
 			for dep := range strings.Lines(run("list", "-deps")) {
-				if dep = strings.TrimSpace(dep); server.MatchString(dep) && dep != plant {
+				if dep = strings.TrimSpace(dep); server.MatchString(dep) {
 					t.Errorf("the program links %s", dep)
 				}
 			}

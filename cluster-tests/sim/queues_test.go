@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"strings"
 	"sync"
@@ -30,7 +31,7 @@ func TestManyTasks(t *testing.T) {
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), tasks.InBatches(500)}
 		opts.Duration, opts.Pause, opts.Checksum = 2*time.Minute, 10*time.Second, 100*time.Second
 		opts.Think /= 2
-		simulate(t, opts, "sim-tasks", sum)
+		simulate(t, opts, fmt.Sprint("make sim-tasks SIM_SEED=", seed), sum)
 	}
 	sum.used = cpu()
 	t.Log("\n" + sum.page())

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/testenv"
 	"github.com/holdfastdb/holdfast/node/placement"
 )
 
@@ -67,6 +68,7 @@ func TestWipedNodesAreReplacedUnderTheirNames(t *testing.T) {
 // Callers notice nothing worse than an election while nodes join, drain, leave and are replaced, and others are killed
 // meanwhile.
 func TestNoCallFailsWhileNodesComeAndGo(t *testing.T) {
+	testenv.Slow(t)
 	scene(t, 3, func(t *testing.T, ctx context.Context, c *Cluster) {
 		end := steadyLoad(ctx, t, c, 5*time.Second)
 		busy, cancel := context.WithTimeout(ctx, 30*time.Second)

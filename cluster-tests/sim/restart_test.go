@@ -9,11 +9,13 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/client/limits"
+	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
 // Each node is stopped as soon as the previous one is ready again, although that one may still lack entries. When the
 // leader is stopped last, these replicas must form a majority.
 func TestRollingRestartsInterruptWritesOnlyBriefly(t *testing.T) {
+	testenv.Slow(t)
 	for name, tc := range map[string]struct {
 		end func(*server) error
 		gap time.Duration // the longest time without an answer that a caller may see

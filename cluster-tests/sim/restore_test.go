@@ -25,6 +25,7 @@ import (
 	linkrows "github.com/holdfastdb/holdfast/fsm/types/links"
 	queuerows "github.com/holdfastdb/holdfast/fsm/types/queues"
 	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/internal/testenv"
 	restore "github.com/holdfastdb/holdfast/rpc/operations/restore/load"
 	stored "github.com/holdfastdb/holdfast/storage/backup"
 )
@@ -254,6 +255,7 @@ func (s shop) resolveLinks(ctx context.Context, want contents) {
 }
 
 func TestABackupUnderLoadRestoresIntoLargerAndSmallerClusters(t *testing.T) {
+	testenv.Slow(t)
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Minute)
 		defer cancel()

@@ -12,7 +12,9 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
 	"github.com/holdfastdb/holdfast/cluster-tests/results"
+	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
 // keeper returns the directory for the files of a seed, and whether SIM_DIR asked to keep them.
@@ -26,8 +28,8 @@ func keeper(seed uint64) (dir string, chosen bool, err error) {
 }
 
 // simulate runs a seed in a bubble of its own. If the run fails or SIM_DIR is set, it keeps the nodes' log, the history
-// and porcupine's drawings. target is the make target that repeats the run.
-func simulate(t *testing.T, opts Options, target string, sum *totals) {
+// and porcupine's drawings. again is the command that repeats the run.
+func simulate(t *testing.T, opts Options, again string, sum *totals) {
 	seed := opts.Seed
 	dir, chosen, err := keeper(seed)
 	if err != nil {
@@ -48,11 +50,11 @@ func simulate(t *testing.T, opts Options, target string, sum *totals) {
 	synctest.Test(t, func(*testing.T) { r, err = Run(opts) })
 	t.Log(r)
 	if err != nil { // reported here, because a failure inside the bubble would end the test before the figures are added
-		t.Errorf("make %s SIM_SEED=%d (repeats the faults, and mostly the failure): %v", target, seed, err)
+		t.Errorf("%s (repeats the faults, and mostly the failure): %v", again, err)
 	}
 	sampled := r.Sample(dir, chosen)
 	for _, v := range sampled.Violations {
-		t.Errorf("make %s SIM_SEED=%d: %s", target, seed, v)
+		t.Errorf("%s: %s", again, v)
 	}
 	sum.add(r, &sampled)
 	t.Logf("checked by porcupine: %d operations on %d keys; %d operations and %d keys were left out", sampled.Operations, sampled.Keys, sampled.Left, sampled.Skipped)
@@ -88,9 +90,23 @@ func cpu() time.Duration {
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }
 
+// This is the simulation of make test: a few minutes of any faults, with every data type.
+func TestAllDataTypesKeepTheirPromisesInAShortSimulation(t *testing.T) {
+	const seed = 1
+	opts := FromSeed(seed)
+	opts.Types = all.Types()
+	opts.Duration, opts.Pause = 3*time.Minute, 10*time.Second
+	sum := newTotals()
+	simulate(t, opts, "go test -run "+t.Name()+" ./cluster-tests/sim", sum)
+	if faults := sum.faultCount(); faults < 5 {
+		t.Errorf("%d faults were simulated, want at least 5", faults)
+	}
+}
+
 // By default, this runs a few seeds. SIM_SEED runs only that seed. SIM_HOURS runs that much virtual time, beginning
 // with SIM_SEED or a new seed.
 func TestSimulation(t *testing.T) {
+	testenv.Slow(t)
 	first, seeds := uint64(1), 3
 	seed, chosen := number(t, "SIM_SEED")
 	hours, long := number(t, "SIM_HOURS")
@@ -112,7 +128,7 @@ func TestSimulation(t *testing.T) {
 			seed := first + uint64(i)
 			t.Run(fmt.Sprintf("seed %d", seed), func(t *testing.T) {
 				t.Parallel()
-				simulate(t, FromSeed(seed), "sim", sum)
+				simulate(t, FromSeed(seed), fmt.Sprint("make sim SIM_SEED=", seed), sum)
 			})
 		}
 	})

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
+	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
 // withSplits returns the options of a seed in which one or two shards become twelve.
@@ -22,10 +23,11 @@ func withSplits(seed uint64, burst int) Options {
 }
 
 func TestShardsSplitUnderFaults(t *testing.T) {
+	testenv.Slow(t)
 	opts, sum := withSplits(1, 8), newTotals()
 	opts.SplitTo, opts.Duration, opts.Think = 4, 70*time.Second, time.Second
 	opts.Faults = []string{"split while answers are lost", "split, leader killed at its entry", "splits during a short absence"}
-	simulate(t, opts, "test", sum)
+	simulate(t, opts, "go test -run "+t.Name()+" ./cluster-tests/sim", sum)
 	if sum.sum.Splits < 2 {
 		t.Errorf("got %d splits, want at least 2", sum.sum.Splits)
 	}
@@ -54,7 +56,8 @@ func TestManySplits(t *testing.T) {
 			t.Run(fmt.Sprint(i), func(t *testing.T) {
 				t.Parallel()
 				for more() {
-					simulate(t, withSplits(next.Add(1)-1, cmp.Or(int(burst), 1024)), "sim-splits OPS=1", sum)
+					seed := next.Add(1) - 1
+					simulate(t, withSplits(seed, cmp.Or(int(burst), 1024)), fmt.Sprint("make sim-splits OPS=1 SIM_SEED=", seed), sum)
 				}
 			})
 		}

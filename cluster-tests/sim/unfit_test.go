@@ -7,11 +7,13 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
 // The other nodes must not return leadership to the node with the full disk, not even for groups that it would normally
 // lead.
 func TestANodeWithAFullDiskLeadsNothing(t *testing.T) {
+	testenv.Slow(t)
 	underLoad(t, func(ctx context.Context, c *Cluster) {
 		time.Sleep(10 * time.Second) // until leadership is where the placement wants it
 		full := c.leader(1)
@@ -39,6 +41,7 @@ func TestANodeWithAFullDiskLeadsNothing(t *testing.T) {
 
 // One node starts with its clock an hour off. It must not lead or change shard time, but it must serve its callers.
 func TestANodeWithAWrongClockLeadsNothingAndServes(t *testing.T) {
+	testenv.Slow(t)
 	for _, skew := range []time.Duration{time.Hour, -time.Hour} {
 		t.Run(fmt.Sprint(skew), func(t *testing.T) {
 			var wrong *server

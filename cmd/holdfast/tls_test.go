@@ -24,6 +24,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/internal/certs"
+	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
 // tlsCluster is a cluster with certificates from holdfast cert. In its command lines, DIR is their directory.
@@ -136,6 +137,7 @@ func (c *tlsCluster) awaitAllNodes(what string, config *tls.Config, answer strin
 }
 
 func TestKeysAndCertificatesRotateUnderLoadWithoutAFailedCall(t *testing.T) {
+	testenv.Slow(t)
 	c, ctx := newTLSCluster(t), t.Context()
 	c.cert("node n1 n2 n3", "client shop --grant write:limits --owner before")
 	c.start("--bootstrap")

@@ -13,6 +13,8 @@ import (
 	"time"
 
 	"github.com/beanstalkd/go-beanstalk"
+
+	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
 // jobSize is the highest value of --beanstalk-job-size.
@@ -58,9 +60,7 @@ func TestBeanstalk(t *testing.T) {
 	t.Run("same replies as beanstalkd", func(t *testing.T) { compareWithBeanstalkd(t, addr) }) // first: it compares counters
 	t.Run("go-beanstalk", func(t *testing.T) { useGoBeanstalk(t, addr) })
 	t.Run("jackd", func(t *testing.T) {
-		if _, err := exec.LookPath("npm"); err != nil {
-			t.Skip("Node.js and npm are not installed")
-		}
+		testenv.NeedProgram(t, "npm")
 		into := t.TempDir()
 		must(t, os.CopyFS(into, os.DirFS("testdata/jackd")))
 		run(t, into, "npm", "ci", "--prefer-offline", "--no-audit", "--no-fund")

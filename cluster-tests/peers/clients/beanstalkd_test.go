@@ -14,6 +14,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
 var sequences = flag.Int("sequences", 3, "number of random command sequences to compare with beanstalkd")
@@ -29,7 +31,8 @@ var (
 
 func startBeanstalkd(t *testing.T) (addr string) {
 	if version, _ := exec.CommandContext(t.Context(), "beanstalkd", "-v").Output(); string(version) != "beanstalkd 1.12\n" {
-		t.Skipf("beanstalkd 1.12 is not installed: found %q", version)
+		t.Logf("found the version %q", version)
+		testenv.Missing(t, "beanstalkd 1.12")
 	}
 	cmd := exec.CommandContext(t.Context(), "beanstalkd", "-l", "127.0.0.1", "-p", "0", "-V", "-z", fmt.Sprint(jobSize))
 	out, err := cmd.StdoutPipe()

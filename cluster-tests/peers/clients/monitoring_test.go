@@ -29,6 +29,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/links"
 	"github.com/holdfastdb/holdfast/client/queues"
 	"github.com/holdfastdb/holdfast/client/sessions"
+	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
 const repository = "../../../"
@@ -86,9 +87,7 @@ func TestMonitoring(t *testing.T) {
 		}
 	})
 	t.Run("promtool", func(t *testing.T) {
-		if _, err := exec.LookPath("promtool"); err != nil {
-			t.Skip("promtool is not installed")
-		}
+		testenv.NeedProgram(t, "promtool")
 		lint := exec.CommandContext(t.Context(), "promtool", "check", "metrics")
 		lint.Stdin = bytes.NewReader(s.text)
 		if out, err := lint.CombinedOutput(); err != nil {

@@ -13,6 +13,7 @@ import (
 	"github.com/open-feature/go-sdk-contrib/providers/ofrep"
 	"github.com/open-feature/go-sdk/openfeature"
 
+	"github.com/holdfastdb/holdfast/internal/testenv"
 	_ "github.com/holdfastdb/holdfast/rpc/types/flags/flagd" // a program must be able to link both the server and the provider
 )
 
@@ -77,9 +78,7 @@ func answerOf[T any](details openfeature.GenericEvaluationDetails[T], err error)
 func installNode(t *testing.T) (dir string) {
 	into := t.TempDir()
 	t.Run("install the providers for Node.js", func(t *testing.T) {
-		if _, err := exec.LookPath("npm"); err != nil {
-			t.Skip("Node.js and npm are not installed: testing only the providers for Go")
-		}
+		testenv.NeedProgram(t, "npm")
 		if err := os.CopyFS(into, os.DirFS("testdata")); err != nil {
 			t.Fatal(err)
 		}

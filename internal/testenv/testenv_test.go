@@ -1,0 +1,29 @@
+package testenv
+
+import "testing"
+
+// recorder notes how a test ended first, instead of ending it.
+type recorder struct {
+	testing.TB
+	ended string
+}
+
+func (r *recorder) end(how string) {
+	if r.ended == "" {
+		r.ended = how
+	}
+}
+
+func (r *recorder) Fatalf(string, ...any) { r.end("failed") }
+func (r *recorder) Skipf(string, ...any)  { r.end("skipped") }
+
+func TestAMissingProgramFailsOnlyIfToolsAreRequired(t *testing.T) {
+	for required, want := range map[string]string{"": "skipped", "1": "failed"} {
+		t.Setenv("HOLDFAST_REQUIRE_TOOLS", required)
+		r := &recorder{TB: t}
+		NeedProgram(r, "no-such-program")
+		if r.ended != want {
+			t.Errorf("HOLDFAST_REQUIRE_TOOLS=%q: the test %q, want %q", required, r.ended, want)
+		}
+	}
+}
