@@ -29,7 +29,6 @@ import (
 	keyspb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
 	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
 	"github.com/holdfastdb/holdfast/console"
-	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/node"
 	"github.com/holdfastdb/holdfast/node/process"
 	"github.com/holdfastdb/holdfast/node/shard"
@@ -73,7 +72,7 @@ func runNodes(t *testing.T, nodes int, test func(*testing.T, *site), options ...
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		for _, p := range c.nodes {
-			for p.Node.Ready() != nil || p.Node.Topology().Level() < fsm.Level {
+			for p.Node.Ready() != nil {
 				if time.Sleep(100 * time.Millisecond); ctx.Err() != nil {
 					t.Fatalf("the cluster did not start: %v", p.Node.Ready())
 				}

@@ -58,8 +58,8 @@ type Entry struct {
 	// Time is the leader's clock when it proposed the entry.
 	Time Time
 	// Level is the feature level that all members had when the entry was proposed. Commands and sweeps behave as in
-	// that level, whenever and wherever they are applied. It is 0 for other kinds and for entries of builds that had no
-	// levels.
+	// that level, whenever and wherever they are applied. It is 0 for other kinds. In the catalog's log, it is also 0
+	// if a node of b01553cd proposed the entry before it had read the topology.
 	Level  int
 	Frames []Frame
 	// Agreed, in a Checksum entry, is the hash that most replicas had at an earlier Checksum entry; zero if unknown.

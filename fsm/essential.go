@@ -29,11 +29,11 @@ func (r *Registry) Essential(f *Frame) bool { return !slices.ContainsFunc(f.Call
 //
 // The frame of a single request is refused as a whole, with ErrDiskFull. A stored refusal would take space, and an
 // idempotency key would return it for a day.
-func (r *Registry) OnlyEssential(f *Frame, level int) (*Frame, error) {
+func (r *Registry) OnlyEssential(f *Frame) (*Frame, error) {
 	if r.Essential(f) {
 		return f, nil
 	}
-	if level < 4 || isOneShot(&f.Client) || f.Retain != 0 {
+	if isOneShot(&f.Client) || f.Retain != 0 {
 		return nil, ErrDiskFull
 	}
 	reduced := *f

@@ -9,7 +9,7 @@ func TestAFullDiskRefusesOnlyNewCommandsThatAreNotEssential(t *testing.T) {
 	r := newTold(t, defaultMemory)
 	r.reg.ops[toldType][opForget].essential = true
 	onFullDisk := func(f Frame) FrameOutcome {
-		reduced, err := r.reg.OnlyEssential(&f, Level)
+		reduced, err := r.reg.OnlyEssential(&f)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -31,11 +31,8 @@ func TestAFullDiskRefusesOnlyNewCommandsThatAreNotEssential(t *testing.T) {
 	if a, b := r.inMemory("a"), r.inMemory("b"); a != "-" || b != "-" {
 		t.Errorf("got the rows %s and %s, want none", a, b)
 	}
-	if _, err := r.reg.OnlyEssential(&f, 3); !errors.Is(err, ErrDiskFull) {
-		t.Errorf("with older members: got %v, want ErrDiskFull", err)
-	}
 	f.Client = OneShot(f.Client)
-	if _, err := r.reg.OnlyEssential(&f, Level); !errors.Is(err, ErrDiskFull) {
+	if _, err := r.reg.OnlyEssential(&f); !errors.Is(err, ErrDiskFull) {
 		t.Errorf("single request: got %v, want ErrDiskFull", err)
 	}
 }

@@ -242,8 +242,8 @@ func (m *Machine) applyEntry(e *LogEntry, out *Outcome) error {
 	if err != nil {
 		return err
 	}
-	if entry.Level > Level {
-		return fmt.Errorf("%w: an entry of feature level %d, this node has %d: upgrade it", ErrCorrupt, entry.Level, Level)
+	if err := m.reg.checkLevel(&entry); err != nil {
+		return err
 	}
 	before := m.applied
 	m.applied.Index, m.applied.Term = e.Index, e.Term
@@ -421,7 +421,7 @@ func appendApplied(dst []byte, a *Applied) []byte {
 	dst = binary.AppendUvarint(dst, a.Term)
 	dst = binary.AppendVarint(dst, int64(a.Time))
 	dst = binary.AppendUvarint(dst, a.Clients)
-	if a.OneShots == 0 { // same encoding as in versions that did not count one-shots
+	if a.OneShots == 0 { // the field is optional
 		return dst
 	}
 	return binary.AppendUvarint(dst, a.OneShots)

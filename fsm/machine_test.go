@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -179,6 +180,9 @@ func (r *rig) reopen() {
 
 func (r *rig) append(e Entry) {
 	e.Time = r.now
+	if e.Kind == Commands || e.Kind == Sweep {
+		e.Level = cmp.Or(e.Level, Level)
+	}
 	r.log = append(r.log, LogEntry{Index: uint64(len(r.log) + 1), Term: 1, Data: e.Append(nil)})
 }
 

@@ -3,6 +3,7 @@ package fsm
 import (
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
@@ -145,4 +146,21 @@ func (r *Registry) query(v *View, restore *Restore, calls []Call) ([]Result, err
 		}
 	}
 	return results, nil
+}
+
+// checkLevel returns an error if this build cannot execute an entry as the build that proposed it did.
+func (r *Registry) checkLevel(e *Entry) error {
+	if e.Level > Level {
+		return fmt.Errorf("%w: an entry of feature level %d, this node has %d: upgrade it", ErrCorrupt, e.Level, Level)
+	}
+	executes := e.Kind == Sweep || len(e.Frames) > 0
+	if e.Level >= MinLevel || !executes {
+		return nil
+	}
+	isShard := slices.ContainsFunc(r.types, func(t Type) bool { return t.Slot != nil })
+	if e.Level == 0 && !isShard { // see Entry.Level
+		return nil
+	}
+	// This is not ErrCorrupt, because the advice for damaged data is to delete it.
+	return fmt.Errorf("the log has an entry of feature level %d, but this program needs level %d or higher: %s", e.Level, MinLevel, AdviceTooOld)
 }

@@ -9,9 +9,6 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// RestoreLevel is the feature level that added restores.
-const RestoreLevel = 4
-
 // Operations of the machine itself, which has type number 0. Except for opLoad, they take and return a Restore.
 const (
 	OpBeginRestore  = 1  // fences Types, or takes over from an earlier attempt
@@ -132,7 +129,7 @@ func (r *Registry) restoreOps() []Op {
 		Command(OpResume, "resume", resume).Essential(),
 		QueryOp(OpInspect, "inspect", r.inspect),
 	} {
-		ops[op.Number] = op.Since(RestoreLevel)
+		ops[op.Number] = op
 	}
 	return ops
 }

@@ -10,7 +10,7 @@ import (
 // expect executes a call and checks the code of its result.
 func (r *rig) expect(want Code, c Call) []byte {
 	r.t.Helper()
-	got := r.apply(Entry{Level: RestoreLevel, Frames: []Frame{{Calls: []Call{c}}}}).Frames[0].Results[0]
+	got := r.apply(Entry{Level: Level, Frames: []Frame{{Calls: []Call{c}}}}).Frames[0].Results[0]
 	if got.Code != want {
 		r.t.Fatalf("command %d of type %d: got %v %q, want %v", c.Op, c.Type, got.Code, got.Body, want)
 	}
@@ -143,13 +143,6 @@ func TestABackupHasOnlyRowsThatAnotherGroupCanUse(t *testing.T) {
 		if got != want || err != nil {
 			t.Errorf("from %q: got the prefixes %q and error %v, want %q", from, got, err, want)
 		}
-	}
-}
-
-func TestRestoresNeedTheirFeatureLevel(t *testing.T) {
-	reg, f := newRig(t).reg, &Frame{Calls: []Call{Noop(), restoreCall(OpBeginRestore, 1)}}
-	if before, at := reg.Allowed(f, RestoreLevel-1), reg.Allowed(f, RestoreLevel); before || !at {
-		t.Errorf("allowed before the level: %t, at the level: %t", before, at)
 	}
 }
 

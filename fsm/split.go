@@ -11,9 +11,6 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// SplitLevel is the feature level from which shards can split.
-const SplitLevel = 4
-
 // OpHalf is a query of type 0 with an empty request. Decode its answer with DecodeHalf. Sent with other queries, it says
 // which slots their answers cover.
 const OpHalf = 65
@@ -142,7 +139,7 @@ func readHalf(r kv.Reader) (Half, error) {
 }
 
 func halfOp() Op {
-	return Op{Number: OpHalf, Name: "half", Query: true, Point: true, Level: SplitLevel, query: func(v *View, _, dst []byte) ([]byte, error) {
+	return Op{Number: OpHalf, Name: "half", Query: true, Point: true, query: func(v *View, _, dst []byte) ([]byte, error) {
 		return v.half.Append(dst), nil
 	}}
 }

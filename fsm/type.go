@@ -163,7 +163,14 @@ func PointOp[Q any, P request[Q], R response](number uint8, name string, run fun
 // nothing enters the log that a member cannot read. A member that reads such an entry stops.
 const Level = 4
 
-// Since returns the operation with the feature level in which it was added.
+// MinLevel is the lowest feature level whose clusters, data directories and log entries this build accepts.
+const MinLevel = 4
+
+// AdviceTooOld says how to move data from below MinLevel to this build.
+const AdviceTooOld = "run holdfast b01553cd on all nodes of that cluster, make a backup with that version, " +
+	"and restore it into a new cluster of this version"
+
+// Since returns the operation with the feature level in which it was added. Operations of MinLevel do not need it.
 func (o Op) Since(level int) Op {
 	o.Level = level
 	return o

@@ -70,7 +70,7 @@ func TestFrameNumberReusedForAnotherRequestIsRefused(t *testing.T) {
 	}
 }
 
-// During an upgrade, some nodes propose frames with a fingerprint and others without.
+// A fingerprint of 0 is not compared.
 func TestRetryMatchesWithoutFingerprint(t *testing.T) {
 	for _, fingerprints := range [][2]uint64{{0, 5}, {5, 0}} {
 		r := newRig(t)

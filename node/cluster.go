@@ -241,7 +241,7 @@ func (n *Node) serveStatus(_ context.Context, _ string, request []byte) ([]byte,
 	return json.Marshal(s)
 }
 
-// nodeStatus asks a node for its status with the replica of one group. Older nodes answer with all their replicas.
+// nodeStatus asks a node for its status with the replica of one group.
 func (n *Node) nodeStatus(ctx context.Context, nodeID string, group uint32) (Status, error) {
 	answer, err := n.net.Call(ctx, nodeID, callStatus, binary.AppendUvarint(nil, uint64(group)))
 	if err != nil {

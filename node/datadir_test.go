@@ -163,7 +163,6 @@ func TestTheLevelOfAClusterIsStoredAndDoesNotFall(t *testing.T) {
 	dir := t.TempDir()
 	n := startTestNode(t, "n1", dir, "")
 	defer n.Close()
-	eventually(t, "the level of this build", func() bool { return n.level.Load() == fsm.Level })
 	if id, err := os.ReadFile(filepath.Join(dir, "node.json")); !strings.Contains(string(id), fmt.Sprintf(`"level": %d,`, fsm.Level)) {
 		t.Errorf("the identity is %s (%v), want level %d", id, err, fsm.Level)
 	}

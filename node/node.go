@@ -183,7 +183,7 @@ type Node struct {
 	clockOffset atomic.Pointer[time.Duration]
 	started     time.Time
 
-	// level is the feature level that all members support.
+	// level is the feature level that all members support. It is fsm.MinLevel until the topology is known.
 	level atomic.Int64
 
 	// full reports that the disk is nearly full; see space.go.
@@ -239,6 +239,7 @@ func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 	}
 	n := &Node{cfg: cfg, memory: divide(cfg.Memory), log: cfg.Logger, groups: make(map[uint32]*member), withoutData: make(map[uint32]bool), slow: make(map[string]bool), poke: make(chan struct{}, 1), catalogNews: make(chan struct{}, 1), joins: make(chan struct{}, 1), clockNews: make(chan struct{}, 1), started: time.Now()}
 	n.reading, n.awaited = make(chan struct{}, 1), make(map[uint32]time.Time)
+	n.level.Store(fsm.MinLevel)
 	n.clockBase.Store(n.clockDrift())
 	n.watchers.list = make(map[int]func())
 	n.ctx, n.stop = context.WithCancel(context.Background())

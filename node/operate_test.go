@@ -10,58 +10,6 @@ import (
 	"github.com/holdfastdb/holdfast/node/placement"
 )
 
-// A member of an older version would stop at a command that it does not know.
-func TestANewCommandWaitsUntilAllMembersKnowIt(t *testing.T) {
-	n := startTestNode(t, "n1", t.TempDir(), "")
-	defer n.Close()
-	known := func(level int) func() bool {
-		return func() bool { n.wake(); return n.Topology().Level() == level }
-	}
-	eventually(t, "the level of this build", known(fsm.Level))
-	if err := n.Configure(t.Context(), catalog.SetCluster{Replicas: 1, Reason: "test"}); err != nil {
-		t.Fatal(err)
-	}
-
-	older := catalog.Node{ID: "older", Name: "older", Peer: "127.0.0.1:1"}
-	if _, err := n.command(t.Context(), catalog.Call(catalog.OpPutNode, older)); err != nil {
-		t.Fatal(err)
-	}
-	eventually(t, "the level of the older member", known(0))
-	err := n.Configure(t.Context(), catalog.SetCluster{Replicas: 3, Reason: "test"})
-	if !errors.Is(err, fsm.ErrTooNew) || !fsm.Safe(err) {
-		t.Errorf("a command that a member does not know: error %v, want fsm.ErrTooNew", err)
-	}
-	if _, err := n.command(t.Context(), catalog.Call(catalog.OpPutNode, older)); err != nil {
-		t.Errorf("a command that all members know: %v", err)
-	}
-
-	older.Level = fsm.Level
-	if _, err := n.command(t.Context(), catalog.Call(catalog.OpPutNode, older)); err != nil {
-		t.Fatal(err)
-	}
-	eventually(t, "the level after an upgrade", known(fsm.Level))
-	if err := n.Configure(t.Context(), catalog.SetCluster{Replicas: 3, Reason: "test"}); err != nil {
-		t.Errorf("after the upgrade: %v", err)
-	}
-}
-
-// A member that is lost for good cannot be upgraded, and must not hold back the cluster's level forever.
-func TestALostMemberOfAnOlderVersionCanBeRemoved(t *testing.T) {
-	n := startTestNode(t, "n1", t.TempDir(), "")
-	defer n.Close()
-	if _, err := n.command(t.Context(), catalog.Call(catalog.OpPutNode, catalog.Node{ID: "older", Name: "older", Peer: "127.0.0.1:1"})); err != nil {
-		t.Fatal(err)
-	}
-	level := func(level int) func() bool {
-		return func() bool { n.wake(); return n.level.Load() == int64(level) }
-	}
-	eventually(t, "the level of the older member", level(0))
-	if err := n.SetNode(t.Context(), "older", catalog.Removed, true, "test"); err != nil {
-		t.Fatal(err)
-	}
-	eventually(t, "the level of this build", level(fsm.Level))
-}
-
 func TestAnUnknownCommandIsRefusedBeforeItReachesTheLog(t *testing.T) {
 	n := startTestNode(t, "n1", t.TempDir(), "")
 	defer n.Close()
@@ -138,7 +86,6 @@ func TestADrainedNodeIsEmptyAndCanBeRemoved(t *testing.T) {
 func TestWatchersLearnOfSettingsFromTheLogAlone(t *testing.T) {
 	n := startTestNode(t, "n1", t.TempDir(), "")
 	defer n.Close()
-	eventually(t, "the level of this build", func() bool { return n.level.Load() == fsm.Level })
 	var seen atomic.Uint64
 	defer n.WatchCatalog(func() {
 		view := n.CatalogView()

@@ -23,8 +23,7 @@ func (n *Node) resolvePeer(id string) (string, bool) {
 }
 
 // keyOf returns the public key of a node and reports whether the node is a member. If the catalog has no key, gossip
-// provides it: a node that joins has no catalog yet, a copy may be out of date, and nodes of the first versions were
-// recorded without keys.
+// provides it: a node that joins has no catalog yet, and a copy may be out of date.
 func (n *Node) keyOf(id string) (key string, member bool) {
 	member = true
 	if t := n.topology.Load(); t != nil {

@@ -59,7 +59,7 @@ func (n *fakeNodes) add(id string, g *fakeReplica, hint string) *router {
 	}
 	r.call = func(ctx context.Context, nodeID, method string, request []byte) ([]byte, error) {
 		if method == callRelay {
-			return nil, errMalformed // like an older node; relay_test.go tests relays
+			return nil, errMalformed // relay_test.go tests relays
 		}
 		if n.failBefore > 0 {
 			n.failBefore--

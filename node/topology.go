@@ -41,6 +41,10 @@ func (n *Node) readTopology() bool {
 	if !found || (old != nil && old.Cluster == t.Cluster) {
 		return false
 	}
+	if t.Level() < fsm.MinLevel {
+		n.cfg.OnFatal(fmt.Errorf("the cluster has feature level %d, but this program needs level %d or higher: %s", t.Level(), fsm.MinLevel, fsm.AdviceTooOld))
+		return false
+	}
 	if err := n.dir.KeepLevel(t.Level()); err != nil {
 		n.cfg.OnFatal(err)
 		return false
@@ -110,9 +114,6 @@ func (n *Node) CatchUp(ctx context.Context, shard uint32) error {
 	results, _, err := n.router.query(ctx, shard, []fsm.Call{{Op: fsm.OpHalf}})
 	if err != nil {
 		return err
-	}
-	if results[0].Code == fsm.Invalid { // the leader runs a release without splits
-		return nil
 	}
 	if err := results[0].Err(); err != nil {
 		return err

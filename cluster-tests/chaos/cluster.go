@@ -48,8 +48,6 @@ func build(name string, flags ...string) (string, error) {
 // Release is an earlier version of the program. The zero value means this build.
 type Release struct {
 	Path string
-	// Open is set if the release has no credentials, and so no flag --anonymous.
-	Open bool
 }
 
 // Options describe the cluster to start.
@@ -350,7 +348,7 @@ func (n *Node) command() *exec.Cmd {
 		cmp.Or(n.release.Path, n.c.binary), "start", "--name", n.Name, "--data", n.data, "--log-format", "json", "--checksum-interval", cmp.Or(n.c.opts.Checksum, checksumEvery).String(),
 		"--grpc", p.grpc, "--http", p.http, "--peer", p.peer, "--gossip", p.gossip,
 	}, p.flags, n.join)
-	if slices.Contains(args, "--insecure") && !n.release.Open {
+	if slices.Contains(args, "--insecure") {
 		args = append(args, "--anonymous", "admin")
 	}
 	if n.c.opts.Heartbeat > 0 {

@@ -14,7 +14,6 @@ import (
 	"time"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
-	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
 	"github.com/holdfastdb/holdfast/fsm"
 )
@@ -22,25 +21,27 @@ import (
 // mixedFor is how long clients work after each step of an upgrade.
 const mixedFor = 3 * time.Second
 
-// previous returns the release from which to upgrade, and the data types that it has.
-func previous(t *testing.T) (Release, []models.Type) {
+// previous returns the release from which to upgrade.
+func previous(t *testing.T) Release {
 	t.Helper()
 	path := os.Getenv("UPGRADE_FROM")
 	if path == "" {
 		t.Skip("needs the previous release: run make upgrade")
 	}
-	mentions := func(word string, args ...string) bool {
-		help, err := exec.CommandContext(t.Context(), path, args...).Output()
-		if err != nil {
-			t.Fatalf("%s %v: %v", path, args, err)
-		}
-		return bytes.Contains(help, []byte(word))
+	return Release{Path: path}
+}
+
+// levelOf returns the feature level of a release.
+func levelOf(t *testing.T, r Release) int {
+	t.Helper()
+	var version struct {
+		Level int `json:"feature_level"`
 	}
-	types := all.Types()
-	if !mentions("\n  queue ", "--help") {
-		types = slices.DeleteFunc(types, func(one models.Type) bool { return one.Name == "queues" })
+	out, err := exec.CommandContext(t.Context(), r.Path, "version", "-o", "json").Output()
+	if err := cmp.Or(err, json.Unmarshal(out, &version)); err != nil {
+		t.Fatalf("%s version: %v", r.Path, err)
 	}
-	return Release{Path: path, Open: !mentions("--anonymous", "start", "--help")}, types
+	return version.Level
 }
 
 // install restarts the node with another program, as docs/operations/upgrade.md says.
@@ -83,7 +84,7 @@ func switching(name string, from, to Release, leader bool) nemesis {
 // The models hold and the replicas agree with a minority and with a majority of new nodes, under faults and after a
 // rollback.
 func TestUpgradeKeepsAllPromises(t *testing.T) {
-	old, types := previous(t)
+	old := previous(t)
 	s := readSettings(t)
 	for i, name := range []string{"leaders-first", "followers-first"} {
 		thoroughly(t, name, func(t *testing.T, tail int) *Result {
@@ -91,7 +92,7 @@ func TestUpgradeKeepsAllPromises(t *testing.T) {
 				Name: name, Kinds: []string{"kill-leader", "partition-leader"}, Each: true, Nodes: 3, Seed: s.seed + uint64(i),
 				Dir: artefacts(t, s.dir, name), Release: old, Tail: tail,
 			}
-			r := &run{t: t, plan: plan, rng: rand.New(rand.NewPCG(plan.Seed, 0)), types: types}
+			r := &run{t: t, plan: plan, rng: rand.New(rand.NewPCG(plan.Seed, 0)), types: all.Types()}
 			if err := r.begin(); err != nil {
 				return r.unbegun(err)
 			}
@@ -126,31 +127,39 @@ func startBench(t *testing.T, c *Cluster, program, workload string) (stop func()
 }
 
 func TestUpgradeFailsNoCall(t *testing.T) {
-	old, _ := previous(t)
+	old := previous(t)
 	c, err := Start(t, Options{Nodes: 3, Release: old})
 	if err != nil {
 		t.Fatal(err)
 	}
-	stopNew, stopOld := startBench(t, c, c.binary, "mixed"), startBench(t, c, old.Path, "limit-check")
+	stopNew, stopOld := startBench(t, c, c.binary, "mixed"), startBench(t, c, old.Path, "mixed")
 	time.Sleep(2 * mixedFor) // they create their data first
-	for _, n := range c.Nodes {
-		if err := n.install(Release{}); err != nil {
-			t.Error(err)
+	installAll := func(release Release) {
+		for _, n := range c.Nodes {
+			if err := n.install(release); err != nil {
+				t.Error(err)
+			}
+			time.Sleep(mixedFor)
 		}
-		time.Sleep(mixedFor)
 	}
+	installAll(Release{})
 	if err := c.waitUpgraded(); err != nil {
 		t.Error(err)
 	}
 	time.Sleep(mixedFor)
-	stopOld()
-	if got := stopNew(); got.Enqueued == 0 || got.Completed < got.Enqueued {
-		t.Errorf("got %+v, want some tasks, all of them completed", got)
+	if levelOf(t, old) == fsm.Level { // only a higher level makes the upgrade final
+		installAll(old)
+	}
+	for _, got := range []benchFigures{stopOld(), stopNew()} {
+		if got.Enqueued == 0 || got.Completed < got.Enqueued {
+			t.Errorf("got %+v, want some tasks, all of them completed", got)
+		}
 	}
 }
 
-func TestUpgradeShutsOutThePreviousRelease(t *testing.T) {
-	old, _ := previous(t)
+// A release of the same feature level can still join and open the data. One of a lower level can do neither.
+func TestUpgradeShutsOutOnlyLowerLevels(t *testing.T) {
+	old := previous(t)
 	c, err := Start(t, Options{Nodes: 2, Begin: 1, Replicas: 1, Shards: 1, Release: old})
 	must := func(err error) {
 		t.Helper()
@@ -171,6 +180,12 @@ func TestUpgradeShutsOutThePreviousRelease(t *testing.T) {
 	member, joiner := c.Nodes[0], c.later[0]
 	must(cmp.Or(member.install(Release{}), c.waitUpgraded()))
 
+	if levelOf(t, old) == fsm.Level {
+		must(cmp.Or(joiner.Start(), joiner.WaitReady(recovery)))
+		must(member.install(old))
+		return
+	}
+
 	must(cmp.Or(joiner.Start(), says(joiner, "install the version that the other nodes run")))
 	joiner.Kill()
 
@@ -179,4 +194,17 @@ func TestUpgradeShutsOutThePreviousRelease(t *testing.T) {
 	must(cmp.Or(member.Start(), says(member, "newer version")))
 	<-member.expectEnd()
 	must(cmp.Or(member.install(Release{}), c.waitUpgraded()))
+}
+
+// The new node executes the logs from their start, including the entries of the bootstrap.
+func TestUpgradeByAddingANode(t *testing.T) {
+	c, err := Start(t, Options{Nodes: 2, Begin: 1, Replicas: 1, Shards: 2, Release: previous(t)})
+	if err != nil {
+		t.Fatal(err)
+	}
+	joiner := c.later[0]
+	joiner.release = Release{}
+	if err := cmp.Or(joiner.Start(), joiner.WaitReady(recovery)); err != nil {
+		t.Error(err)
+	}
 }

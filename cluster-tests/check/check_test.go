@@ -111,7 +111,7 @@ func TestReplayFindsViolations(t *testing.T) {
 			again := f
 			again.Client = [16]byte{}
 			w.entry(fsm.Entry{Frames: []fsm.Frame{again}})
-			w.log[len(w.log)-1].Data = (&fsm.Entry{Time: w.now, Frames: []fsm.Frame{f}}).Append(nil)
+			w.log[len(w.log)-1].Data = (&fsm.Entry{Time: w.now, Level: fsm.Level, Frames: []fsm.Frame{f}}).Append(nil)
 			w.check("d")
 		}},
 	} {

@@ -91,7 +91,6 @@ Workloads:
   mixed              queue, limit-check, session-validate, link-redirect and flag-eval in turns
 
 queue and mixed also verify that no acknowledged task is lost or completed twice. If one is, the exit code is 1.
-If a node is too old for queues, mixed leaves them out until all nodes are upgraded.
 A visitor that gets no answer or status 503 tries the next node, as a load balancer does.
 Visits of short links have no credential, so the --address-rate of the nodes limits them from other machines.`,
 		Example: `  holdfast bench limit-check --clients 256 --duration 10s
@@ -225,12 +224,8 @@ func resultTable(name string, r *benchRun, got load.Result) *cli.Table {
 // benchMixed lets each caller use all data types in turns.
 func benchMixed(ctx context.Context, cl *client.Client, r *benchRun) (load.Work, func(context.Context) error, error) {
 	r.tasks = newQueueBench(cl, min(r.keys, benchQueues), r.stderr)
-	stop := r.tasks.await(ctx, cl)
 	works := []load.Work{r.tasks.lifecycle}
-	cleanups := []func(context.Context) error{func(ctx context.Context) error {
-		stop()
-		return r.tasks.cleanup(ctx)
-	}}
+	cleanups := []func(context.Context) error{r.tasks.cleanup}
 	cleanupAll := func(ctx context.Context) (err error) {
 		for _, cleanup := range cleanups {
 			err = errors.Join(err, cleanup(ctx))
@@ -246,11 +241,7 @@ func benchMixed(ctx context.Context, cl *client.Client, r *benchRun) (load.Work,
 	}
 	turns := make([]int, r.clients)
 	return func(ctx context.Context, caller, key int) error {
-		usable := works
-		if r.tasks.absent.Load() {
-			usable = works[1:]
-		}
-		do := usable[(caller+turns[caller])%len(usable)]
+		do := works[(caller+turns[caller])%len(works)]
 		turns[caller]++
 		return do(ctx, caller, key)
 	}, cleanupAll, nil

@@ -7,14 +7,10 @@ import (
 	"io"
 	"strconv"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/queues"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
@@ -28,7 +24,6 @@ const (
 	benchTaskLease = 10 * time.Second
 	verifyTimeout  = time.Minute
 	deleteTimeout  = 20 * time.Second
-	probeTimeout   = 10 * time.Second
 	benchPoll      = 100 * time.Millisecond
 )
 
@@ -58,8 +53,7 @@ type queueBench struct {
 	api     *queues.Queues
 	names   []string
 	stderr  io.Writer
-	suspect bool        // the verification failed, so the queues are kept
-	absent  atomic.Bool // the cluster has no queues yet
+	suspect bool // the verification failed, so the queues are kept
 
 	mu      sync.Mutex
 	records []taskRecord   // by serial number
@@ -76,34 +70,6 @@ func newQueueBench(cl *client.Client, n int, stderr io.Writer) *queueBench {
 func benchQueue(_ context.Context, cl *client.Client, r *benchRun) (load.Work, func(context.Context) error, error) {
 	r.tasks = newQueueBench(cl, r.keys, r.stderr)
 	return r.tasks.lifecycle, r.tasks.cleanup, nil
-}
-
-// await sets b.absent while the cluster is too old for queues. It keeps asking in the background until stop is called.
-func (b *queueBench) await(ctx context.Context, cl *client.Client) (stop func()) {
-	ctx, cancel := context.WithCancel(ctx)
-	probe := func() error {
-		ctx, cancel := context.WithTimeout(ctx, probeTimeout)
-		defer cancel()
-		_, err := pb.NewTasksClient(cl.Conn()).Lease(ctx, &pb.LeaseRequest{Queue: b.names[0], WorkerId: "bench"}) // it has no tasks yet
-		return err
-	}
-	// An old node does not know the service. A new one refuses while others are old.
-	if code := status.Code(probe()); code != codes.Unimplemented && code != codes.Unavailable {
-		return cancel
-	}
-	b.absent.Store(true)
-	fmt.Fprintln(b.stderr, "queues are not available yet: they are left out until all nodes have a version with queues")
-	var asking sync.WaitGroup
-	asking.Go(func() {
-		if retry(ctx, probe) == nil {
-			fmt.Fprintln(b.stderr, "queues are available now")
-			b.absent.Store(false)
-		}
-	})
-	return func() {
-		cancel()
-		asking.Wait()
-	}
 }
 
 // lifecycle enqueues a task, and leases and completes the first task of the same queue.
@@ -155,9 +121,6 @@ func (b *queueBench) complete(ctx context.Context, t *queues.Task) error {
 
 // verify completes the remaining tasks and counts all of them. Call it after the load has ended.
 func (b *queueBench) verify(ctx context.Context) (*TaskCounts, error) {
-	if b.absent.Load() {
-		return &TaskCounts{}, nil
-	}
 	ctx, cancel := context.WithTimeout(ctx, verifyTimeout)
 	defer cancel()
 	b.suspect = true
@@ -217,9 +180,6 @@ func (b *queueBench) completeAll(ctx context.Context, tasks []*queues.Task) erro
 
 // cleanup deletes the queues. A failure is only a warning, because exit code 1 stands for a failed verification.
 func (b *queueBench) cleanup(ctx context.Context) error {
-	if b.absent.Load() {
-		return nil
-	}
 	if b.suspect {
 		fmt.Fprintf(b.stderr, "the benchmark's queues are kept for inspection; the first is %s\n", b.names[0])
 		return nil

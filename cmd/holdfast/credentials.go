@@ -61,7 +61,7 @@ func (c *credentialFlags) load() error {
 	return nil
 }
 
-// printAdminKey prints the first admin key of a cluster that needs one. During an upgrade, it waits for the last node.
+// printAdminKey prints the first admin key of a cluster that needs one.
 func printAdminKey(ctx context.Context, c *cli.CLI, p *process.Process) error {
 	if !p.NeedsCredentials() {
 		return nil

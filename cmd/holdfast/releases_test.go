@@ -5,6 +5,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"crypto/sha256"
 	"encoding/json"
 	"fmt"
 	"io"
@@ -27,34 +28,26 @@ import (
 
 // samples are the commands that fill the data directory of a release, and that read it. $name differs between two
 // rounds. Other variables are fields of earlier answers.
-var samples = []struct {
-	level         int
-	writes, reads []string
-}{
+var samples = []struct{ writes, reads []string }{
 	{
-		1,
 		[]string{"policy create --name $name --algorithm fixed_window --rate 100 --calendar month", "policy assign $name $name", "limit check $name --weight 7"},
 		[]string{"policy get $name", "limit status $name"},
 	},
 	{
-		1,
 		[]string{"session create $name --device os=iOS --ip 192.0.2.7 --attribute plan=pro"},
 		[]string{"session list $name", "session validate $token --device os=iOS --ip 192.0.2.7"},
 	},
-	{1, []string{"link create https://example.com/$name --alias $name --expires-in 24h"}, []string{"link get $name"}},
+	{[]string{"link create https://example.com/$name --alias $name --expires-in 24h"}, []string{"link get $name"}},
 	{
-		2,
 		[]string{"link create https://example.com/2 --alias old-$name", "link update old-$name --alias new-$name"},
 		[]string{"link get new-$name", "link list"},
 	},
-	{2, []string{"flag create $name", "flag on $name"}, []string{"flag get $name", "flag history $name", "flag explain $name"}},
+	{[]string{"flag create $name", "flag on $name"}, []string{"flag get $name", "flag history $name", "flag explain $name"}},
 	{
-		3,
 		[]string{"queue enqueue $name --type later --delay 24h", "queue enqueue $name --type now --payload 42"},
 		[]string{"queue tasks $name", "queue task $task_id", "queue timeline $task_id"},
 	},
 	{
-		3,
 		[]string{"key create $name --grant admin:* --owner $name@example.com", "approval protect flag $name/prod/*"},
 		[]string{"key list", "approval protections", "audit list --kind config"},
 	},
@@ -63,14 +56,27 @@ var samples = []struct {
 // volatile are the fields of answers that change with the port, or when a key or a session is used.
 var volatile = []string{"short_url", "last_used_at", "last_seen_at", "expires_at"}
 
-// recording is what a release answered about its data directory.
+// recording is what a release answered about its data.
 type recording struct {
 	Time    time.Time
 	Answers map[string]any // by command line
 }
 
-func releaseFile(level int, extension string) string {
-	return filepath.Join("testdata", "releases", fmt.Sprint("level", level, extension))
+// releaseFile returns the path of a golden file. The archive of a release has the folders data and backup.
+func releaseFile(name, extension string) string {
+	return filepath.Join("testdata", "releases", name+extension)
+}
+
+func levelName(level int) string { return fmt.Sprint("level", level) }
+
+// unpack returns a new directory with the content of a golden archive.
+func unpack(t *testing.T, name string) string {
+	t.Helper()
+	archive, err := zip.OpenReader(releaseFile(name, ".zip"))
+	noError(t, err)
+	dir := t.TempDir()
+	noError(t, cmp.Or(os.CopyFS(dir, archive), archive.Close()))
+	return dir
 }
 
 func noError(t *testing.T, err error) {
@@ -81,6 +87,7 @@ func noError(t *testing.T, err error) {
 }
 
 // The data of the first round is in the stored state. The release is killed after the second, which stays in the log.
+// The backup has both rounds.
 func TestRecordARelease(t *testing.T) {
 	program := os.Getenv("UPGRADE_FROM")
 	if program == "" {
@@ -99,7 +106,7 @@ func TestRecordARelease(t *testing.T) {
 	}
 	dir, level, recorded := t.TempDir(), 0, recording{Answers: make(map[string]any)}
 	for round, signal := range []os.Signal{os.Interrupt, os.Kill} {
-		server := exec.CommandContext(t.Context(), program, "start", "--name", "n1", "--data", dir, "--bootstrap", "--shards", "2", "--replicas", "1",
+		server := exec.CommandContext(t.Context(), program, "start", "--name", "n1", "--data", filepath.Join(dir, "data"), "--bootstrap", "--shards", "2", "--replicas", "1",
 			"--grpc", grpcAt, "--http", httpAt, "--peer", "127.0.0.1:0", "--gossip", "127.0.0.1:0")
 		noError(t, server.Start())
 		t.Cleanup(func() { _ = server.Wait() })
@@ -111,15 +118,15 @@ func TestRecordARelease(t *testing.T) {
 			return os.Expand(line, func(field string) string { return fmt.Sprint(known[field]) })
 		}
 		for _, s := range samples {
-			if s.level > level {
-				continue
-			}
 			for _, line := range s.writes {
 				maps.Copy(known, ask(expand(line)))
 			}
 			for _, line := range s.reads {
 				recorded.Answers[expand(line)] = nil
 			}
+		}
+		if signal == os.Kill {
+			ask("backup create " + filepath.Join(dir, "backup"))
 		}
 		for line := range recorded.Answers {
 			recorded.Answers[line] = ask(line)
@@ -132,8 +139,8 @@ func TestRecordARelease(t *testing.T) {
 	w := zip.NewWriter(&archive)
 	answers, err := json.MarshalIndent(recorded, "", " ")
 	noError(t, cmp.Or(err, w.AddFS(os.DirFS(dir)), w.Close()))
-	noError(t, os.WriteFile(releaseFile(level, ".zip"), archive.Bytes(), 0o644))
-	noError(t, os.WriteFile(releaseFile(level, ".json"), append(answers, '\n'), 0o644))
+	noError(t, os.WriteFile(releaseFile(levelName(level), ".zip"), archive.Bytes(), 0o644))
+	noError(t, os.WriteFile(releaseFile(levelName(level), ".json"), append(answers, '\n'), 0o644))
 }
 
 // levelAt returns the feature level of a node, from its metrics.
@@ -153,48 +160,116 @@ func levelAt(t *testing.T, addr string) int {
 	return level
 }
 
-func TestDataOfEveryReleaseGivesTheSameAnswers(t *testing.T) {
-	for level := 1; level <= fsm.Level; level++ {
-		text, err := os.ReadFile(releaseFile(level, ".json"))
-		if level == fsm.Level && os.IsNotExist(err) {
-			break // not released yet
+// eachRelease runs a test for the golden files of each release. Those called inherited are of a cluster that began at
+// feature level 1, and that b01553cd upgraded.
+func eachRelease(t *testing.T, test func(t *testing.T, dir string, recorded recording)) {
+	names := []string{"inherited"}
+	for level := fsm.MinLevel; level <= fsm.Level; level++ {
+		names = append(names, levelName(level))
+	}
+	for _, name := range names {
+		text, err := os.ReadFile(releaseFile(name, ".json"))
+		isUnreleased := name == levelName(fsm.Level) && fsm.Level > fsm.MinLevel
+		if isUnreleased && os.IsNotExist(err) {
+			continue
 		}
 		var recorded recording
 		if err := cmp.Or(err, json.Unmarshal(text, &recorded)); err != nil {
-			t.Errorf("%v: run make golden-data FROM=<the release with level %d>", err, level)
+			t.Errorf("%v: run make golden-data FROM=<the release of %s>", err, name)
 			continue
 		}
-		t.Run(fmt.Sprint("level", level), func(t *testing.T) {
-			addr := openRelease(t, level, recorded.Time)
-			ask := func(line string) (answer any) {
-				out, errs, code := shell.RunAt(t.Context(), addr, strings.Fields(line+" -o json")...)
-				if err := json.Unmarshal([]byte(out), &answer); err != nil || code != 0 {
-					t.Fatalf("%s: exit code %d\n%s%s", line, code, out, errs)
-				}
-				return answer
-			}
-			for line, want := range recorded.Answers {
-				checkIncludes(t, line+": ", ask(line), want)
-			}
-			checkIncludes(t, "a new check: ", ask("limit check stored"), map[string]any{"remaining_quota": 92.0})
-			checkIncludes(t, "nodes: ", ask("cluster nodes"), map[string]any{"nodes": []any{map[string]any{"version": "new", "level": float64(fsm.Level)}}})
-		})
+		t.Run(name, func(t *testing.T) { test(t, unpack(t, name), recorded) })
 	}
 }
 
-// openRelease starts a node on the data of a release, and returns its address when it is upgraded. Its clock continues
-// from when the data was written, so that nothing has expired.
-func openRelease(t *testing.T, level int, written time.Time) (addr string) {
+// askAt runs a command line that has to succeed, and returns its answer.
+func askAt(t *testing.T, addr, line string) (answer any) {
 	t.Helper()
-	archive, err := zip.OpenReader(releaseFile(level, ".zip"))
-	noError(t, err)
-	dir, age := t.TempDir(), time.Since(written)
-	noError(t, cmp.Or(os.CopyFS(dir, archive), archive.Close()))
+	out, errs, code := shell.RunAt(t.Context(), addr, strings.Fields(line+" -o json")...)
+	if err := json.Unmarshal([]byte(out), &answer); err != nil || code != 0 {
+		t.Fatalf("%s: exit code %d\n%s%s", line, code, out, errs)
+	}
+	return answer
+}
+
+func TestDataOfEveryReleaseGivesTheSameAnswers(t *testing.T) {
+	eachRelease(t, func(t *testing.T, dir string, recorded recording) {
+		addr := startAt(t, filepath.Join(dir, "data"), recorded.Time)
+		for line, want := range recorded.Answers {
+			checkIncludes(t, line+": ", askAt(t, addr, line), want)
+		}
+		checkIncludes(t, "a new check: ", askAt(t, addr, "limit check stored"), map[string]any{"remaining_quota": 92.0})
+		self := map[string]any{"version": "new", "level": float64(fsm.Level)}
+		checkIncludes(t, "nodes: ", askAt(t, addr, "cluster nodes"), map[string]any{"nodes": []any{self}})
+	})
+}
+
+func TestBackupOfEveryReleaseGivesTheSameAnswers(t *testing.T) {
+	eachRelease(t, func(t *testing.T, dir string, recorded recording) {
+		addr := startAt(t, t.TempDir(), recorded.Time)
+		askAt(t, addr, "backup restore "+filepath.Join(dir, "backup"))
+		askAt(t, addr, "backup resume")
+		for line, want := range recorded.Answers {
+			if !strings.HasPrefix(line, "audit list") { // the restore adds records
+				checkIncludes(t, line+": ", askAt(t, addr, line), want)
+			}
+		}
+		checkIncludes(t, "a new check: ", askAt(t, addr, "limit check stored"), map[string]any{"remaining_quota": 92.0})
+	})
+}
+
+// describeFiles returns the mode, the time of the last change and a hash of everything in a directory, by path.
+func describeFiles(t *testing.T, dir string) map[string]string {
+	t.Helper()
+	files := make(map[string]string)
+	noError(t, filepath.Walk(dir, func(path string, info os.FileInfo, err error) error {
+		if err != nil {
+			return err
+		}
+		var content []byte
+		if !info.IsDir() {
+			content, err = os.ReadFile(path)
+		}
+		files[path] = fmt.Sprintf("%v %v %x", info.Mode(), info.ModTime(), sha256.Sum256(content))
+		return err
+	}))
+	return files
+}
+
+// The archive has a data directory of feature level 3.
+func TestDataThatIsTooOldIsRefusedUntouched(t *testing.T) {
+	ring := filepath.Join(t.TempDir(), "ring.json")
+	shell.Must(t, "encryption", "create", ring)
+	const ports = " --grpc 127.0.0.1:0 --http 127.0.0.1:0"
+	const start = "start --name n1 --peer 127.0.0.1:0 --gossip 127.0.0.1:0" + ports
+	for _, line := range []string{
+		start, start + " --bootstrap", start + " --encryption-keys " + ring, "dev" + ports, "cluster recover", "debug log --shard 1",
+	} {
+		dir := unpack(t, "too-old")
+		noError(t, os.Chmod(dir, 0o755))
+		before := describeFiles(t, dir)
+		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second) // ends a node that starts
+		_, errs, code := shell.RunAt(ctx, "127.0.0.1:1", strings.Fields(line+" --data "+dir)...)
+		cancel()
+		if code == 0 || !strings.Contains(errs, fsm.AdviceTooOld) {
+			t.Errorf("%s: got exit code %d and %q, want a refusal with advice", line, code, errs)
+		}
+		if after := describeFiles(t, dir); !maps.Equal(before, after) {
+			t.Errorf("%s: got the files %v, want %v", line, after, before)
+		}
+	}
+}
+
+// startAt starts a node, and returns its address when the catalog has its record. An empty directory gets a new cluster.
+// The node's clock continues from the given time, so that nothing has expired.
+func startAt(t *testing.T, dir string, written time.Time) (addr string) {
+	t.Helper()
+	age := time.Since(written)
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 	defer cancel()
 	const anyPort = "127.0.0.1:0"
 	p, err := process.Start(ctx, process.Config{GRPC: anyPort, HTTP: anyPort, Peer: anyPort, Node: node.Config{
-		Name: "n1", Dir: dir, Gossip: anyPort, Timing: devTiming, Version: "new",
+		Name: "n1", Dir: dir, Gossip: anyPort, Timing: devTiming, Version: "new", Bootstrap: true, Shards: 3, Replicas: 1,
 		Clock: func() time.Time { return time.Now().Add(-age) }, OnFatal: func(err error) { t.Error(err) },
 	}})
 	noError(t, err)

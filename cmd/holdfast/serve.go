@@ -14,7 +14,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
-	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/internal/tracing/otlp"
@@ -172,7 +171,7 @@ func readyLine(p *process.Process) string {
 func replicate(ctx context.Context, n *node.Node, nodes int) error {
 	for n.Topology().Cluster.Replicas != nodes {
 		err := n.Configure(ctx, catalog.SetCluster{Replicas: nodes, Reason: fmt.Sprintf("holdfast dev --nodes %d", nodes)})
-		if err != nil && !errors.Is(err, fsm.ErrTooNew) { // ErrTooNew: the catalog does not know yet that all nodes run this version
+		if err != nil {
 			return err
 		}
 		if err := sleep.For(ctx, 50*time.Millisecond); err != nil {

@@ -24,7 +24,7 @@ type Assign struct {
 	Blocked   bool   `json:",omitempty"`
 	Unlimited bool   `json:",omitempty"`
 
-	// ExpectedRank is the rank that the policy must have for an assignment, unless it is nil. It needs level 3.
+	// ExpectedRank is the rank that the policy must have for an assignment, unless it is nil.
 	ExpectedRank *Rank `json:",omitempty"`
 }
 

@@ -187,9 +187,6 @@ func TestOperationNumbersAndNamesDoNotChange(t *testing.T) {
 		if want[op.Number] != op.Name || op.Query != (op.Number >= 64) {
 			t.Errorf("operation %d: %+v", op.Number, op)
 		}
-		if since := map[uint8]int{13: 1, 14: 2, 15: 2, 16: 4, 17: 4}; op.Level != since[op.Number] {
-			t.Errorf("operation %d has level %d", op.Number, op.Level)
-		}
 		delete(want, op.Number)
 	}
 	if len(want) > 0 {

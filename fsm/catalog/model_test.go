@@ -81,14 +81,14 @@ func (m *model) putNode(q Node, now fsm.Time) fsm.Code {
 	if !m.there() {
 		return fsm.NotFound
 	}
-	if q.Level > 0 && q.Level < fsm.Level {
+	if q.Level < fsm.Level {
 		return fsm.Conflict
 	}
 	old, i := m.node(q.ID)
-	if old != nil && (old.State == Removed || (old.Key != "" && old.Key != q.Key)) {
+	if old != nil && (old.State == Removed || old.Key != q.Key) {
 		return fsm.Conflict
 	}
-	if q.Level > 0 && (old == nil || old.Name != q.Name) {
+	if old == nil || old.Name != q.Name {
 		for _, n := range m.topology.Nodes {
 			if n.ID != q.ID && n.Name == q.Name && n.State != Removed {
 				return fsm.Conflict
@@ -97,11 +97,8 @@ func (m *model) putNode(q Node, now fsm.Time) fsm.Code {
 	}
 	switch {
 	case old == nil:
-		q.State, q.Joined = Active, now
-		if q.Level > 0 {
-			q.State = Joining
-			m.happened(Event{Node: q.ID, What: "node joins", Reason: "it asked to"}, now)
-		}
+		q.State, q.Joined = Joining, now
+		m.happened(Event{Node: q.ID, What: "node joins", Reason: "it asked to"}, now)
 		m.topology.Nodes = slices.Insert(m.topology.Nodes, i, q)
 	default:
 		q.State, q.Joined = old.State, old.Joined

@@ -85,9 +85,7 @@ func setCluster(tx *fsm.Tx, q *Body[SetCluster]) (Body[Cluster], error) {
 	if q.V.RepairAfter != 0 {
 		c.RepairAfter = q.V.RepairAfter
 	}
-	if tx.Level() >= fsm.SplitLevel {
-		c.AutoSplit = c.AutoSplit.With(q.V.AutoSplit)
-	}
+	c.AutoSplit = c.AutoSplit.With(q.V.AutoSplit)
 	if c == old {
 		return Body[Cluster]{c}, nil
 	}

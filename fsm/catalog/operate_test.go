@@ -12,6 +12,13 @@ func joined(id, name string) Node {
 	return Node{ID: id, Name: name, Peer: id, Key: "key of " + id, Level: fsm.Level}
 }
 
+// addActive adds a node that can have replicas.
+func addActive(c *cat, id string) {
+	c.T.Helper()
+	done[Cluster](c, OpPutNode, joined(id, id))
+	done[Node](c, OpSetNode, SetNode{Node: id, State: Active})
+}
+
 func TestNewNodeIsJoiningUntilItIsActivated(t *testing.T) {
 	c := setUp(t, 1)
 	done[Cluster](c, OpPutNode, joined("n2", "two"))
@@ -62,7 +69,7 @@ func TestLastActiveNodeCannotLeave(t *testing.T) {
 
 func TestReplicaIsReplaced(t *testing.T) {
 	c := setUp(t, 1)
-	done[Cluster](c, OpPutNode, Node{ID: "n2", Peer: "n2"})
+	addActive(c, "n2")
 	refused(c, OpSetReplica, SetReplica{Shard: 1, Epoch: 1, Node: "n1", Role: Gone}, fsm.Conflict) // the only replica
 	done[Shard](c, OpAddReplica, AddReplica{Shard: 1, Epoch: 1, Node: "n2", Instead: "n1"})
 	equal(t, "Instead of the new voter", done[Shard](c, OpSetReplica, SetReplica{Shard: 1, Epoch: 2, Node: "n2", Role: Voter}).Replicas[1].Instead, "")
@@ -86,9 +93,11 @@ func TestOnlyTheLatestEventsAreKept(t *testing.T) {
 
 func TestClusterLevelIsTheLowestOfAllMembers(t *testing.T) {
 	old, removed := joined("a", "a"), joined("b", "b")
-	old.Level, removed.Level, removed.State = 0, 0, Removed
+	old.Level, removed.Level, removed.State = fsm.Level-1, fsm.Level-2, Removed
 	topology := Topology{Nodes: []Node{joined("c", "c"), removed}}
 	equal(t, "without old members", topology.Level(), fsm.Level)
 	topology.Nodes = append(topology.Nodes, old)
-	equal(t, "with one", topology.Level(), 0)
+	equal(t, "with one", topology.Level(), fsm.Level-1)
+	newer := Topology{Nodes: []Node{{State: Active, Level: fsm.Level + 1}}}
+	equal(t, "with members that are newer than this build", newer.Level(), fsm.Level)
 }

@@ -21,7 +21,7 @@ type Policy struct {
 	Rate          uint32
 	WindowMS      fsm.Millis
 	Burst         uint32 `json:",omitempty"` // 0 for the algorithm's default
-	BurstGiven    bool   `json:",omitempty"` // Burst was set by a user; earlier builds stored the default without this field
+	BurstGiven    bool   `json:",omitempty"` // Burst was set by a user
 	Active        bool
 	Shadow        bool   `json:",omitempty"`
 	Rollout       uint32 // percent
@@ -29,7 +29,7 @@ type Policy struct {
 	Scope         string
 	Resource      string `json:",omitempty"`
 	Calendar      string `json:",omitempty"`
-	TimeZone      string `json:",omitempty"` // of Calendar, UTC if empty; only set when all members have feature level 1
+	TimeZone      string `json:",omitempty"` // of Calendar, UTC if empty
 	OnUnavailable string
 	Description   string `json:",omitempty"`
 	Created       fsm.Time
@@ -64,8 +64,6 @@ type Assignment struct {
 	Priority *int32   `json:",omitempty"` // replaces the policy's priority unless nil
 	From     fsm.Time `json:",omitempty"`
 	To       fsm.Time `json:",omitempty"` // end of the assignment, or 0 for none
-
-	// Fields that are only set when all members have feature level 1.
 
 	Burst     uint32 `json:",omitempty"` // replaces the policy's burst unless 0
 	Blocked   bool   `json:",omitempty"` // the policy denies all requests of the client
@@ -182,7 +180,7 @@ type PolicyEdit struct {
 	// Expected is the revision that the caller has read, or 0 to change any revision.
 	Expected uint32 `json:",omitempty"`
 	Actor    string
-	// ExpectedHistory is the last entry that the policy's history must have, unless it is nil. It needs level 3.
+	// ExpectedHistory is the last entry that the policy's history must have, unless it is nil.
 	ExpectedHistory *uint32 `json:",omitempty"`
 }
 

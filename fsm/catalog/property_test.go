@@ -114,7 +114,7 @@ func (s *steps) node() string { return draw(s, "node", "n1", "n2", "n3", "n") }
 
 func (s *steps) putNode(*rapid.T) {
 	q := Node{
-		ID: s.node(), Name: draw(s, "name", "x", "y", "z"), Peer: draw(s, "peer", "a", "b"), Key: draw(s, "key", "", "k", "k"), Level: draw(s, "level", 0, 0, fsm.Level-1, fsm.Level, fsm.Level),
+		ID: s.node(), Name: draw(s, "name", "x", "y", "z"), Peer: draw(s, "peer", "a", "b"), Key: draw(s, "key", "", "k", "k"), Level: draw(s, "level", fsm.Level-1, fsm.Level, fsm.Level, fsm.Level+1),
 	}
 	r := s.c.Do(Call(OpPutNode, q))
 	if got, ok := same[Cluster](s, r, s.m.putNode(q, s.c.Now)); ok {

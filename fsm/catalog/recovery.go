@@ -35,7 +35,7 @@ func recoverCluster(tx *fsm.Tx, q *Body[Recover]) (none Body[Nothing], _ error) 
 	c := t.Cluster
 	for _, n := range t.Nodes {
 		if slices.Contains(q.V.Survivors, n.ID) {
-			n.State, n.Level = Active, tx.Level() // older programs would not skip ids, so they must not join
+			n.State, n.Level = Active, tx.Level() // the recovery writes with the formats of this level
 		} else if n.State != Removed {
 			n.State = Removed
 			event(tx, &c, Event{Node: n.ID, What: "node removed", Reason: "the cluster was recovered without it"})

@@ -11,7 +11,7 @@ import (
 func TestARecoveryRaisesTheFeatureLevel(t *testing.T) {
 	s := catalogtest.New(t, catalog.OfflineType())
 	for _, call := range []fsm.Call{
-		catalog.Call(catalog.OpBootstrap, catalog.Bootstrap{ClusterID: "old", Shards: 1, Replicas: 1, Node: catalog.Node{ID: "a", Level: 3}}),
+		catalog.Call(catalog.OpBootstrap, catalog.Bootstrap{ClusterID: "old", Shards: 1, Replicas: 1, Node: catalog.Node{ID: "a", Level: fsm.Level - 1}}),
 		catalog.Call(catalog.OpRecover, catalog.Recover{
 			ClusterID: "new", Survivors: []string{"a"},
 			Shards: []catalog.Shard{{ID: 1, Last: catalog.Slots - 1, Replicas: []catalog.Replica{{Node: "a", Gen: 2, Role: catalog.Voter}}}},

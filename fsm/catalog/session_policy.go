@@ -13,14 +13,14 @@ type SessionPolicy struct {
 	Idle     fsm.Millis `json:",omitempty"`
 	Absolute fsm.Millis
 	Refresh  fsm.Millis
-	// Grace was added later. It is only set when all members have feature level 1.
+	// Grace is how long exchanged tokens stay valid. 0 means the default.
 	Grace     fsm.Millis `json:",omitempty"`
 	Sessions  uint32     `json:",omitempty"`
 	Devices   uint32     `json:",omitempty"`
 	OnLimit   string
 	IPBinding string
 	OnNetwork string
-	// OnTwoNetworks was added later.
+	// OnTwoNetworks may be empty, which means the default.
 	OnTwoNetworks string `json:",omitempty"`
 	OnDevice      string
 	OnBurst       string

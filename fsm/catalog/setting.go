@@ -24,8 +24,7 @@ type SettingEdit struct {
 	// Expected is the revision that the setting must have; 0 means that it must not exist. nil accepts any.
 	Expected *uint64 `json:",omitempty"`
 	Actor    string  `json:",omitempty"`
-	// ExpectedKind is the SettingsRevision that the kind must have, for edits that depend on other settings. It needs
-	// feature level 3.
+	// ExpectedKind is the SettingsRevision that the kind must have, for edits that depend on other settings.
 	ExpectedKind *uint64 `json:",omitempty"`
 }
 
@@ -56,7 +55,7 @@ func editSetting(tx *fsm.Tx, body *Body[SettingEdit]) (none Body[Setting], err e
 	switch {
 	case err != nil:
 		return none, err
-	case q.ExpectedKind != nil && tx.Level() >= 3 && *q.ExpectedKind != kind.Revision:
+	case q.ExpectedKind != nil && *q.ExpectedKind != kind.Revision:
 		return none, fsm.Errorf(fsm.Conflict, "another %s was changed at the same time: try again", q.Kind)
 	case q.Delete && !found:
 		return none, fsm.Errorf(fsm.NotFound, "no %s %+q", q.Kind, q.Name)

@@ -26,7 +26,7 @@ func TestSplitsFinishInAnyOrder(t *testing.T) {
 
 func TestSplitsAndChangesOfReplicasExcludeEachOther(t *testing.T) {
 	c := setUp(t, 2)
-	done[Cluster](c, OpPutNode, Node{ID: "n2", Peer: "h2:3"})
+	addActive(c, "n2")
 	done[Shard](c, OpAddReplica, AddReplica{Shard: 1, Epoch: 1, Node: "n2"})
 	refused(c, OpBeginSplit, BeginSplit{Shard: 1, Epoch: 2}, fsm.Conflict)
 	done[Shard](c, OpBeginSplit, BeginSplit{Shard: 2, Epoch: 1})

@@ -26,11 +26,11 @@ type Cluster struct {
 	RepairAfter fsm.Millis `json:",omitempty"`
 	// Events is the number of events so far, including those that are no longer kept.
 	Events uint64 `json:",omitempty"`
-	// RestoredSessions is true if the cluster has sessions whose tokens name another cluster. It needs feature level 4.
+	// RestoredSessions is true if the cluster has sessions whose tokens name another cluster.
 	RestoredSessions bool `json:",omitempty"`
-	// AuditOrigin is the id of the cluster that began a restored audit log. It needs feature level 4.
+	// AuditOrigin is the id of the cluster that began a restored audit log.
 	AuditOrigin string `json:",omitempty"`
-	// AutoSplit needs feature level 4.
+	// AutoSplit says when shards split by themselves.
 	AutoSplit AutoSplit `json:",omitzero"`
 }
 
@@ -103,8 +103,7 @@ type Shard struct {
 	Epoch    uint64
 	Gens     uint32 // highest Gen that was ever used
 	Replicas []Replica
-	// Parent is the shard from which this one was split off, or 0. Split is the split under way, or nil. Both need
-	// feature level 4.
+	// Parent is the shard from which this one was split off, or 0. Split is the split under way, or nil.
 	Parent uint32 `json:",omitempty"`
 	Split  *Split `json:",omitempty"`
 }
@@ -174,10 +173,9 @@ func putNode(tx *fsm.Tx, q *Body[Node]) (Body[Cluster], error) {
 	if n.ID == "" || n.Peer == "" {
 		return Body[Cluster]{}, fsm.Errorf(fsm.Invalid, "a node needs an id and an address")
 	}
-	if tx.Level() >= 4 && n.Level > 0 { // the level must not fall: the node could not even apply this entry
-		if err := n.CheckLevel(tx.Level()); err != nil {
-			return Body[Cluster]{}, err
-		}
+	// The cluster's level must not fall: the node could not even apply this entry.
+	if err := n.CheckLevel(tx.Level()); err != nil {
+		return Body[Cluster]{}, err
 	}
 	old, found, err := get[Node](tx, []byte(prefixNode+n.ID))
 	switch {
@@ -185,16 +183,14 @@ func putNode(tx *fsm.Tx, q *Body[Node]) (Body[Cluster], error) {
 		return Body[Cluster]{}, err
 	case found && old.State == Removed:
 		return Body[Cluster]{}, fsm.Errorf(fsm.Conflict, "node %s was removed; start it with an empty data directory", n.ID)
-	case found && old.Key != "" && old.Key != n.Key:
+	case found && old.Key != n.Key:
 		return Body[Cluster]{}, fsm.Errorf(fsm.Conflict, "node %s is known by another key", n.ID)
 	case found:
 		n.State, n.Joined = old.State, old.Joined
-	case n.Level == 0: // from a build that had no other states
-		n.State, n.Joined = Active, tx.Now()
 	default:
 		n.State, n.Joined = Joining, tx.Now()
 	}
-	if n.Level > 0 && n.Name != old.Name {
+	if n.Name != old.Name {
 		if err := nameFree(tx, n); err != nil {
 			return Body[Cluster]{}, err
 		}
@@ -202,7 +198,7 @@ func putNode(tx *fsm.Tx, q *Body[Node]) (Body[Cluster], error) {
 	if n == old {
 		return Body[Cluster]{c}, nil
 	}
-	if !found && n.Level > 0 {
+	if !found {
 		event(tx, &c, Event{Node: n.ID, What: "node joins", Reason: "it asked to"})
 	}
 	c.Epoch++

@@ -89,9 +89,9 @@ func TestPutNodeAddsOrUpdatesANode(t *testing.T) {
 
 	c.Now += 10
 	joined := c.Now
-	second := Node{ID: "n2", Peer: "h2:3", State: Draining, Joined: 1}
+	second := Node{ID: "n2", Peer: "h2:3", State: Draining, Joined: 1, Level: fsm.Level}
 	equal(t, "epoch after a new node", done[Cluster](c, OpPutNode, second).Epoch, 2)
-	second.State, second.Joined = Active, joined
+	second.State, second.Joined = Joining, joined
 	if got, ok := ptr(c.topology()).Node("n2"); !ok || got != second {
 		t.Errorf("new node: %+v", got)
 	}
@@ -110,7 +110,7 @@ func TestPutNodeAddsOrUpdatesANode(t *testing.T) {
 
 	gone := Node{ID: "gone", Peer: "h", State: Removed}
 	withRecord(c, []byte(prefixNode+"gone"), gone)
-	refused(c, OpPutNode, Node{ID: "gone", Peer: "h2"}, fsm.Conflict)
+	refused(c, OpPutNode, Node{ID: "gone", Peer: "h2", Level: fsm.Level}, fsm.Conflict)
 }
 
 func ptr[T any](v T) *T { return &v }
@@ -124,7 +124,7 @@ func withRecord[T any](c *cat, key []byte, v T) {
 func TestReplicasChangeOnlyFromTheCurrentEpoch(t *testing.T) {
 	c := setUp(t, 2)
 	for _, id := range []string{"n2", "n3"} {
-		done[Cluster](c, OpPutNode, Node{ID: id, Peer: id})
+		addActive(c, id)
 	}
 	withRecord(c, []byte(prefixNode+"drain"), Node{ID: "drain", Peer: "h", State: Draining})
 	epoch := c.topology().Cluster.Epoch
@@ -186,7 +186,7 @@ func TestTopologyOfAKnownEpochIsReused(t *testing.T) {
 	other := first
 	other.Cluster.ID = "c2"
 	equal(t, "nodes, if another cluster is known", len(read(&other).Nodes), len(first.Nodes)+1)
-	done[Cluster](c, OpPutNode, Node{ID: "y", Peer: "h"})
+	addActive(c, "y")
 	equal(t, "nodes of the next epoch", len(read(&again).Nodes), len(first.Nodes)+2)
 	done[Shard](c, OpAddReplica, AddReplica{Shard: 2, Epoch: first.Shards[1].Epoch, Node: "y"})
 	next := read(&again)

@@ -26,33 +26,33 @@ func (l List) keys() (lower, upper, total []byte) {
 	return lower, upper, append([]byte(prefixTotal), lower...)
 }
 
-// Total returns the number of records in a list. Empty lists and lists from before feature level 2 have no stored total,
-// so it counts their keys. r is a view of the catalog's keys.
-func Total(r kv.Reader, l List) (n int, stored bool, err error) {
+// Total returns the number of records in a list. If the list has no stored total, for example because it is empty, it
+// counts the keys. r is a view of the catalog's keys.
+func Total(r kv.Reader, l List) (n int, err error) {
 	lower, upper, key := l.keys()
-	if n, stored, err = get[int](r, key); stored || err != nil {
-		return n, stored, err
+	if total, stored, err := get[int](r, key); stored || err != nil {
+		return total, err
 	}
 	it, err := r.Iter(lower, upper)
 	if err != nil {
-		return 0, false, fmt.Errorf("read catalog: %w", err)
+		return 0, fmt.Errorf("read catalog: %w", err)
 	}
 	defer it.Close()
 	for it.Next() {
 		n++
 	}
-	return n, false, it.Err()
+	return n, it.Err()
 }
 
 // addToTotal changes the total of a list. Call it before adding or deleting the records.
 func addToTotal(tx *fsm.Tx, l List, delta int) error {
 	_, _, key := l.keys()
-	if tx.Level() < 2 { // a stored total must stay right even if a later entry has a lower level
+	if tx.Level() == 0 { // such an entry only updates a total that exists; see fsm.Entry.Level
 		if _, stored, err := get[int](tx, key); !stored {
 			return err
 		}
 	}
-	n, _, err := Total(tx, l)
+	n, err := Total(tx, l)
 	if err != nil {
 		return err
 	}
@@ -64,7 +64,7 @@ func addToTotal(tx *fsm.Tx, l List, delta int) error {
 	return nil
 }
 
-// storeTotal stores the total of a list that has not changed since feature level 1.
+// storeTotal stores the total of a list that has none. Only nodes of b01553cd propose it.
 func storeTotal(tx *fsm.Tx, q *Body[List]) (Body[Nothing], error) {
 	return Body[Nothing]{}, addToTotal(tx, q.V, 0)
 }

@@ -1,9 +1,13 @@
 package catalog
 
-import "testing"
+import (
+	"testing"
 
-// The feature level changes after each possible step, upwards and downwards.
-func TestTotalsAreRightAtEveryLevel(t *testing.T) {
+	"github.com/holdfastdb/holdfast/fsm"
+)
+
+// Entries with and without a level follow each other after each possible step.
+func TestTotalsAreRightWithEntriesWithoutALevel(t *testing.T) {
 	steps := []struct {
 		op   uint8
 		body any
@@ -21,7 +25,7 @@ func TestTotalsAreRightAtEveryLevel(t *testing.T) {
 		{OpPutDomain, Domain{Name: "d"}, [3]int{2, 2, 0}},
 		{OpDeletePolicy, PolicyRef{Policy: "a"}, [3]int{1, 0, 0}},
 	}
-	for _, levels := range [][2]int{{1, 2}, {2, 1}} {
+	for _, levels := range [][2]int{{0, fsm.Level}, {fsm.Level, 0}} {
 		for last := range steps {
 			c := setUp(t, 1)
 			for i, step := range steps {
@@ -30,8 +34,10 @@ func TestTotalsAreRightAtEveryLevel(t *testing.T) {
 				}
 				done[any](c, step.op, step.body)
 				for j, l := range []List{{}, {ClientsOf: 1}, {Domains: true}} {
-					n, stored, err := Total(View(c.View()), l)
-					if err != nil || n != step.want[j] || (i <= last && stored != (c.Level == 2 && n > 0)) {
+					n, err := Total(View(c.View()), l)
+					_, _, key := l.keys()
+					_, stored, _ := get[int](View(c.View()), key)
+					if err != nil || n != step.want[j] || (i <= last && stored != (c.Level != 0 && n > 0)) {
 						t.Errorf("levels %v, changed after step %d: step %d, %+v: got %d, stored %t, %v; want %d", levels, last, i, l, n, stored, err, step.want[j])
 					}
 				}

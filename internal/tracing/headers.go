@@ -16,7 +16,7 @@ func parse(traceparent string) trace.SpanContext {
 }
 
 const (
-	// callersHeader has the trace id and span id of each caller of a call between nodes. Older nodes ignore it.
+	// callersHeader has the trace id and span id of each caller of a call between nodes.
 	callersHeader = "holdfast-callers-bin"
 	traceIDBytes  = len(trace.TraceID{})
 	callerBytes   = traceIDBytes + len(trace.SpanID{})

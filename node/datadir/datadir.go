@@ -23,6 +23,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/storage/crypt"
 )
 
@@ -78,6 +79,9 @@ func Open(ctx context.Context, o Options) (*Dir, error) {
 	if err != nil {
 		return nil, err
 	}
+	if err := d.checkNotTooOld(ctx, id); err != nil {
+		return nil, err
+	}
 	if o.FS == nil { // other file systems have no owners and modes
 		if err := d.protect(); err != nil {
 			return nil, err
@@ -107,7 +111,11 @@ func Open(ctx context.Context, o Options) (*Dir, error) {
 	if err != nil {
 		return nil, err
 	}
-	if newFormat || newKey {
+	newLevel := id.ClusterID == "" && id.Level == 0
+	if newLevel {
+		id.Level = fsm.MinLevel
+	}
+	if newFormat || newKey || newLevel {
 		if err := id.save(d.disk, o.Path); err != nil {
 			return nil, err
 		}

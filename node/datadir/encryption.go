@@ -21,8 +21,8 @@ type Encryption struct {
 	Reload time.Duration
 }
 
-// encryptedFiles are the names in the data directory that are encrypted. The node's key is first, so that versions
-// without encryption refuse the directory as soon as anything in it has changed.
+// encryptedFiles are the names in the data directory that are encrypted. The node's key is first, because
+// readKeys checks it to tell whether anything is encrypted.
 var encryptedFiles = []string{keyFile, keyFile + ".new", secretFile, secretFile + ".new", stateDir, raftDir, catalogDir}
 
 // openKeys sets d.keys, and encrypts the data directory if it is still plain.
@@ -36,7 +36,7 @@ func (d *Dir) openKeys(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	// A running node of any version holds the lock of the state database.
+	// A running node holds the lock of the state database.
 	if err := disk.MkdirAll(disk.PathJoin(dir, stateDir), 0o700); err != nil {
 		return fmt.Errorf("make the data directory: %w", err)
 	}

@@ -28,7 +28,7 @@ type identity struct {
 	RaftLog string `json:"raft_log,omitempty"`
 	// Key is the public key for the private key in keyFile.
 	Key string `json:"key,omitempty"`
-	// Level is the highest feature level at which this node has seen its cluster, or 0 below firstKeptLevel.
+	// Level is the highest feature level at which this node has seen its cluster. For 0, see checkNotTooOld.
 	Level int `json:"level,omitempty"`
 }
 
@@ -71,7 +71,11 @@ func loadIdentity(filesystem vfs.FS, dir string) (id identity, found bool, err e
 	if err != nil {
 		return identity{}, false, fmt.Errorf("read %s: %w", path, err)
 	}
-	if id, err = parseIdentity(b); err != nil {
+	id, err = parseIdentity(b)
+	if errors.Is(err, errNoChecksum) {
+		return identity{}, false, errTooOld(dir)
+	}
+	if err != nil {
 		return identity{}, false, fmt.Errorf("%s is damaged: %w: %s", path, err, AdviceLost)
 	}
 	if id.Level > fsm.Level {
@@ -103,6 +107,9 @@ func checksumOf(b []byte) (string, error) {
 	return fmt.Sprintf("%08x", crc32.Checksum(canonical, crc32.MakeTable(crc32.Castagnoli))), nil
 }
 
+// errNoChecksum marks an identity file from before fsm.MinLevel.
+var errNoChecksum = errors.New("no checksum")
+
 func parseIdentity(b []byte) (identity, error) {
 	var file sealed
 	if err := json.Unmarshal(b, &file); err != nil {
@@ -112,7 +119,9 @@ func parseIdentity(b []byte) (identity, error) {
 	switch {
 	case err != nil:
 		return identity{}, err
-	case file.Checksum != "" && file.Checksum != sum: // files of the first versions have none
+	case file.Checksum == "" && file.Level == 0 && len(file.NodeID) == 32:
+		return identity{}, errNoChecksum
+	case file.Checksum != sum:
 		return identity{}, fmt.Errorf("checksum is %s, want %s", file.Checksum, sum)
 	case len(file.NodeID) != 32:
 		return identity{}, fmt.Errorf("node_id has %d digits, want 32", len(file.NodeID))
@@ -123,7 +132,7 @@ func parseIdentity(b []byte) (identity, error) {
 
 // save stores the identity. After a crash, the file has either the old or the new content.
 func (id identity) save(filesystem vfs.FS, dir string) error {
-	if id.Level >= firstKeptLevel {
+	if id.Level >= fsm.MinLevel {
 		id.RaftLog += newerMark
 	}
 	b, err := json.Marshal(id)

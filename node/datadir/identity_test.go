@@ -2,6 +2,7 @@ package datadir
 
 import (
 	"bytes"
+	"errors"
 	"os"
 	"regexp"
 	"strings"
@@ -42,9 +43,9 @@ func TestADamagedIdentityIsRefused(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	before := regexp.MustCompile(`,\s*"checksum": "[0-9a-f]+"`).ReplaceAll(good, nil) // as the first versions wrote it
-	if got, err := parseIdentity(before); err != nil || got != want || len(before) == len(good) {
-		t.Errorf("without a checksum: %+v, %v", got, err)
+	before := regexp.MustCompile(`,\s*"checksum": "[0-9a-f]+"`).ReplaceAll(good, nil)
+	if got, err := parseIdentity(before); !errors.Is(err, errNoChecksum) {
+		t.Errorf("without a checksum: got %+v, %v; want %v", got, err, errNoChecksum)
 	}
 	later := bytes.Replace(before, []byte("{"), []byte(`{"new_field": 7, `), 1)
 	if sum, err := checksumOf(later); err != nil || sum == "" {

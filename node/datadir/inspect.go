@@ -1,6 +1,7 @@
 package datadir
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -38,6 +39,15 @@ func OpenStoredLog(dir string, group uint32, ring crypt.Ring) (_ *StoredLog, err
 		}
 	}()
 	if _, err := os.Stat(filepath.Join(dir, identityFile)); err != nil {
+		return nil, err
+	}
+	id, _, err := loadIdentity(vfs.Default, dir)
+	if err != nil {
+		return nil, err
+	}
+	given := func(context.Context) (crypt.Ring, error) { return ring, nil }
+	d := newDir(Options{Path: dir, Encryption: Encryption{Ring: given}})
+	if err := d.checkNotTooOld(context.Background(), id); err != nil {
 		return nil, err
 	}
 	keys, err := readKeys(vfs.Default, dir, ring)

@@ -8,6 +8,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/storage"
 )
 
 func TestOlderProgramsRefuseADirectoryOnceTheLevelHasRisen(t *testing.T) {
@@ -17,16 +18,16 @@ func TestOlderProgramsRefuseADirectoryOnceTheLevelHasRisen(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, step := range []struct {
-		level        int
-		level3, this bool // whether these programs accept the directory
-	}{{3, true, true}, {fsm.Level, false, true}, {3, false, true}, {fsm.Level + 1, false, false}} {
+		level int
+		this  bool // whether this program accepts the directory
+	}{{fsm.Level, true}, {fsm.Level - 1, true}, {fsm.Level + 1, false}} {
 		if err := d.KeepLevel(step.level); err != nil {
 			t.Fatal(err)
 		}
 		var raw identity
 		b, _ := readFile(disk, d.path(identityFile))
-		if err := json.Unmarshal(b, &raw); err != nil || (raw.RaftLog == logPebble) != step.level3 {
-			t.Errorf("%+v: a program of level 3 reads the format %q (%v)", step, raw.RaftLog, err)
+		if err := json.Unmarshal(b, &raw); err != nil || raw.RaftLog != logPebble+newerMark {
+			t.Errorf("%+v: a program below fsm.MinLevel reads the format %q (%v)", step, raw.RaftLog, err)
 		}
 		id, _, err := loadIdentity(disk, "data")
 		if step.this && id != *d.identity.Load() {
@@ -35,5 +36,24 @@ func TestOlderProgramsRefuseADirectoryOnceTheLevelHasRisen(t *testing.T) {
 		if !step.this && (err == nil || !strings.Contains(err.Error(), "start the newer version")) {
 			t.Errorf("%+v: got error %v, want a refusal with advice", step, err)
 		}
+	}
+}
+
+// b01553cd leaves such a directory if it stops before it has read the topology.
+func TestAMemberWithoutALevelAndATopologyIsAccepted(t *testing.T) {
+	o := Options{Path: "data", FS: vfs.NewMem(), MayBeNew: true}
+	d, err := Open(t.Context(), o)
+	if err != nil {
+		t.Fatal(err)
+	}
+	state, err := storage.Open(storage.Options{FS: o.FS, Dir: d.State().Path})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := state.Close(); err != nil {
+		t.Fatal(err)
+	}
+	if err := d.checkNotTooOld(t.Context(), identity{ClusterID: NewID()}); err != nil {
+		t.Errorf("got %v, want no error", err)
 	}
 }

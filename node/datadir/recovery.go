@@ -9,7 +9,6 @@ import (
 	"os"
 
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/storage/crypt"
 )
 
 // reportFile has the node's report from before its last recovery, so that a repetition arrives at the same plan.
@@ -31,6 +30,9 @@ func OpenStopped(ctx context.Context, o Options) (_ *Dir, err error) {
 			return nil, fmt.Errorf("data directory %s belongs to user %d: run this as that user, or the node cannot read the new files", o.Path, uid)
 		}
 	}
+	if err := d.checkNotTooOld(ctx, id); err != nil {
+		return nil, err
+	}
 	d.options.BoltLog = id.RaftLog == logBolt
 	if err := d.checkParts(id, true); err != nil {
 		return nil, err
@@ -40,13 +42,7 @@ func OpenStopped(ctx context.Context, o Options) (_ *Dir, err error) {
 		return nil, fmt.Errorf("cannot lock data directory %s: stop the node first: %w", o.Path, err)
 	}
 	defer func() { err = errors.Join(err, lock.Close()) }() // the state database takes it again
-	var ring crypt.Ring
-	if load := o.Encryption.Ring; load != nil {
-		if ring, err = load(ctx); err != nil {
-			return nil, err
-		}
-	}
-	if d.keys, err = readKeys(d.disk, o.Path, ring); err != nil {
+	if d.keys, err = d.storedKeys(ctx); err != nil {
 		return nil, err
 	}
 	d.identity.Store(&id)

@@ -50,7 +50,7 @@ func (d *Dir) OpenSecret(given string, createsCluster bool) (string, error) {
 	case kept != "" && isMember:
 		return "", fmt.Errorf("--join-secret-file does not have the cluster's join secret: omit the flag; to change the secret, stop all nodes, remove %s on each and start them with the new one", path)
 	case given == "" && isMember:
-		return "", nil // the cluster is older than join secrets
+		return "", fmt.Errorf("%s is missing: start with --join-secret-file; holdfast debug join-secret prints the secret on another member", path)
 	case given == "":
 		given = NewSecret()
 	}

@@ -31,7 +31,7 @@ const (
 // Allowed reports whether the cluster is in a state for an automatic split of s. fit reports whether a node is alive and
 // has disk space.
 func Allowed(t *catalog.Topology, s *catalog.Shard, fit func(node string) bool) bool {
-	return t.Level() >= fsm.SplitLevel && len(t.Shards) < catalog.MaxShards &&
+	return len(t.Shards) < catalog.MaxShards &&
 		s.MaySplit() == nil && len(s.Replicas) <= t.Cluster.Replicas &&
 		!slices.ContainsFunc(t.Nodes, func(n catalog.Node) bool { return n.State != catalog.Removed && n.Level != t.Level() }) &&
 		!slices.ContainsFunc(t.Shards, func(x catalog.Shard) bool { return x.Split != nil }) &&

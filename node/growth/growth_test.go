@@ -14,7 +14,7 @@ func cluster(nodes, shards int) *catalog.Topology {
 	t := &catalog.Topology{Cluster: catalog.Cluster{Replicas: 3}, Shards: make([]catalog.Shard, shards)}
 	t.Shards[0] = catalog.Shard{ID: 1, Last: 99}
 	for i := range nodes {
-		t.Nodes = append(t.Nodes, catalog.Node{ID: fmt.Sprint("n", i+1), State: catalog.Active, Level: fsm.SplitLevel})
+		t.Nodes = append(t.Nodes, catalog.Node{ID: fmt.Sprint("n", i+1), State: catalog.Active, Level: fsm.Level})
 		if i < 3 {
 			t.Shards[0].Replicas = append(t.Shards[0].Replicas, catalog.Replica{Node: t.Nodes[i].ID, Role: catalog.Voter})
 		}

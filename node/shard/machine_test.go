@@ -88,7 +88,7 @@ func TestCommandsOfQuietTypesAreNotReported(t *testing.T) {
 	for i, batch := range [][][]fsm.Call{{{silent}, {silent}}, {{silent, loud}}, {{loud}, {silent}}} {
 		var logs []*raft.Log
 		for j, calls := range batch {
-			e := fsm.Entry{Kind: fsm.Commands, Time: 1, Frames: []fsm.Frame{{Calls: calls}}}
+			e := fsm.Entry{Kind: fsm.Commands, Time: 1, Level: fsm.Level, Frames: []fsm.Frame{{Calls: calls}}}
 			logs = append(logs, &raft.Log{Index: m.Applied().Index + 1 + uint64(j), Term: 1, Data: e.Append(nil)})
 		}
 		reported = false

@@ -14,7 +14,7 @@ func (g *Group) withinSpace(f *fsm.Frame) (*fsm.Frame, error) {
 	switch {
 	case g.cfg.NoSpace == nil:
 	case g.cfg.NoSpace():
-		return g.cfg.Registry.OnlyEssential(f, g.cfg.Level())
+		return g.cfg.Registry.OnlyEssential(f)
 	case g.cfg.DiskFull != nil && g.cfg.DiskFull() && !g.cfg.Registry.Essential(f):
 		return nil, fsm.ErrDiskFull // the caller retries with the next leader
 	}

@@ -255,7 +255,7 @@ func (x *stream) frame(q *pb.PackedFrame) {
 		f.Calls[i] = x.prepare(w, i, packed, q)
 	}
 	x.in.Reset() // release the frame's memory, to which it refers
-	f.Fingerprint = s.fingerprint(q)
+	f.Fingerprint = fingerprint(q)
 	if q.Query {
 		x.work.Go(func() { x.query(q, w, replica, begin) })
 		return
@@ -308,10 +308,9 @@ func (x *stream) admit(q *pb.PackedFrame, replica serve.Replica) bool {
 }
 
 // fingerprint returns a hash of the frame's operations, so that a frame number that is reused for other operations is
-// noticed. This happens if an SDK's process is restored from a memory snapshot. It returns 0 while a member of the
-// cluster might retry the frame without a fingerprint.
-func (s *Server) fingerprint(q *pb.PackedFrame) uint64 {
-	if q.Query || !serve.AllHaveLevel(s.node, 1) {
+// noticed. This happens if an SDK's process is restored from a memory snapshot. It returns 0 for queries.
+func fingerprint(q *pb.PackedFrame) uint64 {
+	if q.Query {
 		return 0
 	}
 	sum := uint64(len(q.Ops))

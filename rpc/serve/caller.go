@@ -190,7 +190,7 @@ func recordKey(ctx context.Context, n Node, key string, fingerprint uint64) (fsm
 	propose, slot := named(n, key, xxh3.HashString128Seed(key, 1), fingerprint), routing.Slot(key)
 	for {
 		out, err := propose(ctx, home, CallID{Number: 1}, fsm.Noop())
-		if err != nil || !AllHaveLevel(n, fsm.SplitLevel) || hadSlot(n, home, slot, out.Index) {
+		if err != nil || hadSlot(n, home, slot, out.Index) {
 			return out, err
 		}
 		// A placeholder has no slot, so a shard accepts it even if the key has moved.

@@ -129,9 +129,6 @@ func (s *Settings[T, P]) edit(ctx context.Context, edit catalog.SettingEdit) (ca
 	if err := CheckText("the name of the "+s.kind, edit.Name); err != nil {
 		return catalog.Setting{}, err
 	}
-	if !AllHaveLevel(s.node, 2) {
-		return catalog.Setting{}, fsm.ErrTooNew
-	}
 	edit.Kind, edit.Actor = s.kind, Actor(ctx)
 	return ChangeCatalog[catalog.Setting](ctx, s.node, catalog.Call(catalog.OpEditSetting, edit))
 }

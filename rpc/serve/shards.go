@@ -49,16 +49,12 @@ func QueryShard(ctx context.Context, n Node, shard uint32, query fsm.Call) (answ
 	if !ok {
 		return nil, covered, ErrNoTopology
 	}
-	// The feature level cannot rule out a split, because this node's catalog may be behind.
 	results, _, err := n.Query(ctx, shard, []fsm.Call{query, {Op: fsm.OpHalf}})
 	if err == nil {
 		err = results[0].Err()
 	}
 	if err != nil {
 		return nil, covered, err
-	}
-	if results[1].Code == fsm.Invalid { // the leader runs a release without splits
-		return results[0].Body, covered, nil
 	}
 	if err := results[1].Err(); err != nil {
 		return nil, covered, err

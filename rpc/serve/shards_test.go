@@ -10,14 +10,14 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// staleNode has a catalog with one shard, from before the feature level of splits. It cannot catch up.
+// staleNode has a catalog with one shard, from before a split. It cannot catch up.
 type staleNode struct {
 	serve.Node
 	half fsm.Result
 }
 
 func (staleNode) Topology() *catalog.Topology {
-	return &catalog.Topology{Shards: []catalog.Shard{{ID: 1, Last: 0xffff}}, Nodes: []catalog.Node{{Level: fsm.SplitLevel - 1}}}
+	return &catalog.Topology{Shards: []catalog.Shard{{ID: 1, Last: 0xffff}}}
 }
 
 func (n staleNode) Query(_ context.Context, _ uint32, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
@@ -26,18 +26,10 @@ func (n staleNode) Query(_ context.Context, _ uint32, calls []fsm.Call) ([]fsm.R
 
 func (staleNode) CatchUp(context.Context, uint32) error { return fsm.ErrNotLeader }
 
-func TestANodeThatMissedTheUpgradeDoesNotTakeAHalfForTheWhole(t *testing.T) {
+func TestANodeThatMissedASplitDoesNotTakeAHalfForTheWhole(t *testing.T) {
 	half := fsm.Half{Index: 7, Division: fsm.Division{Child: 2, At: 0x8000, Whole: fsm.Slots{Last: 0xffff}}}
 	n := staleNode{half: fsm.Result{Body: half.Append(nil)}}
 	if _, covered, err := serve.QueryShard(t.Context(), n, 1, fsm.Call{}); !errors.Is(err, fsm.ErrNotLeader) {
 		t.Errorf("got slots %v and error %v, want %v", covered, err, fsm.ErrNotLeader)
-	}
-}
-
-func TestALeaderOfAReleaseWithoutSplitsAnswersForAllItsSlots(t *testing.T) {
-	n := staleNode{half: fsm.Result{Code: fsm.Invalid}}
-	answer, covered, err := serve.QueryShard(t.Context(), n, 1, fsm.Call{})
-	if err != nil || string(answer) != "rows" || covered.Last != 0xffff {
-		t.Errorf("got %q for slots %v and error %v, want the rows of all slots", answer, covered, err)
 	}
 }

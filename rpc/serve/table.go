@@ -279,8 +279,12 @@ func (o *operation) execute(ctx context.Context, q proto.Message) (proto.Message
 	return Run(ctx, o.of.table.node, q, step, o.of.id)
 }
 
-// known returns an error if a member of the cluster does not know the operation yet.
+// known returns an error if a member of the cluster does not know the operation yet, or if this node does not know
+// the members. Only operations on the cluster itself may run without a topology.
 func (o *operation) known() error {
+	if o.rule.Area != access.Cluster && o.of.table.node.Topology() == nil {
+		return ErrNoTopology
+	}
 	if o.Level > 0 && !AllHaveLevel(o.of.table.node, o.Level) {
 		return fmt.Errorf("%w: %s", fsm.ErrTooNew, o.Method)
 	}

@@ -26,11 +26,11 @@ func opened(ops ...serve.Op) (*serve.Table, error) {
 	})
 }
 
-// members is a node in a cluster with a member of an older build.
+// members is a node in a cluster whose members all have this build.
 type members struct{ serve.Node }
 
 func (members) Topology() *catalog.Topology {
-	return &catalog.Topology{Nodes: []catalog.Node{{ID: "older", State: catalog.Active}}}
+	return &catalog.Topology{Nodes: []catalog.Node{{ID: "n1", State: catalog.Active, Level: fsm.Level}}}
 }
 
 func TestInvalidTableOfOperationsIsRefused(t *testing.T) {
@@ -55,7 +55,7 @@ func TestInvalidTableOfOperationsIsRefused(t *testing.T) {
 }
 
 func TestOperationIsUnavailableUntilAllMembersKnowIt(t *testing.T) {
-	for level, want := range map[int]bool{0: true, 1: false} {
+	for level, want := range map[int]bool{fsm.Level: true, fsm.Level + 1: false} {
 		table, err := opened(serve.Handled("ClusterMap", 1, serve.Read, frames).Since(level), serve.Handled("Frames", 2, serve.Read, frames))
 		if err != nil {
 			t.Fatal(err)
@@ -72,7 +72,7 @@ func TestUnknownCommandIsRefusedWithoutItsFrame(t *testing.T) {
 	plan := func(*pb.ClusterMapRequest, serve.Who) (serve.Step, error) {
 		return serve.Step{Shard: 1, Call: fsm.Call{Op: 1}}, nil
 	}
-	for level, want := range map[int]bool{0: true, 1: false} {
+	for level, want := range map[int]bool{fsm.Level: true, fsm.Level + 1: false} {
 		table, err := serve.Open(serve.Env{Node: members{}}, serve.Type{
 			Area:  access.Limits,
 			State: fsm.Type{ID: 9, Name: "toy", Ops: []fsm.Op{fsm.Op{Number: 1}.Since(level)}},
@@ -87,5 +87,26 @@ func TestUnknownCommandIsRefusedWithoutItsFrame(t *testing.T) {
 		if (err == nil) != want || (call.Op == 1) != want || (err != nil && serve.KindOf(err) != serve.Unavailable) {
 			t.Errorf("level %d: got call %v and error %v, want success: %v", level, call, err, want)
 		}
+	}
+}
+
+// newcomer is a node that has no copy of the catalog yet.
+type newcomer struct{ serve.Node }
+
+func (newcomer) Topology() *catalog.Topology { return nil }
+
+func TestOperationIsUnavailableUntilTheNodeKnowsTheCluster(t *testing.T) {
+	ops := []serve.Op{serve.Handled("ClusterMap", 1, serve.Read, frames), serve.Handled("Frames", 2, serve.Read, frames)}
+	table, err := serve.Open(serve.Env{Node: newcomer{}}, serve.Type{
+		Area:  access.Limits,
+		State: fsm.Type{ID: 9, Name: "toy"}, Services: []protoreflect.FullName{"holdfast.v1.Data"},
+		Open: func(serve.Env) (*serve.Service, error) { return &serve.Service{Ops: ops}, nil },
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	_, err = table.CallAs(t.Context(), access.Unrestricted(access.LocalName), "/holdfast.v1.Data/ClusterMap", &pb.ClusterMapRequest{})
+	if serve.KindOf(err) != serve.Unavailable {
+		t.Errorf("got error %v, want UNAVAILABLE", err)
 	}
 }

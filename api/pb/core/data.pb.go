@@ -737,7 +737,7 @@ type NodeInfo struct {
 	State string `protobuf:"bytes,6,opt,name=state,proto3" json:"state,omitempty"`
 	// When the first of the node's TLS certificates and CAs expires, in RFC 3339. Only in the cluster status, and empty without TLS.
 	CertificateExpiresAt string `protobuf:"bytes,7,opt,name=certificate_expires_at,json=certificateExpiresAt,proto3" json:"certificate_expires_at,omitempty"`
-	// Version of the node's program. Only in the cluster status, and empty if the node is down or below feature level 4.
+	// Version of the node's program. Only in the cluster status, and empty if the node is down.
 	Version string `protobuf:"bytes,8,opt,name=version,proto3" json:"version,omitempty"`
 	// Feature level of the node's program. The cluster works at the lowest level of its nodes.
 	Level         uint32 `protobuf:"varint,9,opt,name=level,proto3" json:"level,omitempty"`

@@ -373,7 +373,7 @@ type UnitEvent struct {
 	Variant string `protobuf:"bytes,3,opt,name=variant,proto3" json:"variant,omitempty"`
 	// An index into the metrics of the experiment.
 	Metric uint32 `protobuf:"varint,4,opt,name=metric,proto3" json:"metric,omitempty"`
-	// The hash slot of the unit. From feature level 4.
+	// The hash slot of the unit.
 	Slot          *uint32 `protobuf:"varint,5,opt,name=slot,proto3,oneof" json:"slot,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -451,7 +451,7 @@ type UnitRow struct {
 	// A bit for each metric.
 	Converted uint32 `protobuf:"varint,2,opt,name=converted,proto3" json:"converted,omitempty"`
 	Crossed   bool   `protobuf:"varint,3,opt,name=crossed,proto3" json:"crossed,omitempty"`
-	// From feature level 4, a unit has what it needs to move to another shard.
+	// A unit has what it needs to move to another shard.
 	Slot          *uint32 `protobuf:"varint,4,opt,name=slot,proto3,oneof" json:"slot,omitempty"`
 	Variant       *string `protobuf:"bytes,5,opt,name=variant,proto3,oneof" json:"variant,omitempty"`
 	unknownFields protoimpl.UnknownFields

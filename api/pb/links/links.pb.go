@@ -392,14 +392,14 @@ func (x *UTM) GetContent() string {
 // Private is the part of a stored link that only nodes see.
 type Private struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Distinguishes links that were created with the same code. It is 0 for links of feature level 1.
+	// Distinguishes links that were created with the same code. It may be 0 for inherited links (docs/operations/upgrade.md).
 	Id uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
 	// The code with which the link was created, if it was renamed.
 	FirstCode string `protobuf:"bytes,2,opt,name=first_code,json=firstCode,proto3" json:"first_code,omitempty"`
 	// Grows with each rename that is committed or aborted.
 	Epoch        uint32 `protobuf:"varint,3,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	PasswordHash string `protobuf:"bytes,4,opt,name=password_hash,json=passwordHash,proto3" json:"password_hash,omitempty"`
-	// long_url was stored by a command of feature level 1 and may not be canonical.
+	// long_url is inherited and may not be canonical.
 	RawUrl bool `protobuf:"varint,5,opt,name=raw_url,json=rawUrl,proto3" json:"raw_url,omitempty"`
 	// If this is set, the row is not a link and has no other field.
 	Pointer *Pointer `protobuf:"bytes,6,opt,name=pointer,proto3" json:"pointer,omitempty"`

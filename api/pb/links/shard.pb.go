@@ -31,9 +31,9 @@ type Address struct {
 	Code   string                 `protobuf:"bytes,2,opt,name=code,proto3" json:"code,omitempty"`
 	// If this is set, the request goes to the shard of that link, and fails unless the link has the code.
 	Ref *Ref `protobuf:"bytes,3,opt,name=ref,proto3" json:"ref,omitempty"`
-	// Links of other owners are not found; see package fsm/security/pattern. Feature level 3.
+	// Links of other owners are not found; see package fsm/security/pattern.
 	Owners []string `protobuf:"bytes,4,rep,name=owners,proto3" json:"owners,omitempty"`
-	// Refuses changes that would free the code of a link that is taken down. Feature level 3.
+	// Refuses changes that would free the code of a link that is taken down.
 	KeepTakenDown bool `protobuf:"varint,5,opt,name=keep_taken_down,json=keepTakenDown,proto3" json:"keep_taken_down,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -186,7 +186,7 @@ type Insert struct {
 	Reuse bool     `protobuf:"varint,3,opt,name=reuse,proto3" json:"reuse,omitempty"`
 	// A link of any shard that the request reuses. The command only returns it, so that a repeated request gets it too.
 	Found *Link `protobuf:"bytes,4,opt,name=found,proto3" json:"found,omitempty"`
-	// The slots of the shard for which the codes were drawn. After a split, no shard accepts the command. Feature level 4.
+	// The slots of the shard for which the codes were drawn. After a split, no shard accepts the command.
 	Slots         *SlotRange `protobuf:"bytes,5,opt,name=slots,proto3" json:"slots,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -499,7 +499,7 @@ func (x *Admit) GetPasswordHash() string {
 type Erase struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	UserId string                 `protobuf:"bytes,1,opt,name=user_id,json=userId,proto3" json:"user_id,omitempty"`
-	// Links that are taken down lose their owner, settings and statistics, but keep their code. Feature level 3.
+	// Links that are taken down lose their owner, settings and statistics, but keep their code.
 	KeepTakenDown bool `protobuf:"varint,2,opt,name=keep_taken_down,json=keepTakenDown,proto3" json:"keep_taken_down,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -616,7 +616,7 @@ type Head struct {
 	LastId uint64                 `protobuf:"varint,1,opt,name=last_id,json=lastId,proto3" json:"last_id,omitempty"`
 	// The number of changes and deletions of links.
 	Revision uint64 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
-	// Links of feature level 1 with keys after indexed_to may be missing in the index.
+	// Inherited links with keys after indexed_to may be missing in the index.
 	Backfill  bool   `protobuf:"varint,3,opt,name=backfill,proto3" json:"backfill,omitempty"`
 	IndexedTo []byte `protobuf:"bytes,4,opt,name=indexed_to,json=indexedTo,proto3" json:"indexed_to,omitempty"`
 	// How long daily totals of clicks are kept. It is 0 until the first click.
@@ -690,10 +690,10 @@ func (x *Head) GetRetentionDays() uint32 {
 	return 0
 }
 
-// Backfill continues to index the links of feature level 1.
+// Backfill continues to index inherited links.
 type Backfill struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// If set, it continues to count the links of this term instead. Feature level 4.
+	// If set, it continues to count the links of this term instead.
 	Term          []byte `protobuf:"bytes,1,opt,name=term,proto3" json:"term,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -741,9 +741,9 @@ type Count struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// After a split, this is an upper bound until the term has been counted again.
 	Links uint32 `protobuf:"varint,1,opt,name=links,proto3" json:"links,omitempty"`
-	// The number of slots that the shard refused when it began to count. Each split raises that number. Feature level 4.
+	// The number of slots that the shard refused when it began to count. Each split raises that number.
 	ForeignSlots uint32 `protobuf:"varint,2,opt,name=foreign_slots,json=foreignSlots,proto3" json:"foreign_slots,omitempty"`
-	// While the term is counted again: the last position so far, and the number of links up to it. Feature level 4.
+	// While the term is counted again: the last position so far, and the number of links up to it.
 	CountedTo     []byte `protobuf:"bytes,3,opt,name=counted_to,json=countedTo,proto3" json:"counted_to,omitempty"`
 	Counted       uint32 `protobuf:"varint,4,opt,name=counted,proto3" json:"counted,omitempty"`
 	unknownFields protoimpl.UnknownFields

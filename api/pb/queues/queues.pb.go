@@ -882,7 +882,7 @@ type ListTasksRequest struct {
 	CreatedBefore *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=created_before,json=createdBefore,proto3" json:"created_before,omitempty"`
 	PageSize      uint32                 `protobuf:"varint,8,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
 	PageToken     string                 `protobuf:"bytes,9,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
-	// Reverses the order. It needs feature level 4.
+	// Reverses the order.
 	NewestFirst bool `protobuf:"varint,10,opt,name=newest_first,json=newestFirst,proto3" json:"newest_first,omitempty"`
 	// Leaves out payloads, results and trace contexts.
 	OmitPayload   bool `protobuf:"varint,11,opt,name=omit_payload,json=omitPayload,proto3" json:"omit_payload,omitempty"`

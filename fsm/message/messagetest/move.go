@@ -30,13 +30,6 @@ func (c Cluster) index(slot int) int { return slot * len(c) >> 16 }
 
 func (c Cluster) first(i int) int { return (i<<16 + len(c) - 1) / len(c) }
 
-// SetLevel sets the Level of all shards.
-func (c Cluster) SetLevel(level int) {
-	for _, s := range c {
-		s.Level = level
-	}
-}
-
 // Pass advances the time, sweeps, and returns the number of rows that are left.
 func (c Cluster) Pass(ms fsm.Time) (rows int) {
 	for _, s := range c {
@@ -119,17 +112,19 @@ func (c Cluster) Restore(n int) Cluster {
 	return targets
 }
 
-// Moves calls round for a cluster whose rows move between the calls. One series begins with rows of feature level 3,
+// Moves calls round for a cluster whose rows move between the calls. One series begins with inherited rows,
 // which are divided and merged. The other has splits too. begin starts a series and returns its round.
 func Moves(t *testing.T, typ fsm.Type, begin func(t *testing.T) (round func(Cluster))) {
 	const split = 0
 	for name, series := range map[string]struct {
-		level int
-		sizes []int
-	}{"old rows": {3, []int{5, 3, 1}}, "splits": {fsm.Level, []int{split, 3, split, 1}}} {
+		inherited bool
+		sizes     []int
+	}{"inherited rows": {true, []int{5, 3, 1}}, "splits": {false, []int{split, 3, split, 1}}} {
 		t.Run(name, func(t *testing.T) {
 			c, round := NewCluster(t, typ, 2), begin(t)
-			c.SetLevel(series.level)
+			for _, s := range c {
+				s.Inherited = series.inherited
+			}
 			round(c)
 			slices.MaxFunc(c, func(a, b *Shard) int { return a.Rows() - b.Rows() }).loadDamaged()
 			for _, n := range series.sizes {

@@ -16,9 +16,6 @@ import (
 // TypeID is the number of the data type.
 const TypeID = 9
 
-// Level is the feature level that added approvals.
-const Level = 3
-
 // Numbers of the operations.
 const (
 	OpProtect     = 1
@@ -65,11 +62,11 @@ func keyOf(id uint64) string { return string(binary.BigEndian.AppendUint64(nil, 
 // Type returns the state machine.
 func Type() fsm.Type {
 	return fsm.Type{ID: TypeID, Name: "approvals", Sweep: sweep, Load: load, Ops: []fsm.Op{
-		message.Command(OpProtect, "protect", protect).Since(Level),
-		message.Command(OpUnprotect, "unprotect", unprotect).Since(Level),
-		message.Command(OpRequest, "request", request).Since(Level),
-		message.Command(OpDecide, "decide", decide).Since(Level),
-		message.Command(OpFinish, "finish", finish).Since(Level),
+		message.Command(OpProtect, "protect", protect),
+		message.Command(OpUnprotect, "unprotect", unprotect),
+		message.Command(OpRequest, "request", request),
+		message.Command(OpDecide, "decide", decide),
+		message.Command(OpFinish, "finish", finish),
 		message.Query(OpProtections, "protections", func(v *fsm.View, _ *pb.ListProtectionsRequest) (*pb.Protections, error) {
 			return Protections(v)
 		}),

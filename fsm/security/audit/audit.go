@@ -20,9 +20,6 @@ import (
 // TypeID is the number of the data type.
 const TypeID = 8
 
-// Level is the feature level that added the audit log.
-const Level = 3
-
 // Numbers of the operations.
 const (
 	OpWrite        = 1
@@ -72,8 +69,8 @@ func indexKey(p *pb.Partition, id uint64) []byte {
 // Type returns the state machine.
 func Type() fsm.Type {
 	return fsm.Type{ID: TypeID, Name: "audit", Quiet: true, Sweep: sweep, Load: load, Shared: &fsm.Shared{}, Ops: []fsm.Op{
-		message.Command(OpWrite, "write", write).Since(Level),
-		message.Command(OpSetRetention, "set_retention", setRetention).Since(Level),
+		message.Command(OpWrite, "write", write),
+		message.Command(OpSetRetention, "set_retention", setRetention),
 		message.Scan(OpList, "list", list),
 		message.Query(OpRetention, "retention", retention),
 	}}

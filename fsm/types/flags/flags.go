@@ -18,9 +18,6 @@ import (
 // TypeID is the number of the data type.
 const TypeID = 7
 
-// Level is the feature level that added flags.
-const Level = 2
-
 // Numbers of the operations.
 const (
 	OpCommit = 1
@@ -68,8 +65,8 @@ func fullKey(prefix byte, key string) []byte { return append([]byte{prefix}, key
 // Definitions returns the state machine.
 func Definitions() fsm.Type {
 	return fsm.Type{ID: TypeID, Name: "flags", Sweep: sweep, Load: load, Ops: []fsm.Op{
-		message.Command(OpCommit, "commit", commit).Since(Level),
-		message.Command(OpStage, "stage", stage).Since(Level),
+		message.Command(OpCommit, "commit", commit),
+		message.Command(OpStage, "stage", stage),
 		message.Query(OpHead, "head", head),
 	}}
 }

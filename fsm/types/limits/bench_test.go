@@ -44,7 +44,7 @@ func benchmarkTake(b *testing.B, a Algorithm, keys int) {
 		}
 		s.now += 100
 		s.index++
-		entry = fsm.Entry{Time: s.now, Frames: []fsm.Frame{{Calls: calls[:min(perEntry, b.N-done)]}}}
+		entry = fsm.Entry{Time: s.now, Level: fsm.Level, Frames: []fsm.Frame{{Calls: calls[:min(perEntry, b.N-done)]}}}
 		data = entry.Append(data[:0])
 		b.StartTimer()
 		if _, err := s.machine.Apply([]fsm.LogEntry{{Index: s.index, Term: 1, Data: data}}); err != nil {

@@ -5,16 +5,11 @@ import "github.com/holdfastdb/holdfast/fsm"
 // bucketState is implemented by the states of the two bucket algorithms. They count in units that depend on the rules
 // of the last advance.
 type bucketState interface {
-	// follow adopts the rules p. If the window changed, the free tokens stay free, whatever the burst. At feature level
-	// 0 this was all that a change of the rules did.
-	follow(p *Params, now fsm.Time)
-	// elapse moves the state to now under the rules of the last advance. For out, see state.advance.
-	elapse(now fsm.Time, out int64)
 	// capacity returns the size, which row.Append stores after the state.
 	capacity() *size
 }
 
-// size is the capacity of a bucket. burst is 0 in buckets that earlier builds stored.
+// size is the capacity of a bucket. burst is 0 in a new bucket, and in an inherited row (docs/operations/upgrade.md).
 type size struct {
 	burst int64 // burst in the last advance
 	// forgiven is the usage that was dropped because the burst became smaller than it, in the units of the bucket. It

@@ -15,7 +15,7 @@ const (
 	Month  Calendar = 5
 	Year   Calendar = 6
 	// Zoned is a calendar window in a time zone. State machines know no time zones, so Params contains the times of the
-	// window. It needs feature level 1. It has no name, because users set a calendar and a time zone instead.
+	// window. It has no name, because users set a calendar and a time zone instead.
 	Zoned Calendar = 7
 )
 

@@ -68,13 +68,20 @@ func TestReservationsSurviveAChangeOfAlgorithm(t *testing.T) {
 	})
 }
 
-// Rows stored by earlier builds have no burst, and their window may be too long for the new burst.
+// Inherited rows may have no burst, and their window may be too long for the new burst.
 func TestRulesOfARowWithoutBurstCanChangeFreely(t *testing.T) {
 	for _, a := range []Algorithm{TokenBucket, LeakyBucket} {
 		s := newShard(t)
-		s.level = 0
-		s.take(1, limit(1, params(a, 100, MaxWindow)))
-		s.level = 1
+		l := limit(1, params(a, 100, MaxWindow))
+		s.take(1, l)
+		key := "\x01" + string(l.Key[:])
+		stored, err := decodeRow(s.kept.Keys[key])
+		if err != nil {
+			t.Fatal(err)
+		}
+		*stored.(*row).st.(bucketState).capacity() = size{}
+		s.kept.Keys[key], s.stored.Keys[key] = stored.Append(nil), stored.Append(nil)
+		s.machine = s.open(s.kept)
 		if r := s.take(1, limit(1, params(a, MaxRate, 1000))); !r.Allowed {
 			t.Errorf("%s: denied: %+v", a, r.Limits)
 		}

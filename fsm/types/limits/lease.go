@@ -133,7 +133,7 @@ func (d *decision) takeBack(returns []LeaseReturn) {
 				r.st.give(h.at, int64(min(back.Unused, h.n)))
 			}
 		}
-		r.pass(&d.limits[i].Params, d.now, r.out())
+		r.st.advance(&d.limits[i].Params, d.now, r.out())
 	}
 }
 

@@ -123,7 +123,7 @@ func (p *Params) Validate() error {
 // Limit identifies a counter and has the rules for it.
 type Limit struct {
 	Key Key
-	// Home is set from feature level 4, for all limits of a command or for none.
+	// Home is set for all limits of a command or for none.
 	Home Home
 	// Policy is the number of the policy from which the rules come. It is returned with the result.
 	Policy uint32

@@ -49,7 +49,7 @@ func Type() fsm.Type {
 			fsm.Command(OpSettle, "settle", settle).Essential(),
 			fsm.Command(OpLease, "lease", grantLease),
 			fsm.Command(OpReset, "reset", reset).Essential(),
-			fsm.Command(OpRecord, "record", record).Since(1),
+			fsm.Command(OpRecord, "record", record),
 			fsm.QueryOp(OpPeek, "peek", peek),
 		},
 		Sweep:   sweep,

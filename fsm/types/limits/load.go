@@ -8,8 +8,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/wire"
 )
 
-// Home is the hash slot of a counter, which its Key does not reveal. A counter from before feature level 4 learns it at
-// its next use. Until then, both halves of a split keep a copy, and the unused one expires.
+// Home is the hash slot of a counter, which its Key does not reveal. An inherited counter (docs/operations/upgrade.md)
+// learns it at its next use. Until then, both halves of a split keep a copy, and the unused one expires.
 type Home struct {
 	Slot  uint16
 	Known bool

@@ -16,7 +16,7 @@ func TestMovedCountersDecideLikeCountersThatStay(t *testing.T) {
 			for range 100 {
 				n := random.IntN(64)
 				l, home := limit(byte(n), params(algorithms[n%len(algorithms)], 10, 3_600_000)), uint16(n<<10)
-				l.Home = Home{Slot: home, Known: c[0].Level >= 4}
+				l.Home = Home{Slot: home, Known: !c[0].Inherited}
 				q := (&ReserveRequest{ID: random.Uint64(), TTL: 500_000, TakeRequest: TakeRequest{Weight: 1, Limits: []Limit{l}}}).Append(nil)
 				if got, want := c.At(home).Call(OpReserve, q), still[0].Call(OpReserve, q); got.Err() != nil || !bytes.Equal(got.Body, want.Body) {
 					t.Fatalf("counter %d: got %v, want %v", n, got, want)

@@ -23,7 +23,6 @@ type shard struct {
 	machine       *fsm.Machine
 	index         uint64
 	now           fsm.Time
-	level         int  // feature level of the entries
 	withoutReopen bool // for tests with many steps and a different subject
 }
 
@@ -36,7 +35,7 @@ func newShard(t failer) *shard {
 	if err != nil {
 		t.Fatalf("registry: %v", err)
 	}
-	s := &shard{t: t, reg: reg, kept: fsmtest.NewMemory(), stored: fsmtest.NewMemory(), now: epoch, level: fsm.Level}
+	s := &shard{t: t, reg: reg, kept: fsmtest.NewMemory(), stored: fsmtest.NewMemory(), now: epoch}
 	s.machine = s.open(s.kept)
 	return s
 }
@@ -66,7 +65,7 @@ func (s *shard) entry(e fsm.Entry) fsm.Outcome {
 	s.index++
 	e.Time = s.now
 	if e.Kind == fsm.Commands || e.Kind == fsm.Sweep {
-		e.Level = s.level
+		e.Level = fsm.Level
 	}
 	log := []fsm.LogEntry{{Index: s.index, Term: 1, Data: e.Append(nil)}}
 	outs := s.apply(s.machine, log)

@@ -46,7 +46,7 @@ func record(tx *fsm.Tx, q *RecordRequest) (*TakeResult, error) {
 			r.st.take(d.now, q.Tokens)
 		default:
 			r.st.credit(d.now, -q.Tokens)
-			r.pass(p, d.now, r.out()) // a bucket cannot be more than full
+			r.st.advance(p, d.now, r.out()) // a bucket cannot be more than full
 		}
 	}
 	t := &TakeResult{Allowed: d.weigh(0)}

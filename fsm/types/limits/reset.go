@@ -10,7 +10,7 @@ import (
 // ResetRequest resets the usage of the counters Keys to zero. Leased tokens stay deducted.
 type ResetRequest struct {
 	Keys []Key
-	// Homes has the hash slot of each key, from feature level 4.
+	// Homes has the hash slot of each key.
 	Homes []uint16
 }
 

@@ -17,10 +17,7 @@ type row struct {
 	holds   []hold    // ascending by until
 	expires fsm.Time  // when the row can be deleted, because it is equivalent to an unused counter
 	stored  bool      // the row is in the store and in the expiry index
-	// level0 is true at feature level 0, where a change of the algorithm discards the usage and expired reservations
-	// cannot be charged.
-	level0 bool
-	home   Home
+	home    Home
 }
 
 // holdKind determines what happens to the tokens of a hold when it expires. The values are stored and must not change.
@@ -86,7 +83,7 @@ func (r *row) drop(i int) { r.holds = append(r.holds[:i], r.holds[i+1:]...) }
 func (r *row) advance(p *Params, now fsm.Time) {
 	var carried int64
 	if r.alg != p.Algorithm {
-		if p.Algorithm != Concurrency && !r.level0 { // slots are not tokens
+		if p.Algorithm != Concurrency { // slots are not tokens
 			carried = r.carried(now)
 		}
 		r.restart(p.Algorithm)
@@ -96,7 +93,7 @@ func (r *row) advance(p *Params, now fsm.Time) {
 	var late []hold
 	for ended < len(r.holds) && r.holds[ended].until <= now {
 		h := &r.holds[ended]
-		r.pass(p, h.until, out)
+		r.st.advance(p, h.until, out)
 		if h.kind != slot {
 			out -= int64(h.n)
 		}
@@ -112,22 +109,10 @@ func (r *row) advance(p *Params, now fsm.Time) {
 		r.holds = append(r.holds[:0], r.holds[ended:]...)
 	}
 	r.remember(late, now)
-	r.pass(p, now, out)
+	r.st.advance(p, now, out)
 	if carried > 0 { // at most what is free, so that a change of the algorithm causes no debt
 		r.st.take(now, min(carried, max(r.st.free(p), 0)))
 	}
-}
-
-// pass advances the algorithm's state to now.
-func (r *row) pass(p *Params, now fsm.Time, out int64) {
-	b, bucket := r.st.(bucketState)
-	if !r.level0 || !bucket {
-		r.st.advance(p, now, out)
-		return
-	}
-	b.follow(p, now)
-	b.elapse(now, out)
-	*b.capacity() = size{} // is not stored at this level
 }
 
 // carried returns how many used tokens the next algorithm must take over. Tokens of holds are not included.
@@ -141,7 +126,7 @@ func (r *row) carried(now fsm.Time) int64 {
 // remember keeps expired reservations as overdue holds, so that their actual cost can still be charged. ended is sorted
 // by expiry.
 func (r *row) remember(ended []hold, now fsm.Time) {
-	if len(ended) == 0 || r.level0 {
+	if len(ended) == 0 {
 		return
 	}
 	for _, h := range ended[max(len(ended)-maxOverdue, 0):] {
@@ -176,7 +161,7 @@ func (r *row) open(id uint64, mode SettleMode, now fsm.Time) int {
 	}
 	h := &r.holds[at]
 	end := h.until
-	if h.kind == reserved && mode == Charge && !r.level0 {
+	if h.kind == reserved && mode == Charge {
 		end += lateCharge
 	}
 	if end <= now || (h.kind == overdue && mode != Charge) {
@@ -189,7 +174,7 @@ func (r *row) open(id uint64, mode SettleMode, now fsm.Time) int {
 // back when their hold ends.
 func (r *row) ready(p *Params, now fsm.Time, n int64) fsm.Time {
 	at := r.st.ready(p, now, n, r.holds)
-	if at == Never || r.level0 {
+	if at == Never {
 		return at
 	}
 	// with returns when the request succeeds if the tokens of holds[:i+1] are given back.
@@ -228,7 +213,7 @@ func (r *row) restart(a Algorithm) {
 
 // keepsReservations reports whether reservations survive a change to algorithm a. A reset, for which a is 0, ends them.
 func (r *row) keepsReservations(a Algorithm) bool {
-	return r.alg == a || (!r.level0 && a != 0 && a != Concurrency && r.alg != Concurrency)
+	return r.alg == a || (a != 0 && a != Concurrency && r.alg != Concurrency)
 }
 
 // bringHolds deducts the tokens of all holds from a new state. If the new algorithm cannot be leased, it drops the
@@ -246,10 +231,7 @@ func (r *row) bringHolds(p *Params, now fsm.Time) {
 			r.holds = nil
 			return
 		}
-		n := int64(h.n)
-		if !r.level0 { // a change of the algorithm causes no debt
-			n = min(n, max(r.st.free(p), 0))
-		}
+		n := min(int64(h.n), max(r.st.free(p), 0)) // a change of the algorithm causes no debt
 		switch h.kind {
 		case leased:
 			h.at = at
@@ -316,7 +298,7 @@ func (r *row) living(now fsm.Time) int {
 
 const (
 	rowHasHolds = 0x80
-	rowHasSize  = 0x40 // not set in buckets that earlier builds stored
+	rowHasSize  = 0x40
 	rowHasHome  = 0x20
 )
 
@@ -408,27 +390,19 @@ func load(tx *fsm.Tx, key *Key) (*row, error) {
 	if stored != nil {
 		r = stored.(*row)
 	}
-	r.level0 = tx.Level() < 1
 	return r, nil
 }
 
 // minLife is the minimum time in milliseconds before a counter is swept. If it were short, a million counters with short
-// windows would be deleted and created again all the time. Entries of level 0 use minLife0.
-const (
-	minLife  = 300_000
-	minLife0 = 60_000
-)
+// windows would be deleted and created again all the time.
+const minLife = 300_000
 
 // maxExpiry is the latest time that the expiry index can store.
 const maxExpiry fsm.Time = 1<<48 - 1
 
 // expiry returns when the counter should be swept next.
 func (r *row) expiry(tx *fsm.Tx) fsm.Time {
-	life := fsm.Time(minLife)
-	if tx.Level() < 1 {
-		life = minLife0
-	}
-	return min(max(r.expires, tx.Now()+life), maxExpiry)
+	return min(max(r.expires, tx.Now()+minLife), maxExpiry)
 }
 
 // put stores the counter and adds it to the expiry index if it is new.

@@ -114,8 +114,7 @@ type SettleRequest struct {
 	Mode   SettleMode
 	Actual uint32
 	Keys   []Key
-	// Homes has the hash slot of each key, from feature level 4. Without them, the request must be sent to every
-	// shard that may have the counters. They come from a caller's token, so counters must not store them.
+	// Homes has the hash slot of each key. They come from a caller's token, so counters must not store them.
 	Homes []uint16
 }
 

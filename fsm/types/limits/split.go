@@ -38,7 +38,6 @@ func slotsOfHomes(homes []uint16) (fsm.Slots, bool) {
 }
 
 // requireHomes refuses a call without homes in a shard that has split, because its counters may be in the other half.
-// Such a call comes from a node that has not yet seen the cluster reach feature level 4.
 func requireHomes(shard fsm.Slots, known bool) error {
 	if known || shard == (fsm.Half{}).Slots() {
 		return nil

@@ -219,7 +219,7 @@ func (d *decision) chargeDenied(weight int64) {
 func (d *decision) room(n int64) error {
 	for i := range d.limits {
 		r := d.rows[i]
-		if n > 0 && d.limits[i].Algorithm == Concurrency && !r.level0 {
+		if n > 0 && d.limits[i].Algorithm == Concurrency {
 			continue
 		}
 		if r.living(d.now) >= MaxListed {

@@ -186,24 +186,21 @@ func TestSweepDeletesOnlyUnusedCounters(t *testing.T) {
 	})
 }
 
-// Sweeps must not look at a busy counter with a short window each time. Older builds did so more often, and entries of
-// their level must have the same effect on all nodes.
+// Sweeps must not look at a busy counter with a short window each time.
 func TestBusyCounterIsSweptRarely(t *testing.T) {
-	for level, life := range map[int]fsm.Time{0: 60_000, 1: 300_000} {
-		s := newShard(t)
-		s.level = level
-		l := limit(1, params(FixedWindow, 2, 10))
-		s.take(1, l)
-		first := s.machine.NextExpiry()
-		if first != s.now+life {
-			t.Fatalf("level %d: first sweep after %d ms, want %d", level, first-s.now, life)
-		}
-		s.now = first
-		s.take(1, l)
-		s.sweep()
-		if next := s.machine.NextExpiry(); next != first+life {
-			t.Fatalf("level %d: next sweep after %d ms, want %d", level, next-first, life)
-		}
+	const life = 300_000
+	s := newShard(t)
+	l := limit(1, params(FixedWindow, 2, 10))
+	s.take(1, l)
+	first := s.machine.NextExpiry()
+	if first != s.now+life {
+		t.Fatalf("first sweep after %d ms, want %d", first-s.now, life)
+	}
+	s.now = first
+	s.take(1, l)
+	s.sweep()
+	if next := s.machine.NextExpiry(); next != first+life {
+		t.Fatalf("next sweep after %d ms, want %d", next-first, life)
 	}
 }
 

@@ -153,8 +153,8 @@ func fold(tx *fsm.Tx, head *pb.Head, l *pb.Link) error {
 func newStatsID(tx *fsm.Tx, l *pb.Link) (uint64, error) {
 	for {
 		head, err := changeHead(tx, func(h *pb.Head) { h.LastId++ })
-		if err != nil || tx.Level() < 4 {
-			return head.GetLastId(), err
+		if err != nil {
+			return 0, err
 		}
 		id := statsIDIn(homeOf(l), head.LastId) // drops the high bits, so it may be in use
 		if used, err := periods.Borrow(tx, periodKey(id, allTime, 0)); used == nil {
@@ -231,7 +231,7 @@ func sweepPeriod(tx *fsm.Tx, key string) error {
 		return err
 	}
 	at := expiryOf(head, p.Hours, p.FirstHour)
-	if head.GetRetentionDays() == 0 && tx.Level() >= 4 { // unknown until the next click
+	if head.GetRetentionDays() == 0 { // unknown until the next click
 		at = tx.Now() + oneDay*hourMillis
 	}
 	if at > tx.Now() {

@@ -119,11 +119,9 @@ func TestDeletingStatisticsDoesNotReopenALimitedLink(t *testing.T) {
 	wantSums(t, s, ref, clickSums{Link: 2})
 }
 
-func TestLinksOfLevel1GetClicks(t *testing.T) {
+func TestInheritedLinksGetClicks(t *testing.T) {
 	s := messagetest.New(t, Type())
-	s.Level = 1
-	ref := RefOf(must[pb.Link](t, s, OpCreate, &pb.CreateRequest{Alias: "a", LongUrl: target}))
-	s.Level = 2
+	ref := RefOf(inherit(s, "a"))
 	clickHours(t, s, ref, 50)
 	wantSums(t, s, ref, clickSums{50, 50, 0, 50})
 }

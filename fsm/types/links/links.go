@@ -15,7 +15,7 @@ import (
 // TypeID is the data type's number.
 const TypeID = 6
 
-// Operation numbers, used in the log. See level1.go for the others.
+// Operation numbers, used in the log. 1 to 3 and 64 are reserved.
 const (
 	OpInsert      = 4
 	OpEdit        = 5
@@ -41,22 +41,18 @@ const (
 // Type returns the data type.
 func Type() fsm.Type {
 	return fsm.Type{ID: TypeID, Name: "links", Sweep: sweep, Sweeps: sweeps, Slot: rowSlot, Load: loadRow, Touches: touches, Check: check, Ops: []fsm.Op{
-		message.Command(OpCreate, "create", createLevel1).Since(1),
-		message.Command(OpUpdate, "update", updateLevel1).Since(1),
-		message.Command(OpDelete, "delete", deleteLevel1).Since(1).Essential(),
-		message.Command(OpInsert, "insert", insert).Since(2),
-		message.Command(OpEdit, "edit", edit).Since(2).Essential(),
-		message.Command(OpRemove, "remove", remove).Since(2).Essential(),
-		message.Command(OpAdmit, "admit", admit).Since(2).Essential(),
-		message.Command(OpErase, "erase", erase).Since(2).Essential(),
-		message.Command(OpLocate, "locate", locate).Since(2).Essential(),
-		message.Command(OpClaim, "claim", claim).Since(2),
-		message.Command(OpFence, "fence", fence).Since(2).Essential(),
-		message.Command(OpRelease, "release", release).Since(2).Essential(),
-		message.Command(OpBackfill, "backfill", backfill).Since(2).Essential(),
-		message.Command(OpRecord, "record", record).Since(2),
-		message.Command(OpDeleteStats, "delete_stats", deleteStats).Since(2).Essential(),
-		message.Query(OpResolve, "resolve", resolveLevel1),
+		message.Command(OpInsert, "insert", insert),
+		message.Command(OpEdit, "edit", edit).Essential(),
+		message.Command(OpRemove, "remove", remove).Essential(),
+		message.Command(OpAdmit, "admit", admit).Essential(),
+		message.Command(OpErase, "erase", erase).Essential(),
+		message.Command(OpLocate, "locate", locate).Essential(),
+		message.Command(OpClaim, "claim", claim),
+		message.Command(OpFence, "fence", fence).Essential(),
+		message.Command(OpRelease, "release", release).Essential(),
+		message.Command(OpBackfill, "backfill", backfill).Essential(),
+		message.Command(OpRecord, "record", record),
+		message.Command(OpDeleteStats, "delete_stats", deleteStats).Essential(),
 		message.Query(OpLookup, "lookup", lookup),
 		message.Query(OpChanges, "changes", changesSince),
 		message.Scan(OpReusables, "reusables", findReusables),

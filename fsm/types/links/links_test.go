@@ -88,20 +88,18 @@ func TestLinksThatAreGoneLeaveTheIndex(t *testing.T) {
 	}
 }
 
-func TestLinksOfLevel1AreIndexedOnceAfterAnUpgrade(t *testing.T) {
-	s := shardAtLevel1(t)
+func TestInheritedLinksAreIndexedOnce(t *testing.T) {
+	s := messagetest.New(t, Type())
 	for _, code := range []string{"kept", "edited", "removed"} {
-		mustCreate(t, s, &pb.CreateRequest{Alias: code, LongUrl: target})
+		inherit(s, code)
 	}
-	s.Level = 2
 	must[pb.Outcome](t, s, OpEdit, &pb.Edit{Address: &pb.Address{Code: "edited"}, Update: &pb.UpdateRequest{Tags: []string{"a"}}})
 	must[pb.Outcome](t, s, OpRemove, &pb.Address{Code: "removed"})
 	if page := must[pb.Scanned](t, s, OpScan, &pb.Scan{Limit: 9}); !page.Backfill {
 		t.Errorf("before the backfill: got %v, want a request for it", page)
 	}
 	must[pb.Head](t, s, OpBackfill, &pb.Backfill{})
-	s.Level = 1 // a new leader has not learned the level yet
-	mustCreate(t, s, &pb.CreateRequest{Alias: "late", LongUrl: target})
+	mustInsert(t, s, &pb.Link{ShortCode: "late", LongUrl: target})
 	if page := must[pb.Scanned](t, s, OpScan, &pb.Scan{Limit: 9}); len(page.Links) != 3 || page.Total != 3 {
 		t.Errorf("got %v, want kept, edited and late", page)
 	}
@@ -129,7 +127,7 @@ func TestChangesAreListedUntilTheyAreOverwritten(t *testing.T) {
 	}
 }
 
-func TestEncodingsOfLevel2DoNotChange(t *testing.T) {
+func TestEncodingsDoNotChange(t *testing.T) {
 	at, ref := timestamp(1_700_000_000_005), &pb.Ref{Domain: "go.example", FirstCode: "old", Id: 7}
 	a, pointer := &pb.Address{Domain: "go.example", Code: "new", Ref: ref}, &pb.Pointer{Ref: ref, Epoch: 2}
 	rules := []*pb.Rule{{Device: "ios", Country: "CH", Language: "de", LongUrl: target}}

@@ -14,8 +14,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// From feature level 4, a stats id consists of a set bit, the slot of its link, and a number. Older ids are only a
-// number, which other shards use too. They are converted when they are loaded.
+// A stats id consists of a set bit, the slot of its link, and a number. Inherited ids (docs/operations/upgrade.md) are
+// only a number, which other shards use too. They are converted when they are loaded.
 const (
 	statsHasSlot    = 1 << 63
 	statsNumberBits = 47

@@ -76,10 +76,10 @@ func TestMovedLinksKeepTheirClicksAndIndex(t *testing.T) {
 	})
 }
 
-func TestLoadedLinksOfLevel1AreIndexed(t *testing.T) {
-	s := shardAtLevel1(t)
+func TestLoadedInheritedLinksAreIndexed(t *testing.T) {
+	s := messagetest.New(t, Type())
 	for i := range 10 {
-		mustCreate(t, s, &pb.CreateRequest{Alias: fmt.Sprint(i), LongUrl: target})
+		inherit(s, fmt.Sprint(i))
 	}
 	if found, total := scanAll(t, messagetest.Cluster{s}.Restore(3), ""); found != 10 || total != 10 {
 		t.Errorf("found %d of %d links, want 10", found, total)

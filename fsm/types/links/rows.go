@@ -124,7 +124,8 @@ func withLink(r message.Reader, a *pb.Address, f func(*pb.Link) (*pb.Outcome, er
 	}
 }
 
-// editable returns a copy of a link that has a private part. Links of feature level 1 are stored without one.
+// editable returns a copy of a link that has a private part. Inherited links (docs/operations/upgrade.md) may lack
+// it, and are then missing in the index.
 func editable(l *pb.Link) *pb.Link {
 	l = proto.CloneOf(l)
 	if l.Private == nil {
@@ -144,7 +145,7 @@ func changeHead(tx *fsm.Tx, change func(*pb.Head)) (*pb.Head, error) {
 	return head, nil
 }
 
-// readHead returns the shard's head. The links of a shard without a stored head may be of feature level 1.
+// readHead returns the shard's head. The links of a shard without a stored head may be missing in the index.
 func readHead(r message.Reader) (*pb.Head, error) {
 	head, err := heads.Get(r, "")
 	if err != nil || head != nil {
@@ -153,7 +154,7 @@ func readHead(r message.Reader) (*pb.Head, error) {
 	head = new(pb.Head)
 	err = rows.Each(r, "", func(_ string, l *pb.Link) bool {
 		head.Backfill = true
-		if tx, ok := r.(*fsm.Tx); ok && tx.Level() >= 4 && pointerOf(l) == nil {
+		if tx, ok := r.(*fsm.Tx); ok && pointerOf(l) == nil {
 			head.LastId = tx.Index() * fsm.MaxOps // above the ids of a shard that had these links before
 		}
 		return pointerOf(l) != nil
@@ -222,15 +223,11 @@ func sweep(tx *fsm.Tx, key []byte) error {
 	case prefixPurge:
 		return purge(tx, string(key[1:]))
 	}
-	old, err := atLevel1(tx)
-	if err != nil {
-		return err
-	}
 	l, err := rows.Get(tx, string(key[1:]))
 	if err != nil || l == nil {
 		return err
 	}
-	if !old && gone(l, tx.Now()) {
+	if gone(l, tx.Now()) {
 		return drop(tx, l)
 	}
 	return links.Sweep(tx, key)

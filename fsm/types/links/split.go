@@ -7,7 +7,7 @@ import (
 )
 
 // The child of a split gets a copy of all rows without a slot. With the head and the ring of changes, it continues the
-// parent's ids and revisions. Counts are repaired later; see counts. Periods from before feature level 4 do not name
+// parent's ids and revisions. Counts are repaired later; see counts. Periods with an inherited id do not name
 // their link, so both halves keep them.
 
 // touches implements fsm.Type.Touches.

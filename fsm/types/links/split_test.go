@@ -18,8 +18,6 @@ func TestEveryOperationNamesItsSlots(t *testing.T) {
 	renamed := &pb.Address{Code: "b", Ref: ref}
 	claim := &pb.Claim{Code: "a", Pointer: &pb.Pointer{Ref: &pb.Ref{FirstCode: "b"}}}
 	inSlot := map[uint8]any{
-		OpCreate: &pb.CreateRequest{Alias: "a"}, OpUpdate: &pb.UpdateRequest{ShortCode: "a"},
-		OpDelete: &pb.DeleteRequest{ShortCode: "a"}, OpResolve: &pb.ResolveRequest{ShortCode: "a"},
 		OpInsert: &pb.Insert{Link: &pb.Link{ShortCode: "a"}}, OpEdit: &pb.Edit{Address: renamed}, OpAdmit: &pb.Admit{Address: renamed},
 		OpRemove: renamed, OpLocate: renamed, OpDeleteStats: renamed, OpLookup: &pb.Address{Code: "a"},
 		OpClaim: claim, OpRelease: claim, OpFence: &pb.Claim{Code: "b", Pointer: &pb.Pointer{Ref: ref}},
@@ -74,14 +72,12 @@ func TestTotalsStayExactWhileTheyAreCountedAgain(t *testing.T) {
 
 func TestPeriodsWithoutSlotSurviveSplits(t *testing.T) {
 	c := messagetest.NewCluster(t, Type(), 1)
-	c.SetLevel(3)
 	folded := make([]uint32, maxRecentBytes)
 	var all []*pb.Link
 	for i := range 8 {
-		all = append(all, mustInsert(t, c[0], &pb.Link{ShortCode: fmt.Sprint(i)}))
+		all = append(all, mustInsert(t, c[0], &pb.Link{ShortCode: fmt.Sprint(i), Private: &pb.Private{StatsId: uint64(i + 1)}}))
 		clickHours(t, c[0], RefOf(all[i]), 2, folded...)
 	}
-	c.SetLevel(fsm.Level)
 	c = c.Split().Split()
 	for _, l := range all {
 		clickHours(t, c.At(homeOf(l)), RefOf(l), 1, folded...)

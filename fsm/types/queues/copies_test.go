@@ -63,7 +63,7 @@ func TestAFrameOfEnqueuesCopiesFewLargeResults(t *testing.T) {
 	m, err := fsm.Open(registry, store)
 	q.equal("error", err, nil)
 	calls := slices.Repeat([]fsm.Call{{Type: TypeID, Op: OpEnqueue, Body: body}}, fsm.MaxOps)
-	e := fsm.Entry{Time: q.Now, Level: q.Level, Frames: []fsm.Frame{{Calls: calls}}}
+	e := fsm.Entry{Time: q.Now, Level: fsm.Level, Frames: []fsm.Frame{{Calls: calls}}}
 	out, err := m.Apply([]fsm.LogEntry{{Index: m.Applied().Index + 1, Term: 1, Data: e.Append(nil)}})
 	q.equal("error", err, nil)
 	q.equal("error of the last enqueue", out[0].Frames[0].Results[fsm.MaxOps-1].Err(), nil)

@@ -98,9 +98,6 @@ func Type() fsm.Type {
 		message.Query(OpGetStates, "get_states", getStates),
 	}
 	ops = append(ops, beanstalkOps()...)
-	for i := range ops {
-		ops[i] = ops[i].Since(3)
-	}
 	ops = slices.Concat(ops, outbox.Ops(outbox.Receiver{Apply: receive, Cost: receiveCost}), workflows.Ops(), schedules.Ops())
 	return fsm.Type{ID: TypeID, Name: "queues", Ops: ops, Sweep: sweep, Sweeps: sweeps, Slot: rowSlot, Load: loadRow, Touches: touches, Check: check}
 }

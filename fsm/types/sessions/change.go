@@ -56,9 +56,7 @@ func touch(tx *fsm.Tx, q *TouchRequest) (*Count, error) {
 		if r == nil || at <= r.seen || tx.Now() >= r.accessEnd() {
 			continue
 		}
-		if tx.Level() >= 1 {
-			r.divide()
-		}
+		r.divide()
 		r.seen = at
 		r.access.forget(tx.Now())
 		r.refresh.forget(tx.Now())
@@ -106,15 +104,11 @@ func rotate(tx *fsm.Tx, q *RotateRequest) (*RefreshResult, error) {
 	case find(r.access.current, &q.Token) == nil: // tokens in their grace period can be used but not exchanged
 		return &RefreshResult{Verdict: RotatedAway}, nil
 	}
-	if tx.Level() >= 1 {
-		r.divide()
-	}
+	r.divide()
 	next := *find(r.access.current, &q.Token)
 	next.Hash = q.Access
-	if r.lines > 0 {
-		r.retireAccess(now, func(*token) bool { return true })
-		r.flagged = r.flagged && !q.Proved
-	}
+	r.retireAccess(now, func(*token) bool { return true })
+	r.flagged = r.flagged && !q.Proved
 	r.access = ring{current: []token{next}}
 	r.stepUp, r.seen, r.issued = r.stepUp && !q.Proved, now, now
 	r.put(tx, q.Session)

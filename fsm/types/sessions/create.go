@@ -124,10 +124,7 @@ func create(tx *fsm.Tx, q *CreateRequest) (*CreateResult, error) {
 	k := Key{q.User, number(tx)}
 	r := &row{
 		kind: q.Kind, created: now, seen: now, idle: q.Idle, life: q.Life, until: now + fsm.Time(q.Life), issued: now,
-		device: q.Device, login: q.Login, profile: append([]byte(nil), q.Profile...),
-	}
-	if tx.Level() >= 1 {
-		r.lines = 1
+		lines: 1, device: q.Device, login: q.Login, profile: append([]byte(nil), q.Profile...),
 	}
 	r.access.give(q.Access, r.lines)
 	if q.RefreshLife > 0 {

@@ -19,7 +19,7 @@ type ended struct {
 	at            fsm.Time
 	proof         proof // newest access token, whose holder may learn the reason
 	profile       []byte
-	others        []proof // other tokens; none if the session ended at feature level 0
+	others        []proof // other tokens
 }
 
 // endedOthers is set in the first byte of an ended session, next to its kind, if proofs of other tokens follow.
@@ -92,10 +92,8 @@ func finish(tx *fsm.Tx, u *user, k Key, r *row, reason Reason) error {
 	if n := len(r.access.current); n > 0 {
 		e.proof = proofOf(&r.access.current[n-1].Hash)
 	}
-	if tx.Level() >= 1 {
-		r.divide()
-		e.others = r.proofs()
-	}
+	r.divide()
+	e.others = r.proofs()
 	key := k.under(prefixEnded)
 	tx.Set(key, e.append(nil))
 	tx.ExpireAt(key, sweepAt(tx, tx.Now()+keepEnded))

@@ -74,7 +74,7 @@ func logout(tx *fsm.Tx, q *LogoutRequest) (*LogoutResult, error) {
 	}
 	r := stored.(*row)
 	result := &LogoutResult{Verdict: r.judge(&q.Token, tx.Now())}
-	if tx.Level() >= 1 && (result.Verdict == RotatedAway || (r.refreshUntil != 0 && same(&r.family, &q.Token))) {
+	if result.Verdict == RotatedAway || (r.refreshUntil != 0 && same(&r.family, &q.Token)) {
 		result.Verdict = Valid // any token that the session has issued may end it
 	}
 	var ended *Count

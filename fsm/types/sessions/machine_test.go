@@ -26,7 +26,6 @@ type shard struct {
 	machine      *fsm.Machine
 	index        uint64
 	now          fsm.Time
-	level        int // feature level of the entries
 	secrets      uint64
 	events       []Event      // events of the last entry
 	over         map[Key]bool // sessions with an event that they ended
@@ -49,7 +48,7 @@ func newShard(t failer) *shard {
 	}
 	s := &shard{
 		t: t, reg: reg, small: reg.Within(1), kept: fsmtest.NewMemory(), stored: fsmtest.NewMemory(), now: epoch,
-		level: fsm.Level, over: make(map[Key]bool),
+		over: make(map[Key]bool),
 	}
 	s.machine = s.open(s.reg, s.kept)
 	return s
@@ -84,7 +83,7 @@ func (s *shard) entry(e fsm.Entry) fsm.Outcome {
 	s.index++
 	e.Time = s.now
 	if e.Kind == fsm.Commands || e.Kind == fsm.Sweep {
-		e.Level = s.level
+		e.Level = fsm.Level
 	}
 	log := []fsm.LogEntry{{Index: s.index, Term: 1, Data: e.Append(nil)}}
 	out := s.apply(s.machine, log)

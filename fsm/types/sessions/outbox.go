@@ -87,7 +87,7 @@ func dropNotice(tx *fsm.Tx, o *pb.Outbox) {
 	o.Dropped++
 }
 
-// notify adds the end of a session to the outboxes that want it. Outboxes only exist from feature level 2.
+// notify adds the end of a session to the outboxes that want it.
 func notify(tx *fsm.Tx, k Key, r *row, reason Reason) error {
 	all, err := outboxes.Get(tx, "")
 	if err != nil || len(all.GetList()) == 0 {

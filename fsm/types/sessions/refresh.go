@@ -40,7 +40,7 @@ func (q *RefreshRequest) Append(dst []byte) []byte {
 	return binary.AppendVarint(dst, int64(q.Again))
 }
 
-// more reports whether the request has fields that members of feature level 0 cannot read.
+// more reports whether the request has its optional fields.
 func (q *RefreshRequest) more() bool { return q.Grace != [kinds]fsm.Millis{} || q.Again != 0 }
 
 // Decode decodes what Append encoded.
@@ -61,20 +61,19 @@ func (q *RefreshRequest) Decode(b []byte) error {
 	return d.End("refresh session")
 }
 
-// Verdict is the result of checking a token. The values are stored in results and must not change.
+// Verdict is the result of checking a token. The values are stored in results and must not change. 9 is reserved.
 type Verdict uint8
 
 // Verdicts.
 const (
-	Valid         Verdict = 1
-	UnknownToken  Verdict = 2 // forged, replaced long ago, or of a session that ended long ago
-	Ended         Verdict = 3 // for Reason
-	IdleTooLong   Verdict = 4
-	TimeOver      Verdict = 5
-	RotatedAway   Verdict = 6
-	StepUp        Verdict = 7 // the user must authenticate again
-	ReusedToken   Verdict = 8 // the session was ended because of it
-	TooManyAtOnce Verdict = 9 // too many requests with this refresh token; only at feature level 0
+	Valid        Verdict = 1
+	UnknownToken Verdict = 2 // forged, replaced long ago, or of a session that ended long ago
+	Ended        Verdict = 3 // for Reason
+	IdleTooLong  Verdict = 4
+	TimeOver     Verdict = 5
+	RotatedAway  Verdict = 6
+	StepUp       Verdict = 7 // the user must authenticate again
+	ReusedToken  Verdict = 8 // the session was ended because of it
 )
 
 // RefreshResult is the result of a refresh or of a rotation.
@@ -119,9 +118,6 @@ func refresh(tx *fsm.Tx, q *RefreshRequest) (*RefreshResult, error) {
 	now := tx.Now()
 	if refusal := r.refusal(&q.Family, now); refusal != 0 {
 		return &RefreshResult{Verdict: refusal}, nil
-	}
-	if r.lines == 0 && tx.Level() < 1 {
-		return refreshLevel0(tx, q, r)
 	}
 	if find(r.refresh.current, &q.Token) == nil && !r.refresh.graceful(&q.Token, now) && !plant.On(plant.ForgiveReuse) {
 		switch {
@@ -263,25 +259,17 @@ func reissue(tx *fsm.Tx, q *ReissueRequest) (*Done, error) {
 	if find(r.access.current, &q.Access) != nil { // a retry of the same command
 		return &Done{true}, nil
 	}
-	most := maxTokens
-	if r.lines > 0 || tx.Level() >= 1 {
-		most = maxLines
+	if len(r.access.current) >= maxLines || (withRefresh && len(r.refresh.current) >= maxLines) {
+		return nil, fsm.Errorf(fsm.Exhausted, "the answer was asked for %d times: begin another session", maxLines)
 	}
-	if len(r.access.current) >= most || (withRefresh && len(r.refresh.current) >= most) {
-		return nil, fsm.Errorf(fsm.Exhausted, "the answer was asked for %d times: begin another session", most)
-	}
-	if tx.Level() >= 1 {
-		r.divide()
-	}
+	r.divide()
 	line := uint32(0)
 	if n := len(r.access.current); n > 0 {
 		line = r.access.current[n-1].line
 	}
 	if withRefresh {
-		if r.lines > 0 {
-			r.lines++
-			line = r.lines
-		}
+		r.lines++
+		line = r.lines
 		r.refresh.give(q.Refresh, line)
 	}
 	r.access.give(q.Access, line)

@@ -12,8 +12,7 @@ import (
 type token struct {
 	Hash
 	// line identifies the holder of the token, for example one browser tab. Exchanging a refresh token keeps the line.
-	// If two requests use the same refresh token at the same time, the second starts a new line. It is 0 in sessions of
-	// feature level 0, which have no lines.
+	// If two requests use the same refresh token at the same time, the second starts a new line.
 	line uint32
 	// end is when the token expires. 0 means together with the session's access tokens or refresh tokens.
 	end fsm.Time
@@ -24,8 +23,6 @@ type token struct {
 type ring struct{ current, exchanged []token }
 
 const (
-	// maxTokens is the maximum length of each list of a ring at feature level 0.
-	maxTokens = 4
 	// maxLines is the maximum number of lines of a session, and maxSpent that of exchanged tokens in their grace
 	// period. The oldest ones are dropped. Only a client that refreshes in a loop reaches these limits.
 	maxLines = 64

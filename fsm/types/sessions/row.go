@@ -20,7 +20,7 @@ type row struct {
 	until         fsm.Time   // latest expiry of the access tokens
 	issued        fsm.Time   // when tokens were last issued in exchange for others, or when the session was created
 	access        ring
-	lines         uint32  // number of lines so far, see token; 0 in a session of feature level 0
+	lines         uint32  // number of lines so far, see token; for 0, see inherited.go
 	replaced      []proof // access tokens that were exchanged; their holders may still log out
 	device        uint64  // hash of the device's fingerprint, or 0 if unknown
 	login         uint64  // hash of the login's name, or 0 if the session belongs to none
@@ -71,7 +71,7 @@ const (
 	rowLines    = 3
 )
 
-// Append implements fsm.Row. Times are relative to created. Rows of feature level 0 have their kind in the first byte.
+// Append implements fsm.Row. Times are relative to created. Rows without lines have their kind in the first byte.
 // In all others these bits are 0, and a number with the kind and the lines follows.
 func (r *row) Append(dst []byte) []byte {
 	var head byte
@@ -131,7 +131,7 @@ func (r *row) Append(dst []byte) []byte {
 
 func (r *row) appendRing(dst []byte, tokens *ring) []byte {
 	if r.lines == 0 {
-		return tokens.appendLevel0(dst, r.created)
+		return tokens.appendWithoutLines(dst, r.created)
 	}
 	return tokens.append(dst, r.created, r.lines)
 }
@@ -185,7 +185,7 @@ func decodeRow(b []byte) (fsm.Row, error) {
 
 func (r *row) decodeRing(d *wire.Decoder) ring {
 	if r.lines == 0 {
-		return decodeRingLevel0(d, r.created)
+		return decodeRingWithoutLines(d, r.created)
 	}
 	return decodeRing(d, r.created, r.lines)
 }

@@ -70,9 +70,6 @@ var (
 	ErrExpired = fsm.Errorf(fsm.Conflict, "the session has expired: it cannot be saved again")
 )
 
-// tombstones reports whether expired sessions leave tombstones. At feature level 0 they do not, and can be saved again.
-func tombstones(tx *fsm.Tx) bool { return tx.Level() >= 1 }
-
 func save(tx *fsm.Tx, q *SaveRequest) (*Done, error) {
 	key := q.Token.under(prefixSaved)
 	stored, err := tx.Row(key, decodeSaved)
@@ -83,7 +80,7 @@ func save(tx *fsm.Tx, q *SaveRequest) (*Done, error) {
 		return nil, ErrDropped
 	}
 	before, _ := stored.(*saved)
-	if before != nil && before.until <= tx.Now() && tombstones(tx) {
+	if before != nil && before.until <= tx.Now() {
 		return nil, ErrExpired
 	}
 	until := min(q.Until, tx.Now()+fsm.Time(MaxLife))
@@ -132,7 +129,7 @@ func sweepSaved(tx *fsm.Tx, key []byte) error {
 		return err
 	}
 	s := stored.(*saved)
-	if forget := s.until + keepDropped; !s.dead && s.until <= tx.Now() && forget > tx.Now() && tombstones(tx) {
+	if forget := s.until + keepDropped; !s.dead && s.until <= tx.Now() && forget > tx.Now() {
 		s = &saved{dead: true, until: forget}
 		tx.PutRow(key, s)
 	}

@@ -7,8 +7,8 @@
 //
 // # Files
 //
-// sessions.go has the table of operations, key.go the keys, ring.go the tokens that a session accepts, level0.go the
-// behavior at feature level 0, row.go a stored session, user.go the record of a user, ended.go the history of ended
+// sessions.go has the table of operations, key.go the keys, ring.go the tokens that a session accepts, inherited.go
+// sessions without lines, row.go a stored session, user.go the record of a user, ended.go the history of ended
 // sessions, and counts.go the statistics. The commands are in create.go, refresh.go, revoke.go, logout.go and
 // change.go, and the queries in query.go. saved.go stores the sessions of frameworks that generate their own tokens.
 // outbox.go queues logout notices for other services. load.go and split.go move rows to other shards.
@@ -80,10 +80,10 @@ func Type() fsm.Type {
 			fsm.Command(OpSave, "save", save),
 			fsm.Command(OpDrop, "drop", drop).Essential(),
 			fsm.Command(OpLogout, "logout", logout).Essential(),
-			fsm.Command(OpAmend, "amend", amend).Since(1),
-			message.Command(OpSubscribe, "subscribe", subscribe).Since(2).Essential(),
-			message.Command(OpAttempts, "attempts", recordAttempts).Since(2).Essential(),
-			fsm.Command(OpRequireStepUp, "require_step_up", requireStepUp).Since(4).Essential(),
+			fsm.Command(OpAmend, "amend", amend),
+			message.Command(OpSubscribe, "subscribe", subscribe).Essential(),
+			message.Command(OpAttempts, "attempts", recordAttempts).Essential(),
+			fsm.Command(OpRequireStepUp, "require_step_up", requireStepUp).Essential(),
 			fsm.PointOp(OpValidate, "validate", validate),
 			fsm.PointOp(OpGet, "get", get),
 			fsm.QueryOp(OpList, "list", list),

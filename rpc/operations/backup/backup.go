@@ -4,7 +4,6 @@ package backup
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"sync"
 	"time"
 
@@ -12,7 +11,6 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/backup"
-	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -20,12 +18,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-const (
-	// level is the feature level from which all nodes can pin their shards.
-	level = 4
-	// maxBackups is how many backups may run at the same time.
-	maxBackups = 4
-)
+// maxBackups is how many backups may run at the same time.
+const maxBackups = 4
 
 // Rates in bytes per second. Even at MinRate, pins are renewed long before they expire.
 const (
@@ -127,8 +121,6 @@ func (s *service) copy(ctx context.Context, q *pb.BackupRequest, send func(*pb.B
 		return serve.Invalidf("the rate must be at least %d bytes per second", MinRate)
 	case s.node == nil || s.node.Topology() == nil:
 		return serve.ErrNoTopology
-	case !serve.AllHaveLevel(s.node, level):
-		return fmt.Errorf("backup: %w", fsm.ErrTooNew)
 	}
 	c, err := s.cut(ctx, q.EncryptionDecided)
 	if err != nil {

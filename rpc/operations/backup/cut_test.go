@@ -37,7 +37,7 @@ func (n *staleNode) Ask(_ context.Context, _, _ string, body []byte) ([]byte, er
 		return nil, err
 	}
 	if q.Group == 0 {
-		return json.Marshal(pinned{Level: fsm.SplitLevel})
+		return json.Marshal(pinned{Level: fsm.Level})
 	}
 	return json.Marshal(pinned{Slots: n.actual[q.Group-1].Slots()})
 }

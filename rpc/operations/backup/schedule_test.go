@@ -87,7 +87,7 @@ func TestNodesThatShareADirectoryMakeOneBackupPerInterval(t *testing.T) {
 type leaderless struct{ Node }
 
 func (leaderless) Topology() *catalog.Topology {
-	return &catalog.Topology{Nodes: []catalog.Node{{State: catalog.Active, Level: level}}}
+	return &catalog.Topology{Nodes: []catalog.Node{{State: catalog.Active}}}
 }
 
 func (leaderless) AskLeader(context.Context, uint32, string, []byte, bool) ([]byte, error) {

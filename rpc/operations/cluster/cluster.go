@@ -39,7 +39,7 @@ func Type(n Node, f *frames.Server) *serve.Type {
 			serve.Handled("RemoveNode", 0, serve.Admin, s.RemoveNode),
 			serve.Handled("Configure", 0, serve.Admin, s.Configure),
 			serve.Handled("TransferLeader", 0, serve.Admin, s.TransferLeader),
-			serve.Handled("SplitShard", 0, serve.Admin, s.SplitShard).Since(fsm.SplitLevel),
+			serve.Handled("SplitShard", 0, serve.Admin, s.SplitShard),
 			serve.Handled("ClusterMap", 0, serve.Read, s.ClusterMap).ForAnyCaller(),
 			serve.Stream("Frames", serve.Read, f.Frames).ForAnyCaller(),
 		}}, nil

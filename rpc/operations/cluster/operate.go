@@ -301,7 +301,7 @@ func settingsOf(t *catalog.Topology, q *pb.ConfigureRequest) (catalog.SetCluster
 		}
 		c.Reason += reason
 	}
-	if err := addSplitSettings(&c, t, q); err != nil {
+	if err := addSplitSettings(&c, q); err != nil {
 		return c, err
 	}
 	if c.Reason == "" {

@@ -89,10 +89,7 @@ const (
 )
 
 // addSplitSettings validates the settings for automatic splits and adds them to c.
-func addSplitSettings(c *catalog.SetCluster, t *catalog.Topology, q *pb.ConfigureRequest) error {
-	if (q.SplitBytes != nil || q.SplitAfter != nil) && t.Level() < fsm.SplitLevel {
-		return fmt.Errorf("automatic splits: %w", fsm.ErrTooNew)
-	}
+func addSplitSettings(c *catalog.SetCluster, q *pb.ConfigureRequest) error {
 	switch size := q.GetSplitBytes(); {
 	case q.SplitBytes == nil:
 	case size == 0:

@@ -75,7 +75,6 @@ func TestAnUnfinishedSplitIsShown(t *testing.T) {
 
 func TestBadSplitSettingsAreRefused(t *testing.T) {
 	c := newScene(1, 1)
-	c.t.Nodes[0].Level = fsm.SplitLevel
 	for _, bad := range []float64{-1, 4, math.NaN(), math.Inf(1)} {
 		for _, q := range []*pb.ConfigureRequest{{SplitBytes: &bad}, {SplitAfter: &bad}} {
 			if _, err := settingsOf(&c.t, q); !strings.Contains(fmt.Sprint(err), "use 0 for never") {

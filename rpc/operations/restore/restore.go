@@ -35,12 +35,12 @@ var Type = serve.Type{
 	Open: func(env serve.Env) (*serve.Service, error) {
 		s := &service{env}
 		return &serve.Service{Ops: []serve.Op{
-			serve.Handled("BeginRestore", 0, serve.Admin, s.begin).Since(fsm.RestoreLevel),
-			serve.Handled("ClearGroup", 0, serve.Admin, s.clear).Since(fsm.RestoreLevel),
-			serve.Handled("LoadRows", 0, serve.Admin, s.load).Since(fsm.RestoreLevel),
-			serve.Handled("FinishRestore", 0, serve.Admin, s.finish).Since(fsm.RestoreLevel),
-			serve.Handled("ResumeDeliveries", 0, serve.Admin, s.resume).Since(fsm.RestoreLevel),
-			serve.Handled("GetRestore", 0, serve.Admin, s.get).Since(fsm.RestoreLevel),
+			serve.Handled("BeginRestore", 0, serve.Admin, s.begin),
+			serve.Handled("ClearGroup", 0, serve.Admin, s.clear),
+			serve.Handled("LoadRows", 0, serve.Admin, s.load),
+			serve.Handled("FinishRestore", 0, serve.Admin, s.finish),
+			serve.Handled("ResumeDeliveries", 0, serve.Admin, s.resume),
+			serve.Handled("GetRestore", 0, serve.Admin, s.get),
 		}}, nil
 	},
 }

@@ -49,7 +49,7 @@ func open(env serve.Env) (*serve.Service, error) {
 		serve.Handled("Reject", 0, serve.Write, s.reject),
 	}
 	for i := range ops { // the area depends on the target, so the functions check the grants
-		ops[i] = ops[i].InAnyArea().Since(state.Level)
+		ops[i] = ops[i].InAnyArea()
 	}
 	return &serve.Service{Ops: ops}, nil
 }

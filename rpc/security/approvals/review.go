@@ -80,15 +80,8 @@ func Review(ctx context.Context, n serve.Node, c *serve.Call, p *change.Plan) (i
 	return 0, nil
 }
 
-func protectionsOf(ctx context.Context, n serve.Node, kind string) (_ []*pb.Protection, err error) {
-	var r *pb.Protections
-	if serve.AllHaveLevel(n, state.Level) {
-		r, err = serve.InCatalog[pb.Protections](ctx, n, state.TypeID, state.OpProtections, &pb.ListProtectionsRequest{})
-	} else { // the leader may not know the query, but an older member must not switch protections off
-		view := n.CatalogView()
-		defer view.Close()
-		r, err = state.Protections(fsm.ViewOf(view, state.TypeID, 0))
-	}
+func protectionsOf(ctx context.Context, n serve.Node, kind string) ([]*pb.Protection, error) {
+	r, err := serve.InCatalog[pb.Protections](ctx, n, state.TypeID, state.OpProtections, &pb.ListProtectionsRequest{})
 	return slices.DeleteFunc(r.GetProtections(), func(p *pb.Protection) bool { return p.Kind != kind }), err
 }
 
@@ -112,9 +105,6 @@ func digest(p *change.Plan) []byte {
 func hold(ctx context.Context, n serve.Node, c *serve.Call, p *change.Plan, target string, displaced []string) (uint64, error) {
 	if c.Request == nil { // the guard of flags, which then kills instead
 		return 0, serve.Invalidf("%s is protected, and this operation cannot wait for approval", target)
-	}
-	if !serve.AllHaveLevel(n, state.Level) {
-		return 0, fmt.Errorf("%s is protected: %w", target, fsm.ErrTooNew)
 	}
 	caller := access.From(ctx)
 	if err := checkPerson(caller); err != nil {

@@ -6,7 +6,6 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/audit"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
@@ -200,18 +199,6 @@ func TestDisplacingAProtectedPolicyWaitsForApproval(t *testing.T) {
 			})
 		})
 	}
-}
-
-func TestAnOlderMemberDoesNotSwitchProtectionsOff(t *testing.T) {
-	run(t, func(t *testing.T, w *world) {
-		w.protect()
-		synctest.Wait()
-		w.Map.Nodes[0].Level = 2
-		for _, line := range []string{"DELETE policies/api", "DELETE flags/shop/cart", `PUT session-policies/web {"max_sessions":3}`} {
-			w.expect(w.ann, "UNAVAILABLE", line)
-		}
-		w.do("DELETE policies/free", "POST flags/shop/cart/kill {}")
-	})
 }
 
 func TestTwoHarmlessChangesCannotRaceToDisplaceAProtectedPolicy(t *testing.T) {

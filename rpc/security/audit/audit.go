@@ -36,9 +36,9 @@ func open(env serve.Env) (*serve.Service, error) {
 	s := &service{Env: env, buffer: startBuffer(env.Node, env.Log)}
 	return &serve.Service{
 		Ops: []serve.Op{
-			serve.Handled("ListRecords", 0, serve.Read, s.list).Since(state.Level),
-			serve.Handled("GetRetention", 0, serve.Read, s.retention).Since(state.Level),
-			serve.Handled("SetRetention", 0, serve.Admin, s.setRetention).Since(state.Level),
+			serve.Handled("ListRecords", 0, serve.Read, s.list),
+			serve.Handled("GetRetention", 0, serve.Read, s.retention),
+			serve.Handled("SetRetention", 0, serve.Admin, s.setRetention),
 		},
 		Hook:  s,
 		Leave: func(ctx context.Context) { s.buffer.flush(ctx, true) },

@@ -205,17 +205,3 @@ func TestAKillWithAnIdempotencyKeyTakesEffectOnceWithoutItsShard(t *testing.T) {
 		}
 	})
 }
-
-func TestNothingIsWrittenBelowLevel3(t *testing.T) {
-	run(t, func(t *testing.T, w *world) {
-		synctest.Wait()
-		w.Map.Nodes[0].Level = 2
-		w.do(createPolicy, "PUT flags/shop/cart "+flag("on"), "GET users/zoe/sessions")
-		w.expect(w.as("eve", "read"), "PERMISSION_DENIED", createPolicy)
-		w.expect(w.ann, "UNAVAILABLE", `POST protections {"kind":"policy","pattern":"*"}`)
-		time.Sleep(2 * time.Second)
-		if got := unlimited - w.writes.Load(); got != 0 {
-			t.Errorf("got %d commands, want none", got)
-		}
-	})
-}

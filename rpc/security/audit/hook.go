@@ -2,7 +2,6 @@ package audit
 
 import (
 	"context"
-	"errors"
 	"strings"
 	"time"
 
@@ -10,7 +9,6 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/audit"
 	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
-	"github.com/holdfastdb/holdfast/fsm"
 	state "github.com/holdfastdb/holdfast/fsm/security/audit"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/approvals"
@@ -38,7 +36,7 @@ func (s *service) Watches(op serve.Info) bool { return kindOf(op) != traffic }
 
 // records reports whether the calls of a caller are recorded. Most of the node's own are steps of other calls.
 func (s *service) records(ctx context.Context, c *serve.Call) bool {
-	return serve.AllHaveLevel(s.Node, state.Level) && (c.Own || access.From(ctx).Name != access.NodeName)
+	return s.Node.Topology() != nil && (c.Own || access.From(ctx).Name != access.NodeName)
 }
 
 // Denied implements serve.Hook.
@@ -89,7 +87,7 @@ func (s *service) begin(ctx context.Context, c *serve.Call) (*intent, error) {
 	if optional {
 		wait = shortWait
 	}
-	if err := s.store(ctx, in.record, wait); err != nil && !optional && !errors.Is(err, fsm.ErrTooNew) {
+	if err := s.store(ctx, in.record, wait); err != nil && !optional {
 		kind := serve.KindOf(err)
 		if c.Replayed { // an earlier attempt may have got further
 			kind = serve.OutcomeUnknown

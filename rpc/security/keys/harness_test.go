@@ -26,9 +26,9 @@ type member struct {
 	*service
 	t *testing.T
 
-	old, joining, cutOff, lagging, loseAnswer atomic.Bool
-	syncs, commands, questions                atomic.Int64
-	lastCommand                               atomic.Pointer[fsm.Call]
+	noTopology, joining, cutOff, lagging, loseAnswer atomic.Bool
+	syncs, commands, questions                       atomic.Int64
+	lastCommand                                      atomic.Pointer[fsm.Call]
 }
 
 func start(t *testing.T, o Options) *member {
@@ -51,8 +51,8 @@ func (m *member) another(o Options) *member {
 func (m *member) CatalogStatus() (complete, led bool) { return !m.joining.Load(), !m.cutOff.Load() }
 
 func (m *member) Topology() *catalog.Topology {
-	if m.old.Load() {
-		return &catalog.Topology{Nodes: []catalog.Node{{ID: "n1", Level: level - 1}}}
+	if m.noTopology.Load() {
+		return nil
 	}
 	return m.Map
 }

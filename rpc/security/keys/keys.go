@@ -17,9 +17,6 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// level is the feature level that is needed to store keys.
-const level = 3
-
 // Options configures the credentials that a node accepts.
 type Options struct {
 	// AdminKey is stored as a key with the grant admin, unless that was done before. It is optional.
@@ -89,10 +86,10 @@ func open(env serve.Env, o Options) (*serve.Service, error) {
 	}
 	return &serve.Service{
 		Ops: []serve.Op{
-			serve.Handled("CreateKey", 0, serve.Admin, s.CreateKey).Since(level),
+			serve.Handled("CreateKey", 0, serve.Admin, s.CreateKey),
 			serve.Handled("ListKeys", 0, serve.Read, s.ListKeys),
-			serve.Handled("RotateKey", 0, serve.Admin, s.RotateKey).Since(level),
-			serve.Handled("RevokeKey", 0, serve.Admin, s.RevokeKey).Since(level),
+			serve.Handled("RotateKey", 0, serve.Admin, s.RotateKey),
+			serve.Handled("RevokeKey", 0, serve.Admin, s.RevokeKey),
 			serve.Handled("WhoAmI", 0, serve.Read, whoAmI).ForAnyCaller(),
 			serve.Handled("ListLogins", 0, serve.Read, s.logins.list).ForAnyCaller(),
 			serve.Handled("EndLogin", 0, serve.Read, s.logins.end).ForAnyCaller(),

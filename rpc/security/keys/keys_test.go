@@ -160,17 +160,17 @@ func TestOneNodeGetsTheFirstAdminKey(t *testing.T) {
 	})
 }
 
-func TestTheFirstAdminKeyWaitsForTheUpgrade(t *testing.T) {
+func TestTheFirstAdminKeyWaitsForTheTopology(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := start(t, Options{})
-		m.old.Store(true)
+		m.noTopology.Store(true)
 		time.AfterFunc(time.Minute, func() {
-			equal(t, "commands before the upgrade", m.commands.Load(), 0)
-			m.old.Store(false)
+			equal(t, "commands without a topology", m.commands.Load(), 0)
+			m.noTopology.Store(false)
 		})
 		text, _ := m.firstAdminKey(t.Context())
-		equal(t, "still at the old level", m.old.Load(), false)
-		m.login("after the upgrade", text, ok)
+		equal(t, "still without a topology", m.noTopology.Load(), false)
+		m.login("with a topology", text, ok)
 	})
 }
 

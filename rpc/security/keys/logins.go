@@ -24,10 +24,8 @@ import (
 )
 
 const (
-	// loginLevel is the first feature level whose nodes hide logins from the API of sessions.
-	loginLevel = 4
-	loginIdle  = 30 * time.Minute
-	loginLife  = 12 * time.Hour
+	loginIdle = 30 * time.Minute
+	loginLife = 12 * time.Hour
 	// loginPrefix lets the audit log recognize a token that was sent in place of an id.
 	loginPrefix = "hfc_"
 	// maxLogins is per principal, so that one of them cannot displace the logins of all others.
@@ -191,8 +189,8 @@ func (l *Logins) WithKey(ctx context.Context, key string, b Browser) (string, er
 // create completes and stores a login, with an audit record.
 func (l *Logins) create(ctx context.Context, p *access.Principal, b Browser, stored *pb.StoredLogin) (string, error) {
 	node := l.keys.store.node
-	if !serve.AllHaveLevel(node, loginLevel) {
-		return "", fsm.ErrTooNew
+	if node.Topology() == nil {
+		return "", serve.ErrNoTopology
 	}
 	ctx, cancel := context.WithTimeout(access.With(ctx, p), serve.RequestTimeout)
 	defer cancel()

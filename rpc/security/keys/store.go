@@ -257,8 +257,8 @@ type edit struct {
 // change commits the edit that plan returns, if no key has changed since the version that plan was given. Otherwise it
 // calls plan again. So rules that involve several keys hold for concurrent changes on different nodes.
 func (s *store) change(ctx context.Context, plan func(*version) (edit, error)) error {
-	if !serve.AllHaveLevel(s.node, level) {
-		return fsm.ErrTooNew
+	if s.node.Topology() == nil {
+		return serve.ErrNoTopology
 	}
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
 	defer cancel()

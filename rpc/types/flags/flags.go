@@ -76,7 +76,7 @@ func open(env serve.Env) (*serve.Service, error) {
 	}, nil
 }
 
-// definitionOps returns the operations of the gRPC service Flags. The store checks the feature level.
+// definitionOps returns the operations of the gRPC service Flags.
 func definitionOps(s *store.Store) []serve.Op {
 	expensive := newTurns()
 	revert := func(ctx context.Context, q *pb.RevertRequest, kind eval.Kind) (*pb.Item, error) {

@@ -31,10 +31,8 @@ func (s *policies) announce(ctx context.Context, steps []step) error {
 	return change.Announce(ctx, func() (*change.Plan, error) {
 		d := &description{view: catalog.View(view), rivals: make(map[string]*rival)}
 		pin := func() {
-			if serve.AllHaveLevel(s.node, 3) {
-				for i := range steps {
-					steps[i].call = d.pinned[i]
-				}
+			for i := range steps {
+				steps[i].call = d.pinned[i]
 			}
 		}
 		d.Displaces = func(protected func(string) bool) ([]string, error) {

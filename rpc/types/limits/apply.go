@@ -120,9 +120,6 @@ func (a *applier) policy(spec *pb.PolicySpec, old *catalog.Policy, prune bool) e
 		Priority: spec.Priority, Scope: spec.Scope, Resource: spec.Resource, Calendar: spec.Calendar,
 		TimeZone: spec.TimeZone, OnUnavailable: spec.OnUnavailable, Description: spec.Description,
 	})
-	if err == nil {
-		err = a.known(&want)
-	}
 	if err != nil {
 		return err
 	}

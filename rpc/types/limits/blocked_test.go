@@ -1,7 +1,6 @@
 package limits
 
 import (
-	"errors"
 	"net/http"
 	"net/http/httptest"
 	"strings"
@@ -11,8 +10,6 @@ import (
 
 	corepb "github.com/holdfastdb/holdfast/api/pb/core"
 	pb "github.com/holdfastdb/holdfast/api/pb/limits"
-	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/fsm/catalog"
 	fsmlimits "github.com/holdfastdb/holdfast/fsm/types/limits"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
@@ -169,26 +166,4 @@ func TestAShadowPolicyDoesNotBlockClients(t *testing.T) {
 	if err != nil || !r.Allowed || len(r.Limits) != 1 || !r.Limits[0].Denied {
 		t.Errorf("%v, %v", r, err)
 	}
-}
-
-func TestClientsCannotBeBlockedWhileTheClusterHasAnOlderMember(t *testing.T) {
-	s, n := newPolicies(t)
-	create(t, s, "api")
-	s.node = olderMember{n}
-	for name, q := range map[string]*pb.AssignClientsRequest{"blocked": {Blocked: true}, "unlimited": {Unlimited: true}, "burst": {OverrideBurstCapacity: proto.Uint32(5)}} {
-		q.PolicyId, q.ClientIds = "api", []string{"a"}
-		if _, err := s.AssignClients(servetest.Context(t), q); !errors.Is(err, fsm.ErrTooNew) {
-			t.Errorf("%s: %v", name, err)
-		}
-	}
-	if _, err := s.AssignClients(servetest.Context(t), &pb.AssignClientsRequest{PolicyId: "api", ClientIds: []string{"a"}, OverrideRateLimit: proto.Uint32(7)}); err != nil {
-		t.Errorf("assignment with only a rate: %v", err)
-	}
-}
-
-// olderMember is a node whose cluster has a member of an older build.
-type olderMember struct{ *oneNode }
-
-func (olderMember) Topology() *catalog.Topology {
-	return &catalog.Topology{Nodes: []catalog.Node{{ID: "older"}}}
 }

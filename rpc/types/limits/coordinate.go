@@ -194,9 +194,6 @@ func (r *round) ordered(contested bool, f func(*part) error) error {
 // decider returns the index of the part that decides, or -1 if no limit can deny. Attempts with different topologies
 // must agree, so it is the part with the first such limit, preferably in the subject's slot.
 func (r *round) decider() int {
-	if !r.matches[0].Limit.Home.Known { // as older members do
-		return slices.IndexFunc(r.parts, func(p part) bool { return p.denies() })
-	}
 	subject := r.subjectSlot()
 	at := slices.IndexFunc(r.matches, func(m policy.Match) bool { return !m.Limit.Shadow && m.Limit.Home.Slot == subject })
 	if at < 0 {

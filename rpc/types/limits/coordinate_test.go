@@ -63,7 +63,7 @@ func newGroups(t *testing.T, ids ...uint32) *groups {
 func (g *groups) Topology() *catalog.Topology {
 	t := &catalog.Topology{}
 	for id := range g.machines {
-		t.Shards = append(t.Shards, catalog.Shard{ID: id, Last: 1<<16 - 1})
+		t.Shards = append(t.Shards, catalog.Shard{ID: id, First: uint16(id), Last: uint16(id)})
 	}
 	return t
 }
@@ -98,9 +98,9 @@ func (g *groups) Propose(_ context.Context, group uint32, f *fsm.Frame) (fsm.Fra
 	return out[0].Frames[0], nil
 }
 
-// limitIn returns a limit of 10 tokens in the longest possible window. Its key is the group's number.
+// limitIn returns a limit of 10 tokens in the longest possible window. Its key and its slot are the group's number.
 func limitIn(group uint32) limits.Limit {
-	return limits.Limit{Key: limits.Key{byte(group)}, Policy: group, Params: limits.Params{
+	return limits.Limit{Key: limits.Key{byte(group)}, Policy: group, Home: limits.Home{Slot: uint16(group), Known: true}, Params: limits.Params{
 		Algorithm: limits.FixedWindow, Rate: 10, Window: limits.MaxWindow,
 	}}
 }

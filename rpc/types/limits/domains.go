@@ -3,7 +3,6 @@ package limits
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"slices"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/limits"
@@ -22,9 +21,6 @@ func (s *policies) ImportEnvoy(ctx context.Context, q *pb.ImportEnvoyRequest) (*
 	}
 	if err := cmp.Or(serve.CheckText("domain", d.Name), namesOf(ctx, access.Admin).Allow(d.Name)); err != nil {
 		return nil, err
-	}
-	if d.InnerWildcards && !serve.AllHaveLevel(s.node, 2) {
-		return nil, fmt.Errorf("a * before the end of a value: %w", fsm.ErrTooNew)
 	}
 	if !q.DryRun {
 		known, err := s.domains()
@@ -82,7 +78,7 @@ func (s *policies) ListEnvoy(ctx context.Context, q *pb.ListEnvoyRequest) (*pb.L
 	})
 	if err == nil && q.PageToken == "" {
 		if r.Total = &seen; own.All() {
-			r.Total, err = s.total(ctx, catalog.List{Domains: true})
+			r.Total, err = s.total(catalog.List{Domains: true})
 		}
 	}
 	return r, err

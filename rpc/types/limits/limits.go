@@ -17,7 +17,6 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
@@ -55,7 +54,6 @@ type service struct {
 	decisions *decisions
 	rules     *ruleDecisions
 	denials   top.Recorder
-	withHomes atomic.Pointer[catalog.Topology] // see usesHomes
 }
 
 func open(env serve.Env) (*serve.Service, error) {
@@ -190,11 +188,6 @@ type envoyCounters struct{ *service }
 
 // Take implements envoyrls.Counters.
 func (l envoyCounters) Take(ctx context.Context, weights []uint32, matches []policy.Match) ([]limits.LimitResult, error) {
-	if !serve.AllHaveLevel(l.node, 1) { // older members do not support CountDenied
-		for i := range matches {
-			matches[i].Limit.CountDenied = false
-		}
-	}
 	p := &plan{matches: matches, weights: weights}
 	if err := l.assign(p); err != nil {
 		return nil, err

@@ -71,13 +71,13 @@ func (p *plan) follow(old *part, err error) []part {
 		return nil
 	}
 	parts, _ := old.divide(p.node.Topology()) // without parts, the caller reports err
-	if len(parts) == 1 && parts[0].group == old.group && old.limits[0].Home.Known {
+	if len(parts) == 1 && parts[0].group == old.group {
 		return nil
 	}
 	return parts
 }
 
-// divide returns a part for each shard that has some of the limits. The cluster must have feature level 4.
+// divide returns a part for each shard that has some of the limits.
 func (p *part) divide(t *catalog.Topology) ([]part, error) {
 	var parts []part
 	for i, l := range p.limits {

@@ -84,7 +84,7 @@ func (l *service) planIn(p *plan, q *pb.CheckRequest) error {
 	if q.Weight != nil {
 		p.weight = q.GetWeight()
 	}
-	ip, err := l.address(q.Ip)
+	ip, err := address(q.Ip)
 	if err != nil {
 		return err
 	}
@@ -110,9 +110,8 @@ func (l *service) planIn(p *plan, q *pb.CheckRequest) error {
 	return l.assign(p)
 }
 
-// address returns the standard form of an IP address, so that all spellings are counted together. While the cluster has
-// older members, which do not normalize addresses, it returns the address unchanged.
-func (l *service) address(given string) (string, error) {
+// address returns the standard form of an IP address, so that all spellings are counted together.
+func address(given string) (string, error) {
 	if given == "" {
 		return "", nil
 	}
@@ -120,23 +119,7 @@ func (l *service) address(given string) (string, error) {
 	if err != nil {
 		return "", serve.Invalidf("ip: %v", err)
 	}
-	if ip != given && !serve.AllHaveLevel(l.node, 1) {
-		return given, nil
-	}
 	return ip, nil
-}
-
-// usesHomes reports whether all members understand the homes of counters. It looks at each topology only once, because
-// every check asks.
-func (l *service) usesHomes(t *catalog.Topology) bool {
-	if l.withHomes.Load() == t {
-		return true
-	}
-	if t.Level() < 4 {
-		return false
-	}
-	l.withHomes.Store(t)
-	return true
 }
 
 // assign adds each limit to the part of its group. It validates all limits, because a command that a state machine
@@ -146,7 +129,6 @@ func (l *service) assign(p *plan) error {
 	if t == nil {
 		return fsm.ErrNotLeader
 	}
-	homes := l.usesHomes(t)
 	first, err := shardAt(t, p.subjectSlot())
 	if err != nil {
 		return err
@@ -162,7 +144,7 @@ func (l *service) assign(p *plan) error {
 		if p.weights != nil {
 			weight = p.weights[i]
 		}
-		m.Limit.Home = limits.Home{Slot: routing.Slot(m.RoutingKey), Known: homes}
+		m.Limit.Home = limits.Home{Slot: routing.Slot(m.RoutingKey), Known: true}
 		group, err := shardAt(t, m.Limit.Home.Slot)
 		if err != nil {
 			return err

@@ -127,20 +127,9 @@ func newPolicy(q *pb.CreatePolicyRequest) (p catalog.Policy, err error) {
 	return p, checkPolicy(&p)
 }
 
-// known returns an error if older members of the cluster could not read the policy.
-func (s *policies) known(p *catalog.Policy) error {
-	if p.TimeZone != "" && !serve.AllHaveLevel(s.node, 1) {
-		return fsm.ErrTooNew
-	}
-	return nil
-}
-
 // CreatePolicy implements the service.
 func (s *policies) CreatePolicy(ctx context.Context, q *pb.CreatePolicyRequest) (*pb.Policy, error) {
 	p, err := newPolicy(q)
-	if err == nil {
-		err = s.known(&p)
-	}
 	if err != nil {
 		return nil, err
 	}
@@ -260,9 +249,6 @@ func (s *policies) update(ctx context.Context, p catalog.Policy, q *pb.UpdatePol
 	if err := checkPolicy(&p); err != nil {
 		return p, err
 	}
-	if err := s.known(&p); err != nil {
-		return p, err
-	}
 	if p == old && from == old.Revision {
 		return p, nil // nothing changes
 	}
@@ -296,7 +282,7 @@ func merge(p *catalog.Policy, q *pb.UpdatePolicyRequest) (err error) {
 		p.Burst, p.BurstGiven = *q.BurstCapacity, *q.BurstCapacity != 0
 	case policy.DefaultBurst(&old) || p.Algorithm != old.Algorithm:
 		p.Burst, p.BurstGiven = 0, false
-	default: // earlier builds accepted a burst for algorithms without one
+	default: // an inherited policy may have a burst that its algorithm does not use
 		if a, _ := limits.ParseAlgorithm(p.Algorithm); !a.Bursts() {
 			p.Burst, p.BurstGiven = 0, false
 		}
@@ -412,9 +398,6 @@ func (s *policies) newAssign(p catalog.Policy, q *pb.AssignClientsRequest) (a ca
 			return a, serve.Invalidf("override_burst_capacity: %v", err)
 		}
 	}
-	if (a.Burst != 0 || a.Blocked || a.Unlimited) && !serve.AllHaveLevel(s.node, 1) {
-		return a, fsm.ErrTooNew // older members would stop when they read it
-	}
 	if a.From, err = fromTimestamp("effective_from", q.EffectiveFrom); err != nil {
 		return a, err
 	}
@@ -459,7 +442,7 @@ func (s *policies) ListClients(ctx context.Context, q *pb.ListClientsRequest) (*
 		if err != nil {
 			return nil, err
 		}
-		if r.Total, err = s.total(ctx, catalog.List{ClientsOf: p.Number}); err != nil {
+		if r.Total, err = s.total(catalog.List{ClientsOf: p.Number}); err != nil {
 			return nil, err
 		}
 	}

@@ -170,7 +170,7 @@ func TestUpdateWithoutChangeExecutesNoCommand(t *testing.T) {
 	}
 }
 
-// Earlier builds accepted a burst for algorithms without one. Such policies can still be changed.
+// An inherited policy may have a burst that its algorithm does not use. It can still be changed.
 func TestUnusedBurstOfOldPolicyIsRemoved(t *testing.T) {
 	s, n := newPolicies(t)
 	n.shard.Do(catalog.Call(catalog.OpCreatePolicy, catalog.PolicyEdit{Policy: catalog.Policy{

@@ -92,7 +92,7 @@ func (s *policies) page(ctx context.Context, at catalog.Page) (page catalog.Poli
 	if own.All() {
 		page, err = serve.AskCatalog[catalog.Policies](ctx, s.node, catalog.Call(catalog.OpListPolicies, at))
 		if err == nil && at.After == "" {
-			total, err = s.total(ctx, catalog.List{})
+			total, err = s.total(catalog.List{})
 		}
 		return page, total, err
 	}

@@ -1,7 +1,6 @@
 package limits
 
 import (
-	"errors"
 	"fmt"
 	"net/http"
 	"net/http/httptest"
@@ -12,7 +11,6 @@ import (
 	rls "github.com/envoyproxy/go-control-plane/envoy/service/ratelimit/v3"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/limits"
-	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
@@ -86,16 +84,5 @@ func TestLabelsOfRulesAreBounded(t *testing.T) {
 	}
 	if want := maxCounted + 1 + maxDetails; len(distinct) != want {
 		t.Errorf("got %d labels, want %d", len(distinct), want)
-	}
-}
-
-func TestInnerWildcardsAreRefusedWhileTheClusterHasAnOlderMember(t *testing.T) {
-	s, n := newPolicies(t)
-	s.node = olderMember{n}
-	for value, want := range map[string]error{"a*": nil, "*a": fsm.ErrTooNew} {
-		q := &pb.ImportEnvoyRequest{DryRun: true, Yaml: fmt.Sprintf("{domain: a, descriptors: [{key: k, value: %q}]}", value)}
-		if _, err := s.ImportEnvoy(servetest.Context(t), q); !errors.Is(err, want) {
-			t.Errorf("%s: got %v, want %v", value, err, want)
-		}
 	}
 }

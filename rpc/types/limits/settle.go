@@ -3,7 +3,6 @@ package limits
 import (
 	"context"
 	"errors"
-	"fmt"
 	"sync"
 
 	"google.golang.org/protobuf/proto"
@@ -37,11 +36,7 @@ func (l *service) settle(ctx context.Context, q proto.Message, kind tokenKind, t
 			body, _, err := p.propose(ctx, c, x, serve.CallID{Number: uint64(i + 1)}, x.hold(holds[i].id).settle(limits.Charge, actual))
 			return s.add(body, err)
 		}
-		if p.parts[0].limits[0].Home.Known {
-			err = errors.Join(err, p.each(send))
-		} else {
-			err = errors.Join(err, l.withDescendants(ctx, p.parts[0], send))
-		}
+		err = errors.Join(err, p.each(send))
 	}
 	switch {
 	case err != nil || s.found:
@@ -62,36 +57,11 @@ func (l *service) planHold(h *hold) (*plan, error) {
 	for i, key := range h.keys {
 		whole.limits, whole.at = append(whole.limits, limits.Limit{Key: key}), append(whole.at, i)
 	}
-	if h.homes == nil || !l.usesHomes(t) {
-		if !serve.HasShard(t, h.group) {
-			return nil, errToken
-		}
-		return &plan{node: l.node, parts: []part{whole}}, nil
-	}
 	for i, home := range h.homes {
 		whole.limits[i].Home.Slot = home
 	}
 	parts, err := whole.divide(t)
 	return &plan{node: l.node, parts: parts}, err
-}
-
-// withDescendants sends a part to its group and to all shards that were split off from it. Tokens from before feature
-// level 4 do not say which of them has a counter.
-func (l *service) withDescendants(ctx context.Context, x part, send func(*part) error) error {
-	parent, err := x.group, send(&x)
-	if err != nil {
-		return err
-	}
-	if err := l.node.CatchUp(ctx, parent); err != nil {
-		return fmt.Errorf("%w: look for splits: %s", fsm.ErrOutcomeUnknown, err.Error())
-	}
-	for _, s := range l.node.Topology().Shards {
-		if s.Parent == parent {
-			x.group = s.ID
-			err = errors.Join(err, l.withDescendants(ctx, x, send))
-		}
-	}
-	return err
 }
 
 // settlement combines the answers of shards. Adding an answer twice changes nothing.

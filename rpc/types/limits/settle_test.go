@@ -16,10 +16,12 @@ import (
 func TestSettleContinuesAfterFailedGroup(t *testing.T) {
 	g := newGroups(t, 1, 2, 3)
 	l := &service{node: g}
-	d, err := coordinate(servetest.Context(t), planOf(weight, limitIn(1), limitIn(2), limitIn(3)), time.Minute, serve.Anonymous(l.node))
+	p := planOf(weight, limitIn(1), limitIn(2), limitIn(3))
+	d, err := coordinate(servetest.Context(t), p, time.Minute, serve.Anonymous(l.node))
 	if err != nil {
 		t.Fatal(err)
 	}
+	p.addHomes(d.holds)
 	token := encodeToken(reservation, d.holds)
 	g.fault = func(_ int, group uint32) fault { return map[bool]fault{true: refused}[group == 2] }
 	if _, err := l.Commit(servetest.Context(t), &pb.CommitRequest{ReservationId: token, Actual: proto.Uint32(1)}); serve.KindOf(err) != serve.Overloaded {
@@ -36,14 +38,6 @@ func TestSettleContinuesAfterFailedGroup(t *testing.T) {
 	}
 	if _, err := l.Commit(servetest.Context(t), &pb.CommitRequest{ReservationId: token, Actual: proto.Uint32(1)}); serve.KindOf(err) != serve.NotFound {
 		t.Errorf("third attempt: got error %v, want NOT_FOUND", err)
-	}
-}
-
-func TestTokenForUnknownShardIsInvalid(t *testing.T) {
-	g := newGroups(t, 1)
-	token := encodeToken(reservation, []hold{{group: 77, id: 1, keys: []limits.Key{{1}}}})
-	if _, err := (&service{node: g}).Refund(servetest.Context(t), &pb.RefundRequest{ReservationId: token}); serve.KindOf(err) != serve.Invalid || g.calls != 0 {
-		t.Errorf("got error %v after %d calls, want INVALID after 0", err, g.calls)
 	}
 }
 

@@ -3,7 +3,6 @@ package limits
 import (
 	"context"
 	"fmt"
-	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -155,12 +154,6 @@ var splitOps = map[string]func(*splitRig) splitOp{
 		}}
 	},
 	"commit": func(r *splitRig) splitOp { return commitOp(r, r.reserve()) },
-	"commit of an old token": func(r *splitRig) splitOp {
-		r.showLevel(3)
-		token := r.reserve()
-		r.SetTopology(r.Map)
-		return commitOp(r, token)
-	},
 	"record": func(r *splitRig) splitOp {
 		q, a := &pb.RecordRequest{ClientId: r.q.ClientId, Region: r.q.Region, Resource: r.q.Resource, Tokens: 4}, &pb.RecordResponse{}
 		return splitOp{"Record", methodRecord, q, a, func() bool { return usageOf(a.Limits) == "3 limits: 4 4 0" }, func() { r.wantUsed("4 4 0") }}
@@ -180,14 +173,6 @@ var splitOps = map[string]func(*splitRig) splitOp{
 func commitOp(r *splitRig, token string) splitOp {
 	q, a := &pb.CommitRequest{ReservationId: token, Actual: proto.Uint32(5)}, &pb.CommitResponse{}
 	return splitOp{"Commit", 4, q, a, func() bool { return a.Charged == 2 && a.Refunded == 3 }, func() { r.wantUsed("5 5 0") }}
-}
-
-// showLevel gives the node the first topology, with another feature level.
-func (r *splitRig) showLevel(level int) {
-	t := *r.Map
-	t.Nodes = slices.Clone(t.Nodes)
-	t.Nodes[0].Level = level
-	r.SetTopology(&t)
 }
 
 func (r *splitRig) wantAnswer(attempt, via string, op splitOp) {
@@ -260,11 +245,10 @@ func TestRetryWithAnotherTopologyCompletesAFailedAttempt(t *testing.T) {
 	}
 }
 
-func TestNodeThatMissedTheUpgradeFindsMovedCounters(t *testing.T) {
+func TestNodeThatMissedASplitFindsMovedCounters(t *testing.T) {
 	for name, prepare := range splitOps {
 		t.Run(name, func(t *testing.T) {
 			withSplitRig(t, separated, func(r *splitRig) {
-				r.showLevel(3)
 				op := prepare(r)
 				r.SplitAll()
 				r.wantAnswer("first attempt", "plain", op)

@@ -15,14 +15,14 @@ type hold struct {
 	group uint32
 	id    uint64
 	keys  []limits.Key
-	homes []uint16 // hash slots of the keys, or nil before feature level 4
+	homes []uint16 // hash slots of the keys
 }
 
 // tokenKind is the first byte of a token. It distinguishes reservations from slots.
 type tokenKind byte
 
 // A token is the reservation_id or release_token that callers get. It is the URL-safe base64 encoding of its kind and
-// of the group, id and keys of each hold. From feature level 4, the hash slots of all keys follow, so that the token
+// of the group, id and keys of each hold. The hash slots of all keys follow, so that the token
 // stays valid when its counters move to other shards.
 const (
 	reservation   tokenKind = 1
@@ -91,11 +91,9 @@ func decodeToken(want tokenKind, token string) ([]hold, error) {
 			copy(h.keys[j][:], d.Bytes(limits.KeyBytes))
 		}
 	}
-	if len(d.Rest()) > 0 {
-		for i := range holds {
-			for range holds[i].keys {
-				holds[i].homes = append(holds[i].homes, uint16(d.Byte())<<8|uint16(d.Byte()))
-			}
+	for i := range holds {
+		for range holds[i].keys {
+			holds[i].homes = append(holds[i].homes, uint16(d.Byte())<<8|uint16(d.Byte()))
 		}
 	}
 	if d.End("token") != nil {
@@ -119,7 +117,7 @@ func (p *plan) addHomes(holds []hold) {
 		h.homes = nil
 		for _, key := range h.keys {
 			for j := range p.matches {
-				if l := &p.matches[j].Limit; l.Key == key && l.Home.Known {
+				if l := &p.matches[j].Limit; l.Key == key {
 					h.homes = append(h.homes, l.Home.Slot)
 					break
 				}

@@ -10,7 +10,7 @@ import (
 )
 
 func TestTokenRoundTrip(t *testing.T) {
-	holds := []hold{{group: 3, id: 7, keys: []limits.Key{{1}, {2}}}, {group: 4, id: 1 << 60, keys: []limits.Key{{3}}}}
+	holds := []hold{{group: 3, id: 7, keys: []limits.Key{{1}, {2}}, homes: []uint16{5, 6}}, {group: 4, id: 1 << 60, keys: []limits.Key{{3}}, homes: []uint16{65535}}}
 	got, err := decodeToken(slots, encodeToken(slots, holds))
 	if err != nil || fmt.Sprint(got) != fmt.Sprint(holds) {
 		t.Errorf("got %v, error %v; want %v", got, err, holds)
@@ -26,7 +26,7 @@ func TestTokenRoundTrip(t *testing.T) {
 }
 
 func FuzzToken(f *testing.F) {
-	f.Add(encodeToken(slots, []hold{{group: 3, id: 7, keys: []limits.Key{{1}, {2}}}}))
+	f.Add(encodeToken(slots, []hold{{group: 3, id: 7, keys: []limits.Key{{1}, {2}}, homes: []uint16{5, 6}}}))
 	f.Add("")
 	f.Add("AAAA")
 	f.Fuzz(func(t *testing.T, token string) {

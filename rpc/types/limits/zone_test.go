@@ -1,13 +1,11 @@
 package limits
 
 import (
-	"errors"
 	"testing"
 
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/limits"
-	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
@@ -33,7 +31,7 @@ func TestAPolicyCanHaveATimeZone(t *testing.T) {
 }
 
 func TestInvalidTimeZonesAreRefused(t *testing.T) {
-	s, n := newPolicies(t)
+	s, _ := newPolicies(t)
 	q := &pb.CreatePolicyRequest{Name: "a", Algorithm: "fixed_window", RateLimit: 1}
 	for _, tt := range []struct{ calendar, zone string }{{"day", "Europe/Zuerich"}, {"day", "Local"}, {"day", "localtime"}, {"day", "posix/Europe/Zurich"}, {"day", "../zoneinfo"}, {"hour", "Europe/Zurich"}, {"", "Europe/Zurich"}} {
 		if q.Calendar, q.TimeZone = tt.calendar, tt.zone; tt.calendar == "" {
@@ -42,10 +40,5 @@ func TestInvalidTimeZonesAreRefused(t *testing.T) {
 		if _, err := s.CreatePolicy(t.Context(), q); serve.KindOf(err) != serve.Invalid {
 			t.Errorf("%s in %s: %v", tt.calendar, tt.zone, err)
 		}
-	}
-	s.node = olderMember{n}
-	q.Calendar, q.TimeZone, q.TimeWindow = "day", "Europe/Zurich", 0
-	if _, err := s.CreatePolicy(t.Context(), q); !errors.Is(err, fsm.ErrTooNew) {
-		t.Errorf("while the cluster has an older member: %v", err)
 	}
 }

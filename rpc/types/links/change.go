@@ -22,7 +22,7 @@ func (s *service) beginAt(ctx context.Context, q proto.Message, domain, code str
 	if err != nil {
 		return nil, nil, err
 	}
-	a.KeepTakenDown = shards.KeepTakenDown(s.node, access.From(ctx))
+	a.KeepTakenDown = shards.KeepTakenDown(access.From(ctx))
 	r, err := s.begin(ctx, q)
 	return r, a, err
 }
@@ -30,7 +30,7 @@ func (s *service) beginAt(ctx context.Context, q proto.Message, domain, code str
 // change executes a command on the link at an address, and returns when the change applies on all live nodes.
 func (s *service) change(ctx context.Context, r *shards.Request, a *pb.Address, op uint8, c shards.Message) (*pb.Link, error) {
 	out, err := r.At(ctx, a, op, c)
-	if err != nil || out.Link == nil { // the link was deleted at feature level 1, when nodes had no copies
+	if err != nil {
 		return nil, err
 	}
 	s.site.Spread(ctx, fsm.OneSlot(shards.Home(out.Link)))
@@ -38,9 +38,6 @@ func (s *service) change(ctx context.Context, r *shards.Request, a *pb.Address, 
 }
 
 func (s *service) planUpdate(q *pb.UpdateRequest, w serve.Who) (serve.Step, error) {
-	if s.upgrading() && w.Principal.MayAll(access.Write, access.Links, "") {
-		return s.updateLevel1(q)
-	}
 	return handled(w, q, s.update), nil
 }
 
@@ -117,9 +114,6 @@ func (s *service) takeDown(ctx context.Context, q *pb.TakeDownRequest) (*pb.Link
 }
 
 func (s *service) planDelete(q *pb.DeleteRequest, w serve.Who) (serve.Step, error) {
-	if s.upgrading() && w.Principal.MayAll(access.Write, access.Links, "") {
-		return deleteLevel1(q)
-	}
 	return handled(w, q, s.remove), nil
 }
 
@@ -162,7 +156,7 @@ func (s *service) eraseUser(ctx context.Context, q *pb.EraseUserRequest) (*pb.Er
 func (s *service) eraseIn(ctx context.Context, shard uint32, user string, begun time.Time) (deleted uint32, more bool, err error) {
 	slots, _ := serve.SlotsOf(s.node, shard) // before the commands, because a split takes some away
 	defer s.site.Spread(ctx, slots)
-	c := &pb.Erase{UserId: user, KeepTakenDown: shards.KeepTakenDown(s.node, access.From(ctx))}
+	c := &pb.Erase{UserId: user, KeepTakenDown: shards.KeepTakenDown(access.From(ctx))}
 	for again := true; again; again = more && time.Since(begun) < eraseTime {
 		var step pb.Erased
 		if err := shards.Once(s.node).Do(ctx, shard, links.OpErase, c, &step); err != nil {

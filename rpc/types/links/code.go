@@ -23,9 +23,7 @@ const maxDraws = 1 << 16
 // is refused instead of following its codes to a half where a repeated request would not look for its result.
 func (s *service) drawFor(c *pb.Insert, slots fsm.Slots, length uint32, n int) {
 	c.Drawn = s.draw(slots, length, n)
-	if serve.AllHaveLevel(s.node, fsm.SplitLevel) {
-		c.Slots = &pb.SlotRange{First: uint32(slots.First), Last: uint32(slots.Last)}
-	}
+	c.Slots = &pb.SlotRange{First: uint32(slots.First), Last: uint32(slots.Last)}
 }
 
 // draw returns up to n random codes in a range of slots. They cannot be predicted.

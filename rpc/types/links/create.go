@@ -52,13 +52,8 @@ func (s *service) planCreate(q *pb.CreateRequest, w serve.Who) (serve.Step, erro
 		slot = slots.First
 		s.drawFor(c, slots, cmp.Or(q.CodeLength, d.CodeLength), 1)
 	}
-	if !s.upgrading() { // even without a code: an earlier attempt may have found one
-		return s.shortcut(slot, shards.Call(links.OpInsert, c), slow), nil
-	}
-	if code := cmp.Or(q.Alias, cmp.Or(c.Drawn...)); code != "" {
-		return s.createLevel1(q, code, origin{})
-	}
-	return slow, nil
+	// The command is sent even without a code, because an earlier attempt may have found one.
+	return s.shortcut(slot, shards.Call(links.OpInsert, c), slow), nil
 }
 
 func (s *service) create(ctx context.Context, q *pb.CreateRequest) (*pb.Link, error) {
@@ -69,15 +64,6 @@ func (s *service) create(ctx context.Context, q *pb.CreateRequest) (*pb.Link, er
 	r, err := s.begin(ctx, q)
 	if err != nil {
 		return nil, err
-	}
-	if s.upgrading() {
-		return runLevel1(ctx, s.node, q, func(q *pb.CreateRequest, o origin) (serve.Step, error) {
-			shard, err := shards.Owner(s.node.Topology(), uint16(r.ID)) // as in insert, which may get the repetition
-			if err != nil {
-				return serve.Step{}, err
-			}
-			return s.createLevel1(q, cmp.Or(q.Alias, cmp.Or(s.draw(shard.Slots(), d.CodeLength, 1)...)), o)
-		})
 	}
 	l, err := s.insert(ctx, r, q, d, s.singleFinder())
 	if err != nil {

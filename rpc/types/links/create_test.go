@@ -185,36 +185,6 @@ func TestOnlyAnExportHasTheHashOfAPassword(t *testing.T) {
 	})
 }
 
-func TestPlainLinksWorkDuringAnUpgrade(t *testing.T) {
-	inCluster(t, func(t *testing.T, c *servetest.Cluster, _ pb.LinksClient) {
-		c.Map.Nodes[0].Level = 1
-		for _, tt := range []struct {
-			method, path, body string
-			want               int
-		}{
-			{"POST", "", `{"long_url": "https://a.example"}`, 200},
-			{"POST", "", `{"long_url": "https://a.example", "alias": "docs"}`, 200},
-			{"POST", "", `{"long_url": "https://a.example", "password": "x"}`, 503},
-			{"PATCH", "/docs", `{"long_url": "https://b.example"}`, 200},
-			{"PATCH", "/docs", `{"title": "x"}`, 503},
-			{"GET", "/docs", "", 200},
-			{"GET", "", "", 503},
-			{"DELETE", "/docs", "", 200},
-		} {
-			if code, answer := c.REST(tt.method, "/api/v1/links"+tt.path, tt.body); code != tt.want {
-				t.Errorf("%s %s %s: got %d %v, want %d", tt.method, tt.path, tt.body, code, answer, tt.want)
-			}
-		}
-		for _, shard := range c.Shards {
-			for _, op := range Type.State.Ops {
-				if op.Level > 1 && shard.Done(op.Number) > 0 {
-					t.Errorf("the command %s entered the log, and would stop an older node", op.Name)
-				}
-			}
-		}
-	})
-}
-
 func TestARepeatedRequestReusesTheSameLink(t *testing.T) {
 	inCluster(t, func(t *testing.T, _ *servetest.Cluster, client pb.LinksClient) {
 		for _, key := range []string{"creates", "finds"} {

@@ -103,13 +103,13 @@ func open(env serve.Env) (*serve.Service, error) {
 			serve.InFrames(serve.Handled("Resolve", 0, serve.Read, s.resolve), frameResolve, s.planResolve).Filtered(),
 			serve.OnAll(serve.Planned("Update", frameUpdate, serve.Write, s.planUpdate), s.updateNames).Filtered(),
 			serve.Planned("Delete", frameDelete, serve.Write, s.planDelete).Filtered(),
-			serve.Handled("TakeDown", frameTakeDown, serve.Admin, s.takeDown).Since(shards.Level),
-			serve.OnAll(serve.Handled("CreateBatch", 0, serve.Write, s.createBatch).Since(shards.Level), s.batchNames),
+			serve.Handled("TakeDown", frameTakeDown, serve.Admin, s.takeDown),
+			serve.OnAll(serve.Handled("CreateBatch", 0, serve.Write, s.createBatch), s.batchNames),
 			serve.Handled("QRCode", 0, serve.Read, s.qrCode).Filtered(),
-			serve.OnAll(serve.Handled("Search", 0, serve.Read, s.search).Since(shards.Level), searchNames).Filtered(),
-			serve.OnAll(serve.Handled("ListUser", 0, serve.Read, s.listUser).Since(shards.Level), searchNames),
-			serve.OnAll(serve.Handled("Export", 0, serve.Admin, s.export).Since(shards.Level), searchNames).Filtered(),
-			serve.On(serve.Handled("EraseUser", 0, serve.Write, s.eraseUser).Since(shards.Level), (*pb.EraseUserRequest).GetUserId),
+			serve.OnAll(serve.Handled("Search", 0, serve.Read, s.search), searchNames).Filtered(),
+			serve.OnAll(serve.Handled("ListUser", 0, serve.Read, s.listUser), searchNames),
+			serve.OnAll(serve.Handled("Export", 0, serve.Admin, s.export), searchNames).Filtered(),
+			serve.On(serve.Handled("EraseUser", 0, serve.Write, s.eraseUser), (*pb.EraseUserRequest).GetUserId),
 		),
 		Site:    s.site,
 		Metrics: append(s.site.Metrics(), s.clicks.Metrics()...),
@@ -141,7 +141,7 @@ func (s *service) shortcut(slot uint16, call fsm.Call, slow serve.Step) serve.St
 	slow.Slot, slow.Call = slot, call
 	slow.Unfinished = func(d serve.Done) bool {
 		if failed = d.Err(); failed == nil {
-			failed = shards.DecodeOutcome(d.Body, out)
+			failed = out.UnmarshalVT(d.Body)
 		}
 		return d.Code == fsm.Moved || (failed == nil && out.Link == nil)
 	}
@@ -156,22 +156,16 @@ func (s *service) shortcut(slot uint16, call fsm.Call, slow serve.Step) serve.St
 
 func (s *service) planResolve(q *pb.ResolveRequest, w serve.Who) (serve.Step, error) {
 	a, err := s.domains.AddressFor(w.Principal, access.Read, q.Domain, q.ShortCode)
-	switch {
-	case err != nil:
+	if err != nil {
 		return serve.Step{}, err
-	case s.upgrading():
-		return s.resolveLevel1(q, origin{})
 	}
 	return s.shortcut(routing.Slot(a.Code), shards.Call(links.OpLookup, a), handled(w, q, s.resolve)), nil
 }
 
 func (s *service) resolve(ctx context.Context, q *pb.ResolveRequest) (*pb.Link, error) {
 	a, err := s.domains.AddressFor(access.From(ctx), access.Read, q.Domain, q.ShortCode)
-	switch {
-	case err != nil:
+	if err != nil {
 		return nil, err
-	case s.upgrading():
-		return runLevel1(ctx, s.node, q, s.resolveLevel1)
 	}
 	out, err := shards.Lookup(ctx, s.node, a)
 	if err != nil {

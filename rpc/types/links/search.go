@@ -73,9 +73,7 @@ func (s *service) find(ctx context.Context, role access.Role, q *pb.SearchReques
 	if err != nil {
 		return nil, err
 	}
-	if scan.Owners, err = shards.Owners(s.node, access.From(ctx), role); err != nil {
-		return nil, err
-	}
+	scan.Owners = shards.Owners(access.From(ctx), role)
 	start := scan.After
 	// Links are spread evenly, so twice the share of a shard almost always fills the page in one round.
 	scan.Limit = uint32(min(most, 2*most/len(s.node.Topology().Shards)+8))

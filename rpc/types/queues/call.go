@@ -90,8 +90,6 @@ func (e *Engine) execute(ctx context.Context, c serve.Caller, id serve.CallID, s
 	shard, err := serve.ShardAt(e.node, slot)
 	switch {
 	case err != nil:
-	case !serve.AllHaveLevel(e.node, level): // the shard would also refuse the commands of others in the same frame
-		err = fsm.ErrTooNew
 	case op >= serve.FirstQuery:
 		out.Results, _, err = e.node.Query(ctx, shard, []fsm.Call{s.Call})
 	default:
@@ -125,11 +123,8 @@ func readLocal(replica serve.Replica, op uint8, q, r proto.Message) error {
 // one page at a time, and returns the key after which its shard continues, or nothing.
 func EachPage[R any, P message.Of[R]](ctx context.Context, n serve.Node, op uint8, request func(after []byte) proto.Message, add func(P) (after []byte)) error {
 	first, err := step(0, op, request(nil))
-	switch {
-	case err != nil:
+	if err != nil {
 		return err
-	case n.Topology() != nil && !serve.AllHaveLevel(n, level):
-		return fsm.ErrTooNew
 	}
 	return serve.EachPage(ctx, n, first, func(s serve.Step) fsm.Call { return s.Call }, func(_ uint32, answer []byte) (next serve.Step, more bool, err error) {
 		page := P(new(R))

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"encoding/base64"
-	"fmt"
 	"maps"
 	"slices"
 	"strings"
@@ -13,7 +12,6 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
-	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
@@ -167,21 +165,14 @@ func (c *checker) filter(q filtered, impliedState string) *state.Filter {
 	}
 }
 
-// listLevel is the feature level from which shards list tasks in reverse, and without their bodies.
-const listLevel = 4
-
 func (e *Engine) listTasks(impliedState string) func(context.Context, *pb.ListTasksRequest) (*pb.ListTasksResponse, error) {
 	return func(ctx context.Context, q *pb.ListTasksRequest) (*pb.ListTasksResponse, error) {
 		size, err := serve.PageSize(q.PageSize)
 		c := checker{err}
 		query := &state.ListTasks{Queue: c.queue(q.Queue), Filter: c.filter(q, impliedState), After: c.id("page_token", cmp.Or(q.PageToken, "0")), Limit: uint32(size)}
+		query.NewestFirst, query.OmitBodies = q.NewestFirst, q.OmitPayload
 		if c.err != nil {
 			return nil, c.err
-		}
-		if serve.AllHaveLevel(e.node, listLevel) {
-			query.NewestFirst, query.OmitBodies = q.NewestFirst, q.OmitPayload
-		} else if q.NewestFirst {
-			return nil, fmt.Errorf("%w: newest_first needs feature level %d; list the oldest tasks first", fsm.ErrTooNew, listLevel)
 		}
 		list := &state.TaskList{}
 		if err := e.read(ctx, q.Queue, queues.OpListTasks, query, list); err != nil {

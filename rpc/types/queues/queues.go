@@ -41,9 +41,6 @@ var Type = serve.Type{
 	Open: open,
 }
 
-// level is the feature level of task queues.
-const level = 3
-
 // Engine is the service of task queues on a node.
 type Engine struct {
 	// Table has the operations of the node.
@@ -80,9 +77,6 @@ func open(env serve.Env) (*serve.Service, error) {
 		Table: env.Table, runTimes: newRunTimes(), ctx: ctx, elected: make(chan struct{}, 1),
 	}
 	ops := slices.Concat(e.taskOps(), e.queueOps(), e.workflowOps(), e.scheduleOps())
-	for i := range ops {
-		ops[i] = ops[i].Since(level)
-	}
 	e.node.HandleLeader(topicReady, e.serveReady)
 	e.lead(e.keepRoom)
 	e.lead(leader.Config{Node: e.node, Log: e.log, Do: e.Do}.Run)

@@ -77,14 +77,10 @@ func tokenReason(err error) string {
 var verdictReasons = [...]string{
 	sessions.UnknownToken: "unknown", sessions.Ended: "ended", sessions.IdleTooLong: "idle", sessions.TimeOver: "expired",
 	sessions.RotatedAway: "rotated", sessions.StepUp: "step_up_required", sessions.ReusedToken: "refresh_reuse",
-	sessions.TooManyAtOnce: "too_many_at_once",
 }
 
 // refuse returns the error for a token that is not valid.
 func refuse(reason string) error {
-	if reason == "too_many_at_once" {
-		return fsm.Errorf(fsm.Exhausted, "too many concurrent requests with the same refresh token: use the tokens that one of them returned")
-	}
 	return serve.Errorf(serve.TokenRefused, "token not accepted: %s", reason)
 }
 
@@ -99,13 +95,10 @@ func (s *service) planRefresh(q *pb.RefreshSessionRequest, w serve.Who) (serve.S
 		c := sessions.RefreshRequest{
 			Session: k, Family: old.Family.Hash(), Token: old.Secret.Hash(), Access: t.access.Hash(), Next: t.refresh.Hash(),
 		}
-		again := t.reissue
-		if serve.AllHaveLevel(s.node, 1) {
-			c.Grace = s.policies.graces()
-			again = func(_ sessions.Key, at fsm.Time) fsm.Call {
-				c.Again = at
-				return call(sessions.OpRefresh, &c)
-			}
+		c.Grace = s.policies.graces()
+		again := func(_ sessions.Key, at fsm.Time) fsm.Call {
+			c.Again = at
+			return call(sessions.OpRefresh, &c)
 		}
 		return s.exchange(c.Session, call(sessions.OpRefresh, &c), t, again)
 	}), nil

@@ -106,7 +106,7 @@ func (p *policies) refresh() error {
 		own.Type, own.OnLimit, own.IPBinding = kinds[k].name, onLimitRefuse, bindingOff
 		for i := range list {
 			if list[i].Type == own.Type {
-				two := own.OnTwoNetworks // missing in older records
+				two := own.OnTwoNetworks // an inherited policy may lack it
 				own = list[i]
 				own.OnTwoNetworks = cmp.Or(own.OnTwoNetworks, two)
 			}
@@ -204,9 +204,6 @@ func (s *service) changedPolicy(q *pb.PutSessionPolicyRequest) (p catalog.Sessio
 		ms := math.Round(*q.RefreshGrace * 1000)
 		if !(ms >= float64(sessions.Grace) && ms <= float64(sessions.MaxGrace)) {
 			return p, serve.Invalidf("refresh_grace must be %d to %d seconds", sessions.Grace/1000, sessions.MaxGrace/1000)
-		}
-		if !serve.AllHaveLevel(s.node, 1) {
-			return p, fsm.ErrTooNew // older members would not store it
 		}
 		p.Grace = fsm.Millis(ms)
 	}

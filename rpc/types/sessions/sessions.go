@@ -82,7 +82,7 @@ func (s *service) service() *serve.Service {
 			serve.Planned("ScanSaved", 69, serve.Read, s.planScanSaved),
 
 			serve.Planned("ClearFlag", 0, serve.Write, s.planClearFlag).Filtered(),
-			serve.Planned("RequireStepUp", 0, serve.Write, s.planRequireStepUp).Filtered().Since(4),
+			serve.Planned("RequireStepUp", 0, serve.Write, s.planRequireStepUp).Filtered(),
 			serve.Handled("ListSigns", 0, serve.Read, s.ListSigns),
 			serve.OnAll(serve.Handled("Search", 0, serve.Admin, s.Search), searchNames),
 			serve.Handled("RevokeMatching", 0, serve.Admin, s.RevokeMatching),

@@ -8,7 +8,6 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
-	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 // suspicion checks from where and on which device a token was used. It returns the reason why the token is not valid
@@ -70,9 +69,6 @@ func ownAddress(profile *pb.SessionProfile, ip netip.Addr) *string {
 
 // learn stores the first address of the other family from which a session is used.
 func (s *service) learn(i *sessions.Info, profile *pb.SessionProfile, ip netip.Addr) {
-	if !serve.AllHaveLevel(s.node, 1) {
-		return
-	}
 	next := proto.Clone(profile).(*pb.SessionProfile)
 	next.OtherIp = ip.String()
 	if sealed, err := s.seal(next, i.Session.User, profilePart); err == nil && len(sealed) <= sessions.MaxProfile {

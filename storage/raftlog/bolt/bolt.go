@@ -132,8 +132,7 @@ func (p *Provider) Open(group uint32) (raftlog.Log, error) {
 func (p *Provider) openFile(group uint32, path string) (_ *log, entries []uint64, err error) {
 	l := &log{p: p, path: path, group: group}
 	err = l.caught(func() (err error) {
-		var old bool
-		if entries, old, err = l.check(); err != nil {
+		if entries, err = l.check(); err != nil {
 			return err
 		}
 		l.BoltStore, err = raftboltdb.New(raftboltdb.Options{
@@ -145,11 +144,6 @@ func (p *Provider) openFile(group uint32, path string) (_ *log, entries []uint64
 		})
 		if err != nil {
 			return err
-		}
-		if old {
-			if err := l.adopt(entries); err != nil {
-				return err
-			}
 		}
 		return l.verify(entries)
 	})

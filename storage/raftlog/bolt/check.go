@@ -61,26 +61,25 @@ type pages struct {
 	deep int
 }
 
-// check reads the whole file and returns the indexes of its entries. It does not check the checksums of entries. old
-// reports that the log was written without checksums. No other process can change the file, because the node has
-// already locked its state database.
-func (l *log) check() (entries []uint64, old bool, err error) {
+// check reads the whole file and returns the indexes of its entries. It does not check the checksums of entries.
+// No other process can change the file, because the node has already locked its state database.
+func (l *log) check() (entries []uint64, err error) {
 	f, err := os.Open(l.path)
 	if errors.Is(err, fs.ErrNotExist) {
-		return nil, false, nil
+		return nil, nil
 	}
 	if err != nil {
-		return nil, false, err
+		return nil, err
 	}
 	defer f.Close()
 	info, err := f.Stat()
 	if err != nil || info.Size() == 0 { // a new file
-		return nil, false, err
+		return nil, err
 	}
 	p := &pages{l: l, f: f, seen: make(map[uint64]bool)}
 	root, commit, err := p.meta(info.Size())
 	if err != nil {
-		return nil, false, err
+		return nil, err
 	}
 	buckets := 0
 	err = p.walk(root, bounds{}, func(name, bucket []byte, kind uint32) error {
@@ -93,9 +92,6 @@ func (l *log) check() (entries []uint64, old bool, err error) {
 			case kind != 0:
 				return l.corrupt("key %.16x of kind %d", key, kind)
 			case string(name) == confBucket:
-				if old = old || plain(key, value); old {
-					return nil
-				}
 				_, err := l.openValue(key, value)
 				return err
 			case len(key) != 8:
@@ -107,13 +103,13 @@ func (l *log) check() (entries []uint64, old bool, err error) {
 	})
 	switch {
 	case err != nil:
-		return nil, false, err
+		return nil, err
 	case buckets < 2 && commit >= firstCommit:
-		return nil, false, l.corrupt("%d of 2 buckets", buckets)
+		return nil, l.corrupt("%d of 2 buckets", buckets)
 	case buckets < 2 && l.p.opts.ReadOnly: // raft-boltdb would assume that they exist
-		return nil, false, errors.New("the log is empty: nothing was ever written to it")
+		return nil, errors.New("the log is empty: nothing was ever written to it")
 	}
-	return entries, old, nil
+	return entries, nil
 }
 
 // firstCommit is the number of the commit that creates the buckets.

@@ -10,11 +10,9 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"strings"
 	"testing"
 
 	"github.com/hashicorp/raft"
-	raftboltdb "github.com/hashicorp/raft-boltdb/v2"
 	"go.etcd.io/bbolt"
 	"pgregory.net/rapid"
 
@@ -102,7 +100,7 @@ func TestCheckAcceptsWhateverBoltDBWrites(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if _, _, err := l.(*log).check(); err != nil { // as if the process had been killed now
+			if _, err := l.(*log).check(); err != nil { // as if the process had been killed now
 				t.Fatal(err)
 			}
 		}
@@ -242,7 +240,7 @@ func TestAWrongTreeOfPagesIsFound(t *testing.T) {
 			t.Fatal(err)
 		}
 		l := &log{p: &Provider{}, path: whole, group: 1}
-		if _, _, err := l.check(); !errors.Is(err, raftlog.ErrCorrupt) {
+		if _, err := l.check(); !errors.Is(err, raftlog.ErrCorrupt) {
 			t.Errorf("%s: %v", test.name, err)
 		}
 	}
@@ -274,61 +272,6 @@ func TestANewFileCannotBeOpenedReadOnly(t *testing.T) {
 			}
 			if err := l.Close(); err != nil {
 				t.Error(err)
-			}
-		}
-	}
-}
-
-// A log without checksums gets them when it is opened, even if an earlier attempt was interrupted.
-func TestALogWithoutChecksumsGetsThem(t *testing.T) {
-	for _, done := range []int{0, 300, 700} {
-		dir := t.TempDir()
-		store, err := raftboltdb.New(raftboltdb.Options{Path: filepath.Join(dir, "group-1.db"), MsgpackUseNewTimeFormat: true})
-		if err != nil {
-			t.Fatal(err)
-		}
-		var entries, stored []*raft.Log
-		for i := range 700 {
-			e := &raft.Log{Index: uint64(i + 1), Term: 3, Data: []byte{byte(i)}, Extensions: []byte("of another layer")[:i%10]}
-			entries, stored = append(entries, e), append(stored, e)
-			if i < done {
-				sealed := (&log{group: 1}).seal(e)
-				stored[i] = &sealed
-			}
-		}
-		vote := append(binary.BigEndian.AppendUint64(nil, 3), "n1/1"...)
-		if done == len(entries) {
-			vote = (&log{group: 1}).sealValue([]byte(keyVote), vote)
-		}
-		if err := errors.Join(store.SetUint64([]byte(keyTerm), 3), store.Set([]byte(keyVote), vote), store.StoreLogs(stored), store.Close()); err != nil {
-			t.Fatal(err)
-		}
-		for i, readOnly := range []bool{true, false, true} {
-			p, err := Open(Options{Dir: dir, ReadOnly: readOnly})
-			if err != nil {
-				t.Fatal(err)
-			}
-			l, err := p.Open(1)
-			if i == 0 {
-				if err == nil || !strings.Contains(err.Error(), "start the node once") {
-					t.Errorf("opened read-only: error %v, want advice to start the node once", err)
-				}
-				continue
-			}
-			if err != nil {
-				t.Fatal(err)
-			}
-			for _, want := range entries {
-				var got raft.Log
-				if err := l.GetLog(want.Index, &got); err != nil || !bytes.Equal(got.Data, want.Data) || !bytes.Equal(got.Extensions, want.Extensions) {
-					t.Fatalf("entry %d is %v, %v, want %v", want.Index, got, err, want)
-				}
-			}
-			term, err1 := l.GetUint64([]byte(keyTerm))
-			voted, err2 := l.GetUint64([]byte(raftlog.KeyVoteTerm))
-			candidate, err3 := l.Get([]byte(raftlog.KeyVoteCandidate))
-			if err := errors.Join(err1, err2, err3, l.Close()); err != nil || term != 3 || voted != 3 || string(candidate) != "n1/1" {
-				t.Errorf("term %d, vote of term %d for %q, %v", term, voted, candidate, err)
 			}
 		}
 	}
@@ -465,7 +408,7 @@ func FuzzCheck(f *testing.F) {
 		if err := os.WriteFile(path, file, 0o600); err != nil {
 			t.Fatal(err)
 		}
-		if _, _, err := (&log{p: &Provider{}, path: path, group: 1}).check(); err != nil && !errors.Is(err, raftlog.ErrCorrupt) {
+		if _, err := (&log{p: &Provider{}, path: path, group: 1}).check(); err != nil && !errors.Is(err, raftlog.ErrCorrupt) {
 			t.Error(err)
 		}
 	})

@@ -2,11 +2,8 @@ package bolt
 
 import (
 	"encoding/binary"
-	"errors"
 	"hash/crc32"
 	"slices"
-
-	raftboltdb "github.com/hashicorp/raft-boltdb/v2"
 
 	"github.com/hashicorp/raft"
 )
@@ -78,53 +75,5 @@ func (l *log) verify(entries []uint64) error {
 	return nil
 }
 
-// keyTerm is the key under which hashicorp/raft stores the current term. Raft writes it before any other value and any
-// entry.
+// keyTerm is the key under which hashicorp/raft stores the current term.
 const keyTerm = "CurrentTerm"
-
-// plain reports whether the stored value is a term without a checksum, which shows that the log has no checksums.
-// Damage cannot cause this: if it shortened the value, the next element of the page would not follow it.
-func plain(key, stored []byte) bool { return string(key) == keyTerm && len(stored) == 8 }
-
-// adoptAtOnce is the number of entries that adopt stores in one commit.
-const adoptAtOnce = 256
-
-// adopt adds the missing checksums to a log that was written without them. The term gets its checksum last, so that the
-// next start continues if this one is interrupted.
-func (l *log) adopt(entries []uint64) error {
-	if l.p.opts.ReadOnly {
-		return errors.New("the log was written by a version without checksums: start the node once to add them")
-	}
-	var sealed []*raft.Log
-	for i, index := range entries {
-		var stored, checked raft.Log
-		if err := l.BoltStore.GetLog(index, &stored); err != nil {
-			return err
-		}
-		if checked = stored; l.open(index, &checked) != nil {
-			e := l.seal(&stored)
-			sealed = append(sealed, &e)
-		}
-		if len(sealed) == adoptAtOnce || i == len(entries)-1 {
-			if err := l.BoltStore.StoreLogs(sealed); err != nil {
-				return err
-			}
-			sealed = nil
-		}
-	}
-	for _, key := range []string{keyVote, keyTerm} {
-		stored, err := l.BoltStore.Get([]byte(key))
-		if errors.Is(err, raftboltdb.ErrKeyNotFound) {
-			continue
-		}
-		if err != nil {
-			return err
-		}
-		if _, err := l.openValue([]byte(key), stored); err != nil {
-			if err := l.BoltStore.Set([]byte(key), l.sealValue([]byte(key), stored)); err != nil {
-				return err
-			}
-		}
-	}
-	return nil
-}

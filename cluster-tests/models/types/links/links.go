@@ -1,6 +1,6 @@
 // Package links has the reference model and the load of short links.
 //
-// The model executes the commands of one shard. It leaves out statistics, searches and feature level 1. Promises that
+// The model executes the commands of one shard. It leaves out statistics and searches. Promises that
 // span shards are checked from the history, in promises.go.
 package links
 

@@ -43,7 +43,7 @@ func TestMovedUnitsAreCountedOnceForTheirVariant(t *testing.T) {
 			for range 150 {
 				n := random.Uint32N(64)
 				q := &pb.UnitEvent{Run: 1, Unit: []byte{byte(n)}, Variant: fmt.Sprint(random.IntN(4)), Metric: random.Uint32N(3)}
-				if c[0].Level >= 4 {
+				if !c[0].Inherited {
 					q.Slot = new(n << 10)
 				}
 				both(uint16(n<<10), []uint8{OpExpose, OpConvert}[random.IntN(2)], q)

@@ -38,12 +38,12 @@ func Type() fsm.Type {
 	return fsm.Type{
 		ID: TypeID, Name: "flags", Slot: rowSlot, Load: loadRow, Touches: touches, Inherit: inherit,
 		Ops: []fsm.Op{
-			message.Command(OpReport, "report_usage", report).Since(2),
-			message.Command(OpExpose, "expose", expose).Since(2),
-			message.Command(OpConvert, "convert", convert).Since(2),
-			message.Command(OpDrop, "drop_run", drop).Since(2).Essential(),
-			message.Query(OpUsage, "usage", read).Since(2),
-			message.Query(OpTotals, "totals", totals).Since(2),
+			message.Command(OpReport, "report_usage", report),
+			message.Command(OpExpose, "expose", expose),
+			message.Command(OpConvert, "convert", convert),
+			message.Command(OpDrop, "drop_run", drop).Essential(),
+			message.Query(OpUsage, "usage", read),
+			message.Query(OpTotals, "totals", totals),
 		},
 		Sweep: func(tx *fsm.Tx, key []byte) error {
 			if key[0] == runs.Prefix {

@@ -66,10 +66,10 @@ type Receiver struct {
 // Ops returns the operations of the outbox.
 func Ops(r Receiver) []fsm.Op {
 	return []fsm.Op{
-		message.Command(OpDeliver, "deliver", r.deliver).Since(3).Essential(),
-		message.Command(OpAcknowledge, "acknowledge", acknowledge).Since(3).Essential(),
-		message.Query(OpRead, "read_outbox", read).Since(3),
-		message.Scan(OpPending, "pending_channels", listPending).Since(3),
+		message.Command(OpDeliver, "deliver", r.deliver).Essential(),
+		message.Command(OpAcknowledge, "acknowledge", acknowledge).Essential(),
+		message.Query(OpRead, "read_outbox", read),
+		message.Scan(OpPending, "pending_channels", listPending),
 	}
 }
 

@@ -1190,7 +1190,7 @@ type Queue struct {
 	SweepAt           int64  `protobuf:"varint,14,opt,name=sweep_at,json=sweepAt,proto3" json:"sweep_at,omitempty"`
 	LastGroupPosition uint64 `protobuf:"varint,15,opt,name=last_group_position,json=lastGroupPosition,proto3" json:"last_group_position,omitempty"`
 	LastDeadPosition  uint64 `protobuf:"varint,16,opt,name=last_dead_position,json=lastDeadPosition,proto3" json:"last_dead_position,omitempty"`
-	// A restore paused the queue. From feature level 4.
+	// A restore paused the queue.
 	Restored      bool `protobuf:"varint,17,opt,name=restored,proto3" json:"restored,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

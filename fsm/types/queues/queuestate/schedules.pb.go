@@ -38,7 +38,7 @@ type Schedule struct {
 	Last      int64  `protobuf:"varint,10,opt,name=last,proto3" json:"last,omitempty"`
 	Updated   int64  `protobuf:"varint,11,opt,name=updated,proto3" json:"updated,omitempty"`
 	QueueSlot uint32 `protobuf:"varint,12,opt,name=queue_slot,json=queueSlot,proto3" json:"queue_slot,omitempty"`
-	// A restore paused the schedule. From feature level 4.
+	// A restore paused the schedule.
 	Restored      bool `protobuf:"varint,13,opt,name=restored,proto3" json:"restored,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

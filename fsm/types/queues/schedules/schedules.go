@@ -43,13 +43,13 @@ func RefOf(key string) *pb.ScheduleRef {
 // Ops returns the operations on schedules.
 func Ops() []fsm.Op {
 	return []fsm.Op{
-		message.Command(OpPut, "put_schedule", put).Since(3),
-		message.Command(OpDelete, "delete_schedule", remove).Since(3).Essential(),
-		message.Command(OpPause, "pause_schedule", pause).Since(3).Essential(),
-		message.Command(OpResume, "resume_schedule", resume).Since(3),
-		message.Command(OpFire, "fire_schedule", fire).Since(3),
-		message.Query(OpGet, "get_schedule", func(v *fsm.View, q *pb.ScheduleRef) (*pb.Schedule, error) { return get(v, q) }).Since(3),
-		message.Scan(OpKeys, "schedule_keys", keys).Since(3),
+		message.Command(OpPut, "put_schedule", put),
+		message.Command(OpDelete, "delete_schedule", remove).Essential(),
+		message.Command(OpPause, "pause_schedule", pause).Essential(),
+		message.Command(OpResume, "resume_schedule", resume),
+		message.Command(OpFire, "fire_schedule", fire),
+		message.Query(OpGet, "get_schedule", func(v *fsm.View, q *pb.ScheduleRef) (*pb.Schedule, error) { return get(v, q) }),
+		message.Scan(OpKeys, "schedule_keys", keys),
 	}
 }
 

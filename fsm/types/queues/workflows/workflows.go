@@ -38,9 +38,9 @@ func keyOf(ref *pb.WorkflowRef) string { return key(uint16(ref.Slot), ref.Id) }
 // Ops returns the operations on workflows.
 func Ops() []fsm.Op {
 	return []fsm.Op{
-		message.Command(OpSubmit, "submit_workflow", submit).Since(3),
-		message.Command(OpCancel, "cancel_workflow", cancel).Since(3).Essential(),
-		message.Query(OpGet, "get_workflow", func(v *fsm.View, q *pb.WorkflowRef) (*pb.Workflow, error) { return get(v, q) }).Since(3),
+		message.Command(OpSubmit, "submit_workflow", submit),
+		message.Command(OpCancel, "cancel_workflow", cancel).Essential(),
+		message.Query(OpGet, "get_workflow", func(v *fsm.View, q *pb.WorkflowRef) (*pb.Workflow, error) { return get(v, q) }),
 	}
 }
 

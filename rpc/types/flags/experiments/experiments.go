@@ -47,13 +47,13 @@ func (s *Service) Close() { s.settings.Close() }
 // Ops returns the operations.
 func (s *Service) Ops() []serve.Op {
 	return []serve.Op{
-		store.On[pb.StartExperimentRequest](serve.Handled("StartExperiment", 0, serve.Write, s.start).Since(2)),
-		store.On[pb.ExperimentRequest](serve.Handled("StopExperiment", 0, serve.Write, s.stop).Since(2)),
-		store.On[pb.ExperimentRequest](serve.Handled("DeleteExperiment", 0, serve.Write, s.delete).Since(2)),
+		store.On[pb.StartExperimentRequest](serve.Handled("StartExperiment", 0, serve.Write, s.start)),
+		store.On[pb.ExperimentRequest](serve.Handled("StopExperiment", 0, serve.Write, s.stop)),
+		store.On[pb.ExperimentRequest](serve.Handled("DeleteExperiment", 0, serve.Write, s.delete)),
 		store.On[pb.ListExperimentsRequest](serve.Handled("ListExperiments", 0, serve.Read, s.list)),
-		store.On[pb.ResultsRequest](serve.Handled("GetResults", 0, serve.Read, s.results).Since(2)),
-		store.On[pb.ExposeRequest](serve.Planned("Expose", state.OpExpose, serve.Write, s.expose).Since(2)),
-		store.On[pb.ConvertRequest](serve.Planned("Convert", state.OpConvert, serve.Write, s.convert).Since(2)),
+		store.On[pb.ResultsRequest](serve.Handled("GetResults", 0, serve.Read, s.results)),
+		store.On[pb.ExposeRequest](serve.Planned("Expose", state.OpExpose, serve.Write, s.expose)),
+		store.On[pb.ConvertRequest](serve.Planned("Convert", state.OpConvert, serve.Write, s.convert)),
 	}
 }
 

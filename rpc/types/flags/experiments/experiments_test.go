@@ -117,7 +117,6 @@ func TestSplitsNeitherLoseNorDoubleUnits(t *testing.T) {
 	c := start(t)
 	variants := []string{"off", "on"}
 	for i := range 40 {
-		c.Map.Nodes[0].Level = 3 + i/20 // half of the units are stored without their slot
 		c.expose(fmt.Sprint(i), variants[i%2], true)
 	}
 	c.expose("0", "on", false)

@@ -61,9 +61,9 @@ func (s *Service) Close() {
 // Ops returns the operations.
 func (s *Service) Ops() []serve.Op {
 	return []serve.Op{
-		serve.Handled("PutWebhook", 0, serve.Admin, s.put).Since(2),
+		serve.Handled("PutWebhook", 0, serve.Admin, s.put),
 		serve.Handled("ListWebhooks", 0, serve.Admin, s.list),
-		serve.Handled("DeleteWebhook", 0, serve.Admin, s.delete).Since(2),
+		serve.Handled("DeleteWebhook", 0, serve.Admin, s.delete),
 	}
 }
 

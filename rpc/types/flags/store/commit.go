@@ -68,8 +68,8 @@ func (s *Store) Current(ctx context.Context, id ID) (*eval.Set, error) {
 
 // catchUp waits until the copy is current. It returns the receipt of the query's request, or nil.
 func (s *Store) catchUp(ctx context.Context, q *pb.HeadQuery) (*pb.Receipt, error) {
-	if !serve.AllHaveLevel(s.node, flags.Level) {
-		return nil, fsm.ErrTooNew
+	if s.node.Topology() == nil {
+		return nil, serve.ErrNoTopology
 	}
 	body, err := q.MarshalVT()
 	if err != nil {

@@ -2,7 +2,6 @@ package store
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"log/slog"
 	"strings"
@@ -203,15 +202,6 @@ func TestANodeThatIsBehindCatchesUpBeforeItAnswers(t *testing.T) {
 		fast.put("a", 2)
 		if got, err := slow.Put(t.Context(), putRequest("a", 1, ""), eval.Flag); got.GetRevision() != 3 {
 			t.Errorf("got %v, error %v; want revision 3", got, err)
-		}
-	})
-}
-
-func TestFlagsWaitForTheEndOfAnUpgrade(t *testing.T) {
-	withStores(t, func(t *testing.T, s, _ testStore) {
-		s.node.Topology().Nodes[0].Level = 1
-		if _, err := s.Put(t.Context(), putRequest("a", "", ""), eval.Flag); !errors.Is(err, fsm.ErrTooNew) {
-			t.Errorf("got %v, want %v", err, fsm.ErrTooNew)
 		}
 	})
 }

@@ -25,8 +25,6 @@ type Domain struct {
 	root *level
 	// Rules is the number of rate limits.
 	Rules int
-	// InnerWildcards is set if a value has a * before its end. Nodes below feature level 2 ignore such a domain.
-	InnerWildcards bool
 }
 
 // level has the descriptors that are nested in a descriptor, or those of the domain.
@@ -142,9 +140,6 @@ func (d *Domain) compile(list []yamlDescriptor, path string, parents []*yamlDesc
 		wildcard := strings.Contains(y.Value, "*")
 		if y.ShareThreshold && !wildcard {
 			return nil, fmt.Errorf("%s: share_threshold needs a value with a *", where)
-		}
-		if strings.Contains(strings.TrimSuffix(y.Value, "*"), "*") {
-			d.InnerWildcards = true
 		}
 		var err error
 		if x.rule, err = compileRule(y, where); err != nil {

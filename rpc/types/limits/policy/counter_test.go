@@ -76,8 +76,4 @@ func TestOtherFieldsOfARequestDoNotChangeTheShardOfACounter(t *testing.T) {
 	if with, without := route("a"), route(""); with != without {
 		t.Errorf("got routing key %q with a client and %q without", with, without)
 	}
-	s.older = true
-	if got, want := route("a"), "ip+resource:192.0.2.1\x00/login"; got != want {
-		t.Errorf("beside an older member: got routing key %q, want %q", got, want)
-	}
 }

@@ -133,8 +133,8 @@ func Params(p *catalog.Policy) (limits.Params, error) {
 	return params, params.Validate()
 }
 
-// DefaultBurst reports whether a policy has the default burst, which changes with the rate. Earlier builds stored the
-// default of token buckets explicitly.
+// DefaultBurst reports whether a policy has the default burst, which changes with the rate. An inherited policy
+// (docs/operations/upgrade.md) may store the default explicitly.
 func DefaultBurst(p *catalog.Policy) bool {
 	return p.Algorithm == limits.TokenBucket.String() && (p.Burst == 0 || (!p.BurstGiven && p.Burst == p.Rate))
 }
@@ -190,20 +190,10 @@ func (r *rule) match(q *Request, w *workspace, subject int, a *catalog.Assignmen
 		m.Limit.Params = inZone(m.Limit.Params, r.zone, at.now())
 	}
 	first := r.scope & -r.scope // the lowest bit
-	switch {
-	case first == 1<<subject:
+	if first == 1<<subject {
 		m.RoutingKey = q.SubjectKey()
-	case first == r.scope || at.upgraded():
+	} else {
 		m.RoutingKey = dimNames[bits.TrailingZeros(uint(first))] + ":" + q.first(first)
-	default: // older members use all fields of the scope
-		m.RoutingKey = r.policy.Scope
-		sep := ":"
-		for i, v := range q.values() {
-			if r.scope&(1<<i) != 0 {
-				m.RoutingKey += sep + v
-				sep = "\x00"
-			}
-		}
 	}
 	return m
 }

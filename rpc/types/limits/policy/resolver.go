@@ -22,8 +22,6 @@ type Source interface {
 	CatalogView() kv.View
 	// WatchCatalog calls f after each change, until stop is called.
 	WatchCatalog(f func()) (stop func())
-	// Topology returns the cluster's topology, or nil if it is not known yet.
-	Topology() *catalog.Topology
 }
 
 // Match is a limit that applies to a request.
@@ -182,7 +180,6 @@ func choose(list []candidate, at *moment) []candidate {
 	slices.SortFunc(list, func(a, b candidate) int {
 		return cmp.Or(cmp.Compare(a.rule.class, b.rule.class), cmp.Compare(a.rule.policy.Number, b.rule.policy.Number))
 	})
-	together := at.upgraded() // older members apply one policy: the client's own, or the oldest
 	kept := list[:0]
 	for rest := list; len(rest) > 0; {
 		n := slices.IndexFunc(rest, func(c candidate) bool { return c.rule.class != rest[0].rule.class })
@@ -191,10 +188,6 @@ func choose(list []candidate, at *moment) []candidate {
 		}
 		same := rest[:n]
 		rest = rest[n:]
-		if !together {
-			kept = append(kept, slices.MinFunc(same, func(a, b candidate) int { return compareBool(b.own, a.own) }))
-			continue
-		}
 		replaced := slices.ContainsFunc(same, func(c candidate) bool { return c.own && !c.rule.forEveryone(at) })
 		for _, c := range same {
 			if c.own || !replaced {
@@ -222,16 +215,9 @@ func compareBool(a, b bool) int {
 // moment is the time at which a request is resolved. It is the same for all policies, and is only read if a policy or an
 // assignment depends on it, because reading the clock takes time.
 type moment struct {
-	source Source
-	ask    func() fsm.Time
-	asked  bool
-	time   fsm.Time
-}
-
-// upgraded reports whether all members of the cluster have feature level 1.
-func (m *moment) upgraded() bool {
-	t := m.source.Topology()
-	return t != nil && t.Level() >= 1
+	ask   func() fsm.Time
+	asked bool
+	time  fsm.Time
 }
 
 func (m *moment) now() fsm.Time {
@@ -244,7 +230,7 @@ func (m *moment) now() fsm.Time {
 // Resolve appends the limits that apply to a request now.
 func (r *Resolver) Resolve(matches []Match, q *Request, now func() fsm.Time) ([]Match, error) {
 	x := r.index.Load()
-	at := &moment{source: r.source, ask: now}
+	at := &moment{ask: now}
 	var own []catalog.Assignment
 	if q.Client != "" && r.assigned.Load() {
 		var err error

@@ -19,16 +19,6 @@ type source struct {
 	watch func()
 	// meanwhile is called just before a resolver begins to watch the catalog.
 	meanwhile func()
-	// older is set while the cluster has a member of an older build.
-	older bool
-}
-
-func (s *source) Topology() *catalog.Topology {
-	t := &catalog.Topology{}
-	if s.older {
-		t.Nodes = []catalog.Node{{ID: "older"}}
-	}
-	return t
 }
 
 func (s *source) CatalogView() kv.View { return s.View() }
@@ -274,40 +264,6 @@ func TestResolve(t *testing.T) {
 				}
 			}
 		})
-	}
-}
-
-// Older builds apply one policy for each scope. All nodes must do so until the last older node is upgraded.
-func TestOnlyOnePolicyOfAScopeAppliesWhileTheClusterHasAnOlderMember(t *testing.T) {
-	for name, tt := range map[string]struct {
-		own  []string // assigned to the client
-		want string
-	}{
-		"the oldest":       {nil, "first 10, address 10"},
-		"the client's own": {[]string{"second"}, "second 10, address 10"},
-	} {
-		s := newSource(t)
-		for _, name := range []string{"first", "second", "address"} {
-			s.put(name, func(p *catalog.Policy) {
-				if name == "address" {
-					p.Scope = "ip"
-				}
-			})
-			s.assign(catalog.Assign{Policy: name, Clients: []string{"*"}})
-		}
-		for _, name := range tt.own {
-			s.assign(catalog.Assign{Policy: name, Clients: []string{"a"}})
-		}
-		r := resolver(t, s)
-		q := policy.Request{Client: "a", IP: "192.0.2.1"}
-		s.older = true
-		if got := found(t, r, q); got != tt.want {
-			t.Errorf("%s: found %q, want %q", name, got, tt.want)
-		}
-		s.older = false
-		if got, want := found(t, r, q), "first 10, second 10, address 10"; len(tt.own) == 0 && got != want {
-			t.Errorf("%s, after the upgrade: found %q, want %q", name, got, want)
-		}
 	}
 }
 

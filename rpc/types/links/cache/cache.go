@@ -123,7 +123,6 @@ func (c *Cache) Load(ctx context.Context, k Key) (*Link, error) {
 func (c *Cache) lookup(k Key) (*Link, error) {
 	ctx, cancel := context.WithTimeout(c.ctx, queryTimeout)
 	defer cancel()
-	sent := time.Since(c.start)
 	out, err := shards.Lookup(ctx, c.node, &pb.Address{Domain: k.Domain, Code: k.Code})
 	if err != nil {
 		return nil, err
@@ -133,12 +132,7 @@ func (c *Cache) lookup(k Key) (*Link, error) {
 	if err != nil {
 		return nil, err
 	}
-	// At the end of an upgrade, a shard may still execute commands of feature level 1, which record no changes.
-	unwatched := out.Link.Private == nil && out.Revision == 0
 	l, s := Compact(out.Link), c.shard(home, out.Revision)
-	if unwatched {
-		l.until = sent + c.staleness
-	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if out.Revision >= s.revision && s.slots.Has(slot) { // otherwise, a refresh may already have passed a change of this link

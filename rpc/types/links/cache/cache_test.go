@@ -183,7 +183,7 @@ func TestMemoryIsBounded(t *testing.T) {
 	})
 }
 
-func TestTargetsOfLevel1AreMadeCanonical(t *testing.T) {
+func TestInheritedTargetsAreMadeCanonical(t *testing.T) {
 	for raw, want := range map[string]string{"HTTP://A.example:80/ü": "http://a.example/%C3%BC", "http://a@b.example/": ""} {
 		if l := cache.Compact(&pb.Link{LongUrl: raw}); l.Location[0] != want || l.Gone != (want == "") {
 			t.Errorf("%s: got %q, gone %t; want %q", raw, l.Location[0], l.Gone, want)

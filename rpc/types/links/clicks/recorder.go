@@ -168,11 +168,7 @@ func (r *Recorder) aggregate(ctx context.Context) map[fsm.Slots][]*batch {
 		defer r.mu.Unlock()
 		return r.copyLanes()
 	}
-	ready := serve.AllHaveLevel(r.node, shards.Level)
-	var key []byte
-	if ready {
-		key = r.visitorKey(ctx)
-	}
+	key := r.visitorKey(ctx)
 	queue := make([]Click, 0, n+n/8)
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -181,7 +177,7 @@ func (r *Recorder) aggregate(ctx context.Context) map[fsm.Slots][]*batch {
 	r.queueMu.Unlock()
 	for i := range queue {
 		c := &queue[i]
-		if shard, err := shards.Owner(r.node.Topology(), routing.Slot(c.Link.FirstCode)); err != nil || !ready {
+		if shard, err := shards.Owner(r.node.Topology(), routing.Slot(c.Link.FirstCode)); err != nil {
 			r.drop("unavailable", 1)
 		} else if b := r.openBatch(shard.Slots()); b == nil {
 			r.drop("full", 1)

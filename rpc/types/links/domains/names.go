@@ -13,8 +13,8 @@ func (ds *Domains) AddressFor(p *access.Principal, role access.Role, domain, cod
 	if err != nil {
 		return nil, err
 	}
-	a.Owners, err = shards.Owners(ds.node, p, role)
-	return a, err
+	a.Owners = shards.Owners(p, role)
+	return a, nil
 }
 
 // GrantName returns the name of a domain in grants, or "" for the default domain, which all callers share.

@@ -6,7 +6,6 @@ import (
 	"context"
 	"encoding/binary"
 	"errors"
-	"math"
 	"net/http"
 	"time"
 
@@ -111,8 +110,8 @@ func (s *Site) Metrics() []prometheus.Collector {
 }
 
 const (
-	// topicChanged announces a change. The request is the number of the shard. From feature level 4, the first and the
-	// last slot of the change follow, because nodes learn of a split at different times.
+	// topicChanged announces a change. The request is the number of the shard, and the first and the last slot of
+	// the change. Only the slots are read, because nodes learn of a split at different times.
 	topicChanged = "links/changed"
 	// confirmTimeout is how long a node may take to confirm a change.
 	confirmTimeout = time.Second
@@ -128,9 +127,7 @@ func (s *Site) Spread(ctx context.Context, slots fsm.Slots) {
 	defer cancel()
 	shard, err := serve.ShardAt(s.node, slots.First)
 	request := binary.BigEndian.AppendUint32(nil, shard)
-	if serve.AllHaveLevel(s.node, fsm.SplitLevel) {
-		request = binary.BigEndian.AppendUint16(binary.BigEndian.AppendUint16(request, slots.First), slots.Last)
-	}
+	request = binary.BigEndian.AppendUint16(binary.BigEndian.AppendUint16(request, slots.First), slots.Last)
 	if err != nil || !s.node.Broadcast(confirm, topicChanged, request) {
 		_ = sleep.For(ctx, time.Until(expired)) // ctx never ends
 	}
@@ -138,17 +135,10 @@ func (s *Site) Spread(ctx context.Context, slots fsm.Slots) {
 
 // changed answers Spread. It commits pending clicks, because they count towards a limit that the change may have set.
 func (s *Site) changed(request []byte) ([]byte, error) {
-	slots := fsm.Slots{Last: math.MaxUint16}
-	switch len(request) {
-	case 4:
-		if known, ok := serve.SlotsOf(s.node, binary.BigEndian.Uint32(request)); ok {
-			slots = known
-		}
-	case 8:
-		slots = fsm.Slots{First: binary.BigEndian.Uint16(request[4:]), Last: binary.BigEndian.Uint16(request[6:])}
-	default:
-		return nil, errors.New("the request names neither a shard nor slots")
+	if len(request) != 8 {
+		return nil, errors.New("the request does not name a shard and slots")
 	}
+	slots := fsm.Slots{First: binary.BigEndian.Uint16(request[4:]), Last: binary.BigEndian.Uint16(request[6:])}
 	s.cache.Invalidate(slots)
 	ctx, cancel := context.WithTimeout(context.Background(), confirmTimeout)
 	defer cancel()

@@ -39,7 +39,6 @@ type visit struct {
 	unlocked string // the hash that the password has matched
 	preview  bool
 	metered  bool // the limit on misses applies
-	level1   bool // the cluster cannot count clicks yet
 }
 
 // Serve implements serve.Site.
@@ -114,27 +113,7 @@ func (v *visit) find() (*cache.Link, error) {
 	if v.key.Code == "" || serve.CheckLongText("code", v.key.Code, domains.MaxAlias) != nil {
 		return nil, errNoLink
 	}
-	if v.level1 = !serve.AllHaveLevel(v.node, shards.Level); v.level1 {
-		return v.findLevel1()
-	}
 	return v.cache.Load(v.r.Context(), v.key)
-}
-
-func (v *visit) findLevel1() (*cache.Link, error) {
-	if v.key.Domain != "" {
-		return nil, fsm.ErrTooNew
-	}
-	shard, err := shards.Of(v.node, v.key.Code)
-	if err != nil {
-		return nil, err
-	}
-	ctx, cancel := context.WithTimeout(v.r.Context(), serve.RequestTimeout)
-	defer cancel()
-	stored := new(pb.Link)
-	if err := shards.Once(v.node).Do(ctx, shard, links.OpResolve, &pb.ResolveRequest{ShortCode: v.key.Code}, stored); err != nil {
-		return nil, err
-	}
-	return cache.Compact(stored), nil
 }
 
 // fail answers a request whose link is unknown or cannot be read.
@@ -240,7 +219,7 @@ func (v *visit) pass(l *cache.Link, to []string, admitted bool) {
 	case l.Conditions == nil && (status == http.StatusMovedPermanently || status == http.StatusPermanentRedirect):
 		caching = briefly
 	}
-	if !v.looksOnly() && !v.level1 {
+	if !v.looksOnly() {
 		v.parts.Clicks.Record(clicks.Click{
 			Link: &l.Ref, At: v.now, Addr: v.addr, Admitted: admitted,
 			UserAgent: v.header("User-Agent"), Referrer: v.header("Referer"), AcceptLanguage: v.header("Accept-Language"),

@@ -361,16 +361,6 @@ func TestNamesOfRoutesAreReserved(t *testing.T) {
 	})
 }
 
-func TestLinksWorkUncachedDuringAnUpgrade(t *testing.T) {
-	run(t, serve.LinkOptions{}, func(_ *testing.T, s *site) {
-		s.Map.Nodes[0].Level = 1
-		s.create("docs")
-		s.warm("docs")
-		s.api("DELETE", "links/docs", "", 200)
-		s.expect("GET /docs", 404, "")
-	})
-}
-
 func TestRedirectFromMemoryDoesNotAllocate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &site{Cluster: servetest.New(t, nil, links.Type), t: t}

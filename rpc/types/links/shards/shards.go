@@ -15,9 +15,6 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Level is the feature level that all members must have before this package is used.
-const Level = 2
-
 // Message is a command or a query.
 type Message interface{ MarshalVT() ([]byte, error) }
 
@@ -63,9 +60,6 @@ func (r *Request) Do(ctx context.Context, shard uint32, op uint8, q Message, ans
 	if err != nil {
 		return err
 	}
-	if outcome, ok := answer.(*pb.Outcome); ok {
-		return DecodeOutcome(body, outcome)
-	}
 	return codec.Unmarshal(body, answer)
 }
 
@@ -77,16 +71,6 @@ func (r *Request) command(ctx context.Context, shard uint32, call fsm.Call) (fsm
 		r.sent[sequence]++
 	}
 	return out, err
-}
-
-// DecodeOutcome decodes the result of an operation of any feature level. A repeated command gets the result of its first
-// attempt, which at level 1 is a bare link. That never decodes as an outcome, because field 3 has another wire type.
-func DecodeOutcome(body []byte, out *pb.Outcome) error {
-	if out.UnmarshalVT(body) == nil {
-		return nil
-	}
-	*out = pb.Outcome{Link: new(pb.Link)}
-	return out.Link.UnmarshalVT(body)
 }
 
 // By executes an operation in the shard of a code.
@@ -103,7 +87,7 @@ func (r *Request) By(ctx context.Context, code string, op uint8, q Message) (*pb
 }
 
 // At executes an operation on the link at an address. q must be a or contain it: if the link was renamed, At sets a.Ref
-// and sends q again. Unless there is an error, the outcome has a link, or is that of a deletion at feature level 1.
+// and sends q again. Unless there is an error, the outcome has a link.
 func (r *Request) At(ctx context.Context, a *pb.Address, op uint8, q Message) (*pb.Outcome, error) {
 	out, err := r.By(ctx, a.RoutingKey(), op, q)
 	if err != nil || out.Pointer == nil {
@@ -152,7 +136,7 @@ func backfill(ctx context.Context, n serve.Node, shard uint32, q *pb.Scan) error
 			return err
 		}
 		if err := Once(n).Do(ctx, shard, links.OpBackfill, &pb.Backfill{Term: page.Term}, new(pb.Head)); err != nil {
-			return serve.Errorf(serve.Unavailable, "links are still being indexed after an upgrade or a split: try again (%v)", err)
+			return serve.Errorf(serve.Unavailable, "links are still being indexed after a split: try again (%v)", err)
 		}
 	}
 }

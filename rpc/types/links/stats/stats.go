@@ -29,9 +29,9 @@ type service struct {
 func Ops(n serve.Node, ds *domains.Domains, r *clicks.Recorder) []serve.Op {
 	s := &service{n, ds, r}
 	return []serve.Op{
-		serve.Handled("Stats", 0, serve.Read, s.stats).Since(shards.Level).Filtered(),
-		serve.Handled("StatsCSV", 0, serve.Read, s.statsCSV).Since(shards.Level).Filtered(),
-		serve.Handled("DeleteStats", 0, serve.Write, s.deleteStats).Since(shards.Level).Filtered(),
+		serve.Handled("Stats", 0, serve.Read, s.stats).Filtered(),
+		serve.Handled("StatsCSV", 0, serve.Read, s.statsCSV).Filtered(),
+		serve.Handled("DeleteStats", 0, serve.Write, s.deleteStats).Filtered(),
 	}
 }
 
@@ -99,9 +99,7 @@ func (s *service) deleteStats(ctx context.Context, q *pb.DeleteStatsRequest) (*p
 		return nil, err
 	}
 	a := &pb.Address{Domain: l.Domain, Code: l.ShortCode, Ref: links.RefOf(l)}
-	if a.Owners, err = shards.Owners(s.node, access.From(ctx), access.Write); err != nil {
-		return nil, err
-	}
+	a.Owners = shards.Owners(access.From(ctx), access.Write)
 	_, err = shards.Begin(s.node, caller).At(ctx, a, links.OpDeleteStats, a)
 	return &pb.DeleteStatsResponse{}, err
 }

@@ -62,10 +62,10 @@ func Open(env serve.Env, describe func(*pb.Notice) (Ended, error), dial webhook.
 	running.Go(func() { s.supervise(ctx) })
 	return &serve.Service{
 		Ops: []serve.Op{
-			serve.Handled("PutReceiver", 0, serve.Admin, s.PutReceiver).Since(2),
+			serve.Handled("PutReceiver", 0, serve.Admin, s.PutReceiver),
 			serve.Handled("ListReceivers", 0, serve.Admin, s.ListReceivers),
-			serve.Handled("DeleteReceiver", 0, serve.Admin, s.DeleteReceiver).Since(2),
-			serve.Handled("SetLogoutKey", 0, serve.Admin, s.SetLogoutKey).Since(2),
+			serve.Handled("DeleteReceiver", 0, serve.Admin, s.DeleteReceiver),
+			serve.Handled("SetLogoutKey", 0, serve.Admin, s.SetLogoutKey),
 			serve.HTTP("GET /.well-known/jwks.json", serve.Read, s.serveKeys).Public(),
 		},
 		Metrics: []prometheus.Collector{newCollector(s)},

@@ -9,8 +9,6 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
 	sdk "github.com/holdfastdb/holdfast/client/admin/backup"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
@@ -92,9 +90,6 @@ grant admin:*. If create is interrupted, earlier backups stay intact.`,
 	return cmd
 }
 
-var errTooOld = errors.New("the cluster is too old for backups, which need feature level 4 on all nodes: " +
-	"to save its data before the upgrade, stop all nodes and copy their data directories")
-
 func (t *target) create(ctx context.Context, c *cli.CLI, dir string) error {
 	if dir == "" {
 		return cli.UsageErrorf("DIR is empty: choose a directory for the backups")
@@ -116,9 +111,6 @@ func (t *target) create(ctx context.Context, c *cli.CLI, dir string) error {
 		},
 	})
 	bar.Done()
-	if status.Code(err) == codes.Unimplemented {
-		return errTooOld
-	}
 	if err != nil {
 		return cli.WithExitCode(err)
 	}

@@ -186,11 +186,7 @@ func statusTable(r *pb.ClusterStatusResponse) *cli.Table {
 func nodesTable(r *pb.ClusterStatusResponse) *cli.Table {
 	t := &cli.Table{Header: []string{"name", "id", "state", "version", "level", "grpc", "http", "zone"}}
 	for _, n := range r.Nodes {
-		level := "-" // a node below level 4 has answered
-		if n.Level > 0 {
-			level = figure(&n.Level)
-		}
-		t.Add(n.Name, n.NodeId, n.State, cmp.Or(n.Version, "-"), level, n.GrpcAddr, n.HttpAddr, n.Zone)
+		t.Add(n.Name, n.NodeId, n.State, cmp.Or(n.Version, "-"), figure(&n.Level), n.GrpcAddr, n.HttpAddr, n.Zone)
 	}
 	return t
 }

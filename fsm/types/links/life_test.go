@@ -14,19 +14,31 @@ import (
 
 const target = "https://example.com/a"
 
-func shardAtLevel1(t *testing.T) *messagetest.Shard {
-	t.Helper()
-	s := messagetest.New(t, Type())
-	s.Level = 1
-	return s
+func lookUp(s *messagetest.Shard, code string) (*pb.Link, error) {
+	out, err := messagetest.Do[pb.Outcome](s, OpLookup, &pb.Address{Code: code})
+	return out.GetLink(), err
 }
 
-func mustCreate(t *testing.T, s *messagetest.Shard, q *pb.CreateRequest) *pb.Link {
-	t.Helper()
-	l, err := messagetest.Do[pb.Link](s, OpCreate, q)
-	if err != nil {
-		t.Fatal(err)
+func updateLink(s *messagetest.Shard, q *pb.UpdateRequest) (*pb.Link, error) {
+	out, err := messagetest.Do[pb.Outcome](s, OpEdit, &pb.Edit{Address: &pb.Address{Code: q.ShortCode}, Update: q})
+	return out.GetLink(), err
+}
+
+// linkRows returns the number of stored links.
+func linkRows(s *messagetest.Shard) (n int) {
+	for key := range s.Store().Keys {
+		if key[0] == TypeID && key[1] == prefixLink {
+			n++
+		}
 	}
+	return n
+}
+
+// inherit stores a link without a private part and without entries in the index.
+func inherit(s *messagetest.Shard, code string) *pb.Link {
+	l := &pb.Link{ShortCode: code, LongUrl: target, CreatedAt: timestamp(s.Now), UpdatedAt: timestamp(s.Now)}
+	value, _ := l.MarshalVT()
+	s.Put(string(prefixLink)+code, value)
 	return l
 }
 
@@ -39,41 +51,41 @@ func codeOf(err error) fsm.Code {
 }
 
 func TestLinkIsResolvedUntilDeleted(t *testing.T) {
-	s := shardAtLevel1(t)
-	made := mustCreate(t, s, &pb.CreateRequest{Alias: "docs", LongUrl: target})
-	found, err := messagetest.Do[pb.Link](s, OpResolve, &pb.ResolveRequest{ShortCode: "docs"})
+	s := messagetest.New(t, Type())
+	made := mustInsert(t, s, &pb.Link{ShortCode: "docs", LongUrl: target})
+	found, err := lookUp(s, "docs")
 	if err != nil || !proto.Equal(found, made) || found.LongUrl != target || found.Expired {
 		t.Errorf("got %v, %v; want %v", found, err, made)
 	}
-	if _, err := messagetest.Do[pb.DeleteResponse](s, OpDelete, &pb.DeleteRequest{ShortCode: "docs"}); err != nil {
+	if _, err := messagetest.Do[pb.Outcome](s, OpRemove, &pb.Address{Code: "docs"}); err != nil {
 		t.Error(err)
 	}
-	if _, err := messagetest.Do[pb.Link](s, OpResolve, &pb.ResolveRequest{ShortCode: "docs"}); codeOf(err) != fsm.NotFound {
+	if _, err := lookUp(s, "docs"); codeOf(err) != fsm.NotFound {
 		t.Errorf("resolve after delete: got error %v, want NotFound", err)
 	}
-	if _, err := messagetest.Do[pb.DeleteResponse](s, OpDelete, &pb.DeleteRequest{ShortCode: "docs"}); codeOf(err) != fsm.NotFound {
+	if _, err := messagetest.Do[pb.Outcome](s, OpRemove, &pb.Address{Code: "docs"}); codeOf(err) != fsm.NotFound {
 		t.Errorf("second delete: got error %v, want NotFound", err)
 	}
-	if n := s.Rows(); n != 0 {
+	if n := linkRows(s); n != 0 {
 		t.Errorf("%d rows are left, want 0", n)
 	}
 }
 
 func TestCodeCannotBeTakenTwice(t *testing.T) {
-	s := shardAtLevel1(t)
-	mustCreate(t, s, &pb.CreateRequest{Alias: "docs", LongUrl: target})
-	if _, err := messagetest.Do[pb.Link](s, OpCreate, &pb.CreateRequest{Alias: "docs", LongUrl: "https://example.org"}); codeOf(err) != fsm.Conflict {
+	s := messagetest.New(t, Type())
+	mustInsert(t, s, &pb.Link{ShortCode: "docs", LongUrl: target})
+	if _, err := messagetest.Do[pb.Outcome](s, OpInsert, &pb.Insert{Link: &pb.Link{ShortCode: "docs", LongUrl: "https://example.org"}}); codeOf(err) != fsm.Conflict {
 		t.Errorf("second link with the same code: got error %v, want Conflict", err)
 	}
-	if l, err := messagetest.Do[pb.Link](s, OpResolve, &pb.ResolveRequest{ShortCode: "docs"}); err != nil || l.LongUrl != target {
+	if l, err := lookUp(s, "docs"); err != nil || l.LongUrl != target {
 		t.Errorf("the first link changed: %v, %v", l, err)
 	}
 }
 
 func TestExpiredLinkIsMarkedAndLaterDeleted(t *testing.T) {
-	s := shardAtLevel1(t)
+	s := messagetest.New(t, Type())
 	end := s.Now + 60_000
-	mustCreate(t, s, &pb.CreateRequest{Alias: "sale", LongUrl: target, ExpiresAt: timestamp(end)})
+	mustInsert(t, s, &pb.Link{ShortCode: "sale", LongUrl: target, ExpiresAt: timestamp(end)})
 	for _, tt := range []struct {
 		at      fsm.Time
 		expired bool
@@ -87,19 +99,19 @@ func TestExpiredLinkIsMarkedAndLaterDeleted(t *testing.T) {
 	} {
 		s.Now = tt.at
 		s.Sweep()
-		l, err := messagetest.Do[pb.Link](s, OpResolve, &pb.ResolveRequest{ShortCode: "sale"})
-		if codeOf(err) != tt.code || l.GetExpired() != tt.expired || s.Rows() != tt.rows {
-			t.Errorf("%d ms after its expiry: %v, %v, %d rows; want expired %v, code %v, %d rows", tt.at-end, l, err, s.Rows(), tt.expired, tt.code, tt.rows)
+		l, err := lookUp(s, "sale")
+		if codeOf(err) != tt.code || l.GetExpired() != tt.expired || linkRows(s) != tt.rows {
+			t.Errorf("%d ms after its expiry: %v, %v, %d rows; want expired %v, code %v, %d rows", tt.at-end, l, err, linkRows(s), tt.expired, tt.code, tt.rows)
 		}
 	}
 }
 
 // An expiry in the distant past ends a link now. It does not remove the link.
 func TestALinkWithAnOldExpiryIsKeptFor30Days(t *testing.T) {
-	s := shardAtLevel1(t)
-	mustCreate(t, s, &pb.CreateRequest{Alias: "made", LongUrl: target, ExpiresAt: &timestamppb.Timestamp{Seconds: -1}})
-	mustCreate(t, s, &pb.CreateRequest{Alias: "changed", LongUrl: target})
-	if _, err := messagetest.Do[pb.Link](s, OpUpdate, &pb.UpdateRequest{ShortCode: "changed", ExpiresAt: &timestamppb.Timestamp{Seconds: -kept / 1000}}); err != nil {
+	s := messagetest.New(t, Type())
+	mustInsert(t, s, &pb.Link{ShortCode: "made", LongUrl: target, ExpiresAt: &timestamppb.Timestamp{Seconds: -1}})
+	mustInsert(t, s, &pb.Link{ShortCode: "changed", LongUrl: target})
+	if _, err := updateLink(s, &pb.UpdateRequest{ShortCode: "changed", ExpiresAt: &timestamppb.Timestamp{Seconds: -kept / 1000}}); err != nil {
 		t.Fatal(err)
 	}
 	begin := s.Now
@@ -111,23 +123,23 @@ func TestALinkWithAnOldExpiryIsKeptFor30Days(t *testing.T) {
 		s.Now = tt.at
 		s.Sweep()
 		for _, code := range []string{"made", "changed"} {
-			l, err := messagetest.Do[pb.Link](s, OpResolve, &pb.ResolveRequest{ShortCode: code})
-			if codeOf(err) != tt.code || l.GetExpired() != (tt.code == fsm.OK) || s.Rows() != tt.rows {
-				t.Errorf("%s after %d ms: %v, %v, %d rows; want code %v, %d rows", code, tt.at-begin, l, err, s.Rows(), tt.code, tt.rows)
+			l, err := lookUp(s, code)
+			if codeOf(err) != tt.code || l.GetExpired() != (tt.code == fsm.OK) || linkRows(s) != tt.rows {
+				t.Errorf("%s after %d ms: %v, %v, %d rows; want code %v, %d rows", code, tt.at-begin, l, err, linkRows(s), tt.code, tt.rows)
 			}
 		}
 	}
 }
 
 func TestMovingExpiryLeavesNoIndexEntries(t *testing.T) {
-	s := shardAtLevel1(t)
+	s := messagetest.New(t, Type())
 	begin := s.Now
-	mustCreate(t, s, &pb.CreateRequest{Alias: "sale", LongUrl: target, ExpiresAt: timestamp(begin + 1000)})
+	mustInsert(t, s, &pb.Link{ShortCode: "sale", LongUrl: target, ExpiresAt: timestamp(begin + 1000)})
 	for _, tt := range []struct {
 		end      fsm.Time
 		expiries int
 	}{{begin + 2000, 1}, {begin + 3000, 1}, {begin + 3000, 1}, {begin + 500, 2}, {begin + 9000, 2}} {
-		if _, err := messagetest.Do[pb.Link](s, OpUpdate, &pb.UpdateRequest{ShortCode: "sale", ExpiresAt: timestamp(tt.end)}); err != nil {
+		if _, err := updateLink(s, &pb.UpdateRequest{ShortCode: "sale", ExpiresAt: timestamp(tt.end)}); err != nil {
 			t.Fatal(err)
 		}
 		if n := s.Expiries(); n != tt.expiries {
@@ -137,8 +149,8 @@ func TestMovingExpiryLeavesNoIndexEntries(t *testing.T) {
 	for i, at := range []fsm.Time{begin + 8999 + kept, begin + 9000 + kept} {
 		s.Now = at
 		s.Sweep()
-		if s.Rows() != 1-i {
-			t.Errorf("after %d ms: %d rows, want %d", at-begin, s.Rows(), 1-i)
+		if linkRows(s) != 1-i {
+			t.Errorf("after %d ms: %d rows, want %d", at-begin, linkRows(s), 1-i)
 		}
 	}
 	if n := s.Expiries(); n != 0 {
@@ -147,9 +159,9 @@ func TestMovingExpiryLeavesNoIndexEntries(t *testing.T) {
 }
 
 func TestUpdateChangesOnlyTheGivenFields(t *testing.T) {
-	s := shardAtLevel1(t)
+	s := messagetest.New(t, Type())
 	end := timestamp(s.Now + 60_000)
-	made := mustCreate(t, s, &pb.CreateRequest{Alias: "docs", LongUrl: target})
+	made := mustInsert(t, s, &pb.Link{ShortCode: "docs", LongUrl: target})
 	for _, tt := range []struct {
 		name string
 		q    *pb.UpdateRequest
@@ -162,26 +174,23 @@ func TestUpdateChangesOnlyTheGivenFields(t *testing.T) {
 	} {
 		s.Now++
 		tt.q.ShortCode = "docs"
-		l, err := messagetest.Do[pb.Link](s, OpUpdate, tt.q)
+		l, err := updateLink(s, tt.q)
 		if err != nil || l.LongUrl != tt.url || !proto.Equal(l.ExpiresAt, tt.end) || !proto.Equal(l.CreatedAt, made.CreatedAt) || !proto.Equal(l.UpdatedAt, timestamp(s.Now)) {
 			t.Errorf("%s: %v, %v", tt.name, l, err)
 		}
 	}
 	s.Now += 2 * kept
 	s.Sweep()
-	if s.Rows() != 1 {
+	if linkRows(s) != 1 {
 		t.Error("a link without an expiry was deleted")
 	}
-	if _, err := messagetest.Do[pb.Link](s, OpUpdate, &pb.UpdateRequest{ShortCode: "none"}); codeOf(err) != fsm.NotFound {
+	if _, err := updateLink(s, &pb.UpdateRequest{ShortCode: "none"}); codeOf(err) != fsm.NotFound {
 		t.Errorf("unknown link: got error %v, want NotFound", err)
 	}
 }
 
-func TestEncodingsDoNotChange(t *testing.T) {
+func TestEncodingsOfPlainLinksDoNotChange(t *testing.T) {
 	at := &timestamppb.Timestamp{Seconds: 1_700_000_000, Nanos: 5e6}
-	messagetest.Golden(t, "create", &pb.CreateRequest{Alias: "docs", LongUrl: target, ExpiresAt: at})
 	messagetest.Golden(t, "update", &pb.UpdateRequest{ShortCode: "docs", LongUrl: proto.String(target), ExpiresAt: at, Permanent: true})
-	messagetest.Golden(t, "delete", &pb.DeleteRequest{ShortCode: "docs"})
-	messagetest.Golden(t, "resolve", &pb.ResolveRequest{ShortCode: "docs"})
 	messagetest.Golden(t, "link", &pb.Link{ShortCode: "docs", LongUrl: target, CreatedAt: at, UpdatedAt: at, ExpiresAt: at, Expired: true, ShortUrl: "http://h/docs"})
 }

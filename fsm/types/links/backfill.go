@@ -1,0 +1,42 @@
+package links
+
+import (
+	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/fsm"
+)
+
+// maxBackfill is the number of rows that one backfill examines.
+const maxBackfill = 1000
+
+// backfill counts the next links of a term. Without a term, it adds the next inherited links to the index; see editable.
+func backfill(tx *fsm.Tx, q *pb.Backfill) (*pb.Head, error) {
+	if len(q.Term) > 0 {
+		return &pb.Head{}, repairCount(tx, string(q.Term), maxCountedInBackfill)
+	}
+	head, err := readHead(tx)
+	if err != nil || !head.Backfill {
+		return head, err
+	}
+	var page []*pb.Link
+	err = rows.Each(tx, string(head.IndexedTo), func(key string, l *pb.Link) bool {
+		page, head.IndexedTo = append(page, l), []byte(key)
+		return len(page) < maxBackfill
+	})
+	if err != nil {
+		return nil, err
+	}
+	for _, old := range page {
+		if old.Private == nil {
+			l := editable(old)
+			links.Put(tx, rowKey(l), l)
+			if err := reindex(tx, old, l); err != nil {
+				return nil, err
+			}
+		}
+	}
+	if len(page) < maxBackfill {
+		head.Backfill, head.IndexedTo = false, nil
+	}
+	heads.Put(tx, "", head)
+	return head, nil
+}

@@ -1,0 +1,67 @@
+package sessions
+
+import (
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/storage/wire"
+)
+
+// An inherited session (docs/operations/upgrade.md) may be stored without lines. No command creates that form. The row
+// keeps it until a command uses the session's tokens, because all replicas must store the same bytes.
+
+// maxTokens is the maximum length of each list of a ring without lines.
+const maxTokens = 4
+
+// divide converts such a session to the usual form. All its tokens get the same line.
+func (r *row) divide() {
+	if r.lines > 0 {
+		return
+	}
+	r.lines = 1
+	for _, half := range [...][]token{r.access.current, r.access.exchanged, r.refresh.current, r.refresh.exchanged} {
+		for i := range half {
+			half[i].line = 1
+		}
+	}
+	for i := range r.access.exchanged {
+		r.replaced = append(r.replaced, proofOf(&r.access.exchanged[i].Hash))
+	}
+}
+
+func (r *ring) appendWithoutLines(dst []byte, base fsm.Time) []byte {
+	dst = append(dst, byte(len(r.current)<<4|len(r.exchanged)))
+	for _, half := range [...][]token{r.current, r.exchanged} {
+		for i := range half {
+			dst = append(dst, half[i].Hash[:]...)
+		}
+	}
+	if len(r.exchanged) > 0 { // all were replaced at the same time, which is stored once
+		dst = appendTime(dst, r.exchanged[0].end-fsm.Time(Grace), base)
+	}
+	return dst
+}
+
+func decodeRingWithoutLines(d *wire.Decoder, base fsm.Time) (r ring) {
+	n := d.Byte()
+	r.current, r.exchanged = decodeTokensWithoutLines(d, int(n>>4)), decodeTokensWithoutLines(d, int(n&15))
+	if len(r.exchanged) > 0 {
+		end := decodeTime(d, base) + fsm.Time(Grace)
+		for i := range r.exchanged {
+			r.exchanged[i].end = end
+		}
+	}
+	return r
+}
+
+func decodeTokensWithoutLines(d *wire.Decoder, n int) []token {
+	if n > maxTokens {
+		d.Fail()
+	}
+	if d.Bad() || n == 0 {
+		return nil
+	}
+	list := make([]token, n)
+	for i := range list {
+		list[i].Hash = decodeHash(d)
+	}
+	return list
+}
