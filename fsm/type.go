@@ -28,8 +28,8 @@ type Type struct {
 	// Sweeps reports whether Sweep accepts a key from a backup. It is nil if Sweep accepts every key that is not empty.
 	Sweeps func(key []byte) bool
 	// Slot returns the slot of a row, or with a nil value, of a key that was passed to Tx.ExpireAt. It accepts any bytes.
-	// ok is false for rows that belong to the shard as a whole, such as totals, and for rows that were stored without
-	// their slot before feature level 4. Types in the catalog leave it nil.
+	// ok is false for rows that belong to the shard as a whole, such as totals, and for inherited rows that lack
+	// their slot (docs/operations/upgrade.md). Types in the catalog leave it nil.
 	Slot func(key, value []byte) (slot uint16, ok bool)
 	// Load validates a row of another shard, and stores, merges or drops it. A row without a slot is passed to every shard
 	// that gets slots of its source. Rows arrive once, source after source, in key order. The caller copies the expiry

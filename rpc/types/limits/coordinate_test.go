@@ -65,6 +65,8 @@ func (g *groups) Topology() *catalog.Topology {
 	for id := range g.machines {
 		t.Shards = append(t.Shards, catalog.Shard{ID: id, First: uint16(id), Last: uint16(id)})
 	}
+	slices.SortFunc(t.Shards, func(a, b catalog.Shard) int { return int(a.ID) - int(b.ID) })
+	t.Shards[0].First, t.Shards[len(t.Shards)-1].Last = 0, 1<<16-1
 	return t
 }
 

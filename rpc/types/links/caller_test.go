@@ -18,9 +18,14 @@ type fingerprints struct {
 	seen map[uint64]bool
 }
 
-func (fingerprints) ShardOf(string) (uint32, bool) { return 1, true }
-func (fingerprints) Now(uint32) fsm.Time           { return 0 }
-func (fingerprints) Topology() *catalog.Topology   { return nil }
+func (fingerprints) ShardOf(string) (uint32, bool)         { return 1, true }
+func (fingerprints) Now(uint32) fsm.Time                   { return 0 }
+func (fingerprints) Replica(uint32) (serve.Replica, bool)  { return nil, false }
+func (fingerprints) CatchUp(context.Context, uint32) error { return nil }
+
+func (fingerprints) Topology() *catalog.Topology {
+	return &catalog.Topology{Shards: []catalog.Shard{{ID: 1, Last: catalog.Slots - 1}}}
+}
 
 func (n fingerprints) Propose(_ context.Context, _ uint32, f *fsm.Frame) (fsm.FrameOutcome, error) {
 	n.seen[f.Fingerprint] = true

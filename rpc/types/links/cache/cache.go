@@ -94,7 +94,7 @@ func (c *Cache) Get(k Key, now time.Time) *Link {
 		c.startRefresh(l.shard)
 	}
 	// A refresh drops links before it confirms the rest, so dropped and generation must be read after until.
-	if left <= 0 || l.dropped.Load() || l.generation != l.shard.generation.Load() || (l.until != 0 && at >= l.until) {
+	if left <= 0 || l.dropped.Load() || l.generation != l.shard.generation.Load() {
 		return nil
 	}
 	return l

@@ -27,7 +27,6 @@ type Link struct {
 	visited    atomic.Bool // since the last attempt to evict it
 	generation uint32      // of the shard's copy
 	shard      *shard
-	until      time.Duration // if not 0, the time at which this copy expires
 }
 
 // Conditions decide whether a visitor is redirected, and where to.
