@@ -181,8 +181,9 @@ func TestUpgradeShutsOutOnlyLowerLevels(t *testing.T) {
 	must(cmp.Or(member.install(Release{}), c.waitUpgraded()))
 
 	if levelOf(t, old) == fsm.Level {
-		must(cmp.Or(joiner.Start(), joiner.WaitReady(recovery)))
 		must(member.install(old))
+		must(member.install(Release{}))
+		must(cmp.Or(joiner.Start(), joiner.WaitReady(recovery)))
 		return
 	}
 
