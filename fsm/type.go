@@ -28,8 +28,8 @@ type Type struct {
 	// Sweeps reports whether Sweep accepts a key from a backup. It is nil if Sweep accepts every key that is not empty.
 	Sweeps func(key []byte) bool
 	// Slot returns the slot of a row, or with a nil value, of a key that was passed to Tx.ExpireAt. It accepts any bytes.
-	// ok is false for rows that belong to the shard as a whole, such as totals, and for rows that were stored without
-	// their slot before feature level 4. Types in the catalog leave it nil.
+	// ok is false for rows that belong to the shard as a whole, such as totals, and for inherited rows that lack
+	// their slot (docs/operations/upgrade.md). Types in the catalog leave it nil.
 	Slot func(key, value []byte) (slot uint16, ok bool)
 	// Load validates a row of another shard, and stores, merges or drops it. A row without a slot is passed to every shard
 	// that gets slots of its source. Rows arrive once, source after source, in key order. The caller copies the expiry
@@ -163,7 +163,14 @@ func PointOp[Q any, P request[Q], R response](number uint8, name string, run fun
 // nothing enters the log that a member cannot read. A member that reads such an entry stops.
 const Level = 4
 
-// Since returns the operation with the feature level in which it was added.
+// MinLevel is the lowest feature level whose clusters, data directories and log entries this build accepts.
+const MinLevel = 4
+
+// AdviceTooOld says how to move data from below MinLevel to this build.
+const AdviceTooOld = "run holdfast b01553cd on all nodes of that cluster, make a backup with that version, " +
+	"and restore it into a new cluster of this version"
+
+// Since returns the operation with the feature level in which it was added. Operations of MinLevel do not need it.
 func (o Op) Since(level int) Op {
 	o.Level = level
 	return o
