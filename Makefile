@@ -151,8 +151,8 @@ upgrade: previous ## upgrade real clusters under load and faults; FROM is a git 
 	UPGRADE_FROM=$(PREVIOUS) go test -count 1 -timeout 30m -v -run "$${RUN:-TestUpgrade}" ./cluster-tests/chaos
 
 .PHONY: golden-data
-golden-data: previous ## let the release FROM write a data directory, which make test then opens
-	UPGRADE_FROM=$(PREVIOUS) go test -count 1 -run 'TestRecordARelease|TestDataOfEveryRelease' ./cmd/holdfast
+golden-data: previous ## let the release FROM write a data directory and a backup, which make test then opens
+	UPGRADE_FROM=$(PREVIOUS) go test -count 1 -run 'TestRecordARelease|OfEveryRelease' ./cmd/holdfast
 
 .PHONY: previous
 previous:
