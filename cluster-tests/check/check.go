@@ -301,10 +301,12 @@ func (r *replay) judge(op *history.Op) {
 	}
 	r.checkOnce(op, own, steps)
 	done := r.carriedOut(op, own, steps)
-	for _, x := range done {
-		if marker, ok := m.(models.Marker); !ok || !marker.IsMark(&x) {
-			r.positions = append(r.positions, position{op, x.Shard, x.Index, x.Place})
-		}
+	ordered := done
+	if marker, ok := m.(models.Marker); ok && marker.EndsWithOptionalMark(done) {
+		ordered = done[:len(done)-1]
+	}
+	for _, x := range ordered {
+		r.positions = append(r.positions, position{op, x.Shard, x.Index, x.Place})
 	}
 	switch op.Outcome {
 	case history.Unknown:

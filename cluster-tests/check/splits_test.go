@@ -2,6 +2,7 @@ package check
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 
@@ -54,28 +55,50 @@ func TestReplayFindsACommandThatTwoShardsExecuted(t *testing.T) {
 	}
 }
 
-func TestOnlyAMarkMayFollowTheAnswer(t *testing.T) {
-	for hold, wantViolation := range map[uint64]bool{0: false, 7: true} {
-		w := newWorld(t)
-		op := w.begin(limits.KindCheck, "a")
-		f := w.frame(fsm.Noop())
-		out := w.entry(fsm.Entry{Frames: []fsm.Frame{f}}).Frames[0]
-		op.Trace = trace(out.Index, out.Time)
-		op.Trace.Seq = f.Seq
-		step := func(seq uint64, call fsm.Call) fsm.FrameOutcome {
-			sender := serve.OperationClient(op.Trace.Client, theShard, f.Seq, 0)
-			return w.entry(fsm.Entry{Frames: []fsm.Frame{{Client: sender, Seq: seq, Deadline: w.now + 10_000, Calls: []fsm.Call{call}}}}).Frames[0]
-		}
-		done := step(1, takeCall("a", 1))
-		op.Output = w.decision(done.Results[0], done.Time)
-		w.ops = append(w.ops, op)
-		w.check("b")
-		late := fsmlimits.SettleRequest{ID: hold, Mode: fsmlimits.Confirm, Keys: []fsmlimits.Key{limitsOf("a")[0].Key}}
-		step(2, fsm.Call{Type: fsmlimits.TypeID, Op: fsmlimits.OpSettle, Body: late.Append(nil)})
-		if got := w.replay().Violations; wantViolation {
-			finds(t, got, KindOrder)
-		} else if len(got) > 0 {
-			t.Errorf("got %v, want no violation", got)
-		}
+func TestOnlyTheMarkOfASingleReservationMayFollowTheAnswer(t *testing.T) {
+	reserve := func(all ...fsmlimits.Limit) fsm.Call {
+		q := fsmlimits.ReserveRequest{ID: 7, TTL: 60_000, TakeRequest: fsmlimits.TakeRequest{Weight: 1, Limits: all}}
+		return fsm.Call{Type: fsmlimits.TypeID, Op: fsmlimits.OpReserve, Body: q.Append(nil)}
+	}
+	a, c := limitsOf("a")[0], limitsOf("c")[0]
+	for name, test := range map[string]struct {
+		first    fsm.Call
+		limits   int
+		hold     uint64
+		mode     fsmlimits.SettleMode
+		accepted bool
+	}{
+		"mark":                {reserve(a), 1, 0, fsmlimits.Confirm, true},
+		"confirmation":        {reserve(a), 1, 7, fsmlimits.Confirm, false},
+		"another hold":        {reserve(a), 1, 8, fsmlimits.Confirm, false},
+		"refund":              {reserve(a), 1, 0, fsmlimits.Charge, false},
+		"mark of two limits":  {reserve(a, c), 2, 0, fsmlimits.Confirm, false},
+		"mark without a hold": {takeCall("a", 1), 1, 0, fsmlimits.Confirm, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			w := newWorld(t)
+			op := w.begin(limits.KindReserve, "a")
+			f := w.frame(fsm.Noop())
+			out := w.entry(fsm.Entry{Frames: []fsm.Frame{f}}).Frames[0]
+			op.Trace = trace(out.Index, out.Time)
+			op.Trace.Seq = f.Seq
+			step := func(seq uint64, call fsm.Call) fsm.FrameOutcome {
+				sender := serve.OperationClient(op.Trace.Client, theShard, f.Seq, 0)
+				return w.entry(fsm.Entry{Frames: []fsm.Frame{{Client: sender, Seq: seq, Deadline: w.now + 10_000, Calls: []fsm.Call{call}}}}).Frames[0]
+			}
+			done := step(1, test.first)
+			d := w.decision(done.Results[0], done.Time)
+			d.Limits = slices.Repeat(d.Limits, test.limits) // all limits have the same rules
+			op.Output = d
+			w.ops = append(w.ops, op)
+			w.check("b")
+			late := fsmlimits.SettleRequest{ID: test.hold, Mode: test.mode, Keys: []fsmlimits.Key{a.Key}}
+			step(2, fsm.Call{Type: fsmlimits.TypeID, Op: fsmlimits.OpSettle, Body: late.Append(nil)})
+			if got := w.replay().Violations; !test.accepted {
+				finds(t, got, KindOrder)
+			} else if len(got) > 0 {
+				t.Errorf("got %v, want no violation", got)
+			}
+		})
 	}
 }

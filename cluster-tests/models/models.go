@@ -80,11 +80,12 @@ type Stepper interface {
 	Decisive(op *history.Op, steps []Execution) []Execution
 }
 
-// Marker is for types with commands that only use up the number of a step. An abandoned attempt may send one after a
-// retry has been answered, so their order does not matter.
+// Marker is for types with marks: commands that only use up the number of a step. An abandoned attempt may send one
+// after a retry has been answered.
 type Marker interface {
-	// IsMark reports whether x is such a command, and had no effect.
-	IsMark(x *Execution) bool
+	// EndsWithOptionalMark reports whether the last command of an operation is a mark that changed no row and that the
+	// answer does not wait for. Its order is not checked.
+	EndsWithOptionalMark(done []Execution) bool
 }
 
 // AnswerChecker is for types with answers that are wrong in any state.

@@ -42,10 +42,20 @@ func (l *model) IsLocal(op *history.Op) bool {
 	return in.Kind == KindLease || d.Fallback || !in.Limited
 }
 
-// IsMark implements models.Marker. A repeated reservation is kept by confirming hold 0, which never exists.
-func (*model) IsMark(x *models.Execution) bool {
-	var q limits.SettleRequest
-	return x.Call.Op == limits.OpSettle && x.Result.Code == fsm.NotFound && q.Decode(x.Call.Body) == nil && q.ID == 0
+// EndsWithOptionalMark implements models.Marker. The attempt that reserves from a single limit answers at once. Any other
+// attempt finds the reservation and confirms hold 0, which never exists, so that no attempt can refund the reservation.
+// If that attempt had stalled, its mark follows the answer. TestLateMarkChangesNoCounterAndNoAnswer in rpc/types/limits
+// shows these entries, and that they do no harm.
+func (*model) EndsWithOptionalMark(done []models.Execution) bool {
+	if len(done) != 2 || done[0].Call.Op != limits.OpReserve || done[1].Call.Op != limits.OpSettle {
+		return false
+	}
+	var reserve limits.ReserveRequest
+	var mark limits.SettleRequest
+	if reserve.Decode(done[0].Call.Body) != nil || mark.Decode(done[1].Call.Body) != nil {
+		return false
+	}
+	return len(reserve.Limits) == 1 && mark.ID == 0 && mark.Mode == limits.Confirm && done[1].Result.Code == fsm.NotFound
 }
 
 // Compare implements models.Model.

@@ -1,0 +1,106 @@
+package limits
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/limits"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+)
+
+// An attempt to reserve can stall before its first step, and go on after its retry was answered. It finds the
+// reservation, and sends a mark that the retry did not need. So a request adds a command to the log after its answer.
+// The checker of the cluster tests accepts that (models.Marker) because of this test.
+func TestLateMarkChangesNoCounterAndNoAnswer(t *testing.T) {
+	const ttl = time.Minute
+	limit := limitIn(1)
+	limit.Home.Known = true // otherwise the mark is a Noop
+	reserve := func(c serve.Caller) (decision, error) {
+		return coordinate(servetest.Context(t), planOf(weight, limit), ttl, c)
+	}
+	events := map[string]func(g *groups, h *hold) string{
+		"retry":         func(g *groups, _ *hold) string { return fmt.Sprint(reserve(g.requestOf(1))) },
+		"other request": func(g *groups, _ *hold) string { return fmt.Sprint(reserve(g.requestOf(2))) },
+		"commit":        func(g *groups, h *hold) string { return fmt.Sprint(g.settled(h, weight+1)) },
+		"refund":        func(g *groups, h *hold) string { return fmt.Sprint(g.settled(h, 0)) },
+		"five seconds":  func(g *groups, _ *hold) string { g.now += 5000; return "" },
+		"expiry":        func(g *groups, _ *hold) string { g.now += fsm.Time(ttl.Milliseconds()); return "" },
+	}
+	// These can happen while the attempt stalls. After an expiry its deadline has passed, and a retry sends the mark itself.
+	for _, before := range []string{"other request", "commit", "refund", "five seconds"} {
+		for after := range events {
+			t.Run(before+", mark, "+after, func(t *testing.T) {
+				run := func(goesOn bool) (answers []string) {
+					g := newGroups(t, 1)
+					var log []string
+					stalled := logged(g.requestOf(1), &log)
+					d, err := reserve(logged(g.requestOf(1), &log))
+					if err != nil {
+						t.Fatal(err)
+					}
+					log = append(log, "answer")
+					events[before](g, &d.holds[0])
+					if goesOn {
+						counters := g.counters(1)
+						if _, err := reserve(stalled); err != nil {
+							t.Fatal(err)
+						}
+						want := []string{"step 1: reserve", "answer", "step 1: stored result", "step 2: confirm hold 0: " + fsm.NotFound.String()}
+						if !slices.Equal(log, want) {
+							t.Errorf("log: got %q, want %q", log, want)
+						}
+						if got := g.counters(1); !maps.EqualFunc(got, counters, bytes.Equal) {
+							t.Errorf("counters: got %x, want %x as before the mark", got, counters)
+						}
+					}
+					return []string{events[after](g, &d.holds[0]), events["other request"](g, nil), fmt.Sprint(g.used(1, limit))}
+				}
+				if got, want := run(true), run(false); !slices.Equal(got, want) {
+					t.Errorf("later answers: got %q, want %q as without the mark", got, want)
+				}
+			})
+		}
+	}
+}
+
+// logged returns a Caller that describes each of its log entries in log.
+func logged(c serve.Caller, log *[]string) serve.Caller {
+	propose := c.Propose
+	c.Propose = func(ctx context.Context, group uint32, id serve.CallID, call fsm.Call) (fsm.FrameOutcome, error) {
+		out, err := propose(ctx, group, id, call)
+		entry := fmt.Sprintf("%+v: %+v", call, out)
+		var q limits.SettleRequest
+		switch {
+		case out.Replayed:
+			entry = "stored result"
+		case call.Op == limits.OpReserve:
+			entry = "reserve"
+		case call.Op == limits.OpSettle && q.Decode(call.Body) == nil && q.Mode == limits.Confirm:
+			entry = fmt.Sprintf("confirm hold %d: %v", q.ID, out.Results[0].Code)
+		}
+		*log = append(*log, fmt.Sprintf("step %d: %s", id.Number, entry))
+		return out, err
+	}
+	return c
+}
+
+// counters returns the stored rows of all limits in a group.
+func (g *groups) counters(group uint32) map[string][]byte {
+	g.t.Helper()
+	if err := g.machines[group].Flush(); err != nil {
+		g.t.Fatal(err)
+	}
+	rows := g.stores[group].Clone().Keys
+	maps.DeleteFunc(rows, func(key string, _ []byte) bool { return key[0] != limits.TypeID })
+	if len(rows) == 0 {
+		g.t.Fatal("the group has no counters")
+	}
+	return rows
+}
