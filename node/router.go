@@ -69,6 +69,8 @@ const (
 	handOverTime = 2 * time.Second
 	// leaderCheck is how often a waiting call checks whether the leader has changed.
 	leaderCheck = 500 * time.Millisecond
+	// detourPatience is how long a call waits for the node of a detour. It leaves time for a relay.
+	detourPatience = relayAfter + leaderCheck
 )
 
 // propose executes the frame on the group's leader. It retries until ctx ends: after a refusal always, and after an
@@ -189,14 +191,24 @@ func (r *router) askLeader(ctx context.Context, group uint32, method string, req
 }
 
 // ask calls the leader, and gives up when another node leads: a frozen leader keeps its connections but never answers.
+// The node of a detour may be frozen too, which causes no election. So ask only waits for it for detourPatience.
 func (r *router) ask(ctx context.Context, group uint32, leader, method string, request []byte, repeatable bool) ([]byte, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	believed := r.leads(group)
+	believed, begun := r.leads(group), time.Now()
+	worthWaiting := func() bool {
+		switch r.leads(group) {
+		case leader, "":
+			return true
+		case believed:
+			return time.Since(begun) < detourPatience
+		}
+		return false
+	}
 	go func() {
 		tick := time.NewTicker(leaderCheck)
 		defer tick.Stop()
-		for now := believed; now == believed || now == "" || now == leader; now = r.leads(group) {
+		for worthWaiting() {
 			select {
 			case <-tick.C:
 			case <-ctx.Done():

@@ -234,6 +234,43 @@ func TestRouterLeavesAFrozenLeaderForTheNextOne(t *testing.T) {
 	}
 }
 
+// After a failed request, the next one goes to another node. That node may be frozen by then, while the leader is the
+// same as before.
+func TestRouterReturnsToTheLeaderFromAFrozenDetour(t *testing.T) {
+	calls := []fsm.Call{{Type: 1, Op: 1}}
+	for name, send := range map[string]func(context.Context, *router) error{
+		"command": func(ctx context.Context, r *router) error {
+			_, err := r.propose(ctx, 1, &fsm.Frame{Client: [16]byte{1}, Seq: 1, Calls: calls})
+			return err
+		},
+		"query": func(ctx context.Context, r *router) error {
+			_, _, err := r.query(ctx, 1, calls)
+			return err
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				nodes := &fakeNodes{routers: map[string]*router{}, frozen: "b"}
+				a := nodes.add("a", &fakeReplica{leader: "b/1"}, "")
+				nodes.add("b", &fakeReplica{leading: true, propose: echoOutcome}, "")
+				nodes.add("c", &fakeReplica{leader: "b/1"}, "")
+				impatient, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
+				defer cancel()
+				if err := send(impatient, a); err == nil {
+					t.Fatal("a request to a frozen leader succeeded")
+				}
+				nodes.frozen = "c"
+				ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+				defer cancel()
+				begin := time.Now()
+				if err := send(ctx, a); err != nil || time.Since(begin) > 2*time.Second {
+					t.Errorf("got error %v after %v, want success within 2s", err, time.Since(begin))
+				}
+			})
+		})
+	}
+}
+
 // The gRPC status of a connection is not the status of the request, which may succeed on another node.
 func TestRouterHidesTheStatusOfAFailedConnection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
