@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"slices"
 	"sync"
 	"time"
 )
@@ -16,28 +17,32 @@ const hedgeDelay = 2500 * time.Millisecond
 // call goes on, because it may just be slow.
 func hedge[R any](ctx context.Context, c *Conn, call func(context.Context) (R, error)) (R, error) {
 	type answer struct {
-		r   R
-		err error
+		from string
+		r    R
+		err  error
 	}
 	var calls sync.WaitGroup
 	defer calls.Wait()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	answers := make(chan answer, 2)
+	var pending []string // the nodes that have a call
 	send := func() {
-		r, err := call(ctx)
-		answers <- answer{r, err}
+		addr := c.known()[0] // where Invoke sends it
+		pending = append(pending, addr)
+		calls.Go(func() {
+			r, err := call(ctx)
+			answers <- answer{addr, r, err}
+		})
 	}
-	asked := c.known()[0]
-	calls.Go(send)
+	send()
 	var lost error // of a call that may have had an effect
-	for pending := 1; ; {
+	for {
 		select {
 		case <-time.After(hedgeDelay):
-			if pending < cap(answers) {
-				pending++
-				c.silent.Store(&asked)
-				calls.Go(send)
+			if len(pending) < cap(answers) {
+				c.silent.Store(new(pending[0]))
+				send()
 			}
 		case a := <-answers:
 			if err, _ := unaryError(a.err); errors.Is(err, ErrOutcomeUnknown) {
@@ -45,7 +50,9 @@ func hedge[R any](ctx context.Context, c *Conn, call func(context.Context) (R, e
 			} else if !errors.Is(err, ErrUnavailable) {
 				return a.r, a.err
 			}
-			if pending--; pending == 0 {
+			i := slices.Index(pending, a.from)
+			pending = slices.Delete(pending, i, i+1)
+			if len(pending) == 0 {
 				return a.r, cmp.Or(lost, a.err)
 			}
 		}

@@ -341,9 +341,11 @@ func (c *Conn) Invoke(ctx context.Context, method string, q, r any, opts ...grpc
 			return err
 		}
 		var sentTo peer.Peer // set if there was a connection
+		begun := time.Now()
 		err = conn.Invoke(ctx, method, q, r, append(slices.Clip(opts), grpc.Peer(&sentTo))...)
 		s := status.Convert(err)
-		if s.Code() == codes.Unavailable {
+		late := s.Code() == codes.DeadlineExceeded && time.Since(begun) >= hedgeDelay // a short deadline says nothing about the node
+		if s.Code() == codes.Unavailable || late {
 			c.silent.Store(&addr) // the next call tries another node first
 		}
 		switch {
