@@ -38,6 +38,8 @@ var (
 	retries = trouble{"retries", []string{"connections reset on a slow network", "kill"}, 4096, []uint64{1, 2, 3, 4}, 0}
 	// queued: the same, while clients use task queues.
 	queued = trouble{"queued", retries.faults, 4096, retries.seeds, time.Minute}
+	// unanswered: clients of task queues repeat frames that were executed. They call too rarely for a reset to cause that.
+	unanswered = trouble{"unanswered", []string{"answers lost"}, 4096, []uint64{1, 2}, time.Minute}
 	// deposed: leaders are replaced without noticing.
 	deposed = trouble{"deposed", []string{"leader replaced without noticing"}, 4096, []uint64{1, 2, 3, 4, 5, 6}, 0}
 	// divided: leaders are cut off from the others.
@@ -112,7 +114,7 @@ var bugs = []struct {
 	{plant.SkipGroup, "tasks: groups are ignored", queued, []string{queues.Disorder}},
 	{plant.MissLane, "tasks: a lease passes over a task", queued, []string{queues.Disorder}},
 	{plant.StaleToken, "tasks: a token outlives its lease", queued, []string{queues.Fencing}},
-	{plant.SkipDedup, "tasks: skip dedup", queued, []string{queues.Twice}},
+	{plant.SkipDedup, "tasks: skip dedup", unanswered, []string{queues.Twice}},
 	{plant.NoWindows, "splits: the child has no windows", halved, []string{check.KindSum, check.KindResult}},
 	{plant.AcceptMoved, "splits: the parent accepts moved slots", halved, []string{check.KindSum, check.KindResult}},
 	{plant.KeepMoved, "splits: the parent keeps moved rows", halved, []string{check.KindRows}},
@@ -148,7 +150,7 @@ func run(t *testing.T, by trouble, seed uint64) (*sim.Report, map[string]int, er
 		opts.Types = all.Types()
 	case halved.name:
 		opts.Types, opts.SplitTo, opts.Think, opts.Duration = all.InBursts(8), 8, time.Second, time.Minute
-	case queued.name:
+	case queued.name, unanswered.name:
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), queues.InBatches(20)}
 		opts.Think = time.Second
 	}
@@ -218,7 +220,7 @@ func counts(found map[string]int) string {
 // Without a bug, the same seeds find nothing.
 func TestNothingIsFoundWithoutABug(t *testing.T) {
 	possible(t)
-	for _, by := range []trouble{retries, queued, deposed, divided, flagged, moved, behind, outrun, cuts, halved, anything} {
+	for _, by := range []trouble{retries, queued, unanswered, deposed, divided, flagged, moved, behind, outrun, cuts, halved, anything} {
 		for _, seed := range by.tried(t) {
 			t.Run(fmt.Sprintf("%s/seed %d", by.name, seed), func(t *testing.T) {
 				report, _, err := run(t, by, seed)

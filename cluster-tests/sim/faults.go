@@ -31,6 +31,7 @@ var faults = []fault{
 	{"lossy network", 5, false, lossyNetwork},
 	{"connections reset", 3, true, resets},
 	{"connections reset on a slow network", 3, false, together(slowNetwork, resets)},
+	{"answers lost", 3, false, answersLost},
 	{"slow disk", 3, true, slowDisk},
 	{"stalled disk", 3, true, stalledDisk},
 	{"disk errors", 2, true, failingDisk(disk.EIO)},
@@ -205,6 +206,37 @@ func resets(n *nemesis) func(context.Context) bool {
 			hold(ctx, pause)
 		}
 		return count > 0
+	}
+}
+
+// answersLost makes clients repeat frames that were executed. A reset alone rarely does: it must hit the connection to
+// the leader in the moment between a request and its answer.
+func answersLost(n *nemesis) func(context.Context) bool {
+	d := n.between(100*time.Millisecond, 1500*time.Millisecond)
+	return func(ctx context.Context) bool {
+		defer n.c.loseAnswers()()
+		return hold(ctx, d)
+	}
+}
+
+// loseAnswers stops everything that servers send to clients, and wakes all callers. The returned function resets these
+// connections, so that the answers never arrive.
+func (c *Cluster) loseAnswers() (end func()) {
+	var links []network.Link
+	for _, s := range c.list() {
+		for _, ip := range clientIPs {
+			links = append(links, network.Link{From: s.ip, To: ip})
+		}
+	}
+	for _, l := range links {
+		c.net.Cut(l)
+	}
+	c.hurry()
+	return func() {
+		for _, l := range links {
+			c.net.Reset(l.From, l.To)
+			c.net.Heal(l)
+		}
 	}
 }
 

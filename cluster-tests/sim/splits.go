@@ -209,23 +209,9 @@ func splitWithout(absence time.Duration) func(*nemesis) func(context.Context) bo
 func splitUnanswered(n *nemesis) func(context.Context) bool {
 	one, before := split(n), n.between(300*time.Millisecond, 1500*time.Millisecond)
 	return func(ctx context.Context) bool {
-		var links []network.Link
-		for _, s := range n.c.list() {
-			for _, ip := range clientIPs {
-				links = append(links, network.Link{From: s.ip, To: ip})
-			}
-		}
-		for _, l := range links {
-			n.c.net.Cut(l)
-		}
-		n.c.hurry()
+		defer n.c.loseAnswers()()
 		hold(ctx, before)
-		done := one(ctx)
-		for _, l := range links {
-			n.c.net.Reset(l.From, l.To)
-			n.c.net.Heal(l)
-		}
-		return done
+		return one(ctx)
 	}
 }
 
