@@ -78,8 +78,16 @@ func (c *crowd) step(by *models.Process) error {
 // erase erases all data of a user and then looks for it.
 func (c *crowd) erase(by *models.Process) error {
 	user := c.named(erasedUser)
+	ended, err := c.begin(by, user)
+	if err != nil {
+		return err
+	}
+	if err := c.revoke(by, &pass{user: user, id: ended.Session}); err != nil { // so that the user has a history to erase
+		return err
+	}
+	c.forget(user)
 	p := c.pick(by, user)
-	err := c.do(by, Op{Kind: KindErase, User: user}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
+	err = c.do(by, Op{Kind: KindErase, User: user}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
 		n, err := s.EraseUser(ctx, user)
 		return Answer{N: n}, err
 	})
