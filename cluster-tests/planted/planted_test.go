@@ -3,6 +3,7 @@
 package planted
 
 import (
+	"errors"
 	"fmt"
 	"log/slog"
 	"maps"
@@ -38,7 +39,7 @@ var (
 	retries = trouble{"retries", []string{"connections reset on a slow network", "kill"}, 4096, []uint64{1, 2, 3, 4}, 0}
 	// queued: the same, while clients use task queues.
 	queued = trouble{"queued", retries.faults, 4096, retries.seeds, time.Minute}
-	// unanswered: clients of task queues repeat frames that were executed. They call too rarely for a reset to cause that.
+	// unanswered: clients of limits and task queues repeat many frames that were executed. Under retries, only a few are.
 	unanswered = trouble{"unanswered", []string{"answers lost"}, 4096, []uint64{1, 2}, time.Minute}
 	// deposed: leaders are replaced without noticing.
 	deposed = trouble{"deposed", []string{"leader replaced without noticing"}, 4096, []uint64{1, 2, 3, 4, 5, 6}, 0}
@@ -62,7 +63,8 @@ var (
 	anything = trouble{"anything", nil, 64, []uint64{1, 2, 3}, 0}
 )
 
-// bugs has, for each bug, the faults under which it shows, and the checks of which one must find it.
+// bugs has, for each bug, the faults under which it shows, and the checks of which one must find it. Porcupine uses
+// only what callers saw.
 var bugs = []struct {
 	bug    plant.Bug
 	name   string
@@ -77,6 +79,7 @@ var bugs = []struct {
 	{plant.RefundTwice, "refund counted twice", retries, []string{check.KindSum, check.KindResult}},
 	{plant.ReadUnconfirmed, "read without confirming leadership", deposed, []string{check.KindOrder, check.KindResult}},
 	{plant.FollowerReads, "a follower serves a query", moved, []string{check.KindOrder, check.KindResult}},
+	{plant.FollowerReads, "a follower serves a query, found by porcupine", moved, []string{check.KindSequence}},
 	{plant.AckBeforeQuorum, "ack before quorum", divided, []string{check.KindLost, check.KindAgreement}},
 	{plant.TruncateEarly, "truncate the log before the state is flushed", behind, []string{check.KindNode}},
 	{plant.SnapshotShort, "snapshot one entry short", outrun, []string{check.KindAgreement, check.KindSum, check.KindResult, check.KindNode}},
@@ -94,6 +97,7 @@ var bugs = []struct {
 	{plant.RefuseDone, "refused after it was executed", anything, []string{check.KindEffect}},
 	{plant.KeepRevoked, "an ended session stays", retries, []string{check.KindResult}},
 	{plant.KeepRevoked, "an ended session stays, found without the logs", retries, []string{check.KindSession}},
+	{plant.KeepRevoked, "an ended session stays, found by porcupine", retries, []string{check.KindSequence}},
 	{plant.ForgiveReuse, "reuse of a refresh token is not noticed", retries, []string{check.KindResult}},
 	{plant.ForgiveReuse, "reuse of a refresh token is not noticed, found without the logs", retries, []string{check.KindSession}},
 	{plant.NoTombstone, "a deleted session is saved again", retries, []string{check.KindSession}},
@@ -115,13 +119,10 @@ var bugs = []struct {
 	{plant.MissLane, "tasks: a lease passes over a task", queued, []string{queues.Disorder}},
 	{plant.StaleToken, "tasks: a token outlives its lease", queued, []string{queues.Fencing}},
 	{plant.SkipDedup, "tasks: skip dedup", unanswered, []string{queues.Twice}},
+	{plant.SkipDedup, "skip dedup, found by porcupine", unanswered, []string{check.KindSequence}},
 	{plant.NoWindows, "splits: the child has no windows", halved, []string{check.KindSum, check.KindResult}},
 	{plant.AcceptMoved, "splits: the parent accepts moved slots", halved, []string{check.KindSum, check.KindResult}},
 	{plant.KeepMoved, "splits: the parent keeps moved rows", halved, []string{check.KindRows}},
-	// The same bugs, found by porcupine, which uses only what callers saw.
-	{plant.SkipDedup, "skip dedup, found by porcupine", retries, []string{check.KindSequence}},
-	{plant.FollowerReads, "a follower serves a query, found by porcupine", moved, []string{check.KindSequence}},
-	{plant.KeepRevoked, "an ended session stays, found by porcupine", retries, []string{check.KindSequence}},
 }
 
 // tried returns the seeds to run: those of the trouble, or the one in PLANTED_SEED.
@@ -137,8 +138,8 @@ func (by trouble) tried(t *testing.T) []uint64 {
 	return []uint64{seed}
 }
 
-// run simulates a seed and returns the number of violations by check.
-func run(t *testing.T, by trouble, seed uint64) (*sim.Report, map[string]int, error) {
+// run simulates a seed.
+func run(t *testing.T, by trouble, seed uint64) (*sim.Report, error) {
 	var report *sim.Report
 	var err error
 	opts := sim.Options{
@@ -163,12 +164,19 @@ func run(t *testing.T, by trouble, seed uint64) (*sim.Report, map[string]int, er
 		opts.Logger = slog.New(slog.NewTextHandler(f, nil))
 	}
 	synctest.Test(t, func(*testing.T) { report, err = sim.Run(opts) })
-	report.Sample("", false)
+	for _, v := range report.Sample("", false).Violations { // porcupine runs after the simulation, so err lacks these
+		err = errors.Join(err, errors.New(v.String()))
+	}
+	return report, err
+}
+
+// byCheck returns the number of violations by check.
+func byCheck(report *sim.Report) map[string]int {
 	found := make(map[string]int)
 	for _, v := range report.Violations {
 		found[v.Kind]++
 	}
-	return report, found, err
+	return found
 }
 
 // possible skips a test if the build cannot plant bugs.
@@ -181,12 +189,24 @@ func possible(t *testing.T) {
 
 func TestEveryPlantedBugIsFound(t *testing.T) {
 	possible(t)
+	type setup struct {
+		bug     plant.Bug
+		trouble string
+		seed    uint64
+	}
+	// Adjacent rows that differ only in their checks share a run.
+	var last setup
+	var report *sim.Report
 	for _, test := range bugs {
 		t.Run(test.name, func(t *testing.T) {
 			plant.Set(test.bug)
 			defer plant.Set(plant.None)
 			for _, seed := range test.by.tried(t) {
-				report, found, _ := run(t, test.by, seed)
+				if next := (setup{test.bug, test.by.name, seed}); next != last {
+					report, _ = run(t, test.by, seed) // the error repeats the violations
+					last = next
+				}
+				found := byCheck(report)
 				for _, check := range test.checks {
 					if found[check] > 0 {
 						t.Logf("found with seed %d by the checks %s; the first: %.300s", seed, counts(found), first(report, check))
@@ -223,7 +243,8 @@ func TestNothingIsFoundWithoutABug(t *testing.T) {
 	for _, by := range []trouble{retries, queued, unanswered, deposed, divided, flagged, moved, behind, outrun, cuts, halved, anything} {
 		for _, seed := range by.tried(t) {
 			t.Run(fmt.Sprintf("%s/seed %d", by.name, seed), func(t *testing.T) {
-				report, _, err := run(t, by, seed)
+				t.Parallel() // only planted bugs are global
+				report, err := run(t, by, seed)
 				t.Log(report)
 				if err != nil {
 					t.Error(err)
