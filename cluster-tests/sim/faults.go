@@ -407,8 +407,10 @@ func deposedUnheard(n *nemesis) func(context.Context) bool {
 		for group := range n.c.shards() + 1 {
 			if g, ok := p.Node.Group(group); ok && g.IsLeader() && next.running() != nil {
 				try, cancel := context.WithTimeout(ctx, 5*time.Second)
-				done = p.Node.Transfer(try, group, next.running().Node.ID()) == nil || done
+				err := p.Node.Transfer(try, group, next.running().Node.ID())
 				cancel()
+				// The old leader hears of the new one late, so it often reports an error although the transfer worked.
+				done = done || err == nil || next.leads(group)
 			}
 		}
 		hold(ctx, time.Second)
@@ -419,4 +421,14 @@ func deposedUnheard(n *nemesis) func(context.Context) bool {
 		}
 		return done
 	}
+}
+
+// leads reports whether the server runs and leads a group.
+func (s *server) leads(group uint32) bool {
+	p := s.running()
+	if p == nil {
+		return false
+	}
+	g, ok := p.Node.Group(group)
+	return ok && g.IsLeader()
 }

@@ -51,12 +51,8 @@ func preparedUnderLoad(t *testing.T, prepare func(c *Cluster), scene func(ctx co
 
 // leadsAny reports whether the server leads a shard or the catalog.
 func (c *Cluster) leadsAny(s *server) bool {
-	p := s.running()
 	for group := range c.opts.Shards + 1 {
-		if p == nil {
-			return false
-		}
-		if g, ok := p.Node.Group(group); ok && g.IsLeader() {
+		if s.leads(group) {
 			return true
 		}
 	}
