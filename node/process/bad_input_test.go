@@ -52,7 +52,7 @@ func TestBadInput(t *testing.T) {
 		"effective backwards":           {"PUT", "/api/v1/policies/taken/clients", `{"client_ids":["a"],"effective_from":"2030-01-01T00:00:00Z","effective_to":"2029-01-01T00:00:00Z"}`, 400, "INVALID", "after"},
 		"override":                      {"PUT", "/api/v1/policies/taken/clients", `{"client_ids":["a"],"override_rate_limit":0}`, 400, "INVALID", "override_rate_limit"},
 		"token":                         {"POST", "/api/v1/ratelimit/commit", `{"reservation_id":"AAAA","actual":1}`, 400, "INVALID", "token"},
-		"forged token":                  {"POST", "/api/v1/ratelimit/refund", `{"reservation_id":"AQEBAQAAAAAAAAABAAAAAAAAAAAAAAAA"}`, 404, "NOT_FOUND", "no such reservation"},
+		"forged token":                  {"POST", "/api/v1/ratelimit/refund", `{"reservation_id":"AQEBAQAAAAAAAAABAAAAAAAAAAAAAAAAAAA"}`, 404, "NOT_FOUND", "no such reservation"},
 		"unknown path":                  {"GET", "/api/v1/nothing", ``, 404, "NOT_FOUND", "Not Found"},
 		"wrong method":                  {"DELETE", "/api/v1/ratelimit/check", ``, 405, "NOT_FOUND", "Method Not Allowed"},
 		"unsupported burst":             {"POST", "/api/v1/policies", `{"name":"x","algorithm":"sliding_log","rate_limit":1,"time_window":1,"burst_capacity":2}`, 400, "INVALID", "burst_capacity"},
@@ -64,12 +64,12 @@ func TestBadInput(t *testing.T) {
 		"unknown parameter of a DELETE": {"DELETE", "/api/v1/policies/taken?force=true", ``, 400, "INVALID", `"force"`},
 		"http_status of another call":   {"GET", "/api/v1/policies?http_status=true", ``, 400, "INVALID", "http_status"},
 		"malformed query":               {"GET", "/api/v1/policies?page_size=%zz", ``, 400, "INVALID", "query"},
-		"no actual":                     {"POST", "/api/v1/ratelimit/commit", `{"reservation_id":"AQEBAQAAAAAAAAABAAAAAAAAAAAAAAAA"}`, 400, "INVALID", "actual is missing"},
+		"no actual":                     {"POST", "/api/v1/ratelimit/commit", `{"reservation_id":"AQEBAQAAAAAAAAABAAAAAAAAAAAAAAAAAAA"}`, 400, "INVALID", "actual is missing"},
 		"another policy":                {"PATCH", "/api/v1/policies/taken", `{"policy_id":"p7","rate_limit":9}`, 400, "INVALID", `policy_id is "taken" in the path but "p7" in the body`},
 		"another shard":                 {"POST", "/api/v1/cluster/shards/1/transfer", `{"shard":2,"node":"n1"}`, 400, "INVALID", "shard"},
 		"no shard":                      {"POST", "/api/v1/cluster/shards/99/transfer", `{"node":"n1"}`, 404, "NOT_FOUND", "no shard 99"},
 		"no node":                       {"POST", "/api/v1/cluster/shards/1/transfer", `{"node":"nope"}`, 404, "NOT_FOUND", "no node"},
-		"released twice":                {"POST", "/api/v1/ratelimit/release", `{"release_token":"AgEBAQAAAAAAAAABAAAAAAAAAAAAAAAA"}`, 404, "NOT_FOUND", "were released"},
+		"released twice":                {"POST", "/api/v1/ratelimit/release", `{"release_token":"AgEBAQAAAAAAAAABAAAAAAAAAAAAAAAAAAA"}`, 404, "NOT_FOUND", "were released"},
 		"envoy without domain":          {"POST", "/json", `{"descriptors":[{}]}`, 400, "INVALID", "domain"},
 	} {
 		t.Run(name, func(t *testing.T) {
