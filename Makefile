@@ -27,6 +27,8 @@ GO_TEST := go test -vet=off -timeout 30m -p $(TEST_PACKAGES)
 
 # With this GOGC, the compiler and the linker use more memory and less time.
 vet lint test test-type race test-slow test-clients test-console test-release: export GOGC ?= 300
+# Releases are built without cgo, and so are these tests. With cgo, each test binary that has Pebble needs a second linker.
+test test-type test-slow: export CGO_ENABLED := 0
 
 .PHONY: help
 help: ## list the targets
@@ -77,7 +79,7 @@ vuln: ## check Go and the modules for known vulnerabilities; fails if it cannot 
 # The cache of go test does not see the program that the tests with real processes build, hence -count 1.
 .PHONY: test
 test: ## unit tests, three processes through a kill -9, and a short simulation; needs only Go (5 minutes)
-	$(GO_TEST) -short -count 1 $(FIRST) ./...
+	$(GO_TEST) -short -count 1 $(FIRST) ./cluster-tests/chaos ./...
 
 .PHONY: test-type
 test-type: ## test one data type in all layers, as in T=queues (a minute)

@@ -19,6 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/admin/backup"
 	"github.com/holdfastdb/holdfast/client/links"
 	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
+	"github.com/holdfastdb/holdfast/internal/testenv"
 	format "github.com/holdfastdb/holdfast/storage/backup"
 )
 
@@ -95,6 +96,7 @@ func (c *chain) backUp(o backup.Options) (last int, _ error) {
 }
 
 func TestABackupUnderLoadIsOneCutThroughAllShards(t *testing.T) {
+	testenv.Slow(t)
 	withChain(t, false, func(t *testing.T, c *chain) {
 		for i, s := range c.list() { // each node leads one shard
 			group := uint32(i + 1)
@@ -136,6 +138,7 @@ func TestABackupUnderLoadIsOneCutThroughAllShards(t *testing.T) {
 }
 
 func TestABackupSurvivesNewLeadersButNotTheLossOfItsNodes(t *testing.T) {
+	testenv.Slow(t)
 	withChain(t, false, func(t *testing.T, c *chain) {
 		const length = 240 // more than a page in a shard
 		for range length {
@@ -179,6 +182,7 @@ func TestABackupSurvivesNewLeadersButNotTheLossOfItsNodes(t *testing.T) {
 }
 
 func TestABackupStartsWhicheverNodeHasStopped(t *testing.T) {
+	testenv.Slow(t)
 	for i := range 3 {
 		withChain(t, false, func(t *testing.T, c *chain) {
 			if err := c.list()[i].stop(); err != nil {

@@ -15,6 +15,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/client/flags"
 	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
+	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
 // flagSite is three nodes and an SDK. Its tests use one flag, "ramp".
@@ -179,6 +180,7 @@ func (w *flagSite) enabled() map[string][]int {
 
 // In thomaspoignant/go-feature-flag#4630, a rollout went on growing after its end.
 func TestARolloutOfFlagsStopsAtItsEnd(t *testing.T) {
+	testenv.Slow(t)
 	withFlags(t, func(w *flagSite, nodes []*server) {
 		want := []int{16, 22, 25, 29, 33, 34, 35, 36, 38, 39}
 		begin := time.Now().Add(5 * time.Second).Truncate(time.Second)

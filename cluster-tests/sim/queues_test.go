@@ -16,6 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/limits"
 	tasks "github.com/holdfastdb/holdfast/cluster-tests/models/types/queues"
+	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
 // This runs one seed after another, from SIM_SEED on, until TASKS tasks have been checked.
@@ -39,6 +40,7 @@ func TestManyTasks(t *testing.T) {
 
 // Workers complete their tasks within 20 ms of the end of the lease, and the leader is killed twice.
 func TestEitherCompletionOrExpiryOfALeaseWinsForGood(t *testing.T) {
+	testenv.Slow(t)
 	const total, workers, batch = 10_000, 10, 100
 	synctest.Test(t, func(t *testing.T) {
 		c := New(Options{Seed: 1, Nodes: 3, Shards: 1, TrailingEntries: 4096, Checksum: time.Minute, Logger: slog.New(slog.DiscardHandler)})

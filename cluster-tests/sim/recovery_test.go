@@ -16,6 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
+	"github.com/holdfastdb/holdfast/internal/testenv"
 	"github.com/holdfastdb/holdfast/node"
 	"github.com/holdfastdb/holdfast/node/recovery"
 	"github.com/holdfastdb/holdfast/rpc/all"
@@ -188,6 +189,7 @@ func TestOneSurvivorOfThreeContinuesWithoutTracesOfLostWrites(t *testing.T) {
 }
 
 func TestEachShardContinuesFromItsBestSurvivor(t *testing.T) {
+	testenv.Slow(t)
 	for name, survivors := range map[string]int{"the catalog has a majority": 3, "a shard has no replica": 2} {
 		t.Run(name, func(t *testing.T) {
 			withDisaster(t, Options{Nodes: 5, Shards: 5}, func(t *testing.T, d *disaster) {

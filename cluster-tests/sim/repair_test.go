@@ -50,6 +50,7 @@ func topology(c *Cluster) *catalog.Topology { return c.list()[0].running().Node.
 
 // An operator can replace the disks of several nodes, one after another, without losing data.
 func TestWipedNodesAreReplacedUnderTheirNames(t *testing.T) {
+	testenv.Slow(t)
 	scene(t, 3, func(t *testing.T, ctx context.Context, c *Cluster) {
 		for _, name := range []string{"n3", "n2"} {
 			for _, s := range c.list() {
@@ -88,6 +89,7 @@ func TestNoCallFailsWhileNodesComeAndGo(t *testing.T) {
 
 // Machines that are lost for good, one after another, are replaced without an operator.
 func TestFiveNodesThatLoseTwoRepairThemselves(t *testing.T) {
+	testenv.Slow(t)
 	const after = 40 * time.Second
 	scene(t, 5, func(t *testing.T, ctx context.Context, c *Cluster) {
 		err := c.list()[0].running().Node.Configure(ctx, catalog.SetCluster{RepairAfter: after.Milliseconds(), Reason: "test"})
@@ -124,6 +126,7 @@ func short(t *catalog.Topology) bool {
 
 // A node that comes back after its replicas were replaced gives up the old ones and gets new ones.
 func TestANodeThatComesBackLateServesAgain(t *testing.T) {
+	testenv.Slow(t)
 	scene(t, 4, func(t *testing.T, ctx context.Context, c *Cluster) {
 		s := c.list()[3]
 		id := s.running().Node.ID()

@@ -4,12 +4,15 @@ import (
 	"context"
 	"testing"
 	"time"
+
+	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
 // After failed appends, Raft's replication pauses, twice as long each time and up to ten seconds (hashicorp/raft,
 // replication.go). A follower that comes back must not have to wait for the end of such a pause: if the other follower
 // dies then, the shard takes no writes although a majority of its replicas is alive.
 func TestAFollowerThatComesBackGetsEntriesAtOnce(t *testing.T) {
+	testenv.Slow(t)
 	underLoad(t, func(ctx context.Context, c *Cluster) {
 		time.Sleep(10 * time.Second) // until leadership is balanced
 		leader := c.leader(1)

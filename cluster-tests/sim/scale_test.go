@@ -15,6 +15,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/testenv"
 )
 
 // A quantity is something that a cluster uses up.
@@ -258,6 +259,7 @@ func (r *scaleRun) requests(m meter) {
 
 // The budgets leave room, because the order of goroutines differs from run to run.
 func TestASmallClusterStaysWithinItsBudget(t *testing.T) {
+	testenv.Slow(t)
 	r := measureScale(t, 4, 10)
 	for name, tt := range map[string]struct{ got, most float64 }{
 		"idle bytes per shard and second":    {r.idle[peerBytes] / r.idle[virtualSeconds] / float64(r.shards), 4000},

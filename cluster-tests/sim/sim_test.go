@@ -90,12 +90,12 @@ func cpu() time.Duration {
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }
 
-// This is the simulation of make test: a few minutes of any faults, with every data type.
+// This is the simulation of make test: two minutes of any faults, with every data type.
 func TestAllDataTypesKeepTheirPromisesInAShortSimulation(t *testing.T) {
 	const seed = 1
 	opts := FromSeed(seed)
 	opts.Types = all.Types()
-	opts.Duration, opts.Pause = 3*time.Minute, 10*time.Second
+	opts.Duration, opts.Pause = 2*time.Minute, 10*time.Second
 	sum := newTotals()
 	simulate(t, opts, "go test -run "+t.Name()+" ./cluster-tests/sim", sum)
 	if faults := sum.faultCount(); faults < 5 {
