@@ -52,17 +52,14 @@ release: ## replace dist with archives, packages and checksums for PLATFORMS (Li
 
 .PHONY: proto proto-check
 proto: ## generate Go code and the OpenAPI description from api/proto (needs protoc)
-	api/proto/generate.sh .
+	api/proto/generate.sh
 
 proto-check: ## check that the generated code is current (needs protoc)
-	@fresh=$$(mktemp -d); trap 'rm -r "$$fresh"' EXIT; \
-	api/proto/generate.sh "$$fresh"; \
-	sums() { find . \( -name '*.pb.go' -o -name '*.pb.gw.go' -o -name '*.swagger.json' \) -not -path './bin/*' | sort | xargs cksum; }; \
-	diff <(sums) <(cd "$$fresh" && sums) || { echo "the generated code is not current: run make proto"; exit 1; }
+	api/proto/generate.sh --check
 
 .PHONY: vet
 vet: ## check the format and run go vet, in all modules
-	@unformatted=$$(git ls-files '*.go' | xargs -r gofmt -l); \
+	@unformatted=$$(git ls-files --cached --others --exclude-standard '*.go' | xargs -r gofmt -l); \
 	if [ -n "$$unformatted" ]; then echo "not formatted, run gofmt -w on:"; echo "$$unformatted"; exit 1; fi
 	go vet ./...
 	go vet -tags planted ./internal/plant
@@ -96,7 +93,7 @@ race: ## the unit tests of the packages with goroutines, with the race detector 
 # The simulation runs in virtual time, so it can use the CPU that the tests with real processes leave idle.
 .PHONY: test-slow
 test-slow: ## the tests that call testenv.Slow: more simulation, more chaos, the examples of the SDK
-	@packages=$$(grep -rl --include '*_test.go' 'testenv\.Slow(' . | xargs -n 1 dirname | sort -u | grep -vx ./cluster-tests/sim); \
+	@packages=$$(git grep --untracked -lF 'testenv.Slow(' -- '*_test.go' | xargs -n 1 dirname | sort -u | sed 's|^|./|' | grep -vx ./cluster-tests/sim); \
 	nice $(GO_TEST) -count 1 ./cluster-tests/sim & simulation=$$!; \
 	failed=0; \
 	$(GO_TEST) -p 1 -count 1 $$packages || failed=1; \
@@ -116,7 +113,7 @@ test-release: ## replace dist with a release for Linux and one for macOS, and te
 
 .PHONY: proof
 proof: ## planted bugs, fuzzing, long simulation, chaos and upgrade, with one table of results (an hour); PARTS='fuzz sim' selects
-	@MAKE='$(MAKE)' cluster-tests/proof.sh $(PARTS)
+	@cluster-tests/proof.sh $(PARTS)
 
 .PHONY: console-cases screenshots
 console-cases: ## test the console in Chromium with full sizes and time limits; needs an idle machine
@@ -129,7 +126,8 @@ screenshots: ## replace bin/screenshots with all pages of the console: light and
 .PHONY: fuzz
 fuzz: ## run all fuzz targets for FUZZ_MINUTES (14) in total, builds included, at least a second each
 	@bin=$$(mktemp -d); trap 'rm -r "$$bin"' EXIT; cache=$$(go env GOCACHE)/fuzz; targets=(); \
-	for package in $$(git grep -lE '^func Fuzz' -- '*_test.go' | xargs -n 1 dirname | sort -u); do \
+	packages=$$(git grep --untracked -lE '^func Fuzz' -- '*_test.go' | xargs -n 1 dirname | sort -u); \
+	for package in $$packages; do \
 		mkdir -p "$$bin/$$package"; \
 		go test -c -fuzz . -o "$$bin/$$package/test" "./$$package"; \
 		for target in $$(cd "$$package" && "$$bin/$$package/test" -test.list '^Fuzz'); do targets+=("$$package $$target"); done; \
@@ -150,19 +148,19 @@ chaos: ## test real processes under faults for CHAOS_MINUTES (30) and update doc
 
 .PHONY: upgrade
 upgrade: previous ## upgrade real clusters under load and faults; FROM is a git revision or a program (the previous release)
-	UPGRADE_FROM=$(PREVIOUS) go test -count 1 -timeout 30m -v -run "$${RUN:-TestUpgrade}" ./cluster-tests/chaos
+	UPGRADE_FROM='$(PREVIOUS)' go test -count 1 -timeout 30m -v -run "$${RUN:-TestUpgrade}" ./cluster-tests/chaos
 
 .PHONY: golden-data
 golden-data: previous ## let the release FROM write a data directory and a backup, which make test then opens
-	UPGRADE_FROM=$(PREVIOUS) go test -count 1 -run 'TestRecordARelease|OfEveryRelease' ./cmd/holdfast
+	UPGRADE_FROM='$(PREVIOUS)' go test -count 1 -run 'TestRecordARelease|OfEveryRelease' ./cmd/holdfast
 
 .PHONY: previous
 previous:
 	@mkdir -p bin; \
-	if [ -f '$(FROM)' ]; then install '$(FROM)' $(PREVIOUS); exit; fi; \
+	if [ -f '$(FROM)' ]; then install '$(FROM)' '$(PREVIOUS)'; exit; fi; \
 	source=$$(mktemp -d); trap 'rm -r "$$source"' EXIT; \
 	git archive '$(FROM)' | tar -x -C "$$source"; \
-	go build -C "$$source" -pgo=off -trimpath -o $(PREVIOUS) ./cmd/holdfast
+	go build -C "$$source" -pgo=off -trimpath -o '$(PREVIOUS)' ./cmd/holdfast
 
 .PHONY: planted
 planted: ## plant one bug after another and check that the simulation finds it; RUN='TestEvery.*/skip_dedup' and PLANTED_SEED=N select

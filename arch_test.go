@@ -306,13 +306,19 @@ var rules = map[string]func(*file) []string{
 	"imports": checkImports, "purity": checkPurity, "shape": checkShape, "conditions": checkConditions,
 }
 
+// isForeign reports whether a folder has something other than this project's sources and pages.
+func isForeign(folder string) bool {
+	isHidden := folder != "." && strings.HasPrefix(folder, ".")
+	return isHidden || slices.Contains([]string{"bin", "dist", "node_modules", "testdata"}, folder)
+}
+
 // sourceFiles returns all Go files below the root of the repository.
 func sourceFiles(t *testing.T) (files []*file) {
 	err := filepath.WalkDir(".", func(name string, d fs.DirEntry, err error) error {
 		switch {
 		case err != nil:
 			return err
-		case d.IsDir() && (d.Name() == "testdata" || d.Name() == "bin" || (name != "." && strings.HasPrefix(d.Name(), "."))):
+		case d.IsDir() && isForeign(d.Name()):
 			return fs.SkipDir
 		case d.IsDir() || !strings.HasSuffix(name, ".go") || !strings.ContainsRune(filepath.ToSlash(name), '/'):
 			return nil

@@ -12,15 +12,18 @@ import (
 )
 
 // pages returns the text of all Markdown files, by path.
-func pages(t *testing.T) map[string]string {
+func pages(t *testing.T) map[string]string { return filesWith(t, ".md") }
+
+// filesWith returns the text of all files with one of the extensions, by path.
+func filesWith(t *testing.T, extensions ...string) map[string]string {
 	texts := make(map[string]string)
 	err := filepath.WalkDir(".", func(name string, d fs.DirEntry, err error) error {
 		switch {
 		case err != nil:
 			return err
-		case d.IsDir() && slices.Contains([]string{".git", "bin", "dist", "node_modules", "testdata"}, d.Name()):
+		case d.IsDir() && isForeign(d.Name()):
 			return fs.SkipDir
-		case !strings.HasSuffix(name, ".md"):
+		case d.IsDir() || !slices.Contains(extensions, filepath.Ext(name)):
 			return nil
 		}
 		text, err := os.ReadFile(name)
@@ -28,15 +31,17 @@ func pages(t *testing.T) map[string]string {
 		return err
 	})
 	if err != nil || len(texts) < 30 {
-		t.Fatalf("found %d pages (%v): run this in the module's root", len(texts), err)
+		t.Fatalf("found %d files (%v): run this in the module's root", len(texts), err)
 	}
 	return texts
 }
 
 var (
 	codeBlock = regexp.MustCompile("(?ms)^ *```.*?^ *```")
-	link      = regexp.MustCompile(`\]\(([^)\s]+)\)`)
-	heading   = regexp.MustCompile(`(?m)^#+ +(.*)$`)
+	codeSpan  = regexp.MustCompile("`[^`\n]*`")
+	// link matches the target of an inline link, of a reference, and of an image in HTML.
+	link    = regexp.MustCompile(`(?m)(?:\]\(|^\[[^\]]+\]: +|src=")([^)\s"]+)`)
+	heading = regexp.MustCompile(`(?m)^#+ +(.*)$`)
 )
 
 // anchors returns the names by which links can refer to the headings of a page, as GitHub derives them.
@@ -58,8 +63,9 @@ func anchors(text string) (names []string) {
 func TestLinksBetweenPagesLeadSomewhere(t *testing.T) {
 	texts := pages(t)
 	for page, text := range texts {
-		for _, m := range link.FindAllStringSubmatch(codeBlock.ReplaceAllString(text, ""), -1) {
-			if strings.Contains(m[1], "://") {
+		prose := codeSpan.ReplaceAllString(codeBlock.ReplaceAllString(text, ""), "")
+		for _, m := range link.FindAllStringSubmatch(prose, -1) {
+			if hasScheme := strings.Contains(m[1], ":"); hasScheme {
 				continue
 			}
 			name, anchor, _ := strings.Cut(m[1], "#")
@@ -72,7 +78,7 @@ func TestLinksBetweenPagesLeadSomewhere(t *testing.T) {
 			}
 			if _, err := os.Stat(target); err != nil {
 				t.Errorf("%s links to %s, which does not exist", page, m[1])
-			} else if anchor != "" && !slices.Contains(anchors(texts[target]), anchor) {
+			} else if anchor != "" && texts[target] != "" && !slices.Contains(anchors(texts[target]), anchor) {
 				t.Errorf("%s links to %s, but that page has no such heading", page, m[1])
 			}
 		}
@@ -80,14 +86,14 @@ func TestLinksBetweenPagesLeadSomewhere(t *testing.T) {
 }
 
 // projectPath matches a path that begins with a top-level folder. It ends before a name such as .Type in fsm/message.Type.
-var projectPath = regexp.MustCompile("(?m)(?:^|[\\s`(]|[\\s`]\\./|holdfastdb/holdfast/)((?:" + strings.Join(layers, "|") +
+var projectPath = regexp.MustCompile("(?m)(?:^|[\\s`(]|[\\s`]\\./|holdfastdb/holdfast/(?:blob/main/)?)((?:" + strings.Join(layers, "|") +
 	`|deploy|docs)(?:/[\w-]+)+(?:\.(?:go|md|proto|json|ya?ml|sh|txt)\b)?)`)
 
 // missingPaths returns the paths in a text that exist neither in the root nor in the folder dir.
 func missingPaths(dir, text string) (missing []string) {
 	for _, m := range projectPath.FindAllStringSubmatch(text, -1) {
 		name := m[1]
-		isPlaceholder := name != strings.ToLower(name) && !strings.HasSuffix(name, "README.md") // such as fsm/types/TYPE
+		isPlaceholder := strings.Contains(name, "TYPE") || strings.Contains(name, "SECTION")
 		isRoute := strings.HasPrefix(name, "api/v1")
 		if isPlaceholder || isRoute {
 			continue
@@ -105,7 +111,7 @@ func missingPaths(dir, text string) (missing []string) {
 }
 
 func TestPathsInPagesAndCommentsExist(t *testing.T) {
-	texts := pages(t)
+	texts := filesWith(t, ".md", ".proto", ".sh", ".yml", ".service")
 	for _, f := range sourceFiles(t) {
 		for _, comment := range f.code.Comments {
 			texts[f.path] += comment.Text()

@@ -38,25 +38,27 @@ run() {
 	local niceness=$1 part begun result settings
 	for part in "${@:2}"; do
 		[[ " ${chosen[*]} " == *" $part "* ]] || continue
-		settings=()
+		settings=
 		if [ "$part" = chaos-tasks ]; then
-			settings=("TASKS=${TASKS:-100000}") # a million take half an hour; the simulation follows that many
+			settings=TASKS=${TASKS:-100000} # a million take half an hour; the simulation follows that many
 		fi
 		echo "$(date +%T) $part begins; its output is in $logs/$part.log"
 		begun=$SECONDS
 		result=passed
-		env "${settings[@]}" nice -n "$niceness" "${MAKE:-make}" --no-print-directory "$part" > "$logs/$part.log" 2>&1 || result=FAILED
+		env $settings nice -n "$niceness" "${MAKE:-make}" --no-print-directory "$part" < /dev/null > "$logs/$part.log" 2>&1 || result=FAILED
 		echo "$result $((SECONDS - begun))" > "$logs/$part.result"
 		echo "$(date +%T) $part $result"
 	done
 }
 
-# Background jobs of a script ignore Ctrl-C, so end them explicitly.
-trap 'trap - INT TERM; kill 0' INT TERM
+# With job control, each lane has a process group of its own. So an interrupt can end all its processes, and no others.
+set -m
+trap 'for lane in $(jobs -p); do kill -- "-$lane"; done; exit 130' INT TERM
 run 19 "${virtual[@]}" &
-run 0 "${real[@]}"
+run 0 "${real[@]}" &
 wait
-run 0 "${alone[@]}"
+run 0 "${alone[@]}" &
+wait
 
 failed=0
 row='%-14s %-7s %7s %7s %7s %8s  %s\n'

@@ -8,14 +8,16 @@ cd "$(dirname "$0")/.."
 type=${1:-}
 read -r -a go_test <<< "${GO_TEST:-go test -short}"
 
-if [ -z "$type" ] || [ ! -d "fsm/types/$type" ]; then
+if [[ ! $type =~ ^[a-z]+$ ]] || [ ! -d "fsm/types/$type" ]; then
 	echo "usage: make test-type T=TYPE, with one of: $(cd fsm/types && echo *)" >&2
 	exit 2
 fi
 
 own="/(types|client|api/pb|internal/protocol)/$type(/|\$)"
-mapfile -t packages < <(go list ./... | grep -E "$own")
-"${go_test[@]}" "${packages[@]}" &
+packages=$(go list ./... | grep -E "$own")
+others=$(go list -f '{{.Dir}}' ./... | grep -Ev '/(types|client|api/pb|internal/protocol)/')
+# shellcheck disable=SC2086 # import paths have no spaces
+"${go_test[@]}" $packages &
 own_tests=$!
 
 # The tests in these files are selected by their names. The short simulation checks every type against its model.
@@ -25,10 +27,10 @@ while read -r dir; do
 	for file in "$dir"/*"${type%s}"*_test.go; do
 		if [ -f "$file" ]; then
 			shared+=("$dir")
-			tests+=$(sed -nE 's/^func (Test\w+).*/|\1/p' "$file" | tr -d '\n')
+			tests+=$(sed -nE 's/^func (Test[A-Za-z0-9_]+).*/|\1/p' "$file" | tr -d '\n')
 		fi
 	done
-done < <(go list -f '{{.Dir}}' ./... | grep -Ev '/(types|client|api/pb|internal/protocol)/')
+done <<< "$others"
 
 failed=0
 "${go_test[@]}" -run "^($tests)\$" "${shared[@]}" || failed=1

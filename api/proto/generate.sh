@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Generates Go code and the OpenAPI description from the .proto files. Run it with make proto.
-# usage: api/proto/generate.sh DIR, in the root of the repository. The files are written to their paths below DIR.
+# With --check, it changes nothing, and fails if the generated files in the repository are not current.
 set -euo pipefail
-out=$1
+cd "$(dirname "$0")/../.."
 module=github.com/holdfastdb/holdfast
 tools=$PWD/bin/protoc
 
@@ -17,15 +17,31 @@ GOBIN=$tools go install google.golang.org/grpc/cmd/protoc-gen-go-grpc@v1.6.2
 GOBIN=$tools go install github.com/grpc-ecosystem/grpc-gateway/v2/protoc-gen-openapiv2@v2.33.0
 "$tools/googleapi" "$tools/googleapi.binpb"
 
+# The old files stay until protoc has succeeded.
+out=$(mktemp -d)
+trap 'rm -r "$out"' EXIT
 mkdir -p "$out/api/openapi"
-# A file that is no longer generated must not stay behind.
-find "$out" \( -name '*.pb.go' -o -name '*.pb.gw.go' \) -delete
-mapfile -t files < <(cd api/proto && LC_ALL=C ls holdfast/v1/*.proto holdfast/*/v1/*.proto)
-PATH=$tools:$PATH protoc -I api/proto --descriptor_set_in="$tools/googleapi.binpb" \
-	--go_out="$out" --go_opt=module=$module \
-	--go-grpc_out="$out" --go-grpc_opt=module=$module \
-	--grpc-gateway_out="$out" --grpc-gateway_opt=module=$module \
-	--plugin=protoc-gen-vtproto="$tools/vtproto" --vtproto_out="$out" --vtproto_opt=module=$module \
-	--openapiv2_out="$out/api/openapi" \
-	--openapiv2_opt=allow_merge=true,merge_file_name=holdfast,json_names_for_fields=false \
-	"${files[@]}"
+export LC_ALL=C # the order of the files decides the order in the description
+(
+	cd api/proto
+	PATH=$tools:$PATH protoc -I . --descriptor_set_in="$tools/googleapi.binpb" \
+		--go_out="$out" --go_opt=module=$module \
+		--go-grpc_out="$out" --go-grpc_opt=module=$module \
+		--grpc-gateway_out="$out" --grpc-gateway_opt=module=$module \
+		--plugin=protoc-gen-vtproto="$tools/vtproto" --vtproto_out="$out" --vtproto_opt=module=$module \
+		--openapiv2_out="$out/api/openapi" \
+		--openapiv2_opt=allow_merge=true,merge_file_name=holdfast,json_names_for_fields=false \
+		$(find holdfast -name '*.proto' | sort)
+)
+
+# generated applies an action of find to the generated files below the current folder.
+generated() { find api fsm \( -name '*.pb.go' -o -name '*.pb.gw.go' -o -name '*.swagger.json' \) "$@"; }
+if [ "${1:-}" = --check ]; then
+	if ! diff <(generated -exec cksum {} + | sort -k 3) <(cd "$out" && generated -exec cksum {} + | sort -k 3); then
+		echo "the generated code is not current: run make proto" >&2
+		exit 1
+	fi
+else
+	generated -delete # a file that is no longer generated must not stay behind
+	cp -R "$out/api" "$out/fsm" .
+fi

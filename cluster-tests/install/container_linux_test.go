@@ -61,7 +61,7 @@ func newNetwork(t *testing.T) *network {
 	need(t, "unshare", "nsenter", "ip", "chroot")
 	const probe = "ip link add type bridge; ip link add type veth; mount --bind /etc /etc; chroot --userspec=65532:65532 / true"
 	if exec.Command("unshare", "--net", "--mount", "sh", "-ec", probe).Run() != nil {
-		t.Skip("cannot create namespaces with a bridge: run as root")
+		missing(t, "cannot create namespaces with a bridge: run as root")
 	}
 	n := &network{namespace: newNamespace(t), t: t, hosts: t.TempDir() + "/hosts"}
 	n.shell("/", `ip link add name hub address 02:00:00:00:00:01 up type bridge
