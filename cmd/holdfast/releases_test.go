@@ -160,10 +160,12 @@ func levelAt(t *testing.T, addr string) int {
 	return level
 }
 
-// eachRelease runs a test for the golden files of each release. Those called inherited are of a cluster that began at
-// feature level 1, and that b01553cd upgraded.
-func eachRelease(t *testing.T, test func(t *testing.T, dir string, recorded recording)) {
-	names := []string{"inherited"}
+// inherited names the golden files of a cluster that began at feature level 1, and that b01553cd upgraded. Its logs
+// still have old entries.
+const inherited = "inherited"
+
+// eachRelease runs a test for the golden files of each release, and for those with the given names.
+func eachRelease(t *testing.T, test func(t *testing.T, dir string, recorded recording), names ...string) {
 	for level := fsm.MinLevel; level <= fsm.Level; level++ {
 		names = append(names, levelName(level))
 	}
@@ -215,7 +217,7 @@ func TestBackupOfEveryReleaseGivesTheSameAnswers(t *testing.T) {
 			}
 		}
 		checkIncludes(t, "a new check: ", askAt(t, addr, "limit check stored"), map[string]any{"remaining_quota": 92.0})
-	})
+	}, inherited)
 }
 
 // describeFiles returns the mode, the time of the last change and a hash of everything in a directory, by path.
@@ -236,8 +238,17 @@ func describeFiles(t *testing.T, dir string) map[string]string {
 	return files
 }
 
-// The archive has a data directory of feature level 3.
 func TestDataThatIsTooOldIsRefusedUntouched(t *testing.T) {
+	t.Run("feature level 3", func(t *testing.T) {
+		checkRefusedUntouched(t, func() string { return unpack(t, "too-old") })
+	})
+	t.Run("old entries in the logs", func(t *testing.T) {
+		checkRefusedUntouched(t, func() string { return filepath.Join(unpack(t, inherited), "data") })
+	})
+}
+
+// checkRefusedUntouched tries each command that opens a data directory, on a new copy.
+func checkRefusedUntouched(t *testing.T, newCopy func() (dir string)) {
 	ring := filepath.Join(t.TempDir(), "ring.json")
 	shell.Must(t, "encryption", "create", ring)
 	const ports = " --grpc 127.0.0.1:0 --http 127.0.0.1:0"
@@ -245,7 +256,7 @@ func TestDataThatIsTooOldIsRefusedUntouched(t *testing.T) {
 	for _, line := range []string{
 		start, start + " --bootstrap", start + " --encryption-keys " + ring, "dev" + ports, "cluster recover", "debug log --shard 1",
 	} {
-		dir := unpack(t, "too-old")
+		dir := newCopy()
 		noError(t, os.Chmod(dir, 0o755))
 		before := describeFiles(t, dir)
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second) // ends a node that starts

@@ -15,9 +15,11 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/internal/protocol/clusterid"
+	"github.com/holdfastdb/holdfast/internal/protocol/codec"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
@@ -344,6 +346,12 @@ func (c *Conn) Invoke(ctx context.Context, method string, q, r any, opts ...grpc
 		begun := time.Now()
 		err = conn.Invoke(ctx, method, q, r, append(slices.Clip(opts), grpc.Peer(&sentTo))...)
 		s := status.Convert(err)
+		// gRPC reports a request that it cannot encode, such as text that is not UTF-8, as an internal error.
+		if m, ok := q.(proto.Message); ok && s.Code() == codes.Internal {
+			if _, malformed := codec.Marshal(m); malformed != nil {
+				return status.Errorf(codes.InvalidArgument, "malformed request: %v", malformed)
+			}
+		}
 		late := s.Code() == codes.DeadlineExceeded && time.Since(begun) >= hedgeDelay // a short deadline says nothing about the node
 		if s.Code() == codes.Unavailable || late {
 			c.silent.Store(&addr) // the next call tries another node first

@@ -12,9 +12,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
 
-	"github.com/holdfastdb/holdfast/internal/protocol/codec"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
@@ -38,7 +36,7 @@ func (e Effect) writes() bool { return e != ReadOnly && e != QuickRead }
 // Call makes a gRPC call outside of frames, for operations that do not belong to a single shard. method is a method of
 // a generated client on c. Call only retries if the call had no effect or if a second execution does no harm. It gives
 // up after Config.Timeout.
-func Call[Q proto.Message, R any](ctx context.Context, c *Conn, effect Effect, method func(context.Context, Q, ...grpc.CallOption) (R, error), q Q) (r R, err error) {
+func Call[Q, R any](ctx context.Context, c *Conn, effect Effect, method func(context.Context, Q, ...grpc.CallOption) (R, error), q Q) (r R, err error) {
 	if c == nil {
 		return r, fmt.Errorf("%w: a test double has no cluster; use package holdfasttest", ErrUnavailable)
 	}
@@ -54,12 +52,6 @@ func Call[Q proto.Message, R any](ctx context.Context, c *Conn, effect Effect, m
 		}
 		return err
 	})
-	if err != nil {
-		// gRPC reports a request that it cannot encode, such as text that is not UTF-8, as an internal error.
-		if _, unsendable := codec.Marshal(q); unsendable != nil {
-			return r, fmt.Errorf("%w: %w", ErrInvalid, unsendable)
-		}
-	}
 	return r, err
 }
 

@@ -79,7 +79,8 @@ func Open(ctx context.Context, o Options) (*Dir, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := d.checkNotTooOld(ctx, id); err != nil {
+	provenRecent, err := d.checkNotTooOld(ctx, id)
+	if err != nil {
 		return nil, err
 	}
 	if o.FS == nil { // other file systems have no owners and modes
@@ -115,7 +116,11 @@ func Open(ctx context.Context, o Options) (*Dir, error) {
 	if newLevel {
 		id.Level = fsm.MinLevel
 	}
-	if newFormat || newKey || newLevel {
+	newMinLevel := provenRecent && id.MinLevel < fsm.MinLevel
+	if newMinLevel {
+		id.MinLevel = fsm.MinLevel
+	}
+	if newFormat || newKey || newLevel || newMinLevel {
 		if err := id.save(d.disk, o.Path); err != nil {
 			return nil, err
 		}

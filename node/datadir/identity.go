@@ -30,6 +30,8 @@ type identity struct {
 	Key string `json:"key,omitempty"`
 	// Level is the highest feature level at which this node has seen its cluster. For 0, see checkNotTooOld.
 	Level int `json:"level,omitempty"`
+	// MinLevel is the fsm.MinLevel of the last program that found nothing older in the directory.
+	MinLevel int `json:"min_level,omitempty"`
 }
 
 // The formats of Raft logs, as they are called in identity.RaftLog and on the command line.

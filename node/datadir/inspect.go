@@ -47,7 +47,7 @@ func OpenStoredLog(dir string, group uint32, ring crypt.Ring) (_ *StoredLog, err
 	}
 	given := func(context.Context) (crypt.Ring, error) { return ring, nil }
 	d := newDir(Options{Path: dir, Encryption: Encryption{Ring: given}})
-	if err := d.checkNotTooOld(context.Background(), id); err != nil {
+	if _, err := d.checkNotTooOld(context.Background(), id); err != nil {
 		return nil, err
 	}
 	keys, err := readKeys(vfs.Default, dir, ring)

@@ -7,11 +7,14 @@ import (
 	"io"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
+	"github.com/hashicorp/raft"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/storage"
 	"github.com/holdfastdb/holdfast/storage/crypt"
+	"github.com/holdfastdb/holdfast/storage/raftlog"
+	"github.com/holdfastdb/holdfast/storage/raftlog/bolt"
 )
 
 // newerMark follows the format of the Raft logs in the identity file. It stops programs below fsm.MinLevel: they
@@ -32,25 +35,112 @@ func (d *Dir) KeepLevel(level int) error {
 }
 
 func errTooOld(dir string) error {
-	return fmt.Errorf("data directory %s is from before feature level %d and was not changed: %s", dir, fsm.MinLevel, fsm.AdviceTooOld)
+	return fmt.Errorf("data directory %s has data from before feature level %d and was not changed: %s", dir, fsm.MinLevel, fsm.AdviceTooOld)
 }
 
-// checkNotTooOld returns an error if the directory belongs to a cluster below fsm.MinLevel. It changes no file.
-//
-// A member's identity without a level does not prove that: b01553cd stores the level only when it first reads the
-// topology. So the stored topology decides. A node that has stored none has no replica of a shard either.
-func (d *Dir) checkNotTooOld(ctx context.Context, id identity) error {
-	if id.Level >= fsm.MinLevel || id.ClusterID == "" {
-		return nil
+// checkNotTooOld returns an error if the directory has data that this program cannot use, because it is from before
+// fsm.MinLevel. It changes no file. proven reports whether later starts can skip the check.
+func (d *Dir) checkNotTooOld(ctx context.Context, id identity) (proven bool, _ error) {
+	if id.MinLevel >= fsm.MinLevel || id.ClusterID == "" {
+		return true, nil
 	}
+	// The identity's level proves little. b01553cd stores it only when it first reads the topology, and also in older
+	// directories that it upgrades.
 	t, found, err := d.storedTopology(ctx)
+	switch {
+	case err != nil && id.Level < fsm.MinLevel:
+		return false, fmt.Errorf("read the feature level of data directory %s: %w", d.options.Path, err)
+	case err != nil:
+		return false, nil // the start reports the cause with advice, or completes an interrupted encryption
+	case !found:
+		return false, nil // a node that has stored no topology has no replica of a shard either
+	case t.Level() < fsm.MinLevel:
+		return false, errTooOld(d.options.Path)
+	}
+	// A node would stop at an old entry in its log, and so would each new replica to which it sends that entry.
+	hasOld, err := d.hasOldEntries(ctx, id, &t)
+	if hasOld {
+		return false, errTooOld(d.options.Path)
+	}
+	return err == nil, nil // as above, the start reports logs that cannot be read
+}
+
+// hasOldEntries reports whether a Raft log has entries from before fsm.MinLevel.
+func (d *Dir) hasOldEntries(ctx context.Context, id identity, t *catalog.Topology) (bool, error) {
+	keys, err := d.storedKeys(ctx)
 	if err != nil {
-		return fmt.Errorf("read the feature level of data directory %s: %w", d.options.Path, err)
+		return false, err
 	}
-	if found && t.Level() < fsm.MinLevel {
-		return errTooOld(d.options.Path)
+	found, err := d.anyBeginsTooOld(d.CatalogLog(), keys, []uint32{catalogGroup})
+	if found || err != nil {
+		return found, err
 	}
-	return nil
+	var shards []uint32
+	for _, shard := range t.Shards {
+		shards = append(shards, shard.ID)
+	}
+	// The identity has the real format. Whether the flags agree with it is checked later.
+	return d.anyBeginsTooOld(Part{Path: d.path(raftDir), Bolt: id.RaftLog == logBolt}, keys, shards)
+}
+
+func (d *Dir) anyBeginsTooOld(where Part, keys *crypt.Keys, groups []uint32) (found bool, err error) {
+	var logs raftlog.Provider
+	if where.Bolt {
+		logs, err = bolt.Open(bolt.Options{Dir: where.Path, Keys: keys, ReadOnly: true})
+	} else {
+		logs, err = raftlog.Open(raftlog.Options{FS: unlocked{d.disk}, Dir: where.Path, Keys: keys, ReadOnly: true, OnFatal: ExitUnreadable})
+	}
+	if err != nil {
+		return false, err
+	}
+	defer func() { err = errors.Join(err, logs.Close()) }()
+	for _, group := range groups {
+		if _, err := d.disk.Stat(d.disk.PathJoin(where.Path, boltFile(group))); where.Bolt && err != nil {
+			continue // this node has no replica of the shard
+		}
+		log, err := logs.Open(group)
+		if err != nil {
+			return false, err
+		}
+		found, err := beginsTooOld(group, log)
+		if err = errors.Join(err, log.Close()); found || err != nil {
+			return found, err
+		}
+	}
+	return false, nil
+}
+
+// beginsTooOld reports whether the first entry of a log that has a level is from before fsm.MinLevel. From that level
+// on, the level of a cluster never falls, so later entries need not be read.
+func beginsTooOld(group uint32, log raftlog.Log) (bool, error) {
+	first, firstErr := log.FirstIndex()
+	last, lastErr := log.LastIndex()
+	if err := errors.Join(firstErr, lastErr); err != nil {
+		return false, err
+	}
+	for index := max(first, 1); index <= last; index++ {
+		var stored raft.Log
+		err := log.GetLog(index, &stored)
+		if errors.Is(err, raft.ErrLogNotFound) { // a gap that a received snapshot has left
+			continue
+		}
+		if err != nil {
+			return false, err
+		}
+		if stored.Type != raft.LogCommand {
+			continue
+		}
+		entry, err := fsm.DecodeEntry(stored.Data)
+		if err != nil {
+			return false, err
+		}
+		executes := entry.Kind == fsm.Sweep || len(entry.Frames) > 0
+		isUnstamped := group == catalogGroup && entry.Level == 0 // see fsm.Entry.Level
+		if executes && !isUnstamped {
+			return entry.Level < fsm.MinLevel, nil
+		}
+	}
+	return false, nil
 }
 
 // storedTopology reads the topology from the state database.

@@ -53,7 +53,7 @@ func TestAMemberWithoutALevelAndATopologyIsAccepted(t *testing.T) {
 	if err := state.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if err := d.checkNotTooOld(t.Context(), identity{ClusterID: NewID()}); err != nil {
+	if _, err := d.checkNotTooOld(t.Context(), identity{ClusterID: NewID()}); err != nil {
 		t.Errorf("got %v, want no error", err)
 	}
 }

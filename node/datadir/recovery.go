@@ -30,7 +30,7 @@ func OpenStopped(ctx context.Context, o Options) (_ *Dir, err error) {
 			return nil, fmt.Errorf("data directory %s belongs to user %d: run this as that user, or the node cannot read the new files", o.Path, uid)
 		}
 	}
-	if err := d.checkNotTooOld(ctx, id); err != nil {
+	if _, err := d.checkNotTooOld(ctx, id); err != nil {
 		return nil, err
 	}
 	d.options.BoltLog = id.RaftLog == logBolt
