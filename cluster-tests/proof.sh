@@ -15,6 +15,7 @@ all=("${virtual[@]}" "${real[@]}" "${alone[@]}")
 # The sizes keep the whole run below 90 minutes on two cores. The environment overrides them.
 export CHAOS_MINUTES=${CHAOS_MINUTES:-1} # every kind of fault runs once in any case
 export CHAOS_SECONDS=${CHAOS_SECONDS:-20}
+export SIM_HOURS=${SIM_HOURS:-4}
 export FUZZ_MINUTES=${FUZZ_MINUTES:-8}
 # The published figures change only on request.
 export CHAOS_OUT=${CHAOS_OUT-} SIM_OUT=${SIM_OUT-}
@@ -38,10 +39,12 @@ run() {
 	local niceness=$1 part begun result settings
 	for part in "${@:2}"; do
 		[[ " ${chosen[*]} " == *" $part "* ]] || continue
-		settings=
-		if [ "$part" = chaos-tasks ]; then
-			settings=TASKS=${TASKS:-100000} # a million take half an hour; the simulation follows that many
-		fi
+		# Real processes are much slower, so only the simulation has these tests at their full size.
+		case $part in
+		chaos-splits) settings=OPS=${OPS:-2000000} ;;
+		chaos-tasks) settings=TASKS=${TASKS:-100000} ;;
+		*) settings= ;;
+		esac
 		echo "$(date +%T) $part begins; its output is in $logs/$part.log"
 		begun=$SECONDS
 		result=passed
