@@ -101,6 +101,8 @@ type Node struct {
 	data    string
 	log     string
 	disk    *disk // nil without one of its own
+	// shortLogs is set if the disk was full, so that the node may have deleted the beginning of its logs.
+	shortLogs bool
 
 	mu       sync.Mutex
 	cmd      *exec.Cmd
@@ -252,13 +254,37 @@ func (c *Cluster) WaitHealthy(within time.Duration) error {
 		switch {
 		case err != nil:
 			return err
-		case !s.Healthy:
-			return errors.New("not healthy")
 		case len(s.Nodes) != len(c.Nodes):
 			return fmt.Errorf("%d nodes", len(s.Nodes))
+		case len(c.Nodes) < int(s.Settings.Replicas):
+			return allVote(s)
+		case !s.Healthy:
+			return fmt.Errorf("not healthy: %q", s.Health.GetAdvice())
 		}
 		return nil
 	})
+}
+
+// allVote returns an error unless every node is up and has a voting replica of every shard. That is the best state of a
+// cluster that is still growing: it does not call itself healthy until it has as many nodes as replicas.
+func allVote(s *pb.ClusterStatusResponse) error {
+	for _, n := range s.Nodes {
+		if n.State != "up" {
+			return fmt.Errorf("%s is %s", n.Name, n.State)
+		}
+	}
+	for _, shard := range s.Shards {
+		voters := 0
+		for _, replica := range shard.Info.Replicas {
+			if replica.Role == "voter" {
+				voters++
+			}
+		}
+		if voters != len(s.Nodes) || shard.Info.Leader == "" {
+			return fmt.Errorf("shard %d has %d voters on %d nodes, and the leader %q", shard.Info.Shard, voters, len(s.Nodes), shard.Info.Leader)
+		}
+	}
+	return nil
 }
 
 // at returns the node with a gRPC address, or nil.

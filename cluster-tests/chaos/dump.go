@@ -24,6 +24,16 @@ type replicaLog struct {
 	node    string
 	applied uint64
 	entries []check.Entry
+	// mayBeShort is set if the node had a reason to delete the beginning of the log.
+	mayBeShort bool
+}
+
+// isComplete reports whether the log has all applied entries, or all after a beginning that it may lack.
+func (l *replicaLog) isComplete() bool {
+	if !l.mayBeShort || len(l.entries) == 0 {
+		return uint64(len(l.entries)) == l.applied
+	}
+	return uint64(len(l.entries)) == l.applied-l.entries[0].Index+1
 }
 
 // logTypes are the types of entries, by the names in the output of holdfast debug log.
@@ -80,7 +90,7 @@ func (r *run) dump(n *Node, shard uint32) (*replicaLog, error) {
 	if err := lines.Decode(&header); err != nil {
 		return nil, err
 	}
-	l := &replicaLog{shard: shard, node: n.Name, applied: header.Applied.Index}
+	l := &replicaLog{shard: shard, node: n.Name, applied: header.Applied.Index, mayBeShort: n.shortLogs}
 	for lines.More() {
 		var e struct {
 			Index, Term uint64
@@ -114,7 +124,8 @@ func (r *run) judge(res *Result, ops []history.Op, logs []*replicaLog, settled m
 		// While they stop, some replicas may apply more entries than others.
 		// The log of a child begins after its split, or after the state that the replica received.
 		child := int(l.shard) > r.plan.shards()
-		if whole := child || uint64(len(l.entries)) == l.applied; l.applied < settled[l.shard] || (!whole && !r.plan.ShortLogs) {
+		enough := child || r.plan.ShortLogs || l.isComplete()
+		if l.applied < settled[l.shard] || !enough {
 			r.violate("shard %d: %s has applied %d entries, has %d of them in its log, and had applied %d before it stopped",
 				l.shard, l.node, l.applied, len(l.entries), settled[l.shard])
 		}

@@ -254,6 +254,12 @@ func (r *run) rollingRestart() (func() error, error) {
 
 // fillDisk fills a leader's disk. The node may end its process.
 func (r *run) fillDisk(n *Node) (func() error, error) {
+	// A node with a nearly full disk shortens its logs. The replay needs one node with whole logs.
+	others := slices.DeleteFunc(slices.Clone(r.c.Nodes), func(o *Node) bool { return o == n })
+	if !slices.ContainsFunc(others, func(o *Node) bool { return !o.shortLogs }) {
+		n = others[r.rng.IntN(len(others))]
+	}
+	n.shortLogs = true
 	r.describe("the disk of "+n.Name+" is full", n)
 	n.expectEnd()
 	return func() error {
