@@ -12,6 +12,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/holdfastdb/holdfast/console/ui/page"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
@@ -67,7 +68,9 @@ func (c *conn) Invoke(ctx context.Context, method string, q, r any, _ ...grpc.Ca
 		md.Append(serve.HeaderIdempotency, fmt.Sprint(c.once, method, c.calls[method]))
 		c.mu.Unlock()
 	}
-	err := c.Local.Invoke(metadata.NewOutgoingContext(ctx, md), method, q, r)
+	// Services own their requests and may normalize them, while the view still reads its own.
+	request := proto.Clone(q.(proto.Message))
+	err := c.Local.Invoke(metadata.NewOutgoingContext(ctx, md), method, request, r)
 	if serve.IsDenial(err) {
 		c.denied.Store(true)
 	}

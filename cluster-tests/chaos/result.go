@@ -85,6 +85,8 @@ func (r *run) unbegun(err error) *Result {
 	if r.c == nil {
 		return res
 	}
+	// A call fails as soon as its node closes the connection, which is before the end of the process is known.
+	time.Sleep(time.Second)
 	for _, n := range r.c.Nodes {
 		res.Violations = append(res.Violations, n.Surprises()...)
 	}

@@ -64,7 +64,8 @@ type api struct{ Local }
 
 // Invoke implements grpc.ClientConnInterface.
 func (a api) Invoke(ctx context.Context, method string, q, r any, _ ...grpc.CallOption) error {
-	answer, err := a.CallAs(ctx, a.Default, method, q.(proto.Message))
+	// Services own their requests and may normalize them. Over a network, the caller would not see that either.
+	answer, err := a.CallAs(ctx, a.Default, method, proto.Clone(q.(proto.Message)))
 	if err == nil {
 		proto.Merge(r.(proto.Message), answer)
 	}
