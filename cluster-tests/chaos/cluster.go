@@ -280,7 +280,11 @@ func allVote(s *pb.ClusterStatusResponse) error {
 				voters++
 			}
 		}
-		if voters != len(s.Nodes) || shard.Info.Leader == "" {
+		want := len(s.Nodes)
+		if isCatalog := shard.Info.Shard == 0; isCatalog && want%2 == 0 {
+			want-- // its number of voters is odd
+		}
+		if voters < want || shard.Info.Leader == "" {
 			return fmt.Errorf("shard %d has %d voters on %d nodes, and the leader %q", shard.Info.Shard, voters, len(s.Nodes), shard.Info.Leader)
 		}
 	}
