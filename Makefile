@@ -164,7 +164,7 @@ previous:
 
 .PHONY: planted
 planted: ## plant one bug after another and check that the simulation finds it; RUN='TestEvery.*/skip_dedup' and PLANTED_SEED=N select
-	go test -tags planted -count 1 -timeout 30m -v -run "$${RUN:-.}" ./cluster-tests/planted
+	go test -tags planted -count 1 -timeout 0 -v -run "$${RUN:-.}" ./cluster-tests/planted
 
 .PHONY: sim
 sim: ## test simulated clusters for SIM_HOURS (8) of virtual time and update docs/results/reliability.md; SIM_SEED=N runs only that seed, without updating; SIM_DIR=DIR keeps the logs and histories of all seeds

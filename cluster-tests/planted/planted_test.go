@@ -49,6 +49,8 @@ var (
 	flagged = trouble{"flagged", divided.faults, 4096, divided.seeds, 0}
 	// moved: leaders become followers that lag behind.
 	moved = trouble{"moved", []string{"leadership transfers on a slow network"}, 4096, []uint64{1, 2, 3}, 0}
+	// hurried: the same, with many calls on few keys. Porcupine sees a stale read only right after a write of the same key.
+	hurried = trouble{"hurried", moved.faults, 4096, moved.seeds, 0}
 	// behind: replicas restart after the log has lost old entries. States are rarely compared, because a comparison
 	// writes them to disk.
 	behind = trouble{"behind", []string{"kill"}, 16, []uint64{2, 3, 4, 5, 6, 7, 8}, time.Minute}
@@ -79,7 +81,7 @@ var bugs = []struct {
 	{plant.RefundTwice, "refund counted twice", retries, []string{check.KindSum, check.KindResult}},
 	{plant.ReadUnconfirmed, "read without confirming leadership", deposed, []string{check.KindOrder, check.KindResult}},
 	{plant.FollowerReads, "a follower serves a query", moved, []string{check.KindOrder, check.KindResult}},
-	{plant.FollowerReads, "a follower serves a query, found by porcupine", moved, []string{check.KindSequence}},
+	{plant.FollowerReads, "a follower serves a query, found by porcupine", hurried, []string{check.KindSequence}},
 	{plant.AckBeforeQuorum, "ack before quorum", divided, []string{check.KindLost, check.KindAgreement}},
 	{plant.TruncateEarly, "truncate the log before the state is flushed", behind, []string{check.KindNode}},
 	{plant.SnapshotShort, "snapshot one entry short", outrun, []string{check.KindAgreement, check.KindSum, check.KindResult, check.KindNode}},
@@ -149,6 +151,9 @@ func run(t *testing.T, by trouble, seed uint64) (*sim.Report, error) {
 	switch by.name {
 	case flagged.name:
 		opts.Types = all.Types()
+	case hurried.name:
+		opts.Types = []models.Type{limits.Type(), limits.Policies()}
+		opts.Think, opts.Duration = 20*time.Millisecond, time.Minute
 	case halved.name:
 		opts.Types, opts.SplitTo, opts.Think, opts.Duration = all.InBursts(8), 8, time.Second, time.Minute
 	case queued.name, unanswered.name:
@@ -240,7 +245,7 @@ func counts(found map[string]int) string {
 // Without a bug, the same seeds find nothing.
 func TestNothingIsFoundWithoutABug(t *testing.T) {
 	possible(t)
-	for _, by := range []trouble{retries, queued, unanswered, deposed, divided, flagged, moved, behind, outrun, cuts, halved, anything} {
+	for _, by := range []trouble{retries, queued, unanswered, deposed, divided, flagged, moved, hurried, behind, outrun, cuts, halved, anything} {
 		for _, seed := range by.tried(t) {
 			t.Run(fmt.Sprintf("%s/seed %d", by.name, seed), func(t *testing.T) {
 				t.Parallel() // only planted bugs are global
