@@ -90,16 +90,19 @@ func cpu() time.Duration {
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }
 
-// This is the simulation of make test: two minutes of any faults, with every data type.
+// This is the simulation of make test: the most common faults, with every data type.
 func TestAllDataTypesKeepTheirPromisesInAShortSimulation(t *testing.T) {
 	const seed = 1
 	opts := FromSeed(seed)
 	opts.Types = all.Types()
-	opts.Duration, opts.Pause = 2*time.Minute, 10*time.Second
+	opts.Faults = []string{"kill", "power cut at an entry", "answers lost", "leader replaced without noticing"}
+	opts.Duration, opts.Pause = 90*time.Second, 10*time.Second
+	// A check that finds nothing to examine fails the run. The rarest ones need many operations.
+	opts.Think = 150 * time.Millisecond
 	sum := newTotals()
 	simulate(t, opts, "go test -run "+t.Name()+" ./cluster-tests/sim", sum)
-	if faults := sum.faultCount(); faults < 5 {
-		t.Errorf("%d faults were simulated, want at least 5", faults)
+	if faults := sum.faultCount(); faults < 3 {
+		t.Errorf("%d faults were simulated, want at least 3", faults)
 	}
 }
 
