@@ -51,7 +51,7 @@ func (d *Dir) checkNotTooOld(ctx context.Context, id identity) (proven bool, _ e
 	case err != nil && id.Level < fsm.MinLevel:
 		return false, fmt.Errorf("read the feature level of data directory %s: %w", d.options.Path, err)
 	case err != nil:
-		return false, nil // the start reports the cause with advice, or completes an interrupted encryption
+		return false, nil //nolint:nilerr // the start reports the cause with advice, or completes an interrupted encryption
 	case !found:
 		return false, nil // a node that has stored no topology has no replica of a shard either
 	case t.Level() < fsm.MinLevel:
