@@ -150,7 +150,7 @@ func (f *Cluster) Dial(ctx context.Context, addr string) (net.Conn, error) {
 	return n.lis.DialContext(ctx)
 }
 
-// Seeds returns the addresses with which a client starts: the given ones, or else that of the first node.
+// Seeds returns the addresses with which a client starts: the given ones, or else the first node's address.
 func (f *Cluster) Seeds(addrs ...string) []string {
 	if len(addrs) == 0 {
 		return f.members[:1:1]
