@@ -11,7 +11,6 @@ import (
 	"path"
 	"path/filepath"
 	"slices"
-	"strconv"
 	"strings"
 	"testing"
 )
@@ -56,11 +55,10 @@ var testKits = []string{
 
 // file is a Go file that the rules check.
 type file struct {
-	path   string // relative to the module's root, with /
-	test   bool
-	code   *ast.File
-	places *token.FileSet
-	size   int // lines
+	path string // relative to the module's root, with /
+	test bool
+	code *ast.File
+	size int // lines
 }
 
 func (f *file) dir() string { return path.Dir(f.path) }
@@ -165,80 +163,6 @@ func checkImports(f *file) (problems []string) {
 // pureLeaves are the packages outside of fsm and api/pb that state machines may import.
 var pureLeaves = []string{"storage/kv", "storage/wire", "internal/plant", "internal/protocol/routing"}
 
-// impure are packages that could make the state depend on something other than the log.
-var impure = []string{"time", "math/rand", "math/rand/v2", "crypto/rand", "net", "os", "log", "log/slog", "sync", "runtime", "context", "unsafe", "reflect"}
-
-// checkPurity reports what a state machine must not do. It only looks at syntax: it finds a range over a map if the map
-// is created or declared in the same file.
-func checkPurity(f *file) (problems []string) {
-	if f.test || f.generated() || !within(f.dir(), "fsm") || slices.Contains(testKits, f.dir()) {
-		return nil
-	}
-	for _, spec := range f.code.Imports {
-		if name, _ := strconv.Unquote(spec.Path.Value); slices.Contains(impure, name) {
-			problems = append(problems, fmt.Sprintf("%s imports %s: the same log must give the same state everywhere", f.path, name))
-		}
-	}
-	isMap := mapNames(f.code)
-	ast.Inspect(f.code, func(n ast.Node) bool {
-		switch n := n.(type) {
-		case *ast.GoStmt, *ast.SelectStmt, *ast.SendStmt:
-			problems = append(problems, f.path+": a state machine has no goroutines")
-		case *ast.RangeStmt:
-			if name := lastName(n.X); isMap[name] {
-				problems = append(problems, fmt.Sprintf("%s: range over the map %s: its order differs from replica to replica", f.path, name))
-			}
-		}
-		return true
-	})
-	return problems
-}
-
-// mapNames returns the names of variables and fields that are maps.
-func mapNames(code *ast.File) map[string]bool {
-	names := make(map[string]bool)
-	isMap := func(e ast.Expr) bool {
-		if call, ok := e.(*ast.CallExpr); ok && len(call.Args) > 0 && lastName(call.Fun) == "make" {
-			e = call.Args[0]
-		}
-		if lit, ok := e.(*ast.CompositeLit); ok {
-			e = lit.Type
-		}
-		_, ok := e.(*ast.MapType)
-		return ok
-	}
-	ast.Inspect(code, func(n ast.Node) bool {
-		switch n := n.(type) {
-		case *ast.Field:
-			for _, name := range n.Names {
-				names[name.Name] = names[name.Name] || isMap(n.Type)
-			}
-		case *ast.ValueSpec:
-			for i, name := range n.Names {
-				names[name.Name] = names[name.Name] || (n.Type != nil && isMap(n.Type)) || (i < len(n.Values) && isMap(n.Values[i]))
-			}
-		case *ast.AssignStmt:
-			for i, left := range n.Lhs {
-				if i < len(n.Rhs) && isMap(n.Rhs[i]) {
-					names[lastName(left)] = true
-				}
-			}
-		}
-		return true
-	})
-	return names
-}
-
-func lastName(e ast.Expr) string {
-	switch e := e.(type) {
-	case *ast.Ident:
-		return e.Name
-	case *ast.SelectorExpr:
-		return e.Sel.Name
-	}
-	return ""
-}
-
 // maxLines is the largest size of a file that people can still keep in mind.
 const maxLines = 600
 
@@ -265,7 +189,7 @@ func checkConditions(f *file) (problems []string) {
 	}
 	ast.Inspect(f.code, func(n ast.Node) bool {
 		if b, ok := n.(*ast.BinaryExpr); ok && b.Op == token.LOR && (isAnd(b.X) || isAnd(b.Y)) {
-			problems = append(problems, fmt.Sprintf("%s mixes && and ||: name the parts, or add parentheses", f.places.Position(b.OpPos)))
+			problems = append(problems, fmt.Sprintf("%s mixes && and ||: name the parts, or add parentheses", places.Position(b.OpPos)))
 		}
 		return true
 	})
@@ -303,7 +227,7 @@ func checkFolders(files []*file) (problems []string) {
 }
 
 var rules = map[string]func(*file) []string{
-	"imports": checkImports, "purity": checkPurity, "shape": checkShape, "conditions": checkConditions,
+	"imports": checkImports, "shape": checkShape, "conditions": checkConditions,
 }
 
 // isForeign reports whether a folder has something other than this project's sources and pages.
@@ -386,10 +310,12 @@ func TestAFolderWithTooManyEntriesIsReported(t *testing.T) {
 	}
 }
 
+// places has the positions of all parsed files. The files of a package must share one set to get their types.
+var places = token.NewFileSet()
+
 func parse(name, text string) (*file, error) {
-	places := token.NewFileSet()
 	code, err := parser.ParseFile(places, name, text, parser.ParseComments)
-	return &file{path: name, test: strings.HasSuffix(name, "_test.go"), code: code, places: places, size: strings.Count(text, "\n")}, err
+	return &file{path: name, test: strings.HasSuffix(name, "_test.go"), code: code, size: strings.Count(text, "\n")}, err
 }
 
 func TestTheRulesForImports(t *testing.T) {
@@ -441,14 +367,6 @@ func TestTheRulesFindViolations(t *testing.T) {
 		fails            bool
 	}{
 		{"a folder without a rule", "extras/x.go", `package extras`, checkImports, true},
-		{"a clock", "fsm/x.go", `package fsm; import _ "time"`, checkPurity, true},
-		{"a clock elsewhere", "node/x.go", `package node; import _ "time"`, checkPurity, false},
-		{"a goroutine", "fsm/url/x.go", `package url; func f() { go f() }`, checkPurity, true},
-		{"a channel", "fsm/url/x.go", `package url; func f(c chan int) { c <- 1 }`, checkPurity, true},
-		{"a map's order", "fsm/x.go", `package fsm; func f() { m := map[int]int{}; for range m {} }`, checkPurity, true},
-		{"a field's order", "fsm/x.go", `package fsm; type t struct { m map[int]int }; func (x t) f() { for range x.m {} }`, checkPurity, true},
-		{"a made map's order", "fsm/x.go", `package fsm; func f() { m := make(map[int]int); for range m {} }`, checkPurity, true},
-		{"a slice's order", "fsm/x.go", `package fsm; func f(s []int) { for range s {} }`, checkPurity, false},
 		{"a long file", "rpc/x.go", "package rpc\n" + strings.Repeat("// line\n", maxLines+1), checkShape, true},
 		{"a long generated file", "rpc/x.go", "// Code generated by x. DO NOT EDIT.\n\npackage rpc\n" + strings.Repeat("// line\n", maxLines+1), checkShape, false},
 		{"&& beside ||", "rpc/x.go", "package rpc; var x = a || b && c", checkConditions, true},

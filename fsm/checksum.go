@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"bytes"
 	"encoding/binary"
 	"fmt"
 
@@ -8,6 +9,9 @@ import (
 
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
+
+// ChecksumLevel is the feature level that all members need before a Checksum entry may enter the log.
+const ChecksumLevel = 5
 
 // Sum is the hash of a shard's whole state after the entry at Index. It is the same on all replicas that applied the
 // same log.
@@ -35,7 +39,8 @@ func (m *Machine) checksum(e *Entry) error {
 }
 
 // HashState hashes a whole shard in key order: rows of all data types, client windows, the expiry index and the applied
-// index. It calls pause with the size of each row after hashing it and stops if pause returns an error.
+// index. Of the results in windows it hashes only the codes, so that builds may differ in the wording of an error.
+// It calls pause with the size of each row after hashing it and stops if pause returns an error.
 func HashState(r kv.Reader, pause func(bytes int) error) (uint64, error) {
 	it, err := r.Iter(nil, nil)
 	if err != nil {
@@ -47,8 +52,12 @@ func HashState(r kv.Reader, pause func(bytes int) error) (uint64, error) {
 	for it.Next() {
 		buf = binary.AppendUvarint(buf[:0], uint64(len(it.Key())))
 		buf = append(buf, it.Key()...)
-		buf = binary.AppendUvarint(buf, uint64(len(it.Value())))
-		buf = append(buf, it.Value()...)
+		value := it.Value()
+		if bytes.HasPrefix(it.Key(), []byte(prefixWindow)) {
+			value = withoutBodies(value)
+		}
+		buf = binary.AppendUvarint(buf, uint64(len(value)))
+		buf = append(buf, value...)
 		_, _ = h.Write(buf) // never fails
 		if err := pause(len(buf)); err != nil {
 			return 0, err
@@ -58,4 +67,19 @@ func HashState(r kv.Reader, pause func(bytes int) error) (uint64, error) {
 		return 0, fmt.Errorf("hash state: %w", err)
 	}
 	return h.Sum64(), nil
+}
+
+// withoutBodies returns a stored slot of a window without the bodies of its results. Successful results lose theirs
+// too, because the result of a batch has the errors of its items.
+func withoutBodies(stored []byte) []byte {
+	slot, err := decodeWindowSlot(stored)
+	if err != nil {
+		return stored // damage must change the hash
+	}
+	results, _ := DecodeResults(slot.results) // decodeWindowSlot has checked them
+	for i := range results {
+		results[i].Body = nil
+	}
+	slot.results = AppendResults(nil, results)
+	return slot.append(nil)
 }

@@ -28,9 +28,14 @@ const (
 	TermStart EntryKind = 1 // first entry of a new leader; committing it commits all earlier entries
 	Sweep     EntryKind = 2 // deletes expired rows, a bounded number of them
 	Nudge     EntryKind = 3 // only advances shard time
-	Checksum  EntryKind = 4 // every replica hashes its state at this entry; see checksum.go
-	Split     EntryKind = 5 // gives the upper slots to a new shard; see split.go
+	// OldChecksum is the Checksum of feature level 4, whose hash included the wording of errors. This build takes no
+	// part in it: like a Nudge, it only advances shard time.
+	OldChecksum EntryKind = 4
+	Split       EntryKind = 5 // gives the upper slots to a new shard; see split.go
+	Checksum    EntryKind = 6 // every replica hashes its state at this entry; see checksum.go
 )
+
+func (k EntryKind) hasSum() bool { return k == Checksum || k == OldChecksum }
 
 // Frame is a list of commands from one client for one shard. They are executed together, in order and exactly once.
 type Frame struct {
@@ -102,7 +107,7 @@ func (e *Entry) Append(dst []byte) []byte {
 	for i := range e.Frames {
 		dst = e.Frames[i].Append(dst)
 	}
-	if e.Kind == Checksum {
+	if e.Kind.hasSum() {
 		dst = binary.AppendUvarint(dst, e.Agreed.Index)
 		dst = binary.LittleEndian.AppendUint64(dst, e.Agreed.Hash)
 		if e.Differ != 0 {
@@ -137,7 +142,7 @@ func DecodeEntry(b []byte) (Entry, error) {
 		}
 	}
 	n := d.Count(1)
-	if e.Kind > Split {
+	if e.Kind > Checksum {
 		return Entry{}, fmt.Errorf("%w: entry kind %d: upgrade this node", ErrCorrupt, e.Kind)
 	}
 	for range n {
@@ -148,7 +153,7 @@ func DecodeEntry(b []byte) (Entry, error) {
 		d.Skip(rest)
 		e.Frames = append(e.Frames, f)
 	}
-	if e.Kind == Checksum {
+	if e.Kind.hasSum() {
 		e.Agreed = Sum{Index: d.Uvarint(), Hash: d.Uint64()}
 		if b[0] == entryVersionDiffer {
 			e.Differ = d.Uvarint()

@@ -33,7 +33,8 @@ func (c Code) String() string {
 	return fmt.Sprintf("code(%d)", uint8(c))
 }
 
-// Error is an error that the state machine returns to the client. It must be the same on every replica.
+// Error is an error that the state machine returns to the client. Its code must be the same on every replica. Its
+// message may be reworded in any release, so it must never be stored in a row.
 type Error struct {
 	Code    Code
 	Message string
@@ -41,7 +42,11 @@ type Error struct {
 
 func (e *Error) Error() string { return e.Message }
 
-// Errorf returns an *Error. The message must depend only on the request and the state.
+// ForResult returns the message, for a result that reports on each item of a batch. It is the only way in which a data
+// type may read it.
+func (e *Error) ForResult() string { return e.Message }
+
+// Errorf returns an *Error.
 func Errorf(code Code, format string, args ...any) *Error {
 	return &Error{Code: code, Message: fmt.Sprintf(format, args...)}
 }

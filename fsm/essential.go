@@ -5,7 +5,7 @@ import "slices"
 // opDiskFull is a call of the machine itself. It takes the place of a command that the leader refused.
 const opDiskFull = 255
 
-// diskFullMessage is the result of opDiskFull. It is stored in client windows, so it must not change.
+// diskFullMessage is the result of opDiskFull. Nodes recognize the refusal by it, so it must not change.
 const diskFullMessage = "the shard's disks are nearly full: delete data or add disk space"
 
 // Essential returns the command, marked as accepted while disks are nearly full. Use it for commands that delete data,

@@ -19,7 +19,7 @@ func (b *levelBody) Append(dst []byte) []byte { return append(dst, b.level) }
 func levelRegistry(t *testing.T, inShard bool) *Registry {
 	t.Helper()
 	tell := func(tx *Tx, _ *levelBody) (*levelBody, error) { return &levelBody{byte(tx.Level())}, nil }
-	typ := Type{ID: 1, Name: "level", Ops: []Op{Command(1, "now", tell), Command(2, "next", tell).Since(Level + 1)}}
+	typ := Type{ID: 1, Name: "level", Ops: []Op{Command(1, "now", tell).WholeShard(), Command(2, "next", tell).WholeShard().Since(Level + 1)}}
 	if inShard {
 		typ.Slot = func(_, _ []byte) (uint16, bool) { return 0, false }
 	}

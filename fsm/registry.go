@@ -27,30 +27,34 @@ func (r *Registry) WithBudget(b Budget) *Registry {
 	return &within
 }
 
-// New returns a registry of the given data types. It returns an error if a number or a name is missing or a number is
-// used twice.
+// New returns a registry of the given data types. It returns an error if a number or a name is missing, a number is
+// used twice, or an operation has no slot.
 func New(types ...Type) (*Registry, error) {
 	r := &Registry{types: types, byID: make(map[uint8]*Type, len(types)), memory: divide(Budget{Memory: defaultMemory}, types)}
 	r.ops[0] = append(r.restoreOps(), halfOp()) // OpHalf has the next number
 	for i := range types {
 		t := &types[i]
 		if t.ID == 0 || t.ID == afterTypes[0] || t.Name == "" {
-			return nil, fmt.Errorf("data type %q with the number %d: it needs a name and a number from 1 to 254", t.Name, t.ID)
+			return nil, fmt.Errorf("data type %+q with the number %d: it needs a name and a number from 1 to 254", t.Name, t.ID)
 		}
 		if other := r.byID[t.ID]; other != nil {
-			return nil, fmt.Errorf("data type %q: number %d belongs to %q", t.Name, t.ID, other.Name)
+			return nil, fmt.Errorf("data type %+q: number %d belongs to %+q", t.Name, t.ID, other.Name)
 		}
 		r.byID[t.ID] = t
 		for _, op := range t.Ops {
 			if op.Number == 0 || op.Name == "" || (op.apply == nil) == (op.query == nil) {
-				return nil, fmt.Errorf("data type %q: operation %d %q is incomplete", t.Name, op.Number, op.Name)
+				return nil, fmt.Errorf("data type %+q: operation %d %+q is incomplete", t.Name, op.Number, op.Name)
 			}
 			for len(r.ops[t.ID]) <= int(op.Number) {
 				r.ops[t.ID] = append(r.ops[t.ID], Op{})
 			}
 			if other := r.ops[t.ID][op.Number]; other.Number != 0 {
-				return nil, fmt.Errorf("data type %q: number %d of %q belongs to %q", t.Name, op.Number, op.Name, other.Name)
+				return nil, fmt.Errorf("data type %+q: number %d of %+q belongs to %+q", t.Name, op.Number, op.Name, other.Name)
 			}
+			if err := t.checkRouting(&op); err != nil {
+				return nil, err
+			}
+			op.Level = max(op.Level, t.Level)
 			r.ops[t.ID][op.Number] = op
 		}
 	}

@@ -6,6 +6,7 @@ import (
 	"math"
 
 	"github.com/holdfastdb/holdfast/internal/plant"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )
 
 // Slots is a range of hash slots that includes First and Last.
@@ -75,28 +76,76 @@ func (r *Registry) checkSlots(h Half, typeID, op uint8, request any) error {
 	if h.Index == 0 || plant.On(plant.AcceptMoved) {
 		return nil
 	}
-	if s, ok := r.byID[typeID].touches(op, request); ok && !h.Slots().Covers(s) {
+	t := r.byID[typeID]
+	if t == nil { // an operation of the machine
+		return nil
+	}
+	if s, ok := t.touches(&r.ops[typeID][op], request); ok && !h.Slots().Covers(s) {
 		return Errorf(Moved, movedFormat, s.First, s.Last)
 	}
 	return nil
 }
 
-func (t *Type) touches(op uint8, request any) (s Slots, ok bool) {
-	if t == nil || t.Touches == nil {
-		return s, false
-	}
+// routed is a request that belongs to the slot of a key.
+type routed interface{ RoutingKey() string }
+
+// unwrap returns the message inside a request of package message, and other requests as they are.
+func unwrap(request any) any {
 	if adapter, ok := request.(interface{ Message() any }); ok {
-		request = adapter.Message()
+		return adapter.Message()
 	}
-	return t.Touches(op, request)
+	return request
 }
 
-// Touched is like Touches, for an encoded call. ok is also false if the call is not a valid one of this type.
+func isRouted[Q any]() bool {
+	_, ok := unwrap(new(Q)).(routed)
+	return ok
+}
+
+// WholeShard returns the operation, marked as one that a shard executes for whatever slots it has, such as a list. It
+// must not write a row whose key comes from the request, because a split may have moved that key.
+func (o Op) WholeShard() Op {
+	o.wholeShard = true
+	return o
+}
+
+// IsWholeShard reports whether the operation is marked with WholeShard.
+func (o Op) IsWholeShard() bool { return o.wholeShard }
+
+// checkRouting returns an error if a shard could not tell whether an operation belongs to it. The parent of a split would
+// acknowledge such a write, although reads go to the child.
+func (t *Type) checkRouting(op *Op) error {
+	inShards := t.Slot != nil
+	if !inShards || op.routed || op.wholeShard || t.Touches != nil {
+		return nil
+	}
+	return fmt.Errorf("data type %+q: operation %+q has no slot: give its request a method RoutingKey, or mark it with WholeShard", t.Name, op.Name)
+}
+
+// touches returns the slots of a decoded request, or false if it is for the shard as a whole.
+func (t *Type) touches(op *Op, request any) (s Slots, ok bool) {
+	if op.wholeShard {
+		return s, false
+	}
+	request = unwrap(request)
+	if t.Touches != nil {
+		if s, ok = t.Touches(op.Number, request); ok {
+			return s, true
+		}
+	}
+	if q, ok := request.(routed); ok {
+		return OneSlot(routing.Slot(q.RoutingKey())), true
+	}
+	return Slots{}, false
+}
+
+// Touched returns the slots of an encoded call. ok is false if the call is for the shard as a whole, or is not a valid
+// one of this type.
 func (t *Type) Touched(c Call) (s Slots, ok bool) {
 	for i := range t.Ops {
 		if op := &t.Ops[i]; c.Type == t.ID && op.Number == c.Op {
 			if request, err := op.decode(c.Body); err == nil {
-				return t.touches(c.Op, request)
+				return t.touches(op, request)
 			}
 		}
 	}

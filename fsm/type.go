@@ -16,6 +16,8 @@ type Type struct {
 	ID uint8
 	// Name is the lower-case name for metrics, traces and file names. It must never change.
 	Name string
+	// Level is the feature level in which the type was added. Operations that came later also need Op.Since.
+	Level int
 	// Ops lists all operations.
 	Ops []Op
 	// Quiet is true if nodes keep no copy of the rows, and so need not be told of commands.
@@ -35,8 +37,9 @@ type Type struct {
 	// that gets slots of its source. Rows arrive once, source after source, in key order. The caller copies the expiry
 	// index in the same way.
 	Load func(tx *Tx, from Origin, key, value []byte) error
-	// Touches returns the smallest range with all slots whose rows a command or query may use. request is a pointer to
-	// the decoded request. ok is false for operations on a shard as a whole.
+	// Touches is only needed for requests that have no method RoutingKey, or that use several slots. It returns the
+	// smallest range with all slots whose rows a request may use. request is a pointer to the decoded request. If ok is
+	// false, the request belongs to the slot of its routing key; see also Op.WholeShard.
 	Touches func(op uint8, request any) (s Slots, ok bool)
 	// Inherit returns what the child of a split gets of a row without a slot, or false for nothing. The parent keeps the
 	// row as it is. If Inherit is nil, the child gets a copy. It must not change value, and may be called concurrently.
@@ -76,7 +79,9 @@ type Op struct {
 	Point  bool   // a query that only reads single keys, so the machine can answer it from memory
 	Level  int    // feature level that all members must have before the operation may enter the log
 
-	essential bool
+	essential  bool
+	wholeShard bool
+	routed     bool // its request has a routing key
 
 	apply  func(tx *Tx, body, dst []byte) ([]byte, error)
 	decode func(body []byte) (request any, err error)
@@ -113,7 +118,7 @@ type response interface {
 // requests must be validated before they are proposed.
 func Command[Q any, P request[Q], R response](number uint8, name string, apply func(tx *Tx, q P) (R, error)) Op {
 	_, again := any(new(Q)).(reusable)
-	return Op{Number: number, Name: name, decode: decode[Q, P], apply: func(tx *Tx, body, dst []byte) ([]byte, error) {
+	return Op{Number: number, Name: name, routed: isRouted[Q](), decode: decode[Q, P], apply: func(tx *Tx, body, dst []byte) ([]byte, error) {
 		q, ok := tx.m.request.(*Q)
 		if ok {
 			any(q).(reusable).Empty()
@@ -136,7 +141,7 @@ func Command[Q any, P request[Q], R response](number uint8, name string, apply f
 
 // QueryOp declares a read-only operation, which runs on a consistent view at the view's shard time.
 func QueryOp[Q any, P request[Q], R response](number uint8, name string, run func(v *View, q P) (R, error)) Op {
-	return Op{Number: number, Name: name, Query: true, decode: decode[Q, P], query: func(v *View, body, dst []byte) ([]byte, error) {
+	return Op{Number: number, Name: name, Query: true, routed: isRouted[Q](), decode: decode[Q, P], query: func(v *View, body, dst []byte) ([]byte, error) {
 		var q Q
 		if err := P(&q).Decode(body); err != nil {
 			return dst, err
@@ -161,7 +166,7 @@ func PointOp[Q any, P request[Q], R response](number uint8, name string, run fun
 
 // Level is the feature level of this build. Each release with new commands or new stored formats raises it, so that
 // nothing enters the log that a member cannot read. A member that reads such an entry stops.
-const Level = 4
+const Level = 5
 
 // MinLevel is the lowest feature level whose clusters, data directories and log entries this build accepts.
 const MinLevel = 4
@@ -170,7 +175,7 @@ const MinLevel = 4
 const AdviceTooOld = "run holdfast b01553cd on all nodes of that cluster, make a backup with that version, " +
 	"and restore it into a new cluster of this version"
 
-// Since returns the operation with the feature level in which it was added. Operations of MinLevel do not need it.
+// Since returns the operation with the feature level in which it was added, if that is later than Type.Level.
 func (o Op) Since(level int) Op {
 	o.Level = level
 	return o

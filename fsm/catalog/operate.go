@@ -30,7 +30,7 @@ func setNode(tx *fsm.Tx, q *Body[SetNode]) (Body[Node], error) {
 	case n.State == Removed:
 		return Body[Node]{}, fsm.Errorf(fsm.Conflict, "node %s was removed", n.ID)
 	case q.V.State != Active && q.V.State != Draining && q.V.State != Removed:
-		return Body[Node]{}, fsm.Errorf(fsm.Invalid, "a node cannot be made %q", q.V.State)
+		return Body[Node]{}, fsm.Errorf(fsm.Invalid, "a node cannot be made %+q", q.V.State)
 	}
 	if n.State == Active {
 		others, err := activeBeside(tx, n.ID)

@@ -201,7 +201,7 @@ func FindPolicy(r kv.Reader, idOrName string) (Policy, error) {
 			return p, err
 		}
 	}
-	return Policy{}, fsm.Errorf(fsm.NotFound, "no policy %q", idOrName)
+	return Policy{}, fsm.Errorf(fsm.NotFound, "no policy %+q", idOrName)
 }
 
 func (e *edit) checkName(name string, number uint32) error {
@@ -210,7 +210,7 @@ func (e *edit) checkName(name string, number uint32) error {
 		return err
 	}
 	if taken && owner != number {
-		return fsm.Errorf(fsm.Conflict, "the name %q belongs to policy %s", name, PolicyID(owner))
+		return fsm.Errorf(fsm.Conflict, "the name %+q belongs to policy %s", name, PolicyID(owner))
 	}
 	return nil
 }
@@ -356,7 +356,7 @@ func check(r kv.Reader, now fsm.Time) error {
 		_, back, err := get[Nothing](v, clientKey(a.Policy, a.Client))
 		_, policy, err2 := get[Policy](v, numbered(prefixPolicy, a.Policy))
 		if broken = errors.Join(err, err2); broken == nil && (!back || !policy || !bytes.Equal(key, assignmentKey(a.Client, a.Policy))) {
-			broken = fmt.Errorf("catalog: assignment of %q to %s: key %q, client listed: %t, policy exists: %t", a.Client, PolicyID(a.Policy), key, back, policy)
+			broken = fmt.Errorf("catalog: assignment of %+q to %s: key %+q, client listed: %t, policy exists: %t", a.Client, PolicyID(a.Policy), key, back, policy)
 		}
 		return broken == nil
 	})
@@ -367,7 +367,7 @@ func check(r kv.Reader, now fsm.Time) error {
 		pairs++
 		owner, found, err := get[uint32](v, []byte(prefixName+p.Name))
 		if broken = err; err == nil && (!found || owner != p.Number) {
-			broken = fmt.Errorf("catalog: the name %q of policy %s is stored for %s", p.Name, p.ID(), PolicyID(owner))
+			broken = fmt.Errorf("catalog: the name %+q of policy %s is stored for %s", p.Name, p.ID(), PolicyID(owner))
 		}
 		return broken == nil
 	}); err != nil || broken != nil {

@@ -173,7 +173,7 @@ func history(v *fsm.View, q *Body[PolicyRef]) (Body[[]Audit], error) {
 		return Body[[]Audit]{}, err
 	}
 	if len(list) == 0 && n != domainNumber && n != sessionPolicyNumber {
-		return Body[[]Audit]{}, fsm.Errorf(fsm.NotFound, "no policy %q", q.V.Policy)
+		return Body[[]Audit]{}, fsm.Errorf(fsm.NotFound, "no policy %+q", q.V.Policy)
 	}
 	slices.Reverse(list)
 	return Body[[]Audit]{list}, nil

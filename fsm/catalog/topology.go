@@ -282,7 +282,7 @@ func setReplica(tx *fsm.Tx, q *Body[SetReplica]) (Body[Shard], error) {
 		}
 		s.Replicas = slices.Delete(s.Replicas, i, i+1)
 	default:
-		return Body[Shard]{}, fsm.Errorf(fsm.Invalid, "a replica cannot be %q", q.V.Role)
+		return Body[Shard]{}, fsm.Errorf(fsm.Invalid, "a replica cannot be %+q", q.V.Role)
 	}
 	return putShard(tx, s, Event{Node: q.V.Node, What: "replica " + string(q.V.Role), Reason: q.V.Reason})
 }

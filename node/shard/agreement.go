@@ -27,6 +27,9 @@ const (
 	// hashBurst is how many bytes are hashed without a pause. Hashing takes one part in hashShare of the time.
 	hashBurst = 256 << 10
 	hashShare = 4
+	// restFactor is how many times as long as the last hash took a leader waits before the next, if that is longer than
+	// checksumEvery.
+	restFactor = 50
 	// askSumsTimeout limits how long the leader waits for the other replicas.
 	askSumsTimeout = 5 * time.Second
 )
@@ -55,6 +58,7 @@ type agreement struct {
 	agreed fsm.Sum // hash of the majority for a state that may not be hashed here yet
 	busy   bool
 	closed bool
+	took   time.Duration // for the last hash, with its pauses
 
 	diverged atomic.Uint64 // replicas found to differ, according to the log: the replica that found them may itself have been wrong and stopped
 }
@@ -89,13 +93,14 @@ func (s *agreement) close() {
 }
 
 func (s *agreement) hash(index uint64, view kv.View) {
-	pacer := pacer{ctx: s.g.ctx, since: time.Now()}
+	begin := time.Now()
+	pacer := pacer{ctx: s.g.ctx, since: begin}
 	hash, err := fsm.HashState(view, pacer.pause)
 	if closeErr := view.Close(); err == nil {
 		err = closeErr
 	}
 	s.mu.Lock()
-	s.busy = false
+	s.busy, s.took = false, time.Since(begin)
 	if err == nil {
 		s.quiet = s.own.Index+1 == index
 		s.own = fsm.Sum{Index: index, Hash: hash}
@@ -121,6 +126,16 @@ func (s *agreement) last() (own fsm.Sum, quiet bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.own, s.quiet
+}
+
+// rest returns how long to wait for the next checksum, given the configured interval.
+func (s *agreement) rest(interval time.Duration) time.Duration {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if long := restFactor * s.took; long > checksumEvery {
+		return max(interval, long)
+	}
+	return interval
 }
 
 // Sum returns the hash of this replica's state at the last Checksum entry.
@@ -154,11 +169,11 @@ func (p *pacer) pause(bytes int) error {
 
 // checksums proposes Checksum entries while this replica leads.
 func (g *Group) checksums() {
-	every := g.cfg.Timing.Checksum
-	if every < 0 {
+	if g.cfg.Timing.Checksum < 0 {
 		return
 	}
 	for {
+		every := g.agreement.rest(g.cfg.Timing.Checksum)
 		// Spread the checksums of a node's groups over time.
 		t := time.NewTimer(every - time.Duration(rand.Int64N(int64(every)/4+1)))
 		select {
@@ -175,6 +190,9 @@ func (g *Group) checksums() {
 
 // checksum proposes a Checksum entry, unless nothing has changed since the last two.
 func (g *Group) checksum() {
+	if g.cfg.Level() < fsm.ChecksumLevel { // an older member could not read the entry
+		return
+	}
 	own, quiet := g.agreement.last()
 	if quiet && own.Index == g.machine.Applied().Index {
 		return

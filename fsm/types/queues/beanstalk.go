@@ -43,7 +43,7 @@ func beanstalkOps() []fsm.Op {
 		message.Command(OpBeanstalkKick, "beanstalk_kick", beanstalkKick),
 		message.Command(OpBeanstalkPause, "beanstalk_pause", beanstalkPause).Essential(),
 		message.Query(OpBeanstalkPeek, "beanstalk_peek", beanstalkPeek),
-		message.Scan(OpBeanstalkList, "beanstalk_list", beanstalkList),
+		message.Scan(OpBeanstalkList, "beanstalk_list", beanstalkList).WholeShard(),
 	}
 }
 

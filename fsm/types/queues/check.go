@@ -39,7 +39,7 @@ func check(r kv.Reader, now fsm.Time) error {
 	}
 	for _, q := range c.stored {
 		if err := c.checkQueue(q); err != nil {
-			return fmt.Errorf("queue %q: %w", q.Name, err)
+			return fmt.Errorf("queue %+q: %w", q.Name, err)
 		}
 	}
 	return cmp.Or(c.checkSets(), c.checkOrphans())
@@ -179,7 +179,7 @@ func (c *checker) checkSets() error {
 		want := c.sets[set]
 		slices.SortFunc(want, ordered.Key.Compare)
 		if got, err := set.From(c.v, ordered.Key{}, math.MaxInt); len(got) == 0 || !slices.Equal(got, want) {
-			return cmp.Or(err, fmt.Errorf("ordered set %q: its %d keys differ from those of its %d tasks", set, len(got), len(want)))
+			return cmp.Or(err, fmt.Errorf("ordered set %+q: its %d keys differ from those of its %d tasks", set, len(got), len(want)))
 		}
 	}
 	if len(seen) != len(c.sets) {

@@ -13,6 +13,12 @@ const (
 	duplicatePrefix = "duplicate task: its unique key is held by task "
 )
 
+// These texts are stored as the errors of tasks. Unlike the messages of refusals, they can only change with a feature level.
+const (
+	storedNoLane    = "a queue can have 1000 combinations of task type and required labels: use fewer, or delete old tasks"
+	storedDuplicate = "duplicate task: its unique key is held by task "
+)
+
 // LeaseLost returns the error for a token that is not valid for the task.
 func LeaseLost(id uint64) error {
 	return fsm.Errorf(fsm.Conflict, "%s: task %d is no longer leased with this token; stop working on it", leaseLostPrefix, id)

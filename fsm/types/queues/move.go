@@ -25,7 +25,16 @@ func finished(s state.State) bool { return s >= state.State_COMPLETED }
 
 func unfinished(s state.State) bool { return s != state.State_NONE && !finished(s) }
 
-func stateName(s state.State) string { return strings.ToLower(s.String()) }
+// stateName returns the name of a state in lower case. It does without the tables of Unicode, which change.
+func stateName(s state.State) string {
+	name := []byte(s.String())
+	for i, c := range name {
+		if 'A' <= c && c <= 'Z' {
+			name[i] = c - 'A' + 'a'
+		}
+	}
+	return string(name)
+}
 
 // leased reports whether t has a lease that was not ended yet. It may be overdue.
 func leased(t *state.Task) bool { return t.Lease.GetExpiresAt() != 0 }
@@ -50,8 +59,8 @@ func (q *queue) move(t *state.Task, to state.State, c change) error {
 	typ := q.typeOf(t)
 	q.count(typ, t, -1)
 	if t.Lane == noLane && to != state.State_NONE {
-		if full := q.checkLane(t.Type, t.Requires); full != nil {
-			to, c.err = state.State_DEAD, full.Error()
+		if q.checkLane(t.Type, t.Requires) != nil {
+			to, c.err = state.State_DEAD, storedNoLane
 		} else {
 			typ = q.ensureType(t.Type)
 			t.Lane = ensureLane(typ, t.Requires).Number
@@ -294,16 +303,25 @@ func (q *queue) leaveGroup(t *state.Task) error {
 	return q.place(next, change{event: state.Transition_UNBLOCKED})
 }
 
-// checkUnique returns an error if a unique key is taken. The empty key never is.
+// checkUnique returns an error if a unique key is taken.
 func (q *queue) checkUnique(key string) error {
+	holder, taken, err := q.holderOf(key)
+	if taken {
+		return duplicate(holder)
+	}
+	return err
+}
+
+// holderOf returns the task that has taken a unique key. The empty key is never taken.
+func (q *queue) holderOf(key string) (holder uint64, taken bool, _ error) {
 	if key == "" || plant.On(plant.ShareKey) {
-		return nil
+		return 0, false, nil
 	}
 	u, err := uniques.Borrow(q.r, q.scope+key)
 	if u != nil && (u.HeldUntil == 0 || q.now < u.HeldUntil) {
-		return duplicate(u.Holder)
+		return u.Holder, true, nil
 	}
-	return err
+	return 0, false, err
 }
 
 // updateUnique takes or frees the unique key of a task that has moved. A window outlasts the retention of its task.

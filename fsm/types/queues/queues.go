@@ -91,7 +91,7 @@ func Type() fsm.Type {
 		message.Query(OpGetLeased, "get_leased", getLeased),
 		message.Query(OpAvailable, "available", getAvailable),
 		message.Query(OpGetQueue, "get_queue", getQueue),
-		message.Scan(OpListQueues, "list_queues", listQueues),
+		message.Scan(OpListQueues, "list_queues", listQueues).WholeShard(),
 		message.Scan(OpListTasks, "list_tasks", listTasks), // as a point query, it would hold up commands
 		message.Query(OpGetJob, "get_job", getJob),
 		message.Query(OpGetParent, "get_parent", getParent),

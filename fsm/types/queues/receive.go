@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"strconv"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/queues/outbox"
@@ -110,11 +111,12 @@ func createMember(tx *fsm.Tx, c *state.CreateMember) error {
 		return err
 	}
 	to, first := inLine, change{event: state.Transition_ENQUEUED}
-	err = q.checkUnique(c.Task.UniqueKey)
-	if refusal, ok := errors.AsType[*fsm.Error](err); ok {
-		to, first.err = state.State_CANCELLED, refusal.Message
-	} else if err != nil {
+	holder, taken, err := q.holderOf(c.Task.UniqueKey)
+	if err != nil {
 		return err
+	}
+	if taken {
+		to, first.err = state.State_CANCELLED, storedDuplicate+strconv.FormatUint(holder, 10)
 	}
 	t, err := q.newTask(c.Task)
 	if err != nil {

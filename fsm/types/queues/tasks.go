@@ -28,7 +28,7 @@ func enqueueBatch(tx *fsm.Tx, c *state.Enqueue) (*state.EnqueueResults, error) {
 	for i, n := range c.Tasks {
 		r.Results[i], err = q.enqueue(n, c.By)
 		if refusal, ok := errors.AsType[*fsm.Error](err); ok {
-			r.Results[i] = &state.Enqueued{Code: uint32(refusal.Code), Error: refusal.Message}
+			r.Results[i] = &state.Enqueued{Code: uint32(refusal.Code), Error: refusal.ForResult()}
 		} else if err != nil {
 			return nil, err
 		}

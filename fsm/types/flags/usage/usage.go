@@ -41,9 +41,9 @@ func Type() fsm.Type {
 			message.Command(OpReport, "report_usage", report),
 			message.Command(OpExpose, "expose", expose),
 			message.Command(OpConvert, "convert", convert),
-			message.Command(OpDrop, "drop_run", drop).Essential(),
+			message.Command(OpDrop, "drop_run", drop).Essential().WholeShard(),
 			message.Query(OpUsage, "usage", read),
-			message.Query(OpTotals, "totals", totals),
+			message.Query(OpTotals, "totals", totals).WholeShard(),
 		},
 		Sweep: func(tx *fsm.Tx, key []byte) error {
 			if key[0] == runs.Prefix {

@@ -69,7 +69,7 @@ func Ops(r Receiver) []fsm.Op {
 		message.Command(OpDeliver, "deliver", r.deliver).Essential(),
 		message.Command(OpAcknowledge, "acknowledge", acknowledge).Essential(),
 		message.Query(OpRead, "read_outbox", read),
-		message.Scan(OpPending, "pending_channels", listPending),
+		message.Scan(OpPending, "pending_channels", listPending).WholeShard(),
 	}
 }
 

@@ -49,7 +49,7 @@ func Ops() []fsm.Op {
 		message.Command(OpResume, "resume_schedule", resume),
 		message.Command(OpFire, "fire_schedule", fire),
 		message.Query(OpGet, "get_schedule", func(v *fsm.View, q *pb.ScheduleRef) (*pb.Schedule, error) { return get(v, q) }),
-		message.Scan(OpKeys, "schedule_keys", keys),
+		message.Scan(OpKeys, "schedule_keys", keys).WholeShard(),
 	}
 }
 

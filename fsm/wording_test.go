@@ -1,0 +1,38 @@
+package fsm
+
+import (
+	"testing"
+
+	"github.com/holdfastdb/holdfast/fsm/fsmtest"
+	"github.com/holdfastdb/holdfast/storage/kv"
+)
+
+// hashAfterRefusal returns the hash of a shard whose only command refuses a client with err.
+func hashAfterRefusal(t *testing.T, err *Error) uint64 {
+	refuse := Command(1, "refuse", func(*Tx, *Restore) (Restore, error) { return Restore{}, err })
+	reg, regErr := New(Type{ID: 1, Name: "refusals", Ops: []Op{refuse}})
+	if regErr != nil {
+		t.Fatal(regErr)
+	}
+	r := &rig{t: t, reg: reg, store: fsmtest.NewMemory(), now: epoch}
+	r.reopen()
+	r.frame(Frame{Client: [16]byte{1}, Seq: 1, Deadline: epoch + 1000, Calls: []Call{{Type: 1, Op: 1, Body: []byte("{}")}}})
+	r.flush()
+	return hashOf(t, r.store.View())
+}
+
+func TestTheCodeOfAnErrorIsHashedButNotItsWording(t *testing.T) {
+	first := hashAfterRefusal(t, Errorf(Conflict, "taken"))
+	if got := hashAfterRefusal(t, Errorf(Conflict, "the name is taken: choose another one")); got != first {
+		t.Errorf("with another wording: got the hash %x, want %x", got, first)
+	}
+	if got := hashAfterRefusal(t, Errorf(NotFound, "taken")); got == first {
+		t.Errorf("with another code: got the same hash %x", got)
+	}
+}
+
+func TestAChecksumOfTheOldKindIsNotCompared(t *testing.T) {
+	r := newRig(t)
+	r.m.OnChecksum(func(uint64, *Entry, kv.View) { t.Error("the state was hashed") })
+	r.apply(Entry{Kind: OldChecksum, Agreed: Sum{Index: 7, Hash: 8}})
+}
