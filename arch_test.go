@@ -40,9 +40,7 @@ var listsOfTypes = map[string]string{
 var typeExceptions = map[[2]string]string{
 	{"client/holdfasttest", "limits"}: "it creates quotas for users' tests",
 	{"client/otelholdfast", "queues"}: "it traces the handlers of workers",
-	{"node/process", "queues"}:        "it opens the port for beanstalk",
 	{"rpc", "limits"}:                 "REST can answer a check with status 429 and its headers",
-	{"rpc/security/audit", "limits"}:  "it describes the changes of policies",
 	{"rpc/security/keys", "sessions"}: "logins of the console are stored as sessions",
 	{"rpc/types/queues", "limits"}:    "a queue with a rate policy takes tokens through the public API of limits",
 }

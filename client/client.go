@@ -4,7 +4,7 @@
 //	d, err := c.Limits().Check(ctx, limits.Request{Client: "alice"})
 //	if d.Allowed { … }
 //
-// The API of each data type is in a package of its own: limits, sessions, links, flags and queues.
+// The API of each data type is in a package of its own, below this one.
 //
 // # Retries
 //
@@ -30,6 +30,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/admin/approvals"
 	"github.com/holdfastdb/holdfast/client/admin/audit"
 	"github.com/holdfastdb/holdfast/client/admin/keys"
+	"github.com/holdfastdb/holdfast/client/counters"
 	"github.com/holdfastdb/holdfast/client/flags"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/client/links"
@@ -142,6 +143,9 @@ func (c *Client) Links() *links.Links { return links.New(c.conn) }
 
 // Queues returns the API of task queues.
 func (c *Client) Queues() *queues.Queues { return queues.New(c.conn) }
+
+// Counters returns the API of counters.
+func (c *Client) Counters() *counters.Counters { return counters.New(c.conn) }
 
 // Keys returns the API that manages API keys.
 func (c *Client) Keys() *keys.Keys { return keys.New(c.conn) }

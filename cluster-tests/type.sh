@@ -34,5 +34,7 @@ done <<< "$others"
 
 failed=0
 "${go_test[@]}" -run "^($tests)\$" "${shared[@]}" || failed=1
+"${go_test[@]}" -run "^TestConformance\$/^$type\$|^TestOperations" ./rpc/all/conformance || failed=1
+"${go_test[@]}" -run 'Pure|EveryLayer' . || failed=1
 wait "$own_tests" || failed=1
 exit "$failed"

@@ -55,7 +55,7 @@ func originOf(r *http.Request) metadata.MD {
 
 func (h *handler) request(w http.ResponseWriter, r *http.Request, values url.Values) (*page.Request, *conn) {
 	c := &conn{Local: serve.Local{Table: h.env.Table}, origin: originOf(r), audited: h.audited, calls: map[string]int{}}
-	return &page.Request{HTTP: r, Header: w.Header(), Conn: c, Principal: access.From(r.Context()), Now: time.Now(), Values: values}, c
+	return &page.Request{HTTP: r, Header: w.Header(), Conn: c, Principal: access.From(r.Context()), Now: time.Now(), Types: h.env.Types, Values: values}, c
 }
 
 // Invoke implements grpc.ClientConnInterface.

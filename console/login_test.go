@@ -121,7 +121,7 @@ func TestFailedLoginsAreLimitedForEachClient(t *testing.T) {
 		}
 		c.with("X-Forwarded-For", "192.0.2.2").post("login", "key", c.adminKey, "next", "logins").has("192.0.2.2")
 	}, needLogin, func(c *process.Config) {
-		c.Links.TrustedProxies = []netip.Prefix{netip.MustParsePrefix("127.0.0.100/32")}
+		c.TrustedProxies = []netip.Prefix{netip.MustParsePrefix("127.0.0.100/32")}
 	})
 }
 

@@ -34,7 +34,7 @@ func (h *handler) search(r *page.Request) (any, error) {
 			continue
 		}
 		r.Go(s.Title, func(ctx context.Context) error {
-			own := &page.Request{HTTP: r.HTTP.WithContext(ctx), Conn: r.Conn, Principal: r.Principal, Now: r.Now, Values: r.Values}
+			own := &page.Request{HTTP: r.HTTP.WithContext(ctx), Conn: r.Conn, Principal: r.Principal, Now: r.Now, Types: r.Types, Values: r.Values}
 			hits, err := s.Search(own, text)
 			found[i] = hits[:min(len(hits), maxHits)]
 			for _, part := range own.Missing() {

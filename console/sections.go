@@ -4,6 +4,7 @@ import (
 	"github.com/holdfastdb/holdfast/console/operations/cluster"
 	"github.com/holdfastdb/holdfast/console/operations/diagnostics"
 	"github.com/holdfastdb/holdfast/console/security/access"
+	"github.com/holdfastdb/holdfast/console/types/counters"
 	"github.com/holdfastdb/holdfast/console/types/flags"
 	"github.com/holdfastdb/holdfast/console/types/limits"
 	"github.com/holdfastdb/holdfast/console/types/links"
@@ -22,6 +23,7 @@ func Sections() []page.Section {
 		flags.Section(),
 		queues.Section(),
 		links.Section(),
+		counters.Section(),
 		access.Section(),
 		diagnostics.Section(),
 	}

@@ -85,7 +85,9 @@ type Config struct {
 	Types []fsm.Type
 	// CatalogTypes are the data types that the catalog's group has in addition to the catalog.
 	CatalogTypes []fsm.Type
-	Timing       shard.Timing
+	// SettingOwners are the kinds of settings that the data types keep in the catalog.
+	SettingOwners catalog.Owners
+	Timing        shard.Timing
 	// LogBytes is raftlog.Options.LogBytes.
 	LogBytes int
 	// TrailingEntries is how many applied entries each Raft log keeps; 0 means shard's default.
@@ -289,7 +291,7 @@ func (n *Node) openStorage(ctx context.Context) (err error) {
 	if n.secret, err = n.dir.OpenSecret(n.cfg.JoinSecret, n.cfg.Bootstrap); err != nil {
 		return err
 	}
-	if n.catReg, err = fsm.New(append([]fsm.Type{catalog.Type()}, n.cfg.CatalogTypes...)...); err != nil {
+	if n.catReg, err = fsm.New(append([]fsm.Type{catalog.Type(n.cfg.SettingOwners...)}, n.cfg.CatalogTypes...)...); err != nil {
 		return err
 	}
 	if n.shardReg, err = fsm.New(n.cfg.Types...); err != nil {

@@ -191,7 +191,7 @@ func (s survivor) recoverGroup(ctx context.Context, p *recovery.Plan, g *recover
 	}
 	types := s.cfg.Types
 	if g.ID == catalogGroup {
-		types = append([]fsm.Type{catalog.OfflineType()}, s.cfg.CatalogTypes...)
+		types = append([]fsm.Type{catalog.OfflineType(s.cfg.SettingOwners...)}, s.cfg.CatalogTypes...)
 	}
 	registry, err := fsm.New(types...)
 	if err != nil {

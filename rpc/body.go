@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"maps"
+	"math"
 	"net/http"
 	"slices"
 	"strings"
@@ -14,6 +15,8 @@ import (
 
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protopath"
+	"google.golang.org/protobuf/reflect/protorange"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
@@ -148,7 +151,7 @@ func (j jsonBody) NewDecoder(r io.Reader) runtime.Decoder {
 		if err := j.UnmarshalOptions.Unmarshal(value, m); err != nil {
 			return jsonerror.Explain(explained(err), value, m)
 		}
-		if err := exact.CheckJSON(value); err != nil {
+		if err := exact.CheckJSON(value); err != nil && mayRound(m.ProtoReflect()) {
 			return err
 		}
 		switch _, err := text.Token(); {
@@ -209,4 +212,17 @@ func (w withForms) Marshal(v any) ([]byte, error) {
 		}
 	}
 	return text, err
+}
+
+// mayRound reports whether a decoded request has a floating-point number that is so large that it may be a rounded
+// integer. Fields for 64-bit integers lose nothing.
+func mayRound(m protoreflect.Message) (found bool) {
+	const exactUpTo = 1 << 53
+	_ = protorange.Range(m, func(at protopath.Values) error { // fails only if this function does
+		if number, ok := at.Index(-1).Value.Interface().(float64); ok && math.Abs(number) >= exactUpTo {
+			found = true
+		}
+		return nil
+	})
+	return found
 }

@@ -27,7 +27,7 @@ func (s *Server) withProtocol(next http.Handler) http.Handler {
 	rule := &serve.Rule{Area: s.options.Types[i].Area, Role: access.Read, Scope: serve.Filtered}
 	denied := func(ctx context.Context, err error, names ...string) {
 		if open := s.open.Load(); open != nil {
-			open.table.Denied(ctx, &serve.Call{Info: serve.Info{Rule: *rule, Name: p.Name}, Names: names}, err)
+			open.table.Denied(ctx, &serve.Call{Info: serve.Info{Rule: *rule, Name: p.Name, PlainNames: p.PlainNames}, Names: names}, err)
 		}
 	}
 	protocol := allowOrigins(s.options.Origins, func(w http.ResponseWriter, r *http.Request) {

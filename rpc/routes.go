@@ -5,7 +5,6 @@ import (
 	"context"
 	"net/http"
 	"net/url"
-	"path"
 	"regexp"
 	"slices"
 	"strconv"
@@ -77,16 +76,18 @@ func (t routeTable) bind(m protoreflect.MethodDescriptor, rule *annotations.Http
 		return // only available over gRPC
 	}
 	path := cmp.Or(rule.GetGet(), rule.GetDelete(), rule.GetPost(), rule.GetPut(), rule.GetPatch())
+	// In the gateway's patterns, {key} is {key=*}. {key=**} also matches slashes.
+	pattern := strings.ReplaceAll(strings.ReplaceAll(path, "}", "=*}"), "=**=*}", "=**}")
 	r := route{status: m.Output() == (&limitspb.CheckResponse{}).ProtoReflect().Descriptor()}
 	r.method = "/" + string(m.Parent().FullName()) + "/" + string(m.Name())
 	for i := range m.Input().Fields().Len() {
 		f := m.Input().Fields().Get(i)
 		scope := slices.Contains(scopes, f.TextName()) && f.Kind() == protoreflect.StringKind && !f.IsList()
-		if (rule.Body == "" || scope) && !strings.Contains(path, "{"+string(f.Name())+"}") {
+		if (rule.Body == "" || scope) && !strings.Contains(pattern, "{"+string(f.Name())+"=") {
 			r.query = append(r.query, string(f.Name()), f.JSONName())
 		}
 	}
-	t[method+" "+strings.ReplaceAll(path, "}", "=*}")] = r
+	t[method+" "+pattern] = r
 }
 
 // notFound answers requests without a route. For status 405, HTTP requires a list of the allowed methods.
@@ -97,14 +98,27 @@ func (t routeTable) notFound(ctx context.Context, mux *runtime.ServeMux, m runti
 	runtime.DefaultRoutingErrorHandler(ctx, mux, m, w, r, code)
 }
 
-var field = regexp.MustCompile(`\{[^}]*\}`)
+// field matches a field in a pattern, after regexp.QuoteMeta.
+var field = regexp.MustCompile(`\\\{[^}]*\}`)
+
+// matches reports whether a path has the form of a pattern.
+func matches(pattern, path string) bool {
+	expression := field.ReplaceAllStringFunc(regexp.QuoteMeta(pattern), func(f string) string {
+		if strings.Contains(f, `\*\*`) {
+			return ".+"
+		}
+		return "[^/]*"
+	})
+	is, _ := regexp.MatchString("^"+expression+"$", path) // the expression is valid
+	return is
+}
 
 // methods returns the methods for which a path has a route.
 func (t routeTable) methods(at string) []string {
 	var found []string
 	for name := range t {
 		method, pattern, _ := strings.Cut(name, " ")
-		if is, _ := path.Match(field.ReplaceAllString(pattern, "*"), at); is {
+		if matches(pattern, at) {
 			found = append(found, method)
 			if method == http.MethodGet {
 				found = append(found, http.MethodHead)

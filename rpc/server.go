@@ -1,6 +1,7 @@
 package rpc
 
 import (
+	"cmp"
 	"context"
 	"log/slog"
 	"net/http"
@@ -21,6 +22,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/seal"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/visitor"
 )
 
 // Options configures a Server.
@@ -41,7 +43,10 @@ type Options struct {
 	Hosts []string
 	// Origins lists the origins of web pages that may use the serve.Protocol. "*" allows all.
 	Origins []string
-	Links   serve.LinkOptions
+	// TypeOptions, Memory and Web are passed on to the types; see serve.Env.
+	TypeOptions []serve.Options
+	Memory      int
+	Web         serve.Web
 	// Console creates the handler for all paths below ConsolePath, unless that is empty.
 	Console     func(serve.ConsoleEnv) (serve.Console, error)
 	ConsolePath string
@@ -52,9 +57,9 @@ type Options struct {
 type Server struct {
 	// GRPC is ready to Serve.
 	GRPC *grpc.Server
-	// HTTP handles REST, health, metrics and short links.
+	// HTTP handles REST, health, metrics and the serve.Site.
 	HTTP http.Handler
-	// Public handles only the visitors of short links.
+	// Public handles only the serve.Site.
 	Public   http.Handler
 	segments segments
 	options  Options
@@ -135,7 +140,11 @@ func (s *Server) serviceNames() []protoreflect.FullName {
 // Open starts to serve requests for a node. It must be called only once.
 func (s *Server) Open(n cluster.Node) error {
 	o := s.options
-	env := serve.Env{Node: n, Log: o.Log, Tracer: o.Tracer, Seal: seal.New(o.Keys), Closing: s.closing, Draining: s.httpStreams.Done(), Reserved: s.segments.reserved, Links: o.Links}
+	o.Web.Visitors = cmp.Or(o.Web.Visitors, new(visitor.Reader))
+	env := serve.Env{
+		Node: n, Log: o.Log, Tracer: o.Tracer, Seal: seal.New(o.Keys), Closing: s.closing, Draining: s.httpStreams.Done(),
+		Reserved: s.segments.reserved, Types: o.Types, Options: o.TypeOptions, Memory: o.Memory, Web: o.Web,
+	}
 	table, err := serve.Open(env, o.Types...)
 	if err != nil {
 		return err

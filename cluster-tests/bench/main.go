@@ -65,7 +65,7 @@ func run(ctx context.Context, args []string) error {
 	flags.IntVar(&s.views, "views", 200, "with -work console: requests for each page")
 	natsFile := flags.String("serve-nats", "", "internal: run a NATS server with the configuration in `FILE`")
 	bare := flags.String("serve-302", "", "internal: answer all HTTP requests to `ADDR` with a redirect")
-	work := flags.String("work", "limits", "what to measure: limits, sessions, links, flags, queues, tls, console, shards or splits")
+	work := flags.String("work", "limits", "what to measure: limits, sessions, links, flags, queues, counters, tls, console, shards or splits")
 	systems := flags.String("systems", "holdfast,etcd,redis", "systems to measure, in this order; only for limits and sessions")
 	if err := flags.Parse(args); err != nil {
 		return err
@@ -99,6 +99,8 @@ func run(ctx context.Context, args []string) error {
 		return s.measureFlags(ctx)
 	case "queues":
 		return s.measureQueues(ctx)
+	case "counters":
+		return s.measureCounters(ctx)
 	case "tls":
 		return s.measureTLS(ctx)
 	case "console":
@@ -108,7 +110,7 @@ func run(ctx context.Context, args []string) error {
 	case "splits":
 		return s.measureSplits(ctx)
 	}
-	return fmt.Errorf("unknown work %q: use limits, sessions, links, flags, queues, tls, console, shards or splits", *work)
+	return fmt.Errorf("unknown work %q: use limits, sessions, links, flags, queues, counters, tls, console, shards or splits", *work)
 }
 
 // manyKeys is the number of clients or sessions in the measurements.

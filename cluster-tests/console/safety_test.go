@@ -90,6 +90,7 @@ var typed = map[string]string{
 	"link-update":          "title=mine",
 	"link-takedown":        "reason=spam",
 	"domain-add":           "name=mine.example.com",
+	"counter-change":       "key=mine",
 	"domain-update":        "code_length=9",
 }
 

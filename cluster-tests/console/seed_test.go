@@ -24,6 +24,7 @@ func (c *cluster) seed(t *testing.T) {
 	c.seedFlags(t)
 	c.seedQueues(t)
 	c.seedLinks(t)
+	c.seedCounters(t)
 	c.seedAccess(t)
 	for round := range 4 {
 		c.traffic(t, round)
@@ -96,6 +97,12 @@ func (c *cluster) seedFlags(t *testing.T) {
 			c.call(t, "POST experiments/shop/checkout/conversions", `{"unit": %s, "metric": "paid"}`, unit)
 		}
 	}
+}
+
+func (c *cluster) seedCounters(t *testing.T) {
+	c.call(t, "PUT counters/stock/lamp", `{"value": "9007199254740993"}`)
+	c.call(t, "POST counters/"+longName+"/add", `{"ttl": 86400}`)
+	c.call(t, "POST counters/"+url.PathEscape(hostile)+"/add", `{"delta": -1}`)
 }
 
 func (c *cluster) seedQueues(t *testing.T) {

@@ -41,6 +41,11 @@ func (t *Table[R]) Put(m *Moment, key string, row R) {
 // Delete removes a row.
 func (t *Table[R]) Delete(key string) { delete(t.rows, key) }
 
+// MoveTo moves the rows for whose keys moves is true to an empty table, for Divider.Divide.
+func (t *Table[R]) MoveTo(child *Table[R], moves func(key string) bool) {
+	child.rows = Extract(t.rows, func(key string, _ R) bool { return moves(key) })
+}
+
 // Rows implements Model.
 func (t *Table[R]) Rows() int { return len(t.rows) }
 

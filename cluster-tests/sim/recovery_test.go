@@ -71,6 +71,7 @@ func (d *disaster) recoverWith(survivors ...*server) *recovery.Plan {
 	config := func(s *server) node.Config {
 		cfg := node.Config{Dir: "data", FS: s.disk}
 		cfg.Types, cfg.CatalogTypes = serve.States(all.Types)
+		cfg.SettingOwners = all.Types.SettingOwners()
 		if d.opts.Encrypted {
 			cfg.Encryption.Ring = rotatingRing
 		}

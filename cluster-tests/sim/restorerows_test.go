@@ -79,7 +79,7 @@ func (c *Cluster) contentsAt(t *testing.T, index func(group uint32) uint64) cont
 	types, inCatalog := serve.States(all.Types)
 	// Policies with their names, clients and history; flags with their versions.
 	copied := map[byte]string{catalog.TypeID: "pmabh", usage.TypeID: "iv"}
-	for key, value := range c.stateAt(t, 0, index(0), append(inCatalog, catalog.Type())) {
+	for key, value := range c.stateAt(t, 0, index(0), append(inCatalog, catalog.Type(all.Types.SettingOwners()...))) {
 		if strings.IndexByte(copied[key[0]], key[1]) >= 0 {
 			add(table{true, key[0], key[1]}, key[1:], value)
 		}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/node/process"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 type address struct{ flag, addr string }
@@ -19,19 +20,21 @@ func (c *serverConfig) addresses() []address {
 	return []address{{"grpc", c.grpc}, {"http", c.http}, {"peer", c.peer}, {"gossip", c.gossip}}
 }
 
-// privateAddresses returns the addresses of all listeners that are not meant for the public.
-func (c *serverConfig) privateAddresses() []address {
-	if c.beanstalk == "" {
-		return c.addresses()
+// listeners returns the ports of all data types, also those without an address.
+func (c *serverConfig) listeners() (list []serve.Listener) {
+	for _, o := range c.types {
+		list = append(list, o.Listeners()...)
 	}
-	return append(c.addresses(), address{"beanstalk", c.beanstalk})
+	return list
 }
 
 // checkAddresses returns an error for invalid or conflicting addresses.
 func (c *serverConfig) checkAddresses() error {
-	list := c.privateAddresses()
-	if c.redirect != "" {
-		list = append(list, address{"redirect", c.redirect})
+	list := c.addresses()
+	for _, l := range c.listeners() {
+		if l.Addr != "" {
+			list = append(list, address{l.Name, l.Addr})
+		}
 	}
 	for i, a := range list {
 		if err := checkPort(a); err != nil {

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -19,10 +18,12 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/operations/backup"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/bytesize"
+	"github.com/holdfastdb/holdfast/rpc/all"
 	"github.com/holdfastdb/holdfast/rpc/operations/monitor"
 	"github.com/holdfastdb/holdfast/rpc/security/seal"
 	"github.com/holdfastdb/holdfast/rpc/security/seal/keyring"
-	"github.com/holdfastdb/holdfast/rpc/types/queues/beanstalk"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 // envPrefix starts the environment variable of every flag: --raft-log is HOLDFAST_RAFT_LOG.
@@ -41,20 +42,19 @@ const minMemory = 64 << 20
 // minChecksum is low enough for tests.
 const minChecksum = time.Second
 
-type byteSize = cli.ByteSize
+type byteSize = bytesize.Size
 
 // serverConfig is the configuration of a node. Every field can be set by a flag, an environment variable or a YAML key,
 // in this order of precedence.
 type serverConfig struct {
 	name, data               string
 	grpc, http, peer, gossip string
-	advertise, redirect      string
-	beanstalk                string
-	beanstalkJobSize         int
-	beanstalkKeyFile         string
+	advertise                string
+	types                    []serve.Options // the flags of data types
+	trustedProxies           networks
+	geoip                    string
 	auth                     bool
 	anonymous                grantList
-	links                    linkFlags
 	credentials              credentialFlags
 	bootstrap                bool
 	founder, peerAdvertise   string
@@ -86,12 +86,16 @@ func (c *serverConfig) devFlags(f *pflag.FlagSet) {
 	f.StringVar(&c.data, "data", "./holdfast-data", "data directory")
 	f.StringVar(&c.grpc, "grpc", "127.0.0.1:7400", "address for SDKs and gRPC clients")
 	f.StringVar(&c.http, "http", "127.0.0.1:7480", "address for REST, metrics and health")
-	f.StringVar(&c.redirect, "redirect", "", "public address that serves short links and nothing else, such as :8080")
-	c.links.add(f)
+	for _, t := range all.Types {
+		if t.Options != nil {
+			o := t.Options()
+			o.AddFlags(f)
+			c.types = append(c.types, o)
+		}
+	}
+	f.Var(&c.trustedProxies, "trusted-proxies", "addresses or networks of the proxies whose X-Forwarded-For names a visitor")
+	f.StringVar(&c.geoip, "geoip", "", "MaxMind database (.mmdb) with the countries of visitors, for rules and statistics")
 	c.credentials.add(f)
-	f.StringVar(&c.beanstalk, "beanstalk", "", "address for clients of beanstalkd, such as 127.0.0.1:11300")
-	f.IntVar(&c.beanstalkJobSize, "beanstalk-job-size", beanstalk.DefaultJobSize, "largest job that clients of beanstalkd may put, in bytes")
-	f.StringVar(&c.beanstalkKeyFile, "beanstalk-key-file", "", "file with the API key as which clients of beanstalkd act; read again when it changes")
 	f.BoolVar(&c.auth, "auth", false, "require credentials on loopback addresses too; use it behind a proxy on this machine")
 	f.Var(&c.anonymous, "anonymous", "grants for callers without a credential, such as read:cluster,read:flags:web/*")
 	f.StringSliceVar(&c.hosts, "host", nil, "host names to accept in HTTP requests, besides localhost, IP addresses and --advertise")
@@ -103,7 +107,7 @@ func (c *serverConfig) devFlags(f *pflag.FlagSet) {
 	f.Var(&c.memoryShares, "memory-shares", "how the data types share the memory for rows, such as sessions=4,queues=2 (default 1 for each)")
 	c.ring.add(f)
 	f.StringVar(&c.sessionKeys, "session-keys", "", "file with the keys that encrypt session data; see holdfast session keys")
-	c.tls.add(f)
+	c.tls.add(f, c.listeners())
 	c.console.add(f)
 	f.BoolVar(&c.pprof, "pprof", false, "serve profiles under /debug/pprof/ on the HTTP address")
 	f.StringVar(&c.logLevel, "log-level", "warn", "lowest level to log: debug, info, warn or error")
@@ -283,10 +287,13 @@ func (c *serverConfig) check() error {
 		return cli.UsageErrorf("session keys are set by --session-keys and by %sSESSION_KEYSET: use one of them", envPrefix)
 	case c.heartbeat < minHeartbeat || c.heartbeat > maxHeartbeat:
 		return cli.UsageErrorf("--heartbeat must be %v to %v", minHeartbeat, maxHeartbeat)
-	case c.beanstalkJobSize < 1 || c.beanstalkJobSize > beanstalk.MaxJobSize:
-		return cli.UsageErrorf("--beanstalk-job-size must be 1 to %d", beanstalk.MaxJobSize)
 	}
-	if err := cmp.Or(c.checkAddresses(), c.links.check()); err != nil {
+	for _, o := range c.types {
+		if err := o.Check(); err != nil {
+			return cli.UsageErrorf("%w", err)
+		}
+	}
+	if err := c.checkAddresses(); err != nil {
 		return err
 	}
 	return c.checkTLS()

@@ -10,6 +10,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/node/process"
+	"github.com/holdfastdb/holdfast/rpc/all"
 	"github.com/holdfastdb/holdfast/rpc/security/keys"
 )
 
@@ -34,7 +35,7 @@ func (c *credentialFlags) add(f *pflag.FlagSet) {
 
 // load checks the flags and reads the secrets.
 func (c *credentialFlags) load() error {
-	if err := c.OIDC.Check(); err != nil {
+	if err := c.OIDC.Check(all.Types); err != nil {
 		return cli.UsageErrorf("--oidc-issuer, --oidc-audience and --oidc-grant: %w", err)
 	}
 	if c.OIDC.ClientID == "" && (c.clientSecretFile != "" || len(c.OIDC.Scopes) > 0) {

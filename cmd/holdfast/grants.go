@@ -3,6 +3,7 @@ package main
 import (
 	"strings"
 
+	"github.com/holdfastdb/holdfast/rpc/all"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
@@ -21,7 +22,7 @@ func (l *grantList) String() string {
 
 func (l *grantList) Set(list string) error {
 	for text := range strings.FieldsFuncSeq(list, func(r rune) bool { return r == ',' }) {
-		g, err := access.ParseGrant(strings.TrimSpace(text))
+		g, err := all.Types.ParseGrant(strings.TrimSpace(text))
 		if err != nil {
 			return err
 		}

@@ -6,6 +6,9 @@ import (
 	"strings"
 
 	"github.com/KimMachineGun/automemlimit/memlimit"
+
+	"github.com/holdfastdb/holdfast/rpc/all"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 // unknownMemory is assumed where the system does not say how much memory there is.
@@ -36,12 +39,15 @@ type memoryShares struct {
 
 // Set implements pflag.Value.
 func (s *memoryShares) Set(text string) error {
-	stored := map[string]string{"limits": "counter", "sessions": "session", "links": "links", "flags": "flags", "queues": "queues"}
+	stored := make(map[string]string) // the names of the state machines, by area
+	for _, t := range all.Types.Data() {
+		stored[string(t.Area)] = t.State.Name
+	}
 	weights := make(map[string]int)
 	for _, pair := range strings.FieldsFunc(text, func(r rune) bool { return r == ',' }) {
 		name, number, _ := strings.Cut(strings.TrimSpace(pair), "=")
 		if stored[name] == "" {
-			return fmt.Errorf("unknown data type %q: use limits, sessions, links, flags or queues", name)
+			return fmt.Errorf("unknown data type %q: use %s", name, serve.Enumerate(all.Types.DataAreas(), "or"))
 		}
 		weight, err := strconv.Atoi(number)
 		if err != nil || weight < 1 || weight > 100 {

@@ -51,6 +51,7 @@ See docs/operations/recovery.md.`,
 			}
 			cfg.Encryption.Ring = source.offline
 			cfg.Types, cfg.CatalogTypes = serve.States(all.Types)
+			cfg.SettingOwners = all.Types.SettingOwners()
 			own, err := node.Report(cmd.Context(), cfg)
 			if err != nil {
 				return err

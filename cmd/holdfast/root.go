@@ -10,19 +10,21 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/security/audit"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/security/cert"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/security/keys"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/counters"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/flags"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/limits"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/links"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/queues"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/sessions"
+	"github.com/holdfastdb/holdfast/rpc/all"
 )
 
 // newRoot lists the commands.
 func newRoot(stdout, stderr io.Writer) *cobra.Command {
 	return cli.Root(&cobra.Command{
 		Use:   "holdfast",
-		Short: "A replicated store for rate limits, sessions, short links, feature flags and task queues",
-		Long: `Holdfast is a replicated store for rate limits, sessions, short links, feature flags and task queues.
+		Short: "A replicated store for " + all.Types.Titles(),
+		Long: `Holdfast is a replicated store for ` + all.Types.Titles() + `.
 A change is acknowledged when a quorum has it on disk, and takes effect exactly once, even if it is retried.
 
 Start here:
@@ -30,5 +32,14 @@ Start here:
   holdfast policy create --name api --rate 100 --window 60
   holdfast policy assign api alice
   holdfast limit check alice`,
-	}, stdout, stderr, newDev, newStart, newCluster, cert.New, limits.NewPolicy, limits.New, sessions.New, links.New, flags.New, queues.New, keys.New, audit.New, audit.NewApproval, backup.New, newEncryption, newBench, newDebug, newVersion)
+	}, stdout, stderr,
+		newDev, newStart, newCluster, cert.New,
+		limits.NewPolicy, limits.New,
+		sessions.New,
+		links.New,
+		flags.New,
+		queues.New,
+		counters.New,
+		keys.New, audit.New, audit.NewApproval, backup.New, newEncryption, newBench, newDebug, newVersion,
+	)
 }

@@ -79,7 +79,7 @@ func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, nodes int, logge
 	if err != nil {
 		return err
 	}
-	cfg.tls.warn(logger)
+	cfg.tls.warn(logger, cfg.listeners())
 	spans := exportSpans(ctx, logger)
 	defer spans.Close()
 	start, cancel := context.WithTimeout(ctx, readyTimeout)
@@ -92,14 +92,13 @@ func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, nodes int, logge
 		pc.Node.Name, pc.Node.Unnamed, pc.Nodes = fmt.Sprintf("n%d", i+1), false, nodes
 		pc.Node.Timing, pc.Keys = devTiming, keys
 		pc.Node.Memory /= nodes
-		pc.Links = cfg.links.options(pc.Node.Memory)
 		if nodes > 1 {
 			pc.Node.Dir = filepath.Join(cfg.data, pc.Node.Name)
 		}
 		if i == 0 {
 			pc.Node.Bootstrap = true
 		} else {
-			pc.GRPC, pc.HTTP, pc.Redirect, pc.Beanstalk = "127.0.0.1:0", "127.0.0.1:0", "", ""
+			pc.GRPC, pc.HTTP, pc.Listeners = "127.0.0.1:0", "127.0.0.1:0", nil
 			pc.Node.Join, pc.Node.JoinSecret = []string{seed}, running[0].Node.JoinSecret()
 		}
 		pc.Node.Tracer = spans.Tracer(pc.Node.Name, pc.Node.Version)
@@ -122,7 +121,7 @@ func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, nodes int, logge
 		return err
 	}
 	cfg.warnFixed(first.Node.Topology(), logger)
-	fmt.Fprintln(c.Stdout, readyLine(first))
+	fmt.Fprintln(c.Stdout, cfg.readyLine(first))
 	if err := printAdminKey(ctx, c, first); err != nil {
 		return err
 	}
@@ -131,8 +130,8 @@ func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, nodes int, logge
 		addr = " --addr " + first.GRPCAddr()
 	}
 	url, curl := "http://"+first.HTTPAddr(), ""
-	if t := cfg.tlsConfig(); t.Secures("http") {
-		ca := cmp.Or(t.ClientCA, "CA_FILE")
+	if cfg.secures("http") {
+		ca := cmp.Or(cfg.tlsConfig().ClientCA, "CA_FILE")
 		addr, curl, url = addr+" --tls-ca "+ca, "--cacert "+ca+" ", "https://"+first.HTTPAddr()
 	}
 	if path := cfg.console.options().Path; path != "" {
@@ -155,13 +154,12 @@ Data: %[3]s. Stop with Ctrl-C.
 	return nil
 }
 
-func readyLine(p *process.Process) string {
+func (c *serverConfig) readyLine(p *process.Process) string {
 	line := fmt.Sprintf("holdfast: ready http=%s grpc=%s", p.HTTPAddr(), p.GRPCAddr())
-	if p.RedirectAddr() != "" {
-		line += " redirect=" + p.RedirectAddr()
-	}
-	if p.BeanstalkAddr() != "" {
-		line += " beanstalk=" + p.BeanstalkAddr()
+	for _, l := range c.listeners() {
+		if addr := p.Addr(l.Name); addr != "" {
+			line += " " + l.Name + "=" + addr
+		}
 	}
 	return line
 }
@@ -185,7 +183,7 @@ func stopAll(running []*process.Process) error {
 	ctx, cancel := context.WithTimeout(context.Background(), stopTimeout)
 	defer cancel()
 	for _, p := range running {
-		p.CloseBeanstalk(ctx) // while the shards still have a quorum
+		p.CloseForeign(ctx) // while the shards still have a quorum
 	}
 	var errs []error
 	for i := len(running) - 1; i >= 0; i-- {
@@ -248,7 +246,7 @@ func runStart(ctx context.Context, c *cli.CLI, cfg *serverConfig, logger *slog.L
 	if pc.Keys == nil && !cfg.ring.given() {
 		logger.Warn("data is stored unencrypted: create a key file with holdfast encryption create and pass it with --encryption-keys")
 	}
-	cfg.tls.warn(logger)
+	cfg.tls.warn(logger, cfg.listeners())
 	spans := exportSpans(ctx, logger)
 	defer spans.Close()
 	pc.Node.Tracer = spans.Tracer(pc.Node.Name, pc.Node.Version)
@@ -268,7 +266,7 @@ func runStart(ctx context.Context, c *cli.CLI, cfg *serverConfig, logger *slog.L
 		return err
 	}
 	cfg.warnFixed(p.Node.Topology(), logger)
-	fmt.Fprintln(c.Stdout, readyLine(p))
+	fmt.Fprintln(c.Stdout, cfg.readyLine(p))
 	if err := printAdminKey(ctx, c, p); err != nil {
 		return err
 	}
@@ -326,12 +324,11 @@ func (c *serverConfig) nodeMemory() int {
 func (c *serverConfig) process(logger *slog.Logger) process.Config {
 	return process.Config{
 		GRPC: c.grpc, HTTP: c.http, Peer: c.peer, Advertise: c.advertise, Hosts: c.hosts, Origins: c.origins, Profiles: c.pprof,
-		Redirect: c.redirect, Links: c.links.options(c.nodeMemory()), Credentials: c.credentials.Options,
-		Console:   c.console.options(),
-		Backup:    backup.Options{Version: buildVersion().Version},
-		Monitor:   c.monitor,
-		Beanstalk: c.beanstalk, BeanstalkJobSize: c.beanstalkJobSize, BeanstalkKeyFile: c.beanstalkKeyFile,
-		TLS: c.tlsConfig(), Limits: c.tls.limits, Auth: c.auth, Anonymous: c.anonymous, PeerAdvertise: c.peerAdvertise,
+		Options: c.types, Listeners: c.listeners(), TrustedProxies: c.trustedProxies, GeoIP: c.geoip, Credentials: c.credentials.Options,
+		Console: c.console.options(),
+		Backup:  backup.Options{Version: buildVersion().Version},
+		Monitor: c.monitor,
+		TLS:     c.tlsConfig(), Limits: c.tls.limits, Auth: c.auth, Anonymous: c.anonymous, PeerAdvertise: c.peerAdvertise,
 		Node: node.Config{
 			Name: c.name, Unnamed: !c.given("name"), Zone: c.zone, Dir: c.data, Gossip: c.gossip, Bootstrap: c.bootstrap, Join: c.join, Founder: c.founder == c.name,
 			Shards: uint32(c.shards), Replicas: c.replicas, BoltLog: c.raftLog == "boltdb", Encryption: c.encryption(), Version: buildVersion().Version,

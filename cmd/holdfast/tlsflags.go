@@ -2,6 +2,7 @@ package main
 
 import (
 	"cmp"
+	"fmt"
 	"log/slog"
 	"net"
 	"os"
@@ -16,6 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/node/process"
 	"github.com/holdfastdb/holdfast/rpc/security/servertls"
 	"github.com/holdfastdb/holdfast/rpc/security/strangers"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 // Lower limits would refuse ordinary clients.
@@ -24,35 +26,33 @@ const minAddressConnections, minAddressRate = 16, 10
 // tlsFlags are the settings that protect the listeners of a node.
 type tlsFlags struct {
 	dir, cert, key, clientCA string
-	publicCerts, publicKeys  []string
-	acme                     servertls.ACME
 	insecure, optional       bool
 	plaintext                []string
-	beanstalkOpen            bool
 	limits                   strangers.Limits
 }
 
-func (t *tlsFlags) add(f *pflag.FlagSet) {
+func (t *tlsFlags) add(f *pflag.FlagSet, listeners []serve.Listener) {
 	f.StringVar(&t.dir, "tls-dir", "", "directory with ca.crt, node.crt and node.key, as holdfast cert node writes it; reloaded when they change")
 	f.StringVar(&t.cert, "tls-cert", "", "file with the node's certificate and its chain, instead of --tls-dir")
 	f.StringVar(&t.key, "tls-key", "", "file with the key of --tls-cert")
 	f.StringVar(&t.clientCA, "tls-client-ca", "", "file with the CAs of client certificates")
 	f.BoolVar(&t.optional, "tls-optional", false, "also accept gRPC and HTTP without TLS, while clients move to TLS")
 	f.BoolVar(&t.insecure, "insecure", false, "serve other machines without TLS; they still need credentials")
-	f.StringSliceVar(&t.plaintext, "plaintext", nil, "listeners that stay without TLS: redirect, beanstalk or both")
-	f.StringSliceVar(&t.publicCerts, "redirect-cert", nil, "certificate files for --redirect, selected by the name that a visitor asks for")
-	f.StringSliceVar(&t.publicKeys, "redirect-key", nil, "key files of --redirect-cert, in the same order")
-	f.StringSliceVar(&t.acme.Domains, "acme-domains", nil, "domains for which --redirect gets certificates by ACME; accepts the terms of the CA")
-	f.StringVar(&t.acme.Cache, "acme-cache", "", "directory for the keys and certificates of --acme-domains, shared by the nodes that serve them")
-	f.StringVar(&t.acme.Email, "acme-email", "", "contact address for the ACME account")
-	f.StringVar(&t.acme.Directory, "acme-directory", "", "URL of the ACME directory (default Let's Encrypt)")
-	f.BoolVar(&t.beanstalkOpen, "beanstalk-open", false, "let everyone who reaches --beanstalk use its key, without a client certificate")
+	f.StringSliceVar(&t.plaintext, "plaintext", nil, "listeners that stay without TLS: "+strings.Join(namesOf(listeners), ", "))
 	f.IntVar(&t.limits.Connections, "address-connections", strangers.DefaultConnections, "connections of one IP address to a port; a quarter of them without a credential")
 	f.IntVar(&t.limits.Rate, "address-rate", strangers.DefaultRate, "requests per second without a credential from one IP address to a port")
 }
 
-func (t *tlsFlags) check() error {
-	enabled, public := t.dir != "" || t.cert != "", len(t.publicCerts)+len(t.acme.Domains) > 0
+func namesOf(listeners []serve.Listener) (names []string) {
+	for _, l := range listeners {
+		names = append(names, l.Name)
+	}
+	return names
+}
+
+// check gets the names of the listeners that may stay without TLS.
+func (t *tlsFlags) check(names []string) error {
+	enabled := t.dir != "" || t.cert != ""
 	switch {
 	case t.dir != "" && t.cert+t.key != "":
 		return cli.UsageErrorf("use either --tls-dir, or --tls-cert and --tls-key; also check $HOLDFAST_TLS_CERT and $HOLDFAST_TLS_KEY")
@@ -62,23 +62,12 @@ func (t *tlsFlags) check() error {
 		return cli.UsageErrorf("--tls-client-ca and --tls-optional need a certificate: add --tls-dir, or --tls-cert and --tls-key")
 	case enabled && t.insecure:
 		return cli.UsageErrorf("--insecure turns TLS off, but the node has a certificate: remove one of them, or accept both with --tls-optional")
-	case slices.ContainsFunc(t.plaintext, func(name string) bool { return name != "redirect" && name != "beanstalk" }):
-		return cli.UsageErrorf("--plaintext %s: use redirect, beanstalk or both", strings.Join(t.plaintext, ","))
-	case len(t.publicCerts) != len(t.publicKeys):
-		return cli.UsageErrorf("each --redirect-cert needs one --redirect-key")
-	case public && slices.Contains(t.plaintext, "redirect"):
-		return cli.UsageErrorf("--plaintext redirect contradicts --redirect-cert and --acme-domains: remove one of them")
-	case (len(t.acme.Domains) == 0) != (t.acme.Cache == ""):
-		return cli.UsageErrorf("--acme-domains and --acme-cache need each other")
+	case slices.ContainsFunc(t.plaintext, func(name string) bool { return !slices.Contains(names, name) }):
+		return cli.UsageErrorf("--plaintext %s: use %s or several of them", strings.Join(t.plaintext, ","), strings.Join(names, ", "))
 	case t.limits.Connections < minAddressConnections:
 		return cli.UsageErrorf("--address-connections must be at least %d", minAddressConnections)
 	case t.limits.Rate < minAddressRate:
 		return cli.UsageErrorf("--address-rate must be at least %d", minAddressRate)
-	}
-	for _, domain := range t.acme.Domains {
-		if !strings.Contains(domain, ".") || strings.ContainsAny(domain, ":/@* ") || net.ParseIP(domain) != nil {
-			return cli.UsageErrorf("--acme-domains %q: use a domain without scheme, port and wildcard, such as go.example.com", domain)
-		}
 	}
 	return nil
 }
@@ -86,15 +75,12 @@ func (t *tlsFlags) check() error {
 // tlsConfig converts the flags that have passed tlsFlags.check.
 func (c *serverConfig) tlsConfig() process.TLS {
 	t := &c.tls
-	files := servertls.Config{Node: servertls.Pair{Cert: t.cert, Key: t.key}, ClientCA: t.clientCA, ACME: t.acme}
+	files := servertls.Config{Node: servertls.Pair{Cert: t.cert, Key: t.key}, ClientCA: t.clientCA}
 	if t.dir != "" {
 		files.Node = servertls.Pair{Cert: filepath.Join(t.dir, cert.NodeCertFile), Key: filepath.Join(t.dir, cert.NodeKeyFile)}
 		files.ClientCA = cmp.Or(t.clientCA, filepath.Join(t.dir, cert.CAFile))
 	}
-	for i, path := range t.publicCerts {
-		files.Public = append(files.Public, servertls.Pair{Cert: path, Key: t.publicKeys[i]})
-	}
-	return process.TLS{Config: files, Optional: t.optional, Plaintext: t.plaintext, BeanstalkCertificates: exposed(c.beanstalk) && !t.beanstalkOpen}
+	return process.TLS{Config: files, Optional: t.optional, Plaintext: t.plaintext}
 }
 
 // exposed reports whether other machines can reach a listener. An empty address means that there is no listener.
@@ -105,32 +91,54 @@ func exposed(addr string) bool {
 
 // checkTLS returns an error if a listener would be unprotected although no flag says so.
 func (c *serverConfig) checkTLS() error {
-	if err := c.tls.check(); err != nil {
+	if err := c.tls.check(namesOf(c.listeners())); err != nil {
 		return err
 	}
-	t := c.tlsConfig()
-	for _, a := range []struct{ flag, addr, advice string }{
-		{"grpc", c.grpc, "--insecure if the network is private"},
-		{"http", c.http, "--insecure if the network is private"},
-		{"beanstalk", c.beanstalk, "--plaintext beanstalk or --insecure if the network is private"},
-		{"redirect", c.redirect, "--redirect-cert, --acme-domains, or --plaintext redirect if a proxy ends TLS"},
-	} {
-		if exposed(a.addr) && !t.Secures(a.flag) && !c.tls.insecure && !slices.Contains(t.Plaintext, a.flag) {
-			return cli.UsageErrorf("--%s %s would serve plain text to other machines: add --tls-dir (see holdfast cert), or %s", a.flag, a.addr, a.advice)
+	const private = "--insecure if the network is private"
+	errs := []error{c.checkSecured("grpc", c.grpc, private), c.checkSecured("http", c.http, private)}
+	for _, l := range c.listeners() {
+		if l.Public != nil {
+			errs = append(errs, c.checkPublic(l))
+		} else {
+			errs = append(errs, c.checkSecured(l.Name, l.Addr, "--plaintext "+l.Name+" or "+private), c.checkForeign(l))
 		}
 	}
-	switch {
-	case t.HasPublic() && c.redirect == "":
-		return cli.UsageErrorf("--redirect-cert and --acme-domains are for the public listener: add --redirect")
-	case t.BeanstalkCertificates && (!t.Secures("beanstalk") || t.ClientCA == ""):
-		return cli.UsageErrorf("--beanstalk %s would lend its key to everyone who reaches it: "+
-			"use TLS with client certificates (--tls-dir or --tls-client-ca), or add --beanstalk-open if a firewall protects the port", c.beanstalk)
+	return cmp.Or(errs...)
+}
+
+// secures reports whether a listener for clients uses TLS.
+func (c *serverConfig) secures(listener string) bool {
+	return (&process.Config{TLS: c.tlsConfig(), Listeners: c.listeners()}).Secures(listener)
+}
+
+func (c *serverConfig) checkSecured(flag, addr, advice string) error {
+	if exposed(addr) && !c.secures(flag) && !c.tls.insecure && !slices.Contains(c.tls.plaintext, flag) {
+		return cli.UsageErrorf("--%s %s would serve plain text to other machines: add --tls-dir (see holdfast cert), or %s", flag, addr, advice)
+	}
+	return nil
+}
+
+func (c *serverConfig) checkPublic(l serve.Listener) error {
+	switch own := l.Public.HasCertificates(); {
+	case own && slices.Contains(c.tls.plaintext, l.Name):
+		return cli.UsageErrorf("--plaintext %[1]s contradicts --%[1]s-cert and --acme-domains: remove one of them", l.Name)
+	case own && l.Addr == "":
+		return cli.UsageErrorf("--%[1]s-cert and --acme-domains are for the public listener: add --%[1]s", l.Name)
+	}
+	return c.checkSecured(l.Name, l.Addr, fmt.Sprintf("--%[1]s-cert, --acme-domains, or --plaintext %[1]s if a proxy ends TLS", l.Name))
+}
+
+func (c *serverConfig) checkForeign(l serve.Listener) error {
+	checksCallers := c.secures(l.Name) && c.tlsConfig().ClientCA != ""
+	if exposed(l.Addr) && !l.Foreign.Open && !checksCallers {
+		return cli.UsageErrorf("--%[1]s %[2]s would lend its key to everyone who reaches it: "+
+			"use TLS with client certificates (--tls-dir or --tls-client-ca), or add --%[1]s-open if a firewall protects the port", l.Name, l.Addr)
 	}
 	return nil
 }
 
 // warn logs each protection that is turned off.
-func (t *tlsFlags) warn(log *slog.Logger) {
+func (t *tlsFlags) warn(log *slog.Logger, listeners []serve.Listener) {
 	if t.insecure {
 		log.Warn("TLS is turned off by --insecure: everyone on the network can read and change keys and data in transit")
 	}
@@ -140,8 +148,10 @@ func (t *tlsFlags) warn(log *slog.Logger) {
 	for _, name := range t.plaintext {
 		log.Warn("a listener has no TLS because of --plaintext", "listener", name)
 	}
-	if t.beanstalkOpen {
-		log.Warn("everyone who reaches the beanstalk port can use its key, because of --beanstalk-open")
+	for _, l := range listeners {
+		if l.Foreign != nil && l.Foreign.Open {
+			log.Warn("everyone who reaches a port can use its key", "flag", "--"+l.Name+"-open")
+		}
 	}
 }
 

@@ -53,8 +53,9 @@ const (
 	OpEvents       = 69
 )
 
-// Type returns the data type.
-func Type() fsm.Type {
+// Type returns the data type. All replicas must pass the same kinds of settings.
+func Type(kinds ...SettingOwner) fsm.Type {
+	owners := Owners(kinds)
 	return fsm.Type{
 		ID:   TypeID,
 		Name: "catalog",
@@ -72,7 +73,7 @@ func Type() fsm.Type {
 			fsm.Command(OpPutSessionPolicy, "put_session_policy", of(sessionsID, putSessionPolicy)),
 			fsm.Command(OpSetNode, "set_node", setNode),
 			fsm.Command(OpSetCluster, "set_cluster", setCluster),
-			fsm.Command(OpEditSetting, "edit_setting", editSetting),
+			fsm.Command(OpEditSetting, "edit_setting", owners.editSetting),
 			fsm.Command(OpStoreTotal, "store_total", of(limitsID, storeTotal)),
 			fsm.Command(OpBeginSplit, "begin_split", beginSplit),
 			fsm.Command(OpFinishSplit, "finish_split", finishSplit),
@@ -84,8 +85,8 @@ func Type() fsm.Type {
 			fsm.QueryOp(OpEvents, "events", events),
 		},
 		Check:  check,
-		Load:   load,
-		Shared: shared(),
+		Load:   owners.load,
+		Shared: owners.shared(),
 	}
 }
 

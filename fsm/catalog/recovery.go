@@ -10,8 +10,8 @@ import (
 const OpRecover = 63
 
 // OfflineType returns the data type with OpRecover, for the data directory of a stopped node.
-func OfflineType() fsm.Type {
-	t := Type()
+func OfflineType(kinds ...SettingOwner) fsm.Type {
+	t := Type(kinds...)
 	t.Ops = append(t.Ops, fsm.Command(OpRecover, "recover", recoverCluster))
 	return t
 }

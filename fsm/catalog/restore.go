@@ -13,28 +13,22 @@ import (
 const (
 	limitsID   = 1
 	sessionsID = 3
-	linksID    = 6
-	flagsID    = 7
 	auditID    = 8
 )
 
-// settingOwners lists all kinds of settings. A backup with another kind cannot be restored.
-var settingOwners = []struct {
-	kind   string
-	typeID uint8
-}{
-	{"flag experiment", flagsID},
-	{"flag webhook", flagsID},
-	{"key", TypeID},
-	{"link domain", linksID},
-	{"link visitor key", linksID},
-	{"list of logout receivers", sessionsID},
+// SettingOwner says with which data type the settings of a kind are restored.
+type SettingOwner struct {
+	Kind   string
+	TypeID uint8
 }
 
-func ownerOfKind(kind string) uint8 {
-	for _, o := range settingOwners {
-		if o.kind == kind {
-			return o.typeID
+// Owners lists all kinds of settings. A backup with another kind cannot be restored.
+type Owners []SettingOwner
+
+func (owners Owners) of(kind string) uint8 {
+	for _, o := range owners {
+		if o.Kind == kind {
+			return o.TypeID
 		}
 	}
 	return 0
@@ -44,7 +38,7 @@ func span(prefix string) fsm.Span {
 	return fsm.Span{Lower: prefix, Upper: string(after([]byte(prefix)))}
 }
 
-func shared() *fsm.Shared {
+func (owners Owners) shared() *fsm.Shared {
 	sessionHistory := string(numbered(prefixHistory, sessionPolicyNumber))
 	spans := map[uint8][]fsm.Span{
 		limitsID: {
@@ -53,12 +47,12 @@ func shared() *fsm.Shared {
 		},
 		sessionsID: {span(sessionHistory), span(prefixSessionPolicy)},
 	}
-	for _, o := range settingOwners {
-		if o.typeID != TypeID { // the cluster keeps its own keys
-			spans[o.typeID] = append(spans[o.typeID], span(string(settingKey(o.kind, ""))))
+	for _, o := range owners {
+		if o.TypeID != TypeID { // the cluster keeps its own keys
+			spans[o.TypeID] = append(spans[o.TypeID], span(string(settingKey(o.Kind, ""))))
 		}
 	}
-	return &fsm.Shared{Spans: spans, Begin: checkNoSplit, Commit: announce}
+	return &fsm.Shared{Spans: spans, Begin: checkNoSplit, Commit: owners.announce}
 }
 
 // of returns a command that is refused while its data type is being restored.
@@ -79,11 +73,11 @@ func SettingKind(key []byte) (kind string, ok bool) {
 }
 
 // RestoredWith returns the data type with which a record is restored, or 0 if it describes the cluster itself.
-func RestoredWith(key []byte) uint8 {
+func (owners Owners) RestoredWith(key []byte) uint8 {
 	switch string(key[:min(len(key), 1)]) {
 	case prefixSetting:
 		kind, _ := SettingKind(key)
-		return ownerOfKind(kind)
+		return owners.of(kind)
 	case prefixSessionPolicy:
 		return sessionsID
 	case prefixHistory:
@@ -108,11 +102,11 @@ func is[T any](value []byte, checks ...func(T) bool) bool {
 	return err == nil
 }
 
-func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
+func (owners Owners) load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 	if string(key) == keyCluster {
 		return loadCluster(tx, value)
 	}
-	owner := RestoredWith(key)
+	owner := owners.RestoredWith(key)
 	if owner == 0 || tx.Fence(owner) == nil {
 		return fsm.ErrCorrupt
 	}
@@ -177,22 +171,22 @@ func loadCluster(tx *fsm.Tx, value []byte) error {
 }
 
 // announce raises revisions, so that nodes read the restored records.
-func announce(tx *fsm.Tx) error {
+func (owners Owners) announce(tx *fsm.Tx) error {
 	c, err := cluster(tx)
 	if err != nil {
 		return err
 	}
 	c.Revision += ChangesKept + 1
 	set(tx, []byte(keyCluster), c)
-	for _, o := range settingOwners {
-		if tx.Fence(o.typeID) == nil {
+	for _, o := range owners {
+		if tx.Fence(o.TypeID) == nil {
 			continue
 		}
-		revision, err := SettingsRevision(tx, o.kind)
+		revision, err := SettingsRevision(tx, o.Kind)
 		if err != nil {
 			return err
 		}
-		list, err := Settings(tx, o.kind)
+		list, err := Settings(tx, o.Kind)
 		if err != nil {
 			return err
 		}
@@ -200,7 +194,7 @@ func announce(tx *fsm.Tx) error {
 			revision = max(revision, list[i].Revision)
 		}
 		if revision > 0 {
-			set(tx, []byte(prefixSettingKind+o.kind), settingKind{Revision: revision + 1, Count: len(list)})
+			set(tx, []byte(prefixSettingKind+o.Kind), settingKind{Revision: revision + 1, Count: len(list)})
 		}
 	}
 	return nil

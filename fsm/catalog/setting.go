@@ -39,9 +39,9 @@ type settingKind struct {
 
 func settingKey(kind, name string) []byte { return []byte(prefixSetting + kind + "\x00" + name) }
 
-func editSetting(tx *fsm.Tx, body *Body[SettingEdit]) (none Body[Setting], err error) {
+func (owners Owners) editSetting(tx *fsm.Tx, body *Body[SettingEdit]) (none Body[Setting], err error) {
 	q := &body.V
-	if owner := ownerOfKind(q.Kind); owner != TypeID { // keys can be revoked at any time
+	if owner := owners.of(q.Kind); owner != TypeID { // keys can be revoked at any time
 		if err := tx.Fence(owner); err != nil {
 			return none, err
 		}

@@ -6,6 +6,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
@@ -119,7 +120,11 @@ func (t Table[T, P]) Sweep(tx *fsm.Tx, key []byte) error {
 
 // Each calls f for each row with a key greater than after, in key order, until f returns false. It skips expired rows.
 func (t Table[T, P]) Each(r Reader, after string, f func(k string, m P) bool) error {
-	it, err := r.Iter(append(t.key(after), 0), []byte{t.Prefix + 1})
+	return t.each(r, append(t.key(after), 0), []byte{t.Prefix + 1}, f)
+}
+
+func (t Table[T, P]) each(r Reader, lower, upper []byte, f func(k string, m P) bool) error {
+	it, err := r.Iter(lower, upper)
 	if err != nil {
 		return err
 	}
@@ -144,6 +149,23 @@ func (t Table[T, P]) Decode(value []byte) (P, error) {
 	var b body[T, P]
 	err := b.Decode(value)
 	return b.m, err
+}
+
+// Slot returns the slot of a row whose key is its routing key. A data type with a single table can use it as its
+// fsm.Type.Slot.
+func (t Table[T, P]) Slot(key, _ []byte) (slot uint16, ok bool) {
+	if len(key) == 0 || key[0] != t.Prefix {
+		return 0, false
+	}
+	return routing.Slot(string(key[1:])), true
+}
+
+// Restore is like Load, but also checks the prefix. A data type with a single table can use it as its fsm.Type.Load.
+func (t Table[T, P]) Restore(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
+	if len(key) == 0 || key[0] != t.Prefix {
+		return ErrKey
+	}
+	return t.Load(tx, key, value)
 }
 
 // Load validates and stores a row of another shard; see fsm.Type.Load. The key includes the prefix.

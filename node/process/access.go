@@ -2,7 +2,6 @@ package process
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"log/slog"
 	"net"
@@ -20,14 +19,20 @@ import (
 // needsCredentials reports whether the callers of a listener need credentials. Their own address does not matter, because
 // it may be that of a proxy.
 func (c *Config) needsCredentials(l net.Listener) bool {
-	at, err := netip.ParseAddrPort(l.Addr().String())
-	return c.Auth || err != nil || !at.Addr().IsLoopback()
+	return c.Auth || !isLoopback(l)
 }
 
-// auth returns which callers need credentials. beanstalk may be nil.
-func (c *Config) auth(grpc, http, beanstalk net.Listener) (rpc.Auth, error) {
-	if beanstalk != nil && c.needsCredentials(beanstalk) && c.BeanstalkKeyFile == "" && len(c.Anonymous) == 0 {
-		return rpc.Auth{}, errors.New("clients of beanstalkd cannot send credentials: pass an API key for them with --beanstalk-key-file")
+func isLoopback(l net.Listener) bool {
+	at, err := netip.ParseAddrPort(l.Addr().String())
+	return err == nil && at.Addr().IsLoopback()
+}
+
+// auth returns which callers need credentials.
+func (c *Config) auth(grpc, http net.Listener, ports []*port) (rpc.Auth, error) {
+	for _, p := range ports {
+		if p.Foreign != nil && c.needsCredentials(p.socket) && p.Foreign.KeyFile == "" && len(c.Anonymous) == 0 {
+			return rpc.Auth{}, fmt.Errorf("clients of --%[1]s cannot send credentials: pass an API key for them with --%[1]s-key-file", p.Name)
+		}
 	}
 	if len(c.Anonymous) > 0 {
 		c.Node.Logger.Warn("callers without a credential have the grants of --anonymous", "grants", fmt.Sprint(c.Anonymous))
@@ -38,12 +43,12 @@ func (c *Config) auth(grpc, http, beanstalk net.Listener) (rpc.Auth, error) {
 // NeedsCredentials reports whether callers of the gRPC or HTTP listener need credentials.
 func (p *Process) NeedsCredentials() bool { return p.auth.GRPC || p.auth.HTTP }
 
-// beanstalkPrincipal returns the function that finds the principal of the beanstalk listener l.
-func (p *Process) beanstalkPrincipal(cfg *Config, l net.Listener) func(context.Context) (*access.Principal, error) {
-	if cfg.BeanstalkKeyFile != "" {
-		return (&keyFile{path: cfg.BeanstalkKeyFile, server: p.server, log: p.log}).principal
+// lentPrincipal returns the function that finds the principal as which the callers of a foreign port act.
+func (p *Process) lentPrincipal(cfg *Config, at *port) func(context.Context) (*access.Principal, error) {
+	if at.Foreign.KeyFile != "" {
+		return (&keyFile{path: at.Foreign.KeyFile, server: p.server, log: p.log.With("flag", "--"+at.Name+"-key-file")}).principal
 	}
-	required := cfg.needsCredentials(l)
+	required := cfg.needsCredentials(at.socket)
 	return func(ctx context.Context) (*access.Principal, error) {
 		return p.server.Identify(ctx, access.Credential{}, required)
 	}
@@ -86,7 +91,7 @@ func (f *keyFile) read() *keyReading {
 func (f *keyFile) principal(ctx context.Context) (_ *access.Principal, err error) {
 	defer func() {
 		if !f.failing.Swap(err != nil) && err != nil {
-			f.log.Warn("beanstalk commands are refused: check --beanstalk-key-file", "error", err)
+			f.log.Warn("the commands of a port are refused: check its key file", "error", err)
 		}
 	}()
 	r := f.read()

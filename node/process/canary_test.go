@@ -185,7 +185,7 @@ func TestSecretsAndPersonalValuesReachNoLogMetricSpanOrAuditRecord(t *testing.T)
 	var log journal
 	spans := newCollector(t)
 	g := startGuarded(t, func(c *process.Config) {
-		c.Auth, c.Beanstalk = false, "127.0.0.1:0"
+		c.Auth, c.Listeners = false, beanstalkAt("127.0.0.1:0", "")
 		c.Node.Tracer = spans.Tracer("n1", "")
 		c.Node.Logger = slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelDebug}))
 	})
@@ -193,7 +193,7 @@ func TestSecretsAndPersonalValuesReachNoLogMetricSpanOrAuditRecord(t *testing.T)
 	secrets := append(g.plantOverHTTP(admin, tenant), admin, tenant, wrong, canary, canaryIP, canaryNumber,
 		hex.EncodeToString([]byte(canary)), base64.StdEncoding.EncodeToString([]byte(canary)), base64.StdEncoding.EncodeToString([]byte(`"canar`)))
 	for _, command := range []string{"put 0 0 9 6\r\ncanary", "peek-ready", "pause-tube default 1", "put 0 0 9 2\r\ncanary", canary} {
-		firstLine(t, g.BeanstalkAddr(), command+"\r\n")
+		firstLine(t, g.Addr("beanstalk"), command+"\r\n")
 	}
 	g.plantOverGRPC(admin)
 	g.plantOverGRPC(tenant)

@@ -27,7 +27,7 @@ func checkFiles(limit, nodes int, log *slog.Logger) error {
 type share struct {
 	tables           int // open tables of each of the two databases
 	grpc, http, peer int // busy connections
-	beanstalk        int // open connections
+	foreign          int // open connections of all foreign protocols
 }
 
 // minTables is the minimum that Pebble needs, and maxTables is enough for databases of any size.
@@ -37,5 +37,5 @@ const minTables, maxTables = 64, 1000
 func divide(files int) share {
 	tables := min(max(files/8, minTables), maxTables)
 	rest := max(files-2*tables, 0)
-	return share{tables: tables, grpc: max(rest/5, 1), http: max(rest/5, 1), peer: max(rest/10, 1), beanstalk: max(rest/6, 1)}
+	return share{tables: tables, grpc: max(rest/5, 1), http: max(rest/5, 1), peer: max(rest/10, 1), foreign: max(rest/6, 1)}
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/servertls"
 	"github.com/holdfastdb/holdfast/rpc/security/strangers"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 // TLS says which listeners use TLS. With the zero value, none does.
@@ -23,13 +24,12 @@ type TLS struct {
 	Optional bool
 	// Plaintext names listeners that stay without TLS, as in ListenError.
 	Plaintext []string
-	// BeanstalkCertificates requires client certificates on the beanstalk listener, if it has TLS.
-	BeanstalkCertificates bool
 }
 
 // Secures reports whether a listener for clients uses TLS.
-func (t *TLS) Secures(listener string) bool {
-	return !slices.Contains(t.Plaintext, listener) && (t.Node.Cert != "" || (listener == "redirect" && t.HasPublic()))
+func (c *Config) Secures(listener string) bool {
+	hasOwn := slices.ContainsFunc(c.Listeners, func(l serve.Listener) bool { return l.Name == listener && l.Public.HasCertificates() })
+	return !slices.Contains(c.TLS.Plaintext, listener) && (c.TLS.Node.Cert != "" || hasOwn)
 }
 
 // The maximum number of connections of strangers on the public listener, and on each other one.
@@ -49,6 +49,11 @@ type guard struct {
 
 // newGuard reads the certificates, and adds to cfg what follows from them.
 func newGuard(cfg *Config) (*guard, error) {
+	for _, l := range cfg.Listeners {
+		if l.Public.HasCertificates() {
+			cfg.TLS.Public, cfg.TLS.ACME = l.Public.Certificates, l.Public.ACME
+		}
+	}
 	certs, err := servertls.Load(cfg.TLS.Config, cfg.Node.Logger)
 	if err != nil {
 		return nil, err
@@ -56,7 +61,7 @@ func newGuard(cfg *Config) (*guard, error) {
 	if leaf := certs.Leaf(); leaf != nil {
 		cfg.Hosts = slices.Concat(cfg.Hosts, leaf.DNSNames)
 	}
-	cfg.Node.CertificateExpiry, cfg.Links.TLS, cfg.Limits.Proxies = certs.Expiry, cfg.TLS.Secures("http"), cfg.Links.TrustedProxies
+	cfg.Node.CertificateExpiry, cfg.Limits.Proxies = certs.Expiry, cfg.TrustedProxies
 	return &guard{cfg: cfg, certs: certs, refusals: prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "holdfast_listener_refusals_total", Help: "Connections and requests that a limit or a failed TLS handshake has ended.",
 	}, []string{"listener", "reason"})}, nil
@@ -87,14 +92,14 @@ func (g *guard) protect(name string, l net.Listener, files int) net.Listener {
 		port.Config, port.Refusal = g.certs.Private(tls.VerifyClientCertIfGiven, "h2"), useTLS
 	case "http":
 		port.Config = g.certs.Private(tls.VerifyClientCertIfGiven, "http/1.1")
-	case "redirect":
+	default: // a serve.PublicPort
 		port.Config, port.Optional, places = g.certs.Public(), false, min(files, maxVisitors)
 	}
 	if g.cfg.needsCredentials(l) {
 		l, files = g.limit(name, l, places), max(files-places, 1)
 	}
 	l = rpc.Bound(l, files)
-	if port.Config == nil || !g.cfg.TLS.Secures(name) {
+	if port.Config == nil || !g.cfg.Secures(name) {
 		return l
 	}
 	return g.secure(name, l, port)
@@ -109,16 +114,16 @@ func (g *guard) secure(name string, l net.Listener, port servertls.Port) net.Lis
 	return g.certs.Listen(l, port)
 }
 
-// protectBeanstalk returns the listener for the beanstalk server, whose callers act as lent. They are strangers only
+// protectForeign returns the listener for the server of a foreign protocol, whose callers act as lent. They are strangers only
 // during the handshake.
-func (g *guard) protectBeanstalk(l net.Listener, files int, server *rpc.Server, lent func(context.Context) (*access.Principal, error)) net.Listener {
-	const name = "beanstalk"
-	l = g.limit(name, l, min(max(files/8, 1), maxStrangers))
-	if !g.cfg.TLS.Secures(name) {
+func (g *guard) protectForeign(p *port, files int, server *rpc.Server, lent func(context.Context) (*access.Principal, error)) net.Listener {
+	name := p.Name
+	l := g.limit(name, p.socket, min(max(files/8, 1), maxStrangers))
+	if !g.cfg.Secures(name) {
 		return trusting{l}
 	}
 	auth := tls.NoClientCert
-	if g.cfg.TLS.BeanstalkCertificates {
+	if !p.Foreign.Open && !isLoopback(p.socket) {
 		auth = tls.RequireAndVerifyClientCert
 	}
 	admit := func(ctx context.Context, raw net.Conn, state tls.ConnectionState) (valid func() bool, _ error) {
@@ -126,7 +131,7 @@ func (g *guard) protectBeanstalk(l net.Listener, files int, server *rpc.Server, 
 			from, _ := netip.ParseAddrPort(raw.RemoteAddr().String()) // other networks than TCP have no address
 			caller, err := server.Identify(ctx, access.Credential{Certificate: state.VerifiedChains[0][0], Addr: from.Addr().Unmap()}, true)
 			if err == nil {
-				err = mayBorrow(ctx, caller, lent)
+				err = mayBorrow(ctx, p.Foreign.Area, caller, lent)
 			}
 			if err != nil {
 				return nil, err
@@ -139,18 +144,18 @@ func (g *guard) protectBeanstalk(l net.Listener, files int, server *rpc.Server, 
 	return g.secure(name, l, servertls.Port{Config: g.certs.Private(auth), Admit: admit})
 }
 
-// mayBorrow returns an error if a caller would gain rights for queues by acting as lent.
-func mayBorrow(ctx context.Context, caller *access.Principal, lent func(context.Context) (*access.Principal, error)) error {
+// mayBorrow returns an error if a caller would gain rights in an area by acting as lent.
+func mayBorrow(ctx context.Context, area access.Area, caller *access.Principal, lent func(context.Context) (*access.Principal, error)) error {
 	key, err := lent(ctx)
 	if err != nil {
 		return err
 	}
 	for _, g := range key.Grants {
-		if g.Area != access.Queues && g.Area != access.Everything {
+		if g.Area != area && g.Area != access.Everything {
 			continue
 		}
-		if g.Area = access.Queues; !caller.Covers(g) {
-			return fmt.Errorf("the client certificate lacks the grant %v of the beanstalk key", g)
+		if g.Area = area; !caller.Covers(g) {
+			return fmt.Errorf("the client certificate lacks the grant %v of the port's key", g)
 		}
 	}
 	return nil

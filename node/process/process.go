@@ -10,6 +10,7 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
+	"net/netip"
 	"slices"
 	"sync"
 	"time"
@@ -28,7 +29,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/servertls"
 	"github.com/holdfastdb/holdfast/rpc/security/strangers"
 	"github.com/holdfastdb/holdfast/rpc/serve"
-	"github.com/holdfastdb/holdfast/rpc/types/queues/beanstalk"
+	"github.com/holdfastdb/holdfast/rpc/serve/visitor"
 )
 
 // Config configures a Process.
@@ -37,14 +38,10 @@ type Config struct {
 	Node node.Config
 	// GRPC, HTTP and Peer are the addresses on which to listen. Port 0 means any free port.
 	GRPC, HTTP, Peer string
-	// Redirect is the address of a listener that serves only the visitors of short links. It is optional.
-	Redirect string
-	// Beanstalk is the address of a listener for the beanstalk protocol. It is optional.
-	Beanstalk string
-	// BeanstalkJobSize limits the jobs that are put there, in bytes. 0 selects the default.
-	BeanstalkJobSize int
-	// BeanstalkKeyFile has the API key as which clients of that listener act.
-	BeanstalkKeyFile string
+	// Options are the settings of data types. A type without any uses its defaults.
+	Options []serve.Options
+	// Listeners are the ports of data types. Those without an address stay closed.
+	Listeners []serve.Listener
 	// Auth makes loopback listeners need credentials. All others always do.
 	Auth bool
 	// Anonymous are the grants of callers without a credential on listeners that need one.
@@ -53,8 +50,10 @@ type Config struct {
 	TLS TLS
 	// Limits apply to each address that connects. Start sets its Proxies.
 	Limits strangers.Limits
-	// Links configures short links. Start sets its Listeners.
-	Links serve.LinkOptions
+	// TrustedProxies are the networks whose X-Forwarded-For header is believed.
+	TrustedProxies []netip.Prefix
+	// GeoIP is a MaxMind database with the countries of addresses. It is optional.
+	GeoIP string
 	// Advertise is the host at which others reach this node. Default: that of each address.
 	Advertise string
 	// PeerAdvertise replaces Advertise for traffic between nodes.
@@ -97,8 +96,7 @@ type Process struct {
 	http       []*http.Server
 	grpcAt     net.Addr
 	httpAt     net.Addr
-	redirectAt string
-	beanstalk  *beanstalk.Server // nil without Config.Beanstalk
+	ports      []*port
 	stopReload context.CancelFunc
 	work       sync.WaitGroup
 	once       sync.Once
@@ -123,6 +121,9 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 	}
 	if cfg.Node.Logger == nil {
 		cfg.Node.Logger = slog.New(slog.DiscardHandler)
+	}
+	if err := all.Types.Check(); err != nil {
+		return nil, err
 	}
 	guard, err := newGuard(&cfg)
 	if err != nil {
@@ -152,20 +153,19 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 	if cfg.Node.Peer, err = listen("peer", cfg.Peer, files.peer); err != nil {
 		return nil, err
 	}
-	cfg.Links.Listeners = addresses(httpLis, cfg)
-	var redirectLis net.Listener
-	if cfg.Redirect != "" {
-		if redirectLis, err = listen("redirect", cfg.Redirect, files.http); err != nil {
-			return nil, err
-		}
-		cfg.Links.Listeners = append(cfg.Links.Listeners, addresses(redirectLis, cfg)...)
+	web := serve.Web{TrustedProxies: cfg.TrustedProxies, Addresses: addresses(httpLis, cfg), TLS: cfg.Secures("http")}
+	if web.Visitors, err = visitor.Open(cfg.GeoIP); err != nil {
+		return nil, err
 	}
-	var beanstalkLis net.Listener
-	if cfg.Beanstalk != "" { // its server limits connections itself
-		if beanstalkLis, err = cfg.Listen(ctx, cfg.Beanstalk); err != nil {
-			return nil, &ListenError{Name: "beanstalk", Addr: cfg.Beanstalk, Err: err}
+	ports, err := openPorts(ctx, &cfg, guard, files)
+	for _, port := range ports {
+		open = append(open, port.socket)
+		if port.Public != nil {
+			web.Addresses = append(web.Addresses, addresses(port.socket, cfg)...)
 		}
-		open = append(open, beanstalkLis)
+	}
+	if err != nil {
+		return nil, err
 	}
 	metrics := rpc.NewMetrics()
 	cfg.Node.GRPC, cfg.Node.HTTP = advertised(grpcLis, cfg.Advertise), advertised(httpLis, cfg.Advertise)
@@ -173,10 +173,11 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 	cfg.Node.PeerAddr = advertised(cfg.Node.Peer, cfg.Node.Advertise)
 	cfg.Node.PeerOptions = []grpc.ServerOption{grpc.ChainStreamInterceptor(rpc.BusyStream), grpc.ConnectionTimeout(rpc.HandshakeTimeout)}
 	cfg.Node.Types, cfg.Node.CatalogTypes = serve.States(all.Types)
+	cfg.Node.SettingOwners = all.Types.SettingOwners()
 	cfg.Node.OnSync = metrics.ObserveSync
 	cfg.Node.OpenFiles = files.tables
-	p := &Process{log: cfg.Node.Logger, grpcAt: grpcLis.Addr(), httpAt: httpLis.Addr()}
-	if p.auth, err = cfg.auth(grpcLis, httpLis, beanstalkLis); err != nil {
+	p := &Process{log: cfg.Node.Logger, grpcAt: grpcLis.Addr(), httpAt: httpLis.Addr(), ports: ports}
+	if p.auth, err = cfg.auth(grpcLis, httpLis, ports); err != nil {
 		return nil, err
 	}
 	cfg.Node.DistrustLoopback = p.auth.GRPC && p.auth.HTTP // a member may do everything
@@ -184,7 +185,8 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 	metrics.SetObserver(sources.Slow.Observe)
 	types := append(all.With(cfg.Credentials, cfg.Backup), monitor.Type(cfg.Monitor, sources))
 	p.server = rpc.New(rpc.Options{Types: types, Origins: cfg.Origins, Auth: p.auth, Creds: servertls.GRPC(),
-		Metrics: metrics, Tracer: cfg.Node.Tracer, Profiles: cfg.Profiles, Log: cfg.Node.Logger, Keys: cfg.Keys, Hosts: hosts(cfg), Links: cfg.Links,
+		Metrics: metrics, Tracer: cfg.Node.Tracer, Profiles: cfg.Profiles, Log: cfg.Node.Logger, Keys: cfg.Keys, Hosts: hosts(cfg),
+		TypeOptions: cfg.Options, Memory: cfg.Node.Memory, Web: web,
 		ConsolePath: cfg.Console.Path, Console: func(env serve.ConsoleEnv) (serve.Console, error) { return console.New(env, cfg.Console) },
 	})
 	cfg.Node.OnWaiting = func(reason error) {
@@ -193,21 +195,17 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 	p.watch(guard, metrics)
 	p.serveGRPC(grpcLis)
 	p.serveHTTP(httpLis, p.server.HTTP)
-	if redirectLis != nil {
-		p.redirectAt = redirectLis.Addr().String()
-		p.serveHTTP(redirectLis, p.server.Public)
+	for _, port := range ports {
+		if port.Public != nil {
+			p.serveHTTP(port.socket, p.server.Public)
+		}
 	}
 	if p.Node, err = node.Open(ctx, cfg.Node); err == nil {
 		metrics.Register(newEncryptionMetrics(p.Node))
 		err = p.server.Open(adapter{Node: p.Node, shared: cfg.Nodes > 1})
 	}
-	if err == nil && beanstalkLis != nil {
-		lent := p.beanstalkPrincipal(&cfg, beanstalkLis)
-		beanstalkLis = guard.protectBeanstalk(beanstalkLis, files.beanstalk, p.server, lent)
-		open = append(open, beanstalkLis)
-		err = p.serveBeanstalk(beanstalkLis, beanstalk.Options{
-			MaxJobSize: cfg.BeanstalkJobSize, Connections: files.beanstalk, Principal: lent,
-		})
+	if err == nil {
+		err = p.serveForeign(guard, files.foreign)
 	}
 	if err != nil {
 		stopped, cancel := context.WithCancel(context.Background())
@@ -219,7 +217,7 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 
 // ListenError means that the process cannot listen on an address.
 type ListenError struct {
-	Name string // grpc, http, peer, redirect or beanstalk
+	Name string // grpc, http, peer, or the name of a serve.Listener
 	Addr string
 	Err  error
 }
@@ -273,16 +271,6 @@ func (p *Process) serveHTTP(l net.Listener, h http.Handler) {
 	})
 }
 
-// serveBeanstalk starts the server for the beanstalk protocol. Close stops it.
-func (p *Process) serveBeanstalk(l net.Listener, o beanstalk.Options) error {
-	local, err := p.server.Local()
-	if err != nil {
-		return err
-	}
-	p.beanstalk = beanstalk.Start(l, adapter{Node: p.Node}, local, p.log, o)
-	return nil
-}
-
 // advertised returns the address at which others reach a listener.
 func advertised(l net.Listener, host string) string {
 	if host == "" {
@@ -300,17 +288,6 @@ func (p *Process) GRPCAddr() string { return p.grpcAt.String() }
 
 // HTTPAddr returns the address of the HTTP server.
 func (p *Process) HTTPAddr() string { return p.httpAt.String() }
-
-// RedirectAddr returns the address of the public listener for short links, or "" if there is none.
-func (p *Process) RedirectAddr() string { return p.redirectAt }
-
-// BeanstalkAddr returns the address of the listener for the beanstalk protocol, or "" if there is none.
-func (p *Process) BeanstalkAddr() string {
-	if p.beanstalk == nil {
-		return ""
-	}
-	return p.beanstalk.Addr().String()
-}
 
 // WaitReady waits until the node can serve requests.
 func (p *Process) WaitReady(ctx context.Context) error {
@@ -343,20 +320,11 @@ func (p *Process) FirstAdminKey(ctx context.Context) (string, error) {
 	return keys.FirstAdminKey(ctx, local)
 }
 
-// CloseBeanstalk closes the connections of the beanstalk protocol and releases their jobs. It is the first step of Close.
-func (p *Process) CloseBeanstalk(ctx context.Context) {
-	if p.beanstalk != nil {
-		ctx, cancel := context.WithTimeout(ctx, 4*time.Second)
-		defer cancel()
-		p.beanstalk.Close(ctx)
-	}
-}
-
 // Close shuts down: it accepts no more requests, hands leadership over, waits for requests in progress until ctx ends,
 // and stops the node.
 func (p *Process) Close(ctx context.Context) error {
 	p.once.Do(func() {
-		p.CloseBeanstalk(ctx)
+		p.CloseForeign(ctx)
 		grace, cancel := context.WithTimeout(ctx, 2*time.Second)
 		defer cancel()
 		for _, server := range p.http {

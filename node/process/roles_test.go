@@ -40,9 +40,11 @@ import (
 	"github.com/holdfastdb/holdfast/node"
 	"github.com/holdfastdb/holdfast/node/process"
 	"github.com/holdfastdb/holdfast/node/shard"
+	"github.com/holdfastdb/holdfast/rpc/all"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/keys"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/queues/beanstalk"
 )
 
 var update = flag.Bool("update", false, "write the golden files")
@@ -265,17 +267,20 @@ none  other read  write admin area     ways in         operation
 
 func TestEveryOperationAnswersEveryRoleAsListed(t *testing.T) {
 	g := startGuarded(t, nil)
-	rows := make(map[string]string)
+	rows := make(map[access.Area]map[string]string)
 	for _, op := range g.operations() {
 		area, name := string(op.Area), cmp.Or(op.Method, op.Name)
 		var others []string
-		for other := range strings.FieldsSeq("limits sessions links flags queues cluster keys audit") {
-			if other != area {
-				others = append(others, "admin:"+other)
+		for _, other := range all.Types.Areas() {
+			if other != op.Area {
+				others = append(others, "admin:"+string(other))
 			}
 		}
+		if rows[op.Area] == nil {
+			rows[op.Area] = make(map[string]string)
+		}
 		for row, ways := range g.verdicts(op, "", g.key(others...), g.key("read:"+area), g.key("write:"+area), g.key("admin:"+area)) {
-			rows[area+name+" "+row] = fmt.Sprintf("%s%-9s%-16s%s\n", row, area, strings.Join(ways, ","), name)
+			rows[op.Area][name+" "+row] = fmt.Sprintf("%s%-9s%-16s%s\n", row, area, strings.Join(ways, ","), name)
 		}
 		if op.Role != 0 && op.Scope == serve.WholeArea {
 			if got := g.verdicts(op, g.key("admin:*:shop/*")); len(got) != 1 || got["403   "] == nil {
@@ -286,11 +291,17 @@ func TestEveryOperationAnswersEveryRoleAsListed(t *testing.T) {
 			t.Errorf("%s is a command, but needs only the role read", name)
 		}
 	}
+	for area, lines := range rows {
+		compareRoles(t, "testdata/roles/"+strings.Replace(string(area), "*", "everything", 1)+".txt", lines)
+	}
+}
+
+// compareRoles compares the rows of an area with its golden file.
+func compareRoles(t *testing.T, golden string, rows map[string]string) {
 	got := rolesHeader
 	for _, key := range slices.Sorted(maps.Keys(rows)) {
 		got += rows[key]
 	}
-	const golden = "testdata/roles.txt"
 	if *update {
 		if err := os.WriteFile(golden, []byte(got), 0o600); err != nil {
 			t.Fatal(err)
@@ -399,20 +410,24 @@ func firstLine(t testing.TB, addr, text string) string {
 	return strings.TrimSpace(line)
 }
 
+func beanstalkAt(addr, keyFile string) []serve.Listener {
+	return (&beanstalk.Flags{Addr: addr, KeyFile: keyFile}).Listeners()
+}
+
 func TestBeanstalkFollowsItsKeyFile(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "key")
-	g := startGuarded(t, func(c *process.Config) { c.Auth, c.Beanstalk, c.BeanstalkKeyFile = false, "127.0.0.1:0", file })
+	g := startGuarded(t, func(c *process.Config) { c.Auth, c.Listeners = false, beanstalkAt("127.0.0.1:0", file) })
 	for _, step := range [][2]string{{g.key("write:queues"), "INSERTED"}, {"", "PERMISSION_DENIED"}} {
 		if err := os.WriteFile(file, []byte(step[0]+"\n"), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		for end := time.Now().Add(time.Minute); !strings.HasPrefix(firstLine(t, g.BeanstalkAddr(), "put 0 0 1 1\r\nx\r\n"), step[1]); time.Sleep(100 * time.Millisecond) {
+		for end := time.Now().Add(time.Minute); !strings.HasPrefix(firstLine(t, g.Addr("beanstalk"), "put 0 0 1 1\r\nx\r\n"), step[1]); time.Sleep(100 * time.Millisecond) {
 			if time.Now().After(end) {
 				t.Fatalf("put was never answered with %s", step[1])
 			}
 		}
 	}
-	_, err := process.Start(t.Context(), process.Config{GRPC: "127.0.0.1:0", HTTP: "127.0.0.1:0", Peer: "127.0.0.1:0", Beanstalk: "0.0.0.0:0"})
+	_, err := process.Start(t.Context(), process.Config{GRPC: "127.0.0.1:0", HTTP: "127.0.0.1:0", Peer: "127.0.0.1:0", Listeners: beanstalkAt("0.0.0.0:0", "")})
 	if err == nil || !strings.Contains(err.Error(), "--beanstalk-key-file") {
 		t.Errorf("beyond loopback without a key file: got %v, want advice", err)
 	}

@@ -34,6 +34,7 @@ import (
 	"github.com/holdfastdb/holdfast/node/process"
 	"github.com/holdfastdb/holdfast/rpc/security/keys"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/links"
 )
 
 var publicPaths = []string{"/healthz", "/readyz", "/.well-known/jwks.json"}
@@ -102,15 +103,16 @@ func wantNothing(t *testing.T, h http.Handler, request string) {
 func TestAStrangerGetsNothingFromAnyPort(t *testing.T) {
 	g := startGuarded(t, func(c *process.Config) {
 		const all = "0.0.0.0:0"
-		c.GRPC, c.HTTP, c.Peer, c.Redirect, c.Beanstalk, c.Node.Gossip = all, all, all, all, all, all
-		c.Auth, c.Advertise, c.BeanstalkKeyFile = false, "127.0.0.1", filepath.Join(t.TempDir(), "missing")
+		c.GRPC, c.HTTP, c.Peer, c.Node.Gossip = all, all, all, all
+		c.Auth, c.Advertise = false, "127.0.0.1"
+		c.Listeners = append((&links.Options{Addr: all}).Listeners(), beanstalkAt(all, filepath.Join(t.TempDir(), "missing"))...)
 	})
 	t.Run("http and redirect", g.tryRoutes)
 	t.Run("console", g.tryConsole)
 	t.Run("grpc", g.tryMethods)
 	t.Run("peer", g.tryPeer)
 	t.Run("beanstalk", func(t *testing.T) {
-		if got := firstLine(t, g.BeanstalkAddr(), "stats\r\n"); got != "PERMISSION_DENIED" {
+		if got := firstLine(t, g.Addr("beanstalk"), "stats\r\n"); got != "PERMISSION_DENIED" {
 			t.Errorf("got %q, want PERMISSION_DENIED", got)
 		}
 	})

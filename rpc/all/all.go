@@ -8,10 +8,12 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/audit"
 	"github.com/holdfastdb/holdfast/rpc/security/keys"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/counters"
 	"github.com/holdfastdb/holdfast/rpc/types/flags"
 	"github.com/holdfastdb/holdfast/rpc/types/limits"
 	"github.com/holdfastdb/holdfast/rpc/types/links"
 	"github.com/holdfastdb/holdfast/rpc/types/queues"
+	"github.com/holdfastdb/holdfast/rpc/types/queues/beanstalk"
 	"github.com/holdfastdb/holdfast/rpc/types/sessions"
 )
 
@@ -19,7 +21,15 @@ import (
 var Types = With(keys.Options{}, backup.Options{})
 
 // With returns Types for a node with the given options.
-func With(credentials keys.Options, backups backup.Options) []serve.Type {
-	types := []serve.Type{limits.Type, sessions.Type, links.Type, flags.Type, queues.Type, approvals.Type, audit.Type, keys.Type(credentials)}
+func With(credentials keys.Options, backups backup.Options) serve.Types {
+	types := serve.Types{
+		limits.Type,
+		sessions.Type,
+		links.Type,
+		flags.Type,
+		queues.Type, beanstalk.Type,
+		counters.Type,
+		approvals.Type, audit.Type, keys.Type(credentials),
+	}
 	return append(types, backup.Type(backups, types), restore.Type)
 }

@@ -30,6 +30,12 @@ type Info struct {
 	// Type and Number identify the operation in frames. Number is 0 if it cannot be in one.
 	Type, Number uint8
 	Stream, HTTP bool
+	Audit        AuditClass
+	Getter       Getter
+	// PlainNames is set by Op.WithPlainNames.
+	PlainNames bool
+	// FramedRequest returns an empty request for frames. It is nil unless the operation is planned there.
+	FramedRequest func() proto.Message
 }
 
 // Call is a request as a Hook sees it.
@@ -50,7 +56,10 @@ type Call struct {
 }
 
 func (o *operation) info() Info {
-	return Info{Rule: o.rule, Name: o.Method, Method: o.fullName, Type: o.of.id, Number: o.Number, Stream: o.stream != nil, HTTP: o.http != nil}
+	return Info{
+		Rule: o.rule, Name: o.Method, Method: o.fullName, Type: o.of.id, Number: o.Number, Stream: o.stream != nil, HTTP: o.http != nil,
+		Audit: o.Audit, Getter: o.getter, PlainNames: o.plainNames, FramedRequest: o.framed,
+	}
 }
 
 func (o *operation) describe(q any) *Call {
@@ -113,7 +122,7 @@ func (t *Table) ObserveOwn(ctx context.Context, area access.Area, operation stri
 	if t.hook == nil {
 		return run()
 	}
-	c := &Call{Info: Info{Rule: Rule{Area: area, Role: Admin}, Name: operation}, Request: q, Own: true}
+	c := &Call{Info: Info{Rule: Rule{Area: area, Role: Admin}, Name: operation, Audit: ConfigChange}, Request: q, Own: true}
 	ctx = access.With(ctx, access.Unrestricted(access.NodeName))
 	_, err := t.hook.Around(ctx, c, func(context.Context) (proto.Message, error) { return nil, run() })
 	return err

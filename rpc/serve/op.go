@@ -27,6 +27,7 @@ type Op struct {
 	// have 0.
 	Number uint8
 	Access Access
+	Audit  AuditClass
 	// Level is the feature level that all members of the cluster must have.
 	Level int
 	// Repair returns a corrected encoding of a request that cannot be decoded. Almost all operations leave it nil.
@@ -43,6 +44,9 @@ type Op struct {
 	area  access.Area
 	scope Scope
 	names func(request any) []string
+
+	getter     Getter
+	plainNames bool
 }
 
 // Since returns the operation with the feature level in which it was added.
@@ -60,8 +64,8 @@ type Request[Q any] interface {
 
 // Direct declares an operation whose request is passed to the state machine unchanged, and whose result is returned
 // unchanged. The state machine must have an operation with the same number. check validates the request and may be nil.
-func Direct[Q any, P Request[Q]](method string, number uint8, may Access, check func(P) error) Op {
-	return Planned(method, number, may, func(q P, _ Who) (Step, error) {
+func Direct[Q any, P Request[Q]](method string, number uint8, may Access, class AuditClass, check func(P) error) Op {
+	return Planned(method, number, may, class, func(q P, _ Who) (Step, error) {
 		if check != nil {
 			if err := check(q); err != nil {
 				return Step{}, err
@@ -115,8 +119,8 @@ func Ask[R any, PR messageOf[R], Q any, PQ Request[Q]](ctx context.Context, n No
 
 // Planned declares an operation with a single step that must be prepared first, for example by looking something up,
 // generating a token or encrypting data.
-func Planned[Q any, P messageOf[Q]](method string, number uint8, may Access, plan func(P, Who) (Step, error)) Op {
-	o := Op{Method: method, Number: number, Access: may}
+func Planned[Q any, P messageOf[Q]](method string, number uint8, may Access, class AuditClass, plan func(P, Who) (Step, error)) Op {
+	o := Op{Method: method, Number: number, Access: may, Audit: class}
 	return planned(o, plan)
 }
 
@@ -136,9 +140,9 @@ func planned[Q any, P messageOf[Q]](o Op, plan func(P, Who) (Step, error)) Op {
 
 // Handled declares an operation that a function executes, with any number of steps. The function gets its Caller from
 // CallerOf.
-func Handled[Q, R any, PQ messageOf[Q], PR messageOf[R]](method string, number uint8, may Access, f func(context.Context, PQ) (PR, error)) Op {
+func Handled[Q, R any, PQ messageOf[Q], PR messageOf[R]](method string, number uint8, may Access, class AuditClass, f func(context.Context, PQ) (PR, error)) Op {
 	return Op{
-		Method: method, Number: number, Access: may,
+		Method: method, Number: number, Access: may, Audit: class,
 		request: func() proto.Message { return PQ(new(Q)) },
 		handle: func(ctx context.Context, q proto.Message) (proto.Message, error) {
 			r, err := f(ctx, q.(PQ))
@@ -157,8 +161,8 @@ func InFrames[Q any, P messageOf[Q]](o Op, number uint8, plan func(P, Who) (Step
 }
 
 // Stream declares an operation with a bidirectional stream.
-func Stream[Q, R any](method string, may Access, f func(grpc.BidiStreamingServer[Q, R]) error) Op {
-	return Op{Method: method, Access: may, stream: func(st grpc.ServerStream) error {
+func Stream[Q, R any](method string, may Access, class AuditClass, f func(grpc.BidiStreamingServer[Q, R]) error) Op {
+	return Op{Method: method, Access: may, Audit: class, stream: func(st grpc.ServerStream) error {
 		return f(&grpc.GenericServerStream[Q, R]{ServerStream: st})
 	}}
 }
@@ -168,4 +172,6 @@ type Handler func(http.ResponseWriter, *http.Request) error
 
 // HTTP declares an operation for requests other than REST, with a pattern of net/http. For On, its request is the
 // http.Request.
-func HTTP(pattern string, may Access, h Handler) Op { return Op{Method: pattern, Access: may, http: h} }
+func HTTP(pattern string, may Access, class AuditClass, h Handler) Op {
+	return Op{Method: pattern, Access: may, Audit: class, http: h}
+}

@@ -35,9 +35,9 @@ func withRules(t *testing.T, test func(t *testing.T, c *servetest.Cluster, execu
 			return q, nil
 		}
 		ops := []serve.Op{
-			serve.Handled("Whole", wholeOp, serve.Write, count),
-			serve.OnAll(serve.Handled("Named", namedOp, serve.Write, count), func(q *limitspb.CheckRequest) []string { return strings.Fields(q.ClientId) }),
-			serve.Handled("Filtered", filteredOp, serve.Write, func(ctx context.Context, q *limitspb.CheckRequest) (*limitspb.CheckRequest, error) {
+			serve.Handled("Whole", wholeOp, serve.Write, serve.Traffic, count),
+			serve.OnAll(serve.Handled("Named", namedOp, serve.Write, serve.Traffic, count), func(q *limitspb.CheckRequest) []string { return strings.Fields(q.ClientId) }),
+			serve.Handled("Filtered", filteredOp, serve.Write, serve.Traffic, func(ctx context.Context, q *limitspb.CheckRequest) (*limitspb.CheckRequest, error) {
 				if err := serve.Allow(ctx, q.ClientId); err != nil {
 					return nil, err
 				}
@@ -132,9 +132,9 @@ func TestAContextWithoutPrincipalMayDoNothing(t *testing.T) {
 func TestAnOperationWithoutARuleIsRefused(t *testing.T) {
 	handle := func(http.ResponseWriter, *http.Request) error { return nil }
 	for want, op := range map[string]serve.Op{
-		"has no Area":      serve.HTTP("GET /a", serve.Read, handle),
-		"has no Access":    serve.HTTP("GET /a", 0, handle).In(access.Links),
-		"cannot be public": serve.Handled("A", 0, serve.Read, frames).In(access.Links).Public(),
+		"has no Area":      serve.HTTP("GET /a", serve.Read, serve.Traffic, handle),
+		"has no Access":    serve.HTTP("GET /a", 0, serve.Traffic, handle).In(access.Links),
+		"cannot be public": serve.Handled("A", 0, serve.Read, serve.Traffic, frames).In(access.Links).Public(),
 	} {
 		_, err := serve.Open(serve.Env{}, serve.Type{Open: func(serve.Env) (*serve.Service, error) { return &serve.Service{Ops: []serve.Op{op}}, nil }})
 		if err == nil || !strings.Contains(err.Error(), want) {

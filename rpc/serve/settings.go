@@ -34,15 +34,48 @@ type Setting[P any] struct {
 	Updated  fsm.Time
 }
 
+// SettingKind declares a kind of settings. List it in Type.Settings, so that it is restored with its data type.
+type SettingKind[T any, P messageOf[T]] struct {
+	// Name is a noun for error messages, such as "link domain". It is stored and must never change.
+	Name string
+	// Valid checks a value from a backup. It is nil if the type can use any value that can be decoded.
+	Valid func(P) bool
+	// Delivers reports whether a value makes the cluster call other services; see AwaitDeliveries. It may be nil.
+	Delivers func(P) bool
+}
+
+// AnySettingKind is a SettingKind of any message.
+type AnySettingKind interface {
+	// Kind returns the name.
+	Kind() string
+	// Inspect applies Valid and Delivers to an encoded value.
+	Inspect(value []byte) (valid, delivers bool)
+}
+
+// Kind implements AnySettingKind.
+func (k SettingKind[T, P]) Kind() string { return k.Name }
+
+// Inspect implements AnySettingKind.
+func (k SettingKind[T, P]) Inspect(value []byte) (valid, delivers bool) {
+	m := P(new(T))
+	if proto.Unmarshal(value, m) != nil {
+		return false, false
+	}
+	return k.Valid == nil || k.Valid(m), k.Delivers != nil && k.Delivers(m)
+}
+
 // AnyRevision makes Settings.Put replace whatever is stored.
 const AnyRevision = ^uint64(0)
 
 // maxSetting is the maximum size of a setting in bytes. In base64, it must fit into fsm.MaxFrameBytes.
 const maxSetting = 128 << 10
 
-// OpenSettings follows the settings of a kind until Close is called. The kind is a noun for error messages, such as
-// "link domain". It is stored and must never change.
-func OpenSettings[T any, P messageOf[T]](env Env, kind string) (*Settings[T, P], error) {
+// Open follows the settings of the kind until Close is called.
+func (k SettingKind[T, P]) Open(env Env) (*Settings[T, P], error) {
+	kind := k.Name
+	if env.Types.SettingKind(kind) == nil {
+		return nil, fmt.Errorf("no type declares the settings %q, so a backup with them could not be restored: add them to Type.Settings", kind)
+	}
 	s := &Settings[T, P]{node: env.Node, kind: kind}
 	s.list.Store(new([]Setting[P]))
 	s.stop = env.Node.WatchCatalog(func() {

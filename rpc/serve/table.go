@@ -61,7 +61,7 @@ type Operations struct {
 // Open opens the services of all data types.
 func Open(env Env, types ...Type) (*Table, error) {
 	t := &Table{node: env.Node, tracer: env.Tracer, methods: make(map[string]*operation), types: make(map[uint32]*Operations)}
-	env.API, env.Table = API(t), t
+	env.API, env.Table, env.Types = API(t), t, types
 	for i := range types {
 		if err := t.Add(env, &types[i]); err != nil {
 			t.Close()
@@ -74,6 +74,9 @@ func Open(env Env, types ...Type) (*Table, error) {
 // Add opens the service of another data type. It returns an error if the operations do not match the methods of its
 // gRPC services.
 func (t *Table) Add(env Env, typ *Type) error {
+	if typ.Open == nil {
+		return nil
+	}
 	s, err := typ.Open(env)
 	if err != nil {
 		return fmt.Errorf("open %s: %w", typ.name(), err)
@@ -99,6 +102,10 @@ func (t *Table) Add(env Env, typ *Type) error {
 		if op.Access < Read || op.Access > Admin {
 			return fmt.Errorf("%s: operation %s has no Access", typ.name(), op.Method)
 		}
+		if op.Audit < Traffic || op.Audit > ConfigChange {
+			return fmt.Errorf("%s: operation %s has no AuditClass", typ.name(), op.Method)
+		}
+		op.Level = max(op.Level, typ.level())
 		o := &operation{Op: op, of: f, rule: Rule{cmp.Or(op.area, typ.Area), op.Access, op.scope}}
 		if o.rule.Area == "" {
 			return fmt.Errorf("%s: operation %s has no Area", typ.name(), op.Method)

@@ -34,15 +34,15 @@ func (members) Topology() *catalog.Topology {
 }
 
 func TestInvalidTableOfOperationsIsRefused(t *testing.T) {
-	clusterMap := serve.Handled("ClusterMap", 1, serve.Read, frames)
-	stream := serve.Handled("Frames", 2, serve.Read, frames)
+	clusterMap := serve.Handled("ClusterMap", 1, serve.Read, serve.Traffic, frames)
+	stream := serve.Handled("Frames", 2, serve.Read, serve.Traffic, frames)
 	for name, tt := range map[string]struct {
 		ops  []serve.Op
 		want string
 	}{
 		"a method without an operation": {[]serve.Op{clusterMap}, "no operation for the method holdfast.v1.Data.Frames"},
 		"an operation twice":            {[]serve.Op{clusterMap, clusterMap}, "two operations ClusterMap"},
-		"a number twice":                {[]serve.Op{clusterMap, serve.Handled("Frames", 1, serve.Read, frames)}, "have number 1"},
+		"a number twice":                {[]serve.Op{clusterMap, serve.Handled("Frames", 1, serve.Read, serve.Traffic, frames)}, "have number 1"},
 		"no access":                     {[]serve.Op{clusterMap, serve.Handled("Frames", 2, 0, frames)}, "operation Frames has no Access"},
 	} {
 		if _, err := opened(tt.ops...); err == nil || !strings.Contains(err.Error(), tt.want) {
@@ -56,7 +56,7 @@ func TestInvalidTableOfOperationsIsRefused(t *testing.T) {
 
 func TestOperationIsUnavailableUntilAllMembersKnowIt(t *testing.T) {
 	for level, want := range map[int]bool{fsm.Level: true, fsm.Level + 1: false} {
-		table, err := opened(serve.Handled("ClusterMap", 1, serve.Read, frames).Since(level), serve.Handled("Frames", 2, serve.Read, frames))
+		table, err := opened(serve.Handled("ClusterMap", 1, serve.Read, serve.Traffic, frames).Since(level), serve.Handled("Frames", 2, serve.Read, serve.Traffic, frames))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -77,7 +77,7 @@ func TestUnknownCommandIsRefusedWithoutItsFrame(t *testing.T) {
 			Area:  access.Limits,
 			State: fsm.Type{ID: 9, Name: "toy", Ops: []fsm.Op{fsm.Op{Number: 1}.Since(level)}},
 			Open: func(serve.Env) (*serve.Service, error) {
-				return &serve.Service{Ops: []serve.Op{serve.Planned("Do", 1, serve.Write, plan)}}, nil
+				return &serve.Service{Ops: []serve.Op{serve.Planned("Do", 1, serve.Write, serve.Traffic, plan)}}, nil
 			},
 		})
 		if err != nil {
@@ -96,7 +96,7 @@ type newcomer struct{ serve.Node }
 func (newcomer) Topology() *catalog.Topology { return nil }
 
 func TestOperationIsUnavailableUntilTheNodeKnowsTheCluster(t *testing.T) {
-	ops := []serve.Op{serve.Handled("ClusterMap", 1, serve.Read, frames), serve.Handled("Frames", 2, serve.Read, frames)}
+	ops := []serve.Op{serve.Handled("ClusterMap", 1, serve.Read, serve.Traffic, frames), serve.Handled("Frames", 2, serve.Read, serve.Traffic, frames)}
 	table, err := serve.Open(serve.Env{Node: newcomer{}}, serve.Type{
 		Area:  access.Limits,
 		State: fsm.Type{ID: 9, Name: "toy"}, Services: []protoreflect.FullName{"holdfast.v1.Data"},

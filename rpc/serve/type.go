@@ -17,10 +17,14 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/seal"
 )
 
-// Type declares a data type. Package rpc/all lists all of them.
+// Type declares a data type, or a service for the cluster's administration. Package rpc/all lists all of them, and
+// everything else that the program knows about a data type follows from this declaration.
 type Type struct {
-	// Area is the area of the grants for its operations.
+	// Area is the area of the grants for its operations. For a data type, it is also the name of its folders, and its name
+	// in backup restore --type, --memory-shares and the audit log.
 	Area access.Area
+	// Title is what help texts call a data type, such as "short links".
+	Title string
 	// State is the type's state machine in shards. Catalog is its state machine in the catalog's Raft group, for data that
 	// every node needs. A type may lack either.
 	State, Catalog fsm.Type
@@ -34,7 +38,13 @@ type Type struct {
 	JSON JSON
 	// Protocol is optional. At most one data type has it.
 	Protocol *Protocol
-	// Open creates the type's service on a node.
+	// Settings are the kinds of settings that it keeps in the catalog.
+	Settings []AnySettingKind
+	// Metrics are needed if the names of its metrics do not begin with holdfast_AREA_, or if tenants may see some series.
+	Metrics []MetricFamily
+	// Options returns the defaults of its flags and listeners. It is nil if the type has none.
+	Options func() Options
+	// Open creates the type's service on a node. It is nil if the declaration has only Options.
 	Open func(Env) (*Service, error)
 }
 
@@ -65,6 +75,8 @@ type JSON interface {
 type Protocol struct {
 	// Name is the operation as which the Hook sees its denials.
 	Name string
+	// PlainNames is like Op.WithPlainNames.
+	PlainNames bool
 	// Prefix is the beginning of its paths, such as "/ofrep/".
 	Prefix string
 	// NotReady answers a request that has waited in vain for the node to start.
@@ -93,7 +105,13 @@ type Env struct {
 	// Reserved reports whether routes of the node begin with a path segment, or may do so with other flags or in a later
 	// version. It must not be called before the first request.
 	Reserved func(segment string) bool
-	Links    LinkOptions
+	// Types are all types of the node.
+	Types Types
+	// Options has the options that were given; see OptionsOf.
+	Options []Options
+	// Memory is the value of --memory in bytes, or 0 in tests.
+	Memory int
+	Web    Web
 }
 
 // Service is the part of a data type that runs on each node. Simple types only need Ops.

@@ -7,6 +7,7 @@
 package core
 
 import (
+	_ "github.com/holdfastdb/holdfast/api/pb/options"
 	_ "google.golang.org/genproto/googleapis/api/annotations"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
@@ -1364,7 +1365,7 @@ var File_holdfast_v1_cluster_proto protoreflect.FileDescriptor
 
 const file_holdfast_v1_cluster_proto_rawDesc = "" +
 	"\n" +
-	"\x19holdfast/v1/cluster.proto\x12\vholdfast.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16holdfast/v1/data.proto\"\x16\n" +
+	"\x19holdfast/v1/cluster.proto\x12\vholdfast.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a\x16holdfast/v1/data.proto\"\x16\n" +
 	"\x14ClusterStatusRequest\"\xb3\x02\n" +
 	"\x15ClusterStatusResponse\x12\x1d\n" +
 	"\n" +
@@ -1374,13 +1375,13 @@ const file_holdfast_v1_cluster_proto_rawDesc = "" +
 	"\x06shards\x18\x04 \x03(\v2\x18.holdfast.v1.ShardStatusR\x06shards\x12\x18\n" +
 	"\ahealthy\x18\x05 \x01(\bR\ahealthy\x122\n" +
 	"\x06health\x18\x06 \x01(\v2\x1a.holdfast.v1.ClusterHealthR\x06health\x128\n" +
-	"\bsettings\x18\a \x01(\v2\x1c.holdfast.v1.ClusterSettingsR\bsettings\"\x92\x01\n" +
-	"\x0fClusterSettings\x12\x1a\n" +
-	"\breplicas\x18\x01 \x01(\rR\breplicas\x12!\n" +
-	"\frepair_after\x18\x02 \x01(\x01R\vrepairAfter\x12\x1f\n" +
-	"\vsplit_bytes\x18\x03 \x01(\x01R\n" +
-	"splitBytes\x12\x1f\n" +
-	"\vsplit_after\x18\x04 \x01(\x01R\n" +
+	"\bsettings\x18\a \x01(\v2\x1c.holdfast.v1.ClusterSettingsR\bsettings\"\xaa\x01\n" +
+	"\x0fClusterSettings\x12 \n" +
+	"\breplicas\x18\x01 \x01(\rB\x04\x88\xc3$\x01R\breplicas\x12'\n" +
+	"\frepair_after\x18\x02 \x01(\x01B\x04\x88\xc3$\x01R\vrepairAfter\x12%\n" +
+	"\vsplit_bytes\x18\x03 \x01(\x01B\x04\x88\xc3$\x01R\n" +
+	"splitBytes\x12%\n" +
+	"\vsplit_after\x18\x04 \x01(\x01B\x04\x88\xc3$\x01R\n" +
 	"splitAfter\"\x16\n" +
 	"\x14ClusterHealthRequest\"r\n" +
 	"\rClusterHealth\x12\x18\n" +
@@ -1419,25 +1420,25 @@ const file_holdfast_v1_cluster_proto_rawDesc = "" +
 	"\x04node\x18\x04 \x01(\tR\x04node\x12\x17\n" +
 	"\anode_id\x18\x05 \x01(\tR\x06nodeId\x12\x12\n" +
 	"\x04what\x18\x06 \x01(\tR\x04what\x12\x16\n" +
-	"\x06reason\x18\a \x01(\tR\x06reason\";\n" +
-	"\fDrainRequest\x12\x12\n" +
-	"\x04node\x18\x01 \x01(\tR\x04node\x12\x17\n" +
-	"\adry_run\x18\x02 \x01(\bR\x06dryRun\"=\n" +
-	"\x0eUndrainRequest\x12\x12\n" +
-	"\x04node\x18\x01 \x01(\tR\x04node\x12\x17\n" +
-	"\adry_run\x18\x02 \x01(\bR\x06dryRun\"V\n" +
-	"\x11RemoveNodeRequest\x12\x12\n" +
-	"\x04node\x18\x01 \x01(\tR\x04node\x12\x14\n" +
+	"\x06reason\x18\a \x01(\tR\x06reason\"A\n" +
+	"\fDrainRequest\x12\x18\n" +
+	"\x04node\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04node\x12\x17\n" +
+	"\adry_run\x18\x02 \x01(\bR\x06dryRun\"C\n" +
+	"\x0eUndrainRequest\x12\x18\n" +
+	"\x04node\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04node\x12\x17\n" +
+	"\adry_run\x18\x02 \x01(\bR\x06dryRun\"\\\n" +
+	"\x11RemoveNodeRequest\x12\x18\n" +
+	"\x04node\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04node\x12\x14\n" +
 	"\x05force\x18\x02 \x01(\bR\x05force\x12\x17\n" +
 	"\adry_run\x18\x03 \x01(\bR\x06dryRun\"\r\n" +
-	"\vPlanRequest\"\xfe\x01\n" +
-	"\x10ConfigureRequest\x12\x1f\n" +
-	"\breplicas\x18\x01 \x01(\rH\x00R\breplicas\x88\x01\x01\x12&\n" +
-	"\frepair_after\x18\x02 \x01(\x01H\x01R\vrepairAfter\x88\x01\x01\x12\x17\n" +
-	"\adry_run\x18\x03 \x01(\bR\x06dryRun\x12$\n" +
-	"\vsplit_bytes\x18\x04 \x01(\x01H\x02R\n" +
-	"splitBytes\x88\x01\x01\x12$\n" +
-	"\vsplit_after\x18\x05 \x01(\x01H\x03R\n" +
+	"\vPlanRequest\"\x96\x02\n" +
+	"\x10ConfigureRequest\x12%\n" +
+	"\breplicas\x18\x01 \x01(\rB\x04\x88\xc3$\x01H\x00R\breplicas\x88\x01\x01\x12,\n" +
+	"\frepair_after\x18\x02 \x01(\x01B\x04\x88\xc3$\x01H\x01R\vrepairAfter\x88\x01\x01\x12\x17\n" +
+	"\adry_run\x18\x03 \x01(\bR\x06dryRun\x12*\n" +
+	"\vsplit_bytes\x18\x04 \x01(\x01B\x04\x88\xc3$\x01H\x02R\n" +
+	"splitBytes\x88\x01\x01\x12*\n" +
+	"\vsplit_after\x18\x05 \x01(\x01B\x04\x88\xc3$\x01H\x03R\n" +
 	"splitAfter\x88\x01\x01B\v\n" +
 	"\t_replicasB\x0f\n" +
 	"\r_repair_afterB\x0e\n" +
@@ -1451,16 +1452,16 @@ const file_holdfast_v1_cluster_proto_rawDesc = "" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x17\n" +
 	"\anode_id\x18\x03 \x01(\tR\x06nodeId\x12\x16\n" +
 	"\x06action\x18\x04 \x01(\tR\x06action\x12\x16\n" +
-	"\x06reason\x18\x05 \x01(\tR\x06reason\"A\n" +
-	"\x15TransferLeaderRequest\x12\x14\n" +
-	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x12\n" +
-	"\x04node\x18\x02 \x01(\tR\x04node\"0\n" +
+	"\x06reason\x18\x05 \x01(\tR\x06reason\"M\n" +
+	"\x15TransferLeaderRequest\x12\x1a\n" +
+	"\x05shard\x18\x01 \x01(\rB\x04\x88\xc3$\x02R\x05shard\x12\x18\n" +
+	"\x04node\x18\x02 \x01(\tB\x04\x88\xc3$\x02R\x04node\"0\n" +
 	"\x16TransferLeaderResponse\x12\x16\n" +
-	"\x06leader\x18\x01 \x01(\tR\x06leader\"r\n" +
-	"\x11SplitShardRequest\x12\x14\n" +
-	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x17\n" +
-	"\adry_run\x18\x02 \x01(\bR\x06dryRun\x12 \n" +
-	"\tlast_slot\x18\x03 \x01(\rH\x00R\blastSlot\x88\x01\x01B\f\n" +
+	"\x06leader\x18\x01 \x01(\tR\x06leader\"~\n" +
+	"\x11SplitShardRequest\x12\x1a\n" +
+	"\x05shard\x18\x01 \x01(\rB\x04\x88\xc3$\x02R\x05shard\x12\x17\n" +
+	"\adry_run\x18\x02 \x01(\bR\x06dryRun\x12&\n" +
+	"\tlast_slot\x18\x03 \x01(\rB\x04\x88\xc3$\x01H\x00R\blastSlot\x88\x01\x01B\f\n" +
 	"\n" +
 	"_last_slot\"\xbe\x01\n" +
 	"\x12SplitShardResponse\x12\x14\n" +

@@ -7,6 +7,7 @@
 package flags
 
 import (
+	_ "github.com/holdfastdb/holdfast/api/pb/options"
 	_ "google.golang.org/genproto/googleapis/api/annotations"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
@@ -646,29 +647,29 @@ var File_holdfast_flags_v1_webhooks_proto protoreflect.FileDescriptor
 
 const file_holdfast_flags_v1_webhooks_proto_rawDesc = "" +
 	"\n" +
-	" holdfast/flags/v1/webhooks.proto\x12\x11holdfast.flags.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1dholdfast/flags/v1/flags.proto\x1a\x1dholdfast/flags/v1/usage.proto\"\x7f\n" +
-	"\x11PutWebhookRequest\x12\x18\n" +
-	"\aproject\x18\x01 \x01(\tR\aproject\x12\x12\n" +
-	"\x04name\x18\x02 \x01(\tR\x04name\x12\x10\n" +
-	"\x03url\x18\x03 \x01(\tR\x03url\x12\x12\n" +
-	"\x04envs\x18\x04 \x03(\tR\x04envs\x12\x16\n" +
+	" holdfast/flags/v1/webhooks.proto\x12\x11holdfast.flags.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1dholdfast/flags/v1/flags.proto\x1a\x1dholdfast/flags/v1/usage.proto\x1a\x1eholdfast/v1/audit_option.proto\"\x97\x01\n" +
+	"\x11PutWebhookRequest\x12\x1e\n" +
+	"\aproject\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\aproject\x12\x18\n" +
+	"\x04name\x18\x02 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12\x16\n" +
+	"\x03url\x18\x03 \x01(\tB\x04\x88\xc3$\x05R\x03url\x12\x18\n" +
+	"\x04envs\x18\x04 \x03(\tB\x04\x88\xc3$\x01R\x04envs\x12\x16\n" +
 	"\x06secret\x18\x05 \x01(\tR\x06secret\"@\n" +
 	"\x12PutWebhookResponse\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
-	"\x06secret\x18\x02 \x01(\tR\x06secret\"/\n" +
-	"\x13ListWebhooksRequest\x12\x18\n" +
-	"\aproject\x18\x01 \x01(\tR\aproject\"N\n" +
+	"\x06secret\x18\x02 \x01(\tR\x06secret\"5\n" +
+	"\x13ListWebhooksRequest\x12\x1e\n" +
+	"\aproject\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\aproject\"N\n" +
 	"\x14ListWebhooksResponse\x126\n" +
-	"\bwebhooks\x18\x01 \x03(\v2\x1a.holdfast.flags.v1.WebhookR\bwebhooks\"s\n" +
-	"\aWebhook\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
-	"\x03url\x18\x02 \x01(\tR\x03url\x12\x12\n" +
-	"\x04envs\x18\x03 \x03(\tR\x04envs\x12\x18\n" +
-	"\abacklog\x18\x04 \x01(\rR\abacklog\x12\x14\n" +
-	"\x05error\x18\x05 \x01(\tR\x05error\"D\n" +
-	"\x14DeleteWebhookRequest\x12\x18\n" +
-	"\aproject\x18\x01 \x01(\tR\aproject\x12\x12\n" +
-	"\x04name\x18\x02 \x01(\tR\x04name\"\x91\x01\n" +
+	"\bwebhooks\x18\x01 \x03(\v2\x1a.holdfast.flags.v1.WebhookR\bwebhooks\"\x91\x01\n" +
+	"\aWebhook\x12\x18\n" +
+	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12\x16\n" +
+	"\x03url\x18\x02 \x01(\tB\x04\x88\xc3$\x05R\x03url\x12\x18\n" +
+	"\x04envs\x18\x03 \x03(\tB\x04\x88\xc3$\x01R\x04envs\x12\x1e\n" +
+	"\abacklog\x18\x04 \x01(\rB\x04\x88\xc3$\aR\abacklog\x12\x1a\n" +
+	"\x05error\x18\x05 \x01(\tB\x04\x88\xc3$\aR\x05error\"P\n" +
+	"\x14DeleteWebhookRequest\x12\x1e\n" +
+	"\aproject\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\aproject\x12\x18\n" +
+	"\x04name\x18\x02 \x01(\tB\x04\x88\xc3$\x02R\x04name\"\x91\x01\n" +
 	"\fWebhookEvent\x12\x12\n" +
 	"\x04type\x18\x01 \x01(\tR\x04type\x128\n" +
 	"\ttimestamp\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\ttimestamp\x123\n" +

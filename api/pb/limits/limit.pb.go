@@ -7,6 +7,7 @@
 package limits
 
 import (
+	_ "github.com/holdfastdb/holdfast/api/pb/options"
 	_ "google.golang.org/genproto/googleapis/api/annotations"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
@@ -1720,9 +1721,9 @@ var File_holdfast_v1_limit_proto protoreflect.FileDescriptor
 
 const file_holdfast_v1_limit_proto_rawDesc = "" +
 	"\n" +
-	"\x17holdfast/v1/limit.proto\x12\vholdfast.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xe2\x01\n" +
-	"\fCheckRequest\x12\x1b\n" +
-	"\tclient_id\x18\x01 \x01(\tR\bclientId\x12\x17\n" +
+	"\x17holdfast/v1/limit.proto\x12\vholdfast.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xe8\x01\n" +
+	"\fCheckRequest\x12!\n" +
+	"\tclient_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\bclientId\x12\x17\n" +
 	"\aapi_key\x18\x02 \x01(\tR\x06apiKey\x12\x1a\n" +
 	"\bresource\x18\x03 \x01(\tR\bresource\x12\x0e\n" +
 	"\x02ip\x18\x04 \x01(\tR\x02ip\x12\x16\n" +
@@ -1759,20 +1760,20 @@ const file_holdfast_v1_limit_proto_rawDesc = "" +
 	" \x01(\bR\x06shadow\x12#\n" +
 	"\rcurrent_usage\x18\v \x01(\rR\fcurrentUsage\x12\x1a\n" +
 	"\bcalendar\x18\f \x01(\tR\bcalendar\x12 \n" +
-	"\vconcurrency\x18\r \x01(\bR\vconcurrency\"\xab\x01\n" +
-	"\x12LimitStatusRequest\x12\x1b\n" +
-	"\tclient_id\x18\x01 \x01(\tR\bclientId\x12\x1b\n" +
-	"\tpolicy_id\x18\x02 \x01(\tR\bpolicyId\x12\x17\n" +
+	"\vconcurrency\x18\r \x01(\bR\vconcurrency\"\xb7\x01\n" +
+	"\x12LimitStatusRequest\x12!\n" +
+	"\tclient_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\bclientId\x12!\n" +
+	"\tpolicy_id\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\bpolicyId\x12\x17\n" +
 	"\aapi_key\x18\x03 \x01(\tR\x06apiKey\x12\x1a\n" +
 	"\bresource\x18\x04 \x01(\tR\bresource\x12\x0e\n" +
 	"\x02ip\x18\x05 \x01(\tR\x02ip\x12\x16\n" +
 	"\x06region\x18\x06 \x01(\tR\x06region\"J\n" +
 	"\x13LimitStatusResponse\x123\n" +
-	"\bpolicies\x18\x01 \x03(\v2\x17.holdfast.v1.LimitStateR\bpolicies\"\xbc\x01\n" +
+	"\bpolicies\x18\x01 \x03(\v2\x17.holdfast.v1.LimitStateR\bpolicies\"\xc2\x01\n" +
 	"\x0fLimitTopRequest\x12\x18\n" +
 	"\aminutes\x18\x01 \x01(\rR\aminutes\x12\x16\n" +
-	"\x06policy\x18\x02 \x01(\tR\x06policy\x12\x16\n" +
-	"\x06domain\x18\x03 \x01(\tR\x06domain\x12#\n" +
+	"\x06policy\x18\x02 \x01(\tR\x06policy\x12\x1c\n" +
+	"\x06domain\x18\x03 \x01(\tB\x04\x88\xc3$\x06R\x06domain\x12#\n" +
 	"\rclient_prefix\x18\x04 \x01(\tR\fclientPrefix\x12\x1b\n" +
 	"\tpage_size\x18\x05 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
@@ -1789,10 +1790,10 @@ const file_holdfast_v1_limit_proto_rawDesc = "" +
 	"\x06client\x18\x01 \x01(\tR\x06client\x12\x16\n" +
 	"\x06policy\x18\x02 \x01(\tR\x06policy\x12\x16\n" +
 	"\x06denied\x18\x03 \x01(\x01R\x06denied\x12#\n" +
-	"\rshadow_denied\x18\x04 \x01(\x01R\fshadowDenied\"\xaa\x01\n" +
-	"\x11LimitResetRequest\x12\x1b\n" +
-	"\tclient_id\x18\x01 \x01(\tR\bclientId\x12\x1b\n" +
-	"\tpolicy_id\x18\x02 \x01(\tR\bpolicyId\x12\x17\n" +
+	"\rshadow_denied\x18\x04 \x01(\x01R\fshadowDenied\"\xb6\x01\n" +
+	"\x11LimitResetRequest\x12!\n" +
+	"\tclient_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\bclientId\x12!\n" +
+	"\tpolicy_id\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\bpolicyId\x12\x17\n" +
 	"\aapi_key\x18\x03 \x01(\tR\x06apiKey\x12\x1a\n" +
 	"\bresource\x18\x04 \x01(\tR\bresource\x12\x0e\n" +
 	"\x02ip\x18\x05 \x01(\tR\x02ip\x12\x16\n" +
@@ -1818,9 +1819,9 @@ const file_holdfast_v1_limit_proto_rawDesc = "" +
 	"\rRefundRequest\x12%\n" +
 	"\x0ereservation_id\x18\x01 \x01(\tR\rreservationId\",\n" +
 	"\x0eRefundResponse\x12\x1a\n" +
-	"\brefunded\x18\x01 \x01(\rR\brefunded\"\xbd\x01\n" +
-	"\rRecordRequest\x12\x1b\n" +
-	"\tclient_id\x18\x01 \x01(\tR\bclientId\x12\x17\n" +
+	"\brefunded\x18\x01 \x01(\rR\brefunded\"\xc3\x01\n" +
+	"\rRecordRequest\x12!\n" +
+	"\tclient_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\bclientId\x12\x17\n" +
 	"\aapi_key\x18\x02 \x01(\tR\x06apiKey\x12\x1a\n" +
 	"\bresource\x18\x03 \x01(\tR\bresource\x12\x0e\n" +
 	"\x02ip\x18\x04 \x01(\tR\x02ip\x12\x16\n" +

@@ -7,6 +7,7 @@
 package limits
 
 import (
+	_ "github.com/holdfastdb/holdfast/api/pb/options"
 	_ "google.golang.org/genproto/googleapis/api/annotations"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
@@ -2243,55 +2244,55 @@ var File_holdfast_v1_policy_proto protoreflect.FileDescriptor
 
 const file_holdfast_v1_policy_proto_rawDesc = "" +
 	"\n" +
-	"\x18holdfast/v1/policy.proto\x12\vholdfast.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xf9\x04\n" +
-	"\x06Policy\x12\x1b\n" +
-	"\tpolicy_id\x18\x01 \x01(\tR\bpolicyId\x12\x12\n" +
-	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1c\n" +
-	"\talgorithm\x18\x03 \x01(\tR\talgorithm\x12\x1d\n" +
+	"\x18holdfast/v1/policy.proto\x12\vholdfast.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xd3\x05\n" +
+	"\x06Policy\x12!\n" +
+	"\tpolicy_id\x18\x01 \x01(\tB\x04\x88\xc3$\x01R\bpolicyId\x12\x18\n" +
+	"\x04name\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x04name\x12\"\n" +
+	"\talgorithm\x18\x03 \x01(\tB\x04\x88\xc3$\x01R\talgorithm\x12#\n" +
 	"\n" +
-	"rate_limit\x18\x04 \x01(\rR\trateLimit\x12\x1f\n" +
-	"\vtime_window\x18\x05 \x01(\x01R\n" +
-	"timeWindow\x12%\n" +
-	"\x0eburst_capacity\x18\x06 \x01(\rR\rburstCapacity\x12\x16\n" +
+	"rate_limit\x18\x04 \x01(\rB\x04\x88\xc3$\x01R\trateLimit\x12%\n" +
+	"\vtime_window\x18\x05 \x01(\x01B\x04\x88\xc3$\x01R\n" +
+	"timeWindow\x12+\n" +
+	"\x0eburst_capacity\x18\x06 \x01(\rB\x04\x88\xc3$\x01R\rburstCapacity\x12\x16\n" +
 	"\x06active\x18\a \x01(\bR\x06active\x12\x16\n" +
-	"\x06shadow\x18\b \x01(\bR\x06shadow\x12'\n" +
-	"\x0frollout_percent\x18\t \x01(\rR\x0erolloutPercent\x12\x1a\n" +
+	"\x06shadow\x18\b \x01(\bR\x06shadow\x12-\n" +
+	"\x0frollout_percent\x18\t \x01(\rB\x04\x88\xc3$\x01R\x0erolloutPercent\x12 \n" +
 	"\bpriority\x18\n" +
-	" \x01(\x05R\bpriority\x12\x14\n" +
-	"\x05scope\x18\v \x01(\tR\x05scope\x12\x1a\n" +
-	"\bresource\x18\f \x01(\tR\bresource\x12\x1a\n" +
-	"\bcalendar\x18\r \x01(\tR\bcalendar\x12%\n" +
-	"\x0eon_unavailable\x18\x0e \x01(\tR\ronUnavailable\x129\n" +
+	" \x01(\x05B\x04\x88\xc3$\x01R\bpriority\x12\x1a\n" +
+	"\x05scope\x18\v \x01(\tB\x04\x88\xc3$\x01R\x05scope\x12\x1a\n" +
+	"\bresource\x18\f \x01(\tR\bresource\x12 \n" +
+	"\bcalendar\x18\r \x01(\tB\x04\x88\xc3$\x01R\bcalendar\x12+\n" +
+	"\x0eon_unavailable\x18\x0e \x01(\tB\x04\x88\xc3$\x01R\ronUnavailable\x12?\n" +
 	"\n" +
-	"created_at\x18\x0f \x01(\v2\x1a.google.protobuf.TimestampR\tcreatedAt\x129\n" +
+	"created_at\x18\x0f \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\tcreatedAt\x12?\n" +
 	"\n" +
-	"updated_at\x18\x10 \x01(\v2\x1a.google.protobuf.TimestampR\tupdatedAt\x12\x1a\n" +
-	"\brevision\x18\x11 \x01(\rR\brevision\x12 \n" +
-	"\vdescription\x18\x12 \x01(\tR\vdescription\x12\x1b\n" +
-	"\ttime_zone\x18\x13 \x01(\tR\btimeZone\"\x80\x04\n" +
-	"\x13CreatePolicyRequest\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
-	"\talgorithm\x18\x02 \x01(\tR\talgorithm\x12\x1d\n" +
+	"updated_at\x18\x10 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\tupdatedAt\x12 \n" +
+	"\brevision\x18\x11 \x01(\rB\x04\x88\xc3$\x01R\brevision\x12 \n" +
+	"\vdescription\x18\x12 \x01(\tR\vdescription\x12!\n" +
+	"\ttime_zone\x18\x13 \x01(\tB\x04\x88\xc3$\x01R\btimeZone\"\xc2\x04\n" +
+	"\x13CreatePolicyRequest\x12\x18\n" +
+	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12\"\n" +
+	"\talgorithm\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\talgorithm\x12#\n" +
 	"\n" +
-	"rate_limit\x18\x03 \x01(\rR\trateLimit\x12\x1f\n" +
-	"\vtime_window\x18\x04 \x01(\x01R\n" +
-	"timeWindow\x12%\n" +
-	"\x0eburst_capacity\x18\x05 \x01(\rR\rburstCapacity\x12\x1b\n" +
+	"rate_limit\x18\x03 \x01(\rB\x04\x88\xc3$\x01R\trateLimit\x12%\n" +
+	"\vtime_window\x18\x04 \x01(\x01B\x04\x88\xc3$\x01R\n" +
+	"timeWindow\x12+\n" +
+	"\x0eburst_capacity\x18\x05 \x01(\rB\x04\x88\xc3$\x01R\rburstCapacity\x12\x1b\n" +
 	"\x06active\x18\x06 \x01(\bH\x00R\x06active\x88\x01\x01\x12\x16\n" +
-	"\x06shadow\x18\a \x01(\bR\x06shadow\x12,\n" +
-	"\x0frollout_percent\x18\b \x01(\rH\x01R\x0erolloutPercent\x88\x01\x01\x12\x1a\n" +
-	"\bpriority\x18\t \x01(\x05R\bpriority\x12\x14\n" +
+	"\x06shadow\x18\a \x01(\bR\x06shadow\x122\n" +
+	"\x0frollout_percent\x18\b \x01(\rB\x04\x88\xc3$\x01H\x01R\x0erolloutPercent\x88\x01\x01\x12 \n" +
+	"\bpriority\x18\t \x01(\x05B\x04\x88\xc3$\x01R\bpriority\x12\x1a\n" +
 	"\x05scope\x18\n" +
-	" \x01(\tR\x05scope\x12\x1a\n" +
-	"\bresource\x18\v \x01(\tR\bresource\x12\x1a\n" +
-	"\bcalendar\x18\f \x01(\tR\bcalendar\x12%\n" +
-	"\x0eon_unavailable\x18\r \x01(\tR\ronUnavailable\x12 \n" +
-	"\vdescription\x18\x0e \x01(\tR\vdescription\x12\x1b\n" +
-	"\ttime_zone\x18\x0f \x01(\tR\btimeZoneB\t\n" +
+	" \x01(\tB\x04\x88\xc3$\x01R\x05scope\x12\x1a\n" +
+	"\bresource\x18\v \x01(\tR\bresource\x12 \n" +
+	"\bcalendar\x18\f \x01(\tB\x04\x88\xc3$\x01R\bcalendar\x12+\n" +
+	"\x0eon_unavailable\x18\r \x01(\tB\x04\x88\xc3$\x01R\ronUnavailable\x12 \n" +
+	"\vdescription\x18\x0e \x01(\tR\vdescription\x12!\n" +
+	"\ttime_zone\x18\x0f \x01(\tB\x04\x88\xc3$\x01R\btimeZoneB\t\n" +
 	"\a_activeB\x12\n" +
-	"\x10_rollout_percent\"/\n" +
-	"\x10GetPolicyRequest\x12\x1b\n" +
-	"\tpolicy_id\x18\x01 \x01(\tR\bpolicyId\"\xa1\x01\n" +
+	"\x10_rollout_percent\"5\n" +
+	"\x10GetPolicyRequest\x12!\n" +
+	"\tpolicy_id\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\bpolicyId\"\xa1\x01\n" +
 	"\x13ListPoliciesRequest\x12\x1a\n" +
 	"\bcontains\x18\x03 \x01(\tR\bcontains\x12\x14\n" +
 	"\x05scope\x18\x04 \x01(\tR\x05scope\x12\x1c\n" +
@@ -2303,29 +2304,29 @@ const file_holdfast_v1_policy_proto_rawDesc = "" +
 	"\bpolicies\x18\x01 \x03(\v2\x13.holdfast.v1.PolicyR\bpolicies\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x19\n" +
 	"\x05total\x18\x03 \x01(\rH\x00R\x05total\x88\x01\x01B\b\n" +
-	"\x06_total\"\xc1\x06\n" +
-	"\x13UpdatePolicyRequest\x12\x1b\n" +
-	"\tpolicy_id\x18\x01 \x01(\tR\bpolicyId\x12\x17\n" +
-	"\x04name\x18\x02 \x01(\tH\x00R\x04name\x88\x01\x01\x12!\n" +
-	"\talgorithm\x18\x03 \x01(\tH\x01R\talgorithm\x88\x01\x01\x12\"\n" +
+	"\x06_total\"\x8f\a\n" +
+	"\x13UpdatePolicyRequest\x12!\n" +
+	"\tpolicy_id\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\bpolicyId\x12\x1d\n" +
+	"\x04name\x18\x02 \x01(\tB\x04\x88\xc3$\x02H\x00R\x04name\x88\x01\x01\x12'\n" +
+	"\talgorithm\x18\x03 \x01(\tB\x04\x88\xc3$\x01H\x01R\talgorithm\x88\x01\x01\x12(\n" +
 	"\n" +
-	"rate_limit\x18\x04 \x01(\rH\x02R\trateLimit\x88\x01\x01\x12$\n" +
-	"\vtime_window\x18\x05 \x01(\x01H\x03R\n" +
-	"timeWindow\x88\x01\x01\x12*\n" +
-	"\x0eburst_capacity\x18\x06 \x01(\rH\x04R\rburstCapacity\x88\x01\x01\x12\x1b\n" +
+	"rate_limit\x18\x04 \x01(\rB\x04\x88\xc3$\x01H\x02R\trateLimit\x88\x01\x01\x12*\n" +
+	"\vtime_window\x18\x05 \x01(\x01B\x04\x88\xc3$\x01H\x03R\n" +
+	"timeWindow\x88\x01\x01\x120\n" +
+	"\x0eburst_capacity\x18\x06 \x01(\rB\x04\x88\xc3$\x01H\x04R\rburstCapacity\x88\x01\x01\x12\x1b\n" +
 	"\x06active\x18\a \x01(\bH\x05R\x06active\x88\x01\x01\x12\x1b\n" +
-	"\x06shadow\x18\b \x01(\bH\x06R\x06shadow\x88\x01\x01\x12,\n" +
-	"\x0frollout_percent\x18\t \x01(\rH\aR\x0erolloutPercent\x88\x01\x01\x12\x1f\n" +
+	"\x06shadow\x18\b \x01(\bH\x06R\x06shadow\x88\x01\x01\x122\n" +
+	"\x0frollout_percent\x18\t \x01(\rB\x04\x88\xc3$\x01H\aR\x0erolloutPercent\x88\x01\x01\x12%\n" +
 	"\bpriority\x18\n" +
-	" \x01(\x05H\bR\bpriority\x88\x01\x01\x12\x19\n" +
-	"\x05scope\x18\v \x01(\tH\tR\x05scope\x88\x01\x01\x12\x1f\n" +
+	" \x01(\x05B\x04\x88\xc3$\x01H\bR\bpriority\x88\x01\x01\x12\x1f\n" +
+	"\x05scope\x18\v \x01(\tB\x04\x88\xc3$\x01H\tR\x05scope\x88\x01\x01\x12\x1f\n" +
 	"\bresource\x18\f \x01(\tH\n" +
-	"R\bresource\x88\x01\x01\x12\x1f\n" +
-	"\bcalendar\x18\r \x01(\tH\vR\bcalendar\x88\x01\x01\x12*\n" +
-	"\x0eon_unavailable\x18\x0e \x01(\tH\fR\ronUnavailable\x88\x01\x01\x12%\n" +
-	"\vdescription\x18\x0f \x01(\tH\rR\vdescription\x88\x01\x01\x12+\n" +
-	"\x11expected_revision\x18\x10 \x01(\rR\x10expectedRevision\x12 \n" +
-	"\ttime_zone\x18\x11 \x01(\tH\x0eR\btimeZone\x88\x01\x01B\a\n" +
+	"R\bresource\x88\x01\x01\x12%\n" +
+	"\bcalendar\x18\r \x01(\tB\x04\x88\xc3$\x01H\vR\bcalendar\x88\x01\x01\x120\n" +
+	"\x0eon_unavailable\x18\x0e \x01(\tB\x04\x88\xc3$\x01H\fR\ronUnavailable\x88\x01\x01\x12%\n" +
+	"\vdescription\x18\x0f \x01(\tH\rR\vdescription\x88\x01\x01\x121\n" +
+	"\x11expected_revision\x18\x10 \x01(\rB\x04\x88\xc3$\x01R\x10expectedRevision\x12&\n" +
+	"\ttime_zone\x18\x11 \x01(\tB\x04\x88\xc3$\x01H\x0eR\btimeZone\x88\x01\x01B\a\n" +
 	"\x05_nameB\f\n" +
 	"\n" +
 	"_algorithmB\r\n" +
@@ -2342,50 +2343,50 @@ const file_holdfast_v1_policy_proto_rawDesc = "" +
 	"\x0f_on_unavailableB\x0e\n" +
 	"\f_descriptionB\f\n" +
 	"\n" +
-	"_time_zone\"2\n" +
-	"\x13DeletePolicyRequest\x12\x1b\n" +
-	"\tpolicy_id\x18\x01 \x01(\tR\bpolicyId\"\x16\n" +
-	"\x14DeletePolicyResponse\"\xe0\x03\n" +
-	"\x14AssignClientsRequest\x12\x1b\n" +
-	"\tpolicy_id\x18\x01 \x01(\tR\bpolicyId\x12\x1d\n" +
+	"_time_zone\"8\n" +
+	"\x13DeletePolicyRequest\x12!\n" +
+	"\tpolicy_id\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\bpolicyId\"\x16\n" +
+	"\x14DeletePolicyResponse\"\x8a\x04\n" +
+	"\x14AssignClientsRequest\x12!\n" +
+	"\tpolicy_id\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\bpolicyId\x12#\n" +
 	"\n" +
-	"client_ids\x18\x02 \x03(\tR\tclientIds\x123\n" +
-	"\x13override_rate_limit\x18\x03 \x01(\rH\x00R\x11overrideRateLimit\x88\x01\x01\x12;\n" +
-	"\x17override_burst_capacity\x18\a \x01(\rH\x01R\x15overrideBurstCapacity\x88\x01\x01\x12\x1f\n" +
-	"\bpriority\x18\x04 \x01(\x05H\x02R\bpriority\x88\x01\x01\x12A\n" +
-	"\x0eeffective_from\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\reffectiveFrom\x12=\n" +
-	"\feffective_to\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\veffectiveTo\x12\x18\n" +
+	"client_ids\x18\x02 \x03(\tB\x04\x88\xc3$\x03R\tclientIds\x129\n" +
+	"\x13override_rate_limit\x18\x03 \x01(\rB\x04\x88\xc3$\x01H\x00R\x11overrideRateLimit\x88\x01\x01\x12A\n" +
+	"\x17override_burst_capacity\x18\a \x01(\rB\x04\x88\xc3$\x01H\x01R\x15overrideBurstCapacity\x88\x01\x01\x12%\n" +
+	"\bpriority\x18\x04 \x01(\x05B\x04\x88\xc3$\x01H\x02R\bpriority\x88\x01\x01\x12G\n" +
+	"\x0eeffective_from\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\reffectiveFrom\x12C\n" +
+	"\feffective_to\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\veffectiveTo\x12\x18\n" +
 	"\ablocked\x18\b \x01(\bR\ablocked\x12\x1c\n" +
 	"\tunlimited\x18\t \x01(\bR\tunlimitedB\x16\n" +
 	"\x14_override_rate_limitB\x1a\n" +
 	"\x18_override_burst_capacityB\v\n" +
 	"\t_priority\"3\n" +
 	"\x15AssignClientsResponse\x12\x1a\n" +
-	"\bassigned\x18\x01 \x01(\rR\bassigned\"T\n" +
-	"\x16UnassignClientsRequest\x12\x1b\n" +
-	"\tpolicy_id\x18\x01 \x01(\tR\bpolicyId\x12\x1d\n" +
+	"\bassigned\x18\x01 \x01(\rR\bassigned\"`\n" +
+	"\x16UnassignClientsRequest\x12!\n" +
+	"\tpolicy_id\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\bpolicyId\x12#\n" +
 	"\n" +
-	"client_ids\x18\x02 \x03(\tR\tclientIds\"9\n" +
+	"client_ids\x18\x02 \x03(\tB\x04\x88\xc3$\x03R\tclientIds\"9\n" +
 	"\x17UnassignClientsResponse\x12\x1e\n" +
 	"\n" +
 	"unassigned\x18\x01 \x01(\rR\n" +
-	"unassigned\"\xc1\x01\n" +
+	"unassigned\"\xc7\x01\n" +
 	"\x12ListClientsRequest\x12\x1a\n" +
 	"\bcontains\x18\x04 \x01(\tR\bcontains\x12\x18\n" +
 	"\ablocked\x18\x05 \x01(\bR\ablocked\x12\x1c\n" +
-	"\tunlimited\x18\x06 \x01(\bR\tunlimited\x12\x1b\n" +
-	"\tpolicy_id\x18\x01 \x01(\tR\bpolicyId\x12\x1b\n" +
+	"\tunlimited\x18\x06 \x01(\bR\tunlimited\x12!\n" +
+	"\tpolicy_id\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\bpolicyId\x12\x1b\n" +
 	"\tpage_size\x18\x02 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x03 \x01(\tR\tpageToken\"\xb7\x03\n" +
+	"page_token\x18\x03 \x01(\tR\tpageToken\"\xdb\x03\n" +
 	"\n" +
-	"Assignment\x12\x1b\n" +
-	"\tclient_id\x18\x01 \x01(\tR\bclientId\x123\n" +
-	"\x13override_rate_limit\x18\x02 \x01(\rH\x00R\x11overrideRateLimit\x88\x01\x01\x12\x1f\n" +
-	"\bpriority\x18\x03 \x01(\x05H\x01R\bpriority\x88\x01\x01\x12A\n" +
-	"\x0eeffective_from\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\reffectiveFrom\x12=\n" +
-	"\feffective_to\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\veffectiveTo\x12;\n" +
-	"\x17override_burst_capacity\x18\x06 \x01(\rH\x02R\x15overrideBurstCapacity\x88\x01\x01\x12\x18\n" +
+	"Assignment\x12!\n" +
+	"\tclient_id\x18\x01 \x01(\tB\x04\x88\xc3$\x03R\bclientId\x129\n" +
+	"\x13override_rate_limit\x18\x02 \x01(\rB\x04\x88\xc3$\x01H\x00R\x11overrideRateLimit\x88\x01\x01\x12%\n" +
+	"\bpriority\x18\x03 \x01(\x05B\x04\x88\xc3$\x01H\x01R\bpriority\x88\x01\x01\x12G\n" +
+	"\x0eeffective_from\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\reffectiveFrom\x12C\n" +
+	"\feffective_to\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\veffectiveTo\x12A\n" +
+	"\x17override_burst_capacity\x18\x06 \x01(\rB\x04\x88\xc3$\x01H\x02R\x15overrideBurstCapacity\x88\x01\x01\x12\x18\n" +
 	"\ablocked\x18\a \x01(\bR\ablocked\x12\x1c\n" +
 	"\tunlimited\x18\b \x01(\bR\tunlimitedB\x16\n" +
 	"\x14_override_rate_limitB\v\n" +
@@ -2395,9 +2396,9 @@ const file_holdfast_v1_policy_proto_rawDesc = "" +
 	"\aclients\x18\x01 \x03(\v2\x17.holdfast.v1.AssignmentR\aclients\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x19\n" +
 	"\x05total\x18\x03 \x01(\rH\x00R\x05total\x88\x01\x01B\b\n" +
-	"\x06_total\"3\n" +
-	"\x14PolicyHistoryRequest\x12\x1b\n" +
-	"\tpolicy_id\x18\x01 \x01(\tR\bpolicyId\"\xc9\x01\n" +
+	"\x06_total\"9\n" +
+	"\x14PolicyHistoryRequest\x12!\n" +
+	"\tpolicy_id\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\bpolicyId\"\xc9\x01\n" +
 	"\fPolicyChange\x12*\n" +
 	"\x02at\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\x12\x14\n" +
 	"\x05actor\x18\x02 \x01(\tR\x05actor\x12\x16\n" +
@@ -2410,27 +2411,27 @@ const file_holdfast_v1_policy_proto_rawDesc = "" +
 	"\x14ApplyPoliciesRequest\x123\n" +
 	"\bpolicies\x18\x01 \x03(\v2\x17.holdfast.v1.PolicySpecR\bpolicies\x12\x17\n" +
 	"\adry_run\x18\x02 \x01(\bR\x06dryRun\x12\x14\n" +
-	"\x05prune\x18\x03 \x01(\bR\x05prune\"\xaa\x04\n" +
+	"\x05prune\x18\x03 \x01(\bR\x05prune\"\xec\x04\n" +
 	"\n" +
-	"PolicySpec\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
-	"\talgorithm\x18\x02 \x01(\tR\talgorithm\x12\x1d\n" +
+	"PolicySpec\x12\x18\n" +
+	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x01R\x04name\x12\"\n" +
+	"\talgorithm\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\talgorithm\x12#\n" +
 	"\n" +
-	"rate_limit\x18\x03 \x01(\rR\trateLimit\x12\x1f\n" +
-	"\vtime_window\x18\x04 \x01(\x01R\n" +
-	"timeWindow\x12%\n" +
-	"\x0eburst_capacity\x18\x05 \x01(\rR\rburstCapacity\x12\x1b\n" +
+	"rate_limit\x18\x03 \x01(\rB\x04\x88\xc3$\x01R\trateLimit\x12%\n" +
+	"\vtime_window\x18\x04 \x01(\x01B\x04\x88\xc3$\x01R\n" +
+	"timeWindow\x12+\n" +
+	"\x0eburst_capacity\x18\x05 \x01(\rB\x04\x88\xc3$\x01R\rburstCapacity\x12\x1b\n" +
 	"\x06active\x18\x06 \x01(\bH\x00R\x06active\x88\x01\x01\x12\x16\n" +
-	"\x06shadow\x18\a \x01(\bR\x06shadow\x12,\n" +
-	"\x0frollout_percent\x18\b \x01(\rH\x01R\x0erolloutPercent\x88\x01\x01\x12\x1a\n" +
-	"\bpriority\x18\t \x01(\x05R\bpriority\x12\x14\n" +
+	"\x06shadow\x18\a \x01(\bR\x06shadow\x122\n" +
+	"\x0frollout_percent\x18\b \x01(\rB\x04\x88\xc3$\x01H\x01R\x0erolloutPercent\x88\x01\x01\x12 \n" +
+	"\bpriority\x18\t \x01(\x05B\x04\x88\xc3$\x01R\bpriority\x12\x1a\n" +
 	"\x05scope\x18\n" +
-	" \x01(\tR\x05scope\x12\x1a\n" +
-	"\bresource\x18\v \x01(\tR\bresource\x12\x1a\n" +
-	"\bcalendar\x18\f \x01(\tR\bcalendar\x12%\n" +
-	"\x0eon_unavailable\x18\r \x01(\tR\ronUnavailable\x12 \n" +
-	"\vdescription\x18\x0e \x01(\tR\vdescription\x12\x1b\n" +
-	"\ttime_zone\x18\x10 \x01(\tR\btimeZone\x121\n" +
+	" \x01(\tB\x04\x88\xc3$\x01R\x05scope\x12\x1a\n" +
+	"\bresource\x18\v \x01(\tR\bresource\x12 \n" +
+	"\bcalendar\x18\f \x01(\tB\x04\x88\xc3$\x01R\bcalendar\x12+\n" +
+	"\x0eon_unavailable\x18\r \x01(\tB\x04\x88\xc3$\x01R\ronUnavailable\x12 \n" +
+	"\vdescription\x18\x0e \x01(\tR\vdescription\x12!\n" +
+	"\ttime_zone\x18\x10 \x01(\tB\x04\x88\xc3$\x01R\btimeZone\x121\n" +
 	"\aclients\x18\x0f \x03(\v2\x17.holdfast.v1.AssignmentR\aclientsB\t\n" +
 	"\a_activeB\x12\n" +
 	"\x10_rollout_percent\"m\n" +
@@ -2462,9 +2463,9 @@ const file_holdfast_v1_policy_proto_rawDesc = "" +
 	"\x04yaml\x18\x02 \x01(\tR\x04yaml\x12\x14\n" +
 	"\x05actor\x18\x03 \x01(\tR\x05actor\x129\n" +
 	"\n" +
-	"updated_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\tupdatedAt\",\n" +
-	"\x12DeleteEnvoyRequest\x12\x16\n" +
-	"\x06domain\x18\x01 \x01(\tR\x06domain\"\x15\n" +
+	"updated_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\tupdatedAt\"2\n" +
+	"\x12DeleteEnvoyRequest\x12\x1c\n" +
+	"\x06domain\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x06domain\"\x15\n" +
 	"\x13DeleteEnvoyResponse2\xb4\f\n" +
 	"\bPolicies\x12b\n" +
 	"\fCreatePolicy\x12 .holdfast.v1.CreatePolicyRequest\x1a\x13.holdfast.v1.Policy\"\x1b\x82\xd3\xe4\x93\x02\x15:\x01*\"\x10/api/v1/policies\x12e\n" +

@@ -7,6 +7,7 @@
 package links
 
 import (
+	_ "github.com/holdfastdb/holdfast/api/pb/options"
 	_ "google.golang.org/genproto/googleapis/api/annotations"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
@@ -483,43 +484,43 @@ var File_holdfast_links_v1_domains_proto protoreflect.FileDescriptor
 
 const file_holdfast_links_v1_domains_proto_rawDesc = "" +
 	"\n" +
-	"\x1fholdfast/links/v1/domains.proto\x12\x11holdfast.links.v1\x1a\x1cgoogle/api/annotations.proto\"\xff\x02\n" +
-	"\x06Domain\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
+	"\x1fholdfast/links/v1/domains.proto\x12\x11holdfast.links.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xa9\x03\n" +
+	"\x06Domain\x12\x18\n" +
+	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12\x18\n" +
 	"\adefault\x18\x02 \x01(\bR\adefault\x12\x1a\n" +
 	"\bverified\x18\x03 \x01(\bR\bverified\x12\x19\n" +
 	"\btxt_name\x18\x04 \x01(\tR\atxtName\x12\x1b\n" +
-	"\ttxt_value\x18\x05 \x01(\tR\btxtValue\x12\x19\n" +
-	"\bbase_url\x18\x06 \x01(\tR\abaseUrl\x12\x19\n" +
-	"\broot_url\x18\a \x01(\tR\arootUrl\x12\"\n" +
-	"\rnot_found_url\x18\b \x01(\tR\vnotFoundUrl\x12$\n" +
-	"\x0enot_found_page\x18\t \x01(\tR\fnotFoundPage\x12\x1f\n" +
+	"\ttxt_value\x18\x05 \x01(\tR\btxtValue\x12\x1f\n" +
+	"\bbase_url\x18\x06 \x01(\tB\x04\x88\xc3$\x05R\abaseUrl\x12\x1f\n" +
+	"\broot_url\x18\a \x01(\tB\x04\x88\xc3$\x05R\arootUrl\x12(\n" +
+	"\rnot_found_url\x18\b \x01(\tB\x04\x88\xc3$\x05R\vnotFoundUrl\x12$\n" +
+	"\x0enot_found_page\x18\t \x01(\tR\fnotFoundPage\x12%\n" +
 	"\vcode_length\x18\n" +
-	" \x01(\rR\n" +
-	"codeLength\x12(\n" +
-	"\x10min_alias_length\x18\v \x01(\rR\x0eminAliasLength\x12(\n" +
-	"\x10max_alias_length\x18\f \x01(\rR\x0emaxAliasLength\"\xce\x03\n" +
-	"\rDomainRequest\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
-	"\adefault\x18\x02 \x01(\bR\adefault\x12\x1e\n" +
-	"\bbase_url\x18\x03 \x01(\tH\x00R\abaseUrl\x88\x01\x01\x12\x1e\n" +
-	"\broot_url\x18\x04 \x01(\tH\x01R\arootUrl\x88\x01\x01\x12'\n" +
-	"\rnot_found_url\x18\x05 \x01(\tH\x02R\vnotFoundUrl\x88\x01\x01\x12)\n" +
-	"\x0enot_found_page\x18\x06 \x01(\tH\x03R\fnotFoundPage\x88\x01\x01\x12$\n" +
-	"\vcode_length\x18\a \x01(\rH\x04R\n" +
-	"codeLength\x88\x01\x01\x12-\n" +
-	"\x10min_alias_length\x18\b \x01(\rH\x05R\x0eminAliasLength\x88\x01\x01\x12-\n" +
-	"\x10max_alias_length\x18\t \x01(\rH\x06R\x0emaxAliasLength\x88\x01\x01B\v\n" +
+	" \x01(\rB\x04\x88\xc3$\x01R\n" +
+	"codeLength\x12.\n" +
+	"\x10min_alias_length\x18\v \x01(\rB\x04\x88\xc3$\x01R\x0eminAliasLength\x12.\n" +
+	"\x10max_alias_length\x18\f \x01(\rB\x04\x88\xc3$\x01R\x0emaxAliasLength\"\xf8\x03\n" +
+	"\rDomainRequest\x12\x18\n" +
+	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12\x18\n" +
+	"\adefault\x18\x02 \x01(\bR\adefault\x12$\n" +
+	"\bbase_url\x18\x03 \x01(\tB\x04\x88\xc3$\x05H\x00R\abaseUrl\x88\x01\x01\x12$\n" +
+	"\broot_url\x18\x04 \x01(\tB\x04\x88\xc3$\x05H\x01R\arootUrl\x88\x01\x01\x12-\n" +
+	"\rnot_found_url\x18\x05 \x01(\tB\x04\x88\xc3$\x05H\x02R\vnotFoundUrl\x88\x01\x01\x12)\n" +
+	"\x0enot_found_page\x18\x06 \x01(\tH\x03R\fnotFoundPage\x88\x01\x01\x12*\n" +
+	"\vcode_length\x18\a \x01(\rB\x04\x88\xc3$\x01H\x04R\n" +
+	"codeLength\x88\x01\x01\x123\n" +
+	"\x10min_alias_length\x18\b \x01(\rB\x04\x88\xc3$\x01H\x05R\x0eminAliasLength\x88\x01\x01\x123\n" +
+	"\x10max_alias_length\x18\t \x01(\rB\x04\x88\xc3$\x01H\x06R\x0emaxAliasLength\x88\x01\x01B\v\n" +
 	"\t_base_urlB\v\n" +
 	"\t_root_urlB\x10\n" +
 	"\x0e_not_found_urlB\x11\n" +
 	"\x0f_not_found_pageB\x0e\n" +
 	"\f_code_lengthB\x13\n" +
 	"\x11_min_alias_lengthB\x13\n" +
-	"\x11_max_alias_length\" \n" +
+	"\x11_max_alias_length\"&\n" +
 	"\n" +
-	"DomainName\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\"d\n" +
+	"DomainName\x12\x18\n" +
+	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\"d\n" +
 	"\x12ListDomainsRequest\x12\x12\n" +
 	"\x04text\x18\x01 \x01(\tR\x04text\x12\x1b\n" +
 	"\tpage_size\x18\x02 \x01(\rR\bpageSize\x12\x1d\n" +

@@ -7,6 +7,7 @@
 package links
 
 import (
+	_ "github.com/holdfastdb/holdfast/api/pb/options"
 	_ "google.golang.org/genproto/googleapis/api/annotations"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
@@ -1960,44 +1961,44 @@ var File_holdfast_links_v1_links_proto protoreflect.FileDescriptor
 
 const file_holdfast_links_v1_links_proto_rawDesc = "" +
 	"\n" +
-	"\x1dholdfast/links/v1/links.proto\x12\x11holdfast.links.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xb0\x06\n" +
-	"\x04Link\x12\x1d\n" +
+	"\x1dholdfast/links/v1/links.proto\x12\x11holdfast.links.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xf8\x06\n" +
+	"\x04Link\x12#\n" +
 	"\n" +
-	"short_code\x18\x01 \x01(\tR\tshortCode\x12\x19\n" +
-	"\blong_url\x18\x02 \x01(\tR\alongUrl\x129\n" +
+	"short_code\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\tshortCode\x12\x1f\n" +
+	"\blong_url\x18\x02 \x01(\tB\x04\x88\xc3$\x05R\alongUrl\x12?\n" +
 	"\n" +
-	"created_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\tcreatedAt\x129\n" +
+	"created_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\tcreatedAt\x12?\n" +
 	"\n" +
-	"updated_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\tupdatedAt\x129\n" +
+	"updated_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\aR\tupdatedAt\x12?\n" +
 	"\n" +
-	"expires_at\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12\x18\n" +
-	"\aexpired\x18\x06 \x01(\bR\aexpired\x12\x1b\n" +
-	"\tshort_url\x18\a \x01(\tR\bshortUrl\x12\x16\n" +
-	"\x06domain\x18\b \x01(\tR\x06domain\x12\x17\n" +
-	"\auser_id\x18\t \x01(\tR\x06userId\x12\x14\n" +
+	"expires_at\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\texpiresAt\x12\x18\n" +
+	"\aexpired\x18\x06 \x01(\bR\aexpired\x12!\n" +
+	"\tshort_url\x18\a \x01(\tB\x04\x88\xc3$\x05R\bshortUrl\x12\x1c\n" +
+	"\x06domain\x18\b \x01(\tB\x04\x88\xc3$\x06R\x06domain\x12\x1d\n" +
+	"\auser_id\x18\t \x01(\tB\x04\x88\xc3$\x04R\x06userId\x12\x14\n" +
 	"\x05title\x18\n" +
 	" \x01(\tR\x05title\x12\x12\n" +
-	"\x04tags\x18\v \x03(\tR\x04tags\x12'\n" +
-	"\x0fredirect_status\x18\f \x01(\rR\x0eredirectStatus\x12\"\n" +
+	"\x04tags\x18\v \x03(\tR\x04tags\x12-\n" +
+	"\x0fredirect_status\x18\f \x01(\rB\x04\x88\xc3$\x01R\x0eredirectStatus\x12(\n" +
 	"\n" +
-	"max_clicks\x18\r \x01(\rH\x00R\tmaxClicks\x88\x01\x01\x12\x16\n" +
-	"\x06clicks\x18\x0e \x01(\rR\x06clicks\x12\x1b\n" +
+	"max_clicks\x18\r \x01(\rB\x04\x88\xc3$\x01H\x00R\tmaxClicks\x88\x01\x01\x12\x1c\n" +
+	"\x06clicks\x18\x0e \x01(\rB\x04\x88\xc3$\aR\x06clicks\x12\x1b\n" +
 	"\x06active\x18\x0f \x01(\bH\x01R\x06active\x88\x01\x01\x12!\n" +
 	"\fhas_password\x18\x10 \x01(\bR\vhasPassword\x12-\n" +
 	"\x05rules\x18\x11 \x03(\v2\x17.holdfast.links.v1.RuleR\x05rules\x12#\n" +
 	"\rforward_query\x18\x12 \x01(\bR\fforwardQuery\x12(\n" +
-	"\x03utm\x18\x13 \x01(\v2\x16.holdfast.links.v1.UTMR\x03utm\x12'\n" +
-	"\x0ftakedown_reason\x18\x14 \x01(\tR\x0etakedownReason\x129\n" +
+	"\x03utm\x18\x13 \x01(\v2\x16.holdfast.links.v1.UTMR\x03utm\x12-\n" +
+	"\x0ftakedown_reason\x18\x14 \x01(\tB\x04\x88\xc3$\x01R\x0etakedownReason\x129\n" +
 	"\aprivate\x18\x15 \x01(\v2\x1a.holdfast.links.v1.PrivateH\x02R\aprivate\x88\x01\x01B\r\n" +
 	"\v_max_clicksB\t\n" +
 	"\a_activeB\n" +
 	"\n" +
-	"\b_private\"o\n" +
+	"\b_private\"u\n" +
 	"\x04Rule\x12\x16\n" +
 	"\x06device\x18\x01 \x01(\tR\x06device\x12\x18\n" +
 	"\acountry\x18\x02 \x01(\tR\acountry\x12\x1a\n" +
-	"\blanguage\x18\x03 \x01(\tR\blanguage\x12\x19\n" +
-	"\blong_url\x18\x04 \x01(\tR\alongUrl\"\x7f\n" +
+	"\blanguage\x18\x03 \x01(\tR\blanguage\x12\x1f\n" +
+	"\blong_url\x18\x04 \x01(\tB\x04\x88\xc3$\x05R\alongUrl\"\x7f\n" +
 	"\x03UTM\x12\x16\n" +
 	"\x06source\x18\x01 \x01(\tR\x06source\x12\x16\n" +
 	"\x06medium\x18\x02 \x01(\tR\x06medium\x12\x1a\n" +
@@ -2022,14 +2023,14 @@ const file_holdfast_links_v1_links_proto_rawDesc = "" +
 	"\x02id\x18\x03 \x01(\x04R\x02id\"I\n" +
 	"\aPointer\x12(\n" +
 	"\x03ref\x18\x01 \x01(\v2\x16.holdfast.links.v1.RefR\x03ref\x12\x14\n" +
-	"\x05epoch\x18\x02 \x01(\rR\x05epoch\"\xe4\x04\n" +
+	"\x05epoch\x18\x02 \x01(\rR\x05epoch\"\xf0\x04\n" +
 	"\rCreateRequest\x12\x19\n" +
 	"\blong_url\x18\x01 \x01(\tR\alongUrl\x12\x14\n" +
 	"\x05alias\x18\x02 \x01(\tR\x05alias\x129\n" +
 	"\n" +
-	"expires_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12\x16\n" +
-	"\x06domain\x18\x04 \x01(\tR\x06domain\x12\x17\n" +
-	"\auser_id\x18\x05 \x01(\tR\x06userId\x12\x14\n" +
+	"expires_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12\x1c\n" +
+	"\x06domain\x18\x04 \x01(\tB\x04\x88\xc3$\x06R\x06domain\x12\x1d\n" +
+	"\auser_id\x18\x05 \x01(\tB\x04\x88\xc3$\x04R\x06userId\x12\x14\n" +
 	"\x05title\x18\x06 \x01(\tR\x05title\x12\x12\n" +
 	"\x04tags\x18\a \x03(\tR\x04tags\x12'\n" +
 	"\x0fredirect_status\x18\b \x01(\rR\x0eredirectStatus\x12\"\n" +
@@ -2067,43 +2068,43 @@ const file_holdfast_links_v1_links_proto_rawDesc = "" +
 	"\aProblem\x12\x16\n" +
 	"\x06reason\x18\x01 \x01(\tR\x06reason\x12\x16\n" +
 	"\x06detail\x18\x02 \x01(\tR\x06detail\x12\x1c\n" +
-	"\tretryable\x18\x03 \x01(\bR\tretryable\"G\n" +
-	"\x0eResolveRequest\x12\x1d\n" +
+	"\tretryable\x18\x03 \x01(\bR\tretryable\"S\n" +
+	"\x0eResolveRequest\x12#\n" +
 	"\n" +
-	"short_code\x18\x01 \x01(\tR\tshortCode\x12\x16\n" +
-	"\x06domain\x18\x02 \x01(\tR\x06domain\"\x9d\x01\n" +
-	"\rQRCodeRequest\x12\x1d\n" +
+	"short_code\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\tshortCode\x12\x1c\n" +
+	"\x06domain\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\x06domain\"\xa9\x01\n" +
+	"\rQRCodeRequest\x12#\n" +
 	"\n" +
-	"short_code\x18\x01 \x01(\tR\tshortCode\x12\x16\n" +
-	"\x06domain\x18\x02 \x01(\tR\x06domain\x12\x16\n" +
+	"short_code\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\tshortCode\x12\x1c\n" +
+	"\x06domain\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\x06domain\x12\x16\n" +
 	"\x06format\x18\x03 \x01(\tR\x06format\x12\x12\n" +
 	"\x04size\x18\x04 \x01(\rR\x04size\x12)\n" +
 	"\x10error_correction\x18\x05 \x01(\tR\x0ferrorCorrection\">\n" +
 	"\x05Image\x12!\n" +
 	"\fcontent_type\x18\x01 \x01(\tR\vcontentType\x12\x12\n" +
-	"\x04data\x18\x02 \x01(\fR\x04data\"\xca\x05\n" +
-	"\rUpdateRequest\x12\x1d\n" +
+	"\x04data\x18\x02 \x01(\fR\x04data\"\x80\x06\n" +
+	"\rUpdateRequest\x12#\n" +
 	"\n" +
-	"short_code\x18\x01 \x01(\tR\tshortCode\x12\x1e\n" +
-	"\blong_url\x18\x02 \x01(\tH\x00R\alongUrl\x88\x01\x01\x129\n" +
+	"short_code\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\tshortCode\x12$\n" +
+	"\blong_url\x18\x02 \x01(\tB\x04\x88\xc3$\x05H\x00R\alongUrl\x88\x01\x01\x12?\n" +
 	"\n" +
-	"expires_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12\x1c\n" +
-	"\tpermanent\x18\x04 \x01(\bR\tpermanent\x12\x16\n" +
-	"\x06domain\x18\x05 \x01(\tR\x06domain\x12\x19\n" +
-	"\x05alias\x18\x06 \x01(\tH\x01R\x05alias\x88\x01\x01\x12\x1c\n" +
-	"\auser_id\x18\a \x01(\tH\x02R\x06userId\x88\x01\x01\x12\x19\n" +
+	"expires_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\texpiresAt\x12\x1c\n" +
+	"\tpermanent\x18\x04 \x01(\bR\tpermanent\x12\x1c\n" +
+	"\x06domain\x18\x05 \x01(\tB\x04\x88\xc3$\x06R\x06domain\x12\x1f\n" +
+	"\x05alias\x18\x06 \x01(\tB\x04\x88\xc3$\x01H\x01R\x05alias\x88\x01\x01\x12\"\n" +
+	"\auser_id\x18\a \x01(\tB\x04\x88\xc3$\x04H\x02R\x06userId\x88\x01\x01\x12\x19\n" +
 	"\x05title\x18\b \x01(\tH\x03R\x05title\x88\x01\x01\x12\x12\n" +
-	"\x04tags\x18\t \x03(\tR\x04tags\x12,\n" +
+	"\x04tags\x18\t \x03(\tR\x04tags\x122\n" +
 	"\x0fredirect_status\x18\n" +
-	" \x01(\rH\x04R\x0eredirectStatus\x88\x01\x01\x12\"\n" +
+	" \x01(\rB\x04\x88\xc3$\x01H\x04R\x0eredirectStatus\x88\x01\x01\x12(\n" +
 	"\n" +
-	"max_clicks\x18\v \x01(\rH\x05R\tmaxClicks\x88\x01\x01\x12\x1f\n" +
+	"max_clicks\x18\v \x01(\rB\x04\x88\xc3$\x01H\x05R\tmaxClicks\x88\x01\x01\x12\x1f\n" +
 	"\bpassword\x18\f \x01(\tH\x06R\bpassword\x88\x01\x01\x12\x1b\n" +
 	"\x06active\x18\r \x01(\bH\aR\x06active\x88\x01\x01\x12-\n" +
 	"\x05rules\x18\x0e \x03(\v2\x17.holdfast.links.v1.RuleR\x05rules\x12(\n" +
 	"\rforward_query\x18\x0f \x01(\bH\bR\fforwardQuery\x88\x01\x01\x12(\n" +
-	"\x03utm\x18\x10 \x01(\v2\x16.holdfast.links.v1.UTMR\x03utm\x12\x14\n" +
-	"\x05clear\x18\x11 \x03(\tR\x05clearB\v\n" +
+	"\x03utm\x18\x10 \x01(\v2\x16.holdfast.links.v1.UTMR\x03utm\x12\x1a\n" +
+	"\x05clear\x18\x11 \x03(\tB\x04\x88\xc3$\x01R\x05clearB\v\n" +
 	"\t_long_urlB\b\n" +
 	"\x06_aliasB\n" +
 	"\n" +
@@ -2113,26 +2114,26 @@ const file_holdfast_links_v1_links_proto_rawDesc = "" +
 	"\v_max_clicksB\v\n" +
 	"\t_passwordB\t\n" +
 	"\a_activeB\x10\n" +
-	"\x0e_forward_query\"t\n" +
-	"\x0fTakeDownRequest\x12\x1d\n" +
+	"\x0e_forward_query\"\x86\x01\n" +
+	"\x0fTakeDownRequest\x12#\n" +
 	"\n" +
-	"short_code\x18\x01 \x01(\tR\tshortCode\x12\x16\n" +
-	"\x06domain\x18\x02 \x01(\tR\x06domain\x12\x16\n" +
-	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x12\n" +
-	"\x04lift\x18\x04 \x01(\bR\x04lift\"F\n" +
-	"\rDeleteRequest\x12\x1d\n" +
+	"short_code\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\tshortCode\x12\x1c\n" +
+	"\x06domain\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\x06domain\x12\x1c\n" +
+	"\x06reason\x18\x03 \x01(\tB\x04\x88\xc3$\x01R\x06reason\x12\x12\n" +
+	"\x04lift\x18\x04 \x01(\bR\x04lift\"R\n" +
+	"\rDeleteRequest\x12#\n" +
 	"\n" +
-	"short_code\x18\x01 \x01(\tR\tshortCode\x12\x16\n" +
-	"\x06domain\x18\x02 \x01(\tR\x06domain\"\x10\n" +
-	"\x0eDeleteResponse\"\xa6\x02\n" +
-	"\rSearchRequest\x12\x17\n" +
-	"\auser_id\x18\x01 \x01(\tR\x06userId\x12\x10\n" +
-	"\x03tag\x18\x02 \x03(\tR\x03tag\x12\x16\n" +
-	"\x06domain\x18\x03 \x01(\tR\x06domain\x12\x12\n" +
-	"\x04text\x18\x04 \x01(\tR\x04text\x12?\n" +
-	"\rcreated_after\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\fcreatedAfter\x12A\n" +
-	"\x0ecreated_before\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\rcreatedBefore\x12\x1b\n" +
-	"\tpage_size\x18\a \x01(\rR\bpageSize\x12\x1d\n" +
+	"short_code\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\tshortCode\x12\x1c\n" +
+	"\x06domain\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\x06domain\"\x10\n" +
+	"\x0eDeleteResponse\"\xc4\x02\n" +
+	"\rSearchRequest\x12\x1d\n" +
+	"\auser_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x06userId\x12\x10\n" +
+	"\x03tag\x18\x02 \x03(\tR\x03tag\x12\x1c\n" +
+	"\x06domain\x18\x03 \x01(\tB\x04\x88\xc3$\x06R\x06domain\x12\x12\n" +
+	"\x04text\x18\x04 \x01(\tR\x04text\x12E\n" +
+	"\rcreated_after\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\fcreatedAfter\x12G\n" +
+	"\x0ecreated_before\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\rcreatedBefore\x12!\n" +
+	"\tpage_size\x18\a \x01(\rB\x04\x88\xc3$\x01R\bpageSize\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\b \x01(\tR\tpageToken\"\x8c\x01\n" +
 	"\x0eSearchResponse\x12-\n" +
@@ -2144,9 +2145,9 @@ const file_holdfast_links_v1_links_proto_rawDesc = "" +
 	"\x05links\x18\x01 \x03(\v2 .holdfast.links.v1.CreateRequestR\x05links\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x19\n" +
 	"\x05total\x18\x03 \x01(\rH\x00R\x05total\x88\x01\x01B\b\n" +
-	"\x06_total\"+\n" +
-	"\x10EraseUserRequest\x12\x17\n" +
-	"\auser_id\x18\x01 \x01(\tR\x06userId\"A\n" +
+	"\x06_total\"1\n" +
+	"\x10EraseUserRequest\x12\x1d\n" +
+	"\auser_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x06userId\"A\n" +
 	"\x11EraseUserResponse\x12\x18\n" +
 	"\adeleted\x18\x01 \x01(\rR\adeleted\x12\x12\n" +
 	"\x04more\x18\x02 \x01(\bR\x04more2\xde\t\n" +

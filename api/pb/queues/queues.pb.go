@@ -7,6 +7,7 @@
 package queues
 
 import (
+	_ "github.com/holdfastdb/holdfast/api/pb/options"
 	_ "google.golang.org/genproto/googleapis/api/annotations"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
@@ -1362,22 +1363,22 @@ var File_holdfast_queues_v1_queues_proto protoreflect.FileDescriptor
 
 const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\n" +
-	"\x1fholdfast/queues/v1/queues.proto\x12\x12holdfast.queues.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1dholdfast/queues/v1/task.proto\"$\n" +
-	"\fQueueRequest\x12\x14\n" +
-	"\x05queue\x18\x01 \x01(\tR\x05queue\"\t\n" +
-	"\aDeleted\"\xcf\x04\n" +
-	"\x10ConfigureRequest\x12\x14\n" +
-	"\x05queue\x18\x01 \x01(\tR\x05queue\x12&\n" +
-	"\fmax_attempts\x18\x02 \x01(\rH\x00R\vmaxAttempts\x88\x01\x01\x125\n" +
-	"\abackoff\x18\x03 \x01(\v2\x1b.holdfast.queues.v1.BackoffR\abackoff\x12\x1d\n" +
-	"\atimeout\x18\x04 \x01(\x01H\x01R\atimeout\x88\x01\x01\x12$\n" +
-	"\vmax_running\x18\x05 \x01(\rH\x02R\n" +
-	"maxRunning\x88\x01\x01\x12i\n" +
-	"\x13max_running_by_type\x18\x06 \x03(\v2:.holdfast.queues.v1.ConfigureRequest.MaxRunningByTypeEntryR\x10maxRunningByType\x12$\n" +
-	"\vrate_policy\x18\a \x01(\tH\x03R\n" +
-	"ratePolicy\x88\x01\x01\x12!\n" +
-	"\tretention\x18\b \x01(\x01H\x04R\tretention\x88\x01\x01\x12*\n" +
-	"\x0edead_retention\x18\t \x01(\x01H\x05R\rdeadRetention\x88\x01\x01\x1aC\n" +
+	"\x1fholdfast/queues/v1/queues.proto\x12\x12holdfast.queues.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1dholdfast/queues/v1/task.proto\x1a\x1eholdfast/v1/audit_option.proto\"*\n" +
+	"\fQueueRequest\x12\x1a\n" +
+	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\"\t\n" +
+	"\aDeleted\"\xff\x04\n" +
+	"\x10ConfigureRequest\x12\x1a\n" +
+	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12,\n" +
+	"\fmax_attempts\x18\x02 \x01(\rB\x04\x88\xc3$\x01H\x00R\vmaxAttempts\x88\x01\x01\x125\n" +
+	"\abackoff\x18\x03 \x01(\v2\x1b.holdfast.queues.v1.BackoffR\abackoff\x12#\n" +
+	"\atimeout\x18\x04 \x01(\x01B\x04\x88\xc3$\x01H\x01R\atimeout\x88\x01\x01\x12*\n" +
+	"\vmax_running\x18\x05 \x01(\rB\x04\x88\xc3$\x01H\x02R\n" +
+	"maxRunning\x88\x01\x01\x12o\n" +
+	"\x13max_running_by_type\x18\x06 \x03(\v2:.holdfast.queues.v1.ConfigureRequest.MaxRunningByTypeEntryB\x04\x88\xc3$\x01R\x10maxRunningByType\x12*\n" +
+	"\vrate_policy\x18\a \x01(\tB\x04\x88\xc3$\x01H\x03R\n" +
+	"ratePolicy\x88\x01\x01\x12'\n" +
+	"\tretention\x18\b \x01(\x01B\x04\x88\xc3$\x01H\x04R\tretention\x88\x01\x01\x120\n" +
+	"\x0edead_retention\x18\t \x01(\x01B\x04\x88\xc3$\x01H\x05R\rdeadRetention\x88\x01\x01\x1aC\n" +
 	"\x15MaxRunningByTypeEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01B\x0f\n" +
@@ -1388,21 +1389,21 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\f_rate_policyB\f\n" +
 	"\n" +
 	"_retentionB\x11\n" +
-	"\x0f_dead_retention\"\xe3\x05\n" +
-	"\x05Queue\x12\x14\n" +
-	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x16\n" +
+	"\x0f_dead_retention\"\x9f\x06\n" +
+	"\x05Queue\x12\x1a\n" +
+	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x16\n" +
 	"\x06paused\x18\x02 \x01(\bR\x06paused\x12@\n" +
-	"\bsettings\x18\x03 \x01(\v2$.holdfast.queues.v1.ConfigureRequestR\bsettings\x120\n" +
-	"\x05depth\x18\x04 \x01(\v2\x1a.holdfast.queues.v1.CountsR\x05depth\x12\x18\n" +
-	"\abacklog\x18\x05 \x01(\rR\abacklog\x12Z\n" +
-	"\x11ready_by_priority\x18\x06 \x03(\v2..holdfast.queues.v1.Queue.ReadyByPriorityEntryR\x0freadyByPriority\x120\n" +
-	"\x14oldest_ready_seconds\x18\a \x01(\x01R\x12oldestReadySeconds\x123\n" +
-	"\x05types\x18\b \x03(\v2\x1d.holdfast.queues.v1.TypeStatsR\x05types\x122\n" +
-	"\x06totals\x18\t \x01(\v2\x1a.holdfast.queues.v1.EventsR\x06totals\x120\n" +
+	"\bsettings\x18\x03 \x01(\v2$.holdfast.queues.v1.ConfigureRequestR\bsettings\x126\n" +
+	"\x05depth\x18\x04 \x01(\v2\x1a.holdfast.queues.v1.CountsB\x04\x88\xc3$\aR\x05depth\x12\x1e\n" +
+	"\abacklog\x18\x05 \x01(\rB\x04\x88\xc3$\aR\abacklog\x12`\n" +
+	"\x11ready_by_priority\x18\x06 \x03(\v2..holdfast.queues.v1.Queue.ReadyByPriorityEntryB\x04\x88\xc3$\aR\x0freadyByPriority\x126\n" +
+	"\x14oldest_ready_seconds\x18\a \x01(\x01B\x04\x88\xc3$\aR\x12oldestReadySeconds\x129\n" +
+	"\x05types\x18\b \x03(\v2\x1d.holdfast.queues.v1.TypeStatsB\x04\x88\xc3$\aR\x05types\x128\n" +
+	"\x06totals\x18\t \x01(\v2\x1a.holdfast.queues.v1.EventsB\x04\x88\xc3$\aR\x06totals\x126\n" +
 	"\x05rates\x18\n" +
-	" \x01(\v2\x1a.holdfast.queues.v1.EventsR\x05rates\x12>\n" +
-	"\fwait_seconds\x18\v \x01(\v2\x1b.holdfast.queues.v1.LatencyR\vwaitSeconds\x12<\n" +
-	"\vrun_seconds\x18\f \x01(\v2\x1b.holdfast.queues.v1.LatencyR\n" +
+	" \x01(\v2\x1a.holdfast.queues.v1.EventsB\x04\x88\xc3$\aR\x05rates\x12D\n" +
+	"\fwait_seconds\x18\v \x01(\v2\x1b.holdfast.queues.v1.LatencyB\x04\x88\xc3$\aR\vwaitSeconds\x12B\n" +
+	"\vrun_seconds\x18\f \x01(\v2\x1b.holdfast.queues.v1.LatencyB\x04\x88\xc3$\aR\n" +
 	"runSeconds\x12\x1a\n" +
 	"\brestored\x18\r \x01(\bR\brestored\x12\x17\n" +
 	"\ajob_ids\x18\x0e \x03(\tR\x06jobIds\x1aB\n" +
@@ -1444,19 +1445,19 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"page_token\x18\x03 \x01(\tR\tpageToken\"o\n" +
 	"\x12ListQueuesResponse\x121\n" +
 	"\x06queues\x18\x01 \x03(\v2\x19.holdfast.queues.v1.QueueR\x06queues\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"8\n" +
-	"\fPauseRequest\x12\x14\n" +
-	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x12\n" +
-	"\x04type\x18\x02 \x01(\tR\x04type\"\x95\x03\n" +
-	"\x10ListTasksRequest\x12\x14\n" +
-	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x14\n" +
-	"\x05state\x18\x02 \x01(\tR\x05state\x12\x12\n" +
-	"\x04type\x18\x03 \x01(\tR\x04type\x12\x14\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"D\n" +
+	"\fPauseRequest\x12\x1a\n" +
+	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x18\n" +
+	"\x04type\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x04type\"\xb9\x03\n" +
+	"\x10ListTasksRequest\x12\x1a\n" +
+	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x1a\n" +
+	"\x05state\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x05state\x12\x18\n" +
+	"\x04type\x18\x03 \x01(\tB\x04\x88\xc3$\x01R\x04type\x12\x14\n" +
 	"\x05group\x18\x04 \x01(\tR\x05group\x12%\n" +
-	"\x0eerror_contains\x18\x05 \x01(\tR\rerrorContains\x12?\n" +
-	"\rcreated_after\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\fcreatedAfter\x12A\n" +
-	"\x0ecreated_before\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\rcreatedBefore\x12\x1b\n" +
-	"\tpage_size\x18\b \x01(\rR\bpageSize\x12\x1d\n" +
+	"\x0eerror_contains\x18\x05 \x01(\tR\rerrorContains\x12E\n" +
+	"\rcreated_after\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\fcreatedAfter\x12G\n" +
+	"\x0ecreated_before\x18\a \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\rcreatedBefore\x12!\n" +
+	"\tpage_size\x18\b \x01(\rB\x04\x88\xc3$\x01R\bpageSize\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\t \x01(\tR\tpageToken\x12!\n" +
 	"\fnewest_first\x18\n" +
@@ -1466,23 +1467,23 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\x05tasks\x18\x01 \x03(\v2\x18.holdfast.queues.v1.TaskR\x05tasks\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x19\n" +
 	"\x05total\x18\x03 \x01(\rH\x00R\x05total\x88\x01\x01B\b\n" +
-	"\x06_total\"\xd6\x02\n" +
+	"\x06_total\"\x86\x03\n" +
 	"\n" +
-	"JobRequest\x12\x14\n" +
-	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x14\n" +
-	"\x05state\x18\x02 \x01(\tR\x05state\x12\x12\n" +
-	"\x04type\x18\x03 \x01(\tR\x04type\x12\x14\n" +
+	"JobRequest\x12\x1a\n" +
+	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x1a\n" +
+	"\x05state\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x05state\x12\x18\n" +
+	"\x04type\x18\x03 \x01(\tB\x04\x88\xc3$\x01R\x04type\x12\x14\n" +
 	"\x05group\x18\x04 \x01(\tR\x05group\x12%\n" +
-	"\x0eerror_contains\x18\x05 \x01(\tR\rerrorContains\x12?\n" +
-	"\rcreated_after\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\fcreatedAfter\x12A\n" +
-	"\x0ecreated_before\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\rcreatedBefore\x12\x19\n" +
-	"\btask_ids\x18\b \x03(\tR\ataskIds\x12\x16\n" +
-	"\x06action\x18\t \x01(\tR\x06action\x12\x14\n" +
+	"\x0eerror_contains\x18\x05 \x01(\tR\rerrorContains\x12E\n" +
+	"\rcreated_after\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\fcreatedAfter\x12G\n" +
+	"\x0ecreated_before\x18\a \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\rcreatedBefore\x12\x1f\n" +
+	"\btask_ids\x18\b \x03(\tB\x04\x88\xc3$\x01R\ataskIds\x12\x1c\n" +
+	"\x06action\x18\t \x01(\tB\x04\x88\xc3$\x01R\x06action\x12\x1a\n" +
 	"\x05limit\x18\n" +
-	" \x01(\rR\x05limit\"<\n" +
-	"\rGetJobRequest\x12\x14\n" +
-	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x15\n" +
-	"\x06job_id\x18\x02 \x01(\tR\x05jobId\"\xd6\x02\n" +
+	" \x01(\rB\x04\x88\xc3$\x01R\x05limit\"H\n" +
+	"\rGetJobRequest\x12\x1a\n" +
+	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x1b\n" +
+	"\x06job_id\x18\x02 \x01(\tB\x04\x88\xc3$\x02R\x05jobId\"\xd6\x02\n" +
 	"\x03Job\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x15\n" +
 	"\x06job_id\x18\x02 \x01(\tR\x05jobId\x12\x16\n" +

@@ -7,6 +7,7 @@
 package queues
 
 import (
+	_ "github.com/holdfastdb/holdfast/api/pb/options"
 	_ "google.golang.org/genproto/googleapis/api/annotations"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
@@ -521,35 +522,35 @@ var File_holdfast_queues_v1_schedules_proto protoreflect.FileDescriptor
 
 const file_holdfast_queues_v1_schedules_proto_rawDesc = "" +
 	"\n" +
-	"\"holdfast/queues/v1/schedules.proto\x12\x12holdfast.queues.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1fholdfast/queues/v1/queues.proto\x1a\x1dholdfast/queues/v1/task.proto\"\xf2\x01\n" +
-	"\x12PutScheduleRequest\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
-	"\x04cron\x18\x02 \x01(\tR\x04cron\x12\x12\n" +
-	"\x04zone\x18\x03 \x01(\tR\x04zone\x12/\n" +
-	"\x04task\x18\x04 \x01(\v2\x1b.holdfast.queues.v1.NewTaskR\x04task\x12\x1e\n" +
-	"\bcatch_up\x18\x05 \x01(\rH\x00R\acatchUp\x88\x01\x01\x12\x14\n" +
-	"\x05queue\x18\x06 \x01(\tR\x05queue\x12\x12\n" +
-	"\x04type\x18\a \x01(\tR\x04type\x12\x18\n" +
+	"\"holdfast/queues/v1/schedules.proto\x12\x12holdfast.queues.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1fholdfast/queues/v1/queues.proto\x1a\x1dholdfast/queues/v1/task.proto\x1a\x1eholdfast/v1/audit_option.proto\"\x96\x02\n" +
+	"\x12PutScheduleRequest\x12\x18\n" +
+	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12\x18\n" +
+	"\x04cron\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x04cron\x12\x18\n" +
+	"\x04zone\x18\x03 \x01(\tB\x04\x88\xc3$\x01R\x04zone\x12/\n" +
+	"\x04task\x18\x04 \x01(\v2\x1b.holdfast.queues.v1.NewTaskR\x04task\x12$\n" +
+	"\bcatch_up\x18\x05 \x01(\rB\x04\x88\xc3$\x01H\x00R\acatchUp\x88\x01\x01\x12\x1a\n" +
+	"\x05queue\x18\x06 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x18\n" +
+	"\x04type\x18\a \x01(\tB\x04\x88\xc3$\x01R\x04type\x12\x18\n" +
 	"\apayload\x18\b \x01(\fR\apayloadB\v\n" +
-	"\t_catch_up\"\xf9\x02\n" +
-	"\bSchedule\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
-	"\x04cron\x18\x02 \x01(\tR\x04cron\x12\x12\n" +
-	"\x04zone\x18\x03 \x01(\tR\x04zone\x12/\n" +
-	"\x04task\x18\x04 \x01(\v2\x1b.holdfast.queues.v1.NewTaskR\x04task\x12\x19\n" +
-	"\bcatch_up\x18\x05 \x01(\rR\acatchUp\x12\x16\n" +
-	"\x06paused\x18\x06 \x01(\bR\x06paused\x12:\n" +
-	"\vnext_run_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\tnextRunAt\x12:\n" +
-	"\vlast_run_at\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\tlastRunAt\x129\n" +
+	"\t_catch_up\"\xa3\x03\n" +
+	"\bSchedule\x12\x18\n" +
+	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12\x18\n" +
+	"\x04cron\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x04cron\x12\x18\n" +
+	"\x04zone\x18\x03 \x01(\tB\x04\x88\xc3$\x01R\x04zone\x12/\n" +
+	"\x04task\x18\x04 \x01(\v2\x1b.holdfast.queues.v1.NewTaskR\x04task\x12\x1f\n" +
+	"\bcatch_up\x18\x05 \x01(\rB\x04\x88\xc3$\x01R\acatchUp\x12\x16\n" +
+	"\x06paused\x18\x06 \x01(\bR\x06paused\x12@\n" +
+	"\vnext_run_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\aR\tnextRunAt\x12@\n" +
+	"\vlast_run_at\x18\b \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\aR\tlastRunAt\x12?\n" +
 	"\n" +
-	"updated_at\x18\t \x01(\v2\x1a.google.protobuf.TimestampR\tupdatedAt\x12\x1a\n" +
+	"updated_at\x18\t \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\aR\tupdatedAt\x12\x1a\n" +
 	"\brestored\x18\n" +
-	" \x01(\bR\brestored\"%\n" +
-	"\x0fScheduleRequest\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\"j\n" +
+	" \x01(\bR\brestored\"+\n" +
+	"\x0fScheduleRequest\x12\x18\n" +
+	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\"p\n" +
 	"\x14ListSchedulesRequest\x12\x16\n" +
-	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12\x1b\n" +
-	"\tpage_size\x18\x02 \x01(\rR\bpageSize\x12\x1d\n" +
+	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12!\n" +
+	"\tpage_size\x18\x02 \x01(\rB\x04\x88\xc3$\x01R\bpageSize\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\x03 \x01(\tR\tpageToken\"{\n" +
 	"\x15ListSchedulesResponse\x12:\n" +

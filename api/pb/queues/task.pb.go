@@ -7,6 +7,7 @@
 package queues
 
 import (
+	_ "github.com/holdfastdb/holdfast/api/pb/options"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	timestamppb "google.golang.org/protobuf/types/known/timestamppb"
@@ -805,17 +806,17 @@ var File_holdfast_queues_v1_task_proto protoreflect.FileDescriptor
 
 const file_holdfast_queues_v1_task_proto_rawDesc = "" +
 	"\n" +
-	"\x1dholdfast/queues/v1/task.proto\x12\x12holdfast.queues.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\xf6\x06\n" +
-	"\aNewTask\x12\x14\n" +
-	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x12\n" +
-	"\x04type\x18\x02 \x01(\tR\x04type\x12\x18\n" +
-	"\apayload\x18\x03 \x01(\fR\apayload\x12\x1f\n" +
-	"\bpriority\x18\x04 \x01(\rH\x00R\bpriority\x88\x01\x01\x121\n" +
-	"\x06run_at\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x05runAt\x12\x14\n" +
-	"\x05delay\x18\x06 \x01(\x01R\x05delay\x12!\n" +
-	"\fmax_attempts\x18\a \x01(\rR\vmaxAttempts\x125\n" +
-	"\abackoff\x18\b \x01(\v2\x1b.holdfast.queues.v1.BackoffR\abackoff\x12\x18\n" +
-	"\atimeout\x18\t \x01(\x01R\atimeout\x12\x1d\n" +
+	"\x1dholdfast/queues/v1/task.proto\x12\x12holdfast.queues.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xb8\a\n" +
+	"\aNewTask\x12\x1a\n" +
+	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x18\n" +
+	"\x04type\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x04type\x12\x18\n" +
+	"\apayload\x18\x03 \x01(\fR\apayload\x12%\n" +
+	"\bpriority\x18\x04 \x01(\rB\x04\x88\xc3$\x01H\x00R\bpriority\x88\x01\x01\x127\n" +
+	"\x06run_at\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\x05runAt\x12\x1a\n" +
+	"\x05delay\x18\x06 \x01(\x01B\x04\x88\xc3$\x01R\x05delay\x12'\n" +
+	"\fmax_attempts\x18\a \x01(\rB\x04\x88\xc3$\x01R\vmaxAttempts\x125\n" +
+	"\abackoff\x18\b \x01(\v2\x1b.holdfast.queues.v1.BackoffR\abackoff\x12\x1e\n" +
+	"\atimeout\x18\t \x01(\x01B\x04\x88\xc3$\x01R\atimeout\x12\x1d\n" +
 	"\n" +
 	"depends_on\x18\n" +
 	" \x03(\tR\tdependsOn\x12\x1d\n" +
@@ -825,29 +826,29 @@ const file_holdfast_queues_v1_task_proto_rawDesc = "" +
 	"on_unknown\x18\f \x01(\tR\tonUnknown\x12\x14\n" +
 	"\x05group\x18\r \x01(\tR\x05group\x12\x1d\n" +
 	"\n" +
-	"unique_key\x18\x0e \x01(\tR\tuniqueKey\x12#\n" +
-	"\runique_window\x18\x0f \x01(\x01R\funiqueWindow\x12E\n" +
-	"\brequires\x18\x10 \x03(\v2).holdfast.queues.v1.NewTask.RequiresEntryR\brequires\x129\n" +
+	"unique_key\x18\x0e \x01(\tR\tuniqueKey\x12)\n" +
+	"\runique_window\x18\x0f \x01(\x01B\x04\x88\xc3$\x01R\funiqueWindow\x12E\n" +
+	"\brequires\x18\x10 \x03(\v2).holdfast.queues.v1.NewTask.RequiresEntryR\brequires\x12?\n" +
 	"\n" +
-	"expires_at\x18\x11 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12\x1d\n" +
+	"expires_at\x18\x11 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\texpiresAt\x12#\n" +
 	"\n" +
-	"expires_in\x18\x12 \x01(\x01R\texpiresIn\x12R\n" +
-	"\rtrace_context\x18\x13 \x03(\v2-.holdfast.queues.v1.NewTask.TraceContextEntryR\ftraceContext\x12\x12\n" +
-	"\x04name\x18\x14 \x01(\tR\x04name\x1a;\n" +
+	"expires_in\x18\x12 \x01(\x01B\x04\x88\xc3$\x01R\texpiresIn\x12R\n" +
+	"\rtrace_context\x18\x13 \x03(\v2-.holdfast.queues.v1.NewTask.TraceContextEntryR\ftraceContext\x12\x18\n" +
+	"\x04name\x18\x14 \x01(\tB\x04\x88\xc3$\x02R\x04name\x1a;\n" +
 	"\rRequiresEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a?\n" +
 	"\x11TraceContextEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\v\n" +
-	"\t_priority\"\xaf\x01\n" +
-	"\aBackoff\x12\x1d\n" +
-	"\ainitial\x18\x01 \x01(\x01H\x00R\ainitial\x88\x01\x01\x12#\n" +
+	"\t_priority\"\xc7\x01\n" +
+	"\aBackoff\x12#\n" +
+	"\ainitial\x18\x01 \x01(\x01B\x04\x88\xc3$\x01H\x00R\ainitial\x88\x01\x01\x12)\n" +
 	"\n" +
-	"multiplier\x18\x02 \x01(\x01H\x01R\n" +
-	"multiplier\x88\x01\x01\x12\x15\n" +
-	"\x03max\x18\x03 \x01(\x01H\x02R\x03max\x88\x01\x01\x12\x1b\n" +
-	"\x06jitter\x18\x04 \x01(\x01H\x03R\x06jitter\x88\x01\x01B\n" +
+	"multiplier\x18\x02 \x01(\x01B\x04\x88\xc3$\x01H\x01R\n" +
+	"multiplier\x88\x01\x01\x12\x1b\n" +
+	"\x03max\x18\x03 \x01(\x01B\x04\x88\xc3$\x01H\x02R\x03max\x88\x01\x01\x12!\n" +
+	"\x06jitter\x18\x04 \x01(\x01B\x04\x88\xc3$\x01H\x03R\x06jitter\x88\x01\x01B\n" +
 	"\n" +
 	"\b_initialB\r\n" +
 	"\v_multiplierB\x06\n" +

@@ -7,6 +7,7 @@
 package queues
 
 import (
+	_ "github.com/holdfastdb/holdfast/api/pb/options"
 	_ "google.golang.org/genproto/googleapis/api/annotations"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
@@ -970,12 +971,12 @@ var File_holdfast_queues_v1_tasks_proto protoreflect.FileDescriptor
 
 const file_holdfast_queues_v1_tasks_proto_rawDesc = "" +
 	"\n" +
-	"\x1eholdfast/queues/v1/tasks.proto\x12\x12holdfast.queues.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1dholdfast/queues/v1/task.proto\"@\n" +
+	"\x1eholdfast/queues/v1/tasks.proto\x12\x12holdfast.queues.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1dholdfast/queues/v1/task.proto\x1a\x1eholdfast/v1/audit_option.proto\"@\n" +
 	"\x0fEnqueueResponse\x12\x17\n" +
 	"\atask_id\x18\x01 \x01(\tR\x06taskId\x12\x14\n" +
-	"\x05state\x18\x02 \x01(\tR\x05state\"^\n" +
-	"\x13EnqueueBatchRequest\x12\x14\n" +
-	"\x05queue\x18\x01 \x01(\tR\x05queue\x121\n" +
+	"\x05state\x18\x02 \x01(\tR\x05state\"d\n" +
+	"\x13EnqueueBatchRequest\x12\x1a\n" +
+	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x121\n" +
 	"\x05tasks\x18\x02 \x03(\v2\x1b.holdfast.queues.v1.NewTaskR\x05tasks\"\x87\x01\n" +
 	"\x14EnqueueBatchResponse\x12;\n" +
 	"\aresults\x18\x01 \x03(\v2!.holdfast.queues.v1.EnqueueResultR\aresults\x12\x1a\n" +
@@ -985,10 +986,10 @@ const file_holdfast_queues_v1_tasks_proto_rawDesc = "" +
 	"\atask_id\x18\x01 \x01(\tR\x06taskId\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\x12\x14\n" +
 	"\x05error\x18\x03 \x01(\tR\x05error\x12!\n" +
-	"\fduplicate_of\x18\x04 \x01(\tR\vduplicateOf\"\xed\x02\n" +
+	"\fduplicate_of\x18\x04 \x01(\tR\vduplicateOf\"\xf3\x02\n" +
 	"\fLeaseRequest\x12\x16\n" +
-	"\x06queues\x18\x01 \x03(\tR\x06queues\x12\x14\n" +
-	"\x05queue\x18\x02 \x01(\tR\x05queue\x12\x14\n" +
+	"\x06queues\x18\x01 \x03(\tR\x06queues\x12\x1a\n" +
+	"\x05queue\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x14\n" +
 	"\x05types\x18\x03 \x03(\tR\x05types\x12\x1b\n" +
 	"\tworker_id\x18\x04 \x01(\tR\bworkerId\x12\x10\n" +
 	"\x03max\x18\x05 \x01(\rR\x03max\x12#\n" +
@@ -1002,42 +1003,42 @@ const file_holdfast_queues_v1_tasks_proto_rawDesc = "" +
 	"\rLeaseResponse\x12.\n" +
 	"\x05tasks\x18\x01 \x03(\v2\x18.holdfast.queues.v1.TaskR\x05tasks\"&\n" +
 	"\fWaitResponse\x12\x16\n" +
-	"\x06queues\x18\x01 \x03(\tR\x06queues\"_\n" +
-	"\vTaskRequest\x12\x17\n" +
-	"\atask_id\x18\x01 \x01(\tR\x06taskId\x12\x14\n" +
-	"\x05queue\x18\x02 \x01(\tR\x05queue\x12!\n" +
-	"\fomit_payload\x18\x03 \x01(\bR\vomitPayload\"\xb5\x01\n" +
-	"\x0fCompleteRequest\x12\x17\n" +
-	"\atask_id\x18\x01 \x01(\tR\x06taskId\x12\x14\n" +
-	"\x05queue\x18\x02 \x01(\tR\x05queue\x12\x1f\n" +
+	"\x06queues\x18\x01 \x03(\tR\x06queues\"k\n" +
+	"\vTaskRequest\x12\x1d\n" +
+	"\atask_id\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x06taskId\x12\x1a\n" +
+	"\x05queue\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12!\n" +
+	"\fomit_payload\x18\x03 \x01(\bR\vomitPayload\"\xc1\x01\n" +
+	"\x0fCompleteRequest\x12\x1d\n" +
+	"\atask_id\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x06taskId\x12\x1a\n" +
+	"\x05queue\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x1f\n" +
 	"\vlease_token\x18\x03 \x01(\tR\n" +
 	"leaseToken\x12\x16\n" +
 	"\x06result\x18\x04 \x01(\fR\x06result\x12:\n" +
 	"\n" +
-	"follow_ups\x18\x05 \x03(\v2\x1b.holdfast.queues.v1.NewTaskR\tfollowUps\"\xc7\x01\n" +
-	"\vFailRequest\x12\x17\n" +
-	"\atask_id\x18\x01 \x01(\tR\x06taskId\x12\x14\n" +
-	"\x05queue\x18\x02 \x01(\tR\x05queue\x12\x1f\n" +
+	"follow_ups\x18\x05 \x03(\v2\x1b.holdfast.queues.v1.NewTaskR\tfollowUps\"\xd3\x01\n" +
+	"\vFailRequest\x12\x1d\n" +
+	"\atask_id\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x06taskId\x12\x1a\n" +
+	"\x05queue\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x1f\n" +
 	"\vlease_token\x18\x03 \x01(\tR\n" +
 	"leaseToken\x12\x14\n" +
 	"\x05error\x18\x04 \x01(\tR\x05error\x12\x1c\n" +
 	"\tpermanent\x18\x05 \x01(\bR\tpermanent\x12$\n" +
 	"\vretry_after\x18\x06 \x01(\x01H\x00R\n" +
 	"retryAfter\x88\x01\x01B\x0e\n" +
-	"\f_retry_after\"\x84\x01\n" +
-	"\rExtendRequest\x12\x17\n" +
-	"\atask_id\x18\x01 \x01(\tR\x06taskId\x12\x14\n" +
-	"\x05queue\x18\x02 \x01(\tR\x05queue\x12\x1f\n" +
+	"\f_retry_after\"\x90\x01\n" +
+	"\rExtendRequest\x12\x1d\n" +
+	"\atask_id\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x06taskId\x12\x1a\n" +
+	"\x05queue\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x1f\n" +
 	"\vlease_token\x18\x03 \x01(\tR\n" +
 	"leaseToken\x12#\n" +
 	"\rlease_seconds\x18\x04 \x01(\x01R\fleaseSeconds\"\x99\x01\n" +
 	"\x0eExtendResponse\x12D\n" +
 	"\x10lease_expires_at\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\x0eleaseExpiresAt\x12#\n" +
 	"\rlease_seconds\x18\x02 \x01(\x01R\fleaseSeconds\x12\x1c\n" +
-	"\tcancelled\x18\x03 \x01(\bR\tcancelled\"v\n" +
-	"\x0eReleaseRequest\x12\x17\n" +
-	"\atask_id\x18\x01 \x01(\tR\x06taskId\x12\x14\n" +
-	"\x05queue\x18\x02 \x01(\tR\x05queue\x12\x1f\n" +
+	"\tcancelled\x18\x03 \x01(\bR\tcancelled\"\x82\x01\n" +
+	"\x0eReleaseRequest\x12\x1d\n" +
+	"\atask_id\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x06taskId\x12\x1a\n" +
+	"\x05queue\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x1f\n" +
 	"\vlease_token\x18\x03 \x01(\tR\n" +
 	"leaseToken\x12\x14\n" +
 	"\x05delay\x18\x04 \x01(\x01R\x05delay\"\x87\x01\n" +

@@ -7,6 +7,7 @@
 package queues
 
 import (
+	_ "github.com/holdfastdb/holdfast/api/pb/options"
 	_ "google.golang.org/genproto/googleapis/api/annotations"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
@@ -340,17 +341,17 @@ var File_holdfast_queues_v1_workflows_proto protoreflect.FileDescriptor
 
 const file_holdfast_queues_v1_workflows_proto_rawDesc = "" +
 	"\n" +
-	"\"holdfast/queues/v1/workflows.proto\x12\x12holdfast.queues.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1dholdfast/queues/v1/task.proto\"c\n" +
-	"\rSubmitRequest\x12\x1f\n" +
-	"\vworkflow_id\x18\x01 \x01(\tR\n" +
+	"\"holdfast/queues/v1/workflows.proto\x12\x12holdfast.queues.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1dholdfast/queues/v1/task.proto\x1a\x1eholdfast/v1/audit_option.proto\"i\n" +
+	"\rSubmitRequest\x12%\n" +
+	"\vworkflow_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\n" +
 	"workflowId\x121\n" +
-	"\x05tasks\x18\x02 \x03(\v2\x1b.holdfast.queues.v1.NewTaskR\x05tasks\"2\n" +
-	"\x0fWorkflowRequest\x12\x1f\n" +
-	"\vworkflow_id\x18\x01 \x01(\tR\n" +
-	"workflowId\"g\n" +
-	"\x11DependencyRequest\x12\x17\n" +
-	"\atask_id\x18\x01 \x01(\tR\x06taskId\x12\x14\n" +
-	"\x05queue\x18\x02 \x01(\tR\x05queue\x12#\n" +
+	"\x05tasks\x18\x02 \x03(\v2\x1b.holdfast.queues.v1.NewTaskR\x05tasks\"8\n" +
+	"\x0fWorkflowRequest\x12%\n" +
+	"\vworkflow_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\n" +
+	"workflowId\"s\n" +
+	"\x11DependencyRequest\x12\x1d\n" +
+	"\atask_id\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x06taskId\x12\x1a\n" +
+	"\x05queue\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12#\n" +
 	"\rdependency_id\x18\x03 \x01(\tR\fdependencyId\"\xce\x01\n" +
 	"\bWorkflow\x12\x1f\n" +
 	"\vworkflow_id\x18\x01 \x01(\tR\n" +

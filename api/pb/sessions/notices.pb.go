@@ -7,6 +7,7 @@
 package sessions
 
 import (
+	_ "github.com/holdfastdb/holdfast/api/pb/options"
 	_ "google.golang.org/genproto/googleapis/api/annotations"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
@@ -636,16 +637,16 @@ var File_holdfast_sessions_v1_notices_proto protoreflect.FileDescriptor
 
 const file_holdfast_sessions_v1_notices_proto_rawDesc = "" +
 	"\n" +
-	"\"holdfast/sessions/v1/notices.proto\x12\x14holdfast.sessions.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xf7\x01\n" +
-	"\x12PutReceiverRequest\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
-	"\x03url\x18\x02 \x01(\tR\x03url\x12\x1a\n" +
-	"\bprotocol\x18\x03 \x01(\tR\bprotocol\x12\x18\n" +
-	"\areasons\x18\x04 \x03(\tR\areasons\x12\x18\n" +
-	"\aservice\x18\x05 \x01(\tR\aservice\x12\x16\n" +
-	"\x06issuer\x18\x06 \x01(\tR\x06issuer\x12\x1a\n" +
-	"\baudience\x18\a \x01(\tR\baudience\x12\x1f\n" +
-	"\vmax_backlog\x18\b \x01(\rR\n" +
+	"\"holdfast/sessions/v1/notices.proto\x12\x14holdfast.sessions.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xa7\x02\n" +
+	"\x12PutReceiverRequest\x12\x18\n" +
+	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12\x16\n" +
+	"\x03url\x18\x02 \x01(\tB\x04\x88\xc3$\x05R\x03url\x12 \n" +
+	"\bprotocol\x18\x03 \x01(\tB\x04\x88\xc3$\x01R\bprotocol\x12\x1e\n" +
+	"\areasons\x18\x04 \x03(\tB\x04\x88\xc3$\x01R\areasons\x12\x1e\n" +
+	"\aservice\x18\x05 \x01(\tB\x04\x88\xc3$\x01R\aservice\x12\x1c\n" +
+	"\x06issuer\x18\x06 \x01(\tB\x04\x88\xc3$\x01R\x06issuer\x12 \n" +
+	"\baudience\x18\a \x01(\tB\x04\x88\xc3$\x01R\baudience\x12%\n" +
+	"\vmax_backlog\x18\b \x01(\rB\x04\x88\xc3$\x01R\n" +
 	"maxBacklog\x12\x16\n" +
 	"\x06secret\x18\t \x01(\tR\x06secret\"h\n" +
 	"\x13PutReceiverResponse\x12\x12\n" +
@@ -654,33 +655,33 @@ const file_holdfast_sessions_v1_notices_proto_rawDesc = "" +
 	"\x0emissing_shards\x18\x03 \x01(\rR\rmissingShards\"\x16\n" +
 	"\x14ListReceiversRequest\"U\n" +
 	"\x15ListReceiversResponse\x12<\n" +
-	"\treceivers\x18\x01 \x03(\v2\x1e.holdfast.sessions.v1.ReceiverR\treceivers\"\xad\x03\n" +
-	"\bReceiver\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
-	"\x03url\x18\x02 \x01(\tR\x03url\x12\x1a\n" +
-	"\bprotocol\x18\x03 \x01(\tR\bprotocol\x12\x18\n" +
-	"\areasons\x18\x04 \x03(\tR\areasons\x12\x18\n" +
-	"\aservice\x18\x05 \x01(\tR\aservice\x12\x16\n" +
-	"\x06issuer\x18\x06 \x01(\tR\x06issuer\x12\x1a\n" +
-	"\baudience\x18\a \x01(\tR\baudience\x12\x1f\n" +
-	"\vmax_backlog\x18\b \x01(\rR\n" +
-	"maxBacklog\x12\x18\n" +
-	"\abacklog\x18\t \x01(\x04R\abacklog\x12\x1c\n" +
+	"\treceivers\x18\x01 \x03(\v2\x1e.holdfast.sessions.v1.ReceiverR\treceivers\"\x81\x04\n" +
+	"\bReceiver\x12\x18\n" +
+	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12\x16\n" +
+	"\x03url\x18\x02 \x01(\tB\x04\x88\xc3$\x05R\x03url\x12 \n" +
+	"\bprotocol\x18\x03 \x01(\tB\x04\x88\xc3$\x01R\bprotocol\x12\x1e\n" +
+	"\areasons\x18\x04 \x03(\tB\x04\x88\xc3$\x01R\areasons\x12\x1e\n" +
+	"\aservice\x18\x05 \x01(\tB\x04\x88\xc3$\x01R\aservice\x12\x1c\n" +
+	"\x06issuer\x18\x06 \x01(\tB\x04\x88\xc3$\x01R\x06issuer\x12 \n" +
+	"\baudience\x18\a \x01(\tB\x04\x88\xc3$\x01R\baudience\x12%\n" +
+	"\vmax_backlog\x18\b \x01(\rB\x04\x88\xc3$\x01R\n" +
+	"maxBacklog\x12\x1e\n" +
+	"\abacklog\x18\t \x01(\x04B\x04\x88\xc3$\aR\abacklog\x12\"\n" +
 	"\tdelivered\x18\n" +
-	" \x01(\x04R\tdelivered\x12\x18\n" +
-	"\adropped\x18\v \x01(\x04R\adropped\x12\x1d\n" +
+	" \x01(\x04B\x04\x88\xc3$\aR\tdelivered\x12\x1e\n" +
+	"\adropped\x18\v \x01(\x04B\x04\x88\xc3$\aR\adropped\x12#\n" +
 	"\n" +
-	"last_error\x18\f \x01(\tR\tlastError\x12>\n" +
-	"\rlast_error_at\x18\r \x01(\v2\x1a.google.protobuf.TimestampR\vlastErrorAt\x12%\n" +
-	"\x0emissing_shards\x18\x0e \x01(\rR\rmissingShards\"+\n" +
-	"\x15DeleteReceiverRequest\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\"\x18\n" +
-	"\x16DeleteReceiverResponse\"i\n" +
+	"last_error\x18\f \x01(\tB\x04\x88\xc3$\aR\tlastError\x12D\n" +
+	"\rlast_error_at\x18\r \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\aR\vlastErrorAt\x12+\n" +
+	"\x0emissing_shards\x18\x0e \x01(\rB\x04\x88\xc3$\aR\rmissingShards\"1\n" +
+	"\x15DeleteReceiverRequest\x12\x18\n" +
+	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\"\x18\n" +
+	"\x16DeleteReceiverResponse\"o\n" +
 	"\x13SetLogoutKeyRequest\x12\x1f\n" +
 	"\vprivate_key\x18\x01 \x01(\tR\n" +
 	"privateKey\x12\x1a\n" +
-	"\bgenerate\x18\x02 \x01(\bR\bgenerate\x12\x15\n" +
-	"\x06key_id\x18\x03 \x01(\tR\x05keyId\"@\n" +
+	"\bgenerate\x18\x02 \x01(\bR\bgenerate\x12\x1b\n" +
+	"\x06key_id\x18\x03 \x01(\tB\x04\x88\xc3$\x01R\x05keyId\"@\n" +
 	"\tLogoutKey\x12\x15\n" +
 	"\x06key_id\x18\x01 \x01(\tR\x05keyId\x12\x1c\n" +
 	"\talgorithm\x18\x02 \x01(\tR\talgorithm2\xbf\x04\n" +

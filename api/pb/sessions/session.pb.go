@@ -7,6 +7,7 @@
 package sessions
 
 import (
+	_ "github.com/holdfastdb/holdfast/api/pb/options"
 	_ "google.golang.org/genproto/googleapis/api/annotations"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
@@ -2467,9 +2468,9 @@ var File_holdfast_v1_session_proto protoreflect.FileDescriptor
 
 const file_holdfast_v1_session_proto_rawDesc = "" +
 	"\n" +
-	"\x19holdfast/v1/session.proto\x12\vholdfast.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1cgoogle/protobuf/struct.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xc2\x05\n" +
-	"\x14CreateSessionRequest\x12\x17\n" +
-	"\auser_id\x18\x01 \x01(\tR\x06userId\x12\x12\n" +
+	"\x19holdfast/v1/session.proto\x12\vholdfast.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1cgoogle/protobuf/struct.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xc8\x05\n" +
+	"\x14CreateSessionRequest\x12\x1d\n" +
+	"\auser_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x06userId\x12\x12\n" +
 	"\x04type\x18\x02 \x01(\tR\x04type\x12/\n" +
 	"\x06device\x18\x03 \x01(\v2\x17.google.protobuf.StructR\x06device\x12\x0e\n" +
 	"\x02ip\x18\x04 \x01(\tR\x02ip\x12\x1f\n" +
@@ -2529,16 +2530,16 @@ const file_holdfast_v1_session_proto_rawDesc = "" +
 	"\n" +
 	"everywhere\x18\x03 \x01(\bR\n" +
 	"everywhere\x12#\n" +
-	"\rrefresh_token\x18\x04 \x01(\tR\frefreshToken\"2\n" +
-	"\x11GetSessionRequest\x12\x1d\n" +
+	"\rrefresh_token\x18\x04 \x01(\tR\frefreshToken\"8\n" +
+	"\x11GetSessionRequest\x12#\n" +
 	"\n" +
-	"session_id\x18\x01 \x01(\tR\tsessionId\"5\n" +
-	"\x14RevokeSessionRequest\x12\x1d\n" +
+	"session_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\tsessionId\";\n" +
+	"\x14RevokeSessionRequest\x12#\n" +
 	"\n" +
-	"session_id\x18\x01 \x01(\tR\tsessionId\"8\n" +
-	"\x17ClearSessionFlagRequest\x12\x1d\n" +
+	"session_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\tsessionId\">\n" +
+	"\x17ClearSessionFlagRequest\x12#\n" +
 	"\n" +
-	"session_id\x18\x01 \x01(\tR\tsessionId\"\x1a\n" +
+	"session_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\tsessionId\"\x1a\n" +
 	"\x18ClearSessionFlagResponse\"+\n" +
 	"\x0fRevokedSessions\x12\x18\n" +
 	"\arevoked\x18\x01 \x01(\rR\arevoked\"\xe5\x06\n" +
@@ -2572,10 +2573,10 @@ const file_holdfast_v1_session_proto_rawDesc = "" +
 	"\fidle_timeout\x18\x13 \x01(\x01R\vidleTimeout\x12\x14\n" +
 	"\x05ended\x18\x14 \x01(\tR\x05ended\x125\n" +
 	"\bended_at\x18\x15 \x01(\v2\x1a.google.protobuf.TimestampR\aendedAt\x12\x19\n" +
-	"\bother_ip\x18\x16 \x01(\tR\aotherIp\"\xa3\x01\n" +
-	"\x14SetAttributesRequest\x12\x1d\n" +
+	"\bother_ip\x18\x16 \x01(\tR\aotherIp\"\xa9\x01\n" +
+	"\x14SetAttributesRequest\x12#\n" +
 	"\n" +
-	"session_id\x18\x01 \x01(\tR\tsessionId\x12)\n" +
+	"session_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\tsessionId\x12)\n" +
 	"\x03set\x18\x02 \x01(\v2\x17.google.protobuf.StructR\x03set\x12\x16\n" +
 	"\x06remove\x18\x03 \x03(\tR\x06remove\x12\x1d\n" +
 	"\aversion\x18\x04 \x01(\rH\x00R\aversion\x88\x01\x01B\n" +
@@ -2585,31 +2586,31 @@ const file_holdfast_v1_session_proto_rawDesc = "" +
 	"\aversion\x18\x01 \x01(\rR\aversion\x127\n" +
 	"\n" +
 	"attributes\x18\x02 \x01(\v2\x17.google.protobuf.StructR\n" +
-	"attributes\".\n" +
-	"\x13ListSessionsRequest\x12\x17\n" +
-	"\auser_id\x18\x01 \x01(\tR\x06userId\"H\n" +
+	"attributes\"4\n" +
+	"\x13ListSessionsRequest\x12\x1d\n" +
+	"\auser_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x06userId\"H\n" +
 	"\x14ListSessionsResponse\x120\n" +
-	"\bsessions\x18\x01 \x03(\v2\x14.holdfast.v1.SessionR\bsessions\"Z\n" +
-	"\x11RevokeUserRequest\x12\x17\n" +
-	"\auser_id\x18\x01 \x01(\tR\x06userId\x12\x16\n" +
-	"\x06except\x18\x02 \x01(\tR\x06except\x12\x14\n" +
-	"\x05login\x18\x03 \x01(\tR\x05login\"+\n" +
-	"\x10EraseUserRequest\x12\x17\n" +
-	"\auser_id\x18\x01 \x01(\tR\x06userId\"\x95\x03\n" +
-	"\x15SearchSessionsRequest\x12\x12\n" +
-	"\x04type\x18\x01 \x01(\tR\x04type\x12\x16\n" +
-	"\x06device\x18\x02 \x01(\tR\x06device\x12A\n" +
-	"\x0ecreated_before\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\rcreatedBefore\x12\x19\n" +
-	"\bip_range\x18\x04 \x01(\tR\aipRange\x12\x17\n" +
-	"\auser_id\x18\x05 \x01(\tR\x06userId\x12?\n" +
-	"\rcreated_after\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\fcreatedAfter\x12\x1e\n" +
+	"\bsessions\x18\x01 \x03(\v2\x14.holdfast.v1.SessionR\bsessions\"l\n" +
+	"\x11RevokeUserRequest\x12\x1d\n" +
+	"\auser_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x06userId\x12\x1c\n" +
+	"\x06except\x18\x02 \x01(\tB\x04\x88\xc3$\x03R\x06except\x12\x1a\n" +
+	"\x05login\x18\x03 \x01(\tB\x04\x88\xc3$\x03R\x05login\"1\n" +
+	"\x10EraseUserRequest\x12\x1d\n" +
+	"\auser_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x06userId\"\xb9\x03\n" +
+	"\x15SearchSessionsRequest\x12\x18\n" +
+	"\x04type\x18\x01 \x01(\tB\x04\x88\xc3$\x01R\x04type\x12\x16\n" +
+	"\x06device\x18\x02 \x01(\tR\x06device\x12G\n" +
+	"\x0ecreated_before\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\rcreatedBefore\x12\x19\n" +
+	"\bip_range\x18\x04 \x01(\tR\aipRange\x12\x1d\n" +
+	"\auser_id\x18\x05 \x01(\tB\x04\x88\xc3$\x04R\x06userId\x12E\n" +
+	"\rcreated_after\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\fcreatedAfter\x12\x1e\n" +
 	"\n" +
 	"suspicious\x18\a \x01(\bR\n" +
 	"suspicious\x12\"\n" +
-	"\fimpersonated\x18\b \x01(\bR\fimpersonated\x12\x18\n" +
-	"\aservice\x18\t \x01(\tR\aservice\x12\x1b\n" +
+	"\fimpersonated\x18\b \x01(\bR\fimpersonated\x12\x1e\n" +
+	"\aservice\x18\t \x01(\tB\x04\x88\xc3$\x01R\aservice\x12!\n" +
 	"\tpage_size\x18\n" +
-	" \x01(\rR\bpageSize\x12\x1d\n" +
+	" \x01(\rB\x04\x88\xc3$\x01R\bpageSize\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\v \x01(\tR\tpageToken\"\xb7\x01\n" +
 	"\x16SearchSessionsResponse\x120\n" +
@@ -2619,11 +2620,11 @@ const file_holdfast_v1_session_proto_rawDesc = "" +
 	"unreadable\x18\x03 \x01(\rR\n" +
 	"unreadable\x12\x19\n" +
 	"\x05total\x18\x04 \x01(\x01H\x00R\x05total\x88\x01\x01B\b\n" +
-	"\x06_total\"\xce\x01\n" +
-	"\x15RevokeMatchingRequest\x12\x12\n" +
-	"\x04type\x18\x01 \x01(\tR\x04type\x12\x16\n" +
-	"\x06device\x18\x02 \x01(\tR\x06device\x12A\n" +
-	"\x0ecreated_before\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\rcreatedBefore\x12\x19\n" +
+	"\x06_total\"\xda\x01\n" +
+	"\x15RevokeMatchingRequest\x12\x18\n" +
+	"\x04type\x18\x01 \x01(\tB\x04\x88\xc3$\x01R\x04type\x12\x16\n" +
+	"\x06device\x18\x02 \x01(\tR\x06device\x12G\n" +
+	"\x0ecreated_before\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\rcreatedBefore\x12\x19\n" +
 	"\bip_range\x18\x04 \x01(\tR\aipRange\x12\x12\n" +
 	"\x04next\x18\x05 \x01(\tR\x04next\x12\x17\n" +
 	"\adry_run\x18\x06 \x01(\bR\x06dryRun\"\x9a\x01\n" +
@@ -2652,47 +2653,47 @@ const file_holdfast_v1_session_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\x01R\x05value:\x028\x01\"\x1c\n" +
 	"\x1aListSessionPoliciesRequest\"U\n" +
 	"\x1bListSessionPoliciesResponse\x126\n" +
-	"\bpolicies\x18\x01 \x03(\v2\x1a.holdfast.v1.SessionPolicyR\bpolicies\"\xc3\x04\n" +
-	"\rSessionPolicy\x12\x12\n" +
-	"\x04type\x18\x01 \x01(\tR\x04type\x12!\n" +
-	"\fidle_timeout\x18\x02 \x01(\x01R\vidleTimeout\x12)\n" +
-	"\x10absolute_timeout\x18\x03 \x01(\x01R\x0fabsoluteTimeout\x12'\n" +
-	"\x0frefresh_timeout\x18\x04 \x01(\x01R\x0erefreshTimeout\x12!\n" +
-	"\fmax_sessions\x18\x05 \x01(\rR\vmaxSessions\x12\x1f\n" +
-	"\vmax_devices\x18\x06 \x01(\rR\n" +
-	"maxDevices\x12\x19\n" +
-	"\bon_limit\x18\a \x01(\tR\aonLimit\x12\x1d\n" +
+	"\bpolicies\x18\x01 \x03(\v2\x1a.holdfast.v1.SessionPolicyR\bpolicies\"\xa3\x05\n" +
+	"\rSessionPolicy\x12\x18\n" +
+	"\x04type\x18\x01 \x01(\tB\x04\x88\xc3$\x01R\x04type\x12'\n" +
+	"\fidle_timeout\x18\x02 \x01(\x01B\x04\x88\xc3$\x01R\vidleTimeout\x12/\n" +
+	"\x10absolute_timeout\x18\x03 \x01(\x01B\x04\x88\xc3$\x01R\x0fabsoluteTimeout\x12-\n" +
+	"\x0frefresh_timeout\x18\x04 \x01(\x01B\x04\x88\xc3$\x01R\x0erefreshTimeout\x12'\n" +
+	"\fmax_sessions\x18\x05 \x01(\rB\x04\x88\xc3$\x01R\vmaxSessions\x12%\n" +
+	"\vmax_devices\x18\x06 \x01(\rB\x04\x88\xc3$\x01R\n" +
+	"maxDevices\x12\x1f\n" +
+	"\bon_limit\x18\a \x01(\tB\x04\x88\xc3$\x01R\aonLimit\x12#\n" +
 	"\n" +
-	"ip_binding\x18\b \x01(\tR\tipBinding\x12*\n" +
-	"\x11on_network_change\x18\t \x01(\tR\x0fonNetworkChange\x12(\n" +
+	"ip_binding\x18\b \x01(\tB\x04\x88\xc3$\x01R\tipBinding\x120\n" +
+	"\x11on_network_change\x18\t \x01(\tB\x04\x88\xc3$\x01R\x0fonNetworkChange\x12.\n" +
 	"\x10on_device_change\x18\n" +
-	" \x01(\tR\x0eonDeviceChange\x12\x19\n" +
-	"\bon_burst\x18\v \x01(\tR\aonBurst\x12\x14\n" +
-	"\x05burst\x18\f \x01(\rR\x05burst\x12\x1a\n" +
-	"\brevision\x18\r \x01(\rR\brevision\x129\n" +
+	" \x01(\tB\x04\x88\xc3$\x01R\x0eonDeviceChange\x12\x1f\n" +
+	"\bon_burst\x18\v \x01(\tB\x04\x88\xc3$\x01R\aonBurst\x12\x1a\n" +
+	"\x05burst\x18\f \x01(\rB\x04\x88\xc3$\x01R\x05burst\x12 \n" +
+	"\brevision\x18\r \x01(\rB\x04\x88\xc3$\x01R\brevision\x12?\n" +
 	"\n" +
-	"updated_at\x18\x0e \x01(\v2\x1a.google.protobuf.TimestampR\tupdatedAt\x12&\n" +
-	"\x0fon_two_networks\x18\x0f \x01(\tR\ronTwoNetworks\x12#\n" +
-	"\rrefresh_grace\x18\x10 \x01(\x01R\frefreshGrace\"\xbd\x05\n" +
-	"\x17PutSessionPolicyRequest\x12\x12\n" +
-	"\x04type\x18\x01 \x01(\tR\x04type\x12&\n" +
-	"\fidle_timeout\x18\x02 \x01(\x01H\x00R\vidleTimeout\x88\x01\x01\x12.\n" +
-	"\x10absolute_timeout\x18\x03 \x01(\x01H\x01R\x0fabsoluteTimeout\x88\x01\x01\x12,\n" +
-	"\x0frefresh_timeout\x18\x04 \x01(\x01H\x02R\x0erefreshTimeout\x88\x01\x01\x12&\n" +
-	"\fmax_sessions\x18\x05 \x01(\rH\x03R\vmaxSessions\x88\x01\x01\x12$\n" +
-	"\vmax_devices\x18\x06 \x01(\rH\x04R\n" +
-	"maxDevices\x88\x01\x01\x12\x19\n" +
-	"\bon_limit\x18\a \x01(\tR\aonLimit\x12\x1d\n" +
+	"updated_at\x18\x0e \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\tupdatedAt\x12,\n" +
+	"\x0fon_two_networks\x18\x0f \x01(\tB\x04\x88\xc3$\x01R\ronTwoNetworks\x12)\n" +
+	"\rrefresh_grace\x18\x10 \x01(\x01B\x04\x88\xc3$\x01R\frefreshGrace\"\x97\x06\n" +
+	"\x17PutSessionPolicyRequest\x12\x18\n" +
+	"\x04type\x18\x01 \x01(\tB\x04\x88\xc3$\x01R\x04type\x12,\n" +
+	"\fidle_timeout\x18\x02 \x01(\x01B\x04\x88\xc3$\x01H\x00R\vidleTimeout\x88\x01\x01\x124\n" +
+	"\x10absolute_timeout\x18\x03 \x01(\x01B\x04\x88\xc3$\x01H\x01R\x0fabsoluteTimeout\x88\x01\x01\x122\n" +
+	"\x0frefresh_timeout\x18\x04 \x01(\x01B\x04\x88\xc3$\x01H\x02R\x0erefreshTimeout\x88\x01\x01\x12,\n" +
+	"\fmax_sessions\x18\x05 \x01(\rB\x04\x88\xc3$\x01H\x03R\vmaxSessions\x88\x01\x01\x12*\n" +
+	"\vmax_devices\x18\x06 \x01(\rB\x04\x88\xc3$\x01H\x04R\n" +
+	"maxDevices\x88\x01\x01\x12\x1f\n" +
+	"\bon_limit\x18\a \x01(\tB\x04\x88\xc3$\x01R\aonLimit\x12#\n" +
 	"\n" +
-	"ip_binding\x18\b \x01(\tR\tipBinding\x12*\n" +
-	"\x11on_network_change\x18\t \x01(\tR\x0fonNetworkChange\x12(\n" +
+	"ip_binding\x18\b \x01(\tB\x04\x88\xc3$\x01R\tipBinding\x120\n" +
+	"\x11on_network_change\x18\t \x01(\tB\x04\x88\xc3$\x01R\x0fonNetworkChange\x12.\n" +
 	"\x10on_device_change\x18\n" +
-	" \x01(\tR\x0eonDeviceChange\x12\x19\n" +
-	"\bon_burst\x18\v \x01(\tR\aonBurst\x12\x19\n" +
-	"\x05burst\x18\f \x01(\rH\x05R\x05burst\x88\x01\x01\x12+\n" +
-	"\x11expected_revision\x18\r \x01(\rR\x10expectedRevision\x12&\n" +
-	"\x0fon_two_networks\x18\x0e \x01(\tR\ronTwoNetworks\x12(\n" +
-	"\rrefresh_grace\x18\x0f \x01(\x01H\x06R\frefreshGrace\x88\x01\x01B\x0f\n" +
+	" \x01(\tB\x04\x88\xc3$\x01R\x0eonDeviceChange\x12\x1f\n" +
+	"\bon_burst\x18\v \x01(\tB\x04\x88\xc3$\x01R\aonBurst\x12\x1f\n" +
+	"\x05burst\x18\f \x01(\rB\x04\x88\xc3$\x01H\x05R\x05burst\x88\x01\x01\x121\n" +
+	"\x11expected_revision\x18\r \x01(\rB\x04\x88\xc3$\x01R\x10expectedRevision\x12,\n" +
+	"\x0fon_two_networks\x18\x0e \x01(\tB\x04\x88\xc3$\x01R\ronTwoNetworks\x12.\n" +
+	"\rrefresh_grace\x18\x0f \x01(\x01B\x04\x88\xc3$\x01H\x06R\frefreshGrace\x88\x01\x01B\x0f\n" +
 	"\r_idle_timeoutB\x13\n" +
 	"\x11_absolute_timeoutB\x12\n" +
 	"\x10_refresh_timeoutB\x0f\n" +

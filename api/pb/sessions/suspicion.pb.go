@@ -7,6 +7,7 @@
 package sessions
 
 import (
+	_ "github.com/holdfastdb/holdfast/api/pb/options"
 	_ "google.golang.org/genproto/googleapis/api/annotations"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
@@ -267,7 +268,7 @@ var File_holdfast_sessions_v1_suspicion_proto protoreflect.FileDescriptor
 
 const file_holdfast_sessions_v1_suspicion_proto_rawDesc = "" +
 	"\n" +
-	"$holdfast/sessions/v1/suspicion.proto\x12\x14holdfast.sessions.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x12\n" +
+	"$holdfast/sessions/v1/suspicion.proto\x12\x14holdfast.sessions.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\x12\n" +
 	"\x10ListSignsRequest\"q\n" +
 	"\x11ListSignsResponse\x127\n" +
 	"\x05signs\x18\x01 \x03(\v2!.holdfast.sessions.v1.SessionSignR\x05signs\x12#\n" +
@@ -277,10 +278,10 @@ const file_holdfast_sessions_v1_suspicion_proto_rawDesc = "" +
 	"session_id\x18\x01 \x01(\tR\tsessionId\x12\x12\n" +
 	"\x04sign\x18\x02 \x01(\tR\x04sign\x12\x16\n" +
 	"\x06action\x18\x03 \x01(\tR\x06action\x12*\n" +
-	"\x02at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\"5\n" +
-	"\x14RequireStepUpRequest\x12\x1d\n" +
+	"\x02at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\";\n" +
+	"\x14RequireStepUpRequest\x12#\n" +
 	"\n" +
-	"session_id\x18\x01 \x01(\tR\tsessionId\"\x17\n" +
+	"session_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\tsessionId\"\x17\n" +
 	"\x15RequireStepUpResponse2\xb3\x02\n" +
 	"\x12SuspiciousSessions\x12{\n" +
 	"\tListSigns\x12&.holdfast.sessions.v1.ListSignsRequest\x1a'.holdfast.sessions.v1.ListSignsResponse\"\x1d\x82\xd3\xe4\x93\x02\x17\x12\x15/api/v1/session-signs\x12\x9f\x01\n" +

@@ -5,6 +5,7 @@ package main
 import (
 	"fmt"
 	"slices"
+	"strings"
 
 	_ "github.com/planetscale/vtprotobuf/features/marshal"
 	_ "github.com/planetscale/vtprotobuf/features/pool"
@@ -16,13 +17,35 @@ import (
 
 func main() {
 	protogen.Options{}.Run(func(plugin *protogen.Plugin) error {
-		for _, g := range groups {
+		for _, g := range append(groups, unlisted(plugin)) {
 			if err := generate(plugin, g); err != nil {
 				return err
 			}
 		}
 		return nil
 	})
+}
+
+// unlisted returns the group of the files in folders that messages.go does not mention.
+func unlisted(plugin *protogen.Plugin) group {
+	folderOf := func(path string) string {
+		folder, _, _ := strings.Cut(path, "/")
+		return folder
+	}
+	listed := slices.Clone(unchosen)
+	for _, g := range groups {
+		for path := range g.messages {
+			listed = append(listed, folderOf(path))
+		}
+	}
+	rest := group{features: forStateMachines, messages: make(map[string][]string)}
+	for _, file := range plugin.Files {
+		path, ours := strings.CutPrefix(file.Desc.Path(), "holdfast/")
+		if ours && !slices.Contains(listed, folderOf(path)) {
+			rest.messages[path] = wholeFile
+		}
+	}
+	return rest
 }
 
 // generate writes the code for the messages of a group.

@@ -15,6 +15,13 @@ var wholeFile []string
 
 const pb = "github.com/holdfastdb/holdfast/api/pb/"
 
+// unchosen are the folders below api/proto/holdfast that no group mentions, and whose messages need no generated code.
+// Any other such folder belongs to a new data type, and all its messages get the code for state machines.
+var unchosen = []string{"backup", "monitor", "restore"}
+
+// forStateMachines are the features that package fsm/message needs.
+var forStateMachines = []string{"marshal", "size", "unmarshal"}
+
 // groups lists the messages that need generated code: those that are stored by a state machine, whose bytes must not
 // depend on the version of the protobuf library, and those that are encoded for every call on a hot path.
 var groups = []group{
@@ -45,7 +52,7 @@ var groups = []group{
 	},
 	// Commands, results and rows of state machines (see package fsm/message), and the calls of workers.
 	{
-		features: []string{"marshal", "size", "unmarshal"},
+		features: forStateMachines,
 		messages: map[string][]string{
 			"approvals/v1/approvals.proto": wholeFile,
 			"audit/v1/audit.proto":         wholeFile,

@@ -2,7 +2,10 @@
 package all
 
 import (
+	"slices"
+
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/types/counters"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/flags"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/limits"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/links"
@@ -10,20 +13,29 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/sessions"
 )
 
+// plain returns the types that have a single load, and whose commands a model replays. A new type is added here.
+func plain() []models.Type {
+	return []models.Type{
+		links.Type(),
+		counters.Type(),
+	}
+}
+
 // Types returns all data types.
 func Types() []models.Type { return append(WithoutFlags(), flags.Type(), flags.Usage(), queues.Type()) }
 
 // WithoutFlags is for tests of shards. Each change of a flag syncs the state of all shards, which would hide some bugs.
 // Queues are left out too, because no model replays their commands.
 func WithoutFlags() []models.Type {
-	return []models.Type{limits.Type(), limits.Policies(), sessions.Type(), links.Type()}
+	return append([]models.Type{limits.Type(), limits.Policies(), sessions.Type()}, plain()...)
 }
 
 // InBursts returns all data types, with loads that spread over all slots and make many calls at once. size is the number
 // of concurrent checks of limits. Other operations cost more, so there are fewer of them.
 func InBursts(size int) []models.Type {
-	return []models.Type{
-		limits.Type(), limits.Policies(), limits.Bursts(size), sessions.InBursts(16 + size/64), links.Type(),
-		flags.Type(), flags.Usage(), queues.InBatches(4 + size/32),
-	}
+	return slices.Concat(
+		[]models.Type{limits.Type(), limits.Policies(), limits.Bursts(size), sessions.InBursts(16 + size/64)},
+		plain(),
+		[]models.Type{flags.Type(), flags.Usage(), queues.InBatches(4 + size/32)},
+	)
 }

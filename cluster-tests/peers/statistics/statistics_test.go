@@ -9,7 +9,7 @@ import (
 	"gonum.org/v1/gonum/stat"
 	"gonum.org/v1/gonum/stat/distuv"
 
-	"github.com/holdfastdb/holdfast/rpc/types/flags/abtest"
+	"github.com/holdfastdb/holdfast/rpc/serve/abtest"
 )
 
 func sample(r *rand.Rand, rate float64) abtest.Sample {

@@ -42,6 +42,8 @@ type Verb struct {
 	Rewrite func(response proto.Message, usual []byte) ([]byte, error)
 	// Table replaces Columns.
 	Table func(response proto.Message) *Table
+	// Refused reports whether a response means no. The exit code is then 1. It may be nil.
+	Refused func(response proto.Message) bool
 	// Wait is how long the method may block, in addition to CallTimeout.
 	Wait time.Duration
 }
@@ -92,7 +94,13 @@ func (c *CLI) command(v Verb) *cobra.Command {
 				if err := cl.Conn().Invoke(ctx, "/"+v.Method, request.Interface(), response); err != nil {
 					return err
 				}
-				return c.printResponse(&v, response, list)
+				if err := c.printResponse(&v, response, list); err != nil {
+					return err
+				}
+				if v.Refused != nil && v.Refused(response) {
+					return ErrDenied
+				}
+				return nil
 			})
 		},
 	}

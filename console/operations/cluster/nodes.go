@@ -79,7 +79,7 @@ func showNode(r *page.Request) (_ any, err error) {
 		Node *node
 	}
 	own := "node=" + r.Get("name")
-	d.Charts = graph.Draw(r, slices.Concat(machineCharts(own), trafficCharts(own), []graph.Chart{
+	d.Charts = graph.Draw(r, slices.Concat(machineCharts(own), trafficCharts(r, own), []graph.Chart{
 		{Title: "Memory", Format: graph.Bytes, Query: &graph.Query{Metric: metricMemory, By: "node", Where: []string{own}}},
 		{Title: "Disk free", Format: graph.Bytes, Query: &graph.Query{Metric: metricFree, By: "node", Where: []string{own}}},
 	})...)

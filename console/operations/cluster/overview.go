@@ -26,7 +26,7 @@ func overview(r *page.Request) (any, error) {
 		Up, ShardCount int
 		Requests       float64
 	}
-	d.Charts = graph.Draw(r, trafficCharts()...)
+	d.Charts = graph.Draw(r, trafficCharts(r)...)
 	d.loadMetrics(r)
 	d.loadEvents(r, 6)
 	if err := d.load(r); err != nil {
@@ -44,8 +44,10 @@ func overview(r *page.Request) (any, error) {
 	return &d, nil
 }
 
-func trafficCharts(where ...string) []graph.Chart {
-	where = append([]string{"area=limits", "area=sessions", "area=links", "area=flags", "area=queues"}, where...)
+func trafficCharts(r *page.Request, where ...string) []graph.Chart {
+	for _, area := range r.Types.DataAreas() {
+		where = append(where, "area="+string(area))
+	}
 	return []graph.Chart{
 		{Title: "Requests per second", Query: &graph.Query{Metric: metricRequests, By: "area", Where: where}},
 		{Title: "Latency, p99", Format: graph.Seconds, Query: &graph.Query{Metric: metricLatency, By: "area", Where: where, Quantile: 0.99}},

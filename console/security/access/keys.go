@@ -94,7 +94,7 @@ func showKey(r *page.Request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	roles, err := rolesOf(key.Grants)
+	roles, err := rolesOf(r.Types, key.Grants)
 	principal := "key:" + key.Name
 	if key.Certificate {
 		principal = "cert:" + key.Name
@@ -145,7 +145,7 @@ func planCreate(r *page.Request) (page.Plan, error) {
 		steps[1] = "It expires in " + r.Get("expires-in") + "."
 	}
 	for _, text := range q.Grants {
-		g, err := access.ParseGrant(text)
+		g, err := r.Types.ParseGrant(text)
 		if err != nil {
 			return page.Plan{}, page.Invalidf("%v", err)
 		}

@@ -6,6 +6,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
 	"github.com/holdfastdb/holdfast/console/ui/page"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 func listLogins(r *page.Request) (any, error) {
@@ -25,7 +26,7 @@ type areaRoles struct {
 	Patterns [][]string
 }
 
-func rolesOf(grants []string) (table []areaRoles, _ error) {
+func rolesOf(types serve.Types, grants []string) (table []areaRoles, _ error) {
 	p := new(access.Principal)
 	for _, text := range grants {
 		g, err := access.ParseGrant(text)
@@ -34,7 +35,7 @@ func rolesOf(grants []string) (table []areaRoles, _ error) {
 		}
 		p.Grants = append(p.Grants, g)
 	}
-	for _, area := range []access.Area{access.Limits, access.Sessions, access.Links, access.Flags, access.Queues, access.Cluster, access.Keys, access.Audit} {
+	for _, area := range types.Areas() {
 		table = append(table, areaRoles{area, [][]string{patterns(p, access.Read, area), patterns(p, access.Write, area), patterns(p, access.Admin, area)}})
 	}
 	return table, nil
@@ -58,7 +59,7 @@ func showRoles(r *page.Request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	roles, err := rolesOf(me.Grants)
+	roles, err := rolesOf(r.Types, me.Grants)
 	return struct {
 		*pb.Identity
 		Roles []areaRoles

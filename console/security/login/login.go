@@ -33,7 +33,7 @@ type Login struct {
 // New returns the login of a node.
 func New(env serve.ConsoleEnv) (*Login, error) {
 	logins, err := keys.LoginsOf(env.Table)
-	return &Login{env, logins, forwarded.XForwardedFor(env.Links.TrustedProxies...)}, err
+	return &Login{env, logins, forwarded.XForwardedFor(env.Web.TrustedProxies...)}, err
 }
 
 // Section returns the pages.

@@ -36,6 +36,8 @@ type Request struct {
 	Conn      grpc.ClientConnInterface
 	Principal *access.Principal
 	Now       time.Time
+	// Types are the types of the node.
+	Types serve.Types
 	// Values has the query of a view, or the form of an action.
 	Values url.Values
 	// Title and Live come from the view. Load may change them.

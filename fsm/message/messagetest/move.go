@@ -184,7 +184,7 @@ func (s *Shard) run(f func(*fsm.Tx)) *fsmtest.Memory {
 	typ.Ops = []fsm.Op{fsm.Command(1, "run", func(tx *fsm.Tx, q *nothing) (*nothing, error) {
 		f(tx)
 		return q, nil
-	})}
+	}).WholeShard()}
 	empty := New(s.t, typ)
 	empty.Now = s.Now
 	empty.Call(1, nil)

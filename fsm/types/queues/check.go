@@ -11,7 +11,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/message"
-	"github.com/holdfastdb/holdfast/fsm/types/queues/ordered"
+	"github.com/holdfastdb/holdfast/fsm/ordered"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )

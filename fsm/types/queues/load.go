@@ -7,8 +7,8 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/ordered"
 	"github.com/holdfastdb/holdfast/fsm/types/queues/dedup"
-	"github.com/holdfastdb/holdfast/fsm/types/queues/ordered"
 	"github.com/holdfastdb/holdfast/fsm/types/queues/outbox"
 	"github.com/holdfastdb/holdfast/fsm/types/queues/schedules"
 	"github.com/holdfastdb/holdfast/fsm/types/queues/workflows"

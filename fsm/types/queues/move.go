@@ -6,7 +6,7 @@ import (
 	"strings"
 	"unicode/utf8"
 
-	"github.com/holdfastdb/holdfast/fsm/types/queues/ordered"
+	"github.com/holdfastdb/holdfast/fsm/ordered"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/internal/plant"
 )

@@ -2,7 +2,7 @@ package queues
 
 import (
 	"github.com/holdfastdb/holdfast/fsm/message"
-	"github.com/holdfastdb/holdfast/fsm/types/queues/ordered"
+	"github.com/holdfastdb/holdfast/fsm/ordered"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 )
 

@@ -8,8 +8,8 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/ordered"
 	"github.com/holdfastdb/holdfast/fsm/security/pattern"
-	"github.com/holdfastdb/holdfast/fsm/types/queues/ordered"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 )

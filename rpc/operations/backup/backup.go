@@ -78,7 +78,7 @@ type service struct {
 
 func open(env serve.Env, o Options, names []string) *serve.Service {
 	s := &service{version: o.Version, names: names, closing: env.Closing, running: make(chan struct{}, maxBackups)}
-	out := &serve.Service{Ops: []serve.Op{serve.Stream("Backup", serve.Admin, s.serve)}}
+	out := &serve.Service{Ops: []serve.Op{serve.Stream("Backup", serve.Admin, serve.ConfigChange, s.serve)}}
 	if s.node, _ = env.Node.(Node); s.node == nil {
 		return out
 	}

@@ -30,18 +30,18 @@ func Type(n Node, f *frames.Server) *serve.Type {
 	s := &service{n}
 	return &serve.Type{Area: access.Cluster, Services: Services, Open: func(serve.Env) (*serve.Service, error) {
 		return &serve.Service{Ops: []serve.Op{
-			serve.Handled("Status", 0, serve.Read, s.Status),
-			serve.Handled("Health", 0, serve.Read, s.Health),
-			serve.Handled("Events", 0, serve.Read, s.Events),
-			serve.Handled("Plan", 0, serve.Read, s.Plan),
-			serve.Handled("Drain", 0, serve.Admin, s.Drain),
-			serve.Handled("Undrain", 0, serve.Admin, s.Undrain),
-			serve.Handled("RemoveNode", 0, serve.Admin, s.RemoveNode),
-			serve.Handled("Configure", 0, serve.Admin, s.Configure),
-			serve.Handled("TransferLeader", 0, serve.Admin, s.TransferLeader),
-			serve.Handled("SplitShard", 0, serve.Admin, s.SplitShard),
-			serve.Handled("ClusterMap", 0, serve.Read, s.ClusterMap).ForAnyCaller(),
-			serve.Stream("Frames", serve.Read, f.Frames).ForAnyCaller(),
+			serve.Handled("Status", 0, serve.Read, serve.Traffic, s.Status),
+			serve.Handled("Health", 0, serve.Read, serve.Traffic, s.Health),
+			serve.Handled("Events", 0, serve.Read, serve.Traffic, s.Events),
+			serve.Handled("Plan", 0, serve.Read, serve.Traffic, s.Plan),
+			serve.Handled("Drain", 0, serve.Admin, serve.ConfigChange, s.Drain),
+			serve.Handled("Undrain", 0, serve.Admin, serve.ConfigChange, s.Undrain),
+			serve.Handled("RemoveNode", 0, serve.Admin, serve.ConfigChange, s.RemoveNode),
+			serve.Handled("Configure", 0, serve.Admin, serve.ConfigChange, s.Configure),
+			serve.Handled("TransferLeader", 0, serve.Admin, serve.ConfigChange, s.TransferLeader),
+			serve.Handled("SplitShard", 0, serve.Admin, serve.ConfigChange, s.SplitShard),
+			serve.Handled("ClusterMap", 0, serve.Read, serve.Traffic, s.ClusterMap).ForAnyCaller(),
+			serve.Stream("Frames", serve.Read, serve.Traffic, f.Frames).ForAnyCaller(),
 		}}, nil
 	}}
 }

@@ -59,6 +59,7 @@ func Type(o Options, from Sources) serve.Type {
 
 type service struct {
 	node      serve.Node
+	types     serve.Types
 	options   Options
 	from      Sources
 	started   time.Time
@@ -68,7 +69,7 @@ type service struct {
 }
 
 func open(env serve.Env, o Options, from Sources) *serve.Service {
-	s := &service{node: env.Node, options: o, from: from, started: time.Now(), draining: env.Draining}
+	s := &service{node: env.Node, types: env.Types, options: o, from: from, started: time.Now(), draining: env.Draining}
 	s.node.HandleGather(topicMetrics, s.answerMetrics)
 	s.node.HandleGather(topicInspect, s.answerInspect)
 	s.node.HandleGather(topicProfile, s.answerProfile)
@@ -83,9 +84,9 @@ func open(env serve.Env, o Options, from Sources) *serve.Service {
 	}
 	return &serve.Service{
 		Ops: []serve.Op{
-			serve.Handled("QueryMetrics", 0, serve.Read, s.QueryMetrics).InAnyArea(),
-			serve.Handled("Inspect", 0, serve.Admin, s.Inspect),
-			serve.Handled("Profile", 0, serve.Admin, s.Profile),
+			serve.Handled("QueryMetrics", 0, serve.Read, serve.Traffic, s.QueryMetrics).InAnyArea(),
+			serve.Handled("Inspect", 0, serve.Admin, serve.DataRead, s.Inspect),
+			serve.Handled("Profile", 0, serve.Admin, serve.DataRead, s.Profile),
 		},
 		Leave: func(context.Context) { stop() }, // before the services that it samples are closed
 		Close: stop,

@@ -190,7 +190,7 @@ func TestTheHistoryCoversADay(t *testing.T) {
 	asker := now.Add(-time.Hour) // its clock is wrong
 	for span, want := range map[time.Duration][]float64{history.LongSpan: {1, 1, 2, 2}, history.ShortSpan: {2, 2, 2, 2}} {
 		q := &history.Query{Metric: "holdfast_tasks", Window: history.NewWindow(asker, span, 4)}
-		if lines, _ := h.Read(now, q, new(query).matches); len(lines) != 1 || !slices.Equal(lines[0].Values, want) {
+		if lines, _ := h.Read(now, q, func(func(string) string) bool { return true }); len(lines) != 1 || !slices.Equal(lines[0].Values, want) {
 			t.Errorf("last %v: got %v, want %v", span, lines, want)
 		}
 	}

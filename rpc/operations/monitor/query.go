@@ -59,7 +59,7 @@ func (s *service) QueryMetrics(ctx context.Context, q *pb.QueryMetricsRequest) (
 		if err := x.parse(now, m); err != nil {
 			return nil, err
 		}
-		hidden := !x.restrict(access.From(ctx))
+		hidden := !x.restrict(s.types, access.From(ctx))
 		if hidden {
 			x.Metric = ""
 		}
@@ -135,51 +135,28 @@ func (q *query) parse(now time.Time, m *pb.MetricQuery) error {
 }
 
 // restrict limits the query to the series that p may see. It returns false if there can be none.
-func (q *query) restrict(p *access.Principal) bool {
-	area, label := ownerOf(q.Metric)
+func (q *query) restrict(types serve.Types, p *access.Principal) bool {
+	family, area := types.MetricFamily(q.Metric)
 	names := tenant.Of(p, access.Read, area)
 	if names.All() || p.MayAll(access.Read, access.Cluster, "") { // the latter may read /metrics
 		return true
 	}
-	q.Owner, q.Patterns = label, names.Patterns()
-	return label != "" && p.MaySome(access.Read, area)
+	q.Owner, q.Patterns = family.Label, names.Patterns()
+	return family.Label != "" && p.MaySome(access.Read, area)
 }
 
-// ownerOf returns the area of a metric, and the label that has names of that area, if any.
-func ownerOf(metric string) (area access.Area, label string) {
-	subject, _, _ := strings.Cut(strings.TrimPrefix(metric, "holdfast_"), "_")
-	switch subject {
-	case "limit":
-		return access.Limits, "policy"
-	case "envoy":
-		return access.Limits, ""
-	case "sessions", "logout":
-		return access.Sessions, ""
-	case "flag":
-		return access.Flags, ""
-	case "link":
-		return access.Links, ""
-	case "queue":
-		return access.Queues, "queue"
-	}
-	return access.Cluster, ""
-}
-
-func (q *query) matches(label func(string) string) bool {
+func (q *query) matches(family serve.MetricFamily, label func(string) string) bool {
 	for name, values := range q.Where {
 		if name != nodeLabel && !slices.Contains(values, label(name)) {
 			return false
 		}
 	}
-	return q.Owner == "" || (isName(q.Owner, label(q.Owner)) && pattern.Allows(q.Patterns, label(q.Owner)))
-}
-
-// isName reports whether the value of a label is a name in grants. The others stand for many names, or for Envoy's rules.
-func isName(label, value string) bool {
-	if label == "queue" {
-		return value != "" && value != "other"
+	if q.Owner == "" {
+		return true
 	}
-	return value != "" && value != "(others)" && !strings.HasPrefix(value, "envoy:")
+	name := label(q.Owner)
+	isShared := name == "" || (family.Shared != nil && family.Shared(name))
+	return !isShared && pattern.Allows(q.Patterns, name)
 }
 
 func (s *service) answerMetrics(request []byte) ([]byte, error) {
@@ -189,7 +166,10 @@ func (s *service) answerMetrics(request []byte) ([]byte, error) {
 	}
 	now, parts := time.Now(), make([]part, len(queries))
 	for i := range queries {
-		parts[i].Lines, parts[i].Incomplete = s.history.Read(now, &queries[i].Query, queries[i].matches)
+		q := &queries[i]
+		family, _ := s.types.MetricFamily(q.Metric)
+		matches := func(label func(string) string) bool { return q.matches(family, label) }
+		parts[i].Lines, parts[i].Incomplete = s.history.Read(now, &q.Query, matches)
 	}
 	return encode(parts)
 }

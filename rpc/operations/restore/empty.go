@@ -43,7 +43,7 @@ func (s *service) ensureEmpty(ctx context.Context, next fsm.Restore, inCatalog, 
 			}
 		}
 	}
-	if err := refuse(slices.Concat(inShards, inCatalog)); err != nil || len(owners) == 0 {
+	if err := s.refuse(slices.Concat(inShards, inCatalog)); err != nil || len(owners) == 0 {
 		return err
 	}
 	for _, o := range owners {
@@ -55,13 +55,13 @@ func (s *service) ensureEmpty(ctx context.Context, next fsm.Restore, inCatalog, 
 	if err != nil {
 		return err
 	}
-	return refuse(occupiedIn(states))
+	return s.refuse(occupiedIn(states))
 }
 
 // refuse returns an error if there are occupied types.
-func refuse(occupied []uint8) error {
+func (s *service) refuse(occupied []uint8) error {
 	if len(occupied) == 0 {
 		return nil
 	}
-	return serve.Errorf(serve.Conflict, "the cluster already has data of %s: restore into a new cluster, or choose other types with --type", list(occupied))
+	return serve.Errorf(serve.Conflict, "the cluster already has data of %s: restore into a new cluster, or choose other types with --type", s.list(occupied))
 }

@@ -35,12 +35,12 @@ var Type = serve.Type{
 	Open: func(env serve.Env) (*serve.Service, error) {
 		s := &service{env}
 		return &serve.Service{Ops: []serve.Op{
-			serve.Handled("BeginRestore", 0, serve.Admin, s.begin),
-			serve.Handled("ClearGroup", 0, serve.Admin, s.clear),
-			serve.Handled("LoadRows", 0, serve.Admin, s.load),
-			serve.Handled("FinishRestore", 0, serve.Admin, s.finish),
-			serve.Handled("ResumeDeliveries", 0, serve.Admin, s.resume),
-			serve.Handled("GetRestore", 0, serve.Admin, s.get),
+			serve.Handled("BeginRestore", 0, serve.Admin, serve.ConfigChange, s.begin),
+			serve.Handled("ClearGroup", 0, serve.Admin, serve.Traffic, s.clear),
+			serve.Handled("LoadRows", 0, serve.Admin, serve.Traffic, s.load),
+			serve.Handled("FinishRestore", 0, serve.Admin, serve.ConfigChange, s.finish),
+			serve.Handled("ResumeDeliveries", 0, serve.Admin, serve.ConfigChange, s.resume),
+			serve.Handled("GetRestore", 0, serve.Admin, serve.Traffic, s.get),
 		}}, nil
 	},
 }
@@ -108,10 +108,12 @@ func (s *service) checkBackup(ctx context.Context, q *pb.BeginRestoreRequest) er
 	return sleep.For(ctx, ahead)
 }
 
-func list(types []uint8) string { return strings.Join(pb.TypeNames(types), ", ") }
+func (s *service) names(types []uint8) []string { return s.Types.Parts().With(types).Names() }
+
+func (s *service) list(types []uint8) string { return strings.Join(s.names(types), ", ") }
 
 func (s *service) begin(ctx context.Context, q *pb.BeginRestoreRequest) (*pb.RestoreAttempt, error) {
-	types, err := pb.TypeIDs(q.Types)
+	types, err := s.Types.Parts().IDs(q.Types)
 	if err != nil {
 		return nil, serve.Invalidf("%v", err)
 	}
@@ -142,7 +144,7 @@ func (s *service) begin(ctx context.Context, q *pb.BeginRestoreRequest) (*pb.Res
 	case len(types) == 0 && !unfinished(last) && !slices.ContainsFunc(states, unfinished):
 		return nil, serve.Errorf(serve.NotFound, "there is nothing to undo: the last restore, if any, has finished")
 	case len(types) > 0 && unfinished(last) && !slices.Equal(last.Types, types):
-		return nil, serve.Errorf(serve.Conflict, "a restore of %s is unfinished: run it again, or undo it with holdfast backup abort", list(last.Types))
+		return nil, serve.Errorf(serve.Conflict, "a restore of %s is unfinished: run it again, or undo it with holdfast backup abort", s.list(last.Types))
 	}
 	if err := s.ensureEmpty(ctx, next, last.Occupied, occupiedIn(states)); err != nil {
 		return nil, err
@@ -224,7 +226,7 @@ func (s *service) finish(ctx context.Context, q *pb.FinishRestoreRequest) (*pb.R
 	if _, err := s.inShards(ctx, fsm.OpCommitRestore, attempt); err != nil {
 		return nil, err
 	}
-	return statusOf(s.step(ctx, serve.CatalogGroup, fsm.OpEndRestore, attempt))
+	return s.statusOf(s.step(ctx, serve.CatalogGroup, fsm.OpEndRestore, attempt))
 }
 
 func lacksShards(own, latest *catalog.Topology) bool { return len(own.Shards) < len(latest.Shards) }
@@ -244,13 +246,13 @@ func (s *service) awaitTopology(ctx context.Context, behind func(own, latest *ca
 }
 
 func (s *service) resume(ctx context.Context, _ *pb.ResumeDeliveriesRequest) (*pb.RestoreStatus, error) {
-	return statusOf(s.step(ctx, serve.CatalogGroup, fsm.OpResume, fsm.Restore{}))
+	return s.statusOf(s.step(ctx, serve.CatalogGroup, fsm.OpResume, fsm.Restore{}))
 }
 
 func (s *service) get(ctx context.Context, _ *pb.GetRestoreRequest) (*pb.RestoreStatus, error) {
-	return statusOf(s.step(ctx, serve.CatalogGroup, fsm.OpInspect, fsm.Restore{}))
+	return s.statusOf(s.step(ctx, serve.CatalogGroup, fsm.OpInspect, fsm.Restore{}))
 }
 
-func statusOf(r fsm.Restore, err error) (*pb.RestoreStatus, error) {
-	return &pb.RestoreStatus{BackupId: r.Backup, Unfinished: r.Phase != fsm.Idle, FencedTypes: pb.TypeNames(r.Types), DeliveriesHeld: r.Held}, err
+func (s *service) statusOf(r fsm.Restore, err error) (*pb.RestoreStatus, error) {
+	return &pb.RestoreStatus{BackupId: r.Backup, Unfinished: r.Phase != fsm.Idle, FencedTypes: s.names(r.Types), DeliveriesHeld: r.Held}, err
 }

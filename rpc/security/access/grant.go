@@ -3,6 +3,7 @@
 package access
 
 import (
+	"errors"
 	"fmt"
 	"strings"
 	"unicode"
@@ -45,7 +46,7 @@ func ParseRole(name string) (Role, error) {
 // Area is a data type, or a part of the cluster's administration.
 type Area string
 
-// The areas.
+// The areas that several packages name. The area of a new data type needs no constant: it is in its serve.Type.
 const (
 	Everything Area = "*"
 	Limits     Area = "limits"
@@ -58,6 +59,9 @@ const (
 	Audit      Area = "audit"
 )
 
+// HasNames reports whether a grant can be for a part of the area.
+func (a Area) HasNames() bool { return a != Cluster && a != Keys && a != Audit }
+
 // maxPattern is the longest pattern of a grant, in bytes.
 const maxPattern = 512
 
@@ -69,7 +73,8 @@ type Grant struct {
 	Pattern string
 }
 
-// ParseGrant parses ROLE, ROLE:AREA or ROLE:AREA:PATTERN, such as "write:flags:shop/*". Omitted parts are "*".
+// ParseGrant parses ROLE, ROLE:AREA or ROLE:AREA:PATTERN, such as "write:flags:shop/*". Omitted parts are "*". It
+// accepts any area, because a certificate may name one of a later version; see serve.Types.ParseGrant.
 func ParseGrant(text string) (Grant, error) {
 	parts := append(strings.SplitN(text, ":", 3), "*", "*")
 	role, err := ParseRole(parts[0])
@@ -77,14 +82,11 @@ func ParseGrant(text string) (Grant, error) {
 		return Grant{}, err
 	}
 	g := Grant{Role: role, Area: Area(parts[1]), Pattern: parts[2]}
-	switch g.Area {
-	case Everything, Limits, Sessions, Links, Flags, Queues:
-	case Cluster, Keys, Audit:
-		if g.Pattern != "*" {
-			return Grant{}, fmt.Errorf("the area %s has no names: use %s:%s", g.Area, g.Role, g.Area)
-		}
-	default:
-		return Grant{}, fmt.Errorf("unknown area %q: use limits, sessions, links, flags, queues, cluster, keys, audit or *", g.Area)
+	if g.Area == "" {
+		return Grant{}, errors.New("the area of a grant is empty: use ROLE:AREA, such as read:flags")
+	}
+	if !g.Area.HasNames() && g.Pattern != "*" {
+		return Grant{}, fmt.Errorf("the area %s has no names: use %s:%s", g.Area, g.Role, g.Area)
 	}
 	if g.Pattern == "" || len(g.Pattern) > maxPattern || !utf8.ValidString(g.Pattern) ||
 		strings.ContainsFunc(g.Pattern, unicode.IsControl) || strings.Contains(strings.TrimSuffix(g.Pattern, "*"), "*") {

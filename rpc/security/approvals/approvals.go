@@ -40,13 +40,13 @@ type service struct {
 func open(env serve.Env) (*serve.Service, error) {
 	s := service{&env, make(chan struct{}, 1)}
 	ops := []serve.Op{
-		serve.Handled("Protect", 0, serve.Admin, s.protect),
-		serve.Handled("Unprotect", 0, serve.Admin, s.unprotect),
-		serve.Handled("ListProtections", 0, serve.Read, s.listProtections),
-		serve.Handled("ListApprovals", 0, serve.Read, s.list),
-		serve.Handled("GetApproval", 0, serve.Read, s.get),
-		serve.Handled("Approve", 0, serve.Write, s.approve),
-		serve.Handled("Reject", 0, serve.Write, s.reject),
+		serve.Handled("Protect", 0, serve.Admin, serve.ConfigChange, s.protect),
+		serve.Handled("Unprotect", 0, serve.Admin, serve.ConfigChange, s.unprotect),
+		serve.Handled("ListProtections", 0, serve.Read, serve.Traffic, s.listProtections),
+		serve.Handled("ListApprovals", 0, serve.Read, serve.Traffic, s.list),
+		serve.Handled("GetApproval", 0, serve.Read, serve.Traffic, s.get),
+		serve.Handled("Approve", 0, serve.Write, serve.ConfigChange, s.approve),
+		serve.Handled("Reject", 0, serve.Write, serve.ConfigChange, s.reject),
 	}
 	for i := range ops { // the area depends on the target, so the functions check the grants
 		ops[i] = ops[i].InAnyArea()

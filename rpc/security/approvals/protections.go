@@ -100,7 +100,7 @@ func (s service) unprotect(ctx context.Context, q *pb.Protection) (*pb.Protectio
 	}
 	if err := change.Announce(ctx, func() (*change.Plan, error) {
 		return &change.Plan{
-			Kind: q.Kind, Edits: []change.Edit{{Noun: "protection", Name: q.Pattern, Before: change.JSON(q)}},
+			Kind: q.Kind, Edits: []change.Edit{{Noun: "protection", Name: q.Pattern, Before: change.JSON(q), Message: q}},
 			Affects: func() []string { return []string{q.Pattern} }, // a pattern matches itself
 		}, nil
 	}); err != nil {

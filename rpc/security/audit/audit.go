@@ -36,9 +36,9 @@ func open(env serve.Env) (*serve.Service, error) {
 	s := &service{Env: env, buffer: startBuffer(env.Node, env.Log)}
 	return &serve.Service{
 		Ops: []serve.Op{
-			serve.Handled("ListRecords", 0, serve.Read, s.list),
-			serve.Handled("GetRetention", 0, serve.Read, s.retention),
-			serve.Handled("SetRetention", 0, serve.Admin, s.setRetention),
+			serve.Handled("ListRecords", 0, serve.Read, serve.DataRead, s.list),
+			serve.Handled("GetRetention", 0, serve.Read, serve.Traffic, s.retention),
+			serve.Handled("SetRetention", 0, serve.Admin, serve.ConfigChange, s.setRetention).ComparedBy(pb.Audit_GetRetention_FullMethodName),
 		},
 		Hook:  s,
 		Leave: func(ctx context.Context) { s.buffer.flush(ctx, true) },
@@ -54,7 +54,7 @@ func (s *service) list(ctx context.Context, q *pb.ListRecordsRequest) (*pb.ListR
 	if !slices.Contains([]string{"", state.Config, state.Data, state.Read, state.Denial, state.Eviction}, q.Kind) {
 		return nil, serve.Invalidf("kind %.40q: use config, data, read, denial or eviction", q.Kind)
 	}
-	if _, err := access.ParseGrant("read:" + cmp.Or(q.Area, "*")); err != nil {
+	if _, err := s.Types.ParseGrant("read:" + cmp.Or(q.Area, "*")); err != nil {
 		return nil, serve.Invalidf("%.200v", err)
 	}
 	q = proto.CloneOf(q)

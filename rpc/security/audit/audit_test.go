@@ -14,30 +14,15 @@ import (
 	sessionspb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 	"github.com/holdfastdb/holdfast/internal/protocol/clusterid"
-	"github.com/holdfastdb/holdfast/rpc/security/audit"
-	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-func TestEveryOperationIsClassified(t *testing.T) {
+func TestEveryGetterExists(t *testing.T) {
 	run(t, func(t *testing.T, w *world) {
-		classified := audit.Classified()
 		for _, op := range w.Conn.Operations() {
-			name := string(op.Area) + "." + op.Name
-			getter, ok := classified[name]
-			if !ok {
-				t.Errorf("%s is not classified: add it to operations.go", name)
+			if _, _, err := w.Conn.Request(op.Getter.Method); op.Getter.Method != "" && err != nil {
+				t.Errorf("the getter of %s: %v", op.Name, err)
 			}
-			if _, _, err := w.Conn.Request(getter); getter != "" && err != nil {
-				t.Errorf("the getter of %s: %v", name, err)
-			}
-			if op.Number != 0 && op.Role != serve.Admin && audit.KindOf(op) == "config" {
-				t.Errorf("%s would make the frames of applications wait for the catalog", name)
-			}
-			delete(classified, name)
-		}
-		if len(classified) > 0 {
-			t.Errorf("classified operations do not exist: %v", classified)
 		}
 	})
 }

@@ -8,7 +8,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/audit"
-	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	state "github.com/holdfastdb/holdfast/fsm/security/audit"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/approvals"
@@ -24,6 +23,22 @@ const (
 	maxDifferences = 16 << 10
 )
 
+// withoutCatalog is the only repair that works while the catalog is unavailable. It does not wait for its record.
+const withoutCatalog = "cluster.TransferLeader"
+
+func nameOf(op serve.Info) string { return string(op.Area) + "." + op.Name }
+
+// kindOf returns the kind of the records of an operation that is watched.
+func kindOf(op serve.Info) string {
+	switch op.Audit {
+	case serve.DataRead:
+		return state.Read
+	case serve.DataChange:
+		return state.Data
+	}
+	return state.Config
+}
+
 // intent is a change whose record is stored, and whose outcome is not known yet.
 type intent struct {
 	record *pb.AuditRecord
@@ -32,7 +47,7 @@ type intent struct {
 }
 
 // Watches implements serve.Hook.
-func (s *service) Watches(op serve.Info) bool { return kindOf(op) != traffic }
+func (s *service) Watches(op serve.Info) bool { return op.Audit != serve.Traffic }
 
 // records reports whether the calls of a caller are recorded. Most of the node's own are steps of other calls.
 func (s *service) records(ctx context.Context, c *serve.Call) bool {
@@ -71,7 +86,7 @@ func (s *service) describe(ctx context.Context, kind string, c *serve.Call, outc
 	r, hide := sourceOf(ctx, kind, c).record(), s.redactor()
 	r.Address, r.Outcome, r.Target = clean(serve.Address(ctx)), outcome, hide.target(c)
 	if c.Request != nil && kind != state.Denial {
-		if r.Request = hide.json("", change.JSON(c.Request)); r.Request == "" || len(r.Request) > maxRequest {
+		if r.Request = hide.json(marksOf(c.Request), "", change.JSON(c.Request)); r.Request == "" || len(r.Request) > maxRequest {
 			r.Request, r.Incomplete = "", true
 		}
 	}
@@ -140,7 +155,7 @@ func (s *service) Around(ctx context.Context, c *serve.Call, next func(context.C
 	}))
 	ctx = context.WithoutCancel(ctx)
 	in.record.Outcome = outcomeOf(err)
-	if r, ok := response.(*limitspb.ApplyPoliciesResponse); ok && r.Incomplete {
+	if r, ok := response.(interface{ GetIncomplete() bool }); ok && err == nil && r.GetIncomplete() {
 		in.record.Outcome = "PARTIAL"
 	}
 	if in.plan != nil { // also after an error, because a part may have been written
@@ -170,10 +185,13 @@ func (s *service) afterwards(ctx context.Context, kind string, c *serve.Call, ne
 func (s *service) addDifferences(r *pb.AuditRecord, edits ...change.Edit) {
 	hide, size := s.redactor(), 0
 	for _, e := range edits {
-		hide.rules = r.Area == string(access.Flags) && e.Noun != ""
+		schema := schemaOf(e)
 		target := clean(strings.TrimSpace(e.Noun + " " + e.Name + " " + hide.pseudonym(e.Client)))
 		for _, d := range change.Diff(e.Before, e.After) {
-			next := &pb.AuditDifference{Target: target, Path: hide.path(d.Path), Before: hide.json(d.Path, d.Before), After: hide.json(d.Path, d.After)}
+			next := &pb.AuditDifference{
+				Target: target, Path: pathOf(schema, d.Path),
+				Before: hide.json(schema, d.Path, d.Before), After: hide.json(schema, d.Path, d.After),
+			}
 			if size += next.SizeVT(); size > maxDifferences {
 				r.Incomplete = true
 				return

@@ -1,34 +1,18 @@
 package audit
 
 import (
+	"cmp"
 	"context"
 
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	corepb "github.com/holdfastdb/holdfast/api/pb/core"
+	"github.com/holdfastdb/holdfast/api/pb/options"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/change"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
-
-// getter reads the target of changes that announce no plan.
-type getter struct {
-	// method gets the fields of its request from the change's fields with the same names.
-	method string
-	// list is the field of the response in which the target is, if the method returns many.
-	list protoreflect.Name
-}
-
-// identifiers are the fields that select a target.
-var identifiers = []protoreflect.Name{"project", "env", "key", "name", "certificate", "queue", "domain", "short_code"}
-
-// statistics are fields that change by themselves.
-var statistics = []protoreflect.Name{
-	"updated_at", "last_used_at", "clicks", "depth", "backlog", "ready_by_priority", "oldest_ready_seconds", "types", "totals", "rates",
-	"wait_seconds", "run_seconds", "next_run_at", "last_run_at", "delivered", "dropped", "error", "last_error", "last_error_at",
-	"missing_shards", "partitions",
-}
 
 // snapshot returns the target of a call. It returns nil if the target does not exist or has no getter.
 func (s *service) snapshot(ctx context.Context, c *serve.Call) (proto.Message, error) {
@@ -36,11 +20,11 @@ func (s *service) snapshot(ctx context.Context, c *serve.Call) (proto.Message, e
 		t := s.Node.Topology()
 		return &corepb.ClusterSettings{Replicas: uint32(t.Cluster.Replicas), RepairAfter: serve.Seconds(t.Cluster.RepairAfter)}, nil
 	}
-	g := operations[nameOf(c.Info)].getter
-	if g.method == "" {
+	g := c.Getter
+	if g.Method == "" {
 		return nil, nil
 	}
-	request, _, err := s.Table.Request(g.method)
+	request, _, err := s.Table.Request(g.Method)
 	if err != nil {
 		return nil, err
 	}
@@ -49,15 +33,15 @@ func (s *service) snapshot(ctx context.Context, c *serve.Call) (proto.Message, e
 	ctx, cancel := context.WithTimeout(ctx, shortWait)
 	defer cancel()
 	for {
-		response, err := s.Table.CallAs(ctx, access.Unrestricted(access.NodeName), g.method, request)
+		response, err := s.Table.CallAs(ctx, access.Unrestricted(access.NodeName), g.Method, request)
 		if k := serve.KindOf(err); k == serve.NotFound || k == serve.Invalid {
 			return nil, nil
 		}
-		if err != nil || g.list == "" {
+		if err != nil || g.List == "" {
 			return response, err
 		}
 		page := response.ProtoReflect()
-		found, next := find(page.Get(fieldOf(page, g.list)).List(), c.Request.ProtoReflect()), textOf(page, "next_page_token")
+		found, next := find(page.Get(fieldOf(page, g.List)).List(), c.Request.ProtoReflect()), textOf(page, "next_page_token")
 		if found != nil || next == "" {
 			return found, nil
 		}
@@ -76,10 +60,10 @@ func textOf(m protoreflect.Message, name protoreflect.Name) string {
 	return ""
 }
 
-// eachIdentifier calls f for the identifiers of m that the request has too, with their values in the request.
+// eachIdentifier calls f for the fields of m that name the target of the request, with their values in the request.
 func eachIdentifier(m, request protoreflect.Message, f func(protoreflect.FieldDescriptor, protoreflect.Value)) {
-	for _, name := range identifiers {
-		if own, given := fieldOf(m, name), fieldOf(request, name); own != nil && given != nil {
+	for _, given := range targetFields(request) {
+		if own := fieldOf(m, given.Name()); own != nil && own.Kind() == given.Kind() {
 			f(own, request.Get(given))
 		}
 	}
@@ -105,7 +89,7 @@ func (s *service) compare(ctx context.Context, c *serve.Call, in *intent, after 
 			return
 		}
 	}
-	s.addDifferences(in.record, change.Edit{Name: in.record.Target, Before: settingsOf(in.before), After: settingsOf(after)})
+	s.addDifferences(in.record, change.Edit{Name: in.record.Target, Before: settingsOf(in.before), After: settingsOf(after), Message: cmp.Or(in.before, after)})
 }
 
 func settingsOf(snapshot proto.Message) string {
@@ -113,8 +97,9 @@ func settingsOf(snapshot proto.Message) string {
 		return ""
 	}
 	m := proto.Clone(snapshot).ProtoReflect()
-	for _, name := range statistics {
-		if f := fieldOf(m, name); f != nil {
+	fields := m.Descriptor().Fields()
+	for i := range fields.Len() {
+		if f := fields.Get(i); markOf(f) == options.AuditMark_STATISTIC {
 			m.Clear(f)
 		}
 	}

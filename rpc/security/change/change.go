@@ -8,6 +8,8 @@ import (
 
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
+
+	"github.com/holdfastdb/holdfast/api/pb/options"
 )
 
 // The kinds of things that can be protected. They are stored.
@@ -40,6 +42,18 @@ type Edit struct {
 	Revision uint64
 	// Before and After are JSON, or empty if the thing does not exist.
 	Before, After string
+	// Message is of the type that Before and After encode, and may be a nil pointer. The audit log shows its marked fields.
+	Message proto.Message
+	// Schema replaces Message for other JSON. Without either, the audit log shows no text and no number.
+	Schema Schema
+}
+
+// Schema says what the audit log may show of a JSON value. A path has the keys and indexes that lead to a part of it.
+type Schema interface {
+	// Mark returns the mark of a text, or of a json.Number.
+	Mark(path []string, value any) options.AuditMark
+	// Free reports whether callers choose the keys of the object at a path, so that the keys are hidden too.
+	Free(path []string) bool
 }
 
 // Review decides whether a plan may be executed.

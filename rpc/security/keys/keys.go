@@ -30,11 +30,19 @@ func Type(o Options) serve.Type {
 		Area:     access.Keys,
 		Services: []protoreflect.FullName{"holdfast.keys.v1.Keys"},
 		REST:     []serve.Gateway{serve.REST(pb.RegisterKeysHandlerClient, pb.NewKeysClient)},
+		Settings: []serve.AnySettingKind{serve.SettingKind[pb.StoredKey, *pb.StoredKey]{Name: kind, Valid: isValid}},
 		Open:     func(env serve.Env) (*serve.Service, error) { return open(env, o) },
 	}
 }
 
+// isValid checks a key from a backup.
+func isValid(stored *pb.StoredKey) bool {
+	_, err := parseGrants(stored.GetKey().GetGrants())
+	return stored.Key != nil && err == nil
+}
+
 type service struct {
+	types    serve.Types
 	log      *slog.Logger
 	store    *store
 	provider *provider // nil without OIDC
@@ -51,7 +59,7 @@ type service struct {
 
 func open(env serve.Env, o Options) (*serve.Service, error) {
 	s := &service{
-		log: env.Log, failures: newFailures(), codeFailures: newFailures(), installed: make(chan struct{}),
+		types: env.Types, log: env.Log, failures: newFailures(), codeFailures: newFailures(), installed: make(chan struct{}),
 		refused: prometheus.NewCounter(prometheus.CounterOpts{Name: "holdfast_failed_logins_total", Help: "Credentials that this node did not accept."}),
 	}
 	var err error
@@ -86,13 +94,13 @@ func open(env serve.Env, o Options) (*serve.Service, error) {
 	}
 	return &serve.Service{
 		Ops: []serve.Op{
-			serve.Handled("CreateKey", 0, serve.Admin, s.CreateKey),
-			serve.Handled("ListKeys", 0, serve.Read, s.ListKeys),
-			serve.Handled("RotateKey", 0, serve.Admin, s.RotateKey),
-			serve.Handled("RevokeKey", 0, serve.Admin, s.RevokeKey),
-			serve.Handled("WhoAmI", 0, serve.Read, whoAmI).ForAnyCaller(),
-			serve.Handled("ListLogins", 0, serve.Read, s.logins.list).ForAnyCaller(),
-			serve.Handled("EndLogin", 0, serve.Read, s.logins.end).ForAnyCaller(),
+			serve.Handled("CreateKey", 0, serve.Admin, serve.ConfigChange, s.CreateKey).ComparedIn(pb.Keys_ListKeys_FullMethodName, "keys"),
+			serve.Handled("ListKeys", 0, serve.Read, serve.Traffic, s.ListKeys),
+			serve.Handled("RotateKey", 0, serve.Admin, serve.ConfigChange, s.RotateKey).ComparedIn(pb.Keys_ListKeys_FullMethodName, "keys"),
+			serve.Handled("RevokeKey", 0, serve.Admin, serve.ConfigChange, s.RevokeKey).ComparedIn(pb.Keys_ListKeys_FullMethodName, "keys"),
+			serve.Handled("WhoAmI", 0, serve.Read, serve.Traffic, whoAmI).ForAnyCaller(),
+			serve.Handled("ListLogins", 0, serve.Read, serve.Traffic, s.logins.list).ForAnyCaller(),
+			serve.Handled("EndLogin", 0, serve.Read, serve.DataChange, s.logins.end).ForAnyCaller(),
 		},
 		Authenticate: s.authenticate,
 		Engine:       s,

@@ -205,7 +205,7 @@ func (l *Logins) create(ctx context.Context, p *access.Principal, b Browser, sto
 		return "", err
 	}
 	call := &serve.Call{
-		Info:    serve.Info{Rule: serve.Rule{Area: access.Keys, Role: serve.Read}, Name: "LogIn"},
+		Info:    serve.Info{Rule: serve.Rule{Area: access.Keys, Role: serve.Read}, Name: "LogIn", Audit: serve.DataChange},
 		Request: &pb.Login{Id: (&login{StoredLogin: stored}).id()}, Executed: true,
 	}
 	for _, s := range l.keys.store.table.Services() {

@@ -61,11 +61,16 @@ type rule struct {
 }
 
 // Check returns an error if the configuration is incomplete or invalid.
-func (o *OIDC) Check() error {
+func (o *OIDC) Check(types serve.Types) error {
 	if o.Issuer == "" && o.Audience == "" && o.JWKS == "" && o.ClientID == "" && len(o.Grants) == 0 {
 		return nil
 	}
-	_, err := o.parse()
+	rules, err := o.parse()
+	for _, r := range rules {
+		if _, unknown := types.ParseGrant(r.grant.String()); unknown != nil {
+			return unknown
+		}
+	}
 	return err
 }
 

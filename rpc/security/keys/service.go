@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/sha256"
+	"fmt"
 	"regexp"
 	"slices"
 	"strings"
@@ -15,6 +16,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -36,12 +38,12 @@ var secretForm = regexp.MustCompile(prefix + `[0-9A-Fa-f]{64}`)
 // CreateKey implements the method of that name.
 func (s *service) CreateKey(ctx context.Context, q *pb.CreateKeyRequest) (*pb.Key, error) {
 	caller, id := access.From(ctx), idOf(q.Name, q.Certificate)
-	grants, err := parseGrants(q.Grants)
+	grants, err := s.newGrants(q.Grants)
 	switch {
 	case secretForm.MatchString(q.Owner), slices.ContainsFunc(q.Grants, secretForm.MatchString):
 		return nil, serve.Invalidf("the owner or a grant contains the secret of an API key: remove it")
 	case err != nil:
-		return nil, serve.Invalidf("%v", err)
+		return nil, err
 	case len(grants) == 0 || len(grants) > maxGrants:
 		return nil, serve.Invalidf("a key needs 1 to %d grants, such as write:flags:shop/*", maxGrants)
 	case q.Owner != "" && !isLabel(q.Owner):
@@ -278,6 +280,25 @@ func earlier(a, b *timestamppb.Timestamp) *timestamppb.Timestamp {
 		return b
 	}
 	return a
+}
+
+// newGrants parses the grants of a new key.
+func (s *service) newGrants(list []string) (grants []access.Grant, _ error) {
+	level := fsm.MinLevel
+	if t := s.store.node.Topology(); t != nil {
+		level = t.Level()
+	}
+	for _, text := range list {
+		g, err := s.types.ParseGrant(text)
+		if err != nil {
+			return nil, serve.Invalidf("%v", err)
+		}
+		if _, err := s.types.AtLevel(level).ParseGrant(text); err != nil { // an older node could not read the key
+			return nil, fmt.Errorf("%w: the area %s", fsm.ErrTooNew, g.Area)
+		}
+		grants = append(grants, g)
+	}
+	return grants, nil
 }
 
 func parseGrants(list []string) (grants []access.Grant, err error) {

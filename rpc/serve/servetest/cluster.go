@@ -37,6 +37,8 @@ type Cluster struct {
 	Map     *catalog.Topology // topology at the start
 
 	Asked atomic.Int64 // number of queries to all shards
+	// Full makes all shards refuse what is not essential, as on nearly full disks.
+	Full atomic.Bool
 
 	t      testing.TB
 	types  []serve.Type
@@ -97,10 +99,16 @@ const Shards = 3
 // New starts a cluster with the given data types. The test must call Close.
 func New(t testing.TB, keys seal.AEAD, types ...serve.Type) *Cluster {
 	t.Helper()
+	return WithShards(t, Shards, keys, types...)
+}
+
+// WithShards is like New, with another number of shards.
+func WithShards(t testing.TB, shards uint32, keys seal.AEAD, types ...serve.Type) *Cluster {
+	t.Helper()
 	states, inCatalog := serve.States(types)
-	c := &Cluster{t: t, types: types, catalog: catalogtest.New(t, append(inCatalog, catalog.Type())...), changed: make(map[*func()]bool), Shards: make(map[uint32]*Shard)}
+	c := &Cluster{t: t, types: types, catalog: catalogtest.New(t, append(inCatalog, catalog.Type(serve.Types(types).SettingOwners()...))...), changed: make(map[*func()]bool), Shards: make(map[uint32]*Shard)}
 	c.catalog.OpenOnce, c.catalog.Now = true, Now()
-	if r := c.catalog.Do(catalog.Call(catalog.OpBootstrap, catalog.Bootstrap{ClusterID: "small", Shards: Shards, Replicas: 1, Node: catalog.Node{ID: "n1", Level: fsm.Level}})); r.Err() != nil {
+	if r := c.catalog.Do(catalog.Call(catalog.OpBootstrap, catalog.Bootstrap{ClusterID: "small", Shards: shards, Replicas: 1, Node: catalog.Node{ID: "n1", Level: fsm.Level}})); r.Err() != nil {
 		t.Fatal(r.Err())
 	}
 	view := c.catalog.View()
@@ -346,6 +354,12 @@ func (s *Shard) propose(f *fsm.Frame) (fsm.FrameOutcome, error) {
 	case Lost:
 		return fsm.FrameOutcome{}, fmt.Errorf("shard %d: %w", s.ID, fsm.ErrOutcomeUnknown)
 	}
+	if s.Full.Load() {
+		var err error
+		if f, err = s.registry.OnlyEssential(f); err != nil {
+			return fsm.FrameOutcome{}, fmt.Errorf("shard %d: %w", s.ID, err)
+		}
+	}
 	for _, call := range f.Calls {
 		s.did[call.Op]++
 	}
@@ -363,7 +377,9 @@ func (s *Shard) propose(f *fsm.Frame) (fsm.FrameOutcome, error) {
 // apply executes an entry. Before that, it sweeps expired rows. The caller holds the cluster's mutex.
 func (s *Shard) apply(e *fsm.Entry) fsm.Outcome {
 	for next := s.Machine.NextExpiry(); next != 0 && next <= e.Time && e.Kind != fsm.Sweep; next = s.Machine.NextExpiry() {
-		s.apply(&fsm.Entry{Kind: fsm.Sweep, Time: e.Time, Level: fsm.Level})
+		if s.apply(&fsm.Entry{Kind: fsm.Sweep, Time: e.Time, Level: fsm.Level}).Index == 0 {
+			return fsm.Outcome{} // the shard has failed
+		}
 	}
 	out, err := s.Machine.Apply([]fsm.LogEntry{{Index: s.Machine.Applied().Index + 1, Term: 1, Data: e.Append(nil)}})
 	if err != nil {

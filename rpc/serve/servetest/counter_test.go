@@ -106,7 +106,7 @@ func inWorld(t *testing.T, test func(*testing.T, *world)) {
 			return serve.Step{Slot: slotOf(q.Request[0]), Call: call(uint8(q.Method), q.Request...)}, nil
 		}
 		w.Cluster = servetest.New(t, nil, serve.Type{Area: access.Limits, State: counters(), Open: func(serve.Env) (*serve.Service, error) {
-			return &serve.Service{Ops: []serve.Op{serve.Planned("Add", opAdd, serve.Write, plan), serve.Planned("Get", opGet, serve.Read, plan)}}, nil
+			return &serve.Service{Ops: []serve.Op{serve.Planned("Add", opAdd, serve.Write, serve.Traffic, plan), serve.Planned("Get", opGet, serve.Read, serve.Traffic, plan)}}, nil
 		}})
 		defer w.Close()
 		test(t, w)

@@ -28,6 +28,7 @@ import (
 // Type declares the data type.
 var Type = serve.Type{
 	Area:    access.Flags,
+	Title:   "feature flags",
 	State:   state.Type(),
 	Catalog: flags.Definitions(),
 	Services: []protoreflect.FullName{
@@ -42,6 +43,8 @@ var Type = serve.Type{
 	},
 	JSON:     restjson.Codec{},
 	Protocol: ofrep.Protocol,
+	Settings: []serve.AnySettingKind{experiments.Settings, hooks.Settings},
+	Metrics:  []serve.MetricFamily{{Prefix: "holdfast_flag_"}},
 	Open:     open,
 }
 
@@ -89,28 +92,28 @@ func definitionOps(s *store.Store) []serve.Op {
 		return s.Promote(ctx, q)
 	}
 	return []serve.Op{
-		store.On[pb.PutRequest](serve.Handled("Put", 0, serve.Write, with(s.Put, eval.Flag))),
-		store.On[pb.GetRequest](serve.Handled("Get", 0, serve.Read, with(s.Get, eval.Flag))),
-		store.On[pb.DeleteRequest](serve.Handled("Delete", 0, serve.Write, with(s.Delete, eval.Flag))),
-		store.On[pb.ListRequest](serve.Handled("List", 0, serve.Read, with(s.List, eval.Flag))),
-		store.On[pb.KillRequest](serve.Handled("Kill", 0, serve.Write, with(s.Kill, ""))),
-		store.On[pb.HistoryRequest](serve.Handled("History", 0, serve.Read, inTurn(expensive, with(s.History, eval.Flag)))),
-		store.On[pb.RevertRequest](serve.Handled("Revert", 0, serve.Write, with(revert, eval.Flag))),
-		serve.On(serve.Handled("Promote", 0, serve.Write, promote), promoteTarget),
-		store.On[pb.ExplainRequest](serve.Handled("Explain", 0, serve.Read, inTurn(expensive, s.Explain))),
-		store.On[pb.PutRequest](serve.Handled("PutSegment", 0, serve.Write, with(s.Put, eval.Segment))),
-		store.On[pb.GetRequest](serve.Handled("GetSegment", 0, serve.Read, with(s.Get, eval.Segment))),
-		store.On[pb.DeleteRequest](serve.Handled("DeleteSegment", 0, serve.Write, with(s.Delete, eval.Segment))),
-		store.On[pb.ListRequest](serve.Handled("ListSegments", 0, serve.Read, with(s.List, eval.Segment))),
-		store.On[pb.HistoryRequest](serve.Handled("SegmentHistory", 0, serve.Read, inTurn(expensive, with(s.History, eval.Segment)))),
-		store.On[pb.RevertRequest](serve.Handled("RevertSegment", 0, serve.Write, with(revert, eval.Segment))),
-		store.On[pb.ApplyRequest](serve.Handled("Apply", 0, serve.Write, inTurn(expensive, s.Apply))),
-		store.On[pb.ExportRequest](serve.Handled("Export", 0, serve.Read, inTurn(expensive, s.Export))),
-		store.On[pb.ExplainAllRequest](serve.Handled("ExplainAll", 0, serve.Read, inTurn(expensive, s.ExplainAll))),
-		store.On[pb.ListCopiesRequest](serve.Handled("ListCopies", 0, serve.Read, s.ListCopies)),
-		serve.Handled("ListSets", 0, serve.Read, s.ListSets).Filtered(),
-		serve.On(serve.Handled("SetSplit", 0, serve.Admin, s.SetSplit), wholeProject),
-		store.On[pb.WatchRequest](serve.Stream("Watch", serve.Read, func(stream grpc.BidiStreamingServer[pb.WatchRequest, pb.Update]) error {
+		store.On[pb.PutRequest](serve.Handled("Put", 0, serve.Write, serve.ConfigChange, with(s.Put, eval.Flag))),
+		store.On[pb.GetRequest](serve.Handled("Get", 0, serve.Read, serve.Traffic, with(s.Get, eval.Flag))),
+		store.On[pb.DeleteRequest](serve.Handled("Delete", 0, serve.Write, serve.ConfigChange, with(s.Delete, eval.Flag))),
+		store.On[pb.ListRequest](serve.Handled("List", 0, serve.Read, serve.Traffic, with(s.List, eval.Flag))),
+		store.On[pb.KillRequest](serve.Handled("Kill", 0, serve.Write, serve.ConfigChange, with(s.Kill, ""))),
+		store.On[pb.HistoryRequest](serve.Handled("History", 0, serve.Read, serve.Traffic, inTurn(expensive, with(s.History, eval.Flag)))),
+		store.On[pb.RevertRequest](serve.Handled("Revert", 0, serve.Write, serve.ConfigChange, with(revert, eval.Flag))),
+		serve.On(serve.Handled("Promote", 0, serve.Write, serve.ConfigChange, promote), promoteTarget),
+		store.On[pb.ExplainRequest](serve.Handled("Explain", 0, serve.Read, serve.Traffic, inTurn(expensive, s.Explain))),
+		store.On[pb.PutRequest](serve.Handled("PutSegment", 0, serve.Write, serve.ConfigChange, with(s.Put, eval.Segment))),
+		store.On[pb.GetRequest](serve.Handled("GetSegment", 0, serve.Read, serve.Traffic, with(s.Get, eval.Segment))),
+		store.On[pb.DeleteRequest](serve.Handled("DeleteSegment", 0, serve.Write, serve.ConfigChange, with(s.Delete, eval.Segment))),
+		store.On[pb.ListRequest](serve.Handled("ListSegments", 0, serve.Read, serve.Traffic, with(s.List, eval.Segment))),
+		store.On[pb.HistoryRequest](serve.Handled("SegmentHistory", 0, serve.Read, serve.Traffic, inTurn(expensive, with(s.History, eval.Segment)))),
+		store.On[pb.RevertRequest](serve.Handled("RevertSegment", 0, serve.Write, serve.ConfigChange, with(revert, eval.Segment))),
+		store.On[pb.ApplyRequest](serve.Handled("Apply", 0, serve.Write, serve.ConfigChange, inTurn(expensive, s.Apply))),
+		store.On[pb.ExportRequest](serve.Handled("Export", 0, serve.Read, serve.DataRead, inTurn(expensive, s.Export))),
+		store.On[pb.ExplainAllRequest](serve.Handled("ExplainAll", 0, serve.Read, serve.Traffic, inTurn(expensive, s.ExplainAll))),
+		store.On[pb.ListCopiesRequest](serve.Handled("ListCopies", 0, serve.Read, serve.Traffic, s.ListCopies)),
+		serve.Handled("ListSets", 0, serve.Read, serve.Traffic, s.ListSets).Filtered(),
+		serve.On(serve.Handled("SetSplit", 0, serve.Admin, serve.ConfigChange, s.SetSplit), wholeProject),
+		store.On[pb.WatchRequest](serve.Stream("Watch", serve.Read, serve.Traffic, func(stream grpc.BidiStreamingServer[pb.WatchRequest, pb.Update]) error {
 			q, err := stream.Recv()
 			if err != nil {
 				return err

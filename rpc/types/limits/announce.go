@@ -4,9 +4,12 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"regexp"
 	"slices"
 	"strings"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/limits"
+	"github.com/holdfastdb/holdfast/api/pb/options"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/rpc/security/change"
@@ -89,7 +92,7 @@ func (d *description) add(call fsm.Call) error {
 		if call.Op == catalog.OpUpdatePolicy {
 			return cmp.Or(d.replace(q.Policy.ID(), after), d.pinUpdate(q))
 		}
-		d.created, d.Edits = q.Policy.Name, append(d.Edits, change.Edit{Noun: change.Policy, Name: q.Policy.Name, After: after})
+		d.created, d.Edits = q.Policy.Name, append(d.Edits, change.Edit{Noun: change.Policy, Name: q.Policy.Name, After: after, Message: new(pb.Policy)})
 		return nil
 	})
 }
@@ -120,7 +123,7 @@ func (d *description) replace(ref, after string) error {
 		return err
 	}
 	d.names = append(d.names, old.Name)
-	d.Edits = append(d.Edits, change.Edit{Noun: change.Policy, Name: old.Name, Before: change.JSON(policyMessage(&old)), After: after})
+	d.Edits = append(d.Edits, change.Edit{Noun: change.Policy, Name: old.Name, Before: change.JSON(policyMessage(&old)), After: after, Message: new(pb.Policy)})
 	return nil
 }
 
@@ -143,7 +146,7 @@ func (d *description) assignments(q *catalog.Assign, assign bool) (err error) {
 		if err != nil {
 			return err
 		}
-		e := change.Edit{Noun: change.Policy, Name: p.Name, Client: client, Revision: uint64(p.Number)<<32 | uint64(p.Revision)}
+		e := change.Edit{Noun: change.Policy, Name: p.Name, Client: client, Revision: uint64(p.Number)<<32 | uint64(p.Revision), Message: new(pb.Assignment)}
 		if i := slices.IndexFunc(list, func(a catalog.Assignment) bool { return a.Policy == p.Number }); i >= 0 {
 			e.Before = change.JSON(assignmentMessage(list[i]))
 		}
@@ -163,7 +166,7 @@ func (d *description) domain(q catalog.Domain) error {
 		}
 		return change.JSON(map[string][]string{"lines": strings.Split(yaml, "\n")})
 	}
-	e := change.Edit{Noun: change.Envoy, Name: q.Name, After: lines(q.YAML)}
+	e := change.Edit{Noun: change.Envoy, Name: q.Name, After: lines(q.YAML), Schema: envoyLines{}}
 	err := catalog.DomainsAfter(d.view, "", func(old catalog.Domain) bool {
 		if old.Name == q.Name {
 			e.Before, e.Revision = lines(old.YAML), uint64(old.Updated)
@@ -173,3 +176,20 @@ func (d *description) domain(q catalog.Domain) error {
 	d.Kind, d.names, d.Edits = change.Envoy, append(d.names, q.Name), append(d.Edits, e)
 	return err
 }
+
+// envoySetting matches the lines of Envoy's configuration that cannot name a client.
+var envoySetting = regexp.MustCompile(`^[ -]*(domain|key|descriptors|rate_limit|unit|requests_per_unit|unlimited|shadow_mode): *[\w-]*$`)
+
+// envoyLines is the change.Schema of the lines of Envoy's configuration.
+type envoyLines struct{}
+
+// Mark implements change.Schema.
+func (envoyLines) Mark(_ []string, value any) options.AuditMark {
+	if line, ok := value.(string); ok && envoySetting.MatchString(line) {
+		return options.AuditMark_SHOWN
+	}
+	return options.AuditMark_HIDDEN
+}
+
+// Free implements change.Schema.
+func (envoyLines) Free([]string) bool { return false }

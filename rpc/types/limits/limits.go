@@ -6,6 +6,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -29,11 +30,16 @@ import (
 // Type is the data type of rate limits.
 var Type = serve.Type{
 	Area:     access.Limits,
+	Title:    "rate limits",
 	State:    limits.Type(),
 	Services: []protoreflect.FullName{"holdfast.v1.Limits", "holdfast.v1.Policies", "envoy.service.ratelimit.v3.RateLimitService"},
 	REST:     []serve.Gateway{serve.REST(pb.RegisterLimitsHandlerClient, pb.NewLimitsClient), serve.REST(pb.RegisterPoliciesHandlerClient, pb.NewPoliciesClient)},
 	Respond:  limitHeaders,
-	Open:     open,
+	Metrics: []serve.MetricFamily{
+		{Prefix: "holdfast_limit_", Label: "policy", Shared: func(policy string) bool { return policy == "(others)" || strings.HasPrefix(policy, "envoy:") }},
+		{Prefix: "holdfast_envoy_"},
+	},
+	Open: open,
 }
 
 // Numbers of operations in frames. They are part of the protocol: see Op in data.proto.
@@ -70,37 +76,37 @@ func open(env serve.Env) (*serve.Service, error) {
 	}
 	env.Node.HandleGather(topicTop, l.localTop)
 	p := &policies{node: env.Node}
-	envoyCheck := serve.Handled("ShouldRateLimit", 0, serve.Write, envoy.ShouldRateLimit)
+	envoyCheck := serve.Handled("ShouldRateLimit", 0, serve.Write, serve.Traffic, envoy.ShouldRateLimit).WithPlainNames()
 	envoyCheck.Repair = envoyrls.Repair
 	return &serve.Service{
 		Ops: []serve.Op{
-			serve.Handled("Check", methodCheck, serve.Write, l.Check).Filtered(),
-			serve.OnAll(serve.Handled("Reset", 2, serve.Write, l.Reset), resetNames).Filtered(),
-			serve.Handled("Reserve", 3, serve.Write, l.Reserve).Filtered(),
-			serve.Handled("Commit", 4, serve.Write, l.Commit).Filtered(),
-			serve.Handled("Refund", 5, serve.Write, l.Refund).Filtered(),
-			serve.Handled("Release", 6, serve.Write, l.Release).Filtered(),
-			serve.Planned("Lease", methodLease, serve.Write, l.lease).Filtered(),
-			serve.Handled("Record", methodRecord, serve.Write, l.Record).Filtered(),
-			serve.Planned("Peek", methodPeek, serve.Read, l.peek).Filtered(),
-			serve.Planned("Status", methodStatus, serve.Read, l.status).Filtered(),
-			serve.Handled("Top", 0, serve.Read, l.Top).Filtered(),
+			serve.Handled("Check", methodCheck, serve.Write, serve.Traffic, l.Check).Filtered(),
+			serve.OnAll(serve.Handled("Reset", 2, serve.Write, serve.DataChange, l.Reset), resetNames).Filtered(),
+			serve.Handled("Reserve", 3, serve.Write, serve.Traffic, l.Reserve).Filtered(),
+			serve.Handled("Commit", 4, serve.Write, serve.Traffic, l.Commit).Filtered(),
+			serve.Handled("Refund", 5, serve.Write, serve.Traffic, l.Refund).Filtered(),
+			serve.Handled("Release", 6, serve.Write, serve.Traffic, l.Release).Filtered(),
+			serve.Planned("Lease", methodLease, serve.Write, serve.Traffic, l.lease).Filtered(),
+			serve.Handled("Record", methodRecord, serve.Write, serve.Traffic, l.Record).Filtered(),
+			serve.Planned("Peek", methodPeek, serve.Read, serve.Traffic, l.peek).Filtered(),
+			serve.Planned("Status", methodStatus, serve.Read, serve.Traffic, l.status).Filtered(),
+			serve.Handled("Top", 0, serve.Read, serve.Traffic, l.Top).Filtered(),
 			serve.On(envoyCheck, (*rls.RateLimitRequest).GetDomain),
-			serve.HTTP("POST /json", serve.Write, envoyJSON(env.Table)).Filtered(),
+			serve.HTTP("POST /json", serve.Write, serve.Traffic, envoyJSON(env.Table)).Filtered(),
 
-			serve.On(serve.Handled("CreatePolicy", 0, serve.Admin, p.CreatePolicy), (*pb.CreatePolicyRequest).GetName),
-			onPolicy[pb.GetPolicyRequest](serve.Handled("GetPolicy", 0, serve.Read, p.GetPolicy)),
-			serve.Handled("ListPolicies", 0, serve.Read, p.ListPolicies).Filtered(),
-			onPolicy[pb.UpdatePolicyRequest](serve.Handled("UpdatePolicy", 0, serve.Admin, p.UpdatePolicy)),
-			onPolicy[pb.DeletePolicyRequest](serve.Handled("DeletePolicy", 0, serve.Admin, p.DeletePolicy)),
-			onPolicy[pb.AssignClientsRequest](serve.Handled("AssignClients", 0, serve.Admin, p.AssignClients)),
-			onPolicy[pb.UnassignClientsRequest](serve.Handled("UnassignClients", 0, serve.Admin, p.UnassignClients)),
-			onPolicy[pb.ListClientsRequest](serve.Handled("ListClients", 0, serve.Read, p.ListClients)),
-			onPolicy[pb.PolicyHistoryRequest](serve.Handled("PolicyHistory", 0, serve.Read, p.PolicyHistory)),
-			serve.OnAll(serve.Handled("ApplyPolicies", 0, serve.Admin, p.ApplyPolicies), applyNames).Filtered(),
-			serve.Handled("ImportEnvoy", 0, serve.Admin, p.ImportEnvoy).Filtered(),
-			serve.Handled("ListEnvoy", 0, serve.Read, p.ListEnvoy).Filtered(),
-			serve.On(serve.Handled("DeleteEnvoy", 0, serve.Admin, p.DeleteEnvoy), (*pb.DeleteEnvoyRequest).GetDomain),
+			serve.On(serve.Handled("CreatePolicy", 0, serve.Admin, serve.ConfigChange, p.CreatePolicy), (*pb.CreatePolicyRequest).GetName),
+			onPolicy[pb.GetPolicyRequest](serve.Handled("GetPolicy", 0, serve.Read, serve.Traffic, p.GetPolicy)),
+			serve.Handled("ListPolicies", 0, serve.Read, serve.Traffic, p.ListPolicies).Filtered(),
+			onPolicy[pb.UpdatePolicyRequest](serve.Handled("UpdatePolicy", 0, serve.Admin, serve.ConfigChange, p.UpdatePolicy)),
+			onPolicy[pb.DeletePolicyRequest](serve.Handled("DeletePolicy", 0, serve.Admin, serve.ConfigChange, p.DeletePolicy)),
+			onPolicy[pb.AssignClientsRequest](serve.Handled("AssignClients", 0, serve.Admin, serve.ConfigChange, p.AssignClients)),
+			onPolicy[pb.UnassignClientsRequest](serve.Handled("UnassignClients", 0, serve.Admin, serve.ConfigChange, p.UnassignClients)),
+			onPolicy[pb.ListClientsRequest](serve.Handled("ListClients", 0, serve.Read, serve.Traffic, p.ListClients)),
+			onPolicy[pb.PolicyHistoryRequest](serve.Handled("PolicyHistory", 0, serve.Read, serve.Traffic, p.PolicyHistory)),
+			serve.OnAll(serve.Handled("ApplyPolicies", 0, serve.Admin, serve.ConfigChange, p.ApplyPolicies), applyNames).Filtered(),
+			serve.Handled("ImportEnvoy", 0, serve.Admin, serve.ConfigChange, p.ImportEnvoy).Filtered(),
+			serve.Handled("ListEnvoy", 0, serve.Read, serve.Traffic, p.ListEnvoy).Filtered(),
+			serve.On(serve.Handled("DeleteEnvoy", 0, serve.Admin, serve.ConfigChange, p.DeleteEnvoy), (*pb.DeleteEnvoyRequest).GetDomain),
 		},
 		Batch:   l.batch,
 		Metrics: []prometheus.Collector{l.decisions.total, l.rules.total},

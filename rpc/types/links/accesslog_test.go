@@ -21,7 +21,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
-	"github.com/holdfastdb/holdfast/rpc/types/links/visitor"
+	"github.com/holdfastdb/holdfast/rpc/serve/visitor"
 )
 
 // loggedClick is a line of an access log, with the values under which it must be counted.
@@ -82,8 +82,10 @@ func TestTheClicksOfAnAccessLogGiveTheBreakdownsOfADirectCount(t *testing.T) {
 	geoip := filepath.Join(dir, "GeoLite2-City-Test.mmdb")
 	log := readAccessLog(t, filepath.Join(dir, "access.log"), geoip)
 	typ := Type
-	typ.Open = func(env serve.Env) (*serve.Service, error) {
-		env.Links.GeoIP = geoip
+	typ.Open = func(env serve.Env) (_ *serve.Service, err error) {
+		if env.Web.Visitors, err = visitor.Open(geoip); err != nil {
+			return nil, err
+		}
 		return open(env)
 	}
 	replay := func(t *testing.T, paced bool, codes ...string) {

@@ -43,7 +43,8 @@ func newShortener(t *testing.T, blocked ...string) shortener {
 	}
 	typ := links.Type
 	typ.Open = func(env serve.Env) (*serve.Service, error) {
-		env.Links.BlockList = list
+		o := links.NewOptions()
+		o.BlockList, env.Options = list, []serve.Options{o}
 		return links.Type.Open(env)
 	}
 	s := shortener{t, servetest.New(t, nil, typ)}

@@ -25,12 +25,12 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/links/redirect"
 	"github.com/holdfastdb/holdfast/rpc/types/links/shards"
 	"github.com/holdfastdb/holdfast/rpc/types/links/stats"
-	"github.com/holdfastdb/holdfast/rpc/types/links/visitor"
 )
 
 // Type is the data type of short links.
 var Type = serve.Type{
 	Area:     access.Links,
+	Title:    "short links",
 	State:    links.Type(),
 	Services: []protoreflect.FullName{"holdfast.links.v1.Links", "holdfast.links.v1.Domains", "holdfast.links.v1.Statistics"},
 	REST: []serve.Gateway{
@@ -38,7 +38,10 @@ var Type = serve.Type{
 		serve.REST(pb.RegisterDomainsHandlerClient, pb.NewDomainsClient),
 		serve.REST(pb.RegisterStatisticsHandlerClient, pb.NewStatisticsClient),
 	},
-	Open: open,
+	Settings: []serve.AnySettingKind{domains.Settings, clicks.Settings},
+	Metrics:  []serve.MetricFamily{{Prefix: "holdfast_link_"}},
+	Options:  func() serve.Options { return NewOptions() },
+	Open:     open,
 }
 
 // Numbers of the operations in the frames of SDKs.
@@ -55,7 +58,6 @@ type service struct {
 	node      serve.Node
 	domains   *domains.Domains
 	passwords *password.Hasher
-	visitors  *visitor.Reader
 	clicks    *clicks.Recorder
 	site      *redirect.Site
 	reserved  func(segment string) bool
@@ -65,13 +67,11 @@ func (s *service) openParts(env serve.Env) (err error) {
 	if s.domains, err = domains.Open(env); err != nil {
 		return err
 	}
-	if s.visitors, err = visitor.Open(env.Links.GeoIP); err != nil {
+	o := serve.OptionsOf(env, NewOptions)
+	if s.clicks, err = clicks.Open(env, env.Web.Visitors, o.ClickRetention); err != nil {
 		return err
 	}
-	if s.clicks, err = clicks.Open(env, s.visitors, env.Links.ClickRetention); err != nil {
-		return err
-	}
-	s.site, err = redirect.Open(env, redirect.Parts{Domains: s.domains, Passwords: s.passwords, Visitors: s.visitors, Clicks: s.clicks})
+	s.site, err = redirect.Open(env, o.Options, redirect.Parts{Domains: s.domains, Passwords: s.passwords, Visitors: env.Web.Visitors, Clicks: s.clicks})
 	return err
 }
 
@@ -83,33 +83,30 @@ func (s *service) close() {
 	if s.clicks != nil {
 		s.clicks.Close()
 	}
-	if s.visitors != nil {
-		s.visitors.Close()
-	}
 	if s.domains != nil {
 		s.domains.Close()
 	}
 }
 
 func open(env serve.Env) (*serve.Service, error) {
-	s := &service{node: env.Node, passwords: password.New(), reserved: env.Reserved, tls: env.Links.TLS}
+	s := &service{node: env.Node, passwords: password.New(), reserved: env.Reserved, tls: env.Web.TLS}
 	if err := s.openParts(env); err != nil {
 		s.close()
 		return nil, err
 	}
 	return &serve.Service{
 		Ops: append(append(s.domains.Ops(), stats.Ops(s.node, s.domains, s.clicks)...),
-			serve.OnAll(serve.InFrames(serve.Handled("Create", 0, serve.Write, s.create), frameCreate, s.planCreate), s.createNames),
-			serve.InFrames(serve.Handled("Resolve", 0, serve.Read, s.resolve), frameResolve, s.planResolve).Filtered(),
-			serve.OnAll(serve.Planned("Update", frameUpdate, serve.Write, s.planUpdate), s.updateNames).Filtered(),
-			serve.Planned("Delete", frameDelete, serve.Write, s.planDelete).Filtered(),
-			serve.Handled("TakeDown", frameTakeDown, serve.Admin, s.takeDown),
-			serve.OnAll(serve.Handled("CreateBatch", 0, serve.Write, s.createBatch), s.batchNames),
-			serve.Handled("QRCode", 0, serve.Read, s.qrCode).Filtered(),
-			serve.OnAll(serve.Handled("Search", 0, serve.Read, s.search), searchNames).Filtered(),
-			serve.OnAll(serve.Handled("ListUser", 0, serve.Read, s.listUser), searchNames),
-			serve.OnAll(serve.Handled("Export", 0, serve.Admin, s.export), searchNames).Filtered(),
-			serve.On(serve.Handled("EraseUser", 0, serve.Write, s.eraseUser), (*pb.EraseUserRequest).GetUserId),
+			serve.OnAll(serve.InFrames(serve.Handled("Create", 0, serve.Write, serve.Traffic, s.create), frameCreate, s.planCreate), s.createNames),
+			serve.InFrames(serve.Handled("Resolve", 0, serve.Read, serve.Traffic, s.resolve), frameResolve, s.planResolve).Filtered(),
+			serve.OnAll(serve.Planned("Update", frameUpdate, serve.Write, serve.DataChange, s.planUpdate), s.updateNames).Filtered(),
+			serve.Planned("Delete", frameDelete, serve.Write, serve.DataChange, s.planDelete).Filtered(),
+			serve.Handled("TakeDown", frameTakeDown, serve.Admin, serve.ConfigChange, s.takeDown).ComparedBy(pb.Links_Resolve_FullMethodName),
+			serve.OnAll(serve.Handled("CreateBatch", 0, serve.Write, serve.Traffic, s.createBatch), s.batchNames),
+			serve.Handled("QRCode", 0, serve.Read, serve.Traffic, s.qrCode).Filtered(),
+			serve.OnAll(serve.Handled("Search", 0, serve.Read, serve.DataRead, s.search), searchNames).Filtered(),
+			serve.OnAll(serve.Handled("ListUser", 0, serve.Read, serve.DataRead, s.listUser), searchNames),
+			serve.OnAll(serve.Handled("Export", 0, serve.Admin, serve.DataRead, s.export), searchNames).Filtered(),
+			serve.On(serve.Handled("EraseUser", 0, serve.Write, serve.DataChange, s.eraseUser), (*pb.EraseUserRequest).GetUserId),
 		),
 		Site:    s.site,
 		Metrics: append(s.site.Metrics(), s.clicks.Metrics()...),

@@ -20,20 +20,21 @@ import (
 )
 
 func (e *Engine) queueOps() []serve.Op {
+	const get = pb.Queues_GetQueue_FullMethodName
 	return []serve.Op{
-		onQueue[pb.QueueRequest](serve.Handled("GetQueue", 0, serve.Read, e.getQueue)),
-		serve.Handled("ListQueues", 0, serve.Read, e.listQueues).Filtered(),
-		onQueue[pb.ConfigureRequest](serve.Handled("Configure", 0, serve.Admin, e.configure)),
-		onQueue[pb.QueueRequest](serve.Handled("DeleteQueue", 0, serve.Admin, e.deleteQueue)),
-		onQueue[pb.PauseRequest](serve.Handled("Pause", 0, serve.Admin, e.setPaused(true))),
-		onQueue[pb.PauseRequest](serve.Handled("Resume", 0, serve.Admin, e.setPaused(false))),
-		onQueue[pb.ListTasksRequest](serve.Handled("ListTasks", 0, serve.Read, e.listTasks(""))),
-		onQueue[pb.ListTasksRequest](serve.Handled("ListDead", 0, serve.Read, e.listTasks("dead"))),
-		onQueue[pb.JobRequest](serve.Handled("StartJob", 0, serve.Admin, e.startJob("", ""))),
-		onQueue[pb.JobRequest](serve.Handled("Redrive", 0, serve.Admin, e.startJob("retry", "dead"))),
-		onQueue[pb.JobRequest](serve.Handled("Discard", 0, serve.Admin, e.startJob("delete", "dead"))),
-		onQueue[pb.GetJobRequest](serve.Planned("GetJob", 0, serve.Read, planJob(queues.OpGetJob))),
-		onQueue[pb.GetJobRequest](serve.Planned("StopJob", 0, serve.Admin, planJob(queues.OpStopJob))),
+		onQueue[pb.QueueRequest](serve.Handled("GetQueue", 0, serve.Read, serve.Traffic, e.getQueue)),
+		serve.Handled("ListQueues", 0, serve.Read, serve.Traffic, e.listQueues).Filtered(),
+		onQueue[pb.ConfigureRequest](serve.Handled("Configure", 0, serve.Admin, serve.ConfigChange, e.configure).ComparedBy(get)),
+		onQueue[pb.QueueRequest](serve.Handled("DeleteQueue", 0, serve.Admin, serve.ConfigChange, e.deleteQueue).ComparedBy(get)),
+		onQueue[pb.PauseRequest](serve.Handled("Pause", 0, serve.Admin, serve.ConfigChange, e.setPaused(true)).ComparedBy(get)),
+		onQueue[pb.PauseRequest](serve.Handled("Resume", 0, serve.Admin, serve.ConfigChange, e.setPaused(false)).ComparedBy(get)),
+		onQueue[pb.ListTasksRequest](serve.Handled("ListTasks", 0, serve.Read, serve.DataRead, e.listTasks(""))),
+		onQueue[pb.ListTasksRequest](serve.Handled("ListDead", 0, serve.Read, serve.DataRead, e.listTasks("dead"))),
+		onQueue[pb.JobRequest](serve.Handled("StartJob", 0, serve.Admin, serve.ConfigChange, e.startJob("", ""))),
+		onQueue[pb.JobRequest](serve.Handled("Redrive", 0, serve.Admin, serve.ConfigChange, e.startJob("retry", "dead"))),
+		onQueue[pb.JobRequest](serve.Handled("Discard", 0, serve.Admin, serve.ConfigChange, e.startJob("delete", "dead"))),
+		onQueue[pb.GetJobRequest](serve.Planned("GetJob", 0, serve.Read, serve.Traffic, planJob(queues.OpGetJob))),
+		onQueue[pb.GetJobRequest](serve.Planned("StopJob", 0, serve.Admin, serve.ConfigChange, planJob(queues.OpStopJob))),
 	}
 }
 
@@ -82,25 +83,25 @@ func (e *Engine) listQueues(ctx context.Context, q *pb.ListQueuesRequest) (*pb.L
 func (e *Engine) configure(ctx context.Context, q *pb.ConfigureRequest) (*pb.Queue, error) {
 	var c checker
 	if q.MaxAttempts != nil && *q.MaxAttempts == 0 {
-		c.failf("max_attempts must be at least 1")
+		c.Failf("max_attempts must be at least 1")
 	}
 	if q.Timeout != nil {
-		c.between("timeout", *q.Timeout, 1, day)
+		c.Between("timeout", *q.Timeout, 1, day)
 	}
 	command := &state.Configure{Queue: c.queue(q.Queue), Settings: &state.Settings{
 		MaxAttempts: q.MaxAttempts, Backoff: c.backoff(q.Backoff), TimeoutMs: c.optionalMillis("timeout", q.Timeout),
 		MaxRunning: q.MaxRunning, RatePolicy: q.RatePolicy,
 		RetentionMs: c.optionalMillis("retention", q.Retention), DeadRetentionMs: c.optionalMillis("dead_retention", q.DeadRetention),
 	}}
-	c.atMost("max_running_by_type", len(q.MaxRunningByType), queues.MaxLanes, "entries")
+	c.AtMost("max_running_by_type", len(q.MaxRunningByType), queues.MaxLanes, "entries")
 	for _, name := range slices.Sorted(maps.Keys(q.MaxRunningByType)) {
 		command.TypeLimits = append(command.TypeLimits, &state.Configure_TypeLimit{Type: c.name("type", name), MaxRunning: q.MaxRunningByType[name]})
 	}
-	if policy := c.text("rate_policy", q.GetRatePolicy()); policy != "" && c.err == nil {
-		c.add(e.checkPolicy(ctx, q.Queue, policy))
+	if policy := c.Text("rate_policy", q.GetRatePolicy()); policy != "" && c.Err == nil {
+		c.Add(e.checkPolicy(ctx, q.Queue, policy))
 	}
-	if c.err != nil {
-		return nil, c.err
+	if c.Err != nil {
+		return nil, c.Err
 	}
 	return e.changeQueue(ctx, q.Queue, queues.OpConfigure, command)
 }
@@ -109,8 +110,8 @@ func (e *Engine) setPaused(paused bool) func(context.Context, *pb.PauseRequest) 
 	return func(ctx context.Context, q *pb.PauseRequest) (*pb.Queue, error) {
 		var c checker
 		command := &state.Pause{Queue: c.queue(q.Queue), Type: c.name("type", q.Type), Paused: paused}
-		if c.err != nil {
-			return nil, c.err
+		if c.Err != nil {
+			return nil, c.Err
 		}
 		return e.changeQueue(ctx, q.Queue, queues.OpPause, command)
 	}
@@ -148,7 +149,7 @@ type filtered interface {
 // implied returns the value of a field. If the method implies one, the request must not have another.
 func (c *checker) implied(what, given, implied string) string {
 	if implied != "" && given != "" && given != implied {
-		c.failf("%s is always %s for this method: leave it out", what, implied)
+		c.Failf("%s is always %s for this method: leave it out", what, implied)
 	}
 	return cmp.Or(implied, given)
 }
@@ -157,22 +158,23 @@ func (c *checker) filter(q filtered, impliedState string) *state.Filter {
 	name := c.implied("state", q.GetState(), impliedState)
 	s := state.State(slices.Index(stateNames[1:], name) + 1)
 	if name != "" && s == state.State_NONE {
-		c.failf("state %.40q: use one of %s", name, strings.Join(stateNames[1:], ", "))
+		c.Failf("state %.40q: use one of %s", name, strings.Join(stateNames[1:], ", "))
 	}
 	return &state.Filter{
-		State: s, Type: c.name("type", q.GetType()), Group: c.text("group", q.GetGroup()), ErrorContains: c.text("error_contains", q.GetErrorContains()),
-		CreatedAfter: c.time("created_after", q.GetCreatedAfter()), CreatedBefore: c.timeUp("created_before", q.GetCreatedBefore()),
+		State: s, Type: c.name("type", q.GetType()), Group: c.Text("group", q.GetGroup()), ErrorContains: c.Text("error_contains", q.GetErrorContains()),
+		CreatedAfter: c.Time("created_after", q.GetCreatedAfter()), CreatedBefore: c.TimeUp("created_before", q.GetCreatedBefore()),
 	}
 }
 
 func (e *Engine) listTasks(impliedState string) func(context.Context, *pb.ListTasksRequest) (*pb.ListTasksResponse, error) {
 	return func(ctx context.Context, q *pb.ListTasksRequest) (*pb.ListTasksResponse, error) {
 		size, err := serve.PageSize(q.PageSize)
-		c := checker{err}
+		var c checker
+		c.Add(err)
 		query := &state.ListTasks{Queue: c.queue(q.Queue), Filter: c.filter(q, impliedState), After: c.id("page_token", cmp.Or(q.PageToken, "0")), Limit: uint32(size)}
 		query.NewestFirst, query.OmitBodies = q.NewestFirst, q.OmitPayload
-		if c.err != nil {
-			return nil, c.err
+		if c.Err != nil {
+			return nil, c.Err
 		}
 		list := &state.TaskList{}
 		if err := e.read(ctx, q.Queue, queues.OpListTasks, query, list); err != nil {
@@ -194,16 +196,16 @@ func (e *Engine) startJob(impliedAction, impliedState string) func(context.Conte
 		var c checker
 		action, ok := state.Job_Action_value[strings.ToUpper(c.implied("action", q.Action, impliedAction))]
 		if !ok {
-			c.failf("action %.40q: use retry, cancel or delete", q.Action)
+			c.Failf("action %.40q: use retry, cancel or delete", q.Action)
 		}
 		command := &state.StartJob{Queue: c.queue(q.Queue), Action: state.Job_Action(action), Filter: c.filter(q, impliedState), Limit: q.Limit}
-		if c.atMost("task_ids", len(q.TaskIds), queues.MaxTasks, "ids"); c.err == nil {
+		if c.AtMost("task_ids", len(q.TaskIds), queues.MaxTasks, "ids"); c.Err == nil {
 			for _, id := range q.TaskIds {
 				command.Ids = append(command.Ids, c.id("task_ids", id))
 			}
 		}
-		if c.err != nil {
-			return nil, c.err
+		if c.Err != nil {
+			return nil, c.Err
 		}
 		request, job := proto.Clone(command), &state.Job{} // a retry may come from another address
 		command.By = actor(ctx)
@@ -218,8 +220,8 @@ func planJob(op uint8) func(*pb.GetJobRequest, serve.Who) (serve.Step, error) {
 	return func(q *pb.GetJobRequest, _ serve.Who) (serve.Step, error) {
 		var c checker
 		ref := &state.JobRef{Queue: c.queue(q.Queue), Id: c.id("job_id", q.JobId)}
-		if c.err != nil {
-			return serve.Step{}, c.err
+		if c.Err != nil {
+			return serve.Step{}, c.Err
 		}
 		return stepTo(routing.Slot(q.Queue), op, ref, func(j *state.Job, _ serve.Done) proto.Message { return jobOf(j) })
 	}

@@ -28,21 +28,21 @@ func (c *checker) policy(what, name string) state.Dependencies_Policy {
 	case "continue":
 		return state.Dependencies_CONTINUE
 	default:
-		c.failf("%s is %.40q: use fail, skip or continue", what, name)
+		c.Failf("%s is %.40q: use fail, skip or continue", what, name)
 	}
 	return state.Dependencies_FAIL
 }
 
 // policies returns the dependencies of a task without its parents.
 func (c *checker) policies(q *pb.NewTask) *state.Dependencies {
-	c.atMost("depends_on", len(q.DependsOn), maxParents, "tasks")
+	c.AtMost("depends_on", len(q.DependsOn), maxParents, "tasks")
 	return &state.Dependencies{OnFailure: c.policy("on_failure", q.OnFailure), OnUnknown: c.policy("on_unknown", q.OnUnknown)}
 }
 
 // dependencies returns the dependencies of a task outside of a workflow, or nil.
 func (c *checker) dependencies(q *pb.NewTask) *state.Dependencies {
 	if q.Name != "" {
-		c.failf("name is only for the tasks of a workflow")
+		c.Failf("name is only for the tasks of a workflow")
 	}
 	if len(q.DependsOn) == 0 {
 		c.policy("on_failure", q.OnFailure)
@@ -50,7 +50,7 @@ func (c *checker) dependencies(q *pb.NewTask) *state.Dependencies {
 		return nil
 	}
 	d := c.policies(q)
-	if c.err == nil {
+	if c.Err == nil {
 		for _, id := range distinct(q.DependsOn) {
 			d.Parents = append(d.Parents, &state.Parent{Id: c.id("depends_on", id)})
 		}
@@ -70,16 +70,16 @@ func distinct(list []string) (first []string) {
 }
 
 func (c *checker) followUps(q *pb.CompleteRequest) (list []*state.NewTask) {
-	c.atMost("follow_ups", len(q.FollowUps), maxFollowUps, "tasks")
+	c.AtMost("follow_ups", len(q.FollowUps), maxFollowUps, "tasks")
 	size := len(q.Result)
-	for i := 0; i < len(q.FollowUps) && c.err == nil; i++ {
+	for i := 0; i < len(q.FollowUps) && c.Err == nil; i++ {
 		t, err := newTask(q.FollowUps[i])
 		if err != nil {
-			c.failf("follow_ups[%d]: %v", i, err)
+			c.Failf("follow_ups[%d]: %v", i, err)
 		}
 		list, size = append(list, t), size+q.FollowUps[i].SizeVT()
 	}
-	c.atMost("the result with the follow-ups", size, maxPayload, "bytes")
+	c.AtMost("the result with the follow-ups", size, maxPayload, "bytes")
 	return list
 }
 
@@ -179,8 +179,8 @@ func (e *Engine) statesOf(ctx context.Context, ids []uint64) (taskStates, error)
 func (e *Engine) getDependency(ctx context.Context, q *pb.DependencyRequest) (*pb.Dependency, error) {
 	var c checker
 	ref := &state.ParentRef{Task: c.id("task_id", q.TaskId), Queue: c.name("queue", q.Queue), Parent: c.id("dependency_id", q.DependencyId)}
-	if c.err != nil {
-		return nil, c.err
+	if c.Err != nil {
+		return nil, c.Err
 	}
 	ref.Within = within(access.From(ctx), serve.Read)
 	p := &state.Parent{}

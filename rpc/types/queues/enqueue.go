@@ -59,8 +59,8 @@ type batch struct {
 func newBatch(q *pb.EnqueueBatchRequest, most int) (*batch, error) {
 	var c checker
 	c.queue(q.Queue)
-	if c.atMost("the batch", len(q.Tasks), most, "tasks"); c.err != nil {
-		return nil, c.err
+	if c.AtMost("the batch", len(q.Tasks), most, "tasks"); c.Err != nil {
+		return nil, c.Err
 	}
 	b := &batch{response: &pb.EnqueueBatchResponse{}}
 	for _, given := range q.Tasks {

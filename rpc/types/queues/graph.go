@@ -80,7 +80,7 @@ func newMember(t *pb.NewTask) (*state.Member, error) {
 	}
 	var c checker
 	n.Queue, n.Dependencies = "", c.policies(t)
-	return &state.Member{Name: t.Name, Queue: t.Queue, Slot: uint32(routing.Slot(t.Queue)), Task: n}, c.err
+	return &state.Member{Name: t.Name, Queue: t.Queue, Slot: uint32(routing.Slot(t.Queue)), Task: n}, c.Err
 }
 
 // visit appends v to the sorted tasks, after those that it waits for.

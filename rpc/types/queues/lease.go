@@ -36,18 +36,18 @@ type demand struct {
 
 func demandOf(q *pb.LeaseRequest) (*demand, error) {
 	var c checker
-	c.atMost("queues", len(q.Queues), maxQueues, "names")
-	if c.atMost("types", len(q.Types), queues.MaxLanes, "names"); c.err != nil {
-		return nil, c.err
+	c.AtMost("queues", len(q.Queues), maxQueues, "names")
+	if c.AtMost("types", len(q.Types), queues.MaxLanes, "names"); c.Err != nil {
+		return nil, c.Err
 	}
 	d := &demand{
 		filter: &state.Selector{Types: slices.Compact(slices.Sorted(slices.Values(q.Types))), Labels: c.pairs("labels", q.Labels, maxLabels)},
 		worker: c.name("worker_id", q.WorkerId), max: cmp.Or(q.Max, 1), strict: q.StrictOrder,
-		leaseMs: c.millis("lease_seconds", q.LeaseSeconds, 1, day),
-		wait:    time.Duration(c.millis("wait_seconds", q.WaitSeconds, 0, maxWait)) * time.Millisecond,
+		leaseMs: c.Millis("lease_seconds", q.LeaseSeconds, 1, day),
+		wait:    time.Duration(c.Millis("wait_seconds", q.WaitSeconds, 0, maxWait)) * time.Millisecond,
 	}
-	c.between("max", float64(d.max), 1, queues.MaxTasks)
-	c.atMost("types", d.filter.SizeVT(), maxFilterBytes, "bytes")
+	c.Between("max", float64(d.max), 1, queues.MaxTasks)
+	c.AtMost("types", d.filter.SizeVT(), maxFilterBytes, "bytes")
 	for _, name := range q.Types {
 		c.name("type", name)
 	}
@@ -60,9 +60,9 @@ func demandOf(q *pb.LeaseRequest) (*demand, error) {
 		}
 	}
 	if q.Queue != "" && len(d.queues) > 1 {
-		c.failf("set either queue or queues, not both")
+		c.Failf("set either queue or queues, not both")
 	}
-	return d, c.err
+	return d, c.Err
 }
 
 func (d *demand) command(queue string) *state.LeaseTasks {

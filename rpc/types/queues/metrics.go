@@ -8,6 +8,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/rpc/duty"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -98,7 +99,7 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 	c.turn <- struct{}{}
 	defer func() { <-c.turn }()
 	var all []sample
-	for _, r := range c.engine.ledShards {
+	for _, r := range duty.LedShards(c.engine.node) {
 		all = append(all, samplesOf(r)...)
 	}
 	c.reportNode(ch, all)

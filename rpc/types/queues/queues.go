@@ -8,6 +8,7 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/protobuf/reflect/protoreflect"
@@ -15,6 +16,7 @@ import (
 	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
+	"github.com/holdfastdb/holdfast/rpc/duty"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/queues/leader"
@@ -24,6 +26,7 @@ import (
 // Type declares the data type.
 var Type = serve.Type{
 	Area:  access.Queues,
+	Title: "task queues",
 	State: queues.Type(),
 	Services: []protoreflect.FullName{
 		"holdfast.queues.v1.Tasks",
@@ -37,9 +40,13 @@ var Type = serve.Type{
 		serve.REST(pb.RegisterWorkflowsHandlerClient, pb.NewWorkflowsClient),
 		serve.REST(pb.RegisterSchedulesHandlerClient, pb.NewSchedulesClient),
 	},
-	JSON: restjson.Form{},
-	Open: open,
+	JSON:    restjson.Form{},
+	Metrics: []serve.MetricFamily{{Prefix: "holdfast_queue_", Label: "queue", Shared: func(queue string) bool { return queue == otherQueues }}},
+	Open:    open,
 }
+
+// leadershipCheck is short, because workers cannot wait for tasks until a new leader has begun its duties.
+const leadershipCheck = 100 * time.Millisecond
 
 // Engine is the service of task queues on a node.
 type Engine struct {
@@ -54,7 +61,6 @@ type Engine struct {
 
 	ctx     context.Context // ends when the service is closed
 	work    sync.WaitGroup
-	duties  []duty
 	elected chan struct{} // asks for an early check of leadership
 	rooms   sync.Map      // of *waiters.Room, by the shards that this node leads
 	polls   atomic.Int64
@@ -78,9 +84,10 @@ func open(env serve.Env) (*serve.Service, error) {
 	}
 	ops := slices.Concat(e.taskOps(), e.queueOps(), e.workflowOps(), e.scheduleOps())
 	e.node.HandleLeader(topicReady, e.serveReady)
-	e.lead(e.keepRoom)
-	e.lead(leader.Config{Node: e.node, Log: e.log, Do: e.Do}.Run)
-	e.work.Go(e.followLeadership)
+	deliveries := leader.Config{Node: e.node, Log: e.log, Do: e.Do}
+	e.work.Go(func() {
+		duty.WhileLeading(ctx, e.node, duty.Options{Interval: leadershipCheck, Wake: e.elected}, e.keepRoom, deliveries.Run)
+	})
 	return &serve.Service{Ops: ops, Engine: e, Metrics: []prometheus.Collector{e.runTimes, newCollector(e)}, Close: func() {
 		cancel()
 		e.work.Wait()

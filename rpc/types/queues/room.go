@@ -15,7 +15,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve"
-	"github.com/holdfastdb/holdfast/rpc/types/queues/waiters"
+	"github.com/holdfastdb/holdfast/rpc/serve/waiters"
 )
 
 // topicReady asks the leader of a shard which queues have tasks: state.Poll → pb.WaitResponse.

@@ -17,7 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
-	"github.com/holdfastdb/holdfast/rpc/types/queues/cron"
+	"github.com/holdfastdb/holdfast/rpc/serve/cron"
 )
 
 const maxCatchUp, maxPreview = 1000, 1000
@@ -26,14 +26,15 @@ const maxCatchUp, maxPreview = 1000, 1000
 const defaultQueue = "default"
 
 func (e *Engine) scheduleOps() []serve.Op {
+	const get = pb.Schedules_GetSchedule_FullMethodName
 	return []serve.Op{
-		serve.OnAll(serve.Handled("PutSchedule", 0, serve.Write, e.putSchedule), scheduleNames),
-		serve.On(serve.Handled("GetSchedule", 0, serve.Read, e.getSchedule), (*pb.ScheduleRequest).GetName),
-		serve.On(serve.Handled("DeleteSchedule", 0, serve.Write, e.deleteSchedule), (*pb.ScheduleRequest).GetName),
-		serve.On(serve.Handled("PauseSchedule", 0, serve.Write, e.pauseSchedule), (*pb.ScheduleRequest).GetName),
-		serve.On(serve.Handled("ResumeSchedule", 0, serve.Write, e.resumeSchedule), (*pb.ScheduleRequest).GetName),
-		serve.Handled("ListSchedules", 0, serve.Read, e.listSchedules).Filtered(),
-		serve.Handled("Preview", 0, serve.Read, preview).Filtered(),
+		serve.OnAll(serve.Handled("PutSchedule", 0, serve.Write, serve.ConfigChange, e.putSchedule).ComparedBy(get), scheduleNames),
+		serve.On(serve.Handled("GetSchedule", 0, serve.Read, serve.DataRead, e.getSchedule), (*pb.ScheduleRequest).GetName),
+		serve.On(serve.Handled("DeleteSchedule", 0, serve.Write, serve.ConfigChange, e.deleteSchedule).ComparedBy(get), (*pb.ScheduleRequest).GetName),
+		serve.On(serve.Handled("PauseSchedule", 0, serve.Write, serve.ConfigChange, e.pauseSchedule).ComparedBy(get), (*pb.ScheduleRequest).GetName),
+		serve.On(serve.Handled("ResumeSchedule", 0, serve.Write, serve.ConfigChange, e.resumeSchedule).ComparedBy(get), (*pb.ScheduleRequest).GetName),
+		serve.Handled("ListSchedules", 0, serve.Read, serve.DataRead, e.listSchedules).Filtered(),
+		serve.Handled("Preview", 0, serve.Read, serve.Traffic, preview).Filtered(),
 	}
 }
 

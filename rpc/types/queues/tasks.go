@@ -21,18 +21,18 @@ import (
 
 func (e *Engine) taskOps() []serve.Op {
 	return []serve.Op{
-		onQueue[pb.NewTask](attributed[pb.EnqueueResponse](e, "Enqueue", pb.FrameEnqueue, e.planEnqueue)),
-		onQueue[pb.EnqueueBatchRequest](serve.InFrames(serve.Handled("EnqueueBatch", 0, serve.Write, e.enqueueBatch), pb.FrameEnqueueBatch, e.planBatch)),
-		serve.OnAll(serve.InFrames(serve.Handled("Lease", 0, serve.Write, e.Lease), pb.FrameLease, e.planLease), leaseNames),
-		serve.OnAll(serve.Handled("Wait", 0, serve.Read, e.Wait), leaseNames),
-		serve.OnAll(serve.Planned("Complete", pb.FrameComplete, serve.Write, e.planComplete), completeNames).Filtered(),
-		onTask[pb.FailRequest](serve.Planned("Fail", pb.FrameFail, serve.Write, e.planFail)),
-		onTask[pb.ExtendRequest](serve.Planned("Extend", pb.FrameExtend, serve.Write, planExtend)),
-		onTask[pb.ReleaseRequest](serve.Planned("Release", pb.FrameRelease, serve.Write, e.planRelease)),
-		onTask[pb.TaskRequest](attributed[pb.Outcome](e, "Cancel", pb.FrameCancel, e.planAction(queues.OpCancel))),
-		onTask[pb.TaskRequest](attributed[pb.Outcome](e, "Retry", pb.FrameRetry, e.planAction(queues.OpRetry))),
-		onTask[pb.TaskRequest](attributed[pb.Outcome](e, "DeleteTask", pb.FrameDeleteTask, e.planAction(queues.OpDeleteTask))),
-		onTask[pb.TaskRequest](serve.Planned("GetTask", 0, serve.Read, e.planGetTask)), // the answer to a frame of these could be huge
+		onQueue[pb.NewTask](attributed[pb.EnqueueResponse](e, "Enqueue", pb.FrameEnqueue, serve.Traffic, e.planEnqueue)),
+		onQueue[pb.EnqueueBatchRequest](serve.InFrames(serve.Handled("EnqueueBatch", 0, serve.Write, serve.Traffic, e.enqueueBatch), pb.FrameEnqueueBatch, e.planBatch)),
+		serve.OnAll(serve.InFrames(serve.Handled("Lease", 0, serve.Write, serve.Traffic, e.Lease), pb.FrameLease, e.planLease), leaseNames),
+		serve.OnAll(serve.Handled("Wait", 0, serve.Read, serve.Traffic, e.Wait), leaseNames),
+		serve.OnAll(serve.Planned("Complete", pb.FrameComplete, serve.Write, serve.Traffic, e.planComplete), completeNames).Filtered(),
+		onTask[pb.FailRequest](serve.Planned("Fail", pb.FrameFail, serve.Write, serve.Traffic, e.planFail)),
+		onTask[pb.ExtendRequest](serve.Planned("Extend", pb.FrameExtend, serve.Write, serve.Traffic, planExtend)),
+		onTask[pb.ReleaseRequest](serve.Planned("Release", pb.FrameRelease, serve.Write, serve.Traffic, e.planRelease)),
+		onTask[pb.TaskRequest](attributed[pb.Outcome](e, "Cancel", pb.FrameCancel, serve.DataChange, e.planAction(queues.OpCancel))),
+		onTask[pb.TaskRequest](attributed[pb.Outcome](e, "Retry", pb.FrameRetry, serve.DataChange, e.planAction(queues.OpRetry))),
+		onTask[pb.TaskRequest](attributed[pb.Outcome](e, "DeleteTask", pb.FrameDeleteTask, serve.DataChange, e.planAction(queues.OpDeleteTask))),
+		onTask[pb.TaskRequest](serve.Planned("GetTask", 0, serve.Read, serve.DataRead, e.planGetTask)), // the answer to a frame of these could be huge
 	}
 }
 
@@ -44,8 +44,10 @@ func actor(ctx context.Context) string {
 }
 
 // attributed is like serve.Planned, for a command that records its caller in the timeline.
-func attributed[R, Q any, PR message.Of[R], PQ message.Of[Q]](e *Engine, method string, number uint8, plan func(q PQ, w serve.Who, by string) (serve.Step, error)) serve.Op {
-	plain := serve.Handled(method, 0, serve.Write, func(ctx context.Context, q PQ) (PR, error) {
+func attributed[R, Q any, PR message.Of[R], PQ message.Of[Q]](
+	e *Engine, method string, number uint8, class serve.AuditClass, plan func(q PQ, w serve.Who, by string) (serve.Step, error),
+) serve.Op {
+	plain := serve.Handled(method, 0, serve.Write, class, func(ctx context.Context, q PQ) (PR, error) {
 		s, err := plan(q, serve.WhoOf(ctx), actor(ctx))
 		if err != nil {
 			return nil, err
@@ -59,10 +61,10 @@ func attributed[R, Q any, PR message.Of[R], PQ message.Of[Q]](e *Engine, method 
 
 func (e *Engine) planComplete(q *pb.CompleteRequest, w serve.Who) (serve.Step, error) {
 	var c checker
-	c.atMost("result", len(q.Result), maxPayload, "bytes")
+	c.AtMost("result", len(q.Result), maxPayload, "bytes")
 	command := &state.Complete{Result: q.Result, FollowUps: c.followUps(q), Token: c.token(w, q.TaskId, q.Queue, q.LeaseToken)}
-	if c.err != nil {
-		return serve.Step{}, c.err
+	if c.Err != nil {
+		return serve.Step{}, c.Err
 	}
 	s, err := e.outcomeStep(command.Token.Id, queues.OpComplete, command)
 	return e.checkParentsFirst(s, w, q, command, command.FollowUps), err
@@ -74,26 +76,26 @@ func (e *Engine) planFail(q *pb.FailRequest, w serve.Who) (serve.Step, error) {
 		Error: strings.ToValidUTF8(q.Error[:min(len(q.Error), maxError)], ""), Permanent: q.Permanent, Random: rand.Uint32(),
 		RetryAfterMs: c.optionalMillis("retry_after", q.RetryAfter), Token: c.token(w, q.TaskId, q.Queue, q.LeaseToken),
 	}
-	if c.err != nil {
-		return serve.Step{}, c.err
+	if c.Err != nil {
+		return serve.Step{}, c.Err
 	}
 	return e.outcomeStep(command.Token.Id, queues.OpFail, command)
 }
 
 func (e *Engine) planRelease(q *pb.ReleaseRequest, w serve.Who) (serve.Step, error) {
 	var c checker
-	command := &state.Release{DelayMs: c.millis("delay", q.Delay, 0, century), Token: c.token(w, q.TaskId, q.Queue, q.LeaseToken)}
-	if c.err != nil {
-		return serve.Step{}, c.err
+	command := &state.Release{DelayMs: c.Millis("delay", q.Delay, 0, century), Token: c.token(w, q.TaskId, q.Queue, q.LeaseToken)}
+	if c.Err != nil {
+		return serve.Step{}, c.Err
 	}
 	return e.outcomeStep(command.Token.Id, queues.OpRelease, command)
 }
 
 func planExtend(q *pb.ExtendRequest, w serve.Who) (serve.Step, error) {
 	var c checker
-	command := &state.Extend{LeaseMs: c.millis("lease_seconds", q.LeaseSeconds, 1, day), Token: c.token(w, q.TaskId, q.Queue, q.LeaseToken)}
-	if c.err != nil {
-		return serve.Step{}, c.err
+	command := &state.Extend{LeaseMs: c.Millis("lease_seconds", q.LeaseSeconds, 1, day), Token: c.token(w, q.TaskId, q.Queue, q.LeaseToken)}
+	if c.Err != nil {
+		return serve.Step{}, c.Err
 	}
 	return stepTo(pb.ID(command.Token.Id).Slot(), queues.OpExtend, command, func(r *state.Extended, _ serve.Done) proto.Message {
 		return &pb.ExtendResponse{LeaseExpiresAt: timestamp(r.ExpiresAt), LeaseSeconds: seconds(r.ExpiresAt - r.Now), Cancelled: r.Cancelled}
@@ -103,7 +105,7 @@ func planExtend(q *pb.ExtendRequest, w serve.Who) (serve.Step, error) {
 func taskRef(q *pb.TaskRequest, by string, within []string) (*state.TaskRef, error) {
 	var c checker
 	ref := &state.TaskRef{Id: c.id("task_id", q.TaskId), Queue: c.name("queue", q.Queue), By: by, Within: within}
-	return ref, c.err
+	return ref, c.Err
 }
 
 // planAction returns the plan for a command that needs no lease.

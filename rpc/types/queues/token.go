@@ -33,9 +33,9 @@ func (c *checker) token(w serve.Who, taskID, queue, text string) *state.Token {
 	t := &state.Token{Id: c.id("task_id", taskID), Queue: c.name("queue", queue), Within: within(w.Principal, serve.Write)}
 	switch b, err := base64.RawURLEncoding.Strict().DecodeString(text); {
 	case text == "":
-		c.failf("lease_token is required")
+		c.Failf("lease_token is required")
 	case err != nil || len(b) != tokenBytes || binary.BigEndian.Uint64(b) != t.Id:
-		c.add(classify(queues.LeaseLost(t.Id)))
+		c.Add(classify(queues.LeaseLost(t.Id)))
 	default:
 		t.Fence, t.Secret = binary.BigEndian.Uint32(b[8:]), b[12:]
 	}

@@ -18,10 +18,10 @@ import (
 
 func (e *Engine) workflowOps() []serve.Op {
 	return []serve.Op{
-		serve.OnAll(serve.Handled("Submit", 0, serve.Write, e.submit), submitNames),
-		serve.On(serve.Handled("GetWorkflow", 0, serve.Read, e.getWorkflow), (*pb.WorkflowRequest).GetWorkflowId),
-		serve.On(serve.Handled("CancelWorkflow", 0, serve.Write, e.cancelWorkflow), (*pb.WorkflowRequest).GetWorkflowId),
-		onTask[pb.DependencyRequest](serve.Handled("GetDependency", 0, serve.Read, e.getDependency)),
+		serve.OnAll(serve.Handled("Submit", 0, serve.Write, serve.Traffic, e.submit), submitNames),
+		serve.On(serve.Handled("GetWorkflow", 0, serve.Read, serve.Traffic, e.getWorkflow), (*pb.WorkflowRequest).GetWorkflowId),
+		serve.On(serve.Handled("CancelWorkflow", 0, serve.Write, serve.DataChange, e.cancelWorkflow), (*pb.WorkflowRequest).GetWorkflowId),
+		onTask[pb.DependencyRequest](serve.Handled("GetDependency", 0, serve.Read, serve.DataRead, e.getDependency)),
 	}
 }
 

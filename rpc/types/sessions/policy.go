@@ -167,7 +167,8 @@ func (s *service) putPolicy(ctx context.Context, q *pb.PutSessionPolicyRequest) 
 	}
 	if err := change.Announce(ctx, func() (*change.Plan, error) {
 		old := s.policies.of(kindNamed(q.Type)).SessionPolicy
-		e := change.Edit{Noun: change.SessionPolicy, Name: p.Type, Before: change.JSON(policyMessage(&old)), After: change.JSON(policyMessage(&p))}
+		after := policyMessage(&p)
+		e := change.Edit{Noun: change.SessionPolicy, Name: p.Type, Before: change.JSON(policyMessage(&old)), After: change.JSON(after), Message: after}
 		return &change.Plan{Kind: change.SessionPolicy, Edits: []change.Edit{e}, Affects: func() []string { return []string{p.Type} }}, nil
 	}); err != nil {
 		return nil, p.Revision, err

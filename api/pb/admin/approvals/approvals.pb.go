@@ -7,6 +7,7 @@
 package approvals
 
 import (
+	_ "github.com/holdfastdb/holdfast/api/pb/options"
 	_ "google.golang.org/genproto/googleapis/api/annotations"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
@@ -771,11 +772,11 @@ var File_holdfast_approvals_v1_approvals_proto protoreflect.FileDescriptor
 
 const file_holdfast_approvals_v1_approvals_proto_rawDesc = "" +
 	"\n" +
-	"%holdfast/approvals/v1/approvals.proto\x12\x15holdfast.approvals.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\":\n" +
+	"%holdfast/approvals/v1/approvals.proto\x12\x15holdfast.approvals.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"F\n" +
 	"\n" +
-	"Protection\x12\x12\n" +
-	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x18\n" +
-	"\apattern\x18\x02 \x01(\tR\apattern\"\x18\n" +
+	"Protection\x12\x18\n" +
+	"\x04kind\x18\x01 \x01(\tB\x04\x88\xc3$\x01R\x04kind\x12\x1e\n" +
+	"\apattern\x18\x02 \x01(\tB\x04\x88\xc3$\x02R\apattern\"\x18\n" +
 	"\x16ListProtectionsRequest\"R\n" +
 	"\vProtections\x12C\n" +
 	"\vprotections\x18\x01 \x03(\v2!.holdfast.approvals.v1.ProtectionR\vprotections\"\xb3\x04\n" +
@@ -811,12 +812,12 @@ const file_holdfast_approvals_v1_approvals_proto_rawDesc = "" +
 	"\x14ListApprovalsRequest\x12\x14\n" +
 	"\x05state\x18\x01 \x01(\tR\x05state\"M\n" +
 	"\fApprovalList\x12=\n" +
-	"\tapprovals\x18\x01 \x03(\v2\x1f.holdfast.approvals.v1.ApprovalR\tapprovals\"\x1d\n" +
-	"\vApprovalRef\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\x04R\x02id\"2\n" +
-	"\bDecision\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x16\n" +
-	"\x06reason\x18\x02 \x01(\tR\x06reason\"\x88\x01\n" +
+	"\tapprovals\x18\x01 \x03(\v2\x1f.holdfast.approvals.v1.ApprovalR\tapprovals\"#\n" +
+	"\vApprovalRef\x12\x14\n" +
+	"\x02id\x18\x01 \x01(\x04B\x04\x88\xc3$\x02R\x02id\">\n" +
+	"\bDecision\x12\x14\n" +
+	"\x02id\x18\x01 \x01(\x04B\x04\x88\xc3$\x02R\x02id\x12\x1c\n" +
+	"\x06reason\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x06reason\"\x88\x01\n" +
 	"\x0eStoredApproval\x12;\n" +
 	"\bapproval\x18\x01 \x01(\v2\x1f.holdfast.approvals.v1.ApprovalR\bapproval\x129\n" +
 	"\x06change\x18\x02 \x01(\v2!.holdfast.approvals.v1.HeldChangeR\x06change\"\x8b\x01\n" +

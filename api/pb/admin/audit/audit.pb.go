@@ -7,6 +7,7 @@
 package audit
 
 import (
+	_ "github.com/holdfastdb/holdfast/api/pb/options"
 	_ "google.golang.org/genproto/googleapis/api/annotations"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
@@ -898,7 +899,7 @@ var File_holdfast_audit_v1_audit_proto protoreflect.FileDescriptor
 
 const file_holdfast_audit_v1_audit_proto_rawDesc = "" +
 	"\n" +
-	"\x1dholdfast/audit/v1/audit.proto\x12\x11holdfast.audit.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xe9\x03\n" +
+	"\x1dholdfast/audit/v1/audit.proto\x12\x11holdfast.audit.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xe9\x03\n" +
 	"\vAuditRecord\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12*\n" +
 	"\x02at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\x12\x12\n" +
@@ -925,32 +926,32 @@ const file_holdfast_audit_v1_audit_proto_rawDesc = "" +
 	"\x06target\x18\x01 \x01(\tR\x06target\x12\x12\n" +
 	"\x04path\x18\x02 \x01(\tR\x04path\x12\x16\n" +
 	"\x06before\x18\x03 \x01(\tR\x06before\x12\x14\n" +
-	"\x05after\x18\x04 \x01(\tR\x05after\"\x97\x03\n" +
-	"\x12ListRecordsRequest\x12\x12\n" +
-	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x10\n" +
-	"\x03who\x18\x02 \x01(\tR\x03who\x12\x12\n" +
-	"\x04area\x18\x03 \x01(\tR\x04area\x12\x1c\n" +
-	"\toperation\x18\x04 \x01(\tR\toperation\x12\x16\n" +
-	"\x06target\x18\x05 \x01(\tR\x06target\x12\x18\n" +
-	"\asubject\x18\x06 \x01(\tR\asubject\x12\x18\n" +
-	"\aoutcome\x18\a \x01(\tR\aoutcome\x12A\n" +
+	"\x05after\x18\x04 \x01(\tR\x05after\"\xc7\x03\n" +
+	"\x12ListRecordsRequest\x12\x18\n" +
+	"\x04kind\x18\x01 \x01(\tB\x04\x88\xc3$\x01R\x04kind\x12\x16\n" +
+	"\x03who\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x03who\x12\x18\n" +
+	"\x04area\x18\x03 \x01(\tB\x04\x88\xc3$\x01R\x04area\x12\"\n" +
+	"\toperation\x18\x04 \x01(\tB\x04\x88\xc3$\x01R\toperation\x12\x16\n" +
+	"\x06target\x18\x05 \x01(\tR\x06target\x12\x1e\n" +
+	"\asubject\x18\x06 \x01(\tB\x04\x88\xc3$\x03R\asubject\x12\x1e\n" +
+	"\aoutcome\x18\a \x01(\tB\x04\x88\xc3$\x01R\aoutcome\x12A\n" +
 	"\x0erecorded_after\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\rrecordedAfter\x12C\n" +
-	"\x0frecorded_before\x18\t \x01(\v2\x1a.google.protobuf.TimestampR\x0erecordedBefore\x12\x19\n" +
+	"\x0frecorded_before\x18\t \x01(\v2\x1a.google.protobuf.TimestampR\x0erecordedBefore\x12\x1f\n" +
 	"\bafter_id\x18\n" +
-	" \x01(\x04R\aafterId\x12\x1b\n" +
-	"\tpage_size\x18\v \x01(\rR\bpageSize\x12\x1d\n" +
+	" \x01(\x04B\x04\x88\xc3$\x01R\aafterId\x12!\n" +
+	"\tpage_size\x18\v \x01(\rB\x04\x88\xc3$\x01R\bpageSize\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\f \x01(\tR\tpageToken\"w\n" +
 	"\x13ListRecordsResponse\x128\n" +
 	"\arecords\x18\x01 \x03(\v2\x1e.holdfast.audit.v1.AuditRecordR\arecords\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x15\n" +
-	"\x13GetRetentionRequest\")\n" +
-	"\x13SetRetentionRequest\x12\x12\n" +
-	"\x04days\x18\x01 \x01(\rR\x04days\"]\n" +
-	"\tRetention\x12\x12\n" +
-	"\x04days\x18\x01 \x01(\rR\x04days\x12<\n" +
+	"\x13GetRetentionRequest\"/\n" +
+	"\x13SetRetentionRequest\x12\x18\n" +
+	"\x04days\x18\x01 \x01(\rB\x04\x88\xc3$\x01R\x04days\"i\n" +
+	"\tRetention\x12\x18\n" +
+	"\x04days\x18\x01 \x01(\rB\x04\x88\xc3$\x01R\x04days\x12B\n" +
 	"\n" +
-	"partitions\x18\x02 \x03(\v2\x1c.holdfast.audit.v1.PartitionR\n" +
+	"partitions\x18\x02 \x03(\v2\x1c.holdfast.audit.v1.PartitionB\x04\x88\xc3$\aR\n" +
 	"partitions\"\xb5\x01\n" +
 	"\tPartition\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +

@@ -7,6 +7,7 @@
 package keys
 
 import (
+	_ "github.com/holdfastdb/holdfast/api/pb/options"
 	_ "google.golang.org/genproto/googleapis/api/annotations"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
@@ -1039,51 +1040,51 @@ var File_holdfast_keys_v1_keys_proto protoreflect.FileDescriptor
 
 const file_holdfast_keys_v1_keys_proto_rawDesc = "" +
 	"\n" +
-	"\x1bholdfast/keys/v1/keys.proto\x12\x10holdfast.keys.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x8e\x04\n" +
-	"\x03Key\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\x12 \n" +
-	"\vcertificate\x18\x02 \x01(\bR\vcertificate\x12\x16\n" +
-	"\x06grants\x18\x03 \x03(\tR\x06grants\x12\x14\n" +
-	"\x05owner\x18\x04 \x01(\tR\x05owner\x12\x1d\n" +
+	"\x1bholdfast/keys/v1/keys.proto\x12\x10holdfast.keys.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xd0\x04\n" +
+	"\x03Key\x12\x18\n" +
+	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12&\n" +
+	"\vcertificate\x18\x02 \x01(\bB\x04\x88\xc3$\x02R\vcertificate\x12\x1c\n" +
+	"\x06grants\x18\x03 \x03(\tB\x04\x88\xc3$\x01R\x06grants\x12\x1a\n" +
+	"\x05owner\x18\x04 \x01(\tB\x04\x88\xc3$\x01R\x05owner\x12#\n" +
 	"\n" +
-	"created_by\x18\x05 \x01(\tR\tcreatedBy\x129\n" +
+	"created_by\x18\x05 \x01(\tB\x04\x88\xc3$\x01R\tcreatedBy\x12?\n" +
 	"\n" +
-	"created_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\tcreatedAt\x129\n" +
+	"created_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\tcreatedAt\x12?\n" +
 	"\n" +
-	"expires_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x129\n" +
+	"expires_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\texpiresAt\x12?\n" +
 	"\n" +
-	"rotated_at\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\trotatedAt\x12B\n" +
-	"\x0foverlap_ends_at\x18\t \x01(\v2\x1a.google.protobuf.TimestampR\roverlapEndsAt\x129\n" +
+	"rotated_at\x18\b \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\trotatedAt\x12H\n" +
+	"\x0foverlap_ends_at\x18\t \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\roverlapEndsAt\x12?\n" +
 	"\n" +
 	"revoked_at\x18\n" +
-	" \x01(\v2\x1a.google.protobuf.TimestampR\trevokedAt\x12<\n" +
-	"\flast_used_at\x18\v \x01(\v2\x1a.google.protobuf.TimestampR\n" +
+	" \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\trevokedAt\x12B\n" +
+	"\flast_used_at\x18\v \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\aR\n" +
 	"lastUsedAt\x12\x16\n" +
-	"\x06secret\x18\f \x01(\tR\x06secret\"\xb1\x01\n" +
-	"\x10CreateKeyRequest\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
-	"\x06grants\x18\x02 \x03(\tR\x06grants\x12\x14\n" +
-	"\x05owner\x18\x03 \x01(\tR\x05owner\x129\n" +
+	"\x06secret\x18\f \x01(\tR\x06secret\"\xcf\x01\n" +
+	"\x10CreateKeyRequest\x12\x18\n" +
+	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12\x1c\n" +
+	"\x06grants\x18\x02 \x03(\tB\x04\x88\xc3$\x01R\x06grants\x12\x1a\n" +
+	"\x05owner\x18\x03 \x01(\tB\x04\x88\xc3$\x01R\x05owner\x12?\n" +
 	"\n" +
-	"expires_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12 \n" +
-	"\vcertificate\x18\x05 \x01(\bR\vcertificate\"H\n" +
+	"expires_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\texpiresAt\x12&\n" +
+	"\vcertificate\x18\x05 \x01(\bB\x04\x88\xc3$\x02R\vcertificate\"H\n" +
 	"\x0fListKeysRequest\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\x01 \x01(\tR\tpageToken\x12\x16\n" +
 	"\x06prefix\x18\x02 \x01(\tR\x06prefix\"e\n" +
 	"\x10ListKeysResponse\x12)\n" +
 	"\x04keys\x18\x01 \x03(\v2\x15.holdfast.keys.v1.KeyR\x04keys\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x8c\x01\n" +
-	"\x10RotateKeyRequest\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
-	"\aoverlap\x18\x02 \x01(\x01H\x00R\aoverlap\x88\x01\x01\x129\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x9e\x01\n" +
+	"\x10RotateKeyRequest\x12\x18\n" +
+	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12#\n" +
+	"\aoverlap\x18\x02 \x01(\x01B\x04\x88\xc3$\x01H\x00R\aoverlap\x88\x01\x01\x12?\n" +
 	"\n" +
-	"expires_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAtB\n" +
+	"expires_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\texpiresAtB\n" +
 	"\n" +
-	"\b_overlap\"^\n" +
-	"\x10RevokeKeyRequest\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\x12 \n" +
-	"\vcertificate\x18\x02 \x01(\bR\vcertificate\x12\x14\n" +
+	"\b_overlap\"j\n" +
+	"\x10RevokeKeyRequest\x12\x18\n" +
+	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12&\n" +
+	"\vcertificate\x18\x02 \x01(\bB\x04\x88\xc3$\x02R\vcertificate\x12\x14\n" +
 	"\x05force\x18\x03 \x01(\bR\x05force\"\x0f\n" +
 	"\rWhoAmIRequest\"N\n" +
 	"\bIdentity\x12\x12\n" +
@@ -1106,9 +1107,9 @@ const file_holdfast_keys_v1_keys_proto_rawDesc = "" +
 	"expires_at\x18\t \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\"\x13\n" +
 	"\x11ListLoginsRequest\"E\n" +
 	"\x12ListLoginsResponse\x12/\n" +
-	"\x06logins\x18\x01 \x03(\v2\x17.holdfast.keys.v1.LoginR\x06logins\"!\n" +
-	"\x0fEndLoginRequest\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\tR\x02id\"\xde\x02\n" +
+	"\x06logins\x18\x01 \x03(\v2\x17.holdfast.keys.v1.LoginR\x06logins\"'\n" +
+	"\x0fEndLoginRequest\x12\x14\n" +
+	"\x02id\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x02id\"\xde\x02\n" +
 	"\vStoredLogin\x12!\n" +
 	"\ftoken_sha256\x18\x01 \x01(\fR\vtokenSha256\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\tR\acluster\x12\x1c\n" +

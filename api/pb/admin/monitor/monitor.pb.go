@@ -7,6 +7,7 @@
 package monitor
 
 import (
+	_ "github.com/holdfastdb/holdfast/api/pb/options"
 	_ "google.golang.org/genproto/googleapis/api/annotations"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
@@ -855,7 +856,7 @@ var File_holdfast_monitor_v1_monitor_proto protoreflect.FileDescriptor
 
 const file_holdfast_monitor_v1_monitor_proto_rawDesc = "" +
 	"\n" +
-	"!holdfast/monitor/v1/monitor.proto\x12\x13holdfast.monitor.v1\x1a\x1cgoogle/api/annotations.proto\"Q\n" +
+	"!holdfast/monitor/v1/monitor.proto\x12\x13holdfast.monitor.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1eholdfast/v1/audit_option.proto\"Q\n" +
 	"\x13QueryMetricsRequest\x12:\n" +
 	"\aqueries\x18\x01 \x03(\v2 .holdfast.monitor.v1.MetricQueryR\aqueries\"\xc1\x01\n" +
 	"\vMetricQuery\x12\x16\n" +
@@ -911,11 +912,11 @@ const file_holdfast_monitor_v1_monitor_proto_rawDesc = "" +
 	"\x05count\x18\x03 \x01(\rR\x05count\x12\x12\n" +
 	"\x04area\x18\x04 \x01(\tR\x04area\x12\x1c\n" +
 	"\toperation\x18\x05 \x01(\tR\toperation\x12\x14\n" +
-	"\x05shard\x18\x06 \x01(\rR\x05shard\"R\n" +
-	"\x0eProfileRequest\x12\x12\n" +
-	"\x04node\x18\x01 \x01(\tR\x04node\x12\x12\n" +
-	"\x04kind\x18\x02 \x01(\tR\x04kind\x12\x18\n" +
-	"\aseconds\x18\x03 \x01(\rR\aseconds\"H\n" +
+	"\x05shard\x18\x06 \x01(\rR\x05shard\"d\n" +
+	"\x0eProfileRequest\x12\x18\n" +
+	"\x04node\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04node\x12\x18\n" +
+	"\x04kind\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x04kind\x12\x1e\n" +
+	"\aseconds\x18\x03 \x01(\rB\x04\x88\xc3$\x01R\aseconds\"H\n" +
 	"\x0fProfileResponse\x12!\n" +
 	"\fcontent_type\x18\x01 \x01(\tR\vcontentType\x12\x12\n" +
 	"\x04data\x18\x02 \x01(\fR\x04data2\x96\x03\n" +

@@ -7,6 +7,7 @@
 package restore
 
 import (
+	_ "github.com/holdfastdb/holdfast/api/pb/options"
 	_ "google.golang.org/genproto/googleapis/api/annotations"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
@@ -705,11 +706,11 @@ var File_holdfast_restore_v1_restore_proto protoreflect.FileDescriptor
 
 const file_holdfast_restore_v1_restore_proto_rawDesc = "" +
 	"\n" +
-	"!holdfast/restore/v1/restore.proto\x12\x13holdfast.restore.v1\x1a\x1cgoogle/api/annotations.proto\"\xca\x01\n" +
-	"\x13BeginRestoreRequest\x12\x1b\n" +
-	"\tbackup_id\x18\x01 \x01(\tR\bbackupId\x12\x14\n" +
-	"\x05types\x18\x02 \x03(\tR\x05types\x12\x14\n" +
-	"\x05level\x18\x03 \x01(\rR\x05level\x12\x14\n" +
+	"!holdfast/restore/v1/restore.proto\x12\x13holdfast.restore.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xdc\x01\n" +
+	"\x13BeginRestoreRequest\x12!\n" +
+	"\tbackup_id\x18\x01 \x01(\tB\x04\x88\xc3$\x01R\bbackupId\x12\x1a\n" +
+	"\x05types\x18\x02 \x03(\tB\x04\x88\xc3$\x01R\x05types\x12\x1a\n" +
+	"\x05level\x18\x03 \x01(\rB\x04\x88\xc3$\x01R\x05level\x12\x14\n" +
 	"\x05index\x18\x04 \x01(\x04R\x05index\x12\x17\n" +
 	"\atime_ms\x18\x05 \x01(\x03R\x06timeMs\x12;\n" +
 	"\asamples\x18\x06 \x03(\v2!.holdfast.restore.v1.SealedSampleR\asamples\"<\n" +

@@ -3,7 +3,6 @@ package load
 
 import (
 	"context"
-	"slices"
 	"strings"
 	"time"
 
@@ -16,6 +15,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/rpc/all"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/storage/backup"
 )
@@ -44,7 +44,7 @@ func (e *UnfinishedError) Unwrap() error { return e.error }
 
 // Options configures Run.
 type Options struct {
-	// Types are the names of the data types to restore. The default is all.
+	// Types are the names of the data types to restore. The default is all that the cluster of the backup had.
 	Types []string
 	// Progress is called after each row with the bytes of the backup that the step, "verify" or "restore", has read. It may
 	// be nil.
@@ -68,7 +68,7 @@ type Size struct {
 
 // Run verifies a backup and then restores it. After an error, it can be called again.
 func Run(ctx context.Context, conn grpc.ClientConnInterface, b *backup.Backup, o Options) (Result, error) {
-	src := &source{Backup: b, Options: o}
+	src := &source{Backup: b, Options: o, owners: all.Types.SettingOwners()}
 	if err := src.verify(ctx); err != nil {
 		return Result{}, err
 	}
@@ -85,10 +85,8 @@ func Run(ctx context.Context, conn grpc.ClientConnInterface, b *backup.Backup, o
 		return Result{}, &UnfinishedError{err}
 	}
 	r := Result{Backup: b.ID, DeliveriesHeld: state.DeliveriesHeld}
-	for _, t := range pb.DataTypes() {
-		if slices.Contains(src.types, t.ID) {
-			r.Types = append(r.Types, Size{t.Name, src.sizes[t.ID].Rows, src.sizes[t.ID].Bytes})
-		}
+	for _, t := range all.Types.Parts().With(src.types) {
+		r.Types = append(r.Types, Size{t.Name, src.sizes[t.ID].Rows, src.sizes[t.ID].Bytes})
 	}
 	return r, nil
 }
@@ -157,9 +155,9 @@ func temporary(err error) bool {
 }
 
 // ownerOf is like fsm.OwnerOf, but attributes the records of the catalog to their data types.
-func ownerOf(stored []byte) (typeID uint8, key []byte, expiry bool) {
+func (s *source) ownerOf(stored []byte) (typeID uint8, key []byte, expiry bool) {
 	if typeID, key, expiry = fsm.OwnerOf(stored); typeID == catalog.TypeID {
-		typeID = catalog.RestoredWith(key)
+		typeID = s.owners.RestoredWith(key)
 	}
 	return typeID, key, expiry
 }

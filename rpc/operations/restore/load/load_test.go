@@ -20,7 +20,6 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/restore"
 	flagspb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/fsmtest"
 	"github.com/holdfastdb/holdfast/rpc/all"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
@@ -278,7 +277,7 @@ func TestAbortFreesAShardThatHasLostTheEndOfARestore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := start(t, nil)
 		c.rest(newPolicy("kept"), ok)
-		types, err := pb.TypeIDs([]string{"limits", "links"})
+		types, err := all.Types.Parts().IDs([]string{"limits", "links"})
 		must(t, err)
 		begin := fsm.Call{Op: fsm.OpBeginRestore, Body: fsm.Restore{Attempt: 1, Types: types}.Append(nil)}
 		_, err = c.Do(t.Context(), c.Map.Shards[0].ID, []fsm.Call{begin})
@@ -391,15 +390,6 @@ func TestNoKeyInABackupStopsAReplica(t *testing.T) {
 					}
 				}
 			}
-		}
-	}
-}
-
-func TestEveryDataTypeCanBeRestored(t *testing.T) {
-	inShards, inCatalog := serve.States(all.Types)
-	for i, typ := range append(append(inShards, inCatalog...), catalog.Type()) {
-		if len(pb.TypeNames([]uint8{typ.ID})) == 0 || typ.Load == nil || (i < len(inShards) && typ.Slot == nil) {
-			t.Errorf("%s needs a name in DataTypes, Load and, in shards, Slot", typ.Name)
 		}
 	}
 }

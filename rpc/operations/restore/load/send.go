@@ -56,7 +56,7 @@ func sendAll(ctx context.Context, api pb.RestoreClient, attempt *pb.RestoreAttem
 
 func (s *sender) sendShard(ctx context.Context, src *source, from *backup.Shard) error {
 	err := src.each(ctx, from, func(stored, value []byte) error {
-		typeID, key, expiry := ownerOf(stored)
+		typeID, key, expiry := src.ownerOf(stored)
 		chosen := slices.Contains(src.types, typeID) || string(stored) == catalog.ClusterKey
 		if !chosen || (expiry && typeID == audit.TypeID) { // the audit log schedules its own sweeps
 			return nil

@@ -5,17 +5,11 @@ import (
 	"fmt"
 	"slices"
 
-	"google.golang.org/protobuf/proto"
-
-	keyspb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/restore"
-	flagspb "github.com/holdfastdb/holdfast/api/pb/flags"
-	linkspb "github.com/holdfastdb/holdfast/api/pb/links"
-	sessionspb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	state "github.com/holdfastdb/holdfast/fsm/types/sessions"
-	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/all"
 	"github.com/holdfastdb/holdfast/rpc/security/seal"
 	"github.com/holdfastdb/holdfast/rpc/types/sessions"
 	"github.com/holdfastdb/holdfast/storage/backup"
@@ -29,6 +23,7 @@ type source struct {
 	*backup.Backup
 	Options
 
+	owners   catalog.Owners
 	types    []uint8
 	begin    pb.BeginRestoreRequest
 	sizes    [256]Size
@@ -80,11 +75,10 @@ func (s *source) verify(ctx context.Context) (err error) {
 		return fmt.Errorf("the backup has feature level %d and this program has %d: use holdfast %s or later", s.Level, fsm.Level, s.Version)
 	}
 	if s.begin.Types = s.Types; len(s.Types) == 0 {
-		for _, t := range pb.DataTypes() {
-			s.begin.Types = append(s.begin.Types, t.Name)
-		}
+		// The cluster may still have the level of the backup, and would then not know the names of newer types.
+		s.begin.Types = all.Types.AtLevel(s.Level).Parts().Names()
 	}
-	if s.types, err = pb.TypeIDs(s.begin.Types); err != nil {
+	if s.types, err = all.Types.Parts().IDs(s.begin.Types); err != nil {
 		return err
 	}
 	s.begin.BackupId, s.begin.Level = s.ID, uint32(s.Level)
@@ -109,7 +103,7 @@ func (s *source) verify(ctx context.Context) (err error) {
 }
 
 func (s *source) examine(stored, value []byte) error {
-	typeID, key, _ := ownerOf(stored)
+	typeID, key, _ := s.ownerOf(stored)
 	chosen := slices.Contains(s.types, typeID)
 	s.sizes[typeID].Rows++
 	s.sizes[typeID].Bytes += int64(len(stored) + len(value))
@@ -134,34 +128,13 @@ func (s *source) sample(sealed, place []byte) {
 }
 
 // validSetting checks the value of a setting, which the catalog does not interpret.
-func (s *source) validSetting(kind string, record []byte) bool {
+func (s *source) validSetting(name string, record []byte) bool {
 	setting, err := catalog.Decode[catalog.Setting](record)
-	is := func(m proto.Message) bool {
-		return err == nil && proto.Unmarshal(setting.Value, m) == nil
+	kind := all.Types.SettingKind(name)
+	if err != nil || kind == nil {
+		return false
 	}
-	switch kind {
-	case "key":
-		k := new(keyspb.StoredKey)
-		return is(k) && k.Key != nil && !slices.ContainsFunc(k.Key.Grants, func(grant string) bool {
-			_, err := access.ParseGrant(grant)
-			return err != nil
-		})
-	case "flag experiment":
-		e := new(flagspb.StoredExperiment)
-		return is(e) && e.Experiment != nil
-	case "flag webhook":
-		w := new(flagspb.StoredWebhook)
-		s.delivers = true
-		return is(w) && w.Webhook != nil
-	case "link domain":
-		return is(new(linkspb.Domain))
-	case "link visitor key":
-		return is(new(linkspb.VisitorKey))
-	case "list of logout receivers":
-		all := new(sessionspb.NoticeSettings)
-		valid := is(all) && !slices.ContainsFunc(all.Receivers, func(r *sessionspb.StoredReceiver) bool { return r.Receiver == nil })
-		s.delivers = s.delivers || len(all.Receivers) > 0
-		return valid
-	}
-	return false
+	valid, delivers := kind.Inspect(setting.Value)
+	s.delivers = s.delivers || delivers
+	return valid
 }

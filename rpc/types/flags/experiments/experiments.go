@@ -23,6 +23,12 @@ import (
 
 var metricName = regexp.MustCompile(`^[A-Za-z0-9_.-]{1,64}$`)
 
+// Settings are the experiments in the catalog.
+var Settings = serve.SettingKind[pb.StoredExperiment, *pb.StoredExperiment]{
+	Name:  "flag experiment",
+	Valid: func(e *pb.StoredExperiment) bool { return e.Experiment != nil },
+}
+
 type setting = serve.Setting[*pb.StoredExperiment]
 
 // Service implements holdfast.flags.v1.Experiments.
@@ -34,7 +40,7 @@ type Service struct {
 
 // Open starts the service. The caller must close it.
 func Open(env serve.Env, flags *store.Store) (*Service, error) {
-	settings, err := serve.OpenSettings[pb.StoredExperiment](env, "flag experiment")
+	settings, err := Settings.Open(env)
 	if err != nil {
 		return nil, err
 	}
@@ -46,14 +52,15 @@ func (s *Service) Close() { s.settings.Close() }
 
 // Ops returns the operations.
 func (s *Service) Ops() []serve.Op {
+	const list = pb.Experiments_ListExperiments_FullMethodName
 	return []serve.Op{
-		store.On[pb.StartExperimentRequest](serve.Handled("StartExperiment", 0, serve.Write, s.start)),
-		store.On[pb.ExperimentRequest](serve.Handled("StopExperiment", 0, serve.Write, s.stop)),
-		store.On[pb.ExperimentRequest](serve.Handled("DeleteExperiment", 0, serve.Write, s.delete)),
-		store.On[pb.ListExperimentsRequest](serve.Handled("ListExperiments", 0, serve.Read, s.list)),
-		store.On[pb.ResultsRequest](serve.Handled("GetResults", 0, serve.Read, s.results)),
-		store.On[pb.ExposeRequest](serve.Planned("Expose", state.OpExpose, serve.Write, s.expose)),
-		store.On[pb.ConvertRequest](serve.Planned("Convert", state.OpConvert, serve.Write, s.convert)),
+		store.On[pb.StartExperimentRequest](serve.Handled("StartExperiment", 0, serve.Write, serve.ConfigChange, s.start).ComparedIn(list, "experiments")),
+		store.On[pb.ExperimentRequest](serve.Handled("StopExperiment", 0, serve.Write, serve.ConfigChange, s.stop).ComparedIn(list, "experiments")),
+		store.On[pb.ExperimentRequest](serve.Handled("DeleteExperiment", 0, serve.Write, serve.ConfigChange, s.delete).ComparedIn(list, "experiments")),
+		store.On[pb.ListExperimentsRequest](serve.Handled("ListExperiments", 0, serve.Read, serve.Traffic, s.list)),
+		store.On[pb.ResultsRequest](serve.Handled("GetResults", 0, serve.Read, serve.Traffic, s.results)),
+		store.On[pb.ExposeRequest](serve.Planned("Expose", state.OpExpose, serve.Write, serve.Traffic, s.expose)),
+		store.On[pb.ConvertRequest](serve.Planned("Convert", state.OpConvert, serve.Write, serve.Traffic, s.convert)),
 	}
 }
 

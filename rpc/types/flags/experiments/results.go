@@ -11,7 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	state "github.com/holdfastdb/holdfast/fsm/types/flags/usage"
 	"github.com/holdfastdb/holdfast/rpc/serve"
-	"github.com/holdfastdb/holdfast/rpc/types/flags/abtest"
+	"github.com/holdfastdb/holdfast/rpc/serve/abtest"
 )
 
 // arm has the totals of a variant in all shards.

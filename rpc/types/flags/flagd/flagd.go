@@ -39,15 +39,15 @@ type service struct {
 func Ops(env serve.Env, sets *store.Store, count func(id store.ID, key, variant string)) []serve.Op {
 	s := &service{count: count, sets: sets, closing: env.Closing, journal: journal{sets: sets}, documents: documents{log: env.Log}}
 	return []serve.Op{
-		serve.Handled("ResolveBoolean", 0, serve.Read, s.resolveBoolean).Filtered(),
-		serve.Handled("ResolveString", 0, serve.Read, s.resolveString).Filtered(),
-		serve.Handled("ResolveInt", 0, serve.Read, s.resolveInt).Filtered(),
-		serve.Handled("ResolveFloat", 0, serve.Read, s.resolveFloat).Filtered(),
-		serve.Handled("ResolveObject", 0, serve.Read, s.resolveObject).Filtered(),
-		serve.Stream("EventStream", serve.Read, s.eventStream).Filtered(),
-		serve.Stream("SyncFlags", serve.Read, s.syncFlags).Filtered(),
-		serve.Handled("FetchAllFlags", 0, serve.Read, s.fetchAllFlags).Filtered(),
-		serve.Handled("GetMetadata", 0, serve.Read, getMetadata).Filtered(),
+		serve.Handled("ResolveBoolean", 0, serve.Read, serve.Traffic, s.resolveBoolean).Filtered(),
+		serve.Handled("ResolveString", 0, serve.Read, serve.Traffic, s.resolveString).Filtered(),
+		serve.Handled("ResolveInt", 0, serve.Read, serve.Traffic, s.resolveInt).Filtered(),
+		serve.Handled("ResolveFloat", 0, serve.Read, serve.Traffic, s.resolveFloat).Filtered(),
+		serve.Handled("ResolveObject", 0, serve.Read, serve.Traffic, s.resolveObject).Filtered(),
+		serve.Stream("EventStream", serve.Read, serve.Traffic, s.eventStream).Filtered(),
+		serve.Stream("SyncFlags", serve.Read, serve.Traffic, s.syncFlags).Filtered(),
+		serve.Handled("FetchAllFlags", 0, serve.Read, serve.Traffic, s.fetchAllFlags).Filtered(),
+		serve.Handled("GetMetadata", 0, serve.Read, serve.Traffic, getMetadata).Filtered(),
 	}
 }
 

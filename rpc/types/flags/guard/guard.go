@@ -37,7 +37,7 @@ func New(flags *store.Store) Guard { return Guard{flags} }
 
 // Ops returns the guard's operation.
 func (g Guard) Ops() []serve.Op {
-	return []serve.Op{serve.On(serve.HTTP(Pattern, serve.Write, g.Serve), func(r *http.Request) string {
+	return []serve.Op{serve.On(serve.HTTP(Pattern, serve.Write, serve.ConfigChange, g.Serve).WithPlainNames(), func(r *http.Request) string {
 		return r.PathValue("project") + "/" + cmp.Or(r.URL.Query().Get("env"), "default")
 	})}
 }

@@ -31,12 +31,12 @@ const (
 
 var errDeleted = errors.New("the webhook was deleted")
 
-// supervise runs a goroutine for each webhook while this node leads the catalog.
-func (s *Service) supervise(ctx context.Context) {
+// supervise is the duty of the catalog's leader: it runs a goroutine for each webhook.
+func (s *Service) supervise(ctx context.Context, _ uint32, _ serve.Replica) {
 	workers := make(map[uint64]context.CancelFunc)
 	for sleep.For(ctx, poll) == nil {
 		all := s.settings.All()
-		if len(all) > 0 && !s.leads() {
+		if len(all) > 0 && !s.flags.Ready() {
 			all = nil
 		}
 		for id, stop := range workers {
@@ -53,11 +53,6 @@ func (s *Service) supervise(ctx context.Context) {
 			}
 		}
 	}
-}
-
-func (s *Service) leads() bool {
-	replica, here := s.env.Node.Replica(serve.CatalogGroup)
-	return here && replica.IsLeader() && s.flags.Ready()
 }
 
 // work delivers to one webhook until ctx ends or the webhook is deleted.

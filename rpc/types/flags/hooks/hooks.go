@@ -16,6 +16,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/rpc/duty"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
 	"github.com/holdfastdb/holdfast/rpc/types/flags/store"
@@ -27,6 +28,13 @@ const (
 )
 
 var validName = regexp.MustCompile(`^[A-Za-z0-9_-]{1,64}$`)
+
+// Settings are the webhooks in the catalog.
+var Settings = serve.SettingKind[pb.StoredWebhook, *pb.StoredWebhook]{
+	Name:     "flag webhook",
+	Valid:    func(w *pb.StoredWebhook) bool { return w.Webhook != nil },
+	Delivers: func(*pb.StoredWebhook) bool { return true },
+}
 
 // Service implements holdfast.flags.v1.FlagWebhooks, and delivers changes.
 type Service struct {
@@ -40,13 +48,13 @@ type Service struct {
 
 // Open starts the service. The caller must close it. dial is nil except in tests.
 func Open(env serve.Env, flags *store.Store, dial webhook.Dialer) (*Service, error) {
-	settings, err := serve.OpenSettings[pb.StoredWebhook](env, "flag webhook")
+	settings, err := Settings.Open(env)
 	if err != nil {
 		return nil, err
 	}
 	ctx, stop := context.WithCancel(context.Background())
 	s := &Service{env: env, flags: flags, settings: settings, client: webhook.NewClient(dial), stop: stop}
-	s.running.Go(func() { s.supervise(ctx) })
+	s.running.Go(func() { duty.WhileLeading(ctx, env.Node, duty.Options{Catalog: true, Interval: poll}, s.supervise) })
 	return s, nil
 }
 
@@ -61,9 +69,9 @@ func (s *Service) Close() {
 // Ops returns the operations.
 func (s *Service) Ops() []serve.Op {
 	return []serve.Op{
-		serve.Handled("PutWebhook", 0, serve.Admin, s.put),
-		serve.Handled("ListWebhooks", 0, serve.Admin, s.list),
-		serve.Handled("DeleteWebhook", 0, serve.Admin, s.delete),
+		serve.Handled("PutWebhook", 0, serve.Admin, serve.ConfigChange, s.put).ComparedIn(pb.FlagWebhooks_ListWebhooks_FullMethodName, "webhooks"),
+		serve.Handled("ListWebhooks", 0, serve.Admin, serve.Traffic, s.list),
+		serve.Handled("DeleteWebhook", 0, serve.Admin, serve.ConfigChange, s.delete).ComparedIn(pb.FlagWebhooks_ListWebhooks_FullMethodName, "webhooks"),
 	}
 }
 

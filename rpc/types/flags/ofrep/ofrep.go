@@ -32,7 +32,7 @@ const (
 
 // Protocol declares OFREP to the node's HTTP server.
 var Protocol = &serve.Protocol{
-	Name:   "OFREP",
+	Name: "OFREP", PlainNames: true,
 	Prefix: "/ofrep/",
 	NotReady: func(w http.ResponseWriter, r *http.Request, err error) {
 		if r.URL.Path == eventsPath {

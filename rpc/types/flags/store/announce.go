@@ -22,6 +22,7 @@ func (d *draft) describe() (*change.Plan, error) {
 		add := func(before, after string) {
 			p.Edits = append(p.Edits, change.Edit{
 				Noun: string(name.Kind), Name: d.commit.Set + "/" + name.Key, Revision: uint64(old.Revision), Before: before, After: after,
+				Schema: definitions{},
 			})
 		}
 		if d.commit.Isolation != pb.Isolation_ISOLATION_KILL {
@@ -109,7 +110,7 @@ func (s *Store) describeSplit(ctx context.Context, q *pb.SetSplitRequest) (*chan
 			flags = appendFlags(flags, id.String(), set)
 			p.Edits = append(p.Edits, change.Edit{
 				Noun: string(eval.Settings), Name: id.String(),
-				Before: change.JSON(settings{Split: splitOf(set)}), After: change.JSON(settings{Split: q.Split}),
+				Before: change.JSON(settings{Split: splitOf(set)}), After: change.JSON(settings{Split: q.Split}), Schema: definitions{},
 			})
 		}
 	}

@@ -60,9 +60,9 @@ func (s *Service) Metrics() prometheus.Collector { return s.evaluations }
 // Ops returns the operations.
 func (s *Service) Ops() []serve.Op {
 	return []serve.Op{
-		store.On[pb.UsageReport](serve.Direct("ReportUsage", state.OpReport, serve.Read, s.prepare)),
-		store.On[pb.UsageRequest](serve.Handled("GetUsage", 0, serve.Read, s.getUsage)),
-		store.On[pb.ListStaleRequest](serve.Handled("ListStale", 0, serve.Read, s.listStale)),
+		store.On[pb.UsageReport](serve.Direct("ReportUsage", state.OpReport, serve.Read, serve.Traffic, s.prepare)),
+		store.On[pb.UsageRequest](serve.Handled("GetUsage", 0, serve.Read, serve.Traffic, s.getUsage)),
+		store.On[pb.ListStaleRequest](serve.Handled("ListStale", 0, serve.Read, serve.Traffic, s.listStale)),
 	}
 }
 

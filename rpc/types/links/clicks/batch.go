@@ -10,7 +10,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/fsm/types/links"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
-	"github.com/holdfastdb/holdfast/rpc/types/links/visitor"
+	"github.com/holdfastdb/holdfast/rpc/serve/visitor"
 )
 
 const (

@@ -23,8 +23,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/visitor"
 	"github.com/holdfastdb/holdfast/rpc/types/links/shards"
-	"github.com/holdfastdb/holdfast/rpc/types/links/visitor"
 )
 
 // DefaultRetention is how long daily totals are kept by default.
@@ -40,6 +40,9 @@ const (
 	keyTime       = time.Second
 	stopTime      = 2 * time.Second
 )
+
+// Settings has the key with which visitors are hashed.
+var Settings = serve.SettingKind[pb.VisitorKey, *pb.VisitorKey]{Name: "link visitor key"}
 
 // Click is a request that was redirected.
 type Click struct {
@@ -77,7 +80,7 @@ type Recorder struct {
 
 // Open returns a Recorder. The retention is rounded up to whole days; 0 means DefaultRetention.
 func Open(env serve.Env, visitors *visitor.Reader, retention time.Duration) (*Recorder, error) {
-	keys, err := serve.OpenSettings[pb.VisitorKey](env, "link visitor key")
+	keys, err := Settings.Open(env)
 	if err != nil {
 		return nil, err
 	}

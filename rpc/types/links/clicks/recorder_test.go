@@ -17,8 +17,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+	"github.com/holdfastdb/holdfast/rpc/serve/visitor"
 	"github.com/holdfastdb/holdfast/rpc/types/links/shards"
-	"github.com/holdfastdb/holdfast/rpc/types/links/visitor"
 )
 
 type fixture struct {

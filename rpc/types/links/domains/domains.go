@@ -22,6 +22,9 @@ const (
 	MaxAlias                         = 255
 )
 
+// Settings are the domains in the catalog.
+var Settings = serve.SettingKind[pb.Domain, *pb.Domain]{Name: "link domain"}
+
 // Domains has the domains of a cluster. The domains that it returns are shared and must not be changed.
 type Domains struct {
 	// LookupTXT returns the TXT records of a name.
@@ -41,7 +44,7 @@ type foundDefault struct {
 
 // Open follows the domains until Close is called.
 func Open(env serve.Env) (*Domains, error) {
-	settings, err := serve.OpenSettings[pb.Domain](env, "link domain")
+	settings, err := Settings.Open(env)
 	if err != nil {
 		return nil, err
 	}

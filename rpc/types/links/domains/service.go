@@ -22,14 +22,15 @@ import (
 
 // Ops returns the operations of the gRPC service Domains.
 func (ds *Domains) Ops() []serve.Op {
+	const get = pb.Domains_GetDomain_FullMethodName
 	return []serve.Op{
-		serve.Handled("AddDomain", 0, serve.Admin, ds.add),
-		serve.OnAll(serve.Handled("ClaimDomain", 0, serve.Write, ds.claim), ds.names),
-		serve.OnAll(serve.Handled("VerifyDomain", 0, serve.Write, ds.verify), ds.names),
-		serve.Handled("UpdateDomain", 0, serve.Admin, ds.update),
-		serve.OnAll(serve.Handled("GetDomain", 0, serve.Read, ds.get), ds.names).Filtered(),
-		serve.Handled("ListDomains", 0, serve.Read, ds.list).Filtered(),
-		serve.Handled("DeleteDomain", 0, serve.Admin, ds.remove),
+		serve.Handled("AddDomain", 0, serve.Admin, serve.ConfigChange, ds.add).ComparedBy(get),
+		serve.OnAll(serve.Handled("ClaimDomain", 0, serve.Write, serve.ConfigChange, ds.claim).ComparedBy(get), ds.names),
+		serve.OnAll(serve.Handled("VerifyDomain", 0, serve.Write, serve.ConfigChange, ds.verify).ComparedBy(get), ds.names),
+		serve.Handled("UpdateDomain", 0, serve.Admin, serve.ConfigChange, ds.update).ComparedBy(get),
+		serve.OnAll(serve.Handled("GetDomain", 0, serve.Read, serve.Traffic, ds.get), ds.names).Filtered(),
+		serve.Handled("ListDomains", 0, serve.Read, serve.Traffic, ds.list).Filtered(),
+		serve.Handled("DeleteDomain", 0, serve.Admin, serve.ConfigChange, ds.remove).ComparedBy(get),
 	}
 }
 

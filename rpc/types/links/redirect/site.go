@@ -15,13 +15,13 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/forwarded"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/visitor"
 	"github.com/holdfastdb/holdfast/rpc/types/links/blocklist"
 	"github.com/holdfastdb/holdfast/rpc/types/links/cache"
 	"github.com/holdfastdb/holdfast/rpc/types/links/clicks"
 	"github.com/holdfastdb/holdfast/rpc/types/links/domains"
 	"github.com/holdfastdb/holdfast/rpc/types/links/password"
 	"github.com/holdfastdb/holdfast/rpc/types/links/target"
-	"github.com/holdfastdb/holdfast/rpc/types/links/visitor"
 )
 
 // Parts are what a Site shares with the rest of the service. The caller closes them after the Site.
@@ -47,29 +47,47 @@ type Site struct {
 	redirects prometheus.Counter // the most frequent label of visits
 }
 
+// Defaults of Options.
+const (
+	DefaultStaleness = time.Second
+	DefaultMisses    = 120
+	maxDefaultCache  = 512 << 20
+)
+
+// Options configure a Site.
+type Options struct {
+	// Staleness is how long a node redirects from memory without an answer from the link's shard.
+	Staleness time.Duration
+	// CacheBytes limits the memory for copies of links. 0 means half of the node's memory, up to 512 MiB.
+	CacheBytes int
+	// Misses is the number of unknown codes that a client may ask for in a minute. 0 means no limit.
+	Misses int
+	// BlockList is a file with the hosts to which no link may lead.
+	BlockList string
+}
+
 // Open returns the site of a node. Close must be called to stop it.
-func Open(env serve.Env, parts Parts) (*Site, error) {
-	o := env.Links
+func Open(env serve.Env, o Options, parts Parts) (*Site, error) {
 	blocked, err := blocklist.Open(o.BlockList, env.Log)
 	if err != nil {
 		return nil, err
 	}
 	s := &Site{
-		parts: parts, node: env.Node, staleness: cmp.Or(o.Staleness, serve.DefaultLinkStaleness), blocked: blocked,
+		parts: parts, node: env.Node, staleness: o.Staleness, blocked: blocked,
 		guesses: newLimiter(maxGuesses, guessInterval),
 		visits: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "holdfast_link_visits_total", Help: "Requests from visitors of short links, by result.",
 		}, []string{"result"}),
 	}
 	s.redirects = s.visits.WithLabelValues("redirect")
-	s.cache = cache.New(env.Node, s.staleness, cmp.Or(o.CacheBytes, serve.DefaultLinkCache))
-	if n := cmp.Or(o.Misses, serve.DefaultLinkMisses); n > 0 {
+	s.cache = cache.New(env.Node, s.staleness, cmp.Or(o.CacheBytes, min(env.Memory/2, maxDefaultCache), maxDefaultCache))
+	if n := o.Misses; n > 0 {
 		s.misses = newLimiter(n, time.Minute/time.Duration(n))
 	}
-	if len(o.TrustedProxies) > 0 {
-		s.forwarded = forwarded.XForwardedFor(o.TrustedProxies...)
+	if len(env.Web.TrustedProxies) > 0 {
+		s.forwarded = forwarded.XForwardedFor(env.Web.TrustedProxies...)
 	}
-	for _, addr := range o.Listeners {
+	for _, addr := range env.Web.Addresses {
 		s.listeners = append(s.listeners, endpointOf(addr))
 	}
 	env.Node.HandleGather(topicChanged, s.changed)

@@ -1,6 +1,7 @@
 package redirect_test
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"net/http"
@@ -18,7 +19,9 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+	"github.com/holdfastdb/holdfast/rpc/serve/visitor"
 	"github.com/holdfastdb/holdfast/rpc/types/links"
+	"github.com/holdfastdb/holdfast/rpc/types/links/redirect"
 )
 
 const shop = "https://shop.example/"
@@ -51,12 +54,26 @@ type site struct {
 	handler http.Handler
 }
 
-func run(t *testing.T, o serve.LinkOptions, f func(*testing.T, *site)) {
-	o.TrustedProxies = []netip.Prefix{netip.MustParsePrefix("192.0.2.1/32")} // httptest uses this address
+// settings are what a test changes on the node.
+type settings struct {
+	Misses           int
+	BlockList, GeoIP string
+	Listeners        []string
+}
+
+func run(t *testing.T, given settings, f func(*testing.T, *site)) {
+	o := links.NewOptions()
+	o.Misses, o.BlockList = cmp.Or(given.Misses, o.Misses), given.BlockList
+	visitors, err := visitor.Open(given.GeoIP)
+	if err != nil {
+		t.Fatal(err)
+	}
+	proxies := []netip.Prefix{netip.MustParsePrefix("192.0.2.1/32")} // httptest uses this address
 	synctest.Test(t, func(t *testing.T) {
 		s, typ := &site{t: t}, links.Type
 		typ.Open = func(env serve.Env) (*serve.Service, error) {
-			s.net.Node, env.Node, env.Links = env.Node, &s.net, o
+			s.net.Node, env.Node, env.Options = env.Node, &s.net, []serve.Options{o}
+			env.Web = serve.Web{TrustedProxies: proxies, Visitors: visitors, Addresses: given.Listeners}
 			return links.Type.Open(env)
 		}
 		s.Cluster = servetest.New(t, nil, typ)
@@ -115,8 +132,8 @@ func (s *site) expectClicks(code string, want float64) {
 }
 
 func TestTakedownHoldsWhenItReturns(t *testing.T) {
-	for lost, wait := range map[bool]time.Duration{false: 0, true: serve.DefaultLinkStaleness} {
-		run(t, serve.LinkOptions{}, func(t *testing.T, s *site) {
+	for lost, wait := range map[bool]time.Duration{false: 0, true: redirect.DefaultStaleness} {
+		run(t, settings{}, func(t *testing.T, s *site) {
 			s.create("docs")
 			s.warm("docs")
 			s.net.noBroadcasts.Store(lost)
@@ -131,7 +148,7 @@ func TestTakedownHoldsWhenItReturns(t *testing.T) {
 }
 
 func TestTakedownInTheChildOfASplitHoldsWhenItReturns(t *testing.T) {
-	run(t, serve.LinkOptions{}, func(_ *testing.T, s *site) {
+	run(t, settings{}, func(_ *testing.T, s *site) {
 		s.create("docs")
 		s.warm("docs")
 		s.SplitAt(s.Of("docs").ID, routing.Slot("docs"))
@@ -143,7 +160,7 @@ func TestTakedownInTheChildOfASplitHoldsWhenItReturns(t *testing.T) {
 }
 
 func TestTakedownHoldsForVisitorsWhosePasswordIsBeingChecked(t *testing.T) {
-	run(t, serve.LinkOptions{}, func(_ *testing.T, s *site) {
+	run(t, settings{}, func(_ *testing.T, s *site) {
 		s.create("docs", `"password": "x"`)
 		s.net.afterQuery.Store(new(func() { s.api("POST", "links/docs/takedown", "{}", 200) }))
 		s.expect("POST /docs password=x", 410, "")
@@ -151,7 +168,7 @@ func TestTakedownHoldsForVisitorsWhosePasswordIsBeingChecked(t *testing.T) {
 }
 
 func TestRenamedLinksFollowTheirHomeShard(t *testing.T) {
-	run(t, serve.LinkOptions{}, func(_ *testing.T, s *site) {
+	run(t, settings{}, func(_ *testing.T, s *site) {
 		s.create("code0")
 		for i := range 6 {
 			code := fmt.Sprint("code", i)
@@ -165,12 +182,12 @@ func TestRenamedLinksFollowTheirHomeShard(t *testing.T) {
 }
 
 func TestNodeThatIsCutOffStopsRedirecting(t *testing.T) {
-	run(t, serve.LinkOptions{}, func(_ *testing.T, s *site) {
+	run(t, settings{}, func(_ *testing.T, s *site) {
 		s.create("docs")
 		s.warm("docs")
 		s.net.noQueries.Store(true)
 		s.expect("GET /docs", 302, shop)
-		time.Sleep(serve.DefaultLinkStaleness)
+		time.Sleep(redirect.DefaultStaleness)
 		s.expect("GET /docs", 503, "")
 		s.net.noQueries.Store(false)
 		s.expect("GET /docs", 302, shop)
@@ -178,7 +195,7 @@ func TestNodeThatIsCutOffStopsRedirecting(t *testing.T) {
 }
 
 func TestLimitCountsEarlierClicksAndThoseWithLostAnswers(t *testing.T) {
-	run(t, serve.LinkOptions{}, func(t *testing.T, s *site) {
+	run(t, settings{}, func(t *testing.T, s *site) {
 		s.create("docs")
 		s.warm("docs")
 		s.api("PATCH", "links/docs", `{"max_clicks": 4}`, 200)
@@ -196,7 +213,7 @@ func TestLimitCountsEarlierClicksAndThoseWithLostAnswers(t *testing.T) {
 }
 
 func TestLookingIsNoClickAndRevealsNoSecretTarget(t *testing.T) {
-	run(t, serve.LinkOptions{}, func(t *testing.T, s *site) {
+	run(t, settings{}, func(t *testing.T, s *site) {
 		s.create("open", `"forward_query": true`)
 		s.create("once", `"max_clicks": 1`)
 		s.create("locked", `"password": "x"`)
@@ -214,7 +231,7 @@ func TestLookingIsNoClickAndRevealsNoSecretTarget(t *testing.T) {
 }
 
 func TestWrongPasswordsAreLimitedForEachClient(t *testing.T) {
-	run(t, serve.LinkOptions{}, func(_ *testing.T, s *site) {
+	run(t, settings{}, func(_ *testing.T, s *site) {
 		s.create("docs", `"password": "x", "max_clicks": 2`)
 		s.expect("GET /docs?password=x", 200, "")
 		for range 10 {
@@ -230,7 +247,7 @@ func TestWrongPasswordsAreLimitedForEachClient(t *testing.T) {
 }
 
 func TestPasswordIsNotPassedOnToTheTarget(t *testing.T) {
-	run(t, serve.LinkOptions{}, func(_ *testing.T, s *site) {
+	run(t, settings{}, func(_ *testing.T, s *site) {
 		s.create("hook", `"redirect_status": 307`)
 		s.expect("POST /hook event=1", 307, shop)
 		s.expect("POST /hook password=x", 303, shop)
@@ -238,7 +255,7 @@ func TestPasswordIsNotPassedOnToTheTarget(t *testing.T) {
 }
 
 func TestOnlyPlainPermanentRedirectsAreCached(t *testing.T) {
-	run(t, serve.LinkOptions{}, func(t *testing.T, s *site) {
+	run(t, settings{}, func(t *testing.T, s *site) {
 		for field, want := range map[string]string{
 			`"title": "a"`: "private, max-age=30", `"max_clicks": 5`: "no-store", `"expires_at": "2100-01-01T00:00:00Z"`: "no-store",
 			`"rules": [{"device": "ios", "long_url": "https://ios.example/"}]`: "no-store",
@@ -253,7 +270,7 @@ func TestOnlyPlainPermanentRedirectsAreCached(t *testing.T) {
 }
 
 func TestRulesNeedAllConditionsAndGetTheParameters(t *testing.T) {
-	run(t, serve.LinkOptions{}, func(_ *testing.T, s *site) {
+	run(t, settings{}, func(_ *testing.T, s *site) {
 		const iPhone = "Mozilla/5.0 (iPhone; CPU iPhone OS 17_0 like Mac OS X) AppleWebKit/605.1.15 (KHTML, like Gecko) Version/17.0 Mobile/15E148 Safari/604.1"
 		s.create("docs", `"forward_query": true, "utm": {"source": "a&b"}`,
 			`"rules": [{"device": "ios", "language": "es", "long_url": "https://es.example/?utm_source=old#top"}]`)
@@ -268,7 +285,7 @@ func TestCountryIsThatOfTheAddressThatTheProxySaw(t *testing.T) {
 	if dir == "" {
 		t.Skip("HOLDFAST_TESTDATA is not set")
 	}
-	run(t, serve.LinkOptions{GeoIP: filepath.Join(dir, "GeoLite2-City-Test.mmdb")}, func(_ *testing.T, s *site) {
+	run(t, settings{GeoIP: filepath.Join(dir, "GeoLite2-City-Test.mmdb")}, func(_ *testing.T, s *site) {
 		s.create("docs", `"rules": [{"country": "GB", "long_url": "https://gb.example/"}]`)
 		s.expect("GET /docs", 302, "https://gb.example/", "X-Forwarded-For", "81.2.69.142")
 		s.expect("GET /docs", 302, shop, "X-Forwarded-For", "81.2.69.142, 203.0.113.1")
@@ -276,7 +293,7 @@ func TestCountryIsThatOfTheAddressThatTheProxySaw(t *testing.T) {
 }
 
 func TestEnumerationIsLimitedButPollingIsNot(t *testing.T) {
-	run(t, serve.LinkOptions{Misses: 3}, func(_ *testing.T, s *site) {
+	run(t, settings{Misses: 3}, func(_ *testing.T, s *site) {
 		s.create("docs")
 		for range 10 {
 			s.expect("GET /same", 404, "")
@@ -296,7 +313,7 @@ func TestEnumerationIsLimitedButPollingIsNot(t *testing.T) {
 }
 
 func TestLinkDomainsHaveTheirOwnPagesAndNoAPI(t *testing.T) {
-	run(t, serve.LinkOptions{}, func(t *testing.T, s *site) {
+	run(t, settings{}, func(t *testing.T, s *site) {
 		s.api("POST", "link-domains", `{"name": "go.example", "root_url": "https://home.example/", "not_found_page": "<p>Sorry"}`, 200)
 		s.create("docs")
 		s.create("a/ü", `"domain": "go.example", "imported": {}`)
@@ -318,7 +335,7 @@ func TestLinkDomainsHaveTheirOwnPagesAndNoAPI(t *testing.T) {
 }
 
 func TestNoRedirectLeadsBackToTheService(t *testing.T) {
-	run(t, serve.LinkOptions{Listeners: []string{"[::]:8080"}}, func(_ *testing.T, s *site) {
+	run(t, settings{Listeners: []string{"[::]:8080"}}, func(_ *testing.T, s *site) {
 		s.api("POST", "links", `{"long_url": "http://localhost:8080/x"}`, 400)
 		s.api("POST", "links", `{"long_url": "http://localhost:8081/x"}`, 200)
 		s.create("docs", `"rules": [{"language": "es", "long_url": "https://es.example/"}]`)
@@ -334,7 +351,7 @@ func TestBlockListIsReloadedUnlessItIsInvalid(t *testing.T) {
 	if err := os.WriteFile(file, []byte("evil.example\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	run(t, serve.LinkOptions{BlockList: file}, func(t *testing.T, s *site) {
+	run(t, settings{BlockList: file}, func(t *testing.T, s *site) {
 		write := func(text string) {
 			if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
 				t.Fatal(err)
@@ -354,7 +371,7 @@ func TestBlockListIsReloadedUnlessItIsInvalid(t *testing.T) {
 }
 
 func TestNamesOfRoutesAreReserved(t *testing.T) {
-	run(t, serve.LinkOptions{}, func(_ *testing.T, s *site) {
+	run(t, settings{}, func(_ *testing.T, s *site) {
 		for _, alias := range []string{"api/x", "healthz", "readyz", "metrics", "openapi.json", "debug", "ofrep", "console"} {
 			s.api("POST", "links", fmt.Sprintf(`{"long_url": %q, "alias": %q, "imported": {}}`, shop, alias), 400)
 		}

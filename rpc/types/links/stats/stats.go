@@ -29,9 +29,9 @@ type service struct {
 func Ops(n serve.Node, ds *domains.Domains, r *clicks.Recorder) []serve.Op {
 	s := &service{n, ds, r}
 	return []serve.Op{
-		serve.Handled("Stats", 0, serve.Read, s.stats).Filtered(),
-		serve.Handled("StatsCSV", 0, serve.Read, s.statsCSV).Filtered(),
-		serve.Handled("DeleteStats", 0, serve.Write, s.deleteStats).Filtered(),
+		serve.Handled("Stats", 0, serve.Read, serve.Traffic, s.stats).Filtered(),
+		serve.Handled("StatsCSV", 0, serve.Read, serve.DataRead, s.statsCSV).Filtered(),
+		serve.Handled("DeleteStats", 0, serve.Write, serve.DataChange, s.deleteStats).Filtered(),
 	}
 }
 

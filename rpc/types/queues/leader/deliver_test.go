@@ -31,7 +31,7 @@ func TestLargeDeliveriesToAShardTakeTurns(t *testing.T) {
 		}
 		q := (&term{Config: Config{Do: do}, ctx: ctx}).newDeliveries()
 		for slot := range byte(5) {
-			q.add(string([]byte{0, 0, 0, slot}))
+			q.Add(string([]byte{0, 0, 0, slot}))
 		}
 		for _, want := range []int32{2, 4, 5} {
 			synctest.Wait()

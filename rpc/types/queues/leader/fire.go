@@ -7,8 +7,9 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/fsm/types/queues/schedules"
+	"github.com/holdfastdb/holdfast/rpc/duty"
 	"github.com/holdfastdb/holdfast/rpc/serve"
-	"github.com/holdfastdb/holdfast/rpc/types/queues/cron"
+	"github.com/holdfastdb/holdfast/rpc/serve/cron"
 )
 
 const (
@@ -23,10 +24,10 @@ func (t *term) fire(ctx context.Context, key string) (time.Duration, error) {
 	ref, s := schedules.RefOf(key), &state.Schedule{}
 	err := t.Do(ctx, uint16(ref.Slot), schedules.OpGet, ref, s)
 	if serve.CodeOf(err) == fsm.NotFound {
-		return done, nil
+		return duty.Done, nil
 	}
 	if err != nil || s.Next == 0 {
-		return done, err
+		return duty.Done, err
 	}
 	now := int64(t.replica.Now())
 	if now < s.Next {
@@ -39,7 +40,7 @@ func (t *term) fire(ctx context.Context, key string) (time.Duration, error) {
 	}
 	move := &state.MoveSchedule{Schedule: ref, Cron: s.Cron, Zone: s.Zone, From: s.Next}
 	move.Times, move.Next = due(times, s, now)
-	return done, t.Do(ctx, uint16(ref.Slot), schedules.OpFire, move, &state.ScheduleRef{}) // its event adds the key again
+	return duty.Done, t.Do(ctx, uint16(ref.Slot), schedules.OpFire, move, &state.ScheduleRef{}) // its event adds the key again
 }
 
 // sleepFor returns how long to sleep for a time that is ms away. Timers do not follow corrections of the clock, so a long

@@ -19,6 +19,7 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/fsm/types/queues/schedules"
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
+	"github.com/holdfastdb/holdfast/rpc/duty"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -39,10 +40,10 @@ type term struct {
 	ctx       context.Context
 	shard     uint32
 	replica   serve.Replica
-	schedules *workQueue
+	schedules *duty.Queue
 
 	mu       sync.Mutex
-	channels map[uint32]*workQueue // by target shard, so that a shard without a leader delays no other
+	channels map[uint32]*duty.Queue // by target shard, so that a shard without a leader delays no other
 }
 
 // Run works for a shard until ctx ends.
@@ -57,9 +58,9 @@ func (c Config) Run(ctx context.Context, shard uint32, r serve.Replica) {
 func (c Config) runTerm(ctx context.Context, shard uint32, r serve.Replica) {
 	ctx, missed := context.WithCancel(ctx)
 	defer missed()
-	t := &term{Config: c, ctx: ctx, shard: shard, replica: r, channels: make(map[uint32]*workQueue)}
-	t.schedules = newWorkQueue(ctx, t.fire)
-	scans := newWorkQueue(ctx, t.scan)
+	t := &term{Config: c, ctx: ctx, shard: shard, replica: r, channels: make(map[uint32]*duty.Queue)}
+	t.schedules = duty.NewQueue(ctx, t.fire)
+	scans := duty.NewQueue(ctx, t.scan)
 	stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
 		if len(events) == 0 {
 			missed()
@@ -71,28 +72,28 @@ func (c Config) runTerm(ctx context.Context, shard uint32, r serve.Replica) {
 			if key, ok := bytes.CutPrefix(e.Body, []byte(outbox.Event)); ok {
 				t.addChannel(string(key))
 			} else if key, ok := bytes.CutPrefix(e.Body, []byte(schedules.Event)); ok {
-				t.schedules.add(string(key))
+				t.schedules.Add(string(key))
 			}
 		}
 	})
-	scans.add("")
-	scans.wait()
+	scans.Add("")
+	scans.Wait()
 	stop()
-	t.schedules.wait()
+	t.schedules.Wait()
 	t.mu.Lock()
 	channels := t.channels
 	t.channels = nil
 	t.mu.Unlock()
 	for _, q := range channels {
-		q.wait()
+		q.Wait()
 	}
 }
 
 // scan finds the work for which this node has seen no event.
 func (t *term) scan(ctx context.Context, _ string) (time.Duration, error) {
-	return done, errors.Join(
+	return duty.Done, errors.Join(
 		t.eachKey(ctx, outbox.OpPending, t.addChannel),
-		t.eachKey(ctx, schedules.OpKeys, t.schedules.add))
+		t.eachKey(ctx, schedules.OpKeys, t.schedules.Add))
 }
 
 // eachKey calls f for the keys on all pages of a query.
@@ -129,13 +130,13 @@ func (t *term) addChannel(key string) {
 	if t.channels[target] == nil {
 		t.channels[target] = t.newDeliveries()
 	}
-	t.channels[target].add(key)
+	t.channels[target].Add(key)
 }
 
 // newDeliveries returns the work queue for the channels to one shard.
-func (t *term) newDeliveries() *workQueue {
+func (t *term) newDeliveries() *duty.Queue {
 	inFlight := semaphore.NewWeighted(maxInFlight)
-	return newWorkQueue(t.ctx, func(ctx context.Context, key string) (time.Duration, error) { return t.deliver(ctx, key, inFlight) })
+	return duty.NewQueue(t.ctx, func(ctx context.Context, key string) (time.Duration, error) { return t.deliver(ctx, key, inFlight) })
 }
 
 // deliver moves the oldest messages of a channel to their target.
@@ -143,20 +144,20 @@ func (t *term) deliver(ctx context.Context, key string, inFlight *semaphore.Weig
 	c := outbox.ChannelOf(key)
 	delivery, received, left := &state.Delivery{}, &state.Cursor{}, &state.Channel{}
 	if err := t.Do(ctx, uint16(c.Source), outbox.OpRead, c, delivery); err != nil || len(delivery.Messages) == 0 {
-		return done, err
+		return duty.Done, err
 	}
 	size := int64(delivery.SizeVT())
 	if err := inFlight.Acquire(ctx, size); err != nil {
-		return done, err
+		return duty.Done, err
 	}
 	err := t.Do(ctx, uint16(c.Target), outbox.OpDeliver, delivery, received)
 	inFlight.Release(size)
 	if err != nil {
 		t.Log.Debug("cannot deliver queue messages; will retry", "shard", t.shard, "target_slot", c.Target, "error", err)
-		return done, err
+		return duty.Done, err
 	}
 	if err := t.Do(ctx, uint16(c.Source), outbox.OpAcknowledge, received, left); err != nil || left.Acknowledged == left.Sent {
-		return done, err
+		return duty.Done, err
 	}
 	return 0, nil
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
 	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/rpc/duty"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -40,34 +41,29 @@ func (s signal) notify() {
 	}
 }
 
-// supervise runs lead for the shards that this node leads, and restarts it when the term or the settings change.
+// supervise delivers the notices of the shards that this node leads.
 func (s *service) supervise(ctx context.Context) {
 	s.awaitSettings(ctx)
-	type run struct {
-		term, version uint64
-		stop          context.CancelFunc
-	}
-	runs := make(map[uint32]run)
+	duty.WhileLeading(ctx, s.Node, duty.Options{Interval: checkEvery}, func(ctx context.Context, shard uint32, replica serve.Replica) {
+		for ctx.Err() == nil {
+			s.leadUntilChanged(ctx, shard, replica)
+		}
+	})
+}
+
+// leadUntilChanged runs lead until ctx ends or the settings change.
+func (s *service) leadUntilChanged(ctx context.Context, shard uint32, replica serve.Replica) {
 	var running sync.WaitGroup
 	defer running.Wait()
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
+	all := s.current()
+	if all != nil {
+		running.Go(func() { s.lead(ctx, shard, replica, all) })
+	}
 	for sleep.For(ctx, checkEvery) == nil {
-		all := s.current()
-		for _, shard := range s.shards() {
-			_, term, _ := s.Node.Leader(shard)
-			replica, here := s.Node.Replica(shard)
-			leads := here && replica.IsLeader()
-			if r, ok := runs[shard]; ok {
-				if leads && r.term == term && r.version == all.GetVersion() {
-					continue
-				}
-				r.stop()
-				delete(runs, shard)
-			}
-			if leads && all != nil {
-				leading, stop := context.WithCancel(ctx)
-				runs[shard] = run{term, all.Version, stop}
-				running.Go(func() { s.lead(leading, shard, replica, all) })
-			}
+		if s.current().GetVersion() != all.GetVersion() {
+			return
 		}
 	}
 }
@@ -79,7 +75,7 @@ func (s *service) awaitSettings(ctx context.Context) {
 	defer s.Node.WatchCatalog(changed.notify)()
 	for {
 		view := s.Node.CatalogView()
-		revision, err := catalog.SettingsRevision(catalog.View(view), settingsKind)
+		revision, err := catalog.SettingsRevision(catalog.View(view), Settings.Name)
 		_ = view.Close()
 		if err != nil || revision != 0 {
 			return

@@ -6,6 +6,7 @@ package notices
 
 import (
 	"context"
+	"slices"
 	"sync"
 	"time"
 
@@ -27,10 +28,16 @@ const ServiceName = "holdfast.sessions.v1.LogoutNotices"
 var REST = serve.REST(pb.RegisterLogoutNoticesHandlerClient, pb.NewLogoutNoticesClient)
 
 // The kind and name of the record in the catalog. They are stored and must not change.
-const (
-	settingsKind = "list of logout receivers"
-	settingsName = "all"
-)
+const settingsName = "all"
+
+// Settings has a single value, with all receivers.
+var Settings = serve.SettingKind[pb.NoticeSettings, *pb.NoticeSettings]{
+	Name: "list of logout receivers",
+	Valid: func(all *pb.NoticeSettings) bool {
+		return !slices.ContainsFunc(all.Receivers, func(r *pb.StoredReceiver) bool { return r.Receiver == nil })
+	},
+	Delivers: func(all *pb.NoticeSettings) bool { return len(all.Receivers) > 0 },
+}
 
 // Ended describes a session that has ended. It is the field data of a webhook.
 type Ended struct {
@@ -52,7 +59,7 @@ type service struct {
 
 // Open starts to deliver notices, and returns the operations. describe decrypts a notice. dial is nil except in tests.
 func Open(env serve.Env, describe func(*pb.Notice) (Ended, error), dial webhook.Dialer) (*serve.Service, error) {
-	settings, err := serve.OpenSettings[pb.NoticeSettings](env, settingsKind)
+	settings, err := Settings.Open(env)
 	if err != nil {
 		return nil, err
 	}
@@ -62,11 +69,11 @@ func Open(env serve.Env, describe func(*pb.Notice) (Ended, error), dial webhook.
 	running.Go(func() { s.supervise(ctx) })
 	return &serve.Service{
 		Ops: []serve.Op{
-			serve.Handled("PutReceiver", 0, serve.Admin, s.PutReceiver),
-			serve.Handled("ListReceivers", 0, serve.Admin, s.ListReceivers),
-			serve.Handled("DeleteReceiver", 0, serve.Admin, s.DeleteReceiver),
-			serve.Handled("SetLogoutKey", 0, serve.Admin, s.SetLogoutKey),
-			serve.HTTP("GET /.well-known/jwks.json", serve.Read, s.serveKeys).Public(),
+			serve.Handled("PutReceiver", 0, serve.Admin, serve.ConfigChange, s.PutReceiver).ComparedIn(pb.LogoutNotices_ListReceivers_FullMethodName, "receivers"),
+			serve.Handled("ListReceivers", 0, serve.Admin, serve.Traffic, s.ListReceivers),
+			serve.Handled("DeleteReceiver", 0, serve.Admin, serve.ConfigChange, s.DeleteReceiver).ComparedIn(pb.LogoutNotices_ListReceivers_FullMethodName, "receivers"),
+			serve.Handled("SetLogoutKey", 0, serve.Admin, serve.ConfigChange, s.SetLogoutKey),
+			serve.HTTP("GET /.well-known/jwks.json", serve.Read, serve.Traffic, s.serveKeys).Public(),
 		},
 		Metrics: []prometheus.Collector{newCollector(s)},
 		Close: func() {

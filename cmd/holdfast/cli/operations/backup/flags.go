@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/internal/bytesize"
 	service "github.com/holdfastdb/holdfast/rpc/operations/backup"
 	"github.com/holdfastdb/holdfast/rpc/security/seal/keyring"
 	"github.com/holdfastdb/holdfast/storage/backup"
@@ -71,7 +72,7 @@ func (s *source) open(ctx context.Context, dir string) (*backup.Backup, error) {
 type target struct {
 	keys
 	plain bool
-	rate  cli.ByteSize
+	rate  bytesize.Size
 }
 
 func (t *target) add(f *pflag.FlagSet, prefix string) {

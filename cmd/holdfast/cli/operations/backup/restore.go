@@ -8,9 +8,10 @@ import (
 
 	"github.com/spf13/cobra"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/admin/restore"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/rpc/all"
 	"github.com/holdfastdb/holdfast/rpc/operations/restore/load"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 // restoreCommands returns restore, and the commands for the time after it.
@@ -39,12 +40,12 @@ Queues, schedules, webhooks and logout notices stay paused until holdfast backup
 		RunE:    func(cmd *cobra.Command, args []string) error { return from.restore(cmd.Context(), c, args[0], types) },
 	}
 	from.add(cmd)
-	cmd.Flags().StringSliceVar(&types, "type", nil, "restore only limits, sessions, links, flags, queues, keys, audit or approvals (default all)")
+	cmd.Flags().StringSliceVar(&types, "type", nil, "restore only "+serve.Enumerate(all.Types.Parts().Names(), "or")+" (default all)")
 	return cmd
 }
 
 func (s *source) restore(ctx context.Context, c *cli.CLI, dir string, types []string) error {
-	if _, err := pb.TypeIDs(types); err != nil {
+	if _, err := all.Types.Parts().IDs(types); err != nil {
 		return cli.UsageErrorf("--type: %v", err)
 	}
 	b, err := s.open(ctx, dir)

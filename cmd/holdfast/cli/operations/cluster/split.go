@@ -11,6 +11,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/internal/bytesize"
 )
 
 func newSplit(c *cli.CLI) *cobra.Command {
@@ -68,7 +69,7 @@ func splitText(s *pb.ShardStatus) string {
 }
 
 func newAutoSplit(c *cli.CLI) *cobra.Command {
-	var size cli.ByteSize
+	var size bytesize.Size
 	var busy time.Duration
 	cmd := &cobra.Command{
 		Use: "auto-split [off]", Short: "Show or set when shards split automatically",
@@ -116,7 +117,7 @@ func (o *operation) autoSplit(ctx context.Context, q *pb.ConfigureRequest) error
 		s.SplitAfter = *q.SplitAfter
 	}
 	bySize, byLoad := "off", "off"
-	if size := cli.ByteSize(s.SplitBytes); size > 0 {
+	if size := bytesize.Size(s.SplitBytes); size > 0 {
 		bySize = "at " + size.String()
 	}
 	if s.SplitAfter > 0 {

@@ -14,13 +14,15 @@ import (
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/admin/audit"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/rpc/all"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 type help = map[string]string
 
 var filters = help{
 	"kind": "config, data, read, denial or eviction", "who": "a principal such as key:deploy, or a person",
-	"area": "limits, sessions, links, flags, queues, cluster, keys or audit", "operation": "an operation such as Kill",
+	"area": serve.Enumerate(all.Types.Areas(), "or"), "operation": "an operation such as Kill",
 	"target": "a part of the target", "subject": "the id of a user, client or session", "outcome": "OK, STARTED or the reason of an error",
 	"recorded_after as since": "only records from this time on", "recorded_before as until": "only records before this time",
 	"after_id": "only records with a greater id",

@@ -19,7 +19,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/internal/certs/authority"
-	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/all"
 )
 
 // Lifetimes in days.
@@ -260,7 +260,7 @@ func subjectOf(name, owner string, grants []string) (pkix.Name, error) {
 		return subject, cli.UsageErrorf("name %q: use up to 128 letters, digits and characters of ._@/-", name)
 	}
 	for _, text := range grants {
-		g, err := access.ParseGrant(text)
+		g, err := all.Types.ParseGrant(text)
 		if err != nil {
 			return subject, cli.UsageErrorf("--grant: %w", err)
 		}

@@ -12,6 +12,8 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/rpc/all"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 // New returns the command key.
@@ -55,7 +57,7 @@ func newCreate(c *cli.CLI) *cobra.Command {
 
 A grant is ROLE, ROLE:AREA or ROLE:AREA:PATTERN.
   ROLE      read, write or admin
-  AREA      limits, sessions, links, flags, queues, cluster, keys, audit or *
+  AREA      ` + serve.Enumerate(append(all.Types.Areas(), "*"), "or") + `
   PATTERN   a name, or a prefix followed by *`,
 		Example: `  holdfast key create shop --grant 'write:queues:shop/*' --grant 'read:flags:shop/prod' > shop.key
   holdfast key create ann --role write --scope 'flags:shop/*' --owner ann@example.com --expires-in 90d

@@ -10,7 +10,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
-	"github.com/holdfastdb/holdfast/rpc/types/queues/cron"
+	"github.com/holdfastdb/holdfast/rpc/serve/cron"
 )
 
 const maxNext = 1000

@@ -1,0 +1,125 @@
+// Package counters keeps signed 64-bit numbers under keys. To use it, call client.Client.Counters.
+//
+// A counter that does not exist has the value 0. A key has 1 to 512 bytes of UTF-8 without control characters. Every
+// change takes effect exactly once, although the SDK retries it.
+package counters
+
+import (
+	"context"
+	"iter"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/counters"
+	"github.com/holdfastdb/holdfast/internal/conn"
+)
+
+// Counter is the state of a counter.
+type Counter struct {
+	Key   string
+	Value int64
+	// ExpiresAt is zero if the counter does not expire.
+	ExpiresAt time.Time
+}
+
+// Change is the counter after a call of Add or Set.
+type Change struct {
+	Counter
+	// Applied is false if Min, Max or IfValue did not hold. Nothing has changed then.
+	Applied bool
+}
+
+// AddOption is Min, Max or TTL.
+type AddOption interface{ setAdd(*pb.AddRequest) }
+
+// SetOption is IfValue or TTL.
+type SetOption interface{ setSet(*pb.SetRequest) }
+
+type (
+	// Min lets Add change the counter only if the sum is at least this value.
+	Min int64
+	// Max lets Add change the counter only if the sum is at most this value.
+	Max int64
+	// IfValue lets Set change the counter only if it has this value. 0 also matches a counter that does not exist.
+	IfValue int64
+	// TTL is the time from the creation of a counter to its expiry. 0 means never. Add uses it only if it creates the counter.
+	TTL time.Duration
+)
+
+func (v Min) setAdd(q *pb.AddRequest)     { q.Min = new(int64(v)) }
+func (v Max) setAdd(q *pb.AddRequest)     { q.Max = new(int64(v)) }
+func (d TTL) setAdd(q *pb.AddRequest)     { q.Ttl = time.Duration(d).Seconds() }
+func (d TTL) setSet(q *pb.SetRequest)     { q.Ttl = time.Duration(d).Seconds() }
+func (v IfValue) setSet(q *pb.SetRequest) { q.IfValue = new(int64(v)) }
+
+// Counters is the API of counters. It is safe for concurrent use.
+type Counters struct{ c *conn.Conn }
+
+// New is for package client. Programs call client.Client.Counters.
+func New(c *conn.Conn) *Counters { return &Counters{c} }
+
+func op(number uint32) conn.Op { return conn.Op{Type: pb.TypeID, Number: number} }
+
+// Add adds delta, which may be negative, and creates the counter if there is none. If the sum does not fit into an int64,
+// nothing changes and the error is an ErrConflict.
+func (c *Counters) Add(ctx context.Context, key string, delta int64, options ...AddOption) (Change, error) {
+	q := &pb.AddRequest{Key: key, Delta: &delta}
+	for _, o := range options {
+		o.setAdd(q)
+	}
+	return c.change(ctx, pb.OpAdd, q)
+}
+
+// Set replaces a counter with a new one. The expiry of the old one no longer applies.
+func (c *Counters) Set(ctx context.Context, key string, value int64, options ...SetOption) (Change, error) {
+	q := &pb.SetRequest{Key: key, Value: &value}
+	for _, o := range options {
+		o.setSet(q)
+	}
+	return c.change(ctx, pb.OpSet, q)
+}
+
+func (c *Counters) change(ctx context.Context, number uint32, q conn.Routed) (Change, error) {
+	r, err := conn.Do[pb.Change](ctx, c.c, op(number), q)
+	if err != nil {
+		return Change{}, err
+	}
+	return Change{Counter{q.RoutingKey(), r.Value, timeOf(r.ExpiresAt)}, r.Applied}, nil
+}
+
+// Get returns a counter. It shows every change that was acknowledged before the call.
+func (c *Counters) Get(ctx context.Context, key string) (Counter, error) {
+	r, err := conn.Do[pb.Counter](ctx, c.c, op(pb.OpGet), &pb.GetRequest{Key: key})
+	return counterOf(r), err
+}
+
+// Delete deletes a counter, and reports whether there was one.
+func (c *Counters) Delete(ctx context.Context, key string) (deleted bool, _ error) {
+	r, err := conn.Do[pb.DeleteResponse](ctx, c.c, op(pb.OpDelete), &pb.DeleteRequest{Key: key})
+	return r.GetDeleted(), err
+}
+
+// List yields the counters whose keys begin with prefix, ordered by key. It reads a page at a time, so it is no snapshot.
+// It ends after an error.
+func (c *Counters) List(ctx context.Context, prefix string) iter.Seq2[Counter, error] {
+	all := conn.Pages("", func(token string) ([]*pb.Counter, string, error) {
+		q := &pb.ListRequest{Prefix: prefix, PageSize: 1000, PageToken: token}
+		r, err := conn.Call(ctx, c.c, conn.ReadOnly, pb.NewCountersClient(c.c).List, q)
+		return r.GetCounters(), r.GetNextPageToken(), err
+	})
+	return func(yield func(Counter, error) bool) {
+		all(func(r *pb.Counter, err error) bool { return yield(counterOf(r), err) })
+	}
+}
+
+func counterOf(r *pb.Counter) Counter {
+	return Counter{r.GetKey(), r.GetValue(), timeOf(r.GetExpiresAt())}
+}
+
+func timeOf(t *timestamppb.Timestamp) time.Time {
+	if t == nil {
+		return time.Time{}
+	}
+	return t.AsTime()
+}

@@ -1,0 +1,50 @@
+// Package counters has the commands for counters.
+package counters
+
+import (
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/counters"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+type help = map[string]string
+
+// New returns the command counter.
+func New(c *cli.CLI) *cobra.Command {
+	const service = "holdfast.counters.v1.Counters/"
+	key := []string{"key"}
+	change, counter := []string{"value", "applied", "expires_at"}, []string{"key", "value", "expires_at"}
+	notApplied := func(r proto.Message) bool { return !r.(*pb.Change).Applied }
+	return c.Parent("counter", "Count things, such as stock or attempts",
+		cli.Verb{
+			Use: "add KEY", Short: "Add to a counter; the exit code is 1 if the sum is beyond a bound",
+			Example: "  holdfast counter add visits\n  holdfast counter add stock/lamp --delta -1 --min 0\n  holdfast counter add attempts/alice --ttl 15m --max 5",
+			Method:  service + "Add", Args: key, Columns: change, Refused: notApplied,
+			Flags: help{
+				"delta": "the amount, which may be negative (default 1)", "ttl in seconds": "if this creates the counter: when it expires, such as 15m",
+				"min": "add only if the sum is at least this", "max": "add only if the sum is at most this",
+			},
+		},
+		cli.Verb{
+			Use: "get KEY", Short: "Show a counter; one that does not exist is 0", Example: "  holdfast counter get stock/lamp",
+			Method: service + "Get", Args: key, Columns: counter,
+		},
+		cli.Verb{
+			Use: "set KEY VALUE", Short: "Replace a counter; the exit code is 1 if --if-value does not match",
+			Example: "  holdfast counter set stock/lamp 1000\n  holdfast counter set stock/lamp 50 --if-value 0\n  holdfast counter set -- balance -20",
+			Method:  service + "Set", Args: []string{"key", "value"}, Columns: change, Refused: notApplied,
+			Flags: help{"ttl in seconds": "when the counter expires, such as 24h (default never)", "if_value": "set only if the counter has this value"},
+		},
+		cli.Verb{
+			Use: "delete KEY", Short: "Delete a counter", Example: "  holdfast counter delete stock/lamp",
+			Method: service + "Delete", Args: key, Columns: []string{"deleted"},
+		},
+		cli.Verb{
+			Use: "list", Short: "List counters by key", Example: "  holdfast counter list --prefix stock/",
+			Method: service + "List", Columns: counter,
+			Flags: help{"prefix": "only keys that begin with this text", "page_size": "counters per page (default 100)", "page_token": "continue an earlier list"},
+		},
+	)
+}

@@ -1,0 +1,91 @@
+// Package counters is the console's section for counters.
+package counters
+
+import (
+	"context"
+	"embed"
+	"fmt"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/counters"
+	"github.com/holdfastdb/holdfast/console/ui/form"
+	"github.com/holdfastdb/holdfast/console/ui/page"
+	"github.com/holdfastdb/holdfast/rpc/types/counters"
+)
+
+//go:embed *.html
+var templates embed.FS
+
+const pageSize, maxHits = 50, 4
+
+// Section returns the section.
+func Section() page.Section {
+	return page.Section{
+		Title: "Counters", Area: counters.Area, Templates: templates, Search: search,
+		Views: []page.View{{Path: "counters", Title: "Counters", Template: "counters", Live: page.Numbers, Load: list}},
+		Actions: []page.Action{
+			{Path: "counter-change", Do: change},
+			{Path: "counter-delete", Plan: planRemove, Do: remove},
+		},
+	}
+}
+
+func list(r *page.Request) (any, error) {
+	var found *pb.ListResponse
+	r.Need(func(ctx context.Context) (err error) {
+		q := &pb.ListRequest{Prefix: r.Text("prefix"), PageSize: pageSize, PageToken: r.Get("cursor")}
+		found, err = pb.NewCountersClient(r.Conn).List(ctx, q)
+		return err
+	})
+	err := r.Wait()
+	return found, err
+}
+
+func search(r *page.Request, text string) (hits []page.Hit, _ error) {
+	found, err := pb.NewCountersClient(r.Conn).List(r.Context(), &pb.ListRequest{Prefix: text, PageSize: maxHits})
+	for _, c := range found.GetCounters() {
+		hits = append(hits, page.Hit{Kind: "Counter", Title: c.Key, URL: page.URL("counters", "prefix", c.Key)})
+	}
+	return hits, page.UnlessAbsent(err)
+}
+
+// change adds to a counter, or sets it.
+func change(r *page.Request) (page.Done, error) {
+	number, err := r.Int("number")
+	if err != nil || r.Get("number") == "" {
+		return page.Done{}, page.Invalidf("number must be a whole number that fits into 64 bits")
+	}
+	ttl, err := r.Duration("ttl")
+	if err != nil {
+		return page.Done{}, err
+	}
+	var flags []string
+	if ttl != 0 {
+		flags = append(flags, "--ttl="+ttl.String())
+	}
+	// Spaces at the ends of a key are a part of it.
+	key, client := r.Text("key"), pb.NewCountersClient(r.Conn)
+	var after *pb.Change
+	var command string
+	if r.Get("how") == "set" {
+		after, err = client.Set(r.Context(), &pb.SetRequest{Key: key, Value: &number, Ttl: ttl.Seconds()})
+		command = form.Command("counter set", flags, key, fmt.Sprint(number))
+	} else {
+		after, err = client.Add(r.Context(), &pb.AddRequest{Key: key, Delta: &number, Ttl: ttl.Seconds()})
+		command = form.Command("counter add", append(flags, fmt.Sprint("--delta=", number)), key)
+	}
+	return page.Done{Message: key + " is now " + page.Number(after.GetValue()), Command: command}, err
+}
+
+func planRemove(r *page.Request) (page.Plan, error) {
+	key := r.Text("key")
+	c, err := pb.NewCountersClient(r.Conn).Get(r.Context(), &pb.GetRequest{Key: key})
+	return page.Plan{
+		Title: "Delete the counter " + key, Steps: []string{"Its value is " + page.Number(c.GetValue()) + " now, and 0 afterwards."},
+		Command: form.Command("counter delete", nil, key), Button: "Delete",
+	}, err
+}
+
+func remove(r *page.Request) (page.Done, error) {
+	_, err := pb.NewCountersClient(r.Conn).Delete(r.Context(), &pb.DeleteRequest{Key: r.Text("key")})
+	return page.Done{Message: "Deleted " + r.Text("key")}, err
+}

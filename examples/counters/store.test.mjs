@@ -1,0 +1,76 @@
+// Tests the store with the real express-rate-limit. It needs a running cluster: see README.md.
+import assert from "node:assert/strict";
+import { randomUUID } from "node:crypto";
+import { once } from "node:events";
+import { createServer } from "node:http";
+import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import express from "express";
+import { rateLimit } from "express-rate-limit";
+import { HoldfastStore } from "./store.mjs";
+
+const urls = (process.env.HOLDFAST_URLS ?? "http://127.0.0.1:7480").split(",");
+
+async function listen(t, handler) {
+  const server = createServer(handler).listen(0, "127.0.0.1");
+  t.after(() => server.close().closeAllConnections());
+  await once(server, "listening");
+  return `http://127.0.0.1:${server.address().port}`;
+}
+
+// serve starts an application whose only client has a key with unusual characters.
+async function serve(t, store, options = {}) {
+  const limiter = rateLimit({ windowMs: 3_600_000, limit: 5, keyGenerator: () => key, store: new HoldfastStore({ urls, ...store }), ...options });
+  const app = express().use(limiter).get("/", (request, response) => response.send("hello"));
+  return { url: await listen(t, app), limiter };
+}
+
+const key = "2001:db8::/56";
+
+async function until(condition) {
+  while (!(await condition())) {
+    await sleep(50);
+  }
+}
+
+test("two servers share one limit", async (t) => {
+  const prefix = randomUUID();
+  const servers = [await serve(t, { prefix }), await serve(t, { prefix, urls: urls.toReversed() })];
+  const responses = await Promise.all(Array.from({ length: 20 }, (_, i) => fetch(servers[i % 2].url)));
+  assert.equal(responses.filter((r) => r.status === 200).length, 5);
+  const refused = responses.filter((r) => r.status === 429);
+  assert.equal(refused.length, 15);
+  assert.ok(Number(refused[0].headers.get("Retry-After")) > 3000);
+});
+
+test("getKey and resetKey", async (t) => {
+  const { url, limiter } = await serve(t, { prefix: randomUUID() });
+  await fetch(url);
+  assert.equal((await limiter.getKey(key)).totalHits, 1);
+  await limiter.resetKey(key);
+  assert.equal(await limiter.getKey(key), undefined);
+});
+
+test("skipped requests are taken back", async (t) => {
+  const { url, limiter } = await serve(t, { prefix: randomUUID() }, { skipFailedRequests: true });
+  assert.equal((await fetch(url + "/missing")).status, 404);
+  await until(async () => (await limiter.getKey(key)).totalHits === 0);
+});
+
+test("the count ends with its window", async (t) => {
+  const { url, limiter } = await serve(t, { prefix: randomUUID() }, { windowMs: 300, limit: 1 });
+  await fetch(url);
+  await until(async () => (await limiter.getKey(key)) === undefined);
+  assert.equal((await fetch(url)).status, 200);
+});
+
+test("a request whose answer is lost counts once", async (t) => {
+  const losing = await listen(t, async (request, response) => {
+    const headers = { "Idempotency-Key": request.headers["idempotency-key"] };
+    await fetch(urls[0] + request.url, { method: request.method, headers, body: Buffer.concat(await request.toArray()) });
+    response.destroy();
+  });
+  const { url, limiter } = await serve(t, { prefix: randomUUID(), urls: [losing, ...urls] });
+  assert.equal((await fetch(url)).status, 200);
+  assert.equal((await limiter.getKey(key)).totalHits, 1);
+});

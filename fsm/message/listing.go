@@ -1,0 +1,92 @@
+package message
+
+import (
+	"encoding/binary"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/storage/wire"
+)
+
+// maxListed is the size of the rows from which a shard adds no more to a Listed.
+const maxListed = 1 << 20
+
+// Range is the request of a Listing. It asks for the first Limit rows with a key from Lower up to, but not including, Upper.
+type Range struct {
+	Lower, Upper string
+	Limit        int
+}
+
+// Append appends the encoding.
+func (r Range) Append(dst []byte) []byte {
+	dst = binary.AppendUvarint(dst, uint64(r.Limit))
+	return appendText(appendText(dst, r.Lower), r.Upper)
+}
+
+// Decode decodes what Append encoded.
+func (r *Range) Decode(b []byte) error {
+	d := wire.NewDecoder(b)
+	r.Limit = int(d.Uint32())
+	r.Lower = decodeText(&d)
+	r.Upper = decodeText(&d)
+	return d.End("range of keys")
+}
+
+// Listed is the answer of a Listing.
+type Listed struct {
+	Rows []ListedRow
+	// More is true if the range has further rows in this shard.
+	More bool
+}
+
+// ListedRow is a key, without the prefix of its table, and the encoded row.
+type ListedRow struct{ Key, Value string }
+
+// Append appends the encoding.
+func (l Listed) Append(dst []byte) []byte {
+	more := byte(0)
+	if l.More {
+		more = 1
+	}
+	dst = binary.AppendUvarint(append(dst, more), uint64(len(l.Rows)))
+	for _, row := range l.Rows {
+		dst = appendText(appendText(dst, row.Key), row.Value)
+	}
+	return dst
+}
+
+// Decode decodes what Append encoded.
+func (l *Listed) Decode(b []byte) error {
+	d := wire.NewDecoder(b)
+	l.More = d.Byte() == 1
+	l.Rows = make([]ListedRow, d.Count(2))
+	for i := range l.Rows {
+		l.Rows[i].Key = decodeText(&d)
+		l.Rows[i].Value = decodeText(&d)
+	}
+	return d.End("listed rows")
+}
+
+func appendText(dst []byte, text string) []byte {
+	return append(binary.AppendUvarint(dst, uint64(len(text))), text...)
+}
+
+func decodeText(d *wire.Decoder) string { return string(d.Bytes(d.Count(1))) }
+
+// Listing declares the query with which serve.List reads a table in all shards. It skips expired rows.
+func Listing[T any, P Of[T]](number uint8, name string, t Table[T, P]) fsm.Op {
+	return fsm.QueryOp(number, name, func(v *fsm.View, q *Range) (Listed, error) {
+		var l Listed
+		size := 0
+		err := t.each(v, t.key(q.Lower), t.key(q.Upper), func(k string, m P) bool {
+			if len(l.Rows) == q.Limit || size >= maxListed {
+				l.More = true
+				return false
+			}
+			value := body[T, P]{m}.Append(nil)
+			l.Rows = append(l.Rows, ListedRow{k, string(value)})
+			size += len(k) + len(value)
+			return true
+		})
+		return l, err
+	}).WholeShard()
+}

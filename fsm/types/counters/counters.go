@@ -1,0 +1,104 @@
+// Package counters is the state machine of counters. It has one row for each counter, under the counter's key.
+package counters
+
+import (
+	pb "github.com/holdfastdb/holdfast/api/pb/counters"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+)
+
+var rows = message.Table[pb.StoredCounter, *pb.StoredCounter]{
+	Prefix: 'c',
+	Until:  func(c *pb.StoredCounter) fsm.Time { return fsm.Time(c.ExpiresAtMs) },
+}
+
+// Type returns the state machine.
+func Type() fsm.Type {
+	return fsm.Type{
+		ID:    pb.TypeID,
+		Name:  "counters",
+		Level: 5,
+		Ops: []fsm.Op{
+			message.Command(pb.OpAdd, "add", add),
+			message.Command(pb.OpSet, "set", set),
+			message.Command(pb.OpDelete, "delete", remove).Essential(),
+			message.Query(pb.OpGet, "get", get),
+			message.Listing(pb.OpList, "list", rows),
+		},
+		Slot:  rows.Slot,
+		Load:  rows.Restore,
+		Sweep: rows.Sweep,
+	}
+}
+
+func add(tx *fsm.Tx, q *pb.AddRequest) (*pb.Change, error) {
+	old, err := rows.Get(tx, q.Key)
+	if err != nil {
+		return nil, err
+	}
+	delta := int64(1)
+	if q.Delta != nil {
+		delta = *q.Delta
+	}
+	sum := old.GetValue() + delta
+	// A sum that has wrapped around lies on the wrong side of the old value.
+	tooHigh := delta > 0 && sum < old.GetValue()
+	tooLow := delta < 0 && sum > old.GetValue()
+	switch {
+	case tooHigh && q.Max != nil, tooLow && q.Min != nil: // the true sum is beyond any bound
+		return changeOf(old, false), nil
+	case tooHigh, tooLow:
+		return nil, fsm.Errorf(fsm.Conflict, "cannot add %d to %d: the sum does not fit into 64 bits", delta, old.GetValue())
+	case q.Min != nil && sum < *q.Min, q.Max != nil && sum > *q.Max:
+		return changeOf(old, false), nil
+	}
+	next := &pb.StoredCounter{Value: sum, ExpiresAtMs: old.GetExpiresAtMs()}
+	if old == nil {
+		next.ExpiresAtMs = expiry(tx, q.Ttl)
+	}
+	rows.Put(tx, q.Key, next)
+	return changeOf(next, true), nil
+}
+
+func set(tx *fsm.Tx, q *pb.SetRequest) (*pb.Change, error) {
+	old, err := rows.Get(tx, q.Key)
+	if err != nil {
+		return nil, err
+	}
+	if q.IfValue != nil && *q.IfValue != old.GetValue() {
+		return changeOf(old, false), nil
+	}
+	next := &pb.StoredCounter{Value: q.GetValue(), ExpiresAtMs: expiry(tx, q.Ttl)}
+	rows.Put(tx, q.Key, next)
+	return changeOf(next, true), nil
+}
+
+func remove(tx *fsm.Tx, q *pb.DeleteRequest) (*pb.DeleteResponse, error) {
+	old, err := rows.Get(tx, q.Key)
+	if old != nil {
+		rows.Delete(tx, q.Key)
+	}
+	return &pb.DeleteResponse{Deleted: old != nil}, err
+}
+
+func get(v *fsm.View, q *pb.GetRequest) (*pb.Counter, error) {
+	c, err := rows.Get(v, q.Key)
+	return Show(q.Key, c), err
+}
+
+// expiry returns when a counter expires that is created now, or 0 if ttl is 0.
+func expiry(tx *fsm.Tx, ttl float64) int64 {
+	if ttl == 0 {
+		return 0
+	}
+	return int64(tx.Now()) + message.Millis(ttl)
+}
+
+// Show returns a row as callers see it. c is nil for a counter that does not exist.
+func Show(key string, c *pb.StoredCounter) *pb.Counter {
+	return &pb.Counter{Key: key, Value: c.GetValue(), ExpiresAt: message.Timestamp(fsm.Time(c.GetExpiresAtMs()))}
+}
+
+func changeOf(c *pb.StoredCounter, applied bool) *pb.Change {
+	return &pb.Change{Value: c.GetValue(), Applied: applied, ExpiresAt: message.Timestamp(fsm.Time(c.GetExpiresAtMs()))}
+}

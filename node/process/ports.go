@@ -1,0 +1,80 @@
+package process
+
+import (
+	"context"
+	"net"
+	"time"
+
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// foreignGrace is how long the servers of foreign protocols may take to hand back what their connections hold.
+const foreignGrace = 4 * time.Second
+
+// port is an open listener of a data type.
+type port struct {
+	serve.Listener
+	socket net.Listener
+	stop   func(context.Context) // ends the server of a foreign protocol; nil until that has started
+}
+
+// openPorts opens the listeners of the data types. After an error, it also returns those that are open.
+func openPorts(ctx context.Context, cfg *Config, g *guard, files share) (ports []*port, _ error) {
+	for _, l := range cfg.Listeners {
+		if l.Addr == "" {
+			continue
+		}
+		socket, err := cfg.Listen(ctx, l.Addr)
+		if err != nil {
+			return ports, &ListenError{Name: l.Name, Addr: l.Addr, Err: err}
+		}
+		if l.Public != nil { // a foreign port is protected later, because that needs the node's keys
+			socket = g.protect(l.Name, socket, files.http)
+		}
+		ports = append(ports, &port{Listener: l, socket: socket})
+	}
+	return ports, nil
+}
+
+// serveForeign starts the servers of foreign protocols, which share a number of connections. Close stops them.
+func (p *Process) serveForeign(g *guard, connections int) error {
+	local, err := p.server.Local()
+	if err != nil {
+		return err
+	}
+	var foreign []*port
+	for _, at := range p.ports {
+		if at.Foreign != nil {
+			foreign = append(foreign, at)
+		}
+	}
+	for _, at := range foreign {
+		share, lent := max(connections/len(foreign), 1), p.lentPrincipal(g.cfg, at)
+		at.stop = at.Foreign.Serve(serve.ForeignEnv{
+			Listener: g.protectForeign(at, share, p.server, lent),
+			Node:     adapter{Node: p.Node}, Local: local, Log: p.log, Connections: share, Principal: lent,
+		})
+	}
+	return nil
+}
+
+// Addr returns the address of the serve.Listener with a name, or "" if it is not open.
+func (p *Process) Addr(name string) string {
+	for _, at := range p.ports {
+		if at.Name == name {
+			return at.socket.Addr().String()
+		}
+	}
+	return ""
+}
+
+// CloseForeign stops the servers of foreign protocols. It is the first step of Close.
+func (p *Process) CloseForeign(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, foreignGrace)
+	defer cancel()
+	for _, at := range p.ports {
+		if at.stop != nil {
+			at.stop(ctx)
+		}
+	}
+}

@@ -1,0 +1,230 @@
+package conformance
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"runtime/debug"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/reflect/protoregistry"
+	"google.golang.org/protobuf/types/known/emptypb"
+
+	corepb "github.com/holdfastdb/holdfast/api/pb/core"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/change"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+)
+
+// callTimeout ends long polls, and streams that send nothing.
+const callTimeout = 15 * time.Second
+
+// call is one attempt at a sample.
+type call struct {
+	*sample
+	as      *access.Principal
+	key     string        // idempotency key, or ""
+	message proto.Message // replaces the sample's request if it is set
+}
+
+func (c call) allHeaders() []string {
+	return append([]string{serve.HeaderIdempotency, c.key}, c.headers...)
+}
+
+// answer is the JSON of a response, or an error.
+type answer struct {
+	json           string
+	reason, detail string
+}
+
+func (a answer) String() string { return fmt.Sprintf("%.600s", cmp.Or(a.json, a.reason+": "+a.detail)) }
+
+func answerOf(m proto.Message, err error) answer {
+	if err != nil {
+		kind := serve.KindOf(err)
+		if kind == serve.Internal { // a foreign protocol has its own statuses
+			kind = serve.KindOfStatus(status.Code(err))
+		}
+		return answer{reason: kind.Reason, detail: err.Error()}
+	}
+	text, err := protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true}.Marshal(m)
+	if err != nil {
+		return answer{reason: serve.Internal.Reason, detail: "the answer cannot be encoded: " + err.Error()}
+	}
+	return answer{json: string(text)}
+}
+
+// operation returns the operation of a sample.
+func (r *run) operation(s *sample) serve.Info {
+	for _, op := range r.ops {
+		if op.Name == s.op || (op.HTTP && serves(op.Name, s.op)) {
+			return op
+		}
+	}
+	r.t.Fatalf("%s: %s has no operation %s", s.place, r.typ.Area, s.op)
+	return serve.Info{}
+}
+
+// serves reports whether a pattern of net/http matches a line such as "GET /a".
+func serves(pattern, line string) bool {
+	method, path, isHTTP := strings.Cut(line, " ")
+	if !isHTTP {
+		return false
+	}
+	mux := http.NewServeMux()
+	mux.Handle(pattern, http.NotFoundHandler())
+	_, found := mux.Handler(httptest.NewRequestWithContext(context.Background(), method, path, nil))
+	return found == pattern
+}
+
+func (r *run) newMessage(name protoreflect.FullName) proto.Message {
+	t, err := protoregistry.GlobalTypes.FindMessageByName(name)
+	if err != nil {
+		r.t.Fatalf("message %s: %v", name, err)
+	}
+	return t.New().Interface()
+}
+
+// methodOf returns the gRPC method of an operation, or nil.
+func methodOf(op serve.Info) protoreflect.MethodDescriptor {
+	name := strings.ReplaceAll(strings.TrimPrefix(op.Method, "/"), "/", ".")
+	d, _ := protoregistry.GlobalFiles.FindDescriptorByName(protoreflect.FullName(name))
+	method, _ := d.(protoreflect.MethodDescriptor)
+	return method
+}
+
+// request returns the request of a sample that is not for HTTP.
+func (r *run) request(s *sample) (q proto.Message) {
+	switch op := r.operation(s); {
+	case op.Method != "":
+		q = r.newMessage(methodOf(op).Input().FullName())
+	case op.FramedRequest != nil && op.Number != 0:
+		q = op.FramedRequest()
+	default:
+		r.t.Fatalf("%s: callers cannot reach %s: add its service to Type.Services", s.place, s.op)
+	}
+	if err := protojson.Unmarshal([]byte(r.vars.expand(s.request)), q); err != nil {
+		r.t.Fatalf("%s: %v", s.place, err)
+	}
+	return q
+}
+
+// send makes a call in the way that its operation has. A panic becomes an internal error.
+func (r *run) send(c call) (a answer) {
+	defer func() {
+		if p := recover(); p != nil {
+			a = answer{reason: serve.Internal.Reason, detail: fmt.Sprintf("panic: %v\n%s", p, debug.Stack())}
+		}
+	}()
+	op := r.operation(c.sample)
+	if op.HTTP {
+		return r.overHTTP(c)
+	}
+	q := c.message
+	if q == nil {
+		q = r.request(c.sample)
+	}
+	if op.Method == "" {
+		return r.inFrame(c, op, q)
+	}
+	ctx, cancel := context.WithTimeout(access.With(r.t.Context(), c.as), callTimeout)
+	defer cancel()
+	ctx = metadata.NewIncomingContext(ctx, metadata.Pairs(c.allHeaders()...))
+	if !op.Stream {
+		return answerOf(r.Conn.Table.Call(ctx, op.Method, q))
+	}
+	st := &firstMessage{ctx: ctx, end: cancel, request: q}
+	if err := r.Conn.Table.Stream(op.Method, st); st.answer == nil {
+		return answerOf(nil, cmp.Or(err, ctx.Err(), context.Canceled))
+	}
+	return answerOf(st.answer, nil)
+}
+
+func (r *run) overHTTP(c call) answer {
+	method, path, _ := strings.Cut(r.vars.expand(c.op), " ")
+	code, body := r.As(c.as).REST(method, path, r.vars.expand(c.request), c.allHeaders()...)
+	if code >= http.StatusBadRequest && body["reason"] != nil {
+		return answer{reason: fmt.Sprint(body["reason"]), detail: fmt.Sprint(body["detail"])}
+	}
+	return answer{json: change.JSON(body)}
+}
+
+// inFrame tries one shard after the other, because only the SDK knows the right one. The key stands for the client.
+func (r *run) inFrame(c call, op serve.Info, q proto.Message) (a answer) {
+	request, err := proto.Marshal(q)
+	if err != nil {
+		return answer{reason: serve.Invalid.Reason, detail: err.Error()} // as the SDK does
+	}
+	r.frames++
+	client := sha256.Sum256([]byte(cmp.Or(c.key, fmt.Sprint(r.frames))))
+	for _, shard := range r.Topology().Shards {
+		f := &corepb.PackedFrame{
+			Client: client[:16], Shard: shard.ID, Seq: 1, Query: op.Number >= serve.FirstQuery,
+			Ops: servetest.Packed(&corepb.Op{Type: uint32(op.Type), Method: uint32(op.Number), Request: request}),
+		}
+		response := r.As(c.as).Frames(f)[0]
+		if len(response.Results) != 1 {
+			return answer{reason: serve.Unavailable.Reason, detail: response.String()}
+		}
+		switch result := response.Results[0]; {
+		case result.Code == 0:
+			if a = r.framedAnswer(c.sample, result.Response); r.meets(c.sample, a) {
+				return a
+			}
+		case !strings.Contains(result.Message, "belongs to shard"):
+			return answer{reason: result.Reason, detail: result.Message}
+		case a == answer{}:
+			a = answer{reason: result.Reason, detail: result.Message}
+		}
+	}
+	return a
+}
+
+func (r *run) framedAnswer(s *sample, encoded []byte) answer {
+	var m proto.Message = new(emptypb.Empty)
+	if name := s.value(answerType); name != "" {
+		m = r.newMessage(protoreflect.FullName(name))
+	}
+	return answerOf(m, proto.Unmarshal(encoded, m))
+}
+
+// firstMessage is the stream of a client that sends one request, and leaves after the first answer.
+type firstMessage struct {
+	grpc.ServerStream
+	ctx             context.Context
+	end             context.CancelFunc
+	request, answer proto.Message
+}
+
+func (s *firstMessage) Context() context.Context { return s.ctx }
+
+func (*firstMessage) SendHeader(metadata.MD) error { return nil }
+
+func (s *firstMessage) RecvMsg(m any) error {
+	if s.request == nil {
+		<-s.ctx.Done()
+		return s.ctx.Err()
+	}
+	proto.Merge(m.(proto.Message), s.request)
+	s.request = nil
+	return nil
+}
+
+func (s *firstMessage) SendMsg(m any) error {
+	if s.answer == nil {
+		s.answer = proto.Clone(m.(proto.Message))
+	}
+	s.end()
+	return nil
+}

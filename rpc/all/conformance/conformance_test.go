@@ -1,0 +1,184 @@
+package conformance
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/all"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+)
+
+func TestConformance(t *testing.T) {
+	if err := all.Types.Check(); err != nil {
+		t.Fatal(err)
+	}
+	for _, typ := range all.Types.Data() {
+		t.Run(string(typ.Area), func(t *testing.T) {
+			t.Parallel()
+			sub := subject{typ, readSamples(t, typ.Area)}
+			t.Run("declaration", func(t *testing.T) { sub.in(t, checkDeclaration) })
+			if !t.Run("samples", func(t *testing.T) { sub.in(t, checkSamples) }) {
+				return // all other checks would repeat the failure
+			}
+			t.Run("retry", func(t *testing.T) { sub.in(t, checkRetry) })
+			for step := 1; step <= splitSteps; step++ {
+				t.Run(fmt.Sprint("split before step ", step), func(t *testing.T) { sub.in(t, func(r *run) { checkSplit(r, step) }) })
+			}
+			t.Run("snapshot", func(t *testing.T) { sub.in(t, checkSnapshot) })
+			t.Run("restore", func(t *testing.T) { sub.in(t, checkRestore) })
+			t.Run("tenants", func(t *testing.T) { sub.in(t, checkTenants) })
+			t.Run("full disk", func(t *testing.T) { sub.in(t, checkFullDisk) })
+			t.Run("hostile fields", sub.checkHostileFields)
+		})
+	}
+}
+
+// checkSamples sends each sample once. Every operation needs one that succeeds.
+func checkSamples(r *run) {
+	for _, op := range r.ops {
+		if !slices.ContainsFunc(r.samples, func(s *sample) bool { return r.operation(s).Name == op.Name && !s.fails() }) {
+			r.t.Errorf("%s has no sample that succeeds: add one to %s", op.Name, samplesFile(r.typ.Area))
+		}
+	}
+	r.each(r.samples, r.plain)
+	r.expireAll(samplesFile(r.typ.Area))
+}
+
+// checkRetry loses the answer to each write, and repeats it twice with the same idempotency key.
+func checkRetry(r *run) {
+	const advice = "A repeated request must get the first answer. A handled operation must send its commands through serve.CallerOf."
+	r.each(r.samples, func(s *sample) {
+		if op := r.operation(s); s.has(ignoresKey) && op.Number != 0 {
+			r.t.Fatalf("%s: SDKs repeat %s, so it must take effect once: remove the note %s", s.place, s.op, ignoresKey)
+		}
+		if !r.writes(s) || s.has(ignoresKey) {
+			r.plain(s)
+			return
+		}
+		c := call{sample: s, as: r.root, key: s.place}
+		// The first step only records the key.
+		r.BeforeStep(2, func(shard uint32) { r.Shard(shard).FailNext(servetest.Answered) })
+		r.send(c)
+		r.BeforeStep(0, nil)
+		for _, shard := range r.shards() {
+			shard.FailNext(servetest.None)
+		}
+		r.expect(s, r.send(c), advice)
+		if r.changes(func() { r.expect(s, r.send(c), advice) }) && !s.has(reissues) {
+			r.t.Fatalf("%s: a repetition of %s has changed rows. %s", s.place, s.op, advice)
+		}
+	})
+}
+
+// splitSteps is before how many steps of each request a split is tried.
+const splitSteps = 3
+
+// checkSplit splits the shard that a request is about to reach, before a step. The node learns of it only from the answer.
+func checkSplit(r *run, step int) {
+	const advice = "A shard has split during this request or an earlier one. Only what a shard executes for its own slots survives: see fsm.Type.Touches."
+	r.each(r.samples, func(s *sample) {
+		r.BeforeStep(step, func(shard uint32) {
+			// The new shard gets all slots but one, so whatever the step is for has moved.
+			if _, slots := r.Shard(shard).View(); slots.First < slots.Last {
+				r.SplitAt(shard, slots.First+1)
+			}
+		})
+		got := r.send(call{sample: s, as: r.root})
+		r.BeforeStep(0, nil)
+		r.expect(s, got, advice)
+		r.Publish()
+	})
+}
+
+// checkSnapshot leaves the shards with only their rows before each request.
+func checkSnapshot(r *run) {
+	r.each(r.samples, func(s *sample) {
+		for _, shard := range r.shards() {
+			shard.InstallSnapshot()
+		}
+		r.expect(s, r.send(call{sample: s, as: r.root}), "The shards have just installed a snapshot. A state machine must pass each row that it changes to Put or Keep.")
+	})
+}
+
+// All names in samples begin with owner and a slash.
+const owner, intruder = "shop", "bank"
+
+// checkTenants sends each request with the key of another tenant first, and then with the key of its owner.
+func checkTenants(r *run) {
+	own := servetest.Principal(r.t, owner, "admin:*:"+owner+"/*")
+	other := servetest.Principal(r.t, intruder, "admin:*:"+intruder+"/*")
+	r.each(r.samples, func(s *sample) {
+		if !s.has(public) {
+			r.intrude(call{sample: s, as: other})
+		}
+		got := r.send(call{sample: s, as: own})
+		if !s.has(wholeArea) {
+			r.expect(s, got, "A tenant must be able to use its own names: declare the operation with serve.On, or note "+wholeArea+".")
+			return
+		}
+		if r.meets(s, got) {
+			r.t.Fatalf("%s: %s is noted as %s, but a tenant got %v", s.place, s.op, wholeArea, got)
+		}
+		r.plain(s)
+	})
+}
+
+func (r *run) intrude(c call) {
+	const advice = "Check names with serve.On, or filter them with tenant.Names."
+	var got answer
+	if r.changes(func() { got = r.send(c) }) {
+		r.t.Fatalf("%s: %s of another tenant has changed rows, and got %v. %s", c.place, c.op, got, advice)
+	}
+	leaks := strings.Contains(got.String(), owner) && !strings.Contains(r.vars.expand(fmt.Sprint(c.op, c.request, c.headers)), owner)
+	// An expected error, or an expected empty list, tells the other tenant nothing.
+	isEmpty := c.fails() || strings.Contains(c.want, "[]")
+	if leaks || (!isEmpty && r.meets(c.sample, got)) {
+		r.t.Fatalf("%s: %s of another tenant got %v. %s", c.place, c.op, got, advice)
+	}
+}
+
+// freesSpace begins the names of the operations that must work on a full disk, whatever their samples say.
+var freesSpace = []string{"Delete", "Drop", "Erase", "Logout", "Revoke"}
+
+// checkFullDisk sends each request while the disks of the shards are nearly full, and again with space if it is refused.
+func checkFullDisk(r *run) {
+	r.each(r.samples, func(s *sample) {
+		before := r.shardBytes()
+		var got answer
+		r.Full.Store(true)
+		changed := r.changes(func() { got = r.send(call{sample: s, as: r.root}) })
+		r.Full.Store(false)
+		mustWork := s.has(essential) || slices.ContainsFunc(freesSpace, func(verb string) bool { return strings.HasPrefix(s.op, verb) })
+		// A batch reports the refusal for each of its items.
+		refused := got.reason == serve.DiskFull.Reason || strings.Contains(got.json, serve.DiskFull.Reason)
+		switch {
+		case refused && (mustWork || !r.writes(s)):
+			r.t.Fatalf("%s: %s is refused on a full disk, so users could not free space: mark its command with Essential", s.place, s.op)
+		case refused && changed:
+			r.t.Fatalf("%s: %s is refused on a full disk, but has changed rows", s.place, s.op)
+		case refused:
+			r.plain(s)
+		case !mustWork && r.shardBytes() > before:
+			r.t.Fatalf("%s: %s stores more data on a full disk: remove Essential from its command, or note %s", s.place, s.op, essential)
+		default:
+			r.expect(s, got, "The disks are nearly full.")
+		}
+	})
+}
+
+// shardBytes returns the size of the type's rows in the shards.
+func (r *run) shardBytes() (n int) {
+	for _, shard := range r.shards() {
+		view, _ := shard.View()
+		r.scan(view, func(stored, value []byte) {
+			if id, _, isExpiry := fsm.OwnerOf(stored); id == r.typ.State.ID && !isExpiry {
+				n += len(stored) + len(value)
+			}
+		})
+	}
+	return n
+}

@@ -1,0 +1,246 @@
+package conformance
+
+import (
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+	"testing"
+
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// hostile is a value that a careless or malicious caller could send.
+type hostile struct {
+	name  string
+	value any
+	// never is true if no field can make sense of the value, so that a write must refuse it.
+	never bool
+}
+
+const hugeSize = 300_000 // more than a frame
+
+var (
+	huge         = strings.Repeat("x", hugeSize)
+	hostileTexts = []hostile{
+		{"empty", "", false}, {"a path", "../..", false}, {"NUL", "a\x00b", false}, {"not UTF-8", "a\xffb", false},
+		{"long", huge[:513], false}, {"huge", huge, true},
+	}
+	hostileValues = map[protoreflect.Kind][]hostile{
+		protoreflect.StringKind: hostileTexts,
+		protoreflect.BytesKind:  {{"empty", []byte{}, false}, {"garbage", []byte("\xff\x00{"), false}, {"huge", []byte(huge), true}},
+		protoreflect.BoolKind:   {{"true", true, false}, {"false", false, false}},
+		protoreflect.EnumKind:   {{"unknown", protoreflect.EnumNumber(9999), true}},
+		protoreflect.Int32Kind:  {{"least", int32(math.MinInt32), false}, {"zero", int32(0), false}, {"most", int32(math.MaxInt32), false}},
+		protoreflect.Int64Kind:  {{"least", int64(math.MinInt64), false}, {"zero", int64(0), false}, {"most", int64(math.MaxInt64), false}},
+		protoreflect.Uint32Kind: {{"zero", uint32(0), false}, {"most", uint32(math.MaxUint32), false}},
+		protoreflect.Uint64Kind: {{"zero", uint64(0), false}, {"most", uint64(math.MaxUint64), false}},
+		protoreflect.FloatKind:  {{"negative", float32(-1), false}, {"NaN", float32(math.NaN()), true}, {"infinite", float32(math.Inf(1)), true}},
+		protoreflect.DoubleKind: {
+			{"negative", -1.0, false}, {"tiny", 1e-300, false}, {"vast", 1e300, false}, {"NaN", math.NaN(), true}, {"infinite", math.Inf(1), true},
+		},
+	}
+	hostileTimes = []hostile{
+		{"in the year 1", &timestamppb.Timestamp{Seconds: -62_135_596_800}, false},
+		{"in the year 9999", &timestamppb.Timestamp{Seconds: serve.LastMoment / 1000}, false},
+		{"no time", &timestamppb.Timestamp{Seconds: math.MaxInt64, Nanos: -1}, true},
+	}
+	// sameValues maps the other encodings of integers to the kind with their values.
+	sameValues = map[protoreflect.Kind]protoreflect.Kind{
+		protoreflect.Sint32Kind: protoreflect.Int32Kind, protoreflect.Sfixed32Kind: protoreflect.Int32Kind, protoreflect.Fixed32Kind: protoreflect.Uint32Kind,
+		protoreflect.Sint64Kind: protoreflect.Int64Kind, protoreflect.Sfixed64Kind: protoreflect.Int64Kind, protoreflect.Fixed64Kind: protoreflect.Uint64Kind,
+	}
+)
+
+func valuesFor(f protoreflect.FieldDescriptor) []hostile {
+	if f.Message() != nil && f.Message().FullName() == "google.protobuf.Timestamp" {
+		return hostileTimes
+	}
+	if kind, ok := sameValues[f.Kind()]; ok {
+		return hostileValues[kind]
+	}
+	return hostileValues[f.Kind()]
+}
+
+func (h hostile) reflected() protoreflect.Value {
+	if m, ok := h.value.(proto.Message); ok {
+		return protoreflect.ValueOfMessage(proto.Clone(m).ProtoReflect())
+	}
+	return protoreflect.ValueOf(h.value)
+}
+
+// mutation spoils one field of a message.
+type mutation struct {
+	field, value string // for messages; nested fields have dots
+	never        bool
+	apply        func(protoreflect.Message)
+}
+
+const (
+	maxDepth = 3
+	longList = 2000
+)
+
+// mutations returns the ways to spoil each field of a message, whether a sample sets it or not.
+func mutations(d protoreflect.MessageDescriptor, depth int) []mutation {
+	list := []mutation{{"an unknown field", "set", false, func(m protoreflect.Message) {
+		m.SetUnknown(protowire.AppendVarint(protowire.AppendTag(nil, 9999, protowire.VarintType), 1))
+	}}}
+	for i := range d.Fields().Len() {
+		f := d.Fields().Get(i)
+		add := func(value string, never bool, apply func(protoreflect.Message)) {
+			list = append(list, mutation{string(f.Name()), value, never, apply})
+		}
+		add("absent", false, func(m protoreflect.Message) { m.Clear(f) })
+		if f.IsMap() {
+			list = append(list, mapMutations(f)...)
+			continue
+		}
+		for _, h := range valuesFor(f) {
+			add(h.name, h.never, func(m protoreflect.Message) { set(m, f, h.reflected()) })
+		}
+		if f.IsList() {
+			add("a long list", false, func(m protoreflect.Message) { repeatFirst(m.Mutable(f).List()) })
+		}
+		if f.Message() != nil && valuesFor(f) == nil && depth < maxDepth {
+			for _, inner := range mutations(f.Message(), depth+1) {
+				list = append(list, mutation{string(f.Name()) + "." + inner.field, inner.value, inner.never, func(m protoreflect.Message) {
+					inner.apply(firstMessageIn(m, f))
+				}})
+			}
+		}
+	}
+	return list
+}
+
+func mapMutations(f protoreflect.FieldDescriptor) (list []mutation) {
+	for _, h := range valuesFor(f.MapKey()) {
+		list = append(list, mutation{string(f.Name()), "a key that is " + h.name, h.never, func(m protoreflect.Message) {
+			entries := m.Mutable(f).Map()
+			entries.Set(h.reflected().MapKey(), entries.NewValue())
+		}})
+	}
+	for _, h := range valuesFor(f.MapValue()) {
+		list = append(list, mutation{string(f.Name()), "a value that is " + h.name, h.never, func(m protoreflect.Message) {
+			key := f.MapKey().Default()
+			if f.MapKey().Kind() == protoreflect.StringKind {
+				key = protoreflect.ValueOfString("key")
+			}
+			m.Mutable(f).Map().Set(key.MapKey(), h.reflected())
+		}})
+	}
+	return list
+}
+
+func set(m protoreflect.Message, f protoreflect.FieldDescriptor, v protoreflect.Value) {
+	if f.IsList() {
+		m.Mutable(f).List().Append(v)
+	} else {
+		m.Set(f, v)
+	}
+}
+
+func repeatFirst(list protoreflect.List) {
+	if list.Len() == 0 {
+		list.Append(list.NewElement())
+	}
+	for list.Len() < longList {
+		v := list.Get(0)
+		if m, ok := v.Interface().(protoreflect.Message); ok {
+			v = protoreflect.ValueOfMessage(proto.Clone(m.Interface()).ProtoReflect())
+		}
+		list.Append(v)
+	}
+}
+
+// firstMessageIn returns the message in a field, or the first one in its list. It creates one if there is none.
+func firstMessageIn(m protoreflect.Message, f protoreflect.FieldDescriptor) protoreflect.Message {
+	if !f.IsList() {
+		return m.Mutable(f).Message()
+	}
+	list := m.Mutable(f).List()
+	if list.Len() == 0 {
+		list.AppendMutable()
+	}
+	return list.Get(0).Message()
+}
+
+// checkHostileFields attacks the first successful sample of each operation, in a cluster of its own.
+func (sub subject) checkHostileFields(t *testing.T) {
+	var attacked []string
+	for i, s := range sub.samples {
+		if s.fails() || slices.Contains(attacked, s.op) {
+			continue
+		}
+		attacked = append(attacked, s.op)
+		t.Run(s.op, func(t *testing.T) {
+			sub.in(t, func(r *run) {
+				r.each(r.samples[:i], r.plain)
+				r.each(r.samples[i:i+1], r.attack)
+				// Whatever was accepted is in the rows now. It may change the answers, but must break nothing.
+				for _, later := range r.samples[i:] {
+					r.survives(later.place+", after the attack", r.send(call{sample: later, as: r.root}))
+				}
+				r.expireAll(s.place)
+			})
+		})
+	}
+}
+
+func (r *run) survives(what string, got answer) {
+	if got.reason == serve.Internal.Reason {
+		r.t.Errorf("%s: got %s, want an answer or a clear error", what, got)
+	}
+}
+
+// attack sends a sample with each mutation in turn.
+func (r *run) attack(s *sample) {
+	if r.operation(s).HTTP {
+		r.attackBody(s)
+		return
+	}
+	list := mutations(r.request(s).ProtoReflect().Descriptor(), 1)
+	// What must be refused goes first. Later, an accepted request may have used up the sample's target.
+	mustRefuse := func(m mutation) bool {
+		return m.never && !slices.Contains(strings.Split(s.value(tolerates), ","), m.field)
+	}
+	for _, first := range []bool{true, false} {
+		for _, m := range list {
+			if mustRefuse(m) == first {
+				r.try(s, m, first)
+			}
+		}
+	}
+}
+
+func (r *run) try(s *sample, m mutation, mustRefuse bool) {
+	what := fmt.Sprintf("%s: %s with %s %s", s.place, s.op, m.field, m.value)
+	q := r.request(s)
+	m.apply(q.ProtoReflect())
+	send := func() { r.survives(what, r.send(call{sample: s, as: r.root, message: q})) }
+	if !mustRefuse || !r.writes(s) {
+		send()
+		return
+	}
+	var got answer
+	changed := r.changes(func() { got = r.send(call{sample: s, as: r.root, message: q}) })
+	r.survives(what, got)
+	// A batch refuses the item and executes the others.
+	if changed && got.reason == "" && !strings.Contains(got.json, serve.Invalid.Reason) {
+		r.t.Errorf("%s was executed: check the field with package serve/check, or note %s%s", what, tolerates, m.field)
+	}
+}
+
+// attackBody replaces the body of an HTTP request.
+func (r *run) attackBody(s *sample) {
+	for _, body := range []string{"", "null", "[]", "{", `{"a":1e999}`, strings.Repeat("[", hugeSize), `"` + huge + `"`} {
+		spoiled := *s
+		spoiled.request = body
+		r.survives(fmt.Sprintf("%s: %s with the body %.20s", s.place, s.op, body), r.send(call{sample: &spoiled, as: r.root}))
+	}
+}

@@ -1,0 +1,173 @@
+package conformance
+
+import (
+	"maps"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/all"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+	"github.com/holdfastdb/holdfast/storage/kv"
+)
+
+// settleTime is how long the background work of one sample has before the next.
+const settleTime = 250 * time.Millisecond
+
+// subject is a data type with its samples.
+type subject struct {
+	typ     serve.Type
+	samples []*sample
+}
+
+// run is a cluster in memory, with all types, to which the samples of one type are sent.
+type run struct {
+	subject
+	*servetest.Cluster
+	t      *testing.T
+	ops    []serve.Info
+	root   *access.Principal
+	vars   variables
+	frames int
+}
+
+func (sub subject) start(t *testing.T, shards uint32) *run {
+	r := &run{subject: sub, t: t, root: servetest.Principal(t, "root", "admin"), vars: make(variables)}
+	r.Cluster = servetest.WithShards(t, shards, nil, all.Types...)
+	r.ops = slices.DeleteFunc(r.Conn.Operations(), func(op serve.Info) bool { return op.Area != sub.typ.Area })
+	synctest.Wait()
+	return r
+}
+
+// in calls test with a new cluster, in virtual time.
+func (sub subject) in(t *testing.T, test func(*run)) {
+	synctest.Test(t, func(t *testing.T) {
+		r := sub.start(t, servetest.Shards)
+		defer r.Close()
+		test(r)
+	})
+}
+
+// each calls step for some samples in their order, and checks the stored rows after each.
+func (r *run) each(samples []*sample, step func(s *sample)) {
+	for _, s := range samples {
+		time.Sleep(s.wait + settleTime)
+		synctest.Wait()
+		step(s)
+		r.checkRows(s.place)
+	}
+}
+
+// plain sends a sample once, as a caller who may do everything.
+func (r *run) plain(s *sample) { r.expect(s, r.send(call{sample: s, as: r.root}), "") }
+
+func (r *run) meets(s *sample, got answer) bool {
+	if s.fails() {
+		return got.reason == s.want
+	}
+	return got.reason == "" && r.vars.match(decodeJSON(r.vars.expand(s.want)), decodeJSON(got.json))
+}
+
+// expect ends the test unless a sample got its answer. advice says what a failure means.
+func (r *run) expect(s *sample, got answer, advice string) {
+	r.t.Helper()
+	if !r.meets(s, got) {
+		r.t.Fatalf("%s: %s\ngot  %v\nwant %s\n%s", s.place, s.op, got, r.vars.expand(s.want), advice)
+	}
+}
+
+func (r *run) writes(s *sample) bool {
+	op := r.operation(s)
+	return op.Role != serve.Read || (op.Number != 0 && op.Number < serve.FirstQuery)
+}
+
+// shards returns all shards, also those that the node does not know yet.
+func (r *run) shards() (list []*servetest.Shard) {
+	for id := uint32(1); r.Shard(id) != nil; id++ {
+		list = append(list, r.Shard(id))
+	}
+	return list
+}
+
+func (r *run) scan(view kv.View, f func(key, value []byte)) {
+	defer view.Close()
+	if err := fsm.ScanBackup(view, nil, func(key, value []byte) bool { f(key, value); return true }); err != nil {
+		r.t.Fatal(err)
+	}
+}
+
+// rows returns everything that the type has stored, in shards and in the catalog.
+func (r *run) rows() map[string]string {
+	synctest.Wait()
+	rows, owners := make(map[string]string), all.Types.SettingOwners()
+	add := func(group uint32, view kv.View) {
+		r.scan(view, func(stored, value []byte) {
+			id, key, isExpiry := fsm.OwnerOf(stored)
+			if id == catalog.TypeID {
+				id = owners.RestoredWith(key)
+			}
+			if !isExpiry && id != 0 && (id == r.typ.State.ID || id == r.typ.Catalog.ID) {
+				rows[string(rune(group))+string(stored)] = string(value)
+			}
+		})
+	}
+	add(serve.CatalogGroup, r.CatalogView())
+	for _, shard := range r.shards() {
+		view, _ := shard.View()
+		add(shard.ID, view)
+	}
+	return rows
+}
+
+// changes reports whether f changes a row of the type.
+func (r *run) changes(f func()) bool {
+	before := r.rows()
+	f()
+	return !maps.Equal(before, r.rows())
+}
+
+// checkRows ends the test if a row is in the wrong shard, or if the type finds that an invariant is broken.
+func (r *run) checkRows(place string) {
+	synctest.Wait()
+	state := r.typ.State
+	for _, shard := range r.shards() {
+		view, slots := shard.View()
+		if state.Check != nil {
+			if err := state.Check(view, shard.Machine.Applied().Time); err != nil {
+				r.t.Fatalf("%s: shard %d: %v", place, shard.ID, err)
+			}
+		}
+		r.scan(view, func(stored, value []byte) {
+			id, key, isExpiry := fsm.OwnerOf(stored)
+			if id == 0 || id != state.ID {
+				return
+			}
+			if isExpiry && state.Sweep == nil {
+				r.t.Fatalf("%s: a row expires, but the type has no State.Sweep: all replicas would stop at that time", place)
+			}
+			if isExpiry {
+				value = nil
+			}
+			if slot, ok := state.Slot(key, value); ok && !slots.Has(slot) {
+				r.t.Fatalf("%s: the shard of the slots %d to %d has the row %q of slot %d: State.Slot must agree with RoutingKey, "+
+					"and a command that writes such a row must not be marked with WholeShard", place, slots.First, slots.Last, key, slot)
+			}
+		})
+	}
+	if r.t.Failed() {
+		r.t.Fatalf("%s: the test ends here", place)
+	}
+}
+
+// expireAll lets two years pass in the shards.
+func (r *run) expireAll(place string) {
+	for _, shard := range r.shards() {
+		shard.SweepUntil(servetest.Now() + fsm.Time((2 * 365 * 24 * time.Hour).Milliseconds()))
+	}
+	r.checkRows(place + ", two years later")
+}

@@ -1,0 +1,172 @@
+package conformance
+
+import (
+	"encoding/json"
+	"fmt"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+)
+
+// The notes of a sample, each with the check from which it makes an exception.
+const (
+	wholeArea  = "whole-area"  // tenants: no tenant may do this
+	public     = "public"      // tenants: the answer is the same for all
+	essential  = "essential"   // full disk: the command is accepted
+	ignoresKey = "ignores-key" // retry: an idempotency key has no effect
+	reissues   = "reissues"    // retry: a repetition replaces a secret that was lost with the first answer
+	notStored  = "not-stored"  // restore: the answer comes from the memory of nodes
+	tolerates  = "tolerates="  // hostile fields: the field after = may have any value
+	answerType = "answer="     // the full name of the answer, for an operation that only exists in frames
+)
+
+// sample is a request with the answer that it must get, after all earlier samples of its file.
+type sample struct {
+	place   string        // file and line
+	wait    time.Duration // before the request
+	op      string        // serve.Op.Method, or a method of HTTP with a path
+	request string        // JSON
+	want    string        // a part of the answer as JSON, or the reason of an error
+	notes   []string
+	headers []string // names and values in turn
+}
+
+func (s *sample) has(note string) bool { return slices.Contains(s.notes, note) }
+
+// value returns what follows the = of a note, or "".
+func (s *sample) value(note string) string {
+	for _, n := range s.notes {
+		if value, ok := strings.CutPrefix(n, note); ok {
+			return value
+		}
+	}
+	return ""
+}
+
+func (s *sample) fails() bool { return !strings.HasPrefix(s.want, "{") }
+
+var (
+	requestLine = regexp.MustCompile(`^(\w+(?: /\S*)?) (\{.*\})$`)
+	knownNote   = regexp.MustCompile(`^(` + strings.Join([]string{wholeArea, public, essential, ignoresKey, reissues, notStored, tolerates + `\S+`, answerType + `\S+`}, "|") + `)$`)
+)
+
+func samplesFile(area access.Area) string {
+	return "rpc/types/" + string(area) + "/testdata/conformance.txt"
+}
+
+func readSamples(t *testing.T, area access.Area) []*sample {
+	text, err := os.ReadFile("../../../" + samplesFile(area))
+	if err != nil {
+		t.Fatalf("%s has no samples: write %s as docs/design/conformance.md describes: %v", area, samplesFile(area), err)
+	}
+	samples, err := parseSamples(samplesFile(area), string(text))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return samples
+}
+
+func parseSamples(file, text string) (samples []*sample, err error) {
+	var wait time.Duration
+	var headers []string
+	for i, line := range strings.Split(text, "\n") {
+		place := fmt.Sprintf("%s:%d", file, i+1)
+		line = strings.TrimSpace(line)
+		word, rest, _ := strings.Cut(line, " ")
+		switch request := requestLine.FindStringSubmatch(line); {
+		case line == "" || line[0] == '#':
+		case word == "wait":
+			if wait, err = time.ParseDuration(rest); err != nil {
+				return nil, fmt.Errorf("%s: %w", place, err)
+			}
+		case word == "header" && len(strings.Fields(rest)) == 2:
+			headers = slices.Concat(headers, strings.Fields(rest))
+		case request != nil:
+			samples = append(samples, &sample{place: place, wait: wait, op: request[1], request: request[2], headers: headers})
+			wait = 0
+		case word == "=>" && len(samples) > 0:
+			samples[len(samples)-1].want = rest
+		case word == "note" && len(samples) > 0:
+			notes, _, _ := strings.Cut(rest, "#")
+			samples[len(samples)-1].notes = append(samples[len(samples)-1].notes, strings.Fields(notes)...)
+		default:
+			return nil, fmt.Errorf("%s: use OPERATION {REQUEST}, => {ANSWER}, => REASON, note NOTE, header NAME VALUE or wait DURATION", place)
+		}
+	}
+	for _, s := range samples {
+		if s.want == "" || (!s.fails() && !json.Valid([]byte(s.want))) {
+			return nil, fmt.Errorf("%s: the next line must be => with JSON or with the reason of an error", s.place)
+		}
+		if i := slices.IndexFunc(s.notes, func(n string) bool { return !knownNote.MatchString(n) }); i >= 0 {
+			return nil, fmt.Errorf("%s: unknown note %q", s.place, s.notes[i])
+		}
+	}
+	return samples, nil
+}
+
+// variables has the values that answers have given to "?name". In later lines, $name stands for them.
+type variables map[string]string
+
+var variable = regexp.MustCompile(`\$[a-z_]+`)
+
+func (v variables) expand(text string) string {
+	return variable.ReplaceAllStringFunc(text, func(name string) string {
+		if value, ok := v[name[1:]]; ok {
+			return value
+		}
+		return name
+	})
+}
+
+// match reports whether got has all that want has, and sets the variables that want defines. Lists must have the same length.
+func (v variables) match(want, got any) bool {
+	switch want := want.(type) {
+	case map[string]any:
+		object, ok := got.(map[string]any)
+		for name := range want {
+			ok = ok && v.match(want[name], object[name])
+		}
+		return ok
+	case []any:
+		list, ok := got.([]any)
+		return ok && slices.EqualFunc(want, list, v.match)
+	case string:
+		if name, defines := strings.CutPrefix(want, "?"); defines {
+			text, _ := got.(string)
+			v[name] = text
+			return text != ""
+		}
+	}
+	return want == got
+}
+
+func TestMalformedSamplesAreRefused(t *testing.T) {
+	for _, text := range []string{"Get {}", "Get {}\n=> {", "Get\n=> {}", "Get {}\n=> {}\nnote fast", "wait soon", "=> {}"} {
+		if _, err := parseSamples("file", text); err == nil {
+			t.Errorf("%q was accepted", text)
+		}
+	}
+}
+
+func TestAnAnswerMustHaveAllThatItsSampleExpects(t *testing.T) {
+	const answer = `{"id": "7", "empty": "", "list": [{"a": 1, "b": 2}]}`
+	for want, matches := range map[string]bool{
+		`{}`: true, `{"id": "?id", "list": [{"a": 1}]}`: true,
+		`{"id": 7}`: false, `{"other": 1}`: false, `{"empty": "?x"}`: false, `{"list": []}`: false, `{"list": [{"a": 2}]}`: false,
+	} {
+		if got := make(variables).match(decodeJSON(want), decodeJSON(answer)); got != matches {
+			t.Errorf("%s: got a match: %v, want %v", want, got, matches)
+		}
+	}
+}
+
+// decodeJSON returns nil for invalid JSON.
+func decodeJSON(text string) (value any) {
+	_ = json.Unmarshal([]byte(text), &value)
+	return value
+}

@@ -1,0 +1,80 @@
+package serve
+
+import (
+	"context"
+	"log/slog"
+	"net"
+
+	"github.com/spf13/pflag"
+
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/servertls"
+)
+
+// Options are the settings of a data type on one node.
+type Options interface {
+	// AddFlags adds the flags of holdfast start and dev. Each is also a YAML key and an environment variable.
+	AddFlags(*pflag.FlagSet)
+	// Check returns an error that names an invalid flag.
+	Check() error
+	// Listeners returns the type's ports, also those that have no address.
+	Listeners() []Listener
+}
+
+// OptionsOf returns the options of type O that the node was given, or else the defaults.
+func OptionsOf[O Options](env Env, defaults func() O) O {
+	for _, given := range env.Options {
+		if o, ok := given.(O); ok {
+			return o
+		}
+	}
+	return defaults()
+}
+
+// Listener is a port of a data type. The node opens it, and adds TLS and the limits for strangers. Exactly one of Public
+// and Foreign is set.
+type Listener struct {
+	// Name is the flag that sets Addr. It is also the listener's name in --plaintext, in metrics and in the ready line.
+	Name string
+	// Addr is empty if the port stays closed.
+	Addr    string
+	Public  *PublicPort
+	Foreign *ForeignPort
+}
+
+// PublicPort serves the Site to anyone, and nothing else. Without certificates of its own, it uses that of the node.
+type PublicPort struct {
+	Certificates []servertls.Pair
+	ACME         servertls.ACME
+}
+
+// HasCertificates reports whether the port has certificates of its own.
+func (p *PublicPort) HasCertificates() bool {
+	return p != nil && len(p.Certificates)+len(p.ACME.Domains) > 0
+}
+
+// ForeignPort serves a protocol that has no credentials. All its callers act as one API key. Errors name the flags
+// --NAME-key-file and --NAME-open, so the type must have them.
+type ForeignPort struct {
+	// Area is what the protocol gives access to.
+	Area access.Area
+	// KeyFile has the API key. It is read again when it changes.
+	KeyFile string
+	// Open admits callers from other machines without a client certificate.
+	Open bool
+	// Serve starts a server. stop ends it while the shards still have a quorum, and gives up when its context ends.
+	Serve func(ForeignEnv) (stop func(context.Context))
+}
+
+// ForeignEnv is what a node provides to the server of a ForeignPort.
+type ForeignEnv struct {
+	Listener net.Listener
+	Node     Node
+	// Local has the services of the node.
+	Local Local
+	Log   *slog.Logger
+	// Connections is how many connections the server may keep open.
+	Connections int
+	// Principal returns the principal of all callers. Call it for each command, because the key may change.
+	Principal func(context.Context) (*access.Principal, error)
+}

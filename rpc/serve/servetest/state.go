@@ -1,0 +1,36 @@
+package servetest
+
+import (
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/storage/kv"
+)
+
+// View returns the stored state of the shard, with its slots.
+func (s *Shard) View() (kv.View, fsm.Slots) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if err := s.Machine.Flush(); err != nil {
+		s.t.Errorf("shard %d failed: %v", s.ID, err)
+	}
+	return s.Store.View(), s.slots
+}
+
+// InstallSnapshot leaves the shard with nothing but its stored rows, like a replica that has received a snapshot. Its
+// watchers learn that they have missed events.
+func (s *Shard) InstallSnapshot() {
+	s.View()
+	s.mu.Lock()
+	err := s.Machine.Reload()
+	s.mu.Unlock()
+	if err != nil {
+		s.t.Errorf("shard %d failed: %v", s.ID, err)
+	}
+	s.Gap()
+}
+
+// SweepUntil moves the time of the shard ahead of the test's clock, and sweeps all rows that are due by then.
+func (s *Shard) SweepUntil(at fsm.Time) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.apply(&fsm.Entry{Kind: fsm.Nudge, Time: at})
+}

@@ -1,0 +1,215 @@
+package serve
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+)
+
+// Types is a list of declarations. Its methods derive what the rest of the program needs to know about them.
+type Types []Type
+
+// id returns the number under which the data of a type is stored, or 0 if it has none.
+func (t *Type) id() uint8 {
+	id := cmp.Or(t.State.ID, t.Catalog.ID)
+	if id == 0 && len(t.Settings) > 0 {
+		return catalog.TypeID
+	}
+	return id
+}
+
+// level returns the feature level in which a type was added.
+func (t *Type) level() int { return max(t.State.Level, t.Catalog.Level) }
+
+func (t *Type) isData() bool {
+	return t.Area != "" && t.Area != access.Everything && t.Area.HasNames()
+}
+
+// Data returns the data types, without the services for administration.
+func (all Types) Data() Types {
+	return slices.DeleteFunc(slices.Clone(all), func(t Type) bool { return !t.isData() })
+}
+
+// AtLevel returns the types that a cluster of a feature level has.
+func (all Types) AtLevel(level int) Types {
+	return slices.DeleteFunc(slices.Clone(all), func(t Type) bool { return t.level() > level })
+}
+
+// DataAreas returns the areas of the data types.
+func (all Types) DataAreas() (areas []access.Area) {
+	for _, t := range all.Data() {
+		areas = append(areas, t.Area)
+	}
+	return areas
+}
+
+// Areas returns all areas that a grant can name, except for *.
+func (all Types) Areas() []access.Area {
+	return append(all.DataAreas(), access.Cluster, access.Keys, access.Audit)
+}
+
+// Titles lists the data types in a sentence.
+func (all Types) Titles() string {
+	var titles []string
+	for _, t := range all.Data() {
+		titles = append(titles, t.Title)
+	}
+	return Enumerate(titles, "and")
+}
+
+// Enumerate returns a list such as "a, b or c".
+func Enumerate[S ~string](words []S, conjunction string) string {
+	var b strings.Builder
+	for i, word := range words {
+		switch {
+		case i == 0:
+		case i == len(words)-1:
+			b.WriteString(" " + conjunction + " ")
+		default:
+			b.WriteString(", ")
+		}
+		b.WriteString(string(word))
+	}
+	return b.String()
+}
+
+// ParseGrant is like access.ParseGrant, but also refuses an area that does not exist. Use it for what people type.
+func (all Types) ParseGrant(text string) (access.Grant, error) {
+	g, err := access.ParseGrant(text)
+	if areas := append(all.Areas(), access.Everything); err == nil && !slices.Contains(areas, g.Area) {
+		return access.Grant{}, fmt.Errorf("unknown area %.64q: use %s", g.Area, Enumerate(areas, "or"))
+	}
+	return g, err
+}
+
+// Part is a part of a backup that can be restored by itself.
+type Part struct {
+	Name string
+	// ID is the number of its state machine. API keys have that of the catalog.
+	ID uint8
+}
+
+// Parts is a list of parts, ordered by number.
+type Parts []Part
+
+// Parts returns a part for each type that stores something.
+func (all Types) Parts() (parts Parts) {
+	for _, t := range all {
+		name := string(t.Area)
+		if !t.isData() && t.Catalog.ID != 0 { // the audit log and approvals share an area
+			name = t.Catalog.Name
+		}
+		if t.id() != 0 {
+			parts = append(parts, Part{name, t.id()})
+		}
+	}
+	slices.SortFunc(parts, func(a, b Part) int { return cmp.Compare(a.ID, b.ID) })
+	return parts
+}
+
+// Names returns the names of the parts.
+func (parts Parts) Names() (names []string) {
+	for _, p := range parts {
+		names = append(names, p.Name)
+	}
+	return names
+}
+
+// With returns the parts that have one of the numbers.
+func (parts Parts) With(ids []uint8) Parts {
+	return slices.DeleteFunc(slices.Clone(parts), func(p Part) bool { return !slices.Contains(ids, p.ID) })
+}
+
+// IDs returns the numbers of the named parts, in ascending order.
+func (parts Parts) IDs(names []string) (ids []uint8, _ error) {
+	for _, name := range names {
+		if !slices.Contains(parts.Names(), name) {
+			return nil, fmt.Errorf("no data type %.64q: use %s", name, Enumerate(parts.Names(), "or"))
+		}
+	}
+	for _, p := range parts {
+		if slices.Contains(names, p.Name) {
+			ids = append(ids, p.ID)
+		}
+	}
+	return ids, nil
+}
+
+// SettingOwners returns the kinds of settings, for catalog.Type.
+func (all Types) SettingOwners() (owners catalog.Owners) {
+	for _, t := range all {
+		for _, kind := range t.Settings {
+			owners = append(owners, catalog.SettingOwner{Kind: kind.Kind(), TypeID: t.id()})
+		}
+	}
+	return owners
+}
+
+// SettingKind returns the kind of settings with a name, or nil.
+func (all Types) SettingKind(name string) AnySettingKind {
+	for _, t := range all {
+		for _, kind := range t.Settings {
+			if kind.Kind() == name {
+				return kind
+			}
+		}
+	}
+	return nil
+}
+
+// MetricFamily describes some metrics of a data type. Callers who may read its whole area may see them.
+type MetricFamily struct {
+	// Prefix is the beginning of their names, such as "holdfast_queue_".
+	Prefix string
+	// Label is optional. Its values are names in grants, and tenants may see the series with their names.
+	Label string
+	// Shared reports whether a value of Label stands for several names, such as "other". It may be nil.
+	Shared func(value string) bool
+}
+
+// MetricFamily returns the family of a metric with its area. Metrics of no data type belong to access.Cluster.
+func (all Types) MetricFamily(metric string) (MetricFamily, access.Area) {
+	for _, t := range all.Data() {
+		usual := MetricFamily{Prefix: "holdfast_" + string(t.Area) + "_"}
+		for _, family := range append(slices.Clone(t.Metrics), usual) {
+			if strings.HasPrefix(metric, family.Prefix) {
+				return family, t.Area
+			}
+		}
+	}
+	return MetricFamily{}, access.Cluster
+}
+
+// Check returns an error that says what the declarations lack. A node does not start with such an error, because the
+// gap would otherwise show only in a split or a restore.
+func (all Types) Check() error {
+	var errs []error
+	for _, t := range all {
+		lacks := func(missing bool, what string) {
+			if missing {
+				errs = append(errs, fmt.Errorf("the declaration of %s lacks %s", t.name(), what))
+			}
+		}
+		inShards := t.State.ID != 0
+		lacks(inShards && !t.isData(), "an Area of its own, for grants")
+		lacks(t.isData() && t.Title == "", "a Title, for help texts")
+		lacks(t.isData() && cmp.Or(t.State.ID, t.Catalog.ID) == 0, "a State, which stores its data")
+		lacks(inShards && t.State.Slot == nil, "State.Slot, by which a split and a restore divide its rows")
+		lacks(inShards && t.State.Load == nil, "State.Load, which validates the rows of a backup")
+		lacks(t.Catalog.ID != 0 && t.Catalog.Load == nil, "Catalog.Load, which validates the rows of a backup")
+		lacks(t.level() > fsm.Level, "a Level that this build has: raise fsm.Level")
+	}
+	parts := all.Parts()
+	for i := 1; i < len(parts); i++ {
+		if parts[i-1].ID == parts[i].ID {
+			errs = append(errs, fmt.Errorf("%s and %s both have the number %d", parts[i-1].Name, parts[i].Name, parts[i].ID))
+		}
+	}
+	return errors.Join(errs...)
+}

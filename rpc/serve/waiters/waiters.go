@@ -1,0 +1,174 @@
+// Package waiters parks long polls at a shard's leader, and wakes as many as there is work for. Its words come from task
+// queues, but a queue is any name whose items callers wait for, and a task is any such item.
+package waiters
+
+import (
+	"container/list"
+	"context"
+	"errors"
+	"sync"
+	"time"
+)
+
+const (
+	// grace is how long woken workers have to lease their tasks, before others are woken for them.
+	grace = 20 * time.Millisecond
+	// pause is the minimum time between two looks at a queue for the same filter.
+	pause = time.Millisecond
+	// A waiter takes a place in one line for each of its queues.
+	maxPlaces = 200_000
+	maxLines  = 20_000
+)
+
+// Errors of Wait.
+var (
+	ErrClosed = errors.New("the waiting room is closed")
+	ErrFull   = errors.New("too many workers are waiting")
+)
+
+// Look returns the number of tasks of a queue that a worker with the filter could lease now. If again is not 0, that number
+// may grow after this time without a call of Changed.
+type Look func(ctx context.Context, queue, filter string) (tasks int, again time.Duration)
+
+// Room has the waiters of a shard.
+type Room struct {
+	look    Look
+	ctx     context.Context
+	cancel  context.CancelFunc
+	serving sync.WaitGroup
+
+	mu            sync.Mutex
+	queues        map[string]map[string]*line // by queue and filter
+	places, lines int
+}
+
+// line has the waiters with the same queue and filter, in the order of their arrival. One goroutine serves it.
+type line struct {
+	waiters list.List
+	changed chan struct{}
+	end     context.CancelFunc
+}
+
+type waiter struct {
+	want  int
+	queue string // for which it was woken
+	woken chan struct{}
+}
+
+// New returns an empty room. The caller must call Close.
+func New(look Look) *Room {
+	r := &Room{look: look, queues: make(map[string]map[string]*line)}
+	r.ctx, r.cancel = context.WithCancel(context.Background())
+	return r
+}
+
+// Close ends all calls of Wait.
+func (r *Room) Close() {
+	r.mu.Lock()
+	r.cancel()
+	r.mu.Unlock()
+	r.serving.Wait()
+}
+
+// Changed reports that Look may have a new answer for a queue. It does not block.
+func (r *Room) Changed(queue string) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, l := range r.queues[queue] {
+		select {
+		case l.changed <- struct{}{}:
+		default:
+		}
+	}
+}
+
+// Wait returns a queue with a task for a worker that will lease up to want of them, or "" when ctx ends.
+func (r *Room) Wait(ctx context.Context, queues []string, filter string, want int) (string, error) {
+	w := &waiter{want: want, woken: make(chan struct{})}
+	for _, queue := range queues {
+		leave, err := r.join(queue, filter, w)
+		if err != nil {
+			return "", err
+		}
+		defer leave()
+	}
+	select {
+	case <-w.woken:
+		return w.queue, nil
+	case <-ctx.Done():
+		return "", nil
+	case <-r.ctx.Done():
+		return "", ErrClosed
+	}
+}
+
+func (r *Room) join(queue, filter string, w *waiter) (leave func(), err error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	l := r.queues[queue][filter]
+	switch {
+	case r.ctx.Err() != nil:
+		return nil, ErrClosed
+	case r.places == maxPlaces, l == nil && r.lines == maxLines:
+		return nil, ErrFull
+	case l == nil:
+		ctx, end := context.WithCancel(r.ctx)
+		l = &line{changed: make(chan struct{}, 1), end: end}
+		if r.queues[queue] == nil {
+			r.queues[queue] = make(map[string]*line)
+		}
+		r.queues[queue][filter] = l
+		r.lines++
+		r.serving.Go(func() { r.serve(ctx, queue, filter, l) })
+	}
+	r.places++
+	place := l.waiters.PushBack(w)
+	return func() {
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		r.places--
+		if l.waiters.Remove(place); l.waiters.Len() > 0 {
+			return
+		}
+		l.end()
+		r.lines--
+		if delete(r.queues[queue], filter); len(r.queues[queue]) == 0 {
+			delete(r.queues, queue)
+		}
+	}, nil
+}
+
+func (r *Room) serve(ctx context.Context, queue, filter string, l *line) {
+	for ctx.Err() == nil {
+		tasks, again := r.look(ctx, queue, filter)
+		if tasks > 0 {
+			r.wake(queue, l, tasks)
+			again = grace
+		}
+		var due <-chan time.Time
+		if again != 0 {
+			due = time.After(again)
+		}
+		select {
+		case <-time.After(pause):
+		case <-ctx.Done():
+		}
+		select {
+		case <-l.changed:
+		case <-due:
+		case <-ctx.Done():
+		}
+	}
+}
+
+func (r *Room) wake(queue string, l *line, tasks int) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for place := l.waiters.Front(); place != nil && tasks > 0; place = place.Next() {
+		if w := place.Value.(*waiter); w.queue == "" {
+			w.queue = queue
+			close(w.woken)
+			tasks -= w.want
+		}
+	}
+}

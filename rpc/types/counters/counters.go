@@ -1,0 +1,77 @@
+// Package counters is the service for counters. It checks requests, and passes them to the state machine as they are.
+package counters
+
+import (
+	"context"
+
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/counters"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/counters"
+	"github.com/holdfastdb/holdfast/rpc/security/tenant"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
+)
+
+// Area is the area of the grants for counters.
+const Area = "counters"
+
+const maxKey = 512
+
+// Type declares the data type.
+var Type = serve.Type{
+	Area:     Area,
+	Title:    "counters",
+	State:    counters.Type(),
+	Services: []protoreflect.FullName{"holdfast.counters.v1.Counters"},
+	REST:     []serve.Gateway{serve.REST(pb.RegisterCountersHandlerClient, pb.NewCountersClient)},
+	Open:     open,
+}
+
+type service struct{ node serve.Node }
+
+func open(env serve.Env) (*serve.Service, error) {
+	s := service{env.Node}
+	return &serve.Service{Ops: []serve.Op{
+		serve.On(serve.Direct("Add", pb.OpAdd, serve.Write, serve.Traffic, checkAdd), (*pb.AddRequest).GetKey),
+		serve.On(serve.Direct("Set", pb.OpSet, serve.Write, serve.DataChange, checkSet), (*pb.SetRequest).GetKey),
+		serve.On(serve.Direct("Delete", pb.OpDelete, serve.Write, serve.DataChange, checkKey[*pb.DeleteRequest]), (*pb.DeleteRequest).GetKey),
+		serve.On(serve.Direct("Get", pb.OpGet, serve.Read, serve.Traffic, checkKey[*pb.GetRequest]), (*pb.GetRequest).GetKey),
+		serve.Handled("List", 0, serve.Read, serve.DataRead, s.list).Filtered(),
+	}}, nil
+}
+
+func checkKey[Q interface{ GetKey() string }](q Q) error {
+	return check.Name("key", q.GetKey(), maxKey)
+}
+
+func checkAdd(q *pb.AddRequest) error {
+	var c check.Fields
+	c.Add(checkKey(q))
+	c.Between("ttl", q.Ttl, 0, check.Century)
+	if q.Min != nil && q.Max != nil && *q.Min > *q.Max {
+		c.Failf("min is %d and max is %d, so no sum could be accepted: make min at most max", *q.Min, *q.Max)
+	}
+	return c.Err
+}
+
+func checkSet(q *pb.SetRequest) error {
+	var c check.Fields
+	c.Add(checkKey(q))
+	c.Between("ttl", q.Ttl, 0, check.Century)
+	if q.Value == nil { // a forgotten field must not reset a counter
+		c.Failf("value is required")
+	}
+	return c.Err
+}
+
+func (s service) list(ctx context.Context, q *pb.ListRequest) (_ *pb.ListResponse, err error) {
+	r := &pb.ListResponse{}
+	query := fsm.Call{Type: pb.TypeID, Op: pb.OpList}
+	own := tenant.From(ctx, serve.Read, Area)
+	r.NextPageToken, err = serve.List(ctx, s.node, query, q, own.Patterns(), func(key string, c *pb.StoredCounter) {
+		r.Counters = append(r.Counters, counters.Show(key, c))
+	})
+	return r, err
+}

@@ -1,0 +1,35 @@
+package store
+
+import (
+	"encoding/json"
+	"slices"
+	"strings"
+
+	"github.com/holdfastdb/holdfast/api/pb/options"
+)
+
+// plainFields are the fields of definitions whose texts cannot identify a user.
+var plainFields = strings.Fields("$ref defaultVariant killed_variant offVariant split state var variant")
+
+// definitions is the change.Schema of flags and segments.
+type definitions struct{}
+
+// Mark implements change.Schema.
+func (d definitions) Mark(path []string, value any) options.AuditMark {
+	shown := len(path) > 0 && !d.Free(path) && slices.Contains(plainFields, path[len(path)-1])
+	if number, ok := value.(json.Number); ok {
+		f, _ := number.Float64()
+		isVariant := len(path) == 2 && path[0] == "variants"
+		shown = isVariant || (f >= 0 && f <= 100) // a number that is no percentage may be the id of a user
+	}
+	if shown {
+		return options.AuditMark_SHOWN
+	}
+	return options.AuditMark_HIDDEN
+}
+
+// Free implements change.Schema.
+func (definitions) Free(path []string) bool {
+	inVariant := len(path) > 1 && path[0] == "variants"
+	return inVariant || slices.Contains(path, "metadata")
+}

@@ -1,0 +1,91 @@
+package links
+
+import (
+	"errors"
+	"fmt"
+	"net"
+	"strings"
+	"time"
+
+	"github.com/spf13/pflag"
+
+	"github.com/holdfastdb/holdfast/internal/bytesize"
+	"github.com/holdfastdb/holdfast/rpc/security/servertls"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/links/clicks"
+	"github.com/holdfastdb/holdfast/rpc/types/links/redirect"
+)
+
+// A change may have to wait for --link-staleness, so the maximum is well below the timeout of requests.
+const minStaleness, maxStaleness = 10 * time.Millisecond, 5 * time.Second
+
+const minCache = 1 << 20
+
+// Options are a node's settings for short links.
+type Options struct {
+	redirect.Options
+	// ClickRetention is how long detailed statistics are kept.
+	ClickRetention time.Duration
+	// Addr is the address of the public listener, or empty.
+	Addr string
+
+	certFiles, keyFiles []string
+	acme                servertls.ACME
+}
+
+// NewOptions returns the defaults.
+func NewOptions() *Options {
+	return &Options{
+		Options:        redirect.Options{Staleness: redirect.DefaultStaleness, Misses: redirect.DefaultMisses},
+		ClickRetention: clicks.DefaultRetention,
+	}
+}
+
+// AddFlags implements serve.Options.
+func (o *Options) AddFlags(f *pflag.FlagSet) {
+	f.StringVar(&o.Addr, "redirect", "", "public address that serves short links and nothing else, such as :8080")
+	f.StringSliceVar(&o.certFiles, "redirect-cert", nil, "certificate files for --redirect, selected by the name that a visitor asks for")
+	f.StringSliceVar(&o.keyFiles, "redirect-key", nil, "key files of --redirect-cert, in the same order")
+	f.StringSliceVar(&o.acme.Domains, "acme-domains", nil, "domains for which --redirect gets certificates by ACME; accepts the terms of the CA")
+	f.StringVar(&o.acme.Cache, "acme-cache", "", "directory for the keys and certificates of --acme-domains, shared by the nodes that serve them")
+	f.StringVar(&o.acme.Email, "acme-email", "", "contact address for the ACME account")
+	f.StringVar(&o.acme.Directory, "acme-directory", "", "URL of the ACME directory (default Let's Encrypt)")
+	f.DurationVar(&o.Staleness, "link-staleness", o.Staleness, "how long a node redirects from memory without an answer from the link's shard; the same on all nodes")
+	f.Var((*bytesize.Size)(&o.CacheBytes), "link-cache", "memory for visited short links, in addition to --memory (default half of --memory, at most 512MiB)")
+	f.IntVar(&o.Misses, "link-misses", o.Misses, "unknown short codes that a visitor may ask for in a minute; 0 for unlimited")
+	f.StringVar(&o.BlockList, "block-list", "", "file with hosts and networks to which no short link may lead; reloaded when it changes")
+	f.DurationVar(&o.ClickRetention, "click-retention", o.ClickRetention, "how long daily statistics of clicks are kept; totals stay")
+}
+
+// Check implements serve.Options.
+func (o *Options) Check() error {
+	switch {
+	case o.Staleness < minStaleness || o.Staleness > maxStaleness:
+		return fmt.Errorf("--link-staleness must be %v to %v", minStaleness, maxStaleness)
+	case o.CacheBytes != 0 && o.CacheBytes < minCache:
+		return errors.New("--link-cache must be at least 1MiB")
+	case o.Misses < 0:
+		return errors.New("--link-misses must be 0 or more")
+	case o.ClickRetention < 24*time.Hour:
+		return errors.New("--click-retention must be at least 24h")
+	case len(o.certFiles) != len(o.keyFiles):
+		return errors.New("each --redirect-cert needs one --redirect-key")
+	case (len(o.acme.Domains) == 0) != (o.acme.Cache == ""):
+		return errors.New("--acme-domains and --acme-cache need each other")
+	}
+	for _, domain := range o.acme.Domains {
+		if !strings.Contains(domain, ".") || strings.ContainsAny(domain, ":/@* ") || net.ParseIP(domain) != nil {
+			return fmt.Errorf("--acme-domains %q: use a domain without scheme, port and wildcard, such as go.example.com", domain)
+		}
+	}
+	return nil
+}
+
+// Listeners implements serve.Options.
+func (o *Options) Listeners() []serve.Listener {
+	port := &serve.PublicPort{ACME: o.acme}
+	for i := range min(len(o.certFiles), len(o.keyFiles)) {
+		port.Certificates = append(port.Certificates, servertls.Pair{Cert: o.certFiles[i], Key: o.keyFiles[i]})
+	}
+	return []serve.Listener{{Name: "redirect", Addr: o.Addr, Public: port}}
+}

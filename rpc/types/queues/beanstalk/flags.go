@@ -1,0 +1,51 @@
+package beanstalk
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/spf13/pflag"
+
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/queues"
+)
+
+// Type declares the port. It needs queues.Type.
+var Type = serve.Type{Options: func() serve.Options { return &Flags{JobSize: DefaultJobSize} }}
+
+// Flags are a node's settings for the port.
+type Flags struct {
+	// Addr is empty if the port stays closed.
+	Addr string
+	// JobSize is Options.MaxJobSize.
+	JobSize int
+	// KeyFile and Open are described in serve.ForeignPort.
+	KeyFile string
+	Open    bool
+}
+
+// AddFlags implements serve.Options.
+func (o *Flags) AddFlags(f *pflag.FlagSet) {
+	f.StringVar(&o.Addr, "beanstalk", "", "address for clients of beanstalkd, such as 127.0.0.1:11300")
+	f.IntVar(&o.JobSize, "beanstalk-job-size", o.JobSize, "largest job that clients of beanstalkd may put, in bytes")
+	f.StringVar(&o.KeyFile, "beanstalk-key-file", "", "file with the API key as which clients of beanstalkd act; read again when it changes")
+	f.BoolVar(&o.Open, "beanstalk-open", false, "let everyone who reaches --beanstalk use its key, without a client certificate")
+}
+
+// Check implements serve.Options.
+func (o *Flags) Check() error {
+	if o.JobSize < 1 || o.JobSize > MaxJobSize {
+		return fmt.Errorf("--beanstalk-job-size must be 1 to %d", MaxJobSize)
+	}
+	return nil
+}
+
+// Listeners implements serve.Options.
+func (o *Flags) Listeners() []serve.Listener {
+	start := func(env serve.ForeignEnv) (stop func(context.Context)) {
+		limits := Options{MaxJobSize: o.JobSize, Connections: env.Connections, Principal: env.Principal}
+		return Start(env.Listener, env.Node, env.Local, env.Log, limits).Close
+	}
+	port := &serve.ForeignPort{Area: queues.Type.Area, KeyFile: o.KeyFile, Open: o.Open, Serve: start}
+	return []serve.Listener{{Name: "beanstalk", Addr: o.Addr, Foreign: port}}
+}

@@ -1,0 +1,52 @@
+package holdfast_test
+
+import (
+	"os"
+	"path"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// The shared files that name a data type, each with the folder of the type that it must import.
+var listedIn = map[string]string{
+	"rpc/all/all.go":                  "rpc/types/",
+	"client/client.go":                "client/",
+	"cmd/holdfast/root.go":            "cmd/holdfast/cli/types/",
+	"console/sections.go":             "console/types/",
+	"cluster-tests/models/all/all.go": "cluster-tests/models/types/",
+}
+
+// pagesOf has the pages of docs/types that do not have the name of their data type.
+var pagesOf = map[string]string{"limits": "rate-limits"}
+
+// The conformance suite sees only the types in rpc/all. This test finds a type that is missing there, or in another layer.
+func TestEveryDataTypeIsInEveryLayer(t *testing.T) {
+	folders, err := os.ReadDir("fsm/types")
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, folder := range folders {
+		name := folder.Name()
+		for list, layer := range listedIn {
+			text, err := os.ReadFile(list)
+			if err != nil {
+				t.Fatal(err)
+			}
+			if !slices.Contains(mustParse(t, list, string(text)).imports(), layer+name) {
+				t.Errorf("%s is missing in %s: write %s and list it there, as docs/design/data-types.md describes", name, list, layer+name)
+			}
+		}
+		page := name
+		if other, ok := pagesOf[name]; ok {
+			page = other
+		}
+		if _, err := os.Stat(path.Join("docs/types", page+".md")); err != nil {
+			t.Errorf("%s has no page for its users: write docs/types/%s.md", name, page)
+		}
+		examples, _ := os.ReadFile("client/" + name + "/example_test.go")
+		if !strings.Contains(string(examples), "func Example") {
+			t.Errorf("%s has no example in its Go documentation: write client/%s/example_test.go", name, name)
+		}
+	}
+}
