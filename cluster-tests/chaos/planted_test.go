@@ -2,6 +2,7 @@ package chaos
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -33,6 +34,9 @@ var plantedBugs = []struct {
 	{plant.LocalClock, "a state machine reads the clock", []string{"kill-follower"}, []oracle{byStates}},
 }
 
+// plantedRuns is how often the faults of a bug are applied at most.
+const plantedRuns = 4
+
 // A check that never fails proves nothing, so bugs in real processes must be found too.
 func TestPlantedBugs(t *testing.T) {
 	s := readSettings(t)
@@ -44,14 +48,23 @@ func TestPlantedBugs(t *testing.T) {
 	line(&page, "---", "---", "---", "---")
 	for i, b := range plantedBugs {
 		t.Run(strings.ReplaceAll(b.name, " ", "-"), func(t *testing.T) {
-			res := Run(t, Plan{
-				Name: planted, Kinds: b.kinds, Each: true, Nodes: 3, Seed: s.seed + uint64(i), Heartbeat: lanTiming, Bug: b.bug,
-				Dir: artefacts(t, s.dir, fmt.Sprintf("planted-%d", i)),
-			})
+			// A check that sees only some keys finds a bug only if a fault hits a request for one of them. So the faults are
+			// repeated until every check has had its chance.
+			var violations []string
+			isBlind := func(o oracle) bool {
+				return !slices.ContainsFunc(violations, func(v string) bool { return strings.Contains(v, o.says) })
+			}
+			for run := 0; run < plantedRuns && slices.ContainsFunc(b.by, isBlind); run++ {
+				res := Run(t, Plan{
+					Name: planted, Kinds: b.kinds, Each: true, Nodes: 3, Seed: s.seed + uint64(i+run*len(plantedBugs)), Heartbeat: lanTiming, Bug: b.bug,
+					Dir: artefacts(t, s.dir, fmt.Sprintf("planted-%d-%d", i, run)),
+				})
+				violations = append(violations, res.Violations...)
+			}
 			var found []string
 			for _, o := range b.by {
 				n := 0
-				for _, v := range res.Violations {
+				for _, v := range violations {
 					if !strings.Contains(v, o.says) {
 						continue
 					}
@@ -60,11 +73,11 @@ func TestPlantedBugs(t *testing.T) {
 					}
 				}
 				if n == 0 {
-					t.Errorf("got %d violations, but none from %s: %.2000s", len(res.Violations), o.name, res.Violations)
+					t.Errorf("got %d violations, but none from %s: %.2000s", len(violations), o.name, violations)
 				}
 				found = append(found, fmt.Sprintf("%s: %d", o.name, n))
 			}
-			line(&page, b.name, strings.Join(b.kinds, ", "), len(res.Violations), strings.Join(found, ", "))
+			line(&page, b.name, strings.Join(b.kinds, ", "), len(violations), strings.Join(found, ", "))
 		})
 	}
 	if s.out != "" {
