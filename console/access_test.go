@@ -26,7 +26,7 @@ func TestAKeyIsCreatedRotatedAndRevoked(t *testing.T) {
 		ann.get("keys?q=sh").golden("keys").lacks(owner, "hfk_")
 		ann.get("search?q=sho").has("key?name=shop")
 
-		plan := ann.get("key?name=shop").golden("key").submit("key-rotate", "overlap", "0").has("end at once", "was last used")
+		plan := ann.get("key?name=shop").golden("key", `(<tr><td>\w+</td><td><code>shop/.*\n)+`).submit("key-rotate", "overlap", "0").has("end at once", "was last used")
 		rotated := plan.submit("key-rotate", "_name", "shop")
 		plan.submit("key-rotate", "_name", "shop").status(409)
 		whoami(created).status(401)

@@ -8,7 +8,7 @@ func TestCountersAreChangedFoundAndDeleted(t *testing.T) {
 		list.submit("counter-change", "key", "stock", "number", "many").status(400).has(`value="many"`)
 		list.submit("counter-change", "key", "stock", "how", "set", "number", "-9223372036854775807").has("is now -9,223,372,036,854,775,807")
 		list.submit("counter-change", "key", "stock", "number", "-2").status(409).has("64 bits")
-		list.submit("counter-change", "key", imageTag, "ttl", "1h").has("is now 1", "--ttl=1h0m0s --delta=1").lacks(imageTag)
+		list.submit("counter-change", "key", imageTag, "number", "1", "ttl", "1h").has("is now 1", "--ttl=1h0m0s --delta=1").lacks(imageTag)
 
 		c.get("search?q=sto").has("counters?prefix=stock")
 		c.get("counters?prefix=x").has("No counter matches")

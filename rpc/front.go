@@ -2,6 +2,8 @@ package rpc
 
 import (
 	"net/http"
+	"path"
+	"strings"
 
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -32,7 +34,7 @@ func (s *Server) front() http.Handler {
 		open.rest.ServeHTTP(w, r)
 	})))
 	names := newHosts(s.options.Hosts)
-	guarded := names.only(s.withProtocol(sameOrigin(s.withConsole(mux))))
+	guarded := names.only(s.withProtocol(sameOrigin(s.withConsole(exactPaths(mux)))))
 	return s.withSite(names, s.traced(s.options.Metrics.counted(notStored(http.MaxBytesHandler(guarded, maxRequest)))))
 }
 
@@ -41,6 +43,20 @@ func (s *Server) front() http.Handler {
 func notStored(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("Cache-Control", "no-store")
+		next.ServeHTTP(w, r)
+	})
+}
+
+// exactPaths refuses paths of the API that http.ServeMux would redirect to a shorter one. Clients follow such a redirect
+// with their method and body, and would change something other than what they named.
+func exactPaths(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		sent := r.URL.EscapedPath()
+		if strings.HasPrefix(sent, "/api/") && path.Clean(sent) != strings.TrimSuffix(sent, "/") {
+			err := serve.Invalidf(`the path has "//", "/./" or "/../": escape the whole name, also its slashes`)
+			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
+			return
+		}
 		next.ServeHTTP(w, r)
 	})
 }

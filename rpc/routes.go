@@ -3,6 +3,7 @@ package rpc
 import (
 	"cmp"
 	"context"
+	"io"
 	"net/http"
 	"net/url"
 	"regexp"
@@ -178,7 +179,7 @@ func (t routeTable) exact(next runtime.HandlerFunc) runtime.HandlerFunc {
 		if b, ok := r.Body.(*body); ok {
 			b.path, b.patch = path, r.Method == http.MethodPatch
 		}
-		if err := serve.CheckKey(r.Header.Get(serve.HeaderIdempotency)); err != nil {
+		if err := cmp.Or(serve.CheckKey(r.Header.Get(serve.HeaderIdempotency)), checkNoBody(r)); err != nil {
 			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
 			return
 		}
@@ -196,6 +197,19 @@ func (t routeTable) exact(next runtime.HandlerFunc) runtime.HandlerFunc {
 		}
 		next(w, r, path)
 	}
+}
+
+// checkNoBody refuses a DELETE with fields in its body. The gateway would ignore them, even if they are meant as a condition.
+func checkNoBody(r *http.Request) error {
+	if r.Method != http.MethodDelete || r.ContentLength == 0 {
+		return nil
+	}
+	const enough = 64
+	start, _ := io.ReadAll(io.LimitReader(r.Body, enough)) // a part that cannot be read has no fields
+	if strings.Trim(string(start), "{} \t\r\n") != "" {
+		return serve.Invalidf("DELETE takes no body: put its parameters into the query")
+	}
+	return nil
 }
 
 func scopesOf(query url.Values) map[string]string {

@@ -6,12 +6,10 @@ import (
 	"testing"
 
 	"github.com/holdfastdb/holdfast/client"
-	"github.com/holdfastdb/holdfast/client/holdfasttest"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 )
 
 func TestCountersOnTheCommandLineAndInTheSDK(t *testing.T) {
-	addr := holdfasttest.Start(t, 1).Addrs()[0]
 	for _, step := range []struct {
 		line, want string
 		code       int
@@ -20,22 +18,23 @@ func TestCountersOnTheCommandLineAndInTheSDK(t *testing.T) {
 		{"add stock/lamp --delta -1 --min 0", "0 true", cli.ExitDone},
 		{"add stock/lamp --delta -1 --min 0", "0 false", cli.ExitRefused},
 		{"set stock/lamp 5 --if-value 1", "0 false", cli.ExitRefused},
-		{"set -o json -- stock/desk -9223372036854775808", `"value": "-9223372036854775808"`, cli.ExitDone},
+		{"add -o json stock/desk --delta -9223372036854775808", `"value": "-9223372036854775808"`, cli.ExitDone},
 		{"add stock/desk --delta -1", "does not fit into 64 bits", cli.ExitRefused},
 		{"add attempts --ttl 1h", "1 true 20", cli.ExitDone},
 		{"get attempts", "attempts 1 20", cli.ExitDone},
 		{"list --prefix stock/", "stock/desk -9223372036854775808 stock/lamp 0", cli.ExitDone},
 		{"delete attempts", "true", cli.ExitDone},
 		{"get attempts", "attempts 0", cli.ExitDone},
+		{"add caf\xe9", "not UTF-8", cli.ExitUsage},
 		{"set stock/lamp many", "not of type int64", cli.ExitUsage},
 	} {
-		stdout, stderr, code := shell.Run(t, append([]string{"--addr", addr, "counter"}, strings.Fields(step.line)...)...)
+		stdout, stderr, code := shell.Run(t, append([]string{"counter"}, strings.Fields(step.line)...)...)
 		if got := strings.Join(strings.Fields(stdout+stderr), " "); code != step.code || !strings.Contains(got, step.want) {
 			t.Errorf("%s: got %q and exit code %d, want %q and %d", step.line, got, code, step.want, step.code)
 		}
 	}
 
-	c, err := client.Dial(t.Context(), client.Config{Addrs: []string{addr}})
+	c, err := client.Dial(t.Context(), client.Config{Addrs: shell.Addrs()})
 	if err != nil {
 		t.Fatal(err)
 	}

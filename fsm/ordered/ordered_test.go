@@ -10,20 +10,24 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/fsmtest"
-	"github.com/holdfastdb/holdfast/fsm/message"
 	"github.com/holdfastdb/holdfast/fsm/message/messagetest"
-	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 )
+
+// empty is a request and a response.
+type empty struct{}
+
+func (*empty) Decode([]byte) error      { return nil }
+func (*empty) Append(dst []byte) []byte { return dst }
 
 // newShard returns a shard and a function that runs f as a command in it. f runs twice, because the shard has two machines.
 func newShard(t *testing.T) (s *messagetest.Shard, inTx func(f func(*fsm.Tx) error)) {
 	var run func(*fsm.Tx) error
 	s = messagetest.New(t, fsm.Type{ID: 1, Name: "sets", Ops: []fsm.Op{
-		message.Command(1, "run", func(tx *fsm.Tx, e *state.Empty) (*state.Empty, error) { return e, run(tx) }),
+		fsm.Command(1, "run", func(tx *fsm.Tx, e *empty) (*empty, error) { return e, run(tx) }),
 	}})
 	return s, func(f func(*fsm.Tx) error) {
 		run = f
-		if _, err := messagetest.Do[state.Empty](s, 1, &state.Empty{}); err != nil {
+		if err := s.Call(1, nil).Err(); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -78,7 +78,8 @@ func wantNothing(t *testing.T, h http.Handler, request string) {
 	case http.StatusUnauthorized, http.StatusForbidden, http.StatusMisdirectedRequest, http.StatusTooManyRequests, http.StatusTemporaryRedirect:
 		return
 	case http.StatusBadRequest, http.StatusNotFound, http.StatusMethodNotAllowed:
-		if answer.Reason+answer.ErrorCode == "" || slices.Contains(publicPaths, r.URL.Path) || strings.Contains(w.Body.String(), "failed logins") {
+		if answer.Reason+answer.ErrorCode == "" || slices.Contains(publicPaths, r.URL.Path) ||
+			strings.Contains(w.Body.String(), "failed logins") || strings.Contains(w.Body.String(), "escape the whole name") {
 			return
 		}
 	case http.StatusNoContent:

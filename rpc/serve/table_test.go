@@ -43,7 +43,7 @@ func TestInvalidTableOfOperationsIsRefused(t *testing.T) {
 		"a method without an operation": {[]serve.Op{clusterMap}, "no operation for the method holdfast.v1.Data.Frames"},
 		"an operation twice":            {[]serve.Op{clusterMap, clusterMap}, "two operations ClusterMap"},
 		"a number twice":                {[]serve.Op{clusterMap, serve.Handled("Frames", 1, serve.Read, serve.Traffic, frames)}, "have number 1"},
-		"no access":                     {[]serve.Op{clusterMap, serve.Handled("Frames", 2, 0, frames)}, "operation Frames has no Access"},
+		"no access":                     {[]serve.Op{clusterMap, serve.Handled("Frames", 2, 0, serve.Traffic, frames)}, "operation Frames has no Access"},
 	} {
 		if _, err := opened(tt.ops...); err == nil || !strings.Contains(err.Error(), tt.want) {
 			t.Errorf("%s: got error %v, want %q", name, err, tt.want)

@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 	"unicode"
+	"unicode/utf8"
 
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
@@ -75,6 +76,9 @@ func (f *field) Type() string {
 
 // Set implements pflag.Value. It adds an element to a list or a map.
 func (f *field) Set(text string) error {
+	if f.Kind() != protoreflect.BytesKind && !utf8.ValidString(text) { // JSON would replace the bytes, and so merge different names
+		return errors.New("not UTF-8")
+	}
 	value, err := f.value(text)
 	if err != nil {
 		return err

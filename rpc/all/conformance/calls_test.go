@@ -4,10 +4,12 @@ import (
 	"cmp"
 	"context"
 	"crypto/sha256"
+	"encoding/json"
 	"fmt"
 	"net/http"
 	"net/http/httptest"
 	"runtime/debug"
+	"slices"
 	"strings"
 	"time"
 
@@ -22,7 +24,6 @@ import (
 
 	corepb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
-	"github.com/holdfastdb/holdfast/rpc/security/change"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
@@ -131,7 +132,7 @@ func (r *run) send(c call) (a answer) {
 	if op.HTTP {
 		return r.overHTTP(c)
 	}
-	q := c.message
+	q := proto.Clone(c.message) // services may change their requests
 	if q == nil {
 		q = r.request(c.sample)
 	}
@@ -153,11 +154,17 @@ func (r *run) send(c call) (a answer) {
 
 func (r *run) overHTTP(c call) answer {
 	method, path, _ := strings.Cut(r.vars.expand(c.op), " ")
-	code, body := r.As(c.as).REST(method, path, r.vars.expand(c.request), c.allHeaders()...)
-	if code >= http.StatusBadRequest && body["reason"] != nil {
-		return answer{reason: fmt.Sprint(body["reason"]), detail: fmt.Sprint(body["detail"])}
+	q := httptest.NewRequestWithContext(access.With(r.t.Context(), c.as), method, path, strings.NewReader(r.vars.expand(c.request)))
+	for pair := range slices.Chunk(c.allHeaders(), 2) {
+		q.Header.Set(pair[0], pair[1])
 	}
-	return answer{json: change.JSON(body)}
+	w := httptest.NewRecorder()
+	r.Server.HTTP.ServeHTTP(w, q)
+	var problem struct{ Reason, Detail string }
+	if w.Code >= http.StatusBadRequest && json.Unmarshal(w.Body.Bytes(), &problem) == nil && problem.Reason != "" {
+		return answer{reason: problem.Reason, detail: problem.Detail}
+	}
+	return answer{json: w.Body.String()}
 }
 
 // inFrame tries one shard after the other, because only the SDK knows the right one. The key stands for the client.

@@ -60,6 +60,9 @@ func checkRetry(r *run) {
 			return
 		}
 		c := call{sample: s, as: r.root, key: s.place}
+		if !r.operation(s).HTTP {
+			c.message = r.request(s) // an answer may change the variables that the request uses
+		}
 		// The first step only records the key.
 		r.BeforeStep(2, func(shard uint32) { r.Shard(shard).FailNext(servetest.Answered) })
 		r.send(c)

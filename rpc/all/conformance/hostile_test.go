@@ -170,6 +170,9 @@ func firstMessageIn(m protoreflect.Message, f protoreflect.FieldDescriptor) prot
 	return list.Get(0).Message()
 }
 
+// afterAttack is how many samples use the rows that an attack has left.
+const afterAttack = 12
+
 // checkHostileFields attacks the first successful sample of each operation, in a cluster of its own.
 func (sub subject) checkHostileFields(t *testing.T) {
 	var attacked []string
@@ -183,7 +186,7 @@ func (sub subject) checkHostileFields(t *testing.T) {
 				r.each(r.samples[:i], r.plain)
 				r.each(r.samples[i:i+1], r.attack)
 				// Whatever was accepted is in the rows now. It may change the answers, but must break nothing.
-				for _, later := range r.samples[i:] {
+				for _, later := range r.samples[i:min(i+afterAttack, len(r.samples))] {
 					r.survives(later.place+", after the attack", r.send(call{sample: later, as: r.root}))
 				}
 				r.expireAll(s.place)

@@ -323,7 +323,7 @@ func TestALongPauseIsAGap(t *testing.T) {
 	now := begin.Add(102 * time.Second)
 	q := &history.Query{Metric: "holdfast_tasks", Window: history.NewWindow(now, 100*time.Second, 5)}
 	const want = "[1 NaN 1 NaN NaN]"
-	if lines, _ := h.Read(now, q, new(query).matches); len(lines) != 1 || fmt.Sprint(lines[0].Values) != want {
+	if lines, _ := h.Read(now, q, func(func(string) string) bool { return true }); len(lines) != 1 || fmt.Sprint(lines[0].Values) != want {
 		t.Errorf("got %v, want %s", lines, want)
 	}
 }

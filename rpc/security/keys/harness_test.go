@@ -41,7 +41,8 @@ func start(t *testing.T, o Options) *member {
 func (m *member) another(o Options) *member {
 	m.t.Helper()
 	other := &member{Cluster: m.Cluster, t: m.t}
-	s, err := open(serve.Env{Table: new(serve.Table), Node: other, Log: slog.New(slog.DiscardHandler)}, o)
+	types := serve.Types{{Area: access.Limits}, {Area: access.Sessions}, {Area: access.Links}, {Area: access.Flags}, {Area: access.Queues}}
+	s, err := open(serve.Env{Types: types, Table: new(serve.Table), Node: other, Log: slog.New(slog.DiscardHandler)}, o)
 	want(m.t, "open", err, ok)
 	m.t.Cleanup(s.Close)
 	other.service = s.Engine.(*service)

@@ -68,7 +68,7 @@ type Size struct {
 
 // Run verifies a backup and then restores it. After an error, it can be called again.
 func Run(ctx context.Context, conn grpc.ClientConnInterface, b *backup.Backup, o Options) (Result, error) {
-	src := &source{Backup: b, Options: o, owners: all.Types.SettingOwners()}
+	src := &source{Backup: b, Options: o}
 	if err := src.verify(ctx); err != nil {
 		return Result{}, err
 	}

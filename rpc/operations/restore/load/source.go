@@ -81,6 +81,7 @@ func (s *source) verify(ctx context.Context) (err error) {
 	if s.types, err = all.Types.Parts().IDs(s.begin.Types); err != nil {
 		return err
 	}
+	s.owners = all.Types.SettingOwners()
 	s.begin.BackupId, s.begin.Level = s.ID, uint32(s.Level)
 	s.start("verify")
 	for _, shard := range s.Shards {

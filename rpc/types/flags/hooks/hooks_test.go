@@ -79,6 +79,7 @@ func run(t *testing.T, test func(*scene)) {
 		var env serve.Env
 		c := servetest.New(t, masking{}, serve.Type{Area: access.Flags, State: state.Type(), Catalog: flags.Definitions(), Open: func(e serve.Env) (*serve.Service, error) {
 			env = e
+			env.Types = serve.Types{{Settings: []serve.AnySettingKind{Settings}}}
 			return &serve.Service{}, nil
 		}})
 		defer c.Close()

@@ -32,7 +32,8 @@ func withRecorder(t *testing.T, test func(fixture)) {
 	synctest.Test(t, func(t *testing.T) {
 		c := servetest.New(t, nil, serve.Type{State: links.Type(), Open: func(serve.Env) (*serve.Service, error) { return &serve.Service{}, nil }})
 		defer c.Close()
-		r, err := Open(serve.Env{Node: c, Log: slog.Default()}, new(visitor.Reader), 0)
+		types := serve.Types{{Settings: []serve.AnySettingKind{Settings}}}
+		r, err := Open(serve.Env{Node: c, Types: types, Log: slog.Default()}, new(visitor.Reader), 0)
 		if err != nil {
 			t.Fatal(err)
 		}

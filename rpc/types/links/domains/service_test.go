@@ -15,7 +15,7 @@ import (
 
 func TestAClaimedDomainIsVerifiedOnlyByItsRecord(t *testing.T) {
 	var ds *domains.Domains
-	typ := serve.Type{Area: access.Links, State: links.Type.State, Open: func(env serve.Env) (_ *serve.Service, err error) {
+	typ := serve.Type{Area: access.Links, State: links.Type.State, Settings: links.Type.Settings, Open: func(env serve.Env) (_ *serve.Service, err error) {
 		ds, err = domains.Open(env)
 		return &serve.Service{Ops: ds.Ops(), Close: ds.Close}, err
 	}}
