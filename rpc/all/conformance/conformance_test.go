@@ -44,7 +44,11 @@ func checkSamples(r *run) {
 			r.t.Errorf("%s has no sample that succeeds: add one to %s", op.Name, samplesFile(r.typ.Area))
 		}
 	}
-	r.each(r.samples, r.plain)
+	r.each(r.samples, func(s *sample) {
+		if r.changes(func() { r.plain(s) }) && s.fails() {
+			r.t.Errorf("%s: %s was refused, but has changed rows: a command must check everything before it writes", s.place, s.op)
+		}
+	})
 	r.expireAll(samplesFile(r.typ.Area))
 }
 
@@ -120,7 +124,7 @@ func checkTenants(r *run) {
 		}
 		got := r.send(call{sample: s, as: own})
 		if !s.has(wholeArea) {
-			r.expect(s, got, "A tenant must be able to use its own names: declare the operation with serve.On, or note "+wholeArea+".")
+			r.expect(s, got, "A tenant must be able to use its own names: declare the operation with serve.On, a list with Filtered, or note "+wholeArea+".")
 			return
 		}
 		if r.meets(s, got) {
@@ -131,7 +135,7 @@ func checkTenants(r *run) {
 }
 
 func (r *run) intrude(c call) {
-	const advice = "Check names with serve.On, or filter them with tenant.Names."
+	const advice = "Check names with serve.On, or filter a list with tenant.Names.Patterns."
 	var got answer
 	if r.changes(func() { got = r.send(c) }) {
 		r.t.Fatalf("%s: %s of another tenant has changed rows, and got %v. %s", c.place, c.op, got, advice)

@@ -27,9 +27,12 @@ func checkDeclaration(r *run) {
 			r.t.Errorf("%s would make the frames of applications wait for the catalog: use the audit class DataChange", op.Name)
 		}
 		isForNames := op.Scope == serve.Named && op.Method != "" && !op.Stream && !op.PlainNames
-		if isForNames && !hasTarget(methodOf(op).Input()) && op.Audit != serve.Traffic {
+		if isForNames && len(targets(methodOf(op).Input())) == 0 && op.Audit != serve.Traffic {
 			r.t.Errorf("the audit records of %s would not say what it was for: mark a field of its request with (holdfast.v1.audit) = TARGET or PSEUDONYM_TARGET", op.Name)
 		}
+	}
+	if len(r.typ.Services) == 0 {
+		r.t.Fatal("the declaration lacks Services, the full names of its gRPC services")
 	}
 	if want := len(slices.DeleteFunc(slices.Clone(r.typ.Services), lacksREST)); len(r.typ.REST) != want {
 		r.t.Errorf("Type.REST has %d gateways, but %d services have routes: add serve.REST for each", len(r.typ.REST), want)
@@ -37,14 +40,15 @@ func checkDeclaration(r *run) {
 	r.checkMetrics()
 }
 
-func hasTarget(d protoreflect.MessageDescriptor) bool {
+// targets returns the fields that say what a request is for.
+func targets(d protoreflect.MessageDescriptor) (list []protoreflect.FieldDescriptor) {
 	for i := range d.Fields().Len() {
-		switch proto.GetExtension(d.Fields().Get(i).Options(), options.E_Audit) {
+		switch f := d.Fields().Get(i); proto.GetExtension(f.Options(), options.E_Audit) {
 		case options.AuditMark_TARGET, options.AuditMark_PSEUDONYM_TARGET, options.AuditMark_SCOPE:
-			return true
+			list = append(list, f)
 		}
 	}
-	return false
+	return list
 }
 
 func lacksREST(service protoreflect.FullName) bool {

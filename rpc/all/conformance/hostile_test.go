@@ -207,6 +207,7 @@ func (r *run) attack(s *sample) {
 		r.attackBody(s)
 		return
 	}
+	r.needsItsName(s)
 	list := mutations(r.request(s).ProtoReflect().Descriptor(), 1)
 	// What must be refused goes first. Later, an accepted request may have used up the sample's target.
 	mustRefuse := func(m mutation) bool {
@@ -218,6 +219,28 @@ func (r *run) attack(s *sample) {
 				r.try(s, m, first)
 			}
 		}
+	}
+}
+
+// needsItsName sends a request for a single routing key without that key.
+func (r *run) needsItsName(s *sample) {
+	q, isRouted := r.request(s).(interface {
+		proto.Message
+		RoutingKey() string
+	})
+	if !isRouted || r.operation(s).Scope != serve.Named {
+		return
+	}
+	m := q.ProtoReflect()
+	for _, f := range targets(m.Descriptor()) {
+		if m.Get(f).String() != q.RoutingKey() || slices.Contains(strings.Split(s.value(tolerates), ","), string(f.Name())) {
+			continue
+		}
+		m.Clear(f)
+		if got := r.send(call{sample: s, as: r.root, message: q}); got.reason != serve.Invalid.Reason {
+			r.t.Errorf("%s: %s without %s got %v, want INVALID: check the field with check.Name", s.place, s.op, f.Name(), got)
+		}
+		return
 	}
 }
 

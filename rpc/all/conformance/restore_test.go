@@ -20,7 +20,8 @@ import (
 // checkRestore makes a backup before each series of reads. A cluster with another number of shards restores it, and must
 // give the same answers.
 func checkRestore(r *run) {
-	const advice = "The cluster was restored from a backup. State.Load must store each row, and Type.Settings must list each kind of settings."
+	const advice = "The cluster was restored into another number of shards. RoutingKey must agree with State.Slot, " +
+		"State.Load must store each row, and Type.Settings must list each kind of settings."
 	var restored *run
 	closeRestored := func() {
 		if restored != nil {

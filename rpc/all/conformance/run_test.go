@@ -64,7 +64,10 @@ func (r *run) each(samples []*sample, step func(s *sample)) {
 }
 
 // plain sends a sample once, as a caller who may do everything.
-func (r *run) plain(s *sample) { r.expect(s, r.send(call{sample: s, as: r.root}), "") }
+func (r *run) plain(s *sample) {
+	const advice = "If a row is missed, check that all requests for it have the same RoutingKey. If an expired row is seen, its table lacks Until."
+	r.expect(s, r.send(call{sample: s, as: r.root}), advice)
+}
 
 func (r *run) meets(s *sample, got answer) bool {
 	if s.fails() {

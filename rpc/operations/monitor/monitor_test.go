@@ -17,6 +17,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/monitor"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/all"
 	"github.com/holdfastdb/holdfast/rpc/operations/monitor/history"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -81,7 +82,11 @@ func start(t *testing.T, o Options) *cluster {
 	c := &cluster{t: t, caller: access.Unrestricted("key:ann")}
 	for _, name := range []string{"n1", "n2"} {
 		n := &node{of: c, name: name, topics: make(map[string]func([]byte) ([]byte, error)), registry: prometheus.NewRegistry()}
-		table, err := serve.Open(serve.Env{Node: n}, Type(o, Sources{Metrics: n.registry, Slow: &n.slow}))
+		types := all.Types.Data()
+		for i := range types {
+			types[i].Open = nil // only their metric families matter
+		}
+		table, err := serve.Open(serve.Env{Node: n}, append(types, Type(o, Sources{Metrics: n.registry, Slow: &n.slow}))...)
 		if err != nil {
 			t.Fatal(err)
 		}

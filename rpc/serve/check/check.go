@@ -41,7 +41,7 @@ func (c *Fields) Add(err error) { c.Err = cmp.Or(c.Err, err) }
 // Failf records an error.
 func (c *Fields) Failf(format string, args ...any) { c.Add(serve.Invalidf(format, args...)) }
 
-// Text checks a text with serve.CheckText, and returns it.
+// Text checks a text of up to serve.MaxField bytes, and returns it.
 func (c *Fields) Text(what, value string) string {
 	c.Add(serve.CheckText(what, value))
 	return value
