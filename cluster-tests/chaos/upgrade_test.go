@@ -14,8 +14,10 @@ import (
 	"time"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
+	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
 	"github.com/holdfastdb/holdfast/fsm"
+	declared "github.com/holdfastdb/holdfast/rpc/all"
 )
 
 // mixedFor is how long clients work after each step of an upgrade.
@@ -42,6 +44,12 @@ func levelOf(t *testing.T, r Release) int {
 		t.Fatalf("%s version: %v", r.Path, err)
 	}
 	return version.Level
+}
+
+// typesOf returns the data types that a cluster of a feature level serves. It refuses newer ones.
+func typesOf(level int) []models.Type {
+	known := declared.Types.AtLevel(level).Parts()
+	return slices.DeleteFunc(all.Types(), func(t models.Type) bool { return t.ID != 0 && len(known.With([]uint8{t.ID})) == 0 })
 }
 
 // install restarts the node with another program, as docs/operations/upgrade.md says.
@@ -92,7 +100,7 @@ func TestUpgradeKeepsAllPromises(t *testing.T) {
 				Name: name, Kinds: []string{"kill-leader", "partition-leader"}, Each: true, Nodes: 3, Seed: s.seed + uint64(i),
 				Dir: artefacts(t, s.dir, name), Release: old, Tail: tail,
 			}
-			r := &run{t: t, plan: plan, rng: rand.New(rand.NewPCG(plan.Seed, 0)), types: all.Types()}
+			r := &run{t: t, plan: plan, rng: rand.New(rand.NewPCG(plan.Seed, 0)), types: typesOf(levelOf(t, old))}
 			if err := r.begin(); err != nil {
 				return r.unbegun(err)
 			}
