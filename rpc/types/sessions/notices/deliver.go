@@ -44,6 +44,9 @@ func (s signal) notify() {
 // supervise delivers the notices of the shards that this node leads.
 func (s *service) supervise(ctx context.Context) {
 	s.awaitSettings(ctx)
+	if sleep.For(ctx, checkEvery) != nil { // the request that stored the first receiver subscribes the shards itself
+		return
+	}
 	duty.WhileLeading(ctx, s.Node, duty.Options{Interval: checkEvery}, func(ctx context.Context, shard uint32, replica serve.Replica) {
 		for ctx.Err() == nil {
 			s.leadUntilChanged(ctx, shard, replica)
