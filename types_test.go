@@ -44,6 +44,9 @@ func TestEveryDataTypeIsInEveryLayer(t *testing.T) {
 		if _, err := os.Stat(path.Join("docs/types", page+".md")); err != nil {
 			t.Errorf("%s has no page for its users: write docs/types/%s.md", name, page)
 		}
+		if _, err := os.Stat("deploy/grafana/" + name + ".json"); err != nil {
+			t.Errorf("%s has no dashboard: write deploy/grafana/%s.json", name, name)
+		}
 		examples, _ := os.ReadFile("client/" + name + "/example_test.go")
 		if !strings.Contains(string(examples), "func Example") {
 			t.Errorf("%s has no example in its Go documentation: write client/%s/example_test.go", name, name)
