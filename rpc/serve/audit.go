@@ -39,7 +39,7 @@ func (o Op) ComparedIn(method string, list protoreflect.Name) Op {
 }
 
 // WithPlainNames returns an operation whose names in grants identify no person, so that the audit log may show them. It
-// is for requests without marked fields, such as those of a foreign protocol.
+// is for requests without marked fields, for example in a foreign protocol.
 func (o Op) WithPlainNames() Op {
 	o.plainNames = true
 	return o

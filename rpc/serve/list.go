@@ -21,7 +21,7 @@ type ListRequest interface {
 const afterAll = "\xff"
 
 // List reads a page of a table whose keys are names in grants, from all shards. query has the numbers of a
-// message.Listing. patterns are those of tenant.Names. List calls add for each row in the order of the keys, and returns
+// message.Listing. patterns come from tenant.Names. List calls add for each row in the order of the keys, and returns
 // the token of the next page. Each shard answers by itself, so a page is no snapshot.
 func List[T any, P message.Of[T]](ctx context.Context, n Node, query fsm.Call, q ListRequest, patterns []string, add func(key string, row P)) (next string, _ error) {
 	size, err := PageSize(q.GetPageSize())

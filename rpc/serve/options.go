@@ -42,7 +42,7 @@ type Listener struct {
 	Foreign *ForeignPort
 }
 
-// PublicPort serves the Site to anyone, and nothing else. Without certificates of its own, it uses that of the node.
+// PublicPort serves the Site to anyone, and nothing else. Without its own certificates, it uses the node's certificate.
 type PublicPort struct {
 	Certificates []servertls.Pair
 	ACME         servertls.ACME

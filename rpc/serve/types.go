@@ -91,7 +91,7 @@ func (all Types) ParseGrant(text string) (access.Grant, error) {
 // Part is a part of a backup that can be restored by itself.
 type Part struct {
 	Name string
-	// ID is the number of its state machine. API keys have that of the catalog.
+	// ID is the number of its state machine. API keys use the catalog's number.
 	ID uint8
 }
 
