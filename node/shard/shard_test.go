@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"math/rand/v2"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -126,7 +127,7 @@ func staleAcknowledgement(t *testing.T, c *cluster) (old *replica, release func(
 	if n, _, err := successor.add(frame(3, 2, 1)); err != nil || n != 2 {
 		t.Fatalf("the new leader's write: %d, %v", n, err)
 	}
-	return old, func() { close(held) }
+	return old, sync.OnceFunc(func() { close(held) })
 }
 
 // quick returns timings with which the other replicas elect a leader before the first one notices that it has lost
@@ -154,6 +155,8 @@ func TestAStaleAcknowledgementConfirmsNoRead(t *testing.T) {
 				return verified.Error()
 			}
 			n, err := old.read()
+			// A leader that has already stepped down never calls confirm, and Raft cannot stop while answers are held.
+			release()
 			c.confirm = nil
 			old.link.setCut(false)
 			c.stop()
