@@ -6,6 +6,7 @@ import (
 	"crypto/sha256"
 	"encoding/json"
 	"fmt"
+	"iter"
 	"net/http"
 	"net/http/httptest"
 	"runtime/debug"
@@ -137,7 +138,7 @@ func (r *run) send(c call) (a answer) {
 		q = r.request(c.sample)
 	}
 	if op.Method == "" {
-		return r.inFrame(c, op, q)
+		return r.inFrame(c, q)
 	}
 	ctx, cancel := context.WithTimeout(access.With(r.t.Context(), c.as), callTimeout)
 	defer cancel()
@@ -167,41 +168,76 @@ func (r *run) overHTTP(c call) answer {
 	return answer{json: w.Body.String()}
 }
 
-// inFrame tries one shard after the other, because only the SDK knows the right one. The key stands for the client.
-func (r *run) inFrame(c call, op serve.Info, q proto.Message) (a answer) {
-	request, err := proto.Marshal(q)
-	if err != nil {
-		return answer{reason: serve.Invalid.Reason, detail: err.Error()} // as the SDK does
-	}
-	r.frames++
-	client := sha256.Sum256([]byte(cmp.Or(c.key, fmt.Sprint(r.frames))))
-	for _, shard := range r.Topology().Shards {
-		f := &corepb.PackedFrame{
-			Client: client[:16], Shard: shard.ID, Seq: 1, Query: op.Number >= serve.FirstQuery,
-			Ops: servetest.Packed(&corepb.Op{Type: uint32(op.Type), Method: uint32(op.Number), Request: request}),
-		}
-		response := r.As(c.as).Frames(f)[0]
-		if len(response.Results) != 1 {
-			return answer{reason: serve.Unavailable.Reason, detail: response.String()}
-		}
-		switch result := response.Results[0]; {
-		case result.Code == 0:
-			if a = r.framedAnswer(c.sample, result.Response); r.meets(c.sample, a) {
-				return a
-			}
-		case !strings.Contains(result.Message, "belongs to shard"):
-			return answer{reason: result.Reason, detail: result.Message}
-		case a == answer{}:
-			a = answer{reason: result.Reason, detail: result.Message}
+// inFrame tries one shard after the other, because only the SDK knows the right one.
+func (r *run) inFrame(c call, q proto.Message) (a answer) {
+	for got := range r.inEachShard(c, q) {
+		if a = got; got.reason != "" || r.meets(c.sample, got) {
+			break
 		}
 	}
 	return a
+}
+
+// inFirstShard is like inFrame, but accepts any answer.
+func (r *run) inFirstShard(c call, q proto.Message) answer {
+	for got := range r.inEachShard(c, q) {
+		return got
+	}
+	return answer{}
+}
+
+// inEachShard sends a frame to each shard in turn, and yields the answers of those to which it belongs. If there is
+// none, it yields the last refusal. The key of the call stands for the client.
+func (r *run) inEachShard(c call, q proto.Message) iter.Seq[answer] {
+	op := r.operation(c.sample)
+	client := sha256.Sum256([]byte(cmp.Or(c.key, fmt.Sprint(r.frames.Add(1)))))
+	return func(yield func(answer) bool) {
+		request, err := proto.Marshal(q)
+		if err != nil {
+			yield(answer{reason: serve.Invalid.Reason, detail: err.Error()}) // as the SDK does
+			return
+		}
+		var refusal answer
+		belongs := false
+		for _, shard := range r.Topology().Shards {
+			got := r.answerOfFrame(c, &corepb.PackedFrame{
+				Client: client[:16], Shard: shard.ID, Seq: 1, Query: op.Number >= serve.FirstQuery,
+				Ops: servetest.Packed(&corepb.Op{Type: uint32(op.Type), Method: uint32(op.Number), Request: request}),
+			})
+			if strings.Contains(got.detail, "belongs to shard") {
+				refusal = got
+				continue
+			}
+			belongs = true
+			if !yield(got) {
+				return
+			}
+		}
+		if !belongs {
+			yield(refusal)
+		}
+	}
+}
+
+// answerOfFrame sends a frame with one operation.
+func (r *run) answerOfFrame(c call, f *corepb.PackedFrame) answer {
+	response := r.As(c.as).Frames(f)[0]
+	if len(response.Results) != 1 {
+		return answer{reason: serve.Unavailable.Reason, detail: response.String()}
+	}
+	result := response.Results[0]
+	if result.Code != 0 {
+		return answer{reason: result.Reason, detail: result.Message}
+	}
+	return r.framedAnswer(c.sample, result.Response)
 }
 
 func (r *run) framedAnswer(s *sample, encoded []byte) answer {
 	var m proto.Message = new(emptypb.Empty)
 	if name := s.value(answerType); name != "" {
 		m = r.newMessage(protoreflect.FullName(name))
+	} else if method := methodOf(r.operation(s)); method != nil {
+		m = r.newMessage(method.Output().FullName())
 	}
 	return answerOf(m, proto.Unmarshal(encoded, m))
 }

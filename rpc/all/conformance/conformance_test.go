@@ -25,6 +25,7 @@ func TestConformance(t *testing.T) {
 				return // all other checks would repeat the failure
 			}
 			t.Run("retry", func(t *testing.T) { sub.in(t, checkRetry) })
+			t.Run("late attempt", sub.checkLateAttempts)
 			for step := 1; step <= splitSteps; step++ {
 				t.Run(fmt.Sprint("split before step ", step), func(t *testing.T) { sub.in(t, func(r *run) { checkSplit(r, step) }) })
 			}

@@ -3,6 +3,7 @@ package conformance
 import (
 	"maps"
 	"slices"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -33,7 +34,7 @@ type run struct {
 	ops    []serve.Info
 	root   *access.Principal
 	vars   variables
-	frames int
+	frames atomic.Int64
 }
 
 func (sub subject) start(t *testing.T, shards uint32) *run {

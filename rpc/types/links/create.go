@@ -166,9 +166,13 @@ func (s *service) insertDrawn(ctx context.Context, r *shards.Request, c *pb.Inse
 			return nil, err
 		}
 		if search {
-			// With an idempotency key, the answer must come from a command: a repeated request may find another link.
-			if c.Found, err = f.find(ctx, c.Link); err != nil || (c.Found != nil && serve.IdempotencyKey(ctx) == "") {
-				return c.Found, err
+			if c.Found, err = f.find(ctx, c.Link); err != nil {
+				return nil, err
+			}
+			// A request that may be repeated needs a command even so. Otherwise the next attempt could find another link,
+			// and the command of an earlier attempt could still create one.
+			if c.Found != nil && !r.Named {
+				return c.Found, nil
 			}
 		}
 		s.drawFor(c, shard.Slots(), length, n)

@@ -45,7 +45,7 @@ func (*model) Decisive(op *history.Op, steps []models.Execution) (decisive []mod
 func (*model) Compare(op *history.Op, done []models.Execution) error {
 	got, _ := op.Output.(*pb.Link)
 	if q, _ := requestOf(op).(*pb.CreateRequest); q.GetReuse() && got != nil && len(done) == 0 {
-		return nil
+		return nil // nodes of the previous release, as in make upgrade, send no command for a link that they have found
 	}
 	if len(done) != 1 {
 		return fmt.Errorf("acknowledged, but the logs have %d commands that decide it, want 1", len(done))

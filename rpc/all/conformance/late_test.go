@@ -1,0 +1,65 @@
+package conformance
+
+import (
+	"testing"
+	"testing/synctest"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+)
+
+// checkLateAttempts delays each step of each write that SDKs send in frames.
+func (sub subject) checkLateAttempts(t *testing.T) {
+	for i := range sub.samples {
+		for step, reached := 1, true; reached && !t.Failed(); step++ {
+			sub.in(t, func(r *run) { reached = checkLateAttempt(r, i, step) })
+		}
+	}
+}
+
+// checkLateAttempt holds back the first attempt at sample i before a step. Meanwhile another caller sends the same
+// request, the retry is answered, and all later samples are sent. The first attempt must then have no effect.
+// It reports whether the request has that many steps.
+func checkLateAttempt(r *run, i, step int) (reached bool) {
+	s := r.samples[i]
+	if op := r.operation(s); op.Number == 0 || op.Number >= serve.FirstQuery || s.fails() {
+		return false
+	}
+	r.each(r.samples[:i], r.plain)
+	q := r.request(s)
+	send := func(key string) answer {
+		return r.inFirstShard(call{sample: s, as: r.root, key: key}, proto.Clone(q))
+	}
+	resume, ended := make(chan struct{}), make(chan struct{})
+	fired := r.BeforeStep(step, func(uint32) { <-resume })
+	go func() {
+		defer close(ended)
+		send("late")
+	}()
+	synctest.Wait()
+	reached = fired()
+	r.BeforeStep(0, nil)
+	var retry answer
+	if reached {
+		send("rival")
+		retry = send("late")
+		r.meets(s, retry) // sets the variables
+		for _, later := range r.samples[i+1:] {
+			r.meets(later, r.send(call{sample: later, as: r.root}))
+		}
+	}
+	for _, shard := range r.shards() {
+		shard.SweepUntil(servetest.Now()) // or the entry of the first attempt would delete expired rows
+	}
+	changed := r.changes(func() {
+		close(resume)
+		<-ended
+	})
+	if changed && retry.reason == "" {
+		r.t.Errorf("%s: a first attempt at %s that was delayed before step %d has changed rows after its retry was answered. "+
+			"If the caller is Named, the answer must come from a command, not from a query.", s.place, s.op, step)
+	}
+	return reached
+}
