@@ -55,11 +55,14 @@ func TestPlantedBugs(t *testing.T) {
 				return !slices.ContainsFunc(violations, func(v string) bool { return strings.Contains(v, o.says) })
 			}
 			for run := 0; run < plantedRuns && slices.ContainsFunc(b.by, isBlind); run++ {
-				res := Run(t, Plan{
-					Name: planted, Kinds: b.kinds, Each: true, Nodes: 3, Seed: s.seed + uint64(i+run*len(plantedBugs)), Heartbeat: lanTiming, Bug: b.bug,
-					Dir: artefacts(t, s.dir, fmt.Sprintf("planted-%d-%d", i, run)),
+				// A cluster ends with its test, and the next one needs the names of its network.
+				t.Run(fmt.Sprint("run ", run+1), func(t *testing.T) {
+					res := Run(t, Plan{
+						Name: planted, Kinds: b.kinds, Each: true, Nodes: 3, Seed: s.seed + uint64(i+run*len(plantedBugs)), Heartbeat: lanTiming, Bug: b.bug,
+						Dir: artefacts(t, s.dir, fmt.Sprintf("planted-%d-%d", i, run)),
+					})
+					violations = append(violations, res.Violations...)
 				})
-				violations = append(violations, res.Violations...)
 			}
 			var found []string
 			for _, o := range b.by {
