@@ -6,10 +6,10 @@ import (
 	"encoding/csv"
 	"fmt"
 	"slices"
-	"strings"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/fsm/types/links"
+	"github.com/holdfastdb/holdfast/internal/protocol/spreadsheet"
 )
 
 const (
@@ -140,18 +140,10 @@ func csvOf(r *pb.StatsResponse) []byte {
 	}
 	for name, values := range r.Breakdowns {
 		for _, v := range values {
-			rows = append(rows, []string{name, plainText(v.Value), fmt.Sprint(v.Clicks), ""})
+			rows = append(rows, []string{name, spreadsheet.Escape(v.Value), fmt.Sprint(v.Clicks), ""})
 		}
 	}
 	var b bytes.Buffer
 	_ = csv.NewWriter(&b).WriteAll(rows) // a buffer does not fail
 	return b.Bytes()
-}
-
-// plainText keeps spreadsheets from running a value that a visitor chose as a formula.
-func plainText(value string) string {
-	if strings.IndexAny(value, "=+-@\t\r") == 0 {
-		return "'" + value
-	}
-	return value
 }

@@ -18,6 +18,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/holdfastdb/holdfast/client/links"
+	"github.com/holdfastdb/holdfast/internal/protocol/spreadsheet"
 )
 
 var (
@@ -31,10 +32,7 @@ var (
 	// listColumns are read by the YOURLS plugin Bulk Import and Shorten. Only the first is required.
 	listColumns = []string{"url", "keyword", "title"}
 
-	// formula matches cells that a spreadsheet may execute. They are written with an apostrophe in front. It also matches
-	// cells that look as if they had one already, so that reading can remove it.
-	formula = regexp.MustCompile(`^'* *[=+\-@\t\r\n]`)
-	webURL  = regexp.MustCompile(`^(?i)https?://`)
+	webURL = regexp.MustCompile(`^(?i)https?://`)
 )
 
 // WriteCSV writes links as CSV. It stops at the first error.
@@ -49,10 +47,7 @@ func WriteCSV(w io.Writer, all iter.Seq2[*links.CreateRequest, error]) error {
 		}
 		cells := cellsOf(l)
 		for i, cell := range cells {
-			if formula.MatchString(cell) {
-				cell = "'" + cell
-			}
-			cells[i] = strings.ReplaceAll(cell, "\r\n", "\r\r\n") // csv.Reader drops one \r at the end of a line
+			cells[i] = strings.ReplaceAll(spreadsheet.Escape(cell), "\r\n", "\r\r\n") // csv.Reader drops one \r at the end of a line
 		}
 		if err := out.Write(cells); err != nil {
 			return err
@@ -170,9 +165,7 @@ func readCSV(data []byte, found emit) {
 
 func (l layout) record(cells []string) Record {
 	for i, cell := range cells {
-		if strings.HasPrefix(cell, "'") && formula.MatchString(cell) {
-			cells[i] = cell[1:]
-		}
+		cells[i] = spreadsheet.Unescape(cell)
 	}
 	if slices.Equal(l.names, []string{"source", "target", "hits"}) { // source is a keyword, a path or a short URL
 		cells[0] = cells[0][strings.LastIndex(cells[0], "/")+1:]
