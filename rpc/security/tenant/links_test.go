@@ -41,6 +41,16 @@ func TestOnlyAnAdminOfAllLinksFreesACodeThatIsTakenDown(t *testing.T) {
 	})
 }
 
+func TestAnImportCannotDoWhatOnlyAnAdminOfAllLinksMay(t *testing.T) {
+	withTenants(t, func(shop, _, root caller) {
+		const takenDown = `"user_id":"shop/a","imported":{"takedown_reason":"by order"}}`
+		shop.want(403, newLink+takenDown)
+		shop.want(200, `POST links:batch {"links":[{"long_url":"https://example.org/",`+takenDown+`]}`, "PERMISSION_DENIED")
+		root.want(200, newLink+takenDown)
+		root.want(400, newLink+`"imported":{"created_at":"2100-01-01T00:00:00Z"}}`, "future")
+	})
+}
+
 func TestDomainsOfLinksHaveNames(t *testing.T) {
 	withTenants(t, func(shop, _, root caller) {
 		root.each(200, `POST link-domains {"name":"shop.example"}`, `POST link-domains {"name":"bank.example"}`)

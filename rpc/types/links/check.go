@@ -6,6 +6,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
@@ -95,6 +96,10 @@ func checkImported(q *pb.CreateRequest) error {
 	}
 	if past.GetCreatedAt().GetSeconds() < 0 {
 		return serve.Invalidf("created_at is before 1970: leave it out")
+	}
+	// Links are listed newest first, so this one would stay at the top. A day allows for exports without a time zone.
+	if past.GetCreatedAt().GetSeconds() > time.Now().Add(24*time.Hour).Unix() {
+		return serve.Invalidf("created_at is in the future: correct it, or leave it out")
 	}
 	return cmp.Or(checkTime("created_at", past.GetCreatedAt()), serve.CheckText("takedown_reason", past.GetTakedownReason()))
 }

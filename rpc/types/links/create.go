@@ -16,6 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/types/links"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/links/domains"
 	"github.com/holdfastdb/holdfast/rpc/types/links/shards"
@@ -36,7 +37,7 @@ func linkOf(q *pb.CreateRequest, d *pb.Domain) *pb.Link {
 // planCreate creates the usual link within the SDK's frame. It draws only codes that belong to the frame's shard.
 func (s *service) planCreate(q *pb.CreateRequest, w serve.Who) (serve.Step, error) {
 	slow := handled(w, q, s.create)
-	if q.Password != "" || q.Reuse {
+	if q.Password != "" || q.Reuse || allowImported(w.Principal, q) != nil {
 		return slow, nil
 	}
 	d, err := s.checkCreate(q, origin{})
@@ -58,7 +59,7 @@ func (s *service) planCreate(q *pb.CreateRequest, w serve.Who) (serve.Step, erro
 
 func (s *service) create(ctx context.Context, q *pb.CreateRequest) (*pb.Link, error) {
 	d, err := s.checkCreate(q, originOf(ctx))
-	if err != nil {
+	if err := cmp.Or(allowImported(access.From(ctx), q), err); err != nil {
 		return nil, err
 	}
 	r, err := s.begin(ctx, q)
@@ -229,6 +230,7 @@ func (s *service) createBatch(ctx context.Context, q *pb.CreateBatchRequest) (*p
 		err := errNoTime
 		if time.Now().Before(lastStart) {
 			d, err = s.checkCreate(one, o)
+			err = cmp.Or(allowImported(access.From(ctx), one), err)
 		}
 		key := [2]string{d.GetName(), one.Alias}
 		if err == nil && one.Alias != "" && aliases[key] { // the first link with an alias gets it

@@ -5,7 +5,10 @@ import (
 	"slices"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/links/shards"
 )
 
 // The name of a link in grants is its owner. Shards check it; see domains.AddressFor. Taking a code in a domain other
@@ -16,6 +19,14 @@ func ownerName(user string) string { return cmp.Or(user, "*") }
 
 func (s *service) createNames(q *pb.CreateRequest) []string {
 	return tenant.Given(ownerName(q.GetUserId()), s.domains.GrantName(q.GetDomain()))
+}
+
+// allowImported returns a denial if a new link would be taken down, and the caller may not take links down.
+func allowImported(p *access.Principal, q *pb.CreateRequest) error {
+	if q.Imported.GetTakedownReason() != "" && shards.KeepTakenDown(p) {
+		return serve.Deny(p, access.Admin, access.Links, "*")
+	}
+	return nil
 }
 
 func (s *service) batchNames(q *pb.CreateBatchRequest) (names []string) {
