@@ -30,49 +30,15 @@ func randomID() (id [16]byte) {
 	return id
 }
 
-// WatchCatalog calls f after each change of the local catalog, from one goroutine at a time. f must not block. The
-// returned function stops the calls.
+// WatchCatalog calls f after changes of the local catalog, one call at a time. Changes during a call cause one more. The
+// returned function stops the calls, and waits for one that is in progress.
 func (n *Node) WatchCatalog(f func()) (stop func()) {
-	w := &n.watchers
-	w.Lock()
-	defer w.Unlock()
-	id := w.next
-	w.next++
-	w.list[id] = f
-	return func() {
-		w.Lock()
-		defer w.Unlock()
-		delete(w.list, id)
-	}
+	return n.watchers.Add(n.ctx, &n.loop, f)
 }
 
 func (n *Node) catalogApplied(fsm.Applied) {
 	n.wake()
-	select {
-	case n.catalogNews <- struct{}{}:
-	default:
-	}
-}
-
-// notifyLoop calls the watchers of the catalog. It is separate from reconcileLoop, which can wait for other nodes for
-// seconds.
-func (n *Node) notifyLoop() {
-	for {
-		select {
-		case <-n.ctx.Done():
-			return
-		case <-n.catalogNews:
-			n.notify()
-		}
-	}
-}
-
-func (n *Node) notify() {
-	n.watchers.Lock()
-	defer n.watchers.Unlock()
-	for _, f := range n.watchers.list {
-		f()
-	}
+	n.watchers.Notify()
 }
 
 // CatalogView returns a consistent view of this node's copy of the catalog. The caller must close it. Read it with the
@@ -188,8 +154,7 @@ func (n *Node) serveCatalogAt(ctx context.Context, _ string, request []byte) ([]
 	if err := g.WaitApplied(ctx, index); err != nil {
 		return nil, err
 	}
-	n.notify()
-	return nil, nil
+	return nil, n.watchers.NotifyAndWait(ctx)
 }
 
 // Status is what a node reports about itself.

@@ -24,6 +24,7 @@ import (
 	"github.com/holdfastdb/holdfast/node/gossip"
 	"github.com/holdfastdb/holdfast/node/raftnet"
 	"github.com/holdfastdb/holdfast/node/shard"
+	"github.com/holdfastdb/holdfast/node/watchers"
 	"github.com/holdfastdb/holdfast/storage"
 	"github.com/holdfastdb/holdfast/storage/raftlog"
 	"github.com/holdfastdb/holdfast/storage/raftlog/bolt"
@@ -164,11 +165,7 @@ type Node struct {
 		seen []fsm.Division // applied by shards, but not in recorded
 	}
 
-	watchers struct {
-		sync.Mutex
-		list map[int]func()
-		next int
-	}
+	watchers watchers.Set
 
 	absences absences
 	slow     map[string]bool // nodes that answered slowly in this round; only for the reconcile loop
@@ -198,10 +195,8 @@ type Node struct {
 	work sync.WaitGroup
 	loop sync.WaitGroup // the reconcile loop, which opens replicas
 	poke chan struct{}
-	// catalogNews wakes notifyLoop.
-	catalogNews chan struct{}
-	once        sync.Once
-	err         error
+	once sync.Once
+	err  error
 }
 
 // member is a replica on this node.
@@ -239,11 +234,10 @@ func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 	if cfg.PeerAddr == "" {
 		cfg.PeerAddr = cfg.Peer.Addr().String()
 	}
-	n := &Node{cfg: cfg, memory: divide(cfg.Memory), log: cfg.Logger, groups: make(map[uint32]*member), withoutData: make(map[uint32]bool), slow: make(map[string]bool), poke: make(chan struct{}, 1), catalogNews: make(chan struct{}, 1), joins: make(chan struct{}, 1), clockNews: make(chan struct{}, 1), started: time.Now()}
+	n := &Node{cfg: cfg, memory: divide(cfg.Memory), log: cfg.Logger, groups: make(map[uint32]*member), withoutData: make(map[uint32]bool), slow: make(map[string]bool), poke: make(chan struct{}, 1), joins: make(chan struct{}, 1), clockNews: make(chan struct{}, 1), started: time.Now()}
 	n.reading, n.awaited = make(chan struct{}, 1), make(map[uint32]time.Time)
 	n.level.Store(fsm.MinLevel)
 	n.clockBase.Store(n.clockDrift())
-	n.watchers.list = make(map[int]func())
 	n.ctx, n.stop = context.WithCancel(context.Background())
 	defer func() {
 		if err != nil {
@@ -264,7 +258,6 @@ func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 		return nil, datadir.Explain(cfg.Dir, err)
 	}
 	n.loop.Go(n.reconcileLoop)
-	n.loop.Go(n.notifyLoop)
 	n.work.Go(n.clockLoop)
 	n.work.Go(func() { n.clockKeeper(kept) })
 	n.work.Go(n.watchDisk)

@@ -61,7 +61,7 @@ func (n *Node) reconcileLoop() {
 		case <-ticks.C:
 		}
 		if n.readTopology() {
-			n.notify()
+			_ = n.watchers.NotifyAndWait(n.ctx) // fails only if the node closes
 		}
 		t := n.recorded.Load()
 		if t == nil {
