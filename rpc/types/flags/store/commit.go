@@ -26,15 +26,6 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// Limits for all sets together. Every node keeps the definitions in memory, and their history on disk.
-const (
-	maxSets         = 10_000
-	maxItems        = 250_000
-	maxBytes        = 128 << 20
-	maxHistoryBytes = 4 << 30
-	maxMemory       = 1 << 30
-)
-
 const (
 	// chunkBytes leaves room in a frame for the other fields of a command.
 	chunkBytes = 192 << 10
@@ -196,7 +187,7 @@ func (a *attempts) try(ctx context.Context) (*pb.Receipt, error) {
 	if first, err := a.catchUp(ctx, head); err != nil || first != nil {
 		return first, err
 	}
-	d, err := a.prepare(a.write)
+	d, err := a.prepare(ctx, a.write)
 	if err != nil {
 		return a.refuse(ctx, err)
 	}
@@ -209,7 +200,7 @@ func (a *attempts) try(ctx context.Context) (*pb.Receipt, error) {
 	}
 	a.kill = c.Isolation == pb.Isolation_ISOLATION_KILL
 	c.Actor, c.Reason = strings.ToValidUTF8(serve.Actor(ctx), "?"), a.request.GetReason()
-	c.Capacity = &pb.Capacity{Sets: maxSets, Items: maxItems, Bytes: maxBytes, HistoryBytes: maxHistoryBytes}
+	c.Capacity = &pb.Capacity{Sets: maxSetsEver, Items: maxItems, Bytes: maxBytes, HistoryBytes: maxHistoryBytes}
 	if c.SizeVT() > chunkBytes {
 		a.askForTurn() // at once, because each attempt is expensive
 		if err := a.stage(ctx, c); err != nil {

@@ -2,6 +2,7 @@ package store
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"slices"
 	"strings"
@@ -23,7 +24,7 @@ type draft struct {
 }
 
 // prepare plans and validates a write against the node's copy.
-func (s *Store) prepare(w write) (*draft, error) {
+func (s *Store) prepare(ctx context.Context, w write) (*draft, error) {
 	base, settings := s.replica(w.id).set, eval.Name{Kind: eval.Settings}
 	c := &pb.Commit{Set: w.id.String(), Base: base.Revision()}
 	d := &draft{base: base, settings: base.Get(settings), commit: c}
@@ -46,7 +47,7 @@ func (s *Store) prepare(w write) (*draft, error) {
 		changed[i] = nameOf(e.Item)
 	}
 	next := base.With(c.Base+1, d.written, d.removed)
-	if err := s.checkMemory(next.Memory() - base.Memory()); err != nil {
+	if err := s.checkCaps(ctx, base, next, int64(c.SizeVT())); err != nil {
 		return nil, err
 	}
 	err := next.Check(changed)
@@ -54,17 +55,6 @@ func (s *Store) prepare(w write) (*draft, error) {
 		w.locate(e)
 	}
 	return d, invalid(err)
-}
-
-// checkMemory refuses growth that could leave all nodes without the memory to start. It uses the node's copy, so
-// concurrent writes can exceed the limit by their own size.
-func (s *Store) checkMemory(growth int64) error {
-	s.mu.RLock()
-	defer s.mu.RUnlock()
-	if growth > 0 && s.memory+growth > maxMemory {
-		return fsm.Errorf(fsm.Exhausted, "the flags and segments of the cluster would need more than %d bytes of memory: delete or simplify some", maxMemory)
-	}
-	return nil
 }
 
 // locate gives an error its line, if it is in the text of the request.

@@ -1,6 +1,7 @@
 package store
 
 import (
+	"fmt"
 	"runtime"
 	"strings"
 	"testing"
@@ -8,7 +9,9 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
 func TestDifferencesDoNotCopyALongPathForEachElement(t *testing.T) {
@@ -25,18 +28,78 @@ func TestDifferencesDoNotCopyALongPathForEachElement(t *testing.T) {
 	}
 }
 
-func TestAtTheMemoryLimitOnlyGrowthIsRefused(t *testing.T) {
+// pretend makes a store believe that n more environments of the project shop have the flags of a set.
+func pretend(s testStore, n int, like ID) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for range n {
+		s.sets[ID{Project: "shop", Env: fmt.Sprint("e", len(s.sets))}] = s.sets[like]
+		s.memory += s.sets[like].set.Memory()
+	}
+}
+
+func (s testStore) onlySet() (only ID) {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	for id := range s.sets {
+		only = id
+	}
+	return only
+}
+
+// putAs writes a flag as a principal with one grant, and returns the code of the error.
+func (s testStore) putAs(t *testing.T, grant, project, env string) fsm.Code {
+	q := putRequest("g", 1, "")
+	q.Project, q.Env = project, env
+	_, err := s.Put(access.With(t.Context(), servetest.Principal(t, "ann", grant)), q, eval.Flag)
+	if err != nil && serve.CodeOf(err) == fsm.OK {
+		t.Fatal(err)
+	}
+	return serve.CodeOf(err)
+}
+
+func TestATenantGetsHalfOfTheSets(t *testing.T) {
 	withStores(t, func(t *testing.T, s, _ testStore) {
 		s.put("f", 1)
-		s.mu.Lock()
-		s.memory = maxMemory
-		s.mu.Unlock()
-		if _, err := s.Put(t.Context(), putRequest("g", 1, ""), eval.Flag); serve.CodeOf(err) != fsm.Exhausted {
-			t.Errorf("got %v, want Exhausted", err)
+		pretend(s, maxSets/2-1, s.onlySet())
+		for _, tt := range []struct {
+			grant, project string
+			want           fsm.Code
+		}{{"write:flags:shop/*", "shop", fsm.Exhausted}, {"write:flags:bank/*", "bank", fsm.OK}, {"write:flags", "shop", fsm.OK}} {
+			if got := s.putAs(t, tt.grant, tt.project, "new"); got != tt.want {
+				t.Errorf("a new set of %s with %s: got %v, want %v", tt.project, tt.grant, got, tt.want)
+			}
+		}
+	})
+}
+
+func TestEmptyingASetMakesRoomForAnother(t *testing.T) {
+	withStores(t, func(t *testing.T, s, _ testStore) {
+		s.put("f", 1)
+		pretend(s, maxSets-1, s.onlySet())
+		if got := s.putAs(t, "write:flags", "bank", "new"); got != fsm.Exhausted {
+			t.Errorf("with all sets in use: got %v, want Exhausted", got)
+		}
+		s.ok(s.Delete(t.Context(), &pb.DeleteRequest{Project: "shop", Key: "f"}, eval.Flag))
+		if got := s.putAs(t, "write:flags", "bank", "new"); got != fsm.OK {
+			t.Errorf("after one was emptied: got %v, want OK", got)
+		}
+	})
+}
+
+func TestAtTheMemoryLimitOnlyGrowthIsRefused(t *testing.T) {
+	withStores(t, func(t *testing.T, s, _ testStore) {
+		large := putRequest("large", 1, "")
+		large.Definition = `{"state": "ENABLED", "variants": {"a": "` + strings.Repeat("x", 30_000) + `"}, "defaultVariant": "a"}`
+		s.ok(s.Put(t.Context(), large, eval.Flag))
+		s.put("f", 1)
+		id := s.onlySet()
+		pretend(s, int(maxMemory/s.replica(id).set.Memory()), id)
+		if got := s.putAs(t, "write:flags", id.Project, id.Env); got != fsm.Exhausted {
+			t.Errorf("got %v, want Exhausted", got)
 		}
 		s.put("f", 2)
 		s.ok(s.Kill(t.Context(), &pb.KillRequest{Project: "shop", Key: "f"}, ""))
 		s.ok(s.Delete(t.Context(), &pb.DeleteRequest{Project: "shop", Key: "f"}, eval.Flag))
-		s.put("g", 1)
 	})
 }

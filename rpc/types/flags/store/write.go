@@ -234,7 +234,7 @@ func (s *Store) change(ctx context.Context, dryRun bool, w write) (*pb.WriteResp
 	if _, err := s.Current(ctx, w.id); err != nil {
 		return nil, err
 	}
-	d, err := s.prepare(w)
+	d, err := s.prepare(ctx, w)
 	if err != nil {
 		return nil, err
 	}
