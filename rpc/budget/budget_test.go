@@ -1,0 +1,142 @@
+package budget
+
+import (
+	"errors"
+	"fmt"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/holdfastdb/holdfast/fsm"
+)
+
+const (
+	mib  = 1 << 20
+	size = 240 * mib
+)
+
+// fill reserves in steps for a principal until it is refused, and returns its claim with the total.
+func fill(b *Budget, principal string, step int64) (c *Claim, total int64) {
+	c = b.Begin(principal)
+	for c.Try(step) == nil {
+		total += step
+	}
+	return c, total
+}
+
+func TestAPrincipalGetsAsMuchAsItLeavesFree(t *testing.T) {
+	b := New(size)
+	for i, want := range []int64{size / 2, size / 4, size / 8} {
+		if _, got := fill(b, fmt.Sprint(i), Small); got != want {
+			t.Errorf("principal %d got %d MiB, want %d", i, got/mib, want/mib)
+		}
+	}
+}
+
+func TestLargeReservationsLeaveRoomForSmallOnesOfTheSamePrincipal(t *testing.T) {
+	b := New(size)
+	if _, got := fill(b, "shop", mib); got != size*3/8 {
+		t.Errorf("large reservations got %d MiB, want %d", got/mib, size*3/8/mib)
+	}
+	if _, got := fill(b, "shop", Small); got != size/8 {
+		t.Errorf("small reservations then got %d MiB, want %d", got/mib, size/8/mib)
+	}
+}
+
+func TestEachPrincipalGetsALittleOfABudgetThatIsUsedUp(t *testing.T) {
+	b := New(size)
+	b.Begin("shop").Add(2 * size)
+	if _, got := fill(b, "bank", Small); got != floor {
+		t.Errorf("got %d bytes, want %d", got, floor)
+	}
+}
+
+func TestAReservationWaitsUntilThereIsRoom(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b := New(size)
+		full, _ := fill(b, "shop", mib)
+		time.AfterFunc(time.Second, full.End)
+		begin := time.Now()
+		if err := b.Begin("shop").Reserve(t.Context(), mib); err != nil || time.Since(begin) != time.Second {
+			t.Errorf("got %v after %v, want room after a second", err, time.Since(begin))
+		}
+		if got := b.Usage(); got.Used != mib || got.Largest != mib {
+			t.Errorf("got %+v, want one MiB in use", got)
+		}
+	})
+}
+
+func TestOnlyFewReservationsWaitAndOnlyBriefly(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b := New(size)
+		_, before := fill(b, "shop", mib)
+		waited := make(chan time.Duration)
+		begin := time.Now()
+		for range maxWaiting + 1 {
+			go func() {
+				if err := b.Begin("shop").Reserve(t.Context(), mib); !errors.Is(err, fsm.ErrOverloaded) {
+					t.Errorf("got %v, want fsm.ErrOverloaded", err)
+				}
+				waited <- time.Since(begin)
+			}()
+		}
+		if got := <-waited; got != 0 {
+			t.Errorf("the first refusal came after %v, want at once", got)
+		}
+		for range maxWaiting {
+			if got := <-waited; got != maxWait {
+				t.Fatalf("refused after %v, want %v", got, maxWait)
+			}
+		}
+		if got := b.Usage().Used; got != before {
+			t.Errorf("%d bytes are in use, want %d as before", got, before)
+		}
+	})
+}
+
+func TestClaimsThatAllNeedMoreTakeTurns(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b := New(size)
+		var all sync.WaitGroup
+		for range 20 {
+			c := b.Begin("shop")
+			c.Add(5 * mib)
+			all.Go(func() {
+				defer c.End()
+				for range 10 {
+					if err := c.Reserve(t.Context(), 4*mib); err != nil {
+						t.Errorf("got %v, want room", err)
+					}
+					time.Sleep(time.Millisecond)
+				}
+				if got := b.Usage().Used; got > 140*mib {
+					t.Errorf("%d MiB are in use, want that only one claim exceeds the share", got/mib)
+				}
+			})
+		}
+		all.Wait()
+		if b.used != 0 || len(b.shares) != 0 {
+			t.Errorf("%d bytes and %d shares are left, want none", b.used, len(b.shares))
+		}
+	})
+}
+
+func TestARequestThatCanNeverFitIsInvalid(t *testing.T) {
+	err := New(size).Begin("shop").Reserve(t.Context(), size/2)
+	if refusal, ok := errors.AsType[*fsm.Error](err); !ok || refusal.Code != fsm.Invalid {
+		t.Errorf("got %v, want an error that does not invite a retry", err)
+	}
+}
+
+func TestAClaimThatHasEndedCountsNothing(t *testing.T) {
+	b := New(size)
+	c := b.Begin("shop")
+	c.Add(mib)
+	c.End()
+	c.Add(-mib)
+	c.End()
+	if err := c.Reserve(t.Context(), mib); err != nil || b.Usage().Used != 0 {
+		t.Errorf("got %v and %d bytes in use, want no error and none", err, b.Usage().Used)
+	}
+}
