@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
 func TestPolicyIDHasOneSpelling(t *testing.T) {
@@ -212,10 +213,10 @@ func TestDomainsAndTheirHistory(t *testing.T) {
 	done[Nothing](c, OpPutDomain, Domain{Name: "a", YAML: "2"})
 	done[Nothing](c, OpPutDomain, Domain{Name: "b", YAML: "3", Actor: "alice", Updated: 7})
 	a := Domain{Name: "a", YAML: "2", Updated: c.Now}
-	equal(t, "domains", read(c, AllDomains), []Domain{a, {Name: "b", YAML: "3", Actor: "alice", Updated: c.Now}})
+	equal(t, "domains", read(c, allDomains), []Domain{a, {Name: "b", YAML: "3", Actor: "alice", Updated: c.Now}})
 	done[Nothing](c, OpPutDomain, Domain{Name: "b", Actor: "bob"})
 	done[Nothing](c, OpPutDomain, Domain{Name: "never"})
-	equal(t, "domains", read(c, AllDomains), []Domain{a})
+	equal(t, "domains", read(c, allDomains), []Domain{a})
 	var lines []string
 	for _, a := range asked[[]Audit](c, OpHistory, PolicyRef{Policy: DomainHistory}) {
 		lines = append(lines, fmt.Sprintf("%s %s by %q", a.Action, a.Detail, a.Actor))
@@ -286,4 +287,14 @@ func TestHistoryOfUnknownPolicyIsNotFound(t *testing.T) {
 			t.Errorf("history of %q: got %v, want NotFound", id, r.Code)
 		}
 	}
+}
+
+// allDomains returns all domains, ordered by name.
+func allDomains(r kv.Reader) ([]Domain, error) {
+	var list []Domain
+	err := DomainsAfter(r, "", func(d Domain) bool {
+		list = append(list, d)
+		return true
+	})
+	return list, err
 }

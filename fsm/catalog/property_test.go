@@ -50,7 +50,7 @@ func (f *follower) follow(r kv.Reader) error {
 		}
 		if c.Domain != "" {
 			delete(f.seen.domains, c.Domain)
-			all, err := AllDomains(r)
+			all, err := allDomains(r)
 			if err != nil {
 				return err
 			}
@@ -272,7 +272,7 @@ func (s *steps) check(*rapid.T) {
 	for _, p := range read(s.c, AllPolicies) {
 		got.policies[p.Number] = p
 	}
-	for _, d := range read(s.c, AllDomains) {
+	for _, d := range read(s.c, allDomains) {
 		got.domains[d.Name] = d.YAML
 	}
 	for _, p := range read(s.c, SessionPolicies) {

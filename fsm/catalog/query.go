@@ -52,14 +52,9 @@ func AllPolicies(r kv.Reader) ([]Policy, error) {
 	return list, err
 }
 
-// AllDomains returns all domains, ordered by name. r is a view of the catalog's keys.
-func AllDomains(r kv.Reader) ([]Domain, error) {
-	var list []Domain
-	err := DomainsAfter(r, "", func(d Domain) bool {
-		list = append(list, d)
-		return true
-	})
-	return list, err
+// FindDomain returns the domain with a name.
+func FindDomain(r kv.Reader, name string) (d Domain, found bool, err error) {
+	return get[Domain](r, []byte(prefixDomain+name))
 }
 
 // DomainsAfter calls f for each domain with a name greater than name, in order, until f returns false.

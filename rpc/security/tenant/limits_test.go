@@ -1,6 +1,7 @@
 package tenant_test
 
 import (
+	"fmt"
 	"strings"
 	"testing"
 )
@@ -67,5 +68,18 @@ func TestEnvoyDomainsHaveNames(t *testing.T) {
 		shop.want(200, "GET envoy/domains", "shop/edge", `"total":1`)
 		shop.with("read:limits:@*").want(404, "GET policies/@domains/history")
 		shop.own("DELETE envoy/domains/@%2Fedge")
+	})
+}
+
+func TestATenantGetsHalfOfTheDomainsForEnvoy(t *testing.T) {
+	withTenants(t, func(shop, bank, root caller) {
+		const request = `POST policies:importEnvoy {"yaml":"domain: %s/%d"}`
+		for i := range 500 {
+			shop.want(200, fmt.Sprintf(request, "shop", i))
+		}
+		shop.want(429, fmt.Sprintf(request, "shop", 500), "EXHAUSTED")
+		shop.want(200, fmt.Sprintf(request, "shop", 0))
+		bank.want(200, fmt.Sprintf(request, "bank", 0))
+		root.want(200, fmt.Sprintf(request, "shop", 500))
 	})
 }

@@ -167,12 +167,8 @@ func (d *description) domain(q catalog.Domain) error {
 		return change.JSON(map[string][]string{"lines": strings.Split(yaml, "\n")})
 	}
 	e := change.Edit{Noun: change.Envoy, Name: q.Name, After: lines(q.YAML), Schema: envoyLines{}}
-	err := catalog.DomainsAfter(d.view, "", func(old catalog.Domain) bool {
-		if old.Name == q.Name {
-			e.Before, e.Revision = lines(old.YAML), uint64(old.Updated)
-		}
-		return old.Name < q.Name
-	})
+	old, _, err := catalog.FindDomain(d.view, q.Name)
+	e.Before, e.Revision = lines(old.YAML), uint64(old.Updated)
 	d.Kind, d.names, d.Edits = change.Envoy, append(d.names, q.Name), append(d.Edits, e)
 	return err
 }

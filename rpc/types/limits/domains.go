@@ -3,18 +3,22 @@ package limits
 import (
 	"cmp"
 	"context"
-	"slices"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/limits/envoyrls"
 )
 
 // ImportEnvoy implements the service.
 func (s *policies) ImportEnvoy(ctx context.Context, q *pb.ImportEnvoyRequest) (*pb.ImportEnvoyResponse, error) {
+	if err := budget.From(ctx).Reserve(ctx, envoyrls.ParseMemory(q.Yaml)); err != nil {
+		return nil, err
+	}
 	d, err := envoyrls.Parse(q.Yaml)
 	if err != nil {
 		return nil, serve.Invalidf("yaml: %v", err)
@@ -22,15 +26,17 @@ func (s *policies) ImportEnvoy(ctx context.Context, q *pb.ImportEnvoyRequest) (*
 	if err := cmp.Or(serve.CheckText("domain", d.Name), namesOf(ctx, access.Admin).Allow(d.Name)); err != nil {
 		return nil, err
 	}
+	// One at a time, so that each import sees how much room the previous one has left.
+	select {
+	case s.importing <- struct{}{}:
+		defer func() { <-s.importing }()
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+	if err := s.checkRoom(namesOf(ctx, access.Admin), d); err != nil {
+		return nil, err
+	}
 	if !q.DryRun {
-		known, err := s.domains()
-		if err != nil {
-			return nil, err
-		}
-		isNew := !slices.ContainsFunc(known, func(k catalog.Domain) bool { return k.Name == d.Name })
-		if isNew && len(known) >= maxDomains {
-			return nil, fsm.Errorf(fsm.Exhausted, "there are already %d domains: delete one first", len(known))
-		}
 		if err := s.putDomain(ctx, catalog.Domain{Name: d.Name, YAML: q.Yaml, Actor: serve.Actor(ctx)}); err != nil {
 			return nil, err
 		}
@@ -38,15 +44,24 @@ func (s *policies) ImportEnvoy(ctx context.Context, q *pb.ImportEnvoyRequest) (*
 	return &pb.ImportEnvoyResponse{Domain: d.Name, Rules: uint32(d.Rules)}, nil
 }
 
-// maxDomains is the maximum number of domains, because every node keeps them in memory. Concurrent imports can exceed
-// it slightly.
-const maxDomains = 1000
+// The caps of all domains together, because every node keeps them in memory. Imports through different nodes at the same
+// time can exceed them slightly.
+const maxDomains, maxDomainMemory = 1000, 64 << 20
 
-// domains returns the domains in this node's copy of the catalog.
-func (s *policies) domains() ([]catalog.Domain, error) {
-	view := s.node.CatalogView()
-	defer view.Close()
-	return catalog.AllDomains(catalog.View(view))
+// checkRoom returns an error if a domain does not fit beside the others.
+func (s *policies) checkRoom(names tenant.Names, d *envoyrls.Domain) error {
+	count, memory := tenant.Use{More: 1}, tenant.Use{More: d.Memory}
+	for name, other := range s.envoy.Domains() {
+		count.Add(1, names.Has(name))
+		memory.Add(other.Memory, names.Has(name))
+		if name == d.Name {
+			count.More, memory.More = 0, d.Memory-other.Memory
+		}
+	}
+	return cmp.Or(
+		tenant.Cap{Max: maxDomains, Unit: "domains for Envoy", Advice: "delete one"}.Check(names, count),
+		tenant.Cap{Max: maxDomainMemory, Unit: "bytes of memory for Envoy's domains", Advice: "delete one, or make it smaller"}.Check(names, memory),
+	)
 }
 
 func (s *policies) putDomain(ctx context.Context, d catalog.Domain) error {
@@ -86,11 +101,12 @@ func (s *policies) ListEnvoy(ctx context.Context, q *pb.ListEnvoyRequest) (*pb.L
 
 // DeleteEnvoy implements the service.
 func (s *policies) DeleteEnvoy(ctx context.Context, q *pb.DeleteEnvoyRequest) (*pb.DeleteEnvoyResponse, error) {
-	known, err := s.domains()
-	if err != nil {
+	view := s.node.CatalogView()
+	_, found, err := catalog.FindDomain(catalog.View(view), q.Domain)
+	if err := cmp.Or(err, view.Close()); err != nil {
 		return nil, err
 	}
-	if !slices.ContainsFunc(known, func(d catalog.Domain) bool { return d.Name == q.Domain }) {
+	if !found {
 		return nil, fsm.Errorf(fsm.NotFound, "no domain %q", q.Domain)
 	}
 	if err := s.putDomain(ctx, catalog.Domain{Name: q.Domain, Actor: serve.Actor(ctx)}); err != nil { // a domain without YAML is deleted

@@ -69,13 +69,13 @@ func open(env serve.Env) (*serve.Service, error) {
 	}
 	l := &service{node: env.Node, resolver: resolver, decisions: newDecisions(), rules: newRuleDecisions()}
 	l.leases = newLeaser(l)
-	envoy, err := envoyrls.New(env.Node, envoyCounters{l})
+	envoy, err := envoyrls.New(env.Node, envoyCounters{l}, env.Log)
 	if err != nil {
 		resolver.Close()
 		return nil, err
 	}
 	env.Node.HandleGather(topicTop, l.localTop)
-	p := &policies{node: env.Node}
+	p := &policies{node: env.Node, envoy: envoy, importing: make(chan struct{}, 1)}
 	envoyCheck := serve.Handled("ShouldRateLimit", 0, serve.Write, serve.Traffic, envoy.ShouldRateLimit).WithPlainNames()
 	envoyCheck.Repair = envoyrls.Repair
 	return &serve.Service{

@@ -14,12 +14,15 @@ import (
 	"github.com/holdfastdb/holdfast/internal/plant"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/limits/envoyrls"
 	"github.com/holdfastdb/holdfast/rpc/types/limits/policy"
 )
 
 // policies implements holdfast.v1.Policies.
 type policies struct {
-	node serve.Node
+	node      serve.Node
+	envoy     *envoyrls.Service
+	importing chan struct{} // semaphore for ImportEnvoy
 }
 
 const (

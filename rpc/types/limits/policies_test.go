@@ -225,13 +225,16 @@ func TestResetTimeIsAtMostYear9999(t *testing.T) {
 }
 
 func TestNumberOfDomainsIsLimited(t *testing.T) {
-	s, n := newPolicies(t)
-	n.shard.OpenOnce = true
+	c := servetest.New(t, nil, Type)
+	defer c.Close()
+	s := pb.NewPoliciesClient(c.Conn)
 	yaml := func(i int) *pb.ImportEnvoyRequest {
 		return &pb.ImportEnvoyRequest{Yaml: fmt.Sprintf("domain: d%d\ndescriptors: [{key: k, rate_limit: {unit: second, requests_per_unit: 1}}]", i)}
 	}
 	for i := range maxDomains {
-		n.shard.Do(catalog.Call(catalog.OpPutDomain, catalog.Domain{Name: fmt.Sprint("d", i), YAML: yaml(i).Yaml}))
+		if _, err := s.ImportEnvoy(servetest.Context(t), yaml(i)); err != nil {
+			t.Fatal(err)
+		}
 	}
 	if _, err := s.ImportEnvoy(servetest.Context(t), yaml(maxDomains)); serve.KindOf(err) != serve.Exhausted {
 		t.Errorf("one domain too many: got error %v, want EXHAUSTED", err)

@@ -25,6 +25,8 @@ type Domain struct {
 	root *level
 	// Rules is the number of rate limits.
 	Rules int
+	// Memory estimates the bytes of the file and of its compiled form.
+	Memory int64
 }
 
 // level has the descriptors that are nested in a descriptor, or those of the domain.
@@ -89,29 +91,24 @@ var windows = map[string]fsm.Millis{
 	"month": 30 * 86_400_000, "year": 365 * 86_400_000,
 }
 
-const (
-	maxYAML  = 1 << 20
-	maxDepth = 16
-)
-
 // Parse compiles a YAML file.
 func Parse(text string) (*Domain, error) {
-	if len(text) > maxYAML {
-		return nil, fmt.Errorf("the file has %d bytes, at most %d are allowed", len(text), maxYAML)
+	if err := checkSize(text); err != nil {
+		return nil, err
 	}
 	d := yaml.NewDecoder(bytes.NewReader([]byte(text)))
 	d.KnownFields(true)
 	var file yamlDomain
 	if err := d.Decode(&file); err != nil {
-		return nil, fmt.Errorf("invalid configuration: %w", err)
+		return nil, fmt.Errorf("invalid configuration: %.1000s", err.Error()) // it lists every mistake
 	}
-	if err := d.Decode(&yamlDomain{}); !errors.Is(err, io.EOF) {
+	if err := d.Decode(new(yaml.Node)); !errors.Is(err, io.EOF) {
 		return nil, errors.New("a file must have only one domain")
 	}
 	if file.Domain == "" {
 		return nil, errors.New("domain is missing")
 	}
-	domain := &Domain{Name: file.Domain}
+	domain := &Domain{Name: file.Domain, Memory: int64(len(text))}
 	var err error
 	domain.root, err = domain.compile(file.Descriptors, file.Domain, nil)
 	return domain, err
@@ -133,6 +130,10 @@ func (d *Domain) compile(list []yamlDescriptor, path string, parents []*yamlDesc
 			name += "_" + y.Value
 		}
 		where := path + "." + name
+		d.Memory += descriptorMemory + 2*int64(len(where))
+		if d.Memory > maxDomainMemory {
+			return nil, fmt.Errorf("the descriptors need more than %d MiB of memory: split the domain", maxDomainMemory>>20)
+		}
 		if l.exact[name] != nil {
 			return nil, fmt.Errorf("%s: duplicate descriptor", where)
 		}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"slices"
 	"strings"
 	"testing"
@@ -186,7 +187,7 @@ func (l late) WatchCatalog(func()) (stop func()) {
 }
 
 func TestServiceSeesDomainAddedWhileStarting(t *testing.T) {
-	s, err := New(late{catalogtest.New(t, catalog.Type())}, nil)
+	s, err := New(late{catalogtest.New(t, catalog.Type())}, nil, slog.New(slog.DiscardHandler))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -5,6 +5,8 @@ import (
 	"crypto/sha256"
 	"encoding/binary"
 	"fmt"
+	"log/slog"
+	"maps"
 	"slices"
 	"strings"
 	"sync"
@@ -22,6 +24,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 	"github.com/holdfastdb/holdfast/rpc/types/limits/policy"
+	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
 // Counters counts requests. Both methods return a result for each limit, in the same order.
@@ -42,6 +45,7 @@ type Service struct {
 	source   policy.Source
 	now      func() time.Time
 	stop     func()
+	log      *slog.Logger
 
 	domains atomic.Pointer[map[string]*Domain]
 	mu      sync.Mutex // one refresh at a time
@@ -49,8 +53,8 @@ type Service struct {
 }
 
 // New returns a service. It follows changes of the domains in the catalog until Close is called.
-func New(source policy.Source, counters Counters) (*Service, error) {
-	s := &Service{counters: counters, source: source, now: time.Now}
+func New(source policy.Source, counters Counters, log *slog.Logger) (*Service, error) {
+	s := &Service{counters: counters, source: source, log: log, now: time.Now}
 	s.domains.Store(&map[string]*Domain{})
 	s.stop = source.WatchCatalog(func() { _ = s.refresh() }) // the node itself stops if its catalog is unreadable
 	if err := s.refresh(); err != nil {                      // after WatchCatalog, so that no change is missed
@@ -73,24 +77,66 @@ func (s *Service) refresh() error {
 	if err != nil && !catalog.IsBehind(err) {
 		return err
 	}
-	if err == nil && !slices.ContainsFunc(changes, func(c catalog.Change) bool { return c.Domain != "" }) {
+	if err != nil {
+		err = s.loadAll(reader)
+	} else {
+		err = s.loadChanged(reader, changes)
+	}
+	if err == nil {
 		s.seen = revision
+	}
+	return err
+}
+
+func (s *Service) loadAll(reader kv.Reader) error {
+	domains := make(map[string]*Domain)
+	err := catalog.DomainsAfter(reader, "", func(d catalog.Domain) bool {
+		s.load(domains, d)
+		return true
+	})
+	if err == nil {
+		s.domains.Store(&domains)
+	}
+	return err
+}
+
+func (s *Service) loadChanged(reader kv.Reader, changes []catalog.Change) error {
+	changed := make(map[string]bool)
+	for _, c := range changes {
+		if c.Domain != "" {
+			changed[c.Domain] = true
+		}
+	}
+	if len(changed) == 0 {
 		return nil
 	}
-	list, err := catalog.AllDomains(reader)
-	if err != nil {
-		return err
-	}
-	domains := make(map[string]*Domain, len(list))
-	for _, d := range list {
-		if parsed, err := Parse(d.YAML); err == nil { // always succeeds, because it was validated before it was stored
-			domains[d.Name] = parsed
+	domains := maps.Clone(s.Domains())
+	for name := range changed {
+		d, found, err := catalog.FindDomain(reader, name)
+		if err != nil {
+			return err
+		}
+		delete(domains, name)
+		if found {
+			s.load(domains, d)
 		}
 	}
 	s.domains.Store(&domains)
-	s.seen = revision
 	return nil
 }
+
+// load compiles a stored domain. That can fail if an earlier version has accepted it.
+func (s *Service) load(domains map[string]*Domain, d catalog.Domain) {
+	parsed, err := Parse(d.YAML)
+	if err != nil {
+		s.log.Error("a domain for Envoy is too large, so its limits do not apply: import a smaller file", "domain", d.Name)
+		return
+	}
+	domains[d.Name] = parsed
+}
+
+// Domains returns the domains that apply on this node, by name. The caller must not change the map.
+func (s *Service) Domains() map[string]*Domain { return *s.domains.Load() }
 
 // found is the rule for a descriptor. Its fields are empty if none matches.
 type found struct {

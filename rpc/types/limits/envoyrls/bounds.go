@@ -1,0 +1,98 @@
+package envoyrls
+
+import (
+	"fmt"
+	"strings"
+
+	"go.yaml.in/yaml/v3"
+)
+
+// Limits of a file. Every node parses it, also at each start, and aliases can make a short text very large.
+const (
+	maxYAML  = 1 << 20
+	maxDepth = 16
+	// maxMarks limits the characters with which a node of YAML can begin. The parser builds all nodes before they can be counted.
+	maxMarks = 1 << 17
+	// maxNodes and maxExpanded limit the nodes and the bytes of their text, with each alias replaced by its target.
+	maxNodes, maxExpanded = 2 * maxMarks, 2 * maxYAML
+	maxScalar             = 4096
+	// maxKeys limits the keys of a mapping, because the decoder compares all pairs of them.
+	maxKeys = 128
+	// maxDomainMemory limits Domain.Memory.
+	maxDomainMemory = 16 << 20
+	// descriptorMemory is roughly the memory for a compiled descriptor without its texts.
+	descriptorMemory = 512
+)
+
+func countMarks(text string) (n int) {
+	for _, mark := range []string{",", ":", "-", "?", "[", "{"} {
+		n += strings.Count(text, mark)
+	}
+	return n
+}
+
+// ParseMemory estimates how many bytes Parse needs for a text while it runs.
+func ParseMemory(text string) int64 {
+	const markMemory = 400
+	return int64(markMemory*min(countMarks(text), maxMarks) + 4*min(len(text), maxYAML))
+}
+
+// checkSize returns an error if a file would need too much memory or time. It leaves wrong syntax to the decoder.
+func checkSize(text string) error {
+	if len(text) > maxYAML {
+		return fmt.Errorf("the file has %d bytes, at most %d are allowed", len(text), maxYAML)
+	}
+	if n := countMarks(text); n > maxMarks {
+		return fmt.Errorf("the file has %d commas, colons, dashes and brackets, at most %d are allowed: split the domain", n, maxMarks)
+	}
+	var root yaml.Node
+	if yaml.Unmarshal([]byte(text), &root) != nil {
+		return nil //nolint:nilerr // the decoder reports it
+	}
+	return new(expansion).add(&root, 0)
+}
+
+// expansion counts a document as the decoder sees it.
+type expansion struct{ nodes, bytes int }
+
+func (e *expansion) add(n *yaml.Node, depth int) error {
+	e.nodes++
+	e.bytes += len(n.Value)
+	switch {
+	case e.nodes > maxNodes || e.bytes > maxExpanded:
+		return fmt.Errorf("line %d: with its aliases expanded, the file has more than %d values or %d bytes", n.Line, maxNodes, maxExpanded)
+	case depth > 8*maxDepth: // also an alias within its own target
+		return fmt.Errorf("line %d: nested more than %d levels deep", n.Line, maxDepth)
+	case len(n.Value) > maxScalar:
+		return fmt.Errorf("line %d: a text has %d bytes, at most %d are allowed", n.Line, len(n.Value), maxScalar)
+	case n.Kind == yaml.MappingNode && len(n.Content) > 2*maxKeys:
+		return fmt.Errorf("line %d: a mapping has %d keys, at most %d are allowed", n.Line, len(n.Content)/2, maxKeys)
+	case n.Kind == yaml.AliasNode:
+		return e.add(n.Alias, depth+1)
+	}
+	if err := checkKeys(n); err != nil {
+		return err
+	}
+	for _, child := range n.Content {
+		if err := e.add(child, depth+1); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// checkKeys refuses a mapping that has a key twice. The decoder would keep an error for each pair of equal keys.
+func checkKeys(n *yaml.Node) error {
+	if n.Kind != yaml.MappingNode {
+		return nil
+	}
+	seen := make(map[string]bool)
+	for i := 0; i < len(n.Content); i += 2 {
+		key := n.Content[i]
+		if seen[key.Value] {
+			return fmt.Errorf("line %d: the key %.64q is already defined", key.Line, key.Value)
+		}
+		seen[key.Value] = true
+	}
+	return nil
+}
