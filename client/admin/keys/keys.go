@@ -13,6 +13,7 @@ type (
 	Key           = pb.Key
 	CreateRequest = pb.CreateKeyRequest
 	RotateRequest = pb.RotateKeyRequest
+	QuotaRequest  = pb.SetKeyQuotaRequest
 	RevokeRequest = pb.RevokeKeyRequest
 	Identity      = pb.Identity
 	Login         = pb.Login
@@ -32,6 +33,11 @@ func (k *Keys) Create(ctx context.Context, q *CreateRequest) (*Key, error) {
 // Rotate returns a key with a new secret. Earlier secrets stay valid during the overlap.
 func (k *Keys) Rotate(ctx context.Context, q *RotateRequest) (*Key, error) {
 	return k.api.RotateKey(ctx, q)
+}
+
+// SetQuota replaces the limits for the requests of a key on each node. Requests beyond them are refused as overloaded.
+func (k *Keys) SetQuota(ctx context.Context, q *QuotaRequest) (*Key, error) {
+	return k.api.SetKeyQuota(ctx, q)
 }
 
 // Revoke ends a key.

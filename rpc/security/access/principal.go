@@ -18,6 +18,8 @@ type Principal struct {
 	// Valid reports whether the credential is still accepted with these grants. It is cheap enough to call for each frame
 	// of a stream. It is nil if the credential cannot end.
 	Valid func() bool
+	// Quota is shared by all requests of an API key. It is nil for other principals.
+	Quota *Quota
 }
 
 // The names of principals without a credential.

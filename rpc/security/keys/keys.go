@@ -97,6 +97,7 @@ func open(env serve.Env, o Options) (*serve.Service, error) {
 			serve.Handled("CreateKey", 0, serve.Admin, serve.ConfigChange, s.CreateKey).ComparedIn(pb.Keys_ListKeys_FullMethodName, "keys"),
 			serve.Handled("ListKeys", 0, serve.Read, serve.Traffic, s.ListKeys),
 			serve.Handled("RotateKey", 0, serve.Admin, serve.ConfigChange, s.RotateKey).ComparedIn(pb.Keys_ListKeys_FullMethodName, "keys"),
+			serve.Handled("SetKeyQuota", 0, serve.Admin, serve.ConfigChange, s.SetKeyQuota).ComparedIn(pb.Keys_ListKeys_FullMethodName, "keys").Since(quotaLevel),
 			serve.Handled("RevokeKey", 0, serve.Admin, serve.ConfigChange, s.RevokeKey).ComparedIn(pb.Keys_ListKeys_FullMethodName, "keys"),
 			serve.Handled("WhoAmI", 0, serve.Read, serve.Traffic, whoAmI).ForAnyCaller(),
 			serve.Handled("ListLogins", 0, serve.Read, serve.Traffic, s.logins.list).ForAnyCaller(),

@@ -85,6 +85,22 @@ func TestARotationNeverExtendsAnEarlierSecret(t *testing.T) {
 	})
 }
 
+func TestAKeyCannotGetRidOfItsQuota(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m := start(t, Options{})
+		ann := m.create(&pb.CreateKeyRequest{Name: "ann", Grants: []string{"admin:keys", "write:*:shop/*"}})
+		if _, err := m.SetKeyQuota(m.root(), &pb.SetKeyQuotaRequest{Name: "ann", RequestsPerSecond: 5, RequestsInProgress: 2}); err != nil {
+			t.Fatal(err)
+		}
+		ctx := access.With(t.Context(), m.login("ann", ann, ok))
+		want(t, "lift it", errOf(m.SetKeyQuota(ctx, &pb.SetKeyQuotaRequest{Name: "ann"})), serve.PermissionDenied)
+		key, err := m.CreateKey(ctx, &pb.CreateKeyRequest{Name: "new", Grants: []string{"write:*:shop/*"}})
+		if err != nil || key.RequestsPerSecond != 5 || key.RequestsInProgress != 2 {
+			t.Errorf("got the new key %v and the error %v, want the same quota", key.GetName(), err)
+		}
+	})
+}
+
 func TestNoCallerGetsMoreThanItHas(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := start(t, Options{})

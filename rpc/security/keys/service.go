@@ -28,6 +28,8 @@ const (
 	pageSize       = 200
 	defaultOverlap = 24 * time.Hour
 	maxOverlap     = 90 * 24 * time.Hour
+	// quotaLevel is the feature level from which nodes apply quotas.
+	quotaLevel = 5
 )
 
 var keyName = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._@-]{0,127}$`)
@@ -67,6 +69,9 @@ func (s *service) CreateKey(ctx context.Context, q *pb.CreateKeyRequest) (*pb.Ke
 			return edit{}, serve.Errorf(serve.Conflict, "the name %q was revoked and cannot be used again", q.Name)
 		case old != nil && !q.Certificate:
 			return edit{}, serve.Errorf(serve.Conflict, "the key %q already exists: rotate it to get a new secret", q.Name)
+		}
+		if creator := v.records[caller.Name]; creator != nil && !q.Certificate { // or a key could replace itself with one that has no quota
+			key.RequestsPerSecond, key.RequestsInProgress = creator.Key.RequestsPerSecond, creator.Key.RequestsInProgress
 		}
 		key.ExpiresAt = cmp.Or(q.ExpiresAt, v.expiryOf(caller))
 		return edit{id, stored}, s.checkExpiry(key.ExpiresAt, v.expiryOf(caller))
@@ -115,6 +120,26 @@ func (s *service) RotateKey(ctx context.Context, q *pb.RotateKeyRequest) (*pb.Ke
 		return edit{old.id, next}, nil
 	})
 	return withSecret(next.GetKey(), text, err)
+}
+
+// SetKeyQuota implements the method of that name.
+func (s *service) SetKeyQuota(ctx context.Context, q *pb.SetKeyQuotaRequest) (*pb.Key, error) {
+	caller := access.From(ctx)
+	// With less than all grants, a tenant who manages its keys could lift its own quota.
+	if err := cmp.Or(covers(caller, []access.Grant{everything}), checkName(caller, q.Name, false)); err != nil {
+		return nil, err
+	}
+	var next *pb.StoredKey
+	err := s.store.change(ctx, func(v *version) (edit, error) {
+		old := v.records[idOf(q.Name, false)]
+		if old == nil || old.Key.RevokedAt != nil {
+			return edit{}, noKey(q.Name)
+		}
+		next = proto.CloneOf(old.StoredKey)
+		next.Key.RequestsPerSecond, next.Key.RequestsInProgress = q.RequestsPerSecond, q.RequestsInProgress
+		return edit{old.id, next}, nil
+	})
+	return next.GetKey(), err
 }
 
 // RevokeKey implements the method of that name.

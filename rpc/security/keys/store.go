@@ -69,6 +69,7 @@ type record struct {
 	revision uint64
 	grants   []access.Grant
 	used     *atomic.Int64 // the last use on this node in Unix seconds, shared by the versions of the record
+	quota    *access.Quota // also shared, so that a change applies to open streams
 }
 
 // idOf returns the name of a record's setting and of its principal.
@@ -151,7 +152,7 @@ func (s *store) load() error {
 				continue // a restored key must not hide the admin key with the same secret
 			}
 			v.secrets[hash.selector()] = &secret{r, hash, stored.EndsAt, &access.Principal{
-				Name: r.id, Person: r.Key.Owner, Grants: r.grants,
+				Name: r.id, Person: r.Key.Owner, Grants: r.grants, Quota: r.quota,
 				Valid: func() bool { return s.use(s.current.Load().secrets[hash.selector()]) },
 			}}
 		}
@@ -167,13 +168,14 @@ func decode(setting *catalog.Setting, old *record) (r *record, err error) {
 	if old != nil && old.revision == setting.Revision {
 		return old, nil
 	}
-	r = &record{StoredKey: new(pb.StoredKey), id: setting.Name, revision: setting.Revision, used: new(atomic.Int64)}
+	r = &record{StoredKey: new(pb.StoredKey), id: setting.Name, revision: setting.Revision, used: new(atomic.Int64), quota: new(access.Quota)}
 	if err := proto.Unmarshal(setting.Value, r.StoredKey); err != nil {
 		return nil, err
 	}
 	if old != nil && proto.Equal(old.Key.CreatedAt, r.Key.CreatedAt) {
-		r.used = old.used
+		r.used, r.quota = old.used, old.quota
 	}
+	r.quota.Set(r.Key.RequestsPerSecond, r.Key.RequestsInProgress)
 	r.grants, err = parseGrants(r.Key.Grants)
 	return r, err
 }

@@ -43,9 +43,12 @@ type Key struct {
 	// A node that restarts can forget the uses of the last day.
 	LastUsedAt *timestamppb.Timestamp `protobuf:"bytes,11,opt,name=last_used_at,json=lastUsedAt,proto3" json:"last_used_at,omitempty"`
 	// Only CreateKey and RotateKey return the secret. It is not stored.
-	Secret        string `protobuf:"bytes,12,opt,name=secret,proto3" json:"secret,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Secret string `protobuf:"bytes,12,opt,name=secret,proto3" json:"secret,omitempty"`
+	// The quota on each node; see SetKeyQuotaRequest. A new key gets the quota of the key that creates it.
+	RequestsPerSecond  uint32 `protobuf:"varint,13,opt,name=requests_per_second,json=requestsPerSecond,proto3" json:"requests_per_second,omitempty"`
+	RequestsInProgress uint32 `protobuf:"varint,14,opt,name=requests_in_progress,json=requestsInProgress,proto3" json:"requests_in_progress,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *Key) Reset() {
@@ -160,6 +163,20 @@ func (x *Key) GetSecret() string {
 		return x.Secret
 	}
 	return ""
+}
+
+func (x *Key) GetRequestsPerSecond() uint32 {
+	if x != nil {
+		return x.RequestsPerSecond
+	}
+	return 0
+}
+
+func (x *Key) GetRequestsInProgress() uint32 {
+	if x != nil {
+		return x.RequestsInProgress
+	}
+	return 0
 }
 
 type CreateKeyRequest struct {
@@ -411,6 +428,68 @@ func (x *RotateKeyRequest) GetExpiresAt() *timestamppb.Timestamp {
 	return nil
 }
 
+// Both limits apply on each node, and 0 means no limit. Each operation of a frame is a request.
+type SetKeyQuotaRequest struct {
+	state             protoimpl.MessageState `protogen:"open.v1"`
+	Name              string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	RequestsPerSecond uint32                 `protobuf:"varint,2,opt,name=requests_per_second,json=requestsPerSecond,proto3" json:"requests_per_second,omitempty"`
+	// Includes long polls, but not streams.
+	RequestsInProgress uint32 `protobuf:"varint,3,opt,name=requests_in_progress,json=requestsInProgress,proto3" json:"requests_in_progress,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
+}
+
+func (x *SetKeyQuotaRequest) Reset() {
+	*x = SetKeyQuotaRequest{}
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetKeyQuotaRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetKeyQuotaRequest) ProtoMessage() {}
+
+func (x *SetKeyQuotaRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetKeyQuotaRequest.ProtoReflect.Descriptor instead.
+func (*SetKeyQuotaRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *SetKeyQuotaRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *SetKeyQuotaRequest) GetRequestsPerSecond() uint32 {
+	if x != nil {
+		return x.RequestsPerSecond
+	}
+	return 0
+}
+
+func (x *SetKeyQuotaRequest) GetRequestsInProgress() uint32 {
+	if x != nil {
+		return x.RequestsInProgress
+	}
+	return 0
+}
+
 type RevokeKeyRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -424,7 +503,7 @@ type RevokeKeyRequest struct {
 
 func (x *RevokeKeyRequest) Reset() {
 	*x = RevokeKeyRequest{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[5]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -436,7 +515,7 @@ func (x *RevokeKeyRequest) String() string {
 func (*RevokeKeyRequest) ProtoMessage() {}
 
 func (x *RevokeKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[5]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -449,7 +528,7 @@ func (x *RevokeKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeKeyRequest.ProtoReflect.Descriptor instead.
 func (*RevokeKeyRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{5}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *RevokeKeyRequest) GetName() string {
@@ -481,7 +560,7 @@ type WhoAmIRequest struct {
 
 func (x *WhoAmIRequest) Reset() {
 	*x = WhoAmIRequest{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[6]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -493,7 +572,7 @@ func (x *WhoAmIRequest) String() string {
 func (*WhoAmIRequest) ProtoMessage() {}
 
 func (x *WhoAmIRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[6]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -506,7 +585,7 @@ func (x *WhoAmIRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WhoAmIRequest.ProtoReflect.Descriptor instead.
 func (*WhoAmIRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{6}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{7}
 }
 
 // Identity describes a caller.
@@ -522,7 +601,7 @@ type Identity struct {
 
 func (x *Identity) Reset() {
 	*x = Identity{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[7]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -534,7 +613,7 @@ func (x *Identity) String() string {
 func (*Identity) ProtoMessage() {}
 
 func (x *Identity) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[7]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -547,7 +626,7 @@ func (x *Identity) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Identity.ProtoReflect.Descriptor instead.
 func (*Identity) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{7}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Identity) GetName() string {
@@ -593,7 +672,7 @@ type Login struct {
 
 func (x *Login) Reset() {
 	*x = Login{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[8]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -605,7 +684,7 @@ func (x *Login) String() string {
 func (*Login) ProtoMessage() {}
 
 func (x *Login) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[8]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -618,7 +697,7 @@ func (x *Login) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Login.ProtoReflect.Descriptor instead.
 func (*Login) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{8}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Login) GetId() string {
@@ -692,7 +771,7 @@ type ListLoginsRequest struct {
 
 func (x *ListLoginsRequest) Reset() {
 	*x = ListLoginsRequest{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[9]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -704,7 +783,7 @@ func (x *ListLoginsRequest) String() string {
 func (*ListLoginsRequest) ProtoMessage() {}
 
 func (x *ListLoginsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[9]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -717,7 +796,7 @@ func (x *ListLoginsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLoginsRequest.ProtoReflect.Descriptor instead.
 func (*ListLoginsRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{9}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{10}
 }
 
 type ListLoginsResponse struct {
@@ -730,7 +809,7 @@ type ListLoginsResponse struct {
 
 func (x *ListLoginsResponse) Reset() {
 	*x = ListLoginsResponse{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[10]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -742,7 +821,7 @@ func (x *ListLoginsResponse) String() string {
 func (*ListLoginsResponse) ProtoMessage() {}
 
 func (x *ListLoginsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[10]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -755,7 +834,7 @@ func (x *ListLoginsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLoginsResponse.ProtoReflect.Descriptor instead.
 func (*ListLoginsResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{10}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ListLoginsResponse) GetLogins() []*Login {
@@ -774,7 +853,7 @@ type EndLoginRequest struct {
 
 func (x *EndLoginRequest) Reset() {
 	*x = EndLoginRequest{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[11]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -786,7 +865,7 @@ func (x *EndLoginRequest) String() string {
 func (*EndLoginRequest) ProtoMessage() {}
 
 func (x *EndLoginRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[11]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -799,7 +878,7 @@ func (x *EndLoginRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndLoginRequest.ProtoReflect.Descriptor instead.
 func (*EndLoginRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{11}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *EndLoginRequest) GetId() string {
@@ -831,7 +910,7 @@ type StoredLogin struct {
 
 func (x *StoredLogin) Reset() {
 	*x = StoredLogin{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[12]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -843,7 +922,7 @@ func (x *StoredLogin) String() string {
 func (*StoredLogin) ProtoMessage() {}
 
 func (x *StoredLogin) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[12]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -856,7 +935,7 @@ func (x *StoredLogin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredLogin.ProtoReflect.Descriptor instead.
 func (*StoredLogin) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{12}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *StoredLogin) GetTokenSha256() []byte {
@@ -941,7 +1020,7 @@ type StoredKey struct {
 
 func (x *StoredKey) Reset() {
 	*x = StoredKey{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[13]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -953,7 +1032,7 @@ func (x *StoredKey) String() string {
 func (*StoredKey) ProtoMessage() {}
 
 func (x *StoredKey) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[13]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -966,7 +1045,7 @@ func (x *StoredKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredKey.ProtoReflect.Descriptor instead.
 func (*StoredKey) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{13}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *StoredKey) GetKey() *Key {
@@ -994,7 +1073,7 @@ type StoredSecret struct {
 
 func (x *StoredSecret) Reset() {
 	*x = StoredSecret{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[14]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1006,7 +1085,7 @@ func (x *StoredSecret) String() string {
 func (*StoredSecret) ProtoMessage() {}
 
 func (x *StoredSecret) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[14]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1019,7 +1098,7 @@ func (x *StoredSecret) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredSecret.ProtoReflect.Descriptor instead.
 func (*StoredSecret) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{14}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *StoredSecret) GetSha256() []byte {
@@ -1040,7 +1119,7 @@ var File_holdfast_keys_v1_keys_proto protoreflect.FileDescriptor
 
 const file_holdfast_keys_v1_keys_proto_rawDesc = "" +
 	"\n" +
-	"\x1bholdfast/keys/v1/keys.proto\x12\x10holdfast.keys.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xd0\x04\n" +
+	"\x1bholdfast/keys/v1/keys.proto\x12\x10holdfast.keys.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xbe\x05\n" +
 	"\x03Key\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12&\n" +
 	"\vcertificate\x18\x02 \x01(\bB\x04\x88\xc3$\x02R\vcertificate\x12\x1c\n" +
@@ -1060,7 +1139,9 @@ const file_holdfast_keys_v1_keys_proto_rawDesc = "" +
 	" \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\trevokedAt\x12B\n" +
 	"\flast_used_at\x18\v \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\aR\n" +
 	"lastUsedAt\x12\x16\n" +
-	"\x06secret\x18\f \x01(\tR\x06secret\"\xcf\x01\n" +
+	"\x06secret\x18\f \x01(\tR\x06secret\x124\n" +
+	"\x13requests_per_second\x18\r \x01(\rB\x04\x88\xc3$\x01R\x11requestsPerSecond\x126\n" +
+	"\x14requests_in_progress\x18\x0e \x01(\rB\x04\x88\xc3$\x01R\x12requestsInProgress\"\xcf\x01\n" +
 	"\x10CreateKeyRequest\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12\x1c\n" +
 	"\x06grants\x18\x02 \x03(\tB\x04\x88\xc3$\x01R\x06grants\x12\x1a\n" +
@@ -1081,7 +1162,11 @@ const file_holdfast_keys_v1_keys_proto_rawDesc = "" +
 	"\n" +
 	"expires_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\texpiresAtB\n" +
 	"\n" +
-	"\b_overlap\"j\n" +
+	"\b_overlap\"\x9c\x01\n" +
+	"\x12SetKeyQuotaRequest\x12\x18\n" +
+	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x124\n" +
+	"\x13requests_per_second\x18\x02 \x01(\rB\x04\x88\xc3$\x01R\x11requestsPerSecond\x126\n" +
+	"\x14requests_in_progress\x18\x03 \x01(\rB\x04\x88\xc3$\x01R\x12requestsInProgress\"j\n" +
 	"\x10RevokeKeyRequest\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12&\n" +
 	"\vcertificate\x18\x02 \x01(\bB\x04\x88\xc3$\x02R\vcertificate\x12\x14\n" +
@@ -1128,11 +1213,12 @@ const file_holdfast_keys_v1_keys_proto_rawDesc = "" +
 	"\asecrets\x18\x02 \x03(\v2\x1e.holdfast.keys.v1.StoredSecretR\asecrets\"[\n" +
 	"\fStoredSecret\x12\x16\n" +
 	"\x06sha256\x18\x01 \x01(\fR\x06sha256\x123\n" +
-	"\aends_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x06endsAt2\xd9\x05\n" +
+	"\aends_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x06endsAt2\xcb\x06\n" +
 	"\x04Keys\x12_\n" +
 	"\tCreateKey\x12\".holdfast.keys.v1.CreateKeyRequest\x1a\x15.holdfast.keys.v1.Key\"\x17\x82\xd3\xe4\x93\x02\x11:\x01*\"\f/api/v1/keys\x12g\n" +
 	"\bListKeys\x12!.holdfast.keys.v1.ListKeysRequest\x1a\".holdfast.keys.v1.ListKeysResponse\"\x14\x82\xd3\xe4\x93\x02\x0e\x12\f/api/v1/keys\x12m\n" +
-	"\tRotateKey\x12\".holdfast.keys.v1.RotateKeyRequest\x1a\x15.holdfast.keys.v1.Key\"%\x82\xd3\xe4\x93\x02\x1f:\x01*\"\x1a/api/v1/keys/{name}/rotate\x12c\n" +
+	"\tRotateKey\x12\".holdfast.keys.v1.RotateKeyRequest\x1a\x15.holdfast.keys.v1.Key\"%\x82\xd3\xe4\x93\x02\x1f:\x01*\"\x1a/api/v1/keys/{name}/rotate\x12p\n" +
+	"\vSetKeyQuota\x12$.holdfast.keys.v1.SetKeyQuotaRequest\x1a\x15.holdfast.keys.v1.Key\"$\x82\xd3\xe4\x93\x02\x1e:\x01*\x1a\x19/api/v1/keys/{name}/quota\x12c\n" +
 	"\tRevokeKey\x12\".holdfast.keys.v1.RevokeKeyRequest\x1a\x15.holdfast.keys.v1.Key\"\x1b\x82\xd3\xe4\x93\x02\x15*\x13/api/v1/keys/{name}\x12]\n" +
 	"\x06WhoAmI\x12\x1f.holdfast.keys.v1.WhoAmIRequest\x1a\x1a.holdfast.keys.v1.Identity\"\x16\x82\xd3\xe4\x93\x02\x10\x12\x0e/api/v1/whoami\x12o\n" +
 	"\n" +
@@ -1151,59 +1237,62 @@ func file_holdfast_keys_v1_keys_proto_rawDescGZIP() []byte {
 	return file_holdfast_keys_v1_keys_proto_rawDescData
 }
 
-var file_holdfast_keys_v1_keys_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
+var file_holdfast_keys_v1_keys_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
 var file_holdfast_keys_v1_keys_proto_goTypes = []any{
 	(*Key)(nil),                   // 0: holdfast.keys.v1.Key
 	(*CreateKeyRequest)(nil),      // 1: holdfast.keys.v1.CreateKeyRequest
 	(*ListKeysRequest)(nil),       // 2: holdfast.keys.v1.ListKeysRequest
 	(*ListKeysResponse)(nil),      // 3: holdfast.keys.v1.ListKeysResponse
 	(*RotateKeyRequest)(nil),      // 4: holdfast.keys.v1.RotateKeyRequest
-	(*RevokeKeyRequest)(nil),      // 5: holdfast.keys.v1.RevokeKeyRequest
-	(*WhoAmIRequest)(nil),         // 6: holdfast.keys.v1.WhoAmIRequest
-	(*Identity)(nil),              // 7: holdfast.keys.v1.Identity
-	(*Login)(nil),                 // 8: holdfast.keys.v1.Login
-	(*ListLoginsRequest)(nil),     // 9: holdfast.keys.v1.ListLoginsRequest
-	(*ListLoginsResponse)(nil),    // 10: holdfast.keys.v1.ListLoginsResponse
-	(*EndLoginRequest)(nil),       // 11: holdfast.keys.v1.EndLoginRequest
-	(*StoredLogin)(nil),           // 12: holdfast.keys.v1.StoredLogin
-	(*StoredKey)(nil),             // 13: holdfast.keys.v1.StoredKey
-	(*StoredSecret)(nil),          // 14: holdfast.keys.v1.StoredSecret
-	(*timestamppb.Timestamp)(nil), // 15: google.protobuf.Timestamp
+	(*SetKeyQuotaRequest)(nil),    // 5: holdfast.keys.v1.SetKeyQuotaRequest
+	(*RevokeKeyRequest)(nil),      // 6: holdfast.keys.v1.RevokeKeyRequest
+	(*WhoAmIRequest)(nil),         // 7: holdfast.keys.v1.WhoAmIRequest
+	(*Identity)(nil),              // 8: holdfast.keys.v1.Identity
+	(*Login)(nil),                 // 9: holdfast.keys.v1.Login
+	(*ListLoginsRequest)(nil),     // 10: holdfast.keys.v1.ListLoginsRequest
+	(*ListLoginsResponse)(nil),    // 11: holdfast.keys.v1.ListLoginsResponse
+	(*EndLoginRequest)(nil),       // 12: holdfast.keys.v1.EndLoginRequest
+	(*StoredLogin)(nil),           // 13: holdfast.keys.v1.StoredLogin
+	(*StoredKey)(nil),             // 14: holdfast.keys.v1.StoredKey
+	(*StoredSecret)(nil),          // 15: holdfast.keys.v1.StoredSecret
+	(*timestamppb.Timestamp)(nil), // 16: google.protobuf.Timestamp
 }
 var file_holdfast_keys_v1_keys_proto_depIdxs = []int32{
-	15, // 0: holdfast.keys.v1.Key.created_at:type_name -> google.protobuf.Timestamp
-	15, // 1: holdfast.keys.v1.Key.expires_at:type_name -> google.protobuf.Timestamp
-	15, // 2: holdfast.keys.v1.Key.rotated_at:type_name -> google.protobuf.Timestamp
-	15, // 3: holdfast.keys.v1.Key.overlap_ends_at:type_name -> google.protobuf.Timestamp
-	15, // 4: holdfast.keys.v1.Key.revoked_at:type_name -> google.protobuf.Timestamp
-	15, // 5: holdfast.keys.v1.Key.last_used_at:type_name -> google.protobuf.Timestamp
-	15, // 6: holdfast.keys.v1.CreateKeyRequest.expires_at:type_name -> google.protobuf.Timestamp
+	16, // 0: holdfast.keys.v1.Key.created_at:type_name -> google.protobuf.Timestamp
+	16, // 1: holdfast.keys.v1.Key.expires_at:type_name -> google.protobuf.Timestamp
+	16, // 2: holdfast.keys.v1.Key.rotated_at:type_name -> google.protobuf.Timestamp
+	16, // 3: holdfast.keys.v1.Key.overlap_ends_at:type_name -> google.protobuf.Timestamp
+	16, // 4: holdfast.keys.v1.Key.revoked_at:type_name -> google.protobuf.Timestamp
+	16, // 5: holdfast.keys.v1.Key.last_used_at:type_name -> google.protobuf.Timestamp
+	16, // 6: holdfast.keys.v1.CreateKeyRequest.expires_at:type_name -> google.protobuf.Timestamp
 	0,  // 7: holdfast.keys.v1.ListKeysResponse.keys:type_name -> holdfast.keys.v1.Key
-	15, // 8: holdfast.keys.v1.RotateKeyRequest.expires_at:type_name -> google.protobuf.Timestamp
-	15, // 9: holdfast.keys.v1.Login.created_at:type_name -> google.protobuf.Timestamp
-	15, // 10: holdfast.keys.v1.Login.last_used_at:type_name -> google.protobuf.Timestamp
-	15, // 11: holdfast.keys.v1.Login.expires_at:type_name -> google.protobuf.Timestamp
-	8,  // 12: holdfast.keys.v1.ListLoginsResponse.logins:type_name -> holdfast.keys.v1.Login
-	15, // 13: holdfast.keys.v1.StoredLogin.authenticated_at:type_name -> google.protobuf.Timestamp
+	16, // 8: holdfast.keys.v1.RotateKeyRequest.expires_at:type_name -> google.protobuf.Timestamp
+	16, // 9: holdfast.keys.v1.Login.created_at:type_name -> google.protobuf.Timestamp
+	16, // 10: holdfast.keys.v1.Login.last_used_at:type_name -> google.protobuf.Timestamp
+	16, // 11: holdfast.keys.v1.Login.expires_at:type_name -> google.protobuf.Timestamp
+	9,  // 12: holdfast.keys.v1.ListLoginsResponse.logins:type_name -> holdfast.keys.v1.Login
+	16, // 13: holdfast.keys.v1.StoredLogin.authenticated_at:type_name -> google.protobuf.Timestamp
 	0,  // 14: holdfast.keys.v1.StoredKey.key:type_name -> holdfast.keys.v1.Key
-	14, // 15: holdfast.keys.v1.StoredKey.secrets:type_name -> holdfast.keys.v1.StoredSecret
-	15, // 16: holdfast.keys.v1.StoredSecret.ends_at:type_name -> google.protobuf.Timestamp
+	15, // 15: holdfast.keys.v1.StoredKey.secrets:type_name -> holdfast.keys.v1.StoredSecret
+	16, // 16: holdfast.keys.v1.StoredSecret.ends_at:type_name -> google.protobuf.Timestamp
 	1,  // 17: holdfast.keys.v1.Keys.CreateKey:input_type -> holdfast.keys.v1.CreateKeyRequest
 	2,  // 18: holdfast.keys.v1.Keys.ListKeys:input_type -> holdfast.keys.v1.ListKeysRequest
 	4,  // 19: holdfast.keys.v1.Keys.RotateKey:input_type -> holdfast.keys.v1.RotateKeyRequest
-	5,  // 20: holdfast.keys.v1.Keys.RevokeKey:input_type -> holdfast.keys.v1.RevokeKeyRequest
-	6,  // 21: holdfast.keys.v1.Keys.WhoAmI:input_type -> holdfast.keys.v1.WhoAmIRequest
-	9,  // 22: holdfast.keys.v1.Keys.ListLogins:input_type -> holdfast.keys.v1.ListLoginsRequest
-	11, // 23: holdfast.keys.v1.Keys.EndLogin:input_type -> holdfast.keys.v1.EndLoginRequest
-	0,  // 24: holdfast.keys.v1.Keys.CreateKey:output_type -> holdfast.keys.v1.Key
-	3,  // 25: holdfast.keys.v1.Keys.ListKeys:output_type -> holdfast.keys.v1.ListKeysResponse
-	0,  // 26: holdfast.keys.v1.Keys.RotateKey:output_type -> holdfast.keys.v1.Key
-	0,  // 27: holdfast.keys.v1.Keys.RevokeKey:output_type -> holdfast.keys.v1.Key
-	7,  // 28: holdfast.keys.v1.Keys.WhoAmI:output_type -> holdfast.keys.v1.Identity
-	10, // 29: holdfast.keys.v1.Keys.ListLogins:output_type -> holdfast.keys.v1.ListLoginsResponse
-	8,  // 30: holdfast.keys.v1.Keys.EndLogin:output_type -> holdfast.keys.v1.Login
-	24, // [24:31] is the sub-list for method output_type
-	17, // [17:24] is the sub-list for method input_type
+	5,  // 20: holdfast.keys.v1.Keys.SetKeyQuota:input_type -> holdfast.keys.v1.SetKeyQuotaRequest
+	6,  // 21: holdfast.keys.v1.Keys.RevokeKey:input_type -> holdfast.keys.v1.RevokeKeyRequest
+	7,  // 22: holdfast.keys.v1.Keys.WhoAmI:input_type -> holdfast.keys.v1.WhoAmIRequest
+	10, // 23: holdfast.keys.v1.Keys.ListLogins:input_type -> holdfast.keys.v1.ListLoginsRequest
+	12, // 24: holdfast.keys.v1.Keys.EndLogin:input_type -> holdfast.keys.v1.EndLoginRequest
+	0,  // 25: holdfast.keys.v1.Keys.CreateKey:output_type -> holdfast.keys.v1.Key
+	3,  // 26: holdfast.keys.v1.Keys.ListKeys:output_type -> holdfast.keys.v1.ListKeysResponse
+	0,  // 27: holdfast.keys.v1.Keys.RotateKey:output_type -> holdfast.keys.v1.Key
+	0,  // 28: holdfast.keys.v1.Keys.SetKeyQuota:output_type -> holdfast.keys.v1.Key
+	0,  // 29: holdfast.keys.v1.Keys.RevokeKey:output_type -> holdfast.keys.v1.Key
+	8,  // 30: holdfast.keys.v1.Keys.WhoAmI:output_type -> holdfast.keys.v1.Identity
+	11, // 31: holdfast.keys.v1.Keys.ListLogins:output_type -> holdfast.keys.v1.ListLoginsResponse
+	9,  // 32: holdfast.keys.v1.Keys.EndLogin:output_type -> holdfast.keys.v1.Login
+	25, // [25:33] is the sub-list for method output_type
+	17, // [17:25] is the sub-list for method input_type
 	17, // [17:17] is the sub-list for extension type_name
 	17, // [17:17] is the sub-list for extension extendee
 	0,  // [0:17] is the sub-list for field type_name
@@ -1221,7 +1310,7 @@ func file_holdfast_keys_v1_keys_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_keys_v1_keys_proto_rawDesc), len(file_holdfast_keys_v1_keys_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   15,
+			NumMessages:   16,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

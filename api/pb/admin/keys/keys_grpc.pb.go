@@ -19,13 +19,14 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Keys_CreateKey_FullMethodName  = "/holdfast.keys.v1.Keys/CreateKey"
-	Keys_ListKeys_FullMethodName   = "/holdfast.keys.v1.Keys/ListKeys"
-	Keys_RotateKey_FullMethodName  = "/holdfast.keys.v1.Keys/RotateKey"
-	Keys_RevokeKey_FullMethodName  = "/holdfast.keys.v1.Keys/RevokeKey"
-	Keys_WhoAmI_FullMethodName     = "/holdfast.keys.v1.Keys/WhoAmI"
-	Keys_ListLogins_FullMethodName = "/holdfast.keys.v1.Keys/ListLogins"
-	Keys_EndLogin_FullMethodName   = "/holdfast.keys.v1.Keys/EndLogin"
+	Keys_CreateKey_FullMethodName   = "/holdfast.keys.v1.Keys/CreateKey"
+	Keys_ListKeys_FullMethodName    = "/holdfast.keys.v1.Keys/ListKeys"
+	Keys_RotateKey_FullMethodName   = "/holdfast.keys.v1.Keys/RotateKey"
+	Keys_SetKeyQuota_FullMethodName = "/holdfast.keys.v1.Keys/SetKeyQuota"
+	Keys_RevokeKey_FullMethodName   = "/holdfast.keys.v1.Keys/RevokeKey"
+	Keys_WhoAmI_FullMethodName      = "/holdfast.keys.v1.Keys/WhoAmI"
+	Keys_ListLogins_FullMethodName  = "/holdfast.keys.v1.Keys/ListLogins"
+	Keys_EndLogin_FullMethodName    = "/holdfast.keys.v1.Keys/EndLogin"
 )
 
 // KeysClient is the client API for Keys service.
@@ -41,6 +42,8 @@ type KeysClient interface {
 	ListKeys(ctx context.Context, in *ListKeysRequest, opts ...grpc.CallOption) (*ListKeysResponse, error)
 	// RotateKey gives an API key a new secret. Earlier secrets stay valid during the overlap.
 	RotateKey(ctx context.Context, in *RotateKeyRequest, opts ...grpc.CallOption) (*Key, error)
+	// SetKeyQuota replaces the quota of an API key. It needs the grant admin.
+	SetKeyQuota(ctx context.Context, in *SetKeyQuotaRequest, opts ...grpc.CallOption) (*Key, error)
 	// RevokeKey ends an API key, or all client certificates with a name. It cannot be undone.
 	RevokeKey(ctx context.Context, in *RevokeKeyRequest, opts ...grpc.CallOption) (*Key, error)
 	// WhoAmI describes the caller. It needs no grant.
@@ -84,6 +87,16 @@ func (c *keysClient) RotateKey(ctx context.Context, in *RotateKeyRequest, opts .
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(Key)
 	err := c.cc.Invoke(ctx, Keys_RotateKey_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *keysClient) SetKeyQuota(ctx context.Context, in *SetKeyQuotaRequest, opts ...grpc.CallOption) (*Key, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Key)
+	err := c.cc.Invoke(ctx, Keys_SetKeyQuota_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -143,6 +156,8 @@ type KeysServer interface {
 	ListKeys(context.Context, *ListKeysRequest) (*ListKeysResponse, error)
 	// RotateKey gives an API key a new secret. Earlier secrets stay valid during the overlap.
 	RotateKey(context.Context, *RotateKeyRequest) (*Key, error)
+	// SetKeyQuota replaces the quota of an API key. It needs the grant admin.
+	SetKeyQuota(context.Context, *SetKeyQuotaRequest) (*Key, error)
 	// RevokeKey ends an API key, or all client certificates with a name. It cannot be undone.
 	RevokeKey(context.Context, *RevokeKeyRequest) (*Key, error)
 	// WhoAmI describes the caller. It needs no grant.
@@ -170,6 +185,9 @@ func (UnimplementedKeysServer) ListKeys(context.Context, *ListKeysRequest) (*Lis
 }
 func (UnimplementedKeysServer) RotateKey(context.Context, *RotateKeyRequest) (*Key, error) {
 	return nil, status.Error(codes.Unimplemented, "method RotateKey not implemented")
+}
+func (UnimplementedKeysServer) SetKeyQuota(context.Context, *SetKeyQuotaRequest) (*Key, error) {
+	return nil, status.Error(codes.Unimplemented, "method SetKeyQuota not implemented")
 }
 func (UnimplementedKeysServer) RevokeKey(context.Context, *RevokeKeyRequest) (*Key, error) {
 	return nil, status.Error(codes.Unimplemented, "method RevokeKey not implemented")
@@ -254,6 +272,24 @@ func _Keys_RotateKey_Handler(srv interface{}, ctx context.Context, dec func(inte
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(KeysServer).RotateKey(ctx, req.(*RotateKeyRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Keys_SetKeyQuota_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SetKeyQuotaRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KeysServer).SetKeyQuota(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Keys_SetKeyQuota_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KeysServer).SetKeyQuota(ctx, req.(*SetKeyQuotaRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -348,6 +384,10 @@ var Keys_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RotateKey",
 			Handler:    _Keys_RotateKey_Handler,
+		},
+		{
+			MethodName: "SetKeyQuota",
+			Handler:    _Keys_SetKeyQuota_Handler,
 		},
 		{
 			MethodName: "RevokeKey",

@@ -19,7 +19,7 @@ import (
 // New returns the command key.
 func New(c *cli.CLI) *cobra.Command {
 	const service = "holdfast.keys.v1.Keys/"
-	cmd := c.Parent("key", "API keys and the grants of certificates: create, list, rotate, revoke, whoami",
+	cmd := c.Parent("key", "API keys and the grants of certificates: create, list, rotate, quota, revoke, whoami",
 		cli.Verb{
 			Use: "revoke NAME", Short: "End an API key, or all client certificates with a name",
 			Example: "  holdfast key revoke shop\n  holdfast key revoke billing --certificate",
@@ -27,6 +27,15 @@ func New(c *cli.CLI) *cobra.Command {
 			Flags: map[string]string{
 				"certificate": "NAME is the common name of client certificates; it can never be used again",
 				"force":       "allow revoking the last admin key",
+			},
+		},
+		cli.Verb{
+			Use: "quota NAME", Short: "Replace the limits for the requests of an API key on each node",
+			Example: "  holdfast key quota shop --requests-per-second 5000 --requests-in-progress 200\n  holdfast key quota shop     no limits",
+			Method:  service + "SetKeyQuota", Args: []string{"name"}, Columns: []string{"name", "requests_per_second", "requests_in_progress"},
+			Flags: map[string]string{
+				"requests_per_second":  "requests that each node begins in a second (default: no limit)",
+				"requests_in_progress": "requests that each node works on at a time, including long polls (default: no limit)",
 			},
 		},
 		cli.Verb{
