@@ -2,16 +2,15 @@ package rpc
 
 import (
 	"cmp"
+	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"maps"
 	"math"
-	"net/http"
 	"slices"
 	"strings"
-	"sync/atomic"
 
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
 	"google.golang.org/protobuf/proto"
@@ -20,43 +19,23 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
-	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/protocol/codec"
 	"github.com/holdfastdb/holdfast/internal/protocol/exact"
 	"github.com/holdfastdb/holdfast/internal/protocol/jsonerror"
+	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-const (
-	// smallBody is the size up to which bodies are not counted, in bytes. Bodies of checks are smaller.
-	smallBody = 64 << 10
-	// maxBodies limits the total size of larger bodies that are being read or processed, in bytes.
-	maxBodies = 64 << 20
-)
-
-// bodies limits the memory for large HTTP bodies. What was read of a body is counted until its request is answered.
-type bodies struct{ used atomic.Int64 }
-
-var errBodies = fmt.Errorf("%w: too many large requests at the same time", fsm.ErrOverloaded)
-
-func (b *bodies) bounded(h http.Handler) http.Handler {
-	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		counted := &body{ReadCloser: cmp.Or[io.ReadCloser](r.Body, http.NoBody), all: b}
-		defer func() { b.used.Add(-counted.large) }()
-		r.Body = counted
-		h.ServeHTTP(w, r)
-	})
-}
-
-// body is the body of a request.
+// body is the body of a request. It reserves the memory for decoding what is read from it.
 type body struct {
 	io.ReadCloser
-	all     *bodies
-	size    int64
-	large   int64 // its part of all.used
-	refused bool
-	path    map[string]string // fields from the path of the URL
-	query   map[string]string // fields from the query of the URL
-	patch   bool              // fields that are missing stay as they are
+	ctx      context.Context // has the claim
+	census   jsonCensus
+	reserved int64
+	refusal  error             // why reading has stopped
+	path     map[string]string // fields from the path of the URL
+	query    map[string]string // fields from the query of the URL
+	patch    bool              // fields that are missing stay as they are
 }
 
 // agrees sets the fields from the query. It returns an error if a field has one value in the body and another in the URL.
@@ -78,16 +57,32 @@ func (b *body) agrees(m protoreflect.Message) error {
 }
 
 func (b *body) Read(p []byte) (int, error) {
+	if b.refusal != nil {
+		return 0, b.refusal
+	}
 	n, err := b.ReadCloser.Read(p)
-	b.size += int64(n)
-	if more := b.size - smallBody - b.large; more > 0 {
-		b.large += more
-		if b.all.used.Add(more) > maxBodies {
-			b.refused = true
-			return 0, errBodies
-		}
+	b.census.count(p[:n])
+	if b.refusal = b.reserve(); b.refusal != nil {
+		_, _ = io.Copy(io.Discard, b.ReadCloser) // many clients see no answer until they have sent everything
+		return 0, b.refusal
 	}
 	return n, err
+}
+
+func (b *body) reserve() error {
+	if b.census.items > codec.MaxItems {
+		return serve.Invalidf("the body is too large: %v", codec.ErrItems)
+	}
+	needed := b.census.memory()
+	more := needed - b.reserved
+	if more <= 0 {
+		return nil
+	}
+	if needed > budget.Small { // or a large body could use the room for small requests, piece by piece
+		more = max(more, 2*budget.Small)
+	}
+	b.reserved += more
+	return budget.From(b.ctx).Reserve(b.ctx, more)
 }
 
 // clearNulls adds the fields of a PATCH that are null or an empty list to the request's field "clear". If the request has

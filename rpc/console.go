@@ -35,7 +35,6 @@ func (s *Server) withConsole(next http.Handler) http.Handler {
 	if s.options.ConsolePath == "" {
 		return next
 	}
-	large := &bodies{}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if !strings.HasPrefix(r.URL.Path+"/", s.options.ConsolePath) {
 			next.ServeHTTP(w, r)
@@ -50,7 +49,7 @@ func (s *Server) withConsole(next http.Handler) http.Handler {
 		case open.console.IsStream(r): // its connection counts as idle, or viewers could lock out all other clients
 			open.console.ServeHTTP(w, r)
 		default:
-			busyHTTP(boundedHTTP(large.bounded(open.console)).ServeHTTP).ServeHTTP(w, r)
+			busyHTTP(boundedHTTP(s.budgeted(open.console)).ServeHTTP).ServeHTTP(w, r)
 		}
 	})
 }

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
+	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -61,10 +62,10 @@ func decodeRequest(decode func(any) error, q codec.Target) error {
 	if err := decode(&q); err != nil {
 		return err
 	}
-	if q.Err != nil {
+	if q.Err != nil && serve.KindOf(q.Err) == serve.Internal { // only the errors of Admit have a kind
 		return serve.StatusOf(serve.Invalidf("malformed request: %v", q.Err))
 	}
-	return nil
+	return serve.StatusOf(q.Err)
 }
 
 // unary handles a unary call.
@@ -78,15 +79,32 @@ func (s *Server) unary(ctx context.Context, method string, decode func(any) erro
 	if err == nil {
 		err = t.Admit(ctx, method)
 	}
+	var claim *budget.Claim
+	var leave func()
+	if err == nil {
+		claim, leave, err = s.enter(ctx)
+	}
 	if err != nil {
 		s.options.Metrics.called(method, begin, err, nil)
 		return nil, err
 	}
+	defer leave()
+	ctx = serve.WithAnswerCopies(budget.With(ctx, claim), protobufCopies)
+	answer, err := s.call(ctx, t, method, begin, decode, next)
+	if err != nil {
+		claim.End()
+		return nil, err
+	}
+	return endAfterSending(ctx, claim, answer), nil
+}
+
+// call decodes and executes a unary call that was admitted.
+func (s *Server) call(ctx context.Context, t *serve.Table, method string, begin time.Time, decode func(any) error, next grpc.UnaryServerInterceptor) (any, error) {
 	q, repair, err := t.Request(method)
 	if err != nil {
 		return nil, serve.StatusOf(err)
 	}
-	if err := decodeRequest(decode, codec.Target{Message: q, Repair: repair}); err != nil {
+	if err := receive(ctx, decode, codec.Target{Message: q, Repair: repair}); err != nil {
 		return nil, err
 	}
 	return next(ctx, q, &grpc.UnaryServerInfo{FullMethod: method}, func(ctx context.Context, q any) (any, error) {

@@ -68,11 +68,10 @@ func (s *Server) newREST(table *serve.Table) (http.Handler, error) {
 			return nil, fmt.Errorf("build the REST interface: %w", err)
 		}
 	}
-	large := &bodies{}
 	mux := http.NewServeMux()
-	mux.Handle("/", boundedHTTP(large.bounded(forGateway(gateway))))
+	mux.Handle("/", boundedHTTP(s.budgeted(forGateway(gateway))))
 	for pattern, handle := range table.Handlers() {
-		s.segments.handle(mux, pattern, boundedHTTP(large.bounded(problems(handle))).ServeHTTP)
+		s.segments.handle(mux, pattern, boundedHTTP(s.budgeted(problems(handle))).ServeHTTP)
 	}
 	s.segments.handle(mux, "GET /openapi.json", func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("Content-Type", "application/json")
@@ -139,8 +138,8 @@ type problem struct {
 
 // writeProblem answers with an error.
 func writeProblem(_ context.Context, _ *runtime.ServeMux, _ runtime.Marshaler, w http.ResponseWriter, r *http.Request, err error) {
-	if b, ok := r.Body.(*body); ok && b.refused { // the gateway only keeps the text of a read error
-		err = serve.StatusOf(errBodies)
+	if b, ok := r.Body.(*body); ok && b.refusal != nil { // the gateway only keeps the text of a read error
+		err = serve.StatusOf(b.refusal)
 	}
 	httpErr, ok := err.(*runtime.HTTPStatusError) //nolint:errorlint // the library passes it unwrapped
 	if ok {

@@ -17,6 +17,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
 	"github.com/holdfastdb/holdfast/internal/tracing"
+	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/frames"
 	"github.com/holdfastdb/holdfast/rpc/operations/cluster"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
@@ -43,7 +44,7 @@ type Options struct {
 	Hosts []string
 	// Origins lists the origins of web pages that may use the serve.Protocol. "*" allows all.
 	Origins []string
-	// TypeOptions, Memory and Web are passed on to the types; see serve.Env.
+	// TypeOptions, Memory and Web are passed on to the types; see serve.Env. Memory also sets the budget for requests.
 	TypeOptions []serve.Options
 	Memory      int
 	Web         serve.Web
@@ -63,6 +64,7 @@ type Server struct {
 	Public   http.Handler
 	segments segments
 	options  Options
+	budget   *budget.Budget
 	starting atomic.Pointer[string] // why the node is not open yet
 	open     atomic.Pointer[services]
 	opened   chan struct{} // closed when open is set
@@ -95,7 +97,7 @@ const idleTime = 5 * time.Minute
 
 // New returns a server for a node that is not open yet. Close must be called to stop it.
 func New(o Options) *Server {
-	s := &Server{options: o, segments: make(segments), opened: make(chan struct{}), closing: make(chan struct{})}
+	s := &Server{options: o, budget: newBudget(o.Memory), segments: make(segments), opened: make(chan struct{}), closing: make(chan struct{})}
 	s.httpStreams, s.EndHTTPStreams = context.WithCancel(context.Background())
 	s.local, s.anonymous = access.Unrestricted(access.LocalName), &access.Principal{Name: access.AnonymousName, Grants: o.Auth.Anonymous}
 	s.Starting("it is opening its data directory")
@@ -149,7 +151,7 @@ func (s *Server) Open(n cluster.Node) error {
 	if err != nil {
 		return err
 	}
-	open := &services{node: n, table: table, frames: frames.New(n, table, o.Metrics.frames, o.Tracer, s.closing)}
+	open := &services{node: n, table: table, frames: frames.New(n, table, s.budget, o.Metrics.frames, o.Tracer, s.closing)}
 	if err := table.Add(env, cluster.Type(n, open.frames)); err != nil {
 		return err
 	}
@@ -157,6 +159,7 @@ func (s *Server) Open(n cluster.Node) error {
 		return err
 	}
 	o.Metrics.registry.MustRegister(newShardCollector(n), cluster.NewCollector(n))
+	o.Metrics.registry.MustRegister(budgetMetrics(s.budget)...)
 	for i := range o.Types {
 		if area := o.Types[i].Area; area != "" {
 			o.Metrics.requests.expect(area)

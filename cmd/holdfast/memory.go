@@ -2,6 +2,8 @@ package main
 
 import (
 	"fmt"
+	"os"
+	"runtime/debug"
 	"strconv"
 	"strings"
 
@@ -29,6 +31,18 @@ func machineMemory() int {
 		return unknownMemory
 	}
 	return int(least)
+}
+
+// fixedMemory is what a process may use beyond twice the value of --memory.
+const fixedMemory = 256 << 20
+
+// limitMemory makes the garbage collector keep the process within what --memory promises, unless GOMEMLIMIT is set.
+func (c *serverConfig) limitMemory() (restore func()) {
+	if os.Getenv("GOMEMLIMIT") != "" {
+		return func() {}
+	}
+	before := debug.SetMemoryLimit(2*int64(c.nodeMemory()) + fixedMemory)
+	return func() { debug.SetMemoryLimit(before) }
 }
 
 // memoryShares is the value of --memory-shares.

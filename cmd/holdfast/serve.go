@@ -75,6 +75,7 @@ func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, nodes int, logge
 		return err
 	}
 	defer stopRecorder()
+	defer cfg.limitMemory()()
 	keys, err := cfg.keys()
 	if err != nil {
 		return err
@@ -233,6 +234,7 @@ func runStart(ctx context.Context, c *cli.CLI, cfg *serverConfig, logger *slog.L
 		return err
 	}
 	defer stopRecorder()
+	defer cfg.limitMemory()()
 	pc := cfg.process(logger)
 	if pc.Node.JoinSecret, err = cfg.joinSecret(); err != nil {
 		return err

@@ -88,6 +88,14 @@ groups:
       summary: "{{ $labels.instance }} refuses requests of SDKs because it is overloaded."
       runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastoverloaded
 
+  - alert: HoldfastRequestMemoryFull
+    expr: rate(holdfast_request_memory_refused_total[5m]) > 0
+    for: 1m
+    labels: {severity: warning}
+    annotations:
+      summary: "{{ $labels.instance }} refuses requests because their caller has used its share of memory."
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastrequestmemoryfull
+
   - alert: HoldfastClockOff
     expr: abs(holdfast_clock_offset_seconds) > 0.25
     for: 1m

@@ -174,6 +174,20 @@ tests:
 
 - interval: 1m
   input_series:
+  - {series: 'holdfast_request_memory_refused_total{job="holdfast",instance="a"}', values: '0+5x2'}
+  - {series: 'holdfast_request_memory_refused_total{job="holdfast-ok",instance="a"}', values: '7x2'}
+  alert_rule_test:
+  - {alertname: HoldfastRequestMemoryFull, eval_time: 1m}
+  - alertname: HoldfastRequestMemoryFull
+    eval_time: 2m
+    exp_alerts:
+    - exp_labels: {severity: warning, job: holdfast, instance: a}
+      exp_annotations:
+        summary: a refuses requests because their caller has used its share of memory.
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastrequestmemoryfull
+
+- interval: 1m
+  input_series:
   - {series: 'holdfast_clock_offset_seconds{job="holdfast",instance="a"}', values: '-0.3 -0.3'}
   - {series: 'holdfast_clock_offset_seconds{job="holdfast-ok",instance="a"}', values: '0.2 0.2'}
   alert_rule_test:

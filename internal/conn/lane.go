@@ -2,6 +2,7 @@ package conn
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"runtime"
 	"sync"
@@ -126,7 +127,17 @@ func (c *Conn) Execute(ctx context.Context, shard uint32, op Op, q proto.Message
 	return c.execute(ctx, shard, op, q, "")
 }
 
+// execute repeats a query for which there was no room in the answer to its frame. Each frame answers at least one.
 func (c *Conn) execute(ctx context.Context, shard uint32, op Op, q proto.Message, traceparent string) (Answer, error) {
+	for {
+		a, err := c.executeOnce(ctx, shard, op, q, traceparent)
+		if refusal, ok := errors.AsType[*Refusal](err); !ok || !op.query() || refusal.Reason != "FRAME_FULL" {
+			return a, err
+		}
+	}
+}
+
+func (c *Conn) executeOnce(ctx context.Context, shard uint32, op Op, q proto.Message, traceparent string) (Answer, error) {
 	if shard == noShard {
 		return Answer{}, errOffline
 	}

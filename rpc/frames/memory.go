@@ -1,25 +1,31 @@
 package frames
 
 import (
+	"context"
+	"slices"
 	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/budget"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// The memory for frames has two limits. If a stream uses more than its share, the server stops reading from it, and
-// gRPC's flow control slows down the client. If all streams together use too much, new frames are refused at once. A
-// frame counts with the memory for its operations until it is answered, and then with its answer until that is sent.
+// The memory for frames has two limits. If a stream uses more than maxStreamMemory, the server stops reading from it, and
+// gRPC's flow control slows down the client. If a principal uses its share of the node's budget, its new frames are refused
+// at once. A frame counts with the memory for its operations until it is answered, and then with its answer until that is sent.
 const (
 	// maxStreamMemory is enough for all frames that an SDK sends to eight shards at the same time.
 	maxStreamMemory = 32 << 20
-	maxMemory       = 256 << 20
 	// opMemory is roughly the memory for an operation in addition to its request, and resultMemory that for a result in
 	// addition to its content.
 	opMemory     = 1 << 10
 	resultMemory = 128
+	// answerCopies is how often the results of queries are in memory while their answer is built.
+	answerCopies = 3
 	// stallTimeout is how long a client may leave an answer unread. After that its stream ends, and its memory is
 	// released.
 	stallTimeout = 15 * time.Second
@@ -44,16 +50,40 @@ func answerMemory(r *pb.FrameResponse) int64 {
 	return int64(n)
 }
 
-// addMemory adds n bytes, which may be negative, to the memory in use by the stream and by the node. It returns the
-// node's total.
-func (x *stream) addMemory(n int64) (all int64) {
+// addMemory adds n bytes, which may be negative, to the memory in use by the stream and by its principal.
+func (x *stream) addMemory(n int64) {
 	if x.memory.Add(n) < maxStreamMemory && n < 0 {
 		select {
 		case x.freed <- struct{}{}:
 		default:
 		}
 	}
-	return x.s.memory.Add(n)
+	x.claim.Add(n)
+}
+
+// reserveLists waits until there is room for the answer to a frame with lists. The caller must end the claim, which is nil
+// for other frames.
+func (x *stream) reserveLists(ctx context.Context, w *work) (*budget.Claim, error) {
+	if !slices.ContainsFunc(w.ops, func(o op) bool { return o.err == nil && o.of.IsList(o.method) }) {
+		return nil, nil
+	}
+	claim := x.s.budget.Begin(x.caller.Name)
+	// The last list that is answered may begin just before the limit.
+	return claim, claim.Reserve(ctx, answerCopies*(fsm.MaxAnswerBytes+serve.MaxPageBytes))
+}
+
+// reserveAnswer counts the memory for encoding the results of other queries. The caller must end the claim, which is nil if
+// they are small. It does not wait, because the results are in memory already.
+func (x *stream) reserveAnswer(results []fsm.Result) (*budget.Claim, error) {
+	var size int64
+	for _, r := range results {
+		size += int64(len(r.Body))
+	}
+	if size <= budget.Small {
+		return nil, nil
+	}
+	claim := x.s.budget.Begin(x.caller.Name)
+	return claim, claim.Try(answerCopies * size)
 }
 
 // share waits until the stream uses less than its share of memory. It returns false if the stream ends first.

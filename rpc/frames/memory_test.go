@@ -13,6 +13,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -50,8 +51,8 @@ func TestReadingStopsWhenAStreamUsesTooMuchMemory(t *testing.T) {
 		if n := int64(s.got) * requestMemory(q); n < maxStreamMemory || n > maxStreamMemory+requestMemory(q) || s.got >= maxFrames {
 			t.Errorf("%d frames with %d bytes were read, want about %d bytes", s.got, n, maxStreamMemory)
 		}
-		if service.memory.Load() != x.memory.Load() {
-			t.Errorf("the stream uses %d bytes, but the node counts %d", x.memory.Load(), service.memory.Load())
+		if service.budget.Usage().Used != x.memory.Load() {
+			t.Errorf("the stream uses %d bytes, but the node counts %d", x.memory.Load(), service.budget.Usage().Used)
 		}
 		cancel()
 	})
@@ -73,13 +74,14 @@ func TestUnknownFieldsCountAsMemory(t *testing.T) {
 	}
 }
 
-func TestFramesAreRefusedWhenTheNodeUsesTooMuchMemory(t *testing.T) {
+func TestFramesAreRefusedWhenTheirPrincipalUsesItsShareOfMemory(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		s := newSDK(ctx, 1)
 		node := &leader{}
 		service := newServer(t, node)
-		service.memory.Store(maxMemory) // used by other streams
+		others := service.budget.Begin(access.LocalName)
+		others.Add(budgetSize/2 + 1)
 		go func() { _ = service.Frames(s) }()
 		q := asking(1)
 		q.Query, q.Seq = false, 1
@@ -88,10 +90,10 @@ func TestFramesAreRefusedWhenTheNodeUsesTooMuchMemory(t *testing.T) {
 			t.Errorf("got answer %v and %d proposed frames, want OVERLOADED and none", r, len(node.frames))
 		}
 		synctest.Wait()
-		if n := service.memory.Load(); n != maxMemory {
-			t.Errorf("%d bytes are still in use after the answer was sent", n-maxMemory)
+		if n := service.budget.Usage().Used; n != budgetSize/2+1 {
+			t.Errorf("%d bytes are still in use after the answer was sent", n-budgetSize/2-1)
 		}
-		service.memory.Store(0)
+		others.End()
 		s.frames <- q
 		synctest.Wait()
 		if len(node.frames) != 1 {
@@ -114,12 +116,12 @@ func TestStreamEndsWhenTheClientDoesNotReadAnswers(t *testing.T) {
 		if status.Code(err) != codes.ResourceExhausted || time.Since(begin) != stallTimeout {
 			t.Errorf("the stream ended with %v after %v", err, time.Since(begin))
 		}
-		if service.memory.Load() == 0 {
+		if service.budget.Usage().Used == 0 {
 			t.Error("the stream used no memory")
 		}
 		cancel() // as gRPC does when the service returns
 		service.streams.Wait()
-		if n := service.memory.Load(); n != 0 {
+		if n := service.budget.Usage().Used; n != 0 {
 			t.Errorf("%d bytes are still in use after the stream ended", n)
 		}
 	})

@@ -4,6 +4,7 @@ package frames
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -20,6 +21,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/plant"
 	"github.com/holdfastdb/holdfast/internal/tracing"
+	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -32,15 +34,15 @@ type Server struct {
 	tracer  *tracing.Tracer
 	closing <-chan struct{} // closed when streams must end
 	streams sync.WaitGroup  // readers and writers of all streams
-	memory  atomic.Int64    // memory for the frames of all streams, in bytes
-	works   sync.Pool       // of *work
-	replies sync.Pool       // of *reply
+	budget  *budget.Budget
+	works   sync.Pool // of *work
+	replies sync.Pool // of *reply
 	readers readers
 }
 
 // New returns a server. After closing is closed, each stream ends when all its frames are answered.
-func New(n serve.Node, types *serve.Table, m *Metrics, t *tracing.Tracer, closing <-chan struct{}) *Server {
-	return &Server{node: n, types: types, metrics: m, tracer: t, closing: closing, readers: readers{full: make(map[uint32]time.Time)}}
+func New(n serve.Node, types *serve.Table, b *budget.Budget, m *Metrics, t *tracing.Tracer, closing <-chan struct{}) *Server {
+	return &Server{node: n, types: types, budget: b, metrics: m, tracer: t, closing: closing, readers: readers{full: make(map[uint32]time.Time)}}
 }
 
 // Wait waits until all streams have ended.
@@ -74,6 +76,7 @@ type stream struct {
 	wake   chan struct{}
 
 	memory atomic.Int64  // memory for its frames, in bytes
+	claim  *budget.Claim // has the same memory
 	freed  chan struct{} // signals that memory has decreased
 
 	in pb.Op // reused by the reader for each operation
@@ -81,7 +84,7 @@ type stream struct {
 
 func newStream(ctx context.Context, s *Server) *stream {
 	return &stream{
-		s: s, ctx: ctx, caller: access.From(ctx),
+		s: s, ctx: ctx, caller: access.From(ctx), claim: s.budget.Begin(access.From(ctx).Name),
 		room: make(chan struct{}, maxFrames), wake: make(chan struct{}, 1), freed: make(chan struct{}, 1),
 	}
 }
@@ -97,7 +100,11 @@ func (s *Server) Frames(st grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameRes
 	x := newStream(ctx, s)
 	written, stalled := make(chan struct{}), make(chan struct{})
 	s.streams.Go(func() {
-		defer x.work.Wait()
+		defer func() {
+			x.work.Wait()
+			<-written
+			x.claim.End()
+		}()
 		cancel(x.read(st))
 	})
 	s.streams.Go(func() {
@@ -125,15 +132,16 @@ func (x *stream) read(st grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameRespo
 		if err := st.RecvMsg(q); err != nil {
 			return err
 		}
-		all := x.addMemory(requestMemory(q))
+		full := x.claim.Try(0)
+		x.addMemory(requestMemory(q))
 		select {
 		case x.room <- struct{}{}:
 		case <-x.ctx.Done():
 			x.addMemory(-requestMemory(q))
 			return nil
 		}
-		if all > maxMemory {
-			x.refuse(q, pb.FrameError_REASON_OVERLOADED, "this node has too many frames under way")
+		if err := cmp.Or(x.caller.Quota.Enter(len(q.Ops)), full); err != nil { // answer leaves the quota
+			x.refuse(q, pb.FrameError_REASON_OVERLOADED, err.Error())
 			continue
 		}
 		x.frame(q)
@@ -177,6 +185,7 @@ func (x *stream) write(st grpc.BidiStreamingServer[pb.FrameRequest, pb.FrameResp
 
 // answer queues the answer to a frame.
 func (x *stream) answer(q *pb.PackedFrame, r *reply) {
+	x.caller.Quota.Leave(len(q.Ops))
 	if t := x.s.node.Topology(); t != nil {
 		r.Shards = uint32(len(t.Shards))
 	}
@@ -411,6 +420,12 @@ func (x *stream) query(q *pb.PackedFrame, w *work, replica serve.Replica, begin 
 	}
 	ctx, cancel := context.WithTimeout(x.ctx, timeout)
 	defer cancel()
+	lists, err := x.reserveLists(ctx, w)
+	defer lists.End()
+	if err != nil {
+		x.failed(q, w, err)
+		return
+	}
 	var calls []fsm.Call
 	for _, call := range w.frame.Calls {
 		if call.Type != 0 {
@@ -420,11 +435,18 @@ func (x *stream) query(q *pb.PackedFrame, w *work, replica serve.Replica, begin 
 	var results []fsm.Result
 	var applied fsm.Applied
 	if len(calls) > 0 {
-		var err error
 		if results, applied, err = replica.Query(w.callers.Context(ctx), calls); err != nil {
 			if !fsm.Safe(err) {
 				err = fsm.ErrClosed // queries have no effect, so a retry is safe
 			}
+			x.failed(q, w, err)
+			return
+		}
+	}
+	if lists == nil {
+		answer, err := x.reserveAnswer(results)
+		defer answer.End()
+		if err != nil {
 			x.failed(q, w, err)
 			return
 		}

@@ -11,6 +11,7 @@ import (
 	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/tracing"
+	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -38,13 +39,15 @@ func toy() serve.Type {
 	}}
 }
 
+const budgetSize = 256 << 20
+
 func newServer(t *testing.T, n serve.Node) *Server {
 	t.Helper()
 	table, err := serve.Open(serve.Env{Node: n}, toy())
 	if err != nil {
 		t.Fatal(err)
 	}
-	return New(n, table, NewMetrics([]float64{1}, func(access.Area, int, time.Duration, *tracing.Request) {}), nil, make(chan struct{}))
+	return New(n, table, budget.New(budgetSize), NewMetrics([]float64{1}, func(access.Area, int, time.Duration, *tracing.Request) {}), nil, make(chan struct{}))
 }
 
 func local(ctx context.Context) context.Context {

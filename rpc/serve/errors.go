@@ -35,6 +35,7 @@ var (
 	DiskFull         = Kind{codes.ResourceExhausted, "DISK_FULL", true}
 	Expired          = Kind{codes.DeadlineExceeded, "EXPIRED", true}
 	Overloaded       = Kind{codes.ResourceExhausted, "OVERLOADED", true}
+	FrameFull        = Kind{codes.ResourceExhausted, "FRAME_FULL", true}
 	OutcomeUnknown   = Kind{codes.DeadlineExceeded, "OUTCOME_UNKNOWN", false}
 	Unavailable      = Kind{codes.Unavailable, "UNAVAILABLE", true}
 	TokenRefused     = Kind{codes.Unauthenticated, "TOKEN_REFUSED", false}
@@ -91,6 +92,9 @@ func KindOf(err error) Kind {
 		if refusal.Code == fsm.Exhausted && refusal.Message == fsm.ErrDiskFull.Error() { // refused in the log
 			return DiskFull
 		}
+		if refusal.Code == fsm.Exhausted && refusal.Message == fsm.FrameFull {
+			return FrameFull
+		}
 		return kinds[refusal.Code]
 	case errors.As(err, &own):
 		return own.kind
@@ -124,7 +128,7 @@ func KindOfStatus(code codes.Code) Kind {
 // FrameCode returns the code that SDKs get in frames. Kinds that mean that nothing was done and a retry is safe share a
 // code.
 func (k Kind) FrameCode() codes.Code {
-	if k == Expired || k == Overloaded {
+	if k == Expired || k == Overloaded || k == FrameFull {
 		return Unavailable.Code
 	}
 	return k.Code

@@ -39,6 +39,7 @@ type operation struct {
 	of       *Operations
 	rule     Rule
 	fullName string      // in gRPC
+	list     bool        // see isList
 	watched  atomic.Bool // by the hook
 }
 
@@ -107,6 +108,7 @@ func (t *Table) Add(env Env, typ *Type) error {
 		}
 		op.Level = max(op.Level, typ.level())
 		o := &operation{Op: op, of: f, rule: Rule{cmp.Or(op.area, typ.Area), op.Access, op.scope}}
+		o.list = op.Audit == DataRead // unless its method shows otherwise
 		if o.rule.Area == "" {
 			return fmt.Errorf("%s: operation %s has no Area", typ.name(), op.Method)
 		}
@@ -136,6 +138,7 @@ func (t *Table) Add(env Env, typ *Type) error {
 			if o.answer, err = newMessage(m.Output().FullName()); err != nil {
 				return err
 			}
+			o.list = isList(o.Audit, m.Output())
 			o.fullName = "/" + string(name) + "/" + string(m.Name())
 			t.methods[o.fullName] = o
 		}
@@ -257,7 +260,7 @@ func (t *Table) Call(ctx context.Context, method string, q proto.Message) (proto
 }
 
 func (o *operation) call(ctx context.Context, q proto.Message) (proto.Message, error) {
-	return o.guard(ctx, q, func(ctx context.Context) (proto.Message, error) { return o.execute(ctx, q) })
+	return o.guard(ctx, q, func(ctx context.Context) (proto.Message, error) { return o.executeWithin(ctx, q) })
 }
 
 func (o *operation) execute(ctx context.Context, q proto.Message) (proto.Message, error) {

@@ -30,6 +30,14 @@ type sizedMarshaler interface {
 	MarshalToSizedBufferVT([]byte) (int, error)
 }
 
+// Size returns the length of the encoding of a message.
+func Size(m proto.Message) int {
+	if v, ok := m.(sizedMarshaler); ok {
+		return v.SizeVT()
+	}
+	return proto.Size(m)
+}
+
 // Append appends the encoding of a message.
 func Append(dst []byte, m proto.Message) ([]byte, error) {
 	v, ok := m.(sizedMarshaler)
@@ -64,8 +72,31 @@ var _ encoding.CodecV2 = GRPC{}
 // Name implements encoding.CodecV2. It returns the name of the standard codec, because the bytes are the same.
 func (GRPC) Name() string { return grpcproto.Name }
 
+// Tracked is a message whose sender must know when gRPC no longer holds its encoding. The encoding must have more than
+// a kilobyte. Released may not be called if the connection breaks.
+type Tracked struct {
+	Message  proto.Message
+	Released func()
+}
+
+// releaser is the pool of a single buffer. gRPC only returns the buffer to it.
+type releaser struct {
+	mem.NopBufferPool
+	released func()
+}
+
+func (r releaser) Put(*[]byte) { r.released() }
+
 // Marshal implements encoding.CodecV2.
 func (GRPC) Marshal(v any) (mem.BufferSlice, error) {
+	if t, ok := v.(Tracked); ok {
+		b, err := Marshal(t.Message)
+		if err != nil {
+			t.Released()
+			return nil, err
+		}
+		return mem.BufferSlice{mem.NewBuffer(&b, releaser{released: t.Released})}, nil
+	}
 	m, ok := v.(sizedMarshaler)
 	if !ok {
 		return encoding.GetCodecV2(grpcproto.Name).Marshal(v)
@@ -93,16 +124,31 @@ type Target struct {
 	Message any
 	// Repair returns a corrected encoding of a message that cannot be decoded. It may be nil.
 	Repair func([]byte) []byte
-	Err    error
+	// Admit is called before a large message is decoded, with its size and an estimate of the memory for it, in bytes. If
+	// it returns an error, the message is not decoded. It may be nil.
+	Admit func(encoded, decoded int64) error
+	Err   error
+}
+
+// admit returns an error if the message must not be decoded.
+func (t *Target) admit(data mem.BufferSlice) error {
+	m, ok := t.Message.(proto.Message)
+	// Streams have no Admit, and their many small messages need not be read twice.
+	if !ok || data.Len() <= maxUncounted || (t.Admit == nil && data.Len() <= 2*MaxItems) {
+		return nil
+	}
+	decoded, err := memoryOf(data.Materialize(), m)
+	if err != nil || t.Admit == nil {
+		return err
+	}
+	return t.Admit(int64(data.Len()), decoded)
 }
 
 // Unmarshal implements encoding.CodecV2.
 func (c GRPC) Unmarshal(data mem.BufferSlice, v any) error {
 	if t, ok := v.(*Target); ok {
-		if m, ok := t.Message.(proto.Message); ok && data.Len() > maxUncounted {
-			if t.Err = checkItems(data.Materialize(), m); t.Err != nil {
-				return nil //nolint:nilerr // the caller reads t.Err
-			}
+		if t.Err = t.admit(data); t.Err != nil {
+			return nil //nolint:nilerr // the caller reads t.Err
 		}
 		t.Err = c.Unmarshal(data, t.Message)
 		if t.Err != nil && t.Repair != nil {

@@ -9,47 +9,67 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
+// MaxItems limits the messages in all lists of a request together. An empty one has two bytes when it is encoded and
+// can have hundreds in memory, so the size of a request is not enough of a limit.
+const MaxItems = 1 << 17
+
+// ErrItems is the error for a request with more than MaxItems.
+var ErrItems = fmt.Errorf("its lists have more than %d items", MaxItems)
+
+// Estimates of the memory for a decoded request, in bytes.
 const (
-	// maxItems limits the messages in all lists of a request together. An empty one has two bytes when it is encoded and
-	// can have hundreds in memory, so the size of a request is not enough of a limit.
-	maxItems = 1 << 17
-	// maxUncounted is the size up to which an encoding cannot have too many items.
-	maxUncounted = 2 * maxItems
+	// MessageMemory is for each message, and ValueMemory for each other value.
+	MessageMemory = 384
+	ValueMemory   = 32
+	// copies is how often the bytes of a request are in memory: as received, decoded, and in commands.
+	copies = 3
+	// maxUncounted is the size up to which an encoding needs little memory, whatever it contains.
+	maxUncounted = 1 << 10
 )
 
-// checkItems returns an error if b, the encoding of a message like m, has too many items to be decoded safely.
-func checkItems(b []byte, m proto.Message) error {
-	if len(b) <= maxUncounted {
-		return nil
-	}
-	n, err := countItems(b, m.ProtoReflect().Descriptor(), 0)
-	if n > maxItems {
-		return fmt.Errorf("its lists have more than %d items", maxItems)
-	}
-	return err
+// census counts the parts of an encoding.
+type census struct {
+	items    int // messages in lists
+	messages int
+	values   int
 }
 
-func countItems(b []byte, d protoreflect.MessageDescriptor, depth int) (items int, _ error) {
+// memoryOf estimates the memory for b, the encoding of a message like m, when it is decoded. It returns an error if b has
+// too many items to be decoded safely.
+func memoryOf(b []byte, m proto.Message) (bytes int64, _ error) {
+	var c census
+	err := c.count(b, m.ProtoReflect().Descriptor(), 0)
+	return int64(copies*len(b) + c.messages*MessageMemory + c.values*ValueMemory), err
+}
+
+func (c *census) count(b []byte, d protoreflect.MessageDescriptor, depth int) error {
 	if depth > protowire.DefaultRecursionLimit {
-		return 0, errors.New("it is nested too deeply")
+		return errors.New("it is nested too deeply")
 	}
-	for len(b) > 0 && items <= maxItems {
+	for len(b) > 0 {
 		number, kind, size := protowire.ConsumeField(b)
 		if size < 0 {
-			return 0, protowire.ParseError(size)
+			return protowire.ParseError(size)
 		}
-		if f := d.Fields().ByNumber(number); f != nil && f.Message() != nil && kind == protowire.BytesType {
-			_, _, tag := protowire.ConsumeTag(b)
-			value, _ := protowire.ConsumeBytes(b[tag:])
-			inner, err := countItems(value, f.Message(), depth+1)
-			if err != nil {
-				return 0, err
-			}
-			if items += inner; f.IsList() {
-				items++
-			}
-		}
+		field := b[:size]
 		b = b[size:]
+		f := d.Fields().ByNumber(number)
+		if f == nil || f.Message() == nil || kind != protowire.BytesType {
+			c.values++
+			continue
+		}
+		c.messages++
+		if f.IsList() {
+			c.items++
+		}
+		if c.items > MaxItems {
+			return ErrItems
+		}
+		_, _, tag := protowire.ConsumeTag(field)
+		value, _ := protowire.ConsumeBytes(field[tag:])
+		if err := c.count(value, f.Message(), depth+1); err != nil {
+			return err
+		}
 	}
-	return items, nil
+	return nil
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -164,7 +165,7 @@ func (l *leasing) round(ctx context.Context, ready []string) {
 			continue
 		}
 		s.command.Max, s.command.MaxBytes = l.max-uint32(len(l.tasks)), uint32(queues.MaxBytes-l.bytes)
-		tasks, err := s.takeOrLeave(ctx, !s.keep && (len(l.tasks) > 0 || i < len(ready)-1))
+		tasks, err := s.takeWithin(ctx, !s.keep && (len(l.tasks) > 0 || i < len(ready)-1))
 		if err != nil {
 			l.failure = cmp.Or(l.failure, err)
 			l.drop(queue)
@@ -182,6 +183,16 @@ func (l *leasing) round(ctx context.Context, ready []string) {
 func (l *leasing) drop(queue string) {
 	delete(l.sources, queue)
 	l.queues = slices.DeleteFunc(l.queues, func(name string) bool { return name == queue })
+}
+
+// takeWithin is like takeOrLeave, but first reserves memory for the tasks. Once they are leased, they must be delivered.
+func (s *source) takeWithin(ctx context.Context, hurry bool) ([]*pb.Task, error) {
+	claim, most := budget.From(ctx), min(int64(s.command.Max)*maxPayload, int64(s.command.MaxBytes))
+	if err := claim.Reserve(ctx, most); err != nil {
+		return nil, err
+	}
+	defer claim.Add(-most)
+	return s.takeOrLeave(ctx, hurry)
 }
 
 // takeOrLeave is like take, but returns when ctx ends, or if the shard is slow and the caller is in a hurry. The lease then

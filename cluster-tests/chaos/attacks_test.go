@@ -1,0 +1,198 @@
+package chaos
+
+import (
+	"bytes"
+	"context"
+	"crypto/rand"
+	"encoding/base64"
+	"fmt"
+	"io"
+	"net/http"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/encoding/gzip"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/reflect/protoregistry"
+	"google.golang.org/protobuf/types/known/emptypb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
+	queuespb "github.com/holdfastdb/holdfast/api/pb/queues"
+	sessionspb "github.com/holdfastdb/holdfast/api/pb/sessions"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/protocol/codec"
+)
+
+// attack is what each connection of a hostile caller does until the context ends. It ignores all errors.
+type attack struct {
+	name string
+	run  func(context.Context, target)
+}
+
+// storeLargeAnswers stores what makes lists as large as they can be.
+func storeLargeAnswers(t *testing.T, shop target) {
+	for range 30 {
+		payload := make([]byte, 190_000)
+		_, _ = rand.Read(payload) // never fails
+		shop.must(t, "POST", "queues/shop%2Fq/tasks", `{"payload_base64": "`+base64.StdEncoding.EncodeToString(payload)+`"}`)
+	}
+	for range 1000 {
+		shop.must(t, "POST", "sessions", `{"user_id": "shop/ann", "device": {"agent": "`+strings.Repeat("x", 2000)+`"}}`)
+	}
+}
+
+func attacks(t *testing.T) []attack {
+	many := func(item string, n int) string { return strings.Repeat(item+",", n-1) + item }
+	envoy := func(descriptors string) string {
+		return `{"yaml": "domain: shop/edge\ndescriptors: [` + descriptors + `]"}`
+	}
+	return []attack{
+		overREST("REST: a million empty items", "POST", "links:batch", `{"links": [`+many("{}", 1_390_000)+`]}`),
+		overREST("REST: as many items as are decoded", "POST", "links:batch", `{"links": [`+many("{}", codec.MaxItems)+`]}`),
+		overREST("REST: a million numbers", "POST", "sessions", `{"user_id": "shop/bob", "attributes": {"a": [`+many("0", 1_000_000)+`]}}`),
+		overREST("REST: deep nesting", "PUT", "flags/shop/f", `{"targeting": [`+many(strings.Repeat("[", 9000)+strings.Repeat("]", 9000), 10)+`]}`),
+		overREST("REST: many items for Envoy", "POST", "/json", `{"domain": "shop/edge", "descriptors": [`+many("{}", codec.MaxItems)+`]}`),
+		overREST("REST: large lists", "GET", "queues/shop%2Fq/tasks", ""),
+		overREST("Envoy: a file with many values", "POST", "policies:importEnvoy", envoy("{key: k, metadata: {a: ["+many("a", 120_000)+"]}}")),
+		overREST("Envoy: a file with many aliases", "POST", "policies:importEnvoy",
+			envoy("{key: k, value: &v "+strings.Repeat("x", 4000)+"},"+many("{key: k, value: *v}", 20_000))),
+		mostItemsOverGRPC(),
+		unreadLists(),
+		framesOfLists(t),
+		incompleteRequests(),
+	}
+}
+
+func overREST(name, method, path, text string) attack {
+	body := []byte(text)
+	return attack{name, func(ctx context.Context, n target) {
+		c := &http.Client{Transport: new(http.Transport)}
+		defer c.CloseIdleConnections()
+		for ctx.Err() == nil {
+			_, _ = n.send(ctx, c, method, path, body)
+		}
+	}}
+}
+
+func overGRPC(name string, run func(context.Context, *grpc.ClientConn)) attack {
+	return attack{name, func(ctx context.Context, n target) {
+		conn, err := grpc.NewClient(n.grpc, grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithInitialWindowSize(64<<10))
+		if err != nil {
+			panic(err) // the options are valid
+		}
+		defer conn.Close()
+		run(metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+n.key), conn)
+	}}
+}
+
+// mostItemsOverGRPC fills each list of each method with empty items, and compresses the request.
+func mostItemsOverGRPC() attack {
+	type call struct {
+		method  string
+		request proto.Message
+	}
+	var calls []call
+	eachMethod(func(name string, m protoreflect.MethodDescriptor) {
+		for i := range m.Input().Fields().Len() {
+			f := m.Input().Fields().Get(i)
+			if !f.IsList() || m.IsStreamingClient() {
+				continue
+			}
+			n := 2_000_000
+			if f.Message() != nil {
+				n = codec.MaxItems
+			}
+			q := new(emptypb.Empty)
+			q.ProtoReflect().SetUnknown(bytes.Repeat(protowire.AppendBytes(protowire.AppendTag(nil, f.Number(), protowire.BytesType), nil), n))
+			calls = append(calls, call{name, q})
+		}
+	})
+	var sent atomic.Int64
+	return overGRPC(fmt.Sprintf("gRPC: most items in %d lists, compressed", len(calls)), func(ctx context.Context, conn *grpc.ClientConn) {
+		for ctx.Err() == nil {
+			c := calls[int(sent.Add(1))%len(calls)]
+			_ = conn.Invoke(ctx, c.method, c.request, new(emptypb.Empty), grpc.UseCompressor(gzip.Name))
+		}
+	})
+}
+
+func eachMethod(visit func(name string, m protoreflect.MethodDescriptor)) {
+	for file := range protoregistry.GlobalFiles.RangeFiles {
+		if !strings.HasPrefix(string(file.Package()), "holdfast.") {
+			continue
+		}
+		for i := range file.Services().Len() {
+			service := file.Services().Get(i)
+			for j := range service.Methods().Len() {
+				m := service.Methods().Get(j)
+				visit(fmt.Sprintf("/%s/%s", service.FullName(), m.Name()), m)
+			}
+		}
+	}
+}
+
+func unreadLists() attack {
+	return overGRPC("gRPC: large lists that are never read", func(ctx context.Context, conn *grpc.ClientConn) {
+		for range 16 {
+			if st, err := conn.NewStream(ctx, new(grpc.StreamDesc), queuespb.Queues_ListTasks_FullMethodName); err == nil {
+				_ = st.SendMsg(&queuespb.ListTasksRequest{Queue: "shop/q"})
+			}
+		}
+		<-ctx.Done()
+	})
+}
+
+func framesOfLists(t *testing.T) attack {
+	const sessionsType, listMethod = 3, 66
+	request, err := proto.Marshal(&sessionspb.ListSessionsRequest{UserId: "shop/ann"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	frame := &pb.FrameRequest{
+		Client: []byte("0123456789abcdef"), Shard: 1, Query: true,
+		Ops: slices.Repeat([]*pb.Op{{Type: sessionsType, Method: listMethod, Request: request}}, fsm.MaxOps),
+	}
+	return overGRPC("frames: 512 large lists in each", func(ctx context.Context, conn *grpc.ClientConn) {
+		st, err := pb.NewDataClient(conn).Frames(ctx, grpc.MaxCallRecvMsgSize(1<<30))
+		for err == nil {
+			if err = st.Send(frame); err == nil {
+				_, err = st.Recv()
+			}
+		}
+	})
+}
+
+// incompleteRequests announces messages of 4 MB, and never sends their end.
+func incompleteRequests() attack {
+	start := append([]byte{0, 0, 0x3f, 0, 0}, make([]byte, 4_000_000)...)
+	return attack{"gRPC: large requests that never end", func(ctx context.Context, n target) {
+		transport := &http.Transport{Protocols: new(http.Protocols), MaxConnsPerHost: 1}
+		transport.Protocols.SetUnencryptedHTTP2(true)
+		defer transport.CloseIdleConnections()
+		var streams sync.WaitGroup
+		for range 8 {
+			rest, end := io.Pipe()
+			context.AfterFunc(ctx, func() { _ = end.Close() })
+			q, err := http.NewRequestWithContext(ctx, "POST", "http://"+n.grpc+queuespb.Queues_ListTasks_FullMethodName, io.MultiReader(bytes.NewReader(start), rest))
+			if err != nil {
+				panic(err) // the URL is valid
+			}
+			q.Header = http.Header{"Authorization": {"Bearer " + n.key}, "Content-Type": {"application/grpc"}}
+			streams.Go(func() {
+				if r, err := transport.RoundTrip(q); err == nil {
+					<-ctx.Done()
+					_ = r.Body.Close()
+				}
+			})
+		}
+		streams.Wait()
+	}}
+}

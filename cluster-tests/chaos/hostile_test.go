@@ -1,0 +1,218 @@
+package chaos
+
+import (
+	"bufio"
+	"bytes"
+	"context"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/flags"
+	"github.com/holdfastdb/holdfast/client/limits"
+	"github.com/holdfastdb/holdfast/client/sessions"
+	"github.com/holdfastdb/holdfast/internal/testenv"
+)
+
+const (
+	// hostileMemory is the default of --memory in a container with 1 GiB, in MiB. promisedMemory follows from it; see
+	// docs/operations/capacity.md.
+	hostileMemory  = 256
+	promisedMemory = 2*hostileMemory + 384
+
+	hostileConnections = 64
+	attackTime         = 2 * time.Second
+)
+
+// One tenant sends the smallest requests with the largest effect. The node keeps its promise about memory, and serves
+// another tenant meanwhile.
+func TestAHostileCallerCannotEndANodeOrLockOthersOut(t *testing.T) {
+	testenv.Slow(t)
+	if _, err := os.Stat("/proc/self/status"); err != nil {
+		t.Skip("needs Linux to read the memory of a process")
+	}
+	n := startTarget(t)
+	shop := n.as(t, "shop")
+	storeLargeAnswers(t, shop)
+	bank := newBystander(t, n)
+	for _, a := range attacks(t) {
+		ctx, cancel := context.WithTimeout(t.Context(), attackTime)
+		var running sync.WaitGroup
+		for range hostileConnections {
+			running.Go(func() { a.run(ctx, shop) })
+		}
+		var slowest time.Duration
+		for ctx.Err() == nil {
+			took, err := bank.work(t.Context())
+			if err != nil {
+				t.Errorf("%s: another tenant: %v", a.name, err)
+				break
+			}
+			slowest = max(slowest, took)
+		}
+		running.Wait()
+		cancel()
+		peak := n.peakMemory(t)
+		t.Logf("%-48s peak so far %4d MiB, slowest call of the other tenant %v", a.name, peak, slowest.Round(time.Millisecond))
+		if peak > promisedMemory {
+			t.Fatalf("%s: the node has used %d MiB, want at most %d", a.name, peak, promisedMemory)
+		}
+	}
+}
+
+// target is a node that needs keys, as one caller sees it.
+type target struct {
+	pid        int
+	http, grpc string
+	key        string
+}
+
+func startTarget(t *testing.T) target {
+	program, err := binary()
+	if err != nil {
+		t.Fatal(err)
+	}
+	n, dir := target{key: "hfk_" + strings.Repeat("0123456789abcdef", 4)}, t.TempDir()
+	keyFile := filepath.Join(dir, "admin.key")
+	if err := os.WriteFile(keyFile, []byte(n.key), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	cmd := exec.CommandContext(t.Context(), program, "dev", "--data", filepath.Join(dir, "data"), "--http", "127.0.0.1:0", "--grpc", "127.0.0.1:0",
+		"--auth", "--admin-key-file", keyFile, "--shards", "1", "--memory", fmt.Sprint(hostileMemory, "MiB"))
+	out, err := cmd.StdoutPipe()
+	if err == nil {
+		err = cmd.Start()
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = cmd.Wait() }) // the end of the test's context has killed it
+	ready, err := bufio.NewReader(out).ReadString('\n')
+	if err != nil {
+		t.Fatalf("the node did not start: %v", err)
+	}
+	address := func(name string) string { return regexp.MustCompile(name + `=(\S+)`).FindStringSubmatch(ready)[1] }
+	n.pid, n.http, n.grpc = cmd.Process.Pid, address("http"), address("grpc")
+	for range 100 { // until the admin key is stored
+		if _, err := n.send(t.Context(), http.DefaultClient, "GET", "whoami", nil); err == nil {
+			break
+		}
+		time.Sleep(100 * time.Millisecond)
+	}
+	return n
+}
+
+// peakMemory returns the most resident memory that the node has had, in MiB.
+func (n target) peakMemory(t *testing.T) int {
+	status, _ := os.ReadFile(fmt.Sprintf("/proc/%d/status", n.pid)) // without the process, there is no match
+	found := regexp.MustCompile(`VmHWM:\s+(\d+) kB`).FindSubmatch(status)
+	if found == nil {
+		t.Fatal("the node has ended")
+	}
+	kib, _ := strconv.Atoi(string(found[1]))
+	return kib >> 10
+}
+
+// send returns the start of the answer to a REST request, and an error unless the request succeeds.
+func (n target) send(ctx context.Context, c *http.Client, method, path string, body []byte) ([]byte, error) {
+	if !strings.HasPrefix(path, "/") {
+		path = "/api/v1/" + path
+	}
+	q, err := http.NewRequestWithContext(ctx, method, "http://"+n.http+path, bytes.NewReader(body))
+	if err != nil {
+		return nil, err
+	}
+	q.Header.Set("Authorization", "Bearer "+n.key)
+	r, err := c.Do(q)
+	if err != nil {
+		return nil, err
+	}
+	defer r.Body.Close()
+	start, err := io.ReadAll(io.LimitReader(r.Body, 4<<10))
+	if err == nil {
+		_, err = io.Copy(io.Discard, r.Body)
+	}
+	if err == nil && r.StatusCode != http.StatusOK {
+		err = fmt.Errorf("%s %s: %s %s", method, path, r.Status, start)
+	}
+	return start, err
+}
+
+func (n target) must(t *testing.T, method, path, body string) []byte {
+	t.Helper()
+	answer, err := n.send(t.Context(), http.DefaultClient, method, path, []byte(body))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return answer
+}
+
+// as returns the node as a new tenant sees it.
+func (n target) as(t *testing.T, tenant string) target {
+	var created struct{ Secret string }
+	if err := json.Unmarshal(n.must(t, "POST", "keys", fmt.Sprintf(`{"name": %q, "grants": ["admin:*:%s/*"]}`, tenant, tenant)), &created); err != nil {
+		t.Fatal(err)
+	}
+	n.key = created.Secret
+	return n
+}
+
+// bystander is a tenant who does ordinary work through the SDK.
+type bystander struct {
+	*client.Client
+	killed bool
+}
+
+func newBystander(t *testing.T, admin target) *bystander {
+	bank := admin.as(t, "bank")
+	bank.must(t, "POST", "policies", `{"name": "bank/api", "rate_limit": 1000000, "time_window": 1}`)
+	bank.must(t, "PUT", "flags/bank/cart", `{"state": "ENABLED", "variants": {"on": true, "off": false}, "defaultVariant": "on"}`)
+	c, err := client.Dial(t.Context(), client.Config{Addrs: []string{bank.grpc}, APIKey: bank.key})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = c.Close() }) // the node may be gone already
+	return &bystander{Client: c}
+}
+
+// work makes a check, a login, a logout, and a kill or its end. It returns the time of the slowest call.
+func (b *bystander) work(ctx context.Context) (slowest time.Duration, _ error) {
+	var tokens sessions.Tokens
+	for i, call := range []func() error{
+		func() error {
+			_, err := b.Limits().Check(ctx, limits.Request{Client: "bank/ann", Policies: []string{"bank/api"}})
+			return err
+		},
+		func() (err error) {
+			tokens, err = b.Sessions().Create(ctx, sessions.Login{UserID: "bank/ann"})
+			return err
+		},
+		func() error {
+			_, err := b.Sessions().Logout(ctx, tokens.Token)
+			return err
+		},
+		func() error {
+			_, err := b.Flags("bank").Kill(ctx, &flags.KillRequest{Key: "cart", Lift: b.killed})
+			b.killed = !b.killed
+			return err
+		},
+	} {
+		begin := time.Now()
+		if err := call(); err != nil {
+			return 0, fmt.Errorf("call %d: %w", i+1, err)
+		}
+		slowest = max(slowest, time.Since(begin))
+	}
+	return slowest, nil
+}

@@ -1,0 +1,152 @@
+package rpc
+
+import (
+	"cmp"
+	"context"
+	"io"
+	"net/http"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/encoding"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/holdfastdb/holdfast/internal/protocol/codec"
+	"github.com/holdfastdb/holdfast/rpc/budget"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// This file counts the memory of gRPC calls and HTTP requests while they are received, decoded and sent.
+// docs/design/memory.md has the whole picture.
+
+const (
+	// defaultMemory is for servers without Options.Memory.
+	defaultMemory = 1 << 30
+	// baseBudget lets even the smallest node serve the largest batches.
+	baseBudget = 128 << 20
+	// requestMemory is for the goroutine, the headers and the small buffers of a request, in bytes.
+	requestMemory = 16 << 10
+	// How often the bytes of an answer are in memory while it is encoded.
+	protobufCopies, jsonCopies = 3, 8
+)
+
+// newBudget returns the budget for the requests of a node with the given value of --memory.
+func newBudget(memory int) *budget.Budget {
+	return budget.New(int64(cmp.Or(memory, defaultMemory))/2 + baseBudget)
+}
+
+// enter admits a request within the quota and the share of memory of its principal. Requests without a principal have one
+// share together. Unless there is an error, the caller must call leave and end the claim.
+func (s *Server) enter(ctx context.Context) (_ *budget.Claim, leave func(), _ error) {
+	p := cmp.Or(access.From(ctx), new(access.Principal))
+	claim := s.budget.Begin(p.Name)
+	leave = func() { p.Quota.Leave(1) }
+	if err := cmp.Or(p.Quota.Enter(1), claim.Try(requestMemory)); err != nil {
+		leave()
+		claim.End()
+		return nil, nil, serve.StatusOf(err)
+	}
+	return claim, leave, nil
+}
+
+// budgeted gives each HTTP request a claim, and counts its body.
+func (s *Server) budgeted(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		claim, leave, err := s.enter(r.Context())
+		if err != nil {
+			writeProblem(r.Context(), nil, nil, w, r, err)
+			return
+		}
+		defer leave()
+		defer claim.End()
+		r = r.WithContext(serve.WithAnswerCopies(budget.With(r.Context(), claim), jsonCopies))
+		r.Body = &body{ReadCloser: cmp.Or[io.ReadCloser](r.Body, http.NoBody), ctx: r.Context()}
+		next.ServeHTTP(w, r)
+	})
+}
+
+// slowReceipt is how long a request may take to arrive before it counts as one of the largest size. gRPC does not reveal
+// the size of a message that is incomplete.
+const slowReceipt = 50 * time.Millisecond
+
+// receive decodes the request of a unary call, if there is room for it.
+func receive(ctx context.Context, decode func(any) error, q codec.Target) error {
+	claim := budget.From(ctx)
+	counted := make(chan int64, 1)
+	slow := time.AfterFunc(slowReceipt, func() {
+		if err := claim.Try(maxRequest); err != nil {
+			abort(ctx, err)
+			counted <- 0
+			return
+		}
+		counted <- maxRequest
+	})
+	arrived := sync.OnceFunc(func() {
+		if !slow.Stop() {
+			claim.Add(-<-counted)
+		}
+	})
+	defer arrived()
+	q.Admit = func(encoded, decoded int64) error {
+		arrived()
+		claim.Add(encoded) // while it waits
+		return claim.Reserve(ctx, decoded-encoded)
+	}
+	return decodeRequest(decode, q)
+}
+
+// abort ends a call whose handler is still waiting for the request. If the context ended instead, the client would not
+// learn that nothing was executed.
+func abort(ctx context.Context, err error) {
+	if st, ok := grpc.ServerTransportStreamFromContext(ctx).(interface{ WriteStatus(*status.Status) error }); ok {
+		_ = st.WriteStatus(status.Convert(serve.StatusOf(err))) // fails only if the connection is gone
+	}
+}
+
+// sendTimeout is how long a client may take to read a large answer. After that, its connection is closed.
+const sendTimeout = 30 * time.Second
+
+// endAfterSending ends a claim when the answer has left the node, and returns what gRPC must send. gRPC keeps an answer
+// after its handler has returned, for as long as the client does not read it.
+func endAfterSending(ctx context.Context, claim *budget.Claim, answer any) any {
+	const large = 16 << 10
+	m, ok := answer.(proto.Message)
+	if !ok || codec.Size(m) < large {
+		claim.End()
+		return answer
+	}
+	_ = grpc.SetSendCompressor(ctx, encoding.Identity) // or gRPC would keep a compressed copy that nothing counts
+	conn := connectionOf(ctx)
+	stalled := time.AfterFunc(sendTimeout, func() {
+		if conn != nil {
+			_ = conn.Close()
+		}
+		claim.End()
+	})
+	return codec.Tracked{Message: m, Released: func() {
+		stalled.Stop()
+		claim.End()
+	}}
+}
+
+// budgetMetrics returns the metrics of a budget.
+func budgetMetrics(b *budget.Budget) []prometheus.Collector {
+	gauge := func(name, help string, value func(budget.Usage) int64) prometheus.Collector {
+		return prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: name, Help: help}, func() float64 { return float64(value(b.Usage())) })
+	}
+	return []prometheus.Collector{
+		gauge("holdfast_request_memory_limit_bytes", "Memory for requests in progress. One principal can use half of it.",
+			func(u budget.Usage) int64 { return u.Size }),
+		gauge("holdfast_request_memory_bytes", "Estimated memory of the requests in progress.",
+			func(u budget.Usage) int64 { return u.Used }),
+		gauge("holdfast_request_memory_largest_share_bytes", "Estimated memory of the requests of the principal that uses most.",
+			func(u budget.Usage) int64 { return u.Largest }),
+		prometheus.NewCounterFunc(prometheus.CounterOpts{
+			Name: "holdfast_request_memory_refused_total", Help: "Requests and frames that were refused for lack of memory.",
+		}, func() float64 { return float64(b.Usage().Refused) }),
+	}
+}

@@ -1,0 +1,150 @@
+package rpc
+
+import (
+	"context"
+	"io"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
+	"google.golang.org/grpc/test/bufconn"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"github.com/holdfastdb/holdfast/internal/protocol/codec"
+	"github.com/holdfastdb/holdfast/rpc/budget"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+)
+
+func TestTheCensusOfJSONIgnoresStrings(t *testing.T) {
+	const text = `{"a": [{}, {"b": {"c": "[{\"},{\\"}}], "d": 1}`
+	for _, step := range []int{1, len(text)} {
+		var c jsonCensus
+		for i := 0; i < len(text); i += step {
+			c.count([]byte(text[i : i+step]))
+		}
+		if c.containers != 5 || c.items != 2 || c.values != 2 {
+			t.Errorf("in parts of %d bytes: got %+v, want 5 containers, 2 items and 2 commas", step, c)
+		}
+	}
+}
+
+// post sends a body as a principal to a handler that reads it and then calls meanwhile.
+func post(ctx context.Context, s *Server, principal, text string, meanwhile func()) *httptest.ResponseRecorder {
+	w := httptest.NewRecorder()
+	r := httptest.NewRequestWithContext(access.With(ctx, access.Unrestricted(principal)), http.MethodPost, "/", strings.NewReader(text))
+	s.budgeted(problems(func(_ http.ResponseWriter, r *http.Request) error {
+		_, err := io.ReadAll(r.Body)
+		if err == nil && meanwhile != nil {
+			meanwhile()
+		}
+		return err
+	})).ServeHTTP(w, r)
+	return w
+}
+
+func TestABodyCountsWithWhatItBecomes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := &Server{budget: newBudget(128 << 20)}
+		heavy := "[" + strings.Repeat("{},", codec.MaxItems-1) + "{}]"
+		post(t.Context(), s, "key:shop", heavy, func() {
+			w := post(t.Context(), s, "key:shop", heavy, nil)
+			if w.Code != http.StatusTooManyRequests || !strings.Contains(w.Body.String(), `"OVERLOADED"`) || w.Header().Get("Retry-After") == "" {
+				t.Errorf("a second body of %d KB: got %d %s, want OVERLOADED", len(heavy)>>10, w.Code, w.Body)
+			}
+			if w := post(t.Context(), s, "key:shop", `{"client_id": "ann"}`, nil); w.Code != http.StatusOK {
+				t.Errorf("a small body of the same principal: got %d %s, want 200", w.Code, w.Body)
+			}
+			if w := post(t.Context(), s, "key:bank", `"`+strings.Repeat("x", 4_000_000)+`"`, nil); w.Code != http.StatusOK {
+				t.Errorf("a large body of another principal: got %d %s, want 200", w.Code, w.Body)
+			}
+		})
+		if got := s.budget.Usage(); got.Used != 0 || got.Refused != 1 {
+			t.Errorf("afterwards: got %+v, want nothing in use and one refusal", got)
+		}
+	})
+}
+
+func TestABodyWithTooManyItemsIsInvalid(t *testing.T) {
+	w := post(t.Context(), &Server{budget: newBudget(0)}, "key:shop", "["+strings.Repeat("{},", codec.MaxItems)+"{}]", nil)
+	if w.Code != http.StatusBadRequest || !strings.Contains(w.Body.String(), "items") {
+		t.Errorf("got %d %s, want 400 for too many items", w.Code, w.Body)
+	}
+}
+
+// withEcho calls test with a connection to a gRPC server that counts memory like a node. Its only method returns the request.
+func withEcho(t *testing.T, test func(*testing.T, *budget.Budget, *grpc.ClientConn)) {
+	synctest.Test(t, func(t *testing.T) {
+		b := newBudget(0)
+		echo := func(_ any, ctx context.Context, decode func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
+			claim, q := b.Begin("key:shop"), new(wrapperspb.BytesValue)
+			if err := receive(budget.With(ctx, claim), decode, codec.Target{Message: q}); err != nil {
+				claim.End()
+				return nil, err
+			}
+			return endAfterSending(ctx, claim, q), nil
+		}
+		server := grpc.NewServer(grpc.ForceServerCodecV2(codec.GRPC{}))
+		server.RegisterService(&grpc.ServiceDesc{ServiceName: "test", Methods: []grpc.MethodDesc{{MethodName: "Echo", Handler: echo}}}, nil)
+		listener := bufconn.Listen(64 << 10)
+		go func() { _ = server.Serve(listener) }()
+		defer server.Stop()
+		conn, err := grpc.NewClient("passthrough:test", grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithInitialWindowSize(64<<10),
+			grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return listener.DialContext(ctx) }))
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer conn.Close()
+		test(t, b, conn)
+	})
+}
+
+func beginEcho(t *testing.T, conn *grpc.ClientConn) grpc.ClientStream {
+	st, err := conn.NewStream(t.Context(), new(grpc.StreamDesc), "/test/Echo")
+	if err != nil {
+		t.Fatal(err)
+	}
+	return st
+}
+
+func TestAnAnswerCountsUntilTheClientHasReadIt(t *testing.T) {
+	withEcho(t, func(t *testing.T, b *budget.Budget, conn *grpc.ClientConn) {
+		const size = 1 << 20
+		st := beginEcho(t, conn)
+		if err := st.SendMsg(wrapperspb.Bytes(make([]byte, size))); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Second)
+		if got := b.Usage().Used; got < size {
+			t.Errorf("before the answer is read: %d bytes are in use, want at least %d", got, size)
+		}
+		if err := st.RecvMsg(new(wrapperspb.BytesValue)); err != nil {
+			t.Fatal(err)
+		}
+		synctest.Wait()
+		if got := b.Usage().Used; got != 0 {
+			t.Errorf("afterwards: %d bytes are in use, want none", got)
+		}
+	})
+}
+
+func TestASlowRequestCountsAsALargeOneAndIsRefusedWithoutRoom(t *testing.T) {
+	withEcho(t, func(t *testing.T, b *budget.Budget, conn *grpc.ClientConn) {
+		beginEcho(t, conn)
+		time.Sleep(time.Second)
+		if got := b.Usage().Used; got != maxRequest {
+			t.Errorf("%d bytes are in use, want %d", got, maxRequest)
+		}
+		b.Begin("key:shop").Add(b.Usage().Size)
+		if err := beginEcho(t, conn).RecvMsg(new(wrapperspb.BytesValue)); status.Code(err) != codes.ResourceExhausted {
+			t.Errorf("got %v, want RESOURCE_EXHAUSTED", err)
+		}
+	})
+}
