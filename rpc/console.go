@@ -49,7 +49,8 @@ func (s *Server) withConsole(next http.Handler) http.Handler {
 		case open.console.IsStream(r): // its connection counts as idle, or viewers could lock out all other clients
 			open.console.ServeHTTP(w, r)
 		default:
-			busyHTTP(boundedHTTP(s.budgeted(open.console)).ServeHTTP).ServeHTTP(w, r)
+			// A page or an export can read many answers, one after the other, so they must not add up.
+			busyHTTP(boundedHTTP(s.budgeted(0, open.console)).ServeHTTP).ServeHTTP(w, r)
 		}
 	})
 }

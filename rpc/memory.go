@@ -53,8 +53,8 @@ func (s *Server) enter(ctx context.Context) (_ *budget.Claim, leave func(), _ er
 	return claim, leave, nil
 }
 
-// budgeted gives each HTTP request a claim, and counts its body.
-func (s *Server) budgeted(next http.Handler) http.Handler {
+// budgeted gives each HTTP request a claim, and counts its body. copies is for serve.WithAnswerCopies.
+func (s *Server) budgeted(copies int64, next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		claim, leave, err := s.enter(r.Context())
 		if err != nil {
@@ -63,7 +63,7 @@ func (s *Server) budgeted(next http.Handler) http.Handler {
 		}
 		defer leave()
 		defer claim.End()
-		r = r.WithContext(serve.WithAnswerCopies(budget.With(r.Context(), claim), jsonCopies))
+		r = r.WithContext(serve.WithAnswerCopies(budget.With(r.Context(), claim), copies))
 		r.Body = &body{ReadCloser: cmp.Or[io.ReadCloser](r.Body, http.NoBody), ctx: r.Context()}
 		next.ServeHTTP(w, r)
 	})
@@ -76,27 +76,34 @@ const slowReceipt = 50 * time.Millisecond
 // receive decodes the request of a unary call, if there is room for it.
 func receive(ctx context.Context, decode func(any) error, q codec.Target) error {
 	claim := budget.From(ctx)
-	counted := make(chan int64, 1)
+	refusal := make(chan error, 1)
 	slow := time.AfterFunc(slowReceipt, func() {
-		if err := claim.Try(maxRequest); err != nil {
+		err := claim.Try(maxRequest)
+		if err != nil {
 			abort(ctx, err)
-			counted <- 0
-			return
 		}
-		counted <- maxRequest
+		refusal <- err
 	})
-	arrived := sync.OnceFunc(func() {
-		if !slow.Stop() {
-			claim.Add(-<-counted)
+	// The request may arrive while it is being refused. It must not be executed then.
+	arrived := sync.OnceValue(func() error {
+		if slow.Stop() {
+			return nil
 		}
+		err := <-refusal
+		if err == nil {
+			claim.Add(-maxRequest)
+		}
+		return serve.StatusOf(err)
 	})
-	defer arrived()
 	q.Admit = func(encoded, decoded int64) error {
-		arrived()
+		if err := arrived(); err != nil {
+			return err
+		}
 		claim.Add(encoded) // while it waits
 		return claim.Reserve(ctx, decoded-encoded)
 	}
-	return decodeRequest(decode, q)
+	err := decodeRequest(decode, q)
+	return cmp.Or(arrived(), err)
 }
 
 // abort ends a call whose handler is still waiting for the request. If the context ended instead, the client would not

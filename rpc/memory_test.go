@@ -40,7 +40,7 @@ func TestTheCensusOfJSONIgnoresStrings(t *testing.T) {
 func post(ctx context.Context, s *Server, principal, text string, meanwhile func()) *httptest.ResponseRecorder {
 	w := httptest.NewRecorder()
 	r := httptest.NewRequestWithContext(access.With(ctx, access.Unrestricted(principal)), http.MethodPost, "/", strings.NewReader(text))
-	s.budgeted(problems(func(_ http.ResponseWriter, r *http.Request) error {
+	s.budgeted(jsonCopies, problems(func(_ http.ResponseWriter, r *http.Request) error {
 		_, err := io.ReadAll(r.Body)
 		if err == nil && meanwhile != nil {
 			meanwhile()

@@ -69,9 +69,9 @@ func (s *Server) newREST(table *serve.Table) (http.Handler, error) {
 		}
 	}
 	mux := http.NewServeMux()
-	mux.Handle("/", boundedHTTP(s.budgeted(forGateway(gateway))))
+	mux.Handle("/", boundedHTTP(s.budgeted(jsonCopies, forGateway(gateway))))
 	for pattern, handle := range table.Handlers() {
-		s.segments.handle(mux, pattern, boundedHTTP(s.budgeted(problems(handle))).ServeHTTP)
+		s.segments.handle(mux, pattern, boundedHTTP(s.budgeted(jsonCopies, problems(handle))).ServeHTTP)
 	}
 	s.segments.handle(mux, "GET /openapi.json", func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("Content-Type", "application/json")

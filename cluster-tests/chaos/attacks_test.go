@@ -181,7 +181,7 @@ func incompleteRequests() attack {
 		for range 8 {
 			rest, end := io.Pipe()
 			context.AfterFunc(ctx, func() { _ = end.Close() })
-			q, err := http.NewRequestWithContext(ctx, "POST", "http://"+n.grpc+queuespb.Queues_ListTasks_FullMethodName, io.MultiReader(bytes.NewReader(start), rest))
+			q, err := http.NewRequestWithContext(ctx, http.MethodPost, "http://"+n.grpc+queuespb.Queues_ListTasks_FullMethodName, io.MultiReader(bytes.NewReader(start), rest))
 			if err != nil {
 				panic(err) // the URL is valid
 			}

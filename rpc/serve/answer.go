@@ -34,7 +34,8 @@ func (f *Operations) IsList(number uint32) bool {
 
 type copiesKey struct{}
 
-// WithAnswerCopies returns a context for a request whose answer is in memory that often while it is encoded.
+// WithAnswerCopies returns a context for a request whose answer needs that many times its size while it is encoded. 0 is
+// for calls within the node, whose answers do not count after they have returned.
 func WithAnswerCopies(ctx context.Context, copies int64) context.Context {
 	return context.WithValue(ctx, copiesKey{}, copies)
 }
@@ -50,20 +51,20 @@ func (o *operation) executeWithin(ctx context.Context, q proto.Message) (proto.M
 		}
 	}
 	r, err := o.execute(ctx, q)
-	if err != nil || claim == nil {
+	copies, _ := ctx.Value(copiesKey{}).(int64)
+	if err != nil || copies == 0 {
 		claim.Add(-reserved)
 		return r, err
 	}
 	size := int64(codec.Size(r))
 	claim.Add(size - reserved)
-	copies, _ := ctx.Value(copiesKey{}).(int64)
-	more := size * max(copies-1, 0)
+	more := size * (copies - 1)
 	if more <= budget.Small {
 		claim.Add(more)
 		return r, nil
 	}
 	err = claim.Reserve(ctx, more)
-	if errors.Is(err, budget.ErrFull) && (o.Access == Read || o.list) {
+	if errors.Is(err, budget.ErrFull) && (o.Access == Read || o.Audit == DataRead) {
 		return nil, err
 	}
 	if err != nil { // the caller must learn what a write has done, and could not make a read smaller

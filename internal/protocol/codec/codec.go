@@ -73,7 +73,7 @@ var _ encoding.CodecV2 = GRPC{}
 func (GRPC) Name() string { return grpcproto.Name }
 
 // Tracked is a message whose sender must know when gRPC no longer holds its encoding. The encoding must have more than
-// a kilobyte. Released may not be called if the connection breaks.
+// a kilobyte. Released may not be called if the connection breaks, or if the call is cancelled just then.
 type Tracked struct {
 	Message  proto.Message
 	Released func()
