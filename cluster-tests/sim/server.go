@@ -66,6 +66,7 @@ type processRun struct {
 	end     context.CancelFunc
 	started chan struct{} // closed when Start has returned
 	process *process.Process
+	killed  atomic.Bool
 }
 
 // start starts the process. It returns before the node is ready.
@@ -113,7 +114,9 @@ func (p *processRun) run(ctx context.Context) {
 			OnFatal: p.fatal, WrapLog: p.disk.Logs, BeforeSync: p.disk.Wait, Tamper: s.c.tamper, TrailingEntries: s.c.opts.TrailingEntries, LogBytes: logBytes,
 			OnCommit: func(group uint32, entries []*raft.Log) {
 				p.disk.Applied(group, entries[len(entries)-1].Index)
-				if p.alive() { // a killed process may still commit entries by itself if it is the only voter
+				// A killed process may still commit entries by itself if it is the only voter. One that is stopping still
+				// answers callers, so the record needs its entries now, and not when a follower applies them.
+				if !p.killed.Load() {
 					s.c.record.committed(p, group, entries)
 				}
 			},
@@ -216,6 +219,7 @@ func (s *server) crash(survives int, silent bool) bool {
 		return false
 	}
 	s.current = nil
+	p.killed.Store(true)
 	p.host.Down(silent)
 	s.disk = p.disk.Crash(survives, s.c.random())
 	s.mu.Unlock()
