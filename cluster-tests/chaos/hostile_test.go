@@ -168,7 +168,7 @@ func (n target) as(t *testing.T, tenant string) target {
 	return n
 }
 
-// bystander is a tenant who does ordinary work through the SDK.
+// bystander is a second tenant. It makes ordinary calls through the SDK during the attacks.
 type bystander struct {
 	*client.Client
 	killed bool
