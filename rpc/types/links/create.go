@@ -38,7 +38,7 @@ func linkOf(q *pb.CreateRequest, d *pb.Domain) *pb.Link {
 func (s *service) planCreate(q *pb.CreateRequest, w serve.Who) (serve.Step, error) {
 	slow := handled(w, q, s.create)
 	if q.Password != "" || q.Reuse || allowImported(w.Principal, q) != nil {
-		return slow, nil
+		return slow, nil //nolint:nilerr // the slow path checks again, and reports the refusal
 	}
 	d, err := s.checkCreate(q, origin{})
 	if err != nil {
