@@ -98,10 +98,13 @@ func TestOnlyFewReservationsWaitAndOnlyBriefly(t *testing.T) {
 func TestClaimsThatAllNeedMoreTakeTurns(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := New(size)
+		claims := make([]*Claim, 20)
+		for i := range claims { // all of them first, or an early one would still find room
+			claims[i] = b.Begin("shop")
+			claims[i].Add(5 * mib)
+		}
 		var all sync.WaitGroup
-		for range 20 {
-			c := b.Begin("shop")
-			c.Add(5 * mib)
+		for _, c := range claims {
 			all.Go(func() {
 				defer c.End()
 				for range 10 {
