@@ -123,6 +123,7 @@ screenshots: ## replace bin/screenshots with all pages of the console: light and
 	rm -rf bin/screenshots
 	cd cluster-tests/console && go test -count 1 -timeout 30m -run TestScreenshots -screenshots "$(CURDIR)/bin/screenshots"
 
+# Before Go 1.27, the end of -fuzztime is sometimes reported as a failure (go.dev/issue/75804). Such a target must pass a second run.
 .PHONY: fuzz
 fuzz: ## run all fuzz targets for FUZZ_MINUTES (14) in total, builds included, at least a second each
 	@bin=$$(mktemp -d); trap 'rm -r "$$bin"' EXIT; cache=$$(go env GOCACHE)/fuzz; targets=(); \
@@ -137,8 +138,16 @@ fuzz: ## run all fuzz targets for FUZZ_MINUTES (14) in total, builds included, a
 		read -r package target <<< "$$one"; \
 		seconds=$$(((60 * $(FUZZ_MINUTES) - SECONDS) / left)); left=$$((left - 1)); \
 		echo "== $$package $$target"; \
-		(cd "$$package" && "$$bin/$$package/test" -test.v -test.run '^$$' -test.fuzz "^$$target\$$" \
+		fuzz() (cd "$$package" && "$$bin/$$package/test" -test.v -test.run '^$$' -test.fuzz "^$$target\$$" \
 			-test.fuzztime "$$((seconds > 1 ? seconds : 1))s" -test.fuzzcachedir "$$cache/$$package"); \
+		if fuzz > "$$bin/output" 2>&1; then \
+			cat "$$bin/output"; \
+		elif grep -qx ' *context deadline exceeded' "$$bin/output" && ! grep -q 'Failing input' "$$bin/output"; then \
+			echo "Go has reported the end of the time as an error, so the target runs again."; \
+			fuzz; \
+		else \
+			cat "$$bin/output"; exit 1; \
+		fi; \
 	done
 
 .PHONY: chaos
