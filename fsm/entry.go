@@ -33,6 +33,7 @@ const (
 	OldChecksum EntryKind = 4
 	Split       EntryKind = 5 // gives the upper slots to a new shard; see split.go
 	Checksum    EntryKind = 6 // every replica hashes its state at this entry; see checksum.go
+	Skip        EntryKind = 7 // replicas leave out a part of an earlier entry, which none could apply; see fault.go
 )
 
 func (k EntryKind) hasSum() bool { return k == Checksum || k == OldChecksum }
@@ -54,7 +55,10 @@ type Frame struct {
 	// the idempotency key of a different request is refused. Calls cannot be compared instead: they also contain the
 	// policies that applied when the node built them, so a retry may have other calls than the first attempt.
 	Fingerprint uint64
-	Calls       []Call
+	// Owner is the hash of the principal whose share the client's record uses, or 0 for a caller that needs no
+	// credential. It needs SharesLevel.
+	Owner uint64
+	Calls []Call
 }
 
 // Entry is the decoded content of one Raft log entry.
@@ -73,6 +77,8 @@ type Entry struct {
 	Differ uint64
 	// Division describes a Split entry.
 	Division Division
+	// Skipping describes a Skip entry.
+	Skipping Skipping
 }
 
 // ErrCorrupt is wrapped by errors about data that cannot be decoded.
@@ -88,7 +94,7 @@ const (
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
 // Append appends the entry's encoding: version, CRC-32C of the rest, kind, time, level, frames, and the fields of a
-// Checksum or a Split.
+// Checksum, a Split or a Skip.
 func (e *Entry) Append(dst []byte) []byte {
 	start := len(dst)
 	version := byte(entryVersion)
@@ -117,6 +123,9 @@ func (e *Entry) Append(dst []byte) []byte {
 	if e.Kind == Split {
 		dst = e.Division.append(dst)
 	}
+	if e.Kind == Skip {
+		dst = binary.AppendUvarint(e.Skipping.append(dst), e.Skipping.Term)
+	}
 	sum := crc32.Checksum(dst[start+entryHeader:], castagnoli)
 	binary.LittleEndian.PutUint32(dst[start+1:], sum)
 	return dst
@@ -142,7 +151,7 @@ func DecodeEntry(b []byte) (Entry, error) {
 		}
 	}
 	n := d.Count(1)
-	if e.Kind > Checksum {
+	if e.Kind > Skip {
 		return Entry{}, fmt.Errorf("%w: entry kind %d: upgrade this node", ErrCorrupt, e.Kind)
 	}
 	for range n {
@@ -162,6 +171,9 @@ func DecodeEntry(b []byte) (Entry, error) {
 	if e.Kind == Split {
 		e.Division = decodeDivision(&d)
 	}
+	if e.Kind == Skip {
+		e.Skipping = Skipping{Place{Index: d.Uvarint(), Frame: d.Uint32(), Call: d.Uint32()}, d.Uvarint()}
+	}
 	if (b[0] == entryVersionDiffer) != (e.Differ != 0) {
 		return Entry{}, fmt.Errorf("%w: entry of kind %d in format %d", ErrCorrupt, e.Kind, b[0])
 	}
@@ -172,6 +184,7 @@ const (
 	frameAnonymous byte = 0
 	frameOfClient  byte = 1
 	frameOfKey     byte = 2 // has Retain and Fingerprint
+	frameOwned     byte = 4 // added to the kind of a client's frame that has an Owner
 )
 
 // Append appends the frame's encoding.
@@ -183,7 +196,11 @@ func (f *Frame) Append(dst []byte) []byte {
 	case f.Retain != 0 || f.Fingerprint != 0:
 		kind = frameOfKey
 	}
-	dst = append(dst, kind)
+	if kind != frameAnonymous && f.Owner != 0 {
+		dst = binary.LittleEndian.AppendUint64(append(dst, kind+frameOwned), f.Owner)
+	} else {
+		dst = append(dst, kind)
+	}
 	if kind != frameAnonymous {
 		dst = append(dst, f.Client[:]...)
 		dst = binary.AppendUvarint(dst, f.Seq)
@@ -209,6 +226,12 @@ func DecodeFrame(b []byte) (Frame, []byte, error) {
 	var f Frame
 	d := wire.NewDecoder(b)
 	kind := d.Byte()
+	if kind > frameOwned {
+		kind -= frameOwned
+		if f.Owner = d.Uint64(); f.Owner == 0 {
+			d.Fail()
+		}
+	}
 	if kind > frameOfKey {
 		d.Fail()
 	}

@@ -22,9 +22,10 @@ const (
 	Skipped    Code = 8  // the call was a Noop
 	Restoring  Code = 9  // the data type is being restored; retry later
 	Moved      Code = 10 // the shard has split and no longer has all slots of the call; see MovedSlots
+	Unapplied  Code = 11 // no replica could apply the command, and an operator skipped it
 )
 
-var codeNames = [...]string{"ok", "invalid", "not_found", "conflict", "exhausted", "expired", "stale", "window_full", "skipped", "restoring", "moved"}
+var codeNames = [...]string{"ok", "invalid", "not_found", "conflict", "exhausted", "expired", "stale", "window_full", "skipped", "restoring", "moved", "unapplied"}
 
 func (c Code) String() string {
 	if int(c) < len(codeNames) {

@@ -15,6 +15,24 @@ func (o Op) Essential() Op {
 	return o
 }
 
+// Bulk returns the command, marked as one by which callers store data in bulk. It is refused long before the disks are
+// nearly full, so that there is space left for checks and logins.
+func (o Op) Bulk() Op {
+	o.bulk = true
+	return o
+}
+
+// bulkBytes is the size from which any command of a data type counts as bulk data, unless it is essential.
+const bulkBytes = 16 << 10
+
+func (r *Registry) isBulk(c Call) bool {
+	op, _ := r.Lookup(c.Type, c.Op)
+	return op.bulk || (len(c.Body) >= bulkBytes && c.Type != 0 && !op.essential)
+}
+
+// WithoutBulk is like OnlyEssential, but refuses only bulk data.
+func (r *Registry) WithoutBulk(f *Frame) (*Frame, error) { return without(f, r.isBulk) }
+
 func (r *Registry) needsSpace(c Call) bool {
 	op, _ := r.Lookup(c.Type, c.Op)
 	return !op.essential && (c.Type != 0 || c.Op != 0)
@@ -29,8 +47,10 @@ func (r *Registry) Essential(f *Frame) bool { return !slices.ContainsFunc(f.Call
 //
 // The frame of a single request is refused as a whole, with ErrDiskFull. A stored refusal would take space, and an
 // idempotency key would return it for a day.
-func (r *Registry) OnlyEssential(f *Frame) (*Frame, error) {
-	if r.Essential(f) {
+func (r *Registry) OnlyEssential(f *Frame) (*Frame, error) { return without(f, r.needsSpace) }
+
+func without(f *Frame, refused func(Call) bool) (*Frame, error) {
+	if !slices.ContainsFunc(f.Calls, refused) {
 		return f, nil
 	}
 	if isOneShot(&f.Client) || f.Retain != 0 {
@@ -39,7 +59,7 @@ func (r *Registry) OnlyEssential(f *Frame) (*Frame, error) {
 	reduced := *f
 	reduced.Calls = slices.Clone(f.Calls)
 	for i, c := range f.Calls {
-		if r.needsSpace(c) {
+		if refused(c) {
 			reduced.Calls[i] = Call{Op: opDiskFull}
 		}
 	}

@@ -23,6 +23,18 @@ func (m *Machine) applyFrame(tx *Tx, f *Frame, out *FrameOutcome) error {
 		m.redirect(f, out)
 		return nil
 	}
+	var room charge
+	if !c.known {
+		var refusal string
+		if room, refusal, err = m.findRoom(tx, f); err != nil {
+			return err
+		}
+		if refusal != "" {
+			*out = FrameOutcome{Code: Exhausted, Message: refusal, Index: m.applied.Index, Time: m.applied.Time}
+			m.redirect(f, out)
+			return nil
+		}
+	}
 	if m.refuseDuringRestore(f, out) {
 		return nil
 	}
@@ -35,8 +47,7 @@ func (m *Machine) applyFrame(tx *Tx, f *Frame, out *FrameOutcome) error {
 	if f.Forwardable() && out.Results[0].Code == Moved {
 		return nil
 	}
-	m.record(c, f, stored)
-	return nil
+	return m.record(c, f, room, stored)
 }
 
 // applyAnonymous executes a frame without a client. It has no window, so a repetition is executed again.
@@ -91,8 +102,8 @@ func (m *Machine) plantedRepetition(answer *FrameOutcome) bool {
 func (m *Machine) execute(tx *Tx, calls []Call) ([]byte, []Result, error) {
 	stored := make([]byte, 0, 8+24*len(calls))
 	stored = binary.AppendUvarint(stored, uint64(len(calls)))
-	for _, call := range calls {
-		code, err := m.executeOne(tx, call)
+	for i, call := range calls {
+		code, err := m.executeOne(tx, i, call)
 		if err != nil {
 			return nil, nil, err
 		}
@@ -101,13 +112,19 @@ func (m *Machine) execute(tx *Tx, calls []Call) ([]byte, []Result, error) {
 		stored = append(stored, m.value...)
 		tx.op++
 	}
+	m.enter(int(m.at.Frame), 0)
 	results, err := DecodeResults(stored)
 	return stored, results, err
 }
 
-// executeOne runs one call and stores the body of its result in m.value.
-func (m *Machine) executeOne(tx *Tx, call Call) (Code, error) {
+// executeOne runs call i of the current frame, and stores the body of its result in m.value.
+func (m *Machine) executeOne(tx *Tx, i int, call Call) (Code, error) {
 	m.value = m.value[:0]
+	if m.enter(int(m.at.Frame), i+1) {
+		m.value = append(m.value, skippedMessage...)
+		return Unapplied, nil
+	}
+	m.at.typeID, m.at.op = call.Type, call.Op
 	if call.Type == 0 && call.Op == 0 {
 		return Skipped, nil
 	}
@@ -134,5 +151,5 @@ func (m *Machine) executeOne(tx *Tx, call Call) (Code, error) {
 		m.value = append(m.value[:0], refusal.Message...)
 		return refusal.Code, nil
 	}
-	return 0, fmt.Errorf("command %d of type %d: %w", call.Op, call.Type, err)
+	return 0, err
 }

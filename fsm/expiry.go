@@ -38,8 +38,12 @@ func (m *Machine) sweep(tx *Tx) error {
 	if err != nil {
 		return fmt.Errorf("read expiry index: %w", err)
 	}
-	for _, row := range due {
+	for i, row := range due {
 		m.del(row.index)
+		if m.enter(i+1, 0) {
+			continue
+		}
+		m.at.typeID = row.typeID
 		if row.typeID == 0 {
 			if err := m.sweepClient(row.key); err != nil {
 				return err
@@ -56,10 +60,11 @@ func (m *Machine) sweep(tx *Tx) error {
 		}
 		tx.typeID = row.typeID
 		if err := t.Sweep(tx, row.key); err != nil {
-			return fmt.Errorf("sweep a row of %s: %w", t.Name, err)
+			return err
 		}
 		tx.op++
 	}
+	m.enter(0, 0)
 	m.next, err = firstExpiry(m.batch, m.swept)
 	return err
 }

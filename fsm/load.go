@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"bytes"
 	"encoding/binary"
 	"errors"
 	"math"
@@ -143,4 +144,40 @@ func (m *Machine) loadRow(tx *Tx, from Origin, stored, value []byte) error {
 		return Errorf(Invalid, "the backup has a malformed row of %s", t.Name)
 	}
 	return err
+}
+
+// CheckBackup runs Check on the rows that a backup has of a shard with the given slots.
+func (t *Type) CheckBackup(rows kv.Reader, slots Slots, now Time) error {
+	if t.Check == nil {
+		return nil
+	}
+	// Totals are exact only in shards that have never split, which a backup does not record.
+	applied := Applied{Time: now, Half: halfWith(slots)}
+	return contain(nil, func() error { return t.Check(withRows{rows, applied.rows()}, now) })
+}
+
+// halfWith returns a split that leaves a shard with the given slots.
+func halfWith(s Slots) Half {
+	switch {
+	case s.First > 0:
+		return Half{Division: Division{Child: 1, Whole: Slots{0, s.Last}, At: s.First}, Index: 1, Upper: true}
+	case s.Last < math.MaxUint16:
+		return Half{Division: Division{Child: 1, Whole: Slots{0, math.MaxUint16}, At: s.Last + 1}, Index: 1}
+	}
+	return Half{}
+}
+
+// withRows adds rows that Get finds to a reader.
+type withRows struct {
+	kv.Reader
+	added []kv.Pair
+}
+
+func (r withRows) Get(key []byte) ([]byte, error) {
+	for _, row := range r.added {
+		if bytes.Equal(row.Key, key) {
+			return row.Value, nil
+		}
+	}
+	return r.Reader.Get(key)
 }

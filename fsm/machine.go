@@ -66,7 +66,9 @@ type Machine struct {
 	request     any     // last reusable request, for Command
 	events      []Event // emitted by the entry being applied
 	onSum       func(index uint64, e *Entry, view kv.View)
-	clientBytes int   // memory used by clients
+	clientBytes int // memory used by clients
+	at          progress
+	skips       []Place
 	failed      error // why the machine stopped: the state may include half an entry and must not be written to the store
 
 	published  atomic.Pointer[Applied]
@@ -133,8 +135,8 @@ func (m *Machine) publish() {
 }
 
 // Apply executes committed entries in order, publishes the new position and returns one outcome for each entry. Entries
-// that were applied before are skipped, and their outcomes have no frames. After an error the replica must stop,
-// because it cannot apply the entry.
+// that were applied before are skipped, and their outcomes have no frames. With an error, it returns the outcomes of
+// the entries before the one that failed. Unless that error is a *Fault, the node must stop.
 func (m *Machine) Apply(entries []LogEntry) ([]Outcome, error) {
 	if m.failed != nil {
 		return nil, m.failed
@@ -148,8 +150,11 @@ func (m *Machine) Apply(entries []LogEntry) ([]Outcome, error) {
 			continue // I3: applied before a restart
 		}
 		if err := m.applyEntry(e, &outcomes[i]); err != nil {
-			m.failed = fmt.Errorf("apply entry %d: %w", e.Index, err)
-			return nil, m.failed
+			m.failed = err
+			if _, named := errors.AsType[*Fault](err); !named {
+				m.failed = fmt.Errorf("apply entry %d: %w", e.Index, err)
+			}
+			return outcomes[:i], m.failed
 		}
 		outcomes[i].Events, m.events = m.events, nil
 		m.unflushed += 1 + len(e.Data)
@@ -238,9 +243,14 @@ func (m *Machine) applyEntry(e *LogEntry, out *Outcome) error {
 		m.set([]byte(keyConfiguration), appendConfiguration(nil, &m.applied))
 		return nil
 	}
+	m.at = progress{Place: Place{Index: e.Index}}
+	if m.enter(0, 0) {
+		m.applied.Index, m.applied.Term = e.Index, e.Term
+		return nil
+	}
 	entry, err := DecodeEntry(e.Data)
 	if err != nil {
-		return err
+		return m.fault(err)
 	}
 	if err := m.reg.checkLevel(&entry); err != nil {
 		return err
@@ -252,18 +262,28 @@ func (m *Machine) applyEntry(e *LogEntry, out *Outcome) error {
 	tx := Tx{m: m, index: m.applied.Index, level: entry.Level}
 	switch entry.Kind {
 	case Sweep:
-		return m.sweep(&tx)
+		return m.fault(contain(m.reg.stack, func() error { return m.sweep(&tx) }))
 	case Split:
 		return m.split(entry.Division, before, out)
 	case Checksum:
 		return m.checksum(&entry)
+	case Skip:
+		return m.confirmSkip(entry.Skipping)
 	}
-	if len(entry.Frames) == 0 {
+	return m.fault(contain(m.reg.stack, func() error { return m.applyFrames(&tx, entry.Frames, out) }))
+}
+
+func (m *Machine) applyFrames(tx *Tx, frames []Frame, out *Outcome) error {
+	if len(frames) == 0 {
 		return nil
 	}
-	out.Frames, out.Quiet = make([]FrameOutcome, len(entry.Frames)), m.quiet(entry.Frames)
-	for i := range entry.Frames {
-		if err := m.applyFrame(&tx, &entry.Frames[i], &out.Frames[i]); err != nil {
+	out.Frames, out.Quiet = make([]FrameOutcome, len(frames)), m.quiet(frames)
+	for i := range frames {
+		if m.enter(i+1, 0) {
+			out.Frames[i] = FrameOutcome{Code: Unapplied, Message: skippedMessage, Index: m.applied.Index, Time: m.applied.Time}
+			continue
+		}
+		if err := m.applyFrame(tx, &frames[i], &out.Frames[i]); err != nil {
 			return err
 		}
 	}

@@ -20,7 +20,9 @@ func TestWindowCacheIsBoundedBySize(t *testing.T) {
 			t.Fatal(err)
 		}
 		for seq := range uint64(2) {
-			m.record(c, &Frame{Client: id(i), Seq: seq + 1, Deadline: 1}, results)
+			if err := m.record(c, &Frame{Client: id(i), Seq: seq + 1, Deadline: 1}, charge{}, results); err != nil {
+				t.Fatal(err)
+			}
 		}
 		sum := len(m.clients) * clientOverhead
 		for _, c := range m.clients {

@@ -10,6 +10,7 @@ import (
 
 // Registry is the table of data types and their operations. It is immutable.
 type Registry struct {
+	stack  func() []byte // see WithStacks
 	types  []Type
 	byID   map[uint8]*Type
 	ops    [256][]Op // by type, then by number; a zero Number marks a hole
@@ -148,7 +149,11 @@ func (r *Registry) query(v *View, restore *Restore, calls []Call) ([]Result, err
 		}
 		v.typeID = call.Type
 		begin := len(buf)
-		body, err := op.query(v, call.Body, buf)
+		var body []byte
+		err := contain(nil, func() (err error) {
+			body, err = op.query(v, call.Body, buf)
+			return err
+		})
 		var refusal *Error
 		switch {
 		case err == nil:

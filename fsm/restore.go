@@ -127,6 +127,7 @@ func (r *Registry) restoreOps() []Op {
 		Command(OpCommitRestore, "commit_restore", commitRestore).Essential(),
 		Command(OpEndRestore, "end_restore", endRestore).Essential(),
 		Command(OpResume, "resume", resume).Essential(),
+		Command(opFree, "free_records", free).Essential().Since(SharesLevel),
 		QueryOp(OpInspect, "inspect", r.inspect),
 	} {
 		ops[op.Number] = op

@@ -21,8 +21,10 @@ type Splitter interface {
 }
 
 // IsSplit reports whether an encoded entry is a Split. It does not check the encoding.
-func IsSplit(entry []byte) bool {
-	return len(entry) > entryHeader && EntryKind(entry[entryHeader]) == Split
+func IsSplit(entry []byte) bool { return isKind(entry, Split) }
+
+func isKind(entry []byte, kind EntryKind) bool {
+	return len(entry) > entryHeader && EntryKind(entry[entryHeader]) == kind
 }
 
 // Restoring reports whether a restore is under way. It must not run concurrently with Apply.
@@ -74,6 +76,9 @@ func (r *Registry) Divide(at uint16, key, value []byte) (stays bool, inherited [
 	}
 	if isWindow {
 		return true, value, bytes.HasPrefix(client, oneShot[:]) && !plant.On(plant.NoWindows)
+	}
+	if bytes.HasPrefix(key, []byte(prefixClientShare)) {
+		return true, value, false
 	}
 	t := r.byID[typeID]
 	if t == nil || t.Slot == nil {

@@ -175,14 +175,17 @@ func (it relativeIter) Key() []byte { return it.Iterator.Key()[1:] }
 
 // Keys of the machine itself, which has type number 0.
 const (
-	keyApplied       = "\x00a" // index, term, time, number of clients
-	keyConfiguration = "\x00g" // index, Raft configuration
-	keyHalf          = "\x00h" // Half
-	prefixPiece      = "\x00p" // number: a piece of a Load
-	KeyRestore       = "\x00r" // Restore; backups have it
-	prefixWindow     = "\x00w" // client id, slot: results of one frame
-	prefixExpiry     = "\x00x" // time, type, key of a row that expires
-	afterTypes       = "\xff"  // above all keys; no data type has this number
+	keyApplied         = "\x00a" // index, term, time, number of clients
+	prefixClientShare  = "\x00c" // owner: its records of clients
+	keyConfiguration   = "\x00g" // index, Raft configuration
+	keyHalf            = "\x00h" // Half
+	prefixOneShotShare = "\x00o" // owner: its records of one-shot clients
+	prefixPiece        = "\x00p" // number: a piece of a Load
+	KeyRestore         = "\x00r" // Restore; backups have it
+	prefixSkipped      = "\x00s" // Place: a part of an entry that was left out
+	prefixWindow       = "\x00w" // client id, slot: results of one frame
+	prefixExpiry       = "\x00x" // time, type, key of a row that expires
+	afterTypes         = "\xff"  // above all keys; no data type has this number
 )
 
 const expiryTimeBytes = 6

@@ -44,8 +44,8 @@ type Type struct {
 	// Inherit returns what the child of a split gets of a row without a slot, or false for nothing. The parent keeps the
 	// row as it is. If Inherit is nil, the child gets a copy. It must not change value, and may be called concurrently.
 	Inherit func(key, value []byte) (inherited []byte, ok bool)
-	// Check reads a shard's whole state and returns an error that describes the first broken invariant. It is slow and
-	// only used in tests.
+	// Check reads a shard's whole state and returns an error that describes the first broken invariant. It is slow, and
+	// runs in tests and on backups. A restore refuses rows that fail it, so it must accept inherited rows.
 	Check func(r kv.Reader, now Time) error
 }
 
@@ -80,6 +80,7 @@ type Op struct {
 	Level  int    // feature level that all members must have before the operation may enter the log
 
 	essential  bool
+	bulk       bool
 	wholeShard bool
 	routed     bool // its request has a routing key
 
@@ -114,7 +115,7 @@ type response interface {
 
 // Command declares an operation that changes the state. apply may depend only on its arguments and on what it reads
 // through tx. It must check everything before it writes: if it returns an error, it must not have written anything. An
-// *Error is returned to the client. Any other error, and a request that cannot be decoded, stops the replica, so
+// *Error is returned to the client. Any other error, and a request that cannot be decoded, halts the replica, as a panic does, so
 // requests must be validated before they are proposed.
 func Command[Q any, P request[Q], R response](number uint8, name string, apply func(tx *Tx, q P) (R, error)) Op {
 	_, again := any(new(Q)).(reusable)
@@ -166,7 +167,7 @@ func PointOp[Q any, P request[Q], R response](number uint8, name string, run fun
 
 // Level is the feature level of this build. Each release with new commands or new stored formats raises it, so that
 // nothing enters the log that a member cannot read. A member that reads such an entry stops.
-const Level = 5
+const Level = 6
 
 // MinLevel is the lowest feature level whose clusters, data directories and log entries this build accepts.
 const MinLevel = 4

@@ -114,6 +114,9 @@ func appendWindowKey(dst []byte, id [16]byte, slot int) []byte {
 // clientOverhead is roughly the memory that a decoded window uses on top of the size of its results.
 const clientOverhead = 1536
 
+// largeResults is the size from which the results of a frame count towards the next flush, like its entry.
+const largeResults = 64 << 10
+
 // changedWindow identifies a slot that is not in the batch yet.
 type changedWindow struct {
 	id   [16]byte
@@ -134,8 +137,13 @@ func (m *Machine) flushWindows() {
 
 // loadClient returns the client's window. It reads it from the store if it is not in memory.
 func (m *Machine) loadClient(id [16]byte) (*client, error) {
-	if c, ok := m.clients[id]; ok {
+	if c, ok := m.clients[id]; ok && m.clientBytes < m.reg.memory.clients {
 		return c, nil
+	}
+	if m.clientBytes >= m.reg.memory.clients {
+		m.flushWindows()
+		clear(m.clients) // rare, and cheap to read again
+		m.clientBytes = 0
 	}
 	c, size := &client{}, clientOverhead
 	it, err := m.batch.Iter(appendWindowKey(nil, id, 0), appendWindowKey(nil, id, MaxWindow))
@@ -155,11 +163,6 @@ func (m *Machine) loadClient(id [16]byte) (*client, error) {
 	}
 	if err := it.Err(); err != nil {
 		return nil, err
-	}
-	if m.clientBytes >= m.reg.memory.clients {
-		m.flushWindows()
-		clear(m.clients) // rare, and cheap to read again
-		m.clientBytes = 0
 	}
 	m.clients[id] = c
 	m.clientBytes += size
@@ -185,7 +188,6 @@ func (m *Machine) admit(c *client, f *Frame) *FrameOutcome {
 		return &FrameOutcome{Replayed: true, Index: s.index, Time: s.time, Results: results}
 	}
 	acked := c.acked()
-	clients, most := m.remembered(&f.Client)
 	switch {
 	case f.Seq <= acked || s.seq > f.Seq:
 		return refuse(Stale, "frame %d was already acknowledged", f.Seq)
@@ -193,37 +195,46 @@ func (m *Machine) admit(c *client, f *Frame) *FrameOutcome {
 		return refuse(Expired, "deadline %d passed at shard time %d", f.Deadline, m.applied.Time)
 	case s.seq > max(acked, f.AckUpTo):
 		return refuse(WindowFull, "frame %d is still unacknowledged", s.seq)
-	case !c.known && *clients >= most:
-		return refuse(Exhausted, "the shard already has records of %d clients, the maximum; try again later", most)
 	}
 	return nil
 }
 
-// record stores the results of an executed frame in the client's window.
-func (m *Machine) record(c *client, f *Frame, results []byte) {
-	if !c.known {
-		c.known = true
-		clients, _ := m.remembered(&f.Client)
-		*clients++
-		defer func() { m.expireAt(0, f.Client[:], c.expiry()) }()
+// record stores the results of an executed frame in the client's window. room is for a client that has no record yet.
+func (m *Machine) record(c *client, f *Frame, room charge, results []byte) error {
+	retain := f.Retain
+	if room.uncounted {
+		retain = 0
 	}
 	slot := int(f.Seq % MaxWindow)
 	if !c.slots[slot].dirty {
 		m.windows = append(m.windows, changedWindow{f.Client, slot})
 	}
+	if len(results) > largeResults {
+		m.unflushed += len(results)
+	}
 	m.clientBytes += len(results) - len(c.slots[slot].results)
 	c.slots[slot] = windowSlot{
-		seq: f.Seq, ackUpTo: f.AckUpTo, deadline: f.Deadline, retain: f.Retain, fingerprint: f.Fingerprint,
+		seq: f.Seq, ackUpTo: f.AckUpTo, deadline: f.Deadline, retain: retain, fingerprint: f.Fingerprint,
 		index: m.applied.Index, time: m.applied.Time, results: results, dirty: true,
 	}
+	if c.known {
+		return nil
+	}
+	c.known = true
+	m.expireAt(0, room.append(f.Client[:]), c.expiry())
+	return m.count(f.Client, room, true)
 }
 
 // sweepClient deletes a client's record if it has expired. Otherwise it schedules the next check.
 func (m *Machine) sweepClient(key []byte) error {
-	if len(key) != 16 {
+	if len(key) < 16 {
 		return fmt.Errorf("%w: client in the expiry index", ErrCorrupt)
 	}
 	id := [16]byte(key)
+	room, err := decodeCharge(key[len(id):])
+	if err != nil {
+		return err
+	}
 	c, err := m.loadClient(id)
 	if err != nil {
 		return err
@@ -246,7 +257,5 @@ func (m *Machine) sweepClient(key []byte) error {
 	}
 	m.clientBytes -= clientOverhead
 	delete(m.clients, id)
-	clients, _ := m.remembered(&id)
-	*clients--
-	return nil
+	return m.count(id, room, false)
 }

@@ -63,7 +63,7 @@ func (n *Node) CatalogStatus() (complete, led bool) {
 	}
 	if g, ok := n.Group(catalogGroup); ok {
 		leader, _ := g.Leader()
-		led = leader != ""
+		led = leader != "" && g.Halted() == nil
 	}
 	return complete, led
 }
@@ -161,6 +161,7 @@ func (n *Node) serveCatalogAt(ctx context.Context, _ string, request []byte) ([]
 type Status struct {
 	NodeID   string
 	DiskFull bool // the disk is nearly full
+	DiskLow  bool `json:",omitempty"` // it has no space for bulk data
 	Groups   []shard.Status
 	// DiskSpare is how many bytes can be added until the disk is nearly full, or nil if that is unknown.
 	DiskSpare *uint64 `json:",omitempty"`
@@ -179,7 +180,7 @@ func (n *Node) LocalStatus() Status {
 }
 
 func (n *Node) statusWithoutGroups() Status {
-	s := Status{NodeID: n.ID(), DiskFull: n.full.Load(), DiskSpare: n.spare.Load(), Version: n.cfg.Version}
+	s := Status{NodeID: n.ID(), DiskFull: n.full.Load(), DiskLow: n.low.Load(), DiskSpare: n.spare.Load(), Version: n.cfg.Version}
 	if n.cfg.CertificateExpiry != nil {
 		s.CertificateExpiry = n.cfg.CertificateExpiry()
 	}
@@ -219,11 +220,11 @@ func (n *Node) nodeStatus(ctx context.Context, nodeID string, group uint32) (Sta
 	return s, nil
 }
 
-// askSums asks the nodes of the given replicas for the checksums of their states.
-func (n *Node) askSums(ctx context.Context, group uint32, replicaIDs []string) map[string]fsm.Sum {
+// askReplicas implements shard.Config.Ask.
+func (n *Node) askReplicas(ctx context.Context, group uint32, replicaIDs []string) map[string]shard.Status {
 	var mu sync.Mutex
 	var asked sync.WaitGroup
-	sums := make(map[string]fsm.Sum)
+	statuses := make(map[string]shard.Status)
 	for _, id := range replicaIDs {
 		node := nodeOf(id)
 		asked.Go(func() {
@@ -234,14 +235,14 @@ func (n *Node) askSums(ctx context.Context, group uint32, replicaIDs []string) m
 			for _, s := range status.Groups {
 				if s.Group == group && s.ReplicaID == id {
 					mu.Lock()
-					sums[id] = s.Sum
+					statuses[id] = s
 					mu.Unlock()
 				}
 			}
 		})
 	}
 	asked.Wait()
-	return sums
+	return statuses
 }
 
 // ClusterStatus asks all members for their status. Members that do not answer are missing from the result.
@@ -288,6 +289,9 @@ func (n *Node) Ready() error {
 		g, ok := n.Group(group)
 		if !ok {
 			return fmt.Errorf("replica of shard %d is not open yet", group)
+		}
+		if g.Halted() != nil { // the node forwards the group's requests, and serves all others
+			return nil
 		}
 		if leader, _ := g.Leader(); leader == "" {
 			if why := n.withoutMajority(group); why != "" {

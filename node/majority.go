@@ -10,30 +10,33 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 )
 
-// noMajority is the error of a request to a shard that has too few voters up.
-type noMajority struct {
+// outage is the error of a request to a shard that has too few voters up, or has halted.
+type outage struct {
 	group uint32
 	why   string
 	error // the error of the last attempt
 }
 
-func (e *noMajority) Error() string {
-	text := fmt.Sprintf("shard %d has no majority: %s", e.group, e.why)
+func (e *outage) Error() string {
+	text := fmt.Sprintf("shard %d %s", e.group, e.why)
 	if errors.Is(e.error, fsm.ErrOutcomeUnknown) {
 		return fsm.ErrOutcomeUnknown.Error() + ": " + text
 	}
 	return text
 }
 
-func (e *noMajority) Unwrap() error { return e.error }
+func (e *outage) Unwrap() error { return e.error }
 
-// withCause adds to the error of a request that its group has no majority, if that is the case.
+// withCause adds to the error of a request that its group has no majority or has halted, if that is the case.
 func (n *Node) withCause(group uint32, err error) error {
 	if !errors.Is(err, fsm.ErrNotLeader) && !errors.Is(err, fsm.ErrOutcomeUnknown) {
 		return err
 	}
 	if why := n.withoutMajority(group); why != "" {
-		return &noMajority{group, why, err}
+		return &outage{group, "has no majority: " + why, err}
+	}
+	if why := n.haltOf(group); why != "" {
+		return &outage{group, why, err}
 	}
 	return err
 }

@@ -187,6 +187,7 @@ type Node struct {
 
 	// full reports that the disk is nearly full; see space.go.
 	full  atomic.Bool
+	low   atomic.Bool            // it has no space for bulk data
 	spare atomic.Pointer[uint64] // see Status.DiskSpare
 	disk  diskSize               // at the start
 
@@ -334,7 +335,7 @@ func (n *Node) openNetwork() (err error) {
 		Addr: n.cfg.PeerAddr, Key: n.dir.PrivateKey(), KeyOf: n.keyOf, OnExpelled: n.expelled,
 		DiskStalled: func() bool { return n.diskPending() > diskStall },
 		Logger:      n.log, Heartbeat: n.cfg.Timing.Heartbeat, MaxAppendEntries: shard.MaxAppendEntries, SnapshotRate: n.cfg.SnapshotRate,
-		Tamper: n.cfg.Tamper, Clock: n.cfg.Clock,
+		Tamper: n.cfg.Tamper, Clock: n.cfg.Clock, OnFetch: n.lendState,
 	})
 	n.router = &router{
 		nodeID: n.ID(), local: n.local, hint: n.gossipLeader, holders: n.holders, noSpace: n.noSpace, call: n.net.Call,
@@ -349,6 +350,7 @@ func (n *Node) openNetwork() (err error) {
 	n.net.Handle(callStatus, n.serveStatus)
 	n.net.Handle(callCatalogAt, n.serveCatalogAt)
 	n.net.Handle(callTransfer, n.serveTransfer)
+	n.net.Handle(callSkip, n.serveSkip)
 	key, err := gossipKey(n.secret)
 	if err != nil {
 		return err
@@ -371,7 +373,7 @@ func (n *Node) openNetwork() (err error) {
 }
 
 func (n *Node) meta() gossip.Meta {
-	return gossip.Meta{ClusterID: n.ClusterID(), Peer: n.cfg.PeerAddr, Key: n.dir.PublicKey(), Full: n.full.Load()}
+	return gossip.Meta{ClusterID: n.ClusterID(), Peer: n.cfg.PeerAddr, Key: n.dir.PublicKey(), Full: n.full.Load(), Low: n.low.Load()}
 }
 
 // DataDir returns the node's data directory.

@@ -315,7 +315,7 @@ func (n *Node) caughtUp(ctx context.Context, g *shard.Group, replicaID string) b
 	}
 	for _, s := range status.Groups {
 		if s.ReplicaID == replicaID && s.Group == g.ID() {
-			return s.Applied > 0 && s.Applied+promoteLag >= g.Applied().Index
+			return s.Halted == nil && s.Applied > 0 && s.Applied+promoteLag >= g.Applied().Index
 		}
 	}
 	return false

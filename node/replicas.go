@@ -94,11 +94,13 @@ func (n *Node) openGroup(group uint32, gen uint32, bootstrap bool) error {
 	g, err := shard.Open(shard.Config{
 		Group: group, ReplicaID: id, Registry: registry, State: n.state.Shard(group), Sync: n.state.Sync, Log: log, Durability: durability,
 		Transport: transport, Attach: func(r *shard.Raft) { transport.Attach(r) }, Confirm: n.confirmer.confirm,
-		AskSums: func(ctx context.Context, replicaIDs []string) map[string]fsm.Sum {
-			return n.askSums(ctx, group, replicaIDs)
+		Ask: func(ctx context.Context, replicaIDs []string) map[string]shard.Status {
+			return n.askReplicas(ctx, group, replicaIDs)
 		},
+		Fetch:  n.fetchState,
 		Timing: timing, TrailingEntries: n.cfg.TrailingEntries, Bootstrap: bootstrap, Logger: n.log, OnApplied: onApplied, OnFatal: n.cfg.OnFatal,
 		OnCommit: onCommit, Clock: n.cfg.Clock, ClockWrong: n.clockWrong, DiskFull: n.full.Load, NoSpace: noSpace,
+		LowSpace: func() bool { return n.lowSpace(group) },
 		Tracer:   n.cfg.Tracer,
 		Children: children{n, group, gen},
 		Level:    func() int { return int(n.level.Load()) },

@@ -9,6 +9,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/storage/raftlog"
@@ -55,8 +56,10 @@ func (n *Node) measureSpace() (vfs.DiskUsage, error) {
 // spaceWatch reacts before the disk is full. It is separate from diskWatch, because asking for the free space may hang
 // with the disk.
 type spaceWatch struct {
-	usage    func() (vfs.DiskUsage, error) // returns an error if the file system does not know
-	full     *atomic.Bool
+	usage func() (vfs.DiskUsage, error) // returns an error if the file system does not know
+	full  *atomic.Bool
+	// onUsage is called with each measurement. It may be nil.
+	onUsage  func(vfs.DiskUsage)
 	handOver func() // must not block
 	tell     func() // announces a change to the other nodes
 	log      *slog.Logger
@@ -73,6 +76,9 @@ func (w spaceWatch) look() time.Duration {
 	u, err := w.usage()
 	if err != nil {
 		return diskEvery
+	}
+	if w.onUsage != nil {
+		w.onUsage(u)
 	}
 	reserve := diskSize(u.TotalBytes).reserve()
 	switch full := w.full.Load(); {
@@ -93,32 +99,58 @@ func (w spaceWatch) look() time.Duration {
 }
 
 func (n *Node) spaceWatch() spaceWatch {
-	return spaceWatch{
-		usage: n.measureSpace,
-		full:  &n.full, log: n.log, handOver: n.beginHandOver,
-		tell: func() {
-			if err := n.gossip.SetMeta(n.meta()); err != nil {
-				n.log.Info("could not announce whether this disk has free space, other nodes may learn it late", "error", err)
-			}
-		},
+	return spaceWatch{usage: n.measureSpace, onUsage: n.noteLowSpace, full: &n.full, log: n.log, handOver: n.beginHandOver, tell: n.announceSpace}
+}
+
+func (n *Node) announceSpace() {
+	if err := n.gossip.SetMeta(n.meta()); err != nil {
+		n.log.Info("could not announce whether this disk has free space, other nodes may learn it late", "error", err)
 	}
+}
+
+// noteLowSpace decides whether the disk has space for bulk data, which must leave twice the reserve.
+func (n *Node) noteLowSpace(u vfs.DiskUsage) {
+	reserve := diskSize(u.TotalBytes).reserve()
+	needed := 2 * reserve
+	if n.low.Load() {
+		needed += reserve / 4
+	}
+	low := u.AvailBytes < needed && n.level.Load() >= fsm.SharesLevel
+	if n.low.Swap(low) == low {
+		return
+	}
+	if low {
+		n.log.Warn("the disk is low on space: tasks, links and other bulk data may be refused", "free_bytes", u.AvailBytes)
+	}
+	n.announceSpace()
 }
 
 // noSpace reports whether a shard accepts only essential commands, as far as this node knows.
 func (n *Node) noSpace(group uint32) bool {
-	if !n.full.Load() && !n.gossip.AnyFull() {
+	return (n.full.Load() || n.gossip.AnyFull()) && lacksSpace(n.replicasOf(group), n.diskOf)
+}
+
+// lowSpace reports whether a shard refuses bulk data, as far as this node knows.
+func (n *Node) lowSpace(group uint32) bool {
+	if !n.low.Load() && !n.gossip.AnyFull() {
 		return false
 	}
+	return lacksSpace(n.replicasOf(group), func(nodeID string) (alive, low bool) {
+		if nodeID == n.ID() {
+			return true, n.low.Load()
+		}
+		m, _ := n.gossip.Member(nodeID)
+		return m.Alive, m.Meta.Low
+	})
+}
+
+func (n *Node) replicasOf(group uint32) []catalog.Replica {
 	t := n.Topology()
 	if t == nil {
-		return false
+		return nil
 	}
-	for i := range t.Shards {
-		if t.Shards[i].ID == group {
-			return lacksSpace(t.Shards[i].Replicas, n.diskOf)
-		}
-	}
-	return false
+	s, _ := shardOf(t, group)
+	return s.Replicas
 }
 
 func (n *Node) diskOf(nodeID string) (alive, full bool) {

@@ -101,6 +101,7 @@ func (c *connection) watchCaller(ended *access.Principal) {
 
 // admitCall applies the limits for strangers to a gRPC call before it gets a goroutine.
 func admitCall(ctx context.Context, info *tap.Info) (context.Context, error) {
+	ctx = withHeaders(ctx, info.Header)
 	c := strangerOf(ctx)
 	if c == nil {
 		return ctx, nil

@@ -139,6 +139,7 @@ type connection struct {
 	stranger  *strangers.Conn
 	uncounted atomic.Bool // it still belongs to a stranger; changed with the listener's mutex
 
+	intake atomic.Pointer[intake]           // nil for HTTP
 	caller atomic.Pointer[access.Principal] // of the last credential that was accepted
 	watch  *time.Timer                      // see watchCaller
 }

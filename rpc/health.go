@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
+	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -37,13 +38,19 @@ type healthService struct {
 	server *Server
 }
 
+// healthShare is the share of the budget for health checks, which have no principal.
+const healthShare = "health"
+
 func (s *Server) registerHealth() {
 	d := grpc_health_v1.Health_ServiceDesc
 	d.Methods = slices.Clone(d.Methods)
 	for i := range d.Methods {
 		handle := d.Methods[i].Handler
 		d.Methods[i].Handler = func(srv any, ctx context.Context, decode func(any) error, next grpc.UnaryServerInterceptor) (any, error) {
-			return handle(srv, ctx, func(m any) error { return decodeRequest(decode, codec.Target{Message: m}) }, next)
+			// A small check needs no room, so that no caller can make the node look unhealthy.
+			claim := s.budget.Begin(healthShare)
+			defer claim.End()
+			return handle(srv, ctx, func(m any) error { return receive(budget.With(ctx, claim), decode, codec.Target{Message: m}) }, next)
 		}
 	}
 	s.GRPC.RegisterService(&d, healthService{server: s})
@@ -61,7 +68,7 @@ func (h healthService) Check(_ context.Context, q *grpc_health_v1.HealthCheckReq
 	if q.Service == "" || slices.Contains(h.server.serviceNames(), protoreflect.FullName(q.Service)) {
 		return h.state(), nil
 	}
-	return nil, status.Errorf(codes.NotFound, "no service %q", q.Service)
+	return nil, status.Errorf(codes.NotFound, "no service %.200q", q.Service)
 }
 
 // Watch implements the service.

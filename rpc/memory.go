@@ -43,9 +43,9 @@ func newBudget(memory int) *budget.Budget {
 // share together. Unless there is an error, the caller must call leave and end the claim.
 func (s *Server) enter(ctx context.Context) (_ *budget.Claim, leave func(), _ error) {
 	p := cmp.Or(access.From(ctx), new(access.Principal))
-	claim := s.budget.Begin(p.Name)
+	claim := s.budget.Begin(p.Share())
 	leave = func() { p.Quota.Leave(1) }
-	if err := cmp.Or(p.Quota.Enter(1), claim.Try(requestMemory)); err != nil {
+	if err := cmp.Or(p.Quota.Enter(1), claim.Try(requestMemory+headerMemory(ctx))); err != nil {
 		leave()
 		claim.End()
 		return nil, nil, serve.StatusOf(err)
@@ -53,10 +53,38 @@ func (s *Server) enter(ctx context.Context) (_ *budget.Claim, leave func(), _ er
 	return claim, leave, nil
 }
 
+type headersKey struct{}
+
+// withHeaders notes the memory for the headers of a request, unless requestMemory covers it.
+func withHeaders(ctx context.Context, headers map[string][]string) context.Context {
+	const perValue, copies, usual = 64, 2, 4 << 10
+	size := 0
+	for name, values := range headers {
+		for _, value := range values {
+			size += copies * (len(name) + len(value) + perValue)
+		}
+	}
+	if size <= usual {
+		return ctx
+	}
+	return context.WithValue(ctx, headersKey{}, int64(size))
+}
+
+func headerMemory(ctx context.Context) int64 {
+	size, _ := ctx.Value(headersKey{}).(int64)
+	return size
+}
+
+// isCompressed reports whether the client of a gRPC call may compress its messages.
+func isCompressed(ctx context.Context) bool {
+	st, ok := grpc.ServerTransportStreamFromContext(ctx).(interface{ RecvCompress() string })
+	return ok && st.RecvCompress() != "" && st.RecvCompress() != encoding.Identity
+}
+
 // budgeted gives each HTTP request a claim, and counts its body. copies is for serve.WithAnswerCopies.
 func (s *Server) budgeted(copies int64, next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		claim, leave, err := s.enter(r.Context())
+		claim, leave, err := s.enter(withHeaders(r.Context(), r.Header))
 		if err != nil {
 			writeProblem(r.Context(), nil, nil, w, r, err)
 			return
@@ -73,8 +101,11 @@ func (s *Server) budgeted(copies int64, next http.Handler) http.Handler {
 // the size of a message that is incomplete.
 const slowReceipt = 50 * time.Millisecond
 
-// receive decodes the request of a unary call, if there is room for it.
+// receive decodes the only request of a call, if there is room for it.
 func receive(ctx context.Context, decode func(any) error, q codec.Target) error {
+	if isCompressed(ctx) {
+		return inflate(ctx, decode, q)
+	}
 	claim := budget.From(ctx)
 	refusal := make(chan error, 1)
 	slow := time.AfterFunc(slowReceipt, func() {
@@ -106,6 +137,23 @@ func receive(ctx context.Context, decode func(any) error, q codec.Target) error 
 	return cmp.Or(arrived(), err)
 }
 
+// inflate is like receive, for a compressed request. gRPC expands it before anything can see its size.
+func inflate(ctx context.Context, decode func(any) error, q codec.Target) error {
+	claim := budget.From(ctx)
+	reserved := int64(2 * maxRequest) // as it arrives, and expanded
+	if err := claim.Reserve(ctx, reserved); err != nil {
+		return serve.StatusOf(err)
+	}
+	q.Admit = func(encoded, decoded int64) error {
+		claim.Add(encoded - reserved)
+		reserved = 0
+		return claim.Reserve(ctx, decoded-encoded)
+	}
+	err := decodeRequest(decode, q)
+	claim.Add(-reserved)
+	return err
+}
+
 // abort ends a call whose handler is still waiting for the request. If the context ended instead, the client would not
 // learn that nothing was executed.
 func abort(ctx context.Context, err error) {
@@ -114,15 +162,17 @@ func abort(ctx context.Context, err error) {
 	}
 }
 
+// largeAnswer is the size in bytes from which a message is counted until it has left the node.
+const largeAnswer = 16 << 10
+
 // sendTimeout is how long a client may take to read a large answer. After that, its connection is closed.
 const sendTimeout = 30 * time.Second
 
 // endAfterSending ends a claim when the answer has left the node, and returns what gRPC must send. gRPC keeps an answer
 // after its handler has returned, for as long as the client does not read it.
 func endAfterSending(ctx context.Context, claim *budget.Claim, answer any) any {
-	const large = 16 << 10
 	m, ok := answer.(proto.Message)
-	if !ok || codec.Size(m) < large {
+	if !ok || codec.Size(m) < largeAnswer {
 		claim.End()
 		return answer
 	}

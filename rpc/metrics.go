@@ -14,9 +14,11 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/status"
 
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/tracing"
 	"github.com/holdfastdb/holdfast/rpc/frames"
 	"github.com/holdfastdb/holdfast/rpc/operations/cluster"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 // Metrics has the Prometheus metrics of a node. They are documented in docs/operations/monitoring.md.
@@ -134,7 +136,7 @@ func (w *codeWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter }
 type shardCollector struct {
 	node                                                       cluster.Node
 	leader, term, applied, commit, queued, entries, cmds, size *prometheus.Desc
-	checksum, diverged, cached, share, busy                    *prometheus.Desc
+	checksum, diverged, halted, cached, share, busy            *prometheus.Desc
 }
 
 func newShardCollector(n cluster.Node) *shardCollector {
@@ -156,6 +158,7 @@ func newShardCollector(n cluster.Node) *shardCollector {
 		checksum: desc("checksum_index", "Log entry at which the replica's state was last compared with the others."),
 		diverged: desc("diverged_total", "Replicas whose state differed from the others. Every replica counts the same event. Any other value than 0 is an emergency."),
 
+		halted: desc("halted", "1 if the replica cannot apply an entry."),
 		cached: prometheus.NewDesc("holdfast_row_cache_bytes", "Estimated memory of the cached rows of a data type.", []string{"type"}, nil),
 		share:  prometheus.NewDesc("holdfast_row_cache_share_bytes", "Memory for cached rows that other data types cannot take away.", []string{"type"}, nil),
 	}
@@ -177,12 +180,17 @@ func (c *shardCollector) Collect(ch chan<- prometheus.Metric) {
 		if s.State == "leader" {
 			leads = 1
 		}
+		halted := 0.0
+		if s.Halted != nil {
+			halted = 1
+		}
 		for _, v := range []struct {
 			desc  *prometheus.Desc
 			kind  prometheus.ValueType
 			value float64
 		}{
 			{c.leader, prometheus.GaugeValue, leads},
+			{c.halted, prometheus.GaugeValue, halted},
 			{c.term, prometheus.GaugeValue, float64(s.Term)},
 			{c.applied, prometheus.GaugeValue, float64(s.Applied)},
 			{c.commit, prometheus.GaugeValue, float64(s.Commit)},
@@ -200,5 +208,39 @@ func (c *shardCollector) Collect(ch chan<- prometheus.Metric) {
 	for name, share := range shares {
 		ch <- prometheus.MustNewConstMetric(c.cached, prometheus.GaugeValue, float64(cached[name]), name)
 		ch <- prometheus.MustNewConstMetric(c.share, prometheus.GaugeValue, float64(share), name)
+	}
+}
+
+// capMetrics returns the metrics of the caps of the services, and of those on the records of shards.
+func capMetrics(n cluster.Node, table *serve.Table) (list []prometheus.Collector) {
+	for _, c := range append(recordCaps(n), table.Caps()...) {
+		gauge := func(name, help string, value func() int64) prometheus.Collector {
+			options := prometheus.GaugeOpts{Name: name, Help: help, ConstLabels: prometheus.Labels{"cap": c.Name}}
+			return prometheus.NewGaugeFunc(options, func() float64 { return float64(value()) })
+		}
+		list = append(list,
+			gauge("holdfast_cap_used", "Use of a cap that callers share, as far as this node knows.", c.Used),
+			gauge("holdfast_cap_max", "Size of a cap that callers share. One tenant can use about half of it.", func() int64 { return c.Max }))
+	}
+	return list
+}
+
+// recordCaps returns the caps of each shard, with the use of the fullest replica on this node.
+func recordCaps(n cluster.Node) []serve.Cap {
+	fullest := func(count func(fsm.Applied) uint64) (most int64) {
+		t := n.Topology()
+		if t == nil {
+			return 0
+		}
+		for i := range t.Shards {
+			if r, here := n.Replica(t.Shards[i].ID); here {
+				most = max(most, int64(count(r.Applied())))
+			}
+		}
+		return most
+	}
+	return []serve.Cap{
+		{Name: "retry_records", Max: fsm.MaxOneShots, Used: func() int64 { return fullest(func(a fsm.Applied) uint64 { return a.OneShots }) }},
+		{Name: "sdk_clients", Max: fsm.MaxClients, Used: func() int64 { return fullest(func(a fsm.Applied) uint64 { return a.Clients }) }},
 	}
 }

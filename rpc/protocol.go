@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -92,7 +93,15 @@ func (s *Server) serveProtocol(p *serve.Protocol, w http.ResponseWriter, r *http
 		defer c.end()
 		r.Body = &trackedBody{r.Body, c}
 	}
-	open.protocol.ServeHTTP(w, r)
+	caller := access.From(r.Context())
+	defer caller.Quota.Leave(1)
+	if err := caller.Quota.Enter(1); err != nil {
+		writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
+		return
+	}
+	claim := s.budget.Begin(caller.Share())
+	defer claim.End()
+	open.protocol.ServeHTTP(w, r.WithContext(budget.With(r.Context(), claim)))
 }
 
 // waitOpen returns nil if the node does not open in time.

@@ -120,16 +120,3 @@ func (s *Server) stream(method string, st grpc.ServerStream) error {
 	}
 	return t.Stream(method, st)
 }
-
-// decodeStream is an interceptor that applies decodeRequest to the requests of all streams, including those of
-// libraries.
-func decodeStream(service any, st grpc.ServerStream, _ *grpc.StreamServerInfo, serve grpc.StreamHandler) error {
-	return serve(service, decodingStream{st})
-}
-
-type decodingStream struct{ grpc.ServerStream }
-
-// RecvMsg implements grpc.ServerStream.
-func (s decodingStream) RecvMsg(m any) error {
-	return decodeRequest(s.ServerStream.RecvMsg, codec.Target{Message: m})
-}

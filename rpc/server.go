@@ -11,6 +11,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/reflection"
 	"google.golang.org/protobuf/reflect/protoreflect"
@@ -110,16 +111,17 @@ func New(o Options) *Server {
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: 30 * time.Second, Timeout: 10 * time.Second, MaxConnectionIdle: idleTime}),
 		grpc.ConnectionTimeout(HandshakeTimeout),
 		grpc.ChainUnaryInterceptor(o.Metrics.unary, busyUnary, bounded),
-		grpc.ChainStreamInterceptor(s.identifyStream, BusyStream, decodeStream),
+		grpc.ChainStreamInterceptor(s.identifyStream, BusyStream, s.budgetedStream),
 		grpc.WaitForHandlers(true), // so that the state is not closed while handlers still read it
 	}
 	if o.Tracer != nil {
 		o.Metrics.requests.tracer = o.Tracer
 		options = append(options, grpc.UnaryInterceptor(tracedUnary)) // runs before the chain
 	}
-	if o.Creds != nil {
-		options = append(options, grpc.Creds(o.Creds))
+	if o.Creds == nil {
+		o.Creds = insecure.NewCredentials()
 	}
+	options = append(options, grpc.Creds(countingCredentials{o.Creds}))
 	s.GRPC = grpc.NewServer(options...)
 	for _, name := range s.serviceNames() {
 		s.register(name)
@@ -160,6 +162,7 @@ func (s *Server) Open(n cluster.Node) error {
 	}
 	o.Metrics.registry.MustRegister(newShardCollector(n), cluster.NewCollector(n))
 	o.Metrics.registry.MustRegister(budgetMetrics(s.budget)...)
+	o.Metrics.registry.MustRegister(capMetrics(n, table)...)
 	for i := range o.Types {
 		if area := o.Types[i].Area; area != "" {
 			o.Metrics.requests.expect(area)

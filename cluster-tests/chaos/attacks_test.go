@@ -17,7 +17,9 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/encoding/gzip"
+	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/reflection/grpc_reflection_v1"
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
@@ -25,6 +27,7 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
+	flagspb "github.com/holdfastdb/holdfast/api/pb/flags"
 	queuespb "github.com/holdfastdb/holdfast/api/pb/queues"
 	sessionspb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/fsm"
@@ -43,6 +46,9 @@ func storeLargeAnswers(t *testing.T, shop target) {
 		payload := make([]byte, 190_000)
 		_, _ = rand.Read(payload) // never fails
 		shop.must(t, "POST", "queues/shop%2Fq/tasks", `{"payload_base64": "`+base64.StdEncoding.EncodeToString(payload)+`"}`)
+	}
+	for i := range 4 {
+		shop.must(t, "PUT", fmt.Sprint("flags/shop/big", i), `{"state": "ENABLED", "variants": {"on": "`+strings.Repeat("x", 900_000)+`"}, "defaultVariant": "on"}`)
 	}
 	for range 1000 {
 		shop.must(t, "POST", "sessions", `{"user_id": "shop/ann", "device": {"agent": "`+strings.Repeat("x", 2000)+`"}}`)
@@ -65,9 +71,22 @@ func attacks(t *testing.T) []attack {
 		overREST("Envoy: a file with many aliases", "POST", "policies:importEnvoy",
 			envoy("{key: k, value: &v "+strings.Repeat("x", 4000)+"},"+many("{key: k, value: *v}", 20_000))),
 		mostItemsOverGRPC(),
-		unreadLists(),
+		unread("gRPC: large lists that are never read", queuespb.Queues_ListTasks_FullMethodName, &queuespb.ListTasksRequest{Queue: "shop/q"}),
 		framesOfLists(t),
-		incompleteRequests(),
+		incompleteRequests("gRPC: large requests that never end", queuespb.Queues_ListTasks_FullMethodName),
+		incompleteRequests("frames: large messages that never end", pb.Data_Frames_FullMethodName),
+		overREST("REST: JSON in a field", "POST", "flags/shop/big0/explain", `{"context": {"a": [`+many("[]", 300_000)+`]}}`),
+		overREST("REST: exports of flags", "GET", "flag-sets/shop/export", ""),
+		overREST("OFREP: large contexts", "POST", "/ofrep/v1/evaluate/flags", `{"context": {"a": [`+many("{}", 20_000)+`]}}`),
+		flood("gRPC: JSON in a field, compressed", flagspb.Flags_Put_FullMethodName,
+			&flagspb.PutRequest{Project: "shop", Key: "f", Definition: `{"targeting": [` + many("[]", 150_000) + `]}`}, grpc.UseCompressor(gzip.Name)),
+		withoutKey(flood("gRPC: compressed health checks", grpc_health_v1.Health_Check_FullMethodName,
+			&grpc_health_v1.HealthCheckRequest{Service: strings.Repeat("x", 4_000_000)}, grpc.UseCompressor(gzip.Name))),
+		withoutKey(unread("gRPC: compressed health streams", grpc_health_v1.Health_Watch_FullMethodName,
+			&grpc_health_v1.HealthCheckRequest{Service: strings.Repeat("x", 4_000_000)}, grpc.UseCompressor(gzip.Name))),
+		unread("gRPC: reflection that is never read", grpc_reflection_v1.ServerReflection_ServerReflectionInfo_FullMethodName,
+			&grpc_reflection_v1.ServerReflectionRequest{Host: strings.Repeat("x", 1_000_000), MessageRequest: &grpc_reflection_v1.ServerReflectionRequest_ListServices{}}),
+		unread("gRPC: flag sets that are never read", flagspb.Flags_Watch_FullMethodName, &flagspb.WatchRequest{Project: "shop"}),
 	}
 }
 
@@ -139,15 +158,38 @@ func eachMethod(visit func(name string, m protoreflect.MethodDescriptor)) {
 	}
 }
 
-func unreadLists() attack {
-	return overGRPC("gRPC: large lists that are never read", func(ctx context.Context, conn *grpc.ClientConn) {
+// unread begins calls and never reads their answers.
+func unread(name, method string, q proto.Message, options ...grpc.CallOption) attack {
+	return overGRPC(name, func(ctx context.Context, conn *grpc.ClientConn) {
 		for range 16 {
-			if st, err := conn.NewStream(ctx, new(grpc.StreamDesc), queuespb.Queues_ListTasks_FullMethodName); err == nil {
-				_ = st.SendMsg(&queuespb.ListTasksRequest{Queue: "shop/q"})
+			if st, err := conn.NewStream(ctx, new(grpc.StreamDesc), method, options...); err == nil {
+				_ = st.SendMsg(q)
 			}
 		}
 		<-ctx.Done()
 	})
+}
+
+// flood repeats a call, four at a time.
+func flood(name, method string, q proto.Message, options ...grpc.CallOption) attack {
+	return overGRPC(name, func(ctx context.Context, conn *grpc.ClientConn) {
+		var calls sync.WaitGroup
+		for range 4 {
+			calls.Go(func() {
+				for ctx.Err() == nil {
+					_ = conn.Invoke(ctx, method, q, new(emptypb.Empty), options...)
+				}
+			})
+		}
+		calls.Wait()
+	})
+}
+
+func withoutKey(a attack) attack {
+	return attack{a.name + ", without a key", func(ctx context.Context, n target) {
+		n.key = ""
+		a.run(ctx, n)
+	}}
 }
 
 func framesOfLists(t *testing.T) attack {
@@ -171,9 +213,9 @@ func framesOfLists(t *testing.T) attack {
 }
 
 // incompleteRequests announces messages of 4 MB, and never sends their end.
-func incompleteRequests() attack {
+func incompleteRequests(name, method string) attack {
 	start := append([]byte{0, 0, 0x3f, 0, 0}, make([]byte, 4_000_000)...)
-	return attack{"gRPC: large requests that never end", func(ctx context.Context, n target) {
+	return attack{name, func(ctx context.Context, n target) {
 		transport := &http.Transport{Protocols: new(http.Protocols), MaxConnsPerHost: 1}
 		transport.Protocols.SetUnencryptedHTTP2(true)
 		defer transport.CloseIdleConnections()
@@ -181,7 +223,7 @@ func incompleteRequests() attack {
 		for range 8 {
 			rest, end := io.Pipe()
 			context.AfterFunc(ctx, func() { _ = end.Close() })
-			q, err := http.NewRequestWithContext(ctx, http.MethodPost, "http://"+n.grpc+queuespb.Queues_ListTasks_FullMethodName, io.MultiReader(bytes.NewReader(start), rest))
+			q, err := http.NewRequestWithContext(ctx, http.MethodPost, "http://"+n.grpc+method, io.MultiReader(bytes.NewReader(start), rest))
 			if err != nil {
 				panic(err) // the URL is valid
 			}

@@ -12,6 +12,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -42,16 +43,19 @@ func TestAHostileCallerCannotEndANodeOrLockOthersOut(t *testing.T) {
 	if _, err := os.Stat("/proc/self/status"); err != nil {
 		t.Skip("needs Linux to read the memory of a process")
 	}
+	if order := os.Getenv(attackVariable); order != "" {
+		beAttacker(t, strings.SplitN(order, " ", 4))
+		return
+	}
 	n := startTarget(t)
 	shop := n.as(t, "shop")
 	storeLargeAnswers(t, shop)
 	bank := newBystander(t, n)
+
+	var times []time.Duration
 	for _, a := range attacks(t) {
 		ctx, cancel := context.WithTimeout(t.Context(), attackTime)
-		var running sync.WaitGroup
-		for range hostileConnections {
-			running.Go(func() { a.run(ctx, shop) })
-		}
+		attacker := startAttacker(t, a, shop)
 		var slowest time.Duration
 		for ctx.Err() == nil {
 			took, err := bank.work(t.Context())
@@ -59,9 +63,11 @@ func TestAHostileCallerCannotEndANodeOrLockOthersOut(t *testing.T) {
 				t.Errorf("%s: another tenant: %v", a.name, err)
 				break
 			}
-			slowest = max(slowest, took)
+			slowest, times = max(slowest, slices.Max(took)), append(times, took...)
 		}
-		running.Wait()
+		if err := attacker.Wait(); err != nil {
+			t.Fatalf("%s: the attacker: %v", a.name, err)
+		}
 		cancel()
 		peak := n.peakMemory(t)
 		t.Logf("%-48s peak so far %4d MiB, slowest call of the other tenant %v", a.name, peak, slowest.Round(time.Millisecond))
@@ -69,6 +75,39 @@ func TestAHostileCallerCannotEndANodeOrLockOthersOut(t *testing.T) {
 			t.Fatalf("%s: the node has used %d MiB, want at most %d", a.name, peak, promisedMemory)
 		}
 	}
+	slices.Sort(times)
+	p99 := times[len(times)*99/100]
+	t.Logf("%d calls of the other tenant, p99 %v", len(times), p99.Round(time.Millisecond))
+	if p99 >= time.Second {
+		t.Errorf("the p99 of the other tenant is %v, want less than a second", p99)
+	}
+}
+
+// attackVariable makes the test program an attacker. It has the addresses, the key and the name of the attack.
+const attackVariable = "HOLDFAST_TEST_ATTACK"
+
+// startAttacker runs an attack in a process of its own. In this one, it would delay the other tenant's SDK.
+func startAttacker(t *testing.T, a attack, n target) *exec.Cmd {
+	cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^"+t.Name()+"$")
+	cmd.Env = append(os.Environ(), attackVariable+"="+strings.Join([]string{n.http, n.grpc, n.key, a.name}, " "))
+	cmd.Stderr = os.Stderr
+	if err := cmd.Start(); err != nil {
+		t.Fatal(err)
+	}
+	return cmd
+}
+
+// beAttacker is the other side of startAttacker.
+func beAttacker(t *testing.T, order []string) {
+	all := attacks(t)
+	a := all[slices.IndexFunc(all, func(a attack) bool { return a.name == order[3] })]
+	ctx, cancel := context.WithTimeout(t.Context(), attackTime)
+	defer cancel()
+	var running sync.WaitGroup
+	for range hostileConnections {
+		running.Go(func() { a.run(ctx, target{http: order[0], grpc: order[1], key: order[2]}) })
+	}
+	running.Wait()
 }
 
 // target is a node that needs keys, as one caller sees it.
@@ -186,8 +225,8 @@ func newBystander(t *testing.T, admin target) *bystander {
 	return &bystander{Client: c}
 }
 
-// work makes a check, a login, a logout, and a kill or its end. It returns the time of the slowest call.
-func (b *bystander) work(ctx context.Context) (slowest time.Duration, _ error) {
+// work makes a check, a login, a logout, and a kill or its end. It returns the time of each call.
+func (b *bystander) work(ctx context.Context) (times []time.Duration, _ error) {
 	var tokens sessions.Tokens
 	for i, call := range []func() error{
 		func() error {
@@ -210,9 +249,9 @@ func (b *bystander) work(ctx context.Context) (slowest time.Duration, _ error) {
 	} {
 		begin := time.Now()
 		if err := call(); err != nil {
-			return 0, fmt.Errorf("call %d: %w", i+1, err)
+			return nil, fmt.Errorf("call %d: %w", i+1, err)
 		}
-		slowest = max(slowest, time.Since(begin))
+		times = append(times, time.Since(begin))
 	}
-	return slowest, nil
+	return times, nil
 }

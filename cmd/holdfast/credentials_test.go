@@ -53,7 +53,7 @@ func TestThePrintedAdminKeyManagesKeysAndCanBeReplaced(t *testing.T) {
 	if line != "" {
 		t.Errorf("the second start printed %q, want no key", line)
 	}
-	as(recovered, "key revoke admin", "done")
+	as(recovered, "key revoke admin", "Revoked admin")
 	as(recovered, "key list", "revoked")
 	as(shop, "key whoami", "key:shop")
 	as(old, "key whoami", "not accepted")

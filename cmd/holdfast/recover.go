@@ -103,6 +103,9 @@ func runRecovery(ctx context.Context, c *cli.CLI, cfg node.Config, own recovery.
 		if err := node.Recover(ctx, cfg, plan); err != nil {
 			return err
 		}
+		for _, skipped := range plan.Skipped {
+			t.Add("Skipped what could not be applied in " + skipped)
+		}
 		t.Add("Recovered " + cfg.Dir + ". Start the survivors when all are recovered, then add new nodes.")
 	default:
 		return cli.UsageErrorf("--confirm %s is not the code of this plan: pass the same reports on all survivors, or omit --confirm to see the plan", confirm)

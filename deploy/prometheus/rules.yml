@@ -25,6 +25,30 @@ groups:
       summary: "A replica of shard {{ $labels.shard }} differs from the others."
       runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastreplicasdiffer
 
+  - alert: HoldfastShardHalted
+    expr: max by (job, shard) (holdfast_shard_halted) > 0
+    for: 1m
+    labels: {severity: critical}
+    annotations:
+      summary: "A replica of shard {{ $labels.shard }} cannot apply a log entry."
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastshardhalted
+
+  - alert: HoldfastCapFilling
+    expr: max by (job, cap) (holdfast_cap_used / holdfast_cap_max) > 0.4
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: "The cap {{ $labels.cap }} is more than 40 % full."
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastcapfilling
+
+  - alert: HoldfastOutboxStalled
+    expr: max by (job) (holdfast_queue_outbox_stalled_seconds) > 60
+    for: 1m
+    labels: {severity: warning}
+    annotations:
+      summary: "Follow-ups and notices of tasks are not being delivered."
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastoutboxstalled
+
   - alert: HoldfastDiskNearlyFull
     expr: holdfast_disk_free_bytes < 5e9
     for: 5m

@@ -397,3 +397,47 @@ tests:
       exp_annotations:
         summary: Tasks in the queue mail have failed for good.
         runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfasttasksdie
+
+- interval: 1m
+  input_series:
+  - {series: 'holdfast_shard_halted{job="holdfast",instance="a",shard="1"}', values: '0 1 1'}
+  - {series: 'holdfast_shard_halted{job="holdfast-ok",instance="a",shard="1"}', values: '0 1 0'}
+  alert_rule_test:
+  - {alertname: HoldfastShardHalted, eval_time: 1m}
+  - alertname: HoldfastShardHalted
+    eval_time: 2m
+    exp_alerts:
+    - exp_labels: {severity: critical, job: holdfast, shard: 1}
+      exp_annotations:
+        summary: A replica of shard 1 cannot apply a log entry.
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastshardhalted
+
+- interval: 1m
+  input_series:
+  - {series: 'holdfast_cap_used{job="holdfast",instance="a",cap="keys"}', values: '41x5'}
+  - {series: 'holdfast_cap_max{job="holdfast",instance="a",cap="keys"}', values: '100x5'}
+  - {series: 'holdfast_cap_used{job="holdfast-ok",instance="a",cap="keys"}', values: '39x5'}
+  - {series: 'holdfast_cap_max{job="holdfast-ok",instance="a",cap="keys"}', values: '100x5'}
+  alert_rule_test:
+  - {alertname: HoldfastCapFilling, eval_time: 4m}
+  - alertname: HoldfastCapFilling
+    eval_time: 5m
+    exp_alerts:
+    - exp_labels: {severity: warning, job: holdfast, cap: keys}
+      exp_annotations:
+        summary: The cap keys is more than 40 % full.
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastcapfilling
+
+- interval: 1m
+  input_series:
+  - {series: 'holdfast_queue_outbox_stalled_seconds{job="holdfast",instance="a"}', values: '30 90 150'}
+  - {series: 'holdfast_queue_outbox_stalled_seconds{job="holdfast-ok",instance="a"}', values: '30 90 0'}
+  alert_rule_test:
+  - {alertname: HoldfastOutboxStalled, eval_time: 1m}
+  - alertname: HoldfastOutboxStalled
+    eval_time: 2m
+    exp_alerts:
+    - exp_labels: {severity: warning, job: holdfast}
+      exp_annotations:
+        summary: Follow-ups and notices of tasks are not being delivered.
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastoutboxstalled

@@ -70,7 +70,7 @@ type Gossip struct {
 	known   []string // gossip addresses of the cluster's nodes, see SetKnown
 
 	foreign atomic.Pointer[ForeignError] // the last foreign cluster that was seen
-	full    atomic.Int64                 // number of live members with a nearly full disk
+	full    atomic.Int64                 // number of live members for AnyFull
 
 	changed chan struct{}
 	learned chan struct{} // wakes rejoin when known has new addresses
@@ -368,10 +368,10 @@ func (g *Gossip) update(n *memberlist.Node, alive bool) {
 		m.Since = time.Now()
 	}
 	g.members[n.Name] = m
-	if m.Alive && m.Meta.Full {
+	if m.Alive && (m.Meta.Full || m.Meta.Low) {
 		g.full.Add(1)
 	}
-	if old.Alive && old.Meta.Full {
+	if old.Alive && (old.Meta.Full || old.Meta.Low) {
 		g.full.Add(-1)
 	}
 	if key, complete := g.cfg.KeyOf(n.Name); key == "" && complete && !alive {

@@ -15,6 +15,7 @@ type Meta struct {
 	Peer      string `json:"p"`
 	Key       string `json:"k"`           // public key, for nodes whose catalog does not contain it yet
 	Full      bool   `json:"f,omitempty"` // the disk is nearly full
+	Low       bool   `json:"l,omitempty"` // the disk has no space for bulk data; only from fsm.SharesLevel on
 	Signature []byte `json:"s,omitempty"` // set when it is sent
 }
 
@@ -22,6 +23,7 @@ type Meta struct {
 // disk is full.
 func (m Meta) fits() error {
 	m.ClusterID, m.Full, m.Signature = strings.Repeat("0", 50), true, make([]byte, ed25519.SignatureSize)
+	m.Low = true
 	b, err := json.Marshal(m)
 	if err == nil && len(b) > memberlist.MetaMaxSize {
 		err = fmt.Errorf("the address for other nodes is %d bytes too long: shorten it", len(b)-memberlist.MetaMaxSize)
@@ -29,5 +31,5 @@ func (m Meta) fits() error {
 	return err
 }
 
-// AnyFull reports whether a live node has a nearly full disk. It takes no lock.
+// AnyFull reports whether a live node has a disk that is nearly full, or low on space. It takes no lock.
 func (g *Gossip) AnyFull() bool { return g.full.Load() > 0 }

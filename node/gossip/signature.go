@@ -22,7 +22,11 @@ const maxUnknown = 64
 
 // text returns the part of a node's data that is signed.
 func (m *Meta) text(nodeID string) []byte {
-	return []byte(strings.Join([]string{"holdfast node", nodeID, m.ClusterID, m.Peer, strconv.FormatBool(m.Full)}, "\n"))
+	parts := []string{"holdfast node", nodeID, m.ClusterID, m.Peer, strconv.FormatBool(m.Full)}
+	if m.Low { // otherwise the text is the same as in older versions
+		parts = append(parts, "low")
+	}
+	return []byte(strings.Join(parts, "\n"))
 }
 
 // text returns the part of a lead that is signed.

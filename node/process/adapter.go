@@ -63,7 +63,7 @@ func (a adapter) Statuses(ctx context.Context) map[string]cluster.NodeStatus {
 	all := make(map[string]cluster.NodeStatus)
 	for id, s := range a.ClusterStatus(ctx) {
 		all[id] = cluster.NodeStatus{
-			DiskFull: s.DiskFull, DiskSpare: s.DiskSpare, CertificateExpiry: s.CertificateExpiry, Version: s.Version,
+			DiskFull: s.DiskFull, DiskLow: s.DiskLow, DiskSpare: s.DiskSpare, CertificateExpiry: s.CertificateExpiry, Version: s.Version,
 			Replicas: replicaStatuses(s.Groups),
 		}
 	}
@@ -81,7 +81,7 @@ func replicaStatuses(groups []shard.Status) []cluster.ReplicaStatus {
 		list[i] = cluster.ReplicaStatus{
 			Group: s.Group, ReplicaID: s.ReplicaID, State: s.State, Term: s.Term, Commit: s.Commit, Applied: s.Applied,
 			SizeBytes: s.SizeBytes, Queued: s.Queued, Entries: s.Entries, Commands: s.Commands,
-			Checksum: s.Sum.Index, Diverged: s.Diverged, Caches: s.Caches, Busy: s.Busy,
+			Checksum: s.Sum.Index, Diverged: s.Diverged, Caches: s.Caches, Busy: s.Busy, Halted: s.Halted,
 		}
 		for _, m := range s.Members {
 			list[i].Members = append(list[i].Members, cluster.Member(m))

@@ -58,6 +58,8 @@ type Config struct {
 	Heartbeat, Election time.Duration
 	// MaxAppendEntries is the same setting as in the groups' raft.Config. Default: 64.
 	MaxAppendEntries int
+	// OnFetch answers the Fetch of another member. It may be nil.
+	OnFetch FetchHandler
 	// SnapshotRate limits the data that this node sends to new and outdated replicas, in bytes per second for all of
 	// them together: snapshots, and entries for replicas without a vote. 0 means unlimited.
 	SnapshotRate int

@@ -21,24 +21,27 @@ const (
 	serviceName   = "holdfast.peer.v1.Peer"
 	methodFrames  = "/" + serviceName + "/Frames"
 	methodInstall = "/" + serviceName + "/Install"
+	methodFetch   = "/" + serviceName + "/Fetch"
 	methodCall    = "/" + serviceName + "/Call"
 )
 
 var (
 	framesDesc  = grpc.StreamDesc{StreamName: "Frames", ServerStreams: true, ClientStreams: true}
+	fetchDesc   = grpc.StreamDesc{StreamName: "Fetch", ServerStreams: true, ClientStreams: true}
 	installDesc = grpc.StreamDesc{StreamName: "Install", ServerStreams: true, ClientStreams: true}
 )
 
 // Register adds the service for other nodes to a gRPC server.
 func (n *Net) Register(s *grpc.Server) {
-	frames, install, call := framesDesc, installDesc, grpc.StreamDesc{StreamName: "Call"}
+	frames, install, fetch, call := framesDesc, installDesc, fetchDesc, grpc.StreamDesc{StreamName: "Call"}
 	frames.Handler = func(srv any, st grpc.ServerStream) error { return n.serveFrames(st) }
 	install.Handler = func(srv any, st grpc.ServerStream) error { return n.serveInstall(st) }
+	fetch.Handler = func(srv any, st grpc.ServerStream) error { return n.serveFetch(st) }
 	call.Handler = func(srv any, st grpc.ServerStream) error { return n.serveCall(st) }
 	s.RegisterService(&grpc.ServiceDesc{
 		ServiceName: serviceName,
 		HandlerType: (*any)(nil),
-		Streams:     []grpc.StreamDesc{frames, install, call},
+		Streams:     []grpc.StreamDesc{frames, install, fetch, call},
 	}, n)
 }
 

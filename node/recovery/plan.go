@@ -63,6 +63,8 @@ type Plan struct {
 	Survivors []string `json:"survivors"` // names
 	Removed   []string `json:"removed"`   // names
 	Groups    []Group  `json:"shards"`    // the catalog is first
+	// Skipped describes the commands that Rewrite could not apply.
+	Skipped []string `json:"skipped,omitempty"`
 
 	reports []Report
 }

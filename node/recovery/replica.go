@@ -108,22 +108,20 @@ func votersOf(configuration []byte) (voters []string) {
 }
 
 // Rewrite applies a replica's whole log, because any entry may have been acknowledged, and makes the replica the only
-// voter. It can be repeated. The caller must then sync the state, empty the log and store the returned term.
+// voter. It can be repeated. The caller must then sync the state, empty the log and store the returned term. A command that
+// cannot be applied is left out and added to Plan.Skipped, because no other replica is left that could apply it.
 func (p *Plan) Rewrite(ctx context.Context, g *Group, types *fsm.Registry, state Store, log raft.LogStore) (term uint64, err error) {
 	m, err := fsm.Open(types, parentStore{state, p, g.Node})
 	if err != nil {
 		return 0, err
 	}
 	defer func() { err = errors.Join(err, m.Close()) }()
-	err = tail(ctx, log, m.Applied(), func(entry *raft.Log) error {
-		if entry.Type != raft.LogCommand { // the old configurations are replaced below
-			return nil
-		}
-		_, err := m.Apply([]fsm.LogEntry{{Index: entry.Index, Term: entry.Term, Data: entry.Data}})
-		return err
-	})
+	faults, err := applyTail(ctx, m, log)
 	if err != nil {
 		return 0, err
+	}
+	for _, f := range faults {
+		p.Skipped = append(p.Skipped, fmt.Sprintf("shard %d, entry %d: %s: %s", g.ID, f.Index, f.Command, f.Reason))
 	}
 	if err := g.completeSplits(m); err != nil {
 		return 0, err
@@ -133,6 +131,38 @@ func (p *Plan) Rewrite(ctx context.Context, g *Group, types *fsm.Registry, state
 		return 0, err
 	}
 	return g.term, m.Flush()
+}
+
+// applyTail applies the commands that continue the state of m. It returns the faults that it had to skip.
+func applyTail(ctx context.Context, m *fsm.Machine, log raft.LogStore) (faults []*fsm.Fault, _ error) {
+	eachCommand := func(f func(fsm.LogEntry) error) error {
+		return tail(ctx, log, m.Applied(), func(entry *raft.Log) error {
+			if entry.Type != raft.LogCommand { // Rewrite replaces the old configurations
+				return nil
+			}
+			return f(fsm.LogEntry{Index: entry.Index, Term: entry.Term, Data: entry.Data})
+		})
+	}
+	err := eachCommand(func(e fsm.LogEntry) error {
+		if place, ok := fsm.SkippedBy(e); ok {
+			m.Skip(place)
+		}
+		return nil
+	})
+	for err == nil {
+		err = eachCommand(func(e fsm.LogEntry) error {
+			_, err := m.Apply([]fsm.LogEntry{e})
+			return err
+		})
+		fault, ok := errors.AsType[*fsm.Fault](err)
+		if !ok {
+			break
+		}
+		faults = append(faults, fault)
+		m.Skip(fault.Place)
+		err = m.Reload()
+	}
+	return faults, err
 }
 
 // firstEntries returns the two entries with which a group continues: one that moves the state to its new index, and the

@@ -30,8 +30,8 @@ const (
 	// restFactor is how many times as long as the last hash took a leader waits before the next, if that is longer than
 	// checksumEvery.
 	restFactor = 50
-	// askSumsTimeout limits how long the leader waits for the other replicas.
-	askSumsTimeout = 5 * time.Second
+	// askTimeout limits how long a replica waits for the status of the others.
+	askTimeout = 5 * time.Second
 )
 
 // DivergedError means that this replica's state differs from that of the majority at the same entry. Its memory, its
@@ -218,11 +218,12 @@ func (g *Group) agreed(own fsm.Sum) (agreed fsm.Sum, differ uint64) {
 		}
 	}
 	votes, answers := map[uint64]int{own.Hash: 1}, 1
-	if len(others) > 0 && g.cfg.AskSums != nil {
-		ctx, cancel := context.WithTimeout(g.ctx, askSumsTimeout)
-		sums := g.cfg.AskSums(ctx, others)
+	if len(others) > 0 {
+		ctx, cancel := context.WithTimeout(g.ctx, askTimeout)
+		statuses := g.cfg.Ask(ctx, others)
 		cancel()
-		for id, sum := range sums {
+		for id, status := range statuses {
+			sum := status.Sum
 			if sum.Index != own.Index {
 				continue
 			}

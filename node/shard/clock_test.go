@@ -72,7 +72,7 @@ func TestTheOnlyReplicaLeadsDespiteAWrongClock(t *testing.T) {
 		r := c.replicas[0]
 		r.skew.Store(int64(time.Hour))
 		// A new term, as after a restart.
-		r.restart("for the test")
+		r.restart("for the test", func() {})
 		if r.Group.raft().State() == raft.Leader && r.IsLeader() {
 			t.Fatal("the replica leads without waiting for an election")
 		}

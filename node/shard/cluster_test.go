@@ -193,6 +193,7 @@ type replica struct {
 
 	delay atomic.Int64 // of each write to the log, in nanoseconds
 
+	buggy    atomic.Bool  // see traps
 	attached atomic.Int32 // Raft instances so far
 }
 
@@ -239,7 +240,7 @@ func (r *replica) start() {
 			r.t.Fatalf("%s: %v", r.id, err)
 		}
 	}
-	registry, err := fsm.New(sums())
+	registry, err := fsm.New(sums(), r.traps())
 	must(err)
 	fatal := func(err error) {
 		if r.c.fatal != nil {
@@ -271,7 +272,15 @@ func (r *replica) start() {
 		ClockWrong: func() bool { return r.skew.Load() != 0 },
 		DiskFull:   r.full.Load,
 		NoSpace:    func() bool { return false },
-		AskSums:    func(_ context.Context, ids []string) map[string]fsm.Sum { return r.c.askSums(ids) },
+		Ask:        func(_ context.Context, ids []string) map[string]Status { return r.c.ask(ids) },
+		Fit: func(_ context.Context, id string) bool {
+			status, answered := r.c.ask([]string{id})[id]
+			return status.Halted == nil && (answered || r.Halted() == nil) // other tests try transfers to silent replicas
+		},
+		Fetch: func(_ context.Context, id string, q StateRequest, w io.Writer) error {
+			i := slices.IndexFunc(r.c.replicas, func(other *replica) bool { return string(other.id) == id })
+			return r.c.replicas[i].LendState(q, w)
+		},
 		Confirm: func(ctx context.Context, check TermCheck) error {
 			if r.c.confirm != nil {
 				return r.c.confirm(r, ctx, check)
@@ -310,15 +319,15 @@ func (c *cluster) askTerms(check TermCheck) error {
 	return nil
 }
 
-// askSums asks the replicas that can be reached for their hashes.
-func (c *cluster) askSums(ids []string) map[string]fsm.Sum {
-	sums := make(map[string]fsm.Sum)
+// ask asks the replicas that can be reached for their status.
+func (c *cluster) ask(ids []string) map[string]Status {
+	statuses := make(map[string]Status)
 	for _, r := range c.replicas {
 		if slices.Contains(ids, string(r.id)) && !r.link.closed(r.id) {
-			sums[string(r.id)] = r.Sum()
+			statuses[string(r.id)] = Status{Sum: r.Sum(), Applied: r.Applied().Index, Halted: r.Halted()}
 		}
 	}
-	return sums
+	return statuses
 }
 
 func (r *replica) stop() {

@@ -2,14 +2,16 @@
 //
 // Each file can be read on its own: machine.go applies committed entries, snapshot.go sends and receives states,
 // proposer.go packs frames into entries, reader.go answers queries linearizably, lead.go handles leadership and expiry,
-// members.go changes the group's replicas, and vote.go asks for votes. Group connects them. It restarts the Raft
-// instance where the library does not recover by itself (hashicorp/raft #696 and #697).
+// members.go changes the group's replicas, vote.go asks for votes, and halt.go and rebuild.go handle entries that
+// cannot be applied. Group connects them. It restarts the Raft instance
+// where the library does not recover by itself (hashicorp/raft #696 and #697).
 package shard
 
 import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"log/slog"
 	"math/rand/v2"
 	"sync"
@@ -76,10 +78,11 @@ type Config struct {
 	Attach func(*raft.Raft)
 	// Confirm returns nil if a majority knows no newer term; see reader.go.
 	Confirm func(ctx context.Context, check TermCheck) error
-	// AskSums asks other replicas for the hashes of their states; see agreement.go. Replicas that do not answer are
-	// missing from the result.
-	AskSums func(ctx context.Context, replicaIDs []string) map[string]fsm.Sum
-	Timing  Timing
+	// Ask asks other replicas for their status. Replicas that do not answer are missing from the result.
+	Ask func(ctx context.Context, replicaIDs []string) map[string]Status
+	// Fetch makes another replica call LendState with w.
+	Fetch  func(ctx context.Context, replicaID string, q StateRequest, w io.Writer) error
+	Timing Timing
 	// TrailingEntries is how many entries the log keeps although the state already includes them. A replica that was
 	// away for a short time then needs only entries, not the whole state. The default is 4096.
 	TrailingEntries uint64
@@ -99,6 +102,8 @@ type Config struct {
 	// NoSpace reports whether full disks leave the group without a majority that has space. If it is nil, no command
 	// is refused for lack of space.
 	NoSpace func() bool
+	// LowSpace is like NoSpace, for the larger reserve that bulk data must leave. It may be nil.
+	LowSpace func() bool
 	// Fit reports whether another replica could lead: its node is alive, its clock is right and its log is caught up.
 	// If Fit is nil, any replica could.
 	Fit func(ctx context.Context, replicaID string) bool
@@ -113,7 +118,7 @@ type Config struct {
 	// OnCommit is called with entries before they are applied, and again when they are applied again after a restart.
 	// It is called from the goroutine that applies entries, and must neither block nor change them.
 	OnCommit func(entries []*raft.Log)
-	// OnFatal is called when the replica cannot continue, for example because of a corrupt entry. The node must stop.
+	// OnFatal is called when the node must stop, for example because its disk fails. A bad entry only halts the replica.
 	OnFatal func(error)
 }
 
@@ -141,6 +146,9 @@ type Group struct {
 		term  uint64
 		since time.Time
 	}
+	rebuilt             chan rebuilt
+	rebuilding, lending atomic.Bool // a state is being fetched, or sent; see rebuild.go
+
 	redo chan string // requests a restart of the Raft instance, with the reason
 
 	members   chan struct{} // semaphore: one change of the membership or transfer of leadership at a time
@@ -175,10 +183,10 @@ func Open(cfg Config) (*Group, error) {
 	}
 	g := &Group{
 		cfg: cfg, log: cfg.Logger.With("group", cfg.Group), machine: m, clock: clock{wall: cfg.Clock},
-		poke: make(chan struct{}, 1), redo: make(chan string, 1), members: make(chan struct{}, 1),
+		poke: make(chan struct{}, 1), redo: make(chan string, 1), members: make(chan struct{}, 1), rebuilt: make(chan rebuilt),
 	}
 	g.ctx, g.stop = context.WithCancel(context.Background())
-	m.restored, m.reserveChild = g.restored, g.reserveChild
+	m.restored, m.reserveChild, m.onHalt = g.restored, g.reserveChild, g.onHalt
 	g.agreement = &agreement{g: g}
 	m.OnChecksum(g.agreement.at)
 	g.snaps = &snapshotStore{group: g}

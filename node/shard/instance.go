@@ -203,13 +203,14 @@ func (g *Group) startRaft() error {
 
 func (g *Group) raft() *raft.Raft { return g.current.Load().raft }
 
-// restart replaces the Raft instance and thereby what it has in memory.
-func (g *Group) restart(reason string) {
+// restart replaces the Raft instance and thereby what it has in memory. It calls between while there is no instance.
+func (g *Group) restart(reason string, between func()) {
 	g.log.Warn("restarting the Raft instance", "reason", reason)
 	if err := g.current.Load().stop(); err != nil {
 		g.fatal(fmt.Errorf("stop Raft of group %d: %w", g.cfg.Group, err))
 		return
 	}
+	between()
 	if err := g.clearStaleLog(); err != nil {
 		g.fatal(err)
 		return

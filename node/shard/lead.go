@@ -34,7 +34,9 @@ func (g *Group) watch() {
 			return
 		case reason := <-g.redo:
 			g.follow(0)
-			g.restart(reason)
+			g.restart(reason, func() {})
+		case state := <-g.rebuilt:
+			g.install(state)
 		case <-g.poke:
 			g.followState()
 		case <-tick.C:
@@ -61,6 +63,10 @@ func (g *Group) askRestart(reason string) {
 
 // followState acts on differences between Raft's state and the term that this replica serves.
 func (g *Group) followState() {
+	if fault := g.Halted(); fault != nil {
+		g.standAside(fault)
+		return
+	}
 	r := g.raft()
 	term := r.CurrentTerm()
 	if r.State() != raft.Leader {
@@ -81,6 +87,7 @@ func (g *Group) followState() {
 	g.clock.start(g.machine.Applied().Time)
 	err := g.append(&fsm.Entry{Kind: fsm.TermStart}, 16).Error()
 	switch {
+	case g.Halted() != nil: // at an earlier entry, so the term has not begun
 	case err == nil:
 		g.clock.raise(g.machine.Applied().Time) // the state may have been behind the log until now
 		g.follow(term)
@@ -142,7 +149,7 @@ func (g *Group) endStuckTransfer() {
 	}
 	if since := in.stuck.Load(); since != nil && time.Since(*since) > stuckBeats*g.cfg.Timing.Heartbeat {
 		g.follow(0)
-		g.restart("a leadership transfer did not end")
+		g.restart("a leadership transfer did not end", func() {})
 	}
 }
 
@@ -209,8 +216,9 @@ type Status struct {
 	Commands  uint64
 	Time      fsm.Time
 	SizeBytes uint64
-	Sum       fsm.Sum // hash of the last state that was hashed
-	Diverged  uint64  // how often a replica, possibly this one, was found to differ
+	Sum       fsm.Sum    // hash of the last state that was hashed
+	Halted    *fsm.Fault `json:",omitempty"`
+	Diverged  uint64     // how often a replica, possibly this one, was found to differ
 
 	Caches []fsm.CacheUse `json:"-"` // not sent to other nodes
 	Busy   time.Duration  `json:"-"` // see Group.Busy
@@ -232,7 +240,7 @@ func (g *Group) Status() Status {
 		Group: g.cfg.Group, ReplicaID: g.cfg.ReplicaID, Members: g.Members(), State: stateNames[r.State()], Leader: leader, Term: term,
 		Commit: r.CommitIndex(), Applied: a.Index, Last: r.LastIndex(), Queued: queued, Time: a.Time, SizeBytes: size,
 		Entries: g.proposer.entries.Load(), Frames: g.proposer.frames.Load(), Commands: g.proposer.commands.Load(),
-		Sum: g.Sum(), Diverged: g.agreement.diverged.Load(), Caches: g.machine.CacheUse(), Busy: g.Busy(),
+		Sum: g.Sum(), Diverged: g.agreement.diverged.Load(), Caches: g.machine.CacheUse(), Busy: g.Busy(), Halted: g.Halted(),
 	}
 }
 

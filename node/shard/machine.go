@@ -5,8 +5,10 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"runtime/debug"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -19,13 +21,16 @@ import (
 // machine connects Raft with the state machine. Raft calls it from one goroutine.
 type machine struct {
 	*fsm.Machine
-	state     *store
-	children  Children
-	log       Durability
-	sync      func() error
-	onApplied func(fsm.Applied)
-	onCommit  func([]*raft.Log)
-	onFatal   func(error)
+	state      *store
+	children   Children
+	log        Durability
+	sync       func() error
+	onApplied  func(fsm.Applied)
+	onCommit   func([]*raft.Log)
+	onFatal    func(error)
+	onHalt     func(*fsm.Fault)
+	entryStore raft.LogStore
+	halted     atomic.Pointer[fsm.Fault] // see halt.go
 	// restored is called after a received state has replaced the old one.
 	restored func() error
 	// reserveChild is called before a split.
@@ -47,12 +52,12 @@ type machine struct {
 
 func openMachine(cfg Config) (*machine, error) {
 	state := &store{Shard: cfg.State}
-	m, err := fsm.Open(cfg.Registry, state)
+	m, err := fsm.Open(cfg.Registry.WithStacks(debug.Stack), state)
 	if err != nil {
 		return nil, err
 	}
 	return &machine{
-		Machine: m, meter: meter{registry: cfg.Registry}, state: state, children: cfg.Children, log: cfg.Durability,
+		Machine: m, meter: meter{registry: cfg.Registry}, state: state, children: cfg.Children, log: cfg.Durability, entryStore: cfg.Log,
 		sync: cfg.Sync, onApplied: cfg.OnApplied, onCommit: cfg.OnCommit, onFatal: cfg.OnFatal, timed: cfg.Tracer != nil,
 	}, nil
 }
@@ -74,18 +79,38 @@ func (m *machine) ApplyBatch(logs []*raft.Log) []any {
 		m.onCommit(logs)
 	}
 	for done := 0; done < len(logs); {
-		n := slices.IndexFunc(logs[done:], isSplit)
-		if n < 0 {
-			n = len(logs) - done
-		}
-		n = max(n, 1) // a split is applied alone
-		if err := m.apply(logs[done:done+n], answers[done:]); err != nil {
+		n, err := m.applySome(logs[done:], answers[done:])
+		if err != nil {
 			m.onFatal(fmt.Errorf("apply: %w", err))
 			break
 		}
 		done += n
 	}
 	return answers
+}
+
+// applySome handles the first entries, and returns how many.
+func (m *machine) applySome(logs []*raft.Log, answers []any) (n int, _ error) {
+	if m.halted.Load() != nil {
+		return 1, m.whileHalted(logs[0])
+	}
+	n = slices.IndexFunc(logs, isSplit)
+	if n < 0 {
+		n = len(logs)
+	}
+	n = max(n, 1) // a split is applied alone
+	err := m.apply(logs[:n], answers)
+	if fault := m.halted.Load(); fault != nil { // a later entry of the batch may be its Skip
+		n = max(slices.IndexFunc(logs, func(l *raft.Log) bool { return l.Index >= fault.Index }), 0)
+	}
+	return n, err
+}
+
+func logEntry(l *raft.Log) fsm.LogEntry {
+	if l.Type == raft.LogConfiguration {
+		return fsm.LogEntry{Index: l.Index, Term: l.Term, Configuration: l.Data}
+	}
+	return fsm.LogEntry{Index: l.Index, Term: l.Term, Data: l.Data}
 }
 
 func isSplit(l *raft.Log) bool { return l.Type == raft.LogCommand && fsm.IsSplit(l.Data) }
@@ -105,22 +130,19 @@ func (m *machine) apply(logs []*raft.Log, answers []any) error {
 	}
 	m.entries = m.entries[:0]
 	for _, l := range logs {
-		e := fsm.LogEntry{Index: l.Index, Term: l.Term}
-		if l.Type == raft.LogConfiguration {
-			e.Configuration = l.Data
-		} else {
-			e.Data = l.Data
-		}
-		m.entries = append(m.entries, e)
+		m.entries = append(m.entries, logEntry(l))
 	}
 	m.turn.Lock()
 	begin := time.Now()
 	outcomes, err := m.Machine.Apply(m.entries)
 	m.meter.worked(begin)
+	if fault, ok := errors.AsType[*fsm.Fault](err); ok {
+		err = m.halt(fault)
+	}
 	if err == nil && len(m.watchers) > 0 {
 		m.tell(outcomes)
 	}
-	if err == nil && outcomes[0].Split {
+	if err == nil && len(outcomes) > 0 && outcomes[0].Split {
 		m.gap()
 	}
 	m.turn.Unlock()
@@ -225,6 +247,9 @@ func (m *machine) Snapshot() (raft.FSMSnapshot, error) {
 	if m.sending.busy() {
 		return nil, errSending
 	}
+	if m.halted.Load() != nil { // Raft takes the entries for applied, and would delete them
+		return nil, errHalted
+	}
 	if plant.On(plant.TruncateEarly) {
 		return fence{func() error { return nil }}, nil
 	}
@@ -284,6 +309,7 @@ func (m *machine) replace(in *storage.Install) error {
 		m.onFatal(fmt.Errorf("restore: %w", err)) // the old state is gone, and the new one cannot be read
 		return err
 	}
+	m.halted.Store(nil)
 	m.gap()
 	return nil
 }

@@ -76,7 +76,7 @@ func newProposer(g *Group) *proposer {
 
 // frameSize returns an upper limit for the size of a frame's encoding.
 func frameSize(f *fsm.Frame) int {
-	n := 64
+	n := 72
 	for i := range f.Calls {
 		n += len(f.Calls[i].Body) + 12
 	}
@@ -198,7 +198,7 @@ func (p *proposer) complete() {
 				out, timed = r.outcome, r
 			}
 			if out == nil || len(out.Frames) != len(b.proposals) {
-				err = fsm.ErrOutcomeUnknown // the replica is stopping after a failed apply
+				err = fsm.ErrOutcomeUnknown // the replica has halted, or is stopping
 			}
 		}
 		if p.g.cfg.Tracer != nil {

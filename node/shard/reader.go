@@ -128,6 +128,9 @@ func (g *Group) nudge() {
 			return
 		}
 		now.err = fromRaft(g.append(&fsm.Entry{Kind: fsm.Nudge}, 16).Error())
+		if g.Halted() != nil { // the entry was not applied
+			now.err = fsm.ErrNotLeader
+		}
 		close(now.done)
 	}
 }
@@ -137,7 +140,7 @@ func (g *Group) leading(r *raft.Raft) (uint64, bool) {
 	before := r.CurrentTerm()
 	state := r.State()
 	after := r.CurrentTerm()
-	return after, state == raft.Leader && before == after && g.ready.Load() == after
+	return after, state == raft.Leader && before == after && g.ready.Load() == after && g.Halted() == nil
 }
 
 func (g *Group) voters(r *raft.Raft) []string {

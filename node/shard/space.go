@@ -17,6 +17,8 @@ func (g *Group) withinSpace(f *fsm.Frame) (*fsm.Frame, error) {
 		return g.cfg.Registry.OnlyEssential(f)
 	case g.cfg.DiskFull != nil && g.cfg.DiskFull() && !g.cfg.Registry.Essential(f):
 		return nil, fsm.ErrDiskFull // the caller retries with the next leader
+	case g.cfg.LowSpace != nil && g.cfg.LowSpace():
+		return g.cfg.Registry.WithoutBulk(f)
 	}
 	return f, nil
 }
@@ -25,7 +27,7 @@ func (g *Group) withinSpace(f *fsm.Frame) (*fsm.Frame, error) {
 // nothing while another replica is receiving the state. Calls must not overlap.
 func (g *Group) TruncateLog(index uint64) error {
 	r := g.raft()
-	if g.machine.sending.busy() {
+	if g.machine.sending.busy() || g.Halted() != nil {
 		return nil
 	}
 	usual, last := r.ReloadableConfig(), r.LastIndex()

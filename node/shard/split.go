@@ -113,7 +113,7 @@ func (s *store) Split(split kv.Split) error {
 func (g *Group) reserveChild(l *raft.Log) (release func(), _ error) {
 	e, err := fsm.DecodeEntry(l.Data)
 	if err != nil {
-		return nil, err
+		return nil, nil //nolint:nilerr // the state machine reports it as a fault
 	}
 	a := g.Applied()
 	if l.Index <= a.Index || !a.Half.Slots().Covers(e.Division.Whole) {

@@ -32,6 +32,7 @@ type part struct {
 
 	// Only for commands.
 	client   [16]byte
+	owner    uint64
 	deadline fsm.Time // of the frame
 	until    fsm.Time // end of forwardTime
 }
@@ -53,7 +54,7 @@ func (w *work) parts(q *pb.PackedFrame) (parts []*part) {
 		if p == nil {
 			p = &part{
 				slots: slots, client: serve.ForwardClient([16]byte(q.Client), q.Shard, q.Seq, i),
-				deadline: fsm.Time(q.DeadlineMs), until: o.done.At + forwardTime,
+				deadline: fsm.Time(q.DeadlineMs), until: o.done.At + forwardTime, owner: w.frame.Owner,
 			}
 			bySlots[slots], parts = p, append(parts, p)
 		}
@@ -128,14 +129,14 @@ func (s *Server) forwardPart(ctx context.Context, q *pb.PackedFrame, p *part) er
 // propose sends the commands of a part to a shard.
 func (s *Server) propose(ctx context.Context, shard uint32, p *part) (fsm.FrameOutcome, error) {
 	send := func(calls []fsm.Call, deadline fsm.Time) (fsm.FrameOutcome, error) {
-		out, err := s.node.Propose(ctx, shard, &fsm.Frame{Client: p.client, Seq: 1, Deadline: deadline, Calls: calls})
+		out, err := s.node.Propose(ctx, shard, &fsm.Frame{Client: p.client, Owner: p.owner, Seq: 1, Deadline: deadline, Calls: calls})
 		if err != nil {
 			return out, err
 		}
 		return out, out.Err()
 	}
 	out, err := send(p.calls, min(p.deadline, p.until))
-	if serve.CodeOf(err) != fsm.Expired && !errors.Is(err, fsm.ErrDiskFull) {
+	if code := serve.CodeOf(err); code != fsm.Expired && code != fsm.Exhausted && !errors.Is(err, fsm.ErrDiskFull) {
 		return out, err
 	}
 	// These refusals leave no record, so another attempt may have executed the commands or may still do so.

@@ -67,12 +67,12 @@ func (x *stream) reserveLists(ctx context.Context, w *work) (*budget.Claim, erro
 	if !slices.ContainsFunc(w.ops, func(o op) bool { return o.err == nil && o.of.IsList(o.method) }) {
 		return nil, nil
 	}
-	claim := x.s.budget.Begin(x.caller.Name)
+	claim := x.s.budget.Begin(x.caller.Share())
 	// The last list that is answered may begin just before the limit.
 	return claim, claim.Reserve(ctx, answerCopies*(fsm.MaxAnswerBytes+serve.MaxPageBytes))
 }
 
-// reserveAnswer counts the memory for encoding the results of other queries. The caller must end the claim, which is nil if
+// reserveAnswer counts the memory for encoding the results of commands and of other queries. The caller must end the claim, which is nil if
 // they are small. It does not wait, because the results are in memory already.
 func (x *stream) reserveAnswer(results []fsm.Result) (*budget.Claim, error) {
 	var size int64
@@ -82,7 +82,7 @@ func (x *stream) reserveAnswer(results []fsm.Result) (*budget.Claim, error) {
 	if size <= budget.Small {
 		return nil, nil
 	}
-	claim := x.s.budget.Begin(x.caller.Name)
+	claim := x.s.budget.Begin(x.caller.Share())
 	return claim, claim.Try(answerCopies * size)
 }
 

@@ -79,12 +79,13 @@ type stream struct {
 	claim  *budget.Claim // has the same memory
 	freed  chan struct{} // signals that memory has decreased
 
-	in pb.Op // reused by the reader for each operation
+	owner uint64 // of its frames; only for the reader
+	in    pb.Op  // reused by the reader for each operation
 }
 
 func newStream(ctx context.Context, s *Server) *stream {
 	return &stream{
-		s: s, ctx: ctx, caller: access.From(ctx), claim: s.budget.Begin(access.From(ctx).Name),
+		s: s, ctx: ctx, caller: access.From(ctx), claim: s.budget.Begin(access.From(ctx).Share()),
 		room: make(chan struct{}, maxFrames), wake: make(chan struct{}, 1), freed: make(chan struct{}, 1),
 	}
 }
@@ -263,8 +264,11 @@ func (x *stream) frame(q *pb.PackedFrame) {
 	for i, packed := range q.Ops {
 		f.Calls[i] = x.prepare(w, i, packed, q)
 	}
-	x.in.Reset() // release the frame's memory, to which it refers
-	f.Fingerprint = fingerprint(q)
+	x.in.Reset()      // release the frame's memory, to which it refers
+	if x.owner == 0 { // the level of the cluster may have risen
+		x.owner = serve.OwnerOf(s.node, x.caller)
+	}
+	f.Fingerprint, f.Owner = fingerprint(q), x.owner
 	if q.Query {
 		x.work.Go(func() { x.query(q, w, replica, begin) })
 		return
@@ -365,6 +369,12 @@ func (x *stream) executed(q *pb.PackedFrame, w *work, out fsm.FrameOutcome, err 
 		x.abandon(q, w, pb.FrameError_REASON_INVALID, fmt.Sprintf("frame %d was already used for a different request", q.Seq))
 		return
 	}
+	large, err := x.reserveAnswer(out.Results)
+	defer large.End()
+	if err != nil { // the shard has the results for the retry
+		x.abandon(q, w, pb.FrameError_REASON_UNKNOWN_OUTCOME, err.Error())
+		return
+	}
 	r := x.s.replyOf(len(w.ops), resultBytes)
 	r.Id, r.Index, r.ShardTimeMs, r.DeadlineMs = q.Id, out.Index, int64(out.Time), q.DeadlineMs
 	for i, result := range out.Results {
@@ -405,7 +415,9 @@ func (x *stream) complete(q *pb.PackedFrame, w *work, r *reply, begin time.Time,
 			x.abandon(q, w, pb.FrameError_REASON_UNKNOWN_OUTCOME, err.Error())
 			return
 		}
-		w.carry(ctx, elsewhere, r.Results)
+		claim := x.s.budget.Begin(x.caller.Share())
+		defer claim.End()
+		w.carry(budget.With(ctx, claim), elsewhere, r.Results)
 		x.s.answered(q.Shard, w, r, begin)
 		x.answer(q, r)
 	}()

@@ -3,6 +3,7 @@ package serve
 import (
 	"context"
 	"errors"
+	"strings"
 
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
@@ -43,9 +44,11 @@ func WithAnswerCopies(ctx context.Context, copies int64) context.Context {
 // executeWithin is like execute, but counts the answer in the request's claim.
 func (o *operation) executeWithin(ctx context.Context, q proto.Message) (proto.Message, error) {
 	claim := budget.From(ctx)
-	var reserved int64
+	reserved := jsonMemory(q)
 	if o.list {
-		reserved = PageMemory
+		reserved += PageMemory
+	}
+	if reserved > 0 {
 		if err := claim.Reserve(ctx, reserved); err != nil {
 			return nil, err
 		}
@@ -71,4 +74,47 @@ func (o *operation) executeWithin(ctx context.Context, q proto.Message) (proto.M
 		claim.Add(more)
 	}
 	return r, nil
+}
+
+// jsonMemory estimates what the texts of a large request need when they are parsed as JSON, in bytes.
+func jsonMemory(q proto.Message) int64 {
+	const small = 4 << 10
+	if codec.Size(q) <= small {
+		return 0
+	}
+	return jsonIn(q.ProtoReflect())
+}
+
+func jsonIn(m protoreflect.Message) (bytes int64) {
+	add := func(f protoreflect.FieldDescriptor, v protoreflect.Value) {
+		if f.Message() != nil {
+			bytes += jsonIn(v.Message())
+		} else if f.Kind() == protoreflect.StringKind {
+			bytes += parsedSize(v.String())
+		}
+	}
+	for f, v := range m.Range {
+		switch {
+		case f.IsMap():
+			for _, value := range v.Map().Range {
+				add(f.MapValue(), value)
+			}
+		case f.IsList():
+			for i := range v.List().Len() {
+				add(f, v.List().Get(i))
+			}
+		default:
+			add(f, v)
+		}
+	}
+	return bytes
+}
+
+func parsedSize(text string) int64 {
+	start := strings.TrimLeft(text, " \t\r\n")
+	if !strings.HasPrefix(start, "{") && !strings.HasPrefix(start, "[") {
+		return 0
+	}
+	containers := strings.Count(text, "{") + strings.Count(text, "[")
+	return int64(containers*codec.MessageMemory/2 + strings.Count(text, ",")*2*codec.ValueMemory)
 }

@@ -45,7 +45,8 @@ type Caller struct {
 	// Propose executes one call in a group.
 	Propose func(ctx context.Context, group uint32, p CallID, call fsm.Call) (fsm.FrameOutcome, error)
 
-	key string // idempotency key
+	key   string // idempotency key
+	owner uint64
 }
 
 // Part returns the Caller for item i of a batch. Items are executed independently. If the batch is repeated with its
@@ -55,7 +56,7 @@ func (c Caller) Part(n Node, i int) Caller {
 		return Anonymous(n)
 	}
 	hash := xxh3.HashString128(fmt.Sprint(c.key, "\x00", i)) // keys contain no NUL
-	return Caller{ID: hash.Lo, Named: true, Propose: named(n, c.key, hash, 0)}
+	return Caller{ID: hash.Lo, Named: true, Propose: named(n, c.owner, c.key, hash, 0)}
 }
 
 // CallID identifies a call among those that a request sends to one group. Number starts at 1. Choice distinguishes
@@ -166,7 +167,8 @@ func CallerOf(ctx context.Context, n Node, q proto.Message) (Caller, error) {
 		return Caller{}, err
 	}
 	fingerprint := max(xxh3.HashSeed(text, xxh3.HashString(string(q.ProtoReflect().Descriptor().FullName()))), 1)
-	out, err := recordKey(ctx, n, key, fingerprint)
+	owner := OwnerOf(n, access.From(ctx))
+	out, err := recordKey(ctx, n, owner, key, fingerprint)
 	if err == nil {
 		err = out.Err()
 	}
@@ -177,17 +179,26 @@ func CallerOf(ctx context.Context, n Node, q proto.Message) (Caller, error) {
 		return Caller{}, fmt.Errorf("record the idempotency key: %w", err)
 	}
 	hash := xxh3.HashString128(key)
-	return Caller{ID: hash.Lo, Named: true, Repeated: out.Replayed, Propose: named(n, key, hash, fingerprint), key: key}, nil
+	return Caller{ID: hash.Lo, Named: true, Repeated: out.Replayed, Propose: named(n, owner, key, hash, fingerprint), key: key, owner: owner}, nil
+}
+
+// OwnerOf returns the fsm.Frame.Owner for the frames of a principal.
+func OwnerOf(n Node, p *access.Principal) uint64 {
+	if p == nil || p.Name == access.LocalName || p.Name == access.NodeName || !AllHaveLevel(n, fsm.SharesLevel) {
+		return 0
+	}
+	hash := sha256.Sum256([]byte(p.Share())) // a tenant must not find a name that has the share of another
+	return max(binary.LittleEndian.Uint64(hash[:]), 1)
 }
 
 // recordKey stores the fingerprint of a request in the shard of its idempotency key, under an id that is not used for
 // anything else. The calls of different requests with that key may go to different shards.
-func recordKey(ctx context.Context, n Node, key string, fingerprint uint64) (fsm.FrameOutcome, error) {
+func recordKey(ctx context.Context, n Node, owner uint64, key string, fingerprint uint64) (fsm.FrameOutcome, error) {
 	home, ok := n.ShardOf(key)
 	if !ok {
 		return fsm.FrameOutcome{}, fsm.ErrNotLeader
 	}
-	propose, slot := named(n, key, xxh3.HashString128Seed(key, 1), fingerprint), routing.Slot(key)
+	propose, slot := named(n, owner, key, xxh3.HashString128Seed(key, 1), fingerprint), routing.Slot(key)
 	for {
 		out, err := propose(ctx, home, CallID{Number: 1}, fsm.Noop())
 		if err != nil || hadSlot(n, home, slot, out.Index) {
@@ -213,7 +224,7 @@ func hadSlot(n Node, shard uint32, slot uint16, index uint64) bool {
 }
 
 // named returns a function that proposes calls under a hash of an idempotency key. Results are kept for a day.
-func named(n Node, key string, hash xxh3.Uint128, fingerprint uint64) func(context.Context, uint32, CallID, fsm.Call) (fsm.FrameOutcome, error) {
+func named(n Node, owner uint64, key string, hash xxh3.Uint128, fingerprint uint64) func(context.Context, uint32, CallID, fsm.Call) (fsm.FrameOutcome, error) {
 	client := fsm.OneShot(hash.Bytes())
 	if strings.HasPrefix(key, privateKey) {
 		client = PrivateClient(client)
@@ -221,7 +232,7 @@ func named(n Node, key string, hash xxh3.Uint128, fingerprint uint64) func(conte
 	return func(ctx context.Context, group uint32, id CallID, call fsm.Call) (fsm.FrameOutcome, error) {
 		return n.Propose(ctx, group, &fsm.Frame{
 			Client: client, Seq: id.Number, Deadline: id.deadline(n.Now(group) + fsm.Time(RequestTimeout.Milliseconds())),
-			Retain: keyRetain, Fingerprint: fingerprint + id.Choice, Calls: []fsm.Call{call},
+			Retain: keyRetain, Owner: owner, Fingerprint: fingerprint + id.Choice, Calls: []fsm.Call{call},
 		})
 	}
 }
@@ -246,6 +257,7 @@ func Framed(n Node, w Who) Caller {
 		}
 		return n.Propose(ctx, group, &fsm.Frame{
 			Client: client, Seq: id.Number, Fingerprint: id.Choice, Deadline: id.deadline(deadline), Calls: []fsm.Call{call},
+			Owner: OwnerOf(n, w.Principal),
 		})
 	}}
 }

@@ -94,3 +94,11 @@ func InCatalog[R any, P message.Of[R]](ctx context.Context, n Node, typeID, op u
 	r := P(new(R))
 	return r, r.UnmarshalVT(body)
 }
+
+// Author returns the name of the caller, to store with what it sets up. It is empty until all nodes can read it there.
+func Author(ctx context.Context, n Node) string {
+	if p := access.From(ctx); p != nil && AllHaveLevel(n, fsm.SharesLevel) {
+		return p.Name
+	}
+	return ""
+}

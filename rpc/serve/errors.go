@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/http"
+	"runtime/debug"
 	"time"
 
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
@@ -47,7 +49,7 @@ var (
 var kinds = map[fsm.Code]Kind{
 	fsm.Invalid: Invalid, fsm.NotFound: NotFound, fsm.Conflict: Conflict, fsm.Exhausted: Exhausted,
 	fsm.Expired: Expired, fsm.Stale: Conflict, fsm.WindowFull: Overloaded, fsm.Skipped: Internal, fsm.Restoring: Unavailable,
-	fsm.Moved: Unavailable,
+	fsm.Moved: Unavailable, fsm.Unapplied: Internal,
 }
 
 // kindError is an error with a Kind.
@@ -183,4 +185,17 @@ func StatusOf(err error) error {
 		s = with
 	}
 	return &Failure{err, s}
+}
+
+// Contain turns a panic into an error, so that a bug in one operation does not end the node. It must be deferred.
+func (t *Table) Contain(err *error) {
+	value := recover()
+	if value == nil {
+		return
+	}
+	if value == http.ErrAbortHandler { //nolint:errorlint // net/http compares it in the same way
+		panic(value)
+	}
+	t.log.Error("an operation has panicked; please report this bug", "panic", fmt.Sprintf("%T", value), "stack", string(debug.Stack()))
+	*err = fmt.Errorf("%w: the node has a bug, which its log describes", fsm.ErrOutcomeUnknown)
 }

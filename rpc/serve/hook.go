@@ -88,7 +88,8 @@ func (o *operation) guard(ctx context.Context, q any, next func(context.Context)
 	return r, o.report(ctx, q, err)
 }
 
-func (o *operation) around(ctx context.Context, q any, next func(context.Context) (proto.Message, error)) (proto.Message, error) {
+func (o *operation) around(ctx context.Context, q any, next func(context.Context) (proto.Message, error)) (_ proto.Message, err error) {
+	defer o.of.table.Contain(&err)
 	ctx = WithRule(ctx, &o.rule)
 	if o.watched.Load() {
 		return o.of.table.hook.Around(ctx, o.describe(q), next)

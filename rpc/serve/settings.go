@@ -121,6 +121,26 @@ func (s *Settings[T, P]) refresh() error {
 // All returns the settings, ordered by name. The caller must not change the slice.
 func (s *Settings[T, P]) All() []Setting[P] { return *s.list.Load() }
 
+// CheckShare returns an error if a caller may not add a setting. owns reports whether a setting counts against its share.
+// A caller with the whole area passes nil.
+func (s *Settings[T, P]) CheckShare(owns func(Setting[P]) bool) error {
+	list, own := s.All(), 0
+	for _, one := range list {
+		if owns != nil && owns(one) {
+			own++
+		}
+	}
+	if own > 0 && own >= catalog.MaxSettings-len(list) {
+		return fsm.Errorf(fsm.Exhausted, "cannot add a %s: the names of this caller have %d, more than is left for others; delete one first", s.kind, own)
+	}
+	return nil
+}
+
+// Cap returns the cap on the number of the settings.
+func (s *Settings[T, P]) Cap(name string, most int64) Cap {
+	return Cap{Name: name, Max: most, Used: func() int64 { return int64(len(s.All())) }}
+}
+
 // Get returns the setting with a name. If there is none, it returns the zero value and false.
 func (s *Settings[T, P]) Get(name string) (Setting[P], bool) {
 	list := s.All()

@@ -79,7 +79,8 @@ type framedStep struct {
 }
 
 // Prepare implements Batch.
-func (b *steps) Prepare(i int, number uint32, request []byte, w Who) (fsm.Call, error) {
+func (b *steps) Prepare(i int, number uint32, request []byte, w Who) (_ fsm.Call, err error) {
+	defer b.of.table.Contain(&err)
 	o := b.of.ops[number]
 	if o == nil {
 		return fsm.Noop(), b.of.noNumber(number)
@@ -93,7 +94,6 @@ func (b *steps) Prepare(i int, number uint32, request []byte, w Who) (fsm.Call, 
 	s := &b.list[i]
 	s.op, w.rule = o, &o.rule
 	if o.watched.Load() {
-		var err error
 		if s.watched, err = o.readFramed(request); err != nil {
 			return fsm.Noop(), err
 		}
@@ -156,7 +156,8 @@ func (o *operation) readFramed(request []byte) (proto.Message, error) {
 }
 
 // Finish implements Batch.
-func (b *steps) Finish(dst []byte, i int, d Done) ([]byte, bool, error) {
+func (b *steps) Finish(dst []byte, i int, d Done) (_ []byte, later bool, err error) {
+	defer b.of.table.Contain(&err)
 	s := &b.list[i]
 	if s.watched != nil || s.later(d) {
 		return dst, true, nil
@@ -173,7 +174,8 @@ func (b *steps) Finish(dst []byte, i int, d Done) ([]byte, bool, error) {
 }
 
 // Complete implements Batch.
-func (b *steps) Complete(ctx context.Context, i int, d Done) (proto.Message, error) {
+func (b *steps) Complete(ctx context.Context, i int, d Done) (_ proto.Message, err error) {
+	defer b.of.table.Contain(&err)
 	s := &b.list[i]
 	ctx = WithRule(ctx, &s.op.rule)
 	if s.watched == nil {

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"log/slog"
 	"net/http"
 	"slices"
 	"strings"
@@ -25,6 +26,7 @@ import (
 type Table struct {
 	node    Node
 	tracer  *tracing.Tracer
+	log     *slog.Logger
 	methods map[string]*operation // by full gRPC name: /package.Service/Method
 	types   map[uint32]*Operations
 	all     []*operation
@@ -61,7 +63,7 @@ type Operations struct {
 
 // Open opens the services of all data types.
 func Open(env Env, types ...Type) (*Table, error) {
-	t := &Table{node: env.Node, tracer: env.Tracer, methods: make(map[string]*operation), types: make(map[uint32]*Operations)}
+	t := &Table{node: env.Node, log: cmp.Or(env.Log, slog.New(slog.DiscardHandler)), tracer: env.Tracer, methods: make(map[string]*operation), types: make(map[uint32]*Operations)}
 	env.API, env.Table, env.Types = API(t), t, types
 	for i := range types {
 		if err := t.Add(env, &types[i]); err != nil {
@@ -205,6 +207,14 @@ func (f *Operations) SpanName(number uint32) string { return f.ops[number].spanN
 
 // Services returns the opened services, which may have metrics and functions for shutdown.
 func (t *Table) Services() []*Service { return t.opened }
+
+// Caps returns the caps of all services.
+func (t *Table) Caps() (caps []Cap) {
+	for _, s := range t.opened {
+		caps = append(caps, s.Caps...)
+	}
+	return caps
+}
 
 // Close closes all services. They must no longer be in use.
 func (t *Table) Close() {

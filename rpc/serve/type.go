@@ -69,8 +69,9 @@ type JSON interface {
 	Rewrite(response proto.Message, usual []byte) ([]byte, error)
 }
 
-// Protocol declares a read-only HTTP protocol that is answered from memory and has errors of its own. The node never
-// refuses its requests for overload, so the handler must limit the size of bodies. GET requests are event streams: their
+// Protocol declares a read-only HTTP protocol that is answered from memory and has errors of its own. The node refuses
+// its requests only for the quota of a key, so the handler must reserve memory for large bodies itself.
+// GET requests are event streams: their
 // context ends when the node shuts down.
 type Protocol struct {
 	// Name is the operation as which the Hook sees its denials.
@@ -134,6 +135,10 @@ type Service struct {
 	// Site is optional. At most one data type has it.
 	Site    Site
 	Metrics []prometheus.Collector
+	// Caps are the type's shared caps. Effects lists what the principals for which by is true have set up. With an error,
+	// it returns what it has found so far. Both are optional.
+	Caps    []Cap
+	Effects func(ctx context.Context, by func(principal string) bool) ([]Effect, error)
 	// Leave is called when the node starts to shut down and still answers requests. Close is called when the service is
 	// no longer in use.
 	Leave func(context.Context)
@@ -211,4 +216,28 @@ type Batch interface {
 	Complete(ctx context.Context, i int, d Done) (proto.Message, error)
 	// End releases the memory of the batch for reuse. It is not called after Complete.
 	End()
+}
+
+// Cap describes something of which there is a limited amount for all callers together. The node reports its use in
+// metrics, and docs/operations/caps.md must have a row for it.
+type Cap struct {
+	// Name is the label in metrics.
+	Name string
+	Max  int64
+	// Used returns what this node knows of the use. It must not wait for other nodes.
+	Used func() int64
+}
+
+// Effect is something that a principal has set up, and that goes on without it.
+type Effect struct {
+	// Area and Scope are the area and the name in grants. An empty scope stands for the whole area.
+	Area  access.Area
+	Scope string
+	// Kind is a noun, such as "schedule".
+	Kind, Name string
+	// By is the name of the principal.
+	By     string
+	Paused bool
+	// Pause is nil if the effect can only be deleted. It needs the role Admin.
+	Pause func(context.Context) error
 }

@@ -1212,6 +1212,122 @@ func (x *TransferLeaderResponse) GetLeader() string {
 	return ""
 }
 
+type SkipEntryRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// 0 is the catalog.
+	Shard uint32 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
+	// Index of the log entry at which the shard has halted.
+	Entry uint64 `protobuf:"varint,2,opt,name=entry,proto3" json:"entry,omitempty"`
+	// Only check the request and describe the command, without changing anything.
+	DryRun        bool `protobuf:"varint,3,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SkipEntryRequest) Reset() {
+	*x = SkipEntryRequest{}
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SkipEntryRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SkipEntryRequest) ProtoMessage() {}
+
+func (x *SkipEntryRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SkipEntryRequest.ProtoReflect.Descriptor instead.
+func (*SkipEntryRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *SkipEntryRequest) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *SkipEntryRequest) GetEntry() uint64 {
+	if x != nil {
+		return x.Entry
+	}
+	return 0
+}
+
+func (x *SkipEntryRequest) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
+}
+
+type SkipEntryResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// What failed, such as "the command queues.lease", and its error.
+	Command       string `protobuf:"bytes,1,opt,name=command,proto3" json:"command,omitempty"`
+	Reason        string `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SkipEntryResponse) Reset() {
+	*x = SkipEntryResponse{}
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SkipEntryResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SkipEntryResponse) ProtoMessage() {}
+
+func (x *SkipEntryResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SkipEntryResponse.ProtoReflect.Descriptor instead.
+func (*SkipEntryResponse) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *SkipEntryResponse) GetCommand() string {
+	if x != nil {
+		return x.Command
+	}
+	return ""
+}
+
+func (x *SkipEntryResponse) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
 type SplitShardRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Shard uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
@@ -1225,7 +1341,7 @@ type SplitShardRequest struct {
 
 func (x *SplitShardRequest) Reset() {
 	*x = SplitShardRequest{}
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[19]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1237,7 +1353,7 @@ func (x *SplitShardRequest) String() string {
 func (*SplitShardRequest) ProtoMessage() {}
 
 func (x *SplitShardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[19]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1250,7 +1366,7 @@ func (x *SplitShardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitShardRequest.ProtoReflect.Descriptor instead.
 func (*SplitShardRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{19}
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *SplitShardRequest) GetShard() uint32 {
@@ -1291,7 +1407,7 @@ type SplitShardResponse struct {
 
 func (x *SplitShardResponse) Reset() {
 	*x = SplitShardResponse{}
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[20]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1303,7 +1419,7 @@ func (x *SplitShardResponse) String() string {
 func (*SplitShardResponse) ProtoMessage() {}
 
 func (x *SplitShardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[20]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1316,7 +1432,7 @@ func (x *SplitShardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitShardResponse.ProtoReflect.Descriptor instead.
 func (*SplitShardResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{20}
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *SplitShardResponse) GetShard() uint32 {
@@ -1457,7 +1573,14 @@ const file_holdfast_v1_cluster_proto_rawDesc = "" +
 	"\x05shard\x18\x01 \x01(\rB\x04\x88\xc3$\x02R\x05shard\x12\x18\n" +
 	"\x04node\x18\x02 \x01(\tB\x04\x88\xc3$\x02R\x04node\"0\n" +
 	"\x16TransferLeaderResponse\x12\x16\n" +
-	"\x06leader\x18\x01 \x01(\tR\x06leader\"~\n" +
+	"\x06leader\x18\x01 \x01(\tR\x06leader\"c\n" +
+	"\x10SkipEntryRequest\x12\x1a\n" +
+	"\x05shard\x18\x01 \x01(\rB\x04\x88\xc3$\x02R\x05shard\x12\x1a\n" +
+	"\x05entry\x18\x02 \x01(\x04B\x04\x88\xc3$\x01R\x05entry\x12\x17\n" +
+	"\adry_run\x18\x03 \x01(\bR\x06dryRun\"E\n" +
+	"\x11SkipEntryResponse\x12\x18\n" +
+	"\acommand\x18\x01 \x01(\tR\acommand\x12\x16\n" +
+	"\x06reason\x18\x02 \x01(\tR\x06reason\"~\n" +
 	"\x11SplitShardRequest\x12\x1a\n" +
 	"\x05shard\x18\x01 \x01(\rB\x04\x88\xc3$\x02R\x05shard\x12\x17\n" +
 	"\adry_run\x18\x02 \x01(\bR\x06dryRun\x12&\n" +
@@ -1472,7 +1595,7 @@ const file_holdfast_v1_cluster_proto_rawDesc = "" +
 	"\n" +
 	"split_slot\x18\x04 \x01(\rR\tsplitSlot\x12\x1b\n" +
 	"\tlast_slot\x18\x05 \x01(\rR\blastSlot\x12\x1a\n" +
-	"\bfinished\x18\x06 \x01(\bR\bfinished2\xfa\b\n" +
+	"\bfinished\x18\x06 \x01(\bR\bfinished2\xf6\t\n" +
 	"\aCluster\x12h\n" +
 	"\x06Status\x12!.holdfast.v1.ClusterStatusRequest\x1a\".holdfast.v1.ClusterStatusResponse\"\x17\x82\xd3\xe4\x93\x02\x11\x12\x0f/api/v1/cluster\x12g\n" +
 	"\x06Health\x12!.holdfast.v1.ClusterHealthRequest\x1a\x1a.holdfast.v1.ClusterHealth\"\x1e\x82\xd3\xe4\x93\x02\x18\x12\x16/api/v1/cluster/health\x12o\n" +
@@ -1485,7 +1608,8 @@ const file_holdfast_v1_cluster_proto_rawDesc = "" +
 	"\tConfigure\x12\x1d.holdfast.v1.ConfigureRequest\x1a\x1a.holdfast.v1.PlacementPlan\"#\x82\xd3\xe4\x93\x02\x1d:\x01*2\x18/api/v1/cluster/settings\x12\x8d\x01\n" +
 	"\x0eTransferLeader\x12\".holdfast.v1.TransferLeaderRequest\x1a#.holdfast.v1.TransferLeaderResponse\"2\x82\xd3\xe4\x93\x02,:\x01*\"'/api/v1/cluster/shards/{shard}/transfer\x12~\n" +
 	"\n" +
-	"SplitShard\x12\x1e.holdfast.v1.SplitShardRequest\x1a\x1f.holdfast.v1.SplitShardResponse\"/\x82\xd3\xe4\x93\x02):\x01*\"$/api/v1/cluster/shards/{shard}/splitB1Z/github.com/holdfastdb/holdfast/api/pb/core;coreb\x06proto3"
+	"SplitShard\x12\x1e.holdfast.v1.SplitShardRequest\x1a\x1f.holdfast.v1.SplitShardResponse\"/\x82\xd3\xe4\x93\x02):\x01*\"$/api/v1/cluster/shards/{shard}/split\x12z\n" +
+	"\tSkipEntry\x12\x1d.holdfast.v1.SkipEntryRequest\x1a\x1e.holdfast.v1.SkipEntryResponse\".\x82\xd3\xe4\x93\x02(:\x01*\"#/api/v1/cluster/shards/{shard}/skipB1Z/github.com/holdfastdb/holdfast/api/pb/core;coreb\x06proto3"
 
 var (
 	file_holdfast_v1_cluster_proto_rawDescOnce sync.Once
@@ -1499,7 +1623,7 @@ func file_holdfast_v1_cluster_proto_rawDescGZIP() []byte {
 	return file_holdfast_v1_cluster_proto_rawDescData
 }
 
-var file_holdfast_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
+var file_holdfast_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
 var file_holdfast_v1_cluster_proto_goTypes = []any{
 	(*ClusterStatusRequest)(nil),   // 0: holdfast.v1.ClusterStatusRequest
 	(*ClusterStatusResponse)(nil),  // 1: holdfast.v1.ClusterStatusResponse
@@ -1520,21 +1644,23 @@ var file_holdfast_v1_cluster_proto_goTypes = []any{
 	(*PlacementStep)(nil),          // 16: holdfast.v1.PlacementStep
 	(*TransferLeaderRequest)(nil),  // 17: holdfast.v1.TransferLeaderRequest
 	(*TransferLeaderResponse)(nil), // 18: holdfast.v1.TransferLeaderResponse
-	(*SplitShardRequest)(nil),      // 19: holdfast.v1.SplitShardRequest
-	(*SplitShardResponse)(nil),     // 20: holdfast.v1.SplitShardResponse
-	(*NodeInfo)(nil),               // 21: holdfast.v1.NodeInfo
-	(*ShardInfo)(nil),              // 22: holdfast.v1.ShardInfo
-	(*timestamppb.Timestamp)(nil),  // 23: google.protobuf.Timestamp
+	(*SkipEntryRequest)(nil),       // 19: holdfast.v1.SkipEntryRequest
+	(*SkipEntryResponse)(nil),      // 20: holdfast.v1.SkipEntryResponse
+	(*SplitShardRequest)(nil),      // 21: holdfast.v1.SplitShardRequest
+	(*SplitShardResponse)(nil),     // 22: holdfast.v1.SplitShardResponse
+	(*NodeInfo)(nil),               // 23: holdfast.v1.NodeInfo
+	(*ShardInfo)(nil),              // 24: holdfast.v1.ShardInfo
+	(*timestamppb.Timestamp)(nil),  // 25: google.protobuf.Timestamp
 }
 var file_holdfast_v1_cluster_proto_depIdxs = []int32{
-	21, // 0: holdfast.v1.ClusterStatusResponse.nodes:type_name -> holdfast.v1.NodeInfo
+	23, // 0: holdfast.v1.ClusterStatusResponse.nodes:type_name -> holdfast.v1.NodeInfo
 	5,  // 1: holdfast.v1.ClusterStatusResponse.shards:type_name -> holdfast.v1.ShardStatus
 	4,  // 2: holdfast.v1.ClusterStatusResponse.health:type_name -> holdfast.v1.ClusterHealth
 	2,  // 3: holdfast.v1.ClusterStatusResponse.settings:type_name -> holdfast.v1.ClusterSettings
-	22, // 4: holdfast.v1.ShardStatus.info:type_name -> holdfast.v1.ShardInfo
+	24, // 4: holdfast.v1.ShardStatus.info:type_name -> holdfast.v1.ShardInfo
 	6,  // 5: holdfast.v1.ShardStatus.replicas:type_name -> holdfast.v1.ReplicaStatus
 	9,  // 6: holdfast.v1.ClusterEventsResponse.events:type_name -> holdfast.v1.ClusterEvent
-	23, // 7: holdfast.v1.ClusterEvent.at:type_name -> google.protobuf.Timestamp
+	25, // 7: holdfast.v1.ClusterEvent.at:type_name -> google.protobuf.Timestamp
 	16, // 8: holdfast.v1.PlacementPlan.steps:type_name -> holdfast.v1.PlacementStep
 	0,  // 9: holdfast.v1.Cluster.Status:input_type -> holdfast.v1.ClusterStatusRequest
 	3,  // 10: holdfast.v1.Cluster.Health:input_type -> holdfast.v1.ClusterHealthRequest
@@ -1545,19 +1671,21 @@ var file_holdfast_v1_cluster_proto_depIdxs = []int32{
 	13, // 15: holdfast.v1.Cluster.Plan:input_type -> holdfast.v1.PlanRequest
 	14, // 16: holdfast.v1.Cluster.Configure:input_type -> holdfast.v1.ConfigureRequest
 	17, // 17: holdfast.v1.Cluster.TransferLeader:input_type -> holdfast.v1.TransferLeaderRequest
-	19, // 18: holdfast.v1.Cluster.SplitShard:input_type -> holdfast.v1.SplitShardRequest
-	1,  // 19: holdfast.v1.Cluster.Status:output_type -> holdfast.v1.ClusterStatusResponse
-	4,  // 20: holdfast.v1.Cluster.Health:output_type -> holdfast.v1.ClusterHealth
-	8,  // 21: holdfast.v1.Cluster.Events:output_type -> holdfast.v1.ClusterEventsResponse
-	15, // 22: holdfast.v1.Cluster.Drain:output_type -> holdfast.v1.PlacementPlan
-	15, // 23: holdfast.v1.Cluster.Undrain:output_type -> holdfast.v1.PlacementPlan
-	15, // 24: holdfast.v1.Cluster.RemoveNode:output_type -> holdfast.v1.PlacementPlan
-	15, // 25: holdfast.v1.Cluster.Plan:output_type -> holdfast.v1.PlacementPlan
-	15, // 26: holdfast.v1.Cluster.Configure:output_type -> holdfast.v1.PlacementPlan
-	18, // 27: holdfast.v1.Cluster.TransferLeader:output_type -> holdfast.v1.TransferLeaderResponse
-	20, // 28: holdfast.v1.Cluster.SplitShard:output_type -> holdfast.v1.SplitShardResponse
-	19, // [19:29] is the sub-list for method output_type
-	9,  // [9:19] is the sub-list for method input_type
+	21, // 18: holdfast.v1.Cluster.SplitShard:input_type -> holdfast.v1.SplitShardRequest
+	19, // 19: holdfast.v1.Cluster.SkipEntry:input_type -> holdfast.v1.SkipEntryRequest
+	1,  // 20: holdfast.v1.Cluster.Status:output_type -> holdfast.v1.ClusterStatusResponse
+	4,  // 21: holdfast.v1.Cluster.Health:output_type -> holdfast.v1.ClusterHealth
+	8,  // 22: holdfast.v1.Cluster.Events:output_type -> holdfast.v1.ClusterEventsResponse
+	15, // 23: holdfast.v1.Cluster.Drain:output_type -> holdfast.v1.PlacementPlan
+	15, // 24: holdfast.v1.Cluster.Undrain:output_type -> holdfast.v1.PlacementPlan
+	15, // 25: holdfast.v1.Cluster.RemoveNode:output_type -> holdfast.v1.PlacementPlan
+	15, // 26: holdfast.v1.Cluster.Plan:output_type -> holdfast.v1.PlacementPlan
+	15, // 27: holdfast.v1.Cluster.Configure:output_type -> holdfast.v1.PlacementPlan
+	18, // 28: holdfast.v1.Cluster.TransferLeader:output_type -> holdfast.v1.TransferLeaderResponse
+	22, // 29: holdfast.v1.Cluster.SplitShard:output_type -> holdfast.v1.SplitShardResponse
+	20, // 30: holdfast.v1.Cluster.SkipEntry:output_type -> holdfast.v1.SkipEntryResponse
+	20, // [20:31] is the sub-list for method output_type
+	9,  // [9:20] is the sub-list for method input_type
 	9,  // [9:9] is the sub-list for extension type_name
 	9,  // [9:9] is the sub-list for extension extendee
 	0,  // [0:9] is the sub-list for field type_name
@@ -1571,14 +1699,14 @@ func file_holdfast_v1_cluster_proto_init() {
 	file_holdfast_v1_data_proto_init()
 	file_holdfast_v1_cluster_proto_msgTypes[6].OneofWrappers = []any{}
 	file_holdfast_v1_cluster_proto_msgTypes[14].OneofWrappers = []any{}
-	file_holdfast_v1_cluster_proto_msgTypes[19].OneofWrappers = []any{}
+	file_holdfast_v1_cluster_proto_msgTypes[21].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_v1_cluster_proto_rawDesc), len(file_holdfast_v1_cluster_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   21,
+			NumMessages:   23,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -29,6 +29,7 @@ const (
 	Cluster_Configure_FullMethodName      = "/holdfast.v1.Cluster/Configure"
 	Cluster_TransferLeader_FullMethodName = "/holdfast.v1.Cluster/TransferLeader"
 	Cluster_SplitShard_FullMethodName     = "/holdfast.v1.Cluster/SplitShard"
+	Cluster_SkipEntry_FullMethodName      = "/holdfast.v1.Cluster/SkipEntry"
 )
 
 // ClusterClient is the client API for Cluster service.
@@ -69,6 +70,11 @@ type ClusterClient interface {
 	// It waits up to five seconds for the split to finish. It is refused while the shard's replicas are changing, during
 	// a restore or an upgrade, and if a replica's disk is nearly full.
 	SplitShard(ctx context.Context, in *SplitShardRequest, opts ...grpc.CallOption) (*SplitShardResponse, error)
+	// SkipEntry makes a halted shard go on without the command that none of its replicas can apply. That command has no
+	// effect. The other commands of its entry are executed.
+	//
+	// It is refused unless all replicas answer and have halted at that command. Health names the shard and the entry.
+	SkipEntry(ctx context.Context, in *SkipEntryRequest, opts ...grpc.CallOption) (*SkipEntryResponse, error)
 }
 
 type clusterClient struct {
@@ -179,6 +185,16 @@ func (c *clusterClient) SplitShard(ctx context.Context, in *SplitShardRequest, o
 	return out, nil
 }
 
+func (c *clusterClient) SkipEntry(ctx context.Context, in *SkipEntryRequest, opts ...grpc.CallOption) (*SkipEntryResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SkipEntryResponse)
+	err := c.cc.Invoke(ctx, Cluster_SkipEntry_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // ClusterServer is the server API for Cluster service.
 // All implementations must embed UnimplementedClusterServer
 // for forward compatibility.
@@ -217,6 +233,11 @@ type ClusterServer interface {
 	// It waits up to five seconds for the split to finish. It is refused while the shard's replicas are changing, during
 	// a restore or an upgrade, and if a replica's disk is nearly full.
 	SplitShard(context.Context, *SplitShardRequest) (*SplitShardResponse, error)
+	// SkipEntry makes a halted shard go on without the command that none of its replicas can apply. That command has no
+	// effect. The other commands of its entry are executed.
+	//
+	// It is refused unless all replicas answer and have halted at that command. Health names the shard and the entry.
+	SkipEntry(context.Context, *SkipEntryRequest) (*SkipEntryResponse, error)
 	mustEmbedUnimplementedClusterServer()
 }
 
@@ -256,6 +277,9 @@ func (UnimplementedClusterServer) TransferLeader(context.Context, *TransferLeade
 }
 func (UnimplementedClusterServer) SplitShard(context.Context, *SplitShardRequest) (*SplitShardResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SplitShard not implemented")
+}
+func (UnimplementedClusterServer) SkipEntry(context.Context, *SkipEntryRequest) (*SkipEntryResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SkipEntry not implemented")
 }
 func (UnimplementedClusterServer) mustEmbedUnimplementedClusterServer() {}
 func (UnimplementedClusterServer) testEmbeddedByValue()                 {}
@@ -458,6 +482,24 @@ func _Cluster_SplitShard_Handler(srv interface{}, ctx context.Context, dec func(
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Cluster_SkipEntry_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SkipEntryRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).SkipEntry(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_SkipEntry_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).SkipEntry(ctx, req.(*SkipEntryRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Cluster_ServiceDesc is the grpc.ServiceDesc for Cluster service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -504,6 +546,10 @@ var Cluster_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "SplitShard",
 			Handler:    _Cluster_SplitShard_Handler,
+		},
+		{
+			MethodName: "SkipEntry",
+			Handler:    _Cluster_SkipEntry_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

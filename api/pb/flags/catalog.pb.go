@@ -517,11 +517,13 @@ func (x *Receipt) GetRefusal() *Refusal {
 
 // Chunk is a part of a commit that does not fit into a frame.
 type Chunk struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Upload        uint64                 `protobuf:"fixed64,1,opt,name=upload,proto3" json:"upload,omitempty"`
-	Index         uint32                 `protobuf:"varint,2,opt,name=index,proto3" json:"index,omitempty"`
-	Data          []byte                 `protobuf:"bytes,3,opt,name=data,proto3" json:"data,omitempty"`
-	Until         int64                  `protobuf:"varint,4,opt,name=until,proto3" json:"until,omitempty"`
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Upload uint64                 `protobuf:"fixed64,1,opt,name=upload,proto3" json:"upload,omitempty"`
+	Index  uint32                 `protobuf:"varint,2,opt,name=index,proto3" json:"index,omitempty"`
+	Data   []byte                 `protobuf:"bytes,3,opt,name=data,proto3" json:"data,omitempty"`
+	Until  int64                  `protobuf:"varint,4,opt,name=until,proto3" json:"until,omitempty"`
+	// Whose share it uses; see fsm.Frame.Owner.
+	Owner         uint64 `protobuf:"fixed64,5,opt,name=owner,proto3" json:"owner,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -580,6 +582,13 @@ func (x *Chunk) GetData() []byte {
 func (x *Chunk) GetUntil() int64 {
 	if x != nil {
 		return x.Until
+	}
+	return 0
+}
+
+func (x *Chunk) GetOwner() uint64 {
+	if x != nil {
+		return x.Owner
 	}
 	return 0
 }
@@ -760,8 +769,12 @@ type SetRow struct {
 	Forgotten uint32 `protobuf:"varint,3,opt,name=forgotten,proto3" json:"forgotten,omitempty"`
 	Sequence  uint64 `protobuf:"varint,4,opt,name=sequence,proto3" json:"sequence,omitempty"`
 	// The writer whose turn it is.
-	Writer        uint64 `protobuf:"fixed64,5,opt,name=writer,proto3" json:"writer,omitempty"`
-	WriterUntil   int64  `protobuf:"varint,6,opt,name=writer_until,json=writerUntil,proto3" json:"writer_until,omitempty"`
+	Writer      uint64 `protobuf:"fixed64,5,opt,name=writer,proto3" json:"writer,omitempty"`
+	WriterUntil int64  `protobuf:"varint,6,opt,name=writer_until,json=writerUntil,proto3" json:"writer_until,omitempty"`
+	// The size of its versions, without those written before feature level 6.
+	HistoryBytes int64 `protobuf:"varint,7,opt,name=history_bytes,json=historyBytes,proto3" json:"history_bytes,omitempty"`
+	// All its items are forgotten, so the set does not count.
+	Retired       bool `protobuf:"varint,8,opt,name=retired,proto3" json:"retired,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -836,6 +849,20 @@ func (x *SetRow) GetWriterUntil() int64 {
 		return x.WriterUntil
 	}
 	return 0
+}
+
+func (x *SetRow) GetHistoryBytes() int64 {
+	if x != nil {
+		return x.HistoryBytes
+	}
+	return 0
+}
+
+func (x *SetRow) GetRetired() bool {
+	if x != nil {
+		return x.Retired
+	}
+	return false
 }
 
 type ItemRow struct {
@@ -1043,12 +1070,13 @@ const file_holdfast_flags_v1_catalog_proto_rawDesc = "" +
 	"\x05edits\x18\x03 \x01(\rR\x05edits\x12\x1a\n" +
 	"\bsequence\x18\x04 \x01(\x04R\bsequence\x12\x14\n" +
 	"\x05until\x18\x05 \x01(\x03R\x05until\x124\n" +
-	"\arefusal\x18\x06 \x01(\v2\x1a.holdfast.flags.v1.RefusalR\arefusal\"_\n" +
+	"\arefusal\x18\x06 \x01(\v2\x1a.holdfast.flags.v1.RefusalR\arefusal\"u\n" +
 	"\x05Chunk\x12\x16\n" +
 	"\x06upload\x18\x01 \x01(\x06R\x06upload\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\rR\x05index\x12\x12\n" +
 	"\x04data\x18\x03 \x01(\fR\x04data\x12\x14\n" +
-	"\x05until\x18\x04 \x01(\x03R\x05until\"7\n" +
+	"\x05until\x18\x04 \x01(\x03R\x05until\x12\x14\n" +
+	"\x05owner\x18\x05 \x01(\x06R\x05owner\"7\n" +
 	"\tHeadQuery\x12\x10\n" +
 	"\x03set\x18\x01 \x01(\tR\x03set\x12\x18\n" +
 	"\arequest\x18\x02 \x01(\tR\arequest\"X\n" +
@@ -1059,14 +1087,16 @@ const file_holdfast_flags_v1_catalog_proto_rawDesc = "" +
 	"CatalogRow\x12\x1a\n" +
 	"\bsequence\x18\x01 \x01(\x04R\bsequence\x12/\n" +
 	"\x04used\x18\x02 \x01(\v2\x1b.holdfast.flags.v1.CapacityR\x04used\x12!\n" +
-	"\fstaged_bytes\x18\x03 \x01(\x03R\vstagedBytes\"\xb3\x01\n" +
+	"\fstaged_bytes\x18\x03 \x01(\x03R\vstagedBytes\"\xf2\x01\n" +
 	"\x06SetRow\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\rR\brevision\x12\x18\n" +
 	"\abarrier\x18\x02 \x01(\rR\abarrier\x12\x1c\n" +
 	"\tforgotten\x18\x03 \x01(\rR\tforgotten\x12\x1a\n" +
 	"\bsequence\x18\x04 \x01(\x04R\bsequence\x12\x16\n" +
 	"\x06writer\x18\x05 \x01(\x06R\x06writer\x12!\n" +
-	"\fwriter_until\x18\x06 \x01(\x03R\vwriterUntil\"S\n" +
+	"\fwriter_until\x18\x06 \x01(\x03R\vwriterUntil\x12#\n" +
+	"\rhistory_bytes\x18\a \x01(\x03R\fhistoryBytes\x12\x18\n" +
+	"\aretired\x18\b \x01(\bR\aretired\"S\n" +
 	"\aItemRow\x12\x1c\n" +
 	"\trevisions\x18\x01 \x03(\rR\trevisions\x12\x14\n" +
 	"\x05sizes\x18\x02 \x03(\rR\x05sizes\x12\x14\n" +

@@ -251,7 +251,11 @@ type Webhook struct {
 	// The number of revisions that are not delivered yet.
 	Backlog uint32 `protobuf:"varint,4,opt,name=backlog,proto3" json:"backlog,omitempty"`
 	// Why deliveries began to fail. Empty after a success.
-	Error         string `protobuf:"bytes,5,opt,name=error,proto3" json:"error,omitempty"`
+	Error string `protobuf:"bytes,5,opt,name=error,proto3" json:"error,omitempty"`
+	// The principal that last put it, such as key:ops.
+	Author string `protobuf:"bytes,6,opt,name=author,proto3" json:"author,omitempty"`
+	// Nothing is sent, because the key of its author was revoked. Put it again to resume.
+	Paused        bool `protobuf:"varint,7,opt,name=paused,proto3" json:"paused,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -319,6 +323,20 @@ func (x *Webhook) GetError() string {
 		return x.Error
 	}
 	return ""
+}
+
+func (x *Webhook) GetAuthor() string {
+	if x != nil {
+		return x.Author
+	}
+	return ""
+}
+
+func (x *Webhook) GetPaused() bool {
+	if x != nil {
+		return x.Paused
+	}
+	return false
 }
 
 type DeleteWebhookRequest struct {
@@ -660,13 +678,15 @@ const file_holdfast_flags_v1_webhooks_proto_rawDesc = "" +
 	"\x13ListWebhooksRequest\x12\x1e\n" +
 	"\aproject\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\aproject\"N\n" +
 	"\x14ListWebhooksResponse\x126\n" +
-	"\bwebhooks\x18\x01 \x03(\v2\x1a.holdfast.flags.v1.WebhookR\bwebhooks\"\x91\x01\n" +
+	"\bwebhooks\x18\x01 \x03(\v2\x1a.holdfast.flags.v1.WebhookR\bwebhooks\"\xcd\x01\n" +
 	"\aWebhook\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12\x16\n" +
 	"\x03url\x18\x02 \x01(\tB\x04\x88\xc3$\x05R\x03url\x12\x18\n" +
 	"\x04envs\x18\x03 \x03(\tB\x04\x88\xc3$\x01R\x04envs\x12\x1e\n" +
 	"\abacklog\x18\x04 \x01(\rB\x04\x88\xc3$\aR\abacklog\x12\x1a\n" +
-	"\x05error\x18\x05 \x01(\tB\x04\x88\xc3$\aR\x05error\"P\n" +
+	"\x05error\x18\x05 \x01(\tB\x04\x88\xc3$\aR\x05error\x12\x1c\n" +
+	"\x06author\x18\x06 \x01(\tB\x04\x88\xc3$\x01R\x06author\x12\x1c\n" +
+	"\x06paused\x18\a \x01(\bB\x04\x88\xc3$\x01R\x06paused\"P\n" +
 	"\x14DeleteWebhookRequest\x12\x1e\n" +
 	"\aproject\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\aproject\x12\x18\n" +
 	"\x04name\x18\x02 \x01(\tB\x04\x88\xc3$\x02R\x04name\"\x91\x01\n" +

@@ -24,6 +24,95 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// Quota limits each queue; see ConfigureRequest. 0 means no limit, and a field that is not set stays as it is.
+type Quota struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	MaxTasks      *uint32                `protobuf:"varint,1,opt,name=max_tasks,json=maxTasks,proto3,oneof" json:"max_tasks,omitempty"`
+	MaxBytes      *float64               `protobuf:"fixed64,2,opt,name=max_bytes,json=maxBytes,proto3,oneof" json:"max_bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Quota) Reset() {
+	*x = Quota{}
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[0]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Quota) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Quota) ProtoMessage() {}
+
+func (x *Quota) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[0]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Quota.ProtoReflect.Descriptor instead.
+func (*Quota) Descriptor() ([]byte, []int) {
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{0}
+}
+
+func (x *Quota) GetMaxTasks() uint32 {
+	if x != nil && x.MaxTasks != nil {
+		return *x.MaxTasks
+	}
+	return 0
+}
+
+func (x *Quota) GetMaxBytes() float64 {
+	if x != nil && x.MaxBytes != nil {
+		return *x.MaxBytes
+	}
+	return 0
+}
+
+type GetDefaultQuotaRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetDefaultQuotaRequest) Reset() {
+	*x = GetDefaultQuotaRequest{}
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetDefaultQuotaRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetDefaultQuotaRequest) ProtoMessage() {}
+
+func (x *GetDefaultQuotaRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetDefaultQuotaRequest.ProtoReflect.Descriptor instead.
+func (*GetDefaultQuotaRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{1}
+}
+
 type QueueRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Queue         string                 `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
@@ -33,7 +122,7 @@ type QueueRequest struct {
 
 func (x *QueueRequest) Reset() {
 	*x = QueueRequest{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[0]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -45,7 +134,7 @@ func (x *QueueRequest) String() string {
 func (*QueueRequest) ProtoMessage() {}
 
 func (x *QueueRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[0]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -58,7 +147,7 @@ func (x *QueueRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueueRequest.ProtoReflect.Descriptor instead.
 func (*QueueRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{0}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *QueueRequest) GetQueue() string {
@@ -76,7 +165,7 @@ type Deleted struct {
 
 func (x *Deleted) Reset() {
 	*x = Deleted{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[1]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -88,7 +177,7 @@ func (x *Deleted) String() string {
 func (*Deleted) ProtoMessage() {}
 
 func (x *Deleted) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[1]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -101,7 +190,7 @@ func (x *Deleted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Deleted.ProtoReflect.Descriptor instead.
 func (*Deleted) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{1}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{3}
 }
 
 // ConfigureRequest has the settings of a queue. Changed defaults apply to new tasks.
@@ -122,13 +211,19 @@ type ConfigureRequest struct {
 	Retention *float64 `protobuf:"fixed64,8,opt,name=retention,proto3,oneof" json:"retention,omitempty"`
 	// How long dead and failed tasks are kept. The default, 0, keeps them until they are deleted.
 	DeadRetention *float64 `protobuf:"fixed64,9,opt,name=dead_retention,json=deadRetention,proto3,oneof" json:"dead_retention,omitempty"`
+	// The quota: unfinished tasks, and bytes of all stored tasks, finished ones included. 0 means no limit. Setting them
+	// needs the grant admin:queues for all queues.
+	MaxTasks *uint32  `protobuf:"varint,10,opt,name=max_tasks,json=maxTasks,proto3,oneof" json:"max_tasks,omitempty"`
+	MaxBytes *float64 `protobuf:"fixed64,11,opt,name=max_bytes,json=maxBytes,proto3,oneof" json:"max_bytes,omitempty"`
+	// Return to the default quota of the cluster.
+	DefaultQuota  bool `protobuf:"varint,12,opt,name=default_quota,json=defaultQuota,proto3" json:"default_quota,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ConfigureRequest) Reset() {
 	*x = ConfigureRequest{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[2]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -140,7 +235,7 @@ func (x *ConfigureRequest) String() string {
 func (*ConfigureRequest) ProtoMessage() {}
 
 func (x *ConfigureRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[2]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -153,7 +248,7 @@ func (x *ConfigureRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfigureRequest.ProtoReflect.Descriptor instead.
 func (*ConfigureRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{2}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ConfigureRequest) GetQueue() string {
@@ -219,6 +314,27 @@ func (x *ConfigureRequest) GetDeadRetention() float64 {
 	return 0
 }
 
+func (x *ConfigureRequest) GetMaxTasks() uint32 {
+	if x != nil && x.MaxTasks != nil {
+		return *x.MaxTasks
+	}
+	return 0
+}
+
+func (x *ConfigureRequest) GetMaxBytes() float64 {
+	if x != nil && x.MaxBytes != nil {
+		return *x.MaxBytes
+	}
+	return 0
+}
+
+func (x *ConfigureRequest) GetDefaultQuota() bool {
+	if x != nil {
+		return x.DefaultQuota
+	}
+	return false
+}
+
 type Queue struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Queue    string                 `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
@@ -242,14 +358,18 @@ type Queue struct {
 	// The queue is paused only because it was restored from a backup.
 	Restored bool `protobuf:"varint,13,opt,name=restored,proto3" json:"restored,omitempty"`
 	// The jobs in progress.
-	JobIds        []string `protobuf:"bytes,14,rep,name=job_ids,json=jobIds,proto3" json:"job_ids,omitempty"`
+	JobIds []string `protobuf:"bytes,14,rep,name=job_ids,json=jobIds,proto3" json:"job_ids,omitempty"`
+	// Bytes of all stored tasks, for the quota.
+	Bytes float64 `protobuf:"fixed64,15,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	// Follow-ups and notices on their way from this queue to others.
+	Outbox        uint32 `protobuf:"varint,16,opt,name=outbox,proto3" json:"outbox,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Queue) Reset() {
 	*x = Queue{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[3]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -261,7 +381,7 @@ func (x *Queue) String() string {
 func (*Queue) ProtoMessage() {}
 
 func (x *Queue) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[3]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -274,7 +394,7 @@ func (x *Queue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Queue.ProtoReflect.Descriptor instead.
 func (*Queue) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{3}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Queue) GetQueue() string {
@@ -375,6 +495,20 @@ func (x *Queue) GetJobIds() []string {
 	return nil
 }
 
+func (x *Queue) GetBytes() float64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
+func (x *Queue) GetOutbox() uint32 {
+	if x != nil {
+		return x.Outbox
+	}
+	return 0
+}
+
 type Counts struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Waiting       uint32                 `protobuf:"varint,1,opt,name=waiting,proto3" json:"waiting,omitempty"`
@@ -394,7 +528,7 @@ type Counts struct {
 
 func (x *Counts) Reset() {
 	*x = Counts{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[4]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -406,7 +540,7 @@ func (x *Counts) String() string {
 func (*Counts) ProtoMessage() {}
 
 func (x *Counts) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[4]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -419,7 +553,7 @@ func (x *Counts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Counts.ProtoReflect.Descriptor instead.
 func (*Counts) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{4}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Counts) GetWaiting() uint32 {
@@ -510,7 +644,7 @@ type TypeStats struct {
 
 func (x *TypeStats) Reset() {
 	*x = TypeStats{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[5]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -522,7 +656,7 @@ func (x *TypeStats) String() string {
 func (*TypeStats) ProtoMessage() {}
 
 func (x *TypeStats) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[5]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -535,7 +669,7 @@ func (x *TypeStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TypeStats.ProtoReflect.Descriptor instead.
 func (*TypeStats) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{5}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *TypeStats) GetType() string {
@@ -574,7 +708,7 @@ type Events struct {
 
 func (x *Events) Reset() {
 	*x = Events{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[6]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -586,7 +720,7 @@ func (x *Events) String() string {
 func (*Events) ProtoMessage() {}
 
 func (x *Events) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[6]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -599,7 +733,7 @@ func (x *Events) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Events.ProtoReflect.Descriptor instead.
 func (*Events) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{6}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Events) GetEnqueued() float64 {
@@ -656,7 +790,7 @@ type Latency struct {
 
 func (x *Latency) Reset() {
 	*x = Latency{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[7]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -668,7 +802,7 @@ func (x *Latency) String() string {
 func (*Latency) ProtoMessage() {}
 
 func (x *Latency) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[7]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -681,7 +815,7 @@ func (x *Latency) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Latency.ProtoReflect.Descriptor instead.
 func (*Latency) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{7}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Latency) GetP50() float64 {
@@ -716,7 +850,7 @@ type ListQueuesRequest struct {
 
 func (x *ListQueuesRequest) Reset() {
 	*x = ListQueuesRequest{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[8]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -728,7 +862,7 @@ func (x *ListQueuesRequest) String() string {
 func (*ListQueuesRequest) ProtoMessage() {}
 
 func (x *ListQueuesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[8]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -741,7 +875,7 @@ func (x *ListQueuesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListQueuesRequest.ProtoReflect.Descriptor instead.
 func (*ListQueuesRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{8}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ListQueuesRequest) GetPrefix() string {
@@ -776,7 +910,7 @@ type ListQueuesResponse struct {
 
 func (x *ListQueuesResponse) Reset() {
 	*x = ListQueuesResponse{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[9]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -788,7 +922,7 @@ func (x *ListQueuesResponse) String() string {
 func (*ListQueuesResponse) ProtoMessage() {}
 
 func (x *ListQueuesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[9]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -801,7 +935,7 @@ func (x *ListQueuesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListQueuesResponse.ProtoReflect.Descriptor instead.
 func (*ListQueuesResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{9}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ListQueuesResponse) GetQueues() []*Queue {
@@ -829,7 +963,7 @@ type PauseRequest struct {
 
 func (x *PauseRequest) Reset() {
 	*x = PauseRequest{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[10]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -841,7 +975,7 @@ func (x *PauseRequest) String() string {
 func (*PauseRequest) ProtoMessage() {}
 
 func (x *PauseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[10]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -854,7 +988,7 @@ func (x *PauseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseRequest.ProtoReflect.Descriptor instead.
 func (*PauseRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{10}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *PauseRequest) GetQueue() string {
@@ -893,7 +1027,7 @@ type ListTasksRequest struct {
 
 func (x *ListTasksRequest) Reset() {
 	*x = ListTasksRequest{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[11]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -905,7 +1039,7 @@ func (x *ListTasksRequest) String() string {
 func (*ListTasksRequest) ProtoMessage() {}
 
 func (x *ListTasksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[11]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -918,7 +1052,7 @@ func (x *ListTasksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTasksRequest.ProtoReflect.Descriptor instead.
 func (*ListTasksRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{11}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ListTasksRequest) GetQueue() string {
@@ -1011,7 +1145,7 @@ type ListTasksResponse struct {
 
 func (x *ListTasksResponse) Reset() {
 	*x = ListTasksResponse{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[12]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1023,7 +1157,7 @@ func (x *ListTasksResponse) String() string {
 func (*ListTasksResponse) ProtoMessage() {}
 
 func (x *ListTasksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[12]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1036,7 +1170,7 @@ func (x *ListTasksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTasksResponse.ProtoReflect.Descriptor instead.
 func (*ListTasksResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{12}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ListTasksResponse) GetTasks() []*Task {
@@ -1082,7 +1216,7 @@ type JobRequest struct {
 
 func (x *JobRequest) Reset() {
 	*x = JobRequest{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[13]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1094,7 +1228,7 @@ func (x *JobRequest) String() string {
 func (*JobRequest) ProtoMessage() {}
 
 func (x *JobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[13]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1107,7 +1241,7 @@ func (x *JobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobRequest.ProtoReflect.Descriptor instead.
 func (*JobRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{13}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *JobRequest) GetQueue() string {
@@ -1190,7 +1324,7 @@ type GetJobRequest struct {
 
 func (x *GetJobRequest) Reset() {
 	*x = GetJobRequest{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[14]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1202,7 +1336,7 @@ func (x *GetJobRequest) String() string {
 func (*GetJobRequest) ProtoMessage() {}
 
 func (x *GetJobRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[14]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1215,7 +1349,7 @@ func (x *GetJobRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetJobRequest.ProtoReflect.Descriptor instead.
 func (*GetJobRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{14}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *GetJobRequest) GetQueue() string {
@@ -1254,7 +1388,7 @@ type Job struct {
 
 func (x *Job) Reset() {
 	*x = Job{}
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[15]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1266,7 +1400,7 @@ func (x *Job) String() string {
 func (*Job) ProtoMessage() {}
 
 func (x *Job) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[15]
+	mi := &file_holdfast_queues_v1_queues_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1279,7 +1413,7 @@ func (x *Job) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Job.ProtoReflect.Descriptor instead.
 func (*Job) Descriptor() ([]byte, []int) {
-	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{15}
+	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Job) GetQueue() string {
@@ -1363,10 +1497,18 @@ var File_holdfast_queues_v1_queues_proto protoreflect.FileDescriptor
 
 const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\n" +
-	"\x1fholdfast/queues/v1/queues.proto\x12\x12holdfast.queues.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1dholdfast/queues/v1/task.proto\x1a\x1eholdfast/v1/audit_option.proto\"*\n" +
+	"\x1fholdfast/queues/v1/queues.proto\x12\x12holdfast.queues.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1dholdfast/queues/v1/task.proto\x1a\x1eholdfast/v1/audit_option.proto\"s\n" +
+	"\x05Quota\x12&\n" +
+	"\tmax_tasks\x18\x01 \x01(\rB\x04\x88\xc3$\x01H\x00R\bmaxTasks\x88\x01\x01\x12&\n" +
+	"\tmax_bytes\x18\x02 \x01(\x01B\x04\x88\xc3$\x01H\x01R\bmaxBytes\x88\x01\x01B\f\n" +
+	"\n" +
+	"_max_tasksB\f\n" +
+	"\n" +
+	"_max_bytes\"\x18\n" +
+	"\x16GetDefaultQuotaRequest\"*\n" +
 	"\fQueueRequest\x12\x1a\n" +
 	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\"\t\n" +
-	"\aDeleted\"\xff\x04\n" +
+	"\aDeleted\"\x96\x06\n" +
 	"\x10ConfigureRequest\x12\x1a\n" +
 	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12,\n" +
 	"\fmax_attempts\x18\x02 \x01(\rB\x04\x88\xc3$\x01H\x00R\vmaxAttempts\x88\x01\x01\x125\n" +
@@ -1378,7 +1520,11 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\vrate_policy\x18\a \x01(\tB\x04\x88\xc3$\x01H\x03R\n" +
 	"ratePolicy\x88\x01\x01\x12'\n" +
 	"\tretention\x18\b \x01(\x01B\x04\x88\xc3$\x01H\x04R\tretention\x88\x01\x01\x120\n" +
-	"\x0edead_retention\x18\t \x01(\x01B\x04\x88\xc3$\x01H\x05R\rdeadRetention\x88\x01\x01\x1aC\n" +
+	"\x0edead_retention\x18\t \x01(\x01B\x04\x88\xc3$\x01H\x05R\rdeadRetention\x88\x01\x01\x12&\n" +
+	"\tmax_tasks\x18\n" +
+	" \x01(\rB\x04\x88\xc3$\x01H\x06R\bmaxTasks\x88\x01\x01\x12&\n" +
+	"\tmax_bytes\x18\v \x01(\x01B\x04\x88\xc3$\x01H\aR\bmaxBytes\x88\x01\x01\x12)\n" +
+	"\rdefault_quota\x18\f \x01(\bB\x04\x88\xc3$\x01R\fdefaultQuota\x1aC\n" +
 	"\x15MaxRunningByTypeEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01B\x0f\n" +
@@ -1389,7 +1535,11 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\f_rate_policyB\f\n" +
 	"\n" +
 	"_retentionB\x11\n" +
-	"\x0f_dead_retention\"\x9f\x06\n" +
+	"\x0f_dead_retentionB\f\n" +
+	"\n" +
+	"_max_tasksB\f\n" +
+	"\n" +
+	"_max_bytes\"\xd9\x06\n" +
 	"\x05Queue\x12\x1a\n" +
 	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x16\n" +
 	"\x06paused\x18\x02 \x01(\bR\x06paused\x12@\n" +
@@ -1406,7 +1556,9 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\vrun_seconds\x18\f \x01(\v2\x1b.holdfast.queues.v1.LatencyB\x04\x88\xc3$\aR\n" +
 	"runSeconds\x12\x1a\n" +
 	"\brestored\x18\r \x01(\bR\brestored\x12\x17\n" +
-	"\ajob_ids\x18\x0e \x03(\tR\x06jobIds\x1aB\n" +
+	"\ajob_ids\x18\x0e \x03(\tR\x06jobIds\x12\x1a\n" +
+	"\x05bytes\x18\x0f \x01(\x01B\x04\x88\xc3$\aR\x05bytes\x12\x1c\n" +
+	"\x06outbox\x18\x10 \x01(\rB\x04\x88\xc3$\aR\x06outbox\x1aB\n" +
 	"\x14ReadyByPriorityEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01\"\xa8\x02\n" +
@@ -1498,7 +1650,7 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"started_at\x18\n" +
 	" \x01(\v2\x1a.google.protobuf.TimestampR\tstartedAt\x12;\n" +
 	"\vfinished_at\x18\v \x01(\v2\x1a.google.protobuf.TimestampR\n" +
-	"finishedAt2\x87\f\n" +
+	"finishedAt2\xe7\r\n" +
 	"\x06Queues\x12g\n" +
 	"\bGetQueue\x12 .holdfast.queues.v1.QueueRequest\x1a\x19.holdfast.queues.v1.Queue\"\x1e\x82\xd3\xe4\x93\x02\x18\x12\x16/api/v1/queues/{queue}\x12s\n" +
 	"\n" +
@@ -1513,7 +1665,9 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\aRedrive\x12\x1e.holdfast.queues.v1.JobRequest\x1a\x17.holdfast.queues.v1.Job\".\x82\xd3\xe4\x93\x02(:\x01*\"#/api/v1/queues/{queue}/dead/redrive\x12r\n" +
 	"\aDiscard\x12\x1e.holdfast.queues.v1.JobRequest\x1a\x17.holdfast.queues.v1.Job\".\x82\xd3\xe4\x93\x02(:\x01*\"#/api/v1/queues/{queue}/dead/discard\x12r\n" +
 	"\x06GetJob\x12!.holdfast.queues.v1.GetJobRequest\x1a\x17.holdfast.queues.v1.Job\",\x82\xd3\xe4\x93\x02&\x12$/api/v1/queues/{queue}/jobs/{job_id}\x12{\n" +
-	"\aStopJob\x12!.holdfast.queues.v1.GetJobRequest\x1a\x17.holdfast.queues.v1.Job\"4\x82\xd3\xe4\x93\x02.:\x01*\")/api/v1/queues/{queue}/jobs/{job_id}/stopB5Z3github.com/holdfastdb/holdfast/api/pb/queues;queuesb\x06proto3"
+	"\aStopJob\x12!.holdfast.queues.v1.GetJobRequest\x1a\x17.holdfast.queues.v1.Job\"4\x82\xd3\xe4\x93\x02.:\x01*\")/api/v1/queues/{queue}/jobs/{job_id}/stop\x12g\n" +
+	"\x0fSetDefaultQuota\x12\x19.holdfast.queues.v1.Quota\x1a\x19.holdfast.queues.v1.Quota\"\x1e\x82\xd3\xe4\x93\x02\x18:\x01*\x1a\x13/api/v1/queue-quota\x12u\n" +
+	"\x0fGetDefaultQuota\x12*.holdfast.queues.v1.GetDefaultQuotaRequest\x1a\x19.holdfast.queues.v1.Quota\"\x1b\x82\xd3\xe4\x93\x02\x15\x12\x13/api/v1/queue-quotaB5Z3github.com/holdfastdb/holdfast/api/pb/queues;queuesb\x06proto3"
 
 var (
 	file_holdfast_queues_v1_queues_proto_rawDescOnce sync.Once
@@ -1527,78 +1681,84 @@ func file_holdfast_queues_v1_queues_proto_rawDescGZIP() []byte {
 	return file_holdfast_queues_v1_queues_proto_rawDescData
 }
 
-var file_holdfast_queues_v1_queues_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
+var file_holdfast_queues_v1_queues_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
 var file_holdfast_queues_v1_queues_proto_goTypes = []any{
-	(*QueueRequest)(nil),          // 0: holdfast.queues.v1.QueueRequest
-	(*Deleted)(nil),               // 1: holdfast.queues.v1.Deleted
-	(*ConfigureRequest)(nil),      // 2: holdfast.queues.v1.ConfigureRequest
-	(*Queue)(nil),                 // 3: holdfast.queues.v1.Queue
-	(*Counts)(nil),                // 4: holdfast.queues.v1.Counts
-	(*TypeStats)(nil),             // 5: holdfast.queues.v1.TypeStats
-	(*Events)(nil),                // 6: holdfast.queues.v1.Events
-	(*Latency)(nil),               // 7: holdfast.queues.v1.Latency
-	(*ListQueuesRequest)(nil),     // 8: holdfast.queues.v1.ListQueuesRequest
-	(*ListQueuesResponse)(nil),    // 9: holdfast.queues.v1.ListQueuesResponse
-	(*PauseRequest)(nil),          // 10: holdfast.queues.v1.PauseRequest
-	(*ListTasksRequest)(nil),      // 11: holdfast.queues.v1.ListTasksRequest
-	(*ListTasksResponse)(nil),     // 12: holdfast.queues.v1.ListTasksResponse
-	(*JobRequest)(nil),            // 13: holdfast.queues.v1.JobRequest
-	(*GetJobRequest)(nil),         // 14: holdfast.queues.v1.GetJobRequest
-	(*Job)(nil),                   // 15: holdfast.queues.v1.Job
-	nil,                           // 16: holdfast.queues.v1.ConfigureRequest.MaxRunningByTypeEntry
-	nil,                           // 17: holdfast.queues.v1.Queue.ReadyByPriorityEntry
-	(*Backoff)(nil),               // 18: holdfast.queues.v1.Backoff
-	(*timestamppb.Timestamp)(nil), // 19: google.protobuf.Timestamp
-	(*Task)(nil),                  // 20: holdfast.queues.v1.Task
+	(*Quota)(nil),                  // 0: holdfast.queues.v1.Quota
+	(*GetDefaultQuotaRequest)(nil), // 1: holdfast.queues.v1.GetDefaultQuotaRequest
+	(*QueueRequest)(nil),           // 2: holdfast.queues.v1.QueueRequest
+	(*Deleted)(nil),                // 3: holdfast.queues.v1.Deleted
+	(*ConfigureRequest)(nil),       // 4: holdfast.queues.v1.ConfigureRequest
+	(*Queue)(nil),                  // 5: holdfast.queues.v1.Queue
+	(*Counts)(nil),                 // 6: holdfast.queues.v1.Counts
+	(*TypeStats)(nil),              // 7: holdfast.queues.v1.TypeStats
+	(*Events)(nil),                 // 8: holdfast.queues.v1.Events
+	(*Latency)(nil),                // 9: holdfast.queues.v1.Latency
+	(*ListQueuesRequest)(nil),      // 10: holdfast.queues.v1.ListQueuesRequest
+	(*ListQueuesResponse)(nil),     // 11: holdfast.queues.v1.ListQueuesResponse
+	(*PauseRequest)(nil),           // 12: holdfast.queues.v1.PauseRequest
+	(*ListTasksRequest)(nil),       // 13: holdfast.queues.v1.ListTasksRequest
+	(*ListTasksResponse)(nil),      // 14: holdfast.queues.v1.ListTasksResponse
+	(*JobRequest)(nil),             // 15: holdfast.queues.v1.JobRequest
+	(*GetJobRequest)(nil),          // 16: holdfast.queues.v1.GetJobRequest
+	(*Job)(nil),                    // 17: holdfast.queues.v1.Job
+	nil,                            // 18: holdfast.queues.v1.ConfigureRequest.MaxRunningByTypeEntry
+	nil,                            // 19: holdfast.queues.v1.Queue.ReadyByPriorityEntry
+	(*Backoff)(nil),                // 20: holdfast.queues.v1.Backoff
+	(*timestamppb.Timestamp)(nil),  // 21: google.protobuf.Timestamp
+	(*Task)(nil),                   // 22: holdfast.queues.v1.Task
 }
 var file_holdfast_queues_v1_queues_proto_depIdxs = []int32{
-	18, // 0: holdfast.queues.v1.ConfigureRequest.backoff:type_name -> holdfast.queues.v1.Backoff
-	16, // 1: holdfast.queues.v1.ConfigureRequest.max_running_by_type:type_name -> holdfast.queues.v1.ConfigureRequest.MaxRunningByTypeEntry
-	2,  // 2: holdfast.queues.v1.Queue.settings:type_name -> holdfast.queues.v1.ConfigureRequest
-	4,  // 3: holdfast.queues.v1.Queue.depth:type_name -> holdfast.queues.v1.Counts
-	17, // 4: holdfast.queues.v1.Queue.ready_by_priority:type_name -> holdfast.queues.v1.Queue.ReadyByPriorityEntry
-	5,  // 5: holdfast.queues.v1.Queue.types:type_name -> holdfast.queues.v1.TypeStats
-	6,  // 6: holdfast.queues.v1.Queue.totals:type_name -> holdfast.queues.v1.Events
-	6,  // 7: holdfast.queues.v1.Queue.rates:type_name -> holdfast.queues.v1.Events
-	7,  // 8: holdfast.queues.v1.Queue.wait_seconds:type_name -> holdfast.queues.v1.Latency
-	7,  // 9: holdfast.queues.v1.Queue.run_seconds:type_name -> holdfast.queues.v1.Latency
-	4,  // 10: holdfast.queues.v1.TypeStats.depth:type_name -> holdfast.queues.v1.Counts
-	3,  // 11: holdfast.queues.v1.ListQueuesResponse.queues:type_name -> holdfast.queues.v1.Queue
-	19, // 12: holdfast.queues.v1.ListTasksRequest.created_after:type_name -> google.protobuf.Timestamp
-	19, // 13: holdfast.queues.v1.ListTasksRequest.created_before:type_name -> google.protobuf.Timestamp
-	20, // 14: holdfast.queues.v1.ListTasksResponse.tasks:type_name -> holdfast.queues.v1.Task
-	19, // 15: holdfast.queues.v1.JobRequest.created_after:type_name -> google.protobuf.Timestamp
-	19, // 16: holdfast.queues.v1.JobRequest.created_before:type_name -> google.protobuf.Timestamp
-	19, // 17: holdfast.queues.v1.Job.started_at:type_name -> google.protobuf.Timestamp
-	19, // 18: holdfast.queues.v1.Job.finished_at:type_name -> google.protobuf.Timestamp
-	0,  // 19: holdfast.queues.v1.Queues.GetQueue:input_type -> holdfast.queues.v1.QueueRequest
-	8,  // 20: holdfast.queues.v1.Queues.ListQueues:input_type -> holdfast.queues.v1.ListQueuesRequest
-	2,  // 21: holdfast.queues.v1.Queues.Configure:input_type -> holdfast.queues.v1.ConfigureRequest
-	0,  // 22: holdfast.queues.v1.Queues.DeleteQueue:input_type -> holdfast.queues.v1.QueueRequest
-	10, // 23: holdfast.queues.v1.Queues.Pause:input_type -> holdfast.queues.v1.PauseRequest
-	10, // 24: holdfast.queues.v1.Queues.Resume:input_type -> holdfast.queues.v1.PauseRequest
-	11, // 25: holdfast.queues.v1.Queues.ListTasks:input_type -> holdfast.queues.v1.ListTasksRequest
-	11, // 26: holdfast.queues.v1.Queues.ListDead:input_type -> holdfast.queues.v1.ListTasksRequest
-	13, // 27: holdfast.queues.v1.Queues.StartJob:input_type -> holdfast.queues.v1.JobRequest
-	13, // 28: holdfast.queues.v1.Queues.Redrive:input_type -> holdfast.queues.v1.JobRequest
-	13, // 29: holdfast.queues.v1.Queues.Discard:input_type -> holdfast.queues.v1.JobRequest
-	14, // 30: holdfast.queues.v1.Queues.GetJob:input_type -> holdfast.queues.v1.GetJobRequest
-	14, // 31: holdfast.queues.v1.Queues.StopJob:input_type -> holdfast.queues.v1.GetJobRequest
-	3,  // 32: holdfast.queues.v1.Queues.GetQueue:output_type -> holdfast.queues.v1.Queue
-	9,  // 33: holdfast.queues.v1.Queues.ListQueues:output_type -> holdfast.queues.v1.ListQueuesResponse
-	3,  // 34: holdfast.queues.v1.Queues.Configure:output_type -> holdfast.queues.v1.Queue
-	1,  // 35: holdfast.queues.v1.Queues.DeleteQueue:output_type -> holdfast.queues.v1.Deleted
-	3,  // 36: holdfast.queues.v1.Queues.Pause:output_type -> holdfast.queues.v1.Queue
-	3,  // 37: holdfast.queues.v1.Queues.Resume:output_type -> holdfast.queues.v1.Queue
-	12, // 38: holdfast.queues.v1.Queues.ListTasks:output_type -> holdfast.queues.v1.ListTasksResponse
-	12, // 39: holdfast.queues.v1.Queues.ListDead:output_type -> holdfast.queues.v1.ListTasksResponse
-	15, // 40: holdfast.queues.v1.Queues.StartJob:output_type -> holdfast.queues.v1.Job
-	15, // 41: holdfast.queues.v1.Queues.Redrive:output_type -> holdfast.queues.v1.Job
-	15, // 42: holdfast.queues.v1.Queues.Discard:output_type -> holdfast.queues.v1.Job
-	15, // 43: holdfast.queues.v1.Queues.GetJob:output_type -> holdfast.queues.v1.Job
-	15, // 44: holdfast.queues.v1.Queues.StopJob:output_type -> holdfast.queues.v1.Job
-	32, // [32:45] is the sub-list for method output_type
-	19, // [19:32] is the sub-list for method input_type
+	20, // 0: holdfast.queues.v1.ConfigureRequest.backoff:type_name -> holdfast.queues.v1.Backoff
+	18, // 1: holdfast.queues.v1.ConfigureRequest.max_running_by_type:type_name -> holdfast.queues.v1.ConfigureRequest.MaxRunningByTypeEntry
+	4,  // 2: holdfast.queues.v1.Queue.settings:type_name -> holdfast.queues.v1.ConfigureRequest
+	6,  // 3: holdfast.queues.v1.Queue.depth:type_name -> holdfast.queues.v1.Counts
+	19, // 4: holdfast.queues.v1.Queue.ready_by_priority:type_name -> holdfast.queues.v1.Queue.ReadyByPriorityEntry
+	7,  // 5: holdfast.queues.v1.Queue.types:type_name -> holdfast.queues.v1.TypeStats
+	8,  // 6: holdfast.queues.v1.Queue.totals:type_name -> holdfast.queues.v1.Events
+	8,  // 7: holdfast.queues.v1.Queue.rates:type_name -> holdfast.queues.v1.Events
+	9,  // 8: holdfast.queues.v1.Queue.wait_seconds:type_name -> holdfast.queues.v1.Latency
+	9,  // 9: holdfast.queues.v1.Queue.run_seconds:type_name -> holdfast.queues.v1.Latency
+	6,  // 10: holdfast.queues.v1.TypeStats.depth:type_name -> holdfast.queues.v1.Counts
+	5,  // 11: holdfast.queues.v1.ListQueuesResponse.queues:type_name -> holdfast.queues.v1.Queue
+	21, // 12: holdfast.queues.v1.ListTasksRequest.created_after:type_name -> google.protobuf.Timestamp
+	21, // 13: holdfast.queues.v1.ListTasksRequest.created_before:type_name -> google.protobuf.Timestamp
+	22, // 14: holdfast.queues.v1.ListTasksResponse.tasks:type_name -> holdfast.queues.v1.Task
+	21, // 15: holdfast.queues.v1.JobRequest.created_after:type_name -> google.protobuf.Timestamp
+	21, // 16: holdfast.queues.v1.JobRequest.created_before:type_name -> google.protobuf.Timestamp
+	21, // 17: holdfast.queues.v1.Job.started_at:type_name -> google.protobuf.Timestamp
+	21, // 18: holdfast.queues.v1.Job.finished_at:type_name -> google.protobuf.Timestamp
+	2,  // 19: holdfast.queues.v1.Queues.GetQueue:input_type -> holdfast.queues.v1.QueueRequest
+	10, // 20: holdfast.queues.v1.Queues.ListQueues:input_type -> holdfast.queues.v1.ListQueuesRequest
+	4,  // 21: holdfast.queues.v1.Queues.Configure:input_type -> holdfast.queues.v1.ConfigureRequest
+	2,  // 22: holdfast.queues.v1.Queues.DeleteQueue:input_type -> holdfast.queues.v1.QueueRequest
+	12, // 23: holdfast.queues.v1.Queues.Pause:input_type -> holdfast.queues.v1.PauseRequest
+	12, // 24: holdfast.queues.v1.Queues.Resume:input_type -> holdfast.queues.v1.PauseRequest
+	13, // 25: holdfast.queues.v1.Queues.ListTasks:input_type -> holdfast.queues.v1.ListTasksRequest
+	13, // 26: holdfast.queues.v1.Queues.ListDead:input_type -> holdfast.queues.v1.ListTasksRequest
+	15, // 27: holdfast.queues.v1.Queues.StartJob:input_type -> holdfast.queues.v1.JobRequest
+	15, // 28: holdfast.queues.v1.Queues.Redrive:input_type -> holdfast.queues.v1.JobRequest
+	15, // 29: holdfast.queues.v1.Queues.Discard:input_type -> holdfast.queues.v1.JobRequest
+	16, // 30: holdfast.queues.v1.Queues.GetJob:input_type -> holdfast.queues.v1.GetJobRequest
+	16, // 31: holdfast.queues.v1.Queues.StopJob:input_type -> holdfast.queues.v1.GetJobRequest
+	0,  // 32: holdfast.queues.v1.Queues.SetDefaultQuota:input_type -> holdfast.queues.v1.Quota
+	1,  // 33: holdfast.queues.v1.Queues.GetDefaultQuota:input_type -> holdfast.queues.v1.GetDefaultQuotaRequest
+	5,  // 34: holdfast.queues.v1.Queues.GetQueue:output_type -> holdfast.queues.v1.Queue
+	11, // 35: holdfast.queues.v1.Queues.ListQueues:output_type -> holdfast.queues.v1.ListQueuesResponse
+	5,  // 36: holdfast.queues.v1.Queues.Configure:output_type -> holdfast.queues.v1.Queue
+	3,  // 37: holdfast.queues.v1.Queues.DeleteQueue:output_type -> holdfast.queues.v1.Deleted
+	5,  // 38: holdfast.queues.v1.Queues.Pause:output_type -> holdfast.queues.v1.Queue
+	5,  // 39: holdfast.queues.v1.Queues.Resume:output_type -> holdfast.queues.v1.Queue
+	14, // 40: holdfast.queues.v1.Queues.ListTasks:output_type -> holdfast.queues.v1.ListTasksResponse
+	14, // 41: holdfast.queues.v1.Queues.ListDead:output_type -> holdfast.queues.v1.ListTasksResponse
+	17, // 42: holdfast.queues.v1.Queues.StartJob:output_type -> holdfast.queues.v1.Job
+	17, // 43: holdfast.queues.v1.Queues.Redrive:output_type -> holdfast.queues.v1.Job
+	17, // 44: holdfast.queues.v1.Queues.Discard:output_type -> holdfast.queues.v1.Job
+	17, // 45: holdfast.queues.v1.Queues.GetJob:output_type -> holdfast.queues.v1.Job
+	17, // 46: holdfast.queues.v1.Queues.StopJob:output_type -> holdfast.queues.v1.Job
+	0,  // 47: holdfast.queues.v1.Queues.SetDefaultQuota:output_type -> holdfast.queues.v1.Quota
+	0,  // 48: holdfast.queues.v1.Queues.GetDefaultQuota:output_type -> holdfast.queues.v1.Quota
+	34, // [34:49] is the sub-list for method output_type
+	19, // [19:34] is the sub-list for method input_type
 	19, // [19:19] is the sub-list for extension type_name
 	19, // [19:19] is the sub-list for extension extendee
 	0,  // [0:19] is the sub-list for field type_name
@@ -1610,15 +1770,16 @@ func file_holdfast_queues_v1_queues_proto_init() {
 		return
 	}
 	file_holdfast_queues_v1_task_proto_init()
-	file_holdfast_queues_v1_queues_proto_msgTypes[2].OneofWrappers = []any{}
-	file_holdfast_queues_v1_queues_proto_msgTypes[12].OneofWrappers = []any{}
+	file_holdfast_queues_v1_queues_proto_msgTypes[0].OneofWrappers = []any{}
+	file_holdfast_queues_v1_queues_proto_msgTypes[4].OneofWrappers = []any{}
+	file_holdfast_queues_v1_queues_proto_msgTypes[14].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_queues_v1_queues_proto_rawDesc), len(file_holdfast_queues_v1_queues_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   18,
+			NumMessages:   20,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -19,19 +19,21 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Queues_GetQueue_FullMethodName    = "/holdfast.queues.v1.Queues/GetQueue"
-	Queues_ListQueues_FullMethodName  = "/holdfast.queues.v1.Queues/ListQueues"
-	Queues_Configure_FullMethodName   = "/holdfast.queues.v1.Queues/Configure"
-	Queues_DeleteQueue_FullMethodName = "/holdfast.queues.v1.Queues/DeleteQueue"
-	Queues_Pause_FullMethodName       = "/holdfast.queues.v1.Queues/Pause"
-	Queues_Resume_FullMethodName      = "/holdfast.queues.v1.Queues/Resume"
-	Queues_ListTasks_FullMethodName   = "/holdfast.queues.v1.Queues/ListTasks"
-	Queues_ListDead_FullMethodName    = "/holdfast.queues.v1.Queues/ListDead"
-	Queues_StartJob_FullMethodName    = "/holdfast.queues.v1.Queues/StartJob"
-	Queues_Redrive_FullMethodName     = "/holdfast.queues.v1.Queues/Redrive"
-	Queues_Discard_FullMethodName     = "/holdfast.queues.v1.Queues/Discard"
-	Queues_GetJob_FullMethodName      = "/holdfast.queues.v1.Queues/GetJob"
-	Queues_StopJob_FullMethodName     = "/holdfast.queues.v1.Queues/StopJob"
+	Queues_GetQueue_FullMethodName        = "/holdfast.queues.v1.Queues/GetQueue"
+	Queues_ListQueues_FullMethodName      = "/holdfast.queues.v1.Queues/ListQueues"
+	Queues_Configure_FullMethodName       = "/holdfast.queues.v1.Queues/Configure"
+	Queues_DeleteQueue_FullMethodName     = "/holdfast.queues.v1.Queues/DeleteQueue"
+	Queues_Pause_FullMethodName           = "/holdfast.queues.v1.Queues/Pause"
+	Queues_Resume_FullMethodName          = "/holdfast.queues.v1.Queues/Resume"
+	Queues_ListTasks_FullMethodName       = "/holdfast.queues.v1.Queues/ListTasks"
+	Queues_ListDead_FullMethodName        = "/holdfast.queues.v1.Queues/ListDead"
+	Queues_StartJob_FullMethodName        = "/holdfast.queues.v1.Queues/StartJob"
+	Queues_Redrive_FullMethodName         = "/holdfast.queues.v1.Queues/Redrive"
+	Queues_Discard_FullMethodName         = "/holdfast.queues.v1.Queues/Discard"
+	Queues_GetJob_FullMethodName          = "/holdfast.queues.v1.Queues/GetJob"
+	Queues_StopJob_FullMethodName         = "/holdfast.queues.v1.Queues/StopJob"
+	Queues_SetDefaultQuota_FullMethodName = "/holdfast.queues.v1.Queues/SetDefaultQuota"
+	Queues_GetDefaultQuota_FullMethodName = "/holdfast.queues.v1.Queues/GetDefaultQuota"
 )
 
 // QueuesClient is the client API for Queues service.
@@ -67,6 +69,11 @@ type QueuesClient interface {
 	GetJob(ctx context.Context, in *GetJobRequest, opts ...grpc.CallOption) (*Job, error)
 	// StopJob ends a job early.
 	StopJob(ctx context.Context, in *GetJobRequest, opts ...grpc.CallOption) (*Job, error)
+	// SetDefaultQuota changes the quota of the queues that have none of their own. A new cluster has no limits. After an
+	// error, some queues may have the new quota: repeat the request.
+	SetDefaultQuota(ctx context.Context, in *Quota, opts ...grpc.CallOption) (*Quota, error)
+	// GetDefaultQuota returns what SetDefaultQuota has set.
+	GetDefaultQuota(ctx context.Context, in *GetDefaultQuotaRequest, opts ...grpc.CallOption) (*Quota, error)
 }
 
 type queuesClient struct {
@@ -207,6 +214,26 @@ func (c *queuesClient) StopJob(ctx context.Context, in *GetJobRequest, opts ...g
 	return out, nil
 }
 
+func (c *queuesClient) SetDefaultQuota(ctx context.Context, in *Quota, opts ...grpc.CallOption) (*Quota, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Quota)
+	err := c.cc.Invoke(ctx, Queues_SetDefaultQuota_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *queuesClient) GetDefaultQuota(ctx context.Context, in *GetDefaultQuotaRequest, opts ...grpc.CallOption) (*Quota, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Quota)
+	err := c.cc.Invoke(ctx, Queues_GetDefaultQuota_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // QueuesServer is the server API for Queues service.
 // All implementations must embed UnimplementedQueuesServer
 // for forward compatibility.
@@ -240,6 +267,11 @@ type QueuesServer interface {
 	GetJob(context.Context, *GetJobRequest) (*Job, error)
 	// StopJob ends a job early.
 	StopJob(context.Context, *GetJobRequest) (*Job, error)
+	// SetDefaultQuota changes the quota of the queues that have none of their own. A new cluster has no limits. After an
+	// error, some queues may have the new quota: repeat the request.
+	SetDefaultQuota(context.Context, *Quota) (*Quota, error)
+	// GetDefaultQuota returns what SetDefaultQuota has set.
+	GetDefaultQuota(context.Context, *GetDefaultQuotaRequest) (*Quota, error)
 	mustEmbedUnimplementedQueuesServer()
 }
 
@@ -288,6 +320,12 @@ func (UnimplementedQueuesServer) GetJob(context.Context, *GetJobRequest) (*Job, 
 }
 func (UnimplementedQueuesServer) StopJob(context.Context, *GetJobRequest) (*Job, error) {
 	return nil, status.Error(codes.Unimplemented, "method StopJob not implemented")
+}
+func (UnimplementedQueuesServer) SetDefaultQuota(context.Context, *Quota) (*Quota, error) {
+	return nil, status.Error(codes.Unimplemented, "method SetDefaultQuota not implemented")
+}
+func (UnimplementedQueuesServer) GetDefaultQuota(context.Context, *GetDefaultQuotaRequest) (*Quota, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetDefaultQuota not implemented")
 }
 func (UnimplementedQueuesServer) mustEmbedUnimplementedQueuesServer() {}
 func (UnimplementedQueuesServer) testEmbeddedByValue()                {}
@@ -544,6 +582,42 @@ func _Queues_StopJob_Handler(srv interface{}, ctx context.Context, dec func(inte
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Queues_SetDefaultQuota_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(Quota)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(QueuesServer).SetDefaultQuota(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Queues_SetDefaultQuota_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(QueuesServer).SetDefaultQuota(ctx, req.(*Quota))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Queues_GetDefaultQuota_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetDefaultQuotaRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(QueuesServer).GetDefaultQuota(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Queues_GetDefaultQuota_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(QueuesServer).GetDefaultQuota(ctx, req.(*GetDefaultQuotaRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Queues_ServiceDesc is the grpc.ServiceDesc for Queues service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -602,6 +676,14 @@ var Queues_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "StopJob",
 			Handler:    _Queues_StopJob_Handler,
+		},
+		{
+			MethodName: "SetDefaultQuota",
+			Handler:    _Queues_SetDefaultQuota_Handler,
+		},
+		{
+			MethodName: "GetDefaultQuota",
+			Handler:    _Queues_GetDefaultQuota_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

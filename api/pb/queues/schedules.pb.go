@@ -142,7 +142,9 @@ type Schedule struct {
 	LastRunAt *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=last_run_at,json=lastRunAt,proto3" json:"last_run_at,omitempty"`
 	UpdatedAt *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=updated_at,json=updatedAt,proto3" json:"updated_at,omitempty"`
 	// The schedule is paused only because it was restored from a backup.
-	Restored      bool `protobuf:"varint,10,opt,name=restored,proto3" json:"restored,omitempty"`
+	Restored bool `protobuf:"varint,10,opt,name=restored,proto3" json:"restored,omitempty"`
+	// The principal that last put it, such as key:shop.
+	Author        string `protobuf:"bytes,11,opt,name=author,proto3" json:"author,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -245,6 +247,13 @@ func (x *Schedule) GetRestored() bool {
 		return x.Restored
 	}
 	return false
+}
+
+func (x *Schedule) GetAuthor() string {
+	if x != nil {
+		return x.Author
+	}
+	return ""
 }
 
 type ScheduleRequest struct {
@@ -532,7 +541,7 @@ const file_holdfast_queues_v1_schedules_proto_rawDesc = "" +
 	"\x05queue\x18\x06 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x18\n" +
 	"\x04type\x18\a \x01(\tB\x04\x88\xc3$\x01R\x04type\x12\x18\n" +
 	"\apayload\x18\b \x01(\fR\apayloadB\v\n" +
-	"\t_catch_up\"\xa3\x03\n" +
+	"\t_catch_up\"\xc1\x03\n" +
 	"\bSchedule\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12\x18\n" +
 	"\x04cron\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x04cron\x12\x18\n" +
@@ -545,7 +554,8 @@ const file_holdfast_queues_v1_schedules_proto_rawDesc = "" +
 	"\n" +
 	"updated_at\x18\t \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\aR\tupdatedAt\x12\x1a\n" +
 	"\brestored\x18\n" +
-	" \x01(\bR\brestored\"+\n" +
+	" \x01(\bR\brestored\x12\x1c\n" +
+	"\x06author\x18\v \x01(\tB\x04\x88\xc3$\x01R\x06author\"+\n" +
 	"\x0fScheduleRequest\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\"p\n" +
 	"\x14ListSchedulesRequest\x12\x16\n" +

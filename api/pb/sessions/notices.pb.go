@@ -305,6 +305,10 @@ type Receiver struct {
 	LastErrorAt *timestamppb.Timestamp `protobuf:"bytes,13,opt,name=last_error_at,json=lastErrorAt,proto3" json:"last_error_at,omitempty"`
 	// Shards that are missing in the status, because they did not answer or do not know the receiver yet.
 	MissingShards uint32 `protobuf:"varint,14,opt,name=missing_shards,json=missingShards,proto3" json:"missing_shards,omitempty"`
+	// The principal that last put it, such as key:ops.
+	Author string `protobuf:"bytes,15,opt,name=author,proto3" json:"author,omitempty"`
+	// Nothing is sent, because the key of its author was revoked. Put it again to resume.
+	Paused        bool `protobuf:"varint,16,opt,name=paused,proto3" json:"paused,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -435,6 +439,20 @@ func (x *Receiver) GetMissingShards() uint32 {
 		return x.MissingShards
 	}
 	return 0
+}
+
+func (x *Receiver) GetAuthor() string {
+	if x != nil {
+		return x.Author
+	}
+	return ""
+}
+
+func (x *Receiver) GetPaused() bool {
+	if x != nil {
+		return x.Paused
+	}
+	return false
 }
 
 type DeleteReceiverRequest struct {
@@ -655,7 +673,7 @@ const file_holdfast_sessions_v1_notices_proto_rawDesc = "" +
 	"\x0emissing_shards\x18\x03 \x01(\rR\rmissingShards\"\x16\n" +
 	"\x14ListReceiversRequest\"U\n" +
 	"\x15ListReceiversResponse\x12<\n" +
-	"\treceivers\x18\x01 \x03(\v2\x1e.holdfast.sessions.v1.ReceiverR\treceivers\"\x81\x04\n" +
+	"\treceivers\x18\x01 \x03(\v2\x1e.holdfast.sessions.v1.ReceiverR\treceivers\"\xbd\x04\n" +
 	"\bReceiver\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12\x16\n" +
 	"\x03url\x18\x02 \x01(\tB\x04\x88\xc3$\x05R\x03url\x12 \n" +
@@ -673,7 +691,9 @@ const file_holdfast_sessions_v1_notices_proto_rawDesc = "" +
 	"\n" +
 	"last_error\x18\f \x01(\tB\x04\x88\xc3$\aR\tlastError\x12D\n" +
 	"\rlast_error_at\x18\r \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\aR\vlastErrorAt\x12+\n" +
-	"\x0emissing_shards\x18\x0e \x01(\rB\x04\x88\xc3$\aR\rmissingShards\"1\n" +
+	"\x0emissing_shards\x18\x0e \x01(\rB\x04\x88\xc3$\aR\rmissingShards\x12\x1c\n" +
+	"\x06author\x18\x0f \x01(\tB\x04\x88\xc3$\x01R\x06author\x12\x1c\n" +
+	"\x06paused\x18\x10 \x01(\bB\x04\x88\xc3$\x01R\x06paused\"1\n" +
 	"\x15DeleteReceiverRequest\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\"\x18\n" +
 	"\x16DeleteReceiverResponse\"o\n" +

@@ -24,6 +24,8 @@ const firstQuery = 64
 // their states differ.
 type Shard struct {
 	Now fsm.Time
+	// Level is the feature level of the next entries, by default fsm.Level.
+	Level int
 	// Inherited is set in a round of Moves that should store rows without their slot, if the type can read such rows.
 	Inherited bool
 	// Recoveries is what fsm.Tx.Recoveries returns for the next entries. It can only grow.
@@ -45,7 +47,7 @@ func New(t testing.TB, typ fsm.Type) *Shard {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s := &Shard{Now: 1_700_000_000_000, t: t, typ: typ, registry: registry, kept: fsmtest.NewMemory(), stored: fsmtest.NewMemory()}
+	s := &Shard{Now: 1_700_000_000_000, Level: fsm.Level, t: t, typ: typ, registry: registry, kept: fsmtest.NewMemory(), stored: fsmtest.NewMemory()}
 	s.machine = s.open(s.kept)
 	return s
 }
@@ -63,7 +65,7 @@ func (s *Shard) open(store *fsmtest.Memory) *fsm.Machine {
 func (s *Shard) apply(e fsm.Entry) fsm.Outcome {
 	s.t.Helper()
 	if e.Time = s.Now; e.Kind != fsm.Nudge && e.Kind != fsm.Split {
-		e.Level = fsm.Level
+		e.Level = s.Level
 	}
 	entry := []fsm.LogEntry{{Index: max(s.machine.Applied().Index, s.Recoveries*fsm.RecoveryStride) + 1, Term: 1, Data: e.Append(nil)}}
 	out, err := s.machine.Apply(entry)

@@ -149,19 +149,21 @@ func (p *pending) reserve() error {
 		bytes += int64(after - before)
 	}
 	used, most := p.all.Used, p.Capacity
+	isNew := p.set.Revision == 0 || p.set.Retired
 	switch {
 	case p.set.Revision == Latest-1:
 		return fsm.Errorf(fsm.Exhausted, "the flag set has used all its revisions: move its flags to another environment")
-	case p.set.Revision == 0 && used.Sets >= most.GetSets():
+	case isNew && used.Sets >= most.GetSets():
 		return fsm.Errorf(fsm.Exhausted, "the cluster has %d flag sets, which is the maximum: use an existing project and environment", used.Sets)
 	case count > 0 && used.Items+count > most.GetItems():
 		return fsm.Errorf(fsm.Exhausted, "the cluster would have more than %d flags and segments: delete some", most.GetItems())
 	case bytes > 0 && used.Bytes+bytes > most.GetBytes():
 		return fsm.Errorf(fsm.Exhausted, "the flags and segments of the cluster would have more than %d bytes: delete some", most.GetBytes())
 	case used.HistoryBytes > most.GetHistoryBytes() && p.grows():
-		return fsm.Errorf(fsm.Exhausted, "the history of flags and segments has more than %d bytes: wait until deleted ones are forgotten, after 90 days", most.GetHistoryBytes())
+		return fsm.Errorf(fsm.Exhausted, "the history of flags and segments has more than %d bytes: delete some, which are then forgotten after a day", most.GetHistoryBytes())
 	}
-	if p.set.Revision == 0 {
+	if isNew {
+		p.set.Retired = false
 		used.Sets++
 	}
 	used.Items += count
@@ -188,9 +190,12 @@ func (p *pending) write() error {
 	if p.Isolation == pb.Isolation_ISOLATION_SET {
 		p.set.Barrier = p.set.Revision
 	}
-	keep := maxVersions
+	keep, deletedFor := maxVersions, int64(keepDeleted)
 	if p.all.Used.HistoryBytes > p.Capacity.GetHistoryBytes()/2 {
 		keep = minVersions // old versions give way long before writes are refused
+		if p.tx.Level() >= fsm.SharesLevel {
+			deletedFor = keepDeletedBriefly
+		}
 	}
 	now := int64(p.tx.Now())
 	for i, e := range p.Edits {
@@ -210,10 +215,10 @@ func (p *pending) write() error {
 		size := len(key) + v.SizeVT()
 		row.Revisions, row.Sizes, row.Until = append(row.Revisions, v.Revision), append(row.Sizes, uint32(size)), 0
 		if e.Definition == "" {
-			row.Until = now + keepDeleted
+			row.Until = now + deletedFor
 			p.tx.ExpireAt(fullKey(items.Prefix, key), fsm.Time(row.Until))
 		}
-		p.all.Used.HistoryBytes += int64(size) - trim(p.tx, p.Set, e.Item, row, keep)
+		addHistory(p.tx, p.all, p.set, int64(size)-trim(p.tx, p.Set, e.Item, row, keep))
 		versions.Keep(p.tx, versionKey(p.Set, v.Revision, e.Item), v)
 		items.Keep(p.tx, key, row)
 	}

@@ -27,12 +27,13 @@ const (
 
 // Changing any of these needs a new feature level. Times are in milliseconds.
 const (
-	maxVersions = 100 // of an item
-	minVersions = 2   // of an item that is written while the history is full
-	keepDeleted = 90 * 24 * 3600 * 1000
-	keepChunk   = 60_000
-	maxStaged   = 64 << 20
-	turnTime    = 3000
+	maxVersions        = 100 // of an item
+	minVersions        = 2   // of an item that is written while the history is full
+	keepDeleted        = 90 * 24 * 3600 * 1000
+	keepDeletedBriefly = 24 * 3600 * 1000 // while the history is full
+	keepChunk          = 60_000
+	maxStaged          = 64 << 20
+	turnTime           = 3000
 )
 
 // Names of sets and items contain no NUL, which separates the parts of keys.
@@ -64,7 +65,7 @@ func fullKey(prefix byte, key string) []byte { return append([]byte{prefix}, key
 
 // Definitions returns the state machine.
 func Definitions() fsm.Type {
-	return fsm.Type{ID: TypeID, Name: "flags", Sweep: sweep, Load: load, Ops: []fsm.Op{
+	return fsm.Type{ID: TypeID, Name: "flags", Sweep: sweep, Load: load, Check: check, Ops: []fsm.Op{
 		message.Command(OpCommit, "commit", commit),
 		message.Command(OpStage, "stage", stage),
 		message.Query(OpHead, "head", head),
@@ -90,7 +91,12 @@ func stage(tx *fsm.Tx, c *pb.Chunk) (*pb.Receipt, error) {
 	if err != nil {
 		return nil, err
 	}
-	if all.StagedBytes += int64(len(c.Data) - len(old.GetData())); all.StagedBytes > maxStaged {
+	all.StagedBytes += int64(len(c.Data) - len(old.GetData()))
+	greedy, err := exceedsShare(tx, c, all.StagedBytes)
+	if err != nil {
+		return nil, err
+	}
+	if greedy || all.StagedBytes > maxStaged {
 		return nil, fsm.Errorf(fsm.Exhausted, "too many large changes of flags are under way: try again in a minute")
 	}
 	c.Until = int64(tx.Now()) + keepChunk
@@ -141,11 +147,54 @@ func forget(tx *fsm.Tx, key string) error {
 		return err
 	}
 	set.Forgotten = max(set.Forgotten, row.Revisions[len(row.Revisions)-1])
-	all.Used.HistoryBytes -= trim(tx, name, item, row, 0)
+	addHistory(tx, all, set, -trim(tx, name, item, row, 0))
+	if tx.Level() >= fsm.SharesLevel && set.HistoryBytes == 0 && set.Forgotten == set.Revision && !set.Retired {
+		set.Retired = true
+		all.Used.Sets--
+	}
 	items.Delete(tx, key)
 	sets.Keep(tx, name, set)
 	totals.Keep(tx, "", all)
 	return nil
+}
+
+// addHistory adds to the size of the history.
+func addHistory(tx *fsm.Tx, all *pb.CatalogRow, set *pb.SetRow, bytes int64) {
+	all.Used.HistoryBytes += bytes
+	if tx.Level() >= fsm.SharesLevel {
+		set.HistoryBytes = max(set.HistoryBytes+bytes, 0)
+	}
+}
+
+// EachSet calls f for the row of each set.
+func EachSet(v *fsm.View, f func(name string, row *pb.SetRow)) error {
+	return sets.Each(v, "", func(name string, row *pb.SetRow) bool {
+		f(name, row)
+		return true
+	})
+}
+
+// exceedsShare reports whether the owner of a chunk would have staged more than it leaves free.
+func exceedsShare(tx *fsm.Tx, c *pb.Chunk, staged int64) (bool, error) {
+	if c.Owner == 0 || staged <= maxStaged/2 {
+		return false, nil
+	}
+	it, err := tx.Iter([]byte{chunks.Prefix}, []byte{chunks.Prefix + 1})
+	if err != nil {
+		return false, err
+	}
+	defer it.Close()
+	own := int64(len(c.Data))
+	for it.Next() {
+		other, err := chunks.Decode(it.Value())
+		if err != nil {
+			return false, err
+		}
+		if other.Owner == c.Owner {
+			own += int64(len(other.Data))
+		}
+	}
+	return own > maxStaged-staged, it.Err()
 }
 
 // trim deletes all but the newest versions of an item, and returns the number of bytes that this frees.

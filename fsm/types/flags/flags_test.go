@@ -214,7 +214,45 @@ func TestChunksAndReceiptsExpire(t *testing.T) {
 }
 
 func TestEncodingsDoNotChange(t *testing.T) {
+	compareEncodings(t, fsm.MinLevel, "rows.txt")
+	compareEncodings(t, fsm.SharesLevel, "rows-level6.txt")
+}
+
+func TestASetStopsCountingWhenItsItemsAreForgotten(t *testing.T) {
 	g := newGroup(t)
+	g.want(1, &pb.Commit{Edits: edit("a", "x")})
+	g.want(2, &pb.Commit{Base: 1, Edits: edit("a", "")})
+	g.Now += keepDeleted
+	g.Sweep()
+	if used := must(Totals(g.rows())).Used; used.Sets != 0 || used.HistoryBytes != 0 {
+		t.Errorf("in use: %v, want nothing", used)
+	}
+	g.want(3, &pb.Commit{Base: 2, Edits: edit("a", "x")})
+	if used := must(Totals(g.rows())).Used; used.Sets != 1 {
+		t.Errorf("in use: %v, want the set again", used)
+	}
+}
+
+func TestAnOwnerStagesAsMuchAsItLeavesFree(t *testing.T) {
+	shard := messagetest.New(t, Definitions())
+	stage := func(owner uint64, index uint32, bytes int) error {
+		_, err := messagetest.Do[pb.Receipt](shard, OpStage, &pb.Chunk{Upload: owner, Owner: owner, Index: index, Data: make([]byte, bytes)})
+		return err
+	}
+	if err := stage(1, 0, maxStaged/2); err != nil {
+		t.Fatal(err)
+	}
+	if stage(1, 1, 1) == nil {
+		t.Error("an owner got more than half")
+	}
+	if err := stage(2, 0, 1); err != nil {
+		t.Errorf("another owner: %v", err)
+	}
+}
+
+func compareEncodings(t *testing.T, level int, file string) {
+	g := newGroup(t)
+	g.Level = level
 	c := &pb.Commit{
 		Isolation: wholeSet, Actor: "ann", Reason: "why", Request: "r",
 		Edits: append(edit("gone", ""), &pb.Edit{Item: "flag/a", Definition: "{}", KilledVariant: "off", Action: "create"}),
@@ -230,5 +268,5 @@ func TestEncodingsDoNotChange(t *testing.T) {
 	for it.Next() {
 		fmt.Fprintf(&rows, "%q %x\n", it.Key(), it.Value())
 	}
-	fsmtest.GoldenFile(t, "rows.txt", rows.String())
+	fsmtest.GoldenFile(t, file, rows.String())
 }

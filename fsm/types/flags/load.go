@@ -1,6 +1,14 @@
 package flags
 
-import "github.com/holdfastdb/holdfast/fsm"
+import (
+	"cmp"
+	"fmt"
+	"strings"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/storage/kv"
+)
 
 // load checks and stores a row of a backup.
 func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) (err error) {
@@ -28,4 +36,36 @@ func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) (err error) {
 	}
 	tx.Set(key, value)
 	return nil
+}
+
+// check implements fsm.Type.Check: each item must have its set and all its versions, and there must be no others.
+func check(r kv.Reader, now fsm.Time) error {
+	v := fsm.ViewOf(r, TypeID, now)
+	var broken error
+	missing := 0
+	err := items.Each(v, "", func(key string, row *pb.ItemRow) bool {
+		name, item, _ := strings.Cut(key, "\x00")
+		set, err := Set(v, name)
+		broken = err
+		for _, revision := range row.Revisions {
+			version, err := versions.Get(v, versionKey(name, revision, item))
+			if err == nil && (version == nil || revision > set.GetRevision()) {
+				err = fmt.Errorf("%w: item %+q has revision %d, which is not stored", fsm.ErrCorrupt, key, revision)
+			}
+			broken = cmp.Or(broken, err)
+			missing--
+		}
+		return broken == nil
+	})
+	if err = cmp.Or(broken, err); err != nil {
+		return err
+	}
+	err = versions.Each(v, "", func(string, *pb.Version) bool {
+		missing++
+		return true
+	})
+	if err == nil && missing > 0 {
+		err = fmt.Errorf("%w: %d versions belong to no item", fsm.ErrCorrupt, missing)
+	}
+	return err
 }

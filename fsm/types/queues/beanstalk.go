@@ -32,7 +32,7 @@ const byBeanstalk = "beanstalk"
 
 func beanstalkOps() []fsm.Op {
 	return []fsm.Op{
-		message.Command(OpBeanstalkPut, "beanstalk_put", beanstalkPut),
+		message.Command(OpBeanstalkPut, "beanstalk_put", beanstalkPut).Bulk(),
 		message.Command(OpBeanstalkReserveJob, "beanstalk_reserve_job", beanstalkCommand(beanstalkReserve)).Essential(),
 		message.Command(OpBeanstalkDelete, "beanstalk_delete", beanstalkCommand(beanstalkDelete)).Essential(),
 		message.Command(OpBeanstalkRelease, "beanstalk_release", beanstalkCommand(beanstalkRelease)).Essential(),

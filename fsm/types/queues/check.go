@@ -63,7 +63,7 @@ func (c *checker) addQueue(row *state.Queue) error {
 	}
 	clear(row.Depth)
 	clear(row.ReadyByPriority)
-	row.Leases, row.Urgent = 0, 0
+	row.Leases, row.Urgent, row.Bytes = 0, 0, 0
 	for _, typ := range row.Types {
 		clear(typ.Depth)
 		typ.Leases = 0
@@ -87,6 +87,7 @@ func (c *checker) addTask(t *state.Task) error {
 		return errors.New("wrong lane")
 	}
 	q.count(typ, t, +1)
+	q.Bytes += uint64(t.CountedBytes)
 	for _, e := range entriesOf(t) {
 		if e.kind != 0 {
 			c.expect(q.subset(e.kind, e.subsetName(t)), e.rank, t)

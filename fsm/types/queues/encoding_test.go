@@ -12,13 +12,19 @@ import (
 
 // Replicas of different builds compare hashes of their rows, so the same commands must always write the same bytes.
 func TestRowsOfAQueueDoNotChange(t *testing.T) {
+	compareRows(t, fsm.MinLevel, "rows.txt")
+	compareRows(t, fsm.SharesLevel, "rows-level6.txt")
+}
+
+func compareRows(t *testing.T, level int, file string) {
 	u := newRandomUser(t, 1)
+	u.Level = level
 	accepted[state.Outcome](u.testQueue, OpComplete, &state.Complete{Token: u.lease(u.add(&state.NewTask{})), Result: []byte("r")})
 	rows := u.Dump()
 	for range 120 {
 		u.step()
 	}
-	fsmtest.GoldenFile(t, "rows.txt", rows+"\n"+u.Dump())
+	fsmtest.GoldenFile(t, file, rows+"\n"+u.Dump())
 }
 
 func TestCommandsOnAQueueDoNotChange(t *testing.T) {

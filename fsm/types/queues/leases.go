@@ -105,6 +105,9 @@ func complete(tx *fsm.Tx, c *state.Complete) (*state.Outcome, error) {
 	case !q.held(t):
 		return nil, LeaseLost(t.Id)
 	}
+	if err := q.checkFollowUps(c); err != nil {
+		return nil, err
+	}
 	if t.ResultBytes = uint32(len(c.Result)); t.ResultBytes > 0 {
 		results.Keep(tx, idKey(t.Id), &state.Result{Result: c.Result})
 	}

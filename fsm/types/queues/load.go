@@ -25,6 +25,9 @@ func rowSlot(key, _ []byte) (uint16, bool) {
 
 // loadRow implements fsm.Type.Load.
 func loadRow(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
+	if len(key) == 1 && key[0] == defaults.Prefix {
+		return defaults.Load(tx, key, value)
+	}
 	if len(key) < keyHeader {
 		return message.ErrKey
 	}

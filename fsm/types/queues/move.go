@@ -81,6 +81,7 @@ func (q *queue) move(t *state.Task, to state.State, c change) error {
 	q.enter(typ, t, to, c.event)
 	q.count(typ, t, +1)
 	q.note(t, c)
+	q.countBytes(t)
 	q.record(t, c.event)
 	if to == state.State_READY && laneOf(typ, t).Ready == 1 {
 		q.wake()

@@ -19,7 +19,7 @@ import (
 const TypeID = 4
 
 // The numbers of the operations, with their messages in package queuestate. They are stored and must not change.
-// The packages outbox, workflows and schedules have more, from 30 to 49 and from 80 to 89.
+// The packages outbox, workflows and schedules have more, from 30 to 49 and from 80 to 89, and 101.
 const (
 	OpEnqueue      = 1  // Enqueue with one task → Enqueued; a refusal is an error
 	OpEnqueueBatch = 2  // Enqueue → EnqueueResults
@@ -38,15 +38,18 @@ const (
 	OpStartJob     = 15 // StartJob → Job
 	OpStopJob      = 16 // JobRef → Job
 
-	OpGetTask    = 64 // TaskRef → TaskInfo
-	OpGetLeased  = 65 // TaskIDs → TaskList, without results and without the tasks that are gone
-	OpAvailable  = 66 // Selector → Available
-	OpGetQueue   = 67 // QueueRef → QueueInfo
-	OpListQueues = 68 // ListQueues → QueueList
-	OpListTasks  = 69 // ListTasks → TaskList
-	OpGetJob     = 70 // JobRef → Job
-	OpGetParent  = 82 // ParentRef → Parent
-	OpGetStates  = 83 // TaskIDs → TaskStates
+	OpSetDefaultQuota = 17 // Settings → Settings
+
+	OpGetTask         = 64  // TaskRef → TaskInfo
+	OpGetLeased       = 65  // TaskIDs → TaskList, without results and without the tasks that are gone
+	OpAvailable       = 66  // Selector → Available
+	OpGetQueue        = 67  // QueueRef → QueueInfo
+	OpListQueues      = 68  // ListQueues → QueueList
+	OpListTasks       = 69  // ListTasks → TaskList
+	OpGetJob          = 70  // JobRef → Job
+	OpGetDefaultQuota = 100 // Empty → Settings
+	OpGetParent       = 82  // ParentRef → Parent
+	OpGetStates       = 83  // TaskIDs → TaskStates
 )
 
 // Defaults and limits. Replicas must agree on them, so a change needs a new feature level.
@@ -71,8 +74,8 @@ const (
 // Type returns the data type.
 func Type() fsm.Type {
 	ops := []fsm.Op{
-		message.Command(OpEnqueue, "enqueue", enqueue),
-		message.Command(OpEnqueueBatch, "enqueue_batch", enqueueBatch),
+		message.Command(OpEnqueue, "enqueue", enqueue).Bulk(),
+		message.Command(OpEnqueueBatch, "enqueue_batch", enqueueBatch).Bulk(),
 		message.Command(OpLease, "lease", lease).Essential(),
 		message.Command(OpComplete, "complete", complete).Essential(),
 		message.Command(OpFail, "fail", fail).Essential(),
@@ -87,6 +90,8 @@ func Type() fsm.Type {
 		message.Command(OpDeleteQueue, "delete_queue", deleteQueue).Essential(),
 		message.Command(OpStartJob, "start_job", startJob).Essential(),
 		message.Command(OpStopJob, "stop_job", stopJob).Essential(),
+		message.Command(OpSetDefaultQuota, "set_default_quota", setDefaultQuota).Essential().WholeShard().Since(fsm.SharesLevel),
+		message.Query(OpGetDefaultQuota, "get_default_quota", getDefaultQuota).WholeShard().Since(fsm.SharesLevel),
 		message.Query(OpGetTask, "get_task", getTask),
 		message.Query(OpGetLeased, "get_leased", getLeased),
 		message.Query(OpAvailable, "available", getAvailable),

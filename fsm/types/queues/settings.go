@@ -56,7 +56,12 @@ func configure(tx *fsm.Tx, c *state.Configure) (*state.Empty, error) {
 			RatePolicy:      cmp.Or(s.RatePolicy, old.RatePolicy),
 			RetentionMs:     cmp.Or(s.RetentionMs, old.RetentionMs),
 			DeadRetentionMs: cmp.Or(s.DeadRetentionMs, old.DeadRetentionMs),
+			MaxTasks:        cmp.Or(s.MaxTasks, old.MaxTasks),
+			MaxBytes:        cmp.Or(s.MaxBytes, old.MaxBytes),
 		}
+	}
+	if c.DefaultQuota {
+		q.Settings.MaxTasks, q.Settings.MaxBytes = nil, nil
 	}
 	q.wake()
 	return &state.Empty{}, q.planSweep()
@@ -96,6 +101,9 @@ func deleteQueue(tx *fsm.Tx, c *state.QueueRef) (*state.Empty, error) {
 	}
 	if n := total(q.Depth, state.State_NONE); n > 0 {
 		return nil, fsm.Errorf(fsm.Conflict, "cannot delete the queue: it has %d tasks, finished ones included; delete them first", n)
+	}
+	if q.Settings.MaxTasks != nil || q.Settings.MaxBytes != nil { // or a tenant could lift its quota
+		return nil, fsm.Errorf(fsm.Conflict, "cannot delete the queue: it has a quota of its own; an admin of all queues must set default_quota first")
 	}
 	for len(q.Jobs) > 0 { // without tasks, each ends in one step
 		if err := q.continueJob(maxSteps); err != nil {

@@ -62,7 +62,7 @@ func TestEveryOperationNamesItsSlots(t *testing.T) {
 		}
 	}
 	expect(fsm.Slots{First: 3, Last: 9}, true, &state.TaskIDs{Ids: []uint64{taskID(1, 5), taskID(2, 9), taskID(3, 3)}}, "get_states")
-	for _, name := range []string{"list_queues", "beanstalk_list", "pending_channels", "schedule_keys"} {
+	for _, name := range []string{"list_queues", "beanstalk_list", "pending_channels", "schedule_keys", "set_default_quota", "get_default_quota", "outbox_backlog"} {
 		expect(fsm.Slots{}, false, &state.Empty{}, name)
 	}
 	for _, op := range typ.Ops {

@@ -112,10 +112,13 @@ func (q *queue) info() (*state.QueueInfo, error) {
 	r := &state.QueueInfo{
 		Queue: &state.Queue{
 			Name: q.Name, Settings: q.fullSettings(), Paused: q.paused(), PausedUntil: q.PausedUntil, PauseMs: q.PauseMs, Restored: q.Restored,
-			Depth: q.Depth, Leases: q.Leases, ReadyByPriority: q.ReadyByPriority, Urgent: q.Urgent, Totals: q.Totals, Jobs: q.Jobs,
+			Depth: q.Depth, Leases: q.Leases, ReadyByPriority: q.ReadyByPriority, Urgent: q.Urgent, Totals: q.Totals, Jobs: q.Jobs, Bytes: q.Bytes,
 		},
 		Exists: q.exists, OldestReadyAt: int64(oldest.Rank), Now: q.now,
 		Recent: &state.Events{}, RecentMs: rateWindowMs + q.now%periodMs,
+	}
+	if err := q.addQuota(r); err != nil {
+		return nil, err
 	}
 	for _, t := range q.Types {
 		r.Queue.Types = append(r.Queue.Types, &state.TaskType{Name: t.Name, Paused: t.Paused, MaxRunning: t.MaxRunning, Depth: t.Depth, Leases: t.Leases})

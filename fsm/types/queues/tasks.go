@@ -49,7 +49,10 @@ func (q *queue) admit(n *state.NewTask) error {
 	if err := q.checkLane(n.Type, n.Requires); err != nil {
 		return err
 	}
-	return q.checkUnique(n.UniqueKey)
+	if err := q.checkUnique(n.UniqueKey); err != nil {
+		return err
+	}
+	return q.checkQuota(1)
 }
 
 // add stores a new task whose unique key is free.

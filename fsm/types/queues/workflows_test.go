@@ -190,6 +190,7 @@ func TestAScheduleFiresNeitherEarlyNorTwice(t *testing.T) {
 
 func TestEncodingsOfWorkflowsAndSchedulesDoNotChange(t *testing.T) {
 	r := newRelay(t)
+	r.Level = fsm.MinLevel // later levels add the bytes of quotas
 	r.add("a", "", state.Dependencies_FAIL)
 	r.add("b", "", state.Dependencies_SKIP, 0)
 	r.workflow.Members[1].Parents = append(r.workflow.Members[1].Parents, &state.MemberParent{Outside: &state.Parent{Id: 7}})

@@ -127,14 +127,15 @@ type Target struct {
 	// Admit is called before a large message is decoded, with its size and an estimate of the memory for it, in bytes. If
 	// it returns an error, the message is not decoded. It may be nil.
 	Admit func(encoded, decoded int64) error
-	Err   error
+	// Unseen is the size up to which Admit is not called, if that is more than a kilobyte.
+	Unseen int
+	Err    error
 }
 
 // admit returns an error if the message must not be decoded.
 func (t *Target) admit(data mem.BufferSlice) error {
 	m, ok := t.Message.(proto.Message)
-	// Streams have no Admit, and their many small messages need not be read twice.
-	if !ok || data.Len() <= maxUncounted || (t.Admit == nil && data.Len() <= 2*MaxItems) {
+	if !ok || data.Len() <= max(maxUncounted, t.Unseen) {
 		return nil
 	}
 	decoded, err := memoryOf(data.Materialize(), m)

@@ -33,6 +33,7 @@ func TestConformance(t *testing.T) {
 			t.Run("restore", func(t *testing.T) { sub.in(t, checkRestore) })
 			t.Run("tenants", func(t *testing.T) { sub.in(t, checkTenants) })
 			t.Run("full disk", func(t *testing.T) { sub.in(t, checkFullDisk) })
+			t.Run("shares", func(t *testing.T) { sub.in(t, checkShares) })
 			t.Run("hostile fields", sub.checkHostileFields)
 		})
 	}

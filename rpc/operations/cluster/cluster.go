@@ -40,6 +40,7 @@ func Type(n Node, f *frames.Server) *serve.Type {
 			serve.Handled("Configure", 0, serve.Admin, serve.ConfigChange, s.Configure),
 			serve.Handled("TransferLeader", 0, serve.Admin, serve.ConfigChange, s.TransferLeader),
 			serve.Handled("SplitShard", 0, serve.Admin, serve.ConfigChange, s.SplitShard),
+			serve.Handled("SkipEntry", 0, serve.Admin, serve.ConfigChange, s.SkipEntry),
 			serve.Handled("ClusterMap", 0, serve.Read, serve.Traffic, s.ClusterMap).ForAnyCaller(),
 			serve.Stream("Frames", serve.Read, serve.Traffic, f.Frames).ForAnyCaller(),
 		}}, nil
@@ -101,6 +102,9 @@ func (g *groupSurvey) status() *pb.ShardStatus {
 		if x.answered {
 			m.State, m.Term = x.State, new(uint32(x.Term))
 			m.CommitIndex, m.AppliedIndex, m.SizeBytes = new(float64(x.Commit)), new(float64(x.Applied)), new(float64(x.SizeBytes))
+			if x.Halted != nil {
+				m.State = "halted"
+			}
 			if g.leader != "" {
 				m.Lag = new(float64(x.lag))
 			}

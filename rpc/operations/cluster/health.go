@@ -29,7 +29,7 @@ func (s *survey) health() *pb.ClusterHealth {
 		g := &s.groups[i]
 		spare = min(spare, g.spare())
 		switch {
-		case g.leader == "" || g.spare() < 0:
+		case g.leader == "" || g.halted || g.spare() < 0:
 			h.State = stateUnavailable
 		case !g.healthy() && h.State == stateHealthy:
 			h.State = stateUnderReplicated
@@ -37,7 +37,7 @@ func (s *survey) health() *pb.ClusterHealth {
 	}
 	h.Healthy = h.State == stateHealthy
 	h.MayFail = uint32(max(spare, 0))
-	h.Advice = slices.Concat(s.lostMajorities(), s.elections(), s.downNodes(), s.unseenNodes(), s.tooFewNodes(), s.fullDisks(), s.behind())
+	h.Advice = slices.Concat(s.halts(), s.lostMajorities(), s.elections(), s.downNodes(), s.unseenNodes(), s.tooFewNodes(), s.fullDisks(), s.behind())
 	if len(h.Advice) == 0 && !h.Healthy {
 		h.Advice = s.incomplete()
 	}
@@ -191,6 +191,8 @@ func (s *survey) fullDisks() []string {
 	for i := range s.t.Nodes {
 		if n := &s.t.Nodes[i]; s.answers[n.ID].DiskFull {
 			list = append(list, fmt.Sprintf("the disk of %s is nearly full, so new data may be refused: delete data or add disk space", n.Name))
+		} else if s.answers[n.ID].DiskLow {
+			list = append(list, fmt.Sprintf("the disk of %s is low on space, so tasks, links and other bulk data may be refused: delete data or add disk space", n.Name))
 		}
 	}
 	return list
@@ -227,7 +229,7 @@ func (s *survey) behind() []string {
 	lags := make(map[string][]uint64) // by node id
 	for _, g := range s.groups {
 		for _, r := range g.replicas {
-			if r.role == "voter" && r.lag > maxLag {
+			if r.role == "voter" && r.Halted == nil && r.lag > maxLag {
 				lags[r.node] = append(lags[r.node], r.lag)
 			}
 		}

@@ -21,6 +21,8 @@ type Node interface {
 	LocalReplicas() []ReplicaStatus
 	// Transfer makes a node the leader of a group.
 	Transfer(ctx context.Context, group uint32, nodeID string) error
+	// Skip makes a group go on without the command at which all its replicas have halted. leader is the id of a node.
+	Skip(ctx context.Context, leader string, group uint32, index uint64) error
 	Placement
 	Machine
 }
@@ -77,6 +79,7 @@ type Outlook struct {
 // NodeStatus is the status that a node reports about itself.
 type NodeStatus struct {
 	DiskFull bool // the disk is nearly full
+	DiskLow  bool // it has no space for bulk data
 	Replicas []ReplicaStatus
 	// DiskSpare is how many bytes can be added until the disk is nearly full, or nil if that is unknown.
 	DiskSpare *uint64
@@ -103,6 +106,8 @@ type ReplicaStatus struct {
 	// Checksum is the log entry at which the state was last hashed, and Diverged how often a replica's state differed from
 	// the others.
 	Checksum, Diverged uint64
+	// Halted is nil unless the replica cannot apply an entry.
+	Halted *fsm.Fault
 	// Caches and Busy are only known for the replicas of this node.
 	Caches []fsm.CacheUse
 	Busy   time.Duration

@@ -32,8 +32,9 @@ type groupSurvey struct {
 	leader   string // node id, or "" without a leader
 	term     uint64
 	replicas []replicaSurvey
-	voters   int // in the Raft configuration
-	live     int // voters that are up to date, so that another one can fail
+	halted   bool // the leader has halted, so the group serves no requests
+	voters   int  // in the Raft configuration
+	live     int  // voters that are up to date, so that another one can fail
 }
 
 // replicaSurvey is the state of a replica. If its node did not answer, the embedded status is empty.
@@ -83,6 +84,7 @@ func (s *survey) group(id uint32, want int, placed []catalog.Replica, reports []
 	members := newest.Members
 	if lead.ReplicaID != "" {
 		g.leader, g.term, members = nodeOf(lead.ReplicaID), lead.Term, lead.Members
+		g.halted = lead.Halted != nil
 	}
 	roles := make(map[string]string)
 	for _, m := range members {
@@ -97,7 +99,7 @@ func (s *survey) group(id uint32, want int, placed []catalog.Replica, reports []
 		g.voters++
 		// A node that shuts down does not hand leadership over to a node that gossip considers dead.
 		follows := g.leader != "" && r.Term == g.term && (r.State == "follower" || r.State == "leader")
-		if r.answered && follows && r.lag <= maxLag && !s.unseen[r.node] {
+		if r.answered && follows && r.Halted == nil && r.lag <= maxLag && !s.unseen[r.node] {
 			g.live++
 		}
 	}

@@ -1,6 +1,7 @@
 package access
 
 import (
+	"cmp"
 	"context"
 	"crypto/x509"
 	"net/netip"
@@ -18,6 +19,10 @@ type Principal struct {
 	// Valid reports whether the credential is still accepted with these grants. It is cheap enough to call for each frame
 	// of a stream. It is nil if the credential cannot end.
 	Valid func() bool
+	// Founder is set for a key that a tenant has created, directly or through other keys. It is the name of that tenant.
+	// FounderGrants has its grants.
+	Founder       string
+	FounderGrants *Principal
 	// Quota is shared by all requests of an API key. It is nil for other principals.
 	Quota *Quota
 }
@@ -34,6 +39,15 @@ const KeyPrefix = "hfk_"
 
 // HasCredential reports whether p has presented a credential.
 func (p *Principal) HasCredential() bool { return p != nil && strings.Contains(p.Name, ":") }
+
+// Share returns the name under which p uses what all callers share, such as memory. The keys of a tenant have one share
+// together, or it could get more by creating keys.
+func (p *Principal) Share() string {
+	if p == nil {
+		return ""
+	}
+	return cmp.Or(p.Founder, p.Name)
+}
 
 // Unrestricted returns a principal that may do everything: the node itself, or a caller who needs no credential.
 func Unrestricted(name string) *Principal {

@@ -23,8 +23,11 @@ const (
 	maxDifferences = 16 << 10
 )
 
-// withoutCatalog is the only repair that works while the catalog is unavailable. It does not wait for its record.
-const withoutCatalog = "cluster.TransferLeader"
+// repairsCatalog reports whether a call must work while the catalog is unavailable. It does not wait for its record.
+func repairsCatalog(c *serve.Call) bool {
+	name := nameOf(c.Info)
+	return name == "cluster.TransferLeader" || name == "cluster.SkipEntry"
+}
 
 func nameOf(op serve.Info) string { return string(op.Area) + "." + op.Name }
 
@@ -98,7 +101,7 @@ func (s *service) describe(ctx context.Context, kind string, c *serve.Call, outc
 // begin stores the record of a change of configuration, so that none takes effect without one.
 func (s *service) begin(ctx context.Context, c *serve.Call) (*intent, error) {
 	in := &intent{record: s.describe(ctx, state.Config, c, state.Started)}
-	wait, optional := serve.RequestTimeout, nameOf(c.Info) == withoutCatalog
+	wait, optional := serve.RequestTimeout, repairsCatalog(c)
 	if optional {
 		wait = shortWait
 	}

@@ -6,6 +6,7 @@ import (
 	"context"
 	"crypto/sha256"
 	"log/slog"
+	"slices"
 	"strings"
 	"sync"
 
@@ -37,7 +38,7 @@ func Type(o Options) serve.Type {
 
 // isValid checks a key from a backup.
 func isValid(stored *pb.StoredKey) bool {
-	_, err := parseGrants(stored.GetKey().GetGrants())
+	_, err := parseGrants(slices.Concat(stored.GetKey().GetGrants(), stored.FounderGrants))
 	return stored.Key != nil && err == nil
 }
 
@@ -99,6 +100,8 @@ func open(env serve.Env, o Options) (*serve.Service, error) {
 			serve.Handled("RotateKey", 0, serve.Admin, serve.ConfigChange, s.RotateKey).ComparedIn(pb.Keys_ListKeys_FullMethodName, "keys"),
 			serve.Handled("SetKeyQuota", 0, serve.Admin, serve.ConfigChange, s.SetKeyQuota).ComparedIn(pb.Keys_ListKeys_FullMethodName, "keys").Since(quotaLevel),
 			serve.Handled("RevokeKey", 0, serve.Admin, serve.ConfigChange, s.RevokeKey).ComparedIn(pb.Keys_ListKeys_FullMethodName, "keys"),
+			serve.Handled("ListEffects", 0, serve.Read, serve.Traffic, s.ListEffects),
+			serve.Handled("StopEffects", 0, serve.Admin, serve.ConfigChange, s.StopEffects),
 			serve.Handled("WhoAmI", 0, serve.Read, serve.Traffic, whoAmI).ForAnyCaller(),
 			serve.Handled("ListLogins", 0, serve.Read, serve.Traffic, s.logins.list).ForAnyCaller(),
 			serve.Handled("EndLogin", 0, serve.Read, serve.DataChange, s.logins.end).ForAnyCaller(),
@@ -106,6 +109,10 @@ func open(env serve.Env, o Options) (*serve.Service, error) {
 		Authenticate: s.authenticate,
 		Engine:       s,
 		Metrics:      []prometheus.Collector{s.refused},
+		Caps: []serve.Cap{
+			{Name: "keys", Max: maxKeys, Used: func() int64 { return int64(len(s.store.current.Load().list)) }},
+			{Name: "console_logins", Max: maxAllLogins, Used: func() int64 { return int64(len(s.logins.current.Load().list)) }},
+		},
 		Close: func() {
 			s.store.unwatch()
 			stop()

@@ -30,6 +30,8 @@ const (
 	loginPrefix = "hfc_"
 	// maxLogins is per principal, so that one of them cannot displace the logins of all others.
 	maxLogins = 32
+	// maxAllLogins is how many sessions a user can have. Beyond it, the oldest login would end.
+	maxAllLogins = 1000
 
 	topicLogins = "keys/logins"
 	// loginInterval is how often a node with viewers reads the logins, in case it has missed an announcement.
@@ -228,8 +230,7 @@ func (l *Logins) store(ctx context.Context, stored *pb.StoredLogin) error {
 	if err := l.refresh(ctx); err != nil {
 		return err
 	}
-	same := slices.DeleteFunc(slices.Clone(l.current.Load().list), func(other *login) bool { return other.Principal != stored.Principal })
-	for _, old := range same[min(len(same), maxLogins-1):] {
+	for _, old := range l.surplus(access.From(ctx)) {
 		if err := l.own().EndOwn(ctx, old.session); err != nil {
 			return err
 		}
@@ -239,6 +240,32 @@ func (l *Logins) store(ctx context.Context, stored *pb.StoredLogin) error {
 		return err
 	}
 	return l.own().CreateOwn(ctx, profile, loginIdle, loginLife)
+}
+
+// surplus returns the logins that must end before p gets another: the oldest of p, and then, if its tenant would have more
+// than it leaves free, the oldest of that tenant. The logins of revoked keys end too, so that they take no room.
+func (l *Logins) surplus(p *access.Principal) (ending []*login) {
+	var ofTenant []*login
+	free, own := maxAllLogins, 0
+	for _, other := range l.current.Load().list {
+		holder := l.principal(other)
+		if other.Principal == p.Name {
+			own++
+		}
+		crowded := len(l.current.Load().list) > maxAllLogins/2
+		if (other.Principal == p.Name && own >= maxLogins) || (holder == nil && len(other.KeySelector) > 0 && crowded) {
+			ending = append(ending, other)
+			continue
+		}
+		free--
+		if holder.Share() == p.Share() {
+			ofTenant = append(ofTenant, other)
+		}
+	}
+	if len(ofTenant) > 0 && len(ofTenant) >= free {
+		ending = append(ending, ofTenant[len(ofTenant)-1])
+	}
+	return ending
 }
 
 // Check returns the holder of a token.

@@ -17,6 +17,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -59,6 +60,9 @@ func (s *service) CreateKey(ctx context.Context, q *pb.CreateKeyRequest) (*pb.Ke
 		return nil, err
 	}
 	stored := &pb.StoredKey{Key: key}
+	if !caller.Covers(everything) {
+		key.Founder, stored.FounderGrants = caller.Share(), texts(cmp.Or(caller.FounderGrants, caller).Grants)
+	}
 	var text string
 	if !q.Certificate {
 		text = addSecret(stored)
@@ -70,6 +74,9 @@ func (s *service) CreateKey(ctx context.Context, q *pb.CreateKeyRequest) (*pb.Ke
 		case old != nil && !q.Certificate:
 			return edit{}, serve.Errorf(serve.Conflict, "the key %q already exists: rotate it to get a new secret", q.Name)
 		}
+		if err := v.checkRoom(key); err != nil {
+			return edit{}, err
+		}
 		if creator := v.records[caller.Name]; creator != nil && !q.Certificate { // or a key could replace itself with one that has no quota
 			key.RequestsPerSecond, key.RequestsInProgress = creator.Key.RequestsPerSecond, creator.Key.RequestsInProgress
 		}
@@ -77,6 +84,26 @@ func (s *service) CreateKey(ctx context.Context, q *pb.CreateKeyRequest) (*pb.Ke
 		return edit{id, stored}, s.checkExpiry(key.ExpiresAt, v.expiryOf(caller))
 	})
 	return withSecret(key, text, err)
+}
+
+// revocationReserve is the part of the catalog's room for keys that only the records of revoked certificates may use.
+const revocationReserve = catalog.MaxSettings / 10
+
+// maxKeys is the cap on keys.
+const maxKeys = catalog.MaxSettings - revocationReserve
+
+// checkRoom returns an error if there is no room for a new key. A tenant may create as many as it leaves free.
+func (v *version) checkRoom(key *pb.Key) error {
+	free, own := maxKeys-len(v.list), 0
+	for _, r := range v.list {
+		if key.Founder != "" && r.Key.Founder == key.Founder {
+			own++
+		}
+	}
+	if own >= free && v.records[idOf(key.Name, key.Certificate)] == nil {
+		return serve.Errorf(serve.Exhausted, "the cluster has %d keys of at most %d, and this caller has used its share: revoke some", len(v.list), maxKeys)
+	}
+	return nil
 }
 
 // RotateKey implements the method of that name.
@@ -145,7 +172,8 @@ func (s *service) SetKeyQuota(ctx context.Context, q *pb.SetKeyQuotaRequest) (*p
 // RevokeKey implements the method of that name.
 func (s *service) RevokeKey(ctx context.Context, q *pb.RevokeKeyRequest) (*pb.Key, error) {
 	caller, id := access.From(ctx), idOf(q.Name, q.Certificate)
-	if err := checkName(caller, q.Name, q.Certificate); err != nil {
+	stop := &pb.StopEffectsRequest{Name: q.Name, Certificate: q.Certificate, Pause: q.Pause, FreeRecords: q.FreeRecords}
+	if err := cmp.Or(checkName(caller, q.Name, q.Certificate), s.checkStop(ctx, stop)); err != nil {
 		return nil, err
 	}
 	var key *pb.Key
@@ -170,7 +198,16 @@ func (s *service) RevokeKey(ctx context.Context, q *pb.RevokeKeyRequest) (*pb.Ke
 		}
 		return edit{id: id}, nil
 	})
-	return key, err
+	if err != nil {
+		return nil, err
+	}
+	if !q.Pause && !q.FreeRecords {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, effectsWait)
+		defer cancel()
+	}
+	key.Effects = s.effects(ctx, stop)
+	return key, nil
 }
 
 // ListKeys implements the method of that name.

@@ -68,8 +68,9 @@ type record struct {
 	id       string
 	revision uint64
 	grants   []access.Grant
-	used     *atomic.Int64 // the last use on this node in Unix seconds, shared by the versions of the record
-	quota    *access.Quota // also shared, so that a change applies to open streams
+	founder  *access.Principal // nil unless Key.Founder is set
+	used     *atomic.Int64     // the last use on this node in Unix seconds, shared by the versions of the record
+	quota    *access.Quota     // also shared, so that a change applies to open streams
 }
 
 // idOf returns the name of a record's setting and of its principal.
@@ -152,7 +153,7 @@ func (s *store) load() error {
 				continue // a restored key must not hide the admin key with the same secret
 			}
 			v.secrets[hash.selector()] = &secret{r, hash, stored.EndsAt, &access.Principal{
-				Name: r.id, Person: r.Key.Owner, Grants: r.grants, Quota: r.quota,
+				Name: r.id, Person: r.Key.Owner, Grants: r.grants, Quota: r.quota, Founder: r.Key.Founder, FounderGrants: r.founder,
 				Valid: func() bool { return s.use(s.current.Load().secrets[hash.selector()]) },
 			}}
 		}
@@ -176,6 +177,12 @@ func decode(setting *catalog.Setting, old *record) (r *record, err error) {
 		r.used, r.quota = old.used, old.quota
 	}
 	r.quota.Set(r.Key.RequestsPerSecond, r.Key.RequestsInProgress)
+	if r.Key.Founder != "" {
+		r.founder = &access.Principal{Name: r.Key.Founder}
+		if r.founder.Grants, err = parseGrants(r.FounderGrants); err != nil {
+			return nil, err
+		}
+	}
 	r.grants, err = parseGrants(r.Key.Grants)
 	return r, err
 }

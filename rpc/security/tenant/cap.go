@@ -1,6 +1,11 @@
 package tenant
 
-import "github.com/holdfastdb/holdfast/fsm"
+import (
+	"sync"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+)
 
 // Cap limits something that all tenants store together. A caller with the whole area may fill it. A tenant may use as
 // much as it leaves free, so one tenant gets half, and there is always room for another.
@@ -38,4 +43,44 @@ func (c Cap) Check(caller Names, u Use) error {
 		return fsm.Errorf(fsm.Exhausted, "the names of this caller would have %d %s, more than is left for others: %s", u.Own+u.More, c.Unit, c.Advice)
 	}
 	return nil
+}
+
+// Places limits things that callers hold on one node for a while, such as long polls. A principal with a credential may
+// hold as many as it leaves free. It is safe for concurrent use.
+type Places struct {
+	Max int64
+
+	mu      sync.Mutex
+	used    int64
+	byShare map[string]int64
+}
+
+// Take takes a place, if there is one for p. The caller must then call release.
+func (c *Places) Take(p *access.Principal) (release func(), ok bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	share, free := p.Share(), c.Max-c.used
+	if free <= 0 || (p.HasCredential() && c.byShare[share] >= free) {
+		return nil, false
+	}
+	if c.byShare == nil {
+		c.byShare = make(map[string]int64)
+	}
+	c.used++
+	c.byShare[share]++
+	return func() {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		c.used--
+		if c.byShare[share]--; c.byShare[share] == 0 {
+			delete(c.byShare, share)
+		}
+	}, true
+}
+
+// Used returns the number of places that are taken.
+func (c *Places) Used() int64 {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.used
 }

@@ -33,6 +33,12 @@ func (n Names) Covers(prefix string) bool { return n.caller.MayAll(n.role, n.are
 // Has reports whether n has a name.
 func (n Names) Has(name string) bool { return n.caller.May(n.role, n.area, name) }
 
+// Owns reports whether what is stored under a name counts against the caller's share of a Cap. That includes the names of
+// the tenant that created the caller's key, or it could get more with a key for each part of its names.
+func (n Names) Owns(name string) bool {
+	return n.Has(name) || (n.caller != nil && n.caller.FounderGrants.May(n.role, n.area, name))
+}
+
 // Allow returns a denial unless n has the name. Only the whole area has the name "*".
 func (n Names) Allow(name string) error {
 	if n.Has(name) {

@@ -39,6 +39,8 @@ type Cluster struct {
 	Asked atomic.Int64 // number of queries to all shards
 	// Full makes all shards refuse what is not essential, as on nearly full disks.
 	Full atomic.Bool
+	// Unowned counts the records that shards were asked to keep without an owner; see fsm.Frame.
+	Unowned atomic.Int64
 
 	t      testing.TB
 	types  []serve.Type
@@ -364,6 +366,9 @@ func (s *Shard) propose(f *fsm.Frame) (fsm.FrameOutcome, error) {
 		s.did[call.Op]++
 	}
 	s.Entries++
+	if f.Client != [16]byte{} && f.Owner == 0 {
+		s.Unowned.Add(1)
+	}
 	out := s.apply(&fsm.Entry{Time: Now(), Level: fsm.Level, Frames: []fsm.Frame{*f}})
 	if len(out.Frames) == 0 {
 		return fsm.FrameOutcome{}, fsm.ErrClosed

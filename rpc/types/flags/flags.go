@@ -69,6 +69,8 @@ func open(env serve.Env) (*serve.Service, error) {
 		Ops:      slices.Concat(definitionOps(s), served.Ops(), trials.Ops(), webhooks.Ops(), guard.New(s).Ops(), flagd.Ops(env, s, served.Count)),
 		Protocol: ofrep.New(env.Node, s, served.Count),
 		Metrics:  append(s.Metrics(), served.Metrics()),
+		Caps:     append(s.Caps(), webhooks.Cap(), trials.Cap()),
+		Effects:  webhooks.Effects,
 		Leave:    served.Leave,
 		Close: func() {
 			served.Close()
@@ -99,7 +101,7 @@ func definitionOps(s *store.Store) []serve.Op {
 		store.On[pb.KillRequest](serve.Handled("Kill", 0, serve.Write, serve.ConfigChange, with(s.Kill, ""))),
 		store.On[pb.HistoryRequest](serve.Handled("History", 0, serve.Read, serve.Traffic, inTurn(expensive, with(s.History, eval.Flag)))),
 		store.On[pb.RevertRequest](serve.Handled("Revert", 0, serve.Write, serve.ConfigChange, with(revert, eval.Flag))),
-		serve.On(serve.Handled("Promote", 0, serve.Write, serve.ConfigChange, promote), promoteTarget),
+		serve.On(serve.Handled("Promote", 0, serve.Write, serve.ConfigChange, inTurn(expensive, promote)), promoteTarget),
 		store.On[pb.ExplainRequest](serve.Handled("Explain", 0, serve.Read, serve.Traffic, inTurn(expensive, s.Explain))),
 		store.On[pb.PutRequest](serve.Handled("PutSegment", 0, serve.Write, serve.ConfigChange, with(s.Put, eval.Segment))),
 		store.On[pb.GetRequest](serve.Handled("GetSegment", 0, serve.Read, serve.Traffic, with(s.Get, eval.Segment))),

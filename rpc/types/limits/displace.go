@@ -5,7 +5,10 @@ import (
 	"context"
 	"slices"
 
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/fsm/types/limits"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/limits/policy"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
@@ -79,4 +82,31 @@ func (s *assignmentSearch) contains(ctx context.Context, p *catalog.Policy, f fu
 			return false
 		}
 	}
+}
+
+// checkCrowding refuses an assignment after which more limits would apply to a check than can decide it. Other changes can
+// have that effect too, such as that of a resource; see deciding.
+func (s *policies) checkCrowding(p *catalog.Policy, a *catalog.Assign) error {
+	if a.Unlimited || !p.Active {
+		return nil
+	}
+	priority := *cmp.Or(a.Priority, &p.Priority)
+	now := func() fsm.Time { return s.node.Now(serve.CatalogGroup) }
+	for _, client := range a.Clients {
+		// A check with all fields is the one to which most limits apply.
+		q := policy.Request{Client: client, APIKey: "key", IP: "192.0.2.1", Region: "region", Resource: cmp.Or(p.Resource, "resource")}
+		matches, err := s.resolver.Resolve(nil, &q, now)
+		if err != nil {
+			return err
+		}
+		replaces := func(m policy.Match) bool {
+			otherRank := m.Policy.Priority != priority || m.Policy.Resource != p.Resource
+			return m.Policy.Number == p.Number || (policy.Compete(m.Policy, p) && otherRank)
+		}
+		if len(matches) >= limits.MaxLimits && !slices.ContainsFunc(matches, replaces) && !a.Blocked {
+			return fsm.Errorf(fsm.Conflict, "%d limits apply to checks of %.64q already, which is the maximum: unassign a policy, or give this one another priority",
+				limits.MaxLimits, client)
+		}
+	}
+	return nil
 }

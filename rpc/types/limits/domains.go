@@ -52,8 +52,8 @@ const maxDomains, maxDomainMemory = 1000, 64 << 20
 func (s *policies) checkRoom(names tenant.Names, d *envoyrls.Domain) error {
 	count, memory := tenant.Use{More: 1}, tenant.Use{More: d.Memory}
 	for name, other := range s.envoy.Domains() {
-		count.Add(1, names.Has(name))
-		memory.Add(other.Memory, names.Has(name))
+		count.Add(1, names.Owns(name))
+		memory.Add(other.Memory, names.Owns(name))
 		if name == d.Name {
 			count.More, memory.More = 0, d.Memory-other.Memory
 		}
@@ -113,4 +113,20 @@ func (s *policies) DeleteEnvoy(ctx context.Context, q *pb.DeleteEnvoyRequest) (*
 		return nil, err
 	}
 	return &pb.DeleteEnvoyResponse{}, nil
+}
+
+// caps returns the caps of domains, for metrics.
+func (s *policies) caps() []serve.Cap {
+	sum := func(of func(*envoyrls.Domain) int64) func() int64 {
+		return func() (n int64) {
+			for _, d := range s.envoy.Domains() {
+				n += of(d)
+			}
+			return n
+		}
+	}
+	return []serve.Cap{
+		{Name: "envoy_domains", Max: maxDomains, Used: sum(func(*envoyrls.Domain) int64 { return 1 })},
+		{Name: "envoy_memory_bytes", Max: maxDomainMemory, Used: sum(func(d *envoyrls.Domain) int64 { return d.Memory })},
+	}
 }

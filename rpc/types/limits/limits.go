@@ -75,10 +75,11 @@ func open(env serve.Env) (*serve.Service, error) {
 		return nil, err
 	}
 	env.Node.HandleGather(topicTop, l.localTop)
-	p := &policies{node: env.Node, envoy: envoy, importing: make(chan struct{}, 1)}
+	p := &policies{node: env.Node, resolver: l.resolver, envoy: envoy, importing: make(chan struct{}, 1)}
 	envoyCheck := serve.Handled("ShouldRateLimit", 0, serve.Write, serve.Traffic, envoy.ShouldRateLimit).WithPlainNames()
 	envoyCheck.Repair = envoyrls.Repair
 	return &serve.Service{
+		Caps: p.caps(),
 		Ops: []serve.Op{
 			serve.Handled("Check", methodCheck, serve.Write, serve.Traffic, l.Check).Filtered(),
 			serve.OnAll(serve.Handled("Reset", 2, serve.Write, serve.DataChange, l.Reset), resetNames).Filtered(),

@@ -1,6 +1,9 @@
 package limits
 
 import (
+	"cmp"
+	"slices"
+
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/limits"
@@ -105,9 +108,27 @@ func (l *service) planIn(p *plan, q *pb.CheckRequest) error {
 		return nil
 	}
 	if len(p.matches) > limits.MaxLimits {
-		return fsm.Errorf(fsm.Conflict, "more than %d limits apply to this request: give some of the policies another priority", limits.MaxLimits)
+		p.matches = deciding(p.matches)
 	}
 	return l.assign(p)
+}
+
+// deciding returns the limits that decide if too many apply. A check that failed instead would switch all of them off.
+// Blocks come first, and shadow limits last. Among the others the oldest policies stay, so new ones cannot displace them.
+func deciding(matches []policy.Match) []policy.Match {
+	rank := func(m *policy.Match) int {
+		switch {
+		case blocks(m):
+			return 0
+		case m.Limit.Shadow:
+			return 2
+		}
+		return 1
+	}
+	slices.SortFunc(matches, func(a, b policy.Match) int {
+		return cmp.Or(cmp.Compare(rank(&a), rank(&b)), cmp.Compare(a.Limit.Policy, b.Limit.Policy))
+	})
+	return matches[:limits.MaxLimits]
 }
 
 // address returns the standard form of an IP address, so that all spellings are counted together.

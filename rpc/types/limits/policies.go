@@ -20,6 +20,7 @@ import (
 
 // policies implements holdfast.v1.Policies.
 type policies struct {
+	resolver  *policy.Resolver
 	node      serve.Node
 	envoy     *envoyrls.Service
 	importing chan struct{} // semaphore for ImportEnvoy
@@ -366,6 +367,9 @@ func (s *policies) AssignClients(ctx context.Context, q *pb.AssignClientsRequest
 		return nil, err
 	}
 	if a.Policy, err = s.exclusive(ctx, access.Admin, q.PolicyId); err != nil {
+		return nil, err
+	}
+	if err := s.checkCrowding(&p, &a); err != nil {
 		return nil, err
 	}
 	a.Actor = serve.Actor(ctx)

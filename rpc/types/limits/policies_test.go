@@ -35,7 +35,11 @@ func newPolicies(t *testing.T) (*policies, *oneNode) {
 	if r := n.shard.Do(catalog.Call(catalog.OpBootstrap, catalog.Bootstrap{ClusterID: "c", Shards: 1, Replicas: 1, Node: catalog.Node{ID: "n1"}})); r.Err() != nil {
 		t.Fatal(r.Err())
 	}
-	return &policies{node: n}, n
+	resolver, err := policy.New(n)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return &policies{node: n, resolver: resolver}, n
 }
 
 func (n *oneNode) Catalog(_ context.Context, call fsm.Call) ([]byte, error) {

@@ -1,7 +1,9 @@
 package limits
 
 import (
+	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 
@@ -113,25 +115,31 @@ func TestALeaseTakesFromAllPoliciesOfAScope(t *testing.T) {
 	}
 }
 
-func TestTooManyLimitsForACheckAreAConflict(t *testing.T) {
+func TestTooManyLimitsAreRefusedOrLeaveTheOldestToDecide(t *testing.T) {
 	c := servetest.New(t, nil, Type)
 	defer c.Close()
-	rates := make([]uint32, fsmlimits.MaxLimits+1)
-	for i := range rates {
-		rates[i] = 5
-	}
-	ids := yearly(t, c, rates...)
-	check := func() error {
-		_, err := pb.NewLimitsClient(c.Conn).Check(t.Context(), &pb.CheckRequest{ClientId: "a"})
-		return err
-	}
-	if err := check(); serve.KindOf(err) != serve.Conflict || !strings.Contains(err.Error(), "priority") {
-		t.Errorf("%d limits: %v", len(ids), err)
-	}
-	if _, err := pb.NewPoliciesClient(c.Conn).DeletePolicy(t.Context(), &pb.DeletePolicyRequest{PolicyId: ids[0]}); err != nil {
+	policies := pb.NewPoliciesClient(c.Conn)
+	yearly(t, c, append([]uint32{1}, slices.Repeat([]uint32{5}, fsmlimits.MaxLimits-1)...)...)
+	extra, err := policies.CreatePolicy(t.Context(), &pb.CreatePolicyRequest{Name: "extra", RateLimit: 5, TimeWindow: 60})
+	if err != nil {
 		t.Fatal(err)
 	}
-	if err := check(); err != nil {
-		t.Errorf("%d limits: %v", len(ids)-1, err)
+	assign := &pb.AssignClientsRequest{PolicyId: extra.PolicyId, ClientIds: []string{"*"}}
+	if _, err := policies.AssignClients(t.Context(), assign); serve.KindOf(err) != serve.Conflict {
+		t.Errorf("one limit too many: got %v, want a conflict", err)
+	}
+
+	// A policy that gets the rank of the others only later is not refused.
+	_, err1 := policies.UpdatePolicy(t.Context(), &pb.UpdatePolicyRequest{PolicyId: extra.PolicyId, Priority: new(int32(-1))})
+	_, err2 := policies.AssignClients(t.Context(), assign)
+	_, err3 := policies.UpdatePolicy(t.Context(), &pb.UpdatePolicyRequest{PolicyId: extra.PolicyId, Priority: new(int32(0))})
+	if err := errors.Join(err1, err2, err3); err != nil {
+		t.Fatal(err)
+	}
+	for _, want := range []bool{true, false} {
+		r, err := pb.NewLimitsClient(c.Conn).Check(t.Context(), &pb.CheckRequest{ClientId: "a"})
+		if err != nil || r.Allowed != want || len(r.Limits) != fsmlimits.MaxLimits {
+			t.Errorf("got %v, %v; want allowed %v by %d limits", r, err, want, fsmlimits.MaxLimits)
+		}
 	}
 }

@@ -95,6 +95,7 @@ func open(env serve.Env) (*serve.Service, error) {
 		return nil, err
 	}
 	return &serve.Service{
+		Caps: []serve.Cap{s.domains.Cap()},
 		Ops: append(append(s.domains.Ops(), stats.Ops(s.node, s.domains, s.clicks)...),
 			serve.OnAll(serve.InFrames(serve.Handled("Create", 0, serve.Write, serve.Traffic, s.create), frameCreate, s.planCreate), s.createNames),
 			serve.InFrames(serve.Handled("Resolve", 0, serve.Read, serve.Traffic, s.resolve), frameResolve, s.planResolve).Filtered(),

@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
+	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/links/qr"
 )
@@ -28,6 +29,10 @@ func (s *service) qrCode(ctx context.Context, q *pb.QRCodeRequest) (*pb.Image, e
 	}
 	switch strings.ToLower(q.Format) {
 	case "", "png":
+		const compressor = 1 << 20
+		if err := budget.From(ctx).Reserve(ctx, int64(size*size)+compressor); err != nil {
+			return nil, err
+		}
 		data, err := code.PNG(size)
 		if err != nil {
 			return nil, serve.Invalidf("%v", err)

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
@@ -24,6 +25,9 @@ func (e *Engine) queueOps() []serve.Op {
 	return []serve.Op{
 		onQueue[pb.QueueRequest](serve.Handled("GetQueue", 0, serve.Read, serve.Traffic, e.getQueue)),
 		serve.Handled("ListQueues", 0, serve.Read, serve.Traffic, e.listQueues).Filtered(),
+		serve.Handled("GetDefaultQuota", 0, serve.Read, serve.Traffic, e.getDefaultQuota).Since(fsm.SharesLevel),
+		serve.Handled("SetDefaultQuota", 0, serve.Admin, serve.ConfigChange, e.setDefaultQuota).
+			ComparedBy(pb.Queues_GetDefaultQuota_FullMethodName).Since(fsm.SharesLevel),
 		onQueue[pb.ConfigureRequest](serve.Handled("Configure", 0, serve.Admin, serve.ConfigChange, e.configure).ComparedBy(get)),
 		onQueue[pb.QueueRequest](serve.Handled("DeleteQueue", 0, serve.Admin, serve.ConfigChange, e.deleteQueue).ComparedBy(get)),
 		onQueue[pb.PauseRequest](serve.Handled("Pause", 0, serve.Admin, serve.ConfigChange, e.setPaused(true)).ComparedBy(get)),
@@ -97,6 +101,7 @@ func (e *Engine) configure(ctx context.Context, q *pb.ConfigureRequest) (*pb.Que
 	for _, name := range slices.Sorted(maps.Keys(q.MaxRunningByType)) {
 		command.TypeLimits = append(command.TypeLimits, &state.Configure_TypeLimit{Type: c.name("type", name), MaxRunning: q.MaxRunningByType[name]})
 	}
+	c.Add(e.addQuota(ctx, q, command))
 	if policy := c.Text("rate_policy", q.GetRatePolicy()); policy != "" && c.Err == nil {
 		c.Add(e.checkPolicy(ctx, q.Queue, policy))
 	}

@@ -95,9 +95,9 @@ func TestWorkersWakeWhenAPauseOrLimitEnds(t *testing.T) {
 
 func TestLongPollsAreLimitedAndEndAtShutdown(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
-		EngineOf(n.Conn).polls.Store(maxPolls)
+		EngineOf(n.Conn).polls.Max = 0
 		same(t, "reason", n.send(429, "POST queues/q/lease", `{"wait_seconds":60}`)["reason"], "OVERLOADED")
-		EngineOf(n.Conn).polls.Add(-1)
+		EngineOf(n.Conn).polls.Max = 1
 		begin := time.Now()
 		time.AfterFunc(time.Second, n.Server.EndHTTPStreams)
 		n.send(200, "POST queues/q/lease", `{"wait_seconds":60}`)

@@ -47,6 +47,7 @@ func (e *Engine) observe(op uint8, r *state.Outcome, d serve.Done) {
 type collector struct {
 	engine                                           *Engine
 	tasks, oldest, paused, events, nodeEvents, polls *prometheus.Desc
+	outbox, outboxAge                                *prometheus.Desc
 
 	turn chan struct{}          // held during a scrape, so that the totals of a queue are seen in order
 	seen map[string]eventCounts // by queue, in the previous scrape
@@ -62,6 +63,8 @@ func newCollector(e *Engine) *collector {
 		oldest:     prometheus.NewDesc("holdfast_queue_oldest_seconds", "How long the oldest ready task has waited.", []string{"queue"}, nil),
 		paused:     prometheus.NewDesc("holdfast_queue_paused", "1 while the queue is paused.", []string{"queue"}, nil),
 		events:     prometheus.NewDesc("holdfast_queue_events_total", "Events of tasks since the queue was created.", []string{"queue", "event"}, nil),
+		outbox:     prometheus.NewDesc("holdfast_queue_outbox_messages", "Follow-ups and notices that wait in the shards that this node leads.", nil, nil),
+		outboxAge:  prometheus.NewDesc("holdfast_queue_outbox_stalled_seconds", "The longest time for which waiting messages have made no progress.", nil, nil),
 		polls:      prometheus.NewDesc("holdfast_queue_long_polls", "Calls that wait for tasks at this node.", nil, nil),
 	}
 }
@@ -74,6 +77,8 @@ func (c *collector) Describe(ch chan<- *prometheus.Desc) {
 	ch <- c.events
 	ch <- c.nodeEvents
 	ch <- c.polls
+	ch <- c.outbox
+	ch <- c.outboxAge
 }
 
 var eventNames = [...]string{"enqueued", "leased", "completed", "failed", "lease_expired", "dead"}
@@ -95,7 +100,13 @@ type sample struct {
 
 // Collect implements prometheus.Collector.
 func (c *collector) Collect(ch chan<- prometheus.Metric) {
-	ch <- prometheus.MustNewConstMetric(c.polls, prometheus.GaugeValue, float64(c.engine.polls.Load()))
+	ch <- prometheus.MustNewConstMetric(c.polls, prometheus.GaugeValue, float64(c.engine.polls.Used()))
+	waiting, age := c.engine.ledOutbox(), 0.0
+	if waiting.Since != 0 {
+		age = max(seconds(int64(c.engine.node.Now(serve.CatalogGroup))-waiting.Since), 0)
+	}
+	ch <- prometheus.MustNewConstMetric(c.outbox, prometheus.GaugeValue, float64(waiting.Waiting))
+	ch <- prometheus.MustNewConstMetric(c.outboxAge, prometheus.GaugeValue, age)
 	c.turn <- struct{}{}
 	defer func() { <-c.turn }()
 	var all []sample

@@ -7,7 +7,6 @@ import (
 	"log/slog"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -18,6 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
 	"github.com/holdfastdb/holdfast/rpc/duty"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/queues/leader"
 	"github.com/holdfastdb/holdfast/rpc/types/queues/restjson"
@@ -63,7 +63,9 @@ type Engine struct {
 	work    sync.WaitGroup
 	elected chan struct{} // asks for an early check of leadership
 	rooms   sync.Map      // of *waiters.Room, by the shards that this node leads
-	polls   atomic.Int64
+	polls   tenant.Places
+	uses    *uses
+	census  census
 }
 
 // EngineOf returns the engine of a node, or nil if the node does not serve task queues.
@@ -82,14 +84,19 @@ func open(env serve.Env) (*serve.Service, error) {
 		node: env.Node, log: env.Log, limits: limitspb.NewLimitsClient(env.API), draining: env.Draining,
 		Table: env.Table, runTimes: newRunTimes(), ctx: ctx, elected: make(chan struct{}, 1),
 	}
+	e.polls.Max, e.uses, e.census.names = maxPolls, newUses(ctx, e), make(map[string]bool)
+	e.work.Go(e.uses.reads.Wait)
 	ops := slices.Concat(e.taskOps(), e.queueOps(), e.workflowOps(), e.scheduleOps())
 	e.node.HandleLeader(topicReady, e.serveReady)
-	deliveries := leader.Config{Node: e.node, Log: e.log, Do: e.Do}
+	deliveries := leader.Config{Node: e.node, Log: e.log, Do: e.Do, Full: func(queue string) bool { return e.uses.of(queue).atQuota != nil }}
 	e.work.Go(func() {
 		duty.WhileLeading(ctx, e.node, duty.Options{Interval: leadershipCheck, Wake: e.elected}, e.keepRoom, deliveries.Run)
 	})
-	return &serve.Service{Ops: ops, Engine: e, Metrics: []prometheus.Collector{e.runTimes, newCollector(e)}, Close: func() {
-		cancel()
-		e.work.Wait()
-	}}, nil
+	return &serve.Service{
+		Ops: ops, Engine: e, Metrics: []prometheus.Collector{e.runTimes, newCollector(e)}, Caps: e.caps(), Effects: e.effects,
+		Close: func() {
+			cancel()
+			e.work.Wait()
+		},
+	}, nil
 }

@@ -60,7 +60,7 @@ func (e *Engine) onSchedule(ctx context.Context, request proto.Message, name str
 	}
 	task.Payload = s.Task.GetPayload()
 	return &pb.Schedule{
-		Name: s.Name, Cron: s.Cron, Zone: s.Zone, Task: task, CatchUp: s.CatchUp, Paused: s.Paused, Restored: s.Restored,
+		Name: s.Name, Cron: s.Cron, Zone: s.Zone, Task: task, CatchUp: s.CatchUp, Paused: s.Paused, Restored: s.Restored, Author: s.Author,
 		NextRunAt: serve.Timestamp(fsm.Time(s.Next)), LastRunAt: serve.Timestamp(fsm.Time(s.Last)), UpdatedAt: serve.Timestamp(fsm.Time(s.Updated)),
 	}, nil
 }
@@ -115,7 +115,7 @@ func (e *Engine) putSchedule(ctx context.Context, q *pb.PutScheduleRequest) (*pb
 	}
 	s := &state.Schedule{
 		Slot: uint32(routing.Slot(q.Name)), Name: q.Name, Cron: q.Cron, Zone: cmp.Or(q.Zone, "UTC"),
-		QueueSlot: uint32(routing.Slot(t.Queue)), CatchUp: *cmp.Or(q.CatchUp, new(uint32(1))),
+		QueueSlot: uint32(routing.Slot(t.Queue)), CatchUp: *cmp.Or(q.CatchUp, new(uint32(1))), Author: serve.Author(ctx, e.node),
 	}
 	if s.CatchUp > maxCatchUp {
 		return nil, serve.Invalidf("catch_up is %d, the maximum is %d", s.CatchUp, maxCatchUp)
@@ -128,6 +128,9 @@ func (e *Engine) putSchedule(ctx context.Context, q *pb.PutScheduleRequest) (*pb
 	}
 	t.Payload = nil
 	if s.Written, err = t.MarshalVT(); err != nil {
+		return nil, err
+	}
+	if err := e.admitSchedule(ctx, q.Name); err != nil {
 		return nil, err
 	}
 	return e.onSchedule(ctx, q, q.Name, schedules.OpPut, s)

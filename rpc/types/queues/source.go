@@ -11,6 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
+	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -53,7 +54,7 @@ func (e *Engine) planLease(q *pb.LeaseRequest, who serve.Who) (serve.Step, error
 				return nil, err
 			}
 		}
-		tasks, err := s.finish(ctx)
+		tasks, err := s.finishWithin(ctx)
 		return &pb.LeaseResponse{Tasks: tasks}, err
 	}
 	return plan, err
@@ -98,6 +99,21 @@ func (s *source) take(ctx context.Context) ([]*pb.Task, error) {
 		return nil, err
 	}
 	return s.finish(ctx)
+}
+
+// finishWithin is like finish, but first reserves memory for the tasks. If there is none, it gives them back.
+func (s *source) finishWithin(ctx context.Context) ([]*pb.Task, error) {
+	claim, most := budget.From(ctx), min(int64(s.command.Max)*maxPayload, int64(s.command.MaxBytes)+maxPayload, queues.MaxBytes)
+	if err := claim.Reserve(ctx, most); err != nil {
+		s.release()
+		return nil, serve.Errorf(serve.Overloaded, "no memory for the tasks: %v", err)
+	}
+	tasks, err := s.finish(ctx)
+	for _, t := range tasks {
+		most -= int64(t.SizeVT())
+	}
+	claim.Add(-most)
+	return tasks, err
 }
 
 // finish returns the tasks of the latest command. If that needed tokens, finish repeats it with them.

@@ -107,6 +107,10 @@ func queueOf(info *state.QueueInfo) *pb.Queue {
 		Totals: eventsOf(q.Totals, 1), Rates: eventsOf(info.Recent, max(seconds(info.RecentMs), 1)),
 		WaitSeconds: latencyOf(info.Wait), RunSeconds: latencyOf(info.Run), OldestReadySeconds: oldestReady(info, info.Now),
 	}
+	r.Bytes, r.Outbox = float64(q.Bytes), uint32(info.Outbox)
+	if s.MaxTasks != nil {
+		r.Settings.MaxTasks, r.Settings.MaxBytes = new(uint32(s.GetMaxTasks())), new(float64(s.GetMaxBytes()))
+	}
 	r.JobIds = idTexts(slices.Sorted(slices.Values(q.Jobs)))
 	r.Backlog = r.Depth.Ready + r.Depth.Running
 	for i, n := range q.ReadyByPriority {

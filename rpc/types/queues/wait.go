@@ -11,6 +11,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/fsm"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -47,14 +48,14 @@ func (e *Engine) beginPoll(ctx context.Context, wait time.Duration) (_ context.C
 		return nil, nil, serve.Errorf(serve.Unavailable, "the node is shutting down: use another one")
 	default:
 	}
-	if e.polls.Add(1) > maxPolls {
-		e.polls.Add(-1)
-		return nil, nil, serve.Errorf(serve.Overloaded, "%d workers are waiting at this node, the maximum", maxPolls)
+	release, ok := e.polls.Take(access.From(ctx))
+	if !ok {
+		return nil, nil, serve.Errorf(serve.Overloaded, "this caller has used its share of the %d workers that may wait at this node", maxPolls)
 	}
 	ctx, cancel := serve.LongPoll(ctx, wait)
 	return ctx, func() {
 		cancel()
-		e.polls.Add(-1)
+		release()
 	}, nil
 }
 

@@ -34,6 +34,9 @@ func (e *Engine) submit(ctx context.Context, q *pb.SubmitRequest) (*pb.Workflow,
 	if err != nil {
 		return nil, err
 	}
+	if err := e.checkQuotas(ctx, w); err != nil {
+		return nil, err
+	}
 	var outside []*state.Parent
 	for _, m := range w.Members {
 		for _, p := range m.Parents {

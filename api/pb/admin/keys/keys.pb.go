@@ -47,8 +47,12 @@ type Key struct {
 	// The quota on each node; see SetKeyQuotaRequest. A new key gets the quota of the key that creates it.
 	RequestsPerSecond  uint32 `protobuf:"varint,13,opt,name=requests_per_second,json=requestsPerSecond,proto3" json:"requests_per_second,omitempty"`
 	RequestsInProgress uint32 `protobuf:"varint,14,opt,name=requests_in_progress,json=requestsInProgress,proto3" json:"requests_in_progress,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// Set if a tenant has created the key, directly or through other keys: the name of that tenant. The key uses its shares.
+	Founder string `protobuf:"bytes,15,opt,name=founder,proto3" json:"founder,omitempty"`
+	// Only in the answer of RevokeKey.
+	Effects       *Effects `protobuf:"bytes,16,opt,name=effects,proto3" json:"effects,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Key) Reset() {
@@ -177,6 +181,20 @@ func (x *Key) GetRequestsInProgress() uint32 {
 		return x.RequestsInProgress
 	}
 	return 0
+}
+
+func (x *Key) GetFounder() string {
+	if x != nil {
+		return x.Founder
+	}
+	return ""
+}
+
+func (x *Key) GetEffects() *Effects {
+	if x != nil {
+		return x.Effects
+	}
+	return nil
 }
 
 type CreateKeyRequest struct {
@@ -496,7 +514,10 @@ type RevokeKeyRequest struct {
 	// The name is that of client certificates. Needs the grant admin.
 	Certificate bool `protobuf:"varint,2,opt,name=certificate,proto3" json:"certificate,omitempty"`
 	// Allow revoking the last admin key.
-	Force         bool `protobuf:"varint,3,opt,name=force,proto3" json:"force,omitempty"`
+	Force bool `protobuf:"varint,3,opt,name=force,proto3" json:"force,omitempty"`
+	// See StopEffectsRequest.
+	Pause         bool `protobuf:"varint,4,opt,name=pause,proto3" json:"pause,omitempty"`
+	FreeRecords   bool `protobuf:"varint,5,opt,name=free_records,json=freeRecords,proto3" json:"free_records,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -552,6 +573,291 @@ func (x *RevokeKeyRequest) GetForce() bool {
 	return false
 }
 
+func (x *RevokeKeyRequest) GetPause() bool {
+	if x != nil {
+		return x.Pause
+	}
+	return false
+}
+
+func (x *RevokeKeyRequest) GetFreeRecords() bool {
+	if x != nil {
+		return x.FreeRecords
+	}
+	return false
+}
+
+type ListEffectsRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Certificate   bool                   `protobuf:"varint,2,opt,name=certificate,proto3" json:"certificate,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListEffectsRequest) Reset() {
+	*x = ListEffectsRequest{}
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListEffectsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListEffectsRequest) ProtoMessage() {}
+
+func (x *ListEffectsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListEffectsRequest.ProtoReflect.Descriptor instead.
+func (*ListEffectsRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *ListEffectsRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *ListEffectsRequest) GetCertificate() bool {
+	if x != nil {
+		return x.Certificate
+	}
+	return false
+}
+
+type StopEffectsRequest struct {
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Name        string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Certificate bool                   `protobuf:"varint,2,opt,name=certificate,proto3" json:"certificate,omitempty"`
+	// Pause the schedules, webhooks and logout receivers for which the caller has the role admin.
+	Pause bool `protobuf:"varint,3,opt,name=pause,proto3" json:"pause,omitempty"`
+	// Give the room of its retry records back to the other callers. Needs the grant admin.
+	FreeRecords   bool `protobuf:"varint,4,opt,name=free_records,json=freeRecords,proto3" json:"free_records,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StopEffectsRequest) Reset() {
+	*x = StopEffectsRequest{}
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StopEffectsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StopEffectsRequest) ProtoMessage() {}
+
+func (x *StopEffectsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StopEffectsRequest.ProtoReflect.Descriptor instead.
+func (*StopEffectsRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *StopEffectsRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *StopEffectsRequest) GetCertificate() bool {
+	if x != nil {
+		return x.Certificate
+	}
+	return false
+}
+
+func (x *StopEffectsRequest) GetPause() bool {
+	if x != nil {
+		return x.Pause
+	}
+	return false
+}
+
+func (x *StopEffectsRequest) GetFreeRecords() bool {
+	if x != nil {
+		return x.FreeRecords
+	}
+	return false
+}
+
+// Effects is what goes on without a key.
+type Effects struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The first 1,000 of those that the caller may read, and the number of all of them.
+	List         []*Effect `protobuf:"bytes,1,rep,name=list,proto3" json:"list,omitempty"`
+	Total        uint32    `protobuf:"varint,2,opt,name=total,proto3" json:"total,omitempty"`
+	FreedRecords uint32    `protobuf:"varint,3,opt,name=freed_records,json=freedRecords,proto3" json:"freed_records,omitempty"`
+	// Not everything was found or stopped, for the reason in error: try again.
+	Incomplete    bool   `protobuf:"varint,4,opt,name=incomplete,proto3" json:"incomplete,omitempty"`
+	Error         string `protobuf:"bytes,5,opt,name=error,proto3" json:"error,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Effects) Reset() {
+	*x = Effects{}
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Effects) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Effects) ProtoMessage() {}
+
+func (x *Effects) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Effects.ProtoReflect.Descriptor instead.
+func (*Effects) Descriptor() ([]byte, []int) {
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *Effects) GetList() []*Effect {
+	if x != nil {
+		return x.List
+	}
+	return nil
+}
+
+func (x *Effects) GetTotal() uint32 {
+	if x != nil {
+		return x.Total
+	}
+	return 0
+}
+
+func (x *Effects) GetFreedRecords() uint32 {
+	if x != nil {
+		return x.FreedRecords
+	}
+	return 0
+}
+
+func (x *Effects) GetIncomplete() bool {
+	if x != nil {
+		return x.Incomplete
+	}
+	return false
+}
+
+func (x *Effects) GetError() string {
+	if x != nil {
+		return x.Error
+	}
+	return ""
+}
+
+type Effect struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// schedule, webhook, logout receiver or key.
+	Kind string `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
+	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	// The principal that set it up.
+	Author        string `protobuf:"bytes,3,opt,name=author,proto3" json:"author,omitempty"`
+	Paused        bool   `protobuf:"varint,4,opt,name=paused,proto3" json:"paused,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Effect) Reset() {
+	*x = Effect{}
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Effect) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Effect) ProtoMessage() {}
+
+func (x *Effect) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Effect.ProtoReflect.Descriptor instead.
+func (*Effect) Descriptor() ([]byte, []int) {
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *Effect) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+func (x *Effect) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *Effect) GetAuthor() string {
+	if x != nil {
+		return x.Author
+	}
+	return ""
+}
+
+func (x *Effect) GetPaused() bool {
+	if x != nil {
+		return x.Paused
+	}
+	return false
+}
+
 type WhoAmIRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -560,7 +866,7 @@ type WhoAmIRequest struct {
 
 func (x *WhoAmIRequest) Reset() {
 	*x = WhoAmIRequest{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[7]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -572,7 +878,7 @@ func (x *WhoAmIRequest) String() string {
 func (*WhoAmIRequest) ProtoMessage() {}
 
 func (x *WhoAmIRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[7]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -585,7 +891,7 @@ func (x *WhoAmIRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WhoAmIRequest.ProtoReflect.Descriptor instead.
 func (*WhoAmIRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{7}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{11}
 }
 
 // Identity describes a caller.
@@ -601,7 +907,7 @@ type Identity struct {
 
 func (x *Identity) Reset() {
 	*x = Identity{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[8]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -613,7 +919,7 @@ func (x *Identity) String() string {
 func (*Identity) ProtoMessage() {}
 
 func (x *Identity) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[8]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -626,7 +932,7 @@ func (x *Identity) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Identity.ProtoReflect.Descriptor instead.
 func (*Identity) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{8}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Identity) GetName() string {
@@ -672,7 +978,7 @@ type Login struct {
 
 func (x *Login) Reset() {
 	*x = Login{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[9]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -684,7 +990,7 @@ func (x *Login) String() string {
 func (*Login) ProtoMessage() {}
 
 func (x *Login) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[9]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -697,7 +1003,7 @@ func (x *Login) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Login.ProtoReflect.Descriptor instead.
 func (*Login) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{9}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Login) GetId() string {
@@ -771,7 +1077,7 @@ type ListLoginsRequest struct {
 
 func (x *ListLoginsRequest) Reset() {
 	*x = ListLoginsRequest{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[10]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -783,7 +1089,7 @@ func (x *ListLoginsRequest) String() string {
 func (*ListLoginsRequest) ProtoMessage() {}
 
 func (x *ListLoginsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[10]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -796,7 +1102,7 @@ func (x *ListLoginsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLoginsRequest.ProtoReflect.Descriptor instead.
 func (*ListLoginsRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{10}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{14}
 }
 
 type ListLoginsResponse struct {
@@ -809,7 +1115,7 @@ type ListLoginsResponse struct {
 
 func (x *ListLoginsResponse) Reset() {
 	*x = ListLoginsResponse{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[11]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -821,7 +1127,7 @@ func (x *ListLoginsResponse) String() string {
 func (*ListLoginsResponse) ProtoMessage() {}
 
 func (x *ListLoginsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[11]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -834,7 +1140,7 @@ func (x *ListLoginsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLoginsResponse.ProtoReflect.Descriptor instead.
 func (*ListLoginsResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{11}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ListLoginsResponse) GetLogins() []*Login {
@@ -853,7 +1159,7 @@ type EndLoginRequest struct {
 
 func (x *EndLoginRequest) Reset() {
 	*x = EndLoginRequest{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[12]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -865,7 +1171,7 @@ func (x *EndLoginRequest) String() string {
 func (*EndLoginRequest) ProtoMessage() {}
 
 func (x *EndLoginRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[12]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -878,7 +1184,7 @@ func (x *EndLoginRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndLoginRequest.ProtoReflect.Descriptor instead.
 func (*EndLoginRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{12}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *EndLoginRequest) GetId() string {
@@ -910,7 +1216,7 @@ type StoredLogin struct {
 
 func (x *StoredLogin) Reset() {
 	*x = StoredLogin{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[13]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -922,7 +1228,7 @@ func (x *StoredLogin) String() string {
 func (*StoredLogin) ProtoMessage() {}
 
 func (x *StoredLogin) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[13]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -935,7 +1241,7 @@ func (x *StoredLogin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredLogin.ProtoReflect.Descriptor instead.
 func (*StoredLogin) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{13}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *StoredLogin) GetTokenSha256() []byte {
@@ -1013,14 +1319,16 @@ type StoredKey struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Key   *Key                   `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// The newest is last.
-	Secrets       []*StoredSecret `protobuf:"bytes,2,rep,name=secrets,proto3" json:"secrets,omitempty"`
+	Secrets []*StoredSecret `protobuf:"bytes,2,rep,name=secrets,proto3" json:"secrets,omitempty"`
+	// The grants that Key.founder had when it created the first key.
+	FounderGrants []string `protobuf:"bytes,3,rep,name=founder_grants,json=founderGrants,proto3" json:"founder_grants,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *StoredKey) Reset() {
 	*x = StoredKey{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[14]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1032,7 +1340,7 @@ func (x *StoredKey) String() string {
 func (*StoredKey) ProtoMessage() {}
 
 func (x *StoredKey) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[14]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1045,7 +1353,7 @@ func (x *StoredKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredKey.ProtoReflect.Descriptor instead.
 func (*StoredKey) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{14}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *StoredKey) GetKey() *Key {
@@ -1062,6 +1370,13 @@ func (x *StoredKey) GetSecrets() []*StoredSecret {
 	return nil
 }
 
+func (x *StoredKey) GetFounderGrants() []string {
+	if x != nil {
+		return x.FounderGrants
+	}
+	return nil
+}
+
 type StoredSecret struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Sha256 []byte                 `protobuf:"bytes,1,opt,name=sha256,proto3" json:"sha256,omitempty"`
@@ -1073,7 +1388,7 @@ type StoredSecret struct {
 
 func (x *StoredSecret) Reset() {
 	*x = StoredSecret{}
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[15]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1085,7 +1400,7 @@ func (x *StoredSecret) String() string {
 func (*StoredSecret) ProtoMessage() {}
 
 func (x *StoredSecret) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[15]
+	mi := &file_holdfast_keys_v1_keys_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1098,7 +1413,7 @@ func (x *StoredSecret) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredSecret.ProtoReflect.Descriptor instead.
 func (*StoredSecret) Descriptor() ([]byte, []int) {
-	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{15}
+	return file_holdfast_keys_v1_keys_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *StoredSecret) GetSha256() []byte {
@@ -1119,7 +1434,7 @@ var File_holdfast_keys_v1_keys_proto protoreflect.FileDescriptor
 
 const file_holdfast_keys_v1_keys_proto_rawDesc = "" +
 	"\n" +
-	"\x1bholdfast/keys/v1/keys.proto\x12\x10holdfast.keys.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xbe\x05\n" +
+	"\x1bholdfast/keys/v1/keys.proto\x12\x10holdfast.keys.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\x99\x06\n" +
 	"\x03Key\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12&\n" +
 	"\vcertificate\x18\x02 \x01(\bB\x04\x88\xc3$\x02R\vcertificate\x12\x1c\n" +
@@ -1141,7 +1456,9 @@ const file_holdfast_keys_v1_keys_proto_rawDesc = "" +
 	"lastUsedAt\x12\x16\n" +
 	"\x06secret\x18\f \x01(\tR\x06secret\x124\n" +
 	"\x13requests_per_second\x18\r \x01(\rB\x04\x88\xc3$\x01R\x11requestsPerSecond\x126\n" +
-	"\x14requests_in_progress\x18\x0e \x01(\rB\x04\x88\xc3$\x01R\x12requestsInProgress\"\xcf\x01\n" +
+	"\x14requests_in_progress\x18\x0e \x01(\rB\x04\x88\xc3$\x01R\x12requestsInProgress\x12\x1e\n" +
+	"\afounder\x18\x0f \x01(\tB\x04\x88\xc3$\x01R\afounder\x129\n" +
+	"\aeffects\x18\x10 \x01(\v2\x19.holdfast.keys.v1.EffectsB\x04\x88\xc3$\aR\aeffects\"\xcf\x01\n" +
 	"\x10CreateKeyRequest\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12\x1c\n" +
 	"\x06grants\x18\x02 \x03(\tB\x04\x88\xc3$\x01R\x06grants\x12\x1a\n" +
@@ -1166,11 +1483,34 @@ const file_holdfast_keys_v1_keys_proto_rawDesc = "" +
 	"\x12SetKeyQuotaRequest\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x124\n" +
 	"\x13requests_per_second\x18\x02 \x01(\rB\x04\x88\xc3$\x01R\x11requestsPerSecond\x126\n" +
-	"\x14requests_in_progress\x18\x03 \x01(\rB\x04\x88\xc3$\x01R\x12requestsInProgress\"j\n" +
+	"\x14requests_in_progress\x18\x03 \x01(\rB\x04\x88\xc3$\x01R\x12requestsInProgress\"\xaf\x01\n" +
 	"\x10RevokeKeyRequest\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12&\n" +
 	"\vcertificate\x18\x02 \x01(\bB\x04\x88\xc3$\x02R\vcertificate\x12\x14\n" +
-	"\x05force\x18\x03 \x01(\bR\x05force\"\x0f\n" +
+	"\x05force\x18\x03 \x01(\bR\x05force\x12\x1a\n" +
+	"\x05pause\x18\x04 \x01(\bB\x04\x88\xc3$\x01R\x05pause\x12'\n" +
+	"\ffree_records\x18\x05 \x01(\bB\x04\x88\xc3$\x01R\vfreeRecords\"V\n" +
+	"\x12ListEffectsRequest\x12\x18\n" +
+	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12&\n" +
+	"\vcertificate\x18\x02 \x01(\bB\x04\x88\xc3$\x02R\vcertificate\"\x9b\x01\n" +
+	"\x12StopEffectsRequest\x12\x18\n" +
+	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12&\n" +
+	"\vcertificate\x18\x02 \x01(\bB\x04\x88\xc3$\x02R\vcertificate\x12\x1a\n" +
+	"\x05pause\x18\x03 \x01(\bB\x04\x88\xc3$\x01R\x05pause\x12'\n" +
+	"\ffree_records\x18\x04 \x01(\bB\x04\x88\xc3$\x01R\vfreeRecords\"\xa8\x01\n" +
+	"\aEffects\x12,\n" +
+	"\x04list\x18\x01 \x03(\v2\x18.holdfast.keys.v1.EffectR\x04list\x12\x14\n" +
+	"\x05total\x18\x02 \x01(\rR\x05total\x12#\n" +
+	"\rfreed_records\x18\x03 \x01(\rR\ffreedRecords\x12\x1e\n" +
+	"\n" +
+	"incomplete\x18\x04 \x01(\bR\n" +
+	"incomplete\x12\x14\n" +
+	"\x05error\x18\x05 \x01(\tR\x05error\"`\n" +
+	"\x06Effect\x12\x12\n" +
+	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\x12\x16\n" +
+	"\x06author\x18\x03 \x01(\tR\x06author\x12\x16\n" +
+	"\x06paused\x18\x04 \x01(\bR\x06paused\"\x0f\n" +
 	"\rWhoAmIRequest\"N\n" +
 	"\bIdentity\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
@@ -1207,19 +1547,22 @@ const file_holdfast_keys_v1_keys_proto_rawDesc = "" +
 	"\aaddress\x18\t \x01(\tR\aaddress\x12\x1d\n" +
 	"\n" +
 	"user_agent\x18\n" +
-	" \x01(\tR\tuserAgent\"n\n" +
+	" \x01(\tR\tuserAgent\"\x95\x01\n" +
 	"\tStoredKey\x12'\n" +
 	"\x03key\x18\x01 \x01(\v2\x15.holdfast.keys.v1.KeyR\x03key\x128\n" +
-	"\asecrets\x18\x02 \x03(\v2\x1e.holdfast.keys.v1.StoredSecretR\asecrets\"[\n" +
+	"\asecrets\x18\x02 \x03(\v2\x1e.holdfast.keys.v1.StoredSecretR\asecrets\x12%\n" +
+	"\x0efounder_grants\x18\x03 \x03(\tR\rfounderGrants\"[\n" +
 	"\fStoredSecret\x12\x16\n" +
 	"\x06sha256\x18\x01 \x01(\fR\x06sha256\x123\n" +
-	"\aends_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x06endsAt2\xcb\x06\n" +
+	"\aends_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x06endsAt2\xbd\b\n" +
 	"\x04Keys\x12_\n" +
 	"\tCreateKey\x12\".holdfast.keys.v1.CreateKeyRequest\x1a\x15.holdfast.keys.v1.Key\"\x17\x82\xd3\xe4\x93\x02\x11:\x01*\"\f/api/v1/keys\x12g\n" +
 	"\bListKeys\x12!.holdfast.keys.v1.ListKeysRequest\x1a\".holdfast.keys.v1.ListKeysResponse\"\x14\x82\xd3\xe4\x93\x02\x0e\x12\f/api/v1/keys\x12m\n" +
 	"\tRotateKey\x12\".holdfast.keys.v1.RotateKeyRequest\x1a\x15.holdfast.keys.v1.Key\"%\x82\xd3\xe4\x93\x02\x1f:\x01*\"\x1a/api/v1/keys/{name}/rotate\x12p\n" +
 	"\vSetKeyQuota\x12$.holdfast.keys.v1.SetKeyQuotaRequest\x1a\x15.holdfast.keys.v1.Key\"$\x82\xd3\xe4\x93\x02\x1e:\x01*\x1a\x19/api/v1/keys/{name}/quota\x12c\n" +
-	"\tRevokeKey\x12\".holdfast.keys.v1.RevokeKeyRequest\x1a\x15.holdfast.keys.v1.Key\"\x1b\x82\xd3\xe4\x93\x02\x15*\x13/api/v1/keys/{name}\x12]\n" +
+	"\tRevokeKey\x12\".holdfast.keys.v1.RevokeKeyRequest\x1a\x15.holdfast.keys.v1.Key\"\x1b\x82\xd3\xe4\x93\x02\x15*\x13/api/v1/keys/{name}\x12s\n" +
+	"\vListEffects\x12$.holdfast.keys.v1.ListEffectsRequest\x1a\x19.holdfast.keys.v1.Effects\"#\x82\xd3\xe4\x93\x02\x1d\x12\x1b/api/v1/keys/{name}/effects\x12{\n" +
+	"\vStopEffects\x12$.holdfast.keys.v1.StopEffectsRequest\x1a\x19.holdfast.keys.v1.Effects\"+\x82\xd3\xe4\x93\x02%:\x01*\" /api/v1/keys/{name}/effects:stop\x12]\n" +
 	"\x06WhoAmI\x12\x1f.holdfast.keys.v1.WhoAmIRequest\x1a\x1a.holdfast.keys.v1.Identity\"\x16\x82\xd3\xe4\x93\x02\x10\x12\x0e/api/v1/whoami\x12o\n" +
 	"\n" +
 	"ListLogins\x12#.holdfast.keys.v1.ListLoginsRequest\x1a$.holdfast.keys.v1.ListLoginsResponse\"\x16\x82\xd3\xe4\x93\x02\x10\x12\x0e/api/v1/logins\x12c\n" +
@@ -1237,7 +1580,7 @@ func file_holdfast_keys_v1_keys_proto_rawDescGZIP() []byte {
 	return file_holdfast_keys_v1_keys_proto_rawDescData
 }
 
-var file_holdfast_keys_v1_keys_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
+var file_holdfast_keys_v1_keys_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
 var file_holdfast_keys_v1_keys_proto_goTypes = []any{
 	(*Key)(nil),                   // 0: holdfast.keys.v1.Key
 	(*CreateKeyRequest)(nil),      // 1: holdfast.keys.v1.CreateKeyRequest
@@ -1246,56 +1589,66 @@ var file_holdfast_keys_v1_keys_proto_goTypes = []any{
 	(*RotateKeyRequest)(nil),      // 4: holdfast.keys.v1.RotateKeyRequest
 	(*SetKeyQuotaRequest)(nil),    // 5: holdfast.keys.v1.SetKeyQuotaRequest
 	(*RevokeKeyRequest)(nil),      // 6: holdfast.keys.v1.RevokeKeyRequest
-	(*WhoAmIRequest)(nil),         // 7: holdfast.keys.v1.WhoAmIRequest
-	(*Identity)(nil),              // 8: holdfast.keys.v1.Identity
-	(*Login)(nil),                 // 9: holdfast.keys.v1.Login
-	(*ListLoginsRequest)(nil),     // 10: holdfast.keys.v1.ListLoginsRequest
-	(*ListLoginsResponse)(nil),    // 11: holdfast.keys.v1.ListLoginsResponse
-	(*EndLoginRequest)(nil),       // 12: holdfast.keys.v1.EndLoginRequest
-	(*StoredLogin)(nil),           // 13: holdfast.keys.v1.StoredLogin
-	(*StoredKey)(nil),             // 14: holdfast.keys.v1.StoredKey
-	(*StoredSecret)(nil),          // 15: holdfast.keys.v1.StoredSecret
-	(*timestamppb.Timestamp)(nil), // 16: google.protobuf.Timestamp
+	(*ListEffectsRequest)(nil),    // 7: holdfast.keys.v1.ListEffectsRequest
+	(*StopEffectsRequest)(nil),    // 8: holdfast.keys.v1.StopEffectsRequest
+	(*Effects)(nil),               // 9: holdfast.keys.v1.Effects
+	(*Effect)(nil),                // 10: holdfast.keys.v1.Effect
+	(*WhoAmIRequest)(nil),         // 11: holdfast.keys.v1.WhoAmIRequest
+	(*Identity)(nil),              // 12: holdfast.keys.v1.Identity
+	(*Login)(nil),                 // 13: holdfast.keys.v1.Login
+	(*ListLoginsRequest)(nil),     // 14: holdfast.keys.v1.ListLoginsRequest
+	(*ListLoginsResponse)(nil),    // 15: holdfast.keys.v1.ListLoginsResponse
+	(*EndLoginRequest)(nil),       // 16: holdfast.keys.v1.EndLoginRequest
+	(*StoredLogin)(nil),           // 17: holdfast.keys.v1.StoredLogin
+	(*StoredKey)(nil),             // 18: holdfast.keys.v1.StoredKey
+	(*StoredSecret)(nil),          // 19: holdfast.keys.v1.StoredSecret
+	(*timestamppb.Timestamp)(nil), // 20: google.protobuf.Timestamp
 }
 var file_holdfast_keys_v1_keys_proto_depIdxs = []int32{
-	16, // 0: holdfast.keys.v1.Key.created_at:type_name -> google.protobuf.Timestamp
-	16, // 1: holdfast.keys.v1.Key.expires_at:type_name -> google.protobuf.Timestamp
-	16, // 2: holdfast.keys.v1.Key.rotated_at:type_name -> google.protobuf.Timestamp
-	16, // 3: holdfast.keys.v1.Key.overlap_ends_at:type_name -> google.protobuf.Timestamp
-	16, // 4: holdfast.keys.v1.Key.revoked_at:type_name -> google.protobuf.Timestamp
-	16, // 5: holdfast.keys.v1.Key.last_used_at:type_name -> google.protobuf.Timestamp
-	16, // 6: holdfast.keys.v1.CreateKeyRequest.expires_at:type_name -> google.protobuf.Timestamp
-	0,  // 7: holdfast.keys.v1.ListKeysResponse.keys:type_name -> holdfast.keys.v1.Key
-	16, // 8: holdfast.keys.v1.RotateKeyRequest.expires_at:type_name -> google.protobuf.Timestamp
-	16, // 9: holdfast.keys.v1.Login.created_at:type_name -> google.protobuf.Timestamp
-	16, // 10: holdfast.keys.v1.Login.last_used_at:type_name -> google.protobuf.Timestamp
-	16, // 11: holdfast.keys.v1.Login.expires_at:type_name -> google.protobuf.Timestamp
-	9,  // 12: holdfast.keys.v1.ListLoginsResponse.logins:type_name -> holdfast.keys.v1.Login
-	16, // 13: holdfast.keys.v1.StoredLogin.authenticated_at:type_name -> google.protobuf.Timestamp
-	0,  // 14: holdfast.keys.v1.StoredKey.key:type_name -> holdfast.keys.v1.Key
-	15, // 15: holdfast.keys.v1.StoredKey.secrets:type_name -> holdfast.keys.v1.StoredSecret
-	16, // 16: holdfast.keys.v1.StoredSecret.ends_at:type_name -> google.protobuf.Timestamp
-	1,  // 17: holdfast.keys.v1.Keys.CreateKey:input_type -> holdfast.keys.v1.CreateKeyRequest
-	2,  // 18: holdfast.keys.v1.Keys.ListKeys:input_type -> holdfast.keys.v1.ListKeysRequest
-	4,  // 19: holdfast.keys.v1.Keys.RotateKey:input_type -> holdfast.keys.v1.RotateKeyRequest
-	5,  // 20: holdfast.keys.v1.Keys.SetKeyQuota:input_type -> holdfast.keys.v1.SetKeyQuotaRequest
-	6,  // 21: holdfast.keys.v1.Keys.RevokeKey:input_type -> holdfast.keys.v1.RevokeKeyRequest
-	7,  // 22: holdfast.keys.v1.Keys.WhoAmI:input_type -> holdfast.keys.v1.WhoAmIRequest
-	10, // 23: holdfast.keys.v1.Keys.ListLogins:input_type -> holdfast.keys.v1.ListLoginsRequest
-	12, // 24: holdfast.keys.v1.Keys.EndLogin:input_type -> holdfast.keys.v1.EndLoginRequest
-	0,  // 25: holdfast.keys.v1.Keys.CreateKey:output_type -> holdfast.keys.v1.Key
-	3,  // 26: holdfast.keys.v1.Keys.ListKeys:output_type -> holdfast.keys.v1.ListKeysResponse
-	0,  // 27: holdfast.keys.v1.Keys.RotateKey:output_type -> holdfast.keys.v1.Key
-	0,  // 28: holdfast.keys.v1.Keys.SetKeyQuota:output_type -> holdfast.keys.v1.Key
-	0,  // 29: holdfast.keys.v1.Keys.RevokeKey:output_type -> holdfast.keys.v1.Key
-	8,  // 30: holdfast.keys.v1.Keys.WhoAmI:output_type -> holdfast.keys.v1.Identity
-	11, // 31: holdfast.keys.v1.Keys.ListLogins:output_type -> holdfast.keys.v1.ListLoginsResponse
-	9,  // 32: holdfast.keys.v1.Keys.EndLogin:output_type -> holdfast.keys.v1.Login
-	25, // [25:33] is the sub-list for method output_type
-	17, // [17:25] is the sub-list for method input_type
-	17, // [17:17] is the sub-list for extension type_name
-	17, // [17:17] is the sub-list for extension extendee
-	0,  // [0:17] is the sub-list for field type_name
+	20, // 0: holdfast.keys.v1.Key.created_at:type_name -> google.protobuf.Timestamp
+	20, // 1: holdfast.keys.v1.Key.expires_at:type_name -> google.protobuf.Timestamp
+	20, // 2: holdfast.keys.v1.Key.rotated_at:type_name -> google.protobuf.Timestamp
+	20, // 3: holdfast.keys.v1.Key.overlap_ends_at:type_name -> google.protobuf.Timestamp
+	20, // 4: holdfast.keys.v1.Key.revoked_at:type_name -> google.protobuf.Timestamp
+	20, // 5: holdfast.keys.v1.Key.last_used_at:type_name -> google.protobuf.Timestamp
+	9,  // 6: holdfast.keys.v1.Key.effects:type_name -> holdfast.keys.v1.Effects
+	20, // 7: holdfast.keys.v1.CreateKeyRequest.expires_at:type_name -> google.protobuf.Timestamp
+	0,  // 8: holdfast.keys.v1.ListKeysResponse.keys:type_name -> holdfast.keys.v1.Key
+	20, // 9: holdfast.keys.v1.RotateKeyRequest.expires_at:type_name -> google.protobuf.Timestamp
+	10, // 10: holdfast.keys.v1.Effects.list:type_name -> holdfast.keys.v1.Effect
+	20, // 11: holdfast.keys.v1.Login.created_at:type_name -> google.protobuf.Timestamp
+	20, // 12: holdfast.keys.v1.Login.last_used_at:type_name -> google.protobuf.Timestamp
+	20, // 13: holdfast.keys.v1.Login.expires_at:type_name -> google.protobuf.Timestamp
+	13, // 14: holdfast.keys.v1.ListLoginsResponse.logins:type_name -> holdfast.keys.v1.Login
+	20, // 15: holdfast.keys.v1.StoredLogin.authenticated_at:type_name -> google.protobuf.Timestamp
+	0,  // 16: holdfast.keys.v1.StoredKey.key:type_name -> holdfast.keys.v1.Key
+	19, // 17: holdfast.keys.v1.StoredKey.secrets:type_name -> holdfast.keys.v1.StoredSecret
+	20, // 18: holdfast.keys.v1.StoredSecret.ends_at:type_name -> google.protobuf.Timestamp
+	1,  // 19: holdfast.keys.v1.Keys.CreateKey:input_type -> holdfast.keys.v1.CreateKeyRequest
+	2,  // 20: holdfast.keys.v1.Keys.ListKeys:input_type -> holdfast.keys.v1.ListKeysRequest
+	4,  // 21: holdfast.keys.v1.Keys.RotateKey:input_type -> holdfast.keys.v1.RotateKeyRequest
+	5,  // 22: holdfast.keys.v1.Keys.SetKeyQuota:input_type -> holdfast.keys.v1.SetKeyQuotaRequest
+	6,  // 23: holdfast.keys.v1.Keys.RevokeKey:input_type -> holdfast.keys.v1.RevokeKeyRequest
+	7,  // 24: holdfast.keys.v1.Keys.ListEffects:input_type -> holdfast.keys.v1.ListEffectsRequest
+	8,  // 25: holdfast.keys.v1.Keys.StopEffects:input_type -> holdfast.keys.v1.StopEffectsRequest
+	11, // 26: holdfast.keys.v1.Keys.WhoAmI:input_type -> holdfast.keys.v1.WhoAmIRequest
+	14, // 27: holdfast.keys.v1.Keys.ListLogins:input_type -> holdfast.keys.v1.ListLoginsRequest
+	16, // 28: holdfast.keys.v1.Keys.EndLogin:input_type -> holdfast.keys.v1.EndLoginRequest
+	0,  // 29: holdfast.keys.v1.Keys.CreateKey:output_type -> holdfast.keys.v1.Key
+	3,  // 30: holdfast.keys.v1.Keys.ListKeys:output_type -> holdfast.keys.v1.ListKeysResponse
+	0,  // 31: holdfast.keys.v1.Keys.RotateKey:output_type -> holdfast.keys.v1.Key
+	0,  // 32: holdfast.keys.v1.Keys.SetKeyQuota:output_type -> holdfast.keys.v1.Key
+	0,  // 33: holdfast.keys.v1.Keys.RevokeKey:output_type -> holdfast.keys.v1.Key
+	9,  // 34: holdfast.keys.v1.Keys.ListEffects:output_type -> holdfast.keys.v1.Effects
+	9,  // 35: holdfast.keys.v1.Keys.StopEffects:output_type -> holdfast.keys.v1.Effects
+	12, // 36: holdfast.keys.v1.Keys.WhoAmI:output_type -> holdfast.keys.v1.Identity
+	15, // 37: holdfast.keys.v1.Keys.ListLogins:output_type -> holdfast.keys.v1.ListLoginsResponse
+	13, // 38: holdfast.keys.v1.Keys.EndLogin:output_type -> holdfast.keys.v1.Login
+	29, // [29:39] is the sub-list for method output_type
+	19, // [19:29] is the sub-list for method input_type
+	19, // [19:19] is the sub-list for extension type_name
+	19, // [19:19] is the sub-list for extension extendee
+	0,  // [0:19] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_keys_v1_keys_proto_init() }
@@ -1310,7 +1663,7 @@ func file_holdfast_keys_v1_keys_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_keys_v1_keys_proto_rawDesc), len(file_holdfast_keys_v1_keys_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   16,
+			NumMessages:   20,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -24,6 +24,8 @@ const (
 	Keys_RotateKey_FullMethodName   = "/holdfast.keys.v1.Keys/RotateKey"
 	Keys_SetKeyQuota_FullMethodName = "/holdfast.keys.v1.Keys/SetKeyQuota"
 	Keys_RevokeKey_FullMethodName   = "/holdfast.keys.v1.Keys/RevokeKey"
+	Keys_ListEffects_FullMethodName = "/holdfast.keys.v1.Keys/ListEffects"
+	Keys_StopEffects_FullMethodName = "/holdfast.keys.v1.Keys/StopEffects"
 	Keys_WhoAmI_FullMethodName      = "/holdfast.keys.v1.Keys/WhoAmI"
 	Keys_ListLogins_FullMethodName  = "/holdfast.keys.v1.Keys/ListLogins"
 	Keys_EndLogin_FullMethodName    = "/holdfast.keys.v1.Keys/EndLogin"
@@ -44,8 +46,13 @@ type KeysClient interface {
 	RotateKey(ctx context.Context, in *RotateKeyRequest, opts ...grpc.CallOption) (*Key, error)
 	// SetKeyQuota replaces the quota of an API key. It needs the grant admin.
 	SetKeyQuota(ctx context.Context, in *SetKeyQuotaRequest, opts ...grpc.CallOption) (*Key, error)
-	// RevokeKey ends an API key, or all client certificates with a name. It cannot be undone.
+	// RevokeKey ends an API key, or all client certificates with a name. It cannot be undone. The answer lists what
+	// the key has set up.
 	RevokeKey(ctx context.Context, in *RevokeKeyRequest, opts ...grpc.CallOption) (*Key, error)
+	// ListEffects returns what a key, and the keys that it created, have set up. The key may have been revoked.
+	ListEffects(ctx context.Context, in *ListEffectsRequest, opts ...grpc.CallOption) (*Effects, error)
+	// StopEffects pauses what ListEffects returns, or frees the retry records of the key. It can be repeated.
+	StopEffects(ctx context.Context, in *StopEffectsRequest, opts ...grpc.CallOption) (*Effects, error)
 	// WhoAmI describes the caller. It needs no grant.
 	WhoAmI(ctx context.Context, in *WhoAmIRequest, opts ...grpc.CallOption) (*Identity, error)
 	// ListLogins returns logins of the console, newest first: the caller's own, and with read:keys all whose grants are
@@ -113,6 +120,26 @@ func (c *keysClient) RevokeKey(ctx context.Context, in *RevokeKeyRequest, opts .
 	return out, nil
 }
 
+func (c *keysClient) ListEffects(ctx context.Context, in *ListEffectsRequest, opts ...grpc.CallOption) (*Effects, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Effects)
+	err := c.cc.Invoke(ctx, Keys_ListEffects_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *keysClient) StopEffects(ctx context.Context, in *StopEffectsRequest, opts ...grpc.CallOption) (*Effects, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Effects)
+	err := c.cc.Invoke(ctx, Keys_StopEffects_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *keysClient) WhoAmI(ctx context.Context, in *WhoAmIRequest, opts ...grpc.CallOption) (*Identity, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(Identity)
@@ -158,8 +185,13 @@ type KeysServer interface {
 	RotateKey(context.Context, *RotateKeyRequest) (*Key, error)
 	// SetKeyQuota replaces the quota of an API key. It needs the grant admin.
 	SetKeyQuota(context.Context, *SetKeyQuotaRequest) (*Key, error)
-	// RevokeKey ends an API key, or all client certificates with a name. It cannot be undone.
+	// RevokeKey ends an API key, or all client certificates with a name. It cannot be undone. The answer lists what
+	// the key has set up.
 	RevokeKey(context.Context, *RevokeKeyRequest) (*Key, error)
+	// ListEffects returns what a key, and the keys that it created, have set up. The key may have been revoked.
+	ListEffects(context.Context, *ListEffectsRequest) (*Effects, error)
+	// StopEffects pauses what ListEffects returns, or frees the retry records of the key. It can be repeated.
+	StopEffects(context.Context, *StopEffectsRequest) (*Effects, error)
 	// WhoAmI describes the caller. It needs no grant.
 	WhoAmI(context.Context, *WhoAmIRequest) (*Identity, error)
 	// ListLogins returns logins of the console, newest first: the caller's own, and with read:keys all whose grants are
@@ -191,6 +223,12 @@ func (UnimplementedKeysServer) SetKeyQuota(context.Context, *SetKeyQuotaRequest)
 }
 func (UnimplementedKeysServer) RevokeKey(context.Context, *RevokeKeyRequest) (*Key, error) {
 	return nil, status.Error(codes.Unimplemented, "method RevokeKey not implemented")
+}
+func (UnimplementedKeysServer) ListEffects(context.Context, *ListEffectsRequest) (*Effects, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListEffects not implemented")
+}
+func (UnimplementedKeysServer) StopEffects(context.Context, *StopEffectsRequest) (*Effects, error) {
+	return nil, status.Error(codes.Unimplemented, "method StopEffects not implemented")
 }
 func (UnimplementedKeysServer) WhoAmI(context.Context, *WhoAmIRequest) (*Identity, error) {
 	return nil, status.Error(codes.Unimplemented, "method WhoAmI not implemented")
@@ -312,6 +350,42 @@ func _Keys_RevokeKey_Handler(srv interface{}, ctx context.Context, dec func(inte
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Keys_ListEffects_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListEffectsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KeysServer).ListEffects(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Keys_ListEffects_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KeysServer).ListEffects(ctx, req.(*ListEffectsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Keys_StopEffects_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(StopEffectsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KeysServer).StopEffects(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Keys_StopEffects_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KeysServer).StopEffects(ctx, req.(*StopEffectsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Keys_WhoAmI_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(WhoAmIRequest)
 	if err := dec(in); err != nil {
@@ -392,6 +466,14 @@ var Keys_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RevokeKey",
 			Handler:    _Keys_RevokeKey_Handler,
+		},
+		{
+			MethodName: "ListEffects",
+			Handler:    _Keys_ListEffects_Handler,
+		},
+		{
+			MethodName: "StopEffects",
+			Handler:    _Keys_StopEffects_Handler,
 		},
 		{
 			MethodName: "WhoAmI",

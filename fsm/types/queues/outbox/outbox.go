@@ -21,6 +21,7 @@ const (
 	OpAcknowledge = 31
 	OpRead        = 80
 	OpPending     = 81
+	OpBacklog     = 101
 )
 
 // Event begins the event about a new message. The key of its channel follows.
@@ -42,6 +43,7 @@ var (
 	messages = message.Table[pb.Message, *pb.Message]{Prefix: 0xE1} // by source, target and number
 	pending  = message.Table[pb.Cursor, *pb.Cursor]{Prefix: 0xE2}   // an empty row for each channel with messages
 	inboxes  = message.Table[pb.Cursor, *pb.Cursor]{Prefix: 0xE3}   // by target and source
+	sources  = message.Table[pb.Channel, *pb.Channel]{Prefix: 0xEB} // by source: what waits in all its channels
 )
 
 func key(own, other uint32) string { return string(binary.BigEndian.AppendUint32(nil, own<<16|other)) }
@@ -70,6 +72,7 @@ func Ops(r Receiver) []fsm.Op {
 		message.Command(OpAcknowledge, "acknowledge", acknowledge).Essential(),
 		message.Query(OpRead, "read_outbox", read),
 		message.Scan(OpPending, "pending_channels", listPending).WholeShard(),
+		message.Scan(OpBacklog, "outbox_backlog", backlog).WholeShard().Since(fsm.SharesLevel),
 	}
 }
 
@@ -109,7 +112,7 @@ func Send(tx *fsm.Tx, source, target uint16, m *pb.Message) error {
 	c.Sent = last + 1
 	channels.Keep(tx, k, c)
 	messages.Put(tx, messageKey(k, c.Sent), m)
-	return nil
+	return countSent(tx, source, c, m)
 }
 
 // read returns the oldest messages of a channel.
@@ -196,6 +199,9 @@ func acknowledge(tx *fsm.Tx, q *pb.Cursor) (*pb.Channel, error) {
 		if p := sharedParent(m); p != nil {
 			err = dedup.Release(tx, uint16(q.Source), p)
 		}
+		if err == nil {
+			err = countDelivered(tx, uint16(q.Source), c, m)
+		}
 		if err != nil {
 			return nil, err
 		}
@@ -241,6 +247,8 @@ func Load(tx *fsm.Tx, key, value []byte) error {
 		return channels.Load(tx, key, value)
 	case messages.Prefix:
 		return messages.Load(tx, key, value)
+	case sources.Prefix:
+		return sources.Load(tx, key, value)
 	case inboxes.Prefix:
 		return inboxes.Load(tx, key, value)
 	case pending.Prefix:

@@ -829,10 +829,12 @@ func (x *Token) GetWithin() []string {
 }
 
 type Complete struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Token         *Token                 `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"`
-	Result        []byte                 `protobuf:"bytes,2,opt,name=result,proto3" json:"result,omitempty"`
-	FollowUps     []*NewTask             `protobuf:"bytes,3,rep,name=follow_ups,json=followUps,proto3" json:"follow_ups,omitempty"`
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Token     *Token                 `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"`
+	Result    []byte                 `protobuf:"bytes,2,opt,name=result,proto3" json:"result,omitempty"`
+	FollowUps []*NewTask             `protobuf:"bytes,3,rep,name=follow_ups,json=followUps,proto3" json:"follow_ups,omitempty"`
+	// A queue of a follow-up that the node knows to be far beyond its quota.
+	FullQueue     string `protobuf:"bytes,4,opt,name=full_queue,json=fullQueue,proto3" json:"full_queue,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -886,6 +888,13 @@ func (x *Complete) GetFollowUps() []*NewTask {
 		return x.FollowUps
 	}
 	return nil
+}
+
+func (x *Complete) GetFullQueue() string {
+	if x != nil {
+		return x.FullQueue
+	}
+	return ""
 }
 
 type Fail struct {
@@ -1368,10 +1377,12 @@ func (*Empty) Descriptor() ([]byte, []int) {
 
 // Configure changes the settings that are set.
 type Configure struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Queue         string                 `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	Settings      *Settings              `protobuf:"bytes,2,opt,name=settings,proto3" json:"settings,omitempty"`
-	TypeLimits    []*Configure_TypeLimit `protobuf:"bytes,3,rep,name=type_limits,json=typeLimits,proto3" json:"type_limits,omitempty"`
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	Queue      string                 `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	Settings   *Settings              `protobuf:"bytes,2,opt,name=settings,proto3" json:"settings,omitempty"`
+	TypeLimits []*Configure_TypeLimit `protobuf:"bytes,3,rep,name=type_limits,json=typeLimits,proto3" json:"type_limits,omitempty"`
+	// Remove max_tasks and max_bytes, so that the default applies.
+	DefaultQuota  bool `protobuf:"varint,4,opt,name=default_quota,json=defaultQuota,proto3" json:"default_quota,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1425,6 +1436,13 @@ func (x *Configure) GetTypeLimits() []*Configure_TypeLimit {
 		return x.TypeLimits
 	}
 	return nil
+}
+
+func (x *Configure) GetDefaultQuota() bool {
+	if x != nil {
+		return x.DefaultQuota
+	}
+	return false
 }
 
 type Pause struct {
@@ -1856,12 +1874,14 @@ type QueueInfo struct {
 	Exists        bool   `protobuf:"varint,2,opt,name=exists,proto3" json:"exists,omitempty"`
 	OldestReadyAt int64  `protobuf:"varint,3,opt,name=oldest_ready_at,json=oldestReadyAt,proto3" json:"oldest_ready_at,omitempty"`
 	// The events of the last recent_ms, which is about a minute.
-	Recent        *Events      `protobuf:"bytes,4,opt,name=recent,proto3" json:"recent,omitempty"`
-	RecentMs      int64        `protobuf:"varint,5,opt,name=recent_ms,json=recentMs,proto3" json:"recent_ms,omitempty"`
-	Wait          *Percentiles `protobuf:"bytes,6,opt,name=wait,proto3" json:"wait,omitempty"`
-	Run           *Percentiles `protobuf:"bytes,7,opt,name=run,proto3" json:"run,omitempty"`
-	NextDueAt     int64        `protobuf:"varint,8,opt,name=next_due_at,json=nextDueAt,proto3" json:"next_due_at,omitempty"`
-	Now           int64        `protobuf:"varint,9,opt,name=now,proto3" json:"now,omitempty"`
+	Recent    *Events      `protobuf:"bytes,4,opt,name=recent,proto3" json:"recent,omitempty"`
+	RecentMs  int64        `protobuf:"varint,5,opt,name=recent_ms,json=recentMs,proto3" json:"recent_ms,omitempty"`
+	Wait      *Percentiles `protobuf:"bytes,6,opt,name=wait,proto3" json:"wait,omitempty"`
+	Run       *Percentiles `protobuf:"bytes,7,opt,name=run,proto3" json:"run,omitempty"`
+	NextDueAt int64        `protobuf:"varint,8,opt,name=next_due_at,json=nextDueAt,proto3" json:"next_due_at,omitempty"`
+	Now       int64        `protobuf:"varint,9,opt,name=now,proto3" json:"now,omitempty"`
+	// Messages in the outbox of its slot.
+	Outbox        uint64 `protobuf:"varint,10,opt,name=outbox,proto3" json:"outbox,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1955,6 +1975,13 @@ func (x *QueueInfo) GetNextDueAt() int64 {
 func (x *QueueInfo) GetNow() int64 {
 	if x != nil {
 		return x.Now
+	}
+	return 0
+}
+
+func (x *QueueInfo) GetOutbox() uint64 {
+	if x != nil {
+		return x.Outbox
 	}
 	return 0
 }
@@ -2268,12 +2295,14 @@ const file_holdfast_queuestate_v1_ops_proto_rawDesc = "" +
 	"\x05queue\x18\x02 \x01(\tR\x05queue\x12\x14\n" +
 	"\x05fence\x18\x03 \x01(\rR\x05fence\x12\x16\n" +
 	"\x06secret\x18\x04 \x01(\fR\x06secret\x12\x16\n" +
-	"\x06within\x18\x05 \x03(\tR\x06within\"\x97\x01\n" +
+	"\x06within\x18\x05 \x03(\tR\x06within\"\xb6\x01\n" +
 	"\bComplete\x123\n" +
 	"\x05token\x18\x01 \x01(\v2\x1d.holdfast.queuestate.v1.TokenR\x05token\x12\x16\n" +
 	"\x06result\x18\x02 \x01(\fR\x06result\x12>\n" +
 	"\n" +
-	"follow_ups\x18\x03 \x03(\v2\x1f.holdfast.queuestate.v1.NewTaskR\tfollowUps\"\xc5\x01\n" +
+	"follow_ups\x18\x03 \x03(\v2\x1f.holdfast.queuestate.v1.NewTaskR\tfollowUps\x12\x1d\n" +
+	"\n" +
+	"full_queue\x18\x04 \x01(\tR\tfullQueue\"\xc5\x01\n" +
 	"\x04Fail\x123\n" +
 	"\x05token\x18\x01 \x01(\v2\x1d.holdfast.queuestate.v1.TokenR\x05token\x12\x14\n" +
 	"\x05error\x18\x02 \x01(\tR\x05error\x12\x1c\n" +
@@ -2307,12 +2336,13 @@ const file_holdfast_queuestate_v1_ops_proto_rawDesc = "" +
 	"\tleased_at\x18\x05 \x01(\x03R\bleasedAt\" \n" +
 	"\bQueueRef\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\"\a\n" +
-	"\x05Empty\"\xef\x01\n" +
+	"\x05Empty\"\x94\x02\n" +
 	"\tConfigure\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12<\n" +
 	"\bsettings\x18\x02 \x01(\v2 .holdfast.queuestate.v1.SettingsR\bsettings\x12L\n" +
 	"\vtype_limits\x18\x03 \x03(\v2+.holdfast.queuestate.v1.Configure.TypeLimitR\n" +
-	"typeLimits\x1a@\n" +
+	"typeLimits\x12#\n" +
+	"\rdefault_quota\x18\x04 \x01(\bR\fdefaultQuota\x1a@\n" +
 	"\tTypeLimit\x12\x12\n" +
 	"\x04type\x18\x01 \x01(\tR\x04type\x12\x1f\n" +
 	"\vmax_running\x18\x02 \x01(\rR\n" +
@@ -2350,7 +2380,7 @@ const file_holdfast_queuestate_v1_ops_proto_rawDesc = "" +
 	"\x04next\x18\x03 \x01(\x04R\x04next\x12\x19\n" +
 	"\x05total\x18\x04 \x01(\rH\x00R\x05total\x88\x01\x01\x12\x1e\n" +
 	"\vnext_due_at\x18\x05 \x01(\x03R\tnextDueAtB\b\n" +
-	"\x06_total\"\xf7\x02\n" +
+	"\x06_total\"\x8f\x03\n" +
 	"\tQueueInfo\x123\n" +
 	"\x05queue\x18\x01 \x01(\v2\x1d.holdfast.queuestate.v1.QueueR\x05queue\x12\x16\n" +
 	"\x06exists\x18\x02 \x01(\bR\x06exists\x12&\n" +
@@ -2360,7 +2390,9 @@ const file_holdfast_queuestate_v1_ops_proto_rawDesc = "" +
 	"\x04wait\x18\x06 \x01(\v2#.holdfast.queuestate.v1.PercentilesR\x04wait\x125\n" +
 	"\x03run\x18\a \x01(\v2#.holdfast.queuestate.v1.PercentilesR\x03run\x12\x1e\n" +
 	"\vnext_due_at\x18\b \x01(\x03R\tnextDueAt\x12\x10\n" +
-	"\x03now\x18\t \x01(\x03R\x03now\"R\n" +
+	"\x03now\x18\t \x01(\x03R\x03now\x12\x16\n" +
+	"\x06outbox\x18\n" +
+	" \x01(\x04R\x06outbox\"R\n" +
 	"\vPercentiles\x12\x15\n" +
 	"\x06p50_ms\x18\x01 \x01(\x03R\x05p50Ms\x12\x15\n" +
 	"\x06p95_ms\x18\x02 \x01(\x03R\x05p95Ms\x12\x15\n" +

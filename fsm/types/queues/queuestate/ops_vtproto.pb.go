@@ -759,6 +759,13 @@ func (m *Complete) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if len(m.FullQueue) > 0 {
+		i -= len(m.FullQueue)
+		copy(dAtA[i:], m.FullQueue)
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(len(m.FullQueue)))
+		i--
+		dAtA[i] = 0x22
+	}
 	if len(m.FollowUps) > 0 {
 		for iNdEx := len(m.FollowUps) - 1; iNdEx >= 0; iNdEx-- {
 			size, err := m.FollowUps[iNdEx].MarshalToSizedBufferVT(dAtA[:i])
@@ -1288,6 +1295,16 @@ func (m *Configure) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.DefaultQuota {
+		i--
+		if m.DefaultQuota {
+			dAtA[i] = 1
+		} else {
+			dAtA[i] = 0
+		}
+		i--
+		dAtA[i] = 0x20
+	}
 	if len(m.TypeLimits) > 0 {
 		for iNdEx := len(m.TypeLimits) - 1; iNdEx >= 0; iNdEx-- {
 			size, err := m.TypeLimits[iNdEx].MarshalToSizedBufferVT(dAtA[:i])
@@ -1756,6 +1773,11 @@ func (m *QueueInfo) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 	if m.unknownFields != nil {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
+	}
+	if m.Outbox != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Outbox))
+		i--
+		dAtA[i] = 0x50
 	}
 	if m.Now != 0 {
 		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Now))
@@ -2318,6 +2340,10 @@ func (m *Complete) SizeVT() (n int) {
 			n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
 		}
 	}
+	l = len(m.FullQueue)
+	if l > 0 {
+		n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
+	}
 	n += len(m.unknownFields)
 	return n
 }
@@ -2518,6 +2544,9 @@ func (m *Configure) SizeVT() (n int) {
 			n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
 		}
 	}
+	if m.DefaultQuota {
+		n += 2
+	}
 	n += len(m.unknownFields)
 	return n
 }
@@ -2715,6 +2744,9 @@ func (m *QueueInfo) SizeVT() (n int) {
 	}
 	if m.Now != 0 {
 		n += 1 + protohelpers.SizeOfVarint(uint64(m.Now))
+	}
+	if m.Outbox != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.Outbox))
 	}
 	n += len(m.unknownFields)
 	return n
@@ -4852,6 +4884,38 @@ func (m *Complete) UnmarshalVT(dAtA []byte) error {
 				return err
 			}
 			iNdEx = postIndex
+		case 4:
+			if wireType != 2 {
+				return fmt.Errorf("proto: wrong wireType = %d for field FullQueue", wireType)
+			}
+			var stringLen uint64
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				stringLen |= uint64(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+			intStringLen := int(stringLen)
+			if intStringLen < 0 {
+				return protohelpers.ErrInvalidLength
+			}
+			postIndex := iNdEx + intStringLen
+			if postIndex < 0 {
+				return protohelpers.ErrInvalidLength
+			}
+			if postIndex > l {
+				return io.ErrUnexpectedEOF
+			}
+			m.FullQueue = string(dAtA[iNdEx:postIndex])
+			iNdEx = postIndex
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])
@@ -6064,6 +6128,26 @@ func (m *Configure) UnmarshalVT(dAtA []byte) error {
 				return err
 			}
 			iNdEx = postIndex
+		case 4:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field DefaultQuota", wireType)
+			}
+			var v int
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				v |= int(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+			m.DefaultQuota = bool(v != 0)
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])
@@ -7398,6 +7482,25 @@ func (m *QueueInfo) UnmarshalVT(dAtA []byte) error {
 				b := dAtA[iNdEx]
 				iNdEx++
 				m.Now |= int64(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+		case 10:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field Outbox", wireType)
+			}
+			m.Outbox = 0
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				m.Outbox |= uint64(b&0x7F) << shift
 				if b < 0x80 {
 					break
 				}

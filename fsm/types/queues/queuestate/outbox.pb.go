@@ -203,9 +203,13 @@ func (*Message_Cancel) isMessage_Kind() {}
 
 // Channel has the positions of the messages from one slot to another. They are numbered from 1.
 type Channel struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Sent          uint64                 `protobuf:"varint,1,opt,name=sent,proto3" json:"sent,omitempty"`
-	Acknowledged  uint64                 `protobuf:"varint,2,opt,name=acknowledged,proto3" json:"acknowledged,omitempty"`
+	state        protoimpl.MessageState `protogen:"open.v1"`
+	Sent         uint64                 `protobuf:"varint,1,opt,name=sent,proto3" json:"sent,omitempty"`
+	Acknowledged uint64                 `protobuf:"varint,2,opt,name=acknowledged,proto3" json:"acknowledged,omitempty"`
+	// The messages that wait, without those sent before feature level 6, and since when none was delivered.
+	Waiting       uint64 `protobuf:"varint,3,opt,name=waiting,proto3" json:"waiting,omitempty"`
+	WaitingBytes  uint64 `protobuf:"varint,4,opt,name=waiting_bytes,json=waitingBytes,proto3" json:"waiting_bytes,omitempty"`
+	Since         int64  `protobuf:"varint,5,opt,name=since,proto3" json:"since,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -250,6 +254,27 @@ func (x *Channel) GetSent() uint64 {
 func (x *Channel) GetAcknowledged() uint64 {
 	if x != nil {
 		return x.Acknowledged
+	}
+	return 0
+}
+
+func (x *Channel) GetWaiting() uint64 {
+	if x != nil {
+		return x.Waiting
+	}
+	return 0
+}
+
+func (x *Channel) GetWaitingBytes() uint64 {
+	if x != nil {
+		return x.WaitingBytes
+	}
+	return 0
+}
+
+func (x *Channel) GetSince() int64 {
+	if x != nil {
+		return x.Since
 	}
 	return 0
 }
@@ -437,10 +462,13 @@ const file_holdfast_queuestate_v1_outbox_proto_rawDesc = "" +
 	"\acreated\x18\x06 \x01(\v2%.holdfast.queuestate.v1.MemberCreatedH\x00R\acreated\x12;\n" +
 	"\x05start\x18\a \x01(\v2#.holdfast.queuestate.v1.StartMemberH\x00R\x05start\x12\x18\n" +
 	"\x06cancel\x18\b \x01(\x04H\x00R\x06cancelB\x06\n" +
-	"\x04kind\"A\n" +
+	"\x04kind\"\x96\x01\n" +
 	"\aChannel\x12\x12\n" +
 	"\x04sent\x18\x01 \x01(\x04R\x04sent\x12\"\n" +
-	"\facknowledged\x18\x02 \x01(\x04R\facknowledged\"T\n" +
+	"\facknowledged\x18\x02 \x01(\x04R\facknowledged\x12\x18\n" +
+	"\awaiting\x18\x03 \x01(\x04R\awaiting\x12#\n" +
+	"\rwaiting_bytes\x18\x04 \x01(\x04R\fwaitingBytes\x12\x14\n" +
+	"\x05since\x18\x05 \x01(\x03R\x05since\"T\n" +
 	"\x06Cursor\x12\x16\n" +
 	"\x06source\x18\x01 \x01(\rR\x06source\x12\x16\n" +
 	"\x06target\x18\x02 \x01(\rR\x06target\x12\x1a\n" +

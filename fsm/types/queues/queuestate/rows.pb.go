@@ -489,8 +489,10 @@ type Task struct {
 	// Number of Subscriber rows.
 	Subscribers uint32 `protobuf:"varint,41,opt,name=subscribers,proto3" json:"subscribers,omitempty"`
 	// How often the task became unfinished again, and from which state the last time.
-	Revivals      uint32 `protobuf:"varint,42,opt,name=revivals,proto3" json:"revivals,omitempty"`
-	RevivedFrom   State  `protobuf:"varint,43,opt,name=revived_from,json=revivedFrom,proto3,enum=holdfast.queuestate.v1.State" json:"revived_from,omitempty"`
+	Revivals    uint32 `protobuf:"varint,42,opt,name=revivals,proto3" json:"revivals,omitempty"`
+	RevivedFrom State  `protobuf:"varint,43,opt,name=revived_from,json=revivedFrom,proto3,enum=holdfast.queuestate.v1.State" json:"revived_from,omitempty"`
+	// What the task adds to Queue.bytes; 0 if it has not changed since feature level 5.
+	CountedBytes  uint32 `protobuf:"varint,44,opt,name=counted_bytes,json=countedBytes,proto3" json:"counted_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -796,6 +798,13 @@ func (x *Task) GetRevivedFrom() State {
 		return x.RevivedFrom
 	}
 	return State_NONE
+}
+
+func (x *Task) GetCountedBytes() uint32 {
+	if x != nil {
+		return x.CountedBytes
+	}
+	return 0
 }
 
 type Lease struct {
@@ -1191,7 +1200,9 @@ type Queue struct {
 	LastGroupPosition uint64 `protobuf:"varint,15,opt,name=last_group_position,json=lastGroupPosition,proto3" json:"last_group_position,omitempty"`
 	LastDeadPosition  uint64 `protobuf:"varint,16,opt,name=last_dead_position,json=lastDeadPosition,proto3" json:"last_dead_position,omitempty"`
 	// A restore paused the queue.
-	Restored      bool `protobuf:"varint,17,opt,name=restored,proto3" json:"restored,omitempty"`
+	Restored bool `protobuf:"varint,17,opt,name=restored,proto3" json:"restored,omitempty"`
+	// The sum of Task.counted_bytes.
+	Bytes         uint64 `protobuf:"varint,18,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1345,6 +1356,13 @@ func (x *Queue) GetRestored() bool {
 	return false
 }
 
+func (x *Queue) GetBytes() uint64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
 // Settings are the settings of a queue. Fields that are not set have their default.
 type Settings struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
@@ -1355,8 +1373,11 @@ type Settings struct {
 	RatePolicy      *string                `protobuf:"bytes,5,opt,name=rate_policy,json=ratePolicy,proto3,oneof" json:"rate_policy,omitempty"`
 	RetentionMs     *int64                 `protobuf:"varint,6,opt,name=retention_ms,json=retentionMs,proto3,oneof" json:"retention_ms,omitempty"`
 	DeadRetentionMs *int64                 `protobuf:"varint,7,opt,name=dead_retention_ms,json=deadRetentionMs,proto3,oneof" json:"dead_retention_ms,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// 0 means no limit. If they are not set, the default of the cluster applies.
+	MaxTasks      *uint64 `protobuf:"varint,8,opt,name=max_tasks,json=maxTasks,proto3,oneof" json:"max_tasks,omitempty"`
+	MaxBytes      *uint64 `protobuf:"varint,9,opt,name=max_bytes,json=maxBytes,proto3,oneof" json:"max_bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Settings) Reset() {
@@ -1434,6 +1455,20 @@ func (x *Settings) GetRetentionMs() int64 {
 func (x *Settings) GetDeadRetentionMs() int64 {
 	if x != nil && x.DeadRetentionMs != nil {
 		return *x.DeadRetentionMs
+	}
+	return 0
+}
+
+func (x *Settings) GetMaxTasks() uint64 {
+	if x != nil && x.MaxTasks != nil {
+		return *x.MaxTasks
+	}
+	return 0
+}
+
+func (x *Settings) GetMaxBytes() uint64 {
+	if x != nil && x.MaxBytes != nil {
+		return *x.MaxBytes
 	}
 	return 0
 }
@@ -2086,7 +2121,7 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"workflowId\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1a\n" +
 	"\bschedule\x18\x03 \x01(\tR\bschedule\x12#\n" +
-	"\roccurrence_at\x18\x04 \x01(\x03R\foccurrenceAt\"\xb5\n" +
+	"\roccurrence_at\x18\x04 \x01(\x03R\foccurrenceAt\"\xda\n" +
 	"\n" +
 	"\x04Task\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x14\n" +
@@ -2134,7 +2169,8 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\x10dependency_bytes\x18( \x01(\rR\x0fdependencyBytes\x12 \n" +
 	"\vsubscribers\x18) \x01(\rR\vsubscribers\x12\x1a\n" +
 	"\brevivals\x18* \x01(\rR\brevivals\x12@\n" +
-	"\frevived_from\x18+ \x01(\x0e2\x1d.holdfast.queuestate.v1.StateR\vrevivedFrom\"\x92\x01\n" +
+	"\frevived_from\x18+ \x01(\x0e2\x1d.holdfast.queuestate.v1.StateR\vrevivedFrom\x12#\n" +
+	"\rcounted_bytes\x18, \x01(\rR\fcountedBytes\"\x92\x01\n" +
 	"\x05Lease\x12\x16\n" +
 	"\x06secret\x18\x01 \x01(\fR\x06secret\x12\x16\n" +
 	"\x06worker\x18\x02 \x01(\tR\x06worker\x12\x1d\n" +
@@ -2184,7 +2220,7 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\x06Unique\x12\x16\n" +
 	"\x06holder\x18\x01 \x01(\x04R\x06holder\x12\x1d\n" +
 	"\n" +
-	"held_until\x18\x02 \x01(\x03R\theldUntil\"\xf4\x04\n" +
+	"held_until\x18\x02 \x01(\x03R\theldUntil\"\x8a\x05\n" +
 	"\x05Queue\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12<\n" +
 	"\bsettings\x18\x02 \x01(\v2 .holdfast.queuestate.v1.SettingsR\bsettings\x12\x16\n" +
@@ -2203,7 +2239,8 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\bsweep_at\x18\x0e \x01(\x03R\asweepAt\x12.\n" +
 	"\x13last_group_position\x18\x0f \x01(\x04R\x11lastGroupPosition\x12,\n" +
 	"\x12last_dead_position\x18\x10 \x01(\x04R\x10lastDeadPosition\x12\x1a\n" +
-	"\brestored\x18\x11 \x01(\bR\brestored\"\x9d\x03\n" +
+	"\brestored\x18\x11 \x01(\bR\brestored\x12\x14\n" +
+	"\x05bytes\x18\x12 \x01(\x04R\x05bytes\"\xfd\x03\n" +
 	"\bSettings\x12&\n" +
 	"\fmax_attempts\x18\x01 \x01(\rH\x00R\vmaxAttempts\x88\x01\x01\x129\n" +
 	"\abackoff\x18\x02 \x01(\v2\x1f.holdfast.queuestate.v1.BackoffR\abackoff\x12\"\n" +
@@ -2214,13 +2251,19 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\vrate_policy\x18\x05 \x01(\tH\x03R\n" +
 	"ratePolicy\x88\x01\x01\x12&\n" +
 	"\fretention_ms\x18\x06 \x01(\x03H\x04R\vretentionMs\x88\x01\x01\x12/\n" +
-	"\x11dead_retention_ms\x18\a \x01(\x03H\x05R\x0fdeadRetentionMs\x88\x01\x01B\x0f\n" +
+	"\x11dead_retention_ms\x18\a \x01(\x03H\x05R\x0fdeadRetentionMs\x88\x01\x01\x12 \n" +
+	"\tmax_tasks\x18\b \x01(\x04H\x06R\bmaxTasks\x88\x01\x01\x12 \n" +
+	"\tmax_bytes\x18\t \x01(\x04H\aR\bmaxBytes\x88\x01\x01B\x0f\n" +
 	"\r_max_attemptsB\r\n" +
 	"\v_timeout_msB\x0e\n" +
 	"\f_max_runningB\x0e\n" +
 	"\f_rate_policyB\x0f\n" +
 	"\r_retention_msB\x14\n" +
-	"\x12_dead_retention_ms\"\xb9\x01\n" +
+	"\x12_dead_retention_msB\f\n" +
+	"\n" +
+	"_max_tasksB\f\n" +
+	"\n" +
+	"_max_bytes\"\xb9\x01\n" +
 	"\bTaskType\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06paused\x18\x02 \x01(\bR\x06paused\x12\x1f\n" +

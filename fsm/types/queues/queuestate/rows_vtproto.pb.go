@@ -211,6 +211,13 @@ func (m *Task) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.CountedBytes != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.CountedBytes))
+		i--
+		dAtA[i] = 0x2
+		i--
+		dAtA[i] = 0xe0
+	}
 	if m.RevivedFrom != 0 {
 		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.RevivedFrom))
 		i--
@@ -843,6 +850,13 @@ func (m *Queue) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.Bytes != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Bytes))
+		i--
+		dAtA[i] = 0x1
+		i--
+		dAtA[i] = 0x90
+	}
 	if m.Restored {
 		i--
 		if m.Restored {
@@ -1045,6 +1059,16 @@ func (m *Settings) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 	if m.unknownFields != nil {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
+	}
+	if m.MaxBytes != nil {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(*m.MaxBytes))
+		i--
+		dAtA[i] = 0x48
+	}
+	if m.MaxTasks != nil {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(*m.MaxTasks))
+		i--
+		dAtA[i] = 0x40
 	}
 	if m.DeadRetentionMs != nil {
 		i = protohelpers.EncodeVarint(dAtA, i, uint64(*m.DeadRetentionMs))
@@ -1860,6 +1884,9 @@ func (m *Task) SizeVT() (n int) {
 	if m.RevivedFrom != 0 {
 		n += 2 + protohelpers.SizeOfVarint(uint64(m.RevivedFrom))
 	}
+	if m.CountedBytes != 0 {
+		n += 2 + protohelpers.SizeOfVarint(uint64(m.CountedBytes))
+	}
 	n += len(m.unknownFields)
 	return n
 }
@@ -2065,6 +2092,9 @@ func (m *Queue) SizeVT() (n int) {
 	if m.Restored {
 		n += 3
 	}
+	if m.Bytes != 0 {
+		n += 2 + protohelpers.SizeOfVarint(uint64(m.Bytes))
+	}
 	n += len(m.unknownFields)
 	return n
 }
@@ -2097,6 +2127,12 @@ func (m *Settings) SizeVT() (n int) {
 	}
 	if m.DeadRetentionMs != nil {
 		n += 1 + protohelpers.SizeOfVarint(uint64(*m.DeadRetentionMs))
+	}
+	if m.MaxTasks != nil {
+		n += 1 + protohelpers.SizeOfVarint(uint64(*m.MaxTasks))
+	}
+	if m.MaxBytes != nil {
+		n += 1 + protohelpers.SizeOfVarint(uint64(*m.MaxBytes))
 	}
 	n += len(m.unknownFields)
 	return n
@@ -3652,6 +3688,25 @@ func (m *Task) UnmarshalVT(dAtA []byte) error {
 					break
 				}
 			}
+		case 44:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field CountedBytes", wireType)
+			}
+			m.CountedBytes = 0
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				m.CountedBytes |= uint32(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])
@@ -5023,6 +5078,25 @@ func (m *Queue) UnmarshalVT(dAtA []byte) error {
 				}
 			}
 			m.Restored = bool(v != 0)
+		case 18:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field Bytes", wireType)
+			}
+			m.Bytes = 0
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				m.Bytes |= uint64(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])
@@ -5243,6 +5317,46 @@ func (m *Settings) UnmarshalVT(dAtA []byte) error {
 				}
 			}
 			m.DeadRetentionMs = &v
+		case 8:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field MaxTasks", wireType)
+			}
+			var v uint64
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				v |= uint64(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+			m.MaxTasks = &v
+		case 9:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field MaxBytes", wireType)
+			}
+			var v uint64
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				v |= uint64(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+			m.MaxBytes = &v
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])

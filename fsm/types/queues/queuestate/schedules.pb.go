@@ -39,7 +39,9 @@ type Schedule struct {
 	Updated   int64  `protobuf:"varint,11,opt,name=updated,proto3" json:"updated,omitempty"`
 	QueueSlot uint32 `protobuf:"varint,12,opt,name=queue_slot,json=queueSlot,proto3" json:"queue_slot,omitempty"`
 	// A restore paused the schedule.
-	Restored      bool `protobuf:"varint,13,opt,name=restored,proto3" json:"restored,omitempty"`
+	Restored bool `protobuf:"varint,13,opt,name=restored,proto3" json:"restored,omitempty"`
+	// The principal that last put it.
+	Author        string `protobuf:"bytes,14,opt,name=author,proto3" json:"author,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -163,6 +165,13 @@ func (x *Schedule) GetRestored() bool {
 		return x.Restored
 	}
 	return false
+}
+
+func (x *Schedule) GetAuthor() string {
+	if x != nil {
+		return x.Author
+	}
+	return ""
 }
 
 type ScheduleRef struct {
@@ -308,7 +317,7 @@ var File_holdfast_queuestate_v1_schedules_proto protoreflect.FileDescriptor
 
 const file_holdfast_queuestate_v1_schedules_proto_rawDesc = "" +
 	"\n" +
-	"&holdfast/queuestate/v1/schedules.proto\x12\x16holdfast.queuestate.v1\x1a holdfast/queuestate/v1/ops.proto\"\xd9\x02\n" +
+	"&holdfast/queuestate/v1/schedules.proto\x12\x16holdfast.queuestate.v1\x1a holdfast/queuestate/v1/ops.proto\"\xf1\x02\n" +
 	"\bSchedule\x12\x12\n" +
 	"\x04slot\x18\x01 \x01(\rR\x04slot\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
@@ -324,7 +333,8 @@ const file_holdfast_queuestate_v1_schedules_proto_rawDesc = "" +
 	"\aupdated\x18\v \x01(\x03R\aupdated\x12\x1d\n" +
 	"\n" +
 	"queue_slot\x18\f \x01(\rR\tqueueSlot\x12\x1a\n" +
-	"\brestored\x18\r \x01(\bR\brestored\"5\n" +
+	"\brestored\x18\r \x01(\bR\brestored\x12\x16\n" +
+	"\x06author\x18\x0e \x01(\tR\x06author\"5\n" +
 	"\vScheduleRef\x12\x12\n" +
 	"\x04slot\x18\x01 \x01(\rR\x04slot\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\"\xb5\x01\n" +

@@ -47,7 +47,7 @@ func Ops() []fsm.Op {
 		message.Command(OpDelete, "delete_schedule", remove).Essential(),
 		message.Command(OpPause, "pause_schedule", pause).Essential(),
 		message.Command(OpResume, "resume_schedule", resume),
-		message.Command(OpFire, "fire_schedule", fire),
+		message.Command(OpFire, "fire_schedule", fire).Bulk(),
 		message.Query(OpGet, "get_schedule", func(v *fsm.View, q *pb.ScheduleRef) (*pb.Schedule, error) { return get(v, q) }),
 		message.Scan(OpKeys, "schedule_keys", keys).WholeShard(),
 	}
@@ -128,6 +128,9 @@ func fire(tx *fsm.Tx, q *pb.MoveSchedule) (*pb.ScheduleRef, error) {
 	}
 	if n := len(q.Times); n > 0 && q.Times[n-1] > int64(tx.Now()) {
 		return nil, fsm.Errorf(fsm.Conflict, "schedule %s is not due yet", s.Name)
+	}
+	if err := outbox.CheckRoom(tx, uint16(s.Slot), uint16(s.QueueSlot)); err != nil {
+		return nil, err
 	}
 	for _, at := range q.Times {
 		if at <= s.Last { // a node with a slow clock has set the next time

@@ -38,7 +38,7 @@ func keyOf(ref *pb.WorkflowRef) string { return key(uint16(ref.Slot), ref.Id) }
 // Ops returns the operations on workflows.
 func Ops() []fsm.Op {
 	return []fsm.Op{
-		message.Command(OpSubmit, "submit_workflow", submit),
+		message.Command(OpSubmit, "submit_workflow", submit).Bulk(),
 		message.Command(OpCancel, "cancel_workflow", cancel).Essential(),
 		message.Query(OpGet, "get_workflow", func(v *fsm.View, q *pb.WorkflowRef) (*pb.Workflow, error) { return get(v, q) }),
 	}
@@ -67,6 +67,11 @@ func submit(tx *fsm.Tx, w *pb.Workflow) (*pb.Submitted, error) {
 		return &pb.Submitted{Existed: true}, nil
 	case old != nil:
 		return nil, fsm.Errorf(fsm.Conflict, "workflow %s exists with other tasks: choose another workflow_id", w.Ref.Id)
+	}
+	for _, m := range w.Members {
+		if err := outbox.CheckRoom(tx, uint16(w.Ref.Slot), uint16(m.Slot)); err != nil {
+			return nil, err
+		}
 	}
 	w.CreatedAt = int64(tx.Now())
 	table.Keep(tx, keyOf(w.Ref), w)

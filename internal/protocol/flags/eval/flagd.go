@@ -11,7 +11,7 @@ import (
 )
 
 // The bytes that may be inlined into one flag, and into all flags of a document.
-const maxInlinedPerFlag, maxInlined = 2 << 20, 64 << 20
+const maxInlinedPerFlag, maxInlined = 2 << 20, 16 << 20
 
 // An inlined operation and an element of a list count as more bytes than they have, because they are slow to build.
 const operationBytes, elementBytes = 32, 4

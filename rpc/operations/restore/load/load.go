@@ -46,6 +46,8 @@ func (e *UnfinishedError) Unwrap() error { return e.error }
 type Options struct {
 	// Types are the names of the data types to restore. The default is all that the cluster of the backup had.
 	Types []string
+	// AcceptDamaged restores rows although they do not agree; see CheckRows.
+	AcceptDamaged bool
 	// Progress is called after each row with the bytes of the backup that the step, "verify" or "restore", has read. It may
 	// be nil.
 	Progress func(step string, done, total int64)
@@ -71,6 +73,11 @@ func Run(ctx context.Context, conn grpc.ClientConnInterface, b *backup.Backup, o
 	src := &source{Backup: b, Options: o}
 	if err := src.verify(ctx); err != nil {
 		return Result{}, err
+	}
+	if !o.AcceptDamaged {
+		if err := CheckRows(ctx, b, src.types...); err != nil {
+			return Result{}, err
+		}
 	}
 	api := pb.NewRestoreClient(conn)
 	attempt, err := insist(ctx, api.BeginRestore, &src.begin)

@@ -258,13 +258,15 @@ func TestAMalformedBackupCanBeUndone(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		old, c := start(t, nil).fill(), start(t, nil)
 		for _, prefix := range []string{"\x02p", "\x03", "\x06", "\x07", "\x08r", "\x09"} {
-			refused(t, c.restore(old.backup(func(key, value []byte) []byte {
+			malformed := old.backup(func(key, value []byte) []byte {
 				if strings.HasPrefix(string(key), prefix) {
 					return []byte{0xff}
 				}
 				return value
-			})), "malformed row")
-			_, err := Abort(t.Context(), c.Conn)
+			})
+			_, err := Run(t.Context(), c.Conn, malformed, Options{AcceptDamaged: true}) // the nodes must refuse it too
+			refused(t, err, "malformed row")
+			_, err = Abort(t.Context(), c.Conn)
 			must(t, err)
 			c.rest("GET policies", `"policies":[]`)
 		}

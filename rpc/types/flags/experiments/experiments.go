@@ -15,8 +15,11 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
 	state "github.com/holdfastdb/holdfast/fsm/types/flags/usage"
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/flags/store"
 )
@@ -115,6 +118,9 @@ func (s *Service) start(ctx context.Context, q *pb.StartExperimentRequest) (*pb.
 	old, found := s.settings.Get(nameOf(id, q.Key))
 	switch {
 	case !found:
+		if err := s.settings.CheckShare(ownedBy(tenant.From(ctx, access.Write, access.Flags))); err != nil {
+			return nil, err
+		}
 	case q.Restart || old.Value.Discarded:
 		if old, err = s.discard(ctx, old); err != nil {
 			return nil, err
@@ -209,3 +215,14 @@ func (s *Service) list(_ context.Context, q *pb.ListExperimentsRequest) (*pb.Lis
 	}
 	return r, nil
 }
+
+// ownedBy returns the function for Settings.CheckShare.
+func ownedBy(caller tenant.Names) func(setting) bool {
+	if caller.All() {
+		return nil
+	}
+	return func(e setting) bool { return caller.Owns(strings.TrimSuffix(e.Name, "/"+e.Value.Experiment.Key)) }
+}
+
+// Cap returns the cap on experiments, for metrics.
+func (s *Service) Cap() serve.Cap { return s.settings.Cap("flag_experiments", catalog.MaxSettings) }

@@ -7,8 +7,10 @@ import (
 	"encoding/json"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 
 	syncpb "buf.build/gen/go/open-feature/flagd/protocolbuffers/go/flagd/sync/v1"
+	"github.com/zeebo/xxh3"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/structpb"
 
@@ -33,14 +35,14 @@ func (s *service) syncFlags(st grpc.BidiStreamingServer[syncpb.SyncFlagsRequest,
 	}
 	reached, end := s.sets.Track(st.Context(), id, "flagd")
 	defer end()
-	sent := ""
+	var sent xxh3.Uint128 // not the text, which would stay in memory
 	for {
 		set, changed := s.sets.Set(id)
-		if text := s.documents.of(id, set); text != sent {
+		if text := s.documents.of(id, set); xxh3.HashString128(text) != sent {
 			if err := st.Send(&syncpb.SyncFlagsResponse{FlagConfiguration: text, SyncContext: &structpb.Struct{}}); err != nil {
 				return err
 			}
-			sent = text
+			sent = xxh3.HashString128(text)
 		}
 		reached(set.Revision())
 		select {
@@ -71,9 +73,14 @@ func getMetadata(context.Context, *syncpb.GetMetadataRequest) (*syncpb.GetMetada
 
 // documents keeps the newest document of each set that was asked for, so that all its streams share one.
 type documents struct {
-	log    *slog.Logger
-	newest sync.Map // of *document, by store.ID
+	log       *slog.Logger
+	newest    sync.Map     // of *document, by store.ID
+	bytes     atomic.Int64 // of their texts, roughly
+	rendering sync.Mutex   // held while a large document is built
 }
+
+// maxDocuments is the size in bytes at which the kept documents are dropped.
+const maxDocuments = 32 << 20
 
 type document struct {
 	mu       sync.Mutex
@@ -91,7 +98,12 @@ func (d *documents) of(id store.ID, set *eval.Set) string {
 	doc.mu.Lock()
 	defer doc.mu.Unlock()
 	if doc.revision < set.Revision() {
+		before := len(doc.text)
 		doc.revision, doc.text = set.Revision(), d.render(set)
+		if d.bytes.Add(int64(len(doc.text)-before)) > maxDocuments {
+			d.newest.Clear()
+			d.bytes.Store(0)
+		}
 	}
 	return doc.text
 }
@@ -99,6 +111,10 @@ func (d *documents) of(id store.ID, set *eval.Set) string {
 // render returns a set in flagd's format. The member $leftOut, which providers ignore, names the flags that are missing.
 // It is not in the metadata, because providers copy that into every result.
 func (d *documents) render(set *eval.Set) string {
+	if set.Len(eval.Segment) > 0 { // they are copied into the flags, so the document can be far larger than the set
+		d.rendering.Lock()
+		defer d.rendering.Unlock()
+	}
 	text, leftOut := set.Flagd()
 	if len(leftOut) == 0 {
 		return string(text)

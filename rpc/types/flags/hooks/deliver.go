@@ -67,7 +67,8 @@ func (s *Service) work(ctx context.Context, name string, id uint64) {
 			return
 		}
 		// Replacing a webhook clears its error, and so ends the wait.
-		if stored.Value.Webhook.Error == "" || !time.Now().Before(retryAt) {
+		due := stored.Value.Webhook.Error == "" || !time.Now().Before(retryAt)
+		if due && !stored.Value.Webhook.Paused {
 			if s.round(ctx, name, stored.Value) {
 				backoff = poll
 			} else {

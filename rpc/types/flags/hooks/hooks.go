@@ -17,6 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/duty"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
 	"github.com/holdfastdb/holdfast/rpc/types/flags/store"
@@ -122,7 +123,7 @@ func (s *Service) put(ctx context.Context, q *pb.PutWebhookRequest) (*pb.PutWebh
 	r := &pb.PutWebhookResponse{Name: q.Name}
 	return r, s.change(ctx, q.Project+"/"+q.Name, func(w *pb.StoredWebhook) error {
 		old := w.Webhook
-		w.Project, w.Webhook, r.Secret = q.Project, &pb.Webhook{Name: q.Name, Url: q.Url, Envs: q.Envs}, ""
+		w.Project, w.Webhook, r.Secret = q.Project, &pb.Webhook{Name: q.Name, Url: q.Url, Envs: q.Envs, Author: serve.Author(ctx, s.env.Node)}, ""
 		if old == nil {
 			if len(s.settings.All()) >= maxWebhooks {
 				return fsm.Errorf(fsm.Exhausted, "cannot add a webhook: the maximum is %d; delete one first", maxWebhooks)
@@ -209,4 +210,30 @@ func advance(w *pb.StoredWebhook, env string, revision uint32) {
 	} else {
 		w.Positions = append(w.Positions, &pb.WebhookPosition{Env: env, Revision: revision})
 	}
+}
+
+// Cap returns the cap on webhooks, for metrics.
+func (s *Service) Cap() serve.Cap { return s.settings.Cap("flag_webhooks", maxWebhooks) }
+
+// Effects implements serve.Service.Effects.
+func (s *Service) Effects(_ context.Context, by func(string) bool) (found []serve.Effect, _ error) {
+	for _, stored := range s.settings.All() {
+		if w := stored.Value.Webhook; by(w.Author) {
+			found = append(found, serve.Effect{
+				Area: access.Flags, Kind: "webhook", Name: stored.Name, By: w.Author, Paused: w.Paused,
+				Pause: func(ctx context.Context) error { return s.pause(ctx, stored.Name) },
+			})
+		}
+	}
+	return found, nil
+}
+
+func (s *Service) pause(ctx context.Context, name string) error {
+	return s.change(ctx, name, func(w *pb.StoredWebhook) error {
+		if w.Webhook == nil {
+			return fsm.Errorf(fsm.NotFound, "no webhook %q", name)
+		}
+		w.Webhook.Paused = true
+		return nil
+	})
 }

@@ -16,6 +16,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
+	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/flags/store"
 )
@@ -26,6 +27,8 @@ const (
 
 	// maxBody is the maximum size of a request in bytes. It is so small that every connection can have one in memory.
 	maxBody = 64 << 10
+	// A body beyond usualBody needs room in the budget: up to contextCopies times its size when it is parsed.
+	usualBody, contextCopies = 2 << 10, 40
 	// revisionWait is how long a refetch waits for a revision that another node has announced.
 	revisionWait = time.Second
 )
@@ -149,6 +152,13 @@ func (h *Handler) serveEvaluation(w http.ResponseWriter, r *http.Request, key st
 	if err := serve.CheckValid(r.Context()); err != nil {
 		deny(w, r, err)
 		return
+	}
+	if len(body) > usualBody {
+		if err := budget.From(r.Context()).Reserve(r.Context(), contextCopies*int64(len(body))); err != nil {
+			w.Header().Set("Retry-After", "1")
+			fail(w, http.StatusTooManyRequests, key, eval.CodeGeneral, err.Error())
+			return
+		}
 	}
 	q := &request{
 		Selector: id.Selector(), Key: key, Body: body,

@@ -1,23 +1,35 @@
 package store
 
 import (
+	"cmp"
 	"context"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/fsm/types/flags"
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 // Limits for all sets together. Every node keeps the definitions in memory, and their history on disk.
 const (
 	maxSets = 10_000
-	// maxSetsEver includes empty sets. They keep their revision, because the copies of SDKs never go back.
+	// maxSetsEver includes empty sets, until their deleted items are forgotten.
 	maxSetsEver     = 100_000
 	maxItems        = 250_000
 	maxBytes        = 128 << 20
 	maxHistoryBytes = 4 << 30
-	maxMemory       = 1 << 30
+	maxMemory       = 1 << 30 // see memoryCap
 )
+
+// memoryCap returns the cap on the memory for flags on a node with the given value of --memory, which is 0 in tests.
+func memoryCap(nodeMemory int) int64 {
+	if nodeMemory == 0 {
+		return maxMemory
+	}
+	return min(int64(nodeMemory)/2, maxMemory)
+}
 
 // setCap is a cap on the sum of a measure over all sets.
 type setCap struct {
@@ -41,6 +53,9 @@ func bytesOf(set *eval.Set) (n int64) {
 // checkCaps refuses a change from base to next that would take too much of a cap. It uses the node's copy, so concurrent
 // writes can exceed a share by their own size. written is the size of the new definitions.
 func (s *Store) checkCaps(ctx context.Context, base, next *eval.Set, written int64) error {
+	if err := s.checkStoredCaps(ctx, base, next, written); err != nil {
+		return err
+	}
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	used := s.totals.GetUsed()
@@ -51,13 +66,9 @@ func (s *Store) checkCaps(ctx context.Context, base, next *eval.Set, written int
 			tenant.Cap{Max: maxSets, Unit: "flag sets that are not empty", Advice: "delete all flags and segments of one"},
 			int64(len(s.sets)) + 1, func(set *eval.Set) int64 { return min(itemsOf(set), 1) },
 		},
-		{
-			tenant.Cap{Max: maxSetsEver, Unit: "flag sets", Advice: "use an existing project and environment"},
-			int64(len(s.sets)) + 1, func(set *eval.Set) int64 { return int64(min(set.Revision(), 1)) },
-		},
 		{tenant.Cap{Max: maxItems, Unit: "flags and segments", Advice: deleteSome}, used.GetItems() + itemsOf(next), itemsOf},
 		{tenant.Cap{Max: maxBytes, Unit: "bytes of flags and segments", Advice: deleteSome}, used.GetBytes() + written, bytesOf},
-		{tenant.Cap{Max: maxMemory, Unit: "bytes of memory for flags", Advice: deleteSome}, s.memory + next.Memory(), (*eval.Set).Memory},
+		{tenant.Cap{Max: s.memoryCap, Unit: "bytes of memory for flags", Advice: deleteSome + ", or raise --memory"}, s.memory + next.Memory(), (*eval.Set).Memory},
 	} {
 		if c.atMost <= c.Max/2 { // up to here, everybody leaves enough free
 			continue
@@ -67,11 +78,71 @@ func (s *Store) checkCaps(ctx context.Context, base, next *eval.Set, written int
 			continue
 		}
 		for id, r := range s.sets {
-			use.Add(c.of(r.set), caller.Has(id.String()))
+			use.Add(c.of(r.set), caller.Owns(id.String()))
 		}
 		if err := c.Check(caller, use); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// checkStoredCaps is like checkCaps, for what only the catalog knows about a set.
+func (s *Store) checkStoredCaps(ctx context.Context, base, next *eval.Set, written int64) error {
+	totals, _ := s.position()
+	if used := totals.GetUsed(); used.GetSets() < maxSetsEver/2 && used.GetHistoryBytes()+written <= maxHistoryBytes/2 {
+		return nil
+	}
+	var sets, history tenant.Use
+	if itemsOf(base) == 0 && itemsOf(next) > 0 {
+		sets.More = 1
+	}
+	if bytesOf(next) > bytesOf(base) { // kills and deletions need no room
+		history.More = written
+	}
+	if sets.More+history.More == 0 {
+		return nil
+	}
+	caller := tenant.From(ctx, access.Write, access.Flags)
+	rows, done := s.view()
+	defer done()
+	err := flags.EachSet(rows, func(name string, row *pb.SetRow) {
+		history.Add(row.HistoryBytes, caller.Owns(name))
+		if !row.Retired {
+			sets.Add(1, caller.Owns(name))
+		}
+	})
+	return cmp.Or(err,
+		tenant.Cap{Max: maxSetsEver, Unit: "flag sets", Advice: "use a project and environment that has flags"}.Check(caller, sets),
+		tenant.Cap{Max: maxHistoryBytes, Unit: "bytes of flag history", Advice: "delete some flags, which are then forgotten after a day"}.Check(caller, history))
+}
+
+// Caps returns the caps of flags, for metrics.
+func (s *Store) Caps() []serve.Cap {
+	stored := func(name string, most int64, used func(*pb.Capacity) int64) serve.Cap {
+		return serve.Cap{Name: name, Max: most, Used: func() int64 {
+			rows, done := s.view()
+			defer done()
+			totals, _ := flags.Totals(rows) // refresh logs a catalog that cannot be read
+			return used(totals.GetUsed())
+		}}
+	}
+	inMemory := func(name string, most int64, of func(*eval.Set) int64) serve.Cap {
+		return serve.Cap{Name: name, Max: most, Used: func() (sum int64) {
+			s.mu.RLock()
+			defer s.mu.RUnlock()
+			for _, r := range s.sets {
+				sum += of(r.set)
+			}
+			return sum
+		}}
+	}
+	return []serve.Cap{
+		inMemory("flag_sets", maxSets, func(set *eval.Set) int64 { return min(itemsOf(set), 1) }),
+		inMemory("flag_memory_bytes", s.memoryCap, (*eval.Set).Memory),
+		stored("flag_sets_with_history", maxSetsEver, (*pb.Capacity).GetSets),
+		stored("flag_items", maxItems, (*pb.Capacity).GetItems),
+		stored("flag_bytes", maxBytes, (*pb.Capacity).GetBytes),
+		stored("flag_history_bytes", maxHistoryBytes, (*pb.Capacity).GetHistoryBytes),
+	}
 }

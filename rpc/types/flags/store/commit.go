@@ -22,6 +22,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
 	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/change"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -236,7 +237,7 @@ func (s *Store) stage(ctx context.Context, c *pb.Commit) error {
 	sending, ctx := errgroup.WithContext(ctx)
 	sending.SetLimit(parallelChunks)
 	for part := range slices.Chunk(data, chunkBytes) {
-		chunk := &pb.Chunk{Upload: c.Upload, Index: c.Chunks, Data: part}
+		chunk := &pb.Chunk{Upload: c.Upload, Index: c.Chunks, Data: part, Owner: serve.OwnerOf(s.node, access.From(ctx))}
 		c.Chunks++
 		sending.Go(func() (err error) {
 			if err = ctx.Err(); err == nil {

@@ -11,6 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/flags"
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
+	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -198,6 +199,9 @@ func (s *Store) Export(ctx context.Context, q *pb.ExportRequest) (*pb.ExportResp
 	}
 	set, err := s.Current(ctx, id)
 	if err != nil {
+		return nil, err
+	}
+	if err := budget.From(ctx).Reserve(ctx, bytesOf(set)); err != nil {
 		return nil, err
 	}
 	if !q.Flagd {

@@ -34,14 +34,15 @@ const (
 
 // Store has the flag sets of a node. It is safe for concurrent use.
 type Store struct {
-	node    serve.Node
-	log     *slog.Logger
-	closing <-chan struct{}
-	stop    func()
-	metrics metrics
-	watches watches
-	now     atomic.Int64
-	ready   atomic.Bool
+	node      serve.Node
+	log       *slog.Logger
+	closing   <-chan struct{}
+	stop      func()
+	metrics   metrics
+	memoryCap int64
+	watches   watches
+	now       atomic.Int64
+	ready     atomic.Bool
 	// retrying has locks, by the hash of a set, with which writers that lost a race queue up.
 	retrying [64]chan struct{}
 
@@ -65,7 +66,7 @@ type replica struct {
 // Open loads the node's copy, and keeps it current until Close is called.
 func Open(env serve.Env) (*Store, error) {
 	s := &Store{
-		node: env.Node, log: env.Log, closing: env.Closing, metrics: newMetrics(), sets: make(map[ID]*replica),
+		node: env.Node, log: env.Log, closing: env.Closing, metrics: newMetrics(), memoryCap: memoryCap(env.Memory), sets: make(map[ID]*replica),
 		missing: &replica{changed: make(chan struct{})}, advanced: make(chan struct{}), watches: watches{open: make(map[*watch]bool)},
 	}
 	for i := range s.retrying {

@@ -276,7 +276,7 @@ func (r *Resolver) Resolve(matches []Match, q *Request, now func() fsm.Time) ([]
 }
 
 // offerFirst offers the first matching entry of each class, and the entries after it that have the same priority. It
-// offers at most limits.MaxLimits+1 of them, because a check with more than MaxLimits is refused. It skips policies for
+// offers at most limits.MaxLimits+1 of them, the oldest ones, because no more can decide a check. It skips policies for
 // which the client has an assignment of its own, because that one replaces the assignment to every client.
 func offerFirst(found []candidate, list []entry, q *Request, own []catalog.Assignment, given int, at *moment) []candidate {
 	class, priority, n := -1, int32(0), 0

@@ -13,6 +13,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -141,6 +142,12 @@ func (ds *Domains) claim(ctx context.Context, q *pb.DomainName) (*pb.Domain, err
 	if old, found := ds.settings.Get(name); found {
 		return old.Value, nil
 	}
+	if caller := tenant.From(ctx, access.Write, access.Links); !caller.All() {
+		owns := func(s serve.Setting[*pb.Domain]) bool { return caller.Owns(ds.GrantName(s.Name)) }
+		if err := ds.settings.CheckShare(owns); err != nil {
+			return nil, err
+		}
+	}
 	d := &pb.Domain{Name: name, TxtName: "_holdfast." + name, TxtValue: "holdfast-verification=" + rand.Text()}
 	setDefaults(d)
 	return ds.put(ctx, d, 0)
@@ -205,3 +212,6 @@ func (ds *Domains) remove(ctx context.Context, q *pb.DomainName) (*pb.DeleteDoma
 	}
 	return &pb.DeleteDomainResponse{}, ds.settings.Delete(ctx, d.Name)
 }
+
+// Cap returns the cap on domains, for metrics.
+func (ds *Domains) Cap() serve.Cap { return ds.settings.Cap("link_domains", catalog.MaxSettings) }

@@ -33,6 +33,9 @@ func (t *term) fire(ctx context.Context, key string) (time.Duration, error) {
 	if now < s.Next {
 		return sleepFor(s.Next - now), nil
 	}
+	if t.Full(s.Task.GetQueue()) { // the times that pass meanwhile count as missed
+		return time.Second, nil
+	}
 	times, err := cron.Parse(s.Cron, s.Zone)
 	if err != nil {
 		t.Log.Error("cannot compute the times of a schedule; update this node's time zone database", "shard", t.shard, "slot", ref.Slot)

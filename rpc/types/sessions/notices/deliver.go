@@ -103,6 +103,9 @@ func (s *service) lead(ctx context.Context, shard uint32, replica serve.Replica,
 	}
 	var running sync.WaitGroup
 	for _, r := range all.Receivers {
+		if r.Receiver.Paused { // its notices wait, up to its backlog
+			continue
+		}
 		c := &courier{service: s, shard: shard, version: all.Version, to: r, failed: make(signal, 1)}
 		if c.send = s.webhookSender(r); r.Receiver.Protocol == protocolOIDC {
 			c.send = s.tokenSender(r.Receiver, all.SealedKey)

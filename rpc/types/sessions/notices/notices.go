@@ -76,6 +76,8 @@ func Open(env serve.Env, describe func(*pb.Notice) (Ended, error), dial webhook.
 			serve.HTTP("GET /.well-known/jwks.json", serve.Read, serve.Traffic, s.serveKeys).Public(),
 		},
 		Metrics: []prometheus.Collector{newCollector(s)},
+		Caps:    []serve.Cap{{Name: "logout_receivers", Max: maxReceivers, Used: func() int64 { return int64(len(s.receivers())) }}},
+		Effects: s.effects,
 		Close: func() {
 			stop()
 			running.Wait()

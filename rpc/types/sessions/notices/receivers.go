@@ -13,6 +13,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/sessions"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
 )
@@ -36,6 +37,7 @@ func (s *service) PutReceiver(ctx context.Context, q *pb.PutReceiverRequest) (*p
 	r := &pb.Receiver{
 		Name: q.Name, Url: q.Url, Protocol: cmp.Or(q.Protocol, protocolWebhook), Reasons: slices.Compact(slices.Sorted(slices.Values(q.Reasons))),
 		Service: q.Service, Issuer: q.Issuer, Audience: q.Audience, MaxBacklog: cmp.Or(q.MaxBacklog, defaultBacklog),
+		Author: serve.Author(ctx, s.Node),
 	}
 	if err := checkReceiver(r, q.Secret); err != nil {
 		return nil, err
@@ -177,4 +179,35 @@ func (s *service) subscribe(ctx context.Context, shard uint32, all *pb.NoticeSet
 		q.List = append(q.List, &pb.Subscription{Receiver: r.Id, Reasons: reasons, MaxBacklog: r.Receiver.MaxBacklog})
 	}
 	return s.call(ctx, shard, sessions.OpSubscribe, q, &pb.None{})
+}
+
+// receivers returns the stored receivers, which must not be changed.
+func (s *service) receivers() []*pb.StoredReceiver {
+	stored, _ := s.settings.Get(settingsName)
+	return stored.Value.GetReceivers()
+}
+
+// effects implements serve.Service.Effects.
+func (s *service) effects(_ context.Context, by func(string) bool) (found []serve.Effect, _ error) {
+	for _, stored := range s.receivers() {
+		if r := stored.Receiver; by(r.Author) {
+			found = append(found, serve.Effect{
+				Area: access.Sessions, Kind: "logout receiver", Name: r.Name, By: r.Author, Paused: r.Paused,
+				Pause: func(ctx context.Context) error { return s.pause(ctx, r.Name) },
+			})
+		}
+	}
+	return found, nil
+}
+
+func (s *service) pause(ctx context.Context, name string) error {
+	_, err := s.change(ctx, func(all *pb.NoticeSettings) error {
+		i, found := find(all, name)
+		if !found {
+			return fsm.Errorf(fsm.NotFound, "no receiver %q", name)
+		}
+		all.Receivers[i].Receiver.Paused = true
+		return nil
+	})
+	return err
 }

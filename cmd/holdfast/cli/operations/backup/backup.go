@@ -12,6 +12,7 @@ import (
 
 	sdk "github.com/holdfastdb/holdfast/client/admin/backup"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/rpc/operations/restore/load"
 	"github.com/holdfastdb/holdfast/storage/backup"
 )
 
@@ -128,8 +129,9 @@ func newVerify(c *cli.CLI) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "verify DIR",
 		Short: "Read backups completely and check them",
-		Long: `verify reads every row of every backup in the directory, or of the one given with --id, and checks all checksums. It needs
-no cluster and writes nothing. The exit code is 1 unless all backups are intact.`,
+		Long: `verify reads every row of every backup in the directory, or of the one given with --id, and checks all checksums. It also
+checks that the rows of each data type agree with each other. It needs no cluster and writes nothing.
+The exit code is 1 unless all backups are intact.`,
 		Example: "  holdfast backup verify ./backups\n  holdfast backup verify ./encrypted --keys backup-keys.json",
 		Args:    cobra.ExactArgs(1),
 		RunE:    func(cmd *cobra.Command, args []string) error { return from.verifyAll(cmd.Context(), c, args[0]) },
@@ -184,10 +186,14 @@ func (v *verdict) verify(ctx context.Context, c *cli.CLI, dir string, from *sour
 	_, total := b.Size()
 	bar := c.Progress(b.ID, total)
 	defer bar.Done()
-	return b.Verify(ctx, func(bytes int) {
+	err = b.Verify(ctx, func(bytes int) {
 		v.Rows, v.Bytes = v.Rows+1, v.Bytes+int64(bytes)
 		bar.Add(int64(bytes))
 	})
+	if err != nil {
+		return err
+	}
+	return load.CheckRows(ctx, b)
 }
 
 func newList(c *cli.CLI) *cobra.Command {

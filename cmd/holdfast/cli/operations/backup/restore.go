@@ -26,7 +26,7 @@ func restoreCommands(c *cli.CLI) []*cobra.Command {
 
 func newRestore(c *cli.CLI) *cobra.Command {
 	var from source
-	var types []string
+	var o load.Options
 	cmd := &cobra.Command{
 		Use:   "restore DIR",
 		Short: "Load a backup into a running cluster that has no data",
@@ -37,15 +37,16 @@ is interrupted, run it again.
 Queues, schedules, webhooks and logout notices stay paused until holdfast backup resume.`,
 		Example: "  holdfast backup restore ./backups\n  holdfast backup restore ./backups --type links,flags",
 		Args:    cobra.ExactArgs(1),
-		RunE:    func(cmd *cobra.Command, args []string) error { return from.restore(cmd.Context(), c, args[0], types) },
+		RunE:    func(cmd *cobra.Command, args []string) error { return from.restore(cmd.Context(), c, args[0], o) },
 	}
 	from.add(cmd)
-	cmd.Flags().StringSliceVar(&types, "type", nil, "restore only "+serve.Enumerate(all.Types.Parts().Names(), "or")+" (default all)")
+	cmd.Flags().StringSliceVar(&o.Types, "type", nil, "restore only "+serve.Enumerate(all.Types.Parts().Names(), "or")+" (default all)")
+	cmd.Flags().BoolVar(&o.AcceptDamaged, "accept-damaged", false, "restore rows that do not agree with each other, although they can halt a shard")
 	return cmd
 }
 
-func (s *source) restore(ctx context.Context, c *cli.CLI, dir string, types []string) error {
-	if _, err := all.Types.Parts().IDs(types); err != nil {
+func (s *source) restore(ctx context.Context, c *cli.CLI, dir string, o load.Options) error {
+	if _, err := all.Types.Parts().IDs(o.Types); err != nil {
 		return cli.UsageErrorf("--type: %v", err)
 	}
 	b, err := s.open(ctx, dir)
@@ -59,8 +60,12 @@ func (s *source) restore(ctx context.Context, c *cli.CLI, dir string, types []st
 	}
 	defer cluster.Close()
 	bar, begin := c.Progress(b.ID, 0), time.Now()
-	r, err := load.Run(ctx, cluster.Conn(), b, load.Options{Types: types, Progress: restoreProgress(c, bar)})
+	o.Progress = restoreProgress(c, bar)
+	r, err := load.Run(ctx, cluster.Conn(), b, o)
 	bar.Done()
+	if errors.Is(err, load.ErrDisagree) {
+		return fmt.Errorf("%w; nothing was restored: choose another backup with --id, or other types with --type", err)
+	}
 	if _, unfinished := errors.AsType[*load.UnfinishedError](err); unfinished {
 		return &cli.ExitError{Code: cli.ExitCode(cli.WithExitCode(err)), Err: err}
 	}

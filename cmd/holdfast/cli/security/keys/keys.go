@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
 	"github.com/holdfastdb/holdfast/client"
@@ -19,15 +20,29 @@ import (
 // New returns the command key.
 func New(c *cli.CLI) *cobra.Command {
 	const service = "holdfast.keys.v1.Keys/"
-	cmd := c.Parent("key", "API keys and the grants of certificates: create, list, rotate, quota, revoke, whoami",
+	cmd := c.Parent("key", "API keys and the grants of certificates: create, list, rotate, quota, revoke, effects, whoami",
 		cli.Verb{
 			Use: "revoke NAME", Short: "End an API key, or all client certificates with a name",
 			Example: "  holdfast key revoke shop\n  holdfast key revoke billing --certificate",
 			Method:  service + "RevokeKey", Args: []string{"name"},
 			Flags: map[string]string{
-				"certificate": "NAME is the common name of client certificates; it can never be used again",
-				"force":       "allow revoking the last admin key",
+				"certificate":  "NAME is the common name of client certificates; it can never be used again",
+				"force":        "allow revoking the last admin key",
+				"pause":        pauseHelp,
+				"free_records": freeHelp,
 			},
+			Table: revokedTable,
+		},
+		cli.Verb{
+			Use: "effects NAME", Short: "List what a key has set up: schedules, webhooks, logout receivers and other keys",
+			Example: "  holdfast key effects shop", Method: service + "ListEffects", Args: []string{"name"},
+			Flags: map[string]string{"certificate": "NAME is the common name of client certificates"}, Table: effectsTable,
+		},
+		cli.Verb{
+			Use: "stop-effects NAME", Short: "Pause what a key has set up, or free its retry records, also after it was revoked",
+			Example: "  holdfast key stop-effects shop --pause --free-records", Method: service + "StopEffects", Args: []string{"name"},
+			Flags: map[string]string{"certificate": "NAME is the common name of client certificates", "pause": pauseHelp, "free_records": freeHelp},
+			Table: effectsTable,
 		},
 		cli.Verb{
 			Use: "quota NAME", Short: "Replace the limits for the requests of an API key on each node",
@@ -172,6 +187,43 @@ func table(list ...*pb.Key) *cli.Table {
 			state = "rotating"
 		}
 		t.Add(key.Name, kind, state, strings.Join(key.Grants, " "), key.Owner, cli.TimeText(key.ExpiresAt), cli.TimeText(key.LastUsedAt))
+	}
+	return t
+}
+
+const (
+	pauseHelp = "pause its schedules, webhooks and logout receivers"
+	freeHelp  = "give the room of its retry records back to other callers"
+)
+
+func revokedTable(m proto.Message) *cli.Table {
+	key := m.(*pb.Key)
+	if key.Effects.GetTotal() == 0 && key.Effects.GetFreedRecords() == 0 && !key.Effects.GetIncomplete() {
+		return &cli.Table{Rows: [][]string{{"Revoked " + key.Name + ". It has set up nothing that goes on."}}}
+	}
+	t := effectsTable(key.Effects)
+	t.Add("Revoked " + key.Name + ". To pause what goes on, run holdfast key stop-effects " + key.Name + " --pause")
+	return t
+}
+
+func effectsTable(m proto.Message) *cli.Table {
+	effects := m.(*pb.Effects)
+	t := &cli.Table{Header: []string{"kind", "name", "author", "state"}}
+	for _, e := range effects.List {
+		state := "goes on"
+		if e.Paused {
+			state = "paused"
+		}
+		t.Add(e.Kind, e.Name, e.Author, state)
+	}
+	if more := int(effects.Total) - len(effects.List); more > 0 {
+		t.Add(fmt.Sprintf("There are %d more.", more))
+	}
+	if effects.FreedRecords > 0 {
+		t.Add(fmt.Sprintf("Freed %d retry records.", effects.FreedRecords))
+	}
+	if effects.Incomplete {
+		t.Add("This is incomplete, so try again: " + effects.Error)
 	}
 	return t
 }

@@ -92,10 +92,22 @@ func queueVerbs() []cli.Verb {
 			Flags: joined(retryFlags, flags{
 				"max_running":               "limit on running tasks, of all workers together; 0 for none",
 				"max_running_by_type":       "the same for one type, such as welcome=5; repeat the flag for more",
+				"max_tasks":                 "quota of unfinished tasks; 0 for none",
+				"max_bytes":                 "quota of bytes in all stored tasks; 0 for none",
+				"default_quota":             "return to the quota that holdfast queue set-default-quota has set",
 				"rate_policy":               "rate-limit policy from which each leased task takes a token; empty for none",
 				"retention in seconds":      "how long to keep finished tasks, except dead and failed ones",
 				"dead_retention in seconds": "how long to keep dead and failed tasks; 0 keeps them until they are deleted",
 			}),
+		},
+		{
+			Use: "default-quota", Short: "Show the quota of the queues that have none of their own", Example: "  holdfast queue default-quota",
+			Method: "Queues/GetDefaultQuota",
+		},
+		{
+			Use: "set-default-quota", Short: "Change the quota of the queues that have none of their own",
+			Example: "  holdfast queue set-default-quota --max-tasks 1000000 --max-bytes 1000000000", Method: "Queues/SetDefaultQuota",
+			Flags: flags{"max_tasks": "unfinished tasks in each queue; 0 for no limit", "max_bytes": "bytes in all stored tasks of each queue; 0 for no limit"},
 		},
 		{
 			Use: "pause QUEUE", Short: "Stop leases from a queue", Example: "  holdfast queue pause mail --type newsletter",

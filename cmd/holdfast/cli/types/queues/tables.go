@@ -54,6 +54,10 @@ func queueTable(q *pb.Queue) *cli.Table {
 		}
 		t.Add(fmt.Sprintf("  of type %q", s.Type), text)
 	}
+	addRow(t, "bytes", uint64(q.Bytes))
+	if q.Outbox > 0 {
+		addRow(t, "outbox", q.Outbox)
+	}
 	t.Add("ready by priority", mapText(q.ReadyByPriority))
 	t.Add("oldest ready", secondsText(q.OldestReadySeconds))
 	t.Add("total", eventsText(q.Totals, 0))
@@ -70,6 +74,12 @@ func queueTable(q *pb.Queue) *cli.Table {
 		addRow(t, "max running", n)
 	}
 	t.Add("max running by type", mapText(s.GetMaxRunningByType()))
+	if n := s.GetMaxTasks(); n > 0 {
+		addRow(t, "max tasks", n)
+	}
+	if n := s.GetMaxBytes(); n > 0 {
+		addRow(t, "max bytes", uint64(n))
+	}
 	t.Add("rate policy", s.GetRatePolicy())
 	t.Add("retention", secondsText(s.GetRetention()))
 	if d := s.GetDeadRetention(); d > 0 {

@@ -1,0 +1,48 @@
+package cluster
+
+import (
+	"context"
+	"fmt"
+	"strconv"
+
+	"github.com/spf13/cobra"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+func newSkip(c *cli.CLI) *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "skip SHARD ENTRY", Short: "Let a halted shard go on without the command that it cannot apply",
+		Long: `A shard halts if none of its replicas can apply a log entry. holdfast cluster health then names the shard and the entry.
+skip leaves out only the command that failed, which has no effect. It does not repair the cause, so the same kind of
+command can halt the shard again. Without --yes, skip only shows what it would leave out.`,
+		Example: "  holdfast cluster skip 2 1407\n  holdfast cluster skip 2 1407 --yes", Args: cobra.ExactArgs(2),
+	}
+	yes := cmd.Flags().Bool("yes", false, "skip the command")
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		shard, err := strconv.ParseUint(args[0], 10, 32)
+		if err != nil {
+			return cli.UsageErrorf("SHARD %q is not a number; the catalog is 0", args[0])
+		}
+		entry, err := strconv.ParseUint(args[1], 10, 64)
+		if err != nil {
+			return cli.UsageErrorf("ENTRY %q is not a number", args[1])
+		}
+		q := &pb.SkipEntryRequest{Shard: uint32(shard), Entry: entry, DryRun: !*yes}
+		return operate(c, cmd, func(ctx context.Context, o *operation) error { return o.skip(ctx, q) })
+	}
+	return cmd
+}
+
+func (o *operation) skip(ctx context.Context, q *pb.SkipEntryRequest) error {
+	r, err := call(ctx, o.cluster.SkipEntry, q)
+	if err != nil {
+		return err
+	}
+	what := fmt.Sprintf("%s in entry %d of shard %d, which failed with: %s", r.Command, q.Entry, q.Shard, r.Reason)
+	if q.DryRun {
+		return fmt.Errorf("nothing was changed: repeat this with --yes to skip %s", what)
+	}
+	return o.Print(r, lines("skipped "+what, "see holdfast cluster health: a later command may halt the shard again"))
+}

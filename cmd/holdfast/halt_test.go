@@ -1,0 +1,88 @@
+package main
+
+import (
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/holdfastdb/holdfast/client/holdfasttest"
+	"github.com/holdfastdb/holdfast/fsm/types/queues"
+	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/internal/testenv"
+	"github.com/holdfastdb/holdfast/storage/backup"
+)
+
+// withoutTasks copies a backup without the rows of tasks. Their queues still list them.
+func withoutTasks(t *testing.T, from string) (dir string) {
+	must := func(err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	b, err := backup.Open(t.Context(), from, "", nil)
+	must(err)
+	defer b.Close()
+	m := b.Manifest
+	m.Shards = slices.Clone(m.Shards)
+	for i := range m.Shards {
+		m.Shards[i].Types = nil
+	}
+	dir = t.TempDir()
+	w, err := backup.Create(t.Context(), dir, m, nil)
+	must(err)
+	defer w.Close()
+	for _, s := range b.Shards {
+		for i := range s.Types {
+			must(b.Rows(t.Context(), &s.Types[i], func(key, value []byte) error {
+				if key[0] == queues.TypeID && key[1] == 't' {
+					return nil
+				}
+				return w.Add(s.ID, key, value)
+			}))
+		}
+	}
+	_, err = w.Commit(nil)
+	must(err)
+	return dir
+}
+
+func TestADamagedBackupHaltsOneShardUntilItsCommandIsSkipped(t *testing.T) {
+	testenv.Slow(t)
+	old, good := *shell, t.TempDir()
+	old.Cluster = holdfasttest.Start(t, 1)
+	old.Must(t, "queue", "enqueue", "mail", "--type", "t")
+	old.Must(t, "backup", "create", good)
+	bad := withoutTasks(t, good)
+
+	s := *shell
+	s.Cluster = holdfasttest.Start(t, 3)
+	for _, command := range []string{"verify", "restore"} {
+		if _, stderr, code := s.Run(t, "backup", command, bad); code == 0 || !strings.Contains(stderr, "do not agree") {
+			t.Fatalf("%s: exit code %d, %s", command, code, stderr)
+		}
+	}
+	s.Must(t, "backup", "restore", bad, "--type", "queues", "--accept-damaged")
+	s.Must(t, "backup", "resume")
+	s.Run(t, "queue", "lease", "mail", "--timeout", "1s") // it gets no answer
+
+	advice := regexp.MustCompile(`command queues.lease failed .* run holdfast (cluster skip \d+ \d+)`)
+	var found []string
+	for found == nil && sleep.For(t.Context(), 200*time.Millisecond) == nil {
+		stdout, stderr, _ := s.Run(t, "cluster", "health")
+		found = advice.FindStringSubmatch(stdout + stderr)
+	}
+	s.Must(t, "key", "create", "still-works", "--grant", "read")
+	skip := strings.Fields(found[1])
+	if _, stderr, code := s.Run(t, skip...); code == 0 || !strings.Contains(stderr, "--yes") {
+		t.Errorf("without confirmation: exit code %d, %s", code, stderr)
+	}
+	s.Must(t, append(skip, "--yes")...)
+	s.Must(t, "cluster", "health", "--wait", "1m")
+	s.Must(t, "queue", "pause", "mail")
+	if out := s.Must(t, "audit", "list"); !strings.Contains(out, "SkipEntry") {
+		t.Errorf("the audit log lacks the skip:\n%s", out)
+	}
+}

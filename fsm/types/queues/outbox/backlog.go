@@ -1,0 +1,87 @@
+package outbox
+
+import (
+	"cmp"
+	"encoding/binary"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	pb "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+)
+
+// The caps of a channel, at which it takes no new tasks. Each pair of slots has its own, so a queue whose target is away
+// delays no other. Changing them needs a new feature level.
+const (
+	MaxWaiting      = 25_000
+	MaxWaitingBytes = 64 << 20
+)
+
+func sourceKey(slot uint16) string { return string(binary.BigEndian.AppendUint16(nil, slot)) }
+
+// CheckRoom returns an error if a channel is full. Send itself never refuses, because notices must not be lost.
+func CheckRoom(tx *fsm.Tx, source, target uint16) error {
+	c, err := channels.Borrow(tx, key(uint32(source), uint32(target)))
+	if c.GetWaiting() >= MaxWaiting || c.GetWaitingBytes() >= MaxWaitingBytes {
+		return fsm.Errorf(fsm.Exhausted, "%d earlier messages still wait for the shard of the target queue: try again later", c.Waiting)
+	}
+	return err
+}
+
+// Waiting returns the number of messages that wait in the channels of a slot.
+func Waiting(r message.Reader, source uint16) (uint64, error) {
+	all, err := sources.Borrow(r, sourceKey(source))
+	return all.GetWaiting(), err
+}
+
+func countSent(tx *fsm.Tx, source uint16, c *pb.Channel, m *pb.Message) error {
+	if tx.Level() < fsm.SharesLevel {
+		return nil
+	}
+	if c.Waiting == 0 {
+		c.Since = int64(tx.Now())
+	}
+	c.Waiting++
+	c.WaitingBytes += uint64(m.SizeVT())
+	n, err := Waiting(tx, source)
+	sources.Keep(tx, sourceKey(source), &pb.Channel{Waiting: n + 1})
+	return err
+}
+
+// countDelivered is called after c.Acknowledged has reached m.
+func countDelivered(tx *fsm.Tx, source uint16, c *pb.Channel, m *pb.Message) error {
+	if c.Waiting <= c.Sent-c.Acknowledged && c.Sent/stride == c.Acknowledged/stride { // m is older than the counts
+		return nil
+	}
+	if c.Waiting == 0 {
+		return nil
+	}
+	c.Waiting--
+	c.WaitingBytes -= min(c.WaitingBytes, uint64(m.SizeVT()))
+	c.Since = int64(tx.Now())
+	if c.Waiting == 0 {
+		c.WaitingBytes, c.Since = 0, 0
+	}
+	n, err := Waiting(tx, source)
+	if n <= 1 {
+		sources.Delete(tx, sourceKey(source))
+	} else {
+		sources.Keep(tx, sourceKey(source), &pb.Channel{Waiting: n - 1})
+	}
+	return err
+}
+
+// backlog adds up the channels of a shard. Since is the earliest one, and Sent the most messages in one channel.
+func backlog(v *fsm.View, _ *pb.Empty) (*pb.Channel, error) {
+	sum := &pb.Channel{}
+	var failed error
+	err := pending.Each(v, "", func(k string, _ *pb.Cursor) bool {
+		var c *pb.Channel
+		if c, failed = channels.Get(v, k); c.GetWaiting() > 0 {
+			sum.Waiting += c.Waiting
+			sum.Sent = max(sum.Sent, c.Waiting)
+			sum.Since = min(cmp.Or(sum.Since, c.Since), c.Since)
+		}
+		return failed == nil
+	})
+	return sum, cmp.Or(failed, err)
+}

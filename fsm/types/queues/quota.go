@@ -1,0 +1,134 @@
+package queues
+
+import (
+	"cmp"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/types/queues/outbox"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
+)
+
+// defaults has one row in each shard, with the quota of the queues that have none. Its key is too short for a slot.
+var defaults = message.Table[state.Settings, *state.Settings]{Prefix: 'd'}
+
+// taskOverhead is roughly what a task needs on disk without its payload, in bytes.
+const taskOverhead = 256
+
+// FollowUpFactor is how many times its quota a queue may hold before follow-ups for it are refused. If they were refused
+// at the quota, a full queue whose tasks have follow-ups could never be worked off.
+const FollowUpFactor = 2
+
+func setDefaultQuota(tx *fsm.Tx, s *state.Settings) (*state.Settings, error) {
+	old, err := defaults.Borrow(tx, "")
+	if err != nil {
+		return nil, err
+	}
+	next := withDefaults(s, old)
+	defaults.Put(tx, "", next)
+	return next, nil
+}
+
+func getDefaultQuota(v *fsm.View, _ *state.Empty) (*state.Settings, error) {
+	stored, err := defaults.Get(v, "")
+	return withDefaults(stored, nil), err
+}
+
+// withDefaults returns the quota of own, with the limits that it lacks from usual. Both may be nil.
+func withDefaults(own, usual *state.Settings) *state.Settings {
+	own = cmp.Or(own, &state.Settings{})
+	return &state.Settings{
+		MaxTasks: new(*cmp.Or(own.MaxTasks, new(usual.GetMaxTasks()))),
+		MaxBytes: new(*cmp.Or(own.MaxBytes, new(usual.GetMaxBytes()))),
+	}
+}
+
+// quota returns the limits that apply to the queue. 0 means none.
+func (q *queue) quota() (tasks, bytes uint64, _ error) {
+	usual, err := defaults.Borrow(q.r, "")
+	tasks, bytes = usual.GetMaxTasks(), usual.GetMaxBytes()
+	if q.Settings.MaxTasks != nil {
+		tasks = *q.Settings.MaxTasks
+	}
+	if q.Settings.MaxBytes != nil {
+		bytes = *q.Settings.MaxBytes
+	}
+	return tasks, bytes, err
+}
+
+// checkQuota returns an error if the queue has reached a multiple of its quota.
+func (q *queue) checkQuota(factor uint64) error {
+	tasks, bytes, err := q.quota()
+	if err != nil {
+		return err
+	}
+	return checkUse(q.Queue, tasks, bytes, factor)
+}
+
+// CheckQuota returns an error if the queue in the result of OpGetQueue has reached a multiple of its quota.
+func CheckQuota(info *state.QueueInfo, factor uint64) error {
+	return checkUse(info.Queue, info.Queue.Settings.GetMaxTasks(), info.Queue.Settings.GetMaxBytes(), factor)
+}
+
+func checkUse(q *state.Queue, maxTasks, maxBytes, factor uint64) error {
+	var tasks uint64
+	for s, n := range q.Depth {
+		if unfinished(state.State(s)) {
+			tasks += uint64(n)
+		}
+	}
+	switch {
+	case maxTasks != 0 && tasks >= factor*maxTasks:
+		return fsm.Errorf(fsm.Exhausted, "queue %s has reached its quota of %d unfinished tasks: wait for its workers, or raise max_tasks", q.Name, maxTasks)
+	case maxBytes != 0 && q.Bytes >= factor*maxBytes:
+		return fsm.Errorf(fsm.Exhausted, "queue %s has reached its quota of %d bytes, finished tasks included: delete tasks, shorten its retention, or raise max_bytes", q.Name, maxBytes)
+	}
+	return nil
+}
+
+// countBytes updates what a task that has moved adds to the bytes of its queue.
+func (q *queue) countBytes(t *state.Task) {
+	if q.tx.Level() < fsm.SharesLevel && t.CountedBytes == 0 {
+		return
+	}
+	q.Bytes -= uint64(t.CountedBytes)
+	t.CountedBytes = 0
+	if t.State != state.State_NONE {
+		t.CountedBytes = taskOverhead + t.BodyBytes + t.ResultBytes + t.DependencyBytes + uint32(len(t.Error))
+	}
+	q.Bytes += uint64(t.CountedBytes)
+}
+
+// checkFollowUps returns an error if there is no room for the follow-ups of a task. Once they are accepted, their
+// queues cannot refuse them.
+func (q *queue) checkFollowUps(c *state.Complete) error {
+	if c.FullQueue != "" {
+		return fsm.Errorf(fsm.Exhausted, "queue %s of a follow-up is far beyond its quota: complete the task later", c.FullQueue)
+	}
+	for _, n := range c.FollowUps {
+		var err error
+		if n.Queue == "" || n.Queue == q.Name {
+			err = q.checkQuota(FollowUpFactor)
+		} else {
+			err = outbox.CheckRoom(q.tx, q.slot, routing.Slot(n.Queue))
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// addQuota adds the limits that apply, and the length of the outbox, to a result.
+func (q *queue) addQuota(info *state.QueueInfo) error {
+	tasks, bytes, err := q.quota()
+	if err != nil {
+		return err
+	}
+	if tasks != 0 || bytes != 0 { // older nodes do not know the fields
+		info.Queue.Settings.MaxTasks, info.Queue.Settings.MaxBytes = &tasks, &bytes
+	}
+	info.Outbox, err = outbox.Waiting(q.r, q.slot)
+	return err
+}

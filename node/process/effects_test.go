@@ -1,0 +1,62 @@
+package process_test
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"testing"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	keyspb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
+	queuespb "github.com/holdfastdb/holdfast/api/pb/queues"
+)
+
+func TestRevokingAKeyListsAndPausesWhatItHasSetUp(t *testing.T) {
+	g := startGuarded(t, nil)
+	admin := keyspb.NewKeysClient(g.local)
+	as := func(key string) context.Context {
+		return metadata.AppendToOutgoingContext(t.Context(), "x-api-key", key)
+	}
+	must := func(_ any, err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	shop, bank := g.key("write:queues:shop/*", "admin:keys"), g.key("write:queues:bank/*")
+	child, err := keyspb.NewKeysClient(g.conn).CreateKey(as(shop), &keyspb.CreateKeyRequest{Name: "child", Grants: []string{"write:queues:shop/*"}})
+	must(nil, err)
+	schedules := queuespb.NewSchedulesClient(g.conn)
+	for name, key := range map[string]string{"shop/a": shop, "shop/b": child.Secret, "bank/a": bank} {
+		ctx := metadata.AppendToOutgoingContext(as(key), "idempotency-key", name)
+		must(schedules.PutSchedule(ctx, &queuespb.PutScheduleRequest{Name: name, Queue: name, Cron: "@daily"}))
+	}
+
+	_, err = keyspb.NewKeysClient(g.conn).StopEffects(as(shop), &keyspb.StopEffectsRequest{Name: "k0", FreeRecords: true})
+	if status.Code(err) != codes.PermissionDenied {
+		t.Errorf("a tenant frees its own records: %v", err)
+	}
+
+	revoked, err := admin.RevokeKey(t.Context(), &keyspb.RevokeKeyRequest{Name: "k0", Pause: true, FreeRecords: true})
+	must(nil, err)
+	var got []string
+	for _, e := range revoked.Effects.List {
+		got = append(got, fmt.Sprint(e.Kind, " ", e.Name, " by ", e.Author, ", paused ", e.Paused))
+	}
+	want := []string{"key child by key:k0, paused false", "schedule shop/a by key:k0, paused true", "schedule shop/b by key:child, paused true"}
+	if !slices.Equal(got, want) || revoked.Effects.Incomplete {
+		t.Errorf("got %q, %q; want %q", got, revoked.Effects.Error, want)
+	}
+	if got := revoked.Effects.FreedRecords; got != 4 {
+		t.Errorf("freed %d records, want two for each request of the key and of its child", got)
+	}
+	for name, want := range map[string]bool{"shop/a": true, "bank/a": false} {
+		s, err := queuespb.NewSchedulesClient(g.local).GetSchedule(t.Context(), &queuespb.ScheduleRequest{Name: name})
+		if err != nil || s.Paused != want {
+			t.Errorf("%s: paused %v, %v; want %v", name, s.GetPaused(), err, want)
+		}
+	}
+}

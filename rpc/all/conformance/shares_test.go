@@ -1,0 +1,39 @@
+package conformance
+
+import (
+	"bytes"
+	"os"
+	"testing"
+)
+
+// checkShares sends each request with an idempotency key. What the shards then keep for
+// retries must count against the share of the caller.
+func checkShares(r *run) {
+	r.each(r.samples, func(s *sample) {
+		r.send(call{sample: s, as: r.root, key: s.place})
+		if n := r.Unowned.Load(); n > 0 {
+			r.t.Fatalf("%s: %s leaves %d retry records that count against no share: execute its commands with serve.CallerOf", s.place, s.op, n)
+		}
+	})
+}
+
+func TestEveryCapIsDocumented(t *testing.T) {
+	page, err := os.ReadFile("../../../docs/operations/caps.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	subject{}.in(t, func(r *run) {
+		caps := r.Conn.Caps()
+		if len(caps) == 0 {
+			r.t.Fatal("no type has a cap")
+		}
+		for _, c := range caps {
+			if !bytes.Contains(page, []byte("| `"+c.Name+"` |")) {
+				r.t.Errorf("docs/operations/caps.md has no row for the cap %s: say who gets which share, and how to make room", c.Name)
+			}
+			if used := c.Used(); used < 0 || used > c.Max/100 {
+				r.t.Errorf("a new cluster uses %d of %d of the cap %s", used, c.Max, c.Name)
+			}
+		}
+	})
+}

@@ -1,0 +1,106 @@
+package cluster
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// SkipEntry implements the service.
+func (s *service) SkipEntry(ctx context.Context, q *pb.SkipEntryRequest) (*pb.SkipEntryResponse, error) {
+	if s.node.Topology() == nil {
+		return nil, serve.ErrNoTopology
+	}
+	found := look(ctx, s.node)
+	i := slices.IndexFunc(found.groups, func(g groupSurvey) bool { return g.id == q.Shard })
+	if i < 0 {
+		return nil, fsm.Errorf(fsm.NotFound, "no shard %d: see holdfast cluster shards", q.Shard)
+	}
+	g := &found.groups[i]
+	fault := g.firstFault()
+	switch {
+	case fault == nil:
+		return nil, fsm.Errorf(fsm.Conflict, "no replica of %s has halted, so there is nothing to skip", groupName(g.id))
+	case fault.Index != q.Entry:
+		return nil, fsm.Errorf(fsm.Conflict, "%s has halted at entry %d, not %d", groupName(g.id), fault.Index, q.Entry)
+	}
+	if why := found.whyNotSkip(g, fault); why != "" {
+		return nil, fsm.Errorf(fsm.Conflict, "entry %d cannot be skipped: %s", q.Entry, why)
+	}
+	if !q.DryRun {
+		if err := s.node.Skip(ctx, g.leader, g.id, fault.Index); err != nil {
+			return nil, err
+		}
+	}
+	return &pb.SkipEntryResponse{Command: fault.Command, Reason: fault.Reason}, nil
+}
+
+// firstFault returns the earliest fault at which a replica has halted, or nil.
+func (g *groupSurvey) firstFault() (first *fsm.Fault) {
+	for _, r := range g.replicas {
+		if r.Halted != nil && (first == nil || r.Halted.Index < first.Index) {
+			first = r.Halted
+		}
+	}
+	return first
+}
+
+// whyNotSkip returns what is in the way of a skip and what to do about it, or "" if there is nothing.
+func (s *survey) whyNotSkip(g *groupSurvey, fault *fsm.Fault) (why string) {
+	if g.leader == "" {
+		why = "wait until the shard has elected a leader"
+	}
+	for _, r := range g.replicas {
+		node, _ := s.t.Node(r.node)
+		isMember := r.role == "voter" || r.role == "learner"
+		switch {
+		case !isMember || node.State == catalog.Removed:
+		case !r.answered:
+			why = fmt.Sprintf("%s does not answer and may have applied it: start that node or, if it is gone for good, %s", node.Name, g.lastResort(node.Name))
+		case r.Applied >= fault.Index:
+			return node.Name + " has applied it, and halted replicas are being rebuilt from a replica that goes on"
+		case r.Halted == nil:
+			why = cmp.Or(why, "wait until "+node.Name+" has reached it")
+		case r.Halted.Place != fault.Place:
+			why = cmp.Or(why, "the replicas have halted at different commands: see holdfast cluster recover --help")
+		}
+	}
+	return why
+}
+
+// lastResort says how to go on without a node.
+func (g *groupSurvey) lastResort(node string) string {
+	if g.id == serve.CatalogGroup { // a removal is a command of the catalog
+		return "see holdfast cluster recover --help"
+	}
+	return "use holdfast cluster remove " + node + " --force"
+}
+
+// halts returns advice about each group with replicas that have halted.
+func (s *survey) halts() (list []string) {
+	for i := range s.groups {
+		g := &s.groups[i]
+		fault := g.firstFault()
+		if fault == nil {
+			continue
+		}
+		var names []string
+		for _, r := range g.replicas {
+			if r.Halted != nil {
+				names = append(names, s.name(r.node))
+			}
+		}
+		advice := cmp.Or(s.whyNotSkip(g, fault), fmt.Sprintf("to go on without it, run holdfast cluster skip %d %d", g.id, fault.Index))
+		list = append(list, fmt.Sprintf("%s has halted at entry %d on %s, because %s failed (%s): %s",
+			groupName(g.id), fault.Index, listed(names), fault.Command, fault.Reason, advice))
+	}
+	return list
+}
+
+func groupName(id uint32) string { return groupNames([]uint32{id}) }

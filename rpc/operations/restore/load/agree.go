@@ -1,0 +1,41 @@
+package load
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/all"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/storage/backup"
+)
+
+// ErrDisagree is wrapped by the error for a backup whose rows contradict each other. Such rows would halt a shard.
+var ErrDisagree = errors.New("the rows of the backup do not agree")
+
+// CheckRows checks that the rows of each data type agree with each other, such as a queue and its tasks. It checks the
+// types with the given numbers, or all if there are none. The checksums must have been verified before.
+func CheckRows(ctx context.Context, b *backup.Backup, types ...uint8) error {
+	inShards, inCatalog := serve.States(all.Types)
+	states := slices.Concat(inShards, inCatalog, []fsm.Type{catalog.Type(all.Types.SettingOwners()...)})
+	for _, shard := range b.Shards {
+		for _, state := range states {
+			stored := slices.IndexFunc(shard.Types, func(t backup.Type) bool { return t.ID == state.ID })
+			chosen := len(types) == 0 || slices.Contains(types, state.ID) || state.Shared != nil
+			if stored < 0 || !chosen || state.Check == nil {
+				continue
+			}
+			rows, err := b.Reader(ctx, &shard.Types[stored])
+			if err != nil {
+				return err
+			}
+			if err := state.CheckBackup(rows, fsm.Slots{First: shard.First, Last: shard.Last}, fsm.Time(shard.Time)); err != nil {
+				return fmt.Errorf("%w: shard %d, %s: %.300s", ErrDisagree, shard.ID, state.Name, err.Error())
+			}
+		}
+	}
+	return nil
+}

@@ -1,0 +1,175 @@
+package keys
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+const (
+	// maxEffects is how many effects an answer lists.
+	maxEffects = 1000
+	// effectsWait is how long the answer to a revocation waits for a list that was not asked for.
+	effectsWait = time.Second
+	// parallelPauses is how many effects are paused at a time.
+	parallelPauses = 16
+)
+
+// ListEffects implements the method of that name.
+func (s *service) ListEffects(ctx context.Context, q *pb.ListEffectsRequest) (*pb.Effects, error) {
+	if err := checkName(access.From(ctx), q.Name, q.Certificate); err != nil {
+		return nil, err
+	}
+	return s.effects(ctx, &pb.StopEffectsRequest{Name: q.Name, Certificate: q.Certificate}), nil
+}
+
+// StopEffects implements the method of that name.
+func (s *service) StopEffects(ctx context.Context, q *pb.StopEffectsRequest) (*pb.Effects, error) {
+	if !q.Pause && !q.FreeRecords {
+		return nil, serve.Invalidf("nothing to do: set pause or free_records")
+	}
+	if err := cmp.Or(checkName(access.From(ctx), q.Name, q.Certificate), s.checkStop(ctx, q)); err != nil {
+		return nil, err
+	}
+	return s.effects(ctx, q), nil
+}
+
+func (s *service) checkStop(ctx context.Context, q *pb.StopEffectsRequest) error {
+	if (q.Pause || q.FreeRecords) && !serve.AllHaveLevel(s.store.node, fsm.SharesLevel) {
+		return fmt.Errorf("%w: pause and free_records", fsm.ErrTooNew)
+	}
+	if q.FreeRecords { // or a tenant could renew its own share
+		return covers(access.From(ctx), []access.Grant{everything})
+	}
+	return nil
+}
+
+// effects lists the effects of a key, after it has done what q asks for. Errors are part of the answer.
+func (s *service) effects(ctx context.Context, q *pb.StopEffectsRequest) *pb.Effects {
+	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
+	defer cancel()
+	id, answer := idOf(q.Name, q.Certificate), new(pb.Effects)
+	var errs []error
+	if q.FreeRecords {
+		freed, err := s.freeRecords(ctx, id)
+		answer.FreedRecords, errs = freed, append(errs, err)
+	}
+	found, err := s.findEffects(ctx, id)
+	errs = append(errs, err)
+	if q.Pause {
+		errs = append(errs, pauseAll(ctx, found))
+	}
+	answer.Total = uint32(len(found))
+	for _, e := range found[:min(len(found), maxEffects)] {
+		answer.List = append(answer.List, &pb.Effect{Kind: e.Kind, Name: e.Name, Author: e.By, Paused: e.Paused})
+	}
+	if err := errors.Join(errs...); err != nil {
+		answer.Incomplete, answer.Error = true, err.Error()
+	}
+	return answer
+}
+
+// findEffects returns those effects of a principal and its keys that the caller may read.
+func (s *service) findEffects(ctx context.Context, id string) (found []serve.Effect, err error) {
+	caller := access.From(ctx)
+	authors := map[string]bool{id: true}
+	for _, r := range s.store.current.Load().descendants(id) {
+		authors[r.id] = true
+		if r.Key.RevokedAt == nil && !slices.ContainsFunc(r.grants, hiddenFrom(caller)) {
+			found = append(found, serve.Effect{Area: access.Keys, Kind: "key", Name: r.Key.Name, By: r.Key.CreatedBy})
+		}
+	}
+	// Half of the time is left for pausing what was found.
+	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout/2)
+	defer cancel()
+	for _, other := range s.store.table.Services() {
+		if other.Effects == nil {
+			continue
+		}
+		list, listErr := other.Effects(ctx, func(principal string) bool { return authors[principal] })
+		err = cmp.Or(err, listErr)
+		found = append(found, slices.DeleteFunc(list, func(e serve.Effect) bool { return !mayOn(caller, access.Read, e) })...)
+	}
+	return found, err
+}
+
+func mayOn(p *access.Principal, role access.Role, e serve.Effect) bool {
+	if e.Scope == "" {
+		return p.MayAll(access.Admin, e.Area, "") // as for their lists
+	}
+	return p.May(role, e.Area, e.Scope)
+}
+
+// descendants returns the keys that a principal has created, directly or through other keys.
+func (v *version) descendants(id string) (list []*record) {
+	children := make(map[string][]*record)
+	for _, r := range v.list {
+		parent := r.Key.CreatedBy
+		if v.records[parent] == nil && r.Key.Founder == id { // the key in between was revoked
+			parent = id
+		}
+		children[parent] = append(children[parent], r)
+	}
+	seen := map[string]bool{id: true} // names can be used again, so there may be a cycle
+	for next := []string{id}; len(next) > 0; next = next[1:] {
+		for _, r := range children[next[0]] {
+			if !seen[r.id] {
+				seen[r.id] = true
+				list, next = append(list, r), append(next, r.id)
+			}
+		}
+	}
+	return list
+}
+
+// pauseAll pauses the effects that can be paused, and marks them.
+func pauseAll(ctx context.Context, effects []serve.Effect) error {
+	var pauses errgroup.Group
+	pauses.SetLimit(parallelPauses)
+	for i := range effects {
+		e := &effects[i]
+		if e.Pause == nil || e.Paused {
+			continue
+		}
+		pauses.Go(func() error {
+			if caller := access.From(ctx); !mayOn(caller, access.Admin, *e) {
+				return serve.Deny(caller, access.Admin, e.Area, e.Scope)
+			}
+			err := e.Pause(ctx)
+			e.Paused = err == nil
+			return err
+		})
+	}
+	return pauses.Wait()
+}
+
+func (s *service) freeRecords(ctx context.Context, id string) (uint32, error) {
+	n := s.store.node
+	call := fsm.FreeRecords(serve.OwnerOf(n, &access.Principal{Name: id}))
+	var freed atomic.Uint32
+	err := serve.AllShards(ctx, n, func(ctx context.Context, shard uint32) error {
+		out, err := n.Do(ctx, shard, []fsm.Call{call})
+		if err != nil {
+			return err
+		}
+		body, err := serve.Only(out)
+		var count fsm.Number
+		if err == nil {
+			err = count.Decode(body)
+		}
+		freed.Add(uint32(count))
+		return err
+	})
+	return freed.Load(), err
+}

@@ -1,0 +1,148 @@
+package queues
+
+import (
+	"cmp"
+	"context"
+	"math"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/queues/outbox"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/fsm/types/queues/schedules"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
+	"github.com/holdfastdb/holdfast/rpc/duty"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/tenant"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+const (
+	maxSchedules = 50_000
+	// censusAge is how long a node counts with the schedules that it has listed, and those that it has added since.
+	censusAge = 5 * time.Second
+	// censusWait is how long a new schedule waits for the list. A silent shard must not stop the schedules of others.
+	censusWait = time.Second
+)
+
+// census has the names of all schedules, as of a short while ago.
+type census struct {
+	mu    sync.Mutex
+	taken time.Time
+	names map[string]bool
+}
+
+// admitSchedule returns an error if a new schedule would exceed the caller's share of the cap.
+func (e *Engine) admitSchedule(ctx context.Context, name string) error {
+	e.renewCensus(ctx)
+	c := &e.census
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if !c.names[name] && len(c.names) >= maxSchedules/2 { // up to here, all callers leave enough free
+		caller, use := tenant.From(ctx, access.Write, access.Queues), tenant.Use{More: 1}
+		for other := range c.names {
+			use.Add(1, caller.Owns(other))
+		}
+		if err := (tenant.Cap{Max: maxSchedules, Unit: "schedules", Advice: "delete some"}).Check(caller, use); err != nil {
+			return err
+		}
+	}
+	c.names[name] = true
+	return nil
+}
+
+func (e *Engine) renewCensus(ctx context.Context) {
+	c := &e.census
+	c.mu.Lock()
+	due := time.Since(c.taken) >= censusAge
+	if due {
+		c.taken = time.Now()
+	}
+	c.mu.Unlock()
+	if !due {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, censusWait)
+	defer cancel()
+	names, err := e.scheduleNames(ctx, "", "")
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if err == nil {
+		clear(c.names)
+	}
+	for _, name := range names {
+		c.names[name] = true
+	}
+}
+
+func (e *Engine) caps() []serve.Cap {
+	return []serve.Cap{
+		{Name: "schedules", Max: maxSchedules, Used: e.ledSchedules},
+		{Name: "outbox_channel", Max: outbox.MaxWaiting, Used: func() int64 { return int64(e.ledOutbox().Sent) }},
+		{Name: "long_polls", Max: maxPolls, Used: e.polls.Used},
+	}
+}
+
+// ledSchedules estimates the schedules of the cluster from the shards that this node leads. Names are spread by a hash.
+func (e *Engine) ledSchedules() int64 {
+	var found, slots int64
+	for shard, r := range duty.LedShards(e.node) {
+		own, _ := serve.SlotsOf(e.node, shard)
+		slots += int64(own.Last-own.First) + 1
+		for after, more := []byte(nil), true; more; more = len(after) > 0 {
+			var page state.KeyPage
+			if readLocal(r, schedules.OpKeys, &state.KeyPage{After: after}, &page) != nil {
+				return 0 // the replica is closing
+			}
+			found += int64(len(page.Keys))
+			after = page.After
+		}
+	}
+	return found * (math.MaxUint16 + 1) / max(slots, 1)
+}
+
+// ledOutbox combines the results of outbox.OpBacklog in the shards that this node leads.
+func (e *Engine) ledOutbox() *state.Channel {
+	sum := &state.Channel{}
+	for _, r := range duty.LedShards(e.node) {
+		var one state.Channel
+		if readLocal(r, outbox.OpBacklog, &state.Empty{}, &one) == nil && one.Waiting > 0 {
+			sum.Waiting += one.Waiting
+			sum.Sent = max(sum.Sent, one.Sent)
+			sum.Since = min(cmp.Or(sum.Since, one.Since), one.Since)
+		}
+	}
+	return sum
+}
+
+// effects implements serve.Service.Effects.
+func (e *Engine) effects(ctx context.Context, by func(string) bool) ([]serve.Effect, error) {
+	names, listErr := e.scheduleNames(ctx, "", "")
+	found := make([]serve.Effect, len(names))
+	var reads errgroup.Group
+	reads.SetLimit(16)
+	for i, name := range names {
+		reads.Go(func() error {
+			s := &state.Schedule{}
+			err := e.Do(ctx, routing.Slot(name), schedules.OpGet, scheduleRef(name), s)
+			if serve.CodeOf(err) == fsm.NotFound { // deleted meanwhile
+				return nil
+			}
+			if err == nil && by(s.Author) {
+				found[i] = serve.Effect{
+					Area: access.Queues, Scope: name, Kind: "schedule", Name: name, By: s.Author, Paused: s.Paused && !s.Restored,
+					Pause: func(ctx context.Context) error {
+						return e.Do(ctx, routing.Slot(name), schedules.OpPause, scheduleRef(name), &state.Schedule{})
+					},
+				}
+			}
+			return err
+		})
+	}
+	err := cmp.Or(reads.Wait(), listErr)
+	return slices.DeleteFunc(found, func(f serve.Effect) bool { return f.Name == "" }), err
+}

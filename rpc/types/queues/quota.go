@@ -1,0 +1,174 @@
+package queues
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"math"
+	"sync"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/types/queues"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/fsm/types/queues/workflows"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
+	"github.com/holdfastdb/holdfast/rpc/duty"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/tenant"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// A queue refuses Enqueue by itself. Tasks of follow-ups, workflows and schedules come from other shards and cannot be
+// refused on arrival, so their sources ask this node what it knows about the queue.
+
+const (
+	// useAge is how old the use of a queue may be before it is read again.
+	useAge = time.Second
+	// maxUses limits the queues whose use a node remembers.
+	maxUses = 10_000
+	// maxQuotaBytes leaves room to multiply a quota.
+	maxQuotaBytes = 1 << 52
+)
+
+// uses remembers how full queues are. It reads them in the background, so that a silent shard delays no other.
+type uses struct {
+	engine *Engine
+	reads  *duty.Queue
+
+	mu      sync.Mutex
+	byQueue map[string]use
+}
+
+type use struct {
+	asked time.Time
+	// atQuota and farBeyond are the errors for new tasks and for follow-ups, or nil.
+	atQuota, farBeyond error
+}
+
+func newUses(ctx context.Context, e *Engine) *uses {
+	u := &uses{engine: e, byQueue: make(map[string]use)}
+	u.reads = duty.NewQueue(ctx, u.read)
+	return u
+}
+
+// of returns what is known about a queue, and reads it again if that is old.
+func (u *uses) of(queue string) use {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	known := u.byQueue[queue]
+	if time.Since(known.asked) < useAge {
+		return known
+	}
+	if len(u.byQueue) >= maxUses {
+		maps.DeleteFunc(u.byQueue, func(_ string, old use) bool { return time.Since(old.asked) > serve.RequestTimeout })
+	}
+	if len(u.byQueue) < maxUses || !known.asked.IsZero() {
+		known.asked = time.Now()
+		u.byQueue[queue] = known
+		u.reads.Add(queue)
+	}
+	return known
+}
+
+func (u *uses) read(ctx context.Context, queue string) (time.Duration, error) {
+	info := &state.QueueInfo{}
+	if u.engine.Do(ctx, routing.Slot(queue), queues.OpGetQueue, &state.QueueRef{Queue: queue}, info) != nil {
+		return duty.Done, nil //nolint:nilerr // the next task for the queue asks again
+	}
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	u.byQueue[queue] = use{u.byQueue[queue].asked, queues.CheckQuota(info, 1), queues.CheckQuota(info, queues.FollowUpFactor)}
+	return duty.Done, nil
+}
+
+// fullQueue returns a queue that has no room for a follow-up, or "".
+func (u *uses) fullQueue(followUps []*state.NewTask) string {
+	for _, t := range followUps {
+		if t.Queue != "" && u.of(t.Queue).farBeyond != nil {
+			return t.Queue
+		}
+	}
+	return ""
+}
+
+// quota checks the limits in a request, and returns them as settings.
+func (c *checker) quota(maxTasks *uint32, maxBytes *float64) *state.Settings {
+	s := &state.Settings{}
+	if maxTasks != nil {
+		s.MaxTasks = new(uint64(*maxTasks))
+	}
+	if maxBytes != nil {
+		if whole := *maxBytes >= 0 && *maxBytes <= maxQuotaBytes && *maxBytes == math.Trunc(*maxBytes); !whole {
+			c.Failf("max_bytes is %v: use a whole number of bytes, or 0 for no limit", *maxBytes)
+		}
+		s.MaxBytes = new(uint64(*maxBytes))
+	}
+	return s
+}
+
+// addQuota adds the quota in a request to its command.
+func (e *Engine) addQuota(ctx context.Context, q *pb.ConfigureRequest, command *state.Configure) error {
+	own := q.MaxTasks != nil || q.MaxBytes != nil
+	switch {
+	case !own && !q.DefaultQuota:
+		return nil
+	case own && q.DefaultQuota:
+		return serve.Invalidf("default_quota cannot be combined with max_tasks or max_bytes")
+	case !serve.AllHaveLevel(e.node, fsm.SharesLevel):
+		return fmt.Errorf("%w: the quota of a queue", fsm.ErrTooNew)
+	}
+	var c checker
+	quota := c.quota(q.MaxTasks, q.MaxBytes)
+	command.Settings.MaxTasks, command.Settings.MaxBytes, command.DefaultQuota = quota.MaxTasks, quota.MaxBytes, q.DefaultQuota
+	return cmp.Or(tenant.From(ctx, access.Admin, access.Queues).Allow("*"), c.Err) // or a tenant could lift its own quota
+}
+
+func (e *Engine) setDefaultQuota(ctx context.Context, q *pb.Quota) (*pb.Quota, error) {
+	var c checker
+	quota := c.quota(q.MaxTasks, q.MaxBytes)
+	if q.MaxTasks == nil && q.MaxBytes == nil {
+		c.Failf("nothing to change: set max_tasks or max_bytes")
+	}
+	s, err := step(0, queues.OpSetDefaultQuota, quota)
+	if err = cmp.Or(c.Err, err); err != nil {
+		return nil, err
+	}
+	err = serve.AllShards(ctx, e.node, func(ctx context.Context, shard uint32) error {
+		out, err := e.node.Do(ctx, shard, []fsm.Call{s.Call})
+		if err == nil {
+			_, err = serve.Only(out)
+		}
+		return err
+	})
+	if err != nil {
+		return nil, serve.Errorf(serve.OutcomeUnknown, "not all shards have the quota: repeat the request: %v", err)
+	}
+	return e.getDefaultQuota(ctx, nil)
+}
+
+func (e *Engine) getDefaultQuota(ctx context.Context, _ *pb.GetDefaultQuotaRequest) (*pb.Quota, error) {
+	s := &state.Settings{}
+	if err := e.Do(ctx, 0, queues.OpGetDefaultQuota, &state.Empty{}, s); err != nil {
+		return nil, err
+	}
+	return &pb.Quota{MaxTasks: new(uint32(s.GetMaxTasks())), MaxBytes: new(float64(s.GetMaxBytes()))}, nil
+}
+
+// checkQuotas returns an error if a queue of a new workflow is full. A workflow that exists may be submitted again.
+func (e *Engine) checkQuotas(ctx context.Context, w *state.Workflow) error {
+	for _, m := range w.Members {
+		full := e.uses.of(m.Queue).atQuota
+		if full == nil {
+			continue
+		}
+		err := e.Do(ctx, uint16(w.Ref.Slot), workflows.OpGet, w.Ref, &state.Workflow{})
+		if serve.CodeOf(err) == fsm.NotFound {
+			return full
+		}
+		return err
+	}
+	return nil
+}

@@ -1,0 +1,124 @@
+package queues
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/fsm/types/queues/outbox"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+)
+
+func TestAQueueRefusesTasksBeyondItsQuota(t *testing.T) {
+	withNode(t, func(t *testing.T, n testNode) {
+		n.send(200, "PUT queue-quota", `{"max_tasks": 2}`)
+		n.SplitAll()
+		n.put("q", `{}`)
+		n.put("q", `{}`)
+		same(t, "reason", n.send(429, "POST queues/q/tasks", `{}`)["reason"], "EXHAUSTED")
+		n.put("other", `{}`)
+
+		n.report(200, "complete", n.lease(&pb.LeaseRequest{Queue: "q"})[0])
+		n.put("q", `{}`)
+
+		n.send(200, "PATCH queues/q", `{"max_tasks": 0, "max_bytes": 2000}`)
+		large := n.put("q", `{"payload": "`+strings.Repeat("x", 2000)+`"}`)
+		n.send(429, "POST queues/q/tasks", `{}`)
+		n.send(200, "DELETE tasks/"+large, ``)
+		n.put("q", `{}`)
+
+		n.send(200, "PATCH queues/q", `{"default_quota": true}`)
+		n.send(429, "POST queues/q/tasks", `{}`)
+	})
+}
+
+func TestATenantCannotLiftItsQuota(t *testing.T) {
+	withNode(t, func(t *testing.T, n testNode) {
+		n.send(200, "PATCH queues/shop.q", `{"max_tasks": 1}`)
+		shop := n.As(servetest.Principal(t, "shop", "admin:queues:shop.*"))
+		for _, request := range []struct {
+			method, path, body string
+			want               int
+		}{
+			{"PATCH", "queues/shop.q", `{"max_tasks": 0}`, 403},
+			{"PATCH", "queues/shop.q", `{"default_quota": true}`, 403},
+			{"PUT", "queue-quota", `{"max_tasks": 0}`, 403},
+			{"DELETE", "queues/shop.q", ``, 409},
+		} {
+			status, _ := shop.REST(request.method, "/api/v1/"+request.path, request.body)
+			same(t, fmt.Sprint(request), status, request.want)
+		}
+	})
+}
+
+// completeWith completes a new task of the queue q with follow-ups, and returns the status.
+func (n testNode) completeWith(queue string, followUps int) int {
+	n.put("q", `{}`)
+	task := n.lease(&pb.LeaseRequest{Queue: "q", LeaseSeconds: 3600})[0]
+	list := strings.TrimSuffix(strings.Repeat(`{"queue": "`+queue+`"},`, followUps), ",")
+	status, _ := n.REST("POST", "/api/v1/tasks/"+task.TaskId+"/complete", `{"lease_token": "`+task.LeaseToken+`", "follow_ups": [`+list+`]}`)
+	return status
+}
+
+func TestFollowUpsStopAtTwiceTheQuota(t *testing.T) {
+	withNode(t, func(t *testing.T, n testNode) {
+		target := n.elsewhere()
+		n.send(200, "PATCH queues/"+target, `{"max_tasks": 2}`)
+		accepted := 0
+		for accepted < 10 && n.completeWith(target, 1) == 200 {
+			accepted++
+			time.Sleep(2 * useAge)
+		}
+		if accepted < 4 || accepted > 5 {
+			t.Errorf("%d follow-ups were accepted, want 4, or one more because the node learns it late", accepted)
+		}
+	})
+}
+
+func TestSchedulesWaitWhileTheirQueueIsFull(t *testing.T) {
+	withNode(t, func(t *testing.T, n testNode) {
+		n.send(200, "PATCH queues/q", `{"max_tasks": 3}`)
+		n.send(200, "PUT schedules/s", `{"cron": "@every 2s", "queue": "q"}`)
+		time.Sleep(time.Minute)
+		if got := n.send(200, "GET queues/q", ``)["backlog"]; got != 3.0 && got != 4.0 {
+			t.Errorf("the queue has %v tasks, want 3, or one more because the node learns it late", got)
+		}
+	})
+}
+
+func TestTheOutboxHasACapAndIsShown(t *testing.T) {
+	withNode(t, func(t *testing.T, n testNode) {
+		target := n.elsewhere()
+		n.Of(target).Silent.Store(true)
+		begin := time.Now()
+		for range outbox.MaxWaiting / 1000 {
+			same(t, "status below the cap", n.completeWith(target, 1000), 200)
+		}
+		same(t, "status at the cap", n.completeWith(target, 1), 429)
+		same(t, "time spent waiting for the silent shard", time.Since(begin), 0)
+		same(t, "outbox", n.send(200, "GET queues/q", ``)["outbox"], any(float64(outbox.MaxWaiting)))
+		same(t, "metric", EngineOf(n.Conn).ledOutbox().Waiting, outbox.MaxWaiting)
+
+		n.Of(target).Silent.Store(false)
+		time.Sleep(time.Minute)
+		same(t, "outbox afterwards", n.send(200, "GET queues/q", ``)["outbox"], any(0.0))
+		same(t, "status afterwards", n.completeWith(target, 1), 200)
+	})
+}
+
+func TestATenantGetsAShareOfTheSchedules(t *testing.T) {
+	withNode(t, func(t *testing.T, n testNode) {
+		c := &EngineOf(n.Conn).census
+		c.taken = time.Now()
+		for i := range maxSchedules / 2 {
+			c.names[fmt.Sprint("shop.", i)] = true
+		}
+		for tenant, want := range map[string]int{"shop": 429, "bank": 200} {
+			caller := n.As(servetest.Principal(t, tenant, "write:queues:"+tenant+".*"))
+			status, _ := caller.REST("PUT", "/api/v1/schedules/"+tenant+".new", `{"cron": "@daily", "queue": "`+tenant+`.q"}`)
+			same(t, tenant, status, want)
+		}
+	})
+}
