@@ -290,7 +290,7 @@ func (n *Node) Ready() error {
 		if !ok {
 			return fmt.Errorf("replica of shard %d is not open yet", group)
 		}
-		if g.Halted() != nil { // the node forwards the group's requests, and serves all others
+		if g.HasHalted() { // the node forwards the group's requests, and serves all others
 			return nil
 		}
 		if leader, _ := g.Leader(); leader == "" {

@@ -20,6 +20,9 @@ var errHalted = errors.New("the replica has halted")
 // Halted returns why the replica applies no entries, or nil if it does.
 func (g *Group) Halted() *fsm.Fault { return g.machine.halted.Load() }
 
+// HasHalted reports whether the replica applies no entries.
+func (g *Group) HasHalted() bool { return g.Halted() != nil }
+
 // halt takes the machine back to the state before an entry that failed, and stores that state. The caller holds turn.
 func (m *machine) halt(f *fsm.Fault) error {
 	for {

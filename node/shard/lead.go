@@ -87,7 +87,7 @@ func (g *Group) followState() {
 	g.clock.start(g.machine.Applied().Time)
 	err := g.append(&fsm.Entry{Kind: fsm.TermStart}, 16).Error()
 	switch {
-	case g.Halted() != nil: // at an earlier entry, so the term has not begun
+	case g.HasHalted(): // at an earlier entry, so the term has not begun
 	case err == nil:
 		g.clock.raise(g.machine.Applied().Time) // the state may have been behind the log until now
 		g.follow(term)

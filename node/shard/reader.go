@@ -128,7 +128,7 @@ func (g *Group) nudge() {
 			return
 		}
 		now.err = fromRaft(g.append(&fsm.Entry{Kind: fsm.Nudge}, 16).Error())
-		if g.Halted() != nil { // the entry was not applied
+		if g.HasHalted() { // the entry was not applied
 			now.err = fsm.ErrNotLeader
 		}
 		close(now.done)

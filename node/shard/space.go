@@ -27,7 +27,7 @@ func (g *Group) withinSpace(f *fsm.Frame) (*fsm.Frame, error) {
 // nothing while another replica is receiving the state. Calls must not overlap.
 func (g *Group) TruncateLog(index uint64) error {
 	r := g.raft()
-	if g.machine.sending.busy() || g.Halted() != nil {
+	if g.machine.sending.busy() || g.HasHalted() {
 		return nil
 	}
 	usual, last := r.ReloadableConfig(), r.LastIndex()
