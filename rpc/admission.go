@@ -20,6 +20,9 @@ import (
 // MaxHeaderBytes limits the headers of a request, over HTTP and gRPC.
 const MaxHeaderBytes = 32 << 10
 
+// maxHeaderNames limits the different headers of an HTTP request. Tiny ones need much more memory than their text.
+const maxHeaderNames = 128
+
 // maxStreams limits the streams of a connection. Strangers can keep only health checks open, and at most healthStreams.
 const maxStreams, healthStreams = 256, 8
 
@@ -101,7 +104,7 @@ func (c *connection) watchCaller(ended *access.Principal) {
 
 // admitCall applies the limits for strangers to a gRPC call before it gets a goroutine.
 func admitCall(ctx context.Context, info *tap.Info) (context.Context, error) {
-	ctx = withHeaders(ctx, info.Header)
+	ctx = withMarker(withHeaders(ctx, info.Header))
 	c := strangerOf(ctx)
 	if c == nil {
 		return ctx, nil
@@ -120,6 +123,11 @@ func admitCall(ctx context.Context, info *tap.Info) (context.Context, error) {
 // admitted applies the limits for strangers to HTTP requests.
 func admitted(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if len(r.Header) > maxHeaderNames {
+			w.Header().Set("Connection", "close")
+			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(serve.Invalidf("the request has more than %d headers", maxHeaderNames)))
+			return
+		}
 		if c := strangerOf(r.Context()); c != nil {
 			if !c.stranger.Begin(1) {
 				w.Header().Set("Connection", "close")

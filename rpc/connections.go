@@ -144,6 +144,16 @@ type connection struct {
 	watch  *time.Timer                      // see watchCaller
 }
 
+// isGone reports whether the connection is closed. c may be nil.
+func (c *connection) isGone() bool {
+	if c == nil {
+		return false
+	}
+	c.all.mu.Lock()
+	defer c.all.mu.Unlock()
+	return c.gone
+}
+
 // evict closes the connection. The caller holds the listener's mutex.
 func (c *connection) evict() {
 	c.leave()

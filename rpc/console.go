@@ -9,6 +9,8 @@ import (
 
 	"google.golang.org/grpc/peer"
 
+	"github.com/holdfastdb/holdfast/rpc/budget"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -25,9 +27,18 @@ func (s *Server) openConsole(env serve.Env, open *services) (err error) {
 	env.Table = open.table
 	env.API = serve.API(open.table)
 	open.console, err = s.options.Console(serve.ConsoleEnv{
-		Env: env, IdentifyRequest: s.identifyRequest, Trust: s.trust,
+		Env: env, IdentifyRequest: s.identifyViewer, Trust: s.trust,
 	})
 	return err
+}
+
+// identifyViewer is like identifyRequest. From then on, the request uses the viewer's share of memory, which strangers cannot fill.
+func (s *Server) identifyViewer(r *http.Request) (*http.Request, error) {
+	r, err := s.identifyRequest(r)
+	if err == nil {
+		budget.From(r.Context()).MoveTo(access.From(r.Context()).Share())
+	}
+	return r, err
 }
 
 // withConsole serves the requests of the console, and sends all others to next.

@@ -1,11 +1,13 @@
 package rpc
 
 import (
+	"context"
 	"encoding/binary"
 	"errors"
 	"math"
 	"net"
 	"sync"
+	"sync/atomic"
 
 	"golang.org/x/net/http2"
 	"google.golang.org/grpc/credentials"
@@ -22,9 +24,8 @@ const (
 	messageHeaderBytes = 5 // of gRPC: a flag and the length
 	prefaceBytes       = len(http2.ClientPreface)
 	// intakeStep is how much the count must change before the budget hears of it.
-	intakeStep = 256 << 10
-	// freeIntake is how much a connection may collect even if its share of the budget is used up.
-	freeIntake = 2 << 20
+	// Each step is a small reservation, for which there is room even if large requests of the principal must wait.
+	intakeStep = 64 << 10
 )
 
 var errIntake = errors.New("the incomplete messages of the connection need too much memory")
@@ -48,7 +49,8 @@ func (c countingCredentials) ServerHandshake(raw net.Conn) (net.Conn, credential
 // intake is a connection that counts its incomplete messages while it has streams.
 type intake struct {
 	net.Conn
-	incomplete incomplete // only for the reader
+	incomplete incomplete   // only for the reader
+	bytes      atomic.Int64 // a copy of incomplete.bytes
 
 	mu      sync.Mutex
 	streams int
@@ -56,15 +58,23 @@ type intake struct {
 	held    int64
 }
 
-// watch makes the connection count against a share until the returned function is called. in may be nil.
-func (in *intake) watch(b *budget.Budget, share string) (end func()) {
+// intakeOf returns the intake of a gRPC call, or nil.
+func intakeOf(ctx context.Context) *intake {
+	if c := connectionOf(ctx); c != nil {
+		return c.intake.Load()
+	}
+	return nil
+}
+
+// watch makes the connection count against the principal of a claim until the returned function is called. in may be nil.
+func (in *intake) watch(of *budget.Claim) (end func()) {
 	if in == nil {
 		return func() {}
 	}
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	if in.streams == 0 {
-		in.claim, in.held = b.Begin(share), 0
+		in.claim, in.held = of.Sibling(), 0
 	}
 	in.streams++
 	return func() {
@@ -80,6 +90,7 @@ func (in *intake) watch(b *budget.Budget, share string) (end func()) {
 func (in *intake) Read(b []byte) (int, error) {
 	n, err := in.Conn.Read(b)
 	in.incomplete.scan(b[:n])
+	in.bytes.Store(in.incomplete.bytes)
 	if err == nil && !in.reserve() {
 		return 0, errIntake
 	}
@@ -91,12 +102,13 @@ func (in *intake) reserve() bool {
 	defer in.mu.Unlock()
 	// The rest belongs to calls with one request, which count it themselves.
 	needed := min(in.incomplete.bytes, int64(in.streams)*maxRequest) / intakeStep * intakeStep
-	more := needed - in.held
-	in.held = needed
-	if more > 0 && needed > freeIntake {
-		return in.claim.Try(more) == nil
+	for ; in.held < needed; in.held += intakeStep {
+		if in.claim.Try(intakeStep) != nil {
+			return false
+		}
 	}
-	in.claim.Add(more)
+	in.claim.Add(needed - in.held)
+	in.held = needed
 	return true
 }
 

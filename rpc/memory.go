@@ -12,7 +12,6 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/encoding"
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
 
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
 	"github.com/holdfastdb/holdfast/rpc/budget"
@@ -97,9 +96,17 @@ func (s *Server) budgeted(copies int64, next http.Handler) http.Handler {
 	})
 }
 
-// slowReceipt is how long a request may take to arrive before it counts as one of the largest size. gRPC does not reveal
-// the size of a message that is incomplete.
+// slowReceipt is how long a request may take to arrive before it is counted.
 const slowReceipt = 50 * time.Millisecond
+
+// countIncomplete counts a request that is still arriving, until release is called. gRPC does not reveal its size.
+func countIncomplete(ctx context.Context) (release func(), _ error) {
+	claim := budget.From(ctx)
+	if in := intakeOf(ctx); in != nil && in.bytes.Load() < intakeStep { // probably a small one whose packet is late
+		return in.watch(claim), nil
+	}
+	return func() { claim.Add(-maxRequest) }, claim.Try(maxRequest)
+}
 
 // receive decodes the only request of a call, if there is room for it.
 func receive(ctx context.Context, decode func(any) error, q codec.Target) error {
@@ -108,9 +115,10 @@ func receive(ctx context.Context, decode func(any) error, q codec.Target) error 
 	}
 	claim := budget.From(ctx)
 	refusal := make(chan error, 1)
+	var release func()
 	slow := time.AfterFunc(slowReceipt, func() {
-		err := claim.Try(maxRequest)
-		if err != nil {
+		var err error
+		if release, err = countIncomplete(ctx); err != nil {
 			abort(ctx, err)
 		}
 		refusal <- err
@@ -122,7 +130,7 @@ func receive(ctx context.Context, decode func(any) error, q codec.Target) error 
 		}
 		err := <-refusal
 		if err == nil {
-			claim.Add(-maxRequest)
+			release()
 		}
 		return serve.StatusOf(err)
 	})
@@ -160,34 +168,6 @@ func abort(ctx context.Context, err error) {
 	if st, ok := grpc.ServerTransportStreamFromContext(ctx).(interface{ WriteStatus(*status.Status) error }); ok {
 		_ = st.WriteStatus(status.Convert(serve.StatusOf(err))) // fails only if the connection is gone
 	}
-}
-
-// largeAnswer is the size in bytes from which a message is counted until it has left the node.
-const largeAnswer = 16 << 10
-
-// sendTimeout is how long a client may take to read a large answer. After that, its connection is closed.
-const sendTimeout = 30 * time.Second
-
-// endAfterSending ends a claim when the answer has left the node, and returns what gRPC must send. gRPC keeps an answer
-// after its handler has returned, for as long as the client does not read it.
-func endAfterSending(ctx context.Context, claim *budget.Claim, answer any) any {
-	m, ok := answer.(proto.Message)
-	if !ok || codec.Size(m) < largeAnswer {
-		claim.End()
-		return answer
-	}
-	_ = grpc.SetSendCompressor(ctx, encoding.Identity) // or gRPC would keep a compressed copy that nothing counts
-	conn := connectionOf(ctx)
-	stalled := time.AfterFunc(sendTimeout, func() {
-		if conn != nil {
-			_ = conn.Close()
-		}
-		claim.End()
-	})
-	return codec.Tracked{Message: m, Released: func() {
-		stalled.Stop()
-		claim.End()
-	}}
 }
 
 // budgetMetrics returns the metrics of a budget.

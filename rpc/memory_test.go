@@ -6,6 +6,7 @@ import (
 	"net"
 	"net/http"
 	"net/http/httptest"
+	"runtime"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -85,6 +86,7 @@ func withEcho(t *testing.T, test func(*testing.T, *budget.Budget, *grpc.ClientCo
 		b := newBudget(0)
 		echo := func(_ any, ctx context.Context, decode func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
 			claim, q := b.Begin("key:shop"), new(wrapperspb.BytesValue)
+			claim.Add(1)
 			if err := receive(budget.With(ctx, claim), decode, codec.Target{Message: q}); err != nil {
 				claim.End()
 				return nil, err
@@ -139,12 +141,50 @@ func TestASlowRequestCountsAsALargeOneAndIsRefusedWithoutRoom(t *testing.T) {
 	withEcho(t, func(t *testing.T, b *budget.Budget, conn *grpc.ClientConn) {
 		beginEcho(t, conn)
 		time.Sleep(time.Second)
-		if got := b.Usage().Used; got != maxRequest {
-			t.Errorf("%d bytes are in use, want %d", got, maxRequest)
+		if got := b.Usage().Used; got != maxRequest+1 {
+			t.Errorf("%d bytes are in use, want %d", got, maxRequest+1)
 		}
 		b.Begin("key:shop").Add(b.Usage().Size)
 		if err := beginEcho(t, conn).RecvMsg(new(wrapperspb.BytesValue)); status.Code(err) != codes.ResourceExhausted {
 			t.Errorf("got %v, want RESOURCE_EXHAUSTED", err)
 		}
+	})
+}
+
+func TestSmallAndEmptyAnswersEndTheirClaimsAtOnce(t *testing.T) {
+	withEcho(t, func(t *testing.T, b *budget.Budget, conn *grpc.ClientConn) {
+		b.Begin("key:other").Add(1)
+		for _, size := range []int{0, 1, 1021, 1022, 5000} {
+			q, answer := wrapperspb.Bytes(make([]byte, size)), new(wrapperspb.BytesValue)
+			if err := conn.Invoke(t.Context(), "/test/Echo", q, answer); err != nil || len(answer.Value) != size {
+				t.Fatalf("%d bytes came back as %d, %v", size, len(answer.Value), err)
+			}
+			synctest.Wait()
+			if got := b.Usage().Used; got != 1 {
+				t.Errorf("after an answer of %d bytes, %d are in use, want only the other principal's byte", size, got)
+			}
+		}
+	})
+}
+
+func TestAnAnswerThatWasDroppedSilentlyEndsItsClaim(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b := newBudget(0)
+		call := func() context.Context {
+			ctx, claim := withMarker(t.Context()), b.Begin("key:shop")
+			claim.Add(1)
+			endWhenGone(ctx, claim)
+			return ctx
+		}
+		kept := call()
+		call()
+		for range 3 {
+			time.Sleep(unsentCheck)
+			runtime.GC()
+		}
+		if got := b.Usage().Used; got != 1 {
+			t.Errorf("%d claims are left, want the one whose call is still held", got)
+		}
+		runtime.KeepAlive(kept)
 	})
 }

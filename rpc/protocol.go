@@ -81,6 +81,12 @@ func (s *Server) serveProtocol(p *serve.Protocol, w http.ResponseWriter, r *http
 	c, _ := begin(addr)
 	if r.Method == http.MethodGet {
 		c.end()
+		claim := s.budget.Begin(access.From(r.Context()).Share())
+		defer claim.End()
+		if err := claim.TryLasting(streamMemory + headerMemory(withHeaders(r.Context(), r.Header))); err != nil {
+			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
+			return
+		}
 		ctx, cancel := context.WithCancel(r.Context())
 		defer cancel()
 		defer context.AfterFunc(s.httpStreams, cancel)()

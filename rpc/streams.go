@@ -1,6 +1,12 @@
 package rpc
 
 import (
+	"context"
+	"errors"
+	"sync/atomic"
+	"time"
+
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
@@ -12,8 +18,17 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// streamMemory is for the goroutines and small buffers of a stream, in bytes.
-const streamMemory = 32 << 10
+const (
+	// streamMemory is for the goroutines and small buffers of a stream, in bytes.
+	streamMemory = 32 << 10
+	// streamWindow is how many bytes gRPC buffers for a stream from which nothing reads. It grants more for a large
+	// message that is being read.
+	streamWindow = 64 << 10
+	// largeMessage is the size in bytes from which a message of a stream is counted until it has left the node.
+	largeMessage = 16 << 10
+	// messageWait is how long such a message waits for room, and messagePause the time between its attempts.
+	messageWait, messagePause = time.Minute, 100 * time.Millisecond
+)
 
 // budgetedStream is an interceptor that counts the memory of all streams, including those of libraries. Streams of
 // frames count their messages themselves.
@@ -22,25 +37,37 @@ func (s *Server) budgetedStream(service any, st grpc.ServerStream, info *grpc.St
 	if info.IsClientStream && isCompressed(ctx) { // an idle stream would have to keep room for the largest message
 		return serve.StatusOf(serve.Invalidf("the messages of this stream must not be compressed"))
 	}
-	share := access.From(ctx).Share()
-	claim := s.budget.Begin(share)
-	defer claim.End()
-	if err := claim.Try(streamMemory + headerMemory(ctx)); err != nil {
+	claim, needed := s.budget.Begin(access.From(ctx).Share()), streamMemory+headerMemory(ctx)
+	if info.IsClientStream {
+		needed += streamWindow
+	}
+	if err := claim.TryLasting(needed); err != nil {
+		claim.End()
 		return serve.StatusOf(err)
 	}
-	if c := connectionOf(ctx); c != nil && info.IsClientStream {
-		defer c.intake.Load().watch(s.budget, share)()
+	if info.IsClientStream {
+		defer intakeOf(ctx).watch(claim)()
 	}
-	return handle(service, &countedStream{ServerStream: st, budget: s.budget, share: share, claim: claim, info: info})
+	counted := &countedStream{ServerStream: st, claim: claim, info: info}
+	defer counted.end()
+	return handle(service, counted)
+}
+
+// end ends the claim, unless the client can keep the stream by not reading its last messages.
+func (s *countedStream) end() {
+	if s.sent.Load() && s.Context().Err() == nil {
+		endWhenGone(s.Context(), s.claim)
+		return
+	}
+	s.claim.End()
 }
 
 type countedStream struct {
 	grpc.ServerStream
-	budget *budget.Budget
-	share  string
-	claim  *budget.Claim
-	info   *grpc.StreamServerInfo
-	held   int64 // for the last message that was received
+	claim *budget.Claim
+	sent  atomic.Bool
+	info  *grpc.StreamServerInfo
+	held  int64 // for the last message that was received
 }
 
 func (s *countedStream) isFrames() bool { return s.info.FullMethod == pb.Data_Frames_FullMethodName }
@@ -70,17 +97,17 @@ func (s *countedStream) admit(_, decoded int64) error {
 
 // SendMsg implements grpc.ServerStream. A large message counts until it has left the node.
 func (s *countedStream) SendMsg(m any) error {
+	s.sent.Store(true)
 	message, ok := m.(proto.Message)
 	if s.isFrames() || !ok {
 		return s.ServerStream.SendMsg(m)
 	}
 	size := int64(codec.Size(message))
-	if size < largeAnswer {
+	if size < largeMessage {
 		return s.ServerStream.SendMsg(m)
 	}
-	claim := s.budget.Begin(s.share)
-	claim.Add(size) // it is in memory already
-	if err := claim.Reserve(s.Context(), size); err != nil {
+	claim := s.claim.Sibling()
+	if err := waitForRoom(s.Context(), claim, 2*size); err != nil {
 		claim.End()
 		return serve.StatusOf(err)
 	}
@@ -90,4 +117,15 @@ func (s *countedStream) SendMsg(m any) error {
 		tracked.Released()
 	}
 	return err
+}
+
+// waitForRoom is like Reserve, but waits longer. One change of a flag can have a large message for thousands of streams,
+// which must take turns. They share its content, so they hold little meanwhile.
+func waitForRoom(ctx context.Context, claim *budget.Claim, n int64) error {
+	for begun := time.Now(); ; {
+		err := claim.Reserve(ctx, n)
+		if !errors.Is(err, budget.ErrFull) || time.Since(begun) > messageWait || sleep.For(ctx, messagePause) != nil {
+			return err
+		}
+	}
 }

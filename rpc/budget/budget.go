@@ -49,6 +49,7 @@ type share struct {
 	used      int64
 	waiting   int
 	idle      int64 // the part of used that belongs to waiting claims
+	lasting   int64 // the part of used that TryLasting has counted
 }
 
 // waiter is a reservation that waits for room.
@@ -85,25 +86,66 @@ func (b *Budget) Usage() Usage {
 // Claim is the memory of one request or stream. It is safe for concurrent use. A nil Claim, and one that has ended,
 // grant everything and count nothing.
 type Claim struct {
-	budget *Budget
-	share  *share
-	number uint64
-	held   int64
-	ended  bool
+	budget  *Budget
+	share   *share
+	number  uint64
+	held    int64
+	lasting int64 // its part of share.lasting
+	ended   bool
 }
 
 // Begin returns an empty claim of a principal. The caller must call End.
 func (b *Budget) Begin(principal string) *Claim {
 	b.mu.Lock()
 	defer b.mu.Unlock()
+	b.claims++
+	return &Claim{budget: b, share: b.join(principal), number: b.claims}
+}
+
+// Sibling returns another empty claim of the same principal. The caller must call End.
+func (c *Claim) Sibling() *Claim {
+	if c == nil {
+		return nil
+	}
+	c.budget.mu.Lock()
+	principal := c.share.principal
+	c.budget.mu.Unlock()
+	return c.budget.Begin(principal)
+}
+
+// join returns the share for another claim of a principal.
+func (b *Budget) join(principal string) *share {
 	s := b.shares[principal]
 	if s == nil {
 		s = &share{principal: principal}
 		b.shares[principal] = s
 	}
 	s.claims++
-	b.claims++
-	return &Claim{budget: b, share: s, number: b.claims}
+	return s
+}
+
+// leave releases the memory of the claim, and takes it from its share.
+func (c *Claim) leave() {
+	c.add(-c.held)
+	c.share.lasting -= c.lasting
+	c.lasting = 0
+	c.share.claims--
+	if c.share.claims == 0 {
+		delete(c.budget.shares, c.share.principal)
+	}
+}
+
+// MoveTo makes the claim count against another principal, once it is known who has sent the request. The claim must not
+// be waiting.
+func (c *Claim) MoveTo(principal string) {
+	if !c.lock() {
+		return
+	}
+	defer c.budget.mu.Unlock()
+	held := c.held
+	c.leave()
+	c.share = c.budget.join(principal)
+	c.add(held)
 }
 
 // End releases all memory of the claim. It may be called more than once.
@@ -113,12 +155,8 @@ func (c *Claim) End() {
 	}
 	b := c.budget
 	defer b.mu.Unlock()
-	c.add(-c.held)
+	c.leave()
 	c.ended = true
-	c.share.claims--
-	if c.share.claims == 0 {
-		delete(b.shares, c.share.principal)
-	}
 	b.grant()
 }
 
@@ -146,6 +184,24 @@ func (c *Claim) Try(n int64) error {
 		return ErrFull
 	}
 	c.add(n)
+	return nil
+}
+
+// TryLasting is like Try, for memory that a stream holds until the claim ends. Streams may use only half as much as is
+// left free, so that idle ones cannot stop the requests of their principal.
+func (c *Claim) TryLasting(n int64) error {
+	if !c.lock() {
+		return nil
+	}
+	b, s := c.budget, c.share
+	defer b.mu.Unlock()
+	if !b.fits(s, n) || 2*(s.lasting+n) > max(floor, b.size-(b.used+n)) {
+		b.refused++
+		return ErrFull
+	}
+	c.add(n)
+	c.lasting += n
+	s.lasting += n
 	return nil
 }
 

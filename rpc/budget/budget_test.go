@@ -143,3 +143,34 @@ func TestAClaimThatHasEndedCountsNothing(t *testing.T) {
 		t.Errorf("got %v and %d bytes in use, want no error and none", err, b.Usage().Used)
 	}
 }
+
+func TestIdleStreamsLeaveRoomForTheRequestsOfTheirPrincipal(t *testing.T) {
+	b := New(192 << 20)
+	var streams []*Claim
+	for c := b.Begin("shop"); c.TryLasting(32<<10) == nil; c = b.Begin("shop") {
+		streams = append(streams, c)
+	}
+	if len(streams) != 2048 {
+		t.Errorf("%d streams have fitted, want a third of the budget", len(streams))
+	}
+	if err := b.Begin("shop").Try(4 << 20); err != nil {
+		t.Errorf("a large request: %v", err)
+	}
+	for _, c := range streams {
+		c.End()
+	}
+	if err := b.Begin("shop").TryLasting(32 << 10); err != nil {
+		t.Errorf("after the streams have ended: %v", err)
+	}
+}
+
+func TestAMovedClaimUsesTheOtherShare(t *testing.T) {
+	b := New(192 << 20)
+	viewer := b.Begin("")
+	b.Begin("").Add(96 << 20)
+	viewer.Add(100)
+	viewer.MoveTo("admin")
+	if err := viewer.Try(1 << 20); err != nil || b.Usage().Largest != 96<<20 {
+		t.Errorf("got %v and %+v, want room, and nothing left in the first share", err, b.Usage())
+	}
+}

@@ -72,8 +72,8 @@ var _ encoding.CodecV2 = GRPC{}
 // Name implements encoding.CodecV2. It returns the name of the standard codec, because the bytes are the same.
 func (GRPC) Name() string { return grpcproto.Name }
 
-// Tracked is a message whose sender must know when gRPC no longer holds its encoding. The encoding must have more than
-// a kilobyte. Released may not be called if the connection breaks, or if the call is cancelled just then.
+// Tracked is a message whose sender must know when gRPC no longer holds its encoding. Released
+// may not be called if the connection breaks, or if the call is cancelled just then.
 type Tracked struct {
 	Message  proto.Message
 	Released func()
@@ -81,21 +81,37 @@ type Tracked struct {
 
 // releaser is the pool of a single buffer. gRPC only returns the buffer to it.
 type releaser struct {
-	mem.NopBufferPool
+	mem.BufferPool
 	released func()
 }
 
-func (r releaser) Put(*[]byte) { r.released() }
+func (r releaser) Put(b *[]byte) {
+	r.BufferPool.Put(b)
+	r.released()
+}
+
+// minTracked is the capacity from which gRPC returns a buffer to its pool.
+const minTracked = 1<<10 + 1
+
+func (t Tracked) marshal() (mem.BufferSlice, error) {
+	b, err := Marshal(t.Message)
+	if err != nil {
+		t.Released()
+		return nil, err
+	}
+	if cap(b) >= minTracked {
+		return mem.BufferSlice{mem.NewBuffer(&b, releaser{mem.NopBufferPool{}, t.Released})}, nil
+	}
+	pool := mem.DefaultBufferPool()
+	larger := pool.Get(minTracked)
+	*larger = append((*larger)[:0], b...)
+	return mem.BufferSlice{mem.NewBuffer(larger, releaser{pool, t.Released})}, nil
+}
 
 // Marshal implements encoding.CodecV2.
 func (GRPC) Marshal(v any) (mem.BufferSlice, error) {
 	if t, ok := v.(Tracked); ok {
-		b, err := Marshal(t.Message)
-		if err != nil {
-			t.Released()
-			return nil, err
-		}
-		return mem.BufferSlice{mem.NewBuffer(&b, releaser{released: t.Released})}, nil
+		return t.marshal()
 	}
 	m, ok := v.(sizedMarshaler)
 	if !ok {
