@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
@@ -18,12 +19,13 @@ const callSkip = "skip"
 type skipRequest struct {
 	Group uint32
 	Index uint64
+	Gone  []string // ids of nodes
 }
 
 // Skip makes a group go on without the command at which all its replicas have halted. leader is the node that Raft has
-// elected. It needs no other group, so it also works for the catalog.
-func (n *Node) Skip(ctx context.Context, leader string, group uint32, index uint64) error {
-	request, err := json.Marshal(skipRequest{group, index})
+// elected. It needs no other group, so it also works for the catalog. gone has the ids of nodes that need not answer.
+func (n *Node) Skip(ctx context.Context, leader string, group uint32, index uint64, gone []string) error {
+	request, err := json.Marshal(skipRequest{group, index, gone})
 	if err != nil {
 		return fmt.Errorf("skip: %w", err)
 	}
@@ -45,7 +47,9 @@ func (n *Node) serveSkip(ctx context.Context, _ string, request []byte) ([]byte,
 	}
 	err := errNoLeader
 	if g, ok := n.Group(q.Group); ok {
-		err = g.Skip(ctx, q.Index, n.isRemoved)
+		err = g.Skip(ctx, q.Index, func(replicaID string) bool {
+			return n.isRemoved(replicaID) || slices.Contains(q.Gone, nodeOf(replicaID))
+		})
 	}
 	if err == nil || errors.Is(err, fsm.ErrOutcomeUnknown) {
 		return nil, err

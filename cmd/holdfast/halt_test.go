@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	"regexp"
 	"slices"
 	"strings"
@@ -66,7 +67,11 @@ func TestADamagedBackupHaltsOneShardUntilItsCommandIsSkipped(t *testing.T) {
 	}
 	s.Must(t, "backup", "restore", bad, "--type", "queues", "--accept-damaged")
 	s.Must(t, "backup", "resume")
-	s.Run(t, "queue", "lease", "mail", "--timeout", "1s") // it gets no answer
+	brief, cancel := context.WithTimeout(t.Context(), 3*time.Second)
+	defer cancel()
+	if _, _, code := s.RunAt(brief, s.Cluster.Addrs()[0], "queue", "lease", "mail"); code == 0 {
+		t.Fatal("the lease of a task without a row has succeeded")
+	}
 
 	advice := regexp.MustCompile(`command queues.lease failed .* run holdfast (cluster skip \d+ \d+)`)
 	var found []string

@@ -27,7 +27,7 @@ func newCluster(c *cli.CLI) *cobra.Command {
 func newRecover(c *cli.CLI) *cobra.Command {
 	var cfg node.Config
 	var source ringSource
-	var report bool
+	var report, skipFailing bool
 	var confirm string
 	cmd := &cobra.Command{
 		Use:   "recover [REPORT...]",
@@ -59,17 +59,18 @@ See docs/operations/recovery.md.`,
 			if report {
 				return json.NewEncoder(c.Stdout).Encode(own)
 			}
-			return runRecovery(cmd.Context(), c, cfg, own, files, confirm)
+			return runRecovery(cmd.Context(), c, cfg, own, files, confirm, skipFailing)
 		},
 	}
 	cmd.Flags().StringVar(&cfg.Dir, "data", "./holdfast-data", "data directory of the stopped node")
 	cmd.Flags().BoolVar(&report, "report", false, "print a description of this node's replicas as JSON, for the other survivors")
 	cmd.Flags().StringVar(&confirm, "confirm", "", "apply the plan with this code, and accept its losses")
+	cmd.Flags().BoolVar(&skipFailing, "skip-failing", false, "leave out commands that this node cannot apply, although another survivor has a replica")
 	source.add(cmd.Flags())
 	return cmd
 }
 
-func runRecovery(ctx context.Context, c *cli.CLI, cfg node.Config, own recovery.Report, files []string, confirm string) error {
+func runRecovery(ctx context.Context, c *cli.CLI, cfg node.Config, own recovery.Report, files []string, confirm string, skipFailing bool) error {
 	if confirm != "" && confirm == clusterid.Parse(own.Cluster).Plan {
 		t := &cli.Table{}
 		t.Add("This plan is already applied to " + cfg.Dir + ".")
@@ -95,6 +96,7 @@ func runRecovery(ctx context.Context, c *cli.CLI, cfg node.Config, own recovery.
 	if _, ok := plan.Report(own.Node); !ok {
 		return cli.UsageErrorf("no report describes %s: pass the reports of all survivors, including this one", cfg.Dir)
 	}
+	plan.SkipFailing = skipFailing
 	t := planTable(plan)
 	switch confirm {
 	case "":

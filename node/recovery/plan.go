@@ -65,6 +65,8 @@ type Plan struct {
 	Groups    []Group  `json:"shards"`    // the catalog is first
 	// Skipped describes the commands that Rewrite could not apply.
 	Skipped []string `json:"skipped,omitempty"`
+	// SkipFailing lets Rewrite leave out commands although another survivor may be able to apply them.
+	SkipFailing bool `json:"-"`
 
 	reports []Report
 }

@@ -109,14 +109,14 @@ func votersOf(configuration []byte) (voters []string) {
 
 // Rewrite applies a replica's whole log, because any entry may have been acknowledged, and makes the replica the only
 // voter. It can be repeated. The caller must then sync the state, empty the log and store the returned term. A command that
-// cannot be applied is left out and added to Plan.Skipped, because no other replica is left that could apply it.
+// cannot be applied is left out and added to Plan.Skipped, if no other replica is left that could apply it or with SkipFailing.
 func (p *Plan) Rewrite(ctx context.Context, g *Group, types *fsm.Registry, state Store, log raft.LogStore) (term uint64, err error) {
 	m, err := fsm.Open(types, parentStore{state, p, g.Node})
 	if err != nil {
 		return 0, err
 	}
 	defer func() { err = errors.Join(err, m.Close()) }()
-	faults, err := applyTail(ctx, m, log)
+	faults, err := applyTail(ctx, m, log, p.SkipFailing || g.Surviving <= 1)
 	if err != nil {
 		return 0, err
 	}
@@ -134,7 +134,7 @@ func (p *Plan) Rewrite(ctx context.Context, g *Group, types *fsm.Registry, state
 }
 
 // applyTail applies the commands that continue the state of m. It returns the faults that it had to skip.
-func applyTail(ctx context.Context, m *fsm.Machine, log raft.LogStore) (faults []*fsm.Fault, _ error) {
+func applyTail(ctx context.Context, m *fsm.Machine, log raft.LogStore, maySkip bool) (faults []*fsm.Fault, _ error) {
 	eachCommand := func(f func(fsm.LogEntry) error) error {
 		return tail(ctx, log, m.Applied(), func(entry *raft.Log) error {
 			if entry.Type != raft.LogCommand { // Rewrite replaces the old configurations
@@ -157,6 +157,10 @@ func applyTail(ctx context.Context, m *fsm.Machine, log raft.LogStore) (faults [
 		fault, ok := errors.AsType[*fsm.Fault](err)
 		if !ok {
 			break
+		}
+		if !maySkip {
+			return nil, fmt.Errorf("%w: the command may have been acknowledged, and another survivor may have an intact copy: "+
+				"begin again with the copies of the directories and without this node, or repeat this with --skip-failing", err)
 		}
 		faults = append(faults, fault)
 		m.Skip(fault.Place)

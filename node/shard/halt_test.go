@@ -196,3 +196,30 @@ func TestAReplicaThatAppliesASkippedCommandIsRebuilt(t *testing.T) {
 		c.await(false, 111, false)
 	})
 }
+
+func TestReplicasThatHaltAtDifferentEntriesMeetAtTheLastOne(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t, Timing{}, Timing{}, Timing{})
+		defer c.stop()
+		leader, early := c.leader(c.replicas[0]), c.replicas[2]
+		early.link.setCut(true)
+		if _, _, err := leader.add(trapFrame(opError)); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Second) // for the other follower
+		for _, r := range c.replicas {
+			r.buggy.Store(true)
+		}
+		second := trapFrame(opError)
+		second.Client[0]++
+		if _, _, err := leader.add(second); !errors.Is(err, fsm.ErrOutcomeUnknown) {
+			t.Fatal(err)
+		}
+		early.link.setCut(false)
+		c.await(true, 110, true)
+		if err := c.skip(); err != nil {
+			t.Fatal(err)
+		}
+		c.await(false, 220, true)
+	})
+}

@@ -59,6 +59,9 @@ func (g *Group) fetchState(fault *fsm.Fault) error {
 	statuses := g.cfg.Ask(ctx, others)
 	cancel()
 	source := slices.IndexFunc(others, func(id string) bool { return statuses[id].Halted == nil && statuses[id].Applied >= fault.Index })
+	if source < 0 { // a replica that has halted later will do, because a skip needs all at the same entry
+		source = slices.IndexFunc(others, func(id string) bool { return statuses[id].Applied >= fault.Index })
+	}
 	if source < 0 {
 		return nil
 	}

@@ -1219,7 +1219,9 @@ type SkipEntryRequest struct {
 	// Index of the log entry at which the shard has halted.
 	Entry uint64 `protobuf:"varint,2,opt,name=entry,proto3" json:"entry,omitempty"`
 	// Only check the request and describe the command, without changing anything.
-	DryRun        bool `protobuf:"varint,3,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	DryRun bool `protobuf:"varint,3,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	// Names of nodes that are gone for good, and so need not confirm that they have not applied the command.
+	Gone          []string `protobuf:"bytes,4,rep,name=gone,proto3" json:"gone,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1273,6 +1275,13 @@ func (x *SkipEntryRequest) GetDryRun() bool {
 		return x.DryRun
 	}
 	return false
+}
+
+func (x *SkipEntryRequest) GetGone() []string {
+	if x != nil {
+		return x.Gone
+	}
+	return nil
 }
 
 type SkipEntryResponse struct {
@@ -1573,11 +1582,12 @@ const file_holdfast_v1_cluster_proto_rawDesc = "" +
 	"\x05shard\x18\x01 \x01(\rB\x04\x88\xc3$\x02R\x05shard\x12\x18\n" +
 	"\x04node\x18\x02 \x01(\tB\x04\x88\xc3$\x02R\x04node\"0\n" +
 	"\x16TransferLeaderResponse\x12\x16\n" +
-	"\x06leader\x18\x01 \x01(\tR\x06leader\"c\n" +
+	"\x06leader\x18\x01 \x01(\tR\x06leader\"}\n" +
 	"\x10SkipEntryRequest\x12\x1a\n" +
 	"\x05shard\x18\x01 \x01(\rB\x04\x88\xc3$\x02R\x05shard\x12\x1a\n" +
 	"\x05entry\x18\x02 \x01(\x04B\x04\x88\xc3$\x01R\x05entry\x12\x17\n" +
-	"\adry_run\x18\x03 \x01(\bR\x06dryRun\"E\n" +
+	"\adry_run\x18\x03 \x01(\bR\x06dryRun\x12\x18\n" +
+	"\x04gone\x18\x04 \x03(\tB\x04\x88\xc3$\x01R\x04gone\"E\n" +
 	"\x11SkipEntryResponse\x12\x18\n" +
 	"\acommand\x18\x01 \x01(\tR\acommand\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\"~\n" +

@@ -30,11 +30,19 @@ func (s *service) SkipEntry(ctx context.Context, q *pb.SkipEntryRequest) (*pb.Sk
 	case fault.Index != q.Entry:
 		return nil, fsm.Errorf(fsm.Conflict, "%s has halted at entry %d, not %d", groupName(g.id), fault.Index, q.Entry)
 	}
-	if why := found.whyNotSkip(g, fault); why != "" {
+	if why := found.whyNotSkip(g, fault, q.Gone); why != "" {
 		return nil, fsm.Errorf(fsm.Conflict, "entry %d cannot be skipped: %s", q.Entry, why)
 	}
+	var gone []string
+	for _, name := range q.Gone {
+		i := slices.IndexFunc(g.replicas, func(r replicaSurvey) bool { return !r.answered && found.name(r.node) == name })
+		if i < 0 {
+			return nil, serve.Invalidf("%.64q is not a node with a silent replica of %s", name, groupName(g.id))
+		}
+		gone = append(gone, g.replicas[i].node)
+	}
 	if !q.DryRun {
-		if err := s.node.Skip(ctx, g.leader, g.id, fault.Index); err != nil {
+		if err := s.node.Skip(ctx, g.leader, g.id, fault.Index, gone); err != nil {
 			return nil, err
 		}
 	}
@@ -52,7 +60,7 @@ func (g *groupSurvey) firstFault() (first *fsm.Fault) {
 }
 
 // whyNotSkip returns what is in the way of a skip and what to do about it, or "" if there is nothing.
-func (s *survey) whyNotSkip(g *groupSurvey, fault *fsm.Fault) (why string) {
+func (s *survey) whyNotSkip(g *groupSurvey, fault *fsm.Fault, gone []string) (why string) {
 	if g.leader == "" {
 		why = "wait until the shard has elected a leader"
 	}
@@ -61,10 +69,11 @@ func (s *survey) whyNotSkip(g *groupSurvey, fault *fsm.Fault) (why string) {
 		isMember := r.role == "voter" || r.role == "learner"
 		switch {
 		case !isMember || node.State == catalog.Removed:
+		case !r.answered && slices.Contains(gone, node.Name):
 		case !r.answered:
 			why = fmt.Sprintf("%s does not answer and may have applied it: start that node or, if it is gone for good, %s", node.Name, g.lastResort(node.Name))
 		case r.Applied >= fault.Index:
-			return node.Name + " has applied it, and halted replicas are being rebuilt from a replica that goes on"
+			return node.Name + " has applied it, and halted replicas are being rebuilt from a replica that has"
 		case r.Halted == nil:
 			why = cmp.Or(why, "wait until "+node.Name+" has reached it")
 		case r.Halted.Place != fault.Place:
@@ -77,7 +86,7 @@ func (s *survey) whyNotSkip(g *groupSurvey, fault *fsm.Fault) (why string) {
 // lastResort says how to go on without a node.
 func (g *groupSurvey) lastResort(node string) string {
 	if g.id == serve.CatalogGroup { // a removal is a command of the catalog
-		return "see holdfast cluster recover --help"
+		return "add --gone " + node + " to holdfast cluster skip"
 	}
 	return "use holdfast cluster remove " + node + " --force"
 }
@@ -92,11 +101,11 @@ func (s *survey) halts() (list []string) {
 		}
 		var names []string
 		for _, r := range g.replicas {
-			if r.Halted != nil {
+			if r.Halted != nil && r.Halted.Index == fault.Index {
 				names = append(names, s.name(r.node))
 			}
 		}
-		advice := cmp.Or(s.whyNotSkip(g, fault), fmt.Sprintf("to go on without it, run holdfast cluster skip %d %d", g.id, fault.Index))
+		advice := cmp.Or(s.whyNotSkip(g, fault, nil), fmt.Sprintf("to go on without it, run holdfast cluster skip %d %d", g.id, fault.Index))
 		list = append(list, fmt.Sprintf("%s has halted at entry %d on %s, because %s failed (%s): %s",
 			groupName(g.id), fault.Index, listed(names), fault.Command, fault.Reason, advice))
 	}

@@ -22,7 +22,7 @@ type Node interface {
 	// Transfer makes a node the leader of a group.
 	Transfer(ctx context.Context, group uint32, nodeID string) error
 	// Skip makes a group go on without the command at which all its replicas have halted. leader is the id of a node.
-	Skip(ctx context.Context, leader string, group uint32, index uint64) error
+	Skip(ctx context.Context, leader string, group uint32, index uint64, gone []string) error
 	Placement
 	Machine
 }

@@ -20,6 +20,7 @@ command can halt the shard again. Without --yes, skip only shows what it would l
 		Example: "  holdfast cluster skip 2 1407\n  holdfast cluster skip 2 1407 --yes", Args: cobra.ExactArgs(2),
 	}
 	yes := cmd.Flags().Bool("yes", false, "skip the command")
+	gone := cmd.Flags().StringSlice("gone", nil, "a node that is gone for good; if it has applied the command, that effect is lost")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		shard, err := strconv.ParseUint(args[0], 10, 32)
 		if err != nil {
@@ -29,7 +30,7 @@ command can halt the shard again. Without --yes, skip only shows what it would l
 		if err != nil {
 			return cli.UsageErrorf("ENTRY %q is not a number", args[1])
 		}
-		q := &pb.SkipEntryRequest{Shard: uint32(shard), Entry: entry, DryRun: !*yes}
+		q := &pb.SkipEntryRequest{Shard: uint32(shard), Entry: entry, DryRun: !*yes, Gone: *gone}
 		return operate(c, cmd, func(ctx context.Context, o *operation) error { return o.skip(ctx, q) })
 	}
 	return cmd
