@@ -65,8 +65,8 @@ func (r Result) Err() error {
 var (
 	// ErrNotLeader means that this node is not the shard's leader.
 	ErrNotLeader = errors.New("this node does not lead the shard")
-	// ErrOverloaded means that the shard's queue is full; wait before the next attempt.
-	ErrOverloaded = errors.New("the shard's queue is full")
+	// ErrOverloaded means that a shard's queue is full, or a caller's share or quota is used up; wait before the next attempt.
+	ErrOverloaded = errors.New("too many requests")
 	// ErrDiskFull means that the remaining disk space is reserved for essential commands; see Op.Essential.
 	ErrDiskFull = errors.New(diskFullMessage)
 	// ErrTooNew means that a member of the cluster does not know the command yet.

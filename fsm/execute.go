@@ -47,6 +47,10 @@ func (m *Machine) applyFrame(tx *Tx, f *Frame, out *FrameOutcome) error {
 	if f.Forwardable() && out.Results[0].Code == Moved {
 		return nil
 	}
+	// A request that found no room can be repeated with its idempotency key when there is some.
+	if f.Retain != 0 && len(f.Calls) == 1 && out.Results[0].Code == Exhausted && tx.Level() >= SharesLevel {
+		return nil
+	}
 	return m.record(c, f, room, stored)
 }
 

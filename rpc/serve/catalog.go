@@ -95,10 +95,29 @@ func InCatalog[R any, P message.Of[R]](ctx context.Context, n Node, typeID, op u
 	return r, r.UnmarshalVT(body)
 }
 
+// founderMark is between the names of a key and of the tenant that has created it, in the result of Author.
+const founderMark = " of "
+
 // Author returns the name of the caller, to store with what it sets up. It is empty until all nodes can read it there.
+// For a key that a tenant has created, it also names the tenant, which could otherwise hide things by revoking that key.
 func Author(ctx context.Context, n Node) string {
-	if p := access.From(ctx); p != nil && AllHaveLevel(n, fsm.SharesLevel) {
-		return p.Name
+	p := access.From(ctx)
+	switch {
+	case p == nil || !AllHaveLevel(n, fsm.SharesLevel):
+		return ""
+	case p.Founder != "":
+		return p.Name + founderMark + p.Founder
 	}
-	return ""
+	return p.Name
+}
+
+// NamesIn returns the principals in a result of Author.
+func NamesIn(author string) []string {
+	names := []string{author}
+	for at := range author { // the name of a certificate may contain the mark, so try each one
+		if founder, ok := strings.CutPrefix(author[at:], founderMark); ok {
+			names = append(names, author[:at], founder)
+		}
+	}
+	return names
 }

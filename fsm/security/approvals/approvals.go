@@ -41,8 +41,8 @@ const (
 
 // Changing any of these needs a new feature level. Times are in seconds.
 const (
-	maxProtections = 1000
-	maxRequests    = 500
+	MaxProtections = 1000
+	MaxRequests    = 500
 	maxPending     = 50 // of one person
 	pendingTime    = 7 * 24 * 3600
 	keepTime       = 30 * 24 * 3600
@@ -92,8 +92,8 @@ func protect(tx *fsm.Tx, q *pb.Protection) (*pb.Protection, error) {
 	if err != nil {
 		return nil, err
 	}
-	if len(list) >= maxProtections {
-		return nil, fsm.Errorf(fsm.Exhausted, "there are already %d protections: replace some by a pattern", maxProtections)
+	if len(list) >= MaxProtections {
+		return nil, fsm.Errorf(fsm.Exhausted, "there are already %d protections: replace some by a pattern", MaxProtections)
 	}
 	protections.Keep(tx, "", &pb.Protections{Protections: append(list, q)})
 	return q, nil
@@ -136,6 +136,17 @@ func Find(r message.Reader, id uint64) (*pb.Approval, error) {
 	return aged(r, a), nil
 }
 
+// Waiting returns the number of requests that wait for approval, and so cannot make room for new ones.
+func Waiting(r message.Reader) (n int64, _ error) {
+	list, err := all(r)
+	for _, a := range list {
+		if a.State == Pending {
+			n++
+		}
+	}
+	return n, err
+}
+
 func all(r message.Reader) (list []*pb.Approval, err error) {
 	err = requests.Each(r, "", func(_ string, a *pb.Approval) bool {
 		list = append(list, aged(r, a))
@@ -175,10 +186,10 @@ func request(tx *fsm.Tx, q *pb.StoredApproval) (*pb.ApprovalRef, error) {
 			pending++
 		}
 	}
-	if pending >= maxPending || (len(list) >= maxRequests && oldestClosed == 0) {
+	if pending >= maxPending || (len(list) >= MaxRequests && oldestClosed == 0) {
 		return nil, fsm.Errorf(fsm.Exhausted, "too many requests wait for approval: approve or reject some first")
 	}
-	if len(list) >= maxRequests {
+	if len(list) >= MaxRequests {
 		forget(tx, keyOf(oldestClosed))
 	}
 	const stride = 1_000_000 // an approver may still have the id of a lost request

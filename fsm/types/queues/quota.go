@@ -103,21 +103,28 @@ func (q *queue) countBytes(t *state.Task) {
 // checkFollowUps returns an error if there is no room for the follow-ups of a task. Once they are accepted, their
 // queues cannot refuse them.
 func (q *queue) checkFollowUps(c *state.Complete) error {
-	if c.FullQueue != "" {
+	if c.FullQueue != "" && c.FullQueue != q.Name {
 		return fsm.Errorf(fsm.Exhausted, "queue %s of a follow-up is far beyond its quota: complete the task later", c.FullQueue)
 	}
+	own := 0
 	for _, n := range c.FollowUps {
-		var err error
 		if n.Queue == "" || n.Queue == q.Name {
-			err = q.checkQuota(FollowUpFactor)
-		} else {
-			err = outbox.CheckRoom(q.tx, q.slot, routing.Slot(n.Queue))
-		}
-		if err != nil {
+			own++
+		} else if err := outbox.CheckRoom(q.tx, q.slot, routing.Slot(n.Queue)); err != nil {
 			return err
 		}
 	}
-	return nil
+	if own == 0 {
+		return nil
+	}
+	tasks, bytes, err := q.quota()
+	if err != nil {
+		return err
+	}
+	if own == 1 { // it takes the place of the completed task
+		tasks = 0
+	}
+	return checkUse(q.Queue, tasks, bytes, FollowUpFactor)
 }
 
 // addQuota adds the limits that apply, and the length of the outbox, to a result.

@@ -3,7 +3,11 @@ package conformance
 import (
 	"bytes"
 	"os"
+	"regexp"
+	"slices"
 	"testing"
+
+	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 // checkShares sends each request with an idempotency key. What the shards then keep for
@@ -26,6 +30,14 @@ func TestEveryCapIsDocumented(t *testing.T) {
 		caps := r.Conn.Caps()
 		if len(caps) == 0 {
 			r.t.Fatal("no type has a cap")
+		}
+		table, _, _ := bytes.Cut(page, []byte("These limits have metrics of their own"))
+		for _, row := range regexp.MustCompile("(?m)^\\| `(\\w+)` ").FindAllSubmatch(table, -1) {
+			name := string(row[1])
+			ofNode := name == "retry_records" || name == "sdk_clients" // they belong to no type
+			if !ofNode && !slices.ContainsFunc(caps, func(c serve.Cap) bool { return c.Name == name }) {
+				r.t.Errorf("no type reports the cap %s of docs/operations/caps.md", name)
+			}
 		}
 		for _, c := range caps {
 			if !bytes.Contains(page, []byte("| `"+c.Name+"` |")) {

@@ -51,7 +51,25 @@ func open(env serve.Env) (*serve.Service, error) {
 	for i := range ops { // the area depends on the target, so the functions check the grants
 		ops[i] = ops[i].InAnyArea()
 	}
-	return &serve.Service{Ops: ops}, nil
+	return &serve.Service{Ops: ops, Caps: s.caps()}, nil
+}
+
+func (s service) caps() []serve.Cap {
+	count := func(f func(*fsm.View) (int64, error)) func() int64 {
+		return func() int64 {
+			view := s.Node.CatalogView()
+			defer view.Close()
+			n, _ := f(fsm.ViewOf(view, state.TypeID, s.Node.Now(serve.CatalogGroup))) // a scrape must not fail
+			return n
+		}
+	}
+	return []serve.Cap{
+		{Name: "approval_requests", Max: state.MaxRequests, Used: count(func(v *fsm.View) (int64, error) { return state.Waiting(v) })},
+		{Name: "protections", Max: state.MaxProtections, Used: count(func(v *fsm.View) (int64, error) {
+			row, err := state.Protections(v)
+			return int64(len(row.GetProtections())), err
+		})},
+	}
 }
 
 // allow returns an error unless the caller has the grants that a request needs, with their roles lowered to most.

@@ -1,6 +1,7 @@
 package approvals
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"strings"
@@ -77,12 +78,13 @@ func (s service) checkShare(ctx context.Context, q *pb.Protection) error {
 	if caller.MayAll(access.Admin, areas[q.Kind], "") {
 		return nil
 	}
-	r, err := s.listProtections(ctx, &pb.ListProtectionsRequest{})
-	own := slices.DeleteFunc(r.Protections, func(p *pb.Protection) bool {
-		return !caller.Covers(grantFor(access.Admin, p.Kind, p.Pattern)) || (p.Kind == q.Kind && p.Pattern == q.Pattern)
+	tenant := cmp.Or(caller.FounderGrants, caller)
+	r, err := serve.InCatalog[pb.Protections](ctx, s.Node, state.TypeID, state.OpProtections, &pb.ListProtectionsRequest{})
+	own := slices.DeleteFunc(r.GetProtections(), func(p *pb.Protection) bool {
+		return !tenant.Covers(grantFor(access.Admin, p.Kind, p.Pattern)) || (p.Kind == q.Kind && p.Pattern == q.Pattern)
 	})
 	if len(own) >= maxOwnProtections {
-		return fsm.Errorf(fsm.Exhausted, "the names of %s already have %d protections: replace some by a pattern", caller.Name, len(own))
+		return fsm.Errorf(fsm.Exhausted, "the names of %s already have %d protections: replace some by a pattern", tenant.Name, len(own))
 	}
 	return err
 }

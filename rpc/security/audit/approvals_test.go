@@ -223,7 +223,7 @@ func TestAnApprovedPriorityDoesNotCoverLaterAssignments(t *testing.T) {
 }
 
 func TestATenantCannotUseUpTheProtections(t *testing.T) {
-	run(t, func(_ *testing.T, w *world) {
+	run(t, func(t *testing.T, w *world) {
 		const line = `POST protections {"kind":"policy","pattern":"%s/%d"}`
 		shop := w.as("eve", "admin:*:shop/*")
 		for i := range 100 {
@@ -231,7 +231,24 @@ func TestATenantCannotUseUpTheProtections(t *testing.T) {
 		}
 		w.expect(shop, "EXHAUSTED", fmt.Sprintf(line, "shop", 100))
 		w.expect(shop, "", fmt.Sprintf(line, "shop", 0))
+		child := servetest.Principal(t, "key:child", "admin:*:shop/a/*")
+		child.Person, child.FounderGrants = "eve", servetest.Principal(t, "key:eve", "admin:*:shop/*")
+		w.expect(w.As(child), "EXHAUSTED", fmt.Sprintf(line, "shop/a", 0))
 		w.expect(w.as("joe", "admin:*:bank/*"), "", fmt.Sprintf(line, "bank", 0))
 		w.do(fmt.Sprintf(line, "shop", 100))
+	})
+}
+
+func TestPoliciesThatCouldCrowdOutAProtectedOneNeedApproval(t *testing.T) {
+	run(t, func(_ *testing.T, w *world) {
+		w.protect()
+		for i := range 16 {
+			w.do(fmt.Sprintf(`POST policies {"name":"ip%d","rate_limit":1,"time_window":1,"scope":"ip","priority":%d}`, i, i))
+			want := ""
+			if i == 15 {
+				want = held
+			}
+			w.expect(w.ann, want, fmt.Sprintf(`PUT policies/ip%d/clients {"client_ids":["*"]}`, i))
+		}
 	})
 }

@@ -93,11 +93,14 @@ func (s *service) findEffects(ctx context.Context, id string) (found []serve.Eff
 	// Half of the time is left for pausing what was found.
 	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout/2)
 	defer cancel()
+	by := func(author string) bool {
+		return slices.ContainsFunc(serve.NamesIn(author), func(name string) bool { return authors[name] })
+	}
 	for _, other := range s.store.table.Services() {
 		if other.Effects == nil {
 			continue
 		}
-		list, listErr := other.Effects(ctx, func(principal string) bool { return authors[principal] })
+		list, listErr := other.Effects(ctx, by)
 		err = cmp.Or(err, listErr)
 		found = append(found, slices.DeleteFunc(list, func(e serve.Effect) bool { return !mayOn(caller, access.Read, e) })...)
 	}

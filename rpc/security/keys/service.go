@@ -60,7 +60,7 @@ func (s *service) CreateKey(ctx context.Context, q *pb.CreateKeyRequest) (*pb.Ke
 		return nil, err
 	}
 	stored := &pb.StoredKey{Key: key}
-	if !caller.Covers(everything) {
+	if isTenant(caller) {
 		key.Founder, stored.FounderGrants = caller.Share(), texts(cmp.Or(caller.FounderGrants, caller).Grants)
 	}
 	var text string
@@ -84,6 +84,12 @@ func (s *service) CreateKey(ctx context.Context, q *pb.CreateKeyRequest) (*pb.Ke
 		return edit{id, stored}, s.checkExpiry(key.ExpiresAt, v.expiryOf(caller))
 	})
 	return withSecret(key, text, err)
+}
+
+// isTenant reports whether the keys that p creates use its share. That is not so for a tool that sets up tenants, whose
+// grants are all for whole areas.
+func isTenant(p *access.Principal) bool {
+	return p.Founder != "" || slices.ContainsFunc(p.Grants, func(g access.Grant) bool { return g.Pattern != "*" })
 }
 
 // revocationReserve is the part of the catalog's room for keys that only the records of revoked certificates may use.

@@ -21,13 +21,17 @@ type rival struct {
 	allClients bool // the change also affects clients that the request does not name
 }
 
-// displaced returns the protected policies that a changed policy outranks for some client.
+// displaced returns the protected policies that a changed policy outranks for some client, or may crowd out.
 func (d *description) displaced(ctx context.Context, protected func(string) bool) (names []string, _ error) {
 	all, err := catalog.AllPolicies(d.view)
 	s := assignmentSearch{view: d.view, err: err}
 	for i := range all {
 		p := &all[i]
 		if !protected(p.Name) {
+			continue
+		}
+		if d.crowds(&s, all, p) {
+			names = append(names, p.Name)
 			continue
 		}
 		for _, r := range d.rivals {
@@ -38,6 +42,33 @@ func (d *description) displaced(ctx context.Context, protected func(string) bool
 		}
 	}
 	return names, s.err
+}
+
+// crowds reports whether a changed policy is one of so many for every client that p may not decide a check; see deciding.
+func (d *description) crowds(s *assignmentSearch, stored []catalog.Policy, p *catalog.Policy) bool {
+	everyone, err := catalog.AssignmentsOf(d.view, catalog.Everyone)
+	s.err = cmp.Or(s.err, err)
+	forAll := make(map[uint32]bool)
+	for _, a := range everyone {
+		forAll[a.Policy] = true
+	}
+	beside := func(q *catalog.Policy) bool {
+		return q.Number != p.Number && q.Active && !q.Shadow && policy.Overlap(q, p)
+	}
+	changed, unchanged := 0, 0
+	for _, r := range d.rivals {
+		added := slices.ContainsFunc(r.added, func(a catalog.Assignment) bool { return a.Client == catalog.Everyone })
+		if r.allClients && (added || forAll[r.Number]) && beside(&r.Policy) {
+			changed++
+		}
+	}
+	for i := range stored {
+		q := &stored[i]
+		if r := d.rivals[q.Name]; (r == nil || !r.allClients) && forAll[q.Number] && beside(q) {
+			unchanged++
+		}
+	}
+	return changed > 0 && changed+unchanged >= limits.MaxLimits
 }
 
 // assignmentSearch finds assignments, and keeps the first error.
@@ -84,8 +115,25 @@ func (s *assignmentSearch) contains(ctx context.Context, p *catalog.Policy, f fu
 	}
 }
 
-// checkCrowding refuses an assignment after which more limits would apply to a check than can decide it. Other changes can
-// have that effect too, such as that of a resource; see deciding.
+// checkCrowdingOfUpdate does what checkCrowding does for a policy of every client that is switched on or gets another rank.
+func (s *policies) checkCrowdingOfUpdate(old, p *catalog.Policy) error {
+	if old.Active && old.Rank() == p.Rank() {
+		return nil
+	}
+	view := s.node.CatalogView()
+	defer view.Close()
+	search := assignmentSearch{view: catalog.View(view)}
+	for _, a := range search.of(p, catalog.Everyone) {
+		changed := &catalog.Assign{Clients: []string{a.Client}, Priority: new(a.EffectivePriority(p)), Unlimited: a.Unlimited, Blocked: a.Blocked}
+		if err := s.checkCrowding(p, changed); err != nil {
+			return err
+		}
+	}
+	return search.err
+}
+
+// checkCrowding refuses an assignment after which more limits would apply to a check than can decide it. It cannot try
+// all clients and resources; see deciding.
 func (s *policies) checkCrowding(p *catalog.Policy, a *catalog.Assign) error {
 	if a.Unlimited || !p.Active {
 		return nil

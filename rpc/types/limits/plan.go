@@ -114,13 +114,16 @@ func (l *service) planIn(p *plan, q *pb.CheckRequest) error {
 }
 
 // deciding returns the limits that decide if too many apply. A check that failed instead would switch all of them off.
-// Blocks come first, and shadow limits last. Among the others the oldest policies stay, so new ones cannot displace them.
+// Blocks come first, then limits for every client, and shadow limits last. Among equals the oldest policies stay. So neither
+// a tenant's own policies nor new ones can displace an operator's.
 func deciding(matches []policy.Match) []policy.Match {
 	rank := func(m *policy.Match) int {
 		switch {
 		case blocks(m):
 			return 0
 		case m.Limit.Shadow:
+			return 3
+		case m.Own:
 			return 2
 		}
 		return 1

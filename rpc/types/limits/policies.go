@@ -256,6 +256,9 @@ func (s *policies) update(ctx context.Context, p catalog.Policy, q *pb.UpdatePol
 	if p == old && from == old.Revision {
 		return p, nil // nothing changes
 	}
+	if err := s.checkCrowdingOfUpdate(&old, &p); err != nil {
+		return p, err
+	}
 	if plant.On(plant.ForgetPolicy) {
 		return p, nil
 	}

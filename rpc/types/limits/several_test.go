@@ -129,15 +129,25 @@ func TestTooManyLimitsAreRefusedOrLeaveTheOldestToDecide(t *testing.T) {
 		t.Errorf("one limit too many: got %v, want a conflict", err)
 	}
 
-	// A policy that gets the rank of the others only later is not refused.
-	_, err1 := policies.UpdatePolicy(t.Context(), &pb.UpdatePolicyRequest{PolicyId: extra.PolicyId, Priority: new(int32(-1))})
+	rank := func(priority int32) error {
+		_, err := policies.UpdatePolicy(t.Context(), &pb.UpdatePolicyRequest{PolicyId: extra.PolicyId, Priority: &priority})
+		return err
+	}
+	err1 := rank(-1)
 	_, err2 := policies.AssignClients(t.Context(), assign)
-	_, err3 := policies.UpdatePolicy(t.Context(), &pb.UpdatePolicyRequest{PolicyId: extra.PolicyId, Priority: new(int32(0))})
-	if err := errors.Join(err1, err2, err3); err != nil {
+	if err := rank(0); serve.KindOf(err) != serve.Conflict {
+		t.Errorf("one limit too many by another priority: got %v, want a conflict", err)
+	}
+
+	// Such a change is not refused for a policy of single clients. That one then yields to the policies for all.
+	_, err3 := policies.CreatePolicy(t.Context(), &pb.CreatePolicyRequest{Name: "own", RateLimit: 5, TimeWindow: 60, Scope: "ip", Active: new(false)})
+	_, err4 := policies.AssignClients(t.Context(), &pb.AssignClientsRequest{PolicyId: "own", ClientIds: []string{"a"}})
+	_, err5 := policies.UpdatePolicy(t.Context(), &pb.UpdatePolicyRequest{PolicyId: "own", Active: new(true)})
+	if err := errors.Join(err1, err2, err3, err4, err5); err != nil {
 		t.Fatal(err)
 	}
 	for _, want := range []bool{true, false} {
-		r, err := pb.NewLimitsClient(c.Conn).Check(t.Context(), &pb.CheckRequest{ClientId: "a"})
+		r, err := pb.NewLimitsClient(c.Conn).Check(t.Context(), &pb.CheckRequest{ClientId: "a", Ip: "192.0.2.1"})
 		if err != nil || r.Allowed != want || len(r.Limits) != fsmlimits.MaxLimits {
 			t.Errorf("got %v, %v; want allowed %v by %d limits", r, err, want, fsmlimits.MaxLimits)
 		}

@@ -88,7 +88,9 @@ func open(env serve.Env) (*serve.Service, error) {
 	e.work.Go(e.uses.reads.Wait)
 	ops := slices.Concat(e.taskOps(), e.queueOps(), e.workflowOps(), e.scheduleOps())
 	e.node.HandleLeader(topicReady, e.serveReady)
-	deliveries := leader.Config{Node: e.node, Log: e.log, Do: e.Do, Full: func(queue string) bool { return e.uses.of(queue).atQuota != nil }}
+	deliveries := leader.Config{Node: e.node, Log: e.log, Do: e.Do, Full: func(ctx context.Context, queue string) bool {
+		return e.uses.full(ctx, queue) != nil
+	}}
 	e.work.Go(func() {
 		duty.WhileLeading(ctx, e.node, duty.Options{Interval: leadershipCheck, Wake: e.elected}, e.keepRoom, deliveries.Run)
 	})

@@ -27,13 +27,15 @@ import (
 const (
 	// useAge is how old the use of a queue may be before it is read again.
 	useAge = time.Second
+	// useWait is how long a workflow or a schedule waits for that. A silent shard must not stop them.
+	useWait = 200 * time.Millisecond
 	// maxUses limits the queues whose use a node remembers.
 	maxUses = 10_000
 	// maxQuotaBytes leaves room to multiply a quota.
 	maxQuotaBytes = 1 << 52
 )
 
-// uses remembers how full queues are. It reads them in the background, so that a silent shard delays no other.
+// uses remembers how full queues are. A silent shard must not delay the commands of others, so it never waits for long.
 type uses struct {
 	engine *Engine
 	reads  *duty.Queue
@@ -54,34 +56,64 @@ func newUses(ctx context.Context, e *Engine) *uses {
 	return u
 }
 
-// of returns what is known about a queue, and reads it again if that is old.
+// of returns what is known about a queue. If that is old, it is read again for the next caller.
 func (u *uses) of(queue string) use {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	known := u.byQueue[queue]
-	if time.Since(known.asked) < useAge {
-		return known
-	}
-	if len(u.byQueue) >= maxUses {
-		maps.DeleteFunc(u.byQueue, func(_ string, old use) bool { return time.Since(old.asked) > serve.RequestTimeout })
-	}
-	if len(u.byQueue) < maxUses || !known.asked.IsZero() {
-		known.asked = time.Now()
-		u.byQueue[queue] = known
+	known, due := u.lookUp(queue)
+	if due {
 		u.reads.Add(queue)
 	}
 	return known
 }
 
+// full returns an error if one of the queues has reached its quota. It waits briefly for those that it must read again.
+func (u *uses) full(ctx context.Context, names ...string) error {
+	ctx, cancel := context.WithTimeout(ctx, useWait)
+	defer cancel()
+	for _, queue := range names {
+		if _, due := u.lookUp(queue); due && !u.refresh(ctx, queue) {
+			u.reads.Add(queue)
+		}
+		if err := u.of(queue).atQuota; err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// lookUp returns what is known about a queue. If due is true, the caller must have it read again.
+func (u *uses) lookUp(queue string) (known use, due bool) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	known = u.byQueue[queue]
+	if time.Since(known.asked) < useAge {
+		return known, false
+	}
+	if len(u.byQueue) >= maxUses {
+		maps.DeleteFunc(u.byQueue, func(_ string, old use) bool { return time.Since(old.asked) > serve.RequestTimeout })
+	}
+	if len(u.byQueue) >= maxUses && known.asked.IsZero() {
+		return known, false
+	}
+	known.asked = time.Now()
+	u.byQueue[queue] = known
+	return known, true
+}
+
 func (u *uses) read(ctx context.Context, queue string) (time.Duration, error) {
+	u.refresh(ctx, queue) // if it fails, the next task for the queue asks again
+	return duty.Done, nil
+}
+
+// refresh reads the use of a queue, and reports whether its shard has answered.
+func (u *uses) refresh(ctx context.Context, queue string) bool {
 	info := &state.QueueInfo{}
 	if u.engine.Do(ctx, routing.Slot(queue), queues.OpGetQueue, &state.QueueRef{Queue: queue}, info) != nil {
-		return duty.Done, nil //nolint:nilerr // the next task for the queue asks again
+		return false
 	}
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	u.byQueue[queue] = use{u.byQueue[queue].asked, queues.CheckQuota(info, 1), queues.CheckQuota(info, queues.FollowUpFactor)}
-	return duty.Done, nil
+	return true
 }
 
 // fullQueue returns a queue that has no room for a follow-up, or "".
@@ -159,16 +191,17 @@ func (e *Engine) getDefaultQuota(ctx context.Context, _ *pb.GetDefaultQuotaReque
 
 // checkQuotas returns an error if a queue of a new workflow is full. A workflow that exists may be submitted again.
 func (e *Engine) checkQuotas(ctx context.Context, w *state.Workflow) error {
-	for _, m := range w.Members {
-		full := e.uses.of(m.Queue).atQuota
-		if full == nil {
-			continue
-		}
-		err := e.Do(ctx, uint16(w.Ref.Slot), workflows.OpGet, w.Ref, &state.Workflow{})
-		if serve.CodeOf(err) == fsm.NotFound {
-			return full
-		}
-		return err
+	names := make([]string, len(w.Members))
+	for i, m := range w.Members {
+		names[i] = m.Queue
 	}
-	return nil
+	full := e.uses.full(ctx, names...)
+	if full == nil {
+		return nil
+	}
+	err := e.Do(ctx, uint16(w.Ref.Slot), workflows.OpGet, w.Ref, &state.Workflow{})
+	if serve.CodeOf(err) == fsm.NotFound {
+		return full
+	}
+	return err
 }

@@ -122,3 +122,43 @@ func TestATenantGetsAShareOfTheSchedules(t *testing.T) {
 		}
 	})
 }
+
+func TestATaskCanAlwaysBeReplacedByOneFollowUp(t *testing.T) {
+	withNode(t, func(t *testing.T, n testNode) {
+		for range 5 {
+			n.put("q", `{}`)
+		}
+		n.send(200, "PATCH queues/q", `{"max_tasks": 1}`)
+		task := n.lease(&pb.LeaseRequest{Queue: "q"})[0]
+		path, token := "POST tasks/"+task.TaskId+"/complete", `"lease_token": "`+task.LeaseToken+`"`
+		n.send(429, path, `{`+token+`, "follow_ups": [{}, {}]}`)
+		n.send(200, path, `{`+token+`, "follow_ups": [{"queue": "q"}]}`)
+	})
+}
+
+func TestAWorkflowSeesHowFullItsQueueIsNow(t *testing.T) {
+	withNode(t, func(t *testing.T, n testNode) {
+		const workflow = `{"workflow_id": "w", "tasks": [{"name": "a", "queue": "q"}]}`
+		n.send(200, "PATCH queues/q", `{"max_tasks": 1}`)
+		task := n.put("q", `{}`)
+		n.send(429, "POST workflows", workflow)
+		n.send(200, "DELETE tasks/"+task, ``)
+		time.Sleep(time.Hour)
+		n.send(200, "POST workflows", workflow)
+	})
+}
+
+func TestARequestThatFoundNoRoomIsExecutedWhenItIsRepeated(t *testing.T) {
+	withNode(t, func(t *testing.T, n testNode) {
+		n.send(200, "PATCH queues/q", `{"max_tasks": 1}`)
+		task := n.put("q", `{}`)
+		repeat := func() int {
+			status, _ := n.REST("POST", "/api/v1/queues/q/tasks", `{}`, "Idempotency-Key", "k")
+			return status
+		}
+		same(t, "while the queue is full", repeat(), 429)
+		n.send(200, "DELETE tasks/"+task, ``)
+		same(t, "with room", repeat(), 200)
+		same(t, "once more", repeat(), 200)
+	})
+}

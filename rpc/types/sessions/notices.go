@@ -18,6 +18,7 @@ func (s *service) withNotices(env serve.Env, dial webhook.Dialer) (*serve.Servic
 	}
 	both := *own
 	both.Ops, both.Metrics = append(both.Ops, n.Ops...), append(both.Metrics, n.Metrics...)
+	both.Caps, both.Effects = n.Caps, n.Effects
 	both.Close = func() {
 		n.Close()
 		own.Close()

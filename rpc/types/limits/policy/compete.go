@@ -9,7 +9,12 @@ import (
 
 // Compete reports whether two policies have the same class and a resource in common.
 func Compete(p, q *catalog.Policy) bool {
-	return p.Scope == q.Scope && p.Shadow == q.Shadow && (includes(p.Resource, q.Resource) || includes(q.Resource, p.Resource))
+	return p.Scope == q.Scope && p.Shadow == q.Shadow && Overlap(p, q)
+}
+
+// Overlap reports whether two policies have a resource in common.
+func Overlap(p, q *catalog.Policy) bool {
+	return includes(p.Resource, q.Resource) || includes(q.Resource, p.Resource)
 }
 
 func includes(resource, other string) bool {

@@ -186,6 +186,7 @@ func (r *rule) match(q *Request, w *workspace, subject int, a *catalog.Assignmen
 	m := Match{Policy: r.policy, Blocked: a != nil && a.Blocked, Limit: limits.Limit{
 		Policy: r.policy.Number, Shadow: r.policy.Shadow, Params: r.paramsUnder(a), Key: r.key(q, w),
 	}}
+	m.Own = a != nil && a.Client != catalog.Everyone
 	if r.zone != nil {
 		m.Limit.Params = inZone(m.Limit.Params, r.zone, at.now())
 	}

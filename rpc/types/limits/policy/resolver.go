@@ -31,6 +31,8 @@ type Match struct {
 	Limit limits.Limit
 	// Blocked is set if the policy denies all requests of the client.
 	Blocked bool
+	// Own is set if the policy is assigned to this client, and not to every client.
+	Own bool
 	// RoutingKey determines the shard of the counter.
 	RoutingKey string
 }

@@ -33,7 +33,7 @@ func (t *term) fire(ctx context.Context, key string) (time.Duration, error) {
 	if now < s.Next {
 		return sleepFor(s.Next - now), nil
 	}
-	if t.Full(s.Task.GetQueue()) { // the times that pass meanwhile count as missed
+	if t.Full(ctx, s.Task.GetQueue()) { // as if the cluster were down meanwhile
 		return time.Second, nil
 	}
 	times, err := cron.Parse(s.Cron, s.Zone)

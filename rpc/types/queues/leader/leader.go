@@ -32,8 +32,8 @@ type Config struct {
 	Log  *slog.Logger
 	// Do executes a command or query in the shard of a slot.
 	Do func(ctx context.Context, slot uint16, op uint8, q, r proto.Message) error
-	// Full reports whether a queue is known to have reached its quota. It does not wait.
-	Full func(queue string) bool
+	// Full reports whether a queue is known to have reached its quota. It waits only briefly.
+	Full func(ctx context.Context, queue string) bool
 }
 
 // term is the work for one shard while its leader and its slots stay the same.

@@ -4,6 +4,7 @@ package keys
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -31,18 +32,18 @@ func New(c *cli.CLI) *cobra.Command {
 				"pause":        pauseHelp,
 				"free_records": freeHelp,
 			},
-			Table: revokedTable,
+			Table: revokedTable, Refused: func(m proto.Message) bool { return m.(*pb.Key).Effects.GetIncomplete() },
 		},
 		cli.Verb{
 			Use: "effects NAME", Short: "List what a key has set up: schedules, webhooks, logout receivers and other keys",
 			Example: "  holdfast key effects shop", Method: service + "ListEffects", Args: []string{"name"},
-			Flags: map[string]string{"certificate": "NAME is the common name of client certificates"}, Table: effectsTable,
+			Flags: map[string]string{"certificate": "NAME is the common name of client certificates"}, Table: effectsTable, Refused: incomplete,
 		},
 		cli.Verb{
 			Use: "stop-effects NAME", Short: "Pause what a key has set up, or free its retry records, also after it was revoked",
 			Example: "  holdfast key stop-effects shop --pause --free-records", Method: service + "StopEffects", Args: []string{"name"},
 			Flags: map[string]string{"certificate": "NAME is the common name of client certificates", "pause": pauseHelp, "free_records": freeHelp},
-			Table: effectsTable,
+			Table: effectsTable, Refused: incomplete,
 		},
 		cli.Verb{
 			Use: "quota NAME", Short: "Replace the limits for the requests of an API key on each node",
@@ -199,12 +200,20 @@ const (
 func revokedTable(m proto.Message) *cli.Table {
 	key := m.(*pb.Key)
 	if key.Effects.GetTotal() == 0 && key.Effects.GetFreedRecords() == 0 && !key.Effects.GetIncomplete() {
-		return &cli.Table{Rows: [][]string{{"Revoked " + key.Name + ". It has set up nothing that goes on."}}}
+		return &cli.Table{Rows: [][]string{{"Revoked " + key.Name + ". " + noEffects}}}
 	}
 	t := effectsTable(key.Effects)
-	t.Add("Revoked " + key.Name + ". To pause what goes on, run holdfast key stop-effects " + key.Name + " --pause")
+	t.Add("Revoked " + key.Name + ".")
+	canPause := func(e *pb.Effect) bool { return !e.Paused && e.Kind != "key" }
+	if key.Effects.Incomplete || slices.ContainsFunc(key.Effects.List, canPause) {
+		t.Add("To pause what goes on, run holdfast key stop-effects " + key.Name + " --pause")
+	}
 	return t
 }
+
+const noEffects = "Nothing that you may read was set up under this name."
+
+func incomplete(m proto.Message) bool { return m.(*pb.Effects).Incomplete }
 
 func effectsTable(m proto.Message) *cli.Table {
 	effects := m.(*pb.Effects)
@@ -219,11 +228,14 @@ func effectsTable(m proto.Message) *cli.Table {
 	if more := int(effects.Total) - len(effects.List); more > 0 {
 		t.Add(fmt.Sprintf("There are %d more.", more))
 	}
+	if effects.Total == 0 && !effects.Incomplete {
+		t.Add(noEffects)
+	}
 	if effects.FreedRecords > 0 {
 		t.Add(fmt.Sprintf("Freed %d retry records.", effects.FreedRecords))
 	}
 	if effects.Incomplete {
-		t.Add("This is incomplete, so try again: " + effects.Error)
+		t.Add("This is incomplete: " + effects.Error)
 	}
 	return t
 }

@@ -102,12 +102,13 @@ func queueVerbs() []cli.Verb {
 		},
 		{
 			Use: "default-quota", Short: "Show the quota of the queues that have none of their own", Example: "  holdfast queue default-quota",
-			Method: "Queues/GetDefaultQuota",
+			Method: "Queues/GetDefaultQuota", Columns: []string{"max_tasks", "max_bytes"},
 		},
 		{
 			Use: "set-default-quota", Short: "Change the quota of the queues that have none of their own",
 			Example: "  holdfast queue set-default-quota --max-tasks 1000000 --max-bytes 1000000000", Method: "Queues/SetDefaultQuota",
-			Flags: flags{"max_tasks": "unfinished tasks in each queue; 0 for no limit", "max_bytes": "bytes in all stored tasks of each queue; 0 for no limit"},
+			Columns: []string{"max_tasks", "max_bytes"},
+			Flags:   flags{"max_tasks": "unfinished tasks in each queue; 0 for no limit", "max_bytes": "bytes in all stored tasks of each queue; 0 for no limit"},
 		},
 		{
 			Use: "pause QUEUE", Short: "Stop leases from a queue", Example: "  holdfast queue pause mail --type newsletter",
