@@ -113,7 +113,7 @@ func (m *model) compare(t *rapid.T, rows *fsm.View) {
 	if err != nil || fmt.Sprint(got) != fmt.Sprint(m.history) {
 		t.Fatalf("got the history %v, error %v; want %v", got, err, m.history)
 	}
-	used := &pb.Capacity{Sets: int64(min(m.revision, 1))}
+	used := &pb.Capacity{Sets: int64(min(len(m.history), 1))} // a set without history no longer counts
 	for item, h := range m.history {
 		size := int64(len(h[len(h)-1].Definition))
 		used.Items, used.Bytes = used.Items+min(size, 1), used.Bytes+size
