@@ -11,7 +11,7 @@ import (
 
 // The records of clients have caps, of which each owner gets a share: as many records as it leaves free. A frame that
 // has only essential commands never needs room. If there is none, its record is not counted, and is kept only as long as
-// that of an SDK. So the speed of the shard bounds the number of such records.
+// an SDK's record. So the speed of the shard bounds the number of such records.
 
 // SharesLevel is the feature level from which frames may have an owner, and caps have shares.
 const SharesLevel = 6

@@ -30,7 +30,7 @@ const (
 	messageWait, messagePause = time.Minute, 100 * time.Millisecond
 )
 
-// budgetedStream is an interceptor that counts the memory of all streams, including those of libraries. Streams of
+// budgetedStream is an interceptor that counts the memory of all streams, also if a library serves them. Streams of
 // frames count their messages themselves.
 func (s *Server) budgetedStream(service any, st grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
 	ctx := st.Context()

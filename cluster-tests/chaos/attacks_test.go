@@ -7,6 +7,7 @@ import (
 	"encoding/base64"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"slices"
 	"strings"
@@ -87,6 +88,9 @@ func attacks(t *testing.T) []attack {
 		unread("gRPC: reflection that is never read", grpc_reflection_v1.ServerReflection_ServerReflectionInfo_FullMethodName,
 			&grpc_reflection_v1.ServerReflectionRequest{Host: strings.Repeat("x", 1_000_000), MessageRequest: &grpc_reflection_v1.ServerReflectionRequest_ListServices{}}),
 		unread("gRPC: flag sets that are never read", flagspb.Flags_Watch_FullMethodName, &flagspb.WatchRequest{Project: "shop"}),
+		overREST("console: pages with large tasks", "GET", "/console/tasks?queue=shop/q", ""),
+		overBeanstalk("beanstalk: large jobs that are never read", "use shop/q\r\n"+strings.Repeat("peek-ready\r\n", 1000)),
+		overBeanstalk("beanstalk: large jobs that never end", "put 0 0 60 190000\r\n"+strings.Repeat("x", 189_000)),
 	}
 }
 
@@ -98,6 +102,21 @@ func overREST(name, method, path, text string) attack {
 		for ctx.Err() == nil {
 			_, _ = n.send(ctx, c, method, path, body)
 		}
+	}}
+}
+
+// overBeanstalk sends a text on several connections, and reads nothing.
+func overBeanstalk(name, text string) attack {
+	return attack{name, func(ctx context.Context, n target) {
+		for range 8 {
+			conn, err := new(net.Dialer).DialContext(ctx, "tcp", n.beanstalk)
+			if err != nil {
+				break
+			}
+			context.AfterFunc(ctx, func() { _ = conn.Close() })
+			_, _ = io.WriteString(conn, text)
+		}
+		<-ctx.Done()
 	}}
 }
 

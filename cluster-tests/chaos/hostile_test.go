@@ -44,7 +44,7 @@ func TestAHostileCallerCannotEndANodeOrLockOthersOut(t *testing.T) {
 		t.Skip("needs Linux to read the memory of a process")
 	}
 	if order := os.Getenv(attackVariable); order != "" {
-		beAttacker(t, strings.SplitN(order, " ", 4))
+		beAttacker(t, strings.SplitN(order, " ", 5))
 		return
 	}
 	n := startTarget(t)
@@ -89,7 +89,7 @@ const attackVariable = "HOLDFAST_TEST_ATTACK"
 // startAttacker runs an attack in a process of its own. In this one, it would delay the other tenant's SDK.
 func startAttacker(t *testing.T, a attack, n target) *exec.Cmd {
 	cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^"+t.Name()+"$")
-	cmd.Env = append(os.Environ(), attackVariable+"="+strings.Join([]string{n.http, n.grpc, n.key, a.name}, " "))
+	cmd.Env = append(os.Environ(), attackVariable+"="+strings.Join([]string{n.http, n.grpc, n.beanstalk, n.key, a.name}, " "))
 	cmd.Stderr = os.Stderr
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
@@ -100,21 +100,21 @@ func startAttacker(t *testing.T, a attack, n target) *exec.Cmd {
 // beAttacker is the other side of startAttacker.
 func beAttacker(t *testing.T, order []string) {
 	all := attacks(t)
-	a := all[slices.IndexFunc(all, func(a attack) bool { return a.name == order[3] })]
+	a := all[slices.IndexFunc(all, func(a attack) bool { return a.name == order[4] })]
 	ctx, cancel := context.WithTimeout(t.Context(), attackTime)
 	defer cancel()
 	var running sync.WaitGroup
 	for range hostileConnections {
-		running.Go(func() { a.run(ctx, target{http: order[0], grpc: order[1], key: order[2]}) })
+		running.Go(func() { a.run(ctx, target{http: order[0], grpc: order[1], beanstalk: order[2], key: order[3]}) })
 	}
 	running.Wait()
 }
 
 // target is a node that needs keys, as one caller sees it.
 type target struct {
-	pid        int
-	http, grpc string
-	key        string
+	pid                   int
+	http, grpc, beanstalk string
+	key                   string
 }
 
 func startTarget(t *testing.T) target {
@@ -128,6 +128,7 @@ func startTarget(t *testing.T) target {
 		t.Fatal(err)
 	}
 	cmd := exec.CommandContext(t.Context(), program, "dev", "--data", filepath.Join(dir, "data"), "--http", "127.0.0.1:0", "--grpc", "127.0.0.1:0",
+		"--beanstalk", "127.0.0.1:0", "--beanstalk-key-file", keyFile,
 		"--auth", "--admin-key-file", keyFile, "--shards", "1", "--memory", fmt.Sprint(hostileMemory, "MiB"))
 	out, err := cmd.StdoutPipe()
 	if err == nil {
@@ -142,7 +143,7 @@ func startTarget(t *testing.T) target {
 		t.Fatalf("the node did not start: %v", err)
 	}
 	address := func(name string) string { return regexp.MustCompile(name + `=(\S+)`).FindStringSubmatch(ready)[1] }
-	n.pid, n.http, n.grpc = cmd.Process.Pid, address("http"), address("grpc")
+	n.pid, n.http, n.grpc, n.beanstalk = cmd.Process.Pid, address("http"), address("grpc"), address("beanstalk")
 	for range 100 { // until the admin key is stored
 		if _, err := n.send(t.Context(), http.DefaultClient, "GET", "whoami", nil); err == nil {
 			break
