@@ -331,7 +331,9 @@ func TestAWatchReceivesStartsAndEndsOfSessions(t *testing.T) {
 		if !ok {
 			t.Fatalf("followed: %v", followed)
 		}
-		followed[e.Shard] = followed[e.Shard] || e.Kind == sessions.EventFollowed
+		if e.Kind == sessions.EventFollowed { // a shard may first be reported as lost
+			followed[e.Shard] = true
+		}
 	}
 	login := beginSession(t, c)
 	if _, err := c.Sessions().Logout(t.Context(), login.Token); err != nil {
