@@ -170,6 +170,17 @@ func (l *link) TimeoutNow(id raft.ServerID, a raft.ServerAddress, q *raft.Timeou
 	return l.InmemTransport.TimeoutNow(id, a, q, r)
 }
 
+// SetHeartbeatHandler is called by each new Raft instance. The previous one has closed the transport, which a real one
+// survives too.
+func (l *link) SetHeartbeatHandler(handle func(raft.RPC)) {
+	l.InmemTransport.SetHeartbeatHandler(handle)
+	l.net.mu.Lock()
+	defer l.net.mu.Unlock()
+	for id, other := range l.net.links {
+		l.Connect(raft.ServerAddress(id), other.InmemTransport)
+	}
+}
+
 func (l *link) setCut(cut bool) {
 	l.mu.Lock()
 	l.cut = cut
@@ -179,6 +190,9 @@ func (l *link) setCut(cut bool) {
 // replica is a replica of the group on its own node.
 type replica struct {
 	*Group
+	serving sync.RWMutex
+	stopped bool
+
 	t      *testing.T
 	c      *cluster
 	id     raft.ServerID
@@ -279,7 +293,13 @@ func (r *replica) start() {
 		},
 		Fetch: func(_ context.Context, id string, q StateRequest, w io.Writer) error {
 			i := slices.IndexFunc(r.c.replicas, func(other *replica) bool { return string(other.id) == id })
-			return r.c.replicas[i].LendState(q, w)
+			source := r.c.replicas[i]
+			source.serving.RLock()
+			defer source.serving.RUnlock()
+			if source.stopped {
+				return errCut
+			}
+			return source.LendState(q, w)
 		},
 		Confirm: func(ctx context.Context, check TermCheck) error {
 			if r.c.confirm != nil {
@@ -289,6 +309,14 @@ func (r *replica) start() {
 		},
 	})
 	must(err)
+	r.setStopped(false)
+}
+
+// setStopped waits for requests for the state, as a node does before it closes its storage.
+func (r *replica) setStopped(stopped bool) {
+	r.serving.Lock()
+	defer r.serving.Unlock()
+	r.stopped = stopped
 }
 
 // slowLog is a replica's log on a slow disk.
@@ -332,6 +360,7 @@ func (c *cluster) ask(ids []string) map[string]Status {
 
 func (r *replica) stop() {
 	r.t.Helper()
+	r.setStopped(true)
 	err := errors.Join(r.Group.Close(), r.log.Close(), r.logs.Close(), r.engine.Close(), r.link.Close())
 	if err != nil {
 		r.t.Errorf("stop %s: %v", r.id, err)

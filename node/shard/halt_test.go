@@ -207,6 +207,12 @@ func TestReplicasThatHaltAtDifferentEntriesMeetAtTheLastOne(t *testing.T) {
 			t.Fatal(err)
 		}
 		time.Sleep(time.Second) // for the other follower
+		// The state must be stored, or a halt would apply the first trap again, and now fail there.
+		for _, r := range c.others(early) {
+			if err := r.raft().Snapshot().Error(); err != nil {
+				t.Fatal(err)
+			}
+		}
 		for _, r := range c.replicas {
 			r.buggy.Store(true)
 		}
