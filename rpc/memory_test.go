@@ -179,8 +179,9 @@ func TestAnAnswerThatWasDroppedSilentlyEndsItsClaim(t *testing.T) {
 		kept := call()
 		call()
 		for range 3 {
-			time.Sleep(unsentCheck)
 			runtime.GC()
+			time.Sleep(unsentCheck)
+			synctest.Wait() // a check during a collection would keep the marker alive
 		}
 		if got := b.Usage().Used; got != 1 {
 			t.Errorf("%d claims are left, want the one whose call is still held", got)
