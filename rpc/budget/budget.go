@@ -135,7 +135,7 @@ func (c *Claim) leave() {
 	}
 }
 
-// MoveTo makes the claim count against another principal, once it is known who has sent the request. The claim must not
+// MoveTo makes the claim count against another principal, after the request has been authenticated. The claim must not
 // be waiting.
 func (c *Claim) MoveTo(principal string) {
 	if !c.lock() {
