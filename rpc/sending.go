@@ -93,7 +93,11 @@ func endAfterSending(ctx context.Context, claim *budget.Claim, answer any) any {
 		return answer
 	}
 	if isCompressed(ctx) {
-		_ = grpc.SetSendCompressor(ctx, encoding.Identity) // or gRPC would keep a compressed copy that nothing counts
+		sendUncompressed(ctx)
 	}
 	return codec.Tracked{Message: m, Released: endWhenGone(ctx, claim)}
 }
+
+// sendUncompressed keeps gRPC from holding compressed copies of a call's answers, which nothing would count. It must be
+// called before the headers are sent.
+func sendUncompressed(ctx context.Context) { _ = grpc.SetSendCompressor(ctx, encoding.Identity) }

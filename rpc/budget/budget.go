@@ -281,12 +281,16 @@ func (c *Claim) add(n int64) {
 
 func (b *Budget) forLarge() int64 { return b.size / 4 * 3 }
 
-// fits reports whether a principal would still use no more than it leaves free.
+// forRequests returns the use without that of idle streams, which have a threshold of their own. Otherwise the streams of
+// others could leave a principal with streams no room for requests.
+func (s *share) forRequests() int64 { return s.used - s.lasting }
+
+// fits reports whether the requests of a principal would still use no more than it leaves free.
 func (b *Budget) fits(s *share, n int64) bool {
 	if n > Small {
-		return s.used+n <= b.forLarge()-(b.used+n)
+		return s.forRequests()+n <= b.forLarge()-(b.used+n)
 	}
-	return s.used+n <= max(floor, b.size-(b.used+n))
+	return s.forRequests()+n <= max(floor, b.size-(b.used+n))
 }
 
 // grant wakes the waiters for which there is room.
@@ -295,7 +299,7 @@ func (b *Budget) grant() {
 		w := b.waiting[i]
 		s := w.claim.share
 		// If waiting claims hold the whole share, none of them would ever release memory. So the oldest may exceed it.
-		stuck := s.used-s.idle <= floor && b.used+w.bytes <= b.size
+		stuck := s.forRequests()-s.idle <= floor && b.used+w.bytes <= b.size
 		if !stuck && !w.claim.ended && !b.fits(s, w.bytes) {
 			i++
 			continue

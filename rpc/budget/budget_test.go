@@ -164,6 +164,20 @@ func TestIdleStreamsLeaveRoomForTheRequestsOfTheirPrincipal(t *testing.T) {
 	}
 }
 
+func TestTheStreamsOfOthersLeaveAPrincipalWithStreamsRoomForRequests(t *testing.T) {
+	b := New(192 << 20)
+	for _, principal := range []string{"shop", "a", "b", "c", "d", "e", "f", "g"} {
+		for b.Begin(principal).TryLasting(32<<10) == nil {
+		}
+	}
+	if err := b.Begin("shop").Try(Small); err != nil {
+		t.Errorf("a small request: %v", err)
+	}
+	if err := b.Begin("shop").Reserve(t.Context(), 8<<20); err != nil {
+		t.Errorf("a list: %v", err)
+	}
+}
+
 func TestAMovedClaimUsesTheOtherShare(t *testing.T) {
 	b := New(192 << 20)
 	viewer := b.Begin("")

@@ -116,14 +116,20 @@ func (u *uses) refresh(ctx context.Context, queue string) bool {
 	return true
 }
 
-// fullQueue returns a queue that has no room for a follow-up, or "".
-func (u *uses) fullQueue(followUps []*state.NewTask) string {
+// fullQueues names up to two queues that have no room for a follow-up. The shard decides by itself about the task's own
+// queue, which is not known here, so one name is not enough.
+func (u *uses) fullQueues(followUps []*state.NewTask) string {
+	var first string
 	for _, t := range followUps {
-		if t.Queue != "" && u.of(t.Queue).farBeyond != nil {
-			return t.Queue
+		switch {
+		case t.Queue == "" || t.Queue == first || u.of(t.Queue).farBeyond == nil:
+		case first == "":
+			first = t.Queue
+		default:
+			return first + " or\t" + t.Queue // no name contains a tab
 		}
 	}
-	return ""
+	return first
 }
 
 // quota checks the limits in a request, and returns them as settings.

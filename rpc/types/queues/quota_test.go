@@ -77,6 +77,26 @@ func TestFollowUpsStopAtTwiceTheQuota(t *testing.T) {
 	})
 }
 
+func TestAFollowUpInTheOwnQueueDoesNotHideAnotherFullQueue(t *testing.T) {
+	withNode(t, func(t *testing.T, n testNode) {
+		other := n.elsewhere()
+		for _, queue := range []string{"q", other} {
+			for range 5 {
+				n.put(queue, `{}`)
+			}
+			n.send(200, "PATCH queues/"+queue, `{"max_tasks": 1}`)
+		}
+		complete := func(status int) {
+			task := n.lease(&pb.LeaseRequest{Queue: "q"})[0]
+			n.send(status, "POST tasks/"+task.TaskId+"/complete",
+				`{"lease_token": "`+task.LeaseToken+`", "follow_ups": [{"queue": "q"}, {"queue": "`+other+`"}]}`)
+		}
+		complete(200) // the node has not read the queues yet
+		time.Sleep(2 * useAge)
+		complete(429)
+	})
+}
+
 func TestSchedulesWaitWhileTheirQueueIsFull(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		n.send(200, "PATCH queues/q", `{"max_tasks": 3}`)

@@ -66,7 +66,7 @@ func (e *Engine) planComplete(q *pb.CompleteRequest, w serve.Who) (serve.Step, e
 	if c.Err != nil {
 		return serve.Step{}, c.Err
 	}
-	command.FullQueue = e.uses.fullQueue(command.FollowUps)
+	command.FullQueue = e.uses.fullQueues(command.FollowUps)
 	s, err := e.outcomeStep(command.Token.Id, queues.OpComplete, command)
 	return e.checkParentsFirst(s, w, q, command, command.FollowUps), err
 }

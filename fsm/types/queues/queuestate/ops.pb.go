@@ -833,7 +833,7 @@ type Complete struct {
 	Token     *Token                 `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"`
 	Result    []byte                 `protobuf:"bytes,2,opt,name=result,proto3" json:"result,omitempty"`
 	FollowUps []*NewTask             `protobuf:"bytes,3,rep,name=follow_ups,json=followUps,proto3" json:"follow_ups,omitempty"`
-	// A queue of a follow-up that the node knows to be far beyond its quota.
+	// A queue of a follow-up that the node knows to be far beyond its quota, or two of them.
 	FullQueue     string `protobuf:"bytes,4,opt,name=full_queue,json=fullQueue,proto3" json:"full_queue,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
