@@ -35,25 +35,42 @@ func cpuTime() time.Duration {
 }
 
 // Under overload, the cluster refuses the excess and still does nearly its full work. Soon afterwards, everything is back
-// to normal. The test is repeated while there is time, because the speed of machines varies.
+// to normal. The speed of a machine varies by more than the margins of these goals, so most of at least two runs must
+// meet them. The test is repeated while there is time.
 func TestOverload(t *testing.T) {
 	s := readSettings(t)
 	if s.minutes == 0 || !s.wants(overloaded) {
-		t.Skip("takes two minutes and both CPUs: make chaos runs it")
+		t.Skip("takes five minutes and both CPUs: make chaos runs it")
 	}
 	end := time.Now()
 	if len(s.kinds) == 1 { // otherwise the other kinds need the time
 		end = end.Add(time.Duration(s.minutes * float64(time.Minute)))
 	}
 	var runs []overload
-	for n := 0; n == len(runs) && (n == 0 || time.Now().Before(end)); n++ { // not after a run that was aborted
+	undecided := func() bool { return len(runs) < 2 || 2*len(slowRuns(runs)) == len(runs) }
+	for n := 0; n == len(runs) && (undecided() || time.Now().Before(end)); n++ { // not after a run that was aborted
 		t.Run(fmt.Sprint("run ", n+1), func(t *testing.T) { runs = append(runs, tooMuch(t, &s)) })
+	}
+	if slow := slowRuns(runs); 2*len(slow) > len(runs) {
+		t.Errorf("%d of %d runs were too slow:\n%s", len(slow), len(runs), strings.Join(slow, "\n"))
 	}
 	if s.out != "" && len(runs) > 0 {
 		if err := results.Write(s.out, "overload", page(runs)); err != nil {
 			t.Error(err)
 		}
 	}
+}
+
+// slowRuns says for each run that has missed a goal of speed how it did so.
+func slowRuns(runs []overload) (reasons []string) {
+	for _, f := range runs {
+		if f.ofPeak() < goodputLeast {
+			reasons = append(reasons, fmt.Sprintf("goodput is %.0f %% of the mean of both peaks, want at least %.0f %%", 100*f.ofPeak(), 100*goodputLeast))
+		} else if f.after < afterLeast*f.peak {
+			reasons = append(reasons, fmt.Sprintf("the peak is %.0f/s after the overload, and was %.0f/s before", f.after, f.peak))
+		}
+	}
+	return reasons
 }
 
 // tooMuch offers a cluster more work than it can do.
@@ -106,12 +123,6 @@ func tooMuch(t *testing.T, s *settings) overload {
 	t.Logf("\n%s", page([]overload{f}))
 	if f.begun < begunLeast*peak || f.refused == 0 {
 		t.Errorf("this was no overload: %.1f times the peak was sent, and the cluster refused %d", f.begun/peak, f.refused)
-	}
-	if f.ofPeak() < goodputLeast {
-		t.Errorf("goodput is %.0f %% of the mean of both peaks, want at least %.0f %%", 100*f.ofPeak(), 100*goodputLeast)
-	}
-	if f.after < afterLeast*peak {
-		t.Errorf("the peak is %.0f/s after the overload, and was %.0f/s before", f.after, peak)
 	}
 	if f.normal < 0 || f.normal > normalWithin {
 		t.Errorf("latency is not back to normal within %v", normalWithin)

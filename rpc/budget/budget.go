@@ -36,6 +36,7 @@ type Budget struct {
 
 	mu      sync.Mutex
 	used    int64
+	lasting int64             // the part of used that TryLasting has counted
 	shares  map[string]*share // of the principals with claims
 	waiting []*waiter         // oldest claim first
 	claims  uint64            // so far
@@ -128,6 +129,7 @@ func (b *Budget) join(principal string) *share {
 func (c *Claim) leave() {
 	c.add(-c.held)
 	c.share.lasting -= c.lasting
+	c.budget.lasting -= c.lasting
 	c.lasting = 0
 	c.share.claims--
 	if c.share.claims == 0 {
@@ -187,21 +189,22 @@ func (c *Claim) Try(n int64) error {
 	return nil
 }
 
-// TryLasting is like Try, for memory that a stream holds until the claim ends. Streams may use only half as much as is
-// left free, so that idle ones cannot stop the requests of their principal.
+// TryLasting is like Try, for memory that a stream holds until the claim ends. All streams share two thirds of the
+// budget by the usual rule, so that idle ones cannot stop requests.
 func (c *Claim) TryLasting(n int64) error {
 	if !c.lock() {
 		return nil
 	}
 	b, s := c.budget, c.share
 	defer b.mu.Unlock()
-	if !b.fits(s, n) || 2*(s.lasting+n) > max(floor, b.size-(b.used+n)) {
+	if !b.fits(s, n) || s.lasting+n > max(floor, b.forStreams()-(b.lasting+n)) {
 		b.refused++
 		return ErrFull
 	}
 	c.add(n)
 	c.lasting += n
 	s.lasting += n
+	b.lasting += n
 	return nil
 }
 
@@ -280,6 +283,8 @@ func (c *Claim) add(n int64) {
 }
 
 func (b *Budget) forLarge() int64 { return b.size / 4 * 3 }
+
+func (b *Budget) forStreams() int64 { return b.size / 3 * 2 }
 
 // forRequests returns the use without that of idle streams, which have a threshold of their own. Otherwise the streams of
 // others could leave a principal with streams no room for requests.
