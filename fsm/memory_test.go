@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"bytes"
 	"fmt"
 	"reflect"
 	"testing"
@@ -35,8 +36,11 @@ func TestWindowCacheIsBoundedBySize(t *testing.T) {
 		}
 	}
 	c, err := m.loadClient(id(0))
-	if err != nil || !c.known || len(c.slots[2].results) != len(results) {
-		t.Errorf("after reading the first client again: known is %v, error is %v", c.known, err)
+	if err != nil || !c.known {
+		t.Fatalf("after reading the first client again: known is %v, error is %v", c.known, err)
+	}
+	if again, err := m.replay(id(0), &c.slots[2]); err != nil || !bytes.Equal(AppendResults(nil, again.Results), results) {
+		t.Errorf("the first client's results are not replayed: %v", err)
 	}
 }
 

@@ -21,8 +21,9 @@ type windowSlot struct {
 	fingerprint  uint64 // Frame.Fingerprint
 	index        uint64
 	time         Time
-	results      []byte // encoded by AppendResults
-	dirty        bool   // not in the batch yet
+	// results are encoded by AppendResults. They stay in memory only while the slot is dirty, because few frames are repeated.
+	results []byte
+	dirty   bool // not in the batch yet
 }
 
 // client is the decoded window of one client.
@@ -90,15 +91,24 @@ func (s *windowSlot) append(dst []byte) []byte {
 	return append(dst, s.results...)
 }
 
-func decodeWindowSlot(b []byte) (windowSlot, error) {
+// decodeSlotHeader decodes a slot without its results, which it returns encoded.
+func decodeSlotHeader(b []byte) (_ windowSlot, results []byte, _ error) {
 	d := wire.NewDecoder(b)
 	s := windowSlot{seq: d.Uvarint(), ackUpTo: d.Uvarint(), deadline: Time(d.Varint()), retain: Millis(d.Uvarint())}
 	s.fingerprint = d.Uint64()
 	s.index, s.time = d.Uvarint(), Time(d.Varint())
 	if d.Bad() || s.seq == 0 {
-		return windowSlot{}, fmt.Errorf("%w: window slot", ErrCorrupt)
+		return windowSlot{}, nil, fmt.Errorf("%w: window slot", ErrCorrupt)
 	}
-	s.results = append([]byte(nil), d.Rest()...)
+	return s, d.Rest(), nil
+}
+
+func decodeWindowSlot(b []byte) (windowSlot, error) {
+	s, results, err := decodeSlotHeader(b)
+	if err != nil {
+		return s, err
+	}
+	s.results = slices.Clone(results)
 	if _, err := DecodeResults(s.results); err != nil {
 		return windowSlot{}, err
 	}
@@ -131,6 +141,8 @@ func (m *Machine) flushWindows() {
 		m.key = appendWindowKey(m.key[:0], w.id, w.slot)
 		m.value = s.append(m.value[:0])
 		m.batch.Set(m.key, m.value)
+		m.clientBytes -= len(s.results)
+		s.results = nil
 	}
 	m.windows = m.windows[:0]
 }
@@ -145,7 +157,7 @@ func (m *Machine) loadClient(id [16]byte) (*client, error) {
 		clear(m.clients) // rare, and cheap to read again
 		m.clientBytes = 0
 	}
-	c, size := &client{}, clientOverhead
+	c := &client{}
 	it, err := m.batch.Iter(appendWindowKey(nil, id, 0), appendWindowKey(nil, id, MaxWindow))
 	if err != nil {
 		return nil, err
@@ -153,39 +165,34 @@ func (m *Machine) loadClient(id [16]byte) (*client, error) {
 	defer it.Close()
 	for it.Next() {
 		slot := int(it.Key()[len(it.Key())-1])
-		s, err := decodeWindowSlot(it.Value())
+		s, _, err := decodeSlotHeader(it.Value())
 		if err != nil {
 			return nil, err
 		}
 		c.slots[slot] = s
 		c.known = true
-		size += len(s.results)
 	}
 	if err := it.Err(); err != nil {
 		return nil, err
 	}
 	m.clients[id] = c
-	m.clientBytes += size
+	m.clientBytes += clientOverhead
 	return c, nil
 }
 
 // admit decides what happens to a frame (I4). It returns nil if the frame must be executed, and otherwise its outcome:
 // the stored results or a refusal. The window is checked before the deadline, so that a late duplicate of an executed
 // frame gets its results.
-func (m *Machine) admit(c *client, f *Frame) *FrameOutcome {
-	refuse := func(code Code, format string, args ...any) *FrameOutcome {
-		return &FrameOutcome{Code: code, Message: fmt.Sprintf(format, args...), Index: m.applied.Index, Time: m.applied.Time}
+func (m *Machine) admit(c *client, f *Frame) (*FrameOutcome, error) {
+	refuse := func(code Code, format string, args ...any) (*FrameOutcome, error) {
+		return &FrameOutcome{Code: code, Message: fmt.Sprintf(format, args...), Index: m.applied.Index, Time: m.applied.Time}, nil
 	}
 	s := &c.slots[f.Seq%MaxWindow]
 	if s.seq == f.Seq {
 		if s.fingerprint != f.Fingerprint && s.fingerprint != 0 && f.Fingerprint != 0 {
 			return refuse(Conflict, "frame %d was already used for a different request", f.Seq)
 		}
-		results, err := DecodeResults(s.results)
-		if err != nil { // cannot happen: decodeWindowSlot and execute have decoded them
-			return refuse(Conflict, "stored results are unreadable")
-		}
-		return &FrameOutcome{Replayed: true, Index: s.index, Time: s.time, Results: results}
+		return m.replay(f.Client, s)
 	}
 	acked := c.acked()
 	switch {
@@ -196,7 +203,23 @@ func (m *Machine) admit(c *client, f *Frame) *FrameOutcome {
 	case s.seq > max(acked, f.AckUpTo):
 		return refuse(WindowFull, "frame %d is still unacknowledged", s.seq)
 	}
-	return nil
+	return nil, nil
+}
+
+// replay returns the outcome of the frame in a slot of a client.
+func (m *Machine) replay(id [16]byte, s *windowSlot) (*FrameOutcome, error) {
+	encoded := s.results
+	if !s.dirty {
+		value, err := m.batch.Get(appendWindowKey(nil, id, int(s.seq%MaxWindow)))
+		if err != nil {
+			return nil, err
+		}
+		if _, encoded, err = decodeSlotHeader(slices.Clone(value)); err != nil {
+			return nil, err
+		}
+	}
+	results, err := DecodeResults(encoded)
+	return &FrameOutcome{Replayed: true, Index: s.index, Time: s.time, Results: results}, err
 }
 
 // record stores the results of an executed frame in the client's window. room is for a client that has no record yet.
