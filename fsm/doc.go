@@ -8,7 +8,7 @@
 //
 //	I1  Applying the same entries to equal states gives equal states and equal outcomes, byte for byte, however the
 //	    entries are grouped into calls of Apply.
-//	I2  Shard time never goes back: it is max(previous, entry's stamp).
+//	I2  Shard time never goes back: it is max(previous, entry's stamp). The only exception is in rewind.go.
 //	I3  The applied index is written in the same batch as the effects of the entry. Entries up to it are skipped.
 //	I4  A frame of a client takes effect at most once: it is executed, answered from the client's window, or refused.
 //	I5  A client's record is kept until the deadlines of all its frames have passed, so that a late duplicate is either

@@ -34,6 +34,7 @@ const (
 	Split       EntryKind = 5 // gives the upper slots to a new shard; see split.go
 	Checksum    EntryKind = 6 // every replica hashes its state at this entry; see checksum.go
 	Skip        EntryKind = 7 // replicas leave out a part of an earlier entry, which none could apply; see fault.go
+	SetBack     EntryKind = 8 // begins to set shard time back to the entry's time; see rewind.go
 )
 
 func (k EntryKind) hasSum() bool { return k == Checksum || k == OldChecksum }
@@ -151,7 +152,7 @@ func DecodeEntry(b []byte) (Entry, error) {
 		}
 	}
 	n := d.Count(1)
-	if e.Kind > Skip {
+	if e.Kind > SetBack {
 		return Entry{}, fmt.Errorf("%w: entry kind %d: upgrade this node", ErrCorrupt, e.Kind)
 	}
 	for range n {

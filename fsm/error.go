@@ -20,7 +20,7 @@ const (
 	Stale      Code = 6  // the client had already acknowledged this frame, so its results are deleted
 	WindowFull Code = 7  // the client has too many unacknowledged frames
 	Skipped    Code = 8  // the call was a Noop
-	Restoring  Code = 9  // the data type is being restored; retry later
+	Restoring  Code = 9  // the data type is being restored, or shard time set back; retry later
 	Moved      Code = 10 // the shard has split and no longer has all slots of the call; see MovedSlots
 	Unapplied  Code = 11 // no replica could apply the command, and an operator skipped it
 )

@@ -18,7 +18,15 @@ func (m *Machine) applyFrame(tx *Tx, f *Frame, out *FrameOutcome) error {
 		return err
 	}
 	// This is the test for exactly-once: a frame that the client's window knows, or refuses, is not executed.
-	if answer := m.admit(c, f); answer != nil && !m.plantedRepetition(answer) {
+	answer, err := m.admit(c, f)
+	if err != nil {
+		return err
+	}
+	// During a rewind, a deadline that seems to have passed may lie in the future afterwards.
+	if (answer == nil || answer.Code == Expired) && m.refuseDuringRewind(out) {
+		return nil
+	}
+	if answer != nil && !m.plantedRepetition(answer) {
 		*out = *answer
 		m.redirect(f, out)
 		return nil
@@ -61,7 +69,7 @@ func (m *Machine) applyAnonymous(tx *Tx, f *Frame, out *FrameOutcome) error {
 		*out = FrameOutcome{Code: Expired, Message: "deadline passed", Index: m.applied.Index, Time: m.applied.Time}
 		return nil
 	}
-	if m.refuseDuringRestore(f, out) {
+	if m.refuseDuringRewind(out) || m.refuseDuringRestore(f, out) {
 		return nil
 	}
 	_, err := m.executeFrame(tx, f, out)

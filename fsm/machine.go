@@ -36,6 +36,8 @@ type Applied struct {
 	ConfigIndex   uint64
 	Configuration []byte
 	Half          Half
+	// Rewind is zero unless shard time is being set back.
+	Rewind Rewind
 }
 
 // Machine is the replicated state machine of one shard. Apply, Flush, Reload and Query must not run concurrently;
@@ -130,7 +132,11 @@ func (m *Machine) NextExpiry() Time { return Time(m.nextExpiry.Load()) }
 func (m *Machine) publish() {
 	applied := m.applied
 	m.published.Store(&applied)
-	m.nextExpiry.Store(int64(m.next))
+	if applied.Rewinding() { // sweeps carry it out
+		m.nextExpiry.Store(int64(applied.Time))
+	} else {
+		m.nextExpiry.Store(int64(m.next))
+	}
 	m.publishCacheUse()
 }
 
@@ -257,12 +263,21 @@ func (m *Machine) applyEntry(e *LogEntry, out *Outcome) error {
 	}
 	before := m.applied
 	m.applied.Index, m.applied.Term = e.Index, e.Term
-	m.applied.Time = max(m.applied.Time, entry.Time) // I2
+	if !m.applied.Rewinding() {
+		m.applied.Time = max(m.applied.Time, entry.Time) // I2
+	}
 	out.Time = m.applied.Time
 	tx := Tx{m: m, index: m.applied.Index, level: entry.Level}
 	switch entry.Kind {
 	case Sweep:
-		return m.fault(contain(m.reg.stack, func() error { return m.sweep(&tx) }))
+		step := m.sweep
+		if m.applied.Rewinding() {
+			step = m.rewindSome
+		}
+		return m.fault(contain(m.reg.stack, func() error { return step(&tx) }))
+	case SetBack:
+		m.beginRewind(entry.Time)
+		return nil
 	case Split:
 		return m.split(entry.Division, before, out)
 	case Checksum:
@@ -327,6 +342,9 @@ func ReadApplied(r kv.Reader) (Applied, error) {
 	if len(d.Rest()) > 0 {
 		a.OneShots = d.Uvarint()
 	}
+	if len(d.Rest()) > 0 {
+		a.Rewind = Rewind{From: Time(d.Varint()), To: Time(d.Varint())}
+	}
 	if err := d.End("applied index"); err != nil {
 		return Applied{}, err
 	}
@@ -354,10 +372,13 @@ func appendApplied(dst []byte, a *Applied) []byte {
 	dst = binary.AppendUvarint(dst, a.Term)
 	dst = binary.AppendVarint(dst, int64(a.Time))
 	dst = binary.AppendUvarint(dst, a.Clients)
-	if a.OneShots == 0 { // the field is optional
-		return dst
+	if a.OneShots != 0 || a.Rewinding() { // the remaining fields are optional
+		dst = binary.AppendUvarint(dst, a.OneShots)
 	}
-	return binary.AppendUvarint(dst, a.OneShots)
+	if a.Rewinding() {
+		dst = binary.AppendVarint(binary.AppendVarint(dst, int64(a.Rewind.From)), int64(a.Rewind.To))
+	}
+	return dst
 }
 
 func appendConfiguration(dst []byte, a *Applied) []byte {

@@ -95,7 +95,7 @@ func (r *Registry) Query(reader kv.Reader, calls []Call) ([]Result, Applied, err
 	if err != nil {
 		return nil, Applied{}, err
 	}
-	results, err := r.query(&View{reader: reader, now: applied.Time, reg: r, half: applied.Half}, &restore, calls)
+	results, err := r.query(&View{reader: reader, now: applied.Time, reg: r, half: applied.Half, rewinding: applied.Rewinding()}, &restore, calls)
 	return results, applied, err
 }
 
@@ -115,7 +115,7 @@ func (m *Machine) Query(calls []Call) ([]Result, Applied, error) {
 	if m.failed != nil {
 		return nil, Applied{}, m.failed
 	}
-	results, err := m.reg.query(&View{reader: m.batch, rows: m.rows, now: m.applied.Time, reg: m.reg, half: m.applied.Half}, &m.restore, calls)
+	results, err := m.reg.query(&View{reader: m.batch, rows: m.rows, now: m.applied.Time, reg: m.reg, half: m.applied.Half, rewinding: m.applied.Rewinding()}, &m.restore, calls)
 	m.publishCacheUse()
 	return results, m.applied, err
 }
@@ -141,6 +141,10 @@ func (r *Registry) query(v *View, restore *Restore, calls []Call) ([]Result, err
 		}
 		if r.fenced(restore, call.Type) {
 			results[i] = Result{Code: Restoring, Body: []byte(restoring)}
+			continue
+		}
+		if v.rewinding && call.Type != 0 {
+			results[i] = Result{Code: Restoring, Body: []byte(rewinding)}
 			continue
 		}
 		if len(buf) >= MaxAnswerBytes && call.Type != 0 { // queries about the shard itself have tiny answers

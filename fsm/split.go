@@ -31,9 +31,9 @@ func isKind(entry []byte, kind EntryKind) bool {
 func (m *Machine) Restoring() bool { return m.restore.Phase != Idle }
 
 // split applies a Split entry. before is the position of the previous entry. The entry has no effect if it is a
-// repetition, or while a restore is under way.
+// repetition, or while a restore or a rewind is under way.
 func (m *Machine) split(d Division, before Applied, out *Outcome) error {
-	if !m.applied.Half.Slots().Covers(d.Whole) || m.Restoring() {
+	if !m.applied.Half.Slots().Covers(d.Whole) || m.Restoring() || m.applied.Rewinding() {
 		return nil
 	}
 	store, ok := m.store.(Splitter)

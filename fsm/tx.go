@@ -183,6 +183,7 @@ const (
 	prefixPiece        = "\x00p" // number: a piece of a Load
 	KeyRestore         = "\x00r" // Restore; backups have it
 	prefixSkipped      = "\x00s" // Place: a part of an entry that was left out
+	keyRewound         = "\x00t" // the key at which a rewind continues
 	prefixWindow       = "\x00w" // client id, slot: results of one frame
 	prefixExpiry       = "\x00x" // time, type, key of a row that expires
 	afterTypes         = "\xff"  // above all keys; no data type has this number

@@ -3,7 +3,7 @@ package fsm
 import "github.com/holdfastdb/holdfast/storage/kv"
 
 // Time is shard time in milliseconds since the Unix epoch. It comes only from the log, where the leader stamps each
-// entry, and never goes back.
+// entry. It never goes back, unless an operator asks for that; see Rewind.
 type Time int64
 
 // Millis is a span of shard time in milliseconds.
@@ -27,6 +27,10 @@ type Type struct {
 	// Sweep is called for a row whose expiry is due (see Tx.ExpireAt). It must delete what has expired at tx.Now() or
 	// call Tx.ExpireAt with the later time. Types without expiry leave it nil.
 	Sweep func(tx *Tx, key []byte) error
+	// Rewind is called for each stored key when shard time is set back, and must move the times in its row. tx.Now() is the
+	// new time, and the expiry index has been moved by Rewind.Deadline. It must not store keys that it would move again. It
+	// is nil if the type stores no times.
+	Rewind func(tx *Tx, key []byte, r Rewind) error
 	// Sweeps reports whether Sweep accepts a key from a backup. It is nil if Sweep accepts every key that is not empty.
 	Sweeps func(key []byte) bool
 	// Slot returns the slot of a row, or with a nil value, of a key that was passed to Tx.ExpireAt. It accepts any bytes.
@@ -167,7 +171,11 @@ func PointOp[Q any, P request[Q], R response](number uint8, name string, run fun
 
 // Level is the feature level of this build. Each release with new commands or new stored formats raises it, so that
 // nothing enters the log that a member cannot read. A member that reads such an entry stops.
-const Level = 6
+const Level = 7
+
+// HealthLevel is the feature level from which operators can place leaders and set shard time back, and from which the
+// voters of the catalog depend on zones.
+const HealthLevel = 7
 
 // MinLevel is the lowest feature level whose clusters, data directories and log entries this build accepts.
 const MinLevel = 4
@@ -184,13 +192,14 @@ func (o Op) Since(level int) Op {
 
 // View gives a query access to the keys of one data type, in a consistent view of a shard.
 type View struct {
-	reader kv.Reader
-	rows   *rowCache // the machine's rows if it answers from memory, or nil
-	now    Time
-	reg    *Registry
-	half   Half
-	typeID uint8
-	key    []byte
+	reader    kv.Reader
+	rows      *rowCache // the machine's rows if it answers from memory, or nil
+	now       Time
+	reg       *Registry
+	half      Half
+	typeID    uint8
+	key       []byte
+	rewinding bool
 }
 
 // ViewOf returns a View of one data type in r, which is a consistent view of a shard at shard time now.

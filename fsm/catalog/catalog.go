@@ -45,6 +45,10 @@ const (
 	OpBeginSplit  = 16
 	OpFinishSplit = 17
 
+	OpSetLeaderZone = 18
+	OpSetNoLeaders  = 19
+	OpPinLeader     = 20
+
 	OpGetPolicy    = 64
 	OpListPolicies = 65
 	OpListClients  = 66
@@ -77,6 +81,9 @@ func Type(kinds ...SettingOwner) fsm.Type {
 			fsm.Command(OpStoreTotal, "store_total", of(limitsID, storeTotal)),
 			fsm.Command(OpBeginSplit, "begin_split", beginSplit),
 			fsm.Command(OpFinishSplit, "finish_split", finishSplit),
+			fsm.Command(OpSetLeaderZone, "set_leader_zone", setLeaderZone).Since(fsm.HealthLevel),
+			fsm.Command(OpSetNoLeaders, "set_no_leaders", setNoLeaders).Since(fsm.HealthLevel),
+			fsm.Command(OpPinLeader, "pin_leader", pinLeader).Since(fsm.HealthLevel),
 			fsm.QueryOp(OpGetPolicy, "get_policy", getPolicy),
 			fsm.QueryOp(OpListPolicies, "list_policies", listPolicies),
 			fsm.QueryOp(OpListClients, "list_clients", listClients),
@@ -86,6 +93,7 @@ func Type(kinds ...SettingOwner) fsm.Type {
 		},
 		Check:  check,
 		Load:   owners.load,
+		Rewind: rewind,
 		Shared: owners.shared(),
 	}
 }

@@ -181,6 +181,7 @@ func TestOperationNumbersAndNamesDoNotChange(t *testing.T) {
 		1: "bootstrap", 2: "put_node", 3: "add_replica", 4: "set_replica", 5: "create_policy", 6: "update_policy",
 		7: "delete_policy", 8: "assign", 9: "unassign", 10: "put_domain", 11: "put_session_policy",
 		12: "set_node", 13: "set_cluster", 14: "edit_setting", 15: "store_total", 16: "begin_split", 17: "finish_split",
+		18: "set_leader_zone", 19: "set_no_leaders", 20: "pin_leader",
 		64: "get_policy", 65: "list_policies", 66: "list_clients", 67: "history", 68: "topology", 69: "events",
 	}
 	for _, op := range typ.Ops {

@@ -42,9 +42,7 @@ func setNode(tx *fsm.Tx, q *Body[SetNode]) (Body[Node], error) {
 		}
 	}
 	n.State = q.V.State
-	event(tx, &c, Event{Node: n.ID, What: "node " + string(n.State), Reason: q.V.Reason})
-	c.Epoch++
-	set(tx, []byte(keyCluster), c)
+	putCluster(tx, c, Event{Node: n.ID, What: "node " + string(n.State), Reason: q.V.Reason})
 	set(tx, []byte(prefixNode+n.ID), n)
 	return Body[Node]{n}, nil
 }

@@ -13,6 +13,9 @@ type Setting struct {
 	Actor    string `json:",omitempty"`
 	Updated  fsm.Time
 	Revision uint64 // never repeated within a kind, not even after a deletion
+	// Rewound spans the rewinds of shard time since Value was stored. Readers pass the times in Value to its methods, so
+	// that what has expired stays so.
+	Rewound fsm.Rewind `json:",omitzero"`
 }
 
 // SettingEdit stores or deletes a setting.

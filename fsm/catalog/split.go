@@ -26,6 +26,7 @@ func (s *Shard) Halves(split Split) (parent, child Shard) {
 	parent, child = *s, *s
 	parent.Last, parent.Split = split.At-1, nil
 	child.ID, child.Parent, child.First, child.Split = split.Child, s.ID, split.At, nil
+	child.Leader = "" // a split is meant to spread the load
 	return parent, child
 }
 

@@ -32,6 +32,10 @@ type Cluster struct {
 	AuditOrigin string `json:",omitempty"`
 	// AutoSplit says when shards split by themselves.
 	AutoSplit AutoSplit `json:",omitzero"`
+	// LeaderZone is the zone in which leaders should be, or "" for any.
+	LeaderZone string `json:",omitempty"`
+	// CatalogLeader is like Shard.Leader, for the catalog.
+	CatalogLeader string `json:",omitempty"`
 }
 
 // Node is a member of the cluster.
@@ -45,6 +49,8 @@ type Node struct {
 	Key string `json:",omitempty"`
 	// Level is the feature level of the node's build; see fsm.Level.
 	Level int `json:",omitempty"`
+	// NoLeaders is true if the node should lead a group only while no other voter can.
+	NoLeaders bool `json:",omitempty"`
 }
 
 // CheckLevel returns an error if the node is too old for a cluster that works at the given feature level.
@@ -106,6 +112,8 @@ type Shard struct {
 	// Parent is the shard from which this one was split off, or 0. Split is the split under way, or nil.
 	Parent uint32 `json:",omitempty"`
 	Split  *Split `json:",omitempty"`
+	// Leader is the id of the node that an operator has chosen to lead the shard, or "".
+	Leader string `json:",omitempty"`
 }
 
 // Slots is the number of hash slots.
@@ -186,7 +194,7 @@ func putNode(tx *fsm.Tx, q *Body[Node]) (Body[Cluster], error) {
 	case found && old.Key != n.Key:
 		return Body[Cluster]{}, fsm.Errorf(fsm.Conflict, "node %s is known by another key", n.ID)
 	case found:
-		n.State, n.Joined = old.State, old.Joined
+		n.State, n.Joined, n.NoLeaders = old.State, old.Joined, old.NoLeaders
 	default:
 		n.State, n.Joined = Joining, tx.Now()
 	}
@@ -281,6 +289,9 @@ func setReplica(tx *fsm.Tx, q *Body[SetReplica]) (Body[Shard], error) {
 			return Body[Shard]{}, fsm.Errorf(fsm.Conflict, "node %s has the only replica of shard %d", q.V.Node, s.ID)
 		}
 		s.Replicas = slices.Delete(s.Replicas, i, i+1)
+		if s.Leader == q.V.Node {
+			s.Leader = ""
+		}
 	default:
 		return Body[Shard]{}, fsm.Errorf(fsm.Invalid, "a replica cannot be %+q", q.V.Role)
 	}

@@ -118,6 +118,20 @@ func (t Table[T, P]) Sweep(tx *fsm.Tx, key []byte) error {
 	return nil
 }
 
+// Rewind lets move change the row under a key, which includes the prefix; see fsm.Type.Rewind. It ignores the keys of other
+// tables.
+func (t Table[T, P]) Rewind(tx *fsm.Tx, key []byte, move func(P)) error {
+	if key[0] != t.Prefix {
+		return nil
+	}
+	m, err := t.Borrow(tx, string(key[1:]))
+	if m != nil {
+		move(m)
+		t.Keep(tx, string(key[1:]), m)
+	}
+	return err
+}
+
 // Each calls f for each row with a key greater than after, in key order, until f returns false. It skips expired rows.
 func (t Table[T, P]) Each(r Reader, after string, f func(k string, m P) bool) error {
 	return t.each(r, append(t.key(after), 0), []byte{t.Prefix + 1}, f)

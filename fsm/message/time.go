@@ -19,3 +19,12 @@ func Millis(seconds float64) fsm.Millis {
 	// The conversion rounds the product. Without it, some processors would fuse the two operations and round differently.
 	return max(1, fsm.Millis(float64(seconds*1000)+0.5))
 }
+
+// Moved returns the new value of a stored Timestamp, which may be nil. method is a method of fsm.Rewind.
+func Moved(method func(fsm.Time) fsm.Time, t *timestamppb.Timestamp) *timestamppb.Timestamp {
+	old := fsm.Time(t.GetSeconds()*1000 + int64(t.GetNanos())/1e6)
+	if moved := method(old); moved != old {
+		return Timestamp(moved)
+	}
+	return t
+}

@@ -164,7 +164,9 @@ type ClusterSettings struct {
 	// Size from which a shard splits automatically. 0 means never.
 	SplitBytes float64 `protobuf:"fixed64,3,opt,name=split_bytes,json=splitBytes,proto3" json:"split_bytes,omitempty"`
 	// Seconds that a shard must be busy before it splits automatically. 0 means never.
-	SplitAfter    float64 `protobuf:"fixed64,4,opt,name=split_after,json=splitAfter,proto3" json:"split_after,omitempty"`
+	SplitAfter float64 `protobuf:"fixed64,4,opt,name=split_after,json=splitAfter,proto3" json:"split_after,omitempty"`
+	// The zone in which leaders should be. Empty means any.
+	LeaderZone    string `protobuf:"bytes,5,opt,name=leader_zone,json=leaderZone,proto3" json:"leader_zone,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -227,6 +229,13 @@ func (x *ClusterSettings) GetSplitAfter() float64 {
 	return 0
 }
 
+func (x *ClusterSettings) GetLeaderZone() string {
+	if x != nil {
+		return x.LeaderZone
+	}
+	return ""
+}
+
 type ClusterHealthRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -265,17 +274,21 @@ func (*ClusterHealthRequest) Descriptor() ([]byte, []int) {
 
 type ClusterHealth struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// True if every shard and the catalog have a leader and all the voters that the settings require. A voter counts only
-	// if it answers, follows the leader and is at most 1000 log entries behind. With 3 or more replicas, any one node of
-	// a healthy cluster can be restarted without an outage.
+	// True if requests are served, and all findings are warnings. Every shard and the catalog then have a leader and all the
+	// voters that the settings require. A voter counts only if other nodes reach it, it has disk space, follows the leader and
+	// is at most 1000 log entries behind. With 3 or more replicas, any one node of a healthy cluster can be restarted
+	// without an outage.
 	Healthy bool `protobuf:"varint,1,opt,name=healthy,proto3" json:"healthy,omitempty"`
-	// healthy; under_replicated; or unavailable, if a shard or the catalog has no leader or no majority.
+	// healthy; unavailable, if some requests fail; under_replicated, if voters are missing; or degraded for other findings.
 	State string `protobuf:"bytes,2,opt,name=state,proto3" json:"state,omitempty"`
 	// How many more nodes can fail without an outage, whichever they are.
 	MayFail uint32 `protobuf:"varint,3,opt,name=may_fail,json=mayFail,proto3" json:"may_fail,omitempty"`
-	// Sentences about what is wrong, whether it is being repaired, and what to do. The most urgent one is first. A
-	// healthy cluster can have advice, too.
-	Advice        []string `protobuf:"bytes,4,rep,name=advice,proto3" json:"advice,omitempty"`
+	// The advice of all findings.
+	Advice []string `protobuf:"bytes,4,rep,name=advice,proto3" json:"advice,omitempty"`
+	// What is wrong. The most urgent finding is first. A healthy cluster can have warnings.
+	Findings []*HealthFinding `protobuf:"bytes,5,rep,name=findings,proto3" json:"findings,omitempty"`
+	// Whether all nodes of any one zone can fail without an outage. Absent if the cluster has fewer than two zones.
+	ZoneMayFail   *bool `protobuf:"varint,6,opt,name=zone_may_fail,json=zoneMayFail,proto3,oneof" json:"zone_may_fail,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -338,6 +351,83 @@ func (x *ClusterHealth) GetAdvice() []string {
 	return nil
 }
 
+func (x *ClusterHealth) GetFindings() []*HealthFinding {
+	if x != nil {
+		return x.Findings
+	}
+	return nil
+}
+
+func (x *ClusterHealth) GetZoneMayFail() bool {
+	if x != nil && x.ZoneMayFail != nil {
+		return *x.ZoneMayFail
+	}
+	return false
+}
+
+type HealthFinding struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// A stable name, such as disk_full. The page about health lists them.
+	Kind string `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
+	// True if the cluster can be healthy nevertheless.
+	Warning bool `protobuf:"varint,2,opt,name=warning,proto3" json:"warning,omitempty"`
+	// What is wrong, whether it is being repaired, and what to do.
+	Advice        string `protobuf:"bytes,3,opt,name=advice,proto3" json:"advice,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HealthFinding) Reset() {
+	*x = HealthFinding{}
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HealthFinding) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HealthFinding) ProtoMessage() {}
+
+func (x *HealthFinding) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HealthFinding.ProtoReflect.Descriptor instead.
+func (*HealthFinding) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *HealthFinding) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+func (x *HealthFinding) GetWarning() bool {
+	if x != nil {
+		return x.Warning
+	}
+	return false
+}
+
+func (x *HealthFinding) GetAdvice() string {
+	if x != nil {
+		return x.Advice
+	}
+	return ""
+}
+
 type ShardStatus struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Info     *ShardInfo             `protobuf:"bytes,1,opt,name=info,proto3" json:"info,omitempty"`
@@ -345,14 +435,18 @@ type ShardStatus struct {
 	// The shard from which this one was split, or 0.
 	Parent uint32 `protobuf:"varint,3,opt,name=parent,proto3" json:"parent,omitempty"`
 	// True while the shard takes part in a split that has not finished.
-	Splitting     bool `protobuf:"varint,4,opt,name=splitting,proto3" json:"splitting,omitempty"`
+	Splitting bool `protobuf:"varint,4,opt,name=splitting,proto3" json:"splitting,omitempty"`
+	// Shard time minus the clock of the leader's node, in seconds. Absent without a leader.
+	TimeOffset *float64 `protobuf:"fixed64,5,opt,name=time_offset,json=timeOffset,proto3,oneof" json:"time_offset,omitempty"`
+	// Id of the node to which an operator has transferred the shard, or empty.
+	PinnedLeader  string `protobuf:"bytes,6,opt,name=pinned_leader,json=pinnedLeader,proto3" json:"pinned_leader,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ShardStatus) Reset() {
 	*x = ShardStatus{}
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[5]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -364,7 +458,7 @@ func (x *ShardStatus) String() string {
 func (*ShardStatus) ProtoMessage() {}
 
 func (x *ShardStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[5]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -377,7 +471,7 @@ func (x *ShardStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardStatus.ProtoReflect.Descriptor instead.
 func (*ShardStatus) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{5}
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ShardStatus) GetInfo() *ShardInfo {
@@ -408,6 +502,20 @@ func (x *ShardStatus) GetSplitting() bool {
 	return false
 }
 
+func (x *ShardStatus) GetTimeOffset() float64 {
+	if x != nil && x.TimeOffset != nil {
+		return *x.TimeOffset
+	}
+	return 0
+}
+
+func (x *ShardStatus) GetPinnedLeader() string {
+	if x != nil {
+		return x.PinnedLeader
+	}
+	return ""
+}
+
 // ReplicaStatus is the state of a replica. If its node does not answer, the optional fields are absent.
 type ReplicaStatus struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
@@ -429,7 +537,7 @@ type ReplicaStatus struct {
 
 func (x *ReplicaStatus) Reset() {
 	*x = ReplicaStatus{}
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[6]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -441,7 +549,7 @@ func (x *ReplicaStatus) String() string {
 func (*ReplicaStatus) ProtoMessage() {}
 
 func (x *ReplicaStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[6]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -454,7 +562,7 @@ func (x *ReplicaStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaStatus.ProtoReflect.Descriptor instead.
 func (*ReplicaStatus) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{6}
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ReplicaStatus) GetNodeId() string {
@@ -523,7 +631,7 @@ type ClusterEventsRequest struct {
 
 func (x *ClusterEventsRequest) Reset() {
 	*x = ClusterEventsRequest{}
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[7]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -535,7 +643,7 @@ func (x *ClusterEventsRequest) String() string {
 func (*ClusterEventsRequest) ProtoMessage() {}
 
 func (x *ClusterEventsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[7]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -548,7 +656,7 @@ func (x *ClusterEventsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterEventsRequest.ProtoReflect.Descriptor instead.
 func (*ClusterEventsRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{7}
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ClusterEventsRequest) GetLimit() uint32 {
@@ -567,7 +675,7 @@ type ClusterEventsResponse struct {
 
 func (x *ClusterEventsResponse) Reset() {
 	*x = ClusterEventsResponse{}
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[8]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -579,7 +687,7 @@ func (x *ClusterEventsResponse) String() string {
 func (*ClusterEventsResponse) ProtoMessage() {}
 
 func (x *ClusterEventsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[8]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -592,7 +700,7 @@ func (x *ClusterEventsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterEventsResponse.ProtoReflect.Descriptor instead.
 func (*ClusterEventsResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{8}
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ClusterEventsResponse) GetEvents() []*ClusterEvent {
@@ -620,7 +728,7 @@ type ClusterEvent struct {
 
 func (x *ClusterEvent) Reset() {
 	*x = ClusterEvent{}
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[9]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -632,7 +740,7 @@ func (x *ClusterEvent) String() string {
 func (*ClusterEvent) ProtoMessage() {}
 
 func (x *ClusterEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[9]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -645,7 +753,7 @@ func (x *ClusterEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterEvent.ProtoReflect.Descriptor instead.
 func (*ClusterEvent) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{9}
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ClusterEvent) GetNumber() uint32 {
@@ -701,14 +809,16 @@ type DrainRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Node  string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
 	// Only return the steps, without changing anything.
-	DryRun        bool `protobuf:"varint,2,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	DryRun bool `protobuf:"varint,2,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	// Move only the leadership. The node keeps its replicas and votes, and leads only while no other voter can.
+	Leaders       bool `protobuf:"varint,3,opt,name=leaders,proto3" json:"leaders,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DrainRequest) Reset() {
 	*x = DrainRequest{}
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[10]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -720,7 +830,7 @@ func (x *DrainRequest) String() string {
 func (*DrainRequest) ProtoMessage() {}
 
 func (x *DrainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[10]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -733,7 +843,7 @@ func (x *DrainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainRequest.ProtoReflect.Descriptor instead.
 func (*DrainRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{10}
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *DrainRequest) GetNode() string {
@@ -750,6 +860,13 @@ func (x *DrainRequest) GetDryRun() bool {
 	return false
 }
 
+func (x *DrainRequest) GetLeaders() bool {
+	if x != nil {
+		return x.Leaders
+	}
+	return false
+}
+
 type UndrainRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Node  string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
@@ -761,7 +878,7 @@ type UndrainRequest struct {
 
 func (x *UndrainRequest) Reset() {
 	*x = UndrainRequest{}
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[11]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -773,7 +890,7 @@ func (x *UndrainRequest) String() string {
 func (*UndrainRequest) ProtoMessage() {}
 
 func (x *UndrainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[11]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -786,7 +903,7 @@ func (x *UndrainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UndrainRequest.ProtoReflect.Descriptor instead.
 func (*UndrainRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{11}
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *UndrainRequest) GetNode() string {
@@ -816,7 +933,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[12]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -828,7 +945,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[12]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -841,7 +958,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{12}
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *RemoveNodeRequest) GetNode() string {
@@ -873,7 +990,7 @@ type PlanRequest struct {
 
 func (x *PlanRequest) Reset() {
 	*x = PlanRequest{}
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[13]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -885,7 +1002,7 @@ func (x *PlanRequest) String() string {
 func (*PlanRequest) ProtoMessage() {}
 
 func (x *PlanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[13]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -898,7 +1015,7 @@ func (x *PlanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanRequest.ProtoReflect.Descriptor instead.
 func (*PlanRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{13}
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{14}
 }
 
 type ConfigureRequest struct {
@@ -912,14 +1029,16 @@ type ConfigureRequest struct {
 	// Size from which a shard splits automatically: at least 64 MiB, or 0 for never.
 	SplitBytes *float64 `protobuf:"fixed64,4,opt,name=split_bytes,json=splitBytes,proto3,oneof" json:"split_bytes,omitempty"`
 	// Seconds that a shard must be busy before it splits automatically: at least 60, or 0 for never.
-	SplitAfter    *float64 `protobuf:"fixed64,5,opt,name=split_after,json=splitAfter,proto3,oneof" json:"split_after,omitempty"`
+	SplitAfter *float64 `protobuf:"fixed64,5,opt,name=split_after,json=splitAfter,proto3,oneof" json:"split_after,omitempty"`
+	// The zone in which leaders should be, or empty for any. It cannot be combined with other settings.
+	LeaderZone    *string `protobuf:"bytes,6,opt,name=leader_zone,json=leaderZone,proto3,oneof" json:"leader_zone,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ConfigureRequest) Reset() {
 	*x = ConfigureRequest{}
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[14]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -931,7 +1050,7 @@ func (x *ConfigureRequest) String() string {
 func (*ConfigureRequest) ProtoMessage() {}
 
 func (x *ConfigureRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[14]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -944,7 +1063,7 @@ func (x *ConfigureRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfigureRequest.ProtoReflect.Descriptor instead.
 func (*ConfigureRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{14}
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ConfigureRequest) GetReplicas() uint32 {
@@ -982,6 +1101,13 @@ func (x *ConfigureRequest) GetSplitAfter() float64 {
 	return 0
 }
 
+func (x *ConfigureRequest) GetLeaderZone() string {
+	if x != nil && x.LeaderZone != nil {
+		return *x.LeaderZone
+	}
+	return ""
+}
+
 // PlacementPlan lists the remaining steps until every replica is in its place.
 type PlacementPlan struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -994,7 +1120,7 @@ type PlacementPlan struct {
 
 func (x *PlacementPlan) Reset() {
 	*x = PlacementPlan{}
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[15]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1006,7 +1132,7 @@ func (x *PlacementPlan) String() string {
 func (*PlacementPlan) ProtoMessage() {}
 
 func (x *PlacementPlan) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[15]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1019,7 +1145,7 @@ func (x *PlacementPlan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlacementPlan.ProtoReflect.Descriptor instead.
 func (*PlacementPlan) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{15}
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *PlacementPlan) GetSteps() []*PlacementStep {
@@ -1051,7 +1177,7 @@ type PlacementStep struct {
 
 func (x *PlacementStep) Reset() {
 	*x = PlacementStep{}
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[16]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1063,7 +1189,7 @@ func (x *PlacementStep) String() string {
 func (*PlacementStep) ProtoMessage() {}
 
 func (x *PlacementStep) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[16]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1076,7 +1202,7 @@ func (x *PlacementStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlacementStep.ProtoReflect.Descriptor instead.
 func (*PlacementStep) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{16}
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *PlacementStep) GetShard() uint32 {
@@ -1118,14 +1244,16 @@ type TransferLeaderRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Shard uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
 	// Name or id of the new leader.
-	Node          string `protobuf:"bytes,2,opt,name=node,proto3" json:"node,omitempty"`
+	Node string `protobuf:"bytes,2,opt,name=node,proto3" json:"node,omitempty"`
+	// Instead of naming a node: let the cluster choose the shard's leader again.
+	Release       bool `protobuf:"varint,3,opt,name=release,proto3" json:"release,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *TransferLeaderRequest) Reset() {
 	*x = TransferLeaderRequest{}
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[17]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1137,7 +1265,7 @@ func (x *TransferLeaderRequest) String() string {
 func (*TransferLeaderRequest) ProtoMessage() {}
 
 func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[17]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1150,7 +1278,7 @@ func (x *TransferLeaderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeaderRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{17}
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *TransferLeaderRequest) GetShard() uint32 {
@@ -1167,9 +1295,16 @@ func (x *TransferLeaderRequest) GetNode() string {
 	return ""
 }
 
+func (x *TransferLeaderRequest) GetRelease() bool {
+	if x != nil {
+		return x.Release
+	}
+	return false
+}
+
 type TransferLeaderResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Id of the new leader.
+	// Id of the new leader. Empty after a release.
 	Leader        string `protobuf:"bytes,1,opt,name=leader,proto3" json:"leader,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1177,7 +1312,7 @@ type TransferLeaderResponse struct {
 
 func (x *TransferLeaderResponse) Reset() {
 	*x = TransferLeaderResponse{}
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[18]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1189,7 +1324,7 @@ func (x *TransferLeaderResponse) String() string {
 func (*TransferLeaderResponse) ProtoMessage() {}
 
 func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[18]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1202,7 +1337,7 @@ func (x *TransferLeaderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeaderResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeaderResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{18}
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *TransferLeaderResponse) GetLeader() string {
@@ -1228,7 +1363,7 @@ type SkipEntryRequest struct {
 
 func (x *SkipEntryRequest) Reset() {
 	*x = SkipEntryRequest{}
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[19]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1240,7 +1375,7 @@ func (x *SkipEntryRequest) String() string {
 func (*SkipEntryRequest) ProtoMessage() {}
 
 func (x *SkipEntryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[19]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1253,7 +1388,7 @@ func (x *SkipEntryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SkipEntryRequest.ProtoReflect.Descriptor instead.
 func (*SkipEntryRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{19}
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *SkipEntryRequest) GetShard() uint32 {
@@ -1295,7 +1430,7 @@ type SkipEntryResponse struct {
 
 func (x *SkipEntryResponse) Reset() {
 	*x = SkipEntryResponse{}
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[20]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1307,7 +1442,7 @@ func (x *SkipEntryResponse) String() string {
 func (*SkipEntryResponse) ProtoMessage() {}
 
 func (x *SkipEntryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[20]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1320,7 +1455,7 @@ func (x *SkipEntryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SkipEntryResponse.ProtoReflect.Descriptor instead.
 func (*SkipEntryResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{20}
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *SkipEntryResponse) GetCommand() string {
@@ -1350,7 +1485,7 @@ type SplitShardRequest struct {
 
 func (x *SplitShardRequest) Reset() {
 	*x = SplitShardRequest{}
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[21]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1362,7 +1497,7 @@ func (x *SplitShardRequest) String() string {
 func (*SplitShardRequest) ProtoMessage() {}
 
 func (x *SplitShardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[21]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1375,7 +1510,7 @@ func (x *SplitShardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitShardRequest.ProtoReflect.Descriptor instead.
 func (*SplitShardRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{21}
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *SplitShardRequest) GetShard() uint32 {
@@ -1416,7 +1551,7 @@ type SplitShardResponse struct {
 
 func (x *SplitShardResponse) Reset() {
 	*x = SplitShardResponse{}
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[22]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1428,7 +1563,7 @@ func (x *SplitShardResponse) String() string {
 func (*SplitShardResponse) ProtoMessage() {}
 
 func (x *SplitShardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_v1_cluster_proto_msgTypes[22]
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1441,7 +1576,7 @@ func (x *SplitShardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitShardResponse.ProtoReflect.Descriptor instead.
 func (*SplitShardResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{22}
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *SplitShardResponse) GetShard() uint32 {
@@ -1486,6 +1621,158 @@ func (x *SplitShardResponse) GetFinished() bool {
 	return false
 }
 
+type ResetTimeRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Only check the request and list the shards, without changing anything.
+	DryRun        bool `protobuf:"varint,1,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ResetTimeRequest) Reset() {
+	*x = ResetTimeRequest{}
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ResetTimeRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ResetTimeRequest) ProtoMessage() {}
+
+func (x *ResetTimeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ResetTimeRequest.ProtoReflect.Descriptor instead.
+func (*ResetTimeRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *ResetTimeRequest) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
+}
+
+type ResetTimeResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The time according to the nodes' clocks.
+	Now *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=now,proto3" json:"now,omitempty"`
+	// The shards whose time differed from it by more than a second. Shard 0 is the catalog.
+	Shards        []*ShardTime `protobuf:"bytes,2,rep,name=shards,proto3" json:"shards,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ResetTimeResponse) Reset() {
+	*x = ResetTimeResponse{}
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ResetTimeResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ResetTimeResponse) ProtoMessage() {}
+
+func (x *ResetTimeResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ResetTimeResponse.ProtoReflect.Descriptor instead.
+func (*ResetTimeResponse) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *ResetTimeResponse) GetNow() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Now
+	}
+	return nil
+}
+
+func (x *ResetTimeResponse) GetShards() []*ShardTime {
+	if x != nil {
+		return x.Shards
+	}
+	return nil
+}
+
+type ShardTime struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Shard uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
+	// Shard time minus the true time before the call, in seconds.
+	Offset        float64 `protobuf:"fixed64,2,opt,name=offset,proto3" json:"offset,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShardTime) Reset() {
+	*x = ShardTime{}
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShardTime) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShardTime) ProtoMessage() {}
+
+func (x *ShardTime) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_v1_cluster_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShardTime.ProtoReflect.Descriptor instead.
+func (*ShardTime) Descriptor() ([]byte, []int) {
+	return file_holdfast_v1_cluster_proto_rawDescGZIP(), []int{26}
+}
+
+func (x *ShardTime) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *ShardTime) GetOffset() float64 {
+	if x != nil {
+		return x.Offset
+	}
+	return 0
+}
+
 var File_holdfast_v1_cluster_proto protoreflect.FileDescriptor
 
 const file_holdfast_v1_cluster_proto_rawDesc = "" +
@@ -1500,25 +1787,38 @@ const file_holdfast_v1_cluster_proto_rawDesc = "" +
 	"\x06shards\x18\x04 \x03(\v2\x18.holdfast.v1.ShardStatusR\x06shards\x12\x18\n" +
 	"\ahealthy\x18\x05 \x01(\bR\ahealthy\x122\n" +
 	"\x06health\x18\x06 \x01(\v2\x1a.holdfast.v1.ClusterHealthR\x06health\x128\n" +
-	"\bsettings\x18\a \x01(\v2\x1c.holdfast.v1.ClusterSettingsR\bsettings\"\xaa\x01\n" +
+	"\bsettings\x18\a \x01(\v2\x1c.holdfast.v1.ClusterSettingsR\bsettings\"\xd1\x01\n" +
 	"\x0fClusterSettings\x12 \n" +
 	"\breplicas\x18\x01 \x01(\rB\x04\x88\xc3$\x01R\breplicas\x12'\n" +
 	"\frepair_after\x18\x02 \x01(\x01B\x04\x88\xc3$\x01R\vrepairAfter\x12%\n" +
 	"\vsplit_bytes\x18\x03 \x01(\x01B\x04\x88\xc3$\x01R\n" +
 	"splitBytes\x12%\n" +
 	"\vsplit_after\x18\x04 \x01(\x01B\x04\x88\xc3$\x01R\n" +
-	"splitAfter\"\x16\n" +
-	"\x14ClusterHealthRequest\"r\n" +
+	"splitAfter\x12%\n" +
+	"\vleader_zone\x18\x05 \x01(\tB\x04\x88\xc3$\x01R\n" +
+	"leaderZone\"\x16\n" +
+	"\x14ClusterHealthRequest\"\xe5\x01\n" +
 	"\rClusterHealth\x12\x18\n" +
 	"\ahealthy\x18\x01 \x01(\bR\ahealthy\x12\x14\n" +
 	"\x05state\x18\x02 \x01(\tR\x05state\x12\x19\n" +
 	"\bmay_fail\x18\x03 \x01(\rR\amayFail\x12\x16\n" +
-	"\x06advice\x18\x04 \x03(\tR\x06advice\"\xa7\x01\n" +
+	"\x06advice\x18\x04 \x03(\tR\x06advice\x126\n" +
+	"\bfindings\x18\x05 \x03(\v2\x1a.holdfast.v1.HealthFindingR\bfindings\x12'\n" +
+	"\rzone_may_fail\x18\x06 \x01(\bH\x00R\vzoneMayFail\x88\x01\x01B\x10\n" +
+	"\x0e_zone_may_fail\"U\n" +
+	"\rHealthFinding\x12\x12\n" +
+	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x18\n" +
+	"\awarning\x18\x02 \x01(\bR\awarning\x12\x16\n" +
+	"\x06advice\x18\x03 \x01(\tR\x06advice\"\x82\x02\n" +
 	"\vShardStatus\x12*\n" +
 	"\x04info\x18\x01 \x01(\v2\x16.holdfast.v1.ShardInfoR\x04info\x126\n" +
 	"\breplicas\x18\x02 \x03(\v2\x1a.holdfast.v1.ReplicaStatusR\breplicas\x12\x16\n" +
 	"\x06parent\x18\x03 \x01(\rR\x06parent\x12\x1c\n" +
-	"\tsplitting\x18\x04 \x01(\bR\tsplitting\"\xbb\x02\n" +
+	"\tsplitting\x18\x04 \x01(\bR\tsplitting\x12$\n" +
+	"\vtime_offset\x18\x05 \x01(\x01H\x00R\n" +
+	"timeOffset\x88\x01\x01\x12#\n" +
+	"\rpinned_leader\x18\x06 \x01(\tR\fpinnedLeaderB\x0e\n" +
+	"\f_time_offset\"\xbb\x02\n" +
 	"\rReplicaStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x12\n" +
 	"\x04role\x18\x02 \x01(\tR\x04role\x12\x14\n" +
@@ -1545,10 +1845,11 @@ const file_holdfast_v1_cluster_proto_rawDesc = "" +
 	"\x04node\x18\x04 \x01(\tR\x04node\x12\x17\n" +
 	"\anode_id\x18\x05 \x01(\tR\x06nodeId\x12\x12\n" +
 	"\x04what\x18\x06 \x01(\tR\x04what\x12\x16\n" +
-	"\x06reason\x18\a \x01(\tR\x06reason\"A\n" +
+	"\x06reason\x18\a \x01(\tR\x06reason\"[\n" +
 	"\fDrainRequest\x12\x18\n" +
 	"\x04node\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04node\x12\x17\n" +
-	"\adry_run\x18\x02 \x01(\bR\x06dryRun\"C\n" +
+	"\adry_run\x18\x02 \x01(\bR\x06dryRun\x12\x18\n" +
+	"\aleaders\x18\x03 \x01(\bR\aleaders\"C\n" +
 	"\x0eUndrainRequest\x12\x18\n" +
 	"\x04node\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04node\x12\x17\n" +
 	"\adry_run\x18\x02 \x01(\bR\x06dryRun\"\\\n" +
@@ -1556,7 +1857,7 @@ const file_holdfast_v1_cluster_proto_rawDesc = "" +
 	"\x04node\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04node\x12\x14\n" +
 	"\x05force\x18\x02 \x01(\bR\x05force\x12\x17\n" +
 	"\adry_run\x18\x03 \x01(\bR\x06dryRun\"\r\n" +
-	"\vPlanRequest\"\x96\x02\n" +
+	"\vPlanRequest\"\xd2\x02\n" +
 	"\x10ConfigureRequest\x12%\n" +
 	"\breplicas\x18\x01 \x01(\rB\x04\x88\xc3$\x01H\x00R\breplicas\x88\x01\x01\x12,\n" +
 	"\frepair_after\x18\x02 \x01(\x01B\x04\x88\xc3$\x01H\x01R\vrepairAfter\x88\x01\x01\x12\x17\n" +
@@ -1564,11 +1865,14 @@ const file_holdfast_v1_cluster_proto_rawDesc = "" +
 	"\vsplit_bytes\x18\x04 \x01(\x01B\x04\x88\xc3$\x01H\x02R\n" +
 	"splitBytes\x88\x01\x01\x12*\n" +
 	"\vsplit_after\x18\x05 \x01(\x01B\x04\x88\xc3$\x01H\x03R\n" +
-	"splitAfter\x88\x01\x01B\v\n" +
+	"splitAfter\x88\x01\x01\x12*\n" +
+	"\vleader_zone\x18\x06 \x01(\tB\x04\x88\xc3$\x01H\x04R\n" +
+	"leaderZone\x88\x01\x01B\v\n" +
 	"\t_replicasB\x0f\n" +
 	"\r_repair_afterB\x0e\n" +
 	"\f_split_bytesB\x0e\n" +
-	"\f_split_after\"^\n" +
+	"\f_split_afterB\x0e\n" +
+	"\f_leader_zone\"^\n" +
 	"\rPlacementPlan\x120\n" +
 	"\x05steps\x18\x01 \x03(\v2\x1a.holdfast.v1.PlacementStepR\x05steps\x12\x1b\n" +
 	"\tunder_way\x18\x02 \x01(\rR\bunderWay\"\x82\x01\n" +
@@ -1577,10 +1881,11 @@ const file_holdfast_v1_cluster_proto_rawDesc = "" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x17\n" +
 	"\anode_id\x18\x03 \x01(\tR\x06nodeId\x12\x16\n" +
 	"\x06action\x18\x04 \x01(\tR\x06action\x12\x16\n" +
-	"\x06reason\x18\x05 \x01(\tR\x06reason\"M\n" +
+	"\x06reason\x18\x05 \x01(\tR\x06reason\"g\n" +
 	"\x15TransferLeaderRequest\x12\x1a\n" +
 	"\x05shard\x18\x01 \x01(\rB\x04\x88\xc3$\x02R\x05shard\x12\x18\n" +
-	"\x04node\x18\x02 \x01(\tB\x04\x88\xc3$\x02R\x04node\"0\n" +
+	"\x04node\x18\x02 \x01(\tB\x04\x88\xc3$\x02R\x04node\x12\x18\n" +
+	"\arelease\x18\x03 \x01(\bR\arelease\"0\n" +
 	"\x16TransferLeaderResponse\x12\x16\n" +
 	"\x06leader\x18\x01 \x01(\tR\x06leader\"}\n" +
 	"\x10SkipEntryRequest\x12\x1a\n" +
@@ -1605,7 +1910,16 @@ const file_holdfast_v1_cluster_proto_rawDesc = "" +
 	"\n" +
 	"split_slot\x18\x04 \x01(\rR\tsplitSlot\x12\x1b\n" +
 	"\tlast_slot\x18\x05 \x01(\rR\blastSlot\x12\x1a\n" +
-	"\bfinished\x18\x06 \x01(\bR\bfinished2\xf6\t\n" +
+	"\bfinished\x18\x06 \x01(\bR\bfinished\"+\n" +
+	"\x10ResetTimeRequest\x12\x17\n" +
+	"\adry_run\x18\x01 \x01(\bR\x06dryRun\"q\n" +
+	"\x11ResetTimeResponse\x12,\n" +
+	"\x03now\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\x03now\x12.\n" +
+	"\x06shards\x18\x02 \x03(\v2\x16.holdfast.v1.ShardTimeR\x06shards\"9\n" +
+	"\tShardTime\x12\x14\n" +
+	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x16\n" +
+	"\x06offset\x18\x02 \x01(\x01R\x06offset2\xe9\n" +
+	"\n" +
 	"\aCluster\x12h\n" +
 	"\x06Status\x12!.holdfast.v1.ClusterStatusRequest\x1a\".holdfast.v1.ClusterStatusResponse\"\x17\x82\xd3\xe4\x93\x02\x11\x12\x0f/api/v1/cluster\x12g\n" +
 	"\x06Health\x12!.holdfast.v1.ClusterHealthRequest\x1a\x1a.holdfast.v1.ClusterHealth\"\x1e\x82\xd3\xe4\x93\x02\x18\x12\x16/api/v1/cluster/health\x12o\n" +
@@ -1619,7 +1933,8 @@ const file_holdfast_v1_cluster_proto_rawDesc = "" +
 	"\x0eTransferLeader\x12\".holdfast.v1.TransferLeaderRequest\x1a#.holdfast.v1.TransferLeaderResponse\"2\x82\xd3\xe4\x93\x02,:\x01*\"'/api/v1/cluster/shards/{shard}/transfer\x12~\n" +
 	"\n" +
 	"SplitShard\x12\x1e.holdfast.v1.SplitShardRequest\x1a\x1f.holdfast.v1.SplitShardResponse\"/\x82\xd3\xe4\x93\x02):\x01*\"$/api/v1/cluster/shards/{shard}/split\x12z\n" +
-	"\tSkipEntry\x12\x1d.holdfast.v1.SkipEntryRequest\x1a\x1e.holdfast.v1.SkipEntryResponse\".\x82\xd3\xe4\x93\x02(:\x01*\"#/api/v1/cluster/shards/{shard}/skipB1Z/github.com/holdfastdb/holdfast/api/pb/core;coreb\x06proto3"
+	"\tSkipEntry\x12\x1d.holdfast.v1.SkipEntryRequest\x1a\x1e.holdfast.v1.SkipEntryResponse\".\x82\xd3\xe4\x93\x02(:\x01*\"#/api/v1/cluster/shards/{shard}/skip\x12q\n" +
+	"\tResetTime\x12\x1d.holdfast.v1.ResetTimeRequest\x1a\x1e.holdfast.v1.ResetTimeResponse\"%\x82\xd3\xe4\x93\x02\x1f:\x01*\"\x1a/api/v1/cluster/reset-timeB1Z/github.com/holdfastdb/holdfast/api/pb/core;coreb\x06proto3"
 
 var (
 	file_holdfast_v1_cluster_proto_rawDescOnce sync.Once
@@ -1633,72 +1948,81 @@ func file_holdfast_v1_cluster_proto_rawDescGZIP() []byte {
 	return file_holdfast_v1_cluster_proto_rawDescData
 }
 
-var file_holdfast_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
+var file_holdfast_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
 var file_holdfast_v1_cluster_proto_goTypes = []any{
 	(*ClusterStatusRequest)(nil),   // 0: holdfast.v1.ClusterStatusRequest
 	(*ClusterStatusResponse)(nil),  // 1: holdfast.v1.ClusterStatusResponse
 	(*ClusterSettings)(nil),        // 2: holdfast.v1.ClusterSettings
 	(*ClusterHealthRequest)(nil),   // 3: holdfast.v1.ClusterHealthRequest
 	(*ClusterHealth)(nil),          // 4: holdfast.v1.ClusterHealth
-	(*ShardStatus)(nil),            // 5: holdfast.v1.ShardStatus
-	(*ReplicaStatus)(nil),          // 6: holdfast.v1.ReplicaStatus
-	(*ClusterEventsRequest)(nil),   // 7: holdfast.v1.ClusterEventsRequest
-	(*ClusterEventsResponse)(nil),  // 8: holdfast.v1.ClusterEventsResponse
-	(*ClusterEvent)(nil),           // 9: holdfast.v1.ClusterEvent
-	(*DrainRequest)(nil),           // 10: holdfast.v1.DrainRequest
-	(*UndrainRequest)(nil),         // 11: holdfast.v1.UndrainRequest
-	(*RemoveNodeRequest)(nil),      // 12: holdfast.v1.RemoveNodeRequest
-	(*PlanRequest)(nil),            // 13: holdfast.v1.PlanRequest
-	(*ConfigureRequest)(nil),       // 14: holdfast.v1.ConfigureRequest
-	(*PlacementPlan)(nil),          // 15: holdfast.v1.PlacementPlan
-	(*PlacementStep)(nil),          // 16: holdfast.v1.PlacementStep
-	(*TransferLeaderRequest)(nil),  // 17: holdfast.v1.TransferLeaderRequest
-	(*TransferLeaderResponse)(nil), // 18: holdfast.v1.TransferLeaderResponse
-	(*SkipEntryRequest)(nil),       // 19: holdfast.v1.SkipEntryRequest
-	(*SkipEntryResponse)(nil),      // 20: holdfast.v1.SkipEntryResponse
-	(*SplitShardRequest)(nil),      // 21: holdfast.v1.SplitShardRequest
-	(*SplitShardResponse)(nil),     // 22: holdfast.v1.SplitShardResponse
-	(*NodeInfo)(nil),               // 23: holdfast.v1.NodeInfo
-	(*ShardInfo)(nil),              // 24: holdfast.v1.ShardInfo
-	(*timestamppb.Timestamp)(nil),  // 25: google.protobuf.Timestamp
+	(*HealthFinding)(nil),          // 5: holdfast.v1.HealthFinding
+	(*ShardStatus)(nil),            // 6: holdfast.v1.ShardStatus
+	(*ReplicaStatus)(nil),          // 7: holdfast.v1.ReplicaStatus
+	(*ClusterEventsRequest)(nil),   // 8: holdfast.v1.ClusterEventsRequest
+	(*ClusterEventsResponse)(nil),  // 9: holdfast.v1.ClusterEventsResponse
+	(*ClusterEvent)(nil),           // 10: holdfast.v1.ClusterEvent
+	(*DrainRequest)(nil),           // 11: holdfast.v1.DrainRequest
+	(*UndrainRequest)(nil),         // 12: holdfast.v1.UndrainRequest
+	(*RemoveNodeRequest)(nil),      // 13: holdfast.v1.RemoveNodeRequest
+	(*PlanRequest)(nil),            // 14: holdfast.v1.PlanRequest
+	(*ConfigureRequest)(nil),       // 15: holdfast.v1.ConfigureRequest
+	(*PlacementPlan)(nil),          // 16: holdfast.v1.PlacementPlan
+	(*PlacementStep)(nil),          // 17: holdfast.v1.PlacementStep
+	(*TransferLeaderRequest)(nil),  // 18: holdfast.v1.TransferLeaderRequest
+	(*TransferLeaderResponse)(nil), // 19: holdfast.v1.TransferLeaderResponse
+	(*SkipEntryRequest)(nil),       // 20: holdfast.v1.SkipEntryRequest
+	(*SkipEntryResponse)(nil),      // 21: holdfast.v1.SkipEntryResponse
+	(*SplitShardRequest)(nil),      // 22: holdfast.v1.SplitShardRequest
+	(*SplitShardResponse)(nil),     // 23: holdfast.v1.SplitShardResponse
+	(*ResetTimeRequest)(nil),       // 24: holdfast.v1.ResetTimeRequest
+	(*ResetTimeResponse)(nil),      // 25: holdfast.v1.ResetTimeResponse
+	(*ShardTime)(nil),              // 26: holdfast.v1.ShardTime
+	(*NodeInfo)(nil),               // 27: holdfast.v1.NodeInfo
+	(*ShardInfo)(nil),              // 28: holdfast.v1.ShardInfo
+	(*timestamppb.Timestamp)(nil),  // 29: google.protobuf.Timestamp
 }
 var file_holdfast_v1_cluster_proto_depIdxs = []int32{
-	23, // 0: holdfast.v1.ClusterStatusResponse.nodes:type_name -> holdfast.v1.NodeInfo
-	5,  // 1: holdfast.v1.ClusterStatusResponse.shards:type_name -> holdfast.v1.ShardStatus
+	27, // 0: holdfast.v1.ClusterStatusResponse.nodes:type_name -> holdfast.v1.NodeInfo
+	6,  // 1: holdfast.v1.ClusterStatusResponse.shards:type_name -> holdfast.v1.ShardStatus
 	4,  // 2: holdfast.v1.ClusterStatusResponse.health:type_name -> holdfast.v1.ClusterHealth
 	2,  // 3: holdfast.v1.ClusterStatusResponse.settings:type_name -> holdfast.v1.ClusterSettings
-	24, // 4: holdfast.v1.ShardStatus.info:type_name -> holdfast.v1.ShardInfo
-	6,  // 5: holdfast.v1.ShardStatus.replicas:type_name -> holdfast.v1.ReplicaStatus
-	9,  // 6: holdfast.v1.ClusterEventsResponse.events:type_name -> holdfast.v1.ClusterEvent
-	25, // 7: holdfast.v1.ClusterEvent.at:type_name -> google.protobuf.Timestamp
-	16, // 8: holdfast.v1.PlacementPlan.steps:type_name -> holdfast.v1.PlacementStep
-	0,  // 9: holdfast.v1.Cluster.Status:input_type -> holdfast.v1.ClusterStatusRequest
-	3,  // 10: holdfast.v1.Cluster.Health:input_type -> holdfast.v1.ClusterHealthRequest
-	7,  // 11: holdfast.v1.Cluster.Events:input_type -> holdfast.v1.ClusterEventsRequest
-	10, // 12: holdfast.v1.Cluster.Drain:input_type -> holdfast.v1.DrainRequest
-	11, // 13: holdfast.v1.Cluster.Undrain:input_type -> holdfast.v1.UndrainRequest
-	12, // 14: holdfast.v1.Cluster.RemoveNode:input_type -> holdfast.v1.RemoveNodeRequest
-	13, // 15: holdfast.v1.Cluster.Plan:input_type -> holdfast.v1.PlanRequest
-	14, // 16: holdfast.v1.Cluster.Configure:input_type -> holdfast.v1.ConfigureRequest
-	17, // 17: holdfast.v1.Cluster.TransferLeader:input_type -> holdfast.v1.TransferLeaderRequest
-	21, // 18: holdfast.v1.Cluster.SplitShard:input_type -> holdfast.v1.SplitShardRequest
-	19, // 19: holdfast.v1.Cluster.SkipEntry:input_type -> holdfast.v1.SkipEntryRequest
-	1,  // 20: holdfast.v1.Cluster.Status:output_type -> holdfast.v1.ClusterStatusResponse
-	4,  // 21: holdfast.v1.Cluster.Health:output_type -> holdfast.v1.ClusterHealth
-	8,  // 22: holdfast.v1.Cluster.Events:output_type -> holdfast.v1.ClusterEventsResponse
-	15, // 23: holdfast.v1.Cluster.Drain:output_type -> holdfast.v1.PlacementPlan
-	15, // 24: holdfast.v1.Cluster.Undrain:output_type -> holdfast.v1.PlacementPlan
-	15, // 25: holdfast.v1.Cluster.RemoveNode:output_type -> holdfast.v1.PlacementPlan
-	15, // 26: holdfast.v1.Cluster.Plan:output_type -> holdfast.v1.PlacementPlan
-	15, // 27: holdfast.v1.Cluster.Configure:output_type -> holdfast.v1.PlacementPlan
-	18, // 28: holdfast.v1.Cluster.TransferLeader:output_type -> holdfast.v1.TransferLeaderResponse
-	22, // 29: holdfast.v1.Cluster.SplitShard:output_type -> holdfast.v1.SplitShardResponse
-	20, // 30: holdfast.v1.Cluster.SkipEntry:output_type -> holdfast.v1.SkipEntryResponse
-	20, // [20:31] is the sub-list for method output_type
-	9,  // [9:20] is the sub-list for method input_type
-	9,  // [9:9] is the sub-list for extension type_name
-	9,  // [9:9] is the sub-list for extension extendee
-	0,  // [0:9] is the sub-list for field type_name
+	5,  // 4: holdfast.v1.ClusterHealth.findings:type_name -> holdfast.v1.HealthFinding
+	28, // 5: holdfast.v1.ShardStatus.info:type_name -> holdfast.v1.ShardInfo
+	7,  // 6: holdfast.v1.ShardStatus.replicas:type_name -> holdfast.v1.ReplicaStatus
+	10, // 7: holdfast.v1.ClusterEventsResponse.events:type_name -> holdfast.v1.ClusterEvent
+	29, // 8: holdfast.v1.ClusterEvent.at:type_name -> google.protobuf.Timestamp
+	17, // 9: holdfast.v1.PlacementPlan.steps:type_name -> holdfast.v1.PlacementStep
+	29, // 10: holdfast.v1.ResetTimeResponse.now:type_name -> google.protobuf.Timestamp
+	26, // 11: holdfast.v1.ResetTimeResponse.shards:type_name -> holdfast.v1.ShardTime
+	0,  // 12: holdfast.v1.Cluster.Status:input_type -> holdfast.v1.ClusterStatusRequest
+	3,  // 13: holdfast.v1.Cluster.Health:input_type -> holdfast.v1.ClusterHealthRequest
+	8,  // 14: holdfast.v1.Cluster.Events:input_type -> holdfast.v1.ClusterEventsRequest
+	11, // 15: holdfast.v1.Cluster.Drain:input_type -> holdfast.v1.DrainRequest
+	12, // 16: holdfast.v1.Cluster.Undrain:input_type -> holdfast.v1.UndrainRequest
+	13, // 17: holdfast.v1.Cluster.RemoveNode:input_type -> holdfast.v1.RemoveNodeRequest
+	14, // 18: holdfast.v1.Cluster.Plan:input_type -> holdfast.v1.PlanRequest
+	15, // 19: holdfast.v1.Cluster.Configure:input_type -> holdfast.v1.ConfigureRequest
+	18, // 20: holdfast.v1.Cluster.TransferLeader:input_type -> holdfast.v1.TransferLeaderRequest
+	22, // 21: holdfast.v1.Cluster.SplitShard:input_type -> holdfast.v1.SplitShardRequest
+	20, // 22: holdfast.v1.Cluster.SkipEntry:input_type -> holdfast.v1.SkipEntryRequest
+	24, // 23: holdfast.v1.Cluster.ResetTime:input_type -> holdfast.v1.ResetTimeRequest
+	1,  // 24: holdfast.v1.Cluster.Status:output_type -> holdfast.v1.ClusterStatusResponse
+	4,  // 25: holdfast.v1.Cluster.Health:output_type -> holdfast.v1.ClusterHealth
+	9,  // 26: holdfast.v1.Cluster.Events:output_type -> holdfast.v1.ClusterEventsResponse
+	16, // 27: holdfast.v1.Cluster.Drain:output_type -> holdfast.v1.PlacementPlan
+	16, // 28: holdfast.v1.Cluster.Undrain:output_type -> holdfast.v1.PlacementPlan
+	16, // 29: holdfast.v1.Cluster.RemoveNode:output_type -> holdfast.v1.PlacementPlan
+	16, // 30: holdfast.v1.Cluster.Plan:output_type -> holdfast.v1.PlacementPlan
+	16, // 31: holdfast.v1.Cluster.Configure:output_type -> holdfast.v1.PlacementPlan
+	19, // 32: holdfast.v1.Cluster.TransferLeader:output_type -> holdfast.v1.TransferLeaderResponse
+	23, // 33: holdfast.v1.Cluster.SplitShard:output_type -> holdfast.v1.SplitShardResponse
+	21, // 34: holdfast.v1.Cluster.SkipEntry:output_type -> holdfast.v1.SkipEntryResponse
+	25, // 35: holdfast.v1.Cluster.ResetTime:output_type -> holdfast.v1.ResetTimeResponse
+	24, // [24:36] is the sub-list for method output_type
+	12, // [12:24] is the sub-list for method input_type
+	12, // [12:12] is the sub-list for extension type_name
+	12, // [12:12] is the sub-list for extension extendee
+	0,  // [0:12] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_v1_cluster_proto_init() }
@@ -1707,16 +2031,18 @@ func file_holdfast_v1_cluster_proto_init() {
 		return
 	}
 	file_holdfast_v1_data_proto_init()
+	file_holdfast_v1_cluster_proto_msgTypes[4].OneofWrappers = []any{}
 	file_holdfast_v1_cluster_proto_msgTypes[6].OneofWrappers = []any{}
-	file_holdfast_v1_cluster_proto_msgTypes[14].OneofWrappers = []any{}
-	file_holdfast_v1_cluster_proto_msgTypes[21].OneofWrappers = []any{}
+	file_holdfast_v1_cluster_proto_msgTypes[7].OneofWrappers = []any{}
+	file_holdfast_v1_cluster_proto_msgTypes[15].OneofWrappers = []any{}
+	file_holdfast_v1_cluster_proto_msgTypes[22].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_v1_cluster_proto_rawDesc), len(file_holdfast_v1_cluster_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   23,
+			NumMessages:   27,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -30,6 +30,7 @@ const (
 	Cluster_TransferLeader_FullMethodName = "/holdfast.v1.Cluster/TransferLeader"
 	Cluster_SplitShard_FullMethodName     = "/holdfast.v1.Cluster/SplitShard"
 	Cluster_SkipEntry_FullMethodName      = "/holdfast.v1.Cluster/SkipEntry"
+	Cluster_ResetTime_FullMethodName      = "/holdfast.v1.Cluster/ResetTime"
 )
 
 // ClusterClient is the client API for Cluster service.
@@ -48,11 +49,11 @@ type ClusterClient interface {
 	Health(ctx context.Context, in *ClusterHealthRequest, opts ...grpc.CallOption) (*ClusterHealth, error)
 	// Events lists changes of nodes, replicas and settings, with their reasons, newest first.
 	Events(ctx context.Context, in *ClusterEventsRequest, opts ...grpc.CallOption) (*ClusterEventsResponse, error)
-	// Drain moves all replicas of a node, and its vote in the catalog, to other nodes.
+	// Drain moves all replicas of a node, and its vote in the catalog, to other nodes; or only its leadership.
 	//
 	// It is refused if the other nodes have no room for them.
 	Drain(ctx context.Context, in *DrainRequest, opts ...grpc.CallOption) (*PlacementPlan, error)
-	// Undrain allows a drained node to get replicas again.
+	// Undrain allows a drained node to get replicas and leadership again.
 	Undrain(ctx context.Context, in *UndrainRequest, opts ...grpc.CallOption) (*PlacementPlan, error)
 	// RemoveNode removes a node from the cluster for good.
 	//
@@ -64,6 +65,9 @@ type ClusterClient interface {
 	// Configure changes settings of the cluster.
 	Configure(ctx context.Context, in *ConfigureRequest, opts ...grpc.CallOption) (*PlacementPlan, error)
 	// TransferLeader makes a node the leader of a shard. Shard 0 is the catalog.
+	//
+	// The shard stays there, and returns there after a failure, until a call with release. A node that is sick or drained
+	// still gives it up.
 	TransferLeader(ctx context.Context, in *TransferLeaderRequest, opts ...grpc.CallOption) (*TransferLeaderResponse, error)
 	// SplitShard moves the upper half of a shard's slots to a new shard with the same replicas. Shards never merge.
 	//
@@ -75,6 +79,11 @@ type ClusterClient interface {
 	//
 	// It is refused unless all replicas answer and have halted at that command. Health names the shard and the entry.
 	SkipEntry(ctx context.Context, in *SkipEntryRequest, opts ...grpc.CallOption) (*SkipEntryResponse, error)
+	// ResetTime sets the time of all shards to the clocks of the nodes, after these clocks were wrong and have been corrected.
+	//
+	// What has expired stays expired, and no schedule fires twice. A shard whose time goes back serves no requests until it has
+	// changed its rows; Health shows that. It is refused while clocks differ or a shard has no leader, and can be repeated.
+	ResetTime(ctx context.Context, in *ResetTimeRequest, opts ...grpc.CallOption) (*ResetTimeResponse, error)
 }
 
 type clusterClient struct {
@@ -195,6 +204,16 @@ func (c *clusterClient) SkipEntry(ctx context.Context, in *SkipEntryRequest, opt
 	return out, nil
 }
 
+func (c *clusterClient) ResetTime(ctx context.Context, in *ResetTimeRequest, opts ...grpc.CallOption) (*ResetTimeResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ResetTimeResponse)
+	err := c.cc.Invoke(ctx, Cluster_ResetTime_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // ClusterServer is the server API for Cluster service.
 // All implementations must embed UnimplementedClusterServer
 // for forward compatibility.
@@ -211,11 +230,11 @@ type ClusterServer interface {
 	Health(context.Context, *ClusterHealthRequest) (*ClusterHealth, error)
 	// Events lists changes of nodes, replicas and settings, with their reasons, newest first.
 	Events(context.Context, *ClusterEventsRequest) (*ClusterEventsResponse, error)
-	// Drain moves all replicas of a node, and its vote in the catalog, to other nodes.
+	// Drain moves all replicas of a node, and its vote in the catalog, to other nodes; or only its leadership.
 	//
 	// It is refused if the other nodes have no room for them.
 	Drain(context.Context, *DrainRequest) (*PlacementPlan, error)
-	// Undrain allows a drained node to get replicas again.
+	// Undrain allows a drained node to get replicas and leadership again.
 	Undrain(context.Context, *UndrainRequest) (*PlacementPlan, error)
 	// RemoveNode removes a node from the cluster for good.
 	//
@@ -227,6 +246,9 @@ type ClusterServer interface {
 	// Configure changes settings of the cluster.
 	Configure(context.Context, *ConfigureRequest) (*PlacementPlan, error)
 	// TransferLeader makes a node the leader of a shard. Shard 0 is the catalog.
+	//
+	// The shard stays there, and returns there after a failure, until a call with release. A node that is sick or drained
+	// still gives it up.
 	TransferLeader(context.Context, *TransferLeaderRequest) (*TransferLeaderResponse, error)
 	// SplitShard moves the upper half of a shard's slots to a new shard with the same replicas. Shards never merge.
 	//
@@ -238,6 +260,11 @@ type ClusterServer interface {
 	//
 	// It is refused unless all replicas answer and have halted at that command. Health names the shard and the entry.
 	SkipEntry(context.Context, *SkipEntryRequest) (*SkipEntryResponse, error)
+	// ResetTime sets the time of all shards to the clocks of the nodes, after these clocks were wrong and have been corrected.
+	//
+	// What has expired stays expired, and no schedule fires twice. A shard whose time goes back serves no requests until it has
+	// changed its rows; Health shows that. It is refused while clocks differ or a shard has no leader, and can be repeated.
+	ResetTime(context.Context, *ResetTimeRequest) (*ResetTimeResponse, error)
 	mustEmbedUnimplementedClusterServer()
 }
 
@@ -280,6 +307,9 @@ func (UnimplementedClusterServer) SplitShard(context.Context, *SplitShardRequest
 }
 func (UnimplementedClusterServer) SkipEntry(context.Context, *SkipEntryRequest) (*SkipEntryResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SkipEntry not implemented")
+}
+func (UnimplementedClusterServer) ResetTime(context.Context, *ResetTimeRequest) (*ResetTimeResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ResetTime not implemented")
 }
 func (UnimplementedClusterServer) mustEmbedUnimplementedClusterServer() {}
 func (UnimplementedClusterServer) testEmbeddedByValue()                 {}
@@ -500,6 +530,24 @@ func _Cluster_SkipEntry_Handler(srv interface{}, ctx context.Context, dec func(i
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Cluster_ResetTime_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ResetTimeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).ResetTime(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_ResetTime_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).ResetTime(ctx, req.(*ResetTimeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Cluster_ServiceDesc is the grpc.ServiceDesc for Cluster service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -550,6 +598,10 @@ var Cluster_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "SkipEntry",
 			Handler:    _Cluster_SkipEntry_Handler,
+		},
+		{
+			MethodName: "ResetTime",
+			Handler:    _Cluster_ResetTime_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

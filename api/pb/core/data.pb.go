@@ -740,7 +740,9 @@ type NodeInfo struct {
 	// Version of the node's program. Only in the cluster status, and empty if the node is down.
 	Version string `protobuf:"bytes,8,opt,name=version,proto3" json:"version,omitempty"`
 	// Feature level of the node's program. The cluster works at the lowest level of its nodes.
-	Level         uint32 `protobuf:"varint,9,opt,name=level,proto3" json:"level,omitempty"`
+	Level uint32 `protobuf:"varint,9,opt,name=level,proto3" json:"level,omitempty"`
+	// True if the node's leadership is drained.
+	NoLeaders     bool `protobuf:"varint,10,opt,name=no_leaders,json=noLeaders,proto3" json:"no_leaders,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -836,6 +838,13 @@ func (x *NodeInfo) GetLevel() uint32 {
 		return x.Level
 	}
 	return 0
+}
+
+func (x *NodeInfo) GetNoLeaders() bool {
+	if x != nil {
+		return x.NoLeaders
+	}
+	return false
 }
 
 type ShardInfo struct {
@@ -1053,7 +1062,7 @@ const file_holdfast_v1_data_proto_rawDesc = "" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12+\n" +
 	"\x05nodes\x18\x03 \x03(\v2\x15.holdfast.v1.NodeInfoR\x05nodes\x12.\n" +
-	"\x06shards\x18\x04 \x03(\v2\x16.holdfast.v1.ShardInfoR\x06shards\"\x81\x02\n" +
+	"\x06shards\x18\x04 \x03(\v2\x16.holdfast.v1.ShardInfoR\x06shards\"\xa0\x02\n" +
 	"\bNodeInfo\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1b\n" +
@@ -1063,7 +1072,10 @@ const file_holdfast_v1_data_proto_rawDesc = "" +
 	"\x05state\x18\x06 \x01(\tR\x05state\x124\n" +
 	"\x16certificate_expires_at\x18\a \x01(\tR\x14certificateExpiresAt\x12\x18\n" +
 	"\aversion\x18\b \x01(\tR\aversion\x12\x14\n" +
-	"\x05level\x18\t \x01(\rR\x05level\"\xbf\x01\n" +
+	"\x05level\x18\t \x01(\rR\x05level\x12\x1d\n" +
+	"\n" +
+	"no_leaders\x18\n" +
+	" \x01(\bR\tnoLeaders\"\xbf\x01\n" +
 	"\tShardInfo\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x1d\n" +
 	"\n" +

@@ -136,7 +136,24 @@ func Moves(t *testing.T, typ fsm.Type, begin func(t *testing.T) (round func(Clus
 				t.Logf("%d shards", len(c))
 				round(c)
 			}
+			c[0].checkRewind()
 		})
+	}
+}
+
+// checkRewind sets the time of a copy of the shard back by ten years. Its rows must stay valid, and expire as they do in a
+// copy whose time goes on.
+func (s *Shard) checkRewind() {
+	const year = 365 * 24 * 3600 * 1000
+	rewound, steady := s.over(s.Store()), s.over(s.Store())
+	rewound.Rewind(10 * year)
+	got, want := Cluster{rewound}.Pass(3*year), Cluster{steady}.Pass(3*year)
+	if s.Dated {
+		Cluster{rewound}.Pass(10 * year)
+		got, want = rewound.Expiries(), steady.Expiries()
+	}
+	if got != want {
+		s.t.Errorf("three years after a rewind, %d rows are left, want %d", got, want)
 	}
 }
 

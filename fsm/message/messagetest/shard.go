@@ -28,6 +28,9 @@ type Shard struct {
 	Level int
 	// Inherited is set in a round of Moves that should store rows without their slot, if the type can read such rows.
 	Inherited bool
+	// Dated is set if some rows belong to a date of the calendar. They stay until that date when shard time is set back,
+	// so Moves only checks that they expire then.
+	Dated bool
 	// Recoveries is what fsm.Tx.Recoveries returns for the next entries. It can only grow.
 	Recoveries uint64
 	// Events collects the events of all entries.
@@ -64,7 +67,7 @@ func (s *Shard) open(store *fsmtest.Memory) *fsm.Machine {
 // apply applies an entry to both machines and compares their states.
 func (s *Shard) apply(e fsm.Entry) fsm.Outcome {
 	s.t.Helper()
-	if e.Time = s.Now; e.Kind != fsm.Nudge && e.Kind != fsm.Split {
+	if e.Time = s.Now; e.Kind == fsm.Commands || e.Kind == fsm.Sweep {
 		e.Level = s.Level
 	}
 	entry := []fsm.LogEntry{{Index: max(s.machine.Applied().Index, s.Recoveries*fsm.RecoveryStride) + 1, Term: 1, Data: e.Append(nil)}}
@@ -84,7 +87,7 @@ func (s *Shard) apply(e fsm.Entry) fsm.Outcome {
 	if !s.kept.Equal(s.stored) {
 		s.t.Fatalf("the state of %s depends on something that it does not store", s.typ.Name)
 	}
-	if s.typ.Check != nil {
+	if s.typ.Check != nil && !s.machine.Applied().Rewinding() {
 		if err := s.typ.Check(s.kept.View(), s.Now); err != nil {
 			s.t.Fatal(err)
 		}
@@ -97,6 +100,16 @@ func (s *Shard) apply(e fsm.Entry) fsm.Outcome {
 func (s *Shard) Sweep() {
 	s.t.Helper()
 	for next := s.machine.NextExpiry(); next != 0 && next <= s.Now; next = s.machine.NextExpiry() {
+		s.apply(fsm.Entry{Kind: fsm.Sweep})
+	}
+}
+
+// Rewind sets the time back by some milliseconds.
+func (s *Shard) Rewind(ms fsm.Time) {
+	s.t.Helper()
+	s.apply(fsm.Entry{Kind: fsm.Nudge})
+	s.Now -= ms
+	for s.apply(fsm.Entry{Kind: fsm.SetBack}); s.machine.Applied().Rewinding(); {
 		s.apply(fsm.Entry{Kind: fsm.Sweep})
 	}
 }

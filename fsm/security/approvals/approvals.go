@@ -61,7 +61,7 @@ func keyOf(id uint64) string { return string(binary.BigEndian.AppendUint64(nil, 
 
 // Type returns the state machine.
 func Type() fsm.Type {
-	return fsm.Type{ID: TypeID, Name: "approvals", Sweep: sweep, Load: load, Ops: []fsm.Op{
+	return fsm.Type{ID: TypeID, Name: "approvals", Sweep: sweep, Rewind: rewind, Load: load, Ops: []fsm.Op{
 		message.Command(OpProtect, "protect", protect),
 		message.Command(OpUnprotect, "unprotect", unprotect),
 		message.Command(OpRequest, "request", request),
@@ -114,14 +114,25 @@ func unprotect(tx *fsm.Tx, q *pb.Protection) (*pb.Protection, error) {
 func seconds(r message.Reader) int64 { return int64(r.Now() / 1000) }
 
 // aged sets the states that a request reaches by time alone.
-func aged(r message.Reader, a *pb.Approval) *pb.Approval {
+func aged(r message.Reader, a *pb.Approval) *pb.Approval { return agedAt(seconds(r), a) }
+
+func agedAt(seconds int64, a *pb.Approval) *pb.Approval {
 	switch {
-	case a.State == Pending && a.ExpiresAt.Seconds <= seconds(r):
+	case a.State == Pending && a.ExpiresAt.Seconds <= seconds:
 		a.State = Expired
-	case a.State == Applying && a.DecidedAt.Seconds+applyTime <= seconds(r):
+	case a.State == Applying && a.DecidedAt.Seconds+applyTime <= seconds:
 		a.State = Unknown
 	}
 	return a
+}
+
+// rewind implements fsm.Type.Rewind.
+func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
+	return requests.Rewind(tx, key, func(a *pb.Approval) {
+		agedAt(int64(r.From/1000), a)
+		a.CreatedAt, a.DecidedAt = message.Moved(r.Past, a.CreatedAt), message.Moved(r.Past, a.DecidedAt)
+		a.ExpiresAt = message.Moved(r.Deadline, a.ExpiresAt)
+	})
 }
 
 // Find returns a request without its change.

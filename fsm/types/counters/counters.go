@@ -28,6 +28,9 @@ func Type() fsm.Type {
 		Slot:  rows.Slot,
 		Load:  rows.Restore,
 		Sweep: rows.Sweep,
+		Rewind: func(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
+			return rows.Rewind(tx, key, func(c *pb.StoredCounter) { fsm.Move(r.Deadline, &c.ExpiresAtMs) })
+		},
 	}
 }
 

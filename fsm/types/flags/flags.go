@@ -7,6 +7,7 @@
 package flags
 
 import (
+	"cmp"
 	"encoding/binary"
 	"strings"
 
@@ -65,7 +66,7 @@ func fullKey(prefix byte, key string) []byte { return append([]byte{prefix}, key
 
 // Definitions returns the state machine.
 func Definitions() fsm.Type {
-	return fsm.Type{ID: TypeID, Name: "flags", Sweep: sweep, Load: load, Check: check, Ops: []fsm.Op{
+	return fsm.Type{ID: TypeID, Name: "flags", Sweep: sweep, Rewind: rewind, Load: load, Check: check, Ops: []fsm.Op{
 		message.Command(OpCommit, "commit", commit),
 		message.Command(OpStage, "stage", stage),
 		message.Query(OpHead, "head", head),
@@ -114,6 +115,16 @@ func sweep(tx *fsm.Tx, key []byte) error {
 		return forget(tx, string(key[1:]))
 	}
 	return receipts.Sweep(tx, key)
+}
+
+// rewind implements fsm.Type.Rewind. The history keeps the times that it has recorded.
+func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
+	return cmp.Or(
+		sets.Rewind(tx, key, func(s *pb.SetRow) { fsm.Move(r.Deadline, &s.WriterUntil) }),
+		items.Rewind(tx, key, func(i *pb.ItemRow) { fsm.Move(r.Deadline, &i.Until) }),
+		chunks.Rewind(tx, key, func(c *pb.Chunk) { fsm.Move(r.Deadline, &c.Until) }),
+		receipts.Rewind(tx, key, func(c *pb.Receipt) { fsm.Move(r.Deadline, &c.Until) }),
+	)
 }
 
 func sweepChunk(tx *fsm.Tx, key string) error {

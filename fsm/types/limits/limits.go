@@ -53,6 +53,7 @@ func Type() fsm.Type {
 			fsm.QueryOp(OpPeek, "peek", peek),
 		},
 		Sweep:   sweep,
+		Rewind:  rewind,
 		Slot:    rowSlot,
 		Load:    loadRow,
 		Touches: touches,

@@ -11,7 +11,7 @@ import (
 const Never fsm.Time = 1<<63 - 1
 
 // state is what an algorithm stores for one counter. To add an algorithm, implement this interface in a new file, and
-// add a number in limit.go and a case in newState.
+// add a number in limit.go and a case in newState and in rewind.
 //
 // Each command calls advance before any other method. The result must be the same whether advance is called once or in
 // steps.

@@ -40,7 +40,7 @@ const (
 
 // Type returns the data type.
 func Type() fsm.Type {
-	return fsm.Type{ID: TypeID, Name: "links", Sweep: sweep, Sweeps: sweeps, Slot: rowSlot, Load: loadRow, Touches: touches, Check: check, Ops: []fsm.Op{
+	return fsm.Type{ID: TypeID, Name: "links", Sweep: sweep, Sweeps: sweeps, Rewind: rewind, Slot: rowSlot, Load: loadRow, Touches: touches, Check: check, Ops: []fsm.Op{
 		message.Command(OpInsert, "insert", insert).Bulk(),
 		message.Command(OpEdit, "edit", edit).Essential(),
 		message.Command(OpRemove, "remove", remove).Essential(),

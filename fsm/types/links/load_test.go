@@ -27,6 +27,7 @@ func TestMovedLinksKeepTheirClicksAndIndex(t *testing.T) {
 		random := rand.New(rand.NewPCG(1, 1))
 		live, used := make(map[string]*pb.Link), make(map[string]bool)
 		return func(c messagetest.Cluster) {
+			c[0].Dated = true // statistics
 			for _, l := range live {
 				wantSums(t, c.At(homeOf(l)), RefOf(l), clickSums{Link: l.Clicks, AllTime: l.Clicks, InHours: l.Clicks})
 			}

@@ -210,6 +210,26 @@ func drop(tx *fsm.Tx, l *pb.Link) error {
 	return reindex(tx, l, nil)
 }
 
+// rewind implements fsm.Type.Rewind. Statistics stay in the hours in which their clicks were counted.
+func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
+	if key[0] != prefixLink {
+		return nil
+	}
+	old, err := rows.Get(tx, string(key[1:]))
+	if err != nil || old == nil || pointerOf(old) != nil {
+		return err
+	}
+	l := proto.CloneOf(old)
+	l.ExpiresAt = message.Moved(func(t fsm.Time) fsm.Time { return r.Due(t, timeOf(old.CreatedAt)) }, l.ExpiresAt)
+	l.CreatedAt, l.UpdatedAt = message.Moved(r.Past, l.CreatedAt), message.Moved(r.Past, l.UpdatedAt)
+	if proto.Equal(old, l) {
+		return nil
+	}
+	links.Put(tx, rowKey(l), l)
+	// The position in the index depends on the time of the creation.
+	return cmp.Or(changed(tx, old), reindex(tx, old, nil), reindex(tx, nil, l))
+}
+
 // sweep implements fsm.Type.Sweep.
 func sweep(tx *fsm.Tx, key []byte) error {
 	switch key[0] {

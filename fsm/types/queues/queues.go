@@ -104,7 +104,7 @@ func Type() fsm.Type {
 	}
 	ops = append(ops, beanstalkOps()...)
 	ops = slices.Concat(ops, outbox.Ops(outbox.Receiver{Apply: receive, Cost: receiveCost}), workflows.Ops(), schedules.Ops())
-	return fsm.Type{ID: TypeID, Name: "queues", Ops: ops, Sweep: sweep, Sweeps: sweeps, Slot: rowSlot, Load: loadRow, Touches: touches, Check: check}
+	return fsm.Type{ID: TypeID, Name: "queues", Ops: ops, Sweep: sweep, Sweeps: sweeps, Rewind: rewind, Slot: rowSlot, Load: loadRow, Touches: touches, Check: check}
 }
 
 // keyHeader is the length of the table byte and the slot.

@@ -11,7 +11,8 @@
 // sessions without lines, row.go a stored session, user.go the record of a user, ended.go the history of ended
 // sessions, and counts.go the statistics. The commands are in create.go, refresh.go, revoke.go, logout.go and
 // change.go, and the queries in query.go. saved.go stores the sessions of frameworks that generate their own tokens.
-// outbox.go queues logout notices for other services. load.go and split.go move rows to other shards.
+// outbox.go queues logout notices for other services. load.go and split.go move rows to other shards, and
+// rewind.go moves their times.
 //
 // # Invariants
 //
@@ -97,6 +98,7 @@ func Type() fsm.Type {
 		},
 		Sweep:   sweep,
 		Sweeps:  sweeps,
+		Rewind:  rewind,
 		Slot:    rowSlot,
 		Load:    loadRow,
 		Touches: touches,

@@ -3,6 +3,7 @@
 package usage
 
 import (
+	"cmp"
 	"math"
 	"slices"
 
@@ -36,7 +37,7 @@ const (
 // Type returns the data type.
 func Type() fsm.Type {
 	return fsm.Type{
-		ID: TypeID, Name: "flags", Slot: rowSlot, Load: loadRow, Touches: touches, Inherit: inherit,
+		ID: TypeID, Name: "flags", Slot: rowSlot, Load: loadRow, Touches: touches, Inherit: inherit, Rewind: rewind,
 		Ops: []fsm.Op{
 			message.Command(OpReport, "report_usage", report),
 			message.Command(OpExpose, "expose", expose),
@@ -97,6 +98,25 @@ func add(row *pb.UsageRow, s *pb.Served, now int64) {
 	}
 	count := &v.Counts[len(v.Counts)-1]
 	*count += min(s.Count, math.MaxUint64-*count)
+}
+
+// rewind implements fsm.Type.Rewind. Usage from later days counts for today.
+func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
+	today := uint32(r.To / Day)
+	moveUsage := func(row *pb.UsageRow) {
+		for _, v := range row.Variants {
+			fsm.Move(r.Past, &v.LastMs)
+			first := slices.IndexFunc(v.Days, func(day uint32) bool { return day >= today })
+			if first < 0 {
+				continue
+			}
+			for _, later := range v.Counts[first+1:] {
+				v.Counts[first] += min(later, math.MaxUint64-v.Counts[first])
+			}
+			v.Days, v.Counts = append(v.Days[:first], today), v.Counts[:first+1]
+		}
+	}
+	return cmp.Or(served.Rewind(tx, key, moveUsage), runs.Rewind(tx, key, func(run *pb.RunRow) { fsm.Move(r.Past, &run.DroppedMs) }))
 }
 
 func read(v *fsm.View, q *pb.UsageQuery) (*pb.UsageRows, error) {

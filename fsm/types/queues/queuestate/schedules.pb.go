@@ -41,7 +41,13 @@ type Schedule struct {
 	// A restore paused the schedule.
 	Restored bool `protobuf:"varint,13,opt,name=restored,proto3" json:"restored,omitempty"`
 	// The principal that last put it.
-	Author        string `protobuf:"bytes,14,opt,name=author,proto3" json:"author,omitempty"`
+	Author string `protobuf:"bytes,14,opt,name=author,proto3" json:"author,omitempty"`
+	// A span in which no time got a task, from gap_from up to but not including gap_until. If shard time is set back into it,
+	// these times can get a task although they are before last.
+	GapFrom  int64 `protobuf:"varint,15,opt,name=gap_from,json=gapFrom,proto3" json:"gap_from,omitempty"`
+	GapUntil int64 `protobuf:"varint,16,opt,name=gap_until,json=gapUntil,proto3" json:"gap_until,omitempty"`
+	// Shard time was set back, so next is not a time of the schedule, and must be computed again.
+	Rewound       bool `protobuf:"varint,17,opt,name=rewound,proto3" json:"rewound,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -172,6 +178,27 @@ func (x *Schedule) GetAuthor() string {
 		return x.Author
 	}
 	return ""
+}
+
+func (x *Schedule) GetGapFrom() int64 {
+	if x != nil {
+		return x.GapFrom
+	}
+	return 0
+}
+
+func (x *Schedule) GetGapUntil() int64 {
+	if x != nil {
+		return x.GapUntil
+	}
+	return 0
+}
+
+func (x *Schedule) GetRewound() bool {
+	if x != nil {
+		return x.Rewound
+	}
+	return false
 }
 
 type ScheduleRef struct {
@@ -317,7 +344,7 @@ var File_holdfast_queuestate_v1_schedules_proto protoreflect.FileDescriptor
 
 const file_holdfast_queuestate_v1_schedules_proto_rawDesc = "" +
 	"\n" +
-	"&holdfast/queuestate/v1/schedules.proto\x12\x16holdfast.queuestate.v1\x1a holdfast/queuestate/v1/ops.proto\"\xf1\x02\n" +
+	"&holdfast/queuestate/v1/schedules.proto\x12\x16holdfast.queuestate.v1\x1a holdfast/queuestate/v1/ops.proto\"\xc3\x03\n" +
 	"\bSchedule\x12\x12\n" +
 	"\x04slot\x18\x01 \x01(\rR\x04slot\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
@@ -334,7 +361,10 @@ const file_holdfast_queuestate_v1_schedules_proto_rawDesc = "" +
 	"\n" +
 	"queue_slot\x18\f \x01(\rR\tqueueSlot\x12\x1a\n" +
 	"\brestored\x18\r \x01(\bR\brestored\x12\x16\n" +
-	"\x06author\x18\x0e \x01(\tR\x06author\"5\n" +
+	"\x06author\x18\x0e \x01(\tR\x06author\x12\x19\n" +
+	"\bgap_from\x18\x0f \x01(\x03R\agapFrom\x12\x1b\n" +
+	"\tgap_until\x18\x10 \x01(\x03R\bgapUntil\x12\x18\n" +
+	"\arewound\x18\x11 \x01(\bR\arewound\"5\n" +
 	"\vScheduleRef\x12\x12\n" +
 	"\x04slot\x18\x01 \x01(\rR\x04slot\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\"\xb5\x01\n" +

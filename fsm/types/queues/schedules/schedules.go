@@ -75,8 +75,9 @@ func put(tx *fsm.Tx, s *pb.Schedule) (*pb.Schedule, error) {
 	}
 	s.Paused, s.Restored, s.Last, s.Updated = old.GetPaused(), old.GetRestored(), old.GetLast(), int64(tx.Now())
 	if old != nil && (old.Paused || (old.Cron == s.Cron && old.Zone == s.Zone)) {
-		s.Next = old.Next
+		s.Next, s.Rewound = old.Next, old.Rewound
 	}
+	s.GapFrom, s.GapUntil = old.GetGapFrom(), old.GetGapUntil()
 	return store(tx, s), nil
 }
 
@@ -107,7 +108,7 @@ func resume(tx *fsm.Tx, q *pb.MoveSchedule) (*pb.Schedule, error) {
 	if err := compare(s, q); err != nil {
 		return nil, err
 	}
-	s.Paused, s.Restored, s.Next, s.Updated = false, false, q.Next, int64(tx.Now())
+	s.Paused, s.Restored, s.Rewound, s.Next, s.Updated = false, false, false, q.Next, int64(tx.Now())
 	return store(tx, s), nil
 }
 
@@ -132,20 +133,55 @@ func fire(tx *fsm.Tx, q *pb.MoveSchedule) (*pb.ScheduleRef, error) {
 	if err := outbox.CheckRoom(tx, uint16(s.Slot), uint16(s.QueueSlot)); err != nil {
 		return nil, err
 	}
+	if tx.Level() >= fsm.HealthLevel && !s.Rewound {
+		noteGap(s, q)
+	}
 	for _, at := range q.Times {
-		if at <= s.Last { // a node with a slow clock has set the next time
+		switch {
+		case at > s.Last:
+			s.Last = at
+		case at >= s.GapFrom && at < s.GapUntil:
+			s.GapFrom = at + 1
+		default: // it may have had a task: a node with a slow clock has set the next time, or shard time was set back
 			continue
 		}
-		s.Last = at
 		m := proto.CloneOf(s.Task)
 		m.Origin = &pb.Origin{Schedule: s.Name, OccurrenceAt: at}
 		if err := outbox.Send(tx, uint16(s.Slot), uint16(s.QueueSlot), &pb.Message{Kind: &pb.Message_Enqueue{Enqueue: m}}); err != nil {
 			return nil, err
 		}
 	}
-	s.Next = q.Next
+	s.Next, s.Rewound = q.Next, false
 	store(tx, s)
 	return q.Schedule, nil
+}
+
+// noteGap records the times that a command skips. A gap may come from a jump of shard time, so it stays until the true time
+// has certainly passed it.
+func noteGap(s *pb.Schedule, q *pb.MoveSchedule) {
+	until := q.Next
+	if len(q.Times) > 0 {
+		until = q.Times[0]
+	}
+	switch {
+	case q.From <= s.Last || until <= q.From:
+	case q.From == s.GapUntil:
+		s.GapUntil = until
+	case until-s.GapUntil >= s.GapUntil-s.GapFrom:
+		s.GapFrom, s.GapUntil = s.Last+1, until
+	}
+}
+
+// Rewind lets a schedule that has run ahead continue from the new time; see fsm.Type.Rewind. It ignores the rows of other
+// packages.
+func Rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
+	return table.Rewind(tx, key, func(s *pb.Schedule) {
+		if now := int64(r.To); s.Next > now && max(s.Last, s.Updated, s.GapUntil) > now {
+			s.Next, s.Rewound = now, true
+			tx.Emit(append([]byte(Event), key[1:]...))
+		}
+		fsm.Move(r.Past, &s.Updated)
+	})
 }
 
 func keys(v *fsm.View, q *pb.KeyPage) (*pb.KeyPage, error) {

@@ -47,6 +47,14 @@ func Ops() []fsm.Op {
 // Sweep deletes a workflow whose retention has ended.
 func Sweep(tx *fsm.Tx, key []byte) error { return table.Sweep(tx, key) }
 
+// Rewind moves the times of a workflow; see fsm.Type.Rewind. It ignores the rows of other packages.
+func Rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
+	return table.Rewind(tx, key, func(w *pb.Workflow) {
+		fsm.Move(r.Past, &w.CreatedAt)
+		fsm.Move(r.Deadline, &w.ExpiresAt)
+	})
+}
+
 func get(r message.Reader, q *pb.WorkflowRef) (*pb.Workflow, error) {
 	w, err := table.Get(r, keyOf(q))
 	if err == nil && w == nil {

@@ -1,0 +1,101 @@
+package catalog
+
+import "github.com/holdfastdb/holdfast/fsm"
+
+// The commands in this file record where operators want leaders. They are preferences: any voter can be elected.
+
+// SetLeaderZone changes Cluster.LeaderZone.
+type SetLeaderZone struct{ Zone, Reason string }
+
+func setLeaderZone(tx *fsm.Tx, q *Body[SetLeaderZone]) (none Body[Nothing], _ error) {
+	c, err := cluster(tx)
+	if err != nil || c.LeaderZone == q.V.Zone {
+		return none, err
+	}
+	c.LeaderZone = q.V.Zone
+	putCluster(tx, c, Event{What: "settings changed", Reason: q.V.Reason})
+	return none, nil
+}
+
+// SetNoLeaders changes Node.NoLeaders.
+type SetNoLeaders struct {
+	Node      string // id
+	NoLeaders bool
+	Reason    string
+}
+
+func setNoLeaders(tx *fsm.Tx, q *Body[SetNoLeaders]) (none Body[Nothing], _ error) {
+	c, err := cluster(tx)
+	if err != nil {
+		return none, err
+	}
+	n, found, err := get[Node](tx, []byte(prefixNode+q.V.Node))
+	switch {
+	case err != nil:
+		return none, err
+	case !found || n.State == Removed:
+		return none, fsm.Errorf(fsm.NotFound, "no node %s", q.V.Node)
+	case n.NoLeaders == q.V.NoLeaders:
+		return none, nil
+	}
+	n.NoLeaders = q.V.NoLeaders
+	set(tx, []byte(prefixNode+n.ID), n)
+	what := "node may lead"
+	if n.NoLeaders {
+		what = "leaders drained"
+	}
+	putCluster(tx, c, Event{Node: n.ID, What: what, Reason: q.V.Reason})
+	return none, nil
+}
+
+// PinLeader changes Shard.Leader, or Cluster.CatalogLeader if Shard is 0.
+type PinLeader struct {
+	Shard  uint32
+	Node   string // id, or "" to let the cluster choose again
+	Reason string
+}
+
+func pinLeader(tx *fsm.Tx, q *Body[PinLeader]) (none Body[Nothing], _ error) {
+	c, err := cluster(tx)
+	if err != nil {
+		return none, err
+	}
+	s, found, err := get[Shard](tx, numbered(prefixShard, q.V.Shard))
+	switch {
+	case err != nil:
+		return none, err
+	case q.V.Shard == 0:
+		c.CatalogLeader = q.V.Node
+	case !found:
+		return none, fsm.Errorf(fsm.NotFound, "no shard %d", q.V.Shard)
+	default:
+		s.Leader = q.V.Node // the shard's epoch stays, because plans for its replicas are still valid
+		set(tx, numbered(prefixShard, s.ID), s)
+	}
+	what := "leader pinned"
+	if q.V.Node == "" {
+		what = "leader released"
+	}
+	putCluster(tx, c, Event{Shard: q.V.Shard, Node: q.V.Node, What: what, Reason: q.V.Reason})
+	return none, nil
+}
+
+// putCluster stores the cluster in its next epoch, with an event.
+func putCluster(tx *fsm.Tx, c Cluster, e Event) {
+	event(tx, &c, e)
+	c.Epoch++
+	set(tx, []byte(keyCluster), c)
+}
+
+// PinnedLeader returns the id of the node that an operator has chosen to lead a group, or "". Group 0 is the catalog.
+func (t *Topology) PinnedLeader(group uint32) string {
+	if group == 0 {
+		return t.Cluster.CatalogLeader
+	}
+	for i := range t.Shards {
+		if t.Shards[i].ID == group {
+			return t.Shards[i].Leader
+		}
+	}
+	return ""
+}

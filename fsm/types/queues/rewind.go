@@ -1,0 +1,66 @@
+package queues
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/fsm/types/queues/schedules"
+	"github.com/holdfastdb/holdfast/fsm/types/queues/workflows"
+)
+
+// rewind implements fsm.Type.Rewind. A queue comes before its tasks, each of which can then advance its sweep.
+func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
+	switch key[0] {
+	case queueRows.Prefix:
+		return rewindQueue(tx, string(key[keyHeader:]), r)
+	case tasks.Prefix:
+		return rewindTask(tx, string(key[1:]), r)
+	}
+	return cmp.Or(
+		uniques.Rewind(tx, key, func(u *state.Unique) { fsm.Move(r.Deadline, &u.HeldUntil) }),
+		jobs.Rewind(tx, key, func(j *state.Job) { fsm.Move(r.Past, &j.StartedAt, &j.FinishedAt) }),
+		workflows.Rewind(tx, key, r),
+		schedules.Rewind(tx, key, r),
+	)
+}
+
+func rewindQueue(tx *fsm.Tx, name string, r fsm.Rewind) error {
+	q, err := openQueue(tx, name)
+	if err != nil {
+		return err
+	}
+	fsm.Move(r.Deadline, &q.PausedUntil)
+	q.Periods = slices.DeleteFunc(q.Periods, func(p *state.Period) bool { return p.StartedAt > q.now })
+	q.LastDeadPosition = min(q.LastDeadPosition, uint64(q.now)<<deadPositionBits)
+	q.SweepAt = 0
+	q.wake()
+	return q.planSweep()
+}
+
+func rewindTask(tx *fsm.Tx, key string, r fsm.Rewind) error {
+	t, err := tasks.Borrow(tx, key)
+	if err != nil || t == nil {
+		return err
+	}
+	q, err := openQueue(tx, t.Queue)
+	if err != nil {
+		return err
+	}
+	before, created, changed := entriesOf(t), fsm.Time(t.CreatedAt), fsm.Time(t.CreatedAt)
+	for _, step := range t.Timeline {
+		changed = fsm.Time(step.At)
+		fsm.Move(r.Past, &step.At)
+	}
+	t.RunAt = int64(r.Due(fsm.Time(t.RunAt), changed))
+	t.ExpiresAt = int64(r.Due(fsm.Time(t.ExpiresAt), created))
+	t.UniqueUntil = int64(r.Due(fsm.Time(t.UniqueUntil), created))
+	t.DeadPosition = min(t.DeadPosition, uint64(q.now)<<deadPositionBits)
+	fsm.Move(r.Past, &t.CreatedAt, &t.FinishedAt)
+	if t.Lease != nil {
+		fsm.Move(r.Past, &t.Lease.StartedAt)
+		fsm.Move(r.Deadline, &t.Lease.ExpiresAt)
+	}
+	return q.store(t, before)
+}

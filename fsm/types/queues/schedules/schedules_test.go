@@ -1,0 +1,85 @@
+package schedules
+
+import (
+	"slices"
+	"testing"
+
+	"pgregory.net/rapid"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message/messagetest"
+	"github.com/holdfastdb/holdfast/fsm/types/queues/outbox"
+	pb "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+)
+
+const minute = 60_000
+
+// leader fires a schedule for every minute, which does not catch up.
+type leader struct {
+	*messagetest.Shard
+	t     *testing.T
+	ref   *pb.ScheduleRef
+	fired []int64
+}
+
+func newLeader(t *testing.T) *leader {
+	typ := fsm.Type{ID: 4, Name: "schedules", Ops: append(Ops(), outbox.Ops(outbox.Receiver{})...), Rewind: Rewind}
+	l := &leader{Shard: messagetest.New(t, typ), t: t, ref: &pb.ScheduleRef{Name: "s"}}
+	l.Now -= l.Now % minute
+	if _, err := messagetest.Do[pb.Schedule](l.Shard, OpPut, &pb.Schedule{Name: "s", Task: &pb.NewTask{}, Next: int64(l.Now) + minute}); err != nil {
+		t.Fatal(err)
+	}
+	return l
+}
+
+// pass lets some minutes pass at once, and returns how many tasks the schedule then enqueues.
+func (l *leader) pass(minutes int) int {
+	l.Now += fsm.Time(minutes * minute)
+	s, err := messagetest.Do[pb.Schedule](l.Shard, OpGet, l.ref)
+	if now := int64(l.Now); err == nil && s.Next <= now {
+		move := &pb.MoveSchedule{Schedule: l.ref, From: s.Next, Times: []int64{now}, Next: now + minute}
+		if s.Rewound {
+			move.Times = nil
+		}
+		_, err = messagetest.Do[pb.ScheduleRef](l.Shard, OpFire, move)
+	}
+	d, readErr := messagetest.Do[pb.Delivery](l.Shard, outbox.OpRead, &pb.Cursor{})
+	if err != nil || readErr != nil {
+		l.t.Fatal(err, readErr)
+	}
+	fresh := d.Messages[len(l.fired):]
+	for _, m := range fresh {
+		l.fired = append(l.fired, m.GetEnqueue().Origin.OccurrenceAt)
+	}
+	return len(fresh)
+}
+
+func TestAfterARewindAScheduleSkipsOnlyTheTimesThatHadATask(t *testing.T) {
+	l := newLeader(t)
+	l.pass(1)
+	l.pass(5) // the clocks jump
+	l.pass(1)
+	l.Rewind(5 * minute)
+	l.pass(0)
+	for i, want := range []int{1, 1, 1, 0, 0, 1} {
+		if got := l.pass(1); got != want {
+			t.Errorf("minute %d after the rewind: %d tasks, want %d", i+1, got, want)
+		}
+	}
+}
+
+func TestNoTimeFiresTwiceWhateverTheClocksDo(t *testing.T) {
+	rapid.Check(t, func(r *rapid.T) {
+		l := newLeader(t)
+		for _, minutes := range rapid.SliceOfN(rapid.SampledFrom([]int{0, 1, 1, 1, 1, 2, 7, -1, -3, -8}), 0, 60).Draw(r, "steps") {
+			if minutes < 0 {
+				l.Rewind(fsm.Time(-minutes * minute))
+			} else {
+				l.pass(minutes)
+			}
+		}
+		if distinct := slices.Compact(slices.Sorted(slices.Values(l.fired))); len(distinct) != len(l.fired) {
+			r.Fatalf("the schedule fired for %v", l.fired)
+		}
+	})
+}

@@ -1,0 +1,55 @@
+package sessions
+
+import (
+	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
+	"github.com/holdfastdb/holdfast/fsm"
+)
+
+// rewind implements fsm.Type.Rewind. Sessions and tokens keep the time that remains, so none gets a longer life.
+func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
+	switch key[0] {
+	case prefixSession:
+		stored, err := tx.Row(key, decodeRow)
+		if stored != nil {
+			stored.(*row).rewind(r)
+			tx.PutRow(key, stored)
+		}
+		return err
+	case prefixSaved:
+		stored, err := tx.Row(key, decodeSaved)
+		if stored != nil {
+			fsm.Move(r.Deadline, &stored.(*saved).until)
+			tx.PutRow(key, stored)
+		}
+		return err
+	case prefixEnded:
+		return rewindEnded(tx, key, r)
+	}
+	return notices.Rewind(tx, key, func(n *pb.Notice) { fsm.Move(r.Past, &n.AtMs) })
+}
+
+func (r *row) rewind(by fsm.Rewind) {
+	if r.accessEnd() <= by.From { // the idle timeout would be in the future again
+		r.until = min(r.until, by.From)
+	}
+	fsm.Move(by.Past, &r.created, &r.seen, &r.issued)
+	fsm.Move(by.Deadline, &r.until, &r.refreshUntil)
+	for _, tokens := range [...][]token{r.access.current, r.access.exchanged, r.refresh.current, r.refresh.exchanged} {
+		for i := range tokens {
+			fsm.Move(by.Deadline, &tokens[i].end)
+		}
+	}
+}
+
+func rewindEnded(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
+	value, err := tx.Get(key)
+	if err != nil {
+		return err
+	}
+	e, err := decodeEnded(value)
+	if err == nil && e.at > r.To {
+		fsm.Move(r.Past, &e.created, &e.seen, &e.at)
+		tx.Set(key, e.append(nil))
+	}
+	return err
+}
