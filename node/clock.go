@@ -2,13 +2,14 @@ package node
 
 import (
 	"context"
+	"encoding/binary"
+	"errors"
 	"slices"
 	"sync"
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
-	"github.com/holdfastdb/holdfast/node/shard"
 )
 
 // Shard time comes from the clocks of leaders, so a node whose clock is wrong should not become a leader. Nodes compare
@@ -46,7 +47,9 @@ func (n *Node) clockLoop() {
 			slices.Sort(offsets)
 			n.clockOffset.Store(new(-offsets[len(offsets)/2]))
 		}
+		n.vouch(others)
 		ahead, known := clockError(offsets)
+		n.clockDisputed.Store(!known && len(offsets) > 0)
 		t := n.topology.Load()
 		if known || (t != nil && len(t.Nodes) == 1) { // otherwise the previous result stays valid
 			n.clockBase.Store(drift)
@@ -69,6 +72,41 @@ func (n *Node) clockLoop() {
 			ticks.Reset(clockEvery)
 		}
 	}
+}
+
+// vouch records the latest time that this node and another one agree has been reached. clocks are results of clockOf.
+func (n *Node) vouch(clocks []time.Time) {
+	switch {
+	case len(clocks) > 0:
+		n.vouched.Store(new(min(n.clockDrift(), slices.MaxFunc(clocks, time.Time.Compare).UnixNano())))
+	case n.topology.Load() != nil && len(n.otherMembers()) == 0:
+		n.vouched.Store(new(n.clockDrift()))
+	}
+}
+
+// otherMembers returns the ids of the other nodes that have joined and were not removed.
+func (n *Node) otherMembers() (ids []string) {
+	if t := n.topology.Load(); t != nil {
+		for _, node := range t.Nodes {
+			if node.ID != n.ID() && (node.State == catalog.Active || node.State == catalog.Draining) {
+				ids = append(ids, node.ID)
+			}
+		}
+	}
+	return ids
+}
+
+// vouchedTime implements shard.Config.Vouched. The time goes on with the monotonic clock while other nodes are away.
+func (n *Node) vouchedTime(ask bool) (time.Time, bool) {
+	began := n.vouched.Load()
+	if ask && (began == nil || aheadOf(time.Unix(0, *began), n.clockDrift()).Abs() > maxClockOffset) {
+		n.vouch(n.askClocks(n.otherMembers())) // gossip may not have found them yet
+		began = n.vouched.Load()
+	}
+	if began == nil {
+		return time.Time{}, false
+	}
+	return time.Unix(0, *began).Add(time.Since(n.started)), true
 }
 
 // readClocks asks live nodes for their clocks. It returns what each clock showed when this process started, see
@@ -165,6 +203,9 @@ func clockError(others []time.Duration) (ahead time.Duration, known bool) {
 	return ahead, true
 }
 
+// WallClock returns the time of this node's clock.
+func (n *Node) WallClock() time.Time { return n.cfg.Clock() }
+
 // ClockOffset returns how far this node's clock is ahead of the median of the others. It returns false before the first
 // comparison.
 func (n *Node) ClockOffset() (time.Duration, bool) {
@@ -192,20 +233,6 @@ func (n *Node) rightTimeAhead() time.Duration {
 // clockDrift returns what the wall clock would have shown when this process started, in nanoseconds since 1970. It
 // changes only when the clock is set.
 func (n *Node) clockDrift() int64 { return n.cfg.Clock().UnixNano() - int64(time.Since(n.started)) }
-
-// fit reports whether the replica of another node could lead the group now.
-func (n *Node) fit(ctx context.Context, g *shard.Group, replicaID string) bool {
-	nodeID := nodeOf(replicaID)
-	return n.alive(nodeID) && n.clockFits(ctx, nodeID) && n.hasRoom(ctx, nodeID) && n.caughtUp(ctx, g, replicaID)
-}
-
-// hasRoom reports whether another node's disk has enough free space.
-func (n *Node) hasRoom(ctx context.Context, nodeID string) bool {
-	ctx, cancel := context.WithTimeout(ctx, time.Second)
-	defer cancel()
-	status, err := n.nodeStatus(ctx, nodeID, catalogGroup)
-	return err == nil && !status.DiskFull
-}
 
 // clockFits reports whether another node's clock is right, as far as this node can tell.
 func (n *Node) clockFits(ctx context.Context, nodeID string) bool {
@@ -272,4 +299,26 @@ func (n *Node) recallClock() (kept time.Duration) {
 	}
 	n.clockAhead.Store(int64(ahead))
 	return ahead
+}
+
+// callResetTime asks the leader of a group to set the group's time to its clock.
+const callResetTime = "reset-time"
+
+// ResetTime sets the time of a group to the clock of its leader, which is the id of a node.
+func (n *Node) ResetTime(ctx context.Context, leader string, group uint32) error {
+	_, err := n.net.Call(ctx, leader, callResetTime, binary.AppendUvarint(nil, uint64(group)))
+	return err
+}
+
+func (n *Node) serveResetTime(ctx context.Context, _ string, request []byte) ([]byte, error) {
+	group, _ := binary.Uvarint(request)
+	g, ok := n.Group(uint32(group))
+	switch {
+	case !ok:
+		return nil, errNoLeader
+	case n.clockWrong():
+		return nil, errors.New("the leader's clock is wrong")
+	}
+	n.log.Warn("an operator sets shard time to this node's clock", "group", group, "ahead", g.Status().Ahead)
+	return nil, g.ResetTime(ctx)
 }

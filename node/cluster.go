@@ -13,7 +13,6 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
-	"github.com/holdfastdb/holdfast/node/raftnet"
 	"github.com/holdfastdb/holdfast/node/shard"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
@@ -168,6 +167,22 @@ type Status struct {
 	// CertificateExpiry is the result of Config.CertificateExpiry.
 	CertificateExpiry time.Time `json:",omitzero"`
 	Version           string    `json:",omitempty"`
+	// SyncTime is the usual duration of a sync of its Raft logs.
+	SyncTime time.Duration `json:",omitempty"`
+	// ClockAhead is how far its clock is ahead of a majority's, or 0 if it is right. ClockDisputed is true if it differs
+	// from others and there is no such majority.
+	ClockAhead    time.Duration `json:",omitempty"`
+	ClockDisputed bool          `json:",omitempty"`
+	// Silent says for how long other nodes have not answered it, by their ids.
+	Silent   map[string]time.Duration `json:",omitempty"`
+	Settings []Setting                `json:",omitempty"`
+}
+
+// Setting is a setting on which all nodes must agree.
+type Setting struct {
+	Name, Value string
+	// Accepts has other values that other nodes may have, for example while keys are rotated.
+	Accepts []string `json:",omitempty"`
 }
 
 // LocalStatus returns the status of this node and its replicas.
@@ -181,6 +196,8 @@ func (n *Node) LocalStatus() Status {
 
 func (n *Node) statusWithoutGroups() Status {
 	s := Status{NodeID: n.ID(), DiskFull: n.full.Load(), DiskLow: n.low.Load(), DiskSpare: n.spare.Load(), Version: n.cfg.Version}
+	s.SyncTime, s.ClockAhead, s.ClockDisputed = n.syncs.Usual(), -n.rightTimeAhead(), n.clockDisputed.Load()
+	s.Silent, s.Settings = n.Silent(), n.cfg.Settings
 	if n.cfg.CertificateExpiry != nil {
 		s.CertificateExpiry = n.cfg.CertificateExpiry()
 	}
@@ -274,97 +291,3 @@ func (n *Node) Leader(group uint32) (nodeID string, term uint64, ok bool) {
 
 // GossipAddr returns the address that other nodes can use to join.
 func (n *Node) GossipAddr() string { return n.gossip.Addr() }
-
-// Ready returns nil if this node can serve requests: it knows the topology, all its replicas are open, and each has a
-// leader.
-func (n *Node) Ready() error {
-	t := n.topology.Load()
-	if t == nil {
-		return errors.New("this node has no copy of the catalog yet")
-	}
-	if n.ctx.Err() != nil {
-		return fsm.ErrClosed
-	}
-	check := func(group uint32) error {
-		g, ok := n.Group(group)
-		if !ok {
-			return fmt.Errorf("replica of shard %d is not open yet", group)
-		}
-		if g.HasHalted() { // the node forwards the group's requests, and serves all others
-			return nil
-		}
-		if leader, _ := g.Leader(); leader == "" {
-			if why := n.withoutMajority(group); why != "" {
-				return fmt.Errorf("shard %d has no majority: %s", group, why)
-			}
-			return fmt.Errorf("shard %d has no leader", group)
-		} else if leader == g.ReplicaID() && !g.IsLeader() {
-			return fmt.Errorf("the leader of shard %d has just been elected", group)
-		}
-		return nil
-	}
-	if err := check(catalogGroup); err != nil {
-		return err
-	}
-	for i := range t.Shards {
-		for _, r := range t.Shards[i].Replicas {
-			if r.Node == n.ID() {
-				if err := check(t.Shards[i].ID); err != nil {
-					return err
-				}
-			}
-		}
-	}
-	return nil
-}
-
-// transferRequest asks a group's leader to hand over to a node.
-type transferRequest struct {
-	Group  uint32
-	NodeID string
-}
-
-// Transfer moves the leadership of a group to a node.
-func (n *Node) Transfer(ctx context.Context, group uint32, nodeID string) error {
-	leader, _, ok := n.Leader(group)
-	if !ok {
-		return fmt.Errorf("transfer: %w", errNoLeader)
-	}
-	if leader == nodeID {
-		return nil
-	}
-	request, err := json.Marshal(transferRequest{group, nodeID})
-	if err != nil {
-		return fmt.Errorf("transfer: %w", err)
-	}
-	if _, err = n.net.Call(ctx, leader, callTransfer, request); errors.Is(err, raftnet.ErrUnreachable) || errors.Is(err, raftnet.ErrNoAddress) {
-		return fmt.Errorf("transfer: %w: %v", errNoAnswer, err) //nolint:errorlint // callers must not match the network error
-	}
-	return err
-}
-
-func (n *Node) serveTransfer(ctx context.Context, _ string, request []byte) ([]byte, error) {
-	var q transferRequest
-	if err := json.Unmarshal(request, &q); err != nil {
-		return nil, fmt.Errorf("transfer: %w", err)
-	}
-	g, ok := n.Group(q.Group)
-	if !ok {
-		return nil, errNoLeader
-	}
-	for _, m := range g.Members() {
-		if nodeOf(m.ReplicaID) == q.NodeID && m.Voter {
-			if !n.caughtUp(ctx, g, m.ReplicaID) {
-				return nil, fmt.Errorf("node %s is behind: try again later", q.NodeID)
-			}
-			if !n.hasRoom(ctx, q.NodeID) {
-				return nil, fmt.Errorf("the disk of node %s is nearly full: make room first", q.NodeID)
-			}
-			if !n.clockFits(ctx, q.NodeID) {
-				return nil, fmt.Errorf("the clock of node %s is wrong: set it right first", q.NodeID)
-			}
-			return nil, g.TransferLeadership(ctx, m.ReplicaID)
-		}
-	}
-	return nil, fmt.Errorf("node %s has no vote in shard %d", q.NodeID, q.Group)
-}

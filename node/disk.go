@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"log/slog"
 	"time"
+
+	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
 // ErrDiskHangs means that the node must stop, because a write to the Raft log takes too long.
@@ -62,3 +64,23 @@ func (n *Node) watchDisk() {
 }
 
 func (n *Node) beginHandOver() { n.work.Go(func() { n.HandOver(n.ctx) }) }
+
+// synced is called after each synced write to a Raft log.
+func (n *Node) synced(took time.Duration) {
+	n.syncs.Observe(took)
+	n.lineage.Written()
+	if n.cfg.OnSync != nil {
+		n.cfg.OnSync(took)
+	}
+}
+
+// watchPresence stops the node if its data directory is deleted. It is separate from diskWatch, because it may hang with
+// the disk.
+func (n *Node) watchPresence() {
+	for sleep.Jittered(n.ctx, diskEvery) == nil {
+		if err := n.dir.CheckPresent(); err != nil {
+			n.cfg.OnFatal(err)
+			return
+		}
+	}
+}

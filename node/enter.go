@@ -19,13 +19,19 @@ import (
 func (n *Node) enter(ctx context.Context) error {
 	switch {
 	case n.ClusterID() != "":
-		if err := n.checkJoin(); err != nil {
+		other, err := n.checkJoin()
+		if err != nil {
 			return err
 		}
 		if err := n.openGroup(catalogGroup, 1, false); err != nil {
 			return err
 		}
 		n.readTopology()
+		if other != "" {
+			if err := n.refuseOtherCluster(other); err != nil {
+				return err
+			}
+		}
 		if n.topology.Load() == nil && (n.cfg.Bootstrap || n.cfg.Founder) && clusterid.Parse(n.ClusterID()).Recoveries == 0 {
 			// The process ended between the two steps of a bootstrap.
 			if err := n.makeCluster(ctx); err != nil {
@@ -126,7 +132,7 @@ func (n *Node) register() {
 		if t := n.topology.Load(); t != nil {
 			known, ok := t.Node(n.ID())
 			mine := n.record()
-			mine.State, mine.Joined = known.State, known.Joined
+			mine.State, mine.Joined, mine.NoLeaders = known.State, known.Joined, known.NoLeaders
 			if ok && known == mine {
 				return
 			}

@@ -98,11 +98,11 @@ func (n *Node) join(ctx context.Context) (clusterID string, err error) {
 	}
 }
 
-// checkJoin returns an error if a member of one cluster is told to join another one. Nodes that do not answer do not
-// delay a restart.
-func (n *Node) checkJoin() error {
+// checkJoin returns an error if the nodes at --join have recovered the cluster without this one. If they belong to another
+// cluster, it returns the id of that. Nodes that do not answer do not delay a restart.
+func (n *Node) checkJoin() (otherCluster string, _ error) {
 	if len(n.cfg.Join) == 0 {
-		return nil
+		return "", nil
 	}
 	answer := make(chan error, 1)
 	n.work.Go(func() { answer <- n.gossip.Join(n.cfg.Join) })
@@ -114,16 +114,26 @@ func (n *Node) checkJoin() error {
 		switch {
 		case !errors.As(err, &foreign), clusterid.Replaces(n.ClusterID(), foreign.ClusterID):
 		case clusterid.Replaces(foreign.ClusterID, n.ClusterID()):
-			return fmt.Errorf("the cluster was recovered, but data directory %s was not: if the plan has this node as a survivor, "+
+			return "", fmt.Errorf("the cluster was recovered, but data directory %s was not: if the plan has this node as a survivor, "+
 				"run holdfast cluster recover here too; otherwise join with a new --data directory", n.cfg.Dir)
 		default:
-			return fmt.Errorf("data directory %s belongs to cluster %s, but the nodes at --join %v belong to cluster %s: "+
-				"omit --join to start the node in its own cluster, or join the other one with a new --data directory",
-				n.cfg.Dir, n.ClusterID(), n.cfg.Join, foreign.ClusterID)
+			return foreign.ClusterID, nil
 		}
 	case <-late.C:
 	}
-	return nil
+	return "", nil
+}
+
+// refuseOtherCluster returns an error if the only node of a cluster is told to join another one. A node with other members
+// goes on: they need it, and the node at --join may be one of them that has lost its data.
+func (n *Node) refuseOtherCluster(other string) error {
+	if len(n.otherMembers()) > 0 {
+		n.log.Warn("the nodes at --join belong to another cluster: this node stays in its own", "join", n.cfg.Join, "other_cluster", other)
+		return nil
+	}
+	return fmt.Errorf("data directory %s belongs to cluster %s, but the nodes at --join %v belong to cluster %s: "+
+		"omit --join to start the node in its own cluster, or join the other one with a new --data directory",
+		n.cfg.Dir, n.ClusterID(), n.cfg.Join, other)
 }
 
 // askToJoin asks one member after the other. If all refuse, it returns an error with a reason, if any of them gave one.

@@ -332,8 +332,12 @@ func TestACopyOfANodeStopsWhileTheOriginalLives(t *testing.T) {
 		if err := errors.Join(twin.Close(), original.Close()); err != nil {
 			t.Fatal(err)
 		}
-		again := l.start("n3", copied, nodes[0].gossip.Addr())
+		moved := filepath.Join(t.TempDir(), "moved") // the first copy is out of date by now
+		if err := os.CopyFS(moved, os.DirFS(dirs[2])); err != nil {
+			t.Fatal(err)
+		}
+		again := l.start("n3", moved, nodes[0].gossip.Addr())
 		defer again.Close()
-		eventually(t, "the copy serves when the original is gone", func() bool { return allVoters(nodes[0], nodes[1], again) })
+		eventually(t, "a new copy serves when the original is gone", func() bool { return allVoters(nodes[0], nodes[1], again) })
 	})
 }

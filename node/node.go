@@ -22,6 +22,8 @@ import (
 	"github.com/holdfastdb/holdfast/internal/tracing"
 	"github.com/holdfastdb/holdfast/node/datadir"
 	"github.com/holdfastdb/holdfast/node/gossip"
+	"github.com/holdfastdb/holdfast/node/latency"
+	"github.com/holdfastdb/holdfast/node/lineage"
 	"github.com/holdfastdb/holdfast/node/raftnet"
 	"github.com/holdfastdb/holdfast/node/shard"
 	"github.com/holdfastdb/holdfast/node/watchers"
@@ -103,6 +105,10 @@ type Config struct {
 	Clock func() time.Time
 	// OnSync is called after each synced write to a Raft log with the time that it took. It must not block.
 	OnSync func(time.Duration)
+	// CPUTime is shard.Config.CPUTime.
+	CPUTime func() time.Duration
+	// Settings are the settings on which all nodes must agree. The node reports them in its status.
+	Settings []Setting
 	// Version is the version of the program, which the node reports in its status.
 	Version string
 	// CertificateExpiry returns when the first certificate for clients expires, or the zero time. It may be nil.
@@ -141,6 +147,7 @@ type Node struct {
 	shardReg *fsm.Registry
 	catReg   *fsm.Registry
 
+	lineage   *lineage.Book
 	net       *raftnet.Net
 	peers     *grpc.Server
 	gossip    *gossip.Gossip
@@ -168,6 +175,9 @@ type Node struct {
 	watchers watchers.Set
 
 	absences absences
+	serving  serving
+	syncs    latency.Meter
+	replaced sync.Once       // see missed
 	slow     map[string]bool // nodes that answered slowly in this round; only for the reconcile loop
 	planned  []fsm.Call      // catalog commands of this round; only for the reconcile loop
 
@@ -180,7 +190,11 @@ type Node struct {
 	// clockOffset is how far this node's clock was ahead of the others' at the last comparison; nil before the first
 	// one.
 	clockOffset atomic.Pointer[time.Duration]
-	started     time.Time
+	// vouched is like a result of clockDrift, for a clock that another node agrees with; nil if there was none yet.
+	vouched atomic.Pointer[int64]
+	// clockDisputed is set while other clocks differ from this one, and no majority says which is right.
+	clockDisputed atomic.Bool
+	started       time.Time
 
 	// level is the feature level that all members support. It is fsm.MinLevel until the topology is known.
 	level atomic.Int64
@@ -260,8 +274,11 @@ func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 	}
 	n.loop.Go(n.reconcileLoop)
 	n.work.Go(n.clockLoop)
+	n.work.Go(n.absenceLoop)
+	n.work.Go(func() { n.lineage.Run(n.ctx, n.announceLineage) })
 	n.work.Go(func() { n.clockKeeper(kept) })
 	n.work.Go(n.watchDisk)
+	n.work.Go(n.watchPresence)
 	n.work.Go(n.reclaimLoop)
 	n.loop.Go(n.growthLoop)
 	n.work.Go(func() { n.dir.FollowRing(n.ctx) })
@@ -303,6 +320,9 @@ func (n *Node) openStorage(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
+	if err := n.openLineage(); err != nil { // the state's lock keeps other processes out
+		return err
+	}
 	if n.logs, err = n.openLogs(n.dir.ShardLogs(), slow); err != nil {
 		return err
 	}
@@ -312,10 +332,10 @@ func (n *Node) openStorage(ctx context.Context) (err error) {
 
 func (n *Node) openLogs(where datadir.Part, slow func(time.Duration, string)) (p raftlog.Provider, err error) {
 	if where.Bolt {
-		p, err = bolt.Open(bolt.Options{Dir: where.Path, Keys: n.dir.Keys(), OnSync: n.cfg.OnSync, OnFatal: n.cfg.OnFatal})
+		p, err = bolt.Open(bolt.Options{Dir: where.Path, Keys: n.dir.Keys(), OnSync: n.synced, OnFatal: n.cfg.OnFatal})
 	} else {
 		p, err = raftlog.Open(raftlog.Options{
-			FS: n.cfg.FS, Dir: where.Path, Logger: n.log, OnSync: n.cfg.OnSync, OnDiskSlow: slow, OnFatal: n.cfg.OnFatal,
+			FS: n.cfg.FS, Dir: where.Path, Logger: n.log, OnSync: n.synced, OnDiskSlow: slow, OnFatal: n.cfg.OnFatal,
 			LogBytes:   cmp.Or(n.cfg.LogBytes, n.disk.logBytes()),
 			BeforeSync: n.cfg.BeforeSync, OpenFiles: n.cfg.OpenFiles, CacheBytes: n.memory.entries, Keys: n.dir.Keys(),
 		})
@@ -332,7 +352,7 @@ func (n *Node) openLogs(where datadir.Part, slow func(time.Duration, string)) (p
 func (n *Node) openNetwork() (err error) {
 	n.net = raftnet.New(raftnet.Config{
 		NodeID: n.ID(), ClusterID: n.ClusterID, Resolve: n.resolvePeer, Dial: n.cfg.Dial,
-		Addr: n.cfg.PeerAddr, Key: n.dir.PrivateKey(), KeyOf: n.keyOf, OnExpelled: n.expelled,
+		Addr: n.cfg.PeerAddr, Key: n.dir.PrivateKey(), KeyOf: n.keyOf, OnExpelled: n.expelled, OnGone: n.peerGone, Lineage: n.lineage,
 		DiskStalled: func() bool { return n.diskPending() > diskStall },
 		Logger:      n.log, Heartbeat: n.cfg.Timing.Heartbeat, MaxAppendEntries: shard.MaxAppendEntries, SnapshotRate: n.cfg.SnapshotRate,
 		Tamper: n.cfg.Tamper, Clock: n.cfg.Clock, OnFetch: n.lendState,
@@ -351,13 +371,14 @@ func (n *Node) openNetwork() (err error) {
 	n.net.Handle(callCatalogAt, n.serveCatalogAt)
 	n.net.Handle(callTransfer, n.serveTransfer)
 	n.net.Handle(callSkip, n.serveSkip)
+	n.net.Handle(callResetTime, n.serveResetTime)
 	key, err := gossipKey(n.secret)
 	if err != nil {
 		return err
 	}
 	n.gossip, err = gossip.Start(gossip.Config{
 		NodeID: n.ID(), Bind: n.cfg.Gossip, Advertise: n.cfg.Advertise, Transport: n.cfg.GossipTransport, Key: key,
-		Join: n.cfg.Join, Identity: n.dir.PrivateKey(), KeyOf: n.keyInCatalog, Meta: n.meta(), OnChange: n.wake, Logger: n.log,
+		Join: n.cfg.Join, Identity: n.dir.PrivateKey(), KeyOf: n.keyInCatalog, Meta: n.meta(), OnChange: n.wake, OnMissed: n.missed, Logger: n.log,
 	})
 	if err != nil {
 		return err

@@ -63,6 +63,8 @@ type Outlook struct {
 	Partitioned bool
 	// CatalogVoters is how many voters the catalog's group should have.
 	CatalogVoters int
+	// ZonesSuffice reports whether replicas can be placed so that any one zone may fail.
+	ZonesSuffice bool
 }
 
 // Outlook returns the outlook from this node's point of view.
@@ -74,7 +76,7 @@ func (n *Node) Outlook() Outlook {
 	v := n.view()
 	return Outlook{
 		Away: v.Away, RepairAfter: placement.RepairAfter(&t.Cluster), Partitioned: placement.Partitioned(t, v),
-		CatalogVoters: placement.VotersNeeded(t, v),
+		CatalogVoters: placement.VotersNeeded(t, v), ZonesSuffice: placement.ZonesSuffice(t, v),
 	}
 }
 

@@ -1,11 +1,25 @@
 package node
 
 import (
+	"context"
+	"crypto/hmac"
 	"errors"
 	"fmt"
+	"slices"
+	"sync"
+	"time"
 
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/node/datadir"
+	"github.com/holdfastdb/holdfast/node/gossip"
+	"github.com/holdfastdb/holdfast/node/lineage"
 	"github.com/holdfastdb/holdfast/node/raftnet"
+)
+
+// Reasons why a node stops whose past is gone.
+var (
+	ErrOlderCopy     = errors.New("the data directory was put back to an earlier state")
+	ErrSecondCluster = errors.New("this node has founded a second cluster")
 )
 
 // resolvePeer returns the address at which a node accepts requests of other nodes. Gossip has the newest address; the
@@ -54,9 +68,79 @@ func (n *Node) expelled(reason error) {
 	switch {
 	case errors.Is(reason, raftnet.ErrRemoved):
 		reason = ErrRemoved
+	case errors.Is(reason, raftnet.ErrOlderCopy):
+		reason = fmt.Errorf("%w: another node has seen a later state of %s, so it may lack acknowledged writes. Put the newest copy back; if there is none, %s",
+			ErrOlderCopy, n.cfg.Dir, datadir.AdviceReplace)
 	case errors.As(reason, &twin):
 		reason = fmt.Errorf("another process with the identity of this node runs at %s, so %s is a copy of its data directory: "+
 			"only one of them may run; to add a node, start it with an empty data directory and --join", twin.Addr, n.cfg.Dir)
 	}
 	n.cfg.OnFatal(reason)
+}
+
+// nameOf returns the name of a member, or its id if that is unknown.
+func (n *Node) nameOf(id string) string {
+	if t := n.topology.Load(); t != nil {
+		if node, ok := t.Node(id); ok {
+			return node.Name
+		}
+	}
+	return id
+}
+
+// openLineage counts this start of the node.
+func (n *Node) openLineage() error {
+	record, err := n.dir.KeptLineage()
+	if err == nil {
+		n.lineage = lineage.Open(record, n.ClusterID, n.dir.KeepLineage)
+	}
+	return err
+}
+
+// announceLineage tells the voters of the catalog how far the data directory has come. An older copy of it would have to
+// talk to them.
+func (n *Node) announceLineage() {
+	t := n.topology.Load()
+	if t == nil {
+		return
+	}
+	ctx, cancel := context.WithTimeout(n.ctx, time.Second)
+	defer cancel()
+	var greeting sync.WaitGroup
+	for _, id := range n.voters(catalogGroup, t) {
+		if n.alive(id) {
+			greeting.Go(func() { n.net.Greet(ctx, id) })
+		}
+	}
+	greeting.Wait()
+}
+
+// missAbsent tells whatever runs at the addresses of absent members that they are missed.
+func (n *Node) missAbsent(t *catalog.Topology) {
+	if !slices.Contains(n.voters(catalogGroup, t), n.ID()) { // a few senders are enough
+		return
+	}
+	for _, node := range t.Nodes {
+		if node.State != catalog.Removed && !n.alive(node.ID) {
+			proof := joinProof(n.secret, proofOfMissing, t.Cluster.ID, node.Name)
+			n.gossip.Miss(node.Gossip, gossip.Missed{ClusterID: t.Cluster.ID, Created: int64(t.Cluster.Created), Name: node.Name, Proof: proof})
+		}
+	}
+}
+
+// missed stops this node if it has founded a cluster in the place of a member of an older one.
+func (n *Node) missed(m gossip.Missed) {
+	t := n.topology.Load()
+	if t == nil || len(t.Nodes) > 1 || m.ClusterID == t.Cluster.ID || m.Name != n.cfg.Name || m.Created >= int64(t.Cluster.Created) {
+		return
+	}
+	// Any other sender could also join this node's cluster; see mayJoin.
+	if n.cfg.DistrustLoopback && !hmac.Equal(m.Proof, joinProof(n.secret, proofOfMissing, m.ClusterID, m.Name)) {
+		return
+	}
+	n.replaced.Do(func() {
+		n.cfg.OnFatal(fmt.Errorf("%w: cluster %.64s has a member %s at this address, but %s belongs to a newer cluster of only this node. "+
+			"If the member's disk is not mounted, mount it; if its data is lost, start with --join instead of --bootstrap and a new data directory. "+
+			"Keep %[4]s if clients have written to it", ErrSecondCluster, m.ClusterID, m.Name, n.cfg.Dir))
+	})
 }

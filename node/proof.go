@@ -25,15 +25,17 @@ func gossipKey(secret string) ([]byte, error) {
 	return hkdf.Key(sha256.New, []byte(secret), nil, "holdfast gossip", 32)
 }
 
-// The two directions of a proof. They differ so that one cannot be used as the other.
+// The purposes of a proof. They differ so that one cannot be used for another.
 const (
-	proofOfJoiner = "holdfast join request"
-	proofOfMember = "holdfast join answer"
+	proofOfJoiner  = "holdfast join request"
+	proofOfMember  = "holdfast join answer"
+	proofOfMissing = "holdfast missed member"
 )
 
-// joinProof proves that its sender knows the secret. It is valid only between the nodes with these two keys.
-func joinProof(secret, direction, joinerKey, memberKey string) []byte {
+// joinProof proves that its sender knows the secret. It is valid only for its purpose and the two subjects, such as
+// the keys of a joiner and a member.
+func joinProof(secret, purpose, first, second string) []byte {
 	h := hmac.New(sha256.New, []byte(secret))
-	h.Write([]byte(direction + "\n" + joinerKey + "\n" + memberKey))
+	h.Write([]byte(purpose + "\n" + first + "\n" + second))
 	return h.Sum(nil)
 }

@@ -1,7 +1,6 @@
 package node
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -100,10 +99,12 @@ func (n *Node) reconcileGroups(t *catalog.Topology, led map[uint32]time.Time) {
 		if !m.Settled() { // otherwise the catalog could forget a replica that still has a vote
 			continue
 		}
+		settled := time.Since(led[group]) > settleBeats*n.heartbeat()
 		if group == catalogGroup {
-			n.reconcileCatalog(m.Group, t)
+			if n.reconcileCatalog(m.Group, t); settled {
+				n.balanceLeadership(m.Group, leadership)
+			}
 		} else if s, ok := shardOf(t, group); ok {
-			settled := time.Since(led[group]) > settleBeats*cmp.Or(n.cfg.Timing.Heartbeat, time.Second)
 			n.reconcileShard(m.Group, &s, leadership, settled)
 		} else {
 			n.finishSplit(t, group)
@@ -203,21 +204,8 @@ func (n *Node) reconcileShard(g *shard.Group, s *catalog.Shard, leadership *plac
 		n.reconcileSplit(g, s)
 		return
 	}
-	// The replicas are as planned, so leadership can move to the preferred node.
-	preferred, better := leadership.Successor(s.ID)
-	if !settled || !better {
-		return
-	}
-	for _, r := range s.Replicas {
-		if r.Node == preferred && !g.Tried(r.ID()) && n.ask(r.Node, func() bool { return n.fit(n.ctx, g, r.ID()) }) {
-			n.change("hand leadership to the preferred node", func(ctx context.Context) error {
-				err := g.TransferLeadership(ctx, r.ID())
-				if err == nil {
-					leadership.HandedOver(preferred)
-				}
-				return err
-			})
-		}
+	if settled { // the replicas are as planned, so leadership can move
+		n.balanceLeadership(g, leadership)
 	}
 }
 

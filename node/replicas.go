@@ -93,7 +93,7 @@ func (n *Node) openGroup(group uint32, gen uint32, bootstrap bool) error {
 	}
 	g, err := shard.Open(shard.Config{
 		Group: group, ReplicaID: id, Registry: registry, State: n.state.Shard(group), Sync: n.state.Sync, Log: log, Durability: durability,
-		Transport: transport, Attach: func(r *shard.Raft) { transport.Attach(r) }, Confirm: n.confirmer.confirm,
+		Transport: transport, Inject: transport.Inject, Attach: func(r *shard.Raft) { transport.Attach(r) }, Confirm: n.confirmer.confirm,
 		Ask: func(ctx context.Context, replicaIDs []string) map[string]shard.Status {
 			return n.askReplicas(ctx, group, replicaIDs)
 		},
@@ -101,13 +101,18 @@ func (n *Node) openGroup(group uint32, gen uint32, bootstrap bool) error {
 		Timing: timing, TrailingEntries: n.cfg.TrailingEntries, Bootstrap: bootstrap, Logger: n.log, OnApplied: onApplied, OnFatal: n.cfg.OnFatal,
 		OnCommit: onCommit, Clock: n.cfg.Clock, ClockWrong: n.clockWrong, DiskFull: n.full.Load, NoSpace: noSpace,
 		LowSpace: func() bool { return n.lowSpace(group) },
-		Tracer:   n.cfg.Tracer,
+		Tracer:   n.cfg.Tracer, Vouched: n.vouchedTime, CPUTime: n.cfg.CPUTime,
 		Children: children{n, group, gen},
 		Level:    func() int { return int(n.level.Load()) },
 		Fit: func(ctx context.Context, replicaID string) bool {
 			g, ok := n.Group(group)
-			return ok && n.fit(ctx, g, replicaID)
+			if !ok {
+				return false
+			}
+			_, err := n.checkFit(ctx, g, replicaID)
+			return err == nil
 		},
+		Prefer: func(replicaIDs []string) { n.preferLeaders(group, replicaIDs) },
 		OnLead: func(leading bool, term uint64) {
 			if leading {
 				n.gossip.Announce(group, term)

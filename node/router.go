@@ -44,7 +44,7 @@ type router struct {
 	relaying sync.Map // by node id: the time until which requests to it are relayed at once
 
 	mu    sync.Mutex
-	times map[uint32]fsm.Time // latest time of each group in an answer of another node
+	times map[uint32]fsm.Applied // latest position of each group in an answer of another node
 	// detours are for groups that are not led by the node that was believed to lead them.
 	detours map[uint32]detour
 }
@@ -111,25 +111,27 @@ func (r *router) proposeOnce(ctx context.Context, group uint32, f *fsm.Frame, re
 	}
 	out, err := r.askLeader(ctx, group, callPropose, request, f.Client != [16]byte{}, fsm.ErrOutcomeUnknown)
 	if err == nil {
-		r.heard(group, out.Time)
+		r.heard(group, fsm.Applied{Index: out.Index, Time: out.Time})
 	}
 	return out, err
 }
 
-func (r *router) heard(group uint32, at fsm.Time) {
+func (r *router) heard(group uint32, at fsm.Applied) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.times == nil {
-		r.times = make(map[uint32]fsm.Time)
+		r.times = make(map[uint32]fsm.Applied)
 	}
-	r.times[group] = max(r.times[group], at)
+	if at.Index >= r.times[group].Index { // a later entry has an earlier time if an operator has set it back
+		r.times[group] = at
+	}
 }
 
 // timeOf returns the latest time of a group in an answer of another node, or 0.
 func (r *router) timeOf(group uint32) fsm.Time {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return r.times[group]
+	return r.times[group].Time
 }
 
 // query answers read-only calls on the group's leader. It retries until ctx ends.

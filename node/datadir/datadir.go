@@ -4,6 +4,7 @@
 //	node-key.pem    the private key with which the node proves its identity
 //	join-secret     the secret that other machines need to join the cluster
 //	clock.json      whether the node's clock was wrong
+//	lineage.json    how far this directory and the other nodes' have come
 //	recovery.json   the node's report from before its last recovery
 //	state/          the state of all groups, in Pebble
 //	raft/           the Raft logs of the shards

@@ -46,7 +46,11 @@ func (d *Dir) CatalogLog() Part { return Part{Path: d.path(catalogDir), Bolt: d.
 func boltFile(group uint32) string { return fmt.Sprintf("group-%d.db", group) }
 
 // AdviceLost ends errors about something that is missing from a data directory.
-const AdviceLost = "restore it; if it is lost, delete the whole data directory and start with --join, so that the node joins the cluster as a new one"
+const AdviceLost = "restore it; if it is lost, " + AdviceReplace
+
+// AdviceReplace ends errors about a data directory that the node cannot use any more.
+const AdviceReplace = "move the whole data directory away and start with --join, so that the node joins the cluster as a new one. " +
+	"Keep the old directory until the cluster is healthy: it may have the only copy of some writes"
 
 // checkParts returns an error if a part of the data directory is missing. found says whether the directory has an
 // identity.
@@ -95,8 +99,7 @@ func Explain(dir string, err error) error {
 	if !damaged(err) {
 		return err
 	}
-	return fmt.Errorf("%w: the data directory %s is damaged: delete the whole directory and start with --join, so that "+
-		"the node joins the cluster as a new one and gets its data from the others", err, dir)
+	return fmt.Errorf("%w: the data directory %s is damaged: %s", err, dir, AdviceReplace)
 }
 
 // damaged reports whether an error means that data on disk is not what was written.

@@ -13,7 +13,7 @@ import (
 var ownFiles = []string{
 	stateDir, raftDir, catalogDir, identityFile, clockFile, keyFile, secretFile, crypt.KeysFile,
 	identityFile + ".new", clockFile + ".new", keyFile + ".new", secretFile + ".new", crypt.KeysFile + ".new", "lost+found",
-	reportFile, reportFile + ".new",
+	reportFile, reportFile + ".new", LineageFile, LineageFile + ".new",
 }
 
 // protect denies other users access to an existing data directory. A directory with other files keeps its mode,

@@ -54,6 +54,8 @@ type Config struct {
 	Transport memberlist.Transport
 	// OnChange is called after a member came or went, without locks and from one goroutine at a time.
 	OnChange func()
+	// OnMissed is called when a cluster says that it misses a member at this node's address. It must not block.
+	OnMissed func(Missed)
 	Logger   *slog.Logger
 }
 
@@ -430,9 +432,8 @@ func (a *guard) NotifyMerge(nodes []*memberlist.Node) error {
 	if foreign == nil {
 		return nil
 	}
-	if old := a.foreign.Swap(foreign); mine != "" && (old == nil || *old != *foreign) {
-		a.cfg.Logger.Warn("received gossip from nodes of another cluster: if a member lost its data and was started with --bootstrap, stop it, empty its data directory and start it with --join",
-			"cluster", mine, "other_cluster", foreign.ClusterID)
+	if old := a.foreign.Swap(foreign); old == nil || *old != *foreign {
+		a.warnOfCluster(mine, foreign.ClusterID)
 	}
 	return foreign
 }
@@ -454,9 +455,13 @@ func (d *delegate) NodeMeta(limit int) []byte {
 }
 
 func (d *delegate) NotifyMsg(b []byte) {
-	var lead Lead
-	if err := json.Unmarshal(b, &lead); err == nil && (*Gossip)(d).learn(lead) {
-		(*Gossip)(d).spread(lead)
+	var m message
+	switch err := json.Unmarshal(b, &m); {
+	case err != nil:
+	case m.Missed != nil && d.cfg.OnMissed != nil:
+		d.cfg.OnMissed(*m.Missed)
+	case (*Gossip)(d).learn(m.Lead):
+		(*Gossip)(d).spread(m.Lead)
 	}
 }
 

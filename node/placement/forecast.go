@@ -70,7 +70,7 @@ func MayRemove(t *catalog.Topology, v View, node string, force bool) error {
 	case !hasReplicas(t, v, node):
 		return nil
 	case v.alive(node):
-		return fmt.Errorf("%s is alive, holds %d replicas and may vote in the catalog: drain it first", name(t, node), replicas)
+		return fmt.Errorf("%s is alive, holds %d replicas and may vote in the catalog: drain it first. If it has just stopped, repeat this in a few seconds", name(t, node), replicas)
 	case !force:
 		return fmt.Errorf("%s is down and still holds %d replicas: if the machine is gone for good, use --force", name(t, node), replicas)
 	}

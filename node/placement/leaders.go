@@ -2,39 +2,142 @@ package placement
 
 import (
 	"cmp"
+	"slices"
 
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 )
 
-// Leaders returns the preferred leader of each shard. It spreads the leaders over the active nodes. All versions must
-// compute the same result, or nodes would hand leadership back and forth during an upgrade.
-func Leaders(t *catalog.Topology) map[uint32]string {
-	leads := make(map[string]int, len(t.Nodes)) // of active nodes
-	for i := range t.Nodes {
-		if t.Nodes[i].State == catalog.Active {
-			leads[t.Nodes[i].ID] = 0
-		}
+// Rank says how much operators want a node to lead a group. Lower ranks are better.
+type Rank int
+
+const (
+	pinned    Rank = iota // an operator has chosen the node
+	usual                 // the node is in the zone for leaders, or there is none
+	otherZone             // it is in another zone
+	unwanted              // it is drained, or not active
+)
+
+func rankOf(c *catalog.Cluster, n *catalog.Node, pin string) Rank {
+	switch {
+	case n == nil || n.State != catalog.Active || n.NoLeaders:
+		return unwanted
+	case n.ID == pin:
+		return pinned
+	case c.LeaderZone != "" && n.Zone != c.LeaderZone:
+		return otherZone
 	}
-	chosen := make(map[uint32]string, len(t.Shards))
+	return usual
+}
+
+// RankOf returns the rank of a node as the leader of a group. Group 0 is the catalog.
+func RankOf(t *catalog.Topology, group uint32, nodeID string) Rank {
+	n, _ := t.Node(nodeID)
+	return rankOf(&t.Cluster, &n, t.PinnedLeader(group))
+}
+
+// candidates returns the nodes with the best rank among the voters of each shard, in the order of t.Shards.
+func candidates(t *catalog.Topology) [][]string {
+	nodes := nodesByID(t)
+	all := make([][]string, len(t.Shards))
 	for i := range t.Shards {
-		best, fewest := "", 0
+		best := otherZone
 		for _, r := range t.Shards[i].Replicas {
-			count, active := leads[r.Node]
-			if active && r.Role == catalog.Voter && (best == "" || cmp.Or(cmp.Compare(count, fewest), cmp.Compare(r.Node, best)) < 0) {
-				best, fewest = r.Node, count
+			switch rank := rankOf(&t.Cluster, nodes[r.Node], t.Shards[i].Leader); {
+			case r.Role != catalog.Voter || rank > best:
+			case rank < best:
+				best, all[i] = rank, []string{r.Node}
+			default:
+				all[i] = append(all[i], r.Node)
 			}
 		}
-		if best != "" {
-			leads[best]++
-			chosen[t.Shards[i].ID] = best
+	}
+	return all
+}
+
+// Leaders returns the preferred leader of each shard. It spreads the leaders over the nodes with the best rank. At one
+// feature level, all versions must compute the same result, or nodes would hand leadership back and forth.
+func Leaders(t *catalog.Topology) map[uint32]string {
+	a := assignment{candidates: candidates(t), led: make(map[string][]int, len(t.Nodes))}
+	for shard, nodes := range a.candidates {
+		if len(nodes) > 0 {
+			best := slices.MinFunc(nodes, func(x, y string) int { return cmp.Or(cmp.Compare(len(a.led[x]), len(a.led[y])), cmp.Compare(x, y)) })
+			a.led[best] = append(a.led[best], shard)
+		}
+	}
+	if t.Level() >= fsm.HealthLevel {
+		a.balance(t.Nodes)
+	}
+	chosen := make(map[uint32]string, len(t.Shards))
+	for node, shards := range a.led {
+		for _, shard := range shards {
+			chosen[t.Shards[shard].ID] = node
 		}
 	}
 	return chosen
 }
 
+// assignment gives each shard a leader. Shards are indexes of Topology.Shards.
+type assignment struct {
+	candidates [][]string       // by shard
+	led        map[string][]int // by node
+}
+
+// balance makes the assignment as even as the candidates allow.
+func (a *assignment) balance(nodes []catalog.Node) {
+	most := 0
+	for _, shards := range a.led {
+		most = max(most, len(shards))
+	}
+	for most > 1 {
+		var busiest []string
+		for i := range nodes {
+			if len(a.led[nodes[i].ID]) == most {
+				busiest = append(busiest, nodes[i].ID)
+			}
+		}
+		if !a.relieve(busiest, most-2) {
+			most--
+		}
+	}
+}
+
+// relieve searches breadth-first for a chain of hand-overs from one of the given nodes to a node that leads at most few
+// shards. If it finds one, it makes them and returns true.
+func (a *assignment) relieve(queue []string, few int) bool {
+	type handOver struct {
+		from  string
+		shard int
+	}
+	reached := make(map[string]handOver)
+	for _, node := range queue {
+		reached[node] = handOver{}
+	}
+	for ; len(queue) > 0; queue = queue[1:] {
+		node := queue[0]
+		if len(a.led[node]) <= few {
+			for h := reached[node]; h.from != ""; node, h = h.from, reached[h.from] {
+				a.led[h.from] = slices.DeleteFunc(a.led[h.from], func(shard int) bool { return shard == h.shard })
+				a.led[node] = append(a.led[node], h.shard)
+			}
+			return true
+		}
+		for _, shard := range a.led[node] {
+			for _, next := range a.candidates[shard] {
+				if _, seen := reached[next]; !seen {
+					reached[next], queue = handOver{node, shard}, append(queue, next)
+				}
+			}
+		}
+	}
+	return false
+}
+
 // Leadership decides which shards a node hands to their preferred leaders. One moved replica can change the preferred
 // leaders of most shards, so a node hands over only if that improves the balance.
 type Leadership struct {
+	t         *catalog.Topology
+	nodes     map[string]*catalog.Node
 	self      string
 	preferred map[uint32]string
 	share     int            // shards that prefer this node
@@ -43,7 +146,7 @@ type Leadership struct {
 
 // NewLeadership returns the decisions of the node self. leader returns the node that leads a shard now, or "".
 func NewLeadership(t *catalog.Topology, self string, leader func(shard uint32) string) *Leadership {
-	l := &Leadership{self: self, preferred: Leaders(t), leads: make(map[string]int, len(t.Nodes))}
+	l := &Leadership{t: t, nodes: nodesByID(t), self: self, preferred: Leaders(t), leads: make(map[string]int, len(t.Nodes))}
 	for shard, node := range l.preferred {
 		l.leads[leader(shard)]++
 		if node == self {
@@ -53,11 +156,35 @@ func NewLeadership(t *catalog.Topology, self string, leader func(shard uint32) s
 	return l
 }
 
-// Successor returns the preferred leader of a shard that this node leads, and reports whether to hand over: if this
-// node leads at least two shards more than the other, or exceeds its share by more than a fifth.
-func (l *Leadership) Successor(shard uint32) (string, bool) {
-	to, mine := l.preferred[shard], l.leads[l.self]
-	return to, to != "" && to != l.self && (mine >= l.leads[to]+2 || mine > l.share+l.share/5)
+// Successors returns the voters to which this node should hand a group that it leads, the best one first. If sick is
+// set, any other voter that is not drained is better than this node.
+func (l *Leadership) Successors(group uint32, voters []string, sick bool) []string {
+	pin := l.t.PinnedLeader(group)
+	rank := func(node string) Rank { return rankOf(&l.t.Cluster, l.nodes[node], pin) }
+	own := rank(l.self)
+	if sick {
+		own = unwanted
+	}
+	var better []string
+	for _, node := range voters {
+		if node != l.self && rank(node) < own && node != l.preferred[group] {
+			better = append(better, node)
+		}
+	}
+	slices.SortFunc(better, func(a, b string) int {
+		return cmp.Or(cmp.Compare(rank(a), rank(b)), cmp.Compare(l.leads[a], l.leads[b]), cmp.Compare(a, b))
+	})
+	if to := l.preferred[group]; to != "" && to != l.self && (rank(to) < own || l.improvesBalance(to)) {
+		better = slices.Insert(better, 0, to)
+	}
+	return better
+}
+
+// improvesBalance reports whether this node leads at least two shards more than another one, or exceeds its share by
+// more than a fifth.
+func (l *Leadership) improvesBalance(to string) bool {
+	mine := l.leads[l.self]
+	return mine >= l.leads[to]+2 || mine > l.share+l.share/5
 }
 
 // HandedOver records that this node has handed a shard to another one.

@@ -76,7 +76,8 @@ func TestLeadershipMovesOnlyForABetterBalance(t *testing.T) {
 		leader := func(shard uint32) string { return tt.leaders[shard-1 : shard] }
 		l, got := placement.NewLeadership(topology, "a", leader), 0
 		for _, s := range topology.Shards {
-			if to, ok := l.Successor(s.ID); ok && leader(s.ID) == "a" {
+			if successors := l.Successors(s.ID, nil, false); len(successors) > 0 && leader(s.ID) == "a" {
+				to := successors[0]
 				l.HandedOver(to)
 				got++
 			}

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"slices"
 
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 )
 
@@ -21,7 +22,7 @@ func CatalogVoters(nodes, replicas int) int {
 // they are away, because they may come back.
 func VotersNeeded(t *catalog.Topology, v View) int {
 	judged := fates(t, v)
-	usable, active := 0, 0
+	usable, active, zones := 0, 0, make(map[string]int)
 	for _, n := range t.Nodes {
 		if n.State != catalog.Active {
 			continue
@@ -29,9 +30,44 @@ func VotersNeeded(t *catalog.Topology, v View) int {
 		active++
 		if judged[n.ID] == stays {
 			usable++
+			zones[n.Zone]++
 		}
 	}
-	return CatalogVoters(max(usable, min(active, 3)), t.Cluster.Replicas)
+	most := CatalogVoters(max(usable, min(active, 3)), t.Cluster.Replicas)
+	if t.Level() < fsm.HealthLevel {
+		return most
+	}
+	// Fewer voters are better if only they survive the loss of a zone, and if they tolerate as many failures as a shard.
+	for voters := most; tolerated(voters) >= max(tolerated(t.Cluster.Replicas), 1); voters -= 2 {
+		if surviveAZone(voters, zones) {
+			return voters
+		}
+	}
+	return most
+}
+
+// tolerated returns how many voters of a group may fail.
+func tolerated(voters int) int { return (voters - 1) / 2 }
+
+// surviveAZone reports whether voters can be placed so that the loss of any zone leaves a majority. zones has the number
+// of nodes in each zone.
+func surviveAZone(voters int, zones map[string]int) bool {
+	places := 0
+	for _, nodes := range zones {
+		places += min(nodes, tolerated(voters))
+	}
+	return places >= voters
+}
+
+// ZonesSuffice reports whether the cluster will place all groups so that any one zone may fail.
+func ZonesSuffice(t *catalog.Topology, v View) bool {
+	zones := make(map[string]int)
+	for _, n := range t.Nodes {
+		if n.State == catalog.Active && v.alive(n.ID) && !v.Full[n.ID] {
+			zones[n.Zone]++
+		}
+	}
+	return t.Level() >= fsm.HealthLevel && surviveAZone(t.Cluster.Replicas, zones) && surviveAZone(VotersNeeded(t, v), zones)
 }
 
 // Catalog returns the next change of the catalog's own group, in which every node is a member. It returns false if
@@ -57,20 +93,30 @@ func Catalog(t *catalog.Topology, v View, g Group) (Change, bool) {
 		}
 	}
 	want := VotersNeeded(t, v)
-	// The voter that the group needs least comes first: lost, then draining, then any other, and the leader last.
+	nodes, inZone := nodesByID(t), make(map[string]int)
+	for _, node := range voters {
+		inZone[nodes[node].Zone]++
+	}
+	crowd := func(node string) int { return inZone[nodes[node].Zone] }
+	// The voter that the group needs least comes first: lost, then draining, then in a crowded zone, and the leader last.
 	slices.SortFunc(voters, func(a, b string) int {
-		return cmp.Or(cmp.Compare(judged[b], judged[a]), cmp.Compare(v.Away[b], v.Away[a]),
+		return cmp.Or(cmp.Compare(judged[b], judged[a]), cmp.Compare(v.Away[b], v.Away[a]), cmp.Compare(crowd(b), crowd(a)),
 			cmp.Compare(leads(g, a), leads(g, b)), cmp.Compare(b, a))
 	})
 	spare := ""
 	if len(voters) > 0 {
 		spare = voters[0]
 	}
+	if judged[spare] != stays { // its successor may be in its zone
+		inZone[nodes[spare].Zone]--
+	}
+	slices.SortStableFunc(learners, func(a, b string) int { return cmp.Compare(crowd(a), crowd(b)) })
 	next := slices.IndexFunc(learners, func(node string) bool { return g.CaughtUp(replica(node)) })
+	betterZone := next >= 0 && spare != "" && v.alive(spare) && crowd(spare) > crowd(learners[next])+1
 	switch {
 	case len(voters) > want, spare != "" && judged[spare] == lost && next >= 0: // a dead voter leaves before another one comes
 		return g.unvote(replica(spare))
-	case next >= 0 && (len(voters) < want || judged[spare] == moves):
+	case next >= 0 && (len(voters) < want || judged[spare] == moves || betterZone):
 		return Change{Action: Promote, Replica: replica(learners[next]), Node: learners[next]}, true
 	}
 	return Change{}, false

@@ -6,6 +6,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/node"
+	"github.com/holdfastdb/holdfast/node/latency"
 	"github.com/holdfastdb/holdfast/node/shard"
 	"github.com/holdfastdb/holdfast/rpc/operations/backup"
 	"github.com/holdfastdb/holdfast/rpc/operations/cluster"
@@ -62,10 +63,17 @@ func (a adapter) Pause(group uint32) (backup.Pause, error) {
 func (a adapter) Statuses(ctx context.Context) map[string]cluster.NodeStatus {
 	all := make(map[string]cluster.NodeStatus)
 	for id, s := range a.ClusterStatus(ctx) {
-		all[id] = cluster.NodeStatus{
+		status := cluster.NodeStatus{
 			DiskFull: s.DiskFull, DiskLow: s.DiskLow, DiskSpare: s.DiskSpare, CertificateExpiry: s.CertificateExpiry, Version: s.Version,
-			Replicas: replicaStatuses(s.Groups),
+			Replicas: replicaStatuses(s.Groups), ClockAhead: s.ClockAhead, ClockDisputed: s.ClockDisputed, Silent: s.Silent,
 		}
+		if latency.Slower(s.SyncTime, 0) {
+			status.SlowSync = s.SyncTime
+		}
+		for _, setting := range s.Settings {
+			status.Settings = append(status.Settings, cluster.Setting(setting))
+		}
+		all[id] = status
 	}
 	return all
 }
@@ -82,6 +90,7 @@ func replicaStatuses(groups []shard.Status) []cluster.ReplicaStatus {
 			Group: s.Group, ReplicaID: s.ReplicaID, State: s.State, Term: s.Term, Commit: s.Commit, Applied: s.Applied,
 			SizeBytes: s.SizeBytes, Queued: s.Queued, Entries: s.Entries, Commands: s.Commands,
 			Checksum: s.Sum.Index, Diverged: s.Diverged, Caches: s.Caches, Busy: s.Busy, Halted: s.Halted,
+			Ahead: s.Ahead, Rewinding: s.Rewinding,
 		}
 		for _, m := range s.Members {
 			list[i].Members = append(list[i].Members, cluster.Member(m))

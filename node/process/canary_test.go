@@ -75,7 +75,7 @@ GET /api/v1/audit?subject=canary`
 
 // publicFields are the names and settings that records and metrics may show.
 var publicFields = strings.Fields(`action algorithm alias area audience backup_id calendar clear control cron domain env envs grants id ip_binding issuer
-	job_id key key_id kind metrics name node on_burst on_device_change on_limit on_network_change on_two_networks on_unavailable operation
+	job_id key key_id kind leader_zone metrics name node on_burst on_device_change on_limit on_network_change on_two_networks on_unavailable operation
 	outcome owner pattern policy_id project protocol queue rate_policy reason reasons scope service short_code split state task_id task_ids
 	time_zone to_env type types variant who zone`)
 

@@ -12,6 +12,8 @@ import (
 	"google.golang.org/grpc/metadata"
 	grpcpeer "google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
+
+	"github.com/holdfastdb/holdfast/node/lineage"
 )
 
 // maxNodeID is the maximum length of a node id. Node ids are logged, and strangers can send any text.
@@ -23,10 +25,13 @@ const (
 	headerCluster = "holdfast-cluster"
 	headerRun     = "holdfast-run" // see run.go
 	headerAddr    = "holdfast-address"
+	headerHistory = "holdfast-history" // of the sender's data directory; see package lineage
+	headerSeen    = "holdfast-seen"    // the last mark of the receiver's data directory that the sender knows
 )
 
-func (n *Net) outgoing(ctx context.Context) context.Context {
-	return metadata.AppendToOutgoingContext(ctx, headerNode, n.cfg.NodeID, headerCluster, n.cfg.ClusterID(), headerRun, n.run, headerAddr, n.cfg.Addr)
+func (n *Net) outgoing(ctx context.Context, to string) context.Context {
+	return metadata.AppendToOutgoingContext(ctx, headerNode, n.cfg.NodeID, headerCluster, n.cfg.ClusterID(), headerRun, n.run, headerAddr, n.cfg.Addr,
+		headerHistory, n.cfg.Lineage.Own().String(), headerSeen, lineage.History{n.cfg.Lineage.Seen(to)}.String())
 }
 
 // Caller identifies the node that sent a request.
@@ -41,8 +46,9 @@ type Caller struct {
 // Errors for refused requests. gRPC itself does not use their codes. They do not contain the reason, which is only
 // logged, so that strangers learn nothing about the cluster.
 var (
-	refusal  = status.Error(codes.PermissionDenied, "refused: see the log of the called node for the reason")
-	farewell = status.Error(codes.FailedPrecondition, ErrRemoved.Error())
+	refusal   = status.Error(codes.PermissionDenied, "refused: see the log of the called node for the reason")
+	farewell  = status.Error(codes.FailedPrecondition, ErrRemoved.Error())
+	olderCopy = status.Error(codes.DataLoss, ErrOlderCopy.Error())
 )
 
 // caller returns the node that sent a request, and whether it is a member of this node's cluster. A node that is not in
@@ -83,7 +89,24 @@ func (n *Net) caller(ctx context.Context) (from Caller, member bool, err error) 
 		return from, false, n.refuse(from.NodeID, errors.New("its key does not belong to that node"))
 	}
 	from.conn.admit()
-	return from, true, n.checkRun(ctx, from.NodeID, first(headerRun), first(headerAddr))
+	if err := n.checkRun(ctx, from.NodeID, first(headerRun), first(headerAddr)); err != nil {
+		return from, true, err
+	}
+	return from, true, n.checkLineage(from.NodeID, lineage.Parse(first(headerHistory)), lineage.Parse(first(headerSeen)).Last())
+}
+
+// checkLineage returns an error if the data directory of the caller or of this node is an older copy. Both are checked
+// before the first request, because a single vote of such a node can lose writes.
+func (n *Net) checkLineage(nodeID string, theirs lineage.History, seen lineage.Mark) error {
+	if !n.cfg.Lineage.Accept(nodeID, theirs) {
+		n.refused(nodeID, ErrOlderCopy)
+		return olderCopy
+	}
+	if n.cfg.Lineage != nil && !n.cfg.Lineage.Own().Includes(seen) {
+		n.heed(olderCopy)
+		return refusal
+	}
+	return nil
 }
 
 // checkAgain is how often the sender of a stream is checked again, because it may have been removed. Tests change it.
@@ -137,6 +160,8 @@ func (n *Net) heed(err error) {
 	switch s := status.Convert(err); s.Code() {
 	case codes.FailedPrecondition:
 		reason = ErrRemoved
+	case codes.DataLoss:
+		reason = ErrOlderCopy
 	case codes.AlreadyExists:
 		reason = &TwinError{s.Message()}
 	}

@@ -28,7 +28,7 @@ func (n *Net) Fetch(ctx context.Context, nodeID string, request []byte, w io.Wri
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithCancel(n.outgoing(ctx))
+	ctx, cancel := context.WithCancel(n.outgoing(ctx, nodeID))
 	defer cancel()
 	stalled := time.AfterFunc(fetchPrepare, cancel)
 	defer stalled.Stop()

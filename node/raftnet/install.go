@@ -62,7 +62,7 @@ func (g *GroupTransport) install(id raft.ServerID, q *raft.InstallSnapshotReques
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithCancelCause(g.n.outgoing(g.n.ctx))
+	ctx, cancel := context.WithCancelCause(g.n.outgoing(g.n.ctx, target))
 	defer cancel(nil)
 	t := &transfer{g: g, closed: g.closed(), cancel: cancel, limit: installBase + time.Duration(q.Size/installRate)*time.Second}
 	if !g.n.spawn(func() { t.watch(ctx) }) {

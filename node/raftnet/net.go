@@ -26,6 +26,8 @@ import (
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/status"
+
+	"github.com/holdfastdb/holdfast/node/lineage"
 )
 
 // Config configures a Net.
@@ -44,9 +46,14 @@ type Config struct {
 	KeyOf func(nodeID string) (key string, member bool)
 	// Addr is the address at which other nodes reach this one.
 	Addr string
-	// OnExpelled is called once if another member says that this process must stop. reason is ErrRemoved or a
-	// TwinError. It must not block.
+	// OnExpelled is called once if another member says that this process must stop. reason is ErrRemoved,
+	// ErrOlderCopy or a TwinError. It must not block.
 	OnExpelled func(reason error)
+	// Lineage detects nodes whose data directories are older copies. It may be nil.
+	Lineage *lineage.Book
+	// OnGone is called when a node has closed its connection and refuses a new one. Its process has probably ended. It
+	// must not block, and may be nil.
+	OnGone func(nodeID string)
 	// DiskStalled reports whether a sync of the Raft log hangs. Then no appends are sent, not even heartbeats, so that
 	// a node whose disk hangs does not remain the leader (hashicorp/raft #503). It may be nil.
 	DiskStalled func() bool
@@ -98,6 +105,8 @@ type Net struct {
 	handlers map[string]Handler
 	open     map[string]OpenHandler
 	clocks   map[string]reading
+	contacts map[string]contact
+	probed   map[string]bool // nodes for which suspect is running
 	runs     map[string]*run // by node id
 	refusals struct {
 		count  int // since the last logged one
@@ -112,6 +121,8 @@ var (
 	ErrNoAddress = errors.New("raftnet: the address of the node is unknown")
 	// ErrRemoved means that this node was removed from its cluster.
 	ErrRemoved = errors.New("raftnet: the node was removed from its cluster")
+	// ErrOlderCopy means that another member has seen a later state of this node's data directory.
+	ErrOlderCopy = errors.New("raftnet: the data directory is an older copy")
 	// ErrRefused is returned (wrapped) by an OpenHandler that refuses a call, and by Call in the calling node.
 	ErrRefused = errors.New("raftnet: refused")
 	// ErrNoMethod is returned (wrapped) by Call if the other node does not have the method.
@@ -122,6 +133,7 @@ var (
 
 	errNoReplica   = errors.New("raftnet: no such replica on this node")
 	errDiskStalled = errors.New("raftnet: the disk hangs, so this node sends no appends and heartbeats")
+	errStreamEnded = errors.New("raftnet: stream ended")
 	errTimeout     = errors.New("raftnet: timeout")
 	errBusy        = errors.New("raftnet: the replica has too many waiting requests")
 	errTooLarge    = errors.New("raftnet: too large for one message")
@@ -157,7 +169,7 @@ func New(cfg Config) *Net {
 		cfg: cfg, log: cfg.Logger, peers: make(map[string]*peer), groups: make(map[uint32]*GroupTransport),
 		handlers: make(map[string]Handler), open: make(map[string]OpenHandler), clocks: make(map[string]reading),
 		certificate: sync.OnceValues(func() (*tls.Certificate, error) { return certify(cfg.Key) }),
-		run:         rand.Text(), runs: make(map[string]*run),
+		run:         rand.Text(), runs: make(map[string]*run), contacts: make(map[string]contact), probed: make(map[string]bool),
 		handshakes: connLimit{limit: maxHandshakes}, strangers: connLimit{limit: maxStrangers},
 		snapshotPacer: pacer{rate: cfg.SnapshotRate},
 	}
@@ -265,7 +277,7 @@ func (n *Net) Call(ctx context.Context, nodeID, method string, request []byte) (
 		return nil, err
 	}
 	in, out := encodeCall(method, request), []byte(nil)
-	if err := conn.Invoke(n.outgoing(ctx), methodCall, &in, &out); err != nil {
+	if err := conn.Invoke(n.outgoing(ctx, nodeID), methodCall, &in, &out); err != nil {
 		n.heed(err)
 		// Do not wrap err: its status is about this connection, and must not become the status of a client's request.
 		switch s := status.Convert(err); s.Code() {

@@ -149,7 +149,7 @@ func (p *peer) open(which int) (*stream, error) {
 		return s, nil
 	}
 	s := &stream{n: p.n, to: p.id, which: which, conn: conn, queue: newQueue(p.n.cfg.Heartbeat * 3 / 10), calls: make(map[uint64]*call)}
-	s.ctx, s.end = context.WithCancel(p.n.outgoing(p.n.ctx))
+	s.ctx, s.end = context.WithCancel(p.n.outgoing(p.n.ctx, p.id))
 	addr := p.addr
 	if !p.n.spawn(func() { s.run(p.n.log.With("peer", p.id, "address", addr)) }) {
 		s.end()
@@ -188,7 +188,7 @@ func (s *stream) run(log *slog.Logger) {
 	s.calls = make(map[uint64]*call)
 	s.mu.Unlock()
 	for _, c := range calls {
-		c.err = fmt.Errorf("raftnet: stream ended: %w", reason)
+		c.err = fmt.Errorf("%w: %w", errStreamEnded, reason)
 		close(c.done)
 	}
 }

@@ -47,6 +47,7 @@ func (n *Net) checkRun(ctx context.Context, nodeID, id, addr string) error {
 	}
 	n.mu.Unlock()
 	if r != last {
+		n.restarted(nodeID)
 		r.before, _ = n.cfg.Resolve(nodeID)
 		r.twin = n.findTwin(nodeID, r, last)
 		close(r.checked)
@@ -100,6 +101,11 @@ func (n *Net) locate(nodeID string) (addr string, ok bool) {
 	return addr, ok
 }
 
+// Greet sends a node a request without effect, from which it learns the history of this node's data directory.
+func (n *Net) Greet(ctx context.Context, nodeID string) {
+	_, _ = n.Call(ctx, nodeID, callRun, nil) // any later request tells it too
+}
+
 // runAt returns the run of the node's process at an address, or "" if there is none.
 func (n *Net) runAt(nodeID, addr string) string {
 	conn, err := n.dial(nodeID, addr)
@@ -110,7 +116,7 @@ func (n *Net) runAt(nodeID, addr string) string {
 	ctx, cancel := context.WithTimeout(n.ctx, askRunTime)
 	defer cancel()
 	in, out := encodeCall(callRun, nil), []byte(nil)
-	if err := conn.Invoke(n.outgoing(ctx), methodCall, &in, &out); err != nil {
+	if err := conn.Invoke(n.outgoing(ctx, nodeID), methodCall, &in, &out); err != nil {
 		return ""
 	}
 	return string(out)

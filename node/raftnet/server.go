@@ -109,6 +109,7 @@ func (n *Net) serveFrames(st grpc.ServerStream) error {
 			if errors.Is(err, io.EOF) {
 				return nil
 			}
+			n.suspect(from)
 			return err
 		}
 		if time.Since(checked) > checkAgain {

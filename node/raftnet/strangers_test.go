@@ -39,7 +39,7 @@ func oneOfEach(t *testing.T, from *node, to string) map[string]error {
 		if err != nil {
 			t.Fatal(err)
 		}
-		ctx, cancel := context.WithTimeout(from.outgoing(t.Context()), 10*time.Second)
+		ctx, cancel := context.WithTimeout(from.outgoing(t.Context(), ""), 10*time.Second)
 		defer cancel()
 		st, err := conn.NewStream(ctx, &installDesc, method)
 		if err != nil {

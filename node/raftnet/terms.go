@@ -31,6 +31,7 @@ func (n *Net) ConfirmTerms(ctx context.Context, nodeID string, queries []TermQue
 	}
 	sent := time.Now()
 	answer, err := n.askTerms(ctx, nodeID, appendTermQueries(nil, queries))
+	n.noteAnswer(nodeID, err)
 	if err != nil {
 		return nil, fmt.Errorf("ask node %s for terms: %w", nodeID, err)
 	}
@@ -42,13 +43,26 @@ func (n *Net) ConfirmTerms(ctx context.Context, nodeID string, queries []TermQue
 	if len(terms) != len(queries) {
 		return nil, fmt.Errorf("%w: got %d terms for %d queries", wire.ErrCorrupt, len(terms), len(queries))
 	}
-	// The reading of the clock can be wrong by half of the round trip, so slow ones are ignored.
-	if trip < 100*time.Millisecond {
-		n.mu.Lock()
-		n.clocks[nodeID] = reading{wall: at, at: sent.Add(trip / 2)}
-		n.mu.Unlock()
-	}
+	n.keepReading(nodeID, reading{wall: at, at: sent.Add(trip / 2)}, trip)
 	return terms, nil
+}
+
+// A reading of a clock can be wrong by half of its round trip. One that is slower than fastTrip is only used if there is
+// no recent one, as between regions, and one that is slower than slowTrip never.
+const (
+	fastTrip, slowTrip = 100 * time.Millisecond, 400 * time.Millisecond
+	recentReading      = 15 * time.Second
+)
+
+func (n *Net) keepReading(nodeID string, r reading, trip time.Duration) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	last := n.clocks[nodeID]
+	elapsed := r.at.Sub(last.at)
+	wasSet := (r.wall.Sub(last.wall) - elapsed).Abs() > slowTrip
+	if trip < fastTrip || (trip < slowTrip && (elapsed > recentReading || wasSet)) {
+		n.clocks[nodeID] = r
+	}
 }
 
 func (n *Net) askTerms(ctx context.Context, nodeID string, question []byte) ([]byte, error) {

@@ -1,6 +1,7 @@
 package raftnet
 
 import (
+	"context"
 	"slices"
 	"strings"
 	"sync"
@@ -125,6 +126,12 @@ func (g *GroupTransport) EncodePeer(_ raft.ServerID, addr raft.ServerAddress) []
 // DecodePeer implements raft.Transport.
 func (g *GroupTransport) DecodePeer(b []byte) raft.ServerAddress { return raft.ServerAddress(b) }
 
+// Inject passes a request to the replica's own Raft instance, as if another replica had sent it.
+func (g *GroupTransport) Inject(ctx context.Context, request any) error {
+	_, err := g.deliver(ctx, request, nil)
+	return err
+}
+
 // SetHeartbeatHandler implements raft.Transport. It does nothing, because the handler would change Raft's term outside
 // of its main loop (hashicorp/raft #695).
 func (g *GroupTransport) SetHeartbeatHandler(func(raft.RPC)) {}
@@ -208,7 +215,9 @@ func (g *GroupTransport) AppendEntries(id raft.ServerID, _ raft.ServerAddress, q
 	if !isHeartbeat(q) {
 		return g.append(id, q, a)
 	}
-	if err := g.ask(id, q, a, g.n.cfg.Heartbeat); err != nil {
+	err := g.ask(id, q, a, g.n.cfg.Heartbeat)
+	g.n.noteAnswer(nodeOf(string(id)), err)
+	if err != nil {
 		return err
 	}
 	g.silent.end(id)

@@ -118,7 +118,7 @@ func sendFrames(t *testing.T, from *node, to string, frames ...frame) error {
 	if err != nil {
 		t.Fatal(err)
 	}
-	ctx, cancel := context.WithTimeout(from.outgoing(t.Context()), 10*time.Second)
+	ctx, cancel := context.WithTimeout(from.outgoing(t.Context(), ""), 10*time.Second)
 	defer cancel()
 	st, err := conn.NewStream(ctx, &framesDesc, methodFrames)
 	if err != nil {

@@ -44,7 +44,7 @@ type DivergedError struct {
 }
 
 func (e *DivergedError) Error() string {
-	return fmt.Sprintf("group %d: the state of replica %s at entry %d is not that of the other replicas (hash %016x, not %016x): remove this node's data and let it join again",
+	return fmt.Sprintf("group %d: the state of replica %s at entry %d is not that of the other replicas (hash %016x, not %016x): move this node's data directory away and let it join again, but keep that directory, which may have the only copy of some writes",
 		e.Group, e.ReplicaID, e.Index, e.Own, e.Most)
 }
 

@@ -2,7 +2,7 @@
 //
 // Each file can be read on its own: machine.go applies committed entries, snapshot.go sends and receives states,
 // proposer.go packs frames into entries, reader.go answers queries linearizably, lead.go handles leadership and expiry,
-// members.go changes the group's replicas, vote.go asks for votes, and halt.go and rebuild.go handle entries that
+// members.go changes the group's replicas, vote.go and failover.go ask for votes, and halt.go and rebuild.go handle entries that
 // cannot be applied. Group connects them. It restarts the Raft instance
 // where the library does not recover by itself (hashicorp/raft #696 and #697).
 package shard
@@ -74,6 +74,8 @@ type Config struct {
 	// Durability is nil if entries are on disk when Log returns. Otherwise Transport must respect it, too.
 	Durability Durability
 	Transport  Transport
+	// Inject passes a request to this replica as if it came from Transport. Only LeaderGone needs it.
+	Inject func(ctx context.Context, request any) error
 	// Attach is called with each Raft instance that uses Transport.
 	Attach func(*raft.Raft)
 	// Confirm returns nil if a majority knows no newer term; see reader.go.
@@ -97,6 +99,11 @@ type Config struct {
 	// ClockWrong reports whether this node's clock is wrong according to most other nodes; nil means never. Such a
 	// replica does not lead if another one can, because shard time would jump or stand still.
 	ClockWrong func() bool
+	// Vouched returns a time that another node agrees has been reached. ok is false if there is none. If ask is set, it
+	// may wait a moment for other nodes. If Vouched is nil, Clock is trusted.
+	Vouched func(ask bool) (_ time.Time, ok bool)
+	// CPUTime returns the CPU time of the calling thread. If it is nil, load is measured as elapsed time.
+	CPUTime func() time.Duration
 	// DiskFull reports whether the disk is nearly full; nil means never. Such a replica hands over leadership.
 	DiskFull func() bool
 	// NoSpace reports whether full disks leave the group without a majority that has space. If it is nil, no command
@@ -107,6 +114,8 @@ type Config struct {
 	// Fit reports whether another replica could lead: its node is alive, its clock is right and its log is caught up.
 	// If Fit is nil, any replica could.
 	Fit func(ctx context.Context, replicaID string) bool
+	// Prefer orders replicas by how good they are as leaders, the best first. It may be nil.
+	Prefer func(replicaIDs []string)
 	// Level returns the feature level that all members of the cluster support; nil means this build's.
 	Level func() int
 	// OnLead is called when this replica starts to serve as leader of a term, and when it stops. It is called from a
@@ -136,6 +145,7 @@ type Group struct {
 	current  atomic.Pointer[instance]
 	ready    atomic.Uint64             // the term in which this replica has committed an entry as leader
 	campaign atomic.Pointer[time.Time] // until when requests for votes are repeated; see askAgain
+	early    atomic.Uint64             // the term of the last election that LeaderGone has begun
 
 	ctx  context.Context // ends at Close
 	stop context.CancelFunc

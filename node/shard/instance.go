@@ -127,6 +127,8 @@ func (g *Group) append(e *fsm.Entry, size int) proposed {
 	if !in.acquire() {
 		return proposed{}
 	}
+	g.clock.stamping.RLock()
+	defer g.clock.stamping.RUnlock()
 	e.Time = g.clock.now()
 	if e.Kind == fsm.Commands || e.Kind == fsm.Sweep {
 		e.Level = min(g.cfg.Level(), fsm.Level)
@@ -184,7 +186,7 @@ func (g *Group) electorate() []string {
 }
 
 func (g *Group) startRaft() error {
-	r, err := raft.NewRaft(g.raftConfig(), g.machine, childLog{g.cfg.Log, g.Applied}, g.cfg.Log, g.snaps, votes{g.cfg.Transport, g.electorate, g.askAgain})
+	r, err := raft.NewRaft(g.raftConfig(), g.machine, guardedLog{childLog{g.cfg.Log, g.Applied}, g}, g.cfg.Log, g.snaps, votes{g.cfg.Transport, g.electorate, g.askAgain, &g.early})
 	if err != nil {
 		return fmt.Errorf("start Raft of group %d: %w", g.cfg.Group, err)
 	}

@@ -79,17 +79,17 @@ func (g *Group) followState() {
 		if wrong || (g.cfg.DiskFull != nil && g.cfg.DiskFull()) {
 			g.HandOver(g.ctx)
 		}
+		g.catchUpClock()
 		return
 	}
 	if wrong && g.refuseToLead(term) {
 		return
 	}
-	g.clock.start(g.machine.Applied().Time)
+	g.startClock()
 	err := g.append(&fsm.Entry{Kind: fsm.TermStart}, 16).Error()
 	switch {
 	case g.HasHalted(): // at an earlier entry, so the term has not begun
 	case err == nil:
-		g.clock.raise(g.machine.Applied().Time) // the state may have been behind the log until now
 		g.follow(term)
 	case errors.Is(err, raft.ErrNotLeader), errors.Is(err, raft.ErrLeadershipLost), errors.Is(err, raft.ErrRaftShutdown):
 	case errors.Is(err, raft.ErrLeadershipTransferInProgress): // the next leader begins its term, or endStuckTransfer ends the transfer
@@ -110,7 +110,7 @@ func (g *Group) refuseToLead(term uint64) bool {
 		g.log.Warn("elected, but this node's clock is wrong: looking for another leader", "term", term)
 	}
 	if time.Since(g.refused.since) > refuseBeats*g.cfg.Timing.Heartbeat {
-		g.log.Error("leading with a wrong clock, because no other replica can lead: shard time may jump; correct the clock", "term", term)
+		g.log.Error("leading with a wrong clock, because no other replica can lead: correct the clock", "term", term)
 		return false
 	}
 	g.HandOver(g.ctx)
@@ -167,7 +167,7 @@ func (g *Group) sweep() (more bool) {
 // because they could not keep up: thousands of rows that were created at the same moment also expire at the same
 // moment.
 func (g *Group) yield(took time.Duration) {
-	if at := g.machine.NextExpiry(); at != 0 && g.clock.now()-at > sweepBehind {
+	if at := g.machine.NextExpiry(); g.Applied().Rewinding() || (at != 0 && g.Now()-at > sweepBehind) {
 		return
 	}
 	t := time.NewTimer(min(took, sweepEvery/10))
@@ -180,7 +180,7 @@ func (g *Group) yield(took time.Duration) {
 
 func (g *Group) due() bool {
 	at := g.machine.NextExpiry()
-	return at != 0 && at <= g.clock.now()
+	return at != 0 && at <= g.Now()
 }
 
 // IsLeader reports whether this replica serves as leader.
@@ -196,8 +196,8 @@ func (g *Group) Leader() (replicaID string, term uint64) {
 	return string(id), r.CurrentTerm()
 }
 
-// Now returns the leader's time, which new entries get.
-func (g *Group) Now() fsm.Time { return g.clock.now() }
+// LastContact returns when this replica last heard from a leader or stopped being one, or the zero time.
+func (g *Group) LastContact() time.Time { return g.raft().LastContact() }
 
 // Status describes a replica at one moment.
 type Status struct {
@@ -215,6 +215,9 @@ type Status struct {
 	Frames    uint64
 	Commands  uint64
 	Time      fsm.Time
+	// Ahead is how far the leader's time is ahead of its wall clock. It is 0 on other replicas.
+	Ahead     time.Duration `json:",omitempty"`
+	Rewinding bool          `json:",omitempty"`
 	SizeBytes uint64
 	Sum       fsm.Sum    // hash of the last state that was hashed
 	Halted    *fsm.Fault `json:",omitempty"`
@@ -236,9 +239,13 @@ func (g *Group) Status() Status {
 	g.proposer.mu.Lock()
 	queued := g.proposer.ops
 	g.proposer.mu.Unlock()
+	var ahead time.Duration
+	if g.IsLeader() {
+		ahead = time.UnixMilli(int64(g.Now())).Sub(g.cfg.Clock())
+	}
 	return Status{
 		Group: g.cfg.Group, ReplicaID: g.cfg.ReplicaID, Members: g.Members(), State: stateNames[r.State()], Leader: leader, Term: term,
-		Commit: r.CommitIndex(), Applied: a.Index, Last: r.LastIndex(), Queued: queued, Time: a.Time, SizeBytes: size,
+		Commit: r.CommitIndex(), Applied: a.Index, Last: r.LastIndex(), Queued: queued, Time: a.Time, Ahead: ahead, Rewinding: a.Rewinding(), SizeBytes: size,
 		Entries: g.proposer.entries.Load(), Frames: g.proposer.frames.Load(), Commands: g.proposer.commands.Load(),
 		Sum: g.Sum(), Diverged: g.agreement.diverged.Load(), Caches: g.machine.CacheUse(), Busy: g.Busy(), Halted: g.Halted(),
 	}

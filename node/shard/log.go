@@ -114,3 +114,28 @@ func (g *Group) clearStaleLog() error {
 	}
 	return nil
 }
+
+// guardedLog stops the node if a leader replaces entries that this replica has applied. That is only possible if another
+// node has lost entries that it had acknowledged.
+type guardedLog struct {
+	raft.LogStore
+	g *Group
+}
+
+func (l guardedLog) DeleteRange(lowest, highest uint64) error {
+	first, err := l.FirstIndex()
+	if err != nil {
+		return err
+	}
+	if applied := l.g.Applied().Index; lowest > first && lowest <= applied { // a compaction begins at the first entry
+		err := fmt.Errorf("group %d: %w, from entry %d on: the disk of another node was probably put back to an earlier state. "+
+			"Keep this node's data directory, which may have the only copy of these writes, and see holdfast cluster recover --help",
+			l.g.cfg.Group, ErrOverwritten, lowest)
+		l.g.fatal(err)
+		return err
+	}
+	return l.LogStore.DeleteRange(lowest, highest)
+}
+
+// ErrOverwritten is wrapped by the reason why a node stops whose applied entries a leader wants to replace.
+var ErrOverwritten = errors.New("the leader lacks committed entries that this node has")

@@ -144,3 +144,23 @@ func TestAStartRefusesALogThatMissesEntriesAfterTheState(t *testing.T) {
 		}
 	})
 }
+
+func TestAReplicaStopsInsteadOfDeletingEntriesThatItHasApplied(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t, three()[0])
+		defer c.stop()
+		var reason error
+		c.fatal = func(_ *replica, err error) { reason = err }
+		r := c.leader(c.replicas...)
+		if _, _, err := r.add(frame(4, 1, 1)); err != nil {
+			t.Fatal(err)
+		}
+		applied := r.Applied().Index
+		if err := (guardedLog{r.log, r.Group}).DeleteRange(applied, applied); !errors.Is(err, ErrOverwritten) || !errors.Is(reason, ErrOverwritten) {
+			t.Errorf("got %v and the fatal error %v, want ErrOverwritten", err, reason)
+		}
+		if err := r.log.GetLog(applied, new(raft.Log)); err != nil {
+			t.Errorf("the entry is gone: %v", err)
+		}
+	})
+}

@@ -57,7 +57,7 @@ func openMachine(cfg Config) (*machine, error) {
 		return nil, err
 	}
 	return &machine{
-		Machine: m, meter: meter{registry: cfg.Registry}, state: state, children: cfg.Children, log: cfg.Durability, entryStore: cfg.Log,
+		Machine: m, meter: meter{registry: cfg.Registry, cpuTime: cfg.CPUTime}, state: state, children: cfg.Children, log: cfg.Durability, entryStore: cfg.Log,
 		sync: cfg.Sync, onApplied: cfg.OnApplied, onCommit: cfg.OnCommit, onFatal: cfg.OnFatal, timed: cfg.Tracer != nil,
 	}, nil
 }
@@ -134,8 +134,9 @@ func (m *machine) apply(logs []*raft.Log, answers []any) error {
 	}
 	m.turn.Lock()
 	begin := time.Now()
-	outcomes, err := m.Machine.Apply(m.entries)
-	m.meter.worked(begin)
+	var outcomes []fsm.Outcome
+	var err error
+	m.meter.work(func() { outcomes, err = m.Machine.Apply(m.entries) })
 	if fault, ok := errors.AsType[*fsm.Fault](err); ok {
 		err = m.halt(fault)
 	}
@@ -219,15 +220,14 @@ func (m *machine) flush() error {
 }
 
 // query answers calls from memory; see fsm.Machine.Query.
-func (m *machine) query(calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
+func (m *machine) query(calls []fsm.Call) (results []fsm.Result, applied fsm.Applied, err error) {
 	m.turn.Lock()
 	defer m.turn.Unlock()
 	if m.released {
 		return nil, fsm.Applied{}, fsm.ErrClosed
 	}
-	defer m.meter.worked(time.Now())
 	m.meter.sample(calls)
-	results, applied, err := m.Query(calls)
+	m.meter.work(func() { results, applied, err = m.Query(calls) })
 	if err != nil {
 		return nil, fsm.Applied{}, fmt.Errorf("query: %w", err)
 	}

@@ -2,6 +2,7 @@ package shard
 
 import (
 	"math/rand/v2"
+	"runtime"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -20,13 +21,31 @@ const (
 // meter measures the load of a replica.
 type meter struct {
 	registry *fsm.Registry
-	busy     atomic.Int64 // nanoseconds
+	cpuTime  func() time.Duration // Config.CPUTime
+	busy     atomic.Int64         // nanoseconds
 
 	mu    sync.Mutex
 	calls []fsm.Slots
 }
 
-func (m *meter) worked(since time.Time) { m.busy.Add(int64(time.Since(since))) }
+// work runs f and counts its time. CPU time is expensive to read, so it is only measured for a sample. Elapsed time would
+// make a node that waits for the CPU look busy.
+func (m *meter) work(f func()) {
+	switch {
+	case m.cpuTime == nil:
+		begin := time.Now()
+		f()
+		m.busy.Add(int64(time.Since(begin)))
+	case rand.N(sampleEvery) == 0:
+		runtime.LockOSThread()
+		defer runtime.UnlockOSThread()
+		begin := m.cpuTime()
+		f()
+		m.busy.Add(sampleEvery * int64(m.cpuTime()-begin))
+	default:
+		f()
+	}
+}
 
 // sampleEntry samples in proportion to the number of commands, because an overloaded shard has few, large entries.
 func (m *meter) sampleEntry(frames []fsm.Frame) {
@@ -57,7 +76,7 @@ func (m *meter) sample(calls []fsm.Call) {
 	}
 }
 
-// Busy returns how long the state machine has worked on entries and on queries from memory.
+// Busy estimates how long the state machine has worked on entries and on queries from memory.
 func (g *Group) Busy() time.Duration { return time.Duration(g.machine.meter.busy.Load()) }
 
 // TakeSamples returns the slots of some calls that this replica has received since the previous call.

@@ -246,6 +246,9 @@ func (g *Group) ProposeAsync(ctx context.Context, f *fsm.Frame, done func(fsm.Fr
 	if !g.IsLeader() {
 		return fsm.ErrNotLeader
 	}
+	if g.Applied().Rewinding() {
+		return errRewinding
+	}
 	if !g.cfg.Registry.Allowed(f, g.cfg.Level()) {
 		return fsm.ErrTooNew
 	}

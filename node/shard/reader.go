@@ -70,6 +70,9 @@ func (g *Group) sync(ctx context.Context) error {
 	if !ok {
 		return fsm.ErrNotLeader
 	}
+	if g.Applied().Rewinding() {
+		return errRewinding
+	}
 	if g.clock.now()-g.machine.Applied().Time > maxLag {
 		// An entry committed in this term proves the same as Confirm.
 		return g.tick(ctx)

@@ -90,7 +90,11 @@ func (g *Group) HandOver(ctx context.Context) (alreadyTried bool) {
 		return false
 	}
 	defer g.unlockMembers()
-	for _, id := range g.voters(g.raft()) {
+	voters := g.voters(g.raft())
+	if g.cfg.Prefer != nil {
+		g.cfg.Prefer(voters)
+	}
+	for _, id := range voters {
 		r := g.raft()
 		if r.State() != raft.Leader || ctx.Err() != nil {
 			return false

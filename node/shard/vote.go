@@ -1,6 +1,10 @@
 package shard
 
-import "github.com/hashicorp/raft"
+import (
+	"sync/atomic"
+
+	"github.com/hashicorp/raft"
+)
 
 // Transport carries the messages of a group's Raft instance.
 type Transport interface {
@@ -24,6 +28,8 @@ type votes struct {
 	voters func() []string
 	// again reports whether to repeat a pre-vote that got no answer.
 	again func() bool
+	// early is the term of the last election that LeaderGone has begun.
+	early *atomic.Uint64
 }
 
 // RequestVote omits the candidate's id. The receiver then does not check whether the candidate is a voter. For
@@ -31,6 +37,9 @@ type votes struct {
 func (v votes) RequestVote(id raft.ServerID, addr raft.ServerAddress, q *raft.RequestVoteRequest, a *raft.RequestVoteResponse) error {
 	unnamed := *q
 	unnamed.ID = nil
+	if q.Term == v.early.Load() { // no leader has asked for it, so replicas that have a leader must refuse
+		unnamed.LeadershipTransfer = false
+	}
 	return v.Transport.RequestVote(id, addr, &unnamed, a)
 }
 

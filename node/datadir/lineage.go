@@ -1,0 +1,49 @@
+package datadir
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+
+	"github.com/holdfastdb/holdfast/node/lineage"
+)
+
+// LineageFile is the name of the file with the lineage.Record.
+const LineageFile = "lineage.json"
+
+// KeepLineage stores the node's record of itself and of the others.
+func (d *Dir) KeepLineage(r lineage.Record) error {
+	b, err := json.Marshal(r)
+	if err != nil {
+		return err
+	}
+	return replaceFile(d.disk, d.options.Path, LineageFile, append(b, '\n'))
+}
+
+// KeptLineage returns what KeepLineage has stored. It is zero if nothing is stored.
+func (d *Dir) KeptLineage() (r lineage.Record, _ error) {
+	path := d.path(LineageFile)
+	b, err := readFile(d.disk, path)
+	if errors.Is(err, fs.ErrNotExist) {
+		return r, nil
+	}
+	if err != nil {
+		return r, fmt.Errorf("read %s: %w", path, err)
+	}
+	if err := json.Unmarshal(b, &r); err != nil {
+		return r, fmt.Errorf("%s is damaged: %w: %s", path, err, AdviceLost)
+	}
+	return r, nil
+}
+
+// CheckPresent returns an error if the directory, or a part of it, was deleted or moved. Writes to files that are open
+// would still succeed, and be lost at the next start.
+func (d *Dir) CheckPresent() error {
+	for _, name := range []string{identityFile, stateDir, raftDir, catalogDir} {
+		if _, err := d.disk.Stat(d.path(name)); errors.Is(err, fs.ErrNotExist) {
+			return fmt.Errorf("%s was deleted or moved while the node was running: %s", d.path(name), AdviceLost)
+		}
+	}
+	return nil
+}

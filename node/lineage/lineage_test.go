@@ -1,0 +1,83 @@
+package lineage
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"testing"
+	"testing/synctest"
+)
+
+// dir is a stored record.
+type dir struct {
+	record  Record
+	cluster string
+	broken  error
+}
+
+func (d *dir) open() *Book {
+	return Open(d.record, func() string { return d.cluster }, func(r Record) error {
+		if d.broken == nil {
+			d.record = r
+		}
+		return d.broken
+	})
+}
+
+func TestAnOlderCopyIsRefusedHoweverOftenItStarts(t *testing.T) {
+	var original dir
+	peer := new(dir).open()
+	original.open()
+	older := original
+	if !peer.Accept("n1", original.open().Own()) {
+		t.Fatal("the original was refused")
+	}
+	for start := range maxStarts - 1 {
+		if peer.Accept("n1", older.open().Own()) {
+			t.Fatalf("start %d of the copy was accepted", start+1)
+		}
+	}
+	for range 3 * maxStarts {
+		original.open()
+	}
+	if !peer.Accept("n1", Parse(original.open().Own().String())) {
+		t.Error("the original was refused after many starts that the peer has missed")
+	}
+}
+
+func TestACopyOfARunningNodeIsRefusedOnceTheOriginalHasWritten(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var original, other dir
+		book, peer := original.open(), other.open()
+		older := original
+		ctx, stop := context.WithTimeout(t.Context(), 2*Every)
+		defer stop()
+		book.Written()
+		book.Run(ctx, func() { peer.Accept("n1", book.Own()) })
+		peer.Run(ctx, nil)
+		if other.open().Accept("n1", older.open().Own()) {
+			t.Error("the copy was accepted")
+		}
+		if other.cluster = "recovered"; !other.open().Accept("n1", older.open().Own()) {
+			t.Error("the copy was refused after a recovery")
+		}
+	})
+}
+
+func TestAMarkThatCannotBeStoredIsNotAnnounced(t *testing.T) {
+	var d dir
+	before := d.open().Own()
+	d.broken = errors.New("no space left")
+	if got := d.open().Own(); !slices.Equal(got, before) {
+		t.Errorf("got the history %v, want %v", got, before)
+	}
+}
+
+func FuzzParse(f *testing.F) {
+	f.Add("1:a,2:b")
+	f.Fuzz(func(t *testing.T, text string) {
+		if h := Parse(text); !slices.Equal(Parse(h.String()), h) {
+			t.Errorf("%q changes when it is written and read again", text)
+		}
+	})
+}

@@ -1,0 +1,75 @@
+package placement_test
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"testing"
+
+	"pgregory.net/rapid"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/node/placement"
+)
+
+// zoned returns a topology with a node for each letter, which is its zone.
+func zoned(zones string) *catalog.Topology {
+	t := &catalog.Topology{Cluster: catalog.Cluster{Replicas: 3}}
+	for i, zone := range zones {
+		t.Nodes = append(t.Nodes, catalog.Node{ID: fmt.Sprint("n", i), Zone: string(zone), State: catalog.Active, Level: fsm.Level})
+	}
+	return t
+}
+
+func TestEveryNodeLeadsOneShardIfThatIsPossible(t *testing.T) {
+	rapid.Check(t, func(r *rapid.T) {
+		top := zoned("aaaaaaaaa")
+		for i := range top.Nodes {
+			top.Shards = append(top.Shards, catalog.Shard{ID: uint32(i + 1)})
+		}
+		for range 3 { // each node gets three replicas, so there is such an assignment
+			for i, n := range rapid.Permutation(top.Nodes).Draw(r, "nodes") {
+				top.Shards[i].Replicas = append(top.Shards[i].Replicas, catalog.Replica{Node: n.ID, Role: catalog.Voter})
+			}
+		}
+		leaders := placement.Leaders(top)
+		if distinct := slices.Compact(slices.Sorted(maps.Values(leaders))); len(distinct) != len(top.Nodes) {
+			r.Fatalf("only %d nodes lead: %v", len(distinct), leaders)
+		}
+	})
+}
+
+func TestTheCatalogSurvivesAZoneInWhateverOrderNodesJoin(t *testing.T) {
+	rapid.Check(t, func(r *rapid.T) {
+		zones := rapid.StringMatching("[abc]{3,9}").Draw(r, "zones")
+		members := map[string]bool{"n0/1": true}
+		var top *catalog.Topology
+		for joined := range zones {
+			top = zoned(zones[:joined+1])
+			g := placement.Group{Members: members, Alive: func(string) bool { return true }, CaughtUp: func(string) bool { return true }}
+			for steps := 0; ; steps++ {
+				c, more := placement.Catalog(top, placement.View{}, g)
+				if !more {
+					break
+				}
+				if members[c.Replica] = c.Action == placement.Promote; steps > 20 {
+					r.Fatalf("the voters keep changing: %v", members)
+				}
+			}
+		}
+		voters, inZone := 0, make(map[string]int)
+		for _, n := range top.Nodes {
+			if members[n.ID+"/1"] {
+				voters++
+				inZone[n.Zone]++
+			}
+		}
+		survives := 2*slices.Max(slices.Collect(maps.Values(inZone))) < voters
+		want := strings.Contains(zones, "a") && strings.Contains(zones, "b") && strings.Contains(zones, "c")
+		if survives != want || placement.ZonesSuffice(top, placement.View{}) != want {
+			r.Fatalf("the voters are in the zones %v", inZone)
+		}
+	})
+}
