@@ -24,10 +24,10 @@ func (s *Server) notReady() error {
 	return serve.Errorf(serve.Unavailable, "the node is not ready yet: %s", *s.starting.Load())
 }
 
-// ready returns nil if the node can serve requests.
+// ready returns an error if another node could serve requests better.
 func (s *Server) ready() error {
 	if open := s.open.Load(); open != nil {
-		return open.node.Ready()
+		return open.node.Serving()
 	}
 	return s.notReady()
 }

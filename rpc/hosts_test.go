@@ -14,7 +14,7 @@ import (
 // ready is a node that is ready.
 type ready struct{ cluster.Node }
 
-func (ready) Ready() error { return nil }
+func (ready) Serving() error { return nil }
 
 // guarded returns the HTTP handler of a node with the host name db.example. Requests that pass the checks get status
 // 204.

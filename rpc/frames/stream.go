@@ -58,8 +58,7 @@ const (
 	// milliseconds.
 	defaultFrameTimeout = 10_000
 	maxFrameTimeout     = fsm.MaxDeadline
-	// maxSkew is how far the clock of the node that set a frame's deadline may be ahead, in milliseconds. A retry must
-	// not be refused as invalid because of a wrong clock, since the frame may have been executed.
+	// maxSkew is how far the clock of the node that set a frame's deadline may be ahead, in milliseconds.
 	maxSkew = 10_000
 )
 
@@ -309,15 +308,16 @@ func (x *stream) admit(q *pb.PackedFrame, replica serve.Replica) bool {
 		}
 		q.DeadlineMs = now + int64(timeout)
 	}
-	switch {
-	case q.DeadlineMs > now+fsm.MaxDeadline+maxSkew:
-		x.refuse(q, pb.FrameError_REASON_INVALID, "the deadline is too far away")
-	case replica.Overloaded(), x.caller.ReadOnly() && !x.s.readers.allow(q.Shard):
-		x.refuse(q, pb.FrameError_REASON_OVERLOADED, fsm.ErrOverloaded.Error())
-	default:
-		return true
+	// Such a deadline is from before shard time was set back. The frame may have been executed, so the shard must see it. As an
+	// expired one, it gets its results from the window, but is not executed.
+	if q.DeadlineMs > now+fsm.MaxDeadline+maxSkew {
+		q.DeadlineMs = 1
 	}
-	return false
+	if replica.Overloaded() || (x.caller.ReadOnly() && !x.s.readers.allow(q.Shard)) {
+		x.refuse(q, pb.FrameError_REASON_OVERLOADED, fsm.ErrOverloaded.Error())
+		return false
+	}
+	return true
 }
 
 // fingerprint returns a hash of the frame's operations, so that a frame number that is reused for other operations is
@@ -349,7 +349,7 @@ func (x *stream) failed(q *pb.PackedFrame, w *work, err error) {
 var frameReasons = map[fsm.Code]pb.FrameError_Reason{
 	fsm.Expired: pb.FrameError_REASON_EXPIRED, fsm.Stale: pb.FrameError_REASON_STALE,
 	fsm.WindowFull: pb.FrameError_REASON_WINDOW_FULL, fsm.Exhausted: pb.FrameError_REASON_OVERLOADED,
-	fsm.Conflict: pb.FrameError_REASON_INVALID,
+	fsm.Conflict: pb.FrameError_REASON_INVALID, fsm.Restoring: pb.FrameError_REASON_UNAVAILABLE,
 }
 
 // executed handles the result of a frame. The group calls it, so it must not block.

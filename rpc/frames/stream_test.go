@@ -176,8 +176,12 @@ func TestDeadlineMayComeFromAClockThatIsAhead(t *testing.T) {
 		node := &leader{now: now}
 		x := newStream(local(t.Context()), newServer(t, node))
 		x.frame(&pb.PackedFrame{Client: clientID, Shard: 1, Seq: 1, DeadlineMs: deadline, Ops: packed(&pb.Op{})})
-		if (len(node.frames) == 1) != accepted || (len(x.queue) == 0) != accepted {
-			t.Errorf("deadline in %d ms: %d frames were proposed, answers %v", deadline-now, len(node.frames), x.queue)
+		if len(node.frames) != 1 || len(x.queue) != 0 {
+			t.Fatalf("deadline in %d ms: %d frames were proposed, answers %v", deadline-now, len(node.frames), x.queue)
+		}
+		// The shard answers an expired frame from the client's window, but does not execute it.
+		if got := int64(node.frames[0].Deadline); (got == deadline) != accepted || (!accepted && got >= now) {
+			t.Errorf("deadline in %d ms: the frame has a deadline in %d ms", deadline-now, got-now)
 		}
 	}
 }

@@ -78,3 +78,20 @@ type ForeignEnv struct {
 	// Principal returns the principal of all callers. Call it for each command, because the key may change.
 	Principal func(context.Context) (*access.Principal, error)
 }
+
+// mustAgree is the annotation of MustAgree.
+const mustAgree = "holdfast-must-agree"
+
+// MustAgree marks flags that must have the same value on all nodes. Otherwise the cluster is not healthy. Anyone who may read
+// its status sees the values.
+func MustAgree(flags *pflag.FlagSet, names ...string) {
+	for _, name := range names {
+		flags.Lookup(name).Annotations = map[string][]string{mustAgree: nil}
+	}
+}
+
+// Agreed reports whether a flag was passed to MustAgree.
+func Agreed(f *pflag.Flag) bool {
+	_, marked := f.Annotations[mustAgree]
+	return marked
+}

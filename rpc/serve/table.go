@@ -80,6 +80,7 @@ func (t *Table) Add(env Env, typ *Type) error {
 	if typ.Open == nil {
 		return nil
 	}
+	env.Table = t
 	s, err := typ.Open(env)
 	if err != nil {
 		return fmt.Errorf("open %s: %w", typ.name(), err)

@@ -94,7 +94,7 @@ func (s *state) Verdict(r *page.Request) verdict {
 		v.Class, v.Sentence = "bad", "Some data is unavailable."
 	case slices.ContainsFunc(s.Nodes, func(n *node) bool { return n.Diverged > 0 }):
 		v.Class, v.Sentence = "bad", "The replicas of a shard differed within the last day. Keep the data directories, and read the logs of the nodes."
-	case !h.Healthy:
+	case h.State == "under_replicated":
 		v.Sentence = "All data is available, but replicas are missing."
 	case len(all) > 0:
 		v.Sentence = "All data is available, but the cluster needs attention."

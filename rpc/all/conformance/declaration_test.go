@@ -37,6 +37,9 @@ func checkDeclaration(r *run) {
 	if want := len(slices.DeleteFunc(slices.Clone(r.typ.Services), lacksREST)); len(r.typ.REST) != want {
 		r.t.Errorf("Type.REST has %d gateways, but %d services have routes: add serve.REST for each", len(r.typ.REST), want)
 	}
+	if state := r.typ.State; state.Sweep != nil && state.Rewind == nil {
+		r.t.Error("rows of the type expire, but their times would stay ahead if shard time is set back: set fsm.Type.Rewind")
+	}
 	r.checkMetrics()
 }
 

@@ -7,12 +7,14 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"sync/atomic"
 	"time"
 
 	"github.com/gofrs/flock"
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 	format "github.com/holdfastdb/holdfast/storage/backup"
 	"github.com/holdfastdb/holdfast/storage/backup/save"
 )
@@ -44,6 +46,7 @@ type job struct {
 	topology                   func() *catalog.Topology
 	source                     save.Source
 	success, failure, duration prometheus.Gauge
+	failing                    atomic.Bool // the last attempt has failed
 }
 
 func newJob(s Schedule, log *slog.Logger, topology func() *catalog.Topology, source save.Source) *job {
@@ -62,6 +65,13 @@ func (j *job) metrics() []prometheus.Collector {
 	return []prometheus.Collector{j.success, j.failure, j.duration}
 }
 
+func (j *job) warnings() []serve.Warning {
+	if !j.failing.Load() {
+		return nil
+	}
+	return []serve.Warning{{Kind: "backup_failing", Advice: "scheduled backups fail on " + serve.ThisNode + ": the log has the reason; check the space and permissions of --backup-dir"}}
+}
+
 func (j *job) run(ctx context.Context) {
 	j.untilDue()
 	for wait := firstCheck; ; {
@@ -70,7 +80,8 @@ func (j *job) run(ctx context.Context) {
 			return
 		case <-time.After(min(wait, recheck)):
 		}
-		if err := j.backUpIfDue(ctx); err != nil && ctx.Err() == nil {
+		err := j.backUpIfDue(ctx)
+		if j.failing.Store(err != nil && ctx.Err() == nil); j.failing.Load() {
 			j.failure.SetToCurrentTime()
 			j.log.Error("scheduled backup failed", "dir", j.Dir, "error", err)
 		}

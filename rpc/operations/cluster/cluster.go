@@ -8,10 +8,10 @@ import (
 	"slices"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
-	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/rpc/frames"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
@@ -19,7 +19,7 @@ import (
 )
 
 // service implements holdfast.v1.Cluster and the unary part of holdfast.v1.Data. The methods that change the cluster
-// are in operate.go.
+// are in operate.go, leaders.go and time.go.
 type service struct{ node Node }
 
 // Services lists the gRPC services that do not belong to a data type.
@@ -28,8 +28,10 @@ var Services = []protoreflect.FullName{"holdfast.v1.Cluster", "holdfast.v1.Data"
 // Type returns the operations of Services. Each operation in a frame has an access level of its own.
 func Type(n Node, f *frames.Server) *serve.Type {
 	s := &service{n}
-	return &serve.Type{Area: access.Cluster, Services: Services, Open: func(serve.Env) (*serve.Service, error) {
-		return &serve.Service{Ops: []serve.Op{
+	return &serve.Type{Area: access.Cluster, Services: Services, Open: func(env serve.Env) (*serve.Service, error) {
+		shareWarnings(n, env.Table.Services())
+		w := s.watch()
+		return &serve.Service{Metrics: []prometheus.Collector{w}, Close: w.close, Ops: []serve.Op{
 			serve.Handled("Status", 0, serve.Read, serve.Traffic, s.Status),
 			serve.Handled("Health", 0, serve.Read, serve.Traffic, s.Health),
 			serve.Handled("Events", 0, serve.Read, serve.Traffic, s.Events),
@@ -41,6 +43,7 @@ func Type(n Node, f *frames.Server) *serve.Type {
 			serve.Handled("TransferLeader", 0, serve.Admin, serve.ConfigChange, s.TransferLeader),
 			serve.Handled("SplitShard", 0, serve.Admin, serve.ConfigChange, s.SplitShard),
 			serve.Handled("SkipEntry", 0, serve.Admin, serve.ConfigChange, s.SkipEntry),
+			serve.Handled("ResetTime", 0, serve.Admin, serve.ConfigChange, s.ResetTime),
 			serve.Handled("ClusterMap", 0, serve.Read, serve.Traffic, s.ClusterMap).ForAnyCaller(),
 			serve.Stream("Frames", serve.Read, serve.Traffic, f.Frames).ForAnyCaller(),
 		}}, nil
@@ -52,13 +55,14 @@ func (s *service) Status(ctx context.Context, _ *pb.ClusterStatusRequest) (*pb.C
 	if s.node.Topology() == nil {
 		return nil, serve.ErrNoTopology
 	}
-	found := look(ctx, s.node)
+	found, health := s.examine(ctx)
 	t := found.t
 	r := &pb.ClusterStatusResponse{
-		ClusterId: t.Cluster.ID, Epoch: uint32(t.Cluster.Epoch), Health: found.health(),
+		ClusterId: t.Cluster.ID, Epoch: uint32(t.Cluster.Epoch), Health: health,
 		Settings: &pb.ClusterSettings{
 			Replicas: uint32(t.Cluster.Replicas), RepairAfter: found.outlook.RepairAfter.Seconds(),
 			SplitBytes: float64(t.Cluster.AutoSplit.Size()), SplitAfter: float64(t.Cluster.AutoSplit.Busy()) / 1000,
+			LeaderZone: t.Cluster.LeaderZone,
 		},
 	}
 	r.Healthy = r.Health.Healthy
@@ -84,7 +88,11 @@ func (s *service) Status(ctx context.Context, _ *pb.ClusterStatusRequest) (*pb.C
 		return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.NodeId, b.NodeId))
 	})
 	for i := range found.groups {
-		status := found.groups[i].status()
+		g := &found.groups[i]
+		status := g.status()
+		if status.PinnedLeader = t.PinnedLeader(g.id); g.leader != "" {
+			status.TimeOffset = new(found.timeOffset(g).Seconds())
+		}
 		if i > 0 { // the catalog comes first
 			status.Info.FirstSlot, status.Info.LastSlot = uint32(t.Shards[i-1].First), uint32(t.Shards[i-1].Last)
 			status.Parent, status.Splitting = t.Shards[i-1].Parent, t.Shards[i-1].Split != nil
@@ -120,7 +128,8 @@ func (s *service) Health(ctx context.Context, _ *pb.ClusterHealthRequest) (*pb.C
 	if s.node.Topology() == nil {
 		return nil, serve.ErrNoTopology
 	}
-	return look(ctx, s.node).health(), nil
+	_, health := s.examine(ctx)
+	return health, nil
 }
 
 // eventsListed is the default number of events in a response.
@@ -152,27 +161,4 @@ func (s *service) Events(ctx context.Context, q *pb.ClusterEventsRequest) (*pb.C
 		r.Events = append(r.Events, x)
 	}
 	return r, nil
-}
-
-// TransferLeader implements the service.
-func (s *service) TransferLeader(ctx context.Context, q *pb.TransferLeaderRequest) (*pb.TransferLeaderResponse, error) {
-	t := s.node.Topology()
-	if t == nil {
-		return nil, serve.ErrNoTopology
-	}
-	if q.Shard != serve.CatalogGroup && !serve.HasShard(t, q.Shard) {
-		return nil, fsm.Errorf(fsm.NotFound, "no shard %d", q.Shard)
-	}
-	n, err := member(t, q.Node)
-	if err != nil {
-		return nil, err
-	}
-	err = s.node.Transfer(ctx, q.Shard, n.ID)
-	if err != nil && serve.KindOf(err) == serve.Internal { // the leader refused and says why
-		err = fsm.Errorf(fsm.Conflict, "%v", err)
-	}
-	if err != nil {
-		return nil, err
-	}
-	return &pb.TransferLeaderResponse{Leader: n.ID}, nil
 }

@@ -17,31 +17,65 @@ import (
 // States of a cluster.
 const (
 	stateHealthy         = "healthy"
+	stateDegraded        = "degraded"
 	stateUnderReplicated = "under_replicated"
 	stateUnavailable     = "unavailable"
 )
 
-// health returns the cluster's health according to the survey.
-func (s *survey) health() *pb.ClusterHealth {
-	h := &pb.ClusterHealth{State: stateHealthy}
+// health returns the cluster's health according to the survey and the warnings of services.
+func (s *survey) health(warnings []serve.Warning) *pb.ClusterHealth {
+	h := &pb.ClusterHealth{State: stateHealthy, ZoneMayFail: s.zoneMayFail()}
 	spare := len(s.t.Nodes)
 	for i := range s.groups {
 		g := &s.groups[i]
 		spare = min(spare, g.spare())
 		switch {
-		case g.leader == "" || g.halted || g.spare() < 0:
-			h.State = stateUnavailable
+		case g.leader == "" || g.halted || g.rewinding || g.spare() < 0 || s.restore.Phase != fsm.Idle:
+			h.State, spare = stateUnavailable, 0
 		case !g.healthy() && h.State == stateHealthy:
 			h.State = stateUnderReplicated
 		}
 	}
-	h.Healthy = h.State == stateHealthy
 	h.MayFail = uint32(max(spare, 0))
-	h.Advice = slices.Concat(s.halts(), s.lostMajorities(), s.elections(), s.downNodes(), s.unseenNodes(), s.tooFewNodes(), s.fullDisks(), s.behind())
-	if len(h.Advice) == 0 && !h.Healthy {
-		h.Advice = s.incomplete()
+	add := func(kind string, warning bool, advice []string) {
+		for _, text := range advice {
+			h.Findings, h.Advice = append(h.Findings, &pb.HealthFinding{Kind: kind, Warning: warning, Advice: text}), append(h.Advice, text)
+		}
 	}
-	h.Advice = slices.Concat(h.Advice, s.unfinishedRestore(), unfinishedSplits(s.t), s.expiringCertificates(), s.olderNodes())
+	// These explain why groups are not healthy. If all are, they are about nodes that the cluster does not need.
+	unneeded := h.State == stateHealthy
+	add("halted", unneeded, s.halts())
+	add("no_majority", unneeded, s.lostMajorities())
+	add("no_leader", unneeded, s.elections())
+	add("restore_unfinished", unneeded, s.unfinishedRestore())
+	add("time_rewinding", unneeded, s.rewinds())
+	add("node_down", unneeded, s.downNodes())
+	add("gossip_unreachable", unneeded, s.unseenNodes())
+	add("too_few_nodes", unneeded, s.tooFewNodes())
+	add("peer_unreachable", false, s.cutOffNodes())
+	add("disk_full", unneeded, s.fullDisks())
+	add("replica_behind", unneeded, s.behind())
+	if len(h.Findings) == 0 && !unneeded {
+		add("replicas_missing", false, s.incomplete())
+	}
+	add("clock_wrong", false, s.wrongClocks())
+	add("shard_time", false, s.wrongShardTimes())
+	add("settings_differ", false, s.differentSettings())
+	if unneeded { // otherwise it is plain why a zone may not fail
+		add("zone_at_risk", !s.outlook.ZonesSuffice, s.zoneAtRisk())
+	}
+	add("disk_slow", true, s.slowDisks())
+	add("work_paused", true, s.heldDeliveries())
+	for _, w := range warnings {
+		add(w.Kind, true, []string{w.Advice})
+	}
+	add("split_unfinished", true, unfinishedSplits(s.t))
+	add("certificate_expires", true, s.expiringCertificates())
+	add("upgrade_unfinished", true, s.olderNodes())
+	if h.State == stateHealthy && slices.ContainsFunc(h.Findings, func(f *pb.HealthFinding) bool { return !f.Warning }) {
+		h.State = stateDegraded
+	}
+	h.Healthy = h.State == stateHealthy
 	return h
 }
 
@@ -96,7 +130,7 @@ func (s *survey) downNodes() []string {
 	var list []string
 	for i := range s.t.Nodes {
 		n := &s.t.Nodes[i]
-		if n.State == catalog.Removed || s.up(n.ID) {
+		if n.State == catalog.Removed || s.up(n.ID) || s.isCutOff(n.ID) {
 			continue
 		}
 		away := s.outlook.Away[n.ID]
@@ -104,7 +138,11 @@ func (s *survey) downNodes() []string {
 		if away >= time.Second {
 			since = "has been down for " + rounded(away)
 		}
-		list = append(list, fmt.Sprintf("%s %s: %s", n.Name, since, s.fate(n, away)))
+		advice := fmt.Sprintf("%s %s: %s", n.Name, since, s.fate(n, away))
+		if !s.unseen[n.ID] {
+			advice += fmt.Sprintf(". If it is running, check that its --peer %s can be reached", n.Peer)
+		}
+		list = append(list, advice)
 	}
 	return list
 }
@@ -198,15 +236,18 @@ func (s *survey) fullDisks() []string {
 	return list
 }
 
-// unfinishedRestore returns advice about a restore that may wait for an operator.
 func (s *survey) unfinishedRestore() []string {
-	switch {
-	case s.restore.Phase != fsm.Idle:
-		return []string{"a restore is unfinished, so its data types are unavailable: if it was interrupted, run it again or use holdfast backup abort"}
-	case s.restore.Held:
-		return []string{"webhooks and logout notices are paused after a restore: when the old cluster has stopped, run holdfast backup resume"}
+	if s.restore.Phase == fsm.Idle {
+		return nil
 	}
-	return nil
+	return []string{"a restore is unfinished, so its data types are unavailable: if it was interrupted, run it again or use holdfast backup abort"}
+}
+
+func (s *survey) heldDeliveries() []string {
+	if !s.restore.Held {
+		return nil
+	}
+	return []string{"webhooks and logout notices are paused after a restore: when the old cluster has stopped, run holdfast backup resume"}
 }
 
 func (s *survey) expiringCertificates() []string {
@@ -229,7 +270,7 @@ func (s *survey) behind() []string {
 	lags := make(map[string][]uint64) // by node id
 	for _, g := range s.groups {
 		for _, r := range g.replicas {
-			if r.role == "voter" && r.Halted == nil && r.lag > maxLag {
+			if r.role == "voter" && r.Halted == nil && r.lag > maxLag && len(s.cutOff[r.node]) == 0 {
 				lags[r.node] = append(lags[r.node], r.lag)
 			}
 		}

@@ -23,11 +23,13 @@ import (
 // on the first nodes. The first node leads all groups.
 type scene struct {
 	Node
-	t       catalog.Topology
-	outlook Outlook
-	restore fsm.Restore
-	answers map[string]NodeStatus
-	changes []string // changes made by operators
+	t        catalog.Topology
+	outlook  Outlook
+	restore  fsm.Restore
+	answers  map[string]NodeStatus
+	warnings map[string][]byte
+	latest   *catalog.Topology // the leader's, if this node is behind
+	changes  []string          // changes made by operators
 	// meanwhile is called just before the first change, to simulate another operator.
 	meanwhile func()
 }
@@ -39,7 +41,7 @@ func newScene(nodes, replicas int) *scene {
 	c.t.Cluster = catalog.Cluster{ID: "c", Shards: 2, Replicas: replicas}
 	for i := range nodes {
 		name := fmt.Sprintf("n%d", i+1)
-		c.t.Nodes = append(c.t.Nodes, catalog.Node{ID: "id-" + name, Name: name, State: catalog.Active})
+		c.t.Nodes = append(c.t.Nodes, catalog.Node{ID: "id-" + name, Name: name, Peer: name + ":7401", State: catalog.Active})
 		c.answers["id-"+name] = NodeStatus{}
 	}
 	c.place(serve.CatalogGroup, c.outlook.CatalogVoters)
@@ -110,6 +112,32 @@ func (c *scene) Statuses(context.Context) map[string]NodeStatus { return c.answe
 
 func (c *scene) Alive(id string) bool { return c.outlook.Away[id] == 0 }
 
+func (c *scene) Gather(context.Context, string, []byte) map[string][]byte { return c.warnings }
+
+func (c *scene) Silent() map[string]time.Duration { return c.answers["id-n1"].Silent }
+
+// Query answers the question for the topology.
+func (c *scene) Query(context.Context, uint32, []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
+	if c.latest != nil {
+		c.t = *c.latest
+	}
+	return []fsm.Result{{Body: catalog.Body[catalog.Topology]{V: c.t}.Append(nil)}}, fsm.Applied{}, nil
+}
+
+// report changes what a node says about itself.
+func (c *scene) report(name string, change func(*NodeStatus)) {
+	s := c.answers["id-"+name]
+	change(&s)
+	c.answers["id-"+name] = s
+}
+
+// inZones puts the nodes into the zones with the given letters.
+func (c *scene) inZones(letters string) {
+	for i, zone := range letters {
+		c.t.Nodes[i].Zone = string(zone)
+	}
+}
+
 func TestHealth(t *testing.T) {
 	for name, tt := range map[string]struct {
 		nodes, replicas int
@@ -120,7 +148,7 @@ func TestHealth(t *testing.T) {
 	}{
 		"three nodes":                        {3, 3, nil, stateHealthy, 1, ""},
 		"unfinished upgrade":                 {3, 3, func(c *scene) { c.t.Nodes[0].Level++ }, stateHealthy, 1, "upgrade n2 and n3"},
-		"unfinished restore":                 {3, 3, func(c *scene) { c.restore.Phase = fsm.Loading }, stateHealthy, 1, "a restore is unfinished"},
+		"unfinished restore":                 {3, 3, func(c *scene) { c.restore.Phase = fsm.Loading }, stateUnavailable, 0, "a restore is unfinished"},
 		"restore without resume":             {3, 3, func(c *scene) { c.restore.Held = true }, stateHealthy, 1, "holdfast backup resume"},
 		"five replicas":                      {5, 5, nil, stateHealthy, 2, ""},
 		"one replica by choice":              {1, 1, nil, stateHealthy, 0, ""},
@@ -151,7 +179,42 @@ func TestHealth(t *testing.T) {
 		"node that gossip considers dead": {3, 3, func(c *scene) { c.outlook.Away["id-n2"] = time.Second }, stateUnderReplicated, 0, "n2 answers, but gossip has not found it yet"},
 		"full disk": {3, 3, func(c *scene) {
 			c.answers["id-n2"] = NodeStatus{DiskFull: true, Replicas: c.answers["id-n2"].Replicas}
-		}, stateHealthy, 1, "the disk of n2 is nearly full"},
+		}, stateUnderReplicated, 0, "the disk of n2 is nearly full"},
+		"full disks in a majority": {3, 3, func(c *scene) {
+			c.report("n2", func(s *NodeStatus) { s.DiskFull = true })
+			c.report("n3", func(s *NodeStatus) { s.DiskLow = true })
+		}, stateUnavailable, 0, "the disk of n3 is low on space"},
+		"full disk without replicas": {4, 3, func(c *scene) { c.report("n4", func(s *NodeStatus) { s.DiskFull = true }) }, stateHealthy, 1, "the disk of n4"},
+		"slow disk":                  {3, 3, func(c *scene) { c.report("n2", func(s *NodeStatus) { s.SlowSync = 200 * time.Millisecond }) }, stateHealthy, 1, "the disk of n2 takes 200ms"},
+		"closed peer port": {3, 3, func(c *scene) {
+			c.down("n3", 0)
+			c.report("n1", func(s *NodeStatus) { s.Silent = map[string]time.Duration{"id-n3": time.Minute} })
+		}, stateUnderReplicated, 0, "n3 is alive, but its --peer n3:7401 cannot be reached from n1"},
+		"cut between two followers": {3, 3, func(c *scene) {
+			c.report("n2", func(s *NodeStatus) { s.Silent = map[string]time.Duration{"id-n3": 3 * time.Second} })
+		}, stateUnderReplicated, 0, "cannot be reached from n2"},
+		"one late answer": {3, 3, func(c *scene) {
+			c.report("n2", func(s *NodeStatus) { s.Silent = map[string]time.Duration{"id-n3": time.Second} })
+		}, stateHealthy, 1, ""},
+		"wrong clock":      {3, 3, func(c *scene) { c.report("n2", func(s *NodeStatus) { s.ClockAhead = -time.Hour }) }, stateDegraded, 1, "the clock of n2 is 1h0m0s behind"},
+		"disputed clock":   {3, 3, func(c *scene) { c.report("n2", func(s *NodeStatus) { s.ClockDisputed = true }) }, stateDegraded, 1, "no majority says which is right"},
+		"shard time ahead": {3, 3, func(c *scene) { c.replica("n1", 2).Ahead = 24 * time.Hour }, stateDegraded, 1, "the time of shard 2 is up to 24h0m0s ahead"},
+		"rewind":           {3, 3, func(c *scene) { c.replica("n1", 2).Rewinding = true }, stateUnavailable, 0, "the time of shard 2 is being set back"},
+		"different settings": {3, 3, func(c *scene) {
+			c.report("n1", func(s *NodeStatus) { s.Settings = []Setting{{Name: "heartbeat", Value: "1s"}} })
+			c.report("n3", func(s *NodeStatus) { s.Settings = []Setting{{Name: "heartbeat", Value: "20s"}} })
+		}, stateDegraded, 1, "--heartbeat must be the same on all nodes, but is 1s on n1; 20s on n3"},
+		"keys during a rotation": {3, 3, func(c *scene) {
+			c.report("n1", func(s *NodeStatus) { s.Settings = []Setting{{"session-keys", "a", []string{"b"}}} })
+			c.report("n3", func(s *NodeStatus) { s.Settings = []Setting{{"session-keys", "b", []string{"a"}}} })
+		}, stateHealthy, 1, ""},
+		"failing backups": {3, 3, func(c *scene) {
+			warning := []byte(`[{"Kind": "backup_failing", "Advice": "backups fail on {node}"}]`)
+			c.warnings = map[string][]byte{"id-n2": warning, "id-n1": warning}
+		}, stateHealthy, 1, "backups fail on n1 and n2"},
+		"three zones":               {3, 3, func(c *scene) { c.inZones("abc"); c.outlook.ZonesSuffice = true }, stateHealthy, 1, ""},
+		"two zones":                 {3, 3, func(c *scene) { c.inZones("aab") }, stateHealthy, 1, `the loss of zone "a" would stop the catalog and shards 1 and 2: to survive`},
+		"zone that has just joined": {4, 3, func(c *scene) { c.inZones("aabc"); c.outlook.ZonesSuffice = true }, stateDegraded, 1, "wait until replicas and votes have moved"},
 		"dead node and only a full replacement": {4, 3, func(c *scene) {
 			c.down("n3", 40*time.Second)
 			c.answers["id-n4"] = NodeStatus{DiskFull: true}

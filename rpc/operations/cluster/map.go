@@ -34,7 +34,7 @@ func nodeInfo(n Node, c *catalog.Node) *pb.NodeInfo {
 	case !n.Alive(c.ID):
 		state = "down"
 	}
-	return &pb.NodeInfo{NodeId: c.ID, Name: c.Name, GrpcAddr: c.GRPC, HttpAddr: c.HTTP, Zone: c.Zone, State: state, Level: uint32(c.Level)}
+	return &pb.NodeInfo{NodeId: c.ID, Name: c.Name, GrpcAddr: c.GRPC, HttpAddr: c.HTTP, Zone: c.Zone, State: state, Level: uint32(c.Level), NoLeaders: c.NoLeaders}
 }
 
 func shardInfo(n Node, c *catalog.Shard) *pb.ShardInfo {

@@ -3,6 +3,7 @@ package cluster
 import (
 	"runtime/debug"
 	"strconv"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 
@@ -15,7 +16,7 @@ import (
 type collector struct {
 	node                                         Node
 	missing, members, alive, free, offset, build *prometheus.Desc
-	shards, splitting                            *prometheus.Desc
+	shards, splitting, shardTime                 *prometheus.Desc
 	version, commit                              string
 }
 
@@ -26,7 +27,7 @@ func NewCollector(n Node) prometheus.Collector {
 	}
 	c := &collector{
 		node:    n,
-		missing: desc("shard_missing_voters", "Voters of the shard that are missing or down. Only on the node that leads the shard.", "shard"),
+		missing: desc("shard_missing_voters", "Voters of the shard that are missing or do not answer. Only on the node that leads the shard.", "shard"),
 		members: desc("cluster_members", "Number of nodes in the cluster."),
 		alive:   desc("cluster_members_alive", "Number of nodes in the cluster that this node sees alive, including itself."),
 		free:    desc("disk_free_bytes", "Free disk space for the data directory."),
@@ -34,6 +35,7 @@ func NewCollector(n Node) prometheus.Collector {
 		build:   desc("build_info", "Always 1. The labels describe the build.", "version", "commit", "level"),
 
 		shards:    desc("cluster_shards", "Number of shards, without the catalog. It grows with each split."),
+		shardTime: desc("shard_time_offset_seconds", "Shard time minus this node's clock. Only on the node that leads the shard.", "shard"),
 		splitting: desc("cluster_splits_unfinished", "Splits that have begun and not finished."),
 	}
 	if info, ok := debug.ReadBuildInfo(); ok {
@@ -49,7 +51,7 @@ func NewCollector(n Node) prometheus.Collector {
 
 // Describe implements prometheus.Collector.
 func (c *collector) Describe(ch chan<- *prometheus.Desc) {
-	for _, d := range []*prometheus.Desc{c.missing, c.members, c.alive, c.free, c.offset, c.build, c.shards, c.splitting} {
+	for _, d := range []*prometheus.Desc{c.missing, c.members, c.alive, c.free, c.offset, c.build, c.shards, c.splitting, c.shardTime} {
 		ch <- d
 	}
 }
@@ -84,7 +86,7 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 	}
 	gauge(c.members, float64(members))
 	gauge(c.alive, float64(alive))
-	catalogVoters := c.node.Outlook().CatalogVoters
+	catalogVoters, silent := c.node.Outlook().CatalogVoters, c.node.Silent()
 	for _, r := range c.node.LocalReplicas() {
 		if r.State != "leader" {
 			continue
@@ -93,14 +95,15 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 		if r.Group == serve.CatalogGroup {
 			want = catalogVoters
 		}
-		gauge(c.missing, float64(max(want-c.aliveVoters(r.Members), 0)), strconv.Itoa(int(r.Group)))
+		gauge(c.missing, float64(max(want-c.aliveVoters(r.Members, silent), 0)), strconv.Itoa(int(r.Group)))
+		gauge(c.shardTime, r.Ahead.Seconds(), strconv.Itoa(int(r.Group)))
 	}
 }
 
-func (c *collector) aliveVoters(members []Member) int {
+func (c *collector) aliveVoters(members []Member, silent map[string]time.Duration) int {
 	count := 0
 	for _, m := range members {
-		if m.Voter && c.node.Alive(nodeOf(m.ReplicaID)) {
+		if node := nodeOf(m.ReplicaID); m.Voter && c.node.Alive(node) && silent[node] < cutOffAfter {
 			count++
 		}
 	}

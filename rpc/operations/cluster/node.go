@@ -12,8 +12,10 @@ import (
 // Node is the node on which the services run. Group 0 is the catalog, and the others are shards.
 type Node interface {
 	serve.Node
-	// Ready returns nil if the node can serve requests.
-	Ready() error
+	// Serving returns an error if another node could serve requests better.
+	Serving() error
+	// Silent says for how long other nodes have not answered this one, by their ids.
+	Silent() map[string]time.Duration
 	Alive(nodeID string) bool
 	// Statuses asks all nodes for their status. Nodes that do not answer are missing in the result.
 	Statuses(ctx context.Context) map[string]NodeStatus
@@ -23,6 +25,8 @@ type Node interface {
 	Transfer(ctx context.Context, group uint32, nodeID string) error
 	// Skip makes a group go on without the command at which all its replicas have halted. leader is the id of a node.
 	Skip(ctx context.Context, leader string, group uint32, index uint64, gone []string) error
+	// ResetTime sets the time of a group to the clock of its leader, which is the id of a node.
+	ResetTime(ctx context.Context, leader string, group uint32) error
 	Placement
 	Machine
 }
@@ -48,6 +52,8 @@ type Placement interface {
 type Machine interface {
 	// DiskFree returns the free space on the disk of the data directory. ok is false if it is unknown.
 	DiskFree() (bytes uint64, ok bool)
+	// WallClock returns the time of the machine's clock.
+	WallClock() time.Time
 	// ClockOffset returns how far the node's clock is ahead of the other nodes' clocks. ok is false until they have
 	// been compared.
 	ClockOffset() (ahead time.Duration, ok bool)
@@ -74,6 +80,8 @@ type Outlook struct {
 	Partitioned bool
 	// CatalogVoters is the number of voters that the catalog should have.
 	CatalogVoters int
+	// ZonesSuffice is true if replicas can be placed so that any one zone may fail.
+	ZonesSuffice bool
 }
 
 // NodeStatus is the status that a node reports about itself.
@@ -86,6 +94,22 @@ type NodeStatus struct {
 	// CertificateExpiry is zero without TLS.
 	CertificateExpiry time.Time
 	Version           string
+	// SlowSync is the usual duration of a write to its disk if that is slow, and otherwise 0.
+	SlowSync time.Duration
+	// ClockAhead is how far its clock is ahead of a majority's, or 0 if it is right. ClockDisputed is true if it differs from
+	// others and there is no such majority.
+	ClockAhead    time.Duration
+	ClockDisputed bool
+	// Silent is the result of Node.Silent.
+	Silent   map[string]time.Duration
+	Settings []Setting
+}
+
+// Setting is a setting on which all nodes must agree.
+type Setting struct {
+	Name, Value string
+	// Accepts has other values that other nodes may have.
+	Accepts []string
 }
 
 // Member is a replica in the Raft configuration of its group.
@@ -108,6 +132,9 @@ type ReplicaStatus struct {
 	Checksum, Diverged uint64
 	// Halted is nil unless the replica cannot apply an entry.
 	Halted *fsm.Fault
+	// Ahead is how far a leader's time is ahead of its node's clock. Rewinding is true while that time is being set back.
+	Ahead     time.Duration
+	Rewinding bool
 	// Caches and Busy are only known for the replicas of this node.
 	Caches []fsm.CacheUse
 	Busy   time.Duration

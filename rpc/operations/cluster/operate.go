@@ -44,6 +44,9 @@ func member(t *catalog.Topology, nameOrID string) (catalog.Node, error) {
 
 // Drain implements the service.
 func (s *service) Drain(ctx context.Context, q *pb.DrainRequest) (*pb.PlacementPlan, error) {
+	if q.Leaders {
+		return s.drainLeaders(ctx, q)
+	}
 	if s.node.Topology() != nil { // a script may drain a node right after it was started, while it is still joining
 		s.waitForChange(ctx, func(t *catalog.Topology) bool {
 			n, err := member(t, q.Node)
@@ -65,7 +68,7 @@ func (s *service) Drain(ctx context.Context, q *pb.DrainRequest) (*pb.PlacementP
 		if left == 0 {
 			return nil
 		}
-		return fsm.Errorf(fsm.Conflict, "%s cannot be drained: no other node has room for %d of its replicas. Add a node first, or ask for fewer replicas with holdfast cluster replicas. A node that is only restarted needs no drain",
+		return fsm.Errorf(fsm.Conflict, "%s cannot be drained: no other node has room for %d of its replicas. Add a node first, or ask for fewer replicas with holdfast cluster replicas. A node that is only restarted needs no drain, and --leaders moves only its leadership",
 			n.Name, left)
 	})
 }
@@ -76,6 +79,13 @@ func has(s *catalog.Shard, node string) bool {
 
 // Undrain implements the service.
 func (s *service) Undrain(ctx context.Context, q *pb.UndrainRequest) (*pb.PlacementPlan, error) {
+	if t := s.node.Topology(); t != nil && !q.DryRun {
+		if n, err := member(t, q.Node); err == nil && n.NoLeaders {
+			if err := s.setNoLeaders(ctx, n.ID, false); err != nil {
+				return nil, err
+			}
+		}
+	}
 	return s.setNode(ctx, q.Node, catalog.Active, q.DryRun, func(_ *catalog.Topology, n catalog.Node, _ []Step) error {
 		if n.State == catalog.Joining {
 			return fsm.Errorf(fsm.Conflict, "%s is still joining: it can get replicas when it has the catalog", n.Name)
@@ -225,6 +235,9 @@ const maxRepairAfter = 366 * 24 * 60 * 60
 
 // Configure implements the service.
 func (s *service) Configure(ctx context.Context, q *pb.ConfigureRequest) (*pb.PlacementPlan, error) {
+	if q.LeaderZone != nil {
+		return s.setLeaderZone(ctx, q)
+	}
 	return s.change(ctx, q.DryRun, func(t *catalog.Topology) (operation, error) {
 		settings, err := settingsOf(t, q)
 		before := catalog.SetCluster{Replicas: t.Cluster.Replicas, RepairAfter: t.Cluster.RepairAfter, AutoSplit: t.Cluster.AutoSplit, Reason: together}
@@ -305,7 +318,7 @@ func settingsOf(t *catalog.Topology, q *pb.ConfigureRequest) (catalog.SetCluster
 		return c, err
 	}
 	if c.Reason == "" {
-		return c, serve.Invalidf("nothing to change: set replicas, repair_after, split_bytes or split_after")
+		return c, serve.Invalidf("nothing to change: set replicas, repair_after, split_bytes, split_after or leader_zone")
 	}
 	return c, nil
 }

@@ -22,7 +22,11 @@ func (s *service) SplitShard(ctx context.Context, q *pb.SplitShardRequest) (*pb.
 	if !q.DryRun && q.LastSlot == nil && serve.IdempotencyKey(ctx) != "" {
 		return nil, serve.Invalidf("an idempotency key does not keep a retry from splitting the shard again: also send last_slot, which dry_run returns")
 	}
-	shard, err := look(ctx, s.node).splittable(q)
+	found := look(ctx, s.node)
+	shard, err := found.splittable(q)
+	if err != nil && s.catchUp(ctx, found.t.Cluster.Epoch) { // the refusal may come from an old copy of the catalog
+		shard, err = look(ctx, s.node).splittable(q)
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -37,6 +41,18 @@ func (s *service) SplitShard(ctx context.Context, q *pb.SplitShardRequest) (*pb.
 	}
 	r.Finished = err == nil
 	return r, nil
+}
+
+// catchUp waits until this node knows all changes of the topology so far, and reports whether there are any after an epoch.
+func (s *service) catchUp(ctx context.Context, known uint64) bool {
+	ctx, cancel := context.WithTimeout(ctx, changeTimeout)
+	defer cancel()
+	latest, err := serve.AskCatalog[catalog.Topology](ctx, s.node, catalog.Call(catalog.OpTopology, catalog.Nothing{}))
+	if err != nil {
+		return false
+	}
+	s.waitForChange(ctx, func(t *catalog.Topology) bool { return t.Cluster.Epoch >= latest.Cluster.Epoch })
+	return latest.Cluster.Epoch > known
 }
 
 // splittable returns the requested shard, or the reason why it cannot split now.

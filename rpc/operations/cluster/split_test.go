@@ -83,3 +83,13 @@ func TestBadSplitSettingsAreRefused(t *testing.T) {
 		}
 	}
 }
+
+func TestASplitIsNotRefusedFromAnOldCopyOfTheCatalog(t *testing.T) {
+	c := newScene(3, 3)
+	c.latest = &newScene(3, 3).t
+	c.latest.Cluster.Epoch++
+	c.t.Shards[0].Split = new(catalog.Split) // it has finished, but this node does not know yet
+	if _, err := (&service{c}).SplitShard(t.Context(), &pb.SplitShardRequest{Shard: 1, DryRun: true}); err != nil {
+		t.Error(err)
+	}
+}

@@ -5,6 +5,7 @@ import (
 	"context"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
@@ -23,18 +24,22 @@ type survey struct {
 	answers map[string]NodeStatus // by node id
 	unseen  map[string]bool       // nodes that gossip considers dead, by node id
 	groups  []groupSurvey         // the catalog, then the shards
+	// cutOff has the names of the nodes that get no answer from a node that gossip sees alive, by its id.
+	cutOff map[string][]string
 }
 
 // groupSurvey is the state of a Raft group. Its members are those that the leader reports.
 type groupSurvey struct {
-	id       uint32
-	want     int    // intended number of voters
-	leader   string // node id, or "" without a leader
-	term     uint64
-	replicas []replicaSurvey
-	halted   bool // the leader has halted, so the group serves no requests
-	voters   int  // in the Raft configuration
-	live     int  // voters that are up to date, so that another one can fail
+	id        uint32
+	want      int    // intended number of voters
+	leader    string // node id, or "" without a leader
+	term      uint64
+	replicas  []replicaSurvey
+	halted    bool          // the leader has halted, so the group serves no requests
+	voters    int           // in the Raft configuration
+	live      int           // voters that are up to date and can write, so that another one can fail
+	ahead     time.Duration // shard time minus the clock of the leader's node
+	rewinding bool
 }
 
 // replicaSurvey is the state of a replica. If its node did not answer, the embedded status is empty.
@@ -43,6 +48,7 @@ type replicaSurvey struct {
 	id, node string
 	role     string
 	answered bool
+	live     bool   // see groupSurvey.live
 	lag      uint64 // entries behind the leader's commit index; 0 without a leader
 }
 
@@ -59,12 +65,27 @@ func look(ctx context.Context, n Node) *survey {
 		}
 		s.unseen[s.t.Nodes[i].ID] = !n.Alive(s.t.Nodes[i].ID)
 	}
+	s.findCutOff()
 	s.groups = append(s.groups, s.group(serve.CatalogGroup, s.outlook.CatalogVoters, nil, reports[serve.CatalogGroup]))
 	for i := range s.t.Shards {
 		c := &s.t.Shards[i]
 		s.groups = append(s.groups, s.group(c.ID, s.t.Cluster.Replicas, c.Replicas, reports[c.ID]))
 	}
 	return s
+}
+
+// cutOffAfter is how long a node must get no answer before it blames the network. A single timeout can come from load.
+const cutOffAfter = 2 * time.Second
+
+func (s *survey) findCutOff() {
+	s.cutOff = make(map[string][]string)
+	for i := range s.t.Nodes {
+		for id, silent := range s.answers[s.t.Nodes[i].ID].Silent {
+			if n, _ := s.t.Node(id); silent >= cutOffAfter && n.State == catalog.Active && !s.unseen[id] {
+				s.cutOff[id] = append(s.cutOff[id], s.t.Nodes[i].Name)
+			}
+		}
+	}
 }
 
 // group combines the status of a group's replicas with their places according to the catalog.
@@ -84,7 +105,7 @@ func (s *survey) group(id uint32, want int, placed []catalog.Replica, reports []
 	members := newest.Members
 	if lead.ReplicaID != "" {
 		g.leader, g.term, members = nodeOf(lead.ReplicaID), lead.Term, lead.Members
-		g.halted = lead.Halted != nil
+		g.halted, g.ahead, g.rewinding = lead.Halted != nil, lead.Ahead, lead.Rewinding
 	}
 	roles := make(map[string]string)
 	for _, m := range members {
@@ -99,7 +120,8 @@ func (s *survey) group(id uint32, want int, placed []catalog.Replica, reports []
 		g.voters++
 		// A node that shuts down does not hand leadership over to a node that gossip considers dead.
 		follows := g.leader != "" && r.Term == g.term && (r.State == "follower" || r.State == "leader")
-		if r.answered && follows && r.Halted == nil && r.lag <= maxLag && !s.unseen[r.node] {
+		writes := !s.answers[r.node].DiskFull && !s.answers[r.node].DiskLow && len(s.cutOff[r.node]) == 0
+		if r.live = r.answered && follows && writes && r.Halted == nil && r.lag <= maxLag && !s.unseen[r.node]; r.live {
 			g.live++
 		}
 	}
@@ -122,13 +144,13 @@ func (s *survey) group(id uint32, want int, placed []catalog.Replica, reports []
 }
 
 // add adds a replica, with its status if its node answered.
-func (g *groupSurvey) add(replicaID, role string, said map[string]ReplicaStatus, lead ReplicaStatus) replicaSurvey {
+func (g *groupSurvey) add(replicaID, role string, said map[string]ReplicaStatus, lead ReplicaStatus) *replicaSurvey {
 	r := replicaSurvey{id: replicaID, node: nodeOf(replicaID), role: role}
 	if r.ReplicaStatus, r.answered = said[replicaID]; r.answered && lead.Commit > r.Applied {
 		r.lag = lead.Commit - r.Applied
 	}
 	g.replicas = append(g.replicas, r)
-	return r
+	return &g.replicas[len(g.replicas)-1]
 }
 
 // spare returns how many more voters can fail without losing the majority. It is negative if there is no majority now.

@@ -100,7 +100,8 @@ func (s *service) checkBackup(ctx context.Context, q *pb.BeginRestoreRequest) er
 	}
 	ahead := time.UnixMilli(q.TimeMs).Sub(time.UnixMilli(int64(s.Node.Now(serve.CatalogGroup))))
 	if ahead > maxSkew {
-		return serve.Invalidf("the backup is %v ahead of this cluster's time: correct the clocks, or wait", ahead.Round(time.Second))
+		return serve.Errorf(serve.Conflict, "the backup is %v ahead of this cluster's time: correct the clocks, or wait. "+
+			"If the old cluster's time was wrong, run holdfast cluster reset-time there and make a new backup", ahead.Round(time.Second))
 	}
 	if err := serve.CheckText("backup_id", q.BackupId); err != nil || ahead <= 0 {
 		return err

@@ -16,6 +16,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/fsm/message"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -172,6 +173,11 @@ func decode(setting *catalog.Setting, old *record) (r *record, err error) {
 	r = &record{StoredKey: new(pb.StoredKey), id: setting.Name, revision: setting.Revision, used: new(atomic.Int64), quota: new(access.Quota)}
 	if err := proto.Unmarshal(setting.Value, r.StoredKey); err != nil {
 		return nil, err
+	}
+	r.Key.ExpiresAt = message.Moved(setting.Rewound.Date, r.Key.ExpiresAt)
+	r.Key.OverlapEndsAt = message.Moved(setting.Rewound.Deadline, r.Key.OverlapEndsAt)
+	for _, s := range r.Secrets {
+		s.EndsAt = message.Moved(setting.Rewound.Deadline, s.EndsAt)
 	}
 	if old != nil && proto.Equal(old.Key.CreatedAt, r.Key.CreatedAt) {
 		r.used, r.quota = old.used, old.quota

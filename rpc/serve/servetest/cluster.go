@@ -154,7 +154,9 @@ func (c *Cluster) addShard(id uint32, slots fsm.Slots, registry *fsm.Registry, s
 // Close stops the services.
 func (c *Cluster) Close() { c.Server.Close(context.Background()) }
 
-func (c *Cluster) Ready() error { return nil }
+func (c *Cluster) Serving() error { return nil }
+
+func (c *Cluster) Silent() map[string]time.Duration { return nil }
 
 func (c *Cluster) Leader(uint32) (string, uint64, bool) { return "n1", 1, true }
 

@@ -51,6 +51,7 @@ func (o *Options) AddFlags(f *pflag.FlagSet) {
 	f.StringVar(&o.acme.Email, "acme-email", "", "contact address for the ACME account")
 	f.StringVar(&o.acme.Directory, "acme-directory", "", "URL of the ACME directory (default Let's Encrypt)")
 	f.DurationVar(&o.Staleness, "link-staleness", o.Staleness, "how long a node redirects from memory without an answer from the link's shard; the same on all nodes")
+	serve.MustAgree(f, "link-staleness")
 	f.Var((*bytesize.Size)(&o.CacheBytes), "link-cache", "memory for visited short links, in addition to --memory (default half of --memory, at most 512MiB)")
 	f.IntVar(&o.Misses, "link-misses", o.Misses, "unknown short codes that a visitor may ask for in a minute; 0 for unlimited")
 	f.StringVar(&o.BlockList, "block-list", "", "file with hosts and networks to which no short link may lead; reloaded when it changes")

@@ -91,11 +91,12 @@ func eventCountsOf(e *state.Events) eventCounts {
 
 // sample has the metrics of a queue.
 type sample struct {
-	queue         string
-	depth         [len(stateNames)]float64
-	total, oldest float64
-	paused        bool
-	events        eventCounts
+	queue             string
+	depth             [len(stateNames)]float64
+	total, oldest     float64
+	paused            bool
+	restored, forGood bool // a restore has paused it; the pause does not end by itself
+	events            eventCounts
 }
 
 // Collect implements prometheus.Collector.
@@ -179,6 +180,7 @@ func samplesOf(r serve.Replica) (all []sample) {
 		}
 		for _, info := range page.Queues {
 			s := sample{queue: info.Queue.Name, oldest: oldestReady(info, int64(r.Now())), paused: info.Queue.Paused, events: eventCountsOf(info.Queue.Totals)}
+			s.restored, s.forGood = info.Queue.Restored, info.Queue.Paused && info.Queue.PausedUntil == 0
 			for i, n := range info.Queue.Depth {
 				s.depth[i], s.total = float64(n), s.total+float64(n)
 			}
@@ -187,4 +189,21 @@ func samplesOf(r serve.Replica) (all []sample) {
 		more = page.More
 	}
 	return all
+}
+
+// warnings implements serve.Service.Warnings.
+func (e *Engine) warnings() (list []serve.Warning) {
+	var restored, paused bool
+	for _, r := range duty.LedShards(e.node) {
+		for _, s := range samplesOf(r) {
+			restored, paused = restored || s.restored, paused || (s.forGood && !s.restored)
+		}
+	}
+	if restored {
+		list = append(list, serve.Warning{Kind: "work_paused", Advice: "queues and schedules are paused after a restore: when the old cluster has stopped, run holdfast backup resume"})
+	}
+	if paused {
+		list = append(list, serve.Warning{Kind: "work_paused", Advice: "queues are paused, so their tasks wait: holdfast queue list shows them, and holdfast queue resume starts them"})
+	}
+	return list
 }

@@ -19,6 +19,7 @@ import (
 	keyspb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
 	pb "github.com/holdfastdb/holdfast/api/pb/admin/restore"
 	flagspb "github.com/holdfastdb/holdfast/api/pb/flags"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/fsmtest"
 	"github.com/holdfastdb/holdfast/rpc/all"
@@ -433,6 +434,18 @@ func TestARefusedRestoreKeepsTheLogins(t *testing.T) {
 			if len(list.GetLogins()) != 1 {
 				t.Errorf("after %s: got %v, %v, want one login", request, list, err)
 			}
+		}
+	})
+}
+
+func TestLimitsAreNotOpenDuringARestore(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b, c := start(t, nil).fill().backup(nil), start(t, nil)
+		_, err := Run(t.Context(), &faulty{ClientConnInterface: c.Conn, at: 1, err: status.Error(codes.Canceled, "interrupted")}, b, Options{})
+		refused(t, err, "the restore is unfinished")
+		_, err = limitspb.NewLimitsClient(c.Conn).Check(t.Context(), &limitspb.CheckRequest{ClientId: "ann"})
+		if status.Code(err) != codes.Unavailable {
+			t.Errorf("got %v, want UNAVAILABLE", err)
 		}
 	})
 }

@@ -47,6 +47,8 @@ type Resolver struct {
 
 	// assigned is true if any client has an assignment of its own. Otherwise, they need not be looked up.
 	assigned atomic.Bool
+	// restoring is true while limits are being restored. A missing policy then does not mean that no limit applies.
+	restoring atomic.Bool
 
 	mu       sync.RWMutex
 	revision uint64
@@ -82,6 +84,15 @@ func (r *Resolver) refresh() error {
 	defer r.refreshing.Unlock()
 	view := r.source.CatalogView()
 	defer view.Close()
+	restore, err := fsm.ReadRestore(view)
+	if err != nil {
+		return err
+	}
+	if restore.Fences(limits.TypeID) {
+		r.restoring.Store(true)
+	} else {
+		defer r.restoring.Store(false) // when the index has the restored policies
+	}
 	reader := catalog.View(view)
 	changes, revision, err := catalog.Changes(reader, r.revision)
 	all := catalog.IsBehind(err)
@@ -231,6 +242,9 @@ func (m *moment) now() fsm.Time {
 
 // Resolve appends the limits that apply to a request now.
 func (r *Resolver) Resolve(matches []Match, q *Request, now func() fsm.Time) ([]Match, error) {
+	if r.restoring.Load() {
+		return nil, fsm.Errorf(fsm.Restoring, "rate limits are being restored from a backup: try again when the restore has finished")
+	}
 	x := r.index.Load()
 	at := &moment{ask: now}
 	var own []catalog.Assignment

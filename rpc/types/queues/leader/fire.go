@@ -42,7 +42,11 @@ func (t *term) fire(ctx context.Context, key string) (time.Duration, error) {
 		return time.Minute, nil //nolint:nilerr // a quick retry does not help
 	}
 	move := &state.MoveSchedule{Schedule: ref, Cron: s.Cron, Zone: s.Zone, From: s.Next}
-	move.Times, move.Next = due(times, s, now)
+	if s.Rewound {
+		move.Next = times.Next(time.UnixMilli(s.Next)).UnixMilli()
+	} else {
+		move.Times, move.Next = due(times, s, now)
+	}
 	return duty.Done, t.Do(ctx, uint16(ref.Slot), schedules.OpFire, move, &state.ScheduleRef{}) // its event adds the key again
 }
 

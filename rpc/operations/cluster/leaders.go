@@ -1,0 +1,120 @@
+package cluster
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// This file has the operations with which operators say where leaders should be.
+
+// TransferLeader implements the service.
+func (s *service) TransferLeader(ctx context.Context, q *pb.TransferLeaderRequest) (*pb.TransferLeaderResponse, error) {
+	t := s.node.Topology()
+	switch {
+	case t == nil:
+		return nil, serve.ErrNoTopology
+	case q.Shard != serve.CatalogGroup && !serve.HasShard(t, q.Shard):
+		return nil, fsm.Errorf(fsm.NotFound, "no shard %d", q.Shard)
+	case q.Release && q.Node != "":
+		return nil, serve.Invalidf("release cannot be combined with a node")
+	case q.Release:
+		return &pb.TransferLeaderResponse{}, s.pin(ctx, q.Shard, "")
+	}
+	n, err := member(t, q.Node)
+	if err != nil {
+		return nil, err
+	}
+	if n.NoLeaders || n.State == catalog.Draining {
+		return nil, fsm.Errorf(fsm.Conflict, "%[1]s is drained: run holdfast cluster undrain %[1]s first", n.Name)
+	}
+	err = s.node.Transfer(ctx, q.Shard, n.ID)
+	if err != nil && serve.KindOf(err) == serve.Internal { // the leader refused and says why
+		err = fsm.Errorf(fsm.Conflict, "%v", err)
+	}
+	if err == nil && t.Level() >= fsm.HealthLevel { // a new leader waits some seconds before it hands over, so this is in time
+		err = s.pin(ctx, q.Shard, n.ID)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return &pb.TransferLeaderResponse{Leader: n.ID}, nil
+}
+
+func (s *service) pin(ctx context.Context, group uint32, nodeID string) error {
+	call := catalog.Call(catalog.OpPinLeader, catalog.PinLeader{Shard: group, Node: nodeID, Reason: "asked by " + serve.Actor(ctx)})
+	return s.placeLeaders(ctx, call, func(t *catalog.Topology) bool { return t.PinnedLeader(group) == nodeID })
+}
+
+// placeLeaders executes a command of the catalog, and waits until made is true for this node's topology.
+func (s *service) placeLeaders(ctx context.Context, call fsm.Call, made func(*catalog.Topology) bool) error {
+	if !serve.AllHaveLevel(s.node, fsm.HealthLevel) {
+		return fmt.Errorf("%w: the placement of leaders", fsm.ErrTooNew)
+	}
+	out, err := s.node.Do(ctx, serve.CatalogGroup, []fsm.Call{call})
+	if err == nil {
+		_, err = serve.Only(out)
+	}
+	if err == nil {
+		s.waitForChange(ctx, made)
+	}
+	return err
+}
+
+// drainLeaders keeps a node from leading. No replica moves, so the plan has no steps for it.
+func (s *service) drainLeaders(ctx context.Context, q *pb.DrainRequest) (*pb.PlacementPlan, error) {
+	t := s.node.Topology()
+	if t == nil {
+		return nil, serve.ErrNoTopology
+	}
+	n, err := member(t, q.Node)
+	if err != nil {
+		return nil, err
+	}
+	mayLead := func(r catalog.Replica) bool {
+		other, _ := t.Node(r.Node)
+		return r.Role == catalog.Voter && other.ID != n.ID && other.State == catalog.Active && !other.NoLeaders
+	}
+	for i := range t.Shards {
+		if x := &t.Shards[i]; has(x, n.ID) && !slices.ContainsFunc(x.Replicas, mayLead) {
+			return nil, fsm.Errorf(fsm.Conflict, "no other node may lead shard %d: undrain one, or add replicas first", x.ID)
+		}
+	}
+	if !q.DryRun {
+		err = s.setNoLeaders(ctx, n.ID, true)
+	}
+	return &pb.PlacementPlan{}, err
+}
+
+func (s *service) setNoLeaders(ctx context.Context, nodeID string, drained bool) error {
+	call := catalog.Call(catalog.OpSetNoLeaders, catalog.SetNoLeaders{Node: nodeID, NoLeaders: drained, Reason: "asked by " + serve.Actor(ctx)})
+	return s.placeLeaders(ctx, call, func(t *catalog.Topology) bool {
+		n, _ := t.Node(nodeID)
+		return n.NoLeaders == drained
+	})
+}
+
+func (s *service) setLeaderZone(ctx context.Context, q *pb.ConfigureRequest) (*pb.PlacementPlan, error) {
+	t, zone := s.node.Topology(), q.GetLeaderZone()
+	switch {
+	case t == nil:
+		return nil, serve.ErrNoTopology
+	case q.Replicas != nil || q.RepairAfter != nil || q.SplitBytes != nil || q.SplitAfter != nil:
+		return nil, serve.Invalidf("leader_zone cannot be combined with other settings")
+	case zone != "" && !slices.ContainsFunc(t.Nodes, func(n catalog.Node) bool { return n.Zone == zone && n.State != catalog.Removed }):
+		return nil, fsm.Errorf(fsm.NotFound, "no node has the zone %.64q: see holdfast cluster nodes", zone)
+	case q.DryRun:
+		return &pb.PlacementPlan{}, nil
+	}
+	reason := "leaders in any zone"
+	if zone != "" {
+		reason = fmt.Sprintf("leaders in zone %q", zone)
+	}
+	call := catalog.Call(catalog.OpSetLeaderZone, catalog.SetLeaderZone{Zone: zone, Reason: reason + ", asked by " + serve.Actor(ctx)})
+	return &pb.PlacementPlan{}, s.placeLeaders(ctx, call, func(t *catalog.Topology) bool { return t.Cluster.LeaderZone == zone })
+}

@@ -1,0 +1,133 @@
+package cluster
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+)
+
+// This file has the findings about nodes that run, but not as they should.
+
+// gossipNotices is how long gossip may take to notice that a node has stopped.
+const gossipNotices = 10 * time.Second
+
+// isCutOff reports whether a node is certainly running although other nodes do not reach it.
+func (s *survey) isCutOff(id string) bool {
+	if s.up(id) || len(s.cutOff[id]) == 0 {
+		return len(s.cutOff[id]) > 0
+	}
+	for _, other := range s.answers {
+		if other.Silent[id] > gossipNotices {
+			return true
+		}
+	}
+	return false
+}
+
+func (s *survey) cutOffNodes() (list []string) {
+	for i := range s.t.Nodes {
+		if n := &s.t.Nodes[i]; s.isCutOff(n.ID) {
+			slices.Sort(s.cutOff[n.ID])
+			list = append(list, fmt.Sprintf("%s is alive, but its --peer %s cannot be reached from %s: check the firewall and the network, and that the address is right",
+				n.Name, n.Peer, listed(s.cutOff[n.ID])))
+		}
+	}
+	return list
+}
+
+func (s *survey) slowDisks() (list []string) {
+	for i := range s.t.Nodes {
+		if n := &s.t.Nodes[i]; s.answers[n.ID].SlowSync > 0 {
+			list = append(list, fmt.Sprintf("the disk of %s takes %v for a write, so faster nodes lead if they can: find what else uses it, or replace it",
+				n.Name, s.answers[n.ID].SlowSync.Round(time.Millisecond)))
+		}
+	}
+	return list
+}
+
+// differentSettings returns advice about each setting for which a node has a value that another one does not accept.
+func (s *survey) differentSettings() (list []string) {
+	nodes := make(map[string]map[string][]string) // names, by setting and value
+	var all []Setting
+	for i := range s.t.Nodes {
+		for _, setting := range s.answers[s.t.Nodes[i].ID].Settings {
+			if nodes[setting.Name] == nil {
+				nodes[setting.Name] = make(map[string][]string)
+			}
+			nodes[setting.Name][setting.Value] = append(nodes[setting.Name][setting.Value], s.t.Nodes[i].Name)
+			all = append(all, setting)
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(nodes)) {
+		var values []string
+		refused := false
+		for _, value := range slices.Sorted(maps.Keys(nodes[name])) {
+			slices.Sort(nodes[name][value])
+			values = append(values, value+" on "+listed(nodes[name][value]))
+			refused = refused || slices.ContainsFunc(all, func(other Setting) bool {
+				return other.Name == name && other.Value != value && !slices.Contains(other.Accepts, value)
+			})
+		}
+		if refused {
+			list = append(list, fmt.Sprintf("--%s must be the same on all nodes, but is %s: restart the nodes that differ with the right value", name, strings.Join(values, "; ")))
+		}
+	}
+	return list
+}
+
+// zones returns the zones of all members, without repetitions.
+func (s *survey) zones() (zones []string) {
+	for i := range s.t.Nodes {
+		if s.t.Nodes[i].State != catalog.Removed {
+			zones = append(zones, s.t.Nodes[i].Zone)
+		}
+	}
+	slices.Sort(zones)
+	return slices.Compact(zones)
+}
+
+// needing returns the groups that have no majority without the nodes of a zone.
+func (s *survey) needing(zone string) (groups []uint32) {
+	for i := range s.groups {
+		g, elsewhere := &s.groups[i], 0
+		for _, r := range g.replicas {
+			if n, _ := s.t.Node(r.node); r.live && n.Zone != zone {
+				elsewhere++
+			}
+		}
+		if elsewhere < majority(g.voters) {
+			groups = append(groups, g.id)
+		}
+	}
+	return groups
+}
+
+// zoneMayFail reports whether any one zone can fail without an outage. It returns nil if there are no zones.
+func (s *survey) zoneMayFail() *bool {
+	zones := s.zones()
+	if len(zones) < 2 {
+		return nil
+	}
+	return new(!slices.ContainsFunc(zones, func(zone string) bool { return len(s.needing(zone)) > 0 }))
+}
+
+func (s *survey) zoneAtRisk() (list []string) {
+	zones := s.zones()
+	if len(zones) < 2 {
+		return nil
+	}
+	advice := "to survive that, a cluster needs three zones, at least three replicas, and enough nodes in each zone"
+	if s.outlook.ZonesSuffice {
+		advice = "wait until replicas and votes have moved"
+	}
+	for _, zone := range zones {
+		if groups := s.needing(zone); len(groups) > 0 {
+			list = append(list, fmt.Sprintf("the loss of zone %q would stop %s: %s", zone, groupNames(groups), advice))
+		}
+	}
+	return list
+}

@@ -1,0 +1,124 @@
+package cluster
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+const (
+	// maxTimeOffset is how far shard time may be from the clock of its leader's node in a healthy cluster.
+	maxTimeOffset = 5 * time.Second
+	// minReset is the smallest such difference that ResetTime corrects.
+	minReset = time.Second
+)
+
+func aheadOrBehind(d time.Duration) string {
+	text := rounded(d.Abs())
+	if d.Abs() < time.Minute {
+		text = d.Abs().Round(100 * time.Millisecond).String()
+	}
+	if d > 0 {
+		return text + " ahead of"
+	}
+	return text + " behind"
+}
+
+func (s *survey) wrongClocks() (list []string) {
+	var disputed []string
+	for i := range s.t.Nodes {
+		n := &s.t.Nodes[i]
+		if ahead := s.answers[n.ID].ClockAhead; ahead != 0 {
+			list = append(list, fmt.Sprintf("the clock of %s is %s the others, so it does not lead: correct it; the node needs no restart", n.Name, aheadOrBehind(ahead)))
+		} else if s.answers[n.ID].ClockDisputed {
+			disputed = append(disputed, n.Name)
+		}
+	}
+	if len(list) == 0 && len(disputed) > 0 {
+		list = append(list, "the clocks of the nodes differ, and no majority says which is right: compare "+listed(disputed)+" with the true time")
+	}
+	return list
+}
+
+// timeOffset returns shard time minus the true time. The true time is what most clocks say.
+func (s *survey) timeOffset(g *groupSurvey) time.Duration {
+	return g.ahead + s.answers[g.leader].ClockAhead
+}
+
+func (s *survey) wrongShardTimes() []string {
+	var groups []uint32
+	var worst time.Duration
+	for i := range s.groups {
+		g := &s.groups[i]
+		if offset := s.timeOffset(g); offset.Abs() > maxTimeOffset && !g.rewinding {
+			groups = append(groups, g.id)
+			if offset.Abs() > worst.Abs() {
+				worst = offset
+			}
+		}
+	}
+	if len(groups) == 0 {
+		return nil
+	}
+	return []string{fmt.Sprintf("the time of %s is up to %s the nodes' clocks, so limits, sessions and delays do not end when they should: "+
+		"when the clocks are right, run holdfast cluster reset-time", groupNames(groups), aheadOrBehind(worst))}
+}
+
+func (s *survey) rewinds() []string {
+	var groups []uint32
+	for i := range s.groups {
+		if s.groups[i].rewinding {
+			groups = append(groups, s.groups[i].id)
+		}
+	}
+	if len(groups) == 0 {
+		return nil
+	}
+	return []string{"the time of " + groupNames(groups) + " is being set back: requests wait until that has finished"}
+}
+
+// mayResetTime returns the reason why shard time cannot be reset now, or nil.
+func (s *survey) mayResetTime() error {
+	if s.t.Level() < fsm.HealthLevel {
+		return fmt.Errorf("%w: resetting shard time", fsm.ErrTooNew)
+	}
+	for _, reasons := range [][]string{s.wrongClocks(), s.lostMajorities(), s.elections(), s.unfinishedRestore(), unfinishedSplits(s.t)} {
+		if len(reasons) > 0 {
+			return fsm.Errorf(fsm.Conflict, "shard time cannot be reset now: %s", reasons[0])
+		}
+	}
+	return nil
+}
+
+// ResetTime implements the service.
+func (s *service) ResetTime(ctx context.Context, q *pb.ResetTimeRequest) (*pb.ResetTimeResponse, error) {
+	if s.node.Topology() == nil {
+		return nil, serve.ErrNoTopology
+	}
+	found := look(ctx, s.node)
+	if err := found.mayResetTime(); err != nil {
+		return nil, err
+	}
+	r := &pb.ResetTimeResponse{Now: serve.Timestamp(fsm.Time(s.node.WallClock().UnixMilli()))}
+	var resets errgroup.Group
+	for i := range found.groups {
+		g := &found.groups[i]
+		if g.ahead.Abs() < minReset || g.rewinding {
+			continue
+		}
+		r.Shards = append(r.Shards, &pb.ShardTime{Shard: g.id, Offset: g.ahead.Seconds()})
+		if !q.DryRun {
+			resets.Go(func() error { return s.node.ResetTime(ctx, g.leader, g.id) })
+		}
+	}
+	if err := resets.Wait(); err != nil {
+		return nil, serve.Errorf(serve.OutcomeUnknown, "not all shards have confirmed their new time: repeat the request: %v", err)
+	}
+	return r, nil
+}

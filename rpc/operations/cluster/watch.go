@@ -1,0 +1,137 @@
+package cluster
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
+	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+const (
+	topicWarnings = "cluster/warnings"
+	// warningsWait is longer than a node waits for the answers of others.
+	warningsWait = 3 * time.Second
+)
+
+// shareWarnings lets other nodes ask for the warnings of this node's services.
+func shareWarnings(n Node, services []*serve.Service) {
+	n.HandleGather(topicWarnings, func([]byte) ([]byte, error) {
+		var all []serve.Warning
+		for _, service := range services {
+			if service.Warnings != nil {
+				all = append(all, service.Warnings()...)
+			}
+		}
+		return json.Marshal(all)
+	})
+}
+
+// examine asks all nodes for their status and their warnings. The node must know the topology.
+func (s *service) examine(ctx context.Context) (*survey, *pb.ClusterHealth) {
+	gathered := make(chan map[string][]byte, 1)
+	go func() { gathered <- s.node.Gather(ctx, topicWarnings, nil) }() // ends when this node's services have answered
+	late := time.NewTimer(warningsWait)
+	defer late.Stop()
+	found := look(ctx, s.node)
+	var answers map[string][]byte
+	select {
+	case answers = <-gathered:
+	case <-late.C: // a service may wait for a disk that hangs
+	}
+	nodes := make(map[serve.Warning][]string) // names
+	for id, answer := range answers {
+		var list []serve.Warning
+		_ = json.Unmarshal(answer, &list) // the rest is useful without it
+		for _, w := range list {
+			nodes[w] = append(nodes[w], found.name(id))
+		}
+	}
+	var warnings []serve.Warning
+	for _, w := range slices.SortedFunc(maps.Keys(nodes), func(a, b serve.Warning) int { return cmp.Compare(a.Advice, b.Advice) }) {
+		slices.Sort(nodes[w])
+		warnings = append(warnings, serve.Warning{Kind: w.Kind, Advice: strings.ReplaceAll(w.Advice, serve.ThisNode, listed(nodes[w]))})
+	}
+	return found, found.health(warnings)
+}
+
+// watchEvery is how often the leader of the catalog examines the cluster for metrics. A scrape must not wait for other nodes.
+const watchEvery = 15 * time.Second
+
+// watcher is a prometheus.Collector for the cluster's health. Only the leader of the catalog reports it.
+type watcher struct {
+	last                       atomic.Pointer[pb.ClusterHealth]
+	healthy, mayFail, findings *prometheus.Desc
+	close                      func()
+}
+
+func (s *service) watch() *watcher {
+	ctx, stop := context.WithCancel(context.Background())
+	var work sync.WaitGroup
+	w := &watcher{
+		healthy:  prometheus.NewDesc("holdfast_cluster_healthy", "1 if the cluster is healthy. Only on the leader of the catalog.", nil, nil),
+		mayFail:  prometheus.NewDesc("holdfast_cluster_may_fail", "How many more nodes may fail without an outage. Only on the leader of the catalog.", nil, nil),
+		findings: prometheus.NewDesc("holdfast_cluster_findings", "Findings of the cluster's health. Only on the leader of the catalog.", []string{"kind", "level"}, nil),
+		close: func() {
+			stop()
+			work.Wait()
+		},
+	}
+	work.Go(func() {
+		for sleep.For(ctx, watchEvery) == nil {
+			var health *pb.ClusterHealth
+			if s.leadsCatalog() {
+				_, health = s.examine(ctx)
+			}
+			w.last.Store(health)
+		}
+	})
+	return w
+}
+
+func (s *service) leadsCatalog() bool {
+	r, ok := s.node.Replica(serve.CatalogGroup)
+	return ok && r.IsLeader() && s.node.Topology() != nil
+}
+
+// Describe implements prometheus.Collector.
+func (w *watcher) Describe(ch chan<- *prometheus.Desc) {
+	ch <- w.healthy
+	ch <- w.mayFail
+	ch <- w.findings
+}
+
+// Collect implements prometheus.Collector.
+func (w *watcher) Collect(ch chan<- prometheus.Metric) {
+	h := w.last.Load()
+	if h == nil {
+		return
+	}
+	healthy := 0.0
+	if h.Healthy {
+		healthy = 1
+	}
+	ch <- prometheus.MustNewConstMetric(w.healthy, prometheus.GaugeValue, healthy)
+	ch <- prometheus.MustNewConstMetric(w.mayFail, prometheus.GaugeValue, float64(h.MayFail))
+	counts := make(map[[2]string]float64) // by labels
+	for _, f := range h.Findings {
+		level := "error"
+		if f.Warning {
+			level = "warning"
+		}
+		counts[[2]string{f.Kind, level}]++
+	}
+	for labels, count := range counts {
+		ch <- prometheus.MustNewConstMetric(w.findings, prometheus.GaugeValue, count, labels[:]...)
+	}
+}
