@@ -1,6 +1,8 @@
 package main
 
 import (
+	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -19,6 +21,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/operations/backup"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/internal/bytesize"
+	"github.com/holdfastdb/holdfast/node"
 	"github.com/holdfastdb/holdfast/rpc/all"
 	"github.com/holdfastdb/holdfast/rpc/operations/monitor"
 	"github.com/holdfastdb/holdfast/rpc/security/seal"
@@ -78,6 +81,7 @@ type serverConfig struct {
 	pprof                    bool
 	logLevel, logFormat      string
 	config                   string
+	agreed                   []node.Setting         // the flags that must be the same on all nodes
 	given                    func(flag string) bool // whether a setting was given as a flag, variable or YAML key
 }
 
@@ -96,6 +100,7 @@ func (c *serverConfig) devFlags(f *pflag.FlagSet) {
 	f.Var(&c.trustedProxies, "trusted-proxies", "addresses or networks of the proxies whose X-Forwarded-For names a visitor")
 	f.StringVar(&c.geoip, "geoip", "", "MaxMind database (.mmdb) with the countries of visitors, for rules and statistics")
 	c.credentials.add(f)
+	serve.MustAgree(f, "oidc-issuer", "oidc-audience")
 	f.BoolVar(&c.auth, "auth", false, "require credentials on loopback addresses too; use it behind a proxy on this machine")
 	f.Var(&c.anonymous, "anonymous", "grants for callers without a credential, such as read:cluster,read:flags:web/*")
 	f.StringSliceVar(&c.hosts, "host", nil, "host names to accept in HTTP requests, besides localhost, IP addresses and --advertise")
@@ -131,6 +136,7 @@ func (c *serverConfig) flags(f *pflag.FlagSet) {
 	f.StringSliceVar(&c.join, "join", nil, "gossip addresses of one or more members of the cluster to join")
 	f.DurationVar(&c.checksum, "checksum-interval", 5*time.Minute, "how often the replicas of a shard compare checksums of their state, if it has changed; 0 for never")
 	f.DurationVar(&c.heartbeat, "heartbeat", time.Second, "how long a follower waits for its leader before it starts an election")
+	serve.MustAgree(f, "heartbeat")
 	c.backup.Add(f)
 	c.snapshotRate = 32 << 20
 	f.Var(&c.snapshotRate, "snapshot-rate", "bytes per second for sending snapshots to new or outdated replicas, such as 32MiB; 0 for unlimited")
@@ -147,13 +153,20 @@ func (c *serverConfig) load(cmd *cobra.Command, lookupEnv func(string) (string, 
 	}
 	from := make(origins)
 	from.note(flags, "flag")
-	defer func() { c.monitor = monitor.Options{History: true, Settings: from.settings(cmd.LocalFlags())} }()
+	defer func() {
+		c.monitor = monitor.Options{History: true, Settings: from.settings(cmd.LocalFlags())}
+		for _, s := range c.monitor.Settings {
+			if serve.Agreed(flags.Lookup(s.Name)) {
+				c.agreed = append(c.agreed, node.Setting{Name: s.Name, Value: cmp.Or(s.Value, notSet)})
+			}
+		}
+	}()
 	var errs []error
 	flags.VisitAll(func(f *pflag.Flag) {
 		if f.Changed || f.Name == "help" {
 			return
 		}
-		if v, ok := lookupEnv(envPrefix + strings.ToUpper(strings.ReplaceAll(f.Name, "-", "_"))); ok {
+		if v, ok := lookupEnv(variableOf(f.Name)); ok {
 			if err := flags.Set(f.Name, v); err != nil {
 				errs = append(errs, fmt.Errorf("environment variable for --%s: %w", f.Name, err))
 			}
@@ -182,8 +195,17 @@ func (c *serverConfig) load(cmd *cobra.Command, lookupEnv func(string) (string, 
 // setFromYAML sets flags from a flat YAML mapping; keys are flag names, with - or _.
 func setFromYAML(flags *pflag.FlagSet, text []byte) error {
 	var values map[string]any
-	if err := yaml.Unmarshal(text, &values); err != nil {
+	documents := yaml.NewDecoder(bytes.NewReader(text))
+	if err := documents.Decode(&values); err != nil && !errors.Is(err, io.EOF) {
 		return err
+	}
+	for {
+		var more any
+		if err := documents.Decode(&more); errors.Is(err, io.EOF) {
+			break
+		} else if err != nil || more != nil {
+			return errors.New("the file has a second YAML document: remove the line with ---")
+		}
 	}
 	var errs []error
 	for key, value := range values {
@@ -234,6 +256,23 @@ func (c *serverConfig) keys() (seal.AEAD, error) {
 		return nil, err
 	}
 	return ring.AEAD()
+}
+
+// notSet stands for an empty value in a node.Setting.
+const notSet = "not set"
+
+// keysSetting describes the session keys by their ids. Each node must be able to read what the others write.
+func (c *serverConfig) keysSetting() (node.Setting, error) {
+	s := node.Setting{Name: "session-keys", Value: notSet}
+	ring, err := c.sessionRing()
+	if ring == nil {
+		return s, err
+	}
+	s.Value, s.Accepts = fmt.Sprint("key ", ring.Primary()), []string{notSet}
+	for _, key := range ring.Keys() {
+		s.Accepts = append(s.Accepts, fmt.Sprint("key ", key.ID))
+	}
+	return s, nil
 }
 
 func (c *serverConfig) sessionRing() (ring *keyring.Ring, err error) {

@@ -63,7 +63,13 @@ func (h uniqueKeys) rename(attrs []slog.Attr) (renamed []slog.Attr, taken []stri
 // newLogger returns the logger of a server. Outside of tests, it also redirects the global loggers of slog and gRPC to
 // it.
 func newLogger(c *cli.CLI, cfg *serverConfig) (*slog.Logger, error) {
-	logger, err := cfg.logger(c.Stderr)
+	direct, err := cfg.logger(c.Stderr)
+	if err != nil {
+		return nil, err
+	}
+	logger, err := cfg.logger(&logQueue{out: c.Stderr, dropped: func(lines int) {
+		direct.Warn("lines of the log were dropped, because its reader was too slow", "lines", lines)
+	}})
 	if err == nil && c.Stderr == os.Stderr {
 		slog.SetDefault(logger)
 		if logger.Enabled(context.Background(), slog.LevelDebug) {

@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"regexp"
 	"strings"
 	"syscall"
@@ -194,5 +195,28 @@ func TestRestartWithAnotherNumberOfShardsWarns(t *testing.T) {
 	startServer(t, 1024, "--data", dir).stop(t)
 	if log := startServer(t, 1024, "--data", dir, "--shards", "4").stop(t); !strings.Contains(log, "--shards has no effect") {
 		t.Errorf("no warning about --shards in the log:\n%s", log)
+	}
+}
+
+func TestSIGHUPDoesNotEndANode(t *testing.T) {
+	s := startServer(t, 1024, "--data", t.TempDir())
+	noError(t, s.cmd.Process.Signal(syscall.SIGHUP))
+	askAt(t, s.grpc, "counter add visits")
+	if log := s.stop(t); !strings.Contains(log, "SIGHUP has no effect") {
+		t.Errorf("the log does not mention the signal:\n%s", log)
+	}
+}
+
+func TestANodeStopsWhenItsDataDirectoryIsMovedAway(t *testing.T) {
+	dir := filepath.Join(t.TempDir(), "data")
+	s := startServer(t, 1024, "--data", dir)
+	noError(t, os.Rename(dir, dir+".moved"))
+	select {
+	case err := <-s.done:
+		if err == nil || !strings.Contains(s.log.String(), "no such file") && !strings.Contains(s.log.String(), "was deleted or moved") {
+			t.Errorf("the process ended with %v\n%s", err, s.log)
+		}
+	case <-time.After(time.Minute):
+		t.Error("the process does not stop")
 	}
 }

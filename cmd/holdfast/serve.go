@@ -8,7 +8,9 @@ import (
 	"fmt"
 	"log/slog"
 	"os"
+	"os/signal"
 	"path/filepath"
+	"syscall"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -58,6 +60,7 @@ in the data directory. Stop the node with Ctrl-C.`,
 			}
 			if err == nil {
 				logVersion(logger)
+				cfg.warnMistakes(cmd.Flags(), os.Environ(), logger)
 				err = runDev(cmd.Context(), c, cfg, nodes, logger)
 			}
 			return cfg.logged(logger, err)
@@ -219,6 +222,7 @@ Every flag can also be set in the YAML file or in the environment: --raft-log is
 			}
 			if err = errors.Join(cfg.check(), cfg.checkReachable()); err == nil {
 				logVersion(logger)
+				cfg.warnMistakes(cmd.Flags(), os.Environ(), logger)
 				err = runStart(cmd.Context(), c, cfg, logger)
 			}
 			return cfg.logged(logger, err)
@@ -235,6 +239,7 @@ func runStart(ctx context.Context, c *cli.CLI, cfg *serverConfig, logger *slog.L
 	}
 	defer stopRecorder()
 	defer cfg.limitMemory()()
+	defer surviveSignals(logger)()
 	pc := cfg.process(logger)
 	if pc.Node.JoinSecret, err = cfg.joinSecret(); err != nil {
 		return err
@@ -242,6 +247,11 @@ func runStart(ctx context.Context, c *cli.CLI, cfg *serverConfig, logger *slog.L
 	if pc.Keys, err = cfg.keys(); err != nil {
 		return err
 	}
+	keys, err := cfg.keysSetting()
+	if err != nil {
+		return err
+	}
+	pc.Node.Settings = append(cfg.agreed, keys)
 	if pc.Backup.Schedule, err = cfg.backup.Schedule(ctx, cfg.ring.given()); err != nil {
 		return err
 	}
@@ -275,6 +285,24 @@ func runStart(ctx context.Context, c *cli.CLI, cfg *serverConfig, logger *slog.L
 	<-ctx.Done()
 	logger.Info("stopping")
 	return nil
+}
+
+// surviveSignals keeps the process running after SIGHUP, and when the reader of its log has gone.
+func surviveSignals(logger *slog.Logger) (stop func()) {
+	// signal.Ignore would also apply to the commands that the node starts.
+	hangUps, brokenPipes := make(chan os.Signal, 1), make(chan os.Signal, 1)
+	signal.Notify(hangUps, syscall.SIGHUP)
+	signal.Notify(brokenPipes, syscall.SIGPIPE)
+	go func() { // ends with stop
+		for range hangUps {
+			logger.Info("SIGHUP has no effect: certificates and key rings are reloaded when they change, and other settings need a restart")
+		}
+	}()
+	return func() {
+		signal.Stop(hangUps)
+		signal.Stop(brokenPipes)
+		close(hangUps)
+	}
 }
 
 // exportSpans returns nil if tracing is off. Invalid variables do not stop a node, because platforms set them for all programs.
@@ -335,7 +363,7 @@ func (c *serverConfig) process(logger *slog.Logger) process.Config {
 			Name: c.name, Unnamed: !c.given("name"), Zone: c.zone, Dir: c.data, Gossip: c.gossip, Bootstrap: c.bootstrap, Join: c.join, Founder: c.founder == c.name,
 			Shards: uint32(c.shards), Replicas: c.replicas, BoltLog: c.raftLog == "boltdb", Encryption: c.encryption(), Version: buildVersion().Version,
 			TrailingEntries: c.trailingEntries, SnapshotRate: int(c.snapshotRate), Memory: c.nodeMemory(),
-			MemoryWeights: c.memoryShares.weights, Timing: c.timing(), Logger: logger,
+			MemoryWeights: c.memoryShares.weights, Timing: c.timing(), Logger: logger, CPUTime: threadTime,
 		},
 	}
 }

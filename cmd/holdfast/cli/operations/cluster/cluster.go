@@ -3,7 +3,6 @@ package cluster
 
 import (
 	"context"
-	"strconv"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -25,31 +24,10 @@ func New(c *cli.CLI) *cobra.Command {
 	cmd.AddCommand(
 		newStatus(c), newHealth(c), newNodes(c), newShards(c), newEvents(c),
 		newDrain(c), newUndrain(c), newRemove(c), newRebalance(c), newReplicas(c), newRepairAfter(c), newTransfer(c),
+		newLeaderZone(c), newResetTime(c),
 		newSplit(c), newSkip(c), newAutoSplit(c), newMetric(c), newDiagnostics(c), newProfile(c),
 	)
 	return cmd
-}
-
-func newTransfer(c *cli.CLI) *cobra.Command {
-	return &cobra.Command{
-		Use: "transfer SHARD NODE", Short: "Make a node the leader of a shard; shard 0 is the catalog",
-		Example: "  holdfast cluster transfer 2 n2", Args: cobra.ExactArgs(2), ValidArgsFunction: completeNode(c, 1),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			shard, err := strconv.ParseUint(args[0], 10, 32)
-			if err != nil {
-				return cli.UsageErrorf("SHARD %q is not a number", args[0])
-			}
-			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
-				r, err := pb.NewClusterClient(cl.Conn()).TransferLeader(ctx, &pb.TransferLeaderRequest{Shard: uint32(shard), Node: args[1]})
-				if err != nil {
-					return err
-				}
-				t := &cli.Table{}
-				t.Add("shard " + args[0] + " is led by " + args[1])
-				return c.Print(r, t)
-			})
-		},
-	}
 }
 
 // completeTimeout bounds how long shell completion waits for the cluster.

@@ -18,16 +18,20 @@ func newDrain(c *cli.CLI) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "drain NODE", Short: "Move all replicas and votes of a node to other nodes, and wait until it is empty",
 		Long: `drain moves everything off a node, for maintenance or before you remove the node. It fails at once if the other
-nodes cannot take the replicas. You do not need it to restart a node. To put the node back into use, run
-holdfast cluster undrain.`,
-		Example: "  holdfast cluster drain n4 --dry-run\n  holdfast cluster drain n4", Args: cobra.ExactArgs(1), ValidArgsFunction: completeNode(c, 0),
+nodes cannot take the replicas. You do not need it to restart a node. With --leaders, the node keeps its replicas and
+only stops leading, which also works with three nodes. To put the node back into use, run holdfast cluster undrain.`,
+		Example: "  holdfast cluster drain n4 --dry-run\n  holdfast cluster drain n4\n  holdfast cluster drain n3 --leaders", Args: cobra.ExactArgs(1), ValidArgsFunction: completeNode(c, 0),
 	}
 	dryRun := dryRunFlag(cmd)
+	leaders := cmd.Flags().Bool("leaders", false, "move only the leadership")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		return operate(c, cmd, func(ctx context.Context, o *operation) error {
-			plan, err := call(ctx, o.cluster.Drain, &pb.DrainRequest{Node: args[0], DryRun: *dryRun})
+			plan, err := call(ctx, o.cluster.Drain, &pb.DrainRequest{Node: args[0], DryRun: *dryRun, Leaders: *leaders})
 			if err != nil || *dryRun {
 				return o.printPlan(plan, err)
+			}
+			if *leaders {
+				return o.drainLeaders(ctx, args[0], plan)
 			}
 			if err := o.empty(ctx, args[0]); err != nil {
 				return err
@@ -63,7 +67,7 @@ func (o *operation) empty(ctx context.Context, node string) error {
 
 func newUndrain(c *cli.CLI) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "undrain NODE", Short: "Let a drained node take replicas again, and wait until the cluster is balanced",
+		Use: "undrain NODE", Short: "Let a drained node take replicas and lead again, and wait until the cluster is balanced",
 		Example: "  holdfast cluster undrain n4", Args: cobra.ExactArgs(1), ValidArgsFunction: completeNode(c, 0),
 	}
 	dryRun := dryRunFlag(cmd)

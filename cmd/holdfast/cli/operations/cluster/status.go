@@ -60,9 +60,13 @@ func newShards(c *cli.CLI) *cobra.Command {
 	}
 }
 
-// unhealthy returns ErrDenied if the cluster is known to be unhealthy. h may be nil.
-func unhealthy(h *pb.ClusterHealth) error {
-	if h == nil || h.Healthy {
+// ignorable has the kinds of findings with which a node can still be restarted.
+var ignorable = []string{"settings_differ", "clock_wrong", "shard_time", "zone_at_risk"}
+
+// unhealthy returns ErrDenied if the cluster is known to be unhealthy, unless all reasons are ignored. h may be nil.
+func unhealthy(h *pb.ClusterHealth, ignored ...string) error {
+	counts := func(f *pb.HealthFinding) bool { return !f.Warning && !slices.Contains(ignored, f.Kind) }
+	if h == nil || h.Healthy || (h.State == "degraded" && !slices.ContainsFunc(h.Findings, counts)) {
 		return nil
 	}
 	return cli.ErrDenied
@@ -73,31 +77,41 @@ const healthEvery = 500 * time.Millisecond
 
 func newHealth(c *cli.CLI) *cobra.Command {
 	var wait time.Duration
+	var ignored []string
 	cmd := &cobra.Command{
 		Use: "health", Short: "Check that the cluster is healthy, or wait until it is; exit code 1 if not",
-		Long: `A cluster is healthy if every shard and the catalog have a leader and all the voters that holdfast cluster replicas
-asks for. With three or more replicas you can then restart any one node. Use --wait between the restarts of two nodes.`,
-		Example: "  holdfast cluster health\n  holdfast cluster health --wait 60s", Args: cobra.NoArgs,
+		Long: `A cluster is healthy if it serves requests, and every shard and the catalog have all the voters that holdfast cluster
+replicas asks for, with disk space and a connection. Clocks, shard time and shared settings must be right too. With three or
+more replicas you can then restart any one node. Use --wait between the restarts of two nodes.
+
+Failing backups and paused work are only warnings.`,
+		Example: `  holdfast cluster health
+  holdfast cluster health --wait 60s
+  holdfast cluster health --wait 60s --ignore settings_differ     while you change such a setting`, Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if wait < 0 {
 				return cli.UsageErrorf("--wait must be at least 0")
 			}
-			h, err := waitHealthy(cmd.Context(), c, wait)
+			if slices.ContainsFunc(ignored, func(kind string) bool { return !slices.Contains(ignorable, kind) }) {
+				return cli.UsageErrorf("--ignore: use %s", strings.Join(ignorable, ", "))
+			}
+			h, err := waitHealthy(cmd.Context(), c, wait, ignored)
 			if err != nil {
 				return err
 			}
 			t := &cli.Table{}
 			addHealth(t, "", h)
-			return errors.Join(c.Print(h, t), unhealthy(h))
+			return errors.Join(c.Print(h, t), unhealthy(h, ignored...))
 		},
 	}
 	cmd.Flags().DurationVar(&wait, "wait", 0, "wait up to this long for the cluster to become healthy")
+	cmd.Flags().StringSliceVar(&ignored, "ignore", nil, "findings that must not decide the exit code: "+strings.Join(ignorable, ", "))
 	return cmd
 }
 
 // waitHealthy polls the cluster until it is healthy or the time is up, and returns the last response. It connects anew
 // for each call, because the previous node may be restarting.
-func waitHealthy(ctx context.Context, c *cli.CLI, wait time.Duration) (h *pb.ClusterHealth, err error) {
+func waitHealthy(ctx context.Context, c *cli.CLI, wait time.Duration, ignored []string) (h *pb.ClusterHealth, err error) {
 	bar := c.Progress("waiting", 0)
 	defer bar.Done()
 	for end := time.Now().Add(wait); ; {
@@ -105,7 +119,7 @@ func waitHealthy(ctx context.Context, c *cli.CLI, wait time.Duration) (h *pb.Clu
 			h, err = pb.NewClusterClient(cl.Conn()).Health(ctx, &pb.ClusterHealthRequest{})
 			return err
 		})
-		if (err == nil && h.Healthy) || (err != nil && cli.ExitCode(err) != cli.ExitUnreachable) || time.Until(end) < healthEvery {
+		if (err == nil && unhealthy(h, ignored...) == nil) || (err != nil && cli.ExitCode(err) != cli.ExitUnreachable) || time.Until(end) < healthEvery {
 			return h, err
 		}
 		bar.Say(lacking(h, err))
@@ -136,6 +150,11 @@ func addHealth(t *cli.Table, about string, h *pb.ClusterHealth) {
 		spare = "1 more node may fail without an outage"
 	case h.MayFail > 1:
 		spare = fmt.Sprintf("any %d more nodes may fail without an outage", h.MayFail)
+	}
+	if h.GetZoneMayFail() {
+		spare += ", or any one zone"
+	} else if h.ZoneMayFail != nil && h.State != "unavailable" {
+		spare += "; the loss of a zone can cause one"
 	}
 	t.Add(about + strings.ReplaceAll(h.State, "_", "-") + ": " + spare)
 	for _, line := range h.Advice {
@@ -179,8 +198,30 @@ func statusTable(r *pb.ClusterStatusResponse) *cli.Table {
 		}
 	}
 	t.Add()
+	addLeaderRules(t, r)
 	addHealth(t, fmt.Sprintf("cluster %s, shards: %d, replicas of each: %d, ", r.ClusterId, len(r.Shards)-1, r.Settings.GetReplicas()), r.Health)
 	return t
+}
+
+// addLeaderRules adds a line for each wish of operators about leaders.
+func addLeaderRules(t *cli.Table, r *pb.ClusterStatusResponse) {
+	if zone := r.Settings.GetLeaderZone(); zone != "" {
+		t.Add("leaders prefer zone " + zone)
+	}
+	for _, n := range r.Nodes {
+		var pinned []string
+		for _, s := range r.Shards {
+			if s.PinnedLeader == n.NodeId {
+				pinned = append(pinned, strconv.Itoa(int(s.Info.Shard)))
+			}
+		}
+		if len(pinned) > 0 {
+			t.Add(fmt.Sprintf("shards that were transferred to %s and stay there: %s", n.Name, strings.Join(pinned, ", ")))
+		}
+		if n.NoLeaders {
+			t.Add("the leadership of " + n.Name + " is drained")
+		}
+	}
 }
 
 func nodesTable(r *pb.ClusterStatusResponse) *cli.Table {

@@ -1,0 +1,82 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/internal/sleep"
+)
+
+func newResetTime(c *cli.CLI) *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "reset-time", Short: "Set the time of all shards to the nodes' clocks, after these were wrong",
+		Long: `Shard time never goes back by itself. If all clocks were ahead, it stands still after they are corrected: limits do not
+refill, and sessions and delays do not end. reset-time sets it back. What has expired stays expired, no schedule fires twice,
+and retries still take effect once. Each shard pauses while it changes its rows.
+
+Correct the clocks first. Without --yes, reset-time only shows what it would do.`,
+		Example: "  holdfast cluster reset-time\n  holdfast cluster reset-time --yes", Args: cobra.NoArgs,
+	}
+	yes := cmd.Flags().Bool("yes", false, "set the time")
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		return operate(c, cmd, func(ctx context.Context, o *operation) error { return o.resetTime(ctx, *yes) })
+	}
+	return cmd
+}
+
+func (o *operation) resetTime(ctx context.Context, yes bool) error {
+	r, err := call(ctx, o.cluster.ResetTime, &pb.ResetTimeRequest{DryRun: !yes})
+	if err != nil {
+		return err
+	}
+	now := r.Now.AsTime().Format(time.RFC3339)
+	if len(r.Shards) == 0 {
+		return o.Print(r, lines("the time of all shards agrees with the nodes' clocks, which say "+now))
+	}
+	t := &cli.Table{Header: []string{"shard", "ahead by"}}
+	for _, s := range r.Shards {
+		t.Add(strconv.Itoa(int(s.Shard)), offsetText(s.Offset))
+	}
+	if !yes {
+		return errors.Join(o.Print(r, t), fmt.Errorf("nothing was changed: if it is %s now, as the nodes' clocks say, repeat this with --yes", now))
+	}
+	o.interruptedHint = "the shards go on by themselves"
+	if err := o.awaitRewinds(ctx); err != nil {
+		return err
+	}
+	t.Add()
+	t.Add("shard time was set to " + now)
+	return o.Print(r, t)
+}
+
+// awaitRewinds waits until no shard is setting its time back. That takes long in large shards.
+func (o *operation) awaitRewinds(ctx context.Context) error {
+	bar := o.Progress("setting the time", 0)
+	defer bar.Done()
+	for {
+		h, err := call(ctx, o.cluster.Health, &pb.ClusterHealthRequest{})
+		if err != nil {
+			return err
+		}
+		i := slices.IndexFunc(h.Findings, func(f *pb.HealthFinding) bool { return f.Kind == "time_rewinding" })
+		if i < 0 {
+			return nil
+		}
+		bar.Say(h.Findings[i].Advice)
+		if err := sleep.For(ctx, settleEvery); err != nil {
+			return err
+		}
+	}
+}
+
+func offsetText(seconds float64) string {
+	return time.Duration(seconds * float64(time.Second)).Round(time.Second).String()
+}

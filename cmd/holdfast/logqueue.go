@@ -1,0 +1,71 @@
+package main
+
+import (
+	"bytes"
+	"io"
+	"sync"
+	"time"
+)
+
+const (
+	// logPatience is how long a goroutine waits for its line to be written.
+	logPatience = 100 * time.Millisecond
+	// maxQueuedLog is how many bytes wait for an output that is blocked.
+	maxQueuedLog = 1 << 20
+)
+
+// logQueue keeps a blocked output from stopping the goroutines that log. Usually Write returns after the line is written, so
+// that it is not lost if the process ends. While the output is blocked, lines are queued, and beyond a limit dropped.
+type logQueue struct {
+	out io.Writer
+	// dropped is called with the number of dropped lines when the output works again. It may write to out.
+	dropped func(lines int)
+
+	mu      sync.Mutex
+	queued  []byte
+	lost    int
+	writing bool // a goroutine is emptying the queue
+}
+
+// Write implements io.Writer. It never fails.
+func (q *logQueue) Write(line []byte) (int, error) {
+	q.mu.Lock()
+	busy := q.writing
+	if busy && len(q.queued)+len(line) > maxQueuedLog {
+		q.lost++
+	} else {
+		q.queued, q.writing = append(q.queued, line...), true
+	}
+	q.mu.Unlock()
+	if busy {
+		return len(line), nil
+	}
+	empty := make(chan struct{})
+	go func() { // ends when the queue is empty
+		defer close(empty)
+		for q.writeSome() {
+		}
+	}()
+	late := time.NewTimer(logPatience)
+	defer late.Stop()
+	select {
+	case <-empty:
+	case <-late.C:
+	}
+	return len(line), nil
+}
+
+// writeSome writes what is queued, and reports whether there was anything.
+func (q *logQueue) writeSome() bool {
+	q.mu.Lock()
+	text, lost := q.queued, q.lost
+	q.queued, q.lost, q.writing = nil, 0, len(text) > 0 || lost > 0
+	q.mu.Unlock()
+	for line := range bytes.Lines(text) { // a pipe keeps only short writes apart from other processes' output
+		_, _ = q.out.Write(line) // there is no other place to report it
+	}
+	if lost > 0 {
+		q.dropped(lost)
+	}
+	return len(text) > 0 || lost > 0
+}
