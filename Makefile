@@ -185,6 +185,10 @@ scale: ## simulate clusters of SCALE_NODES ("5 10 25 100") nodes with ten shards
 	SCALE_NODES="$${SCALE_NODES:-5 10 25 100}" SCALE_OUT=$${SCALE_OUT-$(CURDIR)/docs/results/scale.md} GOGC=200 GOMEMLIMIT=11GiB \
 		nice go test -cpu 1 -count 1 -timeout 0 -v -run TestCostBySize ./cluster-tests/sim
 
+.PHONY: sim-health
+sim-health: ## stop what the health of sick simulated clusters says may fail, in HEALTH_ROUNDS (40) situations each
+	HEALTH_ROUNDS=$${HEALTH_ROUNDS:-40} go test -cpu 1 -count 1 -timeout 0 -v -run TestWhatHealthSays ./cluster-tests/sim
+
 .PHONY: sim-tasks chaos-tasks
 sim-tasks: ## follow TASKS (1000000) tasks through simulated clusters under faults
 	TASKS=$${TASKS:-1000000} go test -cpu 1 -count 1 -timeout 0 -v -run TestManyTasks ./cluster-tests/sim

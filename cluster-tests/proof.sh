@@ -6,7 +6,7 @@ cd "$(dirname "$0")/.."
 logs=bin/proof
 
 # The parts in virtual time give the same results however slowly they run. So they use the CPU that real processes leave idle.
-virtual=(planted sim sim-splits sim-tasks)
+virtual=(planted sim sim-health sim-splits sim-tasks)
 real=(chaos upgrade chaos-splits chaos-tasks)
 # These need the whole machine: fuzzing is limited by time, and the console has time limits.
 alone=(fuzz console-cases)

@@ -6,6 +6,8 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+
+	"golang.org/x/sys/unix"
 )
 
 // diskBytes is the size of a node's own file system. The image is a sparse file, so most of it takes no space.
@@ -91,6 +93,21 @@ func (d *disk) thaw() error {
 	}
 	d.frozen = false
 	return shell("fsfreeze", "--unfreeze", d.dir)
+}
+
+// cutPower drops all writes that were not synced, and fails all later ones, until powerOn.
+func (d *disk) cutPower() error {
+	const shutdown, withoutFlush = 0x8004587d, 2 // EXT4_IOC_SHUTDOWN and EXT4_GOING_FLAGS_NOLOGFLUSH
+	root, err := os.Open(d.dir)
+	if err != nil {
+		return err
+	}
+	return errors.Join(unix.IoctlSetPointerInt(int(root.Fd()), shutdown, withoutFlush), root.Close())
+}
+
+// powerOn mounts the file system again. No process may have its files open.
+func (d *disk) powerOn() error {
+	return errors.Join(shell("umount", d.dir), shell("mount", "-o", "loop", d.image, d.dir))
 }
 
 func (d *disk) close() error {

@@ -188,7 +188,7 @@ func allKinds() []string {
 
 // goals are the longest acceptable pauses in writes, by fault and heartbeat. They apply to the 99th percentile.
 var goals = map[string]map[time.Duration]time.Duration{
-	"kill-leader": {0: 4 * time.Second, lanTiming: 1500 * time.Millisecond},
+	"kill-leader": {0: 500 * time.Millisecond, lanTiming: 500 * time.Millisecond},
 	"transfer":    {0: 250 * time.Millisecond, lanTiming: 250 * time.Millisecond},
 }
 

@@ -55,6 +55,8 @@ type Options struct {
 	Churn bool
 	// Unwatched turns off the polling of catalogs and hashes, whose cost would distort a measurement.
 	Unwatched bool
+	// Zones has the zone of each node, as one letter. Further nodes have none.
+	Zones string
 	// Memory is node.Config.Memory.
 	Memory int
 	Logger *slog.Logger
@@ -134,6 +136,9 @@ func (c *Cluster) addServer() *server {
 	number := c.made
 	name := fmt.Sprintf("n%d", number)
 	s := &server{c: c, name: name, node: name, ip: fmt.Sprintf("10.0.0.%d", number), log: slog.New(&clockHandler{c.opts.Logger.Handler(), c}).With("server", name), disk: disk.New()}
+	if number <= len(c.opts.Zones) {
+		s.zone = c.opts.Zones[number-1 : number]
+	}
 	c.servers = append(c.servers[:len(c.servers):len(c.servers)], s) // callers of list may still use the old slice
 	return s
 }

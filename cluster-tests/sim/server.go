@@ -48,9 +48,12 @@ type server struct {
 	name string // of the machine
 	node string // the node's --name, usually the same
 	ip   string
+	zone string
 	join []string // gossip addresses to join; nil for the addresses of all other servers
 	log  *slog.Logger
 	skew atomic.Int64 // by how much its clock is ahead, in nanoseconds
+	// doomed receives the reason why the node stops, if a test expects that.
+	doomed atomic.Pointer[chan error]
 
 	mu      sync.Mutex
 	disk    *disk.Disk
@@ -107,7 +110,7 @@ func (p *processRun) run(ctx context.Context) {
 			return p.host.Listen(number)
 		},
 		Node: node.Config{
-			Name: s.node, Dir: "data", FS: p.disk, Gossip: p.host.Addr(gossipPort), GossipTransport: packets, Dial: p.host.Dial,
+			Name: s.node, Zone: s.zone, Dir: "data", FS: p.disk, Gossip: p.host.Addr(gossipPort), GossipTransport: packets, Dial: p.host.Dial,
 			Shards: s.c.opts.Shards, Replicas: replicas, Timing: shard.Timing{Heartbeat: time.Second, Checksum: s.c.opts.Checksum},
 			Logger: s.log, Bootstrap: s.name == "n1", JoinSecret: joinSecret,
 			Clock:   func() time.Time { return time.Now().Add(time.Duration(s.skew.Load())) },
@@ -157,7 +160,12 @@ func (p *processRun) broken(err error) {
 // fatal is called by a node that cannot go on, in place of ending the process. It is a violation unless there is a
 // reason.
 func (p *processRun) fatal(err error) {
-	if !p.excuses(err) && !removed(err) && p.alive() {
+	if expected := p.s.doomed.Load(); expected != nil {
+		select {
+		case *expected <- err:
+		default:
+		}
+	} else if !p.excuses(err) && !removed(err) && p.alive() {
 		p.s.c.fail(fmt.Errorf("%s cannot go on: %w", p.s.name, err))
 	}
 	p.s.c.work.Go(p.die)

@@ -358,7 +358,7 @@ func (h *Host) tryDial(ip string, port int) (*conn, time.Duration, error) {
 		return nil, retransmit, nil
 	}
 	l := target.listeners[port]
-	if target.down || l == nil || len(l.queue) == cap(l.queue) {
+	if target.down || there.refuses || l == nil || len(l.queue) == cap(l.queue) {
 		n.stats.Refused++
 		return nil, 0, errRefused
 	}

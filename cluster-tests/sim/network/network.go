@@ -10,6 +10,7 @@ import (
 	"net"
 	"strconv"
 	"sync"
+	"syscall"
 	"time"
 )
 
@@ -45,6 +46,7 @@ type state struct {
 	quality Quality
 	cuts    int       // number of faults that cut the link at this moment
 	since   time.Time // when the first of them began
+	refuses bool      // new connections
 	stopped int       // how much the cuts have stopped
 }
 
@@ -75,7 +77,7 @@ type Host struct {
 
 var (
 	errDown    = errors.New("this host is down")
-	errRefused = errors.New("connection refused")
+	errRefused = error(syscall.ECONNREFUSED)
 	errReset   = errors.New("connection reset by peer")
 )
 
@@ -136,6 +138,13 @@ func (n *Network) SetQuality(l Link, q Quality) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.link(l).quality = q
+}
+
+// Refuse makes a link refuse new connections, like a firewall, until it is called with false.
+func (n *Network) Refuse(l Link, refuse bool) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.link(l).refuses = refuse
 }
 
 // Cut stops everything on a link: packets are lost, connections stall. If a link is cut twice, it must be healed twice.

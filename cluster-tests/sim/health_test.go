@@ -1,0 +1,178 @@
+package sim
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
+	"github.com/holdfastdb/holdfast/internal/testenv"
+)
+
+// ailments are faults that last until they are cured.
+var ailments = []struct {
+	name  string
+	cause func(o *operator, s, other *server) (cure func())
+}{
+	{"none", func(*operator, *server, *server) func() { return func() {} }},
+	{"killed", func(_ *operator, s, _ *server) func() { s.kill(); return s.start }},
+	{"without power", func(_ *operator, s, _ *server) func() { s.powerCut(50); return s.start }},
+	{"isolated", func(o *operator, s, _ *server) func() { return o.isolate(s) }},
+	{"cut off from one node", func(o *operator, s, other *server) func() {
+		l := network.Link{From: s.ip, To: other.ip}
+		o.net.Cut(l)
+		return func() { o.net.Heal(l) }
+	}},
+	{"full disk", func(_ *operator, s, _ *server) func() {
+		s.currentDisk().Fill(true)
+		return func() { s.currentDisk().Fill(false) }
+	}},
+	{"slow disk", func(_ *operator, s, _ *server) func() {
+		s.currentDisk().Slow(200 * time.Millisecond)
+		return func() { s.currentDisk().Slow(0) }
+	}},
+	{"wrong clock", func(_ *operator, s, _ *server) func() {
+		s.skew.Store(int64(24 * time.Hour))
+		return func() { s.skew.Store(0) }
+	}},
+}
+
+// noticeTime is how long nodes may take to notice a fault that causes no error, such as a cut between two followers.
+const noticeTime = 15 * time.Second
+
+// Whenever health says that more nodes or a zone may fail, writes of every type succeed, before and after they do.
+// HEALTH_ROUNDS sets the number of situations for each cluster.
+func TestWhatHealthSaysMayFailMayFail(t *testing.T) {
+	testenv.Slow(t)
+	rounds, given := number(t, "HEALTH_ROUNDS")
+	if !given {
+		rounds = 4
+	}
+	seed, given := number(t, "SIM_SEED")
+	if !given {
+		seed = float64(rand.Uint32())
+	}
+	for _, opts := range []Options{{Nodes: 3, Shards: 2}, {Nodes: 5, Shards: 3, Zones: "aaabc"}, {Nodes: 6, Shards: 2, Zones: "aabbcc"}, {Nodes: 7, Shards: 1}} {
+		opts.Seed = uint64(seed)
+		t.Run(fmt.Sprintf("%d nodes with SIM_SEED=%d", opts.Nodes, opts.Seed), func(t *testing.T) {
+			operate(t, opts, func(o *operator) {
+				rng := rand.New(rand.NewPCG(opts.Seed, uint64(opts.Nodes)))
+				promises := 0
+				for round := range int(rounds) {
+					promises += o.tryPromise(rng, min(round, 1+rng.IntN(2))) // the first round has no fault
+				}
+				if promises == 0 {
+					t.Error("health never said that a node may fail")
+				}
+				t.Logf("%d promises in %v situations were kept", promises, rounds)
+			})
+		})
+	}
+}
+
+// tryPromise causes some faults, and stops what health then says may fail. It returns 1 if there was anything.
+func (o *operator) tryPromise(rng *rand.Rand, faults int) (promises int) {
+	servers := slices.Clone(o.list())
+	shuffle := func() { rng.Shuffle(len(servers), func(i, j int) { servers[i], servers[j] = servers[j], servers[i] }) }
+	shuffle()
+	var situation []string
+	var cures []func()
+	for i := range faults {
+		a := ailments[rng.IntN(len(ailments))]
+		situation, cures = append(situation, servers[i].name+": "+a.name), append(cures, a.cause(o, servers[i], servers[i+1]))
+	}
+	time.Sleep(noticeTime)
+	if rng.IntN(3) == 0 { // health must also be right while the cluster recovers
+		for _, cure := range cures {
+			cure()
+		}
+		situation, cures = append(situation, "just cured"), nil
+		time.Sleep(time.Duration(rng.Int64N(int64(5 * time.Second))))
+	}
+	if h := o.health(); h.GetHealthy() {
+		shuffle()
+		victims := slices.DeleteFunc(slices.Clone(servers), func(s *server) bool { return !s.up() })[:h.MayFail]
+		if h.GetZoneMayFail() && rng.IntN(2) == 0 {
+			victims = o.inZone(rune(servers[0].zone[0]))
+		}
+		for _, s := range victims {
+			situation = append(situation, "then "+s.name+" stops")
+			if rng.IntN(2) == 0 {
+				s.kill()
+			} else {
+				s.powerCut(50)
+			}
+			cures, promises = append(cures, s.start), 1
+		}
+		if err := o.writeEveryType(); err != nil {
+			o.t.Fatalf("%s; health was {%v}, but: %v", strings.Join(situation, "; "), h, err)
+		}
+	}
+	for _, cure := range cures {
+		cure()
+	}
+	o.awaitHealthy()
+	return promises
+}
+
+func TestNineNodesInThreeZonesLoseAnyZoneWithoutAFailedCall(t *testing.T) {
+	testenv.Slow(t)
+	operate(t, Options{Nodes: 9, Begin: 3, Shards: 9, Zones: "aaabbbccc"}, func(o *operator) {
+		for range 6 { // in this order, the first five nodes are a bad choice of voters
+			o.addServer().start()
+			o.must(o.WaitHealthy(o.t.Context()))
+		}
+		for _, zone := range "abc" {
+			o.await("a zone may fail", func() bool { h := o.health(); return h.GetHealthy() && h.GetZoneMayFail() })
+			for _, s := range o.inZone(zone) {
+				s.powerCut(0)
+			}
+			o.must(o.writeEveryType())
+			for _, s := range o.list() {
+				if p := s.running(); p != nil {
+					o.must(p.Node.Serving())
+				}
+			}
+			for _, s := range o.inZone(zone) {
+				s.start()
+			}
+		}
+	})
+}
+
+func TestOnlyANodeThatMayBeCutOffIsNotReady(t *testing.T) {
+	testenv.Slow(t)
+	operate(t, Options{Nodes: 5, Shards: 8}, func(o *operator) {
+		all := o.list()
+		staysReady := func(servers ...*server) {
+			t.Helper()
+			for begin := time.Now(); time.Since(begin) < 30*time.Second; time.Sleep(100 * time.Millisecond) {
+				for _, s := range servers {
+					o.must(s.running().Node.Serving())
+				}
+			}
+		}
+		staysReady(all...)
+		heal := o.isolate(all[0])
+		staysReady(all[1:]...)
+		if all[0].running().Node.Serving() == nil {
+			t.Error("a node that is cut off from all others is ready")
+		}
+		heal()
+		o.awaitHealthy()
+		all[4].powerCut(0)
+		all[3].powerCut(0)
+		staysReady(all[:3]...) // some shards have no majority
+		all[3].start()
+		all[4].start()
+		o.awaitHealthy()
+		for _, s := range all[2:] {
+			s.kill()
+		}
+		time.Sleep(30 * time.Second)
+		staysReady(all[:2]...) // nor has the catalog, but no other node is running
+	})
+}

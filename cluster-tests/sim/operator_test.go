@@ -1,0 +1,171 @@
+package sim
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/flags"
+	"github.com/holdfastdb/holdfast/client/limits"
+	"github.com/holdfastdb/holdfast/client/links"
+	"github.com/holdfastdb/holdfast/client/queues"
+	"github.com/holdfastdb/holdfast/client/sessions"
+	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
+)
+
+// operator has a cluster without load, and looks at it only through the API.
+type operator struct {
+	*Cluster
+	t      *testing.T
+	sdk    *client.Client
+	api    pb.ClusterClient
+	writes int
+}
+
+// operate runs a test in virtual time, on a healthy cluster with a policy for every client of the resource api.
+func operate(t *testing.T, o Options, test func(o *operator)) {
+	synctest.Test(t, func(t *testing.T) {
+		o.Seed, o.TrailingEntries, o.Logger = max(o.Seed, 1), 4096, slog.New(slog.DiscardHandler)
+		if testing.Verbose() && os.Getenv("SIM_DIR") != "" {
+			o.Logger = slog.New(slog.NewTextHandler(t.Output(), nil))
+		}
+		op := &operator{Cluster: New(o), t: t}
+		defer func() {
+			if err := op.Stop(); err != nil {
+				t.Error(err)
+			}
+		}()
+		ctx, cancel := context.WithTimeout(t.Context(), startTimeout)
+		defer cancel()
+		op.must(op.Start(ctx))
+		var err error
+		op.sdk, err = op.Dial(ctx, clientIPs[0])
+		op.must(err)
+		defer op.sdk.Close()
+		op.api = pb.NewClusterClient(op.sdk.Conn())
+		op.awaitHealthy()
+		policies := limitspb.NewPoliciesClient(op.sdk.Conn())
+		op.ok(policies.CreatePolicy(ctx, &limitspb.CreatePolicyRequest{Name: "api", RateLimit: 2, TimeWindow: 2}))
+		test(op)
+	})
+}
+
+func (o *operator) must(err error) {
+	o.t.Helper()
+	if err != nil {
+		o.t.Fatal(err)
+	}
+}
+
+func (o *operator) ok(_ any, err error) {
+	o.t.Helper()
+	o.must(err)
+}
+
+// health returns the cluster's health, or nil if no node answers.
+func (o *operator) health() *pb.ClusterHealth {
+	h, _ := o.api.Health(o.t.Context(), &pb.ClusterHealthRequest{})
+	return h
+}
+
+// await waits up to two minutes until something is true.
+func (o *operator) await(what string, done func() bool) {
+	o.t.Helper()
+	for begin := time.Now(); !done(); time.Sleep(500 * time.Millisecond) {
+		if time.Since(begin) > 2*time.Minute {
+			o.t.Fatalf("waited in vain until %s; health: %v", what, o.health())
+		}
+	}
+}
+
+func (o *operator) awaitHealthy() {
+	o.t.Helper()
+	o.await("the cluster is healthy", func() bool { return o.health().GetHealthy() })
+}
+
+// awaitFinding waits until the cluster's health has a finding, and returns the health.
+func (o *operator) awaitFinding(kind string) (h *pb.ClusterHealth) {
+	o.t.Helper()
+	o.await("health has the finding "+kind, func() bool {
+		h = o.health()
+		return slices.ContainsFunc(h.GetFindings(), func(f *pb.HealthFinding) bool { return f.Kind == kind })
+	})
+	return h
+}
+
+func (o *operator) check(ctx context.Context, client string) (limits.Decision, error) {
+	return o.sdk.Limits().Check(ctx, limits.Request{Client: client, Policies: []string{"api"}})
+}
+
+// writeEveryType writes each data type, with enough keys to reach all shards.
+func (o *operator) writeEveryType() error {
+	ctx, cancel := context.WithTimeout(o.t.Context(), 5*time.Minute)
+	defer cancel()
+	var errs []error
+	note := func(_ any, err error) { errs = append(errs, err) }
+	for range 3 * o.opts.Shards {
+		o.writes++
+		key := fmt.Sprint("k", o.writes)
+		note(o.check(ctx, key))
+		note(o.sdk.Sessions().Create(ctx, sessions.Login{UserID: key}))
+		note(o.sdk.Links().Create(ctx, &links.CreateRequest{LongUrl: "https://example.com/" + key}))
+		note(o.sdk.Queues().Enqueue(ctx, queues.NewTask{Queue: key}))
+		note(o.sdk.Counters().Add(ctx, key, 1))
+		if err := errors.Join(errs...); err != nil {
+			return err
+		}
+	}
+	definition := `{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"on"}`
+	_, err := o.sdk.Flags("shop").Put(ctx, &flags.PutRequest{Key: fmt.Sprint("k", o.writes), Definition: definition})
+	return err
+}
+
+// inZone returns the servers of a zone.
+func (o *operator) inZone(zone rune) []*server {
+	return slices.DeleteFunc(slices.Clone(o.list()), func(s *server) bool { return s.zone != string(zone) })
+}
+
+// led returns how many groups a server leads, including the catalog.
+func (o *operator) led(s *server) (groups int) {
+	for group := range o.opts.Shards + 1 {
+		if s.leads(group) {
+			groups++
+		}
+	}
+	return groups
+}
+
+// isolate cuts a server off from the others, until heal is called.
+func (o *operator) isolate(s *server) (heal func()) {
+	var links []network.Link
+	for _, other := range o.list() {
+		links = append(links, network.Link{From: s.ip, To: other.ip}, network.Link{From: other.ip, To: s.ip})
+	}
+	for _, l := range links {
+		o.net.Cut(l)
+	}
+	return func() {
+		for _, l := range links {
+			o.net.Heal(l)
+		}
+	}
+}
+
+// terms returns the sum of the terms of all groups, which grows with each election.
+func (o *operator) terms() (sum uint64) {
+	status, err := o.api.Status(o.t.Context(), &pb.ClusterStatusRequest{})
+	o.must(err)
+	for _, s := range status.Shards {
+		sum += s.Info.Term
+	}
+	return sum
+}

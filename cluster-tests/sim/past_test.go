@@ -1,0 +1,84 @@
+package sim
+
+import (
+	"errors"
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/holdfastdb/holdfast/cluster-tests/sim/disk"
+	"github.com/holdfastdb/holdfast/internal/testenv"
+	"github.com/holdfastdb/holdfast/node"
+)
+
+// replaceDisk gives a stopped server another disk, and starts it. It returns the reason why its node then stops.
+func (o *operator) replaceDisk(s *server, d *disk.Disk) error {
+	stopped := make(chan error, 1)
+	s.doomed.Store(&stopped)
+	s.mu.Lock()
+	s.disk = d
+	s.mu.Unlock()
+	s.start()
+	select {
+	case err := <-stopped:
+		time.Sleep(time.Second)
+		return err
+	case <-time.After(30 * time.Second):
+		return nil
+	}
+}
+
+func TestANodeWhoseDiskWasPutBackStopsBeforeItLosesWrites(t *testing.T) {
+	testenv.Slow(t)
+	for name, restart := range map[string]bool{"snapshot of a stopped node": true, "snapshot of a running node": false} {
+		t.Run(name, func(t *testing.T) {
+			operate(t, Options{Nodes: 3, Shards: 1}, func(o *operator) {
+				all := o.list()
+				if restart {
+					o.must(all[2].stop())
+				}
+				snapshot := all[2].currentDisk().Crash(100, o.random())
+				all[2].start()
+				o.awaitHealthy()
+				if !restart {
+					o.busy(12*time.Second, func() {})
+				}
+				o.must(all[1].stop())
+				o.ok(o.sdk.Counters().Add(o.t.Context(), "acknowledged", 20))
+				o.must(errors.Join(all[0].stop(), all[2].stop()))
+
+				all[1].start()
+				for range 3 { // a supervisor starts it again
+					if err := o.replaceDisk(all[2], snapshot); !errors.Is(err, node.ErrOlderCopy) {
+						t.Fatalf("the node stopped with %v, want ErrOlderCopy", err)
+					}
+					snapshot = all[2].currentDisk()
+				}
+				all[0].start()
+				o.await("the write is there", func() bool {
+					c, err := o.sdk.Counters().Get(o.t.Context(), "acknowledged")
+					return err == nil && c.Value == 20
+				})
+			})
+		})
+	}
+}
+
+func TestAFounderThatHasLostItsDiskStopsAndTheOthersGoOn(t *testing.T) {
+	testenv.Slow(t)
+	operate(t, Options{Nodes: 3, Shards: 1}, func(o *operator) {
+		all := o.list()
+		o.must(all[0].stop())
+		if err := o.replaceDisk(all[0], disk.New()); !errors.Is(err, node.ErrSecondCluster) {
+			t.Fatalf("the founder stopped with %v, want ErrSecondCluster", err)
+		}
+		o.must(all[1].stop())
+		all[0].join = []string{}
+		all[0].start() // so that n2 finds the second cluster at --join
+		time.Sleep(100 * time.Millisecond)
+		all[1].join = []string{fmt.Sprint(all[0].ip, ":", gossipPort)}
+		all[1].start()
+		time.Sleep(30 * time.Second)
+		o.must(o.writeEveryType())
+	})
+}

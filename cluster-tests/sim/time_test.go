@@ -1,0 +1,228 @@
+package sim
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"google.golang.org/grpc/metadata"
+
+	keyspb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
+	counterspb "github.com/holdfastdb/holdfast/api/pb/counters"
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/admin/audit"
+	"github.com/holdfastdb/holdfast/client/counters"
+	"github.com/holdfastdb/holdfast/client/links"
+	"github.com/holdfastdb/holdfast/client/queues"
+	"github.com/holdfastdb/holdfast/client/sessions"
+	"github.com/holdfastdb/holdfast/internal/testenv"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+const day = 24 * time.Hour
+
+// reboot cuts the power of all servers, and starts some with a clock that is ahead.
+func (o *operator) reboot(ahead time.Duration, servers ...*server) {
+	for _, s := range o.list() {
+		s.powerCut(100)
+		s.skew.Store(0)
+	}
+	for _, s := range servers {
+		s.skew.Store(int64(ahead))
+		s.start()
+	}
+}
+
+// limitRefills fails the test unless a limit of 2 in 2 s denies a third check, and allows one 3 s later.
+func (o *operator) limitRefills() {
+	o.t.Helper()
+	for i := range 6 {
+		name := fmt.Sprint("client", i)
+		for _, want := range []bool{true, true, false} {
+			if d, err := o.check(o.t.Context(), name); err != nil || d.Allowed != want {
+				o.t.Fatalf("%s: got %+v, %v; want allowed %v", name, d, err, want)
+			}
+		}
+		time.Sleep(3 * time.Second)
+		if d, err := o.check(o.t.Context(), name); err != nil || !d.Allowed {
+			o.t.Fatalf("%s after 3 s: got %+v, %v; want it allowed", name, d, err)
+		}
+	}
+}
+
+// With two nodes, no comparison shows which clock is wrong.
+func TestOneWrongClockAtBootDoesNoLastingHarm(t *testing.T) {
+	testenv.Slow(t)
+	for _, ahead := range []time.Duration{day, -day} {
+		operate(t, Options{Nodes: 3, Shards: 4}, func(o *operator) {
+			all := o.list()
+			login, err := o.sdk.Sessions().Create(o.t.Context(), sessions.Login{UserID: "alice", AbsoluteTimeout: time.Hour})
+			o.must(err)
+			time.Sleep(5 * time.Minute) // idle shards are then far behind
+			o.reboot(ahead, all[2])
+			all[0].start()
+			if h := o.awaitFinding("clock_wrong"); h.Healthy {
+				t.Errorf("got %v, want it unhealthy", h)
+			}
+			o.must(o.writeEveryType())
+			all[1].start()
+			time.Sleep(20 * time.Second)
+			all[2].skew.Store(0)
+			o.awaitHealthy()
+			o.limitRefills()
+			if v, err := o.sdk.Sessions().Validate(o.t.Context(), login.Token); err != nil || !v.Valid {
+				t.Errorf("a session of an hour: got %+v, %v", v, err)
+			}
+		})
+	}
+}
+
+func TestShardTimeCanBeSetBackAfterAllClocksWereAhead(t *testing.T) {
+	testenv.Slow(t)
+	operate(t, Options{Nodes: 3, Shards: 2}, func(o *operator) {
+		ctx, q, users := o.t.Context(), o.sdk.Queues(), o.sdk.Sessions()
+		login := func(life time.Duration) sessions.Tokens {
+			tokens, err := users.Create(ctx, sessions.Login{UserID: "alice", AbsoluteTimeout: life, IdleTimeout: life})
+			o.must(err)
+			return tokens
+		}
+		valid := func(tokens sessions.Tokens) bool {
+			v, err := users.Validate(ctx, tokens.Token)
+			o.must(err)
+			return v.Valid
+		}
+		leased := func(queue string) []*queues.Task {
+			tasks, err := q.Lease(ctx, queues.LeaseRequest{Queue: queue, Max: 1000, Duration: 12 * time.Hour})
+			o.must(err)
+			return tasks
+		}
+		expired, nextWeek := login(time.Hour), time.Now().Add(7*day).Truncate(time.Second)
+		link, err := o.sdk.Links().Create(ctx, &links.CreateRequest{LongUrl: "https://example.com/", ExpiresAt: timestamppb.New(time.Now().Add(time.Hour))})
+		o.must(err)
+		o.ok(o.sdk.Counters().Add(ctx, "expired", 1, counters.TTL(time.Hour)))
+		keys := keyspb.NewKeysClient(o.sdk.Conn())
+		o.ok(keys.CreateKey(ctx, &keyspb.CreateKeyRequest{Name: "expired", Grants: []string{"read"}, ExpiresAt: link.ExpiresAt}))
+		later, err := q.Enqueue(ctx, queues.NewTask{Queue: "later", RunAt: nextWeek})
+		o.must(err)
+		o.ok(q.PutSchedule(ctx, queues.NewSchedule{Name: "often", Cron: "* * * * *", Task: queues.NewTask{Queue: "cron"}}))
+		time.Sleep(2 * time.Minute)
+
+		const ahead = 3 * time.Hour
+		o.reboot(ahead, o.list()...)
+		o.awaitHealthy()
+		time.Sleep(3 * time.Minute)
+		revoked, alive := login(day), login(10*time.Minute)
+		o.ok(users.Revoke(ctx, revoked.SessionID))
+		o.ok(q.Enqueue(ctx, queues.NewTask{Queue: "delayed", Delay: 5 * time.Minute}))
+		for range 6 { // for several steps of a rewind
+			o.ok(q.EnqueueBatch(ctx, "many", make([]queues.NewTask, 500)))
+		}
+		once := func() int64 {
+			change, err := counterspb.NewCountersClient(o.sdk.Conn()).Add(metadata.AppendToOutgoingContext(ctx, serve.HeaderIdempotency, "once"), &counterspb.AddRequest{Key: "once"})
+			o.must(err)
+			return change.Value
+		}
+		once()
+
+		o.reboot(0, o.list()...)
+		if h := o.awaitFinding("shard_time"); h.Healthy {
+			t.Fatalf("got %v, want it unhealthy", h)
+		}
+		stop := o.keepAdding("during")
+		o.await("the reset is accepted", func() bool {
+			_, err := o.api.ResetTime(ctx, &pb.ResetTimeRequest{})
+			return err == nil
+		})
+		o.leader(1).kill() // the next leader must finish it
+		for _, s := range o.list() {
+			s.start()
+		}
+		o.awaitHealthy()
+		if added, got := stop(), o.counter("during"); got != added {
+			t.Errorf("%d additions were acknowledged during the reset, but the counter is %d", added, got)
+		}
+
+		o.limitRefills()
+		if valid(expired) || valid(revoked) || !valid(alive) {
+			t.Errorf("valid sessions: expired %v, revoked %v, alive %v", valid(expired), valid(revoked), valid(alive))
+		}
+		if l, err := o.sdk.Links().Resolve(ctx, &links.ResolveRequest{ShortCode: link.ShortCode}); err != nil || !l.Expired || o.counter("expired") != 0 {
+			t.Errorf("got the link %v, %v and the counter %d; want both expired", l, err, o.counter("expired"))
+		}
+		list, err := keys.ListKeys(ctx, &keyspb.ListKeysRequest{})
+		o.must(err)
+		if !slices.ContainsFunc(list.Keys, func(k *keyspb.Key) bool { return k.Name == "expired" && k.ExpiresAt.AsTime().Before(time.Now()) }) {
+			t.Errorf("got the keys %v, want one that has expired", list.Keys)
+		}
+		if task, err := q.Task(ctx, later); err != nil || !task.RunAt.Equal(nextWeek) {
+			t.Errorf("a task from before the jump: got %+v, %v; want it to run at %v", task, err, nextWeek)
+		}
+		if got := once(); got != 1 || len(leased("delayed")) != 0 || len(leased("many")) != 1000 {
+			t.Errorf("a retry got %d, want 1; or the wrong tasks are ready", got)
+		}
+		fired := leased("cron")
+		time.Sleep(11 * time.Minute)
+		if valid(alive) || len(leased("delayed")) != 1 {
+			t.Error("a session of 10 minutes is valid, or a task with a delay of 5 is not ready")
+		}
+		soon := leased("cron")
+		if len(soon) < 10 {
+			t.Errorf("a schedule for every minute fired %d times in 11 minutes", len(soon))
+		}
+		o.checkAudited(ctx, "ResetTime")
+		seen := make(map[time.Time]bool)
+		for _, task := range append(fired, soon...) {
+			if seen[task.Occurrence] {
+				t.Errorf("the schedule fired twice for %v", task.Occurrence)
+			}
+			seen[task.Occurrence] = true
+		}
+		_, err = o.checkAgreement(ctx)
+		o.must(err)
+	})
+}
+
+func (o *operator) counter(key string) int64 {
+	c, err := o.sdk.Counters().Get(o.t.Context(), key)
+	o.must(err)
+	return c.Value
+}
+
+// keepAdding adds to a counter until stop is called, which returns the number of additions.
+func (o *operator) keepAdding(key string) (stop func() int64) {
+	stopped, total := make(chan struct{}), make(chan int64)
+	go func() {
+		for added := int64(0); ; added++ {
+			select {
+			case <-stopped:
+				total <- added
+				return
+			case <-time.After(time.Millisecond):
+			}
+			if _, err := o.sdk.Counters().Add(o.t.Context(), key, 1); errors.Is(err, client.ErrUnavailable) {
+				added-- // it had no effect
+			} else if err != nil {
+				o.t.Error(err)
+			}
+		}
+	}()
+	return func() int64 {
+		close(stopped)
+		return <-total
+	}
+}
+
+func (o *operator) checkAudited(ctx context.Context, operation string) {
+	for record, err := range o.sdk.Audit().Records(ctx, &audit.Filter{}) {
+		if o.must(err); record.Operation == operation && record.Outcome == "OK" {
+			return
+		}
+	}
+	o.t.Errorf("the audit log has no record of %s", operation)
+}
