@@ -4,9 +4,10 @@
 # Each node needs its own name.
 #name: n1
 
-# Choose one. Remove bootstrap after the first start: on an empty disk it would create a second cluster.
-#bootstrap: true
-#join: [10.0.0.1:7402]
+# The same on all nodes: the gossip address of each, and the node that founds the cluster when all of them answer.
+# A single node needs bootstrap: true instead. Remove that before you add another node.
+#join: [10.0.0.1:7402, 10.0.0.2:7402, 10.0.0.3:7402]
+#founder: n1
 
 # Other users of this machine need credentials too. Without admin_key_file, the first key is printed to the journal.
 auth: true

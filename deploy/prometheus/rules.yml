@@ -2,6 +2,30 @@
 groups:
 - name: holdfast
   rules:
+  - alert: HoldfastUnhealthy
+    expr: max by (job, kind) (holdfast_cluster_findings{level="error"}) > 0
+    for: 5m
+    labels: {severity: critical}
+    annotations:
+      summary: "The cluster is not healthy: {{ $labels.kind }}."
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastunhealthy
+
+  - alert: HoldfastHealthWarning
+    expr: max by (job, kind) (holdfast_cluster_findings{level="warning"}) > 0
+    for: 30m
+    labels: {severity: warning}
+    annotations:
+      summary: "The health of the cluster has a warning: {{ $labels.kind }}."
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfasthealthwarning
+
+  - alert: HoldfastShardTimeOff
+    expr: max by (job, shard) (abs(holdfast_shard_time_offset_seconds)) > 5
+    for: 2m
+    labels: {severity: critical}
+    annotations:
+      summary: "The time of shard {{ $labels.shard }} differs from its leader's clock."
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastshardtimeoff
+
   - alert: HoldfastShardWithoutLeader
     expr: sum by (job, shard) (holdfast_shard_leader) != 1
     for: 30s

@@ -441,3 +441,45 @@ tests:
       exp_annotations:
         summary: Follow-ups and notices of tasks are not being delivered.
         runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastoutboxstalled
+
+- interval: 1m
+  input_series:
+  - {series: 'holdfast_cluster_findings{job="holdfast",instance="a",kind="disk_full",level="error"}', values: '1x5'}
+  - {series: 'holdfast_cluster_findings{job="holdfast",instance="a",kind="disk_slow",level="warning"}', values: '1x5'}
+  alert_rule_test:
+  - {alertname: HoldfastUnhealthy, eval_time: 4m}
+  - alertname: HoldfastUnhealthy
+    eval_time: 5m
+    exp_alerts:
+    - exp_labels: {severity: critical, job: holdfast, kind: disk_full}
+      exp_annotations:
+        summary: "The cluster is not healthy: disk_full."
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastunhealthy
+
+- interval: 1m
+  input_series:
+  - {series: 'holdfast_cluster_findings{job="holdfast",instance="a",kind="work_paused",level="warning"}', values: '1x30'}
+  - {series: 'holdfast_cluster_findings{job="holdfast",instance="a",kind="disk_full",level="error"}', values: '1x30'}
+  alert_rule_test:
+  - {alertname: HoldfastHealthWarning, eval_time: 29m}
+  - alertname: HoldfastHealthWarning
+    eval_time: 30m
+    exp_alerts:
+    - exp_labels: {severity: warning, job: holdfast, kind: work_paused}
+      exp_annotations:
+        summary: "The health of the cluster has a warning: work_paused."
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfasthealthwarning
+
+- interval: 1m
+  input_series:
+  - {series: 'holdfast_shard_time_offset_seconds{job="holdfast",instance="a",shard="1"}', values: '86400x2'}
+  - {series: 'holdfast_shard_time_offset_seconds{job="holdfast",instance="a",shard="2"}', values: '0.4x2'}
+  alert_rule_test:
+  - {alertname: HoldfastShardTimeOff, eval_time: 1m}
+  - alertname: HoldfastShardTimeOff
+    eval_time: 2m
+    exp_alerts:
+    - exp_labels: {severity: critical, job: holdfast, shard: 1}
+      exp_annotations:
+        summary: "The time of shard 1 differs from its leader's clock."
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastshardtimeoff
