@@ -147,7 +147,7 @@ func DecodeEntry(b []byte) (Entry, error) {
 	e := Entry{Kind: EntryKind(d.Byte()), Time: Time(d.Varint())}
 	if b[0] == entryVersionLevel {
 		e.Level = int(d.Uint32())
-		if e.Level == 0 || (e.Kind != Commands && e.Kind != Sweep) {
+		if e.Level == 0 || (e.Kind != Commands && e.Kind != Sweep && e.Kind != TermStart) {
 			d.Fail()
 		}
 	}

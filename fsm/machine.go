@@ -38,6 +38,7 @@ type Applied struct {
 	Half          Half
 	// Rewind is zero unless shard time is being set back.
 	Rewind Rewind
+	Outage Outage
 }
 
 // Machine is the replicated state machine of one shard. Apply, Flush, Reload and Query must not run concurrently;
@@ -275,6 +276,11 @@ func (m *Machine) applyEntry(e *LogEntry, out *Outcome) error {
 			step = m.rewindSome
 		}
 		return m.fault(contain(m.reg.stack, func() error { return step(&tx) }))
+	case TermStart:
+		if entry.Level >= RulesLevel {
+			m.beginTerm(before.Time)
+		}
+		return nil
 	case SetBack:
 		m.beginRewind(entry.Time)
 		return nil
@@ -345,6 +351,9 @@ func ReadApplied(r kv.Reader) (Applied, error) {
 	if len(d.Rest()) > 0 {
 		a.Rewind = Rewind{From: Time(d.Varint()), To: Time(d.Varint())}
 	}
+	if len(d.Rest()) > 0 {
+		a.Outage = Outage{From: Time(d.Varint()), To: Time(d.Varint())}
+	}
 	if err := d.End("applied index"); err != nil {
 		return Applied{}, err
 	}
@@ -372,11 +381,16 @@ func appendApplied(dst []byte, a *Applied) []byte {
 	dst = binary.AppendUvarint(dst, a.Term)
 	dst = binary.AppendVarint(dst, int64(a.Time))
 	dst = binary.AppendUvarint(dst, a.Clients)
-	if a.OneShots != 0 || a.Rewinding() { // the remaining fields are optional
+	// The remaining fields are optional, but each needs the ones before it.
+	hasOutage := a.Outage != Outage{}
+	if a.OneShots != 0 || a.Rewinding() || hasOutage {
 		dst = binary.AppendUvarint(dst, a.OneShots)
 	}
-	if a.Rewinding() {
+	if a.Rewinding() || hasOutage {
 		dst = binary.AppendVarint(binary.AppendVarint(dst, int64(a.Rewind.From)), int64(a.Rewind.To))
+	}
+	if hasOutage {
+		dst = binary.AppendVarint(binary.AppendVarint(dst, int64(a.Outage.From)), int64(a.Outage.To))
 	}
 	return dst
 }

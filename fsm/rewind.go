@@ -86,7 +86,7 @@ func (m *Machine) rewindSome(tx *Tx) error {
 		if first, err := firstExpiry(m.batch, m.swept); err != nil || (first != 0 && first <= r.From) {
 			return errors.Join(err, m.sweep(tx))
 		}
-		m.applied.Time = r.To
+		m.applied.Time, m.applied.Outage = r.To, Outage{}
 	}
 	// The step reads the store, so nothing may be only in memory.
 	m.dropRows()

@@ -177,6 +177,10 @@ const Level = 7
 // voters of the catalog depend on zones.
 const HealthLevel = 7
 
+// RulesLevel is the feature level from which tasks back off after an expired lease, cancellations last, windows of limits
+// carry debts, and a rotation of a session replaces its refresh tokens; docs/operations/upgrade.md has the whole list.
+const RulesLevel = 7
+
 // MinLevel is the lowest feature level whose clusters, data directories and log entries this build accepts.
 const MinLevel = 4
 

@@ -167,6 +167,8 @@ type Status struct {
 	// CertificateExpiry is the result of Config.CertificateExpiry.
 	CertificateExpiry time.Time `json:",omitzero"`
 	Version           string    `json:",omitempty"`
+	// DiskHangs is true while a write to its Raft logs takes so long that it does not lead.
+	DiskHangs bool `json:",omitempty"`
 	// SyncTime is the usual duration of a sync of its Raft logs.
 	SyncTime time.Duration `json:",omitempty"`
 	// ClockAhead is how far its clock is ahead of a majority's, or 0 if it is right. ClockDisputed is true if it differs
@@ -197,7 +199,7 @@ func (n *Node) LocalStatus() Status {
 func (n *Node) statusWithoutGroups() Status {
 	s := Status{NodeID: n.ID(), DiskFull: n.full.Load(), DiskLow: n.low.Load(), DiskSpare: n.spare.Load(), Version: n.cfg.Version}
 	s.SyncTime, s.ClockAhead, s.ClockDisputed = n.syncs.Usual(), -n.rightTimeAhead(), n.clockDisputed.Load()
-	s.Silent, s.Settings = n.Silent(), n.cfg.Settings
+	s.Silent, s.Settings, s.DiskHangs = n.Silent(), n.cfg.Settings, n.diskPending() > diskStall
 	if n.cfg.CertificateExpiry != nil {
 		s.CertificateExpiry = n.cfg.CertificateExpiry()
 	}

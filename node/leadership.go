@@ -76,6 +76,8 @@ func (n *Node) checkFit(ctx context.Context, g *shard.Group, replicaID string) (
 		return 0, errors.New("it does not answer: try again later")
 	case status.DiskFull:
 		return 0, errors.New("its disk is nearly full: make room first")
+	case status.DiskHangs:
+		return 0, errors.New("its disk hangs: repair it first")
 	case !n.clockFits(ctx, nodeID):
 		return 0, errors.New("its clock is wrong: set it right first")
 	}
@@ -143,6 +145,9 @@ func (n *Node) Transfer(ctx context.Context, group uint32, nodeID string) error 
 	}
 	if leader == nodeID {
 		return nil
+	}
+	if t := n.topology.Load(); t != nil && !slices.Contains(n.voters(group, t), nodeID) {
+		return fmt.Errorf("node %s has no vote in shard %d: see holdfast cluster shards", n.nameOf(nodeID), group)
 	}
 	request, err := json.Marshal(transferRequest{group, nodeID})
 	if err != nil {

@@ -9,7 +9,9 @@ import (
 	"sync"
 	"time"
 
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/protocol/clusterid"
 	"github.com/holdfastdb/holdfast/node/datadir"
 	"github.com/holdfastdb/holdfast/node/gossip"
 	"github.com/holdfastdb/holdfast/node/lineage"
@@ -69,7 +71,8 @@ func (n *Node) expelled(reason error) {
 	case errors.Is(reason, raftnet.ErrRemoved):
 		reason = ErrRemoved
 	case errors.Is(reason, raftnet.ErrOlderCopy):
-		reason = fmt.Errorf("%w: another node has seen a later state of %s, so it may lack acknowledged writes. Put the newest copy back; if there is none, %s",
+		n.lineage.Retract()
+		reason = fmt.Errorf("%w, or another copy of it has run: another node has seen a state that %s has not passed. Keep all copies, and put back the one that ran last; if there is none, %s",
 			ErrOlderCopy, n.cfg.Dir, datadir.AdviceReplace)
 	case errors.As(reason, &twin):
 		reason = fmt.Errorf("another process with the identity of this node runs at %s, so %s is a copy of its data directory: "+
@@ -117,21 +120,25 @@ func (n *Node) announceLineage() {
 
 // missAbsent tells whatever runs at the addresses of absent members that they are missed.
 func (n *Node) missAbsent(t *catalog.Topology) {
-	if !slices.Contains(n.voters(catalogGroup, t), n.ID()) { // a few senders are enough
+	const few = 5
+	if len(t.Nodes) > few && !slices.Contains(n.voters(catalogGroup, t), n.ID()) { // a few senders are enough
 		return
 	}
 	for _, node := range t.Nodes {
 		if node.State != catalog.Removed && !n.alive(node.ID) {
 			proof := joinProof(n.secret, proofOfMissing, t.Cluster.ID, node.Name)
-			n.gossip.Miss(node.Gossip, gossip.Missed{ClusterID: t.Cluster.ID, Created: int64(t.Cluster.Created), Name: node.Name, Proof: proof})
+			n.gossip.Miss(node.Gossip, gossip.Missed{ClusterID: t.Cluster.ID, Name: node.Name, Proof: proof})
 		}
 	}
 }
 
-// missed stops this node if it has founded a cluster in the place of a member of an older one.
+// missed stops this node if it has founded a cluster in the place of a member of another one.
 func (n *Node) missed(m gossip.Missed) {
 	t := n.topology.Load()
-	if t == nil || len(t.Nodes) > 1 || m.ClusterID == t.Cluster.ID || m.Name != n.cfg.Name || m.Created >= int64(t.Cluster.Created) {
+	if t == nil || len(t.Nodes) > 1 || m.ClusterID == t.Cluster.ID || m.Name != n.cfg.Name {
+		return
+	}
+	if clusterid.Parse(t.Cluster.ID).Recoveries > 0 || n.wasRestored() { // then the sender is a leftover
 		return
 	}
 	// Any other sender could also join this node's cluster; see mayJoin.
@@ -139,8 +146,16 @@ func (n *Node) missed(m gossip.Missed) {
 		return
 	}
 	n.replaced.Do(func() {
-		n.cfg.OnFatal(fmt.Errorf("%w: cluster %.64s has a member %s at this address, but %s belongs to a newer cluster of only this node. "+
+		n.cfg.OnFatal(fmt.Errorf("%w: cluster %.64s has a member %s at this address, but %s belongs to another cluster of only this node. "+
 			"If the member's disk is not mounted, mount it; if its data is lost, start with --join instead of --bootstrap and a new data directory. "+
-			"Keep %[4]s if clients have written to it", ErrSecondCluster, m.ClusterID, m.Name, n.cfg.Dir))
+			"To start a new cluster on purpose, stop all nodes of the old one first. Keep %[4]s if clients have written to it", ErrSecondCluster, m.ClusterID, m.Name, n.cfg.Dir))
 	})
+}
+
+// wasRestored reports whether a backup was or is being restored into the cluster.
+func (n *Node) wasRestored() bool {
+	view := n.CatalogView()
+	defer view.Close()
+	restore, err := fsm.ReadRestore(view)
+	return err == nil && (restore.Phase != fsm.Idle || restore.Base > 0)
 }

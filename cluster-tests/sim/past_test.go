@@ -48,7 +48,7 @@ func TestANodeWhoseDiskWasPutBackStopsBeforeItLosesWrites(t *testing.T) {
 				o.must(errors.Join(all[0].stop(), all[2].stop()))
 
 				all[1].start()
-				for range 3 { // a supervisor starts it again
+				for range 20 { // a supervisor starts it again
 					if err := o.replaceDisk(all[2], snapshot); !errors.Is(err, node.ErrOlderCopy) {
 						t.Fatalf("the node stopped with %v, want ErrOlderCopy", err)
 					}
@@ -62,6 +62,19 @@ func TestANodeWhoseDiskWasPutBackStopsBeforeItLosesWrites(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestAFounderWithoutItsDiskStopsWhateverItsClockSays(t *testing.T) {
+	testenv.Slow(t)
+	operate(t, Options{Nodes: 3, Shards: 1}, func(o *operator) {
+		all := o.list()
+		all[2].kill()
+		all[0].kill()
+		all[0].skew.Store(int64(-day))
+		if err := o.replaceDisk(all[0], disk.New()); !errors.Is(err, node.ErrSecondCluster) {
+			t.Errorf("the founder stopped with %v, want ErrSecondCluster", err)
+		}
+	})
 }
 
 func TestAFounderThatHasLostItsDiskStopsAndTheOthersGoOn(t *testing.T) {

@@ -168,5 +168,5 @@ func logTable(c *cli.CLI, log *datadir.StoredLog) error {
 
 var entryNames = map[fsm.EntryKind]string{
 	fsm.Commands: "commands", fsm.TermStart: "term start", fsm.Sweep: "sweep", fsm.Nudge: "nudge",
-	fsm.Checksum: "checksum", fsm.OldChecksum: "old checksum",
+	fsm.Checksum: "checksum", fsm.OldChecksum: "old checksum", fsm.Split: "split", fsm.Skip: "skip", fsm.SetBack: "set back",
 }

@@ -12,7 +12,6 @@ import (
 // lost the member's data and founded another cluster.
 type Missed struct {
 	ClusterID string `json:"c"`
-	Created   int64  `json:"t"` // when the cluster was founded, in milliseconds since 1970
 	Name      string `json:"n"` // of the member
 	Proof     []byte `json:"p"` // of the join secret
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/rand"
 	"maps"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -29,9 +30,10 @@ type Book struct {
 	written atomic.Bool   // the directory has changed since the last mark
 	urgent  chan struct{} // another node has started
 
-	mu      sync.Mutex
-	record  Record // Own is stored already, so that no node sees a mark that a power cut could undo
-	unsaved bool   // Seen has changed
+	mu        sync.Mutex
+	record    Record // Own is stored already, so that no node sees a mark that a power cut could undo
+	unsaved   bool   // the record has changed
+	retracted bool
 }
 
 // Open adds a start to a stored record. cluster returns the id of the node's cluster, and store makes a record durable.
@@ -89,6 +91,18 @@ func (b *Book) Accept(nodeID string, h History) bool {
 	return true
 }
 
+// Retract takes this start out of the history, because another node has refused it. Otherwise a supervisor that restarts the
+// node again and again would make the missing mark look like one from long ago.
+func (b *Book) Retract() {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.retracted, b.unsaved = true, true
+	select {
+	case b.urgent <- struct{}{}:
+	default:
+	}
+}
+
 // Written notes that the directory has changed. It does not block.
 func (b *Book) Written() { b.written.Store(true) }
 
@@ -116,11 +130,15 @@ func (b *Book) Run(ctx context.Context, announce func()) {
 func (b *Book) save(advance bool) {
 	b.mu.Lock()
 	r, unsaved := Record{Own: b.record.Own, Seen: maps.Clone(b.record.Seen), Cluster: b.cluster()}, b.unsaved
+	retracted := b.retracted
 	b.unsaved = false
 	b.mu.Unlock()
-	if advance {
+	switch {
+	case retracted:
+		r.Own = slices.DeleteFunc(slices.Clone(r.Own), func(m Mark) bool { return m.Start == b.start })
+	case advance:
 		r.Own = r.Own.Advance(b.start)
-	} else if !unsaved {
+	case !unsaved:
 		return
 	}
 	err := b.store(r)
@@ -130,5 +148,7 @@ func (b *Book) save(advance bool) {
 		b.unsaved = true
 		return
 	}
-	b.record.Own = r.Own
+	if !retracted { // until the process ends, other nodes must see the history that they have refused
+		b.record.Own = r.Own
+	}
 }

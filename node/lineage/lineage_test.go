@@ -32,10 +32,13 @@ func TestAnOlderCopyIsRefusedHoweverOftenItStarts(t *testing.T) {
 	if !peer.Accept("n1", original.open().Own()) {
 		t.Fatal("the original was refused")
 	}
-	for start := range maxStarts - 1 {
-		if peer.Accept("n1", older.open().Own()) {
+	for start := range 3 * maxStarts {
+		book := older.open()
+		if peer.Accept("n1", book.Own()) {
 			t.Fatalf("start %d of the copy was accepted", start+1)
 		}
+		book.Retract()
+		book.save(false)
 	}
 	for range 3 * maxStarts {
 		original.open()

@@ -73,3 +73,17 @@ func TestTheCatalogSurvivesAZoneInWhateverOrderNodesJoin(t *testing.T) {
 		}
 	})
 }
+
+func TestTheBalancerLeavesAReplicaThatAnOperatorHasChosenAsLeader(t *testing.T) {
+	top := zoned("abca")
+	for id := range uint32(4) {
+		s := catalog.Shard{ID: id + 1, Leader: "n0"}
+		for _, n := range top.Nodes[:3] {
+			s.Replicas = append(s.Replicas, catalog.Replica{Node: n.ID, Role: catalog.Voter})
+		}
+		top.Shards = append(top.Shards, s)
+	}
+	if steps := placement.Plan(top, placement.View{}); len(steps) > 0 {
+		t.Errorf("got the steps %+v, want none", steps)
+	}
+}

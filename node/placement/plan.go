@@ -192,10 +192,17 @@ func (p *planner) trim(s *catalog.Shard) {
 // spare orders a shard's replicas by how well the shard can do without them. The last one is the first to go.
 func (p *planner) spare(s *catalog.Shard) func(a, b catalog.Replica) int {
 	zoneOf := func(node string) int { return p.inZone(s, p.zone(node), "") }
+	unpinned := func(node string) int {
+		if node == s.Leader {
+			return 0
+		}
+		return 1
+	}
 	return func(a, b catalog.Replica) int {
 		return cmp.Or(
 			cmp.Compare(p.fates[a.Node], p.fates[b.Node]), cmp.Compare(p.v.Away[a.Node], p.v.Away[b.Node]),
-			cmp.Compare(zoneOf(a.Node), zoneOf(b.Node)), cmp.Compare(p.load[a.Node], p.load[b.Node]), cmp.Compare(a.Gen, b.Gen),
+			cmp.Compare(zoneOf(a.Node), zoneOf(b.Node)), cmp.Compare(unpinned(a.Node), unpinned(b.Node)),
+			cmp.Compare(p.load[a.Node], p.load[b.Node]), cmp.Compare(a.Gen, b.Gen),
 		)
 	}
 }
@@ -319,7 +326,7 @@ func (p *planner) moveIfBetter(s *catalog.Shard, from, to string, keep int) bool
 	switch old, next := p.inZone(s, p.zone(from), from), p.inZone(s, p.zone(to), from); {
 	case next < old:
 		p.add(s, to, "", "zone %q has no replica of shard %d", p.zone(to), s.ID)
-	case next == old && p.load[from] > keep && p.load[from] >= p.load[to]+2:
+	case next == old && from != s.Leader && p.load[from] > keep && p.load[from] >= p.load[to]+2:
 		p.add(s, to, "", "%s has %d replicas, %s has %d", p.name(from), p.load[from], p.name(to), p.load[to])
 	default:
 		return false

@@ -32,9 +32,10 @@ func (n *Net) noteAnswer(nodeID string, err error) {
 	case err == nil:
 		c = contact{absentAt: c.absentAt, known: true}
 	case errors.Is(err, errTimeout), errors.Is(err, errStreamEnded), errors.Is(err, context.DeadlineExceeded):
-		if c.silentAt = time.Now(); c.silentSince.IsZero() {
-			c.silentSince = c.silentAt
+		if time.Since(c.silentAt) >= forgetSilence { // it may have answered in between, if it had been asked
+			c.silentSince = time.Now()
 		}
+		c.silentAt = time.Now()
 		if c.known {
 			c.absentAt = c.silentAt
 		}

@@ -130,7 +130,7 @@ func (g *Group) append(e *fsm.Entry, size int) proposed {
 	g.clock.stamping.RLock()
 	defer g.clock.stamping.RUnlock()
 	e.Time = g.clock.now()
-	if e.Kind == fsm.Commands || e.Kind == fsm.Sweep {
+	if e.Kind == fsm.Commands || e.Kind == fsm.Sweep || (e.Kind == fsm.TermStart && g.cfg.Level() >= fsm.RulesLevel) {
 		e.Level = min(g.cfg.Level(), fsm.Level)
 	}
 	return proposed{in.raft.Apply(e.Append(make([]byte, 0, size)), enqueueTimeout), in}

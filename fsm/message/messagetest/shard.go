@@ -104,6 +104,14 @@ func (s *Shard) Sweep() {
 	}
 }
 
+// Outage lets some milliseconds pass without a leader.
+func (s *Shard) Outage(ms fsm.Time) {
+	s.t.Helper()
+	s.apply(fsm.Entry{Kind: fsm.Nudge})
+	s.Now += ms
+	s.apply(fsm.Entry{Kind: fsm.TermStart, Level: s.Level})
+}
+
 // Rewind sets the time back by some milliseconds.
 func (s *Shard) Rewind(ms fsm.Time) {
 	s.t.Helper()

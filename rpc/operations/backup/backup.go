@@ -87,7 +87,7 @@ func open(env serve.Env, o Options, names []string) *serve.Service {
 	var work sync.WaitGroup
 	if o.Schedule.Dir != "" {
 		j := newJob(o.Schedule, env.Log, s.node.Topology, s.copy)
-		out.Metrics, out.Warnings = j.metrics(), j.warnings
+		out.Metrics, out.Findings = j.metrics(), j.findings
 		work.Go(func() { j.run(ctx) })
 	}
 	out.Close = func() {

@@ -65,11 +65,11 @@ func (j *job) metrics() []prometheus.Collector {
 	return []prometheus.Collector{j.success, j.failure, j.duration}
 }
 
-func (j *job) warnings() []serve.Warning {
+func (j *job) findings() []serve.Finding {
 	if !j.failing.Load() {
 		return nil
 	}
-	return []serve.Warning{{Kind: "backup_failing", Advice: "scheduled backups fail on " + serve.ThisNode + ": the log has the reason; check the space and permissions of --backup-dir"}}
+	return []serve.Finding{{Kind: "backup_failing", Advice: "scheduled backups fail on " + serve.ThisNode + ": the log has the reason, such as a lack of space or permissions in --backup-dir"}}
 }
 
 func (j *job) run(ctx context.Context) {

@@ -23,14 +23,14 @@ const (
 )
 
 // health returns the cluster's health according to the survey and the warnings of services.
-func (s *survey) health(warnings []serve.Warning) *pb.ClusterHealth {
+func (s *survey) health(warnings []serve.Finding) *pb.ClusterHealth {
 	h := &pb.ClusterHealth{State: stateHealthy, ZoneMayFail: s.zoneMayFail()}
 	spare := len(s.t.Nodes)
 	for i := range s.groups {
 		g := &s.groups[i]
 		spare = min(spare, g.spare())
 		switch {
-		case g.leader == "" || g.halted || g.rewinding || g.spare() < 0 || s.restore.Phase != fsm.Idle:
+		case g.leader == "" || g.halted || g.rewinding || g.serving < majority(g.voters) || s.restore.Phase != fsm.Idle:
 			h.State, spare = stateUnavailable, 0
 		case !g.healthy() && h.State == stateHealthy:
 			h.State = stateUnderReplicated
@@ -54,6 +54,7 @@ func (s *survey) health(warnings []serve.Warning) *pb.ClusterHealth {
 	add("too_few_nodes", unneeded, s.tooFewNodes())
 	add("peer_unreachable", false, s.cutOffNodes())
 	add("disk_full", unneeded, s.fullDisks())
+	add("disk_hangs", unneeded, s.hangingDisks())
 	add("replica_behind", unneeded, s.behind())
 	if len(h.Findings) == 0 && !unneeded {
 		add("replicas_missing", false, s.incomplete())

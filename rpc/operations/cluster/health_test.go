@@ -193,6 +193,11 @@ func TestHealth(t *testing.T) {
 		"cut between two followers": {3, 3, func(c *scene) {
 			c.report("n2", func(s *NodeStatus) { s.Silent = map[string]time.Duration{"id-n3": 3 * time.Second} })
 		}, stateUnderReplicated, 0, "cannot be reached from n2"},
+		"cut between two followers, in both directions": {3, 3, func(c *scene) {
+			c.report("n2", func(s *NodeStatus) { s.Silent = map[string]time.Duration{"id-n3": time.Minute} })
+			c.report("n3", func(s *NodeStatus) { s.Silent = map[string]time.Duration{"id-n2": time.Minute} })
+		}, stateUnderReplicated, 0, "cannot be reached from n3"},
+		"hanging disk": {3, 3, func(c *scene) { c.report("n2", func(s *NodeStatus) { s.DiskHangs = true }) }, stateUnderReplicated, 0, "the disk of n2 has not finished"},
 		"one late answer": {3, 3, func(c *scene) {
 			c.report("n2", func(s *NodeStatus) { s.Silent = map[string]time.Duration{"id-n3": time.Second} })
 		}, stateHealthy, 1, ""},

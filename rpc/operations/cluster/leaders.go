@@ -108,7 +108,11 @@ func (s *service) setLeaderZone(ctx context.Context, q *pb.ConfigureRequest) (*p
 		return nil, serve.Invalidf("leader_zone cannot be combined with other settings")
 	case zone != "" && !slices.ContainsFunc(t.Nodes, func(n catalog.Node) bool { return n.Zone == zone && n.State != catalog.Removed }):
 		return nil, fsm.Errorf(fsm.NotFound, "no node has the zone %.64q: see holdfast cluster nodes", zone)
-	case q.DryRun:
+	}
+	if groups := look(ctx, s.node).unableToLeadIn(zone); zone != "" && len(groups) > 0 {
+		serve.Warnf(ctx, "zone %q has no voter that may lead %s, so other zones do: give the cluster as many replicas as it has zones, and undrain its nodes", zone, groupNames(groups))
+	}
+	if q.DryRun {
 		return &pb.PlacementPlan{}, nil
 	}
 	reason := "leaders in any zone"
@@ -117,4 +121,18 @@ func (s *service) setLeaderZone(ctx context.Context, q *pb.ConfigureRequest) (*p
 	}
 	call := catalog.Call(catalog.OpSetLeaderZone, catalog.SetLeaderZone{Zone: zone, Reason: reason + ", asked by " + serve.Actor(ctx)})
 	return &pb.PlacementPlan{}, s.placeLeaders(ctx, call, func(t *catalog.Topology) bool { return t.Cluster.LeaderZone == zone })
+}
+
+// unableToLeadIn returns the groups that have no voter in a zone that may lead.
+func (s *survey) unableToLeadIn(zone string) (groups []uint32) {
+	mayLead := func(r replicaSurvey) bool {
+		n, _ := s.t.Node(r.node)
+		return r.role == "voter" && n.Zone == zone && n.State == catalog.Active && !n.NoLeaders
+	}
+	for i := range s.groups {
+		if !slices.ContainsFunc(s.groups[i].replicas, mayLead) {
+			groups = append(groups, s.groups[i].id)
+		}
+	}
+	return groups
 }

@@ -94,6 +94,8 @@ type NodeStatus struct {
 	// CertificateExpiry is zero without TLS.
 	CertificateExpiry time.Time
 	Version           string
+	// DiskHangs is true while a write has not returned for seconds.
+	DiskHangs bool
 	// SlowSync is the usual duration of a write to its disk if that is slow, and otherwise 0.
 	SlowSync time.Duration
 	// ClockAhead is how far its clock is ahead of a majority's, or 0 if it is right. ClockDisputed is true if it differs from

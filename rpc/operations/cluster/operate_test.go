@@ -204,3 +204,14 @@ func TestDrainWaitsUntilNodeHasJoined(t *testing.T) {
 		})
 	}
 }
+
+func TestAZoneThatCannotLeadGetsAWarning(t *testing.T) {
+	c := newScene(4, 3)
+	c.inZones("abcd")
+	for zone, want := range map[string]int{"a": 0, "d": 1} {
+		ctx := serve.WithWarnings(t.Context())
+		if _, err := (&service{c}).Configure(ctx, &pb.ConfigureRequest{LeaderZone: &zone, DryRun: true}); err != nil || len(serve.Warnings(ctx)) != want {
+			t.Errorf("zone %s: got %v and the warnings %q, want %d", zone, err, serve.Warnings(ctx), want)
+		}
+	}
+}

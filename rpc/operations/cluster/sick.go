@@ -39,6 +39,15 @@ func (s *survey) cutOffNodes() (list []string) {
 	return list
 }
 
+func (s *survey) hangingDisks() (list []string) {
+	for i := range s.t.Nodes {
+		if n := &s.t.Nodes[i]; s.answers[n.ID].DiskHangs {
+			list = append(list, fmt.Sprintf("the disk of %s has not finished a write for seconds: check its volume; the node stops if that goes on", n.Name))
+		}
+	}
+	return list
+}
+
 func (s *survey) slowDisks() (list []string) {
 	for i := range s.t.Nodes {
 		if n := &s.t.Nodes[i]; s.answers[n.ID].SlowSync > 0 {

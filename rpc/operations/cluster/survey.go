@@ -38,6 +38,7 @@ type groupSurvey struct {
 	halted    bool          // the leader has halted, so the group serves no requests
 	voters    int           // in the Raft configuration
 	live      int           // voters that are up to date and can write, so that another one can fail
+	serving   int           // like live, but it is enough that the leader reaches them
 	ahead     time.Duration // shard time minus the clock of the leader's node
 	rewinding bool
 }
@@ -120,8 +121,13 @@ func (s *survey) group(id uint32, want int, placed []catalog.Replica, reports []
 		g.voters++
 		// A node that shuts down does not hand leadership over to a node that gossip considers dead.
 		follows := g.leader != "" && r.Term == g.term && (r.State == "follower" || r.State == "leader")
-		writes := !s.answers[r.node].DiskFull && !s.answers[r.node].DiskLow && len(s.cutOff[r.node]) == 0
-		if r.live = r.answered && follows && writes && r.Halted == nil && r.lag <= maxLag && !s.unseen[r.node]; r.live {
+		status, cutFrom := s.answers[r.node], s.cutOff[r.node]
+		writes := !status.DiskFull && !status.DiskLow && !status.DiskHangs && r.Halted == nil
+		serves := r.answered && follows && writes && r.lag <= maxLag && !s.unseen[r.node] && !slices.Contains(cutFrom, s.name(g.leader))
+		if serves {
+			g.serving++
+		}
+		if r.live = serves && len(cutFrom) == 0; r.live {
 			g.live++
 		}
 	}

@@ -27,10 +27,10 @@ const (
 // shareWarnings lets other nodes ask for the warnings of this node's services.
 func shareWarnings(n Node, services []*serve.Service) {
 	n.HandleGather(topicWarnings, func([]byte) ([]byte, error) {
-		var all []serve.Warning
+		var all []serve.Finding
 		for _, service := range services {
-			if service.Warnings != nil {
-				all = append(all, service.Warnings()...)
+			if service.Findings != nil {
+				all = append(all, service.Findings()...)
 			}
 		}
 		return json.Marshal(all)
@@ -49,18 +49,18 @@ func (s *service) examine(ctx context.Context) (*survey, *pb.ClusterHealth) {
 	case answers = <-gathered:
 	case <-late.C: // a service may wait for a disk that hangs
 	}
-	nodes := make(map[serve.Warning][]string) // names
+	nodes := make(map[serve.Finding][]string) // names
 	for id, answer := range answers {
-		var list []serve.Warning
+		var list []serve.Finding
 		_ = json.Unmarshal(answer, &list) // the rest is useful without it
 		for _, w := range list {
 			nodes[w] = append(nodes[w], found.name(id))
 		}
 	}
-	var warnings []serve.Warning
-	for _, w := range slices.SortedFunc(maps.Keys(nodes), func(a, b serve.Warning) int { return cmp.Compare(a.Advice, b.Advice) }) {
+	var warnings []serve.Finding
+	for _, w := range slices.SortedFunc(maps.Keys(nodes), func(a, b serve.Finding) int { return cmp.Compare(a.Advice, b.Advice) }) {
 		slices.Sort(nodes[w])
-		warnings = append(warnings, serve.Warning{Kind: w.Kind, Advice: strings.ReplaceAll(w.Advice, serve.ThisNode, listed(nodes[w]))})
+		warnings = append(warnings, serve.Finding{Kind: w.Kind, Advice: strings.ReplaceAll(w.Advice, serve.ThisNode, listed(nodes[w]))})
 	}
 	return found, found.health(warnings)
 }
@@ -68,7 +68,7 @@ func (s *service) examine(ctx context.Context) (*survey, *pb.ClusterHealth) {
 // watchEvery is how often the leader of the catalog examines the cluster for metrics. A scrape must not wait for other nodes.
 const watchEvery = 15 * time.Second
 
-// watcher is a prometheus.Collector for the cluster's health. Only the leader of the catalog reports it.
+// watcher is a prometheus.Collector for the cluster's health.
 type watcher struct {
 	last                       atomic.Pointer[pb.ClusterHealth]
 	healthy, mayFail, findings *prometheus.Desc
@@ -79,9 +79,9 @@ func (s *service) watch() *watcher {
 	ctx, stop := context.WithCancel(context.Background())
 	var work sync.WaitGroup
 	w := &watcher{
-		healthy:  prometheus.NewDesc("holdfast_cluster_healthy", "1 if the cluster is healthy. Only on the leader of the catalog.", nil, nil),
-		mayFail:  prometheus.NewDesc("holdfast_cluster_may_fail", "How many more nodes may fail without an outage. Only on the leader of the catalog.", nil, nil),
-		findings: prometheus.NewDesc("holdfast_cluster_findings", "Findings of the cluster's health. Only on the leader of the catalog.", []string{"kind", "level"}, nil),
+		healthy:  prometheus.NewDesc("holdfast_cluster_healthy", "1 if the cluster is healthy. Only on the leader of the catalog, if it has one.", nil, nil),
+		mayFail:  prometheus.NewDesc("holdfast_cluster_may_fail", "How many more nodes may fail without an outage. Only on the leader of the catalog, if it has one.", nil, nil),
+		findings: prometheus.NewDesc("holdfast_cluster_findings", "Findings of the cluster's health. Only on the leader of the catalog, if it has one.", []string{"kind", "level"}, nil),
 		close: func() {
 			stop()
 			work.Wait()
@@ -90,7 +90,7 @@ func (s *service) watch() *watcher {
 	work.Go(func() {
 		for sleep.For(ctx, watchEvery) == nil {
 			var health *pb.ClusterHealth
-			if s.leadsCatalog() {
+			if s.reportsHealth() {
 				_, health = s.examine(ctx)
 			}
 			w.last.Store(health)
@@ -99,9 +99,11 @@ func (s *service) watch() *watcher {
 	return w
 }
 
-func (s *service) leadsCatalog() bool {
+// reportsHealth reports whether this node leads the catalog, or knows no node that does.
+func (s *service) reportsHealth() bool {
 	r, ok := s.node.Replica(serve.CatalogGroup)
-	return ok && r.IsLeader() && s.node.Topology() != nil
+	_, _, led := s.node.Leader(serve.CatalogGroup)
+	return ok && s.node.Topology() != nil && (r.IsLeader() || !led)
 }
 
 // Describe implements prometheus.Collector.

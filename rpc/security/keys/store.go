@@ -174,7 +174,8 @@ func decode(setting *catalog.Setting, old *record) (r *record, err error) {
 	if err := proto.Unmarshal(setting.Value, r.StoredKey); err != nil {
 		return nil, err
 	}
-	r.Key.ExpiresAt = message.Moved(setting.Rewound.Date, r.Key.ExpiresAt)
+	created := fsm.Time(r.Key.CreatedAt.AsTime().UnixMilli())
+	r.Key.ExpiresAt = message.Moved(func(t fsm.Time) fsm.Time { return setting.Rewound.Due(t, created) }, r.Key.ExpiresAt)
 	r.Key.OverlapEndsAt = message.Moved(setting.Rewound.Deadline, r.Key.OverlapEndsAt)
 	for _, s := range r.Secrets {
 		s.EndsAt = message.Moved(setting.Rewound.Deadline, s.EndsAt)
