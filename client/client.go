@@ -73,6 +73,9 @@ type Config struct {
 	Dial func(ctx context.Context, addr string) (net.Conn, error)
 	// Tracer traces calls, and passes their trace to the cluster and to enqueued tasks. It is optional.
 	Tracer Tracer
+	// OnWarning is called before a call returns that has succeeded, but will not do what its caller probably expects. It gets
+	// the context of the call, and may be called concurrently. By default, warnings go to slog.Default().
+	OnWarning func(ctx context.Context, warning string)
 }
 
 // Tracer connects a client to a library for distributed tracing. Package otelholdfast has one for OpenTelemetry.
@@ -124,7 +127,7 @@ func Dial(ctx context.Context, cfg Config) (*Client, error) {
 	c, err := conn.Dial(ctx, conn.Config{
 		Addrs: cfg.Addrs, Timeout: cfg.Timeout, DialTimeout: cfg.DialTimeout, AllowOffline: cfg.AllowOffline, Creds: cfg.Creds, Dial: cfg.Dial,
 		APIKey: cfg.APIKey, Token: cfg.Token, AllowPlaintextKey: cfg.AllowPlaintextKey, TLS: cfg.TLS, TLSFiles: conn.TLSFiles(cfg.TLSFiles),
-		Tracer: cfg.Tracer,
+		Tracer: cfg.Tracer, OnWarning: cfg.OnWarning,
 	})
 	if err != nil {
 		return nil, err

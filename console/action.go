@@ -59,6 +59,9 @@ func (h *handler) act(w http.ResponseWriter, r *http.Request, a *action) {
 		calls.once = fmt.Sprintf("%x", sha256.Sum256([]byte(a.Path+"?"+r.Form.Encode())))
 	}
 	done, err := a.Do(q)
+	calls.mu.Lock()
+	done.Warnings = append(done.Warnings, calls.warnings...)
+	calls.mu.Unlock()
 	if serve.KindOf(err) == serve.ApprovalRequired {
 		done, err = page.Done{Message: "Nothing has changed yet: " + page.Message(err), Held: true}, nil
 	}

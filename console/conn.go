@@ -30,6 +30,8 @@ type conn struct {
 	once  string
 	mu    sync.Mutex
 	calls map[string]int // by method
+	// warnings are those of the calls that have succeeded.
+	warnings []string
 }
 
 func auditedMethods(t *serve.Table) map[string]bool {
@@ -70,7 +72,13 @@ func (c *conn) Invoke(ctx context.Context, method string, q, r any, _ ...grpc.Ca
 	}
 	// Services own their requests and may normalize them, while the view still reads its own.
 	request := proto.Clone(q.(proto.Message))
+	ctx = serve.WithWarnings(ctx)
 	err := c.Local.Invoke(metadata.NewOutgoingContext(ctx, md), method, request, r)
+	if err == nil {
+		c.mu.Lock()
+		c.warnings = append(c.warnings, serve.Warnings(ctx)...)
+		c.mu.Unlock()
+	}
 	if serve.IsDenial(err) {
 		c.denied.Store(true)
 	}

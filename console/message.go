@@ -29,8 +29,8 @@ type messages struct {
 
 func (m messages) key() []byte {
 	var secret string
-	if n, ok := m.node.(interface{ JoinSecret() string }); ok && m.node.Topology() != nil { // joining may set the secret
-		secret = n.JoinSecret()
+	if m.node.Topology() != nil { // joining may set the secret
+		secret = m.node.JoinSecret()
 	}
 	key, _ := hkdf.Key(sha256.New, []byte(cmp.Or(secret, m.fallback)), nil, "holdfast console messages", sha256.Size) // the sizes are valid
 	return key
@@ -60,7 +60,8 @@ func (m messages) leave(w http.ResponseWriter, r *http.Request, d page.Done) {
 	if d.Message == "" {
 		return
 	}
-	for _, part := range []page.Done{d, {Message: d.Message, Undo: d.Undo}, {Message: fmt.Sprintf("%.300s", d.Message)}} {
+	first := d.Warnings[:min(len(d.Warnings), 1)]
+	for _, part := range []page.Done{d, {Message: d.Message, Undo: d.Undo, Warnings: first}, {Message: fmt.Sprintf("%.300s", d.Message), Warnings: first}} {
 		if text, err := json.Marshal(part); err == nil && len(text) <= maxMessage {
 			c := messageCookie(r)
 			c.Value = m.signed(r, text)

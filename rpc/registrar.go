@@ -6,8 +6,11 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
+
+	"github.com/holdfastdb/holdfast/internal/protocol/warning"
 
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
 	"github.com/holdfastdb/holdfast/rpc/budget"
@@ -109,7 +112,15 @@ func (s *Server) call(ctx context.Context, t *serve.Table, method string, begin 
 	}
 	return next(ctx, q, &grpc.UnaryServerInfo{FullMethod: method}, func(ctx context.Context, q any) (any, error) {
 		defer s.options.Metrics.requests.called(ctx, t.AreaOf(method), method, q, begin)
-		return t.Call(ctx, method, q.(proto.Message))
+		ctx = serve.WithWarnings(ctx)
+		answer, err := t.Call(ctx, method, q.(proto.Message))
+		if err != nil {
+			return nil, err
+		}
+		for _, text := range serve.Warnings(ctx) {
+			_ = grpc.SetTrailer(ctx, metadata.Pairs(warning.Trailer, warning.Encode(text))) // fails only if the caller has gone
+		}
+		return answer, nil
 	})
 }
 

@@ -1,6 +1,7 @@
 package rpc
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"errors"
@@ -8,6 +9,7 @@ import (
 	"io"
 	"net/http"
 	"net/http/pprof"
+	"slices"
 	"strings"
 
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
@@ -16,6 +18,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/holdfastdb/holdfast/api/openapi"
 	pb "github.com/holdfastdb/holdfast/api/pb/core"
@@ -33,9 +36,10 @@ func (s *Server) newREST(table *serve.Table) (http.Handler, error) {
 	}
 	options := []runtime.ServeMuxOption{
 		runtime.WithUnescapingMode(runtime.UnescapingModeAllCharacters),
-		runtime.WithMarshalerOption(runtime.MIMEWildcard, withFiles{withForms{s.options.Types, jsonBody{&runtime.JSONPb{
+		runtime.WithMarshalerOption(runtime.MIMEWildcard, withWarnings{withFiles{withForms{s.options.Types, jsonBody{&runtime.JSONPb{
 			MarshalOptions: protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true},
-		}}}}),
+		}}}}}),
+		runtime.WithForwardResponseRewriter(addWarnings),
 		runtime.WithErrorHandler(writeProblem),
 		runtime.WithRoutingErrorHandler(known.notFound),
 		runtime.WithMiddlewares(known.admit(table), known.exact),
@@ -111,6 +115,39 @@ func (m withFiles) Marshal(v any) ([]byte, error) {
 		return f.GetData(), nil
 	}
 	return m.Marshaler.Marshal(v)
+}
+
+// warned is a response with warnings.
+type warned struct {
+	response proto.Message
+	warnings []string
+}
+
+func addWarnings(ctx context.Context, response proto.Message) (any, error) {
+	if warnings := serve.Warnings(ctx); len(warnings) > 0 {
+		return warned{response, warnings}, nil
+	}
+	return response, nil
+}
+
+// withWarnings adds the member "warnings" to the JSON of responses that have some.
+type withWarnings struct{ runtime.Marshaler }
+
+func (m withWarnings) Marshal(v any) ([]byte, error) {
+	w, ok := v.(warned)
+	if !ok {
+		return m.Marshaler.Marshal(v)
+	}
+	object, err := m.Marshaler.Marshal(w.response)
+	if err != nil {
+		return nil, err
+	}
+	list, err := json.Marshal(w.warnings)
+	members := bytes.TrimSpace(bytes.TrimPrefix(object, []byte("{")))
+	if members[0] != '}' {
+		list = append(list, ',')
+	}
+	return slices.Concat([]byte(`{"warnings":`), list, members), err
 }
 
 // problems returns a handler that answers errors of handle with a problem document.

@@ -143,7 +143,7 @@ func forGateway(next http.Handler) http.Handler {
 			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(serve.Invalidf("the path of the URL is not UTF-8")))
 			return
 		}
-		marked := *r
+		marked := *r.WithContext(serve.WithWarnings(r.Context()))
 		if r.Method == http.MethodHead {
 			marked.Method = http.MethodGet // package http leaves out the body
 		}

@@ -33,6 +33,7 @@ type Config struct {
 	Creds        credentials.TransportCredentials
 	Dial         func(ctx context.Context, addr string) (net.Conn, error)
 	Tracer       Tracer
+	OnWarning    func(ctx context.Context, warning string)
 
 	APIKey            string
 	Token             func(context.Context) (string, error)
@@ -211,6 +212,7 @@ func (c *Conn) nodeLocked(addr string) (*grpc.ClientConn, error) {
 		grpc.WithDefaultCallOptions(grpc.ForceCodecV2(codec.GRPC{}), grpc.MaxCallRecvMsgSize(math.MaxInt32)),
 		grpc.WithInitialWindowSize(1 << 20), grpc.WithInitialConnWindowSize(4 << 20),
 		grpc.WithDisableServiceConfig(),
+		grpc.WithChainUnaryInterceptor(c.passWarnings),
 	}
 	if c.hasToken() {
 		options = append(options, grpc.WithPerRPCCredentials(bearer{&c.cfg, c.checkPrivate(addr)}))

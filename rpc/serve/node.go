@@ -33,6 +33,8 @@ type Node interface {
 	WatchCatalog(f func()) (stop func())
 	// SyncCatalog makes what CatalogView has returned so far survive a power cut.
 	SyncCatalog() error
+	// JoinSecret returns a secret that all members share. It is only valid once Topology is known. Use it to derive keys.
+	JoinSecret() string
 	// CatalogStatus reports whether this node's catalog has reached the entry with which the node joined, and whether it
 	// has a leader now.
 	CatalogStatus() (complete, led bool)

@@ -139,24 +139,24 @@ type Service struct {
 	// it returns what it has found so far. Both are optional.
 	Caps    []Cap
 	Effects func(ctx context.Context, by func(principal string) bool) ([]Effect, error)
-	// Warnings returns what the cluster's health should mention about this node. It must not wait for other nodes, and is
+	// Findings returns what the cluster's health should mention about this node. It must not wait for other nodes, and is
 	// optional.
-	Warnings func() []Warning
+	Findings func() []Finding
 	// Leave is called when the node starts to shut down and still answers requests. Close is called when the service is
 	// no longer in use.
 	Leave func(context.Context)
 	Close func()
 }
 
-// Warning is a finding that does not make the cluster unhealthy. Equal warnings of several nodes are shown once.
-type Warning struct {
+// Finding is a warning in the cluster's health. Equal findings of several nodes are shown once.
+type Finding struct {
 	// Kind is a stable name in snake_case, such as backup_failing.
 	Kind string
 	// Advice says what is wrong and what to do. Anyone who may read the cluster's status sees it, so it names no data.
 	Advice string
 }
 
-// ThisNode in the advice of a Warning stands for the names of the nodes that have it.
+// ThisNode in the advice of a Finding stands for the names of the nodes that have it.
 const ThisNode = "{node}"
 
 // Gateway registers the REST handlers of a gRPC service.

@@ -3,6 +3,7 @@ package cli
 import (
 	"context"
 	"errors"
+	"fmt"
 	"net"
 	"strconv"
 	"strings"
@@ -49,6 +50,7 @@ func (c *CLI) Dial(ctx context.Context) (*client.Client, error) {
 		return nil, err
 	}
 	cfg.Addrs = c.Addrs
+	cfg.OnWarning = func(_ context.Context, warning string) { c.Warnf("%s", warning) }
 	cl, err := client.Dial(ctx, cfg)
 	switch {
 	case errors.Is(err, client.ErrInvalid):
@@ -59,4 +61,9 @@ func (c *CLI) Dial(ctx context.Context) (*client.Client, error) {
 		return nil, &ExitError{Code: ExitUnreachable, Err: err}
 	}
 	return cl, nil
+}
+
+// Warnf tells the user that a command has worked, but will not do what they probably expect. The exit code stays 0.
+func (c *CLI) Warnf(format string, args ...any) {
+	fmt.Fprintln(c.Stderr, "warning:", printable(fmt.Sprintf(format, args...)))
 }

@@ -94,6 +94,9 @@ func (c *CLI) command(v Verb) *cobra.Command {
 				if err := cl.Conn().Invoke(ctx, "/"+v.Method, request.Interface(), response); err != nil {
 					return err
 				}
+				if err := fillPage(ctx, cl.Conn(), "/"+v.Method, request, response.ProtoReflect()); err != nil {
+					return err
+				}
 				if err := c.printResponse(&v, response, list); err != nil {
 					return err
 				}

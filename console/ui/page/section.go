@@ -104,6 +104,8 @@ type Plan struct {
 // Done is the outcome of an action.
 type Done struct {
 	Message string
+	// Warnings say why the change may not do what the user expects. The console adds those of the action's calls.
+	Warnings []string `json:",omitempty"`
 	// Command does the same on the command line.
 	Command string
 	// Undo is optional.

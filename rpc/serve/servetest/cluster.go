@@ -222,6 +222,9 @@ func (c *Cluster) CatalogView() kv.View { return c.catalog.View() }
 
 func (c *Cluster) SyncCatalog() error { return nil }
 
+// JoinSecret implements serve.Node.
+func (c *Cluster) JoinSecret() string { return "the secret of a cluster for tests" }
+
 func (c *Cluster) CatalogStatus() (complete, led bool) { return true, true }
 
 func (c *Cluster) WatchCatalog(f func()) (stop func()) {

@@ -1,0 +1,40 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+)
+
+// usualPageSize is the number of rows of a list without --page-size.
+const usualPageSize = 100
+
+// fillPage adds further pages to the response of a list until it has as many rows as were asked for. A node examines only
+// some thousand rows for one page, so a page with a filter can be short or empty.
+func fillPage(ctx context.Context, conn grpc.ClientConnInterface, method string, request, response protoreflect.Message) error {
+	in, out := request.Descriptor().Fields(), response.Descriptor().Fields()
+	size, token, next := in.ByName("page_size"), in.ByName("page_token"), out.ByName("next_page_token")
+	if size == nil || token == nil || next == nil || !out.Get(0).IsList() {
+		return nil
+	}
+	rows := func() uint32 { return uint32(response.Get(out.Get(0)).List().Len()) }
+	want := cmp.Or(uint32(request.Get(size).Uint()), usualPageSize)
+	request = proto.Clone(request.Interface()).ProtoReflect()
+	for response.Has(next) && rows() < want {
+		request.Set(token, response.Get(next))
+		request.Set(size, protoreflect.ValueOfUint32(want-rows()))
+		page := response.New()
+		if err := conn.Invoke(ctx, method, request.Interface(), page.Interface()); err != nil {
+			if ctx.Err() != nil { // the table says how to go on
+				return nil
+			}
+			return err
+		}
+		response.Clear(next)
+		proto.Merge(response.Interface(), page.Interface())
+	}
+	return nil
+}

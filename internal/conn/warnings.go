@@ -1,0 +1,26 @@
+package conn
+
+import (
+	"context"
+	"log/slog"
+	"slices"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+
+	"github.com/holdfastdb/holdfast/internal/protocol/warning"
+)
+
+// passWarnings is a grpc.UnaryClientInterceptor that passes the warnings of a call to Config.OnWarning.
+func (c *Conn) passWarnings(ctx context.Context, method string, q, r any, node *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+	var trailer metadata.MD
+	err := invoke(ctx, method, q, r, node, append(slices.Clip(opts), grpc.Trailer(&trailer))...)
+	for _, value := range trailer.Get(warning.Trailer) {
+		if c.cfg.OnWarning != nil {
+			c.cfg.OnWarning(ctx, warning.Decode(value))
+		} else {
+			slog.WarnContext(ctx, "holdfast: a call has succeeded with a warning", "method", method, "warning", warning.Decode(value))
+		}
+	}
+	return err
+}

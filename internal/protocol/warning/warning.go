@@ -1,0 +1,33 @@
+// Package warning is the wire form of warnings in gRPC. A warning says that a write was done, but will not do what its
+// caller probably expects.
+package warning
+
+import (
+	"fmt"
+	"net/url"
+	"strings"
+)
+
+// Trailer is the key in the trailer of a call. It has one value for each warning.
+const Trailer = "holdfast-warning"
+
+// Encode returns the value for a text. Metadata is printable ASCII, so other bytes are percent-encoded.
+func Encode(text string) string {
+	var b strings.Builder
+	for _, c := range []byte(text) {
+		if c < ' ' || c > '~' || c == '%' {
+			fmt.Fprintf(&b, "%%%02X", c)
+		} else {
+			b.WriteByte(c)
+		}
+	}
+	return b.String()
+}
+
+// Decode undoes Encode. It returns a malformed value as it is.
+func Decode(value string) string {
+	if text, err := url.PathUnescape(value); err == nil {
+		return text
+	}
+	return value
+}

@@ -1,0 +1,57 @@
+package serve
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+)
+
+// Warnings travel in headers, of which proxies allow only a few KiB.
+const maxWarnings, maxWarningBytes = 5, 400
+
+type warningsKey struct{}
+
+type warnings struct {
+	mu   sync.Mutex
+	list []string
+}
+
+// WithWarnings returns a context in which Warnf collects the warnings of one request.
+func WithWarnings(ctx context.Context) context.Context {
+	return context.WithValue(ctx, warningsKey{}, new(warnings))
+}
+
+// Warnf tells the caller that a write will not do what it probably expects, and what to do. The caller gets the warning only
+// if the request succeeds. Operations in frames cannot warn.
+func Warnf(ctx context.Context, format string, args ...any) {
+	w, ok := ctx.Value(warningsKey{}).(*warnings)
+	if !ok {
+		return
+	}
+	text := fmt.Sprintf(format, args...)
+	if len(text) > maxWarningBytes {
+		text = strings.ToValidUTF8(text[:maxWarningBytes], "") + "..."
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	switch {
+	case slices.Contains(w.list, text):
+	case len(w.list) < maxWarnings:
+		w.list = append(w.list, text)
+	case len(w.list) == maxWarnings:
+		w.list = append(w.list, "there are more warnings")
+	}
+}
+
+// Warnings returns what Warnf has collected in a context.
+func Warnings(ctx context.Context) []string {
+	w, ok := ctx.Value(warningsKey{}).(*warnings)
+	if !ok {
+		return nil
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return slices.Clone(w.list)
+}
