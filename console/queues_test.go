@@ -40,7 +40,7 @@ func (c *site) enqueueCopies(n int, task *pb.NewTask) []*pb.EnqueueResult {
 }
 
 func (c *site) leaseTasks(queue string, n uint32) []*pb.Task {
-	return must(pb.NewTasksClient(c.conn).Lease(c.t.Context(), &pb.LeaseRequest{Queue: queue, Max: n, WorkerId: "w1", LeaseSeconds: 5, WaitSeconds: 30})).Tasks
+	return must(pb.NewTasksClient(c.conn).Lease(c.t.Context(), &pb.LeaseRequest{Queue: queue, Max: new(n), WorkerId: "w1", LeaseSeconds: new(5.0), WaitSeconds: 30})).Tasks
 }
 
 func (c *site) failTask(t *pb.Task, text string) {
@@ -188,13 +188,29 @@ func TestQueuesArePausedAndConfigured(t *testing.T) {
 		}
 
 		viewer := c.as("read")
-		for _, action := range strings.Fields(`queue-pause queue-resume queue-configure queue-remove task-retry task-cancel task-delete
+		for _, action := range strings.Fields(`queue-pause queue-resume queue-configure queue-remove task-retry task-end-lease task-cancel task-delete
 			job-start job-stop workflow-cancel schedule-pause schedule-resume schedule-delete`) {
 			viewer.post(action, "queue", "mail", "name", "mail", "id", id, "do", "delete", "_confirmed", "1", "_name", "mail").status(403)
 		}
 		c.post("task-delete", "id", id, "queue", "mail", "_confirmed", "1").status(200)
 		fresh.submit("queue-remove").submit("queue-remove", "_name", "mail").has("no queues yet")
 	}, withMetricsHistory)
+}
+
+func TestAnAdminEndsTheLeaseOfADeadWorker(t *testing.T) {
+	run(t, func(_ *testing.T, c *site) {
+		id := c.enqueue(&pb.NewTask{Queue: "mail"})
+		c.leaseTasks("mail", 1)
+		c.as("write").get("task?id=" + id).lacks("End the lease")
+		c.get("task?id="+id).submit("task-end-lease").has("runs twice").submit("task-end-lease").has("Ended the lease", "ready")
+	})
+}
+
+func TestTheWarningsOfAnActionAreShown(t *testing.T) {
+	run(t, func(_ *testing.T, c *site) {
+		c.enqueue(&pb.NewTask{Queue: "mail"})
+		c.post("queue-pause", "queue", "mail", "type", "typo").has("Warning:", "has no tasks of the type")
+	})
 }
 
 func TestRecurringTasksShowTheirNextRuns(t *testing.T) {
@@ -209,7 +225,7 @@ func TestRecurringTasksShowTheirNextRuns(t *testing.T) {
 func TestRetryOfAllDeadTasksSurvivesTheLossOfTheirLeader(t *testing.T) {
 	runNodes(t, 3, func(t *testing.T, c *site) {
 		time.Sleep(time.Minute) // until all shards have three voters
-		c.enqueueCopies(10_000, &pb.NewTask{Queue: "mail", MaxAttempts: 1})
+		c.enqueueCopies(10_000, &pb.NewTask{Queue: "mail", MaxAttempts: new(uint32(1))})
 		for range 10 {
 			c.leaseTasks("mail", 1000)
 		}

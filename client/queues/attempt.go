@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"runtime/debug"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/holdfastdb/holdfast/internal/conn"
@@ -17,6 +18,8 @@ const (
 	// reported, so that the backoff applies.
 	timeoutMargin = 100 * time.Millisecond
 	minHeartbeat  = 50 * time.Millisecond
+	// A handler that goes on after its context has ended is logged after overdueAfter, and counts as hung after hungAfter.
+	overdueAfter, hungAfter = 10 * time.Second, time.Minute
 )
 
 // attempt runs the handler of a task and keeps its lease alive. It returns nil if the task is to be completed, a
@@ -36,6 +39,14 @@ func (r *run) attempt(t *Task, asked time.Time) error {
 	if r.leasing.Err() != nil || ctx.Err() != nil || time.Until(expiry) <= 0 {
 		return postponed(0)
 	}
+	overdue := new(atomic.Bool)
+	if earlier, busy := r.running.LoadOrStore(t.ID, overdue); busy { // otherwise one hung task would fill all slots
+		if earlier.(*atomic.Bool).Load() {
+			return errStillRunning
+		}
+		return postponed(time.Second)
+	}
+	defer r.running.Delete(t.ID)
 	beating, stopBeating := context.WithCancel(r.awaiting)
 	defer stopBeating()
 	r.work.Go(func() { cancel(r.heartbeat(beating, t, expiry)) })
@@ -43,10 +54,8 @@ func (r *run) attempt(t *Task, asked time.Time) error {
 	own := *t // the handler may change its copy
 	done := make(chan error, 1)
 	go r.invoke(ctx, &own, done)
-	var err error
-	select {
-	case err = <-done:
-	case <-r.awaiting.Done():
+	returned, err := r.await(ctx, t, done, overdue)
+	if !returned {
 		r.abandoned.Add(1)
 		return postponed(0)
 	}
@@ -59,6 +68,34 @@ func (r *run) attempt(t *Task, asked time.Time) error {
 		return postponed(0)
 	}
 	return err
+}
+
+var errStillRunning = errors.New("an earlier attempt ignores its context, and is still running in this worker")
+
+// await waits for the error of a handler, unless the worker stops first. It reports a handler that outlives its context.
+func (r *run) await(ctx context.Context, t *Task, done <-chan error, overdue *atomic.Bool) (returned bool, _ error) {
+	ended := ctx.Done()
+	var late, hung <-chan time.Time
+	for {
+		select {
+		case err := <-done:
+			if overdue.Load() && hung == nil {
+				r.hung.Add(-1)
+			}
+			return true, err
+		case <-r.awaiting.Done():
+			return false, nil
+		case <-ended:
+			ended, late, hung = nil, time.After(overdueAfter), time.After(hungAfter)
+		case <-late:
+			overdue.Store(true)
+			r.cfg.Logger.Error("handler ignores its context and still holds a slot", "queue", t.Queue, "type", t.Type, "task", t.ID)
+		case <-hung:
+			if hung = nil; r.hung.Add(1) == int64(r.cfg.Concurrency) {
+				r.abort(fmt.Errorf("%w, because all its handlers ignore their context", ErrStopped))
+			}
+		}
+	}
 }
 
 // deliberate reports whether a handler's error says what should happen to the task.
@@ -120,9 +157,9 @@ func (r *run) heartbeat(ctx context.Context, t *Task, expiry time.Time) error {
 	return nil
 }
 
-// report sends the outcome of an attempt to the cluster. It retries for as long as the lease can be valid.
+// report sends the outcome of an attempt to the cluster. It retries until the cluster answers, because an outage
+// prolongs the lease.
 func (r *run) report(t *Task, outcome error) {
-	until := time.Now().Add(max(r.cfg.Lease, t.LeaseLeft))
 	for failures := 0; ; failures++ {
 		err := r.send(t, outcome)
 		released := errors.As(outcome, new(postponed))
@@ -135,12 +172,12 @@ func (r *run) report(t *Task, outcome error) {
 				_, _ = r.q.Release(r.reporting, t, 0) // frees the group of a cancelled task before the lease expires
 			}
 			return
-		case errors.Is(err, conn.ErrInvalid) && outcome == nil:
+		case outcome == nil && (errors.Is(err, conn.ErrInvalid) || errors.Is(err, conn.ErrPermission)):
 			// Another attempt would repeat the work and be refused again.
 			outcome = Permanent(fmt.Errorf("the handler succeeded, but its result or follow-ups were refused: %w", err))
 		case errors.Is(err, conn.ErrInvalid) && failures == 0:
 			outcome = fmt.Errorf("the handler's delay was refused: %w; it returned: %s", err, fmt.Sprint(outcome))
-		case hopeless(err) || time.Now().After(until) || sleep.For(r.reporting, backoff(failures, maxErrorPause)) != nil:
+		case hopeless(err) || sleep.For(r.reporting, backoff(failures, maxErrorPause)) != nil:
 			r.cfg.Logger.Error("cannot report the outcome of a task; it may run again", "queue", t.Queue, "type", t.Type, "task", t.ID, "error", err)
 			return
 		}

@@ -29,7 +29,7 @@ type LeaseRequest struct {
 }
 
 func (l *LeaseRequest) proto() *pb.LeaseRequest {
-	return &pb.LeaseRequest{Queue: l.Queue, Types: l.Types, Labels: l.Labels, WorkerId: l.WorkerID, Max: count(l.Max), LeaseSeconds: l.Duration.Seconds()}
+	return &pb.LeaseRequest{Queue: l.Queue, Types: l.Types, Labels: l.Labels, WorkerId: l.WorkerID, Max: unlessZero(count(l.Max)), LeaseSeconds: unlessZero(l.Duration.Seconds())}
 }
 
 // Lease borrows ready tasks, the most urgent first. If there are none, it returns at once; see Wait. End each lease with
@@ -100,7 +100,7 @@ func (q *Queues) Fail(ctx context.Context, t *Task, cause error) (Outcome, error
 // less if the task's timeout comes first. After ErrCancelled, stop the work and call Release.
 func (q *Queues) Extend(ctx context.Context, t *Task, d time.Duration) (left time.Duration, err error) {
 	var r pb.ExtendResponse
-	err = q.onTask(ctx, pb.FrameExtend, &pb.ExtendRequest{TaskId: t.ID, LeaseToken: t.LeaseToken, LeaseSeconds: d.Seconds()}, &r)
+	err = q.onTask(ctx, pb.FrameExtend, &pb.ExtendRequest{TaskId: t.ID, LeaseToken: t.LeaseToken, LeaseSeconds: unlessZero(d.Seconds())}, &r)
 	if r.Cancelled {
 		err = ErrCancelled
 	}

@@ -33,7 +33,7 @@ func (q *Queues) List(ctx context.Context, prefix string) iter.Seq2[*Queue, erro
 
 // Settings are changes to a queue. Fields that are nil keep their value.
 type Settings struct {
-	// Defaults for new tasks; see NewTask.
+	// Defaults for new tasks, and for finished ones that are retried; see NewTask.
 	MaxAttempts *int
 	Backoff     *Backoff
 	Timeout     *time.Duration
@@ -114,6 +114,8 @@ type Filter struct {
 	State                       State
 	Type, Group, ErrorContains  string
 	CreatedAfter, CreatedBefore time.Time
+	// All must be set for a job without any other filter.
+	All bool
 }
 
 // Tasks yields the matching tasks, oldest first. It ends after the first error.
@@ -176,8 +178,8 @@ func (q *Queues) StartJobFor(ctx context.Context, a Action, f Filter, ids []stri
 func (q *Queues) startJob(ctx context.Context, a Action, f Filter, limit int, ids []string) (*Job, error) {
 	return conn.Call(ctx, q.c, conn.NotIdempotent, q.api().StartJob, &pb.JobRequest{
 		Queue: f.Queue, State: string(f.State), Type: f.Type, Group: f.Group, ErrorContains: f.ErrorContains,
-		CreatedAfter: timestamp(f.CreatedAfter), CreatedBefore: timestamp(f.CreatedBefore), Action: string(a), Limit: count(limit),
-		TaskIds: ids,
+		CreatedAfter: timestamp(f.CreatedAfter), CreatedBefore: timestamp(f.CreatedBefore), Action: string(a), Limit: unlessZero(count(limit)),
+		TaskIds: ids, All: f.All,
 	})
 }
 

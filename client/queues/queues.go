@@ -169,6 +169,12 @@ func (q *Queues) Retry(ctx context.Context, id string) (Outcome, error) {
 	return q.change(ctx, pb.FrameRetry, &pb.TaskRequest{TaskId: id})
 }
 
+// EndLease takes a running task from a worker that is known to be dead, and makes it due now. It needs the role admin. If the
+// worker is alive after all, the task runs twice at the same time.
+func (q *Queues) EndLease(ctx context.Context, id string) (Outcome, error) {
+	return q.change(ctx, pb.FrameRetry, &pb.TaskRequest{TaskId: id, Force: true})
+}
+
 // DeleteTask deletes a task that is not running.
 func (q *Queues) DeleteTask(ctx context.Context, id string) error {
 	_, err := q.change(ctx, pb.FrameDeleteTask, &pb.TaskRequest{TaskId: id})

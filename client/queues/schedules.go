@@ -30,8 +30,12 @@ func (q *Queues) schedules() pb.SchedulesClient { return pb.NewSchedulesClient(q
 
 // PutSchedule creates or replaces a schedule. It keeps a pause, and the next time if Cron and Zone are unchanged.
 func (q *Queues) PutSchedule(ctx context.Context, s NewSchedule) (*Schedule, error) {
+	return q.putSchedule(ctx, s, false)
+}
+
+func (q *Queues) putSchedule(ctx context.Context, s NewSchedule, keepQueue bool) (*Schedule, error) {
 	return conn.Call(ctx, q.c, conn.Idempotent, q.schedules().PutSchedule, &pb.PutScheduleRequest{
-		Name: s.Name, Cron: s.Cron, Zone: s.Zone, Task: s.Task.proto(), CatchUp: optional(s.CatchUp, count),
+		Name: s.Name, Cron: s.Cron, Zone: s.Zone, Task: s.Task.proto(), CatchUp: optional(s.CatchUp, count), KeepQueue: keepQueue,
 	})
 }
 

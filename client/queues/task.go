@@ -62,12 +62,13 @@ const (
 	Continue Policy = "continue" // the task runs anyway
 )
 
-// Backoff is the delay after a failure: Initial × Multiplier^(attempt - 1), at most Max. The zero value retries at once.
+// Backoff is the delay after a failure or an expired lease: Initial × Multiplier^(attempt - 1), at most Max. Fields that
+// are 0 take the queue's setting, or the default.
 type Backoff struct {
-	Initial    time.Duration
-	Multiplier float64       // 0 means the default, 2
-	Max        time.Duration // 0 means the default, an hour or Initial
-	Jitter     float64       // the delay grows by a random part of up to this share, from 0 to 1
+	Initial    time.Duration // the default is a second; with a negative value, tasks are retried at once
+	Multiplier float64       // the default is 2
+	Max        time.Duration // the default is an hour, or Initial if that is longer
+	Jitter     float64       // the largest random share that is added, up to 1; the default is 0.2, and a negative value means none
 }
 
 // State is the state of a task.
@@ -147,8 +148,8 @@ type (
 func (t *NewTask) proto() *pb.NewTask {
 	return &pb.NewTask{
 		Queue: t.Queue, Type: t.Type, Payload: t.Payload, Priority: unlessZero(count(t.Priority)),
-		RunAt: timestamp(t.RunAt), Delay: t.Delay.Seconds(), ExpiresAt: timestamp(t.ExpiresAt), ExpiresIn: t.ExpiresIn.Seconds(),
-		MaxAttempts: count(t.MaxAttempts), Backoff: t.Backoff.proto(), Timeout: t.Timeout.Seconds(),
+		RunAt: timestamp(t.RunAt), Delay: t.Delay.Seconds(), ExpiresAt: timestamp(t.ExpiresAt), ExpiresIn: unlessZero(t.ExpiresIn.Seconds()),
+		MaxAttempts: unlessZero(count(t.MaxAttempts)), Backoff: t.Backoff.proto(), Timeout: unlessZero(t.Timeout.Seconds()),
 		Group: t.Group, UniqueKey: t.UniqueKey, UniqueWindow: t.UniqueWindow.Seconds(), Requires: t.Requires,
 		DependsOn: t.DependsOn, OnFailure: string(t.OnFailure), OnUnknown: string(t.OnUnknown), Name: t.Name,
 		TraceContext: t.TraceContext,
@@ -167,7 +168,11 @@ func (b *Backoff) proto() *pb.Backoff {
 	if b == nil {
 		return nil
 	}
-	return &pb.Backoff{Initial: new(b.Initial.Seconds()), Multiplier: unlessZero(b.Multiplier), Max: unlessZero(b.Max.Seconds()), Jitter: &b.Jitter}
+	atLeastZero := func(v float64) float64 { return max(v, 0) }
+	return &pb.Backoff{
+		Initial: optional(unlessZero(b.Initial.Seconds()), atLeastZero), Multiplier: unlessZero(b.Multiplier),
+		Max: unlessZero(b.Max.Seconds()), Jitter: optional(unlessZero(b.Jitter), atLeastZero),
+	}
 }
 
 func taskOf(t *pb.Task) *Task {

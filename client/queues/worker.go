@@ -66,7 +66,8 @@ type WorkerConfig struct {
 	// Labels are compared with NewTask.Requires.
 	Labels map[string]string
 	// Schedules are periodic tasks that Run stores with PutSchedule. Any number of workers may have the same ones. They
-	// stay in the cluster until DeleteSchedule is called. Their queue defaults to the first of Queues.
+	// stay in the cluster until DeleteSchedule is called. Their queue defaults to the first of Queues. Names are shared by
+	// all services: Run returns an error if a schedule of another queue has the name.
 	Schedules []NewSchedule
 	// ID appears in the timelines of tasks. The default is host name and process id.
 	ID string
@@ -133,10 +134,12 @@ type run struct {
 	work      sync.WaitGroup
 	fatal     atomic.Pointer[error]
 	abandoned atomic.Int64 // handlers that did not return
+	hung      atomic.Int64 // handlers whose context ended more than hungAfter ago
+	running   sync.Map     // of *atomic.Bool, by the ids of tasks whose handlers run: whether that ignores its context
 }
 
 // Run works until ctx ends, and waits out any outage of the cluster. It returns early only if the configuration is
-// invalid or the client is closed.
+// invalid, if the client is closed, or if all handlers have ignored the end of their context for a minute.
 //
 // When ctx ends, Run takes no more tasks and waits for the handlers. After StopTimeout it cancels them, and releases
 // their tasks without using up an attempt. It returns at most 7 seconds later. The result is nil unless a handler
@@ -217,11 +220,11 @@ func (r *run) abort(err error) {
 func (r *run) putSchedule(s NewSchedule) {
 	s.Task.Queue = cmp.Or(s.Task.Queue, r.cfg.Queues[0])
 	for failures := 0; ; failures++ {
-		_, err := r.q.PutSchedule(r.leasing, s)
+		_, err := r.q.putSchedule(r.leasing, s, true)
 		switch {
 		case err == nil || r.leasing.Err() != nil:
 			return
-		case hopeless(err):
+		case hopeless(err), errors.Is(err, conn.ErrConflict):
 			r.abort(fmt.Errorf("schedule %q: %w", s.Name, err))
 			return
 		case failures == 0:

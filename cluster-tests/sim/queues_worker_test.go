@@ -440,3 +440,61 @@ func TestWorkerReturnsErrorsThatRetriesCannotFix(t *testing.T) {
 		}
 	})
 }
+
+func TestWorkerGivesAHungTaskOnlyOneSlot(t *testing.T) {
+	withWorker(t, 1, func(s *workerScene) {
+		var started atomic.Int32
+		stop := s.run(s.worker(queues.WorkerConfig{Concurrency: 2}, func(_ context.Context, task *queues.Task) error {
+			if task.Type == "hung" {
+				started.Add(1)
+				<-s.t.Context().Done()
+			}
+			return nil
+		}))
+		s.enqueue(queues.NewTask{Queue: "q", Type: "hung", Timeout: time.Second})
+		time.Sleep(2 * time.Minute)
+		s.expect(s.enqueue(queues.NewTask{Queue: "q"}), queues.Completed, 1, time.Second)
+		if n := started.Load(); n != 1 {
+			t.Errorf("the hung handler was started %d times, want once", n)
+		}
+		s.enqueue(queues.NewTask{Queue: "q", Type: "hung", Timeout: time.Second})
+		time.Sleep(2 * time.Minute)
+		if err := stop(); !strings.Contains(fmt.Sprint(err), "all its handlers ignore their context") {
+			t.Errorf("with all slots taken, Run returned %v", err)
+		}
+	})
+}
+
+func TestWorkerKeepsWorkThatEndedDuringAnOutageLongerThanItsLease(t *testing.T) {
+	withWorker(t, 1, func(s *workerScene) {
+		s.run(s.worker(queues.WorkerConfig{Lease: 5 * time.Second}, sleepingHandler(2*time.Second)))
+		id := s.enqueue(queues.NewTask{Queue: "q", MaxAttempts: 1})
+		s.expect(id, queues.Running, 1, time.Second)
+		node := s.leaderOf("q")
+		node.kill()
+		time.Sleep(time.Minute)
+		node.start()
+		s.expect(id, queues.Completed, 1, 10*time.Second)
+	})
+}
+
+func TestWorkerDoesNotTakeOverTheScheduleOfAnotherQueue(t *testing.T) {
+	withWorker(t, 1, func(s *workerScene) {
+		cleanup := []queues.NewSchedule{{Name: "cleanup", Cron: "@daily"}}
+		s.run(s.worker(queues.WorkerConfig{Schedules: cleanup}, sleepingHandler(0)))
+		time.Sleep(time.Second)
+		err := s.worker(queues.WorkerConfig{Queues: []string{"other"}, Schedules: cleanup}, sleepingHandler(0)).Run(s.t.Context())
+		if !errors.Is(err, client.ErrConflict) {
+			t.Errorf("got %v, want a conflict", err)
+		}
+	})
+}
+
+func TestFieldsOfABackoffThatAreLeftOutTakeTheDefaults(t *testing.T) {
+	withWorker(t, 1, func(s *workerScene) {
+		s.run(s.worker(queues.WorkerConfig{}, func(context.Context, *queues.Task) error { return errors.New("broken") }))
+		id := s.enqueue(queues.NewTask{Queue: "q", Backoff: &queues.Backoff{Max: 5 * time.Minute}})
+		time.Sleep(2 * time.Second)
+		s.expect(id, queues.Retrying, 2, 0)
+	})
+}

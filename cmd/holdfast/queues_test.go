@@ -114,3 +114,24 @@ func TestQueueCronDryRunNeedsNoCluster(t *testing.T) {
 		"queue cron x --schedule @daily --after 2026-01-31T00:00:00Z": "--dry-run",
 	})
 }
+
+func TestQueueCronChangesOnlyWhatWasGiven(t *testing.T) {
+	wantQueue(t, `cron digest --schedule @yearly --zone Asia/Tokyo --queue digests --type weekly --payload {"n":1}`)
+	wantQueue(t, "cron digest --schedule @monthly")
+	wantQueue(t, "schedule get digest -o json", `"cron": "@monthly"`, `"zone": "Asia/Tokyo"`, `"queue": "digests"`, `"type": "weekly"`, `"n": 1`)
+	wantQueue(t, "schedule delete digest", "done")
+}
+
+func TestAListWithAFilterGoesOnUntilItsPageIsFull(t *testing.T) {
+	wantQueue(t, "batch haystack "+fileWith(t, strings.Repeat("- type: hay\n", 5100)+"- {type: needle, group: found}\n"))
+	wantQueue(t, "tasks haystack --type needle -o json", `"group": "found"`, `"next_page_token": ""`)
+}
+
+func TestWarningsGoToStandardError(t *testing.T) {
+	wantQueue(t, "enqueue warned")
+	out, errs, code := shell.Run(t, "queue", "pause", "warned", "--type", "größe", "-o", "json")
+	if want := `warning: queue "warned" has no tasks of the type "größe"`; code != cli.ExitDone || !json.Valid([]byte(out)) || !strings.Contains(errs, want) {
+		t.Errorf("got exit code %d and %s%s, want %s", code, out, errs, want)
+	}
+	wantQueue(t, "resume warned --type größe")
+}

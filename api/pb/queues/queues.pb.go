@@ -193,7 +193,7 @@ func (*Deleted) Descriptor() ([]byte, []int) {
 	return file_holdfast_queues_v1_queues_proto_rawDescGZIP(), []int{3}
 }
 
-// ConfigureRequest has the settings of a queue. Changed defaults apply to new tasks.
+// ConfigureRequest has the settings of a queue. Changed defaults apply to new tasks, and to finished ones that are retried.
 type ConfigureRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Queue string                 `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
@@ -342,7 +342,7 @@ type Queue struct {
 	Settings *ConfigureRequest      `protobuf:"bytes,3,opt,name=settings,proto3" json:"settings,omitempty"`
 	// Tasks by state.
 	Depth *Counts `protobuf:"bytes,4,opt,name=depth,proto3" json:"depth,omitempty"`
-	// Ready and running tasks: the figure by which to scale workers.
+	// Tasks that are running, or that could be despite pauses and max_running: the figure by which to scale workers.
 	Backlog uint32 `protobuf:"varint,5,opt,name=backlog,proto3" json:"backlog,omitempty"`
 	// Ready tasks by priority. Priorities from the beanstalk protocol are counted at the nearest of 1 to 10.
 	ReadyByPriority map[uint32]uint32 `protobuf:"bytes,6,rep,name=ready_by_priority,json=readyByPriority,proto3" json:"ready_by_priority,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
@@ -702,6 +702,8 @@ type Events struct {
 	Failed        float64 `protobuf:"fixed64,4,opt,name=failed,proto3" json:"failed,omitempty"`
 	LeasesExpired float64 `protobuf:"fixed64,5,opt,name=leases_expired,json=leasesExpired,proto3" json:"leases_expired,omitempty"`
 	Dead          float64 `protobuf:"fixed64,6,opt,name=dead,proto3" json:"dead,omitempty"`
+	// Follow-ups and runs of schedules whose unique key was taken. Only in totals.
+	Dropped       float64 `protobuf:"fixed64,7,opt,name=dropped,proto3" json:"dropped,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -774,6 +776,13 @@ func (x *Events) GetLeasesExpired() float64 {
 func (x *Events) GetDead() float64 {
 	if x != nil {
 		return x.Dead
+	}
+	return 0
+}
+
+func (x *Events) GetDropped() float64 {
+	if x != nil {
+		return x.Dropped
 	}
 	return 0
 }
@@ -1208,8 +1217,10 @@ type JobRequest struct {
 	TaskIds []string `protobuf:"bytes,8,rep,name=task_ids,json=taskIds,proto3" json:"task_ids,omitempty"`
 	// retry, cancel or delete.
 	Action string `protobuf:"bytes,9,opt,name=action,proto3" json:"action,omitempty"`
-	// The job ends when it has changed this many tasks. 0 means no limit.
-	Limit         uint32 `protobuf:"varint,10,opt,name=limit,proto3" json:"limit,omitempty"`
+	// The job ends when it has changed this many tasks, at least 1.
+	Limit *uint32 `protobuf:"varint,10,opt,name=limit,proto3,oneof" json:"limit,omitempty"`
+	// Allows a job without a filter, which selects all tasks of the queue.
+	All           bool `protobuf:"varint,11,opt,name=all,proto3" json:"all,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1308,10 +1319,17 @@ func (x *JobRequest) GetAction() string {
 }
 
 func (x *JobRequest) GetLimit() uint32 {
-	if x != nil {
-		return x.Limit
+	if x != nil && x.Limit != nil {
+		return *x.Limit
 	}
 	return 0
+}
+
+func (x *JobRequest) GetAll() bool {
+	if x != nil {
+		return x.All
+	}
+	return false
 }
 
 type GetJobRequest struct {
@@ -1378,7 +1396,7 @@ type Job struct {
 	Total    uint32 `protobuf:"varint,6,opt,name=total,proto3" json:"total,omitempty"`
 	Examined uint32 `protobuf:"varint,7,opt,name=examined,proto3" json:"examined,omitempty"`
 	Changed  uint32 `protobuf:"varint,8,opt,name=changed,proto3" json:"changed,omitempty"`
-	// Matching tasks for which the action was not possible, for example because their unique key is taken.
+	// Matching tasks for which the action was not possible, for example because their unique key is taken or their deadline has passed.
 	Refused       uint32                 `protobuf:"varint,9,opt,name=refused,proto3" json:"refused,omitempty"`
 	StartedAt     *timestamppb.Timestamp `protobuf:"bytes,10,opt,name=started_at,json=startedAt,proto3" json:"started_at,omitempty"`
 	FinishedAt    *timestamppb.Timestamp `protobuf:"bytes,11,opt,name=finished_at,json=finishedAt,proto3" json:"finished_at,omitempty"`
@@ -1578,14 +1596,15 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\tTypeStats\x12\x12\n" +
 	"\x04type\x18\x01 \x01(\tR\x04type\x12\x16\n" +
 	"\x06paused\x18\x02 \x01(\bR\x06paused\x120\n" +
-	"\x05depth\x18\x03 \x01(\v2\x1a.holdfast.queues.v1.CountsR\x05depth\"\xad\x01\n" +
+	"\x05depth\x18\x03 \x01(\v2\x1a.holdfast.queues.v1.CountsR\x05depth\"\xc7\x01\n" +
 	"\x06Events\x12\x1a\n" +
 	"\benqueued\x18\x01 \x01(\x01R\benqueued\x12\x16\n" +
 	"\x06leased\x18\x02 \x01(\x01R\x06leased\x12\x1c\n" +
 	"\tcompleted\x18\x03 \x01(\x01R\tcompleted\x12\x16\n" +
 	"\x06failed\x18\x04 \x01(\x01R\x06failed\x12%\n" +
 	"\x0eleases_expired\x18\x05 \x01(\x01R\rleasesExpired\x12\x12\n" +
-	"\x04dead\x18\x06 \x01(\x01R\x04dead\"?\n" +
+	"\x04dead\x18\x06 \x01(\x01R\x04dead\x12\x18\n" +
+	"\adropped\x18\a \x01(\x01R\adropped\"?\n" +
 	"\aLatency\x12\x10\n" +
 	"\x03p50\x18\x01 \x01(\x01R\x03p50\x12\x10\n" +
 	"\x03p95\x18\x02 \x01(\x01R\x03p95\x12\x10\n" +
@@ -1619,7 +1638,7 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\x05tasks\x18\x01 \x03(\v2\x18.holdfast.queues.v1.TaskR\x05tasks\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x19\n" +
 	"\x05total\x18\x03 \x01(\rH\x00R\x05total\x88\x01\x01B\b\n" +
-	"\x06_total\"\x86\x03\n" +
+	"\x06_total\"\xad\x03\n" +
 	"\n" +
 	"JobRequest\x12\x1a\n" +
 	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x1a\n" +
@@ -1630,9 +1649,11 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\rcreated_after\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\fcreatedAfter\x12G\n" +
 	"\x0ecreated_before\x18\a \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\rcreatedBefore\x12\x1f\n" +
 	"\btask_ids\x18\b \x03(\tB\x04\x88\xc3$\x01R\ataskIds\x12\x1c\n" +
-	"\x06action\x18\t \x01(\tB\x04\x88\xc3$\x01R\x06action\x12\x1a\n" +
+	"\x06action\x18\t \x01(\tB\x04\x88\xc3$\x01R\x06action\x12\x1f\n" +
 	"\x05limit\x18\n" +
-	" \x01(\rB\x04\x88\xc3$\x01R\x05limit\"H\n" +
+	" \x01(\rB\x04\x88\xc3$\x01H\x00R\x05limit\x88\x01\x01\x12\x16\n" +
+	"\x03all\x18\v \x01(\bB\x04\x88\xc3$\x01R\x03allB\b\n" +
+	"\x06_limit\"H\n" +
 	"\rGetJobRequest\x12\x1a\n" +
 	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x1b\n" +
 	"\x06job_id\x18\x02 \x01(\tB\x04\x88\xc3$\x02R\x05jobId\"\xd6\x02\n" +
@@ -1773,6 +1794,7 @@ func file_holdfast_queues_v1_queues_proto_init() {
 	file_holdfast_queues_v1_queues_proto_msgTypes[0].OneofWrappers = []any{}
 	file_holdfast_queues_v1_queues_proto_msgTypes[4].OneofWrappers = []any{}
 	file_holdfast_queues_v1_queues_proto_msgTypes[14].OneofWrappers = []any{}
+	file_holdfast_queues_v1_queues_proto_msgTypes[15].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -50,7 +50,7 @@ type QueuesClient interface {
 	Configure(ctx context.Context, in *ConfigureRequest, opts ...grpc.CallOption) (*Queue, error)
 	// DeleteQueue deletes the settings and statistics of a queue without tasks.
 	DeleteQueue(ctx context.Context, in *QueueRequest, opts ...grpc.CallOption) (*Deleted, error)
-	// Pause stops leases from a queue, or of one type. Tasks can still be enqueued and completed.
+	// Pause stops leases from a queue, or of one type. Tasks can still be enqueued and completed. The queue must exist.
 	Pause(ctx context.Context, in *PauseRequest, opts ...grpc.CallOption) (*Queue, error)
 	// Resume undoes Pause.
 	Resume(ctx context.Context, in *PauseRequest, opts ...grpc.CallOption) (*Queue, error)
@@ -248,7 +248,7 @@ type QueuesServer interface {
 	Configure(context.Context, *ConfigureRequest) (*Queue, error)
 	// DeleteQueue deletes the settings and statistics of a queue without tasks.
 	DeleteQueue(context.Context, *QueueRequest) (*Deleted, error)
-	// Pause stops leases from a queue, or of one type. Tasks can still be enqueued and completed.
+	// Pause stops leases from a queue, or of one type. Tasks can still be enqueued and completed. The queue must exist.
 	Pause(context.Context, *PauseRequest) (*Queue, error)
 	// Resume undoes Pause.
 	Resume(context.Context, *PauseRequest) (*Queue, error)

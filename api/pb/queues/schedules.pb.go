@@ -37,9 +37,11 @@ type PutScheduleRequest struct {
 	// Times that are less than a minute late always get one.
 	CatchUp *uint32 `protobuf:"varint,5,opt,name=catch_up,json=catchUp,proto3,oneof" json:"catch_up,omitempty"`
 	// Short for task.queue, task.type and task.payload.
-	Queue         string `protobuf:"bytes,6,opt,name=queue,proto3" json:"queue,omitempty"`
-	Type          string `protobuf:"bytes,7,opt,name=type,proto3" json:"type,omitempty"`
-	Payload       []byte `protobuf:"bytes,8,opt,name=payload,proto3" json:"payload,omitempty"`
+	Queue   string `protobuf:"bytes,6,opt,name=queue,proto3" json:"queue,omitempty"`
+	Type    string `protobuf:"bytes,7,opt,name=type,proto3" json:"type,omitempty"`
+	Payload []byte `protobuf:"bytes,8,opt,name=payload,proto3" json:"payload,omitempty"`
+	// Fail with CONFLICT instead of replacing a schedule of another queue, which probably belongs to another service.
+	KeepQueue     bool `protobuf:"varint,9,opt,name=keep_queue,json=keepQueue,proto3" json:"keep_queue,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -130,6 +132,13 @@ func (x *PutScheduleRequest) GetPayload() []byte {
 	return nil
 }
 
+func (x *PutScheduleRequest) GetKeepQueue() bool {
+	if x != nil {
+		return x.KeepQueue
+	}
+	return false
+}
+
 type Schedule struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Name      string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -144,7 +153,10 @@ type Schedule struct {
 	// The schedule is paused only because it was restored from a backup.
 	Restored bool `protobuf:"varint,10,opt,name=restored,proto3" json:"restored,omitempty"`
 	// The principal that last put it, such as key:shop.
-	Author        string `protobuf:"bytes,11,opt,name=author,proto3" json:"author,omitempty"`
+	Author string `protobuf:"bytes,11,opt,name=author,proto3" json:"author,omitempty"`
+	// The times that got no task, because its unique key was taken or they were beyond catch_up, and the latest of them.
+	SkippedRuns   float64                `protobuf:"fixed64,12,opt,name=skipped_runs,json=skippedRuns,proto3" json:"skipped_runs,omitempty"`
+	LastSkippedAt *timestamppb.Timestamp `protobuf:"bytes,13,opt,name=last_skipped_at,json=lastSkippedAt,proto3" json:"last_skipped_at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -254,6 +266,20 @@ func (x *Schedule) GetAuthor() string {
 		return x.Author
 	}
 	return ""
+}
+
+func (x *Schedule) GetSkippedRuns() float64 {
+	if x != nil {
+		return x.SkippedRuns
+	}
+	return 0
+}
+
+func (x *Schedule) GetLastSkippedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.LastSkippedAt
+	}
+	return nil
 }
 
 type ScheduleRequest struct {
@@ -531,7 +557,7 @@ var File_holdfast_queues_v1_schedules_proto protoreflect.FileDescriptor
 
 const file_holdfast_queues_v1_schedules_proto_rawDesc = "" +
 	"\n" +
-	"\"holdfast/queues/v1/schedules.proto\x12\x12holdfast.queues.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1fholdfast/queues/v1/queues.proto\x1a\x1dholdfast/queues/v1/task.proto\x1a\x1eholdfast/v1/audit_option.proto\"\x96\x02\n" +
+	"\"holdfast/queues/v1/schedules.proto\x12\x12holdfast.queues.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1fholdfast/queues/v1/queues.proto\x1a\x1dholdfast/queues/v1/task.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xb5\x02\n" +
 	"\x12PutScheduleRequest\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12\x18\n" +
 	"\x04cron\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x04cron\x12\x18\n" +
@@ -540,8 +566,10 @@ const file_holdfast_queues_v1_schedules_proto_rawDesc = "" +
 	"\bcatch_up\x18\x05 \x01(\rB\x04\x88\xc3$\x01H\x00R\acatchUp\x88\x01\x01\x12\x1a\n" +
 	"\x05queue\x18\x06 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x18\n" +
 	"\x04type\x18\a \x01(\tB\x04\x88\xc3$\x01R\x04type\x12\x18\n" +
-	"\apayload\x18\b \x01(\fR\apayloadB\v\n" +
-	"\t_catch_up\"\xc1\x03\n" +
+	"\apayload\x18\b \x01(\fR\apayload\x12\x1d\n" +
+	"\n" +
+	"keep_queue\x18\t \x01(\bR\tkeepQueueB\v\n" +
+	"\t_catch_up\"\xb4\x04\n" +
 	"\bSchedule\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12\x18\n" +
 	"\x04cron\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x04cron\x12\x18\n" +
@@ -555,7 +583,9 @@ const file_holdfast_queues_v1_schedules_proto_rawDesc = "" +
 	"updated_at\x18\t \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\aR\tupdatedAt\x12\x1a\n" +
 	"\brestored\x18\n" +
 	" \x01(\bR\brestored\x12\x1c\n" +
-	"\x06author\x18\v \x01(\tB\x04\x88\xc3$\x01R\x06author\"+\n" +
+	"\x06author\x18\v \x01(\tB\x04\x88\xc3$\x01R\x06author\x12'\n" +
+	"\fskipped_runs\x18\f \x01(\x01B\x04\x88\xc3$\aR\vskippedRuns\x12H\n" +
+	"\x0flast_skipped_at\x18\r \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\aR\rlastSkippedAt\"+\n" +
 	"\x0fScheduleRequest\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\"p\n" +
 	"\x14ListSchedulesRequest\x12\x16\n" +
@@ -613,27 +643,28 @@ var file_holdfast_queues_v1_schedules_proto_depIdxs = []int32{
 	8,  // 2: holdfast.queues.v1.Schedule.next_run_at:type_name -> google.protobuf.Timestamp
 	8,  // 3: holdfast.queues.v1.Schedule.last_run_at:type_name -> google.protobuf.Timestamp
 	8,  // 4: holdfast.queues.v1.Schedule.updated_at:type_name -> google.protobuf.Timestamp
-	1,  // 5: holdfast.queues.v1.ListSchedulesResponse.schedules:type_name -> holdfast.queues.v1.Schedule
-	8,  // 6: holdfast.queues.v1.PreviewRequest.after:type_name -> google.protobuf.Timestamp
-	0,  // 7: holdfast.queues.v1.Schedules.PutSchedule:input_type -> holdfast.queues.v1.PutScheduleRequest
-	2,  // 8: holdfast.queues.v1.Schedules.GetSchedule:input_type -> holdfast.queues.v1.ScheduleRequest
-	2,  // 9: holdfast.queues.v1.Schedules.DeleteSchedule:input_type -> holdfast.queues.v1.ScheduleRequest
-	2,  // 10: holdfast.queues.v1.Schedules.PauseSchedule:input_type -> holdfast.queues.v1.ScheduleRequest
-	2,  // 11: holdfast.queues.v1.Schedules.ResumeSchedule:input_type -> holdfast.queues.v1.ScheduleRequest
-	3,  // 12: holdfast.queues.v1.Schedules.ListSchedules:input_type -> holdfast.queues.v1.ListSchedulesRequest
-	5,  // 13: holdfast.queues.v1.Schedules.Preview:input_type -> holdfast.queues.v1.PreviewRequest
-	1,  // 14: holdfast.queues.v1.Schedules.PutSchedule:output_type -> holdfast.queues.v1.Schedule
-	1,  // 15: holdfast.queues.v1.Schedules.GetSchedule:output_type -> holdfast.queues.v1.Schedule
-	9,  // 16: holdfast.queues.v1.Schedules.DeleteSchedule:output_type -> holdfast.queues.v1.Deleted
-	1,  // 17: holdfast.queues.v1.Schedules.PauseSchedule:output_type -> holdfast.queues.v1.Schedule
-	1,  // 18: holdfast.queues.v1.Schedules.ResumeSchedule:output_type -> holdfast.queues.v1.Schedule
-	4,  // 19: holdfast.queues.v1.Schedules.ListSchedules:output_type -> holdfast.queues.v1.ListSchedulesResponse
-	6,  // 20: holdfast.queues.v1.Schedules.Preview:output_type -> holdfast.queues.v1.PreviewResponse
-	14, // [14:21] is the sub-list for method output_type
-	7,  // [7:14] is the sub-list for method input_type
-	7,  // [7:7] is the sub-list for extension type_name
-	7,  // [7:7] is the sub-list for extension extendee
-	0,  // [0:7] is the sub-list for field type_name
+	8,  // 5: holdfast.queues.v1.Schedule.last_skipped_at:type_name -> google.protobuf.Timestamp
+	1,  // 6: holdfast.queues.v1.ListSchedulesResponse.schedules:type_name -> holdfast.queues.v1.Schedule
+	8,  // 7: holdfast.queues.v1.PreviewRequest.after:type_name -> google.protobuf.Timestamp
+	0,  // 8: holdfast.queues.v1.Schedules.PutSchedule:input_type -> holdfast.queues.v1.PutScheduleRequest
+	2,  // 9: holdfast.queues.v1.Schedules.GetSchedule:input_type -> holdfast.queues.v1.ScheduleRequest
+	2,  // 10: holdfast.queues.v1.Schedules.DeleteSchedule:input_type -> holdfast.queues.v1.ScheduleRequest
+	2,  // 11: holdfast.queues.v1.Schedules.PauseSchedule:input_type -> holdfast.queues.v1.ScheduleRequest
+	2,  // 12: holdfast.queues.v1.Schedules.ResumeSchedule:input_type -> holdfast.queues.v1.ScheduleRequest
+	3,  // 13: holdfast.queues.v1.Schedules.ListSchedules:input_type -> holdfast.queues.v1.ListSchedulesRequest
+	5,  // 14: holdfast.queues.v1.Schedules.Preview:input_type -> holdfast.queues.v1.PreviewRequest
+	1,  // 15: holdfast.queues.v1.Schedules.PutSchedule:output_type -> holdfast.queues.v1.Schedule
+	1,  // 16: holdfast.queues.v1.Schedules.GetSchedule:output_type -> holdfast.queues.v1.Schedule
+	9,  // 17: holdfast.queues.v1.Schedules.DeleteSchedule:output_type -> holdfast.queues.v1.Deleted
+	1,  // 18: holdfast.queues.v1.Schedules.PauseSchedule:output_type -> holdfast.queues.v1.Schedule
+	1,  // 19: holdfast.queues.v1.Schedules.ResumeSchedule:output_type -> holdfast.queues.v1.Schedule
+	4,  // 20: holdfast.queues.v1.Schedules.ListSchedules:output_type -> holdfast.queues.v1.ListSchedulesResponse
+	6,  // 21: holdfast.queues.v1.Schedules.Preview:output_type -> holdfast.queues.v1.PreviewResponse
+	15, // [15:22] is the sub-list for method output_type
+	8,  // [8:15] is the sub-list for method input_type
+	8,  // [8:8] is the sub-list for extension type_name
+	8,  // [8:8] is the sub-list for extension extendee
+	0,  // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_queues_v1_schedules_proto_init() }

@@ -38,13 +38,13 @@ type NewTask struct {
 	// The task is not leased before this time. Set either run_at or delay.
 	RunAt *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=run_at,json=runAt,proto3" json:"run_at,omitempty"`
 	Delay float64                `protobuf:"fixed64,6,opt,name=delay,proto3" json:"delay,omitempty"`
-	// Failures and expired leases after which the task is dead. The default is the queue's setting, or 25.
-	MaxAttempts uint32 `protobuf:"varint,7,opt,name=max_attempts,json=maxAttempts,proto3" json:"max_attempts,omitempty"`
+	// Failures and expired leases after which the task is dead, at least 1. The default is the queue's setting, or 25.
+	MaxAttempts *uint32 `protobuf:"varint,7,opt,name=max_attempts,json=maxAttempts,proto3,oneof" json:"max_attempts,omitempty"`
 	// The default is the queue's setting.
 	Backoff *Backoff `protobuf:"bytes,8,opt,name=backoff,proto3" json:"backoff,omitempty"`
 	// Longest time of one attempt, heartbeats included, from 1 second to 24 hours. The default is the queue's setting, or
 	// 24 hours.
-	Timeout float64 `protobuf:"fixed64,9,opt,name=timeout,proto3" json:"timeout,omitempty"`
+	Timeout *float64 `protobuf:"fixed64,9,opt,name=timeout,proto3,oneof" json:"timeout,omitempty"`
 	// Tasks of any queue that must finish first, at most 1,000: their ids, or in a workflow also their names.
 	DependsOn []string `protobuf:"bytes,10,rep,name=depends_on,json=dependsOn,proto3" json:"depends_on,omitempty"`
 	// What happens if one of them ends without being completed: fail (the default), skip or continue.
@@ -59,9 +59,9 @@ type NewTask struct {
 	UniqueWindow float64 `protobuf:"fixed64,15,opt,name=unique_window,json=uniqueWindow,proto3" json:"unique_window,omitempty"`
 	// Labels that a worker must have.
 	Requires map[string]string `protobuf:"bytes,16,rep,name=requires,proto3" json:"requires,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// No attempt starts from this time on. Set either expires_at or expires_in.
+	// No attempt starts from this time on. Set either expires_at or expires_in. It must be later than the earliest start.
 	ExpiresAt *timestamppb.Timestamp `protobuf:"bytes,17,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
-	ExpiresIn float64                `protobuf:"fixed64,18,opt,name=expires_in,json=expiresIn,proto3" json:"expires_in,omitempty"`
+	ExpiresIn *float64               `protobuf:"fixed64,18,opt,name=expires_in,json=expiresIn,proto3,oneof" json:"expires_in,omitempty"`
 	// Passed to the worker, for example traceparent and tracestate. At most 4,096 bytes in total.
 	TraceContext map[string]string `protobuf:"bytes,19,rep,name=trace_context,json=traceContext,proto3" json:"trace_context,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// Name of the task in its workflow.
@@ -143,8 +143,8 @@ func (x *NewTask) GetDelay() float64 {
 }
 
 func (x *NewTask) GetMaxAttempts() uint32 {
-	if x != nil {
-		return x.MaxAttempts
+	if x != nil && x.MaxAttempts != nil {
+		return *x.MaxAttempts
 	}
 	return 0
 }
@@ -157,8 +157,8 @@ func (x *NewTask) GetBackoff() *Backoff {
 }
 
 func (x *NewTask) GetTimeout() float64 {
-	if x != nil {
-		return x.Timeout
+	if x != nil && x.Timeout != nil {
+		return *x.Timeout
 	}
 	return 0
 }
@@ -220,8 +220,8 @@ func (x *NewTask) GetExpiresAt() *timestamppb.Timestamp {
 }
 
 func (x *NewTask) GetExpiresIn() float64 {
-	if x != nil {
-		return x.ExpiresIn
+	if x != nil && x.ExpiresIn != nil {
+		return *x.ExpiresIn
 	}
 	return 0
 }
@@ -240,7 +240,7 @@ func (x *NewTask) GetName() string {
 	return ""
 }
 
-// Backoff is the delay after a failure: initial × multiplier^(attempt - 1) seconds, at most max.
+// Backoff is the delay after a failure or an expired lease: initial × multiplier^(attempt - 1) seconds, at most max.
 type Backoff struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The default is 1. With 0, tasks are retried at once.
@@ -249,7 +249,7 @@ type Backoff struct {
 	Multiplier *float64 `protobuf:"fixed64,2,opt,name=multiplier,proto3,oneof" json:"multiplier,omitempty"`
 	// The default is 3,600, or initial if that is larger.
 	Max *float64 `protobuf:"fixed64,3,opt,name=max,proto3,oneof" json:"max,omitempty"`
-	// The delay grows by a random part of up to this share, from 0 to 1. The default is 0.2.
+	// The delay grows by a random part of up to this share, from 0 to 1. Near max, it begins that much lower. The default is 0.2.
 	Jitter        *float64 `protobuf:"fixed64,4,opt,name=jitter,proto3,oneof" json:"jitter,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -806,17 +806,17 @@ var File_holdfast_queues_v1_task_proto protoreflect.FileDescriptor
 
 const file_holdfast_queues_v1_task_proto_rawDesc = "" +
 	"\n" +
-	"\x1dholdfast/queues/v1/task.proto\x12\x12holdfast.queues.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xb8\a\n" +
+	"\x1dholdfast/queues/v1/task.proto\x12\x12holdfast.queues.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xf3\a\n" +
 	"\aNewTask\x12\x1a\n" +
 	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x18\n" +
 	"\x04type\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x04type\x12\x18\n" +
 	"\apayload\x18\x03 \x01(\fR\apayload\x12%\n" +
 	"\bpriority\x18\x04 \x01(\rB\x04\x88\xc3$\x01H\x00R\bpriority\x88\x01\x01\x127\n" +
 	"\x06run_at\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\x05runAt\x12\x1a\n" +
-	"\x05delay\x18\x06 \x01(\x01B\x04\x88\xc3$\x01R\x05delay\x12'\n" +
-	"\fmax_attempts\x18\a \x01(\rB\x04\x88\xc3$\x01R\vmaxAttempts\x125\n" +
-	"\abackoff\x18\b \x01(\v2\x1b.holdfast.queues.v1.BackoffR\abackoff\x12\x1e\n" +
-	"\atimeout\x18\t \x01(\x01B\x04\x88\xc3$\x01R\atimeout\x12\x1d\n" +
+	"\x05delay\x18\x06 \x01(\x01B\x04\x88\xc3$\x01R\x05delay\x12,\n" +
+	"\fmax_attempts\x18\a \x01(\rB\x04\x88\xc3$\x01H\x01R\vmaxAttempts\x88\x01\x01\x125\n" +
+	"\abackoff\x18\b \x01(\v2\x1b.holdfast.queues.v1.BackoffR\abackoff\x12#\n" +
+	"\atimeout\x18\t \x01(\x01B\x04\x88\xc3$\x01H\x02R\atimeout\x88\x01\x01\x12\x1d\n" +
 	"\n" +
 	"depends_on\x18\n" +
 	" \x03(\tR\tdependsOn\x12\x1d\n" +
@@ -830,9 +830,9 @@ const file_holdfast_queues_v1_task_proto_rawDesc = "" +
 	"\runique_window\x18\x0f \x01(\x01B\x04\x88\xc3$\x01R\funiqueWindow\x12E\n" +
 	"\brequires\x18\x10 \x03(\v2).holdfast.queues.v1.NewTask.RequiresEntryR\brequires\x12?\n" +
 	"\n" +
-	"expires_at\x18\x11 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\texpiresAt\x12#\n" +
+	"expires_at\x18\x11 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\texpiresAt\x12(\n" +
 	"\n" +
-	"expires_in\x18\x12 \x01(\x01B\x04\x88\xc3$\x01R\texpiresIn\x12R\n" +
+	"expires_in\x18\x12 \x01(\x01B\x04\x88\xc3$\x01H\x03R\texpiresIn\x88\x01\x01\x12R\n" +
 	"\rtrace_context\x18\x13 \x03(\v2-.holdfast.queues.v1.NewTask.TraceContextEntryR\ftraceContext\x12\x18\n" +
 	"\x04name\x18\x14 \x01(\tB\x04\x88\xc3$\x02R\x04name\x1a;\n" +
 	"\rRequiresEntry\x12\x10\n" +
@@ -841,7 +841,11 @@ const file_holdfast_queues_v1_task_proto_rawDesc = "" +
 	"\x11TraceContextEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\v\n" +
-	"\t_priority\"\xc7\x01\n" +
+	"\t_priorityB\x0f\n" +
+	"\r_max_attemptsB\n" +
+	"\n" +
+	"\b_timeoutB\r\n" +
+	"\v_expires_in\"\xc7\x01\n" +
 	"\aBackoff\x12#\n" +
 	"\ainitial\x18\x01 \x01(\x01B\x04\x88\xc3$\x01H\x00R\ainitial\x88\x01\x01\x12)\n" +
 	"\n" +

@@ -82,9 +82,9 @@ func (m *NewTask) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 			dAtA[i] = 0x9a
 		}
 	}
-	if m.ExpiresIn != 0 {
+	if m.ExpiresIn != nil {
 		i -= 8
-		binary.LittleEndian.PutUint64(dAtA[i:], uint64(math.Float64bits(float64(m.ExpiresIn))))
+		binary.LittleEndian.PutUint64(dAtA[i:], uint64(math.Float64bits(float64(*m.ExpiresIn))))
 		i--
 		dAtA[i] = 0x1
 		i--
@@ -166,9 +166,9 @@ func (m *NewTask) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 			dAtA[i] = 0x52
 		}
 	}
-	if m.Timeout != 0 {
+	if m.Timeout != nil {
 		i -= 8
-		binary.LittleEndian.PutUint64(dAtA[i:], uint64(math.Float64bits(float64(m.Timeout))))
+		binary.LittleEndian.PutUint64(dAtA[i:], uint64(math.Float64bits(float64(*m.Timeout))))
 		i--
 		dAtA[i] = 0x49
 	}
@@ -182,8 +182,8 @@ func (m *NewTask) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i--
 		dAtA[i] = 0x42
 	}
-	if m.MaxAttempts != 0 {
-		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.MaxAttempts))
+	if m.MaxAttempts != nil {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(*m.MaxAttempts))
 		i--
 		dAtA[i] = 0x38
 	}
@@ -817,14 +817,14 @@ func (m *NewTask) SizeVT() (n int) {
 	if m.Delay != 0 {
 		n += 9
 	}
-	if m.MaxAttempts != 0 {
-		n += 1 + protohelpers.SizeOfVarint(uint64(m.MaxAttempts))
+	if m.MaxAttempts != nil {
+		n += 1 + protohelpers.SizeOfVarint(uint64(*m.MaxAttempts))
 	}
 	if m.Backoff != nil {
 		l = m.Backoff.SizeVT()
 		n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
 	}
-	if m.Timeout != 0 {
+	if m.Timeout != nil {
 		n += 9
 	}
 	if len(m.DependsOn) > 0 {
@@ -864,7 +864,7 @@ func (m *NewTask) SizeVT() (n int) {
 		l = (*timestamppb.Timestamp)(m.ExpiresAt).SizeVT()
 		n += 2 + l + protohelpers.SizeOfVarint(uint64(l))
 	}
-	if m.ExpiresIn != 0 {
+	if m.ExpiresIn != nil {
 		n += 10
 	}
 	if len(m.TraceContext) > 0 {
@@ -1317,7 +1317,7 @@ func (m *NewTask) UnmarshalVT(dAtA []byte) error {
 			if wireType != 0 {
 				return fmt.Errorf("proto: wrong wireType = %d for field MaxAttempts", wireType)
 			}
-			m.MaxAttempts = 0
+			var v uint32
 			for shift := uint(0); ; shift += 7 {
 				if shift >= 64 {
 					return protohelpers.ErrIntOverflow
@@ -1327,11 +1327,12 @@ func (m *NewTask) UnmarshalVT(dAtA []byte) error {
 				}
 				b := dAtA[iNdEx]
 				iNdEx++
-				m.MaxAttempts |= uint32(b&0x7F) << shift
+				v |= uint32(b&0x7F) << shift
 				if b < 0x80 {
 					break
 				}
 			}
+			m.MaxAttempts = &v
 		case 8:
 			if wireType != 2 {
 				return fmt.Errorf("proto: wrong wireType = %d for field Backoff", wireType)
@@ -1378,7 +1379,8 @@ func (m *NewTask) UnmarshalVT(dAtA []byte) error {
 			}
 			v = uint64(binary.LittleEndian.Uint64(dAtA[iNdEx:]))
 			iNdEx += 8
-			m.Timeout = float64(math.Float64frombits(v))
+			v2 := float64(math.Float64frombits(v))
+			m.Timeout = &v2
 		case 10:
 			if wireType != 2 {
 				return fmt.Errorf("proto: wrong wireType = %d for field DependsOn", wireType)
@@ -1723,7 +1725,8 @@ func (m *NewTask) UnmarshalVT(dAtA []byte) error {
 			}
 			v = uint64(binary.LittleEndian.Uint64(dAtA[iNdEx:]))
 			iNdEx += 8
-			m.ExpiresIn = float64(math.Float64frombits(v))
+			v2 := float64(math.Float64frombits(v))
+			m.ExpiresIn = &v2
 		case 19:
 			if wireType != 2 {
 				return fmt.Errorf("proto: wrong wireType = %d for field TraceContext", wireType)

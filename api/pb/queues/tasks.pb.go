@@ -269,10 +269,10 @@ type LeaseRequest struct {
 	// Only tasks of these types. Empty means all.
 	Types    []string `protobuf:"bytes,3,rep,name=types,proto3" json:"types,omitempty"`
 	WorkerId string   `protobuf:"bytes,4,opt,name=worker_id,json=workerId,proto3" json:"worker_id,omitempty"`
-	// Number of tasks, at most 1,000. The default is 1. Large payloads can make a response shorter.
-	Max uint32 `protobuf:"varint,5,opt,name=max,proto3" json:"max,omitempty"`
+	// Number of tasks, from 1 to 1,000. The default is 1. Large payloads can make a response shorter.
+	Max *uint32 `protobuf:"varint,5,opt,name=max,proto3,oneof" json:"max,omitempty"`
 	// From 1 second to 24 hours. The default is 30. The timeout of a task shortens it.
-	LeaseSeconds float64 `protobuf:"fixed64,6,opt,name=lease_seconds,json=leaseSeconds,proto3" json:"lease_seconds,omitempty"`
+	LeaseSeconds *float64 `protobuf:"fixed64,6,opt,name=lease_seconds,json=leaseSeconds,proto3,oneof" json:"lease_seconds,omitempty"`
 	// How long to wait if no task is ready, at most 60.
 	WaitSeconds float64           `protobuf:"fixed64,7,opt,name=wait_seconds,json=waitSeconds,proto3" json:"wait_seconds,omitempty"`
 	Labels      map[string]string `protobuf:"bytes,8,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
@@ -341,15 +341,15 @@ func (x *LeaseRequest) GetWorkerId() string {
 }
 
 func (x *LeaseRequest) GetMax() uint32 {
-	if x != nil {
-		return x.Max
+	if x != nil && x.Max != nil {
+		return *x.Max
 	}
 	return 0
 }
 
 func (x *LeaseRequest) GetLeaseSeconds() float64 {
-	if x != nil {
-		return x.LeaseSeconds
+	if x != nil && x.LeaseSeconds != nil {
+		return *x.LeaseSeconds
 	}
 	return 0
 }
@@ -470,7 +470,9 @@ type TaskRequest struct {
 	// Optional. A task of another queue is not found.
 	Queue string `protobuf:"bytes,2,opt,name=queue,proto3" json:"queue,omitempty"`
 	// Makes GetTask leave out the payload, results and the trace context.
-	OmitPayload   bool `protobuf:"varint,3,opt,name=omit_payload,json=omitPayload,proto3" json:"omit_payload,omitempty"`
+	OmitPayload bool `protobuf:"varint,3,opt,name=omit_payload,json=omitPayload,proto3" json:"omit_payload,omitempty"`
+	// Makes Cancel, Retry and DeleteTask end the task's lease first, for a worker that is known to be dead. It needs the role admin.
+	Force         bool `protobuf:"varint,4,opt,name=force,proto3" json:"force,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -522,6 +524,13 @@ func (x *TaskRequest) GetQueue() string {
 func (x *TaskRequest) GetOmitPayload() bool {
 	if x != nil {
 		return x.OmitPayload
+	}
+	return false
+}
+
+func (x *TaskRequest) GetForce() bool {
+	if x != nil {
+		return x.Force
 	}
 	return false
 }
@@ -700,7 +709,7 @@ type ExtendRequest struct {
 	Queue      string `protobuf:"bytes,2,opt,name=queue,proto3" json:"queue,omitempty"`
 	LeaseToken string `protobuf:"bytes,3,opt,name=lease_token,json=leaseToken,proto3" json:"lease_token,omitempty"`
 	// Counted from now. The default is the length of the lease when it was granted.
-	LeaseSeconds  float64 `protobuf:"fixed64,4,opt,name=lease_seconds,json=leaseSeconds,proto3" json:"lease_seconds,omitempty"`
+	LeaseSeconds  *float64 `protobuf:"fixed64,4,opt,name=lease_seconds,json=leaseSeconds,proto3,oneof" json:"lease_seconds,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -757,8 +766,8 @@ func (x *ExtendRequest) GetLeaseToken() string {
 }
 
 func (x *ExtendRequest) GetLeaseSeconds() float64 {
-	if x != nil {
-		return x.LeaseSeconds
+	if x != nil && x.LeaseSeconds != nil {
+		return *x.LeaseSeconds
 	}
 	return 0
 }
@@ -986,28 +995,31 @@ const file_holdfast_queues_v1_tasks_proto_rawDesc = "" +
 	"\atask_id\x18\x01 \x01(\tR\x06taskId\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\x12\x14\n" +
 	"\x05error\x18\x03 \x01(\tR\x05error\x12!\n" +
-	"\fduplicate_of\x18\x04 \x01(\tR\vduplicateOf\"\xf3\x02\n" +
+	"\fduplicate_of\x18\x04 \x01(\tR\vduplicateOf\"\x97\x03\n" +
 	"\fLeaseRequest\x12\x16\n" +
 	"\x06queues\x18\x01 \x03(\tR\x06queues\x12\x1a\n" +
 	"\x05queue\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x14\n" +
 	"\x05types\x18\x03 \x03(\tR\x05types\x12\x1b\n" +
-	"\tworker_id\x18\x04 \x01(\tR\bworkerId\x12\x10\n" +
-	"\x03max\x18\x05 \x01(\rR\x03max\x12#\n" +
-	"\rlease_seconds\x18\x06 \x01(\x01R\fleaseSeconds\x12!\n" +
+	"\tworker_id\x18\x04 \x01(\tR\bworkerId\x12\x15\n" +
+	"\x03max\x18\x05 \x01(\rH\x00R\x03max\x88\x01\x01\x12(\n" +
+	"\rlease_seconds\x18\x06 \x01(\x01H\x01R\fleaseSeconds\x88\x01\x01\x12!\n" +
 	"\fwait_seconds\x18\a \x01(\x01R\vwaitSeconds\x12D\n" +
 	"\x06labels\x18\b \x03(\v2,.holdfast.queues.v1.LeaseRequest.LabelsEntryR\x06labels\x12!\n" +
 	"\fstrict_order\x18\t \x01(\bR\vstrictOrder\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"?\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x06\n" +
+	"\x04_maxB\x10\n" +
+	"\x0e_lease_seconds\"?\n" +
 	"\rLeaseResponse\x12.\n" +
 	"\x05tasks\x18\x01 \x03(\v2\x18.holdfast.queues.v1.TaskR\x05tasks\"&\n" +
 	"\fWaitResponse\x12\x16\n" +
-	"\x06queues\x18\x01 \x03(\tR\x06queues\"k\n" +
+	"\x06queues\x18\x01 \x03(\tR\x06queues\"\x87\x01\n" +
 	"\vTaskRequest\x12\x1d\n" +
 	"\atask_id\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x06taskId\x12\x1a\n" +
 	"\x05queue\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12!\n" +
-	"\fomit_payload\x18\x03 \x01(\bR\vomitPayload\"\xc1\x01\n" +
+	"\fomit_payload\x18\x03 \x01(\bR\vomitPayload\x12\x1a\n" +
+	"\x05force\x18\x04 \x01(\bB\x04\x88\xc3$\x01R\x05force\"\xc1\x01\n" +
 	"\x0fCompleteRequest\x12\x1d\n" +
 	"\atask_id\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x06taskId\x12\x1a\n" +
 	"\x05queue\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x1f\n" +
@@ -1025,13 +1037,14 @@ const file_holdfast_queues_v1_tasks_proto_rawDesc = "" +
 	"\tpermanent\x18\x05 \x01(\bR\tpermanent\x12$\n" +
 	"\vretry_after\x18\x06 \x01(\x01H\x00R\n" +
 	"retryAfter\x88\x01\x01B\x0e\n" +
-	"\f_retry_after\"\x90\x01\n" +
+	"\f_retry_after\"\xa7\x01\n" +
 	"\rExtendRequest\x12\x1d\n" +
 	"\atask_id\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x06taskId\x12\x1a\n" +
 	"\x05queue\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x1f\n" +
 	"\vlease_token\x18\x03 \x01(\tR\n" +
-	"leaseToken\x12#\n" +
-	"\rlease_seconds\x18\x04 \x01(\x01R\fleaseSeconds\"\x99\x01\n" +
+	"leaseToken\x12(\n" +
+	"\rlease_seconds\x18\x04 \x01(\x01H\x00R\fleaseSeconds\x88\x01\x01B\x10\n" +
+	"\x0e_lease_seconds\"\x99\x01\n" +
 	"\x0eExtendResponse\x12D\n" +
 	"\x10lease_expires_at\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\x0eleaseExpiresAt\x12#\n" +
 	"\rlease_seconds\x18\x02 \x01(\x01R\fleaseSeconds\x12\x1c\n" +
@@ -1140,7 +1153,9 @@ func file_holdfast_queues_v1_tasks_proto_init() {
 		return
 	}
 	file_holdfast_queues_v1_task_proto_init()
+	file_holdfast_queues_v1_tasks_proto_msgTypes[4].OneofWrappers = []any{}
 	file_holdfast_queues_v1_tasks_proto_msgTypes[9].OneofWrappers = []any{}
+	file_holdfast_queues_v1_tasks_proto_msgTypes[10].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -50,7 +50,8 @@ type TasksClient interface {
 	Wait(ctx context.Context, in *LeaseRequest, opts ...grpc.CallOption) (*WaitResponse, error)
 	// Complete finishes a task, stores its result and enqueues its follow-ups, all in one step.
 	Complete(ctx context.Context, in *CompleteRequest, opts ...grpc.CallOption) (*Outcome, error)
-	// Fail uses up an attempt. The task is retried after its backoff, or is dead if no attempt is left.
+	// Fail uses up an attempt. The task is retried after its backoff, or is dead if no attempt is left. After the lease has
+	// expired, the call fails with LEASE_LOST, but still stores the error.
 	Fail(ctx context.Context, in *FailRequest, opts ...grpc.CallOption) (*Outcome, error)
 	// Extend renews a lease. It is the heartbeat of a worker.
 	Extend(ctx context.Context, in *ExtendRequest, opts ...grpc.CallOption) (*ExtendResponse, error)
@@ -58,7 +59,8 @@ type TasksClient interface {
 	Release(ctx context.Context, in *ReleaseRequest, opts ...grpc.CallOption) (*Outcome, error)
 	// Cancel ends an unfinished task. A running task can no longer be completed; its worker learns this from Extend.
 	Cancel(ctx context.Context, in *TaskRequest, opts ...grpc.CallOption) (*Outcome, error)
-	// Retry makes a task due now. A finished task gets all its attempts again. Running and completed tasks are refused.
+	// Retry makes a task due now. A finished task gets all its attempts again, and a deadline that has passed is lifted.
+	// Running and completed tasks are refused, and so are the tasks of a cancelled workflow.
 	Retry(ctx context.Context, in *TaskRequest, opts ...grpc.CallOption) (*Outcome, error)
 	// DeleteTask deletes a task that is not running.
 	DeleteTask(ctx context.Context, in *TaskRequest, opts ...grpc.CallOption) (*Outcome, error)
@@ -211,7 +213,8 @@ type TasksServer interface {
 	Wait(context.Context, *LeaseRequest) (*WaitResponse, error)
 	// Complete finishes a task, stores its result and enqueues its follow-ups, all in one step.
 	Complete(context.Context, *CompleteRequest) (*Outcome, error)
-	// Fail uses up an attempt. The task is retried after its backoff, or is dead if no attempt is left.
+	// Fail uses up an attempt. The task is retried after its backoff, or is dead if no attempt is left. After the lease has
+	// expired, the call fails with LEASE_LOST, but still stores the error.
 	Fail(context.Context, *FailRequest) (*Outcome, error)
 	// Extend renews a lease. It is the heartbeat of a worker.
 	Extend(context.Context, *ExtendRequest) (*ExtendResponse, error)
@@ -219,7 +222,8 @@ type TasksServer interface {
 	Release(context.Context, *ReleaseRequest) (*Outcome, error)
 	// Cancel ends an unfinished task. A running task can no longer be completed; its worker learns this from Extend.
 	Cancel(context.Context, *TaskRequest) (*Outcome, error)
-	// Retry makes a task due now. A finished task gets all its attempts again. Running and completed tasks are refused.
+	// Retry makes a task due now. A finished task gets all its attempts again, and a deadline that has passed is lifted.
+	// Running and completed tasks are refused, and so are the tasks of a cancelled workflow.
 	Retry(context.Context, *TaskRequest) (*Outcome, error)
 	// DeleteTask deletes a task that is not running.
 	DeleteTask(context.Context, *TaskRequest) (*Outcome, error)

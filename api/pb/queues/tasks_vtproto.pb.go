@@ -302,14 +302,14 @@ func (m *LeaseRequest) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i--
 		dAtA[i] = 0x39
 	}
-	if m.LeaseSeconds != 0 {
+	if m.LeaseSeconds != nil {
 		i -= 8
-		binary.LittleEndian.PutUint64(dAtA[i:], uint64(math.Float64bits(float64(m.LeaseSeconds))))
+		binary.LittleEndian.PutUint64(dAtA[i:], uint64(math.Float64bits(float64(*m.LeaseSeconds))))
 		i--
 		dAtA[i] = 0x31
 	}
-	if m.Max != 0 {
-		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Max))
+	if m.Max != nil {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(*m.Max))
 		i--
 		dAtA[i] = 0x28
 	}
@@ -464,6 +464,16 @@ func (m *TaskRequest) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 	if m.unknownFields != nil {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
+	}
+	if m.Force {
+		i--
+		if m.Force {
+			dAtA[i] = 1
+		} else {
+			dAtA[i] = 0
+		}
+		i--
+		dAtA[i] = 0x20
 	}
 	if m.OmitPayload {
 		i--
@@ -672,9 +682,9 @@ func (m *ExtendRequest) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
-	if m.LeaseSeconds != 0 {
+	if m.LeaseSeconds != nil {
 		i -= 8
-		binary.LittleEndian.PutUint64(dAtA[i:], uint64(math.Float64bits(float64(m.LeaseSeconds))))
+		binary.LittleEndian.PutUint64(dAtA[i:], uint64(math.Float64bits(float64(*m.LeaseSeconds))))
 		i--
 		dAtA[i] = 0x21
 	}
@@ -1000,10 +1010,10 @@ func (m *LeaseRequest) SizeVT() (n int) {
 	if l > 0 {
 		n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
 	}
-	if m.Max != 0 {
-		n += 1 + protohelpers.SizeOfVarint(uint64(m.Max))
+	if m.Max != nil {
+		n += 1 + protohelpers.SizeOfVarint(uint64(*m.Max))
 	}
-	if m.LeaseSeconds != 0 {
+	if m.LeaseSeconds != nil {
 		n += 9
 	}
 	if m.WaitSeconds != 0 {
@@ -1071,6 +1081,9 @@ func (m *TaskRequest) SizeVT() (n int) {
 		n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
 	}
 	if m.OmitPayload {
+		n += 2
+	}
+	if m.Force {
 		n += 2
 	}
 	n += len(m.unknownFields)
@@ -1159,7 +1172,7 @@ func (m *ExtendRequest) SizeVT() (n int) {
 	if l > 0 {
 		n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
 	}
-	if m.LeaseSeconds != 0 {
+	if m.LeaseSeconds != nil {
 		n += 9
 	}
 	n += len(m.unknownFields)
@@ -1931,7 +1944,7 @@ func (m *LeaseRequest) UnmarshalVT(dAtA []byte) error {
 			if wireType != 0 {
 				return fmt.Errorf("proto: wrong wireType = %d for field Max", wireType)
 			}
-			m.Max = 0
+			var v uint32
 			for shift := uint(0); ; shift += 7 {
 				if shift >= 64 {
 					return protohelpers.ErrIntOverflow
@@ -1941,11 +1954,12 @@ func (m *LeaseRequest) UnmarshalVT(dAtA []byte) error {
 				}
 				b := dAtA[iNdEx]
 				iNdEx++
-				m.Max |= uint32(b&0x7F) << shift
+				v |= uint32(b&0x7F) << shift
 				if b < 0x80 {
 					break
 				}
 			}
+			m.Max = &v
 		case 6:
 			if wireType != 1 {
 				return fmt.Errorf("proto: wrong wireType = %d for field LeaseSeconds", wireType)
@@ -1956,7 +1970,8 @@ func (m *LeaseRequest) UnmarshalVT(dAtA []byte) error {
 			}
 			v = uint64(binary.LittleEndian.Uint64(dAtA[iNdEx:]))
 			iNdEx += 8
-			m.LeaseSeconds = float64(math.Float64frombits(v))
+			v2 := float64(math.Float64frombits(v))
+			m.LeaseSeconds = &v2
 		case 7:
 			if wireType != 1 {
 				return fmt.Errorf("proto: wrong wireType = %d for field WaitSeconds", wireType)
@@ -2418,6 +2433,26 @@ func (m *TaskRequest) UnmarshalVT(dAtA []byte) error {
 				}
 			}
 			m.OmitPayload = bool(v != 0)
+		case 4:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field Force", wireType)
+			}
+			var v int
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				v |= int(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+			m.Force = bool(v != 0)
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])
@@ -3001,7 +3036,8 @@ func (m *ExtendRequest) UnmarshalVT(dAtA []byte) error {
 			}
 			v = uint64(binary.LittleEndian.Uint64(dAtA[iNdEx:]))
 			iNdEx += 8
-			m.LeaseSeconds = float64(math.Float64frombits(v))
+			v2 := float64(math.Float64frombits(v))
+			m.LeaseSeconds = &v2
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])

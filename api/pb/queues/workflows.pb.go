@@ -186,7 +186,7 @@ func (x *DependencyRequest) GetDependencyId() string {
 type Workflow struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
 	WorkflowId string                 `protobuf:"bytes,1,opt,name=workflow_id,json=workflowId,proto3" json:"workflow_id,omitempty"`
-	// running while a task is unfinished, then completed if all tasks are, and otherwise failed.
+	// running while a task is unfinished, then completed if all tasks are, and otherwise cancelled or failed.
 	State     string                 `protobuf:"bytes,2,opt,name=state,proto3" json:"state,omitempty"`
 	Tasks     []*WorkflowTask        `protobuf:"bytes,3,rep,name=tasks,proto3" json:"tasks,omitempty"`
 	CreatedAt *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`

@@ -35,7 +35,7 @@ type WorkflowsClient interface {
 	Submit(ctx context.Context, in *SubmitRequest, opts ...grpc.CallOption) (*Workflow, error)
 	// GetWorkflow returns a workflow with the states of its tasks.
 	GetWorkflow(ctx context.Context, in *WorkflowRequest, opts ...grpc.CallOption) (*Workflow, error)
-	// CancelWorkflow cancels the unfinished tasks of a workflow.
+	// CancelWorkflow cancels the unfinished tasks of a workflow. None of its tasks can be retried afterwards.
 	CancelWorkflow(ctx context.Context, in *WorkflowRequest, opts ...grpc.CallOption) (*Workflow, error)
 	// GetDependency returns one dependency of a task, with its result.
 	GetDependency(ctx context.Context, in *DependencyRequest, opts ...grpc.CallOption) (*Dependency, error)
@@ -99,7 +99,7 @@ type WorkflowsServer interface {
 	Submit(context.Context, *SubmitRequest) (*Workflow, error)
 	// GetWorkflow returns a workflow with the states of its tasks.
 	GetWorkflow(context.Context, *WorkflowRequest) (*Workflow, error)
-	// CancelWorkflow cancels the unfinished tasks of a workflow.
+	// CancelWorkflow cancels the unfinished tasks of a workflow. None of its tasks can be retried afterwards.
 	CancelWorkflow(context.Context, *WorkflowRequest) (*Workflow, error)
 	// GetDependency returns one dependency of a task, with its result.
 	GetDependency(context.Context, *DependencyRequest) (*Dependency, error)

@@ -17,7 +17,7 @@ var actions = map[string]struct{ verb, effect string }{
 }
 
 func jobRequest(r *page.Request) (*pb.JobRequest, error) {
-	q := &pb.JobRequest{Queue: r.Text("queue"), Action: r.Get("do")}
+	q := &pb.JobRequest{Queue: r.Text("queue"), Action: r.Get("do"), All: true} // the user confirms a plan with the number of tasks
 	if _, ok := actions[q.Action]; !ok {
 		return nil, page.Invalidf("the action must be retry, cancel or delete")
 	}

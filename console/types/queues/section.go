@@ -51,6 +51,7 @@ func Section() page.Section {
 			{Path: "queue-configure", Plan: planConfigure, Do: configure},
 			{Path: "queue-remove", Plan: planRemoveQueue, Do: removeQueue},
 			{Path: "task-retry", Do: retryTask},
+			{Path: "task-end-lease", Plan: planEndLease, Do: endLease},
 			{Path: "task-cancel", Plan: planCancelTask, Do: cancelTask},
 			{Path: "task-delete", Plan: planDeleteTask, Do: deleteTask},
 			{Path: "job-start", Plan: planJob, Do: startJob},

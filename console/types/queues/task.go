@@ -65,6 +65,19 @@ func retryTask(r *page.Request) (page.Done, error) {
 	return page.Done{Message: "Task " + id + " is " + outcome.GetState(), Command: page.Command("queue", "retry", id)}, err
 }
 
+func planEndLease(r *page.Request) (page.Plan, error) {
+	id := r.Get("id")
+	return page.Plan{
+		Title: "End the lease of task " + id, Command: page.Command("queue", "retry", id, "--force"), Button: "End the lease",
+		Steps: []string{"The task is due again at once. Do this only if its worker is dead: otherwise it runs twice at the same time."},
+	}, nil
+}
+
+func endLease(r *page.Request) (page.Done, error) {
+	_, err := pb.NewTasksClient(r.Conn).Retry(r.Context(), &pb.TaskRequest{TaskId: r.Get("id"), Force: true})
+	return page.Done{Message: "Ended the lease of task " + r.Get("id")}, err
+}
+
 func planCancelTask(r *page.Request) (page.Plan, error) {
 	id := r.Get("id")
 	return page.Plan{Title: "Cancel task " + id, Steps: []string{actions["cancel"].effect}, Command: page.Command("queue", "cancel", id), Button: "Cancel the task"}, nil

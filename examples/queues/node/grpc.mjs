@@ -26,7 +26,11 @@ async function report(task, method, request) {
       return await call(method, { task_id: task.task_id, lease_token: task.lease_token, ...request });
     } catch (error) {
       console.error(`cannot report: ${error.message}`);
-      if ([grpc.status.INVALID_ARGUMENT, grpc.status.ABORTED].includes(error.code)) return; // ABORTED: the lease was lost
+      const refused = [grpc.status.INVALID_ARGUMENT, grpc.status.PERMISSION_DENIED].includes(error.code);
+      if (refused && method === "Complete") { // another attempt would repeat the work and be refused again
+        return report(task, "Fail", { error: `the completion was refused: ${error.message}`, permanent: true });
+      }
+      if (refused || error.code === grpc.status.ABORTED) return; // ABORTED: the lease was lost
       await sleep(1000);
     }
   }

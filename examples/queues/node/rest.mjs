@@ -26,7 +26,11 @@ async function report(task, verb, body) {
       return await post(`/tasks/${task.task_id}/${verb}`, { lease_token: task.lease_token, ...body });
     } catch (error) {
       console.error(`cannot ${verb}: ${error.message}`);
-      if ([400, 409].includes(error.status)) return; // 409: the lease was lost
+      const refused = [400, 403, 413].includes(error.status);
+      if (refused && verb === "complete") { // another attempt would repeat the work and be refused again
+        return report(task, "fail", { error: `the completion was refused: ${error.message}`, permanent: true });
+      }
+      if (refused || error.status === 409) return; // 409: the lease was lost
       await sleep(1000);
     }
   }

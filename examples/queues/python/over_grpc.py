@@ -28,7 +28,11 @@ def report(method, request):
             return
         except grpc.RpcError as error:
             print(f"cannot report: {error.details()}", file=sys.stderr)
-            if error.code() in (grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.ABORTED):  # ABORTED: the lease was lost
+            refused = error.code() in (grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.PERMISSION_DENIED)
+            if refused and isinstance(request, pb.CompleteRequest):  # another attempt would repeat the work and be refused again
+                reason = f"the completion was refused: {error.details()}"
+                return report(tasks.Fail, pb.FailRequest(task_id=request.task_id, lease_token=request.lease_token, error=reason, permanent=True))
+            if refused or error.code() == grpc.StatusCode.ABORTED:  # ABORTED: the lease was lost
                 return
             time.sleep(1)
 

@@ -29,7 +29,10 @@ def report(task, verb, **body):
             return
         except OSError as error:
             print(f"cannot {verb}: {error}", file=sys.stderr)
-            if isinstance(error, urllib.error.HTTPError) and error.code in (400, 409):  # 409: the lease was lost
+            status = error.code if isinstance(error, urllib.error.HTTPError) else None
+            if status in (400, 403, 413) and verb == "complete":  # another attempt would repeat the work and be refused again
+                return report(task, "fail", error=f"the completion was refused: {error}", permanent=True)
+            if status in (400, 403, 409, 413):  # 409: the lease was lost
                 return
             time.sleep(1)
 

@@ -26,7 +26,7 @@ func fullBackoff(b *state.Backoff) *state.Backoff {
 
 // backoffDelay returns the milliseconds to wait after an attempt has failed. It only multiplies floats: math.Pow and
 // fused multiply-add give different results on different processors.
-func backoffDelay(b *state.Backoff, attempt, random uint32) int64 {
+func backoffDelay(b *state.Backoff, attempt, random uint32, capJitter bool) int64 {
 	b = fullBackoff(b)
 	delay, factor := float64(*b.InitialMs), *b.Multiplier
 	for n := attempt - 1; n > 0 && delay > 0; n /= 2 {
@@ -35,6 +35,21 @@ func backoffDelay(b *state.Backoff, attempt, random uint32) int64 {
 		}
 		factor *= factor
 	}
-	delay = min(delay, float64(*b.MaxMs))
+	most := float64(*b.MaxMs)
+	if capJitter { // leave room for the jitter
+		most /= 1 + b.GetJitter()
+	}
+	delay = min(delay, most)
 	return int64(delay) + int64(delay*b.GetJitter()*float64(random)*0x1p-32)
+}
+
+// delayAfterExpiry returns how long after now a task is due whose lease has expired. The tasks of a crashed worker expire
+// together. Each gets another part of the jitter, so that the one that caused the crash does not meet the others again.
+func (q *queue) delayAfterExpiry(t *state.Task) int64 {
+	if !q.newRules() || t.TtrMs != 0 { // beanstalk jobs are ready at once
+		return 0
+	}
+	const goldenRatio = 0x9e3779b97f4a7c15 // its multiples are spread evenly
+	random := uint32((t.Id >> 16) * uint64(t.Fence) * goldenRatio >> 32)
+	return max(t.Lease.ExpiresAt+backoffDelay(t.Backoff, Attempt(t), random, true)-q.now, 0)
 }

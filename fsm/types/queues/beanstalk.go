@@ -137,13 +137,17 @@ func beanstalkTouch(q *queue, t *state.Task, c *state.BeanstalkChange) error {
 	return err
 }
 
-// beanstalkAbandon ends the lease of a closed connection. Unlike a release, it is not counted.
+// beanstalkAbandon ends the lease of a closed connection. It is not counted as a release.
 func beanstalkAbandon(q *queue, t *state.Task, c *state.BeanstalkChange) error {
 	switch {
 	case t.Fence != c.Fence || !q.held(t):
 		return wrongState()
 	case t.State == state.State_CANCELLED:
 		return q.endCancelled(t)
+	case c.Disconnected: // the job may be what kills its workers
+		t.Disconnects++
+		last := t.MaxAttempts == 0 && t.Disconnects >= cmp.Or(q.Settings.GetMaxAttempts(), DefaultMaxAttempts)
+		return q.useAttempt(t, last, 0, change{event: state.Transition_RELEASED, by: t.Lease.Worker, err: storedDisconnect})
 	}
 	return q.place(t, change{event: state.Transition_RELEASED, by: t.Lease.Worker, edit: func() { t.RunAt = q.now }})
 }

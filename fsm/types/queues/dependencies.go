@@ -129,16 +129,32 @@ func (q *queue) settle(t *state.Task, d *state.Dependencies) error {
 	case d.Held:
 		d.FailedWhileHeld = d.FailedWhileHeld || end != state.State_NONE
 	case waiting && end != state.State_NONE:
-		return q.move(t, end, change{event: state.Transition_DEPENDENCY_FAILED, err: reason})
+		return q.move(t, end, change{event: state.Transition_DEPENDENCY_FAILED, err: reason, edit: func() {
+			t.Repairable = end == state.State_SKIPPED && q.newRules() && repairable(d)
+		}})
 	case waiting && wasBlocked && !t.Blocked:
 		return q.place(t, change{event: state.Transition_UNBLOCKED})
-	case (t.State == state.State_FAILED || t.State == state.State_SKIPPED) && end == state.State_NONE:
+	case t.Repairable && !repairable(d):
+		return q.giveUp(t)
+	case (t.State == state.State_FAILED || t.State == state.State_SKIPPED) && end == state.State_NONE && !t.Withdrawn:
 		if err := q.checkUnique(t.UniqueKey); err != nil {
 			return unlessRefused(err)
 		}
-		return q.place(t, change{event: state.Transition_DEPENDENCY_RETRIED})
+		return q.place(t, change{event: state.Transition_DEPENDENCY_RETRIED, edit: func() { q.inheritAgain(t) }})
 	}
 	return nil
+}
+
+// repairable reports whether all parents that keep a task from running can still be retried.
+func repairable(d *state.Dependencies) bool {
+	return !slices.ContainsFunc(d.Parents, func(p *state.Parent) bool { return finished(verdict(d, p)) && (p.Gone || p.Unknown) })
+}
+
+// giveUp stores a finished task that will not be revived. If it is skipped, the usual retention applies from now on.
+func (q *queue) giveUp(t *state.Task) error {
+	before := entriesOf(t)
+	t.Repairable = false
+	return q.store(t, before)
 }
 
 // openDependent returns a task with its dependencies. They are nil if it does not exist or has none.
@@ -161,6 +177,9 @@ func notice(tx *fsm.Tx, n *state.Notice) error {
 		return nil
 	}
 	p, key, output := d.Parents[n.To.Index], itemKey(t.Id, n.To.Index), n.Parent.Output
+	if p.Gone = n.Parent.Gone; onlyGone(n.Parent) {
+		return q.settle(t, d)
+	}
 	if n.Parent.State == state.State_NONE && verdict(d, p) == state.State_READY {
 		return nil // a task that continues does not wait again: the retried parent may now be behind it in its group
 	}
@@ -199,11 +218,11 @@ func (q *queue) checkParents(t *state.Task) error {
 }
 
 // updateLinks informs the children of a task that has moved, and deletes the dependencies of a deleted one.
-func (q *queue) updateLinks(t *state.Task, from state.State) error {
+func (q *queue) updateLinks(t *state.Task, from, published state.State) error {
 	if finished(from) && unfinished(t.State) {
 		t.Revivals, t.RevivedFrom = t.Revivals+1, from
 	}
-	if err := publish(q.tx, t, from); err != nil || !hasDependencies(t) {
+	if err := publish(q.tx, t, published); err != nil || !hasDependencies(t) {
 		return err
 	}
 	if unfinished(t.State) && finished(from) && from != state.State_DEAD {
@@ -293,7 +312,7 @@ func getStates(v *fsm.View, c *state.TaskIDs) (*state.TaskStates, error) {
 		}
 		r.Entries = append(r.Entries, &state.TaskStates_Entry{
 			State: t.GetState(), Issued: id <= taskID(last.GetTask(), uint16(id)), Held: d.GetHeld(), Revivals: t.GetRevivals(),
-			Queue: t.GetQueue(),
+			Queue: t.GetQueue(), Withdrawn: t.GetWithdrawn(),
 		})
 	}
 	return r, nil

@@ -13,10 +13,16 @@ const (
 	duplicatePrefix = "duplicate task: its unique key is held by task "
 )
 
+// ExpiresBeforeStart is the message for a task that could never run.
+const ExpiresBeforeStart = "the task would expire before it is due: expires_in counts from now, like delay"
+
 // These texts are stored as the errors of tasks. Unlike the messages of refusals, they can only change with a feature level.
 const (
-	storedNoLane    = "a queue can have 1000 combinations of task type and required labels: use fewer, or delete old tasks"
-	storedDuplicate = "duplicate task: its unique key is held by task "
+	storedNoLane     = "a queue can have 1000 combinations of task type and required labels: use fewer, or delete old tasks"
+	storedExpiry     = "the lease expired"
+	storedTimeout    = "the attempt reached its timeout"
+	storedDisconnect = "the connection of the worker was closed"
+	storedDuplicate  = "duplicate task: its unique key is held by task "
 )
 
 // LeaseLost returns the error for a token that is not valid for the task.

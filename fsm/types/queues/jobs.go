@@ -157,6 +157,10 @@ func (q *queue) examine(job *state.Job, id uint64) error {
 	if alreadyCancelled || alreadyReady {
 		return nil
 	}
+	if request.Action == state.Job_RETRY && q.newRules() && q.endedOnPurpose(task, request.Filter) {
+		job.Refused++
+		return nil
+	}
 	act := actionOf(request)
 	err = act(q, task, request.By)
 	// A task that refuses the action does not end the job. Any other error is a failure of the storage.
@@ -169,6 +173,13 @@ func (q *queue) examine(job *state.Job, id uint64) error {
 	}
 	job.Changed++
 	return nil
+}
+
+// endedOnPurpose reports whether a retry would undo a cancellation or a deadline. A job does that only if its filter has
+// that state.
+func (q *queue) endedOnPurpose(t *state.Task, f *state.Filter) bool {
+	late := t.ExpiresAt != 0 && t.ExpiresAt <= q.now
+	return (late && f.State != state.State_EXPIRED) || (t.State == state.State_CANCELLED && f.State != state.State_CANCELLED)
 }
 
 // job returns a copy of a job.

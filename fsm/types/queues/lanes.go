@@ -157,6 +157,15 @@ func (q *queue) available(s *state.Selector) (*state.Available, error) {
 	return &state.Available{Count: count, NextDueAt: due, RatePolicy: q.Settings.GetRatePolicy(), Now: q.now}, err
 }
 
+// backlog returns how many tasks workers could have at once, including those that they have.
+func (q *queue) backlog() uint32 {
+	var more uint32
+	for _, typ := range q.typesFor(nil) {
+		more += min(typ.Depth[state.State_READY], room(typ.MaxRunning, typ.Leases))
+	}
+	return q.Depth[state.State_RUNNING] + min(more, room(q.Settings.GetMaxRunning(), q.Leases))
+}
+
 // nextReady returns the task that a worker gets next, or nil. It compares the heads of the lanes that the worker can take,
 // so tasks in other lanes cost nothing.
 func (q *queue) nextReady(heads []head) (*state.Task, error) {

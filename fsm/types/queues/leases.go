@@ -64,7 +64,25 @@ func (q *queue) renew(t *state.Task, leaseMs int64) {
 }
 
 // held reports whether t has a valid lease. That depends on the time alone, not on whether a timer has fired.
-func (q *queue) held(t *state.Task) bool { return q.now < t.Lease.GetExpiresAt() }
+func (q *queue) held(t *state.Task) bool { return !q.forced && q.now < q.leaseEnd(t) }
+
+// leaseEnd returns when the lease of t ends, or 0. An outage prolongs it, because its worker could neither report nor renew it.
+func (q *queue) leaseEnd(t *state.Task) int64 {
+	if q.tx == nil || !leased(t) {
+		return t.Lease.GetExpiresAt()
+	}
+	return int64(q.tx.LastOutage().Prolong(fsm.Time(t.Lease.StartedAt), fsm.Time(t.Lease.ExpiresAt)))
+}
+
+// leaseDue handles the timer of a lease.
+func (q *queue) leaseDue(t *state.Task) error {
+	if !q.held(t) {
+		return q.expireLease(t)
+	}
+	before := entriesOf(t)
+	t.Lease.ExpiresAt = q.leaseEnd(t)
+	return q.store(t, before)
+}
 
 // openToken returns the task whose latest lease has this token. The lease may have ended.
 func openToken(tx *fsm.Tx, token *state.Token) (*queue, *state.Task, error) {
@@ -118,19 +136,38 @@ func complete(tx *fsm.Tx, c *state.Complete) (*state.Outcome, error) {
 }
 
 func fail(tx *fsm.Tx, c *state.Fail) (*state.Outcome, error) {
-	q, t, err := openLease(tx, c.Token)
-	if err != nil {
+	q, t, err := openToken(tx, c.Token)
+	switch {
+	case err != nil:
 		return nil, err
-	}
-	if t.State == state.State_CANCELLED {
+	case !q.held(t):
+		return q.failLate(t, c.Error)
+	case t.State == state.State_CANCELLED:
 		return outcome(t, q.endCancelled(t))
 	}
-	delay := backoffDelay(t.Backoff, Attempt(t), c.Random)
+	delay := backoffDelay(t.Backoff, Attempt(t), c.Random, q.newRules())
 	if c.RetryAfterMs != nil {
 		delay = *c.RetryAfterMs
 	}
 	t.Error = c.Error // also if it is empty
 	return outcome(t, q.useAttempt(t, c.Permanent, delay, change{event: state.Transition_FAILED, by: t.Lease.Worker, err: c.Error}))
+}
+
+// failLate adds the error of a worker whose lease has expired to the task, because it says more than the expiry.
+func (q *queue) failLate(t *state.Task, reason string) (*state.Outcome, error) {
+	overdue := t.State == state.State_RUNNING
+	expired := t.State != state.State_COMPLETED && (t.Error == storedExpiry || t.Error == storedTimeout)
+	if !q.newRules() || reason == "" || !(overdue || expired) {
+		return nil, LeaseLost(t.Id)
+	}
+	if overdue {
+		if err := q.expireLease(t); err != nil {
+			return nil, err
+		}
+	}
+	t.Error += ": " + reason
+	q.countBytes(t)
+	return &state.Outcome{Id: t.Id, Late: true}, q.store(t, entriesOf(t))
 }
 
 // useAttempt ends the attempt of a running task. The task is due again after delayMs, or dead.
@@ -149,13 +186,13 @@ func (q *queue) expireLease(t *state.Task) error {
 	switch {
 	case t.State == state.State_CANCELLED:
 		return q.move(t, t.State, c)
-	case t.Lease.ExpiresAt == t.Lease.StartedAt+t.TimeoutMs:
-		c.err = "the attempt reached its timeout"
+	case t.TimeoutMs > 0 && t.Lease.ExpiresAt >= t.Lease.StartedAt+t.TimeoutMs:
+		c.err = storedTimeout
 	default:
-		c.err = "the lease expired"
+		c.err = storedExpiry
 	}
 	t.Timeouts++
-	return q.useAttempt(t, false, 0, c)
+	return q.useAttempt(t, false, q.delayAfterExpiry(t), c)
 }
 
 // endCancelled ends the lease of a cancelled task that its worker gives back.

@@ -16,7 +16,7 @@ func TestLeasesGoByPriorityThenAgeAcrossLanes(t *testing.T) {
 	c, d := q.add(&state.NewTask{Type: "y", Priority: math.MaxUint32}), q.add(&state.NewTask{Type: "x", Priority: 1})
 	q.lease(d, a, b, c)
 	newer := q.add(&state.NewTask{Priority: 5})
-	q.Now += 1000
+	q.Now += 1000 + 1200 // the lease, and the longest first backoff
 	q.lease(d, a, b, newer, c)
 }
 
@@ -53,6 +53,7 @@ func TestOnlyTheValidTokenCompletesAndOnlyOnce(t *testing.T) {
 	q.Now += 1000
 	refusedWith(q, "lease was lost", OpComplete, &state.Complete{Token: stale}) // no timer has fired yet
 	refusedWith(q, "lease was lost", OpExtend, &state.Extend{Token: stale})
+	q.Now += 1200
 	valid := q.lease(id)
 	for _, token := range []*state.Token{stale, {Id: id, Fence: valid.Fence, Secret: []byte("guess")}, {Id: id + 1}} {
 		refusedWith(q, "lease was lost", OpComplete, &state.Complete{Token: token})
@@ -105,12 +106,13 @@ func TestBackoffDelay(t *testing.T) {
 	}{
 		{nil, 6, 0, 32_000},
 		{nil, 1, 1 << 31, 1100},
-		{nil, math.MaxUint32, 0, 3_600_000},
+		{nil, math.MaxUint32, 0, 3_000_000},
+		{nil, math.MaxUint32, math.MaxUint32, 3_599_999},
 		{&state.Backoff{InitialMs: new(int64(0))}, math.MaxUint32, 1, 0},
-		{&state.Backoff{InitialMs: new(int64(day))}, 2, 0, day},
+		{&state.Backoff{InitialMs: new(int64(day)), Jitter: new(0.0)}, 2, 0, day},
 		{&state.Backoff{Multiplier: new(1.5), Jitter: new(0.0)}, 4, 1 << 31, 3375},
 	} {
-		if got := backoffDelay(c.backoff, c.attempt, c.random); got != c.want {
+		if got := backoffDelay(c.backoff, c.attempt, c.random, true); got != c.want {
 			t.Errorf("%+v: got %d", c, got)
 		}
 	}
@@ -188,4 +190,85 @@ func TestUniqueWindowOutlastsRetentionButNotDeletion(t *testing.T) {
 	q.Now++
 	q.act(OpDeleteTask, q.complete(q.lease(q.add(n))).Id)
 	q.add(n)
+}
+
+func TestTasksWhoseLeasesExpireTogetherBackOffAndFallApart(t *testing.T) {
+	for _, timeout := range []int64{0, 1000} {
+		q := newTestQueue(t)
+		var ids []uint64
+		for range 10 {
+			ids = append(ids, q.add(&state.NewTask{TimeoutMs: timeout, Backoff: &state.Backoff{InitialMs: new(int64(60_000))}}))
+		}
+		q.lease(ids...)
+		q.pass(1000)
+		due := map[int64]bool{}
+		for _, id := range ids {
+			task := q.get(id).Task
+			delay := task.RunAt - int64(q.Now)
+			q.equal("state, and the delay is within the backoff", []any{task.State, 60_000 <= delay && delay <= 72_000}, "[RETRYING true]")
+			due[delay] = true
+		}
+		q.equal("different delays", len(due), len(ids))
+	}
+}
+
+func TestALateFailureStillStoresItsError(t *testing.T) {
+	for _, swept := range []bool{false, true} {
+		q := newTestQueue(t)
+		token := q.lease(q.add(&state.NewTask{}))
+		if q.Now += 1000; swept {
+			q.Sweep()
+		}
+		q.equal("late", q.fail(&state.Fail{Token: token, Error: "rolled back"}).Late, true)
+		refusedWith(q, "lease was lost", OpFail, &state.Fail{Token: token, Error: "again"})
+		task := q.get(token.Id).Task
+		q.equal("attempts, error", []any{task.Attempts, task.Error}, "[1 the lease expired: rolled back]")
+	}
+}
+
+func TestAnOutageDoesNotCountAgainstALease(t *testing.T) {
+	q := newTestQueue(t)
+	finished := q.lease(q.add(&state.NewTask{MaxAttempts: 1}))
+	extended := q.lease(q.add(&state.NewTask{MaxAttempts: 1}))
+	abandoned := q.lease(q.add(&state.NewTask{MaxAttempts: 1}))
+	q.Outage(60_000)
+	q.pass(fsm.OutageGrace - 1)
+	q.equal("state after a report", q.complete(finished).State, "COMPLETED")
+	accepted[state.Extended](q, OpExtend, &state.Extend{Token: extended})
+	q.pass(1)
+	q.equal("states", []any{q.get(extended.Id).Task.State, q.get(abandoned.Id).Task.State}, "[RUNNING DEAD]")
+}
+
+func TestAnOutageDoesNotReviveALeaseThatHadEnded(t *testing.T) {
+	q := newTestQueue(t)
+	before := q.lease(q.add(&state.NewTask{MaxAttempts: 1}))
+	q.Now += 1000
+	q.Outage(60_000)
+	refusedWith(q, "lease was lost", OpComplete, &state.Complete{Token: before})
+	after := q.lease(q.add(&state.NewTask{MaxAttempts: 1}))
+	q.Now += 1000
+	refusedWith(q, "lease was lost", OpComplete, &state.Complete{Token: after})
+}
+
+func TestOlderEntriesKeepTheirRulesForExpiredLeases(t *testing.T) {
+	q := newTestQueue(t)
+	q.Level = fsm.RulesLevel - 1
+	id := q.add(&state.NewTask{})
+	q.lease(id)
+	q.Outage(60_000)
+	q.lease(id)
+}
+
+func TestForceEndsTheLeaseOfADeadWorker(t *testing.T) {
+	for op, want := range map[uint8]string{OpRetry: "READY", OpCancel: "CANCELLED", OpDeleteTask: "NONE"} {
+		q := newTestQueue(t)
+		first, second := q.add(&state.NewTask{Group: "g", MaxAttempts: 1}), q.add(&state.NewTask{Group: "g"})
+		token := q.lease(first)
+		q.equal("state", accepted[state.Outcome](q, op, &state.TaskRef{Id: first, Force: true}).State, want)
+		refusedWith(q, "lease was lost", OpComplete, &state.Complete{Token: token})
+		if op == OpRetry {
+			q.complete(q.lease(first))
+		}
+		q.lease(second)
+	}
 }

@@ -55,7 +55,7 @@ func (q *queue) place(t *state.Task, c change) error { return q.move(t, inLine, 
 // refuses: before a task becomes unfinished, the caller checks that its unique key is free. If the queue has no room for
 // its lane, the task becomes dead instead.
 func (q *queue) move(t *state.Task, to state.State, c change) error {
-	from, before := t.State, entriesOf(t)
+	from, published, before := t.State, publishedState(q.tx, t), entriesOf(t)
 	typ := q.typeOf(t)
 	q.count(typ, t, -1)
 	if t.Lane == noLane && to != state.State_NONE {
@@ -95,7 +95,7 @@ func (q *queue) move(t *state.Task, to state.State, c change) error {
 	if err := q.updateUnique(t, from, c.event); err != nil {
 		return err
 	}
-	if err := q.updateLinks(t, from); err != nil {
+	if err := q.updateLinks(t, from, published); err != nil {
 		return err
 	}
 	return q.leaveGroup(t)
@@ -107,7 +107,7 @@ func (q *queue) stateInLine(t *state.Task, firstOfGroup bool, event state.Transi
 		return state.State_WAITING
 	case t.RunAt <= q.now, plant.On(plant.SkipDelay):
 		return state.State_READY
-	case event == state.Transition_FAILED:
+	case event == state.Transition_FAILED, event == state.Transition_LEASE_EXPIRED:
 		return state.State_RETRYING
 	}
 	return state.State_SCHEDULED
@@ -130,6 +130,7 @@ func (q *queue) enter(typ *state.TaskType, t *state.Task, to state.State, event 
 		return
 	}
 	t.State, t.FinishedAt, t.DeadPosition = to, 0, 0
+	t.Repairable = t.Repairable && to == state.State_SKIPPED
 	if finished(to) {
 		t.FinishedAt = q.now
 	}
@@ -210,7 +211,7 @@ func entriesOf(t *state.Task) (e entries) {
 		e[1] = entry{setDelayed, uint64(t.RunAt)}
 	case t.State == state.State_DEAD:
 		e[1] = entry{setDead, t.DeadPosition}
-	case t.State == state.State_FAILED:
+	case t.State == state.State_FAILED, t.Repairable:
 		e[1] = entry{setFailed, uint64(t.FinishedAt)}
 	case finished(t.State):
 		e[1] = entry{setFinished, uint64(t.FinishedAt)}
@@ -302,48 +303,4 @@ func (q *queue) leaveGroup(t *state.Task) error {
 		return err
 	}
 	return q.place(next, change{event: state.Transition_UNBLOCKED})
-}
-
-// checkUnique returns an error if a unique key is taken.
-func (q *queue) checkUnique(key string) error {
-	holder, taken, err := q.holderOf(key)
-	if taken {
-		return duplicate(holder)
-	}
-	return err
-}
-
-// holderOf returns the task that has taken a unique key. The empty key is never taken.
-func (q *queue) holderOf(key string) (holder uint64, taken bool, _ error) {
-	if key == "" || plant.On(plant.ShareKey) {
-		return 0, false, nil
-	}
-	u, err := uniques.Borrow(q.r, q.scope+key)
-	if u != nil && (u.HeldUntil == 0 || q.now < u.HeldUntil) {
-		return u.Holder, true, nil
-	}
-	return 0, false, err
-}
-
-// updateUnique takes or frees the unique key of a task that has moved. A window outlasts the retention of its task.
-func (q *queue) updateUnique(t *state.Task, from state.State, event state.Transition_Event) error {
-	if t.UniqueKey == "" || event == state.Transition_PURGED {
-		return nil
-	}
-	key := q.scope + t.UniqueKey
-	if unfinished(t.State) {
-		if !unfinished(from) {
-			uniques.Keep(q.tx, key, &state.Unique{Holder: t.Id})
-		}
-		return nil
-	}
-	u, err := uniques.Borrow(q.r, key)
-	switch {
-	case u.GetHolder() != t.Id:
-	case t.State == state.State_COMPLETED && q.now < t.UniqueUntil:
-		uniques.Put(q.tx, key, &state.Unique{Holder: t.Id, HeldUntil: t.UniqueUntil})
-	default:
-		uniques.Delete(q.tx, key)
-	}
-	return err
 }

@@ -83,7 +83,7 @@ func Type() fsm.Type {
 		message.Command(OpRelease, "release", release).Essential(),
 		message.Command(OpCancel, "cancel", onTask((*queue).cancel)).Essential(),
 		message.Command(OpRetry, "retry", onTask((*queue).retry)),
-		message.Command(OpDeleteTask, "delete_task", onTask((*queue).delete)).Essential(),
+		message.Command(OpDeleteTask, "delete_task", deleteTask).Essential(),
 		message.Command(OpAdvance, "advance", advance).Essential(),
 		message.Command(OpConfigure, "configure", configure).Essential(),
 		message.Command(OpPause, "pause", pause).Essential(),
@@ -116,6 +116,8 @@ func sweep(tx *fsm.Tx, key []byte) error {
 		return sweepQueue(tx, string(key[keyHeader:]))
 	case uniques.Prefix:
 		return uniques.Sweep(tx, key)
+	case windows.Prefix:
+		return windows.Sweep(tx, key)
 	case workflows.Prefix:
 		return workflows.Sweep(tx, key)
 	case jobs.Prefix:
@@ -127,7 +129,7 @@ func sweep(tx *fsm.Tx, key []byte) error {
 // sweeps reports whether sweep knows the form of a key.
 func sweeps(key []byte) bool {
 	switch key[0] {
-	case queueRows.Prefix, uniques.Prefix, workflows.Prefix, jobs.Prefix:
+	case queueRows.Prefix, uniques.Prefix, windows.Prefix, workflows.Prefix, jobs.Prefix:
 		return len(key) >= keyHeader
 	}
 	return false

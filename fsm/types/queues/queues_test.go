@@ -277,3 +277,72 @@ func TestJobObeysItsFilterAndLimit(t *testing.T) {
 	q.equal("examined, changed, refused", []any{j.Examined, j.Changed, j.Refused}, "[3 1 1]")
 	q.lease(ids[2], holder)
 }
+
+func TestOnlyAnExplicitRequestLiftsADeadlineOrACancellation(t *testing.T) {
+	q := newTestQueue(t)
+	late, cancelled := q.add(&state.NewTask{ExpiresInMs: 500}), q.add(&state.NewTask{})
+	q.act(OpCancel, cancelled)
+	q.fail(&state.Fail{Token: q.lease(late), Permanent: true})
+	q.pass(500)
+	j := accepted[state.Job](q, OpStartJob, &state.StartJob{Queue: "q", Filter: &state.Filter{}})
+	q.equal("changed, refused", []any{j.Changed, j.Refused}, "[0 2]")
+	q.lease()
+	q.act(OpRetry, late)
+	accepted[state.Job](q, OpStartJob, &state.StartJob{Queue: "q", Filter: &state.Filter{State: state.State_CANCELLED}})
+	q.lease(late, cancelled)
+}
+
+func TestARevivedTaskTakesThePresentDefaultsForWhatItDidNotSet(t *testing.T) {
+	q := newTestQueue(t)
+	q.configure(&state.Settings{MaxAttempts: new(uint32(1)), TimeoutMs: new(int64(1000))})
+	id := q.add(&state.NewTask{MaxAttempts: 2, Backoff: &state.Backoff{InitialMs: new(int64(7))}})
+	q.fail(&state.Fail{Token: q.lease(id), Permanent: true})
+	q.configure(&state.Settings{MaxAttempts: new(uint32(9)), TimeoutMs: new(int64(5000)), Backoff: &state.Backoff{InitialMs: new(int64(1)), MaxMs: new(int64(8))}})
+	q.act(OpRetry, id)
+	task := q.get(id).Task
+	q.equal("settings", []any{task.MaxAttempts, task.TimeoutMs, *task.Backoff.InitialMs, *task.Backoff.MaxMs}, "[2 5000 7 8]")
+}
+
+func TestThePurgedHolderOfAWindowCanBeDeleted(t *testing.T) {
+	q := newTestQueue(t)
+	unique := &state.NewTask{UniqueKey: "k", UniqueWindowMs: 30 * day}
+	id := q.add(unique)
+	q.complete(q.lease(id))
+	q.pass(day)
+	q.equal("tasks", sum(q.info().Queue.Depth), 0)
+	refusedWith(q, "duplicate", OpEnqueue, enqueueOf(unique))
+	q.act(OpDeleteTask, id)
+	q.add(unique)
+}
+
+func TestTheTimesOfARunCountFromItsOccurrence(t *testing.T) {
+	q := newTestQueue(t)
+	at := int64(q.Now) - 400
+	task := q.get(q.add(&state.NewTask{
+		Origin: &state.Origin{OccurrenceAt: at}, DelayMs: 500, ExpiresInMs: 600, UniqueKey: "k", UniqueWindowMs: 700,
+	})).Task
+	q.equal("start, expiry, end of the window", []any{task.RunAt - at, task.ExpiresAt - at, task.UniqueUntil - at}, "[500 600 700]")
+}
+
+func TestATaskThatCouldNeverRunIsRefused(t *testing.T) {
+	q := newTestQueue(t)
+	now := int64(q.Now)
+	for _, n := range []*state.NewTask{{DelayMs: 10, ExpiresAt: now + 10}, {RunAt: now + 10, ExpiresInMs: 5}} {
+		refusedWith(q, "would expire before", OpEnqueue, enqueueOf(n))
+	}
+}
+
+func TestTheBacklogCountsWhatWorkersCanTake(t *testing.T) {
+	q := newTestQueue(t)
+	q.addMany(5, &state.NewTask{Type: "a"})
+	q.addMany(3, &state.NewTask{Type: "b"})
+	q.equal("without limits", q.info().GetBacklog(), 8)
+	q.configure(nil, &state.Configure_TypeLimit{Type: "a", MaxRunning: 2})
+	q.equal("with a limit for a type", q.info().GetBacklog(), 5)
+	q.configure(&state.Settings{MaxRunning: new(uint32(4))})
+	q.equal("with a limit for the queue", q.info().GetBacklog(), 4)
+	accepted[state.Empty](q, OpPause, &state.Pause{Queue: "q", Type: "b", Paused: true})
+	q.equal("with a paused type", q.info().GetBacklog(), 2)
+	accepted[state.Empty](q, OpPause, &state.Pause{Queue: "q", Paused: true})
+	q.equal("paused", q.info().GetBacklog(), 0)
+}

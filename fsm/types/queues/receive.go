@@ -9,6 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/queues/outbox"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+	"github.com/holdfastdb/holdfast/fsm/types/queues/schedules"
 	"github.com/holdfastdb/holdfast/fsm/types/queues/workflows"
 	"github.com/holdfastdb/holdfast/internal/plant"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
@@ -41,6 +42,8 @@ func receive(tx *fsm.Tx, slot uint16, m *state.Message) error {
 		return workflows.Created(tx, slot, m.Created)
 	case *state.Message_Start:
 		return startMember(tx, m.Start)
+	case *state.Message_Skipped:
+		return schedules.Skipped(tx, slot, m.Skipped)
 	case *state.Message_Cancel:
 		q, t, err := openTask(tx, m.Cancel, "")
 		if err != nil {
@@ -82,11 +85,30 @@ func unlessRefused(err error) error {
 
 // accept adds a task that was already promised, so it cannot refuse. It drops a task whose unique key is taken.
 func (q *queue) accept(n *state.NewTask) error {
-	if err := q.checkUnique(n.UniqueKey); err != nil || plant.On(plant.DropFollowUp) {
-		return unlessRefused(err)
+	_, taken, err := q.holderOf(n.UniqueKey, max(q.now, q.anchor(n))) // the time of a schedule's shard may be a little ahead
+	switch {
+	case err != nil || plant.On(plant.DropFollowUp):
+		return err
+	case taken:
+		return q.drop(n)
 	}
-	_, err := q.add(n, "")
+	_, err = q.add(n, "")
 	return err
+}
+
+// drop counts a task that is not added, and tells its schedule.
+func (q *queue) drop(n *state.NewTask) error {
+	if !q.newRules() {
+		return nil
+	}
+	if q.exists {
+		q.Totals.Dropped++
+		q.save()
+	}
+	if n.Origin.GetSchedule() == "" {
+		return nil
+	}
+	return outbox.Send(q.tx, q.slot, routing.Slot(n.Origin.Schedule), &state.Message{Kind: &state.Message_Skipped{Skipped: n.Origin}})
 }
 
 // followUp enqueues the follow-ups of a task of this queue.
@@ -111,7 +133,7 @@ func createMember(tx *fsm.Tx, c *state.CreateMember) error {
 		return err
 	}
 	to, first := inLine, change{event: state.Transition_ENQUEUED}
-	holder, taken, err := q.holderOf(c.Task.UniqueKey)
+	holder, taken, err := q.holderOf(c.Task.UniqueKey, q.now)
 	if err != nil {
 		return err
 	}
@@ -131,7 +153,7 @@ func createMember(tx *fsm.Tx, c *state.CreateMember) error {
 
 func startMember(tx *fsm.Tx, c *state.StartMember) error {
 	for _, s := range c.Subscribers {
-		if err := subscribe(tx, c.Id, s, deletedParent(c.Id)); err != nil {
+		if err := subscribe(tx, c.Id, s, deletedParent(tx, c.Id)); err != nil {
 			return err
 		}
 	}
@@ -153,8 +175,12 @@ func startMember(tx *fsm.Tx, c *state.StartMember) error {
 }
 
 func (q *queue) cancelMember(t *state.Task) error {
-	if finished(t.State) {
+	if t.State == state.State_COMPLETED || (finished(t.State) && !q.newRules()) {
 		return nil
+	}
+	t.Withdrawn = q.newRules()
+	if finished(t.State) {
+		return q.giveUp(t)
 	}
 	t.Error = workflowCancelled
 	return q.cancel(t, "")

@@ -20,6 +20,7 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 	}
 	return cmp.Or(
 		uniques.Rewind(tx, key, func(u *state.Unique) { fsm.Move(r.Deadline, &u.HeldUntil) }),
+		windows.Rewind(tx, key, func(w *state.Window) { fsm.Move(r.Deadline, &w.HeldUntil) }),
 		jobs.Rewind(tx, key, func(j *state.Job) { fsm.Move(r.Past, &j.StartedAt, &j.FinishedAt) }),
 		workflows.Rewind(tx, key, r),
 		schedules.Rewind(tx, key, r),

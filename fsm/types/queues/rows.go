@@ -47,7 +47,7 @@ const (
 	setLeased   setKind = 'w' // leased tasks: expiry of the lease
 	setExpiring setKind = 'x' // unfinished tasks that are not running: their expiry, if any
 	setDead     setKind = 'd' // dead tasks: position
-	setFailed   setKind = 'f' // failed tasks: when they finished
+	setFailed   setKind = 'f' // failed tasks, and skipped ones that are repairable: when they finished
 	setFinished setKind = 'e' // other finished tasks without a lease: when they finished
 )
 
@@ -105,7 +105,8 @@ type queue struct {
 	scope  string // slot, name and a zero byte: the start of the keys of sets, unique keys and jobs
 	exists bool
 	woken  bool
-	copied int // bytes of the outputs of parents
+	forced bool // the command ends leases that are still valid
+	copied int  // bytes of the outputs of parents
 }
 
 // openQueue returns a queue. If it does not exist, it is empty, and save creates it.
@@ -129,6 +130,9 @@ func emptyQueue(name string) *state.Queue {
 		Depth: make([]uint32, numStates), ReadyByPriority: make([]uint32, numPriorities),
 	}
 }
+
+// newRules reports whether the command is executed by the rules of fsm.RulesLevel.
+func (q *queue) newRules() bool { return q.tx != nil && q.tx.Level() >= fsm.RulesLevel }
 
 func (q *queue) key() string { return q.scope[:len(q.scope)-1] }
 

@@ -114,7 +114,7 @@ func (q *queue) info() (*state.QueueInfo, error) {
 			Name: q.Name, Settings: q.fullSettings(), Paused: q.paused(), PausedUntil: q.PausedUntil, PauseMs: q.PauseMs, Restored: q.Restored,
 			Depth: q.Depth, Leases: q.Leases, ReadyByPriority: q.ReadyByPriority, Urgent: q.Urgent, Totals: q.Totals, Jobs: q.Jobs, Bytes: q.Bytes,
 		},
-		Exists: q.exists, OldestReadyAt: int64(oldest.Rank), Now: q.now,
+		Exists: q.exists, OldestReadyAt: int64(oldest.Rank), Now: q.now, Backlog: new(q.backlog()),
 		Recent: &state.Events{}, RecentMs: rateWindowMs + q.now%periodMs,
 	}
 	if err := q.addQuota(r); err != nil {

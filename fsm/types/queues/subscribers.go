@@ -51,7 +51,7 @@ func subscribe(tx *fsm.Tx, id uint64, s *state.Subscriber, missing *state.Parent
 		t.Subscribers++
 		tasks.Keep(tx, idKey(id), t)
 	}
-	if !finished(t.State) {
+	if !finished(publishedState(tx, t)) {
 		return nil
 	}
 	p, err := asParent(tx, t)
@@ -91,23 +91,37 @@ func asParent(tx *fsm.Tx, t *state.Task) (*state.Parent, error) {
 	return &state.Parent{Id: t.Id, State: t.State, Output: output, OutputBytes: uint32(output.SizeVT())}, err
 }
 
-func deletedParent(id uint64) *state.Parent {
-	return &state.Parent{Id: id, State: state.State_CANCELLED, Output: &state.Output{Error: "the task was deleted"}}
+func deletedParent(tx *fsm.Tx, id uint64) *state.Parent {
+	return &state.Parent{Id: id, State: state.State_CANCELLED, Output: &state.Output{Error: "the task was deleted"}, Gone: tx.Level() >= fsm.RulesLevel}
 }
 
 // notify uses the outbox even within a slot, so that a cascade of any length takes many small commands.
 func notify(tx *fsm.Tx, s *state.Subscriber, p *state.Parent) error {
 	target := uint16(s.Task)
 	if s.Workflow != "" {
+		if onlyGone(p) {
+			return nil
+		}
 		target, p = routing.Slot(s.Workflow), &state.Parent{Id: p.Id, State: p.State}
 	}
 	return outbox.Send(tx, uint16(p.Id), target, &state.Message{Kind: &state.Message_Notice{Notice: &state.Notice{To: s, Parent: p}}})
 }
 
-// publish informs the subscribers of a task that has left the state from.
+// onlyGone reports whether a notice says no more than that a finished parent was deleted.
+func onlyGone(p *state.Parent) bool { return p.Gone && p.State == state.State_NONE }
+
+// publishedState returns the state of a task for its subscribers. A cancelled task has not ended while its worker may be at work.
+func publishedState(tx *fsm.Tx, t *state.Task) state.State {
+	if leased(t) && tx.Level() >= fsm.RulesLevel {
+		return state.State_RUNNING
+	}
+	return t.State
+}
+
+// publish informs the subscribers of a task that has left the publishedState from.
 func publish(tx *fsm.Tx, t *state.Task, from state.State) (err error) {
 	deleted := t.State == state.State_NONE
-	if t.Subscribers == 0 || (!deleted && finished(from) == finished(t.State)) {
+	if t.Subscribers == 0 || (!deleted && finished(from) == finished(publishedState(tx, t))) {
 		return nil
 	}
 	f := &state.FanOut{Task: t.Id, To: t.Subscribers, Last: deleted || t.State == state.State_COMPLETED}
@@ -116,7 +130,9 @@ func publish(tx *fsm.Tx, t *state.Task, from state.State) (err error) {
 			return err
 		}
 	} else if !finished(from) {
-		f.Parent = deletedParent(t.Id)
+		f.Parent = deletedParent(tx, t.Id)
+	} else if tx.Level() >= fsm.RulesLevel {
+		f.Parent = &state.Parent{Id: t.Id, Gone: true}
 	}
 	if f.Last {
 		t.Subscribers = 0

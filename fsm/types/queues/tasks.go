@@ -46,6 +46,9 @@ func (q *queue) enqueue(n *state.NewTask, by string) (*state.Enqueued, error) {
 
 // admit returns an error if the queue refuses a new task.
 func (q *queue) admit(n *state.NewTask) error {
+	if start, end := q.timesOf(n); q.newRules() && start > q.now && end != 0 && end <= start {
+		return fsm.Errorf(fsm.Invalid, "%s", ExpiresBeforeStart)
+	}
 	if err := q.checkLane(n.Type, n.Requires); err != nil {
 		return err
 	}
@@ -53,6 +56,26 @@ func (q *queue) admit(n *state.NewTask) error {
 		return err
 	}
 	return q.checkQuota(1)
+}
+
+// anchor returns the time from which the relative times of a new task count.
+func (q *queue) anchor(n *state.NewTask) int64 {
+	if at := n.Origin.GetOccurrenceAt(); at != 0 && q.newRules() {
+		return at
+	}
+	return q.now
+}
+
+// timesOf returns when a new task is due, and when it expires, or 0 if it does not.
+func (q *queue) timesOf(n *state.NewTask) (start, end int64) {
+	start, end = max(n.RunAt, q.anchor(n)+n.DelayMs, q.now), n.ExpiresAt
+	if n.ExpiresInMs > 0 {
+		end = q.anchor(n) + n.ExpiresInMs
+	}
+	if end != 0 {
+		end = max(end, 1) // ranks are unsigned
+	}
+	return start, end
 }
 
 // add stores a new task whose unique key is free.
@@ -76,23 +99,20 @@ func (q *queue) newTask(n *state.NewTask) (*state.Task, error) {
 	}
 	t := &state.Task{
 		Id: id, Queue: q.Name, Type: n.Type, Priority: n.Priority, Requires: n.Requires, Lane: noLane, Origin: n.Origin,
-		CreatedAt: q.now, RunAt: max(n.RunAt, q.now+n.DelayMs), ExpiresAt: n.ExpiresAt,
-		Group: n.Group, UniqueKey: n.UniqueKey, TtrMs: n.TtrMs, Backoff: mergeBackoff(n.Backoff, q.Settings.Backoff),
+		CreatedAt: q.now, Group: n.Group, UniqueKey: n.UniqueKey, TtrMs: n.TtrMs, Backoff: mergeBackoff(n.Backoff, q.Settings.Backoff),
 		Timeline: make([]*state.Transition, 0, 3),
 	}
+	t.RunAt, t.ExpiresAt = q.timesOf(n)
 	t.DelayMs = t.RunAt - q.now
+	if q.newRules() {
+		t.Inherited = inheritedBy(n)
+	}
 	if n.TtrMs == 0 {
 		t.MaxAttempts = cmp.Or(n.MaxAttempts, q.Settings.GetMaxAttempts(), DefaultMaxAttempts)
 		t.TimeoutMs = cmp.Or(n.TimeoutMs, q.Settings.GetTimeoutMs(), DefaultTimeoutMs)
 	}
-	if n.ExpiresInMs > 0 {
-		t.ExpiresAt = q.now + n.ExpiresInMs
-	}
-	if t.ExpiresAt != 0 {
-		t.ExpiresAt = max(t.ExpiresAt, 1) // ranks are unsigned
-	}
 	if n.UniqueWindowMs > 0 {
-		t.UniqueUntil = q.now + n.UniqueWindowMs
+		t.UniqueUntil = q.anchor(n) + n.UniqueWindowMs
 	}
 	body := &state.Body{Payload: n.Payload, TraceContext: n.TraceContext}
 	if t.BodyBytes = uint32(body.SizeVT()); t.BodyBytes > 0 {
@@ -114,8 +134,16 @@ func onTask(act action) func(*fsm.Tx, *state.TaskRef) (*state.Outcome, error) {
 		if err != nil {
 			return nil, err
 		}
+		q.forced = c.Force
 		return outcome(t, act(q, t, c.By))
 	}
+}
+
+func deleteTask(tx *fsm.Tx, c *state.TaskRef) (*state.Outcome, error) {
+	if found, err := deleteWindow(tx, c); found || err != nil {
+		return &state.Outcome{Id: c.Id}, err
+	}
+	return onTask((*queue).delete)(tx, c)
 }
 
 func outcome(t *state.Task, err error) (*state.Outcome, error) {
@@ -127,22 +155,38 @@ func outcome(t *state.Task, err error) (*state.Outcome, error) {
 }
 
 func (q *queue) cancel(t *state.Task, by string) error {
-	switch {
-	case t.State == state.State_CANCELLED:
-		return nil
-	case finished(t.State):
-		return fsm.Errorf(fsm.Conflict, "cannot cancel task %d: it is already %s", t.Id, stateName(t.State))
+	if finished(t.State) && t.State != state.State_CANCELLED {
+		return fsm.Errorf(fsm.Conflict, "cannot cancel task %d: it is already %s; delete it if no retry must revive it", t.Id, stateName(t.State))
 	}
-	t.CancelRequested = q.held(t)
-	return q.move(t, state.State_CANCELLED, change{event: state.Transition_CANCELLED, by: by})
+	if t.State != state.State_CANCELLED {
+		t.CancelRequested = q.held(t)
+		if err := q.move(t, state.State_CANCELLED, change{event: state.Transition_CANCELLED, by: by}); err != nil {
+			return err
+		}
+	}
+	if q.forced && leased(t) {
+		return q.revoke(t, by)
+	}
+	return nil
+}
+
+// revoke ends a lease on behalf of an operator. It uses no attempt.
+func (q *queue) revoke(t *state.Task, by string) error {
+	c := change{event: state.Transition_LEASE_REVOKED, by: by}
+	if t.State == state.State_CANCELLED {
+		return q.move(t, t.State, c)
+	}
+	return q.place(t, c)
 }
 
 func (q *queue) retry(t *state.Task, by string) error {
 	switch {
 	case q.held(t):
-		return fsm.Errorf(fsm.Conflict, "cannot retry task %d: a worker is still running it", t.Id)
+		return fsm.Errorf(fsm.Conflict, "cannot retry task %d: a worker is still running it; if that worker is dead, use force", t.Id)
 	case t.State == state.State_COMPLETED:
 		return fsm.Errorf(fsm.Conflict, "cannot retry task %d: it is completed; enqueue a new one", t.Id)
+	case t.Withdrawn:
+		return fsm.Errorf(fsm.Conflict, "cannot retry task %d: its workflow was cancelled; submit a new one", t.Id)
 	case t.State == state.State_READY:
 		return nil
 	case finished(t.State):
@@ -156,16 +200,22 @@ func (q *queue) retry(t *state.Task, by string) error {
 			return err
 		}
 	}
-	if leased(t) {
-		if err := q.expireLease(t); err != nil {
-			return err
-		}
+	var err error
+	switch {
+	case leased(t) && q.forced:
+		err = q.revoke(t, by)
+	case leased(t):
+		err = q.expireLease(t)
+	}
+	if err != nil {
+		return err
 	}
 	return q.place(t, change{event: state.Transition_RETRIED, by: by, edit: func() {
 		t.RunAt = q.now
 		t.Kicks++
 		if finished(t.State) {
-			t.Attempts, t.CancelRequested = 0, false
+			t.Attempts, t.Disconnects, t.CancelRequested = 0, 0, false
+			q.inheritAgain(t)
 		}
 		if t.ExpiresAt <= q.now {
 			t.ExpiresAt = 0
@@ -175,7 +225,7 @@ func (q *queue) retry(t *state.Task, by string) error {
 
 func (q *queue) delete(t *state.Task, by string) error {
 	if q.held(t) {
-		return fsm.Errorf(fsm.Conflict, "cannot delete task %d: a worker is still running it; cancel it and wait for its lease to end", t.Id)
+		return fsm.Errorf(fsm.Conflict, "cannot delete task %d: a worker is still running it; cancel it and wait for its lease to end, or use force", t.Id)
 	}
 	return q.move(t, state.State_NONE, change{event: state.Transition_DELETED, by: by})
 }

@@ -133,7 +133,7 @@ func (q *queue) fire(kinds []setKind, steps int) error {
 		case setDelayed:
 			err = q.move(t, state.State_READY, change{event: state.Transition_DUE})
 		case setLeased:
-			err = q.expireLease(t)
+			err = q.leaseDue(t)
 		case setExpiring:
 			err = q.move(t, state.State_EXPIRED, change{event: state.Transition_EXPIRED, err: "the task expired"})
 		default:

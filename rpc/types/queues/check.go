@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/fsm/types/queues"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
@@ -51,6 +52,26 @@ func (c *checker) optionalMillis(what string, seconds *float64) *int64 {
 		return nil
 	}
 	return new(c.Millis(what, *seconds, 0, century))
+}
+
+// positiveMillis converts a duration that is at least least seconds if it is set, and otherwise 0.
+func (c *checker) positiveMillis(what string, seconds *float64, least, most float64) int64 {
+	if seconds == nil {
+		return 0
+	}
+	c.Between(what, *seconds, least, most)
+	return c.Millis(what, *seconds, least, most)
+}
+
+// positive converts a number that is at least 1 if it is set, and otherwise 0.
+func (c *checker) positive(what string, n *uint32) uint32 {
+	if n == nil {
+		return 0
+	}
+	if *n == 0 {
+		c.Failf("%s must be at least 1; leave it out for the default", what)
+	}
+	return *n
 }
 
 func (c *checker) pairs(what string, m map[string]string, most int) []*state.Pair {
@@ -100,15 +121,15 @@ func newTask(q *pb.NewTask) (*state.NewTask, error) {
 		Priority:       defaultPriority,
 		RunAt:          c.TimeUp("run_at", q.RunAt),
 		DelayMs:        c.Millis("delay", q.Delay, 0, century),
-		MaxAttempts:    q.MaxAttempts,
+		MaxAttempts:    c.positive("max_attempts", q.MaxAttempts),
 		Backoff:        c.backoff(q.Backoff),
-		TimeoutMs:      c.Millis("timeout", q.Timeout, 1, day),
+		TimeoutMs:      c.positiveMillis("timeout", q.Timeout, 1, day),
 		Group:          c.Text("group", q.Group),
 		UniqueKey:      c.Text("unique_key", q.UniqueKey),
 		UniqueWindowMs: c.Millis("unique_window", q.UniqueWindow, 0, century),
 		Requires:       c.pairs("requires", q.Requires, maxLabels),
 		ExpiresAt:      c.Time("expires_at", q.ExpiresAt),
-		ExpiresInMs:    c.Millis("expires_in", q.ExpiresIn, 0, century),
+		ExpiresInMs:    c.positiveMillis("expires_in", q.ExpiresIn, 0.001, century),
 		TraceContext:   c.pairs("trace_context", q.TraceContext, maxTrace),
 		Dependencies:   c.dependencies(q),
 	}
@@ -122,6 +143,8 @@ func newTask(q *pb.NewTask) (*state.NewTask, error) {
 		c.Failf("set either run_at or delay, not both")
 	case t.ExpiresAt != 0 && t.ExpiresInMs != 0:
 		c.Failf("set either expires_at or expires_in, not both")
+	case t.ExpiresInMs != 0 && t.ExpiresInMs <= t.DelayMs, t.ExpiresAt != 0 && t.RunAt != 0 && t.ExpiresAt <= t.RunAt:
+		c.Failf("%s", queues.ExpiresBeforeStart)
 	case t.UniqueWindowMs != 0 && t.UniqueKey == "":
 		c.Failf("unique_window needs a unique_key")
 	}

@@ -118,6 +118,19 @@ func (e *Engine) setPaused(paused bool) func(context.Context, *pb.PauseRequest) 
 		if c.Err != nil {
 			return nil, c.Err
 		}
+		info := &state.QueueInfo{}
+		if err := e.Do(ctx, routing.Slot(q.Queue), queues.OpGetQueue, &state.QueueRef{Queue: q.Queue}, info); err != nil {
+			return nil, err
+		}
+		if !info.Exists {
+			return nil, fsm.Errorf(fsm.NotFound, "no queue %q: check the name; to pause a queue before its first task, configure it first", q.Queue)
+		}
+		if q.Type != "" && !slices.ContainsFunc(info.Queue.Types, func(t *state.TaskType) bool { return t.Name == q.Type }) {
+			serve.Warnf(ctx, "queue %q has no tasks of the type %q: check the name", q.Queue, q.Type)
+		}
+		if q.Type != "" && !paused && info.Queue.Paused {
+			serve.Warnf(ctx, "the whole queue %q is still paused: resume it without a type", q.Queue)
+		}
 		return e.changeQueue(ctx, q.Queue, queues.OpPause, command)
 	}
 }
@@ -203,7 +216,10 @@ func (e *Engine) startJob(impliedAction, impliedState string) func(context.Conte
 		if !ok {
 			c.Failf("action %.40q: use retry, cancel or delete", q.Action)
 		}
-		command := &state.StartJob{Queue: c.queue(q.Queue), Action: state.Job_Action(action), Filter: c.filter(q, impliedState), Limit: q.Limit}
+		command := &state.StartJob{Queue: c.queue(q.Queue), Action: state.Job_Action(action), Filter: c.filter(q, impliedState), Limit: c.positive("limit", q.Limit)}
+		if command.Filter.SizeVT() == 0 && len(q.TaskIds) == 0 && !q.All {
+			c.Failf("the job has no filter: select tasks, for example by state or type, or set all to true")
+		}
 		if c.AtMost("task_ids", len(q.TaskIds), queues.MaxTasks, "ids"); c.Err == nil {
 			for _, id := range q.TaskIds {
 				command.Ids = append(command.Ids, c.id("task_ids", id))

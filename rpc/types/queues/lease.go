@@ -43,8 +43,8 @@ func demandOf(q *pb.LeaseRequest) (*demand, error) {
 	}
 	d := &demand{
 		filter: &state.Selector{Types: slices.Compact(slices.Sorted(slices.Values(q.Types))), Labels: c.pairs("labels", q.Labels, maxLabels)},
-		worker: c.name("worker_id", q.WorkerId), max: cmp.Or(q.Max, 1), strict: q.StrictOrder,
-		leaseMs: c.Millis("lease_seconds", q.LeaseSeconds, 1, day),
+		worker: c.name("worker_id", q.WorkerId), max: cmp.Or(c.positive("max", q.Max), 1), strict: q.StrictOrder,
+		leaseMs: c.positiveMillis("lease_seconds", q.LeaseSeconds, 1, day),
 		wait:    time.Duration(c.Millis("wait_seconds", q.WaitSeconds, 0, maxWait)) * time.Millisecond,
 	}
 	c.Between("max", float64(d.max), 1, queues.MaxTasks)

@@ -147,7 +147,7 @@ func TestTasksThatReachNoWorkerAreReleased(t *testing.T) {
 func TestAShardWithoutALeaderBlocksNoOtherQueue(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		n.Of("q").Silent.Store(true)
-		q := &pb.LeaseRequest{Queues: []string{"q", n.elsewhere()}, StrictOrder: true, Max: 5}
+		q := &pb.LeaseRequest{Queues: []string{"q", n.elsewhere()}, StrictOrder: true, Max: new(uint32(5))}
 		n.put(n.elsewhere(), "")
 		n.put(n.elsewhere(), `{"delay":5}`)
 		begin := time.Now()
@@ -176,7 +176,7 @@ func TestQueuesAreServedInTurnsOrInOrder(t *testing.T) {
 
 func TestARepeatedLeaseReturnsItsTasksAndNoOthers(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
-		q := &pb.LeaseRequest{Queues: []string{n.elsewhere(), "q"}, Max: 5, WaitSeconds: 10}
+		q := &pb.LeaseRequest{Queues: []string{n.elsewhere(), "q"}, Max: new(uint32(5)), WaitSeconds: 10}
 		n.put("q", `{"delay":1}`)
 		first := n.lease(q, serve.HeaderIdempotency, "a")
 		n.put("q", "")
@@ -197,7 +197,7 @@ func TestLeasesShareTheSizeOfTheirFrameAndNeedNoQuery(t *testing.T) {
 			n.put("q", `{"payload":`+strings.Repeat("1", 100_000)+`}`)
 		}
 		asked, r := n.Asked.Load(), &pb.LeaseResponse{}
-		same(t, "error", r.UnmarshalVT(n.frame(1, pb.FrameLease, &pb.LeaseRequest{Queue: "q", Max: 10}, 100)[0].Response), nil)
+		same(t, "error", r.UnmarshalVT(n.frame(1, pb.FrameLease, &pb.LeaseRequest{Queue: "q", Max: new(uint32(10))}, 100)[0].Response), nil)
 		same(t, "tasks of the first lease", len(r.Tasks), 2)
 		same(t, "payload", len(r.Tasks[0].Payload), 100_000)
 		same(t, "linearizable queries", n.Asked.Load(), asked)
@@ -218,7 +218,7 @@ func TestARatePolicyTakesOneTokenForEachTask(t *testing.T) {
 			n.expect()
 			n.report(200, "complete", n.expect(n.put("q", ""))[0])
 			n.send(200, "POST queues/q/tasks:batch", `{"tasks":[{},{},{},{}]}`)
-			same(t, "tasks", len(n.lease(&pb.LeaseRequest{Queue: "q", Max: 10}, serve.HeaderIdempotency, "a")), 2)
+			same(t, "tasks", len(n.lease(&pb.LeaseRequest{Queue: "q", Max: new(uint32(10))}, serve.HeaderIdempotency, "a")), 2)
 			n.expect()
 			time.Sleep(time.Second)
 			same(t, "tasks", len(n.lease(&pb.LeaseRequest{Queue: "q", WaitSeconds: 60})), 1)
@@ -233,7 +233,7 @@ func TestConcurrentLeasesShareTheTokensAndARetryGetsTheSameTasks(t *testing.T) {
 		n.send(200, "POST queues/q/tasks:batch", `{"tasks":[{},{},{},{},{}]}`)
 		var answers [2]pb.LeaseResponse
 		for i := range answers {
-			for _, r := range n.frame(1, pb.FrameLease, &pb.LeaseRequest{Queue: "q", Max: 2}, 8) {
+			for _, r := range n.frame(1, pb.FrameLease, &pb.LeaseRequest{Queue: "q", Max: new(uint32(2))}, 8) {
 				same(t, "error", r.Message, "")
 				same(t, "error", answers[i].UnmarshalVT(r.Response), nil)
 			}

@@ -81,12 +81,12 @@ func (c *collector) Describe(ch chan<- *prometheus.Desc) {
 	ch <- c.outboxAge
 }
 
-var eventNames = [...]string{"enqueued", "leased", "completed", "failed", "lease_expired", "dead"}
+var eventNames = [...]string{"enqueued", "leased", "completed", "failed", "lease_expired", "dead", "dropped"}
 
 type eventCounts [len(eventNames)]uint64
 
 func eventCountsOf(e *state.Events) eventCounts {
-	return eventCounts{e.GetEnqueued(), e.GetLeased(), e.GetCompleted(), e.GetFailed(), e.GetLeasesExpired(), e.GetDead()}
+	return eventCounts{e.GetEnqueued(), e.GetLeased(), e.GetCompleted(), e.GetFailed(), e.GetLeasesExpired(), e.GetDead(), e.GetDropped()}
 }
 
 // sample has the metrics of a queue.
@@ -191,8 +191,8 @@ func samplesOf(r serve.Replica) (all []sample) {
 	return all
 }
 
-// warnings implements serve.Service.Warnings.
-func (e *Engine) warnings() (list []serve.Warning) {
+// findings implements serve.Service.Findings.
+func (e *Engine) findings() (list []serve.Finding) {
 	var restored, paused bool
 	for _, r := range duty.LedShards(e.node) {
 		for _, s := range samplesOf(r) {
@@ -200,10 +200,10 @@ func (e *Engine) warnings() (list []serve.Warning) {
 		}
 	}
 	if restored {
-		list = append(list, serve.Warning{Kind: "work_paused", Advice: "queues and schedules are paused after a restore: when the old cluster has stopped, run holdfast backup resume"})
+		list = append(list, serve.Finding{Kind: "work_paused", Advice: "queues and schedules are paused after a restore: when the old cluster has stopped, run holdfast backup resume"})
 	}
 	if paused {
-		list = append(list, serve.Warning{Kind: "work_paused", Advice: "queues are paused, so their tasks wait: holdfast queue list shows them, and holdfast queue resume starts them"})
+		list = append(list, serve.Finding{Kind: "work_paused", Advice: "queues are paused, so their tasks wait: holdfast queue list shows them, and holdfast queue resume starts them"})
 	}
 	return list
 }

@@ -95,7 +95,7 @@ func open(env serve.Env) (*serve.Service, error) {
 		duty.WhileLeading(ctx, e.node, duty.Options{Interval: leadershipCheck, Wake: e.elected}, e.keepRoom, deliveries.Run)
 	})
 	return &serve.Service{
-		Ops: ops, Engine: e, Metrics: []prometheus.Collector{e.runTimes, newCollector(e)}, Caps: e.caps(), Effects: e.effects, Warnings: e.warnings,
+		Ops: ops, Engine: e, Metrics: []prometheus.Collector{e.runTimes, newCollector(e)}, Caps: e.caps(), Effects: e.effects, Findings: e.findings,
 		Close: func() {
 			cancel()
 			e.work.Wait()

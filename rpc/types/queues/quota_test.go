@@ -56,7 +56,7 @@ func TestATenantCannotLiftItsQuota(t *testing.T) {
 // completeWith completes a new task of the queue q with follow-ups, and returns the status.
 func (n testNode) completeWith(queue string, followUps int) int {
 	n.put("q", `{}`)
-	task := n.lease(&pb.LeaseRequest{Queue: "q", LeaseSeconds: 3600})[0]
+	task := n.lease(&pb.LeaseRequest{Queue: "q", LeaseSeconds: new(3600.0)})[0]
 	list := strings.TrimSuffix(strings.Repeat(`{"queue": "`+queue+`"},`, followUps), ",")
 	status, _ := n.REST("POST", "/api/v1/tasks/"+task.TaskId+"/complete", `{"lease_token": "`+task.LeaseToken+`", "follow_ups": [`+list+`]}`)
 	return status

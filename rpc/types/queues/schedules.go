@@ -62,6 +62,7 @@ func (e *Engine) onSchedule(ctx context.Context, request proto.Message, name str
 	return &pb.Schedule{
 		Name: s.Name, Cron: s.Cron, Zone: s.Zone, Task: task, CatchUp: s.CatchUp, Paused: s.Paused, Restored: s.Restored, Author: s.Author,
 		NextRunAt: serve.Timestamp(fsm.Time(s.Next)), LastRunAt: serve.Timestamp(fsm.Time(s.Last)), UpdatedAt: serve.Timestamp(fsm.Time(s.Updated)),
+		SkippedRuns: float64(s.Skipped), LastSkippedAt: serve.Timestamp(fsm.Time(s.LastSkipped)),
 	}, nil
 }
 
@@ -132,6 +133,10 @@ func (e *Engine) putSchedule(ctx context.Context, q *pb.PutScheduleRequest) (*pb
 	}
 	if err := e.admitSchedule(ctx, q.Name); err != nil {
 		return nil, err
+	}
+	s.KeepQueue = q.KeepQueue && serve.AllHaveLevel(e.node, fsm.RulesLevel)
+	if old, err := e.getSchedule(ctx, &pb.ScheduleRequest{Name: q.Name}); err == nil && old.Task.Queue != t.Queue {
+		serve.Warnf(ctx, "schedule %q has moved here from the queue %q, which gets no more runs: names are shared by all services", q.Name, old.Task.Queue)
 	}
 	return e.onSchedule(ctx, q, q.Name, schedules.OpPut, s)
 }

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
@@ -36,7 +37,7 @@ func TestAScheduleFiresOnTimeWithoutPolling(t *testing.T) {
 
 func TestARecurringTaskGoesOnAfterARunWentToTheDeadLetters(t *testing.T) {
 	withFlow(t, func(f *flow) {
-		f.ok(f.PutSchedule(f.t.Context(), &pb.PutScheduleRequest{Name: "sync", Cron: "* * * * *", Task: &pb.NewTask{Queue: f.b, UniqueKey: "sync", MaxAttempts: 1}}))
+		f.ok(f.PutSchedule(f.t.Context(), &pb.PutScheduleRequest{Name: "sync", Cron: "* * * * *", Task: &pb.NewTask{Queue: f.b, UniqueKey: "sync", MaxAttempts: new(uint32(1))}}))
 		time.Sleep(2 * time.Minute) // the second run finds the key taken
 		first := f.take(f.b, 1)[0]
 		f.kill(first)
@@ -128,5 +129,48 @@ func TestBadSchedulesAreRefused(t *testing.T) {
 			_, err := f.PutSchedule(f.t.Context(), q)
 			f.mentions(err, want)
 		}
+	})
+}
+
+func TestRunsThatAScheduleSkipsAreCounted(t *testing.T) {
+	withFlow(t, func(f *flow) {
+		skipped := func(runs, lastMinute int) {
+			f.t.Helper()
+			s, err := f.GetSchedule(f.t.Context(), &pb.ScheduleRequest{Name: f.a})
+			f.ok(s, err)
+			f.equal("skipped runs, and the minute of the last", []any{s.SkippedRuns, s.LastSkippedAt.AsTime().Minute()}, []int{runs, lastMinute})
+		}
+		f.ok(f.PutSchedule(f.t.Context(), &pb.PutScheduleRequest{Name: f.a, Cron: "*/3 * * * *", CatchUp: new(uint32), Task: &pb.NewTask{Queue: f.b, UniqueKey: "k"}}))
+		time.Sleep(10 * time.Minute)
+		skipped(2, 9)
+		f.Of(f.a).Silent.Store(true)
+		time.Sleep(6 * time.Minute)
+		f.Of(f.a).Silent.Store(false)
+		time.Sleep(time.Minute)
+		skipped(4, 15)
+	})
+}
+
+func TestAWindowAsLongAsTheIntervalDropsNoRun(t *testing.T) {
+	withFlow(t, func(f *flow) {
+		f.ok(f.PutSchedule(f.t.Context(), &pb.PutScheduleRequest{Name: f.a, Cron: "* * * * *", Task: &pb.NewTask{Queue: f.b, UniqueKey: "k", UniqueWindow: 60}}))
+		f.Of(f.b).FailNext(servetest.Refused) // the first run arrives late
+		time.Sleep(10 * time.Second)
+		for range 3 {
+			time.Sleep(time.Minute)
+			f.complete(f.take(f.b, 1)[0], "")
+		}
+	})
+}
+
+func TestAScheduleDoesNotMoveToAnotherQueueUnnoticed(t *testing.T) {
+	withFlow(t, func(f *flow) {
+		ctx := serve.WithWarnings(f.t.Context())
+		f.ok(f.PutSchedule(ctx, &pb.PutScheduleRequest{Name: f.a, Cron: "@daily", Queue: f.b, KeepQueue: true}))
+		_, err := f.PutSchedule(ctx, &pb.PutScheduleRequest{Name: f.a, Cron: "@daily", Queue: f.c, KeepQueue: true})
+		f.mentions(err, "exists for another queue")
+		ctx = serve.WithWarnings(ctx)
+		f.ok(f.PutSchedule(ctx, &pb.PutScheduleRequest{Name: f.a, Cron: "@daily", Queue: f.c}))
+		f.mentions(serve.Warnings(ctx), "gets no more runs")
 	})
 }

@@ -82,7 +82,7 @@ func (n testNode) lease(q *pb.LeaseRequest, headers ...string) []*pb.Task {
 // expect leases all tasks of queue q and checks their ids.
 func (n testNode) expect(ids ...string) []*pb.Task {
 	n.t.Helper()
-	tasks := n.lease(&pb.LeaseRequest{Queue: "q", Max: 10})
+	tasks := n.lease(&pb.LeaseRequest{Queue: "q", Max: new(uint32(10))})
 	var got []string
 	for _, t := range tasks {
 		got = append(got, t.TaskId)
@@ -132,7 +132,7 @@ func TestADelayLongerThanAnyLeaseIsDeliveredOnce(t *testing.T) {
 		var workers sync.WaitGroup
 		for range 4 {
 			workers.Go(func() {
-				for _, task := range n.lease(&pb.LeaseRequest{Queue: "q", LeaseSeconds: 2, WaitSeconds: 20}) {
+				for _, task := range n.lease(&pb.LeaseRequest{Queue: "q", LeaseSeconds: new(2.0), WaitSeconds: 20}) {
 					deliveries <- fmt.Sprint(time.Since(begin), task.Attempt)
 					n.report(200, "complete", task)
 				}
@@ -179,9 +179,10 @@ func TestADeadTaskNoLongerHoldsUpItsGroup(t *testing.T) {
 func TestAWorkerThatDiesCostsOneDeliveryNotTheTask(t *testing.T) {
 	withNode(t, func(t *testing.T, n testNode) {
 		id := n.put("q", `{"max_attempts":3}`)
-		first := n.lease(&pb.LeaseRequest{Queue: "q", LeaseSeconds: 1})[0]
+		first := n.lease(&pb.LeaseRequest{Queue: "q", LeaseSeconds: new(1.0)})[0]
 		time.Sleep(1200 * time.Millisecond)
-		same(t, "state", n.send(200, "GET tasks/"+id, "")["state"], "ready")
+		same(t, "state", n.send(200, "GET tasks/"+id, "")["state"], "retrying")
+		time.Sleep(time.Second)
 		second := n.expect(id)[0]
 		same(t, "attempt", second.Attempt, 2)
 		p := n.report(409, "complete", first)

@@ -47,7 +47,7 @@ func TestABatchIsEnqueuedOnceAcrossASplit(t *testing.T) {
 			answers[i] = fmt.Sprint(n.send(200, "POST queues/q/tasks:batch", `{"tasks":[{}`+strings.Repeat(",{}", chunkTasks)+`]}`, serve.HeaderIdempotency, "a"))
 		}
 		same(t, "the retry has the same answer", answers[1] == answers[0], true)
-		same(t, "tasks", len(n.lease(&pb.LeaseRequest{Queue: "q", Max: 1000})), chunkTasks+1)
+		same(t, "tasks", len(n.lease(&pb.LeaseRequest{Queue: "q", Max: new(uint32(1000))})), chunkTasks+1)
 	})
 }
 
@@ -55,7 +55,7 @@ func TestARepeatedLeaseReturnsItsTasksAcrossASplit(t *testing.T) {
 	atEachStep(t, func(t *testing.T, n testNode, neighbor string) {
 		n.limitTo3PerMinute("token_bucket")
 		n.put("q", `{"payload":7}`)
-		q := &pb.LeaseRequest{Queues: []string{neighbor, "q"}, Max: 5}
+		q := &pb.LeaseRequest{Queues: []string{neighbor, "q"}, Max: new(uint32(5))}
 		first := n.lease(q, serve.HeaderIdempotency, "q") // the key moves, too
 		same(t, "tasks", len(first), 1)
 		same(t, "payload", string(first[0].Payload), "7")
@@ -77,13 +77,13 @@ func TestARepeatedFrameLeasesOnceAcrossASplit(t *testing.T) {
 			n.send(200, "POST queues/q/tasks:batch", `{"tasks":[{},{},{}]}`)
 			var answers [2]pb.LeaseResponse
 			for i := range answers {
-				r := n.frameTo(n.Of(neighbor).ID, 1, pb.FrameLease, &pb.LeaseRequest{Queue: "q", Max: 2}, 1)[0]
+				r := n.frameTo(n.Of(neighbor).ID, 1, pb.FrameLease, &pb.LeaseRequest{Queue: "q", Max: new(uint32(2))}, 1)[0]
 				same(t, "error", r.Message, "")
 				same(t, "error", answers[i].UnmarshalVT(r.Response), nil)
 			}
 			same(t, "tasks", len(answers[0].Tasks), 2)
 			same(t, "second answer", answers[1].String(), answers[0].String())
-			same(t, "other tasks", len(n.lease(&pb.LeaseRequest{Queue: "q", Max: 5})), 1)
+			same(t, "other tasks", len(n.lease(&pb.LeaseRequest{Queue: "q", Max: new(uint32(5))})), 1)
 		})
 	}
 }
@@ -96,7 +96,7 @@ func TestAWorkflowRunsOnceAcrossASplit(t *testing.T) {
 		}})
 		same(t, "error", err, nil)
 		for _, queue := range []string{"q", neighbor, "q"} {
-			tasks := n.lease(&pb.LeaseRequest{Queues: []string{"q", neighbor}, Max: 5, WaitSeconds: 1})
+			tasks := n.lease(&pb.LeaseRequest{Queues: []string{"q", neighbor}, Max: new(uint32(5)), WaitSeconds: 1})
 			same(t, "tasks", len(tasks), 1)
 			same(t, "queue", tasks[0].Queue, queue)
 			n.report(200, "complete", tasks[0])
@@ -126,7 +126,7 @@ func TestSchedulesAndListsAreCompleteAcrossASplit(t *testing.T) {
 		for _, list := range []string{"queues", "schedules"} {
 			same(t, list, len(n.send(200, "GET "+list, "")[list].([]any)), 2)
 		}
-		same(t, "tasks", len(n.lease(&pb.LeaseRequest{Queues: []string{"q", neighbor}, Max: 10})), 4)
+		same(t, "tasks", len(n.lease(&pb.LeaseRequest{Queues: []string{"q", neighbor}, Max: new(uint32(10))})), 4)
 		synctest.Wait()
 		same(t, "series of ready tasks", strings.Count(n.get("/metrics"), `state="ready"}`), 2)
 	})

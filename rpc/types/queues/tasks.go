@@ -3,6 +3,7 @@ package queues
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"math/rand/v2"
 	"slices"
 	"strings"
@@ -11,6 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/message"
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
@@ -94,7 +96,7 @@ func (e *Engine) planRelease(q *pb.ReleaseRequest, w serve.Who) (serve.Step, err
 
 func planExtend(q *pb.ExtendRequest, w serve.Who) (serve.Step, error) {
 	var c checker
-	command := &state.Extend{LeaseMs: c.Millis("lease_seconds", q.LeaseSeconds, 1, day), Token: c.token(w, q.TaskId, q.Queue, q.LeaseToken)}
+	command := &state.Extend{LeaseMs: c.positiveMillis("lease_seconds", q.LeaseSeconds, 1, day), Token: c.token(w, q.TaskId, q.Queue, q.LeaseToken)}
 	if c.Err != nil {
 		return serve.Step{}, c.Err
 	}
@@ -112,19 +114,38 @@ func taskRef(q *pb.TaskRequest, by string, within []string) (*state.TaskRef, err
 // planAction returns the plan for a command that needs no lease.
 func (e *Engine) planAction(op uint8) func(*pb.TaskRequest, serve.Who, string) (serve.Step, error) {
 	return func(q *pb.TaskRequest, w serve.Who, by string) (serve.Step, error) {
-		ref, err := taskRef(q, by, within(w.Principal, serve.Write))
-		if err != nil {
-			return serve.Step{}, err
+		role := serve.Write
+		if q.Force {
+			role = serve.Admin
 		}
+		ref, err := taskRef(q, by, within(w.Principal, role))
+		switch {
+		case err != nil:
+			return serve.Step{}, err
+		case q.Force && !w.Principal.MaySome(role, access.Queues):
+			return serve.Step{}, tenant.Of(w.Principal, role, access.Queues).Allow(cmp.Or(q.Queue, "*"))
+		case q.Force && !serve.AllHaveLevel(e.node, fsm.RulesLevel):
+			return serve.Step{}, fmt.Errorf("%w: force", fsm.ErrTooNew)
+		}
+		ref.Force = q.Force
 		return e.outcomeStep(ref.Id, op, ref)
 	}
 }
 
 func (e *Engine) outcomeStep(id uint64, op uint8, command proto.Message) (serve.Step, error) {
-	return stepTo(pb.ID(id).Slot(), op, command, func(r *state.Outcome, d serve.Done) proto.Message {
+	s, err := step(pb.ID(id).Slot(), op, command)
+	s.Finish = func(d serve.Done) (proto.Message, error) {
+		r := new(state.Outcome)
+		if err := decode(d, r); err != nil {
+			return nil, err
+		}
+		if r.Late {
+			return nil, classify(queues.LeaseLost(id))
+		}
 		e.observe(op, r, d)
-		return &pb.Outcome{TaskId: pb.ID(id).String(), State: stateName(r.State), RunAt: timestamp(r.RunAt), Repeated: r.Repeated}
-	})
+		return &pb.Outcome{TaskId: pb.ID(id).String(), State: stateName(r.State), RunAt: timestamp(r.RunAt), Repeated: r.Repeated}, nil
+	}
+	return s, err
 }
 
 // childrenTimeout is how long GetTask waits for the shards of other tasks.

@@ -112,7 +112,7 @@ func queueOf(info *state.QueueInfo) *pb.Queue {
 		r.Settings.MaxTasks, r.Settings.MaxBytes = new(uint32(s.GetMaxTasks())), new(float64(s.GetMaxBytes()))
 	}
 	r.JobIds = idTexts(slices.Sorted(slices.Values(q.Jobs)))
-	r.Backlog = r.Depth.Ready + r.Depth.Running
+	r.Backlog = *cmp.Or(info.Backlog, new(r.Depth.Ready+r.Depth.Running)) // a leader with an older program does not send it
 	for i, n := range q.ReadyByPriority {
 		if n > 0 {
 			r.ReadyByPriority[uint32(i+1)] = n
@@ -152,6 +152,7 @@ func eventsOf(e *state.Events, per float64) *pb.Events {
 	return &pb.Events{
 		Enqueued: float64(e.GetEnqueued()) / per, Leased: float64(e.GetLeased()) / per, Completed: float64(e.GetCompleted()) / per,
 		Failed: float64(e.GetFailed()) / per, LeasesExpired: float64(e.GetLeasesExpired()) / per, Dead: float64(e.GetDead()) / per,
+		Dropped: float64(e.GetDropped()) / per,
 	}
 }
 

@@ -61,11 +61,15 @@ func (e *Engine) submit(ctx context.Context, q *pb.SubmitRequest) (*pb.Workflow,
 }
 
 func (e *Engine) cancelWorkflow(ctx context.Context, q *pb.WorkflowRequest) (*pb.Workflow, error) {
+	lasting := serve.AllHaveLevel(e.node, fsm.RulesLevel)
 	if err := e.doNamed(ctx, q, "workflow_id", q.WorkflowId, workflows.OpCancel, workflowRef(q.WorkflowId), &state.Empty{}); err != nil {
 		return nil, err
 	}
 	return e.awaitWorkflow(ctx, q.WorkflowId, func(m *state.Member, now *state.TaskStates_Entry) bool {
-		return memberState(m, now) >= state.State_COMPLETED
+		// A task that had ended before is only safe from retries when it has heard of the cancellation.
+		s := memberState(m, now)
+		informed := s == state.State_COMPLETED || now.GetWithdrawn() || now.GetState() == state.State_NONE || !lasting
+		return s >= state.State_COMPLETED && informed
 	})
 }
 
@@ -135,6 +139,9 @@ func workflowOf(w *state.Workflow, now taskStates) *pb.Workflow {
 			t.DependsOn = append(t.DependsOn, name)
 		}
 		r.Tasks[m.Position] = t
+	}
+	if w.Cancelled && r.State == "failed" {
+		r.State = "cancelled"
 	}
 	return r
 }

@@ -79,7 +79,7 @@ func (f *flow) get(id string) *pb.Task {
 // take leases all ready tasks of a queue, and expects n.
 func (f *flow) take(queue string, n int) []*pb.Task {
 	f.t.Helper()
-	r, err := f.Lease(f.t.Context(), &pb.LeaseRequest{Queue: queue, Max: 1000, LeaseSeconds: 86400})
+	r, err := f.Lease(f.t.Context(), &pb.LeaseRequest{Queue: queue, Max: new(uint32(1000)), LeaseSeconds: new(86400.0)})
 	f.ok(r, err)
 	f.equal("ready tasks in "+queue, len(r.Tasks), n)
 	return r.Tasks
@@ -234,7 +234,7 @@ func TestCancellingAWorkflowStartsNoTask(t *testing.T) {
 		f.take(f.b, 1)
 		f.Of(f.c).FailNext(servetest.Refused) // the notice about y overtakes the cancellation of z
 		f.ok(f.CancelWorkflow(f.t.Context(), &pb.WorkflowRequest{WorkflowId: f.a}))
-		f.states("failed: completed cancelled cancelled")
+		f.states("cancelled: completed cancelled cancelled")
 		z := f.get(f.submit(member("x", f.a), member("y", f.b, "x"), cleanup).Tasks[2].TaskId)
 		f.equal("z was ready", slices.ContainsFunc(z.Timeline, func(e *pb.Transition) bool { return e.State == "ready" }), false)
 	})
@@ -359,5 +359,54 @@ func TestAShardWithoutALeaderDelaysNoMessageToOthers(t *testing.T) {
 		f.complete(f.take(f.a, 1)[0], "", append(followUps, &pb.NewTask{Queue: f.c})...)
 		f.equal("deliveries to the shard without a leader", f.Of(f.b).Done(outbox.OpDeliver), 0)
 		f.take(f.c, 1)
+	})
+}
+
+func TestNoRetryRevivesACancelledWorkflow(t *testing.T) {
+	withFlow(t, func(f *flow) {
+		ctx := f.t.Context()
+		w := f.submit(member("charge", f.b), member("ship", f.c, "charge"))
+		f.kill(f.take(f.b, 1)[0])
+		f.ok(f.CancelWorkflow(ctx, &pb.WorkflowRequest{WorkflowId: f.a}))
+		for _, task := range w.Tasks {
+			_, err := f.Retry(ctx, &pb.TaskRequest{TaskId: task.TaskId})
+			f.mentions(err, "its workflow was cancelled")
+		}
+		job, err := pb.NewQueuesClient(f.Conn).Redrive(ctx, &pb.JobRequest{Queue: f.b})
+		f.ok(job, err)
+		f.equal("changed, refused", []any{job.Changed, job.Refused}, "[0 1]")
+		f.states("cancelled: dead failed")
+	})
+}
+
+func TestACleanupWaitsForTheWorkerOfACancelledTask(t *testing.T) {
+	withFlow(t, func(f *flow) {
+		id := f.add(&pb.NewTask{Queue: f.a})
+		running := f.take(f.a, 1)[0]
+		f.add(&pb.NewTask{Queue: f.b, DependsOn: []string{id}, OnFailure: "continue"})
+		f.ok(f.Cancel(f.t.Context(), &pb.TaskRequest{TaskId: id}))
+		f.add(&pb.NewTask{Queue: f.b, DependsOn: []string{id}, OnFailure: "continue"})
+		f.take(f.b, 0)
+		f.ok(f.Release(f.t.Context(), &pb.ReleaseRequest{TaskId: id, LeaseToken: running.LeaseToken}))
+		f.take(f.b, 2)
+	})
+}
+
+func TestSkippedTasksStayWhileTheirDependencyCanBeRetried(t *testing.T) {
+	withFlow(t, func(f *flow) {
+		ctx, skipped := f.t.Context(), member("y", f.c, "x")
+		skipped.OnFailure = "skip"
+		f.ok(pb.NewQueuesClient(f.Conn).Configure(ctx, &pb.ConfigureRequest{Queue: f.c, Retention: new(1.0)}))
+		w := f.submit(member("x", f.b), skipped)
+		parent, child := &pb.TaskRequest{TaskId: w.Tasks[0].TaskId}, &pb.TaskRequest{TaskId: w.Tasks[1].TaskId}
+		f.kill(f.take(f.b, 1)[0])
+		time.Sleep(time.Minute)
+		f.ok(f.Retry(ctx, parent))
+		f.states("running: ready waiting")
+		f.kill(f.take(f.b, 1)[0])
+		f.ok(f.DeleteTask(ctx, parent))
+		time.Sleep(time.Minute)
+		_, err := f.GetTask(ctx, child)
+		f.mentions(err, "not found")
 	})
 }

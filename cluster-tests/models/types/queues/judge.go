@@ -102,7 +102,7 @@ func (g *ledger) checkEnd(t *task) {
 	if completions > 1 {
 		g.violate(Twice, t, "%d completions were accepted", completions)
 	}
-	if causes["dead"] = causes["dead"] || attempts >= t.MaxAttempts; !causes[f.State] {
+	if causes["dead"] = causes["dead"] || attempts >= t.GetMaxAttempts(); !causes[f.State] {
 		g.violate(Lost, t, "nothing explains the final state")
 	}
 }
@@ -116,7 +116,7 @@ func (g *ledger) checkLeases(t *task) {
 		if now := timeOf(l.granted); now < c.earliest {
 			g.violate(Early, t, "lease %d came %d ms early", l.Fence, c.earliest-now)
 		}
-		if l.Fence <= fence || l.Attempt > t.MaxAttempts || (t.final.FinishedAt != nil && timeOf(l.granted) > millis(t.final.FinishedAt)) {
+		if l.Fence <= fence || l.Attempt > t.GetMaxAttempts() || (t.final.FinishedAt != nil && timeOf(l.granted) > millis(t.final.FinishedAt)) {
 			g.violate(Twice, t, "one lease too many: {%v}", l.Task)
 		}
 		if c.sure && l.Fence == fence+1 { // no lease came in between whose answer was lost
@@ -124,13 +124,17 @@ func (g *ledger) checkLeases(t *task) {
 		}
 		g.checkDependencies(t, l)
 		g.checkToken(t, l)
-		c, fence = l.comeback(), l.Fence
+		c, fence = g.comeback(l), l.Fence
 	}
 }
 
-// checkToken checks that a token was accepted exactly while its lease lasted.
+// checkToken checks that a token was accepted while its lease lasted, and later only after an outage and before the next lease.
 func (g *ledger) checkToken(t *task, l *lease) {
 	until := millis(l.LeaseExpiresAt)
+	latest := g.latestEnd(l, until)
+	superseded := func(op *history.Op) bool {
+		return slices.ContainsFunc(t.leases, func(next *lease) bool { return next.Fence > l.Fence && byIndex(next.granted, op) < 0 })
+	}
 	for _, op := range l.uses {
 		if op.Outcome == history.Unknown {
 			return
@@ -139,13 +143,14 @@ func (g *ledger) checkToken(t *task, l *lease) {
 		switch valid := timeOf(op) < until; {
 		case refused(op) && !valid:
 			g.Looked["stale lease tokens that were refused"]++
-		case refused(op) && t.final.State != "cancelled", succeeded(op) && !valid && !outcome.GetRepeated():
+		case refused(op) && t.final.State != "cancelled", succeeded(op) && (timeOf(op) >= latest || superseded(op)) && !outcome.GetRepeated():
 			g.violate(Fencing, t, "%s got {%v} at %d, and the lease ended at %d", op.Input.Describe(), op.Output, timeOf(op), until)
 		}
 		if r, ok := op.Output.(*pb.ExtendResponse); ok && !r.Cancelled {
 			until = millis(r.LeaseExpiresAt)
+			latest = g.latestEnd(l, until)
 		} else if ends {
-			until = timeOf(op)
+			until, latest = timeOf(op), timeOf(op)
 		}
 	}
 }
@@ -187,7 +192,7 @@ func (g *ledger) checkPassedOver(t *task, ready comeback, leased *history.Op) {
 		}
 		g.Looked[lookedOrder]++
 		prompt := op.Return-op.Call < 400*time.Millisecond // a late answer leaves out the leases that have ended
-		if (prompt && len(got) < int(q.Max)) || (len(got) > 0 && urgency(t.final, got[len(got)-1]) < 0) {
+		if (prompt && len(got) < int(q.GetMax())) || (len(got) > 0 && urgency(t.final, got[len(got)-1]) < 0) {
 			g.violate(Disorder, t, "ready since %d, but {%v} got %d other tasks at %d", ready.latest, q, len(got), timeOf(op))
 			return
 		}
@@ -232,7 +237,7 @@ func (g *ledger) checkGroups() {
 			if now := timeOf(l.granted); now < free[group] {
 				g.violate(Disorder, t, "leased at %d, but its group was busy until %d", now, free[group])
 			}
-			free[group] = max(free[group], l.comeback().free)
+			free[group] = max(free[group], g.comeback(l).free)
 		}
 		free[group] = max(free[group], millis(t.final.FinishedAt))
 	}

@@ -15,10 +15,12 @@ import (
 // ledger is a history, sorted by task. Times are shard times in milliseconds.
 type ledger struct {
 	models.Judged
-	tasks  []*task                  // that clients tried to enqueue
-	stored []*task                  // that exist at the end: queue by queue, oldest first
-	byID   map[string]*task         // of stored
-	polls  map[string][]*history.Op // the answered calls of Lease by queue, in the order of the log
+	tasks  []*task          // that clients tried to enqueue
+	stored []*task          // that exist at the end: queue by queue, oldest first
+	byID   map[string]*task // of stored
+	// answered has the times of all answers by queue, in order. Its shard can only have had an outage between two of them.
+	answered map[string][]int64
+	polls    map[string][]*history.Op // the answered calls of Lease by queue, in the order of the log
 }
 
 // task is all that is known about one task. Its payload identifies it, because its id may never reach the producer.
@@ -61,7 +63,7 @@ func succeeded(op *history.Op) bool { return op.Outcome == history.Definite && !
 func possible(op *history.Op) bool  { return op.Outcome == history.Unknown || succeeded(op) }
 
 func newLedger(ops []history.Op, final []*pb.Task) *ledger {
-	g := &ledger{byID: make(map[string]*task), polls: make(map[string][]*history.Op)}
+	g := &ledger{byID: make(map[string]*task), polls: make(map[string][]*history.Op), answered: make(map[string][]int64)}
 	g.Looked = map[string]int{Followed: len(final), lookedLeases: 0, lookedOrder: 0}
 	byPayload := make(map[string]*task)
 	uses := make(map[string][]*history.Op) // by token
@@ -93,9 +95,15 @@ func newLedger(ops []history.Op, final []*pb.Task) *ledger {
 				g.polls[q.Queue] = append(g.polls[q.Queue], op)
 			}
 		}
+		if q, ok := request(op).(interface{ GetQueue() string }); ok && succeeded(op) && !op.Trace.Time.IsZero() {
+			g.answered[q.GetQueue()] = append(g.answered[q.GetQueue()], timeOf(op))
+		}
 		if q, ok := request(op).(interface{ GetLeaseToken() string }); ok {
 			uses[q.GetLeaseToken()] = append(uses[q.GetLeaseToken()], op)
 		}
+	}
+	for _, times := range g.answered {
+		slices.Sort(times)
 	}
 	for _, f := range final {
 		t := byPayload[string(f.Payload)]
@@ -142,9 +150,34 @@ type comeback struct {
 	sure     bool // no answer was lost; otherwise only free and earliest hold, as lower bounds
 }
 
-func (l *lease) comeback() comeback {
-	until := after(timeOf(l.granted), request(l.granted).(*pb.LeaseRequest).LeaseSeconds)
-	c := comeback{l.granted.Trace.Index, until, until, until, true}
+// After a second without a leader, leases last for ten more seconds.
+const minOutage, outageGrace = 1000, 10_000
+
+// latestEnd returns until when a lease may have lasted that would end at until without an outage.
+func (g *ledger) latestEnd(l *lease, until int64) int64 {
+	times := g.answered[l.Queue]
+	first, _ := slices.BinarySearch(times, timeOf(l.granted))
+	for i := first; i+1 < len(times) && times[i] < until; i++ {
+		if times[i+1]-times[i] >= minOutage {
+			until = max(until, times[i+1]+outageGrace)
+		}
+	}
+	return until
+}
+
+// backoffOf returns the shortest and the longest delay after a lease that has used up an attempt, in seconds.
+func backoffOf(l *lease) (least, most float64) {
+	least = backoff * float64(int(1)<<(l.Attempt-1))
+	return least, least * (1 + jitter)
+}
+
+func (g *ledger) comeback(l *lease) comeback {
+	least, most := backoffOf(l)
+	expiry := func(op *history.Op, seconds float64) comeback {
+		until := after(timeOf(op), seconds)
+		return comeback{op.Trace.Index, until, after(until, least), after(g.latestEnd(l, until), most), true}
+	}
+	c := expiry(l.granted, request(l.granted).(*pb.LeaseRequest).GetLeaseSeconds())
 	for _, op := range l.uses {
 		if op.Outcome == history.Unknown {
 			return comeback{free: timeOf(l.granted), earliest: timeOf(l.granted)}
@@ -155,12 +188,11 @@ func (l *lease) comeback() comeback {
 		index, now := op.Trace.Index, timeOf(op)
 		switch q := request(op).(type) {
 		case *pb.ExtendRequest:
-			if until := after(now, q.LeaseSeconds); !op.Output.(*pb.ExtendResponse).Cancelled {
-				c = comeback{index, until, until, until, true}
+			if !op.Output.(*pb.ExtendResponse).Cancelled {
+				c = expiry(op, q.GetLeaseSeconds())
 			}
 		case *pb.FailRequest:
-			delay := backoff * float64(int(1)<<(l.Attempt-1))
-			return comeback{index, now, after(now, delay), after(now, delay*(1+jitter)), true}
+			return comeback{index, now, after(now, least), after(now, most), true}
 		case *pb.ReleaseRequest:
 			return comeback{index, now, after(now, q.Delay), after(now, q.Delay), true}
 		case *pb.CompleteRequest:

@@ -77,7 +77,7 @@ func (l *load) step(by *models.Process) error {
 		return l.enqueue(by, queue, size)
 	}
 	r, err := send[pb.LeaseResponse](by, pb.FrameLease, &pb.LeaseRequest{
-		Queue: queue, Max: uint32(size), WorkerId: by.Name, LeaseSeconds: pick(rng, 1, 2.0),
+		Queue: queue, Max: new(uint32(size)), WorkerId: by.Name, LeaseSeconds: new(pick(rng, 1, 2.0)),
 		Types: pick(rng, nil, nil, nil, []string{"a"}), Labels: pick(rng, nil, gpu()),
 	})
 	var tasks []*pb.Task
@@ -106,7 +106,7 @@ func each(by *models.Process, tasks []*pb.Task, work func(*models.Process, *pb.T
 func (l *load) newTask(rng *rand.Rand, queue string) *pb.NewTask {
 	t := &pb.NewTask{
 		Queue: queue, Payload: l.unique(), Type: pick(rng, "a", "b"), Priority: new(1 + rng.Uint32N(10)),
-		Delay: pick(rng, 0, 0, 0, 0, 0, 0, 0.125, 1.5), MaxAttempts: pick[uint32](rng, 1, 3, 3),
+		Delay: pick(rng, 0, 0, 0, 0, 0, 0, 0.125, 1.5), MaxAttempts: new(pick[uint32](rng, 1, 3, 3)),
 		Backoff: &pb.Backoff{Initial: new(backoff), Jitter: new(jitter)},
 	}
 	if rng.IntN(10) == 0 {
@@ -156,7 +156,7 @@ func (l *load) work(by *models.Process, t *pb.Task) (err error) {
 	case 1, 2:
 		l.later(t)
 	case 3:
-		_, err = send[pb.ExtendResponse](by, pb.FrameExtend, &pb.ExtendRequest{Queue: t.Queue, TaskId: t.TaskId, LeaseToken: t.LeaseToken, LeaseSeconds: pick(rng, 1, 2.0)})
+		_, err = send[pb.ExtendResponse](by, pb.FrameExtend, &pb.ExtendRequest{Queue: t.Queue, TaskId: t.TaskId, LeaseToken: t.LeaseToken, LeaseSeconds: new(pick(rng, 1, 2.0))})
 		l.later(t)
 	case 4:
 		_, err = send[pb.Outcome](by, pb.FrameCancel, &pb.TaskRequest{Queue: t.Queue, TaskId: t.TaskId})
@@ -214,7 +214,7 @@ func (l *load) Finish(ctx context.Context, by *models.Process) (j models.Judged)
 // drain completes the tasks that are ready.
 func (l *load) drain(ctx context.Context, by *models.Process) (leased int, unfinished uint32, err error) {
 	for _, queue := range l.queues {
-		r, err := send[pb.LeaseResponse](by, pb.FrameLease, &pb.LeaseRequest{Queue: queue, Max: 1000, LeaseSeconds: 10, Labels: gpu()})
+		r, err := send[pb.LeaseResponse](by, pb.FrameLease, &pb.LeaseRequest{Queue: queue, Max: new(uint32(1000)), LeaseSeconds: new(10.0), Labels: gpu()})
 		if err != nil {
 			return leased, 0, err
 		}
@@ -224,7 +224,7 @@ func (l *load) drain(ctx context.Context, by *models.Process) (leased int, unfin
 		if err != nil {
 			return leased, 0, err
 		}
-		unfinished += q.Backlog + q.Depth.GetWaiting() + q.Depth.GetScheduled() + q.Depth.GetRetrying()
+		unfinished += q.Depth.GetReady() + q.Depth.GetRunning() + q.Depth.GetWaiting() + q.Depth.GetScheduled() + q.Depth.GetRetrying()
 	}
 	return leased, unfinished, nil
 }

@@ -29,6 +29,7 @@ type modelTask struct {
 	arrival      int     // position in its group
 	used, fence  uint32
 	retrying     bool
+	withdrawn    bool   // its workflow was cancelled
 	ended        string // the final state
 	needs        []*modelTask
 	result       []byte
@@ -55,7 +56,7 @@ func (m *model) state(t *modelTask) string {
 		return t.ended
 	case t.leased:
 		return "running"
-	case slices.ContainsFunc(t.needs, func(o *modelTask) bool { return o.ended == "" }), t.Group != "" && m.count(ahead) > 0:
+	case slices.ContainsFunc(t.needs, func(o *modelTask) bool { return o.ended == "" || o.leased }), t.Group != "" && m.count(ahead) > 0:
 		return "waiting"
 	case t.due <= m.now:
 		return "ready"
@@ -82,8 +83,8 @@ func (m *model) enqueue(q *pb.NewTask) (holder *modelTask) {
 	}
 	m.arrivals++
 	t := &modelTask{NewTask: q, created: m.now, due: m.now + q.Delay, arrival: m.arrivals}
-	if q.ExpiresIn > 0 {
-		t.expires = m.now + q.ExpiresIn
+	if q.ExpiresIn != nil {
+		t.expires = m.now + *q.ExpiresIn
 	}
 	for _, o := range m.tasks {
 		if slices.Contains(q.DependsOn, o.id) {
@@ -96,10 +97,10 @@ func (m *model) enqueue(q *pb.NewTask) (holder *modelTask) {
 
 // settle applies what follows from the time and from the end of other tasks.
 func (m *model) settle() {
-	unsuccessful := func(o *modelTask) bool { return o.ended != "" && o.ended != "completed" }
+	unsuccessful := func(o *modelTask) bool { return o.ended != "" && o.ended != "completed" && !o.leased }
 	for _, t := range m.tasks {
 		if t.leased && t.until <= m.now {
-			m.fail(t, &pb.FailRequest{RetryAfter: new(0.0)})
+			m.fail(t, &pb.FailRequest{})
 		}
 		switch {
 		case t.ended != "" || t.leased:
@@ -128,9 +129,9 @@ func (m *model) next(q *pb.LeaseRequest) (best *modelTask) {
 }
 
 func (m *model) lease(q *pb.LeaseRequest) (leased []*modelTask) {
-	for t := m.next(q); t != nil && len(leased) < int(q.Max); t = m.next(q) {
+	for t := m.next(q); t != nil && len(leased) < int(q.GetMax()); t = m.next(q) {
 		t.fence++
-		t.leased, t.length, t.timeout = true, q.LeaseSeconds, m.now+cmp.Or(t.Timeout, 24*3600)
+		t.leased, t.length, t.timeout = true, q.GetLeaseSeconds(), m.now+cmp.Or(t.GetTimeout(), 24*3600)
 		m.extend(t, 0)
 		leased = append(leased, t)
 	}
@@ -161,7 +162,7 @@ func (m *model) fail(t *modelTask, q *pb.FailRequest) {
 		delay = *q.RetryAfter
 	}
 	t.due, t.retrying = m.now+delay, true
-	if t.used++; q.Permanent || t.used == t.MaxAttempts {
+	if t.used++; q.Permanent || t.used == t.GetMaxAttempts() {
 		t.ended = "dead"
 	}
 }
@@ -176,7 +177,7 @@ func (m *model) cancel(t *modelTask) (ok bool) {
 }
 
 func (m *model) retry(t *modelTask) (ok bool) {
-	if t.leased || t.ended == "completed" || (t.ended != "" && m.holder(t.UniqueKey) != nil) {
+	if t.leased || t.withdrawn || t.ended == "completed" || (t.ended != "" && m.holder(t.UniqueKey) != nil) {
 		return false
 	}
 	if t.ended != "" {
@@ -197,4 +198,20 @@ func (m *model) delete(t *modelTask) (ok bool) {
 	t.ended = "deleted"
 	m.tasks = slices.DeleteFunc(m.tasks, func(o *modelTask) bool { return o == t })
 	return true
+}
+
+// withdraw applies the cancellation of a task's workflow. It lasts, also for a task that has ended.
+func (m *model) withdraw(t *modelTask) {
+	t.withdrawn = t.ended != "completed"
+	t.ended = cmp.Or(t.ended, "cancelled")
+}
+
+// redrive retries the dead tasks whose deadline has not passed, and returns their number.
+func (m *model) redrive() (changed uint32) {
+	for _, t := range m.tasks {
+		if t.ended == "dead" && (t.expires == 0 || m.now < t.expires) && m.retry(t) {
+			changed++
+		}
+	}
+	return changed
 }

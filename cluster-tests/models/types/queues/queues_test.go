@@ -2,6 +2,7 @@ package queues
 
 import (
 	"bytes"
+	"cmp"
 	"fmt"
 	"slices"
 	"strings"
@@ -25,12 +26,13 @@ func TestAQueueBehavesLikeTheModel(t *testing.T) {
 			defer c.Close()
 			p := &pair{
 				m:     model{paused: map[string]bool{}, maxRunning: map[string]uint32{}},
-				tasks: pb.NewTasksClient(c.Conn), queues: pb.NewQueuesClient(c.Conn),
+				tasks: pb.NewTasksClient(c.Conn), queues: pb.NewQueuesClient(c.Conn), workflows: pb.NewWorkflowsClient(c.Conn),
 			}
 			actions := map[string]func(*rapid.T){
 				"": p.compare, "enqueue": p.enqueue, "enqueue more": p.enqueue, "lease": p.lease, "lease more": p.lease,
 				"complete": p.complete, "fail": p.fail, "extend": p.extend, "release": p.release,
 				"manage": p.manage, "control": p.control, "sleep": p.sleep,
+				"submit": p.submit, "cancel workflow": p.cancelWorkflow, "redrive": p.redrive,
 			}
 			rt.Repeat(actions)
 			rt.Repeat(actions) // for longer histories than rapid's default
@@ -40,11 +42,12 @@ func TestAQueueBehavesLikeTheModel(t *testing.T) {
 
 // pair sends the same requests to the queue "q" and to the model.
 type pair struct {
-	m       model
-	tasks   pb.TasksClient
-	queues  pb.QueuesClient
-	serial  int
-	tickets []ticket
+	m         model
+	tasks     pb.TasksClient
+	queues    pb.QueuesClient
+	workflows pb.WorkflowsClient
+	serial    int
+	tickets   []ticket
 }
 
 // ticket is a lease that was granted at some time.
@@ -69,7 +72,7 @@ func (p *pair) newTask(t *rapid.T) *pb.NewTask {
 	p.serial++
 	q := &pb.NewTask{
 		Queue: "q", Payload: fmt.Append(nil, p.serial), Type: one(t, "type", "a", "b"), Priority: new(one[uint32](t, "priority", 5, 1, 10)),
-		Delay: one(t, "delay", 0, 0, 0, tick, 2), MaxAttempts: one[uint32](t, "attempts", 4, 2, 1), Timeout: one(t, "timeout", 0, 0, 1.5),
+		Delay: one(t, "delay", 0, 0, 0, tick, 2), MaxAttempts: new(one[uint32](t, "attempts", 4, 2, 1)), Timeout: one(t, "timeout", nil, nil, new(1.5)),
 		Backoff: &pb.Backoff{Initial: new(one(t, "backoff", 0, tick, 1)), Max: new(1.5), Jitter: new(0.0)},
 		Group:   one(t, "group", "", "g", "", "h"), UniqueKey: one(t, "key", "", "", "k", "l"),
 		Requires: one(t, "requires", nil, nil, nil, gpu()),
@@ -79,7 +82,7 @@ func (p *pair) newTask(t *rapid.T) *pb.NewTask {
 	}
 	switch extra := one(t, "extra", "", "", "", "expiry", "dependencies"); {
 	case extra == "expiry":
-		q.ExpiresIn = q.Delay + 1
+		q.ExpiresIn = new(q.Delay + 1)
 	case extra == "dependencies" && len(p.m.tasks) > 0:
 		q.DependsOn, q.OnFailure = slices.Compact([]string{p.task(t).id, p.task(t).id}), one(t, "policy", "fail", "skip", "continue")
 	}
@@ -114,9 +117,49 @@ func (p *pair) enqueue(t *rapid.T) {
 	}
 }
 
+// submit enqueues a workflow of one task, whose id is the task's payload.
+func (p *pair) submit(t *rapid.T) {
+	q := p.newTask(t)
+	q.Name, q.UniqueKey, q.UniqueWindow, q.DependsOn, q.ExpiresIn, q.Delay = "only", "", 0, nil, nil, 0
+	begin := time.Now()
+	_, err := p.workflows.Submit(t.Context(), &pb.SubmitRequest{WorkflowId: string(q.Payload), Tasks: []*pb.NewTask{q}})
+	must(t, err)
+	p.m.enqueue(q)
+	p.finishTick(begin)
+}
+
+func (p *pair) cancelWorkflow(t *rapid.T) {
+	task, begin := p.task(t), time.Now()
+	if task.Name == "" {
+		t.Skip("this step needs a task of a workflow: draw another")
+	}
+	_, err := p.workflows.CancelWorkflow(t.Context(), &pb.WorkflowRequest{WorkflowId: string(task.Payload)})
+	must(t, err)
+	p.m.withdraw(task)
+	p.finishTick(begin)
+}
+
+// finishTick returns to the grid of the model's clock after a call that has waited for the outbox.
+func (p *pair) finishTick(begin time.Time) {
+	p.m.settle()
+	time.Sleep(time.Duration(tick*float64(time.Second)) - time.Since(begin))
+	p.m.now += tick
+}
+
+func (p *pair) redrive(t *rapid.T) {
+	if p.m.count(func(o *modelTask) bool { return o.needs != nil }) > 0 {
+		t.Skip("the model does not revive dependent tasks: draw another step")
+	}
+	job, err := p.queues.Redrive(t.Context(), &pb.JobRequest{Queue: "q"})
+	must(t, err)
+	if want := p.m.redrive(); job.Changed != want {
+		t.Fatalf("got {%v}, want %d changed tasks", job, want)
+	}
+}
+
 func (p *pair) lease(t *rapid.T) {
 	q := &pb.LeaseRequest{
-		Queue: "q", Max: one[uint32](t, "max", 1, 2, 10), LeaseSeconds: one(t, "seconds", 1, 2.5),
+		Queue: "q", Max: new(one[uint32](t, "max", 1, 2, 10)), LeaseSeconds: new(one(t, "seconds", 1, 2.5)),
 		Types: one(t, "types", nil, nil, []string{"a"}, []string{"b", "a"}), Labels: one(t, "labels", nil, gpu()),
 	}
 	waited, err := p.tasks.Wait(t.Context(), q)
@@ -180,12 +223,12 @@ func (p *pair) fail(t *rapid.T) {
 }
 
 func (p *pair) extend(t *rapid.T) {
-	k, seconds := p.ticket(t), one(t, "seconds", 0, 1, 3.0)
+	k, seconds := p.ticket(t), one(t, "seconds", nil, new(1.0), new(3.0))
 	r, err := p.tasks.Extend(t.Context(), &pb.ExtendRequest{TaskId: k.task.id, LeaseToken: k.token, LeaseSeconds: seconds})
 	if !accepted(t, err, k.valid()) {
 		return
 	}
-	p.m.extend(k.task, seconds)
+	p.m.extend(k.task, *cmp.Or(seconds, new(0.0)))
 	if left := k.task.until - p.m.now; r.Cancelled != (k.task.ended != "") || (!r.Cancelled && r.LeaseSeconds != left) {
 		t.Fatalf("got {%v}, want %v s for a task that is %s", r, left, p.m.state(k.task))
 	}

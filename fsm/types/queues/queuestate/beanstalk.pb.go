@@ -163,8 +163,10 @@ type BeanstalkChange struct {
 	Priority uint32 `protobuf:"varint,4,opt,name=priority,proto3" json:"priority,omitempty"`
 	Delay    int64  `protobuf:"varint,5,opt,name=delay,proto3" json:"delay,omitempty"`
 	// For reserve-job.
-	Secret        []byte `protobuf:"bytes,6,opt,name=secret,proto3" json:"secret,omitempty"`
-	Worker        string `protobuf:"bytes,7,opt,name=worker,proto3" json:"worker,omitempty"`
+	Secret []byte `protobuf:"bytes,6,opt,name=secret,proto3" json:"secret,omitempty"`
+	Worker string `protobuf:"bytes,7,opt,name=worker,proto3" json:"worker,omitempty"`
+	// For abandon: the worker has closed its connection, which counts as an attempt.
+	Disconnected  bool `protobuf:"varint,8,opt,name=disconnected,proto3" json:"disconnected,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -246,6 +248,13 @@ func (x *BeanstalkChange) GetWorker() string {
 		return x.Worker
 	}
 	return ""
+}
+
+func (x *BeanstalkChange) GetDisconnected() bool {
+	if x != nil {
+		return x.Disconnected
+	}
+	return false
 }
 
 type BeanstalkKick struct {
@@ -1001,7 +1010,7 @@ const file_holdfast_queuestate_v1_beanstalk_proto_rawDesc = "" +
 	"\bpriority\x18\x02 \x01(\rR\bpriority\x12\x14\n" +
 	"\x05delay\x18\x03 \x01(\x03R\x05delay\x12\x10\n" +
 	"\x03ttr\x18\x04 \x01(\x03R\x03ttr\x12\x12\n" +
-	"\x04body\x18\x05 \x01(\fR\x04body\"\xad\x01\n" +
+	"\x04body\x18\x05 \x01(\fR\x04body\"\xd1\x01\n" +
 	"\x0fBeanstalkChange\x12\x12\n" +
 	"\x04tube\x18\x01 \x01(\tR\x04tube\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\x04R\x02id\x12\x14\n" +
@@ -1009,7 +1018,8 @@ const file_holdfast_queuestate_v1_beanstalk_proto_rawDesc = "" +
 	"\bpriority\x18\x04 \x01(\rR\bpriority\x12\x14\n" +
 	"\x05delay\x18\x05 \x01(\x03R\x05delay\x12\x16\n" +
 	"\x06secret\x18\x06 \x01(\fR\x06secret\x12\x16\n" +
-	"\x06worker\x18\a \x01(\tR\x06worker\"{\n" +
+	"\x06worker\x18\a \x01(\tR\x06worker\x12\"\n" +
+	"\fdisconnected\x18\b \x01(\bR\fdisconnected\"{\n" +
 	"\rBeanstalkKick\x12\x12\n" +
 	"\x04tube\x18\x01 \x01(\tR\x04tube\x12\x14\n" +
 	"\x05bound\x18\x02 \x01(\rR\x05bound\x12@\n" +

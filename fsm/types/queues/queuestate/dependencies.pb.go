@@ -163,7 +163,9 @@ type Parent struct {
 	OutputBytes uint32  `protobuf:"varint,5,opt,name=output_bytes,json=outputBytes,proto3" json:"output_bytes,omitempty"`
 	Output      *Output `protobuf:"bytes,6,opt,name=output,proto3" json:"output,omitempty"`
 	// Task.revivals of the parent when the child was enqueued.
-	Revivals      uint32 `protobuf:"varint,7,opt,name=revivals,proto3" json:"revivals,omitempty"`
+	Revivals uint32 `protobuf:"varint,7,opt,name=revivals,proto3" json:"revivals,omitempty"`
+	// The parent was deleted, so it cannot be retried. A notice with this and without a state changes nothing else.
+	Gone          bool `protobuf:"varint,8,opt,name=gone,proto3" json:"gone,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -245,6 +247,13 @@ func (x *Parent) GetRevivals() uint32 {
 		return x.Revivals
 	}
 	return 0
+}
+
+func (x *Parent) GetGone() bool {
+	if x != nil {
+		return x.Gone
+	}
+	return false
 }
 
 // Output is a copy of what a finished task left behind.
@@ -725,6 +734,7 @@ type TaskStates_Entry struct {
 	// See Task.
 	Revivals      uint32 `protobuf:"varint,4,opt,name=revivals,proto3" json:"revivals,omitempty"`
 	Queue         string `protobuf:"bytes,5,opt,name=queue,proto3" json:"queue,omitempty"`
+	Withdrawn     bool   `protobuf:"varint,6,opt,name=withdrawn,proto3" json:"withdrawn,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -794,6 +804,13 @@ func (x *TaskStates_Entry) GetQueue() string {
 	return ""
 }
 
+func (x *TaskStates_Entry) GetWithdrawn() bool {
+	if x != nil {
+		return x.Withdrawn
+	}
+	return false
+}
+
 var File_holdfast_queuestate_v1_dependencies_proto protoreflect.FileDescriptor
 
 const file_holdfast_queuestate_v1_dependencies_proto_rawDesc = "" +
@@ -810,7 +827,7 @@ const file_holdfast_queuestate_v1_dependencies_proto_rawDesc = "" +
 	"\x06Policy\x12\b\n" +
 	"\x04FAIL\x10\x00\x12\b\n" +
 	"\x04SKIP\x10\x01\x12\f\n" +
-	"\bCONTINUE\x10\x02\"\xf2\x01\n" +
+	"\bCONTINUE\x10\x02\"\x86\x02\n" +
 	"\x06Parent\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x123\n" +
@@ -818,7 +835,8 @@ const file_holdfast_queuestate_v1_dependencies_proto_rawDesc = "" +
 	"\aunknown\x18\x04 \x01(\bR\aunknown\x12!\n" +
 	"\foutput_bytes\x18\x05 \x01(\rR\voutputBytes\x126\n" +
 	"\x06output\x18\x06 \x01(\v2\x1e.holdfast.queuestate.v1.OutputR\x06output\x12\x1a\n" +
-	"\brevivals\x18\a \x01(\rR\brevivals\"6\n" +
+	"\brevivals\x18\a \x01(\rR\brevivals\x12\x12\n" +
+	"\x04gone\x18\b \x01(\bR\x04gone\"6\n" +
 	"\x06Output\x12\x16\n" +
 	"\x06result\x18\x01 \x01(\fR\x06result\x12\x14\n" +
 	"\x05error\x18\x02 \x01(\tR\x05error\"R\n" +
@@ -846,16 +864,17 @@ const file_holdfast_queuestate_v1_dependencies_proto_rawDesc = "" +
 	"\x04task\x18\x01 \x01(\x04R\x04task\x12\x14\n" +
 	"\x05queue\x18\x02 \x01(\tR\x05queue\x12\x16\n" +
 	"\x06parent\x18\x03 \x01(\x04R\x06parent\x12\x16\n" +
-	"\x06within\x18\x04 \x03(\tR\x06within\"\xed\x01\n" +
+	"\x06within\x18\x04 \x03(\tR\x06within\"\x8b\x02\n" +
 	"\n" +
 	"TaskStates\x12B\n" +
-	"\aentries\x18\x01 \x03(\v2(.holdfast.queuestate.v1.TaskStates.EntryR\aentries\x1a\x9a\x01\n" +
+	"\aentries\x18\x01 \x03(\v2(.holdfast.queuestate.v1.TaskStates.EntryR\aentries\x1a\xb8\x01\n" +
 	"\x05Entry\x123\n" +
 	"\x05state\x18\x01 \x01(\x0e2\x1d.holdfast.queuestate.v1.StateR\x05state\x12\x16\n" +
 	"\x06issued\x18\x02 \x01(\bR\x06issued\x12\x12\n" +
 	"\x04held\x18\x03 \x01(\bR\x04held\x12\x1a\n" +
 	"\brevivals\x18\x04 \x01(\rR\brevivals\x12\x14\n" +
-	"\x05queue\x18\x05 \x01(\tR\x05queue\"\x1f\n" +
+	"\x05queue\x18\x05 \x01(\tR\x05queue\x12\x1c\n" +
+	"\twithdrawn\x18\x06 \x01(\bR\twithdrawn\"\x1f\n" +
 	"\aHolders\x12\x14\n" +
 	"\x05count\x18\x01 \x01(\x04R\x05countBGZEgithub.com/holdfastdb/holdfast/fsm/types/queues/queuestate;queuestateb\x06proto3"
 

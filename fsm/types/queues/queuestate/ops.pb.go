@@ -1154,7 +1154,9 @@ type TaskRef struct {
 	Queue string `protobuf:"bytes,2,opt,name=queue,proto3" json:"queue,omitempty"`
 	By    string `protobuf:"bytes,3,opt,name=by,proto3" json:"by,omitempty"`
 	// The queues of the caller; see package fsm/security/pattern.
-	Within        []string `protobuf:"bytes,4,rep,name=within,proto3" json:"within,omitempty"`
+	Within []string `protobuf:"bytes,4,rep,name=within,proto3" json:"within,omitempty"`
+	// Ends a valid lease instead of being refused.
+	Force         bool `protobuf:"varint,5,opt,name=force,proto3" json:"force,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1217,6 +1219,13 @@ func (x *TaskRef) GetWithin() []string {
 	return nil
 }
 
+func (x *TaskRef) GetForce() bool {
+	if x != nil {
+		return x.Force
+	}
+	return false
+}
+
 type Outcome struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -1225,7 +1234,9 @@ type Outcome struct {
 	RunAt    int64 `protobuf:"varint,3,opt,name=run_at,json=runAt,proto3" json:"run_at,omitempty"`
 	Repeated bool  `protobuf:"varint,4,opt,name=repeated,proto3" json:"repeated,omitempty"`
 	// The start of the latest lease.
-	LeasedAt      int64 `protobuf:"varint,5,opt,name=leased_at,json=leasedAt,proto3" json:"leased_at,omitempty"`
+	LeasedAt int64 `protobuf:"varint,5,opt,name=leased_at,json=leasedAt,proto3" json:"leased_at,omitempty"`
+	// The lease had expired, so a Fail has only stored its error.
+	Late          bool `protobuf:"varint,6,opt,name=late,proto3" json:"late,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1293,6 +1304,13 @@ func (x *Outcome) GetLeasedAt() int64 {
 		return x.LeasedAt
 	}
 	return 0
+}
+
+func (x *Outcome) GetLate() bool {
+	if x != nil {
+		return x.Late
+	}
+	return false
 }
 
 type QueueRef struct {
@@ -1881,7 +1899,9 @@ type QueueInfo struct {
 	NextDueAt int64        `protobuf:"varint,8,opt,name=next_due_at,json=nextDueAt,proto3" json:"next_due_at,omitempty"`
 	Now       int64        `protobuf:"varint,9,opt,name=now,proto3" json:"now,omitempty"`
 	// Messages in the outbox of its slot.
-	Outbox        uint64 `protobuf:"varint,10,opt,name=outbox,proto3" json:"outbox,omitempty"`
+	Outbox uint64 `protobuf:"varint,10,opt,name=outbox,proto3" json:"outbox,omitempty"`
+	// Tasks that workers have or could take, considering pauses and limits on running tasks.
+	Backlog       *uint32 `protobuf:"varint,11,opt,name=backlog,proto3,oneof" json:"backlog,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1982,6 +2002,13 @@ func (x *QueueInfo) GetNow() int64 {
 func (x *QueueInfo) GetOutbox() uint64 {
 	if x != nil {
 		return x.Outbox
+	}
+	return 0
+}
+
+func (x *QueueInfo) GetBacklog() uint32 {
+	if x != nil && x.Backlog != nil {
+		return *x.Backlog
 	}
 	return 0
 }
@@ -2322,18 +2349,20 @@ const file_holdfast_queuestate_v1_ops_proto_rawDesc = "" +
 	"\x05token\x18\x01 \x01(\v2\x1d.holdfast.queuestate.v1.TokenR\x05token\x12\x19\n" +
 	"\bdelay_ms\x18\x02 \x01(\x03R\adelayMs\x12\x1f\n" +
 	"\bpriority\x18\x03 \x01(\rH\x00R\bpriority\x88\x01\x01B\v\n" +
-	"\t_priority\"W\n" +
+	"\t_priority\"m\n" +
 	"\aTaskRef\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x14\n" +
 	"\x05queue\x18\x02 \x01(\tR\x05queue\x12\x0e\n" +
 	"\x02by\x18\x03 \x01(\tR\x02by\x12\x16\n" +
-	"\x06within\x18\x04 \x03(\tR\x06within\"\x9e\x01\n" +
+	"\x06within\x18\x04 \x03(\tR\x06within\x12\x14\n" +
+	"\x05force\x18\x05 \x01(\bR\x05force\"\xb2\x01\n" +
 	"\aOutcome\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x123\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x1d.holdfast.queuestate.v1.StateR\x05state\x12\x15\n" +
 	"\x06run_at\x18\x03 \x01(\x03R\x05runAt\x12\x1a\n" +
 	"\brepeated\x18\x04 \x01(\bR\brepeated\x12\x1b\n" +
-	"\tleased_at\x18\x05 \x01(\x03R\bleasedAt\" \n" +
+	"\tleased_at\x18\x05 \x01(\x03R\bleasedAt\x12\x12\n" +
+	"\x04late\x18\x06 \x01(\bR\x04late\" \n" +
 	"\bQueueRef\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\"\a\n" +
 	"\x05Empty\"\x94\x02\n" +
@@ -2380,7 +2409,7 @@ const file_holdfast_queuestate_v1_ops_proto_rawDesc = "" +
 	"\x04next\x18\x03 \x01(\x04R\x04next\x12\x19\n" +
 	"\x05total\x18\x04 \x01(\rH\x00R\x05total\x88\x01\x01\x12\x1e\n" +
 	"\vnext_due_at\x18\x05 \x01(\x03R\tnextDueAtB\b\n" +
-	"\x06_total\"\x8f\x03\n" +
+	"\x06_total\"\xba\x03\n" +
 	"\tQueueInfo\x123\n" +
 	"\x05queue\x18\x01 \x01(\v2\x1d.holdfast.queuestate.v1.QueueR\x05queue\x12\x16\n" +
 	"\x06exists\x18\x02 \x01(\bR\x06exists\x12&\n" +
@@ -2392,7 +2421,10 @@ const file_holdfast_queuestate_v1_ops_proto_rawDesc = "" +
 	"\vnext_due_at\x18\b \x01(\x03R\tnextDueAt\x12\x10\n" +
 	"\x03now\x18\t \x01(\x03R\x03now\x12\x16\n" +
 	"\x06outbox\x18\n" +
-	" \x01(\x04R\x06outbox\"R\n" +
+	" \x01(\x04R\x06outbox\x12\x1d\n" +
+	"\abacklog\x18\v \x01(\rH\x00R\abacklog\x88\x01\x01B\n" +
+	"\n" +
+	"\b_backlog\"R\n" +
 	"\vPercentiles\x12\x15\n" +
 	"\x06p50_ms\x18\x01 \x01(\x03R\x05p50Ms\x12\x15\n" +
 	"\x06p95_ms\x18\x02 \x01(\x03R\x05p95Ms\x12\x15\n" +
@@ -2513,6 +2545,7 @@ func file_holdfast_queuestate_v1_ops_proto_init() {
 	file_holdfast_queuestate_v1_ops_proto_msgTypes[11].OneofWrappers = []any{}
 	file_holdfast_queuestate_v1_ops_proto_msgTypes[14].OneofWrappers = []any{}
 	file_holdfast_queuestate_v1_ops_proto_msgTypes[25].OneofWrappers = []any{}
+	file_holdfast_queuestate_v1_ops_proto_msgTypes[26].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

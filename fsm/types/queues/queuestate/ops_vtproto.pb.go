@@ -1053,6 +1053,16 @@ func (m *TaskRef) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.Force {
+		i--
+		if m.Force {
+			dAtA[i] = 1
+		} else {
+			dAtA[i] = 0
+		}
+		i--
+		dAtA[i] = 0x28
+	}
 	if len(m.Within) > 0 {
 		for iNdEx := len(m.Within) - 1; iNdEx >= 0; iNdEx-- {
 			i -= len(m.Within[iNdEx])
@@ -1113,6 +1123,16 @@ func (m *Outcome) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 	if m.unknownFields != nil {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
+	}
+	if m.Late {
+		i--
+		if m.Late {
+			dAtA[i] = 1
+		} else {
+			dAtA[i] = 0
+		}
+		i--
+		dAtA[i] = 0x30
 	}
 	if m.LeasedAt != 0 {
 		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.LeasedAt))
@@ -1773,6 +1793,11 @@ func (m *QueueInfo) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 	if m.unknownFields != nil {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
+	}
+	if m.Backlog != nil {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(*m.Backlog))
+		i--
+		dAtA[i] = 0x58
 	}
 	if m.Outbox != 0 {
 		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Outbox))
@@ -2454,6 +2479,9 @@ func (m *TaskRef) SizeVT() (n int) {
 			n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
 		}
 	}
+	if m.Force {
+		n += 2
+	}
 	n += len(m.unknownFields)
 	return n
 }
@@ -2478,6 +2506,9 @@ func (m *Outcome) SizeVT() (n int) {
 	}
 	if m.LeasedAt != 0 {
 		n += 1 + protohelpers.SizeOfVarint(uint64(m.LeasedAt))
+	}
+	if m.Late {
+		n += 2
 	}
 	n += len(m.unknownFields)
 	return n
@@ -2747,6 +2778,9 @@ func (m *QueueInfo) SizeVT() (n int) {
 	}
 	if m.Outbox != 0 {
 		n += 1 + protohelpers.SizeOfVarint(uint64(m.Outbox))
+	}
+	if m.Backlog != nil {
+		n += 1 + protohelpers.SizeOfVarint(uint64(*m.Backlog))
 	}
 	n += len(m.unknownFields)
 	return n
@@ -5592,6 +5626,26 @@ func (m *TaskRef) UnmarshalVT(dAtA []byte) error {
 			}
 			m.Within = append(m.Within, string(dAtA[iNdEx:postIndex]))
 			iNdEx = postIndex
+		case 5:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field Force", wireType)
+			}
+			var v int
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				v |= int(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+			m.Force = bool(v != 0)
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])
@@ -5739,6 +5793,26 @@ func (m *Outcome) UnmarshalVT(dAtA []byte) error {
 					break
 				}
 			}
+		case 6:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field Late", wireType)
+			}
+			var v int
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				v |= int(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+			m.Late = bool(v != 0)
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])
@@ -7505,6 +7579,26 @@ func (m *QueueInfo) UnmarshalVT(dAtA []byte) error {
 					break
 				}
 			}
+		case 11:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field Backlog", wireType)
+			}
+			var v uint32
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				v |= uint32(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+			m.Backlog = &v
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])

@@ -34,6 +34,7 @@ type Message struct {
 	//	*Message_Created
 	//	*Message_Start
 	//	*Message_Cancel
+	//	*Message_Skipped
 	Kind          isMessage_Kind `protobuf_oneof:"kind"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -148,6 +149,15 @@ func (x *Message) GetCancel() uint64 {
 	return 0
 }
 
+func (x *Message) GetSkipped() *Origin {
+	if x != nil {
+		if x, ok := x.Kind.(*Message_Skipped); ok {
+			return x.Skipped
+		}
+	}
+	return nil
+}
+
 type isMessage_Kind interface {
 	isMessage_Kind()
 }
@@ -185,6 +195,11 @@ type Message_Cancel struct {
 	Cancel uint64 `protobuf:"varint,8,opt,name=cancel,proto3,oneof"`
 }
 
+type Message_Skipped struct {
+	// A run of a schedule whose unique key was taken.
+	Skipped *Origin `protobuf:"bytes,9,opt,name=skipped,proto3,oneof"`
+}
+
 func (*Message_Enqueue) isMessage_Kind() {}
 
 func (*Message_Subscribe) isMessage_Kind() {}
@@ -200,6 +215,8 @@ func (*Message_Created) isMessage_Kind() {}
 func (*Message_Start) isMessage_Kind() {}
 
 func (*Message_Cancel) isMessage_Kind() {}
+
+func (*Message_Skipped) isMessage_Kind() {}
 
 // Channel has the positions of the messages from one slot to another. They are numbered from 1.
 type Channel struct {
@@ -452,7 +469,7 @@ var File_holdfast_queuestate_v1_outbox_proto protoreflect.FileDescriptor
 
 const file_holdfast_queuestate_v1_outbox_proto_rawDesc = "" +
 	"\n" +
-	"#holdfast/queuestate/v1/outbox.proto\x12\x16holdfast.queuestate.v1\x1a)holdfast/queuestate/v1/dependencies.proto\x1a holdfast/queuestate/v1/ops.proto\x1a&holdfast/queuestate/v1/workflows.proto\"\xe0\x03\n" +
+	"#holdfast/queuestate/v1/outbox.proto\x12\x16holdfast.queuestate.v1\x1a)holdfast/queuestate/v1/dependencies.proto\x1a holdfast/queuestate/v1/ops.proto\x1a!holdfast/queuestate/v1/rows.proto\x1a&holdfast/queuestate/v1/workflows.proto\"\x9c\x04\n" +
 	"\aMessage\x12;\n" +
 	"\aenqueue\x18\x01 \x01(\v2\x1f.holdfast.queuestate.v1.NewTaskH\x00R\aenqueue\x12A\n" +
 	"\tsubscribe\x18\x02 \x01(\v2!.holdfast.queuestate.v1.SubscribeH\x00R\tsubscribe\x128\n" +
@@ -461,7 +478,8 @@ const file_holdfast_queuestate_v1_outbox_proto_rawDesc = "" +
 	"\x06create\x18\x05 \x01(\v2$.holdfast.queuestate.v1.CreateMemberH\x00R\x06create\x12A\n" +
 	"\acreated\x18\x06 \x01(\v2%.holdfast.queuestate.v1.MemberCreatedH\x00R\acreated\x12;\n" +
 	"\x05start\x18\a \x01(\v2#.holdfast.queuestate.v1.StartMemberH\x00R\x05start\x12\x18\n" +
-	"\x06cancel\x18\b \x01(\x04H\x00R\x06cancelB\x06\n" +
+	"\x06cancel\x18\b \x01(\x04H\x00R\x06cancel\x12:\n" +
+	"\askipped\x18\t \x01(\v2\x1e.holdfast.queuestate.v1.OriginH\x00R\askippedB\x06\n" +
 	"\x04kind\"\x96\x01\n" +
 	"\aChannel\x12\x12\n" +
 	"\x04sent\x18\x01 \x01(\x04R\x04sent\x12\"\n" +
@@ -506,6 +524,7 @@ var file_holdfast_queuestate_v1_outbox_proto_goTypes = []any{
 	(*CreateMember)(nil),  // 9: holdfast.queuestate.v1.CreateMember
 	(*MemberCreated)(nil), // 10: holdfast.queuestate.v1.MemberCreated
 	(*StartMember)(nil),   // 11: holdfast.queuestate.v1.StartMember
+	(*Origin)(nil),        // 12: holdfast.queuestate.v1.Origin
 }
 var file_holdfast_queuestate_v1_outbox_proto_depIdxs = []int32{
 	5,  // 0: holdfast.queuestate.v1.Message.enqueue:type_name -> holdfast.queuestate.v1.NewTask
@@ -515,13 +534,14 @@ var file_holdfast_queuestate_v1_outbox_proto_depIdxs = []int32{
 	9,  // 4: holdfast.queuestate.v1.Message.create:type_name -> holdfast.queuestate.v1.CreateMember
 	10, // 5: holdfast.queuestate.v1.Message.created:type_name -> holdfast.queuestate.v1.MemberCreated
 	11, // 6: holdfast.queuestate.v1.Message.start:type_name -> holdfast.queuestate.v1.StartMember
-	2,  // 7: holdfast.queuestate.v1.Delivery.after:type_name -> holdfast.queuestate.v1.Cursor
-	0,  // 8: holdfast.queuestate.v1.Delivery.messages:type_name -> holdfast.queuestate.v1.Message
-	9,  // [9:9] is the sub-list for method output_type
-	9,  // [9:9] is the sub-list for method input_type
-	9,  // [9:9] is the sub-list for extension type_name
-	9,  // [9:9] is the sub-list for extension extendee
-	0,  // [0:9] is the sub-list for field type_name
+	12, // 7: holdfast.queuestate.v1.Message.skipped:type_name -> holdfast.queuestate.v1.Origin
+	2,  // 8: holdfast.queuestate.v1.Delivery.after:type_name -> holdfast.queuestate.v1.Cursor
+	0,  // 9: holdfast.queuestate.v1.Delivery.messages:type_name -> holdfast.queuestate.v1.Message
+	10, // [10:10] is the sub-list for method output_type
+	10, // [10:10] is the sub-list for method input_type
+	10, // [10:10] is the sub-list for extension type_name
+	10, // [10:10] is the sub-list for extension extendee
+	0,  // [0:10] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_queuestate_v1_outbox_proto_init() }
@@ -531,6 +551,7 @@ func file_holdfast_queuestate_v1_outbox_proto_init() {
 	}
 	file_holdfast_queuestate_v1_dependencies_proto_init()
 	file_holdfast_queuestate_v1_ops_proto_init()
+	file_holdfast_queuestate_v1_rows_proto_init()
 	file_holdfast_queuestate_v1_workflows_proto_init()
 	file_holdfast_queuestate_v1_outbox_proto_msgTypes[0].OneofWrappers = []any{
 		(*Message_Enqueue)(nil),
@@ -541,6 +562,7 @@ func file_holdfast_queuestate_v1_outbox_proto_init() {
 		(*Message_Created)(nil),
 		(*Message_Start)(nil),
 		(*Message_Cancel)(nil),
+		(*Message_Skipped)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{

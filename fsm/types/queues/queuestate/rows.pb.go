@@ -124,6 +124,8 @@ const (
 	Transition_BURIED             Transition_Event = 13
 	Transition_DEPENDENCY_FAILED  Transition_Event = 14
 	Transition_DEPENDENCY_RETRIED Transition_Event = 15
+	// An operator has ended the lease.
+	Transition_LEASE_REVOKED Transition_Event = 16
 )
 
 // Enum value maps for Transition_Event.
@@ -145,6 +147,7 @@ var (
 		13: "BURIED",
 		14: "DEPENDENCY_FAILED",
 		15: "DEPENDENCY_RETRIED",
+		16: "LEASE_REVOKED",
 	}
 	Transition_Event_value = map[string]int32{
 		"ENQUEUED":           0,
@@ -163,6 +166,7 @@ var (
 		"BURIED":             13,
 		"DEPENDENCY_FAILED":  14,
 		"DEPENDENCY_RETRIED": 15,
+		"LEASE_REVOKED":      16,
 	}
 )
 
@@ -239,7 +243,7 @@ func (x Job_Action) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Job_Action.Descriptor instead.
 func (Job_Action) EnumDescriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{17, 0}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{18, 0}
 }
 
 // Pair is an entry of a map. Lists of pairs are sorted by key.
@@ -492,7 +496,16 @@ type Task struct {
 	Revivals    uint32 `protobuf:"varint,42,opt,name=revivals,proto3" json:"revivals,omitempty"`
 	RevivedFrom State  `protobuf:"varint,43,opt,name=revived_from,json=revivedFrom,proto3,enum=holdfast.queuestate.v1.State" json:"revived_from,omitempty"`
 	// What the task adds to Queue.bytes; 0 if it has not changed since feature level 5.
-	CountedBytes  uint32 `protobuf:"varint,44,opt,name=counted_bytes,json=countedBytes,proto3" json:"counted_bytes,omitempty"`
+	CountedBytes uint32 `protobuf:"varint,44,opt,name=counted_bytes,json=countedBytes,proto3" json:"counted_bytes,omitempty"`
+	// The remaining fields are set from feature level 7 on.
+	// Bits for the settings that the task took from its queue; see inherited.go.
+	Inherited uint32 `protobuf:"varint,45,opt,name=inherited,proto3" json:"inherited,omitempty"`
+	// Its workflow was cancelled, so nothing revives it.
+	Withdrawn bool `protobuf:"varint,46,opt,name=withdrawn,proto3" json:"withdrawn,omitempty"`
+	// It is skipped, and would be revived if its dependencies were retried.
+	Repairable bool `protobuf:"varint,47,opt,name=repairable,proto3" json:"repairable,omitempty"`
+	// How often the connection of its worker was closed, since it was enqueued or retried.
+	Disconnects   uint32 `protobuf:"varint,48,opt,name=disconnects,proto3" json:"disconnects,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -803,6 +816,34 @@ func (x *Task) GetRevivedFrom() State {
 func (x *Task) GetCountedBytes() uint32 {
 	if x != nil {
 		return x.CountedBytes
+	}
+	return 0
+}
+
+func (x *Task) GetInherited() uint32 {
+	if x != nil {
+		return x.Inherited
+	}
+	return 0
+}
+
+func (x *Task) GetWithdrawn() bool {
+	if x != nil {
+		return x.Withdrawn
+	}
+	return false
+}
+
+func (x *Task) GetRepairable() bool {
+	if x != nil {
+		return x.Repairable
+	}
+	return false
+}
+
+func (x *Task) GetDisconnects() uint32 {
+	if x != nil {
+		return x.Disconnects
 	}
 	return 0
 }
@@ -1171,6 +1212,67 @@ func (x *Unique) GetHeldUntil() int64 {
 	return 0
 }
 
+// Window replaces the row of a purged task that still holds its unique key, so that deleting the task frees the key.
+type Window struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Queue         string                 `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
+	UniqueKey     string                 `protobuf:"bytes,2,opt,name=unique_key,json=uniqueKey,proto3" json:"unique_key,omitempty"`
+	HeldUntil     int64                  `protobuf:"varint,3,opt,name=held_until,json=heldUntil,proto3" json:"held_until,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Window) Reset() {
+	*x = Window{}
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Window) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Window) ProtoMessage() {}
+
+func (x *Window) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Window.ProtoReflect.Descriptor instead.
+func (*Window) Descriptor() ([]byte, []int) {
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *Window) GetQueue() string {
+	if x != nil {
+		return x.Queue
+	}
+	return ""
+}
+
+func (x *Window) GetUniqueKey() string {
+	if x != nil {
+		return x.UniqueKey
+	}
+	return ""
+}
+
+func (x *Window) GetHeldUntil() int64 {
+	if x != nil {
+		return x.HeldUntil
+	}
+	return 0
+}
+
 // Queue is the row of a queue.
 type Queue struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
@@ -1209,7 +1311,7 @@ type Queue struct {
 
 func (x *Queue) Reset() {
 	*x = Queue{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[10]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1221,7 +1323,7 @@ func (x *Queue) String() string {
 func (*Queue) ProtoMessage() {}
 
 func (x *Queue) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[10]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1234,7 +1336,7 @@ func (x *Queue) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Queue.ProtoReflect.Descriptor instead.
 func (*Queue) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{10}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Queue) GetName() string {
@@ -1382,7 +1484,7 @@ type Settings struct {
 
 func (x *Settings) Reset() {
 	*x = Settings{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[11]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1394,7 +1496,7 @@ func (x *Settings) String() string {
 func (*Settings) ProtoMessage() {}
 
 func (x *Settings) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[11]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1407,7 +1509,7 @@ func (x *Settings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Settings.ProtoReflect.Descriptor instead.
 func (*Settings) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{11}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Settings) GetMaxAttempts() uint32 {
@@ -1489,7 +1591,7 @@ type TaskType struct {
 
 func (x *TaskType) Reset() {
 	*x = TaskType{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[12]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1501,7 +1603,7 @@ func (x *TaskType) String() string {
 func (*TaskType) ProtoMessage() {}
 
 func (x *TaskType) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[12]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1514,7 +1616,7 @@ func (x *TaskType) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TaskType.ProtoReflect.Descriptor instead.
 func (*TaskType) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{12}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *TaskType) GetName() string {
@@ -1572,7 +1674,7 @@ type Lane struct {
 
 func (x *Lane) Reset() {
 	*x = Lane{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[13]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1584,7 +1686,7 @@ func (x *Lane) String() string {
 func (*Lane) ProtoMessage() {}
 
 func (x *Lane) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[13]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1597,7 +1699,7 @@ func (x *Lane) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lane.ProtoReflect.Descriptor instead.
 func (*Lane) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{13}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Lane) GetNumber() uint32 {
@@ -1638,13 +1740,15 @@ type Events struct {
 	Dead          uint64                 `protobuf:"varint,6,opt,name=dead,proto3" json:"dead,omitempty"`
 	Deleted       uint64                 `protobuf:"varint,7,opt,name=deleted,proto3" json:"deleted,omitempty"`
 	Paused        uint64                 `protobuf:"varint,8,opt,name=paused,proto3" json:"paused,omitempty"`
+	// Follow-ups and runs of schedules whose unique key was taken. It is only counted in the totals.
+	Dropped       uint64 `protobuf:"varint,9,opt,name=dropped,proto3" json:"dropped,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Events) Reset() {
 	*x = Events{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[14]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1656,7 +1760,7 @@ func (x *Events) String() string {
 func (*Events) ProtoMessage() {}
 
 func (x *Events) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[14]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1669,7 +1773,7 @@ func (x *Events) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Events.ProtoReflect.Descriptor instead.
 func (*Events) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{14}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Events) GetEnqueued() uint64 {
@@ -1728,6 +1832,13 @@ func (x *Events) GetPaused() uint64 {
 	return 0
 }
 
+func (x *Events) GetDropped() uint64 {
+	if x != nil {
+		return x.Dropped
+	}
+	return 0
+}
+
 // Period has the statistics of a few seconds.
 type Period struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
@@ -1742,7 +1853,7 @@ type Period struct {
 
 func (x *Period) Reset() {
 	*x = Period{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[15]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1754,7 +1865,7 @@ func (x *Period) String() string {
 func (*Period) ProtoMessage() {}
 
 func (x *Period) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[15]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1767,7 +1878,7 @@ func (x *Period) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Period.ProtoReflect.Descriptor instead.
 func (*Period) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{15}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Period) GetStartedAt() int64 {
@@ -1813,7 +1924,7 @@ type Filter struct {
 
 func (x *Filter) Reset() {
 	*x = Filter{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[16]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1825,7 +1936,7 @@ func (x *Filter) String() string {
 func (*Filter) ProtoMessage() {}
 
 func (x *Filter) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[16]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1838,7 +1949,7 @@ func (x *Filter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Filter.ProtoReflect.Descriptor instead.
 func (*Filter) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{16}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Filter) GetState() State {
@@ -1905,7 +2016,7 @@ type Job struct {
 
 func (x *Job) Reset() {
 	*x = Job{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[17]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1917,7 +2028,7 @@ func (x *Job) String() string {
 func (*Job) ProtoMessage() {}
 
 func (x *Job) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[17]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1930,7 +2041,7 @@ func (x *Job) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Job.ProtoReflect.Descriptor instead.
 func (*Job) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{17}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Job) GetId() uint64 {
@@ -2026,7 +2137,7 @@ type StartJob struct {
 
 func (x *StartJob) Reset() {
 	*x = StartJob{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[18]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2038,7 +2149,7 @@ func (x *StartJob) String() string {
 func (*StartJob) ProtoMessage() {}
 
 func (x *StartJob) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[18]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2051,7 +2162,7 @@ func (x *StartJob) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartJob.ProtoReflect.Descriptor instead.
 func (*StartJob) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{18}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *StartJob) GetQueue() string {
@@ -2121,8 +2232,7 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"workflowId\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1a\n" +
 	"\bschedule\x18\x03 \x01(\tR\bschedule\x12#\n" +
-	"\roccurrence_at\x18\x04 \x01(\x03R\foccurrenceAt\"\xda\n" +
-	"\n" +
+	"\roccurrence_at\x18\x04 \x01(\x03R\foccurrenceAt\"\xd8\v\n" +
 	"\x04Task\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x14\n" +
 	"\x05queue\x18\x02 \x01(\tR\x05queue\x12\x12\n" +
@@ -2170,7 +2280,13 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\vsubscribers\x18) \x01(\rR\vsubscribers\x12\x1a\n" +
 	"\brevivals\x18* \x01(\rR\brevivals\x12@\n" +
 	"\frevived_from\x18+ \x01(\x0e2\x1d.holdfast.queuestate.v1.StateR\vrevivedFrom\x12#\n" +
-	"\rcounted_bytes\x18, \x01(\rR\fcountedBytes\"\x92\x01\n" +
+	"\rcounted_bytes\x18, \x01(\rR\fcountedBytes\x12\x1c\n" +
+	"\tinherited\x18- \x01(\rR\tinherited\x12\x1c\n" +
+	"\twithdrawn\x18. \x01(\bR\twithdrawn\x12\x1e\n" +
+	"\n" +
+	"repairable\x18/ \x01(\bR\n" +
+	"repairable\x12 \n" +
+	"\vdisconnects\x180 \x01(\rR\vdisconnects\"\x92\x01\n" +
 	"\x05Lease\x12\x16\n" +
 	"\x06secret\x18\x01 \x01(\fR\x06secret\x12\x16\n" +
 	"\x06worker\x18\x02 \x01(\tR\x06worker\x12\x1d\n" +
@@ -2178,7 +2294,7 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"started_at\x18\x03 \x01(\x03R\tstartedAt\x12\x1d\n" +
 	"\n" +
 	"expires_at\x18\x04 \x01(\x03R\texpiresAt\x12\x1b\n" +
-	"\tlength_ms\x18\x05 \x01(\x03R\blengthMs\"\xc6\x03\n" +
+	"\tlength_ms\x18\x05 \x01(\x03R\blengthMs\"\xd9\x03\n" +
 	"\n" +
 	"Transition\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12>\n" +
@@ -2186,7 +2302,7 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\x05state\x18\x03 \x01(\x0e2\x1d.holdfast.queuestate.v1.StateR\x05state\x12\x0e\n" +
 	"\x02by\x18\x04 \x01(\tR\x02by\x12\x18\n" +
 	"\aattempt\x18\x05 \x01(\rR\aattempt\x12\x14\n" +
-	"\x05error\x18\x06 \x01(\tR\x05error\"\xf2\x01\n" +
+	"\x05error\x18\x06 \x01(\tR\x05error\"\x85\x02\n" +
 	"\x05Event\x12\f\n" +
 	"\bENQUEUED\x10\x00\x12\a\n" +
 	"\x03DUE\x10\x01\x12\r\n" +
@@ -2208,7 +2324,8 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\n" +
 	"\x06BURIED\x10\r\x12\x15\n" +
 	"\x11DEPENDENCY_FAILED\x10\x0e\x12\x16\n" +
-	"\x12DEPENDENCY_RETRIED\x10\x0f\"c\n" +
+	"\x12DEPENDENCY_RETRIED\x10\x0f\x12\x11\n" +
+	"\rLEASE_REVOKED\x10\x10\"c\n" +
 	"\x04Body\x12\x18\n" +
 	"\apayload\x18\x01 \x01(\fR\apayload\x12A\n" +
 	"\rtrace_context\x18\x02 \x03(\v2\x1c.holdfast.queuestate.v1.PairR\ftraceContext\" \n" +
@@ -2220,7 +2337,13 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\x06Unique\x12\x16\n" +
 	"\x06holder\x18\x01 \x01(\x04R\x06holder\x12\x1d\n" +
 	"\n" +
-	"held_until\x18\x02 \x01(\x03R\theldUntil\"\x8a\x05\n" +
+	"held_until\x18\x02 \x01(\x03R\theldUntil\"\\\n" +
+	"\x06Window\x12\x14\n" +
+	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x1d\n" +
+	"\n" +
+	"unique_key\x18\x02 \x01(\tR\tuniqueKey\x12\x1d\n" +
+	"\n" +
+	"held_until\x18\x03 \x01(\x03R\theldUntil\"\x8a\x05\n" +
 	"\x05Queue\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12<\n" +
 	"\bsettings\x18\x02 \x01(\v2 .holdfast.queuestate.v1.SettingsR\bsettings\x12\x16\n" +
@@ -2276,7 +2399,7 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\x06number\x18\x01 \x01(\rR\x06number\x128\n" +
 	"\brequires\x18\x02 \x03(\v2\x1c.holdfast.queuestate.v1.PairR\brequires\x12\x14\n" +
 	"\x05tasks\x18\x03 \x01(\rR\x05tasks\x12\x14\n" +
-	"\x05ready\x18\x04 \x01(\rR\x05ready\"\xdf\x01\n" +
+	"\x05ready\x18\x04 \x01(\rR\x05ready\"\xf9\x01\n" +
 	"\x06Events\x12\x1a\n" +
 	"\benqueued\x18\x01 \x01(\x04R\benqueued\x12\x16\n" +
 	"\x06leased\x18\x02 \x01(\x04R\x06leased\x12\x1c\n" +
@@ -2285,7 +2408,8 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\x0eleases_expired\x18\x05 \x01(\x04R\rleasesExpired\x12\x12\n" +
 	"\x04dead\x18\x06 \x01(\x04R\x04dead\x12\x18\n" +
 	"\adeleted\x18\a \x01(\x04R\adeleted\x12\x16\n" +
-	"\x06paused\x18\b \x01(\x04R\x06paused\"\x85\x01\n" +
+	"\x06paused\x18\b \x01(\x04R\x06paused\x12\x18\n" +
+	"\adropped\x18\t \x01(\x04R\adropped\"\x85\x01\n" +
 	"\x06Period\x12\x1d\n" +
 	"\n" +
 	"started_at\x18\x01 \x01(\x03R\tstartedAt\x126\n" +
@@ -2356,7 +2480,7 @@ func file_holdfast_queuestate_v1_rows_proto_rawDescGZIP() []byte {
 }
 
 var file_holdfast_queuestate_v1_rows_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_holdfast_queuestate_v1_rows_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
+var file_holdfast_queuestate_v1_rows_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
 var file_holdfast_queuestate_v1_rows_proto_goTypes = []any{
 	(State)(0),            // 0: holdfast.queuestate.v1.State
 	(Transition_Event)(0), // 1: holdfast.queuestate.v1.Transition.Event
@@ -2371,15 +2495,16 @@ var file_holdfast_queuestate_v1_rows_proto_goTypes = []any{
 	(*Result)(nil),        // 10: holdfast.queuestate.v1.Result
 	(*Counters)(nil),      // 11: holdfast.queuestate.v1.Counters
 	(*Unique)(nil),        // 12: holdfast.queuestate.v1.Unique
-	(*Queue)(nil),         // 13: holdfast.queuestate.v1.Queue
-	(*Settings)(nil),      // 14: holdfast.queuestate.v1.Settings
-	(*TaskType)(nil),      // 15: holdfast.queuestate.v1.TaskType
-	(*Lane)(nil),          // 16: holdfast.queuestate.v1.Lane
-	(*Events)(nil),        // 17: holdfast.queuestate.v1.Events
-	(*Period)(nil),        // 18: holdfast.queuestate.v1.Period
-	(*Filter)(nil),        // 19: holdfast.queuestate.v1.Filter
-	(*Job)(nil),           // 20: holdfast.queuestate.v1.Job
-	(*StartJob)(nil),      // 21: holdfast.queuestate.v1.StartJob
+	(*Window)(nil),        // 13: holdfast.queuestate.v1.Window
+	(*Queue)(nil),         // 14: holdfast.queuestate.v1.Queue
+	(*Settings)(nil),      // 15: holdfast.queuestate.v1.Settings
+	(*TaskType)(nil),      // 16: holdfast.queuestate.v1.TaskType
+	(*Lane)(nil),          // 17: holdfast.queuestate.v1.Lane
+	(*Events)(nil),        // 18: holdfast.queuestate.v1.Events
+	(*Period)(nil),        // 19: holdfast.queuestate.v1.Period
+	(*Filter)(nil),        // 20: holdfast.queuestate.v1.Filter
+	(*Job)(nil),           // 21: holdfast.queuestate.v1.Job
+	(*StartJob)(nil),      // 22: holdfast.queuestate.v1.StartJob
 }
 var file_holdfast_queuestate_v1_rows_proto_depIdxs = []int32{
 	0,  // 0: holdfast.queuestate.v1.Task.state:type_name -> holdfast.queuestate.v1.State
@@ -2392,18 +2517,18 @@ var file_holdfast_queuestate_v1_rows_proto_depIdxs = []int32{
 	1,  // 7: holdfast.queuestate.v1.Transition.event:type_name -> holdfast.queuestate.v1.Transition.Event
 	0,  // 8: holdfast.queuestate.v1.Transition.state:type_name -> holdfast.queuestate.v1.State
 	3,  // 9: holdfast.queuestate.v1.Body.trace_context:type_name -> holdfast.queuestate.v1.Pair
-	14, // 10: holdfast.queuestate.v1.Queue.settings:type_name -> holdfast.queuestate.v1.Settings
-	15, // 11: holdfast.queuestate.v1.Queue.types:type_name -> holdfast.queuestate.v1.TaskType
-	17, // 12: holdfast.queuestate.v1.Queue.totals:type_name -> holdfast.queuestate.v1.Events
-	18, // 13: holdfast.queuestate.v1.Queue.periods:type_name -> holdfast.queuestate.v1.Period
+	15, // 10: holdfast.queuestate.v1.Queue.settings:type_name -> holdfast.queuestate.v1.Settings
+	16, // 11: holdfast.queuestate.v1.Queue.types:type_name -> holdfast.queuestate.v1.TaskType
+	18, // 12: holdfast.queuestate.v1.Queue.totals:type_name -> holdfast.queuestate.v1.Events
+	19, // 13: holdfast.queuestate.v1.Queue.periods:type_name -> holdfast.queuestate.v1.Period
 	4,  // 14: holdfast.queuestate.v1.Settings.backoff:type_name -> holdfast.queuestate.v1.Backoff
-	16, // 15: holdfast.queuestate.v1.TaskType.lanes:type_name -> holdfast.queuestate.v1.Lane
+	17, // 15: holdfast.queuestate.v1.TaskType.lanes:type_name -> holdfast.queuestate.v1.Lane
 	3,  // 16: holdfast.queuestate.v1.Lane.requires:type_name -> holdfast.queuestate.v1.Pair
-	17, // 17: holdfast.queuestate.v1.Period.events:type_name -> holdfast.queuestate.v1.Events
+	18, // 17: holdfast.queuestate.v1.Period.events:type_name -> holdfast.queuestate.v1.Events
 	0,  // 18: holdfast.queuestate.v1.Filter.state:type_name -> holdfast.queuestate.v1.State
-	21, // 19: holdfast.queuestate.v1.Job.request:type_name -> holdfast.queuestate.v1.StartJob
+	22, // 19: holdfast.queuestate.v1.Job.request:type_name -> holdfast.queuestate.v1.StartJob
 	2,  // 20: holdfast.queuestate.v1.StartJob.action:type_name -> holdfast.queuestate.v1.Job.Action
-	19, // 21: holdfast.queuestate.v1.StartJob.filter:type_name -> holdfast.queuestate.v1.Filter
+	20, // 21: holdfast.queuestate.v1.StartJob.filter:type_name -> holdfast.queuestate.v1.Filter
 	22, // [22:22] is the sub-list for method output_type
 	22, // [22:22] is the sub-list for method input_type
 	22, // [22:22] is the sub-list for extension type_name
@@ -2417,14 +2542,14 @@ func file_holdfast_queuestate_v1_rows_proto_init() {
 		return
 	}
 	file_holdfast_queuestate_v1_rows_proto_msgTypes[1].OneofWrappers = []any{}
-	file_holdfast_queuestate_v1_rows_proto_msgTypes[11].OneofWrappers = []any{}
+	file_holdfast_queuestate_v1_rows_proto_msgTypes[12].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_queuestate_v1_rows_proto_rawDesc), len(file_holdfast_queuestate_v1_rows_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   19,
+			NumMessages:   20,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -47,7 +47,14 @@ type Schedule struct {
 	GapFrom  int64 `protobuf:"varint,15,opt,name=gap_from,json=gapFrom,proto3" json:"gap_from,omitempty"`
 	GapUntil int64 `protobuf:"varint,16,opt,name=gap_until,json=gapUntil,proto3" json:"gap_until,omitempty"`
 	// Shard time was set back, so next is not a time of the schedule, and must be computed again.
-	Rewound       bool `protobuf:"varint,17,opt,name=rewound,proto3" json:"rewound,omitempty"`
+	Rewound bool `protobuf:"varint,17,opt,name=rewound,proto3" json:"rewound,omitempty"`
+	// The times that got no task, and the latest of them.
+	Skipped     uint64 `protobuf:"varint,18,opt,name=skipped,proto3" json:"skipped,omitempty"`
+	LastSkipped int64  `protobuf:"varint,19,opt,name=last_skipped,json=lastSkipped,proto3" json:"last_skipped,omitempty"`
+	// Only in the command that puts it: refuse to replace a schedule of another queue.
+	KeepQueue bool `protobuf:"varint,20,opt,name=keep_queue,json=keepQueue,proto3" json:"keep_queue,omitempty"`
+	// No earlier time has had a task. 0 if none has had one, or if that is unknown.
+	First         int64 `protobuf:"varint,21,opt,name=first,proto3" json:"first,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -201,6 +208,34 @@ func (x *Schedule) GetRewound() bool {
 	return false
 }
 
+func (x *Schedule) GetSkipped() uint64 {
+	if x != nil {
+		return x.Skipped
+	}
+	return 0
+}
+
+func (x *Schedule) GetLastSkipped() int64 {
+	if x != nil {
+		return x.LastSkipped
+	}
+	return 0
+}
+
+func (x *Schedule) GetKeepQueue() bool {
+	if x != nil {
+		return x.KeepQueue
+	}
+	return false
+}
+
+func (x *Schedule) GetFirst() int64 {
+	if x != nil {
+		return x.First
+	}
+	return 0
+}
+
 type ScheduleRef struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Slot          uint32                 `protobuf:"varint,1,opt,name=slot,proto3" json:"slot,omitempty"`
@@ -262,8 +297,11 @@ type MoveSchedule struct {
 	Zone     string                 `protobuf:"bytes,3,opt,name=zone,proto3" json:"zone,omitempty"`
 	From     int64                  `protobuf:"varint,4,opt,name=from,proto3" json:"from,omitempty"`
 	// Each gets a task.
-	Times         []int64 `protobuf:"varint,5,rep,packed,name=times,proto3" json:"times,omitempty"`
-	Next          int64   `protobuf:"varint,6,opt,name=next,proto3" json:"next,omitempty"`
+	Times []int64 `protobuf:"varint,5,rep,packed,name=times,proto3" json:"times,omitempty"`
+	Next  int64   `protobuf:"varint,6,opt,name=next,proto3" json:"next,omitempty"`
+	// The times that are too old for a task, and the latest of them.
+	Missed        uint32 `protobuf:"varint,7,opt,name=missed,proto3" json:"missed,omitempty"`
+	LastMissed    int64  `protobuf:"varint,8,opt,name=last_missed,json=lastMissed,proto3" json:"last_missed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -340,11 +378,25 @@ func (x *MoveSchedule) GetNext() int64 {
 	return 0
 }
 
+func (x *MoveSchedule) GetMissed() uint32 {
+	if x != nil {
+		return x.Missed
+	}
+	return 0
+}
+
+func (x *MoveSchedule) GetLastMissed() int64 {
+	if x != nil {
+		return x.LastMissed
+	}
+	return 0
+}
+
 var File_holdfast_queuestate_v1_schedules_proto protoreflect.FileDescriptor
 
 const file_holdfast_queuestate_v1_schedules_proto_rawDesc = "" +
 	"\n" +
-	"&holdfast/queuestate/v1/schedules.proto\x12\x16holdfast.queuestate.v1\x1a holdfast/queuestate/v1/ops.proto\"\xc3\x03\n" +
+	"&holdfast/queuestate/v1/schedules.proto\x12\x16holdfast.queuestate.v1\x1a holdfast/queuestate/v1/ops.proto\"\xb5\x04\n" +
 	"\bSchedule\x12\x12\n" +
 	"\x04slot\x18\x01 \x01(\rR\x04slot\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
@@ -364,17 +416,25 @@ const file_holdfast_queuestate_v1_schedules_proto_rawDesc = "" +
 	"\x06author\x18\x0e \x01(\tR\x06author\x12\x19\n" +
 	"\bgap_from\x18\x0f \x01(\x03R\agapFrom\x12\x1b\n" +
 	"\tgap_until\x18\x10 \x01(\x03R\bgapUntil\x12\x18\n" +
-	"\arewound\x18\x11 \x01(\bR\arewound\"5\n" +
+	"\arewound\x18\x11 \x01(\bR\arewound\x12\x18\n" +
+	"\askipped\x18\x12 \x01(\x04R\askipped\x12!\n" +
+	"\flast_skipped\x18\x13 \x01(\x03R\vlastSkipped\x12\x1d\n" +
+	"\n" +
+	"keep_queue\x18\x14 \x01(\bR\tkeepQueue\x12\x14\n" +
+	"\x05first\x18\x15 \x01(\x03R\x05first\"5\n" +
 	"\vScheduleRef\x12\x12\n" +
 	"\x04slot\x18\x01 \x01(\rR\x04slot\x12\x12\n" +
-	"\x04name\x18\x02 \x01(\tR\x04name\"\xb5\x01\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\"\xee\x01\n" +
 	"\fMoveSchedule\x12?\n" +
 	"\bschedule\x18\x01 \x01(\v2#.holdfast.queuestate.v1.ScheduleRefR\bschedule\x12\x12\n" +
 	"\x04cron\x18\x02 \x01(\tR\x04cron\x12\x12\n" +
 	"\x04zone\x18\x03 \x01(\tR\x04zone\x12\x12\n" +
 	"\x04from\x18\x04 \x01(\x03R\x04from\x12\x14\n" +
 	"\x05times\x18\x05 \x03(\x03R\x05times\x12\x12\n" +
-	"\x04next\x18\x06 \x01(\x03R\x04nextBGZEgithub.com/holdfastdb/holdfast/fsm/types/queues/queuestate;queuestateb\x06proto3"
+	"\x04next\x18\x06 \x01(\x03R\x04next\x12\x16\n" +
+	"\x06missed\x18\a \x01(\rR\x06missed\x12\x1f\n" +
+	"\vlast_missed\x18\b \x01(\x03R\n" +
+	"lastMissedBGZEgithub.com/holdfastdb/holdfast/fsm/types/queues/queuestate;queuestateb\x06proto3"
 
 var (
 	file_holdfast_queuestate_v1_schedules_proto_rawDescOnce sync.Once

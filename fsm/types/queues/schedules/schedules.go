@@ -73,11 +73,15 @@ func put(tx *fsm.Tx, s *pb.Schedule) (*pb.Schedule, error) {
 	if err != nil {
 		return nil, err
 	}
+	if s.KeepQueue && old != nil && old.Task.GetQueue() != s.Task.GetQueue() {
+		return nil, fsm.Errorf(fsm.Conflict, "schedule %s exists for another queue: names are shared by all services, so choose another one, or delete that schedule", s.Name)
+	}
+	s.KeepQueue, s.Skipped, s.LastSkipped = false, old.GetSkipped(), old.GetLastSkipped()
 	s.Paused, s.Restored, s.Last, s.Updated = old.GetPaused(), old.GetRestored(), old.GetLast(), int64(tx.Now())
 	if old != nil && (old.Paused || (old.Cron == s.Cron && old.Zone == s.Zone)) {
 		s.Next, s.Rewound = old.Next, old.Rewound
 	}
-	s.GapFrom, s.GapUntil = old.GetGapFrom(), old.GetGapUntil()
+	s.First, s.GapFrom, s.GapUntil = old.GetFirst(), old.GetGapFrom(), old.GetGapUntil()
 	return store(tx, s), nil
 }
 
@@ -139,6 +143,9 @@ func fire(tx *fsm.Tx, q *pb.MoveSchedule) (*pb.ScheduleRef, error) {
 	for _, at := range q.Times {
 		switch {
 		case at > s.Last:
+			if s.Last == 0 && tx.Level() >= fsm.HealthLevel {
+				s.First = at
+			}
 			s.Last = at
 		case at >= s.GapFrom && at < s.GapUntil:
 			s.GapFrom = at + 1
@@ -152,8 +159,20 @@ func fire(tx *fsm.Tx, q *pb.MoveSchedule) (*pb.ScheduleRef, error) {
 		}
 	}
 	s.Next, s.Rewound = q.Next, false
+	s.Skipped, s.LastSkipped = s.Skipped+uint64(q.Missed), max(s.LastSkipped, q.LastMissed)
 	store(tx, s)
 	return q.Schedule, nil
+}
+
+// Skipped records that the queue of a schedule has dropped a run.
+func Skipped(tx *fsm.Tx, slot uint16, run *pb.Origin) error {
+	k := key(uint32(slot), run.Schedule)
+	s, err := table.Borrow(tx, k)
+	if s != nil {
+		s.Skipped, s.LastSkipped = s.Skipped+1, max(s.LastSkipped, run.OccurrenceAt)
+		table.Keep(tx, k, s)
+	}
+	return err
 }
 
 // noteGap records the times that a command skips. A gap may come from a jump of shard time, so it stays until the true time
@@ -180,7 +199,10 @@ func Rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 			s.Next, s.Rewound = now, true
 			tx.Emit(append([]byte(Event), key[1:]...))
 		}
-		fsm.Move(r.Past, &s.Updated)
+		if now := int64(r.To); s.First > now { // it has only run while the time was wrong
+			s.First, s.GapFrom, s.GapUntil = now, now, s.First
+		}
+		fsm.Move(r.Past, &s.Updated, &s.LastSkipped)
 	})
 }
 

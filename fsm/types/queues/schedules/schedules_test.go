@@ -68,6 +68,16 @@ func TestAfterARewindAScheduleSkipsOnlyTheTimesThatHadATask(t *testing.T) {
 	}
 }
 
+func TestAScheduleThatWasCreatedWhileTheTimeWasWrongGoesOn(t *testing.T) {
+	l := newLeader(t)
+	l.pass(1)
+	l.Rewind(60 * minute)
+	l.pass(0)
+	if got := l.pass(1); got != 1 {
+		t.Errorf("got %d tasks, want 1", got)
+	}
+}
+
 func TestNoTimeFiresTwiceWhateverTheClocksDo(t *testing.T) {
 	rapid.Check(t, func(r *rapid.T) {
 		l := newLeader(t)

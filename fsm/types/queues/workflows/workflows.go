@@ -177,12 +177,14 @@ func cancel(tx *fsm.Tx, q *pb.WorkflowRef) (*pb.Empty, error) {
 	if err != nil {
 		return nil, err
 	}
-	if w.Started {
-		return &pb.Empty{}, cancelMembers(tx, w)
+	if !w.Started || tx.Level() >= fsm.RulesLevel {
+		w.Cancelled = true
+		table.Keep(tx, keyOf(q), w)
 	}
-	w.Cancelled = true
-	table.Keep(tx, keyOf(q), w)
-	return &pb.Empty{}, nil
+	if !w.Started {
+		return &pb.Empty{}, nil
+	}
+	return &pb.Empty{}, cancelMembers(tx, w)
 }
 
 // cancelMembers goes backwards, so that no task becomes the first of its group in between.

@@ -115,7 +115,7 @@ func (c *conn) changeReserved(ctx context.Context, op uint8, q request, reply st
 	if err := c.tubes.write(ctx, op, change, &r); err != nil {
 		if serve.KindOf(err) == serve.NotFound && op != machine.OpBeanstalkKickJob {
 			// If the task was cancelled, its lease still blocks its group. After a failure, the lease expires.
-			_ = c.abandon(ctx, q.id)
+			_ = c.abandon(ctx, q.id, false)
 			delete(c.reserved, q.id)
 		}
 		return err

@@ -152,10 +152,11 @@ func TestTubesExistWhileTheyHaveJobsOrUsers(t *testing.T) {
 func TestDeleteCompletesAReservedTaskOfTheAPI(t *testing.T) {
 	run(t, func(_ *testing.T, w *world) {
 		c := w.dial()
-		id := w.enqueue(&pb.NewTask{MaxAttempts: 2})
+		id := w.enqueue(&pb.NewTask{MaxAttempts: new(uint32(2))})
 		c.do("reserve", reserved(id))
 		time.Sleep(30 * time.Second)
 		c.do("delete "+id, "NOT_FOUND")
+		time.Sleep(2 * time.Second) // the backoff
 		c.do("reserve", reserved(id))
 		c.do("delete "+id, "DELETED")
 		w.wantState(id, "completed")

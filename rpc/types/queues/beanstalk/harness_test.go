@@ -167,7 +167,7 @@ func reserved(id string) string { return "RESERVED " + id + " 1\r\nx" }
 // enqueue adds a task through the API, by default with one attempt.
 func (w *world) enqueue(q *pb.NewTask) (id string) {
 	w.t.Helper()
-	q.Queue, q.Type, q.Payload, q.MaxAttempts = defaultTube, "mail", []byte("x"), max(q.MaxAttempts, 1)
+	q.Queue, q.Type, q.Payload, q.MaxAttempts = defaultTube, "mail", []byte("x"), new(max(q.GetMaxAttempts(), 1))
 	r, err := w.tasks.Enqueue(w.t.Context(), q)
 	if err != nil {
 		w.t.Fatal(err)

@@ -14,6 +14,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/fsm"
 	machine "github.com/holdfastdb/holdfast/fsm/types/queues"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/internal/sleep"
@@ -166,7 +167,7 @@ func (c *conn) reserveJob(ctx context.Context, id uint64) error {
 func (c *conn) deliver(ctx context.Context, tube string, lease *state.BeanstalkResult, body []byte) error {
 	c.hold(tube, lease)
 	err := c.replyWithBody(fmt.Sprint("RESERVED ", lease.Id), body)
-	if errors.Is(err, errOutOfMemory) && c.abandon(ctx, lease.Id) == nil {
+	if errors.Is(err, errOutOfMemory) && c.abandon(ctx, lease.Id, false) == nil {
 		delete(c.reserved, lease.Id)
 	}
 	return err
@@ -193,10 +194,11 @@ func (c *conn) becomeWorker() {
 	}
 }
 
-// abandon makes a reserved job ready without using an attempt. Repeating it is safe, because it names the lease.
-func (c *conn) abandon(ctx context.Context, id uint64) error {
+// abandon makes a reserved job ready. That uses an attempt only if its worker has disconnected. Repeating it is safe, because
+// it names the lease.
+func (c *conn) abandon(ctx context.Context, id uint64, disconnected bool) error {
 	held := c.reserved[id]
-	q := &state.BeanstalkChange{Tube: held.tube, Id: id, Fence: held.fence}
+	q := &state.BeanstalkChange{Tube: held.tube, Id: id, Fence: held.fence, Disconnected: disconnected}
 	err := c.tubes.write(ctx, machine.OpBeanstalkAbandon, q, new(state.BeanstalkResult))
 	if serve.KindOf(err) == serve.NotFound { // the lease has already ended
 		return nil
@@ -207,12 +209,13 @@ func (c *conn) abandon(ctx context.Context, id uint64) error {
 func (c *conn) abandonAll(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
+	disconnected := c.server.serving.Err() == nil && serve.AllHaveLevel(c.server.node, fsm.RulesLevel) // not by a node that stops
 	var releases errgroup.Group
 	releases.SetLimit(parallelReleases)
 	for id := range c.reserved {
 		releases.Go(func() error {
 			for {
-				err := c.abandon(ctx, id)
+				err := c.abandon(ctx, id, disconnected)
 				if err == nil || !transient(err) || ctx.Err() != nil {
 					return err
 				}

@@ -11,9 +11,9 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
-func TestTheEndOfAConnectionReleasesJobsWithoutUsingAnAttempt(t *testing.T) {
+func TestTheEndOfAConnectionReleasesJobsAndUsesAnAttemptUnlessTheNodeStops(t *testing.T) {
 	run(t, func(t *testing.T, w *world) {
-		id := w.enqueue(&pb.NewTask{})
+		id := w.enqueue(&pb.NewTask{MaxAttempts: new(uint32(6))})
 		for _, end := range []func(*client){
 			func(c *client) { _ = c.Close() },
 			func(c *client) { c.do("quit", "EOF") },
@@ -33,9 +33,22 @@ func TestTheEndOfAConnectionReleasesJobsWithoutUsingAnAttempt(t *testing.T) {
 			end(c)
 			w.wantState(id, "ready")
 		}
-		if task, err := w.tasks.GetTask(t.Context(), &pb.TaskRequest{TaskId: id}); err != nil || task.Attempt != 0 {
-			t.Errorf("got %v, %v; want no used attempt", task, err)
+		if task, err := w.tasks.GetTask(t.Context(), &pb.TaskRequest{TaskId: id}); err != nil || task.Attempt != 5 {
+			t.Errorf("got %v, %v; want 5 used attempts", task, err)
 		}
+	})
+}
+
+func TestAJobWhoseWorkersDisconnectAgainAndAgainIsBuried(t *testing.T) {
+	run(t, func(_ *testing.T, w *world) {
+		id := w.dial().put(0, 0, 60)
+		for range 25 {
+			w.wantState(id, "ready")
+			c := w.dial()
+			c.do("reserve", reserved(id))
+			_ = c.Close()
+		}
+		w.wantState(id, "dead")
 	})
 }
 

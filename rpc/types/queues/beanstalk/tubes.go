@@ -124,7 +124,7 @@ func (t tubes) lease(ctx context.Context, names []string, wait time.Duration) (*
 	}
 	ctx, cancel := context.WithTimeout(ctx, wait+callTimeout)
 	defer cancel()
-	r, err := t.engine.Lease(ctx, &pb.LeaseRequest{Queues: names, StrictOrder: true, Max: 1, WorkerId: t.worker, WaitSeconds: wait.Seconds()})
+	r, err := t.engine.Lease(ctx, &pb.LeaseRequest{Queues: names, StrictOrder: true, Max: new(uint32(1)), WorkerId: t.worker, WaitSeconds: wait.Seconds()})
 	if err != nil || len(r.Tasks) == 0 {
 		return nil, err
 	}

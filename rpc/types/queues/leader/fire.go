@@ -45,7 +45,10 @@ func (t *term) fire(ctx context.Context, key string) (time.Duration, error) {
 	if s.Rewound {
 		move.Next = times.Next(time.UnixMilli(s.Next)).UnixMilli()
 	} else {
-		move.Times, move.Next = due(times, s, now)
+		planDue(move, times, s, now)
+	}
+	if !serve.AllHaveLevel(t.Node, fsm.RulesLevel) {
+		move.Missed, move.LastMissed = 0, 0
 	}
 	return duty.Done, t.Do(ctx, uint16(ref.Slot), schedules.OpFire, move, &state.ScheduleRef{}) // its event adds the key again
 }
@@ -60,10 +63,11 @@ func sleepFor(ms int64) time.Duration {
 	return d
 }
 
-// due returns the times up to now that get a task in the next command, and the time with which to continue.
-func due(c *cron.Schedule, s *state.Schedule, now int64) (times []int64, next int64) {
+// planDue sets the times up to now that get a task in the next command, those that get none, and the time with which to continue.
+func planDue(move *state.MoveSchedule, c *cron.Schedule, s *state.Schedule, now int64) {
 	most := min(maxTimes, maxBytes/s.SizeVT())
-	next = s.Next
+	var times []int64
+	next := s.Next
 	for steps := 0; next <= now; steps++ {
 		if steps == maxSteps { // later times may still displace the ones found so far
 			most = 0
@@ -71,11 +75,11 @@ func due(c *cron.Schedule, s *state.Schedule, now int64) (times []int64, next in
 		}
 		times, next = append(times, next), c.Next(time.UnixMilli(next)).UnixMilli()
 		if len(times) > int(s.CatchUp) && now-times[0] >= grace {
-			times = times[1:]
+			move.Missed, move.LastMissed, times = move.Missed+1, times[0], times[1:]
 		}
 	}
 	if len(times) > most {
-		return times[:most], times[most]
+		times, next = times[:most], times[most]
 	}
-	return times, next
+	move.Times, move.Next = times, next
 }

@@ -22,10 +22,6 @@ import (
 
 const suffix = "_base64"
 
-// maxDepth is the deepest nesting of a value that is returned as JSON. Parsers limit nesting, Ruby's to 100 levels, and
-// one task must not make the others in a response unreadable.
-const maxDepth = 90
-
 // Form implements serve.JSON.
 type Form struct{}
 
@@ -33,6 +29,9 @@ type Form struct{}
 func (Form) Decoder(request proto.Message) func([]byte) error {
 	if job, ok := request.(*pb.JobRequest); ok {
 		return func(body []byte) error { return unmarshalJob(body, job) }
+	}
+	if fail, ok := request.(*pb.FailRequest); ok {
+		return func(body []byte) error { return Unmarshal(repairText(body), fail) }
 	}
 	if request == nil || !hasBytes(request.ProtoReflect().Descriptor()) {
 		return nil
@@ -92,30 +91,10 @@ func fromBase64(name string, value []byte) (string, []byte, error) {
 	switch err := json.Unmarshal(value, &raw); {
 	case len(raw) == 0:
 		return name, []byte("null"), err
-	case utf8.Valid(raw) && json.Valid(raw) && depth(raw) <= maxDepth:
+	case utf8.Valid(raw) && json.Valid(raw) && portable(raw):
 		return name, raw, nil
 	}
 	return name + suffix, value, nil
-}
-
-// depth returns how deeply the arrays and objects of valid JSON are nested.
-func depth(text []byte) (deepest int) {
-	open, quoted := 0, false
-	for i := 0; i < len(text); i++ {
-		switch c := text[i]; {
-		case c == '\\':
-			i++
-		case c == '"':
-			quoted = !quoted
-		case quoted:
-		case c == '[' || c == '{':
-			open++
-			deepest = max(deepest, open)
-		case c == ']' || c == '}':
-			open--
-		}
-	}
-	return deepest
 }
 
 // convert applies change to the valid JSON of a message. Values of the wrong type stay, for protojson to report.

@@ -35,10 +35,11 @@ func newJob(c *cli.CLI) *cobra.Command {
 		Use: "start QUEUE retry|cancel|delete", Short: "Apply an action to all matching tasks that exist now", Args: cobra.ExactArgs(2),
 		Example: "  holdfast queue job start mail cancel --type newsletter\n  holdfast queue job start mail delete --all",
 		PreRunE: func(_ *cobra.Command, args []string) error {
-			if !all && proto.Size(&request) == 0 {
+			filter := proto.CloneOf(&request)
+			if filter.Limit = nil; !all && proto.Size(filter) == 0 {
 				return cli.UsageErrorf("select tasks with a filter such as --state or --type, or use --all")
 			}
-			request.Action = args[1]
+			request.Action, request.All = args[1], all
 			return nil
 		},
 	})
@@ -83,6 +84,9 @@ func startsJob(c *cli.CLI, request *pb.JobRequest, cmd *cobra.Command) *cobra.Co
 			}
 			if !*detach {
 				job, err = follow(cmd.Context(), c, cl, job) // without the deadline of a single call
+			}
+			if job.Refused > 0 {
+				c.Warnf("%d matching tasks were left as they are, for example because they are running, past their deadline or cancelled", job.Refused)
 			}
 			return errors.Join(err, c.Print(job, jobTable(job)))
 		})

@@ -31,7 +31,7 @@ var (
 		"unique_key":               "refuse other tasks with this key while this one is unfinished",
 		"unique_window in seconds": "keep the key after completion, until this long after the enqueue",
 		"requires":                 "label that the worker must have; repeat the flag for more",
-		"expires_in in seconds":    "start no attempt later than this after the enqueue",
+		"expires_in in seconds":    "start no attempt later than this after the enqueue, or after the time of a recurring task",
 	})
 	filterFlags = flags{
 		"type":           "only tasks of this type",

@@ -2,10 +2,13 @@ package queues
 
 import (
 	"context"
-	"fmt"
+	"errors"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/client"
@@ -55,8 +58,9 @@ type cronRun struct {
 func newCron(c *cli.CLI) *cobra.Command {
 	r := &cronRun{request: pb.PutScheduleRequest{Task: &pb.NewTask{}}}
 	cmd := &cobra.Command{
-		Use: "cron NAME", Short: "Create or replace a recurring task, and show its next times",
-		Long: `cron creates or replaces a recurring task, and prints its next times. The type of the task defaults to NAME.
+		Use: "cron NAME", Short: "Create or change a recurring task, and show its next times",
+		Long: `cron creates a recurring task or changes the given settings of one, and prints its next times.
+The type of the task defaults to NAME.
 
 A run in the hour that a clock change skips comes right after that hour. A run in the repeated hour comes once.
 Hourly tasks run in every real hour. To list, pause or delete recurring tasks, see holdfast queue schedule.`,
@@ -66,7 +70,7 @@ Hourly tasks run in every real hour. To list, pause or delete recurring tasks, s
 		Args: cobra.ExactArgs(1), ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			r.request.Name = args[0]
-			return r.run(cmd.Context(), c)
+			return r.run(cmd, c)
 		},
 	}
 	cli.AddFlags(cmd, r.request.Task, joined(taskFlags, flags{"queue": `queue of the tasks (default "default")`}))
@@ -75,18 +79,13 @@ Hourly tasks run in every real hour. To list, pause or delete recurring tasks, s
 		"zone":             "IANA time zone (default UTC)",
 		"catch_up":         "how many of the runs that the cluster missed while it was down still get a task (default 1)",
 	})
-	_ = cmd.MarkFlagRequired("schedule") // fails only for an unknown flag
 	cmd.Flags().IntVar(&r.next, "next", 5, "number of times to print")
 	cmd.Flags().BoolVar(&r.dryRun, "dry-run", false, "only print the times; needs no cluster")
 	cmd.Flags().StringVar(&r.after, "after", "", "with --dry-run: start after this `time`, such as 2026-01-31T00:00:00Z (default now)")
 	return cmd
 }
 
-func (r *cronRun) run(ctx context.Context, c *cli.CLI) error {
-	schedule, err := cron.Parse(r.request.Cron, r.request.Zone)
-	if err != nil {
-		return cli.UsageErrorf("%w", err)
-	}
+func (r *cronRun) run(cmd *cobra.Command, c *cli.CLI) (err error) {
 	if r.next < 1 || r.next > maxNext {
 		return cli.UsageErrorf("--next must be from 1 to %d", maxNext)
 	}
@@ -96,22 +95,56 @@ func (r *cronRun) run(ctx context.Context, c *cli.CLI) error {
 			return cli.UsageErrorf("--after needs --dry-run, and a time such as 2026-01-31T00:00:00Z")
 		}
 	}
-	first := schedule.Next(after)
-	if r.dryRun {
-		return r.printTimes(c, schedule, first)
-	}
-	return c.With(ctx, func(ctx context.Context, cl *client.Client) error {
-		stored, err := pb.NewSchedulesClient(cl.Conn()).PutSchedule(ctx, &r.request)
+	if r.dryRun || cmd.Flags().Changed("schedule") {
+		schedule, err := cron.Parse(r.request.Cron, r.request.Zone)
 		if err != nil {
-			return err
+			return cli.UsageErrorf("%w", err)
 		}
-		if stored.Paused {
-			fmt.Fprintln(c.Stderr, "the schedule is still paused; continue it with holdfast queue schedule resume", stored.Name)
-		} else {
-			first = stored.NextRunAt.AsTime().In(first.Location())
+		if r.dryRun {
+			return r.printTimes(c, schedule, schedule.Next(after))
 		}
-		return r.printTimes(c, schedule, first)
+	}
+	return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error { return r.put(ctx, c, cl, cmd.Flags()) })
+}
+
+func (r *cronRun) put(ctx context.Context, c *cli.CLI, cl *client.Client, given *pflag.FlagSet) error {
+	request := &r.request
+	switch old, err := cl.Queues().Schedule(ctx, request.Name); {
+	case err == nil:
+		request = overlay(old, request, given)
+	case !errors.Is(err, client.ErrNotFound):
+		return err
+	case request.Cron == "":
+		return cli.UsageErrorf("a new recurring task needs --schedule")
+	}
+	stored, err := pb.NewSchedulesClient(cl.Conn()).PutSchedule(ctx, request)
+	if err != nil {
+		return err
+	}
+	schedule, err := cron.Parse(stored.Cron, stored.Zone)
+	if err != nil {
+		return err
+	}
+	first := schedule.Next(time.Now())
+	if stored.Paused {
+		c.Warnf("the schedule is still paused; continue it with holdfast queue schedule resume %s", stored.Name)
+	} else {
+		first = stored.NextRunAt.AsTime().In(first.Location())
+	}
+	return r.printTimes(c, schedule, first)
+}
+
+// overlay returns the request that keeps a schedule as it is, except for the given flags.
+func overlay(old *pb.Schedule, changes *pb.PutScheduleRequest, given *pflag.FlagSet) *pb.PutScheduleRequest {
+	request := &pb.PutScheduleRequest{Cron: old.Cron, Zone: old.Zone, Task: old.Task, CatchUp: &old.CatchUp}
+	task := request.Task.ProtoReflect()
+	given.Visit(func(f *pflag.Flag) { // a merge would ignore an empty value
+		if field := task.Descriptor().Fields().ByTextName(strings.ReplaceAll(f.Name, "-", "_")); field != nil {
+			task.Clear(field)
+		}
 	})
+	proto.Merge(request, changes)
+	return request
 }
 
 func (r *cronRun) printTimes(c *cli.CLI, schedule *cron.Schedule, at time.Time) error {

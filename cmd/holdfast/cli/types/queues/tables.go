@@ -157,9 +157,9 @@ func workflowTable(w *pb.Workflow) *cli.Table {
 }
 
 func schedulesTable(r *pb.ListSchedulesResponse) *cli.Table {
-	t := &cli.Table{Header: []string{"name", "schedule", "zone", "queue", "type", "paused", "last run", "next run"}}
+	t := &cli.Table{Header: []string{"name", "schedule", "zone", "queue", "type", "paused", "last run", "next run", "skipped"}}
 	for _, s := range r.Schedules {
-		addRow(t, s.Name, s.Cron, s.Zone, s.Task.GetQueue(), s.Task.GetType(), s.Paused, cli.TimeText(s.LastRunAt), cli.TimeText(s.NextRunAt))
+		addRow(t, s.Name, s.Cron, s.Zone, s.Task.GetQueue(), s.Task.GetType(), s.Paused, cli.TimeText(s.LastRunAt), cli.TimeText(s.NextRunAt), uint64(s.SkippedRuns))
 	}
 	return withMore(t, r.NextPageToken)
 }

@@ -15,6 +15,7 @@ import (
 
 func taskVerbs() []cli.Verb {
 	id, lease, outcome := []string{"task_id"}, []string{"task_id", "lease_token"}, []string{"task_id", "state", "run_at"}
+	force := flags{"force": "end the task's lease first, for a worker that is known to be dead; needs the role admin"}
 	return []cli.Verb{
 		{
 			Use: "enqueue QUEUE", Short: "Add a task",
@@ -74,15 +75,15 @@ func taskVerbs() []cli.Verb {
 		},
 		{
 			Use: "cancel ID", Short: "Cancel an unfinished task", Example: "  holdfast queue cancel 81234",
-			Method: "Tasks/Cancel", Args: id, Columns: outcome[:2],
+			Method: "Tasks/Cancel", Args: id, Columns: outcome[:2], Flags: force,
 		},
 		{
 			Use: "retry ID", Short: "Make a task due now; a finished task gets all its attempts again", Example: "  holdfast queue retry 81234",
-			Method: "Tasks/Retry", Args: id, Columns: outcome[:2],
+			Method: "Tasks/Retry", Args: id, Columns: outcome[:2], Flags: force,
 		},
 		{
 			Use: "delete ID", Short: "Delete a task that is not running", Example: "  holdfast queue delete 81234",
-			Method: "Tasks/DeleteTask", Args: id, Columns: outcome[:2],
+			Method: "Tasks/DeleteTask", Args: id, Columns: outcome[:2], Flags: force,
 		},
 	}
 }

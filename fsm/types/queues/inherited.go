@@ -1,0 +1,54 @@
+package queues
+
+import (
+	"cmp"
+
+	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
+)
+
+// The bits of Task.Inherited. They are stored.
+const (
+	inheritsAttempts = 1 << iota
+	inheritsTimeout
+	inheritsInitial
+	inheritsMultiplier
+	inheritsMax
+	inheritsJitter
+)
+
+// inheritedBy returns the bits for the settings that a new task leaves to its queue.
+func inheritedBy(n *state.NewTask) (bits uint32) {
+	b, isJob := cmp.Or(n.Backoff, &state.Backoff{}), n.TtrMs != 0 // beanstalk jobs have neither attempts nor a timeout
+	for i, absent := range [...]bool{n.MaxAttempts == 0 && !isJob, n.TimeoutMs == 0 && !isJob, b.InitialMs == nil, b.Multiplier == nil, b.MaxMs == nil, b.Jitter == nil} {
+		if absent {
+			bits |= 1 << i
+		}
+	}
+	return bits
+}
+
+// inheritAgain gives a revived task the queue's present settings, because the earlier ones may be why it has ended.
+func (q *queue) inheritAgain(t *state.Task) {
+	if t.Inherited&inheritsAttempts != 0 {
+		t.MaxAttempts = cmp.Or(q.Settings.GetMaxAttempts(), DefaultMaxAttempts)
+	}
+	if t.Inherited&inheritsTimeout != 0 {
+		t.TimeoutMs = cmp.Or(q.Settings.GetTimeoutMs(), DefaultTimeoutMs)
+	}
+	if t.Inherited == 0 || (t.Backoff == nil && q.Settings.Backoff == nil) {
+		return
+	}
+	old := cmp.Or(t.Backoff, &state.Backoff{})
+	t.Backoff = mergeBackoff(&state.Backoff{
+		InitialMs: own(t, inheritsInitial, old.InitialMs), Multiplier: own(t, inheritsMultiplier, old.Multiplier),
+		MaxMs: own(t, inheritsMax, old.MaxMs), Jitter: own(t, inheritsJitter, old.Jitter),
+	}, q.Settings.Backoff)
+}
+
+// own returns the value of a setting, or nil if the task has inherited it.
+func own[T any](t *state.Task, bit uint32, value *T) *T {
+	if t.Inherited&bit != 0 {
+		return nil
+	}
+	return value
+}

@@ -1,0 +1,83 @@
+package restjson
+
+import (
+	"bytes"
+	"strconv"
+	"unicode/utf16"
+)
+
+// Parsers limit nesting, Ruby's to 100 levels, and the digits of a number, Java's Jackson to 1,000.
+const maxDepth, maxDigits = 90, 1000
+
+// portable reports whether common parsers accept a valid JSON value. One task must not make the others in a response unreadable.
+func portable(text []byte) bool {
+	depth := 0
+	for i := 0; i < len(text); i++ {
+		switch c := text[i]; {
+		case c == '"':
+			for i++; text[i] != '"'; i++ {
+				if text[i] != '\\' {
+					continue
+				}
+				size, lone := escapeAt(text[i:])
+				if lone {
+					return false
+				}
+				i += size - 1
+			}
+		case c == '[' || c == '{':
+			if depth++; depth > maxDepth {
+				return false
+			}
+		case c == ']' || c == '}':
+			depth--
+		case '0' <= c && c <= '9':
+			size := len(text[i:]) - len(bytes.TrimLeft(text[i:], "0123456789.eE+-"))
+			if size > maxDigits {
+				return false
+			}
+			if _, err := strconv.ParseFloat(string(text[i:i+size]), 64); err != nil { // too large for a double
+				return false
+			}
+			i += size - 1
+		}
+	}
+	return true
+}
+
+// escapeAt returns the length of the escape sequence at the start of text, and whether it is half of a surrogate pair.
+func escapeAt(text []byte) (size int, lone bool) {
+	const unitSize = len(`\u0000`)
+	unit := func(at int) rune {
+		if len(text) < at+unitSize || !bytes.HasPrefix(text[at:], []byte(`\u`)) {
+			return 0
+		}
+		n, _ := strconv.ParseUint(string(text[at+2:at+unitSize]), 16, 16) // 0 is no surrogate
+		return rune(n)
+	}
+	switch {
+	case !utf16.IsSurrogate(unit(0)):
+		return min(2, len(text)), false
+	case utf16.DecodeRune(unit(0), unit(unitSize)) == '\uFFFD':
+		return unitSize, true
+	}
+	return 2 * unitSize, false
+}
+
+// repairText replaces what is no character in a JSON text. Workers cut their error messages anywhere, and a refused report
+// would make them repeat the work.
+func repairText(text []byte) (repaired []byte) {
+	for rest := bytes.ToValidUTF8(text, []byte("\uFFFD")); len(rest) > 0; {
+		size, lone := 1, false
+		if rest[0] == '\\' {
+			size, lone = escapeAt(rest)
+		}
+		if lone {
+			repaired = append(repaired, "\uFFFD"...)
+		} else {
+			repaired = append(repaired, rest[:size]...)
+		}
+		rest = rest[size:]
+	}
+	return repaired
+}
