@@ -71,10 +71,13 @@ func (s *Sessions) Search(ctx context.Context, query Query) (Page, error) {
 			ID: m.SessionId, UserID: m.UserId, Type: Type(m.Type), CreatedAt: moment(m.CreatedAt), LastSeenAt: moment(m.LastSeenAt),
 			ExpiresAt: moment(m.ExpiresAt), RefreshExpiresAt: moment(m.RefreshExpiresAt), IdleTimeout: duration(m.IdleTimeout),
 			IP: m.Ip, OtherIP: m.OtherIp, IPBinding: IPBinding(m.IpBinding), DeviceBinding: m.DeviceBinding, Login: m.Login,
-			Service: m.Service, Impersonator: m.Impersonator, Flagged: m.Flagged, StepUpRequired: m.StepUpRequired,
+			Service: m.Service, Impersonator: m.Impersonator, Flagged: m.Flagged, StepUpRequired: m.StepUpRequired, LoginIP: m.LoginIp,
 		}
 		if m.Device != nil {
 			found.Device = m.Device.AsMap()
+		}
+		if m.LoginDevice != nil {
+			found.LoginDevice = m.LoginDevice.AsMap()
 		}
 		page.Sessions = append(page.Sessions, found)
 	}

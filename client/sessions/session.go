@@ -184,7 +184,10 @@ type Session struct {
 	Device           map[string]any
 	IP               string
 	// OtherIP is the user's second address, if the user has both IPv4 and IPv6.
-	OtherIP        string
+	OtherIP string
+	// LoginIP and LoginDevice are empty unless the session has moved to another address or device since its login.
+	LoginIP        string
+	LoginDevice    map[string]any
 	IPBinding      IPBinding
 	DeviceBinding  bool
 	Login, Service string
@@ -220,12 +223,16 @@ func session(m *pb.HeldSession) (*Session, error) {
 		IdleTimeout: time.Duration(m.IdleTimeoutMs) * time.Millisecond, IP: p.Ip, OtherIP: p.OtherIp, IPBinding: IPBinding(p.IpBinding),
 		DeviceBinding: p.DeviceBinding, Login: p.Login, Service: p.Service, Impersonator: p.Impersonator, Flagged: m.Flagged,
 		StepUpRequired: m.StepUpRequired, AttributesVersion: m.AttributesVersion, Ended: EndReason(strings.Clone(m.Ended)),
-		EndedAt: shardTime(m.EndedAtMs),
+		EndedAt: shardTime(m.EndedAtMs), LoginIP: p.LoginIp,
 	}
 	var err error
-	if s.Device, err = decodeObject(p.Device); err == nil {
-		s.Attributes, err = decodeObject(slices.Clone(m.Attributes))
+	if s.Device, err = decodeObject(p.Device); err != nil {
+		return nil, err
 	}
+	if s.LoginDevice, err = decodeObject(p.LoginDevice); err != nil {
+		return nil, err
+	}
+	s.Attributes, err = decodeObject(slices.Clone(m.Attributes))
 	return s, err
 }
 

@@ -117,30 +117,47 @@ func (s *Sessions) Create(ctx context.Context, login Login) (Tokens, error) {
 
 // Refresh exchanges a refresh token for a new pair of tokens. Several callers may exchange the same refresh token
 // within Policy.RefreshGrace; each gets a pair of its own. If the token is used again later, it was probably stolen.
-// The session then ends, and the error is an ErrToken.
-func (s *Sessions) Refresh(ctx context.Context, refreshToken string) (Tokens, error) {
+// The session then ends, and the error is an ErrToken. With FromIP and OnDevice, a binding can refuse the exchange.
+func (s *Sessions) Refresh(ctx context.Context, refreshToken string, where ...ValidateOption) (Tokens, error) {
 	t, err := parse(refreshToken, sessiontoken.Refresh)
 	if err != nil {
 		return Tokens{}, err
 	}
-	defer s.cache.forgetUser(userOf(t.Session))
-	var r pb.SessionTokens
-	if err := s.call(ctx, t.Session.Slot(), methodRefresh, &pb.RefreshSessionRequest{RefreshToken: refreshToken}, &r); err != nil {
+	q := &pb.RefreshSessionRequest{RefreshToken: refreshToken}
+	if q.Ip, q.Device, err = origin(where); err != nil {
 		return Tokens{}, err
 	}
-	return tokens(&r), nil
+	return s.exchange(ctx, t.Session, methodRefresh, q)
 }
 
-// Rotate replaces an access token and invalidates the old one at once. Call it when a user gains privileges, so that a
-// token that leaked earlier does not give access to them.
-func (s *Sessions) Rotate(ctx context.Context, token string) (Tokens, error) {
-	t, err := parse(token, sessiontoken.Access)
+// Rotate replaces all tokens of a session, including its refresh tokens, and invalidates the old ones at once. Call it when
+// a user gains privileges, so that a token that leaked earlier does not give access to them.
+func (s *Sessions) Rotate(ctx context.Context, token string, where ...ValidateOption) (Tokens, error) {
+	return s.rotate(ctx, &pb.RotateSessionRequest{Token: token}, where)
+}
+
+// StepUp is like Rotate, for a user who has just authenticated again. It ends ReasonStepUp and removes the session's flag. Pass
+// FromIP and OnDevice: the session adopts these, and would otherwise ask again on a new device or in a new network.
+func (s *Sessions) StepUp(ctx context.Context, token string, where ...ValidateOption) (Tokens, error) {
+	return s.rotate(ctx, &pb.RotateSessionRequest{Token: token, StepUpDone: true}, where)
+}
+
+func (s *Sessions) rotate(ctx context.Context, q *pb.RotateSessionRequest, where []ValidateOption) (Tokens, error) {
+	t, err := parse(q.Token, sessiontoken.Access)
 	if err != nil {
 		return Tokens{}, err
 	}
-	defer s.cache.forgetUser(userOf(t.Session))
+	if q.Ip, q.Device, err = origin(where); err != nil {
+		return Tokens{}, err
+	}
+	return s.exchange(ctx, t.Session, methodRotate, q)
+}
+
+// exchange sends a request that replaces tokens of a session.
+func (s *Sessions) exchange(ctx context.Context, id sessiontoken.ID, method uint32, q proto.Message) (Tokens, error) {
+	defer s.cache.forgetUser(userOf(id))
 	var r pb.SessionTokens
-	if err := s.call(ctx, t.Session.Slot(), methodRotate, &pb.RotateSessionRequest{Token: token}, &r); err != nil {
+	if err := s.call(ctx, id.Slot(), method, q, &r); err != nil {
 		return Tokens{}, err
 	}
 	return tokens(&r), nil
@@ -158,6 +175,9 @@ const (
 
 // Logout ends the session of an access or refresh token and returns the number of sessions that ended. It accepts
 // tokens that have expired or were exchanged. If the session had already ended, it returns 0 and no error.
+//
+// A scope also works once after the session has timed out or was evicted. After any other end, the token has no say over other
+// sessions: if some in the scope are active, the error is an ErrConflict.
 func (s *Sessions) Logout(ctx context.Context, token string, also ...LogoutScope) (int, error) {
 	t, err := sessiontoken.ParseAny(token, sessiontoken.Cluster{})
 	if err != nil {

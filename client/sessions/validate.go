@@ -6,6 +6,8 @@ import (
 	"strings"
 	"time"
 
+	"google.golang.org/protobuf/types/known/structpb"
+
 	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/internal/conn"
 	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
@@ -24,7 +26,7 @@ type Validation struct {
 	Age time.Duration
 }
 
-// ValidateOption is an option of Validate.
+// ValidateOption is an option of Validate. FromIP and OnDevice also apply to Refresh, Rotate and StepUp.
 type ValidateOption struct {
 	stale  time.Duration
 	ip     string
@@ -60,6 +62,19 @@ func (o *ValidateOption) add(p *ValidateOption) {
 	if p.device != nil {
 		o.device = p.device
 	}
+}
+
+// origin returns the address and the device in a list of options.
+func origin(options []ValidateOption) (ip string, device *structpb.Struct, err error) {
+	var o ValidateOption
+	for i := range options {
+		o.add(&options[i])
+	}
+	if err := checkTexts(named{"ip", o.ip}); err != nil {
+		return "", nil, err
+	}
+	device, err = deviceObject(o.device)
+	return o.ip, device, err
 }
 
 // Validate reports whether an access token is valid, and returns its session. An invalid token is not an error: check

@@ -57,7 +57,8 @@ type CreateSessionRequest struct {
 	Impersonator string `protobuf:"bytes,13,opt,name=impersonator,proto3" json:"impersonator,omitempty"`
 	// Seconds after which the refresh token expires. Only with remember_me.
 	RefreshTimeout *float64 `protobuf:"fixed64,14,opt,name=refresh_timeout,json=refreshTimeout,proto3,oneof" json:"refresh_timeout,omitempty"`
-	// How many sessions the user can have, including this one. 0 means no limit except that of the system.
+	// How many sessions the user can have, including this one. 0 means no limit except that of the system. Limits of a policy
+	// count only its type. Sessions with an impersonator are neither limited nor counted.
 	MaxSessions *uint32 `protobuf:"varint,15,opt,name=max_sessions,json=maxSessions,proto3,oneof" json:"max_sessions,omitempty"`
 	// How many devices the user can have, including this one. 0 means no limit.
 	MaxDevices *uint32 `protobuf:"varint,16,opt,name=max_devices,json=maxDevices,proto3,oneof" json:"max_devices,omitempty"`
@@ -440,8 +441,11 @@ func (x *ValidateSessionResponse) GetSession() *Session {
 }
 
 type RefreshSessionRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	RefreshToken  string                 `protobuf:"bytes,1,opt,name=refresh_token,json=refreshToken,proto3" json:"refresh_token,omitempty"`
+	state        protoimpl.MessageState `protogen:"open.v1"`
+	RefreshToken string                 `protobuf:"bytes,1,opt,name=refresh_token,json=refreshToken,proto3" json:"refresh_token,omitempty"`
+	// Where the token was presented. If a binding of the session refuses one of these, nothing is exchanged.
+	Ip            string           `protobuf:"bytes,2,opt,name=ip,proto3" json:"ip,omitempty"`
+	Device        *structpb.Struct `protobuf:"bytes,3,opt,name=device,proto3" json:"device,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -483,12 +487,29 @@ func (x *RefreshSessionRequest) GetRefreshToken() string {
 	return ""
 }
 
+func (x *RefreshSessionRequest) GetIp() string {
+	if x != nil {
+		return x.Ip
+	}
+	return ""
+}
+
+func (x *RefreshSessionRequest) GetDevice() *structpb.Struct {
+	if x != nil {
+		return x.Device
+	}
+	return nil
+}
+
 type RotateSessionRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The access token.
 	Token string `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"`
 	// The user has authenticated again. This completes a required step-up and removes the mark of suspicious use.
-	StepUpDone    bool `protobuf:"varint,2,opt,name=step_up_done,json=stepUpDone,proto3" json:"step_up_done,omitempty"`
+	StepUpDone bool `protobuf:"varint,2,opt,name=step_up_done,json=stepUpDone,proto3" json:"step_up_done,omitempty"`
+	// Where the token was presented, as for Refresh. With step_up_done, these become the session's address and device.
+	Ip            string           `protobuf:"bytes,3,opt,name=ip,proto3" json:"ip,omitempty"`
+	Device        *structpb.Struct `protobuf:"bytes,4,opt,name=device,proto3" json:"device,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -535,6 +556,20 @@ func (x *RotateSessionRequest) GetStepUpDone() bool {
 		return x.StepUpDone
 	}
 	return false
+}
+
+func (x *RotateSessionRequest) GetIp() string {
+	if x != nil {
+		return x.Ip
+	}
+	return ""
+}
+
+func (x *RotateSessionRequest) GetDevice() *structpb.Struct {
+	if x != nil {
+		return x.Device
+	}
+	return nil
 }
 
 // LogoutRequest has one token of the session, or both.
@@ -854,7 +889,10 @@ type Session struct {
 	Ended   string                 `protobuf:"bytes,20,opt,name=ended,proto3" json:"ended,omitempty"`
 	EndedAt *timestamppb.Timestamp `protobuf:"bytes,21,opt,name=ended_at,json=endedAt,proto3" json:"ended_at,omitempty"`
 	// The user's address of the other family: IPv6 if ip is an IPv4 address, and vice versa.
-	OtherIp       string `protobuf:"bytes,22,opt,name=other_ip,json=otherIp,proto3" json:"other_ip,omitempty"`
+	OtherIp string `protobuf:"bytes,22,opt,name=other_ip,json=otherIp,proto3" json:"other_ip,omitempty"`
+	// Address and device of the login, if the session has moved to others since.
+	LoginIp       string           `protobuf:"bytes,23,opt,name=login_ip,json=loginIp,proto3" json:"login_ip,omitempty"`
+	LoginDevice   *structpb.Struct `protobuf:"bytes,24,opt,name=login_device,json=loginDevice,proto3" json:"login_device,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1041,6 +1079,20 @@ func (x *Session) GetOtherIp() string {
 		return x.OtherIp
 	}
 	return ""
+}
+
+func (x *Session) GetLoginIp() string {
+	if x != nil {
+		return x.LoginIp
+	}
+	return ""
+}
+
+func (x *Session) GetLoginDevice() *structpb.Struct {
+	if x != nil {
+		return x.LoginDevice
+	}
+	return nil
 }
 
 type SetAttributesRequest struct {
@@ -2516,13 +2568,17 @@ const file_holdfast_v1_session_proto_rawDesc = "" +
 	"\x17ValidateSessionResponse\x12\x14\n" +
 	"\x05valid\x18\x01 \x01(\bR\x05valid\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\x12.\n" +
-	"\asession\x18\x03 \x01(\v2\x14.holdfast.v1.SessionR\asession\"<\n" +
+	"\asession\x18\x03 \x01(\v2\x14.holdfast.v1.SessionR\asession\"}\n" +
 	"\x15RefreshSessionRequest\x12#\n" +
-	"\rrefresh_token\x18\x01 \x01(\tR\frefreshToken\"N\n" +
+	"\rrefresh_token\x18\x01 \x01(\tR\frefreshToken\x12\x0e\n" +
+	"\x02ip\x18\x02 \x01(\tR\x02ip\x12/\n" +
+	"\x06device\x18\x03 \x01(\v2\x17.google.protobuf.StructR\x06device\"\x8f\x01\n" +
 	"\x14RotateSessionRequest\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\tR\x05token\x12 \n" +
 	"\fstep_up_done\x18\x02 \x01(\bR\n" +
-	"stepUpDone\"\x8b\x01\n" +
+	"stepUpDone\x12\x0e\n" +
+	"\x02ip\x18\x03 \x01(\tR\x02ip\x12/\n" +
+	"\x06device\x18\x04 \x01(\v2\x17.google.protobuf.StructR\x06device\"\x8b\x01\n" +
 	"\rLogoutRequest\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\tR\x05token\x12\x1f\n" +
 	"\vwhole_login\x18\x02 \x01(\bR\n" +
@@ -2542,7 +2598,7 @@ const file_holdfast_v1_session_proto_rawDesc = "" +
 	"session_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\tsessionId\"\x1a\n" +
 	"\x18ClearSessionFlagResponse\"+\n" +
 	"\x0fRevokedSessions\x12\x18\n" +
-	"\arevoked\x18\x01 \x01(\rR\arevoked\"\xe5\x06\n" +
+	"\arevoked\x18\x01 \x01(\rR\arevoked\"\xbc\a\n" +
 	"\aSession\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\tR\tsessionId\x12\x17\n" +
@@ -2573,7 +2629,9 @@ const file_holdfast_v1_session_proto_rawDesc = "" +
 	"\fidle_timeout\x18\x13 \x01(\x01R\vidleTimeout\x12\x14\n" +
 	"\x05ended\x18\x14 \x01(\tR\x05ended\x125\n" +
 	"\bended_at\x18\x15 \x01(\v2\x1a.google.protobuf.TimestampR\aendedAt\x12\x19\n" +
-	"\bother_ip\x18\x16 \x01(\tR\aotherIp\"\xa9\x01\n" +
+	"\bother_ip\x18\x16 \x01(\tR\aotherIp\x12\x19\n" +
+	"\blogin_ip\x18\x17 \x01(\tR\aloginIp\x12:\n" +
+	"\flogin_device\x18\x18 \x01(\v2\x17.google.protobuf.StructR\vloginDevice\"\xa9\x01\n" +
 	"\x14SetAttributesRequest\x12#\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\tsessionId\x12)\n" +
@@ -2798,70 +2856,73 @@ var file_holdfast_v1_session_proto_depIdxs = []int32{
 	36, // 3: holdfast.v1.SessionTokens.refresh_expires_at:type_name -> google.protobuf.Timestamp
 	35, // 4: holdfast.v1.ValidateSessionRequest.device:type_name -> google.protobuf.Struct
 	12, // 5: holdfast.v1.ValidateSessionResponse.session:type_name -> holdfast.v1.Session
-	36, // 6: holdfast.v1.Session.created_at:type_name -> google.protobuf.Timestamp
-	36, // 7: holdfast.v1.Session.last_seen_at:type_name -> google.protobuf.Timestamp
-	36, // 8: holdfast.v1.Session.expires_at:type_name -> google.protobuf.Timestamp
-	36, // 9: holdfast.v1.Session.refresh_expires_at:type_name -> google.protobuf.Timestamp
-	35, // 10: holdfast.v1.Session.device:type_name -> google.protobuf.Struct
-	35, // 11: holdfast.v1.Session.attributes:type_name -> google.protobuf.Struct
-	36, // 12: holdfast.v1.Session.ended_at:type_name -> google.protobuf.Timestamp
-	35, // 13: holdfast.v1.SetAttributesRequest.set:type_name -> google.protobuf.Struct
-	35, // 14: holdfast.v1.SetAttributesResponse.attributes:type_name -> google.protobuf.Struct
-	12, // 15: holdfast.v1.ListSessionsResponse.sessions:type_name -> holdfast.v1.Session
-	36, // 16: holdfast.v1.SearchSessionsRequest.created_before:type_name -> google.protobuf.Timestamp
-	36, // 17: holdfast.v1.SearchSessionsRequest.created_after:type_name -> google.protobuf.Timestamp
-	12, // 18: holdfast.v1.SearchSessionsResponse.sessions:type_name -> holdfast.v1.Session
-	36, // 19: holdfast.v1.RevokeMatchingRequest.created_before:type_name -> google.protobuf.Timestamp
-	32, // 20: holdfast.v1.SessionStats.active:type_name -> holdfast.v1.SessionStats.ActiveEntry
-	33, // 21: holdfast.v1.SessionStats.created:type_name -> holdfast.v1.SessionStats.CreatedEntry
-	34, // 22: holdfast.v1.SessionStats.ended:type_name -> holdfast.v1.SessionStats.EndedEntry
-	27, // 23: holdfast.v1.ListSessionPoliciesResponse.policies:type_name -> holdfast.v1.SessionPolicy
-	36, // 24: holdfast.v1.SessionPolicy.updated_at:type_name -> google.protobuf.Timestamp
-	31, // 25: holdfast.v1.FollowResponse.events:type_name -> holdfast.v1.SessionEvent
-	36, // 26: holdfast.v1.SessionEvent.at:type_name -> google.protobuf.Timestamp
-	0,  // 27: holdfast.v1.Sessions.Create:input_type -> holdfast.v1.CreateSessionRequest
-	2,  // 28: holdfast.v1.Sessions.Validate:input_type -> holdfast.v1.ValidateSessionRequest
-	4,  // 29: holdfast.v1.Sessions.Refresh:input_type -> holdfast.v1.RefreshSessionRequest
-	5,  // 30: holdfast.v1.Sessions.Rotate:input_type -> holdfast.v1.RotateSessionRequest
-	6,  // 31: holdfast.v1.Sessions.Logout:input_type -> holdfast.v1.LogoutRequest
-	7,  // 32: holdfast.v1.Sessions.Get:input_type -> holdfast.v1.GetSessionRequest
-	8,  // 33: holdfast.v1.Sessions.Revoke:input_type -> holdfast.v1.RevokeSessionRequest
-	9,  // 34: holdfast.v1.Sessions.ClearFlag:input_type -> holdfast.v1.ClearSessionFlagRequest
-	13, // 35: holdfast.v1.Sessions.SetAttributes:input_type -> holdfast.v1.SetAttributesRequest
-	15, // 36: holdfast.v1.Sessions.List:input_type -> holdfast.v1.ListSessionsRequest
-	15, // 37: holdfast.v1.Sessions.History:input_type -> holdfast.v1.ListSessionsRequest
-	17, // 38: holdfast.v1.Sessions.RevokeUser:input_type -> holdfast.v1.RevokeUserRequest
-	18, // 39: holdfast.v1.Sessions.EraseUser:input_type -> holdfast.v1.EraseUserRequest
-	19, // 40: holdfast.v1.Sessions.Search:input_type -> holdfast.v1.SearchSessionsRequest
-	21, // 41: holdfast.v1.Sessions.RevokeMatching:input_type -> holdfast.v1.RevokeMatchingRequest
-	23, // 42: holdfast.v1.Sessions.Stats:input_type -> holdfast.v1.SessionStatsRequest
-	25, // 43: holdfast.v1.Sessions.ListPolicies:input_type -> holdfast.v1.ListSessionPoliciesRequest
-	28, // 44: holdfast.v1.Sessions.PutPolicy:input_type -> holdfast.v1.PutSessionPolicyRequest
-	29, // 45: holdfast.v1.Sessions.Follow:input_type -> holdfast.v1.FollowRequest
-	1,  // 46: holdfast.v1.Sessions.Create:output_type -> holdfast.v1.SessionTokens
-	3,  // 47: holdfast.v1.Sessions.Validate:output_type -> holdfast.v1.ValidateSessionResponse
-	1,  // 48: holdfast.v1.Sessions.Refresh:output_type -> holdfast.v1.SessionTokens
-	1,  // 49: holdfast.v1.Sessions.Rotate:output_type -> holdfast.v1.SessionTokens
-	11, // 50: holdfast.v1.Sessions.Logout:output_type -> holdfast.v1.RevokedSessions
-	12, // 51: holdfast.v1.Sessions.Get:output_type -> holdfast.v1.Session
-	11, // 52: holdfast.v1.Sessions.Revoke:output_type -> holdfast.v1.RevokedSessions
-	10, // 53: holdfast.v1.Sessions.ClearFlag:output_type -> holdfast.v1.ClearSessionFlagResponse
-	14, // 54: holdfast.v1.Sessions.SetAttributes:output_type -> holdfast.v1.SetAttributesResponse
-	16, // 55: holdfast.v1.Sessions.List:output_type -> holdfast.v1.ListSessionsResponse
-	16, // 56: holdfast.v1.Sessions.History:output_type -> holdfast.v1.ListSessionsResponse
-	11, // 57: holdfast.v1.Sessions.RevokeUser:output_type -> holdfast.v1.RevokedSessions
-	11, // 58: holdfast.v1.Sessions.EraseUser:output_type -> holdfast.v1.RevokedSessions
-	20, // 59: holdfast.v1.Sessions.Search:output_type -> holdfast.v1.SearchSessionsResponse
-	22, // 60: holdfast.v1.Sessions.RevokeMatching:output_type -> holdfast.v1.RevokeMatchingResponse
-	24, // 61: holdfast.v1.Sessions.Stats:output_type -> holdfast.v1.SessionStats
-	26, // 62: holdfast.v1.Sessions.ListPolicies:output_type -> holdfast.v1.ListSessionPoliciesResponse
-	27, // 63: holdfast.v1.Sessions.PutPolicy:output_type -> holdfast.v1.SessionPolicy
-	30, // 64: holdfast.v1.Sessions.Follow:output_type -> holdfast.v1.FollowResponse
-	46, // [46:65] is the sub-list for method output_type
-	27, // [27:46] is the sub-list for method input_type
-	27, // [27:27] is the sub-list for extension type_name
-	27, // [27:27] is the sub-list for extension extendee
-	0,  // [0:27] is the sub-list for field type_name
+	35, // 6: holdfast.v1.RefreshSessionRequest.device:type_name -> google.protobuf.Struct
+	35, // 7: holdfast.v1.RotateSessionRequest.device:type_name -> google.protobuf.Struct
+	36, // 8: holdfast.v1.Session.created_at:type_name -> google.protobuf.Timestamp
+	36, // 9: holdfast.v1.Session.last_seen_at:type_name -> google.protobuf.Timestamp
+	36, // 10: holdfast.v1.Session.expires_at:type_name -> google.protobuf.Timestamp
+	36, // 11: holdfast.v1.Session.refresh_expires_at:type_name -> google.protobuf.Timestamp
+	35, // 12: holdfast.v1.Session.device:type_name -> google.protobuf.Struct
+	35, // 13: holdfast.v1.Session.attributes:type_name -> google.protobuf.Struct
+	36, // 14: holdfast.v1.Session.ended_at:type_name -> google.protobuf.Timestamp
+	35, // 15: holdfast.v1.Session.login_device:type_name -> google.protobuf.Struct
+	35, // 16: holdfast.v1.SetAttributesRequest.set:type_name -> google.protobuf.Struct
+	35, // 17: holdfast.v1.SetAttributesResponse.attributes:type_name -> google.protobuf.Struct
+	12, // 18: holdfast.v1.ListSessionsResponse.sessions:type_name -> holdfast.v1.Session
+	36, // 19: holdfast.v1.SearchSessionsRequest.created_before:type_name -> google.protobuf.Timestamp
+	36, // 20: holdfast.v1.SearchSessionsRequest.created_after:type_name -> google.protobuf.Timestamp
+	12, // 21: holdfast.v1.SearchSessionsResponse.sessions:type_name -> holdfast.v1.Session
+	36, // 22: holdfast.v1.RevokeMatchingRequest.created_before:type_name -> google.protobuf.Timestamp
+	32, // 23: holdfast.v1.SessionStats.active:type_name -> holdfast.v1.SessionStats.ActiveEntry
+	33, // 24: holdfast.v1.SessionStats.created:type_name -> holdfast.v1.SessionStats.CreatedEntry
+	34, // 25: holdfast.v1.SessionStats.ended:type_name -> holdfast.v1.SessionStats.EndedEntry
+	27, // 26: holdfast.v1.ListSessionPoliciesResponse.policies:type_name -> holdfast.v1.SessionPolicy
+	36, // 27: holdfast.v1.SessionPolicy.updated_at:type_name -> google.protobuf.Timestamp
+	31, // 28: holdfast.v1.FollowResponse.events:type_name -> holdfast.v1.SessionEvent
+	36, // 29: holdfast.v1.SessionEvent.at:type_name -> google.protobuf.Timestamp
+	0,  // 30: holdfast.v1.Sessions.Create:input_type -> holdfast.v1.CreateSessionRequest
+	2,  // 31: holdfast.v1.Sessions.Validate:input_type -> holdfast.v1.ValidateSessionRequest
+	4,  // 32: holdfast.v1.Sessions.Refresh:input_type -> holdfast.v1.RefreshSessionRequest
+	5,  // 33: holdfast.v1.Sessions.Rotate:input_type -> holdfast.v1.RotateSessionRequest
+	6,  // 34: holdfast.v1.Sessions.Logout:input_type -> holdfast.v1.LogoutRequest
+	7,  // 35: holdfast.v1.Sessions.Get:input_type -> holdfast.v1.GetSessionRequest
+	8,  // 36: holdfast.v1.Sessions.Revoke:input_type -> holdfast.v1.RevokeSessionRequest
+	9,  // 37: holdfast.v1.Sessions.ClearFlag:input_type -> holdfast.v1.ClearSessionFlagRequest
+	13, // 38: holdfast.v1.Sessions.SetAttributes:input_type -> holdfast.v1.SetAttributesRequest
+	15, // 39: holdfast.v1.Sessions.List:input_type -> holdfast.v1.ListSessionsRequest
+	15, // 40: holdfast.v1.Sessions.History:input_type -> holdfast.v1.ListSessionsRequest
+	17, // 41: holdfast.v1.Sessions.RevokeUser:input_type -> holdfast.v1.RevokeUserRequest
+	18, // 42: holdfast.v1.Sessions.EraseUser:input_type -> holdfast.v1.EraseUserRequest
+	19, // 43: holdfast.v1.Sessions.Search:input_type -> holdfast.v1.SearchSessionsRequest
+	21, // 44: holdfast.v1.Sessions.RevokeMatching:input_type -> holdfast.v1.RevokeMatchingRequest
+	23, // 45: holdfast.v1.Sessions.Stats:input_type -> holdfast.v1.SessionStatsRequest
+	25, // 46: holdfast.v1.Sessions.ListPolicies:input_type -> holdfast.v1.ListSessionPoliciesRequest
+	28, // 47: holdfast.v1.Sessions.PutPolicy:input_type -> holdfast.v1.PutSessionPolicyRequest
+	29, // 48: holdfast.v1.Sessions.Follow:input_type -> holdfast.v1.FollowRequest
+	1,  // 49: holdfast.v1.Sessions.Create:output_type -> holdfast.v1.SessionTokens
+	3,  // 50: holdfast.v1.Sessions.Validate:output_type -> holdfast.v1.ValidateSessionResponse
+	1,  // 51: holdfast.v1.Sessions.Refresh:output_type -> holdfast.v1.SessionTokens
+	1,  // 52: holdfast.v1.Sessions.Rotate:output_type -> holdfast.v1.SessionTokens
+	11, // 53: holdfast.v1.Sessions.Logout:output_type -> holdfast.v1.RevokedSessions
+	12, // 54: holdfast.v1.Sessions.Get:output_type -> holdfast.v1.Session
+	11, // 55: holdfast.v1.Sessions.Revoke:output_type -> holdfast.v1.RevokedSessions
+	10, // 56: holdfast.v1.Sessions.ClearFlag:output_type -> holdfast.v1.ClearSessionFlagResponse
+	14, // 57: holdfast.v1.Sessions.SetAttributes:output_type -> holdfast.v1.SetAttributesResponse
+	16, // 58: holdfast.v1.Sessions.List:output_type -> holdfast.v1.ListSessionsResponse
+	16, // 59: holdfast.v1.Sessions.History:output_type -> holdfast.v1.ListSessionsResponse
+	11, // 60: holdfast.v1.Sessions.RevokeUser:output_type -> holdfast.v1.RevokedSessions
+	11, // 61: holdfast.v1.Sessions.EraseUser:output_type -> holdfast.v1.RevokedSessions
+	20, // 62: holdfast.v1.Sessions.Search:output_type -> holdfast.v1.SearchSessionsResponse
+	22, // 63: holdfast.v1.Sessions.RevokeMatching:output_type -> holdfast.v1.RevokeMatchingResponse
+	24, // 64: holdfast.v1.Sessions.Stats:output_type -> holdfast.v1.SessionStats
+	26, // 65: holdfast.v1.Sessions.ListPolicies:output_type -> holdfast.v1.ListSessionPoliciesResponse
+	27, // 66: holdfast.v1.Sessions.PutPolicy:output_type -> holdfast.v1.SessionPolicy
+	30, // 67: holdfast.v1.Sessions.Follow:output_type -> holdfast.v1.FollowResponse
+	49, // [49:68] is the sub-list for method output_type
+	30, // [30:49] is the sub-list for method input_type
+	30, // [30:30] is the sub-list for extension type_name
+	30, // [30:30] is the sub-list for extension extendee
+	0,  // [0:30] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_v1_session_proto_init() }

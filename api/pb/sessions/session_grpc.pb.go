@@ -56,9 +56,9 @@ type SessionsClient interface {
 	// The old tokens stay valid for refresh_grace of the session policy. If a refresh token is used after that, it was
 	// probably stolen, and the session ends.
 	Refresh(ctx context.Context, in *RefreshSessionRequest, opts ...grpc.CallOption) (*SessionTokens, error)
-	// Rotate exchanges an access token for a new one.
+	// Rotate exchanges an access token for a new one, and with remember_me also for a new refresh token.
 	//
-	// The old one is invalid at once. Call it whenever the user's permissions change.
+	// All earlier tokens of the session are invalid at once. Call it whenever the user's permissions change.
 	Rotate(ctx context.Context, in *RotateSessionRequest, opts ...grpc.CallOption) (*SessionTokens, error)
 	// Logout ends the session of an access or refresh token, even if the token has expired or was replaced.
 	//
@@ -319,9 +319,9 @@ type SessionsServer interface {
 	// The old tokens stay valid for refresh_grace of the session policy. If a refresh token is used after that, it was
 	// probably stolen, and the session ends.
 	Refresh(context.Context, *RefreshSessionRequest) (*SessionTokens, error)
-	// Rotate exchanges an access token for a new one.
+	// Rotate exchanges an access token for a new one, and with remember_me also for a new refresh token.
 	//
-	// The old one is invalid at once. Call it whenever the user's permissions change.
+	// All earlier tokens of the session are invalid at once. Call it whenever the user's permissions change.
 	Rotate(context.Context, *RotateSessionRequest) (*SessionTokens, error)
 	// Logout ends the session of an access or refresh token, even if the token has expired or was replaced.
 	//

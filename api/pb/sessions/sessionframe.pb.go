@@ -32,8 +32,10 @@ type SessionProfile struct {
 	Login         string                 `protobuf:"bytes,6,opt,name=login,proto3" json:"login,omitempty"`
 	Service       string                 `protobuf:"bytes,7,opt,name=service,proto3" json:"service,omitempty"`
 	Impersonator  string                 `protobuf:"bytes,8,opt,name=impersonator,proto3" json:"impersonator,omitempty"`
-	DeviceHash    uint64                 `protobuf:"fixed64,9,opt,name=device_hash,json=deviceHash,proto3" json:"device_hash,omitempty"` // identifies the device; 0 if there is none
-	OtherIp       string                 `protobuf:"bytes,10,opt,name=other_ip,json=otherIp,proto3" json:"other_ip,omitempty"`           // address of the other family than ip
+	DeviceHash    uint64                 `protobuf:"fixed64,9,opt,name=device_hash,json=deviceHash,proto3" json:"device_hash,omitempty"`   // identifies the device; 0 if there is none
+	OtherIp       string                 `protobuf:"bytes,10,opt,name=other_ip,json=otherIp,proto3" json:"other_ip,omitempty"`             // address of the other family than ip
+	LoginIp       string                 `protobuf:"bytes,11,opt,name=login_ip,json=loginIp,proto3" json:"login_ip,omitempty"`             // empty until ip changes
+	LoginDevice   []byte                 `protobuf:"bytes,12,opt,name=login_device,json=loginDevice,proto3" json:"login_device,omitempty"` // empty until device changes
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -136,6 +138,20 @@ func (x *SessionProfile) GetOtherIp() string {
 		return x.OtherIp
 	}
 	return ""
+}
+
+func (x *SessionProfile) GetLoginIp() string {
+	if x != nil {
+		return x.LoginIp
+	}
+	return ""
+}
+
+func (x *SessionProfile) GetLoginDevice() []byte {
+	if x != nil {
+		return x.LoginDevice
+	}
+	return nil
 }
 
 // PresentedToken is a ValidateSessionRequest in a frame.
@@ -652,7 +668,7 @@ var File_holdfast_v1_sessionframe_proto protoreflect.FileDescriptor
 
 const file_holdfast_v1_sessionframe_proto_rawDesc = "" +
 	"\n" +
-	"\x1eholdfast/v1/sessionframe.proto\x12\vholdfast.v1\"\xa7\x02\n" +
+	"\x1eholdfast/v1/sessionframe.proto\x12\vholdfast.v1\"\xe5\x02\n" +
 	"\x0eSessionProfile\x12\x17\n" +
 	"\auser_id\x18\x01 \x01(\tR\x06userId\x12\x16\n" +
 	"\x06device\x18\x02 \x01(\fR\x06device\x12\x0e\n" +
@@ -666,7 +682,9 @@ const file_holdfast_v1_sessionframe_proto_rawDesc = "" +
 	"\vdevice_hash\x18\t \x01(\x06R\n" +
 	"deviceHash\x12\x19\n" +
 	"\bother_ip\x18\n" +
-	" \x01(\tR\aotherIp\"}\n" +
+	" \x01(\tR\aotherIp\x12\x19\n" +
+	"\blogin_ip\x18\v \x01(\tR\aloginIp\x12!\n" +
+	"\flogin_device\x18\f \x01(\fR\vloginDevice\"}\n" +
 	"\x0ePresentedToken\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\tR\x05token\x12\x0e\n" +
 	"\x02ip\x18\x02 \x01(\tR\x02ip\x12\x16\n" +

@@ -51,6 +51,20 @@ func (m *SessionProfile) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if len(m.LoginDevice) > 0 {
+		i -= len(m.LoginDevice)
+		copy(dAtA[i:], m.LoginDevice)
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(len(m.LoginDevice)))
+		i--
+		dAtA[i] = 0x62
+	}
+	if len(m.LoginIp) > 0 {
+		i -= len(m.LoginIp)
+		copy(dAtA[i:], m.LoginIp)
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(len(m.LoginIp)))
+		i--
+		dAtA[i] = 0x5a
+	}
 	if len(m.OtherIp) > 0 {
 		i -= len(m.OtherIp)
 		copy(dAtA[i:], m.OtherIp)
@@ -591,8 +605,10 @@ var vtprotoPool_SessionProfile = sync.Pool{
 func (m *SessionProfile) ResetVT() {
 	if m != nil {
 		f0 := m.Device[:0]
+		f1 := m.LoginDevice[:0]
 		m.Reset()
 		m.Device = f0
+		m.LoginDevice = f1
 	}
 }
 func (m *SessionProfile) ReturnToVTPool() {
@@ -694,6 +710,14 @@ func (m *SessionProfile) SizeVT() (n int) {
 		n += 9
 	}
 	l = len(m.OtherIp)
+	if l > 0 {
+		n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
+	}
+	l = len(m.LoginIp)
+	if l > 0 {
+		n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
+	}
+	l = len(m.LoginDevice)
 	if l > 0 {
 		n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
 	}
@@ -1225,6 +1249,73 @@ func (m *SessionProfile) UnmarshalVTUnsafe(dAtA []byte) error {
 				stringValue = unsafe.String(&dAtA[iNdEx], intStringLen)
 			}
 			m.OtherIp = stringValue
+			iNdEx = postIndex
+		case 11:
+			if wireType != 2 {
+				return fmt.Errorf("proto: wrong wireType = %d for field LoginIp", wireType)
+			}
+			var stringLen uint64
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				stringLen |= uint64(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+			intStringLen := int(stringLen)
+			if intStringLen < 0 {
+				return protohelpers.ErrInvalidLength
+			}
+			postIndex := iNdEx + intStringLen
+			if postIndex < 0 {
+				return protohelpers.ErrInvalidLength
+			}
+			if postIndex > l {
+				return io.ErrUnexpectedEOF
+			}
+			var stringValue string
+			if intStringLen > 0 {
+				stringValue = unsafe.String(&dAtA[iNdEx], intStringLen)
+			}
+			m.LoginIp = stringValue
+			iNdEx = postIndex
+		case 12:
+			if wireType != 2 {
+				return fmt.Errorf("proto: wrong wireType = %d for field LoginDevice", wireType)
+			}
+			var byteLen int
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				byteLen |= int(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+			if byteLen < 0 {
+				return protohelpers.ErrInvalidLength
+			}
+			postIndex := iNdEx + byteLen
+			if postIndex < 0 {
+				return protohelpers.ErrInvalidLength
+			}
+			if postIndex > l {
+				return io.ErrUnexpectedEOF
+			}
+			m.LoginDevice = dAtA[iNdEx:postIndex]
 			iNdEx = postIndex
 		default:
 			iNdEx = preIndex

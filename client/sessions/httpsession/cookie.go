@@ -20,7 +20,7 @@ func (g *Guard) SetCookie(w http.ResponseWriter, t sessions.Tokens) {
 		return
 	}
 	g.setCookie(w, g.Cookie, t.Token, secondsUntil(t.ExpiresAt))
-	if t.RefreshToken != "" { // a rotation keeps the refresh token
+	if t.RefreshToken != "" { // a rotation keeps the refresh token until all nodes are upgraded
 		g.setCookie(w, g.RefreshCookie, t.RefreshToken, secondsUntil(t.RefreshExpiresAt))
 	}
 }

@@ -38,7 +38,7 @@ import (
 // Sessions validates and refreshes tokens and ends sessions. *sessions.Sessions implements it.
 type Sessions interface {
 	Validate(ctx context.Context, token string, options ...sessions.ValidateOption) (sessions.Validation, error)
-	Refresh(ctx context.Context, refreshToken string) (sessions.Tokens, error)
+	Refresh(ctx context.Context, refreshToken string, where ...sessions.ValidateOption) (sessions.Tokens, error)
 	Logout(ctx context.Context, token string, also ...sessions.LogoutScope) (int, error)
 }
 
@@ -70,10 +70,10 @@ type Guard struct {
 	// Device returns a description of the device; see sessions.Login. By default the device is unknown. A device that
 	// sessions.CheckDevice refuses is treated as unknown.
 	Device func(*http.Request) map[string]any
-	// Logger logs requests that could not be validated. By default nothing is logged.
+	// Logger logs requests that could not be validated. The default is slog.Default().
 	Logger *slog.Logger
 
-	refreshes singleflight.Group // by refresh token
+	refreshes singleflight.Group // by refresh token and origin
 }
 
 // The default names of the cookies.
@@ -86,7 +86,7 @@ const (
 func New(sessions Sessions) *Guard {
 	return &Guard{
 		Sessions: sessions, Cookie: DefaultCookie, RefreshCookie: DefaultRefreshCookie, Path: "/", SameSite: http.SameSiteLaxMode,
-		Secure: true, HttpOnly: true, IP: clientip.Connection, Logger: slog.New(slog.DiscardHandler),
+		Secure: true, HttpOnly: true, IP: clientip.Connection, Logger: slog.Default(),
 	}
 }
 

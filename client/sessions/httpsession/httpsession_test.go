@@ -28,7 +28,7 @@ func (a answers) Validate(_ context.Context, token string, _ ...sessions.Validat
 	return v, nil
 }
 
-func (a answers) Refresh(context.Context, string) (sessions.Tokens, error) {
+func (a answers) Refresh(context.Context, string, ...sessions.ValidateOption) (sessions.Tokens, error) {
 	return sessions.Tokens{}, client.ErrUnavailable
 }
 

@@ -3,6 +3,7 @@ package httpsession
 import (
 	"context"
 	"errors"
+	"fmt"
 	"net/http"
 	"strings"
 
@@ -26,9 +27,10 @@ func refreshHelps(r *http.Request, reason sessions.Reason) bool {
 func (g *Guard) renew(w http.ResponseWriter, r *http.Request, reason sessions.Reason) (admitted, sessions.Reason, error) {
 	refused := false
 	for _, token := range g.refreshTokens(r) {
-		tokens, err := g.refresh(r.Context(), token)
+		tokens, err := g.refresh(r, token)
 		if errors.Is(err, client.ErrToken) {
-			refused = true
+			// The token stays valid if only a binding has refused it: the user may come back to that network.
+			refused = refused || !strings.HasSuffix(err.Error(), "_mismatch")
 			continue
 		} else if err != nil {
 			return admitted{}, "", err
@@ -40,18 +42,19 @@ func (g *Guard) renew(w http.ResponseWriter, r *http.Request, reason sessions.Re
 		}
 		return admitted{v.Session, tokens.Token}, "", nil
 	}
-	if refused {
+	if refused && reason != sessions.ReasonRotated { // a request that a rotation has overtaken must not delete the new cookie
 		// Otherwise each request would try again. The other cookie stays: it may be that of a newer login.
 		g.setCookie(w, g.RefreshCookie, "", -1)
 	}
 	return admitted{}, reason, nil
 }
 
-// refresh exchanges a refresh token. Concurrent requests with the same token share the result. The exchange continues
-// if the browser cancels its request, because others may wait for it.
-func (g *Guard) refresh(ctx context.Context, token string) (sessions.Tokens, error) {
-	result, err, _ := g.refreshes.Do(token, func() (any, error) {
-		return g.Sessions.Refresh(context.WithoutCancel(ctx), token)
+// refresh exchanges a refresh token. Concurrent requests with the same token and origin share the result. The exchange
+// continues if the browser cancels its request, because others may wait for it.
+func (g *Guard) refresh(r *http.Request, token string) (sessions.Tokens, error) {
+	ip, device := g.Origin(r)
+	result, err, _ := g.refreshes.Do(fmt.Sprint(token, " ", ip, device), func() (any, error) {
+		return g.Sessions.Refresh(context.WithoutCancel(r.Context()), token, sessions.FromIP(ip), sessions.OnDevice(device))
 	})
 	return result.(sessions.Tokens), err
 }

@@ -26,7 +26,7 @@ type remembered struct {
 	refreshes int
 }
 
-func (f *remembered) Refresh(ctx context.Context, token string) (sessions.Tokens, error) {
+func (f *remembered) Refresh(ctx context.Context, token string, _ ...sessions.ValidateOption) (sessions.Tokens, error) {
 	f.mu.Lock()
 	f.refreshes++
 	f.mu.Unlock()

@@ -66,19 +66,28 @@ func touch(tx *fsm.Tx, q *TouchRequest) (*Count, error) {
 	return &c, nil
 }
 
-// RotateRequest replaces a session's access tokens with a new one, for example when its user's privileges change. The
-// old tokens are invalid at once.
+// RotateRequest replaces a session's tokens, for example when its user's privileges change. The old tokens are invalid at
+// once, but their holders may still log out.
 type RotateRequest struct {
 	Session Key
 	Token   Hash // presented by the caller
 	Access  Hash // the new token
 	Proved  bool // the user has authenticated again, which completes a required step-up and removes the flag
+	// Family and Refresh replace all refresh tokens, if the session has some. Before fsm.RulesLevel they are zero, and the
+	// refresh tokens stay.
+	Family, Refresh Hash
+	// Profile replaces the session's profile unless it is empty. It needs a Family.
+	Profile []byte
 }
 
 // Append appends the encoding.
 func (q *RotateRequest) Append(dst []byte) []byte {
 	dst = append(append(q.Session.Append(dst), q.Token[:]...), q.Access[:]...)
-	return append(dst, bit(q.Proved, 1))
+	dst = append(dst, bit(q.Proved, 1))
+	if q.Family == (Hash{}) {
+		return dst
+	}
+	return appendSealed(append(append(dst, q.Family[:]...), q.Refresh[:]...), q.Profile)
 }
 
 // Decode decodes what Append encoded.
@@ -86,6 +95,12 @@ func (q *RotateRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	q.Session, q.Token, q.Access = decodeKey(&d), decodeHash(&d), decodeHash(&d)
 	q.Proved = d.Byte() == 1
+	if len(d.Rest()) > 0 {
+		q.Family, q.Refresh, q.Profile = decodeHash(&d), decodeHash(&d), decodeSealed(&d, MaxProfile)
+		if q.Family == (Hash{}) {
+			d.Fail()
+		}
+	}
 	return d.End("rotate session")
 }
 
@@ -107,6 +122,13 @@ func rotate(tx *fsm.Tx, q *RotateRequest) (*RefreshResult, error) {
 	r.divide()
 	next := *find(r.access.current, &q.Token)
 	next.Hash = q.Access
+	if q.Family != (Hash{}) && r.refreshUntil != 0 {
+		r.replaced = append(r.replaced, proofOf(&r.family))
+		r.family, r.refresh = q.Family, ring{current: []token{{Hash: q.Refresh, line: next.line}}}
+	}
+	if len(q.Profile) > 0 {
+		r.profile = append([]byte(nil), q.Profile...)
+	}
 	r.retireAccess(now, func(*token) bool { return true })
 	r.flagged = r.flagged && !q.Proved
 	r.access = ring{current: []token{next}}

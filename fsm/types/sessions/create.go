@@ -3,6 +3,7 @@ package sessions
 import (
 	"encoding/binary"
 	"fmt"
+	"slices"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/storage/wire"
@@ -27,22 +28,24 @@ type CreateRequest struct {
 	// session is refused.
 	Sessions, Devices uint32
 	Evict             bool
+	// SessionsOfKind and DevicesOfKind make a limit count only sessions of this Kind. Guest means that another person acts as
+	// the user: later limits do not count the session. All three need fsm.RulesLevel.
+	SessionsOfKind, DevicesOfKind, Guest bool
 }
 
 const (
-	createRefresh = 1
-	createEvict   = 2
+	createRefresh = 1 << iota
+	createEvict
+	createSessionsOfKind
+	createDevicesOfKind
+	createGuest
+	createUnused
 )
 
 // Append appends the encoding.
 func (q *CreateRequest) Append(dst []byte) []byte {
-	var bits byte
-	if q.RefreshLife > 0 {
-		bits |= createRefresh
-	}
-	if q.Evict {
-		bits |= createEvict
-	}
+	bits := bit(q.RefreshLife > 0, createRefresh) | bit(q.Evict, createEvict) | bit(q.Guest, createGuest)
+	bits |= bit(q.SessionsOfKind, createSessionsOfKind) | bit(q.DevicesOfKind, createDevicesOfKind)
 	dst = append(dst, bits, byte(q.Kind))
 	dst = append(dst, q.User[:]...)
 	dst = appendMillis(appendMillis(dst, q.Idle), q.Life)
@@ -62,7 +65,8 @@ func (q *CreateRequest) Append(dst []byte) []byte {
 func (q *CreateRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	bits := d.Byte()
-	q.Evict = bits&createEvict != 0
+	q.Evict, q.Guest = bits&createEvict != 0, bits&createGuest != 0
+	q.SessionsOfKind, q.DevicesOfKind = bits&createSessionsOfKind != 0, bits&createDevicesOfKind != 0
 	q.Kind = Kind(d.Byte())
 	q.User = decodeUser(&d)
 	q.Idle, q.Life = decodeMillis(&d), decodeMillis(&d)
@@ -77,7 +81,7 @@ func (q *CreateRequest) Decode(b []byte) error {
 			d.Fail()
 		}
 	}
-	if bits > createRefresh|createEvict || q.Kind < Web || q.Kind > kinds || q.Life == 0 {
+	if bits >= createUnused || q.Kind < Web || q.Kind > kinds || q.Life == 0 {
 		d.Fail()
 	}
 	return d.End("create session")
@@ -124,7 +128,7 @@ func create(tx *fsm.Tx, q *CreateRequest) (*CreateResult, error) {
 	k := Key{q.User, number(tx)}
 	r := &row{
 		kind: q.Kind, created: now, seen: now, idle: q.Idle, life: q.Life, until: now + fsm.Time(q.Life), issued: now,
-		lines: 1, device: q.Device, login: q.Login, profile: append([]byte(nil), q.Profile...),
+		lines: 1, guest: q.Guest, device: q.Device, login: q.Login, profile: append([]byte(nil), q.Profile...),
 	}
 	r.access.give(q.Access, r.lines)
 	if q.RefreshLife > 0 {
@@ -191,7 +195,23 @@ func admit(tx *fsm.Tx, u *user, q *CreateRequest) ([]leaver, error) {
 		rows[e.number] = r
 		alive.live = append(alive.live, e)
 	}
-	excess := alive.excess(q.Device, sessions, devices)
+	var excess []uint64
+	for _, limit := range [...]struct {
+		sessions, devices int
+		counts            func(*row) bool
+	}{
+		{0, devices, func(r *row) bool { return !r.guest && (!q.DevicesOfKind || r.kind == q.Kind) }},
+		{sessions, 0, func(r *row) bool { return !r.guest && (!q.SessionsOfKind || r.kind == q.Kind) }},
+		{MaxSessions, 0, func(*row) bool { return true }},
+	} {
+		var counted user
+		for _, e := range alive.live {
+			if limit.counts(rows[e.number]) && !slices.Contains(excess, e.number) {
+				counted.live = append(counted.live, e)
+			}
+		}
+		excess = append(excess, counted.excess(q.Device, limit.sessions, limit.devices)...)
+	}
 	if len(excess) > 0 && !q.Evict {
 		return nil, fsm.Errorf(fsm.Exhausted, "the user has %d sessions, and these or their devices are as many as allowed: end one first", len(alive.live))
 	}

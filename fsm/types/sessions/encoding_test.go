@@ -94,8 +94,9 @@ func codecs() map[string]codec {
 			e, err := decodeEnded(b)
 			return &endedCodec{e}, err
 		}, Samples: map[string]encoder{
-			"some":   &endedCodec{ended{Mobile, Evicted, epoch, epoch + 300, epoch + 70_000, [8]byte{1, 7: 8}, []byte("sealed"), nil}},
-			"others": &endedCodec{ended{Web, LoggedOut, epoch, epoch, epoch, [8]byte{1, 7: 8}, []byte("sealed"), []proof{{2, 7: 9}, {3}}}},
+			"some":   &endedCodec{ended{Mobile, Evicted, epoch, epoch + 300, epoch + 70_000, [8]byte{1, 7: 8}, []byte("sealed"), nil, 0, false}},
+			"lapsed": &endedCodec{ended{Web, Idle, epoch, epoch, epoch, [8]byte{1, 7: 8}, []byte("sealed"), nil, 7, true}},
+			"others": &endedCodec{ended{Web, LoggedOut, epoch, epoch, epoch, [8]byte{1, 7: 8}, []byte("sealed"), []proof{{2, 7: 9}, {3}}, 0, false}},
 		}},
 		"row_saved": stored(decodeSaved, map[string]encoder{
 			"alive": &saved{until: epoch + 5, sealed: []byte("sealed")},
@@ -134,7 +135,9 @@ func requests() map[string]codec {
 			"flag": &AmendRequest{sampleKey, true, []byte{}}, "profile": &AmendRequest{sampleKey, false, []byte("sealed")},
 		}),
 		"rotate_request": formatOf[RotateRequest](map[string]encoder{
-			"plain": &RotateRequest{sampleKey, sampleHash, otherHash, false}, "proved": &RotateRequest{sampleKey, sampleHash, otherHash, true},
+			"plain":  &RotateRequest{Session: sampleKey, Token: sampleHash, Access: otherHash},
+			"proved": &RotateRequest{Session: sampleKey, Token: sampleHash, Access: otherHash, Proved: true},
+			"family": &RotateRequest{sampleKey, sampleHash, otherHash, true, Hash{1}, Hash{2}, []byte("sealed")},
 		}),
 		"logout_request": formatOf[LogoutRequest](map[string]encoder{
 			"session": &LogoutRequest{sampleKey, sampleHash, ThisSession}, "all": &LogoutRequest{sampleKey, sampleHash, Everywhere},

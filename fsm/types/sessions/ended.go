@@ -20,19 +20,23 @@ type ended struct {
 	proof         proof // newest access token, whose holder may learn the reason
 	profile       []byte
 	others        []proof // other tokens
+	login         uint64  // same as row.login
+	// lapsed means that the session has ended by itself, so its tokens may still log out once, to end other sessions.
+	lapsed bool
 }
 
-// endedOthers is set in the first byte of an ended session, next to its kind, if proofs of other tokens follow.
-const endedOthers = 0x80
+// Bits of the first byte of an ended session, next to its kind.
+const (
+	endedOthers = 0x80 // proofs of other tokens follow
+	endedLogin  = 0x40 // a login follows
+	endedLapsed = 0x20
+)
 
 // keepEnded is how long an ended session stays in its user's history, in milliseconds (30 days).
 const keepEnded fsm.Time = 30 * 24 * 3600 * 1000
 
 func (e *ended) append(dst []byte) []byte {
-	head := byte(e.kind)
-	if len(e.others) > 0 {
-		head |= endedOthers
-	}
+	head := byte(e.kind) | bit(len(e.others) > 0, endedOthers) | bit(e.login != 0, endedLogin) | bit(e.lapsed, endedLapsed)
 	dst = append(dst, head, byte(e.reason))
 	dst = binary.AppendVarint(dst, int64(e.created))
 	dst = appendTime(dst, e.seen, e.created)
@@ -42,19 +46,28 @@ func (e *ended) append(dst []byte) []byte {
 	if len(e.others) > 0 {
 		dst = appendProofs(dst, e.others)
 	}
+	if e.login != 0 {
+		dst = binary.LittleEndian.AppendUint64(dst, e.login)
+	}
 	return dst
 }
 
 func decodeEnded(b []byte) (e ended, err error) {
 	d := wire.NewDecoder(b)
 	head := d.Byte()
-	e.kind, e.reason = Kind(head&^endedOthers), Reason(d.Byte())
+	e.kind, e.reason = Kind(head&^(endedOthers|endedLogin|endedLapsed)), Reason(d.Byte())
+	e.lapsed = head&endedLapsed != 0
 	e.created = fsm.Time(d.Varint())
 	e.seen, e.at = decodeTime(&d, e.created), decodeTime(&d, e.created)
 	copy(e.proof[:], d.Bytes(len(e.proof)))
 	e.profile = decodeSealed(&d, MaxProfile)
 	if head&endedOthers != 0 {
 		if e.others = decodeProofs(&d); len(e.others) == 0 {
+			d.Fail()
+		}
+	}
+	if head&endedLogin != 0 {
+		if e.login = d.Uint64(); e.login == 0 {
 			d.Fail()
 		}
 	}
@@ -86,6 +99,9 @@ func finish(tx *fsm.Tx, u *user, k Key, r *row, reason Reason) error {
 		return nil
 	}
 	e := ended{kind: r.kind, reason: reason, created: r.created, seen: r.seen, at: tx.Now(), profile: r.profile}
+	if tx.Level() >= fsm.RulesLevel {
+		e.login, e.lapsed = r.login, reason == Idle || reason == Expired || reason == Evicted
+	}
 	if reason == Evicted && plant.On(plant.WrongReason) {
 		e.reason = Revoked
 	}

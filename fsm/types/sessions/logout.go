@@ -70,6 +70,9 @@ func logout(tx *fsm.Tx, q *LogoutRequest) (*LogoutResult, error) {
 		if err != nil {
 			return nil, err
 		}
+		if i.Verdict == Ended && q.Scope != ThisSession && tx.Level() >= fsm.RulesLevel {
+			return logoutOthers(tx, q)
+		}
 		return &LogoutResult{Verdict: i.Verdict}, nil
 	}
 	r := stored.(*row)
@@ -93,4 +96,49 @@ func logout(tx *fsm.Tx, q *LogoutRequest) (*LogoutResult, error) {
 	}
 	result.Ended = *ended
 	return result, nil
+}
+
+// logoutOthers ends the other sessions in the scope of a logout whose own session has ended. Only a session that has lapsed
+// may do that, and only once: otherwise a stolen token could log its user out for as long as the history has it.
+func logoutOthers(tx *fsm.Tx, q *LogoutRequest) (*LogoutResult, error) {
+	e, err := viewEnded(tx, q.Session)
+	if err != nil {
+		return nil, err
+	}
+	result := &LogoutResult{Verdict: Ended}
+	others := &RevokeUserRequest{User: q.Session.User, Reason: LoggedOut}
+	if q.Scope == WholeLogin {
+		if others.Login = e.login; e.login == 0 {
+			return result, nil
+		}
+	}
+	if !e.lapsed {
+		return result, checkNoneActive(tx, others)
+	}
+	e.lapsed = false
+	tx.Set(q.Session.under(prefixEnded), e.append(nil))
+	ended, err := revokeUser(tx, others)
+	if err != nil {
+		return nil, err
+	}
+	result.Ended = *ended
+	return result, nil
+}
+
+// checkNoneActive returns an error if a request would end a session.
+func checkNoneActive(tx *fsm.Tx, q *RevokeUserRequest) error {
+	u, err := loadUser(tx, q.User)
+	if err != nil {
+		return err
+	}
+	for _, e := range u.live {
+		r, err := listed(tx, Key{q.User, e.number})
+		if err != nil {
+			return err
+		}
+		if r.over(tx.Now()) == 0 && (q.Login == 0 || r.login == q.Login) {
+			return fsm.Errorf(fsm.Conflict, "other sessions are still active, but this one was ended before, so its token cannot end them: end them by the user's id")
+		}
+	}
+	return nil
 }

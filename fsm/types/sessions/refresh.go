@@ -102,7 +102,11 @@ func (r *RefreshResult) Decode(b []byte) error {
 // session.
 func (r *row) refusal(family *Hash, t fsm.Time) Verdict {
 	switch {
-	case r == nil || r.refreshUntil == 0 || !same(&r.family, family):
+	case r == nil || r.refreshUntil == 0:
+		return UnknownToken
+	case !same(&r.family, family) && proven(r.replaced, family):
+		return RotatedAway
+	case !same(&r.family, family):
 		return UnknownToken
 	case t >= r.refreshUntil:
 		return TimeOver
@@ -117,6 +121,13 @@ func refresh(tx *fsm.Tx, q *RefreshRequest) (*RefreshResult, error) {
 	}
 	now := tx.Now()
 	if refusal := r.refusal(&q.Family, now); refusal != 0 {
+		switch {
+		case refusal != RotatedAway:
+		case tx.Level() < fsm.RulesLevel:
+			refusal = UnknownToken
+		case q.Again != 0:
+			return nil, errExchanged
+		}
 		return &RefreshResult{Verdict: refusal}, nil
 	}
 	if find(r.refresh.current, &q.Token) == nil && !r.refresh.graceful(&q.Token, now) && !plant.On(plant.ForgiveReuse) {

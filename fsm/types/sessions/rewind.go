@@ -32,7 +32,12 @@ func (r *row) rewind(by fsm.Rewind) {
 	if r.accessEnd() <= by.From { // the idle timeout would be in the future again
 		r.until = min(r.until, by.From)
 	}
-	fsm.Move(by.Past, &r.created, &r.seen, &r.issued)
+	for _, t := range [...]*fsm.Time{&r.created, &r.seen, &r.issued} {
+		if *t > by.To { // keep its age, from which the idle timeout counts
+			*t = min(*t, by.From) - (by.From - by.To)
+		}
+	}
+	r.seen, r.issued = max(r.seen, r.created), max(r.issued, r.created)
 	fsm.Move(by.Deadline, &r.until, &r.refreshUntil)
 	for _, tokens := range [...][]token{r.access.current, r.access.exchanged, r.refresh.current, r.refresh.exchanged} {
 		for i := range tokens {

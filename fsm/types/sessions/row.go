@@ -13,6 +13,7 @@ type row struct {
 	kind          Kind
 	flagged       bool // an operator should look at it
 	stepUp        bool // not valid until its user has authenticated again
+	guest         bool // another person acts as the user, so it does not count for limits
 	attributes    bool // it has attributes, which are stored in their own row
 	created, seen fsm.Time
 	idle          fsm.Millis // maximum time without use, or 0 for no limit
@@ -21,7 +22,7 @@ type row struct {
 	issued        fsm.Time   // when tokens were last issued in exchange for others, or when the session was created
 	access        ring
 	lines         uint32  // number of lines so far, see token; for 0, see inherited.go
-	replaced      []proof // access tokens that were exchanged; their holders may still log out
+	replaced      []proof // access tokens and families that were exchanged; their holders may still log out
 	device        uint64  // hash of the device's fingerprint, or 0 if unknown
 	login         uint64  // hash of the login's name, or 0 if the session belongs to none
 	profile       []byte  // sealed: user, device and address
@@ -126,6 +127,9 @@ func (r *row) Append(dst []byte) []byte {
 		dst = append(dst, r.family[:]...)
 		dst = r.appendRing(dst, &r.refresh)
 	}
+	if r.guest {
+		dst = append(dst, 1)
+	}
 	return dst
 }
 
@@ -173,6 +177,9 @@ func decodeRow(b []byte) (fsm.Row, error) {
 		r.refreshUntil = decodeTime(&d, r.created)
 		r.family = decodeHash(&d)
 		r.refresh = r.decodeRing(&d)
+	}
+	if r.guest = len(d.Rest()) > 0; r.guest && d.Byte() != 1 {
+		d.Fail()
 	}
 	if r.kind < Web || r.kind > kinds || r.idle < 0 || r.life < 0 {
 		d.Fail()

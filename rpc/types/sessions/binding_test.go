@@ -119,7 +119,7 @@ func TestStepUpNeedsProof(t *testing.T) {
 		time.Sleep(time.Second)
 		token := m.Token
 		for _, proved := range []bool{false, true} {
-			next, err := c.Rotate(t.Context(), &pb.RotateSessionRequest{Token: token, StepUpDone: proved})
+			next, err := c.Rotate(t.Context(), &pb.RotateSessionRequest{Token: token, StepUpDone: proved, Device: fields("id", "b")})
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -97,6 +97,13 @@ func (s *service) planCreate(q *pb.CreateSessionRequest, w serve.Who) (serve.Ste
 	if q.MaxDevices != nil {
 		c.Devices = *q.MaxDevices
 	}
+	if serve.AllHaveLevel(s.node, fsm.RulesLevel) {
+		c.SessionsOfKind, c.DevicesOfKind = q.MaxSessions == nil && c.Sessions > 0, q.MaxDevices == nil && c.Devices > 0
+		c.Guest = q.Impersonator != ""
+	}
+	if q.Impersonator != "" {
+		c.Sessions, c.Devices, c.Evict = 0, 0, false
+	}
 	if c.Devices > 0 && c.Device == 0 {
 		return serve.Step{}, serve.Invalidf("the device is missing: it is required because users of %s sessions can have at most %d devices", policy.Type, c.Devices)
 	}
@@ -124,7 +131,7 @@ func (s *service) planCreate(q *pb.CreateSessionRequest, w serve.Who) (serve.Ste
 		if c.RefreshLife, err = timeoutMillis("refresh_timeout", q.RefreshTimeout, policy.Refresh, false); err != nil {
 			return serve.Step{}, err
 		}
-		t.refresh, t.family, t.both = secret(), familyOf(w), true
+		t.refresh, t.family, t.both = secret(), s.familyOf(w, c.User), true
 		c.Refresh, c.Family = t.refresh.Hash(), t.family.Hash()
 	} else if q.RefreshTimeout != nil {
 		return serve.Step{}, serve.Invalidf("refresh_timeout is only for sessions with remember_me")

@@ -2,10 +2,12 @@ package sessions
 
 import (
 	"context"
+	"crypto/hmac"
 	"crypto/sha256"
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"slices"
 
 	"google.golang.org/protobuf/proto"
 
@@ -90,13 +92,17 @@ func (s *service) planRefresh(q *pb.RefreshSessionRequest, w serve.Who) (serve.S
 	if err != nil {
 		return serve.Step{}, refuse(tokenReason(err))
 	}
-	return s.changing(q, w, keyOf(old.Session), func(k sessions.Key) serve.Step {
+	p, err := presentationOf(q.Ip, q.Device)
+	if err != nil {
+		return serve.Step{}, err
+	}
+	return s.presenting(q, w, keyOf(old.Session), p, func(k sessions.Key, _ []byte) serve.Step {
 		t := tokens{cluster: old.Cluster, access: secret(), refresh: secret(), family: old.Family, both: true}
 		c := sessions.RefreshRequest{
 			Session: k, Family: old.Family.Hash(), Token: old.Secret.Hash(), Access: t.access.Hash(), Next: t.refresh.Hash(),
 		}
 		c.Grace = s.policies.graces()
-		again := func(_ sessions.Key, at fsm.Time) fsm.Call {
+		again := func(_ *tokens, _ sessions.Key, at fsm.Time) fsm.Call {
 			c.Again = at
 			return call(sessions.OpRefresh, &c)
 		}
@@ -110,16 +116,61 @@ func (s *service) planRotate(q *pb.RotateSessionRequest, w serve.Who) (serve.Ste
 	if err != nil {
 		return serve.Step{}, refuse(tokenReason(err))
 	}
-	return s.changing(q, w, keyOf(old.Session), func(k sessions.Key) serve.Step {
+	p, err := presentationOf(q.Ip, q.Device)
+	if err != nil {
+		return serve.Step{}, err
+	}
+	return s.presenting(q, w, keyOf(old.Session), p, func(k sessions.Key, moved []byte) serve.Step {
 		t := tokens{cluster: old.Cluster, access: secret()}
 		c := sessions.RotateRequest{Session: k, Token: old.Secret.Hash(), Access: t.access.Hash(), Proved: q.StepUpDone}
-		return s.exchange(c.Session, call(sessions.OpRotate, &c), t, t.reissue)
+		if serve.AllHaveLevel(s.node, fsm.RulesLevel) {
+			t.refresh, t.family, t.both = secret(), s.familyOf(w, k.User), true
+			c.Refresh, c.Family = t.refresh.Hash(), t.family.Hash()
+		}
+		if q.StepUpDone {
+			c.Profile = moved
+		}
+		return s.exchange(c.Session, call(sessions.OpRotate, &c), t, (*tokens).reissue)
 	}), nil
+}
+
+// presenting is like changing, for a token that was presented as p says. Unless p is empty, it reads the session first and
+// checks its bindings. plan then also gets the sealed profile with the address and the device of p.
+func (s *service) presenting(q proto.Message, w serve.Who, k sessions.Key, p *presentation, plan func(k sessions.Key, moved []byte) serve.Step) serve.Step {
+	if !p.ip.IsValid() && p.hash == 0 {
+		return s.changing(q, w, k, func(k sessions.Key) serve.Step { return plan(k, nil) })
+	}
+	return serve.Step{Slot: k.User.Slot(), Complete: func(ctx context.Context, _ serve.Done) (proto.Message, error) {
+		repeated := w.Frame != nil || w.Key != ""
+		k, err := s.writable(ctx, k, repeated)
+		if err != nil {
+			return nil, err
+		}
+		profile := &pb.SessionProfile{}
+		i, err := s.attributesOf(ctx, k)
+		if err == nil {
+			err = s.openAs(i.Profile, k.User, profilePart, profile)
+		}
+		switch {
+		case err != nil && repeated:
+			return nil, fmt.Errorf("%w: read the session: %w", fsm.ErrOutcomeUnknown, err)
+		case err != nil:
+			return nil, err
+		case p.ip.IsValid() && !boundIPAllows(profile, p.ip):
+			return nil, refuse(reasonIP)
+		case p.hash != 0 && !boundDeviceAllows(profile, p.hash):
+			return nil, refuse(reasonDevice)
+		}
+		if w.Frame != nil {
+			ctx = serve.WithWho(ctx, w)
+		}
+		return serve.Run(ctx, s.node, q, plan(k, s.moved(k, profile, p)), sessions.TypeID)
+	}}
 }
 
 // exchange returns the step that exchanges tokens of a session for t. If its answer is lost, again returns the command
 // that issues t instead of the lost tokens.
-func (s *service) exchange(k sessions.Key, call fsm.Call, t tokens, again func(sessions.Key, fsm.Time) fsm.Call) serve.Step {
+func (s *service) exchange(k sessions.Key, call fsm.Call, t tokens, again func(*tokens, sessions.Key, fsm.Time) fsm.Call) serve.Step {
 	decode := func(r serve.Done) (*sessions.RefreshResult, error) {
 		if err := r.Err(); err != nil {
 			return nil, err
@@ -131,6 +182,7 @@ func (s *service) exchange(k sessions.Key, call fsm.Call, t tokens, again func(s
 		if made.Verdict != sessions.Valid {
 			return nil, refuse(verdictReasons[made.Verdict])
 		}
+		t.both = t.both && made.RefreshUntil != 0
 		return &made, nil
 	}
 	return serve.Step{
@@ -147,7 +199,7 @@ func (s *service) exchange(k sessions.Key, call fsm.Call, t tokens, again func(s
 			if err != nil {
 				return nil, err
 			}
-			if err := s.replace(ctx, k, again(k, r.At)); err != nil {
+			if err := s.replace(ctx, k, again(&t, k, r.At)); err != nil {
 				return nil, err
 			}
 			return t.message(k, made.Until, made.RefreshUntil), nil
@@ -155,9 +207,20 @@ func (s *service) exchange(k sessions.Key, call fsm.Call, t tokens, again func(s
 	}
 }
 
-// familyOf returns the secret that all refresh tokens of a session share. It is derived from the identity of the
-// request, so that a repeated request has the same one. This is safe because clients choose random ids and keys.
-func familyOf(w serve.Who) (s sessiontoken.Secret) {
+// familyOf returns the secret that all refresh tokens of a session share. A repeated request gets the same one. It depends
+// on a secret of the cluster, because callers choose the identities of their requests.
+func (s *service) familyOf(w serve.Who, user sessions.UserKey) sessiontoken.Secret {
+	identity := identityOf(w)
+	if !serve.AllHaveLevel(s.node, fsm.RulesLevel) { // a node with an older program may get the retry
+		return identity
+	}
+	mac := hmac.New(sha256.New, []byte(s.node.JoinSecret()))
+	mac.Write(slices.Concat([]byte("holdfast refresh family"), user[:], identity[:]))
+	return sessiontoken.Secret(mac.Sum(nil))
+}
+
+// identityOf returns a hash of what identifies a request and its retries, or random bytes if it cannot be repeated.
+func identityOf(w serve.Who) (s sessiontoken.Secret) {
 	switch {
 	case w.Frame != nil:
 		h := sha256.New()

@@ -238,7 +238,7 @@ func TestLogout(t *testing.T) {
 		revoked uint32
 	}{
 		{&pb.LogoutRequest{Token: a.Token}, 1}, {&pb.LogoutRequest{Token: a.Token}, 0}, {&pb.LogoutRequest{Token: b.Token, WholeLogin: true}, 2},
-		{&pb.LogoutRequest{Token: last.Token, Everywhere: true}, 0}, {&pb.LogoutRequest{Token: other.Token, Everywhere: true}, 1},
+		{&pb.LogoutRequest{Token: other.Token, Everywhere: true}, 1}, {&pb.LogoutRequest{Token: last.Token, Everywhere: true}, 0},
 	} {
 		if m, err := c.Logout(t.Context(), step.q); err != nil || m.Revoked != step.revoked {
 			t.Errorf("step %d: got %v, error %v; want %d ended sessions", i, m, err, step.revoked)

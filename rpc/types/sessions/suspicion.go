@@ -15,17 +15,11 @@ import (
 func (s *service) suspicion(i *sessions.Info, profile *pb.SessionProfile, p *presentation, now fsm.Time) (string, error) {
 	policy := s.policies.of(i.Kind)
 	sameDevice := p.hash == 0 || profile.DeviceHash == 0 || p.hash == profile.DeviceHash
-	if binding := profile.IpBinding; binding != "" && binding != bindingOff {
-		bound, err := parseIP(profile.Ip)
-		if err != nil {
-			return "", err
-		}
-		if !p.ip.IsValid() || (bound != p.ip && (binding == bindingExact || network(bound) != network(p.ip))) {
-			return "ip_mismatch", nil // also if the request has no address
-		}
-	}
-	if profile.DeviceBinding && (p.hash == 0 || p.hash != profile.DeviceHash) {
-		return "device_mismatch", nil
+	switch {
+	case !boundIPAllows(profile, p.ip):
+		return reasonIP, nil
+	case !boundDeviceAllows(profile, p.hash):
+		return reasonDevice, nil
 	}
 	// Requests that a binding refuses never get here. So a thief who tries a stolen token does not make the user's
 	// session suspicious.
@@ -42,7 +36,7 @@ func (s *service) suspicion(i *sessions.Info, profile *pb.SessionProfile, p *pre
 		moved = before != there && s.acts(i, policy.onNetwork, now)
 	}
 	switch {
-	case !sameDevice && s.acts(i, policy.onDevice, now):
+	case !sameDevice && s.acts(i, policy.onDevice, now) && !(moved && policy.onNetwork > policy.onDevice):
 		return s.suspect(i, sessions.DeviceChanged, policy.onDevice, profile, p), nil
 	// This does not use acts: the session may already have a flag because of the network change, but TwoNetworks is a
 	// stronger sign.
@@ -52,6 +46,26 @@ func (s *service) suspicion(i *sessions.Info, profile *pb.SessionProfile, p *pre
 		return s.suspect(i, sessions.NetworkChanged, policy.onNetwork, profile, p), nil
 	}
 	return "", nil
+}
+
+// Reasons why a binding refuses a token.
+const reasonIP, reasonDevice = "ip_mismatch", "device_mismatch"
+
+// boundIPAllows reports whether a session may be used from an address, which is invalid if it is not known.
+func boundIPAllows(profile *pb.SessionProfile, ip netip.Addr) bool {
+	if profile.IpBinding == "" || profile.IpBinding == bindingOff {
+		return true
+	}
+	bound, err := parseIP(profile.Ip)
+	if err != nil || !ip.IsValid() {
+		return false
+	}
+	return bound == ip || (profile.IpBinding == bindingSubnet && network(bound) == network(ip))
+}
+
+// boundDeviceAllows reports whether a session may be used on a device, whose hash is 0 if it is not known.
+func boundDeviceAllows(profile *pb.SessionProfile, hash uint64) bool {
+	return !profile.DeviceBinding || (hash != 0 && hash == profile.DeviceHash)
 }
 
 // ownAddress returns the field of the profile with the session's address of the same family as ip. Each family has its
@@ -96,17 +110,13 @@ func (s *service) acts(i *sessions.Info, act sessions.Act, now fsm.Time) bool {
 // suspect records a sign. It returns the reason why the token is not valid any more, or "".
 func (s *service) suspect(i *sessions.Info, sign sessions.Sign, act sessions.Act, profile *pb.SessionProfile, p *presentation) string {
 	q := sessions.MarkRequest{Session: i.Session, Sign: sign, Act: act}
-	if act != sessions.EndSession { // store the new address or device, so that the next request from there is not suspicious again
-		next := proto.Clone(profile).(*pb.SessionProfile)
-		if sign == sessions.DeviceChanged {
-			next.Device, next.DeviceHash = p.device, p.hash
-		} else {
-			*ownAddress(next, p.ip) = p.ip.String()
-		}
-		sealed, err := s.seal(next, i.Session.User, profilePart)
-		if err == nil && len(sealed) <= sessions.MaxProfile {
-			q.Profile = sealed
-		}
+	// After a flag, the next request from there is not suspicious again. A step-up must first be done from there.
+	switch {
+	case act != sessions.Flag:
+	case sign == sessions.DeviceChanged:
+		q.Profile = s.moved(i.Session, profile, &presentation{device: p.device, hash: p.hash})
+	default:
+		q.Profile = s.moved(i.Session, profile, &presentation{ip: p.ip})
 	}
 	s.uses.mark(q)
 	switch act {
@@ -116,4 +126,29 @@ func (s *service) suspect(i *sessions.Info, sign sessions.Sign, act sessions.Act
 		return verdictReasons[sessions.Ended]
 	}
 	return ""
+}
+
+// moved returns the sealed profile of a session that has moved to what p has of an address and a device. The profile keeps
+// the login's values, for searches. The result is nil if it cannot be stored.
+func (s *service) moved(k sessions.Key, profile *pb.SessionProfile, p *presentation) []byte {
+	next := proto.CloneOf(profile)
+	if own := ownAddress(next, p.ip); own != nil {
+		*own = p.ip.String()
+	}
+	if next.Ip != profile.Ip && next.LoginIp == "" {
+		next.LoginIp = profile.Ip
+	}
+	if p.hash != 0 && p.hash != profile.DeviceHash {
+		next.Device, next.DeviceHash = p.device, p.hash
+		if len(next.LoginDevice) == 0 {
+			next.LoginDevice = profile.Device
+		}
+	}
+	for _, loginDevice := range [...][]byte{next.LoginDevice, nil} { // two large devices do not fit
+		next.LoginDevice = loginDevice
+		if sealed, err := s.seal(next, k.User, profilePart); err == nil && len(sealed) <= sessions.MaxProfile {
+			return sealed
+		}
+	}
+	return nil
 }

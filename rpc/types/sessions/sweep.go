@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/base64"
 	"encoding/binary"
+	"errors"
 	"net/netip"
 	"strings"
 	"sync/atomic"
@@ -90,7 +91,7 @@ func parseFilter(q *pb.RevokeMatchingRequest) (*filter, error) {
 	return f, nil
 }
 
-func (f *filter) matches(i *sessions.Info, profile *pb.SessionProfile, device *structpb.Struct) bool {
+func (f *filter) matches(i *sessions.Info, profile *pb.SessionProfile, device, loginDevice *structpb.Struct) bool {
 	if (f.kind != 0 && i.Kind != f.kind) || (f.before != 0 && i.Created >= f.before) {
 		return false
 	}
@@ -100,14 +101,14 @@ func (f *filter) matches(i *sessions.Info, profile *pb.SessionProfile, device *s
 	if (f.service != "" && profile.Service != f.service) || (f.impersonated && profile.Impersonator == "") {
 		return false
 	}
-	if f.from.IsValid() {
-		first, _ := parseIP(profile.Ip) // if there is none, no prefix contains the result
-		other, _ := parseIP(profile.OtherIp)
-		if !f.from.Contains(first) && !f.from.Contains(other) {
-			return false
-		}
+	inRange := func(ip string) bool {
+		a, _ := parseIP(ip) // if there is none, no prefix contains the result
+		return f.from.Contains(a)
 	}
-	return f.device == "" || says(structpb.NewStructValue(device), f.device)
+	if f.from.IsValid() && !inRange(profile.Ip) && !inRange(profile.OtherIp) && !inRange(profile.LoginIp) {
+		return false
+	}
+	return f.device == "" || says(structpb.NewStructValue(device), f.device) || says(structpb.NewStructValue(loginDevice), f.device)
 }
 
 // says reports whether the text occurs in v or in a nested value. It ignores case; text must be lower case.
@@ -222,16 +223,16 @@ func (s *service) selects(f *filter, i *sessions.Info) (bool, error) {
 	if i.Session.User == ownUser {
 		return false, nil
 	}
-	profile, device := &pb.SessionProfile{}, &structpb.Struct{}
+	profile, device, loginDevice := &pb.SessionProfile{}, &structpb.Struct{}, &structpb.Struct{}
 	if f.device != "" || f.from.IsValid() || f.service != "" || f.impersonated {
 		if err := s.openAs(i.Profile, i.Session.User, profilePart, profile); err != nil {
 			return false, err
 		}
-		if err := proto.Unmarshal(profile.Device, device); err != nil {
+		if err := errors.Join(proto.Unmarshal(profile.Device, device), proto.Unmarshal(profile.LoginDevice, loginDevice)); err != nil {
 			return false, err
 		}
 	}
-	return f.matches(i, profile, device), nil
+	return f.matches(i, profile, device, loginDevice), nil
 }
 
 // scanPage returns the next page of sessions, and moves the cursor past them.

@@ -25,25 +25,16 @@ var errSessionID = serve.Invalidf("session_id is not the id of a session")
 // without a query. A plain call still queries the shard, for a session that does not exist. So response times do not
 // reveal what is wrong with a token.
 func (s *service) planValidate(q *pb.PresentedToken, w serve.Who) (serve.Step, error) {
-	var p presentation
-	var err error
-	if q.Ip != "" {
-		if p.ip, err = parseIP(q.Ip); err != nil {
-			return serve.Step{}, err
-		}
-	}
-	if len(q.Device) > 0 { // validate it, because it may be stored in the session
-		device := &structpb.Struct{}
+	var device *structpb.Struct
+	if len(q.Device) > 0 {
+		device = &structpb.Struct{}
 		if err := (proto.UnmarshalOptions{DiscardUnknown: true}).Unmarshal(q.Device, device); err != nil {
 			return serve.Step{}, serve.Invalidf("device: %v", err)
 		}
-		if err := checkDevice(device); err != nil {
-			return serve.Step{}, err
-		}
-		if p.device, err = encoded(device); err != nil {
-			return serve.Step{}, err
-		}
-		p.hash = deviceHash(device)
+	}
+	p, err := presentationOf(q.Ip, device)
+	if err != nil {
+		return serve.Step{}, err
 	}
 	var refusal *pb.HeldValidation
 	token, err := sessiontoken.Parse(q.Token, sessiontoken.Access, s.accepted())
@@ -75,7 +66,7 @@ func (s *service) planValidate(q *pb.PresentedToken, w serve.Who) (serve.Step, e
 			if own, err := s.owns(w.Principal, access.Read, &i); !own && i.Verdict != sessions.RotatedAway { // that verdict has no profile
 				return &pb.HeldValidation{Reason: verdictReasons[sessions.UnknownToken]}, err
 			}
-			return s.judged(&i, &p, r.At)
+			return s.judged(&i, p, r.At)
 		},
 	}, nil
 }
@@ -94,6 +85,25 @@ type presentation struct {
 	ip     netip.Addr
 	device []byte // encoded
 	hash   uint64 // of the device, 0 for none
+}
+
+// presentationOf checks an address and a device, because they may be stored in the session. Both are optional.
+func presentationOf(ip string, device *structpb.Struct) (_ *presentation, err error) {
+	p := &presentation{}
+	if ip != "" {
+		if p.ip, err = parseIP(ip); err != nil {
+			return nil, err
+		}
+	}
+	if len(device.GetFields()) == 0 {
+		return p, nil
+	}
+	if err := checkDevice(device); err != nil {
+		return nil, err
+	}
+	p.hash = deviceHash(device)
+	p.device, err = encoded(device)
+	return p, err
 }
 
 // judged returns the answer to a validation, from the shard's result and the address and device of the request.
@@ -168,12 +178,12 @@ func apiSession(h *pb.HeldSession) (*pb.Session, error) {
 		RefreshExpiresAt: serve.Timestamp(fsm.Time(h.RefreshExpiresAtMs)), Ip: p.Ip, OtherIp: p.OtherIp, IpBinding: p.IpBinding,
 		DeviceBinding: p.DeviceBinding, Login: p.Login, Service: p.Service, Impersonator: p.Impersonator, Flagged: h.Flagged,
 		StepUpRequired: h.StepUpRequired, AttributesVersion: h.AttributesVersion, IdleTimeout: float64(h.IdleTimeoutMs) / 1000,
-		Ended: h.Ended, EndedAt: serve.Timestamp(fsm.Time(h.EndedAtMs)),
+		LoginIp: p.LoginIp, Ended: h.Ended, EndedAt: serve.Timestamp(fsm.Time(h.EndedAtMs)),
 	}
 	for _, part := range [...]struct {
 		encoded []byte
 		to      **structpb.Struct
-	}{{p.Device, &m.Device}, {h.Attributes, &m.Attributes}} {
+	}{{p.Device, &m.Device}, {p.LoginDevice, &m.LoginDevice}, {h.Attributes, &m.Attributes}} {
 		if len(part.encoded) == 0 {
 			continue
 		}

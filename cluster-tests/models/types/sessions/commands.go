@@ -3,6 +3,7 @@ package sessions
 import (
 	"cmp"
 	"fmt"
+	"slices"
 	"time"
 
 	sdksessions "github.com/holdfastdb/holdfast/client/sessions"
@@ -39,7 +40,7 @@ func (s *model) command(m *models.Moment, op uint8) (request, func() (result, fs
 		return q, func() (result, fsm.Code) { return done(s.rotate(m, q)) }
 	case sessions.OpLogout:
 		q := &sessions.LogoutRequest{}
-		return q, func() (result, fsm.Code) { return done(s.logout(m, q)) }
+		return q, func() (result, fsm.Code) { return s.logout(m, q) }
 	case sessions.OpRevoke:
 		q := &sessions.RevokeRequest{}
 		return q, func() (result, fsm.Code) { return done(s.revoke(m, q.Sessions, q.Reason)) }
@@ -102,7 +103,13 @@ func (s *model) create(m *models.Moment, q *sessions.CreateRequest) (result, fsm
 		}
 	}
 	if len(excess(u.live, q.Device, most, int(q.Devices))) > 0 {
-		leave = excess(alive, q.Device, most, int(q.Devices))
+		counted := func(ofKind bool) []*login {
+			return slices.DeleteFunc(slices.Clone(alive), func(l *login) bool {
+				return l.guest || (ofKind && l.kind != q.Kind) || slices.Contains(leave, l)
+			})
+		}
+		leave = excess(counted(q.DevicesOfKind), q.Device, sessions.MaxSessions+1, int(q.Devices))
+		leave = append(leave, excess(counted(q.SessionsOfKind), q.Device, most, 0)...)
 		if len(leave) > 0 && !q.Evict {
 			return nil, fsm.Exhausted
 		}
@@ -115,7 +122,7 @@ func (s *model) create(m *models.Moment, q *sessions.CreateRequest) (result, fsm
 	}
 	l := &login{
 		key: sessions.Key{User: q.User, Number: m.ID()}, kind: q.Kind, device: q.Device, group: q.Login, created: m.Now, seen: m.Now, issued: m.Now,
-		idle: q.Idle, life: q.Life, until: m.Now + fsm.Time(q.Life), lines: 1,
+		idle: q.Idle, life: q.Life, until: m.Now + fsm.Time(q.Life), lines: 1, guest: q.Guest,
 	}
 	l.access.give(q.Access, l.lines, l.until)
 	if q.RefreshLife > 0 {
@@ -132,7 +139,8 @@ func (s *model) create(m *models.Moment, q *sessions.CreateRequest) (result, fsm
 	u.live = append(u.live, l)
 	s.happened(m, sdksessions.EventCreated, l.key, "")
 	look(m, storedKey('s', l.key), l.end())
-	if n := len(alive) - len(leave) + 1; n > most {
+	uncounted := func(l *login) bool { return l.guest || (q.SessionsOfKind && l.kind != q.Kind) }
+	if n := len(slices.DeleteFunc(alive, uncounted)) - len(leave) + 1; n > most {
 		s.violate("a user has %d sessions at entry %d, %d are allowed", n, m.Index, most)
 	}
 	return &sessions.CreateResult{Session: l.key, Until: l.until, RefreshUntil: l.refreshUntil, Evicted: uint32(len(leave))}, fsm.OK
@@ -214,6 +222,12 @@ func (s *model) touch(m *models.Moment, q *sessions.TouchRequest) result {
 
 func (s *model) exchange(m *models.Moment, q *sessions.RefreshRequest) (result, fsm.Code) {
 	l := s.find(q.Session, m.Now)
+	if l != nil && l.family != q.Family && slices.Contains(l.exchanged, q.Family) {
+		if q.Again != 0 {
+			return nil, fsm.Conflict
+		}
+		return &sessions.RefreshResult{Verdict: sessions.RotatedAway}, fsm.OK
+	}
 	if l == nil || l.refreshUntil == 0 || l.family != q.Family {
 		return &sessions.RefreshResult{Verdict: sessions.UnknownToken}, fsm.OK
 	}
@@ -266,6 +280,13 @@ func (s *model) rotate(m *models.Moment, q *sessions.RotateRequest) result {
 	}
 	s.happened(m, sdksessions.EventChanged, l.key, "")
 	end := presented.end
+	if l.refreshUntil != 0 && q.Family != (sessions.Hash{}) {
+		l.exchanged, l.family = append(l.exchanged, l.family), q.Family
+		for _, t := range l.refresh.list {
+			t.exchanged, t.end = true, m.Now
+		}
+		l.refresh.give(q.Refresh, presented.line, 0)
+	}
 	l.replace(m.Now, func(*sessionToken) bool { return true })
 	for _, t := range l.access.list { // including tokens in their grace
 		t.end = min(t.end, m.Now)
@@ -278,13 +299,24 @@ func (s *model) rotate(m *models.Moment, q *sessions.RotateRequest) result {
 	return &sessions.RefreshResult{Verdict: sessions.Valid, Until: end, RefreshUntil: l.refreshUntil}
 }
 
-func (s *model) logout(m *models.Moment, q *sessions.LogoutRequest) result {
+func (s *model) logout(m *models.Moment, q *sessions.LogoutRequest) (result, fsm.Code) {
 	l := s.all[q.Session]
 	r := &sessions.LogoutResult{Verdict: l.told(q.Token, m.Now)}
 	if r.Verdict == sessions.RotatedAway || (l != nil && l.ended == 0 && l.refreshUntil != 0 && q.Token == l.family) {
 		r.Verdict = sessions.Valid // any token of a session ends it
 	}
 	switch {
+	case r.Verdict == sessions.Ended && (q.Scope == sessions.Everywhere || (q.Scope == sessions.WholeLogin && l.group != 0)):
+		others := &sessions.RevokeUserRequest{User: q.Session.User, Reason: sessions.LoggedOut}
+		if q.Scope == sessions.WholeLogin {
+			others.Login = l.group
+		}
+		active := func(o *login) bool { return o.over(m.Now) == 0 && (others.Login == 0 || o.group == others.Login) }
+		if l.lapsed {
+			l.lapsed, r.Ended = false, *s.revokeUser(m, others)
+		} else if slices.ContainsFunc(s.user(q.Session.User).live, active) {
+			return nil, fsm.Conflict
+		}
 	case r.Verdict == sessions.UnknownToken || r.Verdict == sessions.Ended:
 	case q.Scope == sessions.Everywhere:
 		r.Ended = *s.revokeUser(m, &sessions.RevokeUserRequest{User: q.Session.User, Reason: sessions.LoggedOut})
@@ -293,7 +325,7 @@ func (s *model) logout(m *models.Moment, q *sessions.LogoutRequest) result {
 	default:
 		r.Ended = *s.revoke(m, []sessions.Key{q.Session}, sessions.LoggedOut)
 	}
-	return r
+	return r, fsm.OK
 }
 
 func (s *model) revoke(m *models.Moment, keys []sessions.Key, reason sessions.Reason) *sessions.Count {

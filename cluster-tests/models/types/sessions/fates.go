@@ -178,7 +178,7 @@ func (f *fates) note(op *history.Op) {
 		if counted {
 			f.ended(in.Session, op)
 		}
-		if in.Everywhere || (in.WholeLogin && in.Login != "") { // a logout of an ended session ends no others
+		if in.Everywhere || (in.WholeLogin && in.Login != "") {
 			login := in.Login
 			if in.Everywhere {
 				login = ""

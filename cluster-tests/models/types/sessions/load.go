@@ -384,11 +384,12 @@ func (l *load) users() (names []string) {
 	return names
 }
 
-// MayFail implements models.Refuser: the user has too many sessions, another caller changed the attributes first, or
-// the saved session was deleted.
+// MayFail implements models.Refuser: the user has too many sessions, another caller changed the attributes first, the
+// saved session was deleted, or a session that was ended tries to end others.
 func (l *load) MayFail(op *history.Op) bool {
 	in, ok := op.Input.(Op)
-	return ok && ((in.Kind == KindLogin && in.Most+in.MostDevices > 0 && !in.Evict) || in.Kind == KindSet || in.Kind == KindSave)
+	full := in.Kind == KindLogin && in.Most+in.MostDevices > 0 && !in.Evict
+	return ok && (full || in.Kind == KindSet || in.Kind == KindSave || in.Everywhere || in.WholeLogin)
 }
 
 // Finish implements models.Finisher: it compares the listed and counted sessions with the answers to callers.

@@ -18,6 +18,7 @@ const (
 	lookedForged   = "validations of forged tokens"
 	lookedAtOnce   = "logins of users with a session limit"
 	lookedOld      = "refreshes with tokens whose grace had ended"
+	lookedRotated  = "refreshes with tokens from before a rotation"
 	lookedVersions = "versions of session attributes"
 	lookedSaved    = "uses of saved sessions after an acknowledged deletion"
 	lookedKept     = "reads of saved sessions that must exist"
@@ -54,6 +55,7 @@ func judgeSessions(ops []history.Op) models.Judged {
 	}
 	f.judgeNumbers(&j)
 	judgeRefreshes(&j, ops)
+	judgeRotations(&j, ops)
 	judgeVersions(&j, ops)
 	judgeSaved(&j, ops)
 	f.judgeWatches(&j, ops)
@@ -181,6 +183,32 @@ func judgeRefreshes(j *models.Judged, ops []history.Op) {
 			if out.Reason == "" {
 				report(j, &ops[i], "a refresh token is accepted %s after it was exchanged", since)
 			}
+		}
+	}
+}
+
+// judgeRotations checks that no refresh token is accepted after a rotation that began when the token was already issued.
+func judgeRotations(j *models.Judged, ops []history.Op) {
+	issued := make(map[string]time.Duration)    // by refresh token
+	rotations := make(map[string][]*history.Op) // by session
+	for i := range ops {
+		if in, out, ok := sessionOp(&ops[i]); ok && out.Refresh != "" {
+			issued[out.Refresh] = ops[i].Return
+			if in.Kind == KindRotate {
+				rotations[in.Session] = append(rotations[in.Session], &ops[i])
+			}
+		}
+	}
+	for i := range ops {
+		in, out, ok := sessionOp(&ops[i])
+		at, known := issued[in.Token]
+		between := func(rotation *history.Op) bool { return at < rotation.Call && rotation.Return < ops[i].Call }
+		if !ok || !known || in.Kind != KindRefresh || !slices.ContainsFunc(rotations[in.Session], between) {
+			continue
+		}
+		j.Looked[lookedRotated]++
+		if out.Reason == "" {
+			report(j, &ops[i], "a refresh token from before a rotation is accepted")
 		}
 	}
 }

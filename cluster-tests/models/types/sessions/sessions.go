@@ -62,7 +62,8 @@ type login struct {
 	family        sessions.Hash
 	refresh       sessionTokens
 	lines         int             // how many lines of tokens there are; see sessionToken
-	exchanged     []sessions.Hash // the last access tokens that were replaced, newest last
+	exchanged     []sessions.Hash // the last access tokens and families that were replaced, newest last
+	guest         bool
 	flagged       bool
 	stepUp        bool
 	version       uint64 // of the attributes
@@ -74,6 +75,7 @@ type login struct {
 	endedAt    fsm.Time
 	endedTold  time.Duration // on the clock of the history
 	remembered bool          // in its user's history
+	lapsed     bool          // it has ended by itself, and its tokens have not ended others since
 }
 
 // holder is a user: its active sessions, oldest first, and the ended ones in its history, in the order of their ends.
@@ -174,7 +176,7 @@ func (s *model) end(m *models.Moment, l *login, reason sessions.Reason) {
 	if reason == sessions.Erased {
 		return
 	}
-	l.remembered = true
+	l.remembered, l.lapsed = true, reason == sessions.Idle || reason == sessions.Expired || reason == sessions.Evicted
 	look(m, storedKey('e', l.key), m.Now+longestAgo)
 	if u.past = append(u.past, l); len(u.past) > mostPast {
 		u.past[0].remembered = false

@@ -269,10 +269,15 @@ func (c *crowd) exchange(by *models.Process, p *pass, token string) (Answer, err
 
 func (c *crowd) rotate(by *models.Process, p *pass) error {
 	token := one(by, p.tokens)
-	return c.do(by, Op{Kind: KindRotate, User: p.user, Session: p.id, Token: token}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
+	out, err := c.ask(by, Op{Kind: KindRotate, User: p.user, Session: p.id, Token: token}, func(ctx context.Context, s *sessions.Sessions) (Answer, error) {
 		t, err := s.Rotate(ctx, token)
 		return given(t), err
 	})
+	if err != nil || out.Refresh == "" || len(p.refresh) == 0 {
+		return err
+	}
+	time.Sleep(time.Millisecond)
+	return c.refresh(by, p) // with a token from before
 }
 
 func (c *crowd) logout(by *models.Process, p *pass, token string, everywhere bool) error {

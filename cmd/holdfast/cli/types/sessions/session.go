@@ -213,9 +213,13 @@ func newValidate(c *cli.CLI) *cobra.Command {
 			})
 		},
 	}
-	cmd.Flags().StringVar(&q.Ip, "ip", "", "IP address from which the token was presented")
-	cmd.Flags().StringArrayVar(&device, "device", nil, "NAME=VALUE of the device on which it was presented")
+	originFlags(cmd, &q.Ip, &device)
 	return cmd
+}
+
+func originFlags(cmd *cobra.Command, ip *string, device *[]string) {
+	cmd.Flags().StringVar(ip, "ip", "", "IP address from which the token was presented")
+	cmd.Flags().StringArrayVar(device, "device", nil, "NAME=VALUE of the device on which it was presented")
 }
 
 func printValidation(c *cli.CLI, r *pb.ValidateSessionResponse) error {
@@ -242,19 +246,23 @@ func printValidation(c *cli.CLI, r *pb.ValidateSessionResponse) error {
 }
 
 func newRefresh(c *cli.CLI) *cobra.Command {
-	return &cobra.Command{
+	q := &pb.RefreshSessionRequest{}
+	var device []string
+	cmd := &cobra.Command{
 		Use: "refresh REFRESH_TOKEN", Short: "Exchange a refresh token for a new pair of tokens",
 		Long: `refresh exchanges a refresh token for new tokens. The old refresh token stays valid for the refresh grace of the session's
 type (10 seconds by default), because other browser tabs may still use it. If it is used after that, it was probably
 stolen, and the session ends.`,
 		Example: "  holdfast session refresh - < refresh-token.txt", Args: cobra.ExactArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			token, err := tokenArg(args[0])
-			if err != nil {
+		RunE: func(cmd *cobra.Command, args []string) (err error) {
+			if q.RefreshToken, err = tokenArg(args[0]); err != nil {
+				return err
+			}
+			if q.Device, err = pairs("device", device, false); err != nil {
 				return err
 			}
 			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
-				r, err := s.Refresh(ctx, &pb.RefreshSessionRequest{RefreshToken: token})
+				r, err := s.Refresh(ctx, q)
 				if err != nil {
 					return err
 				}
@@ -262,17 +270,23 @@ stolen, and the session ends.`,
 			})
 		},
 	}
+	originFlags(cmd, &q.Ip, &device)
+	return cmd
 }
 
 func newRotate(c *cli.CLI) *cobra.Command {
 	q := &pb.RotateSessionRequest{}
+	var device []string
 	cmd := &cobra.Command{
-		Use: "rotate TOKEN", Short: "Replace an access token and invalidate the old one at once, for example when privileges change",
+		Use: "rotate TOKEN", Short: "Replace all tokens of a session at once, for example when privileges change",
 		Example: `  holdfast session rotate - < token.txt
-  holdfast session rotate - --step-up-done`,
+  holdfast session rotate - --step-up-done --ip 192.0.2.7 --device id=laptop`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
 			if q.Token, err = tokenArg(args[0]); err != nil {
+				return err
+			}
+			if q.Device, err = pairs("device", device, false); err != nil {
 				return err
 			}
 			return withSessions(c, cmd, func(ctx context.Context, s pb.SessionsClient) error {
@@ -284,7 +298,8 @@ func newRotate(c *cli.CLI) *cobra.Command {
 			})
 		},
 	}
-	cmd.Flags().BoolVar(&q.StepUpDone, "step-up-done", false, "the user has authenticated again: clear the session's flag")
+	cmd.Flags().BoolVar(&q.StepUpDone, "step-up-done", false, "the user has authenticated again: clear the session's flag, and adopt --ip and --device")
+	originFlags(cmd, &q.Ip, &device)
 	return cmd
 }
 

@@ -55,6 +55,8 @@ func sheet(s *pb.Session) *cli.Table {
 	row("device", structText(s.Device))
 	row("ip", s.Ip)
 	row("other ip", s.OtherIp)
+	row("ip at login", s.LoginIp)
+	row("device at login", structText(s.LoginDevice))
 	row("ip binding", s.IpBinding)
 	if s.DeviceBinding {
 		row("device binding", "on")

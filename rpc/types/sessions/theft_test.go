@@ -1,0 +1,189 @@
+package sessions
+
+import (
+	"fmt"
+	"net/http"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+func inVirtualTime(t *testing.T, test func(t *testing.T, c *small)) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newSmall(t, nil)
+		defer c.Close()
+		test(t, c)
+	})
+}
+
+func wantError(t *testing.T, what string, err error, text string) {
+	t.Helper()
+	if !strings.Contains(fmt.Sprint(err), text) {
+		t.Errorf("%s: got the error %v, want %q", what, err, text)
+	}
+}
+
+func (c *small) rotated(t *testing.T, q *pb.RotateSessionRequest) *pb.SessionTokens {
+	t.Helper()
+	m, err := c.Rotate(t.Context(), q)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return m
+}
+
+func TestARotationReplacesAllRefreshTokens(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T, c *small) {
+		first := c.login("ann", func(q *pb.CreateSessionRequest) { q.RememberMe = true })
+		owner, thief := refreshed(t, c, *first.RefreshToken), refreshed(t, c, *first.RefreshToken)
+		next := c.rotated(t, &pb.RotateSessionRequest{Token: owner.Token})
+		for _, old := range []*pb.SessionTokens{first, owner, thief} {
+			_, err := c.Refresh(t.Context(), &pb.RefreshSessionRequest{RefreshToken: *old.RefreshToken})
+			wantError(t, "refresh with an earlier token", err, "rotated")
+		}
+		if reason := c.reason(refreshed(t, c, next.GetRefreshToken()).GetToken()); reason != "" {
+			t.Errorf("after a refresh with the new token: got the reason %q", reason)
+		}
+		if r, err := c.Logout(t.Context(), &pb.LogoutRequest{RefreshToken: *owner.RefreshToken}); r.GetRevoked() != 1 {
+			t.Errorf("logout with an earlier refresh token: got %v, %v", r, err)
+		}
+		if m := c.rotated(t, &pb.RotateSessionRequest{Token: c.login("bob").Token}); m.RefreshToken != nil {
+			t.Error("a session without remember_me got a refresh token")
+		}
+	})
+}
+
+func TestARepeatedRotationGetsARefreshTokenThatWorks(t *testing.T) {
+	for _, where := range []string{"", `,"ip":"192.0.2.7"`} {
+		inVirtualTime(t, func(t *testing.T, c *small) {
+			body := fmt.Sprintf(`{"token":%q%s}`, c.login("ann", func(q *pb.CreateSessionRequest) { q.RememberMe = true }).Token, where)
+			var tokens []string
+			for range 2 {
+				_, m := c.REST(http.MethodPost, "/api/v1/sessions/rotate", body, "Idempotency-Key", "k")
+				tokens = append(tokens, text(m["refresh_token"]))
+			}
+			for _, token := range tokens {
+				refreshed(t, c, token)
+			}
+		})
+	}
+}
+
+func TestABindingRefusesAnExchangeFromElsewhere(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T, c *small) {
+		m := c.login("ann", func(q *pb.CreateSessionRequest) {
+			q.RememberMe, q.Ip, q.IpBinding, q.Device, q.DeviceBinding = true, "192.0.2.7", bindingSubnet, fields("id", "a"), true
+		})
+		_, err := c.Refresh(t.Context(), &pb.RefreshSessionRequest{RefreshToken: *m.RefreshToken, Ip: "198.51.100.1"})
+		wantError(t, "refresh", err, reasonIP)
+		_, err = c.Rotate(t.Context(), &pb.RotateSessionRequest{Token: m.Token, StepUpDone: true, Device: fields("id", "b")})
+		wantError(t, "step-up", err, reasonDevice)
+		time.Sleep(time.Minute)
+		if _, err := c.Refresh(t.Context(), &pb.RefreshSessionRequest{RefreshToken: *m.RefreshToken, Ip: "192.0.2.8", Device: fields("id", "a")}); err != nil {
+			t.Errorf("refresh from the own network: %v", err)
+		}
+	})
+}
+
+func TestOnlyAStepUpFromThereAdoptsADeviceOrANetwork(t *testing.T) {
+	const home, away = "192.0.2.7", "198.51.100.1"
+	for _, there := range []*pb.RotateSessionRequest{{Ip: home, Device: fields("id", "thief")}, {Ip: away, Device: fields("id", "laptop")}} {
+		inVirtualTime(t, func(t *testing.T, c *small) {
+			if _, err := c.PutPolicy(t.Context(), &pb.PutSessionPolicyRequest{Type: "web", OnNetworkChange: "step_up"}); err != nil {
+				t.Fatal(err)
+			}
+			m := c.login("ann", func(q *pb.CreateSessionRequest) { q.Ip, q.Device = home, fields("id", "laptop") })
+			want := func(what string, where func(*pb.ValidateSessionRequest), reason string) {
+				t.Helper()
+				if got := c.reason(m.Token, where); got != reason {
+					t.Errorf("%s: got the reason %q, want %q", what, got, reason)
+				}
+				time.Sleep(time.Minute)
+			}
+			want("there", from(there.Ip, there.Device), "step_up_required")
+			m = c.rotated(t, &pb.RotateSessionRequest{Token: m.Token, StepUpDone: true})
+			want("at home after a step-up", from(home, fields("id", "laptop")), "")
+			want("there after a step-up at home", from(there.Ip, there.Device), "step_up_required")
+			m = c.rotated(t, &pb.RotateSessionRequest{Token: m.Token, StepUpDone: true, Ip: there.Ip, Device: there.Device})
+			want("there after a step-up there", from(there.Ip, there.Device), "")
+			found, err := c.Search(t.Context(), &pb.SearchSessionsRequest{IpRange: home + "/32", Device: "laptop"})
+			if len(found.GetSessions()) != 1 || (found.Sessions[0].LoginIp == "") == (found.Sessions[0].LoginDevice == nil) {
+				t.Errorf("search by the login's values: got %v, %v, want the session with the one value that has changed", found, err)
+			}
+		})
+	}
+}
+
+func TestTheScopeOfALogoutIsNeverDroppedSilently(t *testing.T) {
+	for _, scope := range []*pb.LogoutRequest{{WholeLogin: true}, {Everywhere: true}} {
+		inVirtualTime(t, func(t *testing.T, c *small) {
+			shared := func(q *pb.CreateSessionRequest) { q.Login = "sso" }
+			idle := c.login("ann", shared, func(q *pb.CreateSessionRequest) { q.IdleTimeout = new(1.0) })
+			revoked := c.login("ann", shared)
+			c.login("ann", shared)
+			c.REST(http.MethodDelete, "/api/v1/sessions/"+revoked.SessionId, "")
+			time.Sleep(time.Minute)
+			c.Of("ann").SweepUntil(fsm.Time(time.Now().UnixMilli()))
+			logout := func(m *pb.SessionTokens, ended uint32, refusal string) {
+				t.Helper()
+				scope.Token = m.Token
+				r, err := c.Logout(t.Context(), scope)
+				if wantError(t, "logout", err, refusal); r.GetRevoked() != ended {
+					t.Errorf("got %d ended sessions, want %d", r.GetRevoked(), ended)
+				}
+			}
+			logout(revoked, 0, "other sessions are still active")
+			logout(idle, 1, "<nil>")
+			logout(idle, 0, "<nil>")
+			c.login("ann", shared)
+			logout(idle, 0, "other sessions are still active")
+		})
+	}
+}
+
+func TestTheLimitsOfAPolicyCountItsTypeAndNoImpersonator(t *testing.T) {
+	one := new(uint32(1))
+	for _, policy := range []*pb.PutSessionPolicyRequest{{MaxSessions: one}, {MaxDevices: one}} {
+		inVirtualTime(t, func(t *testing.T, c *small) {
+			policy.Type, policy.OnLimit = "web", onLimitEvict
+			if _, err := c.PutPolicy(t.Context(), policy); err != nil {
+				t.Fatal(err)
+			}
+			for i, step := range []struct {
+				kind, impersonator string
+				most               *uint32
+				evicted            uint32
+			}{{kind: "mobile"}, {kind: "api"}, {}, {impersonator: "support"}, {evicted: 1}, {most: one, evicted: 3}} {
+				m := c.login("ann", func(q *pb.CreateSessionRequest) {
+					q.Type, q.Impersonator, q.MaxSessions, q.Device = step.kind, step.impersonator, step.most, fields("id", fmt.Sprint(i))
+				})
+				if m.Evicted != step.evicted {
+					t.Errorf("login %d: got %d evicted sessions, want %d", i, m.Evicted, step.evicted)
+				}
+			}
+		})
+	}
+}
+
+func TestNoPartOfARefreshTokenFollowsFromWhatACallerChooses(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T, c *small) {
+		w := serve.Who{Key: "login-1042"}
+		families := map[sessiontoken.Secret]bool{
+			identityOf(w): true, c.sessions.familyOf(w, userKey("ann")): true, c.sessions.familyOf(w, userKey("bob")): true,
+			(&service{node: otherSecret{c.Cluster}}).familyOf(w, userKey("ann")): true,
+		}
+		if len(families) != 4 {
+			t.Error("the family does not depend on the user and on the secret of the cluster")
+		}
+	})
+}
+
+type otherSecret struct{ serve.Node }
+
+func (otherSecret) JoinSecret() string { return "another" }
