@@ -232,8 +232,8 @@ func (l *Limits) Status(ctx context.Context, q Request) ([]State, error) {
 	return states(r.Policies), nil
 }
 
-// Reset restores the full quota of the limits that apply to the request, or of the policy that it names. It returns the
-// number of limits that were reset.
+// Reset restores the full quota of the limits that apply to the request, or of the policy that it names. A request with
+// only a Client resets all counters of that client. Reset returns the number of limits that were reset.
 func (l *Limits) Reset(ctx context.Context, q Request) (int, error) {
 	if err := q.fit(); err != nil {
 		return 0, err
@@ -322,6 +322,17 @@ func (l *Limits) Release(ctx context.Context, q Request, token string) error {
 	}
 	var answer pb.ReleaseResponse
 	return l.call(ctx, q.key(), methodRelease, &pb.ReleaseRequest{ReleaseToken: token}, &answer)
+}
+
+// IsOutage reports whether an error of a check means that the cluster cannot decide at the moment. Other errors, such as a
+// missing grant, last until a person acts. A service that lets requests pass after those has no limits any more.
+func IsOutage(err error) bool {
+	for _, lasting := range [...]error{conn.ErrInvalid, conn.ErrNotFound, conn.ErrConflict, conn.ErrUnauthenticated, conn.ErrPermission, conn.ErrHandshake} {
+		if errors.Is(err, lasting) {
+			return false
+		}
+	}
+	return err != nil
 }
 
 func decision(r *pb.CheckResponse) Decision {

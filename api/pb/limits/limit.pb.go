@@ -831,6 +831,7 @@ func (x *LimitedClient) GetShadowDenied() float64 {
 	return 0
 }
 
+// LimitResetRequest selects the limits that apply to a request. With only a client_id, it selects all counters of that client.
 type LimitResetRequest struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	ClientId string                 `protobuf:"bytes,1,opt,name=client_id,json=clientId,proto3" json:"client_id,omitempty"`

@@ -7,8 +7,10 @@
 package grpclimit
 
 import (
+	"cmp"
 	"context"
 	"errors"
+	"log/slog"
 	"net/http"
 	"strings"
 
@@ -22,6 +24,7 @@ import (
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/client/limits/httplimit"
+	"github.com/holdfastdb/holdfast/client/limits/internal/slots"
 )
 
 // Key returns the request to check for a call. If it returns false, the call is not limited.
@@ -46,71 +49,82 @@ type Limiter struct {
 	Key    Key
 	// Leased uses leased tokens, which saves most round trips; see limits.Limits.Async.
 	Leased bool
-	// FailClosed refuses calls while the cluster is unavailable. By default they are allowed.
+	// FailClosed refuses calls while the cluster is unavailable. By default they are allowed. Errors that are no outage
+	// always refuse the call; see limits.IsOutage.
 	FailClosed bool
+	// Logger logs calls that could not be checked. If it is nil, slog.Default() does.
+	Logger *slog.Logger
 }
 
 // New returns a limiter with the default settings.
 func New(l *limits.Limits, key Key) *Limiter { return &Limiter{Limits: l, Key: key} }
 
 // Unary is a grpc.UnaryServerInterceptor.
-func (l *Limiter) Unary(ctx context.Context, q any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
-	headers, err := l.decide(ctx, info.FullMethod)
-	if len(headers) > 0 {
-		_ = grpc.SetTrailer(ctx, headers) // cannot fail within a call
-	}
-	if err != nil {
-		return nil, err
-	}
-	return handle(ctx, q)
-}
-
-// Stream is a grpc.StreamServerInterceptor. It limits the number of new streams, not of messages.
-func (l *Limiter) Stream(srv any, st grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
-	headers, err := l.decide(st.Context(), info.FullMethod)
-	if len(headers) > 0 {
-		st.SetTrailer(headers)
-	}
-	if err != nil {
+func (l *Limiter) Unary(ctx context.Context, q any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (r any, _ error) {
+	setTrailer := func(md metadata.MD) { _ = grpc.SetTrailer(ctx, md) } // cannot fail within a call
+	err := l.limit(ctx, info.FullMethod, setTrailer, func() (err error) {
+		r, err = handle(ctx, q)
 		return err
-	}
-	return handle(srv, st)
+	})
+	return r, err
 }
 
-func (l *Limiter) decide(ctx context.Context, method string) (metadata.MD, error) {
+// Stream is a grpc.StreamServerInterceptor. It limits the number of streams, not of messages.
+func (l *Limiter) Stream(srv any, st grpc.ServerStream, info *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
+	return l.limit(st.Context(), info.FullMethod, st.SetTrailer, func() error { return handle(srv, st) })
+}
+
+// limit calls handle if the limits allow a call. It frees the slots of concurrency limits when handle returns or panics.
+func (l *Limiter) limit(ctx context.Context, method string, setTrailer func(metadata.MD), handle func() error) error {
 	q, limited := l.Key(ctx, method)
 	if !limited {
-		return nil, nil
+		return handle()
 	}
-	decide := l.Limits.Check
+	decide, log := l.Limits.Check, cmp.Or(l.Logger, slog.Default())
 	if l.Leased {
 		decide = l.Limits.Async
 	}
 	d, err := decide(ctx, q)
 	switch {
 	case err != nil && ctx.Err() != nil: // callers must not bypass the limit by canceling early
-		return nil, status.FromContextError(ctx.Err()).Err()
+		return status.FromContextError(ctx.Err()).Err()
 	case errors.Is(err, client.ErrInvalid): // or by sending invalid values
-		return nil, status.Errorf(codes.InvalidArgument, "the call cannot be rate limited: %v", err)
+		return status.Errorf(codes.InvalidArgument, "the call cannot be rate limited: %v", err)
+	case err != nil && !limits.IsOutage(err):
+		log.Error("cannot check the rate limit, call refused", "error", err)
+		return status.Error(codes.Internal, "the rate limits of this service are not set up correctly")
 	case err != nil && l.FailClosed:
-		return nil, status.Errorf(codes.Unavailable, "cannot check the rate limit: %v", err)
+		return status.Errorf(codes.Unavailable, "cannot check the rate limit: %v", err)
 	case err != nil:
-		return nil, nil //nolint:nilerr // by default, calls are allowed while the cluster is unavailable
+		log.Warn("cannot check the rate limit, call allowed", "error", err)
+		return handle()
 	}
+	if md := trailers(&d); len(md) > 0 {
+		setTrailer(md)
+	}
+	if !d.Allowed {
+		return denial(&d)
+	}
+	defer slots.Release(ctx, l.Limits, q, &d, log)
+	return handle()
+}
+
+func trailers(d *limits.Decision) metadata.MD {
 	h := make(http.Header)
-	httplimit.SetHeaders(h, &d)
+	httplimit.SetHeaders(h, d)
 	md := metadata.MD{}
 	for name, values := range h {
 		md[strings.ToLower(name)] = values
 	}
-	if d.Allowed {
-		return md, nil
-	}
+	return md
+}
+
+func denial(d *limits.Decision) error {
 	s := status.New(codes.ResourceExhausted, "rate limit exceeded")
 	if d.RetryAfter >= 0 {
 		if with, err := s.WithDetails(&errdetails.RetryInfo{RetryDelay: durationpb.New(d.RetryAfter)}); err == nil {
 			s = with
 		}
 	}
-	return md, s.Err()
+	return s.Err()
 }

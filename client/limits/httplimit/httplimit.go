@@ -16,6 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/clientip"
 	"github.com/holdfastdb/holdfast/client/limits"
+	"github.com/holdfastdb/holdfast/client/limits/internal/slots"
 	"github.com/holdfastdb/holdfast/internal/protocol/limits/limitheader"
 )
 
@@ -58,18 +59,19 @@ type Limiter struct {
 	Leased bool
 	// OnError handles a request whose limit cannot be checked, because the cluster is unavailable. If it is nil, such
 	// requests are allowed, so that the service does not depend on the limiter. Requests with invalid values get status
-	// 400 instead.
+	// 400 instead, and other errors that are no outage get 500; see limits.IsOutage.
 	OnError func(w http.ResponseWriter, r *http.Request, err error, next http.Handler)
-	// Logger logs requests that could not be checked. By default nothing is logged.
+	// Logger logs requests that could not be checked. The default is slog.Default().
 	Logger *slog.Logger
 }
 
 // New returns a middleware with the default settings.
 func New(l *limits.Limits, key Key) *Limiter {
-	return &Limiter{Limits: l, Key: key, Logger: slog.New(slog.DiscardHandler)}
+	return &Limiter{Limits: l, Key: key, Logger: slog.Default()}
 }
 
-// Wrap returns a handler that checks the limit of each request before it calls next.
+// Wrap returns a handler that checks the limit of each request before it calls next. It frees the slots of concurrency
+// limits when next returns or panics.
 func (l *Limiter) Wrap(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		q, limited := l.Key(r)
@@ -90,6 +92,10 @@ func (l *Limiter) Wrap(next http.Handler) http.Handler {
 			l.Logger.Info("request refused: its values are invalid for a rate limit", "error", err)
 			problem(w, http.StatusBadRequest, map[string]any{"detail": "the request cannot be rate limited: " + err.Error()})
 			return
+		case err != nil && !limits.IsOutage(err):
+			l.Logger.Error("cannot check the rate limit, request refused", "error", err)
+			problem(w, http.StatusInternalServerError, map[string]any{"detail": "the rate limits of this service are not set up correctly"})
+			return
 		case err != nil && l.OnError != nil:
 			l.OnError(w, r, err, next)
 			return
@@ -103,6 +109,7 @@ func (l *Limiter) Wrap(next http.Handler) http.Handler {
 			deny(w, &d)
 			return
 		}
+		defer slots.Release(r.Context(), l.Limits, q, &d, l.Logger)
 		next.ServeHTTP(w, r)
 	})
 }

@@ -81,6 +81,32 @@ func (p *Params) zoned(now fsm.Time) (start, end fsm.Time) {
 	return aligned(now, p.Window, -fsm.Millis(p.Begin))
 }
 
+// number returns the number of the window that contains t. length is ignored for months and years.
+func (c Calendar) number(t fsm.Time, length fsm.Millis) int64 {
+	year, month := civil(floorDiv(int64(t), day))
+	switch c {
+	case Month:
+		return year*12 + month - 1
+	case Year:
+		return year
+	case Week:
+		return floorDiv(int64(t)+mondayOffset, week)
+	}
+	return floorDiv(int64(t), length)
+}
+
+// after returns the start of the nth window after the one that begins at start, at most maxExpiry.
+func (c Calendar) after(start fsm.Time, n int64, length fsm.Millis) fsm.Time {
+	to := c.number(start, length) + min(n, int64(maxExpiry)/day)
+	switch c {
+	case Month:
+		return min(monthStart(to/12, to%12+1), maxExpiry)
+	case Year:
+		return min(monthStart(min(to, int64(maxExpiry)/(365*day)), 1), maxExpiry)
+	}
+	return windowsAfter(start, n, length)
+}
+
 func aligned(now fsm.Time, length, offset fsm.Millis) (start, end fsm.Time) {
 	start = fsm.Time(floorDiv(int64(now)+offset, length)*length - offset)
 	return start, start + fsm.Time(length)

@@ -36,9 +36,9 @@ func resultCodec[R any, P interface {
 }
 
 var sampleLimits = []Limit{
-	{Key{1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12}, Home{}, 7, false, false, Params{Algorithm: TokenBucket, Rate: 100, Window: 60_000, Burst: 250}},
-	{Key{0xff}, Home{}, 1<<32 - 1, true, false, Params{Algorithm: FixedWindow, Rate: MaxRate, Window: 1, Calendar: Month}},
-	{Key{0xaa}, Home{}, 0, false, false, Params{Algorithm: Concurrency, Rate: MaxListed, Window: MaxWindow}},
+	{Key{1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12}, Home{}, 0, 7, false, false, Params{Algorithm: TokenBucket, Rate: 100, Window: 60_000, Burst: 250}},
+	{Key{0xff}, Home{}, 0, 1<<32 - 1, true, false, Params{Algorithm: FixedWindow, Rate: MaxRate, Window: 1, Calendar: Month}},
+	{Key{0xaa}, Home{}, 0, 0, false, false, Params{Algorithm: Concurrency, Rate: MaxListed, Window: MaxWindow}},
 }
 
 var sampleState = TakeResult{Hold: 1<<40 + 3, Limits: []LimitResult{
@@ -55,7 +55,8 @@ func codecs() map[string]codec {
 			"zoned": &TakeRequest{1, []Limit{{Key: Key{1}, Params: Params{
 				Algorithm: FixedWindow, Rate: 10, Window: 23 * hour, Calendar: Zoned, Begin: epoch, Before: day,
 			}}}},
-			"counts_denied": &TakeRequest{1, []Limit{{Key{1}, Home{}, 0, true, true, Params{Algorithm: FixedWindow, Rate: 10, Window: 1000, Calendar: Year}}}},
+			"owned":         &TakeRequest{1, []Limit{{Key: Key{1}, Home: Home{300, true}, Owner: 1 << 63, Params: sampleLimits[0].Params}}},
+			"counts_denied": &TakeRequest{1, []Limit{{Key{1}, Home{}, 0, 0, true, true, Params{Algorithm: FixedWindow, Rate: 10, Window: 1000, Calendar: Year}}}},
 		}),
 		"reserve_request": requestCodec[ReserveRequest](map[string]encoder{
 			"made":  &ReserveRequest{TTL: 1, TakeRequest: take},
@@ -72,6 +73,8 @@ func codecs() map[string]codec {
 		"reset_request": requestCodec[ResetRequest](map[string]encoder{
 			"two": &ResetRequest{Keys: []Key{{1}, sampleLimits[0].Key}},
 		}),
+		"reset_owner_request": requestCodec[ResetOwnerRequest](map[string]encoder{"next": &ResetOwnerRequest{300, 1 << 63, Key{1}}}),
+		"reset_owner_result":  requestCodec[ResetOwnerResult](map[string]encoder{"more": &ResetOwnerResult{1000, Key{1}}}),
 		"record_request": requestCodec[RecordRequest](map[string]encoder{
 			"charge": &RecordRequest{MaxRate, sampleLimits}, "credit": &RecordRequest{-5, sampleLimits[:1]},
 		}),
@@ -119,6 +122,10 @@ func sampleRows() map[string]encoder {
 	rows["token_bucket_with_burst"] = &row{alg: TokenBucket, st: &tokenBucket{window: 60_000, rate: 100, size: size{250, 9}, level: 42, at: epoch}, expires: epoch + 60_000, stored: true}
 	rows["leaky_bucket_with_burst"] = &row{alg: LeakyBucket, st: &leakyBucket{window: 60_000, rate: 100, size: size{5, 0}, ahead: 7, at: epoch}, expires: epoch + 60_000, stored: true}
 	rows["with_overdue"] = &row{alg: Concurrency, st: &concurrency{}, expires: epoch + lateCharge, stored: true, holds: []hold{{overdue, 9, 0, epoch, epoch + lateCharge}}}
+	rows["with_debt_and_rules"] = &row{
+		alg: SlidingLog, st: &slidingLog{window: 1000, entries: []logged{{epoch, 3}}, sum: 3, debt: debt{300, epoch + 1000}},
+		expires: epoch + 60_000, stored: true, holds: holds, rules: &Params{Algorithm: SlidingLog, Rate: 3, Window: 1000},
+	}
 	return rows
 }
 

@@ -12,17 +12,26 @@ import (
 type fixedWindow struct {
 	start, end fsm.Time
 	count      int64
+	debt
 }
 
 func (w *fixedWindow) advance(p *Params, now fsm.Time, _ int64) {
 	if p.Calendar == Zoned {
 		w.advanceZoned(p, now)
-		return
+	} else {
+		w.advanceUTC(p, now)
 	}
+	w.count += w.pay(int64(p.Rate) - w.count)
+}
+
+func (w *fixedWindow) advanceUTC(p *Params, now fsm.Time) {
 	start, end := p.Calendar.window(now, p.Window)
 	// After a change of the rules, the count is kept if the old window began within the new one.
 	if w.start < start {
 		w.count = 0
+		if length := fsm.Millis(end - start); w.owed > 0 {
+			w.skip(p, p.Calendar.number(start, length)-p.Calendar.number(w.start, length)-1)
+		}
 	}
 	w.start, w.end = start, end
 }
@@ -38,16 +47,21 @@ func (w *fixedWindow) advanceZoned(p *Params, now fsm.Time) {
 	switch {
 	case start > w.start+zonesDiffer: // a new window
 		w.count = 0
+		w.skip(p, int64(start-w.start-(end-start)/2)/int64(end-start)) // rounded, because lengths vary
 	case w.start > end-zonesDiffer: // another node has already started the next window: stay in it
 		start, end = w.start, w.start+end-start
 	}
 	w.start, w.end = start, end
 }
 
-func (w *fixedWindow) free(p *Params) int64 { return int64(p.Rate) - w.count }
+func (w *fixedWindow) free(p *Params) int64 { return int64(p.Rate) - w.used(p) }
 
-// take ignores tokens of an earlier window. So it makes no difference whether a late charge comes before or after the
-// first request of the new window.
+func (w *fixedWindow) charge(p *Params, _ fsm.Time, n int64) {
+	w.owe(n)
+	w.count += w.pay(int64(p.Rate) - w.count)
+}
+
+// take ignores tokens of an earlier window.
 func (w *fixedWindow) take(at fsm.Time, n int64) {
 	if at >= w.start {
 		w.count += n
@@ -56,13 +70,13 @@ func (w *fixedWindow) take(at fsm.Time, n int64) {
 
 func (w *fixedWindow) give(at fsm.Time, n int64) {
 	if at >= w.start {
-		w.count = max(w.count-n, 0)
+		w.credit(at, n)
 	}
 }
 
-func (w *fixedWindow) credit(_ fsm.Time, n int64) { w.count = max(w.count-n, 0) }
+func (w *fixedWindow) credit(_ fsm.Time, n int64) { w.count = max(w.count-(n-w.pay(n)), 0) }
 
-func (w *fixedWindow) used(*Params) int64 { return w.count }
+func (w *fixedWindow) used(*Params) int64 { return w.count + w.owed }
 
 // carried uses end, the expiry of the counter, because the end of the window is not stored.
 func (w *fixedWindow) carried(now, end fsm.Time) int64 {
@@ -78,15 +92,14 @@ func (w *fixedWindow) ready(p *Params, now fsm.Time, n int64, _ []hold) fsm.Time
 		return Never
 	case n <= w.free(p):
 		return now
+	case w.owed == 0:
+		return w.end
 	}
-	return w.end
+	return p.Calendar.after(w.end, w.windowsUntil(p, int64(p.Rate)-n), fsm.Millis(w.end-w.start))
 }
 
-func (w *fixedWindow) unusedAt(_ *Params, now fsm.Time) fsm.Time {
-	if w.count == 0 {
-		return now
-	}
-	return w.end
+func (w *fixedWindow) unusedAt(p *Params, now fsm.Time) fsm.Time {
+	return w.ready(p, now, int64(p.Rate), nil)
 }
 
 // charged does not change the expiry, because row.unusedAt already includes the end of the window.

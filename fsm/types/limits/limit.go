@@ -83,6 +83,8 @@ type Params struct {
 	// Zoned.
 	Begin  fsm.Time
 	Before fsm.Millis
+	// oldRules is set for commands before fsm.RulesLevel: windows have no debts, and SlidingWindow rounds up.
+	oldRules bool
 }
 
 // Limits for Params.
@@ -125,6 +127,8 @@ type Limit struct {
 	Key Key
 	// Home is set for all limits of a command or for none.
 	Home Home
+	// Owner is set for a counter that OpResetOwner must find. It needs a Home and fsm.RulesLevel.
+	Owner Owner
 	// Policy is the number of the policy from which the rules come. It is returned with the result.
 	Policy uint32
 	// Shadow limits count and report, but never deny.
@@ -157,15 +161,32 @@ func (l *Limit) append(dst []byte) []byte {
 		flags |= limitCountDenied
 	}
 	dst = append(dst, flags)
-	dst = binary.AppendUvarint(dst, uint64(l.Policy))
-	dst = binary.AppendUvarint(dst, uint64(l.Rate))
-	dst = binary.AppendUvarint(dst, uint64(l.Window))
-	dst = binary.AppendUvarint(dst, uint64(l.Burst))
-	if l.Calendar == Zoned {
-		dst = binary.AppendUvarint(dst, uint64(l.Begin))
-		dst = binary.AppendUvarint(dst, uint64(l.Before))
+	return l.appendNumbers(binary.AppendUvarint(dst, uint64(l.Policy)))
+}
+
+// appendNumbers appends all but the algorithm and the calendar.
+func (p *Params) appendNumbers(dst []byte) []byte {
+	dst = binary.AppendUvarint(dst, uint64(p.Rate))
+	dst = binary.AppendUvarint(dst, uint64(p.Window))
+	dst = binary.AppendUvarint(dst, uint64(p.Burst))
+	if p.Calendar == Zoned {
+		dst = binary.AppendUvarint(dst, uint64(p.Begin))
+		dst = binary.AppendUvarint(dst, uint64(p.Before))
 	}
 	return dst
+}
+
+// decodeNumbers decodes what appendNumbers encoded. The algorithm and the calendar must be set.
+func (p *Params) decodeNumbers(d *wire.Decoder) {
+	p.Rate = d.Uint32()
+	p.Window = fsm.Millis(min(d.Uvarint(), MaxWindow+1)) // Validate rejects larger windows
+	p.Burst = d.Uint32()
+	if p.Calendar == Zoned {
+		p.Begin, p.Before = fsm.Time(min(d.Uvarint(), maxBegin+1)), fsm.Millis(min(d.Uvarint(), MaxWindow+1))
+	}
+	if p.Validate() != nil {
+		d.Fail()
+	}
 }
 
 func decodeLimit(d *wire.Decoder) Limit {
@@ -175,28 +196,30 @@ func decodeLimit(d *wire.Decoder) Limit {
 	l.Algorithm = Algorithm(flags & limitAlgorithm)
 	l.Calendar = Calendar(flags & limitCalendar >> limitCalendarShift)
 	l.Shadow, l.CountDenied = flags&limitShadow != 0, flags&limitCountDenied != 0
-	l.Policy, l.Rate = d.Uint32(), d.Uint32()
-	window := d.Uvarint()
-	l.Burst = d.Uint32()
-	l.Window = fsm.Millis(min(window, MaxWindow+1)) // Validate rejects larger windows
-	if l.Calendar == Zoned {
-		l.Begin, l.Before = fsm.Time(min(d.Uvarint(), maxBegin+1)), fsm.Millis(min(d.Uvarint(), MaxWindow+1))
-	}
-	if l.Validate() != nil {
-		d.Fail()
-	}
+	l.Policy = d.Uint32()
+	l.decodeNumbers(d)
 	return l
 }
 
 func appendLimits(dst []byte, limits []Limit) []byte {
 	homes := len(limits) > 0 && limits[0].Home.Known
+	owners := false
+	for i := range limits {
+		owners = owners || (homes && limits[i].Owner != 0)
+	}
 	if homes {
 		dst = append(dst, 0) // not a valid number of limits
+	}
+	if owners {
+		dst = append(dst, 0)
 	}
 	dst = binary.AppendUvarint(dst, uint64(len(limits)))
 	for i := range limits {
 		if dst = limits[i].append(dst); homes {
 			dst = binary.BigEndian.AppendUint16(dst, limits[i].Home.Slot)
+		}
+		if owners {
+			dst = binary.LittleEndian.AppendUint64(dst, uint64(limits[i].Owner))
 		}
 	}
 	return dst
@@ -207,6 +230,10 @@ func decodeLimits(d *wire.Decoder, room []Limit) []Limit {
 	n := d.Count(limitMinBytes)
 	homes := n == 0
 	if homes {
+		n = d.Count(limitMinBytes)
+	}
+	owners := n == 0
+	if owners {
 		n = d.Count(limitMinBytes)
 	}
 	if n == 0 || n > MaxLimits {
@@ -220,6 +247,9 @@ func decodeLimits(d *wire.Decoder, room []Limit) []Limit {
 	for i := range limits {
 		if limits[i] = decodeLimit(d); homes {
 			limits[i].Home = decodeHome(d)
+		}
+		if owners {
+			limits[i].Owner = Owner(d.Uint64())
 		}
 	}
 	return limits

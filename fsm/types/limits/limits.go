@@ -7,15 +7,16 @@
 // # Files
 //
 // limits.go has the table of operations, limit.go the rules of a limit, row.go the stored counter with its holds, and
-// state.go the interface of the algorithms. Each algorithm has its own file; bucket.go has what the two buckets share.
-// The commands are in take.go, settle.go, lease.go, record.go and reset.go. simulate.go makes the same decisions for
+// state.go the interface of the algorithms. Each algorithm has its own file; bucket.go has what the two buckets share,
+// and debt.go what the windows share. The commands are in take.go, settle.go, lease.go, record.go, reset.go and owner.go.
+// simulate.go makes the same decisions for
 // past requests.
 //
 // # Invariants
 //
 //   - In any interval of length t, token_bucket and leaky_bucket allow at most burst + rate·t tokens, sliding_log at most
 //     rate tokens in any window, fixed_window at most twice its rate in any interval as long as its window, and
-//     sliding_window at most rate + rate·t/window. Leased tokens count from the grant until the lease ends.
+//     sliding_window less than rate + 1 + rate·t/window. Leased tokens count from the grant until the lease ends.
 //   - A take of several limits takes tokens from all of them or from none.
 //   - All arithmetic uses integers. Buckets count token·milliseconds, so that nothing is lost by rounding.
 package limits
@@ -35,7 +36,9 @@ const (
 	OpLease   = 4
 	OpReset   = 5
 	OpRecord  = 6
-	OpPeek    = 64
+	// OpResetOwner needs fsm.RulesLevel.
+	OpResetOwner = 7
+	OpPeek       = 64
 )
 
 // Type returns the data type.
@@ -50,6 +53,7 @@ func Type() fsm.Type {
 			fsm.Command(OpLease, "lease", grantLease),
 			fsm.Command(OpReset, "reset", reset).Essential(),
 			fsm.Command(OpRecord, "record", record),
+			fsm.Command(OpResetOwner, "reset_owner", resetOwner).Essential(),
 			fsm.QueryOp(OpPeek, "peek", peek),
 		},
 		Sweep:   sweep,

@@ -31,7 +31,9 @@ func decodeHome(d *wire.Decoder) Home {
 // rowSlot implements fsm.Type.Slot.
 func rowSlot(key, value []byte) (uint16, bool) {
 	switch {
-	case len(key) == KeyBytes+homeBytes:
+	case isListing(key):
+		return binary.BigEndian.Uint16(key[1:]), true
+	case len(key) == KeyBytes+homeBytes, len(key) == KeyBytes+homeBytes+ownerBytes:
 		return binary.BigEndian.Uint16(key[KeyBytes:]), true
 	case len(value) > homeBytes && value[0]&rowHasHome != 0:
 		return binary.BigEndian.Uint16(value[1:]), true
@@ -42,6 +44,10 @@ func rowSlot(key, value []byte) (uint16, bool) {
 // loadRow implements fsm.Type.Load. A counter without a home may be an unused copy from an earlier restore, so it
 // replaces no other.
 func loadRow(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
+	if isListing(key) {
+		tx.Set(key, value)
+		return nil
+	}
 	if len(key) != KeyBytes {
 		return message.ErrKey
 	}

@@ -17,6 +17,9 @@ func TestMovedCountersDecideLikeCountersThatStay(t *testing.T) {
 				n := random.IntN(64)
 				l, home := limit(byte(n), params(algorithms[n%len(algorithms)], 10, 3_600_000)), uint16(n<<10)
 				l.Home = Home{Slot: home, Known: !c[0].Inherited}
+				if l.Home.Known {
+					l.Owner = Owner(n % 3)
+				}
 				q := (&ReserveRequest{ID: random.Uint64(), TTL: 500_000, TakeRequest: TakeRequest{Weight: 1, Limits: []Limit{l}}}).Append(nil)
 				if got, want := c.At(home).Call(OpReserve, q), still[0].Call(OpReserve, q); got.Err() != nil || !bytes.Equal(got.Body, want.Body) {
 					t.Fatalf("counter %d: got %v, want %v", n, got, want)
@@ -29,4 +32,18 @@ func TestMovedCountersDecideLikeCountersThatStay(t *testing.T) {
 			still.Pass(200_000)
 		}
 	})
+}
+
+func TestAUsedQuotaStaysUsedWhenTimeIsSetBackAcrossMidnight(t *testing.T) {
+	for _, p := range []Params{{Algorithm: FixedWindow, Rate: 1, Window: day, Calendar: Day}, {Algorithm: SlidingWindow, Rate: 1, Window: day}} {
+		s, q := messagetest.New(t, Type()), (&TakeRequest{1, []Limit{limit(1, p)}}).Append(nil)
+		s.Now = 20_000*day + 10*hour
+		s.Call(OpTake, q)
+		s.Rewind(day + 5*hour)
+		s.Now += hour
+		s.Sweep()
+		if r, err := DecodeTakeResult(s.Call(OpTake, q).Body); err != nil || r.Allowed || r.Limits[0].Used != 1 {
+			t.Errorf("%s: got %+v, %v, want a used quota", p.Algorithm, r, err)
+		}
+	}
 }

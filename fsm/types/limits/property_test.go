@@ -66,7 +66,7 @@ func admits(p Params, t fsm.Time) int64 {
 	case TokenBucket, LeakyBucket:
 		return int64(p.Burst)*p.Window + rate*span
 	case SlidingWindow:
-		return rate*p.Window + rate*span
+		return (rate+1)*p.Window - 1 + rate*span // it rounds down, by less than a token
 	case SlidingLog:
 		return rate * p.Window * (span/p.Window + 1)
 	default: // FixedWindow: all windows that can overlap the interval

@@ -43,7 +43,7 @@ func record(tx *fsm.Tx, q *RecordRequest) (*TakeResult, error) {
 		switch {
 		case p.Algorithm == Concurrency:
 		case q.Tokens > 0:
-			r.st.take(d.now, q.Tokens)
+			r.charge(p, d.now, q.Tokens)
 		default:
 			r.st.credit(d.now, -q.Tokens)
 			r.st.advance(p, d.now, r.out()) // a bucket cannot be more than full

@@ -47,11 +47,15 @@ func reset(tx *fsm.Tx, q *ResetRequest) (*ResetResult, error) {
 	if err := requireHomes(tx.Slots(), q.Homes != nil); err != nil {
 		return nil, err
 	}
-	s := &ResetResult{}
+	n, err := resetKeys(tx, q)
+	return &ResetResult{n}, err
+}
+
+func resetKeys(tx *fsm.Tx, q *ResetRequest) (n uint32, _ error) {
 	for i := range q.Keys {
 		r, err := load(tx, &q.Keys[i])
 		if err != nil {
-			return nil, err
+			return 0, err
 		}
 		if !r.stored {
 			continue
@@ -64,7 +68,7 @@ func reset(tx *fsm.Tx, q *ResetRequest) (*ResetResult, error) {
 			r.home = Home{Slot: q.Homes[i], Known: true}
 		}
 		r.put(tx, &q.Keys[i])
-		s.Reset++
+		n++
 	}
-	return s, nil
+	return n, nil
 }

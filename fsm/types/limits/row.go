@@ -18,6 +18,9 @@ type row struct {
 	expires fsm.Time  // when the row can be deleted, because it is equivalent to an unused counter
 	stored  bool      // the row is in the store and in the expiry index
 	home    Home
+	// rules are those of the last command, if the counter had holds then. Settlements do not carry any. It is nil before
+	// fsm.RulesLevel.
+	rules *Params
 }
 
 // holdKind determines what happens to the tokens of a hold when it expires. The values are stored and must not change.
@@ -117,8 +120,11 @@ func (r *row) advance(p *Params, now fsm.Time) {
 
 // carried returns how many used tokens the next algorithm must take over. Tokens of holds are not included.
 func (r *row) carried(now fsm.Time) int64 {
-	if r.alg == 0 {
+	switch {
+	case r.alg == 0, r.debt() != nil && now >= r.expires:
 		return 0
+	case r.debt() != nil:
+		return MaxRate
 	}
 	return max(r.st.carried(now, r.expires)-r.out(), 0)
 }
@@ -208,7 +214,7 @@ func (r *row) restart(a Algorithm) {
 			kept = append(kept, r.holds[i])
 		}
 	}
-	r.alg, r.st, r.holds = a, newState(a), kept
+	r.alg, r.st, r.holds, r.rules = a, newState(a), kept, nil
 }
 
 // keepsReservations reports whether reservations survive a change to algorithm a. A reset, for which a is 0, ends them.
@@ -297,9 +303,12 @@ func (r *row) living(now fsm.Time) int {
 }
 
 const (
-	rowHasHolds = 0x80
-	rowHasSize  = 0x40
-	rowHasHome  = 0x20
+	rowHasHolds  = 0x80
+	rowHasSize   = 0x40
+	rowHasHome   = 0x20
+	rowHasDebt   = 0x10
+	rowHasRules  = 0x08
+	rowAlgorithm = 0x07
 )
 
 // Append implements fsm.Row.
@@ -315,6 +324,12 @@ func (r *row) Append(dst []byte) []byte {
 	}
 	if r.home.Known {
 		head |= rowHasHome
+	}
+	if r.debt() != nil {
+		head |= rowHasDebt
+	}
+	if r.rules != nil {
+		head |= rowHasRules
 	}
 	dst = r.home.append(append(dst, head))
 	dst = binary.AppendVarint(dst, int64(r.expires))
@@ -336,6 +351,12 @@ func (r *row) Append(dst []byte) []byte {
 		dst = binary.AppendUvarint(dst, uint64(bucket.capacity().burst))
 		dst = binary.AppendUvarint(dst, uint64(bucket.capacity().forgiven))
 	}
+	if d := r.debt(); d != nil {
+		dst = binary.AppendVarint(binary.AppendUvarint(dst, uint64(d.owed)), int64(d.due))
+	}
+	if r.rules != nil {
+		dst = r.rules.appendNumbers(append(dst, byte(r.rules.Calendar)))
+	}
 	return dst
 }
 
@@ -344,7 +365,7 @@ const holdMinBytes = 12
 func decodeRow(b []byte) (fsm.Row, error) {
 	d := wire.NewDecoder(b)
 	head := d.Byte()
-	r := &row{alg: Algorithm(head &^ (rowHasHolds | rowHasSize | rowHasHome)), stored: true}
+	r := &row{alg: Algorithm(head & rowAlgorithm), stored: true}
 	if head&rowHasHome != 0 {
 		r.home = decodeHome(&d)
 	}
@@ -373,6 +394,18 @@ func decodeRow(b []byte) (fsm.Row, error) {
 		} else {
 			d.Fail()
 		}
+	}
+	if head&rowHasDebt != 0 {
+		owed, due := d.Uvarint(), fsm.Time(d.Varint())
+		if st, ok := r.st.(debtState); ok && owed > 0 && owed <= maxDebt {
+			*st.debts() = debt{int64(owed), due}
+		} else {
+			d.Fail()
+		}
+	}
+	if head&rowHasRules != 0 {
+		r.rules = &Params{Algorithm: r.alg, Calendar: Calendar(d.Byte())}
+		r.rules.decodeNumbers(&d)
 	}
 	if err := d.End("counter"); err != nil {
 		return nil, err
@@ -409,18 +442,26 @@ func (r *row) expiry(tx *fsm.Tx) fsm.Time {
 func (r *row) put(tx *fsm.Tx, key *Key) {
 	if !r.stored {
 		r.stored = true
-		r.schedule(tx, key[:])
+		r.schedule(tx, key[:], 0)
 	}
 	tx.PutRow(key[:], r)
 }
 
-// schedule adds the counter to the expiry index, under its key and its home.
-func (r *row) schedule(tx *fsm.Tx, key []byte) {
-	tx.ExpireAt(r.home.append(append(make([]byte, 0, KeyBytes+homeBytes), key...)), r.expiry(tx))
+// schedule adds the counter to the expiry index, under its key, its home and its owner, if it has one.
+func (r *row) schedule(tx *fsm.Tx, key []byte, owner Owner) {
+	entry := r.home.append(append(make([]byte, 0, KeyBytes+homeBytes+ownerBytes), key...))
+	if owner != 0 {
+		entry = binary.BigEndian.AppendUint64(entry, uint64(owner))
+	}
+	tx.ExpireAt(entry, r.expiry(tx))
 }
 
 // sweep deletes a counter that is equivalent to an unused one.
 func sweep(tx *fsm.Tx, key []byte) error {
+	var owner Owner
+	if len(key) == KeyBytes+homeBytes+ownerBytes {
+		owner = Owner(binary.BigEndian.Uint64(key[KeyBytes+homeBytes:]))
+	}
 	key = key[:min(len(key), KeyBytes)]
 	stored, err := tx.Row(key, decodeRow)
 	if err != nil || stored == nil {
@@ -428,8 +469,11 @@ func sweep(tx *fsm.Tx, key []byte) error {
 	}
 	r := stored.(*row)
 	if r.expires > tx.Now() {
-		r.schedule(tx, key)
+		r.schedule(tx, key, owner)
 		return nil
+	}
+	if owner != 0 {
+		tx.Delete(append(owner.prefix(r.home.Slot), key...))
 	}
 	tx.DeleteRow(key)
 	return nil
@@ -443,6 +487,12 @@ func check(r kv.Reader, _ fsm.Time) error {
 	}
 	defer it.Close()
 	for it.Next() {
+		if isListing(it.Key()[1:]) {
+			if _, err := r.Get(append([]byte{TypeID}, it.Key()[1+ownerPrefixBytes:]...)); err != nil {
+				return fmt.Errorf("the counter of the listing %x: %w", it.Key(), err)
+			}
+			continue
+		}
 		if len(it.Key()) != 1+KeyBytes {
 			return fmt.Errorf("counter key %x", it.Key())
 		}

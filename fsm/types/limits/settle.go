@@ -197,16 +197,20 @@ func settle(tx *fsm.Tx, q *SettleRequest) (*SettleResult, error) {
 		if !r.stored || r.alg == 0 {
 			continue
 		}
-		r.settleDue(tx.Now())
+		if r.rules != nil {
+			r.advance(r.rules, tx.Now())
+		} else {
+			r.settleDue(tx.Now())
+		}
 		if at := r.open(q.ID, q.Mode, tx.Now()); at >= 0 {
-			r.settle(at, q, s)
+			r.settle(at, q, tx.Now(), s)
 		}
 		r.put(tx, &q.Keys[i])
 	}
 	return s, nil
 }
 
-func (r *row) settle(at int, q *SettleRequest, s *SettleResult) {
+func (r *row) settle(at int, q *SettleRequest, now fsm.Time, s *SettleResult) {
 	h := r.holds[at]
 	if q.Mode == Confirm {
 		if h.kind == reserved {
@@ -226,10 +230,21 @@ func (r *row) settle(at int, q *SettleRequest, s *SettleResult) {
 		}
 		s.Refunded = max(s.Refunded, h.n-actual)
 	} else if actual > h.n {
-		r.st.take(h.at, int64(actual-h.n))
-		r.expires = r.st.charged(r.expires, int64(actual-h.n))
+		r.chargeExcess(&h, int64(actual-h.n), now)
 		s.Charged = max(s.Charged, actual-h.n)
 	}
+}
+
+// chargeExcess takes the tokens that work has cost beyond its reservation. They count from now: the time of the
+// reservation may be in a window that has ended.
+func (r *row) chargeExcess(h *hold, n int64, now fsm.Time) {
+	if r.rules == nil {
+		r.st.take(h.at, n)
+		r.expires = r.st.charged(r.expires, n)
+		return
+	}
+	r.charge(r.rules, now, n)
+	r.expires = max(r.expires, r.unusedAt(r.rules, now))
 }
 
 // view returns a counter for a query.

@@ -14,6 +14,7 @@ type slidingLog struct {
 	window  fsm.Millis
 	entries []logged // sorted by time; entries of leases can be in the future
 	sum     int64
+	debt
 }
 
 type logged struct {
@@ -23,6 +24,13 @@ type logged struct {
 
 func (l *slidingLog) advance(p *Params, now fsm.Time, _ int64) {
 	l.window = p.Window
+	if l.owed > 0 && l.due <= now {
+		whole := int64(now-l.due) / l.window
+		at := l.due + fsm.Time(whole*l.window)
+		l.due = at + fsm.Time(l.window)
+		l.skip(p, whole)
+		l.take(at, l.pay(int64(p.Rate)))
+	}
 	gone := 0
 	for gone < len(l.entries) && l.entries[gone].at+fsm.Time(p.Window) <= now {
 		l.sum -= l.entries[gone].n
@@ -33,7 +41,16 @@ func (l *slidingLog) advance(p *Params, now fsm.Time, _ int64) {
 	}
 }
 
-func (l *slidingLog) free(p *Params) int64 { return int64(p.Rate) - l.sum }
+func (l *slidingLog) free(p *Params) int64 { return int64(p.Rate) - l.used(p) }
+
+func (l *slidingLog) charge(p *Params, now fsm.Time, n int64) {
+	room := min(max(l.free(p), 0), n)
+	l.take(now, room)
+	if n > room && l.owed == 0 {
+		l.due = now + fsm.Time(l.window)
+	}
+	l.owe(n - room)
+}
 
 // find returns the index of the entry for at, or the index where it would be inserted.
 func (l *slidingLog) find(at fsm.Time) (int, bool) {
@@ -71,6 +88,7 @@ func (l *slidingLog) give(at fsm.Time, n int64) {
 }
 
 func (l *slidingLog) credit(_ fsm.Time, n int64) {
+	n -= l.pay(n)
 	for i := len(l.entries) - 1; i >= 0 && n > 0; i-- {
 		of := min(n, l.entries[i].n)
 		n -= of
@@ -78,7 +96,7 @@ func (l *slidingLog) credit(_ fsm.Time, n int64) {
 	}
 }
 
-func (l *slidingLog) used(*Params) int64 { return l.sum }
+func (l *slidingLog) used(*Params) int64 { return l.sum + l.owed }
 
 func (l *slidingLog) carried(now, _ fsm.Time) int64 {
 	l.advance(&Params{Window: l.window}, now, 0)
@@ -89,23 +107,34 @@ func (l *slidingLog) ready(p *Params, now fsm.Time, n int64, _ []hold) fsm.Time 
 	if n > int64(p.Rate) {
 		return Never
 	}
-	free := l.free(p)
-	for i := 0; free < n && i < len(l.entries); i++ {
-		free += l.entries[i].n
-		now = l.entries[i].at + fsm.Time(l.window)
+	// The missing tokens come from the oldest entries, from the debt, or from both.
+	missing, first := n-l.free(p), Never
+	for i := 0; ; i++ {
+		if missing <= 0 {
+			return min(first, now)
+		}
+		if missing <= l.owed {
+			first = min(first, max(now, windowsAfter(l.due, divUp(missing, int64(p.Rate)), l.window)))
+		}
+		if i == len(l.entries) {
+			return first
+		}
+		missing, now = missing-l.entries[i].n, l.entries[i].at+fsm.Time(l.window)
 	}
-	return now
 }
 
-func (l *slidingLog) unusedAt(_ *Params, now fsm.Time) fsm.Time {
-	if n := len(l.entries); n > 0 {
-		return l.entries[n-1].at + fsm.Time(l.window)
+func (l *slidingLog) unusedAt(p *Params, now fsm.Time) fsm.Time {
+	if l.owed > 0 {
+		now = windowsAfter(l.due, l.windowsUntil(p, 0), l.window)
 	}
-	return now
+	return l.charged(now, 0)
 }
 
 func (l *slidingLog) charged(expires fsm.Time, _ int64) fsm.Time {
-	return max(expires, l.unusedAt(nil, expires))
+	if n := len(l.entries); n > 0 {
+		return max(expires, l.entries[n-1].at+fsm.Time(l.window))
+	}
+	return expires
 }
 
 // lease returns until as the time when the tokens count as used, because the holder may use them until then.

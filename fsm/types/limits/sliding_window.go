@@ -16,6 +16,7 @@ type slidingWindow struct {
 	prev   int64    // tokens used in the previous window
 	cur    int64    // tokens used in the current window
 	now    fsm.Time // time of the last advance; not stored
+	debt
 }
 
 func (w *slidingWindow) advance(p *Params, now fsm.Time, _ int64) {
@@ -27,14 +28,26 @@ func (w *slidingWindow) advance(p *Params, now fsm.Time, _ int64) {
 	case start == w.start+fsm.Time(w.window):
 		w.prev, w.cur = w.cur, 0
 	case start > w.start:
-		w.prev, w.cur = 0, 0
+		w.skip(p, int64(start-w.start)/w.window-2)
+		w.prev, w.cur = w.pay(int64(p.Rate)), 0
 	}
 	w.window, w.start, w.now = p.Window, start, now
+	w.cur += w.pay(int64(p.Rate) - w.cur)
 }
 
-// weighted returns the share of the previous window that still counts, rounded up.
-func (w *slidingWindow) weighted() int64 {
-	return mulDivUp(w.prev, w.window-int64(w.now-w.start), w.window)
+// weighted returns the share of the previous window that still counts. It is rounded down, so that a client with an even
+// pace below the rate is never denied.
+func (w *slidingWindow) weighted(p *Params) int64 {
+	left := w.window - int64(w.now-w.start)
+	if p.oldRules {
+		return mulDivUp(w.prev, left, w.window)
+	}
+	return mulDiv(w.prev, left, w.window)
+}
+
+func (w *slidingWindow) charge(p *Params, _ fsm.Time, n int64) {
+	w.owe(n)
+	w.cur += w.pay(int64(p.Rate) - w.cur)
 }
 
 func (w *slidingWindow) free(p *Params) int64 { return int64(p.Rate) - w.used(p) }
@@ -51,23 +64,24 @@ func (w *slidingWindow) take(at fsm.Time, n int64) {
 func (w *slidingWindow) give(at fsm.Time, n int64) {
 	switch {
 	case at >= w.start:
-		w.cur = max(w.cur-n, 0)
+		w.cur = max(w.cur-(n-w.pay(n)), 0)
 	case at >= w.start-fsm.Time(w.window):
 		w.prev = max(w.prev-n, 0)
 	}
 }
 
 func (w *slidingWindow) credit(_ fsm.Time, n int64) {
+	n -= w.pay(n)
 	of := min(n, w.cur)
 	w.cur -= of
 	w.prev = max(w.prev-(n-of), 0)
 }
 
-func (w *slidingWindow) used(*Params) int64 { return w.weighted() + w.cur }
+func (w *slidingWindow) used(p *Params) int64 { return w.weighted(p) + w.cur + w.owed }
 
 func (w *slidingWindow) carried(now, _ fsm.Time) int64 {
 	w.advance(&Params{Window: w.window}, now, 0)
-	return w.used(nil)
+	return w.used(&Params{oldRules: true})
 }
 
 func (w *slidingWindow) ready(p *Params, now fsm.Time, n int64, _ []hold) fsm.Time {
@@ -78,27 +92,41 @@ func (w *slidingWindow) ready(p *Params, now fsm.Time, n int64, _ []hold) fsm.Ti
 	if n <= w.free(p) {
 		return now
 	}
-	if room := rate - w.cur - n; room >= 0 {
-		// Find the earliest e with prev·(window-e)/window ≤ room. prev is not 0, because then the tokens would be free.
-		return w.start + fsm.Time(w.window-mulDiv(room, w.window, w.prev))
+	// Find the first window that has room beside its own count and the debt, and what it has as prev.
+	start, prev, room := w.start, w.prev, rate-n-w.cur-w.owed
+	if room < 0 {
+		full := w.windowsUntil(p, rate-n)
+		start, prev, room = windowsAfter(w.start, full+1, w.window), w.cur, rate-n-max(w.owed-full*rate, 0)
+		if full > 0 {
+			prev = min(w.owed-(full-1)*rate, rate)
+		}
 	}
-	// Otherwise the tokens become free in the next window, where cur becomes prev.
-	e := w.window - mulDiv(rate-n, w.window, w.cur)
-	return w.start + fsm.Time(w.window+max(e, 0))
+	if prev <= room {
+		return start
+	}
+	// left is the longest rest of that window with which the weighted prev fits the room.
+	left := mulDivUp(room+1, w.window, prev) - 1
+	if p.oldRules {
+		left = mulDiv(room, w.window, prev)
+	}
+	return start + fsm.Time(w.window-left)
 }
 
-func (w *slidingWindow) unusedAt(_ *Params, now fsm.Time) fsm.Time {
-	switch {
-	case w.cur > 0:
-		return w.start + 2*fsm.Time(w.window)
-	case w.prev > 0:
-		return w.start + fsm.Time(w.window)
+func (w *slidingWindow) unusedAt(p *Params, now fsm.Time) fsm.Time {
+	if w.owed > 0 {
+		return windowsAfter(w.start, w.windowsUntil(p, 0)+2, w.window)
 	}
-	return now
+	return w.charged(now, 0)
 }
 
 func (w *slidingWindow) charged(expires fsm.Time, _ int64) fsm.Time {
-	return max(expires, w.unusedAt(nil, expires))
+	switch {
+	case w.cur > 0:
+		return max(expires, w.start+2*fsm.Time(w.window))
+	case w.prev > 0:
+		return max(expires, w.start+fsm.Time(w.window))
+	}
+	return expires
 }
 
 // lease ends with the current window, because the tokens are counted in it.

@@ -59,6 +59,14 @@ func requestsAt(homes ...uint16) map[uint8][]byte {
 func TestSplitShardOnlyAcceptsItsOwnCounters(t *testing.T) {
 	call := lowerHalf(t)
 	for _, op := range Type().Ops {
+		if op.Number == OpResetOwner { // it always has exactly one home
+			for home, want := range map[uint16]fsm.Code{99: fsm.OK, 100: fsm.Moved} {
+				if got := call(op, (&ResetOwnerRequest{Home: home, Owner: 1}).Append(nil)).Code; got != want {
+					t.Errorf("%s in slot %d: got %v, want %v", op.Name, home, got, want)
+				}
+			}
+			continue
+		}
 		if err := call(op, requestsAt(99, 0)[op.Number]).Err(); err != nil {
 			t.Errorf("%s of own counters: %v", op.Name, err)
 		}

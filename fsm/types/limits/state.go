@@ -22,7 +22,7 @@ type state interface {
 	// free returns how many tokens are free. It is negative after a charge beyond the limit.
 	free(p *Params) int64
 	// take takes n tokens, even if fewer are free. at is when they count as used. That is usually now, but for leases
-	// of some algorithms the end of the lease, and for a charge beyond a reservation the time of the reservation.
+	// of some algorithms the end of the lease, and for a charge before fsm.RulesLevel the time of the reservation.
 	take(at fsm.Time, n int64)
 	// give reverts take(at, n), as far as it still has an effect.
 	give(at fsm.Time, n int64)

@@ -184,7 +184,7 @@ func (d *decision) load(tx *fsm.Tx, limits []Limit) error {
 		if err != nil {
 			return err
 		}
-		d.rows[i] = r
+		d.rows[i], limits[i].oldRules = r, tx.Level() < fsm.RulesLevel
 	}
 	return nil
 }
@@ -197,8 +197,22 @@ func (d *decision) store(tx *fsm.Tx, taken bool) {
 		if r.stored || (taken && !d.short[i]) || d.countsDenied(i) {
 			r.expires = r.unusedAt(&d.limits[i].Params, d.now)
 			r.home = cmp.Or(d.limits[i].Home, r.home)
+			r.keepRules(&d.limits[i].Params)
+			if !r.stored && d.limits[i].Owner != 0 {
+				r.list(tx, &d.limits[i])
+			}
 			r.put(tx, &d.limits[i].Key)
 		}
+	}
+}
+
+// keepRules sets r.rules.
+func (r *row) keepRules(p *Params) {
+	switch {
+	case len(r.holds) == 0 || p.Algorithm == Concurrency || p.oldRules:
+		r.rules = nil
+	case r.rules == nil || *r.rules != *p:
+		r.rules = new(*p)
 	}
 }
 

@@ -79,9 +79,14 @@ type assignmentSearch struct {
 
 func (s *assignmentSearch) outranks(ctx context.Context, r *rival, p *catalog.Policy) bool {
 	everyone := s.of(p, catalog.Everyone)
+	tried := make(map[int32]bool) // priorities that lose against all assignments of p
 	wins := func(a catalog.Assignment) bool {
 		loses := func(b catalog.Assignment) bool { return policy.Outranks(&r.Policy, &a, p, &b) }
 		if a.Client == catalog.Everyone {
+			return s.contains(ctx, p, loses)
+		}
+		if priority := a.EffectivePriority(&r.Policy); policy.NamesOverlap(p) && !tried[priority] {
+			tried[priority] = true
 			return s.contains(ctx, p, loses)
 		}
 		return slices.ContainsFunc(append(s.of(p, a.Client), everyone...), loses)

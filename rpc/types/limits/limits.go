@@ -8,7 +8,6 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	rls "github.com/envoyproxy/go-control-plane/envoy/service/ratelimit/v3"
@@ -218,8 +217,7 @@ func (l envoyCounters) Credit(ctx context.Context, weights []uint32, matches []p
 
 // peek plans a query for what a check would answer.
 func (l *service) peek(q *pb.CheckRequest, w serve.Who) (serve.Step, error) {
-	p, err := l.planFor(tenant.Of(w.Principal, access.Read, access.Limits), q, l.planIn)
-	p.block()
+	p, err := l.planFor(tenant.Of(w.Principal, access.Read, access.Limits), q, l.planDecisionIn)
 	return l.question(p, w, func(d decision) proto.Message { return l.answer(p, d.allowed, d.results, d.now) }), err
 }
 
@@ -280,42 +278,6 @@ func checkOf(client, apiKey, resource, ip, region, policyID string) *pb.CheckReq
 		q.Policies = []string{policyID}
 	}
 	return q
-}
-
-// Reset implements the service.
-func (l *service) Reset(ctx context.Context, q *pb.LimitResetRequest) (*pb.LimitResetResponse, error) {
-	p, err := l.planFor(namesOf(ctx, access.Write), checkOf(q.ClientId, q.ApiKey, q.Resource, q.Ip, q.Region, q.PolicyId), l.planIn)
-	if err != nil {
-		return nil, err
-	}
-	c, err := serve.CallerOf(ctx, l.node, q)
-	if err != nil {
-		return nil, err
-	}
-	// Each slot gets a command of its own. After a split, both halves would repeat the count of a shared one.
-	perSlot := len(p.parts) > 0 && p.matches[0].Limit.Home.Known
-	if perSlot {
-		p.parts = p.bySlot()
-	}
-	var count atomic.Uint32
-	err = p.each(func(x *part) error {
-		id, h := serve.CallID{Number: 1}, x.hold(0)
-		if perSlot {
-			id.Number += uint64(x.at[0])
-		}
-		reset := limits.ResetRequest{Keys: h.keys, Homes: h.homes}
-		body, _, err := p.propose(ctx, c, x, id, fsm.Call{Type: limits.TypeID, Op: limits.OpReset, Body: reset.Append(nil)})
-		if err != nil {
-			return err
-		}
-		r, err := limits.DecodeResetResult(body)
-		count.Add(r.Reset)
-		return err
-	})
-	if err != nil {
-		return nil, err
-	}
-	return &pb.LimitResetResponse{Reset_: count.Load()}, nil
 }
 
 const (

@@ -49,7 +49,8 @@ func (l *service) planWithin(own tenant.Names, p *plan, q *pb.CheckRequest, fill
 		return err
 	}
 	for i := range p.matches {
-		if of := p.matches[i].Policy; !policy.CountsClients(of) && !own.Has(of.Name) {
+		counted := len(p.parts) > 0 || !blocks(&p.matches[i])
+		if of := p.matches[i].Policy; counted && !policy.CountsClients(of) && !own.Has(of.Name) {
 			return own.Allow(of.Name)
 		}
 	}

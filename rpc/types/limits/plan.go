@@ -45,11 +45,17 @@ func (l *service) planCheckIn(p *plan, q *pb.CheckRequest) error {
 	if q != nil && q.Weight != nil && *q.Weight == 0 {
 		return serve.Invalidf("weight must be 1 to %d; use peek to take no tokens", limits.MaxRate)
 	}
+	return l.planDecisionIn(p, q)
+}
+
+// planDecisionIn is like planIn, for a request that blocks deny.
+func (l *service) planDecisionIn(p *plan, q *pb.CheckRequest) (err error) {
 	if err := l.planIn(p, q); err != nil {
 		return err
 	}
+	p.matches, err = l.resolver.AppendBlocks(p.matches, p.request, l.now)
 	p.block()
-	return nil
+	return err
 }
 
 // block removes all parts if a policy blocks the client, because the check then takes no tokens. unasked returns the
@@ -167,6 +173,9 @@ func (l *service) assign(p *plan) error {
 		weight := p.weight
 		if p.weights != nil {
 			weight = p.weights[i]
+		}
+		if m.Limit.Owner != 0 && !serve.AllHaveLevel(l.node, fsm.RulesLevel) {
+			m.Limit.Owner = 0
 		}
 		m.Limit.Home = limits.Home{Slot: routing.Slot(m.RoutingKey), Known: true}
 		group, err := shardAt(t, m.Limit.Home.Slot)

@@ -375,12 +375,34 @@ func (s *policies) AssignClients(ctx context.Context, q *pb.AssignClientsRequest
 	if err := s.checkCrowding(&p, &a); err != nil {
 		return nil, err
 	}
+	warnOfNames(ctx, &p, &a)
 	a.Actor = serve.Actor(ctx)
 	n, err := commit[uint32](ctx, s, catalog.Call(catalog.OpAssign, a))
 	if err != nil {
 		return nil, err
 	}
 	return &pb.AssignClientsResponse{Assigned: n}, nil
+}
+
+// warnOfNames warns about an assignment that will not apply to the requests that its author probably means.
+func warnOfNames(ctx context.Context, p *catalog.Policy, a *catalog.Assign) {
+	const clientBits6 = 64 // by which package httplimit identifies IPv6 clients
+	if (a.Blocked || a.Unlimited) && (!p.Active || p.Shadow || p.Rollout < 100) {
+		serve.Warnf(ctx, "policy %s is inactive, in shadow mode or not rolled out to 100 %%, so this may have no effect", p.Name)
+	}
+	for _, name := range a.Clients {
+		network, isNetwork := policy.Network(name)
+		address, _, _ := strings.Cut(name, "/")
+		_, isAddress := policy.Network(address)
+		switch {
+		case isNetwork && !policy.CountsAddresses(p):
+			serve.Warnf(ctx, "policy %s does not count by ip, so %q only matches a client_id: use a policy with the scope ip", p.Name, name)
+		case isNetwork && network.Bits() > clientBits6:
+			serve.Warnf(ctx, "the Go middleware sends only the first 64 bits of an IPv6 address, so it will not match %q: name the /64", name)
+		case !isNetwork && isAddress && policy.CountsAddresses(p):
+			serve.Warnf(ctx, "%q is not a valid network, so it only matches a client_id", name)
+		}
+	}
 }
 
 // newAssign returns the command for a request. It returns an error if the overrides are not valid for the policy.

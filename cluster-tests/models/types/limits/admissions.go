@@ -89,7 +89,7 @@ func (a *admissions) check() error {
 	case limits.TokenBucket, limits.LeakyBucket:
 		return a.checkRate(int64(a.rules.Burst))
 	case limits.SlidingWindow:
-		return a.checkRate(int64(a.rules.Rate))
+		return a.checkRate(int64(a.rules.Rate) + 1) // it rounds down
 	case limits.SlidingLog:
 		return a.checkWindows()
 	case limits.FixedWindow:

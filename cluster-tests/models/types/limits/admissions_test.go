@@ -40,7 +40,7 @@ func TestAdmissionsBeyondThePromiseAreFound(t *testing.T) {
 		{"used at an unknown moment, later", bucket, []admission{point(5, 3), {1405, 905, 2}}, false},
 		{"used at an unknown moment, surely too early", bucket, []admission{point(5, 3), {1005, 505, 3}}, true},
 		{"sliding window", sliding, []admission{point(999, 3), point(1999, 3)}, false},
-		{"sliding window, too much", sliding, []admission{point(999, 3), point(1998, 3)}, true},
+		{"sliding window, too much", sliding, []admission{point(999, 3), point(1665, 3)}, true},
 		{"log", log, []admission{point(10, 3), point(1010, 3)}, false},
 		{"log, a millisecond early", log, []admission{point(10, 1), point(500, 2), point(1009, 1)}, true},
 		{"log, a loan at its end", log, []admission{{10, 500, 1}, point(1499, 3)}, true},

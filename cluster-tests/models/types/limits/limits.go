@@ -290,7 +290,7 @@ func (l *model) settle(m *models.Moment, q *limits.SettleRequest) (*limits.Settl
 		if one == nil || one.rules.Algorithm == 0 {
 			continue
 		}
-		one.endReservations(m.Now)
+		one.bring(one.rules, m.Now)
 		at := one.find(q.ID, false)
 		if at < 0 || !one.holds[at].endsBy(q.Mode, m.Now) {
 			continue
@@ -313,8 +313,8 @@ func (l *model) settle(m *models.Moment, q *limits.SettleRequest) (*limits.Settl
 			one.back(h.at, -more)
 			s.Refunded = max(s.Refunded, uint32(-more))
 		case more > 0:
-			one.use(h.at, more)
-			one.gone = one.later(one.gone, more)
+			one.charge(m.Now, more)
+			one.gone = max(one.gone, one.whole(m.Now))
 			s.Charged = max(s.Charged, uint32(more))
 		}
 		if h.kind != overdue { // a late charge is not an admission
@@ -386,7 +386,7 @@ func (l *model) record(m *models.Moment, q *limits.RecordRequest) *limits.TakeRe
 	d.enough(0)
 	for i, one := range d.on {
 		if q.Tokens > 0 {
-			one.use(m.Now, q.Tokens)
+			one.charge(m.Now, q.Tokens)
 			continue
 		}
 		one.credit(-q.Tokens)

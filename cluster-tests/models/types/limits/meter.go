@@ -23,6 +23,10 @@ type meter struct {
 	// Windows: the current one, and the tokens used in it and in the previous one.
 	start, end   fsm.Time
 	before, used int64
+	// owed is what was charged beyond the rate of a window. Each later window takes over what it has room for. The log takes
+	// over the rate once in each window, next at due.
+	owed int64
+	due  fsm.Time
 	// The sliding log.
 	uses []use
 
@@ -157,11 +161,17 @@ func (m *meter) spent(now fsm.Time) int64 {
 	if m.rules.Window == 0 || m.rules.Algorithm == limits.Concurrency || (m.rules.Algorithm == limits.FixedWindow && now >= m.gone) {
 		return 0
 	}
+	if m.owed > 0 {
+		if now >= m.gone {
+			return 0
+		}
+		return limits.MaxRate
+	}
 	n := m.used
 	if m.rules.Algorithm != limits.FixedWindow {
 		old := m.clone()
 		old.fill(m.rules, now, 0)
-		n = old.capacity() - old.free(now)
+		n = old.capacity() - old.freeRounded(now, true)
 	}
 	return max(n-m.out(), 0)
 }
@@ -200,18 +210,6 @@ func (m *meter) takeHoldsOver(rules limits.Params, now fsm.Time) {
 			h.at = now
 		}
 		m.use(h.at, min(h.n, max(m.free(now), 0)))
-	}
-}
-
-// endReservations ends reservations that are over. It is for commands that do not contain the rules.
-func (m *meter) endReservations(now fsm.Time) {
-	for i := 0; i < len(m.holds); {
-		h := m.holds[i]
-		if h.kind == loan || h.until > now {
-			i++
-			continue
-		}
-		m.finish(i)
 	}
 }
 
@@ -254,12 +252,20 @@ func (m *meter) fill(rules limits.Params, now fsm.Time, out int64) {
 		m.filled = now
 	case limits.FixedWindow:
 		start, end := calendarWindow(rules.Calendar, now, window)
+		for m.start < start && m.owed > 0 {
+			_, m.start = calendarWindow(rules.Calendar, m.start, window)
+			m.used = m.pay(rate)
+		}
 		if m.start < start {
 			m.used = 0
 		}
 		m.start, m.end = start, end
+		m.used += m.pay(rate - m.used)
 	case limits.SlidingWindow:
 		start, _ := calendarWindow(limits.None, now, window)
+		for old == window && m.start < start && m.owed > 0 {
+			m.start, m.before, m.used = m.start+fsm.Time(window), m.used, m.pay(rate)
+		}
 		switch {
 		case old != window:
 			m.before, m.used = 0, m.before+m.used
@@ -269,9 +275,36 @@ func (m *meter) fill(rules limits.Params, now fsm.Time, out int64) {
 			m.before, m.used = 0, 0
 		}
 		m.start = start
+		m.used += m.pay(rate - m.used)
 	case limits.SlidingLog:
+		for ; m.owed > 0 && m.due <= now; m.due += fsm.Time(window) {
+			m.uses = append(m.uses, use{m.due, m.pay(rate)})
+		}
 		m.uses = slices.DeleteFunc(m.uses, func(u use) bool { return u.at+fsm.Time(window) <= now })
 	}
+}
+
+// pay reduces the debt by up to n tokens, and returns by how many.
+func (m *meter) pay(n int64) int64 {
+	n = min(max(n, 0), m.owed)
+	m.owed -= n
+	return n
+}
+
+// charge counts n tokens as used now, even beyond the limit.
+func (m *meter) charge(now fsm.Time, n int64) {
+	room := n
+	switch m.rules.Algorithm {
+	case limits.FixedWindow, limits.SlidingWindow:
+		room = m.capacity() - m.used
+	case limits.SlidingLog:
+		if room = m.free(now); m.owed == 0 {
+			m.due = now + fsm.Time(m.rules.Window)
+		}
+	}
+	room = min(max(room, 0), n)
+	m.use(now, room)
+	m.owed += n - room
 }
 
 // moveBucket applies other rules to a bucket. Used tokens stay used, but a change never creates a debt: what a smaller
@@ -332,7 +365,7 @@ func floor(a, b *big.Int) int64 {
 	return q.Int64()
 }
 
-// use counts n tokens as used at a moment, which is in the future for a lease and in the past for a late charge.
+// use counts n tokens as used at a moment, which is in the future for a lease.
 func (m *meter) use(at fsm.Time, n int64) {
 	switch m.rules.Algorithm {
 	case limits.TokenBucket:
@@ -365,11 +398,11 @@ func (m *meter) back(at fsm.Time, n int64) {
 		m.level = max(m.level-n*m.rules.Window, 0)
 	case limits.FixedWindow:
 		if at >= m.start {
-			m.used = max(m.used-n, 0)
+			m.used = max(m.used-(n-m.pay(n)), 0)
 		}
 	case limits.SlidingWindow:
 		if at >= m.start {
-			m.used = max(m.used-n, 0)
+			m.used = max(m.used-(n-m.pay(n)), 0)
 		} else if at >= m.start-fsm.Time(m.rules.Window) {
 			m.before = max(m.before-n, 0)
 		}
@@ -386,6 +419,7 @@ func (m *meter) back(at fsm.Time, n int64) {
 
 // credit returns n tokens that count as used, the latest first.
 func (m *meter) credit(n int64) {
+	n -= m.pay(n)
 	switch m.rules.Algorithm {
 	case limits.TokenBucket, limits.LeakyBucket:
 		m.back(0, n)
@@ -413,8 +447,15 @@ func (m *meter) capacity() int64 {
 
 // free returns how many tokens are free at a moment if nothing happens until then. The moment must not be before the
 // last fill.
-func (m *meter) free(at fsm.Time) int64 {
-	window, rate, free := m.rules.Window, int64(m.rules.Rate), m.capacity()
+func (m *meter) free(at fsm.Time) int64 { return m.freeRounded(at, false) }
+
+// freeRounded is free with a choice of whether a part of a token from the previous sliding window counts.
+func (m *meter) freeRounded(at fsm.Time, up bool) int64 {
+	if m.owed > 0 {
+		m = m.clone()
+		m.fill(m.rules, at, 0)
+	}
+	window, rate, free := m.rules.Window, int64(m.rules.Rate), m.capacity()-m.owed
 	switch m.rules.Algorithm {
 	case limits.TokenBucket:
 		return min(flowed(m.level, at-m.filled, rate, window), free)
@@ -430,7 +471,7 @@ func (m *meter) free(at fsm.Time) int64 {
 			before, used, start = used, 0, start+fsm.Time(window)
 		}
 		if left := window - int64(at-start); left > 0 {
-			free -= used + scale(before, left, window, true)
+			free -= used + scale(before, left, window, up)
 		}
 	case limits.SlidingLog:
 		for _, u := range m.uses {
@@ -450,7 +491,7 @@ func (m *meter) free(at fsm.Time) int64 {
 
 // untouched returns when all tokens are free again.
 func (m *meter) untouched(now fsm.Time) fsm.Time {
-	return earliest(now, func(at fsm.Time) bool { return m.free(at) == m.capacity() })
+	return earliest(now, func(at fsm.Time) bool { return m.freeRounded(at, true) == m.capacity() })
 }
 
 // whole returns when the meter is the same as a new one, whatever happens to its holds.

@@ -31,3 +31,6 @@ func Outranks(p *catalog.Policy, a *catalog.Assignment, q *catalog.Policy, b *ca
 		compareBool(a.Client != catalog.Everyone, b.Client != catalog.Everyone),
 	) > 0
 }
+
+// NamesOverlap reports whether assignments with different names can apply to one request, such as an address and a network.
+func NamesOverlap(p *catalog.Policy) bool { return !CountsClients(p) || CountsAddresses(p) }

@@ -3,6 +3,8 @@ package policy
 import (
 	"crypto/sha256"
 	"encoding/binary"
+	"maps"
+	"slices"
 	"strings"
 
 	"github.com/holdfastdb/holdfast/fsm/catalog"
@@ -42,3 +44,20 @@ func ParseCounter(name []byte) (key limits.Key, policy uint32, client string) {
 
 // CountsClients reports whether each counter of a policy belongs to one client.
 func CountsClients(p *catalog.Policy) bool { return strings.HasPrefix(p.Scope, dimNames[0]) }
+
+// Owner returns what lists the counters of a client in policies that count by the client and by something else.
+func Owner(client string) limits.Owner {
+	sum := sha256.Sum256([]byte(client))
+	return limits.Owner(max(binary.BigEndian.Uint64(sum[:]), 1))
+}
+
+// ClientKeys returns the keys of a client's counters in all policies that count by the client alone.
+func (r *Resolver) ClientKeys(client string) (keys []limits.Key) {
+	x, q, w := r.index.Load(), &Request{Client: client}, newWorkspace().(*workspace)
+	for _, number := range slices.Sorted(maps.Keys(x.byNumber)) {
+		if rule := x.byNumber[number]; rule.scope == dimClient {
+			keys = append(keys, rule.key(q, w))
+		}
+	}
+	return keys
+}

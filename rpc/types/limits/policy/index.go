@@ -56,6 +56,7 @@ type entry struct {
 type index struct {
 	byNumber map[uint32]*rule
 	byName   map[string]*rule
+	byValue  []*rule // with valueFields
 	// Rules that are assigned to every client: by exact resource, by resource prefix, and for all resources. Each list
 	// is sorted by class, and then by priority, highest first.
 	exact    map[string][]entry
@@ -82,6 +83,9 @@ func compile(policies []catalog.Policy, everyone []catalog.Assignment) *index {
 			r.class |= 1 << len(dimNames)
 		}
 		x.byNumber[p.Number], x.byName[p.Name] = r, r
+		if r.valueFields() != 0 {
+			x.byValue = append(x.byValue, r)
+		}
 	}
 	for _, a := range everyone {
 		r := x.byNumber[a.Policy]
@@ -187,6 +191,9 @@ func (r *rule) match(q *Request, w *workspace, subject int, a *catalog.Assignmen
 		Policy: r.policy.Number, Shadow: r.policy.Shadow, Params: r.paramsUnder(a), Key: r.key(q, w),
 	}}
 	m.Own = a != nil && a.Client != catalog.Everyone
+	if r.scope&dimClient != 0 && r.scope != dimClient {
+		m.Limit.Owner = Owner(q.Client)
+	}
 	if r.zone != nil {
 		m.Limit.Params = inZone(m.Limit.Params, r.zone, at.now())
 	}

@@ -5,6 +5,7 @@ package policy
 
 import (
 	"cmp"
+	"net/netip"
 	"slices"
 	"strings"
 	"sync"
@@ -47,6 +48,9 @@ type Resolver struct {
 
 	// assigned is true if any client has an assignment of its own. Otherwise, they need not be looked up.
 	assigned atomic.Bool
+	// valueFields has the fields of a request, other than the client, that assignments may name; see values.go.
+	valueFields atomic.Int32
+	networks    networks
 	// restoring is true while limits are being restored. A missing policy then does not mean that no limit applies.
 	restoring atomic.Bool
 
@@ -64,6 +68,7 @@ const clientsKept = 100_000
 func New(source Source) (*Resolver, error) {
 	r := &Resolver{source: source, clients: make(map[string][]catalog.Assignment), workspaces: sync.Pool{New: newWorkspace}}
 	r.index.Store(&index{})
+	r.networks.names, r.networks.scanned = make(map[netip.Prefix][]string), make(map[uint32]bool)
 	r.stop = source.WatchCatalog(func() {
 		// If this fails, the last index stays in use. The node itself stops if its catalog is unreadable.
 		_ = r.refresh()
@@ -115,9 +120,19 @@ func (r *Resolver) refresh() error {
 	}
 	r.revision = revision
 	r.mu.Unlock()
-	if !rebuild {
+	if rebuild {
+		if err := r.rebuild(reader); err != nil {
+			return err
+		}
+	}
+	if !all && len(changes) == 0 {
 		return nil
 	}
+	return r.followValues(reader, changes, all)
+}
+
+// rebuild replaces the index.
+func (r *Resolver) rebuild(reader kv.Reader) error {
 	policies, err := catalog.AllPolicies(reader)
 	if err != nil {
 		return err
@@ -247,12 +262,9 @@ func (r *Resolver) Resolve(matches []Match, q *Request, now func() fsm.Time) ([]
 	}
 	x := r.index.Load()
 	at := &moment{ask: now}
-	var own []catalog.Assignment
-	if q.Client != "" && r.assigned.Load() {
-		var err error
-		if own, err = r.assignments(q.Client); err != nil {
-			return nil, err
-		}
+	own, err := r.own(x, q, at)
+	if err != nil {
+		return nil, err
 	}
 	given := q.dims()
 	w := r.workspaces.Get().(*workspace)
@@ -267,7 +279,7 @@ func (r *Resolver) Resolve(matches []Match, q *Request, now func() fsm.Time) ([]
 	for i := range own {
 		a := &own[i]
 		rule := x.byNumber[a.Policy]
-		if rule != nil && rule.applies(q, given) && effective(a, at) {
+		if rule != nil && rule.applies(q, given) && rule.ownOf(own, at) == a {
 			list = offer(list, candidate{rule, a, a.EffectivePriority(rule.policy), true})
 		}
 	}
@@ -289,6 +301,22 @@ func (r *Resolver) Resolve(matches []Match, q *Request, now func() fsm.Time) ([]
 	}
 	clear(w.candidates) // they would keep an old index in memory
 	return matches, nil
+}
+
+// AppendBlocks appends the blocks that apply to a request whatever policies it names: those for its own values.
+func (r *Resolver) AppendBlocks(matches []Match, q Request, now func() fsm.Time) ([]Match, error) {
+	if len(q.Policies) == 0 || !r.assigned.Load() {
+		return matches, nil
+	}
+	q.Policies = nil
+	others, err := r.Resolve(nil, &q, now)
+	for _, m := range others {
+		named := slices.ContainsFunc(matches, func(n Match) bool { return n.Policy.Number == m.Policy.Number })
+		if m.Blocked && m.Own && !m.Limit.Shadow && !named {
+			matches = append(matches, m)
+		}
+	}
+	return matches, err
 }
 
 // offerFirst offers the first matching entry of each class, and the entries after it that have the same priority. It

@@ -19,6 +19,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/test/bufconn"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/client/limits/grpclimit"
 )
@@ -257,6 +258,34 @@ func TestWithoutADecisionCallsPassUnlessFailClosedIsSet(t *testing.T) {
 			if o := call(c, ""); o.err != nil {
 				t.Errorf("a call that is not limited needs no decision: %v", o.err)
 			}
+		}
+	})
+}
+
+func TestASlotIsFreedWhenTheCallEnds(t *testing.T) {
+	both(t, func(t *testing.T, kind string, call func(*caller, string) outcome, _ int) {
+		name := "grpc-slots-" + kind
+		defer cluster.Quota(name, "client", name, 1)()
+		change := &pb.UpdatePolicyRequest{PolicyId: name, Algorithm: new("concurrency"), Calendar: new(""), TimeWindow: new(3600.0)}
+		if _, err := pb.NewPoliciesClient(sdk.Conn()).UpdatePolicy(t.Context(), change); err != nil {
+			t.Fatal(err)
+		}
+		c := serve(t, grpclimit.New(sdk.Limits(), grpclimit.ByMetadata("x-api-key")))
+		for i := range 3 {
+			if o := call(c, name); o.err != nil {
+				t.Errorf("call %d: %v", i, o.err)
+			}
+		}
+	})
+}
+
+func TestAnErrorThatIsNoOutageRefusesTheCall(t *testing.T) {
+	both(t, func(t *testing.T, _ string, call func(*caller, string) outcome, _ int) {
+		c := serve(t, grpclimit.New(sdk.Limits(), func(context.Context, string) (limits.Request, bool) {
+			return limits.Request{Client: "ann", Policies: []string{"typo"}}, true
+		}))
+		if o := call(c, ""); status.Code(o.err) != codes.Internal || c.at.calls.Load() != 0 {
+			t.Errorf("got %v, want INTERNAL without a call of the service", o.err)
 		}
 	})
 }

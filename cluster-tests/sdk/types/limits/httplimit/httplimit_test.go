@@ -16,6 +16,7 @@ import (
 	"strings"
 	"testing"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/client/limits/httplimit"
@@ -252,5 +253,51 @@ func TestOnErrorDecidesWithoutADecision(t *testing.T) {
 	}
 	if w := get(h, ""); w.Code != http.StatusOK || next.n != 2 {
 		t.Errorf("a request that is not limited needs no decision: %d", w.Code)
+	}
+}
+
+func TestASlotIsFreedWhenTheHandlerReturnsOrPanics(t *testing.T) {
+	defer cluster.Quota("http-slots", "client", "key-of-slots", 1)()
+	change := &pb.UpdatePolicyRequest{PolicyId: "http-slots", Algorithm: new("concurrency"), Calendar: new(""), TimeWindow: new(3600.0)}
+	if _, err := pb.NewPoliciesClient(sdk.Conn()).UpdatePolicy(t.Context(), change); err != nil {
+		t.Fatal(err)
+	}
+	for _, leased := range []bool{false, true} {
+		l, entered := httplimit.New(sdk.Limits(), httplimit.ByHeader("X-Api-Key")), 0
+		l.Leased = leased
+		h := l.Wrap(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
+			if w := get(l.Wrap(&served{}), "key-of-slots"); w.Code != http.StatusTooManyRequests {
+				t.Errorf("while the slot is in use: got status %d", w.Code)
+			}
+			if entered++; entered == 2 {
+				panic(http.ErrAbortHandler)
+			}
+		}))
+		for range 3 {
+			func() {
+				defer func() { _ = recover() }()
+				get(h, "key-of-slots")
+			}()
+		}
+		if entered != 3 {
+			t.Errorf("leased %v: %d of 3 requests were served", leased, entered)
+		}
+	}
+}
+
+func TestAnErrorThatIsNoOutageRefusesTheRequest(t *testing.T) {
+	next := &served{}
+	var log bytes.Buffer
+	l := httplimit.New(sdk.Limits(), func(*http.Request) (limits.Request, bool) {
+		return limits.Request{Client: "ann", Policies: []string{"typo"}}, true
+	})
+	l.Logger = slog.New(slog.NewTextHandler(&log, nil))
+	if w := get(l.Wrap(next), ""); w.Code != http.StatusInternalServerError || next.n != 0 || !strings.Contains(log.String(), "typo") {
+		t.Errorf("got status %d, %d served requests and the log %q", w.Code, next.n, log.String())
+	}
+	for err, want := range map[error]bool{client.ErrPermission: false, client.ErrUnauthenticated: false, client.ErrConflict: false, client.ErrUnavailable: true} {
+		if limits.IsOutage(err) != want {
+			t.Errorf("%v: want an outage: %v", err, want)
+		}
 	}
 }

@@ -235,7 +235,7 @@ func newReset(c *cli.CLI) *cobra.Command {
 	var q limits.Request
 	cmd := &cobra.Command{
 		Use:     "reset [CLIENT]",
-		Short:   "Restore the full quota of a client",
+		Short:   "Restore the full quota of a client: all its counters, unless flags select some",
 		Example: "  holdfast limit reset alice\n  holdfast limit reset alice --policy api",
 		Args:    cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {

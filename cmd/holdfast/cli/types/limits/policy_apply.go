@@ -16,6 +16,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/yamljson"
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 )
 
@@ -163,20 +164,9 @@ func writeYAML(c *cli.CLI, m proto.Message) error {
 	if err != nil {
 		return fmt.Errorf("encode the policies: %w", err)
 	}
-	var node yaml.Node // JSON is YAML in another style
-	if err := yaml.Unmarshal(b, &node); err != nil {
+	if b, err = yamljson.ToYAML(b); err != nil {
 		return fmt.Errorf("encode the policies: %w", err)
 	}
-	plain(&node)
-	enc := yaml.NewEncoder(c.Stdout)
-	enc.SetIndent(2)
-	return errors.Join(enc.Encode(&node), enc.Close())
-}
-
-// plain removes the style of JSON from a node, so that it is written like other YAML.
-func plain(n *yaml.Node) {
-	n.Style = 0
-	for _, child := range n.Content {
-		plain(child)
-	}
+	_, err = c.Stdout.Write(b)
+	return err
 }

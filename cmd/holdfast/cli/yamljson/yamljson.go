@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"regexp"
 	"strings"
 	"unicode"
 
@@ -27,6 +28,23 @@ func ToJSON(text []byte) ([]byte, error) {
 	}
 	w := writer{line: 1, budget: 1<<22 + 100*len(text)}
 	err := w.value(root.Content[0], 0)
+	return w.out, err
+}
+
+// StreamToJSON is like ToJSON, but converts any number of documents to a list.
+func StreamToJSON(text []byte) ([]byte, error) {
+	all := &yaml.Node{Kind: yaml.SequenceNode}
+	for d := yaml.NewDecoder(bytes.NewReader(text)); ; {
+		var next yaml.Node
+		if err := d.Decode(&next); errors.Is(err, io.EOF) {
+			break
+		} else if err != nil {
+			return nil, err
+		}
+		all.Content = append(all.Content, next.Content[0])
+	}
+	w := writer{line: 1, budget: 1<<22 + 100*len(text)}
+	err := w.value(all, 0)
 	return w.out, err
 }
 
@@ -171,6 +189,25 @@ func ToYAML(text []byte) ([]byte, error) {
 	return out.Bytes(), err
 }
 
+// ambiguous matches strings that YAML 1.1 may read as something else without quotes: booleans, the keys for merges and
+// values, and all that begins like a number or a date.
+var ambiguous = regexp.MustCompile(`^(?i:y|n|yes|no|on|off|<<|=)$|^[-+]?\.?[0-9_]`)
+
+// portableNumber gives a number with an exponent the point and the sign without which YAML 1.1 reads a string.
+func portableNumber(number string) string {
+	digits, exponent, found := strings.Cut(strings.ToLower(number), "e")
+	if !found {
+		return number
+	}
+	if !strings.Contains(digits, ".") {
+		digits += ".0"
+	}
+	if !strings.ContainsAny(exponent, "+-") {
+		exponent = "+" + exponent
+	}
+	return digits + "e" + exponent
+}
+
 func nextNode(d *json.Decoder) (*yaml.Node, error) {
 	token, err := d.Token()
 	if err != nil {
@@ -182,9 +219,11 @@ func nextNode(d *json.Decoder) (*yaml.Node, error) {
 		n.Value = "null"
 	case string:
 		n.Tag = "!!str"
-		if token == "<<" || strings.ContainsFunc(token, unicode.IsControl) { // the encoder's own choice can change these
+		if ambiguous.MatchString(token) || strings.ContainsFunc(token, unicode.IsControl) { // the encoder's own choice can change these
 			n.Style = yaml.DoubleQuotedStyle
 		}
+	case json.Number:
+		n.Value = portableNumber(string(token))
 	case json.Delim:
 		n = &yaml.Node{Kind: yaml.SequenceNode}
 		if token == '{' {

@@ -1,0 +1,28 @@
+// Package slots has what the middlewares for rate limits share.
+package slots
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"time"
+
+	"github.com/holdfastdb/holdfast/client/limits"
+	"github.com/holdfastdb/holdfast/internal/conn"
+)
+
+// releaseTimeout bounds how long a response waits for a release during an outage.
+const releaseTimeout = 2 * time.Second
+
+// Release frees the slots of concurrency limits that a decision has taken, even if ctx has ended. If that fails, they stay
+// in use until the window of their policy ends.
+func Release(ctx context.Context, l *limits.Limits, q limits.Request, d *limits.Decision, log *slog.Logger) {
+	if d.ReleaseToken == "" {
+		return
+	}
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), releaseTimeout)
+	defer cancel()
+	if err := l.Release(ctx, q, d.ReleaseToken); err != nil && !errors.Is(err, conn.ErrNotFound) { // they may have expired
+		log.Warn("cannot free the slot of a concurrency limit", "error", err)
+	}
+}

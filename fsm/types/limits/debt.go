@@ -1,0 +1,64 @@
+package limits
+
+import "github.com/holdfastdb/holdfast/fsm"
+
+// debtState is implemented by the states of the three window algorithms. A window forgets what it has counted, so tokens
+// that are charged beyond the rate wait in a debt, and later windows take them over. Buckets just go below empty.
+type debtState interface {
+	// charge takes n tokens now. What the window has no room for becomes debt.
+	charge(p *Params, now fsm.Time, n int64)
+	// debts returns the debt, which row.Append stores after the state.
+	debts() *debt
+}
+
+// debt is the tokens that no window has taken over yet. They count as used.
+type debt struct {
+	owed int64
+	due  fsm.Time // when the sliding log takes over the next part; 0 for other algorithms, and without a debt
+}
+
+func (d *debt) debts() *debt { return d }
+
+// maxDebt keeps sums of tokens from overflowing.
+const maxDebt = 1 << 60
+
+func (d *debt) owe(n int64) { d.owed = min(d.owed+n, maxDebt) }
+
+// pay reduces the debt by up to n tokens, and returns by how many.
+func (d *debt) pay(n int64) int64 {
+	paid := min(max(n, 0), d.owed)
+	if d.owed -= paid; d.owed == 0 {
+		d.due = 0
+	}
+	return paid
+}
+
+// skip pays what a number of whole windows have taken over.
+func (d *debt) skip(p *Params, windows int64) { d.pay(mulDiv(max(windows, 0), int64(p.Rate), 1)) }
+
+// windowsUntil returns how many windows must take over tokens until at most left are owed.
+func (d *debt) windowsUntil(p *Params, left int64) int64 {
+	return divUp(max(d.owed-left, 0), int64(p.Rate))
+}
+
+// windowsAfter returns the time n windows after t, at most maxExpiry.
+func windowsAfter(t fsm.Time, n int64, window fsm.Millis) fsm.Time {
+	return min(later(t, mulDiv(n, window, 1)), maxExpiry)
+}
+
+// charge takes n tokens now, even beyond the limit.
+func (r *row) charge(p *Params, now fsm.Time, n int64) {
+	if st, ok := r.st.(debtState); ok && !p.oldRules {
+		st.charge(p, now, n)
+	} else {
+		r.st.take(now, n)
+	}
+}
+
+// debt returns the debt of a window algorithm, or nil if there is none.
+func (r *row) debt() *debt {
+	if st, ok := r.st.(debtState); ok && st.debts().owed > 0 {
+		return st.debts()
+	}
+	return nil
+}
