@@ -20,6 +20,8 @@ type Details[T any] struct {
 	Variant string
 	// Reason is one of OpenFeature's, such as STATIC, TARGETING_MATCH, DEFAULT, DISABLED or ERROR.
 	Reason string
+	// Split is set if the variant was chosen at random, by fractional or a rollout. Only such callers belong in an experiment.
+	Split bool
 	// ErrorCode is empty unless the reason is ERROR.
 	ErrorCode    string
 	ErrorDetails string
@@ -121,7 +123,7 @@ func detailsOf[T any](r *rules, result *eval.Result, fallback T, convert convert
 		d.Reason, d.ErrorCode, d.ErrorDetails = eval.ReasonError, CodeNotReady, r.Err.Error()
 	case result.Variant != "":
 		if value, ok := convert(result.Value, result.JSON); ok {
-			d.Value, d.Variant = value, result.Variant
+			d.Value, d.Variant, d.Split = value, result.Variant, result.Split
 		} else {
 			d.Reason, d.ErrorCode, d.ErrorDetails = eval.ReasonError, CodeTypeMismatch, fmt.Sprintf("variant %q is not of type %T", result.Variant, value)
 		}

@@ -1,8 +1,10 @@
 package flags
 
 import (
+	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"io/fs"
 	"log/slog"
 	"os"
@@ -23,12 +25,12 @@ func (f *Flags) fallBack(o Option, why error) {
 	var set *eval.Set
 	var err error
 	if o.cache != "" {
-		if set, err = readDocument(o.cache); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		if set, err = readDocument(o.cache, f.setName()); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			slog.Warn("holdfast: cannot read the cache file of flags", "path", o.cache, "err", err)
 		}
 	}
 	if set == nil && o.file != "" {
-		if set, err = readDocument(o.file); err != nil {
+		if set, err = readDocument(o.file, f.setName()); err != nil {
 			slog.Warn("holdfast: cannot read the file of flags", "path", o.file, "err", err)
 		}
 	}
@@ -43,10 +45,16 @@ func namesOf(items []*eval.Item) []eval.Name {
 	return names
 }
 
-func readDocument(path string) (*eval.Set, error) {
+func (f *Flags) setName() string { return f.project + "/" + cmp.Or(f.env, "default") }
+
+// readDocument reads a file, unless it is the cache of another set than the one with this name.
+func readDocument(path, name string) (*eval.Set, error) {
 	text, err := os.ReadFile(path)
 	if err != nil {
 		return nil, err
+	}
+	if owner := eval.OwnerOf(text); owner != "" && owner != name {
+		return nil, fmt.Errorf("%s has the flags of %s, not of %s: give each set a file of its own", path, owner, name)
 	}
 	items, err := eval.ParseDocument(text)
 	if err != nil {
@@ -69,7 +77,7 @@ func (f *Flags) keepFile(ctx context.Context, path string) {
 	for {
 		last, next := ctx.Err() != nil, f.next()
 		if r := f.latest(); r.Revision > 0 && r.set != saved {
-			err := writeCache(path, r.set)
+			err := writeCache(path, r.set.DocumentOf(f.setName()))
 			if err == nil {
 				saved = r.set
 			} else if !failing {
@@ -89,7 +97,7 @@ func (f *Flags) keepFile(ctx context.Context, path string) {
 }
 
 // writeCache replaces the file atomically, so several processes may share it.
-func writeCache(path string, set *eval.Set) error {
+func writeCache(path string, document []byte) error {
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 		return err
 	}
@@ -97,7 +105,7 @@ func writeCache(path string, set *eval.Set) error {
 	if err != nil {
 		return err
 	}
-	_, err = file.Write(set.Document())
+	_, err = file.Write(document)
 	if err = errors.Join(err, file.Sync(), file.Close()); err == nil {
 		err = os.Rename(file.Name(), path)
 	}

@@ -1,6 +1,7 @@
 package flags
 
 import (
+	"cmp"
 	"context"
 	"iter"
 
@@ -21,6 +22,8 @@ type (
 	FlagSet          = pb.FlagSet
 	PutRequest       = pb.PutRequest
 	DeleteRequest    = pb.DeleteRequest
+	DeleteSetRequest = pb.DeleteSetRequest
+	SwitchRequest    = pb.SwitchRequest
 	KillRequest      = pb.KillRequest
 	RevertRequest    = pb.RevertRequest
 	PromoteRequest   = pb.PromoteRequest
@@ -45,7 +48,7 @@ func (f *Flags) Put(ctx context.Context, q *PutRequest) (*Item, error) {
 	return conn.Call(ctx, f.c, conn.Keyed, f.api().Put, addressed(f, q))
 }
 
-// Delete deletes a flag that no other flag needs.
+// Delete deletes a flag that no other flag needs. A killed one needs q.Lift.
 func (f *Flags) Delete(ctx context.Context, q *DeleteRequest) (*WriteResponse, error) {
 	return conn.Call(ctx, f.c, conn.Keyed, f.api().Delete, addressed(f, q))
 }
@@ -53,6 +56,31 @@ func (f *Flags) Delete(ctx context.Context, q *DeleteRequest) (*WriteResponse, e
 // Kill makes a flag serve its off variant to all callers, or lifts such a kill.
 func (f *Flags) Kill(ctx context.Context, q *KillRequest) (*Item, error) {
 	return conn.Call(ctx, f.c, conn.Keyed, f.api().Kill, addressed(f, q))
+}
+
+// On makes a boolean flag without targeting serve true.
+func (f *Flags) On(ctx context.Context, q *SwitchRequest) (*Item, error) {
+	return conn.Call(ctx, f.c, conn.Keyed, f.api().On, addressed(f, q))
+}
+
+// Off makes a boolean flag without targeting serve false. For other flags, use Kill.
+func (f *Flags) Off(ctx context.Context, q *SwitchRequest) (*Item, error) {
+	return conn.Call(ctx, f.c, conn.Keyed, f.api().Off, addressed(f, q))
+}
+
+// DeleteSet deletes all flags and segments of the set.
+func (f *Flags) DeleteSet(ctx context.Context, q *DeleteSetRequest) (*WriteResponse, error) {
+	q = addressed(f, q)
+	q.Env = cmp.Or(q.Env, "default")
+	return conn.Call(ctx, f.c, conn.Keyed, f.api().DeleteSet, q)
+}
+
+// SetHistory yields the changes of all flags and segments of the set, newest first. It ends after the first error.
+func (f *Flags) SetHistory(ctx context.Context) iter.Seq2[*Change, error] {
+	return conn.Pages("", func(token string) ([]*Change, string, error) {
+		r, err := conn.Call(ctx, f.c, conn.QuickRead, f.api().SetHistory, addressed(f, &pb.SetHistoryRequest{PageToken: token}))
+		return r.GetChanges(), r.GetNextPageToken(), err
+	})
 }
 
 // Revert writes an earlier definition of a flag again.

@@ -287,12 +287,14 @@ func (x *GetRequest) GetAtRevision() uint32 {
 }
 
 type DeleteRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Project       string                 `protobuf:"bytes,1,opt,name=project,proto3" json:"project,omitempty"`
-	Env           string                 `protobuf:"bytes,2,opt,name=env,proto3" json:"env,omitempty"`
-	Key           string                 `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
-	Revision      *uint32                `protobuf:"varint,4,opt,name=revision,proto3,oneof" json:"revision,omitempty"`
-	Reason        string                 `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Project  string                 `protobuf:"bytes,1,opt,name=project,proto3" json:"project,omitempty"`
+	Env      string                 `protobuf:"bytes,2,opt,name=env,proto3" json:"env,omitempty"`
+	Key      string                 `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
+	Revision *uint32                `protobuf:"varint,4,opt,name=revision,proto3,oneof" json:"revision,omitempty"`
+	Reason   string                 `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
+	// Needed for a killed flag, because deleting it ends the kill.
+	Lift          bool `protobuf:"varint,6,opt,name=lift,proto3" json:"lift,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -362,6 +364,235 @@ func (x *DeleteRequest) GetReason() string {
 	return ""
 }
 
+func (x *DeleteRequest) GetLift() bool {
+	if x != nil {
+		return x.Lift
+	}
+	return false
+}
+
+type DeleteSetRequest struct {
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Project string                 `protobuf:"bytes,1,opt,name=project,proto3" json:"project,omitempty"`
+	// Required, also for the environment default.
+	Env    string `protobuf:"bytes,2,opt,name=env,proto3" json:"env,omitempty"`
+	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
+	// Needed if a flag is killed, because deleting it ends the kill.
+	Lift          bool `protobuf:"varint,4,opt,name=lift,proto3" json:"lift,omitempty"`
+	DryRun        bool `protobuf:"varint,5,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteSetRequest) Reset() {
+	*x = DeleteSetRequest{}
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteSetRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteSetRequest) ProtoMessage() {}
+
+func (x *DeleteSetRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteSetRequest.ProtoReflect.Descriptor instead.
+func (*DeleteSetRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *DeleteSetRequest) GetProject() string {
+	if x != nil {
+		return x.Project
+	}
+	return ""
+}
+
+func (x *DeleteSetRequest) GetEnv() string {
+	if x != nil {
+		return x.Env
+	}
+	return ""
+}
+
+func (x *DeleteSetRequest) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *DeleteSetRequest) GetLift() bool {
+	if x != nil {
+		return x.Lift
+	}
+	return false
+}
+
+func (x *DeleteSetRequest) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
+}
+
+type SwitchRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Project       string                 `protobuf:"bytes,1,opt,name=project,proto3" json:"project,omitempty"`
+	Env           string                 `protobuf:"bytes,2,opt,name=env,proto3" json:"env,omitempty"`
+	Key           string                 `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
+	Revision      *uint32                `protobuf:"varint,4,opt,name=revision,proto3,oneof" json:"revision,omitempty"`
+	Reason        string                 `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SwitchRequest) Reset() {
+	*x = SwitchRequest{}
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SwitchRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SwitchRequest) ProtoMessage() {}
+
+func (x *SwitchRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SwitchRequest.ProtoReflect.Descriptor instead.
+func (*SwitchRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *SwitchRequest) GetProject() string {
+	if x != nil {
+		return x.Project
+	}
+	return ""
+}
+
+func (x *SwitchRequest) GetEnv() string {
+	if x != nil {
+		return x.Env
+	}
+	return ""
+}
+
+func (x *SwitchRequest) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *SwitchRequest) GetRevision() uint32 {
+	if x != nil && x.Revision != nil {
+		return *x.Revision
+	}
+	return 0
+}
+
+func (x *SwitchRequest) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+type SetHistoryRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Project       string                 `protobuf:"bytes,1,opt,name=project,proto3" json:"project,omitempty"`
+	Env           string                 `protobuf:"bytes,2,opt,name=env,proto3" json:"env,omitempty"`
+	PageSize      uint32                 `protobuf:"varint,3,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
+	PageToken     string                 `protobuf:"bytes,4,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetHistoryRequest) Reset() {
+	*x = SetHistoryRequest{}
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetHistoryRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetHistoryRequest) ProtoMessage() {}
+
+func (x *SetHistoryRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetHistoryRequest.ProtoReflect.Descriptor instead.
+func (*SetHistoryRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *SetHistoryRequest) GetProject() string {
+	if x != nil {
+		return x.Project
+	}
+	return ""
+}
+
+func (x *SetHistoryRequest) GetEnv() string {
+	if x != nil {
+		return x.Env
+	}
+	return ""
+}
+
+func (x *SetHistoryRequest) GetPageSize() uint32 {
+	if x != nil {
+		return x.PageSize
+	}
+	return 0
+}
+
+func (x *SetHistoryRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
 type KillRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Project string                 `protobuf:"bytes,1,opt,name=project,proto3" json:"project,omitempty"`
@@ -379,7 +610,7 @@ type KillRequest struct {
 
 func (x *KillRequest) Reset() {
 	*x = KillRequest{}
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[4]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -391,7 +622,7 @@ func (x *KillRequest) String() string {
 func (*KillRequest) ProtoMessage() {}
 
 func (x *KillRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[4]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -404,7 +635,7 @@ func (x *KillRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KillRequest.ProtoReflect.Descriptor instead.
 func (*KillRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{4}
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *KillRequest) GetProject() string {
@@ -471,7 +702,7 @@ type RevertRequest struct {
 
 func (x *RevertRequest) Reset() {
 	*x = RevertRequest{}
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[5]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -483,7 +714,7 @@ func (x *RevertRequest) String() string {
 func (*RevertRequest) ProtoMessage() {}
 
 func (x *RevertRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[5]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -496,7 +727,7 @@ func (x *RevertRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevertRequest.ProtoReflect.Descriptor instead.
 func (*RevertRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{5}
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *RevertRequest) GetProject() string {
@@ -558,7 +789,7 @@ type PromoteRequest struct {
 
 func (x *PromoteRequest) Reset() {
 	*x = PromoteRequest{}
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[6]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -570,7 +801,7 @@ func (x *PromoteRequest) String() string {
 func (*PromoteRequest) ProtoMessage() {}
 
 func (x *PromoteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[6]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -583,7 +814,7 @@ func (x *PromoteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PromoteRequest.ProtoReflect.Descriptor instead.
 func (*PromoteRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{6}
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *PromoteRequest) GetProject() string {
@@ -653,7 +884,7 @@ type ApplyRequest struct {
 
 func (x *ApplyRequest) Reset() {
 	*x = ApplyRequest{}
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[7]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -665,7 +896,7 @@ func (x *ApplyRequest) String() string {
 func (*ApplyRequest) ProtoMessage() {}
 
 func (x *ApplyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[7]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -678,7 +909,7 @@ func (x *ApplyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyRequest.ProtoReflect.Descriptor instead.
 func (*ApplyRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{7}
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ApplyRequest) GetProject() string {
@@ -744,7 +975,7 @@ type WriteResponse struct {
 
 func (x *WriteResponse) Reset() {
 	*x = WriteResponse{}
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[8]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -756,7 +987,7 @@ func (x *WriteResponse) String() string {
 func (*WriteResponse) ProtoMessage() {}
 
 func (x *WriteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[8]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -769,7 +1000,7 @@ func (x *WriteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteResponse.ProtoReflect.Descriptor instead.
 func (*WriteResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{8}
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *WriteResponse) GetRevision() uint32 {
@@ -811,7 +1042,7 @@ type Change struct {
 
 func (x *Change) Reset() {
 	*x = Change{}
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[9]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -823,7 +1054,7 @@ func (x *Change) String() string {
 func (*Change) ProtoMessage() {}
 
 func (x *Change) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[9]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -836,7 +1067,7 @@ func (x *Change) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Change.ProtoReflect.Descriptor instead.
 func (*Change) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{9}
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Change) GetKind() string {
@@ -908,7 +1139,7 @@ type Difference struct {
 
 func (x *Difference) Reset() {
 	*x = Difference{}
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[10]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -920,7 +1151,7 @@ func (x *Difference) String() string {
 func (*Difference) ProtoMessage() {}
 
 func (x *Difference) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[10]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -933,7 +1164,7 @@ func (x *Difference) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Difference.ProtoReflect.Descriptor instead.
 func (*Difference) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{10}
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Difference) GetPath() string {
@@ -970,7 +1201,7 @@ type HistoryRequest struct {
 
 func (x *HistoryRequest) Reset() {
 	*x = HistoryRequest{}
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[11]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -982,7 +1213,7 @@ func (x *HistoryRequest) String() string {
 func (*HistoryRequest) ProtoMessage() {}
 
 func (x *HistoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[11]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -995,7 +1226,7 @@ func (x *HistoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HistoryRequest.ProtoReflect.Descriptor instead.
 func (*HistoryRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{11}
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *HistoryRequest) GetProject() string {
@@ -1043,7 +1274,7 @@ type HistoryResponse struct {
 
 func (x *HistoryResponse) Reset() {
 	*x = HistoryResponse{}
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[12]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1055,7 +1286,7 @@ func (x *HistoryResponse) String() string {
 func (*HistoryResponse) ProtoMessage() {}
 
 func (x *HistoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[12]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1068,7 +1299,7 @@ func (x *HistoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HistoryResponse.ProtoReflect.Descriptor instead.
 func (*HistoryResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{12}
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *HistoryResponse) GetChanges() []*Change {
@@ -1104,7 +1335,7 @@ type ListRequest struct {
 
 func (x *ListRequest) Reset() {
 	*x = ListRequest{}
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[13]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1116,7 +1347,7 @@ func (x *ListRequest) String() string {
 func (*ListRequest) ProtoMessage() {}
 
 func (x *ListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[13]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1129,7 +1360,7 @@ func (x *ListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRequest.ProtoReflect.Descriptor instead.
 func (*ListRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{13}
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ListRequest) GetProject() string {
@@ -1201,7 +1432,7 @@ type ListResponse struct {
 
 func (x *ListResponse) Reset() {
 	*x = ListResponse{}
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[14]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1213,7 +1444,7 @@ func (x *ListResponse) String() string {
 func (*ListResponse) ProtoMessage() {}
 
 func (x *ListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[14]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1226,7 +1457,7 @@ func (x *ListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListResponse.ProtoReflect.Descriptor instead.
 func (*ListResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{14}
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ListResponse) GetItems() []*Item {
@@ -1272,7 +1503,7 @@ type ExplainRequest struct {
 
 func (x *ExplainRequest) Reset() {
 	*x = ExplainRequest{}
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[15]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1284,7 +1515,7 @@ func (x *ExplainRequest) String() string {
 func (*ExplainRequest) ProtoMessage() {}
 
 func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[15]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1297,7 +1528,7 @@ func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainRequest.ProtoReflect.Descriptor instead.
 func (*ExplainRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{15}
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ExplainRequest) GetProject() string {
@@ -1355,7 +1586,7 @@ type ExplainResponse struct {
 
 func (x *ExplainResponse) Reset() {
 	*x = ExplainResponse{}
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[16]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1367,7 +1598,7 @@ func (x *ExplainResponse) String() string {
 func (*ExplainResponse) ProtoMessage() {}
 
 func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[16]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1380,7 +1611,7 @@ func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainResponse.ProtoReflect.Descriptor instead.
 func (*ExplainResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{16}
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ExplainResponse) GetVariant() string {
@@ -1464,7 +1695,7 @@ type ExplainAllRequest struct {
 
 func (x *ExplainAllRequest) Reset() {
 	*x = ExplainAllRequest{}
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[17]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1476,7 +1707,7 @@ func (x *ExplainAllRequest) String() string {
 func (*ExplainAllRequest) ProtoMessage() {}
 
 func (x *ExplainAllRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[17]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1489,7 +1720,7 @@ func (x *ExplainAllRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainAllRequest.ProtoReflect.Descriptor instead.
 func (*ExplainAllRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{17}
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ExplainAllRequest) GetProject() string {
@@ -1551,7 +1782,7 @@ type ExplainAllResponse struct {
 
 func (x *ExplainAllResponse) Reset() {
 	*x = ExplainAllResponse{}
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[18]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1563,7 +1794,7 @@ func (x *ExplainAllResponse) String() string {
 func (*ExplainAllResponse) ProtoMessage() {}
 
 func (x *ExplainAllResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[18]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1576,7 +1807,7 @@ func (x *ExplainAllResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainAllResponse.ProtoReflect.Descriptor instead.
 func (*ExplainAllResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{18}
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ExplainAllResponse) GetResults() []*ExplainResponse {
@@ -1603,7 +1834,7 @@ type ListCopiesRequest struct {
 
 func (x *ListCopiesRequest) Reset() {
 	*x = ListCopiesRequest{}
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[19]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1615,7 +1846,7 @@ func (x *ListCopiesRequest) String() string {
 func (*ListCopiesRequest) ProtoMessage() {}
 
 func (x *ListCopiesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[19]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1628,7 +1859,7 @@ func (x *ListCopiesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListCopiesRequest.ProtoReflect.Descriptor instead.
 func (*ListCopiesRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{19}
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ListCopiesRequest) GetProject() string {
@@ -1659,7 +1890,7 @@ type ListCopiesResponse struct {
 
 func (x *ListCopiesResponse) Reset() {
 	*x = ListCopiesResponse{}
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[20]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1671,7 +1902,7 @@ func (x *ListCopiesResponse) String() string {
 func (*ListCopiesResponse) ProtoMessage() {}
 
 func (x *ListCopiesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[20]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1684,7 +1915,7 @@ func (x *ListCopiesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListCopiesResponse.ProtoReflect.Descriptor instead.
 func (*ListCopiesResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{20}
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ListCopiesResponse) GetRevision() uint32 {
@@ -1724,7 +1955,7 @@ type NodeCopy struct {
 
 func (x *NodeCopy) Reset() {
 	*x = NodeCopy{}
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[21]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1736,7 +1967,7 @@ func (x *NodeCopy) String() string {
 func (*NodeCopy) ProtoMessage() {}
 
 func (x *NodeCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[21]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1749,7 +1980,7 @@ func (x *NodeCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeCopy.ProtoReflect.Descriptor instead.
 func (*NodeCopy) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{21}
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *NodeCopy) GetNode() string {
@@ -1805,7 +2036,7 @@ type Watcher struct {
 
 func (x *Watcher) Reset() {
 	*x = Watcher{}
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[22]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1817,7 +2048,7 @@ func (x *Watcher) String() string {
 func (*Watcher) ProtoMessage() {}
 
 func (x *Watcher) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[22]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1830,7 +2061,7 @@ func (x *Watcher) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Watcher.ProtoReflect.Descriptor instead.
 func (*Watcher) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{22}
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Watcher) GetClient() string {
@@ -1887,7 +2118,7 @@ type ExportRequest struct {
 
 func (x *ExportRequest) Reset() {
 	*x = ExportRequest{}
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[23]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1899,7 +2130,7 @@ func (x *ExportRequest) String() string {
 func (*ExportRequest) ProtoMessage() {}
 
 func (x *ExportRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[23]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1912,7 +2143,7 @@ func (x *ExportRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportRequest.ProtoReflect.Descriptor instead.
 func (*ExportRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{23}
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ExportRequest) GetProject() string {
@@ -1949,7 +2180,7 @@ type ExportResponse struct {
 
 func (x *ExportResponse) Reset() {
 	*x = ExportResponse{}
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[24]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1961,7 +2192,7 @@ func (x *ExportResponse) String() string {
 func (*ExportResponse) ProtoMessage() {}
 
 func (x *ExportResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[24]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1974,7 +2205,7 @@ func (x *ExportResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportResponse.ProtoReflect.Descriptor instead.
 func (*ExportResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{24}
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ExportResponse) GetDocument() string {
@@ -2012,7 +2243,7 @@ type ListSetsRequest struct {
 
 func (x *ListSetsRequest) Reset() {
 	*x = ListSetsRequest{}
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[25]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2024,7 +2255,7 @@ func (x *ListSetsRequest) String() string {
 func (*ListSetsRequest) ProtoMessage() {}
 
 func (x *ListSetsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[25]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2037,7 +2268,7 @@ func (x *ListSetsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSetsRequest.ProtoReflect.Descriptor instead.
 func (*ListSetsRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{25}
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ListSetsRequest) GetProject() string {
@@ -2079,7 +2310,7 @@ type ListSetsResponse struct {
 
 func (x *ListSetsResponse) Reset() {
 	*x = ListSetsResponse{}
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[26]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2091,7 +2322,7 @@ func (x *ListSetsResponse) String() string {
 func (*ListSetsResponse) ProtoMessage() {}
 
 func (x *ListSetsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[26]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2104,7 +2335,7 @@ func (x *ListSetsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSetsResponse.ProtoReflect.Descriptor instead.
 func (*ListSetsResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{26}
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ListSetsResponse) GetSets() []*FlagSet {
@@ -2142,7 +2373,7 @@ type FlagSet struct {
 
 func (x *FlagSet) Reset() {
 	*x = FlagSet{}
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[27]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2154,7 +2385,7 @@ func (x *FlagSet) String() string {
 func (*FlagSet) ProtoMessage() {}
 
 func (x *FlagSet) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[27]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2167,7 +2398,7 @@ func (x *FlagSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FlagSet.ProtoReflect.Descriptor instead.
 func (*FlagSet) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{27}
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *FlagSet) GetProject() string {
@@ -2215,7 +2446,7 @@ func (x *FlagSet) GetSplit() string {
 type SetSplitRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Project string                 `protobuf:"bytes,1,opt,name=project,proto3" json:"project,omitempty"`
-	// flagd-0.19, the default, or flagd-0.15.
+	// flagd-0.19, the default; flagd-0.15; or flagd-0.15-in-process, which also sends splits to in-process providers.
 	Split         string `protobuf:"bytes,2,opt,name=split,proto3" json:"split,omitempty"`
 	Reason        string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2224,7 +2455,7 @@ type SetSplitRequest struct {
 
 func (x *SetSplitRequest) Reset() {
 	*x = SetSplitRequest{}
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[28]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2236,7 +2467,7 @@ func (x *SetSplitRequest) String() string {
 func (*SetSplitRequest) ProtoMessage() {}
 
 func (x *SetSplitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[28]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2249,7 +2480,7 @@ func (x *SetSplitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetSplitRequest.ProtoReflect.Descriptor instead.
 func (*SetSplitRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{28}
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *SetSplitRequest) GetProject() string {
@@ -2287,7 +2518,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[29]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2299,7 +2530,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[29]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2312,7 +2543,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{29}
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *WatchRequest) GetProject() string {
@@ -2367,7 +2598,7 @@ type Update struct {
 
 func (x *Update) Reset() {
 	*x = Update{}
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[30]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2379,7 +2610,7 @@ func (x *Update) String() string {
 func (*Update) ProtoMessage() {}
 
 func (x *Update) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[30]
+	mi := &file_holdfast_flags_v1_flags_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2392,7 +2623,7 @@ func (x *Update) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Update.ProtoReflect.Descriptor instead.
 func (*Update) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{30}
+	return file_holdfast_flags_v1_flags_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *Update) GetFromRevision() uint32 {
@@ -2487,14 +2718,34 @@ const file_holdfast_flags_v1_flags_proto_rawDesc = "" +
 	"\x03env\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\x03env\x12\x16\n" +
 	"\x03key\x18\x03 \x01(\tB\x04\x88\xc3$\x02R\x03key\x12\x1f\n" +
 	"\vat_revision\x18\x04 \x01(\rR\n" +
-	"atRevision\"\xb1\x01\n" +
+	"atRevision\"\xc5\x01\n" +
 	"\rDeleteRequest\x12\x1e\n" +
 	"\aproject\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\aproject\x12\x16\n" +
 	"\x03env\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\x03env\x12\x16\n" +
 	"\x03key\x18\x03 \x01(\tB\x04\x88\xc3$\x02R\x03key\x12%\n" +
 	"\brevision\x18\x04 \x01(\rB\x04\x88\xc3$\x01H\x00R\brevision\x88\x01\x01\x12\x1c\n" +
+	"\x06reason\x18\x05 \x01(\tB\x04\x88\xc3$\x01R\x06reason\x12\x12\n" +
+	"\x04lift\x18\x06 \x01(\bR\x04liftB\v\n" +
+	"\t_revision\"\x95\x01\n" +
+	"\x10DeleteSetRequest\x12\x1e\n" +
+	"\aproject\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\aproject\x12\x16\n" +
+	"\x03env\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\x03env\x12\x1c\n" +
+	"\x06reason\x18\x03 \x01(\tB\x04\x88\xc3$\x01R\x06reason\x12\x12\n" +
+	"\x04lift\x18\x04 \x01(\bR\x04lift\x12\x17\n" +
+	"\adry_run\x18\x05 \x01(\bR\x06dryRun\"\xb1\x01\n" +
+	"\rSwitchRequest\x12\x1e\n" +
+	"\aproject\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\aproject\x12\x16\n" +
+	"\x03env\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\x03env\x12\x16\n" +
+	"\x03key\x18\x03 \x01(\tB\x04\x88\xc3$\x02R\x03key\x12%\n" +
+	"\brevision\x18\x04 \x01(\rB\x04\x88\xc3$\x01H\x00R\brevision\x88\x01\x01\x12\x1c\n" +
 	"\x06reason\x18\x05 \x01(\tB\x04\x88\xc3$\x01R\x06reasonB\v\n" +
-	"\t_revision\"\xe3\x01\n" +
+	"\t_revision\"\x87\x01\n" +
+	"\x11SetHistoryRequest\x12\x1e\n" +
+	"\aproject\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\aproject\x12\x16\n" +
+	"\x03env\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\x03env\x12\x1b\n" +
+	"\tpage_size\x18\x03 \x01(\rR\bpageSize\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x04 \x01(\tR\tpageToken\"\xe3\x01\n" +
 	"\vKillRequest\x12\x1e\n" +
 	"\aproject\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\aproject\x12\x16\n" +
 	"\x03env\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\x03env\x12\x16\n" +
@@ -2670,13 +2921,15 @@ const file_holdfast_flags_v1_flags_proto_rawDesc = "" +
 	"\atime_ms\x18\x06 \x01(\x03R\x06timeMs\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\a \x01(\tR\tclusterId\x12\x1a\n" +
-	"\bisolated\x18\b \x01(\bR\bisolated2\xcb\x14\n" +
+	"\bisolated\x18\b \x01(\bR\bisolated2\xa8\x18\n" +
 	"\x05Flags\x12g\n" +
 	"\x03Put\x12\x1d.holdfast.flags.v1.PutRequest\x1a\x17.holdfast.flags.v1.Item\"(\x82\xd3\xe4\x93\x02\":\x01*\x1a\x1d/api/v1/flags/{project}/{key}\x12d\n" +
 	"\x03Get\x12\x1d.holdfast.flags.v1.GetRequest\x1a\x17.holdfast.flags.v1.Item\"%\x82\xd3\xe4\x93\x02\x1f\x12\x1d/api/v1/flags/{project}/{key}\x12s\n" +
 	"\x06Delete\x12 .holdfast.flags.v1.DeleteRequest\x1a .holdfast.flags.v1.WriteResponse\"%\x82\xd3\xe4\x93\x02\x1f*\x1d/api/v1/flags/{project}/{key}\x12h\n" +
 	"\x04List\x12\x1e.holdfast.flags.v1.ListRequest\x1a\x1f.holdfast.flags.v1.ListResponse\"\x1f\x82\xd3\xe4\x93\x02\x19\x12\x17/api/v1/flags/{project}\x12n\n" +
-	"\x04Kill\x12\x1e.holdfast.flags.v1.KillRequest\x1a\x17.holdfast.flags.v1.Item\"-\x82\xd3\xe4\x93\x02':\x01*\"\"/api/v1/flags/{project}/{key}/kill\x12\x7f\n" +
+	"\x04Kill\x12\x1e.holdfast.flags.v1.KillRequest\x1a\x17.holdfast.flags.v1.Item\"-\x82\xd3\xe4\x93\x02':\x01*\"\"/api/v1/flags/{project}/{key}/kill\x12l\n" +
+	"\x02On\x12 .holdfast.flags.v1.SwitchRequest\x1a\x17.holdfast.flags.v1.Item\"+\x82\xd3\xe4\x93\x02%:\x01*\" /api/v1/flags/{project}/{key}/on\x12n\n" +
+	"\x03Off\x12 .holdfast.flags.v1.SwitchRequest\x1a\x17.holdfast.flags.v1.Item\",\x82\xd3\xe4\x93\x02&:\x01*\"!/api/v1/flags/{project}/{key}/off\x12\x7f\n" +
 	"\aHistory\x12!.holdfast.flags.v1.HistoryRequest\x1a\".holdfast.flags.v1.HistoryResponse\"-\x82\xd3\xe4\x93\x02'\x12%/api/v1/flags/{project}/{key}/history\x12t\n" +
 	"\x06Revert\x12 .holdfast.flags.v1.RevertRequest\x1a\x17.holdfast.flags.v1.Item\"/\x82\xd3\xe4\x93\x02):\x01*\"$/api/v1/flags/{project}/{key}/revert\x12\x80\x01\n" +
 	"\aPromote\x12!.holdfast.flags.v1.PromoteRequest\x1a .holdfast.flags.v1.WriteResponse\"0\x82\xd3\xe4\x93\x02*:\x01*\"%/api/v1/flags/{project}/{key}/promote\x12\x82\x01\n" +
@@ -2694,7 +2947,10 @@ const file_holdfast_flags_v1_flags_proto_rawDesc = "" +
 	"\n" +
 	"ExplainAll\x12$.holdfast.flags.v1.ExplainAllRequest\x1a%.holdfast.flags.v1.ExplainAllResponse\".\x82\xd3\xe4\x93\x02(:\x01*\"#/api/v1/flag-sets/{project}/explain\x12\x85\x01\n" +
 	"\n" +
-	"ListCopies\x12$.holdfast.flags.v1.ListCopiesRequest\x1a%.holdfast.flags.v1.ListCopiesResponse\"*\x82\xd3\xe4\x93\x02$\x12\"/api/v1/flag-sets/{project}/copies\x12n\n" +
+	"ListCopies\x12$.holdfast.flags.v1.ListCopiesRequest\x1a%.holdfast.flags.v1.ListCopiesResponse\"*\x82\xd3\xe4\x93\x02$\x12\"/api/v1/flag-sets/{project}/copies\x12\x83\x01\n" +
+	"\n" +
+	"SetHistory\x12$.holdfast.flags.v1.SetHistoryRequest\x1a\".holdfast.flags.v1.HistoryResponse\"+\x82\xd3\xe4\x93\x02%\x12#/api/v1/flag-sets/{project}/history\x12w\n" +
+	"\tDeleteSet\x12#.holdfast.flags.v1.DeleteSetRequest\x1a .holdfast.flags.v1.WriteResponse\"#\x82\xd3\xe4\x93\x02\x1d*\x1b/api/v1/flag-sets/{project}\x12n\n" +
 	"\bListSets\x12\".holdfast.flags.v1.ListSetsRequest\x1a#.holdfast.flags.v1.ListSetsResponse\"\x19\x82\xd3\xe4\x93\x02\x13\x12\x11/api/v1/flag-sets\x12\x81\x01\n" +
 	"\bSetSplit\x12\".holdfast.flags.v1.SetSplitRequest\x1a#.holdfast.flags.v1.ListSetsResponse\",\x82\xd3\xe4\x93\x02&:\x01*\x1a!/api/v1/flag-sets/{project}/split\x12E\n" +
 	"\x05Watch\x12\x1f.holdfast.flags.v1.WatchRequest\x1a\x19.holdfast.flags.v1.Update0\x01B3Z1github.com/holdfastdb/holdfast/api/pb/flags;flagsb\x06proto3"
@@ -2711,104 +2967,115 @@ func file_holdfast_flags_v1_flags_proto_rawDescGZIP() []byte {
 	return file_holdfast_flags_v1_flags_proto_rawDescData
 }
 
-var file_holdfast_flags_v1_flags_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
+var file_holdfast_flags_v1_flags_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
 var file_holdfast_flags_v1_flags_proto_goTypes = []any{
 	(*Item)(nil),                  // 0: holdfast.flags.v1.Item
 	(*PutRequest)(nil),            // 1: holdfast.flags.v1.PutRequest
 	(*GetRequest)(nil),            // 2: holdfast.flags.v1.GetRequest
 	(*DeleteRequest)(nil),         // 3: holdfast.flags.v1.DeleteRequest
-	(*KillRequest)(nil),           // 4: holdfast.flags.v1.KillRequest
-	(*RevertRequest)(nil),         // 5: holdfast.flags.v1.RevertRequest
-	(*PromoteRequest)(nil),        // 6: holdfast.flags.v1.PromoteRequest
-	(*ApplyRequest)(nil),          // 7: holdfast.flags.v1.ApplyRequest
-	(*WriteResponse)(nil),         // 8: holdfast.flags.v1.WriteResponse
-	(*Change)(nil),                // 9: holdfast.flags.v1.Change
-	(*Difference)(nil),            // 10: holdfast.flags.v1.Difference
-	(*HistoryRequest)(nil),        // 11: holdfast.flags.v1.HistoryRequest
-	(*HistoryResponse)(nil),       // 12: holdfast.flags.v1.HistoryResponse
-	(*ListRequest)(nil),           // 13: holdfast.flags.v1.ListRequest
-	(*ListResponse)(nil),          // 14: holdfast.flags.v1.ListResponse
-	(*ExplainRequest)(nil),        // 15: holdfast.flags.v1.ExplainRequest
-	(*ExplainResponse)(nil),       // 16: holdfast.flags.v1.ExplainResponse
-	(*ExplainAllRequest)(nil),     // 17: holdfast.flags.v1.ExplainAllRequest
-	(*ExplainAllResponse)(nil),    // 18: holdfast.flags.v1.ExplainAllResponse
-	(*ListCopiesRequest)(nil),     // 19: holdfast.flags.v1.ListCopiesRequest
-	(*ListCopiesResponse)(nil),    // 20: holdfast.flags.v1.ListCopiesResponse
-	(*NodeCopy)(nil),              // 21: holdfast.flags.v1.NodeCopy
-	(*Watcher)(nil),               // 22: holdfast.flags.v1.Watcher
-	(*ExportRequest)(nil),         // 23: holdfast.flags.v1.ExportRequest
-	(*ExportResponse)(nil),        // 24: holdfast.flags.v1.ExportResponse
-	(*ListSetsRequest)(nil),       // 25: holdfast.flags.v1.ListSetsRequest
-	(*ListSetsResponse)(nil),      // 26: holdfast.flags.v1.ListSetsResponse
-	(*FlagSet)(nil),               // 27: holdfast.flags.v1.FlagSet
-	(*SetSplitRequest)(nil),       // 28: holdfast.flags.v1.SetSplitRequest
-	(*WatchRequest)(nil),          // 29: holdfast.flags.v1.WatchRequest
-	(*Update)(nil),                // 30: holdfast.flags.v1.Update
-	(*timestamppb.Timestamp)(nil), // 31: google.protobuf.Timestamp
+	(*DeleteSetRequest)(nil),      // 4: holdfast.flags.v1.DeleteSetRequest
+	(*SwitchRequest)(nil),         // 5: holdfast.flags.v1.SwitchRequest
+	(*SetHistoryRequest)(nil),     // 6: holdfast.flags.v1.SetHistoryRequest
+	(*KillRequest)(nil),           // 7: holdfast.flags.v1.KillRequest
+	(*RevertRequest)(nil),         // 8: holdfast.flags.v1.RevertRequest
+	(*PromoteRequest)(nil),        // 9: holdfast.flags.v1.PromoteRequest
+	(*ApplyRequest)(nil),          // 10: holdfast.flags.v1.ApplyRequest
+	(*WriteResponse)(nil),         // 11: holdfast.flags.v1.WriteResponse
+	(*Change)(nil),                // 12: holdfast.flags.v1.Change
+	(*Difference)(nil),            // 13: holdfast.flags.v1.Difference
+	(*HistoryRequest)(nil),        // 14: holdfast.flags.v1.HistoryRequest
+	(*HistoryResponse)(nil),       // 15: holdfast.flags.v1.HistoryResponse
+	(*ListRequest)(nil),           // 16: holdfast.flags.v1.ListRequest
+	(*ListResponse)(nil),          // 17: holdfast.flags.v1.ListResponse
+	(*ExplainRequest)(nil),        // 18: holdfast.flags.v1.ExplainRequest
+	(*ExplainResponse)(nil),       // 19: holdfast.flags.v1.ExplainResponse
+	(*ExplainAllRequest)(nil),     // 20: holdfast.flags.v1.ExplainAllRequest
+	(*ExplainAllResponse)(nil),    // 21: holdfast.flags.v1.ExplainAllResponse
+	(*ListCopiesRequest)(nil),     // 22: holdfast.flags.v1.ListCopiesRequest
+	(*ListCopiesResponse)(nil),    // 23: holdfast.flags.v1.ListCopiesResponse
+	(*NodeCopy)(nil),              // 24: holdfast.flags.v1.NodeCopy
+	(*Watcher)(nil),               // 25: holdfast.flags.v1.Watcher
+	(*ExportRequest)(nil),         // 26: holdfast.flags.v1.ExportRequest
+	(*ExportResponse)(nil),        // 27: holdfast.flags.v1.ExportResponse
+	(*ListSetsRequest)(nil),       // 28: holdfast.flags.v1.ListSetsRequest
+	(*ListSetsResponse)(nil),      // 29: holdfast.flags.v1.ListSetsResponse
+	(*FlagSet)(nil),               // 30: holdfast.flags.v1.FlagSet
+	(*SetSplitRequest)(nil),       // 31: holdfast.flags.v1.SetSplitRequest
+	(*WatchRequest)(nil),          // 32: holdfast.flags.v1.WatchRequest
+	(*Update)(nil),                // 33: holdfast.flags.v1.Update
+	(*timestamppb.Timestamp)(nil), // 34: google.protobuf.Timestamp
 }
 var file_holdfast_flags_v1_flags_proto_depIdxs = []int32{
-	31, // 0: holdfast.flags.v1.Item.created_at:type_name -> google.protobuf.Timestamp
-	31, // 1: holdfast.flags.v1.Item.updated_at:type_name -> google.protobuf.Timestamp
-	9,  // 2: holdfast.flags.v1.WriteResponse.changes:type_name -> holdfast.flags.v1.Change
-	31, // 3: holdfast.flags.v1.Change.at:type_name -> google.protobuf.Timestamp
-	10, // 4: holdfast.flags.v1.Change.differences:type_name -> holdfast.flags.v1.Difference
-	9,  // 5: holdfast.flags.v1.HistoryResponse.changes:type_name -> holdfast.flags.v1.Change
+	34, // 0: holdfast.flags.v1.Item.created_at:type_name -> google.protobuf.Timestamp
+	34, // 1: holdfast.flags.v1.Item.updated_at:type_name -> google.protobuf.Timestamp
+	12, // 2: holdfast.flags.v1.WriteResponse.changes:type_name -> holdfast.flags.v1.Change
+	34, // 3: holdfast.flags.v1.Change.at:type_name -> google.protobuf.Timestamp
+	13, // 4: holdfast.flags.v1.Change.differences:type_name -> holdfast.flags.v1.Difference
+	12, // 5: holdfast.flags.v1.HistoryResponse.changes:type_name -> holdfast.flags.v1.Change
 	0,  // 6: holdfast.flags.v1.ListResponse.items:type_name -> holdfast.flags.v1.Item
-	31, // 7: holdfast.flags.v1.ExplainRequest.at:type_name -> google.protobuf.Timestamp
-	31, // 8: holdfast.flags.v1.ExplainAllRequest.at:type_name -> google.protobuf.Timestamp
-	16, // 9: holdfast.flags.v1.ExplainAllResponse.results:type_name -> holdfast.flags.v1.ExplainResponse
-	21, // 10: holdfast.flags.v1.ListCopiesResponse.nodes:type_name -> holdfast.flags.v1.NodeCopy
-	22, // 11: holdfast.flags.v1.NodeCopy.watchers:type_name -> holdfast.flags.v1.Watcher
-	31, // 12: holdfast.flags.v1.Watcher.started_at:type_name -> google.protobuf.Timestamp
-	31, // 13: holdfast.flags.v1.Watcher.ended_at:type_name -> google.protobuf.Timestamp
-	27, // 14: holdfast.flags.v1.ListSetsResponse.sets:type_name -> holdfast.flags.v1.FlagSet
+	34, // 7: holdfast.flags.v1.ExplainRequest.at:type_name -> google.protobuf.Timestamp
+	34, // 8: holdfast.flags.v1.ExplainAllRequest.at:type_name -> google.protobuf.Timestamp
+	19, // 9: holdfast.flags.v1.ExplainAllResponse.results:type_name -> holdfast.flags.v1.ExplainResponse
+	24, // 10: holdfast.flags.v1.ListCopiesResponse.nodes:type_name -> holdfast.flags.v1.NodeCopy
+	25, // 11: holdfast.flags.v1.NodeCopy.watchers:type_name -> holdfast.flags.v1.Watcher
+	34, // 12: holdfast.flags.v1.Watcher.started_at:type_name -> google.protobuf.Timestamp
+	34, // 13: holdfast.flags.v1.Watcher.ended_at:type_name -> google.protobuf.Timestamp
+	30, // 14: holdfast.flags.v1.ListSetsResponse.sets:type_name -> holdfast.flags.v1.FlagSet
 	0,  // 15: holdfast.flags.v1.Update.items:type_name -> holdfast.flags.v1.Item
 	1,  // 16: holdfast.flags.v1.Flags.Put:input_type -> holdfast.flags.v1.PutRequest
 	2,  // 17: holdfast.flags.v1.Flags.Get:input_type -> holdfast.flags.v1.GetRequest
 	3,  // 18: holdfast.flags.v1.Flags.Delete:input_type -> holdfast.flags.v1.DeleteRequest
-	13, // 19: holdfast.flags.v1.Flags.List:input_type -> holdfast.flags.v1.ListRequest
-	4,  // 20: holdfast.flags.v1.Flags.Kill:input_type -> holdfast.flags.v1.KillRequest
-	11, // 21: holdfast.flags.v1.Flags.History:input_type -> holdfast.flags.v1.HistoryRequest
-	5,  // 22: holdfast.flags.v1.Flags.Revert:input_type -> holdfast.flags.v1.RevertRequest
-	6,  // 23: holdfast.flags.v1.Flags.Promote:input_type -> holdfast.flags.v1.PromoteRequest
-	15, // 24: holdfast.flags.v1.Flags.Explain:input_type -> holdfast.flags.v1.ExplainRequest
-	1,  // 25: holdfast.flags.v1.Flags.PutSegment:input_type -> holdfast.flags.v1.PutRequest
-	2,  // 26: holdfast.flags.v1.Flags.GetSegment:input_type -> holdfast.flags.v1.GetRequest
-	3,  // 27: holdfast.flags.v1.Flags.DeleteSegment:input_type -> holdfast.flags.v1.DeleteRequest
-	13, // 28: holdfast.flags.v1.Flags.ListSegments:input_type -> holdfast.flags.v1.ListRequest
-	11, // 29: holdfast.flags.v1.Flags.SegmentHistory:input_type -> holdfast.flags.v1.HistoryRequest
-	5,  // 30: holdfast.flags.v1.Flags.RevertSegment:input_type -> holdfast.flags.v1.RevertRequest
-	7,  // 31: holdfast.flags.v1.Flags.Apply:input_type -> holdfast.flags.v1.ApplyRequest
-	23, // 32: holdfast.flags.v1.Flags.Export:input_type -> holdfast.flags.v1.ExportRequest
-	17, // 33: holdfast.flags.v1.Flags.ExplainAll:input_type -> holdfast.flags.v1.ExplainAllRequest
-	19, // 34: holdfast.flags.v1.Flags.ListCopies:input_type -> holdfast.flags.v1.ListCopiesRequest
-	25, // 35: holdfast.flags.v1.Flags.ListSets:input_type -> holdfast.flags.v1.ListSetsRequest
-	28, // 36: holdfast.flags.v1.Flags.SetSplit:input_type -> holdfast.flags.v1.SetSplitRequest
-	29, // 37: holdfast.flags.v1.Flags.Watch:input_type -> holdfast.flags.v1.WatchRequest
-	0,  // 38: holdfast.flags.v1.Flags.Put:output_type -> holdfast.flags.v1.Item
-	0,  // 39: holdfast.flags.v1.Flags.Get:output_type -> holdfast.flags.v1.Item
-	8,  // 40: holdfast.flags.v1.Flags.Delete:output_type -> holdfast.flags.v1.WriteResponse
-	14, // 41: holdfast.flags.v1.Flags.List:output_type -> holdfast.flags.v1.ListResponse
-	0,  // 42: holdfast.flags.v1.Flags.Kill:output_type -> holdfast.flags.v1.Item
-	12, // 43: holdfast.flags.v1.Flags.History:output_type -> holdfast.flags.v1.HistoryResponse
-	0,  // 44: holdfast.flags.v1.Flags.Revert:output_type -> holdfast.flags.v1.Item
-	8,  // 45: holdfast.flags.v1.Flags.Promote:output_type -> holdfast.flags.v1.WriteResponse
-	16, // 46: holdfast.flags.v1.Flags.Explain:output_type -> holdfast.flags.v1.ExplainResponse
-	0,  // 47: holdfast.flags.v1.Flags.PutSegment:output_type -> holdfast.flags.v1.Item
-	0,  // 48: holdfast.flags.v1.Flags.GetSegment:output_type -> holdfast.flags.v1.Item
-	8,  // 49: holdfast.flags.v1.Flags.DeleteSegment:output_type -> holdfast.flags.v1.WriteResponse
-	14, // 50: holdfast.flags.v1.Flags.ListSegments:output_type -> holdfast.flags.v1.ListResponse
-	12, // 51: holdfast.flags.v1.Flags.SegmentHistory:output_type -> holdfast.flags.v1.HistoryResponse
-	0,  // 52: holdfast.flags.v1.Flags.RevertSegment:output_type -> holdfast.flags.v1.Item
-	8,  // 53: holdfast.flags.v1.Flags.Apply:output_type -> holdfast.flags.v1.WriteResponse
-	24, // 54: holdfast.flags.v1.Flags.Export:output_type -> holdfast.flags.v1.ExportResponse
-	18, // 55: holdfast.flags.v1.Flags.ExplainAll:output_type -> holdfast.flags.v1.ExplainAllResponse
-	20, // 56: holdfast.flags.v1.Flags.ListCopies:output_type -> holdfast.flags.v1.ListCopiesResponse
-	26, // 57: holdfast.flags.v1.Flags.ListSets:output_type -> holdfast.flags.v1.ListSetsResponse
-	26, // 58: holdfast.flags.v1.Flags.SetSplit:output_type -> holdfast.flags.v1.ListSetsResponse
-	30, // 59: holdfast.flags.v1.Flags.Watch:output_type -> holdfast.flags.v1.Update
-	38, // [38:60] is the sub-list for method output_type
-	16, // [16:38] is the sub-list for method input_type
+	16, // 19: holdfast.flags.v1.Flags.List:input_type -> holdfast.flags.v1.ListRequest
+	7,  // 20: holdfast.flags.v1.Flags.Kill:input_type -> holdfast.flags.v1.KillRequest
+	5,  // 21: holdfast.flags.v1.Flags.On:input_type -> holdfast.flags.v1.SwitchRequest
+	5,  // 22: holdfast.flags.v1.Flags.Off:input_type -> holdfast.flags.v1.SwitchRequest
+	14, // 23: holdfast.flags.v1.Flags.History:input_type -> holdfast.flags.v1.HistoryRequest
+	8,  // 24: holdfast.flags.v1.Flags.Revert:input_type -> holdfast.flags.v1.RevertRequest
+	9,  // 25: holdfast.flags.v1.Flags.Promote:input_type -> holdfast.flags.v1.PromoteRequest
+	18, // 26: holdfast.flags.v1.Flags.Explain:input_type -> holdfast.flags.v1.ExplainRequest
+	1,  // 27: holdfast.flags.v1.Flags.PutSegment:input_type -> holdfast.flags.v1.PutRequest
+	2,  // 28: holdfast.flags.v1.Flags.GetSegment:input_type -> holdfast.flags.v1.GetRequest
+	3,  // 29: holdfast.flags.v1.Flags.DeleteSegment:input_type -> holdfast.flags.v1.DeleteRequest
+	16, // 30: holdfast.flags.v1.Flags.ListSegments:input_type -> holdfast.flags.v1.ListRequest
+	14, // 31: holdfast.flags.v1.Flags.SegmentHistory:input_type -> holdfast.flags.v1.HistoryRequest
+	8,  // 32: holdfast.flags.v1.Flags.RevertSegment:input_type -> holdfast.flags.v1.RevertRequest
+	10, // 33: holdfast.flags.v1.Flags.Apply:input_type -> holdfast.flags.v1.ApplyRequest
+	26, // 34: holdfast.flags.v1.Flags.Export:input_type -> holdfast.flags.v1.ExportRequest
+	20, // 35: holdfast.flags.v1.Flags.ExplainAll:input_type -> holdfast.flags.v1.ExplainAllRequest
+	22, // 36: holdfast.flags.v1.Flags.ListCopies:input_type -> holdfast.flags.v1.ListCopiesRequest
+	6,  // 37: holdfast.flags.v1.Flags.SetHistory:input_type -> holdfast.flags.v1.SetHistoryRequest
+	4,  // 38: holdfast.flags.v1.Flags.DeleteSet:input_type -> holdfast.flags.v1.DeleteSetRequest
+	28, // 39: holdfast.flags.v1.Flags.ListSets:input_type -> holdfast.flags.v1.ListSetsRequest
+	31, // 40: holdfast.flags.v1.Flags.SetSplit:input_type -> holdfast.flags.v1.SetSplitRequest
+	32, // 41: holdfast.flags.v1.Flags.Watch:input_type -> holdfast.flags.v1.WatchRequest
+	0,  // 42: holdfast.flags.v1.Flags.Put:output_type -> holdfast.flags.v1.Item
+	0,  // 43: holdfast.flags.v1.Flags.Get:output_type -> holdfast.flags.v1.Item
+	11, // 44: holdfast.flags.v1.Flags.Delete:output_type -> holdfast.flags.v1.WriteResponse
+	17, // 45: holdfast.flags.v1.Flags.List:output_type -> holdfast.flags.v1.ListResponse
+	0,  // 46: holdfast.flags.v1.Flags.Kill:output_type -> holdfast.flags.v1.Item
+	0,  // 47: holdfast.flags.v1.Flags.On:output_type -> holdfast.flags.v1.Item
+	0,  // 48: holdfast.flags.v1.Flags.Off:output_type -> holdfast.flags.v1.Item
+	15, // 49: holdfast.flags.v1.Flags.History:output_type -> holdfast.flags.v1.HistoryResponse
+	0,  // 50: holdfast.flags.v1.Flags.Revert:output_type -> holdfast.flags.v1.Item
+	11, // 51: holdfast.flags.v1.Flags.Promote:output_type -> holdfast.flags.v1.WriteResponse
+	19, // 52: holdfast.flags.v1.Flags.Explain:output_type -> holdfast.flags.v1.ExplainResponse
+	0,  // 53: holdfast.flags.v1.Flags.PutSegment:output_type -> holdfast.flags.v1.Item
+	0,  // 54: holdfast.flags.v1.Flags.GetSegment:output_type -> holdfast.flags.v1.Item
+	11, // 55: holdfast.flags.v1.Flags.DeleteSegment:output_type -> holdfast.flags.v1.WriteResponse
+	17, // 56: holdfast.flags.v1.Flags.ListSegments:output_type -> holdfast.flags.v1.ListResponse
+	15, // 57: holdfast.flags.v1.Flags.SegmentHistory:output_type -> holdfast.flags.v1.HistoryResponse
+	0,  // 58: holdfast.flags.v1.Flags.RevertSegment:output_type -> holdfast.flags.v1.Item
+	11, // 59: holdfast.flags.v1.Flags.Apply:output_type -> holdfast.flags.v1.WriteResponse
+	27, // 60: holdfast.flags.v1.Flags.Export:output_type -> holdfast.flags.v1.ExportResponse
+	21, // 61: holdfast.flags.v1.Flags.ExplainAll:output_type -> holdfast.flags.v1.ExplainAllResponse
+	23, // 62: holdfast.flags.v1.Flags.ListCopies:output_type -> holdfast.flags.v1.ListCopiesResponse
+	15, // 63: holdfast.flags.v1.Flags.SetHistory:output_type -> holdfast.flags.v1.HistoryResponse
+	11, // 64: holdfast.flags.v1.Flags.DeleteSet:output_type -> holdfast.flags.v1.WriteResponse
+	29, // 65: holdfast.flags.v1.Flags.ListSets:output_type -> holdfast.flags.v1.ListSetsResponse
+	29, // 66: holdfast.flags.v1.Flags.SetSplit:output_type -> holdfast.flags.v1.ListSetsResponse
+	33, // 67: holdfast.flags.v1.Flags.Watch:output_type -> holdfast.flags.v1.Update
+	42, // [42:68] is the sub-list for method output_type
+	16, // [16:42] is the sub-list for method input_type
 	16, // [16:16] is the sub-list for extension type_name
 	16, // [16:16] is the sub-list for extension extendee
 	0,  // [0:16] is the sub-list for field type_name
@@ -2821,18 +3088,19 @@ func file_holdfast_flags_v1_flags_proto_init() {
 	}
 	file_holdfast_flags_v1_flags_proto_msgTypes[1].OneofWrappers = []any{}
 	file_holdfast_flags_v1_flags_proto_msgTypes[3].OneofWrappers = []any{}
-	file_holdfast_flags_v1_flags_proto_msgTypes[4].OneofWrappers = []any{}
 	file_holdfast_flags_v1_flags_proto_msgTypes[5].OneofWrappers = []any{}
-	file_holdfast_flags_v1_flags_proto_msgTypes[6].OneofWrappers = []any{}
 	file_holdfast_flags_v1_flags_proto_msgTypes[7].OneofWrappers = []any{}
-	file_holdfast_flags_v1_flags_proto_msgTypes[14].OneofWrappers = []any{}
+	file_holdfast_flags_v1_flags_proto_msgTypes[8].OneofWrappers = []any{}
+	file_holdfast_flags_v1_flags_proto_msgTypes[9].OneofWrappers = []any{}
+	file_holdfast_flags_v1_flags_proto_msgTypes[10].OneofWrappers = []any{}
+	file_holdfast_flags_v1_flags_proto_msgTypes[17].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_flags_v1_flags_proto_rawDesc), len(file_holdfast_flags_v1_flags_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   31,
+			NumMessages:   34,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -24,6 +24,8 @@ const (
 	Flags_Delete_FullMethodName         = "/holdfast.flags.v1.Flags/Delete"
 	Flags_List_FullMethodName           = "/holdfast.flags.v1.Flags/List"
 	Flags_Kill_FullMethodName           = "/holdfast.flags.v1.Flags/Kill"
+	Flags_On_FullMethodName             = "/holdfast.flags.v1.Flags/On"
+	Flags_Off_FullMethodName            = "/holdfast.flags.v1.Flags/Off"
 	Flags_History_FullMethodName        = "/holdfast.flags.v1.Flags/History"
 	Flags_Revert_FullMethodName         = "/holdfast.flags.v1.Flags/Revert"
 	Flags_Promote_FullMethodName        = "/holdfast.flags.v1.Flags/Promote"
@@ -38,6 +40,8 @@ const (
 	Flags_Export_FullMethodName         = "/holdfast.flags.v1.Flags/Export"
 	Flags_ExplainAll_FullMethodName     = "/holdfast.flags.v1.Flags/ExplainAll"
 	Flags_ListCopies_FullMethodName     = "/holdfast.flags.v1.Flags/ListCopies"
+	Flags_SetHistory_FullMethodName     = "/holdfast.flags.v1.Flags/SetHistory"
+	Flags_DeleteSet_FullMethodName      = "/holdfast.flags.v1.Flags/DeleteSet"
 	Flags_ListSets_FullMethodName       = "/holdfast.flags.v1.Flags/ListSets"
 	Flags_SetSplit_FullMethodName       = "/holdfast.flags.v1.Flags/SetSplit"
 	Flags_Watch_FullMethodName          = "/holdfast.flags.v1.Flags/Watch"
@@ -62,6 +66,10 @@ type FlagsClient interface {
 	List(ctx context.Context, in *ListRequest, opts ...grpc.CallOption) (*ListResponse, error)
 	// Kill makes a flag serve its off variant to all callers, until the kill is lifted.
 	Kill(ctx context.Context, in *KillRequest, opts ...grpc.CallOption) (*Item, error)
+	// On makes a boolean flag without targeting serve true. It does not lift a kill.
+	On(ctx context.Context, in *SwitchRequest, opts ...grpc.CallOption) (*Item, error)
+	// Off makes a boolean flag without targeting serve false. For other flags, use Kill.
+	Off(ctx context.Context, in *SwitchRequest, opts ...grpc.CallOption) (*Item, error)
 	// History lists the changes of a flag, newest first.
 	History(ctx context.Context, in *HistoryRequest, opts ...grpc.CallOption) (*HistoryResponse, error)
 	// Revert writes an earlier definition of a flag again. It does not lift a kill.
@@ -90,7 +98,11 @@ type FlagsClient interface {
 	ExplainAll(ctx context.Context, in *ExplainAllRequest, opts ...grpc.CallOption) (*ExplainAllResponse, error)
 	// ListCopies reports which revision of a set each node has, and has sent to its watchers. It needs no leader.
 	ListCopies(ctx context.Context, in *ListCopiesRequest, opts ...grpc.CallOption) (*ListCopiesResponse, error)
-	// ListSets lists flag sets by project and environment.
+	// SetHistory lists the changes of all flags and segments of a set, newest first.
+	SetHistory(ctx context.Context, in *SetHistoryRequest, opts ...grpc.CallOption) (*HistoryResponse, error)
+	// DeleteSet deletes all flags and segments of a set, in one revision. Revert brings each of them back.
+	DeleteSet(ctx context.Context, in *DeleteSetRequest, opts ...grpc.CallOption) (*WriteResponse, error)
+	// ListSets lists the sets that have a flag or a segment, by project and environment.
 	ListSets(ctx context.Context, in *ListSetsRequest, opts ...grpc.CallOption) (*ListSetsResponse, error)
 	// SetSplit chooses the percentage split of all environments of a project, including later ones.
 	SetSplit(ctx context.Context, in *SetSplitRequest, opts ...grpc.CallOption) (*ListSetsResponse, error)
@@ -151,6 +163,26 @@ func (c *flagsClient) Kill(ctx context.Context, in *KillRequest, opts ...grpc.Ca
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(Item)
 	err := c.cc.Invoke(ctx, Flags_Kill_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *flagsClient) On(ctx context.Context, in *SwitchRequest, opts ...grpc.CallOption) (*Item, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Item)
+	err := c.cc.Invoke(ctx, Flags_On_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *flagsClient) Off(ctx context.Context, in *SwitchRequest, opts ...grpc.CallOption) (*Item, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Item)
+	err := c.cc.Invoke(ctx, Flags_Off_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -297,6 +329,26 @@ func (c *flagsClient) ListCopies(ctx context.Context, in *ListCopiesRequest, opt
 	return out, nil
 }
 
+func (c *flagsClient) SetHistory(ctx context.Context, in *SetHistoryRequest, opts ...grpc.CallOption) (*HistoryResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(HistoryResponse)
+	err := c.cc.Invoke(ctx, Flags_SetHistory_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *flagsClient) DeleteSet(ctx context.Context, in *DeleteSetRequest, opts ...grpc.CallOption) (*WriteResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(WriteResponse)
+	err := c.cc.Invoke(ctx, Flags_DeleteSet_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *flagsClient) ListSets(ctx context.Context, in *ListSetsRequest, opts ...grpc.CallOption) (*ListSetsResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListSetsResponse)
@@ -355,6 +407,10 @@ type FlagsServer interface {
 	List(context.Context, *ListRequest) (*ListResponse, error)
 	// Kill makes a flag serve its off variant to all callers, until the kill is lifted.
 	Kill(context.Context, *KillRequest) (*Item, error)
+	// On makes a boolean flag without targeting serve true. It does not lift a kill.
+	On(context.Context, *SwitchRequest) (*Item, error)
+	// Off makes a boolean flag without targeting serve false. For other flags, use Kill.
+	Off(context.Context, *SwitchRequest) (*Item, error)
 	// History lists the changes of a flag, newest first.
 	History(context.Context, *HistoryRequest) (*HistoryResponse, error)
 	// Revert writes an earlier definition of a flag again. It does not lift a kill.
@@ -383,7 +439,11 @@ type FlagsServer interface {
 	ExplainAll(context.Context, *ExplainAllRequest) (*ExplainAllResponse, error)
 	// ListCopies reports which revision of a set each node has, and has sent to its watchers. It needs no leader.
 	ListCopies(context.Context, *ListCopiesRequest) (*ListCopiesResponse, error)
-	// ListSets lists flag sets by project and environment.
+	// SetHistory lists the changes of all flags and segments of a set, newest first.
+	SetHistory(context.Context, *SetHistoryRequest) (*HistoryResponse, error)
+	// DeleteSet deletes all flags and segments of a set, in one revision. Revert brings each of them back.
+	DeleteSet(context.Context, *DeleteSetRequest) (*WriteResponse, error)
+	// ListSets lists the sets that have a flag or a segment, by project and environment.
 	ListSets(context.Context, *ListSetsRequest) (*ListSetsResponse, error)
 	// SetSplit chooses the percentage split of all environments of a project, including later ones.
 	SetSplit(context.Context, *SetSplitRequest) (*ListSetsResponse, error)
@@ -414,6 +474,12 @@ func (UnimplementedFlagsServer) List(context.Context, *ListRequest) (*ListRespon
 }
 func (UnimplementedFlagsServer) Kill(context.Context, *KillRequest) (*Item, error) {
 	return nil, status.Error(codes.Unimplemented, "method Kill not implemented")
+}
+func (UnimplementedFlagsServer) On(context.Context, *SwitchRequest) (*Item, error) {
+	return nil, status.Error(codes.Unimplemented, "method On not implemented")
+}
+func (UnimplementedFlagsServer) Off(context.Context, *SwitchRequest) (*Item, error) {
+	return nil, status.Error(codes.Unimplemented, "method Off not implemented")
 }
 func (UnimplementedFlagsServer) History(context.Context, *HistoryRequest) (*HistoryResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method History not implemented")
@@ -456,6 +522,12 @@ func (UnimplementedFlagsServer) ExplainAll(context.Context, *ExplainAllRequest) 
 }
 func (UnimplementedFlagsServer) ListCopies(context.Context, *ListCopiesRequest) (*ListCopiesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListCopies not implemented")
+}
+func (UnimplementedFlagsServer) SetHistory(context.Context, *SetHistoryRequest) (*HistoryResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SetHistory not implemented")
+}
+func (UnimplementedFlagsServer) DeleteSet(context.Context, *DeleteSetRequest) (*WriteResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method DeleteSet not implemented")
 }
 func (UnimplementedFlagsServer) ListSets(context.Context, *ListSetsRequest) (*ListSetsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListSets not implemented")
@@ -573,6 +645,42 @@ func _Flags_Kill_Handler(srv interface{}, ctx context.Context, dec func(interfac
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(FlagsServer).Kill(ctx, req.(*KillRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Flags_On_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SwitchRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(FlagsServer).On(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Flags_On_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(FlagsServer).On(ctx, req.(*SwitchRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Flags_Off_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SwitchRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(FlagsServer).Off(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Flags_Off_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(FlagsServer).Off(ctx, req.(*SwitchRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -829,6 +937,42 @@ func _Flags_ListCopies_Handler(srv interface{}, ctx context.Context, dec func(in
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Flags_SetHistory_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SetHistoryRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(FlagsServer).SetHistory(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Flags_SetHistory_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(FlagsServer).SetHistory(ctx, req.(*SetHistoryRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Flags_DeleteSet_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DeleteSetRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(FlagsServer).DeleteSet(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Flags_DeleteSet_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(FlagsServer).DeleteSet(ctx, req.(*DeleteSetRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Flags_ListSets_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ListSetsRequest)
 	if err := dec(in); err != nil {
@@ -904,6 +1048,14 @@ var Flags_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Flags_Kill_Handler,
 		},
 		{
+			MethodName: "On",
+			Handler:    _Flags_On_Handler,
+		},
+		{
+			MethodName: "Off",
+			Handler:    _Flags_Off_Handler,
+		},
+		{
 			MethodName: "History",
 			Handler:    _Flags_History_Handler,
 		},
@@ -958,6 +1110,14 @@ var Flags_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListCopies",
 			Handler:    _Flags_ListCopies_Handler,
+		},
+		{
+			MethodName: "SetHistory",
+			Handler:    _Flags_SetHistory_Handler,
+		},
+		{
+			MethodName: "DeleteSet",
+			Handler:    _Flags_DeleteSet_Handler,
 		},
 		{
 			MethodName: "ListSets",

@@ -1142,7 +1142,8 @@ func (x *ConvertRequest) GetMetric() string {
 
 type Recorded struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// False for a repetition, for a conversion without an exposure, and while the experiment is stopped.
+	// False for a repetition, for a conversion without an exposure, for an exposure while the flag is killed or disabled,
+	// and while the experiment is stopped.
 	Counted       bool `protobuf:"varint,1,opt,name=counted,proto3" json:"counted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1261,9 +1262,14 @@ type ExperimentResults struct {
 	// By metric and variant.
 	Results []*VariantResult `protobuf:"bytes,3,rep,name=results,proto3" json:"results,omitempty"`
 	// The number of units that saw more than one variant. They count for the first.
-	Crossovers    uint32 `protobuf:"varint,4,opt,name=crossovers,proto3" json:"crossovers,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Crossovers uint32 `protobuf:"varint,4,opt,name=crossovers,proto3" json:"crossovers,omitempty"`
+	// The p-value of a chi-squared test of the exposures against the weights of the flag's split. Absent unless the flag has
+	// exactly one split with constant weights.
+	SampleRatioPValue *float64 `protobuf:"fixed64,5,opt,name=sample_ratio_p_value,json=sampleRatioPValue,proto3,oneof" json:"sample_ratio_p_value,omitempty"`
+	// Whether that p-value is below 0.001. Then the units were not assigned as planned, and no verdict is given.
+	SampleRatioMismatch bool `protobuf:"varint,6,opt,name=sample_ratio_mismatch,json=sampleRatioMismatch,proto3" json:"sample_ratio_mismatch,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *ExperimentResults) Reset() {
@@ -1322,6 +1328,20 @@ func (x *ExperimentResults) GetCrossovers() uint32 {
 		return x.Crossovers
 	}
 	return 0
+}
+
+func (x *ExperimentResults) GetSampleRatioPValue() float64 {
+	if x != nil && x.SampleRatioPValue != nil {
+		return *x.SampleRatioPValue
+	}
+	return 0
+}
+
+func (x *ExperimentResults) GetSampleRatioMismatch() bool {
+	if x != nil {
+		return x.SampleRatioMismatch
+	}
+	return false
 }
 
 type VariantResult struct {
@@ -1478,7 +1498,7 @@ type Comparison struct {
 	Z          float64   `protobuf:"fixed64,2,opt,name=z,proto3" json:"z,omitempty"`
 	// Of the two-sided, pooled two-proportion z-test.
 	PValue float64 `protobuf:"fixed64,3,opt,name=p_value,json=pValue,proto3" json:"p_value,omitempty"`
-	// higher, lower, inconclusive or too_few_units.
+	// higher, lower, inconclusive, too_few_units or sample_ratio_mismatch.
 	Verdict       string `protobuf:"bytes,4,opt,name=verdict,proto3" json:"verdict,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1638,7 +1658,7 @@ const file_holdfast_flags_v1_usage_proto_rawDesc = "" +
 	"\x03key\x18\x03 \x01(\tB\x04\x88\xc3$\x02R\x03key\x12\x1e\n" +
 	"\n" +
 	"confidence\x18\x04 \x01(\x01R\n" +
-	"confidence\"\xce\x01\n" +
+	"confidence\"\xd1\x02\n" +
 	"\x11ExperimentResults\x12=\n" +
 	"\n" +
 	"experiment\x18\x01 \x01(\v2\x1d.holdfast.flags.v1.ExperimentR\n" +
@@ -1649,7 +1669,10 @@ const file_holdfast_flags_v1_usage_proto_rawDesc = "" +
 	"\aresults\x18\x03 \x03(\v2 .holdfast.flags.v1.VariantResultR\aresults\x12\x1e\n" +
 	"\n" +
 	"crossovers\x18\x04 \x01(\rR\n" +
-	"crossovers\"\xf1\x01\n" +
+	"crossovers\x124\n" +
+	"\x14sample_ratio_p_value\x18\x05 \x01(\x01H\x00R\x11sampleRatioPValue\x88\x01\x01\x122\n" +
+	"\x15sample_ratio_mismatch\x18\x06 \x01(\bR\x13sampleRatioMismatchB\x17\n" +
+	"\x15_sample_ratio_p_value\"\xf1\x01\n" +
 	"\rVariantResult\x12\x16\n" +
 	"\x06metric\x18\x01 \x01(\tR\x06metric\x12\x18\n" +
 	"\avariant\x18\x02 \x01(\tR\avariant\x12\x1c\n" +
@@ -1771,6 +1794,7 @@ func file_holdfast_flags_v1_usage_proto_init() {
 	if File_holdfast_flags_v1_usage_proto != nil {
 		return
 	}
+	file_holdfast_flags_v1_usage_proto_msgTypes[19].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

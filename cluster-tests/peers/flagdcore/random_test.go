@@ -96,7 +96,9 @@ func (g generator) context() string {
 		switch g.IntN(16) {
 		case 0:
 		case 1:
-			members = append(members, member[:strings.Index(member, ":")]+":@J")
+			if !strings.HasPrefix(member, `"targetingKey"`) { // docs/types/flag-rules.md has the difference for other types
+				members = append(members, member[:strings.Index(member, ":")]+":@J")
+			}
 		default:
 			members = append(members, member)
 		}

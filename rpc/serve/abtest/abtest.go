@@ -36,3 +36,36 @@ func ZTest(a, b Sample) (z, p float64, valid bool) {
 	z = (a.Converted/a.Units - b.Converted/b.Units) / math.Sqrt(pooled*(1-pooled)*(1/a.Units+1/b.Units))
 	return z, math.Erfc(math.Abs(z) / math.Sqrt2), min(a.Units, b.Units)*min(pooled, 1-pooled) >= 5
 }
+
+// RatioTest is Pearson's chi-squared test of whether units were divided in proportion to positive weights. valid reports
+// whether its approximation applies: there are at least two groups, and each is expected to have five units.
+func RatioTest(units, weights []float64) (p float64, valid bool) {
+	var allUnits, allWeights, statistic float64
+	for i := range units {
+		allUnits, allWeights = allUnits+units[i], allWeights+weights[i]
+	}
+	for i := range units {
+		expected := allUnits * weights[i] / allWeights
+		if expected < 5 {
+			return 0, false
+		}
+		statistic += (units[i] - expected) * (units[i] - expected) / expected
+	}
+	return chiSquaredTail(statistic, len(units)-1), len(units) > 1
+}
+
+// chiSquaredTail returns the probability of a value above x, by the finite series for whole degrees of freedom
+// (Abramowitz and Stegun, 26.4.4 and 26.4.5).
+func chiSquaredTail(x float64, degrees int) (p float64) {
+	if x == 0 {
+		return 1
+	}
+	if degrees%2 == 1 {
+		p = math.Erfc(math.Sqrt(x / 2))
+	}
+	for k := float64(degrees)/2 - 1; k >= 0; k-- {
+		logGamma, _ := math.Lgamma(k + 1)
+		p += math.Exp(k*math.Log(x/2) - x/2 - logGamma)
+	}
+	return min(p, 1)
+}

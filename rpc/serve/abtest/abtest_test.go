@@ -30,3 +30,12 @@ func TestTheTestNeedsBothOutcomes(t *testing.T) {
 		}
 	}
 }
+
+// The values of x are those of printed tables for a tail of 0.05.
+func TestChiSquaredTail(t *testing.T) {
+	for degrees, x := range map[int]float64{1: 3.841, 2: 5.991, 3: 7.815, 10: 18.307, 25: 37.652} {
+		if p := chiSquaredTail(x, degrees); math.Abs(p-0.05) > 0.0001 {
+			t.Errorf("%d degrees of freedom: got %v, want 0.05", degrees, p)
+		}
+	}
+}

@@ -99,6 +99,8 @@ func definitionOps(s *store.Store) []serve.Op {
 		store.On[pb.DeleteRequest](serve.Handled("Delete", 0, serve.Write, serve.ConfigChange, with(s.Delete, eval.Flag))),
 		store.On[pb.ListRequest](serve.Handled("List", 0, serve.Read, serve.Traffic, with(s.List, eval.Flag))),
 		store.On[pb.KillRequest](serve.Handled("Kill", 0, serve.Write, serve.ConfigChange, with(s.Kill, ""))),
+		store.On[pb.SwitchRequest](serve.Handled("On", 0, serve.Write, serve.ConfigChange, with(s.Switch, true))),
+		store.On[pb.SwitchRequest](serve.Handled("Off", 0, serve.Write, serve.ConfigChange, with(s.Switch, false))),
 		store.On[pb.HistoryRequest](serve.Handled("History", 0, serve.Read, serve.Traffic, inTurn(expensive, with(s.History, eval.Flag)))),
 		store.On[pb.RevertRequest](serve.Handled("Revert", 0, serve.Write, serve.ConfigChange, with(revert, eval.Flag))),
 		serve.On(serve.Handled("Promote", 0, serve.Write, serve.ConfigChange, inTurn(expensive, promote)), promoteTarget),
@@ -113,6 +115,8 @@ func definitionOps(s *store.Store) []serve.Op {
 		store.On[pb.ExportRequest](serve.Handled("Export", 0, serve.Read, serve.DataRead, inTurn(expensive, s.Export))),
 		store.On[pb.ExplainAllRequest](serve.Handled("ExplainAll", 0, serve.Read, serve.Traffic, inTurn(expensive, s.ExplainAll))),
 		store.On[pb.ListCopiesRequest](serve.Handled("ListCopies", 0, serve.Read, serve.Traffic, s.ListCopies)),
+		store.On[pb.SetHistoryRequest](serve.Handled("SetHistory", 0, serve.Read, serve.Traffic, inTurn(expensive, s.SetHistory))),
+		store.On[pb.DeleteSetRequest](serve.Handled("DeleteSet", 0, serve.Write, serve.ConfigChange, inTurn(expensive, s.DeleteSet))),
 		serve.Handled("ListSets", 0, serve.Read, serve.Traffic, s.ListSets).Filtered(),
 		serve.On(serve.Handled("SetSplit", 0, serve.Admin, serve.ConfigChange, s.SetSplit), wholeProject),
 		store.On[pb.WatchRequest](serve.Stream("Watch", serve.Read, serve.Traffic, func(stream grpc.BidiStreamingServer[pb.WatchRequest, pb.Update]) error {

@@ -57,6 +57,7 @@ func TestAFlagThatWasReadCanBePutBack(t *testing.T) {
 	a := newRESTAPI(t)
 	put := a.want(200, "PUT flags/shop/id?env=prod", `{"reason":"launch","state":"ENABLED","variants":{"big":9007199254740993,"off":0},"revision":0,"defaultVariant":"big"}`,
 		`"key":"id"`, `"default_variant":"big"`, `"big":9007199254740993`, `"revision":1`)
+	_, put, _ = strings.Cut(put, `"],`) // without the warning about the large number
 	a.want(404, "GET flags/shop/id", "")
 	got := a.want(200, "GET flags/shop/id?env=prod", "", put)
 	a.want(200, "POST flags/shop/id/explain?env=prod", `{"context":{"n":9007199254740993}}`, `"value":9007199254740993`)
@@ -115,7 +116,8 @@ func TestOnlyLiftEndsAKill(t *testing.T) {
 	a.want(400, "PUT flags/shop/f", `{"state":"ENABLED","variants":{"on":true},"defaultVariant":"on"}`, "kill")
 	a.want(200, "POST flag-sets/shop/apply", `{"flags":{"f":`+switchFlag("on", `"description":"x"`)+`}}`)
 	a.want(200, "POST flags/shop/f/revert", `{"to_revision":1}`, killed)
-	a.want(200, "DELETE flags/shop/f", "")
+	a.want(409, "DELETE flags/shop/f", "")
+	a.want(200, "DELETE flags/shop/f?lift=true", "")
 	a.want(200, "POST flags/shop/f/revert", "", killed)
 	a.want(200, "POST flags/shop/f/explain", "", `"value":false`)
 	a.want(200, "POST flags/shop/f/kill", `{"lift":true}`, `"killed_variant":""`)
@@ -130,7 +132,7 @@ func TestPromoteNamesWhatTheTargetLacks(t *testing.T) {
 	a.want(200, "PUT segments/shop/staff?env=prod", `{"keys":["bob"]}`)
 	a.want(200, "POST flags/shop/base/promote", `{"to_env":"prod","dry_run":true}`, `"total":1`)
 	a.want(404, "GET flags/shop/base?env=prod", "")
-	a.want(200, "POST flags/shop/base/promote", `{"to_env":"prod"}`, `"action":"promote"`, `{"revision":2`)
+	a.want(200, "POST flags/shop/base/promote", `{"to_env":"prod"}`, `"action":"promote"`, `"revision":2,"changes"`)
 }
 
 func TestApplyWritesOnlyDifferences(t *testing.T) {
@@ -150,7 +152,7 @@ func TestTheSplitHoldsForAllEnvironments(t *testing.T) {
 	a := newRESTAPI(t)
 	a.want(200, "PUT flags/shop/f", switchFlag("on"))
 	a.want(200, "PUT flag-sets/shop/split", `{"split":"flagd-0.15"}`, `"split":"flagd-0.15"`, `"total":1`)
-	a.want(200, "POST flag-sets/shop/apply", `{"prune":true,"metadata":{"a":1},"flags":{}}`)
+	a.want(200, "POST flag-sets/shop/apply", `{"prune":true,"metadata":{"a":1},"flags":{"g":`+switchFlag("on")+`}}`)
 	a.want(200, "PUT flags/shop/f?env=later", switchFlag("on"))
 	a.want(200, "PUT flags/other/f", switchFlag("on"))
 	if got := a.want(200, "GET flag-sets", "", `"total":3`); strings.Count(got, "flagd-0.15") != 2 {
@@ -162,7 +164,7 @@ func TestARepeatedRequestGetsItsFirstAnswer(t *testing.T) {
 	a := newRESTAPI(t)
 	requests := [][2]string{
 		{"PUT flags/shop/f", switchFlag("on", `"revision":0`)}, {"PUT flags/shop/f", switchFlag("on")}, {"PUT flags/shop/f", switchFlag("off")},
-		{"POST flags/shop/f/revert", ""}, {"POST flags/shop/f/kill", ""}, {"DELETE flags/shop/f", ""},
+		{"POST flags/shop/f/revert", ""}, {"POST flags/shop/f/kill", ""}, {"DELETE flags/shop/f?lift=true", ""},
 	}
 	first := make([]string, len(requests))
 	for range 2 {

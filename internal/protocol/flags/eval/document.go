@@ -1,6 +1,7 @@
 package eval
 
 import (
+	"bytes"
 	"errors"
 	"math"
 	"slices"
@@ -147,9 +148,27 @@ func (p *parser) flagEntries(f field) (entries []entry) {
 }
 
 // Document returns the set as compact JSON that ParseDocument reads. It has everything but the revisions.
-func (s *Set) Document() []byte {
+func (s *Set) Document() []byte { return s.document(schemaURL) }
+
+// ownerMark is followed by the name of a set. As a fragment of the schema's URL, it does not disturb any reader.
+const ownerMark = schemaURL + "#set="
+
+// DocumentOf is like Document, and also records the name of the set.
+func (s *Set) DocumentOf(name string) []byte { return s.document(ownerMark + name) }
+
+// OwnerOf returns the name that DocumentOf has recorded in a document, or "".
+func OwnerOf(document []byte) string {
+	rest, marked := bytes.CutPrefix(document, []byte(`{"$schema":"`+ownerMark))
+	if !marked {
+		return ""
+	}
+	name, _, _ := bytes.Cut(rest, []byte(`"`))
+	return string(name)
+}
+
+func (s *Set) document(schema string) []byte {
 	var document, evaluators, segments, flags, killed members
-	document.add("$schema", jsonvalue.Format(schemaURL))
+	document.add("$schema", jsonvalue.Format(schema))
 	if settings := s.Get(Name{Kind: Settings}); settings != nil {
 		if split := settings.definition()["split"]; split != nil {
 			document.add("$split", jsonvalue.Format(split))

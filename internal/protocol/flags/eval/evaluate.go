@@ -35,6 +35,7 @@ type Result struct {
 	Value        any    // bool, string, map[string]any, or the first of int64, uint64 and float64 that fits
 	JSON         string // of Value
 	Reason       string
+	Split        bool // the variant was chosen at random, by fractional or by a rollout below 100%
 	ErrorCode    string
 	ErrorDetails string
 	Metadata     map[string]any // the set's metadata, overridden by the flag's
@@ -92,10 +93,12 @@ func (s *Set) evaluate(key string, context map[string]any, now time.Time, trace 
 	}
 	metadata := s.metadataOf(item)
 	d, ok := item.fixed(trace)
+	split := false
 	if !ok {
 		e, _ := evaluations.Get().(*evaluation)
 		e.set, e.Library, e.Context, e.Now, e.OldSplit, e.Trace = s, e, context, now.Unix(), s.oldSplit(), trace
 		d = e.decideWithin(item.flag, budget)
+		split = e.split
 		err := e.Err()
 		*e = evaluation{}
 		evaluations.Put(e)
@@ -104,7 +107,7 @@ func (s *Set) evaluate(key string, context map[string]any, now time.Time, trace 
 		}
 	}
 	if v := item.flag.variant(d.variant); v != nil {
-		return Result{Variant: v.name, Value: v.value, JSON: v.json, Reason: d.reason, Metadata: metadata}
+		return Result{Variant: v.name, Value: v.value, JSON: v.json, Reason: d.reason, Split: split, Metadata: metadata}
 	}
 	if d.reason == ReasonDefault || d.reason == ReasonDisabled {
 		return Result{Reason: d.reason, Metadata: metadata}
@@ -123,7 +126,7 @@ func codeOf(err error) string {
 	switch {
 	case errors.Is(err, logic.ErrLimit):
 		return CodeGeneral
-	case errors.Is(err, logic.ErrContext):
+	case errors.Is(err, logic.ErrContext), errors.Is(err, logic.ErrBucket):
 		return CodeInvalidContext
 	}
 	return CodeParseError
@@ -196,6 +199,7 @@ type evaluation struct {
 	set    *Set
 	served map[string]string // the variants of prerequisites, so that each is evaluated once
 	depth  int
+	split  bool // see Result.Split
 }
 
 // Rule implements logic.Library.
@@ -232,6 +236,8 @@ func (e *evaluation) decide(f *flag) decision {
 				e.Trace.Decide("rule", e.Trace.Branch(f.targeting))
 			}
 			name, _ := logic.Name(result)
+			drawn, ok := logic.Name(e.Drawn)
+			e.split = e.depth == 0 && ok && drawn == name
 			return decision{name, ReasonTargetingMatch}
 		}
 		if e.tracing() {
@@ -316,6 +322,7 @@ func (e *evaluation) rollOut(f *flag) string {
 	if e.tracing() {
 		e.Trace.Addf("the context is included from %g%%", float64(bucket+1)/bucketsPerPercent)
 	}
+	e.split = e.depth == 0 && buckets > 0
 	if bucket < buckets {
 		return r.variant
 	}

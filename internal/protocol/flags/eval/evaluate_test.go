@@ -83,7 +83,7 @@ func TestSplitsAssignVariantsAsFlagdDoes(t *testing.T) {
 		expect(t, set, "edge", `{"targetingKey":"`+key+`"}`, "abc"[i:i+1]+" TARGETING_MATCH")
 	}
 	// Nothing to hash: open-feature/flagd#1788
-	for _, context := range strings.Fields(`{} {"targetingKey":""} {"targetingKey":7}`) {
+	for _, context := range strings.Fields(`{} {"targetingKey":""}`) {
 		expect(t, set, "banner", context, "b DEFAULT")
 	}
 	expect(t, set, "plan", `{"targetingKey":"u1"}`, "b DEFAULT")

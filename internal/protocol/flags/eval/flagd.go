@@ -38,6 +38,21 @@ func (s *Set) Flagd() (document []byte, leftOut []string) {
 	return []byte(top.object()), leftOut
 }
 
+// LeftOut returns the keys among some flags that Flagd leaves out, without regard to the size of all others.
+func (s *Set) LeftOut(keys []string) (leftOut []string) {
+	budget, segments := maxInlined, map[*Item]any{}
+	for _, key := range keys {
+		if item := s.Get(Name{Flag, key}); item != nil {
+			t := translator{set: s, segments: segments, root: item, limit: min(budget, maxInlinedPerFlag)}
+			if t.cached(); t.failed {
+				leftOut = append(leftOut, key)
+			}
+			budget -= t.inlined
+		}
+	}
+	return leftOut
+}
+
 // translator converts one flag to flagd's format.
 type translator struct {
 	set            *Set
@@ -254,7 +269,19 @@ func (t *translator) rule(owner *Item, rule any) any {
 			}
 		}
 	case "fractional":
-		t.failIf(t.set.oldSplit() || (foreign && !hasBucketingValue(argument)))
+		if settings := t.set.Get(Name{Kind: Settings}); t.set.oldSplit() {
+			t.failIf(!settings.oldProviders || foreign) // without a value, the old split also hashes the flag's key
+		}
+		t.failIf(foreign && !hasBucketingValue(argument))
+	case "==", "!=", "<", "<=", ">", ">=":
+		// flagd cannot compare its timestamp with the text of a time.
+		if args, _ := argument.([]any); slices.ContainsFunc(args, isTimestamp) {
+			for i := range args {
+				if at, ok := logic.ParseTime(args[i]); ok {
+					args[i] = logic.UnixSeconds(at)
+				}
+			}
+		}
 	}
 	return map[string]any{op: argument}
 }

@@ -77,10 +77,11 @@ type Item struct {
 	uses     []use
 	memory   int // see Set.Memory
 
-	flag     *flag       // of a flag
-	rule     *logic.Rule // of a segment
-	oldSplit bool        // of the settings
-	timed    bool        // whether it reads the time
+	flag *flag       // of a flag
+	rule *logic.Rule // of a segment
+	// Of the settings: whether they have the older split, and whether in-process providers use that one too.
+	oldSplit, oldProviders bool
+	timed                  bool // whether it reads the time
 }
 
 type notes struct {
@@ -118,6 +119,14 @@ func (it *Item) Variants() (names []string) {
 		}
 	}
 	return names
+}
+
+// ValueOf returns the JSON of a variant's value, or "" if the flag has no such variant.
+func (it *Item) ValueOf(variant string) string {
+	if it.flag == nil || it.flag.variant(variant) == nil {
+		return ""
+	}
+	return it.flag.variant(variant).json
 }
 
 // Owners returns the people or teams that are responsible for the item.

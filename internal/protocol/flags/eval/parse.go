@@ -25,7 +25,13 @@ const (
 	maxOwners          = 100
 )
 
-const currentSplit, olderSplit = "flagd-0.19", "flagd-0.15"
+// The values of the setting split.
+const (
+	CurrentSplit = "flagd-0.19"
+	OlderSplit   = "flagd-0.15"
+	// OlderSplitEverywhere is OlderSplit for a project whose in-process providers also hash in that way.
+	OlderSplitEverywhere = "flagd-0.15-in-process"
+)
 
 // Parse validates and compiles a definition. Its errors are of type *Error. Set.Check validates references.
 func Parse(name Name, text []byte) (*Item, error) {
@@ -244,7 +250,8 @@ func (p *parser) annotations(o object) {
 func (p *parser) settings(root field) {
 	o := p.object(root, "split", "metadata")
 	p.annotations(o)
-	p.item.oldSplit = p.either(o.get("split"), olderSplit, currentSplit)
+	p.item.oldProviders = o.values["split"] == OlderSplitEverywhere
+	p.item.oldSplit = p.item.oldProviders || p.either(o.get("split"), OlderSplit, CurrentSplit)
 }
 
 func (p *parser) segment(root field) {

@@ -2,6 +2,7 @@ package eval
 
 import (
 	"iter"
+	"slices"
 	"strings"
 	"sync"
 
@@ -136,4 +137,35 @@ func (s *Set) DependsOnTime() bool { return s != nil && s.timed > 0 }
 func (s *Set) oldSplit() bool {
 	settings := s.Get(Name{Kind: Settings})
 	return settings != nil && settings.oldSplit
+}
+
+// Needed returns the names in a list, and all items that they use, directly or not.
+func (s *Set) Needed(names ...Name) map[Name]bool {
+	needed := make(map[Name]bool)
+	for queue := slices.Clone(names); len(queue) > 0; queue = queue[1:] {
+		if item := s.Get(queue[0]); item != nil && !needed[item.Name] {
+			needed[item.Name] = true
+			queue = append(queue, item.Uses()...)
+		}
+	}
+	return needed
+}
+
+// Prunable returns the flags and segments that a document with only the named items deletes, and the killed flags that
+// stay nevertheless. Deleting one would end its kill. What those use stays, too.
+func (s *Set) Prunable(named func(Name) bool) (gone []*Item, killed []Name) {
+	for item := range s.All(Flag, "") {
+		if item.Killed != "" && !named(item.Name) {
+			killed = append(killed, item.Name)
+		}
+	}
+	needed := s.Needed(killed...)
+	for _, kind := range []Kind{Segment, Flag} {
+		for item := range s.All(kind, "") {
+			if !named(item.Name) && !needed[item.Name] {
+				gone = append(gone, item)
+			}
+		}
+	}
+	return gone, killed
 }

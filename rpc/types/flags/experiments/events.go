@@ -11,6 +11,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/fsm"
 	state "github.com/holdfastdb/holdfast/fsm/types/flags/usage"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
@@ -23,7 +24,16 @@ func (s *Service) expose(q *pb.ExposeRequest, _ serve.Who) (serve.Step, error) {
 	if err := checkVariant(set, q.Key, "variant", q.Variant); err != nil {
 		return serve.Step{}, err
 	}
-	return s.record(e.Value, state.OpExpose, q.Unit, &pb.UnitEvent{Variant: q.Variant})
+	step, err := s.record(e.Value, state.OpExpose, q.Unit, &pb.UnitEvent{Variant: q.Variant})
+	if flag := set.Get(eval.Name{Kind: eval.Flag, Key: q.Key}); flag.Killed != "" || !flag.Enabled() { // no variant is random now
+		step = uncounted(step.Slot)
+	}
+	return step, err
+}
+
+// uncounted returns the step for an event that does not count.
+func uncounted(slot uint16) serve.Step {
+	return serve.Step{Slot: slot, Call: fsm.Noop(), Finish: func(serve.Done) (proto.Message, error) { return &pb.Recorded{}, nil }}
 }
 
 func (s *Service) convert(q *pb.ConvertRequest, _ serve.Who) (serve.Step, error) {
@@ -49,9 +59,7 @@ func (s *Service) record(e *pb.StoredExperiment, op uint8, unit string, event *p
 	}
 	step.Slot = routing.Slot(unit)
 	if e.Experiment.StoppedAt != nil {
-		step.Call = fsm.Noop()
-		step.Finish = func(serve.Done) (proto.Message, error) { return &pb.Recorded{}, nil }
-		return step, nil
+		return uncounted(step.Slot), nil
 	}
 	// The hash is stored and must not change. The run salts it, so that units cannot be matched between experiments.
 	hash := sha256.Sum256(append(binary.BigEndian.AppendUint64(nil, e.Run), unit...))

@@ -143,3 +143,31 @@ func TestSplitsNeitherLoseNorDoubleUnits(t *testing.T) {
 		}
 	}
 }
+
+func TestExposuresDoNotCountWhileNoVariantIsRandom(t *testing.T) {
+	c := start(t)
+	c.REST("POST", "/api/v1/flags/p/f/kill", `{}`)
+	c.expose("ann", "off", false)
+	c.REST("POST", "/api/v1/flags/p/f/kill", `{"lift":true}`)
+	c.expose("ann", "on", true)
+	c.REST("PUT", "/api/v1/flags/p/f", `{"state":"DISABLED","variants":{"on":true,"off":false}}`)
+	c.expose("bob", "off", false)
+}
+
+func TestThereIsNoVerdictIfTheExposuresDoNotFitTheWeights(t *testing.T) {
+	c := start(t)
+	for i := range 200 {
+		c.expose(fmt.Sprint(i), map[bool]string{true: "on", false: "off"}[i%4 == 0], true)
+	}
+	for rules, want := range map[string]bool{
+		`"targeting":{"if":[{"var":"staff"},"on",{"fractional":[["on",25],["off",75]]}]}`: false,
+		`"targeting":{"fractional":[{"var":"org"},["on"],["off"]]}`:                       true,
+		`"rollout":{"variant":"on","steps":[{"at":"1999-01-01T00:00:00Z","percent":50}]}`: true,
+	} {
+		c.REST("PUT", "/api/v1/flags/p/f", `{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"off",`+rules+`}`)
+		r, err := pb.NewExperimentsClient(c.Conn).GetResults(t.Context(), &pb.ResultsRequest{Project: "p", Key: "f"})
+		if err != nil || r.SampleRatioPValue == nil || r.SampleRatioMismatch != want || (r.Results[1].Comparison.Verdict == "sample_ratio_mismatch") != want {
+			t.Errorf("%s: got %v, %v, want a mismatch: %v", rules, r, err, want)
+		}
+	}
+}

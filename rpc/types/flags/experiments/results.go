@@ -10,6 +10,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/fsm"
 	state "github.com/holdfastdb/holdfast/fsm/types/flags/usage"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/abtest"
 )
@@ -29,7 +30,7 @@ func (s *Service) results(ctx context.Context, q *pb.ResultsRequest) (*pb.Experi
 	if math.IsNaN(confidence) || confidence < 0.5 || confidence > 0.9999 {
 		return nil, serve.Invalidf("confidence is %v: use 0.5 to 0.9999", confidence)
 	}
-	e, _, err := s.find(q.Project, q.Env, q.Key)
+	e, set, err := s.find(q.Project, q.Env, q.Key)
 	if err != nil {
 		return nil, err
 	}
@@ -38,6 +39,7 @@ func (s *Service) results(ctx context.Context, q *pb.ResultsRequest) (*pb.Experi
 		return nil, err
 	}
 	r := &pb.ExperimentResults{Experiment: e.Value.Experiment, Confidence: confidence, Crossovers: crossovers}
+	checkSampleRatio(r, set.Get(eval.Name{Kind: eval.Flag, Key: q.Key}), arms)
 	control := arms[r.Experiment.Control]
 	for i, metric := range r.Experiment.Metrics {
 		for _, variant := range slices.Sorted(maps.Keys(arms)) {
@@ -45,6 +47,9 @@ func (s *Service) results(ctx context.Context, q *pb.ResultsRequest) (*pb.Experi
 			v := &pb.VariantResult{Metric: metric, Variant: variant, Exposures: a.exposures, Conversions: a.conversions[i], Rate: estimate(abtest.Rate(a.sample(i), confidence))}
 			if control != nil && a != control {
 				v.Comparison = compare(a.sample(i), control.sample(i), confidence)
+				if r.SampleRatioMismatch {
+					v.Comparison.Verdict = "sample_ratio_mismatch"
+				}
 			}
 			r.Results = append(r.Results, v)
 		}

@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"net/url"
 	"slices"
+	"strings"
 	"time"
 
 	"google.golang.org/grpc/metadata"
@@ -97,31 +98,91 @@ func (g Guard) handle(ctx context.Context, q *pb.GetRequest, a alert, kill bool)
 	if err != nil {
 		return outcome{}, err
 	}
-	origin := originOf(history)
+	release := lastRelease(history)
 	handled := func(c *pb.Change) bool {
 		return (isRollback(c.Action) || c.Action == "lift") && !c.At.AsTime().Before(a.since)
 	}
+	none := func(reason string) (outcome, error) { return outcome{"none", reason, flag.Revision}, nil }
 	switch {
 	case !a.firing:
-		return outcome{"none", "no alert is firing", flag.Revision}, nil
+		return none("no alert is firing")
 	case flag.KilledVariant != "":
-		return outcome{"none", "the flag is killed", flag.Revision}, nil
-	case !kill && isRollback(origin):
-		return outcome{"none", "the flag is already rolled back", flag.Revision}, nil
+		return none("the flag is killed")
+	case !kill && isRollback(release.GetAction()):
+		return none("the flag is already rolled back")
 	case !a.since.IsZero() && slices.ContainsFunc(history, handled):
-		return outcome{"none", "the alert was already handled", flag.Revision}, nil
-	case !kill && origin != "create":
-		item, err := g.flags.Revert(ctx, &pb.RevertRequest{Project: q.Project, Env: q.Env, Key: q.Key, Revision: &flag.Revision, Reason: a.reason()}, eval.Flag, action)
-		// The previous definition may have left the history, need a segment that is gone, or no longer fit.
-		if code := serve.CodeOf(err); code != fsm.NotFound && code != fsm.Invalid && code != fsm.Exhausted {
-			return outcome{"revert", a.reason(), item.GetRevision()}, err
+		return none("the alert was already handled")
+	}
+	if !kill && release != nil {
+		v, err := g.compare(ctx, q, flag, release)
+		switch duringAlert := !a.since.IsZero() && release.At.AsTime().After(a.since); {
+		case err != nil:
+			return outcome{}, err
+		case v.offForAll:
+			return none("the flag is off for all callers")
+		case duringAlert && v.narrowed:
+			return none("the flag was changed after the alert began")
+		case !duringAlert && v.widened:
+			back := &pb.RevertRequest{Project: q.Project, Env: q.Env, Key: q.Key, Revision: &flag.Revision, ToRevision: release.Revision - 1, Reason: a.reason()}
+			item, err := g.flags.Revert(ctx, back, eval.Flag, action)
+			// The previous definition may have left the history, need a segment that is gone, or no longer fit.
+			if code := serve.CodeOf(err); code != fsm.NotFound && code != fsm.Invalid && code != fsm.Exhausted {
+				return outcome{"revert", a.reason(), item.GetRevision()}, err
+			}
 		}
 	}
 	item, err := g.flags.Kill(ctx, &pb.KillRequest{Project: q.Project, Env: q.Env, Key: q.Key, Revision: &flag.Revision, Reason: a.reason()}, action)
 	return outcome{"kill", a.reason(), item.GetRevision()}, err
 }
 
-// history returns the newest changes, back to the one that wrote the current definition and to since, if that is set.
+// comparison is what is certain about a flag and its definition before a release. If the guard is unsure, it kills.
+type comparison struct {
+	offForAll bool
+	// widened means that the release has switched the feature off for no caller, so undoing it switches it on for none.
+	// narrowed is the reverse. A flag without an off variant has both.
+	widened, narrowed bool
+}
+
+func (g Guard) compare(ctx context.Context, q *pb.GetRequest, flag *pb.Item, release *pb.Change) (v comparison, _ error) {
+	name := eval.Name{Kind: eval.Flag, Key: q.Key}
+	_, set, err := g.flags.Lookup(q.Project, q.Env)
+	if err != nil {
+		return v, err
+	}
+	current, err := eval.Parse(name, []byte(flag.Definition))
+	if err != nil {
+		return v, nil //nolint:nilerr // a kill also works for a definition of a newer version
+	}
+	off, now := current.ValueOf(current.OffVariant()), g.flags.Now()
+	served := reachOf(current, off, now)
+	v.offForAll = off != "" && within(served, offForAll)
+	if release.Revision == 1 {
+		return v, nil
+	}
+	before, err := g.flags.Get(ctx, &pb.GetRequest{Project: q.Project, Env: q.Env, Key: q.Key, AtRevision: release.Revision - 1}, eval.Flag)
+	if serve.CodeOf(err) == fsm.NotFound {
+		return v, nil
+	} else if err != nil {
+		return v, err
+	}
+	earlier, err := eval.Parse(name, []byte(before.Definition))
+	if err != nil {
+		return v, nil //nolint:nilerr // as above
+	}
+	if off == "" {
+		return comparison{widened: true, narrowed: true}, nil
+	}
+	for used := range set.Needed(current.Uses()...) {
+		if set.Get(used).Revision >= release.Revision { // that may have been the release
+			return v, nil
+		}
+	}
+	servedBefore := reachOf(earlier, off, now)
+	v.widened, v.narrowed = within(servedBefore, served), within(served, servedBefore)
+	return v, nil
+}
+
+// history returns the newest changes, back to the last release and to since, if that is set.
 // It reads no further, because comparing all versions of a large flag can take longer than a request may.
 func (g Guard) history(ctx context.Context, q *pb.GetRequest, since time.Time) (changes []*pb.Change, _ error) {
 	next := &pb.HistoryRequest{Project: q.Project, Env: q.Env, Key: q.Key, PageSize: 1}
@@ -131,7 +192,7 @@ func (g Guard) history(ctx context.Context, q *pb.GetRequest, since time.Time) (
 			return nil, err
 		}
 		changes, next.PageToken = append(changes, page.Changes...), page.NextPageToken
-		if next.PageToken == "" || (originOf(changes) != "create" && (since.IsZero() || changes[len(changes)-1].At.AsTime().Before(since))) {
+		if next.PageToken == "" || (lastRelease(changes) != nil && (since.IsZero() || changes[len(changes)-1].At.AsTime().Before(since))) {
 			return changes, nil
 		}
 	}
@@ -139,12 +200,16 @@ func (g Guard) history(ctx context.Context, q *pb.GetRequest, since time.Time) (
 
 func isRollback(a string) bool { return a == action || a == "revert" }
 
-// originOf returns the action that wrote the current definition, or create if the history does not show it.
-func originOf(history []*pb.Change) string {
+// lastRelease returns the newest change of what the definition serves, or nil if the history shows none.
+func lastRelease(history []*pb.Change) *pb.Change {
+	serves := func(d *pb.Difference) bool {
+		field, _, _ := strings.Cut(strings.TrimPrefix(d.Path, "/"), "/")
+		return !slices.Contains([]string{"killed_variant", "description", "owners", "metadata"}, field)
+	}
 	for _, c := range history {
-		if slices.ContainsFunc(c.Differences, func(d *pb.Difference) bool { return d.Path != "/killed_variant" }) {
-			return c.Action
+		if slices.ContainsFunc(c.Differences, serves) {
+			return c
 		}
 	}
-	return "create"
+	return nil
 }

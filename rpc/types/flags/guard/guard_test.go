@@ -31,12 +31,17 @@ func run(t *testing.T, test func(cluster)) {
 func (c cluster) put(versions ...string) {
 	c.t.Helper()
 	for _, v := range versions {
-		definition := `{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"on","description":"` + v + `"}`
-		if _, err := pb.NewFlagsClient(c.Conn).Put(c.t.Context(), &pb.PutRequest{Project: "p", Key: "f", Definition: definition}); err != nil {
-			c.t.Fatal(err)
-		}
-		time.Sleep(time.Second)
+		definition := `{"state":"ENABLED","variants":{"on":"` + v + `","off":""},"defaultVariant":"on"}`
+		c.write(path, definition)
 	}
+}
+
+func (c cluster) write(path, definition string) {
+	c.t.Helper()
+	if status, r := c.REST("PUT", path, definition); status != 200 {
+		c.t.Fatalf("%s: got %d %v", definition, status, r)
+	}
+	time.Sleep(time.Second)
 }
 
 func (c cluster) post(suffix, body string) map[string]any {
@@ -120,4 +125,79 @@ func TestTheGuardKillsOnRequestOrWithoutAPreviousDefinition(t *testing.T) {
 		c.put("v2")
 		c.alert("?action=kill", firing("Errors"), "kill", "v2")
 	})
+}
+
+// Fields of boolean flags, from the smallest reach to the largest.
+const (
+	off     = `"defaultVariant":"off"`
+	staff   = off + `,"targeting":{"if":[{"$ref":"staff"},"on"]}`
+	tenth   = off + `,"targeting":{"if":[{"$ref":"staff"},"on",{"fractional":[["on",1],["off",9]]}]}`
+	half    = staff + `,"rollout":{"variant":"on","steps":[{"at":"1999-01-01T00:00:00Z","percent":50}]}`
+	growing = staff + `,"rollout":{"variant":"on","steps":[{"at":"1999-01-01T00:00:00Z","percent":50},{"at":"2030-01-01T00:00:00Z","percent":100}]}`
+	on      = `"defaultVariant":"on"`
+	// These reach other callers.
+	lastTenth = off + `,"targeting":{"if":[{"$ref":"staff"},"on",{"fractional":[["off",9],["on",1]]}]}`
+	paying    = off + `,"targeting":{"if":[{"var":"paying"},"on"]}`
+)
+
+func (c cluster) boolean(fields ...string) {
+	c.t.Helper()
+	c.write("/api/v1/segments/p/staff", `{"keys":["ann"]}`)
+	for _, f := range fields {
+		c.write(path, `{"state":"ENABLED","variants":{"on":true,"off":false},`+f+`}`)
+	}
+}
+
+func TestARollbackNeverGivesTheFeatureToMoreCallers(t *testing.T) {
+	growth := []string{off, staff, tenth, half, growing, on}
+	for i, before := range growth {
+		for j, after := range growth {
+			want := "kill"
+			switch {
+			case i == j:
+				continue
+			case after == off:
+				want = "none"
+			case i < j:
+				want = "revert"
+			}
+			run(t, func(c cluster) {
+				c.boolean(before, after)
+				c.alert("", "", want, "")
+			})
+		}
+	}
+	for _, other := range []string{lastTenth, paying} {
+		run(t, func(c cluster) {
+			c.boolean(other, half)
+			c.alert("", "", "kill", "")
+		})
+	}
+}
+
+func TestTheGuardLooksPastChangesThatServeTheSame(t *testing.T) {
+	run(t, func(c cluster) {
+		c.boolean(off, on, on+`,"description":"checkout"`, on+`,"owners":["ann"],"metadata":{"team":"web"}`)
+		c.alert("", firing("Errors"), "revert", off)
+	})
+}
+
+func TestTheGuardKillsIfTheReleaseMayHaveBeenAChangeOfASegment(t *testing.T) {
+	run(t, func(c cluster) {
+		c.boolean(staff, tenth)
+		c.write("/api/v1/segments/p/staff", `{"rule":true}`)
+		c.alert("", "", "kill", "")
+	})
+}
+
+func TestAChangeDuringAnAlertIsKeptOnlyIfItNarrows(t *testing.T) {
+	for change, want := range map[string]string{off: "none", tenth: "none", on: "kill", paying: "kill"} {
+		run(t, func(c cluster) {
+			c.boolean(off, half)
+			began := firing("Errors")
+			time.Sleep(time.Second)
+			c.boolean(change)
+			c.alert("", began, want, "")
+		})
+	}
 }

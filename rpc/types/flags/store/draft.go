@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"strings"
 
@@ -21,6 +22,7 @@ type draft struct {
 	commit   *pb.Commit
 	written  []*eval.Item
 	removed  []eval.Name
+	warnings []string
 }
 
 // prepare plans and validates a write against the node's copy.
@@ -47,14 +49,37 @@ func (s *Store) prepare(ctx context.Context, w write) (*draft, error) {
 		changed[i] = nameOf(e.Item)
 	}
 	next := base.With(c.Base+1, d.written, d.removed)
+	if !serve.AllHaveLevel(s.node, fsm.RulesLevel) && splitOf(next) == eval.OlderSplitEverywhere {
+		return nil, fmt.Errorf("%w: the split %s", fsm.ErrTooNew, eval.OlderSplitEverywhere)
+	}
 	if err := s.checkCaps(ctx, base, next, int64(c.SizeVT())); err != nil {
 		return nil, err
 	}
 	err := next.Check(changed)
+	for _, item := range d.written {
+		if err == nil {
+			err = d.checkWritten(item)
+		}
+	}
 	if e, ok := errors.AsType[*eval.Error](err); ok {
 		w.locate(e)
 	}
-	return d, invalid(err)
+	if err != nil {
+		return nil, invalid(err)
+	}
+	d.warnOfEffects(next)
+	for _, text := range d.warnings {
+		serve.Warnf(ctx, "%s", text)
+	}
+	return d, nil
+}
+
+// checkWritten refuses a definition that cannot work, or that would get around a kill.
+func (d *draft) checkWritten(item *eval.Item) error {
+	if old := d.base.Get(item.Name); old != nil && old.ValueOf(old.Killed) != item.ValueOf(old.Killed) {
+		return &eval.Error{Name: item.Name, Pointer: "/variants", Message: fmt.Sprintf("is killed, so the value of %.64q cannot change: lift the kill first", old.Killed)}
+	}
+	return item.Lint()
 }
 
 // locate gives an error its line, if it is in the text of the request.

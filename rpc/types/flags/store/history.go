@@ -3,8 +3,10 @@ package store
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"slices"
 	"strconv"
+	"strings"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -51,6 +53,77 @@ func (s *Store) History(ctx context.Context, q *pb.HistoryRequest, kind eval.Kin
 		r.NextPageToken = pageToken(strconv.FormatUint(uint64(v.Revision), 10))
 	}
 	return r, nil
+}
+
+// logEntry names a version. Entries are ordered by revision and item.
+type logEntry struct {
+	revision uint32
+	item     string
+}
+
+// SetHistory lists the changes of all items of a set, newest first.
+func (s *Store) SetHistory(ctx context.Context, q *pb.SetHistoryRequest) (*pb.HistoryResponse, error) {
+	id, err := ParseID(q.Project, q.Env)
+	size, position, pageErr := parsePage(q.PageSize, q.PageToken)
+	if err := cmp.Or(err, pageErr); err != nil {
+		return nil, err
+	}
+	set, err := s.Current(ctx, id)
+	if err != nil {
+		return nil, err
+	}
+	if set.Revision() == 0 {
+		return nil, fsm.Errorf(fsm.NotFound, "there is no flag set %s", id)
+	}
+	end := logEntry{revision: set.Revision() + 1}
+	if number, item, _ := strings.Cut(position, " "); position != "" {
+		revision, err := strconv.ParseUint(number, 10, 32)
+		if err != nil {
+			return nil, errPageToken
+		}
+		end = logEntry{min(uint32(revision), end.revision), item}
+	}
+	rows, done := s.view()
+	defer done()
+	entries, err := entriesBefore(rows, id, end, size+1)
+	if err != nil {
+		return nil, err
+	}
+	var list changeList
+	r, room := &pb.HistoryResponse{}, true
+	for _, e := range slices.Backward(entries) {
+		if !room || len(list.changes) == size {
+			r.NextPageToken = pageToken(fmt.Sprint(end.revision, " ", end.item))
+			break
+		}
+		v, err := flags.VersionAt(rows, id.String(), e.item, e.revision)
+		before, beforeErr := flags.VersionAt(rows, id.String(), e.item, e.revision-1)
+		if err := cmp.Or(err, beforeErr, ctx.Err()); err != nil {
+			return nil, err
+		}
+		room, end = list.add(describe(nameOf(e.item), before, v)), e
+	}
+	r.Changes = list.changes
+	return r, nil
+}
+
+// entriesBefore returns the last n entries before end, oldest first. The log can only be read forwards and has gaps, so it
+// starts ever further back until it finds enough.
+func entriesBefore(rows *fsm.View, id ID, end logEntry, n int) (entries []logEntry, _ error) {
+	for span := uint64(n); ; span *= 8 {
+		after := end.revision - uint32(min(span, uint64(end.revision)))
+		entries = nil
+		err := flags.Log(rows, id.String(), after, func(revision uint32, item string) bool {
+			if cmp.Or(cmp.Compare(revision, end.revision), strings.Compare(item, end.item)) >= 0 {
+				return false
+			}
+			entries = append(entries[max(len(entries)+1-n, 0):], logEntry{revision, item})
+			return true
+		})
+		if err != nil || len(entries) == n || after == 0 {
+			return entries, err
+		}
+	}
 }
 
 // Changes returns the changes of a set after a revision, oldest first, as far as the history has them. It stops at the

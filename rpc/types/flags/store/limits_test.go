@@ -100,6 +100,6 @@ func TestAtTheMemoryLimitOnlyGrowthIsRefused(t *testing.T) {
 		}
 		s.put("f", 2)
 		s.ok(s.Kill(t.Context(), &pb.KillRequest{Project: "shop", Key: "f"}, ""))
-		s.ok(s.Delete(t.Context(), &pb.DeleteRequest{Project: "shop", Key: "f"}, eval.Flag))
+		s.ok(s.Delete(t.Context(), &pb.DeleteRequest{Project: "shop", Key: "f", Lift: true}, eval.Flag))
 	})
 }

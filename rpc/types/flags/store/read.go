@@ -175,7 +175,7 @@ func (s *Store) mentions(id ID, text string) bool {
 func (s *Store) listSets(ctx context.Context, project, text string, after ID, size int) *pb.ListSetsResponse {
 	own := tenant.From(ctx, access.Read, access.Flags)
 	ids := slices.DeleteFunc(s.IDs(), func(id ID) bool {
-		return (project != "" && id.Project != project) || !own.Has(id.String()) || !s.mentions(id, text)
+		return (project != "" && id.Project != project) || !own.Has(id.String()) || itemsOf(s.replica(id).set) == 0 || !s.mentions(id, text)
 	})
 	r := &pb.ListSetsResponse{Total: uint32(len(ids))}
 	if ids = slices.DeleteFunc(ids, func(id ID) bool { return id.compare(after) <= 0 }); len(ids) > size {

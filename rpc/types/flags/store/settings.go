@@ -5,16 +5,13 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"slices"
+	"strings"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
 	"github.com/holdfastdb/holdfast/rpc/security/change"
 	"github.com/holdfastdb/holdfast/rpc/serve"
-)
-
-const (
-	defaultSplit = "flagd-0.19"
-	olderSplit   = "flagd-0.15"
 )
 
 // settings is the definition of the item of kind eval.Settings.
@@ -38,7 +35,7 @@ func (d *draft) configure(next settings, prune bool) error {
 	if next.Metadata == nil && !prune {
 		next.Metadata = old.Metadata
 	}
-	if cmp.Or(next.Split, defaultSplit) == cmp.Or(old.Split, defaultSplit) && bytes.Equal(next.Metadata, old.Metadata) {
+	if cmp.Or(next.Split, eval.CurrentSplit) == cmp.Or(old.Split, eval.CurrentSplit) && bytes.Equal(next.Metadata, old.Metadata) {
 		return nil
 	}
 	text, err := json.Marshal(next)
@@ -57,8 +54,8 @@ func (s *Store) SetSplit(ctx context.Context, q *pb.SetSplitRequest) (*pb.ListSe
 	if err := checkName("project", q.Project); err != nil {
 		return nil, err
 	}
-	if q.Split != defaultSplit && q.Split != olderSplit {
-		return nil, serve.Invalidf("split %.40q: use %s or %s", q.Split, defaultSplit, olderSplit)
+	if splits := []string{eval.CurrentSplit, eval.OlderSplit, eval.OlderSplitEverywhere}; !slices.Contains(splits, q.Split) {
+		return nil, serve.Invalidf("split %.40q: use one of %s", q.Split, strings.Join(splits, ", "))
 	}
 	if err := change.Announce(ctx, func() (*change.Plan, error) { return s.describeSplit(ctx, q) }); err != nil {
 		return nil, err
@@ -87,5 +84,5 @@ func (s *Store) SetSplit(ctx context.Context, q *pb.SetSplitRequest) (*pb.ListSe
 }
 
 func splitOf(set *eval.Set) string {
-	return cmp.Or(settingsOf(set.Get(eval.Name{Kind: eval.Settings})).Split, defaultSplit)
+	return cmp.Or(settingsOf(set.Get(eval.Name{Kind: eval.Settings})).Split, eval.CurrentSplit)
 }

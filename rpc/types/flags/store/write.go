@@ -3,14 +3,17 @@ package store
 import (
 	"cmp"
 	"context"
+	"encoding/json"
 	"fmt"
 	"slices"
+	"strconv"
 	"strings"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/flags"
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval/jsonvalue"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -45,8 +48,79 @@ func (s *Store) Delete(ctx context.Context, q *pb.DeleteRequest, kind eval.Kind)
 			return fsm.Errorf(fsm.Conflict, "%s %q is used by %s: remove the references first", kind, name.Key, enumerate(users))
 		}
 		d.remove(item)
-		return nil
+		return checkNotKilled(item, q.Lift)
 	}}, changesAnswer)
+}
+
+// checkNotKilled refuses to delete a killed flag, unless the request lifts the kill.
+func checkNotKilled(item *eval.Item, lift bool) error {
+	if item.Killed == "" || lift {
+		return nil
+	}
+	return fsm.Errorf(fsm.Conflict, "%s is killed, and deleting it ends the kill: callers would use their own default; set lift to do that", item.Name)
+}
+
+// DeleteSet deletes all flags and segments of a set.
+func (s *Store) DeleteSet(ctx context.Context, q *pb.DeleteSetRequest) (*pb.WriteResponse, error) {
+	id, err := ParseID(q.Project, q.Env)
+	if err == nil && q.Env == "" {
+		err = serve.Invalidf("env is missing: name the environment to delete, even if it is default")
+	}
+	if err != nil {
+		return nil, err
+	}
+	return s.change(ctx, q.DryRun, write{id: id, request: q, plan: func(d *draft) error {
+		if itemsOf(d.base) == 0 {
+			return fsm.Errorf(fsm.NotFound, "there is no flag set %s", id)
+		}
+		d.commit.Isolation = pb.Isolation_ISOLATION_SET
+		for _, kind := range []eval.Kind{eval.Flag, eval.Segment} {
+			for item := range d.base.All(kind, "") {
+				if err := checkNotKilled(item, q.Lift); err != nil {
+					return err
+				}
+				d.remove(item)
+			}
+		}
+		return d.configure(settings{}, true)
+	}})
+}
+
+// Switch changes the default variant of a flag to one with a value. It refuses flags that would then not serve that value.
+func (s *Store) Switch(ctx context.Context, q *pb.SwitchRequest, value bool) (*pb.Item, error) {
+	id, name, err := address(q, eval.Flag)
+	if err != nil {
+		return nil, err
+	}
+	return execute(ctx, s, write{id, name, q, func(d *draft) error {
+		item, err := d.existing(name, q.Revision)
+		if err != nil {
+			return err
+		}
+		var fields map[string]json.RawMessage
+		if err := json.Unmarshal([]byte(item.JSON), &fields); err != nil {
+			return err
+		}
+		hasValue := func(variant string) bool { return item.ValueOf(variant) == strconv.FormatBool(value) }
+		variant := slices.IndexFunc(item.Variants(), hasValue)
+		switch {
+		case item.Killed != "" && !hasValue(item.Killed):
+			return fsm.Errorf(fsm.Conflict, "%s is killed; end that with kill --lift", name)
+		case fields["targeting"] != nil || fields["rollout"] != nil:
+			return fsm.Errorf(fsm.Conflict, "%s has targeting or a rollout; change it with put, or switch it off for all callers with kill", name)
+		case variant < 0:
+			return fsm.Errorf(fsm.Conflict, "%s has no variant that is %t; change it with put", name, value)
+		}
+		fields["state"], fields["defaultVariant"] = []byte(`"ENABLED"`), []byte(jsonvalue.Format(item.Variants()[variant]))
+		text, err := json.Marshal(fields)
+		if err != nil {
+			return err
+		}
+		if item, err = eval.Parse(name, text); err == nil {
+			d.put(item, "", "")
+		}
+		return invalid(err)
+	}}, itemAnswer)
 }
 
 // enumerate lists some names for an error message.
@@ -170,6 +244,10 @@ func (s *Store) Promote(ctx context.Context, q *pb.PromoteRequest) (*pb.WriteRes
 		if missing := lacking(d.base, source, item); len(missing) > 0 {
 			return serve.Invalidf("%s lacks %s, which flag %q needs: first put the segments there, and promote the flags", to, enumerate(missing), name.Key)
 		}
+		if target := d.base.Get(name); item.Killed != "" && (target == nil || target.Killed == "") {
+			return fsm.Errorf(fsm.Conflict, "%s is killed in %s, and its definition would be served in %s: lift the kill first, or use put", name, from, to)
+		}
+		d.warnOfDifferences(source, from, item)
 		d.put(item, "promote", "")
 		return d.expect(name, q.Revision)
 	}})
@@ -214,12 +292,12 @@ func (s *Store) Apply(ctx context.Context, q *pb.ApplyRequest) (*pb.WriteRespons
 			}
 		}
 		if q.Prune {
-			for _, kind := range []eval.Kind{eval.Flag, eval.Segment} {
-				for item := range d.base.All(kind, "") {
-					if named[item.Name] == nil {
-						d.remove(item)
-					}
-				}
+			gone, killed := d.base.Prunable(func(name eval.Name) bool { return named[name] != nil })
+			for _, item := range gone {
+				d.remove(item)
+			}
+			if len(killed) > 0 {
+				d.warnf("prune keeps what is killed until the kill is lifted: %s", enumerate(killed))
 			}
 		}
 		return d.configure(settingsOf(named[eval.Name{Kind: eval.Settings}]), q.Prune)

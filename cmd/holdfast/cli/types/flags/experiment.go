@@ -72,5 +72,8 @@ func resultsTable(r *pb.ExperimentResults) *cli.Table {
 	if r.Crossovers > 0 {
 		t.Add(fmt.Sprintf("crossovers: %d", r.Crossovers))
 	}
+	if r.SampleRatioMismatch {
+		t.Add(fmt.Sprintf("the exposures do not fit the flag's weights (p = %.2g): find the cause, then use start --restart", r.GetSampleRatioPValue()))
+	}
 	return t
 }

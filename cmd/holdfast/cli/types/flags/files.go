@@ -17,7 +17,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
-	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/flags/yamljson"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/yamljson"
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
 )
 
@@ -118,7 +118,10 @@ func isYAML(path string) bool {
 }
 
 // readFile returns a JSON or YAML file as JSON with the same lines.
-func readFile(path string) (_ string, err error) {
+func readFile(path string) (string, error) { return readWith(path, yamljson.ToJSON) }
+
+// readWith is readFile with a function that converts YAML.
+func readWith(path string, toJSON func([]byte) ([]byte, error)) (_ string, err error) {
 	var text []byte
 	if path == "-" {
 		text, err = io.ReadAll(os.Stdin)
@@ -132,7 +135,7 @@ func readFile(path string) (_ string, err error) {
 		return "", cli.UsageErrorf("%s is not in UTF-8", path)
 	}
 	if isYAML(path) || (filepath.Ext(path) != ".json" && !bytes.HasPrefix(bytes.TrimSpace(text), []byte("{"))) {
-		if text, err = yamljson.ToJSON(text); err != nil {
+		if text, err = toJSON(text); err != nil {
 			return "", fileError(path, err)
 		}
 	}

@@ -42,7 +42,7 @@ func New(c *cli.CLI) *cobra.Command {
 	segment.AddCommand(s.itemCommands(segmentKind())...)
 	cmd.AddCommand(s.itemCommands(flagKind())...)
 	cmd.AddCommand(s.switchCommands()...)
-	cmd.AddCommand(segment, s.create(), s.kill(), s.promote(), s.explain(), s.explainAll(), s.copies(), s.sets(), s.split())
+	cmd.AddCommand(segment, s.create(), s.kill(), s.promote(), s.explain(), s.explainAll(), s.copies(), s.sets(), s.deleteSet(), s.split())
 	cmd.AddCommand(s.importFile(), s.apply(), s.diff(), s.export())
 	cmd.AddCommand(s.usage(), s.stale(), s.experiment(), s.webhook())
 	return cmd

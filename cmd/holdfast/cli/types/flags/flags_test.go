@@ -117,7 +117,7 @@ func TestALargeFileIsCheckedAndThenWrittenInParts(t *testing.T) {
 			"prerequisites":[{"flag":"f%d","variant":"on"}]}`, i, strings.Repeat("x", partBytes/3), i+1))
 	}
 	write := func(flags ...string) {
-		p.file("big.json", `{"metadata":{"a":1},"flags":{`+strings.Join(flags, ",")+"}}"+strings.Repeat(" ", 4<<20))
+		p.file("big.json", `{"metadata":{"a":1},"flags":{`+strings.Join(flags, ",")+"}"+strings.Repeat(" ", 4<<20)+"}")
 	}
 	write(flags...)
 	p.expect("import big.json", 2, "big.json:7: ")

@@ -3,12 +3,15 @@ package flags
 import (
 	"context"
 	"fmt"
+	"slices"
 
 	"github.com/spf13/cobra"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/flags/flagdfile"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/yamljson"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
 )
 
 func (s *scope) importFile() *cobra.Command {
@@ -33,25 +36,54 @@ func (s *scope) importFile() *cobra.Command {
 // readFlagd reads and adapts the file that the command names, and prints the warnings.
 func (s *scope) readFlagd(ctx context.Context, c call, o flagdfile.Options) (string, error) {
 	path := c.args[0]
-	text, err := readFile(path)
+	text, err := readWith(path, yamljson.StreamToJSON)
 	if err == nil && o.SkipInvalid {
 		o.Existing, err = fetch(ctx, c.flags)
 	}
 	if err != nil {
 		return "", err
 	}
-	f := flagdfile.Adapt([]byte(text), o)
-	if o.FlagSet != "" && len(f.FlagSets) == 0 {
+	var documents [][]byte
+	var sets []string
+	for _, document := range flagdfile.Documents([]byte(text)) {
+		f := flagdfile.Adapt(document, o)
+		for _, w := range f.Warnings {
+			fmt.Fprintf(s.Stderr, "%s:%d: warning: %s\n", path, w.Line, w.Message)
+		}
+		documents, sets = append(documents, f.Text), append(sets, f.FlagSets...)
+	}
+	switch {
+	case len(documents) == 0:
+		return "", cli.UsageErrorf("%s: found neither flags nor a FeatureFlag resource with a flagSpec", path)
+	case o.FlagSet != "" && len(sets) == 0:
 		return "", cli.UsageErrorf("%s: found no flag with the flagSetId %q", path, o.FlagSet)
 	}
-	for _, w := range f.Warnings {
-		fmt.Fprintf(s.Stderr, "%s:%d: warning: %s\n", path, w.Line, w.Message)
-	}
 	target := s.project + "/" + s.env
-	for _, set := range f.FlagSets {
+	for _, set := range slices.Compact(slices.Sorted(slices.Values(sets))) {
 		if set != target && set+"/default" != target {
 			fmt.Fprintf(s.Stderr, "%s: warning: providers that select flagSetId=%s will not find flags in %s; see --project and --flag-set\n", path, set, target)
 		}
 	}
-	return string(f.Text), nil
+	return s.merge(path, documents)
+}
+
+// merge returns one document with the items of several. As in flagd, a later definition replaces an earlier one.
+func (s *scope) merge(path string, documents [][]byte) (string, error) {
+	if len(documents) == 1 {
+		return string(documents[0]), nil
+	}
+	var all *eval.Set
+	for _, document := range documents {
+		items, err := eval.ParseDocument(document)
+		if err != nil {
+			return "", fileError(path, err)
+		}
+		for _, item := range items {
+			if earlier := all.Get(item.Name); earlier != nil && earlier.JSON != item.JSON {
+				fmt.Fprintf(s.Stderr, "%s: warning: %s has several definitions; the last one is used\n", path, item.Name)
+			}
+		}
+		all = all.With(0, items, nil)
+	}
+	return string(all.Document()), nil
 }

@@ -59,3 +59,40 @@ func TestTheSplitCanBeChosenBeforeTheFirstFlag(t *testing.T) {
 	p.expect("create f", 0, "f enabled")
 	p.expect("sets", 0, "flagd-0.15")
 }
+
+func TestImportFindsTheFlagsAmongOtherResources(t *testing.T) {
+	p := newProject(t)
+	p.file("f.yaml", `kind: Namespace
+---
+kind: FeatureFlag
+spec: {flagSpec: {flags: {a: {state: ENABLED, variants: {x: 1}}, b: {state: ENABLED, variants: {x: 1}}}}}
+---
+---
+kind: List
+items:
+  - kind: FeatureFlag
+    spec: {flagSpec: {flags: {b: {state: ENABLED, variants: {x: 2}, defaultVariant: x, color: red}}}}
+`)
+	p.expect("import f.yaml --dry-run", 0, `f.yaml:10: warning: unknown field "color"`)
+	p.expect("import f.yaml --dry-run", 0, `flag "b" has several definitions`)
+	p.expect("import f.yaml", 0, "2 changed")
+	p.expect("explain b", 0, "x 2 STATIC")
+	p.file("none.yaml", "kind: Namespace\n")
+	p.expect("import none.yaml --prune", 2, "found neither")
+}
+
+func TestTheExportMeansTheSameInOlderYAML(t *testing.T) {
+	p := newProject(t)
+	p.expect(`put f {"state":"ENABLED","variants":{"on":"No","off":"1:30"},"defaultVariant":"off","metadata":{"y":1e30}}`, 0, "f")
+	for _, want := range []string{`defaultVariant: "off"`, `"on": "No"`, `"off": "1:30"`, `"y": 1.0e+30`} {
+		p.expect("export -o yaml", 0, want)
+	}
+}
+
+func TestTheHistoryOfASetOutlastsIt(t *testing.T) {
+	p := newProject(t)
+	p.expect("create f", 0, "f")
+	p.expect("delete-set", 2, "--env")
+	p.expect("delete-set --env default", 0, "1 changed")
+	p.expect("history", 0, "f delete")
+}

@@ -17,7 +17,7 @@ import (
 type kind struct {
 	name                  string
 	path, key, definition string // for examples
-	filters               help
+	filters, deletion     help
 
 	put     func(*flags.Flags, context.Context, *pb.PutRequest) (*pb.Item, error)
 	get     func(*flags.Flags, context.Context, string) (*pb.Item, error)
@@ -30,8 +30,9 @@ type kind struct {
 func flagKind() kind {
 	return kind{
 		name: "flag", path: "flag", key: "banner", definition: `{"state":"ENABLED","variants":{"red":"#f00","off":""},"defaultVariant":"red"}`,
-		filters: help{"text": "only flags with this text in their key or description", "owner": "only flags of this owner", "state": "enabled, disabled or killed"},
-		put:     (*flags.Flags).Put, get: (*flags.Flags).Get, delete: (*flags.Flags).Delete, revert: (*flags.Flags).Revert,
+		filters:  help{"text": "only flags with this text in their key or description", "owner": "only flags of this owner", "state": "enabled, disabled or killed"},
+		deletion: liftHelp,
+		put:      (*flags.Flags).Put, get: (*flags.Flags).Get, delete: (*flags.Flags).Delete, revert: (*flags.Flags).Revert,
 		list: pb.FlagsClient.List, history: pb.FlagsClient.History,
 	}
 }
@@ -106,20 +107,42 @@ func (s *scope) delete(k kind) *cobra.Command {
 			return err
 		}
 		return s.printChanges(r, false)
-	}), q, writeHelp)
+	}), q, writeHelp, k.deletion)
+}
+
+var liftHelp = help{"lift": "also delete a killed flag; callers then use their own default"}
+
+func (s *scope) deleteSet() (cmd *cobra.Command) {
+	q := &pb.DeleteSetRequest{}
+	return bind(s.command("delete-set", "Delete all flags and segments of an environment", "  holdfast flag delete-set --project shop --env pr-1042 --dry-run",
+		func(ctx context.Context, c call) error {
+			if !cmd.Flags().Changed("project") || !cmd.Flags().Changed("env") {
+				return cli.UsageErrorf("name the set with both --project and --env")
+			}
+			r, err := c.flags.DeleteSet(ctx, q)
+			if err != nil {
+				return err
+			}
+			return s.printChanges(r, q.DryRun)
+		}), q, liftHelp, help{"reason": reasonHelp, "dry_run": dryRunHelp})
 }
 
 func (s *scope) history(k kind) *cobra.Command {
-	q := &pb.HistoryRequest{}
-	return bind(s.command("history KEY", "Show who changed a "+k.name+", when, why and how", k.examples("history KEY"), func(ctx context.Context, c call) error {
-		q.Project, q.Env, q.Key = s.project, s.env, c.args[0]
-		r, err := k.history(c.api, ctx, q)
+	q, short := &pb.HistoryRequest{}, "Show who changed a "+k.name+", when, why and how; without KEY, for the whole set"
+	return bind(s.command("history [KEY]", short, k.examples("history KEY", "history"), func(ctx context.Context, c call) (err error) {
+		var r *pb.HistoryResponse
+		if len(c.args) == 0 {
+			r, err = c.api.SetHistory(ctx, &pb.SetHistoryRequest{Project: s.project, Env: s.env, PageSize: q.PageSize, PageToken: q.PageToken})
+		} else {
+			q.Project, q.Env, q.Key = s.project, s.env, c.args[0]
+			r, err = k.history(c.api, ctx, q)
+		}
 		if err != nil {
 			return err
 		}
-		t := &cli.Table{Header: []string{"revision", "at", "action", "actor", "reason", "difference"}}
+		t := &cli.Table{Header: []string{"revision", "at", "key", "action", "actor", "reason", "difference"}}
 		for _, change := range r.Changes {
-			addChange(t, change, fmt.Sprint(change.Revision), cli.TimeText(change.At), change.Action, change.Actor, change.Reason)
+			addChange(t, change, fmt.Sprint(change.Revision), cli.TimeText(change.At), change.Key, change.Action, change.Actor, change.Reason)
 		}
 		return s.Print(r, paged(t, r.NextPageToken))
 	}), q, pageHelp)
@@ -231,7 +254,7 @@ func (s *scope) sets() (cmd *cobra.Command) {
 
 func (s *scope) split() *cobra.Command {
 	q := &pb.SetSplitRequest{}
-	return bind(s.command("split flagd-0.19|flagd-0.15", "Choose the percentage split of a project; a change moves people between variants",
+	return bind(s.command("split flagd-0.19|flagd-0.15|flagd-0.15-in-process", "Choose the percentage split of a project; a change moves people between variants",
 		"  holdfast flag split flagd-0.15 --project shop",
 		func(ctx context.Context, c call) error {
 			q.Split = c.args[0]

@@ -1,6 +1,7 @@
 package flags
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -22,6 +23,7 @@ const (
 
 // plan contains the writes for a document, in an order in which no reference is ever missing.
 type plan struct {
+	kept        []eval.Name // killed flags that are not pruned
 	base        *eval.Set
 	settings    *eval.Item // may be nil
 	put, remove []*eval.Item
@@ -39,6 +41,9 @@ func (s *scope) applyInParts(ctx context.Context, f *flags.Flags, q *pb.ApplyReq
 	p, err := newPlan(base, []byte(q.Document), q.Prune)
 	if err != nil {
 		return nil, err
+	}
+	for _, name := range p.kept {
+		s.Warnf("prune keeps %s until its kill is lifted", name)
 	}
 	w := &partWriter{f, q, &pb.WriteResponse{Revision: base.Revision()}}
 	if p.settings != nil { // the node merges settings, so only it knows whether they differ
@@ -101,15 +106,19 @@ func newPlan(base *eval.Set, document []byte, prune bool) (*plan, error) {
 			written = append(written, item.Name)
 		}
 	}
-	for _, kind := range []eval.Kind{eval.Segment, eval.Flag} {
-		for item := range base.All(kind, "") {
-			if prune && !named[item.Name] {
-				removed = append(removed, item.Name)
-			}
+	if prune {
+		var gone []*eval.Item
+		gone, p.kept = base.Prunable(func(name eval.Name) bool { return named[name] })
+		for _, item := range gone {
+			removed = append(removed, item.Name)
 		}
 	}
 	result := base.With(0, items, removed)
-	if err := result.Check(slices.Concat(written, removed)); err != nil {
+	err = result.Check(slices.Concat(written, removed))
+	for _, name := range written {
+		err = cmp.Or(err, result.Get(name).Lint())
+	}
+	if err != nil {
 		if e, ok := errors.AsType[*eval.Error](err); ok {
 			e.LocateInDocument(document)
 		}

@@ -5,14 +5,13 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"maps"
-	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
 	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/flags"
 )
 
 func (s *scope) create() *cobra.Command {
@@ -54,20 +53,17 @@ func (s *scope) write(ctx context.Context, c call, q *pb.PutRequest, definition 
 	return s.printItem(c.flags.Put(ctx, q))
 }
 
-// An edit changes the decoded definition of a flag.
-type edit func(item *pb.Item, definition map[string]any) error
-
 func (s *scope) switchCommands() []*cobra.Command {
 	return []*cobra.Command{
-		s.editCommand("on", "Make a boolean flag without targeting serve true", serve(true)),
-		s.editCommand("off", "Make a boolean flag without targeting serve false", serve(false)),
-		s.editCommand("enable", "Undo disable", setState("ENABLED")),
-		s.editCommand("disable", "Make callers use the default in their code", setState("DISABLED")),
+		s.switchCommand("on", "Make a boolean flag without targeting serve true", (*flags.Flags).On),
+		s.switchCommand("off", "Make a boolean flag without targeting serve false", (*flags.Flags).Off),
+		s.stateCommand("enable", "Undo disable", "ENABLED"),
+		s.stateCommand("disable", "Make callers use the default in their code", "DISABLED"),
 	}
 }
 
-// editCommand returns a command that reads a flag, changes it, and writes it unless it has been written in between.
-func (s *scope) editCommand(name, short string, change edit) *cobra.Command {
+// stateCommand returns a command that reads a flag, changes its state, and writes it unless it has been written in between.
+func (s *scope) stateCommand(name, short, state string) *cobra.Command {
 	q := &pb.PutRequest{}
 	return bind(s.command(name+" KEY", short, "  holdfast flag "+name+" new-checkout", func(ctx context.Context, c call) error {
 		item, err := c.flags.Get(ctx, c.args[0])
@@ -80,9 +76,7 @@ func (s *scope) editCommand(name, short string, change edit) *cobra.Command {
 		if err := d.Decode(&definition); err != nil {
 			return err
 		}
-		if err := change(item, definition); err != nil {
-			return err
-		}
+		definition["state"] = state
 		if q.Revision == nil {
 			q.Revision = &item.Revision
 		}
@@ -90,31 +84,12 @@ func (s *scope) editCommand(name, short string, change edit) *cobra.Command {
 	}), q, writeHelp)
 }
 
-func setState(state string) edit {
-	return func(_ *pb.Item, d map[string]any) error {
-		d["state"] = state
-		return nil
-	}
-}
-
-// serve changes the default variant. It refuses flags for which that would not have the effect that the user expects.
-func serve(value bool) edit {
-	return func(item *pb.Item, d map[string]any) error {
-		variants, _ := d["variants"].(map[string]any)
-		if item.KilledVariant != "" && variants[item.KilledVariant] != value {
-			return fmt.Errorf("flag %q is killed; end that with kill --lift", item.Key)
-		}
-		if targeting, _ := d["targeting"].(map[string]any); len(targeting) > 0 || d["rollout"] != nil {
-			return fmt.Errorf("flag %q has targeting or a rollout; change it with put, or switch it off for all callers with kill", item.Key)
-		}
-		for _, name := range slices.Sorted(maps.Keys(variants)) {
-			if variants[name] == value {
-				d["state"], d["defaultVariant"] = "ENABLED", name
-				return nil
-			}
-		}
-		return fmt.Errorf("flag %q has no variant that is %t; change it with put", item.Key, value)
-	}
+func (s *scope) switchCommand(name, short string, do func(*flags.Flags, context.Context, *pb.SwitchRequest) (*pb.Item, error)) *cobra.Command {
+	q := &pb.SwitchRequest{}
+	return bind(s.command(name+" KEY", short, "  holdfast flag "+name+" new-checkout", func(ctx context.Context, c call) error {
+		q.Key = c.args[0]
+		return s.printItem(do(c.flags, ctx, q))
+	}), q, writeHelp)
 }
 
 func (s *scope) kill() *cobra.Command {

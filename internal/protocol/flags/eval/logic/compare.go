@@ -77,15 +77,26 @@ func bothStrings(a, b any) (x, y string, ok bool) {
 
 // equal is ==. Lists and objects are not equal to anything.
 func (m *Machine) equal(a, b any) bool {
+	if order, ok := compareTimes(a, b); ok {
+		return order == 0
+	}
+	return m.same(a, b)
+}
+
+// same is equal without its rule for times.
+func (m *Machine) same(a, b any) bool {
 	if x, y, ok := bothStrings(a, b); ok {
 		return x == y
 	}
 	return (a == nil) == (b == nil) && m.coerce(a) == m.coerce(b)
 }
 
-func (m *Machine) identical(a, b any) bool { return TypeOf(a) == TypeOf(b) && m.equal(a, b) }
+func (m *Machine) identical(a, b any) bool { return TypeOf(a) == TypeOf(b) && m.same(a, b) }
 
 func (m *Machine) less(a, b any) bool {
+	if order, ok := compareTimes(a, b); ok {
+		return order < 0
+	}
 	if x, y, ok := bothStrings(a, b); ok {
 		return x < y
 	}

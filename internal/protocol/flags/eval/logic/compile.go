@@ -253,3 +253,9 @@ func setOf(elements []any) stringSet {
 	}
 	return set
 }
+
+// IsTest reports whether an operator only ever gives true, false or null.
+func IsTest(name string) bool {
+	op := operators[name]
+	return name == "all" || name == "some" || name == "none" || (op != nil && op.test && !strings.HasPrefix(name, "missing"))
+}

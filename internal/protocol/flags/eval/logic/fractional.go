@@ -1,12 +1,17 @@
 package logic
 
 import (
+	"errors"
+	"fmt"
 	"math"
 
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval/jsonvalue"
 )
 
 const maxTotalWeight = math.MaxInt32
+
+// ErrBucket means that the value by which a split or a rollout divides contexts has a type that cannot be hashed.
+var ErrBucket = errors.New("the targetingKey or bucketing value must be a string or a number")
 
 // Bucket returns the bucket, below total, in which fractional puts the value of by, or the targeting key if by is nil.
 // It reports false if there is nothing to hash.
@@ -53,6 +58,7 @@ func (m *Machine) fractional(n *node) any {
 			if m.tracing() {
 				m.Trace.Addf("fractional puts the context in bucket %d of %d; %s has buckets %d to %d", bucket, total, Describe(variant), end-weight, end-1)
 			}
+			m.Drawn = variant
 			return variant
 		}
 	}
@@ -110,7 +116,7 @@ func checkShares(args []node, pointer string) error {
 }
 
 func (m *Machine) hashTargetingKey() (uint32, bool) {
-	key, _ := m.lookup(TargetingKey).(string)
+	key := m.bucketingText(m.lookup(TargetingKey))
 	flag, _ := m.lookup(FlagKey).(string)
 	b := m.hashRoom[:0]
 	if m.OldSplit {
@@ -119,6 +125,16 @@ func (m *Machine) hashTargetingKey() (uint32, bool) {
 		b = appendString(appendString(appendHead(b, cborList, 2), flag), key)
 	}
 	return murmur3(b), key != ""
+}
+
+// bucketingText returns a string or a number as text, so that the number 42 is in the bucket of "42". It is empty for null.
+func (m *Machine) bucketingText(v any) string {
+	switch v.(type) {
+	case bool, []any, map[string]any:
+		m.Fail(fmt.Errorf("%w, not %s", ErrBucket, TypeOf(v)))
+		return ""
+	}
+	return m.text(v)
 }
 
 // hashCat hashes the result of a cat without allocating a string for it.
@@ -135,9 +151,11 @@ func (m *Machine) hashValue(v any) (uint32, bool) {
 	case m.OldSplit && v == nil:
 		return m.hashTargetingKey()
 	case m.OldSplit:
-		s, ok := v.(string)
-		return murmur3(append(m.hashRoom[:0], s...)), ok
-	case v == nil || isList:
+		return murmur3(append(m.hashRoom[:0], m.bucketingText(v)...)), true
+	case isList:
+		m.Fail(fmt.Errorf("%w, not a list", ErrBucket))
+		return 0, false
+	case v == nil:
 		return 0, false
 	}
 	return murmur3(m.appendCBOR(m.hashRoom[:0], v)), true

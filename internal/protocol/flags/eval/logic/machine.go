@@ -28,6 +28,7 @@ type Machine struct {
 	OldSplit bool  // hash as flagd 0.15 to 0.18 did
 	Library  Library
 	Trace    *Trace // nil unless an explanation is wanted
+	Drawn    any    // what the last fractional of the last Run has chosen, if anything
 
 	flagKey      any
 	data         any            // what var reads: top, or the element of a loop
@@ -52,7 +53,7 @@ func (m *Machine) Run(rule *Rule, flagKey any) any {
 }
 
 func (m *Machine) start(flagKey any) {
-	m.flagKey, m.data, m.shared, m.stack = flagKey, top{}, nil, m.stackRoom[:0]
+	m.flagKey, m.data, m.shared, m.stack, m.Drawn = flagKey, top{}, nil, m.stackRoom[:0], nil
 }
 
 // Fail ends the evaluation with err, unless it has failed already.

@@ -43,8 +43,7 @@ type adapter struct {
 	lineEnds []int // offsets in the original text
 }
 
-// Adapt adapts a JSON document, or a FeatureFlag resource of the OpenFeature Operator. It leaves other mistakes,
-// including invalid JSON, for package eval to report.
+// Adapt adapts a JSON document. It leaves other mistakes, including invalid JSON, for package eval to report.
 func Adapt(text []byte, o Options) File {
 	if _, err := jsonvalue.Parse(text, maxNesting); err != nil {
 		return File{Text: text}
@@ -56,10 +55,6 @@ func Adapt(text []byte, o Options) File {
 		}
 	}
 	root := read(json.NewDecoder(bytes.NewReader(text)), text, false)
-	if spec := root.get("spec").get("flagSpec"); root.get("kind").text() == "FeatureFlag" && spec.isObject() {
-		overwrite(a.Text[:spec.start], "")
-		root, a.Text = spec, a.Text[:spec.end]
-	}
 	a.selectFlags(root, o.FlagSet)
 	a.fields(root, eval.IsDocumentField)
 	for _, rule := range root.get("$evaluators").children {
@@ -163,6 +158,9 @@ func (a *adapter) skipInvalid(root *node, existing *eval.Set) {
 		definition, _ := a.value(flag).(map[string]any)
 		delete(definition, "key")
 		item, err := eval.Parse(name, []byte(jsonvalue.Format(definition)))
+		if err == nil {
+			err = item.Lint()
+		}
 		if e, ok := errors.AsType[*eval.Error](err); ok {
 			a.warnf(flag, "%s is skipped: %s: %s", name, cmp.Or(e.Pointer, "/"), e.Message)
 			return true

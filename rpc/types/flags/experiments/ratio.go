@@ -1,0 +1,89 @@
+package experiments
+
+import (
+	"encoding/json"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/flags"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval/logic"
+	"github.com/holdfastdb/holdfast/rpc/serve/abtest"
+)
+
+// mismatchBelow is the usual threshold. It is low because results are looked at many times.
+const mismatchBelow = 0.001
+
+// checkSampleRatio compares the exposures with the weights of the flag, which may be nil.
+func checkSampleRatio(r *pb.ExperimentResults, flag *eval.Item, arms map[string]*arm) {
+	var units, weights []float64
+	for variant, weight := range weightsOf(flag, r.Experiment) {
+		if weight > 0 {
+			units, weights = append(units, 0), append(weights, weight)
+			if a := arms[variant]; a != nil {
+				units[len(units)-1] = float64(a.exposures)
+			}
+		}
+	}
+	if p, valid := abtest.RatioTest(units, weights); valid {
+		r.SampleRatioPValue, r.SampleRatioMismatch = &p, p < mismatchBelow
+	}
+}
+
+// weightsOf returns the weights of the variants, if the flag has exactly one split and its weights are constant.
+func weightsOf(flag *eval.Item, e *pb.Experiment) map[string]float64 {
+	var d struct {
+		DefaultVariant string
+		Targeting      any
+		Rollout        struct {
+			Variant string
+			Steps   []struct {
+				At      time.Time
+				Percent float64
+			}
+		}
+	}
+	if flag == nil || json.Unmarshal([]byte(flag.JSON), &d) != nil {
+		return nil
+	}
+	splits := splitsIn(d.Targeting)
+	if steps := d.Rollout.Steps; len(steps) > 0 {
+		last := steps[len(steps)-1]
+		if last.At.After(e.StartedAt.AsTime()) {
+			return nil
+		}
+		splits = append(splits, []any{[]any{d.Rollout.Variant, last.Percent}, []any{d.DefaultVariant, 100 - last.Percent}})
+	}
+	if len(splits) != 1 {
+		return nil
+	}
+	weights := make(map[string]float64)
+	for i, share := range splits[0] {
+		pair, isShare := share.([]any)
+		if !isShare && i == 0 { // the bucketing value
+			continue
+		}
+		pair = append(pair, 1.0, 1.0) // the default weight
+		variant, isName := logic.Name(pair[0])
+		weight, isNumber := pair[1].(float64)
+		if !isName || !isNumber || flag.ValueOf(variant) == "" {
+			return nil
+		}
+		weights[variant] += max(weight, 0)
+	}
+	return weights
+}
+
+// splitsIn returns the arguments of each fractional in a rule.
+func splitsIn(rule any) (splits [][]any) {
+	if op, argument, ok := logic.Operation(rule); ok {
+		if args, _ := argument.([]any); op == "fractional" {
+			return [][]any{args}
+		}
+		return splitsIn(argument)
+	}
+	list, _ := rule.([]any)
+	for _, element := range list {
+		splits = append(splits, splitsIn(element)...)
+	}
+	return splits
+}

@@ -1,0 +1,58 @@
+package store
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
+)
+
+func (d *draft) warnf(format string, args ...any) {
+	d.warnings = append(d.warnings, fmt.Sprintf(format, args...))
+}
+
+// warnOfEffects warns about callers that will not get what the draft writes. next is the set after it.
+func (d *draft) warnOfEffects(next *eval.Set) {
+	var killed, leftOut []eval.Name
+	for _, item := range d.written {
+		if item.Killed != "" {
+			killed = append(killed, item.Name)
+		}
+	}
+	if len(killed) > 0 {
+		d.warnf("callers get no new definition until the kill is lifted: %s", enumerate(killed))
+	}
+	keys := d.affected()
+	for i := range keys {
+		keys[i] = strings.TrimPrefix(keys[i], d.commit.Set+"/")
+	}
+	for _, key := range next.LeftOut(slices.Compact(slices.Sorted(slices.Values(keys)))) {
+		leftOut = append(leftOut, eval.Name{Kind: eval.Flag, Key: key})
+	}
+	if len(leftOut) == 0 {
+		return
+	}
+	advice := "use their resolver rpc"
+	if splitOf(next) == eval.OlderSplit {
+		advice += ", or the split " + eval.OlderSplitEverywhere
+	}
+	d.warnf("flagd's in-process providers would compute other results, so they do not get these; %s: %s", advice, enumerate(leftOut))
+}
+
+// warnOfDifferences warns if a flag of another set will have another effect in the set of the draft.
+func (d *draft) warnOfDifferences(source *eval.Set, from ID, flag *eval.Item) {
+	if itemsOf(d.base) == 0 {
+		d.warnf("this creates the environment %s; if its name is a mistake, delete that set", d.commit.Set)
+	}
+	differing := slices.SortedFunc(maps.Keys(source.Needed(flag.Uses()...)), func(a, b eval.Name) int { return cmp.Compare(storedName(a), storedName(b)) })
+	differing = slices.DeleteFunc(differing, func(name eval.Name) bool {
+		here, there := d.base.Get(name), source.Get(name)
+		return here != nil && here.JSON == there.JSON && here.Killed == there.Killed
+	})
+	if len(differing) > 0 {
+		d.warnf("%s uses what differs between %s and %s: %s", flag.Name, from, d.commit.Set, enumerate(differing))
+	}
+}
