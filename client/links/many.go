@@ -19,12 +19,36 @@ type (
 	Problem             = pb.Problem
 	SearchRequest       = pb.SearchRequest
 	SearchResponse      = pb.SearchResponse
+	Summary             = pb.Summary
+	Sum                 = pb.Sum
+	VisitedLink         = pb.VisitedLink
 )
 
 // CreateBatch creates up to 10,000 links of at most 4 MiB together. Each succeeds or fails by itself, so check the
 // results. After an ErrOutcomeUnknown, some links may exist; those with an alias or Reuse are safe to send again.
 func (l *Links) CreateBatch(ctx context.Context, q *CreateBatchRequest) (*CreateBatchResponse, error) {
 	return conn.Call(ctx, l.c, conn.NotIdempotent, l.api().CreateBatch, q)
+}
+
+// CheckBatch returns the errors that CreateBatch would return, and creates nothing.
+func (l *Links) CheckBatch(ctx context.Context, q *CreateBatchRequest) (*CreateBatchResponse, error) {
+	return conn.Call(ctx, l.c, conn.ReadOnly, l.api().CheckBatch, q)
+}
+
+// Summarize returns the most visited of the links that Search yields, and their clicks by tag and domain. q may be nil.
+// q.PageSize is the number of the most visited links: at most 100, by default 10. The nodes read every link that matches.
+func (l *Links) Summarize(ctx context.Context, q *SearchRequest) (*Summary, error) {
+	all := new(Summary)
+	for token := q.GetPageToken(); ; {
+		page, err := conn.Call(ctx, l.c, conn.ReadOnly, l.api().Summarize, atPage(q, token))
+		if err != nil {
+			return nil, err
+		}
+		all.Add(page, int(cmp.Or(q.GetPageSize(), pb.DefaultMostVisited)))
+		if token = page.NextPageToken; token == "" {
+			return all, nil
+		}
+	}
 }
 
 // SearchPage returns one page of the links that Search yields.

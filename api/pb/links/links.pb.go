@@ -35,8 +35,8 @@ type Link struct {
 	ExpiresAt *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
 	// Whether expires_at or max_clicks is reached.
 	Expired bool `protobuf:"varint,6,opt,name=expired,proto3" json:"expired,omitempty"`
-	// The address to share. While the default domain has no name, its links have the host to which the REST request was
-	// sent, or else the HTTP address of a node.
+	// The address to share. While the default domain has no name, its links have the host of the proxy that passed on
+	// the REST request, or else the HTTP address of the first node.
 	ShortUrl string `protobuf:"bytes,7,opt,name=short_url,json=shortUrl,proto3" json:"short_url,omitempty"`
 	// Empty for the default domain while it has no name.
 	Domain string   `protobuf:"bytes,8,opt,name=domain,proto3" json:"domain,omitempty"`
@@ -58,7 +58,10 @@ type Link struct {
 	// Why the link was taken down. Empty if it was not.
 	TakedownReason string `protobuf:"bytes,20,opt,name=takedown_reason,json=takedownReason,proto3" json:"takedown_reason,omitempty"`
 	// Never present in responses.
-	Private       *Private `protobuf:"bytes,21,opt,name=private,proto3,oneof" json:"private,omitempty"`
+	Private *Private `protobuf:"bytes,21,opt,name=private,proto3,oneof" json:"private,omitempty"`
+	// Why visitors are refused although the link is active: one of its targets is on the block list, or leads back to the
+	// service. Empty if they are not.
+	Blocked       string `protobuf:"bytes,22,opt,name=blocked,proto3" json:"blocked,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -240,8 +243,15 @@ func (x *Link) GetPrivate() *Private {
 	return nil
 }
 
+func (x *Link) GetBlocked() string {
+	if x != nil {
+		return x.Blocked
+	}
+	return ""
+}
+
 // Rule sends visitors to another target if they meet all of its conditions. It needs at least one. The first rule that
-// matches applies.
+// matches applies. Of the matching rules with a language, only those for the language that the visitor prefers count.
 type Rule struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// ios, android, mobile (all phones and tablets) or desktop.
@@ -658,7 +668,9 @@ type CreateRequest struct {
 	// The length of a random code, 2 to 20. The default is a setting of the domain, usually 7.
 	CodeLength uint32 `protobuf:"varint,16,opt,name=code_length,json=codeLength,proto3" json:"code_length,omitempty"`
 	// Marks a link that comes from another service or cluster. Its alias may be any path of up to 255 bytes.
-	Imported      *Imported `protobuf:"bytes,17,opt,name=imported,proto3" json:"imported,omitempty"`
+	Imported *Imported `protobuf:"bytes,17,opt,name=imported,proto3" json:"imported,omitempty"`
+	// Set by nodes for an element of a batch whose JSON cannot be decoded. It becomes the error of this link.
+	Unreadable    string `protobuf:"bytes,18,opt,name=unreadable,proto3" json:"unreadable,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -810,6 +822,13 @@ func (x *CreateRequest) GetImported() *Imported {
 		return x.Imported
 	}
 	return nil
+}
+
+func (x *CreateRequest) GetUnreadable() string {
+	if x != nil {
+		return x.Unreadable
+	}
+	return ""
 }
 
 // Imported is the past of an imported link. All fields are optional.
@@ -1800,6 +1819,230 @@ func (x *SearchResponse) GetTotal() uint32 {
 	return 0
 }
 
+// Summary adds up the clicks of all time.
+type Summary struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Links  uint32                 `protobuf:"varint,1,opt,name=links,proto3" json:"links,omitempty"`
+	Clicks uint64                 `protobuf:"varint,2,opt,name=clicks,proto3" json:"clicks,omitempty"`
+	// These lists are ordered by clicks, highest first. A link counts for each of its tags.
+	MostVisited []*VisitedLink `protobuf:"bytes,3,rep,name=most_visited,json=mostVisited,proto3" json:"most_visited,omitempty"`
+	Tags        []*Sum         `protobuf:"bytes,4,rep,name=tags,proto3" json:"tags,omitempty"`
+	Domains     []*Sum         `protobuf:"bytes,5,rep,name=domains,proto3" json:"domains,omitempty"`
+	// If this is not empty, the summary covers only a part of the links. Add up the pages for all of them.
+	NextPageToken string `protobuf:"bytes,6,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Summary) Reset() {
+	*x = Summary{}
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Summary) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Summary) ProtoMessage() {}
+
+func (x *Summary) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Summary.ProtoReflect.Descriptor instead.
+func (*Summary) Descriptor() ([]byte, []int) {
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *Summary) GetLinks() uint32 {
+	if x != nil {
+		return x.Links
+	}
+	return 0
+}
+
+func (x *Summary) GetClicks() uint64 {
+	if x != nil {
+		return x.Clicks
+	}
+	return 0
+}
+
+func (x *Summary) GetMostVisited() []*VisitedLink {
+	if x != nil {
+		return x.MostVisited
+	}
+	return nil
+}
+
+func (x *Summary) GetTags() []*Sum {
+	if x != nil {
+		return x.Tags
+	}
+	return nil
+}
+
+func (x *Summary) GetDomains() []*Sum {
+	if x != nil {
+		return x.Domains
+	}
+	return nil
+}
+
+func (x *Summary) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
+type VisitedLink struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	ShortCode     string                 `protobuf:"bytes,1,opt,name=short_code,json=shortCode,proto3" json:"short_code,omitempty"`
+	Domain        string                 `protobuf:"bytes,2,opt,name=domain,proto3" json:"domain,omitempty"`
+	ShortUrl      string                 `protobuf:"bytes,3,opt,name=short_url,json=shortUrl,proto3" json:"short_url,omitempty"`
+	LongUrl       string                 `protobuf:"bytes,4,opt,name=long_url,json=longUrl,proto3" json:"long_url,omitempty"`
+	Clicks        uint32                 `protobuf:"varint,5,opt,name=clicks,proto3" json:"clicks,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *VisitedLink) Reset() {
+	*x = VisitedLink{}
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *VisitedLink) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*VisitedLink) ProtoMessage() {}
+
+func (x *VisitedLink) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use VisitedLink.ProtoReflect.Descriptor instead.
+func (*VisitedLink) Descriptor() ([]byte, []int) {
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *VisitedLink) GetShortCode() string {
+	if x != nil {
+		return x.ShortCode
+	}
+	return ""
+}
+
+func (x *VisitedLink) GetDomain() string {
+	if x != nil {
+		return x.Domain
+	}
+	return ""
+}
+
+func (x *VisitedLink) GetShortUrl() string {
+	if x != nil {
+		return x.ShortUrl
+	}
+	return ""
+}
+
+func (x *VisitedLink) GetLongUrl() string {
+	if x != nil {
+		return x.LongUrl
+	}
+	return ""
+}
+
+func (x *VisitedLink) GetClicks() uint32 {
+	if x != nil {
+		return x.Clicks
+	}
+	return 0
+}
+
+// Sum is about the links of one tag or domain.
+type Sum struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Links         uint32                 `protobuf:"varint,2,opt,name=links,proto3" json:"links,omitempty"`
+	Clicks        uint64                 `protobuf:"varint,3,opt,name=clicks,proto3" json:"clicks,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Sum) Reset() {
+	*x = Sum{}
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Sum) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Sum) ProtoMessage() {}
+
+func (x *Sum) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Sum.ProtoReflect.Descriptor instead.
+func (*Sum) Descriptor() ([]byte, []int) {
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *Sum) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *Sum) GetLinks() uint32 {
+	if x != nil {
+		return x.Links
+	}
+	return 0
+}
+
+func (x *Sum) GetClicks() uint64 {
+	if x != nil {
+		return x.Clicks
+	}
+	return 0
+}
+
 type ExportResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Links         []*CreateRequest       `protobuf:"bytes,1,rep,name=links,proto3" json:"links,omitempty"`
@@ -1811,7 +2054,7 @@ type ExportResponse struct {
 
 func (x *ExportResponse) Reset() {
 	*x = ExportResponse{}
-	mi := &file_holdfast_links_v1_links_proto_msgTypes[21]
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1823,7 +2066,7 @@ func (x *ExportResponse) String() string {
 func (*ExportResponse) ProtoMessage() {}
 
 func (x *ExportResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_links_proto_msgTypes[21]
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1836,7 +2079,7 @@ func (x *ExportResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExportResponse.ProtoReflect.Descriptor instead.
 func (*ExportResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{21}
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ExportResponse) GetLinks() []*CreateRequest {
@@ -1869,7 +2112,7 @@ type EraseUserRequest struct {
 
 func (x *EraseUserRequest) Reset() {
 	*x = EraseUserRequest{}
-	mi := &file_holdfast_links_v1_links_proto_msgTypes[22]
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1881,7 +2124,7 @@ func (x *EraseUserRequest) String() string {
 func (*EraseUserRequest) ProtoMessage() {}
 
 func (x *EraseUserRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_links_proto_msgTypes[22]
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1894,7 +2137,7 @@ func (x *EraseUserRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EraseUserRequest.ProtoReflect.Descriptor instead.
 func (*EraseUserRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{22}
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *EraseUserRequest) GetUserId() string {
@@ -1915,7 +2158,7 @@ type EraseUserResponse struct {
 
 func (x *EraseUserResponse) Reset() {
 	*x = EraseUserResponse{}
-	mi := &file_holdfast_links_v1_links_proto_msgTypes[23]
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1927,7 +2170,7 @@ func (x *EraseUserResponse) String() string {
 func (*EraseUserResponse) ProtoMessage() {}
 
 func (x *EraseUserResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_links_v1_links_proto_msgTypes[23]
+	mi := &file_holdfast_links_v1_links_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1940,7 +2183,7 @@ func (x *EraseUserResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EraseUserResponse.ProtoReflect.Descriptor instead.
 func (*EraseUserResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{23}
+	return file_holdfast_links_v1_links_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *EraseUserResponse) GetDeleted() uint32 {
@@ -1961,7 +2204,7 @@ var File_holdfast_links_v1_links_proto protoreflect.FileDescriptor
 
 const file_holdfast_links_v1_links_proto_rawDesc = "" +
 	"\n" +
-	"\x1dholdfast/links/v1/links.proto\x12\x11holdfast.links.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xf8\x06\n" +
+	"\x1dholdfast/links/v1/links.proto\x12\x11holdfast.links.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\x92\a\n" +
 	"\x04Link\x12#\n" +
 	"\n" +
 	"short_code\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\tshortCode\x12\x1f\n" +
@@ -1989,7 +2232,8 @@ const file_holdfast_links_v1_links_proto_rawDesc = "" +
 	"\rforward_query\x18\x12 \x01(\bR\fforwardQuery\x12(\n" +
 	"\x03utm\x18\x13 \x01(\v2\x16.holdfast.links.v1.UTMR\x03utm\x12-\n" +
 	"\x0ftakedown_reason\x18\x14 \x01(\tB\x04\x88\xc3$\x01R\x0etakedownReason\x129\n" +
-	"\aprivate\x18\x15 \x01(\v2\x1a.holdfast.links.v1.PrivateH\x02R\aprivate\x88\x01\x01B\r\n" +
+	"\aprivate\x18\x15 \x01(\v2\x1a.holdfast.links.v1.PrivateH\x02R\aprivate\x88\x01\x01\x12\x18\n" +
+	"\ablocked\x18\x16 \x01(\tR\ablockedB\r\n" +
 	"\v_max_clicksB\t\n" +
 	"\a_activeB\n" +
 	"\n" +
@@ -2023,7 +2267,7 @@ const file_holdfast_links_v1_links_proto_rawDesc = "" +
 	"\x02id\x18\x03 \x01(\x04R\x02id\"I\n" +
 	"\aPointer\x12(\n" +
 	"\x03ref\x18\x01 \x01(\v2\x16.holdfast.links.v1.RefR\x03ref\x12\x14\n" +
-	"\x05epoch\x18\x02 \x01(\rR\x05epoch\"\xf0\x04\n" +
+	"\x05epoch\x18\x02 \x01(\rR\x05epoch\"\x90\x05\n" +
 	"\rCreateRequest\x12\x19\n" +
 	"\blong_url\x18\x01 \x01(\tR\alongUrl\x12\x14\n" +
 	"\x05alias\x18\x02 \x01(\tR\x05alias\x129\n" +
@@ -2045,7 +2289,10 @@ const file_holdfast_links_v1_links_proto_rawDesc = "" +
 	"\x05reuse\x18\x0f \x01(\bR\x05reuse\x12\x1f\n" +
 	"\vcode_length\x18\x10 \x01(\rR\n" +
 	"codeLength\x127\n" +
-	"\bimported\x18\x11 \x01(\v2\x1b.holdfast.links.v1.ImportedR\bimportedB\r\n" +
+	"\bimported\x18\x11 \x01(\v2\x1b.holdfast.links.v1.ImportedR\bimported\x12\x1e\n" +
+	"\n" +
+	"unreadable\x18\x12 \x01(\tR\n" +
+	"unreadableB\r\n" +
 	"\v_max_clicksB\t\n" +
 	"\a_active\"\xab\x01\n" +
 	"\bImported\x129\n" +
@@ -2140,7 +2387,25 @@ const file_holdfast_links_v1_links_proto_rawDesc = "" +
 	"\x05links\x18\x01 \x03(\v2\x17.holdfast.links.v1.LinkR\x05links\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x19\n" +
 	"\x05total\x18\x03 \x01(\rH\x00R\x05total\x88\x01\x01B\b\n" +
-	"\x06_total\"\x95\x01\n" +
+	"\x06_total\"\x80\x02\n" +
+	"\aSummary\x12\x14\n" +
+	"\x05links\x18\x01 \x01(\rR\x05links\x12\x16\n" +
+	"\x06clicks\x18\x02 \x01(\x04R\x06clicks\x12A\n" +
+	"\fmost_visited\x18\x03 \x03(\v2\x1e.holdfast.links.v1.VisitedLinkR\vmostVisited\x12*\n" +
+	"\x04tags\x18\x04 \x03(\v2\x16.holdfast.links.v1.SumR\x04tags\x120\n" +
+	"\adomains\x18\x05 \x03(\v2\x16.holdfast.links.v1.SumR\adomains\x12&\n" +
+	"\x0fnext_page_token\x18\x06 \x01(\tR\rnextPageToken\"\x94\x01\n" +
+	"\vVisitedLink\x12\x1d\n" +
+	"\n" +
+	"short_code\x18\x01 \x01(\tR\tshortCode\x12\x16\n" +
+	"\x06domain\x18\x02 \x01(\tR\x06domain\x12\x1b\n" +
+	"\tshort_url\x18\x03 \x01(\tR\bshortUrl\x12\x19\n" +
+	"\blong_url\x18\x04 \x01(\tR\alongUrl\x12\x16\n" +
+	"\x06clicks\x18\x05 \x01(\rR\x06clicks\"G\n" +
+	"\x03Sum\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
+	"\x05links\x18\x02 \x01(\rR\x05links\x12\x16\n" +
+	"\x06clicks\x18\x03 \x01(\x04R\x06clicks\"\x95\x01\n" +
 	"\x0eExportResponse\x126\n" +
 	"\x05links\x18\x01 \x03(\v2 .holdfast.links.v1.CreateRequestR\x05links\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x19\n" +
@@ -2150,17 +2415,20 @@ const file_holdfast_links_v1_links_proto_rawDesc = "" +
 	"\auser_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x06userId\"A\n" +
 	"\x11EraseUserResponse\x12\x18\n" +
 	"\adeleted\x18\x01 \x01(\rR\adeleted\x12\x12\n" +
-	"\x04more\x18\x02 \x01(\bR\x04more2\xde\t\n" +
+	"\x04more\x18\x02 \x01(\bR\x04more2\xc5\v\n" +
 	"\x05Links\x12]\n" +
 	"\x06Create\x12 .holdfast.links.v1.CreateRequest\x1a\x17.holdfast.links.v1.Link\"\x18\x82\xd3\xe4\x93\x02\x12:\x01*\"\r/api/v1/links\x12|\n" +
-	"\vCreateBatch\x12%.holdfast.links.v1.CreateBatchRequest\x1a&.holdfast.links.v1.CreateBatchResponse\"\x1e\x82\xd3\xe4\x93\x02\x18:\x01*\"\x13/api/v1/links:batch\x12i\n" +
+	"\vCreateBatch\x12%.holdfast.links.v1.CreateBatchRequest\x1a&.holdfast.links.v1.CreateBatchResponse\"\x1e\x82\xd3\xe4\x93\x02\x18:\x01*\"\x13/api/v1/links:batch\x12{\n" +
+	"\n" +
+	"CheckBatch\x12%.holdfast.links.v1.CreateBatchRequest\x1a&.holdfast.links.v1.CreateBatchResponse\"\x1e\x82\xd3\xe4\x93\x02\x18:\x01*\"\x13/api/v1/links:check\x12i\n" +
 	"\aResolve\x12!.holdfast.links.v1.ResolveRequest\x1a\x17.holdfast.links.v1.Link\"\"\x82\xd3\xe4\x93\x02\x1c\x12\x1a/api/v1/links/{short_code}\x12k\n" +
 	"\x06QRCode\x12 .holdfast.links.v1.QRCodeRequest\x1a\x18.holdfast.links.v1.Image\"%\x82\xd3\xe4\x93\x02\x1f\x12\x1d/api/v1/links/{short_code}/qr\x12j\n" +
 	"\x06Update\x12 .holdfast.links.v1.UpdateRequest\x1a\x17.holdfast.links.v1.Link\"%\x82\xd3\xe4\x93\x02\x1f:\x01*2\x1a/api/v1/links/{short_code}\x12w\n" +
 	"\bTakeDown\x12\".holdfast.links.v1.TakeDownRequest\x1a\x17.holdfast.links.v1.Link\".\x82\xd3\xe4\x93\x02(:\x01*\"#/api/v1/links/{short_code}/takedown\x12q\n" +
 	"\x06Delete\x12 .holdfast.links.v1.DeleteRequest\x1a!.holdfast.links.v1.DeleteResponse\"\"\x82\xd3\xe4\x93\x02\x1c*\x1a/api/v1/links/{short_code}\x12d\n" +
 	"\x06Search\x12 .holdfast.links.v1.SearchRequest\x1a!.holdfast.links.v1.SearchResponse\"\x15\x82\xd3\xe4\x93\x02\x0f\x12\r/api/v1/links\x12v\n" +
-	"\bListUser\x12 .holdfast.links.v1.SearchRequest\x1a!.holdfast.links.v1.SearchResponse\"%\x82\xd3\xe4\x93\x02\x1f\x12\x1d/api/v1/users/{user_id}/links\x12k\n" +
+	"\bListUser\x12 .holdfast.links.v1.SearchRequest\x1a!.holdfast.links.v1.SearchResponse\"%\x82\xd3\xe4\x93\x02\x1f\x12\x1d/api/v1/users/{user_id}/links\x12h\n" +
+	"\tSummarize\x12 .holdfast.links.v1.SearchRequest\x1a\x1a.holdfast.links.v1.Summary\"\x1d\x82\xd3\xe4\x93\x02\x17\x12\x15/api/v1/links:summary\x12k\n" +
 	"\x06Export\x12 .holdfast.links.v1.SearchRequest\x1a!.holdfast.links.v1.ExportResponse\"\x1c\x82\xd3\xe4\x93\x02\x16\x12\x14/api/v1/links:export\x12}\n" +
 	"\tEraseUser\x12#.holdfast.links.v1.EraseUserRequest\x1a$.holdfast.links.v1.EraseUserResponse\"%\x82\xd3\xe4\x93\x02\x1f*\x1d/api/v1/users/{user_id}/linksB3Z1github.com/holdfastdb/holdfast/api/pb/links;linksb\x06proto3"
 
@@ -2176,7 +2444,7 @@ func file_holdfast_links_v1_links_proto_rawDescGZIP() []byte {
 	return file_holdfast_links_v1_links_proto_rawDescData
 }
 
-var file_holdfast_links_v1_links_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
+var file_holdfast_links_v1_links_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
 var file_holdfast_links_v1_links_proto_goTypes = []any{
 	(*Link)(nil),                  // 0: holdfast.links.v1.Link
 	(*Rule)(nil),                  // 1: holdfast.links.v1.Rule
@@ -2199,62 +2467,72 @@ var file_holdfast_links_v1_links_proto_goTypes = []any{
 	(*DeleteResponse)(nil),        // 18: holdfast.links.v1.DeleteResponse
 	(*SearchRequest)(nil),         // 19: holdfast.links.v1.SearchRequest
 	(*SearchResponse)(nil),        // 20: holdfast.links.v1.SearchResponse
-	(*ExportResponse)(nil),        // 21: holdfast.links.v1.ExportResponse
-	(*EraseUserRequest)(nil),      // 22: holdfast.links.v1.EraseUserRequest
-	(*EraseUserResponse)(nil),     // 23: holdfast.links.v1.EraseUserResponse
-	(*timestamppb.Timestamp)(nil), // 24: google.protobuf.Timestamp
+	(*Summary)(nil),               // 21: holdfast.links.v1.Summary
+	(*VisitedLink)(nil),           // 22: holdfast.links.v1.VisitedLink
+	(*Sum)(nil),                   // 23: holdfast.links.v1.Sum
+	(*ExportResponse)(nil),        // 24: holdfast.links.v1.ExportResponse
+	(*EraseUserRequest)(nil),      // 25: holdfast.links.v1.EraseUserRequest
+	(*EraseUserResponse)(nil),     // 26: holdfast.links.v1.EraseUserResponse
+	(*timestamppb.Timestamp)(nil), // 27: google.protobuf.Timestamp
 }
 var file_holdfast_links_v1_links_proto_depIdxs = []int32{
-	24, // 0: holdfast.links.v1.Link.created_at:type_name -> google.protobuf.Timestamp
-	24, // 1: holdfast.links.v1.Link.updated_at:type_name -> google.protobuf.Timestamp
-	24, // 2: holdfast.links.v1.Link.expires_at:type_name -> google.protobuf.Timestamp
+	27, // 0: holdfast.links.v1.Link.created_at:type_name -> google.protobuf.Timestamp
+	27, // 1: holdfast.links.v1.Link.updated_at:type_name -> google.protobuf.Timestamp
+	27, // 2: holdfast.links.v1.Link.expires_at:type_name -> google.protobuf.Timestamp
 	1,  // 3: holdfast.links.v1.Link.rules:type_name -> holdfast.links.v1.Rule
 	2,  // 4: holdfast.links.v1.Link.utm:type_name -> holdfast.links.v1.UTM
 	3,  // 5: holdfast.links.v1.Link.private:type_name -> holdfast.links.v1.Private
 	5,  // 6: holdfast.links.v1.Private.pointer:type_name -> holdfast.links.v1.Pointer
 	4,  // 7: holdfast.links.v1.Pointer.ref:type_name -> holdfast.links.v1.Ref
-	24, // 8: holdfast.links.v1.CreateRequest.expires_at:type_name -> google.protobuf.Timestamp
+	27, // 8: holdfast.links.v1.CreateRequest.expires_at:type_name -> google.protobuf.Timestamp
 	1,  // 9: holdfast.links.v1.CreateRequest.rules:type_name -> holdfast.links.v1.Rule
 	2,  // 10: holdfast.links.v1.CreateRequest.utm:type_name -> holdfast.links.v1.UTM
 	7,  // 11: holdfast.links.v1.CreateRequest.imported:type_name -> holdfast.links.v1.Imported
-	24, // 12: holdfast.links.v1.Imported.created_at:type_name -> google.protobuf.Timestamp
+	27, // 12: holdfast.links.v1.Imported.created_at:type_name -> google.protobuf.Timestamp
 	6,  // 13: holdfast.links.v1.CreateBatchRequest.links:type_name -> holdfast.links.v1.CreateRequest
 	10, // 14: holdfast.links.v1.CreateBatchResponse.results:type_name -> holdfast.links.v1.CreateResult
 	11, // 15: holdfast.links.v1.CreateResult.error:type_name -> holdfast.links.v1.Problem
-	24, // 16: holdfast.links.v1.UpdateRequest.expires_at:type_name -> google.protobuf.Timestamp
+	27, // 16: holdfast.links.v1.UpdateRequest.expires_at:type_name -> google.protobuf.Timestamp
 	1,  // 17: holdfast.links.v1.UpdateRequest.rules:type_name -> holdfast.links.v1.Rule
 	2,  // 18: holdfast.links.v1.UpdateRequest.utm:type_name -> holdfast.links.v1.UTM
-	24, // 19: holdfast.links.v1.SearchRequest.created_after:type_name -> google.protobuf.Timestamp
-	24, // 20: holdfast.links.v1.SearchRequest.created_before:type_name -> google.protobuf.Timestamp
+	27, // 19: holdfast.links.v1.SearchRequest.created_after:type_name -> google.protobuf.Timestamp
+	27, // 20: holdfast.links.v1.SearchRequest.created_before:type_name -> google.protobuf.Timestamp
 	0,  // 21: holdfast.links.v1.SearchResponse.links:type_name -> holdfast.links.v1.Link
-	6,  // 22: holdfast.links.v1.ExportResponse.links:type_name -> holdfast.links.v1.CreateRequest
-	6,  // 23: holdfast.links.v1.Links.Create:input_type -> holdfast.links.v1.CreateRequest
-	8,  // 24: holdfast.links.v1.Links.CreateBatch:input_type -> holdfast.links.v1.CreateBatchRequest
-	12, // 25: holdfast.links.v1.Links.Resolve:input_type -> holdfast.links.v1.ResolveRequest
-	13, // 26: holdfast.links.v1.Links.QRCode:input_type -> holdfast.links.v1.QRCodeRequest
-	15, // 27: holdfast.links.v1.Links.Update:input_type -> holdfast.links.v1.UpdateRequest
-	16, // 28: holdfast.links.v1.Links.TakeDown:input_type -> holdfast.links.v1.TakeDownRequest
-	17, // 29: holdfast.links.v1.Links.Delete:input_type -> holdfast.links.v1.DeleteRequest
-	19, // 30: holdfast.links.v1.Links.Search:input_type -> holdfast.links.v1.SearchRequest
-	19, // 31: holdfast.links.v1.Links.ListUser:input_type -> holdfast.links.v1.SearchRequest
-	19, // 32: holdfast.links.v1.Links.Export:input_type -> holdfast.links.v1.SearchRequest
-	22, // 33: holdfast.links.v1.Links.EraseUser:input_type -> holdfast.links.v1.EraseUserRequest
-	0,  // 34: holdfast.links.v1.Links.Create:output_type -> holdfast.links.v1.Link
-	9,  // 35: holdfast.links.v1.Links.CreateBatch:output_type -> holdfast.links.v1.CreateBatchResponse
-	0,  // 36: holdfast.links.v1.Links.Resolve:output_type -> holdfast.links.v1.Link
-	14, // 37: holdfast.links.v1.Links.QRCode:output_type -> holdfast.links.v1.Image
-	0,  // 38: holdfast.links.v1.Links.Update:output_type -> holdfast.links.v1.Link
-	0,  // 39: holdfast.links.v1.Links.TakeDown:output_type -> holdfast.links.v1.Link
-	18, // 40: holdfast.links.v1.Links.Delete:output_type -> holdfast.links.v1.DeleteResponse
-	20, // 41: holdfast.links.v1.Links.Search:output_type -> holdfast.links.v1.SearchResponse
-	20, // 42: holdfast.links.v1.Links.ListUser:output_type -> holdfast.links.v1.SearchResponse
-	21, // 43: holdfast.links.v1.Links.Export:output_type -> holdfast.links.v1.ExportResponse
-	23, // 44: holdfast.links.v1.Links.EraseUser:output_type -> holdfast.links.v1.EraseUserResponse
-	34, // [34:45] is the sub-list for method output_type
-	23, // [23:34] is the sub-list for method input_type
-	23, // [23:23] is the sub-list for extension type_name
-	23, // [23:23] is the sub-list for extension extendee
-	0,  // [0:23] is the sub-list for field type_name
+	22, // 22: holdfast.links.v1.Summary.most_visited:type_name -> holdfast.links.v1.VisitedLink
+	23, // 23: holdfast.links.v1.Summary.tags:type_name -> holdfast.links.v1.Sum
+	23, // 24: holdfast.links.v1.Summary.domains:type_name -> holdfast.links.v1.Sum
+	6,  // 25: holdfast.links.v1.ExportResponse.links:type_name -> holdfast.links.v1.CreateRequest
+	6,  // 26: holdfast.links.v1.Links.Create:input_type -> holdfast.links.v1.CreateRequest
+	8,  // 27: holdfast.links.v1.Links.CreateBatch:input_type -> holdfast.links.v1.CreateBatchRequest
+	8,  // 28: holdfast.links.v1.Links.CheckBatch:input_type -> holdfast.links.v1.CreateBatchRequest
+	12, // 29: holdfast.links.v1.Links.Resolve:input_type -> holdfast.links.v1.ResolveRequest
+	13, // 30: holdfast.links.v1.Links.QRCode:input_type -> holdfast.links.v1.QRCodeRequest
+	15, // 31: holdfast.links.v1.Links.Update:input_type -> holdfast.links.v1.UpdateRequest
+	16, // 32: holdfast.links.v1.Links.TakeDown:input_type -> holdfast.links.v1.TakeDownRequest
+	17, // 33: holdfast.links.v1.Links.Delete:input_type -> holdfast.links.v1.DeleteRequest
+	19, // 34: holdfast.links.v1.Links.Search:input_type -> holdfast.links.v1.SearchRequest
+	19, // 35: holdfast.links.v1.Links.ListUser:input_type -> holdfast.links.v1.SearchRequest
+	19, // 36: holdfast.links.v1.Links.Summarize:input_type -> holdfast.links.v1.SearchRequest
+	19, // 37: holdfast.links.v1.Links.Export:input_type -> holdfast.links.v1.SearchRequest
+	25, // 38: holdfast.links.v1.Links.EraseUser:input_type -> holdfast.links.v1.EraseUserRequest
+	0,  // 39: holdfast.links.v1.Links.Create:output_type -> holdfast.links.v1.Link
+	9,  // 40: holdfast.links.v1.Links.CreateBatch:output_type -> holdfast.links.v1.CreateBatchResponse
+	9,  // 41: holdfast.links.v1.Links.CheckBatch:output_type -> holdfast.links.v1.CreateBatchResponse
+	0,  // 42: holdfast.links.v1.Links.Resolve:output_type -> holdfast.links.v1.Link
+	14, // 43: holdfast.links.v1.Links.QRCode:output_type -> holdfast.links.v1.Image
+	0,  // 44: holdfast.links.v1.Links.Update:output_type -> holdfast.links.v1.Link
+	0,  // 45: holdfast.links.v1.Links.TakeDown:output_type -> holdfast.links.v1.Link
+	18, // 46: holdfast.links.v1.Links.Delete:output_type -> holdfast.links.v1.DeleteResponse
+	20, // 47: holdfast.links.v1.Links.Search:output_type -> holdfast.links.v1.SearchResponse
+	20, // 48: holdfast.links.v1.Links.ListUser:output_type -> holdfast.links.v1.SearchResponse
+	21, // 49: holdfast.links.v1.Links.Summarize:output_type -> holdfast.links.v1.Summary
+	24, // 50: holdfast.links.v1.Links.Export:output_type -> holdfast.links.v1.ExportResponse
+	26, // 51: holdfast.links.v1.Links.EraseUser:output_type -> holdfast.links.v1.EraseUserResponse
+	39, // [39:52] is the sub-list for method output_type
+	26, // [26:39] is the sub-list for method input_type
+	26, // [26:26] is the sub-list for extension type_name
+	26, // [26:26] is the sub-list for extension extendee
+	0,  // [0:26] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_links_v1_links_proto_init() }
@@ -2266,14 +2544,14 @@ func file_holdfast_links_v1_links_proto_init() {
 	file_holdfast_links_v1_links_proto_msgTypes[6].OneofWrappers = []any{}
 	file_holdfast_links_v1_links_proto_msgTypes[15].OneofWrappers = []any{}
 	file_holdfast_links_v1_links_proto_msgTypes[20].OneofWrappers = []any{}
-	file_holdfast_links_v1_links_proto_msgTypes[21].OneofWrappers = []any{}
+	file_holdfast_links_v1_links_proto_msgTypes[24].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_links_v1_links_proto_rawDesc), len(file_holdfast_links_v1_links_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   24,
+			NumMessages:   27,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

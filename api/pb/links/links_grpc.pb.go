@@ -21,6 +21,7 @@ const _ = grpc.SupportPackageIsVersion9
 const (
 	Links_Create_FullMethodName      = "/holdfast.links.v1.Links/Create"
 	Links_CreateBatch_FullMethodName = "/holdfast.links.v1.Links/CreateBatch"
+	Links_CheckBatch_FullMethodName  = "/holdfast.links.v1.Links/CheckBatch"
 	Links_Resolve_FullMethodName     = "/holdfast.links.v1.Links/Resolve"
 	Links_QRCode_FullMethodName      = "/holdfast.links.v1.Links/QRCode"
 	Links_Update_FullMethodName      = "/holdfast.links.v1.Links/Update"
@@ -28,6 +29,7 @@ const (
 	Links_Delete_FullMethodName      = "/holdfast.links.v1.Links/Delete"
 	Links_Search_FullMethodName      = "/holdfast.links.v1.Links/Search"
 	Links_ListUser_FullMethodName    = "/holdfast.links.v1.Links/ListUser"
+	Links_Summarize_FullMethodName   = "/holdfast.links.v1.Links/Summarize"
 	Links_Export_FullMethodName      = "/holdfast.links.v1.Links/Export"
 	Links_EraseUser_FullMethodName   = "/holdfast.links.v1.Links/EraseUser"
 )
@@ -43,6 +45,8 @@ type LinksClient interface {
 	Create(ctx context.Context, in *CreateRequest, opts ...grpc.CallOption) (*Link, error)
 	// CreateBatch creates up to 10,000 links. Each succeeds or fails by itself.
 	CreateBatch(ctx context.Context, in *CreateBatchRequest, opts ...grpc.CallOption) (*CreateBatchResponse, error)
+	// CheckBatch returns the errors that CreateBatch would return, and creates nothing.
+	CheckBatch(ctx context.Context, in *CreateBatchRequest, opts ...grpc.CallOption) (*CreateBatchResponse, error)
 	// Resolve returns a link. Expired links are found for 30 more days.
 	Resolve(ctx context.Context, in *ResolveRequest, opts ...grpc.CallOption) (*Link, error)
 	// QRCode draws the short URL of a link as a QR code. Over REST, the response is the image itself, not JSON.
@@ -57,6 +61,9 @@ type LinksClient interface {
 	Search(ctx context.Context, in *SearchRequest, opts ...grpc.CallOption) (*SearchResponse, error)
 	// ListUser is Search for the links of one user.
 	ListUser(ctx context.Context, in *SearchRequest, opts ...grpc.CallOption) (*SearchResponse, error)
+	// Summarize returns the most visited of the links that Search finds, and their clicks by tag and domain. page_size is
+	// the number of the most visited links: 1 to 100, by default 10.
+	Summarize(ctx context.Context, in *SearchRequest, opts ...grpc.CallOption) (*Summary, error)
 	// Export is like Search, but returns requests with which CreateBatch makes the same links again. They contain the
 	// hashes of passwords.
 	Export(ctx context.Context, in *SearchRequest, opts ...grpc.CallOption) (*ExportResponse, error)
@@ -86,6 +93,16 @@ func (c *linksClient) CreateBatch(ctx context.Context, in *CreateBatchRequest, o
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(CreateBatchResponse)
 	err := c.cc.Invoke(ctx, Links_CreateBatch_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *linksClient) CheckBatch(ctx context.Context, in *CreateBatchRequest, opts ...grpc.CallOption) (*CreateBatchResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CreateBatchResponse)
+	err := c.cc.Invoke(ctx, Links_CheckBatch_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -162,6 +179,16 @@ func (c *linksClient) ListUser(ctx context.Context, in *SearchRequest, opts ...g
 	return out, nil
 }
 
+func (c *linksClient) Summarize(ctx context.Context, in *SearchRequest, opts ...grpc.CallOption) (*Summary, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Summary)
+	err := c.cc.Invoke(ctx, Links_Summarize_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *linksClient) Export(ctx context.Context, in *SearchRequest, opts ...grpc.CallOption) (*ExportResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ExportResponse)
@@ -193,6 +220,8 @@ type LinksServer interface {
 	Create(context.Context, *CreateRequest) (*Link, error)
 	// CreateBatch creates up to 10,000 links. Each succeeds or fails by itself.
 	CreateBatch(context.Context, *CreateBatchRequest) (*CreateBatchResponse, error)
+	// CheckBatch returns the errors that CreateBatch would return, and creates nothing.
+	CheckBatch(context.Context, *CreateBatchRequest) (*CreateBatchResponse, error)
 	// Resolve returns a link. Expired links are found for 30 more days.
 	Resolve(context.Context, *ResolveRequest) (*Link, error)
 	// QRCode draws the short URL of a link as a QR code. Over REST, the response is the image itself, not JSON.
@@ -207,6 +236,9 @@ type LinksServer interface {
 	Search(context.Context, *SearchRequest) (*SearchResponse, error)
 	// ListUser is Search for the links of one user.
 	ListUser(context.Context, *SearchRequest) (*SearchResponse, error)
+	// Summarize returns the most visited of the links that Search finds, and their clicks by tag and domain. page_size is
+	// the number of the most visited links: 1 to 100, by default 10.
+	Summarize(context.Context, *SearchRequest) (*Summary, error)
 	// Export is like Search, but returns requests with which CreateBatch makes the same links again. They contain the
 	// hashes of passwords.
 	Export(context.Context, *SearchRequest) (*ExportResponse, error)
@@ -228,6 +260,9 @@ func (UnimplementedLinksServer) Create(context.Context, *CreateRequest) (*Link, 
 func (UnimplementedLinksServer) CreateBatch(context.Context, *CreateBatchRequest) (*CreateBatchResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method CreateBatch not implemented")
 }
+func (UnimplementedLinksServer) CheckBatch(context.Context, *CreateBatchRequest) (*CreateBatchResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method CheckBatch not implemented")
+}
 func (UnimplementedLinksServer) Resolve(context.Context, *ResolveRequest) (*Link, error) {
 	return nil, status.Error(codes.Unimplemented, "method Resolve not implemented")
 }
@@ -248,6 +283,9 @@ func (UnimplementedLinksServer) Search(context.Context, *SearchRequest) (*Search
 }
 func (UnimplementedLinksServer) ListUser(context.Context, *SearchRequest) (*SearchResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListUser not implemented")
+}
+func (UnimplementedLinksServer) Summarize(context.Context, *SearchRequest) (*Summary, error) {
+	return nil, status.Error(codes.Unimplemented, "method Summarize not implemented")
 }
 func (UnimplementedLinksServer) Export(context.Context, *SearchRequest) (*ExportResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Export not implemented")
@@ -308,6 +346,24 @@ func _Links_CreateBatch_Handler(srv interface{}, ctx context.Context, dec func(i
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(LinksServer).CreateBatch(ctx, req.(*CreateBatchRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Links_CheckBatch_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CreateBatchRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(LinksServer).CheckBatch(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Links_CheckBatch_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(LinksServer).CheckBatch(ctx, req.(*CreateBatchRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -438,6 +494,24 @@ func _Links_ListUser_Handler(srv interface{}, ctx context.Context, dec func(inte
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Links_Summarize_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SearchRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(LinksServer).Summarize(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Links_Summarize_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(LinksServer).Summarize(ctx, req.(*SearchRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Links_Export_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(SearchRequest)
 	if err := dec(in); err != nil {
@@ -490,6 +564,10 @@ var Links_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Links_CreateBatch_Handler,
 		},
 		{
+			MethodName: "CheckBatch",
+			Handler:    _Links_CheckBatch_Handler,
+		},
+		{
 			MethodName: "Resolve",
 			Handler:    _Links_Resolve_Handler,
 		},
@@ -516,6 +594,10 @@ var Links_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListUser",
 			Handler:    _Links_ListUser_Handler,
+		},
+		{
+			MethodName: "Summarize",
+			Handler:    _Links_Summarize_Handler,
 		},
 		{
 			MethodName: "Export",

@@ -31,6 +31,7 @@ func Section() page.Section {
 		},
 		Views: []page.View{
 			{Path: "links", Title: "Links", Template: "links", Tab: true, Live: page.Numbers, Load: list},
+			{Path: "link-top", Title: "Most visited", Template: "top", Tab: true, Load: mostVisited},
 			{Path: "link-traffic", Title: "Traffic", Template: "traffic", Tab: true, Live: page.Numbers, Shared: true, Load: traffic},
 			{Path: "domains", Title: "Domains", Template: "domains", Tab: true, Live: page.Catalog, Load: listDomains},
 			{Path: "domain", Title: "Domain", Template: "domain", Load: showDomain},
@@ -122,6 +123,20 @@ func withFirst(first *pb.Link, links []*pb.Link) []*pb.Link {
 		return links
 	}
 	return append([]*pb.Link{first}, slices.DeleteFunc(links, func(l *pb.Link) bool { return l.ShortUrl == first.ShortUrl })...)
+}
+
+func mostVisited(r *page.Request) (any, error) {
+	var summary *pb.Summary
+	r.Need(func(ctx context.Context) (err error) {
+		summary, err = pb.NewLinksClient(r.Conn).Summarize(ctx, &pb.SearchRequest{PageSize: pageSize})
+		return err
+	})
+	if err := r.Wait(); err != nil {
+		return nil, err
+	}
+	summary.Tags = summary.Tags[:min(len(summary.Tags), pageSize)]
+	summary.Domains = summary.Domains[:min(len(summary.Domains), pageSize)]
+	return summary, nil
 }
 
 func traffic(r *page.Request) (any, error) {

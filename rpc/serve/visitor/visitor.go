@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"net/netip"
 	"os"
-	"slices"
+	"regexp"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -97,17 +97,31 @@ func (r *Reader) Agent(header string) Agent {
 	return c.agent
 }
 
-// botSigns mark crawlers and feed readers that the parser does not know by name. Most include a contact address.
-var botSigns = []string{"http://", "https://", "@", "crawler", "spider", "preview"}
+// botSigns matches what crawlers, feed readers and tools call themselves, in lower case. Most include a contact address.
+var botSigns = regexp.MustCompile(`https?://|www\.|\w@[a-z]|bots?\b|bot[_\d]|crawl|spider|scrap|scan|preview|fetch|monitor|check|headless|` +
+	`lighthouse|phantomjs|selenium|playwright|google[- ]\w|googleother|-google|compatible; *[^ m]`)
+
+// notBotSigns are the names of browsers, apps and phones in which botSigns would find something.
+var notBotSigns = strings.NewReplacer("cubot", "", "compatible; konqueror", "", "google pixel", "", "google nexus", "", "google tv", "")
+
+// iosBuild matches the build number of iOS. The parser joins its letter with the next word, and may find the name of a bot.
+var iosBuild = regexp.MustCompile(`Mobile/\d+[A-Z]\w+`)
+
+// onIOS matches browsers that exist only for iOS. On an iPad, they say that it is a Mac.
+var onIOS = regexp.MustCompile(`\b(CriOS|FxiOS|EdgiOS|OPiOS)/`)
 
 func parseAgent(header string) Agent {
-	parsed := parser().Parse(header)
+	parsed := parser().Parse(iosBuild.ReplaceAllLiteralString(header, "Mobile/15E148"))
 	a := Agent{Device: strings.ToLower(string(parsed.Device())), Browser: string(parsed.Browser()), System: string(parsed.OS())}
-	if parsed.OS() == agents.OSMacOS {
+	switch {
+	case strings.Contains(header, "Macintosh") && onIOS.MatchString(header):
+		a.Device, a.System = "tablet", string(agents.OSIOS)
+	case parsed.OS() == agents.OSMacOS:
 		a.System = "macOS"
+	case parsed.OS() == agents.OSAndroid && a.Device == "mobile" && strings.Contains(header, "Safari/") && !strings.Contains(header, "Mobile"):
+		a.Device = "tablet" // browsers on Android say "Mobile" only on phones
 	}
-	lower := strings.ToLower(header)
-	if parsed.IsBot() || a == (Agent{}) || slices.ContainsFunc(botSigns, func(s string) bool { return strings.Contains(lower, s) }) {
+	if parsed.IsBot() || a == (Agent{}) || botSigns.MatchString(notBotSigns.Replace(strings.ToLower(header))) {
 		a.Device, a.Bot = "bot", true
 	}
 	return a

@@ -19,6 +19,11 @@ func TestAgentsAreRecognized(t *testing.T) {
 		{"Mozilla/5.0 (Macintosh; Intel Mac OS X 10.15; rv:125.0) Gecko/20100101 Firefox/125.0", Agent{"desktop", "Firefox", "macOS", false}, "desktop "},
 		{"Mozilla/5.0 (compatible; Googlebot/2.1; +http://www.google.com/bot.html)", Agent{Device: "bot", Bot: true}, ""},
 		{"Liferea/1.8.3 (Linux; en_GB.UTF-8; http://liferea.sf.net/)", Agent{"bot", "", "Linux", true}, ""},
+		{"Mozilla/5.0 (iPhone; CPU iPhone OS 18_1 like Mac OS X) AppleWebKit/605.1.15 (KHTML, like Gecko) Mobile/22B83 Instagram 356.0 (iPhone15,3; iOS 18_1)", Agent{"mobile", "Safari", "iOS", false}, "ios mobile "},
+		{"Mozilla/5.0 (Macintosh; Intel Mac OS X 10_15_7) AppleWebKit/605.1.15 (KHTML, like Gecko) CriOS/131 Version/11.1.1 Safari/605.1.15", Agent{"tablet", "Chrome", "iOS", false}, "ios mobile "},
+		{"Mozilla/5.0 (Linux; Android 13; SM-X700) AppleWebKit/537.36 (KHTML, like Gecko) Chrome/131.0.0.0 Safari/537.36", Agent{"tablet", "Chrome", "Android", false}, "android mobile "},
+		{"Mozilla/5.0 (Linux; Android 11; CUBOT X50) AppleWebKit/537.36 (KHTML, like Gecko) Chrome/131.0.0.0 Mobile Safari/537.36", Agent{"mobile", "Chrome", "Android", false}, "android mobile "},
+		{"Mozilla/5.0 (X11; Linux x86_64; Storebot-Google/1.0) AppleWebKit/537.36 (KHTML, like Gecko) Chrome/79.0 Safari/537.36", Agent{"bot", "", "Linux", true}, ""},
 		{"curl/8.5.0", Agent{Device: "bot", Bot: true}, ""},
 		{"", Agent{Device: "bot", Bot: true}, ""},
 	} {

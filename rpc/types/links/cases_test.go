@@ -262,11 +262,12 @@ func TestReuseIgnoresTheCaseOfTheHostButNotOfThePath(t *testing.T) {
 	}
 }
 
-func TestTheFirstRuleThatCoversAnAcceptedLanguageApplies(t *testing.T) {
+func TestTheRuleForThePreferredLanguageApplies(t *testing.T) {
 	s := newShortener(t)
 	code := s.create(200, store, `"rules": [{"language": "fr", "long_url": "`+store+`fr"}, {"language": "pt-BR", "long_url": "`+store+`br"}]`)
 	for accepted, want := range map[string]string{
-		"fr-CA, pt;q=0.5": "fr", "pt-BR;q=0.4, fr;q=0.3": "fr", "pt-BR": "br", "pt-PT": "", "pt": "", "*": "", "fr;q=0, it": "", "": "",
+		"fr-CA, pt;q=0.5": "fr", "pt-BR;q=0.4, fr;q=0.3": "br", "fr;q=0.3, pt-BR": "br", "pt-BR, fr": "br", "it, fr;q=0.1": "fr",
+		"pt-BR": "br", "pt-PT": "", "pt": "", "*": "", "fr;q=0, it": "", "": "",
 	} {
 		s.leads(with(get(code), "Accept-Language", accepted), store+want)
 	}

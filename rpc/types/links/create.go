@@ -5,10 +5,8 @@ import (
 	"cmp"
 	"context"
 	"slices"
-	"time"
 
 	"github.com/zeebo/xxh3"
-	"golang.org/x/sync/errgroup"
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
@@ -196,94 +194,4 @@ func (s *service) insertDrawn(ctx context.Context, r *shards.Request, c *pb.Inse
 func nextSlot(t *catalog.Topology, slot uint16) uint16 {
 	next := shards.Original(t, shards.Original(t, slot).Last+1)
 	return next.First + uint16(xxh3.HashSeed(nil, uint64(slot))%(uint64(next.Last-next.First)+1))
-}
-
-const (
-	maxBatch = 10_000
-	// parallelLinks is the number of links of a batch that are created at a time.
-	parallelLinks = 256
-)
-
-func (s *service) createBatch(ctx context.Context, q *pb.CreateBatchRequest) (*pb.CreateBatchResponse, error) {
-	if len(q.Links) == 0 || len(q.Links) > maxBatch {
-		return nil, serve.Invalidf("the batch has %d links: send 1 to %d", len(q.Links), maxBatch)
-	}
-	caller, err := s.callerOf(ctx, q)
-	if err != nil {
-		return nil, err
-	}
-	// The results must reach the caller in time. So links are only begun in the first three quarters of the time.
-	left := serve.RequestTimeout
-	if end, ok := ctx.Deadline(); ok {
-		left = time.Until(end) * 9 / 10
-	}
-	ctx, cancel := context.WithTimeout(ctx, left)
-	defer cancel()
-	lastStart, o := time.Now().Add(left*3/4), originOf(ctx)
-
-	r := &pb.CreateBatchResponse{Results: make([]*pb.CreateResult, len(q.Links))}
-	valid := make([]*pb.Domain, len(q.Links)) // nil for links that are refused
-	var terms [][]byte
-	aliases := make(map[[2]string]bool) // by domain and alias
-	for i, one := range q.Links {
-		var d *pb.Domain
-		err := errNoTime
-		if time.Now().Before(lastStart) {
-			d, err = s.checkCreate(one, o)
-			err = cmp.Or(allowImported(access.From(ctx), one), err)
-		}
-		key := [2]string{d.GetName(), one.Alias}
-		if err == nil && one.Alias != "" && aliases[key] { // the first link with an alias gets it
-			err = links.ErrTaken(one.Alias)
-		}
-		if err != nil {
-			r.Results[i] = s.result(nil, err, o)
-			continue
-		}
-		aliases[key], valid[i] = true, d
-		if one.Reuse && one.Alias == "" {
-			if term := links.ReuseTerm(linkOf(one, d)); term != "" {
-				terms = append(terms, []byte(term))
-			}
-		}
-	}
-	find, err := s.batchFinder(ctx, terms)
-	if err != nil {
-		return nil, err
-	}
-	var work errgroup.Group
-	work.SetLimit(parallelLinks)
-	for i, d := range valid {
-		if d == nil || time.Now().After(lastStart) {
-			r.Results[i] = cmp.Or(r.Results[i], s.result(nil, errNoTime, o))
-			continue
-		}
-		work.Go(func() error {
-			l, err := s.insert(ctx, shards.Begin(s.node, caller.Part(s.node, i)), q.Links[i], d, find)
-			r.Results[i] = s.result(l, err, o)
-			return nil
-		})
-	}
-	_ = work.Wait() // errors are in the results
-	for _, one := range r.Results {
-		if one.Error == nil {
-			r.Succeeded++
-		} else {
-			r.Failed++
-			if caller.Named && one.Error.Retryable { // an earlier attempt may have created the link
-				one.Error.Detail += "; repeat the whole batch with the same idempotency key"
-			}
-		}
-	}
-	return r, nil
-}
-
-var errNoTime = serve.Errorf(serve.Unavailable, "the batch ran out of time before this link")
-
-func (s *service) result(l *pb.Link, err error, o origin) *pb.CreateResult {
-	if err != nil {
-		kind := serve.KindOf(err)
-		return &pb.CreateResult{Error: &pb.Problem{Reason: kind.Reason, Detail: err.Error(), Retryable: kind.Retryable}}
-	}
-	return &pb.CreateResult{ShortCode: l.ShortCode, ShortUrl: s.show(l, o).ShortUrl}
 }

@@ -6,7 +6,10 @@ import (
 	"context"
 	"net/http"
 	"net/url"
+	"slices"
 	"strings"
+
+	"github.com/holdfastdb/holdfast/rpc/types/links/target"
 
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
@@ -41,6 +44,7 @@ var Type = serve.Type{
 	Settings: []serve.AnySettingKind{domains.Settings, clicks.Settings},
 	Metrics:  []serve.MetricFamily{{Prefix: "holdfast_link_"}},
 	Options:  func() serve.Options { return NewOptions() },
+	JSON:     batchJSON{},
 	Open:     open,
 }
 
@@ -96,13 +100,15 @@ func open(env serve.Env) (*serve.Service, error) {
 	}
 	return &serve.Service{
 		Caps: []serve.Cap{s.domains.Cap()},
-		Ops: append(append(s.domains.Ops(), stats.Ops(s.node, s.domains, s.clicks)...),
+		Ops: append(append(s.domains.Ops(s.warnOfBlocked), stats.Ops(s.node, s.domains, s.clicks)...),
 			serve.OnAll(serve.InFrames(serve.Handled("Create", 0, serve.Write, serve.Traffic, s.create), frameCreate, s.planCreate), s.createNames),
 			serve.InFrames(serve.Handled("Resolve", 0, serve.Read, serve.Traffic, s.resolve), frameResolve, s.planResolve).Filtered(),
 			serve.OnAll(serve.Planned("Update", frameUpdate, serve.Write, serve.DataChange, s.planUpdate), s.updateNames).Filtered(),
 			serve.Planned("Delete", frameDelete, serve.Write, serve.DataChange, s.planDelete).Filtered(),
 			serve.Handled("TakeDown", frameTakeDown, serve.Admin, serve.ConfigChange, s.takeDown).ComparedBy(pb.Links_Resolve_FullMethodName),
 			serve.OnAll(serve.Handled("CreateBatch", 0, serve.Write, serve.Traffic, s.createBatch), s.batchNames),
+			serve.OnAll(serve.Handled("CheckBatch", 0, serve.Write, serve.Traffic, s.checkBatch), s.batchNames),
+			serve.OnAll(serve.Handled("Summarize", 0, serve.Read, serve.DataRead, s.summarize), searchNames).Filtered(),
 			serve.Handled("QRCode", 0, serve.Read, serve.Traffic, s.qrCode).Filtered(),
 			serve.OnAll(serve.Handled("Search", 0, serve.Read, serve.DataRead, s.search), searchNames).Filtered(),
 			serve.OnAll(serve.Handled("ListUser", 0, serve.Read, serve.DataRead, s.listUser), searchNames),
@@ -177,19 +183,41 @@ func (s *service) show(l *pb.Link, o origin) *pb.Link {
 	l.HasPassword, l.Private = l.Private.GetPasswordHash() != "", nil
 	l.RedirectStatus = cmp.Or(l.RedirectStatus, http.StatusFound)
 	l.Active = cmp.Or(l.Active, new(true))
-	d, _ := s.domains.Named(l.Domain) // stored names are valid
-	l.Domain = d.GetName()
-	base := d.GetBaseUrl()
-	if base == "" && o.host == "" {
-		o = s.memberOrigin()
-	}
-	if base == "" && o.host != "" {
-		base = (&url.URL{Scheme: o.scheme, Host: o.host}).String()
-	}
-	if base != "" {
-		l.ShortUrl = base + (&url.URL{Path: "/" + l.ShortCode}).EscapedPath()
+	l.Domain = cmp.Or(l.Domain, s.domains.Default().Name)
+	l.ShortUrl = s.shortURL(l.Domain, l.ShortCode, o)
+	for _, to := range targetsOf(l) {
+		if err := s.site.CheckTarget(to, ""); err != nil {
+			l.Blocked = "a target " + err.Error()
+		}
 	}
 	return l
+}
+
+// shortURL returns the address of a link, or "" while the node knows no members.
+func (s *service) shortURL(domain, code string, o origin) string {
+	d, _ := s.domains.Named(domain) // stored names are valid
+	base := d.GetBaseUrl()
+	if base == "" {
+		if o.host == "" || s.isOneOfSeveral(o.host) {
+			o = s.memberOrigin()
+		}
+		if o.host == "" {
+			return ""
+		}
+		base = (&url.URL{Scheme: o.scheme, Host: o.host}).String()
+	}
+	return base + (&url.URL{Path: "/" + code}).EscapedPath()
+}
+
+// isOneOfSeveral reports whether a Host header names one node of a larger cluster, and not a proxy. A node has many names,
+// so only the port is compared.
+func (s *service) isOneOfSeveral(host string) bool {
+	t := s.node.Topology()
+	_, port := target.SplitHost(host)
+	return t != nil && len(t.Nodes) > 1 && slices.ContainsFunc(t.Nodes, func(n catalog.Node) bool {
+		_, own := target.SplitHost(n.HTTP)
+		return own == port
+	})
 }
 
 // origin is the address to which a REST request was sent. Other requests have no host.

@@ -31,7 +31,9 @@ func allowImported(p *access.Principal, q *pb.CreateRequest) error {
 
 func (s *service) batchNames(q *pb.CreateBatchRequest) (names []string) {
 	for _, one := range q.Links {
-		names = append(names, s.createNames(one)...)
+		if one.Unreadable == "" { // otherwise it is refused anyway
+			names = append(names, s.createNames(one)...)
+		}
 	}
 	slices.Sort(names)
 	return slices.Compact(names)

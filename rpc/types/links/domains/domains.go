@@ -8,6 +8,9 @@ import (
 	"cmp"
 	"context"
 	"net"
+	"net/url"
+	"path"
+	"strings"
 	"sync/atomic"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
@@ -32,6 +35,7 @@ type Domains struct {
 
 	node     serve.Node
 	settings *serve.Settings[pb.Domain, *pb.Domain]
+	serves   func(context.Context, *pb.Domain) // see Ops
 	unnamed  *pb.Domain
 	found    atomic.Pointer[foundDefault]
 }
@@ -136,4 +140,26 @@ func hostName(text string) (string, error) {
 		return "", serve.Invalidf("domain %.64q: %v", text, err)
 	}
 	return name, nil
+}
+
+// Serves reports whether a request for a canonical URL may reach the links of d, which may be nil. If the base URL has a
+// path, the rest of the host belongs to another service.
+func Serves(d *pb.Domain, canonical string) bool {
+	if host, _ := target.Host(canonical); d == nil || host != d.Name {
+		return false
+	}
+	return strings.HasPrefix(folderOf(canonical), folderOf(d.BaseUrl))
+}
+
+// folderOf returns the path of a URL as a lenient proxy may read it, with a slash at its end. It is "/" if the URL is empty.
+func folderOf(address string) string {
+	_, rest, _ := strings.Cut(address, "://")
+	_, rest, _ = strings.Cut(rest, "/")
+	if end := strings.IndexAny(rest, "?#"); end >= 0 {
+		rest = rest[:end]
+	}
+	if decoded, err := url.PathUnescape(rest); err == nil {
+		rest = decoded
+	}
+	return strings.ToLower(strings.TrimSuffix(path.Clean("/"+rest), "/")) + "/"
 }

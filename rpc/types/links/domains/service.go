@@ -21,8 +21,9 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/links/target"
 )
 
-// Ops returns the operations of the gRPC service Domains.
-func (ds *Domains) Ops() []serve.Op {
+// Ops returns the operations of the gRPC service Domains. They call serves when a domain begins to serve addresses.
+func (ds *Domains) Ops(serves func(context.Context, *pb.Domain)) []serve.Op {
+	ds.serves = serves
 	const get = pb.Domains_GetDomain_FullMethodName
 	return []serve.Op{
 		serve.Handled("AddDomain", 0, serve.Admin, serve.ConfigChange, ds.add).ComparedBy(get),
@@ -49,7 +50,11 @@ func (ds *Domains) find(name string) (*pb.Domain, uint64, error) {
 }
 
 func (ds *Domains) put(ctx context.Context, d *pb.Domain, revision uint64) (*pb.Domain, error) {
+	before := ds.Own(d.Name)
 	s, err := ds.settings.Put(ctx, d.Name, d, revision)
+	if err == nil && d.Verified && d.BaseUrl != before.GetBaseUrl() {
+		ds.serves(ctx, d)
+	}
 	return s.Value, err
 }
 
@@ -127,7 +132,7 @@ func (ds *Domains) setURL(d *pb.Domain, name string, field, value *string) error
 	switch base := field == &d.BaseUrl; {
 	case base && (host != d.Name || strings.ContainsAny(text, "?#") || len(text) > serve.MaxField):
 		return serve.Invalidf("base_url: use a short URL of this domain without a query, such as http://%s:8080", d.Name)
-	case !base && (host == d.Name || ds.Own(host) != nil):
+	case !base && (Serves(d, text) || (host != d.Name && Serves(ds.Own(host), text))):
 		return serve.Invalidf("%s leads back to %s, a domain of this service: use another host", name, host)
 	}
 	*field = text

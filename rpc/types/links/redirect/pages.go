@@ -68,6 +68,7 @@ var (
 	pageMisses        = page{http.StatusTooManyRequests, "too_many_misses", "Too many requests", "Your network has asked for too many unknown links. Try again later."}
 	pageUnavailable   = page{http.StatusServiceUnavailable, "unavailable", "Temporarily unavailable", "Try again in a moment."}
 	pageMethod        = page{http.StatusMethodNotAllowed, "invalid", "Method not allowed", "Use GET to open a link."}
+	pagePrefetch      = page{http.StatusForbidden, "prefetch", "Not loaded in advance", "Open the link to follow it."}
 	pageLongQuery     = page{http.StatusRequestURITooLong, "invalid", "Address too long", "Shorten the part after the question mark."}
 )
 

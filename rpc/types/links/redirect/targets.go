@@ -1,11 +1,14 @@
 package redirect
 
 import (
+	"cmp"
 	"fmt"
 	"net/http"
 	"slices"
 	"strconv"
 	"strings"
+
+	"github.com/holdfastdb/holdfast/rpc/types/links/domains"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/rpc/types/links/cache"
@@ -42,12 +45,22 @@ func (s *Site) CheckTarget(canonical, requestHost string) error {
 
 func (s *Site) checkTarget(canonical string, requested endpoint) error {
 	switch to := newEndpoint(target.Host(canonical)); {
-	case s.parts.Domains.Own(to.host) != nil || to.same(requested) || slices.ContainsFunc(s.listeners, to.same):
+	case s.leadsBack(canonical, to, requested):
 		return fmt.Errorf("leads back to %s, a domain of this service: use the final target", to.host)
 	case s.blocked.Blocks(to.host):
 		return fmt.Errorf("leads to %.253s, which is on the block list", to.host)
 	}
 	return nil
+}
+
+func (s *Site) leadsBack(canonical string, to, requested endpoint) bool {
+	if slices.ContainsFunc(s.listeners, to.same) {
+		return true
+	}
+	if d := s.parts.Domains.Own(to.host); d != nil {
+		return domains.Serves(d, canonical)
+	}
+	return to.same(requested)
 }
 
 // location returns the Location header for this visitor. If there is none, it answers the request and returns nil.
@@ -72,12 +85,22 @@ func (v *visit) location(l *cache.Link) []string {
 	return to
 }
 
-// firstMatch returns the first rule whose conditions the visitor meets, or nil.
+// firstMatch returns the first rule whose conditions the visitor meets, or nil. A rule with a language is passed over if
+// another one matches with a language that the visitor prefers.
 func (v *visit) firstMatch(rules []*pb.Rule) *pb.Rule {
 	country, languages := v.parts.Visitors.Country(v.addr), acceptedLanguages(v.r.Header)
+	fits := func(r *pb.Rule) bool {
+		return (r.Country == "" || r.Country == country) && (r.Device == "" || v.parts.Visitors.Agent(v.header("User-Agent")).Is(r.Device))
+	}
+	preferred := ""
+	for _, l := range languages {
+		if slices.ContainsFunc(rules, func(r *pb.Rule) bool { return covers(r.Language, l.tag) && fits(r) }) {
+			preferred = l.tag
+			break
+		}
+	}
 	for _, r := range rules {
-		if (r.Country == "" || r.Country == country) && (r.Language == "" || covers(r.Language, languages)) &&
-			(r.Device == "" || v.parts.Visitors.Agent(v.header("User-Agent")).Is(r.Device)) {
+		if (r.Language == "" || covers(r.Language, preferred)) && fits(r) {
 			return r
 		}
 	}
@@ -86,27 +109,32 @@ func (v *visit) firstMatch(rules []*pb.Rule) *pb.Rule {
 
 const maxLanguages = 32
 
-// acceptedLanguages returns the tags of Accept-Language that have a weight above 0.
-func acceptedLanguages(h http.Header) (tags []string) {
+type language struct {
+	tag    string
+	weight float64
+}
+
+// acceptedLanguages returns the entries of Accept-Language that have a weight above 0, the preferred ones first.
+func acceptedLanguages(h http.Header) (accepted []language) {
 	for item := range strings.SplitSeq(strings.Join(h["Accept-Language"], ","), ",") {
 		tag, parameter, _ := strings.Cut(item, ";")
-		_, weight, weighted := strings.Cut(parameter, "=")
-		if weighted {
-			if q, err := strconv.ParseFloat(strings.TrimSpace(weight), 64); err != nil || q <= 0 {
-				continue
-			}
+		l := language{strings.TrimSpace(tag), 1}
+		if _, weight, weighted := strings.Cut(parameter, "="); weighted {
+			l.weight, _ = strconv.ParseFloat(strings.TrimSpace(weight), 64) // 0 if it is no number
 		}
-		if tags = append(tags, strings.TrimSpace(tag)); len(tags) == maxLanguages {
+		if l.weight > 0 {
+			accepted = append(accepted, l)
+		}
+		if len(accepted) == maxLanguages {
 			break
 		}
 	}
-	return tags
+	slices.SortStableFunc(accepted, func(a, b language) int { return cmp.Compare(b.weight, a.weight) })
+	return accepted
 }
 
-// covers reports whether one of the tags is a language or a variant of it.
-func covers(language string, tags []string) bool {
+// covers reports whether a tag is a language or a variant of it.
+func covers(language, tag string) bool {
 	n := len(language)
-	return slices.ContainsFunc(tags, func(tag string) bool {
-		return (len(tag) == n || (len(tag) > n && tag[n] == '-')) && strings.EqualFold(tag[:n], language)
-	})
+	return n > 0 && (len(tag) == n || (len(tag) > n && tag[n] == '-')) && strings.EqualFold(tag[:n], language)
 }

@@ -6,6 +6,7 @@ import (
 	"net/netip"
 	"strings"
 	"time"
+	"unicode"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/fsm"
@@ -44,9 +45,12 @@ type visit struct {
 // Serve implements serve.Site.
 func (s *Site) Serve(w http.ResponseWriter, r *http.Request, public bool) {
 	v := visit{Site: s, w: w, r: r, addr: s.clientAddr(r), host: endpointOf(r.Host)}
-	if r.Method != http.MethodGet && r.Method != http.MethodHead && r.Method != http.MethodPost {
-		w.Header().Set("Allow", "GET, HEAD, POST")
-		v.show(pageMethod)
+	if r.Method == http.MethodOptions || r.Method == http.MethodTrace || r.Method == http.MethodConnect {
+		v.refuseMethod()
+		return
+	}
+	if v.isPrefetch() { // the browser asks again when the person follows the link
+		v.show(pagePrefetch)
 		return
 	}
 	if r.Method == http.MethodPost { // before the link is read, so that a slow body cannot outlast a takedown
@@ -66,17 +70,54 @@ func (s *Site) Serve(w http.ResponseWriter, r *http.Request, public bool) {
 		v.domain = s.parts.Domains.Default()
 	}
 	v.key.Domain = domains.Stored(v.domain)
-	path := strings.TrimSuffix(strings.TrimPrefix(r.URL.Path, "/"), "/") // some programs add a slash
-	v.key.Code, v.preview = strings.CutSuffix(path, "+")
-	if path == "" && v.leave(v.domain.RootUrl, "root") {
+	path := strings.TrimPrefix(r.URL.Path, "/")
+	if (path == "" || path == "/") && v.leave(v.domain.RootUrl, "root") {
 		return
 	}
-	v.answer()
+	l, err := v.findAt(path)
+	if bare := strings.TrimRightFunc(path, clings); err != nil && bare != path && serve.KindOf(err) == serve.NotFound {
+		l, err = v.findAt(bare)
+	}
+	v.answer(l, err)
 }
 
-// answer reads the link and follows it.
-func (v *visit) answer() {
-	if l, err := v.find(); err != nil {
+// findAt returns the link that a path names.
+func (v *visit) findAt(path string) (*cache.Link, error) {
+	v.key.Code, v.preview = strings.CutSuffix(strings.TrimSuffix(path, "/"), "+") // some programs add a slash
+	return v.find()
+}
+
+// clings reports whether a character may belong to the text around a pasted link. Codes can end with _ and -.
+func clings(r rune) bool {
+	return r != '_' && r != '-' && (unicode.In(r, unicode.Punct, unicode.White_Space, unicode.Cf) || r == '>' || r == '`')
+}
+
+// isPrefetch reports whether a browser says that it loads the link in advance.
+func (v *visit) isPrefetch() bool {
+	for _, name := range [...]string{"Sec-Purpose", "Purpose", "X-Purpose", "X-Moz"} {
+		if purpose := v.header(name); strings.HasPrefix(purpose, "prefetch") || purpose == "preview" {
+			return true
+		}
+	}
+	return false
+}
+
+// takesMethod reports whether a link can redirect the request. Only 307 and 308 pass on every method.
+func (v *visit) takesMethod(l *cache.Link) bool {
+	if m := v.r.Method; m == http.MethodGet || m == http.MethodHead || m == http.MethodPost {
+		return true
+	}
+	return (l.Status == http.StatusTemporaryRedirect || l.Status == http.StatusPermanentRedirect) && l.PasswordHash() == "" && !v.preview
+}
+
+func (v *visit) refuseMethod() {
+	v.w.Header().Set("Allow", "GET, HEAD, POST")
+	v.show(pageMethod)
+}
+
+// answer follows the link that find has returned.
+func (v *visit) answer(l *cache.Link, err error) {
+	if err != nil {
 		v.fail(err)
 	} else {
 		v.follow(l)
@@ -134,13 +175,16 @@ func (v *visit) follow(l *cache.Link) {
 	case !l.Open(v.now):
 		v.show(pageGone)
 		return
+	case !v.takesMethod(l):
+		v.refuseMethod()
+		return
 	case v.preview && (l.Limited() || l.PasswordHash() != ""):
 		v.showPreview("")
 		return
 	case l.PasswordHash() != "" && l.PasswordHash() != v.unlocked:
 		if v.unlock(l.PasswordHash()) { // this can take seconds, in which the link may expire or be taken down
 			v.unlocked, v.now = l.PasswordHash(), time.Now()
-			v.answer()
+			v.answer(v.find())
 		}
 		return
 	}
@@ -213,8 +257,9 @@ func (v *visit) admit(hash string) {
 func (v *visit) pass(l *cache.Link, to []string, admitted bool) {
 	status, caching, referrer := int(l.Status), noStore, originOnly
 	switch {
-	case l.PasswordHash() != "" || v.password != "":
+	case l.PasswordHash() != "" || (v.password != "" && len(v.r.PostForm) == 1):
 		// After 307 or 308, the browser would send the password to the target, even one that the link no longer has.
+		// A form with other fields is not ours, and is meant for the target.
 		status, referrer = http.StatusSeeOther, noReferrer
 	case l.Conditions == nil && (status == http.StatusMovedPermanently || status == http.StatusPermanentRedirect):
 		caching = briefly

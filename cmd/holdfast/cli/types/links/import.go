@@ -6,8 +6,13 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net/http"
 	"os"
+	"slices"
+	"strings"
 	"time"
+
+	"google.golang.org/protobuf/proto"
 
 	"github.com/spf13/cobra"
 	"golang.org/x/sync/errgroup"
@@ -28,17 +33,19 @@ const (
 	// maxStalls is the number of attempts without progress after which an import stops.
 	maxStalls       = 5
 	parallelLookups = 64
+	maxIgnored      = 1000 // in JSON, each link can have other names
 )
 
 func newImport(c *cli.CLI) *cobra.Command {
 	var domain, user string
+	var dryRun bool
 	cmd := &cobra.Command{
-		Use: "import FILE", Short: "Import links from Holdfast, Shlink, YOURLS or a spreadsheet",
+		Use: "import FILE", Short: "Import links from Holdfast, Shlink, YOURLS, Kutt, dub, Bitly or a spreadsheet",
 		Long: `Import links from CSV, JSON or an SQL dump of YOURLS. The format is detected. FILE - is standard input.
 
 Links keep their codes, creation times and numbers of clicks. Bad lines are reported, the others are imported, and the
 exit code is then 1. Existing links are never changed, so it is safe to import a file again.`,
-		Example: "  holdfast link import links.csv\n  holdfast link import yourls.sql --domain go.example.com --user ann",
+		Example: "  holdfast link import links.csv --dry-run\n  holdfast link import yourls.sql --domain go.example.com --user ann",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			data, err := readFile(fileOf(args), cmd.InOrStdin())
@@ -50,7 +57,7 @@ exit code is then 1. Existing links are never changed, so it is safe to import a
 				return err
 			}
 			defer cl.Close()
-			im := &importer{links: cl.Links(), user: user, Errors: []lineNote{}, Warnings: []lineNote{}}
+			im := &importer{links: cl.Links(), user: user, DryRun: dryRun, IgnoredColumns: []string{}, Errors: []lineNote{}, Warnings: []lineNote{}}
 			if cmd.Flags().Changed("domain") {
 				im.domain = &domain
 			}
@@ -63,6 +70,7 @@ exit code is then 1. Existing links are never changed, so it is safe to import a
 	}
 	cmd.Flags().StringVar(&domain, "domain", "", `put all links into this domain; "" is the default domain (default: as in the file)`)
 	cmd.Flags().StringVar(&user, "user", "", "owner of the links that have none")
+	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "report what would happen, and create nothing")
 	return cmd
 }
 
@@ -88,11 +96,14 @@ type importer struct {
 	domain *string
 	user   string
 
-	Imported int        `json:"imported"`
-	Existing int        `json:"existing"`
-	Failed   int        `json:"failed"`
-	Errors   []lineNote `json:"errors"`
-	Warnings []lineNote `json:"warnings"`
+	DryRun         bool       `json:"dry_run"`
+	RandomCodes    int        `json:"random_codes"` // imported links that have no code in the file
+	IgnoredColumns []string   `json:"ignored_columns"`
+	Imported       int        `json:"imported"`
+	Existing       int        `json:"existing"`
+	Failed         int        `json:"failed"`
+	Errors         []lineNote `json:"errors"`
+	Warnings       []lineNote `json:"warnings"`
 }
 
 type lineNote struct {
@@ -112,6 +123,11 @@ func (im *importer) run(ctx context.Context, data []byte, progress *cli.Progress
 	var batch []*item
 	size := 0
 	for r := range linkfile.Read(data) {
+		for _, name := range r.Ignored {
+			if len(im.IgnoredColumns) < maxIgnored && !slices.Contains(im.IgnoredColumns, name) {
+				im.IgnoredColumns = append(im.IgnoredColumns, name)
+			}
+		}
 		if r.Err == nil && r.Link != nil {
 			r.Err = im.prepare(r.Link)
 		}
@@ -167,6 +183,9 @@ func (im *importer) flush(ctx context.Context, batch []*item) error {
 			im.Errors = append(im.Errors, lineNote{it.Line, it.Link.GetAlias(), it.Err.Error()})
 		case it.created:
 			im.Imported++
+			if it.Link.Alias == "" {
+				im.RandomCodes++
+			}
 		case it.taken:
 			im.Existing++
 		}
@@ -179,6 +198,10 @@ func (im *importer) flush(ctx context.Context, batch []*item) error {
 
 // create sends links until each is created or has an error.
 func (im *importer) create(ctx context.Context, batch []*item) error {
+	send := im.links.CreateBatch
+	if im.DryRun {
+		send = im.links.CheckBatch
+	}
 	for stalls := 0; ; {
 		var open []*item
 		q := new(links.CreateBatchRequest)
@@ -193,7 +216,7 @@ func (im *importer) create(ctx context.Context, batch []*item) error {
 		if err := sleep.For(ctx, time.Duration(stalls)*time.Second); err != nil {
 			return err
 		}
-		r, err := im.links.CreateBatch(ctx, q)
+		r, err := send(ctx, q)
 		if err != nil && !errors.Is(err, client.ErrOutcomeUnknown) {
 			return err
 		}
@@ -214,7 +237,7 @@ func (im *importer) create(ctx context.Context, batch []*item) error {
 	}
 }
 
-// compare clears the error of an item whose code is taken by the same link.
+// compare clears the error of an item whose code is taken by the same link. It warns if the settings differ.
 func (im *importer) compare(ctx context.Context, it *item) error {
 	old, err := im.links.Resolve(ctx, &links.ResolveRequest{ShortCode: it.Link.Alias, Domain: it.Link.Domain})
 	if errors.Is(err, client.ErrNotFound) {
@@ -222,21 +245,62 @@ func (im *importer) compare(ctx context.Context, it *item) error {
 	} else if err != nil {
 		return err
 	}
-	longURL, _ := target.Canonical(it.Link.LongUrl) // the node has accepted it
-	if old.LongUrl == longURL && old.UserId == it.Link.UserId && old.HasPassword == protected(it.Link) {
-		it.Err = nil
-	} else {
+	if !sameTarget(old.LongUrl, it.Link.LongUrl) || old.UserId != it.Link.UserId || old.HasPassword != protected(it.Link) {
 		it.Err = errors.New("the code is taken by a link with another target, owner or password")
+		return nil
+	}
+	it.Err = nil
+	if fields := differences(old, it.Link); len(fields) > 0 {
+		it.Warning = "the link is already there and was not changed, but the file differs in " + strings.Join(fields, ", ") + ": use link update"
 	}
 	return nil
 }
 
+func sameTarget(stored, written string) bool {
+	canonical, _ := target.Canonical(written) // the node has accepted it
+	return stored == canonical
+}
+
+// differences names the settings in which visitors would notice a difference between a link and a request.
+func differences(old *links.Link, q *links.CreateRequest) (fields []string) {
+	sameRule := func(a, b *links.Rule) bool {
+		return sameTarget(a.LongUrl, b.LongUrl) && strings.EqualFold(a.Device, b.Device) &&
+			strings.EqualFold(a.Country, b.Country) && strings.EqualFold(a.Language, b.Language)
+	}
+	for name, same := range map[string]bool{
+		"active":          old.GetActive() == (q.Active == nil || *q.Active),
+		"expires_at":      old.ExpiresAt.AsTime().UnixMilli() == q.ExpiresAt.AsTime().UnixMilli(),
+		"max_clicks":      old.GetMaxClicks() == q.GetMaxClicks(),
+		"clicks":          q.MaxClicks == nil || old.Clicks >= q.Imported.Clicks,
+		"takedown_reason": (old.TakedownReason == "") == (q.Imported.TakedownReason == ""),
+		"redirect_status": old.RedirectStatus == cmp.Or(q.RedirectStatus, http.StatusFound),
+		"forward_query":   old.ForwardQuery == q.ForwardQuery,
+		"utm":             proto.Equal(cmp.Or(old.Utm, new(links.UTM)), cmp.Or(q.Utm, new(links.UTM))),
+		"rules":           slices.EqualFunc(old.Rules, q.Rules, sameRule),
+	} {
+		if !same {
+			fields = append(fields, name)
+		}
+	}
+	slices.Sort(fields)
+	return fields
+}
+
 func (im *importer) print(c *cli.CLI) error {
 	if c.Format == "table" {
+		if len(im.IgnoredColumns) > 0 {
+			fmt.Fprintf(c.Stderr, "warning: these columns are ignored: %.64q\n", im.IgnoredColumns)
+		}
+		if im.RandomCodes > 0 {
+			fmt.Fprintf(c.Stderr, "warning: links without a code in the file: %d; each target among them gets one random code\n", im.RandomCodes)
+		}
 		printNotes(c.Stderr, "warning: ", im.Warnings)
 		printNotes(c.Stderr, "", im.Errors)
 	}
 	summary := fmt.Sprintf("%d imported, %d already there, %d failed", im.Imported, im.Existing, im.Failed)
+	if im.DryRun {
+		summary = "dry run, nothing was created: " + summary
+	}
 	if err := c.PrintValue(im, &cli.Table{Rows: [][]string{{summary}}}); err != nil || im.Failed == 0 {
 		return err
 	}

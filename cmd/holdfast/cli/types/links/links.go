@@ -57,7 +57,7 @@ func New(c *cli.CLI) *cobra.Command {
 	const service = "holdfast.links.v1.Links/"
 	code := []string{"short_code"}
 	details := []string{
-		"short_code", "short_url", "long_url", "title", "tags", "user_id", "clicks", "max_clicks", "active", "takedown_reason",
+		"short_code", "short_url", "long_url", "title", "tags", "user_id", "clicks", "max_clicks", "active", "takedown_reason", "blocked",
 		"expired", "expires_at", "has_password", "redirect_status", "forward_query", "utm", "rules", "created_at", "updated_at",
 	}
 	cmd := c.Parent("link", "Short links, their QR codes, statistics and domains",
@@ -106,7 +106,7 @@ func New(c *cli.CLI) *cobra.Command {
 		},
 		deleteStatsVerb(),
 	)
-	cmd.AddCommand(newQR(c), newStats(c), newImport(c), newExport(c), newErase(c), newDomain(c))
+	cmd.AddCommand(newQR(c), newStats(c), newTop(c), newImport(c), newExport(c), newErase(c), newDomain(c))
 	return cmd
 }
 

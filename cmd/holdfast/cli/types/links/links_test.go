@@ -111,7 +111,7 @@ func TestAnImportReportsBadLinesAndCanBeRepeated(t *testing.T) {
 func TestAnImportCanBeLargerThanARequest(t *testing.T) {
 	var text strings.Builder
 	for i := range 10 { // nodes refuse each of these, but must get to see them
-		fmt.Fprintf(&text, "https://example.com/,large%d,%s\n", i, strings.Repeat("x", 500<<10))
+		fmt.Fprintf(&text, "https://example.com/%s,large%d\n", strings.Repeat("x", 500<<10), i)
 	}
 	out, errs, _ := shell.Run(t, "link", "import", fileWith(t, text.String()+"https://example.com/last"))
 	if want := "1 imported, 0 already there, 10 failed\n"; out != want {
@@ -141,4 +141,23 @@ func TestImportWarnsOfMissingPages(t *testing.T) {
 	prints(t, run+fileWith(t, fmt.Sprintf(shlink, 1)), "only 1 of 2 links", `"imported": 1`, `"existing": 0`)
 	prints(t, run+fileWith(t, fmt.Sprintf(shlink+shlink, 1, 2)), `"warnings": []`)
 	prints(t, run+fileWith(t, yourls), "only 1 of 7 links")
+}
+
+func TestAnImportSaysWhatItLeavesOut(t *testing.T) {
+	defer shell.Must(t, "link", "erase", "half")
+	says := func(text, flag, want string, warnings ...string) {
+		t.Helper()
+		out, errs, code := shell.Run(t, "link", "import", fileWith(t, text), "--user=half", flag)
+		for _, warning := range warnings {
+			if code != 0 || !strings.Contains(out, want) || !strings.Contains(errs, warning) {
+				t.Errorf("got exit code %d and\n%s%swant %q and %q", code, out, errs, want, warning)
+			}
+		}
+	}
+	const file = "short_code,long_url,pasword,clicks\nhalf,https://example.com/,x,7\n,https://example.com/,,many\n"
+	warnings := []string{`ignored: ["pasword"]`, "without a code in the file: 1", "line 3: left out clicks"}
+	says(file, "--dry-run", "nothing was created: 2 imported", warnings...)
+	says(file, "--dry-run=false", "2 imported", warnings...)
+	says("short_code,long_url,active,max_clicks\nhalf,https://example.com/,false,9\n", "--dry-run", "1 already there", "differs in active, max_clicks:")
+	prints(t, "link top --user half --limit 1 -o json", `"short_code": "half"`, `"links": 2`)
 }

@@ -168,6 +168,7 @@ func jsonRecord(raw []byte) Record {
 	for _, outer := range []string{"meta", "visitsSummary", "deviceLongUrls"} { // Shlink
 		var inner map[string]json.RawMessage
 		if json.Unmarshal(fields[outer], &inner) == nil {
+			delete(fields, outer)
 			for name, value := range inner {
 				fields[outer+"."+name] = value
 			}

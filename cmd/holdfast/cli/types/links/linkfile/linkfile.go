@@ -1,5 +1,5 @@
-// Package linkfile reads and writes files of short links. It writes CSV and JSON, and also reads the exports of Shlink
-// and YOURLS.
+// Package linkfile reads and writes files of short links. It writes CSV and JSON, and also reads the exports of Shlink,
+// YOURLS, Kutt, dub and Bitly.
 package linkfile
 
 import (
@@ -7,6 +7,7 @@ import (
 	"errors"
 	"iter"
 	"regexp"
+	"strings"
 
 	"github.com/holdfastdb/holdfast/client/links"
 )
@@ -16,7 +17,15 @@ type Record struct {
 	Line, Offset int                  // where the record begins
 	Link         *links.CreateRequest // incomplete or nil if Err is set
 	Warning      string               // a setting that the link has lost; without Link and Err, a warning about the file
+	Ignored      []string             // the names of the columns that were not understood
 	Err          error
+}
+
+func (r *Record) warn(texts ...string) {
+	if r.Warning != "" {
+		texts = append([]string{r.Warning}, texts...)
+	}
+	r.Warning = strings.Join(texts, "; ")
 }
 
 // emit takes the record at an offset, and reports whether to continue. Offsets must not decrease.
@@ -32,6 +41,9 @@ func Read(data []byte) iter.Seq[Record] {
 		found := func(offset int, r Record) bool {
 			line, counted = line+bytes.Count(data[counted:offset], []byte("\n")), offset
 			r.Line, r.Offset = line, offset
+			if r.Link != nil && r.Err == nil {
+				r.warn(fit(r.Link)...)
+			}
 			return yield(r)
 		}
 		switch text := bytes.TrimSpace(data); {

@@ -64,9 +64,28 @@ var files = map[string]struct {
 			"INSERT INTO my_url VALUES ('https://e.com/',0x61,NULL);\ninsert into my_url (keyword, url) values (_binary 'a', 'https://e.com/')",
 		[]string{"4 " + titled, "5 1 fields", "7 " + bare, "8 " + bare, "8 missing"},
 	},
+	"Shlink web client, encoded code": {
+		"shortCode,shortUrl,longUrl\nmen%C3%BC,https://s.test/men%C3%BC,https://e.com/",
+		[]string{`2 {"alias":"menü","long_url":"https://e.com/","imported":{}}`},
+	},
+	"Kutt API": {
+		`{"data":[{"address":"a","target":"https://e.com/","banned":true,"password":false,"visit_count":7,"link":"https://k.test/a"}]}`,
+		[]string{`1 {` + plain + `,"imported":{"clicks":7,"takedown_reason":"banned before the import"}}`},
+	},
+	"dub API": {
+		`[{"key":"a","url":"https://e.com/","ios":"https://i.com/","android":null,"tags":[{"id":"1","name":"x"}],"password":"p"}]`,
+		[]string{`1 {` + plain + `,"tags":["x"],"password":"p","rules":[{"device":"ios","long_url":"https://i.com/"}],"imported":{}}`},
+	},
+	"Bitly": {"Bitlink,Long URL\nbit.ly/a,https://e.com/", []string{`2 {` + plain + `,"domain":"bit.ly","imported":{}}`}},
+	"fields that do not affect the redirect": {
+		"alias,url,title,created_at,clicks\na,https://e.com/,It's,2024-05-06T07:08:09,7\na,https://e.com/,,soon,-1\na,https://e.com/,,9000-01-01,0\n" +
+			"a,https://e.com/," + strings.Repeat("記", 200) + ",,",
+		[]string{"2 " + titled, "3 " + bare, "4 " + bare, `5 {` + plain + `,"title":"` + strings.Repeat("記", 170) + `","imported":{}}`},
+	},
+	"fields that do": {"alias,url,expires_at,max_clicks,clicks\na,b,soon,,\na,b,,9,many", []string{"2 use a time", "3 whole number"}},
 	"bad CSV": {
 		"alias,url,clicks\na,\"open,1\na,b\na,b,many\n\xe9,b,1\na,https://e.com/,0",
-		[]string{"2 quoted", "3 2 fields", "4 whole number", "5 UTF-8", "6 " + bare},
+		[]string{"2 quoted", "3 2 fields", `4 {"alias":"a","long_url":"b","imported":{}}`, "5 UTF-8", "6 " + bare},
 	},
 	"bad JSON": {
 		"[1,\n{\"long_url\":\"x\",\"pasword\":\"y\"},\n{\"url\":\"x\",\"password\":true},\n" + bare + ",\n{\"long",

@@ -21,6 +21,11 @@ var synonyms = map[string]string{
 	"alias": "shortcode", "keyword": "shortcode", "customslug": "shortcode", "url": "longurl", "target": "longurl",
 	"datecreated": "createdat", "timestamp": "createdat", "validuntil": "expiresat", "maxvisits": "maxclicks",
 	"visits": "clicks", "visitscount": "clicks", "visitssummary.total": "clicks", "hits": "clicks",
+	// Kutt, dub and Bitly
+	"address": "shortcode", "customurl": "shortcode", "key": "shortcode", "link": "shorturl", "shortlink": "shorturl",
+	"bitlink": "shorturl", "destinationurl": "longurl", "originalurl": "longurl", "expirein": "expiresat",
+	"visitcount": "clicks", "totalclicks": "clicks", "created": "createdat",
+	"ios": "devicelongurls.ios", "android": "devicelongurls.android",
 }
 
 var withoutSeparators = strings.NewReplacer(" ", "", "_", "", "-", "")
@@ -34,21 +39,36 @@ func columnOf(name string) string {
 // row has the cells of a record by column. Its methods remember the first error.
 type row struct {
 	cells map[string]string
+	read  map[string]bool // the columns that were asked for
 	err   error
 }
 
-// recordOf converts cells to a link. It ignores columns that it does not know.
+// recordOf converts cells to a link.
 func recordOf(names, cells []string) Record {
 	if len(cells) != len(names) {
 		return Record{Err: fmt.Errorf("the record has %d fields instead of %d", len(cells), len(names))}
 	}
-	r := &row{cells: make(map[string]string, len(names))}
+	r := &row{cells: make(map[string]string, len(names)), read: make(map[string]bool)}
 	for i, name := range names {
 		name = columnOf(name)
 		r.cells[name] = cmp.Or(r.cells[name], cells[i])
 	}
+	record := Record{Link: r.link()}
+	r.readPast(&record)
+	r.readRestrictions(&record)
+	for i, name := range names {
+		if column := columnOf(name); !r.read[column] || (cells[i] != "" && cells[i] != r.cells[column]) {
+			record.Ignored = append(record.Ignored, name)
+		}
+	}
+	record.Err = r.err
+	return record
+}
+
+// link returns the link with its settings. Title and tags are not checked: see fit.
+func (r *row) link() *links.CreateRequest {
 	l := &links.CreateRequest{
-		Alias: r.text("short_code"), Domain: r.word("domain"), LongUrl: r.word("long_url"), Title: r.text("title"),
+		Alias: r.text("short_code"), Domain: r.word("domain"), LongUrl: r.word("long_url"), Title: r.cell("title"),
 		Tags: r.tags(), UserId: r.text("user_id"), ExpiresAt: r.time("expires_at"), MaxClicks: r.number("max_clicks"),
 		Active: r.boolean("active"), RedirectStatus: orZero(r.number("redirect_status")),
 		ForwardQuery: orZero(r.boolean("forward_query")), Password: r.text("password"), Rules: r.rules(),
@@ -57,25 +77,56 @@ func recordOf(names, cells []string) Record {
 			Term: r.text("utm_term"), Content: r.text("utm_content"),
 		},
 		Imported: &links.Imported{
-			CreatedAt: r.time("created_at"), Clicks: orZero(r.number("clicks")),
 			PasswordHash: r.word("password_hash"), TakedownReason: r.text("takedown_reason"),
 		},
 	}
 	if l.Utm.SizeVT() == 0 {
 		l.Utm = nil
 	}
-	if l.Alias == "" && r.word("short_url") != "" {
+	switch short := r.word("short_url"); {
+	case short == "":
+	case l.Alias == "":
 		r.splitShortURL(l)
+	default: // the web client of Shlink takes the code from the URL. No code can have a percent sign.
+		if code, err := url.PathUnescape(l.Alias); err == nil && utf8.ValidString(code) {
+			l.Alias = code
+		}
 	}
-	var warnings []string
+	return l
+}
+
+// readPast reads the time of creation and the clicks. Mistakes in them only warn, unless the clicks count towards a limit.
+func (r *row) readPast(record *Record) {
+	past := record.Link.Imported
+	optional := func(read func()) {
+		before := r.err
+		if read(); before == nil && r.err != nil {
+			record.warn(fmt.Sprintf("left out %v", r.err))
+			r.err = nil
+		}
+	}
+	optional(func() { past.CreatedAt = r.time("created_at") })
+	readClicks := func() { past.Clicks = orZero(r.number("clicks")) }
+	if record.Link.MaxClicks != nil {
+		readClicks()
+	} else {
+		optional(readClicks)
+	}
+}
+
+// readRestrictions reads what other services have to keep visitors out.
+func (r *row) readRestrictions(record *Record) {
+	l := record.Link
+	if orZero(r.boolean("banned")) {
+		l.Imported.TakedownReason = cmp.Or(l.Imported.TakedownReason, "banned before the import")
+	}
 	if since := r.time("validSince").AsTime(); since.After(time.Now()) {
 		l.Active = new(false)
-		warnings = append(warnings, "links have no start time, so this one is off: switch it on at "+since.Format(time.RFC3339))
+		record.warn("links have no start time, so this one is off: switch it on at " + since.Format(time.RFC3339))
 	}
 	if orZero(r.boolean("hasRedirectRules")) {
-		warnings = append(warnings, "the file does not contain the redirect rules: add them with link update --rule")
+		record.warn("the file does not contain the redirect rules: add them with link update --rule")
 	}
-	return Record{Link: l, Warning: strings.Join(warnings, "; "), Err: r.err}
 }
 
 func orZero[T any](p *T) T { return *cmp.Or(p, new(T)) }
@@ -84,8 +135,13 @@ func (r *row) fail(name, advice string) {
 	r.err = cmp.Or(r.err, fmt.Errorf("%s %.64q: %s", name, r.cells[columnOf(name)], advice))
 }
 
+func (r *row) cell(name string) string {
+	r.read[columnOf(name)] = true
+	return r.cells[columnOf(name)]
+}
+
 func (r *row) text(name string) string {
-	text := r.cells[columnOf(name)]
+	text := r.cell(name)
 	if !utf8.ValidString(text) {
 		r.err = cmp.Or(r.err, fmt.Errorf("%s is not valid UTF-8: save the file in that encoding", name))
 	}
@@ -102,6 +158,7 @@ func (r *row) number(name string) *uint32 {
 	n, err := strconv.ParseUint(text, 10, 32)
 	if err != nil {
 		r.fail(name, "use a whole number from 0 to 4294967295")
+		return nil
 	}
 	return new(uint32(n))
 }
@@ -118,13 +175,18 @@ func (r *row) boolean(name string) *bool {
 	return &b
 }
 
+var timeLayouts = []string{
+	time.RFC3339, "2006-01-02T15:04:05Z0700", "2006-01-02T15:04:05", "2006-01-02T15:04", time.DateOnly,
+	time.DateTime, time.DateTime + "Z07:00", time.DateTime + "Z07", time.DateTime + " Z0700", time.DateTime + " UTC", "2006-01-02 15:04",
+}
+
 // time takes times without a zone as UTC.
 func (r *row) time(name string) *timestamppb.Timestamp {
 	text := r.word(name)
 	if text == "" || text == "0000-00-00 00:00:00" { // MySQL's zero
 		return nil
 	}
-	for _, layout := range []string{time.RFC3339, time.DateTime, time.DateOnly} {
+	for _, layout := range timeLayouts {
 		if t, err := time.Parse(layout, text); err == nil && timestamppb.New(t).IsValid() {
 			return timestamppb.New(t)
 		}
@@ -135,10 +197,17 @@ func (r *row) time(name string) *timestamppb.Timestamp {
 
 // tags accepts a JSON array, or tags that are separated by | or else by commas.
 func (r *row) tags() []string {
-	text, separator := r.word("tags"), ","
+	text, separator := strings.TrimSpace(r.cell("tags")), ","
 	var array, tags []string
 	if strings.HasPrefix(text, "[") && json.Unmarshal([]byte(text), &array) == nil {
 		return array
+	}
+	var named []struct{ Name string } // dub
+	if strings.HasPrefix(text, "[") && json.Unmarshal([]byte(text), &named) == nil {
+		for _, tag := range named {
+			tags = append(tags, tag.Name)
+		}
+		return tags
 	}
 	if strings.Contains(text, "|") {
 		separator = "|"
@@ -169,7 +238,11 @@ func (r *row) rules() (rules []*links.Rule) {
 
 // splitShortURL takes the code from the short URL, and also the domain if there is no column for it.
 func (r *row) splitShortURL(l *links.CreateRequest) {
-	u, err := url.Parse(r.word("short_url"))
+	text := r.word("short_url")
+	if !strings.Contains(text, "://") { // Bitly
+		text = "https://" + text
+	}
+	u, err := url.Parse(text)
 	if err != nil || u.Host == "" || len(u.Path) < 2 || !utf8.ValidString(u.Host+u.Path) {
 		r.fail("short_url", "use a URL such as https://go.example.com/docs")
 		return

@@ -1,0 +1,54 @@
+package links
+
+import (
+	"cmp"
+	"fmt"
+
+	"github.com/spf13/cobra"
+
+	"github.com/holdfastdb/holdfast/client/links"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+func newTop(c *cli.CLI) *cobra.Command {
+	q := new(links.SearchRequest)
+	cmd := &cobra.Command{
+		Use: "top", Short: "Show the most visited links, and the clicks by tag and domain", Args: cobra.NoArgs,
+		Example: "  holdfast link top\n  holdfast link top --tag spring --limit 50",
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			cl, err := c.Dial(cmd.Context())
+			if err != nil {
+				return err
+			}
+			defer cl.Close()
+			progress := c.Progress("adding up", 0)
+			r, err := cl.Links().Summarize(cmd.Context(), q)
+			progress.Done()
+			if err != nil {
+				return cli.WithExitCode(err)
+			}
+			return c.Print(r, summaryTable(r, int(cmp.Or(q.PageSize, shownValues))))
+		},
+	}
+	cli.AddFlags(cmd, q, joined(filterFlags, flags{"page_size as limit": "links, tags and domains to show, 1 to 100 (default 10)"}))
+	return cmd
+}
+
+func summaryTable(r *links.Summary, rows int) *cli.Table {
+	t := &cli.Table{Header: []string{"GROUP", "VALUE", "CLICKS", "LINKS"}}
+	t.Add("total", "", fmt.Sprint(r.Clicks), fmt.Sprint(r.Links))
+	for _, l := range r.MostVisited {
+		t.Add("link", l.ShortUrl, fmt.Sprint(l.Clicks), "")
+	}
+	add := func(group string, sums []*links.Sum) {
+		for _, s := range sums[:min(len(sums), rows)] {
+			t.Add(group, cmp.Or(s.Name, "(default)"), fmt.Sprint(s.Clicks), fmt.Sprint(s.Links))
+		}
+		if len(sums) > rows {
+			t.Add(group, fmt.Sprintf("(%d more: use -o json)", len(sums)-rows), "", "")
+		}
+	}
+	add("tag", r.Tags)
+	add("domain", r.Domains)
+	return t
+}
