@@ -30,7 +30,7 @@ type action string
 const (
 	put    action = "put"
 	apply  action = "apply"
-	prune  action = "prune" // an apply that deletes all other flags
+	prune  action = "prune" // an apply that deletes all other flags, unless they are killed
 	remove action = "delete"
 	kill   action = "kill"
 	lift   action = "lift"
@@ -53,7 +53,7 @@ func (w write) Describe() string { return fmt.Sprint(w.Action, " of flags ", w.F
 func (w write) after(flag int, before int64) int64 {
 	named := slices.Contains(w.Flags, flag)
 	switch {
-	case !named && w.Action == prune, named && w.Action == remove:
+	case !named && w.Action == prune && before >= 0, named && w.Action == remove:
 		return 0
 	case !named:
 		return before

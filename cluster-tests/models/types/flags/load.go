@@ -101,7 +101,7 @@ func (w write) send(ctx context.Context, f *flags.Flags) (interface{ GetRevision
 	case put:
 		return f.Put(ctx, &pb.PutRequest{Key: key, Definition: definition})
 	case remove:
-		return f.Delete(ctx, &pb.DeleteRequest{Key: key})
+		return f.Delete(ctx, &pb.DeleteRequest{Key: key, Lift: true})
 	case kill, lift:
 		return f.Kill(ctx, &pb.KillRequest{Key: key, Lift: w.Action == lift})
 	}
