@@ -179,7 +179,7 @@ func (t routeTable) exact(next runtime.HandlerFunc) runtime.HandlerFunc {
 		if b, ok := r.Body.(*body); ok {
 			b.path, b.patch = path, r.Method == http.MethodPatch
 		}
-		if err := cmp.Or(serve.CheckKey(r.Header.Get(serve.HeaderIdempotency)), checkNoBody(r)); err != nil {
+		if err := cmp.Or(serve.CheckKey(r.Header.Get(serve.HeaderIdempotency)), checkNoBody(r), checkNoEmptyCondition(r)); err != nil {
 			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
 			return
 		}
@@ -208,6 +208,19 @@ func checkNoBody(r *http.Request) error {
 	start, _ := io.ReadAll(io.LimitReader(r.Body, enough)) // a part that cannot be read has no fields
 	if strings.Trim(string(start), "{} \t\r\n") != "" {
 		return serve.Invalidf("DELETE takes no body: put its parameters into the query")
+	}
+	return nil
+}
+
+// checkNoEmptyCondition refuses a DELETE with an empty parameter. Without its condition, it would delete more than is meant.
+func checkNoEmptyCondition(r *http.Request) error {
+	if r.Method != http.MethodDelete {
+		return nil
+	}
+	for name, values := range r.URL.Query() {
+		if slices.Contains(values, "") && !slices.Contains(scopes, name) {
+			return serve.Invalidf("the parameter %.64q is empty: give it a value, or leave it out", name)
+		}
 	}
 	return nil
 }

@@ -226,6 +226,9 @@ func OfLogin(login string) RevokeOption { return RevokeOption{login: login} }
 func (s *Sessions) RevokeUser(ctx context.Context, userID string, options ...RevokeOption) (int, error) {
 	q := &pb.RevokeUserRequest{UserId: userID}
 	for _, o := range options {
+		if o == (RevokeOption{}) {
+			return 0, fmt.Errorf("%w: Except or OfLogin is empty, which would end all sessions of the user", conn.ErrInvalid)
+		}
 		if o.except != "" {
 			q.Except = o.except
 		}

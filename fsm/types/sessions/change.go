@@ -78,6 +78,8 @@ type RotateRequest struct {
 	Family, Refresh Hash
 	// Profile replaces the session's profile unless it is empty. It needs a Family.
 	Profile []byte
+	// Device replaces the device by which limits count the session, unless it is 0. It needs a Family.
+	Device uint64
 }
 
 // Append appends the encoding.
@@ -87,7 +89,8 @@ func (q *RotateRequest) Append(dst []byte) []byte {
 	if q.Family == (Hash{}) {
 		return dst
 	}
-	return appendSealed(append(append(dst, q.Family[:]...), q.Refresh[:]...), q.Profile)
+	dst = appendSealed(append(append(dst, q.Family[:]...), q.Refresh[:]...), q.Profile)
+	return binary.LittleEndian.AppendUint64(dst, q.Device)
 }
 
 // Decode decodes what Append encoded.
@@ -97,6 +100,7 @@ func (q *RotateRequest) Decode(b []byte) error {
 	q.Proved = d.Byte() == 1
 	if len(d.Rest()) > 0 {
 		q.Family, q.Refresh, q.Profile = decodeHash(&d), decodeHash(&d), decodeSealed(&d, MaxProfile)
+		q.Device = d.Uint64()
 		if q.Family == (Hash{}) {
 			d.Fail()
 		}
@@ -119,6 +123,11 @@ func rotate(tx *fsm.Tx, q *RotateRequest) (*RefreshResult, error) {
 	case find(r.access.current, &q.Token) == nil: // tokens in their grace period can be used but not exchanged
 		return &RefreshResult{Verdict: RotatedAway}, nil
 	}
+	if q.Device != 0 && q.Device != r.device {
+		if err := r.moveTo(tx, q.Session, q.Device); err != nil {
+			return nil, err
+		}
+	}
 	r.divide()
 	next := *find(r.access.current, &q.Token)
 	next.Hash = q.Access
@@ -136,6 +145,22 @@ func rotate(tx *fsm.Tx, q *RotateRequest) (*RefreshResult, error) {
 	r.put(tx, q.Session)
 	r.emit(tx, Event{Kind: EventChanged, Session: q.Session})
 	return &RefreshResult{Verdict: Valid, Until: cmp.Or(next.end, r.until), RefreshUntil: r.refreshUntil}, nil
+}
+
+// moveTo changes the device of a session, also in its user's record. The caller stores r.
+func (r *row) moveTo(tx *fsm.Tx, k Key, device uint64) error {
+	u, err := loadUser(tx, k.User)
+	if err != nil {
+		return err
+	}
+	for i := range u.live {
+		if u.live[i].number == k.Number {
+			u.live[i].device = device
+		}
+	}
+	r.device = device
+	u.put(tx, k.User)
+	return nil
 }
 
 // SetAttributesRequest replaces a session's attributes, unless they have changed since Version was read.

@@ -46,7 +46,7 @@ func TestAttributesOfExpiredSessionCannotBeChanged(t *testing.T) {
 	l := s.create("ada", func(q *CreateRequest) { q.Attributes = []byte("one") })
 	s.now += fsm.Time(30 * minute)
 	s.refused(s.do(OpSetAttributes, &SetAttributesRequest{l.Key, 1, []byte("two")}), fsm.NotFound)
-	i := into[Info](s, s.query(OpValidate, &ValidateRequest{l.Key, l.access, true}))
+	i := into[Info](s, s.query(OpValidate, &ValidateRequest{Session: l.Key, Token: l.access, Attributes: true}))
 	if i.Verdict != IdleTooLong || len(i.Attributes) != 0 {
 		t.Errorf("got %+v, want IdleTooLong without attributes", i)
 	}

@@ -137,7 +137,7 @@ func requests() map[string]codec {
 		"rotate_request": formatOf[RotateRequest](map[string]encoder{
 			"plain":  &RotateRequest{Session: sampleKey, Token: sampleHash, Access: otherHash},
 			"proved": &RotateRequest{Session: sampleKey, Token: sampleHash, Access: otherHash, Proved: true},
-			"family": &RotateRequest{sampleKey, sampleHash, otherHash, true, Hash{1}, Hash{2}, []byte("sealed")},
+			"family": &RotateRequest{sampleKey, sampleHash, otherHash, true, Hash{1}, Hash{2}, []byte("sealed"), 7},
 		}),
 		"logout_request": formatOf[LogoutRequest](map[string]encoder{
 			"session": &LogoutRequest{sampleKey, sampleHash, ThisSession}, "all": &LogoutRequest{sampleKey, sampleHash, Everywhere},
@@ -156,7 +156,7 @@ func requests() map[string]codec {
 		}),
 		"save_request":       formatOf[SaveRequest](map[string]encoder{"one": &SaveRequest{sampleHash, epoch, []byte("sealed")}}),
 		"drop_request":       formatOf[DropRequest](map[string]encoder{"one": &DropRequest{sampleHash}}),
-		"validate_request":   formatOf[ValidateRequest](map[string]encoder{"one": &ValidateRequest{sampleKey, sampleHash, true}}),
+		"validate_request":   formatOf[ValidateRequest](map[string]encoder{"one": &ValidateRequest{sampleKey, sampleHash, true, false}, "family": &ValidateRequest{sampleKey, sampleHash, false, true}}),
 		"get_request":        formatOf[GetRequest](map[string]encoder{"one": &GetRequest{sampleKey}}),
 		"list_request":       formatOf[ListRequest](map[string]encoder{"one": &ListRequest{sampleKey.User}}),
 		"scan_request":       formatOf[ScanRequest](map[string]encoder{"one": &ScanRequest{sampleKey, MaxScan}}),

@@ -100,7 +100,7 @@ func finish(tx *fsm.Tx, u *user, k Key, r *row, reason Reason) error {
 	}
 	e := ended{kind: r.kind, reason: reason, created: r.created, seen: r.seen, at: tx.Now(), profile: r.profile}
 	if tx.Level() >= fsm.RulesLevel {
-		e.login, e.lapsed = r.login, reason == Idle || reason == Expired || reason == Evicted
+		e.login, e.lapsed = r.login, !r.guest && (reason == Idle || reason == Expired || reason == Evicted)
 	}
 	if reason == Evicted && plant.On(plant.WrongReason) {
 		e.reason = Revoked

@@ -17,18 +17,21 @@ type ValidateRequest struct {
 	Session    Key
 	Token      Hash
 	Attributes bool // return the attributes, too
+	// Family means that Token is the hash of the secret that refresh tokens share. It excludes Attributes.
+	Family bool
 }
 
 // Append appends the encoding.
 func (q *ValidateRequest) Append(dst []byte) []byte {
-	return append(append(q.Session.Append(dst), q.Token[:]...), bit(q.Attributes, 1))
+	return append(append(q.Session.Append(dst), q.Token[:]...), bit(q.Attributes, 1)|bit(q.Family, 2))
 }
 
 // Decode decodes what Append encoded.
 func (q *ValidateRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	q.Session, q.Token = decodeKey(&d), decodeHash(&d)
-	q.Attributes = d.Byte() == 1
+	mode := d.Byte()
+	q.Attributes, q.Family = mode == 1, mode == 2
 	return d.End("validate session")
 }
 
@@ -149,6 +152,9 @@ func validate(v *fsm.View, q *ValidateRequest) (*Info, error) {
 		return past(v, q)
 	}
 	verdict := r.judge(&q.Token, v.Now())
+	if q.Family {
+		verdict = cmp.Or(r.refusal(&q.Token, v.Now()), Valid)
+	}
 	if verdict == UnknownToken || verdict == RotatedAway {
 		return &Info{Verdict: verdict}, nil
 	}

@@ -132,7 +132,7 @@ func refresh(tx *fsm.Tx, q *RefreshRequest) (*RefreshResult, error) {
 	}
 	if find(r.refresh.current, &q.Token) == nil && !r.refresh.graceful(&q.Token, now) && !plant.On(plant.ForgiveReuse) {
 		switch {
-		case q.Again == 0 && r.refresh.crowded(now):
+		case q.Again == 0 && r.refresh.crowded(tx):
 			return &RefreshResult{Verdict: RotatedAway}, nil
 		case q.Again == 0:
 			return reused(tx, q.Session, r)
@@ -144,6 +144,9 @@ func refresh(tx *fsm.Tx, q *RefreshRequest) (*RefreshResult, error) {
 	for i := range r.access.current { // they keep their expiry when the session's is extended for the new token
 		if r.access.current[i].end == 0 {
 			r.access.current[i].end = r.until
+		}
+		if idle := r.accessEnd(); idle <= now && tx.Level() >= fsm.RulesLevel { // the new use must not revive them
+			r.access.current[i].end = min(r.access.current[i].end, idle)
 		}
 	}
 	end := now + fsm.Time(cmp.Or(q.Grace[r.kind-1], Grace))

@@ -50,9 +50,12 @@ func (r *ring) graceful(h *Hash, t fsm.Time) bool {
 }
 
 // crowded reports whether the ring may have dropped valid tokens because it was full. Then an unknown token does not
-// prove a theft.
-func (r *ring) crowded(t fsm.Time) bool {
-	return len(r.current) >= maxLines || (len(r.exchanged) >= maxSpent && t < r.exchanged[0].end)
+// prove a theft. A ring that is full of lines is no excuse from fsm.RulesLevel on, because a thief can keep it so.
+func (r *ring) crowded(tx *fsm.Tx) bool {
+	if len(r.current) >= maxLines && tx.Level() < fsm.RulesLevel {
+		return true
+	}
+	return len(r.exchanged) >= maxSpent && tx.Now() < r.exchanged[0].end
 }
 
 // give adds a current token.

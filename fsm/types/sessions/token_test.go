@@ -18,7 +18,7 @@ func TestValidateAcceptsOnlyTokensOfTheSession(t *testing.T) {
 	if i := s.validate(l.Key, s.secret()); len(i.Profile) > 0 || i.Created != 0 {
 		t.Errorf("a forged token reveals %+v", i)
 	}
-	with := into[Info](s, s.query(OpValidate, &ValidateRequest{l.Key, l.access, true}))
+	with := into[Info](s, s.query(OpValidate, &ValidateRequest{Session: l.Key, Token: l.access, Attributes: true}))
 	if with.Version != 1 || string(with.Attributes) != "some" || string(with.Profile) != "sealed ada" {
 		t.Errorf("with attributes: %+v", with)
 	}
@@ -278,8 +278,7 @@ func TestNumberOfTokensIsLimited(t *testing.T) {
 	s.verdict(l, l.access, Valid)
 }
 
-// If a dropped token is used, the request is refused but the session goes on, because its holder did nothing wrong.
-func TestDroppedTokensDoNotEndTheSession(t *testing.T) {
+func TestOnlyTheNewestLinesAreKept(t *testing.T) {
 	s := newShard(t)
 	l := s.create("ada", remembered)
 	token := l.refresh
@@ -289,17 +288,20 @@ func TestDroppedTokensDoNotEndTheSession(t *testing.T) {
 		tabs[i] = *l
 	}
 	s.now += fsm.Time(Grace)
-	for i := range tabs {
-		want := RotatedAway
-		if i >= maxLines {
-			want = Valid
-		}
-		if r := s.refresh(&tabs[i], tabs[i].refresh); r.Verdict != want {
+	for i := maxLines; i < len(tabs); i++ {
+		if r := s.refresh(&tabs[i], tabs[i].refresh); r.Verdict != Valid {
 			t.Fatalf("tab %d: %+v", i, r)
 		}
 	}
+	if r := s.refresh(&tabs[0], tabs[0].refresh); r.Verdict != ReusedToken { // it looks the same as a stolen token
+		t.Errorf("a dropped line after its grace period: %+v", r)
+	}
+}
 
-	l = s.create("bob", remembered)
+// The request is refused but the session goes on, because the holder of the token did nothing wrong.
+func TestATokenThatIsDroppedInItsGracePeriodDoesNotEndTheSession(t *testing.T) {
+	s := newShard(t)
+	l := s.create("bob", remembered)
 	first := l.refresh
 	for range 2 * maxSpent {
 		s.refresh(l, l.refresh)

@@ -1,6 +1,7 @@
 package sessions
 
 import (
+	"cmp"
 	"context"
 	"crypto/hmac"
 	"crypto/sha256"
@@ -96,7 +97,8 @@ func (s *service) planRefresh(q *pb.RefreshSessionRequest, w serve.Who) (serve.S
 	if err != nil {
 		return serve.Step{}, err
 	}
-	return s.presenting(q, w, keyOf(old.Session), p, func(k sessions.Key, _ []byte) serve.Step {
+	token := sessions.ValidateRequest{Session: keyOf(old.Session), Token: old.Family.Hash(), Family: true}
+	return s.presenting(q, w, token, p, false, func(k sessions.Key, _ []byte) serve.Step {
 		t := tokens{cluster: old.Cluster, access: secret(), refresh: secret(), family: old.Family, both: true}
 		c := sessions.RefreshRequest{
 			Session: k, Family: old.Family.Hash(), Token: old.Secret.Hash(), Access: t.access.Hash(), Next: t.refresh.Hash(),
@@ -120,52 +122,85 @@ func (s *service) planRotate(q *pb.RotateSessionRequest, w serve.Who) (serve.Ste
 	if err != nil {
 		return serve.Step{}, err
 	}
-	return s.presenting(q, w, keyOf(old.Session), p, func(k sessions.Key, moved []byte) serve.Step {
+	token := sessions.ValidateRequest{Session: keyOf(old.Session), Token: old.Secret.Hash()}
+	return s.presenting(q, w, token, p, q.StepUpDone, func(k sessions.Key, moved []byte) serve.Step {
 		t := tokens{cluster: old.Cluster, access: secret()}
 		c := sessions.RotateRequest{Session: k, Token: old.Secret.Hash(), Access: t.access.Hash(), Proved: q.StepUpDone}
 		if serve.AllHaveLevel(s.node, fsm.RulesLevel) {
 			t.refresh, t.family, t.both = secret(), s.familyOf(w, k.User), true
 			c.Refresh, c.Family = t.refresh.Hash(), t.family.Hash()
 		}
-		if q.StepUpDone {
-			c.Profile = moved
+		if moved != nil {
+			c.Profile, c.Device = moved, p.hash
 		}
 		return s.exchange(c.Session, call(sessions.OpRotate, &c), t, (*tokens).reissue)
 	}), nil
 }
 
-// presenting is like changing, for a token that was presented as p says. Unless p is empty, it reads the session first and
-// checks its bindings. plan then also gets the sealed profile with the address and the device of p.
-func (s *service) presenting(q proto.Message, w serve.Who, k sessions.Key, p *presentation, plan func(k sessions.Key, moved []byte) serve.Step) serve.Step {
+// presenting is like changing, for a token that was presented as p says. Unless p is empty, it reads the session first, and
+// applies its bindings and the policy for suspicious use. If the user has proved who they are, plan gets the sealed profile
+// with the address and the device of p.
+func (s *service) presenting(q proto.Message, w serve.Who, token sessions.ValidateRequest, p *presentation, proved bool,
+	plan func(k sessions.Key, moved []byte) serve.Step,
+) serve.Step {
 	if !p.ip.IsValid() && p.hash == 0 {
-		return s.changing(q, w, k, func(k sessions.Key) serve.Step { return plan(k, nil) })
+		return s.changing(q, w, token.Session, func(k sessions.Key) serve.Step { return plan(k, nil) })
 	}
-	return serve.Step{Slot: k.User.Slot(), Complete: func(ctx context.Context, _ serve.Done) (proto.Message, error) {
+	return serve.Step{Slot: token.Session.User.Slot(), Complete: func(ctx context.Context, _ serve.Done) (_ proto.Message, err error) {
 		repeated := w.Frame != nil || w.Key != ""
-		k, err := s.writable(ctx, k, repeated)
+		if token.Session, err = s.writable(ctx, token.Session, repeated); err != nil {
+			return nil, err
+		}
+		moved, err := s.examine(ctx, &token, p, proved)
+		if err != nil && repeated && serve.KindOf(err) != serve.TokenRefused {
+			return nil, fmt.Errorf("%w: read the session: %w", fsm.ErrOutcomeUnknown, err)
+		}
 		if err != nil {
 			return nil, err
-		}
-		profile := &pb.SessionProfile{}
-		i, err := s.attributesOf(ctx, k)
-		if err == nil {
-			err = s.openAs(i.Profile, k.User, profilePart, profile)
-		}
-		switch {
-		case err != nil && repeated:
-			return nil, fmt.Errorf("%w: read the session: %w", fsm.ErrOutcomeUnknown, err)
-		case err != nil:
-			return nil, err
-		case p.ip.IsValid() && !boundIPAllows(profile, p.ip):
-			return nil, refuse(reasonIP)
-		case p.hash != 0 && !boundDeviceAllows(profile, p.hash):
-			return nil, refuse(reasonDevice)
 		}
 		if w.Frame != nil {
 			ctx = serve.WithWho(ctx, w)
 		}
-		return serve.Run(ctx, s.node, q, plan(k, s.moved(k, profile, p)), sessions.TypeID)
+		return serve.Run(ctx, s.node, q, plan(token.Session, moved), sessions.TypeID)
 	}}
+}
+
+// examine does the checks of presenting.
+func (s *service) examine(ctx context.Context, token *sessions.ValidateRequest, p *presentation, proved bool) (moved []byte, _ error) {
+	shard, err := serve.ShardAt(s.node, token.Session.User.Slot())
+	if err != nil {
+		return nil, err
+	}
+	results, applied, err := s.node.Query(ctx, shard, []fsm.Call{call(sessions.OpValidate, token)})
+	if err != nil {
+		return nil, err
+	}
+	var i sessions.Info
+	if err := cmp.Or(results[0].Err(), i.Decode(results[0].Body)); err != nil {
+		return nil, err
+	}
+	if i.Verdict != sessions.Valid && i.Verdict != sessions.StepUp {
+		return nil, nil // the command refuses the token, so a forged one reveals nothing about the bindings
+	}
+	profile := &pb.SessionProfile{}
+	switch err := s.openAs(i.Profile, token.Session.User, profilePart, profile); {
+	case err != nil:
+		return nil, err
+	case p.ip.IsValid() && !boundIPAllows(profile, p.ip):
+		return nil, refuse(reasonIP)
+	case p.hash != 0 && !boundDeviceAllows(profile, p.hash):
+		return nil, refuse(reasonDevice)
+	case proved:
+		return s.moved(token.Session, profile, p), nil
+	case i.StepUp:
+		return nil, nil
+	}
+	// A step-up does not refuse the exchange, because the user needs a current token for it.
+	reason, err := s.suspicion(&i, profile, p, applied.Time)
+	if reason == verdictReasons[sessions.Ended] {
+		return nil, refuse(reason)
+	}
+	return nil, err
 }
 
 // exchange returns the step that exchanges tokens of a session for t. If its answer is lost, again returns the command

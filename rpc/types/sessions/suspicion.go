@@ -25,7 +25,9 @@ func (s *service) suspicion(i *sessions.Info, profile *pb.SessionProfile, p *pre
 	// session suspicious.
 	var inTurns, moved bool
 	if own := ownAddress(profile, p.ip); own != nil && *own == "" {
-		s.learn(i, profile, p.ip)
+		if sameDevice {
+			s.learn(i, profile, p.ip)
+		}
 	} else if own != nil {
 		from, err := parseIP(*own)
 		if err != nil {
@@ -114,7 +116,7 @@ func (s *service) suspect(i *sessions.Info, sign sessions.Sign, act sessions.Act
 	switch {
 	case act != sessions.Flag:
 	case sign == sessions.DeviceChanged:
-		q.Profile = s.moved(i.Session, profile, &presentation{device: p.device, hash: p.hash})
+		q.Profile = s.moved(i.Session, profile, p) // with the address, because the flag hides a further sign
 	default:
 		q.Profile = s.moved(i.Session, profile, &presentation{ip: p.ip})
 	}

@@ -187,3 +187,65 @@ func TestNoPartOfARefreshTokenFollowsFromWhatACallerChooses(t *testing.T) {
 type otherSecret struct{ serve.Node }
 
 func (otherSecret) JoinSecret() string { return "another" }
+
+func TestAForgedRefreshTokenRevealsNoBinding(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T, c *small) {
+		m := c.login("ann", func(q *pb.CreateSessionRequest) { q.RememberMe, q.Ip, q.IpBinding = true, "192.0.2.7", bindingSubnet })
+		other := c.login("ann", func(q *pb.CreateSessionRequest) { q.RememberMe = true })
+		forged, err := sessiontoken.Parse(*other.RefreshToken, sessiontoken.Refresh, c.sessions.cluster())
+		if err != nil {
+			t.Fatal(err)
+		}
+		forged.Session, _ = sessiontoken.ParseID(m.SessionId)
+		for _, ip := range []string{"192.0.2.7", "198.51.100.1"} {
+			_, err := c.Refresh(t.Context(), &pb.RefreshSessionRequest{RefreshToken: forged.String(), Ip: ip})
+			wantError(t, ip, err, "unknown")
+		}
+	})
+}
+
+func TestARefreshOnAnotherDeviceIsSuspicious(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T, c *small) {
+		if _, err := c.PutPolicy(t.Context(), &pb.PutSessionPolicyRequest{Type: "web", OnDeviceChange: "revoke"}); err != nil {
+			t.Fatal(err)
+		}
+		m := c.login("ann", func(q *pb.CreateSessionRequest) { q.RememberMe, q.Device = true, fields("id", "a") })
+		_, err := c.Refresh(t.Context(), &pb.RefreshSessionRequest{RefreshToken: *m.RefreshToken, Device: fields("id", "thief")})
+		wantError(t, "refresh", err, "ended")
+	})
+}
+
+func TestACrowdOfRefreshesDoesNotHideATheft(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T, c *small) {
+		m := c.login("ann", func(q *pb.CreateSessionRequest) { q.RememberMe = true })
+		for range 70 {
+			refreshed(t, c, *m.RefreshToken)
+		}
+		time.Sleep(time.Minute)
+		_, err := c.Refresh(t.Context(), &pb.RefreshSessionRequest{RefreshToken: *m.RefreshToken})
+		wantError(t, "the owner's refresh", err, "refresh_reuse")
+	})
+}
+
+func TestALimitOnDevicesCountsTheDeviceOfAStepUp(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T, c *small) {
+		on := func(device string) *pb.CreateSessionRequest {
+			return &pb.CreateSessionRequest{UserId: "ann", Device: fields("id", device), MaxDevices: new(uint32(1))}
+		}
+		m, _ := c.Create(t.Context(), on("a"))
+		c.rotated(t, &pb.RotateSessionRequest{Token: m.GetToken(), StepUpDone: true, Device: fields("id", "b")})
+		_, err := c.Create(t.Context(), on("a"))
+		wantError(t, "login on the first device", err, "as many as allowed")
+	})
+}
+
+func TestAnEmptyConditionEndsNoSession(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T, c *small) {
+		c.login("ann")
+		for _, query := range []string{"login=", "except="} {
+			if status, r := c.REST(http.MethodDelete, "/api/v1/users/ann/sessions?"+query, ""); status != http.StatusBadRequest {
+				t.Errorf("%s: got %d %v, want 400", query, status, r)
+			}
+		}
+	})
+}

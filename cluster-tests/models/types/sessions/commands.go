@@ -243,6 +243,13 @@ func (s *model) exchange(m *models.Moment, q *sessions.RefreshRequest) (result, 
 	case q.Again < l.issued:
 		return nil, fsm.Conflict
 	}
+	if idle := l.seen + fsm.Time(l.idle); l.idle > 0 && idle <= m.Now { // tokens that went idle stay invalid
+		for _, t := range l.access.list {
+			if !t.exchanged {
+				t.end = min(t.end, idle)
+			}
+		}
+	}
 	line := l.lines + 1
 	if presented != nil && !presented.exchanged {
 		line = presented.line
@@ -292,7 +299,7 @@ func (s *model) rotate(m *models.Moment, q *sessions.RotateRequest) result {
 		t.end = min(t.end, m.Now)
 	}
 	l.access.give(q.Access, presented.line, end)
-	l.seen, l.issued = m.Now, m.Now
+	l.seen, l.issued, l.device = m.Now, m.Now, cmp.Or(q.Device, l.device)
 	if q.Proved {
 		l.stepUp, l.flagged = false, false
 	}

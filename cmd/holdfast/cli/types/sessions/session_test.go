@@ -59,8 +59,8 @@ func TestASessionFromLoginToLogout(t *testing.T) {
 	}
 	second := logIn(t, "rotate", first.Token)
 	refused(t, "refused", "session", "validate", first.Token)
-	third := logIn(t, "refresh", first.Refresh)
-	if third.Refresh == "" || third.Refresh == first.Refresh || third.Token == second.Token {
+	third := logIn(t, "refresh", second.Refresh)
+	if third.Refresh == "" || third.Refresh == second.Refresh || third.Token == second.Token {
 		t.Errorf("a refresh gives %+v", third)
 	}
 	other := logIn(t, "create", "sue")
