@@ -2,6 +2,7 @@ package cli
 
 import (
 	"fmt"
+	"math"
 	"time"
 
 	"google.golang.org/protobuf/types/known/timestamppb"
@@ -19,6 +20,9 @@ func TimeText(t *timestamppb.Timestamp) string {
 func UntilText(t *timestamppb.Timestamp) string {
 	if t == nil {
 		return ""
+	}
+	if time.Until(t.AsTime()) == math.MaxInt64 { // more than a Duration holds
+		return "centuries"
 	}
 	return max(time.Until(t.AsTime()), 0).Round(time.Millisecond).String()
 }

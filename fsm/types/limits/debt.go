@@ -55,6 +55,14 @@ func (r *row) charge(p *Params, now fsm.Time, n int64) {
 	}
 }
 
+// forgetPaid drops a debt that was paid off under the rules of the last command. New rules would count the time since then
+// differently, and bring it back.
+func (r *row) forgetPaid(now fsm.Time) {
+	if r.debt() != nil && now >= r.expires && len(r.holds) == 0 {
+		r.restart(r.alg)
+	}
+}
+
 // debt returns the debt of a window algorithm, or nil if there is none.
 func (r *row) debt() *debt {
 	if st, ok := r.st.(debtState); ok && st.debts().owed > 0 {

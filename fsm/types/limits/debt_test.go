@@ -92,3 +92,14 @@ func TestSlidingWindowAllowsAnEvenPaceBelowTheRate(t *testing.T) {
 		}
 	}
 }
+
+func TestAPaidDebtDoesNotComeBackWithALowerRate(t *testing.T) {
+	for _, a := range counting {
+		s, l := newShard(t), tenASecond(a)
+		s.do(OpRecord, &RecordRequest{100, []Limit{l}})
+		s.now += 20_000
+		if l.Rate = 1; !s.peek(1, l).Allowed || !s.take(1, l).Allowed {
+			t.Errorf("%s: denied after the debt was paid", a)
+		}
+	}
+}

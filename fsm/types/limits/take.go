@@ -185,6 +185,7 @@ func (d *decision) load(tx *fsm.Tx, limits []Limit) error {
 			return err
 		}
 		d.rows[i], limits[i].oldRules = r, tx.Level() < fsm.RulesLevel
+		r.forgetPaid(d.now)
 	}
 	return nil
 }
@@ -307,6 +308,7 @@ func peek(v *fsm.View, q *TakeRequest) (*TakeResult, error) {
 			return nil, err
 		}
 		d.rows[i] = r
+		r.forgetPaid(d.now)
 	}
 	t := &TakeResult{Allowed: d.weigh(int64(q.Weight))}
 	t.Limits = d.results(int64(q.Weight), nil)

@@ -9,6 +9,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/holdfastdb/holdfast/rpc/types/limits/policy"
+
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
@@ -18,7 +20,6 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
-	"github.com/holdfastdb/holdfast/rpc/types/limits/policy"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
@@ -34,7 +35,7 @@ type step struct {
 
 // ApplyPolicies implements the service. It checks the whole request before it changes anything.
 func (s *policies) ApplyPolicies(ctx context.Context, q *pb.ApplyPoliciesRequest) (*pb.ApplyPoliciesResponse, error) {
-	steps, err := s.planApply(namesOf(ctx, access.Admin), q, serve.Actor(ctx))
+	steps, err := s.planApply(ctx, namesOf(ctx, access.Admin), q, serve.Actor(ctx))
 	if err != nil {
 		return nil, err
 	}
@@ -70,7 +71,7 @@ type applier struct {
 }
 
 // planApply compares a request with the catalog, and returns the changes to make.
-func (s *policies) planApply(own tenant.Names, q *pb.ApplyPoliciesRequest, actor string) ([]step, error) {
+func (s *policies) planApply(ctx context.Context, own tenant.Names, q *pb.ApplyPoliciesRequest, actor string) ([]step, error) {
 	view := s.node.CatalogView()
 	defer view.Close()
 	a := &applier{policies: s, view: catalog.View(view), actor: actor, assigned: make(map[string]map[uint32]catalog.Assignment)}
@@ -89,7 +90,7 @@ func (s *policies) planApply(own tenant.Names, q *pb.ApplyPoliciesRequest, actor
 			return nil, serve.Invalidf("policy %q is listed twice", spec.Name)
 		}
 		listed[spec.Name] = true
-		if err := a.policy(spec, known[spec.Name], q.Prune); err != nil {
+		if err := a.policy(ctx, spec, known[spec.Name], q.Prune); err != nil {
 			return nil, fmt.Errorf("policy %q, number %d in the list: %w", spec.Name, i+1, err)
 		}
 	}
@@ -113,7 +114,7 @@ func (a *applier) add(action, name, detail string, call fsm.Call) {
 }
 
 // policy adds the changes of one policy. old is nil if it does not exist.
-func (a *applier) policy(spec *pb.PolicySpec, old *catalog.Policy, prune bool) error {
+func (a *applier) policy(ctx context.Context, spec *pb.PolicySpec, old *catalog.Policy, prune bool) error {
 	want, err := newPolicy(&pb.CreatePolicyRequest{
 		Name: spec.Name, Algorithm: spec.Algorithm, RateLimit: spec.RateLimit, TimeWindow: spec.TimeWindow,
 		BurstCapacity: spec.BurstCapacity, Active: spec.Active, Shadow: spec.Shadow, RolloutPercent: spec.RolloutPercent,
@@ -138,7 +139,7 @@ func (a *applier) policy(spec *pb.PolicySpec, old *catalog.Policy, prune bool) e
 			a.add("update", want.Name, changed, catalog.Call(catalog.OpUpdatePolicy, edit))
 		}
 	}
-	return a.clients(want, spec.Clients, prune)
+	return a.clients(ctx, want, spec.Clients, prune)
 }
 
 // differences lists the fields that differ, with their old and new values.
@@ -163,10 +164,11 @@ func text(v protoreflect.Value) string {
 }
 
 // clients adds the changes of a policy's assignments. Neighbors in the list with the same settings share a step.
-func (a *applier) clients(p catalog.Policy, list []*pb.Assignment, prune bool) error {
+func (a *applier) clients(ctx context.Context, p catalog.Policy, list []*pb.Assignment, prune bool) error {
 	var commands []catalog.Assign
 	listed := make(map[string]bool, len(list))
 	for _, c := range list {
+		c.ClientId = policy.Spelling(&p, c.ClientId)
 		q := &pb.AssignClientsRequest{
 			PolicyId: p.Name, ClientIds: []string{c.ClientId}, OverrideRateLimit: c.OverrideRateLimit, OverrideBurstCapacity: c.OverrideBurstCapacity,
 			Priority: c.Priority, EffectiveFrom: c.EffectiveFrom, EffectiveTo: c.EffectiveTo, Blocked: c.Blocked, Unlimited: c.Unlimited,
@@ -198,6 +200,7 @@ func (a *applier) clients(p catalog.Policy, list []*pb.Assignment, prune bool) e
 		commands = append(commands, want)
 	}
 	for i := range commands {
+		warnOfNames(ctx, &p, &commands[i])
 		a.add("assign", p.Name, some(commands[i].Clients), catalog.Call(catalog.OpAssign, commands[i]))
 	}
 	if !prune || len(list) == 0 || p.Number == 0 {

@@ -3,6 +3,7 @@ package limits
 import (
 	"context"
 	"math"
+	"regexp"
 	"strings"
 
 	"google.golang.org/protobuf/types/known/timestamppb"
@@ -259,6 +260,9 @@ func (s *policies) update(ctx context.Context, p catalog.Policy, q *pb.UpdatePol
 	if err := s.checkCrowdingOfUpdate(&old, &p); err != nil {
 		return p, err
 	}
+	if policy.CountsAddresses(&old) && !policy.CountsAddresses(&p) {
+		serve.Warnf(ctx, "policy %s no longer counts by ip, so its assignments to addresses and networks no longer apply", p.Name)
+	}
 	if plant.On(plant.ForgetPolicy) {
 		return p, nil
 	}
@@ -384,6 +388,16 @@ func (s *policies) AssignClients(ctx context.Context, q *pb.AssignClientsRequest
 	return &pb.AssignClientsResponse{Assigned: n}, nil
 }
 
+func spellings(p *catalog.Policy, names []string) (stored []string) {
+	for _, name := range names {
+		stored = append(stored, policy.Spelling(p, name))
+	}
+	return stored
+}
+
+// likeAddresses matches the ways in which people write IPv4 addresses and ranges.
+var likeAddresses = regexp.MustCompile(`^\d+\.[\d.*/ -]+$`)
+
 // warnOfNames warns about an assignment that will not apply to the requests that its author probably means.
 func warnOfNames(ctx context.Context, p *catalog.Policy, a *catalog.Assign) {
 	const clientBits6 = 64 // by which package httplimit identifies IPv6 clients
@@ -399,15 +413,17 @@ func warnOfNames(ctx context.Context, p *catalog.Policy, a *catalog.Assign) {
 			serve.Warnf(ctx, "policy %s does not count by ip, so %q only matches a client_id: use a policy with the scope ip", p.Name, name)
 		case isNetwork && network.Bits() > clientBits6:
 			serve.Warnf(ctx, "the Go middleware sends only the first 64 bits of an IPv6 address, so it will not match %q: name the /64", name)
-		case !isNetwork && isAddress && policy.CountsAddresses(p):
-			serve.Warnf(ctx, "%q is not a valid network, so it only matches a client_id", name)
+		case !isNetwork && (isAddress || likeAddresses.MatchString(name)) && policy.CountsAddresses(p):
+			serve.Warnf(ctx, "%q is not a valid network such as 192.0.2.0/24, so it only matches a client_id", name)
+		case name != catalog.Everyone && strings.Contains(name, "*"):
+			serve.Warnf(ctx, "%q only matches exactly this text: assignments have no patterns, but the resource of a policy has", name)
 		}
 	}
 }
 
 // newAssign returns the command for a request. It returns an error if the overrides are not valid for the policy.
 func (s *policies) newAssign(p catalog.Policy, q *pb.AssignClientsRequest) (a catalog.Assign, err error) {
-	a = catalog.Assign{Policy: q.PolicyId, Clients: q.ClientIds, Priority: q.Priority, Blocked: q.Blocked, Unlimited: q.Unlimited}
+	a = catalog.Assign{Policy: q.PolicyId, Clients: spellings(&p, q.ClientIds), Priority: q.Priority, Blocked: q.Blocked, Unlimited: q.Unlimited}
 	override := q.OverrideRateLimit != nil || q.OverrideBurstCapacity != nil
 	if (a.Blocked && a.Unlimited) || (override && (a.Blocked || a.Unlimited)) {
 		return a, serve.Invalidf("use only one of blocked, unlimited, and an override of rate or burst")
@@ -451,7 +467,11 @@ func (s *policies) UnassignClients(ctx context.Context, q *pb.UnassignClientsReq
 	if err != nil {
 		return nil, err
 	}
-	n, err := commit[uint32](ctx, s, catalog.Call(catalog.OpUnassign, catalog.Assign{Policy: ref, Clients: q.ClientIds, Actor: serve.Actor(ctx)}))
+	p, err := s.get(ctx, q.PolicyId)
+	if err != nil {
+		return nil, err
+	}
+	n, err := commit[uint32](ctx, s, catalog.Call(catalog.OpUnassign, catalog.Assign{Policy: ref, Clients: spellings(&p, q.ClientIds), Actor: serve.Actor(ctx)}))
 	if err != nil {
 		return nil, err
 	}

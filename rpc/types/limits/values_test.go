@@ -142,3 +142,28 @@ func TestAResetOfAClientFindsAllItsCounters(t *testing.T) {
 	}
 	s.want(0, `"client_id":"bob","resource":"/each/1"`)
 }
+
+func TestNoOtherPolicyLiftsABlock(t *testing.T) {
+	for _, more := range []string{`,"priority":1`, `,"resource":"/login"`} {
+		s := newSite(t)
+		s.policy("p", "ip", "")
+		s.assign("p", "203.0.113.0/24", blockedField)
+		s.policy("other", "ip", more)
+		s.assign("other", "*", "")
+		s.want(0, `"ip":"203.0.113.9","resource":"/login"`)
+		s.want(0, `"ip":"203.0.113.9","resource":"/login","policies":["other"]`)
+	}
+}
+
+func TestAllSpellingsOfAnAddressAreOneAssignment(t *testing.T) {
+	s := newSite(t)
+	s.policy("p", "ip", "")
+	s.assign("p", "2001:DB8::1/128", blockedField)
+	s.assign("p", "2001:db8:0::1", unlimitedField)
+	s.want(2, `"ip":"2001:db8::1"`)
+	for _, name := range []string{"192.0.2.*", "192.0.2.1-192.0.2.9", "192.0.002.1", "/admin/*"} {
+		if warnings := s.assign("p", name, blockedField); !strings.Contains(warnings, "only matches") {
+			t.Errorf("%s: got the warnings %s", name, warnings)
+		}
+	}
+}

@@ -54,6 +54,10 @@ func (l *model) deal(m *models.Moment, asked []limits.Limit) *deal {
 			one = &meter{}
 			l.homes[asked[i].Key] = asked[i].Home.Slot
 		}
+		if one.owed > 0 && d.m.Now >= one.gone && len(one.holds) == 0 { // the debt was paid under the earlier rules
+			one = one.clone()
+			one.restart(one.rules.Algorithm)
+		}
 		d.on = append(d.on, one)
 	}
 	return d

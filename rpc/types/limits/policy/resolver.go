@@ -299,6 +299,16 @@ func (r *Resolver) Resolve(matches []Match, q *Request, now func() fsm.Time) ([]
 			matches = append(matches, c.rule.match(q, w, subject, c.assignment, at))
 		}
 	}
+	for i := range own { // a block is not ranked, or another policy of its scope would lift it
+		a := &own[i]
+		rule := x.byNumber[a.Policy]
+		if !a.Blocked || rule == nil || !rule.applies(q, given) || rule.ownOf(own, at) != a {
+			continue
+		}
+		if !slices.ContainsFunc(matches, func(m Match) bool { return m.Policy == rule.policy }) {
+			matches = append(matches, rule.match(q, w, subject, a, at))
+		}
+	}
 	clear(w.candidates) // they would keep an old index in memory
 	return matches, nil
 }

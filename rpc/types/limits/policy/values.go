@@ -32,6 +32,18 @@ func Network(name string) (netip.Prefix, bool) {
 	return n.Masked(), err == nil
 }
 
+// Spelling returns the one name under which a policy stores an address or a network. Other names stay as they are.
+func Spelling(p *catalog.Policy, name string) string {
+	switch network, ok := Network(name); {
+	case !ok || !CountsAddresses(p):
+		return name
+	case network.IsSingleIP():
+		return network.Addr().String()
+	default:
+		return network.String()
+	}
+}
+
 // CountsAddresses reports whether the scope of a policy has the ip.
 func CountsAddresses(p *catalog.Policy) bool { return strings.Contains("+"+p.Scope+"+", "+ip+") }
 
