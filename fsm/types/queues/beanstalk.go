@@ -163,7 +163,7 @@ func beanstalkKickJob(q *queue, t *state.Task, _ *state.BeanstalkChange) error {
 	return err
 }
 
-// beanstalkKick examines up to maxSteps tasks. It skips those whose unique key is taken.
+// beanstalkKick examines up to maxSteps tasks. It skips a task if its unique key is taken or its deadline has passed.
 func beanstalkKick(tx *fsm.Tx, c *state.BeanstalkKick) (*state.BeanstalkKicked, error) {
 	q, err := openQueue(tx, c.Tube)
 	if err != nil {
@@ -182,6 +182,9 @@ func beanstalkKick(tx *fsm.Tx, c *state.BeanstalkKick) (*state.BeanstalkKicked, 
 	}
 	for i := 0; i < len(keys) && r.Kicked < c.Bound; i++ {
 		t, err := q.task(keys[i].ID)
+		if err == nil && q.newRules() && t.ExpiresAt != 0 && t.ExpiresAt <= q.now {
+			continue
+		}
 		if err == nil {
 			err = q.retry(t, byBeanstalk)
 		}

@@ -207,9 +207,21 @@ func (q *queue) checkParents(t *state.Task) error {
 	if !t.Blocked {
 		return nil
 	}
-	d, err := dependencies.Borrow(q.r, idKey(t.Id))
+	d, err := dependencies.Get(q.r, idKey(t.Id))
 	if err != nil {
 		return err
+	}
+	for _, p := range d.Parents { // the notice that a parent was retried may still be under way
+		if !q.newRules() || uint16(p.Id) != q.slot || p.Unknown || !finished(verdict(d, p)) {
+			continue
+		}
+		parent, err := tasks.Borrow(q.r, idKey(p.Id))
+		if err != nil {
+			return err
+		}
+		if unfinished(parent.GetState()) {
+			p.State = state.State_NONE
+		}
 	}
 	if _, reason := obstacle(d); reason != "" {
 		return fsm.Errorf(fsm.Conflict, "cannot retry task %d: %s; retry the dependency, or enqueue a new task", t.Id, reason)

@@ -157,7 +157,7 @@ func (q *queue) examine(job *state.Job, id uint64) error {
 	if alreadyCancelled || alreadyReady {
 		return nil
 	}
-	if request.Action == state.Job_RETRY && q.newRules() && q.endedOnPurpose(task, request.Filter) {
+	if request.Action == state.Job_RETRY && q.newRules() && q.overridesCaller(task, request.Filter) {
 		job.Refused++
 		return nil
 	}
@@ -175,11 +175,12 @@ func (q *queue) examine(job *state.Job, id uint64) error {
 	return nil
 }
 
-// endedOnPurpose reports whether a retry would undo a cancellation or a deadline. A job does that only if its filter has
+// overridesCaller reports whether a retry would undo a cancellation, a deadline or a start time. A job does that only if its filter has
 // that state.
-func (q *queue) endedOnPurpose(t *state.Task, f *state.Filter) bool {
+func (q *queue) overridesCaller(t *state.Task, f *state.Filter) bool {
 	late := t.ExpiresAt != 0 && t.ExpiresAt <= q.now
-	return (late && f.State != state.State_EXPIRED) || (t.State == state.State_CANCELLED && f.State != state.State_CANCELLED)
+	early := (t.State == state.State_SCHEDULED || t.State == state.State_WAITING) && t.RunAt > q.now
+	return (late && f.State != state.State_EXPIRED) || ((early || t.State == state.State_CANCELLED) && f.State != t.State)
 }
 
 // job returns a copy of a job.

@@ -111,6 +111,11 @@ func openLease(tx *fsm.Tx, token *state.Token) (*queue, *state.Task, error) {
 	return q, t, err
 }
 
+// Cancelled returns the error for the completion of a cancelled task.
+func Cancelled(id uint64) error {
+	return fsm.Errorf(fsm.Conflict, "%s: task %d was cancelled", leaseLostPrefix, id)
+}
+
 func complete(tx *fsm.Tx, c *state.Complete) (*state.Outcome, error) {
 	q, t, err := openToken(tx, c.Token)
 	switch {
@@ -118,8 +123,10 @@ func complete(tx *fsm.Tx, c *state.Complete) (*state.Outcome, error) {
 		return nil, err
 	case t.State == state.State_COMPLETED:
 		return &state.Outcome{Id: t.Id, State: t.State, Repeated: !plant.On(plant.CompleteTwice)}, nil
+	case t.State == state.State_CANCELLED && q.held(t) && q.newRules(): // the worker has stopped, so its group can go on
+		return &state.Outcome{Id: t.Id, State: t.State, Late: true}, q.endCancelled(t)
 	case t.State == state.State_CANCELLED:
-		return nil, fsm.Errorf(fsm.Conflict, "%s: task %d was cancelled", leaseLostPrefix, t.Id)
+		return nil, Cancelled(t.Id)
 	case !q.held(t):
 		return nil, LeaseLost(t.Id)
 	}

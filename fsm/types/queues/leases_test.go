@@ -163,6 +163,10 @@ func TestCancelledTaskHoldsItsGroupUntilItsLeaseEnds(t *testing.T) {
 		},
 		"fail":   func(q testQueue, token *state.Token) { q.fail(&state.Fail{Token: token}) },
 		"expiry": func(q testQueue, _ *state.Token) { q.Now += 1000 },
+		"completion": func(q testQueue, token *state.Token) {
+			q.equal("refused", q.complete(token).Late, true)
+			q.equal("state", q.get(token.Id).Task.State, state.State_CANCELLED)
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			q, n := newTestQueue(t), &state.NewTask{Group: "g", UniqueKey: "k"}
@@ -170,7 +174,6 @@ func TestCancelledTaskHoldsItsGroupUntilItsLeaseEnds(t *testing.T) {
 			q.act(OpCancel, token.Id)
 			next := q.add(n)
 			q.equal("cancelled", accepted[state.Extended](q, OpExtend, &state.Extend{Token: token, LeaseMs: day}).Cancelled, true)
-			refusedWith(q, "lease was lost", OpComplete, &state.Complete{Token: token})
 			refusedWith(q, "still running", OpDeleteTask, &state.TaskRef{Id: token.Id})
 			q.lease()
 			end(q, token)

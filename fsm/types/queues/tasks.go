@@ -155,7 +155,8 @@ func outcome(t *state.Task, err error) (*state.Outcome, error) {
 }
 
 func (q *queue) cancel(t *state.Task, by string) error {
-	if finished(t.State) && t.State != state.State_CANCELLED {
+	revivable := q.newRules() && (t.State == state.State_FAILED || t.State == state.State_SKIPPED) // by a retry of its parent
+	if finished(t.State) && t.State != state.State_CANCELLED && !revivable {
 		return fsm.Errorf(fsm.Conflict, "cannot cancel task %d: it is already %s; delete it if no retry must revive it", t.Id, stateName(t.State))
 	}
 	if t.State != state.State_CANCELLED {
@@ -200,6 +201,8 @@ func (q *queue) retry(t *state.Task, by string) error {
 			return err
 		}
 	}
+	keepsStart := q.newRules() && finished(t.State) && t.Fence == 0 && t.RunAt > q.now // it ended before its time came
+	keepsDeadline := q.newRules() && t.State == state.State_RUNNING
 	var err error
 	switch {
 	case leased(t) && q.forced:
@@ -211,13 +214,15 @@ func (q *queue) retry(t *state.Task, by string) error {
 		return err
 	}
 	return q.place(t, change{event: state.Transition_RETRIED, by: by, edit: func() {
-		t.RunAt = q.now
+		if !keepsStart {
+			t.RunAt = q.now
+		}
 		t.Kicks++
 		if finished(t.State) {
 			t.Attempts, t.Disconnects, t.CancelRequested = 0, 0, false
 			q.inheritAgain(t)
 		}
-		if t.ExpiresAt <= q.now {
+		if t.ExpiresAt <= q.now && !keepsDeadline {
 			t.ExpiresAt = 0
 		}
 	}})

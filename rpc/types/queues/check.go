@@ -3,6 +3,7 @@ package queues
 import (
 	"maps"
 	"slices"
+	"time"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	"github.com/holdfastdb/holdfast/fsm/types/queues"
@@ -144,6 +145,8 @@ func newTask(q *pb.NewTask) (*state.NewTask, error) {
 	case t.ExpiresAt != 0 && t.ExpiresInMs != 0:
 		c.Failf("set either expires_at or expires_in, not both")
 	case t.ExpiresInMs != 0 && t.ExpiresInMs <= t.DelayMs, t.ExpiresAt != 0 && t.RunAt != 0 && t.ExpiresAt <= t.RunAt:
+		c.Failf("%s", queues.ExpiresBeforeStart)
+	case t.ExpiresInMs != 0 && t.RunAt >= time.Now().UnixMilli()+t.ExpiresInMs:
 		c.Failf("%s", queues.ExpiresBeforeStart)
 	case t.UniqueWindowMs != 0 && t.UniqueKey == "":
 		c.Failf("unique_window needs a unique_key")

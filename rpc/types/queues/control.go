@@ -131,6 +131,9 @@ func (e *Engine) setPaused(paused bool) func(context.Context, *pb.PauseRequest) 
 		if q.Type != "" && !paused && info.Queue.Paused {
 			serve.Warnf(ctx, "the whole queue %q is still paused: resume it without a type", q.Queue)
 		}
+		if i := slices.IndexFunc(info.Queue.Types, (*state.TaskType).GetPaused); i >= 0 && q.Type == "" && !paused {
+			serve.Warnf(ctx, "the type %q is still paused: resume it by its name", info.Queue.Types[i].Name)
+		}
 		return e.changeQueue(ctx, q.Queue, queues.OpPause, command)
 	}
 }
@@ -232,6 +235,9 @@ func (e *Engine) startJob(impliedAction, impliedState string) func(context.Conte
 		command.By = actor(ctx)
 		if err := e.change(ctx, request, q.Queue, queues.OpStartJob, command, job); err != nil {
 			return nil, err
+		}
+		if job.Total == 0 {
+			serve.Warnf(ctx, "queue %q has no tasks for this job: check its name and the state", q.Queue)
 		}
 		return jobOf(job), nil
 	}

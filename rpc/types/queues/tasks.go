@@ -139,6 +139,9 @@ func (e *Engine) outcomeStep(id uint64, op uint8, command proto.Message) (serve.
 		if err := decode(d, r); err != nil {
 			return nil, err
 		}
+		if r.Late && r.State == state.State_CANCELLED {
+			return nil, classify(queues.Cancelled(id))
+		}
 		if r.Late {
 			return nil, classify(queues.LeaseLost(id))
 		}

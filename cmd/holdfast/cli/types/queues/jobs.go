@@ -86,7 +86,7 @@ func startsJob(c *cli.CLI, request *pb.JobRequest, cmd *cobra.Command) *cobra.Co
 				job, err = follow(cmd.Context(), c, cl, job) // without the deadline of a single call
 			}
 			if job.Refused > 0 {
-				c.Warnf("%d matching tasks were left as they are, for example because they are running, past their deadline or cancelled", job.Refused)
+				c.Warnf("%d matching tasks were left as they are, for example because they are running, not due yet, past their deadline or finished; queue retry or queue cancel of one says why", job.Refused)
 			}
 			return errors.Join(err, c.Print(job, jobTable(job)))
 		})
