@@ -264,7 +264,10 @@ type StoredExperiment struct {
 	// A random id for the rows in shards. A restart changes it.
 	Run uint64 `protobuf:"fixed64,2,opt,name=run,proto3" json:"run,omitempty"`
 	// Shards may have dropped the run.
-	Discarded     bool `protobuf:"varint,3,opt,name=discarded,proto3" json:"discarded,omitempty"`
+	Discarded bool `protobuf:"varint,3,opt,name=discarded,proto3" json:"discarded,omitempty"`
+	// The weights of the flag when the experiment was started, and when it was stopped.
+	FirstWeights  []*VariantWeight `protobuf:"bytes,4,rep,name=first_weights,json=firstWeights,proto3" json:"first_weights,omitempty"`
+	LastWeights   []*VariantWeight `protobuf:"bytes,5,rep,name=last_weights,json=lastWeights,proto3" json:"last_weights,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -320,6 +323,72 @@ func (x *StoredExperiment) GetDiscarded() bool {
 	return false
 }
 
+func (x *StoredExperiment) GetFirstWeights() []*VariantWeight {
+	if x != nil {
+		return x.FirstWeights
+	}
+	return nil
+}
+
+func (x *StoredExperiment) GetLastWeights() []*VariantWeight {
+	if x != nil {
+		return x.LastWeights
+	}
+	return nil
+}
+
+type VariantWeight struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Variant       string                 `protobuf:"bytes,1,opt,name=variant,proto3" json:"variant,omitempty"`
+	Weight        float64                `protobuf:"fixed64,2,opt,name=weight,proto3" json:"weight,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *VariantWeight) Reset() {
+	*x = VariantWeight{}
+	mi := &file_holdfast_flags_v1_usage_state_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *VariantWeight) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*VariantWeight) ProtoMessage() {}
+
+func (x *VariantWeight) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_flags_v1_usage_state_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use VariantWeight.ProtoReflect.Descriptor instead.
+func (*VariantWeight) Descriptor() ([]byte, []int) {
+	return file_holdfast_flags_v1_usage_state_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *VariantWeight) GetVariant() string {
+	if x != nil {
+		return x.Variant
+	}
+	return ""
+}
+
+func (x *VariantWeight) GetWeight() float64 {
+	if x != nil {
+		return x.Weight
+	}
+	return 0
+}
+
 type ExperimentRun struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Run           uint64                 `protobuf:"fixed64,1,opt,name=run,proto3" json:"run,omitempty"`
@@ -329,7 +398,7 @@ type ExperimentRun struct {
 
 func (x *ExperimentRun) Reset() {
 	*x = ExperimentRun{}
-	mi := &file_holdfast_flags_v1_usage_state_proto_msgTypes[5]
+	mi := &file_holdfast_flags_v1_usage_state_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -341,7 +410,7 @@ func (x *ExperimentRun) String() string {
 func (*ExperimentRun) ProtoMessage() {}
 
 func (x *ExperimentRun) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_usage_state_proto_msgTypes[5]
+	mi := &file_holdfast_flags_v1_usage_state_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -354,7 +423,7 @@ func (x *ExperimentRun) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExperimentRun.ProtoReflect.Descriptor instead.
 func (*ExperimentRun) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_usage_state_proto_rawDescGZIP(), []int{5}
+	return file_holdfast_flags_v1_usage_state_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ExperimentRun) GetRun() uint64 {
@@ -381,7 +450,7 @@ type UnitEvent struct {
 
 func (x *UnitEvent) Reset() {
 	*x = UnitEvent{}
-	mi := &file_holdfast_flags_v1_usage_state_proto_msgTypes[6]
+	mi := &file_holdfast_flags_v1_usage_state_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -393,7 +462,7 @@ func (x *UnitEvent) String() string {
 func (*UnitEvent) ProtoMessage() {}
 
 func (x *UnitEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_usage_state_proto_msgTypes[6]
+	mi := &file_holdfast_flags_v1_usage_state_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -406,7 +475,7 @@ func (x *UnitEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnitEvent.ProtoReflect.Descriptor instead.
 func (*UnitEvent) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_usage_state_proto_rawDescGZIP(), []int{6}
+	return file_holdfast_flags_v1_usage_state_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *UnitEvent) GetRun() uint64 {
@@ -460,7 +529,7 @@ type UnitRow struct {
 
 func (x *UnitRow) Reset() {
 	*x = UnitRow{}
-	mi := &file_holdfast_flags_v1_usage_state_proto_msgTypes[7]
+	mi := &file_holdfast_flags_v1_usage_state_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -472,7 +541,7 @@ func (x *UnitRow) String() string {
 func (*UnitRow) ProtoMessage() {}
 
 func (x *UnitRow) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_usage_state_proto_msgTypes[7]
+	mi := &file_holdfast_flags_v1_usage_state_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -485,7 +554,7 @@ func (x *UnitRow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnitRow.ProtoReflect.Descriptor instead.
 func (*UnitRow) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_usage_state_proto_rawDescGZIP(), []int{7}
+	return file_holdfast_flags_v1_usage_state_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *UnitRow) GetArm() uint32 {
@@ -539,7 +608,7 @@ type RunRow struct {
 
 func (x *RunRow) Reset() {
 	*x = RunRow{}
-	mi := &file_holdfast_flags_v1_usage_state_proto_msgTypes[8]
+	mi := &file_holdfast_flags_v1_usage_state_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -551,7 +620,7 @@ func (x *RunRow) String() string {
 func (*RunRow) ProtoMessage() {}
 
 func (x *RunRow) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_usage_state_proto_msgTypes[8]
+	mi := &file_holdfast_flags_v1_usage_state_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -564,7 +633,7 @@ func (x *RunRow) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RunRow.ProtoReflect.Descriptor instead.
 func (*RunRow) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_usage_state_proto_rawDescGZIP(), []int{8}
+	return file_holdfast_flags_v1_usage_state_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *RunRow) GetArms() []*Arm {
@@ -614,7 +683,7 @@ type Arm struct {
 
 func (x *Arm) Reset() {
 	*x = Arm{}
-	mi := &file_holdfast_flags_v1_usage_state_proto_msgTypes[9]
+	mi := &file_holdfast_flags_v1_usage_state_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -626,7 +695,7 @@ func (x *Arm) String() string {
 func (*Arm) ProtoMessage() {}
 
 func (x *Arm) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_flags_v1_usage_state_proto_msgTypes[9]
+	mi := &file_holdfast_flags_v1_usage_state_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -639,7 +708,7 @@ func (x *Arm) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Arm.ProtoReflect.Descriptor instead.
 func (*Arm) Descriptor() ([]byte, []int) {
-	return file_holdfast_flags_v1_usage_state_proto_rawDescGZIP(), []int{9}
+	return file_holdfast_flags_v1_usage_state_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Arm) GetVariant() string {
@@ -683,13 +752,18 @@ const file_holdfast_flags_v1_usage_state_proto_rawDesc = "" +
 	"\x05brief\x18\x04 \x01(\bR\x05brief\"S\n" +
 	"\tUsageRows\x12/\n" +
 	"\x04rows\x18\x01 \x03(\v2\x1b.holdfast.flags.v1.UsageRowR\x04rows\x12\x15\n" +
-	"\x06now_ms\x18\x02 \x01(\x03R\x05nowMs\"\x81\x01\n" +
+	"\x06now_ms\x18\x02 \x01(\x03R\x05nowMs\"\x8d\x02\n" +
 	"\x10StoredExperiment\x12=\n" +
 	"\n" +
 	"experiment\x18\x01 \x01(\v2\x1d.holdfast.flags.v1.ExperimentR\n" +
 	"experiment\x12\x10\n" +
 	"\x03run\x18\x02 \x01(\x06R\x03run\x12\x1c\n" +
-	"\tdiscarded\x18\x03 \x01(\bR\tdiscarded\"!\n" +
+	"\tdiscarded\x18\x03 \x01(\bR\tdiscarded\x12E\n" +
+	"\rfirst_weights\x18\x04 \x03(\v2 .holdfast.flags.v1.VariantWeightR\ffirstWeights\x12C\n" +
+	"\flast_weights\x18\x05 \x03(\v2 .holdfast.flags.v1.VariantWeightR\vlastWeights\"A\n" +
+	"\rVariantWeight\x12\x18\n" +
+	"\avariant\x18\x01 \x01(\tR\avariant\x12\x16\n" +
+	"\x06weight\x18\x02 \x01(\x01R\x06weight\"!\n" +
 	"\rExperimentRun\x12\x10\n" +
 	"\x03run\x18\x01 \x01(\x06R\x03run\"\x85\x01\n" +
 	"\tUnitEvent\x12\x10\n" +
@@ -734,30 +808,33 @@ func file_holdfast_flags_v1_usage_state_proto_rawDescGZIP() []byte {
 	return file_holdfast_flags_v1_usage_state_proto_rawDescData
 }
 
-var file_holdfast_flags_v1_usage_state_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
+var file_holdfast_flags_v1_usage_state_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
 var file_holdfast_flags_v1_usage_state_proto_goTypes = []any{
 	(*UsageRow)(nil),         // 0: holdfast.flags.v1.UsageRow
 	(*VariantDays)(nil),      // 1: holdfast.flags.v1.VariantDays
 	(*UsageQuery)(nil),       // 2: holdfast.flags.v1.UsageQuery
 	(*UsageRows)(nil),        // 3: holdfast.flags.v1.UsageRows
 	(*StoredExperiment)(nil), // 4: holdfast.flags.v1.StoredExperiment
-	(*ExperimentRun)(nil),    // 5: holdfast.flags.v1.ExperimentRun
-	(*UnitEvent)(nil),        // 6: holdfast.flags.v1.UnitEvent
-	(*UnitRow)(nil),          // 7: holdfast.flags.v1.UnitRow
-	(*RunRow)(nil),           // 8: holdfast.flags.v1.RunRow
-	(*Arm)(nil),              // 9: holdfast.flags.v1.Arm
-	(*Experiment)(nil),       // 10: holdfast.flags.v1.Experiment
+	(*VariantWeight)(nil),    // 5: holdfast.flags.v1.VariantWeight
+	(*ExperimentRun)(nil),    // 6: holdfast.flags.v1.ExperimentRun
+	(*UnitEvent)(nil),        // 7: holdfast.flags.v1.UnitEvent
+	(*UnitRow)(nil),          // 8: holdfast.flags.v1.UnitRow
+	(*RunRow)(nil),           // 9: holdfast.flags.v1.RunRow
+	(*Arm)(nil),              // 10: holdfast.flags.v1.Arm
+	(*Experiment)(nil),       // 11: holdfast.flags.v1.Experiment
 }
 var file_holdfast_flags_v1_usage_state_proto_depIdxs = []int32{
 	1,  // 0: holdfast.flags.v1.UsageRow.variants:type_name -> holdfast.flags.v1.VariantDays
 	0,  // 1: holdfast.flags.v1.UsageRows.rows:type_name -> holdfast.flags.v1.UsageRow
-	10, // 2: holdfast.flags.v1.StoredExperiment.experiment:type_name -> holdfast.flags.v1.Experiment
-	9,  // 3: holdfast.flags.v1.RunRow.arms:type_name -> holdfast.flags.v1.Arm
-	4,  // [4:4] is the sub-list for method output_type
-	4,  // [4:4] is the sub-list for method input_type
-	4,  // [4:4] is the sub-list for extension type_name
-	4,  // [4:4] is the sub-list for extension extendee
-	0,  // [0:4] is the sub-list for field type_name
+	11, // 2: holdfast.flags.v1.StoredExperiment.experiment:type_name -> holdfast.flags.v1.Experiment
+	5,  // 3: holdfast.flags.v1.StoredExperiment.first_weights:type_name -> holdfast.flags.v1.VariantWeight
+	5,  // 4: holdfast.flags.v1.StoredExperiment.last_weights:type_name -> holdfast.flags.v1.VariantWeight
+	10, // 5: holdfast.flags.v1.RunRow.arms:type_name -> holdfast.flags.v1.Arm
+	6,  // [6:6] is the sub-list for method output_type
+	6,  // [6:6] is the sub-list for method input_type
+	6,  // [6:6] is the sub-list for extension type_name
+	6,  // [6:6] is the sub-list for extension extendee
+	0,  // [0:6] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_flags_v1_usage_state_proto_init() }
@@ -766,15 +843,15 @@ func file_holdfast_flags_v1_usage_state_proto_init() {
 		return
 	}
 	file_holdfast_flags_v1_usage_proto_init()
-	file_holdfast_flags_v1_usage_state_proto_msgTypes[6].OneofWrappers = []any{}
 	file_holdfast_flags_v1_usage_state_proto_msgTypes[7].OneofWrappers = []any{}
+	file_holdfast_flags_v1_usage_state_proto_msgTypes[8].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_flags_v1_usage_state_proto_rawDesc), len(file_holdfast_flags_v1_usage_state_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   10,
+			NumMessages:   11,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

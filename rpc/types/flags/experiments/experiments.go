@@ -114,7 +114,7 @@ func (s *Service) start(ctx context.Context, q *pb.StartExperimentRequest) (*pb.
 		return nil, err
 	}
 	e := &pb.Experiment{Key: q.Key, Control: q.Control, Metrics: slices.Compact(slices.Sorted(slices.Values(q.Metrics))), StartedAt: timestamppb.New(s.flags.Now())}
-	run := rand.Uint64()
+	run, weights := rand.Uint64(), weightList(set.Get(eval.Name{Kind: eval.Flag, Key: q.Key}), e)
 	old, found := s.settings.Get(nameOf(id, q.Key))
 	switch {
 	case !found:
@@ -129,8 +129,9 @@ func (s *Service) start(ctx context.Context, q *pb.StartExperimentRequest) (*pb.
 		return nil, fsm.Errorf(fsm.Conflict, "the experiment has the metrics %s: restart it to change them", strings.Join(old.Value.Experiment.Metrics, ", "))
 	default:
 		run, e.StartedAt = old.Value.Run, old.Value.Experiment.StartedAt
+		weights = old.Value.FirstWeights
 	}
-	_, err = s.settings.Put(ctx, nameOf(id, q.Key), &pb.StoredExperiment{Experiment: e, Run: run}, old.Revision)
+	_, err = s.settings.Put(ctx, nameOf(id, q.Key), &pb.StoredExperiment{Experiment: e, Run: run, FirstWeights: weights}, old.Revision)
 	return e, err
 }
 
@@ -142,11 +143,15 @@ func (s *Service) stopped(e setting) *pb.StoredExperiment {
 }
 
 func (s *Service) stop(ctx context.Context, q *pb.ExperimentRequest) (*pb.Experiment, error) {
-	e, _, err := s.find(q.Project, q.Env, q.Key)
+	e, set, err := s.find(q.Project, q.Env, q.Key)
 	if err != nil {
 		return nil, err
 	}
-	e, err = s.settings.Put(ctx, e.Name, s.stopped(e), e.Revision)
+	next := s.stopped(e)
+	if e.Value.Experiment.StoppedAt == nil {
+		next.LastWeights = weightList(set.Get(eval.Name{Kind: eval.Flag, Key: q.Key}), next.Experiment)
+	}
+	e, err = s.settings.Put(ctx, e.Name, next, e.Revision)
 	return e.Value.GetExperiment(), err
 }
 

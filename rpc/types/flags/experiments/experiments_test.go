@@ -171,3 +171,33 @@ func TestThereIsNoVerdictIfTheExposuresDoNotFitTheWeights(t *testing.T) {
 		}
 	}
 }
+
+func TestLaterWeightsDoNotChangeWhatTheExposuresMustFit(t *testing.T) {
+	for _, stop := range []bool{false, true} {
+		c := start(t)
+		api := pb.NewExperimentsClient(c.Conn)
+		split := func(on int) {
+			c.REST("PUT", "/api/v1/flags/p/f", fmt.Sprintf(`{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"off",
+				"targeting":{"fractional":[["on",%d],["off",%d]]}}`, on, 100-on))
+		}
+		split(50)
+		if _, err := api.StartExperiment(t.Context(), &pb.StartExperimentRequest{Project: "p", Key: "f", Control: "off", Metrics: []string{"paid"}, Restart: true}); err != nil {
+			t.Fatal(err)
+		}
+		for i := range 100 {
+			c.expose(fmt.Sprint(i), []string{"on", "off"}[i%2], true)
+		}
+		if stop {
+			c.REST("POST", "/api/v1/experiments/p/f/stop", "")
+			split(90)
+		} else {
+			split(100)
+			for i := range 100 {
+				c.expose(fmt.Sprint("late", i), "on", true)
+			}
+		}
+		if r, err := api.GetResults(t.Context(), &pb.ResultsRequest{Project: "p", Key: "f"}); r.GetSampleRatioMismatch() == stop {
+			t.Errorf("stopped %t: got %v, %v, want a mismatch only if exposures went on", stop, r, err)
+		}
+	}
+}

@@ -1,7 +1,10 @@
 package experiments
 
 import (
+	"cmp"
 	"encoding/json"
+	"maps"
+	"slices"
 	"time"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/flags"
@@ -13,20 +16,34 @@ import (
 // mismatchBelow is the usual threshold. It is low because results are looked at many times.
 const mismatchBelow = 0.001
 
-// checkSampleRatio compares the exposures with the weights of the flag, which may be nil.
-func checkSampleRatio(r *pb.ExperimentResults, flag *eval.Item, arms map[string]*arm) {
-	var units, weights []float64
-	for variant, weight := range weightsOf(flag, r.Experiment) {
-		if weight > 0 {
-			units, weights = append(units, 0), append(weights, weight)
-			if a := arms[variant]; a != nil {
-				units[len(units)-1] = float64(a.exposures)
-			}
+// checkSampleRatio compares the exposures with the weights that the flag had at the start and at the end, and uses the better
+// fit. So it does not matter whether the split was set up before or after the start. flag may be nil.
+func checkSampleRatio(r *pb.ExperimentResults, e *pb.StoredExperiment, flag *eval.Item, arms map[string]*arm) {
+	last := e.LastWeights
+	if e.Experiment.StoppedAt == nil {
+		last = weightList(flag, e.Experiment)
+	}
+	for _, list := range [][]*pb.VariantWeight{e.FirstWeights, last} {
+		var units, weights []float64
+		for _, w := range list {
+			units = append(units, float64(cmp.Or(arms[w.Variant], &arm{}).exposures))
+			weights = append(weights, w.Weight)
+		}
+		if p, valid := abtest.RatioTest(units, weights); valid && p >= r.GetSampleRatioPValue() {
+			r.SampleRatioPValue, r.SampleRatioMismatch = &p, p < mismatchBelow
 		}
 	}
-	if p, valid := abtest.RatioTest(units, weights); valid {
-		r.SampleRatioPValue, r.SampleRatioMismatch = &p, p < mismatchBelow
+}
+
+// weightList returns the weights above 0, ordered by variant.
+func weightList(flag *eval.Item, e *pb.Experiment) (list []*pb.VariantWeight) {
+	weights := weightsOf(flag, e)
+	for _, variant := range slices.Sorted(maps.Keys(weights)) {
+		if weights[variant] > 0 {
+			list = append(list, &pb.VariantWeight{Variant: variant, Weight: weights[variant]})
+		}
 	}
+	return list
 }
 
 // weightsOf returns the weights of the variants, if the flag has exactly one split and its weights are constant.

@@ -39,7 +39,7 @@ func (s *Service) results(ctx context.Context, q *pb.ResultsRequest) (*pb.Experi
 		return nil, err
 	}
 	r := &pb.ExperimentResults{Experiment: e.Value.Experiment, Confidence: confidence, Crossovers: crossovers}
-	checkSampleRatio(r, set.Get(eval.Name{Kind: eval.Flag, Key: q.Key}), arms)
+	checkSampleRatio(r, e.Value, set.Get(eval.Name{Kind: eval.Flag, Key: q.Key}), arms)
 	control := arms[r.Experiment.Control]
 	for i, metric := range r.Experiment.Metrics {
 		for _, variant := range slices.Sorted(maps.Keys(arms)) {

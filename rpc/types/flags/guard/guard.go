@@ -108,8 +108,6 @@ func (g Guard) handle(ctx context.Context, q *pb.GetRequest, a alert, kill bool)
 		return none("no alert is firing")
 	case flag.KilledVariant != "":
 		return none("the flag is killed")
-	case !kill && isRollback(release.GetAction()):
-		return none("the flag is already rolled back")
 	case !a.since.IsZero() && slices.ContainsFunc(history, handled):
 		return none("the alert was already handled")
 	}
@@ -118,8 +116,11 @@ func (g Guard) handle(ctx context.Context, q *pb.GetRequest, a alert, kill bool)
 		switch duringAlert := !a.since.IsZero() && release.At.AsTime().After(a.since); {
 		case err != nil:
 			return outcome{}, err
+		case isRollback(release.Action) && !v.releasedAnyway(release), v.restored:
+			return none("the flag is already rolled back")
 		case v.offForAll:
 			return none("the flag is off for all callers")
+		case isRollback(release.Action), v.idle: // there is nothing to go back to
 		case duringAlert && v.narrowed:
 			return none("the flag was changed after the alert began")
 		case !duringAlert && v.widened:
@@ -132,6 +133,9 @@ func (g Guard) handle(ctx context.Context, q *pb.GetRequest, a alert, kill bool)
 		}
 	}
 	item, err := g.flags.Kill(ctx, &pb.KillRequest{Project: q.Project, Env: q.Env, Key: q.Key, Revision: &flag.Revision, Reason: a.reason()}, action)
+	if serve.CodeOf(err) == fsm.Invalid {
+		err = serve.Invalidf("the guard can only kill a flag that has an offVariant: %v", err)
+	}
 	return outcome{"kill", a.reason(), item.GetRevision()}, err
 }
 
@@ -141,6 +145,17 @@ type comparison struct {
 	// widened means that the release has switched the feature off for no caller, so undoing it switches it on for none.
 	// narrowed is the reverse. A flag without an off variant has both.
 	widened, narrowed bool
+	// idle means that the release has changed nothing for any caller.
+	idle bool
+	// usesChanged means that a segment or a prerequisite has changed since the release.
+	usesChanged bool
+	// restored means that the release of a flag without an off variant has undone the one before it.
+	restored bool
+}
+
+// releasedAnyway reports whether the feature has reached more callers by a rollback, or may have done so since.
+func (v comparison) releasedAnyway(rollback *pb.Change) bool {
+	return v.usesChanged || (rollback.Action != action && v.widened && !v.narrowed)
 }
 
 func (g Guard) compare(ctx context.Context, q *pb.GetRequest, flag *pb.Item, release *pb.Change) (v comparison, _ error) {
@@ -170,16 +185,43 @@ func (g Guard) compare(ctx context.Context, q *pb.GetRequest, flag *pb.Item, rel
 		return v, nil //nolint:nilerr // as above
 	}
 	if off == "" {
-		return comparison{widened: true, narrowed: true}, nil
+		restored, err := g.restores(ctx, q, flag, before)
+		return comparison{widened: true, narrowed: true, restored: restored}, err
 	}
 	for used := range set.Needed(current.Uses()...) {
 		if set.Get(used).Revision >= release.Revision { // that may have been the release
+			v.usesChanged = set.Get(used).Revision > release.Revision
 			return v, nil
 		}
 	}
 	servedBefore := reachOf(earlier, off, now)
 	v.widened, v.narrowed = within(servedBefore, served), within(served, servedBefore)
+	v.idle = v.widened && v.narrowed && len(features(off, current, earlier)) == 1
 	return v, nil
+}
+
+// restores reports whether a flag has the definition that it had before an earlier one.
+func (g Guard) restores(ctx context.Context, q *pb.GetRequest, flag, earlier *pb.Item) (bool, error) {
+	if earlier.Revision == 1 {
+		return false, nil
+	}
+	older, err := g.flags.Get(ctx, &pb.GetRequest{Project: q.Project, Env: q.Env, Key: q.Key, AtRevision: earlier.Revision - 1}, eval.Flag)
+	if serve.CodeOf(err) == fsm.NotFound {
+		return false, nil
+	}
+	return older.GetDefinition() == flag.Definition, err
+}
+
+// features returns the values other than off that some definitions have.
+func features(off string, definitions ...*eval.Item) map[string]bool {
+	values := make(map[string]bool)
+	for _, d := range definitions {
+		for _, variant := range d.Variants() {
+			values[d.ValueOf(variant)] = true
+		}
+	}
+	delete(values, off)
+	return values
 }
 
 // history returns the newest changes, back to the last release and to since, if that is set.

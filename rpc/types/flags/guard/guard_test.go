@@ -201,3 +201,44 @@ func TestAChangeDuringAnAlertIsKeptOnlyIfItNarrows(t *testing.T) {
 		})
 	}
 }
+
+const onOff = `{"state":"ENABLED","variants":{"on":true,"off":false},`
+
+func TestAChangeWithoutEffectIsNotWhatTheGuardUndoes(t *testing.T) {
+	run(t, func(c cluster) {
+		c.write(path, onOff+`"defaultVariant":"on"}`)
+		c.write(path, onOff+`"defaultVariant":"on","offVariant":"off"}`)
+		c.alert("", "", "kill", "")
+	})
+}
+
+func TestARevertThatReleasesTheFeatureStaysGuarded(t *testing.T) {
+	run(t, func(c cluster) {
+		c.write(path, onOff+`"defaultVariant":"on"}`)
+		c.write(path, onOff+`"defaultVariant":"off"}`)
+		c.post("/revert", `{}`)
+		time.Sleep(time.Second)
+		c.alert("", firing("Errors"), "kill", "")
+	})
+}
+
+func TestASegmentThatGrowsAfterARollbackIsARelease(t *testing.T) {
+	run(t, func(c cluster) {
+		c.write("/api/v1/segments/p/s", `{"keys":["ann"]}`)
+		c.write(path, onOff+`"defaultVariant":"off","targeting":{"if":[{"$ref":"s"},"on"]}}`)
+		c.write(path, onOff+`"defaultVariant":"on"}`)
+		c.alert("", "", "revert", "$ref")
+		c.alert("", "", "none", "$ref")
+		c.write("/api/v1/segments/p/s", `{"keys":["ann","bob"]}`)
+		c.alert("", "", "kill", "$ref")
+	})
+}
+
+func TestAFixByHandIsNotUndoneWithoutAnOffVariant(t *testing.T) {
+	run(t, func(c cluster) {
+		for _, variant := range []string{"old", "new", "old"} {
+			c.write(path, `{"state":"ENABLED","variants":{"old":"v1","new":"v2"},"defaultVariant":"`+variant+`"}`)
+		}
+		c.alert("", "", "none", `"defaultVariant":"old"`)
+	})
+}

@@ -21,9 +21,15 @@ func (d *draft) warnOfEffects(next *eval.Set) {
 		if item.Killed != "" {
 			killed = append(killed, item.Name)
 		}
+		for _, doubt := range item.Doubts() {
+			d.warnf("%s: %s", item.Name, doubt)
+		}
 	}
 	if len(killed) > 0 {
 		d.warnf("callers get no new definition until the kill is lifted: %s", enumerate(killed))
+	}
+	if from, to := splitOf(d.base), splitOf(next); itemsOf(d.base) > 0 && cmp.Or(from, eval.CurrentSplit) != cmp.Or(to, eval.CurrentSplit) {
+		d.warnf("the split of %s changes to %s, which can move many callers to other variants", d.commit.Set, to)
 	}
 	keys := d.affected()
 	for i := range keys {
@@ -46,6 +52,9 @@ func (d *draft) warnOfEffects(next *eval.Set) {
 func (d *draft) warnOfDifferences(source *eval.Set, from ID, flag *eval.Item) {
 	if itemsOf(d.base) == 0 {
 		d.warnf("this creates the environment %s; if its name is a mistake, delete that set", d.commit.Set)
+	}
+	if here, there := cmp.Or(splitOf(d.base), eval.CurrentSplit), cmp.Or(splitOf(source), eval.CurrentSplit); here != there && itemsOf(d.base) > 0 {
+		d.warnf("%s has the split %s and %s has %s, so the same caller can get different variants", from, there, d.commit.Set, here)
 	}
 	differing := slices.SortedFunc(maps.Keys(source.Needed(flag.Uses()...)), func(a, b eval.Name) int { return cmp.Compare(storedName(a), storedName(b)) })
 	differing = slices.DeleteFunc(differing, func(name eval.Name) bool {

@@ -103,6 +103,14 @@ func (s *Store) Switch(ctx context.Context, q *pb.SwitchRequest, value bool) (*p
 		}
 		hasValue := func(variant string) bool { return item.ValueOf(variant) == strconv.FormatBool(value) }
 		variant := slices.IndexFunc(item.Variants(), hasValue)
+		for i, name := range item.Variants() { // other flags may require the variant that it serves now
+			if hasValue(name) && string(fields["defaultVariant"]) == jsonvalue.Format(name) {
+				variant = i
+			}
+		}
+		if fields["prerequisites"] != nil && !hasValue(item.OffVariant()) {
+			d.warnf("%s has prerequisites: callers that do not meet them do not get %t", name, value)
+		}
 		switch {
 		case item.Killed != "" && !hasValue(item.Killed):
 			return fsm.Errorf(fsm.Conflict, "%s is killed; end that with kill --lift", name)
@@ -289,6 +297,9 @@ func (s *Store) Apply(ctx context.Context, q *pb.ApplyRequest) (*pb.WriteRespons
 		for _, item := range items {
 			if item.Kind != eval.Settings {
 				d.put(item, "", item.Killed)
+			}
+			if old := d.base.Get(item.Name); old != nil && old.Killed == "" && item.Killed != "" {
+				d.warnf("%s is killed in the file, but not in %s, and a file does not change that: use kill", item.Name, id)
 			}
 		}
 		if q.Prune {

@@ -2,21 +2,25 @@ package logic
 
 import (
 	"cmp"
+	"strings"
 	"time"
 )
 
-// ParseTime returns the instant that a value names, if it is a time in RFC 3339 or a date. A date begins in UTC.
+// ParseTime returns the instant that a value names, if it is a time in ISO 8601 or a date. Without a zone, it is in UTC.
 func ParseTime(v any) (time.Time, bool) {
 	s, _ := v.(string)
 	if len(s) < len(time.DateOnly) || len(s) > len(time.RFC3339Nano) || s[4] != '-' || s[7] != '-' { // fast for other strings
 		return time.Time{}, false
 	}
-	layout := time.RFC3339
-	if len(s) == len(time.DateOnly) {
-		layout = time.DateOnly
+	if len(s) > len(time.DateOnly) && s[len(time.DateOnly)] == ' ' { // as SQL and Python write it
+		s = strings.Replace(s, " ", "T", 1)
 	}
-	t, err := time.ParseInLocation(layout, s, time.UTC)
-	return t, err == nil
+	for _, layout := range [...]string{time.RFC3339, time.DateOnly, "2006-01-02T15:04:05Z0700", "2006-01-02T15:04:05Z07", "2006-01-02T15:04:05"} {
+		if t, err := time.ParseInLocation(layout, s, time.UTC); err == nil {
+			return t, true
+		}
+	}
+	return time.Time{}, false
 }
 
 // UnixSeconds returns a time as the number with which rules compare it.
