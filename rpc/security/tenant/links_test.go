@@ -47,6 +47,9 @@ func TestAnImportCannotDoWhatOnlyAnAdminOfAllLinksMay(t *testing.T) {
 		shop.want(403, newLink+takenDown)
 		shop.want(200, `POST links:batch {"links":[{"long_url":"https://example.org/",`+takenDown+`]}`, "PERMISSION_DENIED")
 		root.want(200, newLink+takenDown)
+		const likePasted = `"user_id":"shop/a","alias":"other.","imported":{}}`
+		shop.want(403, newLink+likePasted)
+		root.want(200, newLink+likePasted)
 		root.want(400, newLink+`"imported":{"created_at":"2100-01-01T00:00:00Z"}}`, "future")
 	})
 }

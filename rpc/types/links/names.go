@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"slices"
 
+	"github.com/holdfastdb/holdfast/rpc/types/links/target"
+
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
@@ -21,9 +23,11 @@ func (s *service) createNames(q *pb.CreateRequest) []string {
 	return tenant.Given(ownerName(q.GetUserId()), s.domains.GrantName(q.GetDomain()))
 }
 
-// allowImported returns a denial if a new link would be taken down, and the caller may not take links down.
+// allowImported returns a denial if only an admin of all links may import a link: it is taken down, or its code is how
+// another code may look in a pasted text, so it could capture the visitors of that link.
 func allowImported(p *access.Principal, q *pb.CreateRequest) error {
-	if q.Imported.GetTakedownReason() != "" && shards.KeepTakenDown(p) {
+	reserved := q.Imported.GetTakedownReason() != "" || (q.Imported != nil && target.EndsClinging(q.Alias))
+	if reserved && shards.KeepTakenDown(p) {
 		return serve.Deny(p, access.Admin, access.Links, "*")
 	}
 	return nil

@@ -54,6 +54,12 @@ func (ds *Domains) put(ctx context.Context, d *pb.Domain, revision uint64) (*pb.
 	s, err := ds.settings.Put(ctx, d.Name, d, revision)
 	if err == nil && d.Verified && d.BaseUrl != before.GetBaseUrl() {
 		ds.serves(ctx, d)
+		own := tenant.From(ctx, access.Read, access.Links)
+		for _, other := range ds.settings.All() {
+			if own.Has(other.Name) && (Serves(d, other.Value.RootUrl) || Serves(d, other.Value.NotFoundUrl)) {
+				serve.Warnf(ctx, "root_url or not_found_url of %s leads to %s, and is no longer used", other.Name, d.BaseUrl)
+			}
+		}
 	}
 	return s.Value, err
 }

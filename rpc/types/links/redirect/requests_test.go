@@ -41,6 +41,7 @@ func TestPunctuationAfterACodeIsDroppedOnlyOnAMiss(t *testing.T) {
 		s.expect("GET /docs-", 404, "")
 		s.create("docs.", `"imported": {}, "active": false`)
 		s.expect("GET /docs.", 410, "")
+		s.expect("GET /docs.)", 410, "")
 	})
 }
 
@@ -49,6 +50,7 @@ func TestOnlyTargetsBelowTheBaseURLLeadBack(t *testing.T) {
 		s.api("POST", "link-domains", `{"name": "shop.example", "base_url": "https://shop.example/go", "root_url": "https://shop.example/"}`, 200)
 		s.create("docs", `"domain": "shop.example"`)
 		s.expect("GET https://shop.example/docs", 302, shop)
+		s.expect("GET https://shop.example/go/docs", 302, shop)
 		for path, want := range map[string]int{"gone": 200, "?go/": 200, "go": 400, "go/docs": 400, "go?a": 400, "%67o/docs": 400, "/go/docs": 400} {
 			s.api("POST", "links", `{"long_url": "`+shop+path+`"}`, want)
 		}

@@ -6,7 +6,9 @@ import (
 	"net/netip"
 	"strings"
 	"time"
-	"unicode"
+	"unicode/utf8"
+
+	"github.com/holdfastdb/holdfast/rpc/types/links/target"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/links"
 	"github.com/holdfastdb/holdfast/fsm"
@@ -74,22 +76,36 @@ func (s *Site) Serve(w http.ResponseWriter, r *http.Request, public bool) {
 	if (path == "" || path == "/") && v.leave(v.domain.RootUrl, "root") {
 		return
 	}
+	v.answer(v.findNear(path))
+}
+
+// maxClinging is the number of characters that findNear drops from the end of a path.
+const maxClinging = 4
+
+// findNear returns the link of a path. If there is none, it drops the path of the base URL, which a proxy may have left there,
+// and then one character after the other that may cling to the code.
+func (v *visit) findNear(path string) (*cache.Link, error) {
 	l, err := v.findAt(path)
-	if bare := strings.TrimRightFunc(path, clings); err != nil && bare != path && serve.KindOf(err) == serve.NotFound {
-		l, err = v.findAt(bare)
+	missing := func() bool { return err != nil && serve.KindOf(err) == serve.NotFound }
+	if !missing() {
+		return l, err
 	}
-	v.answer(l, err)
+	if rest, below := strings.CutPrefix(path, v.domain.Folder()); below && rest != path {
+		path = rest
+		l, err = v.findAt(path)
+	}
+	for n := 0; n < maxClinging && missing() && target.EndsClinging(path); n++ {
+		_, size := utf8.DecodeLastRuneInString(path)
+		path = path[:len(path)-size]
+		l, err = v.findAt(path)
+	}
+	return l, err
 }
 
 // findAt returns the link that a path names.
 func (v *visit) findAt(path string) (*cache.Link, error) {
 	v.key.Code, v.preview = strings.CutSuffix(strings.TrimSuffix(path, "/"), "+") // some programs add a slash
 	return v.find()
-}
-
-// clings reports whether a character may belong to the text around a pasted link. Codes can end with _ and -.
-func clings(r rune) bool {
-	return r != '_' && r != '-' && (unicode.In(r, unicode.Punct, unicode.White_Space, unicode.Cf) || r == '>' || r == '`')
 }
 
 // isPrefetch reports whether a browser says that it loads the link in advance.

@@ -111,3 +111,9 @@ func IP(host string) (netip.Addr, bool) {
 	ip, err := netip.ParseAddr(host)
 	return ip, err == nil
 }
+
+// EndsClinging reports whether the last character of a path may belong to the text around a pasted link.
+func EndsClinging(path string) bool {
+	r, _ := utf8.DecodeLastRuneInString(path)
+	return r != '_' && r != '-' && (unicode.In(r, unicode.Punct, unicode.White_Space, unicode.Cf) || r == '>' || r == '`')
+}

@@ -62,7 +62,9 @@ exit code is then 1. Existing links are never changed, so it is safe to import a
 				im.domain = &domain
 			}
 			err = im.run(cmd.Context(), data, c.Progress("importing", 0))
-			if err != nil {
+			if errors.Is(err, client.ErrPermission) {
+				err = cli.WithExitCode(fmt.Errorf("the import stopped at a link whose owner or domain you may not use; --user sets an owner for links without one: %w", err))
+			} else if err != nil {
 				err = cli.WithExitCode(fmt.Errorf("the import stopped, and continues if you run it again: %w", err))
 			}
 			return cmp.Or(err, im.print(c))
@@ -92,9 +94,11 @@ func readFile(name string, r io.Reader) ([]byte, error) {
 
 // importer sends links in batches. Its exported fields are the report.
 type importer struct {
-	links  *links.Links
-	domain *string
-	user   string
+	links   *links.Links
+	domain  *string
+	user    string
+	folders map[string]string                  // of base URLs, by domain
+	planned map[[2]string]*links.CreateRequest // what a dry run would have created, by domain and code
 
 	DryRun         bool       `json:"dry_run"`
 	RandomCodes    int        `json:"random_codes"` // imported links that have no code in the file
@@ -120,6 +124,16 @@ type item struct {
 
 func (im *importer) run(ctx context.Context, data []byte, progress *cli.Progress) error {
 	defer progress.Done()
+	im.folders, im.planned = make(map[string]string), make(map[[2]string]*links.CreateRequest)
+	for d, err := range im.links.Domains().List(ctx) {
+		if err != nil && !errors.Is(err, client.ErrPermission) {
+			return err
+		}
+		if d.GetDefault() {
+			im.folders[""] = d.Folder()
+		}
+		im.folders[d.GetName()] = d.Folder()
+	}
 	var batch []*item
 	size := 0
 	for r := range linkfile.Read(data) {
@@ -130,6 +144,9 @@ func (im *importer) run(ctx context.Context, data []byte, progress *cli.Progress
 		}
 		if r.Err == nil && r.Link != nil {
 			r.Err = im.prepare(r.Link)
+			if r.CodeIsPath {
+				r.Link.Alias = strings.TrimPrefix(r.Link.Alias, im.folders[r.Link.Domain])
+			}
 		}
 		batch, size = append(batch, &item{Record: r}), size+r.Link.SizeVT()
 		if len(batch) == batchLinks || size >= batchBytes {
@@ -166,10 +183,13 @@ func (im *importer) flush(ctx context.Context, batch []*item) error {
 	if err := im.create(ctx, batch); err != nil {
 		return err
 	}
+	if im.DryRun {
+		im.plan(batch)
+	}
 	lookups, ctx := errgroup.WithContext(ctx)
 	lookups.SetLimit(parallelLookups)
 	for _, it := range batch {
-		if it.taken {
+		if it.taken && im.planned[addressOf(it.Link)] == nil {
 			lookups.Go(func() error { return im.compare(ctx, it) })
 		}
 	}
@@ -195,6 +215,30 @@ func (im *importer) flush(ctx context.Context, batch []*item) error {
 	}
 	return nil
 }
+
+func addressOf(l *links.CreateRequest) [2]string { return [2]string{l.Domain, l.Alias} }
+
+// plan compares the links of a dry run with earlier lines, which a real import would have created.
+func (im *importer) plan(batch []*item) {
+	for _, it := range batch {
+		if it.Link.GetAlias() == "" || (!it.created && !it.taken) {
+			continue
+		}
+		first := im.planned[addressOf(it.Link)]
+		if first == nil {
+			if it.created {
+				im.planned[addressOf(it.Link)] = it.Link
+			}
+			continue
+		}
+		it.created, it.taken, it.Err = false, true, nil
+		if first.LongUrl != it.Link.LongUrl || first.UserId != it.Link.UserId || protected(first) != protected(it.Link) {
+			it.Err = errTaken
+		}
+	}
+}
+
+var errTaken = errors.New("the code is taken by a link with another target, owner or password")
 
 // create sends links until each is created or has an error.
 func (im *importer) create(ctx context.Context, batch []*item) error {
@@ -246,12 +290,15 @@ func (im *importer) compare(ctx context.Context, it *item) error {
 		return err
 	}
 	if !sameTarget(old.LongUrl, it.Link.LongUrl) || old.UserId != it.Link.UserId || old.HasPassword != protected(it.Link) {
-		it.Err = errors.New("the code is taken by a link with another target, owner or password")
+		it.Err = errTaken
 		return nil
 	}
 	it.Err = nil
 	if fields := differences(old, it.Link); len(fields) > 0 {
-		it.Warning = "the link is already there and was not changed, but the file differs in " + strings.Join(fields, ", ") + ": use link update"
+		it.Warn("the link is already there and was not changed, but the file differs in " + strings.Join(fields, ", ") + ": use link update")
+	}
+	if old.HasPassword {
+		it.Warn("the link is already there and keeps its password, which cannot be compared with the file")
 	}
 	return nil
 }

@@ -159,5 +159,6 @@ func TestAnImportSaysWhatItLeavesOut(t *testing.T) {
 	says(file, "--dry-run", "nothing was created: 2 imported", warnings...)
 	says(file, "--dry-run=false", "2 imported", warnings...)
 	says("short_code,long_url,active,max_clicks\nhalf,https://example.com/,false,9\n", "--dry-run", "1 already there", "differs in active, max_clicks:")
+	says("short_code,long_url\ntwo,https://example.com/\ntwo,https://example.com/\n", "--dry-run", "1 imported, 1 already there", "")
 	prints(t, "link top --user half --limit 1 -o json", `"short_code": "half"`, `"links": 2`)
 }

@@ -168,6 +168,7 @@ func (l layout) record(cells []string) Record {
 		cells[i] = spreadsheet.Unescape(cell)
 	}
 	if slices.Equal(l.names, []string{"source", "target", "hits"}) { // source is a keyword, a path or a short URL
+		cells[0] = strings.TrimRight(cells[0], "/")
 		cells[0] = cells[0][strings.LastIndex(cells[0], "/")+1:]
 		return recordOf([]string{"keyword", "url", "clicks"}, cells)
 	}

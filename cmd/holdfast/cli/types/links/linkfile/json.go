@@ -87,6 +87,8 @@ func (r *jsonReader) document(outermost bool) error {
 		case key == "links" || key == "data":
 			wraps = true
 			return r.each(r.link)
+		case key == "total": // Kutt
+			return r.Decode(&r.total)
 		case key == "pagination" || key == "stats":
 			return r.readTotal()
 		}
@@ -155,15 +157,9 @@ func jsonRecord(raw []byte) Record {
 	if json.Unmarshal(raw, &fields) != nil {
 		return Record{Err: errors.New("a link must be a JSON object")}
 	}
-	if fields["long_url"] != nil { // our own format, in which an unknown field is a mistake
+	if fields["long_url"] != nil && fields["link"] == nil { // our own format, in which an unknown field is a mistake
 		l := new(links.CreateRequest)
 		return Record{Link: l, Err: protojson.Unmarshal(raw, l)}
-	}
-	switch string(fields["password"]) {
-	case "true":
-		return Record{Err: errors.New("the link has a password, but the file does not contain it")}
-	case "false":
-		delete(fields, "password")
 	}
 	for _, outer := range []string{"meta", "visitsSummary", "deviceLongUrls"} { // Shlink
 		var inner map[string]json.RawMessage

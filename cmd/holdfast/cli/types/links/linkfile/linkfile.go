@@ -17,11 +17,13 @@ type Record struct {
 	Line, Offset int                  // where the record begins
 	Link         *links.CreateRequest // incomplete or nil if Err is set
 	Warning      string               // a setting that the link has lost; without Link and Err, a warning about the file
+	CodeIsPath   bool                 // the code is the whole path of a short URL
 	Ignored      []string             // the names of the columns that were not understood
 	Err          error
 }
 
-func (r *Record) warn(texts ...string) {
+// Warn adds to the warning.
+func (r *Record) Warn(texts ...string) {
 	if r.Warning != "" {
 		texts = append([]string{r.Warning}, texts...)
 	}
@@ -42,7 +44,7 @@ func Read(data []byte) iter.Seq[Record] {
 			line, counted = line+bytes.Count(data[counted:offset], []byte("\n")), offset
 			r.Line, r.Offset = line, offset
 			if r.Link != nil && r.Err == nil {
-				r.warn(fit(r.Link)...)
+				r.Warn(fit(r.Link)...)
 			}
 			return yield(r)
 		}

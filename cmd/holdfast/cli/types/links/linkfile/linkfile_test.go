@@ -76,7 +76,8 @@ var files = map[string]struct {
 		`[{"key":"a","url":"https://e.com/","ios":"https://i.com/","android":null,"tags":[{"id":"1","name":"x"}],"password":"p"}]`,
 		[]string{`1 {` + plain + `,"tags":["x"],"password":"p","rules":[{"device":"ios","long_url":"https://i.com/"}],"imported":{}}`},
 	},
-	"Bitly": {"Bitlink,Long URL\nbit.ly/a,https://e.com/", []string{`2 {` + plain + `,"domain":"bit.ly","imported":{}}`}},
+	"passwords as yes and no": {"alias,url,password\na,https://e.com/,false\na,https://e.com/,true", []string{"2 " + bare, "3 has a password"}},
+	"Bitly":                   {"Bitlink,Long URL\nbit.ly/a,https://e.com/", []string{`2 {` + plain + `,"domain":"bit.ly","imported":{}}`}},
 	"fields that do not affect the redirect": {
 		"alias,url,title,created_at,clicks\na,https://e.com/,It's,2024-05-06T07:08:09,7\na,https://e.com/,,soon,-1\na,https://e.com/,,9000-01-01,0\n" +
 			"a,https://e.com/," + strings.Repeat("記", 200) + ",,",

@@ -3,9 +3,11 @@ package linkfile
 import (
 	"cmp"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"net/url"
 	"path"
+	"regexp"
 	"strconv"
 	"strings"
 	"time"
@@ -53,7 +55,10 @@ func recordOf(names, cells []string) Record {
 		name = columnOf(name)
 		r.cells[name] = cmp.Or(r.cells[name], cells[i])
 	}
-	record := Record{Link: r.link()}
+	record := Record{Link: r.link(), CodeIsPath: r.word("short_code") == ""}
+	if code := record.Link.Alias; code != strings.TrimSpace(code) {
+		record.Warn("the code begins or ends with a space, which is kept")
+	}
 	r.readPast(&record)
 	r.readRestrictions(&record)
 	for i, name := range names {
@@ -101,7 +106,7 @@ func (r *row) readPast(record *Record) {
 	optional := func(read func()) {
 		before := r.err
 		if read(); before == nil && r.err != nil {
-			record.warn(fmt.Sprintf("left out %v", r.err))
+			record.Warn(fmt.Sprintf("left out %v", r.err))
 			r.err = nil
 		}
 	}
@@ -114,18 +119,28 @@ func (r *row) readPast(record *Record) {
 	}
 }
 
+var bcryptHash = regexp.MustCompile(`^\$2[aby]\$\d\d\$[./A-Za-z0-9]{53}$`)
+
 // readRestrictions reads what other services have to keep visitors out.
 func (r *row) readRestrictions(record *Record) {
 	l := record.Link
+	switch says := strings.ToLower(l.Password); { // some services only say whether there is one
+	case says == "true":
+		r.err = cmp.Or(r.err, errors.New("the link has a password, but the file does not contain it"))
+	case says == "false":
+		l.Password = ""
+	case bcryptHash.MatchString(l.Password) && l.Imported.PasswordHash == "":
+		l.Password, l.Imported.PasswordHash = "", l.Password
+	}
 	if orZero(r.boolean("banned")) {
 		l.Imported.TakedownReason = cmp.Or(l.Imported.TakedownReason, "banned before the import")
 	}
 	if since := r.time("validSince").AsTime(); since.After(time.Now()) {
 		l.Active = new(false)
-		record.warn("links have no start time, so this one is off: switch it on at " + since.Format(time.RFC3339))
+		record.Warn("links have no start time, so this one is off: switch it on at " + since.Format(time.RFC3339))
 	}
 	if orZero(r.boolean("hasRedirectRules")) {
-		record.warn("the file does not contain the redirect rules: add them with link update --rule")
+		record.Warn("the file does not contain the redirect rules: add them with link update --rule")
 	}
 }
 
