@@ -216,19 +216,16 @@ func (s *Sessions) ClearFlag(ctx context.Context, id string) error {
 // RevokeOption restricts which sessions RevokeUser ends.
 type RevokeOption struct{ except, login string }
 
-// Except keeps one session, for example the current one when a user logs out everywhere else.
+// Except keeps one session, for example the current one when a user logs out everywhere else. An empty id keeps none.
 func Except(sessionID string) RevokeOption { return RevokeOption{except: sessionID} }
 
-// OfLogin ends only the sessions of one login; see Login.Login.
+// OfLogin ends only the sessions of one login; see Login.Login. An empty name is no restriction.
 func OfLogin(login string) RevokeOption { return RevokeOption{login: login} }
 
 // RevokeUser ends all sessions of a user in one atomic step, and returns how many ended.
 func (s *Sessions) RevokeUser(ctx context.Context, userID string, options ...RevokeOption) (int, error) {
 	q := &pb.RevokeUserRequest{UserId: userID}
 	for _, o := range options {
-		if o == (RevokeOption{}) {
-			return 0, fmt.Errorf("%w: Except or OfLogin is empty, which would end all sessions of the user", conn.ErrInvalid)
-		}
 		if o.except != "" {
 			q.Except = o.except
 		}

@@ -50,7 +50,7 @@ func TestPublishReplacesTheRowOfOneKind(t *testing.T) {
 	shows("kill-leader", []*Result{one}, "| kill-leader | 1 | 1 | 0 | 10 | 1 | 0 | 0 |", "Not measured yet: kill-follower, kill-all,")
 	shows("kill-all", []*Result{all}, "| kill-leader | 1 | 1 | 0 | 10 | 1 | 0 | 0 |", "| kill-all | 1 | 1 | 0 | 20 | 0 | 2 | 0 |",
 		"| **all** | 2 | 2 | 0 | 30 | 1 | 2 | 0 |", "| 1 |  |\n", "6 processes were killed with SIGKILL; in 2 cases a leader was among them", "a network",
-		"| kill-leader | 1s | 3 | 2s | too few | 3s | p99 ≤ 4s: met |")
+		"| kill-leader | 1s | 3 | 2s | too few | 3s | p99 ≤ 500ms: missed |")
 	shows("kill-all", []*Result{all, all}, "| kill-all | 2 | 2 | 0 | 40 | 0 | 4 | 0 |", "| **all** | 3 | 3 | 0 | 50 | 1 | 4 | 0 |")
 }
 
@@ -61,7 +61,7 @@ func TestTheLongestPauseCountsIfThereAreFewSamples(t *testing.T) {
 	many.Gaps["transfer"] = append(many.Gaps["transfer"], time.Second)
 	page := figures{"lan": few, "transfer": many}.page()
 	for _, want := range []string{
-		"| kill-leader | 300ms | 2 | 1.6s | too few | 1.6s | p99 ≤ 1.5s: missed |", "| transfer | 1s | 200 | 90ms | 90ms | 1s | p99 ≤ 250ms: met |",
+		"| kill-leader | 300ms | 2 | 1.6s | too few | 1.6s | p99 ≤ 500ms: missed |", "| transfer | 1s | 200 | 90ms | 90ms | 1s | p99 ≤ 250ms: met |",
 	} {
 		if !strings.Contains(page, want) {
 			t.Errorf("no %q in:\n%s", want, page)

@@ -58,7 +58,7 @@ func TestWaitOutlastsASplitAndTheChildFiresSchedulesAndFinishesJobs(t *testing.T
 			woken <- s.consumer.Queues().Wait(ctx, queues.LeaseRequest{Queue: "q", Types: []string{"tick"}})
 		}()
 		s.fill("q", 5000)
-		_, err = s.producer.StartJob(ctx, queues.DeleteTasks, queues.Filter{Queue: "q"}, 0)
+		_, err = s.producer.StartJob(ctx, queues.DeleteTasks, queues.Filter{Queue: "q", All: true}, 0)
 		s.must(err)
 		s.moveQueue()
 		s.must(<-woken)

@@ -88,6 +88,7 @@ func (s shop) open(ctx context.Context) (list []customer) {
 	need(f.Put(ctx, &flags.PutRequest{Key: "sale", Definition: `{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"on"}`}))(t)
 	need(f.StartExperiment(ctx, &flags.StartExperimentRequest{Key: "sale", Control: "off", Metrics: []string{"paid"}}))(t)
 	need(q.PutSchedule(ctx, queues.NewSchedule{Name: "report", Cron: "0 12 * * *"}))(t)
+	need(q.Configure(ctx, "held", queues.Settings{MaxAttempts: new(3)}))(t)
 	need(0, q.Pause(ctx, "held", ""))(t)
 	need(q.Configure(ctx, "step0", queues.Settings{MaxAttempts: new(3)}))(t)
 	for i := range customers {

@@ -193,7 +193,7 @@ func (b *queueBench) cleanup(ctx context.Context) error {
 }
 
 func (b *queueBench) delete(ctx context.Context, queue string) error {
-	if _, err := b.api.StartJob(ctx, queues.DeleteTasks, queues.Filter{Queue: queue}, 0); err != nil {
+	if _, err := b.api.StartJob(ctx, queues.DeleteTasks, queues.Filter{Queue: queue, All: true}, 0); err != nil {
 		return err
 	}
 	return retry(ctx, func() error { // the queue cannot be deleted until the job is done

@@ -213,7 +213,7 @@ func TestANodeStopsWhenItsDataDirectoryIsMovedAway(t *testing.T) {
 	noError(t, os.Rename(dir, dir+".moved"))
 	select {
 	case err := <-s.done:
-		if err == nil || !strings.Contains(s.log.String(), "no such file") && !strings.Contains(s.log.String(), "was deleted or moved") {
+		if err == nil || (!strings.Contains(s.log.String(), "no such file") && !strings.Contains(s.log.String(), "was deleted or moved")) {
 			t.Errorf("the process ended with %v\n%s", err, s.log)
 		}
 	case <-time.After(time.Minute):

@@ -23,6 +23,7 @@ type field struct {
 	protoreflect.FieldDescriptor
 	message protoreflect.Message
 	outer   *field // the field that contains message, or nil if message is the request
+	empty   bool   // it was given as ""
 	seconds bool   // the field is a duration in seconds
 }
 
@@ -76,6 +77,7 @@ func (f *field) Type() string {
 
 // Set implements pflag.Value. It adds an element to a list or a map.
 func (f *field) Set(text string) error {
+	f.empty = text == ""
 	if f.Kind() != protoreflect.BytesKind && !utf8.ValidString(text) { // JSON would replace the bytes, and so merge different names
 		return errors.New("not UTF-8")
 	}

@@ -30,13 +30,12 @@ const TypeID = 1
 
 // Operation numbers, used in the log.
 const (
-	OpTake    = 1
-	OpReserve = 2
-	OpSettle  = 3
-	OpLease   = 4
-	OpReset   = 5
-	OpRecord  = 6
-	// OpResetOwner needs fsm.RulesLevel.
+	OpTake       = 1
+	OpReserve    = 2
+	OpSettle     = 3
+	OpLease      = 4
+	OpReset      = 5
+	OpRecord     = 6
 	OpResetOwner = 7
 	OpPeek       = 64
 )
@@ -53,7 +52,7 @@ func Type() fsm.Type {
 			fsm.Command(OpLease, "lease", grantLease),
 			fsm.Command(OpReset, "reset", reset).Essential(),
 			fsm.Command(OpRecord, "record", record),
-			fsm.Command(OpResetOwner, "reset_owner", resetOwner).Essential(),
+			fsm.Command(OpResetOwner, "reset_owner", resetOwner).Essential().Since(fsm.RulesLevel),
 			fsm.QueryOp(OpPeek, "peek", peek),
 		},
 		Sweep:   sweep,

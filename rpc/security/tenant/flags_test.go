@@ -18,6 +18,7 @@ func TestFlagSetsHaveNames(t *testing.T) {
 		shop.want(200, "GET flag-sets", `"total":1`)
 		shop.with("admin:flags:shop/d*").want(403, `PUT flag-sets/shop/split {"split":"flagd-0.19"}`)
 
+		shop.want(200, `POST flags/shop/f/kill {"lift":true}`)
 		const promote = `POST flags/shop/f/promote {"to_env":"prod"}`
 		shop.with("write:flags:shop/default").want(403, promote, "write:flags:shop/prod")
 		shop.with("write:flags:shop/prod").want(403, promote, "read:flags:shop/default")

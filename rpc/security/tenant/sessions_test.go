@@ -11,10 +11,10 @@ func TestSessionsOfOthersDoNotExist(t *testing.T) {
 		session := fmt.Sprint(" sessions/", login["session_id"])
 		token, refresh := fmt.Sprintf(` {"token":%q}`, login["token"]), fmt.Sprintf(` {"refresh_token":%q}`, login["refresh_token"])
 		byID := []string{"GET" + session, "DELETE" + session + "/flag", "PATCH" + session + `/attributes {"set":{"a":1}}`}
-		byToken := []string{"POST sessions/rotate" + token, "POST sessions/refresh" + refresh, "POST sessions/logout" + refresh}
+		byToken := []string{"POST sessions/refresh" + refresh, "POST sessions/logout" + refresh}
 
 		shop.each(404, byID...)
-		shop.each(401, byToken...)
+		shop.each(401, append(byToken, "POST sessions/rotate"+token)...)
 		shop.want(200, "POST sessions/validate"+token, `"reason":"unknown"`)
 		shop.with("write:sessions:shop/*", "read").want(200, "DELETE"+session, `"revoked":0`)
 
@@ -22,6 +22,7 @@ func TestSessionsOfOthersDoNotExist(t *testing.T) {
 		bank.each(200, append(byID, byToken...)...)
 		bank.want(200, "GET"+session, "logged_out")
 		shop.want(404, "GET"+session)
+		bank.want(200, fmt.Sprintf(`POST sessions/rotate {"token":%q}`, bank.want(200, `POST sessions {"user_id":"bank/bob"}`)["token"]))
 	})
 }
 

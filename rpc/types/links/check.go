@@ -70,7 +70,7 @@ func (s *service) checkSettings(q settings, tags *[]string, maxClicks *uint32, o
 // checkCreate returns the domain of the new link.
 func (s *service) checkCreate(q *pb.CreateRequest, o origin) (*pb.Domain, error) {
 	if q.Unreadable != "" {
-		return nil, serve.Invalidf("%.500s", q.Unreadable)
+		return nil, serve.Invalidf("%.500s", strings.ToValidUTF8(q.Unreadable, ""))
 	}
 	d, err := s.domains.Named(q.Domain)
 	switch {

@@ -77,7 +77,7 @@ func evaluate(ctx context.Context, f *flags.Flags, who string) view {
 }
 
 func (l *load) change(by *models.Process) error {
-	actions := []action{put, put, put, apply, apply, prune, remove, kill, lift}
+	actions := []action{put, put, put, apply, apply, prune, remove, kill, lift, lift, lift}
 	w := write{actions[by.Rand.IntN(len(actions))], by.Rand.Perm(len(state{}))[:3], l.ids.Add(1)}
 	if w.Action != apply && w.Action != prune {
 		w.Flags = w.Flags[:1]
@@ -86,6 +86,9 @@ func (l *load) change(by *models.Process) error {
 		r, err := w.send(ctx, l.sdk(by))
 		if errors.Is(err, client.ErrNotFound) {
 			return models.Refusal{Code: fsm.NotFound}, nil
+		}
+		if errors.Is(err, client.ErrInvalid) && strings.Contains(err.Error(), "is killed") { // its value must not change
+			return models.Refusal{Code: fsm.Invalid}, nil
 		}
 		if err == nil {
 			l.acknowledged.Store(r.GetRevision())

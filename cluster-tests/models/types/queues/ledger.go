@@ -182,6 +182,9 @@ func (g *ledger) comeback(l *lease) comeback {
 		if op.Outcome == history.Unknown {
 			return comeback{free: timeOf(l.granted), earliest: timeOf(l.granted)}
 		}
+		if _, completes := request(op).(*pb.CompleteRequest); completes && refused(op) { // this frees a cancelled task
+			c.free = min(c.free, timeOf(op))
+		}
 		if !succeeded(op) {
 			continue
 		}

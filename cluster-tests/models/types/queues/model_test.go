@@ -172,13 +172,18 @@ func (m *model) release(t *modelTask, delay float64) {
 }
 
 func (m *model) cancel(t *modelTask) (ok bool) {
-	t.ended = cmp.Or(t.ended, "cancelled")
+	if t.ended == "" || t.ended == "failed" || t.ended == "skipped" {
+		t.ended = "cancelled"
+	}
 	return t.ended == "cancelled"
 }
 
 func (m *model) retry(t *modelTask) (ok bool) {
 	if t.leased || t.withdrawn || t.ended == "completed" || (t.ended != "" && m.holder(t.UniqueKey) != nil) {
 		return false
+	}
+	if t.ended == "" || t.fence > 0 || t.due < m.now { // a task that ended before its time keeps that time
+		t.due = m.now
 	}
 	if t.ended != "" {
 		m.arrivals++
@@ -187,7 +192,6 @@ func (m *model) retry(t *modelTask) (ok bool) {
 			t.expires = 0
 		}
 	}
-	t.due = m.now
 	return true
 }
 

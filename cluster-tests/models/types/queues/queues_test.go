@@ -208,6 +208,8 @@ func (p *pair) complete(t *rapid.T) {
 	r, err := p.tasks.Complete(t.Context(), q)
 	if accepted(t, err, repeated || (k.valid() && k.task.ended == "")) && !repeated {
 		p.m.complete(k.task, q)
+	} else if k.valid() { // it was cancelled, and its worker has stopped
+		k.task.leased = false
 	}
 	if r.GetRepeated() != repeated {
 		t.Fatalf("got {%v}, want repeated = %v", r, repeated)

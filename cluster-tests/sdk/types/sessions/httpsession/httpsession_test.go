@@ -24,7 +24,7 @@ func TestARotatedTokenKeepsTheEndOfTheRefreshToken(t *testing.T) {
 		t.Fatal(err)
 	}
 	rotated, err := sdk.Sessions().Rotate(t.Context(), login.Token)
-	if err != nil || !rotated.RefreshExpiresAt.Equal(login.RefreshExpiresAt) || rotated.RefreshToken != "" {
+	if err != nil || !rotated.RefreshExpiresAt.Equal(login.RefreshExpiresAt) || rotated.RefreshToken == "" {
 		t.Errorf("rotated to %+v, %v; want RefreshExpiresAt %v", rotated, err, login.RefreshExpiresAt)
 	}
 	plain, err := sdk.Sessions().Create(t.Context(), sessions.Login{UserID: t.Name()})

@@ -95,6 +95,9 @@ func (r *cronRun) run(cmd *cobra.Command, c *cli.CLI) (err error) {
 			return cli.UsageErrorf("--after needs --dry-run, and a time such as 2026-01-31T00:00:00Z")
 		}
 	}
+	if r.dryRun && r.request.Cron == "" {
+		return cli.UsageErrorf("--dry-run needs --schedule")
+	}
 	if r.dryRun || cmd.Flags().Changed("schedule") {
 		schedule, err := cron.Parse(r.request.Cron, r.request.Zone)
 		if err != nil {
