@@ -38,6 +38,8 @@ type Plan struct {
 	Release   Release       // with which the nodes begin
 	// Tail is how many steps the callers do after the last fault, on average. A slow machine takes longer for them.
 	Tail int
+	// OldRules means that Release is below fsm.RulesLevel.
+	OldRules bool
 }
 
 // shards returns the number of shards at the beginning.
@@ -164,7 +166,7 @@ func (r *run) begin() (err error) {
 		return err
 	}
 	r.t.Logf("%s, %d nodes, seed %d, %v", r.plan.Name, r.plan.Nodes, r.plan.Seed, r.c.net)
-	if r.w, err = newWorkload(r.c, r.types); err != nil || !r.plan.Bench {
+	if r.w, err = newWorkload(r.c, r.types, r.plan.OldRules); err != nil || !r.plan.Bench {
 		return err
 	}
 	return readyBench(r.w.clients[0])

@@ -98,7 +98,7 @@ func TestUpgradeKeepsAllPromises(t *testing.T) {
 		thoroughly(t, name, func(t *testing.T, tail int) *Result {
 			plan := Plan{
 				Name: name, Kinds: []string{"kill-leader", "partition-leader"}, Each: true, Nodes: 3, Seed: s.seed + uint64(i),
-				Dir: artefacts(t, s.dir, name), Release: old, Tail: tail,
+				Dir: artefacts(t, s.dir, name), Release: old, Tail: tail, OldRules: levelOf(t, old) < fsm.RulesLevel,
 			}
 			r := &run{t: t, plan: plan, rng: rand.New(rand.NewPCG(plan.Seed, 0)), types: typesOf(levelOf(t, old))}
 			if err := r.begin(); err != nil {

@@ -18,10 +18,11 @@ const usualThink = 8 * time.Millisecond
 
 // workload is what clients do during a history, with all data types.
 type workload struct {
-	begin   time.Time
-	history *history.History
-	clients []*client.Client
-	parts   models.Loads
+	oldRules bool // see models.Process
+	begin    time.Time
+	history  *history.History
+	clients  []*client.Client
+	parts    models.Loads
 
 	callers, steps atomic.Int64 // started and finished so far
 }
@@ -34,8 +35,8 @@ const (
 )
 
 // newWorkload connects the clients and prepares the cluster.
-func newWorkload(c *Cluster, types []models.Type) (*workload, error) {
-	w := &workload{history: history.New()}
+func newWorkload(c *Cluster, types []models.Type, oldRules bool) (*workload, error) {
+	w := &workload{history: history.New(), oldRules: oldRules}
 	for _, patience := range []time.Duration{0, 0, hastyTimeout} {
 		cl, err := c.Dial(patience)
 		if err != nil {
@@ -59,7 +60,7 @@ func (w *workload) now() time.Duration { return time.Since(w.begin) }
 
 // process returns a caller that waits as long as its SDK does.
 func (w *workload) process(name string, cl *client.Client, rng *rand.Rand) *models.Process {
-	return &models.Process{Name: name, Client: cl, Rand: rng, History: w.history}
+	return &models.Process{Name: name, Client: cl, Rand: rng, History: w.history, OldRules: w.oldRules}
 }
 
 // await waits until the callers have done n more steps on average, but no longer than recovery.

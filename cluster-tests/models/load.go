@@ -94,6 +94,8 @@ type Process struct {
 	History *history.History
 	// Patience draws how long to wait for an answer. If it is nil, the SDK decides.
 	Patience func(*rand.Rand) time.Duration
+	// OldRules means that the cluster begins below fsm.RulesLevel. Checks without the log must then allow the rules of both levels.
+	OldRules bool
 
 	helpers []*Process // see Together
 }

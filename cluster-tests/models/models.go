@@ -117,7 +117,9 @@ type Moment struct {
 	Now    fsm.Time
 	Client [16]byte      // the sender
 	Told   time.Duration // when the entry was committed, on the clock of the history
-	expire func(key string, at fsm.Time)
+	// OldRules means that the entry is from below fsm.RulesLevel.
+	OldRules bool
+	expire   func(key string, at fsm.Time)
 }
 
 // ID returns a number that no other command of the shard has.

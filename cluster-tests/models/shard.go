@@ -20,6 +20,8 @@ type Shard struct {
 
 	Index uint64
 	Now   fsm.Time
+	// OldRules means that the last entry is from below fsm.RulesLevel.
+	OldRules bool
 	// Told is when the next entry was committed, on the clock of the history.
 	Told time.Duration
 
@@ -117,7 +119,7 @@ func (s *Shard) Apply(index uint64, data []byte) error {
 	if err != nil {
 		return fmt.Errorf("entry %d: %w", index, err)
 	}
-	s.Now = max(s.Now, e.Time)
+	s.Now, s.OldRules = max(s.Now, e.Time), e.Level < fsm.RulesLevel
 	if e.Kind == fsm.Sweep {
 		s.sweep()
 		return nil
@@ -220,7 +222,10 @@ func (w *window) end() (at fsm.Time) {
 }
 
 func (s *Shard) moment(typeID uint8, op int, client [16]byte) *Moment {
-	return &Moment{Index: s.Index, Op: op, Now: s.Now, Client: client, Told: s.Told, expire: func(key string, at fsm.Time) { s.expire(typeID, key, at) }}
+	return &Moment{
+		Index: s.Index, Op: op, Now: s.Now, Client: client, Told: s.Told, OldRules: s.OldRules,
+		expire: func(key string, at fsm.Time) { s.expire(typeID, key, at) },
+	}
 }
 
 // dueRow says that a sweep must look at a key at a time.

@@ -79,6 +79,9 @@ func evaluate(ctx context.Context, f *flags.Flags, who string) view {
 func (l *load) change(by *models.Process) error {
 	actions := []action{put, put, put, apply, apply, prune, remove, kill, lift, lift, lift}
 	w := write{actions[by.Rand.IntN(len(actions))], by.Rand.Perm(len(state{}))[:3], l.ids.Add(1)}
+	if w.Action == prune && by.OldRules { // nodes of the older version also delete killed flags
+		w.Action = apply
+	}
 	if w.Action != apply && w.Action != prune {
 		w.Flags = w.Flags[:1]
 	}

@@ -3,6 +3,7 @@ package limits
 import (
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 	"time"
 
@@ -72,6 +73,7 @@ type chaosLoad struct {
 	keys   map[uint32][]string // by shard: the keys of the first epoch, then those of the second, and so on
 	// addresses has an address for each shard. The counter of the address is in that shard.
 	addresses map[uint32]string
+	oldRules  bool
 }
 
 func newChaosLoad() models.Load {
@@ -80,6 +82,7 @@ func newChaosLoad() models.Load {
 
 // Prepare implements models.Preparer: it creates the policies and finds keys for each shard.
 func (l *chaosLoad) Prepare(ctx context.Context, by *models.Process) error {
+	l.oldRules = by.OldRules
 	for _, q := range slices.Concat(endless, crossing, []*pb.CreatePolicyRequest{leased}, limited) {
 		if _, err := MakePolicy(ctx, by.Client, q); err != nil {
 			return err
@@ -225,6 +228,9 @@ func early(ops []history.Op) (n int) {
 func (l *chaosLoad) Sequences() models.Sequences {
 	rules := rulesOf(slices.Concat(endless, limited)...)
 	delete(rules, crowded)
+	if l.oldRules { // only the log says when a sliding window began to round down, so the replay checks it alone
+		maps.DeleteFunc(rules, func(_ string, p limits.Params) bool { return p.Algorithm == limits.SlidingWindow })
+	}
 	resource := func(op *history.Op) string { return op.Input.(Op).Request.Resource }
 	return models.Sequences{
 		Key: func(op *history.Op) (string, bool) {

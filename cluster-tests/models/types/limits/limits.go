@@ -22,12 +22,13 @@ func Type() models.Type {
 // model is the reference model of rate limits. Each meter keeps what happened recently, and every answer is computed
 // from that. Times in answers are found by searching for the first moment at which a condition is true.
 type model struct {
-	meters  map[limits.Key]*meter
-	learned map[string][]limits.Limit // limits that apply to a request, by subject
-	admits  map[limits.Key]*admissions
-	loans   map[uint64]*loaned
-	homes   map[limits.Key]uint16 // the slot of each counter; shared with the other halves of splits
-	broken  []string
+	meters   map[limits.Key]*meter
+	learned  map[string][]limits.Limit // limits that apply to a request, by subject
+	admits   map[limits.Key]*admissions
+	loans    map[uint64]*loaned
+	homes    map[limits.Key]uint16 // the slot of each counter; shared with the other halves of splits
+	broken   []string
+	oldRules bool // of the last command
 }
 
 func newModel() models.Model {
@@ -48,6 +49,7 @@ type deal struct {
 
 func (l *model) deal(m *models.Moment, asked []limits.Limit) *deal {
 	d := &deal{model: l, m: m, asked: asked, short: make([]bool, len(asked))}
+	l.oldRules = m.OldRules
 	for i := range asked {
 		one := l.meters[asked[i].Key]
 		if one == nil {
@@ -58,6 +60,7 @@ func (l *model) deal(m *models.Moment, asked []limits.Limit) *deal {
 			one = one.clone()
 			one.restart(one.rules.Algorithm)
 		}
+		one.oldRules = m.OldRules
 		d.on = append(d.on, one)
 	}
 	return d
@@ -294,7 +297,11 @@ func (l *model) settle(m *models.Moment, q *limits.SettleRequest) (*limits.Settl
 		if one == nil || one.rules.Algorithm == 0 {
 			continue
 		}
-		one.bring(one.rules, m.Now)
+		if one.oldRules { // the counter has not kept its rules
+			one.endReservations(m.Now)
+		} else {
+			one.bring(one.rules, m.Now)
+		}
 		at := one.find(q.ID, false)
 		if at < 0 || !one.holds[at].endsBy(q.Mode, m.Now) {
 			continue
@@ -316,6 +323,10 @@ func (l *model) settle(m *models.Moment, q *limits.SettleRequest) (*limits.Settl
 		case more < 0:
 			one.back(h.at, -more)
 			s.Refunded = max(s.Refunded, uint32(-more))
+		case more > 0 && one.oldRules:
+			one.use(h.at, more)
+			one.gone = one.later(one.gone, more)
+			s.Charged = max(s.Charged, uint32(more))
 		case more > 0:
 			one.charge(m.Now, more)
 			one.gone = max(one.gone, one.whole(m.Now))
@@ -450,7 +461,10 @@ func (l *model) Query(now fsm.Time, op *history.Op) (fsm.Result, bool) {
 	if in.Kind == KindStatus {
 		n = 0
 	}
-	d := l.deal(&models.Moment{Now: now}, asked)
+	if l.oldRules && slices.ContainsFunc(asked, func(one limits.Limit) bool { return one.Algorithm == limits.SlidingWindow }) {
+		return fsm.Result{}, false // how a query rounds depends on the version of the node
+	}
+	d := l.deal(&models.Moment{Now: now, OldRules: l.oldRules}, asked)
 	for i, one := range d.on {
 		d.on[i] = one.clone()
 	}

@@ -27,6 +27,9 @@ type meter struct {
 	// over the rate once in each window, next at due.
 	owed int64
 	due  fsm.Time
+	// oldRules means that the last command with rules was from below fsm.RulesLevel: there are no debts, and a sliding window
+	// rounds up.
+	oldRules bool
 	// The sliding log.
 	uses []use
 
@@ -181,7 +184,7 @@ func (m *meter) spent(now fsm.Time) int64 {
 func (m *meter) restart(a limits.Algorithm) {
 	keeps := m.keepsReservations(a)
 	held := slices.DeleteFunc(m.holds, func(h hold) bool { return h.kind == slot || (h.kind != loan && !keeps) })
-	*m = meter{rules: limits.Params{Algorithm: a}, stored: m.stored, gone: m.gone, holds: held}
+	*m = meter{rules: limits.Params{Algorithm: a}, stored: m.stored, gone: m.gone, holds: held, oldRules: m.oldRules}
 }
 
 // keepsReservations reports whether reservations outlast a change to algorithm a. They do not outlast a reset, nor a
@@ -210,6 +213,18 @@ func (m *meter) takeHoldsOver(rules limits.Params, now fsm.Time) {
 			h.at = now
 		}
 		m.use(h.at, min(h.n, max(m.free(now), 0)))
+	}
+}
+
+// endReservations ends reservations that are over, without the rules.
+func (m *meter) endReservations(now fsm.Time) {
+	for i := 0; i < len(m.holds); {
+		h := m.holds[i]
+		if h.kind == loan || h.until > now {
+			i++
+			continue
+		}
+		m.finish(i)
 	}
 }
 
@@ -293,6 +308,10 @@ func (m *meter) pay(n int64) int64 {
 
 // charge counts n tokens as used now, even beyond the limit.
 func (m *meter) charge(now fsm.Time, n int64) {
+	if m.oldRules {
+		m.use(now, n)
+		return
+	}
 	room := n
 	switch m.rules.Algorithm {
 	case limits.FixedWindow, limits.SlidingWindow:
@@ -447,7 +466,7 @@ func (m *meter) capacity() int64 {
 
 // free returns how many tokens are free at a moment if nothing happens until then. The moment must not be before the
 // last fill.
-func (m *meter) free(at fsm.Time) int64 { return m.freeRounded(at, false) }
+func (m *meter) free(at fsm.Time) int64 { return m.freeRounded(at, m.oldRules) }
 
 // freeRounded is free with a choice of whether a part of a token from the previous sliding window counts.
 func (m *meter) freeRounded(at fsm.Time, up bool) int64 {

@@ -27,8 +27,9 @@ const (
 )
 
 // judge checks a history. final has all tasks of all queues, after workers have emptied them.
-func judge(ops []history.Op, final []*pb.Task) models.Judged {
+func judge(ops []history.Op, final []*pb.Task, oldRules bool) models.Judged {
 	g := newLedger(ops, final)
+	g.oldRules = oldRules
 	for _, t := range g.tasks {
 		g.checkExistence(t)
 	}

@@ -15,9 +15,10 @@ import (
 // ledger is a history, sorted by task. Times are shard times in milliseconds.
 type ledger struct {
 	models.Judged
-	tasks  []*task          // that clients tried to enqueue
-	stored []*task          // that exist at the end: queue by queue, oldest first
-	byID   map[string]*task // of stored
+	oldRules bool             // see models.Process
+	tasks    []*task          // that clients tried to enqueue
+	stored   []*task          // that exist at the end: queue by queue, oldest first
+	byID     map[string]*task // of stored
 	// answered has the times of all answers by queue, in order. Its shard can only have had an outage between two of them.
 	answered map[string][]int64
 	polls    map[string][]*history.Op // the answered calls of Lease by queue, in the order of the log
@@ -175,7 +176,11 @@ func (g *ledger) comeback(l *lease) comeback {
 	least, most := backoffOf(l)
 	expiry := func(op *history.Op, seconds float64) comeback {
 		until := after(timeOf(op), seconds)
-		return comeback{op.Trace.Index, until, after(until, least), after(g.latestEnd(l, until), most), true}
+		earliest := after(until, least)
+		if g.oldRules { // they have no backoff after an expiry
+			earliest = until
+		}
+		return comeback{op.Trace.Index, until, earliest, after(g.latestEnd(l, until), most), true}
 	}
 	c := expiry(l.granted, request(l.granted).(*pb.LeaseRequest).GetLeaseSeconds())
 	for _, op := range l.uses {

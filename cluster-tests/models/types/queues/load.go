@@ -25,19 +25,21 @@ const (
 
 // load is what producers and workers do. It sends frames with the API's messages, which the judge reads.
 type load struct {
-	batch  int
-	queues []string
-	serial atomic.Int64
-	recent [16]atomic.Pointer[pb.TaskRequest] // acknowledged tasks, to cancel or to depend on
-	slow   chan *pb.Task                      // leased tasks that a later step goes on with
-	final  []*pb.Task                         // all tasks at the end
-	read   bool                               // final is set
+	oldRules bool
+	batch    int
+	queues   []string
+	serial   atomic.Int64
+	recent   [16]atomic.Pointer[pb.TaskRequest] // acknowledged tasks, to cancel or to depend on
+	slow     chan *pb.Task                      // leased tasks that a later step goes on with
+	final    []*pb.Task                         // all tasks at the end
+	read     bool                               // final is set
 }
 
 func transport(by *models.Process) *conn.Conn { return by.Client.Conn().(*conn.Conn) }
 
 // Prepare implements models.Preparer. It chooses three queues, in different shards as far as possible.
 func (l *load) Prepare(_ context.Context, by *models.Process) error {
+	l.oldRules = by.OldRules
 	l.slow = make(chan *pb.Task, 4*l.batch)
 	shards := transport(by).Shards()
 	for i := 0; len(l.queues) < 3; i++ {
@@ -247,5 +249,5 @@ func (l *load) Judge(ops []history.Op, _ models.ShardTimes) models.Judged {
 	if !l.read { // the run has failed already
 		return models.Judged{}
 	}
-	return judge(ops, l.final)
+	return judge(ops, l.final, l.oldRules)
 }

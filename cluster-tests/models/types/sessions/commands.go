@@ -243,7 +243,7 @@ func (s *model) exchange(m *models.Moment, q *sessions.RefreshRequest) (result, 
 	case q.Again < l.issued:
 		return nil, fsm.Conflict
 	}
-	if idle := l.seen + fsm.Time(l.idle); l.idle > 0 && idle <= m.Now { // tokens that went idle stay invalid
+	if idle := l.seen + fsm.Time(l.idle); l.idle > 0 && idle <= m.Now && !m.OldRules { // tokens that went idle stay invalid
 		for _, t := range l.access.list {
 			if !t.exchanged {
 				t.end = min(t.end, idle)
@@ -313,7 +313,7 @@ func (s *model) logout(m *models.Moment, q *sessions.LogoutRequest) (result, fsm
 		r.Verdict = sessions.Valid // any token of a session ends it
 	}
 	switch {
-	case r.Verdict == sessions.Ended && (q.Scope == sessions.Everywhere || (q.Scope == sessions.WholeLogin && l.group != 0)):
+	case r.Verdict == sessions.Ended && !m.OldRules && (q.Scope == sessions.Everywhere || (q.Scope == sessions.WholeLogin && l.formerGroup != 0)):
 		others := &sessions.RevokeUserRequest{User: q.Session.User, Reason: sessions.LoggedOut}
 		if q.Scope == sessions.WholeLogin {
 			others.Login = l.group

@@ -71,11 +71,12 @@ type login struct {
 	// replaced has the access tokens that were no longer accepted from a time on, on the clock of the history.
 	replaced map[sessions.Hash]time.Duration
 
-	ended      sessions.Reason // 0 if it was not ended
-	endedAt    fsm.Time
-	endedTold  time.Duration // on the clock of the history
-	remembered bool          // in its user's history
-	lapsed     bool          // it has ended by itself, and its tokens have not ended others since
+	ended       sessions.Reason // 0 if it was not ended
+	endedAt     fsm.Time
+	endedTold   time.Duration // on the clock of the history
+	remembered  bool          // in its user's history
+	formerGroup uint64        // the login, as far as the history has it
+	lapsed      bool          // it has ended by itself, and its tokens have not ended others since
 }
 
 // holder is a user: its active sessions, oldest first, and the ended ones in its history, in the order of their ends.
@@ -176,7 +177,13 @@ func (s *model) end(m *models.Moment, l *login, reason sessions.Reason) {
 	if reason == sessions.Erased {
 		return
 	}
-	l.remembered, l.lapsed = true, reason == sessions.Idle || reason == sessions.Expired || reason == sessions.Evicted
+	l.remembered = true
+	l.lapsed = !m.OldRules && !l.guest && (reason == sessions.Idle || reason == sessions.Expired || reason == sessions.Evicted)
+	if m.OldRules { // the history does not keep it
+		l.formerGroup = 0
+	} else {
+		l.formerGroup = l.group
+	}
 	look(m, storedKey('e', l.key), m.Now+longestAgo)
 	if u.past = append(u.past, l); len(u.past) > mostPast {
 		u.past[0].remembered = false
