@@ -352,7 +352,7 @@ func ReadApplied(r kv.Reader) (Applied, error) {
 		a.Rewind = Rewind{From: Time(d.Varint()), To: Time(d.Varint())}
 	}
 	if len(d.Rest()) > 0 {
-		a.Outage = Outage{From: Time(d.Varint()), To: Time(d.Varint())}
+		a.Outage = Outage{From: Time(d.Varint()), To: Time(d.Varint()), CalmFrom: Time(d.Varint()), CalmTo: Time(d.Varint())}
 	}
 	if err := d.End("applied index"); err != nil {
 		return Applied{}, err
@@ -390,7 +390,9 @@ func appendApplied(dst []byte, a *Applied) []byte {
 		dst = binary.AppendVarint(binary.AppendVarint(dst, int64(a.Rewind.From)), int64(a.Rewind.To))
 	}
 	if hasOutage {
-		dst = binary.AppendVarint(binary.AppendVarint(dst, int64(a.Outage.From)), int64(a.Outage.To))
+		for _, t := range [...]Time{a.Outage.From, a.Outage.To, a.Outage.CalmFrom, a.Outage.CalmTo} {
+			dst = binary.AppendVarint(dst, int64(t))
+		}
 	}
 	return dst
 }

@@ -253,6 +253,19 @@ func TestAnOutageDoesNotReviveALeaseThatHadEnded(t *testing.T) {
 	refusedWith(q, "lease was lost", OpComplete, &state.Complete{Token: after})
 }
 
+func TestASecondOutageProlongsOnlyLeasesThatStillHold(t *testing.T) {
+	q := newTestQueue(t)
+	prolonged := q.lease(q.add(&state.NewTask{}))
+	q.Outage(5000)
+	ended := q.lease(q.add(&state.NewTask{}))
+	q.Now += 2000
+	for range 2 {
+		q.Outage(9000)
+	}
+	refusedWith(q, "lease was lost", OpComplete, &state.Complete{Token: ended})
+	q.equal("state", q.complete(prolonged).State, "COMPLETED")
+}
+
 func TestOlderEntriesKeepTheirRulesForExpiredLeases(t *testing.T) {
 	q := newTestQueue(t)
 	q.Level = fsm.RulesLevel - 1
