@@ -1,0 +1,33 @@
+package cluster
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+func TestOnlyASilentNodeCanBeDeclaredGoneForASkip(t *testing.T) {
+	fault := &fsm.Fault{}
+	fault.Index = 7
+	s := &survey{t: &catalog.Topology{Nodes: []catalog.Node{{ID: "1", Name: "n1"}, {ID: "2", Name: "n2"}}}}
+	halted := replicaSurvey{node: "1", role: "voter", answered: true, ReplicaStatus: ReplicaStatus{Halted: fault}}
+	silent := replicaSurvey{node: "2", role: "voter"}
+	ahead := replicaSurvey{node: "2", role: "voter", answered: true}
+	ahead.Applied = fault.Index
+	for _, c := range []struct {
+		other      replicaSurvey
+		gone, want string
+	}{
+		{silent, "n1", "add --gone n2"},
+		{silent, "n2", ""},
+		{ahead, "n2", "n2 has applied it"},
+	} {
+		g := &groupSurvey{id: serve.CatalogGroup, leader: "1", replicas: []replicaSurvey{halted, c.other}}
+		if got := s.whyNotSkip(g, fault, []string{c.gone}); !strings.Contains(got, c.want) || (got == "") != (c.want == "") {
+			t.Errorf("with %s gone: got %q, want %q", c.gone, got, c.want)
+		}
+	}
+}
