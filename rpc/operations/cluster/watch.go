@@ -125,7 +125,8 @@ func (w *watcher) Collect(ch chan<- prometheus.Metric) {
 	}
 	ch <- prometheus.MustNewConstMetric(w.healthy, prometheus.GaugeValue, healthy)
 	ch <- prometheus.MustNewConstMetric(w.mayFail, prometheus.GaugeValue, float64(h.MayFail))
-	counts := make(map[[2]string]float64) // by labels
+	// By labels. Each level always has a series, so that a healthy cluster can be told from a metric that is not collected.
+	counts := map[[2]string]float64{{"disk_full", "error"}: 0, {"work_paused", "warning"}: 0}
 	for _, f := range h.Findings {
 		level := "error"
 		if f.Warning {
