@@ -101,8 +101,8 @@ func (n *Node) openLineage() error {
 }
 
 // announceLineage tells the voters of the catalog how far the data directory has come. An older copy of it would have to
-// talk to them.
-func (n *Node) announceLineage() {
+// talk to them. Only the voters that pass the filter are told.
+func (n *Node) announceLineage(filter func(nodeID string) bool) {
 	t := n.topology.Load()
 	if t == nil {
 		return
@@ -111,7 +111,7 @@ func (n *Node) announceLineage() {
 	defer cancel()
 	var greeting sync.WaitGroup
 	for _, id := range n.voters(catalogGroup, t) {
-		if n.alive(id) {
+		if filter(id) {
 			greeting.Go(func() { n.net.Greet(ctx, id) })
 		}
 	}

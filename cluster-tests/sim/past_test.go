@@ -40,6 +40,7 @@ func TestANodeWhoseDiskWasPutBackStopsBeforeItLosesWrites(t *testing.T) {
 				snapshot := all[2].currentDisk().Crash(100, o.random())
 				all[2].start()
 				o.awaitHealthy()
+				time.Sleep(time.Second) // so that the node's greeting reaches the other follower
 				if !restart {
 					o.busy(12*time.Second, func() {})
 				}
