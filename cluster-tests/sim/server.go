@@ -160,12 +160,15 @@ func (p *processRun) broken(err error) {
 // fatal is called by a node that cannot go on, in place of ending the process. It is a violation unless there is a
 // reason.
 func (p *processRun) fatal(err error) {
+	if !p.alive() {
+		return // the goroutines of a killed process still notice that their network is gone
+	}
 	if expected := p.s.doomed.Load(); expected != nil {
 		select {
 		case *expected <- err:
 		default:
 		}
-	} else if !p.excuses(err) && !removed(err) && p.alive() {
+	} else if !p.excuses(err) && !removed(err) {
 		p.s.c.fail(fmt.Errorf("%s cannot go on: %w", p.s.name, err))
 	}
 	p.s.c.work.Go(p.die)
