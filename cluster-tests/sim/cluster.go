@@ -280,7 +280,8 @@ func (c *Cluster) grow(ctx context.Context, n *nemesis, at []time.Duration) {
 
 // Dial connects an SDK that runs on a machine of its own.
 func (c *Cluster) Dial(ctx context.Context, ip string) (*client.Client, error) {
-	cfg := client.Config{Dial: c.net.Host(ip).Dial}
+	// The loads provoke warnings on purpose, and a log of them would hide the failures of a test.
+	cfg := client.Config{Dial: c.net.Host(ip).Dial, OnWarning: func(context.Context, string) {}}
 	for _, s := range c.list() {
 		cfg.Addrs = append(cfg.Addrs, fmt.Sprintf("%s:%d", s.ip, grpcPort))
 	}

@@ -56,6 +56,8 @@ func TestEitherCompletionOrExpiryOfALeaseWinsForGood(t *testing.T) {
 		q, all := cl.Queues(), make([]queues.NewTask, total)
 		for i := range all {
 			all[i].MaxAttempts = 1000
+			// Workers stop when they find nothing for three seconds, so an expired lease must be retried at once.
+			all[i].Backoff = &queues.Backoff{Initial: -1}
 		}
 		if _, err := q.EnqueueBatch(ctx, "q", all); err != nil {
 			t.Error(err)
