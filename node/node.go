@@ -93,6 +93,8 @@ type Config struct {
 	Timing        shard.Timing
 	// LogBytes is raftlog.Options.LogBytes.
 	LogBytes int
+	// LargeValueBytes is storage.Options.LargeValueBytes; 0 means the default.
+	LargeValueBytes int
 	// TrailingEntries is how many applied entries each Raft log keeps; 0 means shard's default.
 	TrailingEntries uint64
 	// SnapshotRate limits how many bytes of snapshots this node sends per second; 0 means unlimited. Replicas need a
@@ -316,7 +318,7 @@ func (n *Node) openStorage(ctx context.Context) (err error) {
 	n.state, err = storage.Open(storage.Options{
 		FS: n.cfg.FS, Dir: n.dir.State().Path, Logger: n.log, OnDiskSlow: slow, OnFatal: n.cfg.OnFatal,
 		OpenFiles: n.cfg.OpenFiles, CacheBytes: n.memory.blocks, Keys: n.dir.Keys(), Divide: n.shardReg.Divide,
-		MemTableBytes: min(n.memory.memtable, uint64(n.disk.logBytes())), KeepFree: n.disk.reserve() / 2,
+		MemTableBytes: min(n.memory.memtable, uint64(n.disk.logBytes())), KeepFree: n.disk.reserve() / 2, LargeValueBytes: n.cfg.LargeValueBytes,
 	})
 	if err != nil {
 		return err

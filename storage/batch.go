@@ -78,6 +78,7 @@ func (b *batch) Get(key []byte) ([]byte, error) {
 		return w.value, nil
 	}
 	b.release()
+	b.s.reads.Add(1)
 	if m := b.s.move(); m != nil {
 		snap := b.s.e.db.NewSnapshot()
 		defer snap.Close()
@@ -137,10 +138,25 @@ func (b *batch) Next() (kv.Batch, error) {
 
 func (b *batch) Commit() {
 	b.committing = true
+	b.s.writing.Store(b)
 	go func() { // Next, Wait and Close of the next batch wait for it
 		b.err = b.write()
 		close(b.committed)
+		if b.err == nil {
+			b.s.writing.CompareAndSwap(b, nil)
+		}
 	}()
+}
+
+// Written waits until the batches whose Commit was called are in the database. Unlike their Wait, it may be called from any
+// goroutine.
+func (s *Shard) Written() error {
+	b := s.writing.Load()
+	if b == nil {
+		return nil
+	}
+	<-b.committed
+	return b.err
 }
 
 func (b *batch) Wait() error {
@@ -156,7 +172,12 @@ func (b *batch) Wait() error {
 }
 
 func (b *batch) write() error {
-	p := b.s.e.db.NewBatch()
+	const overhead = 12 // of a record: its kind and two lengths
+	size := overhead
+	for it := b.writes.Iter(); it.Next(); {
+		size += overhead + len(it.Key()) + len(it.Value().value)
+	}
+	p := b.s.e.db.NewBatchWithSize(size)
 	defer p.Close()
 	if m := b.s.move(); m != nil {
 		m.turn <- struct{}{}
@@ -181,6 +202,7 @@ func (b *batch) write() error {
 			return fmt.Errorf("fill batch of group %d: %w", b.s.group, err)
 		}
 	}
+	b.s.writes.Add(uint64(b.writes.Len()))
 	if err := p.Commit(pebble.NoSync); err != nil {
 		return fmt.Errorf("commit batch of group %d: %w", b.s.group, err)
 	}
@@ -239,6 +261,7 @@ func (s *Shard) upper(upper []byte) []byte {
 }
 
 func (s *Shard) iter(r reader, lower, upper []byte) (kv.Iterator, error) {
+	s.reads.Add(1)
 	it, err := r.NewIter(&pebble.IterOptions{LowerBound: append(slices.Clone(s.prefix), lower...), UpperBound: s.upper(upper)})
 	if err != nil {
 		return nil, fmt.Errorf("iterate group %d: %w", s.group, err)
@@ -250,17 +273,25 @@ func (s *Shard) iter(r reader, lower, upper []byte) (kv.Iterator, error) {
 type iterator struct {
 	it      *pebble.Iterator
 	started bool
+	value   []byte
 }
 
-func (i *iterator) Next() bool {
-	if !i.started {
-		i.started = true
-		return i.it.First()
+// Next also reads the value. A large one is in another file, and Value could not report that it is damaged.
+func (i *iterator) Next() (ok bool) {
+	if i.started {
+		ok = i.it.Next()
+	} else {
+		i.started, ok = true, i.it.First()
 	}
-	return i.it.Next()
+	if !ok {
+		return false
+	}
+	var err error
+	i.value, err = i.it.ValueAndErr() // Err returns it too
+	return err == nil
 }
 func (i *iterator) Key() []byte   { return i.it.Key()[prefixBytes:] }
-func (i *iterator) Value() []byte { return i.it.Value() }
+func (i *iterator) Value() []byte { return i.value }
 func (i *iterator) Err() error    { return i.it.Error() }
 func (i *iterator) Close() error  { return i.it.Close() }
 
@@ -345,6 +376,7 @@ func (v *view) release() {
 }
 
 func (v *view) Get(key []byte) ([]byte, error) {
+	v.s.reads.Add(1)
 	if v.move != nil {
 		return v.move.get(v.snap, v.s, key)
 	}

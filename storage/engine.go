@@ -38,6 +38,8 @@ type Options struct {
 	// CacheBytes and MemTableBytes default to 160 MiB and 32 MiB.
 	CacheBytes    int64
 	MemTableBytes uint64
+	// LargeValueBytes is the size from which values are stored apart from their keys. The default is 4 KiB.
+	LargeValueBytes int
 	// KeepFree is the disk space, in bytes, that the temporary files of snapshots must leave.
 	KeepFree uint64
 	// OpenFiles is roughly how many tables are kept open; 0 means Pebble's default.
@@ -86,6 +88,9 @@ func Open(opts Options) (*Engine, error) {
 	if opts.MemTableBytes == 0 {
 		opts.MemTableBytes = 32 << 20
 	}
+	if opts.LargeValueBytes == 0 {
+		opts.LargeValueBytes = 4 << 10
+	}
 	e := &Engine{opts: opts, files: opts.FS, exports: make(chan struct{}, 1), closing: make(chan struct{})}
 	if e.files == nil {
 		e.files = vfs.Default
@@ -108,6 +113,7 @@ func Open(opts Options) (*Engine, error) {
 		MemTableStopWritesThreshold: 4,
 		L0CompactionThreshold:       4,
 		L0StopWritesThreshold:       24,
+		WALBytesPerSync:             256 << 10, // or Sync would occupy the disk, and the Raft log would wait
 		BytesPerSync:                512 << 10,
 		MaxManifestFileSize:         manifest.MaxBytes,
 		CompactionConcurrencyRange:  func() (int, int) { return 1, compactors },
@@ -128,6 +134,7 @@ func Open(opts Options) (*Engine, error) {
 	e.seal = manifest.New(options.FS, opts.Dir)
 	compactions := opening.NewScheduler()
 	options.Experimental.CompactionScheduler = compactions
+	options.Experimental.ValueSeparationPolicy = e.separation
 	if opts.OnDiskSlow != nil {
 		options.EventListener.DiskSlow = func(info pebble.DiskSlowInfo) { opts.OnDiskSlow(info.Duration, info.Path) }
 	}
@@ -157,6 +164,17 @@ func Open(opts Options) (*Engine, error) {
 		return nil, errors.Join(fmt.Errorf("make spool directory: %w", err), e.Close())
 	}
 	return e, nil
+}
+
+// separation keeps large values in blob files. Compactions then copy only references to them.
+func (e *Engine) separation() pebble.ValueSeparationPolicy {
+	return pebble.ValueSeparationPolicy{
+		Enabled: true, MinimumSize: e.opts.LargeValueBytes,
+		// Large values are read one at a time, so it does not matter over how many files a range of keys is spread.
+		MaxBlobReferenceDepth: 1000,
+		TargetGarbageRatio:    0.25,
+		RewriteMinimumAge:     time.Minute, // most payloads are deleted soon, and then their files need no rewrite
+	}
 }
 
 func (e *Engine) spool() string { return e.files.PathJoin(e.opts.Dir, "spool") }
@@ -208,12 +226,17 @@ func spanStart(group uint32) []byte {
 
 // Shard gives access to the keys of one Raft group. Its methods are safe for concurrent use.
 type Shard struct {
-	e           *Engine
-	group       uint32
-	prefix, end []byte
+	e             *Engine
+	group         uint32
+	prefix, end   []byte
+	reads, writes atomic.Uint64
+	writing       atomic.Pointer[batch] // the last batch whose commit has begun, until it has succeeded
 }
 
 func (s *Shard) span() pebble.KeyRange { return pebble.KeyRange{Start: s.prefix, End: s.end} }
+
+// Use returns how many reads, of a key or with an iterator, have reached the database through s, and how many written keys.
+func (s *Shard) Use() (reads, writes uint64) { return s.reads.Load(), s.writes.Load() }
 
 // Size estimates how many bytes the shard takes on disk.
 func (s *Shard) Size() (uint64, error) {

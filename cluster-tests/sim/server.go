@@ -42,6 +42,9 @@ var joinSecret = strings.Repeat("5ec7e7", 11)[:64]
 // logBytes makes write-ahead logs so small that they are cut and reused all the time.
 const logBytes = 256 << 10
 
+// largeValueBytes makes the state keep many of its rows in blob files.
+const largeValueBytes = 64
+
 // server is a machine with a disk. Most of the time, it runs a node.
 type server struct {
 	c    *Cluster
@@ -115,6 +118,7 @@ func (p *processRun) run(ctx context.Context) {
 			Logger: s.log, Bootstrap: s.name == "n1", JoinSecret: joinSecret,
 			Clock:   func() time.Time { return time.Now().Add(time.Duration(s.skew.Load())) },
 			OnFatal: p.fatal, WrapLog: p.disk.Logs, BeforeSync: p.disk.Wait, Tamper: s.c.tamper, TrailingEntries: s.c.opts.TrailingEntries, LogBytes: logBytes,
+			LargeValueBytes: largeValueBytes,
 			OnCommit: func(group uint32, entries []*raft.Log) {
 				p.disk.Applied(group, entries[len(entries)-1].Index)
 				// A killed process may still commit entries by itself if it is the only voter. One that is stopping still

@@ -146,7 +146,7 @@ func Open(opts Options) (*Store, error) {
 		L0CompactionThreshold:       4,
 		L0StopWritesThreshold:       24,
 		BytesPerSync:                512 << 10,
-		FlushDelayDeleteRange:       5 * time.Second,
+		FlushDelayDeleteRange:       time.Minute, // an early flush would write entries that are about to be deleted
 		Logger:                      guard,
 		MaxManifestFileSize:         manifest.MaxBytes,
 		EventListener: &pebble.EventListener{FlushEnd: func(info pebble.FlushInfo) {

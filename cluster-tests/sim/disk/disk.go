@@ -27,6 +27,8 @@ type Disk struct {
 	slow     time.Duration
 	failures int
 	delayed  int
+	syncs    int    // of Raft logs
+	logBytes int    // in the entries of Raft logs
 	cut      func() // cuts the power
 	cutIn    Write
 	cutAt    int // how many more writes until then
@@ -119,7 +121,8 @@ func (d *Disk) check(name string) (err error, dead bool) {
 	}
 	d.failures++
 	base := name[strings.LastIndexByte(name, '/')+1:]
-	return d.fault, strings.HasSuffix(base, ".log") || strings.HasPrefix(base, "MANIFEST") || strings.HasPrefix(base, "marker")
+	isData := strings.HasSuffix(base, ".log") || strings.HasSuffix(base, ".blob")
+	return d.fault, isData || strings.HasPrefix(base, "MANIFEST") || strings.HasPrefix(base, "marker")
 }
 
 // die ends the process that writes, and waits for Release.

@@ -40,6 +40,7 @@ func (d *Disk) Stall() (end func()) {
 // held, and in virtual time a goroutine that waits for a mutex stops the clock.
 func (d *Disk) Wait() {
 	d.mu.Lock()
+	d.syncs++
 	slow, stalled, released := d.slow, d.stalled, d.released
 	if slow > 0 || stalled != nil {
 		d.delayed++
@@ -145,6 +146,7 @@ func (l *raftLog) StoreLogs(entries []*raft.Log) error {
 	if err := l.Log.StoreLogs(entries); err != nil || len(entries) == 0 {
 		return err
 	}
+	l.logs.d.count(entries)
 	last := entries[len(entries)-1].Index
 	if l.durability == nil {
 		l.promise(last)
@@ -213,4 +215,19 @@ func (l *raftLog) SetUint64(key []byte, value uint64) error {
 func (l *raftLog) Destroy() error {
 	l.change(func(p *promise) { *p = promise{} })
 	return l.Log.Destroy()
+}
+
+func (d *Disk) count(entries []*raft.Log) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for _, e := range entries {
+		d.logBytes += len(e.Data)
+	}
+}
+
+// Logged returns how often the current process has synced its Raft logs, and how many bytes their entries had.
+func (d *Disk) Logged() (syncs, bytes int) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.syncs, d.logBytes
 }

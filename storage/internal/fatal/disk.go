@@ -73,6 +73,8 @@ func (d disk) opened(name string, f vfs.File, err error) (vfs.File, error) {
 		return nil, err
 	case strings.HasSuffix(name, ".sst"):
 		return table{f, d.g, name}, nil
+	case strings.HasSuffix(name, ".blob"): // Pebble uses a nil pointer after it has failed to finish one
+		return file{table{f, d.g, name}, d.g, name}, nil
 	case d.vital(name), strings.HasPrefix(d.PathBase(name), "MANIFEST"):
 		return file{f, d.g, name}, nil
 	}

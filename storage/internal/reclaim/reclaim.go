@@ -13,13 +13,13 @@ import (
 // maxSteps ends a call even if keys are deleted all the time.
 const maxSteps = 256
 
-// minBytes is the size of tables below which a flush, with its new write-ahead log, takes more space than it frees.
+// minBytes is the size of tables and blob files below which a flush, with its new write-ahead log, takes more space than it frees.
 const minBytes = 1 << 20
 
 // Deleted compacts tables that contain deletions. It takes one at a time, because a compaction needs free space for its
 // whole output before it deletes its input.
 func Deleted(ctx context.Context, db *pebble.DB) error {
-	if db.Metrics().Total().TablesSize < minBytes {
+	if m := db.Metrics(); uint64(m.Total().TablesSize)+m.BlobFiles.LiveSize < minBytes {
 		return nil
 	}
 	flushed, err := db.AsyncFlush()

@@ -1,0 +1,128 @@
+package storage
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"math/rand/v2"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/holdfastdb/holdfast/storage/kv"
+)
+
+// blobBytes returns the size of all blob files.
+func blobBytes(t *testing.T, fs vfs.FS) (sum int64) {
+	t.Helper()
+	names, err := fs.List("state")
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, name := range names {
+		if info, err := fs.Stat("state/" + name); err == nil && strings.HasSuffix(name, ".blob") {
+			sum += info.Size()
+		}
+	}
+	return sum
+}
+
+func TestCompactionsDoNotCopyLargeValues(t *testing.T) {
+	s := randomShard(t, vfs.NewMem(), 40)
+	compacted := func() uint64 {
+		total := s.e.db.Metrics().Total()
+		return total.TableBytesCompacted + total.BlobBytesCompacted
+	}
+	before := compacted()
+	for i := range 40 { // the tables must be written again
+		set(t, s, fmt.Sprint(i, "-small"), "x")
+	}
+	if err := s.Compact(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	if written := compacted() - before; written == 0 || written > 100_000 {
+		t.Errorf("compactions have written %d bytes, want some, but less than one large value", written)
+	}
+}
+
+func TestDeletedLargeValuesLeaveTheDiskAlthoughTheirFilesHaveOthers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		fs := vfs.NewMem()
+		s := randomShard(t, fs, 40)
+		for i := range 40 {
+			if i%4 != 0 {
+				set(t, s, fmt.Sprint(i), "")
+			}
+		}
+		before := contentOf(t, s)
+		for range 3 { // as a node does while its disk is nearly full
+			if err := s.e.Reclaim(t.Context()); err != nil {
+				t.Fatal(err)
+			}
+			time.Sleep(time.Minute)
+		}
+		if size := blobBytes(t, fs); size < 1_000_000 || size > 1_500_000 {
+			t.Errorf("blob files have %d bytes, want 10 rows of 100 kB and at most a quarter of garbage", size)
+		}
+		want(t, s, before)
+	})
+}
+
+// Installs cut shards out of tables that share blob files with other shards, and these files are rewritten later.
+func TestLargeValuesSurviveInstallsRewritesAndPowerCuts(t *testing.T) {
+	for seed := range uint64(8) {
+		synctest.Test(t, func(t *testing.T) {
+			rng, fs := rand.New(rand.NewPCG(seed, 0)), vfs.NewCrashableMem()
+			e := open(t, fs)
+			models := [3]map[string]string{{}, {}, {}}
+			for step := range 150 {
+				group := rng.IntN(len(models))
+				s := e.Shard(uint32(group))
+				var err error
+				switch rng.IntN(12) {
+				case 0:
+					err = s.Compact(t.Context())
+				case 1:
+					time.Sleep(time.Minute)
+					err = e.db.Flush()
+				case 2:
+					err = reinstall(t, s)
+				case 3:
+					clear(models[group])
+					err = s.Destroy()
+				case 4:
+					err = e.Sync()
+					fs = fs.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: 50, RNG: rng})
+					err = errors.Join(err, e.Close())
+					e = open(t, fs)
+				default:
+					for range 4 {
+						key, value := fmt.Sprint(rng.IntN(20)), strings.Repeat(fmt.Sprint(step, "."), 2000*rng.IntN(3))
+						set(t, s, key, value)
+						models[group][key] = value
+					}
+					maps.DeleteFunc(models[group], func(_, value string) bool { return value == "" })
+				}
+				for group, model := range models {
+					if err != nil || !maps.Equal(contentOf(t, e.Shard(uint32(group))), model) {
+						t.Fatalf("seed %d, step %d: group %d differs from its model; error: %v", seed, step, group, err)
+					}
+				}
+			}
+		})
+	}
+}
+
+// reinstall replaces a shard's content by its own export.
+func reinstall(t *testing.T, s *Shard) error {
+	x, err := s.Export(t.Context(), func(kv.Reader) error { return nil })
+	if err != nil {
+		return err
+	}
+	stream, err := io.ReadAll(x)
+	return errors.Join(err, x.Close(), install(t, s, stream))
+}
