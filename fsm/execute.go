@@ -152,6 +152,9 @@ func (m *Machine) executeOne(tx *Tx, i int, call Call) (Code, error) {
 		m.value = append(m.value, restoring...)
 		return Restoring, nil
 	}
+	if len(call.Body) >= bulkBytes {
+		m.large += len(call.Body)
+	}
 	tx.typeID = call.Type
 	body, err := op.apply(tx, call.Body, m.value)
 	if err == nil {

@@ -53,26 +53,29 @@ type Machine struct {
 	store Store
 
 	// Used only by the methods that must not run concurrently.
-	batch       kv.Batch // changes that are not in the store yet, except those in rows and windows
-	sealed      kv.Batch // the previous batch while some of its rows are not encoded yet, or nil
-	direct      int      // number of writes to batch
-	unflushed   int      // size of the log entries whose effects are not in the store yet, in bytes
-	applied     Applied
-	restore     Restore
-	rows        *rowCache
-	clients     map[[16]byte]*client
-	windows     []changedWindow
-	swept       Time // no entry of the expiry index is earlier
-	next        Time // at most the earliest time in the expiry index; 0 if the index is empty
-	key         []byte
-	value       []byte
-	request     any     // last reusable request, for Command
-	events      []Event // emitted by the entry being applied
-	onSum       func(index uint64, e *Entry, view kv.View)
-	clientBytes int // memory used by clients
-	at          progress
-	skips       []Place
-	failed      error // why the machine stopped: the state may include half an entry and must not be written to the store
+	batch         kv.Batch // changes that are not in the store yet, except those in rows and windows
+	sealed        kv.Batch // the previous batch while some of its rows are not encoded yet, or nil
+	touched       typeSet  // the types that have changed since the last flush began
+	sealedTouched typeSet  // the types that sealed changes
+	direct        int      // number of writes to batch
+	unflushed     int      // size of the log entries whose effects are not in the store yet, in bytes
+	large         int      // the part of unflushed that is in calls of at least bulkBytes
+	applied       Applied
+	restore       Restore
+	rows          *rowCache
+	clients       map[[16]byte]*client
+	windows       []changedWindow
+	swept         Time // no entry of the expiry index is earlier
+	next          Time // at most the earliest time in the expiry index; 0 if the index is empty
+	key           []byte
+	value         []byte
+	request       any     // last reusable request, for Command
+	events        []Event // emitted by the entry being applied
+	onSum         func(index uint64, e *Entry, view kv.View)
+	clientBytes   int // memory used by clients
+	at            progress
+	skips         []Place
+	failed        error // why the machine stopped: the state may include half an entry and must not be written to the store
 
 	published  atomic.Pointer[Applied]
 	nextExpiry atomic.Int64
@@ -114,8 +117,12 @@ func (m *Machine) Reload() error {
 	}
 	m.applied, m.swept = applied, 0
 	m.rows, m.clients, m.windows = newRowCache(m.reg.memory.rows), make(map[[16]byte]*client), nil
+	if err := m.rows.findEmpty(view); err != nil {
+		return err
+	}
 	m.clientBytes, m.events = 0, nil
 	m.batch, m.direct, m.unflushed = m.store.NewBatch(), 0, 0
+	m.touched, m.large = typeSet{}, 0
 	if m.next, err = firstExpiry(view, 0); err != nil {
 		return err
 	}
@@ -148,7 +155,7 @@ func (m *Machine) Apply(entries []LogEntry) ([]Outcome, error) {
 	if m.failed != nil {
 		return nil, m.failed
 	}
-	changed := len(m.rows.dirty)
+	changed := m.rows.dirty
 	outcomes := make([]Outcome, len(entries))
 	for i := range entries {
 		e := &entries[i]
@@ -166,14 +173,20 @@ func (m *Machine) Apply(entries []LogEntry) ([]Outcome, error) {
 		outcomes[i].Events, m.events = m.events, nil
 		m.unflushed += 1 + len(e.Data)
 	}
-	m.encodeSome(max(minEncoded, 2*(len(m.rows.dirty)-changed)))
-	if m.unflushed >= m.reg.memory.log || m.direct+len(m.rows.dirty) >= m.reg.memory.changes || m.rows.full() {
+	m.encodeSome(max(minEncoded, 2*(m.rows.dirty-changed)))
+	if m.mustFlush() {
 		if err := m.beginFlush(); err != nil {
 			return nil, err
 		}
 	}
 	m.publish()
 	return outcomes, nil
+}
+
+// mustFlush reports whether the changes in memory have reached a limit.
+func (m *Machine) mustFlush() bool {
+	limit := &m.reg.memory
+	return m.unflushed >= limit.log || m.large >= maxLarge || m.direct+m.rows.dirty >= limit.changes || m.rows.full()
 }
 
 // Flush writes all changes and the applied index to the store in one batch (I3). Call it before reading from the store.
@@ -224,6 +237,8 @@ func (m *Machine) beginFlush() error {
 	}
 	m.rows.freeze(m.batch)
 	m.batch, m.sealed, m.direct, m.unflushed = next, m.batch, 0, 0
+	m.touched, m.sealedTouched = typeSet{}, m.touched
+	m.large = 0
 	return nil
 }
 
@@ -325,11 +340,13 @@ func (m *Machine) quiet(frames []Frame) bool {
 // set and del write to the batch and count the writes.
 func (m *Machine) set(key, value []byte) {
 	m.batch.Set(key, value)
+	m.touch(key)
 	m.direct++
 }
 
 func (m *Machine) del(key []byte) {
 	m.batch.Delete(key)
+	m.touch(key)
 	m.direct++
 }
 

@@ -348,15 +348,17 @@ func TestCrashLosesNoCommittedEntry(t *testing.T) {
 }
 
 func TestApplyWritesToTheStoreWhenALimitIsReached(t *testing.T) {
-	big := string(bytes.Repeat([]byte("x"), 64<<10))
+	big := string(bytes.Repeat([]byte("x"), bulkBytes/2))
+	limits := divide(Budget{Memory: defaultMemory}, nil)
 	for _, test := range []struct {
 		name    string
 		entries int
 		call    func(i int) Call
 	}{
-		{"bytes of the log", divide(Budget{Memory: defaultMemory}, nil).log/(64<<10) + 1, func(int) Call { return call(opAppendRow, big, 1) }},
-		{"direct writes", maxChanges + 1, func(i int) Call { return call(opAppend, "k", uint64(i)) }},
-		{"rows", maxChanges + 1, func(i int) Call { return call(opAppendRow, fmt.Sprint(i), 1) }},
+		{"bytes of the log", limits.log/(len(big)+24) + 1, func(int) Call { return call(opAppendRow, big, 1) }},
+		{"large calls", maxLarge / (4 * len(big)), func(int) Call { return call(opAppendRow, big+big+big+big, 1) }},
+		{"direct writes", limits.changes + 1, func(i int) Call { return call(opAppend, "k", uint64(i)) }},
+		{"rows", limits.changes + 1, func(i int) Call { return call(opAppendRow, fmt.Sprint(i), 1) }},
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			r := newRig(t)

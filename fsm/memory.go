@@ -74,9 +74,12 @@ const defaultMemory = 64 << 20
 // batch is still being encoded.
 const maxUnstored = 16 << 20
 
-// maxChanges keeps batches small. Commands wait while a large batch is encoded for a snapshot or a scan, and a busy row is
-// written once for each batch.
-const maxChanges = 65_536
+// maxChanges also limits how much is applied again, because a small entry can change many rows, as a sweep does.
+const maxChanges = 1 << 19
+
+// maxLarge limits the bytes of large calls that are not stored yet. Their values are rarely changed again, so collecting them
+// saves nothing, and all replicas would write them in one burst.
+const maxLarge = 128 << 10
 
 // divide splits the memory of one machine.
 func divide(b Budget, types []Type) memory {

@@ -54,7 +54,7 @@ func TestRowCacheIsBoundedBySize(t *testing.T) {
 				t.Fatalf("the cache is not full with %d rows of %d bytes", i, len(row))
 			}
 			c.put([]byte{1, byte(i >> 8), byte(i)}, &row)
-			c.flush(fsmtest.NewMemory().NewBatch())
+			c.flush(&c.types[0], fsmtest.NewMemory().NewBatch())
 		}
 		c.age()
 		if c.full() || c.types[0].young.bytes != 0 {
@@ -75,7 +75,7 @@ func TestRowCacheCountsSizedRowsBeforeTheyAreWritten(t *testing.T) {
 	c := newRowCache([]rowShare{{'k', 1 << 20}})
 	c.put([]byte("k"), make(sizedRow, 1<<20))
 	before := c.types[0].young.bytes
-	c.flush(fsmtest.NewMemory().NewBatch())
+	c.flush(&c.types[0], fsmtest.NewMemory().NewBatch())
 	if want := rowOverhead + 1<<20; before != want || c.types[0].young.bytes != want {
 		t.Errorf("got %d bytes before the flush and %d after it, want %d", before, c.types[0].young.bytes, want)
 	}

@@ -24,7 +24,7 @@ func (v *View) Preload(keys []string, decode func([]byte) (Row, error)) error {
 func (v *View) preload(keys []string, decode func([]byte) (Row, error), add func(key []byte, row Row, size int)) error {
 	var missing []string // the store may have older versions of the other rows
 	for _, key := range keys {
-		if v.key = append(append(v.key[:0], v.typeID), key...); v.rows.lookup(v.key) == nil {
+		if v.key = append(append(v.key[:0], v.typeID), key...); v.rows.lookup(v.key) == nil && !v.rows.absent(v.key) {
 			missing = append(missing, string(v.key))
 		}
 	}

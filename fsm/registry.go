@@ -4,8 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-
-	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
 // Registry is the table of data types and their operations. It is immutable.
@@ -83,20 +81,6 @@ func (r *Registry) Allowed(f *Frame, level int) bool {
 		}
 	}
 	return true
-}
-
-// Query runs read-only calls on a consistent view of a shard and returns the view's position.
-func (r *Registry) Query(reader kv.Reader, calls []Call) ([]Result, Applied, error) {
-	applied, err := ReadApplied(reader)
-	if err != nil {
-		return nil, Applied{}, err
-	}
-	restore, err := ReadRestore(reader)
-	if err != nil {
-		return nil, Applied{}, err
-	}
-	results, err := r.query(&View{reader: reader, now: applied.Time, reg: r, half: applied.Half, rewinding: applied.Rewinding()}, &restore, calls)
-	return results, applied, err
 }
 
 // Point reports whether all calls are queries that Machine.Query can answer from memory.

@@ -143,7 +143,9 @@ func (m *Machine) saveRestore() Restore {
 // dropRows empties the cache of rows, so that it cannot hide direct writes.
 func (m *Machine) dropRows() {
 	m.encodeSome(-1)
-	m.direct += m.rows.flush(m.batch)
+	for i := range m.rows.types {
+		m.direct += m.rows.flush(&m.rows.types[i], m.batch)
+	}
 	m.rows = newRowCache(m.reg.memory.rows)
 }
 

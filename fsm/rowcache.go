@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"errors"
 	"slices"
 
 	"github.com/holdfastdb/holdfast/storage/kv"
@@ -17,13 +18,12 @@ const rowOverhead = 256
 // Changed rows are encoded into a batch either all at once, by flush, or in small steps: freeze assigns them to a
 // batch, and encodeSome then encodes some at a time. If a frozen row is about to change, own encodes it first.
 type rowCache struct {
-	types  []typeRows
-	byID   [256]*typeRows
-	most   int // maximum size of one generation of all types
-	dirty  []*cachedRow
-	frozen []*cachedRow // rows assigned to into; those whose frozen flag is cleared are already encoded
-	into   kv.Writer    // batch for the frozen rows
-	buf    []byte
+	types []typeRows
+	byID  [256]*typeRows
+	most  int       // maximum size of one generation of all types
+	dirty int       // number of changed rows of all types
+	into  kv.Writer // batch for the frozen rows
+	buf   []byte
 }
 
 type cachedRow struct {
@@ -33,6 +33,7 @@ type cachedRow struct {
 	generation uint64
 	dirty      bool
 	frozen     bool
+	unstored   bool // neither the store nor a batch has the key, so a deletion need not be written
 }
 
 // typeRows is the part of the cache that belongs to one data type.
@@ -40,6 +41,12 @@ type typeRows struct {
 	young, old generation
 	number     uint64 // of the young generation
 	share      int    // guaranteed size of one generation
+	dirty      []*cachedRow
+	frozen     []*cachedRow // rows assigned to into; those whose frozen flag is cleared are already encoded
+	// whole is true if the type had no rows when the cache was made, and none was dropped since. Then a key that is not
+	// cached has no row, unless bypassed has its first byte.
+	whole    bool
+	bypassed [256]bool // keys that begin with these bytes were written without the cache
 }
 
 type generation struct {
@@ -91,6 +98,37 @@ func (c *rowCache) lookup(key []byte) *cachedRow {
 	return r
 }
 
+// absent reports whether a key that lookup has not found is known to have no row.
+func (c *rowCache) absent(key []byte) bool {
+	t := c.byID[key[0]]
+	return t.whole && len(key) > 1 && !t.bypassed[key[1]]
+}
+
+// bypass notes that a key is written without the cache.
+func (c *rowCache) bypass(key []byte) {
+	if t := c.byID[key[0]]; t != nil && len(key) > 1 {
+		t.bypassed[key[1]] = true
+	}
+}
+
+// findEmpty marks the types that have no keys in the store as whole. The cache must be new.
+func (c *rowCache) findEmpty(store kv.Reader) error {
+	for id, t := range c.byID {
+		if t == nil {
+			continue
+		}
+		it, err := typeIter(store, uint8(id), nil, nil)
+		if err != nil {
+			return err
+		}
+		t.whole = !it.Next()
+		if err := errors.Join(it.Err(), it.Close()); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 func (t *typeRows) enter(r *cachedRow) {
 	r.generation = t.number
 	t.young.add(r)
@@ -114,7 +152,7 @@ func (c *rowCache) add(key []byte, row Row, size int) *cachedRow {
 // keep adds a row that a query has read. If the cache is full it does not, because changed rows cannot be dropped
 // before they are written.
 func (c *rowCache) keep(key []byte, row Row, size int) {
-	if len(c.dirty)+len(c.frozen) == 0 {
+	if c.dirty == 0 && c.into == nil {
 		c.age()
 	}
 	if !c.full() {
@@ -126,6 +164,7 @@ func (c *rowCache) put(key []byte, row Row) {
 	r := c.own(key)
 	if r == nil {
 		r = c.add(key, nil, 0)
+		r.unstored = c.absent(key)
 	}
 	if r.row == nil {
 		if sized, ok := row.(SizedRow); ok {
@@ -135,7 +174,9 @@ func (c *rowCache) put(key []byte, row Row) {
 	r.row = row
 	if !r.dirty {
 		r.dirty = true
-		c.dirty = append(c.dirty, r)
+		t := c.byID[key[0]]
+		t.dirty = append(t.dirty, r)
+		c.dirty++
 	}
 }
 
@@ -150,55 +191,73 @@ func (c *rowCache) full() bool {
 	return exceeded && used >= c.most
 }
 
-// flush writes all changed rows to w, in the order of their first change, and returns their number.
-func (c *rowCache) flush(w kv.Writer) int {
-	n := len(c.dirty)
-	for _, r := range c.dirty {
+// flush writes the changed rows of a type to w, in the order of their first change, and returns their number. It first
+// encodes the type's frozen rows.
+func (c *rowCache) flush(t *typeRows, w kv.Writer) int {
+	c.encodeFrozen(t, -1)
+	n := len(t.dirty)
+	for _, r := range t.dirty {
 		c.write(r, w)
 	}
-	clear(c.dirty)
-	c.dirty = c.dirty[:0]
+	clear(t.dirty)
+	t.dirty = t.dirty[:0]
+	c.dirty -= n
 	return n
 }
 
 // freeze assigns all changed rows to the batch into. The previous batch must be fully written. The frozen rows stay
 // cached until encodeSome has written them, because age is not called before.
 func (c *rowCache) freeze(into kv.Writer) {
-	for _, r := range c.dirty {
-		r.dirty, r.frozen = false, true
+	for i := range c.types {
+		t := &c.types[i]
+		for _, r := range t.dirty {
+			r.dirty, r.frozen = false, true
+		}
+		t.frozen, t.dirty = t.dirty, t.frozen[:0]
 	}
-	c.frozen, c.dirty, c.into = c.dirty, c.frozen[:0], into
+	c.dirty, c.into = 0, into
 	c.age()
 }
 
 // encodeSome writes up to most frozen rows, or all if most is negative, and reports whether none is left.
 func (c *rowCache) encodeSome(most int) bool {
-	for len(c.frozen) > 0 && most != 0 {
-		last := len(c.frozen) - 1
-		if r := c.frozen[last]; r.frozen {
-			c.write(r, c.into)
-			most--
+	for i := range c.types {
+		t := &c.types[i]
+		if most = c.encodeFrozen(t, most); len(t.frozen) > 0 {
+			return false
 		}
-		c.frozen[last] = nil
-		c.frozen = c.frozen[:last]
-	}
-	if len(c.frozen) > 0 {
-		return false
 	}
 	c.into = nil
 	return true
 }
 
+// encodeFrozen is encodeSome for one type. It returns what is left of most.
+func (c *rowCache) encodeFrozen(t *typeRows, most int) int {
+	for len(t.frozen) > 0 && most != 0 {
+		last := len(t.frozen) - 1
+		if r := t.frozen[last]; r.frozen {
+			c.write(r, c.into)
+			most--
+		}
+		t.frozen[last] = nil
+		t.frozen = t.frozen[:last]
+	}
+	return most
+}
+
 func (c *rowCache) write(r *cachedRow, w kv.Writer) {
 	r.dirty, r.frozen = false, false
 	size := 0
-	if r.row == nil {
+	switch {
+	case r.row == nil && r.unstored:
+	case r.row == nil:
 		w.Delete([]byte(r.key))
-	} else {
+	default:
 		c.buf = r.row.Append(c.buf[:0])
 		w.Set([]byte(r.key), c.buf)
 		size = len(c.buf)
 	}
+	r.unstored = r.row == nil
 	c.resize(r, size)
 }
 
@@ -219,9 +278,11 @@ func (c *rowCache) age() {
 	for i := range c.types {
 		switch t := &c.types[i]; {
 		case t.young.bytes >= t.share:
+			t.whole = t.whole && len(t.old.order) == 0
 			t.old, t.young = t.young, newGeneration(len(t.young.order))
 			t.number++
 		case t.old.bytes > t.share: // return what was borrowed
+			t.whole = false
 			t.old = t.old.newest(t.share)
 		}
 	}

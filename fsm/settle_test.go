@@ -66,7 +66,7 @@ func TestStoreIsConsistentWhileRowsAreWrittenInSteps(t *testing.T) {
 			if bytes != young.bytes {
 				rt.Fatalf("the young rows have %d bytes, and the cache counts %d", bytes, young.bytes)
 			}
-			if r.m.sealed != nil && len(r.m.rows.frozen) > 0 {
+			if r.m.sealed != nil && frozenRows(r.m) > 0 {
 				partly++
 			}
 			stored := &rig{t: t, reg: r.reg, store: &fsmtest.Memory{Keys: r.store.Keys}}
@@ -100,7 +100,7 @@ func TestApplyEncodesFewRowsAtATime(t *testing.T) {
 			t.Fatalf("all rows are written after %d entries", i)
 		}
 		r.frame(Frame{Calls: []Call{call(opAppendRow, "next", 1)}})
-		if got := len(r.m.rows.frozen); got != left {
+		if got := frozenRows(r.m); got != left {
 			t.Errorf("after %d entries %d rows are frozen, want %d", i+1, got, left)
 		}
 	}
@@ -145,7 +145,7 @@ func TestEncodingKeepsUpWithChanges(t *testing.T) {
 		change(rows*(1+i), rows/8)
 	}
 	if r.m.sealed != nil {
-		t.Errorf("after half as many changes, %d of %d rows are still frozen", len(r.m.rows.frozen), rows)
+		t.Errorf("after half as many changes, %d of %d rows are still frozen", frozenRows(r.m), rows)
 	}
 }
 
@@ -163,7 +163,7 @@ func TestQueriesDoNotDisplaceUnwrittenRows(t *testing.T) {
 		calls = append(calls, tell(opTell, name(stored+i), 1))
 	}
 	r.frame(Frame{Calls: calls})
-	if waiting := len(r.m.rows.frozen); waiting != fresh {
+	if waiting := frozenRows(r.m); waiting != fresh {
 		t.Fatalf("%d rows are frozen, want %d", waiting, fresh)
 	}
 	for i := range stored + fresh {
@@ -225,4 +225,11 @@ func TestNothingIsWrittenAfterFailedReload(t *testing.T) {
 	if _, err := r.m.Apply(r.log); err != nil {
 		t.Errorf("Apply after a successful Reload: %v", err)
 	}
+}
+
+func frozenRows(m *Machine) (n int) {
+	for i := range m.rows.types {
+		n += len(m.rows.types[i].frozen)
+	}
+	return n
 }

@@ -61,7 +61,11 @@ func (tx *Tx) full(key []byte) []byte {
 func (tx *Tx) Get(key []byte) ([]byte, error) { return tx.m.batch.Get(tx.full(key)) }
 
 // Set stores value under key.
-func (tx *Tx) Set(key, value []byte) { tx.m.set(tx.full(key), value) }
+func (tx *Tx) Set(key, value []byte) {
+	full := tx.full(key)
+	tx.m.rows.bypass(full)
+	tx.m.set(full, value)
+}
 
 // Delete removes key.
 func (tx *Tx) Delete(key []byte) { tx.m.del(tx.full(key)) }
@@ -69,8 +73,7 @@ func (tx *Tx) Delete(key []byte) { tx.m.del(tx.full(key)) }
 // Iter iterates over the type's keys in [lower, upper), including pending writes. A nil upper means no upper bound. The
 // iterator's keys are relative to the type, like lower and upper.
 func (tx *Tx) Iter(lower, upper []byte) (kv.Iterator, error) {
-	tx.m.encodeSome(-1)
-	tx.m.direct += tx.m.rows.flush(tx.m.batch)
+	tx.m.direct += tx.m.rows.flush(tx.m.rows.byID[tx.typeID], tx.m.batch)
 	return typeIter(tx.m.batch, tx.typeID, lower, upper)
 }
 
@@ -81,9 +84,12 @@ func (tx *Tx) Row(key []byte, decode func([]byte) (Row, error)) (Row, error) {
 	if c := tx.m.rows.own(full); c != nil {
 		return c.row, nil
 	}
+	if tx.m.rows.absent(full) {
+		return nil, nil
+	}
 	value, err := tx.m.batch.Get(full)
 	if errors.Is(err, kv.ErrNotFound) {
-		tx.m.rows.add(full, nil, 0)
+		tx.m.rows.add(full, nil, 0).unstored = true
 		return nil, nil
 	}
 	if err != nil {
@@ -98,10 +104,13 @@ func (tx *Tx) Row(key []byte, decode func([]byte) (Row, error)) (Row, error) {
 }
 
 // PutRow stores row under key. The machine keeps row itself, not a copy.
-func (tx *Tx) PutRow(key []byte, row Row) { tx.m.rows.put(tx.full(key), row) }
+func (tx *Tx) PutRow(key []byte, row Row) {
+	tx.m.touched[tx.typeID] = true
+	tx.m.rows.put(tx.full(key), row)
+}
 
 // DeleteRow removes the row under key.
-func (tx *Tx) DeleteRow(key []byte) { tx.m.rows.put(tx.full(key), nil) }
+func (tx *Tx) DeleteRow(key []byte) { tx.PutRow(key, nil) }
 
 // ExpireAt schedules a call of Type.Sweep for key, at or after shard time at. Call it once when the row is created, not
 // at each change: if the row's expiry is later by then, Sweep calls ExpireAt again.
@@ -129,6 +138,9 @@ func (v *View) Row(key []byte, decode func([]byte) (Row, error)) (Row, error) {
 	if v.rows != nil {
 		if c := v.rows.lookup(v.key); c != nil {
 			return c.row, nil
+		}
+		if v.rows.absent(v.key) {
+			return nil, nil
 		}
 	}
 	value, err := v.reader.Get(v.key)

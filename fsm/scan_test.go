@@ -1,0 +1,80 @@
+package fsm
+
+import (
+	"fmt"
+	"testing"
+
+	"pgregory.net/rapid"
+)
+
+// An answer from the store, without a flush, must equal the one from memory whenever Unstored allows it. The memory is so small
+// that rows are evicted, so this also shows that the cache never takes a stored row for absent.
+func TestAScanNeedsAFlushOnlyAfterChangesOfItsOwnType(t *testing.T) {
+	saved := 0
+	rapid.Check(t, func(rt *rapid.T) {
+		r := newTold(t, memoryFor(rapid.SampledFrom([]int{4, 1000}).Draw(rt, "rows")))
+		model := make(map[string][]uint64)
+		key := rapid.StringMatching(`[a-l]`)
+		rt.Repeat(map[string]func(*rapid.T){
+			"tell": func(rt *rapid.T) {
+				k := key.Draw(rt, "key")
+				r.frame(Frame{Calls: []Call{tell(opTell, k, 1)}})
+				model[k] = append(model[k], 1)
+			},
+			"forget": func(rt *rapid.T) {
+				k := key.Draw(rt, "key")
+				r.frame(Frame{Calls: []Call{tell(opForget, k, 0)}})
+				delete(model, k)
+			},
+			"change another type": func(*rapid.T) { r.frame(Frame{Calls: []Call{call(opAppendRow, "other", 1)}}) },
+			"flush":               func(*rapid.T) { r.flush() },
+			"restart":             func(*rapid.T) { r.reopen() },
+			"read": func(rt *rapid.T) {
+				k, want := key.Draw(rt, "key"), "-"
+				if model[k] != nil {
+					want = fmt.Sprint(model[k])
+				}
+				if got := r.inMemory(k); got != want {
+					rt.Fatalf("%s is %s in memory, want %s", k, got, want)
+				}
+				calls := []Call{tell(opAsk, k, 0)}
+				if r.m.Unstored(calls) {
+					return
+				}
+				if r.m.unflushed > 0 {
+					saved++
+				}
+				results, at, err := r.reg.Scan(r.store.View(), r.m.Applied(), calls)
+				if got := r.answer(results, err); got != want || at.Index != r.m.Applied().Index {
+					rt.Fatalf("a scan finds %s at entry %d, want %s at %d", got, at.Index, want, r.m.Applied().Index)
+				}
+			},
+		})
+	})
+	if saved == 0 {
+		t.Error("every scan after a change needed a flush")
+	}
+}
+
+func TestARowThatEndsBeforeAFlushIsNeverWritten(t *testing.T) {
+	c := newRowCache([]rowShare{{toldType, 1 << 20}})
+	c.types[0].whole = true
+	key, row := []byte{toldType, 'a'}, &numbers{1}
+	var written writeCount
+	for i, step := range []struct {
+		rows []Row
+		want writeCount
+	}{{[]Row{row, nil}, 0}, {[]Row{row}, 1}, {[]Row{nil, row, nil}, 2}, {[]Row{row, nil}, 2}} {
+		for _, row := range step.rows {
+			c.put(key, row)
+		}
+		if c.flush(&c.types[0], &written); written != step.want {
+			t.Errorf("step %d: %d writes so far, want %d", i, written, step.want)
+		}
+	}
+}
+
+type writeCount int
+
+func (w *writeCount) Set(_, _ []byte) { *w++ }
+func (w *writeCount) Delete([]byte)   { *w++ }
