@@ -198,6 +198,7 @@ func (g *Group) checksum() {
 		return
 	}
 	agreed, differ := g.agreed(own)
+	_ = g.machine.flushInSteps() // the entry writes what is left while commands wait, and reports errors
 	err := g.append(&fsm.Entry{Kind: fsm.Checksum, Agreed: agreed, Differ: differ}, 32).Error()
 	if err != nil && g.ctx.Err() == nil {
 		g.log.Info("could not propose a checksum", "error", err)

@@ -161,10 +161,11 @@ type Group struct {
 
 	redo chan string // requests a restart of the Raft instance, with the reason
 
-	members   chan struct{} // semaphore: one change of the membership or transfer of leadership at a time
-	tried     attempts
-	closeOnce sync.Once
-	closeErr  error
+	members    chan struct{} // semaphore: one change of the membership or transfer of leadership at a time
+	truncating chan struct{} // semaphore for TruncateLog
+	tried      attempts
+	closeOnce  sync.Once
+	closeErr   error
 }
 
 // Open starts the replica with the state and the log on disk.
@@ -194,6 +195,7 @@ func Open(cfg Config) (*Group, error) {
 	g := &Group{
 		cfg: cfg, log: cfg.Logger.With("group", cfg.Group), machine: m, clock: clock{wall: cfg.Clock},
 		poke: make(chan struct{}, 1), redo: make(chan string, 1), members: make(chan struct{}, 1), rebuilt: make(chan rebuilt),
+		truncating: make(chan struct{}, 1),
 	}
 	g.ctx, g.stop = context.WithCancel(context.Background())
 	m.restored, m.reserveChild, m.onHalt = g.restored, g.reserveChild, g.onHalt
@@ -212,6 +214,7 @@ func Open(cfg Config) (*Group, error) {
 	}
 	g.work.Go(g.watch)
 	g.work.Go(g.checksums)
+	g.work.Go(g.dropLarge)
 	g.work.Go(g.proposer.run)
 	g.work.Go(g.proposer.complete)
 	return g, nil

@@ -225,6 +225,8 @@ type Status struct {
 
 	Caches []fsm.CacheUse `json:"-"` // not sent to other nodes
 	Busy   time.Duration  `json:"-"` // see Group.Busy
+	// First is the oldest entry of the log. For Reads and Writes, see storage.Shard.Use.
+	First, Reads, Writes uint64 `json:"-"`
 }
 
 // Status returns the current status of the replica.
@@ -237,8 +239,10 @@ func (g *Group) Status() Status {
 		g.log.Warn("could not estimate the size", "error", err)
 	}
 	g.proposer.mu.Lock()
-	queued := g.proposer.ops
+	queued := g.proposer.ops + g.proposer.bulk.ops
 	g.proposer.mu.Unlock()
+	first, _ := g.cfg.Log.FirstIndex() // 0 if it is unknown
+	reads, writes := g.cfg.State.Use()
 	var ahead time.Duration
 	if g.IsLeader() {
 		ahead = time.UnixMilli(int64(g.Now())).Sub(g.cfg.Clock())
@@ -248,6 +252,7 @@ func (g *Group) Status() Status {
 		Commit: r.CommitIndex(), Applied: a.Index, Last: r.LastIndex(), Queued: queued, Time: a.Time, Ahead: ahead, Rewinding: a.Rewinding(), SizeBytes: size,
 		Entries: g.proposer.entries.Load(), Frames: g.proposer.frames.Load(), Commands: g.proposer.commands.Load(),
 		Sum: g.Sum(), Diverged: g.agreement.diverged.Load(), Caches: g.machine.CacheUse(), Busy: g.Busy(), Halted: g.Halted(),
+		First: first, Reads: reads, Writes: writes,
 	}
 }
 

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"runtime"
 	"runtime/debug"
 	"slices"
 	"sync"
@@ -38,8 +39,10 @@ type machine struct {
 	entries      []fsm.LogEntry
 	sending      sending
 	meter        meter
-	timed        bool  // outcomes are wrapped in a timedOutcome
-	failed       error // a split was not applied, so later entries must not be
+	timed        bool          // outcomes are wrapped in a timedOutcome
+	largeBytes   int           // see countLarge
+	grown        chan struct{} // wakes dropLarge
+	failed       error         // a split was not applied, so later entries must not be
 
 	turn     sync.Mutex // held during Apply, Query, Flush and Reload
 	released bool       // close was called; guarded by turn
@@ -59,6 +62,7 @@ func openMachine(cfg Config) (*machine, error) {
 	return &machine{
 		Machine: m, meter: meter{registry: cfg.Registry, cpuTime: cfg.CPUTime}, state: state, children: cfg.Children, log: cfg.Durability, entryStore: cfg.Log,
 		sync: cfg.Sync, onApplied: cfg.OnApplied, onCommit: cfg.OnCommit, onFatal: cfg.OnFatal, timed: cfg.Tracer != nil,
+		grown: make(chan struct{}, 1),
 	}, nil
 }
 
@@ -86,6 +90,7 @@ func (m *machine) ApplyBatch(logs []*raft.Log) []any {
 		}
 		done += n
 	}
+	m.countLarge(logs)
 	return answers
 }
 
@@ -219,6 +224,18 @@ func (m *machine) flush() error {
 	return nil
 }
 
+// storeFor writes the changes that queries could read to the state database, and returns the position that it covers for
+// them. A scan of one data type does not make a shard write the busy rows of another.
+func (m *machine) storeFor(calls []fsm.Call) (fsm.Applied, error) {
+	m.turn.Lock()
+	at, unstored := m.Applied(), m.Unstored(calls)
+	m.turn.Unlock()
+	if unstored {
+		return fsm.Applied{}, m.flushInSteps()
+	}
+	return at, m.state.Written()
+}
+
 // query answers calls from memory; see fsm.Machine.Query.
 func (m *machine) query(calls []fsm.Call) (results []fsm.Result, applied fsm.Applied, err error) {
 	m.turn.Lock()
@@ -253,13 +270,49 @@ func (m *machine) Snapshot() (raft.FSMSnapshot, error) {
 	if plant.On(plant.TruncateEarly) {
 		return fence{func() error { return nil }}, nil
 	}
-	if err := m.flush(); err != nil {
-		return nil, err
-	}
-	return fence{m.sync}, nil
+	index := m.Applied().Index
+	return fence{func() error { return m.makeDurable(index) }}, nil
 }
 
-// fence is the snapshot of a state that is already in the database. When it is synced, Raft may truncate the log.
+// makeDurable makes the state up to an entry survive a power cut. Commands go on meanwhile.
+func (m *machine) makeDurable(index uint64) error {
+	if err := m.flushInSteps(); err != nil {
+		return err
+	}
+	m.turn.Lock() // a halt passes through earlier states
+	stored := m.Applied().Index
+	m.turn.Unlock()
+	if stored < index {
+		return errHalted
+	}
+	return m.sync()
+}
+
+// flushInSteps is like flush, but lets commands run in between.
+func (m *machine) flushInSteps() error {
+	for first, more := true, true; more; first = false {
+		var err error
+		if more, err = m.flushSome(first); err != nil {
+			return err
+		}
+		runtime.Gosched()
+	}
+	return m.state.Written()
+}
+
+func (m *machine) flushSome(begin bool) (more bool, err error) {
+	m.turn.Lock()
+	defer m.turn.Unlock()
+	if m.released {
+		return false, fsm.ErrClosed
+	}
+	if more, err = m.FlushSome(begin); err != nil {
+		m.onFatal(err)
+	}
+	return more, err
+}
+
+// fence is the snapshot of a state that needs no copy. When it is synced, Raft may truncate the log.
 type fence struct{ sync func() error }
 
 func (f fence) Persist(sink raft.SnapshotSink) error {

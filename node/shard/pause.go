@@ -28,6 +28,9 @@ func (g *Group) Pause() (*Pause, error) {
 	if !ok {
 		return nil, fsm.ErrNotLeader
 	}
+	if err := g.machine.flushInSteps(); err != nil { // or Pin would do it during the pause
+		return nil, err
+	}
 	p := &Pause{g: g, term: term}
 	g.proposer.pause(1)
 	time.AfterFunc(maxPause, p.End)
@@ -78,8 +81,5 @@ func (p *proposer) pause(change int) {
 	defer p.mu.Unlock()
 	p.pauses += change
 	p.taken = time.Time{} // a pause says nothing about how long an entry takes
-	select {
-	case p.wake <- struct{}{}:
-	default:
-	}
+	p.wakeUp()
 }

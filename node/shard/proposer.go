@@ -3,6 +3,7 @@ package shard
 import (
 	"context"
 	"runtime"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -17,7 +18,9 @@ type proposer struct {
 	g *Group
 
 	mu      sync.Mutex
-	waiting []proposal
+	bulk    bulkQueue
+	arrived uint64        // number of frames so far
+	waiting []proposal    // small frames; the fields below are about these
 	ops     int           // number of operations in waiting
 	bytes   int           // size of the frames in waiting
 	emptied time.Time     // when the queue was last empty
@@ -36,10 +39,11 @@ type proposer struct {
 
 // proposal is a frame and the callback for its outcome.
 type proposal struct {
-	frame *fsm.Frame
-	size  int
-	step  tracing.Step
-	done  func(fsm.FrameOutcome, error)
+	frame  *fsm.Frame
+	number uint64 // in the order of arrival
+	size   int
+	step   tracing.Step
+	done   func(fsm.FrameOutcome, error)
 }
 
 func (p *proposal) finish(out fsm.FrameOutcome, err error) {
@@ -51,7 +55,8 @@ type batch struct {
 	proposals []proposal
 	entry     proposed
 	commands  int
-	begin     time.Time // only with a tracer
+	bulk      bool
+	begin     time.Time
 }
 
 const (
@@ -71,7 +76,7 @@ const (
 )
 
 func newProposer(g *Group) *proposer {
-	return &proposer{g: g, wake: make(chan struct{}, 1), inflight: make(chan batch, maxInflight-1)}
+	return &proposer{g: g, bulk: bulkQueue{clients: make(map[[16]byte]int)}, wake: make(chan struct{}, 1), inflight: make(chan batch, maxInflight-1)}
 }
 
 // frameSize returns an upper limit for the size of a frame's encoding.
@@ -87,23 +92,32 @@ func (p *proposer) submit(f *fsm.Frame, step tracing.Step, done func(fsm.FrameOu
 	size := frameSize(f)
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	switch {
-	case p.closed:
+	if p.closed {
 		return fsm.ErrClosed
-	case p.ops > 0 && (p.ops+len(f.Calls) > maxWaitingOps || p.bytes+size > maxWaitingBytes):
+	}
+	defer p.wakeUp()
+	p.arrived++
+	w := proposal{frame: f, number: p.arrived, size: size, step: step, done: done}
+	if p.bulk.takes(f, size) {
+		return p.bulk.add(w)
+	}
+	if p.ops > 0 && (p.ops+len(f.Calls) > maxWaitingOps || p.bytes+size > maxWaitingBytes) {
 		return fsm.ErrOverloaded
 	}
 	if len(p.waiting) == 0 {
 		p.emptied = time.Now()
 	}
-	p.waiting = append(p.waiting, proposal{frame: f, size: size, step: step, done: done})
+	p.waiting = append(p.waiting, w)
 	p.ops += len(f.Calls)
 	p.bytes += size
+	return nil
+}
+
+func (p *proposer) wakeUp() {
 	select {
 	case p.wake <- struct{}{}:
 	default:
 	}
-	return nil
 }
 
 // busy reports whether another frame would wait too long. The caller holds mu.
@@ -114,25 +128,41 @@ func (p *proposer) busy(now time.Time) bool {
 	return float64(p.ops)*float64(p.spent) > float64(maxWait)*p.did && now.Sub(p.emptied) > maxStanding
 }
 
-// next removes the frames of the next entry from the queue.
-func (p *proposer) next() []proposal {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.pauses > 0 {
-		return nil
-	}
-	n, ops, size := 0, 0, 0
-	for ; n < len(p.waiting); n++ {
-		w := &p.waiting[n]
+// oneEntry returns how many of the first frames fit into an entry, with their operations and bytes.
+func oneEntry(waiting []proposal) (n, ops, size int) {
+	for ; n < len(waiting); n++ {
+		w := &waiting[n]
 		if n > 0 && (ops+len(w.frame.Calls) > fsm.MaxOps || size+w.size > fsm.MaxFrameBytes) {
 			break
 		}
 		ops += len(w.frame.Calls)
 		size += w.size
 	}
+	return n, ops, size
+}
+
+// next removes the frames of the next entry from their queue.
+func (p *proposer) next() (taken []proposal, bulk bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.pauses > 0 {
+		return nil, false
+	}
+	if taken = p.bulk.next(p.waiting); len(taken) > 0 {
+		return taken, true
+	}
+	return p.nextSmall(), false
+}
+
+// nextSmall is next for small frames. The caller holds mu.
+func (p *proposer) nextSmall() []proposal {
+	n, ops, size := oneEntry(p.waiting)
 	taken := p.waiting[:n:n]
 	p.waiting = p.waiting[n:]
 	now := time.Now()
+	if n > 0 {
+		p.bulk.lastSmall = now
+	}
 	if !p.taken.IsZero() {
 		p.spent += (now.Sub(p.taken) - p.spent) / 8
 		p.did += (float64(p.batch) - p.did) / 8
@@ -156,16 +186,16 @@ func (p *proposer) run() {
 		}
 		runtime.Gosched() // let goroutines that are about to submit a frame run first
 		for {
-			proposals := p.next()
+			proposals, bulk := p.next()
 			if len(proposals) == 0 {
 				break
 			}
-			p.inflight <- p.propose(proposals)
+			p.inflight <- p.propose(proposals, bulk)
 		}
 	}
 }
 
-func (p *proposer) propose(proposals []proposal) batch {
+func (p *proposer) propose(proposals []proposal, bulk bool) batch {
 	e := fsm.Entry{Kind: fsm.Commands, Frames: make([]fsm.Frame, len(proposals))}
 	size, commands := 16, 0
 	for i := range proposals {
@@ -177,17 +207,17 @@ func (p *proposer) propose(proposals []proposal) batch {
 	p.g.machine.meter.sampleEntry(e.Frames)
 	p.entries.Add(1)
 	p.frames.Add(uint64(len(proposals)))
-	var begin time.Time
-	if p.g.cfg.Tracer != nil {
-		begin = time.Now()
-	}
-	return batch{proposals, p.g.append(&e, size), commands, begin}
+	begin := time.Now()
+	return batch{proposals, p.g.append(&e, size), commands, bulk, begin}
 }
 
 // complete passes the outcomes to the callers, in the order of the log.
 func (p *proposer) complete() {
 	for b := range p.inflight {
 		err := fromRaft(b.entry.Error())
+		if b.bulk {
+			p.bulkEnded(time.Since(b.begin))
+		}
 		var out *fsm.Outcome
 		var timed timedOutcome
 		if err == nil {
@@ -231,8 +261,9 @@ func (p *proposer) trace(b batch, applied timedOutcome) {
 func (p *proposer) close() {
 	p.mu.Lock()
 	p.closed = true
-	waiting := p.waiting
+	waiting := slices.Concat(p.waiting, p.bulk.waiting)
 	p.waiting, p.ops, p.bytes = nil, 0, 0
+	p.bulk = bulkQueue{}
 	p.mu.Unlock()
 	for i := range waiting {
 		waiting[i].finish(fsm.FrameOutcome{}, fsm.ErrClosed)

@@ -32,7 +32,7 @@ func TestAQueueThatWasEmptyRecentlyAcceptsABurst(t *testing.T) {
 					t.Fatalf("round %d: %v", round, err)
 				}
 			}
-			for len(p.next()) > 0 {
+			for taken, _ := p.next(); len(taken) > 0; taken, _ = p.next() {
 				time.Sleep(each)
 			}
 		}

@@ -39,12 +39,13 @@ func (g *Group) ReadLocal(calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 	if g.cfg.Registry.Point(calls) {
 		return g.machine.query(calls)
 	}
-	view, err := g.View()
+	at, err := g.machine.storeFor(calls)
 	if err != nil {
-		return nil, fsm.Applied{}, err
+		return nil, fsm.Applied{}, fmt.Errorf("read group %d: %w", g.cfg.Group, err)
 	}
+	view := g.cfg.State.View()
 	defer view.Close()
-	results, applied, err := g.cfg.Registry.Query(view, calls)
+	results, applied, err := g.cfg.Registry.Scan(view, at, calls)
 	if err != nil {
 		return nil, fsm.Applied{}, fmt.Errorf("query group %d: %w", g.cfg.Group, err)
 	}
@@ -53,7 +54,7 @@ func (g *Group) ReadLocal(calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 
 // View returns a view of everything that this replica has applied.
 func (g *Group) View() (kv.View, error) {
-	if err := g.machine.flush(); err != nil {
+	if err := g.machine.flushInSteps(); err != nil {
 		return nil, fmt.Errorf("read group %d: %w", g.cfg.Group, err)
 	}
 	return g.cfg.State.View(), nil

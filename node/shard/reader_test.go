@@ -51,7 +51,7 @@ func TestTheQueueIsBoundedByBytes(t *testing.T) {
 			t.Fatalf("%d frames of %d bytes were taken", n, len(body))
 		}
 	}
-	for len(p.next()) > 0 {
+	for taken, _ := p.next(); len(taken) > 0; taken, _ = p.next() {
 	}
 	if p.bytes != 0 || p.ops != 0 {
 		t.Errorf("the empty queue has %d bytes, %d operations", p.bytes, p.ops)

@@ -1,11 +1,6 @@
 package shard
 
 import (
-	"errors"
-	"fmt"
-
-	"github.com/hashicorp/raft"
-
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
@@ -21,27 +16,4 @@ func (g *Group) withinSpace(f *fsm.Frame) (*fsm.Frame, error) {
 		return g.cfg.Registry.WithoutBulk(f)
 	}
 	return f, nil
-}
-
-// TruncateLog stores the state and deletes the entries before index, regardless of Config.TrailingEntries. It does
-// nothing while another replica is receiving the state. Calls must not overlap.
-func (g *Group) TruncateLog(index uint64) error {
-	r := g.raft()
-	if g.machine.sending.busy() || g.HasHalted() {
-		return nil
-	}
-	usual, last := r.ReloadableConfig(), r.LastIndex()
-	short := usual
-	short.TrailingLogs = min(usual.TrailingLogs, last-min(index, last)+1)
-	if err := r.ReloadConfig(short); err != nil {
-		return fmt.Errorf("truncate the log of group %d: %w", g.cfg.Group, err)
-	}
-	err := r.Snapshot().Error()
-	if errors.Is(err, raft.ErrNothingNewToSnapshot) || errors.Is(err, raft.ErrRaftShutdown) {
-		err = nil
-	}
-	if err := errors.Join(err, r.ReloadConfig(usual)); err != nil {
-		return fmt.Errorf("truncate the log of group %d: %w", g.cfg.Group, err)
-	}
-	return nil
 }

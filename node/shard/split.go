@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"runtime"
 	"slices"
 	"time"
 
@@ -62,24 +61,7 @@ func (g *Group) Split(ctx context.Context, d fsm.Division) error {
 // PrepareSplit writes the changes in memory to the database while commands go on. They would have to wait if the split
 // did that.
 func (g *Group) PrepareSplit() {
-	begin := time.Now()
-	for first := true; g.machine.flushSome(first); first = false {
-		runtime.Gosched()
-	}
-	within(min(time.Since(begin), time.Second), g.ctx.Done()) // time for the write, which runs in the background
-}
-
-func (m *machine) flushSome(begin bool) (more bool) {
-	m.turn.Lock()
-	defer m.turn.Unlock()
-	if m.released {
-		return false
-	}
-	more, err := m.FlushSome(begin)
-	if err != nil {
-		m.onFatal(err)
-	}
-	return more
+	_ = g.machine.flushInSteps() // the split writes what is left, and reports errors
 }
 
 func (m *machine) restoring() bool {

@@ -1,0 +1,107 @@
+package shard
+
+import (
+	"errors"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"pgregory.net/rapid"
+
+	"github.com/holdfastdb/holdfast/fsm"
+)
+
+const smallBody, largeBody = 50, 200 << 10
+
+func frameOf(client byte, seq uint64, body int) *fsm.Frame {
+	return &fsm.Frame{Client: [16]byte{client}, Seq: seq, Calls: []fsm.Call{{Body: make([]byte, body)}}}
+}
+
+// nextClients returns the clients of the frames of the next entry.
+func nextClients(p *proposer) (clients []byte) {
+	taken, _ := p.next()
+	for _, w := range taken {
+		clients = append(clients, w.frame.Client[0])
+	}
+	return clients
+}
+
+func TestSmallFramesOvertakeBulkWhichThenRests(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := newProposer(nil)
+		expect := func(when string, clients ...byte) {
+			t.Helper()
+			if got := nextClients(p); !slices.Equal(got, clients) {
+				t.Fatalf("%s: the entry has frames of the clients %v, want %v", when, got, clients)
+			}
+		}
+		err := offer(p, frameOf(9, 1, smallBody))
+		for client := range byte(4) {
+			err = errors.Join(err, offer(p, frameOf(1+client, 1, largeBody)))
+		}
+		if err = errors.Join(err, offer(p, frameOf(8, 1, smallBody))); err != nil {
+			t.Fatal(err)
+		}
+		expect("first", 9, 8)
+		expect("after the small frames", 1)
+		expect("while a bulk entry is under way")
+		p.bulkEnded(3 * time.Millisecond)
+		time.Sleep(5 * time.Millisecond)
+		expect("during the rest")
+		time.Sleep(2 * time.Millisecond)
+		expect("after the rest", 2)
+		time.Sleep(courtesy)
+		expect("without small frames", 3)
+		expect("without small frames", 4)
+	})
+}
+
+func TestAFullQueueOfBulkRefusesNoSmallFrame(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := newProposer(nil)
+		var err error
+		for seq := uint64(1); err == nil; seq++ {
+			err = offer(p, frameOf(1, seq, largeBody))
+		}
+		time.Sleep(2 * maxStanding)
+		if small := offer(p, frameOf(2, 1, smallBody)); !errors.Is(err, fsm.ErrOverloaded) || small != nil {
+			t.Errorf("bulk ended with %v and a small frame got %v, want ErrOverloaded and no error", err, small)
+		}
+	})
+}
+
+func TestTheFramesOfAClientKeepTheirOrderWhateverTheirSizes(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		p := newProposer(nil)
+		var sent, proposed [4]uint64
+		take := func() {
+			taken, _ := p.next()
+			for _, w := range taken {
+				client := w.frame.Client[0]
+				if proposed[client]++; w.frame.Seq != proposed[client] {
+					t.Fatalf("client %d: frame %d is proposed in the place of frame %d", client, w.frame.Seq, proposed[client])
+				}
+			}
+		}
+		t.Repeat(map[string]func(*rapid.T){
+			"submit": func(t *rapid.T) {
+				client := rapid.ByteRange(1, 3).Draw(t, "client")
+				sent[client]++
+				body := rapid.SampledFrom([]int{smallBody, bulkFrameBytes, largeBody}).Draw(t, "body")
+				if err := p.submit(frameOf(client, sent[client], body), nil, nil); err != nil {
+					t.Fatal(err)
+				}
+			},
+			"take":     func(*rapid.T) { take() },
+			"end bulk": func(*rapid.T) { p.bulk.underWay = 0 },
+		})
+		for range p.arrived {
+			p.bulk.underWay = 0
+			take()
+		}
+		if proposed != sent || len(p.bulk.clients) > 0 {
+			t.Fatalf("proposed %v of %v frames, and %d clients are still counted", proposed, sent, len(p.bulk.clients))
+		}
+	})
+}
