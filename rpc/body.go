@@ -9,8 +9,10 @@ import (
 	"io"
 	"maps"
 	"math"
+	goruntime "runtime"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
 	"google.golang.org/protobuf/proto"
@@ -166,6 +168,16 @@ func (j jsonBody) NewDecoder(r io.Reader) runtime.Decoder {
 type withForms struct {
 	types []serve.Type
 	jsonBody
+	large chan struct{} // semaphore for decoding large forms
+}
+
+// largeForm is the size from which decoding a body takes longer than a small request.
+const largeForm = 32 << 10
+
+// newForms leaves half of the processors to small requests. Go lets a goroutine run for 10 ms, so a burst of large bodies
+// would delay all others.
+func newForms(types []serve.Type, usual jsonBody) withForms {
+	return withForms{types, usual, make(chan struct{}, max(1, goruntime.GOMAXPROCS(0)/2))}
 }
 
 // NewDecoder implements runtime.Marshaler.
@@ -175,7 +187,7 @@ func (w withForms) NewDecoder(r io.Reader) runtime.Decoder {
 		for i := range w.types {
 			if form := w.types[i].JSON; form != nil {
 				if decode := form.Decoder(m); decode != nil {
-					return decodeForm(r, m, decode)
+					return w.decodeForm(r, m, decode)
 				}
 			}
 		}
@@ -183,10 +195,14 @@ func (w withForms) NewDecoder(r io.Reader) runtime.Decoder {
 	})
 }
 
-func decodeForm(r io.Reader, m proto.Message, decode func([]byte) error) error {
+func (w withForms) decodeForm(r io.Reader, m proto.Message, decode func([]byte) error) error {
 	text, err := io.ReadAll(r)
 	if err != nil {
 		return err
+	}
+	if len(text) >= largeForm {
+		w.large <- struct{}{}
+		defer w.rest(time.Now())
 	}
 	if err := decode(text); err != nil {
 		return err
@@ -195,6 +211,12 @@ func decodeForm(r io.Reader, m proto.Message, decode func([]byte) error) error {
 		return whole.agrees(m.ProtoReflect())
 	}
 	return nil
+}
+
+// rest frees a slot of large after four times the time for which it was held. That spreads a burst, and so leaves time to the
+// nodes that must store it.
+func (w withForms) rest(begin time.Time) {
+	time.AfterFunc(4*time.Since(begin), func() { <-w.large })
 }
 
 // Marshal implements runtime.Marshaler.

@@ -1,6 +1,10 @@
 package rpc
 
-import "github.com/holdfastdb/holdfast/internal/protocol/codec"
+import (
+	"bytes"
+
+	"github.com/holdfastdb/holdfast/internal/protocol/codec"
+)
 
 // jsonCensus estimates the memory for a JSON text when it is decoded, while the text arrives. It does not check the syntax.
 type jsonCensus struct {
@@ -15,6 +19,9 @@ type jsonCensus struct {
 
 func (c *jsonCensus) count(text []byte) {
 	c.bytes += int64(len(text))
+	if c.quoted && !c.escaped && bytes.IndexByte(text, '"') < 0 && bytes.IndexByte(text, '\\') < 0 {
+		return // the middle of a long string
+	}
 	for _, b := range text {
 		switch {
 		case c.escaped:

@@ -12,6 +12,8 @@ import (
 	"strings"
 	"unicode/utf8"
 
+	jsonv2 "github.com/go-json-experiment/json"
+	"github.com/go-json-experiment/json/jsontext"
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
@@ -52,14 +54,26 @@ func Unmarshal(text []byte, m proto.Message) error {
 	if !utf8.Valid(text) {
 		return errors.New("the JSON is not UTF-8")
 	}
-	if err := json.Unmarshal(text, new(json.RawMessage)); err != nil {
-		return fmt.Errorf("invalid JSON: %w", err)
+	if !jsontext.Value(text).IsValid(lenient()) {
+		return fmt.Errorf("invalid JSON: %w", json.Unmarshal(text, new(json.RawMessage))) // the wording of the other routes
 	}
 	usual, err := convert(text, m.ProtoReflect().Descriptor(), toBase64)
 	if err != nil {
 		return err
 	}
 	return jsonerror.Explain(protojson.Unmarshal(usual, m), usual, m)
+}
+
+// lenient accepts what encoding/json accepts, which is several times slower for large payloads.
+func lenient() jsontext.Options {
+	return jsonv2.JoinOptions(jsontext.AllowDuplicateNames(true), jsontext.AllowInvalidUTF8(true))
+}
+
+// enter returns a decoder for the members of an object or the items of a list. Its values alias text.
+func enter(text []byte) (*jsontext.Decoder, error) {
+	in := jsontext.NewDecoder(bytes.NewBuffer(text), lenient())
+	_, err := in.ReadToken()
+	return in, err
 }
 
 // hasBytes reports whether d is a message of task queues with bytes in it. None of these messages contains itself.
@@ -102,18 +116,21 @@ func convert(text []byte, d protoreflect.MessageDescriptor, change converter) ([
 	if !hasBytes(d) || text[0] != '{' {
 		return text, nil
 	}
-	in := json.NewDecoder(bytes.NewReader(text))
-	if _, err := in.Token(); err != nil {
+	in, err := enter(text)
+	if err != nil {
 		return nil, err
 	}
 	out := append(make([]byte, 0, len(text)), '{')
-	for in.More() {
-		key, err := in.Token()
-		var value json.RawMessage
-		if err = cmp.Or(err, in.Decode(&value)); err != nil {
+	for in.PeekKind() != '}' {
+		key, err := in.ReadToken()
+		if err != nil {
 			return nil, err
 		}
-		name, _ := key.(string)
+		name := key.String()
+		value, err := in.ReadValue()
+		if err != nil {
+			return nil, err
+		}
 		switch f := cmp.Or(d.Fields().ByTextName(strings.TrimSuffix(name, suffix)), d.Fields().ByJSONName(name)); {
 		case f == nil:
 			err = jsonerror.UnknownField(name, d)
@@ -127,7 +144,8 @@ func convert(text []byte, d protoreflect.MessageDescriptor, change converter) ([
 		if err != nil {
 			return nil, err
 		}
-		out = fmt.Appendf(out, `"%s":%s,`, name, value)
+		out = fmt.Appendf(out, `"%s":`, name)
+		out = append(append(out, value...), ',')
 	}
 	return append(bytes.TrimSuffix(out, []byte(",")), '}'), nil
 }
@@ -137,20 +155,20 @@ func convertList(text []byte, d protoreflect.MessageDescriptor, change converter
 	if !hasBytes(d) || text[0] != '[' {
 		return text, nil
 	}
-	in := json.NewDecoder(bytes.NewReader(text))
-	if _, err := in.Token(); err != nil {
+	in, err := enter(text)
+	if err != nil {
 		return nil, err
 	}
 	out := append(make([]byte, 0, len(text)), '[')
-	for n := 0; in.More(); n++ {
+	for n := 0; in.PeekKind() != ']'; n++ {
 		if n == most {
 			return nil, fmt.Errorf("a list has more than %d items", most)
 		}
-		var item json.RawMessage
-		if err := in.Decode(&item); err != nil {
+		item, err := in.ReadValue()
+		if err != nil {
 			return nil, err
 		}
-		item, err := convert(item, d, change)
+		item, err = convert(item, d, change)
 		if err != nil {
 			return nil, err
 		}
