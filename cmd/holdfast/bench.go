@@ -155,6 +155,7 @@ func (r *benchRun) complete(name string, keysGiven bool) error {
 func isAbove(x, bound float64) bool { return x > bound && !math.IsInf(x, 1) }
 
 func runBench(ctx context.Context, c *cli.CLI, name string, r *benchRun) (err error) {
+	defer holdBallast(maxBallast)() // like a real service, whose heap is not tiny
 	cl, err := c.Dial(ctx)
 	if err != nil {
 		return err

@@ -3,6 +3,7 @@ package main
 import (
 	"fmt"
 	"os"
+	"runtime"
 	"runtime/debug"
 	"strconv"
 	"strings"
@@ -42,7 +43,20 @@ func (c *serverConfig) limitMemory() (restore func()) {
 		return func() {}
 	}
 	before := debug.SetMemoryLimit(2*int64(c.nodeMemory()) + fixedMemory)
-	return func() { debug.SetMemoryLimit(before) }
+	release := holdBallast(min(c.nodeMemory()/16, maxBallast))
+	return func() {
+		debug.SetMemoryLimit(before)
+		release()
+	}
+}
+
+const maxBallast = 64 << 20
+
+// holdBallast makes garbage collections rarer. Go collects whenever the heap has doubled, which a small one does many times
+// a second. The ballast counts as heap, but is never touched and so takes no memory itself.
+func holdBallast(bytes int) (release func()) {
+	ballast := make([]byte, bytes)
+	return func() { runtime.KeepAlive(ballast) }
 }
 
 // memoryShares is the value of --memory-shares.
