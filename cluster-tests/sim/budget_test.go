@@ -1,0 +1,195 @@
+package sim
+
+import (
+	"context"
+	"fmt"
+	"runtime"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/holdfastdb/holdfast/client/flags"
+	"github.com/holdfastdb/holdfast/client/links"
+	"github.com/holdfastdb/holdfast/client/queues"
+	"github.com/holdfastdb/holdfast/client/sessions"
+)
+
+// price is what one operation costs three nodes and the SDK together. None of it depends on the speed of the machine.
+type price struct {
+	// Measured with many callers, whose operations share entries.
+	allocations float64
+	logBytes    float64
+	reads       float64 // from Pebble: single keys and iterators
+	writes      float64 // keys that reach Pebble
+	// Measured with one caller.
+	syncs    float64
+	messages float64 // between nodes
+}
+
+// A budgeted operation gets a number that no earlier call of it had.
+type budgeted struct {
+	name   string
+	most   price
+	single bool // only one caller at a time makes sense
+	do     func(ctx context.Context, n int) error
+}
+
+// budgets lists the main operations of each data type. The limits are about a fifth above the cost, which the test logs with
+// -v. Raise one only with a reason in the commit message, and after make bench-against.
+func (o *operator) budgets() []budgeted {
+	var tokens, codes sync.Map // by the number of the call that made them
+	earlier := func(made *sync.Map, n int) string {
+		value, _ := made.Load(n % budgetCallers)
+		return value.(string)
+	}
+	const flag = `{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"on"}`
+	return []budgeted{
+		{name: "check a new client", most: price{54, 97, 0.2, 7.2, 3.8, 5}, do: func(ctx context.Context, n int) error {
+			return errorOf(o.check(ctx, fmt.Sprint("new-", n)))
+		}},
+		{name: "check a known client", most: price{28, 97, 0.2, 0.5, 3.8, 5}, do: func(ctx context.Context, n int) error {
+			return errorOf(o.check(ctx, fmt.Sprint("new-", n%budgetCallers)))
+		}},
+		{name: "add to a counter", most: price{54, 66, 0.2, 0.5, 3.8, 5}, do: func(ctx context.Context, n int) error {
+			return errorOf(o.sdk.Counters().Add(ctx, fmt.Sprint("counter-", n%budgetCallers), 1))
+		}},
+		{name: "read a counter", most: price{25, 1, 0.2, 0.1, 0.5, 5}, do: func(ctx context.Context, n int) error {
+			return errorOf(o.sdk.Counters().Get(ctx, fmt.Sprint("counter-", n%budgetCallers)))
+		}},
+		{name: "create a session", most: price{121, 350, 0.2, 11, 3.8, 5}, do: func(ctx context.Context, n int) error {
+			s, err := o.sdk.Sessions().Create(ctx, sessions.Login{UserID: fmt.Sprint("user-", n)})
+			if err == nil {
+				tokens.Store(n, s.Token)
+			}
+			return err
+		}},
+		{name: "validate a session", most: price{32, 1, 0.2, 0.1, 0.5, 5}, do: func(ctx context.Context, n int) error {
+			return errorOf(o.sdk.Sessions().Validate(ctx, earlier(&tokens, n)))
+		}},
+		{name: "create a link", most: price{230, 180, 0.2, 14.5, 3.8, 5}, do: func(ctx context.Context, n int) error {
+			l, err := o.sdk.Links().Create(ctx, &links.CreateRequest{LongUrl: fmt.Sprint("https://example.com/", n)})
+			if err == nil {
+				codes.Store(n, l.ShortCode)
+			}
+			return err
+		}},
+		{name: "resolve a link", most: price{56, 1, 0.2, 0.1, 0.5, 5}, do: func(ctx context.Context, n int) error {
+			return errorOf(o.sdk.Links().Resolve(ctx, &links.ResolveRequest{ShortCode: earlier(&codes, n)}))
+		}},
+		{name: "enqueue a task", most: price{124, 455, 0.2, 7.3, 3.8, 5}, do: func(ctx context.Context, _ int) error {
+			return errorOf(o.sdk.Queues().Enqueue(ctx, queues.NewTask{Queue: "budget", Payload: make([]byte, 100)}))
+		}},
+		{name: "lease and complete a task", most: price{258, 250, 0.2, 4, 7.4, 10}, do: func(ctx context.Context, _ int) error {
+			tasks, err := o.sdk.Queues().Lease(ctx, queues.LeaseRequest{Queue: "budget", Max: 1})
+			if err != nil || len(tasks) != 1 {
+				return fmt.Errorf("leased %d tasks: %w", len(tasks), err)
+			}
+			return errorOf(o.sdk.Queues().Complete(ctx, tasks[0]))
+		}},
+		{name: "put a flag", most: price{11500, 3030, 137, 91, 18, 54}, single: true, do: func(ctx context.Context, n int) error {
+			return errorOf(o.sdk.Flags("budget").Put(ctx, &flags.PutRequest{Key: fmt.Sprint("flag-", n), Definition: flag}))
+		}},
+	}
+}
+
+func errorOf[T any](_ T, err error) error { return err }
+
+const budgetCallers = 128
+
+func TestMainOperationsStayWithinTheirBudgets(t *testing.T) {
+	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1)) // with more processors, fewer operations share an entry
+	operate(t, Options{Nodes: 3, Shards: 1, Checksum: time.Hour, Unwatched: true}, func(o *operator) {
+		time.Sleep(10 * time.Second) // until the leaders stay
+		for _, op := range o.budgets() {
+			callers := budgetCallers
+			if op.single {
+				callers = 1
+			}
+			next := 0
+			o.priceOf(op, &next, callers, 1) // opens streams and fills caches
+			got := o.priceOf(op, &next, callers, 8)
+			alone := o.priceOf(op, &next, 1, 32)
+			got.syncs, got.messages = alone.syncs, alone.messages
+			t.Logf("%s: %.1f", op.name, got)
+			if over := got.beyond(op.most); over != "" {
+				t.Errorf("%s costs too much: %s", op.name, over)
+			}
+		}
+	})
+}
+
+func (p price) beyond(most price) string {
+	var over []string
+	compare := func(name string, got, limit float64) {
+		if got > limit {
+			over = append(over, fmt.Sprintf("%.1f %s, but its budget is %g", got, name, limit))
+		}
+	}
+	compare("allocations", p.allocations, most.allocations)
+	compare("bytes of logs", p.logBytes, most.logBytes)
+	compare("reads from Pebble", p.reads, most.reads)
+	compare("writes to Pebble", p.writes, most.writes)
+	compare("syncs", p.syncs, most.syncs)
+	compare("messages", p.messages, most.messages)
+	return strings.Join(over, "; ")
+}
+
+// priceOf lets each caller repeat an operation, and returns the average price.
+func (o *operator) priceOf(op budgeted, next *int, callers, each int) price {
+	o.storeStates()
+	before := o.spent()
+	var running sync.WaitGroup
+	for range callers {
+		first := *next
+		*next += each
+		running.Go(func() {
+			for n := first; n < first+each; n++ {
+				if err := op.do(o.t.Context(), n); err != nil {
+					o.t.Errorf("%s: %v", op.name, err)
+				}
+			}
+		})
+	}
+	running.Wait()
+	o.storeStates()
+	after, calls := o.spent(), float64(callers*each)
+	return price{
+		allocations: (after.allocations - before.allocations) / calls, logBytes: (after.logBytes - before.logBytes) / calls,
+		reads: (after.reads - before.reads) / calls, writes: (after.writes - before.writes) / calls,
+		syncs: (after.syncs - before.syncs) / calls, messages: (after.messages - before.messages) / calls,
+	}
+}
+
+// storeStates makes all replicas apply the log, and write the rows that they have changed in memory.
+func (o *operator) storeStates() {
+	leader, _ := o.leader(1).running().Node.Group(1)
+	last := leader.Applied().Index
+	leader.NewEntry() // it tells the followers what is committed
+	for _, s := range o.list() {
+		g, _ := s.running().Node.Group(1)
+		o.must(g.WaitApplied(o.t.Context(), last))
+		view, err := g.View()
+		o.must(err)
+		o.must(view.Close())
+	}
+}
+
+// spent returns what the cluster has used so far.
+func (o *operator) spent() (sum price) {
+	var memory runtime.MemStats
+	runtime.ReadMemStats(&memory)
+	sum.allocations, sum.messages = float64(memory.Mallocs), float64(o.net.Sent(peerPort).Messages)
+	for _, s := range o.list() {
+		syncs, logBytes := s.currentDisk().Logged()
+		sum.syncs += float64(syncs)
+		sum.logBytes += float64(logBytes)
+		for group := range uint32(2) {
+			g, _ := s.running().Node.Group(group)
+			status := g.Status()
+			sum.reads += float64(status.Reads)
+			sum.writes += float64(status.Writes)
+		}
+	}
+	return sum
+}
