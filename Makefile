@@ -212,6 +212,13 @@ bench: ## compare Holdfast with etcd, Redis, flagd and NATS, and update docs/res
 	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/benchmarks.md -work flags $(BENCH_FLAGS)
 	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/benchmarks.md -work queues $(BENCH_FLAGS)
 	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/benchmarks.md -work tls $(BENCH_FLAGS)
+	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/benchmarks.md -work bulk -rounds 5 $(BENCH_FLAGS)
+
+.PHONY: bench-against
+bench-against: ## compare the speed of the work tree with REV, a git revision or a program, and print ratios (5 minutes)
+	@test -n '$(REV)' || { echo "say what to compare with, as in: make bench-against REV=main" >&2; exit 2; }
+	@$(MAKE) --no-print-directory previous FROM='$(REV)'
+	cd cluster-tests/bench && go run . -work against -other '$(PREVIOUS)' -warmup 1s -duration 4s $(BENCH_FLAGS)
 
 .PHONY: bench-splits
 bench-splits: ## measure ten splits under load, and the default shards against one; update docs/results/benchmarks.md (8 minutes)

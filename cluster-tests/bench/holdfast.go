@@ -40,22 +40,52 @@ func startHoldfast(ctx context.Context, dir string, shards int) (*holdfastPeer, 
 
 // startCluster is like startHoldfast. A secured cluster needs TLS and an API key.
 func startCluster(ctx context.Context, dir string, nodes, shards int, secured bool) (_ *holdfastPeer, err error) {
-	binary := filepath.Join(dir, "holdfast")
-	build := exec.CommandContext(ctx, "go", "build", "-o", binary, "./cmd/holdfast")
-	build.Dir, build.Stderr = "../..", os.Stderr
-	if err := build.Run(); err != nil {
-		return nil, fmt.Errorf("build holdfast: %w", err)
+	c := setup{dir: dir, nodes: nodes, redirects: true}
+	if c.binary, err = build(ctx, dir); err != nil {
+		return nil, err
 	}
-	var flags []string
-	var cfg client.Config
 	if secured {
-		if flags, cfg, err = secure(ctx, binary, dir); err != nil {
+		if c.flags, c.client, err = secure(ctx, c.binary, dir); err != nil {
 			return nil, err
 		}
 	}
 	if shards != defaultShards {
-		flags = append(flags, "--shards", strconv.Itoa(shards))
+		c.flags = append(c.flags, "--shards", strconv.Itoa(shards))
 	}
+	p, err := startNodes(ctx, c)
+	if err != nil {
+		return nil, err
+	}
+	if err := p.prepare(ctx); err != nil {
+		p.close()
+		return nil, err
+	}
+	return p, nil
+}
+
+// build builds the holdfast program in dir, and returns its path.
+func build(ctx context.Context, dir string) (string, error) {
+	binary := filepath.Join(dir, "holdfast")
+	cmd := exec.CommandContext(ctx, "go", "build", "-o", binary, "./cmd/holdfast")
+	cmd.Dir, cmd.Stderr = "../..", os.Stderr
+	if err := cmd.Run(); err != nil {
+		return "", fmt.Errorf("build holdfast: %w", err)
+	}
+	return binary, nil
+}
+
+// setup describes a cluster to start.
+type setup struct {
+	binary, dir string
+	nodes       int
+	flags       []string
+	client      client.Config
+	redirects   bool // the first node has a public address for links
+}
+
+// startNodes starts a cluster and waits until it has settled.
+func startNodes(ctx context.Context, c setup) (_ *holdfastPeer, err error) {
+	nodes, cfg := c.nodes, c.client
 	p := &holdfastPeer{names: keyNames(manyKeys)}
 	defer func() {
 		if err != nil {
@@ -69,17 +99,21 @@ func startCluster(ctx context.Context, dir string, nodes, shards int, secured bo
 	for i := range nodes {
 		a := addrs[i*4:]
 		args := []string{
-			"start", "--name", "n" + strconv.Itoa(i+1), "--data", filepath.Join(dir, "holdfast-"+strconv.Itoa(i+1)),
+			"start", "--name", "n" + strconv.Itoa(i+1), "--data", filepath.Join(c.dir, "holdfast-"+strconv.Itoa(i+1)),
 			"--grpc", a[0], "--http", a[1], "--peer", a[2], "--gossip", a[3], "--log-level", "warn", "--pprof",
 		}
 		p.http = append(p.http, a[1])
 		if i == 0 {
-			p.grpc, p.redirect = a[0], addrs[4*nodes]
-			args = append(args, "--bootstrap", "--redirect", p.redirect)
+			p.grpc = a[0]
+			args = append(args, "--bootstrap")
 		} else {
 			args = append(args, "--join", addrs[3])
 		}
-		n, err := startProcessTo(ctx, nil, binary, append(args, flags...)...)
+		if i == 0 && c.redirects {
+			p.redirect = addrs[4*nodes]
+			args = append(args, "--redirect", p.redirect)
+		}
+		n, err := startProcessTo(ctx, nil, c.binary, append(args, c.flags...)...)
 		if err != nil {
 			return nil, err
 		}
@@ -95,10 +129,7 @@ func startCluster(ctx context.Context, dir string, nodes, shards int, secured bo
 		return nil, err
 	}
 	p.config, p.limits = cfg, p.client.Limits()
-	if err := p.settle(begin); err != nil {
-		return nil, err
-	}
-	return p, p.prepare(begin)
+	return p, p.settle(begin)
 }
 
 // settle waits until the cluster is healthy and its leaders are spread. In a large cluster, some nodes may lead nothing.

@@ -29,7 +29,7 @@ func main() {
 
 // settings contains the values of the flags.
 type settings struct {
-	dir, out         string
+	dir, out, other  string
 	duration, warmup time.Duration
 	rounds           int
 	systems          []string
@@ -63,9 +63,10 @@ func run(ctx context.Context, args []string) error {
 	flags.IntVar(&s.queues, "queues", 1000, "with -work console: number of queues")
 	flags.IntVar(&s.sessions, "sessions", manyKeys, "with -work console: number of sessions")
 	flags.IntVar(&s.views, "views", 200, "with -work console: requests for each page")
+	flags.StringVar(&s.other, "other", "", "with -work against: the holdfast `program` to compare this build with")
 	natsFile := flags.String("serve-nats", "", "internal: run a NATS server with the configuration in `FILE`")
 	bare := flags.String("serve-302", "", "internal: answer all HTTP requests to `ADDR` with a redirect")
-	work := flags.String("work", "limits", "what to measure: limits, sessions, links, flags, queues, counters, tls, console, shards or splits")
+	work := flags.String("work", "limits", "what to measure: limits, sessions, links, flags, queues, counters, tls, console, shards, splits, bulk or against")
 	systems := flags.String("systems", "holdfast,etcd,redis", "systems to measure, in this order; only for limits and sessions")
 	if err := flags.Parse(args); err != nil {
 		return err
@@ -107,10 +108,14 @@ func run(ctx context.Context, args []string) error {
 		return s.measureConsole(ctx)
 	case "shards":
 		return s.measureShards(ctx)
+	case "bulk":
+		return s.measureBulk(ctx)
+	case "against":
+		return s.measureAgainst(ctx)
 	case "splits":
 		return s.measureSplits(ctx)
 	}
-	return fmt.Errorf("unknown work %q: use limits, sessions, links, flags, queues, counters, tls, console, shards or splits", *work)
+	return fmt.Errorf("unknown work %q: use limits, sessions, links, flags, queues, counters, tls, console, shards, splits, bulk or against", *work)
 }
 
 // manyKeys is the number of clients or sessions in the measurements.

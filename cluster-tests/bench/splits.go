@@ -1,7 +1,6 @@
 package main
 
 import (
-	"bytes"
 	"context"
 	"encoding/json"
 	"errors"
@@ -34,13 +33,22 @@ type benchResult struct {
 
 // command runs the holdfast program against the cluster and decodes its output.
 func (p *holdfastPeer) command(ctx context.Context, result any, args ...string) error {
-	var out bytes.Buffer
-	cmd := exec.CommandContext(ctx, p.nodes[0].cmd.Path, append(args, "--addr", p.grpc, "-o", "json")...)
-	cmd.Stdout, cmd.Stderr = &out, os.Stderr
-	if err := cmd.Run(); err != nil {
-		return fmt.Errorf("holdfast %s: %w", strings.Join(args, " "), err)
+	out, err := p.output(ctx, append(args, "--addr", p.grpc, "-o", "json")...)
+	if err != nil {
+		return err
 	}
-	return json.Unmarshal(out.Bytes(), result)
+	return json.Unmarshal([]byte(out), result)
+}
+
+// output runs the program of the cluster's nodes.
+func (p *holdfastPeer) output(ctx context.Context, args ...string) (string, error) {
+	cmd := exec.CommandContext(ctx, p.nodes[0].cmd.Path, args...)
+	cmd.Stderr = os.Stderr
+	out, err := cmd.Output()
+	if err != nil {
+		return "", fmt.Errorf("holdfast %s: %w", strings.Join(args, " "), err)
+	}
+	return string(out), nil
 }
 
 // bench runs holdfast bench with the policy that prepare has created.

@@ -1,0 +1,82 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"github.com/holdfastdb/holdfast/internal/load"
+)
+
+// compared lists the arguments of holdfast bench with which two builds are compared.
+var compared = []string{
+	"limit-check --clients 256",
+	"limit-check --clients 1",
+	"session-validate --clients 256",
+	"session-create --clients 256",
+	"link-create --clients 256",
+	"queue --clients 256",
+	"limit-check --clients 256 --keys 1000000", // last, because its rows stay
+}
+
+// measureAgainst compares this build with another program. Each runs its own cluster and makes its own load.
+func (s *settings) measureAgainst(ctx context.Context) error {
+	if s.other == "" {
+		return errors.New("-work against needs -other PROGRAM: use make bench-against REV=…")
+	}
+	own, err := build(ctx, s.dir)
+	if err != nil {
+		return err
+	}
+	var clusters [2]*holdfastPeer
+	for i, binary := range []string{s.other, own} {
+		dir := filepath.Join(s.dir, fmt.Sprint("cluster-", i))
+		if clusters[i], err = startNodes(ctx, setup{binary: binary, dir: dir, nodes: 3, flags: []string{"--shards", fmt.Sprint(s.shards)}}); err != nil {
+			return err
+		}
+		defer clusters[i].close()
+	}
+	var table strings.Builder
+	fmt.Fprintf(&table, "| holdfast bench | other, ops/s | this, ops/s | this compared | single rounds | other, p99 | this, p99 |\n|%s\n", strings.Repeat(" --- |", 7))
+	for _, work := range compared {
+		row, err := s.compareBuilds(ctx, clusters, work)
+		if err != nil {
+			return err
+		}
+		fmt.Fprintf(&table, "| `%s` | %s |\n", work, row)
+	}
+	fmt.Printf("\n%s\n%d rounds of %v each, medians; %d shards.\n", &table, s.rounds, s.duration, s.shards)
+	return nil
+}
+
+// compareBuilds runs one workload on both clusters in turns, and returns the cells of its row.
+func (s *settings) compareBuilds(ctx context.Context, clusters [2]*holdfastPeer, work string) (string, error) {
+	args := append([]string{"bench", "--warmup", s.warmup.String(), "--duration", s.duration.String()}, strings.Fields(work)...)
+	workload := strings.Fields(work)[0]
+	if help, err := clusters[0].output(ctx, "bench", "--help"); err != nil || !strings.Contains(help, workload) {
+		return "the other program lacks it | | | | |", err
+	}
+	var results [2][]load.Result
+	for turn := range 2 * s.rounds {
+		i := (turn + turn/2) % 2 // each goes first in every second round
+		var r benchResult
+		if err := clusters[i].command(ctx, &r, args...); err != nil {
+			return "", err
+		}
+		if r.Errors+r.Unknown > 0 {
+			return "", fmt.Errorf("%s: calls have failed", work)
+		}
+		fmt.Printf("round %d  %-5s  %-40s  %.0f/s\n", turn/2+1, [2]string{"other", "this"}[i], work, r.PerSecond)
+		results[i] = append(results[i], load.Result{PerSecond: r.PerSecond, P99: time.Duration(r.P99) * time.Microsecond})
+	}
+	var ratios []string
+	for round := range s.rounds {
+		ratios = append(ratios, fmt.Sprintf("%.2f", results[1][round].PerSecond/results[0][round].PerSecond))
+	}
+	other, this := medianOf(results[0], perSecond), medianOf(results[1], perSecond)
+	return fmt.Sprintf("%.0f | %.0f | %.2f× | %s | %s | %s", other, this, this/other, strings.Join(ratios, " "),
+		short(time.Duration(medianOf(results[0], p99))), short(time.Duration(medianOf(results[1], p99)))), nil
+}

@@ -1,0 +1,168 @@
+package main
+
+import (
+	"bytes"
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net/http"
+	"os"
+	"runtime"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/holdfastdb/holdfast/internal/load"
+	"github.com/holdfastdb/holdfast/internal/sleep"
+)
+
+const (
+	bulkPayload = 128 << 10
+	bulkCallers = 8
+	// unlimited is a rate that no cluster on one machine reaches, in MiB/s.
+	unlimited = 10_000
+)
+
+// measureBulk measures 1,000 checks a second, alone and beside large tasks.
+func (s *settings) measureBulk(ctx context.Context) error {
+	h, err := startHoldfast(ctx, s.dir, s.shards)
+	if err != nil {
+		return err
+	}
+	defer h.close()
+	cases := []struct {
+		name   string
+		rate   float64
+		rounds []load.Result // of the checks, except that PerSecond is the MiB/s of the tasks
+	}{{name: "alone"}, {name: "beside 2 MiB/s", rate: 2}, {name: "beside as much as is accepted", rate: unlimited}}
+	var table strings.Builder
+	fmt.Fprintf(&table, "| 1,000 checks a second | tasks, MiB/s | p50 | p99 |\n|%s\n", strings.Repeat(" --- |", 4))
+	for _, c := range cases {
+		for round := range s.rounds {
+			r, err := s.checksBeside(ctx, h, c.rate)
+			if err != nil {
+				return err
+			}
+			fmt.Printf("round %d  %-30s %5.1f MiB/s  p50 %v  p99 %v\n", round+1, c.name, r.PerSecond, r.P50, r.P99)
+			c.rounds = append(c.rounds, r)
+		}
+		fmt.Fprintf(&table, "| %s | %.1f | %s | %s |\n", c.name, medianOf(c.rounds, perSecond),
+			short(time.Duration(medianOf(c.rounds, p50))), short(time.Duration(medianOf(c.rounds, p99))))
+	}
+	written, err := s.writtenPerByte(ctx, h)
+	if err != nil {
+		return err
+	}
+	text := fmt.Sprintf("%s\nWithout checks, a node writes %.1f bytes to its disk for a byte of payload.\n\n%d CPUs, %s, %s; %d rounds of %v each, medians; %d shards.\n",
+		&table, written, runtime.NumCPU(), runtime.Version(), time.Now().UTC().Format(time.DateOnly), s.rounds, s.duration, s.shards)
+	fmt.Print("\n", text)
+	if s.out == "" {
+		return nil
+	}
+	return writeSection(s.out, "bulk", text)
+}
+
+func (s *settings) checksBeside(ctx context.Context, h *holdfastPeer, rate float64) (r load.Result, err error) {
+	length := s.warmup + s.duration
+	g, ctx := errgroup.WithContext(ctx)
+	var sent int64
+	g.Go(func() (err error) {
+		sent, err = sendBulk(ctx, h.http[0], rate, length)
+		return err
+	})
+	r = load.Load{Callers: 64, Keys: tlsKeys, Warmup: s.warmup, Duration: s.duration, PerSecond: 1000}.Run(ctx, h.check)
+	if err := g.Wait(); err != nil {
+		return r, err
+	}
+	r.PerSecond = float64(sent) / (1 << 20) / length.Seconds()
+	return r, r.SampleError
+}
+
+// writtenPerByte returns how much a node writes for a byte of payload, on average.
+func (s *settings) writtenPerByte(ctx context.Context, h *holdfastPeer) (float64, error) {
+	before, err := h.written()
+	if err != nil {
+		return 0, err
+	}
+	sent, err := sendBulk(ctx, h.http[0], 8, 3*s.duration) // several memtables
+	if err != nil {
+		return 0, err
+	}
+	after, err := h.written()
+	return float64(after-before) / float64(len(h.nodes)) / float64(sent), err
+}
+
+// written returns how many bytes all nodes have written to disk, by Linux's count.
+func (p *holdfastPeer) written() (sum int64, _ error) {
+	for _, n := range p.nodes {
+		counts, err := os.ReadFile(fmt.Sprintf("/proc/%d/io", n.cmd.Process.Pid))
+		if err != nil {
+			return 0, err
+		}
+		_, value, _ := strings.Cut(string(counts), "\nwrite_bytes:")
+		var bytes int64
+		if _, err := fmt.Sscan(value, &bytes); err != nil {
+			return 0, err
+		}
+		sum += bytes
+	}
+	return sum, nil
+}
+
+// sendBulk enqueues large tasks over REST at a rate in MiB/s, and returns the bytes of their payloads. All callers send at
+// the same moments, which is the hardest case for small requests.
+func sendBulk(ctx context.Context, addr string, rate float64, length time.Duration) (int64, error) {
+	if rate == 0 {
+		return 0, nil
+	}
+	every := time.Duration(float64(time.Second) * bulkCallers * bulkPayload / (rate * (1 << 20)))
+	client := &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: bulkCallers}}
+	defer client.CloseIdleConnections()
+	var sent atomic.Int64
+	begin := time.Now()
+	g, ctx := errgroup.WithContext(ctx)
+	for caller := range bulkCallers {
+		g.Go(func() error {
+			url := fmt.Sprintf("http://%s/api/v1/queues/bulk-%d/tasks", addr, caller)
+			for due := begin; due.Sub(begin) < length && time.Since(begin) < length; due = due.Add(every) {
+				if err := sleep.For(ctx, time.Until(due)); err != nil {
+					return err
+				}
+				if err := enqueueLarge(ctx, client, url); err != nil {
+					return err
+				}
+				sent.Add(bulkPayload)
+			}
+			return nil
+		})
+	}
+	err := g.Wait()
+	return sent.Load(), err
+}
+
+func enqueueLarge(ctx context.Context, client *http.Client, url string) error {
+	payload := make([]byte, bulkPayload)
+	_, _ = rand.Read(payload) // never fails
+	body, err := json.Marshal(map[string]any{"type": "bulk", "payload_base64": payload})
+	if err != nil {
+		return err
+	}
+	q, err := http.NewRequestWithContext(ctx, http.MethodPost, url, bytes.NewReader(body))
+	if err != nil {
+		return err
+	}
+	r, err := client.Do(q)
+	if err != nil {
+		return err
+	}
+	defer r.Body.Close()
+	answer, err := io.ReadAll(r.Body)
+	if err == nil && r.StatusCode != http.StatusOK {
+		return fmt.Errorf("enqueue a large task: %s: %s", r.Status, answer)
+	}
+	return err
+}
