@@ -82,11 +82,12 @@ func (b *batch) Get(key []byte) ([]byte, error) {
 	if m := b.s.move(); m != nil {
 		snap := b.s.e.db.NewSnapshot()
 		defer snap.Close()
-		return m.get(snap, b.s, key)
+		value, err := m.get(snap, b.s, key)
+		return value, b.s.e.stopIfDamaged(err)
 	}
 	value, closer, err := get(b.s.e.db, full)
 	b.pending = closer
-	return value, err
+	return value, b.s.e.stopIfDamaged(err)
 }
 
 // under returns the previous batch if it may not be in the database yet.
@@ -109,6 +110,12 @@ func get(r reader, full []byte) ([]byte, io.Closer, error) {
 	}
 	if err != nil {
 		return nil, nil, fmt.Errorf("read: %w", err)
+	}
+	if len(value) == 0 { // this is also what Pebble returns for a damaged blob, whose error only Close reports
+		if err := closer.Close(); err != nil {
+			return nil, nil, fmt.Errorf("read: %w", err)
+		}
+		return []byte{}, io.NopCloser(nil), nil
 	}
 	return value, closer, nil
 }
@@ -266,11 +273,12 @@ func (s *Shard) iter(r reader, lower, upper []byte) (kv.Iterator, error) {
 	if err != nil {
 		return nil, fmt.Errorf("iterate group %d: %w", s.group, err)
 	}
-	return &iterator{it: it}, nil
+	return &iterator{e: s.e, it: it}, nil
 }
 
 // iterator iterates over the stored keys of one shard and strips the shard's prefix.
 type iterator struct {
+	e       *Engine
 	it      *pebble.Iterator
 	started bool
 	value   []byte
@@ -288,7 +296,7 @@ func (i *iterator) Next() (ok bool) {
 	}
 	var err error
 	i.value, err = i.it.ValueAndErr() // Err returns it too
-	return err == nil
+	return i.e.stopIfDamaged(err) == nil
 }
 func (i *iterator) Key() []byte   { return i.it.Key()[prefixBytes:] }
 func (i *iterator) Value() []byte { return i.value }
@@ -378,13 +386,14 @@ func (v *view) release() {
 func (v *view) Get(key []byte) ([]byte, error) {
 	v.s.reads.Add(1)
 	if v.move != nil {
-		return v.move.get(v.snap, v.s, key)
+		value, err := v.move.get(v.snap, v.s, key)
+		return value, v.s.e.stopIfDamaged(err)
 	}
 	v.release()
 	v.key = append(append(v.key[:0], v.s.prefix...), key...)
 	value, closer, err := get(v.snap, v.key)
 	v.pending = closer
-	return value, err
+	return value, v.s.e.stopIfDamaged(err)
 }
 
 func (v *view) Iter(lower, upper []byte) (kv.Iterator, error) {

@@ -54,13 +54,15 @@ type Options struct {
 
 // Engine is an open state database. Its methods are safe for concurrent use.
 type Engine struct {
-	opts    Options
-	files   vfs.FS
-	paced   *pace.FS
-	db      *pebble.DB
-	seal    *manifest.Seal
-	exports chan struct{} // semaphore: one export is built at a time
-	once    sync.Once
+	opts      Options
+	files     vfs.FS
+	paced     *pace.FS
+	db        *pebble.DB
+	seal      *manifest.Seal
+	exports   chan struct{} // semaphore: one export is built at a time
+	once      sync.Once
+	guard     *fatal.Guard
+	reclaimed atomic.Pointer[time.Time] // when Reclaim was last called
 
 	moves   sync.Map      // by group: the *move in which it takes part
 	splits  atomic.Uint64 // grows after each addition to moves
@@ -97,6 +99,7 @@ func Open(opts Options) (*Engine, error) {
 	}
 	e.files = opts.Keys.FS(e.files)
 	guard := fatal.New(opts.Logger, "state database", opts.OnFatal)
+	e.guard = guard
 	if err := manifest.Check(e.files, opts.Dir); err != nil {
 		return nil, fmt.Errorf("open state database %s: %w", opts.Dir, err)
 	}
@@ -148,6 +151,9 @@ func Open(opts Options) (*Engine, error) {
 	}
 	e.db = db
 	guard.Opened()
+	if err := e.checkBlobs(); err != nil { // before a compaction can replace one
+		return nil, errors.Join(fmt.Errorf("open state database %s: %w", opts.Dir, err), e.Close())
+	}
 	compactions.Opened()
 	e.paced.Relax()
 	if err := e.resumeMoves(); err != nil {
@@ -164,17 +170,6 @@ func Open(opts Options) (*Engine, error) {
 		return nil, errors.Join(fmt.Errorf("make spool directory: %w", err), e.Close())
 	}
 	return e, nil
-}
-
-// separation keeps large values in blob files. Compactions then copy only references to them.
-func (e *Engine) separation() pebble.ValueSeparationPolicy {
-	return pebble.ValueSeparationPolicy{
-		Enabled: true, MinimumSize: e.opts.LargeValueBytes,
-		// Large values are read one at a time, so it does not matter over how many files a range of keys is spread.
-		MaxBlobReferenceDepth: 1000,
-		TargetGarbageRatio:    0.25,
-		RewriteMinimumAge:     time.Minute, // most payloads are deleted soon, and then their files need no rewrite
-	}
 }
 
 func (e *Engine) spool() string { return e.files.PathJoin(e.opts.Dir, "spool") }

@@ -11,6 +11,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/holdfastdb/holdfast/storage/kv"
@@ -54,7 +55,7 @@ func TestDeletedLargeValuesLeaveTheDiskAlthoughTheirFilesHaveOthers(t *testing.T
 		fs := vfs.NewMem()
 		s := randomShard(t, fs, 40)
 		for i := range 40 {
-			if i%4 != 0 {
+			if i%8 == 0 {
 				set(t, s, fmt.Sprint(i), "")
 			}
 		}
@@ -65,8 +66,8 @@ func TestDeletedLargeValuesLeaveTheDiskAlthoughTheirFilesHaveOthers(t *testing.T
 			}
 			time.Sleep(time.Minute)
 		}
-		if size := blobBytes(t, fs); size < 1_000_000 || size > 1_500_000 {
-			t.Errorf("blob files have %d bytes, want 10 rows of 100 kB and at most a quarter of garbage", size)
+		if size := blobBytes(t, fs); size < 3_500_000 || size > 3_600_000 {
+			t.Errorf("blob files have %d bytes, want 35 rows of 100 kB", size)
 		}
 		want(t, s, before)
 	})
@@ -125,4 +126,71 @@ func reinstall(t *testing.T, s *Shard) error {
 	}
 	stream, err := io.ReadAll(x)
 	return errors.Join(err, x.Close(), install(t, s, stream))
+}
+
+func TestADamagedBlobFileEndsTheProcessAndIsNeverServed(t *testing.T) {
+	damages := map[string]func([]byte) []byte{
+		"changed":   func(b []byte) []byte { b[len(b)/2] ^= 1; return b },
+		"shortened": func(b []byte) []byte { return b[:len(b)/2] },
+		"missing":   func([]byte) []byte { return nil },
+	}
+	reads := map[string]func(*Shard){
+		"batch":  func(s *Shard) { _, _ = s.NewBatch().Get([]byte("0")) },
+		"view":   func(s *Shard) { _, _ = s.View().Get([]byte("0")) },
+		"scan":   func(s *Shard) { _, _ = held(s) },
+		"export": func(s *Shard) { _, _ = s.Export(t.Context(), func(kv.Reader) error { return nil }) },
+	}
+	for damage, change := range damages {
+		for read, do := range reads {
+			t.Run(damage+", "+read, func(t *testing.T) {
+				fs := vfs.NewMem()
+				if err := randomShard(t, fs, 1).e.Close(); err != nil {
+					t.Fatal(err)
+				}
+				changeBlobs(t, fs, change)
+				ended := make(chan error, 1)
+				end := func(err error) {
+					ended <- err
+					select {} // like the end of the process
+				}
+				go func() {
+					e, err := Open(Options{FS: fs, Dir: "state", OnFatal: end})
+					if err == nil {
+						do(e.Shard(1))
+					}
+					ended <- err
+				}()
+				if err := <-ended; !errors.Is(err, ErrCorrupt) && !errors.Is(err, pebble.ErrCorruption) {
+					t.Errorf("the process ended with %v, want an error about damage", err)
+				}
+			})
+		}
+	}
+}
+
+// changeBlobs replaces the content of all blob files. It removes a file if change returns nil.
+func changeBlobs(t *testing.T, fs vfs.FS, change func([]byte) []byte) {
+	t.Helper()
+	must := func(err error) {
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	names, err := fs.List("state")
+	must(err)
+	for _, name := range names {
+		if !strings.HasSuffix(name, ".blob") {
+			continue
+		}
+		f, err := fs.Open("state/" + name)
+		must(err)
+		content, err := io.ReadAll(f)
+		must(errors.Join(err, f.Close(), fs.Remove("state/"+name)))
+		if content = change(content); content != nil {
+			f, err = fs.Create("state/"+name, vfs.WriteCategoryUnspecified)
+			must(err)
+			_, err = f.Write(content)
+			must(errors.Join(err, f.Close()))
+		}
+	}
 }

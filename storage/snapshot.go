@@ -135,7 +135,7 @@ func (s *Shard) writeTables(ctx context.Context, v *view, dir string) ([]string,
 			tables = append(tables, path)
 		}
 		value, err := it.ValueAndErr()
-		if err == nil {
+		if s.e.stopIfDamaged(err) == nil {
 			err = w.Set(it.Key(), value)
 		}
 		if err != nil {

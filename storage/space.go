@@ -10,6 +10,7 @@ import (
 	"io"
 	"io/fs"
 	"sync"
+	"time"
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/objstorage"
@@ -23,6 +24,7 @@ var ErrNoSpace = errors.New("not enough free disk space")
 
 // Reclaim returns the space of deleted keys to the file system.
 func (e *Engine) Reclaim(ctx context.Context) error {
+	e.reclaimed.Store(new(time.Now()))
 	e.paced.Hurry()
 	defer e.paced.Relax()
 	return reclaim.Deleted(ctx, e.db)
@@ -44,7 +46,7 @@ func (s *Shard) exportDirect(ctx context.Context, v *view, x *Export) error {
 	if err != nil {
 		return err
 	}
-	r := &tableReader{it: it, format: s.e.db.TableFormat()}
+	r := &tableReader{e: s.e, it: it, format: s.e.db.TableFormat()}
 	x.sources, x.Size = append(x.sources, r), streamHeaderBytes
 	tables := 0
 	for it.First(); it.Valid(); tables++ {
@@ -64,6 +66,7 @@ func (s *Shard) exportDirect(ctx context.Context, v *view, x *Export) error {
 
 // tableReader builds the tables of a stream while it is read. Its iterator stays valid after the view is closed.
 type tableReader struct {
+	e      *Engine
 	mu     sync.Mutex
 	it     *pebble.Iterator // nil after Close
 	format sstable.TableFormat
@@ -75,7 +78,7 @@ func (r *tableReader) build() error {
 	w := sstable.NewWriter(&file, sstable.WriterOptions{TableFormat: r.format})
 	for size := 0; r.it.Valid() && size < memoryTableBytes; r.it.Next() {
 		value, err := r.it.ValueAndErr()
-		if err == nil {
+		if r.e.stopIfDamaged(err) == nil {
 			err = w.Set(r.it.Key(), value)
 		}
 		if err != nil {

@@ -1,6 +1,7 @@
 package fatal
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -8,6 +9,9 @@ import (
 	"strings"
 	"syscall"
 
+	"github.com/cockroachdb/pebble/v2"
+	"github.com/cockroachdb/pebble/v2/sstable"
+	"github.com/cockroachdb/pebble/v2/sstable/blob"
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
@@ -63,8 +67,30 @@ func (d disk) Rename(from, to string) error {
 
 // Open implements vfs.FS.
 func (d disk) Open(name string, options ...vfs.OpenOption) (vfs.File, error) {
+	if strings.HasSuffix(name, ".blob") { // Pebble panics without the file's name if its end is missing
+		if err := d.g.check("open", name, d.checkBlob(name)); err != nil {
+			return nil, err
+		}
+	}
 	f, err := d.FS.Open(name, options...)
 	return d.opened(name, f, err)
+}
+
+// checkBlob returns an error unless a blob file has a valid footer.
+func (d disk) checkBlob(name string) error {
+	f, err := d.FS.Open(name)
+	if err != nil {
+		return err
+	}
+	readable, err := sstable.NewSimpleReadable(f)
+	if err != nil {
+		return errors.Join(err, f.Close())
+	}
+	_, err = blob.NewFileReader(context.Background(), readable, blob.FileReaderOptions{})
+	if pebble.IsCorruptionError(err) {
+		err = fmt.Errorf("%w: %w", pebble.ErrCorruption, err) // Pebble's own mark is invisible to errors.Is
+	}
+	return errors.Join(err, readable.Close())
 }
 
 func (d disk) opened(name string, f vfs.File, err error) (vfs.File, error) {
@@ -101,7 +127,7 @@ func (d disk) OpenDir(name string) (vfs.File, error) {
 
 func (g *Guard) check(what, name string, err error) error {
 	if err != nil {
-		g.stop(fmt.Errorf("%s: %s %s: %w", g.name, what, name, err))
+		g.Stop(fmt.Errorf("%s: %s %s: %w", g.name, what, name, err))
 	}
 	return err
 }
@@ -152,7 +178,7 @@ type table struct {
 func (t table) Write(b []byte) (int, error) {
 	n, err := t.File.Write(b)
 	if errors.Is(err, syscall.ENOSPC) && !t.g.open.Load() {
-		t.g.stop(fmt.Errorf("%s: %w: add disk space and start again; do not delete files of the data directory", t.g.name, err))
+		t.g.Stop(fmt.Errorf("%s: %w: add disk space and start again; do not delete files of the data directory", t.g.name, err))
 	}
 	return n, err
 }

@@ -40,9 +40,9 @@ func (g *Guard) Errorf(format string, args ...any) {
 // Fatalf implements pebble.Logger.
 func (g *Guard) Fatalf(format string, args ...any) {
 	err := fmt.Errorf(format, args...)
-	g.stop(err)
+	g.Stop(err)
 	panic(err) // reached only if end returns, as in tests: Pebble must not continue
 }
 
-// stop ends the process. Concurrent callers wait for the first one.
-func (g *Guard) stop(err error) { g.once.Do(func() { g.end(err) }) }
+// Stop ends the process. Concurrent callers wait for the first one.
+func (g *Guard) Stop(err error) { g.once.Do(func() { g.end(err) }) }
