@@ -159,13 +159,14 @@ type Group struct {
 	rebuilt             chan rebuilt
 	rebuilding, lending atomic.Bool // a state is being fetched, or sent; see rebuild.go
 
+	neededFrom atomic.Uint64 // see TruncateLog
+
 	redo chan string // requests a restart of the Raft instance, with the reason
 
-	members    chan struct{} // semaphore: one change of the membership or transfer of leadership at a time
-	truncating chan struct{} // semaphore for TruncateLog
-	tried      attempts
-	closeOnce  sync.Once
-	closeErr   error
+	members   chan struct{} // semaphore: one change of the membership or transfer of leadership at a time
+	tried     attempts
+	closeOnce sync.Once
+	closeErr  error
 }
 
 // Open starts the replica with the state and the log on disk.
@@ -195,7 +196,6 @@ func Open(cfg Config) (*Group, error) {
 	g := &Group{
 		cfg: cfg, log: cfg.Logger.With("group", cfg.Group), machine: m, clock: clock{wall: cfg.Clock},
 		poke: make(chan struct{}, 1), redo: make(chan string, 1), members: make(chan struct{}, 1), rebuilt: make(chan rebuilt),
-		truncating: make(chan struct{}, 1),
 	}
 	g.ctx, g.stop = context.WithCancel(context.Background())
 	m.restored, m.reserveChild, m.onHalt = g.restored, g.reserveChild, g.onHalt
@@ -273,7 +273,7 @@ func (g *Group) raftConfig() *raft.Config {
 	c.BatchApplyCh = true
 	c.SnapshotInterval = 20 * time.Second
 	c.SnapshotThreshold = min(4096, g.cfg.TrailingEntries) // a short log must be truncated often
-	c.TrailingLogs = g.cfg.TrailingEntries
+	c.TrailingLogs = 1                                     // see firstKept
 	c.ShutdownOnRemove = false
 	c.NoLegacyTelemetry = true
 	c.NoSnapshotRestoreOnStart = true // the state is already in place, see snapshot.go

@@ -116,7 +116,7 @@ func (g *Group) clearStaleLog() error {
 }
 
 // guardedLog stops the node if a leader replaces entries that this replica has applied. That is only possible if another
-// node has lost entries that it had acknowledged.
+// node has lost entries that it had acknowledged. It also keeps the entries that other replicas may need.
 type guardedLog struct {
 	raft.LogStore
 	g *Group
@@ -133,6 +133,16 @@ func (l guardedLog) DeleteRange(lowest, highest uint64) error {
 			l.g.cfg.Group, ErrOverwritten, lowest)
 		l.g.fatal(err)
 		return err
+	}
+	last, err := l.LastIndex()
+	if err != nil {
+		return err
+	}
+	if isCompaction := lowest <= first && highest < last; isCompaction { // a leader's replacement ends at the last entry
+		highest = min(highest, l.g.firstKept(last)-1)
+	}
+	if highest < lowest {
+		return nil
 	}
 	return l.LogStore.DeleteRange(lowest, highest)
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/plant"
 	"github.com/holdfastdb/holdfast/storage"
+	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
 // machine connects Raft with the state machine. Raft calls it from one goroutine.
@@ -46,6 +47,7 @@ type machine struct {
 
 	turn     sync.Mutex // held during Apply, Query, Flush and Reload
 	released bool       // close was called; guarded by turn
+	replaced int        // number of received states; guarded by turn
 	watchers []*watcher // guarded by turn
 
 	mu       sync.Mutex
@@ -236,6 +238,16 @@ func (m *machine) storeFor(calls []fsm.Call) (fsm.Applied, error) {
 	return at, m.state.Written()
 }
 
+// view returns a view of the state database, unless the replica is closed: its state may then have been deleted.
+func (m *machine) view() (kv.View, error) {
+	m.turn.Lock()
+	defer m.turn.Unlock()
+	if m.released {
+		return nil, fsm.ErrClosed
+	}
+	return m.state.View(), nil
+}
+
 // query answers calls from memory; see fsm.Machine.Query.
 func (m *machine) query(calls []fsm.Call) (results []fsm.Result, applied fsm.Applied, err error) {
 	m.turn.Lock()
@@ -270,22 +282,37 @@ func (m *machine) Snapshot() (raft.FSMSnapshot, error) {
 	if plant.On(plant.TruncateEarly) {
 		return fence{func() error { return nil }}, nil
 	}
-	index := m.Applied().Index
-	return fence{func() error { return m.makeDurable(index) }}, nil
+	at := m.position()
+	return fence{func() error { return m.makeDurable(at) }}, nil
 }
 
-// makeDurable makes the state up to an entry survive a power cut. Commands go on meanwhile.
-func (m *machine) makeDurable(index uint64) error {
+// position is how far a machine has come, and with which state.
+type position struct {
+	index    uint64
+	replaced int
+}
+
+func (m *machine) position() position {
+	m.turn.Lock() // a halt passes through earlier entries
+	defer m.turn.Unlock()
+	return position{m.Applied().Index, m.replaced}
+}
+
+var errOutdated = errors.New("the state was replaced or taken back during the snapshot")
+
+// makeDurable makes the state up to a position survive a power cut. Commands go on meanwhile.
+func (m *machine) makeDurable(at position) error {
 	if err := m.flushInSteps(); err != nil {
 		return err
 	}
-	m.turn.Lock() // a halt passes through earlier states
-	stored := m.Applied().Index
-	m.turn.Unlock()
-	if stored < index {
-		return errHalted
+	if err := m.sync(); err != nil {
+		return err
 	}
-	return m.sync()
+	// Raft would record the old position over that of a received state.
+	if now := m.position(); now.index < at.index || now.replaced != at.replaced {
+		return errOutdated
+	}
+	return nil
 }
 
 // flushInSteps is like flush, but lets commands run in between.
@@ -362,6 +389,7 @@ func (m *machine) replace(in *storage.Install) error {
 		m.onFatal(fmt.Errorf("restore: %w", err)) // the old state is gone, and the new one cannot be read
 		return err
 	}
+	m.replaced++
 	m.halted.Store(nil)
 	m.gap()
 	return nil

@@ -43,7 +43,10 @@ func (g *Group) ReadLocal(calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
 	if err != nil {
 		return nil, fsm.Applied{}, fmt.Errorf("read group %d: %w", g.cfg.Group, err)
 	}
-	view := g.cfg.State.View()
+	view, err := g.machine.view()
+	if err != nil {
+		return nil, fsm.Applied{}, err
+	}
 	defer view.Close()
 	results, applied, err := g.cfg.Registry.Scan(view, at, calls)
 	if err != nil {
@@ -57,7 +60,7 @@ func (g *Group) View() (kv.View, error) {
 	if err := g.machine.flushInSteps(); err != nil {
 		return nil, fmt.Errorf("read group %d: %w", g.cfg.Group, err)
 	}
-	return g.cfg.State.View(), nil
+	return g.machine.view()
 }
 
 // sync waits until the local state includes everything that was acknowledged before the call, and shard time is

@@ -102,8 +102,25 @@ func TestTruncateLogKeepsOnlyLaterEntries(t *testing.T) {
 		if first, err := g.cfg.Log.FirstIndex(); err != nil || first != keep {
 			t.Errorf("the log starts at %d (%v), want %d", first, err, keep)
 		}
-		if got := g.raft().ReloadableConfig().TrailingLogs; got != g.cfg.TrailingEntries {
-			t.Errorf("later snapshots keep %d entries, want %d", got, g.cfg.TrailingEntries)
+		if _, _, err := l.add(frame(1, 11, 1)); err != nil {
+			t.Fatal(err)
+		}
+		if err := g.raft().Snapshot().Error(); err != nil || g.Status().First != keep {
+			t.Errorf("after an ordinary snapshot the log starts at %d (%v), want %d still", g.Status().First, err, keep)
+		}
+	})
+}
+
+func TestAClosedReplicaAnswersNoScan(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t, Timing{})
+		defer c.stop()
+		r := c.leader(c.replicas...)
+		if err := r.Group.Close(); err != nil {
+			t.Fatal(err)
+		}
+		if _, _, err := r.ReadLocal([]fsm.Call{call(opRead, 0)}); !errors.Is(err, fsm.ErrClosed) {
+			t.Errorf("got %v, want fsm.ErrClosed", err)
 		}
 	})
 }

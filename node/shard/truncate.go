@@ -8,7 +8,7 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// Raft keeps Config.TrailingEntries however large they are, so the log database would write large entries to its tables,
+// A log keeps Config.TrailingEntries however large they are, so the log database would write large entries to its tables,
 // and compact them again and again. They are deleted while they are still in its memtable, as soon as no replica needs them.
 
 const (
@@ -69,24 +69,19 @@ func (g *Group) appliedEverywhere() (index uint64, ok bool) {
 // TruncateLog stores the state and deletes the entries before index, regardless of Config.TrailingEntries. It does
 // nothing while another replica is receiving the state.
 func (g *Group) TruncateLog(index uint64) error {
-	g.truncating <- struct{}{}
-	defer func() { <-g.truncating }()
-	r := g.raft()
 	if g.machine.sending.busy() || g.HasHalted() {
 		return nil
 	}
-	usual, last := r.ReloadableConfig(), r.LastIndex()
-	short := usual
-	short.TrailingLogs = min(usual.TrailingLogs, last-min(index, last)+1)
-	if err := r.ReloadConfig(short); err != nil {
-		return fmt.Errorf("truncate the log of group %d: %w", g.cfg.Group, err)
-	}
-	err := r.Snapshot().Error()
-	if errors.Is(err, raft.ErrNothingNewToSnapshot) || errors.Is(err, raft.ErrRaftShutdown) {
-		err = nil
-	}
-	if err := errors.Join(err, r.ReloadConfig(usual)); err != nil {
+	g.neededFrom.Store(index)
+	err := g.raft().Snapshot().Error()
+	if err != nil && !errors.Is(err, raft.ErrNothingNewToSnapshot) && !errors.Is(err, raft.ErrRaftShutdown) {
 		return fmt.Errorf("truncate the log of group %d: %w", g.cfg.Group, err)
 	}
 	return nil
+}
+
+// firstKept returns the oldest entry that a compaction must leave in a log that ends at last. Raft itself only counts from
+// the end of the log, which moves while a snapshot is taken. So it is told to keep one entry, and this decides.
+func (g *Group) firstKept(last uint64) uint64 {
+	return max(last-min(last, g.cfg.TrailingEntries)+1, g.neededFrom.Load())
 }
