@@ -9,10 +9,8 @@ import (
 	"io"
 	"maps"
 	"math"
-	goruntime "runtime"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
 	"google.golang.org/protobuf/proto"
@@ -168,17 +166,11 @@ func (j jsonBody) NewDecoder(r io.Reader) runtime.Decoder {
 type withForms struct {
 	types []serve.Type
 	jsonBody
-	large chan struct{} // semaphore for decoding large forms
+	large turnstile
 }
 
 // largeForm is the size from which decoding a body takes longer than a small request.
 const largeForm = 32 << 10
-
-// newForms leaves half of the processors to small requests. Go lets a goroutine run for 10 ms, so a burst of large bodies
-// would delay all others.
-func newForms(types []serve.Type, usual jsonBody) withForms {
-	return withForms{types, usual, make(chan struct{}, max(1, goruntime.GOMAXPROCS(0)/2))}
-}
 
 // NewDecoder implements runtime.Marshaler.
 func (w withForms) NewDecoder(r io.Reader) runtime.Decoder {
@@ -201,8 +193,7 @@ func (w withForms) decodeForm(r io.Reader, m proto.Message, decode func([]byte) 
 		return err
 	}
 	if len(text) >= largeForm {
-		w.large <- struct{}{}
-		defer w.rest(time.Now())
+		defer w.large.enter()()
 	}
 	if err := decode(text); err != nil {
 		return err
@@ -211,12 +202,6 @@ func (w withForms) decodeForm(r io.Reader, m proto.Message, decode func([]byte) 
 		return whole.agrees(m.ProtoReflect())
 	}
 	return nil
-}
-
-// rest frees a slot of large after four times the time for which it was held. That spreads a burst, and so leaves time to the
-// nodes that must store it.
-func (w withForms) rest(begin time.Time) {
-	time.AfterFunc(4*time.Since(begin), func() { <-w.large })
 }
 
 // Marshal implements runtime.Marshaler.

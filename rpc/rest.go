@@ -36,9 +36,9 @@ func (s *Server) newREST(table *serve.Table) (http.Handler, error) {
 	}
 	options := []runtime.ServeMuxOption{
 		runtime.WithUnescapingMode(runtime.UnescapingModeAllCharacters),
-		runtime.WithMarshalerOption(runtime.MIMEWildcard, withWarnings{withFiles{newForms(s.options.Types, jsonBody{&runtime.JSONPb{
+		runtime.WithMarshalerOption(runtime.MIMEWildcard, withWarnings{withFiles{withForms{s.options.Types, jsonBody{&runtime.JSONPb{
 			MarshalOptions: protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true},
-		}})}}),
+		}}, newTurnstile()}}}),
 		runtime.WithForwardResponseRewriter(addWarnings),
 		runtime.WithErrorHandler(writeProblem),
 		runtime.WithRoutingErrorHandler(known.notFound),
