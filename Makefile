@@ -204,7 +204,7 @@ chaos-splits: ## split the shards of real processes under faults until OPS (1000
 	OPS=$${OPS:-10000000} go test -count 1 -timeout 0 -v -run TestManySplits ./cluster-tests/chaos
 
 .PHONY: bench
-bench: ## compare Holdfast with etcd, Redis, flagd and NATS, and update docs/results/benchmarks.md (25 minutes; needs redis-server)
+bench: ## compare Holdfast with etcd, Redis, flagd and NATS, and update docs/results/benchmarks.md (30 minutes; needs redis-server)
 	cd cluster-tests/bench && go build -o ../../bin/holdfast-bench .
 	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/benchmarks.md $(BENCH_FLAGS)
 	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/benchmarks.md -work sessions $(BENCH_FLAGS)
