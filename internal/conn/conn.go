@@ -48,9 +48,9 @@ type Conn struct {
 	creds  credentials.TransportCredentials
 	id     [16]byte
 	routes atomic.Pointer[routes]
-	silent atomic.Pointer[string] // the last address that did not answer; known puts it at the end
-	lost   sync.Map               // addresses of nodes that a recovery of the cluster has left behind
-	polls  atomic.Int32           // calls of LongPoll in progress
+	silent silences
+	lost   sync.Map     // addresses of nodes that a recovery of the cluster has left behind
+	polls  atomic.Int32 // calls of LongPoll in progress
 
 	online   chan struct{} // closed when a node has answered for the first time
 	outdated chan struct{} // signals that a node knows more shards

@@ -82,7 +82,7 @@ func (f *frame) watch(addr string, turn int) {
 // look ends an attempt that has no answer, if the node at addr is no longer the leader. Otherwise it continues to wait.
 func (f *frame) look(addr string, turn int) {
 	c := f.l.c
-	c.silent.Store(&addr)
+	c.silent.note(addr)
 	f.refresh()
 	leader := c.routes.Load().leaders[f.l.shard]
 	if leader == addr {

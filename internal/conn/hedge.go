@@ -12,6 +12,9 @@ import (
 // hedgeDelay is longer than the two seconds for which a node waits for others to confirm a change.
 const hedgeDelay = 2500 * time.Millisecond
 
+// maxHedged is how many nodes have a call at the same time. That many are reached within the default timeout.
+const maxHedged = 4
+
 // hedge is one attempt of Call, for calls on c that may run twice at the same time. If the answer is late, it also
 // calls another node, because a node that has lost its power or its peers stays silent until the deadline. The first
 // call goes on, because it may just be slow.
@@ -25,7 +28,7 @@ func hedge[R any](ctx context.Context, c *Conn, call func(context.Context) (R, e
 	defer calls.Wait()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	answers := make(chan answer, 2)
+	answers := make(chan answer, maxHedged)
 	var pending []string // the nodes that have a call
 	send := func() {
 		addr := c.known()[0] // where Invoke sends it
@@ -40,8 +43,10 @@ func hedge[R any](ctx context.Context, c *Conn, call func(context.Context) (R, e
 	for {
 		select {
 		case <-time.After(hedgeDelay):
-			if len(pending) < cap(answers) {
-				c.silent.Store(new(pending[0]))
+			for _, addr := range pending {
+				c.silent.note(addr)
+			}
+			if len(pending) < max(2, min(maxHedged, len(c.known()))) { // a single address may lead to several nodes
 				send()
 			}
 		case a := <-answers:

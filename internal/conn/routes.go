@@ -211,7 +211,7 @@ func (c *Conn) known() []string {
 }
 
 // candidates returns the addresses of all nodes in the order in which to try them: those in the cluster map, then the
-// configured ones. The last address that did not answer is at the end.
+// configured ones. Nodes that did not answer lately are at the end.
 func (c *Conn) candidates(members []string) []string {
 	addrs := slices.Clone(members)
 	for _, a := range c.cfg.Addrs {
@@ -219,12 +219,7 @@ func (c *Conn) candidates(members []string) []string {
 			addrs = append(addrs, a)
 		}
 	}
-	if silent := c.silent.Load(); silent != nil {
-		if i := slices.Index(addrs, *silent); i >= 0 {
-			addrs = append(slices.Delete(addrs, i, i+1), *silent)
-		}
-	}
-	return addrs
+	return c.silent.postpone(addrs)
 }
 
 // Nodes yields a connection to each node. Live nodes come first, in random order, which spreads streams over them.
@@ -354,7 +349,7 @@ func (c *Conn) Invoke(ctx context.Context, method string, q, r any, opts ...grpc
 		}
 		late := s.Code() == codes.DeadlineExceeded && time.Since(begun) >= hedgeDelay // a short deadline says nothing about the node
 		if s.Code() == codes.Unavailable || late {
-			c.silent.Store(&addr) // the next call tries another node first
+			c.silent.note(addr) // the next call tries another node first
 		}
 		switch {
 		case s.Code() != codes.Unavailable || len(s.Details()) > 0: // only errors from a node have details
@@ -378,7 +373,7 @@ func (c *Conn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method stri
 		if stream, err = conn.NewStream(ctx, desc, method, opts...); status.Code(err) != codes.Unavailable {
 			return stream, err
 		}
-		c.silent.Store(&addr)
+		c.silent.note(addr)
 	}
 	return nil, err
 }

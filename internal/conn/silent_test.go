@@ -70,3 +70,23 @@ func TestTheNextCallAvoidsANodeThatWasSilentUntilTheDeadline(t *testing.T) {
 		}
 	})
 }
+
+func TestALateCallGetsPastSeveralSilentNodes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := fake.New(t, "n1", "n2", "n3", "n4")
+		f.Mu.Lock()
+		for _, node := range f.Nodes {
+			node.Flags = putter{put: staySilent}
+		}
+		f.Nodes["n4"].Flags = putter{put: func(context.Context) error { return nil }}
+		f.Mu.Unlock()
+		c := connect(f, 0).Conn().(*conn.Conn)
+		for _, most := range []time.Duration{8 * time.Second, time.Second} { // the second call remembers all three
+			begin := time.Now()
+			_, err := conn.Call(t.Context(), c, conn.Keyed, flagspb.NewFlagsClient(c).Put, &flagspb.PutRequest{})
+			if took := time.Since(begin); err != nil || took > most {
+				t.Errorf("got %v after %v, want the answer of n4 within %v", err, took, most)
+			}
+		}
+	})
+}
