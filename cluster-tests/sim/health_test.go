@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	pb "github.com/holdfastdb/holdfast/api/pb/core"
 	"github.com/holdfastdb/holdfast/cluster-tests/sim/network"
 	"github.com/holdfastdb/holdfast/internal/testenv"
 )
@@ -84,6 +85,7 @@ func (o *operator) tryPromise(rng *rand.Rand, faults int) (promises int) {
 		a := ailments[rng.IntN(len(ailments))]
 		situation, cures = append(situation, servers[i].name+": "+a.name), append(cures, a.cause(o, servers[i], servers[i+1]))
 	}
+	wrongClocks := strings.Count(strings.Join(situation, ""), "wrong clock")
 	time.Sleep(noticeTime)
 	if rng.IntN(3) == 0 { // health must also be right while the cluster recovers
 		for _, cure := range cures {
@@ -114,7 +116,14 @@ func (o *operator) tryPromise(rng *rand.Rand, faults int) (promises int) {
 	for _, cure := range cures {
 		cure()
 	}
-	o.awaitHealthy()
+	o.await("the cluster is healthy", func() bool {
+		h := o.health()
+		// Two wrong clocks that agree move shard time. Health then asks for a reset, which is repeated if it fails.
+		if slices.ContainsFunc(h.GetFindings(), func(f *pb.HealthFinding) bool { return f.Kind == "shard_time" }) && wrongClocks > 1 {
+			_, _ = o.api.ResetTime(o.t.Context(), &pb.ResetTimeRequest{})
+		}
+		return h.GetHealthy()
+	})
 	return promises
 }
 

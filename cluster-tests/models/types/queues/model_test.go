@@ -32,6 +32,7 @@ type modelTask struct {
 	withdrawn    bool   // its workflow was cancelled
 	ended        string // the final state
 	needs        []*modelTask
+	heard        map[*modelTask]string // the states of parents that were cancelled after they had failed or were skipped
 	result       []byte
 
 	leased                 bool
@@ -82,7 +83,7 @@ func (m *model) enqueue(q *pb.NewTask) (holder *modelTask) {
 		return holder
 	}
 	m.arrivals++
-	t := &modelTask{NewTask: q, created: m.now, due: m.now + q.Delay, arrival: m.arrivals}
+	t := &modelTask{NewTask: q, created: m.now, due: m.now + q.Delay, arrival: m.arrivals, heard: map[*modelTask]string{}}
 	if q.ExpiresIn != nil {
 		t.expires = m.now + *q.ExpiresIn
 	}
@@ -172,6 +173,11 @@ func (m *model) release(t *modelTask, delay float64) {
 }
 
 func (m *model) cancel(t *modelTask) (ok bool) {
+	for _, child := range m.tasks { // a task that continues keeps the outcome that let it go on
+		if slices.Contains(child.needs, t) && (t.ended == "failed" || t.ended == "skipped") {
+			child.heard[t] = t.ended
+		}
+	}
 	if t.ended == "" || t.ended == "failed" || t.ended == "skipped" {
 		t.ended = "cancelled"
 	}

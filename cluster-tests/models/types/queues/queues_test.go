@@ -178,7 +178,7 @@ func (p *pair) lease(t *rapid.T) {
 		}
 		for _, d := range got.Dependencies {
 			if !slices.ContainsFunc(w.needs, func(o *modelTask) bool {
-				return o.id == d.TaskId && o.ended == d.State && bytes.Equal(o.result, d.Result)
+				return o.id == d.TaskId && cmp.Or(w.heard[o], o.ended) == d.State && bytes.Equal(o.result, d.Result)
 			}) {
 				t.Fatalf("the model has no dependency {%v}", d)
 			}
