@@ -277,7 +277,7 @@ func Open(ctx context.Context, cfg Config) (_ *Node, err error) {
 	n.loop.Go(n.reconcileLoop)
 	n.work.Go(n.clockLoop)
 	n.work.Go(n.absenceLoop)
-	n.work.Go(func() { n.announceLineage(func(string) bool { return true }) }) // gossip does not know yet who is alive
+	n.work.Go(func() { n.announceLineage(func(string) bool { return true }) }) // gossip has not found the live nodes yet
 	n.work.Go(func() { n.lineage.Run(n.ctx, func() { n.announceLineage(n.alive) }) })
 	n.work.Go(func() { n.clockKeeper(kept) })
 	n.work.Go(n.watchDisk)

@@ -308,7 +308,7 @@ func (m *machine) makeDurable(at position) error {
 	if err := m.sync(); err != nil {
 		return err
 	}
-	// Raft would record the old position over that of a received state.
+	// Raft would record the old position, although a received state has a later one.
 	if now := m.position(); now.index < at.index || now.replaced != at.replaced {
 		return errOutdated
 	}
