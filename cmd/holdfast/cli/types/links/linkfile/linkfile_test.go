@@ -138,7 +138,7 @@ func FuzzRead(f *testing.F) {
 }
 
 func FuzzTextsSurviveAndAreNotFormulas(f *testing.F) {
-	for _, text := range []string{"=1+1", "'=1", "'tis", "-a", "@a", "\t+1", "a|b", "a,b;c", `["a"]`, "a\r\nb\r", `"`, " é "} {
+	for _, text := range []string{"=1+1", "'=1", "'tis", "-a", "@a", "\t+1", "a|b", "a,b;c", `["a"]`, "a\r\nb\r", `"`, " é ", " ", "\x00", strings.Repeat("a", 600)} {
 		f.Add(text)
 	}
 	f.Fuzz(func(t *testing.T, text string) {
@@ -148,6 +148,14 @@ func FuzzTextsSurviveAndAreNotFormulas(f *testing.F) {
 		want := &links.CreateRequest{
 			Alias: text, LongUrl: "https://e.com/", Title: text, Tags: []string{text}, UserId: text,
 			Rules: []*links.Rule{{LongUrl: text}}, Imported: &links.Imported{TakedownReason: text},
+		}
+		// No export has a tag or a title that nodes refuse, and an import shortens these.
+		hasNUL := strings.Contains(text, "\x00")
+		if hasNUL || strings.TrimSpace(text) == "" || len(text) > maxTagBytes {
+			want.Tags = nil
+		}
+		if hasNUL || len(text) > maxTitleBytes {
+			want.Title = ""
 		}
 		var b bytes.Buffer
 		for _, write := range []func(io.Writer, iter.Seq2[*links.CreateRequest, error]) error{WriteJSON, WriteCSV} {
