@@ -223,7 +223,10 @@ func (r *run) replace(n *Node) error {
 	r.t.Cleanup(func() { _ = cl.Close() }) // not earlier: at the end, every SDK must have the latest flags
 	for _, part := range r.w.parts {
 		by := r.w.process(fmt.Sprint("through replacement ", r.replaced), cl, rand.New(rand.NewPCG(r.plan.Seed, uint64(r.replaced))))
-		err = errors.Join(err, part.Callers()[0].Step(by))
+		// A step may use an item that has ended. "Not found" is then its answer, which the checks of the history judge.
+		if failure := part.Callers()[0].Step(by); !errors.Is(failure, client.ErrNotFound) {
+			err = errors.Join(err, failure)
+		}
 	}
 	return err
 }

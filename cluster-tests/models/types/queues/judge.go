@@ -166,7 +166,9 @@ func (g *ledger) checkDependencies(t *task, l *lease) {
 			continue // reported as lost
 		}
 		same := func(got *pb.Dependency) bool {
-			return got.TaskId == id && got.State == d.final.State && (got.ResultOmitted || bytes.Equal(got.Result, d.final.Result))
+			// A task that continues keeps the outcome that let it go on, also if its parent is cancelled afterwards.
+			cancelledLater := d.final.State == "cancelled" && len(d.DependsOn) > 0 && got.State == afterFailure(d.NewTask)
+			return got.TaskId == id && (got.State == d.final.State || cancelledLater) && (got.ResultOmitted || bytes.Equal(got.Result, d.final.Result))
 		}
 		if !slices.ContainsFunc(l.Dependencies, same) || (d.final.State != "completed" && afterFailure(t.NewTask) != "") {
 			g.violate(Early, t, "leased with the dependencies %v, but one ended as {%v}", l.Dependencies, d.final)
