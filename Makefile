@@ -203,16 +203,23 @@ sim-splits: ## split the shards of simulated clusters under faults until OPS (10
 chaos-splits: ## split the shards of real processes under faults until OPS (10000000) operations are checked
 	OPS=$${OPS:-10000000} go test -count 1 -timeout 0 -v -run TestManySplits ./cluster-tests/chaos
 
-.PHONY: bench
-bench: ## compare Holdfast with etcd, Redis, flagd and NATS, and update docs/results/benchmarks.md (30 minutes; needs redis-server)
+MEASURE := cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/benchmarks.md
+
+.PHONY: bench-all bench bench-program
+bench-all: bench bench-splits bench-console ## replace all tables of docs/results/benchmarks.md in one run (45 minutes; needs redis-server)
+
+bench: bench-program ## compare Holdfast with etcd, Redis, flagd and NATS (30 minutes; needs redis-server)
+	$(MEASURE) -work limits $(BENCH_FLAGS)
+	$(MEASURE) -work sessions $(BENCH_FLAGS)
+	$(MEASURE) -work links $(BENCH_FLAGS)
+	$(MEASURE) -work flags $(BENCH_FLAGS)
+	$(MEASURE) -work queues $(BENCH_FLAGS)
+	$(MEASURE) -work counters $(BENCH_FLAGS)
+	$(MEASURE) -work tls $(BENCH_FLAGS)
+	$(MEASURE) -work bulk -rounds 5 $(BENCH_FLAGS)
+
+bench-program:
 	cd cluster-tests/bench && go build -o ../../bin/holdfast-bench .
-	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/benchmarks.md $(BENCH_FLAGS)
-	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/benchmarks.md -work sessions $(BENCH_FLAGS)
-	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/benchmarks.md -work links $(BENCH_FLAGS)
-	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/benchmarks.md -work flags $(BENCH_FLAGS)
-	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/benchmarks.md -work queues $(BENCH_FLAGS)
-	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/benchmarks.md -work tls $(BENCH_FLAGS)
-	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/benchmarks.md -work bulk -rounds 5 $(BENCH_FLAGS)
 
 .PHONY: bench-against
 bench-against: ## compare the speed of the work tree with REV, a git revision or a program, and print ratios (5 minutes)
@@ -221,13 +228,13 @@ bench-against: ## compare the speed of the work tree with REV, a git revision or
 	cd cluster-tests/bench && go run . -work against -other '$(PREVIOUS)' -warmup 1s -duration 4s $(BENCH_FLAGS)
 
 .PHONY: bench-splits
-bench-splits: ## measure ten splits under load, and the default shards against one; update docs/results/benchmarks.md (8 minutes)
-	cd cluster-tests/bench && go run . -out ../../docs/results/benchmarks.md -work splits $(BENCH_FLAGS)
-	cd cluster-tests/bench && go run . -out ../../docs/results/benchmarks.md -work shards $(BENCH_FLAGS)
+bench-splits: bench-program ## measure ten splits under load, and the default shards against one (8 minutes)
+	$(MEASURE) -work splits $(BENCH_FLAGS)
+	$(MEASURE) -work shards $(BENCH_FLAGS)
 
 .PHONY: bench-console
-bench-console: ## measure the console on nine nodes with a million sessions and tasks; update docs/results/benchmarks.md
-	cd cluster-tests/bench && go run . -out ../../docs/results/benchmarks.md -work console -shards 9 -flags 10000 $(BENCH_FLAGS)
+bench-console: bench-program ## measure the console on nine nodes with a million sessions and tasks
+	$(MEASURE) -work console -shards 9 -flags 10000 $(BENCH_FLAGS)
 
 .PHONY: bench-log
 bench-log: ## compare the Raft log on Pebble with BoltDB, by number of shards

@@ -9,7 +9,6 @@ import (
 	"io"
 	"net/http"
 	"os"
-	"runtime"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -57,8 +56,8 @@ func (s *settings) measureBulk(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	text := fmt.Sprintf("%s\nWithout checks, a node writes %.1f bytes to its disk for a byte of payload.\n\n%d CPUs, %s, %s; %d rounds of %v each, medians; %d shards.\n",
-		&table, written, runtime.NumCPU(), runtime.Version(), time.Now().UTC().Format(time.DateOnly), s.rounds, s.duration, s.shards)
+	text := fmt.Sprintf("%s\nWithout checks, a node writes %.1f bytes to its disk for a byte of payload.\n\n%s; %d rounds of %v each, medians; %d shards.\n",
+		&table, written, s.origin, s.rounds, s.duration, s.shards)
 	fmt.Print("\n", text)
 	if s.out == "" {
 		return nil

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"runtime"
 	"slices"
 	"strings"
 	"sync"
@@ -43,7 +42,7 @@ func (s *settings) measureConsole(ctx context.Context) error {
 	}
 	time.Sleep(2 * s.duration) // storage still compacts tables
 	var b strings.Builder
-	for _, measure := range []func(context.Context, *holdfastPeer, *viewer) (string, error){s.measurePages, measureFirstView, s.measureViewers} {
+	for _, measure := range []func(context.Context, *holdfastPeer, *viewer) (string, error){s.measurePages, measureSearch, measureFirstView, s.measureViewers} {
 		text, err := measure(ctx, h, v)
 		if err != nil {
 			return err
@@ -51,8 +50,8 @@ func (s *settings) measureConsole(ctx context.Context) error {
 		fmt.Println(text)
 		fmt.Fprintln(&b, text)
 	}
-	fmt.Fprintf(&b, "%d CPUs, %s, %s; %d nodes, %d shards, %d flags, %d sessions, %d links, %d queues with %d tasks, half of them in one queue.\n",
-		runtime.NumCPU(), runtime.Version(), time.Now().UTC().Format(time.DateOnly), s.nodes, s.shards, s.flags, s.sessions, consoleLinks, s.queues, s.backlog)
+	fmt.Fprintf(&b, "%s; %d nodes, %d shards, %d flags, %d sessions, %d links, %d queues with %d tasks, half of them in one queue.\n",
+		s.origin, s.nodes, s.shards, s.flags, s.sessions, consoleLinks, s.queues, s.backlog)
 	if s.out == "" {
 		return nil
 	}
@@ -131,6 +130,24 @@ func (s *settings) measurePages(ctx context.Context, _ *holdfastPeer, v *viewer)
 	}
 	fmt.Fprintf(&b, "\n%d of %d pages are always complete and meet the target of %v at p99.\n", met, len(pages), pageTarget)
 	return b.String(), nil
+}
+
+// measureSearch measures the worst first page of a search: no session matches, so it reads as many as one call may.
+func measureSearch(ctx context.Context, _ *holdfastPeer, v *viewer) (string, error) {
+	times := make([]time.Duration, 21)
+	for i := range times {
+		page, err := v.get(ctx, "session-search?ip_range=198.51.100.0/24", false)
+		if err != nil {
+			return "", err
+		}
+		if !page.complete {
+			return "", errors.New("the first page of a session search is incomplete")
+		}
+		times[i] = page.took
+	}
+	slices.Sort(times)
+	return fmt.Sprintf("The first page of a session search without a match takes %s, and at most %s in %d requests. The target is 200ms.\n",
+		short(times[len(times)/2]), short(times[len(times)-1]), len(times)), nil
 }
 
 func measureFirstView(ctx context.Context, _ *holdfastPeer, v *viewer) (string, error) {

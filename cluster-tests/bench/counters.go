@@ -53,6 +53,7 @@ func (s *settings) measureCounters(ctx context.Context) error {
 		rate := medianOf(subject.rounds, perSecond)
 		fmt.Fprintf(&table, "| %s | %.0f | %.1f ms | %.2f× |\n", subject.name, rate, medianOf(subject.rounds, p99)/1e6, medianOf(subjects[0].rounds, perSecond)/rate)
 	}
+	fmt.Fprintf(&table, "\n%s; %d rounds of %v each; Holdfast with %d shards.\n", s.origin, s.rounds, s.duration, s.shards)
 	fmt.Print("\n", table.String())
 	if s.out != "" && ctx.Err() == nil {
 		return writeSection(s.out, "counters", table.String())

@@ -74,8 +74,8 @@ func (s *settings) measureFlags(ctx context.Context) error {
 		fmt.Println(text)
 		fmt.Fprintln(&b, text)
 	}
-	fmt.Fprintf(&b, "%d CPUs, %s, %s; evaluations: %d rounds of %v each, medians.\n",
-		runtime.NumCPU(), runtime.Version(), time.Now().UTC().Format("2006-01-02"), s.rounds, s.evaluationTime())
+	fmt.Fprintf(&b, "%s; evaluations: %d rounds of %v each, medians.\n",
+		s.origin, s.rounds, s.evaluationTime())
 	if s.out != "" {
 		return writeSection(s.out, "flags", b.String())
 	}

@@ -7,7 +7,6 @@ import (
 	"net"
 	"net/http"
 	"os"
-	"runtime"
 	"strconv"
 	"strings"
 	"sync/atomic"
@@ -61,8 +60,8 @@ func (s *settings) measureLinks(ctx context.Context) error {
 	}
 	fmt.Fprintf(&b, "\nOne of %d links takes %.0f bytes on disk after compaction, with its owner, its index entries and a URL of %d bytes.\n",
 		stored, size, len(longURL(stored)))
-	fmt.Fprintf(&b, "\n%d CPUs, %s, %s; %d rounds of %v each, medians; Holdfast with %d shards.\n",
-		runtime.NumCPU(), runtime.Version(), time.Now().UTC().Format("2006-01-02"), s.rounds, s.duration, s.shards)
+	fmt.Fprintf(&b, "\n%s; %d rounds of %v each, medians; Holdfast with %d shards.\n",
+		s.origin, s.rounds, s.duration, s.shards)
 	fmt.Print("\n", b.String())
 	if s.out != "" {
 		return writeSection(s.out, "links", b.String())

@@ -29,6 +29,7 @@ func main() {
 
 // settings contains the values of the flags.
 type settings struct {
+	origin           string // stands below each table
 	dir, out, other  string
 	duration, warmup time.Duration
 	rounds           int
@@ -80,6 +81,7 @@ func run(ctx context.Context, args []string) error {
 	if *bare != "" {
 		return serve302(ctx, *bare)
 	}
+	s.origin = origin(ctx)
 	s.systems = strings.Split(*systems, ",")
 	if s.dir == "" {
 		temporary, err := os.MkdirTemp("", "holdfast-bench-*")
@@ -185,7 +187,13 @@ func (s *settings) measure(ctx context.Context) error {
 	}
 	many := load.Load{Callers: 256, Keys: manyKeys, Warmup: s.warmup, Duration: s.duration}
 	one := load.Load{Callers: 1, Keys: manyKeys, Warmup: s.warmup, Duration: s.duration}
+	few := load.Load{Callers: 256, Keys: 10_000, Warmup: s.warmup, Duration: s.duration}
+	t := &report{settings: s, systems: systems}
 	for round := range s.rounds {
+		if h != nil {
+			t.fewKeys = append(t.fewKeys, few.Run(ctx, h.check))
+			fmt.Printf("round %d  holdfast  check, 10,000 keys  %s\n", round+1, describe(t.fewKeys[round]))
+		}
 		for _, sys := range systems {
 			sys.many = append(sys.many, many.Run(ctx, sys.check))
 			fmt.Printf("round %d  %-8s  check, 256 callers  %s\n", round+1, sys.name, describe(sys.many[round]))
@@ -196,7 +204,6 @@ func (s *settings) measure(ctx context.Context) error {
 			}
 		}
 	}
-	t := &report{settings: s, systems: systems}
 	if h != nil {
 		stop(func(sys *system) bool { return sys.name != "holdfast" }) // even idle servers use CPU time
 		if err := t.alone(ctx, h); err != nil {

@@ -7,7 +7,6 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"runtime"
 	"slices"
 	"strings"
 	"sync"
@@ -149,8 +148,8 @@ func (s *settings) measureQueues(ctx context.Context) error {
 		fmt.Println("holdfast ", text)
 		fmt.Fprintf(&b, "\n%s\n", text)
 	}
-	fmt.Fprintf(&b, "\n%d CPUs, %s, %s; table: %d rounds of %v each, medians; Holdfast with %d shards, NATS %s.\n",
-		runtime.NumCPU(), runtime.Version(), time.Now().UTC().Format(time.DateOnly), s.rounds, s.duration, s.shards, server.VERSION)
+	fmt.Fprintf(&b, "\n%s; table: %d rounds of %v each, medians; Holdfast with %d shards, NATS %s.\n",
+		s.origin, s.rounds, s.duration, s.shards, server.VERSION)
 	fmt.Print("\n", b.String())
 	if s.out != "" {
 		return writeSection(s.out, "queues", b.String())

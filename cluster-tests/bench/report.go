@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"os/exec"
 	"runtime"
 	"strings"
 	"time"
@@ -14,6 +15,7 @@ import (
 
 // report contains the results of measure.
 type report struct {
+	fewKeys  []load.Result // checks of 10,000 keys, by round
 	settings *settings
 	systems  []*system
 
@@ -113,6 +115,9 @@ func (t *report) markdown() string {
 		row(what, s.name, fmt.Sprintf("%.0f", medianOf(s.one, perSecond)), short(time.Duration(medianOf(s.one, p50))), short(time.Duration(medianOf(s.one, p99))), ratio)
 	}
 	if hf != nil {
+		few := medianOf(t.fewKeys, perSecond)
+		ratio := fmt.Sprintf("%.2f× with a million", medianOf(hf.many, perSecond)/few)
+		row("check, 256 callers, 10,000 keys", "holdfast", fmt.Sprintf("%.0f", few), short(time.Duration(medianOf(t.fewKeys, p50))), short(time.Duration(medianOf(t.fewKeys, p99))), ratio)
 		row("check at half of the peak, the peers stopped", "holdfast", fmt.Sprintf("%.0f", medianOf(t.half, perSecond)), short(time.Duration(medianOf(t.half, p50))), short(time.Duration(medianOf(t.half, p99))), "")
 		row("leased check, one process", "holdfast", fmt.Sprintf("%.0f", t.leased.PerSecond), short(t.leased.P50), short(t.leased.P99), "")
 		fmt.Fprintf(&b, "\n| Holdfast alone | |\n| --- | --- |\n")
@@ -120,8 +125,8 @@ func (t *report) markdown() string {
 		row("largest node with a million counters, resident", fmt.Sprintf("%d MB", t.resident/1_000_000))
 		row("three nodes soon after the load, share of one core together", fmt.Sprintf("%.1f %%", 100*t.idle))
 	}
-	fmt.Fprintf(&b, "\n%d CPUs, %s, %s; %d rounds of %v each, medians; Holdfast with %d shards; every system is three processes on loopback with every write synced.\n",
-		runtime.NumCPU(), runtime.Version(), time.Now().UTC().Format("2006-01-02"), t.settings.rounds, t.settings.duration, t.settings.shards)
+	fmt.Fprintf(&b, "\n%s; %d rounds of %v each, medians; Holdfast with %d shards; every system is three processes on loopback with every write synced.\n",
+		t.settings.origin, t.settings.rounds, t.settings.duration, t.settings.shards)
 	return b.String()
 }
 
@@ -148,4 +153,19 @@ func short(d time.Duration) string {
 		return d.String()
 	}
 	return d.Round(10 * time.Microsecond).String()
+}
+
+// origin says on which machine, when and from which commit the figures are measured.
+func origin(ctx context.Context) string {
+	machine := fmt.Sprintf("%d CPUs, %s, %s", runtime.NumCPU(), runtime.Version(), time.Now().UTC().Format(time.DateOnly))
+	commit, err := exec.CommandContext(ctx, "git", "rev-parse", "--short=8", "HEAD").Output()
+	if err != nil { // a source archive has no history
+		return machine
+	}
+	text := machine + ", commit " + strings.TrimSpace(string(commit))
+	// The run itself changes the page with the results.
+	if exec.CommandContext(ctx, "git", "diff", "--quiet", "HEAD", "--", ":/", ":(top,exclude)docs").Run() != nil {
+		text += " with changes"
+	}
+	return text
 }

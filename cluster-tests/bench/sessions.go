@@ -105,8 +105,8 @@ func (s *settings) sessionTable(stores []*store, cached load.Result, writes, byt
 		row("writes for a hundred validations of 10,000 busy sessions", fmt.Sprintf("%.2f", 100*writes))
 		row("a session on disk, of a million, after compaction", fmt.Sprintf("%.0f bytes", bytes))
 	}
-	fmt.Fprintf(&b, "\n%d CPUs, %s, %s; %d rounds of %v each, medians; Holdfast with %d shards; every system is three processes on loopback with every write synced.\n",
-		runtime.NumCPU(), runtime.Version(), time.Now().UTC().Format("2006-01-02"), s.rounds, s.duration, s.shards)
+	fmt.Fprintf(&b, "\n%s; %d rounds of %v each, medians; Holdfast with %d shards; every system is three processes on loopback with every write synced.\n",
+		s.origin, s.rounds, s.duration, s.shards)
 	return b.String()
 }
 

@@ -8,7 +8,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"runtime"
 	"slices"
 	"strings"
 	"time"
@@ -153,8 +152,8 @@ func (s *settings) measureShards(ctx context.Context) (err error) {
 
 // publish prints a table of results of holdfast bench, and writes it to the file of -out.
 func (s *settings) publish(section, table, method string) error {
-	text := fmt.Sprintf("%s\n%d CPUs, %s, %s; %s; `holdfast bench %s --clients %d` against three processes.\n", table,
-		runtime.NumCPU(), runtime.Version(), time.Now().UTC().Format(time.DateOnly), method, s.workload, s.clients)
+	text := fmt.Sprintf("%s\n%s; %s; `holdfast bench %s --clients %d` against three processes.\n", table,
+		s.origin, method, s.workload, s.clients)
 	fmt.Print("\n", text)
 	if s.out == "" {
 		return nil

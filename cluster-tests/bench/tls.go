@@ -7,7 +7,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"runtime"
 	"strings"
 	"time"
 
@@ -74,8 +73,8 @@ func (s *settings) measureTLS(ctx context.Context) error {
 		row(manyCallers, sys.name, sys.many, systems[0].many)
 		row(1, sys.name, sys.one, systems[0].one)
 	}
-	fmt.Fprintf(&b, "\n%d CPUs, %s, %s; %d rounds of %v each, medians; %d shards, %d counters, an admin key.\n",
-		runtime.NumCPU(), runtime.Version(), time.Now().UTC().Format(time.DateOnly), s.rounds, s.duration, s.shards, tlsKeys)
+	fmt.Fprintf(&b, "\n%s; %d rounds of %v each, medians; %d shards, %d counters, an admin key.\n",
+		s.origin, s.rounds, s.duration, s.shards, tlsKeys)
 	fmt.Print("\n", b.String())
 	if s.out != "" {
 		return writeSection(s.out, "tls", b.String())
