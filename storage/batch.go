@@ -30,6 +30,9 @@ type batch struct {
 	before  *batch                   // previous batch; nil once that is committed
 	spent   bool                     // set by Next and Close
 
+	iterators int  // open ones that read writes
+	shared    bool // one of them was opened since the last write
+
 	committing bool
 	committed  chan struct{} // closed when the commit has ended
 	err        error         // result of the commit
@@ -122,6 +125,12 @@ func get(r reader, full []byte) ([]byte, io.Closer, error) {
 
 // put copies value into a new slice, because Get may have returned the old one to a caller.
 func (b *batch) put(key, value []byte, deleted bool) {
+	// Open iterators must not see this write. After Copy, the tree copies each node before it changes it. That makes
+	// scattered writes several times as expensive, so it waits for a write that really meets an iterator.
+	if b.shared && b.iterators > 0 {
+		b.writes.Copy()
+	}
+	b.shared = false
 	b.writes.Set(string(b.full(key)), write{bytes.Clone(value), deleted})
 }
 
@@ -253,11 +262,12 @@ func (b *batch) over(stored kv.Iterator, from, to string) kv.Iterator {
 	if !own.Seek(from) || own.Key() >= to {
 		return stored
 	}
+	merged := &mergedIter{stored: stored, own: own, more: true, to: to}
 	if !b.committing { // the batch may change while the iterator is in use
-		own = b.writes.Copy().Iter()
-		own.Seek(from)
+		b.iterators++
+		b.shared, merged.countedBy = true, b
 	}
-	return &mergedIter{stored: stored, own: own, more: true, to: to}
+	return merged
 }
 
 func (s *Shard) upper(upper []byte) []byte {
@@ -313,6 +323,8 @@ type mergedIter struct {
 	ended  bool // stored has no more keys
 	key    []byte
 	value  []byte
+
+	countedBy *batch // nil if the batch no longer changes, and after Close
 }
 
 func (m *mergedIter) Next() bool {
@@ -348,7 +360,14 @@ func (m *mergedIter) takeStored() bool {
 func (m *mergedIter) Key() []byte   { return m.key }
 func (m *mergedIter) Value() []byte { return m.value }
 func (m *mergedIter) Err() error    { return m.stored.Err() }
-func (m *mergedIter) Close() error  { return m.stored.Close() }
+
+func (m *mergedIter) Close() error {
+	if m.countedBy != nil {
+		m.countedBy.iterators--
+		m.countedBy = nil
+	}
+	return m.stored.Close()
+}
 
 // view is a read-only view of one shard at one moment. Close it soon: its reads may fail after a snapshot was installed
 // into the shard.

@@ -228,6 +228,63 @@ func TestAnIteratorDoesNotSeeLaterChanges(t *testing.T) {
 	}
 }
 
+func TestEachOpenIteratorKeepsItsOwnContent(t *testing.T) {
+	b := open(t, vfs.NewMem()).Shard(1).NewBatch()
+	const keys = 1000 // a tree with several levels
+	var iterators []kv.Iterator
+	for round := range byte(4) {
+		for i := range keys {
+			b.Set(fmt.Append(nil, i), []byte{round})
+		}
+		it, err := b.Iter(nil, nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer it.Close()
+		iterators = append(iterators, it)
+		// Closing another iterator must not end the protection of this one.
+		other, err := b.Iter(nil, nil)
+		if err != nil || other.Close() != nil {
+			t.Fatal("cannot open and close an iterator:", err)
+		}
+	}
+	for round, it := range iterators {
+		own := 0
+		for it.Next() {
+			if int(it.Value()[0]) == round {
+				own++
+			}
+		}
+		if own != keys {
+			t.Errorf("iterator %d saw %d values of its own round, want %d", round, own, keys)
+		}
+	}
+}
+
+// Each sweep iterates, and then writes scattered rows.
+func TestAClosedIteratorMakesNoWriteMoreExpensive(t *testing.T) {
+	b := open(t, vfs.NewMem()).Shard(1).NewBatch()
+	for i := range 10_000 {
+		b.Set(fmt.Append(nil, i), nil)
+	}
+	key := []byte("5000")
+	write := func() { b.Set(key, nil) }
+	iterate := func() {
+		if it, err := b.Iter(nil, nil); err != nil || it.Close() != nil {
+			t.Fatal("cannot open and close an iterator:", err)
+		}
+	}
+	alone := testing.AllocsPerRun(100, write) + testing.AllocsPerRun(100, iterate)
+	inTurns := testing.AllocsPerRun(100, func() {
+		iterate()
+		write()
+	})
+	const pooled = 2 // the race detector makes the pools of Pebble lose some iterators
+	if inTurns > alone+pooled {
+		t.Errorf("an iterator and a write need %v allocations in turns, and %v by themselves", inTurns, alone)
+	}
+}
+
 func TestBatchesMustBeCommittedInOrder(t *testing.T) {
 	e := open(t, vfs.NewMem())
 	s := e.Shard(1)
