@@ -60,7 +60,7 @@ func (s *settings) measureSessions(ctx context.Context) error {
 	var cached load.Result
 	var bytes, writes float64
 	if h != nil {
-		own := load.Load{Callers: 2 * runtime.NumCPU(), Keys: manyKeys, Warmup: s.warmup, Duration: s.duration, Sample: 64}
+		own := load.Load{Callers: 2 * runtime.NumCPU(), Keys: busySessions, Warmup: s.warmup, Duration: s.duration, Sample: 64}
 		cached = own.Run(ctx, h.validateCached)
 		fmt.Printf("holdfast  validate from cache   %s\n", describe(cached))
 		if writes, err = h.touchShare(ctx, many); err != nil {
@@ -100,7 +100,7 @@ func (s *settings) sessionTable(stores []*store, cached load.Result, writes, byt
 		"holdfast": "create, 256 callers", "etcd": "put, 256 callers", "redis": "SET, 256 callers",
 	}, func(st *store) []load.Result { return st.made })
 	if cached.Ops > 0 {
-		row("validate from the SDK's memory, at most a second old, one process", "holdfast", fmt.Sprintf("%.0f", cached.PerSecond), short(cached.P50), short(cached.P99), "")
+		row("validate 10,000 sessions from the SDK's memory, at most a second old, one process", "holdfast", fmt.Sprintf("%.0f", cached.PerSecond), short(cached.P50), short(cached.P99), "")
 		fmt.Fprintf(&b, "\n| Holdfast alone | |\n| --- | --- |\n")
 		row("writes for a hundred validations of 10,000 busy sessions", fmt.Sprintf("%.2f", 100*writes))
 		row("a session on disk, of a million, after compaction", fmt.Sprintf("%.0f bytes", bytes))
@@ -180,7 +180,7 @@ func (p *holdfastPeer) validateCached(ctx context.Context, _, key int) error {
 	return p.validate(ctx, key, sessions.MaxStale(time.Second))
 }
 
-// busySessions is the number of sessions that touchShare uses.
+// busySessions is the number of sessions that are used again and again. Of a million, hardly any would be in the SDK's memory.
 const busySessions = 10_000
 
 // touchShare returns the number of writes per validation under steady load. Holdfast writes a session to record that it
