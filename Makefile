@@ -206,7 +206,7 @@ chaos-splits: ## split the shards of real processes under faults until OPS (1000
 MEASURE := cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/benchmarks.md
 
 .PHONY: bench-all bench bench-program
-bench-all: bench bench-splits bench-console ## replace all tables of docs/results/benchmarks.md in one run (45 minutes; needs redis-server)
+bench-all: bench bench-splits bench-console ## replace all tables of docs/results/benchmarks.md in one run (50 minutes; needs redis-server)
 
 bench: bench-program ## compare Holdfast with etcd, Redis, flagd and NATS (30 minutes; needs redis-server)
 	$(MEASURE) -work limits $(BENCH_FLAGS)
