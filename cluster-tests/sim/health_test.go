@@ -136,6 +136,7 @@ func TestNineNodesInThreeZonesLoseAnyZoneWithoutAFailedCall(t *testing.T) {
 		}
 		for _, zone := range "abc" {
 			o.await("a zone may fail", func() bool { h := o.health(); return h.GetHealthy() && h.GetZoneMayFail() })
+			o.awaitReady()
 			for _, s := range o.inZone(zone) {
 				s.powerCut(0)
 			}
@@ -164,6 +165,7 @@ func TestOnlyANodeThatMayBeCutOffIsNotReady(t *testing.T) {
 				}
 			}
 		}
+		o.awaitReady()
 		staysReady(all...)
 		heal := o.isolate(all[0])
 		staysReady(all[1:]...)
@@ -178,6 +180,7 @@ func TestOnlyANodeThatMayBeCutOffIsNotReady(t *testing.T) {
 		all[3].start()
 		all[4].start()
 		o.awaitHealthy()
+		o.awaitReady()
 		for _, s := range all[2:] {
 			s.kill()
 		}

@@ -92,6 +92,14 @@ func (o *operator) awaitHealthy() {
 	o.await("the cluster is healthy", func() bool { return o.health().GetHealthy() })
 }
 
+// awaitReady waits until each node has been ready once. Until then, a healthy cluster's change of leaders makes it wait.
+func (o *operator) awaitReady() {
+	o.t.Helper()
+	for _, s := range o.list() {
+		o.await(s.name+" is ready", func() bool { return s.running().Node.Serving() == nil })
+	}
+}
+
 // awaitFinding waits until the cluster's health has a finding, and returns the health.
 func (o *operator) awaitFinding(kind string) (h *pb.ClusterHealth) {
 	o.t.Helper()
