@@ -96,7 +96,10 @@ func (o *operator) awaitHealthy() {
 func (o *operator) awaitReady() {
 	o.t.Helper()
 	for _, s := range o.list() {
-		o.await(s.name+" is ready", func() bool { return s.running().Node.Serving() == nil })
+		o.await(s.name+" is ready", func() bool {
+			p := s.running() // nil while the node starts
+			return p != nil && p.Node.Serving() == nil
+		})
 	}
 }
 
