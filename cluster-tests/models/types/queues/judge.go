@@ -229,21 +229,40 @@ func (g *ledger) checkBatches() {
 
 // checkGroups checks that a task was not leased until the earlier tasks of its group had ended and left their workers.
 func (g *ledger) checkGroups() {
-	free := make(map[[2]string]int64)
+	type hold struct {
+		by    *task
+		until int64
+	}
+	holds := make(map[[2]string]hold)
 	for _, t := range g.stored {
 		if t.Group == "" {
 			continue
 		}
 		g.Looked["tasks in groups"]++
 		group := [2]string{t.Queue, t.Group}
-		for _, l := range t.leases {
-			if now := timeOf(l.granted); now < free[group] {
-				g.violate(Disorder, t, "leased at %d, but its group was busy until %d", now, free[group])
+		holdUntil := func(until int64) {
+			if until > holds[group].until {
+				holds[group] = hold{t, until}
 			}
-			free[group] = max(free[group], g.comeback(l).free)
 		}
-		free[group] = max(free[group], millis(t.final.FinishedAt))
+		for _, l := range t.leases {
+			if now, h := timeOf(l.granted), holds[group]; now < h.until {
+				g.violate(Disorder, t, "leased at %d, but its group was busy until %d with {%v}", now, h.until, h.by.final)
+			}
+			holdUntil(g.comeback(l).free)
+		}
+		holdUntil(t.firstEnd())
 	}
+}
+
+// firstEnd returns when a task ended. A failed or skipped task can still be cancelled, which moves its finished_at.
+func (t *task) firstEnd() int64 {
+	for _, step := range t.final.Timeline {
+		if step.State == "failed" || step.State == "skipped" {
+			return millis(step.At)
+		}
+	}
+	return millis(t.final.FinishedAt)
 }
 
 // keyFree returns when a task gave up its unique key.

@@ -1,0 +1,34 @@
+package queues
+
+import (
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/cluster-tests/history"
+	"github.com/holdfastdb/holdfast/cluster-tests/models"
+)
+
+func TestATaskHoldsItsGroupUntilItFirstEnds(t *testing.T) {
+	at := func(ms int64) *timestamppb.Timestamp { return timestamppb.New(time.UnixMilli(ms)) }
+	inGroup := &pb.NewTask{Queue: "q", Group: "g"}
+	granted := &history.Op{Input: models.Request{Message: &pb.LeaseRequest{}}}
+	granted.Trace.Time = time.UnixMilli(200)
+	next := &task{NewTask: inGroup, final: &pb.Task{FinishedAt: at(400)}, leases: []*lease{{Task: &pb.Task{}, granted: granted}}}
+	for _, c := range []struct {
+		state      string
+		since      int64
+		violations int
+	}{{"skipped", 100, 0}, {"failed", 100, 0}, {"skipped", 250, 1}, {"waiting", 100, 1}} {
+		timeline := []*pb.Transition{{State: c.state, At: at(c.since)}, {State: "cancelled", At: at(300)}}
+		first := &task{NewTask: inGroup, final: &pb.Task{FinishedAt: at(300), Timeline: timeline}}
+		g := newLedger(nil, nil)
+		g.stored = []*task{first, next}
+		g.checkGroups()
+		if len(g.Violations) != c.violations {
+			t.Errorf("%s at %d and cancelled at 300, the next task leased at 200: got %v, want %d violations", c.state, c.since, g.Violations, c.violations)
+		}
+	}
+}
