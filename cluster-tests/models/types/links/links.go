@@ -41,6 +41,7 @@ type model struct {
 	pointers map[address]*pb.Pointer
 
 	lastID, revision uint64
+	indexed          bool // a backfill has stored the head, which the first link does otherwise
 	// elsewhere has the lists of the links in the other halves of splits. Their stored lengths never reach zero.
 	elsewhere []string
 }
@@ -51,6 +52,7 @@ func newModel() models.Model {
 		links.OpInsert: models.On(m.insert), links.OpEdit: models.On(m.edit), links.OpRemove: models.On(m.remove),
 		links.OpAdmit: models.On(m.admit), links.OpLocate: models.On(m.locate), links.OpClaim: models.On(m.claim),
 		links.OpFence: models.On(m.fence), links.OpRelease: models.On(m.release), links.OpLookup: models.On(m.lookup),
+		links.OpBackfill: models.On(m.backfill),
 	}
 	return m
 }
@@ -310,6 +312,16 @@ func (m *model) release(_ *models.Moment, q *pb.Claim) (*pb.Outcome, error) {
 	return &pb.Outcome{}, nil
 }
 
+// backfill is what a search sends to count a long list again after a split, or to complete the index of a shard whose
+// first row was a pointer. It changes no link.
+func (m *model) backfill(_ *models.Moment, q *pb.Backfill) (*pb.Head, error) {
+	if len(q.Term) > 0 {
+		return &pb.Head{}, nil
+	}
+	m.indexed = m.indexed || len(m.pointers) > 0
+	return &pb.Head{LastId: m.lastID, Revision: m.revision}, nil
+}
+
 // byKey returns the link for a key that touch passed to Expire, or nil.
 func (m *model) byKey(key string) *pb.Link {
 	id, _ := strconv.ParseUint(key, 10, 64)
@@ -326,7 +338,10 @@ func (m *model) Sweep(at *models.Moment, key string) {
 // Rows implements models.Model. Besides links and pointers, a shard stores a head, its latest changes, an index entry
 // for each way to find a link, and the length of each list that can be searched.
 func (m *model) Rows() int {
-	rows := len(m.links) + len(m.pointers) + int(min(m.lastID, 1)+min(m.revision, links.ChangesKept))
+	rows := len(m.links) + len(m.pointers) + int(min(m.revision, links.ChangesKept))
+	if m.lastID > 0 || m.indexed {
+		rows++
+	}
 	for _, l := range m.links {
 		if reusable(l) {
 			rows++

@@ -32,7 +32,9 @@ func TestTheModelAnswersAsTheStateMachineDoes(t *testing.T) {
 			{Clear: []string{"expires_at", "max_clicks", "password", "rules", "tags", "title", "user_id", "utm"}},
 		}...)
 		switch op := oneOf[uint8](t, links.OpInsert, links.OpEdit, links.OpFence, links.OpAdmit, links.OpLookup, links.OpClaim,
-			links.OpRelease, links.OpRemove, links.OpLocate); op {
+			links.OpRelease, links.OpRemove, links.OpLocate, links.OpBackfill); op {
+		case links.OpBackfill:
+			return op, &pb.Backfill{Term: []byte(oneOf(t, "", "a"))}
 		case links.OpInsert:
 			l := &pb.Link{ShortCode: oneOf(t, a.Code, ""), Domain: domain, LongUrl: target(1), Private: &pb.Private{PasswordHash: hash}}
 			assign(l, settings)
