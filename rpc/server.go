@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"log/slog"
+	"net"
 	"net/http"
 	"slices"
 	"sync/atomic"
@@ -45,10 +46,11 @@ type Options struct {
 	Hosts []string
 	// Origins lists the origins of web pages that may use the serve.Protocol. "*" allows all.
 	Origins []string
-	// TypeOptions, Memory and Web are passed on to the types; see serve.Env. Memory also sets the budget for requests.
+	// TypeOptions, Memory, Web and Dial are passed on to the types; see serve.Env. Memory also sets the budget for requests.
 	TypeOptions []serve.Options
 	Memory      int
 	Web         serve.Web
+	Dial        func(ctx context.Context, network, address string) (net.Conn, error)
 	// Console creates the handler for all paths below ConsolePath, unless that is empty.
 	Console     func(serve.ConsoleEnv) (serve.Console, error)
 	ConsolePath string
@@ -62,7 +64,9 @@ type Server struct {
 	// HTTP handles REST, health, metrics and the serve.Site.
 	HTTP http.Handler
 	// Public handles only the serve.Site.
-	Public   http.Handler
+	Public http.Handler
+	// Routes handles only the serve.Route of the types.
+	Routes   http.Handler
 	segments segments
 	options  Options
 	budget   *budget.Budget
@@ -128,7 +132,8 @@ func New(o Options) *Server {
 	}
 	s.registerHealth()
 	reflection.Register(s.GRPC)
-	s.HTTP, s.Public = admitted(s.front()), admitted(s.visit(true))
+	s.HTTP, s.Public = admitted(s.withRoutes(true, s.front())), admitted(s.visit(true))
+	s.Routes = admitted(s.withRoutes(false, http.HandlerFunc(noRoute)))
 	return s
 }
 
@@ -147,7 +152,7 @@ func (s *Server) Open(n cluster.Node) error {
 	o.Web.Visitors = cmp.Or(o.Web.Visitors, new(visitor.Reader))
 	env := serve.Env{
 		Node: n, Log: o.Log, Tracer: o.Tracer, Seal: seal.New(o.Keys), Closing: s.closing, Draining: s.httpStreams.Done(),
-		Reserved: s.segments.reserved, Types: o.Types, Options: o.TypeOptions, Memory: o.Memory, Web: o.Web,
+		Reserved: s.segments.reserved, Types: o.Types, Options: o.TypeOptions, Memory: o.Memory, Web: o.Web, Dial: o.Dial,
 	}
 	table, err := serve.Open(env, o.Types...)
 	if err != nil {

@@ -78,3 +78,22 @@ func (p *Process) CloseForeign(ctx context.Context) {
 		}
 	}
 }
+
+// publicURL returns the base of links to public routes. Without --public-url, it leads to a port of this node.
+func publicURL(cfg *Config, api net.Listener, ports []*port) (base string, given bool) {
+	for _, l := range cfg.Listeners {
+		if l.Public != nil && l.Public.URL != "" {
+			return l.Public.URL, true
+		}
+	}
+	name, socket := "http", api
+	for _, p := range ports {
+		if p.Public != nil && p.Public.Routes {
+			name, socket = p.Name, p.socket
+		}
+	}
+	if cfg.Secures(name) {
+		return "https://" + advertised(socket, cfg.Advertise), false
+	}
+	return "http://" + advertised(socket, cfg.Advertise), false
+}

@@ -60,6 +60,8 @@ type Config struct {
 	PeerAdvertise string
 	// Listen opens a listener. Default: TCP.
 	Listen func(ctx context.Context, addr string) (net.Listener, error)
+	// Dial connects to the providers of notifications. Default: TCP.
+	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 	// Profiles serves net/http/pprof.
 	Profiles bool
 	// Keys encrypts session data. If it is nil, session data is stored unencrypted.
@@ -167,6 +169,7 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 	if err != nil {
 		return nil, err
 	}
+	web.PublicURL, web.PublicURLGiven = publicURL(&cfg, httpLis, ports)
 	metrics := rpc.NewMetrics()
 	cfg.Node.GRPC, cfg.Node.HTTP = advertised(grpcLis, cfg.Advertise), advertised(httpLis, cfg.Advertise)
 	cfg.Node.Advertise = cmp.Or(cfg.PeerAdvertise, cfg.Advertise)
@@ -186,7 +189,7 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 	types := append(all.With(cfg.Credentials, cfg.Backup), monitor.Type(cfg.Monitor, sources))
 	p.server = rpc.New(rpc.Options{Types: types, Origins: cfg.Origins, Auth: p.auth, Creds: servertls.GRPC(),
 		Metrics: metrics, Tracer: cfg.Node.Tracer, Profiles: cfg.Profiles, Log: cfg.Node.Logger, Keys: cfg.Keys, Hosts: hosts(cfg),
-		TypeOptions: cfg.Options, Memory: cfg.Node.Memory, Web: web,
+		TypeOptions: cfg.Options, Memory: cfg.Node.Memory, Web: web, Dial: cfg.Dial,
 		ConsolePath: cfg.Console.Path, Console: func(env serve.ConsoleEnv) (serve.Console, error) { return console.New(env, cfg.Console) },
 	})
 	cfg.Node.OnWaiting = func(reason error) {
@@ -196,7 +199,11 @@ func Start(ctx context.Context, cfg Config) (_ *Process, err error) {
 	p.serveGRPC(grpcLis)
 	p.serveHTTP(httpLis, p.server.HTTP)
 	for _, port := range ports {
-		if port.Public != nil {
+		switch {
+		case port.Public == nil:
+		case port.Public.Routes:
+			p.serveHTTP(port.socket, p.server.Routes)
+		default:
 			p.serveHTTP(port.socket, p.server.Public)
 		}
 	}

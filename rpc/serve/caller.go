@@ -140,6 +140,9 @@ func CheckKey(key string) error {
 	return nil
 }
 
+// CheckSentKey is CheckKey for the idempotency key of a request.
+func CheckSentKey(ctx context.Context) error { return CheckKey(sentKey(ctx)) }
+
 type whoKey struct{}
 
 // WithWho returns a context for executing an operation of a frame in the same way as a plain call.
@@ -156,7 +159,7 @@ func CallerOf(ctx context.Context, n Node, q proto.Message) (Caller, error) {
 	if key == "" {
 		return Anonymous(n), nil
 	}
-	if err := CheckKey(sentKey(ctx)); err != nil {
+	if err := CheckSentKey(ctx); err != nil {
 		return Caller{}, err
 	}
 	text, err := proto.MarshalOptions{Deterministic: true}.Marshal(q)

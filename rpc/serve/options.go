@@ -44,6 +44,10 @@ type Listener struct {
 
 // PublicPort serves the Site to anyone, and nothing else. Without its own certificates, it uses the node's certificate.
 type PublicPort struct {
+	// Routes makes it serve the routes of all types instead of the Site. URL is then Web.PublicURL, unless it is empty.
+	Routes bool
+	URL    string
+
 	Certificates []servertls.Pair
 	ACME         servertls.ACME
 }

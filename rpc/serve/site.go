@@ -25,4 +25,7 @@ type Web struct {
 	Addresses []string
 	// TLS is true if the listener of the API uses TLS.
 	TLS bool
+	// PublicURL is the base of links to routes, without a final slash. If it was not given, it leads to this node.
+	PublicURL      string
+	PublicURLGiven bool
 }

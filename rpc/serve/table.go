@@ -58,6 +58,7 @@ type Operations struct {
 	names   map[uint32]string
 	levels  [256]int // feature levels of the commands, by their number in the log
 	batch   func(int, Batch) Batch
+	redeem  func(string) (*access.Principal, error)
 	batches sync.Pool // of *steps
 }
 
@@ -90,7 +91,7 @@ func (t *Table) Add(env Env, typ *Type) error {
 	t.opened = append(t.opened, s)
 	f := &Operations{
 		Name: typ.State.Name, Area: typ.Area, table: t, id: typ.State.ID, state: typ.State,
-		ops: make(map[uint32]*operation), names: make(map[uint32]string), batch: s.Batch,
+		ops: make(map[uint32]*operation), names: make(map[uint32]string), batch: s.Batch, redeem: s.Redeem,
 	}
 	for i := range typ.State.Ops {
 		f.levels[typ.State.Ops[i].Number] = typ.State.Ops[i].Level
@@ -339,6 +340,16 @@ func (t *Table) Handlers() map[string]Handler {
 // IsPublic reports whether a public operation has exactly this pattern.
 func (t *Table) IsPublic(pattern string) bool {
 	return slices.ContainsFunc(t.all, func(o *operation) bool { return o.scope == Public && o.Method == pattern })
+}
+
+// Redeem returns the principal of a ticket for the routes of an area.
+func (t *Table) Redeem(area access.Area, ticket string) (*access.Principal, error) {
+	for _, typ := range t.types {
+		if typ.Area == area && typ.redeem != nil {
+			return typ.redeem(ticket)
+		}
+	}
+	return nil, ErrNoCredential
 }
 
 // Run executes the step of a plain call.

@@ -3,6 +3,7 @@ package serve
 import (
 	"context"
 	"log/slog"
+	"net"
 	"net/http"
 
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
@@ -38,6 +39,8 @@ type Type struct {
 	JSON JSON
 	// Protocol is optional. At most one data type has it.
 	Protocol *Protocol
+	// Routes are those of its HTTP routes that callers without an API key may use.
+	Routes []Route
 	// Settings are the kinds of settings that it keeps in the catalog.
 	Settings []AnySettingKind
 	// Metrics are needed if the names of its metrics do not begin with holdfast_AREA_, or if tenants may see some series.
@@ -86,6 +89,16 @@ type Protocol struct {
 	Deny func(http.ResponseWriter, *http.Request, error)
 }
 
+// Route makes an operation available to browsers, mail programs and providers: on the listener of the API, and on the
+// listener --public, which serves nothing else. Its requests have at most 64 KiB.
+type Route struct {
+	// Pattern is a pattern of net/http whose path begins with /api/.
+	Pattern string
+	// Ticket is true for an operation of the API that also accepts a ticket, from pages of any origin; see Service.Redeem.
+	// Otherwise the operation is Public, and must check its requests itself.
+	Ticket bool
+}
+
 // Env is what a node provides to its data types.
 type Env struct {
 	Node Node
@@ -113,6 +126,8 @@ type Env struct {
 	// Memory is the value of --memory in bytes, or 0 in tests.
 	Memory int
 	Web    Web
+	// Dial connects to other services. It is nil except in tests.
+	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 }
 
 // Service is the part of a data type that runs on each node. Simple types only need Ops.
@@ -128,6 +143,8 @@ type Service struct {
 	// Hook and Authenticate are optional. At most one type has each. Errors of Authenticate must have a Kind.
 	Hook         Hook
 	Authenticate access.Authenticate
+	// Redeem returns the principal of a ticket, or an error with a Kind. Types with such routes need it.
+	Redeem func(ticket string) (*access.Principal, error)
 	// Protocol serves the Protocol of the type to callers who may read some name. It must check names with Allow.
 	Protocol http.Handler
 	// Engine is for the servers of foreign protocols in this process. It is optional.

@@ -42,7 +42,12 @@ func TestConformance(t *testing.T) {
 // checkSamples sends each sample once. Every operation needs one that succeeds.
 func checkSamples(r *run) {
 	for _, op := range r.ops {
-		if !slices.ContainsFunc(r.samples, func(s *sample) bool { return r.operation(s).Name == op.Name && !s.fails() }) {
+		// Links exist only in messages, and streams have no JSON. Tests of the type must cover their success.
+		isRoute := op.HTTP && slices.ContainsFunc(r.typ.Routes, func(route serve.Route) bool { return route.Pattern == op.Name })
+		switch has := slices.ContainsFunc(r.samples, func(s *sample) bool { return r.operation(s).Name == op.Name && s.fails() == isRoute }); {
+		case !has && isRoute:
+			r.t.Errorf("%s has no sample with a wrong ticket, which is refused: add one to %s", op.Name, samplesFile(r.typ.Area))
+		case !has:
 			r.t.Errorf("%s has no sample that succeeds: add one to %s", op.Name, samplesFile(r.typ.Area))
 		}
 	}

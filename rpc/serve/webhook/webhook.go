@@ -14,19 +14,24 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"net/http/httptrace"
 	"net/url"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"time"
 )
 
 const (
-	secretPrefix = "whsec_"
-	timeout      = 15 * time.Second
-	bodyTimeout  = 250 * time.Millisecond // short, because only the status matters
-	maxURL       = 1024
-	maxResponse  = 64 << 10 // bytes that are read of the header, and of the body
+	secretPrefix  = "whsec_"
+	timeout       = 15 * time.Second
+	bodyTimeout   = 250 * time.Millisecond // short, because only the status matters
+	answerTimeout = 3 * time.Second        // for a body that matters
+	maxURL        = 1024
+	maxResponse   = 64 << 10 // bytes that are read of the header, and of the body
 )
+
+var errTimeout = fmt.Errorf("the receiver did not answer within %v", timeout)
 
 // NewSecret returns a random secret.
 func NewSecret() string {
@@ -75,7 +80,7 @@ type Dialer func(ctx context.Context, network, address string) (net.Conn, error)
 func NewClient(dial Dialer) *Client {
 	t := &http.Transport{
 		DialContext: dial, ForceAttemptHTTP2: true, TLSHandshakeTimeout: timeout, MaxResponseHeaderBytes: maxResponse,
-		MaxIdleConnsPerHost: 32, IdleConnTimeout: time.Minute,
+		MaxIdleConnsPerHost: 128, IdleConnTimeout: time.Minute,
 		HTTP2: &http.HTTP2Config{SendPingTimeout: timeout}, // otherwise retries would reuse a dead connection
 	}
 	if dial == nil {
@@ -84,18 +89,35 @@ func NewClient(dial Dialer) *Client {
 	return &Client{t}
 }
 
+// NewHTTP2Client is like NewClient, for a receiver that has only HTTP/2, also without TLS.
+func NewHTTP2Client(dial Dialer) *Client {
+	c := NewClient(dial)
+	c.transport.Protocols = new(http.Protocols)
+	c.transport.Protocols.SetHTTP2(true)
+	c.transport.Protocols.SetUnencryptedHTTP2(true)
+	return c
+}
+
+// RoundTrip implements http.RoundTripper, for libraries that send their own requests.
+func (c *Client) RoundTrip(q *http.Request) (*http.Response, error) { return c.transport.RoundTrip(q) }
+
 // Close closes idle connections.
 func (c *Client) Close() { c.transport.CloseIdleConnections() }
 
 // Send signs a JSON body with a key from ParseSecret and posts it. All attempts of a message must have the same id.
 func (c *Client) Send(ctx context.Context, target string, key []byte, id string, body []byte) error {
+	return c.Post(ctx, target, Signed(key, id, body), body)
+}
+
+// Signed returns the header with which Send posts a body.
+func Signed(key []byte, id string, body []byte) http.Header {
 	now := strconv.FormatInt(time.Now().Unix(), 10)
-	return c.Post(ctx, target, http.Header{
+	return http.Header{
 		"Content-Type":      {"application/json"},
 		"Webhook-Id":        {id},
 		"Webhook-Timestamp": {now},
 		"Webhook-Signature": {sign(key, id, now, body)},
-	}, body)
+	}
 }
 
 func sign(key []byte, id, timestamp string, body []byte) string {
@@ -108,25 +130,48 @@ func sign(key []byte, id, timestamp string, body []byte) string {
 // Post posts a body without signing it. It returns an error unless a status of 2xx arrives within 15 seconds. Errors
 // contain neither the path of the URL nor the body of the response.
 func (c *Client) Post(ctx context.Context, target string, header http.Header, body []byte) error {
-	ctx, cancel := context.WithTimeoutCause(ctx, timeout, fmt.Errorf("the receiver did not answer within %v", timeout))
+	answer, err := c.exchange(ctx, target, header, body, bodyTimeout)
+	if err == nil && answer.Status/100 != 2 {
+		return fmt.Errorf("the receiver answered with status %d", answer.Status)
+	}
+	return err
+}
+
+// Answer is the response of a receiver.
+type Answer struct {
+	Status int
+	Header http.Header
+	// Body has at most 64 KiB. It is incomplete if the receiver was slow.
+	Body []byte
+}
+
+// Exchange is like Post, but returns an answer with any status. After an error, sent reports whether the receiver may have
+// got the request.
+func (c *Client) Exchange(ctx context.Context, target string, header http.Header, body []byte) (_ Answer, sent bool, _ error) {
+	var wrote atomic.Bool
+	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{WroteHeaders: func() { wrote.Store(true) }})
+	answer, err := c.exchange(ctx, target, header, body, answerTimeout)
+	return answer, wrote.Load(), err
+}
+
+func (c *Client) exchange(ctx context.Context, target string, header http.Header, body []byte, bodyWait time.Duration) (Answer, error) {
+	ctx, cancel := context.WithTimeoutCause(ctx, timeout, errTimeout)
 	defer cancel()
 	q, err := http.NewRequestWithContext(ctx, http.MethodPost, target, bytes.NewReader(body))
 	if err != nil {
-		return errors.New("the URL is not valid")
+		return Answer{}, errors.New("the URL is not valid")
 	}
 	q.Header = header
 	r, err := c.transport.RoundTrip(q)
 	if err != nil {
-		return err
+		return Answer{}, err
 	}
 	defer r.Body.Close()
+	answer := Answer{Status: r.StatusCode, Header: r.Header}
 	// Reading the body lets the connection be reused. After status 101, the body is the connection, which ignores ctx.
-	if r.StatusCode != http.StatusSwitchingProtocols {
-		defer time.AfterFunc(bodyTimeout, cancel).Stop()
-		_, _ = io.CopyN(io.Discard, r.Body, maxResponse)
+	if r.StatusCode != http.StatusSwitchingProtocols && r.ContentLength != 0 {
+		defer time.AfterFunc(bodyWait, cancel).Stop()
+		answer.Body, _ = io.ReadAll(io.LimitReader(r.Body, maxResponse))
 	}
-	if r.StatusCode/100 != 2 {
-		return fmt.Errorf("the receiver answered with status %d", r.StatusCode)
-	}
-	return nil
+	return answer, nil
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
 	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/sse"
 	"github.com/holdfastdb/holdfast/rpc/types/flags/store"
 )
 
@@ -39,7 +40,7 @@ var Protocol = &serve.Protocol{
 	Prefix: "/ofrep/",
 	NotReady: func(w http.ResponseWriter, r *http.Request, err error) {
 		if r.URL.Path == eventsPath {
-			startEvents(w) // browsers reconnect after a stream has ended, but not after an error
+			sse.Start(w) // browsers reconnect after a stream has ended, but not after an error
 			return
 		}
 		key, _ := keyOf(r)

@@ -20,6 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+	"github.com/holdfastdb/holdfast/rpc/serve/sse"
 )
 
 const allowedOrigin = "https://app.example"
@@ -112,7 +113,7 @@ func TestEventStreamOutlivesTimeoutsButNotShutdown(t *testing.T) {
 		next("1", 0)
 		time.AfterFunc(10*time.Minute+time.Second, func() { n.write(t, timed) })
 		next("2", 10*time.Minute+time.Second)
-		next("2", 10*time.Minute+heartbeat) // the set now depends on time
+		next("2", 10*time.Minute+sse.Heartbeat) // the set now depends on time
 		s.EndHTTPStreams()
 		if rest, err := io.ReadAll(lines); err != nil || string(rest) != "\n" {
 			t.Errorf("got %q, %v, want the end of the stream", rest, err)

@@ -1,0 +1,128 @@
+package rpc
+
+import (
+	"cmp"
+	"net/http"
+	"strings"
+
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/ticket"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// maxPublicRequest is the maximum size of a request for a serve.Route, in bytes.
+const maxPublicRequest = 64 << 10
+
+// publicRoute is a serve.Route with the area of its type.
+type publicRoute struct {
+	serve.Route
+	area access.Area
+}
+
+// publicRoutes finds the serve.Route of a request.
+type publicRoutes struct {
+	mux       *http.ServeMux
+	byPattern map[string]publicRoute
+}
+
+func newPublicRoutes(types []serve.Type) publicRoutes {
+	all := publicRoutes{http.NewServeMux(), make(map[string]publicRoute)}
+	for i := range types {
+		for _, route := range types[i].Routes {
+			all.mux.Handle(route.Pattern, http.NotFoundHandler())
+			all.byPattern[route.Pattern] = publicRoute{route, types[i].Area}
+		}
+	}
+	return all
+}
+
+// find returns the route of a request, also for a CORS preflight that announces it.
+func (all publicRoutes) find(r *http.Request) (publicRoute, bool) {
+	if !strings.HasPrefix(r.URL.Path, "/api/") { // spares redirects the search
+		return publicRoute{}, false
+	}
+	meant := *r
+	if r.Method == http.MethodOptions {
+		meant.Method = r.Header.Get("Access-Control-Request-Method")
+	}
+	_, pattern := all.mux.Handler(&meant)
+	route, ok := all.byPattern[pattern]
+	return route, ok && (route.Ticket || r.Method != http.MethodOptions)
+}
+
+// ticketOf returns the ticket in the query or in the header Authorization, or "".
+func ticketOf(r *http.Request) string {
+	token, _ := tokenOf(r.Header["Authorization"], nil)
+	if !strings.HasPrefix(token, ticket.Prefix) {
+		token = ""
+	}
+	return cmp.Or(r.URL.Query().Get("ticket"), token)
+}
+
+// withRoutes serves the public routes, and sends other requests to next. If isAPI is true, next also gets those that need a
+// ticket and have none. Routes never act with the rights of a connection or a cookie, so any Host and Origin may use them.
+func (s *Server) withRoutes(isAPI bool, next http.Handler) http.Handler {
+	routes := newPublicRoutes(s.options.Types)
+	served := s.traced(s.options.Metrics.counted(notStored(http.MaxBytesHandler(exactPaths(busyHTTP(func(w http.ResponseWriter, r *http.Request) {
+		route, _ := routes.find(r)
+		if err := s.serveRoute(route, w, r); err != nil {
+			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
+		}
+	})), maxPublicRequest))))
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		route, found := routes.find(r)
+		usesKey := found && isAPI && route.Ticket && r.Method != http.MethodOptions && ticketOf(r) == ""
+		if !found || usesKey {
+			next.ServeHTTP(w, r)
+			return
+		}
+		served.ServeHTTP(w, r)
+	})
+}
+
+func (s *Server) serveRoute(route publicRoute, w http.ResponseWriter, r *http.Request) error {
+	if route.Ticket {
+		w.Header().Set("Access-Control-Allow-Origin", "*")
+	}
+	if r.Method == http.MethodOptions {
+		w.Header().Set("Access-Control-Allow-Methods", "GET, POST")
+		w.Header().Set("Access-Control-Allow-Headers", "Authorization, Content-Type, Last-Event-ID")
+		w.Header().Set("Access-Control-Max-Age", "7200")
+		w.WriteHeader(http.StatusNoContent)
+		return nil
+	}
+	open := s.open.Load()
+	if open == nil {
+		return errStarting
+	}
+	if route.Ticket {
+		p, err := open.table.Redeem(route.area, ticketOf(r))
+		if err != nil {
+			return err
+		}
+		s.trust(r.Context(), p)
+		r = r.Clone(access.With(r.Context(), p))
+		query := r.URL.Query()
+		query.Del("ticket")
+		r.URL.RawQuery = query.Encode()
+		r.Header = onlyHeaders(r.Header, "Content-Type", "Last-Event-Id") // an idempotency key would be stored for a day
+	}
+	open.rest.ServeHTTP(w, r)
+	return nil
+}
+
+// onlyHeaders returns a copy with some headers, whose names are in canonical form.
+func onlyHeaders(all http.Header, names ...string) http.Header {
+	kept := make(http.Header)
+	for _, name := range names {
+		if values, has := all[name]; has {
+			kept[name] = values
+		}
+	}
+	return kept
+}
+
+// noRoute answers the requests of the listener --public that are not for a route.
+func noRoute(w http.ResponseWriter, r *http.Request) {
+	writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(serve.Errorf(serve.NotFound, "this port serves only public routes: send other requests to the port of --http")))
+}

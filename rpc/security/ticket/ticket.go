@@ -1,0 +1,84 @@
+// Package ticket signs and verifies tickets: credentials that allow one action on one name. Browsers and links in mails get
+// tickets instead of API keys. A ticket is not encrypted, and cannot be revoked.
+package ticket
+
+import (
+	"crypto/hmac"
+	"crypto/sha256"
+	"encoding/base64"
+	"encoding/binary"
+	"errors"
+	"strings"
+	"time"
+
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/storage/wire"
+)
+
+// Prefix begins every ticket.
+const Prefix = "hft_"
+
+const signatureSize = 16
+
+// Ticket is what a signature vouches for.
+type Ticket struct {
+	Area access.Area
+	// Action says what the holder may do. The data type of the area chooses its actions.
+	Action string
+	// Name is a name in the grants of the area.
+	Name string
+	// Details are further arguments of the action.
+	Details []string
+	// Expires is rounded down to a second.
+	Expires time.Time
+}
+
+// The errors of Verify.
+var (
+	ErrInvalid = errors.New("the ticket is not valid for this request")
+	ErrExpired = errors.New("the ticket has expired")
+)
+
+// Sign returns the ticket as a text that needs no escaping in URLs.
+func Sign(key []byte, t Ticket) string {
+	body := binary.AppendVarint(nil, t.Expires.Unix())
+	body = binary.AppendUvarint(body, uint64(1+len(t.Details)))
+	for _, text := range append([]string{t.Name}, t.Details...) {
+		body = append(binary.AppendUvarint(body, uint64(len(text))), text...)
+	}
+	return Prefix + base64.RawURLEncoding.EncodeToString(append(signature(key, t.Area, t.Action, body), body...))
+}
+
+// signature covers the area and the action, which the text does not contain.
+func signature(key []byte, area access.Area, action string, body []byte) []byte {
+	mac := hmac.New(sha256.New, key)
+	mac.Write([]byte(string(area) + "\x00" + action + "\x00"))
+	mac.Write(body)
+	return mac.Sum(nil)[:signatureSize]
+}
+
+// Verify returns the ticket in a text, if it was signed with the key for the area and the action, and has not expired.
+func Verify(key []byte, area access.Area, action, text string) (Ticket, error) {
+	encoded, isTicket := strings.CutPrefix(text, Prefix)
+	raw, err := base64.RawURLEncoding.Strict().DecodeString(encoded)
+	if !isTicket || err != nil || len(raw) < signatureSize || len(key) == 0 || strings.ContainsAny(encoded, "\r\n") { // the decoder skips line breaks
+		return Ticket{}, ErrInvalid
+	}
+	body := raw[signatureSize:]
+	if !hmac.Equal(raw[:signatureSize], signature(key, area, action, body)) {
+		return Ticket{}, ErrInvalid
+	}
+	d := wire.NewDecoder(body)
+	expires := time.Unix(d.Varint(), 0)
+	texts := make([]string, d.Count(1))
+	for i := range texts {
+		texts[i] = string(d.Bytes(d.Count(1)))
+	}
+	if d.End("ticket") != nil || len(texts) == 0 {
+		return Ticket{}, ErrInvalid
+	}
+	if !time.Now().Before(expires) {
+		return Ticket{}, ErrExpired
+	}
+	return Ticket{Area: area, Action: action, Name: texts[0], Details: texts[1:], Expires: expires}, nil
+}

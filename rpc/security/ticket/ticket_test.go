@@ -1,0 +1,48 @@
+package ticket
+
+import (
+	"errors"
+	"reflect"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+var key = []byte("key")
+
+func TestATicketIsValidOnlyForItsKeyAreaActionAndTime(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		want := Ticket{Area: "files", Action: "read", Name: "a/b", Details: []string{"", "\x00\xff"}, Expires: time.Unix(time.Now().Unix()+60, 0)}
+		text := Sign(key, want)
+		if got, err := Verify(key, "files", "read", text); err != nil || !reflect.DeepEqual(got, want) {
+			t.Errorf("got %+v and %v, want %+v", got, err, want)
+		}
+		_, otherKey := Verify([]byte("other"), "files", "read", text)
+		_, otherArea := Verify(key, "links", "read", text)
+		_, otherAction := Verify(key, "files", "write", text)
+		_, noKey := Verify(nil, "files", "read", Sign(nil, want))
+		for i, err := range []error{otherKey, otherArea, otherAction, noKey} {
+			if !errors.Is(err, ErrInvalid) {
+				t.Errorf("case %d: got %v, want ErrInvalid", i, err)
+			}
+		}
+		time.Sleep(time.Minute)
+		if _, err := Verify(key, "files", "read", text); !errors.Is(err, ErrExpired) {
+			t.Errorf("after its time: got %v, want ErrExpired", err)
+		}
+	})
+}
+
+// Links in sent mails must stay valid, so the text of a ticket must not change.
+const signed = "hft_OaHfqYz7Q-bqsK7Mcn33E4Cw9pXyAQEDYW5u"
+
+func FuzzOnlyTheSignedTextIsValid(f *testing.F) {
+	f.Add(signed)
+	f.Add(signed[:len(signed)-1])
+	f.Add(signed + "\n")
+	f.Fuzz(func(t *testing.T, text string) {
+		if got, err := Verify(key, "files", "read", text); (err == nil) != (text == signed) {
+			t.Errorf("%q: got %+v and %v", text, got, err)
+		}
+	})
+}

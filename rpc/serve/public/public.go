@@ -1,0 +1,49 @@
+// Package public declares the listener for the routes that browsers, mail programs and providers call; see serve.Route.
+package public
+
+import (
+	"errors"
+	"net/url"
+	"strings"
+
+	"github.com/spf13/pflag"
+
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// Type declares the flags and the port.
+var Type = serve.Type{Options: func() serve.Options { return new(Flags) }}
+
+// Flags are a node's settings for the port.
+type Flags struct {
+	// Addr is empty if the port stays closed.
+	Addr string
+	// URL is empty if links lead to the node itself.
+	URL string
+}
+
+// AddFlags implements serve.Options.
+func (o *Flags) AddFlags(f *pflag.FlagSet) {
+	f.StringVar(&o.Addr, "public", "", "public address that serves only links in notifications, callbacks and inboxes with a ticket, such as :8081")
+	f.StringVar(&o.URL, "public-url", "", "URL at which the internet reaches --public, such as https://notify.example.com; the same on all nodes")
+	serve.MustAgree(f, "public-url")
+}
+
+// Check implements serve.Options.
+func (o *Flags) Check() error {
+	const maxURL = 128 // links must fit into a line of a mail header
+	if o.URL == "" {
+		return nil
+	}
+	u, err := url.Parse(o.URL)
+	if err != nil || (u.Scheme != "http" && u.Scheme != "https") || u.Host == "" || strings.ContainsAny(o.URL, "@?# <>") || len(o.URL) > maxURL {
+		return errors.New("--public-url must be an http or https URL of up to 128 bytes without user, query and fragment, such as https://notify.example.com")
+	}
+	return nil
+}
+
+// Listeners implements serve.Options.
+func (o *Flags) Listeners() []serve.Listener {
+	port := &serve.PublicPort{Routes: true, URL: strings.TrimRight(o.URL, "/")}
+	return []serve.Listener{{Name: "public", Addr: o.Addr, Public: port}}
+}

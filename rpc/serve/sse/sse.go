@@ -1,0 +1,50 @@
+// Package sse writes server-sent events.
+package sse
+
+import (
+	"fmt"
+	"io"
+	"net/http"
+	"time"
+)
+
+// Heartbeat is the longest time for which a stream should be silent. Proxies close connections that are idle for longer.
+const Heartbeat = 20 * time.Second
+
+// writeTimeout ends the streams of clients that do not read.
+const writeTimeout = 10 * time.Second
+
+// Stream is a response with events. Errors of writes are returned by Flush.
+type Stream struct {
+	w       http.ResponseWriter
+	control *http.ResponseController
+}
+
+// Start begins a response, which may last longer than the server's timeouts.
+func Start(w http.ResponseWriter) *Stream {
+	s := &Stream{w, http.NewResponseController(w)}
+	_ = s.control.SetReadDeadline(time.Time{}) // an error means that there are no deadlines
+	w.Header().Set("Content-Type", "text/event-stream")
+	w.Header().Set("X-Accel-Buffering", "no") // for nginx
+	s.write("retry: 2000\n\n")
+	return s
+}
+
+// Send writes an event of the type "message". data must have no line break.
+func (s *Stream) Send(id uint64, data string) {
+	s.write(fmt.Sprintf("id: %d\nevent: message\ndata: %s\n\n", id, data))
+}
+
+// Position sets the id from which the client resumes, without an event.
+func (s *Stream) Position(id uint64) { s.write(fmt.Sprintf("id: %d\n\n", id)) }
+
+// Beat writes a comment, which keeps the connection open.
+func (s *Stream) Beat() { s.write(": heartbeat\n\n") }
+
+func (s *Stream) write(text string) {
+	_ = s.control.SetWriteDeadline(time.Now().Add(Heartbeat + writeTimeout))
+	_, _ = io.WriteString(s.w, text)
+}
+
+// Flush sends what was written. After an error, the client is gone.
+func (s *Stream) Flush() error { return s.control.Flush() }
