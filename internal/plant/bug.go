@@ -54,4 +54,8 @@ const (
 	NoWindows           // the child of a split does not inherit the windows of one-shot clients
 	AcceptMoved         // the parent of a split executes calls for the slots of its child
 	KeepMoved           // the parent of a split keeps the rows of its child
+	IgnoreCap           // a notification begins although its user's cap is reached
+	IgnoreOptOut        // a notification begins although its user has opted out
+	IgnoreMarker        // the notifications of a cancelled job with several users begin
+	IgnoreAck           // a notification escalates although it was acknowledged
 )

@@ -69,6 +69,10 @@ var groups = []group{
 			"flags/v1/usage_state.proto": wholeFile,
 			"flags/v1/webhooks.proto":    {"StoredWebhook"},
 
+			"notifications/v1/template.proto": wholeFile,
+			"notificationstate/v1/ops.proto":  wholeFile,
+			"notificationstate/v1/rows.proto": wholeFile,
+
 			"queues/v1/tasks.proto":            wholeFile,
 			"queuestate/v1/beanstalk.proto":    wholeFile,
 			"queuestate/v1/dependencies.proto": wholeFile,

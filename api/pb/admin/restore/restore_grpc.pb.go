@@ -41,7 +41,7 @@ type RestoreClient interface {
 	LoadRows(ctx context.Context, in *LoadRowsRequest, opts ...grpc.CallOption) (*LoadRowsResponse, error)
 	// FinishRestore lifts the fence.
 	FinishRestore(ctx context.Context, in *FinishRestoreRequest, opts ...grpc.CallOption) (*RestoreStatus, error)
-	// ResumeDeliveries lets a restored cluster call flag webhooks and send logout notices.
+	// ResumeDeliveries lets a restored cluster call flag webhooks and send logout notices and notifications.
 	ResumeDeliveries(ctx context.Context, in *ResumeDeliveriesRequest, opts ...grpc.CallOption) (*RestoreStatus, error)
 	// GetRestore describes the last restore.
 	GetRestore(ctx context.Context, in *GetRestoreRequest, opts ...grpc.CallOption) (*RestoreStatus, error)
@@ -129,7 +129,7 @@ type RestoreServer interface {
 	LoadRows(context.Context, *LoadRowsRequest) (*LoadRowsResponse, error)
 	// FinishRestore lifts the fence.
 	FinishRestore(context.Context, *FinishRestoreRequest) (*RestoreStatus, error)
-	// ResumeDeliveries lets a restored cluster call flag webhooks and send logout notices.
+	// ResumeDeliveries lets a restored cluster call flag webhooks and send logout notices and notifications.
 	ResumeDeliveries(context.Context, *ResumeDeliveriesRequest) (*RestoreStatus, error)
 	// GetRestore describes the last restore.
 	GetRestore(context.Context, *GetRestoreRequest) (*RestoreStatus, error)

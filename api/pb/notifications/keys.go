@@ -1,0 +1,26 @@
+package notifications
+
+// TypeID is the number of the data type, in frames and on disk.
+const TypeID = 11
+
+// FrameSend is the number of Send in frames. Any shard accepts it.
+const FrameSend = 1
+
+// The channels.
+const (
+	Push    = "push"
+	Email   = "email"
+	SMS     = "sms"
+	Voice   = "voice"
+	InApp   = "in_app"
+	Webhook = "webhook"
+)
+
+// Channels returns all channels.
+func Channels() []string { return []string{Push, Email, SMS, Voice, InApp, Webhook} }
+
+// Any stands for all categories or all channels in a Preference.
+const Any = "*"
+
+// Critical is the highest priority. It ignores quiet hours, and escalates until it is acknowledged.
+const Critical = 5

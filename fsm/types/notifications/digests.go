@@ -1,0 +1,85 @@
+package notifications
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/zeebo/xxh3"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
+)
+
+// The members of a digest remain notifications of their own, which are due at the same time and begin in one step. So
+// each has its own expiry, cancellation and outcome.
+
+// The size of a digest: its members, and the bytes of their variables.
+const maxDigestItems, maxDigestBytes = 100, 128 << 10
+
+// joinDigest adds a notification that would be due at a time to a digest, and returns when that closes.
+func joinDigest(tx *fsm.Tx, n *state.Notification, due int64) (closesAt int64, _ error) {
+	user := userKey(n.User)
+	openKey := user + digestGroup(n)
+	open, err := openDigests.Get(tx, openKey)
+	if err != nil {
+		return 0, err
+	}
+	if open == nil || due >= open.ClosesAt {
+		open = &state.OpenDigest{ClosesAt: due + n.Plan.Digest}
+	}
+	digest, err := digests.Get(tx, user+string(open.Id))
+	if err != nil {
+		return 0, err
+	}
+	size := uint32(len(n.Plan.Variables))
+	if digest == nil || len(digest.Members) == maxDigestItems || open.Bytes+size > maxDigestBytes {
+		digest, open.Id, open.Bytes = &state.Digest{}, n.Id, 0
+	}
+	n.Digest = open.Id
+	digest.Members, digest.KeepUntil = append(digest.Members, n.Id), max(digest.KeepUntil, n.KeepUntil)
+	open.Bytes += size
+	digests.Put(tx, user+string(open.Id), digest)
+	openDigests.Put(tx, openKey, open)
+	return open.ClosesAt, nil
+}
+
+// digestGroup returns a hash that is equal for notifications that can be sent as one.
+func digestGroup(n *state.Notification) string {
+	text := fmt.Sprintf("%s\x00%s\x00%d", n.Plan.Template, n.Plan.Version, n.Plan.Priority)
+	for _, d := range n.Deliveries {
+		text += "\x00" + d.Channel
+	}
+	hash := xxh3.HashString128(text).Bytes()
+	return string(hash[:])
+}
+
+// companions returns n and those members of its digest whose delivery on a channel matches, in the order of their arrival.
+func companions(r message.Reader, n *state.Notification, channel string, matches func(*state.Delivery) bool) ([]*state.Notification, error) {
+	if len(n.Digest) == 0 {
+		return []*state.Notification{n}, nil
+	}
+	user := userKey(n.User)
+	digest, err := digests.Borrow(r, user+string(n.Digest))
+	if err != nil {
+		return nil, err
+	}
+	var members []*state.Notification
+	for _, id := range digest.GetMembers() {
+		if slices.Equal(id, n.Id) {
+			members = append(members, n)
+			continue
+		}
+		member, err := notifications.Borrow(r, user+string(id))
+		if err != nil {
+			return nil, err
+		}
+		if d := DeliveryOf(member, channel); d != nil && matches(d) {
+			members = append(members, member)
+		}
+	}
+	if !slices.Contains(members, n) { // an erasure is under way
+		members = append(members, n)
+	}
+	return members, nil
+}

@@ -1,0 +1,141 @@
+package notifications
+
+import (
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/fsm"
+	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
+)
+
+const (
+	// idsPerMillisecond keeps the ids of a new inbox above those of one that has expired or was erased.
+	idsPerMillisecond = 1000
+	// maxMarked and maxExpired are the numbers of items that one command looks at.
+	maxMarked, maxExpired = 500, 100
+)
+
+func itemKey(user string, id uint64) string { return user + numberKey(id) }
+
+// addItem gives an item its id and stores it.
+func addItem(tx *fsm.Tx, user string, item *state.InboxEntry) error {
+	key, now := userKey(user), int64(tx.Now())
+	head, err := inboxes.Borrow(tx, key)
+	if err != nil {
+		return err
+	}
+	if head == nil {
+		first := uint64(now) * idsPerMillisecond
+		head = &state.InboxHead{First: first, Last: first - 1, ReadTo: first - 1, SweepAt: now + Retention}
+		expireAt(tx, inboxes.Prefix, key, head.SweepAt)
+	}
+	head.Last++
+	head.Unread++
+	item.Id, item.CreatedAt = head.Last, now
+	inboxes.Keep(tx, key, head)
+	items.Keep(tx, itemKey(key, item.Id), item)
+	tx.Emit(append([]byte{inboxEvent}, user...))
+	return nil
+}
+
+// sweepInbox deletes the expired items of an inbox, and its head with the last one.
+func sweepInbox(tx *fsm.Tx, key string) error {
+	head, err := inboxes.Borrow(tx, key)
+	now := int64(tx.Now())
+	if err != nil || head == nil || head.SweepAt > now { // an erased inbox leaves its entry in the expiry index
+		return err
+	}
+	head.SweepAt = now
+	for expired := 0; head.First <= head.Last && expired < maxExpired; expired++ {
+		item, err := items.Borrow(tx, itemKey(key, head.First))
+		if err != nil {
+			return err
+		}
+		if end := item.GetCreatedAt() + Retention; end > now {
+			head.SweepAt = end
+			break
+		}
+		if item != nil && !item.Read {
+			head.Unread--
+		}
+		items.Delete(tx, itemKey(key, head.First))
+		head.First++
+	}
+	if head.First > head.Last {
+		inboxes.Delete(tx, key)
+		return nil
+	}
+	head.ReadTo = max(head.ReadTo, head.First-1)
+	inboxes.Keep(tx, key, head)
+	expireAt(tx, inboxes.Prefix, key, head.SweepAt)
+	return nil
+}
+
+func markRead(tx *fsm.Tx, q *state.MarkRead) (*state.InboxHead, error) {
+	key := userKey(q.User)
+	head, err := inboxes.Borrow(tx, key)
+	if err != nil || head == nil {
+		return &state.InboxHead{}, err
+	}
+	ids := q.Ids
+	for head.ReadTo < min(q.UpTo, head.Last) && len(ids) < maxMarked {
+		head.ReadTo++
+		ids = append(ids, head.ReadTo)
+	}
+	for _, id := range ids {
+		item, err := items.Borrow(tx, itemKey(key, id))
+		if err != nil {
+			return nil, err
+		}
+		if item == nil || item.Read || id < head.First {
+			continue
+		}
+		item.Read = true
+		items.Keep(tx, itemKey(key, id), item)
+		head.Unread--
+		target := &state.Target{User: q.User, Notifications: item.Notifications, Channel: pb.InApp}
+		m, err := membersOf(tx, target, func(d *state.Delivery) bool { return d.InboxId == id })
+		if err != nil {
+			return nil, err
+		}
+		err = m.change(func(_ *state.Notification, d *state.Delivery) {
+			d.Engagement = max(d.Engagement, state.Engagement_READ)
+		})
+		if err != nil {
+			return nil, err
+		}
+	}
+	inboxes.Keep(tx, key, head)
+	return head, nil
+}
+
+func readInbox(v *fsm.View, q *state.ReadInbox) (*state.InboxPage, error) {
+	key := userKey(q.User)
+	head, err := inboxes.Borrow(v, key)
+	if err != nil || head == nil {
+		return &state.InboxPage{}, err
+	}
+	id := head.Last
+	if q.Newer {
+		id = max(q.Id+1, head.First)
+	} else if q.Id != 0 {
+		id = min(q.Id-1, head.Last)
+	}
+	page := &state.InboxPage{Head: head}
+	for size := 0; head.First <= id && id <= head.Last; {
+		if len(page.Items) == int(q.Limit) || size >= maxAnswer {
+			page.More = true
+			break
+		}
+		item, err := items.Borrow(v, itemKey(key, id))
+		if err != nil || item == nil {
+			return page, err
+		}
+		page.Items = append(page.Items, item)
+		size += item.SizeVT()
+		if q.Newer {
+			id++
+		} else {
+			id--
+		}
+	}
+	return page, nil
+}

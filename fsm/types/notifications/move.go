@@ -1,0 +1,164 @@
+package notifications
+
+import (
+	"encoding/binary"
+	"slices"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
+)
+
+// SlotsOf returns the slots of a request, or false if it is for a shard as a whole.
+func SlotsOf(request any) (fsm.Slots, bool) {
+	ofName := func(name string) (fsm.Slots, bool) { return fsm.OneSlot(routing.Slot(name)), true }
+	switch q := request.(type) {
+	case interface{ GetUser() string }:
+		return ofName(q.GetUser())
+	case interface{ GetTarget() *state.Target }:
+		return ofName(q.GetTarget().GetUser())
+	case *state.PutTemplate:
+		return ofName(q.Template.GetTemplateId())
+	case *state.TemplateRef:
+		return ofName(q.Id)
+	case *state.Claim:
+		return ofName(q.Address)
+	case *state.CreateJob:
+		return fsm.OneSlot(JobSlot(q.Job.GetId())), true
+	case *state.FanOut:
+		if len(q.Users) == 0 {
+			return fsm.Slots{}, false
+		}
+		slots, _ := ofName(q.Users[0])
+		for _, user := range q.Users[1:] {
+			slots = slots.With(routing.Slot(user))
+		}
+		return slots, true
+	case interface{ GetJob() []byte }:
+		return fsm.OneSlot(JobSlot(q.GetJob())), true
+	}
+	return fsm.Slots{}, false
+}
+
+func touches(_ uint8, request any) (fsm.Slots, bool) { return SlotsOf(request) }
+
+func rowSlot(key, value []byte) (slot uint16, ok bool) {
+	if len(key) == 0 {
+		return 0, false
+	}
+	switch key[0] {
+	case jobTotals.Prefix, dayTotals.Prefix, markers.Prefix:
+		return 0, false
+	case templates.Prefix:
+		return templates.Slot(key, value)
+	case entries.Prefix:
+		e, ok := parseEntry(string(key[1:]))
+		return JobSlot([]byte(e.subject)), ok
+	}
+	if len(key) < 3 {
+		return 0, false
+	}
+	return binary.BigEndian.Uint16(key[1:]), true
+}
+
+// inherit gives the child of a split the markers. The parent keeps the totals.
+func inherit(key, value []byte) ([]byte, bool) {
+	return value, len(key) > 0 && key[0] == markers.Prefix
+}
+
+func load(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
+	if len(key) < 2 {
+		return message.ErrKey
+	}
+	k := string(key[1:])
+	switch key[0] {
+	case users.Prefix:
+		return loadIf(tx, users, key, value, func(u *state.User) bool { return k == userKey(u.Id) })
+	case notifications.Prefix:
+		return loadIf(tx, notifications, key, value, func(n *state.Notification) bool { return isValid(n) && k == notificationKey(n) })
+	case openJobs.Prefix:
+		return loadIf(tx, openJobs, key, value, func(j *state.Job) bool { return isValidJob(j, k) && j.Due != 0 && len(j.Plan.Channels) > 0 })
+	case endedJobs.Prefix:
+		return loadIf(tx, endedJobs, key, value, func(j *state.Job) bool { return isValidJob(j, k) && j.Due == 0 })
+	case entries.Prefix:
+		_, ok := parseEntry(k)
+		return loadIf(tx, entries, key, value, func(*state.Empty) bool { return ok })
+	case jobTotals.Prefix:
+		return loadTotals(tx, jobTotals, from, k, value)
+	case dayTotals.Prefix:
+		return loadTotals(tx, dayTotals, from, k, value)
+	case logEntries.Prefix:
+		return logEntries.Load(tx, key, value)
+	case inboxes.Prefix:
+		return inboxes.Load(tx, key, value)
+	case items.Prefix:
+		return items.Load(tx, key, value)
+	case owners.Prefix:
+		return owners.Load(tx, key, value)
+	case templates.Prefix, versions.Prefix:
+		return templates.Load(tx, key, value)
+	case pages.Prefix:
+		return pages.Load(tx, key, value)
+	case histories.Prefix:
+		return histories.Load(tx, key, value)
+	case digests.Prefix:
+		return digests.Load(tx, key, value)
+	case openDigests.Prefix:
+		return openDigests.Load(tx, key, value)
+	case markers.Prefix:
+		return markers.Load(tx, key, value)
+	}
+	return message.ErrKey
+}
+
+// loadIf loads a row if it is valid for its key.
+func loadIf[T any, P message.Of[T]](tx *fsm.Tx, t message.Table[T, P], key, value []byte, valid func(P) bool) error {
+	row, err := t.Decode(value)
+	if err != nil {
+		return err
+	}
+	if !valid(row) {
+		return message.ErrKey
+	}
+	t.Keep(tx, string(key[1:]), row)
+	return nil
+}
+
+func isValid(n *state.Notification) bool {
+	channels := pb.Channels()
+	for _, d := range n.Deliveries {
+		i := slices.Index(channels, d.Channel)
+		if i < 0 {
+			return false
+		}
+		channels = slices.Delete(channels, i, i+1)
+	}
+	return n.Plan != nil && len(n.Id) == notificationIDSize && len(n.Deliveries) > 0
+}
+
+// MaxPages is the number of pages in the list of a job.
+const MaxPages = 10_000
+
+func isValidJob(j *state.Job, key string) bool {
+	return j.Plan != nil && len(j.Id) == JobIDSize && key == string(j.Id) && j.Audience.GetPages() <= MaxPages
+}
+
+// loadTotals adds the totals of a source to the shard that is its heir.
+func loadTotals(tx *fsm.Tx, table message.Table[state.Totals, *state.Totals], from fsm.Origin, key string, value []byte) error {
+	part, err := table.Decode(value)
+	if err != nil || !from.Heir {
+		return err
+	}
+	sum, err := table.Borrow(tx, key)
+	if err != nil {
+		return err
+	}
+	if sum != nil {
+		Merge(part, sum)
+		part.KeepUntil = max(part.KeepUntil, sum.KeepUntil)
+	}
+	table.Keep(tx, key, part)
+	return nil
+}

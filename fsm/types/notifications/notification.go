@@ -1,0 +1,253 @@
+package notifications
+
+import (
+	"slices"
+
+	"github.com/zeebo/xxh3"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/fsm"
+	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
+)
+
+// The reasons why a delivery waits or was not sent. They are stored, and are a part of the API.
+const (
+	ReasonScheduled      = "scheduled"
+	ReasonDigest         = "digest"
+	ReasonQuietHours     = "quiet_hours"
+	ReasonEarlierChannel = "earlier_channel"
+	ReasonEscalation     = "escalation"
+	ReasonProviderBusy   = "provider_busy"
+	ReasonProviderDown   = "provider_down"
+	ReasonRetry          = "retry"
+
+	ReasonOptedOut     = "opted_out"
+	ReasonCapped       = "capped"
+	ReasonNoAddress    = "no_address"
+	ReasonSuppressed   = "suppressed"
+	ReasonNoProvider   = "no_provider"
+	ReasonCancelled    = "cancelled"
+	ReasonAcknowledged = "acknowledged"
+	ReasonNotNeeded    = "not_needed"
+	ReasonErased       = "erased"
+
+	ReasonExpired  = "expired"
+	ReasonRefused  = "refused"
+	ReasonGone     = "gone"
+	ReasonBounced  = "bounced"
+	ReasonTemplate = "template"
+	ReasonTooLarge = "too_large"
+	ReasonNoAnswer = "no_answer"
+)
+
+// EarliestZone is how far the clocks of a zone can be ahead of UTC, in milliseconds.
+const EarliestZone = 14 * 3600 * 1000
+
+// VariantOf returns the variant of a plan for a user, or nil.
+func VariantOf(plan *state.Plan, user string) *state.Variant {
+	var total uint64
+	for _, v := range plan.Variants {
+		total += uint64(v.Weight)
+	}
+	point := xxh3.HashString(plan.Template+"\x00"+user) % max(total, 1)
+	for _, v := range plan.Variants {
+		if point < uint64(v.Weight) {
+			return v
+		}
+		point -= uint64(v.Weight)
+	}
+	return nil
+}
+
+// addNotification stores a notification for a user, unless it exists.
+func addNotification(tx *fsm.Tx, user string, id []byte, plan *state.Plan, single bool) error {
+	key, now := userKey(user)+string(id), int64(tx.Now())
+	if old, err := notifications.Borrow(tx, key); err != nil || old != nil {
+		return err
+	}
+	start := plan.Start
+	if start == 0 {
+		start = now
+	}
+	n := &state.Notification{
+		User: user, Id: id, Single: single, Variant: VariantOf(plan, user), CreatedAt: now, KeepUntil: max(start, now) + Retention,
+		Day: uint32(start / Day), Position: tx.Index()*fsm.MaxOps + uint64(tx.Op()),
+		Plan: &state.Plan{
+			Template: plan.Template, Version: plan.Version, Category: plan.Category, Priority: plan.Priority, Mandatory: plan.Mandatory,
+			First: plan.First, Digest: plan.Digest, Escalate: plan.Escalate, Variables: plan.Variables,
+			Start: start, Local: plan.Local, Zone: plan.Zone, Lifetime: plan.Lifetime,
+		},
+	}
+	logEntries.Keep(tx, logKey(n), &state.Empty{})
+	expireAt(tx, notifications.Prefix, key, n.KeepUntil)
+	return change(tx, n, func() error {
+		for i, channel := range plan.Channels {
+			d := &state.Delivery{Channel: channel, UpdatedAt: now}
+			if i == 0 || !inTurns(plan) {
+				d.State, d.Reason, d.Due = state.State_WAITING, ReasonScheduled, start
+			}
+			if plan.Local {
+				d.Due = max(now, start-EarliestZone)
+			}
+			n.Deliveries = append(n.Deliveries, d)
+		}
+		if plan.Local || (plan.Digest != 0 && start > now) {
+			return nil // the leader calls schedule when the time has come
+		}
+		return schedule(tx, n, start)
+	})
+}
+
+// inTurns reports whether the channels of a plan are used one after the other.
+func inTurns(plan *state.Plan) bool { return plan.First || plan.Priority == pb.Critical }
+
+// schedule sets the expiry of a notification, and the time of its first deliveries. Call it within change.
+func schedule(tx *fsm.Tx, n *state.Notification, start int64) (err error) {
+	now := int64(tx.Now())
+	n.ExpiresAt = start + n.Plan.Lifetime
+	due, reason := max(now, start+n.Variant.GetDelay()), ""
+	if due > now {
+		reason = ReasonScheduled
+	}
+	if n.Plan.Digest != 0 {
+		reason = ReasonDigest
+		due, err = joinDigest(tx, n, due)
+	}
+	for _, d := range n.Deliveries {
+		if d.State == state.State_WAITING {
+			wait(n, d, due, reason)
+		}
+	}
+	return err
+}
+
+// change calls edit, which may change the deliveries of n. It then routes and stores n, and updates lanes and totals.
+func change(tx *fsm.Tx, n *state.Notification, edit func() error) error {
+	type snapshot struct {
+		entry entry
+		tally tally
+	}
+	key, now := notificationKey(n), int64(tx.Now())
+	before := make([]snapshot, len(n.Deliveries), len(pb.Channels()))
+	for i, d := range n.Deliveries {
+		before[i] = snapshot{deliveryEntry(key, n, i), tallyOf(d)}
+	}
+	isNew := len(before) == 0
+	if err := edit(); err != nil {
+		return err
+	}
+	route(n, now)
+	if !slices.ContainsFunc(n.Deliveries, mayBeSent) {
+		n.Plan.Variables = nil
+	}
+	notifications.Keep(tx, key, n)
+	for i, d := range n.Deliveries {
+		if isNew {
+			before = append(before, snapshot{})
+		}
+		after := snapshot{deliveryEntry(key, n, i), tallyOf(d)}
+		if after == before[i] {
+			continue
+		}
+		d.UpdatedAt = now
+		moveEntry(tx, before[i].entry, after.entry)
+		if err := addToTotals(tx, n, d.Channel, after.tally.minus(before[i].tally), isNew && i == 0); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// dropNotification ends the deliveries of a notification, and deletes it.
+func dropNotification(tx *fsm.Tx, n *state.Notification, reason string) error {
+	err := change(tx, n, func() error {
+		n.Cancelled = true // keeps route from reviving a delivery
+		for _, d := range n.Deliveries {
+			if d.State == state.State_SENDING {
+				d.Doubts++
+			}
+			if isOpen(d) {
+				giveUp(d, reason)
+			}
+		}
+		return nil
+	})
+	notifications.Delete(tx, notificationKey(n))
+	logEntries.Delete(tx, logKey(n))
+	return err
+}
+
+// DeliveryOf returns the delivery of a notification on a channel, or nil. n may be nil.
+func DeliveryOf(n *state.Notification, channel string) *state.Delivery {
+	for _, d := range n.GetDeliveries() {
+		if d.Channel == channel {
+			return d
+		}
+	}
+	return nil
+}
+
+func isOpen(d *state.Delivery) bool { return d.State < state.State_SENT }
+
+func isDue(d *state.Delivery, now int64) bool { return d.State == state.State_WAITING && d.Due <= now }
+
+func isSpare(d *state.Delivery) bool {
+	return d.State == state.State_SKIPPED && d.Reason == ReasonNotNeeded
+}
+
+func mayBeSent(d *state.Delivery) bool { return isOpen(d) || isSpare(d) }
+
+// wait makes a delivery due at a time, or at its expiry if that is earlier.
+func wait(n *state.Notification, d *state.Delivery, due int64, reason string) {
+	if n.ExpiresAt != 0 {
+		due = min(due, n.ExpiresAt)
+	}
+	d.State, d.Due, d.Reason, d.Parked = state.State_WAITING, due, reason, ""
+}
+
+// finish gives a delivery its outcome. An earlier attempt that has succeeded, or may have, takes precedence over a failure.
+func finish(d *state.Delivery, outcome state.State, reason string) {
+	switch {
+	case d.PartlySent:
+		outcome, reason = state.State_SENT, ""
+	case outcome != state.State_SENT && d.Doubts > 0:
+		outcome = state.State_UNKNOWN
+	}
+	d.State, d.Reason, d.Due, d.Parked, d.Tried, d.Done = outcome, reason, 0, "", nil, nil
+}
+
+// giveUp ends a delivery without a further attempt.
+func giveUp(d *state.Delivery, reason string) {
+	if reason == ReasonExpired {
+		finish(d, state.State_FAILED, reason)
+	} else {
+		finish(d, state.State_SKIPPED, reason)
+	}
+}
+
+// maxLogPage is the number of notifications in one answer.
+const maxLogPage = 1000
+
+func readLog(v *fsm.View, q *state.ReadLog) (*state.Log, error) {
+	user, limit := userKey(q.User), int(min(q.Limit, maxLogPage))
+	keys, err := keysOf(v, logEntries.Prefix, user, string(q.From), limit+1)
+	if err != nil {
+		return nil, err
+	}
+	log := &state.Log{}
+	size := 0
+	for i, key := range keys {
+		if i == limit || size >= maxAnswer {
+			log.Next = []byte(key)
+			break
+		}
+		n, err := notifications.Get(v, user+key[max(0, len(key)-notificationIDSize):])
+		if err != nil || n == nil {
+			return log, err
+		}
+		n.Plan.Variables = nil
+		log.Notifications = append(log.Notifications, n)
+		size += n.SizeVT()
+	}
+	return log, nil
+}

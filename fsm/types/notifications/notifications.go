@@ -1,0 +1,99 @@
+// Package notifications is the state machine of notifications.
+//
+// All rows of a user are in the user's slot. So one command can check preferences, caps and cancellations, and begin a
+// delivery. Leaders find their work in lanes, which order it by time, and do everything that needs a time zone, a template or the
+// network. docs/design/notifications.md explains the decisions.
+package notifications
+
+import (
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+)
+
+// The numbers of the operations in the log. Requests and results are in package notificationstate.
+const (
+	OpPutTemplate    = 1  // PutTemplate → Template
+	OpDeleteTemplate = 2  // TemplateRef → Empty
+	OpPutProfile     = 3  // PutProfile → User
+	OpPutPreferences = 4  // PutPreferences → User
+	OpStageDevice    = 5  // StageDevice → Staged
+	OpActivateDevice = 6  // DeviceRef → Empty
+	OpDropDevice     = 7  // DeviceRef → Dropped
+	OpClaim          = 8  // Claim → Owner
+	OpErase          = 9  // UserRef → Dropped
+	OpStorePages     = 10 // StorePages → Empty
+	OpCreateJob      = 11 // CreateJob → Job
+	OpFanOut         = 12 // FanOut → Empty
+	OpAdvance        = 13 // Advance → Empty
+	OpCancelJob      = 14 // JobRef → Empty
+	OpMarkCancelled  = 15 // JobRef → Empty
+	OpStep           = 16 // Step → Stepped
+	OpReport         = 17 // Report → Dropped
+	OpReceipt        = 18 // Receipt → Empty
+	OpMarkRead       = 19 // MarkRead → InboxHead
+
+	OpTemplate  = 64 // TemplateRef → Template
+	OpVersion   = 65 // TemplateRef → TemplateRef
+	OpTemplates = 66 // a message.Listing of Template
+	OpUser      = 67 // UserRef → User
+	OpFindUsers = 68 // FindUsers → FoundUsers
+	OpJob       = 69 // JobRef → JobState
+	OpJobTotals = 70 // JobRef → Totals
+	OpJobs      = 71 // ListJobs → Jobs
+	OpDays      = 72 // ReadDays → Days
+	OpLanes     = 73 // Empty → Lanes
+	OpFindWork  = 74 // FindWork → FoundWork
+	OpLog       = 75 // ReadLog → Log
+	OpInbox     = 76 // ReadInbox → InboxPage
+)
+
+// Durations in milliseconds.
+const (
+	Day = 24 * 3600 * 1000
+	// Retention is how long a notification is kept after its start.
+	Retention = 30 * Day
+)
+
+// Type returns the state machine.
+func Type() fsm.Type {
+	return fsm.Type{
+		ID: pb.TypeID, Name: "notifications", Level: 8,
+		Slot: rowSlot, Load: load, Inherit: inherit, Touches: touches, Sweep: sweep, Sweeps: sweeps, Rewind: rewind, Check: check,
+		Ops: []fsm.Op{
+			message.Command(OpPutTemplate, "put_template", putTemplate),
+			message.Command(OpDeleteTemplate, "delete_template", deleteTemplate).Essential(),
+			message.Command(OpPutProfile, "put_profile", putProfile),
+			message.Command(OpPutPreferences, "put_preferences", putPreferences).Essential(),
+			message.Command(OpStageDevice, "stage_device", stageDevice),
+			message.Command(OpActivateDevice, "activate_device", activateDevice).Essential(),
+			message.Command(OpDropDevice, "drop_device", dropDevice).Essential(),
+			message.Command(OpClaim, "claim", claim).Essential(),
+			message.Command(OpErase, "erase", erase).Essential(),
+			message.Command(OpStorePages, "store_pages", storePages).Bulk(),
+			message.Command(OpCreateJob, "create_job", createJob),
+			message.Command(OpFanOut, "fan_out", fanOut).Bulk(),
+			message.Command(OpAdvance, "advance", advance).Essential(),
+			message.Command(OpCancelJob, "cancel_job", cancelJob).Essential(),
+			message.Command(OpMarkCancelled, "mark_cancelled", markCancelled).Essential().WholeShard(),
+			message.Command(OpStep, "step", step).Essential(),
+			message.Command(OpReport, "report", report).Essential(),
+			message.Command(OpReceipt, "receipt", receipt).Essential(),
+			message.Command(OpMarkRead, "mark_read", markRead).Essential(),
+
+			message.Query(OpTemplate, "template", readTemplate),
+			message.Query(OpVersion, "version", readVersion),
+			message.Listing(OpTemplates, "templates", templates),
+			message.Query(OpUser, "user", readUser),
+			message.Scan(OpFindUsers, "find_users", findUsers).WholeShard(),
+			message.Query(OpJob, "job", readJob),
+			message.Query(OpJobTotals, "job_totals", readJobTotals).WholeShard(),
+			message.Scan(OpJobs, "jobs", listJobs).WholeShard(),
+			message.Scan(OpDays, "days", readDays).WholeShard(),
+			message.Scan(OpLanes, "lanes", listLanes).WholeShard(),
+			message.Scan(OpFindWork, "find_work", findWork).WholeShard(),
+			message.Scan(OpLog, "log", readLog),
+			message.Query(OpInbox, "inbox", readInbox),
+		},
+	}
+}

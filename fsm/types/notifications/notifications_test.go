@@ -1,0 +1,215 @@
+package notifications
+
+import (
+	"fmt"
+	"testing"
+
+	"google.golang.org/protobuf/proto"
+	"pgregory.net/rapid"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/message/messagetest"
+	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
+)
+
+// The rules as users see them are tested in rpc/types/notifications. After each entry, messagetest runs check.
+
+func jobID(user string, number int) []byte {
+	return fmt.Appendf([]byte(slotKey(routing.Slot(user))), "%014d", number)
+}
+
+// world sends random commands to a shard, also stale and repeated ones, and knows what must not begin.
+type world struct {
+	s        *messagetest.Shard
+	jobs     [][]byte
+	stopped  map[string]bool // jobs that were cancelled, and users with a job that they have acknowledged
+	optedOut map[string]bool
+	attempts []*state.Report
+	arrived  map[string][]int64 // by user: when the attempts began that have not certainly failed
+}
+
+const testCap = 3
+
+func pick[T any](t *rapid.T, of ...T) T { return rapid.SampledFrom(of).Draw(t, "choice") }
+
+func do[R any, P message.Of[R], Q any, PQ message.Of[Q]](t *rapid.T, s *messagetest.Shard, op uint8, q PQ) P {
+	r, err := messagetest.Do[R, P](s, op, q)
+	if err != nil {
+		t.Fatalf("operation %d with {%v}: %v", op, q, err)
+	}
+	return r
+}
+
+func anyUser(t *rapid.T) string { return pick(t, "ann", "bob") }
+
+func (w *world) send(t *rapid.T) {
+	user := anyUser(t)
+	plan := &state.Plan{
+		Template: "t", Category: "news", Channels: pick(t, []string{pb.Webhook}, []string{pb.InApp, pb.Webhook}, []string{pb.Email, pb.Webhook, pb.InApp}),
+		Priority: pick[uint32](t, 3, 5), First: pick(t, false, true), Escalate: 1000, Lifetime: pick[int64](t, 5000, Day), Variables: []byte("{}"),
+		Start: pick(t, 0, int64(w.s.Now)+1000),
+	}
+	if plan.Priority != pb.Critical {
+		plan.Digest = pick[int64](t, 0, 1000)
+	}
+	j := &state.Job{Id: jobID(user, len(w.jobs)), Plan: plan, User: pick(t, user, "")}
+	do[state.Job](t, w.s, OpCreateJob, &state.CreateJob{Job: j})
+	w.jobs = append(w.jobs, j.Id)
+}
+
+func (w *world) prefer(t *rapid.T) {
+	user, enabled := anyUser(t), pick(t, true, true, false)
+	p := &pb.Preference{Category: pb.Any, Channel: pb.Any, Enabled: &enabled, Settings: &pb.PreferenceSettings{FrequencyCap: testCap}}
+	do[state.User](t, w.s, OpPutPreferences, &state.PutPreferences{User: user, Preferences: []*pb.Preference{p}})
+	w.optedOut[user] = !enabled
+}
+
+func (w *world) cancel(t *rapid.T) {
+	ref := &state.JobRef{Job: pick(t, w.jobs...)}
+	do[state.Empty](t, w.s, OpMarkCancelled, ref)
+	do[state.Empty](t, w.s, OpCancelJob, ref)
+	w.stopped[string(ref.Job)] = true
+}
+
+func (w *world) receipt(t *rapid.T) {
+	kind := pick(t, state.Receipt_ACKNOWLEDGED, state.Receipt_CLICKED, state.Receipt_UNDELIVERED, state.Receipt_ACCEPTED)
+	q := &state.Receipt{User: anyUser(t), Id: pick(t, w.jobs...), Channel: pick(t, pb.Webhook, pb.InApp), Type: kind}
+	if _, err := messagetest.Do[state.Empty](w.s, OpReceipt, q); err == nil && kind == state.Receipt_ACKNOWLEDGED {
+		w.stopped[q.User+string(q.Id)] = true
+	}
+}
+
+// due returns all work that is due.
+func (w *world) due(t *rapid.T) (all []*state.Work) {
+	for _, lane := range do[state.Lanes](t, w.s, OpLanes, &state.Empty{}).Lanes {
+		all = append(all, do[state.FoundWork](t, w.s, OpFindWork, &state.FindWork{Lane: lane, Until: int64(w.s.Now), Limit: 100}).Work...)
+	}
+	return all
+}
+
+// work does some of the due work. Something else may happen between reading it and the step.
+func (w *world) work(t *rapid.T) {
+	all := w.due(t)
+	pick(t, w.cancel, w.prefer, w.receipt, w.pass, w.pass, w.pass)(t)
+	for _, work := range all {
+		if pick(t, true, true, false) {
+			w.act(t, work)
+		}
+	}
+}
+
+func (w *world) act(t *rapid.T, work *state.Work) {
+	if j := work.Job; j != nil {
+		do[state.Empty](t, w.s, OpFanOut, &state.FanOut{Job: j.Id, Plan: j.Plan, Users: []string{"ann", "bob"}})
+		do[state.Empty](t, w.s, OpAdvance, &state.Advance{Job: j.Id, Steps: j.Steps})
+		return
+	}
+	n := work.Notifications[0]
+	target := &state.Target{User: n.User, Channel: work.Channel}
+	for _, member := range work.Notifications {
+		target.Notifications = append(target.Notifications, member.Id)
+	}
+	if d := DeliveryOf(n, work.Channel); d.State == state.State_SENDING {
+		do[state.Dropped](t, w.s, OpReport, &state.Report{Target: target, Attempt: d.Attempt, End: &state.End{State: state.State_UNKNOWN}})
+		return
+	}
+	attempt := uint64(len(w.attempts) + 1)
+	q := &state.Step{Target: target, Revision: work.User.Revision, Action: &state.Step_Begin{Begin: &state.Begin{Attempt: attempt}}}
+	switch {
+	case n.ExpiresAt == 0:
+		q.Action = &state.Step_Schedule{Schedule: n.Plan.Start}
+	case work.Channel == pb.InApp:
+		q.Action = &state.Step_Item{Item: &state.InboxEntry{Body: "x"}}
+	case pick(t, false, false, false, true):
+		q.Action = &state.Step_Postpone{Postpone: &state.Postpone{Parked: "p", Reason: pick(t, ReasonProviderBusy, ReasonProviderDown)}}
+	}
+	if do[state.Stepped](t, w.s, OpStep, q).Done && (q.GetBegin() != nil || q.GetItem() != nil) {
+		w.began(t, work)
+		w.attempts = append(w.attempts, &state.Report{Target: target, Attempt: attempt})
+	}
+}
+
+func (w *world) began(t *rapid.T, work *state.Work) {
+	now, user := int64(w.s.Now), work.User.Id
+	for _, n := range work.Notifications {
+		job := string(JobOf(n.Id))
+		if w.optedOut[user] || w.stopped[job] || w.stopped[user+job] || now >= n.ExpiresAt {
+			t.Fatalf("{%v} has begun on %s, although it is forbidden", n, work.Channel)
+		}
+	}
+	if work.Channel == pb.InApp { // cannot fail, so it always counts
+		if w.arrived[user] = append(recent(w.arrived[user], now), now); len(w.arrived[user]) > testCap {
+			t.Fatalf("%s has got items at %v, and the cap is %d", user, w.arrived[user], testCap)
+		}
+	}
+}
+
+func (w *world) report(t *rapid.T) {
+	if len(w.attempts) > 0 {
+		r := pick(t, w.attempts[max(0, len(w.attempts)-3):]...)
+		r.End, r.RetryAfter = &state.End{State: pick(t, state.State_SENT, state.State_FAILED, state.State_UNKNOWN)}, pick[int64](t, 0, 500)
+		if r.End.State == state.State_SENT {
+			r.RetryAfter = 0
+		}
+		do[state.Dropped](t, w.s, OpReport, r)
+	}
+}
+
+func (w *world) pass(t *rapid.T) {
+	w.s.Now += pick[fsm.Time](t, 0, 1, 600, 1000, 1000, ReportWithin, Day/2)
+	w.s.Sweep()
+}
+
+// checkTotals compares the daily totals with the users' logs.
+func (w *world) checkTotals(t *rapid.T) (sum tally) {
+	var got, want state.Totals
+	for _, day := range do[state.Days](t, w.s, OpDays, &state.ReadDays{Template: "t"}).Days {
+		for _, c := range day.Counts {
+			c.Channel = ""
+		}
+		Merge(&got, day)
+	}
+	for _, user := range []string{"ann", "bob"} {
+		for _, n := range do[state.Log](t, w.s, OpLog, &state.ReadLog{User: user, Limit: 1000}).Notifications {
+			for _, d := range n.Deliveries {
+				tallyOf(d).addTo(&want, "", "")
+				sum.pending += tallyOf(d).pending
+			}
+		}
+	}
+	if !proto.Equal(&got, &want) {
+		t.Fatalf("the totals are {%v}, but the logs have {%v}", &got, &want)
+	}
+	return sum
+}
+
+func TestNothingForbiddenBeginsAndEveryDeliveryEnds(t *testing.T) {
+	rapid.Check(t, func(rt *rapid.T) {
+		w := &world{s: messagetest.New(t, Type()), stopped: map[string]bool{}, optedOut: map[string]bool{}, arrived: map[string][]int64{}}
+		for _, user := range []string{"ann", "bob"} {
+			p := &pb.Preference{Category: pb.Any, Channel: pb.Any, Settings: &pb.PreferenceSettings{FrequencyCap: testCap}}
+			do[state.User](rt, w.s, OpPutPreferences, &state.PutPreferences{User: user, Preferences: []*pb.Preference{p}})
+		}
+		w.send(rt)
+		for range 30 { // few enough for everything to be kept
+			pick(rt, w.send, w.send, w.work, w.work, w.work, w.report, w.report, w.receipt)(rt)
+		}
+		for range 6 {
+			w.s.Now += Day
+			w.s.Sweep()
+			for _, work := range w.due(rt) {
+				w.act(rt, work)
+			}
+		}
+		if open := w.checkTotals(rt).pending; open > 0 {
+			rt.Fatalf("%d deliveries have no outcome", open)
+		}
+		const userRows = 2
+		if rows := (messagetest.Cluster{w.s}).Pass(2 * daysKept); rows != userRows || w.s.Expiries() != 0 {
+			rt.Fatalf("got %d entries in the expiry index, and these rows:\n%s", w.s.Expiries(), w.s.Dump())
+		}
+	})
+}

@@ -1,0 +1,143 @@
+package notifications
+
+import (
+	"slices"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
+)
+
+// MaxPreferences is the number of preferences of a user. An opt-out is stored in any case.
+const MaxPreferences = 200
+
+func putPreferences(tx *fsm.Tx, q *state.PutPreferences) (*state.User, error) {
+	u, err := userOf(tx, q.User)
+	if err != nil {
+		return nil, err
+	}
+	list := slices.Clone(u.Preferences)
+	for _, p := range q.Preferences {
+		same := func(old *pb.Preference) bool { return old.Category == p.Category && old.Channel == p.Channel }
+		if i := slices.IndexFunc(list, same); i >= 0 && q.OptOut {
+			p.Settings = list[i].Settings
+		}
+		list = slices.DeleteFunc(list, same)
+		if p.Enabled != nil || p.Settings != nil {
+			list = append(list, p)
+		}
+	}
+	if len(list) > max(MaxPreferences, len(u.Preferences)) && !q.OptOut {
+		return nil, fsm.Errorf(fsm.Conflict, "the user would have %d preferences, the maximum is %d: remove some, or use *", len(list), MaxPreferences)
+	}
+	u.Preferences = list
+	storeUser(tx, u)
+	return u, nil
+}
+
+// preferenceFor returns the most specific preference that has a setting, or nil.
+func preferenceFor(u *state.User, category, channel string, has func(*pb.Preference) bool) *pb.Preference {
+	for _, want := range [][2]string{{category, channel}, {category, pb.Any}, {pb.Any, channel}, {pb.Any, pb.Any}} {
+		for _, p := range u.Preferences {
+			if p.Category == want[0] && p.Channel == want[1] && has(p) {
+				return p
+			}
+		}
+	}
+	return nil
+}
+
+// Enabled reports whether a user accepts a category on a channel.
+func Enabled(u *state.User, category, channel string) bool {
+	p := preferenceFor(u, category, channel, func(p *pb.Preference) bool { return p.Enabled != nil })
+	return p == nil || *p.Enabled
+}
+
+// QuietHours returns the quiet hours that apply to a plan on a channel, or empty texts.
+func QuietHours(u *state.User, plan *state.Plan, channel string) (start, end string) {
+	if plan.Mandatory || plan.Priority == pb.Critical {
+		return "", ""
+	}
+	p := preferenceFor(u, plan.Category, channel, func(p *pb.Preference) bool { return p.Settings.GetQuietHoursStart() != "" })
+	return p.GetSettings().GetQuietHoursStart(), p.GetSettings().GetQuietHoursEnd()
+}
+
+func capFor(u *state.User, category, channel string) *pb.Preference {
+	return preferenceFor(u, category, channel, func(p *pb.Preference) bool { return p.Settings.GetFrequencyCap() != 0 })
+}
+
+// isCapped reports whether a delivery would exceed its cap. All messages to which the same preference applies share it.
+func isCapped(r message.Reader, u *state.User, n *state.Notification, d *state.Delivery, now int64) (bool, error) {
+	rule := capFor(u, n.Plan.Category, d.Channel)
+	if rule == nil || n.Plan.Mandatory || d.CountedAt != 0 {
+		return false, nil
+	}
+	h, err := histories.Borrow(r, userKey(u.Id))
+	var used uint32
+	for _, s := range h.GetSeries() {
+		if capFor(u, s.Category, s.Channel) == rule {
+			used += uint32(len(recent(s.Times, now)))
+		}
+	}
+	return used >= rule.Settings.FrequencyCap, err
+}
+
+// recent returns those of the ascending times that are in the 24 hours before now.
+func recent(times []int64, now int64) []int64 {
+	first, _ := slices.BinarySearch(times, now-Day+1)
+	return times[first:]
+}
+
+// The size of a History. Without a cap, a series has only its newest times, for a cap that is set later.
+const (
+	uncappedTimes = 100
+	maxSeries     = 200
+	maxTimes      = 10_000
+)
+
+// countForCaps records that a message begins now.
+func countForCaps(tx *fsm.Tx, u *state.User, category, channel string) error {
+	key, now := userKey(u.Id), int64(tx.Now())
+	h, err := histories.Borrow(tx, key)
+	if err != nil {
+		return err
+	}
+	if h == nil {
+		h = &state.History{}
+		expireAt(tx, histories.Prefix, key, now+Day)
+	}
+	own := &state.Series{Category: category, Channel: channel}
+	var kept []*state.Series
+	total := 0
+	for _, s := range h.Series {
+		s.Times = recent(s.Times, now)
+		if s.Category == category && s.Channel == channel {
+			own = s
+		} else if len(s.Times) > 0 {
+			kept = append(kept, s)
+			total += len(s.Times)
+		}
+	}
+	most := max(uncappedTimes, int(capFor(u, category, channel).GetSettings().GetFrequencyCap()))
+	own.Times = append(own.Times[max(0, len(own.Times)+1-most):], now)
+	for len(kept) >= maxSeries || total > maxTimes {
+		total -= len(kept[0].Times)
+		kept = kept[1:]
+	}
+	h.Series, h.KeepUntil = append(kept, own), now+Day
+	histories.Keep(tx, key, h)
+	return nil
+}
+
+// refund takes back countForCaps for a message that has certainly not arrived.
+func refund(tx *fsm.Tx, user, category, channel string, countedAt int64) error {
+	h, err := histories.Borrow(tx, userKey(user))
+	for _, s := range h.GetSeries() {
+		if i := slices.Index(s.Times, countedAt); i >= 0 && s.Category == category && s.Channel == channel {
+			s.Times = slices.Delete(s.Times, i, i+1)
+			histories.Keep(tx, userKey(user), h)
+		}
+	}
+	return err
+}

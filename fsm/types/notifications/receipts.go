@@ -1,0 +1,103 @@
+package notifications
+
+import (
+	"github.com/holdfastdb/holdfast/fsm"
+	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
+)
+
+func receipt(tx *fsm.Tx, q *state.Receipt) (*state.Empty, error) {
+	n, err := findNotification(tx, q.User, q.Id)
+	if err != nil {
+		return nil, err
+	}
+	d := DeliveryOf(n, q.Channel)
+	switch {
+	case n == nil:
+		return nil, fsm.Errorf(fsm.NotFound, "the user has no notification of this job")
+	case d == nil && q.Channel != "":
+		return nil, fsm.Errorf(fsm.NotFound, "the notification has no delivery on the channel %s", q.Channel)
+	case q.Type == state.Receipt_ACKNOWLEDGED:
+		return &state.Empty{}, change(tx, n, func() error {
+			n.Acknowledged = true
+			return nil
+		})
+	case d == nil || !mayHaveArrived(d):
+		return nil, fsm.Errorf(fsm.Conflict, "the notification has not been sent on the channel %s", q.Channel)
+	case q.Attempt != 0 && q.Attempt != d.Attempt:
+		return &state.Empty{}, nil
+	}
+	if d.InboxId != 0 && engagementOf(q.Type) >= state.Engagement_READ {
+		if _, err := markRead(tx, &state.MarkRead{User: q.User, Ids: []uint64{d.InboxId}}); err != nil {
+			return nil, err
+		}
+	}
+	list, err := companions(tx, n, d.Channel, func(other *state.Delivery) bool {
+		return mayHaveArrived(other) && other.Attempt == d.Attempt && other.InboxId == d.InboxId
+	})
+	if err != nil {
+		return nil, err
+	}
+	err = members{tx, d.Channel, list}.change(func(_ *state.Notification, d *state.Delivery) { applyReceipt(d, q) })
+	if err != nil {
+		return nil, err
+	}
+	switch q.Type {
+	case state.Receipt_BOUNCED, state.Receipt_COMPLAINED:
+		err = suppress(tx, q.User, d.Channel, d.Address)
+	case state.Receipt_GONE:
+		_, err = removeGone(tx, q.User, d.Channel, &state.Gone{Address: d.Address})
+	}
+	return &state.Empty{}, err
+}
+
+// findNotification returns a notification by its id, or the newest one of a job. It returns nil if there is none.
+func findNotification(tx *fsm.Tx, user string, id []byte) (*state.Notification, error) {
+	key := userKey(user) + string(id)
+	if len(id) == notificationIDSize {
+		return notifications.Borrow(tx, key)
+	}
+	// Iterating writes all changed rows, so try the most common case first.
+	if n, err := notifications.Borrow(tx, userKey(user)+string(notificationID(id, 0))); err != nil || n.GetSingle() {
+		return n, err
+	}
+	runs, err := keysOf(tx, notifications.Prefix, key, "", 1)
+	if err != nil || len(runs) == 0 {
+		return nil, err
+	}
+	return notifications.Borrow(tx, key+runs[0])
+}
+
+// mayHaveArrived reports whether a message has left, or may have.
+func mayHaveArrived(d *state.Delivery) bool {
+	failedLater := d.State == state.State_FAILED && d.Reason == ReasonBounced
+	return d.State == state.State_SENDING || d.State == state.State_SENT || d.Doubts > 0 || d.PartlySent || failedLater
+}
+
+func engagementOf(t state.Receipt_Type) state.Engagement {
+	switch t {
+	case state.Receipt_DELIVERED, state.Receipt_COMPLAINED:
+		return state.Engagement_DELIVERED
+	case state.Receipt_READ:
+		return state.Engagement_READ
+	case state.Receipt_CLICKED:
+		return state.Engagement_CLICKED
+	}
+	return state.Engagement_NONE
+}
+
+// applyReceipt gives the same result for any order of receipts: proof of arrival beats a bounce, which beats acceptance.
+func applyReceipt(d *state.Delivery, q *state.Receipt) {
+	failure := q.Type == state.Receipt_BOUNCED || q.Type == state.Receipt_UNDELIVERED || q.Type == state.Receipt_GONE
+	d.Engagement = max(d.Engagement, engagementOf(q.Type))
+	switch {
+	case d.Engagement != state.Engagement_NONE:
+		finish(d, state.State_SENT, "")
+		d.Detail = ""
+	case failure:
+		d.Doubts, d.PartlySent, d.Detail = 0, false, q.Detail
+		finish(d, state.State_FAILED, ReasonBounced)
+	case d.State != state.State_FAILED:
+		finish(d, state.State_SENT, "")
+		d.Detail = ""
+	}
+}

@@ -1,0 +1,121 @@
+package notifications
+
+import (
+	"encoding/binary"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
+)
+
+// The keys of these tables begin with their slot. USER is the result of userKey.
+var (
+	users         = message.Table[state.User, *state.User]{Prefix: 'u'}                 // USER
+	notifications = message.Table[state.Notification, *state.Notification]{Prefix: 'n'} // USER, id
+	logEntries    = message.Table[state.Empty, *state.Empty]{Prefix: 'l'}               // USER, inverted position, id
+	inboxes       = message.Table[state.InboxHead, *state.InboxHead]{Prefix: 'h'}       // USER
+	items         = message.Table[state.InboxEntry, *state.InboxEntry]{Prefix: 'i'}     // USER, number
+	owners        = message.Table[state.Owner, *state.Owner]{Prefix: 'k'}               // like USER, for the hash of an address
+	versions      = message.Table[pb.Template, *pb.Template]{Prefix: 'v'}               // like USER, for the template; version
+	openJobs      = message.Table[state.Job, *state.Job]{Prefix: 'b'}                   // id
+	pages         = message.Table[state.Page, *state.Page]{Prefix: 'p'}                 // job, fingerprint, number
+
+	endedJobs   = message.Table[state.Job, *state.Job]{Prefix: 'j', Until: keptUntil[*state.Job]}             // id
+	histories   = message.Table[state.History, *state.History]{Prefix: 'c', Until: keptUntil[*state.History]} // USER
+	digests     = message.Table[state.Digest, *state.Digest]{Prefix: 'g', Until: keptUntil[*state.Digest]}    // USER, id
+	openDigests = message.Table[state.OpenDigest, *state.OpenDigest]{                                         // USER, hash of the plan
+		Prefix: 'o', Until: func(d *state.OpenDigest) fsm.Time { return fsm.Time(d.ClosesAt) },
+	}
+)
+
+// The slots of these tables follow from their keys in other ways.
+var (
+	templates = message.Table[pb.Template, *pb.Template]{Prefix: 't'} // id
+	entries   = message.Table[state.Empty, *state.Empty]{Prefix: 'd'} // see entry
+)
+
+// These tables have no slot.
+var (
+	jobTotals = message.Table[state.Totals, *state.Totals]{Prefix: 'y', Until: keptUntil[*state.Totals]} // job
+	dayTotals = message.Table[state.Totals, *state.Totals]{Prefix: 's', Until: keptUntil[*state.Totals]} // template, NUL, day
+	markers   = message.Table[state.Marker, *state.Marker]{Prefix: 'x', Until: keptUntil[*state.Marker]} // job
+)
+
+func keptUntil[P interface{ GetKeepUntil() int64 }](row P) fsm.Time {
+	return fsm.Time(row.GetKeepUntil())
+}
+
+// The sizes of ids in bytes.
+const (
+	JobIDSize          = 16
+	notificationIDSize = JobIDSize + 8
+)
+
+// userKey returns the slot of a name, the name and a NUL. So users are stored in the order of their slots.
+func userKey(name string) string { return slotKey(routing.Slot(name)) + name + "\x00" }
+
+func slotKey(slot uint16) string { return string([]byte{byte(slot >> 8), byte(slot)}) }
+
+func numberKey(n uint64) string { return string(binary.BigEndian.AppendUint64(nil, n)) }
+
+// notificationID returns the id for a run of a job. Later runs sort first.
+func notificationID(job []byte, run uint64) []byte {
+	return binary.BigEndian.AppendUint64(append([]byte(nil), job...), ^run)
+}
+
+// JobOf returns the id of the job of a notification.
+func JobOf(notification []byte) []byte { return notification[:min(JobIDSize, len(notification))] }
+
+// JobSlot returns the slot of a job.
+func JobSlot(id []byte) uint16 {
+	if len(id) < 2 {
+		return 0
+	}
+	return binary.BigEndian.Uint16(id)
+}
+
+func notificationKey(n *state.Notification) string { return userKey(n.User) + string(n.Id) }
+
+func logKey(n *state.Notification) string {
+	return userKey(n.User) + numberKey(^n.Position) + string(n.Id)
+}
+
+// expireAt schedules a call of sweep for a row.
+func expireAt(tx *fsm.Tx, prefix byte, key string, at int64) {
+	tx.ExpireAt(append([]byte{prefix}, key...), fsm.Time(at))
+}
+
+// eachRow calls f for the rows of a table whose keys begin with prefix and are not less than prefix+from, until f returns
+// false. f gets the rest of the key. It must not change rows.
+func eachRow(r message.Reader, table byte, prefix, from string, f func(rest string, value []byte) bool) error {
+	common := append([]byte{table}, prefix...)
+	it, err := r.Iter(append([]byte(string(common)), from...), successor(common))
+	if err != nil {
+		return err
+	}
+	defer it.Close()
+	for it.Next() && f(string(it.Key()[len(common):]), it.Value()) {
+	}
+	return it.Err()
+}
+
+// keysOf returns the rest of the first keys that eachRow finds.
+func keysOf(r message.Reader, table byte, prefix, from string, limit int) (keys []string, err error) {
+	err = eachRow(r, table, prefix, from, func(rest string, _ []byte) bool {
+		keys = append(keys, rest)
+		return len(keys) < limit
+	})
+	return keys, err
+}
+
+// successor returns the least key above all that begin with prefix. The first byte of prefix is below 255.
+func successor(prefix []byte) []byte {
+	next := append([]byte(nil), prefix...)
+	for next[len(next)-1] == 0xff {
+		next = next[:len(next)-1]
+	}
+	next[len(next)-1]++
+	return next
+}

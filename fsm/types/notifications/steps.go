@@ -1,0 +1,247 @@
+package notifications
+
+import (
+	"slices"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
+	"github.com/holdfastdb/holdfast/internal/plant"
+)
+
+// ReportWithin is the time after which a leader takes an attempt that it does not know for lost, in milliseconds. A former
+// leader that is still running can report an HTTP request before then.
+const ReportWithin = 20_000
+
+// rivalDelay is how long a delivery with the route "first" waits while another channel is being tried, in milliseconds.
+const rivalDelay = 1000
+
+// Obstacle returns why a plan cannot reach a user on a channel, or "".
+func Obstacle(u *state.User, plan *state.Plan, channel string) string {
+	hasAddress := AddressOf(u.Profile, channel) != ""
+	switch channel {
+	case pb.InApp, pb.Webhook:
+		hasAddress = true
+	case pb.Push:
+		hasAddress = slices.ContainsFunc(u.Devices, (*state.Device).GetActive)
+	}
+	switch {
+	case !plan.Mandatory && !Enabled(u, plan.Category, channel) && !plant.On(plant.IgnoreOptOut):
+		return ReasonOptedOut
+	case !hasAddress:
+		return ReasonNoAddress
+	case slices.Contains(u.Suppressed, channel):
+		return ReasonSuppressed
+	}
+	return ""
+}
+
+// forbids returns why a delivery must not begin, or "". It does not check the cap.
+func forbids(r message.Reader, u *state.User, n *state.Notification, channel string, now int64) (reason string, _ error) {
+	if !n.Single && !plant.On(plant.IgnoreMarker) {
+		if marker, err := markers.Borrow(r, string(JobOf(n.Id))); err != nil || marker != nil {
+			return ReasonCancelled, err
+		}
+	}
+	switch {
+	case n.ExpiresAt == 0: // its time has not come, and the user may still change
+		return "", nil
+	case now >= n.ExpiresAt:
+		return ReasonExpired, nil
+	}
+	return Obstacle(u, n.Plan, channel), nil
+}
+
+// members are the notifications of a Target.
+type members struct {
+	tx      *fsm.Tx
+	channel string
+	list    []*state.Notification
+}
+
+// membersOf returns those notifications of a target that exist, and whose delivery matches.
+func membersOf(tx *fsm.Tx, t *state.Target, matches func(*state.Delivery) bool) (members, error) {
+	m := members{tx: tx, channel: t.Channel}
+	for _, id := range t.Notifications {
+		n, err := notifications.Borrow(tx, userKey(t.User)+string(id))
+		if err != nil {
+			return m, err
+		}
+		if d := DeliveryOf(n, t.Channel); d != nil && matches(d) {
+			m.list = append(m.list, n)
+		}
+	}
+	return m, nil
+}
+
+// change calls edit for the delivery of each member.
+func (m members) change(edit func(*state.Notification, *state.Delivery)) error {
+	for _, n := range m.list {
+		err := change(m.tx, n, func() error {
+			edit(n, DeliveryOf(n, m.channel))
+			return nil
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// first returns the first member and its delivery.
+func (m members) first() (*state.Notification, *state.Delivery) {
+	return m.list[0], DeliveryOf(m.list[0], m.channel)
+}
+
+func step(tx *fsm.Tx, q *state.Step) (*state.Stepped, error) {
+	now := int64(tx.Now())
+	m, err := membersOf(tx, q.Target, func(d *state.Delivery) bool { return isDue(d, now) })
+	if err != nil || len(m.list) == 0 || len(m.list) < len(q.Target.Notifications) {
+		return &state.Stepped{}, err
+	}
+	u, err := userOf(tx, q.Target.User)
+	if err != nil {
+		return nil, err
+	}
+	if reason, err := skipForbidden(m, u); err != nil || reason != "" {
+		return &state.Stepped{Reason: reason}, err
+	}
+	if u.Revision != q.Revision {
+		return &state.Stepped{}, nil
+	}
+	n, d := m.first()
+	switch action := q.Action.(type) {
+	case *state.Step_Schedule:
+		if n.ExpiresAt == 0 {
+			err = change(tx, n, func() error { return schedule(tx, n, action.Schedule) })
+		}
+		return &state.Stepped{Done: true}, err
+	case *state.Step_Postpone:
+		return &state.Stepped{Done: true}, m.postpone(action.Postpone)
+	case *state.Step_End:
+		return &state.Stepped{Done: true, Reason: action.End.Reason}, m.change(func(_ *state.Notification, d *state.Delivery) {
+			finish(d, action.End.State, action.End.Reason)
+			d.Detail = action.End.Detail
+		})
+	}
+	capped, err := isCapped(tx, u, n, d, now)
+	switch {
+	case err != nil:
+		return nil, err
+	case capped && !plant.On(plant.IgnoreCap):
+		return &state.Stepped{Reason: ReasonCapped}, m.change(func(_ *state.Notification, d *state.Delivery) { giveUp(d, ReasonCapped) })
+	case q.Action == nil:
+		return &state.Stepped{}, nil
+	case hasRival(n):
+		return &state.Stepped{}, m.postpone(&state.Postpone{Until: now + rivalDelay, Reason: ReasonRetry})
+	}
+	return &state.Stepped{Done: true}, m.begin(u, q)
+}
+
+// skipForbidden ends the deliveries that must not begin, and returns the last reason.
+func skipForbidden(m members, u *state.User) (last string, _ error) {
+	for _, n := range m.list {
+		reason, err := forbids(m.tx, u, n, m.channel, int64(m.tx.Now()))
+		if err != nil {
+			return "", err
+		}
+		if reason == "" {
+			continue
+		}
+		last = reason
+		err = change(m.tx, n, func() error {
+			n.Cancelled = reason == ReasonCancelled
+			giveUp(DeliveryOf(n, m.channel), reason)
+			return nil
+		})
+		if err != nil {
+			return "", err
+		}
+	}
+	return last, nil
+}
+
+// hasRival reports whether a notification that needs only one channel is being sent on one.
+func hasRival(n *state.Notification) bool {
+	sending := slices.ContainsFunc(n.Deliveries, func(d *state.Delivery) bool { return d.State == state.State_SENDING })
+	return sending && n.Plan.First && n.Plan.Priority != pb.Critical
+}
+
+func (m members) postpone(p *state.Postpone) error {
+	return m.change(func(n *state.Notification, d *state.Delivery) {
+		wait(n, d, max(p.Until, int64(m.tx.Now())), p.Reason)
+		d.Parked = p.Parked
+		d.ReachedTurn = n.ExpiresAt != 0
+	})
+}
+
+// begin starts an attempt, or delivers to the inbox.
+func (m members) begin(u *state.User, q *state.Step) error {
+	now := int64(m.tx.Now())
+	n, d := m.first()
+	countedAt := d.CountedAt
+	if countedAt == 0 && !n.Plan.Mandatory {
+		countedAt = now
+		if err := countForCaps(m.tx, u, n.Plan.Category, m.channel); err != nil {
+			return err
+		}
+	}
+	item := q.GetItem()
+	if item != nil {
+		item.Notifications = q.Target.Notifications
+		if err := addItem(m.tx, u.Id, item); err != nil {
+			return err
+		}
+	}
+	return m.change(func(_ *state.Notification, d *state.Delivery) {
+		d.ReachedTurn, d.CountedAt = true, countedAt
+		d.Attempts++
+		if item != nil {
+			finish(d, state.State_SENT, "")
+			d.Engagement, d.InboxId = state.Engagement_DELIVERED, item.Id
+			return
+		}
+		d.State, d.Due, d.Reason, d.Parked = state.State_SENDING, now+ReportWithin, "", ""
+		d.Attempt, d.Provider, d.Address = q.GetBegin().GetAttempt(), q.GetBegin().GetProvider(), AddressOf(u.Profile, m.channel)
+	})
+}
+
+// report stores the outcome of an attempt. It is safe to repeat.
+func report(tx *fsm.Tx, q *state.Report) (*state.Dropped, error) {
+	outcome := q.End.GetState()
+	m, err := membersOf(tx, q.Target, func(d *state.Delivery) bool {
+		// A former leader may still learn the outcome of an attempt that was taken for lost.
+		inDoubt := d.State == state.State_UNKNOWN || (d.State == state.State_WAITING && d.Doubts > 0)
+		return d.Attempt == q.Attempt && (d.State == state.State_SENDING || (inDoubt && outcome == state.State_SENT))
+	})
+	if err != nil || len(m.list) == 0 {
+		return &state.Dropped{}, err
+	}
+	n, d := m.first()
+	notArrived := outcome == state.State_FAILED && d.Doubts == 0 && !d.PartlySent && !q.PartlySent
+	if notArrived {
+		if err := refund(tx, n.User, n.Plan.Category, m.channel, d.CountedAt); err != nil {
+			return nil, err
+		}
+	}
+	err = m.change(func(n *state.Notification, d *state.Delivery) {
+		if notArrived {
+			d.CountedAt = 0
+		}
+		if outcome == state.State_UNKNOWN {
+			d.Doubts++
+		}
+		d.Detail, d.PartlySent = q.End.GetDetail(), d.PartlySent || q.PartlySent
+		if q.RetryAfter == 0 {
+			finish(d, outcome, q.End.GetReason())
+			return
+		}
+		wait(n, d, int64(tx.Now())+q.RetryAfter, ReasonRetry)
+		d.Tried, d.Done = q.Tried, q.Done
+	})
+	if err != nil || q.Gone == nil {
+		return &state.Dropped{}, err
+	}
+	return removeGone(tx, n.User, m.channel, q.Gone)
+}

@@ -1,0 +1,118 @@
+package notifications
+
+import (
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
+)
+
+// sweeperOf returns the function that sweeps a key, or nil if the rows of its table do not expire.
+func sweeperOf(key []byte) func(*fsm.Tx, []byte) error {
+	withoutPrefix := func(f func(*fsm.Tx, string) error) func(*fsm.Tx, []byte) error {
+		return func(tx *fsm.Tx, key []byte) error { return f(tx, string(key[1:])) }
+	}
+	switch key[0] {
+	case notifications.Prefix:
+		return withoutPrefix(sweepNotification)
+	case inboxes.Prefix:
+		return withoutPrefix(sweepInbox)
+	case pages.Prefix:
+		return withoutPrefix(sweepPage)
+	case endedJobs.Prefix:
+		return endedJobs.Sweep
+	case histories.Prefix:
+		return histories.Sweep
+	case digests.Prefix:
+		return digests.Sweep
+	case openDigests.Prefix:
+		return openDigests.Sweep
+	case jobTotals.Prefix, dayTotals.Prefix:
+		return jobTotals.Sweep
+	case markers.Prefix:
+		return markers.Sweep
+	}
+	return nil
+}
+
+func sweeps(key []byte) bool { return len(key) > 0 && sweeperOf(key) != nil }
+
+func sweep(tx *fsm.Tx, key []byte) error {
+	if !sweeps(key) {
+		return message.ErrKey
+	}
+	return sweeperOf(key)(tx, key)
+}
+
+func sweepNotification(tx *fsm.Tx, key string) error {
+	n, err := notifications.Borrow(tx, key)
+	if err != nil || n == nil {
+		return err
+	}
+	if n.KeepUntil > int64(tx.Now()) {
+		expireAt(tx, notifications.Prefix, key, n.KeepUntil)
+		return nil
+	}
+	return dropNotification(tx, n, ReasonExpired)
+}
+
+// rewind moves the times of a row. The entries of lanes move with their jobs and deliveries.
+func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
+	switch key[0] {
+	case notifications.Prefix:
+		return notifications.Rewind(tx, key, func(n *state.Notification) { rewindNotification(tx, n, r) })
+	case openJobs.Prefix:
+		return openJobs.Rewind(tx, key, func(j *state.Job) {
+			before := jobEntry(j)
+			fsm.Move(r.Past, &j.CreatedAt)
+			fsm.Move(r.Date, &j.Due, &j.EstimatedStart, &j.Plan.Start)
+			moveEntry(tx, before, jobEntry(j))
+		})
+	case endedJobs.Prefix:
+		return endedJobs.Rewind(tx, key, func(j *state.Job) {
+			fsm.Move(r.Past, &j.CreatedAt)
+			fsm.Move(r.Date, &j.EstimatedStart)
+			fsm.Move(r.Deadline, &j.KeepUntil)
+		})
+	case histories.Prefix:
+		return histories.Rewind(tx, key, func(h *state.History) {
+			fsm.Move(r.Deadline, &h.KeepUntil)
+			for _, s := range h.Series {
+				for i := range s.Times {
+					fsm.Move(r.Past, &s.Times[i])
+				}
+			}
+		})
+	case inboxes.Prefix:
+		return inboxes.Rewind(tx, key, func(h *state.InboxHead) { fsm.Move(r.Deadline, &h.SweepAt) })
+	case items.Prefix:
+		return items.Rewind(tx, key, func(item *state.InboxEntry) { fsm.Move(r.Past, &item.CreatedAt) })
+	case digests.Prefix:
+		return digests.Rewind(tx, key, func(d *state.Digest) { fsm.Move(r.Deadline, &d.KeepUntil) })
+	case openDigests.Prefix:
+		return openDigests.Rewind(tx, key, func(d *state.OpenDigest) { fsm.Move(r.Deadline, &d.ClosesAt) })
+	case jobTotals.Prefix:
+		return jobTotals.Rewind(tx, key, func(t *state.Totals) { fsm.Move(r.Deadline, &t.KeepUntil) })
+	case dayTotals.Prefix:
+		return dayTotals.Rewind(tx, key, func(t *state.Totals) { fsm.Move(r.Deadline, &t.KeepUntil) })
+	case markers.Prefix:
+		return markers.Rewind(tx, key, func(m *state.Marker) { fsm.Move(r.Deadline, &m.KeepUntil) })
+	}
+	return nil
+}
+
+func rewindNotification(tx *fsm.Tx, n *state.Notification, r fsm.Rewind) {
+	// A start that a caller has chosen is a date, and so are the times that follow from it.
+	method := r.Deadline
+	if n.Plan.Start > int64(r.From) {
+		method = r.Date
+	}
+	fsm.Move(method, &n.ExpiresAt, &n.KeepUntil, &n.Plan.Start)
+	fsm.Move(r.Past, &n.CreatedAt)
+	key := notificationKey(n)
+	for i, d := range n.Deliveries {
+		before := deliveryEntry(key, n, i)
+		fsm.Move(method, &d.Due)
+		fsm.Move(r.Past, &d.CountedAt, &d.UpdatedAt)
+		moveEntry(tx, before, deliveryEntry(key, n, i))
+	}
+}

@@ -1,0 +1,132 @@
+package notifications
+
+import (
+	"slices"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
+)
+
+// daysKept is how long daily totals are kept, in milliseconds.
+const daysKept = 367 * Day
+
+// tally is what deliveries add to totals.
+type tally struct{ pending, sent, failed, skipped, unknown, delivered, read, clicked int64 }
+
+func tallyOf(d *state.Delivery) tally {
+	one := func(is bool) int64 {
+		if is {
+			return 1
+		}
+		return 0
+	}
+	return tally{
+		pending: one(isOpen(d)), sent: one(d.State == state.State_SENT), failed: one(d.State == state.State_FAILED),
+		skipped: one(d.State == state.State_SKIPPED), unknown: one(d.State == state.State_UNKNOWN),
+		delivered: one(d.Engagement >= state.Engagement_DELIVERED), read: one(d.Engagement >= state.Engagement_READ),
+		clicked: one(d.Engagement >= state.Engagement_CLICKED),
+	}
+}
+
+func (t tally) minus(o tally) tally {
+	return tally{
+		t.pending - o.pending, t.sent - o.sent, t.failed - o.failed, t.skipped - o.skipped, t.unknown - o.unknown,
+		t.delivered - o.delivered, t.read - o.read, t.clicked - o.clicked,
+	}
+}
+
+// addTo adds t to the counts of a variant and a channel.
+func (t tally) addTo(totals *state.Totals, variant, channel string) {
+	i := slices.IndexFunc(totals.Counts, func(c *state.Tally) bool { return c.Variant == variant && c.Channel == channel })
+	if i < 0 {
+		i = len(totals.Counts)
+		totals.Counts = append(totals.Counts, &state.Tally{Variant: variant, Channel: channel})
+	}
+	c := totals.Counts[i]
+	c.Pending += t.pending
+	c.Sent += t.sent
+	c.Failed += t.failed
+	c.Skipped += t.skipped
+	c.Unknown += t.unknown
+	c.Delivered += t.delivered
+	c.Read += t.read
+	c.Clicked += t.clicked
+}
+
+// Merge adds part to sum.
+func Merge(sum, part *state.Totals) {
+	sum.Recipients += part.GetRecipients()
+	for _, c := range part.GetCounts() {
+		tally{c.Pending, c.Sent, c.Failed, c.Skipped, c.Unknown, c.Delivered, c.Read, c.Clicked}.addTo(sum, c.Variant, c.Channel)
+	}
+}
+
+func dayKey(template string, day uint32) string { return template + "\x00" + numberKey(uint64(day)) }
+
+// addToTotals records a change of a delivery. A job with one user needs no row: its totals follow from its notification.
+func addToTotals(tx *fsm.Tx, n *state.Notification, channel string, delta tally, newRecipient bool) error {
+	if delta == (tally{}) {
+		return nil
+	}
+	day, err := openTotals(tx, dayTotals, dayKey(n.Plan.Template, n.Day), n.KeepUntil-Retention+daysKept)
+	if err != nil {
+		return err
+	}
+	day.Day = n.Day
+	delta.addTo(day, n.Variant.GetName(), channel)
+	if n.Single {
+		return nil
+	}
+	job, err := openTotals(tx, jobTotals, string(JobOf(n.Id)), n.KeepUntil+Day)
+	if err != nil {
+		return err
+	}
+	delta.addTo(job, "", channel)
+	if newRecipient {
+		job.Recipients++
+	}
+	return nil
+}
+
+// openTotals returns a row that the command may change, and keeps it at least until a time.
+func openTotals(tx *fsm.Tx, table message.Table[state.Totals, *state.Totals], key string, until int64) (*state.Totals, error) {
+	t, err := table.Borrow(tx, key)
+	if err != nil {
+		return nil, err
+	}
+	if t == nil {
+		t = &state.Totals{}
+		expireAt(tx, table.Prefix, key, until)
+	}
+	t.KeepUntil = max(t.KeepUntil, until)
+	table.Keep(tx, key, t)
+	return t, nil
+}
+
+func readJobTotals(v *fsm.View, q *state.JobRef) (*state.Totals, error) {
+	return jobTotals.Borrow(v, string(q.Job))
+}
+
+func readDays(v *fsm.View, q *state.ReadDays) (*state.Days, error) {
+	prefix := q.Template + "\x00"
+	keys, err := keysOf(v, dayTotals.Prefix, prefix, numberKey(uint64(q.FirstDay)), daysKept/Day+1)
+	if err != nil {
+		return nil, err
+	}
+	days := &state.Days{}
+	size := 0
+	for _, key := range keys {
+		day, err := dayTotals.Borrow(v, prefix+key)
+		if err != nil {
+			return nil, err
+		}
+		if size >= maxAnswer {
+			days.NextDay = day.Day
+			break
+		}
+		days.Days = append(days.Days, day)
+		size += day.SizeVT()
+	}
+	return days, nil
+}

@@ -1,0 +1,207 @@
+package notifications
+
+import (
+	"cmp"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/security/pattern"
+	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
+)
+
+// userOf returns the stored row of a user, or an empty one with revision 0. To change it, pass it to storeUser.
+func userOf(r message.Reader, id string) (*state.User, error) {
+	u, err := users.Borrow(r, userKey(id))
+	if u == nil {
+		u = &state.User{Id: id}
+	}
+	return u, err
+}
+
+func storeUser(tx *fsm.Tx, u *state.User) {
+	// The place in the log is never repeated, also after an erasure. After a restore, the row may be ahead of it.
+	u.Revision = max(u.Revision+1, tx.Index()*fsm.MaxOps+uint64(tx.Op()))
+	users.Keep(tx, userKey(u.Id), u)
+}
+
+func readUser(v *fsm.View, q *state.UserRef) (*state.User, error) { return userOf(v, q.User) }
+
+func putProfile(tx *fsm.Tx, q *state.PutProfile) (*state.User, error) {
+	u, err := userOf(tx, q.User)
+	if err != nil {
+		return nil, err
+	}
+	setProfile(u, q.Profile)
+	storeUser(tx, u)
+	return u, nil
+}
+
+// setProfile replaces the profile. A channel stays suppressed as long as its address is the same.
+func setProfile(u *state.User, p *state.Contact) {
+	u.Suppressed = slices.DeleteFunc(u.Suppressed, func(channel string) bool { return AddressOf(u.Profile, channel) != AddressOf(p, channel) })
+	u.Profile = p
+}
+
+// AddressOf returns the address in a profile for a channel, or "". p may be nil.
+func AddressOf(p *state.Contact, channel string) string {
+	switch channel {
+	case pb.Email:
+		return p.GetEmail()
+	case pb.SMS:
+		return p.GetPhone()
+	case pb.Voice:
+		return cmp.Or(p.GetVoicePhone(), p.GetPhone())
+	}
+	return ""
+}
+
+// removeGone removes an address that no longer exists, if the user still has it. It returns the removed devices.
+func removeGone(tx *fsm.Tx, user, channel string, gone *state.Gone) (*state.Dropped, error) {
+	u, err := userOf(tx, user)
+	if err != nil {
+		return nil, err
+	}
+	if channel == pb.Push {
+		return &state.Dropped{Devices: removeDevices(tx, u, func(d *state.Device) bool {
+			return d.Address == gone.Address && (gone.Since == 0 || d.RegisteredAt < gone.Since)
+		})}, nil
+	}
+	if gone.Address != "" && gone.Address == AddressOf(u.Profile, channel) {
+		profile := proto.CloneOf(u.Profile)
+		switch {
+		case channel == pb.Email:
+			profile.Email = ""
+		case channel == pb.SMS: // a number that takes no texts may still take calls
+			profile.Phone, profile.VoicePhone = "", AddressOf(profile, pb.Voice)
+		case profile.Phone == gone.Address:
+			profile.Phone, profile.VoicePhone = "", ""
+		default:
+			profile.VoicePhone = ""
+		}
+		setProfile(u, profile)
+		storeUser(tx, u)
+	}
+	return &state.Dropped{}, nil
+}
+
+// suppress stops the use of a channel, if it still has the address.
+func suppress(tx *fsm.Tx, user, channel, address string) error {
+	u, err := userOf(tx, user)
+	if err != nil || address == "" || address != AddressOf(u.Profile, channel) || slices.Contains(u.Suppressed, channel) {
+		return err
+	}
+	u.Suppressed = append(u.Suppressed, channel)
+	storeUser(tx, u)
+	return nil
+}
+
+func findUsers(v *fsm.View, q *state.FindUsers) (*state.FoundUsers, error) {
+	found := &state.FoundUsers{}
+	from := slotKey(uint16(q.Cursor.GetSlot())) + q.Cursor.GetUser() + "\x01"
+	var seen uint32
+	var damaged error
+	err := eachRow(v, users.Prefix, "", from, func(_ string, value []byte) bool {
+		var u *state.User
+		if u, damaged = users.Decode(value); damaged != nil {
+			return false
+		}
+		if inAudience(u, q.Audience) {
+			found.Users = append(found.Users, u.Id)
+		}
+		if seen++; seen == q.Limit {
+			found.Next = &state.Cursor{Slot: uint32(routing.Slot(u.Id)), User: u.Id}
+		}
+		return found.Next == nil
+	})
+	if damaged != nil {
+		return nil, damaged
+	}
+	return found, err
+}
+
+func inAudience(u *state.User, a *state.Audience) bool {
+	for _, c := range a.GetCriteria() {
+		value, has := AttributeOf(u, c.Attribute)
+		if !has || !slices.Contains(c.Values, value) {
+			return false
+		}
+	}
+	return IsKnown(u) && pattern.Allows(a.GetOwners(), u.Id)
+}
+
+// IsKnown reports whether a row has more than opt-outs. An old link for unsubscribing must not bring back an erased user.
+func IsKnown(u *state.User) bool {
+	isChoice := func(p *pb.Preference) bool { return p.GetEnabled() || p.Settings != nil }
+	return u.Profile != nil || slices.ContainsFunc(u.Preferences, isChoice)
+}
+
+// AttributeOf returns an attribute of a user.
+func AttributeOf(u *state.User, name string) (value string, ok bool) {
+	for _, a := range u.GetProfile().GetAttributes() {
+		if a.Name == name {
+			return a.Value, true
+		}
+	}
+	return "", false
+}
+
+// maxErased is the number of rows of each table that one command erases.
+const maxErased = 500
+
+// erase deletes rows of a user. Deliveries that have not ended count as skipped, or as unknown if they have begun.
+func erase(tx *fsm.Tx, q *state.UserRef) (*state.Dropped, error) {
+	u, err := userOf(tx, q.User)
+	if err != nil {
+		return nil, err
+	}
+	result := &state.Dropped{Devices: u.Devices}
+	key := userKey(q.User)
+	ids, err := keysOf(tx, notifications.Prefix, key, "", maxErased)
+	if err != nil {
+		return nil, err
+	}
+	for _, id := range ids {
+		if err := eraseNotification(tx, key+id); err != nil {
+			return nil, err
+		}
+	}
+	if result.More = len(ids) == maxErased; result.More {
+		// The user stays until the last step. Otherwise the remaining notifications would be sent without preferences.
+		return &state.Dropped{More: true}, nil
+	}
+	for _, table := range []byte{users.Prefix, histories.Prefix, inboxes.Prefix, items.Prefix, digests.Prefix, openDigests.Prefix} {
+		rest, err := keysOf(tx, table, key, "", maxErased)
+		if err != nil {
+			return nil, err
+		}
+		for _, k := range rest {
+			tx.DeleteRow([]byte(string([]byte{table}) + key + k))
+		}
+		result.More = result.More || len(rest) == maxErased
+	}
+	return result, nil
+}
+
+// eraseNotification deletes a notification. Its job stays without the user, so that a repeated send is still detected.
+func eraseNotification(tx *fsm.Tx, key string) error {
+	n, err := notifications.Borrow(tx, key)
+	if err != nil {
+		return err
+	}
+	if n.Single {
+		j, err := endedJobs.Borrow(tx, string(JobOf(n.Id)))
+		if err != nil {
+			return err
+		}
+		if j != nil {
+			j.User = ""
+			endedJobs.Keep(tx, string(j.Id), j)
+		}
+	}
+	return dropNotification(tx, n, ReasonErased)
+}
