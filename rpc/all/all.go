@@ -8,10 +8,12 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/audit"
 	"github.com/holdfastdb/holdfast/rpc/security/keys"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/public"
 	"github.com/holdfastdb/holdfast/rpc/types/counters"
 	"github.com/holdfastdb/holdfast/rpc/types/flags"
 	"github.com/holdfastdb/holdfast/rpc/types/limits"
 	"github.com/holdfastdb/holdfast/rpc/types/links"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications"
 	"github.com/holdfastdb/holdfast/rpc/types/queues"
 	"github.com/holdfastdb/holdfast/rpc/types/queues/beanstalk"
 	"github.com/holdfastdb/holdfast/rpc/types/sessions"
@@ -29,6 +31,7 @@ func With(credentials keys.Options, backups backup.Options) serve.Types {
 		flags.Type,
 		queues.Type, beanstalk.Type,
 		counters.Type,
+		notifications.Type, public.Type,
 		approvals.Type, audit.Type, keys.Type(credentials),
 	}
 	return append(types, backup.Type(backups, types), restore.Type)

@@ -57,7 +57,7 @@ type Options struct {
 type Result struct {
 	Backup string `json:"backup"`
 	Types  []Size `json:"types"`
-	// DeliveriesHeld is true if webhooks and logout notices wait for ResumeDeliveries.
+	// DeliveriesHeld is true if webhooks, logout notices and notifications wait for ResumeDeliveries.
 	DeliveriesHeld bool `json:"deliveriesHeld"`
 }
 
@@ -108,7 +108,7 @@ func Abort(ctx context.Context, conn grpc.ClientConnInterface) (*pb.RestoreStatu
 	return complete(ctx, api, attempt, &source{Backup: new(backup.Backup)})
 }
 
-// ResumeDeliveries lets a restored cluster call flag webhooks and send logout notices.
+// ResumeDeliveries lets a restored cluster call flag webhooks and send logout notices and notifications.
 func ResumeDeliveries(ctx context.Context, conn grpc.ClientConnInterface) error {
 	_, err := insist(ctx, pb.NewRestoreClient(conn).ResumeDeliveries, &pb.ResumeDeliveriesRequest{})
 	return err

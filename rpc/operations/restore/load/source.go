@@ -27,7 +27,7 @@ type source struct {
 	types    []uint8
 	begin    pb.BeginRestoreRequest
 	sizes    [256]Size
-	delivers bool // it has webhooks or receivers of logout notices
+	delivers bool // it has a setting that makes the cluster call other services
 
 	step        string
 	done, total int64

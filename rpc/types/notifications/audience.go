@@ -1,0 +1,146 @@
+package notifications
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/types/known/structpb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/fsm"
+	machine "github.com/holdfastdb/holdfast/fsm/types/notifications"
+	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
+	"github.com/holdfastdb/holdfast/rpc/security/tenant"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/sender"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/shards"
+)
+
+const (
+	maxListed   = 100_000
+	maxRejected = 100
+	// maxCriteria is the size of the criteria of a segment and of the caller's grants, in bytes.
+	maxCriteria = 32 << 10
+	// maxPagesBytes is the size from which a command gets no further page of users.
+	maxPagesBytes = 64 << 10
+	// sampleSize is the number of users in each shard from which the size of a segment is estimated.
+	sampleSize = 2000
+)
+
+// audience is the recipients of a request: a list of users, or else a segment.
+type audience struct {
+	users    []string // in the order of their slots
+	rejected []*pb.RejectedUser
+	segment  *state.Audience
+}
+
+func listedAudience(field string, ids []string) (*audience, error) {
+	var c check.Fields
+	if c.AtMost(field, len(ids), maxListed, "users"); c.Err != nil {
+		return nil, c.Err
+	}
+	a := &audience{}
+	for i, id := range ids {
+		err := checkName("the user id", id)
+		if err == nil {
+			a.users = append(a.users, id)
+		} else if len(a.rejected) < maxRejected {
+			a.rejected = append(a.rejected, &pb.RejectedUser{Index: uint32(i), Reason: serve.Invalid.Reason, Detail: err.Error()})
+		}
+	}
+	switch {
+	case len(ids) == 0:
+		return nil, serve.Invalidf("%s is required", field)
+	case len(a.users) == 0:
+		return nil, serve.Invalidf("%s has no valid id: %s", field, a.rejected[0].Detail)
+	}
+	slices.SortFunc(a.users, func(x, y string) int {
+		return cmp.Or(cmp.Compare(routing.Slot(x), routing.Slot(y)), strings.Compare(x, y))
+	})
+	a.users = slices.Compact(a.users)
+	return a, nil
+}
+
+func segmentAudience(ctx context.Context, segment *pb.UserSegment) (*audience, error) {
+	hasList, hasCriteria := len(segment.GetUserList()) > 0, len(segment.GetCriteria()) > 0
+	switch filter := segment.GetFilterType(); {
+	case filter != "all_users" && filter != "user_list" && filter != "criteria":
+		return nil, serve.Invalidf("user_segment.filter_type %.64q: use all_users, user_list or criteria", filter)
+	case hasList != (filter == "user_list"), hasCriteria != (filter == "criteria"):
+		// A forgotten field must not send to all users.
+		return nil, serve.Invalidf("user_segment with the filter_type user_list or criteria needs that field, and must have no other")
+	case hasList:
+		return listedAudience("user_segment.user_list", segment.UserList)
+	}
+	var c check.Fields
+	selection := &state.Audience{Owners: tenant.From(ctx, serve.Write, Area).Patterns()}
+	for _, name := range slices.Sorted(maps.Keys(segment.Criteria)) {
+		c.Add(check.Name("the name of a criterion", name, maxLabel))
+		criterion := &state.Criterion{Attribute: name}
+		for _, value := range segment.Criteria[name].GetValues() {
+			if _, isText := value.GetKind().(*structpb.Value_StringValue); !isText {
+				c.Failf("the values of the criterion %.64q must be texts, as those of attributes are", name)
+			}
+			criterion.Values = append(criterion.Values, c.Text("the value of a criterion", value.GetStringValue()))
+		}
+		if len(criterion.Values) == 0 {
+			c.Failf("the criterion %.64q has no values, so no user could match", name)
+		}
+		selection.Criteria = append(selection.Criteria, criterion)
+	}
+	c.AtMost("user_segment.criteria", selection.SizeVT(), maxCriteria, "bytes")
+	return &audience{segment: selection}, c.Err
+}
+
+// storeAudience stores the list of a job, and sets its audience and its estimate.
+func (s *service) storeAudience(ctx context.Context, j *state.Job, a *audience) (err error) {
+	if a.segment != nil {
+		j.Audience = a.segment
+		j.EstimatedUsers, err = s.estimate(ctx, a.segment)
+		return err
+	}
+	if j.EstimatedUsers = uint32(len(a.users)); j.User != "" {
+		return nil
+	}
+	j.Audience = &state.Audience{}
+	command := &state.StorePages{Job: j.Id, Fingerprint: j.Fingerprint}
+	left := len(a.users)
+	for users := range slices.Chunk(a.users, sender.UsersPerPage(j.Plan)) {
+		command.Pages = append(command.Pages, &state.Page{Users: users})
+		j.Audience.Pages++
+		if left -= len(users); left > 0 && command.SizeVT() < maxPagesBytes {
+			continue
+		}
+		if _, err := shards.Do[state.Empty](ctx, s.node, machine.OpStorePages, command); err != nil {
+			// Pages without a job have no effect, so their outcome does not matter to the caller.
+			if serve.KindOf(err) == serve.OutcomeUnknown {
+				return serve.Errorf(serve.Unavailable, "cannot store the list of users: %v", err)
+			}
+			return err
+		}
+		command.First, command.Pages = j.Audience.Pages, nil
+	}
+	return nil
+}
+
+// estimate counts the users of a segment in the first slots of each shard.
+func (s *service) estimate(ctx context.Context, segment *state.Audience) (uint32, error) {
+	total := 0.0
+	query := shards.Call(machine.OpFindUsers, &state.FindUsers{Audience: segment, Limit: sampleSize})
+	err := serve.EachPage(ctx, s.node, query, func(c fsm.Call) fsm.Call { return c }, func(shard uint32, answer []byte) (fsm.Call, bool, error) {
+		var found state.FoundUsers
+		err := found.UnmarshalVT(answer)
+		count := float64(len(found.Users))
+		if slots, _ := serve.SlotsOf(s.node, shard); found.Next != nil {
+			count *= (float64(slots.Last-slots.First) + 1) / (float64(found.Next.Slot) - float64(slots.First) + 1)
+		}
+		total += count
+		return query, false, err
+	})
+	return uint32(total), err
+}

@@ -1,0 +1,115 @@
+package channel
+
+import (
+	"context"
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"encoding/hex"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"net/url"
+	"strconv"
+	"sync"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
+)
+
+// renewAfter is the age at which a token is replaced. Apple refuses new ones within 20 minutes, and old ones after 60.
+const renewAfter = 40 * time.Minute
+
+type apns struct {
+	poster
+	url, topic  string
+	team, keyID string
+	key         *ecdsa.PrivateKey
+
+	mu     sync.Mutex
+	token  string
+	issued time.Time
+}
+
+func openAPNs(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
+	var secret struct {
+		Team  string `json:"team_id"`
+		KeyID string `json:"key_id"`
+		Key   string `json:"private_key"`
+	}
+	if json.Unmarshal([]byte(p.Secret), &secret) != nil || secret.Team == "" || secret.KeyID == "" {
+		return nil, errors.New("secret must be JSON with team_id, key_id and private_key, which is the text of the .p8 file")
+	}
+	key, isEC := parsePrivateKey(secret.Key).(*ecdsa.PrivateKey)
+	if !isEC || key.Curve != elliptic.P256() {
+		return nil, errors.New("private_key in secret must be a P-256 key in PEM, as in the .p8 file")
+	}
+	if p.From == "" {
+		return nil, errors.New("from must be the bundle id of the app, such as com.example.shop")
+	}
+	base, err := baseURL(p.Url, "https://api.push.apple.com")
+	if err != nil {
+		return nil, err
+	}
+	return &apns{poster: poster{webhook.NewHTTP2Client(dial)}, url: base, topic: p.From, team: secret.Team, keyID: secret.KeyID, key: key}, nil
+}
+
+func (t *apns) providerToken() (string, error) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	// Without its monotonic reading, the age includes the time for which the machine was suspended.
+	now := time.Now().Round(0)
+	if t.token != "" && now.Sub(t.issued).Abs() < renewAfter {
+		return t.token, nil
+	}
+	token, err := signJWT(t.key, t.keyID, map[string]any{"iss": t.team, "iat": now.Unix()})
+	t.token, t.issued = token, now
+	return token, err
+}
+
+func apnsPayload(m *Message) []byte {
+	alert := map[string]string{"title": m.Title, "body": m.Body}
+	return marshal(map[string]any{"aps": map[string]any{"alert": alert}, "job_id": m.JobID})
+}
+
+// Fits implements Transport.
+func (*apns) Fits(m *Message) bool { return len(apnsPayload(m)) <= maxPush }
+
+// Send implements Transport.
+func (t *apns) Send(ctx context.Context, m *Message) Result {
+	token, err := t.providerToken()
+	if err != nil {
+		return resultf(Retry, "sign the request: %v", err)
+	}
+	priority := "10"
+	if m.Priority <= 2 {
+		priority = "5" // when it suits the battery
+	}
+	id := m.ID
+	header := http.Header{
+		"Authorization": {"bearer " + token}, "Content-Type": {"application/json"},
+		"Apns-Topic": {t.topic}, "Apns-Push-Type": {"alert"}, "Apns-Priority": {priority}, "Apns-Expiration": {strconv.FormatInt(m.Expires.Unix(), 10)},
+		"Apns-Id": {fmt.Sprintf("%x-%x-%x-%x-%x", id[:4], id[4:6], id[6:8], id[8:10], id[10:])}, "Apns-Collapse-Id": {hex.EncodeToString(id[:])},
+	}
+	return t.post(ctx, m, t.url+"/3/device/"+url.PathEscape(m.Address), header, apnsPayload(m), judgeAPNs)
+}
+
+func judgeAPNs(a webhook.Answer, r *Result) {
+	var answer struct {
+		Reason    string
+		Timestamp int64
+	}
+	_ = json.Unmarshal(a.Body, &answer) // without a reason, the status decides
+	r.explain(answer.Reason)
+	switch r.Outcome = byStatus(a.Status); {
+	case a.Status == http.StatusGone && answer.Timestamp != 0:
+		r.Outcome, r.GoneSince = Gone, time.UnixMilli(answer.Timestamp)
+	case a.Status == http.StatusGone, answer.Reason == "BadDeviceToken":
+		r.Outcome = Gone
+	case answer.Reason == "TooManyRequests": // for this device
+		r.OfAddress = true
+	case answer.Reason == "DeviceTokenNotForTopic", answer.Reason == "TopicDisallowed", answer.Reason == "BadTopic":
+		r.Outcome = Declined
+	}
+}

@@ -1,0 +1,148 @@
+// Package channel speaks the protocols of providers: SMTP, Web Push, FCM, APNs, Twilio and webhooks. It makes single attempts,
+// and says what their outcomes mean.
+package channel
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
+)
+
+// The kinds of providers.
+const (
+	SMTP    = "smtp"
+	WebPush = "webpush"
+	FCM     = "fcm"
+	APNs    = "apns"
+	Twilio  = "twilio"
+	Webhook = "webhook"
+)
+
+// KindFor returns the kind of the providers of a channel, or "" for push and in_app.
+func KindFor(channel string) string {
+	switch channel {
+	case pb.Email:
+		return SMTP
+	case pb.SMS, pb.Voice:
+		return Twilio
+	case pb.Webhook:
+		return Webhook
+	}
+	return ""
+}
+
+// Message is a rendered notification for one address.
+type Message struct {
+	// ID is the same in all attempts, so that receivers can drop repetitions.
+	ID          [16]byte
+	JobID       string
+	UserID      string
+	Channel     string
+	Priority    uint32
+	Expires     time.Time
+	Title, Body string
+	HTML        string
+	Language    string
+	// Address is an e-mail address, a phone number, the token of a device or the endpoint of a subscription.
+	Address string
+	// PublicKey and Auth are the keys of a subscription.
+	PublicKey, Auth []byte
+	// Unsubscribe is the link that opts out, or empty. Callback is the URL for receipts.
+	Unsubscribe, Callback string
+}
+
+// Outcome is how an attempt has ended.
+type Outcome int
+
+// The outcomes.
+const (
+	Sent Outcome = iota + 1
+	// Retry means that the message has not left, and may later.
+	Retry
+	// Unknown means that the provider may have got the message.
+	Unknown
+	// Denied means that the provider refuses the credentials.
+	Denied
+	// Declined means that this provider will not carry the message, but another one may.
+	Declined
+	// Refused means that the message can never be sent.
+	Refused
+	// Gone means that the address no longer exists.
+	Gone
+)
+
+// String returns the label of the outcome in metrics.
+func (o Outcome) String() string {
+	return [...]string{"", "sent", "retry", "unknown", "denied", "declined", "refused", "gone"}[o]
+}
+
+// Result describes an attempt.
+type Result struct {
+	Outcome Outcome
+	// Detail is for people. It has no secrets, but may have the address.
+	Detail string
+	// RetryAfter is how long the provider asks to be left alone, or 0.
+	RetryAfter time.Duration
+	// OfAddress is true if a failure says nothing about the provider's other addresses.
+	OfAddress bool
+	// GoneSince is when the address ceased to exist, if that is known.
+	GoneSince time.Time
+}
+
+const maxDetail = 200
+
+func resultf(o Outcome, format string, args ...any) Result {
+	detail := strings.Join(strings.Fields(fmt.Sprintf(format, args...)), " ")
+	return Result{Outcome: o, Detail: strings.ToValidUTF8(detail[:min(len(detail), maxDetail)], "")}
+}
+
+// expired is the result for a message whose time ran out during its attempt, before it left.
+func expired() Result {
+	return Result{Outcome: Retry, Detail: "it expired before the provider was ready", OfAddress: true}
+}
+
+// Transport sends messages through one provider. It is safe for concurrent use.
+type Transport interface {
+	// Fits reports whether a message is small enough.
+	Fits(m *Message) bool
+	Send(ctx context.Context, m *Message) Result
+	// Close closes idle connections.
+	Close()
+}
+
+// Open checks a provider with its secret, and returns its transport. It does not connect. dial is nil except in tests.
+func Open(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
+	if len(p.Hosts) > 0 && p.Kind != WebPush {
+		return nil, fmt.Errorf("hosts is only for the kind %s", WebPush)
+	}
+	switch p.Kind {
+	case SMTP:
+		return openSMTP(p, dial)
+	case WebPush:
+		return openWebPush(p, dial)
+	case FCM:
+		return openFCM(p, dial)
+	case APNs:
+		return openAPNs(p, dial)
+	case Twilio:
+		return openTwilio(p, dial)
+	case Webhook:
+		return openWebhook(p, dial)
+	}
+	return nil, fmt.Errorf("kind %.64q: use smtp, webpush, fcm, apns, twilio or webhook", p.Kind)
+}
+
+// NewSecret returns a random secret for a kind, or "" if its secrets come from the provider.
+func NewSecret(kind string) string {
+	switch kind {
+	case Webhook:
+		return webhook.NewSecret()
+	case WebPush:
+		return newVAPIDKey()
+	}
+	return ""
+}

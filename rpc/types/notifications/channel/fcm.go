@@ -1,0 +1,172 @@
+package channel
+
+import (
+	"cmp"
+	"context"
+	"crypto/rsa"
+	"crypto/x509"
+	"encoding/hex"
+	"encoding/json"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"net/http"
+	"net/url"
+	"slices"
+	"time"
+
+	"golang.org/x/oauth2"
+	"golang.org/x/oauth2/jwt"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
+)
+
+// maxPush is the size of a payload for FCM and APNs.
+const maxPush = 4096
+
+// tokenTimeout limits a request for an access token, and tokenPause is the time after a failed one before the next.
+const tokenTimeout, tokenPause = 4 * time.Second, time.Second
+
+type fcm struct {
+	poster
+	url     string
+	account jwt.Config
+
+	turn     chan struct{} // held while the following fields are in use
+	token    *oauth2.Token
+	failure  error
+	failedAt time.Time
+}
+
+func openFCM(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
+	var account struct {
+		Project  string `json:"project_id"`
+		Email    string `json:"client_email"`
+		Key      string `json:"private_key"`
+		KeyID    string `json:"private_key_id"`
+		TokenURL string `json:"token_uri"`
+	}
+	if json.Unmarshal([]byte(p.Secret), &account) != nil || account.Project == "" || account.Email == "" {
+		return nil, errors.New("secret must be the JSON of a service account, with project_id, client_email and private_key")
+	}
+	if _, isRSA := parsePrivateKey(account.Key).(*rsa.PrivateKey); !isRSA {
+		return nil, errors.New("private_key in secret must be an RSA key in PEM")
+	}
+	if p.From != "" {
+		return nil, errors.New("fcm has no from")
+	}
+	account.TokenURL = cmp.Or(account.TokenURL, "https://oauth2.googleapis.com/token")
+	if err := webhook.CheckURL(account.TokenURL); err != nil {
+		return nil, fmt.Errorf("token_uri in secret: %w", err)
+	}
+	base, err := baseURL(p.Url, "https://fcm.googleapis.com")
+	if err != nil {
+		return nil, err
+	}
+	return &fcm{
+		poster: poster{webhook.NewClient(dial)}, url: base + "/v1/projects/" + url.PathEscape(account.Project) + "/messages:send", turn: make(chan struct{}, 1),
+		account: jwt.Config{
+			Email: account.Email, PrivateKey: []byte(account.Key), PrivateKeyID: account.KeyID, TokenURL: account.TokenURL,
+			Scopes: []string{"https://www.googleapis.com/auth/firebase.messaging"},
+		},
+	}, nil
+}
+
+// parsePrivateKey returns the key in a PEM text, or nil.
+func parsePrivateKey(text string) any {
+	block, _ := pem.Decode([]byte(text))
+	if block == nil {
+		return nil
+	}
+	if key, err := x509.ParsePKCS8PrivateKey(block.Bytes); err == nil {
+		return key
+	}
+	if key, err := x509.ParsePKCS1PrivateKey(block.Bytes); err == nil {
+		return key
+	}
+	if key, err := x509.ParseECPrivateKey(block.Bytes); err == nil {
+		return key
+	}
+	return nil
+}
+
+// accessToken returns a valid token other than the one that was refused. Callers share one request, and its error.
+func (t *fcm) accessToken(ctx context.Context, refused string) (string, error) {
+	t.turn <- struct{}{}
+	defer func() { <-t.turn }()
+	if t.token.Valid() && t.token.AccessToken != refused {
+		return t.token.AccessToken, nil
+	}
+	if t.failure != nil && time.Since(t.failedAt) < tokenPause {
+		return "", t.failure
+	}
+	ctx = context.WithValue(ctx, oauth2.HTTPClient, &http.Client{Transport: t.client, Timeout: tokenTimeout})
+	if t.token, t.failure = t.account.TokenSource(ctx).Token(); t.failure != nil {
+		t.failedAt = time.Now()
+		return "", t.failure
+	}
+	return t.token.AccessToken, nil
+}
+
+// Fits implements Transport.
+func (*fcm) Fits(m *Message) bool { return len(webPushPayload(m)) <= maxPush }
+
+// Send implements Transport.
+func (t *fcm) Send(ctx context.Context, m *Message) Result {
+	r, token := t.send(ctx, m, "")
+	if r.Outcome == Denied && token != "" { // the token may have been revoked before its time
+		r, _ = t.send(ctx, m, token)
+	}
+	return r
+}
+
+func (t *fcm) send(ctx context.Context, m *Message, refused string) (_ Result, token string) {
+	token, err := t.accessToken(ctx, refused)
+	if answer, ok := errors.AsType[*oauth2.RetrieveError](err); ok && byStatus(answer.Response.StatusCode) != Retry {
+		return resultf(Denied, "no access token for the service account: status %d", answer.Response.StatusCode), ""
+	}
+	if err != nil {
+		return resultf(Retry, "cannot get an access token: %v", err), ""
+	}
+	id, priority := hex.EncodeToString(m.ID[:]), "NORMAL"
+	if m.Priority >= 4 {
+		priority = "HIGH"
+	}
+	type object = map[string]any
+	body := marshal(object{"message": object{
+		"token": m.Address, "notification": object{"title": m.Title, "body": m.Body}, "data": object{"job_id": m.JobID},
+		// With the tag and the collapse id, a device shows a repeated message only once.
+		"android": object{"priority": priority, "ttl": fmt.Sprint(secondsLeft(m), "s"), "notification": object{"tag": id}},
+		"apns":    object{"headers": object{"apns-collapse-id": id, "apns-expiration": fmt.Sprint(m.Expires.Unix())}},
+	}})
+	header := http.Header{"Authorization": {"Bearer " + token}, "Content-Type": {"application/json"}}
+	return t.post(ctx, m, t.url, header, body, judgeFCM), token
+}
+
+func judgeFCM(a webhook.Answer, r *Result) {
+	var answer struct {
+		Error struct {
+			Message string
+			Details []struct {
+				ErrorCode       string
+				FieldViolations []struct{ Field string }
+			}
+		}
+	}
+	_ = json.Unmarshal(a.Body, &answer) // without details, the status decides
+	r.explain(answer.Error.Message)
+	if r.Outcome = byStatus(a.Status); a.Status == http.StatusNotFound {
+		r.Outcome = Declined // the project or the URL is wrong
+	}
+	for _, d := range answer.Error.Details {
+		badToken := slices.ContainsFunc(d.FieldViolations, func(v struct{ Field string }) bool { return v.Field == "message.token" })
+		switch {
+		case d.ErrorCode == "UNREGISTERED", d.ErrorCode == "SENDER_ID_MISMATCH", badToken && a.Status == http.StatusBadRequest:
+			r.Outcome = Gone
+			return
+		case d.ErrorCode == "THIRD_PARTY_AUTH_ERROR": // FCM's own key for Apple is wrong, which does not affect Android
+			r.Outcome, r.OfAddress = Retry, true
+		}
+	}
+}

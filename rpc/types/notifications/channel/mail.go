@@ -1,0 +1,79 @@
+package channel
+
+import (
+	"bytes"
+	"encoding/base64"
+	"encoding/hex"
+	"errors"
+	netmail "net/mail"
+	"strings"
+	"unicode/utf8"
+
+	"github.com/wneessen/go-mail"
+	"golang.org/x/net/idna"
+)
+
+// maxAddress is the length of a path in SMTP without its brackets (RFC 5321, section 4.5.3.1.3).
+const maxAddress = 254
+
+// MailAddress checks an address such as ann@example.com, and returns it with its domain in ASCII.
+func MailAddress(address string) (string, error) {
+	parsed, err := netmail.ParseAddress(address)
+	if err != nil || parsed.Address != address {
+		return "", errors.New("use a plain address such as ann@example.com")
+	}
+	at := strings.LastIndexByte(address, '@')
+	domain, err := idna.Lookup.ToASCII(address[at+1:])
+	if err != nil || at+1+len(domain) > maxAddress {
+		return "", errors.New("its domain is not valid, or it is too long")
+	}
+	return address[:at+1] + domain, nil
+}
+
+// compose returns a mail with its header. The addresses have passed MailAddress.
+func compose(from *netmail.Address, to string, m *Message) ([]byte, error) {
+	msg := mail.NewMsg(mail.WithNoDefaultUserAgent())
+	if err := errors.Join(msg.From(from.String()), msg.To(to)); err != nil {
+		return nil, err
+	}
+	// The id does not have the sender's domain, because a repetition through another provider needs the same one.
+	msg.SetMessageIDWithValue(hex.EncodeToString(m.ID[:]) + "@holdfast.invalid")
+	msg.SetGenHeaderPreformatted(mail.HeaderSubject, encodeSubject(m.Title))
+	msg.SetGenHeader("Auto-Submitted", "auto-generated") // so that absence notes are not sent in reply (RFC 3834)
+	if m.Unsubscribe != "" {
+		msg.SetGenHeaderPreformatted(mail.HeaderListUnsubscribe, "<"+m.Unsubscribe+">")
+		msg.SetGenHeaderPreformatted(mail.HeaderListUnsubscribePost, "List-Unsubscribe=One-Click")
+	}
+	switch {
+	case m.HTML == "":
+		msg.SetBodyString(mail.TypeTextPlain, m.Body)
+	case m.Body == "":
+		msg.SetBodyString(mail.TypeTextHTML, m.HTML)
+	default:
+		msg.SetBodyString(mail.TypeTextPlain, m.Body)
+		msg.AddAlternativeString(mail.TypeTextHTML, m.HTML)
+	}
+	var text bytes.Buffer
+	_, err := msg.WriteTo(&text)
+	return text.Bytes(), err
+}
+
+// encodeSubject returns a subject that every reader decodes to the title. The library would leave a long word too long for a
+// line, and a title that looks like an encoded word as it is.
+func encodeSubject(title string) string {
+	const maxPlain, wordBytes = 900, 39 // an encoded word then fits behind "Subject: " (RFC 2047, section 2)
+	isPlain := !strings.ContainsFunc(title, func(r rune) bool { return r > '~' }) && !strings.Contains(title, "=?")
+	if isPlain && len(title) <= maxPlain {
+		return title
+	}
+	var words []string
+	for title != "" {
+		end := min(len(title), wordBytes)
+		for end < len(title) && !utf8.RuneStart(title[end]) {
+			end--
+		}
+		words = append(words, "=?UTF-8?B?"+base64.StdEncoding.EncodeToString([]byte(title[:end]))+"?=")
+		title = title[end:]
+	}
+	return strings.Join(words, "\r\n ")
+}

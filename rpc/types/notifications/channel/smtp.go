@@ -1,0 +1,320 @@
+package channel
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"errors"
+	"net"
+	netmail "net/mail"
+	"net/textproto"
+	"net/url"
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+	"unicode/utf8"
+
+	"github.com/wneessen/go-mail/smtp"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
+)
+
+const (
+	// commandTimeout is short: before the final dot, it is safe to give up and to try another relay.
+	commandTimeout = 15 * time.Second
+	// dotTimeout is long, because giving up then sends the mail twice (RFC 5321, section 4.5.3.2.6).
+	dotTimeout = 10 * time.Minute
+	// idleTimeout is how long a connection waits for another mail.
+	idleTimeout = 5 * time.Second
+	// maxReplies is the number of bytes that a relay may send for one mail.
+	maxReplies = 64 << 10
+)
+
+// The values of the parameter tls.
+const tlsOff, tlsStart, tlsImplicit = "off", "starttls", "implicit"
+
+type relay struct {
+	dial           webhook.Dialer
+	host, address  string
+	tls            string
+	user, password string
+	from           *netmail.Address
+
+	mu     sync.Mutex
+	idle   []*session
+	closed bool
+}
+
+// session is a connection that is ready for a mail.
+type session struct {
+	conn   *limitedConn
+	client *smtp.Client
+	expiry *time.Timer // while it is idle
+}
+
+// limitedConn fails once it has read too much. Otherwise an endless reply would use up the node's memory.
+type limitedConn struct {
+	net.Conn
+	left int
+}
+
+func (c *limitedConn) Read(b []byte) (int, error) {
+	if c.left <= 0 {
+		return 0, errors.New("the reply is too long")
+	}
+	n, err := c.Conn.Read(b)
+	c.left -= n
+	return n, err
+}
+
+func openSMTP(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
+	u, err := url.Parse(p.Url)
+	if err != nil || (u.Scheme != "smtp" && u.Scheme != "smtps") || u.Hostname() == "" || strings.Trim(u.Path, "/") != "" {
+		return nil, errors.New("url must have the form smtp://USER@HOST:587 or smtps://USER@HOST:465")
+	}
+	if _, has := u.User.Password(); has {
+		return nil, errors.New("url must not have a password: put it into secret")
+	}
+	t := &relay{dial: dial, host: u.Hostname(), tls: tlsStart, user: u.User.Username(), password: p.Secret}
+	if dial == nil {
+		t.dial = new(net.Dialer).DialContext
+	}
+	port := "587"
+	if u.Scheme == "smtps" {
+		t.tls, port = tlsImplicit, "465"
+	}
+	t.address = net.JoinHostPort(t.host, cmp.Or(u.Port(), port))
+	switch {
+	case u.RawQuery == "tls=off" && u.Scheme == "smtp":
+		t.tls = tlsOff
+	case u.RawQuery != "":
+		return nil, errors.New("the only parameter of url is tls=off, for smtp://")
+	}
+	if (t.user == "") != (t.password == "") {
+		return nil, errors.New("a user in url and a password in secret need each other")
+	}
+	if t.from, err = netmail.ParseAddress(p.From); err == nil {
+		t.from.Address, err = MailAddress(t.from.Address)
+	}
+	if err != nil {
+		return nil, errors.New(`from must be an address such as "Shop <shop@example.com>"`)
+	}
+	return t, nil
+}
+
+// Fits implements Transport.
+func (*relay) Fits(*Message) bool { return true }
+
+// Send implements Transport.
+func (t *relay) Send(ctx context.Context, m *Message) Result {
+	to, err := MailAddress(m.Address)
+	if err != nil {
+		return resultf(Refused, "the address: %v", err)
+	}
+	text, err := compose(t.from, to, m)
+	if err != nil {
+		return resultf(Refused, "compose the mail: %v", err)
+	}
+	if s := t.takeIdle(); s != nil {
+		if r, stale := t.transfer(ctx, s, to, text, m.Expires); !stale {
+			return r
+		}
+	}
+	s, failure := t.connect(ctx)
+	if s == nil {
+		return failure
+	}
+	r, _ := t.transfer(ctx, s, to, text, m.Expires)
+	return r
+}
+
+// connect returns a new session, or nil and the reason.
+func (t *relay) connect(ctx context.Context) (*session, Result) {
+	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
+	defer cancel()
+	raw, err := t.dial(ctx, "tcp", t.address)
+	if err != nil {
+		return nil, resultf(Retry, "cannot connect: %v", err)
+	}
+	defer context.AfterFunc(ctx, func() { _ = raw.Close() })()
+	s := &session{conn: &limitedConn{raw, maxReplies}}
+	if err := t.greet(s); err != nil {
+		_ = raw.Close()
+		return nil, resultf(Retry, "cannot begin a session: %v", err)
+	}
+	if err := t.logIn(s.client); err != nil {
+		_ = raw.Close()
+		if code, _ := replyOf(err); code >= 500 {
+			return nil, resultf(Denied, "cannot log in: %v", err)
+		}
+		return nil, resultf(Retry, "cannot log in: %v", err)
+	}
+	return s, Result{}
+}
+
+func (t *relay) greet(s *session) (err error) {
+	config := &tls.Config{ServerName: t.host, MinVersion: tls.VersionTLS12}
+	var conn net.Conn = s.conn
+	if t.tls == tlsImplicit {
+		conn = tls.Client(conn, config)
+	}
+	if s.client, err = smtp.NewClient(conn, t.host); err != nil {
+		return err
+	}
+	if err := s.client.Hello(t.from.Address[strings.LastIndexByte(t.from.Address, '@')+1:]); err != nil || t.tls != tlsStart {
+		return err
+	}
+	if offered, _ := s.client.Extension("STARTTLS"); !offered {
+		return errors.New("the relay does not offer STARTTLS: add ?tls=off to its url if the network is safe")
+	}
+	return s.client.StartTLS(config)
+}
+
+func (t *relay) logIn(client *smtp.Client) error {
+	if t.user == "" {
+		return nil
+	}
+	_, offered := client.Extension("AUTH")
+	mechanisms, unencrypted := strings.Fields(strings.ToUpper(offered)), t.tls == tlsOff
+	if slices.Contains(mechanisms, "LOGIN") && !slices.Contains(mechanisms, "PLAIN") {
+		return client.Auth(smtp.LoginAuth(t.user, t.password, t.host, unencrypted))
+	}
+	return client.Auth(smtp.PlainAuth("", t.user, t.password, t.host, unencrypted))
+}
+
+// transfer sends a mail, and keeps or closes the session. stale means that the session was no longer usable.
+func (t *relay) transfer(ctx context.Context, s *session, to string, text []byte, expires time.Time) (r Result, stale bool) {
+	stop := context.AfterFunc(ctx, func() { _ = s.conn.Close() })
+	defer func() {
+		if stop() && r.Outcome == Sent {
+			t.keepIdle(s)
+		} else {
+			_ = s.conn.Close()
+		}
+	}()
+	s.conn.left = maxReplies
+	_ = s.conn.SetDeadline(time.Now().Add(commandTimeout)) // an error shows in the next command
+	isASCII := !strings.ContainsFunc(t.from.Address+to, func(r rune) bool { return r >= utf8.RuneSelf })
+	if offered, _ := s.client.Extension("SMTPUTF8"); !offered && !isASCII {
+		return resultf(Declined, "the address needs SMTPUTF8, which the relay does not offer"), false
+	}
+	s.client.SkipSMTPUTF8(isASCII) // or the relay could not pass the mail on to a server without it
+	if err := s.client.Mail("<" + t.from.Address + ">"); err != nil {
+		code, _ := replyOf(err)
+		return failure("MAIL FROM", err, Declined), code < 500
+	}
+	if err := s.client.Rcpt("<" + to + ">"); err != nil {
+		return recipientFailure(err), false
+	}
+	w, err := s.client.Data()
+	if err != nil {
+		return failure("DATA", err, Refused), false
+	}
+	_ = s.conn.SetDeadline(time.Now().Add(commandTimeout))
+	if _, err := w.Write(text); err != nil {
+		return failure("DATA", err, Refused), false
+	}
+	if !time.Now().Before(expires) { // closing the connection before the dot discards the mail
+		return expired(), false
+	}
+	_ = s.conn.SetDeadline(time.Now().Add(dotTimeout))
+	if err := w.Close(); err != nil {
+		if code, _ := replyOf(err); code < 400 {
+			return resultf(Unknown, "no answer to the end of the mail: %v", err), false
+		}
+		return failure("end of the mail", err, Refused), false
+	}
+	return Result{Outcome: Sent}, false
+}
+
+// replyOf returns the reply in an error, or 0 if the relay has not answered.
+func replyOf(err error) (code int, text string) {
+	if reply, ok := errors.AsType[*textproto.Error](err); ok {
+		return reply.Code, reply.Msg
+	}
+	return 0, ""
+}
+
+// failure returns the result for a command that has failed. permanent is the outcome for a reply of 5yz.
+func failure(command string, err error, permanent Outcome) Result {
+	const needsLogin = 530
+	switch code, text := replyOf(err); {
+	case code == 0:
+		return resultf(Retry, "%s: %v", command, err)
+	case code == needsLogin:
+		return resultf(Denied, "%s: %d %s", command, code, text)
+	case code >= 500 && aboutRelay.MatchString(text):
+		return resultf(Declined, "%s: %d %s", command, code, text)
+	case code >= 500:
+		return resultf(permanent, "%s: %d %s", command, code, text)
+	default:
+		r := resultf(Retry, "%s: %d %s", command, code, text)
+		r.OfAddress = strings.HasPrefix(text, "4.2.") // about the mailbox (RFC 3463)
+		return r
+	}
+}
+
+// aboutRelay matches the refusals that come from the rules or the limits of a relay, so that another one may accept the mail.
+var aboutRelay = regexp.MustCompile(`(?i)^5\.7\.|^5\.4\.5\b|\b(sender|relay(ing)?|not verified|quota|limit)\b`)
+
+// noMailbox matches the enhanced status codes for an address that does not exist (RFC 3463, RFC 7505).
+var noMailbox = regexp.MustCompile(`^5\.1\.(1|6|10)\b`)
+
+// aboutSender matches the reply with which Postfix refuses a sender. It comes only after RCPT TO.
+var aboutSender = regexp.MustCompile(`(?i)\bsender (address|verify)\b`)
+
+func recipientFailure(err error) Result {
+	const shuttingDown = 421
+	r := failure("RCPT TO", err, Refused)
+	switch code, text := replyOf(err); {
+	case r.Outcome == Retry:
+		r.OfAddress = code != 0 && code != shuttingDown
+	case code >= 500 && noMailbox.MatchString(text) && !aboutSender.MatchString(text):
+		r.Outcome = Gone
+	}
+	return r
+}
+
+func (t *relay) takeIdle() *session {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for len(t.idle) > 0 {
+		s := t.idle[len(t.idle)-1]
+		t.idle = t.idle[:len(t.idle)-1]
+		if s.expiry.Stop() {
+			return s
+		}
+	}
+	return nil
+}
+
+func (t *relay) keepIdle(s *session) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.closed {
+		_ = s.conn.Close()
+		return
+	}
+	t.idle = append(t.idle, s)
+	s.expiry = time.AfterFunc(idleTimeout, func() {
+		t.mu.Lock()
+		t.idle = slices.DeleteFunc(t.idle, func(other *session) bool { return other == s })
+		t.mu.Unlock()
+		_ = s.conn.SetDeadline(time.Now().Add(time.Second))
+		_ = s.client.Quit() // only polite
+		_ = s.conn.Close()
+	})
+}
+
+// Close implements Transport.
+func (t *relay) Close() {
+	t.mu.Lock()
+	t.closed = true
+	t.mu.Unlock()
+	for s := t.takeIdle(); s != nil; s = t.takeIdle() {
+		_ = s.conn.Close()
+	}
+}

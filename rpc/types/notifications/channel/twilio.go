@@ -1,0 +1,125 @@
+package channel
+
+import (
+	"cmp"
+	"context"
+	"crypto/hmac"
+	"crypto/sha1"
+	"encoding/base64"
+	"encoding/json"
+	"encoding/xml"
+	"errors"
+	"maps"
+	"net/http"
+	"net/url"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"unicode/utf16"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
+)
+
+// The sizes of a text message and of the TwiML of a call, in UTF-16 code units.
+const maxSMS, maxTwiML = 1600, 4000
+
+// maxValidity is the longest time for which Twilio queues a message, in seconds.
+const maxValidity = 36_000
+
+type twilio struct {
+	poster
+	url, from, authorization string
+}
+
+var twilioSecret = regexp.MustCompile(`^(\w+):(\S+)$`)
+
+func openTwilio(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
+	parts := twilioSecret.FindStringSubmatch(p.Secret)
+	if parts == nil {
+		return nil, errors.New("secret must be the account SID and the auth token, as in AC123:456")
+	}
+	if p.From == "" {
+		return nil, errors.New("from must be the number that sends, such as +15005550006")
+	}
+	base, err := baseURL(p.Url, "https://api.twilio.com")
+	if err != nil {
+		return nil, err
+	}
+	authorization := "Basic " + base64.StdEncoding.EncodeToString([]byte(p.Secret))
+	return &twilio{poster{webhook.NewClient(dial)}, base + "/2010-04-01/Accounts/" + parts[1], p.From, authorization}, nil
+}
+
+// textOf returns what a message says or shows on a phone.
+func textOf(m *Message) string {
+	text := cmp.Or(m.Body, m.Title)
+	if m.Channel != pb.Voice {
+		return text
+	}
+	var twiML strings.Builder
+	twiML.WriteString("<Response><Say")
+	if strings.Contains(m.Language, "-") { // Twilio's voices need a region
+		twiML.WriteString(` language="` + m.Language + `"`)
+	}
+	twiML.WriteString(">")
+	_ = xml.EscapeText(&twiML, []byte(text)) // a Builder never fails
+	twiML.WriteString("</Say></Response>")
+	return twiML.String()
+}
+
+// Fits implements Transport.
+func (*twilio) Fits(m *Message) bool {
+	size := len(utf16.Encode([]rune(textOf(m))))
+	return size <= maxSMS || (m.Channel == pb.Voice && size <= maxTwiML)
+}
+
+// Send implements Transport.
+func (t *twilio) Send(ctx context.Context, m *Message) Result {
+	form := url.Values{"From": {t.from}, "To": {m.Address}, "StatusCallback": {m.Callback}}
+	resource := "/Messages.json"
+	if m.Channel == pb.Voice {
+		resource = "/Calls.json"
+		form.Set("Twiml", textOf(m))
+	} else {
+		form.Set("Body", textOf(m))
+		form.Set("ValidityPeriod", strconv.FormatInt(min(max(secondsLeft(m), 1), maxValidity), 10))
+	}
+	header := http.Header{"Authorization": {t.authorization}, "Content-Type": {"application/x-www-form-urlencoded"}}
+	return t.post(ctx, m, t.url+resource, header, []byte(form.Encode()), judgeTwilio)
+}
+
+func judgeTwilio(a webhook.Answer, r *Result) {
+	var answer struct {
+		Code    int
+		Message string
+	}
+	_ = json.Unmarshal(a.Body, &answer) // without a code, the status decides
+	if answer.Code != 0 {
+		r.explain(strconv.Itoa(answer.Code) + " " + answer.Message)
+	}
+	switch r.Outcome = byStatus(a.Status); {
+	case a.Status >= http.StatusInternalServerError: // Twilio has no idempotency key, and may have sent it
+		r.Outcome = Unknown
+	case IsGoneCode(strconv.Itoa(answer.Code)):
+		r.Outcome = Gone
+	case r.Outcome == Refused: // most other errors are about the account or its number
+		r.Outcome = Declined
+	}
+}
+
+// IsGoneCode reports whether an error code of Twilio means that a number is unsubscribed, invalid or not mobile.
+func IsGoneCode(code string) bool { return code == "21610" || code == "21211" || code == "21614" }
+
+// SignedByTwilio reports whether a callback has the signature of a provider. target is the URL that the provider was given.
+func SignedByTwilio(secret, target string, form url.Values, signature string) bool {
+	_, token, _ := strings.Cut(secret, ":")
+	mac := hmac.New(sha1.New, []byte(token))
+	mac.Write([]byte(target))
+	for _, name := range slices.Sorted(maps.Keys(form)) {
+		for _, value := range slices.Sorted(slices.Values(form[name])) {
+			mac.Write([]byte(name + value))
+		}
+	}
+	return token != "" && hmac.Equal([]byte(signature), []byte(base64.StdEncoding.EncodeToString(mac.Sum(nil))))
+}

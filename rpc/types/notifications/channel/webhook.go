@@ -1,0 +1,52 @@
+package channel
+
+import (
+	"context"
+	"encoding/hex"
+	"errors"
+	"net/http"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
+)
+
+type webhookTransport struct {
+	poster
+	url string
+	key []byte
+}
+
+func openWebhook(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
+	if p.From != "" {
+		return nil, errors.New("a webhook has no from")
+	}
+	if err := webhook.CheckURL(p.Url); err != nil {
+		return nil, err
+	}
+	key, err := webhook.ParseSecret(p.Secret)
+	if err != nil {
+		return nil, err
+	}
+	return &webhookTransport{poster{webhook.NewClient(dial)}, p.Url, key}, nil
+}
+
+// Fits implements Transport.
+func (*webhookTransport) Fits(*Message) bool { return true }
+
+// Send implements Transport.
+func (t *webhookTransport) Send(ctx context.Context, m *Message) Result {
+	body := marshal(struct {
+		JobID  string `json:"job_id"`
+		UserID string `json:"user_id"`
+		Title  string `json:"title"`
+		Body   string `json:"body"`
+	}{m.JobID, m.UserID, m.Title, m.Body})
+	header := webhook.Signed(t.key, "msg_"+hex.EncodeToString(m.ID[:]), body)
+	return t.post(ctx, m, t.url, header, body, func(a webhook.Answer, r *Result) {
+		r.Outcome = byStatus(a.Status)
+		// The URL may be wrong, or the receiver may refuse only this user. Neither is a reason to hold back all others.
+		if a.Status < http.StatusBadRequest || a.Status == http.StatusForbidden || a.Status == http.StatusNotFound {
+			r.Outcome = Declined
+		}
+	})
+}

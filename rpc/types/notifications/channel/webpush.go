@@ -1,0 +1,205 @@
+package channel
+
+import (
+	"cmp"
+	"context"
+	"crypto/aes"
+	"crypto/cipher"
+	"crypto/ecdh"
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/hkdf"
+	"crypto/rand"
+	"crypto/sha256"
+	"encoding/base64"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"net/http"
+	"net/netip"
+	"net/url"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/go-jose/go-jose/v4"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
+)
+
+// maxWebPush is the size of a payload that all push services must accept (RFC 8291, section 4).
+const maxWebPush = 3993
+
+// usualHosts are the push services of Google, Mozilla, Apple and Microsoft.
+var usualHosts = []string{"fcm.googleapis.com", "updates.push.services.mozilla.com", "*.push.apple.com", "*.notify.windows.com"}
+
+type webPush struct {
+	poster
+	provider  *pb.Provider
+	key       *ecdsa.PrivateKey
+	publicKey string
+}
+
+func newVAPIDKey() string {
+	key, _ := ecdh.P256().GenerateKey(rand.Reader) // the reader never fails
+	return base64.RawURLEncoding.EncodeToString(key.Bytes())
+}
+
+// DecodeKey decodes a key of Web Push. Libraries differ in their alphabet and padding.
+func DecodeKey(text string) ([]byte, error) {
+	return base64.RawURLEncoding.DecodeString(strings.NewReplacer("+", "-", "/", "_", "=", "").Replace(text))
+}
+
+func parseVAPIDKey(secret string) (key *ecdsa.PrivateKey, public string, _ error) {
+	raw, err := DecodeKey(secret)
+	if err == nil {
+		key, err = ecdsa.ParseRawPrivateKey(elliptic.P256(), raw)
+	}
+	if err != nil {
+		return nil, "", errors.New("secret must be a private VAPID key: 32 bytes in base64url; leave it out to get a new one")
+	}
+	point, err := key.PublicKey.Bytes()
+	return key, base64.RawURLEncoding.EncodeToString(point), err
+}
+
+// PublicKey returns the key that browsers need to subscribe to a valid provider, or "" if it has another kind.
+func PublicKey(p *pb.Provider) string {
+	if p.Kind != WebPush {
+		return ""
+	}
+	_, public, _ := parseVAPIDKey(p.Secret)
+	return public
+}
+
+func openWebPush(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
+	if p.Url != "" {
+		return nil, errors.New("webpush has no url: browsers choose their endpoints, which hosts limits")
+	}
+	if !strings.HasPrefix(p.From, "mailto:") && !strings.HasPrefix(p.From, "https://") {
+		return nil, errors.New("from must be a contact for the push services, such as mailto:ops@example.com")
+	}
+	for _, host := range p.Hosts {
+		name := strings.TrimPrefix(host, "*.")
+		if u, err := url.Parse("https://" + name); err != nil || u.Host != name || u.Hostname() == "" || strings.Contains(name, "*") {
+			return nil, fmt.Errorf("hosts has %.64q: use a name such as push.example.com or *.example.com, with an optional port", host)
+		}
+	}
+	key, public, err := parseVAPIDKey(p.Secret)
+	if err != nil {
+		return nil, err
+	}
+	return &webPush{poster{webhook.NewClient(dial)}, p, key, public}, nil
+}
+
+// AllowsEndpoint reports whether a provider may post to the endpoint of a subscription. Browsers choose endpoints, so
+// otherwise anyone could make a node call any address. A host without a port allows HTTPS on its usual port. An endpoint on
+// the node's own machine may also use HTTP, and any port if its host has none.
+func AllowsEndpoint(p *pb.Provider, endpoint string) bool {
+	u, err := url.Parse(endpoint)
+	// The zone of an IPv6 address can end like an allowed name.
+	if err != nil || u.User != nil || strings.Contains(u.Host, "%") {
+		return false
+	}
+	name := strings.ToLower(u.Hostname())
+	address, _ := netip.ParseAddr(name)
+	isLocal := name == "localhost" || address.IsLoopback()
+	if u.Scheme != "https" && (u.Scheme != "http" || !isLocal) {
+		return false
+	}
+	hosts := p.GetHosts()
+	if len(hosts) == 0 {
+		hosts = usualHosts
+	}
+	return slices.ContainsFunc(hosts, func(host string) bool {
+		allowed := url.URL{Host: strings.ToLower(host)}
+		suffix, isWild := strings.CutPrefix(allowed.Hostname(), "*")
+		sameName := name == allowed.Hostname() || (isWild && !address.IsValid() && strings.HasSuffix(name, suffix))
+		samePort := cmp.Or(u.Port(), "443") == cmp.Or(allowed.Port(), "443") || (isLocal && allowed.Port() == "")
+		return sameName && samePort
+	})
+}
+
+func webPushPayload(m *Message) []byte {
+	return marshal(map[string]string{"job_id": m.JobID, "title": m.Title, "body": m.Body})
+}
+
+// Fits implements Transport.
+func (*webPush) Fits(m *Message) bool { return len(webPushPayload(m)) <= maxWebPush }
+
+// Send implements Transport.
+func (t *webPush) Send(ctx context.Context, m *Message) Result {
+	if !AllowsEndpoint(t.provider, m.Address) {
+		return resultf(Refused, "the endpoint is not at one of the provider's hosts")
+	}
+	endpoint, _ := url.Parse(m.Address)
+	origin := endpoint.Scheme + "://" + strings.TrimSuffix(endpoint.Host, ":443")
+	token, err := signJWT(t.key, "", map[string]any{"aud": origin, "exp": time.Now().Add(12 * time.Hour).Unix(), "sub": t.provider.From})
+	if err != nil {
+		return resultf(Retry, "sign the request: %v", err)
+	}
+	own, _ := ecdh.P256().GenerateKey(rand.Reader) // the reader never fails
+	var salt [16]byte
+	_, _ = rand.Read(salt[:])
+	body, err := encrypt(webPushPayload(m), m.PublicKey, m.Auth, own, salt[:])
+	if err != nil {
+		return resultf(Refused, "encrypt for the subscription: %v", err)
+	}
+	header := http.Header{
+		"Authorization": {"vapid t=" + token + ", k=" + t.publicKey}, "Content-Encoding": {"aes128gcm"}, "Content-Type": {"application/octet-stream"},
+		"Ttl": {strconv.FormatInt(secondsLeft(m), 10)}, "Topic": {base64.RawURLEncoding.EncodeToString(m.ID[:])},
+		"Urgency": {[...]string{"very-low", "low", "normal", "high", "high"}[m.Priority-1]},
+	}
+	r := t.post(ctx, m, m.Address, header, body, func(a webhook.Answer, r *Result) {
+		switch r.Outcome = byStatus(a.Status); {
+		case a.Status == http.StatusNotFound, a.Status == http.StatusGone:
+			r.Outcome = Gone
+		case r.Outcome == Denied: // the browser has subscribed with another key
+			r.Outcome = Refused
+		}
+	})
+	r.OfAddress = true // other subscriptions have other push services
+	return r
+}
+
+// encrypt returns a message with one record, as RFC 8291 specifies.
+func encrypt(payload, receiverKey, auth []byte, own *ecdh.PrivateKey, salt []byte) ([]byte, error) {
+	const recordSize, lastRecord = 4096, 2
+	receiver, err := ecdh.P256().NewPublicKey(receiverKey)
+	if err != nil {
+		return nil, err
+	}
+	shared, err := own.ECDH(receiver)
+	if err != nil {
+		return nil, err
+	}
+	ownKey := own.PublicKey().Bytes()
+	material, materialErr := hkdf.Key(sha256.New, shared, auth, "WebPush: info\x00"+string(receiverKey)+string(ownKey), 32)
+	key, keyErr := hkdf.Key(sha256.New, material, salt, "Content-Encoding: aes128gcm\x00", 16)
+	nonce, nonceErr := hkdf.Key(sha256.New, material, salt, "Content-Encoding: nonce\x00", 12)
+	block, err := aes.NewCipher(key)
+	if err := errors.Join(materialErr, keyErr, nonceErr, err); err != nil {
+		return nil, err
+	}
+	gcm, err := cipher.NewGCM(block)
+	if err != nil {
+		return nil, err
+	}
+	header := slices.Concat(salt, binary.BigEndian.AppendUint32(nil, recordSize), []byte{byte(len(ownKey))}, ownKey)
+	return gcm.Seal(header, nonce, slices.Concat(payload, []byte{lastRecord}), nil), nil
+}
+
+// signJWT signs claims with ES256. keyID may be empty.
+func signJWT(key *ecdsa.PrivateKey, keyID string, claims map[string]any) (string, error) {
+	signingKey := jose.SigningKey{Algorithm: jose.ES256, Key: jose.JSONWebKey{Key: key, KeyID: keyID}}
+	signer, err := jose.NewSigner(signingKey, new(jose.SignerOptions).WithType("JWT"))
+	if err != nil {
+		return "", err
+	}
+	signed, err := signer.Sign(marshal(claims))
+	if err != nil {
+		return "", err
+	}
+	return signed.CompactSerialize()
+}

@@ -1,0 +1,145 @@
+package notifications
+
+import (
+	"cmp"
+	"context"
+	"crypto/ecdh"
+	"encoding/hex"
+	"strings"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/fsm"
+	machine "github.com/holdfastdb/holdfast/fsm/types/notifications"
+	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/channel"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/provider"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/shards"
+)
+
+const (
+	maxDeviceAddress = 2048
+	// maxClaims is how often a registration tries to take an address from its owner. Each try has two commands.
+	maxClaims = 5
+)
+
+func (s *service) putDevice(ctx context.Context, q *pb.PushDevice) (*pb.Accepted, error) {
+	device, err := deviceOf(q)
+	if err == nil {
+		err = s.checkProviderOf(ctx, device)
+	}
+	if err != nil {
+		return nil, err
+	}
+	request, err := shards.Begin(ctx, s.node, q)
+	if err != nil {
+		return nil, err
+	}
+	device.Claim = request.Caller.ID | 1 // 0 means none
+	staged, err := shards.Next[state.Staged](ctx, request, machine.OpStageDevice, &state.StageDevice{User: q.UserId, Device: device})
+	if err != nil {
+		return nil, err
+	}
+	if !staged.Active {
+		if err := takeAddress(ctx, request, q.UserId, device); err != nil {
+			return nil, err
+		}
+	}
+	return &pb.Accepted{}, shards.Release(ctx, s.node, staged.Dropped)
+}
+
+// takeAddress makes a user the owner of the address of a staged device, and activates it.
+func takeAddress(ctx context.Context, request *shards.Request, user string, device *state.Device) error {
+	claim := &state.Claim{Address: shards.AddressKey(device.Address), Owner: &state.Owner{User: user, Claim: device.Claim}}
+	for range maxClaims {
+		owner, err := shards.Next[state.Owner](ctx, request, machine.OpClaim, claim)
+		if err != nil {
+			return err
+		}
+		ref := &state.DeviceRef{User: owner.User, Claim: owner.Claim}
+		if owner.Claim == device.Claim {
+			_, err := shards.Next[state.Empty](ctx, request, machine.OpActivateDevice, ref)
+			return err
+		}
+		if _, err := shards.Next[state.Dropped](ctx, request, machine.OpDropDevice, ref); err != nil {
+			return err
+		}
+		claim.Expected = owner.Claim
+	}
+	return fsm.Errorf(fsm.Conflict, "other requests are registering the same token: send a new request")
+}
+
+func deviceOf(q *pb.PushDevice) (*state.Device, error) {
+	var c check.Fields
+	c.Add(checkName("user_id", q.UserId))
+	c.Add(check.Name("device_id", q.DeviceId, maxName))
+	c.Add(serve.CheckLongText("provider", q.Provider, maxLabel))
+	d := &state.Device{Id: q.DeviceId, Platform: q.Platform, Provider: q.Provider, Address: q.Token}
+	switch {
+	case q.Platform != "ios" && q.Platform != "android" && q.Platform != "web":
+		c.Failf("platform %.64q: use ios, android or web", q.Platform)
+	case (q.Token == "") == (q.Subscription == nil):
+		c.Failf("a device needs either a token or a subscription")
+	case q.Subscription == nil:
+		c.Add(check.Name("token", q.Token, maxDeviceAddress))
+		if _, err := hex.DecodeString(q.Token); err == nil && q.Platform == "ios" {
+			d.Address = strings.ToLower(q.Token) // otherwise two users could own one phone
+		}
+	default:
+		d.Address = q.Subscription.Endpoint
+		c.Add(check.Name("subscription.endpoint", d.Address, maxDeviceAddress))
+		c.Between("subscription.expiration_time", q.Subscription.GetExpirationTime(), 0, serve.LastMoment)
+		d.PublicKey, d.Auth = checkPushKeys(&c, q.Subscription.Keys)
+	}
+	return d, c.Err
+}
+
+func checkPushKeys(c *check.Fields, keys *pb.PushKeys) (publicKey, auth []byte) {
+	const authSize = 16
+	publicKey, err := channel.DecodeKey(keys.GetP256Dh())
+	if err == nil {
+		_, err = ecdh.P256().NewPublicKey(publicKey)
+	}
+	if err != nil {
+		c.Failf("subscription.keys.p256dh must be a public P-256 key in base64url, as the browser has returned it")
+	}
+	if auth, err = channel.DecodeKey(keys.GetAuth()); err != nil || len(auth) != authSize {
+		c.Failf("subscription.keys.auth must be %d bytes in base64url, as the browser has returned it", authSize)
+	}
+	return publicKey, auth
+}
+
+// checkProviderOf refuses a device that its provider cannot serve. The provider may also be added later.
+func (s *service) checkProviderOf(ctx context.Context, d *state.Device) error {
+	kind := provider.KindFor(d)
+	ofKind, named := s.providers.OfKind(kind), s.providers.Named(d.Provider)
+	switch {
+	case s.providers.ForDevice(d) != nil:
+		if d.Provider == "" && len(ofKind) > 1 {
+			serve.Warnf(ctx, "there are several providers of the kind %s, and the device uses only the first: set provider", kind)
+		}
+	case named != nil && named.Config.Kind != kind:
+		return serve.Invalidf("the provider %q has the kind %s, which cannot reach this device", d.Provider, named.Config.Kind)
+	case kind == channel.WebPush && (named != nil || (d.Provider == "" && len(ofKind) > 0) || !channel.AllowsEndpoint(nil, d.Address)):
+		return serve.Invalidf("subscription.endpoint must be an https URL at one of the hosts of its webpush provider")
+	default:
+		serve.Warnf(ctx, "the device has no provider yet, so it gets no messages: add one of the kind %s", kind)
+	}
+	return nil
+}
+
+func (s *service) deleteDevice(ctx context.Context, q *pb.PushDeviceRequest) (*pb.Accepted, error) {
+	if err := cmp.Or(checkName("user_id", q.UserId), check.Name("device_id", q.DeviceId, maxName)); err != nil {
+		return nil, err
+	}
+	request, err := shards.Begin(ctx, s.node, q)
+	if err != nil {
+		return nil, err
+	}
+	dropped, err := shards.Next[state.Dropped](ctx, request, machine.OpDropDevice, &state.DeviceRef{User: q.UserId, Id: q.DeviceId})
+	if err != nil {
+		return nil, err
+	}
+	return &pb.Accepted{}, shards.Release(ctx, s.node, dropped.Devices)
+}

@@ -1,0 +1,232 @@
+package notifications
+
+import (
+	"fmt"
+	"net"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/emersion/go-smtp"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+)
+
+func withHook(t *testing.T, test func(n *node)) {
+	withNode(t, func(n *node) {
+		n.template("hook", `"channels": ["webhook"]`)
+		test(n)
+	})
+}
+
+func (n *node) sendMany(template string, count int, fields string) string {
+	users := make([]string, count)
+	for i := range users {
+		users[i] = fmt.Sprint("u", i)
+	}
+	return n.call("POST", "/notifications/send", `{"template_id": %q, "user_ids": %s, "variables": {"text": "x"}%s}`, template, jsonOf(users), fields)["job_id"].(string)
+}
+
+func TestANotificationExpiresInsteadOfArrivingLate(t *testing.T) {
+	withHook(t, func(n *node) {
+		hook := n.webhook("a", "")
+		hook.always.Store(&reply{status: 503})
+		n.send("hook", "ann", "code", `"expires_in": 300`)
+		n.send("hook", "bob", "news")
+		n.pass(301 * time.Second)
+		n.wantStates("ann", "webhook failed expired")
+		n.pass(299 * time.Second)
+		hook.always.Store(nil)
+		failed := hook.count()
+		n.pass(10 * time.Minute)
+		n.want("what arrives after the outage", []any{hook.count() - failed, hook.requests.all()[failed].json()["body"]}, "[1 news]")
+	})
+}
+
+func TestAFailingProviderIsPausedAndTheNextOneIsUsed(t *testing.T) {
+	for answer, tries := range map[reply]int{{status: 500}: 5, {status: 401}: 1, {status: 429, retryAfter: "60"}: 1} {
+		withHook(t, func(n *node) {
+			first, second := n.webhook("a", ""), n.webhook("b", "")
+			n.settle()
+			first.always.Store(&answer)
+			for range 10 {
+				n.send("hook", "ann", "x")
+				n.pass(100 * time.Millisecond)
+			}
+			n.want(fmt.Sprint("requests after status ", answer.status), []int{first.count(), second.count()}, []int{tries, 10})
+			first.always.Store(nil)
+			n.pass(time.Minute)
+			n.send("hook", "ann", "x")
+			n.settle()
+			n.want("requests to the first provider after its pause", first.count(), tries+1)
+		})
+	}
+}
+
+func TestReplacingAProviderLosesNothing(t *testing.T) {
+	withHook(t, func(n *node) {
+		n.webhook("a", "").always.Store(&reply{status: 503})
+		job := n.sendMany("hook", 300, "")
+		n.pass(10 * time.Second)
+		n.call("DELETE", "/notification-providers/a", "")
+		n.pass(time.Minute)
+		next := n.webhook("b", "")
+		n.pass(5 * time.Minute)
+		n.want("requests and status", []any{next.count(), at(n.status(job), "deliveries.0.sent")}, "[300 300]")
+	})
+}
+
+func TestARateHoldsAndUrgentMessagesGetTheNextToken(t *testing.T) {
+	withHook(t, func(n *node) {
+		n.refuses(400, "rate_policy", "PUT", "/notification-providers/a", `{"kind": "webhook", "url": "http://a/", "rate_policy": "slow"}`)
+		n.call("POST", "/policies", `{"name": "slow", "rate_limit": 10, "time_window": 1, "burst_capacity": 10}`)
+		hook := n.webhook("a", "slow")
+		job := n.sendMany("hook", 1000, "")
+		n.pass(10 * time.Second)
+		if got := hook.count(); got < 90 || got > 110 {
+			n.t.Errorf("got %d requests in ten seconds, want about 100", got)
+		}
+		n.send("hook", "ann", "urgent", `"priority": 5`)
+		n.pass(300 * time.Millisecond)
+		n.wantStates("ann", "webhook sent")
+
+		n.call("POST", "/notifications/"+job+"/cancel", "{}")
+		synctest.Wait()
+		before := hook.count()
+		n.pass(time.Minute)
+		n.want("requests after the cancellation, and pending deliveries", []any{hook.count() - before, at(n.status(job), "deliveries.0.pending")}, "[0 0]")
+	})
+}
+
+func TestAProviderWithoutTokensOverflowsToTheNext(t *testing.T) {
+	withHook(t, func(n *node) {
+		n.call("POST", "/policies", `{"name": "slow", "rate_limit": 5, "time_window": 3600, "burst_capacity": 5}`)
+		first, second := n.webhook("a", "slow"), n.webhook("b", "")
+		n.sendMany("hook", 100, "")
+		n.pass(2 * time.Second)
+		n.want("requests", []int{first.count(), second.count()}, "[5 95]")
+	})
+}
+
+func TestAnAttemptWhoseBeginningWasNotAnsweredIsMadeOnce(t *testing.T) {
+	withPhone(t, func(n *node, twilio *httpServer) {
+		n.template("sms", `"channels": ["sms"]`)
+		n.send("sms", "ann", "x", `"scheduled_at": "2000-01-01T00:00:10Z"`)
+		n.settle()
+		n.Of("ann").FailNext(servetest.Answered)
+		n.pass(time.Minute)
+		n.wantStates("ann", "sms sent")
+		n.want("requests", twilio.count(), 1)
+	})
+}
+
+func TestAProvidersSecretIsKeptAndNeverShown(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.smtp("a")
+		n.provider("a", &pb.Provider{Kind: "smtp", Url: "smtp://shop@a:25?tls=off", From: "other@example.com"})
+		n.refuses(400, "need each other", "PUT", "/notification-providers/a", `{"kind": "smtp", "url": "smtp://shop@evil:25", "from": "a@example.com"}`)
+		n.refuses(400, "put it into secret", "PUT", "/notification-providers/b", `{"kind": "smtp", "url": "smtp://u:p@b", "from": "a@example.com"}`)
+		if list := fmt.Sprint(n.call("GET", "/notification-providers", "")); strings.Contains(list, "password") || !strings.Contains(list, "other@") {
+			n.t.Errorf("got the providers %s, want the new sender and no password", list)
+		}
+	})
+}
+
+func TestAShortLivedMessageIsSentWhenItsPausedProviderRecovers(t *testing.T) {
+	withHook(t, func(n *node) {
+		hook := n.webhook("a", "")
+		hook.always.Store(&reply{status: 503})
+		n.sendMany("hook", 20, "")
+		for range 200 { // until its pauses last a minute
+			n.send("hook", "bob", "x", `"expires_in": 1`)
+			n.pass(time.Second)
+		}
+		for user := range 6 { // at any moment of a pause
+			hook.always.Store(&reply{status: 503})
+			n.send("hook", fmt.Sprint("late", user), "code", `"expires_in": 20`)
+			n.pass(7 * time.Second)
+			hook.always.Store(nil)
+			n.pass(13 * time.Second)
+			n.wantStates(fmt.Sprint("late", user), "webhook sent")
+		}
+	})
+}
+
+func TestStoringAProviderAgainEndsItsPause(t *testing.T) {
+	withHook(t, func(n *node) {
+		n.webhook("a", "").replies.add(reply{status: 429, retryAfter: "3600"})
+		n.send("hook", "ann", "x")
+		n.settle()
+		n.provider("a", &pb.Provider{Kind: "webhook", Url: "http://a/hook"})
+		n.send("hook", "bob", "x")
+		n.settle()
+		n.wantStates("bob", "webhook sent")
+	})
+}
+
+func TestAReceiverThatRefusesOneUserStillGetsTheOthers(t *testing.T) {
+	withHook(t, func(n *node) {
+		n.webhook("a", "").replies.add(reply{status: 403})
+		for _, user := range []string{"ann", "bob"} {
+			n.send("hook", user, "x")
+			n.settle()
+		}
+		n.wantStates("ann", "webhook failed refused")
+		n.wantStates("bob", "webhook sent")
+	})
+}
+
+func TestARelayThatHasReachedItsLimitPassesTheMailOn(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.template("mail", `"channels": ["email"]`)
+		n.profile("ann", `"email": "ann@example.com"`)
+		first, _ := n.smtp("a"), n.smtp("b")
+		first.onData.add(func(net.Conn) error { return smtpError(550, smtp.EnhancedCode{5, 4, 5}, "too many today") })
+		n.send("mail", "ann", "x")
+		n.settle()
+		n.want("the provider", at(n.call("GET", "/users/ann/notifications", ""), "notifications.0.deliveries.0.provider"), "b")
+		n.wantStates("ann", "email sent")
+	})
+}
+
+func TestTheNextChannelGetsItsChanceBeforeTheExpiry(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.template("code", `"channels": ["webhook", "in_app"], "route": "first"`)
+		hook := n.webhook("a", "")
+		n.prefer("ann", `{"category": "*", "channel": "webhook", "settings": {"quiet_hours_start": "22:00", "quiet_hours_end": "07:00"}}`)
+		n.send("code", "ann", "quiet", `"expires_in": 600`)
+		n.settle()
+		n.want("the inbox of a user with quiet hours", n.inbox("ann"), "[quiet]")
+
+		hook.replies.add(reply{status: 429, retryAfter: "400"})
+		n.send("code", "bob", "busy", `"expires_in": 600`)
+		n.pass(time.Minute)
+		n.wantStates("bob", "webhook pending retry", "in_app pending earlier_channel")
+		n.pass(5 * time.Minute)
+		n.wantStates("bob", "webhook skipped not_needed", "in_app delivered")
+	})
+}
+
+func TestANumberThatTakesNoTextsIsStillCalled(t *testing.T) {
+	withPhone(t, func(n *node, twilio *httpServer) {
+		n.template("alarm", `"channels": ["sms", "voice"], "priority": 5`)
+		twilio.replies.add(reply{status: 400, body: `{"code": 21614}`})
+		n.send("alarm", "ann", "x")
+		n.settle()
+		n.wantStates("ann", "sms failed gone", "voice sent")
+	})
+}
+
+func TestALateRequestDoesNotMakeAMessageLate(t *testing.T) {
+	withHook(t, func(n *node) {
+		n.webhook("a", "").always.Store(&reply{status: 503})
+		n.pass(time.Minute)
+		n.refuses(400, "already expired", "POST", "/notifications/send",
+			`{"template_id": "hook", "user_ids": ["ann"], "variables": {"text": "x"}, "scheduled_at": "2000-01-01T00:00:00Z", "expires_in": 30}`)
+		n.send("hook", "ann", "x", `"scheduled_at": "2000-01-01T00:00:00Z", "expires_in": 90`)
+		n.pass(31 * time.Second)
+		n.wantStates("ann", "webhook failed expired")
+	})
+}

@@ -1,0 +1,230 @@
+package notifications
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc/test/bufconn"
+
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+	"github.com/holdfastdb/holdfast/rpc/types/limits"
+)
+
+const publicURL = "https://notify.example"
+
+// node is a cluster in memory and in virtual time, with a network for its providers.
+type node struct {
+	*servetest.Cluster
+	t *testing.T
+
+	mu        sync.Mutex
+	listeners map[string]*bufconn.Listener // by address
+}
+
+func startNode(t *testing.T) *node {
+	n := &node{t: t, listeners: make(map[string]*bufconn.Listener)}
+	typ := Type
+	typ.Open = func(env serve.Env) (*serve.Service, error) {
+		env.Dial, env.Web.PublicURL, env.Web.PublicURLGiven = n.dial, publicURL, true
+		return open(env)
+	}
+	n.Cluster = servetest.New(t, nil, limits.Type, typ)
+	return n
+}
+
+func withNode(t *testing.T, test func(n *node)) {
+	synctest.Test(t, func(t *testing.T) {
+		n := startNode(t)
+		defer n.Close()
+		test(n)
+	})
+}
+
+func (n *node) dial(ctx context.Context, _, address string) (net.Conn, error) {
+	n.mu.Lock()
+	l := n.listeners[address]
+	n.mu.Unlock()
+	if l == nil {
+		return nil, errors.New("connection refused")
+	}
+	return l.DialContext(ctx)
+}
+
+func (n *node) listen(address string) net.Listener {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.listeners[address] = bufconn.Listen(1 << 20)
+	return n.listeners[address]
+}
+
+// pass lets time pass, and waits until the node is idle.
+func (*node) pass(d time.Duration) {
+	time.Sleep(d)
+	synctest.Wait()
+}
+
+// settle gives the node the time to notice its work and to do it.
+func (n *node) settle() { n.pass(500 * time.Millisecond) }
+
+// until lets time pass until a moment in RFC 3339.
+func (n *node) until(moment string) {
+	at, err := time.Parse(time.RFC3339, moment)
+	if err != nil {
+		n.t.Fatal(err)
+	}
+	n.pass(time.Until(at))
+}
+
+// object is decoded JSON.
+type object = map[string]any
+
+// call makes a REST call below /api/v1, which must succeed. body is a format for fmt.
+func (n *node) call(method, path, body string, args ...any) object {
+	n.t.Helper()
+	status, answer := n.REST(method, "/api/v1"+path, fmt.Sprintf(body, args...))
+	if status != http.StatusOK {
+		n.t.Fatalf("%s %s: got status %d: %v", method, path, status, answer)
+	}
+	return answer
+}
+
+// refuses checks that a REST call gets a status, and an error with a text.
+func (n *node) refuses(status int, text, method, path, body string) {
+	n.t.Helper()
+	got, answer := n.REST(method, "/api/v1"+path, body)
+	if got != status || !strings.Contains(fmt.Sprint(answer["detail"]), text) {
+		n.t.Errorf("%s %s %.200s: got status %d and %v, want %d and %q", method, path, body, got, answer["detail"], status, text)
+	}
+}
+
+// template stores a template whose title is "T" and whose body is the variable text. fields are further members in JSON.
+func (n *node) template(id, fields string) {
+	n.t.Helper()
+	n.call("PUT", "/templates/"+id, `{"content": [{"title": "T", "body": "{{.text}}"}], %s}`, fields)
+}
+
+func (n *node) profile(user, fields string) {
+	n.t.Helper()
+	n.call("PUT", "/users/"+user+"/profile", "{%s}", fields)
+}
+
+func (n *node) prefer(user, preference string) {
+	n.t.Helper()
+	n.call("PUT", "/users/"+user+"/preferences", `{"preferences": [%s]}`, preference)
+}
+
+// send sends a text to a user and returns the job. fields are further members in JSON.
+func (n *node) send(template, user, text string, fields ...string) string {
+	n.t.Helper()
+	members := append(fields, fmt.Sprintf(`"template_id": %q, "user_ids": [%q], "variables": {"text": %q}`, template, user, text))
+	return n.call("POST", "/notifications/send", "{%s}", strings.Join(members, ", "))["job_id"].(string)
+}
+
+func (n *node) event(job, user, channel, kind string) {
+	n.t.Helper()
+	n.call("POST", "/notifications/"+job+"/events", `{"user_id": %q, "channel": %q, "type": %q}`, user, channel, kind)
+}
+
+// at returns the value at a path such as "deliveries.0.sent", as a text.
+func at(value any, path string) string {
+	for name := range strings.SplitSeq(path, ".") {
+		switch v := value.(type) {
+		case object:
+			value = v[name]
+		case []any:
+			value = nil
+			if i, err := strconv.Atoi(name); err == nil && i < len(v) {
+				value = v[i]
+			} else if name == "count" {
+				value = len(v)
+			}
+		}
+	}
+	return fmt.Sprint(value)
+}
+
+func (n *node) want(what string, got, want any) {
+	n.t.Helper()
+	if fmt.Sprint(got) != fmt.Sprint(want) {
+		n.t.Errorf("%s: got %v, want %v", what, got, want)
+	}
+}
+
+// wantStates checks the deliveries in a user's log, oldest first. Each has the form "CHANNEL STATE REASON".
+func (n *node) wantStates(user string, want ...string) {
+	n.t.Helper()
+	var got []string
+	for _, notification := range slices.Backward(n.call("GET", "/users/"+user+"/notifications", "")["notifications"].([]any)) {
+		for _, d := range notification.(object)["deliveries"].([]any) {
+			got = append(got, strings.TrimSpace(at(d, "channel")+" "+at(d, "state")+" "+at(d, "reason")))
+		}
+	}
+	if !slices.Equal(got, want) {
+		n.t.Errorf("the log of %s: got %q, want %q", user, got, want)
+	}
+}
+
+func (n *node) status(job string) object {
+	n.t.Helper()
+	return n.call("GET", "/notifications/"+job+"/status", "")
+}
+
+// inbox returns the bodies of a user's items, oldest first.
+func (n *node) inbox(user string) (bodies []string) {
+	n.t.Helper()
+	for _, item := range slices.Backward(n.call("GET", "/users/"+user+"/inbox?page_size=1000", "")["items"].([]any)) {
+		bodies = append(bodies, at(item, "body"))
+	}
+	return bodies
+}
+
+// visit makes a request to the public listener, without a credential.
+func (n *node) visit(method, link, body string, headers ...string) *httptest.ResponseRecorder {
+	r := httptest.NewRequestWithContext(n.t.Context(), method, link, strings.NewReader(body))
+	for pair := range slices.Chunk(headers, 2) {
+		r.Header.Set(pair[0], pair[1])
+	}
+	w := httptest.NewRecorder()
+	n.Server.Routes.ServeHTTP(w, r)
+	return w
+}
+
+// recorded is a list that a server fills while a test reads it.
+type recorded[T any] struct {
+	mu   sync.Mutex
+	list []T
+}
+
+func (r *recorded[T]) add(item T) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.list = append(r.list, item)
+}
+
+func (r *recorded[T]) all() []T {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return slices.Clone(r.list)
+}
+
+// take removes and returns the first item, or returns the zero value.
+func (r *recorded[T]) take() (item T) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if len(r.list) > 0 {
+		item, r.list = r.list[0], r.list[1:]
+	}
+	return item
+}

@@ -1,0 +1,121 @@
+package notifications
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"html/template"
+	"net/http"
+	"strings"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	machine "github.com/holdfastdb/holdfast/fsm/types/notifications"
+	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/channel"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/shards"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/tickets"
+)
+
+// unsubscribePage asks before it acts, because virus scanners open the links in mails.
+var unsubscribePage = template.Must(template.New("").Parse(`<!doctype html>
+<html lang="en">
+<meta charset="utf-8">
+<meta name="viewport" content="width=device-width, initial-scale=1">
+<meta name="color-scheme" content="light dark">
+<title>Unsubscribe</title>
+<main>
+{{if .Done}}<h1>You are unsubscribed</h1>
+<p>You will get no more messages about “{{.Category}}” by {{.Channel}}.</p>
+{{else}}<h1>Unsubscribe</h1>
+<form method="post">
+<p>Stop the messages about “{{.Category}}” by {{.Channel}}?</p>
+<button name="List-Unsubscribe" value="One-Click">Unsubscribe</button>
+</form>
+{{end}}</main>
+`))
+
+func writeUnsubscribePage(w http.ResponseWriter, o tickets.OptOut, done bool) error {
+	w.Header().Set("Content-Type", "text/html; charset=utf-8")
+	w.Header().Set("Content-Security-Policy", "default-src 'none'; form-action 'self'; frame-ancestors 'none'")
+	w.Header().Set("Referrer-Policy", "no-referrer")
+	return unsubscribePage.Execute(w, map[string]any{"Category": o.Category, "Channel": o.Channel, "Done": done})
+}
+
+func (s *service) showUnsubscribe(w http.ResponseWriter, r *http.Request) error {
+	o, err := s.tickets.OptOutOf(r)
+	if err != nil {
+		return err
+	}
+	return writeUnsubscribePage(w, o, false)
+}
+
+// unsubscribe serves the form of the page, and the one-click requests of RFC 8058.
+func (s *service) unsubscribe(w http.ResponseWriter, r *http.Request) error {
+	o, err := s.tickets.OptOutOf(r)
+	if err != nil {
+		return err
+	}
+	off := &pb.Preference{Category: o.Category, Channel: o.Channel, Enabled: new(false)}
+	command := &state.PutPreferences{User: o.User, Preferences: []*pb.Preference{off}, OptOut: true}
+	if _, err := shards.Do[state.User](r.Context(), s.node, machine.OpPutPreferences, command); err != nil {
+		return err
+	}
+	return writeUnsubscribePage(w, o, true)
+}
+
+// clickTimeout is how long a visitor waits for a click to be counted.
+const clickTimeout = time.Second
+
+func (s *service) click(w http.ResponseWriter, r *http.Request) error {
+	d, target, err := s.tickets.ClickOf(r)
+	if err != nil {
+		return err
+	}
+	if r.Method == http.MethodGet {
+		ctx, cancel := context.WithTimeout(r.Context(), clickTimeout)
+		defer cancel()
+		receipt := &state.Receipt{User: d.User, Id: d.Notification, Channel: d.Channel, Type: state.Receipt_CLICKED}
+		// The link must work during an outage, and when its notification is gone.
+		_, _ = shards.Do[state.Empty](ctx, s.node, machine.OpReceipt, receipt)
+	}
+	w.Header().Set("Referrer-Policy", "no-referrer")
+	http.Redirect(w, r, target, http.StatusFound)
+	return nil
+}
+
+// twilioReceipts has the meanings of the statuses of messages and calls. Any other status means that Twilio has accepted it.
+var twilioReceipts = map[string]state.Receipt_Type{
+	"delivered": state.Receipt_DELIVERED, "completed": state.Receipt_DELIVERED, "read": state.Receipt_READ,
+	"undelivered": state.Receipt_UNDELIVERED, "failed": state.Receipt_UNDELIVERED, "canceled": state.Receipt_UNDELIVERED,
+	"busy": state.Receipt_UNDELIVERED, "no-answer": state.Receipt_UNDELIVERED,
+}
+
+func (s *service) callback(w http.ResponseWriter, r *http.Request) error {
+	c, link, err := s.tickets.CallbackOf(r)
+	if err != nil {
+		return err
+	}
+	if err := r.ParseForm(); err != nil {
+		return serve.Invalidf("the body is not a form: %v", err)
+	}
+	p := s.providers.Named(c.Provider)
+	if p == nil || !channel.SignedByTwilio(p.Config.Secret, link, r.PostForm, r.Header.Get("X-Twilio-Signature")) {
+		return serve.Errorf(serve.PermissionDenied, "X-Twilio-Signature is missing or wrong")
+	}
+	status, code := cmp.Or(r.PostForm.Get("MessageStatus"), r.PostForm.Get("CallStatus")), r.PostForm.Get("ErrorCode")
+	receipt := &state.Receipt{
+		User: c.User, Id: c.Notification, Channel: c.Channel, Attempt: c.Attempt, Type: twilioReceipts[status],
+		Detail: strings.ToValidUTF8(strings.TrimSpace(fmt.Sprintf("%.20s %.10s", status, code)), ""),
+	}
+	if receipt.Type == state.Receipt_UNDELIVERED && channel.IsGoneCode(code) {
+		receipt.Type = state.Receipt_GONE
+	}
+	_, err = shards.Do[state.Empty](r.Context(), s.node, machine.OpReceipt, receipt)
+	if kind := serve.KindOf(err); err != nil && kind != serve.NotFound && kind != serve.Conflict { // a repetition would not help those
+		return err
+	}
+	w.WriteHeader(http.StatusNoContent)
+	return nil
+}

@@ -1,0 +1,181 @@
+// Package notifications is the service for notifications. It checks requests and turns them into commands. Package sender does
+// the sending.
+package notifications
+
+import (
+	"encoding/base64"
+	"net/http"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/fsm"
+	machine "github.com/holdfastdb/holdfast/fsm/types/notifications"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/provider"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/sender"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/shards"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/tickets"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/walltime"
+)
+
+// Area is the area of the grants for notifications. They name user ids and template ids.
+const Area = tickets.Area
+
+// The patterns of the routes that are not generated from the service.
+const (
+	streamRoute          = "GET /api/v1/users/{user_id}/inbox/stream"
+	unsubscribePageRoute = "GET " + tickets.UnsubscribePath
+	unsubscribeRoute     = "POST " + tickets.UnsubscribePath
+	clickRoute           = "GET " + tickets.ClickPath
+	callbackRoute        = "POST " + tickets.CallbackPath
+)
+
+// Type declares the data type.
+var Type = serve.Type{
+	Area:     Area,
+	Title:    "notifications",
+	State:    machine.Type(),
+	Services: []protoreflect.FullName{"holdfast.notifications.v1.Notifications"},
+	REST:     []serve.Gateway{serve.REST(pb.RegisterNotificationsHandlerClient, pb.NewNotificationsClient)},
+	Routes: []serve.Route{
+		{Pattern: "GET /api/v1/users/{user_id}/inbox", Ticket: true},
+		{Pattern: "POST /api/v1/users/{user_id}/inbox/read", Ticket: true},
+		{Pattern: "POST /api/v1/notifications/{job_id}/events", Ticket: true},
+		{Pattern: streamRoute, Ticket: true},
+		{Pattern: unsubscribePageRoute}, {Pattern: unsubscribeRoute}, {Pattern: clickRoute}, {Pattern: callbackRoute},
+	},
+	Settings: []serve.AnySettingKind{provider.Settings, tickets.Settings},
+	Open:     open,
+}
+
+type service struct {
+	node      serve.Node
+	templates *shards.Templates
+	providers *provider.Set
+	tickets   *tickets.Signer
+	zones     *walltime.Zones
+	sender    *sender.Sender
+	streams   *streams
+}
+
+func open(env serve.Env) (*serve.Service, error) {
+	signer, err := tickets.Open(env)
+	if err != nil {
+		return nil, err
+	}
+	providers, err := provider.Open(env)
+	if err != nil {
+		signer.Close()
+		return nil, err
+	}
+	s := &service{
+		node: env.Node, templates: shards.NewTemplates(env.Node), providers: providers, tickets: signer, zones: new(walltime.Zones), streams: newStreams(env),
+	}
+	s.sender = sender.Start(sender.Config{
+		Node: env.Node, Log: env.Log, Templates: s.templates, Providers: providers, Tickets: signer, Zones: s.zones, InboxChanged: s.streams.changed,
+	})
+	return &serve.Service{
+		Ops: s.ops(), Redeem: signer.Redeem, Metrics: append(s.sender.Metrics(), providers),
+		Caps: []serve.Cap{providers.Cap(), s.streams.cap()}, Effects: s.effects, Findings: providers.Findings,
+		Leave: s.sender.Leave,
+		Close: func() {
+			s.sender.Close()
+			providers.Close()
+			signer.Close()
+		},
+	}, nil
+}
+
+func (s *service) ops() []serve.Op {
+	const providerList = pb.Notifications_ListProviders_FullMethodName
+	user, page, template := (*pb.RecipientRequest).GetUserId, (*pb.RecipientPageRequest).GetUserId, (*pb.TemplateRequest).GetTemplateId
+	return []serve.Op{
+		serve.OnAll(serve.Handled("Send", pb.FrameSend, serve.Write, serve.Traffic, s.send), sendNames),
+		serve.OnAll(serve.Handled("Bulk", 0, serve.Write, serve.DataChange, s.bulk), bulkNames),
+		serve.OnAll(serve.Handled("Preview", 0, serve.Read, serve.DataRead, s.preview), previewNames),
+		serve.Handled("Status", 0, serve.Read, serve.Traffic, s.status).Filtered(),
+		serve.Handled("CancelNotifications", 0, serve.Write, serve.DataChange, s.cancel).Filtered(),
+		serve.Handled("ListOpenJobs", 0, serve.Read, serve.Traffic, s.listOpenJobs).Filtered(),
+		serve.On(serve.Planned("RecordEvent", 0, serve.Write, serve.Traffic, planEvent), (*pb.ReceiptRequest).GetUserId),
+
+		serve.On(serve.Handled("PutTemplate", 0, serve.Admin, serve.ConfigChange, s.putTemplate), (*pb.Template).GetTemplateId).
+			ComparedBy(pb.Notifications_GetTemplate_FullMethodName),
+		serve.On(serve.Planned("GetTemplate", 0, serve.Read, serve.Traffic, planGetTemplate), template),
+		serve.On(serve.Planned("DeleteTemplate", 0, serve.Admin, serve.ConfigChange, planDeleteTemplate), template).
+			ComparedBy(pb.Notifications_GetTemplate_FullMethodName),
+		serve.Handled("ListTemplates", 0, serve.Read, serve.Traffic, s.listTemplates).Filtered(),
+		serve.On(serve.Handled("Stats", 0, serve.Read, serve.Traffic, s.stats), (*pb.TemplateStatsRequest).GetTemplateId),
+
+		serve.On(serve.Planned("PutProfile", 0, serve.Write, serve.Traffic, s.planPutProfile), (*pb.Recipient).GetUserId),
+		serve.On(serve.Handled("GetProfile", 0, serve.Read, serve.DataRead, s.getProfile), user),
+		serve.On(serve.Handled("PutDevice", 0, serve.Write, serve.Traffic, s.putDevice), (*pb.PushDevice).GetUserId),
+		serve.On(serve.Handled("DeleteDevice", 0, serve.Write, serve.Traffic, s.deleteDevice), (*pb.PushDeviceRequest).GetUserId),
+		serve.On(serve.Planned("PutPreferences", 0, serve.Write, serve.DataChange, planPutPreferences), (*pb.PutPreferencesRequest).GetUserId),
+		serve.On(serve.Planned("GetPreferences", 0, serve.Read, serve.Traffic, planGetPreferences), user),
+		serve.On(serve.Planned("Log", 0, serve.Read, serve.DataRead, planLog), page),
+		serve.On(serve.Handled("Erase", 0, serve.Write, serve.DataChange, s.erase), user),
+
+		serve.On(serve.Planned("GetInbox", 0, serve.Read, serve.Traffic, planGetInbox), page),
+		serve.On(serve.Handled("MarkRead", 0, serve.Write, serve.Traffic, s.markRead), (*pb.MarkReadRequest).GetUserId),
+		serve.On(serve.Handled("IssueTicket", 0, serve.Write, serve.Traffic, s.issueTicket), user),
+		serve.On(serve.HTTP(streamRoute, serve.Read, serve.Traffic, s.streams.serve), func(r *http.Request) string { return r.PathValue("user_id") }),
+
+		serve.HTTP(unsubscribePageRoute, serve.Read, serve.Traffic, s.showUnsubscribe).Public(),
+		serve.HTTP(unsubscribeRoute, serve.Write, serve.Traffic, s.unsubscribe).Public(),
+		serve.HTTP(clickRoute, serve.Read, serve.Traffic, s.click).Public(),
+		serve.HTTP(callbackRoute, serve.Write, serve.Traffic, s.callback).Public(),
+
+		serve.Handled("PutProvider", 0, serve.Admin, serve.ConfigChange, s.providers.Put).ComparedIn(providerList, "providers"),
+		serve.Handled("ListProviders", 0, serve.Admin, serve.Traffic, s.providers.List),
+		serve.Handled("DeleteProvider", 0, serve.Admin, serve.ConfigChange, s.providers.Delete).ComparedIn(providerList, "providers"),
+	}
+}
+
+// maxName is the length of the ids of users, templates and devices in bytes, and maxLabel that of categories and variants.
+const maxName, maxLabel = 256, 64
+
+// checkName checks the id of a user or of a template. A ticket has a grant for the name, which must not be a pattern.
+func checkName(what, name string) error {
+	if strings.Contains(name, "*") {
+		return serve.Invalidf("%s must not contain *", what)
+	}
+	return check.Name(what, name, maxName)
+}
+
+func checkChannel(what, name string) error {
+	if !slices.Contains(pb.Channels(), name) {
+		return serve.Invalidf("%s %.64q: use %s", what, name, serve.Enumerate(pb.Channels(), "or"))
+	}
+	return nil
+}
+
+func checkChannels(c *check.Fields, channels []string) {
+	for i, name := range channels[:min(len(channels), len(pb.Channels())+1)] {
+		c.Add(checkChannel("channel", name))
+		if slices.Contains(channels[:i], name) {
+			c.Failf("channels has %.64s twice", name)
+		}
+	}
+}
+
+func accepted[R any](R) proto.Message { return &pb.Accepted{} }
+
+var errPageToken = serve.Invalidf("page_token is not valid: use the next_page_token of the previous page")
+
+// decodePageToken returns the position in a page_token.
+func decodePageToken(token string) ([]byte, error) {
+	const most = 64
+	position, err := base64.RawURLEncoding.DecodeString(token)
+	if err != nil || len(position) > most {
+		return nil, errPageToken
+	}
+	return position, nil
+}
+
+func timestamp(ms int64) *timestamppb.Timestamp { return serve.Timestamp(fsm.Time(ms)) }

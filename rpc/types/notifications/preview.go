@@ -1,0 +1,70 @@
+package notifications
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	machine "github.com/holdfastdb/holdfast/fsm/types/notifications"
+	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
+	"github.com/holdfastdb/holdfast/rpc/security/tenant"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/render"
+)
+
+func previewNames(q *pb.NotificationPreviewRequest) []string {
+	return append([]string{q.TemplateId}, tenant.Given(q.UserId)...)
+}
+
+// preview renders without tickets: a caller who may only read must not get links that change something.
+func (s *service) preview(ctx context.Context, q *pb.NotificationPreviewRequest) (*pb.NotificationPreview, error) {
+	var c check.Fields
+	c.Add(checkName("template_id", q.TemplateId))
+	variables := encodeVariables(&c, q.Variables)
+	at := cmp.Or(c.Time("at", q.At), time.Now().UnixMilli())
+	if at > serve.LastMoment-machine.Retention {
+		c.Failf("at is too far in the future")
+	}
+	if c.Err != nil {
+		return nil, c.Err
+	}
+	template, err := s.templates.Current(ctx, q.TemplateId)
+	user := &state.User{}
+	if err == nil && q.UserId != "" {
+		user, err = s.user(ctx, q.UserId)
+	}
+	if err != nil {
+		return nil, err
+	}
+	plan := planOf(template.Source)
+	variant := machine.VariantOf(plan, q.UserId)
+	out, err := template.Render(render.Input{
+		Variant: variant.GetName(), Language: user.Profile.GetLanguage(), Variables: [][]byte{variables}, WithHTML: slices.Contains(plan.Channels, pb.Email),
+		Attribute: func(name string) (string, bool) { return machine.AttributeOf(user, name) },
+	})
+	if err != nil {
+		return nil, serve.Invalidf("%v", err)
+	}
+	r := &pb.NotificationPreview{Variant: variant.GetName(), Language: out.Language}
+	due := at + variant.GetDelay() + plan.Digest
+	for _, name := range plan.Channels {
+		d := &pb.PreviewDelivery{
+			Channel: name, Title: out.Title, Body: out.Body, DueAt: timestamp(s.sender.AfterQuiet(due, plan, user, name)),
+			Skipped: machine.Obstacle(user, plan, name),
+		}
+		if name == pb.Email {
+			d.Html = out.HTML
+		}
+		if d.Skipped == "" && !s.sender.HasProvider(user, name) {
+			d.Skipped = machine.ReasonNoProvider
+		}
+		if plan.Priority == pb.Critical && d.Skipped == "" {
+			due += plan.Escalate
+		}
+		r.Deliveries = append(r.Deliveries, d)
+	}
+	return r, nil
+}

@@ -1,0 +1,168 @@
+package provider
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/channel"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/tickets"
+)
+
+// The limits of providers.
+const (
+	maxProviders = 32
+	maxName      = 64
+	maxHosts     = 32
+	maxSecret    = 16 << 10
+)
+
+// Put implements PutProvider.
+func (s *Set) Put(ctx context.Context, q *pb.Provider) (*pb.Provider, error) {
+	if err := checkFields(q); err != nil {
+		return nil, err
+	}
+	old := s.Named(q.Name)
+	if old == nil && len(s.All()) >= maxProviders {
+		return nil, fsm.Errorf(fsm.Exhausted, "the cluster has %d providers, the maximum: delete one first", maxProviders)
+	}
+	p := &pb.Provider{Name: q.Name, Kind: q.Kind, Url: q.Url, From: q.From, Secret: q.Secret, RatePolicy: q.RatePolicy, Hosts: q.Hosts}
+	if p.Secret == "" && old != nil && keepsSecret(old.Config, p) {
+		if old.Transport == nil {
+			return nil, serve.Invalidf("this node cannot read the stored secret: send the secret again")
+		}
+		p.Secret = old.Config.Secret
+	}
+	generated := ""
+	if p.Secret == "" {
+		generated = channel.NewSecret(p.Kind)
+		p.Secret = generated
+	}
+	transport, err := channel.Open(p, nil)
+	if err != nil {
+		return nil, serve.Invalidf("%v", err)
+	}
+	transport.Close()
+	if p.RatePolicy != "" {
+		if err := checkPolicy(ctx, s.limits, p); err != nil {
+			return nil, err
+		}
+	}
+	p.PublicKey = channel.PublicKey(p)
+	// Also without a change, because that ends its pauses on all nodes.
+	if err := s.store(ctx, p); err != nil {
+		return nil, err
+	}
+	if (p.Kind == channel.SMTP || p.Kind == channel.Twilio) && !s.env.Web.PublicURLGiven {
+		serve.Warnf(ctx, "links and callbacks will lead to %s: start all nodes with --public-url if the internet cannot reach that", s.env.Web.PublicURL)
+	}
+	if p.Secret = ""; p.Kind == channel.Webhook { // the receiver needs it
+		p.Secret = generated
+	}
+	return p, nil
+}
+
+func checkFields(q *pb.Provider) error {
+	var c check.Fields
+	c.Add(check.Name("name", q.Name, maxName))
+	c.Add(serve.CheckLongText("url", q.Url, 1024))
+	c.Add(serve.CheckLongText("secret", q.Secret, maxSecret))
+	c.Text("rate_policy", q.RatePolicy)
+	c.Text("public_key", q.PublicKey)
+	if q.From != "" {
+		c.Add(check.Name("from", q.From, serve.MaxField))
+	}
+	c.AtMost("hosts", len(q.Hosts), maxHosts, "entries")
+	for _, host := range q.Hosts {
+		c.Text("hosts", host)
+	}
+	return c.Err
+}
+
+// keepsSecret reports whether a change without a secret keeps the stored one. A password never goes to another server.
+func keepsSecret(old, next *pb.Provider) bool {
+	return old.Kind == next.Kind && (old.Url == next.Url || next.Kind == channel.Webhook)
+}
+
+func (s *Set) store(ctx context.Context, p *pb.Provider) error {
+	sealed, err := s.env.Seal.Seal([]byte(p.Secret), secretPlace(p.Name))
+	if err != nil {
+		return err
+	}
+	stored := &pb.StoredProvider{Provider: proto.CloneOf(p), SealedSecret: sealed, Author: serve.Author(ctx, s.env.Node)}
+	stored.Provider.Secret = ""
+	_, err = s.settings.Put(ctx, p.Name, stored, serve.AnyRevision)
+	return err
+}
+
+// List implements ListProviders.
+func (s *Set) List(context.Context, *pb.ListProvidersRequest) (*pb.ListProvidersResponse, error) {
+	r := &pb.ListProvidersResponse{}
+	for _, setting := range s.settings.All() {
+		r.Providers = append(r.Providers, setting.Value.Provider)
+	}
+	return r, nil
+}
+
+// Delete implements DeleteProvider.
+func (s *Set) Delete(ctx context.Context, q *pb.ProviderRequest) (*pb.Accepted, error) {
+	if err := check.Name("name", q.Name, maxName); err != nil {
+		return nil, err
+	}
+	return &pb.Accepted{}, s.settings.Delete(ctx, q.Name)
+}
+
+// Cap returns the cap on the number of providers.
+func (s *Set) Cap() serve.Cap { return s.settings.Cap("notification_providers", maxProviders) }
+
+// Effects lists the providers that some principals have stored.
+func (s *Set) Effects(by func(principal string) bool) (effects []serve.Effect) {
+	for _, setting := range s.settings.All() {
+		if by(setting.Value.Author) {
+			effects = append(effects, serve.Effect{Area: tickets.Area, Kind: "notification provider", Name: setting.Name, By: setting.Value.Author})
+		}
+	}
+	return effects
+}
+
+// Findings implements serve.Service.Findings.
+func (s *Set) Findings() (list []serve.Finding) {
+	add := func(p *Provider, problem string) {
+		advice := fmt.Sprintf("on %s, the provider of notifications %q %s", serve.ThisNode, p.Config.Name, problem)
+		list = append(list, serve.Finding{Kind: "notification_provider_unusable", Advice: advice})
+	}
+	for _, p := range s.All() {
+		switch cause := p.causeOfPause(); {
+		case p.Transport == nil:
+			add(p, "cannot be used: give all nodes the same --session-keys, or store the provider again with its secret")
+		case cause == channel.Denied.String():
+			add(p, "refuses its credentials: store it again with the right secret")
+		case cause == causePolicy:
+			add(p, "has lost its rate policy: create the policy again, or store the provider without it")
+		}
+	}
+	return list
+}
+
+var pausedDescription = prometheus.NewDesc("holdfast_notifications_provider_paused",
+	"1 while this node has paused a provider after failures, and otherwise 0.", []string{"provider"}, nil)
+
+// Describe implements prometheus.Collector.
+func (*Set) Describe(to chan<- *prometheus.Desc) { to <- pausedDescription }
+
+// Collect implements prometheus.Collector.
+func (s *Set) Collect(to chan<- prometheus.Metric) {
+	for _, p := range s.All() {
+		paused := 0.0
+		if p.Paused() > 0 {
+			paused = 1
+		}
+		to <- prometheus.MustNewConstMetric(pausedDescription, prometheus.GaugeValue, paused, p.Config.Name)
+	}
+}

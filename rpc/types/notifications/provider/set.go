@@ -1,0 +1,147 @@
+package provider
+
+import (
+	"slices"
+	"sync"
+
+	"google.golang.org/protobuf/proto"
+
+	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/channel"
+)
+
+// Settings has the providers, by name.
+var Settings = serve.SettingKind[pb.StoredProvider, *pb.StoredProvider]{
+	Name:     "notification provider",
+	Valid:    func(s *pb.StoredProvider) bool { return s.Provider != nil },
+	Delivers: func(*pb.StoredProvider) bool { return true },
+}
+
+// Set has the providers of the cluster. It is safe for concurrent use.
+type Set struct {
+	env      serve.Env
+	settings *serve.Settings[pb.StoredProvider, *pb.StoredProvider]
+	limits   limitspb.LimitsClient
+
+	mu   sync.Mutex
+	open []*Provider // by name; replaced, never changed
+}
+
+// Open follows the providers until Close is called.
+func Open(env serve.Env) (*Set, error) {
+	settings, err := Settings.Open(env)
+	return &Set{env: env, settings: settings, limits: limitspb.NewLimitsClient(env.API)}, err
+}
+
+// Close closes the idle connections of all providers.
+func (s *Set) Close() {
+	s.settings.Close()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.replace(nil)
+}
+
+// All returns the providers in the order of their names. A provider that is stored again begins without failures.
+func (s *Set) All() []*Provider {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	stored := s.settings.All()
+	same := func(p *Provider, setting serve.Setting[*pb.StoredProvider]) bool {
+		return p.Config.Name == setting.Name && p.revision == setting.Revision
+	}
+	if slices.EqualFunc(s.open, stored, same) {
+		return s.open
+	}
+	next := make([]*Provider, len(stored))
+	for i, setting := range stored {
+		if old := slices.IndexFunc(s.open, func(p *Provider) bool { return same(p, setting) }); old >= 0 {
+			next[i] = s.open[old]
+		} else {
+			next[i] = s.start(setting)
+		}
+	}
+	s.replace(next)
+	return next
+}
+
+// replace closes the providers that are not in next. Their attempts go on. The caller holds the mutex.
+func (s *Set) replace(next []*Provider) {
+	for _, p := range s.open {
+		if p.Transport != nil && !slices.Contains(next, p) {
+			p.Transport.Close()
+		}
+	}
+	s.open = next
+}
+
+func (s *Set) start(setting serve.Setting[*pb.StoredProvider]) *Provider {
+	config := proto.CloneOf(setting.Value.Provider)
+	config.Name = setting.Name
+	var transport channel.Transport
+	secret, err := s.env.Seal.Open(setting.Value.SealedSecret, secretPlace(setting.Name))
+	if err == nil {
+		config.Secret = string(secret)
+		transport, err = channel.Open(config, s.env.Dial)
+	}
+	if err != nil {
+		s.env.Log.Error("this node cannot use a provider of notifications; its messages wait", "provider", setting.Name, "error", err)
+	}
+	p := newProvider(config, transport, s.env.Log, s.limits)
+	p.revision = setting.Revision
+	return p
+}
+
+func secretPlace(name string) []byte { return []byte("notification provider\x00" + name) }
+
+// Named returns the provider with a name, or nil.
+func (s *Set) Named(name string) *Provider {
+	for _, p := range s.All() {
+		if p.Config.Name == name {
+			return p
+		}
+	}
+	return nil
+}
+
+// OfKind returns the providers of a kind, in the order in which they are tried.
+func (s *Set) OfKind(kind string) (list []*Provider) {
+	for _, p := range s.All() {
+		if p.Config.Kind == kind {
+			list = append(list, p)
+		}
+	}
+	return list
+}
+
+// KindFor returns the kind of provider that a device has if it names none.
+func KindFor(d *state.Device) string {
+	switch {
+	case len(d.PublicKey) > 0:
+		return channel.WebPush
+	case d.Platform == "ios":
+		return channel.APNs
+	}
+	return channel.FCM
+}
+
+// Serves reports whether the provider can send to a device.
+func (p *Provider) Serves(d *state.Device) bool {
+	if KindFor(d) == channel.WebPush {
+		return p.Config.Kind == channel.WebPush && channel.AllowsEndpoint(p.Config, d.Address)
+	}
+	return p.Config.Kind == channel.FCM || p.Config.Kind == KindFor(d)
+}
+
+// ForDevice returns the provider of a device, or nil. There is no failover: another project or key would report the address as gone.
+func (s *Set) ForDevice(d *state.Device) *Provider {
+	for _, p := range s.All() {
+		chosen := p.Config.Name == d.Provider || (d.Provider == "" && p.Config.Kind == KindFor(d))
+		if chosen && p.Serves(d) {
+			return p
+		}
+	}
+	return nil
+}

@@ -1,0 +1,333 @@
+package notifications
+
+import (
+	"bytes"
+	"cmp"
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/hmac"
+	"crypto/rand"
+	"crypto/rsa"
+	"crypto/sha1"
+	"crypto/sha256"
+	"crypto/x509"
+	"encoding/base64"
+	"encoding/json"
+	"encoding/pem"
+	"encoding/xml"
+	"fmt"
+	"io"
+	"log"
+	"maps"
+	"mime"
+	"mime/multipart"
+	"mime/quotedprintable"
+	"net"
+	"net/http"
+	netmail "net/mail"
+	"net/url"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing/synctest"
+	"time"
+
+	"github.com/emersion/go-sasl"
+	"github.com/emersion/go-smtp"
+	"github.com/go-jose/go-jose/v4"
+	"github.com/go-jose/go-jose/v4/jwt"
+	"google.golang.org/protobuf/encoding/protojson"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
+)
+
+// The servers in this file stand in for providers. They check every field of a request, and answer as a test tells them.
+
+// request is a request that a server has received.
+type request struct {
+	*http.Request
+	body []byte
+	at   time.Time
+}
+
+// reply is an answer of a server. The zero value is a success.
+type reply struct {
+	status     int
+	body       string
+	retryAfter string
+	// hang leaves the request without an answer.
+	hang bool
+}
+
+type httpServer struct {
+	requests recorded[request]
+	replies  recorded[reply] // for the next requests
+	always   atomic.Pointer[reply]
+}
+
+// serve starts a server for HTTP/1 and HTTP/2 at a host. inspect gets each request.
+func (n *node) serve(address string, inspect func(request)) *httpServer {
+	s := &httpServer{}
+	server := &http.Server{Protocols: new(http.Protocols), Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		body, _ := io.ReadAll(r.Body)
+		got := request{r, body, time.Now()}
+		inspect(got)
+		s.requests.add(got)
+		answer := cmp.Or(s.replies.take(), *cmp.Or(s.always.Load(), &reply{}))
+		if answer.hang {
+			<-r.Context().Done()
+			return
+		}
+		w.Header().Set("Content-Type", "application/json")
+		w.Header().Set("Retry-After", answer.retryAfter)
+		w.WriteHeader(cmp.Or(answer.status, http.StatusOK))
+		io.WriteString(w, answer.body)
+	})}
+	server.Protocols.SetHTTP1(true)
+	server.Protocols.SetUnencryptedHTTP2(true)
+	go server.Serve(n.listen(address))
+	n.t.Cleanup(func() { server.Close() })
+	return s
+}
+
+func (s *httpServer) count() int { return len(s.requests.all()) }
+
+func (r request) json() (value object) {
+	json.Unmarshal(r.body, &value)
+	return value
+}
+
+func (r request) form() url.Values {
+	form, _ := url.ParseQuery(string(r.body))
+	return form
+}
+
+func (n *node) provider(name string, p *pb.Provider) object {
+	n.t.Helper()
+	return n.call("PUT", "/notification-providers/"+name, "%s", protojson.Format(p))
+}
+
+func (n *node) webhook(name, ratePolicy string) *httpServer {
+	secret := n.provider(name, &pb.Provider{Kind: "webhook", Url: "http://" + name + "/hook", RatePolicy: ratePolicy})["secret"].(string)
+	key, err := webhook.ParseSecret(secret)
+	n.want("the error of the generated secret", err, nil)
+	return n.serve(name+":80", func(r request) {
+		mac := hmac.New(sha256.New, key)
+		fmt.Fprintf(mac, "%s.%s.%s", r.Header.Get("Webhook-Id"), r.Header.Get("Webhook-Timestamp"), r.body)
+		n.want("Webhook-Signature", r.Header.Get("Webhook-Signature"), "v1,"+base64.StdEncoding.EncodeToString(mac.Sum(nil)))
+		n.want("the fields of a webhook", slices.Sorted(maps.Keys(r.json())), "[body job_id title user_id]")
+	})
+}
+
+const twilioToken = "auth-token"
+
+func (n *node) twilio() *httpServer {
+	n.provider("twilio", &pb.Provider{Kind: "twilio", Url: "http://twilio", From: "+15005550006", Secret: "AC1:" + twilioToken})
+	return n.serve("twilio:80", func(r request) {
+		user, password, _ := r.BasicAuth()
+		n.want("Twilio's credentials", user+":"+password, "AC1:"+twilioToken)
+		n.want("Content-Type", r.Header.Get("Content-Type"), "application/x-www-form-urlencoded")
+		fields := map[string]string{
+			"/2010-04-01/Accounts/AC1/Messages.json": "[Body From StatusCallback To ValidityPeriod]",
+			"/2010-04-01/Accounts/AC1/Calls.json":    "[From StatusCallback To Twiml]",
+		}
+		n.want("the fields for "+r.URL.Path, slices.Sorted(maps.Keys(r.form())), fields[r.URL.Path])
+		n.want("From", r.form().Get("From"), "+15005550006")
+		if twiML := r.form().Get("Twiml"); twiML != "" {
+			n.want("the error of the TwiML", xml.Unmarshal([]byte(twiML), new(struct{ Say string })), nil)
+		}
+	})
+}
+
+// callback reports a status for a request to Twilio, and returns the HTTP status of the answer.
+func (n *node) callback(r request, token string, form url.Values) int {
+	link := r.form().Get("StatusCallback")
+	mac := hmac.New(sha1.New, []byte(token))
+	io.WriteString(mac, link)
+	for _, name := range slices.Sorted(maps.Keys(form)) {
+		io.WriteString(mac, name+form.Get(name))
+	}
+	signature := base64.StdEncoding.EncodeToString(mac.Sum(nil))
+	return n.visit("POST", link, form.Encode(), "Content-Type", "application/x-www-form-urlencoded", "X-Twilio-Signature", signature).Code
+}
+
+func pemOf(key any) string {
+	der, _ := x509.MarshalPKCS8PrivateKey(key)
+	return string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der}))
+}
+
+func jsonOf(value any) string {
+	text, _ := json.Marshal(value)
+	return string(text)
+}
+
+// claims verifies a JWT, and returns its claims with its key id as "kid".
+func (n *node) claims(token string, algorithm jose.SignatureAlgorithm, key any) (claims object) {
+	parsed, err := jwt.ParseSigned(token, []jose.SignatureAlgorithm{algorithm})
+	if err == nil {
+		err = parsed.Claims(key, &claims)
+	}
+	if err != nil {
+		n.t.Errorf("the JWT %q: %v", token, err)
+		return nil
+	}
+	claims["kid"] = parsed.Headers[0].KeyID
+	return claims
+}
+
+var uuid = regexp.MustCompile(`^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$`)
+
+func (n *node) apns() *httpServer {
+	key, _ := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	n.provider("apple", &pb.Provider{Kind: "apns", Url: "http://apple", From: "com.example.shop", Secret: jsonOf(object{"team_id": "TEAM", "key_id": "KEY", "private_key": pemOf(key)})})
+	return n.serve("apple:80", func(r request) {
+		claims := n.claims(strings.TrimPrefix(r.Header.Get("Authorization"), "bearer "), jose.ES256, &key.PublicKey)
+		issued, _ := claims["iat"].(float64)
+		expires, _ := strconv.ParseInt(r.Header.Get("Apns-Expiration"), 10, 64)
+		n.want("protocol, team and key", []any{r.Proto, claims["iss"], claims["kid"]}, "[HTTP/2.0 TEAM KEY]")
+		n.want("the token is younger than an hour", time.Since(time.Unix(int64(issued), 0)) < time.Hour, true)
+		n.want("the path is for a device", strings.HasPrefix(r.URL.Path, "/3/device/"), true)
+		n.want("topic, type and priority", []any{r.Header["Apns-Topic"], r.Header["Apns-Push-Type"], r.Header["Apns-Priority"]}, "[[com.example.shop] [alert] [10]]")
+		n.want("apns-id is a UUID", uuid.MatchString(r.Header.Get("Apns-Id")), true)
+		n.want("apns-expiration is ahead", expires >= time.Now().Unix(), true)
+		n.want("the title and the size", []any{at(r.json(), "aps.alert.title"), len(r.body) <= 4096}, "[T true]")
+	})
+}
+
+var rsaKey = sync.OnceValue(func() *rsa.PrivateKey {
+	key, _ := rsa.GenerateKey(rand.Reader, 2048)
+	return key
+})
+
+func (n *node) fcm() *httpServer {
+	account := object{"project_id": "shop", "client_email": "sender@shop", "private_key": pemOf(rsaKey()), "token_uri": "http://oauth/token"}
+	n.provider("google", &pb.Provider{Kind: "fcm", Url: "http://google", Secret: jsonOf(account)})
+	oauth := n.serve("oauth:80", func(r request) {
+		claims := n.claims(r.form().Get("assertion"), jose.RS256, &rsaKey().PublicKey)
+		n.want("grant_type", r.form().Get("grant_type"), "urn:ietf:params:oauth:grant-type:jwt-bearer")
+		n.want("the assertion", []any{claims["iss"], claims["aud"], claims["scope"]}, "[sender@shop http://oauth/token https://www.googleapis.com/auth/firebase.messaging]")
+	})
+	oauth.always.Store(&reply{body: `{"access_token": "access", "token_type": "Bearer", "expires_in": 3600}`})
+	return n.serve("google:80", func(r request) {
+		var body struct {
+			Message struct {
+				Token        string
+				Notification struct{ Title, Body string }
+				Data         map[string]string
+				Android      struct {
+					Priority, TTL string
+					Notification  struct{ Tag string }
+				}
+				APNs struct{ Headers map[string]string }
+			}
+		}
+		d := json.NewDecoder(bytes.NewReader(r.body))
+		d.DisallowUnknownFields()
+		n.want("the error of the body", d.Decode(&body), nil)
+		n.want("path and token", r.URL.Path+" "+r.Header.Get("Authorization"), "/v1/projects/shop/messages:send Bearer access")
+		_, err := time.ParseDuration(body.Message.Android.TTL)
+		n.want("title, priority and the error of ttl", []any{body.Message.Notification.Title, body.Message.Android.Priority, err}, "[T NORMAL <nil>]")
+		n.want("it has a token and a job", body.Message.Token != "" && body.Message.Data["job_id"] != "", true)
+	})
+}
+
+func (n *node) device(user, id, platform, token string) {
+	n.t.Helper()
+	n.call("PUT", "/users/"+user+"/devices/"+id, `{"platform": %q, "token": %q}`, platform, token)
+}
+
+// mailServer is an SMTP server. Each of its switches affects the next command of a phase.
+type mailServer struct {
+	mails               recorded[*netmail.Message]
+	onMail, onRcpt      recorded[error]
+	onData              recorded[func(net.Conn) error]
+	recipients, logins  recorded[string]
+	closesAfterEachMail atomic.Bool
+}
+
+type mailSession struct {
+	*mailServer
+	conn      *smtp.Conn
+	delivered bool
+}
+
+func (n *node) smtp(name string) *mailServer {
+	n.provider(name, &pb.Provider{Kind: "smtp", Url: "smtp://shop@" + name + ":25?tls=off", From: "Shop <shop@" + name + ".example>", Secret: "password"})
+	s := &mailServer{}
+	server := smtp.NewServer(smtp.BackendFunc(func(c *smtp.Conn) (smtp.Session, error) { return &mailSession{mailServer: s, conn: c}, nil }))
+	server.AllowInsecureAuth, server.ErrorLog = true, log.New(io.Discard, "", 0)
+	go server.Serve(n.listen(name + ":25"))
+	synctest.Wait()
+	n.t.Cleanup(func() { server.Close() })
+	return s
+}
+
+func (*mailSession) AuthMechanisms() []string { return []string{sasl.Plain} }
+
+func (s *mailSession) Auth(string) (sasl.Server, error) {
+	return sasl.NewPlainServer(func(_, user, password string) error {
+		s.logins.add(user + ":" + password)
+		return nil
+	}), nil
+}
+
+func (s *mailSession) Mail(string, *smtp.MailOptions) error { return s.onMail.take() }
+
+func (s *mailSession) Rcpt(to string, _ *smtp.RcptOptions) error {
+	s.recipients.add(to)
+	return s.onRcpt.take()
+}
+
+func (s *mailSession) Data(r io.Reader) error {
+	text, err := io.ReadAll(r)
+	if err != nil {
+		return err
+	}
+	m, err := netmail.ReadMessage(bytes.NewReader(text))
+	if err != nil {
+		return err
+	}
+	s.mails.add(m)
+	s.delivered = true
+	if hook := s.onData.take(); hook != nil {
+		return hook(s.conn.Conn())
+	}
+	return nil
+}
+
+// Reset is called after the reply to a mail.
+func (s *mailSession) Reset() {
+	if s.delivered && s.closesAfterEachMail.Load() {
+		s.conn.Conn().Close()
+	}
+}
+
+func (*mailSession) Logout() error { return nil }
+
+func smtpError(code int, enhanced smtp.EnhancedCode, text string) error {
+	return &smtp.SMTPError{Code: code, EnhancedCode: enhanced, Message: text}
+}
+
+// partsOf returns the decoded subject of a mail, followed by its parts.
+func partsOf(m *netmail.Message) []string {
+	subject, _ := new(mime.WordDecoder).DecodeHeader(m.Header.Get("Subject"))
+	texts := []string{subject}
+	add := func(r io.Reader) {
+		text, _ := io.ReadAll(r)
+		texts = append(texts, strings.TrimSpace(string(text)))
+	}
+	_, parameters, _ := mime.ParseMediaType(m.Header.Get("Content-Type"))
+	if parameters["boundary"] == "" {
+		add(quotedprintable.NewReader(m.Body))
+		return texts
+	}
+	parts := multipart.NewReader(m.Body, parameters["boundary"])
+	for part, err := parts.NextPart(); err == nil; part, err = parts.NextPart() {
+		add(part)
+	}
+	return texts
+}

@@ -1,0 +1,198 @@
+package render
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"net/url"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"text/template"
+
+	"golang.org/x/text/feature/plural"
+)
+
+// functions returns the functions that templates can call. Those of text/template that build texts get a limit.
+func (p *program) functions() map[string]any {
+	return map[string]any{
+		"plural": p.plural, "track": p.track, "attribute": p.attribute, "unsubscribe": p.unsubscribe, "printf": p.printf,
+		"print": p.limited(fmt.Sprint), "println": p.limited(fmt.Sprintln),
+		"html": p.limited(template.HTMLEscaper), "js": p.limited(template.JSEscaper), "urlquery": p.limited(template.URLQueryEscaper),
+	}
+}
+
+// wrongCall returns how to call a function if it does not take a number of arguments, and otherwise "".
+func wrongCall(function string, arguments int) (usage string) {
+	switch {
+	case function == "track" && arguments != 1:
+		return "track URL"
+	case function == "unsubscribe" && arguments != 0:
+		return "unsubscribe"
+	case function == "attribute" && arguments != 1 && arguments != 2:
+		return `attribute "NAME" "DEFAULT"`
+	case function == "plural" && (arguments < 3 || arguments%2 == 0):
+		return `plural .count "one" "# item" "other" "# items"`
+	}
+	return ""
+}
+
+var errBuilt = fmt.Errorf("functions would build more than %d bytes of text", maxBuilt)
+
+// charge counts the size of some values, a number of times.
+func (p *program) charge(times int, values ...any) error {
+	for _, value := range values {
+		text, isText := value.(string)
+		if !isText {
+			text = fmt.Sprint(value)
+		}
+		if p.built += times * (len(text) + 1); p.built > maxBuilt {
+			return errBuilt
+		}
+	}
+	return nil
+}
+
+func (p *program) limited(build func(...any) string) func(...any) (string, error) {
+	return func(values ...any) (string, error) {
+		if err := p.charge(1, values...); err != nil {
+			return "", err
+		}
+		return checkBuilt(build(values...))
+	}
+}
+
+// checkBuilt refuses a text that could not be printed. It would only make comparisons slow.
+func checkBuilt(text string) (string, error) {
+	if len(text) > maxOutput {
+		return "", errOutput
+	}
+	return text, nil
+}
+
+// wideVerb matches a verb that could make a short value long, or use one value many times.
+var wideVerb = regexp.MustCompile(`%[-+# 0-9.]*(\*|\[|[1-9][0-9]{2})`)
+
+var verb = regexp.MustCompile(`%[-+# 0-9.]*[a-zA-Z%]`)
+
+func (p *program) printf(format string, values ...any) (string, error) {
+	if wideVerb.MatchString(format) {
+		return "", errors.New("the format must not have *, [n] or a width above 99")
+	}
+	// The width of a verb applies to each element of a list.
+	const widest = 100
+	for _, value := range values {
+		times := 1
+		if _, isText := value.(string); !isText {
+			times = widest
+		}
+		if err := p.charge(times, value); err != nil {
+			return "", err
+		}
+	}
+	if err := p.charge(1, format); err != nil {
+		return "", err
+	}
+	// JSON does not tell 5 from 5.0, so a price must be printable with %.2f in both cases.
+	next := 0
+	for _, v := range verb.FindAllString(format, -1) {
+		if v[len(v)-1] == '%' || next == len(values) {
+			continue
+		}
+		if n, whole := values[next].(int64); whole && strings.ContainsAny(v[len(v)-1:], "eEfFgG") {
+			values[next] = float64(n)
+		}
+		next++
+	}
+	return checkBuilt(fmt.Sprintf(format, values...))
+}
+
+func (p *program) attribute(name string, fallback ...string) string {
+	if p.input.Attribute != nil {
+		if value, has := p.input.Attribute(name); has {
+			return value
+		}
+	}
+	return strings.Join(fallback, "")
+}
+
+func (p *program) unsubscribe() (string, error) {
+	if p.input.Unsubscribe == nil {
+		return "", nil
+	}
+	link := p.input.Unsubscribe()
+	return link, p.charge(1, link)
+}
+
+const maxTracked = 2048
+
+func (p *program) track(target string) (string, error) {
+	u, err := url.Parse(target)
+	if err != nil || (u.Scheme != "http" && u.Scheme != "https") || u.Host == "" || len(target) > maxTracked {
+		return "", fmt.Errorf("track needs an http or https URL of up to %d bytes", maxTracked)
+	}
+	if p.input.Track != nil {
+		target = p.input.Track(target)
+	}
+	return target, p.charge(1, target)
+}
+
+// formNames has the names that CLDR gives to the forms of a plural.
+var formNames = map[plural.Form]string{
+	plural.Zero: "zero", plural.One: "one", plural.Two: "two", plural.Few: "few", plural.Many: "many", plural.Other: "other",
+}
+
+// plural returns the text for a number, in which # stands for that number. choices are pairs of a form and a text. A form is a
+// name of CLDR, or a number such as "=0". Two choices can also be just a singular and a plural.
+func (p *program) plural(count any, choices ...string) (string, error) {
+	number := fmt.Sprint(count)
+	form, err := p.formOf(number)
+	if err != nil {
+		return "", err
+	}
+	if len(choices) == 2 && choices[0] != "other" {
+		choices = []string{"one", choices[0], "other", choices[1]}
+	}
+	texts := make(map[string]string)
+	for i := 0; i+1 < len(choices); i += 2 {
+		if !strings.HasPrefix(choices[i], "=") && !slices.Contains(slices.Collect(maps.Values(formNames)), choices[i]) {
+			return "", fmt.Errorf("plural has no form %.20q: use zero, one, two, few, many, other, or a number such as =0", choices[i])
+		}
+		texts[choices[i]] = choices[i+1]
+	}
+	if _, has := texts["other"]; !has {
+		return "", errors.New(`plural needs a text for the form "other"`)
+	}
+	text, found := texts["="+number]
+	if !found {
+		if text, found = texts[formNames[form]]; !found {
+			text = texts["other"]
+		}
+	}
+	if err := p.charge(len(number), text); err != nil {
+		return "", err
+	}
+	return checkBuilt(strings.ReplaceAll(text, "#", number))
+}
+
+var plainNumber = regexp.MustCompile(`^-?([0-9]{1,18})(?:\.([0-9]{1,18}))?$`)
+
+// formOf returns the plural form of a number in the language of the program.
+func (p *program) formOf(number string) (plural.Form, error) {
+	parts := plainNumber.FindStringSubmatch(number)
+	if parts == nil {
+		return 0, errors.New("plural needs a number as its first argument")
+	}
+	// These are the operands of CLDR's rules, which need only their last digits.
+	last := func(digits string) int {
+		const enough = 10_000_000
+		n, _ := strconv.ParseInt(digits, 10, 64) // no digits mean 0
+		if n >= enough {
+			n = enough + n%enough
+		}
+		return int(n)
+	}
+	fraction, trimmed := parts[2], strings.TrimRight(parts[2], "0")
+	return plural.Cardinal.MatchPlural(p.language, last(parts[1]), len(fraction), len(trimmed), last(fraction), last(trimmed)), nil
+}

@@ -1,0 +1,169 @@
+package render
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"text/template/parse"
+)
+
+const (
+	// maxDefined is the number of templates that a text can define.
+	maxDefined = 50
+	// maxDepth limits the nesting of actions, parentheses and calls of templates, and with it the stack. Each "else if" counts.
+	maxDepth = 200
+	// maxEscaping limits how many times html/template reads the source of a text. It reads the body of each loop twice, and
+	// each called template up to twice, so nesting multiplies its work before the first step is counted.
+	maxEscaping = 64
+)
+
+// instrument makes the templates of a text count their steps, and checks all their branches. escaping is the work of
+// html/template for them, in bytes of source.
+func instrument(trees map[string]*parse.Tree) (escaping float64, _ error) {
+	w := walker{trees: trees, done: make(map[string]*cost)}
+	for _, name := range slices.Sorted(maps.Keys(trees)) {
+		if len(trees) > maxDefined+1 {
+			w.tree = trees[name]
+			w.failf(w.tree.Root, "a text can define up to %d templates", maxDefined)
+			break
+		}
+		escaping = max(escaping, w.template(name).escaping)
+	}
+	return escaping, w.err
+}
+
+// cost describes a node with all that it contains.
+type cost struct {
+	// size is about the bytes of its actions, without loops and called templates, which count their own.
+	size     int
+	escaping float64
+	depth    int
+}
+
+// add adds the cost of a node beside those that c already has.
+func (c *cost) add(others ...cost) {
+	for _, other := range others {
+		c.size += other.size
+		c.escaping += other.escaping
+		c.depth = max(c.depth, other.depth)
+	}
+}
+
+// walker visits the nodes of templates.
+type walker struct {
+	trees map[string]*parse.Tree
+	done  map[string]*cost // nil for a template that is being visited
+	tree  *parse.Tree
+	err   error
+}
+
+func (w *walker) failf(n parse.Node, format string, args ...any) {
+	if w.err == nil {
+		place, _ := w.tree.ErrorContext(n)
+		w.err = fmt.Errorf("template: %s: %s", place, fmt.Sprintf(format, args...))
+	}
+}
+
+func (w *walker) template(name string) cost {
+	if known := w.done[name]; known != nil {
+		return *known
+	}
+	caller := w.tree
+	defer func() { w.tree = caller }()
+	w.tree, w.done[name] = w.trees[name], nil
+	c := w.list(w.tree.Root)
+	w.countSteps(w.tree.Root, c.size)
+	w.done[name] = &c
+	return c
+}
+
+func (w *walker) call(n *parse.TemplateNode) cost {
+	known, begun := w.done[n.Name]
+	switch {
+	case w.trees[n.Name] == nil:
+		w.failf(n, "no template %q is defined in this text", n.Name)
+		return cost{}
+	case begun && known == nil:
+		w.failf(n, "the template %q must not call itself", n.Name)
+		return cost{}
+	}
+	called := w.template(n.Name)
+	return cost{escaping: 2 * called.escaping, depth: called.depth}
+}
+
+// deeper returns the cost of a node whose content costs c.
+func (w *walker) deeper(n parse.Node, c cost) cost {
+	if c.depth++; c.depth > maxDepth {
+		w.failf(n, `actions, "else if" and parentheses are nested more than %d deep`, maxDepth)
+	}
+	return c
+}
+
+func (w *walker) list(list *parse.ListNode) (c cost) {
+	if list == nil {
+		return c
+	}
+	for _, node := range list.Nodes {
+		c.escaping++
+		switch n := node.(type) {
+		case *parse.TextNode:
+			c.escaping += float64(len(n.Text))
+		case *parse.ActionNode:
+			c.add(w.pipe(n.Pipe))
+		case *parse.IfNode:
+			c.add(w.pipe(n.Pipe), w.list(n.List), w.list(n.ElseList))
+		case *parse.WithNode:
+			c.add(w.pipe(n.Pipe), w.list(n.List), w.list(n.ElseList))
+		case *parse.RangeNode:
+			turn := w.list(n.List)
+			w.countSteps(n.List, turn.size)
+			c.add(w.pipe(n.Pipe), cost{escaping: 2 * turn.escaping, depth: turn.depth}, w.list(n.ElseList))
+		case *parse.TemplateNode:
+			c.add(w.pipe(n.Pipe), w.call(n))
+		}
+	}
+	return w.deeper(list, c)
+}
+
+func (w *walker) pipe(pipe *parse.PipeNode) (c cost) {
+	if pipe == nil {
+		return c
+	}
+	for i, command := range pipe.Cmds {
+		arguments := len(command.Args) - 1 + min(i, 1) // later commands also get the result of the previous one
+		if name, isCall := command.Args[0].(*parse.IdentifierNode); isCall {
+			if usage := wrongCall(name.Ident, arguments); usage != "" {
+				w.failf(command, "wrong number of arguments: write %s", usage)
+			}
+		}
+		for _, argument := range command.Args {
+			c.add(w.argument(argument))
+		}
+	}
+	return w.deeper(pipe, c)
+}
+
+func (w *walker) argument(node parse.Node) cost {
+	switch n := node.(type) {
+	case *parse.PipeNode:
+		return w.pipe(n)
+	case *parse.ChainNode: // such as (index . "a").b
+		c := w.argument(n.Node)
+		c.size += len(n.Field)
+		return c
+	}
+	size := len(node.String()) + 1
+	return cost{size: size, escaping: float64(size)}
+}
+
+// countSteps puts {{$_ := step SIZE}} at the beginning of a list. A declaration prints nothing, so HTML is not affected.
+func (w *walker) countSteps(list *parse.ListNode, size int) {
+	at := list.Position()
+	call := &parse.CommandNode{NodeType: parse.NodeCommand, Pos: at, Args: []parse.Node{
+		parse.NewIdentifier(stepFunction).SetTree(w.tree).SetPos(at),
+		&parse.NumberNode{NodeType: parse.NodeNumber, Pos: at, IsInt: true, Int64: int64(size), Text: fmt.Sprint(size)},
+	}}
+	result := &parse.VariableNode{NodeType: parse.NodeVariable, Pos: at, Ident: []string{"$ "}} // a name that templates cannot write
+	pipe := &parse.PipeNode{NodeType: parse.NodePipe, Pos: at, Decl: []*parse.VariableNode{result}, Cmds: []*parse.CommandNode{call}}
+	list.Nodes = append([]parse.Node{&parse.ActionNode{NodeType: parse.NodeAction, Pos: at, Pipe: pipe}}, list.Nodes...)
+}

@@ -1,0 +1,186 @@
+package render
+
+import (
+	"errors"
+	"fmt"
+	html "html/template"
+	"io"
+	"regexp"
+	"strings"
+	"text/template"
+	"text/template/parse"
+	"time"
+
+	"golang.org/x/text/language"
+)
+
+// The limits of one text.
+const (
+	maxOutput = 256 << 10
+	maxTitle  = 1000 // characters
+	// maxSteps counts the turns of loops and the calls of templates, and maxExecuted the bytes of their source.
+	maxSteps    = 10_000
+	maxExecuted = 4 << 20
+	// maxBuilt counts the bytes of the texts that functions return.
+	maxBuilt = 4 << 20
+)
+
+// executable is a template of text/template or html/template.
+type executable interface {
+	Execute(io.Writer, any) error
+}
+
+// program has the parsed texts of a translation, whose functions refer to its current run.
+type program struct {
+	language          language.Tag
+	title, body, html executable
+
+	input                  *Input
+	steps, executed, built int
+	output                 []byte
+}
+
+func (t *translation) compile() (p *program, err error) {
+	p = &program{language: t.language}
+	if p.title, err = p.parseText(t.place+".title", t.content.Title); err != nil {
+		return nil, err
+	}
+	if p.body, err = p.parseText(t.place+".body", t.content.Body); err != nil || t.content.Html == "" {
+		return p, err
+	}
+	p.html, err = p.parseHTML(t.place+".html", t.content.Html)
+	return p, err
+}
+
+func (p *program) parseText(name, source string) (executable, error) {
+	t, err := template.New(name).Option("missingkey=error").Funcs(p.functions()).Parse(source)
+	if err != nil {
+		return nil, err
+	}
+	trees := make(map[string]*parse.Tree)
+	for _, defined := range t.Templates() {
+		if defined.Tree != nil {
+			trees[defined.Name()] = defined.Tree
+		}
+	}
+	if _, err := instrument(trees); err != nil {
+		return nil, err
+	}
+	return t.Funcs(template.FuncMap{stepFunction: p.step}), nil
+}
+
+func (p *program) parseHTML(name, source string) (executable, error) {
+	t, err := html.New(name).Option("missingkey=error").Funcs(p.functions()).Parse(source)
+	if err != nil {
+		return nil, err
+	}
+	trees := make(map[string]*parse.Tree)
+	for _, defined := range t.Templates() {
+		if defined.Tree != nil {
+			trees[defined.Name()] = defined.Tree
+		}
+	}
+	escaping, err := instrument(trees)
+	if err != nil {
+		return nil, err
+	}
+	if escaping > float64(maxEscaping*len(source)) {
+		return nil, fmt.Errorf("template: %s: loops and calls of templates are nested too deep for HTML", name)
+	}
+	return t.Funcs(html.FuncMap{stepFunction: p.step}), nil
+}
+
+// run renders one text.
+func (p *program) run(text executable, in *Input, data map[string]any) (string, error) {
+	p.input, p.steps, p.executed, p.built = in, 0, 0, 0
+	defer func() { p.input, p.output = nil, nil }()
+	if err := text.Execute(p, data); err != nil {
+		return "", explain(err)
+	}
+	return strings.ToValidUTF8(string(p.output), "\uFFFD"), nil
+}
+
+var errOutput = fmt.Errorf("the text would have more than %d bytes", maxOutput)
+
+// Write implements io.Writer for the output of a run.
+func (p *program) Write(b []byte) (int, error) {
+	if len(p.output)+len(b) > maxOutput {
+		return 0, errOutput
+	}
+	p.output = append(p.output, b...)
+	return len(b), p.input.watch.tick(1)
+}
+
+// The wording of text/template for a missing variable, and ours.
+const noEntry, noVariable = "map has no entry for key", "the send has no variable"
+
+// explain replaces the words of text/template that mean nothing to the author of a template.
+func explain(err error) error {
+	return errors.New(strings.Replace(err.Error(), noEntry, noVariable, 1))
+}
+
+// dependsOnVariables matches the errors of a run that other variables or attributes could avoid. The function index does not
+// report a missing variable: it returns nil, at which the next step fails.
+var dependsOnVariables = regexp.MustCompile(noVariable + `|at <[^>]*(\bindex\b|\battribute\b|\$)|at <\.`)
+
+// tryWithoutVariables finds the errors that only a run shows, such as an unclosed attribute in HTML, up to the first variable.
+func (p *program) tryWithoutVariables(in *Input) error {
+	for _, text := range []executable{p.title, p.body, p.html} {
+		if text == nil {
+			continue
+		}
+		_, err := p.run(text, in, map[string]any{})
+		if err != nil && !dependsOnVariables.MatchString(err.Error()) {
+			return err
+		}
+	}
+	return nil
+}
+
+// stepFunction is added after parsing, so templates cannot call it themselves.
+const stepFunction = "step"
+
+var errSteps = fmt.Errorf("the template takes more than %d turns of loops and calls of templates, or too much work in them", maxSteps)
+
+// step is called at the beginning of each turn of a loop and of each template, with the size of its source.
+func (p *program) step(size int) (string, error) {
+	p.steps++
+	p.executed += size
+	if p.steps > maxSteps+1 || p.executed > maxExecuted { // the text itself takes a step too
+		return "", errSteps
+	}
+	return "", p.input.watch.tick(1 + size/bytesPerTick)
+}
+
+const (
+	// maxTime is how long the texts of one message, or of one check, may take. The counts cannot see the work within Go's own
+	// functions, such as sorting a large object for a loop.
+	maxTime = time.Second
+	// The clock is read once in ticksPerLook writes and steps, so never for small texts. A large step counts as several.
+	ticksPerLook, bytesPerTick = 64, 64
+	// maxInterval is the most that counts between two looks, so that a stalled process does not fail a message.
+	maxInterval = maxTime / 4
+)
+
+var errSlow = errors.New("the template takes too long for these variables")
+
+// stopwatch measures the time that texts take.
+type stopwatch struct {
+	ticks    int
+	lookedAt time.Time
+	spent    time.Duration
+}
+
+func (s *stopwatch) tick(count int) error {
+	if s.ticks += count; s.ticks < ticksPerLook {
+		return nil
+	}
+	now := time.Now()
+	if !s.lookedAt.IsZero() {
+		s.spent += min(now.Sub(s.lookedAt), maxInterval)
+	}
+	if s.ticks, s.lookedAt = 0, now; s.spent > maxTime {
+		return errSlow
+	}
+	return nil
+}

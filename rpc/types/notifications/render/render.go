@@ -1,0 +1,235 @@
+// Package render turns templates and variables into the texts of messages. Templates come from callers, so the work and the
+// memory of a rendering are limited.
+package render
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"unicode"
+	"unicode/utf8"
+
+	"golang.org/x/text/language"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+)
+
+// Template is a version of a template that is ready to render. It is safe for concurrent use.
+type Template struct {
+	Source *pb.Template
+	// variants has the texts by the name of their variant. The template's own texts have the name "".
+	variants map[string]*translations
+}
+
+// translations are the texts of a variant in all its languages.
+type translations struct {
+	matcher language.Matcher
+	list    []*translation
+}
+
+type translation struct {
+	place    string // for errors, such as "content[1]"
+	language language.Tag
+	content  *pb.Content
+	programs sync.Pool // of *program, each of which renders one message at a time
+}
+
+// Compile checks and prepares a template. Errors name the field and the line.
+func Compile(source *pb.Template) (*Template, error) {
+	t := &Template{Source: source, variants: make(map[string]*translations)}
+	trial := &Input{}
+	if err := t.add("", "content", source.Content, trial); err != nil {
+		return nil, err
+	}
+	for i, v := range source.Variants {
+		if err := t.add(v.Name, fmt.Sprintf("variants[%d].content", i), v.Content, trial); err != nil {
+			return nil, err
+		}
+		if t.variants[v.Name] == nil && t.variants[""] == nil {
+			return nil, fmt.Errorf("variants[%d] has no content, and neither has the template", i)
+		}
+	}
+	if len(t.variants) == 0 {
+		return nil, errors.New("content is required")
+	}
+	return t, nil
+}
+
+func (t *Template) add(variant, field string, contents []*pb.Content, trial *Input) error {
+	if len(contents) == 0 {
+		return nil
+	}
+	all := &translations{}
+	var tags []language.Tag
+	for i, c := range contents {
+		place := fmt.Sprintf("%s[%d]", field, i)
+		tag, err := language.Parse(cmp.Or(c.Language, "en"))
+		if err != nil {
+			return fmt.Errorf("%s.language %.64q is not a language tag such as de or pt-BR", place, c.Language)
+		}
+		if slices.Contains(tags, tag) {
+			return fmt.Errorf("%s has the language %s again", place, tag)
+		}
+		one := &translation{place: place, language: tag, content: c}
+		p, err := one.compile()
+		if err == nil {
+			err = p.tryWithoutVariables(trial)
+		}
+		if err != nil {
+			return err
+		}
+		one.programs.Put(p)
+		all.list, tags = append(all.list, one), append(tags, tag)
+	}
+	all.matcher = language.NewMatcher(tags)
+	t.variants[variant] = all
+	return nil
+}
+
+// Input is what a message is made of.
+type Input struct {
+	Variant string
+	// Language is a user's language. The closest one of the template is used, or else its first.
+	Language string
+	// Variables has a JSON object for each notification. There are several only for a digest.
+	Variables [][]byte
+	// Attribute returns an attribute of the user, Track a link that counts a click and leads to a URL, and Unsubscribe the link
+	// that opts out. Each may be nil.
+	Attribute   func(name string) (string, bool)
+	Track       func(url string) string
+	Unsubscribe func() string
+	// WithHTML says whether Output.HTML is needed.
+	WithHTML bool
+
+	watch stopwatch
+}
+
+// Output has the texts of a message.
+type Output struct {
+	Title, Body, HTML string
+	Language          string
+}
+
+// Render renders a message.
+func (t *Template) Render(in Input) (Output, error) {
+	all := cmp.Or(t.variants[in.Variant], t.variants[""])
+	if all == nil {
+		return Output{}, fmt.Errorf("the template has no variant %q", in.Variant)
+	}
+	chosen := all.list[0]
+	if in.Language != "" && len(all.list) > 1 {
+		// A low confidence means another language that the user may merely understand.
+		if _, i, confidence := all.matcher.Match(language.Make(in.Language)); confidence >= language.High {
+			chosen = all.list[i]
+		}
+	}
+	data, err := t.data(in.Variables)
+	if err != nil {
+		return Output{}, err
+	}
+	return chosen.render(&in, data)
+}
+
+// Check renders the variables in every language and variant, and returns the first error.
+func (t *Template) Check(variables []byte, withHTML bool) error {
+	in := Input{Variables: [][]byte{variables}, WithHTML: withHTML}
+	data, err := t.data(in.Variables)
+	if err != nil {
+		return err
+	}
+	for _, name := range slices.Sorted(maps.Keys(t.variants)) {
+		for _, one := range t.variants[name].list {
+			if _, err := one.render(&in, data); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// data returns the variables of the last notification. A template for digests also gets those of all in .items.
+func (t *Template) data(variables [][]byte) (map[string]any, error) {
+	var items []any
+	last := map[string]any{}
+	for _, object := range variables {
+		last = map[string]any{}
+		if len(object) > 0 {
+			d := json.NewDecoder(bytes.NewReader(object))
+			d.UseNumber()
+			if err := d.Decode(&last); err != nil {
+				return nil, fmt.Errorf("decode the variables: %w", err)
+			}
+		}
+		items = append(items, plain(last))
+	}
+	if t.Source.DigestSeconds == 0 {
+		return last, nil
+	}
+	if _, taken := last["items"]; taken {
+		return nil, errors.New("a variable must not be called items, which is the list of a digest")
+	}
+	data := maps.Clone(last)
+	data["items"] = items
+	return data, nil
+}
+
+// decimal is a number with a fraction. Unlike a float64, it is never printed with an exponent.
+type decimal float64
+
+func (d decimal) String() string { return strconv.FormatFloat(float64(d), 'f', -1, 64) }
+
+// plain changes a decoded JSON value so that templates can compare its numbers. A null counts as a missing variable.
+func plain(value any) any {
+	switch v := value.(type) {
+	case json.Number:
+		if n, err := v.Int64(); err == nil {
+			return n
+		}
+		f, _ := v.Float64() // the request had it as a float64
+		return decimal(f)
+	case map[string]any:
+		for name, inner := range v {
+			if v[name] = plain(inner); inner == nil {
+				delete(v, name)
+			}
+		}
+	case []any:
+		for i := range v {
+			v[i] = plain(v[i])
+		}
+	}
+	return value
+}
+
+func (t *translation) render(in *Input, data map[string]any) (out Output, err error) {
+	p, _ := t.programs.Get().(*program)
+	if p == nil {
+		if p, err = t.compile(); err != nil {
+			return out, err
+		}
+	}
+	defer t.programs.Put(p)
+	out.Language = t.language.String()
+	if out.Title, err = p.run(p.title, in, data); err != nil {
+		return out, err
+	}
+	out.Title = strings.TrimSpace(out.Title)
+	if strings.ContainsFunc(out.Title, unicode.IsControl) {
+		return out, fmt.Errorf("%s.title would contain a line break or another control character", t.place)
+	}
+	if n := utf8.RuneCountInString(out.Title); n > maxTitle {
+		return out, fmt.Errorf("%s.title would have %d characters, the maximum is %d", t.place, n, maxTitle)
+	}
+	if out.Body, err = p.run(p.body, in, data); err != nil || !in.WithHTML || p.html == nil {
+		return out, err
+	}
+	out.HTML, err = p.run(p.html, in, data)
+	return out, err
+}

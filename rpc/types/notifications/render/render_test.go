@@ -1,0 +1,124 @@
+package render
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+	"unicode/utf8"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+)
+
+func renderBody(language, body, variables string) (string, error) {
+	t, err := Compile(&pb.Template{Content: []*pb.Content{{Language: language, Body: body}}})
+	if err != nil {
+		return "", fmt.Errorf("compile: %w", err)
+	}
+	out, err := t.Render(Input{Variables: [][]byte{[]byte(variables)}})
+	return out.Body, err
+}
+
+func TestTextsAreRendered(t *testing.T) {
+	const polish = `{{plural .n "=0" "nic" "one" "# plik" "few" "# pliki" "many" "# plików" "other" "# pliku"}}`
+	for _, c := range [][4]string{
+		{"en", `{{.n}} {{.f}} {{gt .n 5}}`, `{"n": 1000000, "f": 1234567.5}`, "1000000 1234567.5 true"},
+		{"en", `{{printf "%.2f %.2f %d%%" .a .b .a}}`, `{"a": 5, "b": 5.5}`, "5.00 5.50 5%"},
+		{"en", `{{plural .n "# file" "# files"}}`, `{"n": 1}`, "1 file"},
+		{"en", `{{plural .n "# file" "# files"}}`, `{"n": "1.0"}`, "1.0 files"},
+		{"pl", polish, `{"n": 0}`, "nic"},
+		{"pl", polish, `{"n": 22}`, "22 pliki"},
+		{"pl", polish, `{"n": 12}`, "12 plików"},
+		{"pl", polish, `{"n": 1.5}`, "1.5 pliku"},
+		{"en", `{{with index . "name"}}{{.}}{{else}}{{attribute "name" "friend"}}{{end}}`, `{}`, "friend"},
+		{"en", `{{len (index . "list")}}`, `{"list": [1]}`, "1"},
+		{"en", `{{range 10000}}{{end}}done`, `{}`, "done"},
+	} {
+		if got, err := renderBody(c[0], c[1], c[2]); err != nil || got != c[3] {
+			t.Errorf("%s with %s: got %q and %v, want %q", c[1], c[2], got, err, c[3])
+		}
+	}
+}
+
+func TestMistakesAreFoundWhenATemplateIsCompiled(t *testing.T) {
+	for want, c := range map[string]*pb.Content{
+		"content[0].body:2":     {Body: "a\n{{.x"},
+		`no template "missing"`: {Body: `{{if .x}}{{template "missing"}}{{end}}`},
+		"write track URL":       {Body: `{{.x}}{{track}}`},
+		"content[0].html":       {Html: `{{.x}}<a href="`},
+		"turns of loops":        {Title: `{{range 10001}}{{end}}`},
+		"must not call itself":  {Body: `{{define "a"}}{{template "b"}}{{end}}{{define "b"}}{{if .x}}{{template "a"}}{{end}}{{end}}`},
+		"nested more than":      {Body: `{{if .x}}` + strings.Repeat(`{{else if .x}}`, maxDepth) + `{{end}}`},
+		"and parentheses":       {Body: `{{.x}}{{` + strings.Repeat("(", maxDepth) + ".x" + strings.Repeat(").y", maxDepth) + `}}`},
+		"too deep for HTML":     {Html: strings.Repeat(`{{range .x}}`, 40) + strings.Repeat(`{{end}}`, 40)},
+		"not a language tag":    {Language: "not a tag", Body: "x"},
+	} {
+		if _, err := Compile(&pb.Template{Content: []*pb.Content{c}}); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("%v: got %v, want an error with %q", c, err, want)
+		}
+	}
+}
+
+var hostile = []string{
+	`{{range 1000000000000}}{{end}}`,
+	`{{range 200}}{{range 200}}{{end}}{{end}}`,
+	`{{define "a"}}{{template "a"}}{{template "a"}}{{end}}{{template "a"}}`,
+	`{{$a := .x}}{{range 99}}{{$a = print $a $a}}{{end}}`,
+	`{{$a := .x}}{{range 99}}{{$a = printf "%s%s" $a $a}}{{end}}`,
+	`{{$a := "\""}}{{range 99}}{{$a = js $a}}{{end}}`,
+	`{{$a := "##"}}{{range 99}}{{$a = plural 1111111 $a (print $a $a)}}{{end}}`,
+	`{{printf "%999999d" 1}}`,
+	`{{range 9000}}` + strings.Repeat("x", 30) + `{{end}}`,
+	`{{range 9000}}` + strings.Repeat(`{{$a := 1}}`, 1000) + `{{end}}`,
+}
+
+func TestTheWorkOfATemplateIsLimited(t *testing.T) {
+	for _, body := range hostile {
+		if got, err := renderBody("en", "{{.x}}"+body, `{"x": "x"}`); err == nil {
+			t.Errorf("%.80s: got %d bytes, want an error", body, len(got))
+		}
+	}
+}
+
+func TestWorkThatNoCountSeesIsEndedByTheClock(t *testing.T) {
+	for name, c := range map[string]struct {
+		delay func(call int) time.Duration
+		fails bool
+	}{
+		"slow all the time": {func(int) time.Duration { return time.Millisecond }, true},
+		"stalled once":      {func(call int) time.Duration { return map[int]time.Duration{500: time.Hour}[call] }, false},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			compiled, err := Compile(&pb.Template{Content: []*pb.Content{{Body: `{{range 5000}}{{attribute "a"}}{{end}}`}}})
+			if err != nil {
+				t.Fatal(err)
+			}
+			calls := 0
+			_, err = compiled.Render(Input{Attribute: func(string) (string, bool) {
+				calls++
+				time.Sleep(c.delay(calls))
+				return "x", true
+			}})
+			if (err != nil) != c.fails {
+				t.Errorf("%s: got the error %v after %d calls, want one: %v", name, err, calls, c.fails)
+			}
+		})
+	}
+}
+
+func FuzzTemplatesStayWithinTheirLimits(f *testing.F) {
+	for _, body := range hostile {
+		f.Add(body, `{"x": [1, {"y": null}]}`)
+	}
+	f.Fuzz(func(t *testing.T, text, variables string) {
+		compiled, err := Compile(&pb.Template{Content: []*pb.Content{{Title: "x", Body: text, Html: text}}})
+		if err != nil {
+			return
+		}
+		out, err := compiled.Render(Input{Variables: [][]byte{[]byte(variables)}, WithHTML: true})
+		if err == nil && (len(out.Body) > 3*maxOutput || !utf8.ValidString(out.Body+out.HTML)) {
+			t.Errorf("got %d bytes, or a text that is not UTF-8", len(out.Body))
+		}
+	})
+}

@@ -1,0 +1,181 @@
+package notifications
+
+import (
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+)
+
+func TestBadInputIsRefusedWithItsPlace(t *testing.T) {
+	withInbox(t, func(n *node) {
+		const send = `{"template_id": "note", "user_ids": ["ann"], "variables": {"text": "x"}, `
+		for body, text := range map[string]string{
+			`{"template_id": "note", "user_ids": ["ann"]}`:                                           `no variable "text"`,
+			`{"template_id": "note", "user_ids": ["ann"], "variables": {"text": null}}`:              `no variable "text"`,
+			`{"template_id": "note", "user_ids": ["ann"], "variables": {"text": 12345678901234567}}`: "would be rounded",
+			`{"template_id": "note", "user_ids": [""], "variables": {"text": "x"}}`:                  "no valid id",
+			send + `"cron": "@daily", "local_time": "2000-01-02T09:00"}`:                             "only one of",
+			send + `"local_time": "1999-01-02T09:00"}`:                                               "still ahead",
+			send + `"zone": "Europe/Berlin"}`:                                                        "only for cron",
+			send + `"cron": "@daily", "zone": "Local"}`:                                              "IANA",
+			send + `"channels": ["fax"]}`:                                                            "use push",
+		} {
+			n.refuses(400, text, "POST", "/notifications/send", body)
+		}
+		for _, segment := range []string{`{}`, `{"filter_type": "user_list"}`, `{"filter_type": "all_users", "user_list": ["ann"]}`, `{"filter_type": "criteria", "criteria": {"plan": []}}`} {
+			n.refuses(400, "", "POST", "/notifications/bulk", `{"template_id": "note", "variables": {"text": "x"}, "user_segment": `+segment+`}`)
+		}
+		n.refuses(400, "content[0].body:2", "PUT", "/templates/t", `{"channels": ["in_app"], "content": [{"body": "Hello\n{{nope .x}}"}]}`)
+		n.refuses(400, "must not contain *", "POST", "/users/a*/inbox/ticket", "{}")
+	})
+}
+
+func TestOneBadRecipientCostsTheOthersNothing(t *testing.T) {
+	withMail(t, func(n *node, relay *mailServer) {
+		answer := n.call("POST", "/notifications/send", `{"template_id": "mail", "user_ids": ["ann", "", "stranger", "ann"], "variables": {"text": "x"}}`)
+		n.settle()
+		status := n.status(answer["job_id"].(string))
+		n.want("rejected", at(answer, "rejected.0.index"), 1)
+		n.want("recipients, sent and skipped", []any{status["total_recipients"], at(status, "deliveries.0.sent"), at(status, "deliveries.0.skipped")}, "[2 1 1]")
+		n.want("mails", len(relay.mails.all()), 1)
+	})
+}
+
+func TestAKeyFindsItsJobAfterTheTemplateHasChanged(t *testing.T) {
+	withInbox(t, func(n *node) {
+		send := func(text string) (int, object) {
+			return n.REST("POST", "/api/v1/notifications/send", `{"template_id": "note", "user_ids": ["ann"], "variables": {"text": "`+text+`"}}`, "Idempotency-Key", "k")
+		}
+		_, first := send("x")
+		status, _ := send("y")
+		n.want("the status of another request with the key", status, 409)
+		n.call("DELETE", "/templates/note", "")
+		n.pass(48 * time.Hour)
+		_, again := send("x")
+		n.want("the answer two days later", again, first)
+		n.want("the inbox", n.inbox("ann"), "[x]")
+	})
+}
+
+func TestTheClosestLanguageIsUsed(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.call("PUT", "/templates/t", `{"channels": ["in_app"], "content": [{"language": "en", "body": "Hello"}, {"language": "de", "body": "Hallo"}]}`)
+		for language, want := range map[string]string{"de-AT": "[Hallo]", "fr": "[Hello]", "en-GB": "[Hello]"} {
+			n.profile(language, fmt.Sprintf(`"language": %q`, language))
+			n.send("t", language, "")
+			n.settle()
+			n.want(language, n.inbox(language), want)
+		}
+	})
+}
+
+func TestASegmentHasOnlyMatchingUsersOfTheCallerAlsoIfShardsSplit(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.template("shop%2Fnote", `"channels": ["in_app"]`)
+		for i := range 1500 {
+			n.profile(fmt.Sprint([]string{"shop", "bank"}[i%2], "%2F", i), fmt.Sprintf(`"attributes": {"plan": "%d"}`, i%3))
+		}
+		shop := n.As(servetest.Principal(n.t, "shop", "write:notifications:shop/*"))
+		const bulk = `{"template_id": "shop/note", "variables": {"text": "x"}, "user_segment": {"filter_type": "criteria", "criteria": {"plan": ["0", "1"]}}}`
+		_, answer := shop.REST("POST", "/api/v1/notifications/bulk", bulk)
+		n.SplitBefore(5)
+		n.pass(5 * time.Second)
+		status := n.status(answer["job_id"].(string))
+		n.want("estimate, recipients, sent and status", []any{answer["estimated_users"], status["total_recipients"], at(status, "deliveries.0.sent"), status["status"]}, "[500 500 500 completed]")
+		n.want("the inboxes", [][]string{n.inbox("shop%2F0"), n.inbox("shop%2F2"), n.inbox("bank%2F1")}, "[[x] [] []]")
+	})
+}
+
+func TestClicksAreCountedAndVariantsAreCompared(t *testing.T) {
+	withNode(t, func(n *node) {
+		hook := n.webhook("a", "")
+		n.call("PUT", "/templates/offer", `{"channels": ["webhook"], "content": [{"title": "a", "body": "{{track \"https://shop.example/?x=1\"}}"}], "variants": [
+			{"name": "now"}, {"name": "later", "delay_seconds": 60, "content": [{"title": "b", "body": "no link"}]}]}`)
+		n.sendMany("offer", 200, "")
+		n.pass(59 * time.Second)
+		early := hook.requests.all()
+		for _, r := range early {
+			for range 2 {
+				w := n.visit("GET", at(r.json(), "body"), "")
+				n.want("the redirect", fmt.Sprint(w.Code, " ", w.Header().Get("Location")), "302 https://shop.example/?x=1")
+			}
+		}
+		n.pass(2 * time.Second)
+		stats := n.call("GET", "/templates/offer/stats", "")
+		n.want("the first variant", []string{at(stats, "variants.0.sent"), at(stats, "variants.0.read"), at(stats, "variants.0.clicked")}, slices.Repeat([]int{len(early)}, 3))
+		n.want("the day", at(stats, "days.0.date")+" "+at(stats, "days.0.deliveries.0.sent"), "2000-01-01 200")
+		if p, err := strconv.ParseFloat(at(stats, "variants.1.p_value"), 64); err != nil || p > 0.001 || len(early) < 80 || len(early) > 120 {
+			n.t.Errorf("got %d users in the first variant and the p-value %v (%v), want about 100 and nearly 0", len(early), p, err)
+		}
+	})
+}
+
+func TestErasingAUserLeavesNoRowWithTheirData(t *testing.T) {
+	withInbox(t, func(n *node) {
+		const user = "canary-user"
+		n.call("PUT", "/templates/likes", `{"channels": ["in_app"], "digest_seconds": 60, "content": [{"body": "{{len .items}}"}]}`)
+		n.profile(user, `"email": "canary@example.com"`)
+		n.device(user, "phone", "ios", "canary-token")
+		for range 1100 {
+			n.send("note", user, "canary")
+		}
+		n.send("likes", user, "canary")
+		n.settle()
+		n.call("DELETE", "/users/"+user+"/notifications", "")
+		for _, shard := range n.Shards {
+			view, _ := shard.View()
+			fsm.ScanBackup(view, nil, func(key, value []byte) bool {
+				if id, _, isExpiry := fsm.OwnerOf(key); id == pb.TypeID && !isExpiry && strings.Contains(string(key)+string(value), "canary") {
+					n.t.Errorf("the row %q is left", key)
+				}
+				return !n.t.Failed()
+			})
+			view.Close()
+		}
+	})
+}
+
+func TestATenantCannotCancelTheJobsOfOthersWithASharedTemplate(t *testing.T) {
+	withInbox(t, func(n *node) {
+		tenant := func(name string) servetest.Caller {
+			grant := func(pattern string) access.Grant {
+				return access.Grant{Role: access.Write, Area: Area, Pattern: pattern}
+			}
+			return n.As(&access.Principal{Name: "key:" + name, Grants: []access.Grant{grant("note"), grant(name + "/*")}})
+		}
+		for _, users := range []string{`["a/ann"]`, `["a/ann", "a/bob"]`} {
+			_, job := tenant("a").REST("POST", "/api/v1/notifications/send",
+				`{"template_id": "note", "variables": {"text": "x"}, "scheduled_at": "2000-01-02T00:00:00Z", "user_ids": `+users+`}`)
+			other, _ := tenant("b").REST("POST", "/api/v1/notifications/"+at(job, "job_id")+"/cancel", "{}")
+			own, _ := tenant("a").REST("POST", "/api/v1/notifications/"+at(job, "job_id")+"/cancel", "{}")
+			n.want("the statuses of the cancellations for "+users, []int{other, own}, "[403 200]")
+		}
+	})
+}
+
+func TestAnErasedUserDoesNotComeBack(t *testing.T) {
+	withInbox(t, func(n *node) {
+		n.profile("ann", `"language": "en"`)
+		send := func() {
+			n.REST("POST", "/api/v1/notifications/send", `{"template_id": "note", "user_ids": ["ann"], "variables": {"text": "x"}}`, "Idempotency-Key", "k")
+			n.settle()
+		}
+		send()
+		n.wantStates("ann", "in_app delivered")
+		n.call("DELETE", "/users/ann/notifications", "")
+		send()
+		n.prefer("ann", `{"category": "offers", "channel": "email", "enabled": false}`) // as the link in an old mail does
+		n.call("POST", "/notifications/bulk", `{"template_id": "note", "variables": {"text": "x"}, "user_segment": {"filter_type": "all_users"}}`)
+		n.settle()
+		n.wantStates("ann")
+		n.refuses(404, "no profile", "GET", "/users/ann/profile", "")
+	})
+}

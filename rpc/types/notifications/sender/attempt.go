@@ -1,0 +1,249 @@
+package sender
+
+import (
+	"context"
+	"crypto/sha256"
+	"encoding/hex"
+	"slices"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	machine "github.com/holdfastdb/holdfast/fsm/types/notifications"
+	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
+	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/channel"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/render"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/shards"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/tickets"
+)
+
+const (
+	// maxItem is the size of the texts of an item in an inbox, in bytes.
+	maxItem = 64 << 10
+	// maxMailDoubts is how often a mail is sent without an answer. Not every mail program hides repetitions.
+	maxMailDoubts = 5
+	// reportTime is how long a node tries to store an outcome. Afterwards, the leader takes it for unknown.
+	reportTime = 10 * time.Minute
+)
+
+// compose renders a delivery. If a digest is too large, it leaves out its later items, which stay due. If there is no message,
+// it returns the step to take instead.
+func (t *term) compose(ctx context.Context, d *delivery, fits func(*channel.Message) bool) (*channel.Message, *state.Step) {
+	template, err := t.Templates.Version(ctx, d.plan.Template, d.plan.Version)
+	if kind := serve.KindOf(err); kind == serve.NotFound || kind == serve.Invalid {
+		return nil, end(state.State_FAILED, machine.ReasonTemplate, err.Error())
+	}
+	if err != nil {
+		return nil, postpone(t.now()+unreadyDelay.Milliseconds(), machine.ReasonRetry)
+	}
+	for {
+		m, err := t.render(template, d)
+		count := len(d.work.Notifications)
+		switch {
+		case err == nil && fits(m):
+			return m, nil
+		case count > 1:
+			d.work.Notifications = d.work.Notifications[:count/2]
+		case err != nil:
+			return nil, end(state.State_FAILED, machine.ReasonTemplate, err.Error())
+		default:
+			return nil, end(state.State_FAILED, machine.ReasonTooLarge, "the text is too long for this channel")
+		}
+	}
+}
+
+func (t *term) render(template *render.Template, d *delivery) (*channel.Message, error) {
+	n, user := d.notification, d.work.User
+	unsubscribe := func() string {
+		return t.Tickets.UnsubscribeLink(tickets.OptOut{User: n.User, Category: d.plan.Category, Channel: d.Channel})
+	}
+	in := render.Input{
+		Variant: n.Variant.GetName(), Language: user.Profile.GetLanguage(), WithHTML: d.Channel == pb.Email, Unsubscribe: unsubscribe,
+		Attribute: func(name string) (string, bool) { return machine.AttributeOf(user, name) },
+		Track:     func(url string) string { return t.Tickets.ClickLink(d.forTickets(), url) },
+	}
+	// The id covers all items. A digest with other items is another message, which a receiver must not drop.
+	id, expires := sha256.New(), int64(never)
+	id.Write([]byte(n.User + "\x00" + d.Channel + "\x00"))
+	for _, member := range d.work.Notifications {
+		id.Write(member.Id)
+		in.Variables = append(in.Variables, member.Plan.Variables)
+		expires = min(expires, member.ExpiresAt)
+	}
+	out, err := template.Render(in)
+	if err != nil {
+		return nil, err
+	}
+	m := &channel.Message{
+		ID: [16]byte(id.Sum(nil)), JobID: hex.EncodeToString(machine.JobOf(n.Id)), UserID: n.User, Channel: d.Channel, Priority: d.plan.Priority,
+		Expires: time.Now().Add(time.Duration(expires-t.now()) * time.Millisecond),
+		Title:   out.Title, Body: out.Body, HTML: out.HTML, Language: out.Language, Address: machine.AddressOf(user.Profile, d.Channel),
+	}
+	if d.Channel == pb.Email && !d.plan.Mandatory {
+		m.Unsubscribe = unsubscribe()
+	}
+	return m, nil
+}
+
+func (d *delivery) forTickets() tickets.Delivery {
+	return tickets.Delivery{User: d.notification.User, Notification: d.notification.Id, Channel: d.Channel}
+}
+
+func (t *term) deliverToInbox(ctx context.Context, d *delivery) (moved bool, _ error) {
+	all := len(d.work.Notifications)
+	m, step := t.compose(ctx, d, func(m *channel.Message) bool { return len(m.Title)+len(m.Body) <= maxItem })
+	if m != nil {
+		step = &state.Step{Action: &state.Step_Item{Item: &state.InboxEntry{Title: m.Title, Body: m.Body}}}
+	}
+	done, err := t.step(ctx, d, step)
+	if done && m != nil {
+		t.began(d)
+		t.metrics.attempts.WithLabelValues(d.Channel, channel.Sent.String()).Inc()
+	}
+	return done && len(d.work.Notifications) == all, err
+}
+
+// startAttempt begins and sends a delivery for which the provider has given a place.
+func (t *term) startAttempt(ctx context.Context, d *delivery, o option, p *page) {
+	p.steps.Add(1)
+	t.work.Go(func() {
+		attempt, end := t.newAttempt()
+		defer end()
+		all := len(d.work.Notifications)
+		m, step := t.compose(ctx, d, o.provider.Transport.Fits)
+		if m != nil {
+			step = &state.Step{Action: &state.Step_Begin{Begin: &state.Begin{Attempt: attempt, Provider: o.provider.Config.Name}}}
+		}
+		// The end of the term must not interrupt the wait: an attempt that has begun can still be sent.
+		waiting, cancel := context.WithTimeout(t.sending, serve.RequestTimeout)
+		defer cancel()
+		done, err := t.step(waiting, d, step)
+		p.note(d.work, done && len(d.work.Notifications) == all, err)
+		p.steps.Done()
+		if done && m != nil {
+			t.report(t.send(d, o, m, attempt))
+			return
+		}
+		o.provider.Release(d.plan.Priority)
+		if err != nil && m != nil { // it may have begun, and this node knows that nothing has left
+			notSent := &state.End{State: state.State_FAILED, Detail: d.Detail}
+			t.report(&state.Report{Target: d.target(), Attempt: attempt, End: notSent, RetryAfter: 1, Tried: d.Tried, Done: d.Done})
+		}
+	})
+}
+
+// send makes an attempt that has begun, frees its place, and returns its report.
+func (t *term) send(d *delivery, o option, m *channel.Message, attempt uint64) *state.Report {
+	t.began(d)
+	if o.device != nil {
+		m.Address, m.PublicKey, m.Auth = o.device.Address, o.device.PublicKey, o.device.Auth
+	}
+	if o.provider.Config.Kind == channel.Twilio {
+		m.Callback = t.Tickets.CallbackLink(tickets.Callback{Delivery: d.forTickets(), Attempt: attempt, Provider: o.provider.Config.Name})
+	}
+	result := o.provider.Transport.Send(t.sending, m)
+	o.provider.Record(result)
+	o.provider.Release(d.plan.Priority)
+	t.metrics.attempts.WithLabelValues(d.Channel, result.Outcome.String()).Inc()
+
+	r := &state.Report{Target: d.target(), Attempt: attempt, End: endOf(result), Tried: d.Tried, Done: d.Done}
+	if result.Outcome == channel.Gone {
+		r.Gone = &state.Gone{Address: m.Address}
+		if !result.GoneSince.IsZero() {
+			r.Gone.Since = result.GoneSince.UnixMilli()
+		}
+	}
+	t.planRetry(d, o, result, r)
+	return r
+}
+
+func endOf(result channel.Result) *state.End {
+	end := &state.End{State: state.State_FAILED, Reason: machine.ReasonRefused, Detail: result.Detail}
+	switch result.Outcome {
+	case channel.Sent:
+		end.State, end.Reason = state.State_SENT, ""
+	case channel.Unknown:
+		end.State, end.Reason = state.State_UNKNOWN, machine.ReasonNoAnswer
+	case channel.Gone:
+		end.Reason = machine.ReasonGone
+	}
+	return end
+}
+
+// planRetry adds to a report whether and when the delivery is tried again.
+func (t *term) planRetry(d *delivery, o option, result channel.Result, r *state.Report) {
+	temporary := result.Outcome == channel.Retry || result.Outcome == channel.Denied || result.Outcome == channel.Unknown
+	switch {
+	case result.Outcome == channel.Unknown && !d.mayRepeat():
+		return
+	case temporary:
+		r.Tried = append(r.Tried, o.key())
+	case o.device != nil || result.Outcome == channel.Declined:
+		r.Done, r.PartlySent = append(r.Done, o.key()), result.Outcome == channel.Sent
+	default:
+		return
+	}
+	options := t.optionsFor(d.work.User, d.Channel, r.Done)
+	if len(options) == 0 && !temporary {
+		return
+	}
+	hasFresh := slices.ContainsFunc(options, func(o option) bool { return !slices.Contains(r.Tried, o.key()) && o.provider.Paused() == 0 })
+	if hasFresh {
+		r.RetryAfter = 1
+		return
+	}
+	delay := t.beforeExpiry(d, backoff(int(d.Attempts)/max(1, len(options)+len(r.Done))))
+	if len(options) == 1 || result.OfAddress { // otherwise the provider is paused, and the others need not wait
+		delay = max(delay, result.RetryAfter)
+	}
+	r.RetryAfter, r.Tried = withJitter(delay).Milliseconds(), nil
+}
+
+// backoff returns the delay after a number of earlier rounds through all options.
+func backoff(rounds int) time.Duration { return min(time.Second<<min(rounds, 16), maxBackoff) }
+
+// mayRepeat reports whether the delivery is sent again if its current attempt has no answer.
+func (d *delivery) mayRepeat() bool {
+	switch d.Channel {
+	case pb.SMS, pb.Voice: // a phone cannot tell a repetition from a new message
+		return false
+	case pb.Email:
+		return d.Doubts+1 < maxMailDoubts
+	}
+	return true
+}
+
+// report stores the outcome of an attempt, also if this node no longer leads.
+func (s *Sender) report(r *state.Report) {
+	all, cancel := context.WithTimeout(s.sending, reportTime)
+	defer cancel()
+	for {
+		ctx, cancel := context.WithTimeout(all, serve.RequestTimeout)
+		dropped, err := shards.Do[state.Dropped](ctx, s.Node, machine.OpReport, r)
+		if err == nil {
+			_ = shards.Release(ctx, s.Node, dropped.Devices) // a claim that stays is replaced by the next one
+		}
+		cancel()
+		if err == nil || sleep.For(all, 100*time.Millisecond) != nil {
+			return
+		}
+	}
+}
+
+// recover reports an attempt as unknown, unless this node is still making it.
+func (t *term) recover(ctx context.Context, d *delivery) (moved bool, _ error) {
+	if t.isRunning(d.Attempt) {
+		return false, nil
+	}
+	lost := channel.Result{Outcome: channel.Unknown, Detail: "the node that was sending it has not reported"}
+	r := &state.Report{Target: d.target(), Attempt: d.Attempt, End: endOf(lost), Tried: d.Tried, Done: d.Done}
+	if d.mayRepeat() {
+		r.RetryAfter = 1
+	}
+	_, err := shards.Do[state.Dropped](ctx, t.Node, machine.OpReport, r)
+	if err == nil {
+		t.metrics.attempts.WithLabelValues(d.Channel, lost.Outcome.String()).Inc()
+	}
+	return true, err
+}

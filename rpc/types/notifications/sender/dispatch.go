@@ -1,0 +1,260 @@
+package sender
+
+import (
+	"cmp"
+	"context"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	machine "github.com/holdfastdb/holdfast/fsm/types/notifications"
+	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/channel"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/provider"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/shards"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/walltime"
+)
+
+const (
+	// brief is how long a page waits for a busy provider before its deliveries are parked. patience is how long a page of parked
+	// deliveries waits before it is read again.
+	brief, patience = 50 * time.Millisecond, time.Second
+	// unreadyDelay is how long a delivery waits if this node lacks something for it.
+	unreadyDelay = time.Second
+	maxBackoff   = 5 * time.Minute
+)
+
+// delivery is a delivery that is due. For a digest, the fields describe its first notification.
+type delivery struct {
+	work *state.Work
+	*state.Delivery
+	notification *state.Notification
+	plan         *state.Plan
+}
+
+func deliveryOf(w *state.Work) *delivery {
+	n := w.Notifications[0]
+	return &delivery{w, machine.DeliveryOf(n, w.Channel), n, n.Plan}
+}
+
+func (d *delivery) target() *state.Target {
+	t := &state.Target{User: d.notification.User, Channel: d.Channel}
+	for _, n := range d.work.Notifications {
+		t.Notifications = append(t.Notifications, n.Id)
+	}
+	return t
+}
+
+// dispatch decides what happens to a delivery, and does it in the background. It waits only for a provider.
+func (t *term) dispatch(ctx context.Context, d *delivery, p *page) {
+	step, options := t.plan(d)
+	if step == nil && d.Channel == pb.InApp {
+		p.do(d.work, func() (bool, error) { return t.deliverToInbox(ctx, d) })
+		return
+	}
+	if step == nil {
+		chosen, blocker := t.acquire(ctx, d, options, p)
+		switch {
+		case chosen != nil:
+			t.startAttempt(ctx, d, *chosen, p)
+			return
+		case blocker == nil:
+			step = postpone(t.now()+t.downDelay(d, options).Milliseconds(), machine.ReasonProviderDown)
+		case blocker.Config.Name == d.Parked:
+			p.note(d.work, false, nil)
+			return
+		default:
+			step = &state.Step{Action: &state.Step_Postpone{Postpone: &state.Postpone{Reason: machine.ReasonProviderBusy, Parked: blocker.Config.Name}}}
+		}
+	}
+	p.do(d.work, func() (bool, error) {
+		// A notification that was scheduled is often due at the same place again.
+		done, err := t.step(ctx, d, step)
+		return done && step.GetSchedule() == 0, err
+	})
+}
+
+// plan returns the step for a delivery that is not to be sent now, or else the ways to send it.
+func (t *term) plan(d *delivery) (*state.Step, []option) {
+	now, user := t.now(), d.work.User
+	if d.work.Forbidden {
+		return &state.Step{}, nil
+	}
+	if d.notification.ExpiresAt == 0 {
+		start := t.startOf(d.plan, user)
+		if start > now {
+			return postpone(start, machine.ReasonScheduled), nil
+		}
+		return &state.Step{Action: &state.Step_Schedule{Schedule: start}}, nil
+	}
+	if end := t.AfterQuiet(now, d.plan, user, d.Channel); end > now {
+		return postpone(end, machine.ReasonQuietHours), nil
+	}
+	if d.work.Capped {
+		return &state.Step{}, nil
+	}
+	if !t.Tickets.HasKey() {
+		return postpone(now+unreadyDelay.Milliseconds(), machine.ReasonRetry), nil
+	}
+	if d.Channel == pb.InApp {
+		return nil, nil
+	}
+	knowsProviders := t.knowsProviders.Load()
+	options := t.optionsFor(user, d.Channel, d.Done)
+	switch {
+	case len(options) > 0:
+		return nil, options
+	case !knowsProviders:
+		return postpone(now+unreadyDelay.Milliseconds(), machine.ReasonRetry), nil
+	case len(d.Done) > 0:
+		return end(state.State_FAILED, machine.ReasonRefused, d.Detail), nil
+	case d.Attempts > 0 || d.Parked != "" || d.Reason == machine.ReasonProviderDown:
+		// Its provider was deleted, perhaps to be replaced. That must not lose the messages that waited for it.
+		return postpone(now+t.downDelay(d, nil).Milliseconds(), machine.ReasonProviderDown), nil
+	}
+	return end(state.State_SKIPPED, machine.ReasonNoProvider, ""), nil
+}
+
+// startOf returns when a plan begins for a user.
+func (s *Sender) startOf(plan *state.Plan, user *state.User) int64 {
+	if !plan.Local {
+		return plan.Start
+	}
+	first, _ := walltime.Moments(time.UnixMilli(plan.Start).UTC(), s.Zones.Of(cmp.Or(user.Profile.GetTimezone(), plan.Zone)))
+	return first.UnixMilli()
+}
+
+// AfterQuiet returns the first time from at on that is outside of a user's quiet hours, in milliseconds.
+func (s *Sender) AfterQuiet(at int64, plan *state.Plan, user *state.User, channel string) int64 {
+	from, until := machine.QuietHours(user, plan, channel)
+	return walltime.AfterQuiet(time.UnixMilli(at), s.Zones.Of(user.Profile.GetTimezone()), from, until).UnixMilli()
+}
+
+func postpone(until int64, reason string) *state.Step {
+	return &state.Step{Action: &state.Step_Postpone{Postpone: &state.Postpone{Until: until, Reason: reason}}}
+}
+
+func end(outcome state.State, reason, detail string) *state.Step {
+	const maxDetail = 300
+	detail = strings.ToValidUTF8(detail[:min(len(detail), maxDetail)], "")
+	return &state.Step{Action: &state.Step_End{End: &state.End{State: outcome, Reason: reason, Detail: detail}}}
+}
+
+// step executes a step for a delivery, and reports whether its action was taken.
+func (t *term) step(ctx context.Context, d *delivery, step *state.Step) (done bool, _ error) {
+	step.Target, step.Revision = d.target(), d.work.User.Revision
+	result, err := shards.Do[state.Stepped](ctx, t.Node, machine.OpStep, step)
+	if err != nil {
+		return false, err
+	}
+	if result.Reason != "" {
+		t.metrics.unsent.WithLabelValues(d.Channel, result.Reason).Inc()
+	}
+	return result.Done, nil
+}
+
+// option is one way to send a delivery.
+type option struct {
+	provider *provider.Provider
+	device   *state.Device // only for push
+}
+
+// key names the option in the stored delivery.
+func (o option) key() string {
+	if o.device != nil {
+		return o.device.Id
+	}
+	return o.provider.Config.Name
+}
+
+// optionsFor returns the options that are not done. Push must use all of them; other channels need one.
+func (s *Sender) optionsFor(user *state.User, channelName string, done []string) (options []option) {
+	if channelName == pb.Push {
+		for _, device := range slices.Backward(user.Devices) { // the newest is most likely to be in use
+			if p := s.Providers.ForDevice(device); device.Active && p != nil {
+				options = append(options, option{p, device})
+			}
+		}
+	} else {
+		for _, p := range s.Providers.OfKind(channel.KindFor(channelName)) {
+			options = append(options, option{provider: p})
+		}
+	}
+	return slices.DeleteFunc(options, func(o option) bool { return slices.Contains(done, o.key()) })
+}
+
+// HasProvider reports whether a channel can carry a message to a user who has an address.
+func (s *Sender) HasProvider(user *state.User, channel string) bool {
+	return channel == pb.InApp || len(s.optionsFor(user, channel, nil)) > 0
+}
+
+// acquire returns an option whose provider has given the delivery a place. Otherwise it returns the provider for which the
+// delivery should wait, or nil if all are paused.
+func (t *term) acquire(ctx context.Context, d *delivery, options []option, p *page) (chosen *option, blocker *provider.Provider) {
+	usable := slices.DeleteFunc(slices.Clone(options), func(o option) bool { return o.provider.Paused() > 0 })
+	if len(usable) == 0 {
+		lastChance := func(o option) bool { return o.provider.Paused() > t.timeLeft(d)/2 && o.provider.Probe() }
+		if i := slices.IndexFunc(options, lastChance); i >= 0 {
+			usable = options[i : i+1]
+		}
+	}
+	if untried := d.untried(usable); len(untried) > 0 {
+		usable = untried
+	}
+	var first *option
+	for _, o := range usable {
+		obstacle := o.provider.Acquire(ctx, d.plan.Priority, p.began.Add(brief), false)
+		if obstacle == provider.None {
+			return &o, nil
+		}
+		if first == nil || o.provider.Config.Name == d.Parked {
+			first = &o
+		}
+		if obstacle == provider.Busy && o.device == nil { // the order of the providers holds as long as they work
+			break
+		}
+	}
+	if first == nil {
+		return nil, nil
+	}
+	if first.provider.Config.Name != d.Parked || first.provider.Acquire(ctx, d.plan.Priority, p.began.Add(patience), true) != provider.None {
+		return nil, first.provider
+	}
+	if first.provider.Paused() > 0 || t.Providers.Named(d.Parked) != first.provider { // this has changed during the wait
+		first.provider.Release(d.plan.Priority)
+		return nil, first.provider
+	}
+	return first, nil
+}
+
+// untried returns the options that have not failed since the last backoff.
+func (d *delivery) untried(options []option) []option {
+	return slices.DeleteFunc(slices.Clone(options), func(o option) bool { return slices.Contains(d.Tried, o.key()) })
+}
+
+// downDelay returns how long a delivery waits while all its providers are paused. It grows with its age, so that a long
+// outage does not keep the shard busy with postponing.
+func (t *term) downDelay(d *delivery, options []option) time.Duration {
+	pause := unreadyDelay
+	for i, o := range options {
+		if left := o.provider.Paused(); i == 0 || left < pause {
+			pause = left
+		}
+	}
+	age := time.Duration(t.now()-(d.notification.ExpiresAt-d.plan.Lifetime)) * time.Millisecond
+	return withJitter(t.beforeExpiry(d, max(pause, min(age/4, maxBackoff), time.Millisecond)))
+}
+
+func (t *term) timeLeft(d *delivery) time.Duration {
+	return time.Duration(d.notification.ExpiresAt-t.now()) * time.Millisecond
+}
+
+// beforeExpiry shortens a delay so that the delivery gets further chances.
+func (t *term) beforeExpiry(d *delivery, delay time.Duration) time.Duration {
+	return min(delay, max(t.timeLeft(d)/2, time.Second))
+}
+
+// withJitter makes a delay up to a fifth longer, so that deliveries do not return all at once.
+func withJitter(d time.Duration) time.Duration { return d + rand.N(d/5+1) }

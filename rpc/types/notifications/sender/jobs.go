@@ -1,0 +1,101 @@
+package sender
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"time"
+
+	machine "github.com/holdfastdb/holdfast/fsm/types/notifications"
+	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/cron"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/shards"
+)
+
+// UsersPerPage returns for how many users one command adds notifications. Each gets a copy of the variables.
+func UsersPerPage(plan *state.Plan) int {
+	const most, bytesPerCommand = 200, 512 << 10
+	return min(most, bytesPerCommand/(len(plan.Variables)+1))
+}
+
+// advance adds the notifications for the next users of a job. Repeating it adds none twice.
+func (t *term) advance(ctx context.Context, w *state.Work) error {
+	j := w.Job
+	var schedule *cron.Schedule
+	if j.Cron != "" {
+		var err error
+		if schedule, err = cron.Parse(j.Cron, j.Plan.Zone); err != nil {
+			return fmt.Errorf("read the schedule of a job: %w", err)
+		}
+		if j.Cursor == nil {
+			j.Plan.Start = latestRun(schedule, j.Plan, t.now())
+		}
+	}
+	users, next, err := t.nextUsers(ctx, w)
+	if err != nil {
+		return err
+	}
+	err = serve.BySlot(ctx, t.Node, users, routing.Slot, func(ctx context.Context, shard uint32, part []string) error {
+		_, err := shards.In[state.Empty](ctx, t.Node, shard, machine.OpFanOut, &state.FanOut{Job: j.Id, Run: j.Run, Plan: j.Plan, Users: part})
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	progress := &state.Advance{Job: j.Id, Steps: j.Steps, Cursor: next}
+	if schedule != nil {
+		if progress.Start = j.Plan.Start; next == nil {
+			progress.Start = schedule.Next(time.UnixMilli(j.Plan.Start)).UnixMilli()
+		}
+	}
+	_, err = shards.Do[state.Empty](ctx, t.Node, machine.OpAdvance, progress)
+	return err
+}
+
+// latestRun returns the last time of a schedule that has come. The runs that an outage has missed become one.
+func latestRun(schedule *cron.Schedule, plan *state.Plan, now int64) int64 {
+	latest := plan.Start
+	// A run from before the lifetime has expired anyway, so the search need not visit those.
+	for after := max(latest, now-plan.Lifetime); ; after = latest {
+		next := schedule.Next(time.UnixMilli(after)).UnixMilli()
+		if next > now {
+			return latest
+		}
+		latest = next
+	}
+}
+
+// nextUsers returns the users at the cursor of a job, and the cursor behind them. That is nil if they are the last.
+func (t *term) nextUsers(ctx context.Context, w *state.Work) (users []string, next *state.Cursor, _ error) {
+	j := w.Job
+	if pages := j.Audience.GetPages(); pages > 0 {
+		if number := j.Cursor.GetPage() + 1; number < pages {
+			next = &state.Cursor{Page: number}
+		}
+		return w.Page.GetUsers(), next, nil
+	}
+	slot := uint16(j.Cursor.GetSlot())
+	shard, err := serve.ShardAt(t.Node, slot)
+	if err != nil {
+		return nil, nil, err
+	}
+	q := &state.FindUsers{Audience: j.Audience, Cursor: j.Cursor, Limit: uint32(UsersPerPage(j.Plan))}
+	answer, covered, err := serve.QueryShard(ctx, t.Node, shard, shards.Call(machine.OpFindUsers, q))
+	if err != nil {
+		return nil, nil, err
+	}
+	if !covered.Has(slot) {
+		return nil, nil, errors.New("the shard has split")
+	}
+	var found state.FoundUsers
+	if err := found.UnmarshalVT(answer); err != nil {
+		return nil, nil, err
+	}
+	if found.Next == nil && covered.Last < math.MaxUint16 {
+		return found.Users, &state.Cursor{Slot: uint32(covered.Last) + 1}, nil
+	}
+	return found.Users, found.Next, nil
+}

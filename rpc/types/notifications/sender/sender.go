@@ -1,0 +1,227 @@
+// Package sender does the work of a shard's leader: it adds the notifications of jobs, and sends the deliveries that are due.
+// The state machine has the last word on every step, so a deposed leader can do no harm.
+package sender
+
+import (
+	"context"
+	"log/slog"
+	"math/rand/v2"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	machine "github.com/holdfastdb/holdfast/fsm/types/notifications"
+	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
+	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/rpc/duty"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/provider"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/shards"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/tickets"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/walltime"
+)
+
+// leadershipCheck is how often the node looks which shards it leads.
+const leadershipCheck = 250 * time.Millisecond
+
+// Config is what a Sender needs from its node.
+type Config struct {
+	Node      serve.Node
+	Log       *slog.Logger
+	Templates *shards.Templates
+	Providers *provider.Set
+	Tickets   *tickets.Signer
+	Zones     *walltime.Zones
+	// InboxChanged is called when an inbox has a new item, and with "" when any inbox may have one. It must not block.
+	InboxChanged func(user string)
+}
+
+// Sender works for the shards that its node leads. It has no goroutine until notifications are used.
+type Sender struct {
+	Config
+	metrics   metrics
+	stopWatch func()
+	// leading ends when the node begins to leave. Attempts that have begun go on until sending ends.
+	leading, sending         context.Context
+	stopLeading, stopSending context.CancelFunc
+	work                     sync.WaitGroup
+
+	mu      sync.Mutex
+	started bool
+	running map[uint64]bool // the attempts that this node has not reported yet
+}
+
+// Start returns a Sender. The caller must call Close.
+func Start(c Config) *Sender {
+	s := &Sender{Config: c, metrics: newMetrics(), running: make(map[uint64]bool)}
+	s.sending, s.stopSending = context.WithCancel(context.Background())
+	s.leading, s.stopLeading = context.WithCancel(s.sending)
+	s.stopWatch = c.Node.WatchCatalog(s.startIfUsed)
+	s.startIfUsed()
+	return s
+}
+
+func (s *Sender) startIfUsed() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.started {
+		return
+	}
+	view := s.Node.CatalogView()
+	defer view.Close()
+	// After an error, starting does no harm.
+	if revision, err := catalog.SettingsRevision(catalog.View(view), tickets.Settings.Name); err == nil && revision == 0 {
+		return
+	}
+	s.started = true
+	s.work.Go(func() { duty.WhileLeading(s.leading, s.Node, duty.Options{Interval: leadershipCheck}, s.lead) })
+}
+
+// leaveTime is how long a node that shuts down waits for the outcomes of its attempts. The others become unknown.
+const leaveTime = 3 * time.Second
+
+// Leave begins no more attempts, and waits a little for those that are under way.
+func (s *Sender) Leave(ctx context.Context) {
+	s.stopLeading()
+	ctx, cancel := context.WithTimeout(ctx, leaveTime)
+	defer cancel()
+	for s.attempts() > 0 && sleep.For(ctx, 10*time.Millisecond) == nil {
+	}
+}
+
+// Close ends all work.
+func (s *Sender) Close() {
+	s.stopWatch()
+	s.mu.Lock()
+	s.started = true
+	s.mu.Unlock()
+	s.stopSending()
+	s.work.Wait()
+}
+
+func (s *Sender) attempts() int {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return len(s.running)
+}
+
+func (s *Sender) isRunning(attempt uint64) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.running[attempt]
+}
+
+// newAttempt returns the number of an attempt, which is running until end is called.
+func (s *Sender) newAttempt() (attempt uint64, end func()) {
+	attempt = rand.Uint64() | 1 // 0 means none
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.running[attempt] = true
+	return attempt, func() {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		delete(s.running, attempt)
+	}
+}
+
+// term is the work for one shard while its leader and its slots stay the same.
+type term struct {
+	*Sender
+	replica serve.Replica
+	queue   *duty.Queue // of lanes
+	// knowsProviders is true once this node has all changes of the catalog from before the term.
+	knowsProviders atomic.Bool
+
+	lanesMu sync.Mutex
+	lanes   map[string]*lane
+}
+
+func (s *Sender) lead(ctx context.Context, _ uint32, r serve.Replica) {
+	for ctx.Err() == nil {
+		s.runTerm(ctx, r)
+	}
+}
+
+// The keys in the queue of a term that are no lanes.
+const findLanes, readCatalog = "\x00lanes", "\x00catalog"
+
+// runTerm works until ctx ends or events are missed, as in a split.
+func (s *Sender) runTerm(ctx context.Context, r serve.Replica) {
+	ctx, missed := context.WithCancel(ctx)
+	defer missed()
+	t := &term{Sender: s, replica: r, lanes: make(map[string]*lane)}
+	t.queue = duty.NewQueue(ctx, t.workOn)
+	stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
+		if len(events) == 0 {
+			missed()
+		}
+		for _, e := range events {
+			if e.Type == pb.TypeID {
+				t.observe(e.Body)
+			}
+		}
+	})
+	defer stop()
+	s.InboxChanged("")
+	t.queue.Add(findLanes)
+	t.queue.Add(readCatalog)
+	t.queue.Wait()
+}
+
+func (t *term) observe(event []byte) {
+	if lane, due, ok := machine.LaneEvent(event); ok {
+		t.wake(lane, due)
+	} else if user, ok := machine.InboxEvent(event); ok {
+		t.InboxChanged(user)
+	}
+}
+
+func (t *term) workOn(ctx context.Context, key string) (time.Duration, error) {
+	switch key {
+	case findLanes:
+		found, err := query[state.Lanes](ctx, t, machine.OpLanes, &state.Empty{})
+		for _, lane := range found.GetLanes() {
+			t.wake(lane, 0)
+		}
+		return duty.Done, err
+	case readCatalog:
+		return duty.Done, t.catchUpWithCatalog(ctx)
+	}
+	return t.serveLane(ctx, key)
+}
+
+// catchUpWithCatalog keeps a node that has just started from skipping deliveries for lack of a provider that it does not know yet.
+func (t *term) catchUpWithCatalog(ctx context.Context) error {
+	if own, here := t.Node.Replica(serve.CatalogGroup); here {
+		_, leader, err := t.Node.Query(ctx, serve.CatalogGroup, []fsm.Call{{Op: fsm.OpHalf}})
+		for err == nil && own.Applied().Index < leader.Index {
+			err = sleep.For(ctx, 10*time.Millisecond)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	t.knowsProviders.Store(true)
+	return nil
+}
+
+// query asks the replica of the term, which answers only while it leads.
+func query[R any, P message.Of[R]](ctx context.Context, t *term, op uint8, q proto.Message) (P, error) {
+	results, _, err := t.replica.Query(ctx, []fsm.Call{shards.Call(op, q)})
+	if err == nil {
+		err = results[0].Err()
+	}
+	if err != nil {
+		return nil, err
+	}
+	r := P(new(R))
+	return r, r.UnmarshalVT(results[0].Body)
+}
+
+func (t *term) now() int64 { return int64(t.replica.Now()) }

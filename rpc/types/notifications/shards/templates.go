@@ -1,0 +1,124 @@
+package shards
+
+import (
+	"context"
+	"sync"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	machine "github.com/holdfastdb/holdfast/fsm/types/notifications"
+	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/render"
+)
+
+// maxCached is the size of the sources of the templates that a node keeps, in bytes.
+const maxCached = 8 << 20
+
+// Templates reads templates, and keeps their versions in memory. It is safe for concurrent use.
+type Templates struct {
+	node serve.Node
+
+	mu       sync.Mutex
+	versions map[[2]string]*render.Template // by id and version
+	size     int
+	readers  map[string]*readers // by id
+}
+
+// readers are the callers that wait for the current version of a template.
+type readers struct {
+	turn  chan struct{} // held by the caller that asks the shard
+	count int
+	// begun counts the queries. version is the result of the one with the number answered.
+	begun, answered uint64
+	version         string
+}
+
+// NewTemplates returns an empty cache.
+func NewTemplates(n serve.Node) *Templates {
+	return &Templates{node: n, versions: make(map[[2]string]*render.Template), readers: make(map[string]*readers)}
+}
+
+// Current returns the version of a template that is current at some moment during the call.
+func (t *Templates) Current(ctx context.Context, id string) (*render.Template, error) {
+	version, err := t.currentVersion(ctx, id)
+	if err != nil {
+		return nil, err
+	}
+	return t.Version(ctx, id, version)
+}
+
+// currentVersion lets concurrent callers share a query. Each accepts only one that has begun after its own call.
+func (t *Templates) currentVersion(ctx context.Context, id string) (string, error) {
+	t.mu.Lock()
+	r := t.readers[id]
+	if r == nil {
+		r = &readers{turn: make(chan struct{}, 1)}
+		t.readers[id] = r
+	}
+	r.count++
+	arrived := r.begun
+	t.mu.Unlock()
+	defer func() {
+		t.mu.Lock()
+		defer t.mu.Unlock()
+		if r.count--; r.count == 0 {
+			delete(t.readers, id)
+		}
+	}()
+	select {
+	case r.turn <- struct{}{}:
+		defer func() { <-r.turn }()
+	case <-ctx.Done():
+		return "", ctx.Err()
+	}
+	if r.answered > arrived {
+		return r.version, nil
+	}
+	t.mu.Lock()
+	r.begun++
+	t.mu.Unlock()
+	ref, err := Do[state.TemplateRef](ctx, t.node, machine.OpVersion, &state.TemplateRef{Id: id})
+	if err != nil {
+		return "", err
+	}
+	r.answered, r.version = r.begun, ref.Version
+	return ref.Version, nil
+}
+
+// Version returns a version of a template.
+func (t *Templates) Version(ctx context.Context, id, version string) (*render.Template, error) {
+	key := [2]string{id, version}
+	t.mu.Lock()
+	compiled := t.versions[key]
+	t.mu.Unlock()
+	if compiled != nil {
+		return compiled, nil
+	}
+	source, err := Do[pb.Template](ctx, t.node, machine.OpTemplate, &state.TemplateRef{Id: id, Version: version})
+	if err != nil {
+		return nil, err
+	}
+	if compiled, err = render.Compile(source); err != nil {
+		return nil, serve.Invalidf("the stored template cannot be used: %v", err)
+	}
+	t.keep(key, compiled)
+	return compiled, nil
+}
+
+func (t *Templates) keep(key [2]string, compiled *render.Template) {
+	const overhead = 4 << 10 // even an empty template has its tables of functions
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.versions[key] != nil {
+		return
+	}
+	t.size += compiled.Source.SizeVT() + overhead
+	for other, old := range t.versions { // in random order
+		if t.size <= maxCached {
+			break
+		}
+		t.size -= old.Source.SizeVT() + overhead
+		delete(t.versions, other)
+	}
+	t.versions[key] = compiled
+}

@@ -1,0 +1,100 @@
+package notifications
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"slices"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/fsm"
+	machine "github.com/holdfastdb/holdfast/fsm/types/notifications"
+	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/abtest"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/shards"
+)
+
+const usualDays, maxDays = 30, 366
+
+func (s *service) stats(ctx context.Context, q *pb.TemplateStatsRequest) (*pb.TemplateStats, error) {
+	var c check.Fields
+	c.Add(checkName("template_id", q.TemplateId))
+	if c.Between("days", float64(q.Days), 0, maxDays); c.Err != nil {
+		return nil, c.Err
+	}
+	template, err := s.templates.Current(ctx, q.TemplateId)
+	if err != nil {
+		return nil, err
+	}
+	today := uint32(time.Now().UnixMilli() / machine.Day)
+	days, err := s.readDays(ctx, q.TemplateId, today+1-cmp.Or(q.Days, usualDays))
+	if err != nil {
+		return nil, err
+	}
+	r, all := &pb.TemplateStats{}, &state.Totals{}
+	for _, day := range slices.Sorted(maps.Keys(days)) {
+		shown := &pb.TemplateDay{Date: time.UnixMilli(int64(day) * machine.Day).UTC().Format(time.DateOnly)}
+		for _, name := range pb.Channels() {
+			if slices.ContainsFunc(days[day].Counts, func(c *state.Tally) bool { return c.Channel == name }) {
+				shown.Deliveries = append(shown.Deliveries, showCounts(days[day].Counts, name))
+			}
+		}
+		r.Days = append(r.Days, shown)
+		machine.Merge(all, days[day])
+	}
+	r.Variants, r.Compared = compareVariants(template.Source.Variants, all)
+	return r, nil
+}
+
+// readDays adds up the daily totals of all shards, from a day on.
+func (s *service) readDays(ctx context.Context, template string, first uint32) (map[uint32]*state.Totals, error) {
+	days := make(map[uint32]*state.Totals)
+	query := func(day uint32) fsm.Call {
+		return shards.Call(machine.OpDays, &state.ReadDays{Template: template, FirstDay: day})
+	}
+	return days, serve.EachPage(ctx, s.node, first, query, func(_ uint32, answer []byte) (uint32, bool, error) {
+		var page state.Days
+		err := page.UnmarshalVT(answer)
+		for _, part := range page.Days {
+			if days[part.Day] == nil {
+				days[part.Day] = &state.Totals{}
+			}
+			machine.Merge(days[part.Day], part)
+		}
+		return page.NextDay, page.NextDay != 0, err
+	})
+}
+
+// compareVariants compares each variant with the first one.
+func compareVariants(variants []*pb.TemplateVariant, all *state.Totals) (list []*pb.VariantCounts, compared string) {
+	for _, v := range variants {
+		sum := &pb.VariantCounts{Name: v.Name}
+		for _, c := range all.Counts {
+			if c.Variant == v.Name {
+				sum.Sent += count(c.Sent)
+				sum.Read += count(c.Read)
+				sum.Clicked += count(c.Clicked)
+			}
+		}
+		list = append(list, sum)
+	}
+	compared, converted := "read", (*pb.VariantCounts).GetRead
+	if slices.ContainsFunc(list, func(v *pb.VariantCounts) bool { return v.Clicked > 0 }) {
+		compared, converted = "clicked", (*pb.VariantCounts).GetClicked
+	}
+	sample := func(v *pb.VariantCounts) abtest.Sample {
+		return abtest.Sample{Units: float64(v.Sent), Converted: float64(converted(v))}
+	}
+	for i, v := range list {
+		if i == 0 || v.Sent == 0 || list[0].Sent == 0 {
+			continue
+		}
+		if _, p, valid := abtest.ZTest(sample(v), sample(list[0])); valid {
+			v.PValue = &p
+		}
+	}
+	return list, compared
+}

@@ -1,0 +1,204 @@
+package notifications
+
+import (
+	"cmp"
+	"context"
+	"net/http"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/encoding/protojson"
+
+	machine "github.com/holdfastdb/holdfast/fsm/types/notifications"
+	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/tenant"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/sse"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/shards"
+)
+
+const (
+	// maxStreams is the number of streams of inboxes on one node.
+	maxStreams = 10_000
+	// streamTime is how long a stream lasts at most. Clients then connect again, perhaps to another node.
+	streamTime = time.Hour
+	streamPage = 20
+	waitTopic  = "notifications.inbox"
+)
+
+// streams serves the event streams of inboxes. Each waits for its next item with a long poll at the leader of its user.
+type streams struct {
+	node     serve.Node
+	draining <-chan struct{}
+	places   tenant.Places
+
+	mu      sync.Mutex
+	waiters map[string]map[chan struct{}]bool // at the leader, by user
+}
+
+func newStreams(env serve.Env) *streams {
+	s := &streams{node: env.Node, draining: env.Draining, places: tenant.Places{Max: maxStreams}, waiters: make(map[string]map[chan struct{}]bool)}
+	env.Node.HandleLeader(waitTopic, s.waitAtLeader)
+	return s
+}
+
+func (s *streams) cap() serve.Cap {
+	return serve.Cap{Name: "inbox_streams", Max: maxStreams, Used: s.places.Used}
+}
+
+// changed wakes the waiters of a user, or all for "".
+func (s *streams) changed(user string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	wake := func(waiters map[chan struct{}]bool) {
+		for woken := range waiters {
+			select {
+			case woken <- struct{}{}:
+			default:
+			}
+		}
+	}
+	wake(s.waiters[user])
+	if user == "" {
+		for _, waiters := range s.waiters {
+			wake(waiters)
+		}
+	}
+}
+
+// watch returns a channel that receives when a user's inbox may have changed, until stop is called.
+func (s *streams) watch(user string) (woken chan struct{}, stop func()) {
+	woken = make(chan struct{}, 1)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.waiters[user] == nil {
+		s.waiters[user] = make(map[chan struct{}]bool)
+	}
+	s.waiters[user][woken] = true
+	return woken, func() {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		if delete(s.waiters[user], woken); len(s.waiters[user]) == 0 {
+			delete(s.waiters, user)
+		}
+	}
+}
+
+// waitAtLeader answers a ReadInbox with its items. If there are none, it answers with nothing when some may have arrived,
+// or when it is time for a heartbeat.
+func (s *streams) waitAtLeader(ctx context.Context, _ uint32, request []byte) ([]byte, error) {
+	var q state.ReadInbox
+	if err := q.UnmarshalVT(request); err != nil {
+		return nil, err
+	}
+	woken, stop := s.watch(q.User)
+	defer stop()
+	page, err := shards.Do[state.InboxPage](ctx, s.node, machine.OpInbox, &q)
+	if err != nil {
+		return nil, err
+	}
+	if len(page.Items) > 0 {
+		return page.MarshalVT()
+	}
+	select {
+	case <-woken:
+	case <-time.After(sse.Heartbeat):
+	case <-s.draining:
+	case <-ctx.Done():
+	}
+	return nil, nil
+}
+
+func (s *streams) serve(w http.ResponseWriter, r *http.Request) error {
+	err := s.stream(w, r)
+	// An EventSource gives up for good at an error, but connects again after a stream that ends.
+	if err != nil && serve.KindOf(err).Retryable && r.Header.Get("Accept") == "text/event-stream" {
+		sse.Start(w)
+		return nil
+	}
+	return err
+}
+
+func (s *streams) stream(w http.ResponseWriter, r *http.Request) error {
+	q, err := s.startOf(r)
+	if err != nil {
+		return err
+	}
+	release, ok := s.places.Take(access.From(r.Context()))
+	if !ok {
+		return serve.Errorf(serve.Overloaded, "this node has too many streams of inboxes: connect to another one")
+	}
+	defer release()
+	ctx, cancel := serve.LongPoll(r.Context(), streamTime)
+	defer cancel()
+	var watching sync.WaitGroup
+	defer watching.Wait()
+	defer cancel()
+	watching.Go(func() {
+		select {
+		case <-s.draining:
+			cancel()
+		case <-ctx.Done():
+		}
+	})
+	events := sse.Start(w)
+	events.Position(q.Id)
+	for r.Method != http.MethodHead && events.Flush() == nil {
+		items, err := s.next(ctx, q)
+		if err != nil {
+			break // the client connects again, and learns of a lasting error then
+		}
+		if len(items) == 0 {
+			events.Beat()
+		}
+		for _, item := range items {
+			data, _ := protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true}.Marshal(showItem(item)) // its texts are UTF-8
+			events.Send(item.Id, string(data))
+			q.Id = item.Id
+		}
+	}
+	return nil
+}
+
+// startOf returns the query for the first items of a stream: those after Last-Event-ID, or else the next new ones.
+func (s *streams) startOf(r *http.Request) (*state.ReadInbox, error) {
+	q := &state.ReadInbox{User: r.PathValue("user_id"), Newer: true, Limit: streamPage}
+	if err := checkName("user_id", q.User); err != nil {
+		return nil, err
+	}
+	if r.URL.RawQuery != "" {
+		return nil, serve.Invalidf("the stream takes no parameter but ticket: resume it with the header Last-Event-ID")
+	}
+	newest, err := shards.Do[state.InboxPage](r.Context(), s.node, machine.OpInbox, &state.ReadInbox{User: q.User})
+	if err != nil {
+		return nil, err
+	}
+	q.Id = newest.Head.GetLast()
+	if text := r.Header.Get("Last-Event-ID"); text != "" {
+		seen, err := parseItemID(text)
+		if err != nil {
+			return nil, serve.Invalidf("Last-Event-ID %.64q is not the id of an item", text)
+		}
+		q.Id = min(q.Id, seen) // after a restore, the client may have seen ids that are used again
+	}
+	return q, nil
+}
+
+// next waits for the items that a query returns. It may return none.
+func (s *streams) next(ctx context.Context, q *state.ReadInbox) ([]*state.InboxEntry, error) {
+	shard, err := serve.ShardAt(s.node, routing.Slot(q.User))
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, sse.Heartbeat+serve.RequestTimeout)
+	defer cancel()
+	answer, err := s.node.AskLeader(ctx, shard, waitTopic, shards.Call(machine.OpInbox, q).Body, true)
+	if err := cmp.Or(err, ctx.Err()); err != nil {
+		return nil, err
+	}
+	var page state.InboxPage
+	err = page.UnmarshalVT(answer)
+	return page.Items, err
+}

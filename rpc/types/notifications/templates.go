@@ -1,0 +1,187 @@
+package notifications
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"encoding/hex"
+	"fmt"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	machine "github.com/holdfastdb/holdfast/fsm/types/notifications"
+	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
+	"github.com/holdfastdb/holdfast/rpc/security/tenant"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/channel"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/render"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/shards"
+)
+
+const (
+	maxTemplate  = 96 << 10 // bytes
+	maxLanguages = 100
+	maxVariants  = 10
+	// maxDelay is the longest digest, delay of a variant and time between channels, in seconds.
+	maxDelay = 7 * 24 * 3600
+
+	defaultCategory, defaultPriority, defaultEscalation = "general", 3, 60
+	routeAll, routeFirst                                = "all", "first"
+)
+
+func (s *service) putTemplate(ctx context.Context, t *pb.Template) (*pb.Template, error) {
+	if message.HasUnknown(t.ProtoReflect()) {
+		return nil, serve.Invalidf("the request has a field that this node does not know")
+	}
+	if err := checkTemplate(t); err != nil {
+		return nil, err
+	}
+	if _, err := render.Compile(t); err != nil {
+		return nil, serve.Invalidf("%v", err)
+	}
+	request, err := shards.Begin(ctx, s.node, t)
+	if err != nil {
+		return nil, err
+	}
+	t = withDefaults(t)
+	stored, err := shards.Next[pb.Template](ctx, request, machine.OpPutTemplate, &state.PutTemplate{Template: t})
+	if err != nil {
+		return nil, err
+	}
+	s.warnOfTemplate(ctx, t)
+	return stored, s.tickets.EnsureKey(ctx)
+}
+
+func checkTemplate(t *pb.Template) error {
+	var c check.Fields
+	c.AtMost("the template", t.SizeVT(), maxTemplate, "bytes")
+	c.Add(checkName("template_id", t.TemplateId))
+	if t.Category != "" {
+		c.Add(checkLabel("category", t.Category))
+	}
+	if len(t.Channels) == 0 {
+		c.Failf("channels is required: use some of %s", serve.Enumerate(pb.Channels(), "and"))
+	}
+	checkChannels(&c, t.Channels)
+	c.Between("priority", float64(t.Priority), 0, pb.Critical)
+	c.Between("digest_seconds", t.DigestSeconds, 0, maxDelay)
+	c.Between("escalate_seconds", t.EscalateSeconds, 0, maxDelay)
+	if t.Route != "" && t.Route != routeAll && t.Route != routeFirst {
+		c.Failf("route %.64q: use all or first", t.Route)
+	}
+	if t.Priority == pb.Critical && t.DigestSeconds != 0 {
+		c.Failf("priority 5 is sent at once, so it cannot have digest_seconds")
+	}
+	checkContent(&c, "content", t.Content)
+	c.AtMost("variants", len(t.Variants), maxVariants, "entries")
+	if c.Err == nil {
+		checkVariants(&c, t.Variants)
+	}
+	return c.Err
+}
+
+func checkLabel(what, label string) error {
+	if label == pb.Any {
+		return serve.Invalidf("%s must not be *", what)
+	}
+	return check.Name(what, label, maxLabel)
+}
+
+func checkContent(c *check.Fields, field string, all []*pb.Content) {
+	c.AtMost(field, len(all), maxLanguages, "languages")
+	for i, content := range all {
+		place := fmt.Sprintf("%s[%d]", field, i)
+		c.Add(serve.CheckLongText(place+".language", content.Language, maxLabel))
+		c.Add(serve.CheckLongText(place+".title", content.Title, maxTemplate))
+		c.Add(serve.CheckLongText(place+".body", content.Body, maxTemplate))
+		c.Add(serve.CheckLongText(place+".html", content.Html, maxTemplate))
+		if content.Title == "" && content.Body == "" && content.Html == "" {
+			c.Failf("%s needs a title, a body or html", place)
+		}
+	}
+}
+
+func checkVariants(c *check.Fields, variants []*pb.TemplateVariant) {
+	const maxWeight = 1_000_000
+	hasUsers := len(variants) == 0
+	for i, v := range variants {
+		place := fmt.Sprintf("variants[%d]", i)
+		c.Add(checkLabel(place+".name", v.Name))
+		if slices.ContainsFunc(variants[:i], func(other *pb.TemplateVariant) bool { return other.Name == v.Name }) {
+			c.Failf("%s has the name of an earlier variant", place)
+		}
+		c.Between(place+".weight", float64(v.GetWeight()), 0, maxWeight)
+		c.Between(place+".delay_seconds", v.DelaySeconds, 0, maxDelay)
+		checkContent(c, place+".content", v.Content)
+		hasUsers = hasUsers || v.Weight == nil || *v.Weight > 0
+	}
+	if !hasUsers {
+		c.Failf("all variants have the weight 0: give one a weight")
+	}
+}
+
+// withDefaults returns a template as it is stored.
+func withDefaults(given *pb.Template) *pb.Template {
+	t := proto.CloneOf(given)
+	t.Category, t.Route = cmp.Or(t.Category, defaultCategory), cmp.Or(t.Route, routeAll)
+	t.Priority, t.EscalateSeconds = cmp.Or(t.Priority, defaultPriority), cmp.Or(t.EscalateSeconds, defaultEscalation)
+	for _, v := range t.Variants {
+		v.Weight = cmp.Or(v.Weight, new(uint32(1)))
+	}
+	t.Version = ""
+	hash := sha256.Sum256(shards.Call(machine.OpPutTemplate, t).Body)
+	t.Version = hex.EncodeToString(hash[:12])
+	return t
+}
+
+func (s *service) warnOfTemplate(ctx context.Context, t *pb.Template) {
+	contents := slices.Clone(t.Content)
+	for _, v := range t.Variants {
+		contents = append(contents, v.Content...)
+	}
+	for _, name := range t.Channels {
+		kinds := []string{channel.KindFor(name)}
+		if name == pb.Push {
+			kinds = []string{channel.WebPush, channel.FCM, channel.APNs}
+		}
+		if name != pb.InApp && !slices.ContainsFunc(kinds, func(kind string) bool { return len(s.providers.OfKind(kind)) > 0 }) {
+			serve.Warnf(ctx, "the channel %s has no provider, so its deliveries are skipped: add one of the kind %s", name, serve.Enumerate(kinds, "or"))
+		}
+		if name != pb.Email && slices.ContainsFunc(contents, func(c *pb.Content) bool { return c.Title == "" && c.Body == "" }) {
+			serve.Warnf(ctx, "only mail uses html, so messages on the channel %s would be empty: add a body", name)
+		}
+	}
+	if t.DigestSeconds != 0 && slices.ContainsFunc(contents, func(c *pb.Content) bool { return !strings.Contains(c.Title+c.Body+c.Html, "items") }) {
+		serve.Warnf(ctx, "a digest shows only its last notification unless its text uses .items, as in {{range .items}}")
+	}
+}
+
+func planGetTemplate(q *pb.TemplateRequest, _ serve.Who) (serve.Step, error) {
+	same := func(t *pb.Template) proto.Message { return t }
+	return shards.Step(machine.OpTemplate, &state.TemplateRef{Id: q.TemplateId}, same), checkName("template_id", q.TemplateId)
+}
+
+func planDeleteTemplate(q *pb.TemplateRequest, _ serve.Who) (serve.Step, error) {
+	return shards.Step(machine.OpDeleteTemplate, &state.TemplateRef{Id: q.TemplateId}, accepted[*state.Empty]), checkName("template_id", q.TemplateId)
+}
+
+func (s *service) listTemplates(ctx context.Context, q *pb.ListTemplatesRequest) (_ *pb.ListTemplatesResponse, err error) {
+	if err := serve.CheckText("category", q.Category); err != nil {
+		return nil, err
+	}
+	r := &pb.ListTemplatesResponse{}
+	query := fsm.Call{Type: pb.TypeID, Op: machine.OpTemplates}
+	own := tenant.From(ctx, serve.Read, Area)
+	r.NextPageToken, err = serve.List(ctx, s.node, query, q, own.Patterns(), func(_ string, t *pb.Template) {
+		if q.Category == "" || t.Category == q.Category {
+			r.Templates = append(r.Templates, t)
+		}
+	})
+	return r, err
+}

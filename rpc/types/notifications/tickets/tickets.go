@@ -1,0 +1,194 @@
+// Package tickets makes and checks the tickets of notifications: for inboxes, and for the links in messages.
+package tickets
+
+import (
+	"context"
+	"crypto/hmac"
+	"crypto/rand"
+	"crypto/sha256"
+	"encoding/hex"
+	"net/http"
+	"strconv"
+	"strings"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/ticket"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// Area is the area of the grants for notifications.
+const Area = "notifications"
+
+// The paths of links.
+const (
+	UnsubscribePath = "/api/v1/notifications/unsubscribe"
+	ClickPath       = "/api/v1/notifications/click"
+	CallbackPath    = "/api/v1/notifications/callback"
+)
+
+const inboxAction = "inbox"
+
+const (
+	inboxLifetime = time.Hour
+	// linkLifetime is long, because people keep mails.
+	linkLifetime = 10 * 365 * 24 * time.Hour
+)
+
+// Settings has one value, the key. It is stored with the first template, so it also says that notifications are in use.
+var Settings = serve.SettingKind[pb.StoredTicketKey, *pb.StoredTicketKey]{
+	Name:     "key of notification tickets",
+	Delivers: func(*pb.StoredTicketKey) bool { return true },
+}
+
+const keyName = "key"
+
+// Signer makes and checks tickets. It is safe for concurrent use.
+type Signer struct {
+	settings *serve.Settings[pb.StoredTicketKey, *pb.StoredTicketKey]
+	base     string
+}
+
+// Open follows the key until Close is called.
+func Open(env serve.Env) (*Signer, error) {
+	settings, err := Settings.Open(env)
+	return &Signer{settings, env.Web.PublicURL}, err
+}
+
+// Close stops following the key.
+func (s *Signer) Close() { s.settings.Close() }
+
+func (s *Signer) key() []byte {
+	stored, _ := s.settings.Get(keyName)
+	return stored.Value.GetKey()
+}
+
+// HasKey reports whether this node can make tickets.
+func (s *Signer) HasKey() bool { return len(s.key()) > 0 }
+
+// EnsureKey creates the key if there is none, and waits until this node has it.
+func (s *Signer) EnsureKey(ctx context.Context) error {
+	if s.HasKey() {
+		return nil
+	}
+	key := make([]byte, 32)
+	_, _ = rand.Read(key) // never fails
+	_, err := s.settings.Put(ctx, keyName, &pb.StoredTicketKey{Key: key}, 0)
+	if err != nil && serve.CodeOf(err) != fsm.Conflict { // after a conflict, another node has created one
+		return serve.Errorf(serve.Unavailable, "cannot store the key for tickets: %v", err)
+	}
+	for !s.HasKey() {
+		if err := sleep.For(ctx, 10*time.Millisecond); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (s *Signer) sign(action, user string, expires time.Time, details ...string) string {
+	return ticket.Sign(s.key(), ticket.Ticket{Area: Area, Action: action, Name: user, Details: details, Expires: expires})
+}
+
+func (s *Signer) link(path, user string, details ...string) string {
+	return s.base + path + "?ticket=" + s.sign(path, user, time.Now().Add(linkLifetime), details...)
+}
+
+// follow returns the ticket of a request for a link, which has a number of details.
+func (s *Signer) follow(r *http.Request, path string, details int) (ticket.Ticket, error) {
+	t, err := ticket.Verify(s.key(), Area, path, r.URL.Query().Get("ticket"))
+	if err != nil || len(t.Details) != details {
+		return t, serve.Errorf(serve.PermissionDenied, "the link is incomplete, was changed, or is too old")
+	}
+	return t, nil
+}
+
+// ForInbox returns a ticket for the inbox and the events of a user.
+func (s *Signer) ForInbox(user string) (text string, expires time.Time) {
+	expires = time.Now().Add(inboxLifetime).Truncate(time.Second)
+	return s.sign(inboxAction, user, expires), expires
+}
+
+// Redeem implements serve.Service.Redeem.
+func (s *Signer) Redeem(text string) (*access.Principal, error) {
+	t, err := ticket.Verify(s.key(), Area, inboxAction, text)
+	if err != nil {
+		return nil, serve.Errorf(serve.Unauthenticated, "%v: get a new one from the service that has issued it", err)
+	}
+	// Each user has a share of its own. The name appears in the audit log, so it must not be the user's id.
+	mac := hmac.New(sha256.New, s.key())
+	mac.Write([]byte("principal\x00" + t.Name))
+	return &access.Principal{
+		Name:   holderPrefix + hex.EncodeToString(mac.Sum(nil)[:8]),
+		Grants: []access.Grant{{Role: access.Write, Area: Area, Pattern: t.Name}},
+		Valid:  func() bool { return time.Now().Before(t.Expires) },
+	}, nil
+}
+
+const holderPrefix = "ticket:"
+
+// IsHolder reports whether a principal comes from Redeem. p may be nil.
+func IsHolder(p *access.Principal) bool { return p != nil && strings.HasPrefix(p.Name, holderPrefix) }
+
+// OptOut is what a link for unsubscribing switches off.
+type OptOut struct{ User, Category, Channel string }
+
+// UnsubscribeLink returns the link for an opt-out.
+func (s *Signer) UnsubscribeLink(o OptOut) string {
+	return s.link(UnsubscribePath, o.User, o.Category, o.Channel)
+}
+
+// OptOutOf is the inverse of UnsubscribeLink.
+func (s *Signer) OptOutOf(r *http.Request) (OptOut, error) {
+	t, err := s.follow(r, UnsubscribePath, 2)
+	if err != nil {
+		return OptOut{}, err
+	}
+	return OptOut{t.Name, t.Details[0], t.Details[1]}, nil
+}
+
+// Delivery names a notification on one channel.
+type Delivery struct {
+	User         string
+	Notification []byte
+	Channel      string
+}
+
+// ClickLink returns a link that counts a click and leads to target.
+func (s *Signer) ClickLink(d Delivery, target string) string {
+	return s.link(ClickPath, d.User, string(d.Notification), d.Channel, target)
+}
+
+// ClickOf is the inverse of ClickLink.
+func (s *Signer) ClickOf(r *http.Request) (_ Delivery, target string, _ error) {
+	t, err := s.follow(r, ClickPath, 3)
+	if err != nil {
+		return Delivery{}, "", err
+	}
+	return Delivery{t.Name, []byte(t.Details[0]), t.Details[1]}, t.Details[2], nil
+}
+
+// Callback names the attempt for which a provider sends receipts.
+type Callback struct {
+	Delivery
+	Attempt  uint64
+	Provider string
+}
+
+// CallbackLink returns the URL for the receipts of an attempt.
+func (s *Signer) CallbackLink(c Callback) string {
+	return s.link(CallbackPath, c.User, string(c.Notification), c.Channel, strconv.FormatUint(c.Attempt, 36), c.Provider, s.base)
+}
+
+// CallbackOf is the inverse of CallbackLink. It also returns that link, which a proxy may have changed since.
+func (s *Signer) CallbackOf(r *http.Request) (_ Callback, link string, _ error) {
+	t, err := s.follow(r, CallbackPath, 5)
+	if err != nil {
+		return Callback{}, "", err
+	}
+	attempt, err := strconv.ParseUint(t.Details[2], 36, 64)
+	c := Callback{Delivery{t.Name, []byte(t.Details[0]), t.Details[1]}, attempt, t.Details[3]}
+	return c, t.Details[4] + CallbackPath + "?" + r.URL.RawQuery, err
+}
