@@ -34,6 +34,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/flags"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/client/links"
+	"github.com/holdfastdb/holdfast/client/notifications"
 	"github.com/holdfastdb/holdfast/client/queues"
 	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/internal/conn"
@@ -149,6 +150,9 @@ func (c *Client) Queues() *queues.Queues { return queues.New(c.conn) }
 
 // Counters returns the API of counters.
 func (c *Client) Counters() *counters.Counters { return counters.New(c.conn) }
+
+// Notifications returns the API of notifications.
+func (c *Client) Notifications() *notifications.Notifications { return notifications.New(c.conn) }
 
 // Keys returns the API that manages API keys.
 func (c *Client) Keys() *keys.Keys { return keys.New(c.conn) }

@@ -8,6 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/console/types/flags"
 	"github.com/holdfastdb/holdfast/console/types/limits"
 	"github.com/holdfastdb/holdfast/console/types/links"
+	"github.com/holdfastdb/holdfast/console/types/notifications"
 	"github.com/holdfastdb/holdfast/console/types/queues"
 	"github.com/holdfastdb/holdfast/console/types/sessions"
 	"github.com/holdfastdb/holdfast/console/ui/page"
@@ -24,6 +25,7 @@ func Sections() []page.Section {
 		queues.Section(),
 		links.Section(),
 		counters.Section(),
+		notifications.Section(),
 		access.Section(),
 		diagnostics.Section(),
 	}

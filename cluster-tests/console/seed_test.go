@@ -25,6 +25,7 @@ func (c *cluster) seed(t *testing.T) {
 	c.seedQueues(t)
 	c.seedLinks(t)
 	c.seedCounters(t)
+	c.seedNotifications(t)
 	c.seedAccess(t)
 	for round := range 4 {
 		c.traffic(t, round)
@@ -103,6 +104,14 @@ func (c *cluster) seedCounters(t *testing.T) {
 	c.call(t, "PUT counters/stock/lamp", `{"value": "9007199254740993"}`)
 	c.call(t, "POST counters/"+longName+"/add", `{"ttl": 86400}`)
 	c.call(t, "POST counters/"+url.PathEscape(hostile)+"/add", `{"delta": -1}`)
+}
+
+func (c *cluster) seedNotifications(t *testing.T) {
+	for _, id := range []string{"welcome", longName, hostile} {
+		c.call(t, "PUT templates/"+url.PathEscape(id), `{"channels": ["in_app", "email"], "content": [{"title": %s}], "variants": [{"name": "a"}, {"name": "b"}]}`, hostile)
+		c.call(t, "POST notifications/send", `{"template_id": %s, "user_ids": ["ann", %s]}`, id, hostile)
+		c.call(t, "POST notifications/send", `{"template_id": %s, "user_ids": ["ann"], "cron": "@yearly"}`, id)
+	}
 }
 
 func (c *cluster) seedQueues(t *testing.T) {

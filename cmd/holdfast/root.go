@@ -14,6 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/flags"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/limits"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/links"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/notifications"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/queues"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/sessions"
 	"github.com/holdfastdb/holdfast/rpc/all"
@@ -40,6 +41,7 @@ Start here:
 		flags.New,
 		queues.New,
 		counters.New,
+		notifications.New,
 		keys.New, audit.New, audit.NewApproval, backup.New, newEncryption, newBench, newDebug, newVersion,
 	)
 }

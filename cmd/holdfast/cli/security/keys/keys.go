@@ -197,6 +197,9 @@ const (
 	freeHelp  = "give the room of its retry records back to other callers"
 )
 
+// howToEnd has the commands for the kinds of effects that cannot be paused.
+var howToEnd = map[string]string{"notification job": "notify cancel", "notification provider": "notify provider delete"}
+
 func revokedTable(m proto.Message) *cli.Table {
 	key := m.(*pb.Key)
 	if key.Effects.GetTotal() == 0 && key.Effects.GetFreedRecords() == 0 && !key.Effects.GetIncomplete() {
@@ -204,7 +207,7 @@ func revokedTable(m proto.Message) *cli.Table {
 	}
 	t := effectsTable(key.Effects)
 	t.Add("Revoked " + key.Name + ".")
-	canPause := func(e *pb.Effect) bool { return !e.Paused && e.Kind != "key" }
+	canPause := func(e *pb.Effect) bool { return !e.Paused && e.Kind != "key" && howToEnd[e.Kind] == "" }
 	if key.Effects.Incomplete || slices.ContainsFunc(key.Effects.List, canPause) {
 		t.Add("To pause what goes on, run holdfast key stop-effects " + key.Name + " --pause")
 	}
@@ -222,6 +225,8 @@ func effectsTable(m proto.Message) *cli.Table {
 		state := "goes on"
 		if e.Paused {
 			state = "paused"
+		} else if command := howToEnd[e.Kind]; command != "" {
+			state = "goes on until holdfast " + command + " " + e.Name
 		}
 		t.Add(e.Kind, e.Name, e.Author, state)
 	}

@@ -1,0 +1,243 @@
+// Package notifications sends messages to users by push, e-mail, SMS, voice, an inbox and webhooks. To use it, call
+// client.Client.Notifications. docs/types/notifications.md describes the behavior.
+//
+// The SDK retries every call for as long as that is safe. A send takes effect exactly once.
+package notifications
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"fmt"
+	"iter"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/types/known/structpb"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/internal/conn"
+	"github.com/holdfastdb/holdfast/internal/protocol/exact"
+)
+
+// The channels.
+const (
+	Push    = pb.Push
+	Email   = pb.Email
+	SMS     = pb.SMS
+	Voice   = pb.Voice
+	InApp   = pb.InApp
+	Webhook = pb.Webhook
+)
+
+// These are the messages of the API, whose fields package api/pb/notifications documents.
+type (
+	Template     = pb.Template
+	Content      = pb.Content
+	Variant      = pb.TemplateVariant
+	Stats        = pb.TemplateStats
+	Profile      = pb.Recipient
+	Device       = pb.PushDevice
+	Subscription = pb.PushSubscription
+	Keys         = pb.PushKeys
+	Preference   = pb.Preference
+	Settings     = pb.PreferenceSettings
+	Preferences  = pb.Preferences
+	Provider     = pb.Provider
+	Job          = pb.SendResponse
+	BulkJob      = pb.BulkResponse
+	Status       = pb.JobStatus
+	Preview      = pb.NotificationPreview
+	Event        = pb.ReceiptRequest
+	Logged       = pb.LoggedNotification
+	Inbox        = pb.Inbox
+	Ticket       = pb.InboxTicket
+)
+
+// Message says what to send, and when.
+type Message struct {
+	// Template is the id of a template.
+	Template string
+	// Variables is a map or a struct, which is encoded as a JSON object of up to 32 KiB. It may be nil.
+	Variables any
+	// Priority and Channels replace those of the template, unless they are zero.
+	Priority uint32
+	Channels []string
+	// At most one of At, LocalTime and Cron may be set. Without them, the message is sent at once. LocalTime is a time such as
+	// "2027-03-28T09:00" in the zone of each recipient. Zone is for Cron, and for recipients without a zone.
+	At              time.Time
+	LocalTime, Cron string
+	Zone            string
+	// ExpiresIn is the time after which the message is no longer sent. The default is a day.
+	ExpiresIn time.Duration
+	// Key is optional. A later call with the same credential, key and arguments returns the same job, for 30 days.
+	Key string
+}
+
+// Notifications is the API of notifications. It is safe for concurrent use.
+type Notifications struct {
+	c   *conn.Conn
+	api pb.NotificationsClient
+}
+
+// New is for package client. Programs call client.Client.Notifications.
+func New(c *conn.Conn) *Notifications { return &Notifications{c, pb.NewNotificationsClient(c)} }
+
+func structOf(variables any) (*structpb.Struct, error) {
+	if variables == nil {
+		return nil, nil
+	}
+	s := &structpb.Struct{}
+	text, err := json.Marshal(variables)
+	if err == nil && string(text) != "null" {
+		err = cmp.Or(exact.CheckJSON(text), s.UnmarshalJSON(text))
+	}
+	if err != nil {
+		return nil, fmt.Errorf("%w: the variables: %w", conn.ErrInvalid, err)
+	}
+	return s, nil
+}
+
+func timestampOf(t time.Time) *timestamppb.Timestamp {
+	if t.IsZero() {
+		return nil
+	}
+	return timestamppb.New(t)
+}
+
+// start makes a call that creates a job, with the caller's idempotency key or with a random one.
+func start[Q, R any](ctx context.Context, c *conn.Conn, key string, method func(context.Context, Q, ...grpc.CallOption) (R, error), q Q) (R, error) {
+	if key == "" {
+		return conn.Call(ctx, c, conn.Keyed, method, q)
+	}
+	return conn.Call(conn.WithHeader(ctx, "idempotency-key", key), c, conn.Idempotent, method, q)
+}
+
+// Send starts a job for up to 100,000 users. Ids that are not valid are left out, and listed in the Job.
+func (n *Notifications) Send(ctx context.Context, m Message, users ...string) (*Job, error) {
+	variables, err := structOf(m.Variables)
+	if err != nil {
+		return nil, err
+	}
+	q := &pb.SendRequest{
+		TemplateId: m.Template, UserIds: users, Variables: variables, Priority: m.Priority, Channels: m.Channels,
+		ScheduledAt: timestampOf(m.At), LocalTime: m.LocalTime, Cron: m.Cron, Zone: m.Zone, ExpiresIn: m.ExpiresIn.Seconds(),
+	}
+	if len(users) != 1 || m.Key != "" {
+		return start(ctx, n.c, m.Key, n.api.Send, q)
+	}
+	job := &Job{}
+	if err := n.c.ExecuteInto(ctx, n.c.ShardOf(users[0]), conn.Op{Type: pb.TypeID, Number: pb.FrameSend}, q, job); err != nil {
+		return nil, err
+	}
+	return job, nil
+}
+
+// SendToAll starts a job for all of the caller's users who have a profile, a device or more than opt-outs.
+func (n *Notifications) SendToAll(ctx context.Context, m Message) (*BulkJob, error) {
+	return n.bulk(ctx, m, &pb.UserSegment{FilterType: "all_users"})
+}
+
+// SendWhere is like SendToAll, for the users who have one of the values in each of the named attributes.
+func (n *Notifications) SendWhere(ctx context.Context, m Message, criteria map[string][]string) (*BulkJob, error) {
+	segment := &pb.UserSegment{FilterType: "criteria", Criteria: make(map[string]*structpb.ListValue)}
+	for name, values := range criteria {
+		list := &structpb.ListValue{}
+		for _, value := range values {
+			list.Values = append(list.Values, structpb.NewStringValue(value))
+		}
+		segment.Criteria[name] = list
+	}
+	return n.bulk(ctx, m, segment)
+}
+
+func (n *Notifications) bulk(ctx context.Context, m Message, segment *pb.UserSegment) (*BulkJob, error) {
+	variables, err := structOf(m.Variables)
+	if err != nil {
+		return nil, err
+	}
+	return start(ctx, n.c, m.Key, n.api.Bulk, &pb.BulkRequest{
+		TemplateId: m.Template, UserSegment: segment, Variables: variables, Priority: m.Priority, Channels: m.Channels,
+		ScheduledAt: timestampOf(m.At), LocalTime: m.LocalTime, Cron: m.Cron, Zone: m.Zone, ExpiresIn: m.ExpiresIn.Seconds(),
+	})
+}
+
+// Preview returns what a user would get from a send at a time, which is now if it is zero. It sends nothing.
+func (n *Notifications) Preview(ctx context.Context, template, user string, variables any, at time.Time) (*Preview, error) {
+	s, err := structOf(variables)
+	if err != nil {
+		return nil, err
+	}
+	q := &pb.NotificationPreviewRequest{TemplateId: template, UserId: user, Variables: s, At: timestampOf(at)}
+	return conn.Call(ctx, n.c, conn.ReadOnly, n.api.Preview, q)
+}
+
+// Status returns the progress of a job. After 30 days, the error is an ErrNotFound.
+func (n *Notifications) Status(ctx context.Context, job string) (*Status, error) {
+	return conn.Call(ctx, n.c, conn.ReadOnly, n.api.Status, &pb.NotificationJobRequest{JobId: job})
+}
+
+// Cancel stops a job. After it has returned, none of the job's deliveries begins.
+func (n *Notifications) Cancel(ctx context.Context, job string) (*Status, error) {
+	return conn.Call(ctx, n.c, conn.Idempotent, n.api.CancelNotifications, &pb.NotificationJobRequest{JobId: job})
+}
+
+// OpenJobs yields the jobs that recur, or that have not reached all of their several users yet. It ends after an error.
+func (n *Notifications) OpenJobs(ctx context.Context) iter.Seq2[*Status, error] {
+	return conn.Pages("", func(token string) ([]*Status, string, error) {
+		r, err := conn.Call(ctx, n.c, conn.ReadOnly, n.api.ListOpenJobs, &pb.ListOpenJobsRequest{PageToken: token})
+		return r.GetJobs(), r.GetNextPageToken(), err
+	})
+}
+
+// Record records what became of a delivery. After the type "acknowledged", no further channel of the notification begins.
+func (n *Notifications) Record(ctx context.Context, e *Event) error {
+	return errorOf(conn.Call(ctx, n.c, conn.Idempotent, n.api.RecordEvent, e))
+}
+
+func errorOf[R any](_ R, err error) error { return err }
+
+// PutTemplate stores a template and returns it with its defaults. If it cannot be rendered, the error is an ErrInvalid.
+func (n *Notifications) PutTemplate(ctx context.Context, t *Template) (*Template, error) {
+	return conn.Call(ctx, n.c, conn.Keyed, n.api.PutTemplate, t)
+}
+
+// Template returns a template.
+func (n *Notifications) Template(ctx context.Context, id string) (*Template, error) {
+	return conn.Call(ctx, n.c, conn.ReadOnly, n.api.GetTemplate, &pb.TemplateRequest{TemplateId: id})
+}
+
+// DeleteTemplate prevents new jobs with a template. Existing jobs go on.
+func (n *Notifications) DeleteTemplate(ctx context.Context, id string) error {
+	return errorOf(conn.Call(ctx, n.c, conn.Keyed, n.api.DeleteTemplate, &pb.TemplateRequest{TemplateId: id}))
+}
+
+// Templates yields the templates of a category, or all for "", ordered by id. It ends after an error.
+func (n *Notifications) Templates(ctx context.Context, category string) iter.Seq2[*Template, error] {
+	return conn.Pages("", func(token string) ([]*Template, string, error) {
+		r, err := conn.Call(ctx, n.c, conn.ReadOnly, n.api.ListTemplates, &pb.ListTemplatesRequest{Category: category, PageToken: token})
+		return r.GetTemplates(), r.GetNextPageToken(), err
+	})
+}
+
+// Stats returns the counts of a template for a number of days, by default 30, and compares its variants.
+func (n *Notifications) Stats(ctx context.Context, template string, days uint32) (*Stats, error) {
+	return conn.Call(ctx, n.c, conn.ReadOnly, n.api.Stats, &pb.TemplateStatsRequest{TemplateId: template, Days: days})
+}
+
+// PutProvider stores a provider. The result has the secret only if one was generated for a webhook.
+func (n *Notifications) PutProvider(ctx context.Context, p *Provider) (*Provider, error) {
+	return conn.Call(ctx, n.c, conn.NotIdempotent, n.api.PutProvider, p) // a repetition would hide a generated secret
+}
+
+// Providers returns all providers, without their secrets.
+func (n *Notifications) Providers(ctx context.Context) ([]*Provider, error) {
+	r, err := conn.Call(ctx, n.c, conn.ReadOnly, n.api.ListProviders, &pb.ListProvidersRequest{})
+	return r.GetProviders(), err
+}
+
+// DeleteProvider deletes a provider.
+func (n *Notifications) DeleteProvider(ctx context.Context, name string) error {
+	return errorOf(conn.Call(ctx, n.c, conn.NotIdempotent, n.api.DeleteProvider, &pb.ProviderRequest{Name: name}))
+}

@@ -1,0 +1,99 @@
+// Package notifications has the commands for notifications.
+package notifications
+
+import (
+	"fmt"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+type help = map[string]string
+
+const service = "holdfast.notifications.v1.Notifications/"
+
+var paging = help{"page_size": "entries per page (default 100)", "page_token": "continue an earlier list"}
+
+// New returns the command notify.
+func New(c *cli.CLI) *cobra.Command {
+	job, user := []string{"job_id"}, []string{"user_id"}
+	cmd := c.Parent("notify", "Send notifications by push, e-mail, SMS, voice, inbox and webhook",
+		cli.Verb{
+			Use: "status JOB", Short: "Show the progress of a job", Example: "  holdfast notify status 6f1c0d2a9b7e4c3d8a5b1e0f2d4c6a8b",
+			Method: service + "Status", Args: job, Table: statusTable,
+		},
+		cli.Verb{
+			Use: "cancel JOB", Short: "Stop a job; messages that have begun still arrive", Example: "  holdfast notify cancel 6f1c0d2a9b7e4c3d8a5b1e0f2d4c6a8b",
+			Method: service + "CancelNotifications", Args: job, Table: statusTable,
+		},
+		cli.Verb{
+			Use: "jobs", Short: "List the jobs that recur, or have not reached all of their several users", Example: "  holdfast notify jobs",
+			Method: service + "ListOpenJobs", Columns: []string{"job_id", "template_id", "status", "cron", "next_run_at"}, Flags: paging,
+		},
+		cli.Verb{
+			Use: "log USER", Short: "Show what happened to a user's notifications, and why", Example: "  holdfast notify log ann",
+			Method: service + "Log", Args: user, Table: logTable, Flags: paging,
+		},
+		cli.Verb{
+			Use: "inbox USER", Short: "Show a user's inbox", Example: "  holdfast notify inbox ann",
+			Method: service + "GetInbox", Args: user, Columns: []string{"id", "created_at", "read", "title", "body"}, Flags: paging,
+		},
+		cli.Verb{
+			Use: "erase USER", Short: "Delete a user's profile, devices, preferences, notifications and inbox", Example: "  holdfast notify erase ann",
+			Method: service + "Erase", Args: user,
+		},
+	)
+	cmd.AddCommand(newSend(c), newTemplate(c), newProfile(c), newProvider(c))
+	cmd.Example = `  holdfast notify template put welcome --channel in_app --title 'Hello {{.name}}' --body 'Glad you are here.'
+  holdfast notify send welcome --user ann --var name=Ann
+  holdfast notify inbox ann
+  holdfast notify log ann`
+	return cmd
+}
+
+func newProfile(c *cli.CLI) *cobra.Command {
+	columns := []string{"user_id", "email", "phone", "voice_phone", "timezone", "language", "attributes", "suppressed", "devices"}
+	return c.Parent("profile", "Manage the addresses of users",
+		cli.Verb{
+			Use: "put USER", Short: "Replace a profile; fields that are left out become empty",
+			Example: "  holdfast notify profile put ann --email ann@example.com --timezone Europe/Berlin --attribute plan=pro",
+			Method:  service + "PutProfile", Args: []string{"user_id"}, Columns: columns, Vertical: true,
+			Flags: help{
+				"email": "e-mail address", "phone": "number such as +4930123456", "voice_phone": "number for calls, if it is another one",
+				"timezone": "zone such as Europe/Berlin (default UTC)",
+				"language": "language such as de-AT", "attributes as attribute": "NAME=VALUE, for segments and templates; repeatable",
+			},
+		},
+		cli.Verb{
+			Use: "get USER", Short: "Show a profile", Example: "  holdfast notify profile get ann",
+			Method: service + "GetProfile", Args: []string{"user_id"}, Columns: columns, Vertical: true,
+		},
+	)
+}
+
+func statusTable(response proto.Message) *cli.Table {
+	s := response.(*pb.JobStatus)
+	t := &cli.Table{Header: strings.Fields("status recipients channel pending sent delivered read clicked failed skipped unknown")}
+	for _, c := range s.Deliveries {
+		t.Add(strings.Fields(fmt.Sprintln(s.Status, s.TotalRecipients, c.Channel, c.Pending, c.Sent, c.Delivered, c.Read, c.Clicked, c.Failed, c.Skipped, c.Unknown))...)
+	}
+	return t
+}
+
+func logTable(response proto.Message) *cli.Table {
+	log := response.(*pb.NotificationLog)
+	t := &cli.Table{Header: strings.Fields("created job template channel state reason due detail")}
+	for _, n := range log.Notifications {
+		for _, d := range n.Deliveries {
+			t.Add(cli.TimeText(n.CreatedAt), n.JobId, n.TemplateId, d.Channel, d.State, d.Reason, cli.TimeText(d.DueAt), d.Detail)
+		}
+	}
+	if log.NextPageToken != "" {
+		t.Add("more: --page-token " + log.NextPageToken)
+	}
+	return t
+}

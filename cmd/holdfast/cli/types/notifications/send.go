@@ -1,0 +1,128 @@
+package notifications
+
+import (
+	"cmp"
+	"context"
+	cryptorand "crypto/rand"
+	"encoding/json"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"github.com/spf13/cobra"
+
+	"github.com/holdfastdb/holdfast/client"
+	sdk "github.com/holdfastdb/holdfast/client/notifications"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+// sendFlags are the flags of notify send.
+type sendFlags struct {
+	sdk.Message
+	users, where, variables []string
+	all                     bool
+	at                      string
+	expiresIn               cli.Duration
+}
+
+func newSend(c *cli.CLI) *cobra.Command {
+	var o sendFlags
+	cmd := &cobra.Command{
+		Use: "send TEMPLATE", Short: "Send a notification to some users, or to a segment", Args: cobra.ExactArgs(1), ValidArgsFunction: cobra.NoFileCompletions,
+		Example: `  holdfast notify send shipped --user ann --var order=A-1042 --var parcels:=2
+  holdfast notify send offer --where plan=free --where plan=trial --local-time 2027-03-28T09:00
+  holdfast notify send report --all --cron '0 8 * * MON' --zone Europe/Berlin`,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			o.Template = args[0]
+			criteria, err := o.read()
+			if err = cmp.Or(err, cli.RefuseEmpty(cmd, "at", "local-time", "cron", "key")); err != nil {
+				return err
+			}
+			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+				return o.send(ctx, c, cl.Notifications(), criteria)
+			})
+		},
+	}
+	f := cmd.Flags()
+	f.StringArrayVar(&o.users, "user", nil, "id of a recipient; repeatable")
+	f.BoolVar(&o.all, "all", false, "send to all users who have a profile, a device or more than opt-outs")
+	f.StringArrayVar(&o.where, "where", nil, "ATTRIBUTE=VALUE: send to the users who have one of the given values in each attribute; repeatable")
+	f.StringArrayVar(&o.variables, "var", nil, "NAME=TEXT, or NAME:=JSON for a number, a list or an object; repeatable")
+	f.Uint32Var(&o.Priority, "priority", 0, "1 to 5, instead of the template's")
+	f.StringSliceVar(&o.Channels, "channel", nil, "channels, instead of the template's")
+	f.StringVar(&o.at, "at", "", "when to send: a time in RFC 3339, or a duration from now")
+	f.StringVar(&o.LocalTime, "local-time", "", "when to send, in the zone of each recipient, such as 2027-03-28T09:00")
+	f.StringVar(&o.Cron, "cron", "", "send at these times until the job is cancelled")
+	f.StringVar(&o.Zone, "zone", "", "time zone of --cron, or of --local-time for recipients without one (default UTC)")
+	f.Var(&o.expiresIn, "expires-in", "time after which the notification is no longer sent (default a day)")
+	f.StringVar(&o.Key, "key", "", "idempotency key: the same command with the same key returns the same job")
+	return cmd
+}
+
+// read completes the message, and returns the criteria of --where.
+func (o *sendFlags) read() (criteria map[string][]string, _ error) {
+	if len(slices.DeleteFunc([]bool{len(o.users) > 0, len(o.where) > 0, o.all}, func(given bool) bool { return !given })) != 1 {
+		return nil, cli.UsageErrorf("say who gets it: use exactly one of --user, --where and --all")
+	}
+	criteria = make(map[string][]string)
+	for _, pair := range o.where {
+		name, value, ok := strings.Cut(pair, "=")
+		if !ok {
+			return nil, cli.UsageErrorf("--where %q: write ATTRIBUTE=VALUE", pair)
+		}
+		criteria[name] = append(criteria[name], value)
+	}
+	variables := make(map[string]any)
+	for _, pair := range o.variables {
+		name, value, ok := strings.Cut(pair, "=")
+		name, isJSON := strings.CutSuffix(name, ":")
+		switch {
+		case !ok || name == "" || !utf8.ValidString(pair) || (isJSON && !json.Valid([]byte(value))):
+			return nil, cli.UsageErrorf("--var %q: write NAME=TEXT or NAME:=JSON, in UTF-8", pair)
+		case isJSON:
+			variables[name] = json.RawMessage(value)
+		default:
+			variables[name] = value
+		}
+	}
+	o.Variables, o.ExpiresIn = variables, time.Duration(o.expiresIn)
+	if o.at == "" {
+		return criteria, nil
+	}
+	var err error
+	if delay, delayErr := cli.ParseDuration(o.at); delayErr == nil {
+		if o.Key != "" {
+			return nil, cli.UsageErrorf("--at %s means another time whenever the command is repeated: with --key, give a time in RFC 3339", o.at)
+		}
+		o.At = time.Now().Add(delay)
+	} else if o.At, err = time.Parse(time.RFC3339, o.at); err != nil {
+		return nil, cli.UsageErrorf("--at %q: use a time such as 2027-03-28T09:00:00Z, or a duration such as 2h", o.at)
+	}
+	return criteria, nil
+}
+
+func (o *sendFlags) send(ctx context.Context, c *cli.CLI, api *sdk.Notifications, criteria map[string][]string) (err error) {
+	if len(o.users) > 0 {
+		o.Key = cmp.Or(o.Key, cryptorand.Text()) // without a key, the SDK would use a frame, which cannot carry warnings
+		job, err := api.Send(ctx, o.Message, o.users...)
+		if err != nil {
+			return err
+		}
+		for _, rejected := range job.Rejected {
+			c.Warnf("--user %q was left out: %s", o.users[rejected.Index], rejected.Detail)
+		}
+		return c.Print(job, &cli.Table{Header: []string{"job", "status", "begins"}, Rows: [][]string{{job.JobId, job.Status, cli.TimeText(job.EstimatedDelivery)}}})
+	}
+	var job *sdk.BulkJob
+	if o.all {
+		job, err = api.SendToAll(ctx, o.Message)
+	} else {
+		job, err = api.SendWhere(ctx, o.Message, criteria)
+	}
+	if err != nil {
+		return err
+	}
+	return c.Print(job, &cli.Table{Header: []string{"job", "status", "estimated users"}, Rows: [][]string{{job.JobId, job.Status, fmt.Sprint(job.EstimatedUsers)}}})
+}

@@ -1,0 +1,135 @@
+package notifications
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+func newTemplate(c *cli.CLI) *cobra.Command {
+	id, columns := []string{"template_id"}, []string{"template_id", "category", "channels", "priority", "mandatory", "route", "version"}
+	cmd := c.Parent("template", "Manage templates",
+		cli.Verb{
+			Use: "list", Short: "List templates", Example: "  holdfast notify template list --category offers",
+			Method: service + "ListTemplates", Columns: columns,
+			Flags: help{"category": "only this category", "prefix": "only ids that begin with this text", "page_size": paging["page_size"], "page_token": paging["page_token"]},
+		},
+		cli.Verb{
+			Use: "get TEMPLATE", Short: "Show a template; -o json prints what put --file reads", Example: "  holdfast notify template get welcome -o json",
+			Method: service + "GetTemplate", Args: id, Vertical: true,
+			Columns: slices.Concat(columns, []string{"digest_seconds", "escalate_seconds", "content", "variants"}),
+		},
+		cli.Verb{
+			Use: "stats TEMPLATE", Short: "Show daily counts, and compare variants", Example: "  holdfast notify template stats offer --days 7",
+			Method: service + "Stats", Args: id, Table: statsTable, Flags: help{"days": "how many days to look back (default 30)"},
+		},
+		cli.Verb{
+			Use: "delete TEMPLATE", Short: "Prevent new jobs with a template", Example: "  holdfast notify template delete welcome",
+			Method: service + "DeleteTemplate", Args: id,
+		},
+	)
+	cmd.AddCommand(newPutTemplate(c))
+	return cmd
+}
+
+func newPutTemplate(c *cli.CLI) *cobra.Command {
+	given, content := &pb.Template{}, &pb.Content{}
+	var file string
+	cmd := &cobra.Command{
+		Use: "put TEMPLATE", Short: "Store a template, or replace it as a whole", Args: cobra.ExactArgs(1), ValidArgsFunction: cobra.NoFileCompletions,
+		Example: `  holdfast notify template put welcome --channel in_app --title 'Hello {{.name}}' --body 'Glad you are here.'
+  holdfast notify template put offer --file offer.json`,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if proto.Size(content) > 0 {
+				given.Content = []*pb.Content{content}
+			}
+			if file != "" {
+				if err := readTemplate(file, given); err != nil {
+					return err
+				}
+			}
+			given.TemplateId = args[0]
+			return c.With(cmd.Context(), func(ctx context.Context, cl *client.Client) error {
+				t, err := cl.Notifications().PutTemplate(ctx, given)
+				if err != nil {
+					return err
+				}
+				return c.Print(t, &cli.Table{Header: []string{"template id", "version"}, Rows: [][]string{{t.TemplateId, t.Version}}})
+			})
+		},
+	}
+	cmd.Flags().StringVarP(&file, "file", "f", "", "JSON file with the whole template, as for the REST API; - for standard input")
+	cli.AddFlags(cmd, given, help{
+		"category": "what preferences refer to (default general)", "channels as channel": "push, email, sms, voice, in_app or webhook; repeatable",
+		"priority": "1 to 5 (default 3)", "mandatory": "ignore preferences, quiet hours and caps", "route": "all (default), or first to stop at the first channel that succeeds",
+		"digest_seconds in seconds as digest": "send the notifications within this time as one", "escalate_seconds in seconds as escalate": "with priority 5: time until the next channel (default 1m)",
+	})
+	cli.AddFlags(cmd, content, help{"language": "language of the texts", "title": "title or subject", "body": "text", "html": "HTML for mail"})
+	return cmd
+}
+
+func readTemplate(file string, t *pb.Template) error {
+	if proto.Size(t) > 0 {
+		return cli.UsageErrorf("--file has the whole template: leave out the other flags")
+	}
+	text, err := cli.ReadFile(file)
+	if err == nil {
+		err = protojson.Unmarshal(text, t)
+	}
+	if err != nil {
+		return cli.UsageErrorf("--file: %w", err)
+	}
+	return nil
+}
+
+func statsTable(response proto.Message) *cli.Table {
+	s := response.(*pb.TemplateStats)
+	t := &cli.Table{Header: []string{"day or variant", "channel", "sent", "read", "clicked", "failed", "skipped", "unknown", "pending", "p value"}}
+	for _, day := range s.Days {
+		for _, c := range day.Deliveries {
+			t.Add(strings.Fields(fmt.Sprintln(day.Date, c.Channel, c.Sent, c.Read, c.Clicked, c.Failed, c.Skipped, c.Unknown, c.Pending))...)
+		}
+	}
+	for _, v := range s.Variants {
+		p := ""
+		if v.PValue != nil {
+			p = fmt.Sprintf("%.3g (%s)", *v.PValue, s.Compared)
+		}
+		t.Add(v.Name, "all", fmt.Sprint(v.Sent), fmt.Sprint(v.Read), fmt.Sprint(v.Clicked), "", "", "", "", p)
+	}
+	return t
+}
+
+func newProvider(c *cli.CLI) *cobra.Command {
+	columns := []string{"name", "kind", "url", "from", "rate_policy", "hosts", "public_key"}
+	cmd := c.Parent("provider", "Manage the services that carry messages",
+		cli.Verb{
+			Use: "put NAME", Short: "Store a provider; those of a channel are tried in the order of their names",
+			Example: `  holdfast notify provider put mail --kind smtp --url smtp://shop@mail.example.com --from shop@example.com --secret-file password.txt
+  holdfast notify provider put hook --kind webhook --url https://chat.example.com/notify
+  holdfast notify provider put web --kind webpush --from mailto:ops@example.com`,
+			Method: service + "PutProvider", Args: []string{"name"}, Columns: slices.Concat(columns, []string{"secret"}), Vertical: true,
+			Flags: help{
+				"kind": "smtp, webpush, fcm, apns, twilio or webhook", "url": "where to send", "from": "sender: an address, a number or a bundle id",
+				"secret": "file with the password or key; without it, the stored one is kept", "rate_policy": "rate limit policy for its messages",
+				"hosts as host": "for webpush: a host to which subscriptions may lead; repeatable",
+			},
+		},
+		cli.Verb{Use: "list", Short: "List providers", Example: "  holdfast notify provider list", Method: service + "ListProviders", Columns: columns},
+		cli.Verb{
+			Use: "delete NAME", Short: "Delete a provider", Example: "  holdfast notify provider delete mail",
+			Method: service + "DeleteProvider", Args: []string{"name"},
+		},
+	)
+	cli.SecretsFromFiles(cmd, "secret")
+	return cmd
+}

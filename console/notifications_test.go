@@ -1,0 +1,44 @@
+package console_test
+
+import (
+	"testing"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+)
+
+func TestNotificationsAreFollowedCancelledAndErased(t *testing.T) {
+	run(t, func(t *testing.T, c *site) {
+		c.get("notifications").status(200).has("no templates yet")
+		api := pb.NewNotificationsClient(c.conn)
+		_, err := api.PutTemplate(t.Context(), &pb.Template{
+			TemplateId: "welcome", Channels: []string{pb.InApp, pb.Email}, Content: []*pb.Content{{Title: imageTag}},
+			Variants: []*pb.TemplateVariant{{Name: "a"}, {Name: "b"}},
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		send := func(cron string) string {
+			job, err := api.Send(t.Context(), &pb.SendRequest{TemplateId: "welcome", UserIds: []string{"ann"}, Cron: cron})
+			if err != nil {
+				t.Fatal(err)
+			}
+			return job.JobId
+		}
+		once, yearly := send(""), send("@yearly")
+		time.Sleep(time.Second)
+
+		c.get("notifications").has("notification-template?id=welcome", "in_app, email")
+		c.get("notification-template?id=welcome").status(200).has("2000-01-01", "too little data").lacks(imageTag)
+		c.get("notification-traffic").status(200).has("Attempts per second")
+		c.get("search?q=" + once).has("notification-job?id=" + once)
+		c.get("notification-job?id=" + once).has("completed").lacks("notification-cancel")
+		c.get("notification-jobs").has(yearly, "@yearly").lacks(once)
+		c.as("read:notifications:other*").get("notification-job?id=" + yearly).status(404)
+		c.as("read:notifications").get("notification-job?id=" + yearly).status(200).lacks("notification-cancel")
+		c.get("notification-job?id=" + yearly).submit("notification-cancel").submit("notification-cancel").has("The job is cancelled")
+
+		log := c.get("notification-log?user=ann").has("delivered", "no_address")
+		log.submit("notification-erase").has("opt-outs no longer apply").submit("notification-erase", "_name", "ann").has("Erased ann", "no notifications")
+	})
+}
