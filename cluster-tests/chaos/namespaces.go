@@ -98,6 +98,8 @@ func (n *namespaces) addr(node int) string {
 	return fmt.Sprintf("%s.%d", n.subnet, node+1)
 }
 
+func (n *namespaces) ownAddr() string { return n.addr(clients) }
+
 func (n *namespaces) String() string {
 	return fmt.Sprintf("network namespaces, bad links lose %.0f %% of the packets", 100*lossShare)
 }

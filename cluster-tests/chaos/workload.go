@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"math/rand/v2"
+	"net"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -46,8 +47,12 @@ func newWorkload(c *Cluster, types []models.Type, oldRules bool) (*workload, err
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
+	servers := &models.Servers{Listen: func() (net.Listener, error) { return net.Listen("tcp", c.net.ownAddr()+":0") }}
+	c.t.Cleanup(func() { _ = servers.Close() })
+	first := w.process("first", w.clients[0], nil)
+	first.Serve = servers.Serve
 	for _, t := range types {
-		if err := w.parts.Start(ctx, w.process("first", w.clients[0], nil), t, t.Chaos); err != nil {
+		if err := w.parts.Start(ctx, first, t, t.Chaos); err != nil {
 			return nil, err
 		}
 	}

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"math/rand/v2"
+	"net/http"
 	"sync"
 	"time"
 
@@ -96,6 +97,9 @@ type Process struct {
 	Patience func(*rand.Rand) time.Duration
 	// OldRules means that the cluster begins below fsm.RulesLevel. Checks without the log must then allow the rules of both levels.
 	OldRules bool
+
+	// Serve starts an HTTP server that the nodes can reach, until the history is closed. It is only for Preparer.
+	Serve func(http.Handler) (url string, _ error)
 
 	helpers []*Process // see Together
 }

@@ -19,6 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/limits"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/types/notifications"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/queues"
 	"github.com/holdfastdb/holdfast/cluster-tests/sim"
 	"github.com/holdfastdb/holdfast/internal/plant"
@@ -39,6 +40,8 @@ var (
 	retries = trouble{"retries", []string{"connections reset on a slow network", "kill"}, 4096, []uint64{1, 2, 3, 4}, 0}
 	// queued: the same, while clients use task queues.
 	queued = trouble{"queued", retries.faults, 4096, retries.seeds, time.Minute}
+	// notified: the same, while clients send notifications.
+	notified = trouble{"notified", retries.faults, 4096, retries.seeds, time.Minute}
 	// unanswered: clients of limits and task queues repeat many frames that were executed. Under retries, only a few are.
 	unanswered = trouble{"unanswered", []string{"answers lost"}, 4096, []uint64{1, 2}, time.Minute}
 	// deposed: leaders are replaced without noticing.
@@ -122,6 +125,10 @@ var bugs = []struct {
 	{plant.StaleToken, "tasks: a token outlives its lease", queued, []string{queues.Fencing}},
 	{plant.SkipDedup, "tasks: skip dedup", unanswered, []string{queues.Twice}},
 	{plant.SkipDedup, "skip dedup, found by porcupine", unanswered, []string{check.KindSequence}},
+	{plant.IgnoreCap, "notifications: caps are ignored", notified, []string{notifications.Forbidden}},
+	{plant.IgnoreOptOut, "notifications: opt-outs are ignored", notified, []string{notifications.Forbidden}},
+	{plant.IgnoreMarker, "notifications: a cancelled job goes on", notified, []string{notifications.Forbidden}},
+	{plant.IgnoreAck, "notifications: an acknowledged one escalates", notified, []string{notifications.Forbidden}},
 	{plant.NoWindows, "splits: the child has no windows", halved, []string{check.KindSum, check.KindResult}},
 	{plant.AcceptMoved, "splits: the parent accepts moved slots", halved, []string{check.KindSum, check.KindResult}},
 	{plant.KeepMoved, "splits: the parent keeps moved rows", halved, []string{check.KindRows}},
@@ -156,6 +163,9 @@ func run(t *testing.T, by trouble, seed uint64) (*sim.Report, error) {
 		opts.Think, opts.Duration = 20*time.Millisecond, time.Minute
 	case halved.name:
 		opts.Types, opts.SplitTo, opts.Think, opts.Duration = all.InBursts(8), 8, time.Second, time.Minute
+	case notified.name:
+		opts.Types = []models.Type{limits.Type(), limits.Policies(), notifications.Type()}
+		opts.Think, opts.Duration = time.Second, time.Minute
 	case queued.name, unanswered.name:
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), queues.InBatches(20)}
 		opts.Think = time.Second
@@ -245,7 +255,7 @@ func counts(found map[string]int) string {
 // Without a bug, the same seeds find nothing.
 func TestNothingIsFoundWithoutABug(t *testing.T) {
 	possible(t)
-	for _, by := range []trouble{retries, queued, unanswered, deposed, divided, flagged, moved, hurried, behind, outrun, cuts, halved, anything} {
+	for _, by := range []trouble{retries, queued, notified, unanswered, deposed, divided, flagged, moved, hurried, behind, outrun, cuts, halved, anything} {
 		for _, seed := range by.tried(t) {
 			t.Run(fmt.Sprintf("%s/seed %d", by.name, seed), func(t *testing.T) {
 				t.Parallel() // only planted bugs are global

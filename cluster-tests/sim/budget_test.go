@@ -11,6 +11,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/client/flags"
 	"github.com/holdfastdb/holdfast/client/links"
+	"github.com/holdfastdb/holdfast/client/notifications"
 	"github.com/holdfastdb/holdfast/client/queues"
 	"github.com/holdfastdb/holdfast/client/sessions"
 )
@@ -44,6 +45,12 @@ func (o *operator) budgets() []budgeted {
 		return value.(string)
 	}
 	const flag = `{"state":"ENABLED","variants":{"on":true,"off":false},"defaultVariant":"on"}`
+	_, err := o.sdk.Notifications().PutTemplate(context.Background(), &notifications.Template{
+		TemplateId: "budget", Channels: []string{notifications.InApp}, Content: []*notifications.Content{{Body: "Hello"}},
+	})
+	if err != nil {
+		o.t.Fatal(err)
+	}
 	return []budgeted{
 		{name: "check a new client", most: price{54, 97, 0.2, 7.2, 3.8, 5}, do: func(ctx context.Context, n int) error {
 			return errorOf(o.check(ctx, fmt.Sprint("new-", n)))
@@ -86,6 +93,10 @@ func (o *operator) budgets() []budgeted {
 				return fmt.Errorf("leased %d tasks: %w", len(tasks), err)
 			}
 			return errorOf(o.sdk.Queues().Complete(ctx, tasks[0]))
+		}},
+		{name: "schedule a notification", most: price{460, 580, 3.6, 29, 7.4, 14.6}, do: func(ctx context.Context, n int) error {
+			m := notifications.Message{Template: "budget", At: time.Now().Add(24 * time.Hour)}
+			return errorOf(o.sdk.Notifications().Send(ctx, m, fmt.Sprint("user-", n)))
 		}},
 		{name: "put a flag", most: price{11500, 3030, 137, 91, 18, 54}, single: true, do: func(ctx context.Context, n int) error {
 			return errorOf(o.sdk.Flags("budget").Put(ctx, &flags.PutRequest{Key: fmt.Sprint("flag-", n), Definition: flag}))

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"math/rand/v2"
+	"net"
 	"sync"
 	"time"
 
@@ -16,12 +17,16 @@ import (
 // learns of a new leader.
 var clientIPs = []string{"10.0.1.1", "10.0.1.2", "10.0.1.3", "10.0.1.4"}
 
+// sinkIP is the machine that receives notifications.
+const sinkIP = "10.0.1.20"
+
 // load has the callers of all data types and their history.
 type load struct {
 	c       *Cluster
 	history *history.History
 	clients []*client.Client
 	parts   models.Loads
+	servers models.Servers
 }
 
 // startLoad connects the SDKs and prepares the cluster. The caller must close the load even after an error.
@@ -35,6 +40,8 @@ func startLoad(ctx context.Context, c *Cluster) (*load, error) {
 		l.clients = append(l.clients, cl)
 	}
 	first := l.process("w0", l.clients[0], c.random())
+	l.servers.Listen = func() (net.Listener, error) { return c.net.Host(sinkIP).Listen(httpPort) }
+	first.Serve = l.servers.Serve
 	for _, t := range c.opts.Types {
 		if err := l.parts.Start(ctx, first, t, t.Sim); err != nil {
 			return l, err
@@ -101,7 +108,7 @@ func (c *Cluster) hurry() { close(*c.wake.Swap(new(make(chan struct{})))) }
 func (c *Cluster) alarm() <-chan struct{} { return *c.wake.Load() }
 
 func (l *load) close() error {
-	var first error
+	first := l.servers.Close()
 	for _, c := range l.clients {
 		if err := c.Close(); err != nil && first == nil {
 			first = err

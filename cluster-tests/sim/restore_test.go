@@ -19,6 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/flags"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/client/links"
+	"github.com/holdfastdb/holdfast/client/notifications"
 	"github.com/holdfastdb/holdfast/client/queues"
 	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
@@ -104,7 +105,23 @@ func (s shop) open(ctx context.Context) (list []customer) {
 		list = append(list, c)
 	}
 	s.click(ctx, list)
+	note := &notifications.Template{TemplateId: "note", Channels: []string{notifications.InApp}, Content: []*notifications.Content{{Body: "Hello"}}}
+	need(s.sdk.Notifications().PutTemplate(ctx, note))(t)
+	need(s.sdk.Notifications().Send(ctx, notifications.Message{Template: "note", At: time.Now().Add(noteDelay)}, list[0].name))(t)
 	return list
+}
+
+// noteDelay makes a notification due after the backup.
+const noteDelay = 20 * time.Second
+
+// deliverNote checks that a notification that is overdue waits for the resume.
+func (s shop) deliverNote(ctx context.Context, c customer) {
+	items := func() int { return len(need(s.sdk.Notifications().Inbox(ctx, c.name, ""))(s.t).Items) }
+	time.Sleep(noteDelay)
+	s.expect("items before the resume", items(), 0)
+	need(0, restore.ResumeDeliveries(ctx, s.sdk.Conn()))(s.t)
+	time.Sleep(3 * time.Second)
+	s.expect("items after the resume", items(), 1)
 }
 
 const clicks = 12
@@ -282,6 +299,7 @@ func TestABackupUnderLoadRestoresIntoLargerAndSmallerClusters(t *testing.T) {
 				results = append(results, r.Exposures, r.Conversions)
 			}
 			s.expect("exposures and conversions", results, slices.Repeat([]int{customers / 2}, 4))
+			s.deliverNote(ctx, list[0])
 			s.finishWorkflows(ctx, want)
 			s.contentsAt(t, func(group uint32) uint64 { return uint64(len(s.record.entries(group))) }) // checks slots and invariants
 		}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	notificationspb "github.com/holdfastdb/holdfast/api/pb/notifications"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/fsmtest"
@@ -84,7 +85,7 @@ func (c *Cluster) contentsAt(t *testing.T, index func(group uint32) uint64) cont
 			add(table{true, key[0], key[1]}, key[1:], value)
 		}
 	}
-	shardWide := map[byte]string{sessions.TypeID: "codn", links.TypeID: "hcn", usage.TypeID: "r"}
+	shardWide := map[byte]string{sessions.TypeID: "codn", links.TypeID: "hcn", usage.TypeID: "r", notificationspb.TypeID: "ysx"}
 	for _, shard := range c.list()[0].running().Node.Topology().Shards {
 		for stored, value := range c.stateAt(t, shard.ID, index(shard.ID), types) {
 			id, key, expiry := fsm.OwnerOf([]byte(stored))
@@ -137,13 +138,14 @@ func (c contents) pause(t *testing.T) {
 // missing returns the tables without which a comparison would prove too little.
 func (c contents) missing() (empty []table) {
 	for in, prefixes := range map[table][]byte{
-		{typeID: limits.TypeID}:   {0, expiries},
-		{typeID: sessions.TypeID}: {'s', 'u', 'a', 'e', 'x', expiries},
-		{typeID: links.TypeID}:    {'l', 'i', 's', expiries},
-		{typeID: usage.TypeID}:    {'u'},
-		{typeID: queues.TypeID}:   {'q', 't', 'b', 'o', outboxMessages, scheduleRows, workflowRows},
-		{true, catalog.TypeID, 0}: {'p', 'a'},
-		{true, usage.TypeID, 0}:   {'i', 'v'},
+		{typeID: limits.TypeID}:          {0, expiries},
+		{typeID: sessions.TypeID}:        {'s', 'u', 'a', 'e', 'x', expiries},
+		{typeID: links.TypeID}:           {'l', 'i', 's', expiries},
+		{typeID: usage.TypeID}:           {'u'},
+		{typeID: queues.TypeID}:          {'q', 't', 'b', 'o', outboxMessages, scheduleRows, workflowRows},
+		{typeID: notificationspb.TypeID}: {'u', 'n', 'd', 'j', 't', expiries},
+		{true, catalog.TypeID, 0}:        {'p', 'a'},
+		{true, usage.TypeID, 0}:          {'i', 'v'},
 	} {
 		for _, in.prefix = range prefixes {
 			if len(c[in]) == 0 {

@@ -112,6 +112,7 @@ func (p *processRun) run(ctx context.Context) {
 			}
 			return p.host.Listen(number)
 		},
+		Dial: func(ctx context.Context, _, addr string) (net.Conn, error) { return p.host.Dial(ctx, addr) },
 		Node: node.Config{
 			Name: s.node, Zone: s.zone, Dir: "data", FS: p.disk, Gossip: p.host.Addr(gossipPort), GossipTransport: packets, Dial: p.host.Dial,
 			Shards: s.c.opts.Shards, Replicas: replicas, Timing: shard.Timing{Heartbeat: time.Second, Checksum: s.c.opts.Checksum},

@@ -9,6 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/flags"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/limits"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/links"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/types/notifications"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/queues"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/sessions"
 )
@@ -22,10 +23,12 @@ func plain() []models.Type {
 }
 
 // Types returns all data types.
-func Types() []models.Type { return append(WithoutFlags(), flags.Type(), flags.Usage(), queues.Type()) }
+func Types() []models.Type {
+	return append(WithoutFlags(), flags.Type(), flags.Usage(), queues.Type(), notifications.Type())
+}
 
 // WithoutFlags is for tests of shards. Each change of a flag syncs the state of all shards, which would hide some bugs.
-// Queues are left out too, because no model replays their commands.
+// Queues and notifications are left out too, because no model replays their commands.
 func WithoutFlags() []models.Type {
 	return append([]models.Type{limits.Type(), limits.Policies(), sessions.Type()}, plain()...)
 }
@@ -36,6 +39,6 @@ func InBursts(size int) []models.Type {
 	return slices.Concat(
 		[]models.Type{limits.Type(), limits.Policies(), limits.Bursts(size), sessions.InBursts(16 + size/64)},
 		plain(),
-		[]models.Type{flags.Type(), flags.Usage(), queues.InBatches(4 + size/32)},
+		[]models.Type{flags.Type(), flags.Usage(), queues.InBatches(4 + size/32), notifications.Type()},
 	)
 }

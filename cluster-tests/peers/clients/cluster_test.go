@@ -127,6 +127,7 @@ func (n *node) call(method, path string, body, answer any) error {
 	if err != nil {
 		return err
 	}
+	q.Header.Set("Content-Type", "application/json")
 	r, err := http.DefaultClient.Do(q)
 	if err != nil {
 		return err
