@@ -59,6 +59,9 @@ type Options struct {
 	Dir string
 	// Disks gives each node a file system of its own, which can be filled and frozen.
 	Disks bool
+	// Direct means that no links are cut, so nodes need no proxies. A proxy would accept connections for a dead node, which
+	// keeps the others from noticing its end at once.
+	Direct bool
 	// Shards is 4 by default. Replicas is how many each shard has, by default as many as there are nodes.
 	Shards, Replicas int
 	// Checksum is how often replicas compare their states, default checksumEvery.
@@ -145,7 +148,7 @@ func Start(t testing.TB, opts Options) (*Cluster, error) {
 	}
 	begin := cmp.Or(opts.Begin, opts.Nodes)
 	c := &Cluster{t: t, opts: opts, binary: path, Nodes: all[:begin:begin], later: all[begin:]}
-	if c.net, err = newNetwork(opts.Nodes, opts.Dir, func(i int) int { return all[i].pid() }, t.Logf); err != nil {
+	if c.net, err = newNetwork(opts, func(i int) int { return all[i].pid() }, t.Logf); err != nil {
 		return nil, err
 	}
 	t.Cleanup(c.stop)

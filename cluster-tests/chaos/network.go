@@ -16,6 +16,8 @@ const clients = -1
 type network interface {
 	// environment returns where and how a node runs.
 	environment(node int) environment
+	// ownAddr returns the IP address at which nodes reach this process.
+	ownAddr() string
 	// cut drops everything that one node sends to another, on existing connections too.
 	cut(from, to int) error
 	// impair makes the link from one node to another slow or lossy.
@@ -37,13 +39,16 @@ type environment struct {
 
 // newNetwork returns the best network that this machine allows: a namespace for each node, or else loopback with
 // proxies. pid returns the process of a node, so that the proxies can find out who connects.
-func newNetwork(nodes int, dir string, pid func(node int) int, logf func(string, ...any)) (network, error) {
+func newNetwork(opts Options, pid func(node int) int, logf func(string, ...any)) (network, error) {
 	missing := missingForNamespaces()
-	if missing == nil {
-		return newNamespaces(nodes, dir)
+	switch {
+	case missing == nil:
+		return newNamespaces(opts.Nodes, opts.Dir)
+	case opts.Direct:
+		return newLoopback(opts.Nodes)
 	}
 	logf("no network namespaces (%v): nodes are on loopback, behind proxies that cut and delay their connections; gossip is never cut", missing)
-	return newProxies(nodes, pid)
+	return newProxies(opts.Nodes, pid)
 }
 
 // missingForNamespaces returns why nodes cannot have network namespaces on this machine, or nil if they can.

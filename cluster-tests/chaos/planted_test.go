@@ -34,8 +34,8 @@ var plantedBugs = []struct {
 	{plant.LocalClock, "a state machine reads the clock", []string{"kill-follower"}, []oracle{byStates}},
 }
 
-// plantedRuns is how often the faults of a bug are applied at most.
-const plantedRuns = 4
+// plantedRuns is how often the faults of a bug are applied at most. The counts see a lost write in only some of the runs.
+const plantedRuns = 10
 
 // A check that never fails proves nothing, so bugs in real processes must be found too.
 func TestPlantedBugs(t *testing.T) {

@@ -72,7 +72,7 @@ func TestWritesResumeSoonAfterALeaderIsKilled(t *testing.T) {
 	if s.minutes == 0 || len(s.kinds) > 0 {
 		t.Skip("takes two minutes: make chaos runs it")
 	}
-	c, err := Start(t, Options{Nodes: 3, Shards: 2, Checksum: checksumUsual, Dir: artefacts(t, s.dir, "failover")})
+	c, err := Start(t, Options{Nodes: 3, Shards: 2, Direct: true, Checksum: checksumUsual, Dir: artefacts(t, s.dir, "failover")})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -73,6 +73,22 @@ func newProxies(nodes int, pid func(node int) int) (_ *proxies, err error) {
 	return p, nil
 }
 
+// newLoopback returns a network without proxies, in which cuts have no effect.
+func newLoopback(nodes int) (*proxies, error) {
+	p, err := newProxies(0, nil)
+	for i := 0; i < nodes && err == nil; i++ {
+		var at environment
+		for _, addr := range []*string{&at.grpc, &at.http, &at.peer, &at.gossip} {
+			if *addr, err = p.reserve(proxyHost); err != nil {
+				return nil, errors.Join(err, p.close())
+			}
+		}
+		at.grpcAt, at.gossipAt = at.grpc, at.gossip
+		p.environments = append(p.environments, at)
+	}
+	return p, err
+}
+
 // reserve returns a free address on host, which stays free while its node is down. The port is below the range that Linux
 // hands out by itself, and a listener on a third address keeps other clusters from choosing it.
 func (p *proxies) reserve(host string) (addr string, err error) {
@@ -298,3 +314,5 @@ func (p *proxies) close() error {
 	p.work.Wait()
 	return nil
 }
+
+func (*proxies) ownAddr() string { return "127.0.0.1" }
