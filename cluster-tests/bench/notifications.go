@@ -1,0 +1,174 @@
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net"
+	"net/http"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/holdfastdb/holdfast/client/notifications"
+	"github.com/holdfastdb/holdfast/internal/load"
+	"github.com/holdfastdb/holdfast/internal/sleep"
+)
+
+// notifier sends webhooks through Holdfast to a sink in this process.
+type notifier struct {
+	api      *notifications.Notifications
+	users    []string
+	serial   atomic.Int64
+	received atomic.Int64
+	waiting  sync.Map // from the body of a message to a channel that its arrival closes
+}
+
+// ServeHTTP implements the sink.
+func (n *notifier) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	var m struct{ Body string }
+	if err := json.NewDecoder(r.Body).Decode(&m); err != nil {
+		http.Error(w, err.Error(), http.StatusBadRequest)
+		return
+	}
+	n.received.Add(1)
+	if arrived, ok := n.waiting.LoadAndDelete(m.Body); ok {
+		close(arrived.(chan struct{}))
+	}
+}
+
+// work sends a notification with a priority, and waits until the sink has it.
+func (n *notifier) work(priority uint32) load.Work {
+	return func(ctx context.Context, _, key int) error {
+		text, arrived := strconv.FormatInt(n.serial.Add(1), 10), make(chan struct{})
+		n.waiting.Store(text, arrived)
+		defer n.waiting.Delete(text)
+		m := notifications.Message{Template: "hook", Priority: priority, Variables: map[string]string{"text": text}}
+		if _, err := n.api.Send(ctx, m, n.users[key]); err != nil {
+			return err
+		}
+		select {
+		case <-arrived:
+			return nil
+		case <-time.After(taskTimeout):
+			return fmt.Errorf("a notification did not arrive within %v", taskTimeout)
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+}
+
+// awaitOutcomes returns an error unless all outcomes of a template are stored soon. Otherwise the rate would leave out work.
+func (n *notifier) awaitOutcomes(ctx context.Context, template string) error {
+	const within = time.Second
+	for begin := time.Now(); ; {
+		stats, err := n.api.Stats(ctx, template, 0)
+		if err != nil {
+			return err
+		}
+		var open uint32
+		for _, day := range stats.Days {
+			open += day.Deliveries[0].Pending
+		}
+		if open == 0 {
+			return nil
+		}
+		if time.Since(begin) > within {
+			return fmt.Errorf("%d deliveries have no stored outcome %v after the last one arrived", open, within)
+		}
+		if err := sleep.For(ctx, 10*time.Millisecond); err != nil {
+			return err
+		}
+	}
+}
+
+// measureNotifications compares webhooks with the lifecycle of a task and mail with Postfix, and then measures beside a bulk send.
+func (s *settings) measureNotifications(ctx context.Context) error {
+	h, err := startHoldfast(ctx, s.dir, s.shards)
+	if err != nil {
+		return err
+	}
+	defer h.close()
+	n := &notifier{api: h.client.Notifications(), users: h.names}
+	l, err := new(net.ListenConfig).Listen(ctx, "tcp", "127.0.0.1:0")
+	if err != nil {
+		return err
+	}
+	sink := &http.Server{Handler: n, ReadHeaderTimeout: time.Minute}
+	var serving sync.WaitGroup
+	defer serving.Wait()
+	defer sink.Close()
+	serving.Go(func() { _ = sink.Serve(l) }) // it ends with Close
+	_, providerErr := n.api.PutProvider(ctx, &notifications.Provider{Name: "hook", Kind: "webhook", Url: "http://" + l.Addr().String()})
+	_, err = n.api.PutTemplate(ctx, &notifications.Template{
+		TemplateId: "hook", Channels: []string{notifications.Webhook}, Content: []*notifications.Content{{Title: "Hello", Body: "{{.text}}"}},
+	})
+	if err := errors.Join(providerErr, err); err != nil {
+		return err
+	}
+
+	var b strings.Builder
+	fmt.Fprintf(&b, "| work, %d callers | system | ops/s | p50 | p99 | errors | Holdfast compared |\n|%s\n", manyCallers, strings.Repeat(" --- |", 7))
+	var tasks lifecycles
+	queue := h.queue("tasks")
+	err = withWorkers(ctx, tasks.handle, func(ctx context.Context) error {
+		return s.compare(ctx, &b, trial{"lifecycle of a task", "queue", 1, tasks.work(queue)}, trial{"from the call to the webhook", "holdfast", manyKeys, n.work(3)})
+	}, queue)
+	if err == nil {
+		err = n.awaitOutcomes(ctx, "hook")
+	}
+	for _, measure := range []func(context.Context, *holdfastPeer, *notifier) (string, error){s.measureMail, s.measureBesideBulk} {
+		var text string
+		if err == nil {
+			text, err = measure(ctx, h, n)
+		}
+		fmt.Fprintf(&b, "\n%s\n", text)
+	}
+	if err != nil {
+		return err
+	}
+	fmt.Fprintf(&b, "\n%s; %d rounds of %v each, medians; Holdfast with %d shards.\n", s.origin, s.rounds, s.duration, s.shards)
+	fmt.Print("\n", b.String())
+	if s.out != "" {
+		return writeSection(s.out, "notifications", b.String())
+	}
+	return nil
+}
+
+// measureBesideBulk measures checks and critical notifications while a million others are added and sent.
+func (s *settings) measureBesideBulk(ctx context.Context, h *holdfastPeer, n *notifier) (string, error) {
+	const perJob = 100_000 // the longest list
+	for first := 0; first < manyKeys; first += perJob {
+		m := notifications.Message{Template: "hook", Priority: 1, Variables: map[string]string{"text": "bulk"}}
+		if _, err := n.api.Send(ctx, m, n.users[first:first+perJob]...); err != nil {
+			return "", err
+		}
+	}
+	begin, before := time.Now(), n.received.Load()
+	length := time.Duration(s.rounds) * s.duration
+	var checks, critical load.Result
+	var both errgroup.Group
+	both.Go(func() error {
+		checks = load.Load{Callers: 64, Keys: tlsKeys, Warmup: s.warmup, Duration: length, PerSecond: 1000}.Run(ctx, h.check)
+		return checks.SampleError
+	})
+	both.Go(func() error {
+		critical = load.Load{Callers: 64, Keys: manyKeys, Warmup: s.warmup, Duration: length, PerSecond: 20}.Run(ctx, n.work(5))
+		return critical.SampleError
+	})
+	if err := both.Wait(); err != nil {
+		return "", err
+	}
+	sent := n.received.Load() - before
+	if sent >= manyKeys {
+		return "", errors.New("the bulk send ended before the measurement did: use a shorter -duration")
+	}
+	return fmt.Sprintf("In the first %v of a send to a million users, %.0f webhooks arrive a second. Beside them, 1,000 checks a second take p50 %s and p99 %s, and "+
+		"20 notifications of priority 5 a second take p50 %s and p99 %s from the call to the webhook.",
+		length, float64(sent)/time.Since(begin).Seconds(), short(checks.P50), short(checks.P99), short(critical.P50), short(critical.P99)), nil
+}

@@ -1,0 +1,161 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/holdfastdb/holdfast/client/notifications"
+	"github.com/holdfastdb/holdfast/internal/sleep"
+)
+
+const (
+	mails     = 10_000 // in a round
+	mailBytes = 1000
+	// mailSessions is the number of connections of smtp-source.
+	mailSessions = 20
+)
+
+const postfixMain = `compatibility_level = 3.6
+queue_directory = %[1]s/queue
+data_directory = %[1]s/data
+myhostname = bench.example
+mydestination =
+mynetworks = 127.0.0.0/8
+inet_protocols = ipv4
+alias_maps =
+smtp_dns_support_level = disabled
+smtpd_peername_lookup = no
+in_flow_delay = 0
+relayhost = [127.0.0.1]:%[2]s
+`
+
+const postfixMaster = `%s inet n - n - - smtpd
+cleanup unix n - n - 0 cleanup
+qmgr unix n - n 300 1 qmgr
+rewrite unix - - n - - trivial-rewrite
+bounce unix - - n - 0 bounce
+defer unix - - n - 0 bounce
+proxymap unix - - n - - proxymap
+smtp unix - - n - - smtp
+retry unix - - n - - error
+anvil unix - - n - 1 anvil
+scache unix - - n - 1 scache
+`
+
+func runCommand(ctx context.Context, name string, args ...string) error {
+	if out, err := exec.CommandContext(ctx, name, args...).CombinedOutput(); err != nil {
+		return fmt.Errorf("%s: %w: %s", name, err, out)
+	}
+	return nil
+}
+
+// startPostfix starts an instance of its own that listens at addr and relays to sink. It syncs each mail before it accepts it.
+func startPostfix(ctx context.Context, addr, sink string) (stop func(), _ error) {
+	dir, err := os.MkdirTemp("", "holdfast-bench-postfix-*") // the user postfix may not enter the directory of the benchmark
+	if err != nil {
+		return nil, err
+	}
+	_, sinkPort, _ := net.SplitHostPort(sink)
+	err = errors.Join(
+		os.Chmod(dir, 0o755), os.Mkdir(filepath.Join(dir, "queue"), 0o755),
+		os.WriteFile(filepath.Join(dir, "main.cf"), fmt.Appendf(nil, postfixMain, dir, sinkPort), 0o644),
+		os.WriteFile(filepath.Join(dir, "master.cf"), fmt.Appendf(nil, postfixMaster, addr), 0o644),
+	)
+	if err == nil {
+		err = runCommand(ctx, "postfix", "-c", dir, "start")
+	}
+	stop = func() {
+		_ = runCommand(context.WithoutCancel(ctx), "postfix", "-c", dir, "abort") // it fails if the start has failed
+		_ = os.RemoveAll(dir)
+	}
+	if err != nil {
+		stop()
+		return nil, fmt.Errorf("start Postfix, which needs the Debian package postfix and root: %w", err)
+	}
+	return stop, nil
+}
+
+// mailRate returns the mails a second from the call of send until smtp-sink has them all.
+func mailRate(ctx context.Context, sink string, send func(context.Context) error) (float64, error) {
+	ctx, cancel := context.WithTimeout(ctx, 5*time.Minute)
+	defer cancel()
+	// The sink ends before it answers the last mail, which is then repeated. That is one in a round.
+	receiver := exec.CommandContext(ctx, "smtp-sink", "-u", "nobody", "-M", strconv.Itoa(mails), sink, "256")
+	if err := receiver.Start(); err != nil {
+		return 0, err
+	}
+	err := sleep.For(ctx, 500*time.Millisecond) // until it listens
+	begin := time.Now()
+	if err == nil {
+		err = send(ctx)
+	}
+	if err != nil {
+		cancel()
+	}
+	err = errors.Join(err, receiver.Wait())
+	return mails / time.Since(begin).Seconds(), err
+}
+
+func (s *settings) measureMail(ctx context.Context, _ *holdfastPeer, n *notifier) (string, error) {
+	addrs, err := freeAddrs(3)
+	if err != nil {
+		return "", err
+	}
+	relay, peerSink, ownSink := addrs[0], addrs[1], addrs[2]
+	_, err = n.api.PutTemplate(ctx, &notifications.Template{
+		TemplateId: "mail", Channels: []string{notifications.Email},
+		Content: []*notifications.Content{{Title: "Hello {{.name}}", Body: strings.Repeat("A line of a mail.\n", mailBytes/18)}},
+	})
+	if err == nil {
+		err = inParallel(mails, func(i int) error {
+			return n.api.PutProfile(ctx, &notifications.Profile{UserId: n.users[i], Email: fmt.Sprint("user", i, "@example.com")})
+		})
+	}
+	if err != nil {
+		return "", err
+	}
+	var own, peer []float64
+	for round := range s.rounds {
+		stop, err := startPostfix(ctx, relay, peerSink)
+		if err != nil {
+			return "", err
+		}
+		rate, err := mailRate(ctx, peerSink, func(ctx context.Context) error {
+			return runCommand(ctx, "smtp-source", "-d", "-s", strconv.Itoa(mailSessions), "-m", strconv.Itoa(mails), "-l", strconv.Itoa(mailBytes),
+				"-f", "shop@example.com", "-t", "user@example.com", relay)
+		})
+		stop()
+		if peer = append(peer, rate); err != nil {
+			return "", err
+		}
+		if rate, err = n.ownMailRate(ctx, ownSink, round); err != nil {
+			return "", err
+		}
+		own = append(own, rate)
+		fmt.Printf("round %d  mails a second: postfix %.0f, holdfast %.0f\n", round+1, peer[round], rate)
+	}
+	return fmt.Sprintf("%d mails of %d bytes reach `smtp-sink` at %.0f a second, with a call for each. From `smtp-source` through one Postfix they do at %.0f: %.2f×.",
+		mails, mailBytes, median(own), median(peer), median(own)/median(peer)), nil
+}
+
+func (n *notifier) ownMailRate(ctx context.Context, sink string, round int) (float64, error) {
+	// A changed provider begins without the pause that the end of the previous sink has caused.
+	from := fmt.Sprint("shop", round, "@example.com")
+	if _, err := n.api.PutProvider(ctx, &notifications.Provider{Name: "mail", Kind: "smtp", Url: "smtp://" + sink + "?tls=off", From: from}); err != nil {
+		return 0, err
+	}
+	return mailRate(ctx, sink, func(ctx context.Context) error {
+		return inParallel(mails, func(i int) error {
+			_, err := n.api.Send(ctx, notifications.Message{Template: "mail", Variables: map[string]int{"name": i}}, n.users[i])
+			return err
+		})
+	})
+}
