@@ -256,3 +256,18 @@ groups:
     annotations:
       summary: "Tasks in the queue {{ $labels.queue }} have failed for good."
       runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfasttasksdie
+
+  - alert: HoldfastProviderDown
+    expr: max by (job, provider) (max_over_time(holdfast_notifications_provider_paused[6m])) > 0
+    for: 10m
+    labels: {severity: warning}
+    annotations:
+      summary: "The provider of notifications {{ $labels.provider }} keeps failing."
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastproviderdown
+
+  - alert: HoldfastNotificationsLost
+    expr: sum by (job, channel, reason) (increase(holdfast_notifications_unsent_total{reason=~"expired|template|too_large"}[15m])) > 0
+    labels: {severity: warning}
+    annotations:
+      summary: "Notifications on the channel {{ $labels.channel }} were not sent: {{ $labels.reason }}."
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastnotificationslost

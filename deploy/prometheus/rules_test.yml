@@ -483,3 +483,31 @@ tests:
       exp_annotations:
         summary: "The time of shard 1 differs from its leader's clock."
         runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastshardtimeoff
+
+- interval: 1m
+  input_series:
+  - {series: 'holdfast_notifications_provider_paused{job="holdfast",instance="a",provider="mail"}', values: '1 0 0 0 1 0 0 0 1 0 0'}
+  - {series: 'holdfast_notifications_provider_paused{job="holdfast-ok",instance="a",provider="mail"}', values: '1 1 0x8'}
+  alert_rule_test:
+  - {alertname: HoldfastProviderDown, eval_time: 9m}
+  - alertname: HoldfastProviderDown
+    eval_time: 10m
+    exp_alerts:
+    - exp_labels: {severity: warning, job: holdfast, provider: mail}
+      exp_annotations:
+        summary: The provider of notifications mail keeps failing.
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastproviderdown
+
+- interval: 1m
+  input_series:
+  - {series: 'holdfast_notifications_unsent_total{job="holdfast",instance="a",channel="sms",reason="expired"}', values: '0 0 1'}
+  - {series: 'holdfast_notifications_unsent_total{job="holdfast",instance="a",channel="sms",reason="capped"}', values: '0 5 9'}
+  alert_rule_test:
+  - {alertname: HoldfastNotificationsLost, eval_time: 1m}
+  - alertname: HoldfastNotificationsLost
+    eval_time: 2m
+    exp_alerts:
+    - exp_labels: {severity: warning, job: holdfast, channel: sms, reason: expired}
+      exp_annotations:
+        summary: "Notifications on the channel sms were not sent: expired."
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastnotificationslost
