@@ -71,6 +71,13 @@ POST /api/v1/lease {"queues":["mail"],"worker_id":"canary"}
 POST /api/v1/tasks/$task_id/fail {"lease_token":"$lease_token","error":"canary","permanent":true}
 GET /api/v1/tasks/$task_id
 POST /api/v1/queues/mail/dead/redrive {"error_contains":"canary"}
+PUT /api/v1/notification-providers/hook {"kind":"webhook","url":"http://127.0.0.1:1/canary?token=canary"}
+PUT /api/v1/templates/note {"channels":["in_app","webhook"],"content":[{"title":"canary","body":"{{.canary}}"}]}
+PUT /api/v1/users/canary/profile {"email":"canary@example.com","phone":"+770077007700","attributes":{"canary":"canary"}}
+POST /api/v1/notifications/send {"template_id":"note","user_ids":["canary"],"variables":{"canary":"canary"}}
+POST /api/v1/notifications/bulk {"template_id":"note","variables":{"canary":"canary"},"user_segment":{"filter_type":"criteria","criteria":{"canary":["canary"]}}}
+GET /api/v1/users/canary/notifications
+DELETE /api/v1/users/canary/notifications
 GET /api/v1/audit?subject=canary`
 
 // publicFields are the names and settings that records and metrics may show.
@@ -78,6 +85,17 @@ var publicFields = strings.Fields(`action algorithm alias area audience backup_i
 	job_id key key_id kind leader_zone metrics name node on_burst on_device_change on_limit on_network_change on_two_networks on_unavailable operation
 	outcome owner pattern policy_id project protocol queue rate_policy reason reasons scope service short_code split state task_id task_ids
 	time_zone to_env type types variant who zone`)
+
+// publicOfNotifications are further ones, which may be personal in other services.
+var publicOfNotifications = strings.Fields(`category channel channels filter_type from hosts local_time platform provider route template_id version`)
+
+func isPublic(f protoreflect.FieldDescriptor) bool {
+	name := string(f.Name())
+	if f.ParentFile().Package() == "holdfast.notifications.v1" && slices.Contains(publicOfNotifications, name) {
+		return true
+	}
+	return slices.Contains(publicFields, name) || f.FullName() == "holdfast.notifications.v1.Content.language"
+}
 
 // plant sets all texts of a message.
 func plant(m protoreflect.Message, depth int) {
@@ -96,7 +114,7 @@ func plant(m protoreflect.Message, depth int) {
 			v = protoreflect.ValueOfBytes([]byte(canary))
 		case f.Kind() != protoreflect.StringKind:
 			continue
-		case slices.Contains(publicFields, string(f.Name())):
+		case isPublic(f):
 			v = protoreflect.ValueOfString("public")
 		}
 		if f.IsList() {

@@ -133,6 +133,9 @@ func TestAStrangerGetsNothingFromAnyPort(t *testing.T) {
 	})
 }
 
+// signedLinks need a signature in their URL. No credential would help.
+var signedLinks = []string{"/api/v1/notifications/unsubscribe", "/api/v1/notifications/click", "/api/v1/notifications/callback"}
+
 func (g *guarded) tryRoutes(t *testing.T) {
 	for _, op := range append(g.operations(), serve.Info{Name: "GET /debug/pprof/profile", HTTP: true}) {
 		for _, route := range routesOf(op) {
@@ -143,8 +146,12 @@ func (g *guarded) tryRoutes(t *testing.T) {
 				continue
 			}
 			head := route + " HTTP/1.1\r\nHost: localhost\r\n"
-			if got := firstLine(t, g.HTTPAddr(), head+"Content-Length: 100\r\n\r\n"); got != "HTTP/1.1 401 Unauthorized" {
-				t.Errorf("%s: got %q, want 401 before the body is sent", route, got)
+			want := "HTTP/1.1 401 Unauthorized"
+			if _, path, _ := strings.Cut(route, " "); slices.Contains(signedLinks, path) {
+				want = "HTTP/1.1 403 Forbidden"
+			}
+			if got := firstLine(t, g.HTTPAddr(), head+"Content-Length: 100\r\n\r\n"); got != want {
+				t.Errorf("%s: got %q, want %q before the body is sent", route, got, want)
 			}
 			wantNothing(t, g.Server().Public, head+"\r\n")
 		}

@@ -87,6 +87,8 @@ func TestASegmentHasOnlyMatchingUsersOfTheCallerAlsoIfShardsSplit(t *testing.T) 
 		const bulk = `{"template_id": "shop/note", "variables": {"text": "x"}, "user_segment": {"filter_type": "criteria", "criteria": {"plan": ["0", "1"]}}}`
 		_, answer := shop.REST("POST", "/api/v1/notifications/bulk", bulk)
 		n.SplitBefore(5)
+		n.pass(time.Second)
+		n.Publish() // the job itself may have moved to the new shard
 		n.pass(5 * time.Second)
 		status := n.status(answer["job_id"].(string))
 		n.want("estimate, recipients, sent and status", []any{answer["estimated_users"], status["total_recipients"], at(status, "deliveries.0.sent"), status["status"]}, "[500 500 500 completed]")

@@ -48,7 +48,7 @@ func New(c *cli.CLI) *cobra.Command {
 		},
 	)
 	cmd.AddCommand(newSend(c), newTemplate(c), newProfile(c), newProvider(c))
-	cmd.Example = `  holdfast notify template put welcome --channel in_app --title 'Hello {{.name}}' --body 'Glad you are here.'
+	cmd.Example = `  holdfast notify template   # first, store a template such as welcome
   holdfast notify send welcome --user ann --var name=Ann
   holdfast notify inbox ann
   holdfast notify log ann`
