@@ -208,19 +208,22 @@ MEASURE := cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/re
 .PHONY: bench-all bench bench-program
 bench-all: bench bench-splits bench-console ## replace all tables of docs/results/benchmarks.md in one run (50 minutes; needs redis-server)
 
-bench: bench-program ## compare Holdfast with etcd, Redis, flagd, NATS and Postfix (35 minutes; needs redis-server, postfix and root)
+bench: bench-program ## compare Holdfast with etcd, Redis, flagd and NATS (30 minutes; needs redis-server)
 	$(MEASURE) -work limits $(BENCH_FLAGS)
 	$(MEASURE) -work sessions $(BENCH_FLAGS)
 	$(MEASURE) -work links $(BENCH_FLAGS)
 	$(MEASURE) -work flags $(BENCH_FLAGS)
 	$(MEASURE) -work queues $(BENCH_FLAGS)
 	$(MEASURE) -work counters $(BENCH_FLAGS)
-	$(MEASURE) -work notifications $(BENCH_FLAGS)
 	$(MEASURE) -work tls $(BENCH_FLAGS)
 	$(MEASURE) -work bulk -rounds 5 $(BENCH_FLAGS)
 
 bench-program:
 	cd cluster-tests/bench && go build -o ../../bin/holdfast-bench .
+
+.PHONY: bench-notifications
+bench-notifications: bench-program ## compare notifications with tasks and Postfix, and update docs/results/notifications.md (5 minutes; needs postfix and root)
+	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/notifications.md -work notifications $(BENCH_FLAGS)
 
 .PHONY: bench-against
 bench-against: ## compare the speed of the work tree with REV, a git revision or a program, and print ratios (5 minutes)
