@@ -105,7 +105,7 @@ func (s *Server) serveRoute(route publicRoute, w http.ResponseWriter, r *http.Re
 		query := r.URL.Query()
 		query.Del("ticket")
 		r.URL.RawQuery = query.Encode()
-		r.Header = onlyHeaders(r.Header, "Content-Type", "Last-Event-Id") // an idempotency key would be stored for a day
+		r.Header = onlyHeaders(r.Header, "Accept", "Content-Type", "Last-Event-Id") // an idempotency key would be stored for a day
 	}
 	open.rest.ServeHTTP(w, r)
 	return nil

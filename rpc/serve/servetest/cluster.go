@@ -71,6 +71,8 @@ type Shard struct {
 	Follower bool
 	// Silent means that the shard has no leader. Commands wait until their contexts end.
 	Silent atomic.Bool
+	// Unreadable means that queries fail at once.
+	Unreadable atomic.Bool
 	// Entries is the number of log entries.
 	Entries int
 	did     map[uint8]int // number of commands, by operation
@@ -289,6 +291,9 @@ func (c groups) Query(_ context.Context, group uint32, calls []fsm.Call) ([]fsm.
 		return []fsm.Result{c.catalog.Query(calls[0])}, fsm.Applied{}, nil
 	}
 	c.Asked.Add(1)
+	if c.Shard(group).Unreadable.Load() {
+		return nil, fsm.Applied{}, serve.Errorf(serve.Unavailable, "the shard has no leader")
+	}
 	return c.Shard(group).query(calls)
 }
 

@@ -27,7 +27,8 @@ const publicURL = "https://notify.example"
 // node is a cluster in memory and in virtual time, with a network for its providers.
 type node struct {
 	*servetest.Cluster
-	t *testing.T
+	t       *testing.T
+	service *serve.Service
 
 	mu        sync.Mutex
 	listeners map[string]*bufconn.Listener // by address
@@ -38,7 +39,9 @@ func startNode(t *testing.T) *node {
 	typ := Type
 	typ.Open = func(env serve.Env) (*serve.Service, error) {
 		env.Dial, env.Web.PublicURL, env.Web.PublicURLGiven = n.dial, publicURL, true
-		return open(env)
+		var err error
+		n.service, err = open(env)
+		return n.service, err
 	}
 	n.Cluster = servetest.New(t, nil, limits.Type, typ)
 	return n

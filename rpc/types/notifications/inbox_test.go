@@ -126,3 +126,13 @@ func TestAStreamHasEachNewItemAndResumes(t *testing.T) {
 		n.want("the stream has ended with its ticket", ended.Load(), true)
 	})
 }
+
+func TestAnEventSourceIsNotTurnedAwayForGoodDuringAnOutage(t *testing.T) {
+	withInbox(t, func(n *node) {
+		link := "/api/v1/users/ann/inbox/stream?ticket=" + n.call("POST", "/users/ann/inbox/ticket", "{}")["ticket"].(string)
+		n.Of("ann").Unreadable.Store(true)
+		w := n.visit("GET", link, "", "Accept", "text/event-stream")
+		n.want("the answer to an EventSource", []any{w.Code, strings.TrimSpace(w.Body.String())}, "[200 retry: 2000]")
+		n.want("the status for other callers", n.visit("GET", link, "").Code, http.StatusServiceUnavailable)
+	})
+}
