@@ -134,6 +134,10 @@ func startLoadedNode(t *testing.T, program string) (*node, *sdk.Client) {
 	check(c.Queues().Enqueue(ctx, queues.NewTask{Queue: "mail", Type: "welcome"}))
 	task := n.post(t, "/api/v1/queues/mail/lease", `{}`)["tasks"].([]any)[0].(map[string]any)
 	n.post(t, fmt.Sprintf("/api/v1/tasks/%s/complete", task["task_id"]), fmt.Sprintf(`{"lease_token": %q}`, task["lease_token"]))
+
+	cli("notify provider put hook --kind webhook --url https://hooks.example.com/") // it gets nothing
+	cli("notify template put welcome --channel in_app --body Hello")
+	cli("notify send welcome --user ann")
 	return n, c
 }
 
