@@ -61,7 +61,7 @@ type Message struct {
 	Template string
 	// Variables is a map or a struct, which is encoded as a JSON object of up to 32 KiB. It may be nil.
 	Variables any
-	// Priority and Channels replace those of the template, unless they are zero.
+	// Priority and Channels replace the template's, unless they are zero.
 	Priority uint32
 	Channels []string
 	// At most one of At, LocalTime and Cron may be set. Without them, the message is sent at once. LocalTime is a time such as

@@ -39,7 +39,7 @@ type Type struct {
 	JSON JSON
 	// Protocol is optional. At most one data type has it.
 	Protocol *Protocol
-	// Routes are those of its HTTP routes that callers without an API key may use.
+	// Routes are the HTTP routes that callers without an API key may use.
 	Routes []Route
 	// Settings are the kinds of settings that it keeps in the catalog.
 	Settings []AnySettingKind

@@ -7,7 +7,7 @@ import (
 )
 
 const (
-	// idsPerMillisecond keeps the ids of a new inbox above those of one that has expired or was erased.
+	// idsPerMillisecond keeps the ids of a new inbox above the ids of an expired or erased one.
 	idsPerMillisecond = 1000
 	// maxMarked and maxExpired are the numbers of items that one command looks at.
 	maxMarked, maxExpired = 500, 100

@@ -83,7 +83,7 @@ func isCapped(r message.Reader, u *state.User, n *state.Notification, d *state.D
 	return used >= rule.Settings.FrequencyCap, err
 }
 
-// recent returns those of the ascending times that are in the 24 hours before now.
+// recent returns the ascending times that are in the 24 hours before now.
 func recent(times []int64, now int64) []int64 {
 	first, _ := slices.BinarySearch(times, now-Day+1)
 	return times[first:]

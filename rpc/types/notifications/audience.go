@@ -84,7 +84,7 @@ func segmentAudience(ctx context.Context, segment *pb.UserSegment) (*audience, e
 		criterion := &state.Criterion{Attribute: name}
 		for _, value := range segment.Criteria[name].GetValues() {
 			if _, isText := value.GetKind().(*structpb.Value_StringValue); !isText {
-				c.Failf("the values of the criterion %.64q must be texts, as those of attributes are", name)
+				c.Failf("the values of the criterion %.64q must be texts, because attributes are texts", name)
 			}
 			criterion.Values = append(criterion.Values, c.Text("the value of a criterion", value.GetStringValue()))
 		}

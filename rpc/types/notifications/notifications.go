@@ -137,7 +137,7 @@ func (s *service) ops() []serve.Op {
 	}
 }
 
-// maxName is the length of the ids of users, templates and devices in bytes, and maxLabel that of categories and variants.
+// maxName is the length of the ids of users, templates and devices in bytes. maxLabel is for categories and variants.
 const maxName, maxLabel = 256, 64
 
 // checkName checks the id of a user or of a template. A ticket has a grant for the name, which must not be a pattern.

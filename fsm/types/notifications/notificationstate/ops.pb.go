@@ -981,7 +981,7 @@ func (x *Advance) GetStart() int64 {
 	return 0
 }
 
-// FindUsers looks at a number of users from a cursor on, and returns those of the audience.
+// FindUsers looks at a number of users from a cursor on, and returns the ones in the audience.
 type FindUsers struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Audience      *Audience              `protobuf:"bytes,1,opt,name=audience,proto3" json:"audience,omitempty"`
@@ -2086,7 +2086,7 @@ func (x *Gone) GetSince() int64 {
 type Receipt struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	User  string                 `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
-	// The id of a notification, or that of a job for its newest notification.
+	// The id of a notification, or of a job for its newest notification.
 	Id      []byte       `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
 	Channel string       `protobuf:"bytes,3,opt,name=channel,proto3" json:"channel,omitempty"`
 	Type    Receipt_Type `protobuf:"varint,4,opt,name=type,proto3,enum=holdfast.notificationstate.v1.Receipt_Type" json:"type,omitempty"`

@@ -5,7 +5,7 @@
 // source: holdfast/notificationstate/v1/rows.proto
 
 // The rows of notifications in shards. They are not a part of the API. Times are shard times, and durations are
-// milliseconds. A job id has 16 bytes, and begins with its slot. The id of a notification is that of its job and 8
+// milliseconds. A job id has 16 bytes, and begins with its slot. The id of a notification is its job's id and 8
 // bytes for the run.
 
 package notificationstate
@@ -1534,7 +1534,7 @@ type Job struct {
 	Id    []byte                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	// A hash of the request, to tell a repetition from another request with the same idempotency key.
 	Fingerprint uint64 `protobuf:"fixed64,2,opt,name=fingerprint,proto3" json:"fingerprint,omitempty"`
-	// For a job with one user, it has only the template. Otherwise its start is that of the current run.
+	// For a job with one user, it has only the template. Otherwise it has the start of the current run.
 	Plan *Plan `protobuf:"bytes,3,opt,name=plan,proto3" json:"plan,omitempty"`
 	// Set if the job has a single notification, which was added with it.
 	User      string    `protobuf:"bytes,4,opt,name=user,proto3" json:"user,omitempty"`

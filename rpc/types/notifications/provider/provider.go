@@ -54,7 +54,7 @@ type Provider struct {
 	probedAt    time.Time
 }
 
-// places are those of one priority, so that urgent messages never wait for others.
+// places belong to one priority, so that urgent messages never wait for others.
 type places struct {
 	free    *semaphore.Weighted
 	takenAt atomic.Int64 // when the last one was taken, in nanoseconds since 1970

@@ -14,7 +14,7 @@ import (
 	"golang.org/x/text/feature/plural"
 )
 
-// functions returns the functions that templates can call. Those of text/template that build texts get a limit.
+// functions returns the functions that templates can call. The standard ones that build texts get a limit.
 func (p *program) functions() map[string]any {
 	return map[string]any{
 		"plural": p.plural, "track": p.track, "attribute": p.attribute, "unsubscribe": p.unsubscribe, "printf": p.printf,

@@ -154,7 +154,7 @@ func (t *Template) Check(variables []byte, withHTML bool) error {
 	return nil
 }
 
-// data returns the variables of the last notification. A template for digests also gets those of all in .items.
+// data returns the variables of the last notification. A template for digests also gets a list of all in .items.
 func (t *Template) data(variables [][]byte) (map[string]any, error) {
 	var items []any
 	last := map[string]any{}

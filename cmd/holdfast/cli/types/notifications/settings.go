@@ -113,7 +113,7 @@ func newProvider(c *cli.CLI) *cobra.Command {
 	columns := []string{"name", "kind", "url", "from", "rate_policy", "hosts", "public_key"}
 	cmd := c.Parent("provider", "Manage the services that carry messages",
 		cli.Verb{
-			Use: "put NAME", Short: "Store a provider; those of a channel are tried in the order of their names",
+			Use: "put NAME", Short: "Store a provider; a channel tries its providers in the order of their names",
 			Example: `  holdfast notify provider put mail --kind smtp --url smtp://shop@mail.example.com --from shop@example.com --secret-file password.txt
   holdfast notify provider put hook --kind webhook --url https://chat.example.com/notify
   holdfast notify provider put web --kind webpush --from mailto:ops@example.com`,
