@@ -111,7 +111,7 @@ func start[Q, R any](ctx context.Context, c *conn.Conn, key string, method func(
 	if key == "" {
 		return conn.Call(ctx, c, conn.Keyed, method, q)
 	}
-	return conn.Call(conn.WithHeader(ctx, "idempotency-key", key), c, conn.Idempotent, method, q)
+	return conn.Call(conn.WithHeader(ctx, "idempotency-key", key), c, conn.Lasting, method, q)
 }
 
 // Send starts a job for up to 100,000 users. Ids that are not valid are left out, and listed in the Job.
@@ -175,12 +175,12 @@ func (n *Notifications) Preview(ctx context.Context, template, user string, vari
 
 // Status returns the progress of a job. After 30 days, the error is an ErrNotFound.
 func (n *Notifications) Status(ctx context.Context, job string) (*Status, error) {
-	return conn.Call(ctx, n.c, conn.ReadOnly, n.api.Status, &pb.NotificationJobRequest{JobId: job})
+	return conn.Call(ctx, n.c, conn.QuickRead, n.api.Status, &pb.NotificationJobRequest{JobId: job})
 }
 
 // Cancel stops a job. After it has returned, none of the job's deliveries begins.
 func (n *Notifications) Cancel(ctx context.Context, job string) (*Status, error) {
-	return conn.Call(ctx, n.c, conn.Idempotent, n.api.CancelNotifications, &pb.NotificationJobRequest{JobId: job})
+	return conn.Call(ctx, n.c, conn.Lasting, n.api.CancelNotifications, &pb.NotificationJobRequest{JobId: job})
 }
 
 // OpenJobs yields the jobs that recur, or that have not reached all of their several users yet. It ends after an error.
@@ -193,7 +193,7 @@ func (n *Notifications) OpenJobs(ctx context.Context) iter.Seq2[*Status, error] 
 
 // Record records what became of a delivery. After the type "acknowledged", no further channel of the notification begins.
 func (n *Notifications) Record(ctx context.Context, e *Event) error {
-	return errorOf(conn.Call(ctx, n.c, conn.Idempotent, n.api.RecordEvent, e))
+	return errorOf(conn.Call(ctx, n.c, conn.Lasting, n.api.RecordEvent, e))
 }
 
 func errorOf[R any](_ R, err error) error { return err }

@@ -16,7 +16,7 @@ func (n *Notifications) PutProfile(ctx context.Context, p *Profile) error {
 
 // Profile returns the profile of a user. If there is none, the error is an ErrNotFound.
 func (n *Notifications) Profile(ctx context.Context, user string) (*Profile, error) {
-	return conn.Call(ctx, n.c, conn.ReadOnly, n.api.GetProfile, &pb.RecipientRequest{UserId: user})
+	return conn.Call(ctx, n.c, conn.QuickRead, n.api.GetProfile, &pb.RecipientRequest{UserId: user})
 }
 
 // PutDevice registers a device for push messages. If another user has its token, that user loses it.
@@ -38,13 +38,13 @@ func (n *Notifications) PutPreferences(ctx context.Context, user string, prefere
 
 // Preferences returns the preferences of a user, grouped by category.
 func (n *Notifications) Preferences(ctx context.Context, user string) (*Preferences, error) {
-	return conn.Call(ctx, n.c, conn.ReadOnly, n.api.GetPreferences, &pb.RecipientRequest{UserId: user})
+	return conn.Call(ctx, n.c, conn.QuickRead, n.api.GetPreferences, &pb.RecipientRequest{UserId: user})
 }
 
 // Log yields the notifications of a user from the last 30 days, newest first. It ends after an error.
 func (n *Notifications) Log(ctx context.Context, user string) iter.Seq2[*Logged, error] {
 	return conn.Pages("", func(token string) ([]*Logged, string, error) {
-		r, err := conn.Call(ctx, n.c, conn.ReadOnly, n.api.Log, &pb.RecipientPageRequest{UserId: user, PageToken: token})
+		r, err := conn.Call(ctx, n.c, conn.QuickRead, n.api.Log, &pb.RecipientPageRequest{UserId: user, PageToken: token})
 		return r.GetNotifications(), r.GetNextPageToken(), err
 	})
 }
@@ -56,7 +56,7 @@ func (n *Notifications) Erase(ctx context.Context, user string) error {
 
 // Inbox returns up to 100 items of a user's inbox, newest first. pageToken is "", or the NextPageToken of the previous page.
 func (n *Notifications) Inbox(ctx context.Context, user, pageToken string) (*Inbox, error) {
-	return conn.Call(ctx, n.c, conn.ReadOnly, n.api.GetInbox, &pb.RecipientPageRequest{UserId: user, PageToken: pageToken})
+	return conn.Call(ctx, n.c, conn.QuickRead, n.api.GetInbox, &pb.RecipientPageRequest{UserId: user, PageToken: pageToken})
 }
 
 // MarkRead marks 1 to 1000 items as read, and returns the number of unread ones.

@@ -134,3 +134,23 @@ func keyInSlot(slot uint16) string {
 		}
 	}
 }
+
+func TestAJobCanBeCancelledWhileAnyNodeIsCutOff(t *testing.T) {
+	withWorker(t, 3, func(s *workerScene) {
+		ctx, api, o := s.t.Context(), s.putInboxTemplate(), &operator{Cluster: s.Cluster, t: s.t}
+		for _, cut := range s.list() {
+			job, err := api.Send(ctx, notifications.Message{Template: "note", At: time.Now().Add(time.Hour)}, "ann", "bob")
+			s.must(err)
+			// The SDK begins with the node that is then cut off.
+			sdk, err := client.Dial(ctx, client.Config{Addrs: []string{fmt.Sprintf("%s:%d", cut.ip, grpcPort)}, Dial: s.net.Host("10.0.2.1").Dial})
+			s.must(err)
+			defer sdk.Close()
+			heal := o.isolate(cut)
+			if status, err := sdk.Notifications().Cancel(ctx, job.JobId); status.GetStatus() != "cancelled" {
+				s.t.Errorf("without %s: got {%v} and %v, want a cancelled job", cut.ip, status, err)
+			}
+			heal()
+			s.must(s.WaitHealthy(ctx))
+		}
+	})
+}

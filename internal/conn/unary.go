@@ -29,6 +29,9 @@ const (
 	// Keyed is for writes whose repetition nodes recognize by an idempotency key. Call draws the key. If the answer is
 	// late, a second node is asked too.
 	Keyed
+	// Lasting is for writes that nothing undoes, so that even a late repetition does no harm. If the answer is late, a second
+	// node is asked too.
+	Lasting
 )
 
 func (e Effect) writes() bool { return e != ReadOnly && e != QuickRead }
@@ -45,7 +48,7 @@ func Call[Q, R any](ctx context.Context, c *Conn, effect Effect, method func(con
 	}
 	send := func(ctx context.Context) (R, error) { return method(ctx, q) }
 	err = c.retry(ctx, effect, func(ctx context.Context) (err error) {
-		if effect == QuickRead || effect == Keyed {
+		if effect == QuickRead || effect == Keyed || effect == Lasting {
 			r, err = hedge(ctx, c, send)
 		} else {
 			r, err = send(ctx)
