@@ -17,7 +17,7 @@ import (
 
 // UsersPerPage returns for how many users one command adds notifications. Each gets a copy of the variables.
 func UsersPerPage(plan *state.Plan) int {
-	const most, bytesPerCommand = 200, 512 << 10
+	const most, bytesPerCommand = 50, 512 << 10
 	return min(most, bytesPerCommand/(len(plan.Variables)+1))
 }
 

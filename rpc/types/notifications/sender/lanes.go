@@ -17,8 +17,9 @@ import (
 )
 
 const (
-	// The number of entries that are read and worked on at a time.
-	deliveryPage, jobPage = 128, 8
+	// The number of entries that are read and worked on at a time. Other commands of the shard wait behind their steps, and
+	// the step of a job adds many notifications.
+	deliveryPage, jobPage = 128, 2
 	// staleDelay is the pause before entries are read again that have changed while they were worked on.
 	staleDelay = 5 * time.Millisecond
 	// runningDelay is how often attempts are looked at that take longer than machine.ReportWithin.
