@@ -177,7 +177,8 @@ func (v *verdict) checkArrivals(channel string) {
 			continue
 		}
 		v.Looked[lookedDeliveries]++
-		sent, isCapped := d.State == "sent" || d.State == "delivered", d.Reason == "capped" && v.capped && channel == pb.Webhook
+		sent := d.State == "sent" || d.State == "delivered"
+		isCapped := d.Reason == "capped" && v.capped && channel == pb.Webhook
 		if isCapped {
 			v.Looked[lookedCapped]++
 		}

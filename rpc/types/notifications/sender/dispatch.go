@@ -185,7 +185,7 @@ func (s *Sender) optionsFor(user *state.User, channelName string, done []string)
 	return slices.DeleteFunc(options, func(o option) bool { return slices.Contains(done, o.key()) })
 }
 
-// HasProvider reports whether a channel can carry a message to a user who has an address.
+// HasProvider reports whether a channel has a provider for a user. The inbox needs none.
 func (s *Sender) HasProvider(user *state.User, channel string) bool {
 	return channel == pb.InApp || len(s.optionsFor(user, channel, nil)) > 0
 }
