@@ -106,6 +106,7 @@ func (s *site) shown(host string) string {
 func (s *site) expect(when, want string) {
 	s.t.Helper()
 	time.Sleep(3 * certs.ReloadInterval)
+	synctest.Wait() // a reload is due at this instant too, and must not see the test's next step half done
 	if got := s.shown("node"); got != want {
 		s.t.Errorf("%s: got certificate %q, want %q", when, got, want)
 	}
