@@ -132,7 +132,7 @@ func (s *settings) measureNotifications(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	fmt.Fprintf(&b, "\n%s; %d rounds of %v each, medians; Holdfast with %d shards.\n", s.origin, s.rounds, s.duration, s.shards)
+	fmt.Fprintf(&b, "\n%s; medians of %d × %v; Holdfast with %d shards.\n", s.origin, s.rounds, s.duration, s.shards)
 	fmt.Print("\n", b.String())
 	if s.out != "" {
 		return writeSection(s.out, "notifications", b.String())

@@ -55,7 +55,9 @@ func (t *term) dispatch(ctx context.Context, d *delivery, p *page) {
 		return
 	}
 	if step == nil {
+		asked := time.Now()
 		chosen, blocker := t.acquire(ctx, d, options, p)
+		p.providerWait += time.Since(asked)
 		switch {
 		case chosen != nil:
 			t.startAttempt(ctx, d, *chosen, p)

@@ -19,7 +19,13 @@ import (
 const (
 	// The number of entries that are read and worked on at a time. Other commands of the shard wait behind their steps, and
 	// the step of a job adds many notifications.
-	deliveryPage, jobPage = 128, 2
+	deliveryPage, jobPage         = 128, 4
+	bulkDeliveryPage, bulkJobPage = 32, 1
+	// While a lane has a backlog from jobs with many users, it rests after each page for a multiple of the time that the page took.
+	// So bulk sends leave capacity to other callers, and yield more of it when the cluster is slow. Jobs rest longer, because
+	// adding notifications faster than they are sent only fills the cache.
+	deliveryRest, jobRest = 1, 3
+	maxRest               = 250 * time.Millisecond
 	// staleDelay is the pause before entries are read again that have changed while they were worked on.
 	staleDelay = 5 * time.Millisecond
 	// runningDelay is how often attempts are looked at that take longer than machine.ReportWithin.
@@ -38,6 +44,9 @@ type lane struct {
 	added int64
 	// wakeAt is when the lane must be read next.
 	wakeAt int64
+	// inBulk is true while the lane has a backlog from jobs with many users. Then new entries do not wake it before restUntil.
+	inBulk    bool
+	restUntil time.Time
 }
 
 // wake notes that a lane has a new entry.
@@ -64,22 +73,54 @@ func (t *term) serveLane(ctx context.Context, name string) (time.Duration, error
 	now := t.now()
 	t.lanesMu.Lock()
 	l := t.lanes[name]
+	if rest := time.Until(l.restUntil); rest > 0 {
+		t.lanesMu.Unlock()
+		return rest, nil
+	}
 	if wakeAt := l.wakeAt; wakeAt > now {
 		t.lanesMu.Unlock()
 		return delayUntil(wakeAt, now), nil
 	}
 	from := slices.MinFunc([][]byte{l.from, machine.PositionAt(l.added)}, bytes.Compare)
 	l.from, l.added, l.wakeAt = from, never, never
+	limit, rest := paceOf(name, l.inBulk)
 	t.lanesMu.Unlock()
 
-	next, wakeAt, err := t.servePage(ctx, name, from, now)
+	p := &page{began: time.Now()}
+	next, wakeAt, err := t.servePage(ctx, &state.FindWork{Lane: name, From: from, Until: now, Limit: limit}, p)
 	if err != nil {
 		next, wakeAt = from, now
 	}
 	t.lanesMu.Lock()
 	defer t.lanesMu.Unlock()
 	l.from, l.wakeAt = next, min(l.wakeAt, wakeAt)
+	l.inBulk = p.hasBulk && (wakeAt <= now || machine.IsJobLane(name))
+	if l.inBulk {
+		l.restUntil = time.Now().Add(min(rest*(time.Since(p.began)-p.providerWait), maxRest))
+	}
 	return delayUntil(l.wakeAt, t.now()), err
+}
+
+// paceOf returns the size of a lane's next page, and the factor for its rest.
+func paceOf(lane string, inBulk bool) (limit uint32, rest time.Duration) {
+	switch {
+	case machine.IsJobLane(lane) && inBulk:
+		return bulkJobPage, jobRest
+	case machine.IsJobLane(lane):
+		return jobPage, jobRest
+	case inBulk:
+		return bulkDeliveryPage, deliveryRest
+	}
+	return deliveryPage, deliveryRest
+}
+
+// isBulk reports whether work belongs to a job with many users that can wait for other callers.
+func isBulk(w *state.Work) bool {
+	if w.Job != nil {
+		return w.Job.Cursor != nil && w.Job.Plan.Priority != pb.Critical // a small job ends with its first step
+	}
+	first := w.Notifications[0]
+	return !first.Single && first.Plan.Priority != pb.Critical
 }
 
 func delayUntil(wakeAt, now int64) time.Duration {
@@ -90,12 +131,8 @@ func delayUntil(wakeAt, now int64) time.Duration {
 }
 
 // servePage works on the first entries that are due, and returns where and when to go on.
-func (t *term) servePage(ctx context.Context, name string, from []byte, now int64) (next []byte, wakeAt int64, _ error) {
-	q := &state.FindWork{Lane: name, From: from, Until: now, Limit: deliveryPage}
-	if machine.IsJobLane(name) {
-		q.Limit = jobPage
-	}
-	p := &page{began: time.Now()}
+func (t *term) servePage(ctx context.Context, q *state.FindWork, p *page) (next []byte, wakeAt int64, _ error) {
+	name, now := q.Lane, q.Until
 	found, err := query[state.FoundWork](ctx, t, machine.OpFindWork, q)
 	// Attempts that are still running stay in their lane, and must not hide lost ones behind them.
 	for err == nil {
@@ -127,6 +164,10 @@ func (t *term) servePage(ctx context.Context, name string, from []byte, now int6
 type page struct {
 	began time.Time
 	steps sync.WaitGroup
+	// hasBulk is true if one of its entries belongs to a bulk send.
+	hasBulk bool
+	// providerWait is the time that the page has waited for providers, which costs the cluster nothing.
+	providerWait time.Duration
 
 	mu   sync.Mutex
 	left []byte // the first position that may still have an entry
@@ -153,6 +194,7 @@ func (p *page) note(w *state.Work, moved bool, err error) {
 func (t *term) workOnAll(ctx context.Context, lane string, all []*state.Work, p *page) {
 	defer p.steps.Wait()
 	for _, w := range all {
+		p.hasBulk = p.hasBulk || isBulk(w)
 		switch {
 		case machine.IsJobLane(lane):
 			// A job that goes on within the same millisecond keeps its place.
