@@ -1,8 +1,11 @@
 package queues
 
 import (
+	"fmt"
 	"testing"
 
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message/messagetest"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 )
 
@@ -55,4 +58,22 @@ func TestNeitherAKickNorAForcedRetryLiftsADeadline(t *testing.T) {
 	q.equal("kicked", accepted[state.BeanstalkKicked](q, OpBeanstalkKick, &state.BeanstalkKick{Tube: enqueueOf().Queue, Bound: 9}).Kicked, uint32(0))
 	accepted[state.Outcome](q, OpRetry, &state.TaskRef{Id: running, Force: true})
 	q.lease()
+}
+
+// A node that goes back to feature level 4 compares the words of the errors that this build has stored.
+func TestRefusalsKeepTheirWordsAtTheLowestLevel(t *testing.T) {
+	q := newTestQueue(t)
+	q.Level = fsm.MinLevel
+	running := q.add(&state.NewTask{})
+	token := q.lease(running)
+	expect := func(op uint8, want string) {
+		t.Helper()
+		if _, err := messagetest.Do[state.Outcome](q.Shard, op, &state.TaskRef{Id: running}); fmt.Sprint(err) != fmt.Sprintf(want, running) {
+			t.Errorf("got %v, want %s", err, want)
+		}
+	}
+	expect(OpRetry, "cannot retry task %d: a worker is still running it")
+	expect(OpDeleteTask, "cannot delete task %d: a worker is still running it; cancel it and wait for its lease to end")
+	q.fail(&state.Fail{Token: token, Permanent: true})
+	expect(OpCancel, "cannot cancel task %d: it is already dead")
 }

@@ -134,6 +134,15 @@ func emptyQueue(name string) *state.Queue {
 // newRules reports whether the command is executed by the rules of fsm.RulesLevel.
 func (q *queue) newRules() bool { return q.tx != nil && q.tx.Level() >= fsm.RulesLevel }
 
+// advice returns the end of an error, if the new rules apply. Nodes of feature level 4 hash the wording of stored errors, so after a
+// rollback to them, other words would make a replica look damaged.
+func (q *queue) advice(text string) string {
+	if !q.newRules() {
+		return ""
+	}
+	return text
+}
+
 func (q *queue) key() string { return q.scope[:len(q.scope)-1] }
 
 // save stores the queue's row, including later changes by the same command.

@@ -157,7 +157,7 @@ func outcome(t *state.Task, err error) (*state.Outcome, error) {
 func (q *queue) cancel(t *state.Task, by string) error {
 	revivable := q.newRules() && (t.State == state.State_FAILED || t.State == state.State_SKIPPED) // by a retry of its parent
 	if finished(t.State) && t.State != state.State_CANCELLED && !revivable {
-		return fsm.Errorf(fsm.Conflict, "cannot cancel task %d: it is already %s; delete it if no retry must revive it", t.Id, stateName(t.State))
+		return fsm.Errorf(fsm.Conflict, "cannot cancel task %d: it is already %s%s", t.Id, stateName(t.State), q.advice("; delete it if no retry must revive it"))
 	}
 	if t.State != state.State_CANCELLED {
 		t.CancelRequested = q.held(t)
@@ -183,7 +183,7 @@ func (q *queue) revoke(t *state.Task, by string) error {
 func (q *queue) retry(t *state.Task, by string) error {
 	switch {
 	case q.held(t):
-		return fsm.Errorf(fsm.Conflict, "cannot retry task %d: a worker is still running it; if that worker is dead, use force", t.Id)
+		return fsm.Errorf(fsm.Conflict, "cannot retry task %d: a worker is still running it%s", t.Id, q.advice("; if that worker is dead, use force"))
 	case t.State == state.State_COMPLETED:
 		return fsm.Errorf(fsm.Conflict, "cannot retry task %d: it is completed; enqueue a new one", t.Id)
 	case t.Withdrawn:
@@ -230,7 +230,7 @@ func (q *queue) retry(t *state.Task, by string) error {
 
 func (q *queue) delete(t *state.Task, by string) error {
 	if q.held(t) {
-		return fsm.Errorf(fsm.Conflict, "cannot delete task %d: a worker is still running it; cancel it and wait for its lease to end, or use force", t.Id)
+		return fsm.Errorf(fsm.Conflict, "cannot delete task %d: a worker is still running it; cancel it and wait for its lease to end%s", t.Id, q.advice(", or use force"))
 	}
 	return q.move(t, state.State_NONE, change{event: state.Transition_DELETED, by: by})
 }
