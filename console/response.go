@@ -57,7 +57,7 @@ type asset struct {
 func loadAssets() (map[string]asset, error) {
 	assets := make(map[string]asset)
 	for name, mediaType := range map[string]string{"console.css": "text/css", "console.js": "text/javascript"} {
-		text, err := files.ReadFile("assets/" + name)
+		text, err := embedded.ReadFile("assets/" + name)
 		if err != nil {
 			return nil, err
 		}

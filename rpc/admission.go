@@ -55,8 +55,8 @@ func connectionOf(ctx context.Context) *connection {
 // its Connections, and strangers cannot displace it. Callers without grants remain strangers, and so do anonymous ones
 // who may only look at the cluster. Other anonymous readers do once half of the limit is in use.
 func (s *Server) trust(ctx context.Context, p *access.Principal) {
-	c := connectionOf(ctx)
-	if c == nil || !slices.ContainsFunc(p.Grants, func(g access.Grant) bool { return p != s.anonymous || g.Area != access.Cluster }) {
+	c, isAnonymous := connectionOf(ctx), p.Name == access.AnonymousName
+	if c == nil || !slices.ContainsFunc(p.Grants, func(g access.Grant) bool { return !isAnonymous || g.Area != access.Cluster }) {
 		return
 	}
 	if c.caller.Store(p); !c.uncounted.Load() {
@@ -65,7 +65,7 @@ func (s *Server) trust(ctx context.Context, p *access.Principal) {
 	l := c.all
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if p == s.anonymous && p.ReadOnly() && l.busy+l.idle.Len() >= l.working/2 {
+	if isAnonymous && p.ReadOnly() && l.busy+l.idle.Len() >= l.working/2 {
 		return
 	}
 	c.stranger.Trust()

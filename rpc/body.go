@@ -85,7 +85,7 @@ func (b *body) reserve() error {
 	return budget.From(b.ctx).Reserve(b.ctx, more)
 }
 
-// clearNulls adds the fields of a PATCH that are null or an empty list to the request's field "clear". If the request has
+// clearNulls adds the fields of a PATCH that are null, or an empty list or map, to the request's field "clear". If the request has
 // no such field, null is an error. Decoding drops these values, so the fields would silently stay as they are.
 func (b *body) clearNulls(value []byte, m protoreflect.Message) error {
 	if !b.patch {
@@ -103,7 +103,7 @@ func (b *body) clearNulls(value []byte, m protoreflect.Message) error {
 		switch {
 		case null && cleared == nil:
 			return fmt.Errorf("%s is null, which changes nothing: leave it out", name)
-		case cleared != nil && f != nil && f != cleared && (null || (f.IsList() && !m.Has(f))):
+		case cleared != nil && f != nil && f != cleared && (null || ((f.IsList() || f.IsMap()) && !m.Has(f))):
 			m.Mutable(cleared).List().Append(protoreflect.ValueOfString(f.TextName()))
 		}
 	}

@@ -35,7 +35,7 @@ func (s *Server) front() http.Handler {
 	})))
 	names := newHosts(s.options.Hosts)
 	guarded := names.only(s.withProtocol(sameOrigin(s.withConsole(exactPaths(mux)))))
-	return s.withSite(names, s.traced(s.options.Metrics.counted(notStored(http.MaxBytesHandler(guarded, maxRequest)))))
+	return s.withSite(names, s.traced(s.options.Metrics.counted(notStored(s.limitBody(guarded, maxRequest)))))
 }
 
 // notStored keeps answers out of caches. Some have tokens, and without a header a cache may keep even a 404 or 410, which the next change

@@ -3,6 +3,7 @@ package rpc
 import (
 	"context"
 	"crypto/tls"
+	"errors"
 	"net"
 	"net/http"
 	"net/netip"
@@ -144,7 +145,7 @@ func (s *Server) identifyRequest(r *http.Request) (*http.Request, error) {
 func (s *Server) identified(next http.Handler) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		r, err := s.identifyRequest(r)
-		if err != nil && !s.isPublic(r) {
+		if err != nil && !s.isPublic(r, err) {
 			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
 			return
 		}
@@ -152,7 +153,11 @@ func (s *Server) identified(next http.Handler) http.HandlerFunc {
 	}
 }
 
-func (s *Server) isPublic(r *http.Request) bool {
+// isPublic reports whether a request may go on although its caller was not identified.
+func (s *Server) isPublic(r *http.Request, refusal error) bool {
+	if route, _ := s.routes.find(r); route.Optional {
+		return errors.Is(refusal, serve.ErrNoCredential)
+	}
 	open := s.open.Load()
 	return open != nil && open.table.IsPublic(r.Method+" "+r.URL.EscapedPath())
 }
@@ -172,7 +177,12 @@ func needs(role access.Role, next http.Handler) http.Handler {
 // challenge prepares the answer to a request that lacks a valid credential.
 func challenge(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set("WWW-Authenticate", `Bearer realm="holdfast"`)
+	answerBeforeBody(w, r)
+}
+
+// answerBeforeBody ends the connection after the answer. Otherwise, net/http waits for the body before it answers.
+func answerBeforeBody(w http.ResponseWriter, r *http.Request) {
 	if r.ContentLength != 0 && r.ProtoMajor == 1 {
-		w.Header().Set("Connection", "close") // otherwise, net/http waits for the body before it answers
+		w.Header().Set("Connection", "close")
 	}
 }

@@ -42,12 +42,18 @@ func (all publicRoutes) find(r *http.Request) (publicRoute, bool) {
 		return publicRoute{}, false
 	}
 	meant := *r
-	if r.Method == http.MethodOptions {
+	if isPreflight(r) {
 		meant.Method = r.Header.Get("Access-Control-Request-Method")
 	}
 	_, pattern := all.mux.Handler(&meant)
 	route, ok := all.byPattern[pattern]
-	return route, ok && (route.Ticket || r.Method != http.MethodOptions)
+	return route, ok && (route.allowsOrigins() || !isPreflight(r))
+}
+
+func (route publicRoute) allowsOrigins() bool { return route.Ticket || route.AnyOrigin }
+
+func isPreflight(r *http.Request) bool {
+	return r.Method == http.MethodOptions && r.Header.Get("Access-Control-Request-Method") != ""
 }
 
 // ticketOf returns the ticket in the query or in the header Authorization, or "".
@@ -62,16 +68,15 @@ func ticketOf(r *http.Request) string {
 // withRoutes serves the public routes, and sends other requests to next. If isAPI is true, next also gets those that need a
 // ticket and have none. Routes never act with the rights of a connection or a cookie, so any Host and Origin may use them.
 func (s *Server) withRoutes(isAPI bool, next http.Handler) http.Handler {
-	routes := newPublicRoutes(s.options.Types)
-	served := s.traced(s.options.Metrics.counted(notStored(http.MaxBytesHandler(exactPaths(busyHTTP(func(w http.ResponseWriter, r *http.Request) {
-		route, _ := routes.find(r)
+	served := s.traced(s.options.Metrics.counted(notStored(s.limitBody(exactPaths(busyHTTP(func(w http.ResponseWriter, r *http.Request) {
+		route, _ := s.routes.find(r)
 		if err := s.serveRoute(route, w, r); err != nil {
 			writeProblem(r.Context(), nil, nil, w, r, serve.StatusOf(err))
 		}
 	})), maxPublicRequest))))
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		route, found := routes.find(r)
-		usesKey := found && isAPI && route.Ticket && r.Method != http.MethodOptions && ticketOf(r) == ""
+		route, found := s.routes.find(r)
+		usesKey := found && isAPI && route.Ticket && !isPreflight(r) && ticketOf(r) == ""
 		if !found || usesKey {
 			next.ServeHTTP(w, r)
 			return
@@ -81,12 +86,13 @@ func (s *Server) withRoutes(isAPI bool, next http.Handler) http.Handler {
 }
 
 func (s *Server) serveRoute(route publicRoute, w http.ResponseWriter, r *http.Request) error {
-	if route.Ticket {
+	if route.allowsOrigins() {
 		w.Header().Set("Access-Control-Allow-Origin", "*")
+		w.Header().Set("Access-Control-Expose-Headers", "*")
 	}
-	if r.Method == http.MethodOptions {
-		w.Header().Set("Access-Control-Allow-Methods", "GET, POST")
-		w.Header().Set("Access-Control-Allow-Headers", "Authorization, Content-Type, Last-Event-ID")
+	if isPreflight(r) {
+		w.Header().Set("Access-Control-Allow-Methods", "GET, HEAD, POST, PATCH, DELETE")
+		w.Header().Set("Access-Control-Allow-Headers", "Authorization, *") // the wildcard does not include that one
 		w.Header().Set("Access-Control-Max-Age", "7200")
 		w.WriteHeader(http.StatusNoContent)
 		return nil
@@ -95,7 +101,7 @@ func (s *Server) serveRoute(route publicRoute, w http.ResponseWriter, r *http.Re
 	if open == nil {
 		return errStarting
 	}
-	if route.Ticket {
+	if route.Ticket && (!route.Optional || ticketOf(r) != "") {
 		p, err := open.table.Redeem(route.area, ticketOf(r))
 		if err != nil {
 			return err
@@ -105,7 +111,9 @@ func (s *Server) serveRoute(route publicRoute, w http.ResponseWriter, r *http.Re
 		query := r.URL.Query()
 		query.Del("ticket")
 		r.URL.RawQuery = query.Encode()
-		r.Header = onlyHeaders(r.Header, "Accept", "Content-Type", "Last-Event-Id") // an idempotency key would be stored for a day
+		if !s.isTransfer(r) {
+			r.Header = onlyHeaders(r.Header, "Accept", "Content-Type", "Last-Event-Id") // an idempotency key would be stored for a day
+		}
 	}
 	open.rest.ServeHTTP(w, r)
 	return nil

@@ -75,7 +75,11 @@ func (s *Server) newREST(table *serve.Table) (http.Handler, error) {
 	mux := http.NewServeMux()
 	mux.Handle("/", boundedHTTP(s.budgeted(jsonCopies, forGateway(gateway))))
 	for pattern, handle := range table.Handlers() {
-		s.segments.handle(mux, pattern, boundedHTTP(s.budgeted(jsonCopies, problems(handle))).ServeHTTP)
+		h := boundedHTTP(s.budgeted(jsonCopies, problems(handle)))
+		if slices.ContainsFunc(s.options.Types, func(t serve.Type) bool { return slices.Contains(t.Transfers, pattern) }) {
+			h = s.transfer(problems(handle))
+		}
+		s.segments.handle(mux, pattern, h.ServeHTTP)
 	}
 	s.segments.handle(mux, "GET /openapi.json", func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("Content-Type", "application/json")
@@ -203,6 +207,9 @@ func writeProblem(_ context.Context, _ *runtime.ServeMux, _ runtime.Marshaler, w
 	}
 	if p.Reason == serve.Unauthenticated.Reason {
 		challenge(w, r)
+	}
+	if p.Status == http.StatusForbidden && strangerOf(r.Context()) != nil { // a wrong signature in the URL
+		answerBeforeBody(w, r)
 	}
 	p.Type = "urn:holdfast:error:" + strings.ToLower(strings.ReplaceAll(p.Reason, "_", "-"))
 	p.Title = http.StatusText(p.Status)

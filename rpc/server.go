@@ -66,13 +66,16 @@ type Server struct {
 	// Public handles only the serve.Site.
 	Public http.Handler
 	// Routes handles only the serve.Route of the types.
-	Routes   http.Handler
-	segments segments
-	options  Options
-	budget   *budget.Budget
-	starting atomic.Pointer[string] // why the node is not open yet
-	open     atomic.Pointer[services]
-	opened   chan struct{} // closed when open is set
+	Routes http.Handler
+	routes publicRoutes
+	// transfers has the patterns in serve.Type.Transfers.
+	transfers *http.ServeMux
+	segments  segments
+	options   Options
+	budget    *budget.Budget
+	starting  atomic.Pointer[string] // why the node is not open yet
+	open      atomic.Pointer[services]
+	opened    chan struct{} // closed when open is set
 	// EndHTTPStreams ends event streams and long polls. An HTTP server that shuts down would wait for them.
 	EndHTTPStreams func()
 	httpStreams    context.Context
@@ -131,6 +134,7 @@ func New(o Options) *Server {
 		s.register(name)
 	}
 	s.registerHealth()
+	s.routes, s.transfers = newPublicRoutes(o.Types), newTransfers(o.Types)
 	reflection.Register(s.GRPC)
 	s.HTTP, s.Public = admitted(s.withRoutes(true, s.front())), admitted(s.visit(true))
 	s.Routes = admitted(s.withRoutes(false, http.HandlerFunc(noRoute)))

@@ -11,6 +11,7 @@ import (
 	"fmt"
 	"math"
 	"net"
+	"net/http"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -27,6 +28,7 @@ import (
 // Config configures a Conn. client.Config describes the fields.
 type Config struct {
 	Addrs        []string
+	HTTPURLs     []string
 	Timeout      time.Duration
 	DialTimeout  time.Duration
 	AllowOffline bool
@@ -51,6 +53,8 @@ type Conn struct {
 	silent silences
 	lost   sync.Map     // addresses of nodes that a recovery of the cluster has left behind
 	polls  atomic.Int32 // calls of LongPoll in progress
+
+	transport *http.Transport // of transfers
 
 	online   chan struct{} // closed when a node has answered for the first time
 	outdated chan struct{} // signals that a node knows more shards
@@ -107,6 +111,7 @@ func Dial(ctx context.Context, cfg Config) (*Conn, error) {
 	c.operations.New = func() any { return &operation{done: make(chan struct{}, 1)} }
 	_, _ = rand.Read(c.id[:]) // never fails: crypto/rand stops the process instead
 	c.ctx, c.stop = context.WithCancel(context.Background())
+	c.transport = c.newTransport()
 	c.routes.Store(offlineRoutes())
 	if cfg.TLSFiles != (TLSFiles{}) {
 		c.Go(c.reloadTLS)
@@ -159,6 +164,7 @@ func (c *Conn) Close() error {
 	c.closed = true
 	lanes, streams, conns := c.lanes, c.streams, c.conns
 	c.mu.Unlock()
+	c.transport.CloseIdleConnections()
 	c.stop()
 	for _, l := range lanes {
 		l.close()

@@ -26,12 +26,13 @@ import (
 
 // routes contains the nodes and shards of the cluster. It is immutable; learn and hint replace it.
 type routes struct {
-	cluster string            // cluster id
-	shards  []*pb.ShardInfo   // sorted by first slot
-	addrs   []string          // addresses of all nodes, live ones first
-	live    int               // number of live nodes
-	byNode  map[string]string // addresses by node id
-	leaders map[uint32]string // addresses by shard
+	cluster   string            // cluster id
+	shards    []*pb.ShardInfo   // sorted by first slot
+	addrs     []string          // addresses of all nodes, live ones first
+	live      int               // number of live nodes
+	httpAddrs []string          // of the HTTP ports of the live nodes
+	byNode    map[string]string // addresses by node id
+	leaders   map[uint32]string // addresses by shard
 }
 
 // shardAt returns the shard of a slot.
@@ -247,7 +248,7 @@ func (c *Conn) learn(maps []*pb.ClusterMapResponse) {
 	for _, n := range m.Nodes {
 		r.byNode[n.NodeId] = n.GrpcAddr
 		if n.State == stateUp {
-			r.addrs = append(r.addrs, n.GrpcAddr)
+			r.addrs, r.httpAddrs = append(r.addrs, n.GrpcAddr), append(r.httpAddrs, n.HttpAddr)
 		} else {
 			down = append(down, n.GrpcAddr)
 		}

@@ -70,11 +70,15 @@ type reloadingTLS struct {
 
 // ClientHandshake implements credentials.TransportCredentials.
 func (t *reloadingTLS) ClientHandshake(ctx context.Context, authority string, raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	return credentials.NewTLS(t.current()).ClientHandshake(ctx, authority, raw)
+}
+
+func (t *reloadingTLS) current() *tls.Config {
 	config := t.base.Clone()
 	if t.roots != nil {
 		config.RootCAs = t.roots.Current().Pool
 	}
-	return credentials.NewTLS(config).ClientHandshake(ctx, authority, raw)
+	return config
 }
 
 // Clone implements credentials.TransportCredentials.

@@ -31,8 +31,16 @@ func (c *Conn) hasToken() bool { return c.cfg.APIKey != "" || c.cfg.Token != nil
 
 // checkPrivate returns an error if others could read a token on its way to addr.
 func (c *Conn) checkPrivate(addr string) error {
+	if !c.plaintext() {
+		return nil
+	}
 	host, _, _ := net.SplitHostPort(addr)
-	if !c.plaintext() || c.cfg.AllowPlaintextKey || host == "localhost" || net.ParseIP(host).IsLoopback() {
+	return c.checkPlaintext(addr, host)
+}
+
+// checkPlaintext is like checkPrivate, for a connection without TLS.
+func (c *Conn) checkPlaintext(addr, host string) error {
+	if c.cfg.AllowPlaintextKey || host == "localhost" || net.ParseIP(host).IsLoopback() {
 		return nil
 	}
 	return fmt.Errorf("the key would go to %s in plain text: use TLS (--tls-ca or TLSFiles.CA), "+

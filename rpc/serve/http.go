@@ -2,10 +2,17 @@ package serve
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
+	"net/http"
+	"net/url"
 	"regexp"
+	"slices"
+	"strings"
 	"unicode/utf8"
+
+	"github.com/holdfastdb/holdfast/rpc/security/access"
 )
 
 type denialKey struct{}
@@ -42,3 +49,32 @@ func ReadableJSON(text []byte) []byte {
 
 // surrogate matches an escaped UTF-16 surrogate, which may lack its other half.
 var surrogate = regexp.MustCompile(`(?i)\\ud[89a-f]`)
+
+type trustKey struct{}
+
+// WithTrust returns a context in which Trust calls f.
+func WithTrust(ctx context.Context, f func(*access.Principal)) context.Context {
+	return context.WithValue(ctx, trustKey{}, f)
+}
+
+// Trust is for a public operation in Type.Transfers that has accepted a request. It lifts the limits for strangers from the
+// connection, and counts the request against the share of p. It gives no rights.
+func Trust(ctx context.Context, p *access.Principal) {
+	if f, ok := ctx.Value(trustKey{}).(func(*access.Principal)); ok {
+		f(p)
+	}
+}
+
+// CheckQuery refuses an HTTP request with other query parameters than the named ones, or with one of them twice.
+func CheckQuery(r *http.Request, names ...string) error {
+	query, err := url.ParseQuery(r.URL.RawQuery)
+	if err != nil {
+		return Invalidf("the query of the URL: %v", err)
+	}
+	for name, values := range query {
+		if !slices.Contains(names, name) || len(values) > 1 {
+			return Invalidf("unknown or repeated query parameter %.64q: this call takes %s", name, cmp.Or(strings.Join(names, ", "), "none"))
+		}
+	}
+	return nil
+}

@@ -41,6 +41,9 @@ type Type struct {
 	Protocol *Protocol
 	// Routes are the HTTP routes that callers without an API key may use.
 	Routes []Route
+	// Transfers are the patterns of the HTTP operations whose bodies or answers may have any size. Instead of a deadline, they
+	// end when the client has been silent for a minute. They must reserve the memory for their buffers.
+	Transfers []string
 	// Settings are the kinds of settings that it keeps in the catalog.
 	Settings []AnySettingKind
 	// Metrics are needed if the names of its metrics do not begin with holdfast_AREA_, or if tenants may see some series.
@@ -90,13 +93,17 @@ type Protocol struct {
 }
 
 // Route makes an operation available to browsers, mail programs and providers: on the listener of the API, and on the
-// listener --public, which serves nothing else. Its requests have at most 64 KiB.
+// listener --public, which serves nothing else. Its requests have at most 64 KiB, unless it is in Type.Transfers.
 type Route struct {
 	// Pattern is a pattern of net/http whose path begins with /api/.
 	Pattern string
 	// Ticket is true for an operation of the API that also accepts a ticket, from pages of any origin; see Service.Redeem.
 	// Otherwise the operation is Public, and must check its requests itself.
 	Ticket bool
+	// Optional is for a route with Ticket whose operation is Public. It is also called without any credential.
+	Optional bool
+	// AnyOrigin lets pages of any origin use a route without Ticket.
+	AnyOrigin bool
 }
 
 // Env is what a node provides to its data types.

@@ -6,8 +6,6 @@ import (
 	"embed"
 	"slices"
 
-	"google.golang.org/grpc"
-
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
 	"github.com/holdfastdb/holdfast/console/ui/form"
 	"github.com/holdfastdb/holdfast/console/ui/graph"
@@ -42,16 +40,6 @@ func Section() page.Section {
 
 func api(r *page.Request) pb.NotificationsClient { return pb.NewNotificationsClient(r.Conn) }
 
-// need loads the answer without which there is no page.
-func need[Q, R any](r *page.Request, call func(context.Context, Q, ...grpc.CallOption) (R, error), q Q) (answer R, _ error) {
-	r.Need(func(ctx context.Context) (err error) {
-		answer, err = call(ctx, q)
-		return err
-	})
-	err := r.Wait()
-	return answer, err
-}
-
 // tone returns the class of the badge for the state of a delivery or the status of a job.
 func tone(state string) string {
 	switch state {
@@ -66,7 +54,7 @@ func tone(state string) string {
 }
 
 func listTemplates(r *page.Request) (any, error) {
-	return need(r, api(r).ListTemplates, &pb.ListTemplatesRequest{Prefix: r.Text("prefix"), PageSize: pageSize, PageToken: r.Get("cursor")})
+	return page.Load(r, api(r).ListTemplates, &pb.ListTemplatesRequest{Prefix: r.Text("prefix"), PageSize: pageSize, PageToken: r.Get("cursor")})
 }
 
 func showTemplate(r *page.Request) (any, error) {
@@ -81,24 +69,24 @@ func showTemplate(r *page.Request) (any, error) {
 		slices.Reverse(data.Stats.GetDays())
 		return err
 	})
-	t, err := need(r, api(r).GetTemplate, &pb.TemplateRequest{TemplateId: id})
+	t, err := page.Load(r, api(r).GetTemplate, &pb.TemplateRequest{TemplateId: id})
 	data.Template = t
 	return data, err
 }
 
 func listJobs(r *page.Request) (any, error) {
-	return need(r, api(r).ListOpenJobs, &pb.ListOpenJobsRequest{PageSize: pageSize, PageToken: r.Get("cursor")})
+	return page.Load(r, api(r).ListOpenJobs, &pb.ListOpenJobsRequest{PageSize: pageSize, PageToken: r.Get("cursor")})
 }
 
 func showJob(r *page.Request) (any, error) {
-	return need(r, api(r).Status, &pb.NotificationJobRequest{JobId: r.Get("id")})
+	return page.Load(r, api(r).Status, &pb.NotificationJobRequest{JobId: r.Get("id")})
 }
 
 func showLog(r *page.Request) (any, error) {
 	if r.Text("user") == "" {
 		return nil, nil
 	}
-	return need(r, api(r).Log, &pb.RecipientPageRequest{UserId: r.Text("user"), PageSize: pageSize, PageToken: r.Get("cursor")})
+	return page.Load(r, api(r).Log, &pb.RecipientPageRequest{UserId: r.Text("user"), PageSize: pageSize, PageToken: r.Get("cursor")})
 }
 
 func traffic(r *page.Request) (any, error) {

@@ -186,3 +186,13 @@ func Invalidf(format string, args ...any) error { return serve.Invalidf(format, 
 
 // Message returns the text of an error for users.
 func Message(err error) string { return status.Convert(err).Message() }
+
+// Load makes the call without which there is no page, and waits for all calls of the request.
+func Load[Q, R any](r *Request, call func(context.Context, Q, ...grpc.CallOption) (R, error), q Q) (answer R, _ error) {
+	r.Need(func(ctx context.Context) (err error) {
+		answer, err = call(ctx, q)
+		return err
+	})
+	err := r.Wait()
+	return answer, err
+}

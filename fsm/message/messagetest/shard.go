@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/fsmtest"
@@ -209,4 +210,20 @@ func Golden[T any, P message.Of[T]](t *testing.T, name string, m P) {
 	if err := again.UnmarshalVT(b); err != nil || !proto.Equal(m, again) {
 		t.Errorf("%s is decoded as %v with error %v", name, again, err)
 	}
+}
+
+// GoldenFields compares the numbers and types of the fields in some .proto files with testdata/fields.golden.
+func GoldenFields(t *testing.T, files ...protoreflect.FileDescriptor) {
+	t.Helper()
+	var fields strings.Builder
+	for _, file := range files {
+		for i := range file.Messages().Len() {
+			m := file.Messages().Get(i)
+			for j := range m.Fields().Len() {
+				f := m.Fields().Get(j)
+				fmt.Fprintln(&fields, m.Name(), f.Number(), f.Name(), f.Cardinality(), f.Kind())
+			}
+		}
+	}
+	fsmtest.GoldenFile(t, "fields.golden", fields.String())
 }

@@ -2,11 +2,9 @@ package notifications
 
 import (
 	"fmt"
-	"strings"
 	"testing"
 
 	"google.golang.org/protobuf/proto"
-	"google.golang.org/protobuf/reflect/protoreflect"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
 	"github.com/holdfastdb/holdfast/fsm/fsmtest"
@@ -70,19 +68,8 @@ func TestCountsCapsAndCancellationsSurviveSplitsAndRestores(t *testing.T) {
 
 // Logs and rows must stay readable, so no field may change its number or its type.
 func TestStoredFieldsStayTheSame(t *testing.T) {
-	var fields strings.Builder
-	for _, file := range []protoreflect.FileDescriptor{
-		state.File_holdfast_notificationstate_v1_rows_proto, state.File_holdfast_notificationstate_v1_ops_proto, pb.File_holdfast_notifications_v1_template_proto,
-	} {
-		for i := range file.Messages().Len() {
-			m := file.Messages().Get(i)
-			for j := range m.Fields().Len() {
-				f := m.Fields().Get(j)
-				fmt.Fprintln(&fields, m.Name(), f.Number(), f.Name(), f.Cardinality(), f.Kind())
-			}
-		}
-	}
-	fsmtest.GoldenFile(t, "fields.golden", fields.String())
+	messagetest.GoldenFields(t,
+		state.File_holdfast_notificationstate_v1_rows_proto, state.File_holdfast_notificationstate_v1_ops_proto, pb.File_holdfast_notifications_v1_template_proto)
 }
 
 func TestKeysAndRowsStayTheSame(t *testing.T) {

@@ -25,6 +25,8 @@ type Principal struct {
 	FounderGrants *Principal
 	// Quota is shared by all requests of an API key. It is nil for other principals.
 	Quota *Quota
+	// Details are set for the holder of a ticket. The data type of the ticket restricts the grants by them.
+	Details []string
 }
 
 // The names of principals without a credential.

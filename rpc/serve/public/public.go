@@ -24,7 +24,7 @@ type Flags struct {
 
 // AddFlags implements serve.Options.
 func (o *Flags) AddFlags(f *pflag.FlagSet) {
-	f.StringVar(&o.Addr, "public", "", "public address that serves only links in notifications, callbacks and inboxes with a ticket, such as :8081")
+	f.StringVar(&o.Addr, "public", "", "public address that serves only what browsers and providers need: routes with a ticket, links in notifications, uploads and shares, such as :8081")
 	f.StringVar(&o.URL, "public-url", "", "URL at which the internet reaches --public, such as https://notify.example.com; the same on all nodes")
 	serve.MustAgree(f, "public-url")
 }

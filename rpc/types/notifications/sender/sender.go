@@ -14,13 +14,13 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
 	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/message"
 	machine "github.com/holdfastdb/holdfast/fsm/types/notifications"
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/duty"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/provider"
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/shards"
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/tickets"
@@ -53,7 +53,6 @@ type Sender struct {
 	work                     sync.WaitGroup
 
 	mu      sync.Mutex
-	started bool
 	running map[uint64]bool // the attempts that this node has not reported yet
 }
 
@@ -62,25 +61,10 @@ func Start(c Config) *Sender {
 	s := &Sender{Config: c, metrics: newMetrics(), running: make(map[uint64]bool)}
 	s.sending, s.stopSending = context.WithCancel(context.Background())
 	s.leading, s.stopLeading = context.WithCancel(s.sending)
-	s.stopWatch = c.Node.WatchCatalog(s.startIfUsed)
-	s.startIfUsed()
+	s.stopWatch = duty.WhenUsed(c.Node, tickets.Settings.Name, func() {
+		s.work.Go(func() { duty.WhileLeading(s.leading, s.Node, duty.Options{Interval: leadershipCheck}, s.lead) })
+	})
 	return s
-}
-
-func (s *Sender) startIfUsed() {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.started {
-		return
-	}
-	view := s.Node.CatalogView()
-	defer view.Close()
-	// After an error, starting does no harm.
-	if revision, err := catalog.SettingsRevision(catalog.View(view), tickets.Settings.Name); err == nil && revision == 0 {
-		return
-	}
-	s.started = true
-	s.work.Go(func() { duty.WhileLeading(s.leading, s.Node, duty.Options{Interval: leadershipCheck}, s.lead) })
 }
 
 // leaveTime is how long a node that shuts down waits for the outcomes of its attempts. The others become unknown.
@@ -98,9 +82,6 @@ func (s *Sender) Leave(ctx context.Context) {
 // Close ends all work.
 func (s *Sender) Close() {
 	s.stopWatch()
-	s.mu.Lock()
-	s.started = true
-	s.mu.Unlock()
 	s.stopSending()
 	s.work.Wait()
 }
@@ -198,14 +179,8 @@ func (t *term) workOn(ctx context.Context, key string) (time.Duration, error) {
 
 // catchUpWithCatalog keeps a node that has just started from skipping deliveries for lack of a provider that it does not know yet.
 func (t *term) catchUpWithCatalog(ctx context.Context) error {
-	if own, here := t.Node.Replica(serve.CatalogGroup); here {
-		_, leader, err := t.Node.Query(ctx, serve.CatalogGroup, []fsm.Call{{Op: fsm.OpHalf}})
-		for err == nil && own.Applied().Index < leader.Index {
-			err = sleep.For(ctx, 10*time.Millisecond)
-		}
-		if err != nil {
-			return err
-		}
+	if err := duty.AwaitCatalog(ctx, t.Node); err != nil {
+		return err
 	}
 	t.knowsProviders.Store(true)
 	return nil
@@ -213,15 +188,7 @@ func (t *term) catchUpWithCatalog(ctx context.Context) error {
 
 // query asks the replica of the term, which answers only while it leads.
 func query[R any, P message.Of[R]](ctx context.Context, t *term, op uint8, q proto.Message) (P, error) {
-	results, _, err := t.replica.Query(ctx, []fsm.Call{shards.Call(op, q)})
-	if err == nil {
-		err = results[0].Err()
-	}
-	if err != nil {
-		return nil, err
-	}
-	r := P(new(R))
-	return r, r.UnmarshalVT(results[0].Body)
+	return calls.Ask[R, P](ctx, t.replica, shards.Call(op, q))
 }
 
 func (t *term) now() int64 { return int64(t.replica.Now()) }

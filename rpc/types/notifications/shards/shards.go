@@ -5,7 +5,6 @@ import (
 	"context"
 	"crypto/sha256"
 	"encoding/hex"
-	"fmt"
 
 	"google.golang.org/protobuf/proto"
 
@@ -14,18 +13,12 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/message"
 	machine "github.com/holdfastdb/holdfast/fsm/types/notifications"
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
-	"github.com/holdfastdb/holdfast/internal/protocol/codec"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 )
 
 // Call returns an operation of the state machine with its request.
-func Call(op uint8, q proto.Message) fsm.Call {
-	body, err := codec.Marshal(q)
-	if err != nil {
-		panic(fmt.Sprintf("encode %T: %v", q, err)) // happens only if the message is changed meanwhile
-	}
-	return fsm.Call{Type: pb.TypeID, Op: op, Body: body}
-}
+func Call(op uint8, q proto.Message) fsm.Call { return calls.New(pb.TypeID, op, q) }
 
 func slotOf(q proto.Message) uint16 {
 	slots, _ := machine.SlotsOf(q)
@@ -34,36 +27,17 @@ func slotOf(q proto.Message) uint16 {
 
 // Step returns the step of a planned operation. finish turns the result into the answer.
 func Step[R any, P message.Of[R]](op uint8, q proto.Message, finish func(P) proto.Message) serve.Step {
-	return serve.Step{Slot: slotOf(q), Call: Call(op, q), Finish: func(d serve.Done) (proto.Message, error) {
-		r, err := decode[R, P](d.Body, d.Err())
-		if err != nil {
-			return nil, err
-		}
-		return finish(r), nil
-	}}
+	return calls.Step(slotOf(q), Call(op, q), finish)
 }
 
 // Do executes a query, or a command that is safe to repeat.
 func Do[R any, P message.Of[R]](ctx context.Context, n serve.Node, op uint8, q proto.Message) (P, error) {
-	shard, err := serve.ShardAt(n, slotOf(q))
-	if err != nil {
-		return nil, err
-	}
-	return In[R, P](ctx, n, shard, op, q)
+	return calls.At[R, P](ctx, n, slotOf(q), Call(op, q))
 }
 
 // In is like Do, for a given shard.
-func In[R any, P message.Of[R]](ctx context.Context, n serve.Node, shard uint32, op uint8, q proto.Message) (_ P, err error) {
-	var out fsm.FrameOutcome
-	if calls := []fsm.Call{Call(op, q)}; op >= serve.FirstQuery {
-		out.Results, _, err = n.Query(ctx, shard, calls)
-	} else {
-		out, err = n.Do(ctx, shard, calls)
-	}
-	if err != nil {
-		return nil, err
-	}
-	return decode[R, P](serve.Only(out))
+func In[R any, P message.Of[R]](ctx context.Context, n serve.Node, shard uint32, op uint8, q proto.Message) (P, error) {
+	return calls.In[R, P](ctx, n, shard, Call(op, q))
 }
 
 // Request executes the commands of one request, each of which takes effect once if the request is repeated.
@@ -90,15 +64,7 @@ func Next[R any, P message.Of[R]](ctx context.Context, r *Request, op uint8, q p
 	if err != nil {
 		return nil, err
 	}
-	return decode[R, P](serve.Only(out))
-}
-
-func decode[R any, P message.Of[R]](body []byte, err error) (P, error) {
-	if err != nil {
-		return nil, err
-	}
-	r := P(new(R))
-	return r, r.UnmarshalVT(body)
+	return calls.Decode[R, P](serve.Only(out))
 }
 
 // AddressKey returns the name under which the owner of a device's address is stored.

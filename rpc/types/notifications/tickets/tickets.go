@@ -2,9 +2,7 @@
 package tickets
 
 import (
-	"context"
 	"crypto/hmac"
-	"crypto/rand"
 	"crypto/sha256"
 	"encoding/hex"
 	"net/http"
@@ -13,8 +11,6 @@ import (
 	"time"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
-	"github.com/holdfastdb/holdfast/fsm"
-	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/ticket"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -44,52 +40,20 @@ var Settings = serve.SettingKind[pb.StoredTicketKey, *pb.StoredTicketKey]{
 	Delivers: func(*pb.StoredTicketKey) bool { return true },
 }
 
-const keyName = "key"
-
 // Signer makes and checks tickets. It is safe for concurrent use.
 type Signer struct {
-	settings *serve.Settings[pb.StoredTicketKey, *pb.StoredTicketKey]
-	base     string
+	*ticket.Keeper
+	base string
 }
 
 // Open follows the key until Close is called.
 func Open(env serve.Env) (*Signer, error) {
-	settings, err := Settings.Open(env)
-	return &Signer{settings, env.Web.PublicURL}, err
-}
-
-// Close stops following the key.
-func (s *Signer) Close() { s.settings.Close() }
-
-func (s *Signer) key() []byte {
-	stored, _ := s.settings.Get(keyName)
-	return stored.Value.GetKey()
-}
-
-// HasKey reports whether this node can make tickets.
-func (s *Signer) HasKey() bool { return len(s.key()) > 0 }
-
-// EnsureKey creates the key if there is none, and waits until this node has it.
-func (s *Signer) EnsureKey(ctx context.Context) error {
-	if s.HasKey() {
-		return nil
-	}
-	key := make([]byte, 32)
-	_, _ = rand.Read(key) // never fails
-	_, err := s.settings.Put(ctx, keyName, &pb.StoredTicketKey{Key: key}, 0)
-	if err != nil && serve.CodeOf(err) != fsm.Conflict { // after a conflict, another node has created one
-		return serve.Errorf(serve.Unavailable, "cannot store the key for tickets: %v", err)
-	}
-	for !s.HasKey() {
-		if err := sleep.For(ctx, 10*time.Millisecond); err != nil {
-			return err
-		}
-	}
-	return nil
+	keeper, err := ticket.Keep(env, Settings, func(key []byte) *pb.StoredTicketKey { return &pb.StoredTicketKey{Key: key} })
+	return &Signer{keeper, env.Web.PublicURL}, err
 }
 
 func (s *Signer) sign(action, user string, expires time.Time, details ...string) string {
-	return ticket.Sign(s.key(), ticket.Ticket{Area: Area, Action: action, Name: user, Details: details, Expires: expires})
+	return ticket.Sign(s.Key(), ticket.Ticket{Area: Area, Action: action, Name: user, Details: details, Expires: expires})
 }
 
 func (s *Signer) link(path, user string, details ...string) string {
@@ -98,7 +62,7 @@ func (s *Signer) link(path, user string, details ...string) string {
 
 // follow returns the ticket of a request for a link, which has a number of details.
 func (s *Signer) follow(r *http.Request, path string, details int) (ticket.Ticket, error) {
-	t, err := ticket.Verify(s.key(), Area, path, r.URL.Query().Get("ticket"))
+	t, err := ticket.Verify(s.Key(), Area, path, r.URL.Query().Get("ticket"))
 	if err != nil || len(t.Details) != details {
 		return t, serve.Errorf(serve.PermissionDenied, "the link is incomplete, was changed, or is too old")
 	}
@@ -113,12 +77,12 @@ func (s *Signer) ForInbox(user string) (text string, expires time.Time) {
 
 // Redeem implements serve.Service.Redeem.
 func (s *Signer) Redeem(text string) (*access.Principal, error) {
-	t, err := ticket.Verify(s.key(), Area, inboxAction, text)
+	t, err := ticket.Verify(s.Key(), Area, inboxAction, text)
 	if err != nil {
 		return nil, serve.Errorf(serve.Unauthenticated, "%v: get a new one from the service that has issued it", err)
 	}
 	// Each user has a share of its own. The name appears in the audit log, so it must not be the user's id.
-	mac := hmac.New(sha256.New, s.key())
+	mac := hmac.New(sha256.New, s.Key())
 	mac.Write([]byte("principal\x00" + t.Name))
 	return &access.Principal{
 		Name:   holderPrefix + hex.EncodeToString(mac.Sum(nil)[:8]),

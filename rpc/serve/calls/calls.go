@@ -1,0 +1,75 @@
+// Package calls sends commands and queries whose messages are not those of the API, and decodes their results.
+package calls
+
+import (
+	"context"
+	"fmt"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/internal/protocol/codec"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// New returns an operation of a state machine with its request.
+func New(typeID, op uint8, q proto.Message) fsm.Call {
+	body, err := codec.Marshal(q)
+	if err != nil {
+		panic(fmt.Sprintf("encode %T: %v", q, err)) // happens only if the message is changed meanwhile
+	}
+	return fsm.Call{Type: typeID, Op: op, Body: body}
+}
+
+// Step returns the step of a planned operation. finish turns the result into the answer.
+func Step[R any, P message.Of[R]](slot uint16, call fsm.Call, finish func(P) proto.Message) serve.Step {
+	return serve.Step{Slot: slot, Call: call, Finish: func(d serve.Done) (proto.Message, error) {
+		r, err := Decode[R, P](d.Body, d.Err())
+		if err != nil {
+			return nil, err
+		}
+		return finish(r), nil
+	}}
+}
+
+// At executes a query, or a command that is safe to repeat, in the shard of a slot.
+func At[R any, P message.Of[R]](ctx context.Context, n serve.Node, slot uint16, call fsm.Call) (P, error) {
+	shard, err := serve.ShardAt(n, slot)
+	if err != nil {
+		return nil, err
+	}
+	return In[R, P](ctx, n, shard, call)
+}
+
+// In is like At, for a given shard.
+func In[R any, P message.Of[R]](ctx context.Context, n serve.Node, shard uint32, call fsm.Call) (_ P, err error) {
+	var out fsm.FrameOutcome
+	if call.Op >= serve.FirstQuery {
+		out.Results, _, err = n.Query(ctx, shard, []fsm.Call{call})
+	} else {
+		out, err = n.Do(ctx, shard, []fsm.Call{call})
+	}
+	if err != nil {
+		return nil, err
+	}
+	return Decode[R, P](serve.Only(out))
+}
+
+// Ask sends a query to a replica, which answers only while it leads.
+func Ask[R any, P message.Of[R]](ctx context.Context, r serve.Replica, call fsm.Call) (P, error) {
+	results, _, err := r.Query(ctx, []fsm.Call{call})
+	if err != nil {
+		return nil, err
+	}
+	return Decode[R, P](results[0].Body, results[0].Err())
+}
+
+// Decode decodes the body of a result, unless err is set.
+func Decode[R any, P message.Of[R]](body []byte, err error) (P, error) {
+	if err != nil {
+		return nil, err
+	}
+	r := P(new(R))
+	return r, r.UnmarshalVT(body)
+}
