@@ -1,0 +1,61 @@
+package files
+
+// TypeID is the number of the data type on disk.
+const TypeID = 12
+
+// Queue has the tasks of all steps. The type of a task is the name of its step, and its payload is a Task in JSON.
+const Queue = "files"
+
+// Task is the payload of a step's task.
+type Task struct {
+	FileID string `json:"file_id"`
+	Space  string `json:"space"`
+}
+
+// The states of a file.
+const (
+	Uploading  = "uploading"
+	Processing = "processing"
+	Ready      = "ready"
+	Refused    = "refused"
+)
+
+// The steps of holdfast file worker. Joined files get Digest without being asked.
+const (
+	Scan   = "scan"
+	Image  = "image"
+	Video  = "video"
+	Text   = "text"
+	Digest = "digest"
+)
+
+// The states of a step.
+const (
+	Waiting = "waiting"
+	Running = "running"
+	Done    = "done"
+	Skipped = "skipped"
+	Failed  = "failed"
+)
+
+// The verdicts of a scan.
+const (
+	Clean     = "clean"
+	Infected  = "infected"
+	Unscanned = "unscanned"
+)
+
+// The events of a space's webhook.
+const (
+	EventReady   = "file.ready"
+	EventDeleted = "file.deleted"
+)
+
+// HeaderFileID has the id of the file in the answers to tus requests.
+const HeaderFileID = "Holdfast-File-Id"
+
+// MaxWords is the number of words that one step can report.
+const MaxWords = 200
+
+// Thumbnail is the name of the derived file that the step image always makes.
+const Thumbnail = "thumbnail.jpg"

@@ -1,0 +1,230 @@
+// Package blobs keeps the records of immutable byte strings for a data type, and their bytes unless those are in a bucket.
+//
+// A blob is staged before its bytes are stored, and expires unless a command of its owner calls Keep. So a crash leaves no
+// orphan, and nothing ever lists the bucket. Package rpc/blobs writes and reads the bytes.
+//
+// A data type adds Ops to its own, and passes the keys for which Owns is true to the functions of this package.
+package blobs
+
+import (
+	"encoding/binary"
+	"errors"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	state "github.com/holdfastdb/holdfast/fsm/blobs/blobstate"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/storage/kv"
+)
+
+// The numbers of the operations in the log of the owner's type.
+const (
+	OpWrite  = 62  // Write → Nothing
+	OpForget = 63  // Object → Nothing
+	OpRead   = 126 // Read → Blocks
+	OpTrash  = 127 // ReadTrash → Trash
+)
+
+// Sizes in bytes.
+const (
+	// IDSize includes the slot, with which an id begins.
+	IDSize    = 16
+	BlockSize = 128 << 10
+	MaxSize   = 32 << 20
+)
+
+// Durations in milliseconds.
+const (
+	stagedFor = 24 * 3600 * 1000
+	// readersFor is how long a dropped blob can still be read.
+	readersFor = 10 * 60 * 1000
+)
+
+// TrashEvent is the event that says that an object must be deleted.
+const TrashEvent = "T"
+
+// The prefixes are capital letters, which the tables of the owner must not use.
+var (
+	records = message.Table[state.Record, *state.Record]{Prefix: 'B'}   // id
+	trash   = message.Table[state.Nothing, *state.Nothing]{Prefix: 'T'} // see trashKey
+)
+
+// blockPrefix begins the keys of blocks: id, index. They bypass the cache of rows, which they would only flush.
+const blockPrefix = 'C'
+
+func blockKey(id []byte, index uint32) []byte {
+	return binary.BigEndian.AppendUint16(append([]byte{blockPrefix}, id...), uint16(index))
+}
+
+// The sizes of the parts of keys.
+const timeSize, indexSize = 8, 2
+
+// trashKey orders objects by their age. The node that deletes them decides how old they must be, so a change of that time also
+// applies to older objects.
+func trashKey(o *state.Object) string {
+	return string(append(binary.BigEndian.AppendUint64(nil, uint64(o.Since)), o.Blob...))
+}
+
+// BlocksOf returns the number of blocks for a size.
+func BlocksOf(size uint32) uint32 { return (size + BlockSize - 1) / BlockSize }
+
+// SlotOf returns the slot with which an id begins.
+func SlotOf(id []byte) uint16 {
+	if len(id) < 2 {
+		return 0
+	}
+	return binary.BigEndian.Uint16(id)
+}
+
+// Ops returns the operations.
+func Ops() []fsm.Op {
+	return []fsm.Op{
+		message.Command(OpWrite, "write_blob", write).Bulk(),
+		message.Command(OpForget, "forget_blob", forget).Essential(),
+		message.Query(OpRead, "read_blob", read),
+		message.Scan(OpTrash, "blob_trash", listTrash).WholeShard(),
+	}
+}
+
+// Touches returns the slot of a request of this package, or false for any other request.
+func Touches(request any) (fsm.Slots, bool) {
+	q, ok := request.(interface{ GetBlob() []byte })
+	if !ok {
+		return fsm.Slots{}, false
+	}
+	return fsm.OneSlot(SlotOf(q.GetBlob())), true
+}
+
+// write is safe to repeat.
+func write(tx *fsm.Tx, q *state.Write) (*state.Nothing, error) {
+	r, err := records.Borrow(tx, string(q.Blob))
+	if err != nil {
+		return nil, err
+	}
+	if r == nil && q.Record != nil {
+		r = q.Record
+		expire(tx, q.Blob, r, stagedFor)
+	}
+	if r == nil || q.Index > r.Blocks {
+		return nil, fsm.Errorf(fsm.NotFound, "the earlier blocks of the blob are gone")
+	}
+	if q.Index == r.Blocks && !r.InBucket {
+		tx.Set(blockKey(q.Blob, q.Index), q.Data)
+		r.Blocks++
+		records.Keep(tx, string(q.Blob), r)
+	}
+	return &state.Nothing{}, nil
+}
+
+// expire stores a record that is deleted after a time.
+func expire(tx *fsm.Tx, id []byte, r *state.Record, after fsm.Millis) {
+	r.Until = int64(tx.Now()) + after
+	records.Keep(tx, string(id), r)
+	tx.ExpireAt(append([]byte{records.Prefix}, id...), fsm.Time(r.Until))
+}
+
+// Keep makes a staged blob last until Drop. It returns false, and changes nothing, if the blob is incomplete, has another
+// size or is not staged.
+func Keep(tx *fsm.Tx, id []byte, size int64) (kept bool, _ error) {
+	r, err := records.Borrow(tx, string(id))
+	if err != nil || r == nil {
+		return false, err
+	}
+	complete := r.InBucket || r.Blocks == BlocksOf(r.Size)
+	if !complete || r.Phase != state.Record_STAGED || int64(r.Size) != size {
+		return false, nil
+	}
+	r.Phase, r.Until, r.WasKept = state.Record_KEPT, 0, true
+	records.Keep(tx, string(id), r)
+	return true, nil
+}
+
+// Drop deletes a kept blob once its readers have had time to finish. Its object then goes into the trash.
+func Drop(tx *fsm.Tx, id []byte) error {
+	r, err := records.Borrow(tx, string(id))
+	if r.GetPhase() == state.Record_KEPT {
+		r.Phase = state.Record_DROPPED
+		expire(tx, id, r, readersFor)
+	}
+	return err
+}
+
+// Discard deletes a blob soon if it is still staged. Its owner calls it instead of Keep.
+func Discard(tx *fsm.Tx, id []byte) error {
+	r, err := records.Borrow(tx, string(id))
+	if r != nil && r.Phase == state.Record_STAGED {
+		r.Phase = state.Record_DROPPED
+		expire(tx, id, r, 0)
+	}
+	return err
+}
+
+// Sweep implements fsm.Type.Sweep.
+func Sweep(tx *fsm.Tx, key []byte) error {
+	id := key[1:]
+	r, err := records.Borrow(tx, string(id))
+	// Each change of the time adds an entry to the expiry index, so an early call has nothing to schedule.
+	if err != nil || r.GetUntil() == 0 || r.Until > int64(tx.Now()) {
+		return err
+	}
+	for index := range r.Blocks {
+		tx.Delete(blockKey(id, index))
+	}
+	records.Delete(tx, string(id))
+	if r.InBucket {
+		object := &state.Object{Blob: id}
+		if r.WasKept {
+			object.Since = int64(tx.Now())
+		}
+		trash.Keep(tx, trashKey(object), &state.Nothing{})
+		tx.Emit([]byte(TrashEvent))
+	}
+	return nil
+}
+
+func forget(tx *fsm.Tx, q *state.Object) (*state.Nothing, error) {
+	trash.Delete(tx, trashKey(q))
+	return &state.Nothing{}, nil
+}
+
+func read(v *fsm.View, q *state.Read) (*state.Blocks, error) {
+	r, err := records.Borrow(v, string(q.Blob))
+	if err != nil {
+		return nil, err
+	}
+	if r == nil {
+		return nil, fsm.Errorf(fsm.NotFound, "the blob was deleted")
+	}
+	found := &state.Blocks{Record: r}
+	for index := q.First; index < min(q.First+q.Count, r.Blocks); index++ {
+		block, err := v.Get(blockKey(q.Blob, index))
+		if errors.Is(err, kv.ErrNotFound) { // the reader notices that bytes are missing
+			break
+		}
+		if err != nil {
+			return nil, err
+		}
+		found.Data = append(found.Data, block...)
+	}
+	return found, nil
+}
+
+// trashPage is the most objects that OpTrash returns.
+const trashPage = 64
+
+func listTrash(v *fsm.View, q *state.ReadTrash) (*state.Trash, error) {
+	found := &state.Trash{}
+	err := trash.Each(v, "", func(key string, _ *state.Nothing) bool {
+		since := int64(binary.BigEndian.Uint64([]byte(key[:timeSize])))
+		wait := since + q.Age - int64(v.Now())
+		if since == 0 {
+			wait = 0
+		}
+		if wait > 0 || len(found.Objects) == trashPage {
+			found.Wait = new(max(wait, 0))
+			return false
+		}
+		found.Objects = append(found.Objects, &state.Object{Blob: []byte(key[timeSize:]), Since: since})
+		return true
+	})
+	return found, err
+}

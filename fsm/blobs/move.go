@@ -1,0 +1,106 @@
+package blobs
+
+import (
+	"errors"
+	"fmt"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	state "github.com/holdfastdb/holdfast/fsm/blobs/blobstate"
+	"github.com/holdfastdb/holdfast/fsm/message"
+)
+
+// Owns reports whether a key belongs to this package.
+func Owns(key []byte) bool {
+	switch len(key) - 1 - IDSize {
+	case 0:
+		return key[0] == records.Prefix
+	case timeSize:
+		return key[0] == trash.Prefix
+	case indexSize:
+		return key[0] == blockPrefix
+	}
+	return false
+}
+
+// RowSlot implements fsm.Type.Slot.
+func RowSlot(key []byte) uint16 {
+	if key[0] == trash.Prefix {
+		return SlotOf(key[1+timeSize:])
+	}
+	return SlotOf(key[1:])
+}
+
+// Sweeps implements fsm.Type.Sweeps.
+func Sweeps(key []byte) bool { return Owns(key) && key[0] == records.Prefix }
+
+// Load implements fsm.Type.Load.
+func Load(tx *fsm.Tx, key, value []byte) error {
+	switch key[0] {
+	case blockPrefix:
+		if len(value) == 0 || len(value) > BlockSize {
+			return message.ErrKey
+		}
+		tx.Set(key, value)
+		return nil
+	case trash.Prefix:
+		return trash.Load(tx, key, value)
+	}
+	r, err := records.Decode(value)
+	if err != nil {
+		return err
+	}
+	if r.Size > MaxSize || len(r.Checksums) != int(BlocksOf(r.Size)) || r.Blocks > BlocksOf(r.Size) {
+		return message.ErrKey
+	}
+	records.Keep(tx, string(key[1:]), r)
+	return nil
+}
+
+// Rewind implements fsm.Type.Rewind.
+func Rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
+	return records.Rewind(tx, key, func(record *state.Record) { fsm.Move(r.Deadline, &record.Until) })
+}
+
+// Check returns an error unless exactly the blobs in owned are kept, with the sizes given there, and the shard has exactly the
+// blocks that the records name.
+func Check(v *fsm.View, owned map[string]int64) error {
+	var problem error
+	kept, blocks := 0, 0
+	err := records.Each(v, "", func(id string, r *state.Record) bool {
+		blocks += int(r.Blocks)
+		size, hasOwner := owned[id]
+		isKept := r.Phase == state.Record_KEPT
+		switch {
+		case isKept != hasOwner, isKept != (r.Until == 0):
+			problem = errors.New("a blob is kept without an owner, or expires although it has one")
+		case isKept && size != int64(r.Size):
+			problem = fmt.Errorf("a blob has %d bytes, but its owner expects %d", r.Size, size)
+		case isKept:
+			kept++
+		}
+		return problem == nil
+	})
+	if err := errors.Join(err, problem); err != nil {
+		return err
+	}
+	if kept != len(owned) {
+		return fmt.Errorf("%d blobs are kept, want %d", kept, len(owned))
+	}
+	return checkBlocks(v, blocks)
+}
+
+func checkBlocks(v *fsm.View, want int) error {
+	it, err := v.Iter([]byte{blockPrefix}, []byte{blockPrefix + 1})
+	if err != nil {
+		return err
+	}
+	defer it.Close()
+	got := 0
+	for it.Next() {
+		got++
+	}
+	if it.Err() == nil && got != want {
+		return fmt.Errorf("the shard has %d blocks of blobs, want %d", got, want)
+	}
+	return it.Err()
+}

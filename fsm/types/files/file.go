@@ -1,0 +1,260 @@
+package files
+
+import (
+	"slices"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	"github.com/holdfastdb/holdfast/fsm/security/pattern"
+	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
+)
+
+var errNoFile = fsm.Errorf(fsm.NotFound, "there is no such file")
+
+// EndOf returns when a file is deleted, or 0 for never.
+func EndOf(f *state.File) int64 {
+	switch {
+	case f.Deadline != 0:
+		return f.Deadline
+	case f.ExpiresAt != 0:
+		return max(f.ExpiresAt, f.RetainUntil)
+	}
+	return 0
+}
+
+// exists reports whether callers can see a file, which may be nil.
+func exists(f *state.File, now fsm.Time) bool {
+	if f == nil || f.Phase == state.Phase_DELETED {
+		return false
+	}
+	return EndOf(f) == 0 || EndOf(f) > int64(now)
+}
+
+// StateOf returns the state that callers see.
+func StateOf(f *state.File) string {
+	switch {
+	case f.Phase == state.Phase_REFUSED, f.Phase == state.Phase_DELETED, f.Scan == pb.Infected:
+		return pb.Refused
+	case f.Phase == state.Phase_UPLOADING, f.Kind == state.Kind_PARTIAL:
+		return pb.Uploading
+	case !IsVerified(f), slices.ContainsFunc(f.Steps, func(s *state.Step) bool { return isOpen(s) && s.Name != pb.Digest }):
+		return pb.Processing
+	}
+	return pb.Ready
+}
+
+// IsComplete reports whether a file has all its bytes, and keeps them.
+func IsComplete(f *state.File) bool {
+	return f.Kind == state.Kind_WHOLE && f.Phase == state.Phase_FINISHED
+}
+
+// isListed reports whether callers know a file by its id. That includes partial uploads until they are joined, because they use
+// the quota.
+func isListed(f *state.File) bool {
+	return f.Kind == state.Kind_WHOLE || (f.Kind == state.Kind_PARTIAL && !f.Joined)
+}
+
+// find returns the file if the caller may read it.
+func find(r message.Reader, ref *state.Ref) (*state.File, error) {
+	f, err := files.Borrow(r, string(ref.File))
+	if err != nil {
+		return nil, err
+	}
+	if !exists(f, r.Now()) || !isListed(f) {
+		return nil, errNoFile
+	}
+	if err := Allow(f, ref); err != nil {
+		return nil, err
+	}
+	return f, nil
+}
+
+// Allow returns the error for a file that does not exist, unless the caller may read f.
+func Allow(f *state.File, ref *state.Ref) error {
+	mayRead := ref.User == "" || ref.User == f.Owner || slices.Contains(f.Readers, ref.User)
+	if !mayRead || !pattern.Allows(ref.Spaces, f.Space) {
+		return errNoFile
+	}
+	return nil
+}
+
+// findOwn returns the file if the caller may change it.
+func findOwn(r message.Reader, ref *state.Ref) (*state.File, error) {
+	f, err := find(r, ref)
+	if err == nil && ref.User != "" && ref.User != f.Owner {
+		return nil, fsm.Errorf(fsm.NotFound, "the user has no such file: only its owner can change it")
+	}
+	return f, err
+}
+
+func readFile(v *fsm.View, ref *state.Ref) (*state.File, error) { return find(v, ref) }
+
+// findKeyed returns the file of an idempotency key, which may have expired, or nil.
+func findKeyed(r message.Reader, key []byte) (*state.File, error) {
+	if len(key) == 0 {
+		return nil, nil
+	}
+	row, err := keyed.Borrow(r, string(key))
+	if row == nil {
+		return nil, err
+	}
+	return files.Borrow(r, string(row.File))
+}
+
+func readKeyed(v *fsm.View, ref *state.Ref) (*state.File, error) {
+	f, err := findKeyed(v, ref.File)
+	if err == nil && !exists(f, v.Now()) {
+		return nil, errNoFile
+	}
+	return f, err
+}
+
+func readRow(v *fsm.View, ref *state.Ref) (*state.Appended, error) {
+	f, err := files.Borrow(v, string(ref.File))
+	return &state.Appended{File: f, Accepted: exists(f, v.Now())}, err
+}
+
+// change calls edit, which changes f and no other file. Then it stores f, and updates everything that follows from it: indexes,
+// totals, the notice, the leader's work and the expiry.
+func change(tx *fsm.Tx, f *state.File, edit func()) error {
+	keys, share, wasReady := indexKeys(f), tallyOf(f), StateOf(f) == pb.Ready
+	edit()
+	if f.Announce && !wasReady && StateOf(f) == pb.Ready {
+		notify(tx, f, pb.EventReady)
+	}
+	reindex(tx, keys, indexKeys(f))
+	if err := retally(tx, f.Space, share, tallyOf(f)); err != nil {
+		return err
+	}
+	save(tx, f)
+	return nil
+}
+
+// save stores a file whose indexes and totals are up to date.
+func save(tx *fsm.Tx, f *state.File) {
+	if isLeftover(f) {
+		files.Delete(tx, string(f.Id))
+		todos.Delete(tx, string(f.Id))
+		return
+	}
+	if at := nextSweep(f, tx.Now()); at != 0 && (f.SweepAt == 0 || at < f.SweepAt) {
+		f.SweepAt = at
+		tx.ExpireAt(append([]byte{files.Prefix}, f.Id...), fsm.Time(at))
+	}
+	files.Keep(tx, string(f.Id), f)
+}
+
+// isLeftover reports whether nothing needs the row of a deleted file any longer.
+func isLeftover(f *state.File) bool {
+	return f.Phase == state.Phase_DELETED && len(f.Segments) == 0 && f.Notice == ""
+}
+
+// The names in Update.Fields.
+const (
+	FieldName        = "name"
+	FieldTags        = "tags"
+	FieldMetadata    = "metadata"
+	FieldReaders     = "readers"
+	FieldExpiresAt   = "expires_at"
+	FieldRetainUntil = "retain_until"
+)
+
+func update(tx *fsm.Tx, q *state.Update) (*state.File, error) {
+	f, err := findOwn(tx, q.Ref)
+	if err != nil {
+		return nil, err
+	}
+	if err := checkTimes(tx, f, q); err != nil {
+		return nil, err
+	}
+	return f, change(tx, f, func() {
+		for _, field := range q.Fields {
+			switch field {
+			case FieldName:
+				f.Name = q.Changes.Name
+			case FieldTags:
+				f.Tags = q.Changes.Tags
+			case FieldMetadata:
+				f.Metadata = q.Changes.Metadata
+			case FieldReaders:
+				f.Readers = q.Changes.Readers
+			case FieldExpiresAt:
+				f.ExpiresAt, f.ExpirySetAt = q.Changes.ExpiresAt, int64(tx.Now())
+			case FieldRetainUntil:
+				f.RetainUntil = q.Changes.RetainUntil
+			}
+		}
+	})
+}
+
+// checkTimes returns an error if the caller may not set the expiry or the retention of an update.
+func checkTimes(tx *fsm.Tx, f *state.File, q *state.Update) error {
+	setsExpiry, setsRetention := slices.Contains(q.Fields, FieldExpiresAt), slices.Contains(q.Fields, FieldRetainUntil)
+	expiry := q.Changes.ExpiresAt
+	postpones := f.ExpiresAt != 0 && (expiry == 0 || expiry > f.ExpiresAt)
+	shortens := f.RetainUntil > int64(tx.Now()) && q.Changes.RetainUntil < f.RetainUntil
+	switch {
+	case (setsExpiry || setsRetention) && (!IsComplete(f) || !IsVerified(f)):
+		return fsm.Errorf(fsm.Conflict, "expires_at and retain_until need a file whose upload is complete and whose digest is checked")
+	case setsExpiry && expiry != 0 && expiry <= int64(tx.Now()):
+		return fsm.Errorf(fsm.Invalid, "expires_at is in the past: delete the file instead")
+	case setsExpiry && postpones && q.Ref.User != "":
+		return fsm.Errorf(fsm.Conflict, "a ticket can only make expires_at earlier")
+	case setsRetention && shortens && !pattern.Allows(q.AdminOf, f.Space):
+		return fsm.Errorf(fsm.Conflict, "only an admin of the space can make retain_until earlier")
+	}
+	return nil
+}
+
+// deleteFile also deletes joined partial uploads and unfinished derived files, unless the reference names a caller.
+func deleteFile(tx *fsm.Tx, ref *state.Ref) (*state.Empty, error) {
+	f, err := files.Borrow(tx, string(ref.File))
+	if err != nil {
+		return nil, err
+	}
+	isUnattached := exists(f, tx.Now()) && !isListed(f) && f.Deadline != 0
+	if namesCaller := ref.User != "" || len(ref.Spaces) > 0; namesCaller || !isUnattached {
+		if f, err = findOwn(tx, ref); err != nil {
+			return nil, err
+		}
+	}
+	if f.RetainUntil > int64(tx.Now()) {
+		return nil, fsm.Errorf(fsm.Conflict, "the file must be kept until its retain_until")
+	}
+	return &state.Empty{}, remove(tx, f)
+}
+
+// remove deletes a file and its derived files for callers. Sweeps drop their bytes.
+func remove(tx *fsm.Tx, f *state.File) error {
+	if err := removeDerived(tx, f); err != nil {
+		return err
+	}
+	return change(tx, f, func() {
+		wasServed := IsComplete(f)
+		if len(f.Key) > 0 {
+			keyed.Delete(tx, string(f.Key))
+			f.Key = nil
+		}
+		f.Phase, f.Deadline, f.ExpiresAt, f.CheckAt = state.Phase_DELETED, 0, 0, 0
+		// The row may stay for days if the webhook is down, so it keeps nothing personal.
+		f.Name, f.Owner, f.Metadata, f.Tags, f.Readers, f.Words = "", "", nil, nil, nil, nil
+		f.Steps, f.Shares, f.Head, f.HashState = nil, nil, nil, nil
+		if wasServed {
+			notify(tx, f, pb.EventDeleted)
+		}
+	})
+}
+
+func removeDerived(tx *fsm.Tx, f *state.File) error {
+	for _, d := range f.Derived {
+		derived, err := files.Borrow(tx, string(d.Id))
+		if err == nil && derived != nil && derived.Kind == state.Kind_DERIVED {
+			err = remove(tx, derived)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}

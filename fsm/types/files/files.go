@@ -1,0 +1,104 @@
+// Package files is the state machine of file uploads.
+//
+// The id of a file begins with its slot, and all its rows and blobs are in that slot. An append is refused unless it has the
+// stored offset, so uploads need no locks. The command that reaches the length also finishes the file and makes its steps due.
+// docs/design/files.md explains the decisions.
+package files
+
+import (
+	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/blobs"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
+)
+
+// The numbers of the operations in the log, besides those of package blobs. Requests and results are in package filestate.
+const (
+	OpCreate    = 1 // Create → File
+	OpAppend    = 2 // Append → Appended
+	OpUpdate    = 3 // Update → File
+	OpDelete    = 4 // Ref → Empty
+	OpReport    = 5 // Report → File
+	OpAddShare  = 6 // AddShare → Share
+	OpDropShare = 7 // ShareRef → Empty
+	OpUseShare  = 8 // ShareRef → Empty
+	OpChecked   = 9 // Checked → Empty
+
+	OpFile   = 64 // Ref → File
+	OpRow    = 65 // Ref → Appended, with a file of any kind and phase
+	OpPage   = 66 // PageRef → Page
+	OpSearch = 67 // Search → Found
+	OpUsage  = 68 // ReadUsage → Totals
+	OpTodo   = 69 // Ids → Ids
+	OpShared = 70 // ShareRef → File
+	OpKeyed  = 71 // Ref, with a key for the file → File
+)
+
+// Level is the feature level in which files were added.
+const Level = 9
+
+// Day is in milliseconds.
+const Day = 24 * 3600 * 1000
+
+// UploadLifetime is how long an upload lasts after its last byte, in milliseconds.
+const UploadLifetime = Day
+
+// singleRequestLifetime is for an upload that cannot be resumed. It is much longer than a request may be silent.
+const singleRequestLifetime = 10 * 60 * 1000
+
+// IDSize is the size of the id of a file in bytes.
+const IDSize = blobs.IDSize
+
+// Limits that keep the row of a file small.
+const (
+	// PartsPerPage is the number of parts in a row, and maxPages the number of such rows of a file.
+	PartsPerPage, maxPages = 64, 1024
+	// MaxPartials is the number of uploads that can be joined.
+	MaxPartials = 100
+	maxDerived  = 32
+	maxShares   = 100
+	maxWords    = 2 * pb.MaxWords
+)
+
+var (
+	files = message.Table[state.File, *state.File]{Prefix: 'f'}   // id
+	pages = message.Table[state.Page, *state.Page]{Prefix: 'p'}   // upload, number
+	keyed = message.Table[state.Keyed, *state.Keyed]{Prefix: 'k'} // File.Key
+	todos = message.Table[state.Empty, *state.Empty]{Prefix: 'w'} // id
+	index = message.Table[state.Empty, *state.Empty]{Prefix: 'i'} // see indexKeys
+
+	// These tables have no slot.
+	usages = message.Table[state.Usage, *state.Usage]{Prefix: 'u'} // space
+	days   = message.Table[state.Day, *state.Day]{                 // space, NUL, day
+		Prefix: 'd', Until: func(d *state.Day) fsm.Time { return fsm.Time(d.KeepUntil) },
+	}
+)
+
+// Type returns the state machine.
+func Type() fsm.Type {
+	return fsm.Type{
+		ID: pb.TypeID, Name: "files", Level: Level,
+		Slot: rowSlot, Load: load, Inherit: inherit, Touches: touches, Sweep: sweep, Sweeps: sweeps, Rewind: rewind, Check: check,
+		Ops: append(blobs.Ops(),
+			message.Command(OpCreate, "create", create).Bulk(),
+			message.Command(OpAppend, "append", appendPart).Essential(),
+			message.Command(OpUpdate, "update", update),
+			message.Command(OpDelete, "delete", deleteFile).Essential(),
+			message.Command(OpReport, "report", report).Essential(),
+			message.Command(OpAddShare, "add_share", addShare),
+			message.Command(OpDropShare, "drop_share", dropShare).Essential(),
+			message.Command(OpUseShare, "use_share", useShare).Essential(),
+			message.Command(OpChecked, "checked", checked).Essential(),
+
+			message.Query(OpFile, "file", readFile),
+			message.Query(OpRow, "row", readRow),
+			message.Query(OpShared, "shared", readShared),
+			message.Query(OpKeyed, "keyed", readKeyed),
+			message.Query(OpPage, "page", readPage),
+			message.Scan(OpSearch, "search", search).WholeShard(),
+			message.Query(OpUsage, "usage", readUsage).WholeShard(),
+			message.Scan(OpTodo, "todo", listTodo).WholeShard(),
+		),
+	}
+}

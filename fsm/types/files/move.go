@@ -1,0 +1,201 @@
+package files
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/blobs"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
+	"github.com/holdfastdb/holdfast/storage/kv"
+)
+
+// SlotOf returns the slot of a request, or false if it is for a shard as a whole.
+func SlotOf(request any) (uint16, bool) {
+	switch q := request.(type) {
+	case *state.Create:
+		return blobs.SlotOf(q.File.GetId()), true
+	case interface{ GetFile() []byte }:
+		return blobs.SlotOf(q.GetFile()), true
+	case interface{ GetRef() *state.Ref }:
+		return blobs.SlotOf(q.GetRef().GetFile()), true
+	}
+	return 0, false
+}
+
+func touches(_ uint8, request any) (fsm.Slots, bool) {
+	if slot, ok := SlotOf(request); ok {
+		return fsm.OneSlot(slot), true
+	}
+	return blobs.Touches(request)
+}
+
+func rowSlot(key, _ []byte) (slot uint16, ok bool) {
+	switch {
+	case len(key) <= IDSize, key[0] == usages.Prefix, key[0] == days.Prefix:
+		return 0, false
+	case blobs.Owns(key):
+		return blobs.RowSlot(key), true
+	case key[0] == index.Prefix:
+		return blobs.SlotOf(key[len(key)-IDSize:]), true
+	}
+	return blobs.SlotOf(key[1:]), true
+}
+
+// inherit leaves all totals with the parent of a split.
+func inherit(_, _ []byte) ([]byte, bool) { return nil, false }
+
+func load(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
+	if blobs.Owns(key) {
+		return blobs.Load(tx, key, value)
+	}
+	if len(key) < 2 {
+		return message.ErrKey
+	}
+	switch table, k := key[0], string(key[1:]); {
+	case table == files.Prefix:
+		return loadFile(tx, k, value)
+	case table == pages.Prefix && len(k) == IDSize+4:
+		return pages.Load(tx, key, value)
+	case table == keyed.Prefix && len(k) == IDSize:
+		return keyed.Load(tx, key, value)
+	case table == todos.Prefix && len(k) == IDSize:
+		return todos.Load(tx, key, value)
+	case table == index.Prefix && len(k) > CursorSize:
+		return index.Load(tx, key, value)
+	case table == usages.Prefix:
+		part, err := usages.Decode(value)
+		if err != nil || !from.Heir {
+			return err
+		}
+		return addUsage(tx, k, part)
+	case table == days.Prefix:
+		part, err := days.Decode(value)
+		if err != nil || !from.Heir {
+			return err
+		}
+		sum, err := days.Borrow(tx, k)
+		MergeDay(part, sum)
+		days.Keep(tx, k, part)
+		return err
+	}
+	return message.ErrKey
+}
+
+func loadFile(tx *fsm.Tx, id string, value []byte) error {
+	f, err := files.Decode(value)
+	if err != nil {
+		return err
+	}
+	awaitsJoin := f.Kind == state.Kind_PARTIAL && f.Phase == state.Phase_FINISHED && !f.Joined
+	needsOneSegment := f.Phase == state.Phase_UPLOADING || awaitsJoin
+	if len(id) != IDSize || id != string(f.Id) || (needsOneSegment && len(f.Segments) != 1) {
+		return message.ErrKey
+	}
+	files.Keep(tx, id, f)
+	return nil
+}
+
+// inventory is what the files of a shard refer to.
+type inventory struct {
+	view                      *fsm.View
+	blobs                     map[string]int64 // sizes by id
+	pages, todos, keys, keyed int
+}
+
+// check implements fsm.Type.Check. Every row and every kept blob must belong to exactly one file.
+func check(r kv.Reader, _ fsm.Time) error {
+	in := &inventory{view: fsm.NewView(r, pb.TypeID), blobs: make(map[string]int64)}
+	var problem error
+	err := files.Each(in.view, "", func(_ string, f *state.File) bool {
+		problem = in.add(f)
+		return problem == nil
+	})
+	if err := errors.Join(err, problem); err != nil {
+		return err
+	}
+	return errors.Join(
+		in.expect(pages.Prefix, in.pages), in.expect(todos.Prefix, in.todos), in.expect(index.Prefix, in.keys),
+		in.expect(keyed.Prefix, in.keyed), blobs.Check(in.view, in.blobs),
+	)
+}
+
+func (in *inventory) add(f *state.File) error {
+	var size int64
+	for _, segment := range f.Segments {
+		if err := in.addSegment(segment); err != nil {
+			return err
+		}
+		size += segment.Size
+	}
+	if bytesOf(f) != (tally{}) && size != f.Offset {
+		return fmt.Errorf("a file has the offset %d, but parts of %d bytes", f.Offset, size)
+	}
+	if f.Todo {
+		in.todos++
+	}
+	if len(f.Key) > 0 {
+		in.keyed++
+	}
+	hasWork := f.Notice != "" || slices.ContainsFunc(f.Steps, isOpen)
+	if hasWork && !f.Todo && f.CheckAt == 0 {
+		return errors.New("a file has work that no leader will look at")
+	}
+	if f.Kind == state.Kind_DERIVED && f.Phase == state.Phase_FINISHED {
+		parent, err := files.Borrow(in.view, string(f.Parent))
+		if parent.GetPhase() != state.Phase_FINISHED || !slices.Equal(DerivedOf(parent, f.Name).GetId(), f.Id) {
+			return errors.Join(err, errors.New("a derived file belongs to no file"))
+		}
+	}
+	for _, key := range indexKeys(f) {
+		in.keys++
+		if row, err := index.Borrow(in.view, key); row == nil {
+			return errors.Join(err, errors.New("a file is missing in an index"))
+		}
+	}
+	return nil
+}
+
+var errPages = errors.New("the pages of a file are missing, have other sizes than it expects, or share a blob")
+
+func (in *inventory) addSegment(segment *state.Segment) error {
+	var offset int64
+	for number, start := range segment.Pages {
+		in.pages++
+		page, err := pages.Borrow(in.view, pageKey(segment.Upload, number))
+		if page == nil || start != offset {
+			return errors.Join(err, errPages)
+		}
+		for _, part := range page.Parts {
+			if _, isTaken := in.blobs[string(part.Blob)]; isTaken {
+				return errPages
+			}
+			in.blobs[string(part.Blob)] = part.Size
+			offset += part.Size
+		}
+	}
+	if offset != segment.Size {
+		return errPages
+	}
+	return nil
+}
+
+// expect returns an error unless a table has a number of rows.
+func (in *inventory) expect(table byte, want int) error {
+	it, err := in.view.Iter([]byte{table}, []byte{table + 1})
+	if err != nil {
+		return err
+	}
+	defer it.Close()
+	got := 0
+	for it.Next() {
+		got++
+	}
+	if it.Err() == nil && got != want {
+		return fmt.Errorf("the table %c has %d rows, want %d", table, got, want)
+	}
+	return it.Err()
+}

@@ -1,0 +1,79 @@
+package files
+
+import (
+	"bytes"
+	"slices"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
+)
+
+var errNoShare = fsm.Errorf(fsm.NotFound, "the share has expired, is used up or was revoked")
+
+// IsUsable reports whether a share, which may be nil, allows another download.
+func IsUsable(s *state.Share, now fsm.Time) bool {
+	if s.GetExpiresAt() <= int64(now) {
+		return false
+	}
+	return s.MaxDownloads == 0 || s.Downloads < s.MaxDownloads
+}
+
+// ShareOf returns the share with an id, or nil.
+func ShareOf(f *state.File, id []byte) *state.Share {
+	i := slices.IndexFunc(f.Shares, func(s *state.Share) bool { return bytes.Equal(s.Id, id) })
+	if i < 0 {
+		return nil
+	}
+	return f.Shares[i]
+}
+
+func addShare(tx *fsm.Tx, q *state.AddShare) (*state.Share, error) {
+	f, err := findOwn(tx, q.Ref)
+	if err != nil {
+		return nil, err
+	}
+	if f.Phase == state.Phase_REFUSED {
+		return nil, fsm.Errorf(fsm.Conflict, "the file was refused, and has no content")
+	}
+	usable := slices.DeleteFunc(slices.Clone(f.Shares), func(s *state.Share) bool { return !IsUsable(s, tx.Now()) })
+	if len(usable) >= maxShares {
+		return nil, fsm.Errorf(fsm.Conflict, "the file has %d shares: delete one first", maxShares)
+	}
+	share := &state.Share{Id: q.Share, ExpiresAt: int64(tx.Now()) + q.Lifetime, MaxDownloads: q.MaxDownloads}
+	f.Shares = append(usable, share)
+	save(tx, f)
+	return share, nil
+}
+
+// dropShare also succeeds if the share is gone.
+func dropShare(tx *fsm.Tx, q *state.ShareRef) (*state.Empty, error) {
+	f, err := findOwn(tx, q.Ref)
+	if err != nil {
+		return nil, err
+	}
+	f.Shares = slices.DeleteFunc(f.Shares, func(s *state.Share) bool { return bytes.Equal(s.Id, q.Share) })
+	save(tx, f)
+	return &state.Empty{}, nil
+}
+
+// findShared returns the file of a share that allows another download.
+func findShared(r message.Reader, q *state.ShareRef) (*state.File, error) {
+	f, err := find(r, q.Ref)
+	if err == nil && !IsUsable(ShareOf(f, q.Share), r.Now()) {
+		return nil, errNoShare
+	}
+	return f, err
+}
+
+func readShared(v *fsm.View, q *state.ShareRef) (*state.File, error) { return findShared(v, q) }
+
+func useShare(tx *fsm.Tx, q *state.ShareRef) (*state.Empty, error) {
+	f, err := findShared(tx, q)
+	if err != nil {
+		return nil, err
+	}
+	ShareOf(f, q.Share).Downloads++
+	save(tx, f)
+	return &state.Empty{}, nil
+}

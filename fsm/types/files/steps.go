@@ -1,0 +1,150 @@
+package files
+
+import (
+	"slices"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	"github.com/holdfastdb/holdfast/fsm"
+	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
+)
+
+// The leader looks at running tasks and failed notices after a quarter of their age, within these bounds in milliseconds.
+const minCheck, maxCheck = 2000, 5 * 60 * 1000
+
+// EventPrefix begins the event that says that the leader has work for a file. The id follows.
+const EventPrefix = "f"
+
+func isOpen(s *state.Step) bool { return s.State == pb.Waiting || s.State == pb.Running }
+
+// StepOf returns the step with a name, or nil.
+func StepOf(f *state.File, name string) *state.Step {
+	i := slices.IndexFunc(f.Steps, func(s *state.Step) bool { return s.Name == name })
+	if i < 0 {
+		return nil
+	}
+	return f.Steps[i]
+}
+
+// DueSteps returns the steps that should have a task. Only the digest, which decodes nothing, need not wait for the scan.
+func DueSteps(f *state.File) (due []*state.Step) {
+	scan := StepOf(f, pb.Scan)
+	isScanning := scan != nil && isOpen(scan)
+	for _, s := range f.Steps {
+		mayRun := !isScanning || s == scan || s.Name == pb.Digest
+		if isOpen(s) && mayRun {
+			due = append(due, s)
+		}
+	}
+	return due
+}
+
+// wake gives the leader work for a file.
+func wake(tx *fsm.Tx, f *state.File) {
+	f.Todo, f.CheckAt = true, 0
+	f.Revision++
+	todos.Keep(tx, string(f.Id), &state.Empty{})
+	tx.Emit(append([]byte(EventPrefix), f.Id...))
+}
+
+// notify replaces the pending notice. The leader drops it if the space has no webhook.
+func notify(tx *fsm.Tx, f *state.File, event string) {
+	f.Notice, f.NoticeSince = event, int64(tx.Now())
+	wake(tx, f)
+}
+
+func report(tx *fsm.Tx, q *state.Report) (*state.File, error) {
+	f, err := findOwn(tx, q.Ref)
+	if err != nil {
+		return nil, err
+	}
+	step := StepOf(f, q.Step.Name)
+	switch {
+	case step == nil:
+		return nil, fsm.Errorf(fsm.NotFound, "the file has no step %+q", q.Step.Name)
+	case !isOpen(step) && (!step.Abandoned || q.Step.Abandoned || StateOf(f) == pb.Refused):
+		return f, nil
+	case isOpen(step) && !slices.Contains(DueSteps(f), step):
+		return nil, fsm.Errorf(fsm.Conflict, "the step must wait for the scan")
+	}
+	words := slices.Compact(slices.Sorted(slices.Values(slices.Concat(f.Words, q.Words))))
+	if len(words) > maxWords {
+		return nil, fsm.Errorf(fsm.Invalid, "with the words of other steps, the file would have more than %d", maxWords)
+	}
+	if differs(f.ExpectedSha256, q.Sha256) {
+		if err := refuse(tx, f, ReasonDigest); err != nil {
+			return nil, err
+		}
+	}
+	return f, change(tx, f, func() {
+		step.State, step.Reason, step.Metadata, step.Abandoned = q.Step.State, q.Step.Reason, q.Step.Metadata, q.Step.Abandoned
+		f.Words = words
+		switch step.Name {
+		case pb.Digest:
+			f.Sha256 = q.Sha256
+		case pb.Scan:
+			f.Scan = q.Scan
+			wake(tx, f)
+		}
+		if q.Scan == pb.Infected {
+			f.Reason = "the scan has found " + step.Reason
+		}
+		if StateOf(f) == pb.Refused {
+			skipOpenSteps(f)
+		}
+	})
+}
+
+func skipOpenSteps(f *state.File) {
+	for _, s := range f.Steps {
+		if isOpen(s) {
+			s.State, s.Reason = pb.Skipped, "the file was refused"
+		}
+	}
+}
+
+// IsVerified reports whether a file has the digest that its uploader has given, if any.
+func IsVerified(f *state.File) bool {
+	return len(f.ExpectedSha256) == 0 || slices.Equal(f.ExpectedSha256, f.Sha256)
+}
+
+func checked(tx *fsm.Tx, q *state.Checked) (*state.Empty, error) {
+	f, err := files.Borrow(tx, string(q.File))
+	if err != nil || f == nil {
+		return &state.Empty{}, err
+	}
+	for _, started := range q.Started {
+		if s := StepOf(f, started.Name); s != nil && isOpen(s) {
+			s.State, s.Task = pb.Running, started.Task
+		}
+	}
+	if q.Noticed == f.Notice {
+		before := tallyOf(f)
+		f.Notice = ""
+		if err := retally(tx, f.Space, before, tallyOf(f)); err != nil {
+			return nil, err
+		}
+	}
+	if q.Revision == f.Revision {
+		f.Todo = false
+		todos.Delete(tx, string(f.Id))
+		if f.Notice != "" || slices.ContainsFunc(f.Steps, isOpen) {
+			now := int64(tx.Now())
+			age := now - max(f.FinishedAt, f.NoticeSince)
+			f.CheckAt = now + min(max(age/4, minCheck), maxCheck)
+		}
+	}
+	save(tx, f)
+	return &state.Empty{}, nil
+}
+
+// TodoPage is the most ids that OpTodo returns.
+const TodoPage = 1000
+
+func listTodo(v *fsm.View, after *state.Ids) (*state.Ids, error) {
+	found := &state.Ids{}
+	err := todos.Each(v, string(slices.Concat(after.Ids...)), func(id string, _ *state.Empty) bool {
+		found.Ids = append(found.Ids, []byte(id))
+		return len(found.Ids) < TodoPage
+	})
+	return found, err
+}

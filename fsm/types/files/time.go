@@ -1,0 +1,105 @@
+package files
+
+import (
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/blobs"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
+)
+
+// hasGarbage reports whether a file still has bytes that must be dropped.
+func hasGarbage(f *state.File) bool {
+	isOver := f.Phase == state.Phase_DELETED || f.Phase == state.Phase_REFUSED
+	return isOver && len(f.Segments) > 0
+}
+
+// nextSweep returns when time alone changes a file, or 0 for never.
+func nextSweep(f *state.File, now fsm.Time) int64 {
+	end := EndOf(f)
+	switch {
+	case hasGarbage(f):
+		return int64(now)
+	case end == 0 || f.CheckAt == 0:
+		return max(end, f.CheckAt)
+	}
+	return min(end, f.CheckAt)
+}
+
+func sweeps(key []byte) bool {
+	return blobs.Sweeps(key) || (len(key) > 1 && (key[0] == files.Prefix || key[0] == days.Prefix))
+}
+
+func sweep(tx *fsm.Tx, key []byte) error {
+	switch {
+	case !sweeps(key):
+		return message.ErrKey
+	case key[0] == files.Prefix:
+		return sweepFile(tx, string(key[1:]))
+	case key[0] == days.Prefix:
+		return days.Sweep(tx, key)
+	}
+	return blobs.Sweep(tx, key)
+}
+
+func sweepFile(tx *fsm.Tx, id string) error {
+	f, err := files.Borrow(tx, id)
+	now := int64(tx.Now())
+	if err != nil || f == nil || f.SweepAt > now { // then the index has another entry for that time
+		return err
+	}
+	f.SweepAt = 0
+	if end := EndOf(f); end != 0 && end <= now {
+		return remove(tx, f)
+	}
+	if f.CheckAt != 0 && f.CheckAt <= now {
+		wake(tx, f)
+	}
+	if hasGarbage(f) {
+		if err := dropLastPage(tx, f); err != nil {
+			return err
+		}
+	}
+	save(tx, f)
+	return nil
+}
+
+// dropLastPage does a bounded part of the work for a large file, so that other commands of the shard wait little.
+func dropLastPage(tx *fsm.Tx, f *state.File) error {
+	segment := f.Segments[len(f.Segments)-1]
+	if last := len(segment.Pages) - 1; last >= 0 {
+		key := pageKey(segment.Upload, last)
+		page, err := pages.Borrow(tx, key)
+		if err != nil {
+			return err
+		}
+		for _, part := range page.GetParts() {
+			if err := blobs.Drop(tx, part.Blob); err != nil {
+				return err
+			}
+		}
+		pages.Delete(tx, key)
+		segment.Size, segment.Pages = segment.Pages[last], segment.Pages[:last]
+	}
+	if len(segment.Pages) == 0 {
+		f.Segments = f.Segments[:len(f.Segments)-1]
+	}
+	return nil
+}
+
+func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
+	switch key[0] {
+	case files.Prefix:
+		return files.Rewind(tx, key, func(f *state.File) {
+			f.ExpiresAt = int64(r.Due(fsm.Time(f.ExpiresAt), fsm.Time(f.ExpirySetAt)))
+			fsm.Move(r.Date, &f.RetainUntil)
+			fsm.Move(r.Deadline, &f.Deadline, &f.CheckAt, &f.SweepAt)
+			fsm.Move(r.Past, &f.CreatedAt, &f.FinishedAt, &f.NoticeSince, &f.ExpirySetAt)
+			for _, s := range f.Shares {
+				fsm.Move(r.Deadline, &s.ExpiresAt)
+			}
+		})
+	case days.Prefix:
+		return days.Rewind(tx, key, func(d *state.Day) { fsm.Move(r.Deadline, &d.KeepUntil) })
+	}
+	return blobs.Rewind(tx, key, r)
+}

@@ -1,0 +1,138 @@
+package files
+
+import (
+	"encoding/binary"
+	"slices"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
+)
+
+// DaysKept is the number of days that have totals.
+const DaysKept = 30
+
+// tally is what one file adds to the usage of its space.
+type tally struct {
+	contentType                                  string
+	files, bytes, otherBytes, uploading, notices int64
+}
+
+func tallyOf(f *state.File) tally {
+	t := bytesOf(f)
+	if f.Notice != "" {
+		t.notices = 1
+	}
+	return t
+}
+
+func bytesOf(f *state.File) tally {
+	claimed := max(f.Size, f.Offset)
+	switch {
+	case f.Phase == state.Phase_DELETED, f.Phase == state.Phase_REFUSED, f.Kind == state.Kind_PARTIAL && f.Joined:
+		return tally{}
+	case f.Kind == state.Kind_DERIVED:
+		return tally{otherBytes: claimed}
+	case f.Kind == state.Kind_PARTIAL, f.Phase == state.Phase_UPLOADING:
+		return tally{otherBytes: claimed, uploading: 1}
+	}
+	return tally{contentType: f.ContentType, files: 1, bytes: f.Size}
+}
+
+// usage returns the tally, multiplied by 1 or -1.
+func (t tally) usage(sign int64) *state.Usage {
+	return &state.Usage{
+		OtherBytes: sign * t.otherBytes, Uploading: sign * t.uploading, Notices: sign * t.notices,
+		Types: []*state.TypeUsage{{ContentType: t.contentType, Files: sign * t.files, Bytes: sign * t.bytes}},
+	}
+}
+
+// Merge adds part, which may be nil, to sum.
+func Merge(sum, part *state.Usage) {
+	sum.OtherBytes += part.GetOtherBytes()
+	sum.Uploading += part.GetUploading()
+	sum.Notices += part.GetNotices()
+	for _, t := range part.GetTypes() {
+		i := slices.IndexFunc(sum.Types, func(other *state.TypeUsage) bool { return other.ContentType == t.ContentType })
+		if i < 0 {
+			i = len(sum.Types)
+			sum.Types = append(sum.Types, &state.TypeUsage{ContentType: t.ContentType})
+		}
+		sum.Types[i].Files += t.Files
+		sum.Types[i].Bytes += t.Bytes
+	}
+	sum.Types = slices.DeleteFunc(sum.Types, func(t *state.TypeUsage) bool { return t.Files == 0 && t.Bytes == 0 })
+}
+
+// retally replaces the tally of a file.
+func retally(tx *fsm.Tx, space string, before, after tally) error {
+	if before == after {
+		return nil
+	}
+	return addUsage(tx, space, before.usage(-1), after.usage(1))
+}
+
+func addUsage(tx *fsm.Tx, space string, parts ...*state.Usage) error {
+	sum, err := usages.Borrow(tx, space)
+	if err != nil {
+		return err
+	}
+	if sum == nil {
+		sum = &state.Usage{}
+	}
+	for _, part := range parts {
+		Merge(sum, part)
+	}
+	if sum.SizeVT() == 0 {
+		usages.Delete(tx, space)
+	} else {
+		usages.Keep(tx, space, sum)
+	}
+	return nil
+}
+
+func dayKey(space string, day uint32) string {
+	return string(binary.BigEndian.AppendUint32([]byte(space+"\x00"), day))
+}
+
+// countDay changes today's totals for a file. Partial and derived files do not count.
+func countDay(tx *fsm.Tx, f *state.File, count func(*state.Day)) error {
+	if f.Kind != state.Kind_WHOLE {
+		return nil
+	}
+	today := uint32(tx.Now() / Day)
+	d, err := days.Get(tx, dayKey(f.Space, today))
+	if err != nil {
+		return err
+	}
+	if d == nil {
+		d = &state.Day{Day: today, KeepUntil: int64(today+DaysKept) * Day}
+	}
+	count(d)
+	days.Put(tx, dayKey(f.Space, today), d)
+	return nil
+}
+
+// MergeDay adds part to sum.
+func MergeDay(sum, part *state.Day) {
+	sum.Started += part.GetStarted()
+	sum.Finished += part.GetFinished()
+	sum.Bytes += part.GetBytes()
+}
+
+func readUsage(v *fsm.View, q *state.ReadUsage) (*state.Totals, error) {
+	usage, err := usages.Borrow(v, q.Space)
+	if err != nil {
+		return nil, err
+	}
+	totals := &state.Totals{Usage: usage}
+	for back := range q.Days {
+		d, err := days.Get(v, dayKey(q.Space, uint32(v.Now()/Day)-back))
+		if err != nil {
+			return nil, err
+		}
+		if d != nil {
+			totals.Days = append(totals.Days, d)
+		}
+	}
+	return totals, nil
+}

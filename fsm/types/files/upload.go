@@ -1,0 +1,265 @@
+package files
+
+import (
+	"bytes"
+	"encoding/binary"
+	"slices"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/blobs"
+	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
+)
+
+// The reasons for which the state machine refuses a file. They are stored.
+const (
+	ReasonDigest = "its SHA-256 differs from the one that the uploader has given"
+	reasonParts  = "it has too many parts: send more bytes with each request"
+	reasonParent = "its file is gone, or has too many derived files"
+)
+
+func pageKey(upload []byte, number int) string {
+	return string(binary.BigEndian.AppendUint32(slices.Clone(upload), uint32(number)))
+}
+
+func readPage(v *fsm.View, q *state.PageRef) (*state.Page, error) {
+	page, err := pages.Borrow(v, pageKey(q.File, int(q.Number)))
+	if err == nil && page == nil {
+		return nil, errNoFile
+	}
+	return page, err
+}
+
+func create(tx *fsm.Tx, q *state.Create) (*state.File, error) {
+	f, now := q.File, int64(tx.Now())
+	old, err := findKeyed(tx, f.Key)
+	if err != nil || exists(old, tx.Now()) {
+		return old, err
+	}
+	partials, err := findPartials(tx, f, q.Partials)
+	if err != nil {
+		return nil, err
+	}
+	if old != nil { // it has expired, and must give up the key
+		if err := remove(tx, old); err != nil {
+			return nil, err
+		}
+	}
+	if len(f.Key) > 0 {
+		keyed.Keep(tx, string(f.Key), &state.Keyed{File: f.Id})
+	}
+	for _, partial := range partials {
+		// It stays without its bytes, so that a repeated request finds it.
+		err := change(tx, partial, func() {
+			f.Segments = append(f.Segments, partial.Segments...)
+			partial.Segments, partial.Head, partial.Joined = nil, nil, true
+		})
+		if err != nil {
+			return nil, err
+		}
+	}
+	if len(partials) == 0 {
+		f.Segments = []*state.Segment{{Upload: f.Id}}
+	}
+	f.CreatedAt, f.Position, f.Deadline = now, now, now+lifetimeOf(f)
+	reindex(tx, nil, indexKeys(f))
+	if err := retally(tx, f.Space, tally{}, tallyOf(f)); err != nil {
+		return nil, err
+	}
+	if err := countDay(tx, f, func(d *state.Day) { d.Started++ }); err != nil {
+		return nil, err
+	}
+	if q.Ending != nil {
+		return f, finish(tx, f, q.Ending)
+	}
+	save(tx, f)
+	return f, nil
+}
+
+func lifetimeOf(f *state.File) fsm.Millis {
+	if f.SingleRequest {
+		return singleRequestLifetime
+	}
+	return UploadLifetime
+}
+
+// findPartials returns the uploads of which f is made, if they can be joined.
+func findPartials(tx *fsm.Tx, f *state.File, ids [][]byte) (partials []*state.File, _ error) {
+	allPages := 0
+	for _, id := range ids {
+		p, err := files.Borrow(tx, string(id))
+		switch {
+		case err != nil:
+			return nil, err
+		case !exists(p, tx.Now()) || p.Space != f.Space || p.Owner != f.Owner:
+			return nil, fsm.Errorf(fsm.NotFound, "a partial upload is gone, or belongs to another space or owner")
+		case p.Kind != state.Kind_PARTIAL || p.Phase != state.Phase_FINISHED:
+			return nil, fsm.Errorf(fsm.Invalid, "only complete partial uploads can be joined")
+		case p.Joined || slices.Contains(partials, p):
+			return nil, fsm.Errorf(fsm.Invalid, "a partial upload can be joined only once")
+		}
+		partials = append(partials, p)
+		allPages += len(p.Segments[0].Pages)
+	}
+	if allPages > maxPages {
+		return nil, fsm.Errorf(fsm.Invalid, "cannot join the uploads: %s", reasonParts)
+	}
+	return partials, nil
+}
+
+func appendPart(tx *fsm.Tx, q *state.Append) (*state.Appended, error) {
+	f, err := files.Borrow(tx, string(q.File))
+	if err != nil {
+		return nil, err
+	}
+	if !exists(f, tx.Now()) {
+		return &state.Appended{}, blobs.Discard(tx, q.Part.GetBlob())
+	}
+	if !continues(f, q) {
+		return &state.Appended{File: f}, blobs.Discard(tx, q.Part.GetBlob())
+	}
+	refusal := q.Refusal
+	if refusal == "" && q.Part != nil {
+		if refusal, err = addPart(tx, f, q.Part); err != nil {
+			return nil, err
+		}
+	}
+	if refusal != "" {
+		if err := blobs.Discard(tx, q.Part.GetBlob()); err != nil {
+			return nil, err
+		}
+		return &state.Appended{File: f, Accepted: true}, refuse(tx, f, refusal)
+	}
+	err = change(tx, f, func() {
+		f.Offset += q.Part.GetSize()
+		f.HashState, f.Head, f.ContentType = q.HashState, q.Head, q.ContentType
+		f.Deadline = int64(tx.Now()) + lifetimeOf(f)
+		if q.Length != nil {
+			f.Size, f.Deferred = *q.Length, false
+		}
+	})
+	if err == nil && q.Ending != nil {
+		err = finish(tx, f, q.Ending)
+	}
+	return &state.Appended{File: f, Accepted: true}, err
+}
+
+// continues reports whether an append was planned for the stored offset and length.
+func continues(f *state.File, q *state.Append) bool {
+	if f.Phase != state.Phase_UPLOADING || f.Offset != q.Offset {
+		return false
+	}
+	size, deferred := f.Size, f.Deferred
+	if q.Length != nil {
+		size, deferred = *q.Length, false
+	}
+	if !f.Deferred && size != f.Size {
+		return false
+	}
+	end := q.Offset + q.Part.GetSize()
+	if deferred {
+		return q.Ending == nil
+	}
+	return end <= size && (end == size) == (q.Ending != nil)
+}
+
+// addPart keeps a blob and lists it in the last page of an upload, or returns why the file must be refused.
+func addPart(tx *fsm.Tx, f *state.File, part *state.Part) (refusal string, err error) {
+	segment := f.Segments[0]
+	var page *state.Page
+	if count := len(segment.Pages); count > 0 {
+		if page, err = pages.Borrow(tx, pageKey(f.Id, count-1)); err != nil {
+			return "", err
+		}
+	}
+	needsPage := page == nil || len(page.Parts) == PartsPerPage
+	if needsPage && len(segment.Pages) == maxPages {
+		return reasonParts, nil
+	}
+	kept, err := blobs.Keep(tx, part.Blob, part.Size)
+	if err != nil {
+		return "", err
+	}
+	if !kept {
+		return "", fsm.Errorf(fsm.Exhausted, "the bytes of a part are no longer stored: send them again")
+	}
+	if needsPage {
+		page = &state.Page{}
+		segment.Pages = append(segment.Pages, segment.Size)
+	}
+	page.Parts = append(page.Parts, part)
+	segment.Size += part.Size
+	pages.Keep(tx, pageKey(f.Id, len(segment.Pages)-1), page)
+	return "", nil
+}
+
+// refuse drops the bytes of a file. The row stays for a day, so that its uploader can learn the reason.
+func refuse(tx *fsm.Tx, f *state.File, reason string) error {
+	if err := removeDerived(tx, f); err != nil {
+		return err
+	}
+	return change(tx, f, func() {
+		f.Phase, f.Reason, f.Deadline = state.Phase_REFUSED, reason, int64(tx.Now())+UploadLifetime
+		f.HashState, f.Head, f.Derived, f.Shares, f.RetainUntil = nil, nil, nil, nil, 0
+	})
+}
+
+func differs(expected, digest []byte) bool {
+	return len(expected) > 0 && len(digest) > 0 && !bytes.Equal(expected, digest)
+}
+
+// finish is called when a file has all its bytes.
+func finish(tx *fsm.Tx, f *state.File, end *state.Ending) error {
+	if differs(f.ExpectedSha256, end.Sha256) {
+		return refuse(tx, f, ReasonDigest)
+	}
+	now := int64(tx.Now())
+	err := change(tx, f, func() {
+		f.Phase, f.FinishedAt, f.Sha256, f.HashState = state.Phase_FINISHED, now, end.Sha256, nil
+		if f.Kind != state.Kind_WHOLE {
+			return
+		}
+		f.Deadline, f.Steps, f.Announce = 0, end.Steps, end.Announce
+		if end.Lifetime != 0 {
+			f.ExpiresAt, f.ExpirySetAt = now+end.Lifetime, now
+		}
+		if slices.ContainsFunc(f.Steps, isOpen) {
+			wake(tx, f)
+		}
+	})
+	if err != nil {
+		return err
+	}
+	if f.Kind == state.Kind_DERIVED {
+		return attach(tx, f)
+	}
+	return countDay(tx, f, func(d *state.Day) {
+		d.Finished++
+		d.Bytes += f.Size
+	})
+}
+
+// DerivedOf returns the derived file with a name, or nil.
+func DerivedOf(f *state.File, name string) *state.Derived {
+	i := slices.IndexFunc(f.GetDerived(), func(d *state.Derived) bool { return d.Name == name })
+	if i < 0 {
+		return nil
+	}
+	return f.Derived[i]
+}
+
+// attach adds a derived file to its parent. The first one with a name stays, because caches may have it.
+func attach(tx *fsm.Tx, f *state.File) error {
+	parent, err := files.Borrow(tx, string(f.Parent))
+	if err != nil {
+		return err
+	}
+	if DerivedOf(parent, f.Name) != nil {
+		return remove(tx, f)
+	}
+	if !exists(parent, tx.Now()) || !IsComplete(parent) || len(parent.Derived) == maxDerived {
+		return refuse(tx, f, reasonParent)
+	}
+	parent.Derived = append(parent.Derived, &state.Derived{Name: f.Name, Id: f.Id, Size: f.Size, ContentType: f.ContentType})
+	save(tx, parent)
+	return change(tx, f, func() { f.Deadline = 0 })
+}
