@@ -38,12 +38,14 @@ var listsOfTypes = map[string]string{
 
 // typeExceptions are the other imports of a data type from outside, by importing folder and data type, and why.
 var typeExceptions = map[[2]string]string{
-	{"client/holdfasttest", "limits"}:              "it creates quotas for users' tests",
-	{"client/otelholdfast", "queues"}:              "it traces the handlers of workers",
-	{"rpc", "limits"}:                              "REST can answer a check with status 429 and its headers",
-	{"rpc/security/keys", "sessions"}:              "logins of the console are stored as sessions",
-	{"rpc/types/notifications/provider", "limits"}: "a provider with a rate policy takes tokens through the public API of limits",
-	{"rpc/types/queues", "limits"}:                 "a queue with a rate policy takes tokens through the public API of limits",
+	{"client/holdfasttest", "limits"}:                 "it creates quotas for users' tests",
+	{"client/otelholdfast", "queues"}:                 "it traces the handlers of workers",
+	{"rpc", "limits"}:                                 "REST can answer a check with status 429 and its headers",
+	{"rpc/security/keys", "sessions"}:                 "logins of the console are stored as sessions",
+	{"rpc/types/notifications/provider", "limits"}:    "a provider with a rate policy takes tokens through the public API of limits",
+	{"rpc/types/files/leader", "queues"}:              "steps become tasks through the public API of queues",
+	{"cmd/holdfast/cli/types/files/worker", "queues"}: "it is an ordinary worker of the SDK",
+	{"rpc/types/queues", "limits"}:                    "a queue with a rate policy takes tokens through the public API of limits",
 }
 
 // testKits may only be imported by tests, by each other and by cluster-tests.

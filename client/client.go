@@ -31,6 +31,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/admin/audit"
 	"github.com/holdfastdb/holdfast/client/admin/keys"
 	"github.com/holdfastdb/holdfast/client/counters"
+	"github.com/holdfastdb/holdfast/client/files"
 	"github.com/holdfastdb/holdfast/client/flags"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/client/links"
@@ -45,6 +46,9 @@ type Config struct {
 	// Addrs are the gRPC addresses of one or more nodes. The client discovers the other nodes. It refreshes its list of
 	// nodes every 15 to 19 seconds, even when it is idle.
 	Addrs []string
+	// HTTPURLs are the base URLs for the bytes of files, such as https://holdfast.example.com. By default, the client uses the
+	// HTTP ports that the nodes advertise, with TLS if its gRPC connections have it. Creds does not apply to them.
+	HTTPURLs []string
 	// Timeout is how long the client tries an operation, unless the context ends earlier. The default is 10 seconds, the
 	// maximum 60.
 	Timeout time.Duration
@@ -128,7 +132,7 @@ func Dial(ctx context.Context, cfg Config) (*Client, error) {
 	c, err := conn.Dial(ctx, conn.Config{
 		Addrs: cfg.Addrs, Timeout: cfg.Timeout, DialTimeout: cfg.DialTimeout, AllowOffline: cfg.AllowOffline, Creds: cfg.Creds, Dial: cfg.Dial,
 		APIKey: cfg.APIKey, Token: cfg.Token, AllowPlaintextKey: cfg.AllowPlaintextKey, TLS: cfg.TLS, TLSFiles: conn.TLSFiles(cfg.TLSFiles),
-		Tracer: cfg.Tracer, OnWarning: cfg.OnWarning,
+		Tracer: cfg.Tracer, OnWarning: cfg.OnWarning, HTTPURLs: cfg.HTTPURLs,
 	})
 	if err != nil {
 		return nil, err
@@ -153,6 +157,9 @@ func (c *Client) Counters() *counters.Counters { return counters.New(c.conn) }
 
 // Notifications returns the API of notifications.
 func (c *Client) Notifications() *notifications.Notifications { return notifications.New(c.conn) }
+
+// Files returns the API of file uploads.
+func (c *Client) Files() *files.Files { return files.New(c.conn) }
 
 // Keys returns the API that manages API keys.
 func (c *Client) Keys() *keys.Keys { return keys.New(c.conn) }

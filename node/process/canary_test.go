@@ -78,6 +78,11 @@ POST /api/v1/notifications/send {"template_id":"note","user_ids":["canary"],"var
 POST /api/v1/notifications/bulk {"template_id":"note","variables":{"canary":"canary"},"user_segment":{"filter_type":"criteria","criteria":{"canary":["canary"]}}}
 GET /api/v1/users/canary/notifications
 DELETE /api/v1/users/canary/notifications
+PUT /api/v1/spaces/docs {"webhook_url":"http://127.0.0.1:1/canary?token=canary"}
+POST /api/v1/spaces/docs/files?name=canary&owner=canary {"canary":"canary"}
+PATCH /api/v1/files/$file_id {"name":"canary","tags":["canary"],"metadata":{"canary":"canary"},"readers":["canary"]}
+GET /api/v1/spaces/docs/files?owner=canary&tag=canary&word=canary
+DELETE /api/v1/files/$file_id
 GET /api/v1/audit?subject=canary`
 
 // publicFields are the names and settings that records and metrics may show.
@@ -89,9 +94,14 @@ var publicFields = strings.Fields(`action algorithm alias area audience backup_i
 // publicOfNotifications are further ones, which may be personal in other services.
 var publicOfNotifications = strings.Fields(`category channel channels filter_type from hosts local_time platform provider route template_id version`)
 
+var publicOfFiles = strings.Fields(`clear format space steps storage_class`)
+
 func isPublic(f protoreflect.FieldDescriptor) bool {
 	name := string(f.Name())
 	if f.ParentFile().Package() == "holdfast.notifications.v1" && slices.Contains(publicOfNotifications, name) {
+		return true
+	}
+	if f.ParentFile().Package() == "holdfast.files.v1" && slices.Contains(publicOfFiles, name) {
 		return true
 	}
 	return slices.Contains(publicFields, name) || f.FullName() == "holdfast.notifications.v1.Content.language"
@@ -147,7 +157,7 @@ func (g *guarded) withCanaries(method, path, body, key string) (status int, answ
 // plantOverHTTP sends the planted requests, also malformed and without the grant. It returns the secrets in the answers.
 func (g *guarded) plantOverHTTP(admin, tenant string) (secrets []string) {
 	form := regexp.MustCompile(`^(\S+) (\S+) ?(.*?)(?: (4\d*))?$`)
-	fields, values := regexp.MustCompile(`"(token|refresh_token|lease_token|secret|session_id|task_id)": ?"([^"]+)"`), []string(nil)
+	fields, values := regexp.MustCompile(`"(token|refresh_token|lease_token|secret|session_id|task_id|file_id)": ?"([^"]+)"`), []string(nil)
 	for line := range strings.SplitSeq(planted, "\n") {
 		q := form.FindStringSubmatch(strings.NewReplacer(values...).Replace(line))
 		status, answer := g.withCanaries(q[1], q[2], q[3], admin)
@@ -155,7 +165,7 @@ func (g *guarded) plantOverHTTP(admin, tenant string) (secrets []string) {
 			g.t.Errorf("%s: got %d %.300s, want a status that begins with %s", line, status, answer, want)
 		}
 		for _, f := range fields.FindAllStringSubmatch(answer, -1) {
-			if values = slices.Insert(values, 0, "$"+f[1], f[2]); f[1] != "task_id" {
+			if values = slices.Insert(values, 0, "$"+f[1], f[2]); f[1] != "task_id" && f[1] != "file_id" {
 				secrets = append(secrets, f[2])
 			}
 		}

@@ -134,7 +134,7 @@ func TestAStrangerGetsNothingFromAnyPort(t *testing.T) {
 }
 
 // signedLinks need a signature in their URL. No credential would help.
-var signedLinks = []string{"/api/v1/notifications/unsubscribe", "/api/v1/notifications/click", "/api/v1/notifications/callback"}
+var signedLinks = []string{"/api/v1/notifications/unsubscribe", "/api/v1/notifications/click", "/api/v1/notifications/callback", "/api/v1/uploads/1", "/api/v1/shares/1"}
 
 func (g *guarded) tryRoutes(t *testing.T) {
 	for _, op := range append(g.operations(), serve.Info{Name: "GET /debug/pprof/profile", HTTP: true}) {

@@ -2,6 +2,7 @@
 package all
 
 import (
+	"github.com/holdfastdb/holdfast/rpc/blobs"
 	"github.com/holdfastdb/holdfast/rpc/operations/backup"
 	"github.com/holdfastdb/holdfast/rpc/operations/restore"
 	"github.com/holdfastdb/holdfast/rpc/security/approvals"
@@ -10,6 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/public"
 	"github.com/holdfastdb/holdfast/rpc/types/counters"
+	"github.com/holdfastdb/holdfast/rpc/types/files"
 	"github.com/holdfastdb/holdfast/rpc/types/flags"
 	"github.com/holdfastdb/holdfast/rpc/types/limits"
 	"github.com/holdfastdb/holdfast/rpc/types/links"
@@ -32,6 +34,7 @@ func With(credentials keys.Options, backups backup.Options) serve.Types {
 		queues.Type, beanstalk.Type,
 		counters.Type,
 		notifications.Type, public.Type,
+		files.Type, blobs.Type,
 		approvals.Type, audit.Type, keys.Type(credentials),
 	}
 	return append(types, backup.Type(backups, types), restore.Type)

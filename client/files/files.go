@@ -1,0 +1,139 @@
+// Package files uploads, downloads and manages files. To use it, call client.Client.Files.
+//
+// Bytes travel over the HTTP ports of the nodes, with the client's credential and TLS settings; see client.Config.HTTPURLs.
+// Uploads and downloads go on at another node when theirs fails.
+package files
+
+import (
+	"context"
+	"iter"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	"github.com/holdfastdb/holdfast/internal/conn"
+)
+
+// The messages of the API. api/proto/holdfast/files describes their fields.
+type (
+	// File describes a file.
+	File = pb.FileInfo
+	// Space has the settings for a group of files.
+	Space = pb.FileSpace
+	// ImageSize describes a derived image.
+	ImageSize = pb.ImageSize
+	// Usage is what a space stores.
+	Usage = pb.FileUsage
+	// Share is a secret URL for a file.
+	Share = pb.FileShare
+	// Ticket is a credential for one user's browser.
+	Ticket = pb.FileTicket
+	// Query selects the files of a space.
+	Query = pb.ListFilesRequest
+	// Update has the fields of a file to replace.
+	Update = pb.UpdateFileRequest
+	// Report is the result of a step.
+	Report = pb.FileStepReport
+	// Task is the payload of a task in Queue, as JSON.
+	Task = pb.Task
+)
+
+// Queue has the tasks of all steps. The type of a task is the name of its step.
+const Queue = pb.Queue
+
+// The values of File.State.
+const (
+	Uploading  = pb.Uploading
+	Processing = pb.Processing
+	Ready      = pb.Ready
+	Refused    = pb.Refused
+)
+
+// Files is the API of files. It is safe for concurrent use.
+type Files struct {
+	c   *conn.Conn
+	api pb.FilesClient
+}
+
+// New is for package client. Programs call client.Client.Files.
+func New(c *conn.Conn) *Files { return &Files{c, pb.NewFilesClient(c)} }
+
+// PutSpace stores a space, or replaces it as a whole.
+func (f *Files) PutSpace(ctx context.Context, space *Space) (*Space, error) {
+	return conn.Call(ctx, f.c, conn.Idempotent, f.api.PutSpace, space)
+}
+
+// Space returns a space.
+func (f *Files) Space(ctx context.Context, name string) (*Space, error) {
+	return conn.Call(ctx, f.c, conn.QuickRead, f.api.GetSpace, &pb.FileSpaceRequest{Space: name})
+}
+
+// Spaces yields the spaces that the caller may read, by name. It ends after an error.
+func (f *Files) Spaces(ctx context.Context) iter.Seq2[*Space, error] {
+	return conn.Pages("", func(token string) ([]*Space, string, error) {
+		r, err := conn.Call(ctx, f.c, conn.QuickRead, f.api.ListSpaces, &pb.ListFileSpacesRequest{PageToken: token})
+		return r.GetSpaces(), r.GetNextPageToken(), err
+	})
+}
+
+// DeleteSpace deletes a space. If it has files, the error is an ErrConflict.
+func (f *Files) DeleteSpace(ctx context.Context, name string) error {
+	_, err := conn.Call(ctx, f.c, conn.NotIdempotent, f.api.DeleteSpace, &pb.FileSpaceRequest{Space: name})
+	return err
+}
+
+// Usage returns what a space stores, and its uploads of the last 30 days.
+func (f *Files) Usage(ctx context.Context, space string) (*Usage, error) {
+	return conn.Call(ctx, f.c, conn.QuickRead, f.api.GetUsage, &pb.FileSpaceRequest{Space: space})
+}
+
+// Ticket returns a credential with which a user can upload to a space, and manage their own files there. A lifetime of 0 means
+// an hour. maxBytes limits each file; 0 leaves that to the space.
+func (f *Files) Ticket(ctx context.Context, space, user string, lifetime time.Duration, maxBytes int64) (*Ticket, error) {
+	q := &pb.FileTicketRequest{Space: space, UserId: user, ExpiresIn: lifetime.Seconds(), MaxBytes: maxBytes}
+	return conn.Call(ctx, f.c, conn.QuickRead, f.api.CreateTicket, q)
+}
+
+// Get describes a file.
+func (f *Files) Get(ctx context.Context, id string) (*File, error) {
+	return conn.Call(ctx, f.c, conn.QuickRead, f.api.GetFile, &pb.FileRequest{FileId: id})
+}
+
+// List yields the files that match a query, newest first. It reads a page at a time, so it is no snapshot. It ends after an error.
+func (f *Files) List(ctx context.Context, q *Query) iter.Seq2[*File, error] {
+	return conn.Pages(q.PageToken, func(token string) ([]*File, string, error) {
+		page := proto.CloneOf(q)
+		page.PageToken = token
+		r, err := conn.Call(ctx, f.c, conn.ReadOnly, f.api.ListFiles, page)
+		return r.GetFiles(), r.GetNextPageToken(), err
+	})
+}
+
+// Update replaces the fields that u has, and removes the ones named in u.Clear.
+func (f *Files) Update(ctx context.Context, u *Update) (*File, error) {
+	return conn.Call(ctx, f.c, conn.Keyed, f.api.UpdateFile, u)
+}
+
+// Delete deletes a file with its shares and derived files. Before its RetainUntil, the error is an ErrConflict.
+func (f *Files) Delete(ctx context.Context, id string) error {
+	_, err := conn.Call(ctx, f.c, conn.Keyed, f.api.DeleteFile, &pb.FileRequest{FileId: id})
+	return err
+}
+
+// Share returns a secret URL for a file. A lifetime of 0 means a day, and 0 downloads means any number.
+func (f *Files) Share(ctx context.Context, id string, lifetime time.Duration, downloads uint32) (*Share, error) {
+	q := &pb.CreateFileShareRequest{FileId: id, ExpiresIn: lifetime.Seconds(), MaxDownloads: downloads}
+	return conn.Call(ctx, f.c, conn.Keyed, f.api.CreateShare, q)
+}
+
+// Unshare revokes a share. No download begins after it has returned.
+func (f *Files) Unshare(ctx context.Context, id, share string) error {
+	_, err := conn.Call(ctx, f.c, conn.Lasting, f.api.DeleteShare, &pb.FileShareRequest{FileId: id, ShareId: share})
+	return err
+}
+
+// Report stores the result of a step, and returns the file. Only the first result of a step counts.
+func (f *Files) Report(ctx context.Context, r *Report) (*File, error) {
+	return conn.Call(ctx, f.c, conn.Lasting, f.api.ReportStep, r)
+}

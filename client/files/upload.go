@@ -1,0 +1,194 @@
+package files
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"net/http"
+	"net/url"
+	"strconv"
+	"strings"
+	"sync/atomic"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	"github.com/holdfastdb/holdfast/internal/conn"
+)
+
+// UploadOptions describe a new file. All fields are optional.
+type UploadOptions struct {
+	Name string
+	// Owner is the user who can manage the file with a ticket.
+	Owner string
+	// Metadata has keys without spaces and commas, and at most 4 KiB in all.
+	Metadata map[string]string
+	// SHA256 is the digest of the content in hex. A file with another one is refused.
+	SHA256 string
+	// Key lets a later call, even of another process, resume the upload. Calls with the same credential, space, owner and key
+	// refer to the same file, and must have the same content.
+	Key string
+	// Progress is called with the number of bytes that were sent. After a failure, the number can fall. It may be called
+	// from another goroutine.
+	Progress func(sent int64)
+}
+
+// Upload stores size bytes of content as a new file in a space. After a failure it resumes at any node, and gives up only when
+// no byte was stored for client.Config.Timeout. The file may still be Processing when Upload returns.
+//
+// The error is an ErrExhausted if the file is too large or the quota is used up, and an ErrInvalid if its type or digest is refused.
+func (f *Files) Upload(ctx context.Context, space string, content io.ReaderAt, size int64, o UploadOptions) (*File, error) {
+	u := &upload{transfer: f.c.NewTransfer(), content: content, size: size, progress: o.Progress}
+	header, err := creationHeader(size, o)
+	if err != nil {
+		return nil, err
+	}
+	path := "/api/v1/spaces/" + url.PathEscape(space) + "/uploads"
+	if o.Owner != "" {
+		path += "?owner=" + url.QueryEscape(o.Owner)
+	}
+	for err := u.create(ctx, path, header); err != nil; err = u.create(ctx, path, header) {
+		if err := u.transfer.Retry(ctx, err); err != nil {
+			return nil, fmt.Errorf("create an upload: %w", err)
+		}
+	}
+	for isKnown := o.Key == ""; u.offset < size; isKnown = false {
+		if err := u.send(ctx, isKnown); err != nil {
+			if err := u.transfer.Retry(ctx, err); err != nil {
+				return nil, fmt.Errorf("upload the file %s: %w", u.id, err)
+			}
+		}
+	}
+	return f.Get(ctx, u.id)
+}
+
+func creationHeader(size int64, o UploadOptions) (http.Header, error) {
+	metadata := make(map[string]string)
+	maps.Copy(metadata, o.Metadata)
+	for key, value := range map[string]string{"filename": o.Name, "sha256": o.SHA256} {
+		if value != "" {
+			metadata[key] = value
+		}
+	}
+	var entries []string
+	for key, value := range metadata {
+		if key == "" || strings.ContainsFunc(key, func(r rune) bool { return r <= ' ' || r == ',' || r > '~' }) {
+			return nil, fmt.Errorf("%w: the key %q of the metadata must be ASCII without spaces and commas", conn.ErrInvalid, key)
+		}
+		entries = append(entries, key+" "+base64.StdEncoding.EncodeToString([]byte(value)))
+	}
+	return tusHeader(
+		"Upload-Length", strconv.FormatInt(size, 10), "Upload-Metadata", strings.Join(entries, ","), "Idempotency-Key", cmp.Or(o.Key, rand.Text()),
+	), nil
+}
+
+// tusHeader returns the header of a request, with names and values in turn.
+func tusHeader(pairs ...string) http.Header {
+	header := http.Header{"Tus-Resumable": {"1.0.0"}}
+	for i := 0; i < len(pairs); i += 2 {
+		header.Set(pairs[i], pairs[i+1])
+	}
+	return header
+}
+
+// upload is the client's side of the protocol tus.
+type upload struct {
+	transfer *conn.Transfer
+	content  io.ReaderAt
+	size     int64
+	progress func(int64)
+
+	id, path string
+	offset   int64 // that a node has answered
+}
+
+func (u *upload) create(ctx context.Context, path string, header http.Header) error {
+	r, err := u.transfer.Send(ctx, http.MethodPost, path, header, nil, 0)
+	if err != nil {
+		return err
+	}
+	defer r.Body.Close()
+	location, err := url.Parse(r.Header.Get("Location"))
+	if err != nil {
+		return errors.New("the node has answered with an invalid Location")
+	}
+	u.id, u.path = r.Header.Get(pb.HeaderFileID), location.Path // the path works on every node
+	u.transfer.Progress()
+	return nil
+}
+
+// send sends the rest of the content. Unless the offset is known, it asks for it first.
+func (u *upload) send(ctx context.Context, isKnown bool) error {
+	if !isKnown {
+		if err := u.exchange(ctx, http.MethodHead, tusHeader(), nil, 0); err != nil || u.offset == u.size {
+			return err
+		}
+	}
+	body := &source{SectionReader: io.NewSectionReader(u.content, u.offset, u.size-u.offset), sent: u.offset, end: u.size, progress: u.progress}
+	header := tusHeader("Content-Type", "application/offset+octet-stream", "Upload-Offset", strconv.FormatInt(u.offset, 10))
+	err := u.exchange(ctx, http.MethodPatch, header, body, body.Size())
+	if failure := body.err.Load(); failure != nil {
+		return fmt.Errorf("read the content: %w", *failure)
+	}
+	return err
+}
+
+func (u *upload) exchange(ctx context.Context, method string, header http.Header, body io.Reader, size int64) error {
+	r, err := u.transfer.Send(ctx, method, u.path, header, body, size)
+	switch refusal, _ := errors.AsType[*conn.StatusError](err); {
+	case refusal != nil && refusal.Status == http.StatusConflict: // a part of an earlier attempt has arrived late
+		return fmt.Errorf("%w: %s", conn.ErrUnavailable, refusal.Detail)
+	case refusal != nil && refusal.Status == http.StatusGone:
+		return fmt.Errorf("%w: the file was refused; its description has the reason", conn.ErrInvalid)
+	case err != nil:
+		return err
+	}
+	defer r.Body.Close()
+	offset, err := strconv.ParseInt(r.Header.Get("Upload-Offset"), 10, 64)
+	if err != nil || offset < u.offset || offset > u.size {
+		return fmt.Errorf("the node has answered with the offset %q after %d", r.Header.Get("Upload-Offset"), u.offset)
+	}
+	if offset > u.offset {
+		u.transfer.Progress()
+	}
+	u.offset = offset
+	return nil
+}
+
+// source is the body of a request. It keeps the errors of the content apart from the network's, which are retried.
+type source struct {
+	*io.SectionReader
+	sent, end int64
+	progress  func(int64)
+	err       atomic.Pointer[error]
+}
+
+func (s *source) Read(p []byte) (int, error) {
+	n, err := s.SectionReader.Read(p)
+	s.sent += int64(n)
+	if s.progress != nil {
+		s.progress(s.sent)
+	}
+	if err != nil && s.sent < s.end {
+		s.err.Store(&err)
+	}
+	return n, err
+}
+
+// PutDerived stores size bytes of content as a derived file, such as a thumbnail. If the file has one of that name, that stays.
+// It needs the role admin.
+func (f *Files) PutDerived(ctx context.Context, id, name string, content io.ReaderAt, size int64) error {
+	transfer := f.c.NewTransfer()
+	for {
+		r, err := transfer.Send(ctx, http.MethodPut, filePath(id, Derived(name)), nil, io.NewSectionReader(content, 0, size), size)
+		if err == nil {
+			return r.Body.Close()
+		}
+		if err := transfer.Retry(ctx, err); err != nil {
+			return fmt.Errorf("store %s of the file %s: %w", name, id, err)
+		}
+	}
+}

@@ -1,0 +1,252 @@
+// Package blobs writes and reads the bytes of blobs, in the shards or in a bucket. Package fsm/blobs has their records.
+package blobs
+
+import (
+	"context"
+	"crypto/rand"
+	"encoding/binary"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"log/slog"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	machine "github.com/holdfastdb/holdfast/fsm/blobs"
+	state "github.com/holdfastdb/holdfast/fsm/blobs/blobstate"
+	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
+)
+
+// ErrDamaged means that stored bytes are missing or fail their checksum. A retry does not help.
+var ErrDamaged = errors.New("the stored bytes are missing or damaged; the node's log names the blob")
+
+// Store has the blobs of one data type. It is safe for concurrent use.
+type Store struct {
+	node   serve.Node
+	log    *slog.Logger
+	typeID uint8
+	bucket *bucket // nil if there is none
+	keep   time.Duration
+
+	turns    sync.Map // by shard: a channel that is full while a frame is on its way
+	failing  sync.Map // by cause: when a call to the bucket failed, unless a later one has succeeded
+	failures *prometheus.CounterVec
+	loggedAt atomic.Int64 // when a failure was last logged, in seconds since 1970
+}
+
+// Open returns the store of a data type whose state machine has the operations of package fsm/blobs. The caller must call Close.
+func Open(env serve.Env, owner *fsm.Type) (_ *Store, err error) {
+	flags := serve.OptionsOf(env, Defaults)
+	s := &Store{node: env.Node, log: env.Log, typeID: owner.ID, keep: flags.Keep}
+	s.failures = prometheus.NewCounterVec(prometheus.CounterOpts{
+		Name: "holdfast_" + owner.Name + "_blob_failures_total", Help: "Calls to the bucket that failed, and reads that found damaged bytes.",
+	}, []string{"cause"})
+	for _, cause := range []string{causePut, causeGet, causeDelete, causeDamaged} {
+		s.failures.WithLabelValues(cause)
+	}
+	if flags.Bucket != "" {
+		s.bucket, err = openBucket(flags.Bucket, owner.Name, env)
+	}
+	return s, err
+}
+
+// Close closes the connections to the bucket.
+func (s *Store) Close() {
+	if s.bucket != nil {
+		s.bucket.transport.CloseIdleConnections()
+	}
+}
+
+// Metrics returns the store's metrics.
+func (s *Store) Metrics() prometheus.Collector { return s.failures }
+
+// Findings implements serve.Service.Findings.
+func (s *Store) Findings() (findings []serve.Finding) {
+	const recent = 5 * time.Minute
+	s.failing.Range(func(_, at any) bool {
+		if time.Since(at.(time.Time)) < recent {
+			findings = []serve.Finding{{Kind: "bucket_failing", Advice: "calls to the bucket fail on " + serve.ThisNode + ": check --bucket and the AWS_ variables; the log has the answer"}}
+		}
+		return true
+	})
+	return findings
+}
+
+// HasBucket reports whether new blobs go to a bucket.
+func (s *Store) HasBucket() bool { return s.bucket != nil }
+
+// NewID returns a random id in a slot.
+func NewID(slot uint16) []byte {
+	id := make([]byte, machine.IDSize)
+	_, _ = rand.Read(id) // never fails
+	binary.BigEndian.PutUint16(id, slot)
+	return id
+}
+
+func checksum(block []byte) uint32 { return crc32.Checksum(block, crc32.MakeTable(crc32.Castagnoli)) }
+
+// Put stages a blob of 1 byte to blobs.MaxSize in a slot, and returns its id. class is a storage class of the bucket, or "".
+// The blob expires unless a command keeps it. After an error, a retry is safe.
+func (s *Store) Put(ctx context.Context, slot uint16, data []byte, class string) (id []byte, _ error) {
+	id = NewID(slot)
+	record := &state.Record{Size: uint32(len(data))}
+	blocks := slices.Collect(slices.Chunk(data, machine.BlockSize))
+	for _, block := range blocks {
+		record.Checksums = append(record.Checksums, checksum(block))
+	}
+	if s.bucket != nil {
+		return id, s.putObject(ctx, id, record, data, class)
+	}
+	for i, block := range blocks {
+		if err := s.writeBlock(ctx, &state.Write{Blob: id, Record: record, Index: uint32(i), Data: block}); err != nil {
+			return nil, err
+		}
+		record = nil
+	}
+	return id, nil
+}
+
+func (s *Store) putObject(ctx context.Context, id []byte, record *state.Record, data []byte, class string) error {
+	record.InBucket = true
+	staging, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
+	defer cancel()
+	// The record comes first, so that no object is ever unknown.
+	call := calls.New(s.typeID, machine.OpWrite, &state.Write{Blob: id, Record: record})
+	if _, err := calls.At[state.Nothing](staging, s.node, machine.SlotOf(id), call); err != nil {
+		return err
+	}
+	return s.failed(ctx, causePut, id, s.bucket.put(ctx, id, data, class))
+}
+
+// blockTimeout includes the wait for the blocks of other callers.
+const blockTimeout = 2 * serve.RequestTimeout
+
+// writeBlock repeats a write until it has a result.
+func (s *Store) writeBlock(ctx context.Context, q *state.Write) error {
+	ctx, cancel := context.WithTimeout(ctx, blockTimeout)
+	defer cancel()
+	slot, call := machine.SlotOf(q.Blob), calls.New(s.typeID, machine.OpWrite, q)
+	for {
+		shard, err := serve.ShardAt(s.node, slot)
+		if err != nil {
+			return err
+		}
+		err = s.propose(ctx, shard, call)
+		switch kind := serve.KindOf(err); {
+		case serve.CodeOf(err) == fsm.Moved:
+			_ = s.node.CatchUp(ctx, shard) // after an error, the next attempt is refused again
+		case kind != serve.OutcomeUnknown && kind != serve.Overloaded && kind != serve.Expired:
+			return err
+		}
+		if sleep.For(ctx, serve.RetryAfter) != nil {
+			return serve.Errorf(serve.Unavailable, "cannot store the bytes: %v", err)
+		}
+	}
+}
+
+// propose sends one frame at a time to a shard, so that other commands wait little. The frame has no client: a write is safe to
+// repeat, and the small frames of this node's client would have to keep their place behind it.
+func (s *Store) propose(ctx context.Context, shard uint32, call fsm.Call) error {
+	stored, _ := s.turns.LoadOrStore(shard, make(chan struct{}, 1))
+	turn := stored.(chan struct{})
+	select {
+	case turn <- struct{}{}:
+		defer func() { <-turn }()
+	case <-ctx.Done():
+		return fsm.ErrOverloaded
+	}
+	deadline := s.node.Now(shard) + fsm.Time(serve.RequestTimeout.Milliseconds())
+	out, err := s.node.Propose(ctx, shard, &fsm.Frame{Deadline: deadline, Calls: []fsm.Call{call}})
+	if err == nil {
+		_, err = serve.Only(out)
+	}
+	return err
+}
+
+// Read returns the bytes of a blob from an offset within it, to the end of at most the given number of blocks. All have passed
+// their checksum.
+func (s *Store) Read(ctx context.Context, id []byte, offset int64, blocks int) ([]byte, error) {
+	q := &state.Read{Blob: id, First: uint32(offset / machine.BlockSize), Count: uint32(blocks)}
+	start := int64(q.First) * machine.BlockSize
+	found, err := s.find(ctx, q)
+	if err != nil {
+		return nil, err
+	}
+	size, data := min(int64(blocks)*machine.BlockSize, int64(found.Record.Size)-start), found.Data
+	if found.Record.InBucket {
+		data, err = s.bucket.get(ctx, id, start, size)
+		if err := s.failed(ctx, causeGet, id, err); err != nil {
+			return nil, err
+		}
+	}
+	if int64(len(data)) != size || !matches(data, found.Record.Checksums[q.First:]) {
+		return nil, s.failed(ctx, causeDamaged, id, ErrDamaged)
+	}
+	return data[offset-start:], nil
+}
+
+func matches(data []byte, checksums []uint32) bool {
+	for block := range slices.Chunk(data, machine.BlockSize) {
+		if checksum(block) != checksums[0] {
+			return false
+		}
+		checksums = checksums[1:]
+	}
+	return true
+}
+
+// find prefers this node's replica. A blob never changes once it is kept, so even a stale replica has the right bytes then.
+func (s *Store) find(ctx context.Context, q *state.Read) (*state.Blocks, error) {
+	shard, err := serve.ShardAt(s.node, machine.SlotOf(q.Blob))
+	if err != nil {
+		return nil, err
+	}
+	call := calls.New(s.typeID, machine.OpRead, q)
+	if replica, here := s.node.Replica(shard); here {
+		if results, _, err := replica.ReadLocal([]fsm.Call{call}); err == nil {
+			found, err := calls.Decode[state.Blocks](results[0].Body, results[0].Err())
+			if err == nil && found.Record.Phase == state.Record_KEPT {
+				return found, nil
+			}
+		}
+	}
+	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
+	defer cancel()
+	return calls.In[state.Blocks](ctx, s.node, shard, call)
+}
+
+// The values of the label cause.
+const causePut, causeGet, causeDelete, causeDamaged = "put", "get", "delete", "damaged"
+
+// failed counts and logs the error of a call, if any, and returns what callers may see of it. The bucket's address and answers are
+// not for tenants.
+func (s *Store) failed(ctx context.Context, cause string, id []byte, err error) error {
+	switch {
+	case errors.Is(ctx.Err(), context.Canceled):
+		return err
+	case err == nil:
+		s.failing.Delete(cause)
+		return nil
+	case errors.Is(err, ErrDamaged):
+		cause = causeDamaged
+	default:
+		s.failing.Store(cause, time.Now())
+	}
+	s.failures.WithLabelValues(cause).Inc()
+	const logEvery = 10 // seconds
+	if now, last := time.Now().Unix(), s.loggedAt.Load(); now-last >= logEvery && s.loggedAt.CompareAndSwap(last, now) {
+		s.log.Error("cannot use the bytes of a blob", "cause", cause, "blob", hex.EncodeToString(id), "error", err)
+	}
+	if cause == causeDamaged || errors.Is(err, errNoBucket) {
+		return fmt.Errorf("read a blob: %w", err)
+	}
+	return serve.Errorf(serve.Unavailable, "the bucket has failed; the node's log has its answer")
+}

@@ -1,0 +1,273 @@
+package files
+
+import (
+	"cmp"
+	"context"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"io"
+	"mime"
+	"net/http"
+	"slices"
+	"strings"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	"github.com/holdfastdb/holdfast/fsm"
+	machine "github.com/holdfastdb/holdfast/fsm/types/files"
+	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/files/secret"
+	"github.com/holdfastdb/holdfast/rpc/types/files/store"
+)
+
+const (
+	cacheTime   = 365 * 24 * time.Hour
+	neverCached = "private, no-store"
+	// maxRanges limits the work for a request, because each range reads a whole block.
+	maxRanges = 8
+	// maxThumbnail is in bytes.
+	maxThumbnail = 1 << 20
+)
+
+// errWaiting means that a file will probably be served soon.
+var errWaiting = &store.Refusal{Status: http.StatusForbidden, Reason: "the file waits for its scan or for the check of its digest: try again in a moment"}
+
+// obstacle returns why the content of a file is not served, or nil.
+func obstacle(f *state.File, settings *pb.FileSpace) error {
+	forbidden := func(reason string) error { return &store.Refusal{Status: http.StatusForbidden, Reason: reason} }
+	scan := scanOf(f)
+	isUnscanned := scan == pb.Unscanned || (scan == "" && slices.Contains(settings.Steps, pb.Scan))
+	switch {
+	case machine.StateOf(f) == pb.Uploading:
+		return &store.Refusal{Status: http.StatusConflict, Reason: "the upload of the file is not complete"}
+	case machine.StateOf(f) == pb.Refused:
+		return forbidden("the file was refused: " + f.Reason)
+	case scan == pb.Waiting, !machine.IsVerified(f):
+		return errWaiting
+	case isUnscanned && !settings.ServeUnscanned:
+		return forbidden("the file was not scanned, and its space lacks serve_unscanned")
+	}
+	return nil
+}
+
+// mayInspect reports whether a caller gets a file in spite of an obstacle. Admins do, so that workers can scan it. Where no
+// credential is needed, every caller is an admin, and so must ask for that. All must for a file with a virus.
+func mayInspect(r *http.Request, f *state.File) bool {
+	p, asks := access.From(r.Context()), r.URL.Query().Get("unscanned") == "true"
+	if !machine.IsComplete(f) || !p.May(serve.Admin, Area, f.Space) {
+		return false
+	}
+	return asks || (p.HasCredential() && f.Scan != pb.Infected)
+}
+
+// content serves a file or one of its derived files. It ignores other query parameters, which pages and CDNs like to add.
+func (s *service) content(w http.ResponseWriter, r *http.Request) error {
+	ctx := r.Context()
+	f, err := s.findReadable(ctx, r.PathValue("file_id"))
+	if err != nil {
+		return err
+	}
+	settings, caching := s.spaces.Of(f.Space), neverCached
+	if settings.Public {
+		w.Header().Set("Access-Control-Allow-Origin", "*")
+	}
+	switch err := obstacle(f, settings); {
+	case err != nil && !mayInspect(r, f):
+		return refuse(w, err)
+	case err == nil && settings.Public:
+		caching = cachedUntil(machine.EndOf(f))
+	}
+	if name := r.PathValue("name"); name != "" {
+		if f, err = s.findDerived(ctx, f, name); err != nil {
+			return err
+		}
+	}
+	if access.From(ctx) == nil {
+		serve.Trust(ctx, secret.Visitor(f.Space, r.RemoteAddr))
+	}
+	content, err := s.store.Open(ctx, f)
+	if err != nil {
+		return err
+	}
+	return send(w, r, f, content, caching)
+}
+
+// cachedUntil returns Cache-Control for a public file that ends at a time, or never if that is 0.
+func cachedUntil(end int64) string {
+	left := cacheTime
+	if end != 0 {
+		left = min(left, max(time.Until(time.UnixMilli(end)), 0))
+	}
+	return fmt.Sprintf("public, max-age=%d, immutable", left/time.Second)
+}
+
+// findReadable returns a file if its space is public or the caller may read it.
+func (s *service) findReadable(ctx context.Context, id string) (*state.File, error) {
+	p := access.From(ctx)
+	ref, err := refTo(id, p, serve.Read)
+	var f *state.File
+	if err == nil {
+		f, err = store.Do[state.File](ctx, s.node, machine.OpFile, &state.Ref{File: ref.File})
+	}
+	if err == nil && !s.spaces.Of(f.Space).Public {
+		err = machine.Allow(f, ref)
+	}
+	if kind := serve.KindOf(err); err != nil && p == nil && (kind == serve.NotFound || kind == serve.Invalid) {
+		return nil, serve.ErrNoCredential
+	}
+	return f, err
+}
+
+func (s *service) findDerived(ctx context.Context, f *state.File, name string) (*state.File, error) {
+	derived := machine.DerivedOf(f, name)
+	if derived == nil {
+		return nil, serve.Errorf(serve.NotFound, "the file has no derived file %.64q", name)
+	}
+	return s.store.Find(ctx, derived.Id)
+}
+
+func refuse(w http.ResponseWriter, obstacle error) error {
+	if obstacle == errWaiting { //nolint:errorlint // it is never wrapped
+		w.Header().Set("Retry-After", "2")
+	}
+	return obstacle
+}
+
+var errShareEnded = &store.Refusal{Status: http.StatusGone, Reason: "the share has expired, is used up or was revoked"}
+
+// shared serves the URL of a share.
+func (s *service) shared(w http.ResponseWriter, r *http.Request) error {
+	id, shareID, ok := s.signer.ShareOf(r.PathValue("share"))
+	if !ok {
+		return serve.Errorf(serve.PermissionDenied, "the URL of the share is incomplete, or was changed")
+	}
+	ctx, ref := r.Context(), &state.ShareRef{Ref: &state.Ref{File: id}, Share: shareID}
+	f, err := store.Do[state.File](ctx, s.node, machine.OpShared, ref)
+	if err != nil {
+		return shareError(err)
+	}
+	if err := obstacle(f, s.spaces.Of(f.Space)); err != nil {
+		return refuse(w, err)
+	}
+	serve.Trust(ctx, secret.Visitor(f.Space, r.RemoteAddr))
+	content, err := s.store.Open(ctx, f)
+	if err != nil {
+		return err
+	}
+	if machine.ShareOf(f, shareID).MaxDownloads > 0 && r.Method != http.MethodHead {
+		// A download that cannot even begin must not count.
+		if _, err := content.Read(nil); err != nil && !errors.Is(err, io.EOF) {
+			return err
+		}
+		if _, err := store.Do[state.Empty](ctx, s.node, machine.OpUseShare, ref); err != nil {
+			return shareError(err)
+		}
+	}
+	return send(w, r, f, content, neverCached)
+}
+
+func shareError(err error) error {
+	if serve.CodeOf(err) == fsm.NotFound {
+		return errShareEnded
+	}
+	return err
+}
+
+// isHarmless reports whether a browser may show a type. All others are downloads, so that none can run as a page.
+func isHarmless(contentType string) bool {
+	raster := []string{"image/jpeg", "image/png", "image/apng", "image/gif", "image/webp", "image/avif", "image/bmp", "image/tiff", "image/heic"}
+	return slices.Contains(raster, contentType) || strings.HasPrefix(contentType, "audio/") || strings.HasPrefix(contentType, "video/")
+}
+
+func disposition(f *state.File) string {
+	kind := "attachment"
+	if isHarmless(f.ContentType) {
+		kind = "inline"
+	}
+	name := f.Name[strings.LastIndexAny(f.Name, `/\`)+1:] // a name is never a path
+	if strings.Trim(name, ".") == "" {
+		return kind
+	}
+	return cmp.Or(mime.FormatMediaType(kind, map[string]string{"filename": name}), kind)
+}
+
+func send(w http.ResponseWriter, r *http.Request, f *state.File, content *store.Reader, caching string) error {
+	if strings.Count(r.Header.Get("Range"), ",") >= maxRanges || r.Header.Get("Range") == "bytes=-0" { // for that, net/http names a range that cannot exist
+		r.Header.Del("Range")
+	}
+	answer := &heldAnswer{to: w, header: http.Header{
+		"Content-Type": {f.ContentType}, "Content-Disposition": {disposition(f)}, "Cache-Control": {caching},
+		"Etag": {`"` + hex.EncodeToString(f.Id) + `"`}, "Referrer-Policy": {"no-referrer"},
+		"X-Content-Type-Options": {"nosniff"}, "Content-Security-Policy": {"sandbox"},
+	}}
+	http.ServeContent(answer, r, "", time.UnixMilli(f.FinishedAt), content)
+	if err := content.Err(); err != nil && !answer.begun {
+		return err
+	}
+	// After a later error, the body is shorter than Content-Length, which every client reports.
+	answer.begin()
+	return nil
+}
+
+// heldAnswer holds the headers back until the first bytes were read, so that an error can still get its status.
+type heldAnswer struct {
+	to     http.ResponseWriter
+	header http.Header
+	status int
+	begun  bool
+}
+
+// Header implements http.ResponseWriter.
+func (a *heldAnswer) Header() http.Header { return a.header }
+
+// WriteHeader implements http.ResponseWriter.
+func (a *heldAnswer) WriteHeader(status int) { a.status = status }
+
+// Write implements http.ResponseWriter.
+func (a *heldAnswer) Write(p []byte) (int, error) {
+	a.begin()
+	return a.to.Write(p)
+}
+
+func (a *heldAnswer) begin() {
+	if a.begun {
+		return
+	}
+	a.begun = true
+	for name, values := range a.header {
+		// A cache must not keep the answer to a failed condition.
+		if name != "Cache-Control" || a.status < http.StatusBadRequest {
+			a.to.Header()[name] = values
+		}
+	}
+	a.to.WriteHeader(a.status)
+}
+
+func (s *service) thumbnail(ctx context.Context, q *pb.FileRequest) (*pb.FileThumbnail, error) {
+	ref, err := refTo(q.FileId, access.From(ctx), serve.Read)
+	if err != nil {
+		return nil, err
+	}
+	f, err := store.Do[state.File](ctx, s.node, machine.OpFile, ref)
+	if err != nil {
+		return nil, err
+	}
+	if err := obstacle(f, s.spaces.Of(f.Space)); err != nil {
+		return nil, serve.Errorf(serve.Conflict, "%v", err)
+	}
+	if d := machine.DerivedOf(f, pb.Thumbnail); d.GetContentType() != "image/jpeg" || d.Size > maxThumbnail {
+		return &pb.FileThumbnail{}, nil
+	}
+	if f, err = s.findDerived(ctx, f, pb.Thumbnail); err != nil {
+		return nil, err
+	}
+	content, err := s.store.Open(ctx, f)
+	if err != nil {
+		return nil, err
+	}
+	jpeg, err := io.ReadAll(content)
+	return &pb.FileThumbnail{Jpeg: jpeg}, err
+}

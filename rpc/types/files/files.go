@@ -1,0 +1,173 @@
+// Package files is the service for file uploads. It decides who may do what with a file. Package store moves the bytes,
+// package tus speaks the protocol of resumable uploads, and package leader starts the steps.
+package files
+
+import (
+	"errors"
+	"net/http"
+	"slices"
+
+	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	machine "github.com/holdfastdb/holdfast/fsm/types/files"
+	"github.com/holdfastdb/holdfast/rpc/blobs"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/files/leader"
+	"github.com/holdfastdb/holdfast/rpc/types/files/secret"
+	"github.com/holdfastdb/holdfast/rpc/types/files/space"
+	"github.com/holdfastdb/holdfast/rpc/types/files/store"
+	"github.com/holdfastdb/holdfast/rpc/types/files/tus"
+)
+
+// Area is the area of the grants for files. They name spaces.
+const Area = secret.Area
+
+// The patterns of the routes that are not generated from the service.
+const (
+	putRoute        = "POST /api/v1/spaces/{space}/files"
+	createRoute     = "POST /api/v1/spaces/{space}/uploads"
+	describeRoute   = "OPTIONS /api/v1/spaces/{space}/uploads"
+	contentRoute    = "GET /api/v1/files/{file_id}/content"
+	derivedRoute    = "GET /api/v1/files/{file_id}/derived/{name}"
+	putDerivedRoute = "PUT /api/v1/files/{file_id}/derived/{name}"
+	shareRoute      = "GET " + secret.SharePath + "{share}"
+	uploadPath      = secret.UploadPath + "{upload}"
+)
+
+// uploadRoutes are the routes of an upload's URL. POST is for clients that name their method in a header.
+var uploadRoutes = []string{"HEAD " + uploadPath, "PATCH " + uploadPath, "DELETE " + uploadPath, "POST " + uploadPath}
+
+// Type declares the data type.
+var Type = serve.Type{
+	Area:      Area,
+	Title:     "files",
+	State:     machine.Type(),
+	Services:  []protoreflect.FullName{"holdfast.files.v1.Files"},
+	REST:      []serve.Gateway{serve.REST(pb.RegisterFilesHandlerClient, pb.NewFilesClient)},
+	Routes:    routes(),
+	Transfers: slices.Concat(uploadRoutes, []string{putRoute, createRoute, contentRoute, derivedRoute, putDerivedRoute, shareRoute}),
+	Settings:  []serve.AnySettingKind{space.Settings, secret.Settings},
+	Open:      open,
+}
+
+func routes() []serve.Route {
+	all := []serve.Route{
+		{Pattern: putRoute, Ticket: true},
+		{Pattern: createRoute, Ticket: true},
+		{Pattern: describeRoute, Ticket: true},
+		{Pattern: "GET /api/v1/spaces/{space}/files", Ticket: true},
+		{Pattern: "GET /api/v1/files/{file_id}", Ticket: true},
+		{Pattern: "PATCH /api/v1/files/{file_id}", Ticket: true},
+		{Pattern: "DELETE /api/v1/files/{file_id}", Ticket: true},
+		{Pattern: "POST /api/v1/files/{file_id}/shares", Ticket: true},
+		{Pattern: "DELETE /api/v1/files/{file_id}/shares/{share_id}", Ticket: true},
+		{Pattern: contentRoute, Ticket: true, Optional: true},
+		{Pattern: derivedRoute, Ticket: true, Optional: true},
+	}
+	for _, pattern := range slices.Concat(uploadRoutes, []string{shareRoute}) {
+		all = append(all, serve.Route{Pattern: pattern, AnyOrigin: true})
+	}
+	return all
+}
+
+type service struct {
+	node   serve.Node
+	signer *secret.Signer
+	spaces *space.Set
+	store  *store.Store
+	tus    *tus.Server
+}
+
+func open(env serve.Env) (_ *serve.Service, err error) {
+	var closers []func()
+	closeAll := func() {
+		for _, closer := range slices.Backward(closers) {
+			closer()
+		}
+	}
+	defer func() {
+		if err != nil {
+			closeAll()
+		}
+	}()
+	bytes, err := blobs.Open(env, new(machine.Type()))
+	if err != nil {
+		return nil, err
+	}
+	closers = append(closers, bytes.Close)
+	s := &service{node: env.Node}
+	if s.signer, err = secret.Open(env); err != nil {
+		return nil, err
+	}
+	closers = append(closers, s.signer.Close)
+	if s.spaces, err = space.Open(env, s.signer, bytes.HasBucket()); err != nil {
+		return nil, err
+	}
+	s.store = store.New(env, bytes, s.spaces)
+	closers = append(closers, s.spaces.Close, s.store.Close)
+	if s.tus, err = tus.New(env.Table, s.store, s.spaces, s.signer); err != nil {
+		return nil, err
+	}
+	duties := leader.Start(env, bytes, s.spaces, s.signer)
+	closers = append(closers, duties.Close)
+	return &serve.Service{
+		Ops: s.ops(), Redeem: s.spaces.Redeem, Metrics: append(s.store.Metrics(), bytes.Metrics(), duties.Metrics()),
+		Caps: []serve.Cap{s.spaces.Cap()}, Effects: s.spaces.Effects, Findings: bytes.Findings, Close: closeAll,
+	}, nil
+}
+
+func (s *service) ops() []serve.Op {
+	const getSpace = pb.Files_GetSpace_FullMethodName
+	named, inPath := (*pb.FileSpaceRequest).GetSpace, func(r *http.Request) string { return r.PathValue("space") }
+	ops := []serve.Op{
+		serve.On(serve.Handled("PutSpace", 0, serve.Admin, serve.ConfigChange, s.spaces.Put), (*pb.FileSpace).GetSpace).ComparedBy(getSpace),
+		serve.On(serve.Handled("GetSpace", 0, serve.Read, serve.Traffic, s.spaces.Get), named),
+		serve.On(serve.Handled("DeleteSpace", 0, serve.Admin, serve.ConfigChange, s.deleteSpace), named).ComparedBy(getSpace),
+		serve.Handled("ListSpaces", 0, serve.Read, serve.Traffic, s.spaces.List).Filtered(),
+		serve.On(serve.Handled("GetUsage", 0, serve.Read, serve.Traffic, s.usage), named),
+		serve.On(serve.Handled("CreateTicket", 0, serve.Write, serve.Traffic, s.createTicket), (*pb.FileTicketRequest).GetSpace),
+		serve.On(serve.Handled("ListFiles", 0, serve.Read, serve.DataRead, s.list), (*pb.ListFilesRequest).GetSpace),
+
+		// The shard checks the space of a file, so that other tenants cannot tell whether it exists.
+		serve.Planned("GetFile", 0, serve.Read, serve.Traffic, s.planGet).Filtered(),
+		serve.Handled("GetThumbnail", 0, serve.Read, serve.Traffic, s.thumbnail).Filtered(),
+		serve.Planned("UpdateFile", 0, serve.Write, serve.DataChange, s.planUpdate).Filtered(),
+		serve.Planned("DeleteFile", 0, serve.Write, serve.DataChange, planDelete).Filtered(),
+		serve.Planned("CreateShare", 0, serve.Write, serve.DataChange, s.planShare).Filtered(),
+		serve.Planned("DeleteShare", 0, serve.Write, serve.DataChange, planDeleteShare).Filtered(),
+		serve.Planned("ReportStep", 0, serve.Admin, serve.Traffic, s.planReport).Filtered(),
+
+		serve.On(serve.HTTP(putRoute, serve.Write, serve.Traffic, withStatus(s.put)), inPath),
+		serve.On(serve.HTTP(createRoute, serve.Write, serve.Traffic, s.tus.Create), inPath),
+		serve.HTTP(putDerivedRoute, serve.Admin, serve.Traffic, withStatus(s.putDerived)).Filtered(),
+		serve.On(serve.HTTP(describeRoute, serve.Read, serve.Traffic, s.tus.Describe), inPath),
+		serve.HTTP(contentRoute, serve.Read, serve.Traffic, withStatus(s.content)).Public(),
+		serve.HTTP(derivedRoute, serve.Read, serve.Traffic, withStatus(s.content)).Public(),
+		serve.HTTP(shareRoute, serve.Read, serve.Traffic, withStatus(s.shared)).Public(),
+	}
+	for _, pattern := range uploadRoutes {
+		ops = append(ops, serve.HTTP(pattern, serve.Write, serve.Traffic, s.tus.Continue).Public())
+	}
+	return ops
+}
+
+// withStatus gives the problem document of a store.Refusal its status.
+func withStatus(h serve.Handler) serve.Handler {
+	return func(w http.ResponseWriter, r *http.Request) error {
+		err := h(w, r)
+		refusal, ok := errors.AsType[*store.Refusal](err)
+		if !ok {
+			return err
+		}
+		kind := serve.Invalid
+		switch refusal.Status {
+		case http.StatusConflict, http.StatusForbidden:
+			kind = serve.Conflict
+		case http.StatusGone:
+			kind = serve.NotFound
+		}
+		return &runtime.HTTPStatusError{HTTPStatus: refusal.Status, Err: serve.StatusOf(serve.Errorf(kind, "%s", refusal.Reason))}
+	}
+}

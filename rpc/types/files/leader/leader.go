@@ -1,0 +1,168 @@
+// Package leader does the work of a shard's leader for files: it gives each due step a task, ends the steps whose tasks have
+// died, and calls webhooks. Every action is safe to repeat, so a deposed leader can do no harm.
+package leader
+
+import (
+	"context"
+	"log/slog"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	queuespb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/fsm"
+	machine "github.com/holdfastdb/holdfast/fsm/types/files"
+	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
+	"github.com/holdfastdb/holdfast/rpc/blobs"
+	"github.com/holdfastdb/holdfast/rpc/duty"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
+	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
+	"github.com/holdfastdb/holdfast/rpc/types/files/secret"
+	"github.com/holdfastdb/holdfast/rpc/types/files/space"
+	"github.com/holdfastdb/holdfast/rpc/types/files/store"
+)
+
+// leadershipCheck is how often the node looks which shards it leads.
+const leadershipCheck = 250 * time.Millisecond
+
+// Leader works for the shards that its node leads. It has no goroutine until files are used.
+type Leader struct {
+	node     serve.Node
+	log      *slog.Logger
+	tasks    queuespb.TasksClient
+	spaces   *space.Set
+	signer   *secret.Signer
+	webhooks *webhook.Client
+	notices  *prometheus.CounterVec
+
+	stopWatch, stop func()
+	work            sync.WaitGroup
+}
+
+// Start returns a Leader. The caller must call Close.
+func Start(env serve.Env, bytes *blobs.Store, spaces *space.Set, signer *secret.Signer) *Leader {
+	l := &Leader{node: env.Node, log: env.Log, tasks: queuespb.NewTasksClient(env.API), spaces: spaces, signer: signer, webhooks: webhook.NewClient(env.Dial)}
+	l.notices = prometheus.NewCounterVec(prometheus.CounterOpts{
+		Name: "holdfast_files_webhooks_total", Help: "Calls to the webhooks of spaces: sent, failed, or failed for the last time (dropped).",
+	}, []string{"outcome"})
+	ctx, stop := context.WithCancel(context.Background())
+	l.stop = stop
+	l.stopWatch = duty.WhenUsed(env.Node, secret.Settings.Name, func() {
+		l.work.Go(func() {
+			duty.WhileLeading(ctx, l.node, duty.Options{Interval: leadershipCheck}, l.lead, bytes.EmptyTrash)
+		})
+	})
+	return l
+}
+
+// Metrics returns the leader's metrics.
+func (l *Leader) Metrics() prometheus.Collector { return l.notices }
+
+// Close ends all work.
+func (l *Leader) Close() {
+	l.stopWatch()
+	l.stop()
+	l.work.Wait()
+	l.webhooks.Close()
+}
+
+// term is the work for one shard while this node leads it.
+type term struct {
+	*Leader
+	replica serve.Replica
+	// Both queues have the ids of files. Those that wait for a webhook have their own, so that they delay no steps.
+	files, hooked *duty.Queue
+	// knowsSpaces is true once this node has all changes of the catalog from before the term.
+	knowsSpaces atomic.Bool
+}
+
+// findAll is the key in term.files that is no id.
+const findAll = ""
+
+func (l *Leader) lead(ctx context.Context, _ uint32, r serve.Replica) {
+	t := &term{Leader: l, replica: r}
+	t.files = duty.NewQueue(ctx, func(ctx context.Context, id string) (time.Duration, error) {
+		if id == findAll {
+			return duty.Done, t.scan(ctx)
+		}
+		return duty.Done, t.visit(ctx, id, false)
+	})
+	t.hooked = duty.NewQueue(ctx, func(ctx context.Context, id string) (time.Duration, error) { return duty.Done, t.visit(ctx, id, true) })
+	stop := r.Watch(func(_ uint64, _ fsm.Time, events []fsm.Event) {
+		if len(events) == 0 { // some were missed
+			t.files.Add(findAll)
+		}
+		for _, e := range events {
+			if id, isForFile := strings.CutPrefix(string(e.Body), machine.EventPrefix); isForFile && e.Type == pb.TypeID {
+				t.files.Add(id)
+			}
+		}
+	})
+	defer stop()
+	t.files.Add(findAll)
+	t.files.Wait()
+	t.hooked.Wait()
+}
+
+func (t *term) scan(ctx context.Context) error {
+	for after := new(state.Ids); ; {
+		page, err := calls.Ask[state.Ids](ctx, t.replica, store.Call(machine.OpTodo, after))
+		if err != nil {
+			return err
+		}
+		for _, id := range page.Ids {
+			t.files.Add(string(id))
+		}
+		if len(page.Ids) < machine.TodoPage {
+			return nil
+		}
+		after.Ids = page.Ids[len(page.Ids)-1:]
+	}
+}
+
+// visit does what a file needs now. If that includes a webhook and mayCall is false, it passes the file to the other queue.
+func (t *term) visit(ctx context.Context, id string, mayCall bool) error {
+	row, err := calls.Ask[state.Appended](ctx, t.replica, store.Call(machine.OpRow, &state.Ref{File: []byte(id)}))
+	if serve.CodeOf(err) == fsm.Moved {
+		return nil // the leader of the other half finds it
+	}
+	f := row.GetFile()
+	if err != nil || !f.GetTodo() {
+		return err
+	}
+	done := &state.Checked{File: f.Id, Revision: f.Revision}
+	if done.Started, err = t.tend(ctx, f); err != nil {
+		t.log.Debug("cannot start or check the steps of a file; will retry", "error", err)
+		return err
+	}
+	if f.Notice != "" {
+		settings, err := t.spaceOf(ctx, f)
+		switch {
+		case err != nil:
+			return err
+		case settings.WebhookUrl != "" && !mayCall:
+			t.hooked.Add(id)
+			return nil
+		case settings.WebhookUrl == "" || t.announce(ctx, settings, f):
+			done.Noticed = f.Notice
+		}
+	}
+	_, err = store.Do[state.Empty](ctx, t.node, machine.OpChecked, done)
+	return err
+}
+
+// spaceOf keeps a node that has just started from dropping a notice for lack of a webhook that it does not know yet.
+func (t *term) spaceOf(ctx context.Context, f *state.File) (*pb.FileSpace, error) {
+	if !t.knowsSpaces.Load() {
+		if err := duty.AwaitCatalog(ctx, t.node); err != nil {
+			return nil, err
+		}
+		t.knowsSpaces.Store(true)
+	}
+	return t.spaces.Of(f.Space), nil
+}

@@ -1,0 +1,86 @@
+package leader
+
+import (
+	"context"
+	"encoding/hex"
+	"encoding/json"
+	"strings"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	queuespb "github.com/holdfastdb/holdfast/api/pb/queues"
+	machine "github.com/holdfastdb/holdfast/fsm/types/files"
+	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/files/store"
+)
+
+const (
+	maxAttempts = 5
+	// uniqueSeconds keeps a slow leader from adding a second task after the first was completed.
+	uniqueSeconds = 600
+	maxReason     = 300 // bytes
+)
+
+// tend gives each due step of a file a task, and ends the steps whose tasks have ended. It returns the steps with a new task.
+func (t *term) tend(ctx context.Context, f *state.File) (started []*state.Step, _ error) {
+	for _, step := range machine.DueSteps(f) {
+		if step.Task != "" {
+			err := t.endIfOver(ctx, f, step)
+			if err == nil {
+				continue
+			}
+			if serve.KindOf(err) != serve.NotFound { // a task that was deleted, or is missing after a restore, is replaced
+				return nil, err
+			}
+		}
+		task, err := t.enqueue(ctx, f, step.Name)
+		if err != nil {
+			return nil, err
+		}
+		started = append(started, &state.Step{Name: step.Name, Task: task})
+	}
+	return started, nil
+}
+
+func (t *term) enqueue(ctx context.Context, f *state.File, step string) (task string, _ error) {
+	id := hex.EncodeToString(f.Id)
+	payload, err := json.Marshal(pb.Task{FileID: id, Space: f.Space})
+	if err != nil {
+		return "", err
+	}
+	r, err := t.tasks.Enqueue(ctx, &queuespb.NewTask{
+		Queue: pb.Queue, Type: step, Payload: payload, MaxAttempts: new(uint32(maxAttempts)), UniqueKey: id + "/" + step, UniqueWindow: uniqueSeconds,
+	})
+	if holder := serve.HolderOf(err); holder != "" {
+		return holder, nil
+	}
+	return r.GetTaskId(), err
+}
+
+// endIfOver fails a step whose task has ended. A report of its worker has come earlier, and stays.
+func (t *term) endIfOver(ctx context.Context, f *state.File, step *state.Step) error {
+	task, err := t.tasks.GetTask(ctx, &queuespb.TaskRequest{TaskId: step.Task})
+	if err != nil {
+		return err
+	}
+	// After a restore of files alone, the id may belong to another task.
+	if task.Queue != pb.Queue || task.UniqueKey != hex.EncodeToString(f.Id)+"/"+step.Name {
+		return serve.Errorf(serve.NotFound, "the step has no task")
+	}
+	if task.FinishedAt == nil {
+		return nil
+	}
+	reason := "its task is " + task.State + " without a result"
+	if task.Error != "" {
+		reason += ": " + strings.ToValidUTF8(task.Error[:min(len(task.Error), maxReason)], "")
+	}
+	q := &state.Report{Ref: &state.Ref{File: f.Id}, Step: &state.Step{Name: step.Name, State: pb.Failed, Reason: reason, Abandoned: true}}
+	if step.Name == pb.Scan {
+		q.Scan = pb.Unscanned
+	}
+	_, err = store.Do[state.File](ctx, t.node, machine.OpReport, q)
+	if serve.KindOf(err) == serve.NotFound { // the file is gone
+		return nil
+	}
+	return err
+}

@@ -1,0 +1,78 @@
+package leader
+
+import (
+	"context"
+	"encoding/hex"
+	"encoding/json"
+	"net/http"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
+)
+
+const (
+	// callTimeout leaves a visit the time to store the outcome.
+	callTimeout = 5 * time.Second
+	// patience is how long a notice is repeated.
+	patience = 3 * 24 * time.Hour
+)
+
+// event is the body that a webhook gets.
+type event struct {
+	Type      string    `json:"type"`
+	Timestamp time.Time `json:"timestamp"`
+	Data      eventData `json:"data"`
+}
+
+type eventData struct {
+	FileID string `json:"file_id"`
+	Space  string `json:"space"`
+	// URLs has the URL of the content, and then of each derived file.
+	URLs []string `json:"urls"`
+}
+
+// announce calls the webhook with the notice of a file, and reports whether the notice needs no further attempt.
+func (t *term) announce(ctx context.Context, settings *pb.FileSpace, f *state.File) (isOver bool) {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	if serve.AwaitDeliveries(ctx, t.node, pb.TypeID) != nil {
+		return false
+	}
+	err := t.call(ctx, settings, f)
+	switch age := time.Duration(int64(t.replica.Now())-f.NoticeSince) * time.Millisecond; {
+	case err == nil:
+		t.notices.WithLabelValues("sent").Inc()
+	case age < patience:
+		t.notices.WithLabelValues("failed").Inc()
+		t.log.Debug("the webhook of a space has failed; will retry", "space", f.Space, "error", err)
+		return false
+	default:
+		t.notices.WithLabelValues("dropped").Inc()
+		t.log.Warn("the webhook of a space has failed for days; an event is dropped", "space", f.Space, "error", err)
+	}
+	return true
+}
+
+func (t *term) call(ctx context.Context, settings *pb.FileSpace, f *state.File) error {
+	data := eventData{FileID: hex.EncodeToString(f.Id), Space: f.Space, URLs: []string{t.signer.ContentURL(settings, f.Id, "")}}
+	for _, d := range f.Derived {
+		data.URLs = append(data.URLs, t.signer.ContentURL(settings, f.Id, d.Name))
+	}
+	body, err := json.Marshal(event{f.Notice, time.UnixMilli(f.NoticeSince).UTC(), data})
+	if err != nil {
+		return err
+	}
+	key, err := t.spaces.WebhookKey(f.Space)
+	if err != nil {
+		return err
+	}
+	id := data.FileID + "-" + f.Notice[len("file."):]
+	header := http.Header{"Content-Type": {"application/json"}, "Webhook-Id": {id}}
+	if key != nil {
+		header = webhook.Signed(key, id, body)
+	}
+	return t.webhooks.Post(ctx, settings.WebhookUrl, header, body)
+}

@@ -1,0 +1,150 @@
+package files
+
+import (
+	"cmp"
+	"net/http"
+	"strings"
+
+	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
+
+	machine "github.com/holdfastdb/holdfast/fsm/types/files"
+	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/files/secret"
+	"github.com/holdfastdb/holdfast/rpc/types/files/space"
+	"github.com/holdfastdb/holdfast/rpc/types/files/store"
+)
+
+// put stores the body of a request as a file.
+func (s *service) put(w http.ResponseWriter, r *http.Request) error {
+	settings, err := s.spaces.Find(r.PathValue("space"))
+	key := r.Header.Get(serve.HeaderIdempotency)
+	if err := cmp.Or(err, serve.CheckQuery(r, "name", "owner", "sha256"), serve.CheckKey(key), checkPlainBody(r)); err != nil {
+		return err
+	}
+	holder, query := secret.HolderOf(access.From(r.Context())), r.URL.Query()
+	f, err := store.NewFile(settings, holder, store.Description{Name: query.Get("name"), Owner: query.Get("owner"), SHA256: query.Get("sha256")})
+	if err != nil {
+		return err
+	}
+	if f.Key = s.signer.KeyOf(r.Context(), f, key); f.Key == nil {
+		f, err = s.receive(r, f)
+	} else {
+		f, err = s.receiveOnce(r, f)
+	}
+	if err != nil {
+		return err
+	}
+	return writeJSON(w, s.show(f, holder.User))
+}
+
+// checkPlainBody refuses a body that is not simply the bytes of the file, and checksums that would be ignored.
+func checkPlainBody(r *http.Request) error {
+	if strings.HasPrefix(strings.ToLower(r.Header.Get("Content-Type")), "multipart/form-data") {
+		return serve.Invalidf("the body is a multipart form: send the bytes themselves, as with curl --data-binary @FILE")
+	}
+	return store.CheckHeaders(r.Header)
+}
+
+// withLength gives a new file the length of a request.
+func withLength(f *state.File, r *http.Request) *state.File {
+	f.Size, f.Deferred = max(r.ContentLength, 0), r.ContentLength < 0
+	return f
+}
+
+// fill appends the rest of a body, and finishes the file.
+func fill(r *http.Request, u *store.Upload) error {
+	if _, err := u.Write(r.Context(), r.Body); err != nil {
+		return err
+	}
+	if u.File.Deferred {
+		return u.DeclareLength(r.Context(), u.File.Offset)
+	}
+	if u.File.Phase == state.Phase_UPLOADING {
+		return serve.Invalidf("the body has %d of %d bytes", u.File.Offset, u.File.Size)
+	}
+	return nil
+}
+
+// receive stores a body that cannot be resumed.
+func (s *service) receive(r *http.Request, f *state.File) (*state.File, error) {
+	f.SingleRequest = true
+	u, err := s.store.Create(r.Context(), withLength(f, r))
+	mayExist := err == nil || serve.KindOf(err) == serve.OutcomeUnknown
+	if err == nil {
+		err = fill(r, u)
+	}
+	if err == nil {
+		return u.File, nil
+	}
+	if mayExist {
+		_ = s.store.Resume(f).Delete(r.Context()) // otherwise it uses the quota until it expires
+	}
+	return nil, err
+}
+
+// receiveOnce is like receive, for a request that may be repeated. It goes on where an earlier attempt has ended.
+func (s *service) receiveOnce(r *http.Request, f *state.File) (*state.File, error) {
+	u, err := s.store.Create(r.Context(), withLength(f, r))
+	if err != nil {
+		return nil, err
+	}
+	same, err := u.Skip(r.Body)
+	if err != nil {
+		return nil, serve.Errorf(serve.Unavailable, "the body has ended early: %v", err)
+	}
+	if !same {
+		return nil, store.ErrKeyUsed
+	}
+	err = fill(r, u)
+	return u.File, err
+}
+
+// putDerived stores a derived file, unless the file has one of that name.
+func (s *service) putDerived(w http.ResponseWriter, r *http.Request) error {
+	name := r.PathValue("name")
+	ref, err := refTo(r.PathValue("file_id"), access.From(r.Context()), serve.Admin)
+	if err := cmp.Or(err, space.CheckLabel("name", name), serve.CheckQuery(r), checkPlainBody(r)); err != nil {
+		return err
+	}
+	parent, err := store.Do[state.File](r.Context(), s.node, machine.OpFile, ref)
+	if err != nil {
+		return err
+	}
+	if !machine.IsComplete(parent) {
+		return serve.Errorf(serve.Conflict, "the file is not complete, or was refused")
+	}
+	if machine.DerivedOf(parent, name) == nil {
+		_, err := s.receive(r, &state.File{
+			Kind: state.Kind_DERIVED, Parent: parent.Id, Space: parent.Space, Name: name,
+			MaxSize: max(s.spaces.Of(parent.Space).MaxBytes, leastDerived),
+		})
+		if err != nil {
+			return err
+		}
+		// Another worker may have been faster.
+		if parent, err = store.Do[state.File](r.Context(), s.node, machine.OpFile, ref); err != nil {
+			return err
+		}
+	}
+	derived := machine.DerivedOf(parent, name)
+	if derived == nil {
+		return serve.Errorf(serve.Conflict, "the file was refused meanwhile")
+	}
+	return writeJSON(w, s.showDerived(parent, derived))
+}
+
+// leastDerived is the size in bytes that a derived file may always have. A conversion can be larger than its source.
+const leastDerived = 1 << 30
+
+func writeJSON(w http.ResponseWriter, m proto.Message) error {
+	text, err := protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true}.Marshal(m)
+	if err != nil {
+		return err
+	}
+	w.Header().Set("Content-Type", "application/json")
+	_, _ = w.Write(text) // an error means that the client has left
+	return nil
+}

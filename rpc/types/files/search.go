@@ -1,0 +1,137 @@
+package files
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/base64"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	"github.com/holdfastdb/holdfast/fsm"
+	machine "github.com/holdfastdb/holdfast/fsm/types/files"
+	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
+	"github.com/holdfastdb/holdfast/rpc/types/files/secret"
+	"github.com/holdfastdb/holdfast/rpc/types/files/space"
+	"github.com/holdfastdb/holdfast/rpc/types/files/store"
+)
+
+func (s *service) planSearch(q *pb.ListFilesRequest, user string) (*state.Search, error) {
+	var c check.Fields
+	_, err := s.spaces.Find(q.Space)
+	c.Add(err)
+	size, err := serve.PageSize(q.PageSize)
+	c.Add(err)
+	search := &state.Search{
+		Space: q.Space, Owner: c.Text("owner", cmp.Or(q.Owner, user)), Tag: c.Text("tag", q.Tag), Word: strings.ToLower(c.Text("word", q.Word)),
+		Sha256: store.Digest(&c, q.Sha256), Limit: uint32(size),
+	}
+	if user != "" && search.Owner != user {
+		c.Add(serve.Errorf(serve.PermissionDenied, "a ticket can only list the files of its own user"))
+	}
+	if q.Type != "" {
+		normal, err := space.NormalType(q.Type)
+		c.Add(err)
+		search.Type = strings.TrimSuffix(normal, "*")
+	}
+	search.After, err = base64.RawURLEncoding.DecodeString(q.PageToken)
+	if q.PageToken != "" && (err != nil || len(search.After) != machine.CursorSize) {
+		c.Failf("page_token is not valid: use the next_page_token of the previous page")
+	}
+	return search, c.Err
+}
+
+func (s *service) list(ctx context.Context, q *pb.ListFilesRequest) (*pb.ListFilesResponse, error) {
+	user := secret.HolderOf(access.From(ctx)).User
+	search, err := s.planSearch(q, user)
+	if err != nil {
+		return nil, err
+	}
+	page, query := &state.Found{}, store.Call(machine.OpSearch, search)
+	err = serve.EachPage(ctx, s.node, query, func(c fsm.Call) fsm.Call { return c }, func(_ uint32, answer []byte) (fsm.Call, bool, error) {
+		var found state.Found
+		if err := found.UnmarshalVT(answer); err != nil {
+			return query, false, err
+		}
+		merge(page, &found, int(search.Limit))
+		return query, false, nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	r := &pb.ListFilesResponse{NextPageToken: base64.RawURLEncoding.EncodeToString(page.Last)}
+	for _, f := range page.Files {
+		r.Files = append(r.Files, s.show(f, user))
+	}
+	return r, nil
+}
+
+// merge adds the answer of a shard to a page. The page ends where the first shard has stopped looking.
+func merge(page, found *state.Found, limit int) {
+	if len(found.Last) > 0 && (len(page.Last) == 0 || bytes.Compare(found.Last, page.Last) < 0) {
+		page.Last = found.Last
+	}
+	all := append(page.Files, found.Files...)
+	slices.SortFunc(all, func(a, b *state.File) int { return bytes.Compare(machine.CursorOf(a), machine.CursorOf(b)) })
+	page.Files = nil
+	size := 0
+	for i, f := range all {
+		if len(page.Last) > 0 && bytes.Compare(machine.CursorOf(f), page.Last) > 0 {
+			return
+		}
+		// The description of a file is larger than its row, because of the URLs.
+		if i == limit || size >= serve.MaxPageBytes/4 {
+			page.Last = machine.CursorOf(all[i-1])
+			return
+		}
+		page.Files = append(page.Files, f)
+		size += f.SizeVT()
+	}
+}
+
+func (s *service) usage(ctx context.Context, q *pb.FileSpaceRequest) (*pb.FileUsage, error) {
+	settings, err := s.spaces.Find(q.Space)
+	if err != nil {
+		return nil, err
+	}
+	sum, days, err := s.store.Usage(ctx, q.Space, machine.DaysKept)
+	if err != nil {
+		return nil, err
+	}
+	r := &pb.FileUsage{Uploading: sum.Uploading, UsedBytes: store.UsedBytes(sum), QuotaBytes: s.spaces.QuotaOf(settings)}
+	for _, t := range sum.Types {
+		r.Files, r.Bytes = r.Files+t.Files, r.Bytes+t.Bytes
+		r.Types = append(r.Types, &pb.FileTypeUsage{Type: t.ContentType, Files: t.Files, Bytes: t.Bytes})
+	}
+	slices.SortFunc(r.Types, func(a, b *pb.FileTypeUsage) int {
+		return cmp.Or(cmp.Compare(b.Bytes, a.Bytes), strings.Compare(a.Type, b.Type))
+	})
+	for _, number := range slices.Sorted(maps.Keys(days)) {
+		d, date := days[number], time.UnixMilli(int64(number)*machine.Day).UTC().Format(time.DateOnly)
+		r.Days = append(r.Days, &pb.FileDay{Day: date, Started: d.Started, Finished: d.Finished, Bytes: d.Bytes})
+	}
+	return r, nil
+}
+
+func (s *service) deleteSpace(ctx context.Context, q *pb.FileSpaceRequest) (*pb.FileDeletion, error) {
+	settings, err := s.spaces.Find(q.Space)
+	if err != nil {
+		return nil, err
+	}
+	used, _, err := s.store.Usage(ctx, q.Space, 0)
+	switch {
+	case err != nil:
+		return nil, err
+	case len(used.Types) > 0 || used.Uploading > 0:
+		return nil, serve.Errorf(serve.Conflict, "the space has files or unfinished uploads: delete them first")
+	case used.Notices > 0 && settings.WebhookUrl != "":
+		return nil, serve.Errorf(serve.Conflict, "the webhook of the space has yet to get %d events: wait, or remove its webhook_url to drop them", used.Notices)
+	}
+	return &pb.FileDeletion{}, s.spaces.Delete(ctx, q.Space)
+}

@@ -1,0 +1,155 @@
+package space
+
+import (
+	"cmp"
+	"path"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/gabriel-vasile/mimetype"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
+	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
+)
+
+const (
+	maxName = 200
+	// The default and the largest value of max_bytes. A file of that size has half of the parts that it may have.
+	usualFile, largestFile        = 10 << 30, 256 << 30
+	maxTypes, maxSteps, maxImages = 100, 8, 16
+	maxPixels                     = 8192
+	maxDays                       = 36_500
+)
+
+func builtIn() []string { return []string{pb.Scan, pb.Image, pb.Video, pb.Text} }
+
+// CheckName checks the name of a space. A ticket has a grant for it, which must not be a pattern.
+func CheckName(name string) error {
+	if strings.Contains(name, "*") {
+		return serve.Invalidf("space must not contain *")
+	}
+	return check.Name("space", name, maxName)
+}
+
+var label = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$`)
+
+// CheckLabel checks the name of a step or of a derived file.
+func CheckLabel(what, name string) error {
+	if !label.MatchString(name) {
+		return serve.Invalidf("%s %.64q: use up to 64 letters, digits, dots, dashes and underscores, and begin with a letter or digit", what, name)
+	}
+	return nil
+}
+
+// normalize checks a space and fills in its defaults.
+func normalize(s *pb.FileSpace) error {
+	var c check.Fields
+	s.ProtoReflect().SetUnknown(nil)
+	c.Add(CheckName(s.Space))
+	c.Between("max_bytes", float64(s.MaxBytes), 0, largestFile)
+	s.MaxBytes = cmp.Or(s.MaxBytes, usualFile)
+	c.Between("quota_bytes", float64(s.QuotaBytes), 0, 1<<60)
+	c.Between("expire_days", float64(s.ExpireDays), 0, maxDays)
+	c.AtMost("types", len(s.Types), maxTypes, "entries")
+	c.AtMost("steps", len(s.Steps), maxSteps, "entries")
+	c.AtMost("images", len(s.Images), maxImages, "entries")
+	if c.Err != nil {
+		return c.Err
+	}
+	for i, t := range s.Types {
+		var err error
+		s.Types[i], err = NormalType(t)
+		c.Add(err)
+	}
+	for i, step := range s.Steps {
+		c.Add(CheckLabel("step", step))
+		if step == pb.Digest || slices.Contains(s.Steps[:i], step) {
+			c.Failf("steps has %.64s twice, or has digest, which joined files get by themselves", step)
+		}
+	}
+	normalizeImages(&c, s.Images)
+	checkClass(&c, s.StorageClass)
+	checkURLs(&c, s)
+	return c.Err
+}
+
+// NormalType returns the name under which files of a media type are known, or a pattern such as image/*.
+func NormalType(name string) (string, error) {
+	name = strings.ToLower(name)
+	if family, isPattern := strings.CutSuffix(name, "/*"); isPattern && slices.Contains([]string{"application", "audio", "font", "image", "model", "text", "video"}, family) {
+		return name, nil
+	}
+	if known := mimetype.Lookup(name); known != nil {
+		normal, _, _ := strings.Cut(known.String(), ";")
+		return normal, nil
+	}
+	return "", serve.Invalidf("the type %.64q cannot be recognized in the bytes of a file: use one such as image/jpeg, application/pdf or video/*", name)
+}
+
+// Allows reports whether a space accepts files of a type.
+func Allows(s *pb.FileSpace, contentType string) bool {
+	family, _, _ := strings.Cut(contentType, "/")
+	return len(s.Types) == 0 || slices.Contains(s.Types, contentType) || slices.Contains(s.Types, family+"/*")
+}
+
+func normalizeImages(c *check.Fields, images []*pb.ImageSize) {
+	names := make(map[string]bool)
+	for _, size := range images {
+		size.ProtoReflect().SetUnknown(nil)
+		c.Add(CheckLabel("the name of an image", size.Name))
+		c.Between("the width of an image", float64(size.Width), 0, maxPixels)
+		c.Between("the height of an image", float64(size.Height), 0, maxPixels)
+		if size.Format == "" && strings.HasSuffix(size.Name, ".png") {
+			size.Format = "png"
+		}
+		size.Format = cmp.Or(size.Format, "jpeg")
+		if size.Format != "jpeg" && size.Format != "png" {
+			c.Failf("the format of an image is %.64q: use jpeg or png", size.Format)
+		}
+		if slices.Contains([]string{".webp", ".avif", ".gif", ".heic"}, path.Ext(size.Name)) {
+			c.Failf("the image %.64s would be a JPEG or PNG: name it so", size.Name)
+		}
+		if names[size.Name] {
+			c.Failf("images has %.64s twice", size.Name)
+		}
+		names[size.Name] = true
+	}
+}
+
+func checkClass(c *check.Fields, class string) {
+	switch {
+	case class == "":
+	case class == "GLACIER" || class == "DEEP_ARCHIVE":
+		c.Failf("objects of the storage_class %s cannot be read at once: use another, such as GLACIER_IR", class)
+	default:
+		c.Add(CheckLabel("storage_class", class))
+	}
+}
+
+func checkURLs(c *check.Fields, s *pb.FileSpace) {
+	s.CdnUrl = strings.TrimRight(s.CdnUrl, "/")
+	if s.CdnUrl != "" {
+		c.Text("cdn_url", s.CdnUrl)
+		if webhook.CheckURL(s.CdnUrl) != nil || strings.ContainsAny(s.CdnUrl, "? ") {
+			c.Failf("cdn_url must be an http or https URL without user, query and fragment")
+		}
+		if !s.Public {
+			c.Failf("cdn_url needs a public space")
+		}
+	}
+	if s.WebhookUrl != "" {
+		c.Add(serve.CheckLongText("webhook_url", s.WebhookUrl, 1024))
+		if err := webhook.CheckURL(s.WebhookUrl); err != nil {
+			c.Failf("webhook_url: %v", err)
+		}
+	}
+	if s.WebhookSecret == "" {
+		return
+	}
+	if _, err := webhook.ParseSecret(s.WebhookSecret); err != nil || s.WebhookUrl == "" {
+		c.Failf("webhook_secret needs a webhook_url, and must be whsec_ followed by 24 to 64 bytes in base64")
+	}
+}

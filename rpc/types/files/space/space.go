@@ -1,0 +1,249 @@
+// Package space keeps the spaces of files, which are settings in the catalog.
+package space
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/tenant"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/webhook"
+	"github.com/holdfastdb/holdfast/rpc/types/files/secret"
+)
+
+// Settings are the spaces, by name.
+var Settings = serve.SettingKind[pb.StoredFileSpace, *pb.StoredFileSpace]{
+	Name: "space", Valid: func(s *pb.StoredFileSpace) bool { return s.Space != nil },
+}
+
+// clusterQuota is the default quota without a bucket, in bytes.
+const clusterQuota = 20 << 30
+
+const epochSize = 8 // characters
+
+// Set has all spaces. It is safe for concurrent use.
+type Set struct {
+	env       serve.Env
+	settings  *serve.Settings[pb.StoredFileSpace, *pb.StoredFileSpace]
+	signer    *secret.Signer
+	hasBucket bool
+}
+
+// Open follows the spaces until Close is called.
+func Open(env serve.Env, signer *secret.Signer, hasBucket bool) (*Set, error) {
+	settings, err := Settings.Open(env)
+	return &Set{env, settings, signer, hasBucket}, err
+}
+
+// Close stops following the spaces.
+func (s *Set) Close() { s.settings.Close() }
+
+// Cap returns the cap on the number of spaces.
+func (s *Set) Cap() serve.Cap { return s.settings.Cap("file_spaces", catalog.MaxSettings) }
+
+// Find returns a space, which the caller must not change, or a NotFound error.
+func (s *Set) Find(name string) (*pb.FileSpace, error) {
+	if err := CheckName(name); err != nil {
+		return nil, err
+	}
+	stored, found := s.settings.Get(name)
+	if !found {
+		return nil, serve.Errorf(serve.NotFound, "there is no space %q: create it with holdfast file space put", name)
+	}
+	return stored.Value.Space, nil
+}
+
+// Of returns the space of a file. If this node does not know it, it returns one that serves nothing that was not scanned.
+func (s *Set) Of(name string) *pb.FileSpace {
+	if stored, found := s.settings.Get(name); found {
+		return stored.Value.Space
+	}
+	return &pb.FileSpace{Space: name, Steps: []string{pb.Scan}}
+}
+
+// QuotaOf returns the quota of a space in bytes, or 0 if it has none.
+func (s *Set) QuotaOf(space *pb.FileSpace) int64 {
+	if space.QuotaBytes == 0 && !s.hasBucket {
+		return clusterQuota
+	}
+	return space.QuotaBytes
+}
+
+// Ticket returns a ticket for a space that exists.
+func (s *Set) Ticket(name string, h secret.Holder, expires time.Time) string {
+	stored, _ := s.settings.Get(name)
+	return s.signer.Ticket(name, stored.Value.GetEpoch(), h, expires)
+}
+
+// Redeem implements serve.Service.Redeem. A new space of the same name does not accept the tickets of a deleted one.
+func (s *Set) Redeem(text string) (*access.Principal, error) {
+	return s.signer.Redeem(text, func(name string) string {
+		stored, _ := s.settings.Get(name)
+		return stored.Value.GetEpoch()
+	})
+}
+
+// WebhookKey returns the key that signs the events of a space, or nil.
+func (s *Set) WebhookKey(name string) ([]byte, error) {
+	stored, _ := s.settings.Get(name)
+	if len(stored.Value.GetSealedSecret()) == 0 {
+		return nil, nil
+	}
+	text, err := s.env.Seal.Open(stored.Value.SealedSecret, secretPlace(name))
+	if err != nil {
+		return nil, err
+	}
+	return webhook.ParseSecret(string(text))
+}
+
+func secretPlace(name string) []byte { return []byte("webhook of the space " + name) }
+
+// show returns a space as the caller may see it.
+func (s *Set) show(ctx context.Context, space *pb.FileSpace) *pb.FileSpace {
+	shown := proto.CloneOf(space)
+	shown.QuotaBytes = s.QuotaOf(space)
+	if !tenant.From(ctx, serve.Admin, secret.Area).All() { // the URL may contain a token
+		shown.WebhookUrl = ""
+	}
+	return shown
+}
+
+// Get implements GetSpace.
+func (s *Set) Get(ctx context.Context, q *pb.FileSpaceRequest) (*pb.FileSpace, error) {
+	space, err := s.Find(q.Space)
+	if err != nil {
+		return nil, err
+	}
+	return s.show(ctx, space), nil
+}
+
+// List implements ListSpaces.
+func (s *Set) List(ctx context.Context, q *pb.ListFileSpacesRequest) (*pb.ListFileSpacesResponse, error) {
+	size, err := serve.PageSize(q.PageSize)
+	if err != nil {
+		return nil, err
+	}
+	if err := serve.CheckText("page_token", q.PageToken); err != nil {
+		return nil, err
+	}
+	r, bytes := &pb.ListFileSpacesResponse{}, 0
+	readable := tenant.From(ctx, serve.Read, secret.Area)
+	for _, stored := range s.settings.All() {
+		if stored.Name <= q.PageToken || !readable.Has(stored.Name) {
+			continue
+		}
+		if len(r.Spaces) == size || bytes >= serve.MaxPageBytes {
+			r.NextPageToken = r.Spaces[len(r.Spaces)-1].Space
+			break
+		}
+		r.Spaces = append(r.Spaces, s.show(ctx, stored.Value.Space))
+		bytes += proto.Size(stored.Value)
+	}
+	return r, nil
+}
+
+// Put implements PutSpace.
+func (s *Set) Put(ctx context.Context, space *pb.FileSpace) (*pb.FileSpace, error) {
+	if err := normalize(space); err != nil {
+		return nil, err
+	}
+	old, exists := s.settings.Get(space.Space)
+	stored := &pb.StoredFileSpace{Space: space, Epoch: cmp.Or(old.Value.GetEpoch(), rand.Text()[:epochSize])}
+	if err := s.setWebhook(ctx, stored, old.Value); err != nil {
+		return nil, err
+	}
+	if own := tenant.From(ctx, serve.Admin, secret.Area); !exists && !own.All() {
+		if err := s.settings.CheckShare(func(other serve.Setting[*pb.StoredFileSpace]) bool { return own.Owns(other.Name) }); err != nil {
+			return nil, err
+		}
+	}
+	if err := s.checkSteps(ctx, space, old.Value.GetSpace()); err != nil {
+		return nil, err
+	}
+	if err := s.signer.EnsureKey(ctx); err != nil {
+		return nil, err
+	}
+	if _, err := s.settings.Put(ctx, space.Space, stored, serve.AnyRevision); err != nil {
+		return nil, err
+	}
+	s.warn(ctx, space, old.Value.GetSpace())
+	return s.show(ctx, space), nil
+}
+
+// setWebhook completes a space that replaces old, which may be nil. A tenant leaves the webhook as it is.
+func (s *Set) setWebhook(ctx context.Context, stored, old *pb.StoredFileSpace) (err error) {
+	space, given := stored.Space, stored.Space.WebhookSecret
+	space.WebhookSecret = ""
+	if area := tenant.From(ctx, serve.Admin, secret.Area); !area.All() {
+		if space.WebhookUrl != "" || given != "" { // the nodes would call any address for the tenant
+			return area.Allow("*")
+		}
+		space.WebhookUrl = old.GetSpace().GetWebhookUrl()
+		stored.SealedSecret, stored.Author = old.GetSealedSecret(), old.GetAuthor()
+		return nil
+	}
+	if space.WebhookUrl == "" {
+		return nil
+	}
+	stored.SealedSecret, stored.Author = old.GetSealedSecret(), serve.Author(ctx, s.env.Node)
+	if given != "" {
+		stored.SealedSecret, err = s.env.Seal.Seal([]byte(given), secretPlace(space.Space))
+	}
+	return err
+}
+
+// checkSteps refuses a tenant new steps of its own. Their tasks would wait in a queue that it cannot use, and that all spaces share.
+func (s *Set) checkSteps(ctx context.Context, space, old *pb.FileSpace) error {
+	area := tenant.From(ctx, serve.Admin, secret.Area)
+	for _, step := range space.Steps {
+		if !slices.Contains(builtIn(), step) && !slices.Contains(old.GetSteps(), step) && !area.All() {
+			return area.Allow("*")
+		}
+	}
+	return nil
+}
+
+func (s *Set) warn(ctx context.Context, space, old *pb.FileSpace) {
+	scans := slices.Contains(space.Steps, pb.Scan)
+	if space.StorageClass != "" && !s.hasBucket {
+		serve.Warnf(ctx, "storage_class has no effect until the nodes are started with --bucket")
+	}
+	if len(space.Images) > 0 && !slices.Contains(space.Steps, pb.Image) {
+		serve.Warnf(ctx, "images has no effect without the step image")
+	}
+	if space.ServeUnscanned && !scans {
+		serve.Warnf(ctx, "serve_unscanned has no effect on new files without the step scan")
+	}
+	if old != nil && scans && !slices.Contains(old.Steps, pb.Scan) && !space.ServeUnscanned {
+		serve.Warnf(ctx, "files that the space has already are not scanned, and so are no longer served: set serve_unscanned to serve them")
+	}
+	if old.GetPublic() && !space.Public {
+		serve.Warnf(ctx, "caches may still serve the files from when the space was public: purge them")
+	}
+	own := slices.DeleteFunc(slices.Clone(space.Steps), func(step string) bool { return slices.Contains(builtIn(), step) })
+	if len(own) > 0 {
+		serve.Warnf(ctx, "holdfast file worker does not know the steps %s: files stay processing until a worker of yours reports them", strings.Join(own, ", "))
+	}
+}
+
+// Delete deletes a space.
+func (s *Set) Delete(ctx context.Context, name string) error { return s.settings.Delete(ctx, name) }
+
+// Effects implements serve.Service.Effects.
+func (s *Set) Effects(_ context.Context, by func(principal string) bool) (effects []serve.Effect, _ error) {
+	for _, stored := range s.settings.All() {
+		if stored.Value.Space.WebhookUrl != "" && by(stored.Value.Author) {
+			effects = append(effects, serve.Effect{Area: secret.Area, Kind: "webhook of a space", Name: stored.Name, By: stored.Value.Author})
+		}
+	}
+	return effects, nil
+}

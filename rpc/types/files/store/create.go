@@ -1,0 +1,146 @@
+package store
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"encoding/binary"
+	"math/rand/v2"
+	"slices"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	records "github.com/holdfastdb/holdfast/fsm/blobs"
+	machine "github.com/holdfastdb/holdfast/fsm/types/files"
+	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
+	"github.com/holdfastdb/holdfast/internal/protocol/routing"
+	"github.com/holdfastdb/holdfast/rpc/blobs"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// Create gives a new file its id and stores it, without bytes. If it has a key, the upload of an earlier request is returned instead.
+func (s *Store) Create(ctx context.Context, f *state.File) (*Upload, error) {
+	identify(f)
+	if earlier, err := s.findEarlier(ctx, f); earlier != nil || err != nil { // first, because a repetition needs no room in the quota
+		return earlier, err
+	}
+	if err := s.checkSize(f, f.Size); err != nil {
+		return nil, err
+	}
+	done, err := s.reserve(ctx, s.spaces.Of(f.Space), f.Size)
+	if err != nil {
+		return nil, err
+	}
+	defer done()
+	q := &state.Create{File: f}
+	if f.Size == 0 && !f.Deferred {
+		if err := s.completeAtOnce(q, nil, sha256.New().Sum(nil)); err != nil {
+			return nil, err
+		}
+	}
+	return s.create(ctx, q)
+}
+
+// identify chooses the id of a new file, and records its request.
+func identify(f *state.File) {
+	slot := uint16(rand.Uint32())
+	switch {
+	case f.Kind == state.Kind_DERIVED:
+		slot = records.SlotOf(f.Parent)
+	case f.Kind == state.Kind_PARTIAL, f.Joined:
+		// The partial uploads of an owner share a slot, so that joining them takes one command.
+		slot = routing.Slot(f.Space + "\x00" + f.Owner)
+	case f.Key != nil:
+		slot = records.SlotOf(f.Key)
+	}
+	// The id is random even with a key. After a deletion, the key must not give an old URL new bytes.
+	f.Id = blobs.NewID(slot)
+	if f.Key != nil {
+		binary.BigEndian.PutUint16(f.Key, slot)
+		request := &state.File{Name: f.Name, Metadata: f.Metadata, ExpectedSha256: f.ExpectedSha256}
+		encoded, _ := request.MarshalVT() // it fails only if the message is changed meanwhile
+		f.Fingerprint = new(sha256.Sum256(encoded))[:machine.IDSize]
+	}
+}
+
+// findEarlier returns the upload that has the key of f, or nil.
+func (s *Store) findEarlier(ctx context.Context, f *state.File) (*Upload, error) {
+	if f.Key == nil {
+		return nil, nil
+	}
+	earlier, err := Do[state.File](ctx, s.node, machine.OpKeyed, &state.Ref{File: f.Key})
+	if serve.KindOf(err) == serve.NotFound {
+		return nil, nil
+	}
+	if err != nil {
+		return nil, err
+	}
+	return s.repeat(f, earlier)
+}
+
+// repeat returns the upload of an earlier request, if f is a repetition of that.
+func (s *Store) repeat(f, earlier *state.File) (*Upload, error) {
+	otherLength := !f.Deferred && !earlier.Deferred && f.Size != earlier.Size
+	switch {
+	case otherLength, f.Kind != earlier.Kind, !bytes.Equal(f.Fingerprint, earlier.Fingerprint):
+		return nil, ErrKeyUsed
+	case machine.StateOf(earlier) == pb.Refused:
+		return nil, refused(earlier.Reason)
+	}
+	return s.Resume(earlier), nil
+}
+
+// ErrKeyUsed is the error for a request that differs from an earlier one with its idempotency key, or with its partial uploads.
+var ErrKeyUsed = serve.Errorf(serve.Conflict, "the idempotency key or the partial uploads were already used for another file")
+
+// Join is like Create, for a file that is made of complete partial uploads of its space and owner. Its key must stand for them.
+func (s *Store) Join(ctx context.Context, f *state.File, partials []*state.File) (*Upload, error) {
+	q := &state.Create{File: f}
+	var head []byte
+	for _, p := range partials {
+		q.Partials = append(q.Partials, p.Id)
+		head = append(head, p.Head...)
+		f.Offset += p.Size
+	}
+	f.Size, f.Joined = f.Offset, true
+	identify(f)
+	if earlier, err := s.findEarlier(ctx, f); earlier != nil || err != nil {
+		return earlier, err
+	}
+	if slices.ContainsFunc(partials, (*state.File).GetJoined) { // they have lost their heads
+		return nil, serve.Invalidf("a partial upload can be joined only once")
+	}
+	if err := s.checkSize(f, f.Size); err != nil {
+		return nil, err
+	}
+	if err := s.completeAtOnce(q, head[:min(len(head), headSize)], nil); err != nil {
+		return nil, err
+	}
+	return s.create(ctx, q)
+}
+
+// completeAtOnce prepares the creation of a file that has all its bytes.
+func (s *Store) completeAtOnce(q *state.Create, head, digest []byte) error {
+	f := q.File
+	if f.Kind != state.Kind_PARTIAL {
+		f.ContentType = typeOf(head)
+	}
+	if reason := s.refusalOf(f, f.ContentType, digest); reason != "" {
+		s.uploads.WithLabelValues(eventRefused).Inc()
+		return refused(reason)
+	}
+	q.Ending = s.endingOf(f, f.ContentType, digest)
+	return nil
+}
+
+func (s *Store) create(ctx context.Context, q *state.Create) (*Upload, error) {
+	f, err := Do[state.File](ctx, s.node, machine.OpCreate, q)
+	if err != nil {
+		return nil, err
+	}
+	if !bytes.Equal(f.Id, q.File.Id) { // another request with the key was faster
+		return s.repeat(q.File, f)
+	}
+	s.uploads.WithLabelValues(eventStarted).Inc()
+	u := s.Resume(f)
+	return u, u.outcome()
+}

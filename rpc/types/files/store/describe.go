@@ -1,0 +1,99 @@
+package store
+
+import (
+	"cmp"
+	"crypto/sha256"
+	"encoding/hex"
+	"maps"
+	"net/http"
+	"slices"
+	"strings"
+	"unicode"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/check"
+	"github.com/holdfastdb/holdfast/rpc/types/files/secret"
+)
+
+// Limits of what describes a file, in bytes. maxMetadata is for all entries from one source together.
+const (
+	MaxUser             = 256
+	maxName             = 1024
+	maxKey, maxMetadata = 64, 4096
+)
+
+const maxEntries = 64
+
+// Description is what an uploader says about a new file.
+type Description struct {
+	Name, Owner string
+	// SHA256 is the expected digest in hex, or "".
+	SHA256   string
+	Metadata map[string]string
+}
+
+// NewFile checks a description, and returns the row for a file without its id and length.
+func NewFile(space *pb.FileSpace, holder secret.Holder, d Description) (*state.File, error) {
+	var c check.Fields
+	f := &state.File{Space: space.Space, Name: d.Name, Owner: cmp.Or(d.Owner, holder.User)}
+	f.MaxSize = MaxSize(space, holder)
+	c.Add(CheckName(d.Name))
+	if d.Owner != "" {
+		c.Add(check.Name("owner", d.Owner, MaxUser))
+	}
+	if holder.User != "" && f.Owner != holder.User {
+		c.Add(serve.Errorf(serve.PermissionDenied, "a ticket can only upload the files of its own user"))
+	}
+	f.ExpectedSha256 = Digest(&c, d.SHA256)
+	f.Metadata = Entries(&c, d.Metadata)
+	return f, c.Err
+}
+
+// MaxSize returns the size of the largest file that a caller may upload, in bytes.
+func MaxSize(space *pb.FileSpace, holder secret.Holder) int64 {
+	return min(space.MaxBytes, cmp.Or(holder.MaxBytes, space.MaxBytes))
+}
+
+// CheckName checks the name of a file, which may be empty.
+func CheckName(name string) error {
+	if strings.ContainsFunc(name, unicode.IsControl) {
+		return serve.Invalidf("the name of the file contains a control character")
+	}
+	return serve.CheckLongText("the name of the file", name, maxName)
+}
+
+// Digest checks and decodes a SHA-256 in hex, or "".
+func Digest(c *check.Fields, text string) []byte {
+	digest, err := hex.DecodeString(text)
+	if text != "" && (err != nil || len(digest) != sha256.Size) {
+		c.Failf("sha256 must be 64 hexadecimal digits")
+	}
+	return digest
+}
+
+// Entries checks metadata, and returns it in the order of its keys.
+func Entries(c *check.Fields, metadata map[string]string) (entries []*state.Entry) {
+	c.AtMost("metadata", len(metadata), maxEntries, "entries")
+	size := 0
+	for _, key := range slices.Sorted(maps.Keys(metadata)) {
+		value := metadata[key]
+		c.Add(check.Name("a key of metadata", key, maxKey))
+		c.Add(serve.CheckLongText("a value of metadata", value, maxMetadata))
+		size += len(key) + len(value)
+		entries = append(entries, &state.Entry{Key: key, Value: value})
+	}
+	c.AtMost("metadata", size, maxMetadata, "bytes")
+	return entries
+}
+
+// CheckHeaders refuses the headers that say something about a body which an upload would ignore.
+func CheckHeaders(h http.Header) error {
+	for _, name := range []string{"Upload-Checksum", "Content-Digest", "Repr-Digest", "Content-MD5", "Content-Range", "Content-Encoding"} {
+		if h.Get(name) != "" {
+			return serve.Invalidf("the header %s is not supported: send the plain bytes, and give the sha256 of the whole file", name)
+		}
+	}
+	return nil
+}

@@ -1,0 +1,166 @@
+package store
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"io"
+	"time"
+
+	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
+	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/rpc/budget"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+)
+
+// Sizes are bytes.
+const (
+	// A part ends at maxPart, partTime after its first byte, or with the body.
+	maxPart  = 8 << 20
+	partTime = 5 * time.Second
+	// readSize is also the first size of a buffer, which then grows by the factor growth.
+	readSize, growth = 16 << 10, 2
+	// A buffer takes its first freeSize bytes only from the caller's share. So small files never wait for the parts of others.
+	freeSize = 64 << 10
+	// From goodPart on, a part ends rather than waits for memory.
+	goodPart = 1 << 20
+	// memoryWait is how long an upload without a buffer waits for one.
+	memoryWait = 30 * time.Second
+)
+
+// Write appends a body, and returns how many of its bytes are stored. If the body breaks, the bytes before that still count.
+func (u *Upload) Write(ctx context.Context, body io.Reader) (int64, error) {
+	ctx, end := u.store.detach(ctx)
+	defer end()
+	claim := budget.From(ctx)
+	if err := claim.Reserve(ctx, readSize); err != nil {
+		return 0, err
+	}
+	defer claim.Add(-readSize)
+	start, piece := u.File.Offset, make([]byte, readSize)
+	p := &parts{ctx: ctx, upload: u, claim: claim, turn: make(chan struct{}, 1)}
+	for {
+		n, readErr := body.Read(piece)
+		err := p.add(piece[:n], readErr != nil)
+		if err == nil && readErr == nil {
+			continue
+		}
+		if err == nil && !errors.Is(readErr, io.EOF) {
+			err = serve.Errorf(serve.Unavailable, "the body has ended early: %v", readErr)
+		}
+		return u.File.Offset - start, err
+	}
+}
+
+// parts collects the bytes of one request. A timer stores them even while the client is silent.
+type parts struct {
+	ctx    context.Context
+	upload *Upload
+	claim  *budget.Claim
+
+	turn  chan struct{} // a mutex that may be held during calls; it guards the upload and the fields below
+	data  []byte        // its capacity is reserved
+	began time.Time
+	timer *time.Timer
+	err   error
+}
+
+// add returns the first error of any part. After that, and after the last bytes, nothing is reserved and no timer has work.
+func (p *parts) add(piece []byte, isLast bool) error {
+	p.turn <- struct{}{}
+	defer func() { <-p.turn }()
+	for len(piece) > 0 && p.err == nil {
+		if len(p.data) == cap(p.data) {
+			p.grow()
+			continue
+		}
+		n := min(len(piece), cap(p.data)-len(p.data))
+		p.data, piece = append(p.data, piece[:n]...), piece[n:]
+		if len(p.data) == p.limit() {
+			p.flush()
+		}
+	}
+	if isLast {
+		p.flush()
+	}
+	return p.err
+}
+
+// limit returns the size at which the current part ends.
+func (p *parts) limit() int {
+	f := p.upload.File
+	if f.Deferred {
+		return maxPart
+	}
+	return int(min(maxPart, f.Size-f.Offset))
+}
+
+// grow makes room for more bytes, if need be by ending the part.
+func (p *parts) grow() {
+	if p.upload.File.Phase != state.Phase_UPLOADING {
+		p.err = tooLong(p.upload.File.Size)
+		return
+	}
+	size, wait := min(max(growth*cap(p.data), readSize), p.limit()), partTime-time.Since(p.began)
+	if len(p.data) >= goodPart && time.Since(p.began) < partTime/(maxPart/goodPart) { // the client will fill it, so spare the copies
+		size = p.limit()
+	}
+	switch {
+	case p.data == nil:
+		wait = memoryWait
+	case len(p.data) >= goodPart:
+		wait = 0
+	}
+	if !p.reserve(size, wait) {
+		if p.data == nil {
+			p.err = budget.ErrFull
+		}
+		p.flush()
+		return
+	}
+	if p.data == nil {
+		p.began, p.timer = time.Now(), time.AfterFunc(partTime, p.expire)
+	}
+	p.data = append(make([]byte, 0, size), p.data...)
+}
+
+// pooled returns how much of a buffer counts against the node's buffers.
+func pooled(capacity int) int64 { return int64(max(capacity-freeSize, 0)) }
+
+// reserve takes the memory for a larger buffer from the caller's share and from the node's buffers. The client has to wait meanwhile.
+func (p *parts) reserve(capacity int, wait time.Duration) bool {
+	const poll = 50 * time.Millisecond
+	size, fromPool := int64(capacity-cap(p.data)), pooled(capacity)-pooled(cap(p.data))
+	ctx, cancel := context.WithTimeout(p.ctx, wait)
+	defer cancel()
+	for p.claim.Try(size) != nil {
+		if sleep.For(ctx, poll) != nil {
+			return false
+		}
+	}
+	if buffers := p.upload.store.buffers; fromPool > 0 && !buffers.TryAcquire(fromPool) && buffers.Acquire(ctx, fromPool) != nil {
+		p.claim.Add(-size)
+		return false
+	}
+	return true
+}
+
+func (p *parts) expire() {
+	p.turn <- struct{}{}
+	defer func() { <-p.turn }()
+	if time.Since(p.began) >= partTime { // otherwise the timer belongs to an earlier part
+		p.flush()
+	}
+}
+
+// flush stores the current part, and frees its memory.
+func (p *parts) flush() {
+	if p.data == nil {
+		return
+	}
+	p.timer.Stop()
+	p.err = cmp.Or(p.err, p.upload.append(p.ctx, p.data, nil))
+	p.upload.store.buffers.Release(pooled(cap(p.data)))
+	p.claim.Add(-int64(cap(p.data)))
+	p.data = nil
+}

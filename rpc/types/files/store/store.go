@@ -1,0 +1,113 @@
+// Package store writes and reads the bytes of files. It divides a body into parts, stores each as a blob, and appends it to the file.
+package store
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"net/http"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"golang.org/x/sync/semaphore"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
+	machine "github.com/holdfastdb/holdfast/fsm/types/files"
+	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
+	"github.com/holdfastdb/holdfast/rpc/blobs"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
+	"github.com/holdfastdb/holdfast/rpc/types/files/space"
+)
+
+// maxBuffers is the most memory for the parts of all uploads of a node, in bytes.
+const maxBuffers = 256 << 20
+
+// Store is safe for concurrent use.
+type Store struct {
+	node    serve.Node
+	blobs   *blobs.Store
+	spaces  *space.Set
+	quotas  quotas
+	buffers *semaphore.Weighted
+	// life ends with Close.
+	life  context.Context
+	close context.CancelFunc
+
+	bytes   *prometheus.CounterVec
+	uploads *prometheus.CounterVec
+}
+
+// New returns a store. The caller must call Close.
+func New(env serve.Env, bytes *blobs.Store, spaces *space.Set) *Store {
+	quarter := int64(cmp.Or(env.Memory, 4*maxBuffers) / 4)
+	s := &Store{node: env.Node, blobs: bytes, spaces: spaces, buffers: semaphore.NewWeighted(min(max(quarter, 2*maxPart), maxBuffers))}
+	s.life, s.close = context.WithCancel(context.Background())
+	s.bytes = prometheus.NewCounterVec(prometheus.CounterOpts{
+		Name: "holdfast_files_bytes_total", Help: "Bytes of files that this node has stored (in) and sent (out).",
+	}, []string{"direction"})
+	s.uploads = prometheus.NewCounterVec(prometheus.CounterOpts{
+		Name: "holdfast_files_uploads_total", Help: "Uploads that this node has started, finished, refused, or turned away as too large or over the quota.",
+	}, []string{"event"})
+	return s
+}
+
+// The values of the label event.
+const eventStarted, eventFinished, eventRefused, eventTooLarge, eventOverQuota = "started", "finished", "refused", "too_large", "over_quota"
+
+// Close ends the work on parts whose clients have left.
+func (s *Store) Close() { s.close() }
+
+// Metrics returns the store's metrics.
+func (s *Store) Metrics() []prometheus.Collector { return []prometheus.Collector{s.bytes, s.uploads} }
+
+// Refusal is an error that a repetition of the request would get again, with its HTTP status.
+type Refusal struct {
+	Status int
+	Reason string
+}
+
+func (r *Refusal) Error() string { return r.Reason }
+
+func refusef(status int, format string, args ...any) error {
+	return &Refusal{status, fmt.Sprintf(format, args...)}
+}
+
+// ErrOffset means that another request has changed the upload. The client must ask for the offset, and go on from there.
+var ErrOffset = &Refusal{http.StatusConflict, "another request has changed the upload: ask for its offset, and resume there"}
+
+// Call returns an operation of the state machine with its request.
+func Call(op uint8, q proto.Message) fsm.Call { return calls.New(pb.TypeID, op, q) }
+
+// Do executes a query, or a command that is safe to repeat, within serve.RequestTimeout.
+func Do[R any, P message.Of[R]](ctx context.Context, n serve.Node, op uint8, q proto.Message) (P, error) {
+	if !serve.AllHaveLevel(n, machine.Level) {
+		return nil, fsm.ErrTooNew
+	}
+	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
+	defer cancel()
+	slot, _ := machine.SlotOf(q)
+	return calls.At[R, P](ctx, n, slot, Call(op, q))
+}
+
+// Step returns the step of a planned operation. finish turns the result into the answer.
+func Step[R any, P message.Of[R]](op uint8, q proto.Message, finish func(P) proto.Message) serve.Step {
+	slot, _ := machine.SlotOf(q)
+	return calls.Step(slot, Call(op, q), finish)
+}
+
+// Find returns a file of any kind, or a NotFound error.
+func (s *Store) Find(ctx context.Context, id []byte) (*state.File, error) {
+	row, err := Do[state.Appended](ctx, s.node, machine.OpRow, &state.Ref{File: id})
+	if err != nil {
+		return nil, err
+	}
+	if !row.Accepted {
+		return nil, errGone
+	}
+	return row.File, nil
+}
+
+var errGone = serve.Errorf(serve.NotFound, "the file has expired or was deleted")

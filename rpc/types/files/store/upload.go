@@ -1,0 +1,237 @@
+package store
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"encoding"
+	"fmt"
+	"hash"
+	"io"
+	"net/http"
+	"slices"
+	"strings"
+
+	"github.com/gabriel-vasile/mimetype"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	records "github.com/holdfastdb/holdfast/fsm/blobs"
+	machine "github.com/holdfastdb/holdfast/fsm/types/files"
+	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/files/space"
+)
+
+// headSize is the number of bytes from which the type of a file is found.
+const headSize = 3072
+
+// Upload is a file on which one request works. It is not safe for concurrent use.
+type Upload struct {
+	store *Store
+	// File is the row after the last command of this request.
+	File *state.File
+}
+
+// Resume returns the upload of a stored file.
+func (s *Store) Resume(f *state.File) *Upload { return &Upload{s, f} }
+
+func (s *Store) checkSize(f *state.File, size int64) error {
+	if size < 0 {
+		return serve.Invalidf("the length must not be negative")
+	}
+	if size > f.MaxSize {
+		s.uploads.WithLabelValues(eventTooLarge).Inc()
+		return refusef(http.StatusRequestEntityTooLarge, "the file has more than the %d bytes that its space or ticket allows", f.MaxSize)
+	}
+	return nil
+}
+
+func tooLong(size int64) error {
+	return refusef(http.StatusRequestEntityTooLarge, "the body is longer than the %d bytes of the upload", size)
+}
+
+func refused(reason string) error {
+	return refusef(http.StatusUnprocessableEntity, "the file was refused: %s", reason)
+}
+
+// outcome counts the end of an upload, and returns an error if the file was refused.
+func (u *Upload) outcome() error {
+	switch u.File.Phase {
+	case state.Phase_UPLOADING:
+	case state.Phase_REFUSED:
+		u.store.uploads.WithLabelValues(eventRefused).Inc()
+		return refused(u.File.Reason)
+	default:
+		u.store.uploads.WithLabelValues(eventFinished).Inc()
+	}
+	return nil
+}
+
+// typeOf returns the media type, without parameters.
+func typeOf(head []byte) string {
+	contentType, _, _ := strings.Cut(mimetype.Detect(head).String(), ";")
+	return contentType
+}
+
+// refusalOf returns why a file must be refused, or "". Its type and its digest may still be unknown.
+func (s *Store) refusalOf(f *state.File, contentType string, digest []byte) string {
+	switch {
+	case f.Kind == state.Kind_WHOLE && contentType != "" && !space.Allows(s.spaces.Of(f.Space), contentType):
+		return fmt.Sprintf("its space does not allow the type %s", contentType)
+	case len(digest) > 0 && len(f.ExpectedSha256) > 0 && !bytes.Equal(digest, f.ExpectedSha256):
+		return machine.ReasonDigest
+	}
+	return ""
+}
+
+// endingOf applies the current settings of the space.
+func (s *Store) endingOf(f *state.File, contentType string, digest []byte) *state.Ending {
+	settings := s.spaces.Of(f.Space)
+	end := &state.Ending{Sha256: digest, Lifetime: int64(settings.ExpireDays) * machine.Day, Announce: settings.WebhookUrl != ""}
+	if f.Joined {
+		end.Steps = append(end.Steps, &state.Step{Name: pb.Digest, State: pb.Waiting})
+	}
+	for _, name := range settings.Steps {
+		step := &state.Step{Name: name, State: pb.Waiting}
+		if !isFor(name, contentType) {
+			step.State, step.Reason = pb.Skipped, "it is not for the type "+contentType
+		}
+		end.Steps = append(end.Steps, step)
+	}
+	return end
+}
+
+// isFor reports whether a step needs a task for a file of a type.
+func isFor(step, contentType string) bool {
+	switch step {
+	case pb.Image, pb.Video:
+		return strings.HasPrefix(contentType, step+"/")
+	case pb.Text:
+		return strings.HasPrefix(contentType, "text/") || contentType == "application/pdf"
+	}
+	return true
+}
+
+// DeclareLength sets the length of an upload that has none. If all bytes have arrived, that finishes the file.
+func (u *Upload) DeclareLength(ctx context.Context, length int64) error {
+	ctx, end := u.store.detach(ctx)
+	defer end()
+	return u.append(ctx, nil, &length)
+}
+
+// append adds a part, which may be empty, and may declare the length.
+func (u *Upload) append(ctx context.Context, data []byte, length *int64) error {
+	s, f := u.store, u.File
+	end := f.Offset + int64(len(data))
+	size, isKnown := f.Size, !f.Deferred
+	if length != nil {
+		size, isKnown = *length, true
+	}
+	if isKnown && end > size {
+		return tooLong(size)
+	}
+	if err := s.checkSize(f, max(size, end)); err != nil {
+		return err
+	}
+	q, err := u.plan(data, isKnown && end == size)
+	if err != nil {
+		return err
+	}
+	if q.Refusal != "" {
+		return u.propose(ctx, &state.Append{File: f.Id, Offset: f.Offset, Refusal: q.Refusal})
+	}
+	settings := s.spaces.Of(f.Space)
+	done, err := s.reserve(ctx, settings, max(size, end)-max(f.Size, f.Offset))
+	if err != nil {
+		return err
+	}
+	defer done()
+	if q.Length = length; len(data) > 0 {
+		q.Part = &state.Part{Size: int64(len(data))}
+		if q.Part.Blob, err = s.blobs.Put(ctx, records.SlotOf(f.Id), data, settings.StorageClass); err != nil {
+			return err
+		}
+	}
+	return u.propose(ctx, q)
+}
+
+// plan returns the command for some bytes, without their blob.
+func (u *Upload) plan(data []byte, isLast bool) (*state.Append, error) {
+	f := u.File
+	h, err := resumeHash(f)
+	if err != nil {
+		return nil, err
+	}
+	h.Write(data)
+	q := &state.Append{File: f.Id, Offset: f.Offset, ContentType: f.ContentType}
+	if q.HashState, err = h.(encoding.BinaryMarshaler).MarshalBinary(); err != nil {
+		return nil, err
+	}
+	if q.ContentType == "" {
+		// The head grows over several parts, or a tiny first one could hide the type.
+		q.Head = slices.Concat(f.Head, data[:min(len(data), headSize-len(f.Head))])
+		if isComplete := len(q.Head) == headSize || isLast; isComplete && f.Kind != state.Kind_PARTIAL {
+			q.ContentType, q.Head = typeOf(q.Head), nil
+		}
+	}
+	if isLast {
+		q.Ending = u.store.endingOf(f, q.ContentType, h.Sum(nil))
+	}
+	q.Refusal = u.store.refusalOf(f, q.ContentType, q.Ending.GetSha256())
+	return q, nil
+}
+
+func resumeHash(f *state.File) (hash.Hash, error) {
+	h := sha256.New()
+	if f.Offset == 0 {
+		return h, nil
+	}
+	return h, h.(encoding.BinaryUnmarshaler).UnmarshalBinary(f.HashState)
+}
+
+func (u *Upload) propose(ctx context.Context, q *state.Append) error {
+	result, err := Do[state.Appended](ctx, u.store.node, machine.OpAppend, q)
+	switch {
+	case err != nil:
+		return err
+	case result.File == nil:
+		return errGone
+	case !result.Accepted:
+		return ErrOffset
+	}
+	u.File = result.File
+	u.store.bytes.WithLabelValues("in").Add(float64(q.Part.GetSize()))
+	return u.outcome()
+}
+
+// Skip reads the bytes that the upload has already, and reports whether they are the same.
+func (u *Upload) Skip(body io.Reader) (same bool, _ error) {
+	f, sent := u.File, sha256.New()
+	if n, err := io.Copy(sent, io.LimitReader(body, f.Offset)); err != nil || n < f.Offset {
+		return false, err
+	}
+	if f.Phase != state.Phase_UPLOADING {
+		more, err := io.Copy(io.Discard, io.LimitReader(body, 1))
+		return more == 0 && bytes.Equal(sent.Sum(nil), f.Sha256), err
+	}
+	stored, err := resumeHash(f)
+	return err == nil && bytes.Equal(sent.Sum(nil), stored.Sum(nil)), err
+}
+
+// Delete deletes the file.
+func (u *Upload) Delete(ctx context.Context) error {
+	ctx, end := u.store.detach(ctx)
+	defer end()
+	_, err := Do[state.Empty](ctx, u.store.node, machine.OpDelete, &state.Ref{File: u.File.Id})
+	return err
+}
+
+// detach returns a context that outlasts the client's connection, but not the node.
+func (s *Store) detach(ctx context.Context) (_ context.Context, end func()) {
+	ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	stop := context.AfterFunc(s.life, cancel)
+	return ctx, func() {
+		stop()
+		cancel()
+	}
+}

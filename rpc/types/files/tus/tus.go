@@ -1,0 +1,210 @@
+// Package tus serves the protocol tus with the handler of tusd. It has no locker, because the shard refuses an append at
+// another offset.
+package tus
+
+import (
+	"cmp"
+	"context"
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"strings"
+	"time"
+
+	tusd "github.com/tus/tusd/v2/pkg/handler"
+	"golang.org/x/exp/slog"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/files/secret"
+	"github.com/holdfastdb/holdfast/rpc/types/files/space"
+	"github.com/holdfastdb/holdfast/rpc/types/files/store"
+)
+
+// Server is safe for concurrent use.
+type Server struct {
+	handler http.Handler
+	table   *serve.Table
+	store   *store.Store
+	spaces  *space.Set
+	signer  *secret.Signer
+}
+
+// New returns a server.
+func New(table *serve.Table, files *store.Store, spaces *space.Set, signer *secret.Signer) (*Server, error) {
+	s := &Server{table: table, store: files, spaces: spaces, signer: signer}
+	composer := tusd.NewStoreComposer()
+	composer.UseCore(dataStore{s})
+	composer.UseTerminater(dataStore{s})
+	composer.UseConcater(dataStore{s})
+	composer.UseLengthDeferrer(dataStore{s})
+	var err error
+	s.handler, err = tusd.NewHandler(tusd.Config{
+		StoreComposer: composer, BasePath: secret.UploadPath, DisableDownload: true, EnableExperimentalProtocol: true,
+		// A forged header changes only the URL that its sender gets.
+		RespectForwardedHeaders: true,
+		// The node answers for other origins, and the store finishes its commands even if the request has ended.
+		Cors: &tusd.CorsConfig{Disable: true}, GracefulRequestCompletionTimeout: time.Nanosecond,
+		// Its logs have the secret URLs.
+		Logger: slog.New(slog.NewTextHandler(io.Discard, &slog.HandlerOptions{Level: slog.LevelError + 1})),
+	})
+	return s, err
+}
+
+// request is what the store needs to know of an HTTP request. tusd passes it in the context.
+type request struct {
+	ctx    context.Context
+	answer http.Header
+	// asked is the number of uploads that tusd has asked for.
+	asked int
+
+	// The other fields are set for a creation. loaded has the uploads to join, by their tokens.
+	space      *pb.FileSpace
+	owner, key string
+	loaded     map[string]*state.File
+	// metadata is Upload-Metadata, which tusd ignores in the IETF's protocol.
+	metadata map[string]string
+	created  *store.Upload
+}
+
+type requestKey struct{}
+
+func requestOf(ctx context.Context) *request { return ctx.Value(requestKey{}).(*request) }
+
+// Create serves the creation of an upload in the space of the path.
+func (s *Server) Create(w http.ResponseWriter, r *http.Request) error {
+	settings, err := s.spaces.Find(r.PathValue("space"))
+	if err != nil {
+		return err
+	}
+	key := r.Header.Get(serve.HeaderIdempotency)
+	if err := cmp.Or(serve.CheckQuery(r, "owner"), serve.CheckKey(key), checkMetadata(r.Header.Get("Upload-Metadata"))); err != nil {
+		return err
+	}
+	if key != "" && r.ContentLength != 0 { // tusd would append the body of a repetition to the first one
+		return serve.Invalidf("a creation with an idempotency key must have no body: send the bytes with PATCH")
+	}
+	q := &request{
+		space: settings, key: key, owner: r.URL.Query().Get("owner"), loaded: make(map[string]*state.File),
+		metadata: tusd.ParseMetadataHeader(r.Header.Get("Upload-Metadata")),
+	}
+	err = s.serve(w, r, "", q)
+	// If the bytes of a creation fail, the client gets no URL and begins again. The upload must not keep its part of the quota.
+	if q.created != nil && r.ContentLength != 0 && w.Header().Get("Location") == "" {
+		_ = q.created.Delete(r.Context()) // otherwise it expires
+	}
+	return err
+}
+
+// checkMetadata refuses the entries that tusd would drop. One of them could be the digest.
+func checkMetadata(header string) error {
+	for entry := range strings.SplitSeq(header, ",") {
+		_, value, _ := strings.Cut(strings.TrimSpace(entry), " ")
+		if _, err := base64.StdEncoding.DecodeString(value); err != nil {
+			return serve.Invalidf("Upload-Metadata must be a list of keys, each with a space and its value in base64")
+		}
+	}
+	return nil
+}
+
+// Describe answers OPTIONS with the versions and extensions of the protocol, and with the largest size.
+func (s *Server) Describe(w http.ResponseWriter, r *http.Request) error {
+	settings, err := s.spaces.Find(r.PathValue("space"))
+	if err != nil {
+		return err
+	}
+	w.Header().Set("Tus-Max-Size", fmt.Sprint(store.MaxSize(settings, secret.HolderOf(access.From(r.Context())))))
+	return s.serve(w, r, "", &request{})
+}
+
+// Continue serves the URL of an upload.
+func (s *Server) Continue(w http.ResponseWriter, r *http.Request) error {
+	token := r.PathValue("upload")
+	if _, ok := s.signer.UploadOf(token); !ok {
+		return serve.Errorf(serve.PermissionDenied, "the URL of the upload is incomplete, or was changed")
+	}
+	return s.serve(w, r, token, &request{})
+}
+
+func (s *Server) serve(w http.ResponseWriter, r *http.Request, path string, q *request) error {
+	if err := store.CheckHeaders(r.Header); err != nil {
+		return err
+	}
+	q.ctx, q.answer = r.Context(), w.Header()
+	ctx, end := context.WithCancel(context.WithValue(r.Context(), requestKey{}, q))
+	defer end() // ends the goroutines of tusd
+	r = r.Clone(ctx)
+	r.URL.Path, r.Body = "/"+path, body{r.Body}
+	s.handler.ServeHTTP(answer{w, r.Method}, r)
+	return nil
+}
+
+// body tells tusd that a request whose body breaks can be resumed. It would take the error for its own, and answer 500.
+type body struct{ io.ReadCloser }
+
+// Read implements io.Reader.
+func (b body) Read(p []byte) (int, error) {
+	n, err := b.ReadCloser.Read(p)
+	if err != nil && !errors.Is(err, io.EOF) {
+		err = errorOf(serve.Errorf(serve.Unavailable, "the body has ended early: %v", err))
+	}
+	return n, err
+}
+
+// answer hides the deadlines of the connection from tusd, because the node keeps them.
+type answer struct {
+	http.ResponseWriter
+	method string // before tusd has applied X-HTTP-Method-Override
+}
+
+// WriteHeader implements http.ResponseWriter.
+func (a answer) WriteHeader(status int) {
+	if extensions := a.Header().Get("Tus-Extension"); extensions != "" {
+		a.Header().Set("Tus-Extension", extensions+",expiration")
+	}
+	if a.method == http.MethodPost && status == http.StatusOK { // it is the answer to a HEAD, whose body will not come
+		a.Header().Del("Content-Length")
+	}
+	a.ResponseWriter.WriteHeader(status)
+}
+
+// errorOf converts an error for tusd. Clients repeat a request after 409 and 5xx, so only those may be temporary.
+func errorOf(err error) error {
+	if err == nil {
+		return nil
+	}
+	if errors.Is(err, store.ErrOffset) {
+		return tusd.ErrMismatchOffset
+	}
+	if refusal, ok := errors.AsType[*store.Refusal](err); ok {
+		return tusd.NewError("ERR_UPLOAD_REFUSED", refusal.Reason, refusal.Status)
+	}
+	kind, status := serve.KindOf(err), http.StatusServiceUnavailable
+	switch kind {
+	case serve.Invalid:
+		status = http.StatusBadRequest
+	case serve.NotFound:
+		status = http.StatusNotFound
+	case serve.PermissionDenied, serve.Conflict:
+		status = http.StatusForbidden
+	case serve.DiskFull:
+		status = http.StatusInsufficientStorage
+	}
+	return tusd.NewError("ERR_"+kind.Reason, err.Error(), status)
+}
+
+// holder returns the user of the request's ticket.
+func (q *request) holder() secret.Holder { return secret.HolderOf(access.From(q.ctx)) }
+
+// describe adds the headers that tusd does not know.
+func (q *request) describe(f *state.File) {
+	q.answer.Set(pb.HeaderFileID, idText(f))
+	q.answer.Del("Upload-Expires")
+	if f.Deadline != 0 {
+		q.answer.Set("Upload-Expires", time.UnixMilli(f.Deadline).UTC().Format(http.TimeFormat))
+	}
+}
