@@ -11,6 +11,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/security/cert"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/security/keys"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/counters"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/files"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/flags"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/limits"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/links"
@@ -42,6 +43,7 @@ Start here:
 		queues.New,
 		counters.New,
 		notifications.New,
+		files.New,
 		keys.New, audit.New, audit.NewApproval, backup.New, newEncryption, newBench, newDebug, newVersion,
 	)
 }

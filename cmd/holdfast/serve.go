@@ -36,6 +36,7 @@ const (
 func newDev(c *cli.CLI) *cobra.Command {
 	cfg := &serverConfig{}
 	var nodes int
+	var clamd string
 	cmd := &cobra.Command{
 		Use:   "dev",
 		Short: "Run a node, or a whole cluster in one process, for development",
@@ -61,18 +62,19 @@ in the data directory. Stop the node with Ctrl-C.`,
 			if err == nil {
 				logVersion(logger)
 				cfg.warnMistakes(cmd.Flags(), os.Environ(), logger)
-				err = runDev(cmd.Context(), c, cfg, nodes, logger)
+				err = runDev(cmd.Context(), c, cfg, nodes, clamd, logger)
 			}
 			return cfg.logged(logger, err)
 		},
 	}
 	cfg.devFlags(cmd.Flags())
 	cmd.Flags().IntVar(&nodes, "nodes", 1, "number of nodes to run in this process")
+	cmd.Flags().StringVar(&clamd, "clamd", "", "address of clamd for the worker of files that dev starts, as HOST:PORT or the path of a socket")
 	return cmd
 }
 
 // runDev runs the nodes until ctx ends.
-func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, nodes int, logger *slog.Logger) (err error) {
+func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, nodes int, clamd string, logger *slog.Logger) (err error) {
 	stopRecorder, err := cfg.startRecorder()
 	if err != nil {
 		return err
@@ -129,6 +131,7 @@ func runDev(ctx context.Context, c *cli.CLI, cfg *serverConfig, nodes int, logge
 	if err := printAdminKey(ctx, c, first); err != nil {
 		return err
 	}
+	defer startFileWorker(ctx, c, cfg, first, clamd, logger)()
 	addr := ""
 	if first.GRPCAddr() != "127.0.0.1:7400" {
 		addr = " --addr " + first.GRPCAddr()

@@ -19,6 +19,7 @@ import (
 type CLI struct {
 	Stdout, Stderr io.Writer
 	Addrs          []string // gRPC addresses of nodes
+	HTTPURLs       []string // for the bytes of files; empty for the addresses that the nodes advertise
 	Format         string   // table, json or yaml
 	credentials    credentials
 }

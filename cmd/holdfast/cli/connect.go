@@ -49,7 +49,7 @@ func (c *CLI) Dial(ctx context.Context) (*client.Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	cfg.Addrs = c.Addrs
+	cfg.Addrs, cfg.HTTPURLs = c.Addrs, c.HTTPURLs
 	cfg.OnWarning = func(_ context.Context, warning string) { c.Warnf("%s", warning) }
 	cl, err := client.Dial(ctx, cfg)
 	switch {

@@ -142,7 +142,7 @@ func newResume(c *cli.CLI) *cobra.Command {
 		Use:   "resume",
 		Short: "Start the queues, schedules, webhooks, logout notices and notifications of a restored cluster",
 		Long: `resume starts what restore has paused. Queues and schedules that were already paused in the backup stay paused.
-Stop the old cluster first, or both will do the same work.`,
+It also lets the cluster delete objects in its bucket. Stop the old cluster first, or both will do the same work.`,
 		Example: "  holdfast backup resume",
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {

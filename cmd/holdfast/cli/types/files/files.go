@@ -1,0 +1,155 @@
+// Package files has the commands for file uploads.
+package files
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+type help = map[string]string
+
+const (
+	service   = "holdfast.files.v1.Files/"
+	exampleID = "6f1c0d2a9b7e4c3d8a5b1e0f2d4c6a8b"
+)
+
+// New returns the command file.
+func New(c *cli.CLI) *cobra.Command {
+	id := []string{"file_id"}
+	cmd := c.Parent("file", "Upload, download and share files",
+		cli.Verb{Use: "info ID", Short: "Describe a file", Example: "  holdfast file info " + exampleID, Method: service + "GetFile", Args: id, Table: infoTable},
+		cli.Verb{
+			Use: "list SPACE", Short: "List the files of a space, newest first", Example: "  holdfast file list photos --type 'image/*' --owner ann",
+			Method: service + "ListFiles", Args: []string{"space"}, Columns: []string{"file_id", "name", "size", "content_type", "state", "owner", "created_at"},
+			Flags: help{
+				"owner": "only this user's files", "tag": "only files with this tag", "type": "only this type, such as image/png or image/*",
+				"sha256": "only files with this digest", "word": "only documents with this word",
+				"page_size": "entries per page (default 100)", "page_token": "continue an earlier list",
+			},
+		},
+		cli.Verb{
+			Use: "update ID", Short: "Replace fields of a file", Example: "  holdfast file update " + exampleID + " --tag invoice --retain-until 3650d",
+			Method: service + "UpdateFile", Args: id, Table: infoTable,
+			Flags: help{
+				"name": "name for downloads", "tags as tag": "tag; repeatable", "metadata": "NAME=VALUE; repeatable",
+				"readers as reader": "user who may read it with a ticket; repeatable", "expires_at": "delete it after this duration, or at this time",
+				"retain_until as retain-until": "refuse its deletion for this duration, or until this time", "clear": "field to remove, such as expires_at; repeatable",
+			},
+		},
+		cli.Verb{Use: "delete ID", Short: "Delete a file", Example: "  holdfast file delete " + exampleID, Method: service + "DeleteFile", Args: id},
+		cli.Verb{
+			Use: "share ID", Short: "Create a secret URL for a file", Example: "  holdfast file share " + exampleID + " --expires-in 1h --max-downloads 3",
+			Method: service + "CreateShare", Args: id, Columns: []string{"url", "share_id", "expires_at"}, Vertical: true,
+			Flags: help{"expires_in in seconds": "how long it works (default 24h)", "max_downloads": "how often it works (default any number of times)"},
+		},
+		cli.Verb{
+			Use: "unshare ID SHARE", Short: "Revoke a share", Example: "  holdfast file unshare " + exampleID + " 9b7e4c3d8a5b1e0f",
+			Method: service + "DeleteShare", Args: []string{"file_id", "share_id"},
+		},
+		cli.Verb{
+			Use: "ticket SPACE USER", Short: "Create a credential for one user's browser", Example: "  holdfast file ticket photos ann --expires-in 10m",
+			Method: service + "CreateTicket", Args: []string{"space", "user_id"}, Columns: []string{"ticket", "expires_at"}, Vertical: true,
+			Flags: help{"expires_in in seconds": "how long it works (default 1h)", "max_bytes": "size of the largest file in bytes"},
+		},
+	)
+	for _, transfer := range []*cobra.Command{newPut(c), newGet(c), newWorker(c)} {
+		transfer.Flags().StringSliceVar(&c.HTTPURLs, "http-url", nil, "URLs for the bytes, if the nodes' HTTP ports are behind a proxy or differ from gRPC in TLS")
+		cmd.AddCommand(transfer)
+	}
+	cmd.AddCommand(newSpace(c), newDecoder(c))
+	cmd.Example = `  holdfast file put photos cat.jpg
+  holdfast file list photos`
+	return cmd
+}
+
+func newSpace(c *cli.CLI) *cobra.Command {
+	name, columns := []string{"space"}, []string{"space", "max_bytes", "quota_bytes", "types", "steps", "public"}
+	all := append([]string{"images", "serve_unscanned", "cdn_url", "storage_class", "expire_days", "webhook_url"}, columns...)
+	return c.Parent("space", "Manage spaces, which have the settings for their files",
+		cli.Verb{
+			Use: "put SPACE", Short: "Store a space, or replace it as a whole",
+			Example: "  holdfast file space put photos --type 'image/*' --step scan --step image --image name=medium.jpg,width=1200",
+			Method:  service + "PutSpace", Args: name, Columns: columns, Vertical: true,
+			Flags: help{
+				"max_bytes": "size of the largest file in bytes (default 10 GiB)", "quota_bytes": "bytes of all files (default 20 GiB; none with a bucket)",
+				"types as type": "allowed type, such as image/*; repeatable", "steps as step": "scan, image, video, text, or a name for a worker of yours; repeatable",
+				"images as image": "derived image, as name=NAME,width=PIXELS,height=PIXELS; repeatable", "serve_unscanned": "serve files that the scanner could not check",
+				"public": "serve the files without a credential", "cdn_url": "base of the URLs of a public space", "storage_class": "storage class in the bucket",
+				"expire_days": "delete new files after this many days", "webhook_url": "URL that gets file.ready and file.deleted",
+			},
+		},
+		cli.Verb{Use: "get SPACE", Short: "Show a space", Example: "  holdfast file space get photos", Method: service + "GetSpace", Args: name, Columns: all, Vertical: true},
+		cli.Verb{
+			Use: "list", Short: "List spaces", Example: "  holdfast file space list", Method: service + "ListSpaces", Columns: columns,
+			Flags: help{"page_size": "entries per page (default 100)", "page_token": "continue an earlier list"},
+		},
+		cli.Verb{Use: "usage SPACE", Short: "Show what a space stores", Example: "  holdfast file space usage photos", Method: service + "GetUsage", Args: name, Table: usageTable},
+		cli.Verb{Use: "delete SPACE", Short: "Delete a space that has no files", Example: "  holdfast file space delete photos", Method: service + "DeleteSpace", Args: name},
+	)
+}
+
+func sizeText(bytes int64) string {
+	if bytes == 0 {
+		return "0 B"
+	}
+	return cli.BytesText(float64(bytes))
+}
+
+func infoTable(response proto.Message) *cli.Table {
+	f, t := response.(*pb.FileInfo), &cli.Table{}
+	add := func(name string, value string) {
+		if value != "" {
+			t.Add(name, value)
+		}
+	}
+	add("id", f.FileId)
+	add("name", f.Name)
+	add("space", f.Space)
+	add("owner", f.Owner)
+	add("state", f.State)
+	add("reason", f.Reason)
+	add("size", sizeText(f.Size))
+	if f.State == pb.Uploading {
+		add("arrived", sizeText(f.Offset))
+	}
+	add("type", f.ContentType)
+	add("sha256", f.Sha256)
+	add("scan", f.Scan)
+	add("tags", strings.Join(f.Tags, ", "))
+	add("readers", strings.Join(f.Readers, ", "))
+	add("expires", cli.TimeText(f.ExpiresAt))
+	add("retained until", cli.TimeText(f.RetainUntil))
+	for _, s := range f.Steps {
+		add("step "+s.Name, strings.TrimSpace(s.State+" "+s.Reason))
+	}
+	for _, d := range f.Derived {
+		add("derived "+d.Name, sizeText(d.Size))
+	}
+	for _, s := range f.Shares {
+		add("share "+s.ShareId, "until "+cli.TimeText(s.ExpiresAt))
+	}
+	for _, key := range slices.Sorted(maps.Keys(f.Metadata)) {
+		add("metadata "+key, f.Metadata[key])
+	}
+	add("url", f.Url)
+	return t
+}
+
+func usageTable(response proto.Message) *cli.Table {
+	u, t := response.(*pb.FileUsage), &cli.Table{Header: []string{"what", "files", "size"}}
+	for _, byType := range u.Types {
+		t.Add(byType.Type, fmt.Sprint(byType.Files), sizeText(byType.Bytes))
+	}
+	t.Add("unfinished and derived", fmt.Sprint(u.Uploading), sizeText(u.UsedBytes-u.Bytes))
+	t.Add("all", fmt.Sprint(u.Files+u.Uploading), sizeText(u.UsedBytes))
+	t.Add("quota", "", cli.BytesText(float64(u.QuotaBytes)))
+	return t
+}

@@ -1,0 +1,176 @@
+package files
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"crypto/sha256"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/files"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+)
+
+func newPut(c *cli.CLI) *cobra.Command {
+	var o files.UploadOptions
+	cmd := &cobra.Command{
+		Use: "put SPACE PATH", Short: "Upload a file; after an interruption, the same command resumes", Args: cobra.ExactArgs(2),
+		Example: "  holdfast file put photos cat.jpg --owner ann",
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return cli.WithExitCode(put(cmd.Context(), c, args[0], args[1], o))
+		},
+	}
+	cmd.Flags().StringVar(&o.Name, "name", "", "name for downloads (default that of PATH)")
+	cmd.Flags().StringVar(&o.Owner, "owner", "", "user who can manage the file with a ticket")
+	cmd.Flags().StringToStringVar(&o.Metadata, "metadata", nil, "NAME=VALUE; repeatable")
+	return cmd
+}
+
+func put(ctx context.Context, c *cli.CLI, space, path string, o files.UploadOptions) error {
+	content, err := os.Open(path)
+	if err != nil {
+		return cli.UsageErrorf("%w", err)
+	}
+	defer content.Close()
+	stat, err := content.Stat()
+	if err != nil || !stat.Mode().IsRegular() {
+		return cli.UsageErrorf("%s is not a regular file", path)
+	}
+	cl, err := c.Dial(ctx)
+	if err != nil {
+		return err
+	}
+	defer cl.Close()
+	// The digest identifies the upload to resume, and lets the node refuse a file that changes meanwhile.
+	digest := sha256.New()
+	if err := copyShown(ctx, c.Progress("reading", stat.Size()), digest, content); err != nil {
+		return err
+	}
+	o.Name, o.SHA256 = cmp.Or(o.Name, filepath.Base(path)), hex.EncodeToString(digest.Sum(nil))
+	var forget func()
+	o.Key, forget = rememberKey(fmt.Sprint(c.Addrs, space, o))
+	bar := c.Progress("uploading", stat.Size())
+	o.Progress = func(sent int64) { bar.Set(sent, stat.Size()) }
+	f, err := cl.Files().Upload(ctx, space, content, stat.Size(), o)
+	bar.Done()
+	if canResume := ctx.Err() != nil || errors.Is(err, client.ErrUnavailable); canResume && err != nil {
+		return fmt.Errorf("%w; run the same command again to resume", err)
+	}
+	forget()
+	if err != nil {
+		return err
+	}
+	return c.Print(f, infoTable(f))
+}
+
+// rememberKey returns the idempotency key for an upload, which stays the same until forget is called. Without a cache directory,
+// each command has a new one.
+func rememberKey(upload string) (key string, forget func()) {
+	dir, err := os.UserCacheDir()
+	if err != nil {
+		return rand.Text(), func() {}
+	}
+	path := filepath.Join(dir, "holdfast", "uploads", fmt.Sprintf("%x", sha256.Sum256([]byte(upload))))
+	stored, _ := os.ReadFile(path) // there is none for a new upload
+	key = cmp.Or(string(stored), rand.Text())
+	if os.MkdirAll(filepath.Dir(path), 0o700) == nil {
+		_ = os.WriteFile(path, []byte(key), 0o600) // otherwise the upload cannot be resumed, but works
+	}
+	return key, func() { _ = os.Remove(path) }
+}
+
+// copyShown copies with a progress bar, until ctx ends.
+func copyShown(ctx context.Context, bar *cli.Progress, to io.Writer, from io.Reader) error {
+	const step = 1 << 20
+	defer bar.Done()
+	for ctx.Err() == nil {
+		n, err := io.Copy(to, io.LimitReader(from, step))
+		if bar.Add(n); err != nil || n < step {
+			return err
+		}
+	}
+	return ctx.Err()
+}
+
+func newGet(c *cli.CLI) *cobra.Command {
+	var derived string
+	var unscanned bool
+	cmd := &cobra.Command{
+		Use: "get ID [PATH]", Short: "Download a file to PATH, or to standard output", Args: cobra.RangeArgs(1, 2),
+		Example: "  holdfast file get " + exampleID + " cat.jpg\n  holdfast file get " + exampleID + " --derived thumbnail.jpg > small.jpg",
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return cli.WithExitCode(get(cmd.Context(), c, args[0], strings.Join(args[1:], ""), derived, unscanned))
+		},
+	}
+	cmd.Flags().StringVar(&derived, "derived", "", "download the derived file with this name instead")
+	cmd.Flags().BoolVar(&unscanned, "unscanned", false, "download it even if it was not scanned or has a virus; needs the role admin")
+	return cmd
+}
+
+func get(ctx context.Context, c *cli.CLI, id, path, derived string, unscanned bool) error {
+	cl, err := c.Dial(ctx)
+	if err != nil {
+		return err
+	}
+	defer cl.Close()
+	f, err := cl.Files().Get(ctx, id)
+	if err != nil {
+		return err
+	}
+	if path == "" && cli.IsTerminal(c.Stdout) {
+		return cli.UsageErrorf("a file could garble the terminal: give a PATH, or redirect the output")
+	}
+	var options []files.OpenOption
+	size := f.Size
+	if derived != "" {
+		options, size = append(options, files.Derived(derived)), 0
+	}
+	if unscanned {
+		options = append(options, files.Unscanned{})
+	}
+	content, err := cl.Files().Open(ctx, id, options...)
+	if err != nil {
+		return err
+	}
+	defer content.Close()
+	bar := c.Progress("downloading", size)
+	if path == "" {
+		return copyShown(ctx, bar, c.Stdout, content)
+	}
+	return writeWhole(path, func(w io.Writer) error { return copyShown(ctx, bar, w, content) })
+}
+
+// writeWhole replaces a regular file only after write has succeeded. Devices and pipes are written directly.
+func writeWhole(path string, write func(io.Writer) error) error {
+	mode := os.FileMode(0o666) // before the umask
+	switch stat, err := os.Lstat(path); {
+	case err != nil:
+	case stat.Mode().IsRegular():
+		mode = stat.Mode().Perm()
+	default:
+		return writeTo(path, os.O_TRUNC, 0, write)
+	}
+	temporary := path + "." + rand.Text()[:8] + ".part"
+	if err := writeTo(temporary, os.O_CREATE|os.O_EXCL, mode, write); err != nil {
+		_ = os.Remove(temporary) // the first error says more
+		return err
+	}
+	return os.Rename(temporary, path)
+}
+
+func writeTo(path string, flags int, mode os.FileMode, write func(io.Writer) error) error {
+	out, err := os.OpenFile(path, os.O_WRONLY|flags, mode)
+	if err != nil {
+		return err
+	}
+	return errors.Join(write(out), out.Close())
+}

@@ -1,0 +1,70 @@
+package files
+
+import (
+	"context"
+	"io"
+	"log/slog"
+	"os"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/files/worker"
+)
+
+func newWorker(c *cli.CLI) *cobra.Command {
+	cfg := worker.Config{}
+	var untilInputEnds bool
+	cmd := &cobra.Command{
+		Use: "worker", Short: "Scan, convert and index new files", Args: cobra.NoArgs,
+		Long: `worker runs the steps scan, image, video, text and digest, until it is stopped. Any number of workers can run at once.
+It decodes what strangers have uploaded, so run it apart from the nodes, with a limit on its memory.
+
+Its key needs the grants admin:files and write:queues:files. The step video needs ffmpeg and ffprobe, and text needs pdftotext
+for PDFs. Without them, these steps are skipped. Without --clamd, scans wait for another worker.`,
+		Example: "  holdfast file worker --clamd 127.0.0.1:3310",
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			if cfg.Concurrency < 1 || cfg.ScanLimit < 1 || cfg.TimeLimit <= 0 {
+				return cli.UsageErrorf("--concurrency, --scan-limit and --time-limit must be positive")
+			}
+			ctx, stop := context.WithCancel(cmd.Context())
+			defer stop()
+			if untilInputEnds {
+				go func() { // it ends with the process, because a read of standard input cannot be cancelled
+					_, _ = io.Copy(io.Discard, cmd.InOrStdin())
+					stop()
+				}()
+			}
+			program, err := os.Executable()
+			if err != nil {
+				return err
+			}
+			cfg.Decoder = []string{program, "file", decoderName}
+			cl, err := c.Dial(ctx)
+			if err != nil {
+				return err
+			}
+			defer cl.Close()
+			cfg.Log = slog.New(slog.NewTextHandler(c.Stderr, nil))
+			return cli.WithExitCode(worker.Run(ctx, cl, cfg))
+		},
+	}
+	f := cmd.Flags()
+	f.StringVar(&cfg.Clamd, "clamd", "", "address of clamd, as HOST:PORT or the path of a socket; its configuration needs AlertExceedsMax yes and AlertEncrypted yes")
+	f.Int64Var(&cfg.ScanLimit, "scan-limit", 25_000_000, "bytes above which a file is unscanned; at most MaxFileSize of clamd")
+	f.IntVar(&cfg.Concurrency, "concurrency", 2, "number of steps that run at a time; an image gets up to 2 GiB")
+	f.DurationVar(&cfg.TimeLimit, "time-limit", time.Hour, "time after which a step fails")
+	f.BoolVar(&untilInputEnds, "until-input-ends", false, "stop when standard input is closed")
+	_ = f.MarkHidden("until-input-ends") // the flag exists
+	return cmd
+}
+
+const decoderName = "decode-image"
+
+func newDecoder(c *cli.CLI) *cobra.Command {
+	return &cobra.Command{
+		Use: decoderName, Short: "Decode one image for holdfast file worker", Example: "  holdfast file " + decoderName, Args: cobra.NoArgs, Hidden: true,
+		RunE: func(*cobra.Command, []string) error { return worker.DecodeImage(c.Stdout) },
+	}
+}

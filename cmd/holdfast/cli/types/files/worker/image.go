@@ -1,0 +1,221 @@
+package worker
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"image"
+	"image/color"
+	"image/draw"
+	"image/gif"
+	"image/jpeg"
+	"image/png"
+	"io"
+	"math"
+	"os"
+	"path/filepath"
+	"runtime/debug"
+	"slices"
+	"strconv"
+	"syscall"
+	"time"
+
+	"github.com/bep/imagemeta"
+	"github.com/kovidgoyal/imaging"
+	"golang.org/x/image/bmp"
+	"golang.org/x/image/tiff"
+	"golang.org/x/image/webp"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	"github.com/holdfastdb/holdfast/client/files"
+)
+
+const (
+	maxPixels     = 50_000_000
+	maxImageBytes = 200 << 20
+	thumbnailSide = 256 // pixels
+	jpegQuality   = 85
+	maxSide       = 65_535 // pixels; resizing needs memory for each column
+	// The limits of a decoder, and of the metadata from any program. Sizes are bytes.
+	decoderTime, decoderMemory, maxOutput = 2 * time.Minute, 2 << 30, 64 << 10
+)
+
+// imageFormat has the functions for one type. Each decodes a single frame, because an animation could have any number.
+type imageFormat struct {
+	header func(io.Reader) (image.Config, error)
+	decode func(io.Reader) (image.Image, error)
+	// meta is imagemeta.ImageFormatAuto if the type has no EXIF.
+	meta imagemeta.ImageFormat
+}
+
+func formatOf(contentType string) (_ imageFormat, isKnown bool) {
+	f, isKnown := map[string]imageFormat{
+		"image/jpeg": {jpeg.DecodeConfig, decodeJPEG, imagemeta.JPEG},
+		"image/png":  {png.DecodeConfig, png.Decode, imagemeta.PNG},
+		"image/apng": {png.DecodeConfig, png.Decode, imagemeta.PNG},
+		"image/gif":  {gif.DecodeConfig, gif.Decode, imagemeta.ImageFormatAuto},
+		"image/webp": {webp.DecodeConfig, webp.Decode, imagemeta.WebP},
+		"image/tiff": {tiff.DecodeConfig, tiff.Decode, imagemeta.TIFF},
+		"image/bmp":  {bmp.DecodeConfig, bmp.Decode, imagemeta.ImageFormatAuto},
+	}[contentType]
+	return f, isKnown
+}
+
+// decodeJPEG also applies the color profile, which derived images do not keep.
+func decodeJPEG(r io.Reader) (image.Image, error) {
+	var read bytes.Buffer
+	picture, err := imaging.Decode(io.TeeReader(r, &read), imaging.Backends(imaging.GO_IMAGE), imaging.AutoOrientation(false))
+	if err != nil { // perhaps only the profile is broken
+		return jpeg.Decode(io.MultiReader(&read, r))
+	}
+	return picture, nil
+}
+
+// imageOrder is what the worker asks of a decoder.
+type imageOrder struct {
+	ContentType string
+	Sizes       []*files.ImageSize
+}
+
+// The files of a decoder. The derived images have the prefix, so that no name is taken.
+const orderName, derivedPrefix = "order.json", "derived-"
+
+func convertImage(ctx context.Context, j *job) (*files.Report, error) {
+	if _, isKnown := formatOf(j.file.ContentType); !isKnown {
+		return ended(pb.Skipped, "the worker cannot decode %s", j.file.ContentType), nil
+	}
+	if j.file.Size > maxImageBytes {
+		return ended(pb.Failed, "the image has more than %d MiB", maxImageBytes>>20), nil
+	}
+	space, err := j.files.Space(ctx, j.file.Space)
+	if err != nil {
+		return nil, err
+	}
+	order := imageOrder{j.file.ContentType, space.Images}
+	if !slices.ContainsFunc(order.Sizes, func(size *files.ImageSize) bool { return size.Name == pb.Thumbnail }) {
+		order.Sizes = append(order.Sizes, &files.ImageSize{Name: pb.Thumbnail, Width: thumbnailSide, Height: thumbnailSide})
+	}
+	text, err := json.Marshal(order)
+	if err := errors.Join(err, os.WriteFile(filepath.Join(j.dir, orderName), text, 0o600), j.download(ctx)); err != nil {
+		return nil, err
+	}
+	decoding, cancel := context.WithTimeout(ctx, decoderTime)
+	defer cancel()
+	report := &files.Report{State: pb.Done}
+	output, err := j.execute(decoding, maxOutput, j.Decoder[0], j.Decoder[1:]...)
+	if decoding.Err() != nil {
+		return ended(pb.Failed, "decoding took longer than %v", decoderTime), nil
+	}
+	if err := cmp.Or(err, json.Unmarshal(output, &report.Metadata)); err != nil {
+		return ended(pb.Failed, "%v", err), nil
+	}
+	for _, size := range order.Sizes {
+		if err := j.putDerived(ctx, size.Name); err != nil {
+			return nil, err
+		}
+	}
+	return report, nil
+}
+
+// DecodeImage makes the derived images for the files in the current directory, and writes the metadata to out. It needs a
+// process of its own, because only that can be given limits on its memory and time.
+func DecodeImage(out io.Writer) error {
+	// It fails only if the limit is lower already.
+	_ = syscall.Setrlimit(syscall.RLIMIT_DATA, &syscall.Rlimit{Cur: decoderMemory, Max: decoderMemory})
+	debug.SetMemoryLimit(decoderMemory / 2)
+	var order imageOrder
+	text, orderErr := os.ReadFile(orderName)
+	data, err := os.ReadFile(inputName)
+	if err := cmp.Or(orderErr, err, json.Unmarshal(text, &order)); err != nil {
+		return err
+	}
+	format, isKnown := formatOf(order.ContentType)
+	if !isKnown {
+		return fmt.Errorf("cannot decode %s", order.ContentType)
+	}
+	picture, metadata, err := format.load(data)
+	if err != nil {
+		return err
+	}
+	for _, size := range order.Sizes {
+		encoded, err := render(picture, size)
+		if err := cmp.Or(err, os.WriteFile(derivedPrefix+size.Name, encoded, 0o600)); err != nil {
+			return fmt.Errorf("cannot make %s: %w", size.Name, err)
+		}
+	}
+	return json.NewEncoder(out).Encode(metadata)
+}
+
+// load returns the upright picture and its description.
+func (f imageFormat) load(data []byte) (image.Image, map[string]string, error) {
+	header, err := f.header(bytes.NewReader(data))
+	if err != nil {
+		return nil, nil, fmt.Errorf("cannot read the header of the image: %w", err)
+	}
+	if pixels := float64(header.Width) * float64(header.Height); pixels > maxPixels || pixels < 1 || max(header.Width, header.Height) > maxSide {
+		return nil, nil, fmt.Errorf("the image has %d × %d pixels, but the maximum is 50 megapixels and 65,535 on a side", header.Width, header.Height)
+	}
+	picture, err := f.decode(bytes.NewReader(data))
+	if err != nil {
+		return nil, nil, fmt.Errorf("cannot decode the image: %w", err)
+	}
+	if canvas := image.Rect(0, 0, header.Width, header.Height); picture.Bounds() != canvas { // a frame of a GIF may be smaller
+		whole := image.NewNRGBA(canvas)
+		draw.Draw(whole, picture.Bounds(), picture, picture.Bounds().Min, draw.Src)
+		picture = whole
+	}
+	metadata := readEXIF(data, f.meta)
+	picture = upright(picture, metadata["exif.Orientation"])
+	metadata["width"], metadata["height"] = strconv.Itoa(picture.Bounds().Dx()), strconv.Itoa(picture.Bounds().Dy())
+	return picture, metadata, nil
+}
+
+// readEXIF returns the tags that describe a photo. It leaves out the place, because every reader of the file sees the metadata.
+func readEXIF(data []byte, format imagemeta.ImageFormat) map[string]string {
+	const maxValue = 100 // bytes
+	wanted := []string{"Orientation", "Make", "Model", "LensModel", "DateTimeOriginal", "ExposureTime", "FNumber", "ISO", "FocalLength"}
+	tags := make(map[string]string)
+	// A picture is still useful without its tags.
+	_, _ = imagemeta.Decode(imagemeta.Options{
+		R: bytes.NewReader(data), ImageFormat: format, Sources: imagemeta.EXIF,
+		HandleTag: func(tag imagemeta.TagInfo) error {
+			if slices.Contains(wanted, tag.Tag) {
+				tags["exif."+tag.Tag] = printable(fmt.Sprint(tag.Value), maxValue)
+			}
+			return nil
+		},
+	})
+	return tags
+}
+
+// upright applies the EXIF tag Orientation.
+func upright(picture image.Image, orientation string) image.Image {
+	turn := map[string]func(image.Image) image.Image{
+		"2": imaging.FlipH, "3": imaging.Rotate180, "4": imaging.FlipV, "5": imaging.Transpose,
+		"6": imaging.Rotate270, "7": imaging.Transverse, "8": imaging.Rotate90,
+	}[orientation]
+	if turn == nil {
+		return picture
+	}
+	return turn(picture)
+}
+
+// render returns a derived image. It has no metadata.
+func render(picture image.Image, size *files.ImageSize) ([]byte, error) {
+	width, height := float64(picture.Bounds().Dx()), float64(picture.Bounds().Dy())
+	if scale := min(cmp.Or(float64(size.Width), width)/width, cmp.Or(float64(size.Height), height)/height); scale < 1 {
+		picture = imaging.Resize(picture, max(1, int(math.Round(width*scale))), max(1, int(math.Round(height*scale))), imaging.CatmullRom)
+	}
+	var out bytes.Buffer
+	if size.Format == "png" {
+		err := png.Encode(&out, picture)
+		return out.Bytes(), err
+	}
+	// JPEG would show transparent parts in black.
+	paper := imaging.New(picture.Bounds().Dx(), picture.Bounds().Dy(), color.White)
+	err := jpeg.Encode(&out, imaging.Overlay(paper, picture, image.Point{}, 1), &jpeg.Options{Quality: jpegQuality})
+	return out.Bytes(), err
+}

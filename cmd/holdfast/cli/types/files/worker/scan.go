@@ -1,0 +1,135 @@
+package worker
+
+import (
+	"bufio"
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"strings"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	"github.com/holdfastdb/holdfast/client/files"
+	"github.com/holdfastdb/holdfast/client/queues"
+)
+
+// clamd must answer a ping and a scan within these times.
+const pingTime, scanTime = 5 * time.Second, 10 * time.Minute
+
+func scan(ctx context.Context, j *job) (*files.Report, error) {
+	if j.file.Size > j.ScanLimit {
+		return ended(pb.Unscanned, "it has more than the %d bytes of the worker's --scan-limit", j.ScanLimit), nil
+	}
+	// Only a scan that fails although clamd is up may be the fault of the file.
+	if err := ping(ctx, j.Clamd); err != nil {
+		j.Log.Warn("cannot reach clamd; the scan waits", "error", err)
+		return nil, queues.Postpone(waitTime)
+	}
+	clamd, err := dial(ctx, j.Clamd, scanTime)
+	if err != nil {
+		return nil, err
+	}
+	defer clamd.Close()
+	defer context.AfterFunc(ctx, func() { _ = clamd.Close() })()
+	content, err := j.open(ctx)
+	if err != nil {
+		return nil, err
+	}
+	defer content.Close()
+	answer, isWhole, err := ask(clamd, content)
+	if err != nil {
+		return nil, err
+	}
+	return verdictOf(answer, isWhole)
+}
+
+// dial returns a connection that works for a time.
+func dial(ctx context.Context, address string, limit time.Duration) (net.Conn, error) {
+	network := "tcp"
+	if strings.Contains(address, "/") {
+		network = "unix"
+	}
+	clamd, err := (&net.Dialer{Timeout: pingTime}).DialContext(ctx, network, address)
+	if err == nil {
+		_ = clamd.SetDeadline(time.Now().Add(limit)) // it fails only on a closed connection
+	}
+	return clamd, err
+}
+
+func ping(ctx context.Context, address string) error {
+	clamd, err := dial(ctx, address, pingTime)
+	if err != nil {
+		return err
+	}
+	defer clamd.Close()
+	if _, err := io.WriteString(clamd, "zPING\x00"); err != nil {
+		return err
+	}
+	answer := make([]byte, len("PONG"))
+	if _, err := io.ReadFull(clamd, answer); err != nil || string(answer) != "PONG" {
+		return errors.Join(err, fmt.Errorf("got %q for a ping", answer))
+	}
+	return nil
+}
+
+// ask sends content with the command INSTREAM. clamd may answer before it has the whole.
+func ask(clamd net.Conn, content io.Reader) (answer string, isWhole bool, _ error) {
+	const maxAnswer = 1 << 10
+	answers := make(chan string, 1)
+	go func() { // reading at once gets an early answer before a reset of the connection discards it
+		text, _ := bufio.NewReader(io.LimitReader(clamd, maxAnswer)).ReadString(0) // an answer without its end is none
+		_ = clamd.Close()
+		answers <- text
+	}()
+	sendErr, readErr := stream(clamd, content)
+	if readErr != nil {
+		_ = clamd.Close()
+	}
+	answer, isComplete := strings.CutSuffix(<-answers, "\x00")
+	if readErr != nil {
+		return "", false, readErr
+	}
+	if !isComplete {
+		return "", false, errors.Join(errors.New("clamd has closed the connection without an answer"), sendErr)
+	}
+	return answer, sendErr == nil, nil
+}
+
+// stream sends the command, and pieces with their lengths. Only complete content gets the final length of 0.
+func stream(clamd io.Writer, content io.Reader) (sendErr, readErr error) {
+	const header, pieceSize = 4, 64 << 10
+	_, sendErr = io.WriteString(clamd, "zINSTREAM\x00")
+	piece := make([]byte, header+pieceSize)
+	for sendErr == nil {
+		n, err := content.Read(piece[header:])
+		if err != nil && !errors.Is(err, io.EOF) {
+			return nil, err
+		}
+		if n > 0 {
+			binary.BigEndian.PutUint32(piece, uint32(n))
+			_, sendErr = clamd.Write(piece[:header+n])
+		}
+		if err != nil && sendErr == nil {
+			_, sendErr = clamd.Write(make([]byte, header))
+			break
+		}
+	}
+	return sendErr, nil
+}
+
+func verdictOf(answer string, isWhole bool) (*files.Report, error) {
+	finding, isFound := strings.CutSuffix(strings.TrimPrefix(answer, "stream: "), " FOUND")
+	isUnreadable := strings.HasPrefix(finding, "Heuristics.Limits.Exceeded") || strings.HasPrefix(finding, "Heuristics.Encrypted")
+	switch {
+	case answer == "stream: OK" && isWhole:
+		return &files.Report{State: pb.Clean}, nil
+	case isFound && isUnreadable, strings.Contains(answer, "size limit exceeded"):
+		return ended(pb.Unscanned, "clamd could not check all of it: %s", finding), nil
+	case isFound:
+		return ended(pb.Infected, "%s", finding), nil
+	}
+	return nil, fmt.Errorf("clamd has answered %q", answer)
+}

@@ -1,0 +1,82 @@
+package worker
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"io"
+	"maps"
+	"slices"
+	"strings"
+	"unicode"
+	"unicode/utf8"
+
+	"golang.org/x/text/encoding"
+	"golang.org/x/text/encoding/charmap"
+	utf "golang.org/x/text/encoding/unicode"
+	"golang.org/x/text/transform"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	"github.com/holdfastdb/holdfast/client/files"
+)
+
+const (
+	// maxText is how many bytes of a document's text are read.
+	maxText = 16 << 20
+	// A word has at least minWord characters, and at most maxWord bytes.
+	minWord, maxWord = 2, 64
+)
+
+func findWords(ctx context.Context, j *job) (*files.Report, error) {
+	if j.file.ContentType != "application/pdf" {
+		text, err := j.read(ctx, maxText)
+		return &files.Report{State: pb.Done, Words: frequentWords(decodeText(text))}, err
+	}
+	if report := missing("pdftotext"); report != nil {
+		return report, nil
+	}
+	if err := j.download(ctx); err != nil {
+		return nil, err
+	}
+	text, err := j.execute(ctx, maxText, "pdftotext", "-enc", "UTF-8", inputName, "-")
+	if err != nil {
+		return ended(pb.Failed, "%v", err), nil
+	}
+	return &files.Report{State: pb.Done, Words: frequentWords(string(text))}, nil
+}
+
+// decodeText reads UTF-8, UTF-16 with a byte order mark, and otherwise Windows-1252.
+func decodeText(data []byte) string {
+	fallback := charmap.Windows1252.NewDecoder()
+	invalid := len(data) - len(bytes.ToValidUTF8(data, nil))
+	if isCut := len(data) == maxText && invalid < utf8.UTFMax; invalid == 0 || isCut {
+		fallback = encoding.Nop.NewDecoder()
+	}
+	text, _, _ := transform.Bytes(utf.BOMOverride(fallback), data) // after an error, the text before it still has words
+	return string(text)
+}
+
+// read returns the first bytes of the file.
+func (j *job) read(ctx context.Context, most int64) ([]byte, error) {
+	content, err := j.open(ctx)
+	if err != nil {
+		return nil, err
+	}
+	defer content.Close()
+	return io.ReadAll(io.LimitReader(content, most))
+}
+
+// frequentWords returns the most frequent words in lower case. Of equally frequent ones, longer words say more.
+func frequentWords(text string) []string {
+	counts := make(map[string]int)
+	isSeparator := func(r rune) bool { return !unicode.In(r, unicode.Letter, unicode.Mark, unicode.Digit) }
+	for word := range strings.FieldsFuncSeq(strings.ToLower(text), isSeparator) {
+		if len(word) <= maxWord && utf8.RuneCountInString(word) >= minWord {
+			counts[word]++
+		}
+	}
+	words := slices.SortedFunc(maps.Keys(counts), func(a, b string) int {
+		return cmp.Or(cmp.Compare(counts[b], counts[a]), cmp.Compare(len(b), len(a)), strings.Compare(a, b))
+	})
+	return words[:min(len(words), pb.MaxWords)]
+}

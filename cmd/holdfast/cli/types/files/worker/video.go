@@ -1,0 +1,106 @@
+package worker
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	"github.com/holdfastdb/holdfast/client/files"
+)
+
+// demuxerOf returns ffmpeg's name for a type, or "". If ffmpeg guessed, a playlist could make it read other files and URLs.
+func demuxerOf(contentType string) string {
+	return map[string]string{
+		"video/mp4": "mov", "video/quicktime": "mov", "video/x-m4v": "mov", "video/3gpp": "mov", "video/3gpp2": "mov",
+		"video/webm": "matroska", "video/matroska": "matroska", "video/x-matroska": "matroska",
+		"video/x-msvideo": "avi", "video/mpeg": "mpeg", "video/ogg": "ogg", "video/x-flv": "flv", "video/x-ms-asf": "asf",
+	}[contentType]
+}
+
+func convertVideo(ctx context.Context, j *job) (*files.Report, error) {
+	demuxer := demuxerOf(j.file.ContentType)
+	if demuxer == "" {
+		return ended(pb.Skipped, "the worker cannot decode %s", j.file.ContentType), nil
+	}
+	if report := missing("ffprobe", "ffmpeg"); report != nil {
+		return report, nil
+	}
+	if err := j.download(ctx); err != nil {
+		return nil, err
+	}
+	input := []string{"-v", "error", "-protocol_whitelist", "file,pipe", "-max_pixels", strconv.Itoa(maxPixels), "-f", demuxer, "-i", inputName}
+	metadata, err := j.probe(ctx, input)
+	if err != nil {
+		return ended(pb.Failed, "%v", err), nil
+	}
+	// H.264 needs even sides. Neither output keeps the metadata, which may have the place of the recording.
+	const fitted = "scale='min(1920,iw)':'min(1920,ih)':force_original_aspect_ratio=decrease:force_divisible_by=2"
+	// With a constant rate, a gap in the timestamps would be filled with any number of frames.
+	common := slices.Concat([]string{"-nostdin"}, input, []string{"-map_metadata", "-1", "-map", "0:v:0", "-vf", fitted, "-fps_mode", "vfr"})
+	for _, output := range []struct {
+		name    string
+		options []string
+	}{
+		{"poster.jpg", []string{"-frames:v", "1", "-q:v", "3"}},
+		{videoName, []string{"-map", "0:a:0?", "-c:v", "libx264", "-preset", "veryfast", "-pix_fmt", "yuv420p", "-c:a", "aac", "-movflags", "+faststart"}},
+	} {
+		if _, err := j.execute(ctx, 0, "ffmpeg", slices.Concat(common, output.options, []string{derivedPrefix + output.name})...); err != nil {
+			return ended(pb.Failed, "%v", err), nil
+		}
+		if err := j.putDerived(ctx, output.name); err != nil {
+			return nil, err
+		}
+	}
+	if metadata["duration"] == "" { // a browser's recording has none in its header
+		converted, _ := j.probe(ctx, []string{"-v", "error", "-f", "mov", "-i", derivedPrefix + videoName}) // otherwise it stays unknown
+		metadata["duration"] = converted["duration"]
+	}
+	return &files.Report{State: pb.Done, Metadata: metadata}, nil
+}
+
+const videoName = "video.mp4"
+
+// probe returns the duration in seconds and the upright size in pixels.
+func (j *job) probe(ctx context.Context, input []string) (map[string]string, error) {
+	wanted := []string{"-select_streams", "v:0", "-show_entries", "stream=width,height:stream_side_data=rotation:format=duration", "-of", "json"}
+	output, err := j.execute(ctx, maxOutput, "ffprobe", slices.Concat(input, wanted)...)
+	if err != nil {
+		return nil, err
+	}
+	var found struct {
+		Streams []struct {
+			Width, Height int
+			SideData      []struct{ Rotation int } `json:"side_data_list"`
+		}
+		Format struct{ Duration string }
+	}
+	if err := json.Unmarshal(output, &found); err != nil || len(found.Streams) == 0 {
+		return nil, errors.New("the file has no video stream")
+	}
+	video := found.Streams[0]
+	for _, side := range video.SideData {
+		if side.Rotation%180 != 0 {
+			video.Width, video.Height = video.Height, video.Width
+		}
+	}
+	return map[string]string{"duration": found.Format.Duration, "width": strconv.Itoa(video.Width), "height": strconv.Itoa(video.Height)}, nil
+}
+
+// putDerived stores a derived file from the job's directory.
+func (j *job) putDerived(ctx context.Context, name string) error {
+	content, err := os.Open(filepath.Join(j.dir, derivedPrefix+name))
+	if err != nil {
+		return err
+	}
+	defer content.Close()
+	stat, err := content.Stat()
+	if err != nil {
+		return err
+	}
+	return j.files.PutDerived(ctx, j.file.FileId, name, content, stat.Size())
+}

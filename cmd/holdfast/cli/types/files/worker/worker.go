@@ -1,0 +1,189 @@
+// Package worker runs the steps of files. It is the only code that decodes their content, and uses nothing but the SDK.
+package worker
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/files"
+	"github.com/holdfastdb/holdfast/client/queues"
+)
+
+// Config has the flags of holdfast file worker.
+type Config struct {
+	// Clamd is empty if the worker leaves scans to others.
+	Clamd string
+	// ScanLimit is in bytes.
+	ScanLimit   int64
+	Concurrency int
+	// Decoder is the command line of a process that calls DecodeImage.
+	Decoder   []string
+	TimeLimit time.Duration
+	Log       *slog.Logger
+}
+
+// waitTime is how long a step waits for something that the operator must mend. That uses up no attempt.
+const waitTime = 5 * time.Second
+
+// step returns the result for a file. After an error, its task is retried.
+type step func(context.Context, *job) (*files.Report, error)
+
+// Run works until ctx ends.
+func Run(ctx context.Context, c *client.Client, cfg Config) error {
+	steps := map[string]step{pb.Image: convertImage, pb.Video: convertVideo, pb.Text: findWords, pb.Digest: computeDigest}
+	if cfg.Clamd != "" {
+		steps[pb.Scan] = scan
+	} else {
+		cfg.Log.Info("files with the step scan wait, because this worker has no --clamd")
+	}
+	w := c.Queues().NewWorker(queues.WorkerConfig{Queues: []string{files.Queue}, Concurrency: cfg.Concurrency, Logger: cfg.Log})
+	for name, run := range steps {
+		w.Handle(name, queues.JSON(func(ctx context.Context, _ *queues.Task, task files.Task) error {
+			j := &job{Config: cfg, files: c.Files()}
+			err := j.do(ctx, task, name, run)
+			if errors.Is(err, client.ErrPermission) { // that says nothing about the file, so it must use up no attempt
+				cfg.Log.Warn("the worker's key lacks a grant; the step waits", "space", task.Space, "error", err)
+				return queues.Postpone(waitTime)
+			}
+			return err
+		}))
+	}
+	return w.Run(ctx)
+}
+
+// job is one step for one file.
+type job struct {
+	Config
+	files *files.Files
+	file  *files.File
+	dir   string // for temporary files
+}
+
+func (j *job) do(ctx context.Context, task files.Task, name string, run step) (err error) {
+	if j.file, err = j.files.Get(ctx, task.FileID); errors.Is(err, client.ErrNotFound) {
+		// To a key without the grant, every file looks deleted. That must not end the step.
+		if _, err = j.files.Space(ctx, task.Space); errors.Is(err, client.ErrNotFound) {
+			return nil
+		}
+		return err
+	}
+	if err != nil {
+		return err
+	}
+	// A failed step runs again if an operator retries its task.
+	isOpen := func(s *pb.FileStep) bool { return s.Name == name && s.State != pb.Done && s.State != pb.Skipped }
+	if !slices.ContainsFunc(j.file.Steps, isOpen) || j.file.State == pb.Refused {
+		return nil
+	}
+	if j.dir, err = os.MkdirTemp("", "holdfast-step-"); err != nil {
+		return err
+	}
+	defer func() { _ = os.RemoveAll(j.dir) }() // what is left does not change the result of the step
+	limited, cancel := context.WithTimeout(ctx, j.TimeLimit)
+	defer cancel()
+	report, err := run(limited, j)
+	switch isLate := limited.Err() != nil; {
+	case ctx.Err() != nil: // a program that was killed says nothing about the file
+		return ctx.Err()
+	case isLate:
+		return queues.Permanent(fmt.Errorf("it took longer than %v", j.TimeLimit))
+	case err != nil:
+		return err
+	}
+	report.FileId, report.Name = task.FileID, name
+	_, err = j.files.Report(ctx, report)
+	return err
+}
+
+// ended returns a result with a reason.
+func ended(state, format string, args ...any) *files.Report {
+	return &files.Report{State: state, Reason: printable(fmt.Sprintf(format, args...), maxReason)}
+}
+
+const maxReason = 300 // bytes
+
+// printable makes a text from a file or a program fit for the API.
+func printable(text string, most int) string {
+	text = strings.Join(strings.FieldsFunc(text, func(r rune) bool { return r <= ' ' || r == '\x7f' }), " ")
+	return strings.ToValidUTF8(text[:min(len(text), most)], "")
+}
+
+func (j *job) open(ctx context.Context) (io.ReadCloser, error) {
+	return j.files.Open(ctx, j.file.FileId, files.Unscanned{})
+}
+
+// inputName says nothing about the type of a file, so that no program guesses from it.
+const inputName = "input"
+
+// download copies the file to inputName in the job's directory.
+func (j *job) download(ctx context.Context) error {
+	content, err := j.open(ctx)
+	if err != nil {
+		return err
+	}
+	defer content.Close()
+	out, err := os.Create(filepath.Join(j.dir, inputName))
+	if err != nil {
+		return err
+	}
+	_, err = io.Copy(out, content)
+	return errors.Join(err, out.Close())
+}
+
+// missing returns the result for a step that lacks one of its programs, or nil.
+func missing(programs ...string) *files.Report {
+	for _, program := range programs {
+		if _, err := exec.LookPath(program); err != nil {
+			return ended(pb.Skipped, "%s is not installed on the worker", program)
+		}
+	}
+	return nil
+}
+
+// execute runs a program in the job's directory, and returns the beginning of its output.
+func (j *job) execute(ctx context.Context, most int, program string, args ...string) ([]byte, error) {
+	cmd := exec.CommandContext(ctx, program, args...)
+	output, complaint := &beginning{room: most}, &beginning{room: maxReason}
+	// The program needs none of the worker's secrets.
+	cmd.Dir, cmd.Env, cmd.Stdout, cmd.Stderr = j.dir, []string{"PATH=" + os.Getenv("PATH")}, output, complaint
+	if err := cmd.Run(); err != nil {
+		return nil, fmt.Errorf("%s: %w: %s", filepath.Base(program), err, complaint.kept.Bytes())
+	}
+	return output.kept.Bytes(), nil
+}
+
+// beginning keeps the first bytes that are written to it.
+type beginning struct {
+	kept bytes.Buffer
+	room int
+}
+
+func (b *beginning) Write(p []byte) (int, error) {
+	b.kept.Write(p[:min(len(p), b.room-b.kept.Len())])
+	return len(p), nil
+}
+
+func computeDigest(ctx context.Context, j *job) (*files.Report, error) {
+	content, err := j.open(ctx)
+	if err != nil {
+		return nil, err
+	}
+	defer content.Close()
+	digest := sha256.New()
+	_, err = io.Copy(digest, content)
+	return &files.Report{State: pb.Done, Sha256: hex.EncodeToString(digest.Sum(nil))}, err
+}

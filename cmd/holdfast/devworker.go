@@ -1,0 +1,66 @@
+package main
+
+import (
+	"context"
+	"log/slog"
+	"os"
+	"os/exec"
+	"sync"
+	"time"
+
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/internal/sleep"
+	"github.com/holdfastdb/holdfast/node/process"
+	"github.com/holdfastdb/holdfast/rpc/duty"
+	"github.com/holdfastdb/holdfast/rpc/types/files/secret"
+)
+
+type programKey struct{}
+
+// withProgram records that the process is holdfast itself, and so can start another one. Tests that call run are not.
+func withProgram(ctx context.Context) context.Context {
+	path, err := os.Executable()
+	if err != nil {
+		return ctx
+	}
+	return context.WithValue(ctx, programKey{}, path)
+}
+
+// startFileWorker runs holdfast file worker for dev, once the node has a space. It is another process, because a crafted file may
+// end it.
+func startFileWorker(ctx context.Context, c *cli.CLI, cfg *serverConfig, p *process.Process, clamd string, log *slog.Logger) (stop func()) {
+	program, isKnown := ctx.Value(programKey{}).(string)
+	ctx, cancel := context.WithCancel(ctx)
+	var running sync.WaitGroup
+	stopWatch := duty.WhenUsed(p.Node, secret.Settings.Name, func() {
+		if !isKnown || p.NeedsCredentials() || cfg.secures("grpc") || cfg.secures("http") {
+			log.Warn("dev starts no worker for the steps of files if it has TLS or needs credentials: run holdfast file worker")
+			return
+		}
+		running.Go(func() {
+			for ctx.Err() == nil {
+				err := runFileWorker(ctx, c, program, "file", "worker", "--addr", p.GRPCAddr(), "--clamd", clamd, "--until-input-ends")
+				if sleep.For(ctx, time.Second) == nil {
+					log.Warn("the worker for the steps of files has ended; it is started again", "error", err)
+				}
+			}
+		})
+	})
+	return func() {
+		stopWatch()
+		cancel()
+		running.Wait()
+	}
+}
+
+// runFileWorker stops the worker by closing its input. That also happens if this process is killed.
+func runFileWorker(ctx context.Context, c *cli.CLI, program string, args ...string) error {
+	cmd := exec.CommandContext(ctx, program, args...)
+	cmd.Env = append(os.Environ(), "HOLDFAST_API_KEY=", "HOLDFAST_TLS_CA=") // these are for other clusters
+	input, err := cmd.StdinPipe()
+	if err != nil {
+		return err
+	}
+	cmd.Stderr, cmd.Cancel, cmd.WaitDelay = c.Stderr, input.Close, 3*time.Second
+	return cmd.Run()
+}
