@@ -18,7 +18,7 @@ import (
 )
 
 //go:embed *.html assets
-var files embed.FS
+var embedded embed.FS
 
 // DefaultPath is the usual value of Options.Path.
 const DefaultPath = "/console/"
@@ -82,7 +82,7 @@ func New(env serve.ConsoleEnv, o Options) (_ serve.Console, err error) {
 	if h.assets, err = loadAssets(); err != nil {
 		return nil, err
 	}
-	if h.layout, err = template.New("").Funcs(page.Funcs()).ParseFS(files, "*.html"); err != nil {
+	if h.layout, err = template.New("").Funcs(page.Funcs()).ParseFS(embedded, "*.html"); err != nil {
 		return nil, err
 	}
 	sections := append(Sections(), h.searchSection(), h.login.Section())

@@ -5,6 +5,7 @@ import (
 	"github.com/holdfastdb/holdfast/console/operations/diagnostics"
 	"github.com/holdfastdb/holdfast/console/security/access"
 	"github.com/holdfastdb/holdfast/console/types/counters"
+	"github.com/holdfastdb/holdfast/console/types/files"
 	"github.com/holdfastdb/holdfast/console/types/flags"
 	"github.com/holdfastdb/holdfast/console/types/limits"
 	"github.com/holdfastdb/holdfast/console/types/links"
@@ -26,6 +27,7 @@ func Sections() []page.Section {
 		links.Section(),
 		counters.Section(),
 		notifications.Section(),
+		files.Section(),
 		access.Section(),
 		diagnostics.Section(),
 	}

@@ -271,3 +271,18 @@ groups:
     annotations:
       summary: "Notifications on the channel {{ $labels.channel }} were not sent: {{ $labels.reason }}."
       runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastnotificationslost
+
+  - alert: HoldfastBucketFailing
+    expr: sum by (job, cause) (increase(holdfast_files_blob_failures_total{cause!="damaged"}[5m])) > 0
+    for: 10m
+    labels: {severity: warning}
+    annotations:
+      summary: "Calls to the bucket keep failing: {{ $labels.cause }}."
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastbucketfailing
+
+  - alert: HoldfastFileDamaged
+    expr: sum by (job) (increase(holdfast_files_blob_failures_total{cause="damaged"}[15m])) > 0
+    labels: {severity: warning}
+    annotations:
+      summary: "The stored bytes of a file are missing or damaged."
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastfiledamaged

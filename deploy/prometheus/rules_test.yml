@@ -511,3 +511,26 @@ tests:
       exp_annotations:
         summary: "Notifications on the channel sms were not sent: expired."
         runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastnotificationslost
+
+- interval: 1m
+  input_series:
+  - {series: 'holdfast_files_blob_failures_total{job="holdfast",instance="a",cause="put"}', values: '0+1x12'}
+  - {series: 'holdfast_files_blob_failures_total{job="holdfast",instance="a",cause="get"}', values: '0 1x11'}
+  - {series: 'holdfast_files_blob_failures_total{job="holdfast",instance="a",cause="damaged"}', values: '0x11 1'}
+  alert_rule_test:
+  - {alertname: HoldfastBucketFailing, eval_time: 10m}
+  - {alertname: HoldfastFileDamaged, eval_time: 11m}
+  - alertname: HoldfastBucketFailing
+    eval_time: 12m
+    exp_alerts:
+    - exp_labels: {severity: warning, job: holdfast, cause: put}
+      exp_annotations:
+        summary: "Calls to the bucket keep failing: put."
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastbucketfailing
+  - alertname: HoldfastFileDamaged
+    eval_time: 12m
+    exp_alerts:
+    - exp_labels: {severity: warning, job: holdfast}
+      exp_annotations:
+        summary: The stored bytes of a file are missing or damaged.
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastfiledamaged

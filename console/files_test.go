@@ -1,0 +1,50 @@
+package console_test
+
+import (
+	"encoding/json"
+	"net/http"
+	"net/url"
+	"strings"
+	"testing"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/files"
+)
+
+// upload sends bytes to a path of the API, and returns the id of the file in the answer.
+func (c *site) upload(method, path, body string) string {
+	base, _, _ := strings.Cut(c.base, "/console")
+	r, err := c.client.Do(must(http.NewRequestWithContext(c.t.Context(), method, base+"/api/v1/"+path, strings.NewReader(body))))
+	if err != nil {
+		c.t.Fatal(err)
+	}
+	defer r.Body.Close()
+	var file struct {
+		ID string `json:"file_id"`
+	}
+	if err := json.NewDecoder(r.Body).Decode(&file); err != nil || r.StatusCode != http.StatusOK {
+		c.t.Fatalf("%s: got status %d and %v", path, r.StatusCode, err)
+	}
+	return file.ID
+}
+
+func TestFilesAreShownWithPreviewsAndDeleted(t *testing.T) {
+	run(t, func(t *testing.T, c *site) {
+		c.get("files").status(200).has("no spaces yet")
+		must(pb.NewFilesClient(c.conn).PutSpace(t.Context(), &pb.FileSpace{Space: "photos"}))
+		photo, page := c.upload("POST", "spaces/photos/files?name="+url.QueryEscape(imageTag), "a"), c.upload("POST", "spaces/photos/files?owner=ann", "b")
+		c.upload("PUT", "files/"+photo+"/derived/thumbnail.jpg", "\xff\xd8\xff a picture")
+		c.upload("PUT", "files/"+page+"/derived/thumbnail.jpg", "<html><script>alert(1)</script>")
+
+		c.get("files").has("file-space?space=photos", "20 GiB")
+		c.get("file-space?space=photos").has("file-preview?id="+photo).lacks(imageTag, "file-preview?id="+page)
+		c.get("file-space?space=photos&owner=ann").has(page).lacks(photo)
+		c.get("file-preview?id=" + photo).status(200).has("a picture")
+		c.get("file-preview?id=" + page).lacks("script")
+		c.get("file-usage?space=photos").has("text/plain", "2000-01-01")
+		c.get("file-traffic").status(200).has("Bytes per second")
+		c.get("search?q=" + photo).has("file?id=" + photo)
+		c.as("read:files:other").get("file?id=" + photo).status(404)
+		c.as("read:files").get("file?id=" + photo).status(200).lacks("file-delete")
+		c.get("file?id=" + photo).submit("file-delete").submit("file-delete").has("Deleted the file").lacks(photo)
+	})
+}

@@ -1,0 +1,133 @@
+// Package files is the console's section for file uploads.
+package files
+
+import (
+	"cmp"
+	"context"
+	"embed"
+	"slices"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	"github.com/holdfastdb/holdfast/console/ui/form"
+	"github.com/holdfastdb/holdfast/console/ui/graph"
+	"github.com/holdfastdb/holdfast/console/ui/page"
+	"github.com/holdfastdb/holdfast/rpc/types/files"
+)
+
+//go:embed *.html
+var templates embed.FS
+
+const pageSize = 50
+
+// Section returns the section.
+func Section() page.Section {
+	return page.Section{
+		Title: "Files", Area: files.Area, Templates: templates, Search: search,
+		Funcs: map[string]any{"fileTone": tone, "hasPreview": hasPreview},
+		Views: []page.View{
+			{Path: "files", Title: "Spaces", Template: "file-spaces", Tab: true, Load: listSpaces},
+			{Path: "file-traffic", Title: "Traffic", Template: "file-traffic", Tab: true, Live: page.Numbers, Shared: true, Load: traffic},
+			{Path: "file-space", Title: "Space", Template: "file-space", Load: listFiles},
+			{Path: "file-usage", Title: "Usage", Template: "file-usage", Live: page.Numbers, Load: showUsage},
+			{Path: "file", Title: "File", Template: "file", Live: page.Numbers, Load: showFile},
+			{Path: "file-preview", Load: preview},
+		},
+		Actions: []page.Action{{Path: "file-delete", Plan: planDelete, Do: deleteFile}},
+	}
+}
+
+func api(r *page.Request) pb.FilesClient { return pb.NewFilesClient(r.Conn) }
+
+// tone returns the class of the badge for the state of a file or a step, or for a verdict.
+func tone(state string) string {
+	switch state {
+	case pb.Refused, pb.Failed, pb.Infected:
+		return "bad"
+	case pb.Unscanned:
+		return "warn"
+	case pb.Ready, pb.Done, pb.Clean:
+		return "ok"
+	}
+	return ""
+}
+
+func hasPreview(f *pb.FileInfo) bool {
+	isThumbnail := func(d *pb.DerivedFile) bool { return d.Name == pb.Thumbnail && d.ContentType == "image/jpeg" }
+	return (f.Scan == "" || f.Scan == pb.Clean) && slices.ContainsFunc(f.Derived, isThumbnail)
+}
+
+func listSpaces(r *page.Request) (any, error) {
+	return page.Load(r, api(r).ListSpaces, &pb.ListFileSpacesRequest{PageSize: pageSize, PageToken: r.Get("cursor")})
+}
+
+func listFiles(r *page.Request) (any, error) {
+	r.Title = "Space " + r.Text("space")
+	return page.Load(r, api(r).ListFiles, &pb.ListFilesRequest{
+		Space: r.Text("space"), Owner: r.Text("owner"), Tag: r.Text("tag"), Type: r.Text("type"), Word: r.Text("word"),
+		PageSize: pageSize, PageToken: r.Get("cursor"),
+	})
+}
+
+func showUsage(r *page.Request) (any, error) {
+	var data struct {
+		Space *pb.FileSpace
+		Usage *pb.FileUsage
+	}
+	q := &pb.FileSpaceRequest{Space: r.Text("space")}
+	r.Title = "Usage of " + q.Space
+	r.Go("usage", func(ctx context.Context) (err error) {
+		data.Usage, err = api(r).GetUsage(ctx, q)
+		slices.Reverse(data.Usage.GetDays())
+		return err
+	})
+	space, err := page.Load(r, api(r).GetSpace, q)
+	data.Space = space
+	return data, err
+}
+
+func showFile(r *page.Request) (any, error) {
+	return page.Load(r, api(r).GetFile, &pb.FileRequest{FileId: r.Get("id")})
+}
+
+// preview is the only content of a file that the console serves, and always as a JPEG. So no upload can run as one of its pages.
+func preview(r *page.Request) (any, error) {
+	thumbnail, err := api(r).GetThumbnail(r.Context(), &pb.FileRequest{FileId: r.Get("id")})
+	return page.File{Type: "image/jpeg", Data: thumbnail.GetJpeg()}, err
+}
+
+func traffic(r *page.Request) (any, error) {
+	charts := graph.Draw(r,
+		graph.Chart{Title: "Bytes per second", Query: &graph.Query{Metric: "holdfast_files_bytes_total", By: "direction"}},
+		graph.Chart{Title: "Uploads per second", Query: &graph.Query{Metric: "holdfast_files_uploads_total", By: "event"}},
+		graph.Chart{Title: "Failures of the store per second", Query: &graph.Query{Metric: "holdfast_files_blob_failures_total", By: "cause"}},
+	)
+	return charts, r.Wait()
+}
+
+func search(r *page.Request, text string) ([]page.Hit, error) {
+	if f, err := api(r).GetFile(r.Context(), &pb.FileRequest{FileId: text}); err == nil {
+		return []page.Hit{{Kind: "File", Title: f.FileId, URL: page.URL("file", "id", f.FileId)}}, nil
+	}
+	space, err := api(r).GetSpace(r.Context(), &pb.FileSpaceRequest{Space: text})
+	if err != nil {
+		return nil, page.UnlessAbsent(err)
+	}
+	return []page.Hit{{Kind: "Space of files", Title: space.Space, URL: page.URL("file-space", "space", space.Space)}}, nil
+}
+
+func planDelete(r *page.Request) (page.Plan, error) {
+	f, err := api(r).GetFile(r.Context(), &pb.FileRequest{FileId: r.Get("id")})
+	return page.Plan{
+		Title: "Delete the file " + cmp.Or(f.GetName(), f.GetFileId()), Command: form.Command("file delete", nil, r.Get("id")), Button: "Delete",
+		Steps: []string{"Its content, derived files and shares are deleted. Only a backup can bring them back."},
+	}, err
+}
+
+func deleteFile(r *page.Request) (page.Done, error) {
+	q := &pb.FileRequest{FileId: r.Get("id")}
+	f, err := api(r).GetFile(r.Context(), q)
+	if err == nil {
+		_, err = api(r).DeleteFile(r.Context(), q)
+	}
+	return page.Done{Message: "Deleted the file", To: page.URL("file-space", "space", f.GetSpace())}, err
+}
