@@ -101,7 +101,7 @@ test-slow: ## the tests that call testenv.Slow: more simulation, more chaos, the
 	exit $$failed
 
 .PHONY: test-clients test-console test-release
-test-clients: ## the real clients of OpenFeature, beanstalkd and Prometheus against real processes
+test-clients: ## the real clients of OpenFeature, beanstalkd, Prometheus and tus, SeaweedFS, clamd and ffmpeg with real processes
 	cd cluster-tests/peers && $(GO_TEST) -count 1 ./...
 
 test-console: ## the console in Chromium

@@ -2,8 +2,11 @@ package console
 
 import (
 	"fmt"
+	"image"
+	"image/jpeg"
 	"net/url"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 )
@@ -26,6 +29,7 @@ func (c *cluster) seed(t *testing.T) {
 	c.seedLinks(t)
 	c.seedCounters(t)
 	c.seedNotifications(t)
+	c.seedFiles(t)
 	c.seedAccess(t)
 	for round := range 4 {
 		c.traffic(t, round)
@@ -111,6 +115,20 @@ func (c *cluster) seedNotifications(t *testing.T) {
 		c.call(t, "PUT templates/"+url.PathEscape(id), `{"channels": ["in_app", "email"], "content": [{"title": %s}], "variants": [{"name": "a"}, {"name": "b"}]}`, hostile)
 		c.call(t, "POST notifications/send", `{"template_id": %s, "user_ids": ["ann", %s]}`, id, hostile)
 		c.call(t, "POST notifications/send", `{"template_id": %s, "user_ids": ["ann"], "cron": "@yearly"}`, id)
+	}
+}
+
+func (c *cluster) seedFiles(t *testing.T) {
+	var thumbnail strings.Builder
+	check(t, jpeg.Encode(&thumbnail, image.NewGray(image.Rect(0, 0, 64, 48)), nil))
+	for _, space := range []string{"photos", longName, hostile} {
+		path := "spaces/" + url.PathEscape(space)
+		c.call(t, "PUT "+path, `{"steps": ["text"]}`)
+		answer := c.call(t, "POST "+path+"/files?name="+url.QueryEscape(hostile)+"&owner="+url.QueryEscape(longName), "some text")
+		file := "files/" + decode[map[string]any](t, answer)["file_id"].(string)
+		c.call(t, "PUT "+file+"/derived/thumbnail.jpg", strings.ReplaceAll(thumbnail.String(), "%", "%%"))
+		c.call(t, "PATCH "+file, `{"tags": ["paid"], "metadata": {"note": %s}}`, hostile)
+		c.call(t, "POST "+file+"/steps/text", `{"state": "failed", "reason": %s}`, hostile)
 	}
 }
 

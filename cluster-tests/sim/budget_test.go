@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/holdfastdb/holdfast/client/files"
 	"github.com/holdfastdb/holdfast/client/flags"
 	"github.com/holdfastdb/holdfast/client/links"
 	"github.com/holdfastdb/holdfast/client/notifications"
@@ -49,6 +50,9 @@ func (o *operator) budgets() []budgeted {
 		TemplateId: "budget", Channels: []string{notifications.InApp}, Content: []*notifications.Content{{Body: "Hello"}},
 	})
 	if err != nil {
+		o.t.Fatal(err)
+	}
+	if _, err := o.sdk.Files().PutSpace(context.Background(), &files.Space{Space: "budget"}); err != nil {
 		o.t.Fatal(err)
 	}
 	return []budgeted{
@@ -98,7 +102,10 @@ func (o *operator) budgets() []budgeted {
 			m := notifications.Message{Template: "budget", At: time.Now().Add(24 * time.Hour)}
 			return errorOf(o.sdk.Notifications().Send(ctx, m, fmt.Sprint("user-", n)))
 		}},
-		{name: "put a flag", most: price{11500, 3030, 137, 91, 18, 54}, single: true, do: func(ctx context.Context, n int) error {
+		{name: "upload a small file", most: price{4700, 1520, 2, 46, 11, 38}, single: true, do: func(ctx context.Context, _ int) error {
+			return errorOf(o.sdk.Files().Upload(ctx, "budget", strings.NewReader("hello"), 5, files.UploadOptions{}))
+		}},
+		{name: "put a flag", most: price{12800, 3030, 170, 91, 18, 54}, single: true, do: func(ctx context.Context, n int) error {
 			return errorOf(o.sdk.Flags("budget").Put(ctx, &flags.PutRequest{Key: fmt.Sprint("flag-", n), Definition: flag}))
 		}},
 	}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	filespb "github.com/holdfastdb/holdfast/api/pb/files"
 	notificationspb "github.com/holdfastdb/holdfast/api/pb/notifications"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
@@ -85,7 +86,7 @@ func (c *Cluster) contentsAt(t *testing.T, index func(group uint32) uint64) cont
 			add(table{true, key[0], key[1]}, key[1:], value)
 		}
 	}
-	shardWide := map[byte]string{sessions.TypeID: "codn", links.TypeID: "hcn", usage.TypeID: "r", notificationspb.TypeID: "ysx"}
+	shardWide := map[byte]string{sessions.TypeID: "codn", links.TypeID: "hcn", usage.TypeID: "r", notificationspb.TypeID: "ysx", filespb.TypeID: "ud"}
 	for _, shard := range c.list()[0].running().Node.Topology().Shards {
 		for stored, value := range c.stateAt(t, shard.ID, index(shard.ID), types) {
 			id, key, expiry := fsm.OwnerOf([]byte(stored))

@@ -6,6 +6,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/counters"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/types/files"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/flags"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/limits"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/links"
@@ -24,11 +25,11 @@ func plain() []models.Type {
 
 // Types returns all data types.
 func Types() []models.Type {
-	return append(WithoutFlags(), flags.Type(), flags.Usage(), queues.Type(), notifications.Type())
+	return append(WithoutFlags(), flags.Type(), flags.Usage(), queues.Type(), notifications.Type(), files.Type())
 }
 
 // WithoutFlags is for tests of shards. Each change of a flag syncs the state of all shards, which would hide some bugs.
-// Queues and notifications are left out too, because no model replays their commands.
+// Queues, notifications and files are left out too, because no model replays their commands.
 func WithoutFlags() []models.Type {
 	return append([]models.Type{limits.Type(), limits.Policies(), sessions.Type()}, plain()...)
 }

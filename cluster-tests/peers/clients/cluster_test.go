@@ -69,10 +69,11 @@ func build(t *testing.T) (program string) {
 }
 
 // startCluster starts three processes and waits until the cluster can lose one.
-func startCluster(t *testing.T) []*node {
+func startCluster(t *testing.T, flags ...string) []*node {
 	program := build(t)
-	first := startNode(t, program, "n1", "--bootstrap", "--shards", "1")
-	nodes := []*node{first, startNode(t, program, "n2", "--join", first.Gossip), startNode(t, program, "n3", "--join", first.Gossip)}
+	first := startNode(t, program, "n1", append([]string{"--bootstrap", "--shards", "1"}, flags...)...)
+	joining := append([]string{"--join", first.Gossip}, flags...)
+	nodes := []*node{first, startNode(t, program, "n2", joining...), startNode(t, program, "n3", joining...)}
 	eventually(t, "wait for a healthy cluster", func() error {
 		var status struct {
 			Healthy bool

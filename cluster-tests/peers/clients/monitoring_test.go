@@ -138,6 +138,10 @@ func startLoadedNode(t *testing.T, program string) (*node, *sdk.Client) {
 	cli("notify provider put hook --kind webhook --url https://hooks.example.com/") // it gets nothing
 	cli("notify template put welcome --channel in_app --body Hello")
 	cli("notify send welcome --user ann")
+
+	cli("file space put docs --webhook-url http://127.0.0.1:1/")
+	must(t, os.WriteFile(dir+"/note.txt", []byte("Hello"), 0o600))
+	cli("file put docs note.txt")
 	return n, c
 }
 

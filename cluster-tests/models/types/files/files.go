@@ -1,0 +1,209 @@
+// Package files checks file uploads in whole clusters. A judge compares what callers were promised with the files at the end. It
+// does not replay the logs of the shards.
+package files
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"slices"
+	"sync"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	"github.com/holdfastdb/holdfast/client"
+	sdk "github.com/holdfastdb/holdfast/client/files"
+	"github.com/holdfastdb/holdfast/cluster-tests/models"
+)
+
+const (
+	name  = "files"
+	space = "load"
+	step  = "judge"
+)
+
+// The kinds of violations.
+const (
+	Lost  = "file lost"  // a file that was answered is missing or has other bytes, or an offset has gone back
+	Twice = "file twice" // one upload has made two files, a deleted file is back, or a step has two results
+)
+
+// What the judge counts.
+const (
+	lookedFiles = "files compared with what was uploaded"
+	lookedSteps = "steps with two reports"
+)
+
+// Type returns the data type.
+func Type() models.Type {
+	newLoad := func() models.Load { return &load{} }
+	return models.Type{Name: name, ID: pb.TypeID, Sim: newLoad, Chaos: newLoad}
+}
+
+type load struct {
+	mu      sync.Mutex
+	uploads []*upload
+}
+
+// upload is what its caller knows of a file. Its name is its number.
+type upload struct {
+	number, size int
+	id           string // empty unless the upload was answered
+	// results has the reason of the step in each answer to a report.
+	results               []string
+	deleted, mayBeDeleted bool
+	problems              []error
+}
+
+func (u *upload) content() []byte {
+	data := make([]byte, u.size)
+	_, _ = rand.NewChaCha8(sha256.Sum256(fmt.Append(nil, u.number))).Read(data) // never fails
+	return data
+}
+
+// call is the Input of an operation.
+type call struct {
+	What   string `json:"what"`
+	Upload int    `json:"upload"`
+}
+
+// DataType implements history.Input.
+func (call) DataType() string { return name }
+
+// Describe implements history.Input.
+func (c call) Describe() string { return fmt.Sprint(c.What, " of upload ", c.Upload) }
+
+// Prepare implements models.Preparer.
+func (*load) Prepare(ctx context.Context, by *models.Process) error {
+	_, err := by.Client.Files().PutSpace(ctx, &sdk.Space{Space: space, Steps: []string{step}})
+	return err
+}
+
+// Callers implements models.Load.
+func (l *load) Callers() []models.Caller { return []models.Caller{{Step: l.step}} }
+
+func (l *load) newUpload(rng *rand.Rand) *upload {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	u := &upload{number: len(l.uploads), size: rng.IntN(2000)}
+	if rng.IntN(16) == 0 { // several blocks; more of them would make the logs of a simulation large
+		u.size += 140_000
+	}
+	l.uploads = append(l.uploads, u)
+	return u
+}
+
+// step uploads a file, reports its step twice at once, and may delete it.
+func (l *load) step(by *models.Process) error {
+	u, api := l.newUpload(by.Rand), by.Client.Files()
+	err := u.upload(by)
+	if err != nil { // as a program would after a restart
+		err = u.upload(by)
+	}
+	if err != nil {
+		return err
+	}
+	results := make([]string, 2)
+	err = by.Together(len(results), func(by *models.Process, i int) error {
+		return by.Do(call{"report", u.number}, func(ctx context.Context) (any, error) {
+			f, err := api.Report(ctx, &sdk.Report{FileId: u.id, Name: step, State: pb.Done, Reason: fmt.Sprint("worker ", i)})
+			if err == nil {
+				results[i] = f.Steps[0].Reason
+			}
+			return results[i], err
+		})
+	})
+	u.results = results
+	if err != nil || by.Rand.IntN(2) == 0 {
+		return err
+	}
+	u.mayBeDeleted = true
+	err = by.Do(call{"deletion", u.number}, func(ctx context.Context) (any, error) { return nil, api.Delete(ctx, u.id) })
+	u.deleted = err == nil
+	return err
+}
+
+func (u *upload) upload(by *models.Process) error {
+	data := u.content()
+	o := sdk.UploadOptions{Name: fmt.Sprint(u.number), Key: fmt.Sprint(u.number), SHA256: fmt.Sprintf("%x", sha256.Sum256(data))}
+	return by.Do(call{"transfer", u.number}, func(ctx context.Context) (any, error) {
+		f, err := by.Client.Files().Upload(ctx, space, bytes.NewReader(data), int64(len(data)), o)
+		switch {
+		case err == nil && f.Offset != int64(len(data)):
+			u.problems = append(u.problems, fmt.Errorf("its last offset was answered, but it has %d of %d bytes", f.Offset, len(data)))
+		case err == nil:
+			u.id = f.FileId
+		case errors.Is(err, client.ErrUnavailable), errors.Is(err, client.ErrOutcomeUnknown):
+			// A part of the upload may have been stored.
+			return nil, fmt.Errorf("%w: %w", client.ErrOutcomeUnknown, err)
+		default: // the SDK also ends with an error if an offset goes back
+			u.problems = append(u.problems, err)
+		}
+		return u.id, err
+	})
+}
+
+// Finish implements models.Finisher.
+func (l *load) Finish(ctx context.Context, by *models.Process) (j models.Judged) {
+	j.Looked = map[string]int{lookedFiles: 0, lookedSteps: 0}
+	api, found := by.Client.Files(), make(map[string][]*sdk.File)
+	for f, err := range api.List(ctx, &sdk.Query{Space: space, PageSize: 1000}) {
+		if err != nil {
+			j.Violations = append(j.Violations, models.Violationf(Lost, "list the files: %v", err))
+			return j
+		}
+		found[f.Name] = append(found[f.Name], f)
+	}
+	for _, u := range l.uploads {
+		j.Add(u.judge(found[fmt.Sprint(u.number)], func(id string) ([]byte, error) {
+			content, err := api.Open(ctx, id)
+			if err != nil {
+				return nil, err
+			}
+			defer content.Close()
+			return io.ReadAll(content)
+		}))
+	}
+	return j
+}
+
+func (u *upload) judge(found []*sdk.File, read func(id string) ([]byte, error)) (j models.Judged) {
+	j.Looked = make(map[string]int)
+	violate := func(kind, format string, args ...any) {
+		j.Violations = append(j.Violations, models.Violationf(kind, "upload %d: %s", u.number, fmt.Sprintf(format, args...)))
+	}
+	for _, problem := range u.problems {
+		violate(Lost, "%v", problem)
+	}
+	if len(found) > 1 || (len(found) == 1 && u.deleted) {
+		violate(Twice, "got %d files; it was deleted: %v", len(found), u.deleted)
+	}
+	if u.id != "" && len(found) == 0 && !u.mayBeDeleted {
+		violate(Lost, "the file %s is missing", u.id)
+	}
+	results := slices.Clone(u.results)
+	for _, f := range found {
+		if f.State == pb.Uploading && u.id == "" {
+			continue
+		}
+		j.Looked[lookedFiles]++
+		if data, err := read(f.FileId); err != nil || !bytes.Equal(data, u.content()) {
+			violate(Lost, "got %d other bytes and the error %v", len(data), err)
+			continue
+		}
+		results = append(results, f.Steps[0].Reason)
+		if f.Steps[0].Reason == "" && slices.ContainsFunc(u.results, func(r string) bool { return r != "" }) {
+			violate(Lost, "the result of its step is missing")
+		}
+	}
+	if results = slices.DeleteFunc(results, func(r string) bool { return r == "" }); len(results) > 1 {
+		j.Looked[lookedSteps]++
+		if len(slices.Compact(results)) > 1 {
+			violate(Twice, "its step has had several results")
+		}
+	}
+	return j
+}

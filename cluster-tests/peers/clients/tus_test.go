@@ -1,0 +1,289 @@
+package clients
+
+import (
+	"bytes"
+	"cmp"
+	"crypto/sha256"
+	"fmt"
+	"io"
+	"log"
+	"math/rand/v2"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"net/http/httputil"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	sdk "github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/files"
+	"github.com/holdfastdb/holdfast/internal/testenv"
+)
+
+func freePort(t *testing.T) string {
+	l, err := net.Listen("tcp", anyPort)
+	must(t, err)
+	t.Cleanup(func() { _ = l.Close() })
+	return fmt.Sprint(portOf(l.Addr().String()))
+}
+
+// startProgram runs a program, with its children, until stop is called or the test ends.
+func startProgram(t *testing.T, program string, args ...string) (stop func()) {
+	testenv.NeedProgram(t, program)
+	cmd := exec.Command(program, args...)
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
+	must(t, cmd.Start())
+	stop = sync.OnceFunc(func() {
+		_ = syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) // it may have ended
+		_ = cmd.Wait()
+	})
+	t.Cleanup(stop)
+	return stop
+}
+
+// startBucket starts SeaweedFS, which checks signatures, and returns the flags for nodes.
+func startBucket(t *testing.T) []string {
+	t.Setenv("AWS_ACCESS_KEY_ID", "holdfast")
+	t.Setenv("AWS_SECRET_ACCESS_KEY", "a secret for tests")
+	args := []string{"server", "-s3", "-dir", t.TempDir(), "-ip", "127.0.0.1", "-master.volumeSizeLimitMB=1024", "-volume.max=100", "-s3.port.iceberg=0"}
+	ports := make(map[string]string)
+	t.Run("find ports", func(t *testing.T) { // they are held until the end of this function, so they differ
+		for _, part := range []string{"master", "volume", "filer", "s3"} {
+			ports[part] = freePort(t)
+			args = append(args, "-"+part+".port="+ports[part], "-"+part+".port.grpc="+freePort(t))
+		}
+	})
+	startProgram(t, "weed", args...)
+	eventually(t, "start SeaweedFS", func() error {
+		// A folder below /buckets is a bucket. Writing a file there also waits for a volume.
+		q, err := http.NewRequest(http.MethodPut, "http://127.0.0.1:"+ports["filer"]+"/buckets/bytes/first", bytes.NewReader(randomBytes(1<<20)))
+		must(t, err)
+		r, err := http.DefaultClient.Do(q)
+		if err != nil {
+			return err
+		}
+		if must(t, r.Body.Close()); r.StatusCode != http.StatusCreated {
+			return fmt.Errorf("got status %d", r.StatusCode)
+		}
+		s3, err := net.Dial("tcp", "127.0.0.1:"+ports["s3"])
+		if err != nil {
+			return err
+		}
+		return s3.Close()
+	})
+	return []string{"--bucket", "s3://bytes/test?endpoint=http://127.0.0.1:" + ports["s3"]}
+}
+
+func randomBytes(size int) []byte {
+	data := make([]byte, size)
+	_, _ = rand.NewChaCha8([32]byte{}).Read(data)
+	return data
+}
+
+// filesOf connects to nodes and stores a space.
+func filesOf(t *testing.T, space *files.Space, nodes ...*node) *files.Files {
+	var addrs []string
+	for _, n := range nodes {
+		addrs = append(addrs, n.GRPC)
+	}
+	c, err := sdk.Dial(t.Context(), sdk.Config{Addrs: addrs, Timeout: time.Minute})
+	must(t, err)
+	t.Cleanup(func() { _ = c.Close() })
+	if space != nil {
+		_, err = c.Files().PutSpace(t.Context(), space)
+		must(t, err)
+	}
+	return c.Files()
+}
+
+func download(t *testing.T, api *files.Files, id string, options ...files.OpenOption) []byte {
+	t.Helper()
+	content, err := api.Open(t.Context(), id, options...)
+	must(t, err)
+	defer content.Close()
+	data, err := io.ReadAll(content)
+	must(t, err)
+	return data
+}
+
+// killer is a balancer. It uses the first node, and kills it when a number of bytes have passed.
+type killer struct {
+	nodes  []*node
+	after  int64
+	passed atomic.Int64
+	kill   func()
+}
+
+func startKiller(t *testing.T, nodes []*node, after int) (_ *killer, url string) {
+	k := &killer{nodes: nodes, after: int64(after), kill: sync.OnceFunc(nodes[0].kill)}
+	server := httptest.NewServer(&httputil.ReverseProxy{Rewrite: k.rewrite, ErrorLog: log.New(io.Discard, "", 0)})
+	t.Cleanup(server.Close)
+	return k, server.URL
+}
+
+func (k *killer) rewrite(r *httputil.ProxyRequest) {
+	r.Out.URL.Scheme, r.Out.URL.Host = "http", k.nodes[0].HTTP
+	if k.passed.Load() >= k.after {
+		r.Out.URL.Host = k.nodes[1+rand.IntN(2)].HTTP
+	}
+	if r.Out.Body != nil {
+		r.Out.Body = io.NopCloser(io.TeeReader(r.Out.Body, k))
+	}
+}
+
+func (k *killer) Write(p []byte) (int, error) {
+	if k.passed.Add(int64(len(p))) >= k.after {
+		k.kill()
+	}
+	return len(p), nil
+}
+
+func install(t *testing.T, source string) (dir string) {
+	testenv.NeedProgram(t, "npm")
+	dir = t.TempDir()
+	must(t, os.CopyFS(dir, os.DirFS(source)))
+	run(t, dir, "npm", "ci", "--prefer-offline", "--no-audit", "--no-fund")
+	return dir
+}
+
+// uploadInChromium returns what the page reports. The page has another origin than the nodes.
+func uploadInChromium(t *testing.T, dir, base, ticket string) string {
+	reports := make(chan string, 1)
+	mux := http.NewServeMux()
+	mux.Handle("/", http.FileServer(http.Dir(dir)))
+	mux.HandleFunc("POST /report", func(_ http.ResponseWriter, r *http.Request) {
+		text, _ := io.ReadAll(r.Body)
+		reports <- string(text)
+	})
+	page := httptest.NewServer(mux)
+	defer page.Close()
+	stop := startProgram(t, "chromium-headless-shell", "--no-sandbox", "--disable-gpu", "--no-proxy-server", "--remote-debugging-port=0",
+		"--user-data-dir="+t.TempDir(), page.URL+"/uppy.html?base="+base+"&ticket="+ticket)
+	defer stop()
+	select {
+	case report := <-reports:
+		return report
+	case <-time.After(3 * time.Minute):
+		return "no report"
+	}
+}
+
+func TestClientsResumeThroughAKilledNode(t *testing.T) {
+	const size = 40 << 20
+	data := randomBytes(size)
+	digest := fmt.Sprintf("%x", sha256.Sum256(data))
+	script, example := install(t, "testdata/tus"), install(t, "../../../examples/files")
+	run(t, example, "npm", "run", "build")
+	path := filepath.Join(example, "data.bin")
+	must(t, os.WriteFile(path, data, 0o600))
+	must(t, os.Link(filepath.Join(script, "uppy.html"), filepath.Join(example, "uppy.html")))
+	tusJS := func(base, digest string, parts int) string {
+		out, _ := exec.Command("node", filepath.Join(script, "client.cjs"), base+"/api/v1/spaces/s/uploads", path, digest, fmt.Sprint(parts)).CombinedOutput()
+		return strings.TrimSpace(string(out))
+	}
+	clients := map[string]func(t *testing.T, api *files.Files, base string) (id string){
+		"tus-js-client": func(t *testing.T, api *files.Files, base string) string {
+			id := tusJS(base, digest, 1)
+			if got := tusJS(base, strings.Repeat("0", 64), 1); !strings.Contains(got, "SHA-256 differs") {
+				t.Errorf("with a wrong digest: got %q, want an error", got)
+			}
+			if !bytes.Equal(download(t, api, tusJS(base, "", 4)), data) {
+				t.Error("four parallel parts give other bytes")
+			}
+			return id
+		},
+		"Uppy": func(t *testing.T, api *files.Files, base string) string {
+			ticket, err := api.Ticket(t.Context(), "s", "ann", 0, 0)
+			must(t, err)
+			return uploadInChromium(t, example, base, ticket.Ticket)
+		},
+	}
+	inBothStores(t, func(t *testing.T, flags []string) {
+		for name, upload := range clients {
+			t.Run(name, func(t *testing.T) {
+				nodes := startCluster(t, flags...)
+				api := filesOf(t, &files.Space{Space: "s"}, nodes...)
+				k, base := startKiller(t, nodes, size*3/4)
+				id := upload(t, api, base)
+				f, err := api.Get(t.Context(), id)
+				if err != nil || f.Sha256 != digest || !bytes.Equal(download(t, api, id), data) {
+					t.Fatalf("the client reports %q; got {%v} and %v, want the digest %s and the same bytes", id, f, err, digest)
+				}
+				if sent := k.passed.Load(); name == "Uppy" && (sent <= size || sent >= size*7/4) {
+					t.Errorf("%d bytes were sent, want a few more than %d", sent, size)
+				}
+			})
+		}
+	})
+}
+
+func inBothStores(t *testing.T, test func(t *testing.T, flags []string)) {
+	t.Run("cluster", func(t *testing.T) { test(t, nil) })
+	t.Run("bucket", func(t *testing.T) { test(t, startBucket(t)) })
+}
+
+func startAlone(t *testing.T, flags ...string) *node {
+	return startNode(t, build(t), "n1", append([]string{"--bootstrap", "--replicas", "1"}, flags...)...)
+}
+
+func TestAFileThatWasDeletedAfterABackupIsWholeAfterTheRestore(t *testing.T) {
+	inBothStores(t, func(t *testing.T, flags []string) {
+		old, data, dir := startAlone(t, flags...), randomBytes(9<<20), t.TempDir()
+		api := filesOf(t, &files.Space{Space: "s"}, old)
+		f, err := api.Upload(t.Context(), "s", bytes.NewReader(data), int64(len(data)), files.UploadOptions{})
+		must(t, err)
+		run(t, dir, build(t), "backup", "create", "backups", "--addr", old.GRPC)
+		must(t, api.Delete(t.Context(), f.FileId))
+		restored := startAlone(t, append(flags, "--shards", "3")...)
+		run(t, dir, build(t), "backup", "restore", "backups", "--addr", restored.GRPC)
+		if !bytes.Equal(download(t, filesOf(t, nil, restored), f.FileId), data) {
+			t.Error("the restored file has other bytes")
+		}
+	})
+}
+
+// generated is a file of any size whose blocks all differ.
+type generated struct{ block []byte }
+
+func (g generated) ReadAt(p []byte, offset int64) (int, error) {
+	size := int64(len(g.block))
+	for i := range p {
+		at := offset + int64(i)
+		p[i] = g.block[at%size] ^ byte(at/size) ^ byte(at/size>>8)
+	}
+	return len(p), nil
+}
+
+// LARGE_FILE is the size in bytes.
+func TestALargeFileGoesThroughANodeWithLittleMemory(t *testing.T) {
+	size, err := strconv.ParseInt(cmp.Or(os.Getenv("LARGE_FILE"), "600000000"), 10, 64)
+	must(t, err)
+	n := startAlone(t, startBucket(t)...)
+	api, content := filesOf(t, &files.Space{Space: "s"}, n), generated{randomBytes(1<<20 + 7)}
+	sent, received := sha256.New(), sha256.New()
+	_, err = io.Copy(sent, io.NewSectionReader(content, 0, size))
+	must(t, err)
+	f, err := api.Upload(t.Context(), "s", content, size, files.UploadOptions{SHA256: fmt.Sprintf("%x", sent.Sum(nil))})
+	must(t, err)
+	back, err := api.Open(t.Context(), f.FileId)
+	must(t, err)
+	defer back.Close()
+	_, err = io.Copy(received, back)
+	if err != nil || f.State != files.Ready || !bytes.Equal(received.Sum(nil), sent.Sum(nil)) {
+		t.Errorf("got {%v}, %v and the digest %x, want %x", f, err, received.Sum(nil), sent.Sum(nil))
+	}
+	n.kill()
+	const most = 400 << 10 // KiB
+	peak := n.cmd.ProcessState.SysUsage().(*syscall.Rusage).Maxrss
+	if t.Logf("%d bytes; the node used at most %d MiB", size, peak>>10); peak > most {
+		t.Errorf("the node used %d MiB, want at most %d", peak>>10, most>>10)
+	}
+}
