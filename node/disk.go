@@ -34,7 +34,8 @@ type diskWatch struct {
 func (w diskWatch) run(ctx context.Context) {
 	ticks := time.NewTicker(diskEvery)
 	defer ticks.Stop()
-	stalled := false
+	// stalled counts ticks, so it leaves out the time for which the process was paused in the middle of a write.
+	var stalled time.Duration
 	for {
 		select {
 		case <-ctx.Done():
@@ -43,16 +44,20 @@ func (w diskWatch) run(ctx context.Context) {
 		}
 		pending := w.pending()
 		switch {
-		case pending > diskGone:
+		case pending > diskGone && stalled >= diskGone-diskStall:
 			w.fatal(fmt.Errorf("%w for %v", ErrDiskHangs, pending))
 			return
-		case pending > diskStall && !stalled:
+		case pending > diskStall && stalled == 0:
 			w.log.Error("the disk hangs: this node gives up leadership until the disk answers", "pending", pending)
 			w.handOver()
-		case pending <= diskStall && stalled:
+		case pending <= diskStall && stalled > 0:
 			w.log.Info("the disk answers again")
 		}
-		stalled = pending > diskStall
+		if pending > diskStall {
+			stalled += diskEvery
+		} else {
+			stalled = 0
+		}
 	}
 }
 

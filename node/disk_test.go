@@ -63,6 +63,25 @@ func TestAHangingDiskCostsLeadershipAndThenTheProcess(t *testing.T) {
 	}
 }
 
+func TestAProcessThatWasPausedDuringAWriteGoesOn(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		begin := time.Now()
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		diskWatch{
+			pending: func() time.Duration {
+				if running := time.Since(begin); running < 3*time.Second {
+					return time.Hour + running // the write began before the pause
+				}
+				return 0
+			},
+			handOver: func() {},
+			fatal:    func(err error) { t.Errorf("the node has stopped: %v", err) },
+			log:      slog.New(slog.DiscardHandler),
+		}.run(ctx)
+	})
+}
+
 // When a disk fills up, the node first hands over leadership and refuses commands, long before it would fail. Small
 // changes of the free space do not switch this on and off.
 func TestANearlyFullDiskCostsLeadership(t *testing.T) {
