@@ -266,6 +266,7 @@ func (g generated) ReadAt(p []byte, offset int64) (int, error) {
 func TestALargeFileGoesThroughANodeWithLittleMemory(t *testing.T) {
 	size, err := strconv.ParseInt(cmp.Or(os.Getenv("LARGE_FILE"), "600000000"), 10, 64)
 	must(t, err)
+	t.Setenv("GOGC", "") // make sets it for the compiler, and the node would inherit it
 	n := startAlone(t, startBucket(t)...)
 	api, content := filesOf(t, &files.Space{Space: "s"}, n), generated{randomBytes(1<<20 + 7)}
 	sent, received := sha256.New(), sha256.New()
@@ -280,9 +281,13 @@ func TestALargeFileGoesThroughANodeWithLittleMemory(t *testing.T) {
 	if err != nil || f.State != files.Ready || !bytes.Equal(received.Sum(nil), sent.Sum(nil)) {
 		t.Errorf("got {%v}, %v and the digest %x, want %x", f, err, received.Sum(nil), sent.Sum(nil))
 	}
-	n.kill()
+	// getrusage would also count the memory that this process had when it started the node.
+	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", n.cmd.Process.Pid))
+	must(t, err)
+	_, highWater, _ := strings.Cut(string(status), "VmHWM:")
+	peak, err := strconv.Atoi(strings.Fields(highWater)[0])
+	must(t, err)
 	const most = 400 << 10 // KiB
-	peak := n.cmd.ProcessState.SysUsage().(*syscall.Rusage).Maxrss
 	if t.Logf("%d bytes; the node used at most %d MiB", size, peak>>10); peak > most {
 		t.Errorf("the node used %d MiB, want at most %d", peak>>10, most>>10)
 	}
