@@ -13,7 +13,7 @@ import (
 	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
 )
 
-// The numbers of the operations in the log, besides those of package blobs. Requests and results are in package filestate.
+// The numbers of the operations in the log. Package blobs has more. Requests and results are in package filestate.
 const (
 	OpCreate    = 1 // Create → File
 	OpAppend    = 2 // Append → Appended

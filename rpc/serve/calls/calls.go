@@ -1,4 +1,4 @@
-// Package calls sends commands and queries whose messages are not those of the API, and decodes their results.
+// Package calls sends commands and queries with internal messages, and decodes their results.
 package calls
 
 import (

@@ -17,7 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/files/secret"
 )
 
-// refTo returns the reference with which a caller who has a role asks for a file.
+// refTo returns the reference to a file for a caller with the given role.
 func refTo(id string, p *access.Principal, role access.Role) (*state.Ref, error) {
 	if id == "" || len(id) > serve.MaxField {
 		return nil, serve.Invalidf("file_id must be the id of a file")

@@ -117,7 +117,7 @@ const userAction = "user"
 // Holder is the user of a ticket. The zero value stands for callers with another credential.
 type Holder struct {
 	User string
-	// MaxBytes is the size of the largest file, or 0 for that of the space.
+	// MaxBytes is the size of the largest file, or 0 to use the limit of the space.
 	MaxBytes int64
 }
 
