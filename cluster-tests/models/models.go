@@ -28,9 +28,9 @@ type Type struct {
 	Sim, Chaos func() Load
 }
 
-// Pick returns the types that take part in the run of a seed: the first one, whose leases and policies every run
-// checks, and two or three others. More types would leave too few operations for each. Types without a load always take
-// part.
+// Pick returns the types for the run of a seed. Only some keep their loads: the first one, whose leases and policies
+// every run checks, and two or three others. More loads would leave too few operations for each. The other types stay in
+// the list, because nodes send commands of their own: the steps of a file are tasks.
 func Pick(types []Type, seed uint64) []Type {
 	var names []string // of types with a load
 	for _, t := range types {
@@ -45,7 +45,13 @@ func Pick(types []Type, seed uint64) []Type {
 	}
 	others := names[1:]
 	rng.Shuffle(len(others), func(i, j int) { others[i], others[j] = others[j], others[i] })
-	return slices.DeleteFunc(slices.Clone(types), func(t Type) bool { return slices.Contains(others[most-1:], t.Name) })
+	picked := slices.Clone(types)
+	for i, t := range picked {
+		if slices.Contains(others[most-1:], t.Name) {
+			picked[i].Sim, picked[i].Chaos = nil, nil
+		}
+	}
+	return picked
 }
 
 // Model is the reference model of one data type in one shard. It only gets commands and operations of its type. Types

@@ -2,15 +2,17 @@ package models
 
 import (
 	"fmt"
+	"slices"
 	"testing"
 
 	"github.com/holdfastdb/holdfast/fsm"
 )
 
-func TestEachRunHasThreeOrFourTypes(t *testing.T) {
+func TestEachRunKnowsAllTypesAndHasThreeOrFourLoads(t *testing.T) {
 	load := func() Load { return nil }
+	withoutLoad := func(one Type) bool { return one.Sim == nil && one.Chaos == nil }
 	types := []Type{{Name: "first", Sim: load}, {Name: "without a load"}, {Name: "a", Sim: load}}
-	if got := Pick(types, 1); len(got) != 3 {
+	if got := slices.DeleteFunc(slices.Clone(Pick(types, 1)), withoutLoad); len(got) != 2 {
 		t.Errorf("of two types with a load, got %v, want both", got)
 	}
 	for i := range 7 {
@@ -19,15 +21,18 @@ func TestEachRunHasThreeOrFourTypes(t *testing.T) {
 	seen := make(map[string]int)
 	for seed := range uint64(100) {
 		got := Pick(types, seed)
-		if n := len(got); n != 4 && n != 5 {
-			t.Errorf("seed %d: got %d types, want 3 or 4 and the one without a load", seed, n)
+		if len(got) != len(types) {
+			t.Errorf("seed %d: got %d types, want all %d", seed, len(got), len(types))
+		}
+		if got = slices.DeleteFunc(got, withoutLoad); len(got) != 3 && len(got) != 4 {
+			t.Errorf("seed %d: got %d loads, want 3 or 4", seed, len(got))
 		}
 		for _, one := range got {
 			seen[one.Name]++
 		}
 	}
-	if len(seen) != len(types) || seen["first"] != 100 || seen["without a load"] != 100 {
-		t.Errorf("got %v, want each type, and the first two always", seen)
+	if len(seen) != len(types)-1 || seen["first"] != 100 {
+		t.Errorf("got %v, want each load, and the first one always", seen)
 	}
 }
 
