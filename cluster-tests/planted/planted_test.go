@@ -18,6 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/check"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/types/files"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/limits"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/notifications"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/queues"
@@ -42,6 +43,8 @@ var (
 	queued = trouble{"queued", retries.faults, 4096, retries.seeds, time.Minute}
 	// notified: the same, while clients send notifications.
 	notified = trouble{"notified", retries.faults, 4096, retries.seeds, time.Minute}
+	// uploaded: the same, while clients upload files.
+	uploaded = trouble{"uploaded", retries.faults, 4096, []uint64{1, 2}, time.Minute}
 	// unanswered: clients of limits and task queues repeat many frames that were executed. Under retries, only a few are.
 	unanswered = trouble{"unanswered", []string{"answers lost"}, 4096, []uint64{1, 2}, time.Minute}
 	// deposed: leaders are replaced without noticing.
@@ -129,6 +132,8 @@ var bugs = []struct {
 	{plant.IgnoreOptOut, "notifications: opt-outs are ignored", notified, []string{notifications.Forbidden}},
 	{plant.IgnoreMarker, "notifications: a cancelled job goes on", notified, []string{notifications.Forbidden}},
 	{plant.IgnoreAck, "notifications: an acknowledged one escalates", notified, []string{notifications.Forbidden}},
+	{plant.ReplaceResult, "files: a step has two results", uploaded, []string{files.Twice}},
+	{plant.LosePart, "files: a part is lost", uploaded, []string{files.Lost}},
 	{plant.NoWindows, "splits: the child has no windows", halved, []string{check.KindSum, check.KindResult}},
 	{plant.AcceptMoved, "splits: the parent accepts moved slots", halved, []string{check.KindSum, check.KindResult}},
 	{plant.KeepMoved, "splits: the parent keeps moved rows", halved, []string{check.KindRows}},
@@ -165,6 +170,9 @@ func run(t *testing.T, by trouble, seed uint64) (*sim.Report, error) {
 		opts.Types, opts.SplitTo, opts.Think, opts.Duration = all.InBursts(8), 8, time.Second, time.Minute
 	case notified.name:
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), notifications.Type()}
+		opts.Think, opts.Duration = time.Second, time.Minute
+	case uploaded.name:
+		opts.Types = []models.Type{limits.Type(), limits.Policies(), {ID: queues.Type().ID}, files.Type()} // steps are tasks
 		opts.Think, opts.Duration = time.Second, time.Minute
 	case queued.name, unanswered.name:
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), queues.InBatches(20)}
@@ -255,7 +263,7 @@ func counts(found map[string]int) string {
 // Without a bug, the same seeds find nothing.
 func TestNothingIsFoundWithoutABug(t *testing.T) {
 	possible(t)
-	for _, by := range []trouble{retries, queued, notified, unanswered, deposed, divided, flagged, moved, hurried, behind, outrun, cuts, halved, anything} {
+	for _, by := range []trouble{retries, queued, notified, uploaded, unanswered, deposed, divided, flagged, moved, hurried, behind, outrun, cuts, halved, anything} {
 		for _, seed := range by.tried(t) {
 			t.Run(fmt.Sprintf("%s/seed %d", by.name, seed), func(t *testing.T) {
 				t.Parallel() // only planted bugs are global

@@ -58,4 +58,6 @@ const (
 	IgnoreOptOut        // a notification begins although its user has opted out
 	IgnoreMarker        // the notifications of a cancelled job with several users begin
 	IgnoreAck           // a notification escalates although it was acknowledged
+	ReplaceResult       // a later report of a file's step replaces the first result
+	LosePart            // a part of a file is acknowledged, but its blob is discarded
 )

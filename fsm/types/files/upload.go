@@ -8,6 +8,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/blobs"
 	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
+	"github.com/holdfastdb/holdfast/internal/plant"
 )
 
 // The reasons for which the state machine refuses a file. They are stored.
@@ -174,6 +175,9 @@ func addPart(tx *fsm.Tx, f *state.File, part *state.Part) (refusal string, err e
 	needsPage := page == nil || len(page.Parts) == PartsPerPage
 	if needsPage && len(segment.Pages) == maxPages {
 		return reasonParts, nil
+	}
+	if plant.On(plant.LosePart) {
+		return "", blobs.Discard(tx, part.Blob)
 	}
 	kept, err := blobs.Keep(tx, part.Blob, part.Size)
 	if err != nil {
