@@ -36,7 +36,7 @@ type Store struct {
 	bucket *bucket // nil if there is none
 	keep   time.Duration
 
-	turns    sync.Map // by shard: a channel that is full while a frame is on its way
+	turns    sync.Map // by shard: a channel that is full while a large frame is on its way
 	failing  sync.Map // by cause: when a call to the bucket failed, unless a later one has succeeded
 	failures *prometheus.CounterVec
 	loggedAt atomic.Int64 // when a failure was last logged, in seconds since 1970
@@ -152,16 +152,21 @@ func (s *Store) writeBlock(ctx context.Context, q *state.Write) error {
 	}
 }
 
-// propose sends one frame at a time to a shard, so that other commands wait little. The frame has no client: a write is safe to
-// repeat, and the small frames of this node's client would have to keep their place behind it.
+// largeWrite is the size in bytes from which writes take turns. Smaller ones share entries of the log, like other commands.
+const largeWrite = 16 << 10
+
+// propose sends one large frame at a time to a shard, so that other commands wait little. The frame has no client: a write is safe
+// to repeat, and the small frames of this node's client would have to keep their place behind it.
 func (s *Store) propose(ctx context.Context, shard uint32, call fsm.Call) error {
-	stored, _ := s.turns.LoadOrStore(shard, make(chan struct{}, 1))
-	turn := stored.(chan struct{})
-	select {
-	case turn <- struct{}{}:
-		defer func() { <-turn }()
-	case <-ctx.Done():
-		return fsm.ErrOverloaded
+	if len(call.Body) >= largeWrite {
+		stored, _ := s.turns.LoadOrStore(shard, make(chan struct{}, 1))
+		turn := stored.(chan struct{})
+		select {
+		case turn <- struct{}{}:
+			defer func() { <-turn }()
+		case <-ctx.Done():
+			return fsm.ErrOverloaded
+		}
 	}
 	deadline := s.node.Now(shard) + fsm.Time(serve.RequestTimeout.Milliseconds())
 	out, err := s.node.Propose(ctx, shard, &fsm.Frame{Deadline: deadline, Calls: []fsm.Call{call}})
