@@ -225,6 +225,10 @@ bench-program:
 bench-notifications: bench-program ## compare notifications with tasks and Postfix, and update docs/results/notifications.md (5 minutes; needs postfix and root)
 	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/notifications.md -work notifications $(BENCH_FLAGS)
 
+.PHONY: bench-files
+bench-files: bench-program ## compare uploads with tusd and with plain files, and update docs/results/files.md (8 minutes; needs weed, 30 GB of disk and 12 GB in /dev/shm)
+	cd cluster-tests/bench && ../../bin/holdfast-bench -out ../../docs/results/files.md -work files $(BENCH_FLAGS)
+
 .PHONY: bench-against
 bench-against: ## compare the speed of the work tree with REV, a git revision or a program, and print ratios (5 minutes)
 	@test -n '$(REV)' || { echo "say what to compare with, as in: make bench-against REV=main" >&2; exit 2; }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
 	"net/http"
 	"os"
 	"strconv"
@@ -169,15 +168,9 @@ func (s *settings) compare(ctx context.Context, table *strings.Builder, peer, ow
 
 // serve302 answers every request with the same redirect until ctx ends.
 func serve302(ctx context.Context, addr string) error {
-	l, err := (&net.ListenConfig{}).Listen(ctx, "tcp", addr)
-	if err != nil {
-		return err
-	}
-	defer context.AfterFunc(ctx, func() { _ = l.Close() })()
 	location := []string{longURL(0)}
-	err = http.Serve(l, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+	return serveHTTP(ctx, addr, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		w.Header()["Location"] = location
 		w.WriteHeader(http.StatusFound)
 	}))
-	return errors.Join(err, ctx.Err())
 }

@@ -1,0 +1,285 @@
+package main
+
+import (
+	"bytes"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"syscall"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/holdfastdb/holdfast/client/files"
+	"github.com/holdfastdb/holdfast/internal/load"
+	"github.com/holdfastdb/holdfast/internal/sleep"
+)
+
+const (
+	uploadCallers        = 16
+	largeFile, smallFile = 64 << 20, 4 << 10
+	uploadsPath          = "/api/v1/spaces/bench/uploads"
+)
+
+// transfer sends one file.
+type transfer func(ctx context.Context, caller int, data []byte) error
+
+// filesBench has what the measurements of files share.
+type filesBench struct {
+	*settings
+	binary       string
+	data         []byte
+	tusd, copies transfer
+	table, notes strings.Builder
+}
+
+// measureFiles compares uploads with tusd on the same bucket, and with a program that writes three plain files.
+func (s *settings) measureFiles(ctx context.Context) (err error) {
+	b := &filesBench{settings: s, data: make([]byte, largeFile)}
+	_, _ = rand.Read(b.data) // never fails
+	if b.binary, err = build(ctx, s.dir); err != nil {
+		return err
+	}
+	// The bucket is in memory, because a real one does not share the disk of the nodes.
+	objects, err := os.MkdirTemp("/dev/shm", "holdfast-bench-*")
+	if err != nil {
+		return err
+	}
+	defer func() { _ = os.RemoveAll(objects) }()
+	weed, endpoint, err := startBucket(ctx, objects)
+	if err != nil {
+		return err
+	}
+	defer weed.stop()
+	addrs, err := freeAddrs(2)
+	if err != nil {
+		return err
+	}
+	for i, flag := range []string{"-serve-tusd", "-serve-copies"} {
+		peer, err := startProcess(ctx, os.Args[0], flag, addrs[i], "-dir", s.dir)
+		if err != nil {
+			return err
+		}
+		defer peer.stop()
+	}
+	b.tusd, b.copies = newUploader("/", addrs[0]).upload, newUploader("/", addrs[1]).post
+	err = awaitSuccess(ctx, "start the peers", func() error { return errors.Join(b.tusd(ctx, 0, b.data), b.copies(ctx, 0, nil)) })
+	if err != nil {
+		return err
+	}
+
+	fmt.Fprintf(&b.table, "| work, %d callers | Holdfast | peer | its rate | Holdfast compared |\n|%s\n", uploadCallers, strings.Repeat(" --- |", 5))
+	// Each measurement has a new cluster, so that none pays for the compactions of another.
+	for _, m := range []struct {
+		measure func(context.Context, *holdfastPeer, *uploader) error
+		flags   []string
+	}{
+		{b.inBucket, []string{"--bucket", "s3://" + bucketName + "/holdfast?endpoint=" + endpoint}},
+		{measure: b.inCluster}, {measure: b.small}, {measure: b.slow},
+	} {
+		if err := b.withCluster(ctx, m.flags, m.measure); err != nil {
+			return err
+		}
+	}
+	text := fmt.Sprintf("%s%s\n%s; medians of %d rounds; small files for %v in each.\n", &b.table, &b.notes, s.origin, s.rounds, s.duration)
+	fmt.Print("\n", text)
+	if s.out == "" {
+		return nil
+	}
+	return writeSection(s.out, "files", text)
+}
+
+func (b *filesBench) withCluster(ctx context.Context, flags []string, measure func(context.Context, *holdfastPeer, *uploader) error) error {
+	dir := filepath.Join(b.dir, "cluster")
+	defer func() { _ = os.RemoveAll(dir) }() // otherwise the next cluster fails to start
+	h, err := startNodes(ctx, setup{binary: b.binary, dir: dir, nodes: 3, flags: flags})
+	if err != nil {
+		return err
+	}
+	defer h.close()
+	_, err = h.client.Files().PutSpace(ctx, &files.Space{Space: "bench"})
+	if err := errors.Join(err, h.prepare(ctx)); err != nil {
+		return err
+	}
+	fmt.Println("holdfast  nodes at", h.http)
+	return measure(ctx, h, newUploader(uploadsPath, h.http...))
+}
+
+// note adds a paragraph below the table.
+func (b *filesBench) note(format string, args ...any) {
+	fmt.Printf("holdfast  "+format+"\n", args...)
+	fmt.Fprintf(&b.notes, "\n"+format+"\n", args...)
+}
+
+// compareRates measures Holdfast and a peer in turns, and adds a row to the table.
+func (b *filesBench) compareRates(ctx context.Context, what, unit, peerName string, own, peer transfer, rate func(context.Context, transfer) (float64, error)) error {
+	var rates [2][]float64
+	for round := range b.rounds {
+		for i, send := range []transfer{own, peer} {
+			r, err := rate(ctx, send)
+			if err != nil {
+				return fmt.Errorf("%s: %w", what, err)
+			}
+			fmt.Printf("round %d  %-18s  %-30s  %.0f %s\n", round+1, []string{"holdfast", peerName}[i], what, r, unit)
+			rates[i] = append(rates[i], r)
+		}
+	}
+	ours, theirs := median(rates[0]), median(rates[1])
+	fmt.Fprintf(&b.table, "| %s | %.0f %s | %s | %.0f %s | %.2f× |\n", what, ours, unit, peerName, theirs, unit, ours/theirs)
+	return nil
+}
+
+// largeRate lets each caller send one large file, and returns MiB/s.
+func (b *filesBench) largeRate(ctx context.Context, send transfer) (float64, error) {
+	begin := time.Now()
+	g, ctx := errgroup.WithContext(ctx)
+	for caller := range uploadCallers {
+		g.Go(func() error { return send(ctx, caller, b.data) })
+	}
+	err := g.Wait()
+	return uploadCallers * largeFile / (1 << 20) / time.Since(begin).Seconds(), err
+}
+
+// smallRate returns files per second.
+func (b *filesBench) smallRate(ctx context.Context, send transfer) (float64, error) {
+	l := load.Load{Callers: uploadCallers, Keys: largeFile / smallFile, Warmup: b.warmup, Duration: b.duration}
+	r := l.Run(ctx, func(ctx context.Context, caller, key int) error {
+		return send(ctx, caller, b.data[key*smallFile:][:smallFile])
+	})
+	return r.PerSecond, r.SampleError
+}
+
+func (b *filesBench) inBucket(ctx context.Context, h *holdfastPeer, u *uploader) error {
+	if err := b.checksBesideUploads(ctx, h, u, "to a bucket"); err != nil {
+		return err
+	}
+	return b.compareRates(ctx, "64 MiB, in a bucket", "MiB/s", "tusd", u.upload, b.tusd, b.largeRate)
+}
+
+func (b *filesBench) inCluster(ctx context.Context, h *holdfastPeer, u *uploader) error {
+	if err := b.checksBesideUploads(ctx, h, u, "to the cluster"); err != nil {
+		return err
+	}
+	return b.compareRates(ctx, "64 MiB, in the cluster", "MiB/s", "three synced files", u.upload, b.copies, b.largeRate)
+}
+
+// checksBesideUploads measures checks while all callers upload as fast as they can.
+func (b *filesBench) checksBesideUploads(ctx context.Context, h *holdfastPeer, u *uploader, store string) error {
+	uploading, stop := context.WithCancel(ctx)
+	defer stop()
+	var g errgroup.Group
+	g.Go(func() (err error) {
+		for err == nil {
+			_, err = b.largeRate(uploading, u.upload)
+		}
+		return err
+	})
+	r := load.Load{Callers: 64, Keys: tlsKeys, Warmup: b.warmup, Duration: b.duration, PerSecond: 1000}.Run(ctx, h.check)
+	stop()
+	if err := g.Wait(); !errors.Is(err, context.Canceled) {
+		return err
+	}
+	b.note("Beside uploads %s at full speed, for %v, 1,000 checks a second take p50 %s and p99 %s.", store, b.duration, short(r.P50), short(r.P99))
+	return r.SampleError
+}
+
+// small measures small files, and then how long it takes to resume on another node.
+func (b *filesBench) small(ctx context.Context, _ *holdfastPeer, u *uploader) error {
+	if err := b.compareRates(ctx, "4 KiB, in the cluster", "files/s", "tusd", u.upload, b.tusd, b.smallRate); err != nil {
+		return err
+	}
+	times := make([]time.Duration, 500)
+	for i := range times {
+		var err error
+		if times[i], err = b.resume(ctx, u, i); err != nil {
+			return err
+		}
+	}
+	slices.Sort(times)
+	b.note("Resuming on another node, from HEAD to the answer for the next 4 KiB, takes p50 %s and p99 %s in %d tries.",
+		short(times[len(times)/2]), short(times[len(times)*99/100]), len(times))
+	return nil
+}
+
+func (b *filesBench) resume(ctx context.Context, u *uploader, host int) (time.Duration, error) {
+	path, err := u.create(ctx, host, largeFile/4)
+	if err != nil {
+		return 0, err
+	}
+	if err := u.patch(ctx, host, path, 0, smallFile, bytes.NewReader(b.data[:smallFile])); err != nil {
+		return 0, err
+	}
+	begin := time.Now()
+	header, err := u.send(ctx, host+1, "HEAD", path, nil)
+	if err := errors.Join(err, checkOffset(header, smallFile)); err != nil {
+		return 0, err
+	}
+	err = u.patch(ctx, host+1, path, smallFile, 2*smallFile, bytes.NewReader(b.data[:smallFile]))
+	return time.Since(begin), err
+}
+
+// slow measures the memory of a node that has many slow uploads at once. With a low limit of open files, they are spread over all nodes.
+func (b *filesBench) slow(ctx context.Context, h *holdfastPeer, u *uploader) error {
+	const uploads, piece, pieces, pause, ramp = 10_000, 1 << 10, 10, 3 * time.Second, 10 * time.Second
+	var limit syscall.Rlimit
+	if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &limit); err != nil {
+		return err
+	}
+	nodes := len(h.nodes)
+	if limit.Max >= 65536 {
+		nodes = 1
+	}
+	errs := make([]error, uploads)
+	var all sync.WaitGroup
+	for i := range uploads {
+		all.Go(func() {
+			_ = sleep.For(ctx, ramp/uploads*time.Duration(i)) // the next call has the same error
+			path, err := u.create(ctx, i%nodes, pieces*piece)
+			if err == nil {
+				err = u.patch(ctx, i%nodes, path, 0, pieces*piece, &trickle{ctx, b.data[:pieces*piece], piece, pause})
+			}
+			errs[i] = err
+		})
+	}
+	all.Wait()
+	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", h.nodes[0].cmd.Process.Pid))
+	if err != nil {
+		return err
+	}
+	_, value, _ := strings.Cut(string(status), "VmHWM:")
+	var peakKiB int
+	if _, err := fmt.Sscan(value, &peakKiB); err != nil {
+		return err
+	}
+	if errs = slices.DeleteFunc(errs, func(err error) bool { return err == nil }); len(errs) > 0 {
+		fmt.Println("holdfast  a slow upload has failed:", errs[0])
+	}
+	b.note("Of 10,000 uploads at once, each with 1 KiB every %v for %v, %d fail. A node with %d of them has at most %d MB resident.",
+		pause, pieces*pause, len(errs), uploads/nodes, peakKiB<<10/1e6)
+	return ctx.Err()
+}
+
+// trickle is a body that pauses before each piece.
+type trickle struct {
+	ctx   context.Context
+	rest  []byte
+	piece int
+	pause time.Duration
+}
+
+// Read implements io.Reader.
+func (t *trickle) Read(p []byte) (int, error) {
+	if len(t.rest) == 0 {
+		return 0, io.EOF
+	}
+	n := copy(p, t.rest[:min(t.piece, len(t.rest))])
+	t.rest = t.rest[n:]
+	return n, sleep.For(t.ctx, t.pause)
+}
