@@ -134,6 +134,7 @@ var bugs = []struct {
 	{plant.IgnoreAck, "notifications: an acknowledged one escalates", notified, []string{notifications.Forbidden}},
 	{plant.ReplaceResult, "files: a step has two results", uploaded, []string{files.Twice}},
 	{plant.LosePart, "files: a part is lost", uploaded, []string{files.Lost}},
+	{plant.OrphanBlob, "files: a blob is orphaned", uploaded, []string{check.KindRows}},
 	{plant.NoWindows, "splits: the child has no windows", halved, []string{check.KindSum, check.KindResult}},
 	{plant.AcceptMoved, "splits: the parent accepts moved slots", halved, []string{check.KindSum, check.KindResult}},
 	{plant.KeepMoved, "splits: the parent keeps moved rows", halved, []string{check.KindRows}},

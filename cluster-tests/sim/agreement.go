@@ -11,6 +11,8 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/node/shard"
+	"github.com/holdfastdb/holdfast/rpc/all"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 type state struct {
@@ -95,4 +97,42 @@ func readState(server string, g *shard.Group) (_ *state, err error) {
 		one.hash = xxh3.HashSeed(it.Value(), xxh3.HashSeed(it.Key(), one.hash))
 	}
 	return one, it.Err()
+}
+
+// checkInvariants lets each data type check its rows in one replica of each shard, for example that no blob lacks an owner.
+func (c *Cluster) checkInvariants() error {
+	var errs []error
+	checked := make(map[uint32]bool)
+	for _, s := range c.list() {
+		p := s.running()
+		for id := uint32(1); p != nil && id <= c.shards(); id++ {
+			if g, ok := p.Node.Group(id); ok && !checked[id] {
+				checked[id] = true
+				errs = append(errs, checkRows(id, g))
+			}
+		}
+	}
+	return errors.Join(errs...)
+}
+
+func checkRows(id uint32, g *shard.Group) error {
+	view, err := g.View()
+	if err != nil {
+		return err
+	}
+	defer view.Close()
+	at, err := fsm.ReadApplied(view)
+	if err != nil {
+		return err
+	}
+	types, _ := serve.States(all.Types)
+	for _, t := range types {
+		if t.Check == nil {
+			continue
+		}
+		if err := t.Check(view, at.Time); err != nil {
+			return fmt.Errorf("shard %d: %s: %w", id, t.Name, err)
+		}
+	}
+	return nil
 }

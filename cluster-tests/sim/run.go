@@ -227,6 +227,7 @@ func (c *Cluster) judge(l *load, r *Report) error {
 	judged := l.parts.Finish(ctx, l.process("end", l.clients[0], c.random())) // before the states are compared, because watches make logs grow
 	agreed, err := c.checkAgreement(ctx)
 	r.found(check.KindAgreement, err)
+	r.found(check.KindRows, c.checkInvariants())
 	c.replay(l, agreed, r, &judged)
 	r.Violations = append(r.Violations, judged.Violations...)
 	r.Looked = judged.Looked

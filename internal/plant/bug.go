@@ -60,4 +60,5 @@ const (
 	IgnoreAck           // a notification escalates although it was acknowledged
 	ReplaceResult       // a later report of a file's step replaces the first result
 	LosePart            // a part of a file is acknowledged, but its blob is discarded
+	OrphanBlob          // the blobs of a deleted file stay
 )

@@ -5,6 +5,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/blobs"
 	"github.com/holdfastdb/holdfast/fsm/message"
 	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
+	"github.com/holdfastdb/holdfast/internal/plant"
 )
 
 // hasGarbage reports whether a file still has bytes that must be dropped.
@@ -73,6 +74,9 @@ func dropLastPage(tx *fsm.Tx, f *state.File) error {
 			return err
 		}
 		for _, part := range page.GetParts() {
+			if plant.On(plant.OrphanBlob) {
+				break
+			}
 			if err := blobs.Drop(tx, part.Blob); err != nil {
 				return err
 			}
