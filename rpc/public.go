@@ -102,7 +102,7 @@ func (s *Server) serveRoute(route publicRoute, w http.ResponseWriter, r *http.Re
 		return errStarting
 	}
 	if route.Ticket && (!route.Optional || ticketOf(r) != "") {
-		p, err := open.table.Redeem(route.area, ticketOf(r))
+		p, err := open.table.Redeem(r.Context(), route.area, ticketOf(r))
 		if err != nil {
 			return err
 		}

@@ -1,14 +1,9 @@
 package duty
 
 import (
-	"context"
 	"sync"
-	"time"
 
-	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
-	"github.com/holdfastdb/holdfast/internal/sleep"
-	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
@@ -45,18 +40,4 @@ func WhenUsed(n Catalog, kind string, start func()) (stop func()) {
 		defer mu.Unlock()
 		over = true
 	}
-}
-
-// AwaitCatalog waits until this node has all changes of the catalog from before the call. A node that has just started may
-// lead a shard before that.
-func AwaitCatalog(ctx context.Context, n serve.Node) error {
-	own, here := n.Replica(serve.CatalogGroup)
-	if !here {
-		return nil
-	}
-	_, leader, err := n.Query(ctx, serve.CatalogGroup, []fsm.Call{{Op: fsm.OpHalf}})
-	for err == nil && own.Applied().Index < leader.Index {
-		err = sleep.For(ctx, 10*time.Millisecond)
-	}
-	return err
 }

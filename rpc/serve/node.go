@@ -5,9 +5,11 @@ package serve
 import (
 	"context"
 	"slices"
+	"time"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
@@ -81,6 +83,20 @@ type Replica interface {
 	Query(ctx context.Context, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error)
 	// ReadLocal answers queries from what this replica has applied, which may be stale. It asks no other node.
 	ReadLocal(calls []fsm.Call) ([]fsm.Result, fsm.Applied, error)
+}
+
+// AwaitCatalog waits until this node has all changes of the catalog from before the call. A node that has just started may
+// take requests and lead shards before that.
+func AwaitCatalog(ctx context.Context, n Node) error {
+	own, here := n.Replica(CatalogGroup)
+	if !here {
+		return nil
+	}
+	_, leader, err := n.Query(ctx, CatalogGroup, []fsm.Call{{Op: fsm.OpHalf}})
+	for err == nil && own.Applied().Index < leader.Index {
+		err = sleep.For(ctx, 10*time.Millisecond)
+	}
+	return err
 }
 
 // AllHaveLevel reports whether all members of the cluster have at least the given feature level.

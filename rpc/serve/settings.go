@@ -7,6 +7,7 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -69,6 +70,9 @@ const AnyRevision = ^uint64(0)
 
 // maxSetting is the maximum size of a setting in bytes. In base64, it must fit into fsm.MaxFrameBytes.
 const maxSetting = 128 << 10
+
+// awaitTimeout leaves callers time to try another node.
+const awaitTimeout = 2 * time.Second
 
 // Open follows the settings of the kind until Close is called.
 func (k SettingKind[T, P]) Open(env Env) (*Settings[T, P], error) {
@@ -149,6 +153,20 @@ func (s *Settings[T, P]) Get(name string) (Setting[P], bool) {
 		return Setting[P]{}, false
 	}
 	return list[i], true
+}
+
+// Await returns at once if this node knows a setting. Otherwise it waits until the copy is current, so that Get does not deny
+// what was stored before the call: a node that has crashed or was cut off is behind, and callers do not retry a refusal.
+func (s *Settings[T, P]) Await(ctx context.Context, name string) error {
+	if _, found := s.Get(name); found {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, awaitTimeout)
+	defer cancel()
+	if err := AwaitCatalog(ctx, s.node); err != nil {
+		return Errorf(Unavailable, "this node cannot find out whether the %s exists: try again", s.kind)
+	}
+	return s.refresh() // the watcher may not have run yet
 }
 
 // Put stores a setting if it has the expected revision, and returns a conflict otherwise. A setting that does not exist

@@ -58,7 +58,7 @@ type Operations struct {
 	names   map[uint32]string
 	levels  [256]int // feature levels of the commands, by their number in the log
 	batch   func(int, Batch) Batch
-	redeem  func(string) (*access.Principal, error)
+	redeem  func(context.Context, string) (*access.Principal, error)
 	batches sync.Pool // of *steps
 }
 
@@ -343,10 +343,10 @@ func (t *Table) IsPublic(pattern string) bool {
 }
 
 // Redeem returns the principal of a ticket for the routes of an area.
-func (t *Table) Redeem(area access.Area, ticket string) (*access.Principal, error) {
+func (t *Table) Redeem(ctx context.Context, area access.Area, ticket string) (*access.Principal, error) {
 	for _, typ := range t.types {
 		if typ.Area == area && typ.redeem != nil {
-			return typ.redeem(ticket)
+			return typ.redeem(ctx, ticket)
 		}
 	}
 	return nil, ErrNoCredential

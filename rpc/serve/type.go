@@ -151,7 +151,7 @@ type Service struct {
 	Hook         Hook
 	Authenticate access.Authenticate
 	// Redeem returns the principal of a ticket, or an error with a Kind. Types with such routes need it.
-	Redeem func(ticket string) (*access.Principal, error)
+	Redeem func(ctx context.Context, ticket string) (*access.Principal, error)
 	// Protocol serves the Protocol of the type to callers who may read some name. It must check names with Allow.
 	Protocol http.Handler
 	// Engine is for the servers of foreign protocols in this process. It is optional.

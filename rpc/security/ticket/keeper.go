@@ -16,9 +16,10 @@ const keyName = "key"
 
 // Keeper has the key of one data type's tickets. The key is a setting, so that a backup restores it with that type.
 type Keeper struct {
-	get  func() []byte
-	put  func(ctx context.Context, key []byte) error
-	stop func()
+	get   func() []byte
+	put   func(ctx context.Context, key []byte) error
+	await func(ctx context.Context, name string) error
+	stop  func()
 }
 
 // stored is a setting with a key.
@@ -42,7 +43,7 @@ func Keep[T any, P stored[T]](env serve.Env, kind serve.SettingKind[T, P], wrap 
 		_, err := settings.Put(ctx, keyName, wrap(key), 0)
 		return err
 	}
-	return &Keeper{get, put, settings.Close}, nil
+	return &Keeper{get, put, settings.Await, settings.Close}, nil
 }
 
 // Close stops following the key.
@@ -53,6 +54,9 @@ func (k *Keeper) Key() []byte { return k.get() }
 
 // HasKey reports whether this node can make tickets.
 func (k *Keeper) HasKey() bool { return len(k.get()) > 0 }
+
+// AwaitKey makes sure that this node has the key if there is one. Call it before a ticket is checked.
+func (k *Keeper) AwaitKey(ctx context.Context) error { return k.await(ctx, keyName) }
 
 // EnsureKey creates the key if there is none, and waits until this node has it.
 func (k *Keeper) EnsureKey(ctx context.Context) error {

@@ -46,9 +46,10 @@ type Cluster struct {
 	types  []serve.Type
 	topics sync.Map // functions of HandleGather and HandleLeader
 
-	shards   sync.Map // copy of Shards
-	topology atomic.Pointer[catalog.Topology]
-	hook     atomic.Pointer[stepHook]
+	shards     sync.Map // copy of Shards
+	topology   atomic.Pointer[catalog.Topology]
+	hook       atomic.Pointer[stepHook]
+	forgetting atomic.Bool
 
 	mu      sync.Mutex
 	catalog *catalogtest.Shard
@@ -220,7 +221,19 @@ func (c *Cluster) Now(uint32) fsm.Time { return Now() }
 // Now returns the time of all shards.
 func Now() fsm.Time { return fsm.Time(time.Now().UnixMilli()) }
 
-func (c *Cluster) CatalogView() kv.View { return c.catalog.View() }
+func (c *Cluster) CatalogView() kv.View {
+	if c.forgetting.Load() {
+		return catalogtest.New(c.t).View()
+	}
+	return c.catalog.View()
+}
+
+// Forget empties the services' copies of the catalog until they look again, as on a node that has crashed and is behind.
+func (c *Cluster) Forget() {
+	c.forgetting.Store(true)
+	defer c.forgetting.Store(false)
+	c.notify()
+}
 
 func (c *Cluster) SyncCatalog() error { return nil }
 

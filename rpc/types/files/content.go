@@ -112,6 +112,9 @@ func (s *service) findReadable(ctx context.Context, id string) (*state.File, err
 	if err == nil {
 		f, err = store.Do[state.File](ctx, s.node, machine.OpFile, &state.Ref{File: ref.File})
 	}
+	if err == nil {
+		err = s.spaces.Await(ctx, f.Space)
+	}
 	if err == nil && !s.spaces.Of(f.Space).Public {
 		err = machine.Allow(f, ref)
 	}
@@ -140,6 +143,9 @@ var errShareEnded = &store.Refusal{Status: http.StatusGone, Reason: "the share h
 
 // shared serves the URL of a share.
 func (s *service) shared(w http.ResponseWriter, r *http.Request) error {
+	if err := s.signer.AwaitKey(r.Context()); err != nil {
+		return err
+	}
 	id, shareID, ok := s.signer.ShareOf(r.PathValue("share"))
 	if !ok {
 		return serve.Errorf(serve.PermissionDenied, "the URL of the share is incomplete, or was changed")
@@ -148,6 +154,9 @@ func (s *service) shared(w http.ResponseWriter, r *http.Request) error {
 	f, err := store.Do[state.File](ctx, s.node, machine.OpShared, ref)
 	if err != nil {
 		return shareError(err)
+	}
+	if err := s.spaces.Await(ctx, f.Space); err != nil {
+		return err
 	}
 	if err := obstacle(f, s.spaces.Of(f.Space)); err != nil {
 		return refuse(w, err)

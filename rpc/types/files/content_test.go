@@ -247,3 +247,27 @@ func TestPagesOfASearchHaveEachFileOnceNewestFirst(t *testing.T) {
 		n.usage().has("files", "30", "types.0.type", "image/png", "types.0.files", "20", "days.0.started", "30")
 	})
 }
+
+func TestANodeThatIsBehindCatchesUpBeforeItRefusesOrAccepts(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.space(`"public": true, "types": ["text/*"]`)
+		id, image := n.put("", []byte("text")), n.create(len(pngStart))
+		share := n.call("POST", "/files/"+id+"/shares", "{}").field("url")
+		ticket := n.call("POST", "/spaces/s/tickets", `{"user_id": "ann"}`).field("ticket")
+		for _, request := range []func(){
+			func() { n.create(1) },
+			func() { n.put("", []byte("text")) },
+			func() { n.usage().is(http.StatusOK) },
+			func() { n.visit("GET", share, nil).is(http.StatusOK) },
+			func() { n.visit("GET", "/files/"+id+"/content", nil).is(http.StatusOK) },
+			func() { n.visit("GET", "/spaces/s/files?ticket="+ticket, nil).is(http.StatusOK) },
+			func() { image.patch(0, []byte(pngStart)).is(http.StatusUnprocessableEntity) },
+		} {
+			n.Forget()
+			request()
+		}
+		n.Forget()
+		n.space("")
+		n.visit("GET", "/spaces/s/files?ticket="+ticket, nil).is(http.StatusOK)
+	})
+}

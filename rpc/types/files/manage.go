@@ -162,12 +162,12 @@ func (s *service) planReport(q *pb.FileStepReport, who serve.Who) (serve.Step, e
 	return s.fileStep(machine.OpReport, report, ref), nil
 }
 
-func (s *service) createTicket(_ context.Context, q *pb.FileTicketRequest) (*pb.FileTicket, error) {
+func (s *service) createTicket(ctx context.Context, q *pb.FileTicketRequest) (*pb.FileTicket, error) {
 	var c check.Fields
 	c.Add(check.Name("user_id", q.UserId, store.MaxUser))
 	lifetime := c.Millis("expires_in", cmp.Or(q.ExpiresIn, hour), 1, 7*day)
 	c.Between("max_bytes", float64(q.MaxBytes), 0, 1<<60)
-	_, err := s.spaces.Find(q.Space)
+	_, err := s.spaces.Find(ctx, q.Space)
 	if err := cmp.Or(c.Err, err); err != nil {
 		return nil, err
 	}

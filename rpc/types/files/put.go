@@ -19,7 +19,7 @@ import (
 
 // put stores the body of a request as a file.
 func (s *service) put(w http.ResponseWriter, r *http.Request) error {
-	settings, err := s.spaces.Find(r.PathValue("space"))
+	settings, err := s.spaces.Find(r.Context(), r.PathValue("space"))
 	key := r.Header.Get(serve.HeaderIdempotency)
 	if err := cmp.Or(err, serve.CheckQuery(r, "name", "owner", "sha256"), serve.CheckKey(key), checkPlainBody(r)); err != nil {
 		return err

@@ -22,9 +22,9 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/files/store"
 )
 
-func (s *service) planSearch(q *pb.ListFilesRequest, user string) (*state.Search, error) {
+func (s *service) planSearch(ctx context.Context, q *pb.ListFilesRequest, user string) (*state.Search, error) {
 	var c check.Fields
-	_, err := s.spaces.Find(q.Space)
+	_, err := s.spaces.Find(ctx, q.Space)
 	c.Add(err)
 	size, err := serve.PageSize(q.PageSize)
 	c.Add(err)
@@ -49,7 +49,7 @@ func (s *service) planSearch(q *pb.ListFilesRequest, user string) (*state.Search
 
 func (s *service) list(ctx context.Context, q *pb.ListFilesRequest) (*pb.ListFilesResponse, error) {
 	user := secret.HolderOf(access.From(ctx)).User
-	search, err := s.planSearch(q, user)
+	search, err := s.planSearch(ctx, q, user)
 	if err != nil {
 		return nil, err
 	}
@@ -96,7 +96,7 @@ func merge(page, found *state.Found, limit int) {
 }
 
 func (s *service) usage(ctx context.Context, q *pb.FileSpaceRequest) (*pb.FileUsage, error) {
-	settings, err := s.spaces.Find(q.Space)
+	settings, err := s.spaces.Find(ctx, q.Space)
 	if err != nil {
 		return nil, err
 	}
@@ -120,7 +120,7 @@ func (s *service) usage(ctx context.Context, q *pb.FileSpaceRequest) (*pb.FileUs
 }
 
 func (s *service) deleteSpace(ctx context.Context, q *pb.FileSpaceRequest) (*pb.FileDeletion, error) {
-	settings, err := s.spaces.Find(q.Space)
+	settings, err := s.spaces.Find(ctx, q.Space)
 	if err != nil {
 		return nil, err
 	}

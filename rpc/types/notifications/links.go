@@ -100,6 +100,9 @@ func (s *service) callback(w http.ResponseWriter, r *http.Request) error {
 	if err := r.ParseForm(); err != nil {
 		return serve.Invalidf("the body is not a form: %v", err)
 	}
+	if err := s.providers.Await(r.Context(), c.Provider); err != nil {
+		return err
+	}
 	p := s.providers.Named(c.Provider)
 	if p == nil || !channel.SignedByTwilio(p.Config.Secret, link, r.PostForm, r.Header.Get("X-Twilio-Signature")) {
 		return serve.Errorf(serve.PermissionDenied, "X-Twilio-Signature is missing or wrong")

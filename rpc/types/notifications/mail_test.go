@@ -192,3 +192,16 @@ func TestNotificationsWithinADigestBecomeOneMail(t *testing.T) {
 		n.wantStates("ann", "email sent", "email sent")
 	})
 }
+
+func TestANodeThatIsBehindAcceptsLinksAndTickets(t *testing.T) {
+	withMail(t, func(n *node, relay *mailServer) {
+		n.send("mail", "ann", "1")
+		n.settle()
+		link := strings.Trim(relay.mails.take().Header.Get("List-Unsubscribe"), "<>")
+		ticket := n.call("POST", "/users/ann/inbox/ticket", "{}")["ticket"].(string)
+		n.Forget()
+		n.want("the status of the link", n.visit("POST", link, "List-Unsubscribe=One-Click").Code, 200)
+		n.Forget()
+		n.want("the status of the inbox", n.visit("GET", "/api/v1/users/ann/inbox?ticket="+ticket, "").Code, 200)
+	})
+}

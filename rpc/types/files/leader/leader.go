@@ -159,7 +159,7 @@ func (t *term) visit(ctx context.Context, id string, mayCall bool) error {
 // spaceOf keeps a node that has just started from dropping a notice for lack of a webhook that it does not know yet.
 func (t *term) spaceOf(ctx context.Context, f *state.File) (*pb.FileSpace, error) {
 	if !t.knowsSpaces.Load() {
-		if err := duty.AwaitCatalog(ctx, t.node); err != nil {
+		if err := serve.AwaitCatalog(ctx, t.node); err != nil {
 			return nil, err
 		}
 		t.knowsSpaces.Store(true)

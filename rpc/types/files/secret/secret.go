@@ -128,17 +128,28 @@ func (s *Signer) Ticket(space, epoch string, h Holder, expires time.Time) string
 }
 
 // Redeem returns the principal of a ticket whose space still has its epoch. A transfer that has begun may outlast its ticket.
-func (s *Signer) Redeem(text string, epochOf func(space string) string) (*access.Principal, error) {
-	t, err := ticket.Verify(s.Key(), Area, userAction, text)
-	if err == nil && t.Details[2] != epochOf(t.Name) {
-		err = ticket.ErrExpired
+func (s *Signer) Redeem(ctx context.Context, text string, epochOf func(ctx context.Context, space string) (string, error)) (*access.Principal, error) {
+	if err := s.AwaitKey(ctx); err != nil {
+		return nil, err
 	}
+	t, err := ticket.Verify(s.Key(), Area, userAction, text)
 	if err != nil {
-		return nil, serve.Errorf(serve.Unauthenticated, "%v: get a new one from the service that has issued it", err)
+		return nil, refuseTicket(err)
+	}
+	epoch, err := epochOf(ctx, t.Name)
+	if err != nil {
+		return nil, err
+	}
+	if t.Details[2] != epoch {
+		return nil, refuseTicket(ticket.ErrExpired)
 	}
 	// The name appears in the audit log, so it must not be the user's id.
 	name := "ticket:" + hex.EncodeToString(s.Derive("principal", t.Name, t.Details[0])[:8])
 	return &access.Principal{Name: name, Grants: []access.Grant{{Role: access.Write, Area: Area, Pattern: t.Name}}, Details: t.Details}, nil
+}
+
+func refuseTicket(reason error) error {
+	return serve.Errorf(serve.Unauthenticated, "%v: get a new one from the service that has issued it", reason)
 }
 
 // HolderOf returns the Holder of a principal, which may be nil.

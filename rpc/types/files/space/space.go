@@ -50,9 +50,15 @@ func (s *Set) Close() { s.settings.Close() }
 // Cap returns the cap on the number of spaces.
 func (s *Set) Cap() serve.Cap { return s.settings.Cap("file_spaces", catalog.MaxSettings) }
 
+// Await makes sure that this node knows a space if it exists.
+func (s *Set) Await(ctx context.Context, name string) error { return s.settings.Await(ctx, name) }
+
 // Find returns a space, which the caller must not change, or a NotFound error.
-func (s *Set) Find(name string) (*pb.FileSpace, error) {
+func (s *Set) Find(ctx context.Context, name string) (*pb.FileSpace, error) {
 	if err := CheckName(name); err != nil {
+		return nil, err
+	}
+	if err := s.Await(ctx, name); err != nil {
 		return nil, err
 	}
 	stored, found := s.settings.Get(name)
@@ -85,10 +91,11 @@ func (s *Set) Ticket(name string, h secret.Holder, expires time.Time) string {
 }
 
 // Redeem implements serve.Service.Redeem. A new space of the same name does not accept the tickets of a deleted one.
-func (s *Set) Redeem(text string) (*access.Principal, error) {
-	return s.signer.Redeem(text, func(name string) string {
+func (s *Set) Redeem(ctx context.Context, text string) (*access.Principal, error) {
+	return s.signer.Redeem(ctx, text, func(ctx context.Context, name string) (string, error) {
+		err := s.Await(ctx, name)
 		stored, _ := s.settings.Get(name)
-		return stored.Value.GetEpoch()
+		return stored.Value.GetEpoch(), err
 	})
 }
 
@@ -119,7 +126,7 @@ func (s *Set) show(ctx context.Context, space *pb.FileSpace) *pb.FileSpace {
 
 // Get implements GetSpace.
 func (s *Set) Get(ctx context.Context, q *pb.FileSpaceRequest) (*pb.FileSpace, error) {
-	space, err := s.Find(q.Space)
+	space, err := s.Find(ctx, q.Space)
 	if err != nil {
 		return nil, err
 	}
@@ -154,6 +161,9 @@ func (s *Set) List(ctx context.Context, q *pb.ListFileSpacesRequest) (*pb.ListFi
 // Put implements PutSpace.
 func (s *Set) Put(ctx context.Context, space *pb.FileSpace) (*pb.FileSpace, error) {
 	if err := normalize(space); err != nil {
+		return nil, err
+	}
+	if err := s.Await(ctx, space.Space); err != nil {
 		return nil, err
 	}
 	old, exists := s.settings.Get(space.Space)

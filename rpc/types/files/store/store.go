@@ -107,6 +107,10 @@ func (s *Store) Find(ctx context.Context, id []byte) (*state.File, error) {
 	if !row.Accepted {
 		return nil, errGone
 	}
+	// The rules of its space apply to the next bytes of an upload.
+	if err := s.spaces.Await(ctx, row.File.Space); err != nil {
+		return nil, err
+	}
 	return row.File, nil
 }
 

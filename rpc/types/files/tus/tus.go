@@ -77,7 +77,7 @@ func requestOf(ctx context.Context) *request { return ctx.Value(requestKey{}).(*
 
 // Create serves the creation of an upload in the space of the path.
 func (s *Server) Create(w http.ResponseWriter, r *http.Request) error {
-	settings, err := s.spaces.Find(r.PathValue("space"))
+	settings, err := s.spaces.Find(r.Context(), r.PathValue("space"))
 	if err != nil {
 		return err
 	}
@@ -113,7 +113,7 @@ func checkMetadata(header string) error {
 
 // Describe answers OPTIONS with the versions and extensions of the protocol, and with the largest size.
 func (s *Server) Describe(w http.ResponseWriter, r *http.Request) error {
-	settings, err := s.spaces.Find(r.PathValue("space"))
+	settings, err := s.spaces.Find(r.Context(), r.PathValue("space"))
 	if err != nil {
 		return err
 	}
@@ -123,6 +123,9 @@ func (s *Server) Describe(w http.ResponseWriter, r *http.Request) error {
 
 // Continue serves the URL of an upload.
 func (s *Server) Continue(w http.ResponseWriter, r *http.Request) error {
+	if err := s.signer.AwaitKey(r.Context()); err != nil {
+		return err
+	}
 	token := r.PathValue("upload")
 	if _, ok := s.signer.UploadOf(token); !ok {
 		return serve.Errorf(serve.PermissionDenied, "the URL of the upload is incomplete, or was changed")

@@ -37,9 +37,12 @@ func (ds *Domains) Ops(serves func(context.Context, *pb.Domain)) []serve.Op {
 }
 
 // find returns a copy of a domain, and its revision.
-func (ds *Domains) find(name string) (*pb.Domain, uint64, error) {
+func (ds *Domains) find(ctx context.Context, name string) (*pb.Domain, uint64, error) {
 	name, err := hostName(name)
 	if err != nil {
+		return nil, 0, err
+	}
+	if err := ds.settings.Await(ctx, name); err != nil {
 		return nil, 0, err
 	}
 	s, found := ds.settings.Get(name)
@@ -84,7 +87,7 @@ func (ds *Domains) add(ctx context.Context, q *pb.DomainRequest) (*pb.Domain, er
 }
 
 func (ds *Domains) update(ctx context.Context, q *pb.DomainRequest) (*pb.Domain, error) {
-	d, revision, err := ds.find(q.Name)
+	d, revision, err := ds.find(ctx, q.Name)
 	if err != nil {
 		return nil, err
 	}
@@ -165,7 +168,7 @@ func (ds *Domains) claim(ctx context.Context, q *pb.DomainName) (*pb.Domain, err
 }
 
 func (ds *Domains) verify(ctx context.Context, q *pb.DomainName) (*pb.Domain, error) {
-	d, revision, err := ds.find(q.Name)
+	d, revision, err := ds.find(ctx, q.Name)
 	if err != nil || d.Verified {
 		return d, err
 	}
@@ -180,8 +183,8 @@ func (ds *Domains) verify(ctx context.Context, q *pb.DomainName) (*pb.Domain, er
 	return ds.put(ctx, d, revision)
 }
 
-func (ds *Domains) get(_ context.Context, q *pb.DomainName) (*pb.Domain, error) {
-	d, _, err := ds.find(q.Name)
+func (ds *Domains) get(ctx context.Context, q *pb.DomainName) (*pb.Domain, error) {
+	d, _, err := ds.find(ctx, q.Name)
 	return d, err
 }
 
@@ -208,7 +211,7 @@ func (ds *Domains) list(ctx context.Context, q *pb.ListDomainsRequest) (*pb.List
 }
 
 func (ds *Domains) remove(ctx context.Context, q *pb.DomainName) (*pb.DeleteDomainResponse, error) {
-	d, _, err := ds.find(q.Name)
+	d, _, err := ds.find(ctx, q.Name)
 	if err != nil {
 		return nil, err
 	}

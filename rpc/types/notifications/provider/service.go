@@ -28,6 +28,9 @@ func (s *Set) Put(ctx context.Context, q *pb.Provider) (*pb.Provider, error) {
 	if err := checkFields(q); err != nil {
 		return nil, err
 	}
+	if err := s.Await(ctx, q.Name); err != nil {
+		return nil, err
+	}
 	old := s.Named(q.Name)
 	if old == nil && len(s.All()) >= maxProviders {
 		return nil, fsm.Errorf(fsm.Exhausted, "the cluster has %d providers, the maximum: delete one first", maxProviders)

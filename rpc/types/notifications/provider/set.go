@@ -1,6 +1,7 @@
 package provider
 
 import (
+	"context"
 	"slices"
 	"sync"
 
@@ -95,6 +96,9 @@ func (s *Set) start(setting serve.Setting[*pb.StoredProvider]) *Provider {
 }
 
 func secretPlace(name string) []byte { return []byte("notification provider\x00" + name) }
+
+// Await makes sure that this node knows a provider if it exists.
+func (s *Set) Await(ctx context.Context, name string) error { return s.settings.Await(ctx, name) }
 
 // Named returns the provider with a name, or nil.
 func (s *Set) Named(name string) *Provider {

@@ -179,7 +179,7 @@ func (t *term) workOn(ctx context.Context, key string) (time.Duration, error) {
 
 // catchUpWithCatalog keeps a node that has just started from skipping deliveries for lack of a provider that it does not know yet.
 func (t *term) catchUpWithCatalog(ctx context.Context) error {
-	if err := duty.AwaitCatalog(ctx, t.Node); err != nil {
+	if err := serve.AwaitCatalog(ctx, t.Node); err != nil {
 		return err
 	}
 	t.knowsProviders.Store(true)

@@ -2,6 +2,7 @@
 package tickets
 
 import (
+	"context"
 	"crypto/hmac"
 	"crypto/sha256"
 	"encoding/hex"
@@ -62,6 +63,9 @@ func (s *Signer) link(path, user string, details ...string) string {
 
 // follow returns the ticket of a request for a link, which has a number of details.
 func (s *Signer) follow(r *http.Request, path string, details int) (ticket.Ticket, error) {
+	if err := s.AwaitKey(r.Context()); err != nil {
+		return ticket.Ticket{}, err
+	}
 	t, err := ticket.Verify(s.Key(), Area, path, r.URL.Query().Get("ticket"))
 	if err != nil || len(t.Details) != details {
 		return t, serve.Errorf(serve.PermissionDenied, "the link is incomplete, was changed, or is too old")
@@ -76,7 +80,10 @@ func (s *Signer) ForInbox(user string) (text string, expires time.Time) {
 }
 
 // Redeem implements serve.Service.Redeem.
-func (s *Signer) Redeem(text string) (*access.Principal, error) {
+func (s *Signer) Redeem(ctx context.Context, text string) (*access.Principal, error) {
+	if err := s.AwaitKey(ctx); err != nil {
+		return nil, err
+	}
 	t, err := ticket.Verify(s.Key(), Area, inboxAction, text)
 	if err != nil {
 		return nil, serve.Errorf(serve.Unauthenticated, "%v: get a new one from the service that has issued it", err)
