@@ -19,8 +19,14 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 )
 
-// stallTimeout is how long a node may neither take nor send bytes. It is longer than the deadline of a command.
-const stallTimeout = 25 * time.Second
+// How long a node may neither take nor send bytes.
+const (
+	// firstStall applies until one of several nodes was silent, as a node is that has lost its power or its peers. It is
+	// longer than an election.
+	firstStall = 6 * time.Second
+	// laterStall applies otherwise, because the whole cluster may be slow. It is longer than the deadline of a command.
+	laterStall = 25 * time.Second
+)
 
 var errStalled = errors.New("the node is silent")
 
@@ -99,10 +105,13 @@ func (c *Conn) newTransport() *http.Transport {
 // Transfer sends the HTTP requests of one upload or download. It stays with a node until that fails. It is not safe for
 // concurrent use.
 type Transfer struct {
-	c       *Conn
-	base    string
-	failed  []string // the bases that have failed since the last progress
-	stalled time.Time
+	c    *Conn
+	base string
+
+	// These describe the time since the last progress.
+	failed    []string // the bases that the next attempt avoids
+	wasSilent bool
+	stalled   time.Time
 }
 
 // NewTransfer returns a Transfer.
@@ -133,7 +142,11 @@ func (t *Transfer) Send(ctx context.Context, method, path string, header http.He
 		return nil, ErrClosed
 	}
 	ctx, cancel := context.WithCancelCause(ctx)
-	w := &watchdog{cancel: cancel, timer: time.AfterFunc(stallTimeout, func() { cancel(errStalled) })}
+	w := &watchdog{cancel: cancel, limit: laterStall}
+	if !t.wasSilent && len(t.c.bases()) > 1 {
+		w.limit = firstStall
+	}
+	w.timer = time.AfterFunc(w.limit, func() { cancel(errStalled) })
 	q, err := t.request(ctx, method, path, header)
 	if err != nil {
 		w.end()
@@ -190,7 +203,7 @@ func (t *Transfer) request(ctx context.Context, method, path string, header http
 }
 
 // Progress records that bytes have moved, which gives the transfer all its time for retries again.
-func (t *Transfer) Progress() { t.stalled, t.failed = time.Time{}, nil }
+func (t *Transfer) Progress() { t.stalled, t.failed, t.wasSilent = time.Time{}, nil, false }
 
 // Retry returns nil if the caller should try again after err, which is then done on another node. It gives up on errors other
 // than ErrUnavailable, and after Config.Timeout without progress.
@@ -201,6 +214,10 @@ func (t *Transfer) Retry(ctx context.Context, err error) error {
 	if t.stalled.IsZero() {
 		t.stalled = time.Now()
 	}
+	isSilent := errors.Is(err, errStalled)
+	if isSilent { // nodes that have refused at once are a better choice than this one
+		t.failed, t.wasSilent = nil, true
+	}
 	t.failed, t.base = append(t.failed, t.base), ""
 	waited := time.Since(t.stalled)
 	if waited >= t.c.cfg.Timeout {
@@ -209,7 +226,7 @@ func (t *Transfer) Retry(ctx context.Context, err error) error {
 	if ended := sleep.For(ctx, min(max(waited/2, 20*time.Millisecond), time.Second)); ended != nil {
 		return fmt.Errorf("%w: %w", ended, err)
 	}
-	if len(t.failed) >= len(t.c.bases()) {
+	if isSilent || len(t.failed) >= len(t.c.bases()) {
 		_ = t.c.refresh(ctx) // after an error, the known nodes are tried again
 	}
 	return nil
@@ -217,6 +234,7 @@ func (t *Transfer) Retry(ctx context.Context, err error) error {
 
 // watchdog cancels a request whose node is silent.
 type watchdog struct {
+	limit  time.Duration
 	timer  *time.Timer
 	cancel context.CancelCauseFunc
 }
@@ -232,7 +250,7 @@ type sentBody struct {
 }
 
 func (b *sentBody) Read(p []byte) (int, error) {
-	b.w.timer.Reset(stallTimeout)
+	b.w.timer.Reset(b.w.limit)
 	return b.Reader.Read(p)
 }
 
@@ -243,7 +261,7 @@ type receivedBody struct {
 }
 
 func (b *receivedBody) Read(p []byte) (int, error) {
-	b.w.timer.Reset(stallTimeout)
+	b.w.timer.Reset(b.w.limit)
 	defer b.w.timer.Stop()
 	return b.ReadCloser.Read(p)
 }

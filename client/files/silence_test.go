@@ -1,0 +1,94 @@
+package files_test
+
+import (
+	"context"
+	"io"
+	"net"
+	"net/http"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc/test/bufconn"
+
+	"github.com/holdfastdb/holdfast/client"
+	"github.com/holdfastdb/holdfast/client/files"
+	"github.com/holdfastdb/holdfast/internal/conn/fake"
+	"github.com/holdfastdb/holdfast/internal/sleep"
+)
+
+// refusal stands for a delay, and is a 503 at once.
+const refusal = -1
+
+// withDelays returns a client whose HTTP requests are answered after the delays, in turn, at whichever URL they arrive.
+func withDelays(t *testing.T, urls []string, delays []time.Duration) *files.Files {
+	var requests atomic.Int32
+	web := bufconn.Listen(1 << 16)
+	server := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		_, _ = io.Copy(io.Discard, r.Body)
+		delay := delays[requests.Add(1)-1]
+		if delay == refusal {
+			w.WriteHeader(http.StatusServiceUnavailable)
+		} else if sleep.For(r.Context(), delay) == nil {
+			_, _ = io.WriteString(w, "content")
+		}
+	})}
+	go func() { _ = server.Serve(web) }()
+	t.Cleanup(func() { _ = server.Close() })
+	cluster := fake.New(t, "n1")
+	dial := func(ctx context.Context, addr string) (net.Conn, error) {
+		if strings.HasPrefix(addr, "web") {
+			return web.DialContext(ctx)
+		}
+		return cluster.Dial(ctx, addr)
+	}
+	c, err := client.Dial(t.Context(), client.Config{Addrs: cluster.Seeds(), HTTPURLs: urls, Dial: dial})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = c.Close() })
+	return c.Files()
+}
+
+func TestATransferLeavesASilentNodeEarlyIfThereIsAnother(t *testing.T) {
+	transfers := map[string]func(context.Context, *files.Files) error{
+		"sending": func(ctx context.Context, api *files.Files) error {
+			return api.PutDerived(ctx, "id", "name", strings.NewReader("content"), 7)
+		},
+		"receiving": func(ctx context.Context, api *files.Files) error {
+			content, err := api.Open(ctx, "id")
+			if err != nil {
+				return err
+			}
+			return content.Close()
+		},
+	}
+	one, two := []string{"http://web1"}, []string{"http://web1", "http://web2"}
+	const slow = 20 * time.Second
+	cases := map[string]struct {
+		urls   []string
+		delays []time.Duration
+		want   time.Duration
+	}{
+		"one node is cut off":                 {two, []time.Duration{time.Hour, 0}, 6 * time.Second},
+		"one node refuses and one is cut off": {two, []time.Duration{refusal, time.Hour, 0}, 7 * time.Second},
+		"all nodes are slow":                  {two, []time.Duration{slow, slow}, 6*time.Second + slow},
+		"the only node is slow":               {one, []time.Duration{slow}, slow},
+	}
+	for direction, transfer := range transfers {
+		for name, c := range cases {
+			t.Run(direction+" while "+name, func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					api := withDelays(t, c.urls, c.delays)
+					begin := time.Now()
+					err := transfer(t.Context(), api)
+					if took := time.Since(begin).Round(time.Second); err != nil || took != c.want {
+						t.Errorf("got the error %v after %v, want success after %v", err, took, c.want)
+					}
+				})
+			})
+		}
+	}
+}
