@@ -46,6 +46,7 @@ func Type() models.Type {
 type load struct {
 	mu      sync.Mutex
 	uploads []*upload
+	large   int // how many of them have several blocks
 }
 
 // upload is what its caller knows of a file. Its name is its number.
@@ -85,12 +86,17 @@ func (*load) Prepare(ctx context.Context, by *models.Process) error {
 // Callers implements models.Load.
 func (l *load) Callers() []models.Caller { return []models.Caller{{Step: l.step}} }
 
+// maxLarge keeps the large entries of a history below 2 MiB. After that much, nodes delete the beginning of their logs
+// whatever --trailing-entries says, and the checks need whole logs.
+const maxLarge = 10
+
 func (l *load) newUpload(rng *rand.Rand) *upload {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	u := &upload{number: len(l.uploads), size: rng.IntN(2000)}
-	if rng.IntN(16) == 0 { // several blocks; more of them would make the logs of a simulation large
-		u.size += 140_000
+	if rng.IntN(16) == 0 && l.large < maxLarge {
+		l.large++
+		u.size += 140_000 // several blocks
 	}
 	l.uploads = append(l.uploads, u)
 	return u
